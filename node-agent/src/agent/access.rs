@@ -38,7 +38,8 @@ impl Caller {
         self.is_allowed(Action::Migrate, uid)
     }
 
-    /// Requires the caller to be root, as for managing tokens and members. `summary` is the first line of the error.
+    /// Fails unless the caller is root, as required for managing tokens and members. `summary` is the first line of the
+    /// error.
     ///
     /// # Errors
     /// `NotAllowed` if the caller is not root.

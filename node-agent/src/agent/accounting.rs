@@ -8,7 +8,8 @@ use transport::NodeId;
 use super::Agent;
 use super::peers::Peers;
 
-/// Capability of a node that enforces memory limits and kills the leftover processes of jobs.
+/// Name of the capability with which a node advertises that it enforces `--mem-limit`, and kills the processes that a
+/// finished job has left running.
 pub(super) const MANAGES_PROCESS_TREES: &str = "manages process trees";
 
 impl Peers {
@@ -25,14 +26,15 @@ impl Peers {
 }
 
 impl Agent {
-    /// Collects the usage on this node, including the guest families of all homes.
+    /// Collects the CPU and memory usage of this node's tasks and of the families that it hosts, for its next status
+    /// report.
     pub(super) fn own_accounting(&mut self) -> Accounting {
         let stays = self.programs.guest_meter.measure(
             &self.programs.families,
             self.programs.supervisor.cpu_times(),
             self.peers.accounting_lifetime(),
         );
-        let immobile = self.jobs.usage.immobile.clone().into_iter().collect();
+        let immobile = self.jobs.usage.unmovable_jobs.clone().into_iter().collect();
         Accounting { tasks: self.jobs.usage.tasks.clone(), immobile, stays }
     }
 

@@ -41,11 +41,11 @@ pub(super) enum Event {
     PeerGreeted { id: NodeId, hello: Hello },
     /// A member has reported its capabilities.
     PeerCapabilities { id: NodeId, capabilities: Capabilities },
-    /// The identity check of a newly connected peer has finished.
+    /// The check whether a newly connected peer runs on a cloned disk has finished.
     IdentityChecked(Box<IdentityCheck>),
-    /// A request from a peer whose machine identity has not been checked yet.
+    /// A request from a peer that has not passed the check for cloned disks yet.
     UnverifiedPeerRequest { request: PeerRequest, reply: oneshot::Sender<PeerResponse> },
-    /// Another machine at this address is confirmed to be running this node, so this one is a clone.
+    /// Another machine at this address is confirmed to be running this node, so this machine's disk is a clone.
     CloneConfirmed(SocketAddr),
     /// A member connects from `from`, but is unreachable at its advertised address.
     OneWayReachable { id: NodeId, advertised: SocketAddr, from: IpAddr },
@@ -71,7 +71,8 @@ pub(super) enum Event {
     StateChanged,
     /// The result of a request for a new certificate.
     CertificateResult(RenewalResult),
-    /// A reconciliation of one of this node's tasks has finished.
+    /// A background task has compared one of this node's tasks with the job queue, and has started, stopped or reported
+    /// it as needed.
     TaskReconciled { task: TaskId, attempt: u32, result: ReconcileResult },
     /// A task of this node has started or ended.
     TaskChanged { task: TaskId },

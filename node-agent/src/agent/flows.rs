@@ -38,7 +38,8 @@ impl Agent {
     /// Returns the inodes of the pipes and sockets that this node's home wardens have open, which include those
     /// offloaded to direct channels.
     pub(super) fn offloaded_ends(&self) -> impl Future<Output = Vec<u64>> + use<> {
-        let wardens: Vec<u32> = self.programs.families.homes().map(|family| family.status.pid).collect();
+        let wardens: Vec<u32> =
+            self.programs.families.away_or_moving().map(|family| family.status.pid).collect();
         let scan = || {
             let targets = wardens.into_iter().flat_map(sockets::fd_targets);
             targets.filter_map(|(_, target)| target.inode()).take(OPEN_ENDS_MAX).collect()
@@ -46,7 +47,7 @@ impl Agent {
         async move { spawn_blocking(scan).await.unwrap_or_default() }
     }
 
-    /// Returns the result of `offloaded_ends` for every node that replies.
+    /// Returns, for every node that replies, the inodes of the pipes and sockets that its home wardens have open.
     pub(super) fn all_offloaded_ends(&self) -> impl Future<Output = Vec<(String, Vec<u64>)>> + use<> {
         let extract =
             |response| if let PeerResponse::OffloadedEnds(inodes) = response { Some(inodes) } else { None };
@@ -153,10 +154,11 @@ fn pair_ends(homes: &[(String, Vec<OpenEnd>)]) -> Vec<Connection> {
     pairs.take(CONNECTIONS_MAX).map(connection).collect()
 }
 
-/// Capability of a node that supports the request for the pipe and socket ends of its processes.
+/// Name of the capability with which a node advertises that it can list the pipe and socket ends of its processes.
 pub(super) const REPORTS_OPEN_ENDS: &str = "tells ends";
 
-/// Capability of a node that supports the request for the ends that it has offloaded to direct channels.
+/// Name of the capability with which a node advertises that it can list the pipe and socket ends that it has offloaded
+/// to direct channels.
 pub(super) const REPORTS_OFFLOADED_ENDS: &str = "tells lent ends";
 
 // These limits keep a reply within one message.

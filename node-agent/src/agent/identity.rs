@@ -43,7 +43,7 @@ pub(super) enum IdentityVerdict {
     Same,
     /// The same machine after a reboot.
     Restarted,
-    /// A replacement for the previous machine, possibly on different hardware.
+    /// The node's previous machine does not reply, and this one, possibly different hardware, has taken its place.
     Replacement,
     /// A clone of the machine that is currently running the node.
     Cloned,
@@ -53,7 +53,7 @@ pub(super) enum IdentityVerdict {
 
 /// Classifies a newly connected peer, given the node's `known` machine and any other machine that is `running` with its
 /// identity.
-pub(super) fn classify(
+pub(super) fn classify_new_peer(
     new_peer: &MachineIdentity,
     known: Option<&MachineIdentity>,
     running: Option<&MachineIdentity>,
@@ -108,7 +108,7 @@ impl MachineIdentity {
     }
 
     /// Fills in the fields that have not been reported yet from what is known about the same boot.
-    pub(super) fn fill_from(self, known: Option<&MachineIdentity>) -> MachineIdentity {
+    pub(super) fn fill_missing_from(self, known: Option<&MachineIdentity>) -> MachineIdentity {
         let Some(known) = known.filter(|known| known.machine == self.machine) else { return self };
         MachineIdentity {
             hardware: self.hardware.or_else(|| known.hardware.clone()),
@@ -163,7 +163,7 @@ fn hardware_ids() -> Option<String> {
     (!ids.is_empty()).then(|| ids.join(" "))
 }
 
-/// Keys of the attributes that are sent with the capabilities.
+/// Names under which a node advertises its hardware identifiers and its start time among its capabilities.
 const HARDWARE_KEY: &str = "hardware";
 const START_TIME_KEY: &str = "there since, unix ms";
 
@@ -278,7 +278,7 @@ mod tests {
             ),
         ];
         for (description, known, running, new_peer, verdict) in cases {
-            assert_eq!(classify(&new_peer, known, running), verdict, "{description}");
+            assert_eq!(classify_new_peer(&new_peer, known, running), verdict, "{description}");
         }
     }
 
@@ -304,8 +304,8 @@ mod tests {
     #[test]
     fn all_nodes_reject_the_same_clone() {
         let (first, second) = (machine_identity("a", "A", 1, 100), machine_identity("b", "B", 2, 200));
-        assert_eq!(classify(&second, Some(&first), Some(&first)), IdentityVerdict::Cloned);
-        assert_eq!(classify(&first, Some(&second), Some(&second)), IdentityVerdict::Original);
+        assert_eq!(classify_new_peer(&second, Some(&first), Some(&first)), IdentityVerdict::Cloned);
+        assert_eq!(classify_new_peer(&first, Some(&second), Some(&second)), IdentityVerdict::Original);
     }
 
     #[test]

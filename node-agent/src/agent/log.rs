@@ -11,8 +11,8 @@ use super::report::bounds::truncate_event;
 /// The most recent events, each with the sequence number that this agent gave it.
 #[derive(Debug, Default)]
 pub(super) struct EventLog {
-    all: VecDeque<(u64, LoggedEvent)>,
-    own: VecDeque<(u64, LoggedEvent)>,
+    all_events: VecDeque<(u64, LoggedEvent)>,
+    own_events: VecDeque<(u64, LoggedEvent)>,
     last_sequence: u64,
     last_own_sequence: u64,
     /// For each node: its incarnation, and the sequence number of the last event merged from it.
@@ -33,7 +33,7 @@ impl EventLog {
         let event = truncate_event(LoggedEvent { at_unix_ms, level, process, node, text, kind });
         tracing::info!(target: "event", "{}", event.text);
         self.last_own_sequence += 1;
-        push_bounded(&mut self.own, OWN_EVENTS_MAX, (self.last_own_sequence, event.clone()));
+        push_bounded(&mut self.own_events, OWN_EVENTS_MAX, (self.last_own_sequence, event.clone()));
         self.append(event);
     }
 
@@ -51,7 +51,7 @@ impl EventLog {
     /// Returns this node's latest events, for its report.
     #[must_use]
     pub(super) fn own_events(&self) -> Vec<(u64, LoggedEvent)> {
-        self.own.iter().cloned().collect()
+        self.own_events.iter().cloned().collect()
     }
 
     /// Returns the events after sequence number `after`, and the number to pass in the next call.
@@ -59,22 +59,23 @@ impl EventLog {
     pub(super) fn events_after(&self, after: u64) -> (Vec<LoggedEvent>, u64) {
         // A number from before an agent restart can be ahead of the log; return all events then.
         let after = if after > self.last_sequence { 0 } else { after };
-        let newer = self.all.iter().filter(|(sequence, _)| *sequence > after);
+        let newer = self.all_events.iter().filter(|(sequence, _)| *sequence > after);
         (newer.map(|(_, event)| event.clone()).collect(), self.last_sequence)
     }
 
     #[must_use]
     pub(super) fn latest(&self, count: usize) -> Vec<LoggedEvent> {
-        self.all.iter().skip(self.all.len().saturating_sub(count)).map(|(_, event)| event.clone()).collect()
+        let skipped = self.all_events.len().saturating_sub(count);
+        self.all_events.iter().skip(skipped).map(|(_, event)| event.clone()).collect()
     }
 
     fn append(&mut self, event: LoggedEvent) {
         self.last_sequence += 1;
-        push_bounded(&mut self.all, EVENTS_MAX, (self.last_sequence, event));
+        push_bounded(&mut self.all_events, EVENTS_MAX, (self.last_sequence, event));
     }
 }
 
-/// Level and text of an event about this node.
+/// Severity and text of an entry for the event log that concerns this node.
 pub(super) type Notice = (EventLevel, String);
 
 /// The process or node that an event concerns, and what has happened to it.

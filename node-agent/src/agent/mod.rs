@@ -106,7 +106,7 @@ impl Agent {
         let mut seconds = interval(Duration::from_secs(1));
         seconds.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let due = [self.balancer.next_due(), self.peers.next_ping()].into_iter();
+            let due = [self.balancer.next_tick_due(), self.peers.next_swim_tick()].into_iter();
             let due = due.chain(self.moves.next_deadline()).map(|due| self.started + due);
             let deadline = due.chain(self.peers.next_dial()).min().unwrap_or_else(Instant::now);
             let event = tokio::select! {
@@ -130,7 +130,7 @@ impl Agent {
             }
             let notice = self.credentials.install_pending_identity(endpoint);
             self.log_notices(notice);
-            self.peers.dial(endpoint, &self.events);
+            self.peers.dial_due_members(endpoint, &self.events);
         }
     }
 
@@ -141,7 +141,7 @@ impl Agent {
             Event::Deadline => {
                 self.tick_moves();
                 if self.balancer.is_poll_due(self.started.elapsed()) {
-                    self.programs.scan();
+                    self.programs.scan_and_inspect();
                 }
                 self.with_balancer(Balancer::tick);
                 let dead = self.peers.step_swim(swim::Event::Tick { now: self.started.elapsed() });
@@ -151,9 +151,9 @@ impl Agent {
                 self.ports.iter().for_each(|ports| ports.registrar.ensure_user_dir(caller.uid));
                 self.handle_local_request(caller, request, reply);
             }
-            Event::PeerConnected { connection, dialled } => self.on_connected(&connection, dialled),
-            Event::PeerUnreachable { id, error } => self.on_unreachable(id, error),
-            Event::PeerClosed { id, serial } => self.on_closed(id, serial),
+            Event::PeerConnected { connection, dialled } => self.on_peer_connected(&connection, dialled),
+            Event::PeerUnreachable { id, error } => self.on_peer_unreachable(id, error),
+            Event::PeerClosed { id, serial } => self.on_connection_closed(id, serial),
             Event::PeerGreeted { id, hello } => self.on_hello(id, hello),
             Event::PeerCapabilities { id, capabilities } => self.on_capabilities(id, capabilities),
             Event::OneWayReachable { id, advertised, from } => self.on_one_way_link(id, advertised, from),
@@ -176,7 +176,7 @@ impl Agent {
                     self.programs.managed.record_copied_bytes(pid, bytes);
                 }
             }
-            Event::Move { move_id, event } => self.on_move(move_id, event),
+            Event::Move { move_id, event } => self.on_mover_event(move_id, event),
             Event::Balance(message) => {
                 self.with_balancer(|balancer, context| balancer.handle_message(context, message))
             }
@@ -209,7 +209,7 @@ impl Agent {
         let dead = self.peers.sync_swim_members();
         self.forget_node_loads(dead);
         self.check_own_address();
-        if std::mem::take(&mut self.peers.is_unsaved) {
+        if std::mem::take(&mut self.peers.has_unsaved_members) {
             self.save_members();
         }
         self.credentials.renew_if_due(&self.peers, &self.consensus.state());
@@ -223,8 +223,9 @@ impl Agent {
         self.update_ports();
         let closed = self.with_balancer(|balancer, context| balancer.closed_reason(context));
         let (disk_fails, events) = (self.is_disk_failing(), self.log.own_events());
-        let mut report = self.reporter.build(&mut self.programs, &self.moves, closed, disk_fails, events);
-        self.balancer.apply_capacity(&mut report.sample);
+        let mut report =
+            self.reporter.build_report(&mut self.programs, &self.moves, closed, disk_fails, events);
+        self.balancer.limit_to_own_capacity(&mut report.sample);
         push_load_sample(&mut self.reporter.load_history, report.sample.cpu_percent);
         self.reporter.report = report;
         self.with_jobs(Jobs::on_second);
@@ -256,7 +257,7 @@ impl Agent {
     /// Performs the steps of a CA rotation that have been committed.
     fn follow_rotation(&mut self) {
         // Wait until the state is current: a stale one may describe an earlier rotation.
-        if self.jobs.includes_earlier_commits() {
+        if self.jobs.is_cluster_state_current() {
             let (cluster_state, handle) = (self.consensus.state(), self.consensus.participant.handle());
             self.credentials.follow_rotation(&self.peers, &cluster_state, handle);
         }
@@ -272,7 +273,7 @@ impl Agent {
         self.log_node_event(EventLevel::Info, kind, name, format!("{name} {outcome} {}", from.ip()));
     }
 
-    /// Removes these nodes as targets for load balancing.
+    /// Forgets the gossiped loads of these dead nodes, so that the balancer sends nothing there.
     fn forget_node_loads(&mut self, nodes: Vec<NodeNumber>) {
         nodes.into_iter().for_each(|node| self.balancer.forget_node(node));
     }
@@ -280,7 +281,7 @@ impl Agent {
     /// Finds a process of this node that the caller may migrate.
     fn find_process(&self, pid: u32, caller: Caller) -> Result<Process, Failure> {
         let name = |namespace| self.peers.name_by_namespace(&self.node.machine.boot_id, namespace);
-        self.programs.find(pid, caller, name)
+        self.programs.find_process(pid, caller, name)
     }
 
     /// Adds notices about this node to the event log.

@@ -68,7 +68,8 @@ impl Agent {
         }
     }
 
-    /// Adds the lineage of this node's processes, and hides the migration obstacles that the caller may not read.
+    /// Adds the parent, job, pin and migration obstacle of this node's processes to a view, and hides the obstacles
+    /// that the caller may not read.
     fn add_lineage(&self, view: &mut View, caller: Caller) {
         for process in &mut view.processes {
             let managed = self.programs.managed.get(process.pid).filter(|_| process.home == view.node);

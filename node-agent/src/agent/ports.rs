@@ -1,4 +1,5 @@
-//! Sends the list of this node's ports to all other nodes, and tells its registrar who the members are.
+//! Sends the list of this node's ports to all other nodes, and keeps the [`Registrar`], which watches the local ports
+//! and runs the relay, informed of the cluster's members.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -22,14 +23,15 @@ use super::{Agent, Options};
 #[derive(Debug)]
 pub(super) struct Ports {
     pub(super) registrar: Registrar,
-    listing: watch::Receiver<Option<Listing>>,
+    local_ports: watch::Receiver<Option<Listing>>,
     notices: mpsc::Receiver<Text>,
-    /// For each node, the serial number of the connection on which this node's listings are being sent.
+    /// For each node, the serial number of the connection on which it is being sent the list of this node's ports.
     publishing_on: HashMap<NodeId, u64>,
 }
 
 impl Agent {
-    /// Starts the registrar. If that fails, the agent runs without ports.
+    /// Starts the task that watches this node's ports and keeps its relay running. If that fails, the agent runs
+    /// without ports.
     pub(super) fn open_ports(&mut self, options: &Options) {
         let (root, me) = (options.dirs.ports(), &self.node.me);
         let registrar = match Registrar::new(root.clone(), &me.name) {
@@ -49,11 +51,11 @@ impl Agent {
             lease: Duration::from_secs(options.lease_s.into()),
         };
         let (program, log) = (options.program.clone(), options.dirs.wardens().join("relay.log"));
-        let ((listing_sender, listing), (notice_sender, notices)) =
-            (watch::channel(None), mpsc::channel(NOTICES_MAX));
+        let ((listing_sender, local_ports), (notice_sender, notices)) =
+            (watch::channel(None), mpsc::channel(QUEUED_WARNINGS_MAX));
         let config = RelayConfig { program, log, settings, trust: options.port_users.clone() };
         tokio::spawn(registrar.clone().run(config, listing_sender, notice_sender));
-        self.ports = Some(Ports { registrar, listing, notices, publishing_on: HashMap::new() });
+        self.ports = Some(Ports { registrar, local_ports, notices, publishing_on: HashMap::new() });
         self.update_ports();
     }
 
@@ -71,11 +73,11 @@ impl Agent {
         ports.registrar.set_members(others.chain([own]).collect());
         for (id, connection) in peers.connections() {
             if let Some(serial) =
-                peers.serial(id).filter(|serial| ports.publishing_on.get(&id) != Some(serial))
+                peers.connection_serial(id).filter(|serial| ports.publishing_on.get(&id) != Some(serial))
                 && peers.supports(id, HAS_PORTS)
             {
                 ports.publishing_on.insert(id, serial);
-                tokio::spawn(publish_listings(connection.clone(), ports.listing.clone()));
+                tokio::spawn(publish_port_list(connection.clone(), ports.local_ports.clone()));
             }
         }
         let notices = std::iter::from_fn(|| ports.notices.try_recv().ok());
@@ -84,7 +86,7 @@ impl Agent {
     }
 }
 
-async fn publish_listings(connection: Connection, mut listing: watch::Receiver<Option<Listing>>) {
+async fn publish_port_list(connection: Connection, mut listing: watch::Receiver<Option<Listing>>) {
     let publish = async {
         loop {
             let request = listing.borrow_and_update().clone().map(PeerRequest::Ports);
@@ -103,8 +105,8 @@ async fn publish_listings(connection: Connection, mut listing: watch::Receiver<O
     }
 }
 
-/// Name of the capability that advertises that a node accepts port listings.
+/// Name of the capability with which a node advertises that it accepts the lists of other nodes' ports.
 pub(super) const HAS_PORTS: &str = "has ports";
 
-const NOTICES_MAX: usize = 16;
+const QUEUED_WARNINGS_MAX: usize = 16;
 const PUBLISH_RETRY_DELAY: Duration = Duration::from_secs(1);

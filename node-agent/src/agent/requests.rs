@@ -38,14 +38,14 @@ impl Agent {
             Request::Why { pid, node } => {
                 let process = self.find_process(pid, caller)?;
                 let target = node.map(|name| self.peers.id_of(&name)).transpose()?;
-                let first = self.programs.family_leader(&process);
+                let first = self.programs.first_process_of(&process);
                 let gains = self.with_balancer(|balancer, context| balancer.estimate_gains(context, &first));
                 let query = why::WhyQuery::new(&self.programs, &self.peers, &process, target, gains);
                 let supervisor = Arc::clone(&self.programs.supervisor);
                 return reply_later(reply, async move { Ok(why::explain(&supervisor, query).await) });
             }
             Request::View { all } => Response::View(Box::new(self.view(caller, all))),
-            Request::Register { alone } => self.register(caller, alone)?,
+            Request::Register { alone } => self.register_run(caller, alone)?,
             Request::Confine(profile) => {
                 let process = self.find_process(caller.pid.unwrap_or_default(), caller)?;
                 self.programs.confine(&process, profile)?;
@@ -89,7 +89,7 @@ impl Agent {
             }
             Request::Reclaim => {
                 caller.require_root("cannot reclaim this machine")?;
-                self.with_balancer(Balancer::reclaim);
+                self.with_balancer(Balancer::reclaim_for_owner);
                 Response::Ack
             }
             Request::Block { blocks } => {
@@ -100,12 +100,12 @@ impl Agent {
             Request::BestNodes { memory_bytes } => Response::BestNodes {
                 nodes: self.with_balancer(|balancer, context| balancer.best_nodes(context, memory_bytes)),
             },
-            Request::Pin { pid, pinned } => self.pin(caller, pid, pinned)?,
+            Request::Pin { pid, pinned } => self.handle_pin_request(caller, pid, pinned)?,
             Request::CaStatus => self.credentials.ca_report(&self.consensus.state()),
             Request::RotateCa => {
                 caller.require_root("cannot rotate the cluster's CA")?;
                 let admitter = self.credentials.admitter.clone();
-                return reply_later(reply, async move { admitter.rotate().await });
+                return reply_later(reply, async move { admitter.start_ca_rotation().await });
             }
             Request::Connections => {
                 return reply_later(reply, self.connections().map(Response::Connections).map(Ok));
@@ -114,8 +114,8 @@ impl Agent {
                 return reply_later(reply, self.all_offloaded_ends().map(Response::OffloadedEnds).map(Ok));
             }
             Request::Connectivity => {
-                let (advertised, others) = (self.node.me.addr, self.node.addresses.alternatives());
-                let probes = self.peers.probe_all(&self.programs.supervisor, advertised, others);
+                let (advertised, others) = (self.node.me.addr, self.node.addresses.alternative_addrs());
+                let probes = self.peers.probe_warden_ports(&self.programs.supervisor, advertised, others);
                 return reply_later(reply, probes.map(Ok));
             }
             Request::RaftStatus => {
@@ -162,7 +162,7 @@ impl Agent {
         })
     }
 
-    fn register(&mut self, caller: Caller, is_alone: bool) -> Result<Response, Failure> {
+    fn register_run(&mut self, caller: Caller, is_alone: bool) -> Result<Response, Failure> {
         let summary = format!("cannot register at {}", self.node.me.name);
         let Some(pid) = caller.pid else {
             let reason = "your process is in a PID namespace that this agent cannot see, or is not the one that \
@@ -171,16 +171,16 @@ impl Agent {
             return Err(Failure::new(ExitCode::NotStarted, summary, reason).next(hint));
         };
         let process = self.find_process(pid, caller)?;
-        self.balancer.expect_workers(self.started.elapsed());
+        self.balancer.start_fast_polling(self.started.elapsed());
         let started = self.programs.start_run(&process, is_alone);
         let (mark, limit) = started.map_err(|error| Failure::new(ExitCode::NotStarted, summary, error))?;
         Ok(Response::Registered { mark: Some(mark), unmanaged: limit.map(|limit| limit.to_string()) })
     }
 
     /// Pins or unpins the run that contains a process.
-    fn pin(&mut self, caller: Caller, pid: u32, pinned: bool) -> Result<Response, Failure> {
+    fn handle_pin_request(&mut self, caller: Caller, pid: u32, pinned: bool) -> Result<Response, Failure> {
         let process = self.find_process(pid, caller)?;
-        let first = self.programs.family_leader(&process);
+        let first = self.programs.first_process_of(&process);
         if self.programs.managed.get(first.pid).is_none() {
             // Only managed processes migrate automatically, so start managing this one.
             self.programs.managed.manage(&process);

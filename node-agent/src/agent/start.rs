@@ -34,8 +34,6 @@ use super::node::addresses::{self, AddressState};
 use super::node::cloned::{CloneSuspicion, check_former_address};
 use super::peers::Peers;
 use super::programs::Programs;
-use super::programs::managed::ManagedProcesses;
-use super::programs::runs::Runs;
 use super::report::Reporter;
 use super::supervisor::WardenSupervisor;
 use super::{Agent, AgentError, Event, local};
@@ -103,11 +101,12 @@ pub async fn serve(options: Options) -> Result<(), AgentError> {
     }
     agent.open_ports(&options);
     let supervisor = Arc::clone(&agent.programs.supervisor);
-    tokio::spawn(async move { supervisor.obstacles.run_until_clear(&supervisor.program).await });
+    tokio::spawn(async move { supervisor.self_test.run_until_clear(&supervisor.program).await });
     tokio::spawn(consensus::watch_state(agent.consensus.participant.handle().state(), events.clone()));
     tokio::spawn(local::serve(socket, events.clone()));
     tokio::spawn(accept_peers(Arc::clone(&endpoint), events.clone()));
-    tokio::spawn(admission::serve(Arc::clone(&endpoint), agent.credentials.admitter.clone(), events.clone()));
+    let admitter = agent.credentials.admitter.clone();
+    tokio::spawn(admission::serve_joins(Arc::clone(&endpoint), admitter, events.clone()));
     for kind in [SignalKind::terminate(), SignalKind::interrupt()] {
         let mut stop = signal(kind).map_err(AgentError::Signals)?;
         let events = events.clone();
@@ -153,14 +152,14 @@ pub(super) fn build_agent(
         wildcard_ip: node.everywhere.then_some(bound),
         external_ip: node.announce.map(|announce_addr| announce_addr.ip()),
         ports: options.ports.clone(),
-        port_shares: super::supervisor::UdpPorts::new(&options.ports),
+        udp_port_quota: super::supervisor::UdpPortQuota::new(&options.ports),
         node_name: node.name.clone(),
         node_id: me.id,
         allow_root: options.allow_root,
         lease_s: options.lease_s,
         reserve: options.reserve.clone(),
         family_memory_bytes: options.reserve.family_bytes(procfs::memory_bytes()),
-        obstacles: SelfTestStatus::default(),
+        self_test: SelfTestStatus::default(),
         home_start_locks: Default::default(),
         spawn_lock: RwLock::new(()),
     };
@@ -178,11 +177,7 @@ pub(super) fn build_agent(
         credentials: Credentials::new(identity, admitter, &me, dirs.identity(), events.clone()),
         consensus: Consensus::new(participant),
         peers: Peers::new(&me, members, swim),
-        programs: Programs::new(
-            supervisor,
-            ManagedProcesses::load(dirs.run.join("care.json"))?,
-            Runs::load(dirs.run.join("runs"))?,
-        ),
+        programs: Programs::load(supervisor, &dirs.run)?,
         balancer: Balancer::new(me.id, options.balancing.clone(), &dirs),
         moves: Moves::default(),
         jobs,

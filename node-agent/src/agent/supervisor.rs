@@ -32,9 +32,9 @@ mod udp_ports;
 mod warden_files;
 
 pub(super) use client::{
-    WardenConnection, WardenError, is_listening, notify, partners, requirements, status,
+    WardenConnection, WardenError, fetch_partners, fetch_requirements, fetch_status, is_listening, notify,
 };
-pub(super) use udp_ports::{NoUdpPorts, UdpPorts};
+pub(super) use udp_ports::{NoUdpPorts, UdpPortQuota};
 
 /// Starts and finds this node's wardens, and holds the settings that they are started with.
 #[derive(Debug)]
@@ -51,8 +51,8 @@ pub(super) struct WardenSupervisor {
     pub(super) external_ip: Option<IpAddr>,
     /// Range of UDP ports for wardens.
     pub(super) ports: UdpPortRange,
-    /// Each user's share of the wardens' UDP ports.
-    pub(super) port_shares: UdpPorts,
+    /// Limits how many of the wardens' UDP ports each user's families may occupy.
+    pub(super) udp_port_quota: UdpPortQuota,
     pub(super) node_name: String,
     pub(super) node_id: NodeId,
     /// Whether processes of UID 0 may migrate.
@@ -64,7 +64,7 @@ pub(super) struct WardenSupervisor {
     /// Maximum memory that one guest family may use on this node, in bytes.
     pub(super) family_memory_bytes: u64,
     /// Known reasons why processes cannot migrate to or from this machine.
-    pub(super) obstacles: SelfTestStatus,
+    pub(super) self_test: SelfTestStatus,
     /// Locks, selected by PID, that are held while a home warden starts, so that no process gets two competing wardens.
     pub(super) home_start_locks: [Mutex<()>; 32],
     /// Read-locked while any warden starts, so that a cleanup cannot mistake its new socket for a dead warden's.
@@ -131,18 +131,18 @@ impl WardenSupervisor {
         }
         remove_stale_files(&socket);
         // If the process is gone, its warden reports that and exits.
-        let ports = self.port_shares.claim(procfs::process(pid).map_or(0, |process| process.uids[0]))?;
+        let ports = self.udp_port_quota.claim(procfs::process(pid).map_or(0, |process| process.uids[0]))?;
         let start = async || {
-            let mut command = self.command("home", &socket)?;
+            let mut command = self.warden_command("home", &socket)?;
             command.args(["--pid", &pid.to_string()]).stdin(Stdio::null()).stdout(Stdio::null());
-            spawn(command).await
+            spawn_warden(command).await
         };
         let mut child = start().await?;
         let error = loop {
             match connect_if_alive(&socket, deadline).await {
                 Ok(None) => {}
                 Ok(Some(connection)) => {
-                    reap(child, ports);
+                    reap_on_exit(child, ports);
                     return Ok(connection);
                 }
                 Err(error) => break error,
@@ -166,7 +166,8 @@ impl WardenSupervisor {
         Err(error)
     }
 
-    /// Starts a guest warden for an offer. Returns its acceptance, its PID and its socket path.
+    /// Starts a guest warden for the family that `offer` describes. Returns the address and key with which it accepts
+    /// the family, its PID and its socket path.
     ///
     /// # Errors
     /// Fails with the warden's last log line if it exits, or if it does not reply by `deadline`.
@@ -176,11 +177,11 @@ impl WardenSupervisor {
         deadline: Instant,
     ) -> Result<(Accept, u32, PathBuf), WardenError> {
         let _spawn_guard = self.spawn_lock.read().await;
-        let ports = self.port_shares.claim(offer.needs.uid)?;
+        let ports = self.udp_port_quota.claim(offer.needs.uid)?;
         let socket = self.guest_socket(offer.process, offer.epoch.0);
-        let mut command = self.command("guest", &socket)?;
+        let mut command = self.warden_command("guest", &socket)?;
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut child = spawn(command).await?;
+        let mut child = spawn_warden(command).await?;
         let (Some(stdin), Some(stdout), Some(pid)) = (child.stdin.take(), child.stdout.take(), child.id())
         else {
             return Err(WardenError::Start(io::Error::other("the warden's stdin and stdout are not piped")));
@@ -192,7 +193,7 @@ impl WardenSupervisor {
         };
         let error = match timeout_at(deadline, exchange).await {
             Ok(Ok(accept)) => {
-                reap(child, ports);
+                reap_on_exit(child, ports);
                 return Ok((accept, pid, socket));
             }
             // If the warden has exited, its log explains more than a broken pipe does.
@@ -226,16 +227,16 @@ impl WardenSupervisor {
     /// Returns the socket paths of all wardens.
     #[must_use]
     pub(super) fn sockets(&self) -> Vec<PathBuf> {
-        self.files("sock").collect()
+        self.files_with_extension("sock").collect()
     }
 
     /// Returns the files with this extension in the wardens' directory.
-    fn files(&self, wanted_extension: &'static str) -> impl Iterator<Item = PathBuf> {
+    fn files_with_extension(&self, wanted_extension: &'static str) -> impl Iterator<Item = PathBuf> {
         let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten().map(|entry| entry.path());
         entries.filter(move |path| path.extension().is_some_and(|extension| extension == wanted_extension))
     }
 
-    fn command(&self, role: &str, socket: &Path) -> Result<Command, WardenError> {
+    fn warden_command(&self, role: &str, socket: &Path) -> Result<Command, WardenError> {
         let log = File::create(log_file(socket)).map_err(WardenError::Start)?;
         let mut command = Command::new(&self.program);
         command.args(["warden", role, "--control"]).arg(socket);
@@ -253,7 +254,7 @@ impl WardenSupervisor {
 
 /// Spawns a warden off the agent's thread: spawning waits for the child's `exec`, which takes a scheduling round on an
 /// overloaded node.
-async fn spawn(mut command: Command) -> Result<Child, WardenError> {
+async fn spawn_warden(mut command: Command) -> Result<Child, WardenError> {
     let spawned = tokio::task::spawn_blocking(move || command.spawn()).await;
     spawned.map_err(io::Error::other).and_then(|child| child).map_err(WardenError::Start)
 }
@@ -281,7 +282,7 @@ fn exit_error(socket: &Path) -> WardenError {
 
 /// Reaps the warden when it exits, and releases its UDP ports. A warden can outlive its agent, but until then the agent
 /// is its parent.
-fn reap(mut child: Child, ports: Claim) {
+fn reap_on_exit(mut child: Child, ports: Claim) {
     tokio::spawn(async move {
         let _ = child.wait().await;
         drop(ports);

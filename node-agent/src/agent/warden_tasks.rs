@@ -16,7 +16,8 @@ use super::peers::Peer;
 use super::supervisor::{WardenError, WardenSupervisor};
 use crate::mover::{self, PREPARE_TIMEOUT, Refusal};
 
-/// Relays commands and replies between a mover and the home warden for one move, starting the warden if necessary.
+/// Passes commands and replies between the state machine of one migration and the home warden, starting the warden if
+/// necessary.
 pub(super) async fn relay_home_warden(
     supervisor: Arc<WardenSupervisor>,
     ProcessId { pid, start_ticks, .. }: ProcessId,

@@ -27,13 +27,13 @@ pub(super) struct WhyQuery {
     first: ProcessId,
     /// Memory of the family at its guest, or 0 at home.
     body_bytes: u64,
-    nodes: Vec<Candidate>,
+    nodes: Vec<CandidateNode>,
     gains: Vec<(String, Gain)>,
 }
 
 /// A node that is asked whether it would accept the program.
 #[derive(Debug)]
-struct Candidate {
+struct CandidateNode {
     id: NodeId,
     name: String,
     connection: Result<Connection, Refusal>,
@@ -54,7 +54,7 @@ impl WhyQuery {
         let (supervisor, pid) = (&programs.supervisor, process.pid);
         let (home, at) = (supervisor.node_name.clone(), programs.current_node(pid));
         let others = peers.members.iter().filter(|member| wanted.is_none_or(|id| id == member.id));
-        let nodes = others.filter(|member| member.name != at).map(|member| Candidate {
+        let nodes = others.filter(|member| member.name != at).map(|member| CandidateNode {
             id: member.id,
             name: member.name.clone(),
             connection: peers.connection(member.id),
@@ -68,7 +68,7 @@ impl WhyQuery {
         ];
         let reason = |failure: Failure| Reason { text: failure.why.join("; "), fix: failure.next };
         let mut obstacles: Vec<Reason> = checks.into_iter().filter_map(Result::err).map(reason).collect();
-        obstacles.extend(supervisor.obstacles.get().leaving.filter(|_| at == home));
+        obstacles.extend(supervisor.self_test.get().leaving.filter(|_| at == home));
         let family = programs.families.by_home_pid(pid);
         let mut report = WhyReport {
             pid,
@@ -87,7 +87,7 @@ impl WhyQuery {
             report.nodes.push(NodeVerdict { node: report.home.clone(), reasons, gain: None });
         }
         let body_bytes = programs.body_bytes(pid, peers);
-        WhyQuery { report, first: programs.family_leader(process), body_bytes, nodes, gains }
+        WhyQuery { report, first: programs.first_process_of(process), body_bytes, nodes, gains }
     }
 }
 
@@ -95,7 +95,7 @@ impl WhyQuery {
 pub(super) async fn explain(supervisor: &WardenSupervisor, query: WhyQuery) -> Response {
     let WhyQuery { mut report, first, body_bytes, nodes, gains } = query;
     let all_limits: Vec<Limits> = nodes.iter().map(|node| node.limits).collect();
-    let (mut offer, requirements) = match prepare(supervisor, first, &all_limits).await {
+    let (mut offer, requirements) = match fetch_offer(supervisor, first, &all_limits).await {
         Ok(Ok(prepared)) => prepared,
         Ok(Err(reasons)) => {
             report.holds.extend(reasons.into_iter().map(|text| Reason { text: text.into(), fix: None }));
@@ -109,10 +109,11 @@ pub(super) async fn explain(supervisor: &WardenSupervisor, query: WhyQuery) -> R
             Err(refusal) => vec![refusal.reason()],
             Ok(connection) => {
                 let probe = probe_node(supervisor, node.id, (connection, node.supports_echo));
-                let (refusals, (reachability, _)) = join!(check(connection, &offer), probe);
+                let (refusals, (reachability, _)) = join!(fetch_refusals(connection, &offer), probe);
                 let blocked = (reachability == Reachability::WardenPortsBlocked)
-                    .then(|| probe::blocked_reason(&supervisor.ports));
-                let limit_refusals = limits::check(connection, node.limits, &offer.needs, requirements).await;
+                    .then(|| probe::blocked_ports_reason(&supervisor.ports));
+                let limit_refusals =
+                    limits::check_family(connection, node.limits, &offer.needs, requirements).await;
                 refusals.iter().chain(&limit_refusals).map(Refusal::reason).chain(blocked).collect()
             }
         };
@@ -125,8 +126,8 @@ pub(super) async fn explain(supervisor: &WardenSupervisor, query: WhyQuery) -> R
     Response::Why(report)
 }
 
-/// Asks a node for its reasons to refuse the offer.
-async fn check(connection: &Connection, offer: &Offer) -> Vec<Refusal> {
+/// Asks a node why it would refuse the family that `offer` describes. The list is empty if it would accept it.
+async fn fetch_refusals(connection: &Connection, offer: &Offer) -> Vec<Refusal> {
     let response = peers::send_request(connection, &PeerRequest::Check(Box::new(offer.clone()))).await;
     // Bound the list: a well-behaved node never sends more.
     peers::refusals_in(response).into_iter().take(REFUSALS_MAX).collect()
@@ -137,7 +138,7 @@ const REFUSALS_MAX: usize = 16;
 
 /// Asks the home warden for an offer and for the family's requirements on `nodes`. The inner error lists the reasons
 /// why the family cannot leave.
-async fn prepare(
+async fn fetch_offer(
     supervisor: &WardenSupervisor,
     ProcessId { pid, start_ticks, .. }: ProcessId,
     nodes: &[Limits],
@@ -158,7 +159,7 @@ async fn prepare(
         }
     };
     // The warden keeps running as long as `connection` is open.
-    Ok(Ok((offer, limits::requirements(&supervisor.home_socket(pid, start_ticks), nodes).await)))
+    Ok(Ok((offer, limits::fetch_requirements(&supervisor.home_socket(pid, start_ticks), nodes).await)))
 }
 
 fn inspection_failure(report: &WhyReport, reason: &str) -> Response {

@@ -4,7 +4,6 @@ use cluster::membership::node_number;
 use machine::exit::{ExitCode, Failure};
 use policy::balance::NodeNumber;
 use protocol::api::{MoveRequest, Target};
-use protocol::balance::{CapacityRequest, RebalanceRequest};
 use protocol::control::MoveReport;
 use protocol::peer::{PeerRequest, PeerResponse};
 use protocol::view::EventLevel;
@@ -41,19 +40,33 @@ impl Agent {
 
     fn execute_balancer_action(&mut self, action: Action) {
         match action {
-            Action::Send { to, bytes } => {
+            Action::SendGossip { to, bytes } => {
                 let connections = self.peers.connections().filter(|(id, _)| to.contains(&node_number(*id)));
                 connections.for_each(|(_, connection)| connection.send_datagram(bytes.clone()));
             }
-            Action::RequestRebalance(request) => self.send_rebalance_request(request),
-            Action::RequestCapacity { node, request } => self.send_capacity_request(node, request),
-            Action::Move { negotiation, decision } => {
+            Action::RequestRebalance(request) => {
+                let process = request.usage.process;
+                self.ask_peer(process.home, PeerRequest::ProposeMove(request), move |response| {
+                    // Older agents do not know rebalance requests, so the family stays.
+                    let to = if let Some(PeerResponse::Decided(to)) = response { to } else { None };
+                    BalancerMessage::TargetDecided { process, to }
+                });
+            }
+            Action::RequestCapacity { node, request } => {
+                let process = request.usage.process;
+                self.ask_peer(node, PeerRequest::Capacity(request), move |response| {
+                    let reply =
+                        if let Some(PeerResponse::Capacity(reply)) = response { Some(*reply) } else { None };
+                    BalancerMessage::CapacityReplied { process, reply }
+                });
+            }
+            Action::StartMigration { negotiation, decision } => {
                 let reason = decision.describe(|number| self.peers.name_of_number(number));
                 let started = self.start_balancing_move(negotiation.process(), decision.target.node, reason);
                 let to = started.then_some(decision.target.node);
                 self.balancer.finish_negotiation(*negotiation, to, self.started.elapsed());
             }
-            Action::Split { process, reason } => {
+            Action::BringHomeToSplit { process, reason } => {
                 self.start_balancing_move(process, node_number(self.node.me.id), reason);
             }
             Action::LogEvent { pid, text } => {
@@ -65,28 +78,16 @@ impl Agent {
         }
     }
 
-    fn send_rebalance_request(&self, request: Box<RebalanceRequest>) {
-        let process = request.usage.process;
-        let (connection, events) = (self.peers.connection(process.home), self.events.clone());
-        tokio::spawn(async move {
-            let to = match peers::send_if_connected(connection, &PeerRequest::ProposeMove(request)).await {
-                Ok(PeerResponse::Decided(to)) => to,
-                // This includes older agents, which do not know rebalance requests.
-                _ => None,
-            };
-            Event::Balance(BalancerMessage::Decided { process, to }).send_to(&events).await;
-        });
-    }
-
-    fn send_capacity_request(&self, node: NodeId, request: Box<CapacityRequest>) {
-        let process = request.usage.process;
+    /// Sends a request to a peer in the background, and passes the balancer the message that `to_message` makes of the
+    /// response, which is `None` if the peer does not reply.
+    fn ask_peer<F>(&self, node: NodeId, request: PeerRequest, to_message: F)
+    where
+        F: FnOnce(Option<PeerResponse>) -> BalancerMessage + Send + 'static,
+    {
         let (connection, events) = (self.peers.connection(node), self.events.clone());
         tokio::spawn(async move {
-            let reply = match peers::send_if_connected(connection, &PeerRequest::Capacity(request)).await {
-                Ok(PeerResponse::Capacity(reply)) => Some(*reply),
-                _ => None,
-            };
-            Event::Balance(BalancerMessage::CapacityReplied { process, reply }).send_to(&events).await;
+            let response = peers::send_if_connected(connection, &request).await.ok();
+            Event::Balance(to_message(response)).send_to(&events).await;
         });
     }
 

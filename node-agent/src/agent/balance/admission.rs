@@ -10,7 +10,7 @@ impl Balancer {
     /// Returns whether this node accepts incoming processes, and if not, why.
     pub(super) fn admission_state(&self, context: &Context<'_>) -> AdmissionState {
         let is_draining = context.cluster_state.drains.get(context.me.id).is_some();
-        self.gate.admission_state(is_draining, context.jobs.includes_earlier_commits())
+        self.gate.admission_state(is_draining, context.jobs.is_cluster_state_current())
     }
 
     /// Returns why this node accepts no guest processes, not even manually moved ones, if it is closed.
@@ -18,8 +18,8 @@ impl Balancer {
         self.gate.closed_reason(self.admission_state(context))
     }
 
-    /// Returns whether a process that comes home may stay, or be migrated again for load: balancing is on and the node
-    /// is not draining.
+    /// Returns whether this node can load-balance a process that comes home: balancing is enabled, and the node is not
+    /// being drained.
     pub(in crate::agent) fn can_rebalance(&self, context: &Context<'_>) -> bool {
         self.is_enabled() && !self.admission_state(context).draining
     }
@@ -27,14 +27,15 @@ impl Balancer {
     /// Persists whether this node is being drained, according to the replicated state.
     pub(in crate::agent) fn persist_drain(&mut self, context: &Context<'_>) {
         let is_draining = context.cluster_state.drains.get(context.me.id).is_some();
-        if is_draining || context.jobs.includes_earlier_commits() {
+        if is_draining || context.jobs.is_cluster_state_current() {
             self.gate.persist_drain(is_draining);
         }
     }
 
-    /// Reclaims this machine for its owner, announces that immediately, and starts evicting guest processes.
-    pub(in crate::agent) fn reclaim(&mut self, context: &Context<'_>) {
-        self.gate.reclaim(context.now);
+    /// Handles `homing reclaim`, with which the machine's owner takes it back: closes the node to guest processes,
+    /// gossips that immediately, and starts evicting them.
+    pub(in crate::agent) fn reclaim_for_owner(&mut self, context: &Context<'_>) {
+        self.gate.reclaim_for_owner(context.now);
         self.gossip_now(context);
         self.run_eviction(context);
     }
@@ -48,7 +49,7 @@ impl Balancer {
         context: &Context<'_>,
         blocked: bool,
     ) -> Result<(), Failure> {
-        self.gate.blocked.set(blocked).map_err(|error| {
+        self.gate.blocked_flag.set(blocked).map_err(|error| {
             let summary =
                 if blocked { "cannot block guest processes" } else { "cannot unblock guest processes" };
             Failure::new(ExitCode::Failed, summary, error)

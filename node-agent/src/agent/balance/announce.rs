@@ -7,10 +7,10 @@ use policy::gossip::{self, LoadEntry};
 use super::{Action, Balancer, Context};
 
 impl Balancer {
-    /// Returns this node's load entry for gossip, including reservations.
+    /// Returns this node's load as it is gossiped, including the capacity that is reserved for incoming families.
     pub(super) fn own_load_entry(&self, context: &Context<'_>) -> Option<LoadEntry> {
         let load = LoadEntry::from_load(&self.load_with_reservations(context)?);
-        let moves_30s = self.brake.recent_count(context.now, &self.tunables);
+        let moves_30s = self.churn_brake.recent_count(context.now, &self.tunables);
         Some(self.gossip.stamp_own_entry(LoadEntry { moves_30s, ..load }))
     }
 
@@ -27,13 +27,13 @@ impl Balancer {
             // Ignore connect and disconnect actions: agents keep a connection to every member anyway.
             let gossip::Action::Send { to, message } = action else { continue };
             match message.encode() {
-                Ok(bytes) => self.pending_actions.push(Action::Send { to, bytes }),
+                Ok(bytes) => self.pending_actions.push(Action::SendGossip { to, bytes }),
                 Err(error) => tracing::error!("cannot encode this node's load gossip: {error}"),
             }
         }
     }
 
-    /// Sends an urgent gossip round immediately.
+    /// Gossips this node's load now, without waiting for the next round.
     pub(super) fn gossip_now(&mut self, context: &Context<'_>) {
         let now = context.now;
         if let Some(own) = self.own_load_entry(context) {

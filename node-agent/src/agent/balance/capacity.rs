@@ -14,7 +14,7 @@ use rustix::thread::sched_getaffinity;
 
 /// Returns the number of cores in the CPU affinity of PID 1, or its cgroup CPU quota if that is lower.
 #[must_use]
-pub(super) fn cores() -> f64 {
+pub(super) fn usable_cores() -> f64 {
     let cgroup_list = fs::read_to_string("/proc/1/cgroup").unwrap_or_default();
     // The mask in /proc/1/status would also count CPUs that are offline or absent.
     let usable = sched_getaffinity(Some(Pid::INIT)).map(|cpus| cpus.count());
@@ -35,7 +35,7 @@ fn cpu_quota(root: &Path, cgroup_list: &str) -> Option<f64> {
 }
 
 /// Returns the cgroup memory limit and usage of PID 1, in bytes, or `None` if there is no limit.
-pub(super) fn memory() -> Option<(u64, u64)> {
+pub(super) fn cgroup_memory() -> Option<(u64, u64)> {
     read_memory_limit(Path::new(CGROUP_ROOT), &fs::read_to_string("/proc/1/cgroup").ok()?)
 }
 
@@ -97,7 +97,7 @@ fn quota_to_cores(cpu_quota: &str, period: &str) -> Option<f64> {
 /// Returns the number of runnable threads on this machine, excluding the caller. Returns `None` outside the initial PID
 /// namespace, as in a container, where the count would include other nodes.
 pub(super) fn runnable_threads() -> Option<f64> {
-    if !is_whole_machine() {
+    if !is_in_host_pid_namespace() {
         return None;
     }
     let text = fs::read_to_string("/proc/loadavg").ok()?;
@@ -106,7 +106,7 @@ pub(super) fn runnable_threads() -> Option<f64> {
 }
 
 /// Returns whether the agent runs in the initial PID namespace. Elsewhere, kernel statistics also cover other nodes.
-pub(super) fn is_whole_machine() -> bool {
+pub(super) fn is_in_host_pid_namespace() -> bool {
     fs::metadata("/proc/self/ns/pid").is_ok_and(|namespace| namespace.ino() == INIT_PID_NAMESPACE_INODE)
 }
 
@@ -115,7 +115,7 @@ pub(super) fn is_whole_machine() -> bool {
 ///
 /// The fastest of many short runs counts, because other load can only make a core appear slower.
 #[must_use]
-pub(super) fn speed() -> f64 {
+pub(super) fn measure_cpu_speed() -> f64 {
     let mut benchmark = reference::Benchmark::default();
     let (calibration_start, mut best) = (thread_cpu_time(), Duration::MAX);
     while thread_cpu_time().saturating_sub(calibration_start) < CALIBRATION_TIME {
@@ -176,8 +176,8 @@ mod tests {
 
     #[test]
     fn measured_cores_and_speed_are_plausible() {
-        assert!(cores() > 0.0);
-        let speed = speed();
+        assert!(usable_cores() > 0.0);
+        let speed = measure_cpu_speed();
         assert!(speed > reference::SPEED_RANGE.0 && speed < reference::SPEED_RANGE.1, "{speed}");
     }
 }

@@ -80,7 +80,7 @@ impl Context<'_> {
     }
 
     /// Returns whether a family is on its way to this node: a guest warden is waiting for it, or it is coming home.
-    pub(super) fn is_expected(&self, process: &ProcessId) -> bool {
+    pub(super) fn is_arriving(&self, process: &ProcessId) -> bool {
         self.programs.families.guests().any(|family| family.status.process == *process)
             || self.is_moving(process)
     }

@@ -21,7 +21,7 @@ pub(super) struct SchedStats {
 }
 
 impl SchedStats {
-    pub(super) fn since(self, before: SchedStats) -> SchedStats {
+    pub(super) fn delta_since(self, before: SchedStats) -> SchedStats {
         SchedStats {
             run_ns: self.run_ns.saturating_sub(before.run_ns),
             wait_ns: self.wait_ns.saturating_sub(before.wait_ns),
@@ -35,7 +35,7 @@ impl SchedStats {
     pub(super) fn demand(self, elapsed_s: f64) -> f64 {
         // The kernel accounts run-queue time only when the wait ends, and omits some of the time spent throttled by a
         // CPU quota.
-        if self.is_runnable && self.sleeps <= SLEEPS_MAX + self.run_ns / BURST_NS_MIN {
+        if self.is_runnable && self.sleeps <= CPU_BOUND_SLEEPS_MAX + self.run_ns / BURST_NS_MIN {
             return 1.0;
         }
         let (ran_s, waited_s) = (ns_to_seconds(self.run_ns), ns_to_seconds(self.wait_ns));
@@ -50,7 +50,7 @@ pub(super) struct FamilyCounters {
     pub(super) mem_mib: f64,
 }
 
-/// A family's activity during an interval.
+/// A family's CPU use and system call rate between two measurements.
 pub(super) struct Activity {
     /// CPU-seconds used.
     pub(super) ran_s: f64,
@@ -63,7 +63,7 @@ pub(super) struct Activity {
 impl FamilyCounters {
     /// Returns the activity of the last `elapsed_s` seconds, given each thread's earlier statistics and the earlier
     /// call count.
-    pub(super) fn since(
+    pub(super) fn activity_since(
         &self,
         before: impl Fn(u32, SchedStats) -> SchedStats,
         calls: u64,
@@ -72,7 +72,7 @@ impl FamilyCounters {
         let (mut ran_s, mut demand, mut timeslices) = (0.0, 0.0, 0);
         for (thread, stats) in &self.threads {
             let is_whole_process = thread & WHOLE_PROCESS_FLAG != 0;
-            let since = stats.since(before(*thread, *stats));
+            let since = stats.delta_since(before(*thread, *stats));
             let ran_since_s = ns_to_seconds(since.run_ns);
             // Cap a thread's run time: if it was previously counted as part of its whole process, its total is not all
             // from this interval.
@@ -94,7 +94,7 @@ pub(super) fn read_counters(family: &MeteredFamily, last: &BTreeMap<u32, SchedSt
     for pid in &family.pids {
         let mut tids =
             if has_one_thread(*pid) { vec![*pid] } else { procfs::threads(*pid).unwrap_or_default() };
-        if tids.len() > THREADS_MAX {
+        if tids.len() > MEASURED_THREADS_MAX {
             tids.clear();
         }
         let previous_len = counters.threads.len();
@@ -110,7 +110,7 @@ pub(super) fn read_counters(family: &MeteredFamily, last: &BTreeMap<u32, SchedSt
         }
         counters.mem_mib += resident_mib(*pid).unwrap_or(0.0);
         if family.calls_per_s.is_none() {
-            counters.calls += reads_and_writes(*pid).unwrap_or(0);
+            counters.calls += read_io_call_count(*pid).unwrap_or(0);
         }
     }
     counters
@@ -142,7 +142,7 @@ fn resident_mib(pid: u32) -> Option<f64> {
     Some(f64::from(pages) / PAGES_PER_MIB)
 }
 
-fn reads_and_writes(pid: u32) -> Option<u64> {
+fn read_io_call_count(pid: u32) -> Option<u64> {
     let text = read_small_file(&format!("/proc/{pid}/io"))?;
     let number =
         |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok());
@@ -162,13 +162,13 @@ fn to_f64(count: u64) -> f64 {
 const TIMESLICES_PER_CPU_S: f64 = 1000.0;
 
 /// A runnable thread counts as CPU-bound if it slept at most this often between two measurements.
-const SLEEPS_MAX: u64 = 3;
+const CPU_BOUND_SLEEPS_MAX: u64 = 3;
 
-/// A CPU-bound thread may sleep once more for each burst of this much CPU time, in nanoseconds.
+/// A thread still counts as CPU-bound if it sleeps one additional time for each this many nanoseconds of CPU time.
 const BURST_NS_MIN: u64 = 2_000_000;
 
 /// Maximum number of threads per process that are measured individually.
-const THREADS_MAX: usize = 64;
+const MEASURED_THREADS_MAX: usize = 64;
 
 /// Flag on a PID that marks an entry for a whole process rather than a thread. No real PID has this bit.
 pub(super) const WHOLE_PROCESS_FLAG: u32 = 1 << 31;

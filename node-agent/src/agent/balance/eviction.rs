@@ -17,7 +17,8 @@ use super::{Balancer, Context};
 use crate::agent::programs::families::Families;
 
 impl Balancer {
-    /// Migrates processes away, a few at a time, while this node is draining or reclaimed by its owner.
+    /// Migrates processes away, a few at a time, while this node is being drained or its owner has taken the machine
+    /// back.
     pub(super) fn run_eviction(&mut self, context: &Context<'_>) {
         let (now, name) = (context.now, &context.me.name);
         let has_guests = context.programs.families.guests().next().is_some();
@@ -71,13 +72,9 @@ impl Balancer {
                     // For its own processes this node knows the allowed targets; for a guest process, its home filters
                     // them.
                     let is_own = usage.process.home == context.me.id;
-                    let is_allowed_target =
-                        |node: &&NodeLoad| !is_own || context.may_run_on(&usage.process, node.node);
-                    let targets = eviction_targets(
-                        nodes.iter().filter(is_allowed_target),
-                        Some(to),
-                        tunables.max_attempts,
-                    );
+                    let allowed =
+                        nodes.iter().filter(|node| !is_own || context.may_run_on(&usage.process, node.node));
+                    let targets = eviction_targets(allowed, Some(to), tunables.max_attempts);
                     let (source, benefit_min_s) = (LoadEntry::from_load(&local_load), tunables.benefit_min_s);
                     let request = RebalanceRequest { usage, cause, source, benefit_min_s, targets };
                     self.submit_request(context, request);
@@ -114,7 +111,8 @@ fn set_guests_throttled(families: &Families, throttle: bool) {
     }
 }
 
-/// Returns the nodes to ask: `first`, followed by all other open nodes in case the process may not run on `first`.
+/// Returns up to `count` nodes to ask for capacity: `first`, followed by the nodes that accept guest processes, least
+/// loaded first. They are the fallback if the process may not run on `first`.
 pub(super) fn eviction_targets<'a>(
     nodes: impl Iterator<Item = &'a NodeLoad>,
     first: Option<NodeNumber>,

@@ -23,21 +23,15 @@ impl Balancer {
         let Some(source) = location.ok().and_then(|location| self.load_of(context, location)) else {
             return Vec::new();
         };
-        let tunables = &self.tunables;
+        let Balancer { tunables, round_trips, .. } = self;
         let family = usage.as_process(0, &tracked.migration_history, true);
         let members =
             context.peers.members.iter().map(|member| member.id).chain([context.me.id]).map(node_number);
         let others = members.filter(|node| *node != source.node);
         let gain = |node: NodeNumber| {
             let target = self.load_of(context, node)?.snap_speed_to(&source);
-            let estimate = migration::estimate(
-                &family,
-                &source,
-                &target,
-                &self.round_trips,
-                tunables.benefit_min_s,
-                tunables,
-            );
+            let estimate =
+                migration::estimate(&family, &source, &target, round_trips, tunables.benefit_min_s, tunables);
             let gain = Gain { saves_s: estimate.benefit_s, needed_s: estimate.threshold_s };
             Some((context.peers.name_of_number(node), gain))
         };

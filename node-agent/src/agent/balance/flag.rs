@@ -1,4 +1,5 @@
-//! Flags that survive an agent restart: whether this node is blocked, reclaimed or draining.
+//! Flags that survive an agent restart: whether this node is closed by `homing block`, `homing reclaim` or `homing
+//! drain`.
 
 use std::fs;
 use std::io;

@@ -9,46 +9,46 @@ use protocol::view::Closed;
 
 use super::BalancingOptions;
 use super::flag::PersistentFlag;
-use super::owner_activity::ActivityMonitor;
+use super::owner_activity::OwnerActivityMonitor;
 
 /// The conditions that can close this node to guest processes.
 #[derive(Debug)]
 pub(super) struct AdmissionGate {
     /// Whether automatic load balancing is enabled on this node.
     pub(super) balancing_enabled: bool,
-    owner: OwnerDetector,
+    owner_detector: OwnerDetector,
     owner_active: bool,
-    activity_monitor: ActivityMonitor,
-    /// Set while guest processes are blocked.
-    pub(super) blocked: PersistentFlag,
-    /// Set when the owner has reclaimed this node.
-    reclaim: PersistentFlag,
+    activity_monitor: OwnerActivityMonitor,
+    /// Set while `homing block` keeps new guest processes away from this node.
+    pub(super) blocked_flag: PersistentFlag,
+    /// Set when the machine's owner has taken it back from guest processes with `homing reclaim`.
+    reclaim_flag: PersistentFlag,
     /// Set if the node was draining in the last known replicated state.
-    drain: PersistentFlag,
+    drain_flag: PersistentFlag,
 }
 
 impl AdmissionGate {
     /// Restores the state that the previous agent saved.
     pub(super) fn new(options: BalancingOptions, dirs: &Dirs) -> AdmissionGate {
-        let mut owner = OwnerDetector::default();
-        let reclaim = PersistentFlag::load(dirs.flag_file("reclaimed"));
-        let is_reclaimed = reclaim.was_set_within(owner::EVICTION_TIMEOUT);
+        let mut owner_detector = OwnerDetector::default();
+        let reclaim_flag = PersistentFlag::load(dirs.flag_file("reclaimed"));
+        let is_reclaimed = reclaim_flag.was_set_within(owner::EVICTION_TIMEOUT);
         let activity = OwnerActivity { reclaim: is_reclaimed, ..OwnerActivity::default() };
-        let owner_active = owner.step(activity, Duration::ZERO);
+        let owner_active = owner_detector.step(activity, Duration::ZERO);
         AdmissionGate {
             balancing_enabled: options.enabled,
-            owner,
+            owner_detector,
             owner_active,
-            activity_monitor: ActivityMonitor::new(options.owners),
-            blocked: PersistentFlag::load(dirs.flag_file("blocked")),
-            reclaim,
-            drain: PersistentFlag::load(dirs.flag_file("drained")),
+            activity_monitor: OwnerActivityMonitor::new(options.owners),
+            blocked_flag: PersistentFlag::load(dirs.flag_file("blocked")),
+            reclaim_flag,
+            drain_flag: PersistentFlag::load(dirs.flag_file("drained")),
         }
     }
 
     /// Persists whether this node is being drained.
     pub(super) fn persist_drain(&mut self, is_draining: bool) {
-        if let Err(error) = self.drain.set(is_draining) {
+        if let Err(error) = self.drain_flag.set(is_draining) {
             tracing::warn!(%error, "cannot save this node's drain state; it will be lost if the agent restarts");
         }
     }
@@ -58,8 +58,8 @@ impl AdmissionGate {
     /// drain flag saved by the previous agent also counts.
     pub(super) fn admission_state(&self, is_draining: bool, is_current: bool) -> AdmissionState {
         AdmissionState {
-            draining: is_draining || self.drain.is_set() && !is_current,
-            blocked: !self.balancing_enabled || self.blocked.is_set(),
+            draining: is_draining || self.drain_flag.is_set() && !is_current,
+            blocked: !self.balancing_enabled || self.blocked_flag.is_set(),
             owner_active: self.owner_active,
         }
     }
@@ -69,28 +69,29 @@ impl AdmissionGate {
         match admission {
             admission if admission.draining => Some(Closed::Drained),
             admission if admission.owner_active => Some(Closed::Reclaimed),
-            _ => self.blocked.is_set().then_some(Closed::Blocked),
+            _ => self.blocked_flag.is_set().then_some(Closed::Blocked),
         }
     }
 
-    /// Marks this machine as reclaimed by its owner.
-    pub(super) fn reclaim(&mut self, now: Duration) {
-        self.owner_active = self.owner.step(OwnerActivity { reclaim: true, ..OwnerActivity::default() }, now);
+    /// Records that the machine's owner has taken it back, which closes it to guest processes for a while.
+    pub(super) fn reclaim_for_owner(&mut self, now: Duration) {
+        self.owner_active =
+            self.owner_detector.step(OwnerActivity { reclaim: true, ..OwnerActivity::default() }, now);
         // Recreate the flag file, because its modification time matters.
-        if let Err(error) = self.reclaim.set(false).and_then(|()| self.reclaim.set(true)) {
+        if let Err(error) = self.reclaim_flag.set(false).and_then(|()| self.reclaim_flag.set(true)) {
             tracing::warn!(%error, "cannot save that this node was reclaimed; this will be lost if the agent restarts");
         }
     }
 
-    /// Checks whether the owner is active. `has_guests` is whether guest processes still have to leave. Processes for
-    /// which `is_excluded` returns true do not count as owner activity.
+    /// Checks whether the machine's owner is using it. `has_guests` is whether guest processes still have to leave.
+    /// Processes for which `is_excluded` returns true do not count as the owner's activity.
     pub(super) fn poll_owner(&mut self, now: Duration, has_guests: bool, is_excluded: impl Fn(u32) -> bool) {
         let evicting = self.owner_active && has_guests;
         let activity = self.activity_monitor.poll(now, is_excluded);
-        self.owner_active = self.owner.step(OwnerActivity { evicting, ..activity }, now);
+        self.owner_active = self.owner_detector.step(OwnerActivity { evicting, ..activity }, now);
         if !self.owner_active {
             // A failure is harmless: removal is retried on every poll, and the flag soon expires.
-            let _ = self.reclaim.set(false);
+            let _ = self.reclaim_flag.set(false);
         }
     }
 }
@@ -112,9 +113,9 @@ mod tests {
             (closed_reason(&first, false), closed_reason(&first, true)),
             (None, Some(Closed::Drained))
         );
-        first.blocked.set(true).unwrap();
+        first.blocked_flag.set(true).unwrap();
         assert_eq!(closed_reason(&gate(), false), Some(Closed::Blocked));
-        first.reclaim(Duration::ZERO);
+        first.reclaim_for_owner(Duration::ZERO);
         assert_eq!(closed_reason(&gate(), false), Some(Closed::Reclaimed));
         first.persist_drain(true);
         assert!(

@@ -9,7 +9,7 @@ use machine::config::{read_json, write_json};
 use policy::balance::profile::{Profiles, Run};
 use protocol::balance::FamilyUsage;
 
-/// Program profiles and the file in which they are saved.
+/// The CPU time, memory and call rate of each program's recent runs, and the file in which they are saved.
 #[derive(Debug)]
 pub(super) struct ProfileStore {
     profiles: Profiles,
@@ -32,7 +32,7 @@ impl ProfileStore {
     /// Records a finished run of `program` with its last observed usage.
     pub(super) fn record_run(&mut self, program: &str, last: &FamilyUsage) {
         let FamilyUsage { age_s, calls_per_cpu_s, mem_mib, .. } = *last;
-        if mem_mib > MEM_MAX_MIB {
+        if mem_mib > PLAUSIBLE_MEMORY_MAX_MIB {
             return;
         }
         self.profiles.record_run(program, Run { cpu_s: age_s, calls_per_cpu_s, mem_mib });
@@ -89,7 +89,7 @@ fn looks_like_a_file(argument: &[u8]) -> bool {
 }
 
 /// Plausibility limit for the memory size that a guest reports, in MiB.
-const MEM_MAX_MIB: f64 = 1e8;
+const PLAUSIBLE_MEMORY_MAX_MIB: f64 = 1e8;
 
 /// Minimum interval between two writes of the file.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);

@@ -20,7 +20,7 @@ pub(super) struct Measurement {
     pub(super) demand: f64,
     /// CPU-seconds used, including on earlier nodes.
     pub(super) age_s: f64,
-    /// CPU-seconds demanded on this node, whether the family ran or waited for a core.
+    /// CPU-seconds that the family has spent on this node running or waiting for a core.
     pub(super) demanded_s: f64,
     pub(super) mem_mib: f64,
     /// CPU actually used, in CPU-seconds per second.
@@ -45,7 +45,7 @@ impl Measurement {
     }
 }
 
-/// A family to be measured.
+/// A family whose CPU demand and memory the [`Meter`] is to measure, with what is already known about it.
 #[derive(Clone, Debug)]
 pub(super) struct MeteredFamily {
     pub(super) process: ProcessId,
@@ -75,7 +75,7 @@ struct LastSample {
     first_sampled_at: Duration,
     threads: BTreeMap<u32, SchedStats>,
     calls: u64,
-    /// Whether there is an earlier sample or a reported usage to smooth against.
+    /// Whether an earlier measurement exists, from this node or the previous one, with which the next can be averaged.
     has_baseline: bool,
     /// CPU demand that the previous node reported.
     reported_demand: f64,
@@ -88,14 +88,14 @@ impl Meter {
         for family in families {
             match self.0.get_mut(&family.process) {
                 Some(sample) => sample.update(now, family),
-                None => drop(self.0.insert(family.process, LastSample::first(now, family))),
+                None => drop(self.0.insert(family.process, LastSample::for_new_family(now, family))),
             }
         }
         self.0.retain(|_, sample| sample.sampled_at == now);
     }
 
     /// Forgets a family that has left, so that it does not count until the next measurement.
-    pub(super) fn forget(&mut self, process: &ProcessId) {
+    pub(super) fn remove_family(&mut self, process: &ProcessId) {
         self.0.remove(process);
     }
 
@@ -108,17 +108,17 @@ impl Meter {
     }
 
     /// Returns the total CPU demand of all families, in cores.
-    pub(super) fn demand(&self) -> f64 {
+    pub(super) fn total_demand(&self) -> f64 {
         self.0.values().map(|sample| sample.measurement.demand).sum()
     }
 }
 
 impl LastSample {
-    fn first(now: Duration, family: &MeteredFamily) -> LastSample {
+    fn for_new_family(now: Duration, family: &MeteredFamily) -> LastSample {
         let counters = read_counters(family, &BTreeMap::new());
         let lifetime_s = family.lifetime.map_or(0.0, |lifetime| lifetime.as_secs_f64());
         let since_start = (lifetime_s >= LIFETIME_MIN_S)
-            .then(|| counters.since(|_, _| SchedStats::default(), 0, lifetime_s));
+            .then(|| counters.activity_since(|_, _| SchedStats::default(), 0, lifetime_s));
         // A guest process that arrives without reported usage was moved by a user, so it is probably not about to exit.
         let age_s = if family.calls_per_s.is_some() { MANUAL_MOVE_AGE_S } else { 0.0 };
         let reported = family.reported.unwrap_or_else(|| Measurement::from_report(0.0, age_s));
@@ -168,7 +168,8 @@ impl LastSample {
             let baseline = if thread & WHOLE_PROCESS_FLAG != 0 { times } else { SchedStats::default() };
             self.threads.get(&thread).copied().unwrap_or(baseline)
         };
-        let Activity { ran_s, mut demand, calls_per_s } = counters.since(before, self.calls, elapsed_s);
+        let Activity { ran_s, mut demand, calls_per_s } =
+            counters.activity_since(before, self.calls, elapsed_s);
         let FamilyCounters { threads, calls, mem_mib } = counters;
         let calls_per_s = family.calls_per_s.unwrap_or(calls_per_s);
         if family.calls_per_s.is_some() {
@@ -217,7 +218,8 @@ const SMOOTHING_TIME_S: f64 = 2.0;
 /// CPU-seconds that a family is assumed to have used before a user moved it here.
 const MANUAL_MOVE_AGE_S: f64 = 1.0;
 
-/// Maximum wait per forwarded call, in seconds, that is attributed to forwarding rather than to the call itself.
+/// Longest time, in seconds, that one forwarded system call is assumed to spend on the network. Any longer wait would
+/// also occur at home.
 const CALL_WAIT_MAX_S: f64 = 0.01;
 
 /// Lower bound on CPU use when computing rates per CPU-second, which are meaningless below it.

@@ -72,7 +72,7 @@ pub struct BalancingOptions {
     pub speed: Option<f64>,
     /// Whether the node shares its machine with other nodes, so that machine-wide load figures do not apply to it.
     pub shares_machine: bool,
-    /// UIDs of the users whose activity on this machine reclaims it automatically.
+    /// UIDs of the machine's owners. While one of them is using it, guest processes are evicted.
     pub owners: Vec<u32>,
 }
 
@@ -96,22 +96,22 @@ pub(super) enum BalancerMessage {
     /// The reply to a capacity request, or `None` if the node did not reply.
     CapacityReplied { process: ProcessId, reply: Option<CapacityReply> },
     /// Home's decision on where a guest process of this node goes, or `None` if it stays.
-    Decided { process: ProcessId, to: Option<NodeNumber> },
+    TargetDecided { process: ProcessId, to: Option<NodeNumber> },
 }
 
 /// An action that the agent performs for the balancer, which itself sends no messages and starts no migrations.
 #[derive(Debug)]
 pub(super) enum Action {
-    /// Send a datagram to these members.
-    Send { to: Vec<NodeNumber>, bytes: Vec<u8> },
-    /// Send a rebalance request to the home of a guest process. The reply arrives as [`BalancerMessage::Decided`].
+    /// Send an encoded load gossip message to these members, as a datagram.
+    SendGossip { to: Vec<NodeNumber>, bytes: Vec<u8> },
+    /// Send a rebalance request to the home of a guest process. The reply arrives as [`BalancerMessage::TargetDecided`].
     RequestRebalance(Box<RebalanceRequest>),
     /// Ask a node for capacity. The reply arrives as [`BalancerMessage::CapacityReplied`].
     RequestCapacity { node: NodeId, request: Box<CapacityRequest> },
     /// Migrate a family if that is allowed, and report the result to [`Balancer::finish_negotiation`].
-    Move { negotiation: Box<Negotiation>, decision: Box<Decision> },
+    StartMigration { negotiation: Box<Negotiation>, decision: Box<Decision> },
     /// Bring a family home, so that its processes can leave one by one.
-    Split { process: ProcessId, reason: String },
+    BringHomeToSplit { process: ProcessId, reason: String },
     /// Add an entry to the event log, about process `pid` if given and otherwise about this node.
     LogEvent { pid: Option<u32>, text: String },
 }
@@ -132,19 +132,20 @@ pub(super) struct Balancer {
     next_wakeup: Duration,
     tracked_families: BTreeMap<ProcessId, TrackedFamily>,
     /// Groups of local processes that share memory, keyed by the oldest one, which represents the group.
-    sharers: BTreeMap<u32, Vec<u32>>,
-    /// Families that are about to leave this node, with the time of the request.
+    memory_sharers: BTreeMap<u32, Vec<u32>>,
+    /// Families for which this node has requested a migration to another node, with the time of the request.
     leaving: BTreeMap<ProcessId, Duration>,
     sent_load: SentLoad,
-    brake: ChurnBrake,
+    churn_brake: ChurnBrake,
     reservations: Reservations,
-    arrivals: BTreeMap<ProcessId, Arrival>,
-    /// Direct-channel peers of each guest family, busiest first. All other traffic goes through its home and counts as
-    /// calls.
+    arrivals: BTreeMap<ProcessId, ExpectedArrival>,
+    /// For each guest family, the nodes at the other ends of its direct channels, busiest first. All other traffic goes
+    /// through its home and counts as forwarded calls.
     channel_peers: BTreeMap<ProcessId, Vec<policy::balance::Peer>>,
     negotiations: BTreeMap<ProcessId, Negotiation>,
     eviction: Option<(Cause, Eviction)>,
-    /// Whether guest processes are throttled; `None` until this agent has first set that.
+    /// Whether guest processes get almost no CPU time because the machine's owner is using it; `None` until this agent
+    /// has first set their priority.
     guests_throttled: Option<bool>,
     /// Whether the end of the current eviction has been logged.
     eviction_end_logged: bool,
@@ -169,21 +170,21 @@ struct TrackedFamily {
     last_usage: Option<FamilyUsage>,
     /// Rate at which the family dirtied memory during its last migration, in MiB/s.
     dirty_mib_s: f64,
-    /// Key of the family's program in the profile store.
+    /// Hash that identifies the family's program in the [`ProfileStore`] of earlier runs.
     program: Option<String>,
     /// The command name at the time `program` was determined; `exec` changes it.
     command: String,
     /// CPU-seconds that the family has used at home.
-    home_cpu_s: f64,
+    cpu_s_at_home: f64,
     /// Whether the process shared memory with other processes when it was last at home.
-    has_sharers: bool,
-    /// The family is not brought home to be split before this time.
+    shares_memory: bool,
+    /// Earliest time at which the family may again be brought home so that its processes can migrate separately.
     no_split_until: Duration,
 }
 
 /// A family for which this node has reserved capacity.
 #[derive(Debug)]
-struct Arrival {
+struct ExpectedArrival {
     reported: Measurement,
     dirty_mib_s: f64,
     migration_history: MigrationHistory,
@@ -208,10 +209,10 @@ impl Balancer {
             fast_poll_until: Duration::ZERO,
             next_wakeup: Duration::ZERO,
             tracked_families: BTreeMap::new(),
-            sharers: BTreeMap::new(),
+            memory_sharers: BTreeMap::new(),
             leaving: BTreeMap::new(),
             sent_load: SentLoad::default(),
-            brake: ChurnBrake::default(),
+            churn_brake: ChurnBrake::default(),
             reservations: Reservations::default(),
             arrivals: BTreeMap::new(),
             channel_peers: BTreeMap::new(),
@@ -226,7 +227,7 @@ impl Balancer {
     }
 
     /// Returns when [`Balancer::tick`] is next due, relative to the start of the agent.
-    pub(super) fn next_due(&self) -> Duration {
+    pub(super) fn next_tick_due(&self) -> Duration {
         self.next_wakeup
     }
 
@@ -235,16 +236,17 @@ impl Balancer {
         now >= self.next_poll
     }
 
-    /// Polls more often for a short time, because most programs start their workers right away.
-    pub(super) fn expect_workers(&mut self, now: Duration) {
+    /// Makes the balancer check for migrations more often for a short time after a program has started, because most
+    /// programs start their worker processes right away.
+    pub(super) fn start_fast_polling(&mut self, now: Duration) {
         self.fast_poll_until = now + FAST_POLL_DURATION;
         self.next_poll = self.next_poll.min(now + FAST_POLL_INTERVAL);
         self.next_wakeup = self.next_wakeup.min(self.next_poll);
     }
 
-    /// Replaces the machine's cores and memory by what this node may use of them.
-    pub(super) fn apply_capacity(&self, sample: &mut NodeSample) {
-        self.own_load.apply_capacity(sample);
+    /// Replaces the machine's cores and memory in `sample` by what this node's cgroup limits and options allow.
+    pub(super) fn limit_to_own_capacity(&self, sample: &mut NodeSample) {
+        self.own_load.limit_to_own_capacity(sample);
     }
 
     /// Returns whether automatic load balancing is enabled on this node.

@@ -24,10 +24,10 @@ use crate::mover::limits::has_current_wardens;
 #[derive(Debug)]
 pub(in crate::agent) struct Negotiation {
     request: RebalanceRequest,
-    /// Search over the request's candidate targets.
+    /// The candidate targets that have yet to be asked for capacity.
     search: TargetSearch<LoadEntry>,
     /// The target that is currently being asked.
-    current_query: Option<TargetQuery<LoadEntry>>,
+    pending_query: Option<TargetQuery<LoadEntry>>,
     /// Channel on which the guest waits for the decision.
     reply: Option<oneshot::Sender<PeerResponse>>,
 }
@@ -39,7 +39,7 @@ impl Negotiation {
 
     /// Returns the family's usage if `node` is currently being asked for capacity.
     pub(super) fn usage_if_querying(&self, node: NodeNumber) -> Option<&FamilyUsage> {
-        self.current_query.filter(|sent_query| sent_query.node.node == node.0).map(|_| &self.request.usage)
+        self.pending_query.filter(|sent_query| sent_query.node.node == node.0).map(|_| &self.request.usage)
     }
 }
 
@@ -57,7 +57,7 @@ impl Balancer {
         let tunables = self.tunables;
         let negotiation = |mut request: RebalanceRequest| {
             let search = TargetSearch::new(std::mem::take(&mut request.targets), tunables.max_attempts);
-            Negotiation { request, search, current_query: None, reply }
+            Negotiation { request, search, pending_query: None, reply }
         };
         let is_valid = request.usage.is_valid() && context.is_hosted_by(from, &process);
         if !is_valid || !self.may_migrate(context, &process, request.cause) {
@@ -104,8 +104,8 @@ impl Balancer {
     fn query_next_target(&mut self, context: &Context<'_>, process: ProcessId) {
         let now = context.now;
         let Some(mut negotiation) = self.negotiations.remove(&process) else { return };
-        negotiation.current_query = negotiation.search.next_query();
-        let Some(sent_query) = negotiation.current_query else {
+        negotiation.pending_query = negotiation.search.next_query();
+        let Some(sent_query) = negotiation.pending_query else {
             return self.finish_negotiation(negotiation, None, now);
         };
         let RebalanceRequest { usage, cause, source, benefit_min_s, .. } = negotiation.request.clone();
@@ -133,7 +133,7 @@ impl Balancer {
         reply: Option<CapacityReply>,
     ) {
         let now = context.now;
-        let query = self.negotiations.get(&process).and_then(|negotiation| negotiation.current_query);
+        let query = self.negotiations.get(&process).and_then(|negotiation| negotiation.pending_query);
         let Some(to) = query.map(|sent_query| NodeNumber(sent_query.node.node)) else { return };
         let Some(reply) = reply.filter(|reply| reply.load.node == to.0) else {
             return self.query_next_target(context, process);
@@ -143,7 +143,7 @@ impl Balancer {
             Ok(target_estimate) => target_estimate,
             Err(refusal) => {
                 if refusal == Refusal::NotWorthIt {
-                    self.record_actual_load(process, &reply.load);
+                    self.record_busier_target(process, &reply.load);
                 }
                 return self.query_next_target(context, process);
             }
@@ -155,14 +155,14 @@ impl Balancer {
         let Some(decision) = decision.map(Box::new) else {
             return self.finish_negotiation(negotiation, None, now);
         };
-        self.pending_actions.push(Action::Move { negotiation: Box::new(negotiation), decision });
+        self.pending_actions.push(Action::StartMigration { negotiation: Box::new(negotiation), decision });
     }
 
-    /// Records that the queried target is busier than assumed. A new program may still go there if the other targets
-    /// are no better.
-    fn record_actual_load(&mut self, process: ProcessId, actual_load: &LoadEntry) {
+    /// Records that a target refused a new program because it is busier than gossip said. It is asked again if the
+    /// other targets are no better.
+    fn record_busier_target(&mut self, process: ProcessId, actual_load: &LoadEntry) {
         let Balancer { negotiations, tunables, round_trips, .. } = self;
-        let Some(Negotiation { request, search, current_query: Some(sent_query), .. }) =
+        let Some(Negotiation { request, search, pending_query: Some(sent_query), .. }) =
             negotiations.get_mut(&process)
         else {
             return;
@@ -201,7 +201,7 @@ impl Balancer {
         cause: Cause,
     ) -> bool {
         let is_away = context.is_away(process);
-        let mut sharers = self.sharers.get(&process.pid).into_iter().flatten();
+        let mut sharers = self.memory_sharers.get(&process.pid).into_iter().flatten();
         let is_pinned = context.programs.is_pinned(process)
             || sharers.any(|pid| context.programs.is_process_pinned(*pid));
         // A process that has exited is no longer managed, but its family may still be running away from home.
@@ -232,14 +232,15 @@ fn replace_unusable_targets(
     targets.extend(replacements);
 }
 
-/// Builds the decision from the figures of both nodes. Returns `None` if they are invalid.
+/// Builds the record of a migration decision from the loads and estimates of source and target. Returns `None` if a
+/// load is invalid.
 fn build_decision(
     negotiation: &Negotiation,
     reply: &CapacityReply,
     target_estimate: Estimate,
 ) -> Option<Decision> {
     let summarize = |entry: &LoadEntry| entry.load().ok().map(|load| LoadSummary::from(&load));
-    let TargetQuery { node: target, source_estimate, .. } = negotiation.current_query?;
+    let TargetQuery { node: target, source_estimate, .. } = negotiation.pending_query?;
     Some(Decision {
         process: u64::from(negotiation.request.usage.process.pid),
         cause: negotiation.request.cause,

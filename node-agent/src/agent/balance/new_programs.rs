@@ -51,17 +51,17 @@ impl Balancer {
         (!targets.is_empty()).then_some(RebalanceRequest { usage, cause, source, benefit_min_s, targets })
     }
 
-    /// Returns whether a family started on this node, is CPU-bound, is too young for a regular migration, and may be
-    /// moved.
+    /// Returns whether a family may be placed on another node as a new program: it started here, is CPU-bound, is too
+    /// young for a regular migration, and may be moved.
     fn is_placement_candidate(&self, context: &Context<'_>, usage: &FamilyUsage) -> bool {
         let now = context.now;
         let tunables = &self.tunables;
         let tracked = self.tracked_families.get(&usage.process);
         usage.process.home == context.me.id
             && usage.age_s < tunables.age_min_s
-            && usage.demand >= DEMAND_MIN
+            && usage.demand >= CPU_DEMAND_MIN
             && tracked.is_some_and(|tracked| tracked.migration_history.may_leave(Cause::Start, now, tunables))
-            && self.repays_migration(context, usage)
+            && self.is_worth_migrating(context, usage)
             && self.may_request_migration(context, &usage.process, Cause::Start)
             && self.has_execed(context, usage.process.pid)
     }
@@ -75,4 +75,4 @@ impl Balancer {
 }
 
 /// Minimum CPU demand, in cores, for a new program to be placed elsewhere.
-const DEMAND_MIN: f64 = 0.5;
+const CPU_DEMAND_MIN: f64 = 0.5;

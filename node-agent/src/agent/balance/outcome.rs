@@ -10,7 +10,7 @@ use protocol::control::MoveReport;
 use transport::ProcessId;
 
 use super::{Balancer, Context, mib};
-use crate::agent::moves::failure_line;
+use crate::agent::moves::format_failure_line;
 
 impl Balancer {
     /// Handles the completed migration of a process of this home, whether automatic or requested by a user.
@@ -29,7 +29,7 @@ impl Balancer {
             self.tracked_family(process).dirty_mib_s = mib(report.dirty_rate);
         }
         if from == context.me.name {
-            self.meter.forget(&process);
+            self.meter.remove_family(&process);
         }
         if is_manual {
             // After a manual move, the history of automatic migrations no longer applies.
@@ -40,7 +40,7 @@ impl Balancer {
         let Ok(from) = context.peers.id_of(from) else { return };
         self.tracked_family(process).migration_history.record_migration(node_number(from), now);
         if from == context.me.id {
-            self.brake.record_migration(now);
+            self.churn_brake.record_migration(now);
             // A migration slot has become free, and the next poll may be half a second away.
             self.request_migrations(context);
         }
@@ -71,7 +71,7 @@ impl Balancer {
         let already_logged = is_unmovable && std::mem::replace(&mut tracked.was_refused, true);
         // Log nothing for a process that has exited.
         if !already_logged && failure.code != ExitCode::NotFound {
-            let text = format!("{} was not migrated: {}", process.pid, failure_line(failure));
+            let text = format!("{} was not migrated: {}", process.pid, format_failure_line(failure));
             self.log_event(Some(process.pid), text);
         }
     }

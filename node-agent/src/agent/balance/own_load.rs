@@ -7,7 +7,7 @@ use policy::balance::memory_relief::MemoryPressure;
 use policy::balance::{NodeLoad, NodeNumber};
 use protocol::peer::NodeSample;
 
-use super::pressure::PressureGauge;
+use super::pressure::MemoryPressureMeter;
 use super::{BalancingOptions, capacity, mib};
 
 /// The latest measurement of this node's load and capacity.
@@ -27,7 +27,7 @@ pub(super) struct OwnLoad {
     /// Memory limit and usage of the node's cgroup, in bytes.
     memory: Option<(u64, u64)>,
     measured_at: Option<Duration>,
-    pressure_gauge: PressureGauge,
+    pressure_meter: MemoryPressureMeter,
     pub(super) pressure: MemoryPressure,
 }
 
@@ -42,19 +42,19 @@ impl OwnLoad {
             _ => {
                 let speed = Arc::clone(&speed);
                 // The benchmark takes a while, so run it off the agent's thread.
-                std::thread::spawn(move || speed.set(capacity::speed()));
+                std::thread::spawn(move || speed.set(capacity::measure_cpu_speed()));
             }
         }
         OwnLoad {
             speed,
             configured_cores: options.cores,
             shares_machine: options.shares_machine,
-            cores: options.cores.unwrap_or_else(capacity::cores),
+            cores: options.cores.unwrap_or_else(capacity::usable_cores),
             background_demand: 0.0,
             forwarded_call_cores: 0.0,
-            memory: capacity::memory(),
+            memory: capacity::cgroup_memory(),
             measured_at: None,
-            pressure_gauge: PressureGauge::default(),
+            pressure_meter: MemoryPressureMeter::default(),
             pressure: MemoryPressure::default(),
         }
     }
@@ -69,13 +69,13 @@ impl OwnLoad {
         self.forwarded_call_cores = forwarded_call_cores;
         if !self.shares_machine {
             let others = capacity::runnable_threads().map_or(0.0, |all| (all - demand).max(0.0));
-            self.background_demand += BACKGROUND_WEIGHT * (others - self.background_demand);
-            if capacity::is_whole_machine() {
-                self.pressure = self.pressure_gauge.read_pressure(now);
+            self.background_demand += BACKGROUND_SMOOTHING_WEIGHT * (others - self.background_demand);
+            if capacity::is_in_host_pid_namespace() {
+                self.pressure = self.pressure_meter.read_pressure(now);
             }
         }
-        self.memory = capacity::memory();
-        self.cores = self.configured_cores.unwrap_or_else(capacity::cores);
+        self.memory = capacity::cgroup_memory();
+        self.cores = self.configured_cores.unwrap_or_else(capacity::usable_cores);
         self.measured_at = Some(now);
     }
 
@@ -88,8 +88,8 @@ impl OwnLoad {
         load.with_load(demand + self.background_demand.max(self.forwarded_call_cores), mib(used_bytes)).ok()
     }
 
-    /// Replaces the machine's cores and memory by what this node may use of them.
-    pub(super) fn apply_capacity(&self, sample: &mut NodeSample) {
+    /// Replaces the machine's cores and memory in `sample` by what this node's cgroup limits and options allow.
+    pub(super) fn limit_to_own_capacity(&self, sample: &mut NodeSample) {
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "small and positive")]
         let cores = self.cores.ceil() as u32;
         sample.cpus = cores;
@@ -109,7 +109,7 @@ const MEASURE_INTERVAL: Duration = Duration::from_millis(900);
 
 /// Weight of the latest sample in the moving average of the background demand. Each sample is instantaneous, and so
 /// noisy.
-const BACKGROUND_WEIGHT: f64 = 0.2;
+const BACKGROUND_SMOOTHING_WEIGHT: f64 = 0.2;
 
 #[cfg(test)]
 mod tests {

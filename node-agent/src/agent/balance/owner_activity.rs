@@ -10,18 +10,18 @@ use policy::balance::owner::OwnerActivity;
 
 /// Monitors the activity of a set of users.
 #[derive(Debug, Default)]
-pub(super) struct ActivityMonitor {
+pub(super) struct OwnerActivityMonitor {
     owners: Vec<u32>,
     last_poll: Option<Duration>,
     /// CPU time of each of the owners' processes at the last poll, in clock ticks.
-    ticks: HashMap<u32, u64>,
+    cpu_ticks_by_pid: HashMap<u32, u64>,
     activity: OwnerActivity,
 }
 
-impl ActivityMonitor {
+impl OwnerActivityMonitor {
     /// Creates a monitor for these UIDs. If there are none, nothing is scanned.
-    pub(super) fn new(owners: Vec<u32>) -> ActivityMonitor {
-        ActivityMonitor { owners, ..ActivityMonitor::default() }
+    pub(super) fn new(owners: Vec<u32>) -> OwnerActivityMonitor {
+        OwnerActivityMonitor { owners, ..OwnerActivityMonitor::default() }
     }
 
     /// Returns the owners' activity, cached for a few seconds. Processes for which `is_excluded` returns true and their
@@ -33,11 +33,12 @@ impl ActivityMonitor {
             return self.activity;
         }
         let ticks = owner_cpu_ticks(&procfs::processes(), &self.owners, is_excluded);
-        let used = ticks.iter().map(|(pid, ticks)| ticks.saturating_sub(*self.ticks.get(pid).unwrap_or(&0)));
+        let previous = |pid| self.cpu_ticks_by_pid.get(pid).copied().unwrap_or(0);
+        let used = ticks.iter().map(|(pid, ticks)| ticks.saturating_sub(previous(pid)));
         let used = u32::try_from(used.sum::<u64>()).unwrap_or(u32::MAX);
         // The first poll would count all CPU time since the processes started, so it reports no demand.
         let demand = since.map_or(0.0, |since| f64::from(used) / TICKS_PER_S as f64 / since.as_secs_f64());
-        (self.last_poll, self.ticks) = (Some(now), ticks);
+        (self.last_poll, self.cpu_ticks_by_pid) = (Some(now), ticks);
         self.activity =
             OwnerActivity { idle: terminal_idle_time(&self.owners), demand, ..OwnerActivity::default() };
         self.activity
@@ -117,6 +118,9 @@ mod tests {
 
     #[test]
     fn no_owners_means_no_activity() {
-        assert_eq!(ActivityMonitor::new(vec![]).poll(POLL_INTERVAL, |_| false), OwnerActivity::default());
+        assert_eq!(
+            OwnerActivityMonitor::new(vec![]).poll(POLL_INTERVAL, |_| false),
+            OwnerActivity::default()
+        );
     }
 }

@@ -7,12 +7,13 @@ use super::{Balancer, Context};
 
 impl Balancer {
     /// Returns whether migrating a family is worth the CPU time that it costs its home. Always true for a guest family.
-    pub(super) fn repays_migration(&self, context: &Context<'_>, usage: &FamilyUsage) -> bool {
+    pub(super) fn is_worth_migrating(&self, context: &Context<'_>, usage: &FamilyUsage) -> bool {
         if usage.process.home != context.me.id {
             return true;
         }
         // A shell or `make` that waits for its workers would only slow them down from another node.
-        let Some(measurement) = self.meter.get(&usage.process).filter(|_| usage.demand >= DEMAND_MIN) else {
+        let Some(measurement) = self.meter.get(&usage.process).filter(|_| usage.demand >= CPU_DEMAND_MIN)
+        else {
             return false;
         };
         let program = self.program_key_of(&usage.process);
@@ -28,4 +29,4 @@ impl Balancer {
 }
 
 /// Minimum CPU demand, in cores, for a process to be migrated away from home for load.
-const DEMAND_MIN: f64 = 0.2;
+const CPU_DEMAND_MIN: f64 = 0.2;

@@ -9,9 +9,9 @@ use super::counters::PAGES_PER_MIB;
 
 /// Measures memory pressure. Holds the time and the swap-in total of the previous reading.
 #[derive(Debug, Default)]
-pub(super) struct PressureGauge(Option<(Duration, f64)>);
+pub(super) struct MemoryPressureMeter(Option<(Duration, f64)>);
 
-impl PressureGauge {
+impl MemoryPressureMeter {
     /// Returns the current memory pressure. It is machine-wide, so a node that shares its machine must not use it.
     pub(super) fn read_pressure(&mut self, now: Duration) -> MemoryPressure {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
@@ -43,11 +43,11 @@ mod tests {
     fn swap_in_and_stalls_are_reported() {
         let stalls =
             "some avg10=25.50 avg60=1.00 avg300=0.00 total=1\nfull avg10=9.00 avg60=0 avg300=0 total=0\n";
-        let mut gauge = PressureGauge::default();
+        let mut gauge = MemoryPressureMeter::default();
         let first = gauge.update(Duration::from_secs(1), "pswpin 2560\npswpout 1\n", "");
         assert_eq!(first, MemoryPressure::default(), "swap-ins before the first reading must not count");
         let second = gauge.update(Duration::from_secs(3), "pswpin 5120\npswpout 1\n", stalls);
         assert_eq!(second, MemoryPressure { swap_in_mib_s: 5.0, stalled_percent: 25.5 });
-        assert_eq!(PressureGauge::default().update(Duration::ZERO, "", ""), MemoryPressure::default());
+        assert_eq!(MemoryPressureMeter::default().update(Duration::ZERO, "", ""), MemoryPressure::default());
     }
 }

@@ -10,8 +10,9 @@ use super::target::reservation_key;
 use super::{Balancer, Context, TrackedFamily, history};
 
 impl Balancer {
-    /// Releases the reservations of families that have arrived or are overdue, and forgets families that have left.
-    pub(super) fn reconcile(&mut self, context: &Context<'_>) {
+    /// Releases the capacity that was reserved for families that have arrived or are overdue, and forgets the families
+    /// that have left this node.
+    pub(super) fn update_arrivals_and_departures(&mut self, context: &Context<'_>) {
         let now = context.now;
         for (process, _) in self.meter.iter() {
             let arrival = self.arrivals.get(process);
@@ -29,7 +30,7 @@ impl Balancer {
             let timeout =
                 if arrival.in_transfer { MIGRATION_START_TIMEOUT } else { self.tunables.reservation_timeout };
             let is_late = now.saturating_sub(arrival.since) > timeout;
-            let is_finished = is_here(process) || is_late && !context.is_expected(process);
+            let is_finished = is_here(process) || is_late && !context.is_arriving(process);
             if is_finished {
                 self.reservations.release(reservation_key(process));
             }
@@ -46,7 +47,7 @@ impl Balancer {
         for (process, _) in departed.collect::<Vec<_>>() {
             match self.meter.get(&process) {
                 _ if process.home == context.me.id => {}
-                None => self.brake.record_migration(now),
+                None => self.churn_brake.record_migration(now),
                 // Home accepted the request but never started the migration. Let other families go first.
                 Some(_) => self.cancel_departure(process, now),
             }
@@ -59,7 +60,7 @@ impl Balancer {
         let (me, managed, homing) =
             (context.me.id, &context.programs.managed, &context.programs.supervisor.program);
         let present = self.family_usages();
-        let Balancer { tracked_families, meter, profiles, sharers, .. } = self;
+        let Balancer { tracked_families, meter, profiles, memory_sharers, .. } = self;
         for usage in present.into_iter().filter(|usage| usage.process.home == me) {
             let Some(tracked) = tracked_families.get_mut(&usage.process) else { continue };
             let command = managed.last_reading(usage.process.pid).map_or("", |reading| &reading.process.comm);
@@ -67,10 +68,11 @@ impl Balancer {
                 (tracked.program, tracked.command) =
                     (history::program_key(usage.process.pid, homing), command.to_owned());
             }
-            tracked.has_sharers = sharers.contains_key(&usage.process.pid);
+            tracked.shares_memory = memory_sharers.contains_key(&usage.process.pid);
             // When a family comes home, the meter restarts from the age that the guest reported.
-            if context.programs.away.cpu(&usage.process).is_zero() {
-                tracked.home_cpu_s = meter.get(&usage.process).map_or(0.0, |measurement| measurement.age_s);
+            if context.programs.away_accounts.cpu_time(&usage.process).is_zero() {
+                tracked.cpu_s_at_home =
+                    meter.get(&usage.process).map_or(0.0, |measurement| measurement.age_s);
             }
             let peak_mib =
                 tracked.last_usage.as_ref().map_or(0.0, |previous| previous.mem_mib).max(usage.mem_mib);
@@ -80,9 +82,10 @@ impl Balancer {
             let is_running = meter.get(process).is_some()
                 || process.home == me && (managed.get(process.pid).is_some() || context.is_away(process));
             if let (false, Some(program), Some(last)) = (is_running, &tracked.program, &tracked.last_usage) {
-                let age_s = tracked.home_cpu_s + context.programs.away.cpu(process).as_secs_f64();
+                let age_s =
+                    tracked.cpu_s_at_home + context.programs.away_accounts.cpu_time(process).as_secs_f64();
                 // Guests of older versions report no CPU time, which would make the run look short.
-                if !tracked.migration_history.has_moved() || age_s > tracked.home_cpu_s {
+                if !tracked.migration_history.has_moved() || age_s > tracked.cpu_s_at_home {
                     profiles.record_run(program, &FamilyUsage { age_s, ..last.clone() });
                 }
             }

@@ -13,18 +13,20 @@ use super::meter::Measurement;
 use super::{Action, Balancer, Context};
 
 impl Balancer {
-    /// Requests migrations for the families that would gain most and for new programs, while migration slots are free.
+    /// Requests migrations for the families that would gain most and for new programs, up to this node's limit on
+    /// concurrent outgoing migrations.
     pub(super) fn request_migrations(&mut self, context: &Context<'_>) {
         if !self.is_enabled() || self.eviction.is_some() {
             return;
         }
         // A request that is refused immediately also frees its slot immediately, so the loop needs a bound.
-        for _ in 0..REQUESTS_MAX {
+        for _ in 0..REQUESTS_PER_PASS_MAX {
             let leaving_mib = self.leaving.keys().map(|process| self.mem_mib_of(process));
             if !self.tunables.has_out_slot(self.own_load.cores, leaving_mib) {
                 return;
             }
-            let Some(request) = self.best_request(context).or_else(|| self.request_for_new_program(context))
+            let Some(request) =
+                self.most_beneficial_request(context).or_else(|| self.request_for_new_program(context))
             else {
                 return;
             };
@@ -50,7 +52,7 @@ impl Balancer {
     }
 
     /// Handles home's decision about a guest family.
-    pub(super) fn on_decided(&mut self, process: ProcessId, to: Option<NodeNumber>, now: Duration) {
+    pub(super) fn on_target_decided(&mut self, process: ProcessId, to: Option<NodeNumber>, now: Duration) {
         let Some(to) = to else { return self.cancel_departure(process, now) };
         if let Some(measurement) = self.meter.get(&process) {
             let (demand, mem_mib) = (measurement.demand, measurement.mem_mib);
@@ -62,16 +64,17 @@ impl Balancer {
     pub(super) fn cancel_departure(&mut self, process: ProcessId, now: Duration) {
         self.leaving.remove(&process);
         let tracked = self.tracked_family(process);
-        tracked.retry_after = tracked.retry_after.max(now + RETRY_DELAY);
+        tracked.retry_after = tracked.retry_after.max(now + REFUSED_RETRY_DELAY);
     }
 
     /// Returns a rebalance request for the family that would gain most from a migration.
-    fn best_request(&self, context: &Context<'_>) -> Option<RebalanceRequest> {
+    fn most_beneficial_request(&self, context: &Context<'_>) -> Option<RebalanceRequest> {
         let now = context.now;
-        let Balancer { tunables, gossip, brake, .. } = self;
+        let Balancer { tunables, gossip, churn_brake, .. } = self;
         let local_load = self.load_without_leaving(context)?;
         let entries = gossip.table().freshest(now, tunables.window);
-        let benefit_min_s = brake.benefit_min_s(now, entries.iter().map(|entry| entry.moves_30s), tunables);
+        let benefit_min_s =
+            churn_brake.benefit_min_s(now, entries.iter().map(|entry| entry.moves_30s), tunables);
         let window = self.candidate_loads(&local_load, now);
         let usage = self.family_usages();
         let processes: Vec<Process<'_>> = (0..)
@@ -84,9 +87,8 @@ impl Balancer {
             .collect();
         let affine_numbers =
             migration::affine_node_numbers(&processes).into_iter().filter(|node| *node != local_load.node);
-        let affine_nodes: Vec<NodeLoad> = affine_numbers
-            .filter_map(|node| self.adjusted_load(&local_load, &gossip.table().get(node, now)?, now))
-            .collect();
+        let load_of = |node| self.adjusted_load(&local_load, &gossip.table().get(node, now)?, now);
+        let affine_nodes: Vec<NodeLoad> = affine_numbers.filter_map(load_of).collect();
         let rank_context = RankContext {
             window: &window,
             affine_nodes: &affine_nodes,
@@ -102,7 +104,7 @@ impl Balancer {
         }
         let repaying = processes.iter().filter(|process| {
             let usage = usize::try_from(process.number).ok().and_then(|index| usage.get(index));
-            process.movable && usage.is_some_and(|usage| self.repays_migration(context, usage))
+            process.movable && usage.is_some_and(|usage| self.is_worth_migrating(context, usage))
         });
         proposals.extend(migration::rank(&local_load, &repaying.copied().collect::<Vec<_>>(), &rank_context));
         let best = proposals.first()?;
@@ -125,8 +127,8 @@ impl Balancer {
         entries.iter().filter_map(|entry| self.adjusted_load(local_load, entry, now)).collect()
     }
 
-    /// Returns another node's reported load, plus the load sent there since and the load that it is being asked to
-    /// take.
+    /// Returns another node's gossiped load, plus the families that this node has sent there since or is asking it to
+    /// accept.
     fn adjusted_load(&self, local_load: &NodeLoad, entry: &LoadEntry, now: Duration) -> Option<NodeLoad> {
         let load = self.sent_load.add_unreported(&entry.load().ok()?, entry.age(), now);
         let requested =
@@ -188,7 +190,7 @@ impl Balancer {
 }
 
 /// Maximum number of rebalance requests in one pass.
-const REQUESTS_MAX: usize = 64;
+const REQUESTS_PER_PASS_MAX: usize = 64;
 
 /// Delay before a refused family is requested again, so that other families get their turn.
-const RETRY_DELAY: Duration = Duration::from_secs(2);
+const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(2);

@@ -9,15 +9,16 @@ use protocol::control::WardenStatus;
 use super::{Action, Balancer, Context, mib};
 
 impl Balancer {
-    /// Requests the return of at most one family that should be split.
+    /// Brings home at most one family whose CPU-bound processes overload their guest, so that they can migrate
+    /// separately.
     pub(super) fn split_overloaded_family(&mut self, context: &Context<'_>) {
-        let away = context.programs.families.homes().map(|family| &family.status);
+        let away = context.programs.families.away_or_moving().map(|family| &family.status);
         let mut multi_process = away.filter(|status| status.processes.len() > 1);
         let candidate =
             multi_process.find_map(|status| Some((status.process, self.reason_to_split(context, status)?)));
         if let Some((process, reason)) = candidate {
             self.tracked_family(process).no_split_until = context.now + SPLIT_RETRY_DELAY;
-            self.pending_actions.push(Action::Split { process, reason });
+            self.pending_actions.push(Action::BringHomeToSplit { process, reason });
         }
     }
 
@@ -25,7 +26,7 @@ impl Balancer {
         let (now, process, tunables) = (context.now, status.process, &self.tunables);
         let may_leave = self.tracked_families.get(&process).is_none_or(|tracked| {
             // Processes that share memory would leave together again.
-            !tracked.has_sharers
+            !tracked.shares_memory
                 && now >= tracked.no_split_until
                 && tracked.migration_history.may_leave(Cause::Benefit, now, tunables)
         });
@@ -66,8 +67,9 @@ impl Balancer {
 /// A process counts as CPU-bound if it gets at least this fraction of a fair CPU share on its guest.
 const BUSY_SHARE_MIN: f64 = 0.3;
 
-/// Minimum load per core, and minimum ratio to that of a better node, for a guest to count as overloaded.
+/// A guest counts as overloaded if its load per core is at least this, and at least this many times that of another
+/// node.
 const OVERLOAD_RATIO: f64 = 1.25;
 
-/// Minimum time between two attempts to split the same family.
+/// Minimum time between two attempts to bring the same family home so that its processes can migrate separately.
 const SPLIT_RETRY_DELAY: Duration = Duration::from_secs(300);

@@ -12,7 +12,7 @@ use protocol::balance::{CapacityReply, CapacityRequest};
 use transport::{NodeId, ProcessId};
 
 use super::meter::Measurement;
-use super::{Arrival, Balancer, Context};
+use super::{Balancer, Context, ExpectedArrival};
 
 impl Balancer {
     /// Handles a capacity request from a family's home.
@@ -102,12 +102,14 @@ impl Balancer {
         // Convert the age to this node's CPU speed.
         let reported = Measurement::from_report(demand, usage.age_s / measured.speed());
         let dirty_mib_s = usage.dirty_mib_s;
-        let arrival = Arrival { reported, dirty_mib_s, migration_history, since: now, in_transfer: false };
+        let arrival =
+            ExpectedArrival { reported, dirty_mib_s, migration_history, since: now, in_transfer: false };
         arrivals.insert(usage.process, arrival);
         Ok(estimate)
     }
 
-    /// Marks the reservation of an incoming family as in transfer. A family moved by a user has no reservation.
+    /// Records that the memory transfer of an incoming family has started, which keeps the capacity reserved for it. A
+    /// family that a user moves has no reservation.
     pub(in crate::agent) fn on_transfer_started(&mut self, process: ProcessId, now: Duration) {
         if let Some(arrival) = self.arrivals.get_mut(&process)
             && self.reservations.start_transfer(reservation_key(&process), now)

@@ -53,7 +53,7 @@ impl Balancer {
             BalancerMessage::CapacityReplied { process, reply } => {
                 self.on_capacity_reply(context, process, reply)
             }
-            BalancerMessage::Decided { process, to } => self.on_decided(process, to, now),
+            BalancerMessage::TargetDecided { process, to } => self.on_target_decided(process, to, now),
         }
     }
 
@@ -65,7 +65,7 @@ impl Balancer {
     fn measure(&mut self, context: &Context<'_>) {
         let now = context.now;
         let groups = context.programs.inspector.memory_sharing_groups();
-        self.sharers = groups.into_iter().map(|group| (group[0], group)).collect();
+        self.memory_sharers = groups.into_iter().map(|group| (group[0], group)).collect();
         let families = self.families_to_measure(context);
         let connections = context.peers.connections();
         self.round_trips
@@ -74,14 +74,16 @@ impl Balancer {
         let guests = context.programs.families.guests();
         let peers_of = |family: &Family| {
             let process = family.status.process;
-            Some((process, communication_peers(context, &family.partners, self.meter.get(&process)?)))
+            Some((process, communication_peers(context, &family.channel_partners, self.meter.get(&process)?)))
         };
         self.channel_peers = guests.filter_map(peers_of).collect();
         if self.own_load.is_due(now) {
-            let calls_per_s: f32 = context.programs.families.homes().map(|family| family.calls_per_s).sum();
-            self.own_load.measure(now, self.meter.demand(), f64::from(calls_per_s) * payback::CALL_COST_S);
+            let calls_per_s: f32 =
+                context.programs.families.away_or_moving().map(|family| family.calls_per_s).sum();
+            let forwarded_call_cores = f64::from(calls_per_s) * payback::CALL_COST_S;
+            self.own_load.measure(now, self.meter.total_demand(), forwarded_call_cores);
         }
-        self.reconcile(context);
+        self.update_arrivals_and_departures(context);
         self.profiles.save_if_due(now);
     }
 
@@ -90,7 +92,7 @@ impl Balancer {
     fn families_to_measure(&self, context: &Context<'_>) -> Vec<MeteredFamily> {
         let reported = |process: &ProcessId| self.arrivals.get(process).map(|arrival| arrival.reported);
         let non_leading_sharers: HashSet<u32> =
-            self.sharers.values().flat_map(|group| &group[1..]).copied().collect();
+            self.memory_sharers.values().flat_map(|group| &group[1..]).copied().collect();
         let at_home =
             context.programs.pids_at_home().into_iter().filter(|pid| !non_leading_sharers.contains(pid));
         let local_families = at_home.filter_map(|pid| {
@@ -99,7 +101,7 @@ impl Balancer {
             let reported = reported(&process);
             // The age of a process that has come home says nothing about how long it has run here.
             let lifetime = procfs::age(start_ticks).filter(|_| reported.is_none());
-            let pids = self.sharers.get(&pid).cloned().unwrap_or_else(|| vec![pid]);
+            let pids = self.memory_sharers.get(&pid).cloned().unwrap_or_else(|| vec![pid]);
             let readings = || pids.iter().map(|pid| context.programs.managed.last_reading(*pid));
             let is_idle = readings().all(|reading| reading.is_some_and(|reading| !reading.has_changed()));
             let idle_until = readings().map(|reading| reading?.idle_until).min().flatten();
@@ -121,7 +123,8 @@ impl Balancer {
 
     /// Returns this node's current load without reservations, or `None` until everything has been measured once.
     pub(super) fn load(&self, context: &Context<'_>) -> Option<NodeLoad> {
-        let load = self.own_load.load(node_number(context.me.id), self.meter.demand(), context.sample)?;
+        let load =
+            self.own_load.load(node_number(context.me.id), self.meter.total_demand(), context.sample)?;
         Some(load.with_admission(self.admission_state(context)))
     }
 

@@ -10,7 +10,7 @@ use crate::agent::node::Node;
 use crate::agent::peers::Peers;
 use crate::agent::programs::Programs;
 
-/// The agent state that the checks inspect.
+/// The agent state that is needed to check whether a node can leave the cluster without losing programs or the CA key.
 #[derive(Debug)]
 pub(in crate::agent) struct LeaveCheck<'a> {
     pub(in crate::agent) node: &'a Node,
@@ -25,8 +25,7 @@ impl LeaveCheck<'_> {
     pub(in crate::agent) fn check_leave(&self) -> Result<(), Failure> {
         self.node.check_not_clone("cannot leave the cluster")?;
         let guests = self.programs.families.guests().count();
-        let away =
-            self.programs.families.homes().filter(|family| family.status.at != self.node.me.name).count();
+        let away = self.programs.families.at_guests().count();
         let tasks = self.active_tasks_at(self.node.me.id);
         let (reason, hint) = if self.peers.members.iter().next().is_none() {
             let hint = format!("stop the agent and remove {}", self.node.dirs.state.display());
@@ -72,7 +71,7 @@ impl LeaveCheck<'_> {
         let reports = self.peers.members.iter().filter_map(|member| self.peers.report(member.id));
         let processes = reports.flat_map(|report| &report.processes);
         let moved: Vec<&Process> = processes.filter(|process| process.at != process.home).collect();
-        let own = self.programs.families.homes().filter(|family| family.status.at == name).count();
+        let own = self.programs.families.away_or_moving().filter(|family| family.status.at == name).count();
         let guests = own + moved.iter().filter(|process| process.at == name).count();
         let away = moved.iter().filter(|process| process.home == name).count();
         let tasks = id.map_or(0, |id| self.active_tasks_at(id));

@@ -15,7 +15,7 @@ mod leave;
 mod propose;
 
 pub(super) use leave::LeaveCheck;
-pub(super) use propose::{commit, drain, leave, raft_status, revoke};
+pub(super) use propose::{commit_membership, drain, leave, raft_status, revoke};
 
 /// Sends the agent an event whenever the replicated state changes.
 pub(super) async fn watch_state(mut state: watch::Receiver<Arc<State>>, events: mpsc::Sender<Event>) {
@@ -55,7 +55,8 @@ impl Consensus {
         }
     }
 
-    /// Returns a notice if this server, named `name`, has dropped out of Raft or rejoined since the last call.
+    /// Returns a message for the event log if this Raft server, named `name`, has dropped out of consensus or rejoined
+    /// since the last call.
     pub(super) fn poll_raft_health(&mut self, name: &str) -> Option<Notice> {
         let raft_failure = self.participant.fault();
         if raft_failure == self.raft_failure {
@@ -92,7 +93,8 @@ async fn publish_address(handle: Handle, me: Member, events: mpsc::Sender<Event>
     }
 }
 
-/// Returns the command that publishes this node's address. It is harmless to repeat, so it also serves as a barrier.
+/// Returns the Raft command that publishes this node's address. It is harmless to repeat, so it also serves as a read
+/// barrier.
 pub(super) fn set_address_command(me: &Member) -> Command {
     Command::Membership(membership::Command::SetAddress { id: me.id, addr: me.addr })
 }

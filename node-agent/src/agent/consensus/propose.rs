@@ -34,14 +34,14 @@ pub(in crate::agent) async fn revoke(
     let (summary, handle) = (format!("cannot revoke {name}"), participant.handle());
     let id = node_id_by_name(handle, name, &summary).or_else(|failure| known_id.ok_or(failure))?;
     if handle.state().borrow().membership.nodes().contains_key(&id) {
-        commit(handle, membership::Command::Retire { id }, &summary).await?;
+        commit_membership(handle, membership::Command::Retire { id }, &summary).await?;
     }
     if !participant.wait_until_removed(id, HANDOVER_TIMEOUT).await {
         let reason = "it has retired as a server, but no other server has replaced it yet";
         return Err(Failure::new(ExitCode::NoAgent, summary, reason)
             .next("check which servers are reachable, then retry: homing raft status"));
     }
-    remove(handle, id, &summary).await
+    remove_node(handle, id, &summary).await
 }
 
 /// Starts or ends the drain of a node.
@@ -72,7 +72,7 @@ fn node_id_by_name(handle: &Handle, name: &str, summary: &str) -> Result<NodeId,
 pub(in crate::agent) async fn leave(participant: &Participant, me: &Member) -> Result<Response, Failure> {
     let summary = "cannot leave the cluster";
     if !matches!(participant.status().await, Ok(Some(_))) {
-        return remove(participant.handle(), me.id, summary).await;
+        return remove_node(participant.handle(), me.id, summary).await;
     }
     // The node may have retired before its agent was restarted; the other servers then ignore its Raft messages.
     let role = participant.handle().state().borrow().membership.nodes().get(&me.id).map(|node| node.role);
@@ -81,7 +81,7 @@ pub(in crate::agent) async fn leave(participant: &Participant, me: &Member) -> R
             let reason = "it is the Raft leader, and no other reachable server has the complete log";
             return Err(Failure::new(ExitCode::Refused, summary, reason).next("homing raft status"));
         }
-        commit(participant.handle(), membership::Command::Retire { id: me.id }, summary).await?;
+        commit_membership(participant.handle(), membership::Command::Retire { id: me.id }, summary).await?;
     }
     let command = Command::Membership(membership::Command::Remove { id: me.id });
     // With the maximum base index, the proposal is never too old, however stale this node's state is. Retries are
@@ -117,7 +117,7 @@ async fn wait_for_successor(participant: &Participant, me: &Member) {
 }
 
 /// Proposes a membership command and waits for its commit. `summary` is the first line of the error.
-pub(in crate::agent) async fn commit(
+pub(in crate::agent) async fn commit_membership(
     handle: &Handle,
     command: membership::Command,
     summary: &str,
@@ -126,8 +126,8 @@ pub(in crate::agent) async fn commit(
     committed.map(drop).map_err(|error| proposal_failure(summary, &error))
 }
 
-async fn remove(handle: &Handle, id: NodeId, summary: &str) -> Result<Response, Failure> {
-    commit(handle, membership::Command::Remove { id }, summary).await.map(|()| Response::Revoked)
+async fn remove_node(handle: &Handle, id: NodeId, summary: &str) -> Result<Response, Failure> {
+    commit_membership(handle, membership::Command::Remove { id }, summary).await.map(|()| Response::Revoked)
 }
 
 /// Converts the error of a failed proposal into a user-facing failure with a hint.

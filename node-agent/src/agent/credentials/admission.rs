@@ -16,8 +16,8 @@ use transport::identity::{CertificateAuthority, IdentityError, NodeIdentity, Tok
 use transport::join::{JoinGrant, JoinRefusal, JoinReply, JoinRequest, serve_request};
 use transport::text::Text;
 
-use crate::agent::consensus::{commit, committed_members};
-use crate::agent::credentials::ca::Signer;
+use crate::agent::consensus::{commit_membership, committed_members};
+use crate::agent::credentials::ca::CaKeys;
 use crate::agent::credentials::error::SigningError;
 use crate::agent::credentials::join_info::JoinInfo;
 use crate::agent::{AgentError, Event};
@@ -26,7 +26,7 @@ use crate::members::Member;
 /// Issues join tokens and certificates, and decides which nodes may join.
 #[derive(Clone, Debug)]
 pub(in crate::agent) struct Admitter {
-    signer: Option<Arc<Signer>>,
+    signer: Option<Arc<CaKeys>>,
     cluster: String,
     me: Member,
     handle: Handle,
@@ -40,7 +40,7 @@ impl Admitter {
         me: Member,
         handle: Handle,
     ) -> Result<Admitter, AgentError> {
-        Ok(Admitter { signer: Signer::load(dirs)?.map(Arc::new), cluster: cluster.to_owned(), me, handle })
+        Ok(Admitter { signer: CaKeys::load(dirs)?.map(Arc::new), cluster: cluster.to_owned(), me, handle })
     }
 
     pub(in crate::agent) async fn create_token(
@@ -49,7 +49,7 @@ impl Admitter {
         server: bool,
     ) -> Result<Response, Failure> {
         let summary = "cannot create a token";
-        let ca = self.signing_ca(summary)?;
+        let ca = self.require_current_ca(summary)?;
         self.check_certificate_is_current(summary)?;
         let now = SystemTime::now();
         let mut store = TokenStore::default();
@@ -57,14 +57,14 @@ impl Admitter {
         let token = token.map_err(|error| Failure::from_error(ExitCode::Failed, summary, &error))?;
         for record in store.records().cloned() {
             let token = Token { record, role: if server { Role::Server } else { Role::Node } };
-            commit(&self.handle, membership::Command::AddToken { now_s: unix_s(now), token }, summary)
-                .await?;
+            let command = membership::Command::AddToken { now_s: unix_s(now), token };
+            commit_membership(&self.handle, command, summary).await?;
         }
         Ok(Response::Token { token: token.to_string(), addr: self.me.addr.to_string() })
     }
 
     pub(in crate::agent) fn list_tokens(&self) -> Result<Response, Failure> {
-        self.signing_ca("cannot list tokens")?;
+        self.require_current_ca("cannot list tokens")?;
         let (state, now) = (self.state(), unix_s(SystemTime::now()));
         let tokens = state.membership.tokens().values().map(|token| &token.record);
         let usable = tokens.filter(|record| !record.used && record.expires_s > now);
@@ -75,14 +75,14 @@ impl Admitter {
 
     pub(in crate::agent) async fn revoke_token(&self, id: &str) -> Result<Response, Failure> {
         let summary = format!("cannot revoke token {id}");
-        self.signing_ca(&summary)?;
+        self.require_current_ca(&summary)?;
         let state = self.state();
         let token_id = state.membership.tokens().keys().copied().find(|known| token_id_to_hex(*known) == id);
         let Some(id) = token_id else {
             let reason = "there is no such token";
             return Err(Failure::new(ExitCode::NotFound, summary, reason).next("homing token list"));
         };
-        commit(&self.handle, membership::Command::RevokeToken { id }, &summary).await?;
+        commit_membership(&self.handle, membership::Command::RevokeToken { id }, &summary).await?;
         Ok(Response::Revoked)
     }
 
@@ -90,7 +90,7 @@ impl Admitter {
         self.handle.state().borrow().clone()
     }
 
-    fn require_signer(&self, summary: &str) -> Result<&Signer, Failure> {
+    fn require_signer(&self, summary: &str) -> Result<&CaKeys, Failure> {
         self.signer.as_deref().ok_or_else(|| {
             let reason = "this node does not have the cluster's CA key";
             Failure::new(ExitCode::NotAllowed, summary, reason)
@@ -98,12 +98,12 @@ impl Admitter {
         })
     }
 
-    fn signing_ca(&self, summary: &str) -> Result<Arc<CertificateAuthority>, Failure> {
+    fn require_current_ca(&self, summary: &str) -> Result<Arc<CertificateAuthority>, Failure> {
         self.current_ca(self.require_signer(summary)?)
             .map_err(|reason| Failure::new(ExitCode::Failed, summary, reason))
     }
 
-    fn current_ca(&self, signer: &Signer) -> Result<Arc<CertificateAuthority>, SigningError> {
+    fn current_ca(&self, signer: &CaKeys) -> Result<Arc<CertificateAuthority>, SigningError> {
         signer.current_ca(self.state().membership.rotation())
     }
 
@@ -123,13 +123,13 @@ impl Admitter {
     ///
     /// # Errors
     /// Fails if this node does not hold the current CA, a rotation is already in progress, or there is no quorum.
-    pub(in crate::agent) async fn rotate(&self) -> Result<Response, Failure> {
+    pub(in crate::agent) async fn start_ca_rotation(&self) -> Result<Response, Failure> {
         let summary = "cannot rotate the cluster's CA";
-        self.signing_ca(summary)?;
+        self.require_current_ca(summary)?;
         let new_ca = self.require_signer(summary)?.create_successor(&self.cluster);
         let new_ca = new_ca.map_err(|error| Failure::from_error(ExitCode::Failed, summary, &error))?;
         let authority_pem = new_ca.certificate_pem().to_owned();
-        commit(&self.handle, membership::Command::Rotate { authority_pem }, summary).await?;
+        commit_membership(&self.handle, membership::Command::Rotate { authority_pem }, summary).await?;
         Ok(Response::Ack)
     }
 
@@ -169,13 +169,13 @@ impl Admitter {
 
     /// Issues a new certificate to a member whose certificate has expired, and which can authenticate only with its
     /// key.
-    fn handle_rejoin(&self, signer: &Signer, request: &JoinRequest) -> Result<JoinGrant, JoinRefusal> {
+    fn handle_rejoin(&self, signer: &CaKeys, request: &JoinRequest) -> Result<JoinGrant, JoinRefusal> {
         let ca = self.current_ca(signer).map_err(signing_refusal)?;
 
         let draft = ca.sign(&request.request_der, &request.name, SystemTime::now());
         let id = NodeIdentity::id_from_certificate(&draft.map_err(signing_refusal)?);
         let id = id.map_err(signing_refusal)?;
-        let certificate_pem = self.renew(id, &request.request_der).map_err(signing_refusal)?;
+        let certificate_pem = self.renew_certificate(id, &request.request_der).map_err(signing_refusal)?;
         let authorities_pem = signer.trusted_pem(self.state().membership.rotation());
         Ok(JoinGrant { certificate_pem, authorities_pem, peers: Vec::new() })
     }
@@ -189,7 +189,11 @@ impl Admitter {
     ///
     /// # Errors
     /// Fails if this node does not have the CA key, `id` is not a member, or the request is for another key.
-    pub(in crate::agent) fn renew(&self, id: NodeId, request_der: &[u8]) -> Result<String, SigningError> {
+    pub(in crate::agent) fn renew_certificate(
+        &self,
+        id: NodeId,
+        request_der: &[u8],
+    ) -> Result<String, SigningError> {
         let signer = self.signer.as_ref().ok_or(SigningError::NoCaKey)?;
         let state = self.state();
         let node = state.membership.nodes().get(&id).ok_or(SigningError::NotMember)?;
@@ -230,7 +234,7 @@ fn join_refusal(error: ProposeError) -> JoinRefusal {
 }
 
 /// Serves join requests, each in its own task, if this node has a CA key.
-pub(in crate::agent) async fn serve(
+pub(in crate::agent) async fn serve_joins(
     endpoint: Arc<AgentEndpoint>,
     admitter: Admitter,
     events: mpsc::Sender<Event>,

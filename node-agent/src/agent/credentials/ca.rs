@@ -13,7 +13,7 @@ use super::error::SigningError;
 
 /// The CA keys with which this node signs certificates. The replicated [`Rotation`] determines which one is current.
 #[derive(Debug)]
-pub(in crate::agent) struct Signer {
+pub(in crate::agent) struct CaKeys {
     /// Directory of the cluster's first CA. Each later CA is in a subdirectory.
     dir: PathBuf,
     /// The loaded CAs, starting with the cluster's first one if it still exists.
@@ -26,9 +26,9 @@ struct StoredCa {
     ca: Arc<CertificateAuthority>,
 }
 
-impl Signer {
+impl CaKeys {
     /// Loads the CA keys. Returns `None` if this node has no CA directory.
-    pub(in crate::agent) fn load(dirs: &Dirs) -> Result<Option<Signer>, IdentityError> {
+    pub(in crate::agent) fn load(dirs: &Dirs) -> Result<Option<CaKeys>, IdentityError> {
         let dir = dirs.ca_dir();
         if !dir.exists() {
             return Ok(None);
@@ -46,7 +46,7 @@ impl Signer {
             }
         }
         // The list may be empty if this node had a copy of a CA that has since been replaced. The node still works.
-        Ok(Some(Signer { dir, authorities: Mutex::new(stored) }))
+        Ok(Some(CaKeys { dir, authorities: Mutex::new(stored) }))
     }
 
     /// Returns the CA that currently signs. A new CA takes over once every node trusts it.
@@ -136,11 +136,11 @@ mod tests {
     fn trusted_ca_signs_even_after_a_crash() {
         let dir = tempfile::tempdir().unwrap();
         let dirs = Dirs { state: dir.path().to_owned(), run: dir.path().to_owned() };
-        assert!(Signer::load(&dirs).unwrap().is_none());
+        assert!(CaKeys::load(&dirs).unwrap().is_none());
         let first = CertificateAuthority::create("lab", SystemTime::now()).unwrap();
         first.save(&dirs.ca_dir()).unwrap();
         fs::create_dir(dirs.ca_dir().join("torn")).unwrap();
-        let load = || Signer::load(&dirs).unwrap().unwrap();
+        let load = || CaKeys::load(&dirs).unwrap().unwrap();
         // This CA was never announced. Its key may have been stolen since.
         load().create_successor("lab").unwrap();
         let second = load().create_successor("lab").unwrap();

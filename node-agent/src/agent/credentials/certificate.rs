@@ -30,11 +30,11 @@ pub(super) struct RenewalState {
     pub(in crate::agent) confirmed_step: Option<(RotationStep, Instant)>,
     /// When users were last warned that renewal is failing.
     last_warning: Option<Instant>,
-    /// When the endpoint last rejected a new identity.
-    pub(in crate::agent) rejected_at: Option<Instant>,
+    /// When the QUIC endpoint last rejected a new certificate or list of trusted CAs.
+    pub(in crate::agent) identity_rejected_at: Option<Instant>,
     /// When saving the certificate last failed, if it is still unsaved.
-    unsaved_since: Option<Instant>,
-    /// New identity that has yet to be installed in the endpoint.
+    save_failed_at: Option<Instant>,
+    /// A new certificate or list of trusted CAs that the QUIC endpoint does not use yet.
     pub(in crate::agent) pending_identity: Option<NodeIdentity>,
 }
 
@@ -53,11 +53,11 @@ impl Credentials {
     pub(in crate::agent) fn renew_if_due(&mut self, peers: &Peers, cluster_state: &State) {
         let now = SystemTime::now();
         if now >= self.identity.expires_at() && !self.admitter.has_ca_key() {
-            self.request_with_key_only(peers);
+            self.renew_with_key_only(peers);
         } else if now >= self.identity.renewal_time() {
             self.request_certificate(RENEWAL_RETRY_INTERVAL, peers, cluster_state);
         }
-        if self.renewal.unsaved_since.is_some_and(|since| since.elapsed() >= RENEWAL_RETRY_INTERVAL) {
+        if self.renewal.save_failed_at.is_some_and(|since| since.elapsed() >= RENEWAL_RETRY_INTERVAL) {
             self.save_certificate();
         }
     }
@@ -65,7 +65,7 @@ impl Credentials {
     /// Saves the current certificate. Otherwise a restarted agent would load the previous one, which may have expired.
     fn save_certificate(&mut self) {
         let saved = self.identity.save(&self.dir);
-        self.renewal.unsaved_since = saved.is_err().then(Instant::now);
+        self.renewal.save_failed_at = saved.is_err().then(Instant::now);
         if let Err(error) = saved {
             tracing::error!("cannot save the new certificate, will retry: {}", error_chain(&error));
         }
@@ -87,7 +87,7 @@ impl Credentials {
             Ok(request_der) => request_der,
             Err(reason) => return tracing::error!("cannot create a certificate signing request: {reason}"),
         };
-        let locally_signed = self.admitter.renew(self.me, &request_der);
+        let locally_signed = self.admitter.renew_certificate(self.me, &request_der);
         let events = self.events.clone();
         tokio::spawn(async move {
             let result = match locally_signed {
@@ -101,7 +101,7 @@ impl Credentials {
 
     /// Requests a new certificate from each member in turn, using the join protocol. No peer accepts an expired
     /// certificate, but the CA node recognizes this node's key.
-    fn request_with_key_only(&mut self, peers: &Peers) {
+    fn renew_with_key_only(&mut self, peers: &Peers) {
         let backoff = EXPIRED_RETRY_INTERVAL * 2u32.pow(self.renewal.key_only_attempts.min(4));
         if is_recent(self.renewal.last_request, backoff) {
             return;
@@ -136,11 +136,11 @@ impl Credentials {
         None
     }
 
-    /// Installs a pending new identity in the endpoint, and saves it.
+    /// Makes the QUIC endpoint use a newly issued certificate or list of trusted CAs, if there is one, and saves it.
     pub(in crate::agent) fn install_pending_identity(&mut self, endpoint: &AgentEndpoint) -> Option<Notice> {
         let identity = self.renewal.pending_identity.take()?;
         if let Err(error) = endpoint.renew(&identity) {
-            self.renewal.rejected_at = Some(Instant::now());
+            self.renewal.identity_rejected_at = Some(Instant::now());
             return self.warn_of_expiry(&error_chain(&error));
         }
         let previous = std::mem::replace(&mut self.identity, identity);

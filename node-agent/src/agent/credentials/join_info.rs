@@ -14,7 +14,8 @@ pub struct JoinInfo {
 }
 
 impl JoinInfo {
-    /// Encodes the information as lines for the grant.
+    /// Encodes the cluster's name, the new node's role and the members as the text lines of the reply to a join
+    /// request.
     pub(in crate::agent) fn to_lines(&self) -> Vec<String> {
         let member =
             |Member { id, name, addr }: &Member| format!("member {} {name} {addr}", node_id_to_hex(*id));
@@ -23,7 +24,7 @@ impl JoinInfo {
         std::iter::once(cluster).chain(role).chain(self.members.iter().map(member)).collect()
     }
 
-    /// Parses the lines of a grant, ignoring those of an unknown kind.
+    /// Parses the text lines in the reply to a join request, ignoring those of an unknown kind.
     #[must_use]
     pub fn parse(lines: &[String]) -> JoinInfo {
         let mut info = JoinInfo { cluster: String::new(), members: Vec::new(), server: false };

@@ -14,8 +14,8 @@ use crate::agent::is_recent;
 use crate::agent::peers::Peers;
 
 impl Credentials {
-    /// Performs the current step of the committed rotation, or confirms that it is done. Call this repeatedly until the
-    /// rotation ends.
+    /// Performs this node's part in the current step of a CA rotation, or confirms to the cluster that it is done. Call
+    /// this repeatedly until the rotation ends.
     pub(in crate::agent) fn follow_rotation(&mut self, peers: &Peers, state: &State, handle: &Handle) {
         let Some(rotation) = state.membership.rotation() else { return };
         let (identity, new_ca_pem) = (&self.identity, rotation.authority_pem.as_str());
@@ -33,7 +33,7 @@ impl Credentials {
             RotationStep::Show | RotationStep::Forget if !is_issued_by_new_ca => {
                 self.request_certificate(CERTIFICATE_RETRY_INTERVAL, peers, state)
             }
-            RotationStep::Trust | RotationStep::Show => self.confirm_step(rotation, handle),
+            RotationStep::Trust | RotationStep::Show => self.confirm_rotation_step(rotation, handle),
             RotationStep::Forget => {
                 if let Err(error) = self.admitter.delete_replaced_ca(rotation) {
                     tracing::error!("cannot delete the key of the previous CA: {}", error_chain(&error));
@@ -47,7 +47,7 @@ impl Credentials {
     /// Closes connections authenticated by any other CA, which would otherwise stay open indefinitely. Members
     /// reconnect.
     fn set_trusted_cas(&mut self, authorities_pem: &str, peers: &Peers) {
-        if is_recent(self.renewal.rejected_at, TRUST_RETRY_DELAY) {
+        if is_recent(self.renewal.identity_rejected_at, TRUST_RETRY_DELAY) {
             return;
         }
         match self.identity.with_trusted_cas(authorities_pem).map_err(|error| error_chain(&error)) {
@@ -67,7 +67,7 @@ impl Credentials {
         !connection.is_issued_by(self.identity.trusted_cas_pem())
     }
 
-    fn confirm_step(&mut self, rotation: &Rotation, handle: &Handle) {
+    fn confirm_rotation_step(&mut self, rotation: &Rotation, handle: &Handle) {
         let confirmed = self.renewal.confirmed_step.filter(|(step, _)| *step == rotation.step);
         if rotation.has_confirmed(self.me) || is_recent(confirmed.map(|(_, at)| at), CONFIRM_RETRY_INTERVAL) {
             return;

@@ -13,25 +13,25 @@ use machine::clock::unix_ms;
 
 /// The first job in the queue that has no running task because too few cores are free.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct QueueHead {
+pub(super) struct FirstWaitingJob {
     /// The job's position in the queue order.
     position: (Reverse<u8>, u64),
     /// Whether cores are currently reserved for the job.
     has_reservation: bool,
 }
 
-impl QueueHead {
-    /// Returns the ID of this head job if `job` is behind it and must leave the reserved cores free.
+impl FirstWaitingJob {
+    /// Returns the ID of this waiting job if cores are reserved for it and `job` is behind it in the queue.
     pub(super) fn blocking_job(self, job: &Job) -> Option<u64> {
         (self.position < job.sort_key() && self.has_reservation).then_some(self.position.1)
     }
 }
 
 impl Jobs {
-    /// Claims every startable task that fits and is placed on this node. If two nodes claim the same task, the queue
-    /// assigns it to the first.
+    /// Asks the queue to assign to this node every waiting task for which it is the best home with free capacity. If
+    /// two nodes claim the same task, the queue assigns it to the first.
     pub(super) fn claim_tasks(&mut self, context: &Context<'_>, state: &ClusterState) {
-        self.queue_head = None;
+        self.first_waiting_job = None;
         let ready = state.queue.ready();
         if ready.is_empty() {
             return;
@@ -40,18 +40,19 @@ impl Jobs {
         let mut claimed = 0;
         for (job, count) in ready {
             for (task, attempt) in job.waiting().take(usize::try_from(count).unwrap_or(usize::MAX)) {
-                if let Some(local) = self.local_tasks.get_mut(&task).filter(|local| local.is_unfinished()) {
+                if let Some(local) = self.local_tasks.get_mut(&task).filter(|local| local.is_busy_or_failed())
+                {
                     // The previous attempt may still be finishing; reconcile this one afterwards.
-                    local.is_dirty = true;
+                    local.needs_reconciling = true;
                     continue;
                 }
                 // Also account for the tasks that other nodes will claim, so that higher-priority jobs go first.
                 let Ok(home) = capacity::reserve(&job.spec, &mut capacities) else {
-                    if self.queue_head.is_none()
+                    if self.first_waiting_job.is_none()
                         && job.active_count() == 0
                         && capacity::waits_for_cores(&job.spec, &capacities)
                     {
-                        self.reserve_for_queue_head(job, &mut capacities);
+                        self.reserve_for_first_waiting_job(job, &mut capacities);
                     }
                     break;
                 };
@@ -66,15 +67,16 @@ impl Jobs {
         }
     }
 
-    /// Makes `job` the queue head and reserves cores for it, but only in alternate periods, which are the same on all
-    /// nodes. The cores might otherwise never become free, if they are held by a task that waits for this very job.
-    fn reserve_for_queue_head(&mut self, job: &Job, capacities: &mut [NodeCapacity]) {
+    /// Records `job` as the first that waits for cores and reserves them for it, but only in alternate periods, which
+    /// are the same on all nodes. The cores might otherwise never become free, if they are held by a task that waits
+    /// for this very job.
+    fn reserve_for_first_waiting_job(&mut self, job: &Job, capacities: &mut [NodeCapacity]) {
         let has_reservation =
             (unix_ms().saturating_sub(job.at_unix_ms) / RESERVATION_PERIOD_MS).is_multiple_of(2);
         if has_reservation {
             capacity::hold_back_cores(&job.spec, capacities);
         }
-        self.queue_head = Some(QueueHead { position: job.sort_key(), has_reservation });
+        self.first_waiting_job = Some(FirstWaitingJob { position: job.sort_key(), has_reservation });
     }
 
     /// Returns the capacity of every node, minus what its tasks occupy.
@@ -90,7 +92,7 @@ impl Jobs {
             capacity.is_drained = state.drains.get(capacity.id).is_some();
             let reported =
                 context.peers.accounting(capacity.id).into_iter().flat_map(|accounting| &accounting.immobile);
-            let local = self.usage.immobile.keys().filter(|_| capacity.id == self.me.id);
+            let local = self.usage.unmovable_jobs.keys().filter(|_| capacity.id == self.me.id);
             let jobs = reported.map(|(job, _)| job).chain(local).filter_map(|job| state.queue.job(*job));
             capacity.immobile = jobs.map(|job| ProgramKey::from_spec(&job.spec)).collect();
         }
@@ -117,7 +119,7 @@ fn node_resources(sample: &NodeSample) -> NodeResources {
     }
 }
 
-/// Length of the alternating periods in which cores are and are not reserved for the queue head.
+/// Length of the alternating periods in which cores are and are not reserved for the first waiting job.
 const RESERVATION_PERIOD_MS: u64 = 600_000;
 
 /// Maximum number of tasks claimed in one pass. The rest follow once these are committed.

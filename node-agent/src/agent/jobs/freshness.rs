@@ -14,7 +14,7 @@ use crate::members::Member;
 
 /// How up to date this node's replicated state is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Freshness {
+pub(super) enum StateFreshness {
     /// The state may be older than it was before the agent started.
     MaybeStale,
     /// No quorum is reachable, so no better state is available.
@@ -23,8 +23,8 @@ pub(super) enum Freshness {
     Current,
 }
 
-pub(super) fn watch_freshness(handle: Handle, me: Member) -> watch::Receiver<Freshness> {
-    let (sender, receiver) = watch::channel(Freshness::MaybeStale);
+pub(super) fn watch_freshness(handle: Handle, me: Member) -> watch::Receiver<StateFreshness> {
+    let (sender, receiver) = watch::channel(StateFreshness::MaybeStale);
     tokio::spawn(async move {
         // A read barrier: this command is committed after everything that was committed earlier.
         let barrier = set_address_command(&me);
@@ -32,15 +32,15 @@ pub(super) fn watch_freshness(handle: Handle, me: Member) -> watch::Receiver<Fre
             if let Ok(request) = handle.new_request_id().await
                 && handle.propose_and_wait_applied(request, barrier.clone()).await.is_ok()
             {
-                sender.send_replace(Freshness::Current);
+                sender.send_replace(StateFreshness::Current);
                 return;
             }
-            sender.send_replace(Freshness::NoQuorum);
-            sleep(RETRY_DELAY).await;
+            sender.send_replace(StateFreshness::NoQuorum);
+            sleep(BARRIER_RETRY_DELAY).await;
         }
     });
     receiver
 }
 
 /// Delay between attempts, each of which also waits for its own timeout.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+const BARRIER_RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -32,7 +32,7 @@ impl Jobs {
         index: Option<u32>,
     ) -> impl Future<Output = JobResult> + use<> {
         let summary = format!("cannot cancel {}", selection_label(&job, index));
-        let is_leftover = |usage: &TaskUsage| usage.is_over && matches_task(job.id, index, usage.task);
+        let is_leftover = |usage: &TaskUsage| usage.is_over && is_selected_task(job.id, index, usage.task);
         let usage = self.all_usage(context).filter(|(_, usage)| is_leftover(usage));
         let homes_with_leftovers: BTreeMap<NodeId, String> =
             usage.map(|(home, _)| (home, context.peers.name_of(home))).collect();
@@ -80,7 +80,8 @@ impl Jobs {
         }
     }
 
-    /// Kills a job's leftover processes on this node at the request of peer `from`. Resolves to whether there were any.
+    /// Kills the processes that a job's finished tasks have left running on this node, at the request of peer `from`.
+    /// Resolves to whether there were any.
     pub(in crate::agent) fn kill_leftovers_for_peer(
         &self,
         from: NodeId,
@@ -98,14 +99,16 @@ impl Jobs {
     }
 }
 
-fn matches_task(job: u64, index: Option<u32>, task: TaskId) -> bool {
+fn is_selected_task(job: u64, index: Option<u32>, task: TaskId) -> bool {
     task.job == job && index.is_none_or(|index| index == task.index)
 }
 
-/// Starts killing a job's leftover processes on this node. Returns whether there are any.
+/// Starts killing the processes that a job's finished tasks have left running on this node. Returns whether there are
+/// any.
 async fn kill_local_leftovers(dir: PathBuf, job: Arc<Job>, index: Option<u32>) -> bool {
     let find = move || -> Vec<(Record, StartedProcess)> {
-        let records = Record::all(&dir).into_iter().filter(|(task, _)| matches_task(job.id, index, *task));
+        let records =
+            Record::all(&dir).into_iter().filter(|(task, _)| is_selected_task(job.id, index, *task));
         let with_leftovers = records.filter_map(|(_, record)| {
             record.status().ok()?.filter(|status| status.has_leftovers)?;
             // Check the owner, because a record from another cluster can have the same job number.

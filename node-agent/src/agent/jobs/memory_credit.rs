@@ -1,30 +1,30 @@
 //! A migration turns the pages that related processes have shared since `fork` into private copies. This module
-//! estimates those bytes for each process and credits them, so that they do not count against its job's memory. When in
-//! doubt, it errs in favour of the job.
+//! estimates those bytes for each process, so that they do not count against its job's memory limit. When in doubt, it
+//! errs in favour of the job.
 
 use machine::procfs::{self, ProcessMemory};
 
 use crate::agent::{Agent, Event};
 
 impl Agent {
-    /// Credits the memory that a job's process, and those that migrate with it, share with other processes before they
-    /// leave home.
-    pub(in crate::agent) fn credit_shared_memory(&self, pid: u32) {
+    /// Measures the copy-on-write memory that a job's process, and those that migrate with it, share with others before
+    /// they leave home. The copies that the migration makes then do not count against the job's memory limit.
+    pub(in crate::agent) fn discount_shared_memory(&self, pid: u32) {
         if self.programs.attempt_of(pid).is_none() {
             return;
         }
         let group =
             self.programs.inspector.memory_sharing_groups().into_iter().find(|group| group.contains(&pid));
-        self.measure_and_credit(group.unwrap_or_else(|| vec![pid]), |pid| {
+        self.measure_and_discount(group.unwrap_or_else(|| vec![pid]), |pid| {
             // Shared memory segments are not copied, so they earn no credit.
             let shmem_bytes = procfs::process(pid)?.shmem_bytes;
             Some(ProcessMemory::measure(pid)?.shared_bytes.saturating_sub(shmem_bytes))
         });
     }
 
-    /// Credits the memory of the children that a job's family forked on guest `from`, after the family has left that
-    /// guest.
-    pub(in crate::agent) fn credit_forked_memory(&mut self, members: &[u32], from: &str) {
+    /// Estimates the memory that a job's processes shared with the children that they forked on guest `from`, which the
+    /// family has just left. The copies that the migration made then do not count against the job's memory limit.
+    pub(in crate::agent) fn discount_forked_memory(&mut self, members: &[u32], from: &str) {
         if !members.iter().any(|pid| self.programs.attempt_of(*pid).is_some()) {
             return;
         }
@@ -36,7 +36,7 @@ impl Agent {
         let children = pids.filter(|pid| parent(*pid).is_some_and(|pid| is_member(&pid)));
         let forked: Vec<u32> = children.filter(|pid| procfs::is_forked_worker(*pid)).collect();
         if members.iter().all(|pid| self.programs.families.by_home_pid(*pid).is_none()) {
-            return self.measure_and_credit(forked, |pid| {
+            return self.measure_and_discount(forked, |pid| {
                 let child = procfs::process(pid)?;
                 let private_bytes =
                     child.own_bytes().saturating_sub(ProcessMemory::measure(pid)?.shared_bytes);
@@ -51,7 +51,7 @@ impl Agent {
         }
     }
 
-    fn measure_and_credit(&self, pids: Vec<u32>, measure: fn(u32) -> Option<u64>) {
+    fn measure_and_discount(&self, pids: Vec<u32>, measure: fn(u32) -> Option<u64>) {
         let events = self.events.clone();
         tokio::task::spawn_blocking(move || {
             let copies = pids.into_iter().filter_map(|pid| Some((pid, measure(pid)?))).collect();

@@ -16,8 +16,8 @@ use super::usage::AwayUsage;
 use crate::agent::background::BackgroundMeasurement;
 use crate::agent::programs::Programs;
 
-/// Enforcement state: the running measurement of each user, and the attempts whose last measurement exceeded their
-/// limit.
+/// State for enforcing `--mem-limit`: the running memory measurement of each user, and the attempts whose last
+/// measurement exceeded their limit.
 #[derive(Debug, Default)]
 pub(super) struct MemoryEnforcer {
     by_user: HashMap<u32, BackgroundMeasurement<(MemoryLimitedAttempt, u64)>>,
@@ -34,7 +34,8 @@ struct MemoryLimitedAttempt {
 }
 
 impl Jobs {
-    /// Collects measurements and starts new ones. Returns the PID and a message for each task that it kills.
+    /// Kills the tasks that have exceeded their memory limit twice in a row, and starts new measurements. Returns the
+    /// PID and an event log message for each task that it kills.
     pub(super) fn enforce_memory_limits(
         &mut self,
         programs: &Programs,
@@ -67,7 +68,7 @@ impl Jobs {
                 let label = state.queue.job(limited.task.job).map(|job| job.label(limited.task.index));
                 killed.push((limited.started.pid, format!("job {}: {end}", label.unwrap_or_default())));
                 let record = Record::for_attempt(&self.dir, limited.task, limited.attempt);
-                tokio::spawn(kill(record, limited.started, end));
+                tokio::spawn(kill_over_limit(record, limited.started, end));
             }
         }
         by_user
@@ -75,10 +76,9 @@ impl Jobs {
         for (uid, tasks) in running {
             let background = by_user.entry(uid).or_default();
             if background.is_ready(CPU_BUDGET_DIVISOR) {
-                let with_away = |limited: MemoryLimitedAttempt| {
-                    (self.usage.away.get(&limited.started.mark()).cloned().unwrap_or_default(), limited)
-                };
-                background.start(tasks.into_iter().map(with_away).collect(), measure);
+                let away = |mark| self.usage.away_by_run.get(&mark).cloned().unwrap_or_default();
+                let batch = tasks.into_iter().map(|limited| (away(limited.started.mark()), limited));
+                background.start(batch.collect(), measure_attempt_memory);
             }
         }
         killed
@@ -86,7 +86,7 @@ impl Jobs {
 }
 
 /// Returns an attempt with the memory that it uses on all nodes, in bytes.
-fn measure((away, limited): (AwayUsage, MemoryLimitedAttempt)) -> (MemoryLimitedAttempt, u64) {
+fn measure_attempt_memory((away, limited): (AwayUsage, MemoryLimitedAttempt)) -> (MemoryLimitedAttempt, u64) {
     // Walk the process tree instead of using the managed processes, which a task could escape with `run --alone`.
     let mut at_home = tree::processes(&limited.started, Instant::now());
     at_home.retain(|process| !away.pids.contains(&process.pid));
@@ -100,7 +100,7 @@ fn measure((away, limited): (AwayUsage, MemoryLimitedAttempt)) -> (MemoryLimited
     (limited, total_bytes)
 }
 
-async fn kill(record: Record, started: StartedProcess, end: AttemptEnd) {
+async fn kill_over_limit(record: Record, started: StartedProcess, end: AttemptEnd) {
     let written = tokio::task::spawn_blocking(move || record.impose_end(&end)).await;
     if let Ok(Err(error)) = written {
         tracing::warn!(%error, "cannot record that process {} is being killed for exceeding its memory limit", started.pid);

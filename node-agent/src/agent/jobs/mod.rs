@@ -50,8 +50,8 @@ mod usage;
 
 pub(super) use jobs::reconcile::ReconcileResult;
 
-use claim::QueueHead;
-use freshness::Freshness;
+use claim::FirstWaitingJob;
+use freshness::StateFreshness;
 use memory_limit::MemoryEnforcer;
 pub(super) use output::OutputPosition;
 use usage::JobUsage;
@@ -66,11 +66,11 @@ pub(super) struct Jobs {
     handle: Handle,
     /// Channel on which reconciliations report their result.
     events: mpsc::Sender<Event>,
-    freshness: watch::Receiver<Freshness>,
+    freshness: watch::Receiver<StateFreshness>,
     /// The tasks that this node runs or is about to claim.
     local_tasks: BTreeMap<TaskId, LocalTask>,
     uptime_s: u64,
-    queue_head: Option<QueueHead>,
+    first_waiting_job: Option<FirstWaitingJob>,
     pending_submissions: PendingSubmissions,
     pub(super) usage: JobUsage,
     memory_enforcer: MemoryEnforcer,
@@ -89,12 +89,14 @@ pub(super) struct Context<'a> {
 /// State of a task whose home is this node.
 #[derive(Debug, Default)]
 struct LocalTask {
-    /// Attempt and desired state at the last reconciliation. Only a change triggers an immediate new one.
+    /// The attempt number and the state that the queue required when the task was last reconciled with it. Only a
+    /// change triggers an immediate new reconciliation.
     last_reconciled: Option<(u32, DesiredState)>,
-    /// Whether a reconciliation is running.
+    /// Whether a background task is bringing this task in line with the queue: claiming, starting, stopping or
+    /// reporting it.
     is_reconciling: bool,
-    /// Whether something has changed since the last reconciliation started.
-    is_dirty: bool,
+    /// Whether the task's record or its entry in the queue has changed since they were last compared.
+    needs_reconciling: bool,
     program: Option<StartedProcess>,
     /// Error of the last reconciliation, which is retried later.
     error: Option<ReconcileError>,
@@ -102,15 +104,15 @@ struct LocalTask {
 
 impl LocalTask {
     /// Returns whether a reconciliation is running, or has failed and will be retried.
-    fn is_unfinished(&self) -> bool {
+    fn is_busy_or_failed(&self) -> bool {
         self.is_reconciling || self.error.is_some()
     }
 }
 
 impl Jobs {
     /// Returns whether this node's replicated state includes everything committed before its agent started.
-    pub(super) fn includes_earlier_commits(&self) -> bool {
-        *self.freshness.borrow() == Freshness::Current
+    pub(super) fn is_cluster_state_current(&self) -> bool {
+        *self.freshness.borrow() == StateFreshness::Current
     }
 
     /// Returns whether writing a task record has failed recently. Such errors are cleared within
@@ -130,7 +132,7 @@ impl Jobs {
             freshness: freshness::watch_freshness(handle.clone(), me.clone()),
             local_tasks: BTreeMap::new(),
             uptime_s: 0,
-            queue_head: None,
+            first_waiting_job: None,
             pending_submissions: PendingSubmissions::default(),
             usage: JobUsage::default(),
             memory_enforcer: MemoryEnforcer::default(),
@@ -148,7 +150,7 @@ impl Jobs {
         let assigned =
             cluster_state.queue.active().filter(|(_, _, task)| task.state.node() == Some(self.me.id));
         let assigned: BTreeMap<TaskId, _> = assigned.map(|(id, job, task)| (id, (job, task))).collect();
-        self.local_tasks.retain(|id, local| assigned.contains_key(id) || local.is_unfinished());
+        self.local_tasks.retain(|id, local| assigned.contains_key(id) || local.is_busy_or_failed());
         for (id, (job, task)) in assigned {
             self.reconcile_task(job, id, task.attempt, Some(DesiredState::from_task(task)));
         }
@@ -162,7 +164,7 @@ impl Jobs {
         let turn = self.uptime_s % RECHECK_INTERVAL_S;
         let mut unchanged = Vec::new();
         for (task, local) in &mut self.local_tasks {
-            local.is_dirty |= local.error.is_some();
+            local.needs_reconciling |= local.error.is_some();
             // Parent processes of versions up to 162d9ef use an older interface, and cannot notify this agent.
             let cannot_notify = local.program.as_ref().is_some_and(|program| program.subreaper.is_none());
             if task.job.wrapping_add(task.index.into()) % RECHECK_INTERVAL_S != turn && !cannot_notify {
@@ -170,7 +172,7 @@ impl Jobs {
             }
             local.error = None;
             if let (false, false, Some((attempt, desired))) =
-                (local.is_reconciling, local.is_dirty, local.last_reconciled)
+                (local.is_reconciling, local.needs_reconciling, local.last_reconciled)
             {
                 unchanged.push((*task, Record::for_attempt(&self.dir, *task, attempt), desired));
             }
@@ -210,13 +212,13 @@ impl Jobs {
         let local = self.local_tasks.entry(task).or_default();
         let current = Some((attempt, desired.unwrap_or(DesiredState::Running { is_pid_reported: false })));
         if local.is_reconciling {
-            local.is_dirty |= local.last_reconciled != current;
+            local.needs_reconciling |= local.last_reconciled != current;
             return;
         }
-        if !local.is_dirty && local.last_reconciled == current {
+        if !local.needs_reconciling && local.last_reconciled == current {
             return;
         }
-        (local.is_reconciling, local.is_dirty, local.last_reconciled) = (true, false, current);
+        (local.is_reconciling, local.needs_reconciling, local.last_reconciled) = (true, false, current);
         let reconciler = AttemptReconciler {
             job: Arc::clone(job),
             task,
@@ -249,7 +251,7 @@ impl Jobs {
         result: ReconcileResult,
     ) -> Option<StartedProcess> {
         let local = self.local_tasks.get_mut(&task)?;
-        let was_dirty = local.is_dirty;
+        let was_dirty = local.needs_reconciling;
         local.is_reconciling = false;
         // Log an error only when it changes, because it is retried every second.
         if let Some(error) = result.error.as_ref().filter(|new| local.error.as_ref() != Some(new)) {
@@ -267,7 +269,7 @@ impl Jobs {
     /// Handles the notification that a task's parent process has started its program or has exited.
     pub(super) fn on_task_changed(&mut self, context: &Context<'_>, task: TaskId) {
         if let Some(local) = self.local_tasks.get_mut(&task) {
-            local.is_dirty = true;
+            local.needs_reconciling = true;
             self.reconcile(context);
         }
     }

@@ -8,7 +8,7 @@ use machine::exit::{ExitCode, Failure};
 use protocol::api::jobs::{JobRequest, JobResponse};
 use protocol::api::{Request, Response};
 
-use super::freshness::Freshness;
+use super::freshness::StateFreshness;
 use super::output::{OutputAttempt, OutputPosition};
 use super::rows::RowBuilder;
 use super::{Context, Jobs, intake};
@@ -26,18 +26,18 @@ impl Jobs {
         request: JobRequest,
         reply: Reply,
     ) {
-        if *self.freshness.borrow() == Freshness::MaybeStale {
+        if *self.freshness.borrow() == StateFreshness::MaybeStale {
             let (mut freshness, events) = (self.freshness.clone(), self.events.clone());
             let retry = Event::ClientRequest { caller, request: Request::Job(request), reply };
             tokio::spawn(async move {
                 // If the agent is shutting down, the request is dropped.
-                if freshness.wait_for(|state| *state != Freshness::MaybeStale).await.is_ok() {
+                if freshness.wait_for(|state| *state != StateFreshness::MaybeStale).await.is_ok() {
                     retry.send_to(&events).await;
                 }
             });
             return;
         }
-        if !self.includes_earlier_commits() && self.cluster_state().applied() == 0 {
+        if !self.is_cluster_state_current() && self.cluster_state().applied() == 0 {
             let summary = "cannot access the job queue";
             let reason = "no server has been reachable since this agent started";
             let failure = Failure::new(ExitCode::NoAgent, summary, reason);
@@ -87,16 +87,13 @@ impl Jobs {
             }
             JobRequest::Hold { job } => {
                 let summary = format!("cannot hold {job}");
-                let job = self.find_whole_job(caller, &job, &summary)?;
-                respond_later(reply, propose_command(handle, Command::Hold { job, by: caller.uid }, summary));
+                let (job, by) = (self.find_whole_job(caller, &job, &summary)?, caller.uid);
+                respond_later(reply, propose_command(handle, Command::Hold { job, by }, summary));
             }
             JobRequest::Resume { job } => {
                 let summary = format!("cannot resume {job}");
-                let job = self.find_whole_job(caller, &job, &summary)?;
-                respond_later(
-                    reply,
-                    propose_command(handle, Command::Resume { job, by: caller.uid }, summary),
-                );
+                let (job, by) = (self.find_whole_job(caller, &job, &summary)?, caller.uid);
+                respond_later(reply, propose_command(handle, Command::Resume { job, by }, summary));
             }
             JobRequest::Cancel { job } => {
                 let (job, index) = self.find_accessible_job(caller, &job)?;

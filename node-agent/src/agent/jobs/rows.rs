@@ -148,7 +148,7 @@ impl<'a> RowBuilder<'a> {
         let reported = peers.members.iter().filter_map(|member| peers.accounting(member.id));
         let mut reported = reported.flat_map(|accounting| &accounting.immobile);
         let find_reported = || reported.find(|(id, _)| *id == job.id).map(|(_, reason)| reason);
-        let reason = self.jobs.usage.immobile.get(&job.id).or_else(find_reported)?;
+        let reason = self.jobs.usage.unmovable_jobs.get(&job.id).or_else(find_reported)?;
         Some(format!("cannot migrate: {}", view::shorten(reason)))
     }
 
@@ -194,7 +194,7 @@ impl<'a> RowBuilder<'a> {
         if job.startable_count() == 0 {
             return format!("limited to {} tasks at a time", job.active_count());
         }
-        let first = self.jobs.queue_head.and_then(|head| head.blocking_job(job));
+        let first = self.jobs.first_waiting_job.and_then(|head| head.blocking_job(job));
         match (capacity::find_home(&job.spec, &self.capacities), first) {
             (Err(reason), _) => reason.to_string(),
             (Ok(_), Some(first)) => format!("the next free cores are reserved for job {first}"),

@@ -14,7 +14,7 @@ use transport::NodeId;
 use super::{Context, Jobs};
 use crate::agent::peers::Peers;
 use crate::agent::programs::Programs;
-use crate::agent::programs::managed::Reading;
+use crate::agent::programs::managed::ProcReading;
 use crate::agent::programs::runs::Attempt;
 
 /// Resource usage of this home's tasks, as of the last update.
@@ -22,12 +22,12 @@ use crate::agent::programs::runs::Attempt;
 pub(in crate::agent) struct JobUsage {
     pub(in crate::agent) tasks: Vec<TaskUsage>,
     /// Jobs whose tasks cannot leave this node, with the reason. An entry persists between a job's tasks.
-    pub(in crate::agent) immobile: BTreeMap<u64, String>,
-    /// For each job's run: its process count, and the CPU time of the orphans that its parent process has reaped, in
-    /// ticks.
+    pub(in crate::agent) unmovable_jobs: BTreeMap<u64, String>,
+    /// For each job's run: its process count, and the CPU time, in clock ticks, of the orphans that the job's
+    /// supervising process has reaped.
     reaped_by_run: HashMap<RunMark, (usize, u64)>,
     /// The part of each job's run that is away from home.
-    pub(super) away: HashMap<RunMark, AwayUsage>,
+    pub(super) away_by_run: HashMap<RunMark, AwayUsage>,
     update_count: u32,
 }
 
@@ -50,14 +50,14 @@ impl JobUsage {
         }
         self.reaped_by_run.retain(|mark, _| trees.contains_key(mark));
         self.tasks.clear();
-        self.away.clear();
+        self.away_by_run.clear();
         let (mut immobile_jobs, mut mobile_jobs) = (BTreeMap::new(), HashSet::new());
         for (mark, (attempt, pids)) in &trees {
             let readings = || pids.iter().filter_map(|pid| programs.managed.last_reading(*pid));
             let processes = || readings().map(|reading| &reading.process);
             let home_ticks: u64 =
                 processes().map(|process| process.cpu_ticks + process.children_cpu_ticks).sum();
-            let is_active = readings().any(Reading::has_changed);
+            let is_active = readings().any(ProcReading::has_changed);
             let home_ms = (home_ticks + self.reaped_ticks(*mark, attempt, pids.len(), is_active))
                 * (1000 / procfs::TICKS_PER_S);
             let away = AwayUsage::measure(programs, pids);
@@ -73,22 +73,23 @@ impl JobUsage {
                 memory_bytes: home_bytes.map(|bytes| away.total_bytes_with_home(bytes)),
                 nodes: busiest_nodes(programs, peers, pids),
             });
-            match mobility(programs, pids, balancing_enabled).filter(|_| !attempt.is_over) {
+            match assess_mobility(programs, pids, balancing_enabled).filter(|_| !attempt.is_over) {
                 Some(Mobility::Immobile(reason)) if away.pids.is_empty() => {
                     drop(immobile_jobs.insert(attempt.task.job, reason))
                 }
                 Some(Mobility::Mobile) => drop(mobile_jobs.insert(attempt.task.job)),
                 _ => {}
             }
-            self.away.insert(*mark, away);
+            self.away_by_run.insert(*mark, away);
         }
-        self.immobile.retain(|job, _| !mobile_jobs.contains(job));
-        self.immobile.append(&mut immobile_jobs);
-        self.immobile.retain(|job, _| state.queue.job(*job).is_some_and(|job| !job.is_finished()));
+        self.unmovable_jobs.retain(|job, _| !mobile_jobs.contains(job));
+        self.unmovable_jobs.append(&mut immobile_jobs);
+        self.unmovable_jobs.retain(|job, _| state.queue.job(*job).is_some_and(|job| !job.is_finished()));
     }
 
-    /// Returns the CPU time that the job's parent process has reaped. Rereads it when the process count changes and,
-    /// while the tree is active, periodically to catch orphans that no scan has seen.
+    /// Returns the CPU time, in clock ticks, of the orphans that the job's supervising process has reaped. Rereads it
+    /// when the process count changes and, while the tree is active, periodically to catch orphans that no scan has
+    /// seen.
     fn reaped_ticks(&mut self, mark: RunMark, attempt: &Attempt, processes: usize, is_active: bool) -> u64 {
         let Some((pid, start_ticks)) = attempt.subreaper else { return 0 };
         let (count, ticks) = self.reaped_by_run.entry(mark).or_default();
@@ -101,13 +102,13 @@ impl JobUsage {
     }
 }
 
-/// Returns a process's share of the memory at home, or `None` for a large forked process whose sharing with its parent
-/// has not been measured.
+/// Returns a process's proportional set size (PSS) at home, or `None` for a large forked process whose sharing with its
+/// parent has not been measured.
 fn proportional_bytes(programs: &Programs, process: &procfs::Process) -> Option<u64> {
     let parent = programs.managed.last_reading(process.parent);
     let is_fork = parent.is_some_and(|parent| parent.process.comm == process.comm);
     match programs.inspector.overcount_bytes(process.pid) {
-        None if is_fork && process.own_bytes() >= UNMEASURED_BYTES_MAX => None,
+        None if is_fork && process.own_bytes() >= UNINSPECTED_FORK_BYTES_MAX => None,
         overcount => Some(process.own_bytes().saturating_sub(overcount.unwrap_or(0))),
     }
 }
@@ -128,7 +129,7 @@ impl AwayUsage {
         let tree: HashSet<u32> = pids.iter().copied().collect();
         let copied = |pid| programs.managed.get(pid).map_or(0, |managed| managed.copied_bytes);
         let mut away = AwayUsage::default();
-        for family in programs.families.homes().filter(|family| family.status.at != family.status.home_name) {
+        for family in programs.families.at_guests() {
             let all = || family.pids();
             // Tasks that share memory with each other migrate as one family.
             let is_in_other_task = |pid: &u32| !tree.contains(pid) && programs.managed.get(*pid).is_some();
@@ -136,7 +137,7 @@ impl AwayUsage {
                 continue;
             }
             away.pids.extend(all());
-            let reported = programs.away.memory_bytes(&family.status.process, &family.status.at);
+            let reported = programs.away_accounts.memory_bytes(&family.status.process, &family.status.at);
             away.is_incomplete |= reported.is_none();
             let bytes_per_process =
                 reported.unwrap_or(0).saturating_sub(all().map(copied).sum()) / all().count() as u64;
@@ -164,10 +165,10 @@ enum Mobility {
 }
 
 /// Determines whether a task can migrate. Returns `None` while its processes give no evidence either way.
-fn mobility(programs: &Programs, pids: &[u32], balancing_enabled: bool) -> Option<Mobility> {
+fn assess_mobility(programs: &Programs, pids: &[u32], balancing_enabled: bool) -> Option<Mobility> {
     let readings = pids.iter().filter_map(|pid| programs.managed.last_reading(*pid));
     let mut reason = None;
-    for Reading { process, .. } in readings.filter(|reading| reading.busy_polls >= BUSY_READINGS_MIN) {
+    for ProcReading { process, .. } in readings.filter(|reading| reading.busy_polls >= BUSY_READINGS_MIN) {
         let pinned = || programs.is_process_pinned(process.pid).then(|| "it is pinned".to_owned());
         let balancing_off =
             || (!balancing_enabled).then(|| "automatic load balancing is off on that node".to_owned());
@@ -224,10 +225,12 @@ const BUSY_READINGS_MIN: u32 = 2;
 /// migration.
 const MOBILITY_AGE_MIN: Duration = Duration::from_secs(10);
 
-/// Below this size a forked process is counted in full until it has been inspected.
-const UNMEASURED_BYTES_MAX: u64 = 8 << 20;
+/// A forked process that has not been inspected yet is counted with its whole resident size if that is below this many
+/// bytes.
+const UNINSPECTED_FORK_BYTES_MAX: u64 = 8 << 20;
 
 const BUSY_CPU_PERCENT: f32 = 2.0;
 
-/// Number of updates between two readings of a job's parent process.
+/// Number of usage updates, a second apart, between two reads of the CPU time that a job's supervising process has
+/// reaped.
 const PARENT_READ_INTERVAL: u32 = 8;

@@ -17,7 +17,7 @@ impl Moves {
     ///
     /// # Errors
     /// Returns the reason if the process may not or cannot move there now.
-    pub(super) fn check(
+    pub(super) fn check_request(
         &self,
         process: &Process,
         request: &MoveRequest,
@@ -33,7 +33,7 @@ impl Moves {
         };
         peers.id_of(&to)?;
         let summary = || format!("cannot move {pid} ({}) to {to}", process.comm);
-        let first = programs.family_leader(process);
+        let first = programs.first_process_of(process);
         let family = programs.families.by_home_pid(pid);
         if self.is_moving(first) || family.is_some_and(|family| family.status.moving) {
             let failure = Failure::new(ExitCode::Refused, summary(), "busy: moving");
@@ -51,15 +51,15 @@ impl Moves {
         if from == to {
             return Ok(None);
         }
-        if let Some(Reason { text, fix }) = supervisor.obstacles.get().leaving.filter(|_| from == home) {
+        if let Some(Reason { text, fix }) = supervisor.self_test.get().leaving.filter(|_| from == home) {
             return Err(Failure { code: ExitCode::Refused, what: summary(), why: vec![text], next: fix });
         }
         // A warden that is still running after the family came home already has its UDP ports.
         if from == home
-            && let Err(error) = supervisor.port_shares.claim(process.uids[0])
+            && let Err(error) = supervisor.udp_port_quota.claim(process.uids[0])
             && !supervisor.home_socket(first.pid, first.start_ticks).exists()
         {
-            return Err(Failure::new(ExitCode::Refused, summary(), error).next(NoUdpPorts::FIX));
+            return Err(Failure::new(ExitCode::Refused, summary(), error).next(NoUdpPorts::HINT));
         }
         if to == home {
             programs.check_may_return_home(process)?;

@@ -9,9 +9,11 @@ use protocol::api::{MoveRequest, Response};
 use protocol::control::{FromWarden, MoveReport, Offer};
 use protocol::peer::{PeerRequest, PeerResponse};
 use protocol::view::{EventKind, EventLevel};
+use tokio::sync::mpsc;
 
 use super::{
-    ActiveMove, COMMANDS_MAX, MoveOrigin, failure_line, limits, refuse_if_uid_changed, send_response,
+    ActiveMove, MoveOrigin, WARDEN_COMMANDS_MAX, format_failure_line, limits, refuse_if_uid_changed,
+    send_response,
 };
 use crate::agent::access::Caller;
 use crate::agent::programs::warden_events::fetch_first_status;
@@ -27,7 +29,7 @@ impl Agent {
         request: &MoveRequest,
         reply: Reply,
     ) {
-        self.process_homecomings();
+        self.record_homecomings();
         match self.check_move(caller, request) {
             Ok(Some((process, order))) => self.start_move(&process, order, request.wait, Some(reply), None),
             Ok(None) => {
@@ -35,7 +37,7 @@ impl Agent {
                 if !request.dry_run
                     && let Some(reading) = self.programs.managed.last_reading(request.pid)
                 {
-                    self.programs.pin(&self.programs.family_leader(&reading.process), true);
+                    self.programs.pin(&self.programs.first_process_of(&reading.process), true);
                 }
                 let location = self.programs.current_node(request.pid);
                 send_response(&reply, Response::AlreadyThere { at: location });
@@ -53,12 +55,12 @@ impl Agent {
         let process = self.find_process(request.pid, caller)?;
         let cluster_state = self.consensus.state();
         let may_run_on = |node: &str| self.programs.may_run_at(&cluster_state, process.pid, node);
-        let order = self.moves.check(&process, request, &self.programs, &self.peers, may_run_on)?;
+        let order = self.moves.check_request(&process, request, &self.programs, &self.peers, may_run_on)?;
         Ok(order.map(|order| (process, order)))
     }
 
-    /// Passes an event to a mover, and executes the resulting actions.
-    pub(in crate::agent) fn on_move(&mut self, move_id: u64, event: mover::Event) {
+    /// Passes an event to the state machine of one migration, and executes the actions that it requests.
+    pub(in crate::agent) fn on_mover_event(&mut self, move_id: u64, event: mover::Event) {
         let Some(active) = self.moves.active.get(&move_id) else { return };
         let MoveOrigin { first, uid, .. } = active.origin;
         let MoveCommand { pid, dry_run: is_dry_run, .. } = *active.mover.command();
@@ -84,10 +86,10 @@ impl Agent {
         self.execute_mover_actions(move_id, actions);
     }
 
-    /// Sends a tick to every mover, so that those past their deadline time out.
+    /// Sends a timer event to the state machine of every migration, so that those past their deadline time out.
     pub(in crate::agent) fn tick_moves(&mut self) {
         for move_id in self.moves.active.keys().copied().collect::<Vec<_>>() {
-            self.on_move(move_id, mover::Event::Tick);
+            self.on_mover_event(move_id, mover::Event::Tick);
         }
     }
 
@@ -105,7 +107,7 @@ impl Agent {
                 self.programs.managed.manage(process);
             }
             if order.from == order.home {
-                self.credit_shared_memory(process.pid);
+                self.discount_shared_memory(process.pid);
             }
             if let Some(reply) = &reply {
                 let (from, to) = (order.from.clone(), order.to.clone());
@@ -117,14 +119,14 @@ impl Agent {
                 }
             }
         }
-        let (first, command) = (self.programs.family_leader(process), process.comm.clone());
+        let (first, command) = (self.programs.first_process_of(process), process.comm.clone());
         let was_pinned = (reason.is_none() && !order.dry_run).then(|| self.programs.has_own_pin(&first));
         if was_pinned.is_some() {
             // Pin now: an agent that restarts during the move would not know that a user requested it.
             self.programs.pin(&first, true);
         }
         let origin = MoveOrigin { command, first, uid: process.uids[0], reply, wait, reason, was_pinned };
-        let (move_id, actions) = self.moves.begin(order, origin, self.started.elapsed());
+        let (move_id, actions) = self.moves.start_mover(order, origin, self.started.elapsed());
         self.execute_mover_actions(move_id, actions);
     }
 
@@ -138,15 +140,10 @@ impl Agent {
             match action {
                 Action::FindWarden => {
                     let (supervisor, events) = (Arc::clone(&self.programs.supervisor), self.events.clone());
-                    let (to_warden, commands) = tokio::sync::mpsc::channel(COMMANDS_MAX);
+                    let (to_warden, commands) = mpsc::channel(WARDEN_COMMANDS_MAX);
                     active.to_warden = Some(to_warden);
-                    tokio::spawn(relay_home_warden(
-                        supervisor,
-                        active.origin.first,
-                        commands,
-                        move_id,
-                        events,
-                    ));
+                    let first = active.origin.first;
+                    tokio::spawn(relay_home_warden(supervisor, first, commands, move_id, events));
                 }
                 Action::SendToWarden(message) => active.send_to_warden(message),
                 Action::Place { node, offer } => {
@@ -179,8 +176,9 @@ impl Agent {
         tokio::spawn(async move {
             let response = async {
                 let connection = connection?;
-                let requirements = limits::requirements(&socket, &[cached_limits]).await;
-                let refusals = limits::check(&connection, cached_limits, &offer.needs, requirements).await;
+                let requirements = limits::fetch_requirements(&socket, &[cached_limits]).await;
+                let refusals =
+                    limits::check_family(&connection, cached_limits, &offer.needs, requirements).await;
                 if !refusals.is_empty() {
                     return Ok(PeerResponse::Refused(refusals));
                 }
@@ -200,10 +198,10 @@ impl Agent {
         let process = origin.first;
         let response = match outcome {
             Outcome::Moved(report) => {
-                let members = self.programs.families.members_of(origin.first.pid);
+                let members = self.programs.families.member_pids(origin.first.pid);
                 self.programs.record_migration(order.pid, origin.first, &origin.command, &report);
                 if order.from != order.home {
-                    self.credit_forked_memory(&members, &order.from);
+                    self.discount_forked_memory(&members, &order.from);
                 }
                 self.on_move_completed(process, &order.from, &report, origin.reason.is_none());
                 let text = move_event_text(order, &origin.command, &report, origin.reason.as_deref());
@@ -230,7 +228,7 @@ impl Agent {
                         mover.is_refused_by_target().then(|| self.peers.id_of(&order.to).ok());
                     self.on_move_failed(process, &failure, refusing_node.flatten().map(node_number));
                 } else if !order.dry_run {
-                    let text = format!("{} {}: {}", order.pid, origin.command, failure_line(&failure));
+                    let text = format!("{} {}: {}", order.pid, origin.command, format_failure_line(&failure));
                     let kind = EventKind::MigrationFailed { from: order.from.clone(), to: order.to.clone() };
                     self.log_process_event(EventLevel::Warning, kind, order.pid, text);
                 }

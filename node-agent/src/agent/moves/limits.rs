@@ -12,7 +12,7 @@ use crate::agent::supervisor;
 use crate::mover::Refusal;
 use crate::mover::limits::{Limits, has_large_rseq};
 
-/// Returns the limits that a node published when it connected.
+/// Returns the kernel limits and warden version that a node advertised when it connected.
 pub(in crate::agent) fn cached_limits(peers: &Peers, id: NodeId) -> Limits {
     peers.get(id).map_or_else(Limits::default, |peer| Limits::from_capabilities(&peer.capabilities))
 }
@@ -23,18 +23,19 @@ pub(in crate::agent) fn runs_current_version(peers: &Peers, id: NodeId) -> Optio
     Some(cached_limits(peers, id).family_protocol == Some(FAMILY_PROTOCOL))
 }
 
-/// Asks the home warden on `socket` for its family's requirements, unless none of `nodes` restricts them.
-pub(in crate::agent) async fn requirements(socket: &Path, nodes: &[Limits]) -> Requirements {
+/// Asks the home warden on `socket` for its family's highest thread ID and rseq size, unless none of `nodes` limits
+/// them.
+pub(in crate::agent) async fn fetch_requirements(socket: &Path, nodes: &[Limits]) -> Requirements {
     if !nodes.iter().any(|limits| limits.has_kernel_limits()) {
         return Requirements::default();
     }
     let with_rseq = nodes.iter().any(|limits| limits.has_fixed_rseq) && has_large_rseq();
-    supervisor::requirements(socket, with_rseq).await
+    supervisor::fetch_requirements(socket, with_rseq).await
 }
 
 /// Returns the reasons why a node cannot host a family. Before refusing, it refetches the limits, which may have been
 /// raised.
-pub(in crate::agent) async fn check(
+pub(in crate::agent) async fn check_family(
     connection: &Connection,
     cached: Limits,
     needs: &Needs,

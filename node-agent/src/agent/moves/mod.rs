@@ -34,7 +34,7 @@ struct ActiveMove {
     progress: MoveInProgress,
 }
 
-/// The family that is being moved, and who requested the move.
+/// The details of a request to migrate a family: its first process, its user, and the client or reason behind it.
 #[derive(Debug)]
 struct MoveOrigin {
     command: String,
@@ -70,18 +70,18 @@ impl Moves {
         self.active.values().map(|active_move| active_move.mover.deadline()).min()
     }
 
-    fn begin(&mut self, order: MoveCommand, origin: MoveOrigin, now: Duration) -> (u64, Vec<Action>) {
+    fn start_mover(&mut self, command: MoveCommand, origin: MoveOrigin, now: Duration) -> (u64, Vec<Action>) {
         self.last_move_id += 1;
         let progress = MoveInProgress {
-            process: ProcessRef { home: order.home.clone(), pid: order.pid },
-            from: order.from.clone(),
-            to: order.to.clone(),
+            process: ProcessRef { home: command.home.clone(), pid: command.pid },
+            from: command.from.clone(),
+            to: command.to.clone(),
             round: 0,
             bytes_sent: 0,
             bytes_total: None,
             started_unix_ms: unix_ms(),
         };
-        let (mover, actions) = Mover::start(order, now);
+        let (mover, actions) = Mover::start(command, now);
         self.active.insert(self.last_move_id, ActiveMove { mover, origin, to_warden: None, progress });
         (self.last_move_id, actions)
     }
@@ -101,8 +101,8 @@ impl ActiveMove {
     }
 }
 
-/// Turns an offer into a refusal if the process has changed its UID between the permission check and the warden's
-/// inspection.
+/// Replaces the home warden's description of a process by a refusal if the process has changed its UID since the
+/// permission check.
 fn refuse_if_uid_changed(event: mover::Event, uid: u32) -> mover::Event {
     match event {
         mover::Event::WardenMessage(FromWarden::Offer(offer)) if offer.needs.uid != uid => {
@@ -119,12 +119,12 @@ pub(super) fn send_response(reply: &Reply, response: Response) {
     let _ = reply.try_send(response);
 }
 
-pub(super) fn failure_line(failure: &Failure) -> String {
+pub(super) fn format_failure_line(failure: &Failure) -> String {
     format!("{}: {}", failure.what, failure.why.join("; "))
 }
 
-/// Capacity of the command channel. A mover sends at most three commands.
-const COMMANDS_MAX: usize = 4;
+/// Capacity of the channel for commands to the home warden. A migration sends at most three.
+const WARDEN_COMMANDS_MAX: usize = 4;
 
 #[cfg(test)]
 mod tests {
@@ -133,23 +133,25 @@ mod tests {
     #[test]
     fn move_is_tracked_from_its_start_until_its_deadline() {
         let mut moves = Moves::default();
-        let order =
+        let command =
             MoveCommand { pid: 8, home: "a".into(), from: "a".into(), to: "b".into(), dry_run: false };
+        let first = ProcessId { home: transport::NodeId([1; 32]), pid: 7, start_ticks: 1 };
         let origin = MoveOrigin {
             command: "sim".into(),
-            first: (7, 1),
+            first,
             uid: 1000,
             reply: None,
             wait: false,
             reason: None,
             was_pinned: None,
         };
-        let (move_id, actions) = moves.begin(order, origin, Duration::ZERO);
+        let (move_id, actions) = moves.start_mover(command, origin, Duration::ZERO);
         assert!(matches!(actions.as_slice(), [Action::FindWarden]));
-        assert!(moves.is_moving((7, 1)) && moves.is_requested_for(8) && !moves.is_requested_for(7));
+        assert!(moves.is_moving(first) && moves.is_requested_for(8) && !moves.is_requested_for(7));
         let deadline = moves.next_deadline().unwrap();
-        assert!(moves.step(move_id, deadline / 2, mover::Event::Tick, false).is_empty());
-        let timed_out = moves.step(move_id, deadline, mover::Event::Tick, false);
+        let mover = &mut moves.active.get_mut(&move_id).unwrap().mover;
+        assert!(mover.step(deadline / 2, mover::Event::Tick).is_empty());
+        let timed_out = mover.step(deadline, mover::Event::Tick);
         assert!(matches!(timed_out.as_slice(), [Action::Finish(_)]));
     }
 }

@@ -32,7 +32,7 @@ impl AddressState {
     }
 
     /// Returns further addresses at which the node may be reachable, besides the advertised one.
-    pub(in crate::agent) fn alternatives(&self) -> Vec<SocketAddr> {
+    pub(in crate::agent) fn alternative_addrs(&self) -> Vec<SocketAddr> {
         let (advertised, port) = (self.node.advertised(), self.node.listen.port());
         let all =
             if self.node.everywhere { address::external_addresses() } else { vec![self.node.listen.ip()] };

@@ -27,7 +27,7 @@ pub(in crate::agent) enum CloneSuspicion {
     NotReported,
     /// A peer has reported the original at this address, which has yet to be probed.
     Reported(SocketAddr),
-    /// The address is being probed, or the probe found nothing.
+    /// A peer has reported the original machine at this address, but no probe has confirmed that.
     Unconfirmed(SocketAddr),
 }
 
@@ -46,8 +46,8 @@ impl Node {
         })
     }
 
-    /// Returns a newly reported address of the original, which must be probed: a peer's report alone does not stop the
-    /// agent.
+    /// Returns the address at which a peer has newly reported another machine with this node's identity. It must be
+    /// probed: a peer's report alone does not stop the agent.
     pub(in crate::agent) fn take_address_to_probe(&mut self) -> Option<SocketAddr> {
         let CloneSuspicion::Reported(addr) = self.clone_suspicion else { return None };
         self.clone_suspicion = CloneSuspicion::Unconfirmed(addr);
@@ -99,7 +99,8 @@ pub(in crate::agent) fn probe_original(
     });
 }
 
-/// Serves a peer that has this node's own key, reporting only which machine this is.
+/// Serves a peer that connects with this node's own key, and so is a clone or the original of this machine's disk. It
+/// is only told which machine this is.
 pub(in crate::agent) fn serve_own_identity(
     connection: &Connection,
     me: NodeId,

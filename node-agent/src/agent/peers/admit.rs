@@ -10,12 +10,12 @@ use super::newcomers::{IdentityCheck, UnverifiedPeer};
 use super::{DUPLICATE_CLOSE_REASON, DialError, REMOVED_CLOSE_REASON};
 use crate::agent::Agent;
 use crate::agent::credentials::rotation::REPLACED_CA_REASON;
-use crate::agent::identity::{IdentityVerdict, MachineIdentity, classify};
+use crate::agent::identity::{IdentityVerdict, MachineIdentity, classify_new_peer};
 use crate::agent::log::EventSubject;
 use crate::agent::node::cloned::serve_own_identity;
 
 impl Agent {
-    pub(in crate::agent) fn on_connected(&mut self, connection: &Connection, dialled: bool) {
+    pub(in crate::agent) fn on_peer_connected(&mut self, connection: &Connection, dialled: bool) {
         let Peer::Node { id, name } = connection.peer() else { return };
         let (id, name) = (*id, name.clone());
         if id == self.node.me.id {
@@ -25,12 +25,12 @@ impl Agent {
         if let Some(reason) = self.rejection_reason(id, connection) {
             connection.close(CODE_DONE, reason);
             if dialled && reason == REPLACED_CA_REASON {
-                self.on_unreachable(id, DialError::Other(reason.into()));
+                self.on_peer_unreachable(id, DialError::Other(reason.into()));
             }
             return;
         }
         self.peers.members.set_certified_name(id, &name);
-        self.admit_or_check((id, name), connection, dialled);
+        self.admit_or_queue_check((id, name), connection, dialled);
     }
 
     /// Returns the reason for rejecting a peer despite its valid member certificate, if there is one.
@@ -41,9 +41,9 @@ impl Agent {
         self.credentials.uses_replaced_ca(connection).then_some(REPLACED_CA_REASON)
     }
 
-    /// Handles a new connection to a member. It is admitted immediately if no machine has used this identity before;
-    /// otherwise it is queued for an identity check.
-    fn admit_or_check(&mut self, member: (NodeId, String), connection: &Connection, dialled: bool) {
+    /// Handles a new connection to a member. It is used immediately if no machine has connected as that member before;
+    /// otherwise it is queued for the check for cloned disks.
+    fn admit_or_queue_check(&mut self, member: (NodeId, String), connection: &Connection, dialled: bool) {
         let (consensus, events) = (self.consensus.participant.clone(), self.events.clone());
         let new_peer = UnverifiedPeer::new(member, connection, dialled, consensus, events);
         if let Some(new_peer) = self.peers.queue_identity_check(new_peer) {
@@ -56,7 +56,7 @@ impl Agent {
         let (id, name) = (new_peer.id, new_peer.name.clone());
         let Some((hello, capabilities)) = introduction else {
             let peer = self.peers.entry(id);
-            peer.pending_checks = peer.pending_checks.saturating_sub(1);
+            peer.pending_identity_checks = peer.pending_identity_checks.saturating_sub(1);
             let reason = match new_peer.connection.close_reason() {
                 Some(Closed::Peer { reason, .. }) => reason,
                 _ => "the peer did not identify its machine".to_owned(),
@@ -65,10 +65,10 @@ impl Agent {
             self.check_clone_rejection(id, &reason);
             match new_peer.dialled {
                 // Both sides dialled at the same time, and the other connection is used.
-                true if reason == DUPLICATE_CLOSE_REASON || self.peers.serial(id).is_some() => {
+                true if reason == DUPLICATE_CLOSE_REASON || self.peers.connection_serial(id).is_some() => {
                     self.peers.abandon_dial(id)
                 }
-                true => self.on_unreachable(id, DialError::Other(reason)),
+                true => self.on_peer_unreachable(id, DialError::Other(reason)),
                 false => {}
             }
             return;
@@ -80,17 +80,17 @@ impl Agent {
         }
         let identity = MachineIdentity::from_report(hello.machine.clone(), hello.member.addr, &capabilities);
         let known = self.peers.members.presence(id).cloned();
-        if self.peers.serial(id) != previous_serial
+        if self.peers.connection_serial(id) != previous_serial
             && known.as_ref().is_some_and(|known| known.machine != identity.machine)
         {
             // Another machine connected under this identity during the check, so the check must be repeated.
-            return self.peers.unverified.push(new_peer);
+            return self.peers.unverified_peers.push(new_peer);
         }
         let peer = self.peers.entry(id);
-        peer.pending_checks = peer.pending_checks.saturating_sub(1);
+        peer.pending_identity_checks = peer.pending_identity_checks.saturating_sub(1);
         let (previous_machine, previous_connection) = previous_machine.unzip();
         let previous_connection = previous_connection.flatten();
-        let verdict = classify(&identity, known.as_ref(), previous_machine.as_ref());
+        let verdict = classify_new_peer(&identity, known.as_ref(), previous_machine.as_ref());
         tracing::debug!("identity check of {name} at {}: {verdict:?}", identity.addr);
         match verdict {
             IdentityVerdict::Cloned => {
@@ -98,10 +98,10 @@ impl Agent {
                 self.refuse_clone(&new_peer.connection, &name, at, &identity);
                 if new_peer.dialled {
                     let reason = format!("a copy of {name} answers at its address");
-                    self.on_unreachable(id, DialError::Other(reason));
+                    self.on_peer_unreachable(id, DialError::Other(reason));
                 }
                 if let Some(connection) = previous_connection {
-                    self.admit_or_check((id, name), &connection, true);
+                    self.admit_or_queue_check((id, name), &connection, true);
                 }
                 return;
             }

@@ -38,7 +38,7 @@ pub(in crate::agent) async fn receive_datagrams(
             }
             last_gossip = Some(Instant::now());
         }
-        match decode(&bytes) {
+        match decode_datagram(&bytes) {
             Ok((sender, event)) if sender == node_number(id) => {
                 if events.send(event).await.is_err() {
                     return;
@@ -53,7 +53,7 @@ pub(in crate::agent) async fn receive_datagrams(
 }
 
 /// Decodes a datagram into its claimed sender and the event for the agent.
-fn decode(bytes: &[u8]) -> Result<(NodeNumber, Event), Box<dyn Error + Send + Sync>> {
+fn decode_datagram(bytes: &[u8]) -> Result<(NodeNumber, Event), Box<dyn Error + Send + Sync>> {
     if Datagram::has_version_prefix(bytes) {
         let datagram = Datagram::decode(bytes)?;
         return Ok((datagram.sender(), Event::SwimDatagram(datagram)));

@@ -34,7 +34,7 @@ impl From<EndpointError> for DialError {
 /// Closes a duplicate connection after its pending requests have had time to complete.
 pub(super) fn close_duplicate(connection: Connection, duplicates: Arc<()>) {
     // Two references are not waiting duplicates: the one in `Peer` and this one.
-    if Arc::strong_count(&duplicates) > DUPLICATES_MAX + 2 {
+    if Arc::strong_count(&duplicates) > CLOSING_DUPLICATES_MAX + 2 {
         return connection.close(CODE_DONE, DUPLICATE_CLOSE_REASON);
     }
     tokio::spawn(async move {
@@ -53,7 +53,7 @@ pub(super) async fn dial_candidates(
     let last = addrs.pop();
     let mut first_error = None;
     for addr in addrs {
-        match timeout(ADDRESS_TIMEOUT, endpoint.connect(addr, Some(id))).await {
+        match timeout(CANDIDATE_ADDRESS_TIMEOUT, endpoint.connect(addr, Some(id))).await {
             Ok(Ok(connection)) => return Ok(connection),
             Ok(Err(error)) => first_error = first_error.or(Some(error)),
             Err(_) => first_error = first_error.or(Some(EndpointError::NoReply { addr })),
@@ -67,7 +67,7 @@ pub(super) async fn dial_candidates(
 pub(in crate::agent) const DUPLICATE_CLOSE_REASON: &str = "there is another connection of this pair";
 
 /// Maximum number of duplicate connections per peer that wait to be closed. Without it, a member could open any number.
-const DUPLICATES_MAX: usize = 4;
+const CLOSING_DUPLICATES_MAX: usize = 4;
 
 /// Connection timeout for every candidate address but the last.
-const ADDRESS_TIMEOUT: Duration = Duration::from_millis(1500);
+const CANDIDATE_ADDRESS_TIMEOUT: Duration = Duration::from_millis(1500);

@@ -24,7 +24,7 @@ use crate::members::Member;
 use crate::mover::limits::Limits;
 
 impl Agent {
-    pub(in crate::agent) fn on_unreachable(&mut self, id: NodeId, error: DialError) {
+    pub(in crate::agent) fn on_peer_unreachable(&mut self, id: NodeId, error: DialError) {
         let reason = error.to_string();
         if self.peers.on_dial_failed(id, error)
             && let Some(member) = self.peers.members.get(id)
@@ -35,8 +35,8 @@ impl Agent {
         }
     }
 
-    pub(in crate::agent) fn on_closed(&mut self, id: NodeId, serial: u64) {
-        let Some(reason) = self.peers.on_closed(id, serial) else { return };
+    pub(in crate::agent) fn on_connection_closed(&mut self, id: NodeId, serial: u64) {
+        let Some(reason) = self.peers.on_connection_closed(id, serial) else { return };
         self.consensus.participant.connections().remove(id);
         self.balancer.forget_node(node_number(id));
         self.check_clone_rejection(id, &reason);
@@ -79,7 +79,7 @@ impl Agent {
         let capabilities =
             self.node.machine_identity.add_to_capabilities(Limits::local().publish(Capabilities::default()));
         capabilities
-            .with(OTHER_ADDRESSES_KEY, &self.node.addresses.alternatives())
+            .with(OTHER_ADDRESSES_KEY, &self.node.addresses.alternative_addrs())
             .with(SUPPORTS_ECHO, &true)
             .with(HAS_PORTS, &true)
             .with(REPORTS_OPEN_ENDS, &true)
@@ -170,7 +170,7 @@ impl Agent {
         for id in state.membership.removed() {
             let name = self.peers.members.get(*id).map(|member| member.name.clone());
             self.consensus.participant.connections().remove(*id);
-            if self.peers.forget(*id) {
+            if self.peers.remove_member(*id) {
                 removed_any = true;
                 let name = name.unwrap_or_default();
                 self.notify_node_gone(&name);

@@ -12,7 +12,7 @@ use super::{Peer, Peers};
 
 impl Peers {
     /// Returns when SWIM needs its next `Tick`, relative to the start of the agent.
-    pub(in crate::agent) fn next_ping(&self) -> Duration {
+    pub(in crate::agent) fn next_swim_tick(&self) -> Duration {
         self.swim.next_due()
     }
 
@@ -67,12 +67,12 @@ impl Peers {
     fn peer_state(&self, peer: &Peer, verdict: Option<Liveness>) -> NodeState {
         // In a large cluster, each node's reports arrive less often.
         let silence = peer.last_report_at.map(|at| at.elapsed() / self.report_cycle_s());
-        classify(peer.is_connected(), silence, verdict)
+        derive_node_state(peer.is_connected(), silence, verdict)
     }
 }
 
 /// Derives a node's state from this node's own observations and SWIM's verdict.
-fn classify(connected: bool, silence: Option<Duration>, verdict: Option<Liveness>) -> NodeState {
+fn derive_node_state(connected: bool, silence: Option<Duration>, verdict: Option<Liveness>) -> NodeState {
     let reported_within = |time| silence.is_some_and(|silence| silence <= time);
     match verdict {
         // A node that is reporting is alive, regardless of SWIM's verdict.
@@ -99,7 +99,7 @@ mod tests {
     fn own_observations_override_the_swim_verdict() {
         let verdicts = [None, Some(Liveness::Alive), Some(Liveness::Suspect), Some(Liveness::Dead)];
         let states = |connected, silence_s: Option<u64>| {
-            verdicts.map(|verdict| classify(connected, silence_s.map(Duration::from_secs), verdict))
+            verdicts.map(|verdict| derive_node_state(connected, silence_s.map(Duration::from_secs), verdict))
         };
         use NodeState::{Lost, Ok, Suspect, Unreached};
         assert_eq!(states(true, Some(1)), [Ok; 4]);

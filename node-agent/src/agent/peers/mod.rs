@@ -42,16 +42,16 @@ pub(super) struct Peers {
     by_id: BTreeMap<NodeId, Peer>,
     last_serial: u64,
     /// Whether `members` has changed since it was saved.
-    pub(super) is_unsaved: bool,
+    pub(super) has_unsaved_members: bool,
     /// The last peer that was sent this node's report; the round robin continues after it.
-    last_recipient: Option<NodeId>,
+    last_report_recipient: Option<NodeId>,
     me: NodeId,
     own_name: String,
     /// SWIM failure detector, which tracks the members that are alive.
     swim: Swim,
-    /// Connections that are queued for an identity check.
-    unverified: Vec<UnverifiedPeer>,
-    /// The machines that were refused as copies of others.
+    /// New connections that wait for the check whether their peer runs on a cloned disk.
+    unverified_peers: Vec<UnverifiedPeer>,
+    /// The machines whose connections were refused because their disks are clones of another node's.
     refused_clones: Vec<Machine>,
 }
 
@@ -61,12 +61,12 @@ impl Peers {
             members,
             by_id: BTreeMap::new(),
             last_serial: 0,
-            is_unsaved: false,
-            last_recipient: None,
+            has_unsaved_members: false,
+            last_report_recipient: None,
             me: me.id,
             own_name: me.name.clone(),
             swim,
-            unverified: Vec::new(),
+            unverified_peers: Vec::new(),
             refused_clones: Vec::new(),
         }
     }
@@ -109,26 +109,26 @@ impl Peers {
         self.last_serial += 1;
         let serial = self.last_serial;
         let peer = self.entry(id);
-        peer.dialling = false;
+        peer.is_dialling = false;
         peer.name = Some(name.to_owned());
         if let Some(old) = &peer.connection {
             let is_simultaneous = old.since.elapsed() < SIMULTANEOUS_DIAL_WINDOW;
             let keep_old = is_simultaneous && old.dialled == own_dial_wins && dialled != own_dial_wins;
             let loser = if keep_old { connection } else { &old.connection };
-            close_duplicate(loser.clone(), Arc::clone(&peer.duplicates));
+            close_duplicate(loser.clone(), Arc::clone(&peer.closing_duplicates));
             if keep_old {
                 return (serial, false);
             }
         }
         peer.connection =
             Some(ActiveConnection { connection: connection.clone(), serial, dialled, since: Instant::now() });
-        peer.error = None;
+        peer.dial_error = None;
         (serial, true)
     }
 
     /// Records that a connection has closed. If it was the active one, returns the peer's close reason, which may be
     /// empty.
-    pub(super) fn on_closed(&mut self, id: NodeId, serial: u64) -> Option<String> {
+    pub(super) fn on_connection_closed(&mut self, id: NodeId, serial: u64) -> Option<String> {
         let stagger = self.dial_stagger(id);
         // Do not create an entry: a removed node must not be dialled again.
         let peer = self.by_id.get_mut(&id)?;
@@ -150,9 +150,9 @@ impl Peers {
     /// last one.
     pub(super) fn on_dial_failed(&mut self, id: NodeId, error: DialError) -> bool {
         let Some(peer) = self.by_id.get_mut(&id) else { return false };
-        let is_new_error = peer.error.as_ref() != Some(&error);
-        peer.dialling = false;
-        peer.error = Some(error);
+        let is_new_error = peer.dial_error.as_ref() != Some(&error);
+        peer.is_dialling = false;
+        peer.dial_error = Some(error);
         peer.redial.back_off();
         is_new_error
     }
@@ -160,7 +160,7 @@ impl Peers {
     /// Records that an outgoing connection is not needed because the peer has dialled too.
     pub(super) fn abandon_dial(&mut self, id: NodeId) {
         if let Some(peer) = self.by_id.get_mut(&id) {
-            (peer.dialling, peer.redial.due) = (false, Instant::now() + peer.redial.backoff);
+            (peer.is_dialling, peer.redial.due) = (false, Instant::now() + peer.redial.backoff);
         }
     }
 
@@ -173,11 +173,11 @@ impl Peers {
 
     /// Forgets a node that was removed from the cluster and closes its connection. Returns whether it was a known
     /// member.
-    pub(super) fn forget(&mut self, id: NodeId) -> bool {
+    pub(super) fn remove_member(&mut self, id: NodeId) -> bool {
         if let Some(link) = self.by_id.remove(&id).and_then(|peer| peer.connection) {
             // Delay the close: a node that asked to leave is still waiting for the reply.
             tokio::spawn(async move {
-                sleep(REMOVAL_GRACE).await;
+                sleep(REMOVED_CLOSE_DELAY).await;
                 link.connection.close(CODE_DONE, REMOVED_CLOSE_REASON);
             });
         }
@@ -204,22 +204,22 @@ impl Peers {
         });
     }
 
-    /// Returns when [`Peers::dial`] should be called next.
+    /// Returns when [`Peers::dial_due_members`] should be called next.
     pub(super) fn next_dial(&self) -> Option<Instant> {
         let members = self.members.iter().filter_map(|member| self.by_id.get(&member.id));
-        let waiting = members.filter(|peer| peer.connection.is_none() && !peer.dialling);
+        let waiting = members.filter(|peer| peer.connection.is_none() && !peer.is_dialling);
         waiting.map(|peer| peer.redial.due).min()
     }
 
     /// Dials every disconnected member whose retry time has come.
-    pub(super) fn dial(&mut self, endpoint: &Arc<AgentEndpoint>, events: &mpsc::Sender<Event>) {
+    pub(super) fn dial_due_members(&mut self, endpoint: &Arc<AgentEndpoint>, events: &mpsc::Sender<Event>) {
         let now = Instant::now();
         for id in self.members.iter().map(|member| member.id).collect::<Vec<_>>() {
             let peer = self.entry(id);
-            if peer.connection.is_some() || peer.dialling || peer.redial.due > now {
+            if peer.connection.is_some() || peer.is_dialling || peer.redial.due > now {
                 continue;
             }
-            peer.dialling = true;
+            peer.is_dialling = true;
             let addrs = self.members.dial_addrs(id);
             let (endpoint, events) = (Arc::clone(endpoint), events.clone());
             tokio::spawn(async move {
@@ -244,15 +244,15 @@ impl Peers {
         if let Some(link) = peer.and_then(|peer| peer.connection.as_ref()) {
             return Ok(link.connection.clone());
         }
-        Err(match peer.and_then(|peer| peer.error.clone()) {
+        Err(match peer.and_then(|peer| peer.dial_error.clone()) {
             Some(DialError::Version(reason)) => Refusal::Version { reason: reason.into() },
             Some(DialError::Other(reason)) => Refusal::Unreachable { reason: reason.into() },
             None => Refusal::Unreachable { reason: "the node is not connected".into() },
         })
     }
 
-    /// Returns the serial number of the active connection to a node.
-    pub(super) fn serial(&self, id: NodeId) -> Option<u64> {
+    /// Returns the serial number of the active connection to a node, which changes with every reconnection.
+    pub(super) fn connection_serial(&self, id: NodeId) -> Option<u64> {
         self.by_id.get(&id)?.connection.as_ref().map(|link| link.serial)
     }
 
@@ -264,8 +264,8 @@ impl Peers {
     /// round-robin order in a large one.
     pub(super) fn next_report_recipients(&mut self) -> Vec<(NodeId, Connection)> {
         let connected: Vec<NodeId> = self.connections().map(|(id, _)| id).collect();
-        let batch = next_batch(&connected, self.last_recipient);
-        self.last_recipient = batch.last().copied();
+        let batch = next_report_batch(&connected, self.last_report_recipient);
+        self.last_report_recipient = batch.last().copied();
         batch.into_iter().filter_map(|id| Some((id, self.connection(id).ok()?))).collect()
     }
 
@@ -285,13 +285,13 @@ impl Peers {
 }
 
 /// Returns up to [`REPORTS_PER_SECOND_MAX`] IDs that follow `last`, wrapping around.
-fn next_batch(ids: &[NodeId], last: Option<NodeId>) -> Vec<NodeId> {
+fn next_report_batch(ids: &[NodeId], last: Option<NodeId>) -> Vec<NodeId> {
     let (served, next) = ids.split_at(ids.partition_point(|id| Some(*id) <= last));
     next.iter().chain(served).take(REPORTS_PER_SECOND_MAX).copied().collect()
 }
 
 /// Delay between the removal of a node and the closing of its connection.
-const REMOVAL_GRACE: Duration = Duration::from_millis(500);
+const REMOVED_CLOSE_DELAY: Duration = Duration::from_millis(500);
 
 /// Close reason that is sent to a removed node. Peers compare this text, so it must not change.
 pub(super) const REMOVED_CLOSE_REASON: &str = "this node was removed from the cluster";

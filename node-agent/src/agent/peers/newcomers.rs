@@ -28,7 +28,7 @@ pub(in crate::agent) struct UnverifiedPeer {
     admitted_serial: watch::Sender<Option<u64>>,
 }
 
-/// The result of a new peer's identity check.
+/// The result of checking whether a newly connected peer is the node's known machine or a clone of its disk.
 #[derive(Debug)]
 pub(in crate::agent) struct IdentityCheck {
     pub(super) new_peer: UnverifiedPeer,
@@ -60,25 +60,25 @@ impl Peers {
     /// machine has used its identity before.
     pub(super) fn queue_identity_check(&mut self, new_peer: UnverifiedPeer) -> Option<UnverifiedPeer> {
         let id = new_peer.id;
-        if self.members.presence(id).is_none() && self.serial(id).is_none() {
+        if self.members.presence(id).is_none() && self.connection_serial(id).is_none() {
             return Some(new_peer);
         }
         let peer = self.entry(id);
-        if peer.pending_checks >= PENDING_CHECKS_MAX {
+        if peer.pending_identity_checks >= PENDING_CHECKS_MAX {
             new_peer.connection.close(CODE_DONE, "too many connections at once");
             if new_peer.dialled {
                 self.abandon_dial(id);
             }
             return None;
         }
-        peer.pending_checks += 1;
-        self.unverified.push(new_peer);
+        peer.pending_identity_checks += 1;
+        self.unverified_peers.push(new_peer);
         None
     }
 
     /// Returns whether any new peer was queued since [`Peers::start_identity_checks`] last ran.
     pub(in crate::agent) fn has_queued_identity_checks(&self) -> bool {
-        !self.unverified.is_empty()
+        !self.unverified_peers.is_empty()
     }
 
     /// Starts the identity checks of the queued new peers. `hello` introduces this node to them.
@@ -88,9 +88,10 @@ impl Peers {
         hello: &Hello,
         events: &mpsc::Sender<Event>,
     ) {
-        for new_peer in std::mem::take(&mut self.unverified) {
+        for new_peer in std::mem::take(&mut self.unverified_peers) {
             let known = self.members.presence(new_peer.id).cloned();
-            let (previous_serial, connection) = (self.serial(new_peer.id), self.connection(new_peer.id).ok());
+            let (previous_serial, connection) =
+                (self.connection_serial(new_peer.id), self.connection(new_peer.id).ok());
             let (hello, endpoint, events) = (hello.clone(), Arc::clone(endpoint), events.clone());
             tokio::spawn(async move {
                 let started = Instant::now();
@@ -133,12 +134,12 @@ impl Peers {
 
     /// Records which machine runs a node. The record is saved with the member list and survives a restart.
     pub(in crate::agent) fn record_machine_identity(&mut self, id: NodeId, identity: MachineIdentity) {
-        let identity = identity.fill_from(self.members.presence(id));
-        self.is_unsaved |= self.members.set_presence(id, identity);
+        let identity = identity.fill_missing_from(self.members.presence(id));
+        self.has_unsaved_members |= self.members.set_presence(id, identity);
     }
 
-    /// Closes the connection of a copied node and gives it the reason. Returns a warning to log if this copy is new.
-    /// The state of the original node is not changed.
+    /// Closes the connection of a machine whose disk is a clone of node `name`, and tells it the address `at` of the
+    /// original. Returns a warning to log if this clone is new. The state of the original node is not changed.
     pub(in crate::agent) fn refuse_clone(
         &mut self,
         connection: &Connection,
@@ -210,11 +211,11 @@ async fn probe_previous_address(
 /// Maximum number of concurrent identity checks per node.
 const PENDING_CHECKS_MAX: usize = 4;
 
-/// Number of refused copies that are remembered, so that each is reported only once.
+/// Number of refused machines with cloned disks that are remembered, so that each is logged only once.
 const REFUSED_CLONES_MAX: usize = 64;
 
-/// Close reason for a copied node, followed by the address of the original. Peers parse this text, so it must not
-/// change.
+/// Close reason for a machine with a cloned disk, followed by the address of the original. Peers parse this text, so it
+/// must not change.
 pub(in crate::agent) const CLONE_CLOSE_REASON_PREFIX: &str =
     "this is a copied disk: its node lives on another machine, at ";
 

@@ -15,12 +15,12 @@ use super::dialling::DialError;
 pub(in crate::agent) struct Peer {
     pub(super) connection: Option<ActiveConnection>,
     /// Reference count of the duplicate connections to this peer that wait to be closed.
-    pub(super) duplicates: Arc<()>,
-    pub(super) dialling: bool,
+    pub(super) closing_duplicates: Arc<()>,
+    pub(super) is_dialling: bool,
     /// Number of connections under this identity whose identity check is pending.
-    pub(in crate::agent) pending_checks: usize,
+    pub(in crate::agent) pending_identity_checks: usize,
     pub(super) redial: RedialTimer,
-    pub(super) error: Option<DialError>,
+    pub(super) dial_error: Option<DialError>,
     pub(super) last_report_at: Option<Instant>,
     /// Node name from the peer's certificate.
     pub(in crate::agent) name: Option<String>,

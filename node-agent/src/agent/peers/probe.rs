@@ -23,7 +23,7 @@ use machine::clock::unix_ms;
 impl Peers {
     /// Probes the connectivity to every other node. `advertised` is this node's advertised address, and `others` are
     /// its other addresses.
-    pub(in crate::agent) fn probe_all(
+    pub(in crate::agent) fn probe_warden_ports(
         &self,
         supervisor: &Arc<WardenSupervisor>,
         advertised: SocketAddr,
@@ -53,8 +53,9 @@ impl Peers {
         }
     }
 
-    /// Opens a warden UDP port on which another agent's probe is echoed.
-    pub(in crate::agent) fn open_echo(
+    /// Opens a UDP socket in the wardens' port range that echoes `nonce` for a few seconds, so that node `id` can test
+    /// whether a firewall blocks that range.
+    pub(in crate::agent) fn open_echo_socket(
         &self,
         supervisor: &WardenSupervisor,
         id: NodeId,
@@ -98,7 +99,7 @@ pub(in crate::agent) async fn probe_node(
 }
 
 /// Returns the reason and the fix to show when a node's warden UDP ports are blocked.
-pub(in crate::agent) fn blocked_reason(ports: &UdpPortRange) -> Reason {
+pub(in crate::agent) fn blocked_ports_reason(ports: &UdpPortRange) -> Reason {
     Reason {
         text: "the UDP ports of its wardens are not reachable from this node".into(),
         fix: Some(format!("let UDP {ports} through between the machines in both directions")),
@@ -126,7 +127,7 @@ async fn is_echoed(socket: &UdpSocket, at: SocketAddr, nonce: u64) -> bool {
 async fn serve_echo(socket: UdpSocket, nonce: u64) {
     let nonce = nonce.to_le_bytes();
     let mut datagram = [0; 16];
-    for _ in 0..DATAGRAMS_MAX {
+    for _ in 0..ECHO_DATAGRAMS_MAX {
         if let Ok((8, from)) = socket.recv_from(&mut datagram).await
             && datagram[..8] == nonce
         {
@@ -157,7 +158,7 @@ const ECHO_TIMEOUT: Duration = Duration::from_millis(400);
 const ECHO_ATTEMPTS: usize = 5;
 
 /// Maximum number of datagrams that one echo socket reads.
-const DATAGRAMS_MAX: usize = 64;
+const ECHO_DATAGRAMS_MAX: usize = 64;
 
 /// Maximum number of UDP ports to try to bind. Most are free.
 const BIND_ATTEMPTS_MAX: usize = 50;

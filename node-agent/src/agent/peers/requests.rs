@@ -35,7 +35,7 @@ impl Agent {
                 PeerResponse::Hello(own_hello)
             }
             PeerRequest::Echo { nonce } => {
-                PeerResponse::Echo(self.peers.open_echo(&self.programs.supervisor, id, nonce))
+                PeerResponse::Echo(self.peers.open_echo_socket(&self.programs.supervisor, id, nonce))
             }
             PeerRequest::Capabilities => PeerResponse::Capabilities(self.own_capabilities()),
             PeerRequest::Report(report) => {
@@ -65,9 +65,10 @@ impl Agent {
                 self.on_peer_warden_gone(id, process, key);
                 PeerResponse::Ack
             }
-            PeerRequest::Certify { request_der } => PeerResponse::Certified(
-                self.credentials.admitter.renew(id, &request_der).map_err(|error| error_chain(&error).into()),
-            ),
+            PeerRequest::Certify { request_der } => {
+                let renewed = self.credentials.admitter.renew_certificate(id, &request_der);
+                PeerResponse::Certified(renewed.map_err(|error| error_chain(&error).into()))
+            }
             PeerRequest::Check(offer) => PeerResponse::Refused(self.check_offer(id, &offer)),
             PeerRequest::Place(mut offer) => {
                 // The guest warden and this node's events use the name in the home's certificate, not the one that the
@@ -91,10 +92,10 @@ impl Agent {
                 });
             }
             PeerRequest::Capacity(request) => {
-                let reply = self
+                let capacity = self
                     .with_balancer(|balancer, context| balancer.on_capacity_request(context, id, &request));
-                let Some(reply) = reply else { return };
-                PeerResponse::Capacity(Box::new(reply))
+                let Some(capacity) = capacity else { return };
+                PeerResponse::Capacity(Box::new(capacity))
             }
             PeerRequest::Output { task, attempt, stream, offset, uid } => {
                 let wanted = OutputPosition { stream, offset };
@@ -125,10 +126,10 @@ impl Agent {
         if self.with_balancer(|balancer, context| balancer.closed_reason(context)).is_some() {
             return vec![Refusal::Closed];
         }
-        if let Some(Reason { text, .. }) = self.programs.supervisor.obstacles.get().coming {
+        if let Some(Reason { text, .. }) = self.programs.supervisor.self_test.get().coming {
             return vec![Refusal::Warden { reason: text.into() }];
         }
-        if let Err(error) = self.programs.supervisor.port_shares.claim(offer.needs.uid) {
+        if let Err(error) = self.programs.supervisor.udp_port_quota.claim(offer.needs.uid) {
             return vec![Refusal::Warden { reason: error.to_string().into() }];
         }
         let node_capacity = Capacity {

@@ -18,9 +18,10 @@ use crate::agent::background::BackgroundMeasurement;
 pub(in crate::agent) struct GuestMeter {
     by_home: HashMap<NodeId, BackgroundMeasurement<(u32, MemorySample)>>,
     /// The last memory measurement of each guest family, keyed by the PID of its guest warden.
-    measured: HashMap<u32, MemorySample>,
-    /// Final figures of families that have left. They are repeated until every home has been sent a report.
-    ended: Vec<(GuestUsage, Instant)>,
+    memory_by_warden: HashMap<u32, MemorySample>,
+    /// Final CPU times of the guest families that have left, and when they did. They are repeated until every home has
+    /// been sent a report.
+    final_usages: Vec<(GuestUsage, Instant)>,
 }
 
 impl GuestMeter {
@@ -37,24 +38,24 @@ impl GuestMeter {
             cpu_ms.insert(warden, time.cpu_ms);
             if is_final {
                 let usage = GuestUsage { family, warden, cpu_ms: time.cpu_ms, memory_bytes: None };
-                self.ended.push((usage, Instant::now()));
+                self.final_usages.push((usage, Instant::now()));
             }
         }
         self.measure_memory(families);
-        self.ended.retain(|(_, at)| at.elapsed() < repeat_for);
+        self.final_usages.retain(|(_, at)| at.elapsed() < repeat_for);
         let current = families.guests().map(|family| GuestUsage {
             family: family.status.process,
             warden: family.status.pid,
             cpu_ms: cpu_ms.get(&family.status.pid).copied().unwrap_or(0),
-            memory_bytes: self.measured.get(&family.status.pid).map(|measured| measured.bytes),
+            memory_bytes: self.memory_by_warden.get(&family.status.pid).map(|measured| measured.bytes),
         });
-        current.chain(self.ended.iter().map(|(stay, _)| *stay)).collect()
+        current.chain(self.final_usages.iter().map(|(stay, _)| *stay)).collect()
     }
 
     fn measure_memory(&mut self, families: &Families) {
-        self.measured.extend(self.by_home.values_mut().flat_map(BackgroundMeasurement::take_results));
+        self.memory_by_warden.extend(self.by_home.values_mut().flat_map(BackgroundMeasurement::take_results));
         let wardens: HashSet<u32> = families.guests().map(|family| family.status.pid).collect();
-        self.measured.retain(|warden, _| wardens.contains(warden));
+        self.memory_by_warden.retain(|warden, _| wardens.contains(warden));
         let mut due: HashMap<NodeId, Vec<(u32, u64, Vec<u32>)>> = HashMap::new();
         for Family { status, .. } in families.guests().filter(|family| !family.status.processes.is_empty()) {
             let pids: Vec<u32> = status.processes.iter().map(|body| body.local_pid).collect();
@@ -64,7 +65,7 @@ impl GuestMeter {
             let is_unchanged = |last: &MemorySample| {
                 pids.len() == 1 && last.resident_bytes.abs_diff(resident_bytes) <= resident_bytes / 100
             };
-            if !self.measured.get(&status.pid).is_some_and(is_unchanged) {
+            if !self.memory_by_warden.get(&status.pid).is_some_and(is_unchanged) {
                 due.entry(status.process.home).or_default().push((status.pid, resident_bytes, pids));
             }
         }
@@ -91,10 +92,10 @@ struct MemorySample {
 
 /// The usage that guests have reported for the families of this home.
 #[derive(Debug, Default)]
-pub(in crate::agent) struct AwayAccounts(HashMap<ProcessId, Account>);
+pub(in crate::agent) struct AwayAccounts(HashMap<ProcessId, AwayAccount>);
 
 #[derive(Debug)]
-struct Account {
+struct AwayAccount {
     run: Option<RunMark>,
     /// The last reported CPU time of each of the family's stays at a guest, keyed by the guest and its warden's PID.
     stays: HashMap<(NodeId, u32), u64>,
@@ -104,21 +105,22 @@ struct Account {
 }
 
 impl AwayAccounts {
-    /// Opens the account of a family that is away, or keeps it open.
-    pub(in crate::agent) fn open(&mut self, family: ProcessId, run: Option<RunMark>) {
+    /// Starts or continues to collect the CPU time and memory that guests report for a family that is away.
+    pub(in crate::agent) fn keep_open(&mut self, family: ProcessId, run: Option<RunMark>) {
         let now = Instant::now();
-        let new = Account { run, stays: HashMap::new(), memory: None, last_away: now };
+        let new = AwayAccount { run, stays: HashMap::new(), memory: None, last_away: now };
         let account = self.0.entry(family).or_insert(new);
         (account.run, account.last_away) = (account.run.or(run), now);
     }
 
-    /// Closes the accounts of families that have not been away for so long that their final figures must have arrived.
+    /// Forgets the reported usage of families that have been back home, or gone, for so long that their guests' final
+    /// reports must have arrived.
     pub(in crate::agent) fn close_expired(&mut self) {
         self.0.retain(|_, account| account.last_away.elapsed() < ACCOUNT_TTL);
     }
 
     /// Returns the CPU time that a family has used at guests.
-    pub(in crate::agent) fn cpu(&self, family: &ProcessId) -> Duration {
+    pub(in crate::agent) fn cpu_time(&self, family: &ProcessId) -> Duration {
         let stays = self.0.get(family).into_iter().flat_map(|account| account.stays.values());
         Duration::from_millis(stays.fold(0, |sum, cpu_ms| cpu_ms.saturating_add(sum)))
     }
@@ -130,16 +132,18 @@ impl AwayAccounts {
 }
 
 impl Programs {
-    /// Adds a guest's figures to the accounts of this home's families.
+    /// Adds the CPU time and memory that a guest has reported to the totals of this home's families.
     pub(in crate::agent) fn on_guest_usage(&mut self, guest: NodeId, name: &str, stays: &[GuestUsage]) {
         for stay in stays {
-            let Some(account) = self.away.0.get_mut(&stay.family) else { continue };
+            let Some(account) = self.away_accounts.0.get_mut(&stay.family) else { continue };
             let is_at_guest =
                 self.families.by_first_process(&stay.family).is_some_and(|family| family.status.at == name);
             if let Some(bytes) = stay.memory_bytes.filter(|_| is_at_guest) {
                 account.memory = Some((name.to_owned(), bytes));
             }
-            if account.stays.len() >= STAYS_MAX && !account.stays.contains_key(&(guest, stay.warden)) {
+            if account.stays.len() >= STAYS_PER_FAMILY_MAX
+                && !account.stays.contains_key(&(guest, stay.warden))
+            {
                 continue;
             }
             let counted_ms = account.stays.entry((guest, stay.warden)).or_default();
@@ -157,5 +161,5 @@ const CPU_BUDGET_DIVISOR: u32 = 50;
 
 const ACCOUNT_TTL: Duration = Duration::from_secs(60);
 
-/// Maximum number of stays at guests that are accounted for one family.
-const STAYS_MAX: usize = 4096;
+/// Maximum number of stays at guests, one for each guest warden, whose CPU time is recorded for one family.
+const STAYS_PER_FAMILY_MAX: usize = 4096;

@@ -21,10 +21,10 @@ use crate::agent::is_recent;
 
 /// Cache of the node's processes from earlier scans of `/proc`.
 #[derive(Debug, Default)]
-pub(in crate::agent) struct Scanner {
+pub(in crate::agent) struct ProcScanner {
     last_pid: Option<String>,
     entries: HashMap<u32, ProcEntry>,
-    found_at: Option<Instant>,
+    last_found_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -42,10 +42,10 @@ struct Ancestry {
     mark: Option<RunMark>,
 }
 
-impl Scanner {
+impl ProcScanner {
     /// Returns whether a process was found so recently that its load is not known yet.
     pub(in crate::agent) fn has_new_processes(&self) -> bool {
-        is_recent(self.found_at, NEW_PROCESS_PERIOD)
+        is_recent(self.last_found_at, NEW_PROCESS_PERIOD)
     }
 
     fn refresh(&mut self) {
@@ -73,8 +73,8 @@ impl Ancestry {
 }
 
 impl Programs {
-    /// Starts a run for a process that is about to execute its program, and returns the mark that the process must
-    /// apply. If a limit is returned too, no run was started.
+    /// Starts a run for a process that is about to execute its program. Returns the mark, a resource limit value that
+    /// its descendants inherit, which the process must set on itself. If a limit is returned too, no run was started.
     ///
     /// # Errors
     /// If the process is started inside a confined run and cannot be confined itself.
@@ -134,7 +134,7 @@ impl Programs {
     /// Manages the descendants of runs that are not managed yet.
     pub(in crate::agent) fn find_descendants(&mut self) {
         if self.runs.is_empty() {
-            self.scanner = Scanner::default();
+            self.scanner = ProcScanner::default();
             return;
         }
         self.scanner.refresh();
@@ -164,7 +164,8 @@ impl Programs {
                 let (mark, run) = by_mark.or(by_parent)?;
                 (!run.is_alone && process.start_ticks >= run.since_ticks).then_some(mark)
             });
-            let is_managed = process.zip(run).is_some_and(|(process, run)| self.manage(&process, run));
+            let is_managed =
+                process.zip(run).is_some_and(|(process, run)| self.manage_descendant(&process, run));
             if let Some(entry) = self.scanner.entries.get_mut(&pid).filter(|_| !is_managed) {
                 entry.ancestry = None;
             }
@@ -187,13 +188,13 @@ impl Programs {
         confined::save(&self.supervisor.dir, process.pid, &policy)
     }
 
-    fn manage(&mut self, process: &Process, run: RunMark) -> bool {
+    fn manage_descendant(&mut self, process: &Process, run: RunMark) -> bool {
         if let Err(error) = self.inherit_confinement(process, run) {
             tracing::debug!(%error, "process {} is not managed: cannot confine it", process.pid);
             return false;
         }
         self.families.add_deputy(process);
-        self.scanner.found_at = Some(Instant::now());
+        self.scanner.last_found_at = Some(Instant::now());
         self.managed.manage_descendant(process, run)
     }
 }

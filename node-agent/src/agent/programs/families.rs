@@ -21,8 +21,8 @@ pub(in crate::agent) struct Family {
     /// Payload bytes of forwarded calls per second.
     pub(in crate::agent) call_bytes_per_s: f32,
     /// At a guest: the nodes at the other ends of the family's direct channels, each with its round trips per second.
-    pub(in crate::agent) partners: Vec<(String, f64)>,
-    /// At home: the last value of `ToWarden::Split` that was sent to the warden.
+    pub(in crate::agent) channel_partners: Vec<(String, f64)>,
+    /// At home: whether the warden was last told that the family's processes may separate and migrate one by one.
     may_split: Option<bool>,
     sampled_at: Instant,
 }
@@ -48,7 +48,7 @@ impl Families {
                 status,
                 calls_per_s: 0.0,
                 call_bytes_per_s: 0.0,
-                partners: Vec::new(),
+                channel_partners: Vec::new(),
                 may_split: None,
                 sampled_at: now,
             };
@@ -87,25 +87,27 @@ impl Families {
 
     /// Records a failed migration of a process of this node, so that another can be requested immediately.
     pub(in crate::agent) fn record_failed_migration(&mut self, pid: u32) {
-        for family in self.homes_mut().filter(|family| family.contains(pid)) {
+        for family in self.with_home_warden_mut().filter(|family| family.contains(pid)) {
             family.status.moving = false;
         }
     }
 
     /// Records that the family whose first process is `first` came home on its own.
     pub(in crate::agent) fn record_homecoming(&mut self, first: u32) {
-        for Family { status, .. } in self.homes_mut().filter(|family| family.status.process.pid == first) {
+        let families = self.with_home_warden_mut().filter(|family| family.status.process.pid == first);
+        for Family { status, .. } in families {
             (status.at, status.moving) = (status.home_name.clone(), false);
         }
     }
 
     pub(in crate::agent) fn set_channel_partners(&mut self, socket: &Path, partners: Vec<(String, f64)>) {
         if let Some(family) = self.0.get_mut(socket) {
-            family.partners = partners;
+            family.channel_partners = partners;
         }
     }
 
-    /// Records whether the family at this socket may split. Returns whether its warden still has to be sent this value.
+    /// Records whether the processes of the family at this socket may separate and migrate one by one. Returns whether
+    /// its warden still has to be sent this value.
     pub(in crate::agent) fn set_may_split(&mut self, socket: &Path, may_split: bool) -> bool {
         self.0.get_mut(socket).is_none_or(|family| family.may_split.replace(may_split) != Some(may_split))
     }
@@ -114,7 +116,7 @@ impl Families {
     /// status.
     pub(in crate::agent) fn add_deputy(&mut self, process: &Process) {
         let Process { pid, tracer, threads, .. } = *process;
-        let family = self.homes_mut().find(|family| tracer != 0 && family.status.pid == tracer);
+        let family = self.with_home_warden_mut().find(|family| tracer != 0 && family.status.pid == tracer);
         if let Some(family) = family.filter(|family| !family.contains(pid)) {
             let command = process.comm.clone();
             family.status.processes.push(ProcessStatus { pid, local_pid: pid, command, threads });
@@ -144,18 +146,18 @@ impl Families {
 
     /// Returns the family that contains the process with this PID, among those whose home is this node.
     pub(in crate::agent) fn by_home_pid(&self, pid: u32) -> Option<&Family> {
-        self.homes().find(|family| family.contains(pid))
+        self.away_or_moving().find(|family| family.contains(pid))
     }
 
     /// Returns the family of this node whose first process is `first`. That process may have exited before the others.
     pub(in crate::agent) fn by_first_process(&self, first: &ProcessId) -> Option<&Family> {
-        self.homes().find(|family| family.status.process == *first)
+        self.away_or_moving().find(|family| family.status.process == *first)
     }
 
     /// Returns the PIDs in the family of this node whose first process is `first`, or only `first` if there is no such
     /// family.
-    pub(in crate::agent) fn members_of(&self, first: u32) -> Vec<u32> {
-        let family = self.homes().find(|family| family.status.process.pid == first);
+    pub(in crate::agent) fn member_pids(&self, first: u32) -> Vec<u32> {
+        let family = self.away_or_moving().find(|family| family.status.process.pid == first);
         family.map_or(vec![first], |family| family.pids().collect())
     }
 
@@ -167,14 +169,19 @@ impl Families {
 
     /// Iterates over the families whose home is this node and that are away or migrating. A process that is back home
     /// is an ordinary process again, even while its warden is still exiting.
-    pub(in crate::agent) fn homes(&self) -> impl Iterator<Item = &Family> {
+    pub(in crate::agent) fn away_or_moving(&self) -> impl Iterator<Item = &Family> {
         let is_back_home = |status: &WardenStatus| status.at == status.home_name && !status.moving;
         let homes = self.0.values().filter(|family| family.status.role == WardenRole::Home);
         homes.filter(move |family| !is_back_home(&family.status))
     }
 
+    /// Iterates over the families whose home is this node and that run on a guest.
+    pub(in crate::agent) fn at_guests(&self) -> impl Iterator<Item = &Family> {
+        self.away_or_moving().filter(|family| family.status.at != family.status.home_name)
+    }
+
     /// Iterates over the families that have a home warden on this node, including those that are back home.
-    fn homes_mut(&mut self) -> impl Iterator<Item = &mut Family> {
+    fn with_home_warden_mut(&mut self) -> impl Iterator<Item = &mut Family> {
         self.0.values_mut().filter(|family| family.status.role == WardenRole::Home)
     }
 

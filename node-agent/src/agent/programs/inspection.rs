@@ -17,7 +17,7 @@ pub(in crate::agent) struct Inspector {
     by_user: HashMap<u32, BackgroundMeasurement<Inspection>>,
     inspections: HashMap<u32, Inspection>,
     /// Why the home warden refused the last migration. The warden checks more than an inspection does.
-    refusals: HashMap<u32, Refusal>,
+    refusals: HashMap<u32, WardenRefusal>,
     /// Processes that may have started or stopped sharing memory since their last inspection.
     sharing_unknown: HashSet<u32>,
 }
@@ -34,7 +34,7 @@ struct Inspection {
 }
 
 #[derive(Debug)]
-struct Refusal {
+struct WardenRefusal {
     process: Process,
     at: Instant,
     reason: String,
@@ -82,14 +82,15 @@ impl Inspector {
             let background = self.by_user.entry(uid).or_default();
             let divisor = if is_urgent(batch[0]) { URGENT_CPU_BUDGET_DIVISOR } else { CPU_BUDGET_DIVISOR };
             if background.is_ready(divisor) {
-                background.start(batch.into_iter().take(BATCH_MAX).cloned().collect(), inspect);
+                background
+                    .start(batch.into_iter().take(INSPECTIONS_PER_BATCH_MAX).cloned().collect(), inspect);
             }
         }
     }
 
     /// Records that a migration was refused because of a property of the process itself.
     pub(in crate::agent) fn record_refusal(&mut self, process: Process, reason: String) {
-        self.refusals.insert(process.pid, Refusal { process, at: Instant::now(), reason });
+        self.refusals.insert(process.pid, WardenRefusal { process, at: Instant::now(), reason });
     }
 
     /// Returns why a process cannot leave home, if that is known. `is_home_warden` identifies the tracers that do not
@@ -112,12 +113,13 @@ impl Inspector {
         inspected.or_else(|| Some(self.refusals.get(&pid)?.reason.clone()))
     }
 
-    /// Returns whether it is known with which processes this one would migrate.
+    /// Returns whether it is known which processes share memory with this one, and would therefore migrate with it.
     pub(in crate::agent) fn is_sharing_known(&self, pid: u32) -> bool {
         !self.sharing_unknown.contains(&pid)
     }
 
-    /// Returns by how much [`Process::own_bytes`] overstates a process's share of the memory, once it has been inspected.
+    /// Returns by how much [`Process::own_bytes`] exceeds a process's proportional set size (PSS), once it has been
+    /// inspected.
     pub(in crate::agent) fn overcount_bytes(&self, pid: u32) -> Option<u64> {
         let Inspection { process, memory, .. } = self.inspections.get(&pid)?;
         Some(process.own_bytes().saturating_sub(memory.proportional_bytes))
@@ -195,13 +197,14 @@ const FIRST_INSPECTION_AGE: Duration = Duration::from_secs(1);
 
 const REINSPECTION_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a refusal is remembered: as long as the balancer skips a refused process.
+/// How long a home warden's reason for refusing to migrate a process is remembered: as long as the balancer skips that
+/// process.
 const REFUSAL_TTL: Duration = Duration::from_secs(300);
 
 /// Amounts of shared memory below this are negligible in memory totals.
 const SHARED_BYTES_MIN: u64 = 4 << 20;
 
-const BATCH_MAX: usize = 64;
+const INSPECTIONS_PER_BATCH_MAX: usize = 64;
 
 /// The inspections of one user take at most 1 % of a core.
 const CPU_BUDGET_DIVISOR: u32 = 100;

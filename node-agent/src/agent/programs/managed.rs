@@ -57,12 +57,12 @@ pub(in crate::agent) struct ManagedProcess {
     #[serde(skip)]
     is_found_by_scan: bool,
     #[serde(skip)]
-    reading: Option<Reading>,
+    reading: Option<ProcReading>,
 }
 
 /// The result of the last read of a process's `/proc` entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::agent) struct Reading {
+pub(in crate::agent) struct ProcReading {
     /// Contents of `/proc/PID/stat`. While they are unchanged, the rest is assumed to be unchanged too.
     stat: String,
     pub(in crate::agent) process: Process,
@@ -75,7 +75,7 @@ pub(in crate::agent) struct Reading {
     pub(in crate::agent) idle_until: Option<Instant>,
 }
 
-impl Reading {
+impl ProcReading {
     /// Returns whether the process changed in the last poll.
     pub(in crate::agent) fn has_changed(&self) -> bool {
         self.idle_polls == 0
@@ -152,7 +152,7 @@ impl ManagedProcesses {
     }
 
     /// Rereads the command line of a process that is at home, since it may have executed another program.
-    pub(in crate::agent) fn refresh(&mut self, process: &Process) {
+    pub(in crate::agent) fn refresh_command_line(&mut self, process: &Process) {
         let Some(entry) = self.processes.get_mut(&process.pid) else { return };
         let command_line = procfs::command_line(process);
         if entry.command_line != command_line || entry.uid != process.uids[0] {
@@ -213,7 +213,7 @@ impl ManagedProcesses {
     }
 
     #[must_use]
-    pub(in crate::agent) fn last_reading(&self, pid: u32) -> Option<&Reading> {
+    pub(in crate::agent) fn last_reading(&self, pid: u32) -> Option<&ProcReading> {
         self.processes.get(&pid)?.reading.as_ref()
     }
 
@@ -293,12 +293,12 @@ impl ManagedProcess {
             None => (0, self.reading.as_ref().and_then(|reading| reading.idle_until)),
         };
         if self.reading.as_ref().is_some_and(|reading| reading.process.comm != process.comm) {
-            // The process has executed another program, possibly while away, where `refresh` is not called.
+            // The process has executed another program, possibly while away, where `refresh_command_line` is not called.
             self.command_line = procfs::command_line(&process);
         }
         let before = self.reading.as_ref().map_or(0, |reading| reading.busy_polls);
         let busy_polls = if is_runnable(&stat) { before.saturating_add(1) } else { 0 };
-        self.reading = Some(Reading { stat, process, read_at, idle_polls, busy_polls, idle_until });
+        self.reading = Some(ProcReading { stat, process, read_at, idle_polls, busy_polls, idle_until });
         true
     }
 }

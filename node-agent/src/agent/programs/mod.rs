@@ -2,9 +2,11 @@
 //! it hosts.
 
 use std::collections::{HashMap, HashSet};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
+use machine::config::ConfigError;
 use machine::exit::{ExitCode, Failure};
 use machine::procfs::Process;
 use protocol::control::{MoveReport, ProcessStatus, WardenRole, WardenStatus};
@@ -14,7 +16,7 @@ use crate::agent::access::{self, Caller};
 use crate::agent::peers::Peers;
 use crate::agent::supervisor::WardenSupervisor;
 use away_usage::{AwayAccounts, GuestMeter};
-use descendants::Scanner;
+use descendants::ProcScanner;
 use families::{Families, Family};
 use inspection::Inspector;
 use managed::ManagedProcesses;
@@ -36,9 +38,9 @@ pub(super) mod warden_events;
 pub(super) struct Programs {
     pub(super) managed: ManagedProcesses,
     pub(super) runs: Runs,
-    pub(super) scanner: Scanner,
+    pub(super) scanner: ProcScanner,
     pub(super) inspector: Inspector,
-    pub(super) away: AwayAccounts,
+    pub(super) away_accounts: AwayAccounts,
     pub(super) guest_meter: GuestMeter,
     /// Users whose limit on managed processes has been reported in an event.
     users_at_limit: HashSet<u32>,
@@ -49,36 +51,38 @@ pub(super) struct Programs {
 }
 
 impl Programs {
-    pub(super) fn new(supervisor: WardenSupervisor, managed: ManagedProcesses, runs: Runs) -> Programs {
-        Programs {
-            managed,
-            runs,
-            scanner: Scanner::default(),
+    /// Loads the managed processes and the runs that a previous agent saved in `run_dir` during this boot.
+    pub(super) fn load(supervisor: WardenSupervisor, run_dir: &Path) -> Result<Programs, ConfigError> {
+        Ok(Programs {
+            managed: ManagedProcesses::load(run_dir.join("care.json"))?,
+            runs: Runs::load(run_dir.join("runs"))?,
+            scanner: ProcScanner::default(),
             inspector: Inspector::default(),
-            away: AwayAccounts::default(),
+            away_accounts: AwayAccounts::default(),
             guest_meter: GuestMeter::default(),
             users_at_limit: HashSet::new(),
             families: Families::default(),
             supervisor: Arc::new(supervisor),
-        }
+        })
     }
 
     /// Polls the managed processes and drops the state of those that have exited. Returns the users who have just
     /// reached their limit.
     pub(super) fn poll(&mut self) -> Vec<u32> {
         self.managed.poll();
-        self.runs.retain(self.managed.iter().filter_map(|(_, entry)| entry.run), Instant::now());
-        for status in self.families.homes().map(|family| &family.status) {
+        self.runs.remove_empty(self.managed.iter().filter_map(|(_, entry)| entry.run), Instant::now());
+        for status in self.families.away_or_moving().map(|family| &family.status) {
             let run = status.processes.iter().find_map(|process| self.managed.get(process.pid)?.run);
-            self.away.open(status.process, run);
+            self.away_accounts.keep_open(status.process, run);
         }
-        self.away.close_expired();
+        self.away_accounts.close_expired();
         let previous = std::mem::replace(&mut self.users_at_limit, self.managed.users_at_limit().collect());
         self.users_at_limit.difference(&previous).copied().collect()
     }
 
-    /// Finds new descendants and inspects the processes at home.
-    pub(super) fn scan(&mut self) {
+    /// Starts managing the new descendants of runs, and inspects the processes at home for anything that prevents their
+    /// migration.
+    pub(super) fn scan_and_inspect(&mut self) {
         self.find_descendants();
         let process = |pid| Some((pid, &self.managed.last_reading(pid)?.process));
         let at_home: HashMap<_, _> = self.pids_at_home().into_iter().filter_map(process).collect();
@@ -87,9 +91,9 @@ impl Programs {
 
     /// Returns the managed processes that run at home and are not about to leave.
     pub(super) fn pids_at_home(&self) -> Vec<u32> {
-        let members: HashSet<u32> = self.families.homes().flat_map(Family::pids).collect();
+        let members: HashSet<u32> = self.families.away_or_moving().flat_map(Family::pids).collect();
         // A warden lists a child that was forked away from home only in its next status.
-        let wardens = self.families.homes().map(|family| family.status.pid);
+        let wardens = self.families.away_or_moving().map(|family| family.status.pid);
         let wardens: HashSet<u32> = wardens.filter(|pid| *pid != 0).collect();
         let is_deputy = |pid: u32| {
             self.managed.last_reading(pid).is_some_and(|reading| wardens.contains(&reading.process.tracer))
@@ -110,7 +114,7 @@ impl Programs {
     ///
     /// # Errors
     /// The errors of [`access::find_process`], and `NotFound` if the PID is a guest process of another home.
-    pub(super) fn find(
+    pub(super) fn find_process(
         &self,
         pid: u32,
         caller: Caller,
@@ -134,7 +138,7 @@ impl Programs {
     }
 
     /// Returns the cluster-wide ID of the first process in this process's family.
-    pub(super) fn family_leader(&self, process: &Process) -> ProcessId {
+    pub(super) fn first_process_of(&self, process: &Process) -> ProcessId {
         let own =
             ProcessId { home: self.supervisor.node_id, pid: process.pid, start_ticks: process.start_ticks };
         self.families.by_home_pid(process.pid).map_or(own, |family| family.status.process)
@@ -194,6 +198,6 @@ impl Programs {
         };
         self.families.record_migration(&self.supervisor.home_socket(first.pid, first.start_ticks), status);
         self.managed.record_migration(pid, report.pause_us);
-        self.away.open(first, self.run_of(pid));
+        self.away_accounts.keep_open(first, self.run_of(pid));
     }
 }

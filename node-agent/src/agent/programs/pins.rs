@@ -21,14 +21,15 @@ impl Programs {
             || self.pinning_ancestors(pid).next().is_some()
     }
 
-    /// Returns whether the family itself carries a pin.
+    /// Returns whether a family is pinned itself, rather than through its run or an ancestor. A pin excludes it from
+    /// automatic migration.
     pub(in crate::agent) fn has_own_pin(&self, first: &ProcessId) -> bool {
         self.managed_members(first)
             .iter()
             .any(|pid| self.managed.get(*pid).is_some_and(|managed| managed.pinned))
     }
 
-    /// Sets or clears the pin of one family.
+    /// Excludes one family from automatic migration, or includes it again.
     pub(in crate::agent) fn pin(&mut self, first: &ProcessId, pinned: bool) {
         self.managed_members(first).into_iter().for_each(|pid| self.managed.pin(pid, pinned));
     }
@@ -49,7 +50,7 @@ impl Programs {
         }
     }
 
-    /// Returns whether a family may split, so that each of its processes is load-balanced separately.
+    /// Returns whether a family's processes may separate, so that each is load-balanced on its own.
     pub(in crate::agent) fn may_split(&self, first: &ProcessId) -> bool {
         let Some(mark) = self.run_of_family(first) else { return false };
         // A confined process never comes home, and splitting goes through home.

@@ -49,9 +49,9 @@ pub(in crate::agent) struct Attempt {
     pub(in crate::agent) number: u32,
     /// The task's ID as shown to users, such as `71_3`.
     pub(in crate::agent) label: String,
-    /// PID and start time of the job's parent, which adopts orphans.
+    /// PID and start time of the process that supervises the attempt and adopts its orphans.
     pub(in crate::agent) subreaper: Option<(u32, u64)>,
-    /// Whether the program has exited, so that the run consists only of leftover processes.
+    /// Whether the task's program has exited, so that the run consists only of the processes that it has left running.
     pub(in crate::agent) is_over: bool,
 }
 
@@ -114,7 +114,7 @@ impl Runs {
     }
 
     /// Iterates over a run and the runs of the same user that enclose it, innermost first.
-    pub(in crate::agent) fn enclosing(&self, mark: RunMark) -> impl Iterator<Item = (RunMark, &Run)> {
+    pub(in crate::agent) fn enclosing_runs(&self, mark: RunMark) -> impl Iterator<Item = (RunMark, &Run)> {
         let first = self.get(mark).map(|run| (mark, run));
         let outer = |(_, inner): &(RunMark, &Run)| {
             let run = self.get(inner.outer?).filter(|outer| outer.uid == inner.uid)?;
@@ -125,23 +125,24 @@ impl Runs {
 
     /// Returns the job's run that contains this one, and its attempt.
     pub(in crate::agent) fn attempt(&self, mark: RunMark) -> Option<(RunMark, &Attempt)> {
-        self.enclosing(mark).find_map(|(mark, run)| Some((mark, run.attempt.as_ref()?)))
+        self.enclosing_runs(mark).find_map(|(mark, run)| Some((mark, run.attempt.as_ref()?)))
     }
 
     pub(in crate::agent) fn is_pinned(&self, mark: RunMark) -> bool {
-        self.enclosing(mark).any(|(_, run)| run.is_pinned)
+        self.enclosing_runs(mark).any(|(_, run)| run.is_pinned)
     }
 
     /// Pins a run, or unpins it together with the runs that enclose it.
     pub(in crate::agent) fn pin(&mut self, mark: RunMark, is_pinned: bool) {
-        let marks = self.enclosing(mark).take(if is_pinned { 1 } else { NESTING_MAX }).map(|(mark, _)| mark);
+        let marks =
+            self.enclosing_runs(mark).take(if is_pinned { 1 } else { NESTING_MAX }).map(|(mark, _)| mark);
         for mark in marks.collect::<Vec<_>>() {
             self.update(mark, |run| run.is_pinned = is_pinned);
         }
     }
 
     pub(in crate::agent) fn confinement_policy(&self, mark: RunMark) -> Option<ConfinementPolicy> {
-        let (profile, directory) = self.enclosing(mark).find_map(|(_, run)| run.confinement.as_ref())?;
+        let (profile, directory) = self.enclosing_runs(mark).find_map(|(_, run)| run.confinement.as_ref())?;
         Some(ConfinementPolicy {
             profile: profile.parse().ok()?,
             directory: OsStr::from_bytes(directory).into(),
@@ -157,9 +158,9 @@ impl Runs {
     }
 
     /// Forgets the runs that have had no process for a while.
-    pub(in crate::agent) fn retain(&mut self, in_use: impl Iterator<Item = RunMark>, now: Instant) {
+    pub(in crate::agent) fn remove_empty(&mut self, in_use: impl Iterator<Item = RunMark>, now: Instant) {
         let alive: HashSet<RunMark> =
-            in_use.flat_map(|mark| self.enclosing(mark)).map(|(mark, _)| mark).collect();
+            in_use.flat_map(|mark| self.enclosing_runs(mark)).map(|(mark, _)| mark).collect();
         let ended = self.runs.extract_if(.., |mark, run| {
             run.empty_since = (!alive.contains(mark)).then(|| run.empty_since.unwrap_or(now));
             run.empty_since.is_some_and(|since| now.duration_since(since) >= EMPTY_RUN_TTL)
@@ -183,7 +184,8 @@ const PER_USER_MAX: usize = 2 * super::managed::PER_USER_MAX;
 /// allowed.
 const EMPTY_RUN_TTL: Duration = Duration::from_secs(3);
 
-/// Maximum nesting depth of runs. Users choose the outer run through their mark, so the chain could be a cycle.
+/// Maximum nesting depth of runs. Any process can claim to belong to any run of its user, so the chain of enclosing
+/// runs could be a cycle.
 const NESTING_MAX: usize = 16;
 
 #[cfg(test)]
@@ -210,9 +212,9 @@ mod tests {
         runs.pin(foreign, false);
         assert!(runs.is_pinned(outer));
         let now = Instant::now();
-        runs.retain([inner].into_iter(), now);
+        runs.remove_empty([inner].into_iter(), now);
         assert!(runs.get(foreign).is_some());
-        runs.retain([inner].into_iter(), now + EMPTY_RUN_TTL);
+        runs.remove_empty([inner].into_iter(), now + EMPTY_RUN_TTL);
         assert_eq!(runs.iter().map(|(mark, _)| mark).collect::<Vec<_>>(), [outer, inner]);
         assert_eq!(fs::read_dir(dir.path().join("runs")).unwrap().count(), 2);
     }

@@ -7,10 +7,10 @@ use crate::agent::Agent;
 use crate::agent::supervisor::{self, WardenError};
 
 impl Agent {
-    /// Updates the wardens of all families that are away.
+    /// Tells the home warden of each family that is away whether its processes may separate and migrate one by one.
     pub(in crate::agent) fn send_split_permissions(&mut self) {
         let families: Vec<ProcessId> =
-            self.programs.families.homes().map(|family| family.status.process).collect();
+            self.programs.families.away_or_moving().map(|family| family.status.process).collect();
         families.into_iter().for_each(|first| self.send_split_permission(first));
     }
 
@@ -23,7 +23,7 @@ impl Agent {
             return;
         }
         tokio::spawn(async move {
-            for _ in 0..ATTEMPTS_MAX {
+            for _ in 0..NOTIFY_ATTEMPTS_MAX {
                 let sent = supervisor::notify(&socket, &ToWarden::Split(may_split)).await;
                 // Wardens of earlier releases close the connection, and never split.
                 if !matches!(sent, Err(WardenError::Timeout)) {
@@ -34,5 +34,5 @@ impl Agent {
     }
 }
 
-/// Attempts to notify a busy warden. Each waits about a second.
-const ATTEMPTS_MAX: u32 = 10;
+/// Maximum number of attempts to send a message to a busy warden. Each waits about a second.
+const NOTIFY_ATTEMPTS_MAX: u32 = 10;

@@ -25,7 +25,7 @@ use crate::agent::{Agent, Event};
 /// Requests the first status of a newly started warden, so that the agent can watch for its exit.
 pub(in crate::agent) async fn fetch_first_status(socket: PathBuf, events: mpsc::Sender<Event>) {
     for _ in 0..FIRST_STATUS_ATTEMPTS {
-        match supervisor::status(&socket).await {
+        match supervisor::fetch_status(&socket).await {
             Err(WardenError::Gone) => return,
             // A guest warden replies only once the home warden has connected.
             Err(_) => {}
@@ -37,12 +37,12 @@ pub(in crate::agent) async fn fetch_first_status(socket: PathBuf, events: mpsc::
 impl Agent {
     /// Requests the status of every warden that has a socket, including those that a previous agent started.
     pub(in crate::agent) fn poll_wardens(&mut self) {
-        for (pid, reason) in self.programs.supervisor.take_losses() {
+        for (pid, reason) in self.programs.supervisor.take_lost_families() {
             let text = format!("{pid}: {reason}");
             self.log_process_event(EventLevel::Error, EventKind::ProcessLost, pid, text);
         }
 
-        self.process_homecomings();
+        self.record_homecomings();
         let sockets = self.programs.supervisor.sockets();
         for socket in self.programs.families.retain_sockets(&sockets) {
             self.programs.supervisor.remove_dead_warden_files(&socket);
@@ -50,11 +50,11 @@ impl Agent {
         for socket in sockets {
             let events = self.events.clone();
             tokio::spawn(async move {
-                let status = supervisor::status(&socket).await;
+                let status = supervisor::fetch_status(&socket).await;
                 let is_guest = status.as_ref().is_ok_and(|status| status.role == WardenRole::Guest);
                 Event::WardenStatusReceived { socket: socket.clone(), status }.send_to(&events).await;
                 if is_guest {
-                    let round_trips_per_s = supervisor::partners(&socket).await;
+                    let round_trips_per_s = supervisor::fetch_partners(&socket).await;
                     Event::ChannelTraffic { socket, round_trips_per_s }.send_to(&events).await;
                 }
             });
@@ -62,11 +62,11 @@ impl Agent {
     }
 
     /// Records the programs that came home on their own, overriding the last status of their wardens.
-    pub(in crate::agent) fn process_homecomings(&mut self) {
+    pub(in crate::agent) fn record_homecomings(&mut self) {
         for (pid, Homecoming { command, cause }) in self.programs.supervisor.take_homecomings() {
-            let (members, from) = (self.programs.families.members_of(pid), self.programs.current_node(pid));
+            let (members, from) = (self.programs.families.member_pids(pid), self.programs.current_node(pid));
             self.programs.families.record_homecoming(pid);
-            self.credit_forked_memory(&members, &from);
+            self.discount_forked_memory(&members, &from);
             let text = format!("{pid} {command}: {}", came_home_text(&cause));
             self.log_process_event(EventLevel::Info, EventKind::CameHome { cause }, pid, text);
         }
@@ -221,5 +221,5 @@ fn notify_wardens(sockets: Vec<PathBuf>, message: &ToWarden) {
     }
 }
 
-/// Attempts to get a new warden's first status. Each waits at most a second.
+/// Maximum number of requests for a new warden's first status. Each waits at most a second.
 const FIRST_STATUS_ATTEMPTS: u32 = 10;

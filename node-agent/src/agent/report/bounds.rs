@@ -24,7 +24,7 @@ pub(in crate::agent) fn report_request(report: Report) -> PeerRequest {
 fn may_be_too_long(request: &PeerRequest) -> bool {
     let PeerRequest::Report(report) = request else { return false };
     report.processes.len() + report.accounting.as_ref().map_or(0, |accounting| accounting.tasks.len())
-        > ROWS_THAT_FIT
+        > ROWS_THAT_ALWAYS_FIT
 }
 
 /// Truncates all lists and names in the report to their limits.
@@ -54,9 +54,9 @@ pub(in crate::agent) fn truncate_report(mut report: Report) -> Report {
     if let Some(Accounting { tasks, immobile, stays }) = &mut report.accounting {
         tasks.truncate(TASKS_MAX);
         tasks.iter_mut().for_each(|task| task.nodes.truncate(NODES_PER_TASK_MAX));
-        immobile.truncate(IMMOBILE_MAX);
+        immobile.truncate(UNMOVABLE_JOBS_MAX);
         immobile.iter_mut().for_each(|(_, reason)| truncate(reason, REASON_BYTES_MAX));
-        stays.truncate(STAYS_MAX);
+        stays.truncate(GUEST_USAGES_MAX);
     }
     report.events =
         report.events.into_iter().map(|(number, event)| (number, truncate_event(event))).collect();
@@ -85,7 +85,7 @@ const NAME_BYTES_MAX: usize = 64;
 /// Maximum number of guest processes in a report.
 const BODIES_MAX: usize = 2048;
 
-/// Maximum number of flows to other nodes in a report.
+/// Maximum number of entries for traffic between nodes in a status report.
 const FLOWS_MAX: usize = 256;
 
 /// Maximum number of migrations in progress in a report.
@@ -95,9 +95,9 @@ const TASKS_MAX: usize = 2000;
 
 const NODES_PER_TASK_MAX: usize = 32;
 
-const IMMOBILE_MAX: usize = 256;
+const UNMOVABLE_JOBS_MAX: usize = 256;
 
-const STAYS_MAX: usize = 2048;
+const GUEST_USAGES_MAX: usize = 2048;
 
 /// Maximum length of the label of a job or task.
 const LABEL_BYTES_MAX: usize = 32;
@@ -105,7 +105,7 @@ const LABEL_BYTES_MAX: usize = 32;
 const REASON_BYTES_MAX: usize = 400;
 
 /// Number of processes and tasks that fit in a report even if all its other lists are full.
-const ROWS_THAT_FIT: usize = 100;
+const ROWS_THAT_ALWAYS_FIT: usize = 100;
 
 #[cfg(test)]
 mod tests {
@@ -209,7 +209,7 @@ mod tests {
         assert_eq!(truncated.events.last().map(|(number, _)| *number), Some(99));
         wire::check(&PeerRequest::Report(Box::new(truncated.clone()))).unwrap();
         let request = report_request(truncated);
-        assert!(may_be_too_long(&request), "a report with `ROWS_THAT_FIT` rows must fit");
+        assert!(may_be_too_long(&request), "a report with `ROWS_THAT_ALWAYS_FIT` rows must fit");
         extensible::decode::<PeerRequest>(&extensible::encode(&request).unwrap()).unwrap();
     }
 }

@@ -47,7 +47,7 @@ impl Reporter {
     }
 
     /// Builds a new report from the current state of the node.
-    pub(super) fn build(
+    pub(super) fn build_report(
         &mut self,
         programs: &mut Programs,
         moves: &Moves,
@@ -56,17 +56,16 @@ impl Reporter {
         events: Vec<(u64, LoggedEvent)>,
     ) -> Report {
         let now = Instant::now();
-        let sample = NodeSample { closed, disk_fails, ..self.sampler.node() };
+        let sample = NodeSample { closed, disk_fails, ..self.sampler.sample_node() };
         let pids = own_pids(programs).into_iter();
         let processes = pids.filter_map(|pid| self.own_process_row(programs, moves, pid, now)).collect();
-        let flows =
-            programs.families.homes().filter(|family| family.status.at != programs.supervisor.node_name);
+        let flows = programs.families.at_guests();
         let flows = view::sum_flows(flows.map(|family| forwarded_call_flow(programs, family)));
         Report {
             incarnation: self.report.incarnation,
             sample,
             processes,
-            bodies: self.bodies(programs, now),
+            bodies: self.sample_guest_processes(programs, now),
             flows,
             moves: moves.progress(),
             events,
@@ -86,7 +85,7 @@ impl Reporter {
         report.sample.closed = closed;
         for process in &mut report.processes {
             ProcessLocation { at: process.at, state: process.state, epoch: process.epoch } =
-                locate(programs, moves, process.pid);
+                locate_process(programs, moves, process.pid);
         }
         let (now, old) =
             (Instant::now(), report.processes.iter().map(|process| process.pid).collect::<HashSet<_>>());
@@ -107,12 +106,12 @@ impl Reporter {
         let reading = programs.managed.last_reading(pid);
         let reading = reading.map(|last| (last.process.clone(), last.read_at, last.has_changed()));
         let (process, read_at, has_changed) = reading.or_else(|| Some((procfs::process(pid)?, now, true)))?;
-        let ProcessLocation { at, state, epoch } = locate(programs, moves, pid);
+        let ProcessLocation { at, state, epoch } = locate_process(programs, moves, pid);
         let family = programs.families.by_home_pid(pid).filter(|family| family.status.process.pid == pid);
         let calls = family.map(|family| (family.calls_per_s, family.call_bytes_per_s));
         let is_at_home = at == programs.supervisor.node_name;
         if state == ProcessState::Home && has_changed {
-            programs.managed.refresh(&process);
+            programs.managed.refresh_command_line(&process);
         }
         let managed = programs.managed.get(pid);
         Some(Process {
@@ -139,7 +138,7 @@ impl Reporter {
         })
     }
 
-    fn bodies(&mut self, programs: &Programs, now: Instant) -> Vec<BodySample> {
+    fn sample_guest_processes(&mut self, programs: &Programs, now: Instant) -> Vec<BodySample> {
         let mut samples = Vec::new();
         for status in programs.families.guests().map(|family| &family.status) {
             for body in &status.processes {
@@ -156,7 +155,7 @@ impl Reporter {
 /// Returns the PIDs of the managed processes, and of the children in families that are away, which count as managed
 /// while their warden lists them. Returns at most [`view::PROCESSES_MAX`].
 fn own_pids(programs: &Programs) -> Vec<u32> {
-    let members = programs.families.homes().flat_map(Family::pids);
+    let members = programs.families.away_or_moving().flat_map(Family::pids);
     let others = members.filter(|pid| programs.managed.get(*pid).is_none());
     let mut pids: Vec<u32> = programs.managed.pids().into_iter().chain(others).collect();
     if pids.len() > view::PROCESSES_MAX {
@@ -174,7 +173,7 @@ fn own_pids(programs: &Programs) -> Vec<u32> {
 }
 
 /// Returns the location of a process of this node, as last reported by its warden.
-fn locate(programs: &Programs, moves: &Moves, pid: u32) -> ProcessLocation {
+fn locate_process(programs: &Programs, moves: &Moves, pid: u32) -> ProcessLocation {
     let family = programs.families.by_home_pid(pid);
     let at = family.map_or(&programs.supervisor.node_name, |family| &family.status.at).clone();
     let first = family.map_or(pid, |family| family.status.process.pid);

@@ -35,12 +35,12 @@ impl Sampler {
     }
 
     /// Samples the whole node. Called once a second.
-    pub(in crate::agent) fn node(&mut self) -> NodeSample {
+    pub(in crate::agent) fn sample_node(&mut self) -> NodeSample {
         self.system.refresh_cpu_usage();
         self.system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
         self.round += 1;
         // A process that was not sampled in the last few rounds has exited.
-        self.last_samples.retain(|_, last| last.round + ROUNDS_KEPT > self.round);
+        self.last_samples.retain(|_, last| last.round + SAMPLE_ROUNDS_KEPT > self.round);
         let total = self.system.total_memory();
         NodeSample {
             cpu_percent: self.system.global_cpu_usage(),
@@ -73,8 +73,8 @@ impl Sampler {
 /// Minimum interval between samples. Below it, a single clock tick would distort the result.
 const SAMPLE_INTERVAL_MIN_S: f32 = 0.5;
 
-/// Number of rounds for which the sample of a process is kept without being refreshed.
-const ROUNDS_KEPT: u64 = 3;
+/// Number of node samples, a second apart, for which the CPU sample of a process is kept without being refreshed.
+const SAMPLE_ROUNDS_KEPT: u64 = 3;
 
 #[cfg(test)]
 mod tests {
@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn node_sample_has_memory_and_cpus() {
-        let sample = Sampler::new().unwrap().node();
+        let sample = Sampler::new().unwrap().sample_node();
         assert!(sample.cpus > 0 && sample.mem_used_bytes > 0);
         assert!(sample.mem_used_bytes < sample.mem_total_bytes);
     }

@@ -62,7 +62,7 @@ pub(in crate::agent) fn is_listening(socket: &Path) -> bool {
 ///
 /// # Errors
 /// [`WardenError::Gone`] if the warden no longer listens; another error if it listens but returns no status in time.
-pub(in crate::agent) async fn status(socket: &Path) -> Result<WardenStatus, WardenError> {
+pub(in crate::agent) async fn fetch_status(socket: &Path) -> Result<WardenStatus, WardenError> {
     match send_request(socket, &ToWarden::Status).await? {
         FromWarden::Status(status) => Ok(status),
         _ => Err(WardenError::UnexpectedReply),
@@ -70,7 +70,7 @@ pub(in crate::agent) async fn status(socket: &Path) -> Result<WardenStatus, Ward
 }
 
 /// Asks a guest warden which nodes its family has direct channels to. Returns an empty list if it does not reply.
-pub(in crate::agent) async fn partners(socket: &Path) -> Vec<(String, f64)> {
+pub(in crate::agent) async fn fetch_partners(socket: &Path) -> Vec<(String, f64)> {
     match send_request(socket, &ToWarden::Partners).await {
         Ok(FromWarden::Partners(partners)) => partners,
         _ => Vec::new(),
@@ -78,7 +78,7 @@ pub(in crate::agent) async fn partners(socket: &Path) -> Vec<(String, f64)> {
 }
 
 /// Asks a home warden which kernel features its family requires. Returns no requirements if it does not reply.
-pub(in crate::agent) async fn requirements(socket: &Path, with_rseq: bool) -> Requirements {
+pub(in crate::agent) async fn fetch_requirements(socket: &Path, with_rseq: bool) -> Requirements {
     match send_request(socket, &ToWarden::Requirements { with_rseq }).await {
         Ok(FromWarden::Requirements(requirements)) => requirements,
         _ => Requirements::default(),
@@ -88,7 +88,7 @@ pub(in crate::agent) async fn requirements(socket: &Path, with_rseq: bool) -> Re
 /// Notifies a warden of an event that happened elsewhere.
 ///
 /// # Errors
-/// The same errors as [`status`].
+/// The same errors as [`fetch_status`].
 pub(in crate::agent) async fn notify(socket: &Path, message: &ToWarden) -> Result<(), WardenError> {
     send_request(socket, message).await.map(drop)
 }
@@ -110,7 +110,7 @@ async fn send_request(socket: &Path, request: &ToWarden) -> Result<FromWarden, W
 pub(in crate::agent) enum WardenError {
     #[error("cannot start the warden")]
     Start(#[source] io::Error),
-    /// The warden was not started because the user's share of UDP ports is used up.
+    /// The warden was not started because the user's quota of UDP ports is used up.
     #[error(transparent)]
     NoUdpPorts(#[from] super::NoUdpPorts),
     /// The warden exited prematurely, with this message.

@@ -21,14 +21,14 @@ fn supervisor_with_script(dir: &Path, script: &str) -> WardenSupervisor {
         wildcard_ip: None,
         external_ip: None,
         ports: "1-2".parse().unwrap(),
-        port_shares: UdpPorts::new(&"1-100".parse().unwrap()),
+        udp_port_quota: UdpPortQuota::new(&"1-100".parse().unwrap()),
         node_name: "alpha".into(),
         node_id: NodeId([1; 32]),
         allow_root: false,
         lease_s: 120,
         reserve: Reserve::default(),
         family_memory_bytes: 1 << 30,
-        obstacles: SelfTestStatus::default(),
+        self_test: SelfTestStatus::default(),
         home_start_locks: Default::default(),
         spawn_lock: RwLock::new(()),
     }
@@ -83,9 +83,9 @@ async fn hung_warden_is_killed_at_the_deadline() {
 async fn stale_socket_reports_warden_gone() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("home-7-5.sock");
-    assert!(matches!(status(&socket).await, Err(WardenError::Gone)));
+    assert!(matches!(fetch_status(&socket).await, Err(WardenError::Gone)));
     drop(tokio::net::UnixListener::bind(&socket).unwrap());
-    assert!(matches!(status(&socket).await, Err(WardenError::Gone)));
+    assert!(matches!(fetch_status(&socket).await, Err(WardenError::Gone)));
     assert_eq!(supervisor_with_script(dir.path(), "").sockets(), std::slice::from_ref(&socket));
     remove_stale_files(&socket);
     assert!(!socket.exists());
@@ -131,7 +131,7 @@ async fn status_request_to_unresponsive_warden_times_out() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("home-7-5.sock");
     let _listener = tokio::net::UnixListener::bind(&socket).unwrap();
-    assert!(matches!(status(&socket).await, Err(WardenError::Timeout)));
+    assert!(matches!(fetch_status(&socket).await, Err(WardenError::Timeout)));
 }
 
 #[test]
@@ -140,6 +140,6 @@ fn loss_is_reported_once() {
     let supervisor = supervisor_with_script(dir.path(), "");
     fs::write(dir.path().join("home-25-777.lost"), "no sign of life").unwrap();
     fs::write(dir.path().join("home-26-778.sock"), "").unwrap();
-    assert_eq!(supervisor.take_losses(), [(25, "no sign of life".to_owned())]);
-    assert_eq!(supervisor.take_losses(), []);
+    assert_eq!(supervisor.take_lost_families(), [(25, "no sign of life".to_owned())]);
+    assert_eq!(supervisor.take_lost_families(), []);
 }

@@ -1,4 +1,4 @@
-//! Each user's share of the UDP ports of this node's wardens.
+//! Limits how many of this node's warden UDP ports each user may occupy.
 
 use machine::accounts::user_name;
 use machine::config::UdpPortRange;
@@ -7,9 +7,9 @@ use thiserror::Error;
 
 /// Per-user count of the UDP ports used by the wardens that this agent has started.
 #[derive(Debug)]
-pub(in crate::agent) struct UdpPorts(Shares);
+pub(in crate::agent) struct UdpPortQuota(Shares);
 
-/// A user has as many families as their share of the UDP ports allows.
+/// No warden can be started for a user, whose families already occupy as many UDP ports as one user may.
 #[derive(Debug, Error)]
 #[error(
     "{user} has {families} families that use this node's UDP ports, and no more ports are free for that user"
@@ -21,16 +21,16 @@ pub(in crate::agent) struct NoUdpPorts {
 
 impl NoUdpPorts {
     /// Advice that is shown to the user with this error.
-    pub(in crate::agent) const FIX: &str =
+    pub(in crate::agent) const HINT: &str =
         "wait until one of these families has exited, or give the agent a larger range with --ports";
 }
 
-impl UdpPorts {
-    pub(in crate::agent) fn new(range: &UdpPortRange) -> UdpPorts {
-        UdpPorts(Shares::new(range.0.len() as u64, u64::MAX))
+impl UdpPortQuota {
+    pub(in crate::agent) fn new(range: &UdpPortRange) -> UdpPortQuota {
+        UdpPortQuota(Shares::new(range.0.len() as u64, u64::MAX))
     }
 
-    /// Claims the UDP ports for one warden from the share of user `uid`.
+    /// Counts the UDP ports of one warden against the quota of user `uid`, until the result is dropped.
     pub(in crate::agent) fn claim(&self, uid: u32) -> Result<Claim, NoUdpPorts> {
         let refusal = |ShareExceeded { held, .. }| NoUdpPorts {
             user: user_name(uid),
@@ -49,14 +49,14 @@ mod tests {
 
     #[test]
     fn the_default_range_holds_the_documented_number_of_families() {
-        let ports = UdpPorts::new(&machine::config::WARDEN_PORTS.to_string().parse().unwrap());
+        let ports = UdpPortQuota::new(&machine::config::WARDEN_PORTS.to_string().parse().unwrap());
         let claims = [7, 8].map(|uid| std::iter::from_fn(|| ports.claim(uid).ok()).collect::<Vec<_>>());
         assert_eq!(claims.each_ref().map(Vec::len), [333, 111]);
     }
 
     #[test]
     fn the_default_range_holds_500_families_of_all_users() {
-        let ports = UdpPorts::new(&machine::config::WARDEN_PORTS.to_string().parse().unwrap());
+        let ports = UdpPortQuota::new(&machine::config::WARDEN_PORTS.to_string().parse().unwrap());
         let claims: Vec<_> = (1000..1501).filter_map(|uid| ports.claim(uid).ok()).collect();
         assert_eq!(claims.len(), 500);
     }

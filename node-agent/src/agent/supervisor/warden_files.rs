@@ -14,7 +14,7 @@ impl WardenSupervisor {
     /// Returns the families that were lost since the last call, as the PID of the first process and the reason. Each
     /// loss is returned once, even if no agent was running when it happened.
     #[must_use]
-    pub(in crate::agent) fn take_losses(&self) -> Vec<(u32, String)> {
+    pub(in crate::agent) fn take_lost_families(&self) -> Vec<(u32, String)> {
         let take = |path: PathBuf| {
             let (pid, start_ticks) = parse_file_name(&path)?;
             // Keep the file while the process exists: a process that waits for it reads the reason first.
@@ -25,8 +25,8 @@ impl WardenSupervisor {
             fs::remove_file(&path).ok()?;
             Some((pid, reason))
         };
-        self.files(KNOWN_LOST_FILE).filter_map(take).for_each(drop);
-        self.files(LOST_FILE).filter_map(take).collect()
+        self.files_with_extension(KNOWN_LOST_FILE).filter_map(take).for_each(drop);
+        self.files_with_extension(LOST_FILE).filter_map(take).collect()
     }
 
     /// Returns the CPU times that guest wardens have published, each with whether it is final. A final one is returned once.
@@ -41,7 +41,7 @@ impl WardenSupervisor {
             }
             Some((wire::decode(&bytes).ok()?, is_final))
         };
-        self.files(CPU_TIME_FILE).filter_map(read).collect()
+        self.files_with_extension(CPU_TIME_FILE).filter_map(read).collect()
     }
 
     /// Returns the PIDs that came home on their own since the last call. Each is returned once, even if no agent
@@ -53,7 +53,7 @@ impl WardenSupervisor {
             fs::remove_file(&path).ok()?;
             Some((parse_file_name(&path)?.0, Homecoming::decode(&bytes)?))
         };
-        self.files(CAME_HOME_FILE).filter_map(take).collect()
+        self.files_with_extension(CAME_HOME_FILE).filter_map(take).collect()
     }
 }
 

@@ -58,7 +58,7 @@ fn busy_process_demands_a_core_and_idle_process_none() {
     assert!(busy.calls_per_cpu_s() < 1000.0, "{busy:?}");
     assert!(idle.demand < 0.1, "{idle:?}");
     meter.measure(start.elapsed(), &[]);
-    assert_eq!(meter.demand(), 0.0);
+    assert_eq!(meter.total_demand(), 0.0);
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn new_arrival_uses_the_reported_demand() {
     let subject = MeteredFamily { reported, ..metered_family(vec![idle.0.id()]) };
     let mut meter = Meter::default();
     meter.measure(Duration::from_secs(1), std::slice::from_ref(&subject));
-    assert_eq!(meter.demand(), 1.0);
+    assert_eq!(meter.total_demand(), 1.0);
     assert!(meter.get(&subject.process).unwrap().age_s >= 30.0);
 }
 
@@ -108,7 +108,7 @@ fn waiting_for_forwarded_calls_is_not_counted_as_idle() {
         for second in 0..20 {
             meter.measure(Duration::from_secs(second), std::slice::from_ref(&subject));
         }
-        meter.demand()
+        meter.total_demand()
     };
     assert!(demand(500.0, 1.0) > 0.99, "a process that was CPU-bound before it arrived must keep its demand");
     assert!(demand(500.0, 0.1) < 0.11, "a process that was mostly idle before must keep a low demand");

@@ -72,10 +72,16 @@ async fn a_member_gets_another_certificate_for_its_own_key_only() {
     let joined = admitter.handle_join(&join_request(&admitter, "bravo", false).await).await.unwrap();
     let bravo = NodeIdentity::id_from_certificate(&joined.certificate_pem).unwrap();
     let (_, other_key_request) = NodeIdentity::generate_key_and_request().unwrap();
-    assert!(admitter.renew(bravo, &other_key_request).unwrap_err().to_string().contains("another key"));
     assert!(
         admitter
-            .renew(NodeId([9; 32]), &other_key_request)
+            .renew_certificate(bravo, &other_key_request)
+            .unwrap_err()
+            .to_string()
+            .contains("another key")
+    );
+    assert!(
+        admitter
+            .renew_certificate(NodeId([9; 32]), &other_key_request)
             .unwrap_err()
             .to_string()
             .contains("does not belong")
@@ -92,7 +98,7 @@ async fn member_with_expired_certificate_renews_by_key() {
     let bravo = NodeIdentity::id_from_certificate(&joined.certificate_pem).unwrap();
     let (_, stranger_der) = NodeIdentity::generate_key_and_request().unwrap();
     let rejoin_request = |request_der| {
-        let pin = admitter.signing_ca("").unwrap().pin();
+        let pin = admitter.require_current_ca("").unwrap().pin();
         JoinRequest { token: JoinToken::for_member(pin), name: "bravo".into(), request_der }
     };
     let refused = admitter.handle_join(&rejoin_request(stranger_der)).await;
