@@ -14,7 +14,7 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
     let (mut outbound, mut back, mut tcp, mut tls) =
         (Sample::default(), Sample::default(), Sample::default(), Sample::default());
     let mut rows = Vec::new();
-    for (content, random) in [("that does not compress", "4096"), ("of which half compresses", "2048")] {
+    for (content, random) in [("incompressible", "4096"), ("half-compressible", "2048")] {
         let (mut sent, mut resident) = (Sample::default(), Sample::default());
         prefault_memory(mebibytes * 2);
         let program = bench.start_managed(BenchProgram::Ticks, &[&mebibytes.to_string(), "0", random])?;
@@ -31,16 +31,16 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
                 tls.push(peers::bulk(bench, BulkTransport::Tls, bytes)?);
             }
         }
-        let what = format!("sent of a heap {content}");
+        let what = format!("data sent, {content} heap");
         rows.push(Row::new(what, Unit::Megabytes, sent).against("resident", &resident));
     }
     let speed = |what: &str, values: &Sample| Row::new(what, Unit::MegabytesPerSecond, values.clone());
     let mut all = vec![
-        speed("home -> B, the whole move", &outbound).against("TCP", &tcp),
-        speed("home -> B, the whole move", &outbound).against("TCP with TLS", &tls),
-        speed("B -> home, the whole move", &back).against("TCP", &tcp),
-        speed("B -> home, the whole move", &back).against("TCP with TLS", &tls),
+        speed("home -> B, whole migration", &outbound).against("TCP", &tcp),
+        speed("home -> B, whole migration", &outbound).against("TCP with TLS", &tls),
+        speed("B -> home, whole migration", &back).against("TCP", &tcp),
+        speed("B -> home, whole migration", &back).against("TCP with TLS", &tls),
     ];
     all.append(&mut rows);
-    Ok(Section { name: "Bulk: a heap from one node to another", rows: all })
+    Ok(Section { name: "Memory transfer throughput", rows: all })
 }

@@ -35,20 +35,20 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
         let row = Row::new(kind.label, Unit::Micros, at_guest.p50_us.clone());
         if kind.name == "getppid" {
             rows.push(row.against("TCP ping-pong", &tcp.p50_us).goal(Goal::AtMost(3.0)));
-            let p99 = Row::new("  its 99th percentile", Unit::Micros, at_guest.p99_us.clone());
+            let p99 = Row::new("  99th percentile", Unit::Micros, at_guest.p99_us.clone());
             rows.push(p99.against("TCP ping-pong", &tcp.p99_us));
         } else {
             rows.push(row.against("native", &at_home.p50_us));
         }
         if kind.bytes > 0 {
             let rate = |times: &LatencySamples| times.mean_us.inverse().scaled(kind.bytes as f64);
-            let row = Row::new("  as a rate", Unit::MegabytesPerSecond, rate(at_guest));
+            let row = Row::new("  throughput", Unit::MegabytesPerSecond, rate(at_guest));
             rows.push(row.against("native", &rate(at_home)));
         }
     }
     let [before, after] = plain;
-    rows.push(Row::new("getppid at home after the return", Unit::Micros, after).against("native", &before));
-    Ok(Section { name: "Calls of a body at a guest, executed at home", rows })
+    rows.push(Row::new("getppid after returning home", Unit::Micros, after).against("native", &before));
+    Ok(Section { name: "Forwarded system calls", rows })
 }
 
 /// Latency statistics of one batch of calls.
@@ -91,7 +91,7 @@ pub(crate) struct CallKind {
 pub(crate) const KINDS: [CallKind; 4] = [
     CallKind { name: "getppid", label: "getppid", count: 10_000, bytes: 0 },
     CallKind { name: "read64", label: "read of 64 KiB from a file", count: 2_000, bytes: 64 << 10 },
-    CallKind { name: "pipe", label: "a byte into a pipe and out of it, two calls", count: 2_000, bytes: 0 },
+    CallKind { name: "pipe", label: "1-byte pipe write and read (two calls)", count: 2_000, bytes: 0 },
     CallKind { name: "write4", label: "write of 4 KiB to a file", count: 2_000, bytes: 4 << 10 },
 ];
 

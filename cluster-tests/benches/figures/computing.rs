@@ -46,17 +46,17 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
         Row::new(name, Unit::Millis, native.cpu.clone()).against("at the guest", &used.cpu)
     };
     let rows = vec![
-        speed_row("speed at the guest, by CPU time: native", &away, &native).goal(Goal::AtLeast(0.98)),
-        Row::new("the same by the clock: native", Unit::Millis, native.wall.clone())
+        speed_row("speed on a guest by CPU time: native", &away, &native).goal(Goal::AtLeast(0.98)),
+        Row::new("the same by wall time: native", Unit::Millis, native.wall.clone())
             .against("at the guest", &away.wall),
-        Row::new("CPU time before the first move", Unit::Millis, before.cpu.clone())
+        Row::new("CPU time before the first migration", Unit::Millis, before.cpu.clone())
             .against("native", &native.cpu)
             .goal(NO_OVERHEAD),
-        Row::new("CPU time after the return", Unit::Millis, after.cpu.clone())
+        Row::new("CPU time after returning home", Unit::Millis, after.cpu.clone())
             .against("native", &native.cpu)
             .goal(NO_OVERHEAD),
     ];
-    Ok(Section { name: "Computing: the same work in turn", rows })
+    Ok(Section { name: "Compute speed", rows })
 }
 
 #[derive(Default)]

@@ -35,9 +35,9 @@ fn killed_agents(bench: &Bench) -> Result<Vec<Row>> {
     }
     let row = |what: &str, sample| Row::new(what, Unit::Millis, sample);
     Ok(vec![
-        row("longest gap of a body in 0.3 s", before),
-        row("  its home's agent is killed", home),
-        row("  its guest's agent is killed", guest),
+        row("longest pause of a migrated program in 0.3 s", before),
+        row("  when the home agent is killed", home),
+        row("  when the guest agent is killed", guest),
     ])
 }
 
@@ -61,7 +61,7 @@ fn roll_back(bench: &Bench) -> Result<Row> {
     kill_agent(node)?;
     node.start_agent()?;
     bench.lab.wait_for_members()?;
-    Ok(Row::new("a move taken back after its commit: gap", Unit::Millis, gap).goal(Goal::AtMost(2000.0)))
+    Ok(Row::new("pause of a rollback after the commit", Unit::Millis, gap).goal(Goal::AtMost(2000.0)))
 }
 
 /// Measures the time from the death of the body's guest warden until the job exits.
@@ -77,7 +77,7 @@ fn lost_guest(bench: &Bench) -> Result<Row> {
             return Err(format!("the job exited with unexpected code {}", finished.code).into());
         }
     }
-    Ok(Row::new("a body that is lost: until its job ends", Unit::Millis, exit_delays)
+    Ok(Row::new("from losing a body until its job ends", Unit::Millis, exit_delays)
         .goal(Goal::AtMost(5000.0)))
 }
 
@@ -108,7 +108,7 @@ fn healed_link(bench: &Bench) -> Result<Vec<Row>> {
     }
     let slow = [first.quantile(0.99)].into_iter().collect();
     Ok(vec![
-        Row::new("a link heals: until the first call", Unit::Millis, first),
+        Row::new("from link recovery until the first call", Unit::Millis, first),
         Row::new("  99 of 100", Unit::Millis, slow).goal(Goal::AtMost(500.0)),
     ])
 }

@@ -13,7 +13,7 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
     for (shared, own) in bench.pick(&[(96, 8)][..], &[(96, 8), (3072, 256)]) {
         rows.extend(family(bench, *shared, *own)?);
     }
-    Ok(Section { name: "Families of four that share memory: the parent's longest gap", rows })
+    Ok(Section { name: "Four processes that share memory: the parent's longest pause", rows })
 }
 
 fn family(bench: &Bench, shared: usize, own: usize) -> Result<Vec<Row>> {
@@ -32,10 +32,10 @@ fn family(bench: &Bench, shared: usize, own: usize) -> Result<Vec<Row>> {
         back.push(parent.migrate_with_gaps(bench, "home")?.1.longest_ms);
     }
     Ok(vec![
-        Row::new(format!("{shared} MiB shared, {own} of each, home -> B"), Unit::Millis, outbound),
+        Row::new(format!("{shared} MiB shared, {own} private each, home -> B"), Unit::Millis, outbound),
         Row::new("  B -> home", Unit::Millis, back),
-        Row::new("  the whole move there", Unit::Millis, total),
-        Row::new("  sent", Unit::Megabytes, sent).against("what the four hold", &resident),
+        Row::new("  whole migration to B", Unit::Millis, total),
+        Row::new("  sent", Unit::Megabytes, sent).against("memory in use", &resident),
     ])
 }
 

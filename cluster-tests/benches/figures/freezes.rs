@@ -13,7 +13,7 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
     for &(mebibytes, dirtied) in heaps {
         rows.extend(heap(bench, mebibytes, dirtied)?);
     }
-    Ok(Section { name: "Freeze: the longest time between two looks at the clock, every 0.1 ms", rows })
+    Ok(Section { name: "Freeze: the longest gap between clock readings taken every 0.1 ms", rows })
 }
 
 fn heap(bench: &Bench, mebibytes: usize, dirtied: u32) -> Result<Vec<Row>> {
@@ -45,11 +45,11 @@ fn heap(bench: &Bench, mebibytes: usize, dirtied: u32) -> Result<Vec<Row>> {
             Some(limit) => freeze.goal(Goal::AtMost(limit)),
             None => freeze,
         });
-        rows.push(Row::new("  the whole move", Unit::Millis, leg.total));
+        rows.push(Row::new("  whole migration", Unit::Millis, leg.total));
         rows.push(Row::new("  lost work", Unit::Millis, leg.lost));
     }
-    rows.push(Row::new("  without a move, in 0.3 s", Unit::Millis, undisturbed));
-    rows.push(Row::new("  lost work without a move, in 0.3 s", Unit::Millis, undisturbed_lost));
+    rows.push(Row::new("  without a migration, in 0.3 s", Unit::Millis, undisturbed));
+    rows.push(Row::new("  lost work without a migration, in 0.3 s", Unit::Millis, undisturbed_lost));
     Ok(rows)
 }
 

@@ -55,14 +55,14 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
         percents.push(used().saturating_sub(before).div_duration_f64(started.elapsed()) * 100.0);
     }
     let memory = [resident_kib(pid) as f64 / 1024.0].into_iter().collect();
-    let what = format!("{waiting} jobs wait, {running} run");
+    let what = format!("{waiting} queued, {running} running");
     Ok(Section {
         name: "Jobs",
         rows: vec![
-            Row::new(format!("{what}: the agent's CPU"), Unit::Percent, percents).goal(Goal::AtMost(1.0)),
-            Row::new("  its memory", Unit::Megabytes, memory).goal(Goal::AtMost(150.0)),
-            Row::new("  all of them are listed", Unit::Millis, lists).goal(Goal::AtMost(50.0)),
-            Row::new("  one more is submitted", Unit::Millis, submits).against("an order is agreed", &holds),
+            Row::new(format!("{what}: agent CPU"), Unit::Percent, percents).goal(Goal::AtMost(1.0)),
+            Row::new("  agent memory", Unit::Megabytes, memory).goal(Goal::AtMost(150.0)),
+            Row::new("  listing all jobs", Unit::Millis, lists).goal(Goal::AtMost(50.0)),
+            Row::new("  submitting a job", Unit::Millis, submits).against("Raft commit", &holds),
         ],
     })
 }

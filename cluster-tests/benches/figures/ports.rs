@@ -17,7 +17,7 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
         .any(|peer| !Path::new(peer).exists())
     {
         return Ok(Section {
-            name: "Ports: install nats-server, openssh-server and erlang-base for them",
+            name: "Ports: skipped; needs nats-server, openssh-server and erlang-base",
             rows: Vec::new(),
         });
     }
@@ -57,15 +57,15 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
     flood.push(measure(2, "$peer flood $P/sleeper")?);
     let [same_node, plain, cross_node, nats, bulk, ssh, erlang] = samples;
     let rows = vec![
-        Row::new("request and reply on one node", Unit::Micros, same_node).against("seqpacket", &plain),
-        Row::new("request and reply between two", Unit::Micros, cross_node.clone())
+        Row::new("round trip on one node", Unit::Micros, same_node).against("seqpacket", &plain),
+        Row::new("round trip between two nodes", Unit::Micros, cross_node.clone())
             .against("NATS", &nats)
             .goal(Goal::AtMost(1.0)),
         Row::new("the same", Unit::Micros, cross_node).against("Erlang", &erlang),
-        Row::new("bulk between two", Unit::MegabytesPerSecond, bulk)
+        Row::new("throughput between two nodes", Unit::MegabytesPerSecond, bulk)
             .against("ssh -L", &ssh)
             .goal(Goal::AtLeast(1.0)),
-        Row::new("all of 10^6 messages, after a sleep of 2 s", Unit::Millis, flood),
+        Row::new("10^6 messages to a reader that sleeps 2 s", Unit::Millis, flood),
     ];
     Ok(Section { name: "Ports", rows })
 }

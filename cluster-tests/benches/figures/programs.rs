@@ -22,12 +22,12 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
             total.push(report.total_us as f64 / 1e3);
             sent.push(report.bytes_sent as f64 / 1e6);
         }
-        rows.push(Row::new(format!("{name}, longest gap"), Unit::Millis, longest));
-        rows.push(Row::new("  pause as homing tells it", Unit::Millis, pause));
-        rows.push(Row::new("  the whole move", Unit::Millis, total));
+        rows.push(Row::new(format!("{name}, longest pause"), Unit::Millis, longest));
+        rows.push(Row::new("  pause reported by homing", Unit::Millis, pause));
+        rows.push(Row::new("  whole migration", Unit::Millis, total));
         rows.push(Row::new("  sent", Unit::Megabytes, sent));
     }
-    Ok(Section { name: "Programs of the distribution, round the three nodes", rows })
+    Ok(Section { name: "Debian programs, migrated through three nodes", rows })
 }
 
 fn programs(bench: &Bench) -> Result<Vec<(&'static str, Program)>> {

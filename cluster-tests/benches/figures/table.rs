@@ -131,7 +131,7 @@ impl Section {
 pub(crate) fn header() -> String {
     format!(
         "  {:<LABEL_WIDTH$} {:<14} {:<19} {:<BASELINE_WIDTH$} {:<25} goal",
-        "", "   median", "smallest .. largest", "compared with", "median of the ratios"
+        "", "   median", "range", "baseline", "median ratio"
     )
 }
 

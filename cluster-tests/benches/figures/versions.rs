@@ -18,7 +18,7 @@ use crate::table::{Row, Section, Unit};
 pub(crate) fn section(bench: &Bench) -> Result<Section> {
     let Some(program) = env::var_os("HOMING_ANOTHER_VERSION") else {
         return Ok(Section {
-            name: "Beside another version: HOMING_ANOTHER_VERSION names none",
+            name: "Another version: skipped; HOMING_ANOTHER_VERSION is not set",
             rows: Vec::new(),
         });
     };
@@ -35,9 +35,11 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
         }
     }
     let [Figures(this_build), Figures(other_build)] = figures;
-    let rows =
-        this_build.into_iter().zip(other_build).map(|(row, other)| row.against("the other", &other.values));
-    Ok(Section { name: "Beside another version", rows: rows.collect() })
+    let rows = this_build
+        .into_iter()
+        .zip(other_build)
+        .map(|(row, other)| row.against("other version", &other.values));
+    Ok(Section { name: "Compared with another version", rows: rows.collect() })
 }
 
 #[derive(Default)]
@@ -86,7 +88,7 @@ fn moves(bench: &Bench, figures: &mut Figures) -> Result<()> {
                 bench.migrate_via_cli(&program, to).map(|()| whole_ms = started.elapsed().as_secs_f64() * 1e3)
             })?;
             figures.add(&format!("freeze, {mebibytes} MiB, {leg}"), Unit::Millis, gaps.longest_ms);
-            figures.add(&format!("whole move, {mebibytes} MiB, {leg}"), Unit::Millis, whole_ms);
+            figures.add(&format!("whole migration, {mebibytes} MiB, {leg}"), Unit::Millis, whole_ms);
         }
     }
     Ok(())
@@ -101,8 +103,8 @@ for line in sys.stdin: print(sorted(timeit.repeat(line, repeat=15, number=1, glo
 const STATEMENTS: [(&str, &str); 6] = [
     ("write of 1 MiB to a file", "os.pwrite(file, data, 0)"),
     ("open and close", "os.close(os.open('/etc/passwd', 0))"),
-    ("a thread", "thread = threading.Thread(); thread.start(); thread.join()"),
+    ("start and join a thread", "thread = threading.Thread(); thread.start(); thread.join()"),
     ("fork and wait", "os.fork() or os._exit(0); os.wait()"),
-    ("another program", "os.system('')"),
-    ("its own processor time", "time.process_time()"),
+    ("run a shell", "os.system('')"),
+    ("read the process CPU time", "time.process_time()"),
 ];

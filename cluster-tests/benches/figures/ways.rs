@@ -49,14 +49,14 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
     let rows = vec![
         pipeline("yes | head | sha256sum on three guests", tools, &tools_forwarded),
         pipeline("three stages with calls of 64 KiB", blocks, &blocks_forwarded),
-        Row::new("a request to redis, with 20 clients at its guest", Unit::Micros, redis.clone())
+        Row::new("redis request, 20 clients on the same guest", Unit::Micros, redis.clone())
             .against("native", &redis_native)
             .goal(Goal::AtMost(2.0)),
         Row::new("the same", Unit::Micros, redis).against("forwarded", &redis_forwarded),
-        Row::new("at home, with nothing but the traps", Unit::Micros, redis_trapped)
+        Row::new("at home, with only the seccomp traps", Unit::Micros, redis_trapped)
             .against("native", &redis_native),
     ];
-    Ok(Section { name: "Direct ways", rows })
+    Ok(Section { name: "Direct channels", rows })
 }
 
 const RUNS: [[&str; 2]; 8] = [

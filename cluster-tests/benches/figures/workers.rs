@@ -63,7 +63,7 @@ fn spread_with(bench: &Bench, quota_thousandths: u32) -> Result<Row> {
         times.push(spread_unix_ms as f64 - started_unix_ms);
     }
     let cores = f64::from(quota_thousandths) / 1000.0;
-    let name = format!("{SPREAD_WORKERS} workers, 7 to 9 at each node of {cores} core");
+    let name = format!("{SPREAD_WORKERS} workers, 7 to 9 on each {cores}-core node");
     Ok(Row::new(name, Unit::Millis, times).goal(Goal::AtMost(3000.0)))
 }
 
@@ -103,7 +103,7 @@ pub(crate) fn forks(bench: &Bench) -> Result<Section> {
     let run = Row::new(format!("{count} short processes, {rate:.0} a second"), Unit::Millis, managed);
     let rows = vec![
         run.against("native", &native).goal(Goal::AtMost(1.02)),
-        Row::new("  the agent's share of a core", Unit::Percent, agent_percent).goal(Goal::AtMost(5.0)),
+        Row::new("  agent CPU usage, of one core", Unit::Percent, agent_percent).goal(Goal::AtMost(5.0)),
     ];
     Ok(Section { name: "Workers: short processes", rows })
 }
