@@ -2,12 +2,14 @@
 
 use transport::Epoch;
 
-use super::{Digest, HandoffReply, HandoffRequest};
+use crate::decide::{ExitReason, GuestAction};
+use crate::{Digest, HandoffReply, HandoffRequest};
 
 /// The state of the family on this guest.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum State {
     /// No request has been executed yet.
+    #[default]
     Empty,
     /// The guest is ready to receive the family.
     Prepared(Epoch),
@@ -23,53 +25,22 @@ pub enum State {
     Ended,
 }
 
-/// An input to the state machine.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Event {
-    /// A request from home.
-    Requested(HandoffRequest),
-    /// The driver has completed a request. [`HandoffRequest::Take`] and [`HandoffRequest::Accept`] yield a digest.
-    Completed(HandoffRequest, Option<Digest>),
-    /// The driver failed to execute a request.
-    Failed(HandoffRequest),
-    /// Home rejects system calls with this epoch because a newer one is current. A home warden signals this with
-    /// [`HandoffRequest::Discard`] or by closing its connection.
-    Fenced(Epoch),
-}
-
-/// An output of the state machine, for the driver to perform.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Action {
-    /// Start executing this request. [`HandoffRequest::Resume`] cancels any request in progress.
-    Execute(HandoffRequest),
-    /// Send this reply to home.
-    Reply(HandoffReply),
-    /// Kill the family on this guest and exit the warden.
-    Terminate,
-}
-
 /// The handoff state machine of one guest warden.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct GuestHandoff {
     state: State,
-    /// The request that the driver is executing.
+    /// The request from home that the guest warden is executing.
     in_progress: Option<HandoffRequest>,
 }
 
-impl Default for GuestHandoff {
-    fn default() -> GuestHandoff {
-        GuestHandoff { state: State::Empty, in_progress: None }
-    }
-}
-
 impl GuestHandoff {
-    /// Returns the current state.
+    /// Returns how far the family has got in the handoff protocol on this guest.
     #[must_use]
     pub fn state(&self) -> State {
         self.state
     }
 
-    /// Returns the request that the driver is executing.
+    /// Returns the request from home that the guest warden is executing.
     #[must_use]
     pub fn in_progress(&self) -> Option<HandoffRequest> {
         self.in_progress
@@ -87,7 +58,11 @@ impl GuestHandoff {
     /// Returns the epoch of the family on this guest, or `None` before it is prepared and after it is discarded.
     #[must_use]
     pub fn epoch(&self) -> Option<Epoch> {
-        self.state.epoch()
+        match self.state {
+            State::Empty | State::Ended => None,
+            State::Prepared(epoch) | State::Running(epoch) | State::Stopped(epoch) => Some(epoch),
+            State::Accepted(epoch, _) | State::Taken(epoch, _) => Some(epoch),
+        }
     }
 
     /// Returns whether the family is running or has run here.
@@ -96,94 +71,70 @@ impl GuestHandoff {
         matches!(self.state, State::Running(_) | State::Stopped(_) | State::Taken(..))
     }
 
-    /// Handles one event and returns the actions to perform, in order.
-    pub fn step(&mut self, event: Event) -> Vec<Action> {
-        match event {
-            Event::Requested(request) => self.on_request(request),
-            Event::Completed(request, result) if self.in_progress == Some(request) => {
-                self.in_progress = None;
-                self.on_completed(request, result)
-            }
-            Event::Failed(request) if self.in_progress == Some(request) => {
-                self.in_progress = None;
-                vec![Action::Reply(HandoffReply::Failed(request))]
-            }
-            // The result of a request that was cancelled.
-            Event::Completed(..) | Event::Failed(_) => Vec::new(),
-            Event::Fenced(epoch) if self.running_epoch() == Some(epoch) => self.terminate(),
-            Event::Fenced(_) => Vec::new(),
-        }
-    }
-
-    fn on_request(&mut self, request: HandoffRequest) -> Vec<Action> {
+    /// Executes a request from home, or repeats the reply if the request has been executed already.
+    pub(crate) fn on_request(&mut self, request: HandoffRequest) -> Vec<GuestAction> {
+        let current = self.epoch();
         match (request, self.state) {
             (HandoffRequest::Prepare(_), State::Empty) => self.start_request(request),
-            (HandoffRequest::Prepare(requested), State::Prepared(epoch)) if requested == epoch => {
-                reply_with(HandoffReply::Prepared(epoch))
-            }
-            (HandoffRequest::Copy(requested), State::Running(epoch)) if requested == epoch => {
-                self.start_request(request)
-            }
-            (HandoffRequest::Stop(requested), State::Running(epoch)) if requested == epoch => {
-                self.start_request(request)
-            }
-            (HandoffRequest::Stop(requested), State::Stopped(epoch) | State::Taken(epoch, _))
-                if requested == epoch =>
-            {
-                reply_with(HandoffReply::Stopped(epoch))
-            }
-            (HandoffRequest::Take(requested), State::Stopped(epoch)) if requested == epoch => {
-                self.start_request(request)
-            }
-            (HandoffRequest::Take(requested), State::Taken(epoch, digest)) if requested == epoch => {
-                reply_with(HandoffReply::Taken(epoch, digest))
-            }
-            (HandoffRequest::Accept(requested, _), State::Prepared(epoch)) if requested == epoch => {
-                self.start_request(request)
-            }
-            (HandoffRequest::Accept(requested, _), State::Accepted(epoch, digest)) if requested == epoch => {
-                reply_with(HandoffReply::Accepted(epoch, digest))
-            }
-            (HandoffRequest::Start(requested), State::Accepted(epoch, _)) if requested == epoch => {
+            // A delayed `Stop` that arrives later is ignored, because its epoch no longer matches.
+            (HandoffRequest::Resume { former, epoch }, _) if self.has_run() && current == Some(former) => {
                 self.start_running(request, epoch)
             }
-            (HandoffRequest::Start(requested), State::Running(epoch)) if requested == epoch => {
-                reply_with(HandoffReply::Running(epoch))
-            }
-            // A delayed `Stop` that arrives later is ignored, because its epoch no longer matches.
-            (
-                HandoffRequest::Resume { former, epoch },
-                State::Running(current) | State::Stopped(current) | State::Taken(current, _),
-            ) if former == current => self.start_running(request, epoch),
-            (HandoffRequest::Resume { epoch, .. }, State::Running(current)) if epoch == current => {
-                reply_with(HandoffReply::Running(epoch))
-            }
-            (HandoffRequest::Discard(epoch), state)
-                if state.epoch().is_none_or(|current| current <= epoch) =>
-            {
+            (HandoffRequest::Discard(epoch), _) if current.is_none_or(|current| current <= epoch) => {
                 self.terminate()
             }
-            // The request is late, or belongs to an old epoch.
+            // The request belongs to another epoch.
+            _ if current != Some(request.epoch()) => Vec::new(),
+            (HandoffRequest::Accept(..), State::Prepared(_))
+            | (HandoffRequest::Copy(_) | HandoffRequest::Stop(_), State::Running(_))
+            | (HandoffRequest::Take(_), State::Stopped(_)) => self.start_request(request),
+            (HandoffRequest::Start(epoch), State::Accepted(..)) => self.start_running(request, epoch),
+            (HandoffRequest::Prepare(epoch), State::Prepared(_)) => reply_with(HandoffReply::Prepared(epoch)),
+            (HandoffRequest::Stop(epoch), State::Stopped(_) | State::Taken(..)) => {
+                reply_with(HandoffReply::Stopped(epoch))
+            }
+            (HandoffRequest::Take(_), State::Taken(epoch, digest)) => {
+                reply_with(HandoffReply::Taken(epoch, digest))
+            }
+            (HandoffRequest::Accept(..), State::Accepted(epoch, digest)) => {
+                reply_with(HandoffReply::Accepted(epoch, digest))
+            }
+            (HandoffRequest::Start(_) | HandoffRequest::Resume { .. }, State::Running(epoch)) => {
+                reply_with(HandoffReply::Running(epoch))
+            }
+            // The request is late.
             _ => Vec::new(),
         }
     }
 
-    fn start_request(&mut self, request: HandoffRequest) -> Vec<Action> {
+    /// Reports to home that the request in progress has failed.
+    pub(crate) fn on_failed(&mut self, request: HandoffRequest) -> Vec<GuestAction> {
+        self.in_progress = None;
+        reply_with(HandoffReply::Failed(request))
+    }
+
+    fn start_request(&mut self, request: HandoffRequest) -> Vec<GuestAction> {
         if self.in_progress == Some(request) {
             return Vec::new();
         }
         self.in_progress = Some(request);
-        vec![Action::Execute(request)]
+        vec![GuestAction::Execute(request)]
     }
 
-    fn start_running(&mut self, request: HandoffRequest, epoch: Epoch) -> Vec<Action> {
+    fn start_running(&mut self, request: HandoffRequest, epoch: Epoch) -> Vec<GuestAction> {
         self.in_progress = None;
         self.state = State::Running(epoch);
-        vec![Action::Execute(request), Action::Reply(HandoffReply::Running(epoch))]
+        vec![GuestAction::Execute(request), GuestAction::Reply(HandoffReply::Running(epoch))]
     }
 
-    fn on_completed(&mut self, request: HandoffRequest, result: Option<Digest>) -> Vec<Action> {
-        match (request, result) {
+    /// Records that the request in progress has completed, and replies to home.
+    pub(crate) fn on_completed(
+        &mut self,
+        request: HandoffRequest,
+        digest: Option<Digest>,
+    ) -> Vec<GuestAction> {
+        self.in_progress = None;
+        match (request, digest) {
             (HandoffRequest::Prepare(epoch), _) => {
                 self.state = State::Prepared(epoch);
                 reply_with(HandoffReply::Prepared(epoch))
@@ -212,30 +163,18 @@ impl GuestHandoff {
         }
     }
 
-    fn terminate(&mut self) -> Vec<Action> {
+    /// Discards the family on this guest and has the warden exit.
+    pub(crate) fn terminate(&mut self) -> Vec<GuestAction> {
         if self.state == State::Ended {
             return Vec::new();
         }
         *self = GuestHandoff { state: State::Ended, in_progress: None };
-        vec![Action::Terminate]
+        vec![GuestAction::Exit(ExitReason::Discarded)]
     }
 }
 
-impl State {
-    fn epoch(self) -> Option<Epoch> {
-        match self {
-            State::Empty | State::Ended => None,
-            State::Prepared(epoch)
-            | State::Accepted(epoch, _)
-            | State::Running(epoch)
-            | State::Stopped(epoch)
-            | State::Taken(epoch, _) => Some(epoch),
-        }
-    }
-}
-
-fn reply_with(reply: HandoffReply) -> Vec<Action> {
-    vec![Action::Reply(reply)]
+fn reply_with(reply: HandoffReply) -> Vec<GuestAction> {
+    vec![GuestAction::Reply(reply)]
 }
 
 #[cfg(test)]

@@ -11,13 +11,13 @@ use std::time::Duration;
 pub enum Contact {
     /// The peer has responded recently.
     Alive,
-    /// Silent for one keep-alive interval, so the peer should be probed.
+    /// The peer has been silent for one keep-alive interval, so the peer should be probed.
     Quiet,
     /// The peer was probed and has not responded.
     Suspect,
-    /// Silent for 80 % of the lease.
+    /// The peer has been silent for 80 % of the lease.
     Lost,
-    /// Silent for the whole lease.
+    /// The peer has been silent for the whole lease.
     Expired,
 }
 
@@ -42,43 +42,6 @@ pub fn home_timeout(lease: Duration) -> Duration {
     lease + keep_alive(lease) * 2
 }
 
-/// Whether a family is paused because home is unreachable.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub enum PauseState {
-    /// The family is not paused.
-    #[default]
-    None,
-    /// The family should be paused as soon as it can be frozen.
-    Due,
-    /// The family is paused.
-    Paused,
-}
-
-/// A change to a family's pause state that the warden must carry out.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PauseAction {
-    /// Pause the family. The state becomes [`PauseState::Paused`] once it has stopped.
-    Pause,
-    /// Resume the family.
-    Resume,
-}
-
-impl PauseState {
-    /// Updates the state for the current link state, and returns the action to take.
-    pub fn step(&mut self, contact: Contact) -> Option<PauseAction> {
-        let (next, action) = match (contact, *self) {
-            (Contact::Lost | Contact::Expired, PauseState::None) => {
-                (PauseState::Due, Some(PauseAction::Pause))
-            }
-            (Contact::Alive, PauseState::Paused) => (PauseState::None, Some(PauseAction::Resume)),
-            (Contact::Alive, PauseState::Due | PauseState::None) => (PauseState::None, None),
-            (_, state) => (state, None),
-        };
-        *self = next;
-        action
-    }
-}
-
 /// Returns whether a guest should give up a family that has never run there, because home has been silent for too long.
 /// Nothing is lost, since home resumes it at its source. The timeout allows for replies that take seconds on a link
 /// saturated by the memory transfer.
@@ -87,8 +50,8 @@ pub fn is_abandoned(has_run: bool, silence: Duration) -> bool {
     !has_run && silence >= NOT_STARTED_TIMEOUT
 }
 
-/// Returns the interval until the next check. It is shorter than the keep-alive interval, or timely replies would seem
-/// late.
+/// Returns the interval until the link to the peer warden is checked again. It is shorter than the keep-alive
+/// interval, or timely replies would seem late.
 #[must_use]
 pub fn check_interval(contact: Contact, lease: Duration) -> Duration {
     let usual = keep_alive(lease) / 2;
@@ -101,7 +64,7 @@ pub fn check_interval(contact: Contact, lease: Duration) -> Duration {
 /// Returns the keep-alive interval of an idle connection for this lease.
 #[must_use]
 pub fn keep_alive(lease: Duration) -> Duration {
-    KEEP_ALIVE.min(lease / 6)
+    KEEP_ALIVE_INTERVAL.min(lease / 6)
 }
 
 /// The fraction of the lease, in tenths, after which the family is paused.
@@ -115,7 +78,7 @@ const NOT_STARTED_TIMEOUT: Duration = Duration::from_secs(10);
 pub const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Keep-alive interval of an idle connection, unless the lease is short.
-const KEEP_ALIVE: Duration = Duration::from_secs(1);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
@@ -158,15 +121,5 @@ mod tests {
     fn saturated_link_does_not_abandon_a_family_early() {
         assert!(!is_abandoned(false, Duration::from_secs(9)) && is_abandoned(false, Duration::from_secs(10)));
         assert!(!is_abandoned(true, Duration::from_secs(60)));
-    }
-
-    #[test]
-    fn family_stays_paused_until_home_responds() {
-        let mut state = PauseState::None;
-        assert_eq!([Contact::Quiet, Contact::Suspect].map(|contact| state.step(contact)), [None; 2]);
-        assert_eq!(state.step(Contact::Lost), Some(PauseAction::Pause));
-        state = PauseState::Paused;
-        assert_eq!([Contact::Expired, Contact::Quiet].map(|contact| state.step(contact)), [None; 2]);
-        assert_eq!(state.step(Contact::Alive), Some(PauseAction::Resume));
     }
 }

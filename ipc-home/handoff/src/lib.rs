@@ -40,9 +40,10 @@ pub mod placement;
 pub mod replies;
 
 use serde::{Deserialize, Serialize};
+use strum::IntoStaticStr;
 use transport::Epoch;
 
-pub use guest_side::{Action, Event, GuestHandoff, State};
+pub use guest_side::{GuestHandoff, State};
 
 /// A place where a family can run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -63,21 +64,23 @@ pub struct Incarnation(pub u64);
 pub struct Digest(pub u64);
 
 /// A request from home to a location.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum HandoffRequest {
     /// Prepare to receive a family that may run here in this epoch.
     Prepare(Epoch),
     /// Pre-copy memory to the destination while the family runs.
     Copy(Epoch),
-    /// Stop every thread.
+    /// Stop every thread of the family.
     Stop(Epoch),
-    /// Send all state that the destination still lacks.
+    /// Capture the stopped family, and send the registers and memory that the destination still lacks.
     Take(Epoch),
     /// Restore the family from the received state, which must match this digest.
     Accept(Epoch, Digest),
     /// Home has committed this epoch: run the family.
     Start(Epoch),
     /// The migration was aborted: continue to run the family here, in a new epoch.
+    #[strum(serialize = "go on")]
     Resume {
         /// The epoch in which the aborted migration started.
         former: Epoch,
@@ -89,7 +92,8 @@ pub enum HandoffRequest {
 }
 
 /// A reply from a location to home.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum HandoffReply {
     /// The location is ready to receive the family.
     Prepared(Epoch),
@@ -102,24 +106,25 @@ pub enum HandoffReply {
     /// The family is fully restored.
     Accepted(Epoch, Digest),
     /// The family is running.
+    #[strum(serialize = "runs")]
     Running(Epoch),
     /// The request failed. Earlier requests remain in effect.
     Failed(HandoffRequest),
 }
 
 impl HandoffRequest {
-    /// Returns the name of the request, for logs and tests.
+    /// Returns the name of the request, as logs and failpoints spell it.
     #[must_use]
     pub fn name(self) -> &'static str {
+        self.into()
+    }
+
+    /// Returns the epoch that the request applies to. For `Resume` this is the new epoch.
+    fn epoch(self) -> Epoch {
         match self {
-            HandoffRequest::Prepare(_) => "prepare",
-            HandoffRequest::Copy(_) => "copy",
-            HandoffRequest::Stop(_) => "stop",
-            HandoffRequest::Take(_) => "take",
-            HandoffRequest::Accept(..) => "accept",
-            HandoffRequest::Start(_) => "start",
-            HandoffRequest::Resume { .. } => "go on",
-            HandoffRequest::Discard(_) => "discard",
+            Self::Prepare(epoch) | Self::Accept(epoch, _) | Self::Start(epoch) => epoch,
+            Self::Copy(epoch) | Self::Stop(epoch) | Self::Take(epoch) => epoch,
+            Self::Resume { epoch, .. } | Self::Discard(epoch) => epoch,
         }
     }
 
@@ -127,35 +132,22 @@ impl HandoffRequest {
     #[must_use]
     pub fn is_answered_by(self, reply: HandoffReply) -> bool {
         match (self, reply) {
-            (HandoffRequest::Prepare(requested), HandoffReply::Prepared(epoch))
-            | (HandoffRequest::Copy(requested), HandoffReply::Copied(epoch))
-            | (HandoffRequest::Stop(requested), HandoffReply::Stopped(epoch))
-            | (HandoffRequest::Take(requested), HandoffReply::Taken(epoch, _))
-            | (
-                HandoffRequest::Start(requested) | HandoffRequest::Resume { epoch: requested, .. },
-                HandoffReply::Running(epoch),
-            ) => requested == epoch,
-            (HandoffRequest::Accept(requested, expected), HandoffReply::Accepted(epoch, digest)) => {
-                (requested, expected) == (epoch, digest)
-            }
-            (requested, HandoffReply::Failed(failed)) => requested == failed,
+            (Self::Prepare(_), HandoffReply::Prepared(epoch))
+            | (Self::Copy(_), HandoffReply::Copied(epoch))
+            | (Self::Stop(_), HandoffReply::Stopped(epoch))
+            | (Self::Take(_), HandoffReply::Taken(epoch, _))
+            | (Self::Start(_) | Self::Resume { .. }, HandoffReply::Running(epoch)) => epoch == self.epoch(),
+            (_, HandoffReply::Accepted(epoch, digest)) => self == Self::Accept(epoch, digest),
+            (_, HandoffReply::Failed(request)) => self == request,
             _ => false,
         }
     }
 }
 
 impl HandoffReply {
-    /// Returns the name of the reply, for logs and tests.
+    /// Returns the name of the reply, as logs and failpoints spell it.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            HandoffReply::Prepared(_) => "prepared",
-            HandoffReply::Copied(_) => "copied",
-            HandoffReply::Stopped(_) => "stopped",
-            HandoffReply::Taken(..) => "taken",
-            HandoffReply::Accepted(..) => "accepted",
-            HandoffReply::Running(_) => "runs",
-            HandoffReply::Failed(_) => "failed",
-        }
+        self.into()
     }
 }

@@ -19,14 +19,14 @@ pub enum CallStatus<'a, R> {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ReplyCache<R> {
     /// Sequence number of the latest call. Numbers start at 1 and continue across migrations.
-    newest: u64,
+    latest_seq: u64,
     /// Reply to the latest call, once it has completed.
     reply: Option<R>,
 }
 
 impl<R> Default for ReplyCache<R> {
     fn default() -> ReplyCache<R> {
-        ReplyCache { newest: 0, reply: None }
+        ReplyCache { latest_seq: 0, reply: None }
     }
 }
 
@@ -34,12 +34,12 @@ impl<R> ReplyCache<R> {
     /// Registers the arrival of call `seq` and returns its status. The caller supplies `is_in_progress`, because a call
     /// that was started may have been abandoned since, without any effect.
     pub fn on_call(&mut self, seq: u64, is_in_progress: bool) -> CallStatus<'_, R> {
-        if seq < self.newest {
+        if seq < self.latest_seq {
             return CallStatus::Stale;
         }
-        if seq > self.newest {
+        if seq > self.latest_seq {
             // A new call implicitly acknowledges the previous reply.
-            (self.newest, self.reply) = (seq, None);
+            (self.latest_seq, self.reply) = (seq, None);
         }
         match &self.reply {
             Some(reply) => CallStatus::Answered(reply),
@@ -51,13 +51,13 @@ impl<R> ReplyCache<R> {
     /// Returns the cached reply to call `seq`, if there is one.
     #[must_use]
     pub fn get(&self, seq: u64) -> Option<&R> {
-        self.reply.as_ref().filter(|_| seq == self.newest)
+        self.reply.as_ref().filter(|_| seq == self.latest_seq)
     }
 
     /// Stores the reply to call `seq`.
     pub fn store(&mut self, seq: u64, reply: R) {
-        if seq >= self.newest {
-            (self.newest, self.reply) = (seq, Some(reply));
+        if seq >= self.latest_seq {
+            (self.latest_seq, self.reply) = (seq, Some(reply));
         }
     }
 }

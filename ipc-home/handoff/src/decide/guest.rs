@@ -7,19 +7,20 @@ use std::time::Duration;
 
 use transport::Epoch;
 
-use crate::lease::{Contact, PauseAction, PauseState, is_abandoned};
-use crate::{Action, Digest, Event, GuestHandoff, HandoffReply, HandoffRequest, State};
+use crate::lease::{Contact, is_abandoned};
+use crate::{Digest, GuestHandoff, HandoffReply, HandoffRequest, State};
 
 /// An input to the guest warden's state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum GuestEvent {
     /// Home sent a handoff request.
     Requested(HandoffRequest),
-    /// The driver completed a request. [`HandoffRequest::Take`] and [`HandoffRequest::Accept`] yield a digest.
+    /// The guest warden completed a request. [`HandoffRequest::Take`] and [`HandoffRequest::Accept`] yield a digest.
     Completed(HandoffRequest, Option<Digest>),
-    /// The driver failed to complete a request.
+    /// The guest warden failed to complete a request.
     Failed(HandoffRequest),
-    /// Home rejects calls of this epoch, because another epoch is current.
+    /// Home rejects calls of this epoch, because a newer one is current. A home warden signals this with
+    /// [`HandoffRequest::Discard`] or by closing its connection.
     Fenced(Epoch),
     /// Home has been silent for the first duration. The second is the lease.
     Silent(Duration, Duration),
@@ -51,7 +52,7 @@ pub enum GuestAction {
 /// The reason why a guest warden kills its family and exits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ExitReason {
-    /// Home requested it.
+    /// Home has discarded or fenced this copy of the family, because the family runs elsewhere.
     Discarded,
     /// Home has not responded for the whole lease.
     LeaseExpired,
@@ -61,10 +62,22 @@ pub enum ExitReason {
     Orphaned,
 }
 
+/// Whether a family is paused because home is unreachable.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+enum PauseState {
+    /// The family is not paused.
+    #[default]
+    None,
+    /// The family should be paused as soon as it can be frozen.
+    Due,
+    /// The family is paused.
+    Paused,
+}
+
 /// The state machine of one guest warden.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Guest {
-    keeper: GuestHandoff,
+    handoff: GuestHandoff,
     pause_state: PauseState,
 }
 
@@ -72,21 +85,15 @@ impl Guest {
     /// Returns the handoff state of the family at this guest.
     #[must_use]
     pub fn keeper(&self) -> &GuestHandoff {
-        &self.keeper
-    }
-
-    /// Returns whether the family is executing: it runs here and is not paused.
-    #[must_use]
-    pub fn is_executing(&self) -> bool {
-        self.keeper.running_epoch().is_some() && self.pause_state != PauseState::Paused
+        &self.handoff
     }
 
     /// Returns whether a migration controls the family's run state: it is not running here, or home has asked to stop
     /// it.
     #[must_use]
     pub fn is_moving(&self) -> bool {
-        self.keeper.running_epoch().is_none()
-            || matches!(self.keeper.in_progress(), Some(HandoffRequest::Stop(_)))
+        self.handoff.running_epoch().is_none()
+            || matches!(self.handoff.in_progress(), Some(HandoffRequest::Stop(_)))
     }
 
     /// Returns whether the family should be paused and has not stopped yet.
@@ -97,48 +104,48 @@ impl Guest {
 
     /// Handles one event and returns the actions to perform, in order.
     pub fn step(&mut self, event: GuestEvent) -> Vec<GuestAction> {
-        let event = match event {
+        let in_progress = self.handoff.in_progress();
+        match event {
             // Do not unpause a family that is about to be discarded.
-            GuestEvent::Requested(request @ HandoffRequest::Discard(_)) => Event::Requested(request),
+            GuestEvent::Requested(request @ HandoffRequest::Discard(_)) => self.handoff.on_request(request),
             GuestEvent::Requested(request) => {
                 let mut actions = self.on_contact(Contact::Alive);
-                actions.extend(self.step_handoff(Event::Requested(request)));
-                return actions;
+                actions.extend(self.handoff.on_request(request));
+                actions
             }
-            GuestEvent::Completed(request, result) => Event::Completed(request, result),
-            GuestEvent::Failed(request) => Event::Failed(request),
-            GuestEvent::Fenced(epoch) => Event::Fenced(epoch),
-            GuestEvent::HomeResponded => return self.on_contact(Contact::Alive),
-            GuestEvent::Silent(silence, lease) => return self.on_silence(silence, lease),
+            // The result of a request that was cancelled.
+            GuestEvent::Completed(request, _) | GuestEvent::Failed(request)
+                if in_progress != Some(request) =>
+            {
+                Vec::new()
+            }
+            GuestEvent::Completed(request, digest) => self.handoff.on_completed(request, digest),
+            GuestEvent::Failed(request) => self.handoff.on_failed(request),
+            GuestEvent::Fenced(epoch) if self.handoff.running_epoch() == Some(epoch) => {
+                self.handoff.terminate()
+            }
+            GuestEvent::Fenced(_) => Vec::new(),
+            GuestEvent::HomeResponded => self.on_contact(Contact::Alive),
+            GuestEvent::Silent(silence, lease) => self.on_silence(silence, lease),
             GuestEvent::Paused => {
                 if self.is_pause_due() {
                     self.pause_state = PauseState::Paused;
                 }
-                return Vec::new();
+                Vec::new()
             }
-            GuestEvent::Orphaned => return vec![GuestAction::Exit(ExitReason::Orphaned)],
-        };
-        self.step_handoff(event)
-    }
-
-    fn step_handoff(&mut self, event: Event) -> Vec<GuestAction> {
-        let translate = |action| match action {
-            Action::Execute(request) => GuestAction::Execute(request),
-            Action::Reply(reply) => GuestAction::Reply(reply),
-            Action::Terminate => GuestAction::Exit(ExitReason::Discarded),
-        };
-        self.keeper.step(event).into_iter().map(translate).collect()
+            GuestEvent::Orphaned => vec![GuestAction::Exit(ExitReason::Orphaned)],
+        }
     }
 
     fn on_silence(&mut self, silence: Duration, lease: Duration) -> Vec<GuestAction> {
-        if self.keeper.state() == State::Ended {
+        if self.handoff.state() == State::Ended {
             return Vec::new();
         }
         let contact = Contact::from_silence(silence, lease);
         if contact == Contact::Expired {
             return vec![GuestAction::Exit(ExitReason::LeaseExpired)];
         }
-        if is_abandoned(self.keeper.has_run(), silence) {
+        if is_abandoned(self.handoff.has_run(), silence) {
             return vec![GuestAction::Exit(ExitReason::Abandoned)];
         }
         let mut actions = self.on_contact(contact);
@@ -148,12 +155,18 @@ impl Guest {
         actions
     }
 
+    /// Pauses the family when contact with home is lost, and unpauses it when home responds again.
     fn on_contact(&mut self, contact: Contact) -> Vec<GuestAction> {
-        match self.pause_state.step(contact) {
-            Some(PauseAction::Pause) => vec![GuestAction::Pause],
-            Some(PauseAction::Resume) => vec![GuestAction::Unpause],
-            None => Vec::new(),
-        }
+        let (next, actions) = match (contact, self.pause_state) {
+            (Contact::Lost | Contact::Expired, PauseState::None) => {
+                (PauseState::Due, vec![GuestAction::Pause])
+            }
+            (Contact::Alive, PauseState::Paused) => (PauseState::None, vec![GuestAction::Unpause]),
+            (Contact::Alive, _) => (PauseState::None, Vec::new()),
+            (_, state) => (state, Vec::new()),
+        };
+        self.pause_state = next;
+        actions
     }
 }
 

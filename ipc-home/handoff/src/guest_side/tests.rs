@@ -1,22 +1,23 @@
 use super::*;
+use crate::decide::{Guest, GuestEvent};
 
 const E1: Epoch = Epoch(1);
 const E2: Epoch = Epoch(2);
 const DIGEST: Digest = Digest(7);
 
 /// Sends a request, completes every resulting action immediately, and returns the replies.
-fn request(handoff: &mut GuestHandoff, request: HandoffRequest) -> Vec<HandoffReply> {
+fn request(guest: &mut Guest, request: HandoffRequest) -> Vec<HandoffReply> {
     let mut replies = Vec::new();
-    let mut actions = handoff.step(Event::Requested(request));
+    let mut actions = guest.step(GuestEvent::Requested(request));
     while !actions.is_empty() {
         let mut next = Vec::new();
         for action in actions {
             match action {
-                Action::Execute(request) => {
-                    next.extend(handoff.step(Event::Completed(request, Some(DIGEST))))
+                GuestAction::Execute(request) => {
+                    next.extend(guest.step(GuestEvent::Completed(request, Some(DIGEST))))
                 }
-                Action::Reply(reply) => replies.push(reply),
-                Action::Terminate => {}
+                GuestAction::Reply(reply) => replies.push(reply),
+                _ => {}
             }
         }
         actions = next;
@@ -24,89 +25,89 @@ fn request(handoff: &mut GuestHandoff, request: HandoffRequest) -> Vec<HandoffRe
     replies
 }
 
-fn running(epoch: Epoch) -> GuestHandoff {
-    let mut handoff = GuestHandoff::default();
+fn running(epoch: Epoch) -> Guest {
+    let mut guest = Guest::default();
     for step in
         [HandoffRequest::Prepare(epoch), HandoffRequest::Accept(epoch, DIGEST), HandoffRequest::Start(epoch)]
     {
-        request(&mut handoff, step);
+        request(&mut guest, step);
     }
-    assert_eq!(handoff.running_epoch(), Some(epoch));
-    handoff
+    assert_eq!(guest.keeper().running_epoch(), Some(epoch));
+    guest
 }
 
 #[test]
 fn a_repeated_request_is_executed_only_once() {
-    let mut handoff = GuestHandoff::default();
-    assert_eq!(request(&mut handoff, HandoffRequest::Prepare(E1)), [HandoffReply::Prepared(E1)]);
+    let mut guest = Guest::default();
+    assert_eq!(request(&mut guest, HandoffRequest::Prepare(E1)), [HandoffReply::Prepared(E1)]);
     assert_eq!(
-        handoff.step(Event::Requested(HandoffRequest::Prepare(E1))),
-        [Action::Reply(HandoffReply::Prepared(E1))]
+        guest.step(GuestEvent::Requested(HandoffRequest::Prepare(E1))),
+        [GuestAction::Reply(HandoffReply::Prepared(E1))]
     );
+    assert_eq!(request(&mut guest, HandoffRequest::Accept(E1, DIGEST)), [HandoffReply::Accepted(E1, DIGEST)]);
+    assert_eq!(request(&mut guest, HandoffRequest::Start(E1)), [HandoffReply::Running(E1)]);
     assert_eq!(
-        request(&mut handoff, HandoffRequest::Accept(E1, DIGEST)),
-        [HandoffReply::Accepted(E1, DIGEST)]
-    );
-    assert_eq!(request(&mut handoff, HandoffRequest::Start(E1)), [HandoffReply::Running(E1)]);
-    assert_eq!(
-        handoff.step(Event::Requested(HandoffRequest::Start(E1))),
-        [Action::Reply(HandoffReply::Running(E1))]
+        guest.step(GuestEvent::Requested(HandoffRequest::Start(E1))),
+        [GuestAction::Reply(HandoffReply::Running(E1))]
     );
 }
 
 #[test]
 fn a_request_in_progress_is_not_restarted() {
-    let mut handoff = running(E1);
+    let mut guest = running(E1);
     assert_eq!(
-        handoff.step(Event::Requested(HandoffRequest::Stop(E1))),
-        [Action::Execute(HandoffRequest::Stop(E1))]
+        guest.step(GuestEvent::Requested(HandoffRequest::Stop(E1))),
+        [GuestAction::Execute(HandoffRequest::Stop(E1))]
     );
-    assert_eq!(handoff.step(Event::Requested(HandoffRequest::Stop(E1))), []);
+    assert_eq!(guest.step(GuestEvent::Requested(HandoffRequest::Stop(E1))), []);
 }
 
 #[test]
 fn a_family_with_a_digest_mismatch_never_runs() {
-    let mut handoff = GuestHandoff::default();
-    request(&mut handoff, HandoffRequest::Prepare(E1));
-    handoff.step(Event::Requested(HandoffRequest::Accept(E1, Digest(8))));
-    let replies = handoff.step(Event::Completed(HandoffRequest::Accept(E1, Digest(8)), Some(DIGEST)));
-    assert_eq!(replies, [Action::Reply(HandoffReply::Failed(HandoffRequest::Accept(E1, Digest(8))))]);
-    assert_eq!(request(&mut handoff, HandoffRequest::Start(E1)), []);
-    assert_eq!(handoff.running_epoch(), None);
+    let mut guest = Guest::default();
+    request(&mut guest, HandoffRequest::Prepare(E1));
+    guest.step(GuestEvent::Requested(HandoffRequest::Accept(E1, Digest(8))));
+    let replies = guest.step(GuestEvent::Completed(HandoffRequest::Accept(E1, Digest(8)), Some(DIGEST)));
+    assert_eq!(replies, [GuestAction::Reply(HandoffReply::Failed(HandoffRequest::Accept(E1, Digest(8))))]);
+    assert_eq!(request(&mut guest, HandoffRequest::Start(E1)), []);
+    assert_eq!(guest.keeper().running_epoch(), None);
 }
 
 #[test]
 fn a_late_stop_for_an_old_epoch_is_ignored() {
-    let mut handoff = running(E1);
+    let mut guest = running(E1);
     assert_eq!(
-        request(&mut handoff, HandoffRequest::Resume { former: E1, epoch: E2 }),
+        request(&mut guest, HandoffRequest::Resume { former: E1, epoch: E2 }),
         [HandoffReply::Running(E2)]
     );
-    assert_eq!(request(&mut handoff, HandoffRequest::Stop(E1)), []);
-    assert_eq!(handoff.running_epoch(), Some(E2));
+    assert_eq!(request(&mut guest, HandoffRequest::Stop(E1)), []);
+    assert_eq!(guest.keeper().running_epoch(), Some(E2));
 }
 
 #[test]
 fn resume_cancels_a_stop_in_progress() {
-    let mut handoff = running(E1);
-    handoff.step(Event::Requested(HandoffRequest::Stop(E1)));
-    request(&mut handoff, HandoffRequest::Resume { former: E1, epoch: E2 });
-    assert_eq!(handoff.step(Event::Completed(HandoffRequest::Stop(E1), None)), []);
-    assert_eq!(handoff.running_epoch(), Some(E2));
+    let mut guest = running(E1);
+    guest.step(GuestEvent::Requested(HandoffRequest::Stop(E1)));
+    request(&mut guest, HandoffRequest::Resume { former: E1, epoch: E2 });
+    assert_eq!(guest.step(GuestEvent::Completed(HandoffRequest::Stop(E1), None)), []);
+    assert_eq!(guest.keeper().running_epoch(), Some(E2));
 }
 
 #[test]
 fn a_discard_that_arrives_first_is_final() {
-    let mut handoff = GuestHandoff::default();
-    assert_eq!(handoff.step(Event::Requested(HandoffRequest::Discard(E1))), [Action::Terminate]);
-    assert_eq!(request(&mut handoff, HandoffRequest::Prepare(E1)), []);
-    assert_eq!(handoff.state(), State::Ended);
+    let mut guest = Guest::default();
+    assert_eq!(
+        guest.step(GuestEvent::Requested(HandoffRequest::Discard(E1))),
+        [GuestAction::Exit(ExitReason::Discarded)]
+    );
+    assert_eq!(request(&mut guest, HandoffRequest::Prepare(E1)), []);
+    assert_eq!(guest.keeper().state(), State::Ended);
 }
 
 #[test]
 fn discard_and_fence_of_an_old_epoch_are_ignored() {
-    let mut handoff = running(E2);
-    assert_eq!(handoff.step(Event::Requested(HandoffRequest::Discard(E1))), []);
-    assert_eq!(handoff.step(Event::Fenced(E1)), []);
-    assert_eq!(handoff.step(Event::Fenced(E2)), [Action::Terminate]);
+    let mut guest = running(E2);
+    assert_eq!(guest.step(GuestEvent::Requested(HandoffRequest::Discard(E1))), []);
+    assert_eq!(guest.step(GuestEvent::Fenced(E1)), []);
+    assert_eq!(guest.step(GuestEvent::Fenced(E2)), [GuestAction::Exit(ExitReason::Discarded)]);
 }

@@ -64,7 +64,7 @@ pub struct Placement {
     /// The highest epoch that has been sent to any location.
     highest_issued: Epoch,
     /// The highest epoch that the on-disk record covers.
-    recorded: Epoch,
+    highest_recorded: Epoch,
     state: State,
 }
 
@@ -84,7 +84,8 @@ enum State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Move {
     to: Location,
-    next: Epoch,
+    /// The epoch in which the family will run at the destination.
+    new_epoch: Epoch,
     step: Step,
 }
 
@@ -112,7 +113,7 @@ impl Placement {
             location: Location::Home,
             epoch: recorded,
             highest_issued: recorded,
-            recorded,
+            highest_recorded: recorded,
             state: State::Settled,
         }
     }
@@ -123,7 +124,7 @@ impl Placement {
         self.location
     }
 
-    /// Returns the current epoch.
+    /// Returns the epoch of the family's stay at its committed location.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.epoch
@@ -229,9 +230,9 @@ impl Placement {
             (Event::MoveRequested(to), State::Settled) => self.start_move(to),
             (Event::MoveRequested(_), _) => vec![Action::NotMoved(Reason::Busy)],
             (_, State::Lost) => Vec::new(),
-            (Event::LocationGone(location), state) => self.on_location_gone(location, state),
+            (Event::LocationGone(location), _) => self.on_location_gone(location),
             (_, State::Settled) => Vec::new(),
-            (event, State::Moving(moving)) => self.moving(event, moving),
+            (event, State::Moving(moving)) => self.on_move_event(event, moving),
             (Event::Replied(location, HandoffReply::Running(epoch)), State::Resuming { reason, .. })
                 if location == self.location && epoch == self.epoch =>
             {
@@ -260,18 +261,17 @@ impl Placement {
         if location != self.location || epoch > self.epoch || self.state == State::Lost {
             return (Verdict::Fence, Vec::new());
         }
-        let has_resumed = matches!(self.state, State::Resuming { .. }) && epoch == self.epoch;
-        let actions = if has_resumed {
-            self.step(Event::Replied(location, HandoffReply::Running(epoch)))
-        } else {
-            Vec::new()
+        let actions = match self.state {
+            State::Resuming { reason, .. } if epoch == self.epoch => self.settle(Action::NotMoved(reason)),
+            _ => Vec::new(),
         };
         (Verdict::Execute, actions)
     }
 
-    fn settle(&mut self, last: Action) -> Vec<Action> {
+    /// Ends the migration in progress with this outcome.
+    fn settle(&mut self, outcome: Action) -> Vec<Action> {
         self.state = State::Settled;
-        vec![last]
+        vec![outcome]
     }
 
     fn mark_lost(&mut self, reason: Reason) -> Vec<Action> {

@@ -10,159 +10,127 @@ impl Placement {
         if to == self.location {
             return vec![Action::NotMoved(Reason::AlreadyThere)];
         }
-        let next = self.highest_issued.next();
-        self.state = State::Moving(Move { to, next, step: Step::Recording });
+        let new_epoch = self.highest_issued.next();
+        self.state = State::Moving(Move { to, new_epoch, step: Step::Recording });
         // Reserve one epoch for the migration and one for a rollback.
-        vec![Action::Record(next.next())]
+        vec![Action::Record(new_epoch.next())]
     }
 
-    pub(super) fn moving(&mut self, event: Event, moving: Move) -> Vec<Action> {
-        let Move { to, next, step } = moving;
-        let (from, current_epoch) = (self.location, self.epoch);
-        match (step, event) {
-            (Step::Recording, Event::Recorded) => {
-                self.recorded = next.next();
-                self.highest_issued = next;
+    /// Handles an event during a migration.
+    pub(super) fn on_move_event(&mut self, event: Event, moving: Move) -> Vec<Action> {
+        match (event, self.step_request(moving)) {
+            (Event::Recorded, _) if moving.step == Step::Recording => {
+                self.highest_recorded = moving.new_epoch.next();
+                self.highest_issued = moving.new_epoch;
                 self.enter_step(moving, Step::Preparing)
             }
-            (Step::Recording, Event::NotRecorded) => self.settle(Action::NotMoved(Reason::NotRecorded)),
-            (Step::Preparing, Event::Replied(location, HandoffReply::Prepared(epoch)))
-                if (location, epoch) == (to, next) =>
+            (Event::NotRecorded | Event::TimedOut, _) if moving.step == Step::Recording => {
+                self.roll_back(moving, Reason::NotRecorded)
+            }
+            (Event::Replied(location, reply), Some((recipient, request)))
+                if location == recipient && request.is_answered_by(reply) =>
             {
-                self.enter_step(moving, Step::Copying)
+                self.on_step_reply(moving, location, reply)
             }
-            (Step::Copying, Event::Replied(location, HandoffReply::Copied(epoch)))
-                if (location, epoch) == (from, current_epoch) =>
-            {
-                self.enter_step(moving, Step::Stopping)
-            }
-            (Step::Stopping, Event::Replied(location, HandoffReply::Stopped(epoch)))
-                if (location, epoch) == (from, current_epoch) =>
-            {
-                self.enter_step(moving, Step::Taking)
-            }
-            (Step::Taking, Event::Replied(location, HandoffReply::Taken(epoch, digest)))
-                if (location, epoch) == (from, current_epoch) =>
-            {
-                self.enter_step(moving, Step::Accepting(digest))
-            }
-            (Step::Accepting(expected), Event::Replied(location, HandoffReply::Accepted(epoch, digest)))
-                if (location, epoch, digest) == (to, next, expected) =>
-            {
-                // This is the commit point.
-                (self.location, self.epoch) = (to, next);
-                self.enter_step(moving, Step::Starting { from: Some(from), former: current_epoch })
-            }
-            (Step::Starting { from, former }, Event::Replied(location, HandoffReply::Running(epoch)))
-                if (location, epoch) == (to, next) =>
-            {
-                let mut actions = self.settle(Action::Moved);
-                // Discard the old copy before anything else is done for the family at home.
-                actions.splice(0..0, from.map(|from| Action::Send(from, HandoffRequest::Discard(former))));
-                actions
-            }
-            (_, Event::Replied(location, HandoffReply::Failed(request)))
-                if self.step_request(moving) == Some((location, request)) =>
-            {
-                self.undo(moving, Reason::Failed(location, request))
-            }
-            (_, Event::TimedOut) => {
-                let reason = self
-                    .step_request(moving)
-                    .map_or(Reason::NotRecorded, |(_, request)| Reason::TimedOut(request));
-                self.undo(moving, reason)
-            }
+            (Event::TimedOut, Some((_, request))) => self.roll_back(moving, Reason::TimedOut(request)),
             // Ignore late and duplicate replies.
             _ => Vec::new(),
         }
     }
 
-    pub(super) fn on_location_gone(&mut self, location: Location, state: State) -> Vec<Action> {
-        match state {
-            State::Moving(moving) => match moving.step {
-                Step::Starting { from, former } if from == Some(location) => {
-                    // The source is gone, so the migration can no longer be rolled back.
-                    self.state =
-                        State::Moving(Move { step: Step::Starting { from: None, former }, ..moving });
-                    Vec::new()
-                }
-                Step::Starting { from: None, .. } if location == self.location => {
-                    self.mark_lost(Reason::LocationGone(location))
-                }
-                Step::Starting { .. } if location == self.location => {
-                    self.undo(moving, Reason::LocationGone(location))
-                }
-                _ if location == self.location => {
-                    let mut actions = self.mark_lost(Reason::LocationGone(location));
-                    actions.push(Action::Send(moving.to, HandoffRequest::Discard(moving.next)));
-                    actions
-                }
-                _ if location == moving.to => self.undo(moving, Reason::LocationGone(location)),
-                _ => Vec::new(),
-            },
-            State::Settled | State::Resuming { .. } if location == self.location => {
-                self.mark_lost(Reason::LocationGone(location))
+    /// Handles the reply that the current step of a migration waits for.
+    fn on_step_reply(&mut self, moving: Move, location: Location, reply: HandoffReply) -> Vec<Action> {
+        match (moving.step, reply) {
+            (_, HandoffReply::Failed(request)) => self.roll_back(moving, Reason::Failed(location, request)),
+            (Step::Preparing, _) => self.enter_step(moving, Step::Copying),
+            (Step::Copying, _) => self.enter_step(moving, Step::Stopping),
+            (Step::Stopping, _) => self.enter_step(moving, Step::Taking),
+            (Step::Taking, HandoffReply::Taken(_, digest)) => {
+                self.enter_step(moving, Step::Accepting(digest))
             }
-            State::Settled | State::Resuming { .. } | State::Lost => Vec::new(),
+            (Step::Accepting(_), _) => {
+                let starting = Step::Starting { from: Some(self.location), former: self.epoch };
+                // This is the commit point.
+                (self.location, self.epoch) = (moving.to, moving.new_epoch);
+                self.enter_step(moving, starting)
+            }
+            (Step::Starting { from, former }, _) => {
+                let mut actions = self.settle(Action::Moved);
+                // Discard the old copy before anything else is done for the family at home.
+                actions.splice(0..0, from.map(|from| Action::Send(from, HandoffRequest::Discard(former))));
+                actions
+            }
+            (Step::Recording | Step::Taking, _) => Vec::new(),
         }
     }
 
+    /// Handles the exit of a location's warden, unless the family is lost already.
+    pub(super) fn on_location_gone(&mut self, location: Location) -> Vec<Action> {
+        let (reason, is_current) = (Reason::LocationGone(location), location == self.location);
+        let State::Moving(moving) = self.state else {
+            return if is_current { self.mark_lost(reason) } else { Vec::new() };
+        };
+        match moving.step {
+            Step::Starting { from, former } if from == Some(location) => {
+                // The source is gone, so the migration can no longer be rolled back.
+                self.state = State::Moving(Move { step: Step::Starting { from: None, former }, ..moving });
+                Vec::new()
+            }
+            Step::Starting { from: None, .. } if is_current => self.mark_lost(reason),
+            _ if location == moving.to => self.roll_back(moving, reason),
+            _ if is_current => {
+                let mut actions = self.mark_lost(reason);
+                actions.push(Action::Send(moving.to, HandoffRequest::Discard(moving.new_epoch)));
+                actions
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// Advances a migration to this step, and sends the step's request.
     fn enter_step(&mut self, moving: Move, step: Step) -> Vec<Action> {
         let moving = Move { step, ..moving };
         self.state = State::Moving(moving);
-        self.step_request(moving)
-            .map(|(location, request)| Action::Send(location, request))
-            .into_iter()
-            .collect()
+        Vec::from_iter(self.step_request(moving).map(|(location, request)| Action::Send(location, request)))
     }
 
     /// Returns the request that this step waits for a reply to, and its recipient.
-    pub(super) fn step_request(&self, Move { to, next, step }: Move) -> Option<(Location, HandoffRequest)> {
+    pub(super) fn step_request(
+        &self,
+        Move { to, new_epoch, step }: Move,
+    ) -> Option<(Location, HandoffRequest)> {
         Some(match step {
             Step::Recording => return None,
-            Step::Preparing => (to, HandoffRequest::Prepare(next)),
+            Step::Preparing => (to, HandoffRequest::Prepare(new_epoch)),
             Step::Copying => (self.location, HandoffRequest::Copy(self.epoch)),
             Step::Stopping => (self.location, HandoffRequest::Stop(self.epoch)),
             Step::Taking => (self.location, HandoffRequest::Take(self.epoch)),
-            Step::Accepting(digest) => (to, HandoffRequest::Accept(next, digest)),
-            Step::Starting { .. } => (to, HandoffRequest::Start(next)),
+            Step::Accepting(digest) => (to, HandoffRequest::Accept(new_epoch, digest)),
+            Step::Starting { .. } => (to, HandoffRequest::Start(new_epoch)),
         })
     }
 
     /// Rolls back a migration. The family resumes at its source, in a new epoch if the source has received any request.
-    fn undo(&mut self, moving: Move, reason: Reason) -> Vec<Action> {
-        let Move { to, next, step } = moving;
-        let discard_destination = Action::Send(to, HandoffRequest::Discard(next));
-        match step {
-            Step::Recording => self.settle(Action::NotMoved(reason)),
+    fn roll_back(&mut self, moving: Move, reason: Reason) -> Vec<Action> {
+        let Move { to, new_epoch, step } = moving;
+        let discard_destination = Action::Send(to, HandoffRequest::Discard(new_epoch));
+        let (location, former) = match step {
+            Step::Recording => return self.settle(Action::NotMoved(reason)),
             Step::Preparing => {
-                let mut actions = self.settle(Action::NotMoved(reason));
-                actions.push(discard_destination);
-                actions
+                self.state = State::Settled;
+                return vec![Action::NotMoved(reason), discard_destination];
             }
             // Without a resume request, a source that is copying would keep copying.
-            Step::Copying | Step::Stopping | Step::Taking | Step::Accepting(_) => {
-                let (location, former) = (self.location, self.epoch);
-                self.resume(location, former, reason, discard_destination)
-            }
+            Step::Copying | Step::Stopping | Step::Taking | Step::Accepting(_) => (self.location, self.epoch),
             // No call of the new epoch has been executed, because the first one would have completed this step.
-            Step::Starting { from: Some(from), former } => {
-                self.resume(from, former, reason, discard_destination)
-            }
+            Step::Starting { from: Some(from), former } => (from, former),
             // Rollback is impossible, so repeat the start request until the family runs or the destination is gone.
-            Step::Starting { from: None, .. } => vec![Action::Send(to, HandoffRequest::Start(next))],
-        }
-    }
-
-    fn resume(
-        &mut self,
-        location: Location,
-        former: Epoch,
-        reason: Reason,
-        discard_destination: Action,
-    ) -> Vec<Action> {
-        let epoch: Epoch = self.highest_issued.next();
-        assert!(epoch <= self.recorded, "epoch {epoch} is not recorded: {self:?}");
+            Step::Starting { from: None, .. } => {
+                return vec![Action::Send(to, HandoffRequest::Start(new_epoch))];
+            }
+        };
+        let epoch = self.highest_issued.next();
+        assert!(epoch <= self.highest_recorded, "epoch {epoch} is not recorded: {self:?}");
         self.highest_issued = epoch;
         (self.location, self.epoch) = (location, epoch);
         self.state = State::Resuming { former, reason };

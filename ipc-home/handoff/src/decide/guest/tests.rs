@@ -5,6 +5,13 @@ const E2: Epoch = Epoch(2);
 const DIGEST: Digest = Digest(7);
 const LEASE: Duration = Duration::from_secs(100);
 
+impl Guest {
+    /// Returns whether the family runs here and is not paused.
+    fn is_executing(&self) -> bool {
+        self.handoff.running_epoch().is_some() && self.pause_state != PauseState::Paused
+    }
+}
+
 /// Sends a request from home, completes every resulting step immediately, and returns all actions.
 fn request(guest: &mut Guest, request: HandoffRequest) -> Vec<GuestAction> {
     let mut pending = guest.step(GuestEvent::Requested(request));
@@ -123,4 +130,14 @@ fn failed_step_is_reported_to_home() {
     let accept = HandoffRequest::Accept(E1, DIGEST);
     assert_eq!(guest.step(GuestEvent::Requested(accept)), [GuestAction::Execute(accept)]);
     assert_eq!(guest.step(GuestEvent::Failed(accept)), [GuestAction::Reply(HandoffReply::Failed(accept))]);
+}
+
+#[test]
+fn family_stays_paused_until_home_responds() {
+    let mut guest = Guest::default();
+    assert_eq!([Contact::Quiet, Contact::Suspect].map(|contact| guest.on_contact(contact)), [vec![], vec![]]);
+    assert_eq!(guest.on_contact(Contact::Lost), [GuestAction::Pause]);
+    guest.pause_state = PauseState::Paused;
+    assert_eq!([Contact::Expired, Contact::Quiet].map(|contact| guest.on_contact(contact)), [vec![], vec![]]);
+    assert_eq!(guest.on_contact(Contact::Alive), [GuestAction::Unpause]);
 }
