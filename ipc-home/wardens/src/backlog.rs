@@ -13,12 +13,12 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 use transport::endpoint::{CODE_DONE, Connection};
 
-/// The backlog of all streams of one connection.
+/// Counts the bytes of received but unprocessed frames, and of unsent frames, on all streams of one connection.
 #[derive(Debug)]
 pub(super) struct Backlog {
     bytes: AtomicUsize,
     bytes_max: AtomicUsize,
-    shrunk: Notify,
+    space_freed: Notify,
     connection: Option<Connection>,
 }
 
@@ -32,36 +32,40 @@ impl Backlog {
         Arc::new(Backlog {
             bytes: AtomicUsize::new(0),
             bytes_max: AtomicUsize::new(usize::MAX),
-            shrunk: Notify::new(),
+            space_freed: Notify::new(),
             connection,
         })
     }
 
     /// Sets the total limit to what a family with this many threads can legitimately use.
     pub(super) fn set_limit(&self, threads: usize) {
-        let bytes = threads.saturating_mul(THREAD_BYTES_MAX).saturating_add(BYTES_MIN);
+        let bytes = threads.saturating_mul(THREAD_BYTES_MAX).saturating_add(FAMILY_BASE_BYTES);
         self.bytes_max.store(bytes, Ordering::Relaxed);
     }
 
     /// Creates the backlog counter for another stream.
     pub(super) fn stream(self: &Arc<Backlog>) -> Arc<StreamBacklog> {
-        Arc::new(StreamBacklog { total: Arc::clone(self), bytes: AtomicUsize::new(0), shrunk: Notify::new() })
+        Arc::new(StreamBacklog {
+            total: Arc::clone(self),
+            bytes: AtomicUsize::new(0),
+            space_freed: Notify::new(),
+        })
     }
 
     /// Returns whether the backlog is small enough to accept more work that would add to it.
     pub(super) fn has_space(&self) -> bool {
-        self.bytes.load(Ordering::Relaxed) < BYTES_MIN
+        self.bytes.load(Ordering::Relaxed) < FAMILY_BASE_BYTES
     }
 
     /// Waits until the backlog is small enough to accept more work.
     pub(super) async fn wait_for_space(&self) {
-        wait_until(&self.shrunk, || self.has_space()).await;
+        wait_until(&self.space_freed, || self.has_space()).await;
     }
 }
 
-async fn wait_until(shrunk: &Notify, has_space: impl Fn() -> bool) {
+async fn wait_until(space_freed: &Notify, has_space: impl Fn() -> bool) {
     loop {
-        let waiting = shrunk.notified();
+        let waiting = space_freed.notified();
         if has_space() {
             return;
         }
@@ -69,24 +73,24 @@ async fn wait_until(shrunk: &Notify, has_space: impl Fn() -> bool) {
     }
 }
 
-/// The backlog of one stream.
+/// Counts the bytes of received but unprocessed frames, and of unsent frames, on one stream.
 #[derive(Debug)]
 pub(super) struct StreamBacklog {
     total: Arc<Backlog>,
     bytes: AtomicUsize,
-    shrunk: Notify,
+    space_freed: Notify,
 }
 
 impl StreamBacklog {
     /// Waits until more of this stream may be read.
     pub(super) async fn wait_for_space(&self) {
-        wait_until(&self.shrunk, || self.bytes.load(Ordering::Relaxed) < STREAM_BYTES_MAX).await;
+        wait_until(&self.space_freed, || self.bytes.load(Ordering::Relaxed) < STREAM_BYTES_MAX).await;
     }
 
     /// Accounts for a frame that is sent on this stream.
     pub(super) fn charge_outgoing(self: &Arc<StreamBacklog>, bytes: usize) -> BacklogCharge {
         let mut charge = BacklogCharge { stream: Arc::clone(self), bytes: 0 };
-        charge.add(FRAME_BYTES.saturating_add(bytes));
+        charge.add(FRAME_OVERHEAD_BYTES.saturating_add(bytes));
         charge
     }
 
@@ -105,7 +109,7 @@ impl StreamBacklog {
                 bytes_max,
                 "closing the connection: the peer has more data in flight than its family's limit"
             );
-            connection.close(CODE_DONE, BACKLOG_EXCEEDED);
+            connection.close(CODE_DONE, OVERFLOW_CLOSE_REASON);
         }
         None
     }
@@ -140,10 +144,10 @@ impl Drop for BacklogCharge {
             before >= limit && before - self.bytes < limit
         };
         if drops_below(&self.stream.bytes, STREAM_BYTES_MAX) {
-            self.stream.shrunk.notify_waiters();
+            self.stream.space_freed.notify_waiters();
         }
-        if drops_below(&self.stream.total.bytes, BYTES_MIN) {
-            self.stream.total.shrunk.notify_waiters();
+        if drops_below(&self.stream.total.bytes, FAMILY_BASE_BYTES) {
+            self.stream.total.space_freed.notify_waiters();
         }
     }
 }
@@ -160,21 +164,21 @@ impl AsRef<[u8]> for ChargedTail {
 }
 
 /// Close reason sent to a peer that exceeds the total limit.
-const BACKLOG_EXCEEDED: &str = "too much data in flight for this process family";
+const OVERFLOW_CLOSE_REASON: &str = "too much data in flight for this process family";
 
 /// A stream is not read while its backlog is at least this large. A single call is always smaller, however much it
 /// writes.
 const STREAM_BYTES_MAX: usize = 1024 * 1024;
 
-/// Allowance per thread, for its call, the reply and unacknowledged signals.
+/// Backlog bytes allowed per thread, for its call, the reply and unacknowledged signals.
 const THREAD_BYTES_MAX: usize = 2 * STREAM_BYTES_MAX;
 
-/// Base allowance of a family regardless of its thread count, for process images and the final messages of exited
+/// Backlog bytes allowed for a family regardless of its thread count, for process images and the final messages of exited
 /// threads.
-const BYTES_MIN: usize = 64 * 1024 * 1024;
+const FAMILY_BASE_BYTES: usize = 64 * 1024 * 1024;
 
 /// Bookkeeping overhead charged per frame.
-const FRAME_BYTES: usize = 256;
+const FRAME_OVERHEAD_BYTES: usize = 256;
 
 #[cfg(test)]
 mod tests {
@@ -212,8 +216,8 @@ mod tests {
         let total = Backlog::new(None);
         let stream = total.stream();
         total.set_limit(3);
-        let bytes_max = BYTES_MIN + 3 * THREAD_BYTES_MAX;
-        let held = stream.charge_incoming(bytes_max - 2 * FRAME_BYTES).unwrap();
+        let bytes_max = FAMILY_BASE_BYTES + 3 * THREAD_BYTES_MAX;
+        let held = stream.charge_incoming(bytes_max - 2 * FRAME_OVERHEAD_BYTES).unwrap();
         assert!(stream.charge_incoming(0).is_some());
         assert!(stream.charge_incoming(1).is_none() && !total.has_space());
         total.set_limit(4);

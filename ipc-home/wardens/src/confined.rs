@@ -16,7 +16,7 @@ use machine::procfs;
 /// Fails if the file cannot be written. The program must not be started in that case.
 pub fn save(wardens_dir: &Path, pid: u32, bounds: &ConfinementPolicy) -> io::Result<()> {
     let text = [bounds.profile.name().as_bytes(), b"\n", bounds.directory.as_os_str().as_bytes()].concat();
-    fs::write(file(wardens_dir, pid)?, text)
+    fs::write(policy_path(wardens_dir, pid)?, text)
 }
 
 /// Returns the restrictions of a process at home: its own, or those of its nearest confined ancestor.
@@ -26,8 +26,8 @@ pub fn save(wardens_dir: &Path, pid: u32, bounds: &ConfinementPolicy) -> io::Res
 pub fn bounds(wardens_dir: &Path, pid: u32) -> io::Result<Option<ConfinementPolicy>> {
     let mut next = pid;
     for _ in 0..ANCESTORS_MAX {
-        match fs::read(file(wardens_dir, next)?) {
-            Ok(text) => return parse(&text).map(Some),
+        match fs::read(policy_path(wardens_dir, next)?) {
+            Ok(text) => return parse_policy(&text).map(Some),
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             Err(_) => {}
         }
@@ -42,15 +42,15 @@ pub fn bounds(wardens_dir: &Path, pid: u32) -> io::Result<Option<ConfinementPoli
 /// Returns whether any process is confined.
 #[must_use]
 pub fn any_exist(wardens_dir: &Path) -> bool {
-    files(wardens_dir).next().is_some()
+    policy_files(wardens_dir).next().is_some()
 }
 
-/// Removes the files of processes that have exited.
+/// Removes the confinement files of processes that have exited.
 pub fn remove_stale(wardens_dir: &Path) {
-    for path in files(wardens_dir) {
+    for path in policy_files(wardens_dir) {
         let pid =
             path.file_stem().and_then(OsStr::to_str).and_then(|name| name.split('-').next()?.parse().ok());
-        let is_stale = match pid.map(|pid| file(wardens_dir, pid)) {
+        let is_stale = match pid.map(|pid| policy_path(wardens_dir, pid)) {
             None => true,
             Some(Ok(current_path)) => current_path != path,
             // Other errors, such as running out of descriptors, do not prove that the process has exited.
@@ -65,28 +65,28 @@ pub fn remove_stale(wardens_dir: &Path) {
     }
 }
 
-fn files(wardens_dir: &Path) -> impl Iterator<Item = PathBuf> {
+fn policy_files(wardens_dir: &Path) -> impl Iterator<Item = PathBuf> {
     let entries = fs::read_dir(wardens_dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    entries.filter(|path| path.extension().is_some_and(|extension| extension == EXTENSION))
+    entries.filter(|path| path.extension().is_some_and(|extension| extension == FILE_EXTENSION))
 }
 
-/// Returns the path of a process's file. The start time in the name distinguishes a reused PID.
-fn file(wardens_dir: &Path, pid: u32) -> io::Result<PathBuf> {
+/// Returns the path of a process's confinement file. The start time in the name distinguishes a reused PID.
+fn policy_path(wardens_dir: &Path, pid: u32) -> io::Result<PathBuf> {
     let start_ticks = procfs::stat_field(pid, START_TICKS_FIELD)?;
-    Ok(wardens_dir.join(format!("{pid}-{start_ticks}.{EXTENSION}")))
+    Ok(wardens_dir.join(format!("{pid}-{start_ticks}.{FILE_EXTENSION}")))
 }
 
-fn parse(text: &[u8]) -> io::Result<ConfinementPolicy> {
+fn parse_policy(text: &[u8]) -> io::Result<ConfinementPolicy> {
     let mut parts = text.splitn(2, |byte| *byte == b'\n');
     let profile = parts.next().and_then(|name| std::str::from_utf8(name).ok()?.parse::<Profile>().ok());
     let directory = parts.next().filter(|directory| directory.starts_with(b"/"));
-    let parsed = profile
-        .zip(directory)
-        .ok_or_else(|| io::Error::other("the process's confinement file is corrupt"))?;
-    Ok(ConfinementPolicy { profile: parsed.0, directory: OsStr::from_bytes(parsed.1).into() })
+    let (Some(profile), Some(directory)) = (profile, directory) else {
+        return Err(io::Error::other("the process's confinement file is corrupt"));
+    };
+    Ok(ConfinementPolicy { profile, directory: OsStr::from_bytes(directory).into() })
 }
 
-const EXTENSION: &str = "confined";
+const FILE_EXTENSION: &str = "confined";
 
 /// `starttime` in proc(5)'s list for `stat`.
 const START_TICKS_FIELD: usize = 22;
@@ -117,7 +117,7 @@ mod tests {
         assert_eq!(child_bounds.unwrap(), Some(compute));
         remove_stale(wardens_dir.path());
         assert_eq!(fs::read_dir(wardens_dir.path()).unwrap().count(), 1);
-        fs::write(file(wardens_dir.path(), own_pid).unwrap(), "levitate\n/").unwrap();
+        fs::write(policy_path(wardens_dir.path(), own_pid).unwrap(), "levitate\n/").unwrap();
         assert!(
             bounds(wardens_dir.path(), own_pid).is_err(),
             "a corrupt file must be an error, not mean unconfined"

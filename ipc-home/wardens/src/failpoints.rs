@@ -31,9 +31,9 @@ use crate::clocks::Clocks;
 ///
 /// # Errors
 /// Fails if the specification is invalid, since a test would otherwise pass without testing anything.
-pub(super) fn arm() -> Result<(), RunError> {
-    if let Ok(text) = env::var(VARIABLE) {
-        let fault = parse(&text).ok_or(RunError::InvalidFault(text))?;
+pub(super) fn enable_from_env() -> Result<(), RunError> {
+    if let Ok(text) = env::var(FAULT_VARIABLE) {
+        let fault = parse_fault(&text).ok_or(RunError::InvalidFault(text))?;
         if fault == Fault::OldKernel {
             kernel::simulate_old_kernel();
         }
@@ -46,7 +46,7 @@ pub(super) fn arm() -> Result<(), RunError> {
 pub(super) fn hit(side: &str, step: &str) {
     if let Some(Fault::Signal { failpoint, occurrence, signal }) = FAULT.get()
         && failpoint.split_once('.') == Some((side, step))
-        && HITS.fetch_add(1, Ordering::Relaxed) + 1 == *occurrence
+        && FAILPOINT_HITS.fetch_add(1, Ordering::Relaxed) + 1 == *occurrence
     {
         // Signalling the own process cannot fail.
         let _ = kill_process(getpid(), *signal);
@@ -54,17 +54,17 @@ pub(super) fn hit(side: &str, step: &str) {
 }
 
 /// Flips one bit in a batch of pages if that batch is due to be corrupted.
-pub(super) fn damage(batch: &mut [u8]) {
-    if let Some(Fault::Damage(every)) = FAULT.get() {
-        let number = BATCHES.fetch_add(1, Ordering::Relaxed) + 1;
-        let at = number.wrapping_mul(SPREAD) % batch.len().max(1);
+pub(super) fn corrupt_batch(batch: &mut [u8]) {
+    if let Some(Fault::CorruptBatches(every)) = FAULT.get() {
+        let number = BATCHES_SENT.fetch_add(1, Ordering::Relaxed) + 1;
+        let at = number.wrapping_mul(BIT_POSITION_MULTIPLIER) % batch.len().max(1);
         if let Some(byte) = batch.get_mut(at).filter(|_| number.is_multiple_of(*every)) {
             *byte ^= 1 << (number % 8);
         }
     }
 }
 
-/// Returns the clocks that home reports to a guest.
+/// Returns the clocks that home reports to a guest: the real ones, unless the `clocks:ahead` fault is enabled.
 pub(super) fn skew(clocks: Clocks) -> Clocks {
     let Some(Fault::ClocksAhead(seconds)) = FAULT.get() else { return clocks };
     Clocks { monotonic_ns: clocks.monotonic_ns + i64::from(*seconds) * 1_000_000_000, ..clocks }
@@ -82,16 +82,16 @@ enum Fault {
         signal: Signal,
     },
     /// Corrupt every Nth batch of pages.
-    Damage(usize),
+    CorruptBatches(usize),
     /// Home reports a monotonic clock that is ahead by this many seconds.
     ClocksAhead(u16),
     /// Behave as on a kernel older than Linux 6.7.
     OldKernel,
 }
 
-fn parse(text: &str) -> Option<Fault> {
+fn parse_fault(text: &str) -> Option<Fault> {
     if let Some(every) = text.strip_prefix("pages:damage ") {
-        return every.parse().ok().filter(|every| *every > 0).map(Fault::Damage);
+        return every.parse().ok().filter(|every| *every > 0).map(Fault::CorruptBatches);
     }
     if let Some(seconds) = text.strip_prefix("clocks:ahead ") {
         return seconds.parse().ok().map(Fault::ClocksAhead);
@@ -109,12 +109,12 @@ fn parse(text: &str) -> Option<Fault> {
     let occurrence = occurrence.parse().ok().filter(|occurrence| *occurrence > 0)?;
     let (side, step) = failpoint.split_once('.')?;
     let is_failpoint = ["home", "guest"].contains(&side) && !step.is_empty();
-    let step = FORMER_NAMES.iter().find(|(former, _)| *former == step).map_or(step, |(_, name)| *name);
+    let step = FORMER_STEP_NAMES.iter().find(|(former, _)| *former == step).map_or(step, |(_, name)| *name);
     is_failpoint.then(|| Fault::Signal { failpoint: format!("{side}.{step}"), occurrence, signal })
 }
 
 /// Step names of earlier releases, mapped to the current ones.
-const FORMER_NAMES: [(&str, &str); 13] = [
+const FORMER_STEP_NAMES: [(&str, &str); 13] = [
     ("context", "accept"),
     ("freeze", "stop"),
     ("send rest", "take"),
@@ -130,19 +130,19 @@ const FORMER_NAMES: [(&str, &str); 13] = [
     ("are you there", "ping"),
 ];
 
-/// The fault that [`arm`] has enabled.
+/// The fault that [`enable_from_env`] has enabled.
 static FAULT: OnceLock<Fault> = OnceLock::new();
 
 /// Number of times that the failpoint has been reached.
-static HITS: AtomicUsize = AtomicUsize::new(0);
+static FAILPOINT_HITS: AtomicUsize = AtomicUsize::new(0);
 
 /// Number of batches sent while corruption is enabled.
-static BATCHES: AtomicUsize = AtomicUsize::new(0);
+static BATCHES_SENT: AtomicUsize = AtomicUsize::new(0);
 
 /// A prime multiplier that varies the position of the flipped bit.
-const SPREAD: usize = 7919;
+const BIT_POSITION_MULTIPLIER: usize = 7919;
 
-pub(super) const VARIABLE: &str = "HOMING_FAIL";
+pub(super) const FAULT_VARIABLE: &str = "HOMING_FAIL";
 
 #[cfg(test)]
 mod tests {
@@ -155,11 +155,11 @@ mod tests {
             occurrence,
             signal,
         };
-        assert_eq!(parse("home.accepted:kill"), Some(at("home.accepted", 1, Signal::KILL)));
-        assert_eq!(parse("guest.send rest:kill"), Some(at("guest.take", 1, Signal::KILL)));
-        assert_eq!(parse("home.to copy:stop 2"), Some(at("home.to copy", 2, Signal::STOP)));
-        assert_eq!(parse("pages:damage 50"), Some(Fault::Damage(50)));
-        assert_eq!(parse("kernel:old"), Some(Fault::OldKernel));
+        assert_eq!(parse_fault("home.accepted:kill"), Some(at("home.accepted", 1, Signal::KILL)));
+        assert_eq!(parse_fault("guest.send rest:kill"), Some(at("guest.take", 1, Signal::KILL)));
+        assert_eq!(parse_fault("home.to copy:stop 2"), Some(at("home.to copy", 2, Signal::STOP)));
+        assert_eq!(parse_fault("pages:damage 50"), Some(Fault::CorruptBatches(50)));
+        assert_eq!(parse_fault("kernel:old"), Some(Fault::OldKernel));
         let bad = [
             "",
             "home.accepted",
@@ -171,7 +171,7 @@ mod tests {
             "home.accepted:stop 0",
         ];
         for bad in bad.into_iter().chain(["pages:damage", "pages:damage 0", "pages:damage all"]) {
-            assert_eq!(parse(bad), None, "{bad}");
+            assert_eq!(parse_fault(bad), None, "{bad}");
         }
     }
 }

@@ -15,11 +15,11 @@ pub(crate) struct ThreadsState {
     pub(crate) is_busy: bool,
     /// A process has called `execve`, and its new program has not fully arrived yet.
     pub(crate) is_between_programs: bool,
-    /// State of the split calls that are in progress.
-    pub(crate) transfers: SplitCalls,
+    /// Whether large reads or writes that are forwarded in several pieces are in progress, and whether they may block.
+    pub(crate) split_calls: SplitCalls,
 }
 
-/// The next step towards freezing or capturing a family.
+/// The next step towards freezing a family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FreezeStep {
     /// The family is not ready yet.
@@ -28,15 +28,15 @@ pub(crate) enum FreezeStep {
     Freeze,
     /// A thread has not stopped in time.
     TimedOut,
-    /// The family is in the state that home requested.
+    /// Every thread has stopped.
     Done,
 }
 
 /// Returns the next step for a stop request. `waited` is the time since the request, or since the threads were asked to
 /// stop.
 pub(crate) fn next_stop_step(family: ThreadsState, to_home: bool, waited: Duration) -> FreezeStep {
-    let ThreadsState { is_frozen, is_freezing, is_busy, is_between_programs, transfers } = family;
-    let waits_for_split_call = match transfers {
+    let ThreadsState { is_frozen, is_freezing, is_busy, is_between_programs, split_calls } = family;
+    let waits_for_split_call = match split_calls {
         SplitCalls::None => false,
         SplitCalls::WillFinish => to_home,
         SplitCalls::MayBlock => to_home && waited < SPLIT_CALL_TIMEOUT,
@@ -49,26 +49,26 @@ pub(crate) fn next_stop_step(family: ThreadsState, to_home: bool, waited: Durati
     }
 }
 
-/// Returns the next step for a request to send the remaining state. Another guest reissues pending calls, but before a
-/// migration home they must complete.
-pub(crate) fn next_take_step(is_ending: bool, to_home: bool, has_settled_calls: bool) -> FreezeStep {
-    if is_ending || to_home && !has_settled_calls { FreezeStep::Wait } else { FreezeStep::Done }
+/// Returns whether a frozen family can be captured now. Another guest reissues pending calls, but before a migration
+/// home they must complete.
+pub(crate) fn can_capture(has_exiting_process: bool, to_home: bool, are_calls_complete: bool) -> bool {
+    !has_exiting_process && (!to_home || are_calls_complete)
 }
 
 /// Returns the extra time allowed for a step of a large family, whose processes and threads are handled one at a time.
 pub(crate) fn extra_time(processes: usize, threads: usize) -> Duration {
     let extra_count = |count: usize| u32::try_from(count.saturating_sub(1)).unwrap_or(u32::MAX);
-    PER_PROCESS * extra_count(processes) + PER_THREAD * extra_count(threads)
+    EXTRA_TIME_PER_PROCESS * extra_count(processes) + EXTRA_TIME_PER_THREAD * extra_count(threads)
 }
 
 /// Extra time per process, about fifty times what an idle machine needs.
-const PER_PROCESS: Duration = Duration::from_millis(100);
-const PER_THREAD: Duration = Duration::from_millis(10);
+const EXTRA_TIME_PER_PROCESS: Duration = Duration::from_millis(100);
+const EXTRA_TIME_PER_THREAD: Duration = Duration::from_millis(10);
 
 /// Timeout from the first stopped thread to the last. A thread may have to wait for a page.
 pub(crate) const FREEZE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long to wait for a split call that may block to finish before the family comes home.
+/// How long a migration home waits for a large read or write that is forwarded in several pieces and may block.
 const SPLIT_CALL_TIMEOUT: Duration = Duration::from_millis(300);
 
 #[cfg(test)]
@@ -80,7 +80,7 @@ mod tests {
         is_freezing: false,
         is_busy: false,
         is_between_programs: false,
-        transfers: SplitCalls::None,
+        split_calls: SplitCalls::None,
     };
     const NOW: Duration = Duration::ZERO;
 
@@ -106,14 +106,14 @@ mod tests {
 
     #[test]
     fn split_call_finishes_before_a_move_home_if_possible() {
-        let sends = |transfers| ThreadsState { transfers, ..RUNNING };
-        for transfers in [SplitCalls::WillFinish, SplitCalls::MayBlock] {
+        let sends = |split_calls| ThreadsState { split_calls, ..RUNNING };
+        for split_calls in [SplitCalls::WillFinish, SplitCalls::MayBlock] {
             assert_eq!(
-                next_stop_step(sends(transfers), false, NOW),
+                next_stop_step(sends(split_calls), false, NOW),
                 FreezeStep::Freeze,
                 "the next guest continues the split call"
             );
-            assert_eq!(next_stop_step(sends(transfers), true, NOW), FreezeStep::Wait);
+            assert_eq!(next_stop_step(sends(split_calls), true, NOW), FreezeStep::Wait);
         }
         assert_eq!(next_stop_step(sends(SplitCalls::WillFinish), true, SPLIT_CALL_TIMEOUT), FreezeStep::Wait);
         assert_eq!(next_stop_step(sends(SplitCalls::MayBlock), true, SPLIT_CALL_TIMEOUT), FreezeStep::Freeze);
@@ -121,13 +121,9 @@ mod tests {
 
     #[test]
     fn pending_calls_delay_only_a_move_home() {
-        assert_eq!(next_take_step(false, false, false), FreezeStep::Done);
-        assert_eq!(next_take_step(false, true, false), FreezeStep::Wait);
-        assert_eq!(next_take_step(false, true, true), FreezeStep::Done);
-        assert_eq!(
-            next_take_step(true, false, true),
-            FreezeStep::Wait,
-            "capture must wait while a process is exiting"
-        );
+        assert!(can_capture(false, false, false));
+        assert!(!can_capture(false, true, false));
+        assert!(can_capture(false, true, true));
+        assert!(!can_capture(true, false, true), "capture must wait while a process is exiting");
     }
 }

@@ -44,11 +44,11 @@ pub enum RunError {
     #[error(
         "invalid {variable}={0}: expected `SIDE.STEP:kill [N]`, `SIDE.STEP:stop [N]`, \
          `pages:damage N`, `clocks:ahead N` or `kernel:old`",
-        variable = failpoints::VARIABLE
+        variable = failpoints::FAULT_VARIABLE
     )]
     InvalidFault(String),
     /// The asynchronous runtime could not be created.
-    #[error("starting the event loop")]
+    #[error("cannot start the warden's event loop")]
     StartRuntime(#[source] std::io::Error),
     /// The warden's main task panicked.
     #[error(transparent)]
@@ -63,7 +63,7 @@ pub enum RunError {
 /// # Errors
 /// Returns the reason for an abnormal exit, for the warden's log.
 pub fn run(side: Side, settings: Settings) -> Result<(), RunError> {
-    failpoints::arm()?;
+    failpoints::enable_from_env()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(RunError::StartRuntime)?;
     // Run the warden as a task beside its connections' tasks, so that they can wake it without a system call.

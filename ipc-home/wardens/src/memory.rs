@@ -22,9 +22,9 @@ pub(super) struct FetchRequest {
 /// Home's reply to a fetch request. The pages are in the frame's tail.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct FetchReply {
-    /// PID from the request.
+    /// PID of the process that requested the pages.
     pub pid: HomePid,
-    /// Start address from the request.
+    /// Address of the first requested page.
     pub start: u64,
 }
 
@@ -42,7 +42,7 @@ pub(super) enum MemoryMessage {
     },
     /// A batch of pages, whose contents are in the frame's tail.
     Batch {
-        /// Transfer ID.
+        /// ID of the memory transfer that the message belongs to.
         transfer: u64,
         /// Home PID of the process.
         pid: HomePid,
@@ -57,21 +57,21 @@ pub(super) enum MemoryMessage {
     },
     /// A barrier: the receiver replies with a `MarkAck` once it has applied all earlier messages.
     Mark {
-        /// Transfer ID.
+        /// ID of the memory transfer that the message belongs to.
         transfer: u64,
         /// Sequence number of the mark, echoed in the reply.
         number: u64,
     },
     /// The final mark: the transfer is complete unless some pages must be resent.
     Complete {
-        /// Transfer ID.
+        /// ID of the memory transfer that the message belongs to.
         transfer: u64,
         /// Sequence number of the mark, echoed in the reply.
         number: u64,
     },
     /// A piece of a `Layout` that exceeds a frame.
     Part {
-        /// The transfer number.
+        /// ID of the memory transfer that the message belongs to.
         transfer: u64,
         /// The piece of the encoded message.
         part: Part,
@@ -122,10 +122,10 @@ impl LayoutPlan {
 /// assigns a PID this large.
 pub(super) const FIRST_SHARED_ID: u32 = 1 << 30;
 
-/// The receiver's acknowledgement of a mark.
+/// The receiver's acknowledgement that it has applied all memory messages before a `Mark` or `Complete` barrier.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct MarkAck {
-    /// Sequence number of the mark.
+    /// Sequence number of the barrier message that is acknowledged.
     pub number: u64,
     /// The reason why the transfer failed, if it did.
     pub failure: Option<Text>,

@@ -47,6 +47,7 @@ use migration::process::reserved_region::ReservedRegion;
 use migration::travel::image::{FamilyImage, ProcessImage, Restrictions};
 use migration::vdso;
 use serde::{Deserialize, Serialize};
+use strum::IntoStaticStr;
 use transport::text::Text;
 use transport::{Epoch, KeyHash};
 
@@ -55,7 +56,8 @@ use super::clocks::Clocks;
 use super::parts::Part;
 
 /// A control message from the home warden to a guest warden.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub(super) enum ToGuest {
     /// Prepare to receive the family.
     Prepare {
@@ -72,7 +74,7 @@ pub(super) enum ToGuest {
     },
     /// Complete the bodies from this image, which holds all state except memory.
     Accept {
-        /// The epoch from `Prepare`.
+        /// The epoch of the family's new stay on this guest, as announced by `Prepare`.
         epoch: Epoch,
         /// Expected digest of the image and its memory.
         digest: Digest,
@@ -85,12 +87,12 @@ pub(super) enum ToGuest {
     },
     /// The migration is committed: start the family.
     Start {
-        /// The epoch from `Prepare`.
+        /// The epoch of the family's new stay on this guest, as announced by `Prepare`.
         epoch: Epoch,
     },
     /// Pre-copy memory to the destination while the family runs.
     Copy {
-        /// The current epoch.
+        /// The epoch of the family's current stay on this guest.
         epoch: Epoch,
         /// Address of the memory receiver.
         pages: SocketAddr,
@@ -103,19 +105,21 @@ pub(super) enum ToGuest {
     },
     /// Stop every thread.
     Stop {
-        /// The current epoch.
+        /// The epoch of the family's current stay on this guest.
         epoch: Epoch,
-        /// Whether the destination is home, where split calls cannot be continued.
+        /// Whether the destination is home, which cannot continue a large read or write that is forwarded in
+        /// several pieces.
         to_home: bool,
     },
     /// Capture the family, and send the memory that changed since `Copy` to the same receiver.
     Take {
-        /// The current epoch.
+        /// The epoch of the family's current stay on this guest.
         epoch: Epoch,
         /// Transfer ID, included in every memory frame.
         transfer: u64,
     },
     /// Resume the family, because the migration was aborted.
+    #[strum(serialize = "go on")]
     Resume {
         /// The epoch in which the aborted migration was requested.
         former: Epoch,
@@ -128,6 +132,7 @@ pub(super) enum ToGuest {
         epoch: Epoch,
     },
     /// A process of the family has called `execve`: replace its body with this one.
+    #[strum(serialize = "new program")]
     NewProgram {
         /// The captured state of the new program.
         image: Box<ProcessImage>,
@@ -137,6 +142,7 @@ pub(super) enum ToGuest {
         digest: Digest,
     },
     /// Kill one body, because its process has exited or now runs at home.
+    #[strum(serialize = "kill body")]
     KillBody {
         /// PID of the process.
         pid: HomePid,
@@ -147,12 +153,12 @@ pub(super) enum ToGuest {
     Pong,
     /// The reply to `AskClocks`.
     Clocks {
-        /// ID of the query.
+        /// ID of the `AskClocks` query that this message answers.
         query_id: u64,
         /// Home's clocks, read between the query and this reply.
         clocks: Clocks,
     },
-    /// Home's first message.
+    /// Home's first message, with what the guest must know before it prepares for the family.
     Hello {
         /// Home's version of homing, for the log.
         version: Text,
@@ -164,6 +170,7 @@ pub(super) enum ToGuest {
     /// These shared memory objects can no longer be opened: free those that no process has mapped.
     Release(Vec<u64>),
     /// Send the next written range of a shared memory object that outlives the exited family.
+    #[strum(serialize = "read shared")]
     ReadShared {
         /// ID of the shared memory object.
         memory: u64,
@@ -171,24 +178,26 @@ pub(super) enum ToGuest {
         from: u64,
     },
     /// A command for a direct channel.
+    #[strum(serialize = "direct channel")]
     DirectChannel(ChannelId, ChannelCommand),
-    /// One part of a large message.
+    /// One piece of a control message that is too large for a single frame.
     Part(Part),
 }
 
 /// A control message from a guest warden to the home warden.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub(super) enum ToHome {
     /// The guest is ready to receive the family.
     Prepared {
-        /// The epoch from `Prepare`.
+        /// The epoch of the family's new stay on this guest, as announced by `Prepare`.
         epoch: Epoch,
         /// Address to which the pages must be sent.
         pages: SocketAddr,
     },
     /// The bodies are complete and still frozen.
     Accepted {
-        /// The epoch from `Prepare`.
+        /// The epoch of the family's new stay on this guest, as announced by `Prepare`.
         epoch: Epoch,
         /// Digest of the received image and memory.
         digest: Digest,
@@ -200,23 +209,23 @@ pub(super) enum ToHome {
     },
     /// Pre-copy has finished, because further rounds would not shrink the remaining memory.
     Copied {
-        /// The current epoch.
+        /// The epoch of the family's current stay on this guest.
         epoch: Epoch,
-        /// ID of the transfer.
+        /// ID of the memory transfer.
         transfer: u64,
         /// Statistics of the pre-copy rounds.
         sent: TransferStats,
     },
     /// Every thread has stopped.
     Stopped {
-        /// The current epoch.
+        /// The epoch of the family's current stay on this guest.
         epoch: Epoch,
         /// The family's clocks after its last thread has stopped, if they could be read.
         clocks: Option<Clocks>,
     },
     /// The captured family. Its memory has been sent separately.
     Taken {
-        /// The current epoch.
+        /// The epoch of the family's current stay on this guest.
         epoch: Epoch,
         /// Digest of the image and its memory, which the destination must match.
         digest: Digest,
@@ -226,15 +235,17 @@ pub(super) enum ToHome {
         sent: TransferStats,
     },
     /// A new program has started at the guest.
+    #[strum(serialize = "program runs")]
     ProgramRuns {
         /// ID of the transfer that carried the program.
         transfer: u64,
     },
     /// A new program could not be built at the guest.
+    #[strum(serialize = "program failed")]
     ProgramFailed {
         /// ID of the transfer that carried the program.
         transfer: u64,
-        /// The error message.
+        /// Why it failed, as text for the user.
         reason: Text,
     },
     /// Name and count of each system call that this guest has refused so far.
@@ -243,18 +254,21 @@ pub(super) enum ToHome {
     Failed {
         /// The request that failed.
         request: HandoffRequest,
-        /// The error message.
+        /// Why it failed, as text for the user.
         reason: Text,
     },
     /// Queries home's clocks. The value is the ID of the query.
+    #[strum(serialize = "ask clocks")]
     AskClocks(u64),
     /// Probes a home that has been silent for a while. A reply proves that home is reachable, and makes both sides
     /// retransmit lost packets long before QUIC's own timers would.
     Ping,
     /// The guest's OOM killer has killed a process of the family.
+    #[strum(serialize = "out of memory")]
     OutOfMemory,
     /// Requests a recall, because a thread is blocked at a call that only the program itself can make at home. Sent
     /// only to homes that accept recalls.
+    #[strum(serialize = "come home")]
     ComeHome {
         /// Description of the call or feature that needs home.
         what: Text,
@@ -264,10 +278,12 @@ pub(super) enum ToHome {
     /// The reply to `ReadShared`, or `None` if this guest never had the object.
     Shared(Option<SharedChunk>),
     /// Requests a direct channel for a heavily used descriptor.
+    #[strum(serialize = "request channel")]
     RequestChannel(Descriptor),
     /// A report about a direct channel.
+    #[strum(serialize = "direct channel")]
     DirectChannel(ChannelId, ChannelReport),
-    /// One part of a large message.
+    /// One piece of a control message that is too large for a single frame.
     Part(Part),
     /// The current step is still transferring memory.
     Progress,

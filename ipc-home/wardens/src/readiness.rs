@@ -3,7 +3,7 @@
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 
-use rustix::event::{PollFd, PollFlags};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::task::JoinHandle;
 
 /// Calls `ready` whenever the descriptor is readable, until it returns `Closed`. The task watches a duplicate of the
@@ -63,15 +63,13 @@ pub(super) enum InputState {
     Empty,
 }
 
-/// Polls a descriptor without blocking.
+/// Polls a descriptor for input, and blocks for at most `wait_ns` nanoseconds, which must be less than a second.
 #[must_use]
-pub(super) fn poll_input(fd: BorrowedFd<'_>) -> InputState {
+pub(super) fn poll_input(fd: BorrowedFd<'_>, wait_ns: i64) -> InputState {
     let mut polled = [PollFd::from_borrowed_fd(fd, PollFlags::IN)];
-    let polls = rustix::event::poll(&mut polled, Some(&rustix::time::Timespec { tv_sec: 0, tv_nsec: 0 }));
-    let revents = if polls.is_ok() { polled[0].revents() } else { PollFlags::empty() };
-    match revents {
-        revents if revents.contains(PollFlags::IN) => InputState::Readable,
-        revents if revents.contains(PollFlags::HUP) => InputState::Closed,
+    match poll(&mut polled, Some(&Timespec { tv_sec: 0, tv_nsec: wait_ns })) {
+        Ok(_) if polled[0].revents().contains(PollFlags::IN) => InputState::Readable,
+        Ok(_) if polled[0].revents().contains(PollFlags::HUP) => InputState::Closed,
         _ => InputState::Empty,
     }
 }

@@ -85,7 +85,7 @@ async fn write_queued<T: Serialize>(mut sender: FrameSender, queue: Rc<RefCell<S
             Ok(()) => {}
             // No part of the message was sent, so the stream stays usable. The side that expects the message times out.
             Err(error @ FrameError::Message(_)) => {
-                tracing::error!(error = describe(error), "cannot send a message")
+                tracing::error!(error = describe(error), "cannot encode a message for the other warden")
             }
             Err(error) => {
                 queue.replace(SendQueue { frames: VecDeque::new(), idle_sender: None, has_failed: true });
@@ -107,16 +107,11 @@ pub(super) fn spawn_reader<T: DeserializeOwned + 'static>(
     mut handle: impl FnMut(Option<Frame<T>>) + 'static,
 ) {
     tokio::task::spawn_local(async move {
-        loop {
-            match next_frame(&mut receiver, &backlog).await {
-                Ok(Some(frame)) => handle(Some(frame)),
-                Ok(None) => return handle(None),
-                Err(error) => {
-                    tracing::debug!(%error, "stopped reading from a stream");
-                    return handle(None);
-                }
-            }
+        let log = |error: &FrameError| tracing::debug!(%error, "stopped reading from a stream");
+        while let Ok(Some(frame)) = next_frame(&mut receiver, &backlog).await.inspect_err(log) {
+            handle(Some(frame));
         }
+        handle(None);
     });
 }
 

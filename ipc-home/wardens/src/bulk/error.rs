@@ -14,7 +14,7 @@ use transport::wire::WireError;
 
 use super::PAGES_PER_BATCH;
 
-/// Why an operation of the pages thread failed.
+/// Why sending or receiving the memory of a family failed.
 #[derive(Debug, Error)]
 pub(crate) enum TransferError {
     #[error("the memory transfer thread has exited")]
@@ -52,14 +52,14 @@ pub(crate) enum TransferError {
     OpenSharedMemory { pid: HomePid, source: io::Error },
     #[error("cannot read shared memory")]
     ReadSharedMemory(#[source] io::Error),
-    #[error("process {pid:?} has {count} mappings, more than can be moved there")]
+    #[error("process {pid:?} has {count} memory mappings, more than can be migrated")]
     TooManyMappings { pid: HomePid, count: usize },
     #[error("the memory transfer was cancelled")]
     Cancelled,
     /// The error is shared because it is also reported to the sender.
     #[error(transparent)]
     Receive(Arc<ReceiveError>),
-    /// The family must not run with this memory.
+    /// The received memory differs from what was sent, so the family must not run with it.
     #[error("memory digest mismatch: the received memory differs from what was sent")]
     DigestMismatch,
 }
@@ -71,15 +71,11 @@ pub(crate) enum ReceiveError {
     NotNeeded,
     #[error("cannot set up the memory mappings of process {pid:?}")]
     SetUpMappings { pid: HomePid, source: MappingError },
-    #[error(
-        "cannot set up the memory mappings of process {pid:?}: the warden dropped the request to set up the mappings"
-    )]
-    MappingRequestDropped { pid: HomePid },
     #[error("received a batch of more than {PAGES_PER_BATCH} memory pages")]
     BatchTooLarge,
     #[error("cannot write memory pages of process {pid:?}")]
     WritePages { pid: HomePid, source: io::Error },
-    #[error("a part inside a part")]
+    #[error("received a malformed memory message: its reassembled parts contain another part")]
     NestedPart,
     #[error("more than {0} batches of memory pages arrived corrupted")]
     TooManyCorrupted(usize),

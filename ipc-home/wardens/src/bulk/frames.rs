@@ -12,27 +12,27 @@ use transport::frame::{FrameReceiver, FrameSender};
 use super::{TransferError, is_valid_batch, timeout_unless_progressing};
 use crate::memory::{MarkAck, MemoryMessage};
 
-/// A stream of page frames, interleaved with marks that the receiver acknowledges.
+/// A stream of page frames, interleaved with marks: barrier messages that the receiver acknowledges.
 pub(super) struct PageStream {
-    connection: Connection,
+    pub(super) connection: Connection,
     sender: FrameSender,
     acks: FrameReceiver,
-    /// Whether the program is still running, so that a slow transfer causes no downtime.
-    pub(super) is_precopy: bool,
+    /// Whether the program is frozen. While it runs, it may change its pages, and a slow transfer causes no downtime.
+    pub(super) is_frozen: bool,
     last_mark: u64,
 }
 
 impl PageStream {
-    pub(super) async fn open(connection: &Connection) -> Result<PageStream, TransferError> {
+    pub(super) async fn open(connection: Connection) -> Result<PageStream, TransferError> {
         let (sender, acks) = connection.open(Channel::Pages).await?;
-        Ok(PageStream { connection: connection.clone(), sender, acks, is_precopy: false, last_mark: 0 })
+        Ok(PageStream { connection, sender, acks, is_frozen: true, last_mark: 0 })
     }
 
-    /// Sends a mark after everything sent so far.
-    pub(super) async fn mark(&mut self, transfer: u64, is_frozen: bool) -> Result<(), TransferError> {
+    /// Sends a barrier message that the receiver acknowledges once it has written all earlier pages.
+    pub(super) async fn send_mark(&mut self, transfer: u64) -> Result<(), TransferError> {
         self.last_mark += 1;
         let number = self.last_mark;
-        let mark = match is_frozen {
+        let mark = match self.is_frozen {
             true => MemoryMessage::Complete { transfer, number },
             false => MemoryMessage::Mark { transfer, number },
         };
@@ -43,25 +43,23 @@ impl PageStream {
     pub(super) async fn wait_for_ack(&mut self) -> Result<Vec<(HomePid, Vec<PageRun>)>, TransferError> {
         loop {
             let (bytes_sent, ack) =
-                (progress_counter(&self.connection, self.is_precopy), self.acks.recv::<MarkAck>());
+                (progress_counter(&self.connection, self.is_frozen), self.acks.recv::<MarkAck>());
             let ack = timeout_unless_progressing(ACK_TIMEOUT, PROGRESS_BYTES_MIN, bytes_sent, ack).await;
             let ack = ack.ok_or(TransferError::AckTimeout(ACK_TIMEOUT))?;
-            match ack.ok().flatten().ok_or(TransferError::ReceiverDisconnected)?.0 {
-                MarkAck { failure: Some(reason), .. } => {
-                    return Err(TransferError::ReportedByReceiver(reason));
-                }
-                MarkAck { number, corrupted, .. } if number == self.last_mark => {
-                    let is_valid = corrupted.iter().all(|(_, runs)| is_valid_batch(runs));
-                    return is_valid.then_some(corrupted).ok_or(TransferError::InvalidAck);
-                }
-                MarkAck { .. } => {}
+            let (ack, _) = ack.ok().flatten().ok_or(TransferError::ReceiverDisconnected)?;
+            if let Some(reason) = ack.failure {
+                return Err(TransferError::ReportedByReceiver(reason));
+            }
+            if ack.number == self.last_mark {
+                let is_valid = ack.corrupted.iter().all(|(_, runs)| is_valid_batch(runs));
+                return is_valid.then_some(ack.corrupted).ok_or(TransferError::InvalidAck);
             }
         }
     }
 
     pub(super) async fn send(&mut self, frame: &MemoryMessage, tail: Bytes) -> Result<(), TransferError> {
         let (bytes_sent, sent) =
-            (progress_counter(&self.connection, self.is_precopy), self.sender.send_bytes(frame, tail));
+            (progress_counter(&self.connection, self.is_frozen), self.sender.send_bytes(frame, tail));
         let sent = timeout_unless_progressing(FRAME_TIMEOUT, PROGRESS_BYTES_MIN, bytes_sent, sent).await;
         Ok(sent.ok_or(TransferError::SendTimeout(FRAME_TIMEOUT))??)
     }
@@ -69,8 +67,8 @@ impl PageStream {
 
 /// Returns a progress counter of the bytes sent on a connection. It stays at 0 while the program is frozen, so that
 /// timeouts are not extended then.
-fn progress_counter(connection: &Connection, is_precopy: bool) -> impl Fn() -> u64 {
-    move || if is_precopy { connection.bytes_sent() } else { 0 }
+fn progress_counter(connection: &Connection, is_frozen: bool) -> impl Fn() -> u64 {
+    move || if is_frozen { 0 } else { connection.bytes_sent() }
 }
 
 /// Minimum traffic within one timeout period that counts as progress. It is more than keep-alives alone produce.

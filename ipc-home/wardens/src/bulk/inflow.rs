@@ -22,29 +22,30 @@ use transport::frame::{FrameReceiver, FrameSender};
 use super::error::{ReceiveError, StreamError};
 use super::place::{decompress_tail, write_pages};
 use super::protected::Tracer;
-use super::transfers::Transfers;
+use super::transfers::IncomingTransfers;
 use super::{MappingRequest, Progress, TransferError, is_valid_batch};
 use crate::describe;
 use crate::memory::{MarkAck, MemoryMessage};
 
 /// The receiving side of the pages thread, with the state of all incoming transfers.
-pub(super) struct Inflow {
+pub(super) struct MemoryReceiver {
     mapping_requests: mpsc::UnboundedSender<MappingRequest>,
-    progress: Arc<Progress>,
+    pub(super) progress: Arc<Progress>,
     pub(super) tracer: Tracer,
-    state: RefCell<Transfers>,
+    state: RefCell<IncomingTransfers>,
+    /// Notified when a connection arrives, and when a transfer completes or fails.
     changed: Notify,
     /// The latest incoming connection from each peer.
     incoming: RefCell<HashMap<KeyHash, Connection>>,
 }
 
-impl Inflow {
+impl MemoryReceiver {
     pub(super) fn new(
         mapping_requests: mpsc::UnboundedSender<MappingRequest>,
         progress: Arc<Progress>,
         tracer: Tracer,
-    ) -> Inflow {
-        Inflow {
+    ) -> MemoryReceiver {
+        MemoryReceiver {
             mapping_requests,
             progress,
             tracer,
@@ -54,8 +55,8 @@ impl Inflow {
         }
     }
 
-    pub(super) fn expect(&self, transfer: u64) {
-        *self.state.borrow_mut() = Transfers::starting_at(transfer);
+    pub(super) fn ignore_transfers_before(&self, transfer: u64) {
+        *self.state.borrow_mut() = IncomingTransfers::starting_at(transfer);
     }
 
     /// Returns the incoming connection from this peer, waiting briefly if it has not been accepted yet.
@@ -70,27 +71,15 @@ impl Inflow {
                 waiting.await;
             }
         };
-        timeout(INCOMING_TIMEOUT, dialled).await.map_err(|_| TransferError::NotDialledByHome)
+        timeout(INCOMING_CONNECTION_TIMEOUT, dialled).await.map_err(|_| TransferError::NotDialledByHome)
     }
 
     /// Waits until a transfer is complete, and returns its digest.
     pub(super) async fn wait_complete(&self, transfer: u64) -> Result<digest::Transfer, TransferError> {
         loop {
             let waiting = self.changed.notified();
-            {
-                let mut state = self.state.borrow_mut();
-                if let Some(failure) = state.failures.get(&transfer).cloned() {
-                    state.forget(transfer);
-                    return Err(TransferError::Receive(failure));
-                }
-                if transfer < state.lowest_accepted {
-                    return Err(TransferError::Cancelled);
-                }
-                if state.complete.contains(&transfer) {
-                    let running_digest = state.digests.get(&transfer).copied().unwrap_or_default();
-                    state.forget(transfer);
-                    return Ok(running_digest);
-                }
+            if let Some(result) = self.state.borrow_mut().take_result(transfer) {
+                return result;
             }
             waiting.await;
         }
@@ -117,14 +106,14 @@ impl Inflow {
                 let (done, reply) = oneshot::channel();
                 let requested = self.mapping_requests.send(MappingRequest { transfer, pid, plan, done });
                 requested.map_err(|_| StreamError::ShuttingDown)?;
-                match reply.await {
-                    Ok(Ok(target)) => drop(self.state.borrow_mut().targets.insert(pid, target.map(Arc::new))),
-                    Ok(Err(source)) => self.fail(transfer, ReceiveError::SetUpMappings { pid, source }),
-                    Err(_) => self.fail(transfer, ReceiveError::MappingRequestDropped { pid }),
+                let dropped = "the warden dropped the request to set up the mappings";
+                match reply.await.unwrap_or_else(|_| Err(dropped.into())) {
+                    Ok(target) => drop(self.state.borrow_mut().targets.insert(pid, target.map(Arc::new))),
+                    Err(source) => self.fail_transfer(transfer, ReceiveError::SetUpMappings { pid, source }),
                 }
             }
             MemoryMessage::Batch { runs, .. } if !is_valid_batch(&runs) => {
-                self.fail(transfer, ReceiveError::BatchTooLarge);
+                self.fail_transfer(transfer, ReceiveError::BatchTooLarge);
             }
             MemoryMessage::Batch { pid, runs, unpacked_bytes, digest, is_resend, .. } => {
                 if !is_resend {
@@ -132,18 +121,18 @@ impl Inflow {
                 }
                 let decompressed = decompress_tail(tail, unpacked_bytes).ok();
                 let Some(data) = decompressed.filter(|data| digest::batch(pid, &runs, data) == digest) else {
-                    self.note_damage(transfer, pid, runs);
+                    self.record_corrupted_batch(transfer, pid, runs);
                     return Ok(());
                 };
                 self.progress.add(data.len());
                 if let Err(source) = self.write_batch(pid, runs, data).await {
-                    self.fail(transfer, ReceiveError::WritePages { pid, source });
+                    self.fail_transfer(transfer, ReceiveError::WritePages { pid, source });
                 }
             }
-            MemoryMessage::Part { .. } => self.fail(transfer, ReceiveError::NestedPart),
+            MemoryMessage::Part { .. } => self.fail_transfer(transfer, ReceiveError::NestedPart),
             MemoryMessage::Mark { number, .. } => self.acknowledge(transfer, number, acks).await?,
             MemoryMessage::Complete { number, .. } => {
-                if !self.state.borrow().damaged.contains_key(&transfer) {
+                if !self.state.borrow().corrupted.contains_key(&transfer) {
                     self.state.borrow_mut().complete.insert(transfer);
                     self.changed.notify_waiters();
                 }
@@ -163,39 +152,38 @@ impl Inflow {
 
     async fn write_batch(&self, pid: HomePid, runs: Vec<PageRun>, data: Bytes) -> io::Result<()> {
         let target = self.state.borrow().targets.get(&pid).cloned();
-        let Some(target) =
-            target.ok_or_else(|| io::Error::other("pages arrived before the process's memory layout"))?
-        else {
-            return Ok(());
-        };
+        let target =
+            target.ok_or_else(|| io::Error::other("pages arrived before the process's memory layout"))?;
+        // The pages of a process that has exited are dropped.
+        let Some(target) = target else { return Ok(()) };
         if write_pages(pid, &target, &runs, &data).is_ok() {
             return Ok(());
         }
         self.tracer.run(move || write_pages(pid, &target, &runs, &data)).await
     }
 
-    fn note_damage(&self, transfer: u64, pid: HomePid, runs: Vec<PageRun>) {
+    fn record_corrupted_batch(&self, transfer: u64, pid: HomePid, runs: Vec<PageRun>) {
         let mut state = self.state.borrow_mut();
-        let damaged = state.damaged.entry(transfer).or_default();
-        damaged.push((pid, runs));
-        let is_too_much = damaged.len() > DAMAGED_BATCHES_MAX;
+        let corrupted = state.corrupted.entry(transfer).or_default();
+        corrupted.push((pid, runs));
+        let is_too_much = corrupted.len() > CORRUPTED_BATCHES_MAX;
         drop(state);
         if is_too_much {
-            self.fail(transfer, ReceiveError::TooManyCorrupted(DAMAGED_BATCHES_MAX));
+            self.fail_transfer(transfer, ReceiveError::TooManyCorrupted(CORRUPTED_BATCHES_MAX));
         }
     }
 
-    /// Acknowledges a mark, reporting any corrupted batches or the transfer's failure.
+    /// Acknowledges the sender's barrier message, reporting any corrupted batches or the transfer's failure.
     async fn acknowledge(
         &self,
         transfer: u64,
         number: u64,
         acks: &mut FrameSender,
     ) -> Result<(), StreamError> {
-        let corrupted = self.state.borrow_mut().damaged.remove(&transfer).unwrap_or_default();
-        let times = self.count_damaged_acks(transfer, corrupted.len());
-        if times >= DAMAGED_ACKS_MAX {
-            self.fail(transfer, ReceiveError::RepeatedlyCorrupted(times));
+        let corrupted = self.state.borrow_mut().corrupted.remove(&transfer).unwrap_or_default();
+        let times = self.count_corrupted_acks(transfer, corrupted.len());
+        if times >= CORRUPTED_ACKS_MAX {
+            self.fail_transfer(transfer, ReceiveError::RepeatedlyCorrupted(times));
         }
         let failure = self.state.borrow().failures.get(&transfer).map(|error| describe(error).into());
         let corrupted = if failure.is_some() { Vec::new() } else { corrupted };
@@ -204,27 +192,28 @@ impl Inflow {
 
     /// Counts the consecutive acknowledgements that report corrupted batches. A batch that stays in consecutive reports
     /// was corrupted every time it was sent.
-    fn count_damaged_acks(&self, transfer: u64, batches: usize) -> u32 {
+    fn count_corrupted_acks(&self, transfer: u64, batches: usize) -> u32 {
         let mut state = self.state.borrow_mut();
         if batches == 0 {
-            state.damaged_acks.remove(&transfer);
+            state.corrupted_acks.remove(&transfer);
             return 0;
         }
         tracing::warn!(transfer, batches, "memory pages arrived corrupted");
-        let times = state.damaged_acks.entry(transfer).or_default();
+        let times = state.corrupted_acks.entry(transfer).or_default();
         *times += 1;
         *times
     }
 
-    pub(super) fn fail(&self, transfer: u64, error: ReceiveError) {
+    /// Records the first error of an incoming transfer, drops its state, and wakes those that wait for it.
+    pub(super) fn fail_transfer(&self, transfer: u64, error: ReceiveError) {
         if let Entry::Vacant(first) = self.state.borrow_mut().failures.entry(transfer) {
             // The sender gets the reason. It either fails the move with it, or sends everything again after the freeze.
             tracing::info!(transfer, reason = %describe(&error), "receiving the memory transfer failed");
             first.insert(Arc::new(error));
         }
         let mut state = self.state.borrow_mut();
-        state.forget(transfer);
-        if state.failures.len() > FAILURES_MAX {
+        state.remove_open_state(transfer);
+        if state.failures.len() > FAILED_TRANSFERS_MAX {
             state.failures.pop_first();
         }
         drop(state);
@@ -233,18 +222,18 @@ impl Inflow {
 }
 
 /// Accepts and serves all incoming connections, which peers open to send or fetch memory.
-pub(super) async fn accept(endpoint: Rc<WardenEndpoint>, inflow: Rc<Inflow>) {
+pub(super) async fn accept_connections(endpoint: Rc<WardenEndpoint>, inflow: Rc<MemoryReceiver>) {
     while let Some(connection) = endpoint.accept().await {
         if let Peer::Warden(key) = *connection.peer() {
             inflow.incoming.borrow_mut().insert(key, connection.clone());
             inflow.changed.notify_waiters();
         }
-        tokio::task::spawn_local(serve(connection, Rc::clone(&inflow)));
+        tokio::task::spawn_local(receive_streams(connection, Rc::clone(&inflow)));
     }
 }
 
 /// Receives memory over one connection, regardless of which side opened it.
-pub(super) async fn serve(connection: Connection, inflow: Rc<Inflow>) {
+pub(super) async fn receive_streams(connection: Connection, inflow: Rc<MemoryReceiver>) {
     // Limit the concurrent streams, since each may buffer a frame of pages. The others wait at the sender.
     let permits = Arc::new(Semaphore::new(STREAMS_MAX));
     while let Ok(permit) = Arc::clone(&permits).acquire_owned().await
@@ -253,14 +242,14 @@ pub(super) async fn serve(connection: Connection, inflow: Rc<Inflow>) {
         if channel == Channel::Pages {
             let inflow = Rc::clone(&inflow);
             tokio::task::spawn_local(async move {
-                read(inflow, frames, acks).await;
+                receive_frames(inflow, frames, acks).await;
                 drop(permit);
             });
         }
     }
 }
 
-async fn read(inflow: Rc<Inflow>, mut frames: FrameReceiver, mut acks: FrameSender) {
+async fn receive_frames(inflow: Rc<MemoryReceiver>, mut frames: FrameReceiver, mut acks: FrameSender) {
     while let Ok(Some((frame, tail))) = frames.recv::<MemoryMessage>().await {
         if let Err(reason) = inflow.handle_frame(frame, &tail, &mut acks).await {
             return tracing::debug!(%reason, "memory page stream ended");
@@ -272,18 +261,18 @@ async fn read(inflow: Rc<Inflow>, mut frames: FrameReceiver, mut acks: FrameSend
 const STREAMS_MAX: usize = 8;
 
 /// How long to wait for a connection that home has already started to open.
-const INCOMING_TIMEOUT: Duration = Duration::from_secs(2);
+const INCOMING_CONNECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A transfer fails once a batch has arrived corrupted this many times. Something is broken then, and the program
 /// should stay where it is.
-const DAMAGED_ACKS_MAX: u32 = 3;
+const CORRUPTED_ACKS_MAX: u32 = 3;
 
 /// Maximum number of corrupted batches between two marks. An acknowledgement that lists them all stays far below the
 /// frame size limit.
-const DAMAGED_BATCHES_MAX: usize = 4096;
+const CORRUPTED_BATCHES_MAX: usize = 4096;
 
 /// Maximum number of failed transfers to remember, since more of their frames may still arrive.
-const FAILURES_MAX: usize = 256;
+const FAILED_TRANSFERS_MAX: usize = 256;
 
 /// Maximum number of open transfers. A sender normally has one, and occasionally another for an `execve`.
 const OPEN_TRANSFERS_MAX: usize = 1024;
@@ -297,12 +286,12 @@ mod tests {
 
     #[test]
     fn failed_and_superseded_transfers_do_not_count_as_open() {
-        let inflow = Inflow::new(mpsc::unbounded_channel().0, Arc::default(), Tracer::channel().0);
+        let inflow = MemoryReceiver::new(mpsc::unbounded_channel().0, Arc::default(), Tracer::channel().0);
         let open = || inflow.state.borrow().open_count();
-        (0..10).for_each(|transfer| inflow.note_damage(transfer, HomePid::new(7), Vec::new()));
-        (5..20).for_each(|transfer| inflow.fail(transfer, ReceiveError::NotNeeded));
+        (0..10).for_each(|transfer| inflow.record_corrupted_batch(transfer, HomePid::new(7), Vec::new()));
+        (5..20).for_each(|transfer| inflow.fail_transfer(transfer, ReceiveError::NotNeeded));
         assert_eq!(open(), 5);
-        inflow.expect(20);
+        inflow.ignore_transfers_before(20);
         assert_eq!(open(), 0);
     }
 }

@@ -39,8 +39,8 @@ use transport::identity::WardenKey;
 
 use error::ReceiveError;
 pub(super) use error::{MappingError, TransferError};
-use inflow::Inflow;
-use outflow::{Job, Outflow};
+use inflow::MemoryReceiver;
+use outflow::{ReplySender, SendJob, SendTask};
 pub(super) use progress::Progress;
 use protected::Tracer;
 pub(super) use source::{FinalPass, Source, TransferStats};
@@ -53,7 +53,7 @@ use crate::endpoints::{call_connection_options, follow_address};
 /// may change mappings.
 #[derive(Debug)]
 pub(super) struct MappingRequest {
-    /// ID of the transfer.
+    /// ID of the memory transfer that needs the mappings.
     pub transfer: u64,
     /// PID of the process at home.
     pub pid: HomePid,
@@ -66,27 +66,22 @@ pub(super) struct MappingRequest {
 /// The destination for the pages of one process.
 #[derive(Debug)]
 pub(super) struct Target {
-    /// `/proc/PID/mem`.
+    /// The file that the pages are written to: `/proc/PID/mem`, or the file of a shared memory object.
     pub memory: File,
     /// The process's userfaultfd, at a guest.
     pub uffd: Option<OwnedFd>,
-    /// Staging mappings that hold the pages temporarily, if any.
+    /// If the pages cannot be written at their own addresses, the ranges of `memory` that hold them instead: temporary
+    /// mappings in a deputy, or a part of the shared memory file at a guest.
     pub staged: Option<Vec<StagedRange>>,
 }
 
-enum Command {
-    Dial { to: SocketAddr, key: KeyHash, done: oneshot::Sender<Result<(), TransferError>> },
-    Job(Job),
-    StopTracking,
-    Stop,
-    Expect(u64),
-    Refuse(u64),
-    Await { transfer: u64, done: oneshot::Sender<Result<digest::Transfer, TransferError>> },
-    Allow(KeyHash),
-    FollowAddress,
-}
+/// An operation that the pages thread performs on its state. Commands run in the order in which they were sent.
+type Command = Box<dyn FnOnce(&mut PagesThread) + Send>;
 
-/// The handle to the pages thread.
+/// The future result of an operation of the pages thread.
+pub(super) type PendingReply<T> = oneshot::Receiver<Result<T, TransferError>>;
+
+/// The handle to the pages thread: the warden's second thread, which sends and receives memory pages.
 #[derive(Debug)]
 pub(super) struct Bulk {
     commands: mpsc::UnboundedSender<Command>,
@@ -106,7 +101,7 @@ impl Bulk {
         lease: Duration,
         progress: Arc<Progress>,
     ) -> io::Result<(Bulk, mpsc::UnboundedReceiver<MappingRequest>)> {
-        let (commands, inbox) = mpsc::unbounded_channel();
+        let (commands, mut inbox) = mpsc::unbounded_channel::<Command>();
         let (request_sender, mapping_requests) = mpsc::unbounded_channel();
         let (addr_sender, addr) = std::sync::mpsc::channel();
         let tracer = Tracer::on_this_thread();
@@ -117,14 +112,19 @@ impl Bulk {
                 // The family may call `execve` at any time in its life, and the new program's memory also uses this
                 // endpoint.
                 let options = Options { profile: Profile::Bulk, ..call_connection_options(lease) };
-                match WardenEndpoint::bind_with(&key, ip, ports, options) {
-                    Ok(endpoint) => {
-                        let _ = addr_sender.send(Ok(endpoint.local_addr()));
-                        serve(Rc::new(endpoint), inbox, request_sender, progress, tracer).await;
-                    }
-                    Err(error) => {
-                        let _ = addr_sender.send(Err(io::Error::other(error.to_string())));
-                    }
+                let endpoint = match WardenEndpoint::bind_with(&key, ip, ports, options) {
+                    Ok(endpoint) => Rc::new(endpoint),
+                    Err(error) => return drop(addr_sender.send(Err(io::Error::other(error.to_string())))),
+                };
+                let _ = addr_sender.send(Ok(endpoint.local_addr()));
+                let inflow = Rc::new(MemoryReceiver::new(request_sender, progress, tracer));
+                tokio::task::spawn_local(inflow::accept_connections(
+                    Rc::clone(&endpoint),
+                    Rc::clone(&inflow),
+                ));
+                let mut thread = PagesThread { send_task: None, inflow, endpoint };
+                while let Some(command) = inbox.recv().await {
+                    command(&mut thread);
                 }
             });
         })?;
@@ -141,21 +141,17 @@ impl Bulk {
 
     /// Rebinds the socket if this node's address has changed.
     pub(super) fn follow_address(&self) {
-        self.send_command(Command::FollowAddress);
+        self.send_command(|thread| _ = follow_address(&thread.endpoint));
     }
 
     /// Connects to the receiver of the pages.
-    pub(super) fn dial(&self, to: SocketAddr, key: KeyHash) -> oneshot::Receiver<Result<(), TransferError>> {
-        self.request(|done| Command::Dial { to, key, done })
+    pub(super) fn dial(&self, to: SocketAddr, key: KeyHash) -> PendingReply<()> {
+        self.request(move |thread, done| thread.dial(to, key, done))
     }
 
     /// Sends pre-copy rounds while the processes run, for as long as the remaining dirty memory shrinks.
-    pub(super) fn copy(
-        &self,
-        transfer: u64,
-        sources: Vec<Source>,
-    ) -> oneshot::Receiver<Result<TransferStats, TransferError>> {
-        self.request(|done| Command::Job(Job::Rounds { transfer, sources, done }))
+    pub(super) fn copy(&self, transfer: u64, sources: Vec<Source>) -> PendingReply<TransferStats> {
+        self.request(move |thread, done| thread.submit(SendJob::Rounds { transfer, sources, done }))
     }
 
     /// Sends the final mappings and all remaining pages of frozen processes. Returns the statistics of this last step
@@ -164,97 +160,82 @@ impl Bulk {
         &self,
         transfer: u64,
         sources: Vec<(Source, Layout)>,
-    ) -> oneshot::Receiver<Result<FinalPass, TransferError>> {
-        self.request(|done| Command::Job(Job::Final { transfer, sources, done }))
+    ) -> PendingReply<FinalPass> {
+        self.request(move |thread, done| thread.submit(SendJob::Final { transfer, sources, done }))
     }
 
     /// Stops tracking dirty pages but keeps the connection.
     pub(super) fn stop_tracking(&self) {
-        self.send_command(Command::StopTracking);
+        self.send_command(|thread| thread.submit(SendJob::StopTracking));
     }
 
     /// Stops sending and drops the outgoing connection.
     pub(super) fn stop(&self) {
-        self.send_command(Command::Stop);
+        self.send_command(|thread| thread.send_task = None);
     }
 
-    /// Ignores all transfers with an ID lower than this one.
+    /// Ignores all incoming transfers with an ID lower than this one.
     pub(super) fn expect(&self, transfer: u64) {
-        self.send_command(Command::Expect(transfer));
+        self.send_command(move |thread| thread.inflow.ignore_transfers_before(transfer));
     }
 
-    /// Ignores the rest of this transfer.
-    pub(super) fn refuse(&self, transfer: u64) {
-        self.send_command(Command::Refuse(transfer));
+    /// Fails this incoming transfer, and ignores the rest of its pages.
+    pub(super) fn cancel_incoming(&self, transfer: u64) {
+        self.send_command(move |thread| thread.inflow.fail_transfer(transfer, ReceiveError::NotNeeded));
     }
 
     /// Resolves to the transfer's digest once all its pages have been written.
-    pub(super) fn wait_complete(
-        &self,
-        transfer: u64,
-    ) -> oneshot::Receiver<Result<digest::Transfer, TransferError>> {
-        self.request(|done| Command::Await { transfer, done })
+    pub(super) fn wait_complete(&self, transfer: u64) -> PendingReply<digest::Transfer> {
+        self.request(move |thread, done| {
+            let inflow = Rc::clone(&thread.inflow);
+            tokio::task::spawn_local(async move { drop(done.send(inflow.wait_complete(transfer).await)) });
+        })
     }
 
-    /// Accepts pages from this peer.
+    /// Accepts connections for memory transfers from the warden with this key.
     pub(super) fn allow(&self, key: KeyHash) {
-        self.send_command(Command::Allow(key));
+        self.send_command(move |thread| thread.endpoint.allow(key));
     }
 
-    fn request<T>(&self, make: impl FnOnce(oneshot::Sender<T>) -> Command) -> oneshot::Receiver<T> {
+    /// Runs a command on the pages thread, and returns the receiver for its reply.
+    fn request<T: Send + 'static>(
+        &self,
+        command: impl FnOnce(&mut PagesThread, ReplySender<T>) + Send + 'static,
+    ) -> PendingReply<T> {
         let (done, reply) = oneshot::channel();
-        self.send_command(make(done));
+        self.send_command(|thread| command(thread, done));
         reply
     }
 
-    fn send_command(&self, command: Command) {
+    fn send_command(&self, command: impl FnOnce(&mut PagesThread) + Send + 'static) {
         // Sending cannot fail, because the thread runs until its last handle is dropped.
-        let _ = self.commands.send(command);
+        let _ = self.commands.send(Box::new(command));
     }
 }
 
-async fn serve(
+/// The state of the thread that sends and receives memory pages.
+struct PagesThread {
+    /// The task that sends memory to the current receiver, if one has been dialled.
+    send_task: Option<SendTask>,
+    inflow: Rc<MemoryReceiver>,
     endpoint: Rc<WardenEndpoint>,
-    mut inbox: mpsc::UnboundedReceiver<Command>,
-    mapping_requests: mpsc::UnboundedSender<MappingRequest>,
-    progress: Arc<Progress>,
-    tracer: Tracer,
-) {
-    let inflow = Rc::new(Inflow::new(mapping_requests, Arc::clone(&progress), tracer));
-    tokio::task::spawn_local(inflow::accept(Rc::clone(&endpoint), Rc::clone(&inflow)));
-    let mut outflow: Option<Outflow> = None;
-    while let Some(command) = inbox.recv().await {
-        match command {
-            Command::Allow(key) => endpoint.allow(key),
-            Command::FollowAddress => {
-                follow_address(&endpoint);
-            }
-            // Anything not yet delivered to the previous receiver is discarded.
-            Command::Dial { to, key, done } => {
-                follow_address(&endpoint);
-                // Drop the old sender first. Dropping it later would reset the priority boost of the new one.
-                drop(outflow.take());
-                let ends = (Rc::clone(&endpoint), Rc::clone(&inflow));
-                outflow = Some(Outflow::start(ends, (to, key), Arc::clone(&progress), done));
-            }
-            Command::Job(job) => match &outflow {
-                Some(outflow) => outflow.submit(job),
-                None => job.refuse(TransferError::NotConnected),
-            },
-            Command::StopTracking => {
-                if let Some(outflow) = &outflow {
-                    outflow.submit(Job::StopTracking);
-                }
-            }
-            Command::Stop => outflow = None,
-            Command::Expect(transfer) => inflow.expect(transfer),
-            Command::Refuse(transfer) => inflow.fail(transfer, ReceiveError::NotNeeded),
-            Command::Await { transfer, done } => {
-                let inflow = Rc::clone(&inflow);
-                tokio::task::spawn_local(async move {
-                    let _ = done.send(inflow.wait_complete(transfer).await);
-                });
-            }
+}
+
+impl PagesThread {
+    /// Connects to a new receiver. Anything not yet delivered to the previous one is discarded.
+    fn dial(&mut self, to: SocketAddr, key: KeyHash, done: ReplySender<()>) {
+        follow_address(&self.endpoint);
+        // Drop the old sender first. Dropping it later would reset the priority boost of the new one.
+        self.send_task = None;
+        self.send_task =
+            Some(SendTask::start(Rc::clone(&self.endpoint), Rc::clone(&self.inflow), to, key, done));
+    }
+
+    /// Queues a job for the current receiver, or fails it if there is none.
+    fn submit(&self, job: SendJob) {
+        match &self.send_task {
+            Some(send_task) => send_task.submit(job),
+            None => job.fail(TransferError::NotConnected),
         }
     }
 }
@@ -262,7 +243,7 @@ async fn serve(
 /// Placeholder address by which home requests that memory be sent over the connection that home itself opened.
 pub(super) const DIALLED_BY_HOME: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
-/// Returns whether these runs are within the size limit of one batch.
+/// Returns whether these page ranges together are within the size limit of one batch.
 fn is_valid_batch(runs: &[PageRun]) -> bool {
     runs.iter().map(|run| u64::from(run.pages)).sum::<u64>() <= u64::from(PAGES_PER_BATCH)
 }

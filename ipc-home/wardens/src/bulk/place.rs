@@ -1,4 +1,5 @@
-//! Writes received pages into a process, either at their final address or in a staging mapping.
+//! Writes received pages into a process, either at their final address or in a staging mapping: a temporary
+//! mapping that holds them until they can be moved to that address.
 
 use std::io;
 
@@ -22,16 +23,17 @@ pub(super) fn write_pages(pid: HomePid, target: &Target, runs: &[PageRun], data:
         }
         None => pages::write(&target.memory, target.uffd.as_ref(), runs, data),
         Some(staged_ranges) => {
-            let runs = staging_runs(runs, staged_ranges)
-                .ok_or_else(|| io::Error::other("no staging mapping covers the pages"))?;
+            let runs = to_staged_addresses(runs, staged_ranges).ok_or_else(|| {
+                io::Error::other("received pages outside the temporary mappings for incoming memory")
+            })?;
             pages::write(&target.memory, None, &runs, data)
         }
     }
 }
 
-/// Translates page runs to their addresses in the staging mappings. Returns `None` if a page is not covered.
-/// `staged_ranges` must be sorted.
-pub(super) fn staging_runs(runs: &[PageRun], staged_ranges: &[StagedRange]) -> Option<Vec<PageRun>> {
+/// Translates page runs to their addresses in the temporary mappings that hold them. Returns `None` if a page is not
+/// covered. `staged_ranges` must be sorted.
+pub(super) fn to_staged_addresses(runs: &[PageRun], staged_ranges: &[StagedRange]) -> Option<Vec<PageRun>> {
     let mut placed = Vec::with_capacity(runs.len());
     for run in runs {
         let mut at = run.start;
@@ -70,12 +72,12 @@ mod tests {
             StagedRange { start: 0x1000, end: 0x3000, staged_at: 0x90_0000 },
             StagedRange { start: 0x3000, end: 0x4000, staged_at: 0x50_0000 },
         ];
-        let split = staging_runs(&[PageRun { start: 0x2000, pages: 2 }], &staged_ranges);
+        let split = to_staged_addresses(&[PageRun { start: 0x2000, pages: 2 }], &staged_ranges);
         assert_eq!(
             split,
             Some(vec![PageRun { start: 0x90_1000, pages: 1 }, PageRun { start: 0x50_0000, pages: 1 }])
         );
-        assert_eq!(staging_runs(&[PageRun { start: 0x3000, pages: 2 }], &staged_ranges), None);
+        assert_eq!(to_staged_addresses(&[PageRun { start: 0x3000, pages: 2 }], &staged_ranges), None);
     }
 
     #[test]

@@ -27,11 +27,11 @@ pub(super) trait PageSource {
     fn mark_sent(&mut self, runs: &[PageRun], data: &[u8]);
 
     /// Records that these pages arrived corrupted.
-    fn mark_damaged(&mut self, runs: &[PageRun]);
+    fn mark_corrupted(&mut self, runs: &[PageRun]);
 }
 
 /// A process being sent, with the layout and pages that the receiver already has.
-pub(super) struct Process {
+pub(super) struct TrackedProcess {
     pub(super) host_pid: LocalPid,
     memory: File,
     pub(super) tracking: DirtyTracker,
@@ -40,15 +40,15 @@ pub(super) struct Process {
     reader_uid: Option<u32>,
 }
 
-impl Process {
-    pub(super) fn new(source: Source) -> Result<Process, TransferError> {
+impl TrackedProcess {
+    pub(super) fn new(source: Source) -> Result<TrackedProcess, TransferError> {
         let Source { pid, host_pid, changed, reports, written, excluded_pages, reader_uid, side: _ } = source;
         let open = |name: &str| {
             let path = format!("/proc/{host_pid}/{name}");
             File::open(&path).map_err(|source| TransferError::OpenMemory { pid, path, source })
         };
         let tracking = DirtyTracker::new(open("pagemap")?, changed, reports, written, excluded_pages);
-        Ok(Process { host_pid, memory: open("mem")?, tracking, layout: None, reader_uid })
+        Ok(TrackedProcess { host_pid, memory: open("mem")?, tracking, layout: None, reader_uid })
     }
 
     /// Reads pages that the program itself may not read.
@@ -68,7 +68,7 @@ impl Process {
     }
 }
 
-impl PageSource for Process {
+impl PageSource for TrackedProcess {
     fn read(&self, runs: &[PageRun]) -> io::Result<Vec<u8>> {
         pages::read(self.host_pid, &self.memory, runs)
     }
@@ -82,7 +82,7 @@ impl PageSource for Process {
         self.tracking.mark_sent(runs);
     }
 
-    fn mark_damaged(&mut self, runs: &[PageRun]) {
+    fn mark_corrupted(&mut self, runs: &[PageRun]) {
         self.tracking.mark_corrupted(runs);
     }
 }

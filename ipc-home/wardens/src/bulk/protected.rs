@@ -1,4 +1,4 @@
-//! Access to pages that the program itself may not read or write.
+//! MemoryAccess to pages that the program itself may not read or write.
 //!
 //! With `proc_mem.force_override=ptrace`, the default since Linux 7.1, `/proc/PID/mem` overrides page protection only for
 //! the thread that traces the process. That is the warden's main thread, so the pages thread hands it the batches that it
@@ -8,14 +8,14 @@ use std::io;
 
 use tokio::sync::{mpsc, oneshot};
 
-type Access = Box<dyn FnOnce() + Send>;
+type MemoryAccess = Box<dyn FnOnce() + Send>;
 
-/// A handle to the tracing thread.
+/// A handle that runs accesses to protected pages on the warden's main thread, which is the processes' ptrace tracer.
 #[derive(Clone, Debug)]
-pub(super) struct Tracer(mpsc::UnboundedSender<Access>);
+pub(super) struct Tracer(mpsc::UnboundedSender<MemoryAccess>);
 
 impl Tracer {
-    /// Serves accesses on the calling thread, until the last handle is dropped.
+    /// Serves accesses to protected pages on the calling thread, until the last handle is dropped.
     pub(super) fn on_this_thread() -> Tracer {
         let (tracer, mut accesses) = Tracer::channel();
         tokio::task::spawn_local(async move {
@@ -26,7 +26,7 @@ impl Tracer {
         tracer
     }
 
-    pub(super) fn channel() -> (Tracer, mpsc::UnboundedReceiver<Access>) {
+    pub(super) fn channel() -> (Tracer, mpsc::UnboundedReceiver<MemoryAccess>) {
         let (sender, accesses) = mpsc::unbounded_channel();
         (Tracer(sender), accesses)
     }

@@ -16,48 +16,45 @@ use transport::endpoint::Connection;
 use transport::wire::{ITEMS_MAX, MESSAGE_BYTES_MAX};
 
 use super::frames::PageStream;
-use super::process::{PageSource, Process};
+use super::inflow::MemoryReceiver;
+use super::process::{PageSource, TrackedProcess};
 use super::protected::Tracer;
 use super::shared::SharedMemory;
 use super::{FinalPass, PAGES_PER_BATCH, Progress, Source, TransferError, TransferStats};
 use crate::memory::{LayoutPlan, MemoryMessage};
 use crate::{failpoints, parts};
 
-/// The connection to one receiver, and the record of what it already has.
-pub(super) struct Recipient {
-    pub(super) connection: Connection,
-    frames: PageStream,
+/// Sends memory to one receiver, and records which mappings and pages that receiver already has.
+pub(super) struct MemorySender {
+    pub(super) frames: PageStream,
     progress: Arc<Progress>,
     tracer: Tracer,
+    /// ID of the current transfer.
     transfer: u64,
     /// Running digest of the current transfer.
     running_digest: digest::Transfer,
-    processes: HashMap<HomePid, Process>,
+    processes: HashMap<HomePid, TrackedProcess>,
     shared: SharedMemory,
     compressor: Compressor,
 }
 
-/// The circumstances under which pages are sent.
-#[derive(Clone, Copy, Debug)]
-struct SendMode {
-    /// Whether the process is frozen. A running process may modify or unmap the pages.
-    is_frozen: bool,
-    /// Whether the pages are being resent after arriving corrupted.
-    is_resend: bool,
+/// Whether pages are sent for the first time, or again because they arrived corrupted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Attempt {
+    First,
+    Resend,
 }
 
-impl Recipient {
+impl MemorySender {
+    /// Opens a page stream on the connection. It shares the progress counters and the tracer of the receiving side.
     pub(super) async fn open(
         connection: Connection,
-        progress: Arc<Progress>,
-        tracer: Tracer,
-    ) -> Result<Recipient, TransferError> {
-        let frames = PageStream::open(&connection).await?;
-        Ok(Recipient {
-            connection,
-            frames,
-            progress,
-            tracer,
+        inflow: &MemoryReceiver,
+    ) -> Result<MemorySender, TransferError> {
+        Ok(MemorySender {
+            frames: PageStream::open(connection).await?,
+            progress: Arc::clone(&inflow.progress),
+            tracer: inflow.tracer.clone(),
             transfer: 0,
             running_digest: digest::Transfer::default(),
             processes: HashMap::new(),
@@ -69,7 +66,7 @@ impl Recipient {
     /// Stops tracking changes to the processes and their shared memory.
     pub(super) fn stop_tracking(&mut self) {
         self.processes.clear();
-        self.shared.clear();
+        self.shared = SharedMemory::default();
     }
 
     fn page_source(&mut self, pid: HomePid) -> Option<&mut dyn PageSource> {
@@ -86,12 +83,12 @@ impl Recipient {
         sources: Vec<Source>,
     ) -> Result<TransferStats, TransferError> {
         self.start_transfer(transfer);
-        self.frames.is_precopy = true;
+        self.frames.is_frozen = false;
         let sides: Vec<_> = sources.iter().map(|source| (source.pid, source.side.clone())).collect();
         for source in sources {
             let pid = source.pid;
             // Skip a process that has just exited.
-            if let Ok(process) = Process::new(source) {
+            if let Ok(process) = TrackedProcess::new(source) {
                 self.processes.insert(pid, process);
             }
         }
@@ -105,15 +102,14 @@ impl Recipient {
                 let Ok((layout, changes)) = process.scan(side) else { continue };
                 // Shared memory that the process has since unmapped cannot be opened, and the receiver could not map
                 // it, so skip this layout.
-                if self.shared.discover((process.host_pid, side), &layout).is_ok() {
+                if self.shared.discover_objects(process.host_pid, side, &layout).is_ok() {
                     scanned.push((*pid, layout, changes));
                 }
             }
-            let mut dirty = self.scan_shared(transfer, false).await?;
+            let mut dirty = self.scan_shared().await?;
             for (pid, layout, mut changes) in scanned {
                 changes.holes.truncate(holes_max(&layout));
-                self.send_layout_if_changed(transfer, pid, layout, std::mem::take(&mut changes.holes), false)
-                    .await?;
+                self.send_layout_if_changed(pid, layout, std::mem::take(&mut changes.holes)).await?;
                 dirty.push((pid, changes));
             }
             let bytes = dirty.iter().map(|(_, changes)| changes.bytes()).sum();
@@ -123,20 +119,13 @@ impl Recipient {
             self.progress.next_round();
             let started = Instant::now();
             for (pid, changes) in &dirty {
-                sent += self
-                    .send_pages(
-                        transfer,
-                        *pid,
-                        &changes.send,
-                        SendMode { is_frozen: false, is_resend: false },
-                    )
-                    .await?;
+                sent += self.send_pages(*pid, &changes.send, Attempt::First).await?;
             }
-            sent += self.flush(transfer).await?;
+            sent += self.flush().await?;
             precopy.step(Event::Delivered(bytes, started.elapsed()));
         }
         // Make sure that everything announced has been applied before the family is frozen.
-        sent += self.flush(transfer).await?;
+        sent += self.flush().await?;
         (sent.rounds, sent.dirty_rate) = (precopy.rounds(), precopy.dirty_rate());
         sent.rest_ms = u64::try_from(precopy.remaining_time().as_millis()).unwrap_or(u64::MAX);
         Ok(sent)
@@ -149,22 +138,20 @@ impl Recipient {
         sources: Vec<(Source, Layout)>,
     ) -> Result<FinalPass, TransferError> {
         self.start_transfer(transfer);
-        self.frames.is_precopy = false;
+        self.frames.is_frozen = true;
         let mut sent = TransferStats::default();
         for (source, layout) in &sources {
-            let opened = self.shared.discover((source.host_pid, &source.side), layout);
+            let opened = self.shared.discover_objects(source.host_pid, &source.side, layout);
             opened.map_err(|error| TransferError::OpenSharedMemory { pid: source.pid, source: error })?;
         }
-        for (memory, changes) in self.scan_shared(transfer, true).await? {
-            sent += self
-                .send_pages(transfer, memory, &changes.send, SendMode { is_frozen: true, is_resend: false })
-                .await?;
+        for (memory, changes) in self.scan_shared().await? {
+            sent += self.send_pages(memory, &changes.send, Attempt::First).await?;
         }
         for (source, mut layout) in sources {
             let pid = source.pid;
             // The process may have a new body by now, after an `execve`.
             if self.processes.get(&pid).is_none_or(|tracked| tracked.host_pid != source.host_pid) {
-                self.processes.insert(pid, Process::new(source)?);
+                self.processes.insert(pid, TrackedProcess::new(source)?);
             }
             let Some(process) = self.processes.get_mut(&pid) else { continue };
             let scanned = process.tracking.scan(&layout, Phase::Frozen);
@@ -173,15 +160,13 @@ impl Recipient {
             // holes as pages.
             changes.send.extend(changes.discarded.split_off(changes.discarded.len().min(DISCARDED_RUNS_MAX)));
             let mut empty_pages = std::mem::take(&mut changes.discarded);
-            changes.guards.truncate(GUARDS_MAX);
+            changes.guards.truncate(GUARD_RUNS_MAX);
             layout.guards = std::mem::take(&mut changes.guards);
             empty_pages.extend(changes.holes.iter().take(holes_max(&layout)));
-            self.send_layout_if_changed(transfer, pid, layout, empty_pages, true).await?;
-            sent += self
-                .send_pages(transfer, pid, &changes.send, SendMode { is_frozen: true, is_resend: false })
-                .await?;
+            self.send_layout_if_changed(pid, layout, empty_pages).await?;
+            sent += self.send_pages(pid, &changes.send, Attempt::First).await?;
         }
-        self.frames.mark(transfer, true).await?;
+        self.frames.send_mark(self.transfer).await?;
         Ok((sent, self.running_digest))
     }
 
@@ -195,17 +180,14 @@ impl Recipient {
     }
 
     /// Scans shared memory for changes and announces its layout, which the receiver needs before it can map it.
-    async fn scan_shared(
-        &mut self,
-        transfer: u64,
-        is_frozen: bool,
-    ) -> Result<Vec<(HomePid, Changes)>, TransferError> {
+    async fn scan_shared(&mut self) -> Result<Vec<(HomePid, Changes)>, TransferError> {
         let mut dirty = Vec::new();
         for number in self.shared.wire_ids() {
             let Some(memory) = self.shared.get(number) else { continue };
-            let (plan, changes) = memory.scan(is_frozen).map_err(TransferError::ReadSharedMemory)?;
+            let (plan, changes) =
+                memory.scan(self.frames.is_frozen).map_err(TransferError::ReadSharedMemory)?;
             if let Some(plan) = plan {
-                self.send_layout(transfer, number, plan).await?;
+                self.send_layout(number, plan).await?;
             }
             dirty.push((number, changes));
         }
@@ -215,29 +197,23 @@ impl Recipient {
     /// Sends a process's mappings, unless the receiver already has the same ones.
     async fn send_layout_if_changed(
         &mut self,
-        transfer: u64,
         pid: HomePid,
         layout: Layout,
         empty_pages: Vec<PageRun>,
-        is_frozen: bool,
     ) -> Result<(), TransferError> {
+        let is_frozen = self.frames.is_frozen;
         let Some(process) = self.processes.get_mut(&pid) else { return Ok(()) };
         if !is_frozen && empty_pages.is_empty() && process.layout.as_ref() == Some(&layout) {
             return Ok(());
         }
         let is_new_program = process.layout.is_none();
         process.layout = Some(layout.clone());
-        self.send_layout(transfer, pid, LayoutPlan { layout, is_new_program, empty_pages, is_frozen }).await
+        self.send_layout(pid, LayoutPlan { layout, is_new_program, empty_pages, is_frozen }).await
     }
 
-    async fn send_layout(
-        &mut self,
-        transfer: u64,
-        pid: HomePid,
-        plan: LayoutPlan,
-    ) -> Result<(), TransferError> {
+    async fn send_layout(&mut self, pid: HomePid, plan: LayoutPlan) -> Result<(), TransferError> {
         self.running_digest.mapping_update(pid, &plan)?;
-        let count = plan.layout.vmas.len();
+        let (transfer, count) = (self.transfer, plan.layout.vmas.len());
         let too_many = || TransferError::TooManyMappings { pid, count };
         if count > ITEMS_MAX {
             return Err(too_many());
@@ -252,11 +228,12 @@ impl Recipient {
 
     async fn send_pages(
         &mut self,
-        transfer: u64,
         pid: HomePid,
         changed: &[PageRun],
-        SendMode { is_frozen, is_resend }: SendMode,
+        attempt: Attempt,
     ) -> Result<TransferStats, TransferError> {
+        let (transfer, is_frozen, is_resend) =
+            (self.transfer, self.frames.is_frozen, attempt == Attempt::Resend);
         let mut sent = TransferStats::default();
         for runs in pages::batches(changed, PAGES_PER_BATCH) {
             let Some(page_source) = self.page_source(pid) else { return Ok(sent) };
@@ -284,7 +261,7 @@ impl Recipient {
                 self.running_digest.add_batch(digest);
             }
             let (mut tail, unpacked_bytes) = self.compressor.compress(data);
-            failpoints::damage(&mut tail);
+            failpoints::corrupt_batch(&mut tail);
             sent.wire_bytes += tail.len() as u64;
             let batch = MemoryMessage::Batch { transfer, pid, runs, unpacked_bytes, digest, is_resend };
             self.frames.send(&batch, tail.into()).await?;
@@ -293,37 +270,33 @@ impl Recipient {
     }
 
     /// Waits until the receiver has written everything sent so far.
-    async fn flush(&mut self, transfer: u64) -> Result<TransferStats, TransferError> {
-        self.frames.mark(transfer, false).await?;
-        self.resend_damaged(transfer, false).await
+    async fn flush(&mut self) -> Result<TransferStats, TransferError> {
+        self.frames.send_mark(self.transfer).await?;
+        self.resend_corrupted().await
     }
 
     /// Resends the batches that arrived corrupted before the last mark, until none remain. The receiver decides when to
     /// give up.
-    pub(super) async fn resend_damaged(
-        &mut self,
-        transfer: u64,
-        is_frozen: bool,
-    ) -> Result<TransferStats, TransferError> {
+    pub(super) async fn resend_corrupted(&mut self) -> Result<TransferStats, TransferError> {
         let mut sent = TransferStats::default();
         loop {
-            let damaged = self.frames.wait_for_ack().await?;
-            if damaged.is_empty() {
+            let corrupted = self.frames.wait_for_ack().await?;
+            if corrupted.is_empty() {
                 return Ok(sent);
             }
-            for (pid, runs) in damaged {
+            for (pid, runs) in corrupted {
                 if let Some(page_source) = self.page_source(pid) {
-                    page_source.mark_damaged(&runs);
+                    page_source.mark_corrupted(&runs);
                 }
-                sent +=
-                    self.send_pages(transfer, pid, &runs, SendMode { is_frozen, is_resend: true }).await?;
+                sent += self.send_pages(pid, &runs, Attempt::Resend).await?;
             }
-            self.frames.mark(transfer, is_frozen).await?;
+            self.frames.send_mark(self.transfer).await?;
         }
     }
 }
 
-/// Returns how many holes fit into one message beside a layout. Blocks beyond that may become huge pages.
+/// Returns how many ranges of empty pages fit into one message beside a layout. Sparse blocks of memory whose empty
+/// pages are not announced may become huge pages at the destination.
 fn holes_max(layout: &Layout) -> usize {
     // After `mlockall` new mappings at home are locked, too, and locked pages cannot be dropped.
     if layout.vmas.iter().any(|vma| vma.advice.locked) {
@@ -341,4 +314,4 @@ const DISCARDED_RUNS_MAX: usize = 128;
 
 /// Maximum number of guard page runs to announce. Each costs the receiver a system call, and a program has a few per
 /// thread. Any beyond the limit become zero pages at the destination.
-const GUARDS_MAX: usize = 8192;
+const GUARD_RUNS_MAX: usize = 8192;

@@ -31,7 +31,7 @@ pub(super) struct SharedObject {
     /// The file that holds the object's content, in the byte range `range`.
     file: File,
     range: Range<u64>,
-    sent: Digests,
+    sent: PageDigests,
     /// The layout that was last announced for the object.
     layout: Option<Layout>,
 }
@@ -42,9 +42,10 @@ impl SharedMemory {
     ///
     /// # Errors
     /// Fails if an object cannot be opened.
-    pub(super) fn discover(
+    pub(super) fn discover_objects(
         &mut self,
-        (host_pid, side): (LocalPid, &Side),
+        host_pid: LocalPid,
+        side: &Side,
         layout: &Layout,
     ) -> io::Result<()> {
         if let Side::Guest { shared, .. } = side {
@@ -72,21 +73,17 @@ impl SharedMemory {
     }
 
     fn add(&mut self, number: u64, file: File, range: Range<u64>) {
-        self.0.push(SharedObject { number, file, range, sent: Digests::default(), layout: None });
+        self.0.push(SharedObject { number, file, range, sent: PageDigests::default(), layout: None });
     }
 
-    /// Returns the object with this wire ID.
+    /// Returns the object with this wire ID, the number that stands in for a PID in memory messages.
     pub(super) fn get(&mut self, wire_id: HomePid) -> Option<&mut SharedObject> {
         self.0.get_mut(usize::try_from(wire_id.get().checked_sub(FIRST_SHARED_ID)?).ok()?)
     }
 
-    /// Returns the wire IDs of all objects.
+    /// Returns the numbers that identify the shared memory objects in the PID field of memory messages.
     pub(super) fn wire_ids(&self) -> impl Iterator<Item = HomePid> + use<> {
         (FIRST_SHARED_ID..).take(self.0.len()).map(HomePid::new)
-    }
-
-    pub(super) fn clear(&mut self) {
-        self.0.clear();
     }
 }
 
@@ -103,13 +100,13 @@ impl SharedObject {
         let written: RangeSet<u64> = written.collect();
         let mut changes = Changes::default();
         for part in written.gaps(&(0..bytes)) {
-            self.sent.forget(part, |page| pages::push(&mut changes.discarded, page, page + PAGE));
+            self.sent.clear_range(part, |page| pages::push(&mut changes.discarded, page, page + PAGE));
         }
         let mut buffer = vec![0; BLOCK_BYTES];
         for part in written.iter() {
             let mut at = part.start;
             while at < part.end {
-                let end = part.end.min(block_of(at) + BLOCK);
+                let end = part.end.min(block_start(at) + BLOCK);
                 let data = &mut buffer[..usize::try_from(end - at).unwrap_or(BLOCK_BYTES)];
                 shared::read(&self.file, base + at, data)?;
                 for (page, content) in (at..).step_by(PAGE_BYTES).zip(data.chunks(PAGE_BYTES)) {
@@ -120,7 +117,7 @@ impl SharedObject {
                 at = end;
             }
         }
-        let layout = layout(self.number, bytes);
+        let layout = pseudo_layout(self.number, bytes);
         let needs_update =
             is_frozen || self.layout.as_ref() != Some(&layout) || !changes.discarded.is_empty();
         let is_new_program = self.layout.is_none();
@@ -137,21 +134,21 @@ impl SharedObject {
 
 /// The digest of each page that the receiver has, by offset, or 0 for a page that it lacks.
 #[derive(Default)]
-struct Digests(BTreeMap<u64, Box<[u64; BLOCK_PAGES]>>);
+struct PageDigests(BTreeMap<u64, Box<[u64; BLOCK_PAGES]>>);
 
-impl Digests {
+impl PageDigests {
     fn get(&self, page: u64) -> u64 {
-        self.0.get(&block_of(page)).map_or(0, |block| block[index_in_block(page)])
+        self.0.get(&block_start(page)).map_or(0, |block| block[index_in_block(page)])
     }
 
     fn set(&mut self, page: u64, digest: u64) {
-        let block = self.0.entry(block_of(page)).or_insert_with(|| Box::new([0; BLOCK_PAGES]));
+        let block = self.0.entry(block_start(page)).or_insert_with(|| Box::new([0; BLOCK_PAGES]));
         block[index_in_block(page)] = digest;
     }
 
     /// Clears the digests in `range`, and calls `on_cleared` for each page that had one.
-    fn forget(&mut self, range: Range<u64>, mut on_cleared: impl FnMut(u64)) {
-        for (start, block) in self.0.range_mut(block_of(range.start)..range.end) {
+    fn clear_range(&mut self, range: Range<u64>, mut on_cleared: impl FnMut(u64)) {
+        for (start, block) in self.0.range_mut(block_start(range.start)..range.end) {
             for (page, digest) in (*start..).step_by(PAGE_BYTES).zip(block.iter_mut()) {
                 if *digest != 0 && range.contains(&page) {
                     *digest = 0;
@@ -162,7 +159,7 @@ impl Digests {
     }
 }
 
-fn block_of(page: u64) -> u64 {
+fn block_start(page: u64) -> u64 {
     page / BLOCK * BLOCK
 }
 
@@ -183,18 +180,18 @@ impl PageSource for SharedObject {
 
     fn mark_sent(&mut self, runs: &[PageRun], data: &[u8]) {
         let offsets = runs.iter().flat_map(|run| (run.start..run.end()).step_by(PAGE_BYTES));
-        offsets
-            .zip(data.chunks(PAGE_BYTES))
-            .for_each(|(page, content)| self.sent.set(page, digest::page(content)));
+        for (page, content) in offsets.zip(data.chunks(PAGE_BYTES)) {
+            self.sent.set(page, digest::page(content));
+        }
     }
 
-    fn mark_damaged(&mut self, runs: &[PageRun]) {
-        runs.iter().for_each(|run| self.sent.forget(run.start..run.end(), |_| ()));
+    fn mark_corrupted(&mut self, runs: &[PageRun]) {
+        runs.iter().for_each(|run| self.sent.clear_range(run.start..run.end(), |_| ()));
     }
 }
 
 /// Returns the layout that announces a shared memory object: a pseudo-process with a single mapping at address zero.
-fn layout(number: u64, bytes: u64) -> Layout {
+fn pseudo_layout(number: u64, bytes: u64) -> Layout {
     let backing = Backing::Shared { memory: number, offset: 0, writes: true };
     let vma = Vma { start: 0, end: bytes.max(PAGE), protection: 0, backing, advice: Advice::default() };
     Layout { vmas: vec![vma], ..Layout::default() }
@@ -217,7 +214,7 @@ mod tests {
         file.set_len(8 * PAGE).unwrap();
         file.write_all_at(&[1; 2 * PAGE_BYTES], 2 * PAGE).unwrap();
         let mut memory =
-            SharedObject { number: 7, file, range: 0..8 * PAGE, sent: Digests::default(), layout: None };
+            SharedObject { number: 7, file, range: 0..8 * PAGE, sent: PageDigests::default(), layout: None };
         let (plan, changes) = memory.scan(false).unwrap();
         assert_eq!(plan.as_ref().and_then(LayoutPlan::shared_memory), Some((7, 8 * PAGE)));
         assert_eq!(changes.send, [PageRun { start: 2 * PAGE, pages: 2 }]);

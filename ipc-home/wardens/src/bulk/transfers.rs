@@ -7,34 +7,36 @@ use machine::pid::HomePid;
 use migration::travel::digest;
 use migration::travel::pages::PageRun;
 
-use super::Target;
 use super::error::ReceiveError;
+use super::{Target, TransferError};
 use crate::memory::MemoryMessage;
 use crate::parts::Reassembler;
 
+/// The state of the memory transfers that a warden is receiving or has failed to receive.
 #[derive(Default)]
-pub(super) struct Transfers {
+pub(super) struct IncomingTransfers {
     /// Lowest transfer ID that is still accepted.
     pub(super) lowest_accepted: u64,
     /// Destination of each process's pages, or `None` if the process has exited.
     pub(super) targets: HashMap<HomePid, Option<Arc<Target>>>,
     /// Running digest of each transfer in progress.
     pub(super) digests: HashMap<u64, digest::Transfer>,
+    /// The transfers whose pages have all been written.
     pub(super) complete: HashSet<u64>,
     /// Per transfer, the batches (PID and pages) that failed their digest check since the last mark.
-    pub(super) damaged: HashMap<u64, Vec<(HomePid, Vec<PageRun>)>>,
+    pub(super) corrupted: HashMap<u64, Vec<(HomePid, Vec<PageRun>)>>,
     /// Per transfer, the number of consecutive acknowledgements that reported corrupted batches.
-    pub(super) damaged_acks: HashMap<u64, u32>,
+    pub(super) corrupted_acks: HashMap<u64, u32>,
     /// The error of each failed transfer, for callers that wait for it.
     pub(super) failures: BTreeMap<u64, Arc<ReceiveError>>,
     /// The list of mappings that is arriving in parts, and its transfer.
     parts: (u64, Reassembler),
 }
 
-impl Transfers {
+impl IncomingTransfers {
     /// Creates an empty state that ignores transfers before `first`.
-    pub(super) fn starting_at(first: u64) -> Transfers {
-        Transfers { lowest_accepted: first, ..Transfers::default() }
+    pub(super) fn starting_at(first: u64) -> IncomingTransfers {
+        IncomingTransfers { lowest_accepted: first, ..IncomingTransfers::default() }
     }
 
     /// Returns a whole frame: this one, or the one that this part completes.
@@ -49,17 +51,29 @@ impl Transfers {
         self.parts.1.add(&part)
     }
 
+    /// Returns the digest or the error of a transfer that has ended, or `None` while it is in progress.
+    pub(super) fn take_result(&mut self, transfer: u64) -> Option<Result<digest::Transfer, TransferError>> {
+        let result = match self.failures.get(&transfer) {
+            Some(failure) => Err(TransferError::Receive(Arc::clone(failure))),
+            None if transfer < self.lowest_accepted => return Some(Err(TransferError::Cancelled)),
+            None if !self.complete.contains(&transfer) => return None,
+            None => Ok(self.digests.get(&transfer).copied().unwrap_or_default()),
+        };
+        self.remove_open_state(transfer);
+        Some(result)
+    }
+
     /// Drops the state of a finished transfer. A failure stays recorded, because more of its frames may arrive.
-    pub(super) fn forget(&mut self, transfer: u64) {
+    pub(super) fn remove_open_state(&mut self, transfer: u64) {
         self.digests.remove(&transfer);
         self.complete.remove(&transfer);
-        self.damaged.remove(&transfer);
-        self.damaged_acks.remove(&transfer);
+        self.corrupted.remove(&transfer);
+        self.corrupted_acks.remove(&transfer);
     }
 
     /// Returns the number of entries kept for open transfers. It must be limited, because the sender chooses the
     /// transfer IDs.
     pub(super) fn open_count(&self) -> usize {
-        self.digests.len() + self.complete.len() + self.damaged.len() + self.damaged_acks.len()
+        self.digests.len() + self.complete.len() + self.corrupted.len() + self.corrupted_acks.len()
     }
 }

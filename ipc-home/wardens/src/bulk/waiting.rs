@@ -3,18 +3,15 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::TransferError;
+use super::{PendingReply, TransferError};
 
 /// Waits for a reply from the pages thread.
 ///
 /// # Errors
 /// Returns the thread's error, or an error if the thread has exited.
-pub(crate) async fn await_reply<T>(
-    reply: oneshot::Receiver<Result<T, TransferError>>,
-) -> Result<T, TransferError> {
+pub(crate) async fn await_reply<T>(reply: PendingReply<T>) -> Result<T, TransferError> {
     reply.await.map_err(|_| TransferError::ThreadExited)?
 }
 

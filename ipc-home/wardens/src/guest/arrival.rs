@@ -1,7 +1,6 @@
 //! Incoming memory transfers: that of the migrating family, and later those of the programs that it executes.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use handoff::Digest;
 use machine::pid::HomePid;
@@ -11,10 +10,8 @@ use serde::Serialize;
 use transport::Epoch;
 
 use super::error::StepError;
-use super::family::Stage;
-use super::progress::with_progress_reports;
-use super::{Event, EventSender};
-use crate::bulk::{MappingRequest, TransferError, await_reply};
+use super::family::FamilyStage;
+use crate::bulk::{MappingRequest, TransferError};
 
 /// The image that an incoming transfer's memory belongs to. `digest` is the expected digest of both.
 pub(super) enum Arrival {
@@ -22,21 +19,18 @@ pub(super) enum Arrival {
     Program { image: Box<ProcessImage>, transfer: u64, digest: Digest },
 }
 
+/// Sets up the processes whose memory is arriving at this guest.
+#[derive(Default)]
 pub(super) struct Arrivals {
-    events: EventSender,
-    /// The first request may have to wait for an old body to exit.
+    /// Queued requests to set up mappings for incoming pages. The first may have to wait for an old body to exit.
     pub(super) mapping_requests: VecDeque<MappingRequest>,
     /// The latest program transfers that home cancelled. Their remaining frames are ignored.
     cancelled_transfers: VecDeque<u64>,
 }
 
 impl Arrivals {
-    pub(super) fn new(events: EventSender) -> Arrivals {
-        Arrivals { events, mapping_requests: VecDeque::new(), cancelled_transfers: VecDeque::new() }
-    }
-
     /// Serves queued mapping requests in order, until one has to wait.
-    pub(super) fn set_up_mappings(&mut self, stage: &mut Stage) {
+    pub(super) fn set_up_mappings(&mut self, stage: &mut FamilyStage) {
         while let Some(request) = self.mapping_requests.pop_front() {
             if self.cancelled_transfers.contains(&request.transfer) {
                 let _ = request.done.send(Err(StepError::ProgramCancelled.into()));
@@ -59,24 +53,13 @@ impl Arrivals {
         }
     }
 
-    /// Raises [`Event::MemoryReceived`] once all memory of a transfer has arrived.
-    pub(super) fn await_memory(&self, stage: &mut Stage, arrival: Arrival, transfer: u64) {
-        let Some(family) = stage.family() else { return };
-        let (received, events) = (family.bulk.wait_complete(transfer), self.events.clone());
-        let progress = Arc::clone(&family.progress);
-        tokio::task::spawn_local(async move {
-            let received = with_progress_reports(await_reply(received), progress, &events).await;
-            drop(events.send(Event::MemoryReceived(arrival, received)));
-        });
-    }
-
     /// Kills a body, and cancels the transfer of its new program if one is given.
-    pub(super) fn kill_body(&mut self, stage: &mut Stage, pid: HomePid, transfer: Option<u64>) {
+    pub(super) fn kill_body(&mut self, stage: &mut FamilyStage, pid: HomePid, transfer: Option<u64>) {
         self.mapping_requests.retain(|request| request.pid != pid);
         let Some(family) = stage.family() else { return };
         if let Some(transfer) = transfer {
             // Its memory may still be in flight, and its mappings must not be created.
-            family.bulk.refuse(transfer);
+            family.bulk.cancel_incoming(transfer);
             self.cancelled_transfers.push_back(transfer);
             if self.cancelled_transfers.len() > CANCELLED_TRANSFERS_MAX {
                 self.cancelled_transfers.pop_front();

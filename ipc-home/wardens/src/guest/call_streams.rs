@@ -45,10 +45,10 @@ impl CallStreams {
         CallStreams { connection, backlog, events, fetch_stream: None, by_thread: HashMap::new() }
     }
 
-    /// Carries out one effect of the bodies, which run in this epoch.
-    pub(super) fn apply(&mut self, effect: Effect, epoch: Epoch, home: &HomeLink) {
+    /// Performs one I/O action that the bodies need, such as forwarding a call to home. They run in this epoch.
+    pub(super) fn apply_effect(&mut self, effect: Effect, epoch: Epoch, home: &HomeLink) {
         match effect {
-            Effect::Attach { pid, tid } => self.attach(pid, tid, epoch),
+            Effect::Attach { pid, tid } => self.open_call_stream(pid, tid, epoch),
             Effect::Send { tid, message, tail } => {
                 if let Some(stream) = self.by_thread.get(&tid)
                     && let Some(outbox) = &*stream.borrow()
@@ -73,7 +73,7 @@ impl CallStreams {
         }
     }
 
-    fn attach(&mut self, pid: HomePid, tid: HomePid, epoch: Epoch) {
+    fn open_call_stream(&mut self, pid: HomePid, tid: HomePid, epoch: Epoch) {
         let (stream, backlog) = (CallStream::default(), self.backlog.stream());
         let (connection, events, reader_stream) =
             (self.connection.clone(), self.events.clone(), Rc::clone(&stream));
@@ -96,16 +96,11 @@ impl CallStreams {
     fn watch_calls(&self, listener: Rc<OwnedFd>) {
         let (events, backlog) = (self.events.clone(), Arc::clone(&self.backlog));
         // Backpressure: a notification that has not been received stays in the kernel, and its thread stays blocked.
-        let wait_for_space = {
-            let backlog = Arc::clone(&backlog);
-            async move || backlog.wait_for_space().await
-        };
+        let awaited_backlog = Arc::clone(&backlog);
+        let wait_for_space = async move || awaited_backlog.wait_for_space().await;
         let watched = watch_with_backpressure(&listener, wait_for_space, move |listener| {
-            loop {
-                if !backlog.has_space() {
-                    return Readiness::DataLeft;
-                }
-                match poll_input(listener.as_fd()) {
+            while backlog.has_space() {
+                match poll_input(listener.as_fd(), 0) {
                     InputState::Readable => match seccomp::receive(listener.as_fd()) {
                         Ok(Some(notification)) => drop(events.send(Event::TrappedCall(notification))),
                         Ok(None) => {}
@@ -115,6 +110,7 @@ impl CallStreams {
                     InputState::Empty => return Readiness::Drained,
                 }
             }
+            Readiness::DataLeft
         });
         if let Err(error) = watched {
             tracing::error!(%error, "cannot watch the seccomp listener for system calls");
@@ -126,10 +122,9 @@ impl CallStreams {
         let watched = uffd_events.readiness().try_clone_to_owned().and_then(|readiness| {
             watch(&readiness, move |readiness| {
                 drop(events.send(Event::PageFault(pid)));
-                if poll_input(readiness.as_fd()) == InputState::Closed {
-                    Readiness::Closed
-                } else {
-                    Readiness::Drained
+                match poll_input(readiness.as_fd(), 0) {
+                    InputState::Closed => Readiness::Closed,
+                    InputState::Readable | InputState::Empty => Readiness::Drained,
                 }
             })
         });
@@ -138,6 +133,7 @@ impl CallStreams {
         }
     }
 
+    /// Opens the stream on which page faults fetch the pages of mappings that home holds.
     pub(super) async fn open_fetch_stream(&mut self) -> Result<(), FrameError> {
         let (sender, receiver) = self.connection.open(Channel::Pages).await?;
         let (events, backlog) = (self.events.clone(), self.backlog.stream());

@@ -9,13 +9,12 @@ use std::time::{Duration, Instant};
 use ipc_home::channels::protocol::{ChannelId, ChannelReport, LinkMessage};
 use ipc_home::channels::{Channels, Output};
 use ipc_home::guest::Guest;
-use machine::sys::seccomp::{self, Notification};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use machine::sys::seccomp;
 use tokio::task::{JoinSet, spawn_local};
 use tokio::time::sleep_until;
 use transport::KeyHash;
 use transport::channel::Channel;
-use transport::endpoint::{CODE_DONE, Connection, Options, Peer, Profile, WardenEndpoint};
+use transport::endpoint::{CODE_DONE, Connection, EndpointError, Options, Peer, Profile, WardenEndpoint};
 use transport::frame::{FrameReceiver, FrameSender};
 use transport::version::Versions;
 
@@ -25,6 +24,7 @@ use super::{Event, EventSender};
 use crate::backlog::Backlog;
 use crate::endpoints::call_connection_options;
 use crate::messages::ToHome;
+use crate::readiness::{InputState, poll_input};
 use crate::streams::{Frame, Outbox, spawn_reader};
 
 pub(super) enum ChannelEvent {
@@ -43,14 +43,15 @@ pub(super) struct PartnerLinks {
     links: HashMap<KeyHash, Link>,
     /// The number given to the latest connection.
     last_connection_number: u64,
-    /// When the agent last queried the traffic statistics.
-    last_query: Option<Instant>,
+    /// When the agent last queried the round trips over direct channels.
+    last_stats_query: Option<Instant>,
     /// The endpoint and its accept task. They exist only while there is a link.
     endpoint: Option<(Rc<WardenEndpoint>, JoinSet<()>)>,
     timer: JoinSet<()>,
     timer_expiry: Option<Instant>,
 }
 
+/// The state of the connection to one other guest warden.
 enum Link {
     Connecting { _dialling: JoinSet<()> },
     Established { number: u64, connection: Connection, outbox: Outbox<Vec<LinkMessage>> },
@@ -63,7 +64,7 @@ impl PartnerLinks {
             events,
             links: HashMap::new(),
             last_connection_number: 0,
-            last_query: None,
+            last_stats_query: None,
             endpoint: None,
             timer: JoinSet::new(),
             timer_expiry: None,
@@ -77,11 +78,8 @@ impl PartnerLinks {
                 self.on_peer_connected(key, *peer_connection, guest)
             }
             ChannelEvent::Received(key, connection_number, frame) => {
-                let is_current = matches!(
-                    self.links.get(&key),
-                    Some(Link::Established { number, .. }) if *number == connection_number
-                );
-                let Some(guest) = guest.filter(|_| is_current) else { return };
+                let Some(Link::Established { number, .. }) = self.links.get(&key) else { return };
+                let Some(guest) = guest.filter(|_| *number == connection_number) else { return };
                 match frame {
                     Some((messages, tail, _charge)) => guest.channels().on_frame(key, &messages, &tail),
                     None => guest.channels().on_disconnected(key),
@@ -93,8 +91,10 @@ impl PartnerLinks {
 
     /// Returns the rate of round trips over direct channels since the last query, by partner node.
     pub(super) fn round_trips_per_s(&mut self, guest: Option<&mut Guest>) -> Vec<(String, f64)> {
-        let elapsed_s =
-            self.last_query.replace(Instant::now()).map_or(1.0, |at| at.elapsed().as_secs_f64().max(0.1));
+        let elapsed_s = self
+            .last_stats_query
+            .replace(Instant::now())
+            .map_or(1.0, |at| at.elapsed().as_secs_f64().max(0.1));
         let mut by_node = BTreeMap::new();
         for (node, round_trips) in guest.into_iter().flat_map(|guest| guest.channels().take_round_trips()) {
             *by_node.entry(node).or_default() += round_trips / elapsed_s;
@@ -103,7 +103,7 @@ impl PartnerLinks {
     }
 
     /// Performs all pending actions of the direct channels and rearms their timer.
-    pub(super) fn drive(&mut self, guest: &mut Guest, home: &HomeLink) {
+    pub(super) fn perform_outputs(&mut self, guest: &mut Guest, home: &HomeLink) {
         let due = guest.poll_channels(Instant::now());
         guest.take_last_listener();
         for output in guest.channels().take_outputs() {
@@ -142,30 +142,10 @@ impl PartnerLinks {
             let (all, last) = (&settings.ports, *settings.ports.end());
             let first = all.clone().nth_back((all.len() / 5).max(UDP_PORTS_MIN) - 1).unwrap_or(*all.start());
             let bound = WardenEndpoint::bind_with(key, settings.ip, first..=last, options);
-            let endpoint = Rc::new(
-                bound
-                    .inspect_err(
-                        |error| tracing::debug!(%error, "cannot bind a UDP port for direct channels"),
-                    )
-                    .ok()?,
-            );
-            let (mut accepting, listener, events) =
-                (JoinSet::new(), Rc::clone(&endpoint), self.events.clone());
-            accepting.spawn_local(async move {
-                while let Some(connection) = listener.accept().await {
-                    let events = events.clone();
-                    spawn_local(async move {
-                        if let Peer::Warden(key) = *connection.peer()
-                            && let Ok((sender, receiver)) = connection.open(Channel::Calls).await
-                        {
-                            drop(events.send(Event::DirectChannel(ChannelEvent::Connected(
-                                key,
-                                Box::new((connection, sender, receiver)),
-                            ))));
-                        }
-                    });
-                }
-            });
+            let log =
+                |error: &EndpointError| tracing::debug!(%error, "cannot bind a UDP port for direct channels");
+            let (endpoint, mut accepting) = (Rc::new(bound.inspect_err(log).ok()?), JoinSet::new());
+            accepting.spawn_local(accept_peers(Rc::clone(&endpoint), self.events.clone()));
             self.endpoint = Some((endpoint, accepting));
         }
         self.endpoint.as_ref().map(|(endpoint, _)| Rc::clone(endpoint))
@@ -188,10 +168,7 @@ impl PartnerLinks {
             if let Ok(connection) = endpoint.connect(addr, key).await
                 && let Some((_, sender, receiver)) = connection.accept().await
             {
-                drop(events.send(Event::DirectChannel(ChannelEvent::Connected(
-                    key,
-                    Box::new((connection, sender, receiver)),
-                ))));
+                report_connected(&events, key, (connection, sender, receiver));
             }
         });
         self.links.insert(key, Link::Connecting { _dialling: dialling });
@@ -228,6 +205,24 @@ impl PartnerLinks {
     }
 }
 
+/// Accepts connections from other guest wardens, and opens the stream for direct channels on each.
+async fn accept_peers(endpoint: Rc<WardenEndpoint>, events: EventSender) {
+    while let Some(connection) = endpoint.accept().await {
+        let events = events.clone();
+        spawn_local(async move {
+            if let Peer::Warden(key) = *connection.peer()
+                && let Ok((sender, receiver)) = connection.open(Channel::Calls).await
+            {
+                report_connected(&events, key, (connection, sender, receiver));
+            }
+        });
+    }
+}
+
+fn report_connected(events: &EventSender, key: KeyHash, connection: PeerConnection) {
+    drop(events.send(Event::DirectChannel(ChannelEvent::Connected(key, Box::new(connection)))));
+}
+
 /// Handles the calls that immediately follow one that a direct channel served, so that their writes share one frame.
 pub(super) fn serve_burst(guest: &mut Guest) {
     let began = Instant::now();
@@ -236,25 +231,21 @@ pub(super) fn serve_burst(guest: &mut Guest) {
         guest.poll_channels(now);
         let answered =
             guest.take_last_listener().filter(|_| now - began < BURST_MAX && !guest.channels().is_urgent());
-        let Some(next) = answered.and_then(|listener| next_call(&listener)) else { return };
-        guest.on_notification(next);
+        let has_call =
+            |listener: &Rc<OwnedFd>| poll_input(listener.as_fd(), NEXT_CALL_WAIT_NS) == InputState::Readable;
+        let Some(listener) = answered.filter(has_call) else { return };
+        let Ok(Some(call)) = seccomp::receive(listener.as_fd()) else { return };
+        guest.on_notification(call);
     }
 }
 
-fn next_call(listener: &OwnedFd) -> Option<Notification> {
-    let mut polled = [PollFd::new(listener, PollFlags::IN)];
-    poll(&mut polled, Some(&NEXT_CALL_WITHIN))
-        .ok()
-        .filter(|_| polled[0].revents().contains(PollFlags::IN))?;
-    seccomp::receive(listener.as_fd()).ok()?
-}
+/// How long to wait for a program's next system call after a direct channel has served one.
+const NEXT_CALL_WAIT_NS: i64 = 10_000;
 
-const NEXT_CALL_WITHIN: Timespec = Timespec { tv_sec: 0, tv_nsec: 10_000 };
-
-/// Maximum duration of a burst, during which no other event is handled.
+/// How long consecutive calls on direct channels may be served without handling any other event.
 const BURST_MAX: Duration = Duration::from_micros(400);
 
-/// Idle timeout of a connection. Its channels fall back long before it expires.
+/// Idle timeout of a connection to another guest warden. Its direct channels fall back long before it expires.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Minimum number of UDP ports that direct channels may use, however small the range.

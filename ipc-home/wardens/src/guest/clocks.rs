@@ -9,31 +9,31 @@
 //! instruction on one node and its first on the next, so the program's clocks do not step backwards unless every
 //! exchange took much longer than the migration's own messages.
 
-use std::io;
 use std::time::Duration;
 
-use machine::sys::clock;
 use migration::arrive::init::ClockOffsets;
 
 use crate::clocks::Clocks;
 
-/// The clock offset estimate from the exchanges so far.
+/// Estimates the offset of home's clocks from this node's, by querying them several times.
 #[derive(Debug, Default)]
-pub(super) struct Estimate {
+pub(super) struct OffsetEstimate {
     pending_query: Option<(u64, Clocks)>,
     queries: u64,
-    best: Option<Exchange>,
+    fastest: Option<Exchange>,
     /// Total duration of all exchanges.
-    spent_ns: i64,
+    total_ns: i64,
 }
 
+/// The result of one query for home's clocks and its reply.
 #[derive(Clone, Copy, Debug)]
 struct Exchange {
     round_trip_ns: i64,
+    /// How far home's clocks are ahead of this node's.
     ahead: ClockOffsets,
 }
 
-impl Estimate {
+impl OffsetEstimate {
     /// Records that a query is sent at `now`, and returns its ID.
     pub(super) fn start_query(&mut self, now: Clocks) -> u64 {
         self.queries += 1;
@@ -47,21 +47,21 @@ impl Estimate {
             return false;
         };
         let round_trip_ns = now.monotonic_ns - sent_at.monotonic_ns;
-        if self.best.is_none_or(|best| round_trip_ns < best.round_trip_ns) {
+        if self.fastest.is_none_or(|fastest| round_trip_ns < fastest.round_trip_ns) {
             let middle = |sent_at: i64, now: i64| sent_at + (now - sent_at) / 2;
             let ahead = ClockOffsets {
                 monotonic_ns: home.monotonic_ns - middle(sent_at.monotonic_ns, now.monotonic_ns),
                 boottime_ns: home.boottime_ns - middle(sent_at.boottime_ns, now.boottime_ns),
             };
-            self.best = Some(Exchange { round_trip_ns, ahead });
+            self.fastest = Some(Exchange { round_trip_ns, ahead });
         }
-        self.spent_ns += round_trip_ns;
-        self.queries < EXCHANGES_MIN || self.queries < EXCHANGES_MAX && self.spent_ns < SPENT_NS_MAX
+        self.total_ns += round_trip_ns;
+        self.queries < EXCHANGES_MIN || self.queries < EXCHANGES_MAX && self.total_ns < TOTAL_NS_MAX
     }
 
     /// Converts a reading of this node's clocks into the family's clocks.
     pub(super) fn family_clocks(&self, now: Clocks) -> Option<Clocks> {
-        let ahead = self.best?.ahead;
+        let ahead = self.fastest?.ahead;
         Some(Clocks {
             monotonic_ns: now.monotonic_ns.saturating_add(ahead.monotonic_ns),
             boottime_ns: now.boottime_ns.saturating_add(ahead.boottime_ns),
@@ -70,8 +70,8 @@ impl Estimate {
 
     /// Returns the offsets for a new time namespace, relative to the machine's clocks. They include this process's own
     /// namespace offsets.
-    pub(super) fn offsets(&self) -> Option<ClockOffsets> {
-        let Exchange { ahead, round_trip_ns } = self.best?;
+    pub(super) fn time_namespace_offsets(&self) -> Option<ClockOffsets> {
+        let Exchange { ahead, round_trip_ns } = self.fastest?;
         let round_trip = Duration::from_nanos(u64::try_from(round_trip_ns).unwrap_or(0));
         tracing::debug!(
             ?ahead,
@@ -86,11 +86,6 @@ impl Estimate {
     }
 }
 
-/// Reads this node's clocks.
-pub(super) fn local_clocks() -> io::Result<Clocks> {
-    Ok(Clocks { monotonic_ns: clock::monotonic_ns()?, boottime_ns: clock::boottime_ns()? })
-}
-
 /// Returns the offset of this process's time namespace for the named clock, in nanoseconds.
 fn namespace_offset_ns(clock: &str) -> i64 {
     let text = std::fs::read_to_string("/proc/self/timens_offsets").unwrap_or_default();
@@ -103,13 +98,13 @@ fn namespace_offset_ns(clock: &str) -> i64 {
     shift.unwrap_or(0)
 }
 
-/// Minimum number of exchanges, so that at least one is likely to be undelayed.
+/// Minimum number of queries for home's clocks, so that at least one is likely to be undelayed.
 const EXCHANGES_MIN: u64 = 4;
 
 const EXCHANGES_MAX: u64 = 16;
 
-/// Time budget for the exchanges, so that they do not dominate a migration over a high-latency link.
-const SPENT_NS_MAX: i64 = 20_000_000;
+/// Time budget for the clock queries, so that they do not dominate a migration over a high-latency link.
+const TOTAL_NS_MAX: i64 = 20_000_000;
 
 #[cfg(test)]
 mod tests {
@@ -119,7 +114,7 @@ mod tests {
     const AHEAD_NS: i64 = 3_600_000_000_000;
 
     /// Simulates one exchange with the given one-way delays.
-    fn exchange(estimate: &mut Estimate, now_ns: &mut i64, there_ns: i64, back_ns: i64) -> bool {
+    fn exchange(estimate: &mut OffsetEstimate, now_ns: &mut i64, there_ns: i64, back_ns: i64) -> bool {
         let clocks = |ns: i64| Clocks { monotonic_ns: ns, boottime_ns: ns + 1_000 };
         let query_id = estimate.start_query(clocks(*now_ns));
         let home = clocks(*now_ns + there_ns + AHEAD_NS);
@@ -127,15 +122,15 @@ mod tests {
         estimate.on_reply(query_id, home, clocks(*now_ns))
     }
 
-    fn ahead_ns(estimate: &Estimate) -> i64 {
-        let ahead = estimate.best.expect("at least one exchange must have completed").ahead;
+    fn ahead_ns(estimate: &OffsetEstimate) -> i64 {
+        let ahead = estimate.fastest.expect("at least one exchange must have completed").ahead;
         assert_eq!(ahead.monotonic_ns, ahead.boottime_ns);
         ahead.monotonic_ns
     }
 
     #[test]
     fn fastest_exchange_is_used() {
-        let (mut estimate, mut now_ns) = (Estimate::default(), 7_000);
+        let (mut estimate, mut now_ns) = (OffsetEstimate::default(), 7_000);
         // The first query and the third reply are each delayed by 15 ms.
         for (there_ns, back_ns) in [(15_000_000, 100_000), (120_000, 80_000), (100_000, 15_000_000)] {
             assert!(exchange(&mut estimate, &mut now_ns, there_ns, back_ns));
@@ -146,7 +141,7 @@ mod tests {
     #[test]
     fn the_error_is_half_of_the_shortest_round_trip_at_most() {
         for (there_ns, back_ns) in [(0, 200_000), (200_000, 0), (90_000, 110_000)] {
-            let (mut estimate, mut now_ns) = (Estimate::default(), 0);
+            let (mut estimate, mut now_ns) = (OffsetEstimate::default(), 0);
             while exchange(&mut estimate, &mut now_ns, there_ns, back_ns) {}
             assert!((ahead_ns(&estimate) - AHEAD_NS).abs() <= 100_000);
         }
@@ -155,7 +150,7 @@ mod tests {
     #[test]
     fn fewer_exchanges_are_made_on_a_slow_link() {
         let exchanges = |one_way_ns| {
-            let (mut estimate, mut now_ns) = (Estimate::default(), 0);
+            let (mut estimate, mut now_ns) = (OffsetEstimate::default(), 0);
             while exchange(&mut estimate, &mut now_ns, one_way_ns, one_way_ns) {}
             estimate.queries
         };
@@ -166,10 +161,10 @@ mod tests {
     #[test]
     fn reply_to_another_query_is_ignored() {
         let clocks = Clocks { monotonic_ns: 5, boottime_ns: 5 };
-        let mut estimate = Estimate::default();
+        let mut estimate = OffsetEstimate::default();
         let query_id = estimate.start_query(clocks);
         assert!(!estimate.on_reply(query_id + 1, clocks, clocks));
-        assert!(estimate.best.is_none());
+        assert!(estimate.fastest.is_none());
         assert!(estimate.on_reply(query_id, clocks, clocks));
     }
 }

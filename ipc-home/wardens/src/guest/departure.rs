@@ -1,7 +1,6 @@
 //! Freezes the family at a guest and sends it to its next location: the handoff steps `Copy`, `Stop` and `Take`.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Instant;
 
 use handoff::{Digest, HandoffRequest};
@@ -10,10 +9,9 @@ use migration::travel::image::{FamilyImage, Layout};
 use migration::travel::layout;
 use transport::{Epoch, KeyHash};
 
+use super::Event;
 use super::error::StepError;
-use super::family::{Family, Stage};
-use super::progress::with_progress_reports;
-use super::{Event, EventSender};
+use super::family::{Family, FamilyStage};
 use crate::bulk::{FinalPass, TransferError, TransferStats, await_reply};
 use crate::freezing::{self, FreezeStep, ThreadsState};
 use crate::messages::ToHome;
@@ -24,97 +22,55 @@ use crate::parts;
 pub(super) enum PendingStep {
     /// Stop every thread.
     Stop { epoch: Epoch, to_home: bool },
-    /// Send the remaining state to the destination.
+    /// Capture the stopped family, and send its remaining state to the destination.
     Take { epoch: Epoch, transfer: u64 },
 }
 
+/// The state of the family's migration away from this guest.
+#[derive(Default)]
 pub(super) struct Departure {
-    events: EventSender,
-    pending_step: Option<PendingStep>,
-    /// When the pending step was requested, or when its freeze began.
-    pending_since: Instant,
+    /// The step that waits for the family, and when it was requested or when its freeze began.
+    pending: Option<(PendingStep, Instant)>,
     /// The epoch, transfer ID and image of the frozen family while its memory is being sent.
     captured: Option<(Epoch, u64, FamilyImage)>,
     /// The ID and statistics of the last pre-copy, for the reply `Copied`.
     pub(super) copied: (u64, TransferStats),
-    /// The reply `Taken`, kept because home may ask for it again.
+    /// The frames of the reply `Taken`, which carries the captured family. They are kept because home may ask
+    /// for the reply again.
     pub(super) taken_frames: Vec<ToHome>,
 }
 
 impl Departure {
-    pub(super) fn new(events: EventSender) -> Departure {
-        let (copied, taken_frames) = Default::default();
-        Departure {
-            events,
-            pending_step: None,
-            pending_since: Instant::now(),
-            captured: None,
-            copied,
-            taken_frames,
-        }
-    }
-
-    /// Connects to the destination and, with `rounds`, sends memory while the family runs. Raises [`Event::Copied`].
-    pub(super) fn copy(
-        &self,
-        family: &Family,
-        epoch: Epoch,
-        (pages, key): (SocketAddr, KeyHash),
-        transfer: u64,
-        rounds: bool,
-    ) {
-        let dialled = family.bulk.dial(pages, key);
-        let copied = rounds.then(|| {
-            let (mut sources, processes) = (family.memory_sources(), family.guest.processes());
-            // Two trackers on the same address space would clear each other's dirty bits.
-            sources.retain(|source| {
-                processes.get(&source.pid).is_some_and(|process| !process.shares_parent_memory)
-            });
-            family.bulk.copy(transfer, sources)
-        });
-        let events = self.events.clone();
-        tokio::task::spawn_local(async move {
-            let sent = async {
-                await_reply(dialled).await?;
-                match copied {
-                    Some(copied) => await_reply(copied).await,
-                    None => Ok(TransferStats::default()),
-                }
-            };
-            drop(events.send(Event::Copied(HandoffRequest::Copy(epoch), transfer, sent.await)));
-        });
-    }
-
-    pub(super) fn queue(&mut self, step: PendingStep) {
-        self.pending_step = Some(step);
-        self.pending_since = Instant::now();
+    pub(super) fn set_pending_step(&mut self, step: PendingStep) {
+        self.pending = Some((step, Instant::now()));
     }
 
     pub(super) fn pending_step(&self) -> Option<PendingStep> {
-        self.pending_step
+        self.pending.map(|(step, _)| step)
     }
 
     /// Advances the pending step if the family is ready. Returns the request and its result if it has ended.
-    pub(super) fn advance(
+    pub(super) fn advance_pending_step(
         &mut self,
-        stage: &mut Stage,
+        stage: &mut FamilyStage,
         has_mapping_requests: bool,
     ) -> Option<(HandoffRequest, Result<(), StepError>)> {
-        match self.pending_step? {
+        let (step, since) = self.pending.as_mut()?;
+        match *step {
             PendingStep::Stop { epoch, to_home } => {
                 let stopped =
-                    stage.active().and_then(|family| self.try_stop(family, to_home, has_mapping_requests));
+                    stage.active().and_then(|family| family.try_freeze(to_home, has_mapping_requests, since));
                 match stopped {
                     Ok(false) => return None,
-                    Ok(true) => self.pending_step = None,
+                    Ok(true) => self.pending = None,
                     Err(_) => self.cancel(stage),
                 }
                 Some((HandoffRequest::Stop(epoch), stopped.map(drop)))
             }
             PendingStep::Take { epoch, transfer } => {
-                let taken = stage.active().and_then(|family| self.try_take(family, epoch, transfer));
+                let taken = stage.active().and_then(|family| self.try_capture(family, epoch, transfer));
                 if !matches!(taken, Ok(false)) {
-                    self.pending_step = None;
+                    self.pending = None;
                 }
                 // After a success the memory is being sent, and the step ends with that.
                 taken.err().map(|error| (HandoffRequest::Take(epoch), Err(error)))
@@ -122,53 +78,14 @@ impl Departure {
         }
     }
 
-    /// Freezes the family as soon as it can be frozen. Returns whether every thread has stopped.
-    fn try_stop(
-        &mut self,
-        family: &mut Family,
-        to_home: bool,
-        has_mapping_requests: bool,
-    ) -> Result<bool, StepError> {
-        let guest = &family.guest;
-        if guest.is_dropping_pages() {
-            return Ok(false);
-        }
-        let threads_state = ThreadsState {
-            is_frozen: guest.is_frozen(),
-            is_freezing: guest.is_freezing(),
-            is_busy: guest.is_busy(),
-            // During an `execve` the process has neither its old body nor its new one.
-            is_between_programs: !family.stubs.is_empty() || has_mapping_requests,
-            transfers: guest.split_calls(),
-        };
-        let mut waited = self.pending_since.elapsed();
-        if threads_state.is_freezing {
-            waited = waited.saturating_sub(freezing::extra_time(guest.processes().len(), guest.threads()));
-        }
-        match freezing::next_stop_step(threads_state, to_home, waited) {
-            FreezeStep::Wait => Ok(false),
-            FreezeStep::Done => family.check_mappings().map(|()| true),
-            FreezeStep::TimedOut => Err(StepError::FreezeTimeout),
-            FreezeStep::Freeze => {
-                self.pending_since = Instant::now();
-                family.guest.freeze(to_home)?;
-                Ok(false)
-            }
-        }
-    }
-
     /// Captures the family once its open calls allow that. Returns whether it did.
-    fn try_take(&mut self, family: &mut Family, epoch: Epoch, transfer: u64) -> Result<bool, StepError> {
+    fn try_capture(&mut self, family: &mut Family, epoch: Epoch, transfer: u64) -> Result<bool, StepError> {
         let (guest, to_home) = (&mut family.guest, family.is_leaving_for_home);
         if !guest.is_frozen() {
             return Err(StepError::NotFrozen);
         }
-        let next = freezing::next_take_step(
-            guest.has_exiting_process(),
-            to_home,
-            to_home && guest.resolve_open_calls(),
-        );
-        if !matches!(next, FreezeStep::Done) {
+        let has_exiting_process = guest.has_exiting_process();
+        if !freezing::can_capture(has_exiting_process, to_home, to_home && guest.resolve_open_calls()) {
             tracing::debug!(calls = ?guest.calls_in_flight(), "waiting for the home node to complete pending calls");
             return Ok(false);
         }
@@ -195,12 +112,8 @@ impl Departure {
         for (pid, layout) in layouts {
             image.processes.push(family.capture_body(pid, layout)?);
         }
-        let (progress, events) = (Arc::clone(&family.progress), self.events.clone());
         self.captured = Some((epoch, transfer, image));
-        tokio::task::spawn_local(async move {
-            let sent = with_progress_reports(await_reply(final_pass), progress, &events).await;
-            drop(events.send(Event::FinalPassSent(transfer, sent)));
-        });
+        family.watch_transfer(final_pass, move |sent| Event::FinalPassSent(transfer, sent));
         Ok(())
     }
 
@@ -221,13 +134,81 @@ impl Departure {
     }
 
     /// Cancels any outgoing migration and resumes the family here.
-    pub(super) fn cancel(&mut self, stage: &mut Stage) {
-        self.pending_step = None;
+    pub(super) fn cancel(&mut self, stage: &mut FamilyStage) {
+        self.pending = None;
         self.captured = None;
         self.taken_frames = Vec::new();
         if let Ok(family) = stage.active() {
             family.bulk.stop();
             family.guest.thaw();
+        }
+    }
+}
+
+impl Family {
+    /// Connects to the destination and, with `rounds`, sends memory while the family runs. Raises [`Event::Copied`].
+    pub(super) fn start_precopy(
+        &self,
+        epoch: Epoch,
+        (pages, key): (SocketAddr, KeyHash),
+        transfer: u64,
+        rounds: bool,
+    ) {
+        let dialled = self.bulk.dial(pages, key);
+        let copied = rounds.then(|| {
+            let (mut sources, processes) = (self.memory_sources(), self.guest.processes());
+            // Two trackers on the same address space would clear each other's dirty bits.
+            sources.retain(|source| {
+                processes.get(&source.pid).is_some_and(|process| !process.shares_parent_memory)
+            });
+            self.bulk.copy(transfer, sources)
+        });
+        let events = self.events.clone();
+        tokio::task::spawn_local(async move {
+            let sent = async {
+                await_reply(dialled).await?;
+                match copied {
+                    Some(copied) => await_reply(copied).await,
+                    None => Ok(TransferStats::default()),
+                }
+            };
+            drop(events.send(Event::Copied(HandoffRequest::Copy(epoch), transfer, sent.await)));
+        });
+    }
+
+    /// Freezes the family as soon as it can be frozen. Returns whether every thread has stopped. `since` is when the
+    /// wait began, and is reset when the threads are told to stop.
+    fn try_freeze(
+        &mut self,
+        to_home: bool,
+        has_mapping_requests: bool,
+        since: &mut Instant,
+    ) -> Result<bool, StepError> {
+        let guest = &self.guest;
+        if guest.is_dropping_pages() {
+            return Ok(false);
+        }
+        let threads_state = ThreadsState {
+            is_frozen: guest.is_frozen(),
+            is_freezing: guest.is_freezing(),
+            is_busy: guest.is_busy(),
+            // During an `execve` the process has neither its old body nor its new one.
+            is_between_programs: !self.stubs.is_empty() || has_mapping_requests,
+            split_calls: guest.split_calls(),
+        };
+        let mut waited = since.elapsed();
+        if threads_state.is_freezing {
+            waited = waited.saturating_sub(freezing::extra_time(guest.processes().len(), guest.threads()));
+        }
+        match freezing::next_stop_step(threads_state, to_home, waited) {
+            FreezeStep::Wait => Ok(false),
+            FreezeStep::Done => self.check_mappings().map(|()| true),
+            FreezeStep::TimedOut => Err(StepError::FreezeTimeout),
+            FreezeStep::Freeze => {
+                *since = Instant::now();
+                self.guest.freeze(to_home)?;
+                Ok(false)
+            }
         }
     }
 }

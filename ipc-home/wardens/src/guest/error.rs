@@ -26,7 +26,7 @@ pub(crate) enum GuestError {
     WatchChildren(Errno),
     #[error(transparent)]
     Io(#[from] io::Error),
-    #[error("standard {stream} is not a pipe")]
+    #[error("the guest warden's standard {stream} is not a pipe to its agent")]
     NotAPipe { stream: &'static str, source: io::Error },
     #[error(transparent)]
     AgentPipe(#[from] FrameError),
@@ -52,7 +52,7 @@ pub(crate) enum GuestError {
     HomeRestarted,
 }
 
-/// Why a handoff step, or the start of a new program, failed. Home receives it as text.
+/// Why a migration step, or the start of a new program, failed. Home receives it as text.
 #[derive(Debug, Error)]
 pub(super) enum StepError {
     #[error("no process family is running on this guest")]

@@ -18,13 +18,14 @@ use migration::travel::layout;
 use migration::travel::pages::DirtyCriterion;
 use migration::vdso;
 
-use super::clocks;
+use super::EventSender;
+use super::clocks::OffsetEstimate;
 use super::error::StepError;
 use crate::bulk::{Bulk, Progress, Source, Target};
 use crate::memory::LayoutPlan;
 
 /// The lifecycle stage of the family at this guest.
-pub(super) enum Stage {
+pub(super) enum FamilyStage {
     Empty,
     /// Memory is arriving in stub processes.
     Building(Family),
@@ -32,17 +33,17 @@ pub(super) enum Stage {
     Active(Family),
 }
 
-impl Stage {
+impl FamilyStage {
     pub(super) fn family(&mut self) -> Option<&mut Family> {
         match self {
-            Stage::Building(family) | Stage::Active(family) => Some(family),
-            Stage::Empty => None,
+            FamilyStage::Building(family) | FamilyStage::Active(family) => Some(family),
+            FamilyStage::Empty => None,
         }
     }
 
     pub(super) fn active(&mut self) -> Result<&mut Family, StepError> {
         match self {
-            Stage::Active(family) => Ok(family),
+            FamilyStage::Active(family) => Ok(family),
             _ => Err(StepError::NoFamily),
         }
     }
@@ -54,7 +55,7 @@ impl Stage {
 
     /// Turns the stub processes into frozen bodies. A failure drops the family.
     pub(super) fn activate(&mut self, image: &FamilyImage) -> Result<(), StepError> {
-        let Stage::Building(mut family) = std::mem::replace(self, Stage::Empty) else {
+        let FamilyStage::Building(mut family) = std::mem::replace(self, FamilyStage::Empty) else {
             return Err(StepError::NotPrepared);
         };
         for process in &image.processes {
@@ -63,18 +64,20 @@ impl Stage {
         // Discard the stubs of processes that exited after their memory transfer began.
         family.stubs.drain().for_each(|(_, stub)| stub.kill());
         family.free_unmapped_copies(image)?;
-        *self = Stage::Active(family);
+        *self = FamilyStage::Active(family);
         Ok(())
     }
 }
 
+/// Everything that exists on this guest for one family.
 pub(super) struct Family {
+    pub(super) events: EventSender,
     pub(super) init: FamilyInit,
     pub(super) bulk: Bulk,
     /// Counts the memory that `bulk` sends and receives.
     pub(super) progress: Arc<Progress>,
     /// Offset of the family's clocks from this node's.
-    pub(super) clocks: clocks::Estimate,
+    pub(super) clocks: OffsetEstimate,
     pub(super) reserved_region: ReservedRegion,
     /// Home's vDSO, which the family's programs expect, if it is usable.
     pub(super) home_vdso: Option<vdso::Image>,
@@ -119,12 +122,12 @@ impl Family {
     fn complete_body(&mut self, image: &ProcessImage) -> Result<(), StepError> {
         let stub = self.stubs.remove(&image.pid).ok_or(StepError::NoMemory)?;
         self.guest.set_limits(image.pid, stub.outer_pid, image.restrictions.limits);
-        let body = Body::complete(stub, image, &filter_of(image), &self.init, &self.waiter)?;
+        let body = Body::complete(stub, image, &seccomp_filter_of(image), &self.init, &self.waiter)?;
         self.guest.adopt(body, image);
         Ok(())
     }
 
-    /// Describes every process for the pages thread.
+    /// Returns what is needed to read and send the memory of each process.
     pub(super) fn memory_sources(&self) -> Vec<Source> {
         let sources = self.guest.processes().iter().map(|(pid, process)| Source {
             pid: *pid,
@@ -154,6 +157,7 @@ impl Family {
         Ok(())
     }
 
+    /// Captures the registers and the other state of one frozen process.
     pub(super) fn capture_body(&mut self, pid: HomePid, layout: Layout) -> Result<ProcessImage, StepError> {
         let mut frozen = self.guest.take_threads(pid).ok_or(StepError::NoThreads)?;
         let access = Injection::Trap {
@@ -169,7 +173,7 @@ impl Family {
     }
 }
 
-fn filter_of(image: &ProcessImage) -> Vec<FilterInstruction> {
+fn seccomp_filter_of(image: &ProcessImage) -> Vec<FilterInstruction> {
     ReadOnly::of(image)
         .filter()
         .into_iter()

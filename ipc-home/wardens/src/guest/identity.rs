@@ -12,7 +12,7 @@ use crate::control::{CpuTime, Offer, ProcessStatus, WardenRole, WardenStatus};
 use crate::files::write_atomically;
 use crate::settings::Settings;
 
-/// The data that is fixed for the life of the warden.
+/// The guest warden's settings, key and family, which are fixed for its whole life.
 pub(super) struct Identity {
     pub(super) settings: Settings,
     /// Home's offer, which names the family and its home warden.

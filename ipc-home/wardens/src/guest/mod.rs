@@ -6,7 +6,7 @@
 //!
 //! Each turn of the event loop calls them in this order:
 //!
-//! 1. [`Reports`] sends the counts of refused calls, if they are due.
+//! 1. [`ReportedCounts`] sends the counts of refused calls, if they are due.
 //! 2. One [`Event`] goes to the part that it concerns. The warden exits here if it must.
 //! 3. [`Arrivals`] serves the mapping requests that can be served now.
 //! 4. [`PartnerLinks`] and then [`CallStreams`] carry out what the bodies have asked for.
@@ -53,11 +53,11 @@ use self::call_streams::CallStreams;
 use self::channels::{ChannelEvent, PartnerLinks};
 use self::departure::Departure;
 use self::error::{GuestError, StepError};
-use self::family::Stage;
+use self::family::FamilyStage;
 use self::home_link::HomeLink;
 use self::identity::Identity;
 use self::preparation::Preparation;
-use self::reports::Reports;
+use self::reports::ReportedCounts;
 use crate::backlog::BacklogCharge;
 use crate::bulk::{FinalPass, MappingRequest, TransferError, TransferStats};
 use crate::control::{FromWarden, ToWarden};
@@ -68,6 +68,7 @@ use crate::messages::{ToGuest, ToHome};
 use crate::readiness::{Readiness, watch};
 use crate::streams::Frame;
 
+/// An input to the guest warden's event loop.
 enum Event {
     /// A traced process may have a new wait status.
     ChildSignal,
@@ -85,7 +86,7 @@ enum Event {
     FinalPassSent(u64, Result<FinalPass, TransferError>),
     /// A step that home is waiting for has transferred more memory.
     Progress,
-    /// Incoming memory needs these mappings first.
+    /// Incoming pages cannot be written until these mappings have been set up.
     MappingRequest(MappingRequest),
     /// All memory of a family or of a new program has arrived, or its transfer has failed.
     MemoryReceived(Arrival, Result<Transfer, TransferError>),
@@ -97,21 +98,22 @@ enum Event {
 
 type EventSender = mpsc::UnboundedSender<Event>;
 
-/// The fields are dropped in this order: the family must be gone before `preparation` releases its cgroups.
+/// Supervises the bodies of one family on this node. The fields are dropped in this order: the family must be
+/// gone before `preparation` releases its cgroups.
 struct GuestWarden {
     identity: Rc<Identity>,
     waiter: Rc<Waiter>,
     home: HomeLink,
     call_streams: CallStreams,
-    stage: Stage,
+    stage: FamilyStage,
     preparation: Preparation,
     partner_links: PartnerLinks,
     departure: Departure,
     arrivals: Arrivals,
-    reports: Reports,
+    reports: ReportedCounts,
     /// The state machine that decides what happens to the family here.
     decisions: decide::Guest,
-    /// Why the current step failed, until the state machine has the failure sent to home.
+    /// The error of the migration step that has just failed, kept for the `Failed` reply to home.
     step_error: Option<StepError>,
     /// Set when the warden must exit.
     exit_reason: Option<ExitReason>,
@@ -134,11 +136,9 @@ impl GuestWarden {
             let must_poll = self.departure.pending_step().is_some()
                 || self.decisions.is_pause_due()
                 || self.stage.guest().is_some_and(|guest| guest.is_dropping_pages());
-            let wait_max = match must_poll {
-                true => Some(POLL_INTERVAL),
-                false => {
-                    self.stage.guest().and_then(|guest| self.reports.send_refused_calls(guest, &self.home))
-                }
+            let wait_max = match self.stage.guest() {
+                _ if must_poll => Some(POLL_INTERVAL),
+                guest => guest.and_then(|guest| self.reports.send_refused_calls(guest, &self.home)),
             };
             let event = match wait_max {
                 _ if self.waiter.has_missed() => Some(Event::ChildSignal),
@@ -148,7 +148,7 @@ impl GuestWarden {
                 }
             };
             let Some(event) = event else { return Ok(()) };
-            self.dispatch(event).await?;
+            self.handle_event(event).await?;
             match self.exit_reason {
                 None => {}
                 Some(ExitReason::Discarded) => return Ok(()),
@@ -168,7 +168,7 @@ impl GuestWarden {
         }
     }
 
-    async fn dispatch(&mut self, event: Event) -> Result<(), GuestError> {
+    async fn handle_event(&mut self, event: Event) -> Result<(), GuestError> {
         match (event, self.stage.guest()) {
             (Event::TrappedCall(notification), Some(guest)) => {
                 guest.on_notification(notification);
@@ -186,7 +186,7 @@ impl GuestWarden {
                 None,
             ) => {}
             (Event::DirectChannel(event), guest) => self.partner_links.on_event(event, guest),
-            (Event::ChildSignal, _) => self.reap(),
+            (Event::ChildSignal, _) => self.poll_wait_statuses(),
             (Event::LinkChecked, _) => {
                 if let Some(link) = &self.home.monitor {
                     self.decide(GuestEvent::Silent(link.silence(), link.lease), None);
@@ -214,18 +214,19 @@ impl GuestWarden {
         Ok(())
     }
 
+    /// Carries out what the bodies have asked for: traffic on direct channels, page handling, and messages to home.
     fn apply_effects(&mut self) {
         let epoch = self.epoch();
         let Some(guest) = self.stage.guest() else { return };
-        self.partner_links.drive(guest, &self.home);
+        self.partner_links.perform_outputs(guest, &self.home);
         guest.drop_clean_pages();
         guest.serve_held_faults();
         while let Some(effect) = guest.next_effect() {
-            self.call_streams.apply(effect, epoch, &self.home);
+            self.call_streams.apply_effect(effect, epoch, &self.home);
         }
     }
 
-    fn reap(&mut self) {
+    fn poll_wait_statuses(&mut self) {
         loop {
             match self.waiter.poll_any() {
                 Ok(Some((host_pid, event))) => {
@@ -259,7 +260,9 @@ impl GuestWarden {
 
     fn advance_departure(&mut self) {
         let has_mapping_requests = !self.arrivals.mapping_requests.is_empty();
-        if let Some((request, result)) = self.departure.advance(&mut self.stage, has_mapping_requests) {
+        if let Some((request, result)) =
+            self.departure.advance_pending_step(&mut self.stage, has_mapping_requests)
+        {
             self.finish_step(request, result.map(|()| None));
         }
     }
@@ -276,11 +279,10 @@ impl GuestWarden {
             ToWarden::NodeAt { .. }
             | ToWarden::Status
             | ToWarden::PeerGone { .. }
-            | ToWarden::NodeGone { .. } => FromWarden::Status(self.identity.status(
-                self.epoch(),
-                self.decisions.is_moving(),
-                self.stage.guest(),
-            )),
+            | ToWarden::NodeGone { .. } => {
+                let (epoch, is_moving) = (self.epoch(), self.decisions.is_moving());
+                FromWarden::Status(self.identity.status(epoch, is_moving, self.stage.guest()))
+            }
             ToWarden::Partners => {
                 FromWarden::Partners(self.partner_links.round_trips_per_s(self.stage.guest()))
             }

@@ -1,6 +1,7 @@
 //! Serves home's `Prepare` request: measures the offset of home's clocks, and then creates an empty family.
 
 use std::collections::HashMap;
+use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use migration::process::tracee::Waiter;
 use migration::vdso;
 use transport::{Epoch, KeyHash};
 
-use super::clocks::{Estimate, local_clocks};
+use super::clocks::OffsetEstimate;
 use super::error::StepError;
 use super::family::Family;
 use super::home_link::HomeLink;
@@ -33,7 +34,7 @@ pub(super) struct PrepareRequest {
     pub(super) lease: Duration,
 }
 
-/// The inputs from which a family is created.
+/// Collects what is needed to create an empty family on this guest, and then creates it.
 pub(super) struct Preparation {
     identity: Rc<Identity>,
     waiter: Rc<Waiter>,
@@ -43,7 +44,7 @@ pub(super) struct Preparation {
     /// The permissions that home grants this family.
     terms: Terms,
     /// The request that is waiting for home's clocks, with the measurements so far.
-    pending: Option<(PrepareRequest, Estimate)>,
+    pending: Option<(PrepareRequest, OffsetEstimate)>,
     /// The cgroups that limit the family's resources on this node.
     pub(super) cgroups: FamilyCgroups,
 }
@@ -63,10 +64,10 @@ impl Preparation {
     pub(super) fn query_clocks(
         &mut self,
         request: PrepareRequest,
-        mut estimate: Estimate,
+        mut estimate: OffsetEstimate,
         home: &HomeLink,
     ) -> Result<(), StepError> {
-        let query_id = estimate.start_query(local_clocks()?);
+        let query_id = estimate.start_query(Clocks::now().map_err(io::Error::from)?);
         self.pending = Some((request, estimate));
         home.send(ToHome::AskClocks(query_id));
         Ok(())
@@ -81,10 +82,10 @@ impl Preparation {
     ) -> Option<(HandoffRequest, Result<Family, StepError>)> {
         let (request, mut estimate) = self.pending.take()?;
         let step = HandoffRequest::Prepare(request.epoch);
-        let result = match local_clocks().map(|now| estimate.on_reply(query_id, home_clocks, now)) {
+        let result = match Clocks::now().map(|now| estimate.on_reply(query_id, home_clocks, now)) {
             Ok(true) => Err(self.query_clocks(request, estimate, home).err()?),
             Ok(false) => self.create_family(&request, estimate, home),
-            Err(error) => Err(error.into()),
+            Err(errno) => Err(StepError::Io(errno.into())),
         };
         Some((step, result))
     }
@@ -92,12 +93,12 @@ impl Preparation {
     fn create_family(
         &mut self,
         request: &PrepareRequest,
-        clocks: Estimate,
+        clocks: OffsetEstimate,
         home: &mut HomeLink,
     ) -> Result<Family, StepError> {
         let PrepareRequest { reserved_region, transfer, pages_from, lease, epoch: _ } = *request;
         let Identity { settings, offer, key } = &*self.identity;
-        let offsets = clocks.offsets().ok_or(StepError::NoClocks)?;
+        let offsets = clocks.time_namespace_offsets().ok_or(StepError::NoClocks)?;
         // Create the namespaces first. That requires a single-threaded process, and the pages thread would be a second
         // thread.
         self.cgroups = FamilyCgroups::for_family(settings.node_id, settings.family_memory, offer.needs.nice);
@@ -118,6 +119,7 @@ impl Preparation {
         let mut guest = Guest::new(reserved_region, Rc::clone(&self.waiter), self.terms, key.hash());
         guest.limit_memory(settings.family_memory.min(cgroups::memory_left_bytes().unwrap_or(u64::MAX)));
         Ok(Family {
+            events: self.events.clone(),
             init,
             bulk,
             progress,

@@ -7,24 +7,31 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::{Event, EventSender};
-use crate::bulk::Progress;
+use super::Event;
+use super::family::Family;
+use crate::bulk::{PendingReply, TransferError, await_reply};
 
-/// Waits for a transfer, and raises [`Event::Progress`] for each interval in which it has advanced.
-pub(super) async fn with_progress_reports<T>(
-    transfer: impl Future<Output = T>,
-    progress: Arc<Progress>,
-    events: &EventSender,
-) -> T {
-    let mut transfer = pin!(transfer);
-    loop {
-        let before = progress.get();
-        match timeout(INTERVAL, &mut transfer).await {
-            Ok(result) => return result,
-            Err(_) if progress.get() != before => drop(events.send(Event::Progress)),
-            Err(_) => {}
-        }
+impl Family {
+    /// Waits in the background for a memory transfer, and raises the event that `to_event` makes of its result. Until
+    /// then it raises [`Event::Progress`] for each interval in which the transfer has advanced.
+    pub(super) fn watch_transfer<T: 'static>(
+        &self,
+        reply: PendingReply<T>,
+        to_event: impl FnOnce(Result<T, TransferError>) -> Event + 'static,
+    ) {
+        let (progress, events) = (Arc::clone(&self.progress), self.events.clone());
+        tokio::task::spawn_local(async move {
+            let mut transfer = pin!(await_reply(reply));
+            loop {
+                let before = progress.get();
+                match timeout(PROGRESS_REPORT_INTERVAL, &mut transfer).await {
+                    Ok(result) => return drop(events.send(to_event(result))),
+                    Err(_) if progress.get() != before => drop(events.send(Event::Progress)),
+                    Err(_) => {}
+                }
+            }
+        });
     }
 }
 
-const INTERVAL: Duration = Duration::from_secs(1);
+const PROGRESS_REPORT_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! Reports refused calls and OOM kills to home.
+//! ReportedCounts refused calls and OOM kills to home.
 
 use std::time::{Duration, Instant};
 
@@ -8,16 +8,16 @@ use migration::arrive::cgroups::FamilyCgroups;
 use super::home_link::HomeLink;
 use crate::messages::ToHome;
 
-/// The values that have been reported so far.
+/// The counts of refused system calls and OOM kills that have been reported to home so far.
 #[derive(Default)]
-pub(super) struct Reports {
+pub(super) struct ReportedCounts {
     refused_calls: u64,
     refused_calls_sent_at: Option<Instant>,
     oom_kills: u64,
 }
 
-impl Reports {
-    /// Reports refused calls, rate-limited. Returns the time until the next report if one is pending.
+impl ReportedCounts {
+    /// ReportedCounts refused calls, rate-limited. Returns the time until the next report if one is pending.
     pub(super) fn send_refused_calls(&mut self, guest: &Guest, home: &HomeLink) -> Option<Duration> {
         let total = guest.refused().values().sum();
         if total == self.refused_calls {
@@ -33,7 +33,7 @@ impl Reports {
         None
     }
 
-    /// Reports new OOM kills, so that home learns the cause before it learns of the exit.
+    /// ReportedCounts new OOM kills, so that home learns the cause before it learns of the exit.
     pub(super) fn send_oom_kills(&mut self, cgroups: &FamilyCgroups, home: &HomeLink) {
         let kills = cgroups.oom_kills();
         if kills > self.oom_kills {

@@ -8,12 +8,14 @@ use migration::travel::digest::Transfer;
 use migration::travel::image::FamilyImage;
 
 use super::arrival::{Arrival, digest_of};
+use super::clocks::OffsetEstimate;
 use super::departure::PendingStep;
 use super::error::StepError;
-use super::family::Stage;
+use super::family::FamilyStage;
 use super::preparation::PrepareRequest;
-use super::{GuestWarden, clocks};
+use super::{Event, GuestWarden};
 use crate::bulk::TransferError;
+use crate::clocks::Clocks;
 use crate::describe;
 use crate::endpoints::reachable_address;
 use crate::failpoints;
@@ -47,19 +49,13 @@ impl GuestWarden {
                 }
             }
             ToGuest::Clocks { query_id, clocks } => {
-                if let Some((request, family)) =
-                    self.preparation.on_clocks_reply(query_id, clocks, &mut self.home)
-                {
-                    let result = family.map(|family| self.stage = Stage::Building(family));
-                    self.finish_step(request, result.map(|()| None));
-                }
+                let prepared = self.preparation.on_clocks_reply(query_id, clocks, &mut self.home);
+                let Some((request, family)) = prepared else { return };
+                let result = family.map(|family| self.stage = FamilyStage::Building(family));
+                self.finish_step(request, result.map(|()| None));
             }
             ToGuest::NewProgram { image, transfer, digest } => {
-                self.arrivals.await_memory(
-                    &mut self.stage,
-                    Arrival::Program { image, transfer, digest },
-                    transfer,
-                );
+                self.await_memory(Arrival::Program { image, transfer, digest }, transfer);
             }
             ToGuest::KillBody { pid, transfer } => self.arrivals.kill_body(&mut self.stage, pid, transfer),
             // Home may send this even though it receives nothing from here, so only its acknowledgements prove that the
@@ -102,17 +98,13 @@ impl GuestWarden {
         match message {
             ToGuest::Prepare { epoch, reserved_region, transfer, pages_from, lease } => {
                 let request = PrepareRequest { epoch, reserved_region, transfer, pages_from, lease };
-                self.preparation.query_clocks(request, clocks::Estimate::default(), &self.home)?;
+                self.preparation.query_clocks(request, OffsetEstimate::default(), &self.home)?;
             }
             ToGuest::Accept { epoch, digest, family: mut image, restrictions, transfer } => {
                 for (process, restrictions) in image.processes.iter_mut().zip(restrictions) {
                     process.restrictions = restrictions;
                 }
-                self.arrivals.await_memory(
-                    &mut self.stage,
-                    Arrival::Family { image, epoch, digest },
-                    transfer,
-                );
+                self.await_memory(Arrival::Family { image, epoch, digest }, transfer);
             }
             ToGuest::Start { .. } => {
                 priority::reset();
@@ -123,13 +115,15 @@ impl GuestWarden {
             ToGuest::Copy { epoch, pages, key, transfer, rounds } => {
                 let family = self.stage.active()?;
                 family.is_leaving_for_home = key == self.identity.offer.home_key;
-                self.departure.copy(family, epoch, (pages, key), transfer, rounds);
+                family.start_precopy(epoch, (pages, key), transfer, rounds);
             }
             ToGuest::Stop { epoch, to_home } => {
                 priority::raise();
-                self.departure.queue(PendingStep::Stop { epoch, to_home });
+                self.departure.set_pending_step(PendingStep::Stop { epoch, to_home });
             }
-            ToGuest::Take { epoch, transfer } => self.departure.queue(PendingStep::Take { epoch, transfer }),
+            ToGuest::Take { epoch, transfer } => {
+                self.departure.set_pending_step(PendingStep::Take { epoch, transfer })
+            }
             ToGuest::Resume { .. } => {
                 priority::reset();
                 if let Some(step) = self.departure.pending_step() {
@@ -148,6 +142,13 @@ impl GuestWarden {
         Ok(())
     }
 
+    /// Raises [`Event::MemoryReceived`] once all memory of a transfer has arrived.
+    fn await_memory(&mut self, arrival: Arrival, transfer: u64) {
+        let Some(family) = self.stage.family() else { return };
+        let received = family.bulk.wait_complete(transfer);
+        family.watch_transfer(received, |memory| Event::MemoryReceived(arrival, memory));
+    }
+
     /// Builds the bodies of a family or of a new program, unless their digest differs from the source's.
     pub(super) async fn on_memory_received(
         &mut self,
@@ -157,7 +158,7 @@ impl GuestWarden {
         match arrival {
             Arrival::Family { image, epoch, digest: expected } => {
                 let result = match digest_of(memory, &image) {
-                    Ok(digest) if digest == expected => self.activate(&image).await.map(|()| digest),
+                    Ok(digest) if digest == expected => self.activate_family(&image).await.map(|()| digest),
                     // The state machine rejects a digest that does not match.
                     other => other,
                 };
@@ -176,14 +177,15 @@ impl GuestWarden {
         }
     }
 
-    async fn activate(&mut self, image: &FamilyImage) -> Result<(), StepError> {
+    /// Turns the stub processes into frozen bodies, and opens their streams to home.
+    async fn activate_family(&mut self, image: &FamilyImage) -> Result<(), StepError> {
         self.stage.activate(image)?;
         self.call_streams.open_fetch_stream().await?;
         self.apply_effects();
         Ok(())
     }
 
-    /// Reports the result of a step to the state machine, with the step's digest if it has one.
+    /// ReportedCounts the result of a step to the state machine, with the step's digest if it has one.
     pub(super) fn finish_step(&mut self, request: HandoffRequest, result: Result<Option<Digest>, StepError>) {
         match result {
             Ok(digest) => self.decide(GuestEvent::Completed(request, digest), None),
@@ -201,20 +203,16 @@ impl GuestWarden {
         let message = match reply {
             HandoffReply::Prepared(epoch) => {
                 let Some(family) = self.stage.family() else { return };
-                ToHome::Prepared {
-                    epoch,
-                    pages: reachable_address(&self.home.connection, family.bulk.addr()),
-                }
+                let pages = reachable_address(&self.home.connection, family.bulk.addr());
+                ToHome::Prepared { epoch, pages }
             }
             HandoffReply::Copied(epoch) => {
                 let (transfer, sent) = self.departure.copied;
                 ToHome::Copied { epoch, transfer, sent }
             }
             HandoffReply::Stopped(epoch) => {
-                let clocks = match (&self.stage, clocks::local_clocks()) {
-                    (Stage::Active(family), Ok(now)) => family.clocks.family_clocks(now),
-                    _ => None,
-                };
+                let family = self.stage.active().ok();
+                let clocks = family.and_then(|family| family.clocks.family_clocks(Clocks::now().ok()?));
                 ToHome::Stopped { epoch, clocks }
             }
             HandoffReply::Taken(..) => {

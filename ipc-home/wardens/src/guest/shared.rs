@@ -15,7 +15,7 @@ use crate::memory::LayoutPlan;
 use crate::messages::{SharedChunk, ToHome};
 
 impl Family {
-    /// Frees those of the given objects that no process has mapped, and reports them to home.
+    /// Frees those of the given shared memory objects that no process has mapped, and reports them to home.
     pub(super) fn release_shared(&self, mut numbers: Vec<u64>, home: &HomeLink) {
         let Some(mapped) = self.guest.mapped_memory() else { return };
         numbers.retain(|number| !mapped.contains(number) && self.init.shared().release(*number));
@@ -24,7 +24,7 @@ impl Family {
 
     /// Sends home the next written range of a shared memory object.
     pub(super) fn send_shared_chunk(&self, memory: u64, from: u64, home: &HomeLink) {
-        match self.read_chunk(memory, from) {
+        match self.read_shared_chunk(memory, from) {
             Ok(chunk) => home.send(ToHome::Shared(chunk)),
             // Home reports the failure when its wait times out.
             Err(error) => tracing::error!(%error, "cannot read shared memory"),
@@ -44,8 +44,8 @@ impl Family {
         Ok(Target { memory: store.file().try_clone()?, uffd: None, staged })
     }
 
-    /// Frees objects that were unmapped after their transfer from home began, and that therefore stayed at home. Home
-    /// would not take this copy back, and a process that maps the object again must not see it.
+    /// Frees shared memory objects that were unmapped after their transfer from home began, and that therefore stayed
+    /// at home. Home would not take this copy back, and a process that maps the object again must not see it.
     pub(super) fn free_unmapped_copies(&self, image: &FamilyImage) -> Result<(), StepError> {
         let vmas = || image.processes.iter().flat_map(|process| &process.layout.vmas);
         let is_mapped = |number| {
@@ -57,7 +57,7 @@ impl Family {
         unmapped.all(|number| store.release(number)).then_some(()).ok_or(StepError::FreeSharedMemory)
     }
 
-    fn read_chunk(&self, memory: u64, from: u64) -> io::Result<Option<SharedChunk>> {
+    fn read_shared_chunk(&self, memory: u64, from: u64) -> io::Result<Option<SharedChunk>> {
         let store = self.init.shared();
         let Some(range) = store.range_of(memory) else { return Ok(None) };
         let written = shared::next_data_offset(store.file(), range.start.saturating_add(from))?;
@@ -68,5 +68,5 @@ impl Family {
     }
 }
 
-/// Maximum size of one chunk: half the message size limit.
+/// Maximum size of one chunk of shared memory that is sent home: half the message size limit.
 const CHUNK_BYTES: usize = 512 << 10;

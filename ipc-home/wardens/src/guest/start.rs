@@ -15,8 +15,8 @@ use transport::frame::{Reader, Writer};
 use transport::identity::WardenKey;
 
 use super::{
-    Arrivals, CallStreams, Departure, Event, GuestError, GuestWarden, HomeLink, Identity, PartnerLinks,
-    Preparation, Reports, Stage,
+    Arrivals, CallStreams, Departure, Event, FamilyStage, GuestError, GuestWarden, HomeLink, Identity,
+    PartnerLinks, Preparation, ReportedCounts,
 };
 use crate::control::{Accept, Offer};
 use crate::control_socket::listen;
@@ -46,12 +46,12 @@ pub(crate) async fn run(settings: &Settings) -> Result<(), GuestError> {
     let identity = Rc::new(Identity { settings: settings.clone(), offer, key });
     let mut warden = GuestWarden {
         call_streams: CallStreams::new(&home, events.clone()),
-        stage: Stage::Empty,
+        stage: FamilyStage::Empty,
         preparation: Preparation::new(Rc::clone(&identity), Rc::clone(&waiter), events.clone()),
         partner_links: PartnerLinks::new(Rc::clone(&identity), events.clone()),
-        departure: Departure::new(events.clone()),
-        arrivals: Arrivals::new(events.clone()),
-        reports: Reports::default(),
+        departure: Departure::default(),
+        arrivals: Arrivals::default(),
+        reports: ReportedCounts::default(),
         decisions: decide::Guest::default(),
         step_error: None,
         exit_reason: None,
@@ -91,5 +91,5 @@ async fn accept_offer(accept: Accept) -> Result<(), GuestError> {
 /// Timeout from accepting the offer until the home warden has connected.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An upper bound that is longer than any lease.
+/// Idle timeout of the connection to home. It is longer than any lease, so that only home's lease ends the family.
 const LEASE_MAX: Duration = Duration::from_secs(7 * 86_400);

@@ -11,7 +11,7 @@ use transport::wire;
 
 use super::*;
 use crate::bulk::PAGES_PER_BATCH;
-use crate::bulk::place::staging_runs;
+use crate::bulk::place::to_staged_addresses;
 use crate::memory::LayoutPlan;
 
 fn valid() -> Vec<(&'static str, Vec<u8>)> {
@@ -68,7 +68,7 @@ fn fuzz_memory_frames() {
         if !is_valid_batch(runs) {
             return Outcome::refused(&"more than a batch");
         }
-        let placed = staging_runs(runs, &staged_ranges);
+        let placed = to_staged_addresses(runs, &staged_ranges);
         let pages = |runs: &[PageRun]| runs.iter().map(|run| u64::from(run.pages)).sum::<u64>();
         assert!(
             placed.as_ref().is_none_or(|placed| pages(placed) == pages(runs)),
