@@ -173,8 +173,8 @@ const STREAM_BYTES_MAX: usize = 1024 * 1024;
 /// Backlog bytes allowed per thread, for its call, the reply and unacknowledged signals.
 const THREAD_BYTES_MAX: usize = 2 * STREAM_BYTES_MAX;
 
-/// Backlog bytes allowed for a family regardless of its thread count, for process images and the final messages of exited
-/// threads.
+/// Backlog bytes allowed for a family regardless of its thread count, for process images and the final messages of
+/// exited threads.
 const FAMILY_BASE_BYTES: usize = 64 * 1024 * 1024;
 
 /// Bookkeeping overhead charged per frame.

@@ -39,7 +39,7 @@ impl PageStream {
         self.send(&mark, Bytes::new()).await
     }
 
-    /// Waits for the acknowledgement of the last mark, and returns the batches that arrived corrupted before it.
+    /// Waits until the receiver acknowledges the last barrier message, and returns the batches that arrived corrupted.
     pub(super) async fn wait_for_ack(&mut self) -> Result<Vec<(HomePid, Vec<PageRun>)>, TransferError> {
         loop {
             let (bytes_sent, ack) =

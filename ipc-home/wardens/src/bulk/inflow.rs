@@ -27,7 +27,7 @@ use super::{MappingRequest, Progress, TransferError, is_valid_batch};
 use crate::describe;
 use crate::memory::{MarkAck, MemoryMessage};
 
-/// The receiving side of the pages thread, with the state of all incoming transfers.
+/// Receives memory pages from other wardens and writes them to their processes. Holds all incoming transfers.
 pub(super) struct MemoryReceiver {
     mapping_requests: mpsc::UnboundedSender<MappingRequest>,
     pub(super) progress: Arc<Progress>,
@@ -267,7 +267,7 @@ const INCOMING_CONNECTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// should stay where it is.
 const CORRUPTED_ACKS_MAX: u32 = 3;
 
-/// Maximum number of corrupted batches between two marks. An acknowledgement that lists them all stays far below the
+/// Maximum number of corrupted batches between two acknowledgements. One that lists them all stays far below the
 /// frame size limit.
 const CORRUPTED_BATCHES_MAX: usize = 4096;
 

@@ -32,14 +32,14 @@ use migration::travel::digest;
 use migration::travel::image::Layout;
 use migration::travel::pages::PageRun;
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::LocalSet;
+use tokio::task::{LocalSet, spawn_local};
 use transport::KeyHash;
 use transport::endpoint::{Options, Profile, WardenEndpoint};
 use transport::identity::WardenKey;
 
 use error::ReceiveError;
 pub(super) use error::{MappingError, TransferError};
-use inflow::MemoryReceiver;
+use inflow::{MemoryReceiver, accept_connections};
 use outflow::{ReplySender, SendJob, SendTask};
 pub(super) use progress::Progress;
 use protected::Tracer;
@@ -118,10 +118,7 @@ impl Bulk {
                 };
                 let _ = addr_sender.send(Ok(endpoint.local_addr()));
                 let inflow = Rc::new(MemoryReceiver::new(request_sender, progress, tracer));
-                tokio::task::spawn_local(inflow::accept_connections(
-                    Rc::clone(&endpoint),
-                    Rc::clone(&inflow),
-                ));
+                spawn_local(accept_connections(Rc::clone(&endpoint), Rc::clone(&inflow)));
                 let mut thread = PagesThread { send_task: None, inflow, endpoint };
                 while let Some(command) = inbox.recv().await {
                     command(&mut thread);
@@ -188,7 +185,7 @@ impl Bulk {
     pub(super) fn wait_complete(&self, transfer: u64) -> PendingReply<digest::Transfer> {
         self.request(move |thread, done| {
             let inflow = Rc::clone(&thread.inflow);
-            tokio::task::spawn_local(async move { drop(done.send(inflow.wait_complete(transfer).await)) });
+            spawn_local(async move { drop(done.send(inflow.wait_complete(transfer).await)) });
         })
     }
 

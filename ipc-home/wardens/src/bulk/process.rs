@@ -51,7 +51,7 @@ impl TrackedProcess {
         Ok(TrackedProcess { host_pid, memory: open("mem")?, tracking, layout: None, reader_uid })
     }
 
-    /// Reads pages that the program itself may not read.
+    /// Reads pages whose protection forbids reading, such as `PROT_NONE` pages, on the thread that traces the process.
     pub(super) async fn read_protected(&self, tracer: &Tracer, runs: &[PageRun]) -> io::Result<Vec<u8>> {
         let (memory, runs) = (self.memory.try_clone()?, runs.to_vec());
         tracer.run(move || pages::read_forced(&memory, &runs)).await

@@ -108,7 +108,7 @@ impl MemorySender {
             }
             let mut dirty = self.scan_shared().await?;
             for (pid, layout, mut changes) in scanned {
-                changes.holes.truncate(holes_max(&layout));
+                changes.holes.truncate(empty_runs_max(&layout));
                 self.send_layout_if_changed(pid, layout, std::mem::take(&mut changes.holes)).await?;
                 dirty.push((pid, changes));
             }
@@ -162,7 +162,7 @@ impl MemorySender {
             let mut empty_pages = std::mem::take(&mut changes.discarded);
             changes.guards.truncate(GUARD_RUNS_MAX);
             layout.guards = std::mem::take(&mut changes.guards);
-            empty_pages.extend(changes.holes.iter().take(holes_max(&layout)));
+            empty_pages.extend(changes.holes.iter().take(empty_runs_max(&layout)));
             self.send_layout_if_changed(pid, layout, empty_pages).await?;
             sent += self.send_pages(pid, &changes.send, Attempt::First).await?;
         }
@@ -226,14 +226,15 @@ impl MemorySender {
         Ok(())
     }
 
+    /// Reads, compresses and sends these pages of a process or shared memory object, in batches.
     async fn send_pages(
         &mut self,
         pid: HomePid,
         changed: &[PageRun],
         attempt: Attempt,
     ) -> Result<TransferStats, TransferError> {
-        let (transfer, is_frozen, is_resend) =
-            (self.transfer, self.frames.is_frozen, attempt == Attempt::Resend);
+        let (transfer, is_resend) = (self.transfer, attempt == Attempt::Resend);
+        let is_frozen = self.frames.is_frozen;
         let mut sent = TransferStats::default();
         for runs in pages::batches(changed, PAGES_PER_BATCH) {
             let Some(page_source) = self.page_source(pid) else { return Ok(sent) };
@@ -275,7 +276,7 @@ impl MemorySender {
         self.resend_corrupted().await
     }
 
-    /// Resends the batches that arrived corrupted before the last mark, until none remain. The receiver decides when to
+    /// Resends the batches that the receiver reports as corrupted, until none remain. The receiver decides when to
     /// give up.
     pub(super) async fn resend_corrupted(&mut self) -> Result<TransferStats, TransferError> {
         let mut sent = TransferStats::default();
@@ -297,7 +298,7 @@ impl MemorySender {
 
 /// Returns how many ranges of empty pages fit into one message beside a layout. Sparse blocks of memory whose empty
 /// pages are not announced may become huge pages at the destination.
-fn holes_max(layout: &Layout) -> usize {
+fn empty_runs_max(layout: &Layout) -> usize {
     // After `mlockall` new mappings at home are locked, too, and locked pages cannot be dropped.
     if layout.vmas.iter().any(|vma| vma.advice.locked) {
         return 0;

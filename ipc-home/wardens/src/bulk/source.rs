@@ -21,7 +21,8 @@ pub(crate) struct Source {
     pub side: Side,
     /// How to detect modified pages in a mapping that is backed by a file at home.
     pub changed: DirtyCriterion,
-    /// The process's userfaultfd events, for tracking dirty pages. Without them, nothing is sent until the process is frozen.
+    /// The process's userfaultfd events, for tracking dirty pages. Without them, nothing is sent until the process is
+    /// frozen.
     pub reports: Option<Arc<UffdEvents>>,
     /// At a guest, the pages written in mappings that are backed by files at home.
     pub written: SharedWriteHistory,

@@ -23,7 +23,7 @@ pub(super) struct IncomingTransfers {
     pub(super) digests: HashMap<u64, digest::Transfer>,
     /// The transfers whose pages have all been written.
     pub(super) complete: HashSet<u64>,
-    /// Per transfer, the batches (PID and pages) that failed their digest check since the last mark.
+    /// Per transfer, the batches (PID and pages) that failed their digest check since the last acknowledgement.
     pub(super) corrupted: HashMap<u64, Vec<(HomePid, Vec<PageRun>)>>,
     /// Per transfer, the number of consecutive acknowledgements that reported corrupted batches.
     pub(super) corrupted_acks: HashMap<u64, u32>,

@@ -73,7 +73,7 @@ impl Arrivals {
 }
 
 /// Returns the digest of an image and of the memory that was received for it.
-pub(super) fn digest_of(
+pub(super) fn combined_digest(
     memory: Result<Transfer, TransferError>,
     image: &impl Serialize,
 ) -> Result<Digest, StepError> {

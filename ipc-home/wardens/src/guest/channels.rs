@@ -84,7 +84,7 @@ impl PartnerLinks {
                     Some((messages, tail, _charge)) => guest.channels().on_frame(key, &messages, &tail),
                     None => guest.channels().on_disconnected(key),
                 }
-                serve_burst(guest);
+                serve_call_burst(guest);
             }
         }
     }
@@ -224,13 +224,14 @@ fn report_connected(events: &EventSender, key: KeyHash, connection: PeerConnecti
 }
 
 /// Handles the calls that immediately follow one that a direct channel served, so that their writes share one frame.
-pub(super) fn serve_burst(guest: &mut Guest) {
+pub(super) fn serve_call_burst(guest: &mut Guest) {
     let began = Instant::now();
     loop {
         let now = Instant::now();
         guest.poll_channels(now);
-        let answered =
-            guest.take_last_listener().filter(|_| now - began < BURST_MAX && !guest.channels().is_urgent());
+        let answered = guest
+            .take_last_listener()
+            .filter(|_| now - began < CALL_BURST_MAX && !guest.channels().is_urgent());
         let has_call =
             |listener: &Rc<OwnedFd>| poll_input(listener.as_fd(), NEXT_CALL_WAIT_NS) == InputState::Readable;
         let Some(listener) = answered.filter(has_call) else { return };
@@ -243,7 +244,7 @@ pub(super) fn serve_burst(guest: &mut Guest) {
 const NEXT_CALL_WAIT_NS: i64 = 10_000;
 
 /// How long consecutive calls on direct channels may be served without handling any other event.
-const BURST_MAX: Duration = Duration::from_micros(400);
+const CALL_BURST_MAX: Duration = Duration::from_micros(400);
 
 /// Idle timeout of a connection to another guest warden. Its direct channels fall back long before it expires.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);

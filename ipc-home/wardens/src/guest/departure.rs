@@ -34,7 +34,7 @@ pub(super) struct Departure {
     /// The epoch, transfer ID and image of the frozen family while its memory is being sent.
     captured: Option<(Epoch, u64, FamilyImage)>,
     /// The ID and statistics of the last pre-copy, for the reply `Copied`.
-    pub(super) copied: (u64, TransferStats),
+    pub(super) last_precopy: (u64, TransferStats),
     /// The frames of the reply `Taken`, which carries the captured family. They are kept because home may ask
     /// for the reply again.
     pub(super) taken_frames: Vec<ToHome>,
@@ -58,8 +58,9 @@ impl Departure {
         let (step, since) = self.pending.as_mut()?;
         match *step {
             PendingStep::Stop { epoch, to_home } => {
-                let stopped =
-                    stage.active().and_then(|family| family.try_freeze(to_home, has_mapping_requests, since));
+                let stopped = stage
+                    .active_family()
+                    .and_then(|family| family.try_freeze(to_home, has_mapping_requests, since));
                 match stopped {
                     Ok(false) => return None,
                     Ok(true) => self.pending = None,
@@ -68,7 +69,8 @@ impl Departure {
                 Some((HandoffRequest::Stop(epoch), stopped.map(drop)))
             }
             PendingStep::Take { epoch, transfer } => {
-                let taken = stage.active().and_then(|family| self.try_capture(family, epoch, transfer));
+                let taken =
+                    stage.active_family().and_then(|family| self.try_capture(family, epoch, transfer));
                 if !matches!(taken, Ok(false)) {
                     self.pending = None;
                 }
@@ -138,7 +140,7 @@ impl Departure {
         self.pending = None;
         self.captured = None;
         self.taken_frames = Vec::new();
-        if let Ok(family) = stage.active() {
+        if let Ok(family) = stage.active_family() {
             family.bulk.stop();
             family.guest.thaw();
         }

@@ -41,7 +41,7 @@ impl FamilyStage {
         }
     }
 
-    pub(super) fn active(&mut self) -> Result<&mut Family, StepError> {
+    pub(super) fn active_family(&mut self) -> Result<&mut Family, StepError> {
         match self {
             FamilyStage::Active(family) => Ok(family),
             _ => Err(StepError::NoFamily),
@@ -50,11 +50,11 @@ impl FamilyStage {
 
     /// Returns the supervisor of the bodies, once they are complete.
     pub(super) fn guest(&mut self) -> Option<&mut Guest> {
-        self.active().ok().map(|family| &mut family.guest)
+        self.active_family().ok().map(|family| &mut family.guest)
     }
 
     /// Turns the stub processes into frozen bodies. A failure drops the family.
-    pub(super) fn activate(&mut self, image: &FamilyImage) -> Result<(), StepError> {
+    pub(super) fn complete_bodies(&mut self, image: &FamilyImage) -> Result<(), StepError> {
         let FamilyStage::Building(mut family) = std::mem::replace(self, FamilyStage::Empty) else {
             return Err(StepError::NotPrepared);
         };

@@ -41,7 +41,7 @@ pub(super) struct HomeLink {
 
 impl HomeLink {
     /// Waits for the home warden to connect, and from then on raises [`Event::Control`] for its messages.
-    pub(super) async fn accept(
+    pub(super) async fn establish(
         endpoint: Rc<WardenEndpoint>,
         home_key: KeyHash,
         events: EventSender,

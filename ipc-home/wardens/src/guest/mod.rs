@@ -172,7 +172,7 @@ impl GuestWarden {
         match (event, self.stage.guest()) {
             (Event::TrappedCall(notification), Some(guest)) => {
                 guest.on_notification(notification);
-                channels::serve_burst(guest);
+                channels::serve_call_burst(guest);
             }
             (Event::PageFault(pid), Some(guest)) => guest.handle_uffd_events(pid),
             (Event::CallMessage(tid, (message, tail, _charge)), Some(guest)) => {
@@ -193,7 +193,7 @@ impl GuestWarden {
                 }
             }
             (Event::Copied(request, transfer, sent), _) => {
-                let result = sent.map(|stats| self.departure.copied = (transfer, stats));
+                let result = sent.map(|stats| self.departure.last_precopy = (transfer, stats));
                 self.finish_step(request, result.map(|()| None).map_err(StepError::Transfer));
             }
             (Event::FinalPassSent(transfer, sent), _) => {
@@ -258,6 +258,7 @@ impl GuestWarden {
         }
     }
 
+    /// Advances the pending `Stop` or `Take` step of a migration away from here, and reports its result if it ends.
     fn advance_departure(&mut self) {
         let has_mapping_requests = !self.arrivals.mapping_requests.is_empty();
         if let Some((request, result)) =

@@ -7,7 +7,7 @@ use machine::priority;
 use migration::travel::digest::Transfer;
 use migration::travel::image::FamilyImage;
 
-use super::arrival::{Arrival, digest_of};
+use super::arrival::{Arrival, combined_digest};
 use super::clocks::OffsetEstimate;
 use super::departure::PendingStep;
 use super::error::StepError;
@@ -39,12 +39,12 @@ impl GuestWarden {
                 }
             }
             ToGuest::Release(numbers) => {
-                if let Ok(family) = self.stage.active() {
+                if let Ok(family) = self.stage.active_family() {
                     family.release_shared(numbers, &self.home);
                 }
             }
             ToGuest::ReadShared { memory, from } => {
-                if let Ok(family) = self.stage.active() {
+                if let Ok(family) = self.stage.active_family() {
                     family.send_shared_chunk(memory, from, &self.home);
                 }
             }
@@ -113,7 +113,7 @@ impl GuestWarden {
                 }
             }
             ToGuest::Copy { epoch, pages, key, transfer, rounds } => {
-                let family = self.stage.active()?;
+                let family = self.stage.active_family()?;
                 family.is_leaving_for_home = key == self.identity.offer.home_key;
                 family.start_precopy(epoch, (pages, key), transfer, rounds);
             }
@@ -157,7 +157,7 @@ impl GuestWarden {
     ) {
         match arrival {
             Arrival::Family { image, epoch, digest: expected } => {
-                let result = match digest_of(memory, &image) {
+                let result = match combined_digest(memory, &image) {
                     Ok(digest) if digest == expected => self.activate_family(&image).await.map(|()| digest),
                     // The state machine rejects a digest that does not match.
                     other => other,
@@ -165,8 +165,8 @@ impl GuestWarden {
                 self.finish_step(HandoffRequest::Accept(epoch, expected), result.map(Some));
             }
             Arrival::Program { image, transfer, digest: expected } => {
-                let result = digest_of(memory, &image).and_then(|digest| match digest == expected {
-                    true => self.stage.active()?.start_program(&image),
+                let result = combined_digest(memory, &image).and_then(|digest| match digest == expected {
+                    true => self.stage.active_family()?.start_program(&image),
                     false => Err(TransferError::DigestMismatch.into()),
                 });
                 self.home.send(match result {
@@ -179,7 +179,7 @@ impl GuestWarden {
 
     /// Turns the stub processes into frozen bodies, and opens their streams to home.
     async fn activate_family(&mut self, image: &FamilyImage) -> Result<(), StepError> {
-        self.stage.activate(image)?;
+        self.stage.complete_bodies(image)?;
         self.call_streams.open_fetch_stream().await?;
         self.apply_effects();
         Ok(())
@@ -207,11 +207,11 @@ impl GuestWarden {
                 ToHome::Prepared { epoch, pages }
             }
             HandoffReply::Copied(epoch) => {
-                let (transfer, sent) = self.departure.copied;
+                let (transfer, sent) = self.departure.last_precopy;
                 ToHome::Copied { epoch, transfer, sent }
             }
             HandoffReply::Stopped(epoch) => {
-                let family = self.stage.active().ok();
+                let family = self.stage.active_family().ok();
                 let clocks = family.and_then(|family| family.clocks.family_clocks(Clocks::now().ok()?));
                 ToHome::Stopped { epoch, clocks }
             }

@@ -41,7 +41,7 @@ pub(crate) async fn run(settings: &Settings) -> Result<(), GuestError> {
         .map_err(|source| GuestError::Listen { path: settings.control.clone(), source })?;
     accept_offer(Accept { addr: endpoint.local_addr(), key: key.hash() }).await?;
     let home =
-        timeout(CONNECT_TIMEOUT, HomeLink::accept(Rc::clone(&endpoint), offer.home_key, events.clone()));
+        timeout(CONNECT_TIMEOUT, HomeLink::establish(Rc::clone(&endpoint), offer.home_key, events.clone()));
     let home = home.await.ok().flatten().ok_or(GuestError::ConnectTimeout)?;
     let identity = Rc::new(Identity { settings: settings.clone(), offer, key });
     let mut warden = GuestWarden {
