@@ -1,7 +1,5 @@
 //! The steps of a migration and their rollback.
 
-use transport::Epoch;
-
 use super::{Action, Event, Move, Placement, Reason, State, Step};
 use crate::{HandoffReply, HandoffRequest, Location};
 
