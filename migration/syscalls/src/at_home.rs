@@ -1,6 +1,7 @@
 //! The properties that home needs to execute a forwarded system call. They are the table columns between `=>` and the
 //! arguments.
 
+use super::commands::low_32_bits;
 use super::table::row;
 
 /// The properties of one forwarded system call.
@@ -12,7 +13,7 @@ pub struct AtHome {
     pub wait: Wait,
     /// Whether the call is safe to repeat.
     pub repeat: Repeat,
-    /// How the call is split if its data does not fit in a slot (the thread's call buffer at home).
+    /// How the call is split if its data does not fit in the thread's argument buffer at home.
     pub pieces: Pieces,
 }
 
@@ -20,29 +21,31 @@ pub struct AtHome {
 /// call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reach {
-    /// Only the program's own state and its open descriptors.
+    /// The call affects only the program's own state and its open descriptors.
     Open,
-    /// The peer of an open socket, or any address if this argument supplies one, either directly or in message headers.
+    /// The call reaches the peer of an open socket, or any address if this argument supplies one, either directly or in
+    /// message headers.
     Peer(usize),
-    /// Anything that a new socket can reach. It is denied with `EACCES`, which programs handle as "no network access".
+    /// The call creates a socket, which can reach anything. It is denied with `EACCES`, which programs handle as "no
+    /// network access".
     Network,
-    /// Sends a signal to the process or thread whose ID is in this argument.
+    /// The call sends a signal to the process or thread whose ID is in this argument.
     Signal(usize),
-    /// The process whose PID is in this argument; 0 means the program itself.
+    /// The call affects the process whose PID is in this argument; 0 means the program itself.
     Process(usize),
-    /// Determined by the command's row in its command table.
+    /// What the call affects is given by the command's row in its command table.
     PerCommand,
-    /// Determined by the socket option's row in the option table.
+    /// What the call affects is given by the socket option's row in the option table.
     PerOption,
-    /// Reads the metadata of the file at its path.
+    /// The call reads the metadata of the file at its path.
     Inspect(Last),
-    /// Opens the file at its path.
+    /// The call opens the file at its path.
     File(Flags),
-    /// Creates, modifies or removes the file at its path.
+    /// The call creates, modifies or removes the file at its path.
     Change(Last),
-    /// Renames its first path to its second path.
+    /// The call renames its first path to its second path.
     Rename,
-    /// Anything that the user may do.
+    /// The call can affect anything that the user has access to.
     ///
     /// Calls that create links belong here: a path is checked by what it resolves to, so the program must not be able
     /// to redirect it afterwards.
@@ -121,17 +124,17 @@ pub enum Repeat {
 pub enum Pieces {
     /// The call cannot be split, and fails if it is too large.
     Whole,
-    /// Split like `read`.
+    /// The call is split into smaller ones like `read`.
     Reads,
-    /// Split like `pread`, with the file offset in this argument.
+    /// The call is split into smaller ones like `pread`, with the file offset in this argument.
     ReadsAt(usize),
-    /// Split like `write`.
+    /// The call is split into smaller ones like `write`.
     Writes,
-    /// Split like `pwrite`, with the file offset in this argument.
+    /// The call is split into smaller ones like `pwrite`, with the file offset in this argument.
     WritesAt(usize),
-    /// Split like `sendto`: only on stream sockets.
+    /// The call is split into smaller ones like `sendto`: only on stream sockets.
     Sends,
-    /// Split like `recvfrom`: only with `MSG_WAITALL`.
+    /// The call is split into smaller ones like `recvfrom`: only with `MSG_WAITALL`.
     Receives,
 }
 
@@ -151,8 +154,7 @@ pub fn on_stop(nr: u32) -> Option<OnStop> {
 #[must_use]
 pub fn may_fail_with_eintr_on_stop(nr: u64) -> bool {
     // The kernel ignores the upper half of the number.
-    let stop = u32::try_from(nr & u64::from(u32::MAX)).ok().and_then(on_stop);
-    matches!(stop, Some(OnStop::Eintr | OnStop::Partial))
+    matches!(on_stop(low_32_bits(nr)), Some(OnStop::Eintr | OnStop::Partial))
 }
 
 /// Returns whether a call that home executes has side effects, so that it must not be repeated.

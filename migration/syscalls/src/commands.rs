@@ -13,14 +13,13 @@ pub mod sockopt;
 /// The command table of one multiplexed system call.
 #[derive(Debug)]
 pub struct Commands {
-    /// Index of the argument that holds the command.
-    pub key: usize,
-    /// Index of the argument whose meaning depends on the command.
-    pub operand: usize,
+    /// Index of the argument that holds the command. The next argument is the operand, whose meaning depends on it.
+    pub command_arg: usize,
     /// The kernel's errno for an unknown command. A command that is not in the table brings the program home, where the
     /// kernel may support it; a program that is not allowed to come home gets this errno.
-    pub unknown_errno: i32,
+    unknown_errno: i32,
     table: &'static [Command],
+    /// Returns the operand type of a command that is not in the table, if the command can be forwarded anyway.
     guess: fn(u32) -> Option<Arg>,
 }
 
@@ -28,10 +27,10 @@ impl Commands {
     /// Returns the class of the command and the type of its operand.
     #[must_use]
     pub fn look_up(&self, args: &[u64; 6]) -> (Class, Arg) {
-        if let Some(command) = self.row(args) {
+        if let Some(command) = self.find_command(args) {
             return (command.class, command.arg);
         }
-        let guessed = (self.guess)(low_32_bits(args[self.key]));
+        let guessed = (self.guess)(low_32_bits(args[self.command_arg]));
         guessed.map_or((Class::ComesHome(self.unknown_errno), Arg::Val), |arg| (Class::Home, arg))
     }
 
@@ -39,18 +38,20 @@ impl Commands {
     /// anything.
     #[must_use]
     pub fn reach(&self, args: &[u64; 6]) -> Reach {
-        self.row(args).and_then(|command| command.reach).unwrap_or(Reach::World)
+        self.find_command(args).and_then(|command| command.reach).unwrap_or(Reach::World)
     }
 
     /// Returns the kernel's name of the command, or its number if it is not in the table.
     #[must_use]
     pub fn name(&self, args: &[u64; 6]) -> String {
-        self.row(args)
-            .map_or_else(|| format!("command {:#x}", low_32_bits(args[self.key])), |row| row.name.to_owned())
+        self.find_command(args).map_or_else(
+            || format!("command {:#x}", low_32_bits(args[self.command_arg])),
+            |row| row.name.to_owned(),
+        )
     }
 
-    fn row(&self, args: &[u64; 6]) -> Option<&'static Command> {
-        let code = low_32_bits(args[self.key]);
+    fn find_command(&self, args: &[u64; 6]) -> Option<&'static Command> {
+        let code = low_32_bits(args[self.command_arg]);
         let at = self.table.binary_search_by_key(&code, |command| command.code).ok()?;
         Some(&self.table[at])
     }
@@ -74,51 +75,38 @@ pub fn for_row(row: &Row) -> Option<&'static Commands> {
 #[must_use]
 pub fn is_guessed(nr: u32, args: &[u64; 6]) -> bool {
     i64::from(nr) == libc::SYS_ioctl
-        && IOCTL.row(args).is_none()
-        && !ioctl::has_reliable_encoding(low_32_bits(args[IOCTL.key]))
+        && IOCTL.find_command(args).is_none()
+        && !ioctl::has_reliable_encoding(low_32_bits(args[IOCTL.command_arg]))
 }
 
 /// Returns the name of this `ioctl` command, or `None` for other calls and for commands that are not in the table.
 #[must_use]
 pub fn ioctl_name(nr: u32, args: &[u64; 6]) -> Option<&'static str> {
-    (i64::from(nr) == libc::SYS_ioctl).then(|| IOCTL.row(args)).flatten().map(|command| command.name)
+    if i64::from(nr) == libc::SYS_ioctl { Some(IOCTL.find_command(args)?.name) } else { None }
 }
 
 static IOCTL: Commands = Commands {
-    key: 1,
-    operand: 2,
+    command_arg: 1,
     unknown_errno: libc::ENOTTY,
     table: ioctl::COMMANDS,
-    guess: ioctl::operand_from_encoding,
+    guess: ioctl::decode_operand,
 };
 static FCNTL: Commands = Commands {
-    key: 1,
-    operand: 2,
+    command_arg: 1,
     unknown_errno: libc::EINVAL,
     table: fcntl::COMMANDS,
     guess: guess_fcntl_operand,
 };
 static PRCTL: Commands = Commands {
-    key: 0,
-    operand: 1,
+    command_arg: 0,
     unknown_errno: libc::EINVAL,
     table: prctl::COMMANDS,
     guess: guess_prctl_operand,
 };
-static SEMCTL: Commands = Commands {
-    key: 2,
-    operand: 3,
-    unknown_errno: libc::EINVAL,
-    table: ipc::SEMCTL,
-    guess: guess_for_frozen_interface,
-};
-static MSGCTL: Commands = Commands {
-    key: 1,
-    operand: 2,
-    unknown_errno: libc::EINVAL,
-    table: ipc::MSGCTL,
-    guess: guess_for_frozen_interface,
-};
+static SEMCTL: Commands =
+    Commands { command_arg: 2, unknown_errno: libc::EINVAL, table: ipc::SEMCTL, guess: guess_ipc_operand };
+static MSGCTL: Commands =
+    Commands { command_arg: 1, unknown_errno: libc::EINVAL, table: ipc::MSGCTL, guess: guess_ipc_operand };
 
 /// Defines a command table from rows `code name class => reach, argument;`. Commands that are never forwarded omit the
 /// reach.
@@ -143,40 +131,34 @@ macro_rules! commands {
                 arg: $arg,
             }),*]
         };
-        const _: () = $crate::commands::check($table);
+        const _: () = $crate::commands::check_command_table($table);
     };
 }
 use commands;
 
-const fn check(table: &[Command]) {
+const fn check_command_table(table: &[Command]) {
     let mut at = 0;
     while at < table.len() {
-        let Command { class, reach, .. } = table[at];
+        let Command { code, class, reach, .. } = table[at];
         assert!(
             can_be_forwarded(class) == reach.is_some(),
             "a command must have a reach if and only if it can be forwarded"
         );
-        at += 1;
-    }
-    let mut at = 1;
-    while at < table.len() {
-        assert!(
-            table[at - 1].code < table[at].code,
-            "commands are not sorted by code, or one is listed twice"
-        );
+        assert!(at == 0 || table[at - 1].code < code, "commands are unsorted, or one is listed twice");
         at += 1;
     }
 }
 
-/// Truncates an argument to 32 bits, because the kernel takes commands as `unsigned int`.
+/// Truncates a system call argument that the kernel takes as `int` or `unsigned int`.
 #[expect(clippy::cast_possible_truncation, reason = "the kernel uses only the low 32 bits")]
-fn low_32_bits(arg: u64) -> u32 {
+#[must_use]
+pub fn low_32_bits(arg: u64) -> u32 {
     arg as u32
 }
 
-/// Guesses the operand for interfaces that will never get new commands: an unknown command is invalid, so its operand
-/// is unused.
-fn guess_for_frozen_interface(_: u32) -> Option<Arg> {
+/// Guesses the operand for System V IPC, which will never get new commands: an unknown command is invalid, so its
+/// operand is unused.
+fn guess_ipc_operand(_: u32) -> Option<Arg> {
     Some(Arg::Val)
 }
 

@@ -6,10 +6,11 @@ use super::{commands, home_only, name, row};
 /// runs.
 #[must_use]
 pub fn describe(nr: u32, args: &[u64; 6]) -> String {
-    argument(nr, args).map_or_else(|| name(nr).to_owned(), |argument| format!("{} with {argument}", name(nr)))
+    let call = name(nr);
+    describe_argument(nr, args).map_or_else(|| call.to_owned(), |argument| format!("{call} with {argument}"))
 }
 
-fn argument(nr: u32, args: &[u64; 6]) -> Option<String> {
+fn describe_argument(nr: u32, args: &[u64; 6]) -> Option<String> {
     if let Some(commands) = row(nr).and_then(commands::for_row) {
         return Some(commands.name(args));
     }
@@ -20,6 +21,6 @@ fn argument(nr: u32, args: &[u64; 6]) -> Option<String> {
         libc::SYS_recvfrom => Some(format!("descriptor {}, a buffer of {} bytes", int(0), args[2])),
         libc::SYS_mbind => Some(format!("mode {}, flags {:#x}", int(2), int(5))),
         libc::SYS_process_vm_readv | libc::SYS_process_vm_writev => Some(format!("pid {}", int(0))),
-        _ => home_only::argument(nr, args).map(str::to_owned),
+        _ => home_only::find_home_only_argument(nr, args).map(|(name, _)| name.to_owned()),
     }
 }

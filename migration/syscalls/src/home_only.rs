@@ -1,135 +1,54 @@
 //! Argument combinations that make an otherwise supported call bring the program home, because the call then needs the
 //! program's own memory, processes or CPU time there.
 
-use super::commands::sockopt;
-
-/// A rule that matches system call `nr` if all conditions on its arguments hold.
-struct HomeOnlyRule {
-    nr: u32,
-    conditions: &'static [Condition],
-    /// Description of the argument, for messages.
-    argument_name: &'static str,
-    /// The errno for a program that is not allowed to come home.
-    errno: i32,
-}
-
-/// A condition on the argument with the given index.
-enum Condition {
-    Is(usize, u64),
-    IsNot(usize, u64),
-    /// The argument has all bits of the first mask and none of the second.
-    Has(usize, u64, u64),
-}
-
-use Condition::{Has, Is, IsNot};
-
-static RULES: [HomeOnlyRule; 10] = [
-    // With MSG_ZEROCOPY the kernel keeps reading the buffer after the call returns, unless it rejects the call because
-    // a kernel-internal flag is set.
-    HomeOnlyRule {
-        nr: 44,
-        conditions: &[Has(3, MSG_ZEROCOPY, MSG_CMSG_COMPAT)],
-        argument_name: "MSG_ZEROCOPY",
-        errno: libc::ENOBUFS,
-    },
-    HomeOnlyRule {
-        nr: 46,
-        conditions: &[Has(2, MSG_ZEROCOPY, MSG_CMSG_COMPAT)],
-        argument_name: "MSG_ZEROCOPY",
-        errno: libc::ENOBUFS,
-    },
-    HomeOnlyRule {
-        nr: 307,
-        conditions: &[Has(3, MSG_ZEROCOPY, MSG_CMSG_COMPAT)],
-        argument_name: "MSG_ZEROCOPY",
-        errno: libc::ENOBUFS,
-    },
-    // Each node counts only the CPU time that was used on it.
-    HomeOnlyRule {
-        nr: 160,
-        conditions: &[Is(0, RLIMIT_CPU)],
-        argument_name: "RLIMIT_CPU",
-        errno: libc::EPERM,
-    },
-    HomeOnlyRule {
-        nr: 302,
-        conditions: &[Is(1, RLIMIT_CPU), IsNot(2, 0)],
-        argument_name: "RLIMIT_CPU",
-        errno: libc::EPERM,
-    },
-    HomeOnlyRule {
-        nr: 38,
-        conditions: &[IsNot(0, ITIMER_REAL)],
-        argument_name: "ITIMER_VIRTUAL or ITIMER_PROF",
-        errno: libc::EINVAL,
-    },
-    HomeOnlyRule {
-        nr: 222,
-        conditions: &[Is(0, PROCESS_TIME)],
-        argument_name: "CLOCK_PROCESS_CPUTIME_ID",
-        errno: libc::EINVAL,
-    },
-    HomeOnlyRule {
-        nr: 222,
-        conditions: &[Is(0, THREAD_TIME)],
-        argument_name: "CLOCK_THREAD_CPUTIME_ID",
-        errno: libc::EINVAL,
-    },
-    HomeOnlyRule {
-        nr: 230,
-        conditions: &[Is(0, PROCESS_TIME)],
-        argument_name: "CLOCK_PROCESS_CPUTIME_ID",
-        errno: libc::EINVAL,
-    },
-    // These flags query the policy of an address or the NUMA node of its page.
-    HomeOnlyRule {
-        nr: 239,
-        conditions: &[IsNot(4, 0)],
-        argument_name: "MPOL_F_* flags",
-        errno: libc::ENOSYS,
-    },
-];
+use super::commands::{low_32_bits, sockopt};
 
 /// If the arguments require the program to be at home, returns the errno for a program that is not allowed to come
 /// home.
 #[must_use]
 pub fn errno(nr: u32, args: &[u64; 6]) -> Option<i32> {
-    if nr == SETSOCKOPT && sockopt::has_pointers(args) {
+    if i64::from(nr) == libc::SYS_setsockopt && sockopt::has_pointers(args) {
         return Some(libc::ENOPROTOOPT);
     }
-    find(nr, args).map(|rule| rule.errno)
+    find_home_only_argument(nr, args).map(|(_, errno)| errno)
 }
 
-/// Returns a description of the argument that requires the program to be at home, for messages.
-#[must_use]
-pub fn argument(nr: u32, args: &[u64; 6]) -> Option<&'static str> {
-    find(nr, args).map(|rule| rule.argument_name)
+/// If an argument requires the program to be at home, returns its description for messages, and the errno for a program
+/// that is not allowed to come home.
+pub(super) fn find_home_only_argument(nr: u32, args: &[u64; 6]) -> Option<(&'static str, i32)> {
+    let int = |i: usize| low_32_bits(args[i]).cast_signed();
+    // With MSG_ZEROCOPY the kernel keeps reading the buffer after the call returns, unless it rejects the call because
+    // a kernel-internal flag is set.
+    let is_zero_copy = |i: usize| args[i] & (MSG_ZEROCOPY | MSG_CMSG_COMPAT) == MSG_ZEROCOPY;
+    Some(match i64::from(nr) {
+        libc::SYS_sendto | libc::SYS_sendmmsg if is_zero_copy(3) => ("MSG_ZEROCOPY", libc::ENOBUFS),
+        libc::SYS_sendmsg if is_zero_copy(2) => ("MSG_ZEROCOPY", libc::ENOBUFS),
+        // Each node counts only the CPU time that was used on it.
+        libc::SYS_setrlimit if int(0) == RLIMIT_CPU => ("RLIMIT_CPU", libc::EPERM),
+        libc::SYS_prlimit64 if int(1) == RLIMIT_CPU && args[2] != 0 => ("RLIMIT_CPU", libc::EPERM),
+        libc::SYS_setitimer if args[0] != ITIMER_REAL => ("ITIMER_VIRTUAL or ITIMER_PROF", libc::EINVAL),
+        libc::SYS_timer_create | libc::SYS_clock_nanosleep if int(0) == libc::CLOCK_PROCESS_CPUTIME_ID => {
+            ("CLOCK_PROCESS_CPUTIME_ID", libc::EINVAL)
+        }
+        libc::SYS_timer_create if int(0) == libc::CLOCK_THREAD_CPUTIME_ID => {
+            ("CLOCK_THREAD_CPUTIME_ID", libc::EINVAL)
+        }
+        // These flags query the policy of an address or the NUMA node of its page.
+        libc::SYS_get_mempolicy if args[4] != 0 => ("MPOL_F_* flags", libc::ENOSYS),
+        _ => return None,
+    })
 }
 
-fn find(nr: u32, args: &[u64; 6]) -> Option<&'static HomeOnlyRule> {
-    let holds = |condition: &Condition| match *condition {
-        Is(arg, value) => args[arg] & LOW_32_BITS == value,
-        IsNot(arg, value) => args[arg] != value,
-        Has(arg, all, none) => args[arg] & (all | none) == all,
-    };
-    RULES.iter().find(|rule| rule.nr == nr && rule.conditions.iter().all(holds))
-}
-
-const SETSOCKOPT: u32 = 54;
 const MSG_ZEROCOPY: u64 = 0x400_0000;
 /// A kernel-internal flag, which the kernel rejects from user space.
 const MSG_CMSG_COMPAT: u64 = 0x8000_0000;
 const ITIMER_REAL: u64 = libc::ITIMER_REAL as u64;
-const PROCESS_TIME: u64 = libc::CLOCK_PROCESS_CPUTIME_ID as u64;
-const THREAD_TIME: u64 = libc::CLOCK_THREAD_CPUTIME_ID as u64;
-const RLIMIT_CPU: u64 = libc::RLIMIT_CPU as u64;
-/// Mask for arguments that the kernel reads as `int`.
-const LOW_32_BITS: u64 = 0xffff_ffff;
+const RLIMIT_CPU: i32 = 0;
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::row;
+    use crate::table::calls;
 
     #[test]
     fn only_matching_arguments_require_home() {
@@ -143,12 +62,13 @@ mod tests {
     }
 
     #[test]
-    fn rule_numbers_match_the_intended_calls() {
-        let mut names: Vec<_> =
-            RULES.iter().map(|rule| row(rule.nr).expect("the call should be in the table").name).collect();
-        names.dedup();
-        let known = ["sendto", "sendmsg", "sendmmsg", "setrlimit", "prlimit64", "setitimer", "timer_create"];
-        assert_eq!(names, [&known[..], &["clock_nanosleep", "get_mempolicy"]].concat());
-        assert_eq!(row(SETSOCKOPT).expect("the call should be in the table").name, "setsockopt");
+    fn only_the_intended_calls_have_home_only_arguments() {
+        let samples = [[0; 6], [2, 0, MSG_ZEROCOPY, MSG_ZEROCOPY, 1, 0], [3, 1, 26, 0, 0, 0]];
+        let matching = calls().filter(|row| samples.iter().any(|args| errno(row.nr, args).is_some()));
+        let names: Vec<_> = matching.map(|row| row.name).collect();
+        assert_eq!(
+            names.join(" "),
+            "setitimer sendto sendmsg setsockopt setrlimit timer_create clock_nanosleep get_mempolicy prlimit64 sendmmsg"
+        );
     }
 }

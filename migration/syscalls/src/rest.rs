@@ -46,14 +46,15 @@ pub fn identify_restarted_call(wchan: &str, first_arg: u64) -> Option<u64> {
 /// Returns whether the call has a restart block and runs at home, so that the block is in the shadow thread.
 #[must_use]
 pub fn has_restart_block_at_home(nr: u64) -> bool {
-    resumed_at_home(nr).is_some()
+    row_with_restart_block_at_home(nr).is_some()
 }
 
 /// Returns whether resuming the call from its restart block needs the program's memory, as `poll` needs its descriptor
 /// array.
 #[must_use]
 pub fn needs_memory(nr: u64) -> bool {
-    resumed_at_home(nr).is_some_and(|row| row.args.iter().any(|arg| matches!(arg, Arg::InOut(_))))
+    row_with_restart_block_at_home(nr)
+        .is_some_and(|row| row.args.iter().any(|arg| matches!(arg, Arg::InOut(_))))
 }
 
 /// Returns whether the call's restart block may point into the program's memory.
@@ -64,20 +65,20 @@ pub fn has_pointer(nr: u64, args: &[u64; 6]) -> bool {
         Arg::Remaining => *value != 0,
         _ => false,
     };
-    resumed_at_home(nr).is_none_or(|row| row.args.iter().zip(args).any(is_pointer))
+    row_with_restart_block_at_home(nr).is_none_or(|row| row.args.iter().zip(args).any(is_pointer))
 }
 
 /// Returns whether an interrupted call may simply return, because programs expect spurious wakeups from it and wait
 /// again.
 #[must_use]
 pub fn may_return_early(nr: u64, args: &[u64; 6]) -> bool {
-    matches!(find(nr).and_then(|row| row.block), Some(Block::Abortable(_, arg, bits)) if args[arg] & bits == 0)
+    matches!(row_of(nr).and_then(|row| row.block), Some(Block::Abortable(_, arg, bits)) if args[arg] & bits == 0)
 }
 
 /// Returns the call's timeout in milliseconds, or `None` if it is infinite or specified in another form.
 #[must_use]
 pub fn timeout_ms(nr: u64, args: &[u64; 6]) -> Option<u64> {
-    let low = args[millis_arg(find(nr)?)?] & u64::from(u32::MAX);
+    let low = args[millis_arg(row_of(nr)?)?] & u64::from(u32::MAX);
     // A negative `int` means no timeout.
     (low <= i32::MAX as u64).then_some(low)
 }
@@ -85,7 +86,7 @@ pub fn timeout_ms(nr: u64, args: &[u64; 6]) -> Option<u64> {
 /// Returns the index of the millisecond timeout argument of a call whose remaining time the kernel does not keep.
 #[must_use]
 pub fn untracked_timeout_arg(nr: u64) -> Option<usize> {
-    find(nr).filter(|row| row.block.is_none()).and_then(millis_arg)
+    row_of(nr).filter(|row| row.block.is_none()).and_then(millis_arg)
 }
 
 /// The location of a relative timeout that starts over if the call is restarted.
@@ -107,7 +108,7 @@ pub fn timeout(nr: u64, args: &[u64; 6]) -> Option<Timeout> {
     let timespec =
         |arg: usize, errno: i32| (args[arg] != 0).then_some(Timeout::Timespec(args[arg], -i64::from(errno)));
     let fd = args[0] & u64::from(u32::MAX);
-    match find(nr)?.name {
+    match row_of(nr)?.name {
         "epoll_pwait2" => timespec(3, 0),
         "rt_sigtimedwait" => timespec(2, libc::EAGAIN),
         "semtimedop" => timespec(3, libc::EAGAIN),
@@ -119,15 +120,15 @@ pub fn timeout(nr: u64, args: &[u64; 6]) -> Option<Timeout> {
     }
 }
 
-fn resumed_at_home(nr: u64) -> Option<&'static Row> {
-    find(nr).filter(|row| row.block.is_some() && row.at_home.is_some())
+fn row_with_restart_block_at_home(nr: u64) -> Option<&'static Row> {
+    row_of(nr).filter(|row| row.block.is_some() && row.at_home.is_some())
 }
 
 fn millis_arg(row: &Row) -> Option<usize> {
     row.args.iter().position(|arg| *arg == Arg::Millis)
 }
 
-fn find(nr: u64) -> Option<&'static Row> {
+fn row_of(nr: u64) -> Option<&'static Row> {
     row(u32::try_from(nr).ok()?)
 }
 

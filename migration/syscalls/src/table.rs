@@ -21,12 +21,12 @@ pub const NR_GAP: (u32, u32) = (337, 424);
 /// Returns the row of system call `nr`, or `None` if the number is in the gap or past the end of the table.
 #[must_use]
 pub const fn row(nr: u32) -> Option<&'static Row> {
-    if nr < NR_END { INDEX[nr as usize] } else { None }
+    if nr < NR_END { ROWS_BY_NUMBER[nr as usize] } else { None }
 }
 
 /// Returns all rows, sorted by number.
 pub fn calls() -> impl Iterator<Item = &'static Row> {
-    INDEX.iter().copied().flatten()
+    ROWS_BY_NUMBER.iter().copied().flatten()
 }
 
 /// Defines rows as `number name class => reach, wait, repeat, pieces, [arguments], resumes block;`. Calls that are not
@@ -66,61 +66,43 @@ macro_rules! rows {
 }
 use rows;
 
-const PARTS: [&[Row]; 4] = [from_0::ROWS, from_100::ROWS, from_200::ROWS, from_300::ROWS];
+static ROWS_BY_NUMBER: [Option<&'static Row>; NR_END as usize] =
+    index_rows(&[from_0::ROWS, from_100::ROWS, from_200::ROWS, from_300::ROWS]);
 
-static INDEX: [Option<&'static Row>; NR_END as usize] = index(&PARTS);
-
-const _: () = assert!(INDEX_IS_FULL, "a system call number outside NR_GAP has no row");
-
-const INDEX_IS_FULL: bool = {
-    let index = index(&PARTS);
-    let mut nr = 0;
-    let mut full = true;
-    while nr < NR_END {
-        let in_gap = NR_GAP.0 <= nr && nr < NR_GAP.1;
-        full &= index[nr as usize].is_some() != in_gap;
-        nr += 1;
-    }
-    full
-};
-
-const fn index(parts: &[&'static [Row]]) -> [Option<&'static Row>; NR_END as usize] {
-    let mut index: [Option<&'static Row>; NR_END as usize] = [None; NR_END as usize];
+/// Indexes the rows by system call number, and checks at compile time that they are valid, sorted and complete.
+const fn index_rows(parts: &[&'static [Row]]) -> [Option<&'static Row>; NR_END as usize] {
+    let mut index = [None; NR_END as usize];
     let mut next = 0;
     let mut part = 0;
     while part < parts.len() {
         let mut at = 0;
         while at < parts[part].len() {
             let row = &parts[part][at];
-            check(row);
+            check_row(row);
             assert!(row.nr < NR_END, "a row's number is not below NR_END");
-            assert!(index[row.nr as usize].is_none(), "two rows have the same number");
-            assert!(row.nr >= next, "rows are not sorted by number");
+            assert!(row.nr >= next, "rows are not sorted by number, or a number is repeated or in NR_GAP");
+            assert!(row.nr == next, "a system call number outside NR_GAP has no row");
             index[row.nr as usize] = Some(row);
-            next = row.nr + 1;
+            next = if row.nr + 1 == NR_GAP.0 { NR_GAP.1 } else { row.nr + 1 };
             at += 1;
         }
         part += 1;
     }
+    assert!(next == NR_END, "the last system call numbers below NR_END have no rows");
     index
 }
 
-const fn check(row: &Row) {
+const fn check_row(row: &Row) {
     assert!(row.args.len() <= ARG_COUNT, "a row has more than six arguments");
     assert!(
         can_be_forwarded(row.class) == row.at_home.is_some(),
         "a row must have the columns after `=>` if and only if the call can be forwarded"
     );
-    match row.class {
-        Class::Local => assert!(
-            row.args.is_empty(),
-            "a local call must not list arguments, because it is never forwarded"
-        ),
-        Class::ComesHome(errno) | Class::Refuse(errno) => {
-            assert!(row.args.is_empty(), "a call that is not forwarded must not list arguments");
-            assert!(errno > 0, "an errno in the table must be positive");
-        }
-        Class::Home | Class::Special(_) => {}
+    if !matches!(row.class, Class::Home | Class::Special(_)) {
+        assert!(row.args.is_empty(), "a call that is never forwarded must not list arguments");
+    }
+    if let Class::ComesHome(errno) | Class::Refuse(errno) = row.class {
+        assert!(errno > 0, "an errno in the table must be positive");
     }
     if let Some(AtHome { reach: Reach::Peer(i), .. }) = row.at_home {
         assert!(i < row.args.len(), "`Peer` refers to an argument that the call does not have");
@@ -133,28 +115,13 @@ const fn check(row: &Row) {
                 check_count_arg(row, count);
             }
             Arg::ByCommand => {
-                assert!(
-                    matches!(row.class, Class::Special(_)),
-                    "only a `Special` call may have a `ByCommand` argument"
-                )
+                assert!(matches!(row.class, Class::Special(_)), "`ByCommand` needs a `Special` call")
             }
             Arg::Remaining | Arg::Millis => assert!(
                 resumes_after_stop(row) == row.block.is_some(),
                 "a call with a timeout must have a restart block if and only if it resumes after a stop"
             ),
-            Arg::Val
-            | Arg::Fd
-            | Arg::Path
-            | Arg::Text
-            | Arg::Truncated(_)
-            | Arg::Strings
-            | Arg::MsgIn
-            | Arg::MsgOut
-            | Arg::Timeout
-            | Arg::Mask
-            | Arg::Interfaces
-            | Arg::Ethtool
-            | Arg::SigsetPair => {}
+            _ => {}
         }
         at += 1;
     }
@@ -172,32 +139,21 @@ pub(super) const fn can_be_forwarded(class: Class) -> bool {
     match class {
         Class::Home => true,
         Class::Local | Class::ComesHome(_) | Class::Refuse(_) => false,
-        Class::Special(special) => match special {
-            Special::Mmap
-            | Special::Munmap
-            | Special::Mremap
-            | Special::ProcessVm
-            | Special::Clone(_)
-            | Special::SigAction
-            | Special::SigMask
-            | Special::SigReturn
-            | Special::MemPolicy
-            | Special::Arch
-            | Special::Clock
-            | Special::MemLock => false,
+        Class::Special(special) => matches!(
+            special,
             Special::Exec
-            | Special::Exit
-            | Special::ExitGroup
-            | Special::SigSuspend
-            | Special::Prctl
-            | Special::Ioctl
-            | Special::Fcntl
-            | Special::SemControl
-            | Special::MsgControl
-            | Special::Sleep
-            | Special::Rusage
-            | Special::Mirror => true,
-        },
+                | Special::Exit
+                | Special::ExitGroup
+                | Special::SigSuspend
+                | Special::Prctl
+                | Special::Ioctl
+                | Special::Fcntl
+                | Special::SemControl
+                | Special::MsgControl
+                | Special::Sleep
+                | Special::Rusage
+                | Special::Mirror
+        ),
     }
 }
 
@@ -211,9 +167,7 @@ const fn check_length(row: &Row, len: Len) {
         | Len::Bits(i)
         | Len::MsgBuf(i)
         | Len::MountId(i)
-        | Len::BytesUnless(_, i, _) => {
-            check_count_arg(row, i);
-        }
+        | Len::BytesUnless(_, i, _) => check_count_arg(row, i),
         Len::Deref(i) => {
             assert!(i < row.args.len(), "a length refers to an argument that the call does not have");
             assert!(

@@ -9,7 +9,7 @@ use crate::vocabulary::{Arg, Len};
 /// Returns `None` for a command that encodes neither, and for ioctl families whose structures contain pointers, which
 /// home's kernel would follow in the deputy's memory. Output buffers are copied in both directions, so bytes that the
 /// kernel does not write are preserved.
-pub(super) fn operand_from_encoding(code: u32) -> Option<Arg> {
+pub(super) fn decode_operand(code: u32) -> Option<Arg> {
     let direction = code >> 30;
     let size = code >> 16 & 0x3fff;
     let family = (code >> 8 & 0xff) as u8;
