@@ -1,11 +1,13 @@
 //! Checks that the manual matches the code.
 
+use std::fmt::Write;
 use std::fs;
 use std::path::Path;
 
 use cluster::MEMBERS_MAX;
 use cluster::queue::{ARRAY_TASKS_MAX, BYTES_MAX, BYTES_PER_UID_MAX, QUEUED_PER_UID_MAX, SPEC_BYTES_MAX};
-use ipc_home::syscall::coverage;
+use ipc_home::syscall::table::calls;
+use ipc_home::syscall::vocabulary::{Class, Row};
 use jobs::quota::{SHARE_BYTES_MAX, SHARE_BYTES_MIN};
 use machine::config::{AGENT_PORT, WARDEN_PORTS};
 use node_agent::mover::place::{FAMILIES_MAX, THREADS_MAX};
@@ -14,9 +16,42 @@ const README: &str = include_str!("../../README.md");
 const SYSCALLS_PAGE: &str = include_str!("../../docs/what-moves.md");
 const LIMITS_PAGES: [&str; 2] = [include_str!("../../docs/cluster.md"), include_str!("../../docs/jobs.md")];
 
+/// Returns a Markdown table with the number and names of the calls in each class.
+fn coverage_table() -> String {
+    let mut text = String::from("| calls | number | which |\n|---|---:|---|\n");
+    for (title, belongs) in GROUPS {
+        let names: Vec<_> = calls().filter(|row| belongs(row)).map(|row| row.name).collect();
+        writeln!(text, "| {title} | {} | {} |", names.len(), names.join(", "))
+            .expect("writing to a String cannot fail");
+    }
+    text
+}
+
+type Group = (&'static str, fn(&Row) -> bool);
+
+const GROUPS: [Group; 5] = [
+    ("run at the guest, at native speed", |row| row.class == Class::Local),
+    ("run at home", |row| row.class == Class::Home),
+    ("have a handler of their own", |row| matches!(row.class, Class::Special(_))),
+    ("bring the program home", |row| matches!(row.class, Class::ComesHome(_))),
+    ("get nothing, as from a kernel without them", |row| matches!(row.class, Class::Refuse(_))),
+];
+
+#[test]
+fn every_call_is_counted_once() {
+    let text = coverage_table();
+    let counted: usize = text
+        .lines()
+        .skip(2)
+        .map(|line| line.split('|').nth(2).unwrap().trim().parse::<usize>().unwrap())
+        .sum();
+    assert_eq!(counted, calls().count());
+    assert!(text.contains("| run at the guest, at native speed |"));
+}
+
 #[test]
 fn the_system_call_table_is_up_to_date() {
-    let table = coverage::markdown();
+    let table = coverage_table();
     assert!(
         SYSCALLS_PAGE.contains(&table),
         "replace the table of system calls in docs/what-moves.md with:\n{table}"

@@ -12,7 +12,6 @@
 //! and which bytes to send back.
 
 pub mod classify;
-pub mod coverage;
 pub mod filter;
 pub mod marshal;
 

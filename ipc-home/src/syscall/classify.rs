@@ -4,7 +4,7 @@ use super::table::row;
 use super::vocabulary::{Arg, Class, Special};
 use super::{commands, home_only};
 
-/// Returns where the call runs, given these arguments.
+/// Returns where a system call runs, given these arguments.
 ///
 /// `ioctl`, `fcntl`, `prctl`, `semctl` and `msgctl` resolve to the class of their command. `Sleep` and `Rusage` resolve
 /// to `Home` or `Local`. Numbers that are not in the table are refused with `ENOSYS`.
@@ -19,16 +19,13 @@ pub fn classify(nr: u32, args: &[u64; 6]) -> Class {
     if let Some(errno) = home_only::errno(nr, args) {
         return Class::ComesHome(errno);
     }
+    let trap = || filter_rule(row.class).evaluate(args);
     match row.class {
-        Class::Special(Special::Sleep | Special::Rusage) => {
-            class_for_trap(filter_rule(row.class).evaluate(args))
-        }
-        Class::Special(Special::Clock) if filter_rule(row.class).evaluate(args) == Trap::Allow => {
-            Class::Local
-        }
+        Class::Special(Special::Sleep | Special::Rusage) if trap() == Trap::Notify => Class::Home,
+        Class::Special(Special::Sleep | Special::Rusage) => Class::Local,
+        Class::Special(Special::Clock | Special::Arch) if trap() == Trap::Allow => Class::Local,
         Class::Special(Special::MemPolicy) if is_local_policy(args) => Class::Local,
         Class::Special(Special::MemPolicy) => Class::ComesHome(libc::ENOSYS),
-        Class::Special(Special::Arch) if filter_rule(row.class).evaluate(args) == Trap::Allow => Class::Local,
         // A thread with a shadow stack could never leave its guest. Coming home instead would recall every program that
         // starts away, where glibc asks for one by default; after this error it runs without.
         Class::Special(Special::Arch) => Class::Refuse(libc::EINVAL),
@@ -66,10 +63,6 @@ pub fn is_unfiltered(nr: u32, args: &[u64; 6]) -> bool {
     row(nr).is_some_and(|row| filter_rule(row.class).evaluate(args) == Trap::Allow)
 }
 
-fn class_for_trap(trap: Trap) -> Class {
-    if trap == Trap::Notify { Class::Home } else { Class::Local }
-}
-
 /// Returns the argument kinds of a call from its table row, with the operand kind of its command filled in.
 ///
 /// Returns `None` if the number is not in the table.
@@ -79,7 +72,7 @@ pub fn arguments(nr: u32, args: &[u64; 6]) -> Option<[Arg; 6]> {
     let mut out = [Arg::Val; 6];
     out[..row.args.len()].copy_from_slice(row.args);
     if let Some(commands) = commands::for_row(row) {
-        out[commands.operand] = commands.look_up(args).1;
+        out[commands.command_arg + 1] = commands.look_up(args).1;
     }
     Some(out)
 }
@@ -95,12 +88,12 @@ pub enum Trap {
     Trace,
 }
 
-/// The rule by which the seccomp filter chooses a trap for a call.
+/// The rule by which the seccomp filter chooses an action for a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FilterRule {
-    /// The trap depends only on the call number.
+    /// The seccomp action depends only on the system call's number.
     Number(Trap),
-    /// The trap depends on whether the masked low 32 bits of an argument equal a value.
+    /// The seccomp action depends on whether the masked low 32 bits of an argument equal a value.
     Bits {
         /// Index of the argument.
         arg: usize,
@@ -108,15 +101,15 @@ pub enum FilterRule {
         mask: u32,
         /// Expected value of the masked bits.
         value: u32,
-        /// Trap if the bits match.
+        /// The seccomp action if the bits match.
         equal: Trap,
-        /// Trap if the bits do not match.
+        /// The seccomp action if the bits do not match.
         other: Trap,
     },
 }
 
 impl FilterRule {
-    /// Returns the trap for a call with these arguments.
+    /// Returns the seccomp action for a call with these arguments.
     #[must_use]
     pub fn evaluate(self, args: &[u64; 6]) -> Trap {
         match self {
@@ -133,45 +126,34 @@ impl FilterRule {
 /// Calls that bring the program home also use `Notify`, because the thread has to wait for the migration.
 #[must_use]
 pub fn filter_rule(class: Class) -> FilterRule {
+    use Trap::{Allow, Notify, Trace};
     let special = match class {
-        Class::Local => return FilterRule::Number(Trap::Allow),
-        Class::Home | Class::ComesHome(_) | Class::Refuse(_) => return FilterRule::Number(Trap::Notify),
+        Class::Local => return FilterRule::Number(Allow),
+        Class::Home | Class::ComesHome(_) | Class::Refuse(_) => return FilterRule::Number(Notify),
         Class::Special(special) => special,
     };
     match special {
         // Shared memory and huge pages would tie the body to its guest. A fixed address may replace a file.
         Special::Mmap => {
             let mask = MAP_ANONYMOUS | MAP_SHARED | MAP_HUGETLB | MAP_FIXED;
-            FilterRule::Bits { arg: 3, mask, value: MAP_ANONYMOUS, equal: Trap::Allow, other: Trap::Trace }
+            FilterRule::Bits { arg: 3, mask, value: MAP_ANONYMOUS, equal: Allow, other: Trace }
         }
         Special::Sleep => {
             let (mask, value) = (TIMER_ABSTIME, TIMER_ABSTIME);
-            FilterRule::Bits { arg: 1, mask, value, equal: Trap::Allow, other: Trap::Notify }
+            FilterRule::Bits { arg: 1, mask, value, equal: Allow, other: Notify }
         }
-        Special::Rusage => FilterRule::Bits {
-            arg: 0,
-            mask: u32::MAX,
-            value: RUSAGE_CHILDREN,
-            equal: Trap::Notify,
-            other: Trap::Trace,
-        },
-        Special::Arch => FilterRule::Bits {
-            arg: 0,
-            mask: !0xff,
-            value: ARCH_SHSTK,
-            equal: Trap::Notify,
-            other: Trap::Allow,
-        },
-        Special::Munmap => FilterRule::Number(Trap::Trace),
-        Special::Clock => FilterRule::Bits {
-            arg: 0,
-            mask: CPU_CLOCK_BIT,
-            value: 0,
-            equal: Trap::Allow,
-            other: Trap::Notify,
-        },
+        Special::Rusage => {
+            FilterRule::Bits { arg: 0, mask: !0, value: RUSAGE_CHILDREN, equal: Notify, other: Trace }
+        }
+        Special::Arch => {
+            FilterRule::Bits { arg: 0, mask: !0xff, value: ARCH_SHSTK, equal: Notify, other: Allow }
+        }
+        Special::Munmap => FilterRule::Number(Trace),
+        Special::Clock => {
+            FilterRule::Bits { arg: 0, mask: CPU_CLOCK_BIT, value: 0, equal: Allow, other: Notify }
+        }
         Special::Clone(_) | Special::Exec | Special::Exit | Special::ExitGroup | Special::SigReturn => {
-            FilterRule::Number(Trap::Trace)
+            FilterRule::Number(Trace)
         }
         Special::Mremap
         | Special::ProcessVm
@@ -185,7 +167,7 @@ pub fn filter_rule(class: Class) -> FilterRule {
         | Special::Fcntl
         | Special::SemControl
         | Special::MsgControl
-        | Special::Mirror => FilterRule::Number(Trap::Notify),
+        | Special::Mirror => FilterRule::Number(Notify),
     }
 }
 

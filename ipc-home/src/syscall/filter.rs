@@ -11,6 +11,9 @@
 
 use std::ops::Range;
 
+use libc::{
+    SECCOMP_RET_ALLOW, SECCOMP_RET_DATA, SECCOMP_RET_ERRNO, SECCOMP_RET_KILL_PROCESS, SECCOMP_RET_TRACE,
+};
 use machine::sys::seccomp::ALL_THREADS_FLAGS;
 
 use super::classify::{FilterRule, Trap, filter_rule};
@@ -39,9 +42,9 @@ pub fn filter() -> Vec<Instruction> {
 #[must_use]
 pub fn filter_for(read_only: &[Range<u64>]) -> Vec<Instruction> {
     let mut code = arch_check().to_vec();
-    code.extend(read_only::rule(read_only));
+    code.extend(read_only::mprotect_rule(read_only));
     let first = range_search(&equal_value_runs(allowed_by_number), |allowed| {
-        if allowed { vec![return_value(RET_ALLOW)] } else { vec![EXIT_TREE] }
+        if allowed { vec![return_value(SECCOMP_RET_ALLOW)] } else { vec![EXIT_TREE] }
     });
     code.extend(resolve_exits(first));
     code.extend(range_search(&equal_value_runs(second_stage_rule), |(rule, nr)| compile_rule(rule, nr)));
@@ -54,35 +57,30 @@ fn arch_check() -> [Instruction; 8] {
     [
         load(OFFSET_ARCH),
         skip_if_equal(AUDIT_ARCH_X86_64, 1),
-        return_value(RET_KILL_PROCESS),
+        return_value(SECCOMP_RET_KILL_PROCESS),
         load(OFFSET_NR),
         skip_if_below(X32_BIT, 3),
         skip_unless_equal(u32::MAX, 1),
-        return_value(RET_ERRNO | ENOSYS),
-        return_value(RET_KILL_PROCESS),
+        return_value(SECCOMP_RET_ERRNO | ENOSYS),
+        return_value(SECCOMP_RET_KILL_PROCESS),
     ]
 }
 
 fn compile_rule(rule: FilterRule, nr: u32) -> Vec<Instruction> {
     match rule {
-        FilterRule::Number(trap) => vec![action(trap, nr)],
+        FilterRule::Number(trap) => vec![return_action(trap, nr)],
         FilterRule::Bits { arg, mask, value, equal, other } => {
-            vec![
-                load(arg_low_half_offset(arg)),
-                and_mask(mask),
-                skip_unless_equal(value, 1),
-                action(equal, nr),
-                action(other, nr),
-            ]
+            let [equal, other] = [equal, other].map(|trap| return_action(trap, nr));
+            vec![load(arg_low_half_offset(arg)), and_mask(mask), skip_unless_equal(value, 1), equal, other]
         }
     }
 }
 
-fn action(trap: Trap, nr: u32) -> Instruction {
+fn return_action(trap: Trap, nr: u32) -> Instruction {
     return_value(match trap {
-        Trap::Allow => RET_ALLOW,
-        Trap::Notify => RET_USER_NOTIF,
-        Trap::Trace => RET_TRACE | nr & RET_DATA,
+        Trap::Allow => SECCOMP_RET_ALLOW,
+        Trap::Notify => SECCOMP_RET_USER_NOTIF,
+        Trap::Trace => SECCOMP_RET_TRACE | nr & SECCOMP_RET_DATA,
     })
 }
 
@@ -119,7 +117,7 @@ fn allowed_by_number(nr: u32) -> bool {
 fn second_stage_rule(nr: u32) -> (FilterRule, u32) {
     match rule_for(nr) {
         FilterRule::Number(Trap::Allow | Trap::Notify) => (FilterRule::Number(Trap::Notify), 0),
-        gate => (gate, nr),
+        rule => (rule, nr),
     }
 }
 
@@ -136,12 +134,7 @@ const AUDIT_ARCH_X86_64: u32 = 0xc000_003e;
 const X32_BIT: u32 = 0x4000_0000;
 const ENOSYS: u32 = libc::ENOSYS.unsigned_abs();
 
-const RET_KILL_PROCESS: u32 = libc::SECCOMP_RET_KILL_PROCESS;
-const RET_ERRNO: u32 = libc::SECCOMP_RET_ERRNO;
-const RET_USER_NOTIF: u32 = 0x7fc0_0000;
-const RET_TRACE: u32 = libc::SECCOMP_RET_TRACE;
-const RET_ALLOW: u32 = libc::SECCOMP_RET_ALLOW;
-const RET_DATA: u32 = libc::SECCOMP_RET_DATA;
+const SECCOMP_RET_USER_NOTIF: u32 = 0x7fc0_0000;
 
 #[cfg(test)]
 mod tests;

@@ -1,8 +1,8 @@
 //! Marshals a call's buffers from the body's memory into the deputy's slot, and back.
 //!
 //! [`gather`] reads everything that a call needs up front, so no buffer costs a second round trip. It lays the bytes
-//! out as they will appear in the *slot*, the shadow thread's buffer in the reserved region, and lists the pointers
-//! to adjust (*fixups*). [`place`] validates the request and fills the slot. After the call has run,
+//! out as they will appear in the *slot*, the shadow thread's argument buffer in the reserved region, and lists the
+//! pointers to adjust (*fixups*). [`place`] validates the request and fills the slot. After the call has run,
 //! [`PlacedCall::collect`] extracts what the kernel wrote, and [`Scatter::apply`] copies it into the program's buffers.
 //!
 //! ```text
@@ -10,8 +10,8 @@
 //!        0                                                        image.len()         slot_bytes
 //! ```
 //!
-//! The *image* is the initial content of the slot. A *cell* is a pointer or length stored in it. An *anchor* is a part of
-//! the slot that must also appear at the program's own address, and a *sink* is the destination of an output in the body.
+//! The *image* is the initial content of the slot. A *cell* is a pointer or length stored in it. An *anchor* is a part
+//! of the slot that must also appear at the program's own address.
 //!
 //! Each output is bounded by the size of the program's buffer, by the length that the kernel reports, and by the
 //! capacity declared in the request. The kernel is never given a buffer size larger than the slot.
@@ -20,6 +20,7 @@ mod buffer;
 mod contained;
 mod gather;
 mod home;
+mod inaccessible;
 mod interfaces;
 mod layout;
 mod length;
@@ -30,14 +31,13 @@ mod request;
 mod scatter;
 mod split;
 mod text;
-mod unusable;
 mod value;
 pub(crate) mod vector;
 
 pub use contained::ContainedCall;
 pub(crate) use gather::gather_classified;
 pub use gather::{GatherError, Inexact, Plan, gather, gather_piece};
-pub use home::{PlacedCall, Refusal, place};
+pub use home::{BadRequest, PlacedCall, place};
 pub use memory::{Fault, Memory};
 pub use request::{Anchor, Fixup, Output, OutputCondition, OutputLength, PointerSite, Request};
 pub use scatter::{BadReply, Scatter};
@@ -47,10 +47,11 @@ pub use split::{FileKind, NextStep, Split, SplitKind};
 /// `recvmmsg`.
 pub const PAYLOAD_BYTES: u32 = 256 * 1024;
 
-/// Slot space for everything except the payload: paths, addresses, control messages and length fields.
+/// Space in the argument buffer for everything except the payload: paths, addresses, control messages and length
+/// fields.
 pub const HEADER_BYTES: u32 = 128 * 1024;
 
-/// Size of the slot that each shadow thread has in the deputy's reserved region.
+/// Size of the argument buffer that each shadow thread has in the deputy's reserved region.
 pub const SLOT_BYTES: u32 = PAYLOAD_BYTES + HEADER_BYTES;
 
 #[cfg(test)]

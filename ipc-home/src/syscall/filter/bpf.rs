@@ -28,7 +28,7 @@ pub(super) const fn load(offset: u32) -> Instruction {
     Instruction { code: LD_W_ABS, jt: 0, jf: 0, k: offset }
 }
 
-/// Ends the filter with an action.
+/// Returns the BPF instruction that ends the filter with the seccomp action `k`.
 pub(super) const fn return_value(k: u32) -> Instruction {
     Instruction { code: RET_K, jt: 0, jf: 0, k }
 }
@@ -69,12 +69,12 @@ pub(super) const fn shift_right(bits: u32) -> Instruction {
 }
 
 /// Stores the accumulator in a scratch word.
-pub(super) const fn remember(word: u32) -> Instruction {
+pub(super) const fn store_scratch(word: u32) -> Instruction {
     Instruction { code: ST, jt: 0, jf: 0, k: word }
 }
 
 /// Loads a scratch word into the accumulator.
-pub(super) const fn recall(word: u32) -> Instruction {
+pub(super) const fn load_scratch(word: u32) -> Instruction {
     Instruction { code: LD_MEM, jt: 0, jf: 0, k: word }
 }
 
@@ -95,7 +95,7 @@ pub(super) const EXIT_TREE: Instruction = skip(u32::MAX);
 
 /// Patches every [`EXIT_TREE`] to jump to the first instruction after `code`.
 pub(super) fn resolve_exits(mut code: Vec<Instruction>) -> Vec<Instruction> {
-    let end = length(&code);
+    let end = instruction_count(&code);
     for (at, instruction) in (0..).zip(&mut code) {
         if *instruction == EXIT_TREE {
             *instruction = skip(end - at - 1);
@@ -116,15 +116,15 @@ pub(super) fn range_search<T: Copy>(
     let (lower, upper) = runs.split_at(runs.len() / 2);
     let below = range_search(lower, leaf);
     let mut code = match u8::try_from(below.len()) {
-        Ok(count) => vec![Instruction { code: JGE_K, jt: count, jf: 0, k: upper[0].0 }],
-        Err(_) => vec![skip_if_below(upper[0].0, 1), skip(length(&below))],
+        Ok(count) => vec![skip_unless_below(upper[0].0, count)],
+        Err(_) => vec![skip_if_below(upper[0].0, 1), skip(instruction_count(&below))],
     };
     code.extend(below);
     code.extend(range_search(upper, leaf));
     code
 }
 
-fn length(code: &[Instruction]) -> u32 {
+fn instruction_count(code: &[Instruction]) -> u32 {
     u32::try_from(code.len()).expect("a filter has at most 4096 instructions")
 }
 

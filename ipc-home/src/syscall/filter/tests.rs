@@ -58,9 +58,9 @@ fn run(code: &[Instruction], call: &Call) -> (u32, bool) {
 fn expected(nr: u32, args: &[u64; 6]) -> u32 {
     let class = row(nr).map_or(Class::Refuse(libc::ENOSYS), |row| row.class);
     match filter_rule(class).evaluate(args) {
-        Trap::Allow => RET_ALLOW,
-        Trap::Notify => RET_USER_NOTIF,
-        Trap::Trace => RET_TRACE | nr,
+        Trap::Allow => SECCOMP_RET_ALLOW,
+        Trap::Notify => SECCOMP_RET_USER_NOTIF,
+        Trap::Trace => SECCOMP_RET_TRACE | nr,
     }
 }
 
@@ -90,7 +90,7 @@ fn calls_allowed_by_number_read_nothing_else() {
     let code = filter();
     for row in calls() {
         let (action, reads_args) = run(&code, &call(row.nr, [0; 6]));
-        assert_eq!(row.class == Class::Local, action == RET_ALLOW && !reads_args, "{}", row.name);
+        assert_eq!(row.class == Class::Local, action == SECCOMP_RET_ALLOW && !reads_args, "{}", row.name);
     }
 }
 
@@ -102,18 +102,22 @@ fn four_calls_depend_on_arguments() {
     let shared_anonymous = [0, 4096, 3, 0x21, u64::MAX, 0];
     let huge = [0, 4096, 3, 0x4_0022, u64::MAX, 0];
     let file_backed = [0, 4096, 1, 0x2, 3, 0];
-    assert_eq!(action(9, anonymous), RET_ALLOW);
-    assert_eq!(action(9, shared_anonymous), RET_TRACE | 9);
-    assert_eq!(action(9, huge), RET_TRACE | 9);
-    assert_eq!(action(9, [4096, 4096, 3, 0x32, u64::MAX, 0]), RET_TRACE | 9, "MAP_FIXED");
-    assert_eq!(action(9, file_backed), RET_TRACE | 9);
-    assert_eq!(action(230, [1, 1, 0, 0, 0, 0]), RET_ALLOW);
-    assert_eq!(action(230, [1, 0, 0, 0, 0, 0]), RET_USER_NOTIF);
-    assert_eq!(action(98, [u64::MAX, 0, 0, 0, 0, 0]), RET_USER_NOTIF);
-    assert_eq!(action(98, [0; 6]), RET_TRACE | 98);
-    for (clock, expected) in
-        [(0, RET_ALLOW), (1, RET_ALLOW), (2, RET_USER_NOTIF), (3, RET_USER_NOTIF), (-6, RET_USER_NOTIF)]
-    {
+    assert_eq!(action(9, anonymous), SECCOMP_RET_ALLOW);
+    assert_eq!(action(9, shared_anonymous), SECCOMP_RET_TRACE | 9);
+    assert_eq!(action(9, huge), SECCOMP_RET_TRACE | 9);
+    assert_eq!(action(9, [4096, 4096, 3, 0x32, u64::MAX, 0]), SECCOMP_RET_TRACE | 9, "MAP_FIXED");
+    assert_eq!(action(9, file_backed), SECCOMP_RET_TRACE | 9);
+    assert_eq!(action(230, [1, 1, 0, 0, 0, 0]), SECCOMP_RET_ALLOW);
+    assert_eq!(action(230, [1, 0, 0, 0, 0, 0]), SECCOMP_RET_USER_NOTIF);
+    assert_eq!(action(98, [u64::MAX, 0, 0, 0, 0, 0]), SECCOMP_RET_USER_NOTIF);
+    assert_eq!(action(98, [0; 6]), SECCOMP_RET_TRACE | 98);
+    for (clock, expected) in [
+        (0, SECCOMP_RET_ALLOW),
+        (1, SECCOMP_RET_ALLOW),
+        (2, SECCOMP_RET_USER_NOTIF),
+        (3, SECCOMP_RET_USER_NOTIF),
+        (-6, SECCOMP_RET_USER_NOTIF),
+    ] {
         assert_eq!(action(228, [i64::cast_unsigned(clock), 0, 0, 0, 0, 0]), expected, "{clock}");
     }
 }
@@ -127,11 +131,11 @@ fn arch_prctl_is_refused_only_for_shadow_stacks() {
     };
     // The kernel ignores the high half.
     for option in [0x5001, 0x5002, 0x5003, 0x5004, 0x5005, 0x1_0000_5001] {
-        assert_eq!(outcome(option), (RET_USER_NOTIF, Class::Refuse(libc::EINVAL)), "{option:#x}");
+        assert_eq!(outcome(option), (SECCOMP_RET_USER_NOTIF, Class::Refuse(libc::EINVAL)), "{option:#x}");
     }
     // `ARCH_SET_FS`, `ARCH_REQ_XCOMP_PERM`, and `ARCH_CET_STATUS` of glibc 2.36.
     for option in [0x1002, 0x1023, 0x3001] {
-        assert_eq!(outcome(option), (RET_ALLOW, Class::Local), "{option:#x}");
+        assert_eq!(outcome(option), (SECCOMP_RET_ALLOW, Class::Local), "{option:#x}");
     }
 }
 
@@ -144,16 +148,17 @@ fn classify_agrees_with_the_filter() {
             match classify(row.nr, &args) {
                 // The call is traced so that its result can be adjusted at syscall exit.
                 Class::Local if row.class == Class::Special(Special::Rusage) => {
-                    assert_eq!(action, RET_TRACE | row.nr)
+                    assert_eq!(action, SECCOMP_RET_TRACE | row.nr)
                 }
                 Class::Local => {
                     // The warden either handles the local options of prctl and mbind itself or lets the call continue.
                     let handled_by_warden = row.class == Class::Special(Special::Prctl)
-                        || row.class == Class::Special(Special::MemPolicy) && action == RET_USER_NOTIF;
-                    assert!(handled_by_warden || action == RET_ALLOW, "{}", row.name);
+                        || row.class == Class::Special(Special::MemPolicy)
+                            && action == SECCOMP_RET_USER_NOTIF;
+                    assert!(handled_by_warden || action == SECCOMP_RET_ALLOW, "{}", row.name);
                 }
                 Class::Home | Class::ComesHome(_) | Class::Refuse(_) => {
-                    assert_eq!(action, RET_USER_NOTIF, "{}", row.name)
+                    assert_eq!(action, SECCOMP_RET_USER_NOTIF, "{}", row.name)
                 }
                 Class::Special(_) => {}
             }
@@ -165,16 +170,16 @@ fn classify_agrees_with_the_filter() {
 fn foreign_architecture_and_x32_calls_kill_the_process() {
     let code = filter();
     for nr in [0, 11, 59, 202] {
-        assert_eq!(run(&code, &Call { nr, arch: 0x4000_0003, args: [0; 6] }).0, RET_KILL_PROCESS);
-        assert_eq!(run(&code, &call(nr | X32_BIT, [0; 6])).0, RET_KILL_PROCESS);
+        assert_eq!(run(&code, &Call { nr, arch: 0x4000_0003, args: [0; 6] }).0, SECCOMP_RET_KILL_PROCESS);
+        assert_eq!(run(&code, &call(nr | X32_BIT, [0; 6])).0, SECCOMP_RET_KILL_PROCESS);
     }
-    assert_eq!(run(&code, &call(u32::MAX, [0; 6])).0, RET_ERRNO | ENOSYS);
+    assert_eq!(run(&code, &call(u32::MAX, [0; 6])).0, SECCOMP_RET_ERRNO | ENOSYS);
 }
 
 #[test]
 fn few_calls_run_at_the_guest() {
     let code = filter();
-    let by_number = |row: &&Row| run(&code, &call(row.nr, [0; 6])) == (RET_ALLOW, false);
+    let by_number = |row: &&Row| run(&code, &call(row.nr, [0; 6])) == (SECCOMP_RET_ALLOW, false);
     let names: Vec<_> = calls().filter(by_number).map(|row| row.name).collect();
     assert!(names.len() <= LOCAL_MAX, "{} calls: {names:?}", names.len());
 }
@@ -190,14 +195,14 @@ fn mprotect_is_traced_only_near_read_only_ranges() {
                 for length in [1, 0x1000, 0xf000, 0x1_f001, 1 << 32, 1 << 47] {
                     let is_within =
                         |margin| start < range.end + margin && range.start < start + length + margin;
-                    let is_traced = action(start, length, 3) == RET_TRACE | 10;
+                    let is_traced = action(start, length, 3) == SECCOMP_RET_TRACE | 10;
                     assert!(is_traced || !is_within(0), "{start:x}, {length:x}");
                     assert!(!is_traced || is_within(0x2_0000) || length == 1 << 47, "{start:x}, {length:x}");
-                    assert_eq!(action(start, length, 5), RET_ALLOW);
+                    assert_eq!(action(start, length, 5), SECCOMP_RET_ALLOW);
                 }
             }
         }
-        assert_eq!(run(&code, &call(202, [0x1_0000, 4096, 3, 0, 0, 0])), (RET_ALLOW, false));
+        assert_eq!(run(&code, &call(202, [0x1_0000, 4096, 3, 0, 0, 0])), (SECCOMP_RET_ALLOW, false));
     }
 }
 
@@ -211,8 +216,8 @@ fn read_only_ranges_change_no_other_call() {
             assert_eq!(run(&code, &call(nr, args)).0, expected(nr, &args), "number {nr}");
         }
         let args = [many[count - 1].start, 4096, 2, 0, 0, 0];
-        assert_eq!(run(&code, &call(10, args)).0, RET_TRACE | 10);
-        assert_eq!(run(&code, &Call { nr: 10, arch: 0x4000_0003, args }).0, RET_KILL_PROCESS);
+        assert_eq!(run(&code, &call(10, args)).0, SECCOMP_RET_TRACE | 10);
+        assert_eq!(run(&code, &Call { nr: 10, arch: 0x4000_0003, args }).0, SECCOMP_RET_KILL_PROCESS);
     }
 }
 

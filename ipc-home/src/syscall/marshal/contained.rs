@@ -4,17 +4,18 @@
 //! permissions than its user, so this no longer applies: one thread could overwrite a path that was just approved for
 //! another thread's call, or homing's own data in the deputy. Every request produced by gathering passes this check.
 
+use std::ffi::CStr;
 use std::ops::Range;
 
 use machine::remote_addr::RemoteAddr;
 
 use super::home::PlacedCall;
-use super::unusable::is_invalid_address;
+use super::inaccessible::is_invalid_address;
 use super::vector::IOVECS_MAX;
 use crate::syscall::classify::arguments;
 use crate::syscall::vocabulary::{Arg, Len, Row};
 
-/// A call whose pointers have been verified to stay inside its slot.
+/// A call whose pointers have been verified to stay inside its argument buffer.
 #[derive(Debug)]
 pub struct ContainedCall<'p> {
     placed: &'p mut PlacedCall,
@@ -22,7 +23,7 @@ pub struct ContainedCall<'p> {
 }
 
 impl<'p> ContainedCall<'p> {
-    /// Checks every pointer of a call. Returns `None` if one points outside the slot.
+    /// Checks every pointer of a call. Returns `None` if one points outside the argument buffer.
     #[must_use]
     pub fn check(nr: u32, placed: &'p mut PlacedCall, slot: Range<RemoteAddr>) -> Option<ContainedCall<'p>> {
         let kinds = arguments(nr, &placed.args)?;
@@ -40,12 +41,10 @@ impl<'p> ContainedCall<'p> {
     /// Returns the string that argument `i` points to, or `None` if the pointer is null or the string is unterminated.
     #[must_use]
     pub fn text(&self, i: usize) -> Option<&[u8]> {
-        let text = self.image(self.pointer(i))?;
-        let end = text.iter().position(|byte| *byte == 0)?;
-        Some(&text[..end])
+        CStr::from_bytes_until_nul(self.input_at(self.pointer_arg(i))?).ok().map(CStr::to_bytes)
     }
 
-    /// Points argument `i` to a new string. Returns false if the string does not fit in the slot.
+    /// Points argument `i` to a new string. Returns false if the string does not fit in the argument buffer.
     pub fn set_text(&mut self, i: usize, text: &[u8]) -> bool {
         let start = self.placed.used_bytes();
         let end = start + text.len() + 1;
@@ -70,16 +69,16 @@ impl<'p> ContainedCall<'p> {
             _ => return args[i] != 0,
         };
         (0..messages)
-            .any(|index| self.read_u64(self.pointer(i).wrapping_add(index * ARRAY_STRIDE)) != Some(0))
+            .any(|index| self.read_u64(self.pointer_arg(i).wrapping_add(index * MMSGHDR_BYTES)) != Some(0))
     }
 
-    fn pointer(&self, i: usize) -> RemoteAddr {
+    fn pointer_arg(&self, i: usize) -> RemoteAddr {
         RemoteAddr::new(self.placed.args[i])
     }
 
     fn is_argument_contained(&self, i: usize, kind: Arg) -> bool {
         let args = &self.placed.args;
-        let (addr, count) = (self.pointer(i), |i: usize| args[i] & u64::from(u32::MAX));
+        let (addr, count) = (self.pointer_arg(i), |i: usize| args[i] & u64::from(u32::MAX));
         if addr.is_null() || is_invalid_address(addr) {
             return true;
         }
@@ -95,27 +94,25 @@ impl<'p> ContainedCall<'p> {
             | Arg::Mask
             | Arg::SigsetPair => self.is_range_contained(addr, 0),
             Arg::Out(len) | Arg::InOut(len) | Arg::Always(len) => {
-                self.length(addr, len).is_some_and(|len| self.is_range_contained(addr, len))
+                self.max_output_len(addr, len).is_some_and(|len| self.is_range_contained(addr, len))
             }
             // No confined program may make these calls, so the pointers inside are not followed.
             Arg::Interfaces | Arg::Ethtool => false,
             Arg::Timeout | Arg::Remaining => self.is_range_contained(addr, TIMESPEC_BYTES),
             Arg::IovOut(entries) => self.is_vector_contained(addr, args[entries]),
-            Arg::MsgIn => self.is_range_contained(addr, HEADER_BYTES),
-            Arg::MsgsIn(messages) => {
-                self.is_range_contained(addr, count(messages).saturating_mul(ARRAY_STRIDE))
-            }
+            Arg::MsgIn => self.is_range_contained(addr, MSGHDR_BYTES),
+            Arg::MsgsIn(messages) => self.is_range_contained(addr, count(messages) * MMSGHDR_BYTES),
             Arg::MsgOut => self.is_message_contained(addr),
             Arg::MsgsOut(messages) => {
-                self.is_range_contained(addr, count(messages).saturating_mul(ARRAY_STRIDE))
+                self.is_range_contained(addr, count(messages) * MMSGHDR_BYTES)
                     && (0..count(messages))
-                        .all(|index| self.is_message_contained(addr + index * ARRAY_STRIDE))
+                        .all(|index| self.is_message_contained(addr + index * MMSGHDR_BYTES))
             }
         }
     }
 
     /// Returns the maximum number of bytes that the kernel writes to a buffer.
-    fn length(&self, addr: RemoteAddr, len: Len) -> Option<u64> {
+    fn max_output_len(&self, addr: RemoteAddr, len: Len) -> Option<u64> {
         let args = &self.placed.args;
         let low = |i: usize| args[i] & u64::from(u32::MAX);
         Some(match len {
@@ -124,7 +121,7 @@ impl<'p> ContainedCall<'p> {
             Len::Items(i, size) => low(i) * u64::from(size),
             Len::UpTo(i) | Len::CpuSet(i) => low(i),
             Len::Bits(i) => low(i).div_ceil(64) * 8,
-            Len::Deref(i) => self.read_u32(self.pointer(i))?,
+            Len::Deref(i) => self.read_u32(self.pointer_arg(i))?,
             Len::MsgBuf(i) => args[i].saturating_add(LONG_BYTES),
             Len::SchedAttr => self.read_u32(addr)?,
             Len::MountId(i) => 4 << (args[i] & 1),
@@ -135,17 +132,12 @@ impl<'p> ContainedCall<'p> {
     /// Checks a `struct msghdr` for receiving, including its address, iovecs and control messages.
     fn is_message_contained(&self, header: RemoteAddr) -> bool {
         let word = |at| self.read_u64(header.wrapping_add(at));
-        let buffer = |addr: Option<u64>, len: Option<u64>| match (addr, len) {
-            (Some(0), Some(_)) => true,
-            (Some(addr), Some(len)) => self.is_range_contained(RemoteAddr::new(addr), len),
-            _ => false,
-        };
-        self.is_range_contained(header, HEADER_BYTES)
-            && buffer(word(0), self.read_u32(header.wrapping_add(8)))
-            && buffer(word(32), word(40))
-            && word(16)
-                .zip(word(24))
-                .is_some_and(|(vector, count)| self.is_vector_contained(RemoteAddr::new(vector), count))
+        let is_contained = |(addr, len)| addr == 0 || self.is_range_contained(RemoteAddr::new(addr), len);
+        let Some((iovecs, count)) = word(16).zip(word(24)) else { return false };
+        self.is_range_contained(header, MSGHDR_BYTES)
+            && word(0).zip(self.read_u32(header.wrapping_add(8))).is_some_and(is_contained)
+            && word(32).zip(word(40)).is_some_and(is_contained)
+            && self.is_vector_contained(RemoteAddr::new(iovecs), count)
     }
 
     fn is_vector_contained(&self, addr: RemoteAddr, count: u64) -> bool {
@@ -163,23 +155,23 @@ impl<'p> ContainedCall<'p> {
             || self.slot.start <= addr && addr.checked_add(len).is_some_and(|end| end <= self.slot.end)
     }
 
-    /// Returns the slot's input bytes starting at `addr`.
-    fn image(&self, addr: RemoteAddr) -> Option<&[u8]> {
+    /// Returns the argument buffer's input bytes starting at `addr`.
+    fn input_at(&self, addr: RemoteAddr) -> Option<&[u8]> {
         let offset = usize::try_from(addr.offset_from(self.slot.start)?).ok()?;
         self.placed.bytes.get(offset..)
     }
 
     fn read_u64(&self, addr: RemoteAddr) -> Option<u64> {
-        self.image(addr)?.first_chunk().map(|word| u64::from_le_bytes(*word))
+        self.input_at(addr)?.first_chunk().map(|word| u64::from_le_bytes(*word))
     }
 
     fn read_u32(&self, addr: RemoteAddr) -> Option<u64> {
-        self.image(addr)?.first_chunk().map(|bytes| u32::from_le_bytes(*bytes).into())
+        self.input_at(addr)?.first_chunk().map(|bytes| u32::from_le_bytes(*bytes).into())
     }
 }
 
 const LONG_BYTES: u64 = 8;
 const TIMESPEC_BYTES: u64 = 16;
 const IOVEC_BYTES: u64 = 16;
-const HEADER_BYTES: u64 = 56;
-const ARRAY_STRIDE: u64 = 64;
+const MSGHDR_BYTES: u64 = 56;
+const MMSGHDR_BYTES: u64 = 64;

@@ -4,16 +4,16 @@ use machine::remote_addr::RemoteAddr;
 
 use super::layout::{Layout, SlotPosition};
 use super::memory::{Fault, Memory, TrackedMemory};
-use super::message;
 use super::request::{OutputCondition, PointerSite, Request};
 use super::scatter::Scatter;
 use super::split::Split;
+use super::text::PATH_BYTES;
 use crate::syscall::classify::{arguments, classify, is_forwardable};
 use crate::syscall::commands::is_guessed;
 use crate::syscall::vocabulary::{Arg, Class, Len};
 use crate::syscall::{describe, name};
 
-/// A gathered call.
+/// A system call whose buffers have been read from the body's memory, ready to be sent home.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
     /// The request to send home.
@@ -22,21 +22,21 @@ pub struct Plan {
     pub image: Vec<u8>,
     /// Destinations of the outputs in the body's memory.
     pub scatter: Scatter,
-    /// Set if this is one piece of a larger call.
+    /// Set if the system call has too much data for one request, so that this request is one piece of it.
     pub split: Option<Split>,
     /// Set if the result may differ from that of a native call. The request is then the closest approximation possible
     /// away from home.
     pub inexact: Option<Inexact>,
 }
 
-/// Why a gathered call may differ from the program's own. Arguments count from 0.
+/// Why a forwarded system call may behave differently from a native one. Arguments count from 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Inexact {
-    /// The argument with this index does not fit in the slot.
+    /// The argument with this index does not fit in the argument buffer.
     TooLarge(usize),
     /// Only part of this argument's memory is accessible, and only the kernel knows how much of it the call would use.
     PartlyAccessible(usize),
-    /// The operand of a command is guessed from its number.
+    /// The size and direction of an `ioctl` operand are guessed from the command number.
     Guessed,
 }
 
@@ -66,16 +66,16 @@ pub enum GatherError {
     /// The program passed inaccessible memory.
     #[error("cannot read a buffer of the system call")]
     Fault(#[from] Fault),
-    /// A message does not fit in the slot and must not be truncated.
+    /// A message does not fit in the argument buffer and must not be truncated.
     #[error("the message is too long to forward to the home node")]
     MessageTooLong,
     /// The control messages exceed the size limit.
     #[error("the control messages are too long to forward to the home node")]
     ControlTooLong,
-    /// The call's inputs do not fit the slot.
+    /// The call's inputs do not fit the argument buffer.
     #[error("the system call's input buffers are too large to forward to the home node")]
     TooLarge,
-    /// An array has more items than fit in the slot. With default limits the kernel would reject it too.
+    /// An array has more items than fit in the argument buffer. With default limits the kernel would reject it too.
     #[error("an array argument has too many items to forward to the home node")]
     TooMany,
     /// A count or length that the kernel would reject too.
@@ -88,17 +88,10 @@ impl GatherError {
     /// home.
     #[must_use]
     pub fn is_forwarding_limit(self) -> bool {
-        match self {
-            GatherError::NotForwarded
-            | GatherError::MessageTooLong
-            | GatherError::ControlTooLong
-            | GatherError::TooMany
-            | GatherError::TooLarge => true,
-            GatherError::Refused(_) | GatherError::Fault(_) | GatherError::Invalid => false,
-        }
+        !matches!(self, GatherError::Refused(_) | GatherError::Fault(_) | GatherError::Invalid)
     }
 
-    /// The (positive) errno for the program.
+    /// Returns the (positive) errno with which the program's system call fails.
     #[must_use]
     pub fn errno(self) -> i32 {
         match self {
@@ -122,7 +115,8 @@ pub fn gather(nr: u32, args: &[u64; 6], memory: &impl Memory) -> Result<Plan, Ga
     gather_piece(nr, args, 0, memory)
 }
 
-/// Gathers the piece of a split call that starts at byte `from`. `args` are the arguments of the whole call.
+/// Builds the request for the piece of a large read or write that starts at byte `from`. `args` are the arguments of
+/// the whole call.
 ///
 /// # Errors
 /// Fails in the same cases as [`gather`].
@@ -130,7 +124,7 @@ pub fn gather_piece(nr: u32, args: &[u64; 6], from: u64, memory: &impl Memory) -
     gather_classified(classify(nr, args), nr, args, from, memory)
 }
 
-/// Like [`gather_piece`], for a call whose class is already known.
+/// Builds the request for home like [`gather_piece`], for a system call that is already classified.
 pub(crate) fn gather_classified(
     class: Class,
     nr: u32,
@@ -144,28 +138,40 @@ pub(crate) fn gather_classified(
         _ => {}
     }
     let kinds = arguments(nr, args).ok_or(GatherError::NotForwarded)?;
-    let memory = TrackedMemory::new(memory);
-    let mut gather = Gather::new(nr, args, from, &memory);
+    let memory = TrackedMemory { memory, had_partial_access: false.into(), is_output: false.into() };
+    let mut gather = Gather {
+        nr,
+        transferred_bytes: from,
+        memory: &memory,
+        layout: Layout::default(),
+        original_args: args,
+        args: *args,
+        is_arg_handled: [false; 6],
+        split: None,
+    };
     let mut inexact = is_guessed(nr, args).then_some(Inexact::Guessed);
     for (i, kind) in kinds.into_iter().enumerate() {
         memory.is_output.set(matches!(kind, Arg::Out(len) if !matches!(len, Len::Deref(_))));
-        let before = (gather.layout.mark(), gather.args, gather.is_arg_handled, gather.split);
-        if let Err(error) = gather.argument(i, kind) {
+        let checkpoint = gather.layout.checkpoint();
+        let before = (gather.args, gather.is_arg_handled, gather.split);
+        if let Err(error) = gather.gather_argument(i, kind) {
             inexact = inexact.or(error.is_forwarding_limit().then_some(Inexact::TooLarge(i)));
-            gather.layout.roll_back(before.0);
-            (gather.args, gather.is_arg_handled, gather.split) = (before.1, before.2, before.3);
+            gather.layout.roll_back(checkpoint);
+            (gather.args, gather.is_arg_handled, gather.split) = before;
             gather.omit_argument(i, class, error)?;
         }
-        inexact = inexact.or(memory.had_partial_access().then_some(Inexact::PartlyAccessible(i)));
+        inexact = inexact.or(memory.had_partial_access.get().then_some(Inexact::PartlyAccessible(i)));
     }
-    let plan = gather.layout.finish(gather.nr, gather.args, gather.split)?;
-    Ok(Plan { inexact, ..plan })
+    let (request, image, scatter) = gather.layout.into_request(gather.nr, gather.args)?;
+    Ok(Plan { request, image, scatter, split: gather.split, inexact })
 }
 
+/// The state of marshalling one system call's arguments into a request for home.
 pub(super) struct Gather<'m, M> {
     /// Number of the system call that home will execute.
     pub(super) nr: u32,
-    pub(super) from: u64,
+    /// Bytes that earlier pieces of a split call have transferred.
+    pub(super) transferred_bytes: u64,
     pub(super) memory: &'m M,
     pub(super) layout: Layout,
     /// The arguments that the program passed.
@@ -177,85 +183,62 @@ pub(super) struct Gather<'m, M> {
     pub(super) split: Option<Split>,
 }
 
-impl<'m, M: Memory> Gather<'m, M> {
-    fn new(nr: u32, original_args: &'m [u64; 6], from: u64, memory: &'m M) -> Self {
-        let args = *original_args;
-        Gather {
-            nr,
-            from,
-            memory,
-            layout: Layout::default(),
-            original_args,
-            args,
-            is_arg_handled: [false; 6],
-            split: None,
-        }
-    }
-
-    fn argument(&mut self, i: usize, kind: Arg) -> Result<(), GatherError> {
-        if matches!(kind, Arg::Val | Arg::Fd | Arg::Millis | Arg::ByCommand) || self.is_arg_handled[i] {
-            return Ok(());
-        }
-        if let Arg::Out(Len::Deref(cell)) | Arg::InOut(Len::Deref(cell)) = kind {
-            return self.value_result(i, cell, matches!(kind, Arg::InOut(_)));
-        }
-        let addr = self.pointer(i);
-        if addr.is_null() {
-            return Ok(());
-        }
+impl<M: Memory> Gather<'_, M> {
+    fn gather_argument(&mut self, i: usize, kind: Arg) -> Result<(), GatherError> {
+        let addr = self.pointer_arg(i);
         match kind {
-            Arg::Val | Arg::Fd | Arg::Millis | Arg::ByCommand => {}
-            Arg::Path | Arg::Text => self.string(i, addr)?,
-            Arg::Truncated(len) => self.truncated_string(i, addr, len as usize)?,
-            Arg::Strings => self.strings(i, addr)?,
-            Arg::In(len) => self.input(i, addr, len)?,
-            Arg::Mask => self.input(i, addr, Len::Bytes(8))?,
-            Arg::Out(len) => self.output(i, addr, len)?,
+            Arg::Val | Arg::Fd | Arg::Millis | Arg::ByCommand => Ok(()),
+            _ if self.is_arg_handled[i] => Ok(()),
+            Arg::Out(Len::Deref(len_arg)) => self.gather_value_result(i, len_arg, false),
+            Arg::InOut(Len::Deref(len_arg)) => self.gather_value_result(i, len_arg, true),
+            _ if addr.is_null() => Ok(()),
+            Arg::Path | Arg::Text => self.gather_string(i, addr, PATH_BYTES),
+            Arg::Truncated(len) => self.gather_string(i, addr, len as usize),
+            Arg::Strings => self.gather_string_array(i, addr),
+            Arg::In(len) => self.gather_input(i, addr, len),
+            Arg::Mask => self.gather_input(i, addr, Len::Bytes(8)),
+            Arg::Out(len) => self.gather_output(i, addr, len),
             // The kernel writes the remaining timeout back only if it received a message.
             Arg::InOut(len) if i64::from(self.nr) == libc::SYS_recvmmsg => {
-                self.in_out(i, addr, len, OutputCondition::ResultAbove(0))?;
+                self.gather_in_out(i, addr, len, OutputCondition::ResultAbove(0))
             }
-            Arg::InOut(len) => self.in_out(i, addr, len, OutputCondition::Success)?,
-            Arg::Always(len) => self.in_out(i, addr, len, OutputCondition::Always)?,
-            Arg::Timeout => self.timeout(i, addr)?,
-            Arg::Remaining => self.reserve_remaining_time(i, addr)?,
-            Arg::SigsetPair => self.sigset_pair(i, addr)?,
-            Arg::Interfaces => self.interfaces(i, addr)?,
-            Arg::Ethtool => self.ethtool(i, addr)?,
-            Arg::IovIn(count) | Arg::IovOut(count) => {
-                self.vector(i, addr, count, matches!(kind, Arg::IovIn(_)))?;
-            }
-            Arg::MsgIn => message::send(self, i, addr)?,
-            Arg::MsgOut => message::receive(self, i, addr)?,
-            Arg::MsgsIn(count) => message::send_many(self, i, addr, count)?,
-            Arg::MsgsOut(count) => message::receive_many(self, i, addr, count)?,
+            Arg::InOut(len) => self.gather_in_out(i, addr, len, OutputCondition::Success),
+            Arg::Always(len) => self.gather_in_out(i, addr, len, OutputCondition::Always),
+            Arg::Timeout => self.gather_timeout(i, addr),
+            Arg::Remaining => self.reserve_remaining_time(i, addr),
+            Arg::SigsetPair => self.gather_sigset_pair(i, addr),
+            Arg::Interfaces => self.gather_ifconf(i, addr),
+            Arg::Ethtool => self.gather_ethtool(i, addr),
+            Arg::IovIn(count) => self.gather_iovecs(i, addr, count, true),
+            Arg::IovOut(count) => self.gather_iovecs(i, addr, count, false),
+            Arg::MsgIn => self.gather_sendmsg(i, addr),
+            Arg::MsgOut => self.gather_recvmsg(i, addr),
+            Arg::MsgsIn(count) => self.gather_message_array(i, addr, count, true),
+            Arg::MsgsOut(count) => self.gather_message_array(i, addr, count, false),
         }
-        Ok(())
     }
 
-    /// Appends bytes to the image and points argument `i` to them.
-    pub(super) fn put(&mut self, i: usize, bytes: &[u8]) -> Result<SlotPosition, GatherError> {
-        let position = SlotPosition::Image(self.layout.put(bytes)?);
-        self.point(i, position);
-        Ok(position)
+    /// Appends `bytes` to the request's input, points argument `i` to them, and returns their offset.
+    pub(super) fn append_arg(&mut self, i: usize, bytes: &[u8]) -> Result<u32, GatherError> {
+        let offset = self.layout.append_input(bytes)?;
+        self.point_arg(i, SlotPosition::Image(offset));
+        Ok(offset)
     }
 
-    /// Points argument `i` to a position in the slot.
-    pub(super) fn point(&mut self, i: usize, position: SlotPosition) {
+    /// Points argument `i` to a position in the argument buffer.
+    pub(super) fn point_arg(&mut self, i: usize, position: SlotPosition) {
         self.args[i] = 0;
-        self.layout.point(
-            PointerSite::Arg(u8::try_from(i).expect("a system call has at most six arguments")),
-            position,
-        );
+        let arg = u8::try_from(i).expect("a system call has at most six arguments");
+        self.layout.add_fixup(PointerSite::Arg(arg), position);
     }
 
     /// Returns argument `i`, as the program passed it, as an address.
-    pub(super) fn pointer(&self, i: usize) -> RemoteAddr {
+    pub(super) fn pointer_arg(&self, i: usize) -> RemoteAddr {
         RemoteAddr::new(self.original_args[i])
     }
 
     /// Returns argument `i` as a non-negative `int` count.
-    pub(super) fn count(&self, i: usize) -> Result<u64, GatherError> {
+    pub(super) fn count_arg(&self, i: usize) -> Result<u64, GatherError> {
         let low = self.original_args[i] & u64::from(u32::MAX);
         if low > i32::MAX.unsigned_abs().into() { Err(GatherError::Invalid) } else { Ok(low) }
     }

@@ -9,92 +9,82 @@ use machine::remote_addr::RemoteAddr;
 use super::request::{Anchor, FIXUPS_MAX, OUTPUTS_MAX, Output, OutputLength, PointerSite, Request};
 use crate::syscall::classify::{classify, is_forwardable};
 
-/// A validated request that is ready to execute.
+/// A validated system call request whose pointers refer to the deputy's memory, ready to execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlacedCall {
     /// The arguments of the call.
     pub args: [u64; 6],
-    /// Bytes to write at the start of the slot.
+    /// Bytes to write at the start of the argument buffer.
     pub bytes: Vec<u8>,
     outputs: Vec<Output>,
-    /// The part of the slot that must also appear at the program's own address.
+    /// The part of the argument buffer that must also appear at the program's own address.
     pub anchor: Option<Anchor>,
 }
 
 /// The reason why home refuses to execute a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
-    /// The system call table does not allow this call in the deputy.
-    #[error("system call {nr} ({}) may not be executed at home", crate::syscall::name(*nr))]
-    NotForwarded {
-        /// The system call number.
-        nr: u32,
-    },
-    /// The call needs more space than the slot has.
+pub enum BadRequest {
+    /// The system call table does not allow the call with this number in the deputy.
+    #[error("system call {} ({}) may not be executed at home", .0, crate::syscall::name(*.0))]
+    NotForwarded(u32),
+    /// The call needs more space than the argument buffer has.
     #[error("the call needs {wanted} bytes, but the argument buffer has only {slot}")]
     SlotTooSmall {
         /// Bytes that the call needs.
         wanted: u32,
-        /// Size of the slot in bytes.
+        /// Size of the argument buffer in bytes.
         slot: u32,
     },
-    /// The image is longer than the size that the request declared.
+    /// The input bytes exceed the size that the request declared.
     #[error("the call's input has {len} bytes, but the request declared only {declared}")]
     ImageTooLong {
-        /// Length of the image in bytes.
+        /// Length of the input in bytes.
         len: usize,
-        /// Bytes declared for image and outputs.
+        /// Bytes declared for inputs and outputs.
         declared: u32,
     },
-    /// More pointers or outputs than any call has.
-    #[error("the request has too many pointers or outputs ({count})")]
-    TooMany {
-        /// The larger of the two counts.
-        count: usize,
-    },
-    /// A pointer is stored outside the slot or points outside it.
-    #[error("pointer {index} is stored or points outside the argument buffer")]
-    FixupOutside {
-        /// Index of the fixup.
-        index: usize,
-    },
-    /// The anchored range is not inside the slot.
+    /// The request has this many pointers or outputs, which is more than any system call has.
+    #[error("the request has too many pointers or outputs ({0})")]
+    TooMany(usize),
+    /// The pointer with this index is stored outside the argument buffer or points outside it.
+    #[error("pointer {0} is stored or points outside the argument buffer")]
+    FixupOutside(usize),
+    /// The range to mirror at the program's own address is not inside the argument buffer.
     #[error("the range to mirror at the program's own address extends outside the argument buffer")]
     AnchorOutside,
-    /// An output or its length lies outside the slot, or the outputs together are longer than it.
-    #[error("output {index} extends outside the argument buffer")]
-    OutputOutside {
-        /// Index of the output.
-        index: usize,
-    },
+    /// The output with this index, or its length, lies outside the argument buffer, or the outputs together are longer
+    /// than it.
+    #[error("output {0} extends outside the argument buffer")]
+    OutputOutside(usize),
 }
 
-/// Validates a request and relocates its pointers for a slot of `slot_len` bytes at `slot_base` in the deputy.
+/// Validates a request and relocates its pointers for an argument buffer of `slot_len` bytes at `slot_base` in the
+/// deputy.
 ///
 /// # Errors
-/// Returns [`Refusal`], without side effects, if gathering could not have produced the request.
+/// Returns [`BadRequest`], without side effects, if no correct guest could have sent the request.
 pub fn place(
     request: Request,
     image: &[u8],
     slot_base: RemoteAddr,
     slot_len: u32,
-) -> Result<PlacedCall, Refusal> {
+) -> Result<PlacedCall, BadRequest> {
     let Request { nr, mut args, fixups, slot_bytes, outputs, anchor } = request;
     if !is_forwardable(classify(nr, &args)) {
-        return Err(Refusal::NotForwarded { nr });
+        return Err(BadRequest::NotForwarded(nr));
     }
     if slot_bytes > slot_len || slot_base.checked_add(u64::from(slot_len)).is_none() {
-        return Err(Refusal::SlotTooSmall { wanted: slot_bytes, slot: slot_len });
+        return Err(BadRequest::SlotTooSmall { wanted: slot_bytes, slot: slot_len });
     }
     if image.len() > slot_bytes as usize {
-        return Err(Refusal::ImageTooLong { len: image.len(), declared: slot_bytes });
+        return Err(BadRequest::ImageTooLong { len: image.len(), declared: slot_bytes });
     }
     if fixups.len() > FIXUPS_MAX || outputs.len() > OUTPUTS_MAX {
-        return Err(Refusal::TooMany { count: fixups.len().max(outputs.len()) });
+        return Err(BadRequest::TooMany(fixups.len().max(outputs.len())));
     }
     let mut bytes = image.to_vec();
     for (index, fixup) in fixups.iter().enumerate() {
-        let outside = Refusal::FixupOutside { index };
+        let outside = BadRequest::FixupOutside(index);
         if fixup.target > slot_bytes {
             return Err(outside);
         }
@@ -102,37 +92,33 @@ pub fn place(
         match fixup.place {
             PointerSite::Arg(arg) => *args.get_mut(usize::from(arg)).ok_or(outside)? = pointer,
             PointerSite::Cell(offset) => {
-                let cell = bytes
-                    .get_mut(offset as usize..)
-                    .and_then(|tail| tail.first_chunk_mut())
-                    .ok_or(outside)?;
-                *cell = pointer.to_le_bytes();
+                let cell = bytes.get_mut(offset as usize..).and_then(|tail| tail.first_chunk_mut());
+                *cell.ok_or(outside)? = pointer.to_le_bytes();
             }
         }
     }
     check_outputs(&outputs, slot_bytes)?;
-    let outside = |anchor: &Anchor| {
-        let end = anchor.offset.checked_add(anchor.len);
-        usize::from(anchor.arg) >= args.len() || end.is_none_or(|end| end > slot_bytes)
+    let is_outside = |Anchor { arg, offset, len, .. }| {
+        usize::from(arg) >= args.len() || !ends_within(offset, len, slot_bytes)
     };
-    if anchor.as_ref().is_some_and(outside) {
-        return Err(Refusal::AnchorOutside);
+    if anchor.is_some_and(is_outside) {
+        return Err(BadRequest::AnchorOutside);
     }
     Ok(PlacedCall { args, bytes, outputs, anchor })
 }
 
 impl PlacedCall {
-    /// Returns how many bytes of the slot the call uses.
+    /// Returns how many bytes of the argument buffer the call uses.
     pub(super) fn used_bytes(&self) -> usize {
         let ends = self.outputs.iter().map(|output| (output.offset + output.capacity) as usize);
         ends.fold(self.bytes.len(), usize::max)
     }
 
-    /// Reads the outputs of a finished call from the slot. Each output that applies is encoded as a `u32` length
-    /// followed by its bytes.
+    /// Reads the outputs of a finished call from the argument buffer. Each output that applies is encoded as a `u32`
+    /// length followed by its bytes.
     ///
     /// `result` is the kernel's return value, which may be a restart code. `read` fills a buffer from an offset in the
-    /// slot.
+    /// argument buffer.
     ///
     /// # Errors
     /// Propagates errors from `read`.
@@ -164,20 +150,23 @@ impl PlacedCall {
     }
 }
 
-fn check_outputs(outputs: &[Output], slot_bytes: u32) -> Result<(), Refusal> {
+fn check_outputs(outputs: &[Output], slot_bytes: u32) -> Result<(), BadRequest> {
     let mut sum = 0u32;
     for (index, output) in outputs.iter().enumerate() {
-        let inside = |offset: u32, len| offset.checked_add(len).is_some_and(|end| end <= slot_bytes);
         let cell_inside = match output.filled {
-            OutputLength::Cell { offset } => inside(offset, 4),
+            OutputLength::Cell { offset } => ends_within(offset, 4, slot_bytes),
             OutputLength::Whole | OutputLength::Result { .. } => true,
         };
         sum = sum.saturating_add(output.capacity);
-        if !inside(output.offset, output.capacity) || !cell_inside || sum > slot_bytes {
-            return Err(Refusal::OutputOutside { index });
+        if !ends_within(output.offset, output.capacity, slot_bytes) || !cell_inside || sum > slot_bytes {
+            return Err(BadRequest::OutputOutside(index));
         }
     }
     Ok(())
+}
+
+fn ends_within(offset: u32, len: u32, slot_bytes: u32) -> bool {
+    offset.checked_add(len).is_some_and(|end| end <= slot_bytes)
 }
 
 fn length_from_result(result: i64, unit: u32, plus: u32) -> u32 {

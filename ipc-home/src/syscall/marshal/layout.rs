@@ -1,13 +1,14 @@
 //! Lays out a slot while a call is gathered.
 
-use super::SLOT_BYTES;
-use super::gather::{GatherError, Plan};
-use super::request::{Anchor, Fixup, Output, OutputCondition, OutputLength, PointerSite, Request};
-use super::scatter::{Scatter, Sink};
-use super::split::Split;
-use super::vector::Segment;
+use machine::remote_addr::RemoteAddr;
 
-/// A position in the slot. Outputs follow the image, whose length is not known until gathering ends.
+use super::SLOT_BYTES;
+use super::gather::GatherError;
+use super::request::{Anchor, Fixup, Output, OutputCondition, OutputLength, PointerSite, Request};
+use super::scatter::{Destination, Scatter};
+use super::vector::{self, Segment};
+
+/// A position in the argument buffer. Outputs follow the image, whose length is not known until gathering ends.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum SlotPosition {
     Image(u32),
@@ -24,21 +25,23 @@ impl SlotPosition {
     }
 }
 
+/// The inputs, outputs and pointers of a system call's argument buffer, collected argument by argument.
 #[derive(Debug, Default)]
 pub(super) struct Layout {
     image: Vec<u8>,
     output_bytes: u32,
     fixups: Vec<(PointerSite, SlotPosition)>,
     outputs: Vec<(SlotPosition, Output)>,
-    anchor: Option<(SlotPosition, Anchor)>,
-    sinks: Vec<Sink>,
+    /// The part of the argument buffer that must also appear at the program's own address.
+    pub(super) anchor: Option<(SlotPosition, Anchor)>,
+    destinations: Vec<Destination>,
     /// The errno to report in place of `EFAULT`, if an argument had to be omitted.
     fault_errno: Option<i32>,
 }
 
 /// A snapshot of a layout's progress, for rolling back.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Mark {
+pub(super) struct Checkpoint {
     image: usize,
     output_bytes: u32,
     fixups: usize,
@@ -47,8 +50,8 @@ pub(super) struct Mark {
 }
 
 impl Layout {
-    pub(super) fn mark(&self) -> Mark {
-        Mark {
+    pub(super) fn checkpoint(&self) -> Checkpoint {
+        Checkpoint {
             image: self.image.len(),
             output_bytes: self.output_bytes,
             fixups: self.fixups.len(),
@@ -57,13 +60,13 @@ impl Layout {
         }
     }
 
-    pub(super) fn roll_back(&mut self, mark: Mark) {
-        self.image.truncate(mark.image);
-        self.output_bytes = mark.output_bytes;
-        self.fixups.truncate(mark.fixups);
-        self.outputs.truncate(mark.outputs);
-        self.sinks.truncate(mark.outputs);
-        self.anchor = mark.anchor;
+    pub(super) fn roll_back(&mut self, checkpoint: Checkpoint) {
+        self.image.truncate(checkpoint.image);
+        self.output_bytes = checkpoint.output_bytes;
+        self.fixups.truncate(checkpoint.fixups);
+        self.outputs.truncate(checkpoint.outputs);
+        self.destinations.truncate(checkpoint.outputs);
+        self.anchor = checkpoint.anchor;
     }
 
     /// Sets the errno that the program gets if home's kernel faults on an omitted argument.
@@ -72,111 +75,118 @@ impl Layout {
     }
 
     /// Appends input bytes and returns their offset.
-    pub(super) fn put(&mut self, bytes: &[u8]) -> Result<u32, GatherError> {
+    pub(super) fn append_input(&mut self, bytes: &[u8]) -> Result<u32, GatherError> {
         self.check_space(bytes.len())?;
-        let offset = to_u32(self.image.len())?;
+        let offset = narrow_len(self.image.len())?;
         self.image.extend_from_slice(bytes);
-        self.image.resize(self.image.len().next_multiple_of(ALIGN as usize), 0);
+        self.image.resize(self.image.len().next_multiple_of(ALIGN_BYTES as usize), 0);
         Ok(offset)
     }
 
     /// Overwrites bytes that were appended earlier.
-    pub(super) fn patch(&mut self, offset: u32, bytes: &[u8]) {
+    pub(super) fn overwrite_input(&mut self, offset: u32, bytes: &[u8]) {
         let start = offset as usize;
         self.image[start..start + bytes.len()].copy_from_slice(bytes);
     }
 
     /// Reserves output space that only the kernel writes.
-    pub(super) fn reserve(&mut self, len: u32) -> Result<SlotPosition, GatherError> {
+    pub(super) fn reserve_space(&mut self, len: u32) -> Result<SlotPosition, GatherError> {
         self.check_space(len as usize)?;
         let position = SlotPosition::AfterImage(self.output_bytes);
-        self.output_bytes += len.next_multiple_of(ALIGN);
+        self.output_bytes += len.next_multiple_of(ALIGN_BYTES);
         Ok(position)
     }
 
-    /// Adds a fixup that points `place` to a position in the slot.
-    pub(super) fn point(&mut self, place: PointerSite, position: SlotPosition) {
+    /// Records that home must set the pointer at `place` to the address of `position` in the argument buffer.
+    pub(super) fn add_fixup(&mut self, place: PointerSite, position: SlotPosition) {
         self.fixups.push((place, position));
     }
 
     /// Declares an output that is copied from `position` to the segments `to`, up to their total length.
-    pub(super) fn output(
+    pub(super) fn add_output(
         &mut self,
         position: SlotPosition,
         to: Vec<Segment>,
         filled: OutputLength,
         when: OutputCondition,
-    ) -> &mut Sink {
-        let capacity = to.iter().map(|segment| segment.len).sum::<u64>();
-        let capacity =
-            u32::try_from(capacity).expect("an output fits in a slot, so its length fits in 32 bits");
+    ) -> &mut Destination {
+        let capacity = u32::try_from(vector::total(&to)).expect("an output is smaller than 4 GiB");
         self.outputs.push((position, Output { offset: 0, capacity, filled, when }));
-        self.sinks.push(Sink::new(to, when));
-        self.sinks.last_mut().expect("a sink was just pushed")
+        self.destinations.push_mut(Destination { to, when, ignores_faults: false, records: None })
     }
 
-    /// Makes a part of the slot also appear at the program's own address.
-    pub(super) fn anchor(&mut self, position: SlotPosition, anchor: Anchor) {
-        self.anchor = Some((position, anchor));
+    /// Declares that the `len` input bytes at `offset`, which the kernel may change, are copied back to `addr`.
+    pub(super) fn copy_back(
+        &mut self,
+        offset: u32,
+        addr: RemoteAddr,
+        len: u64,
+        when: OutputCondition,
+    ) -> &mut Destination {
+        self.add_output(SlotPosition::Image(offset), vec![Segment { addr, len }], OutputLength::Whole, when)
     }
 
-    pub(super) fn finish(self, nr: u32, args: [u64; 6], split: Option<Split>) -> Result<Plan, GatherError> {
-        let outputs_start = self.first_output()?;
+    /// Reserves space for an output that only the kernel writes, and that is copied back to the segments `to`.
+    pub(super) fn reserve_output(
+        &mut self,
+        to: Vec<Segment>,
+        filled: OutputLength,
+        when: OutputCondition,
+    ) -> Result<(SlotPosition, &mut Destination), GatherError> {
+        let position = self.reserve_space(narrow_len(vector::total(&to))?)?;
+        Ok((position, self.add_output(position, to, filled, when)))
+    }
+
+    /// Resolves all positions to offsets. Returns the request, its input bytes and the destinations of its outputs.
+    pub(super) fn into_request(
+        self,
+        nr: u32,
+        args: [u64; 6],
+    ) -> Result<(Request, Vec<u8>, Scatter), GatherError> {
+        let outputs_start = self.first_output_offset()?;
         let resolve = |position| match position {
             SlotPosition::Image(offset) => offset,
             SlotPosition::AfterImage(offset) => outputs_start + offset,
         };
-        let fixups =
-            self.fixups.iter().map(|&(place, position)| Fixup { place, target: resolve(position) }).collect();
-        let outputs = self
-            .outputs
-            .iter()
-            .map(|&(position, output)| Output { offset: resolve(position), ..output })
-            .collect();
+        let fixups = self.fixups.iter().map(|&(place, at)| Fixup { place, target: resolve(at) }).collect();
+        let outputs =
+            self.outputs.iter().map(|&(at, output)| Output { offset: resolve(at), ..output }).collect();
         let slot_bytes = outputs_start + self.output_bytes;
-        let anchor = self.anchor.map(|(position, anchor)| Anchor { offset: resolve(position), ..anchor });
+        let anchor = self.anchor.map(|(at, anchor)| Anchor { offset: resolve(at), ..anchor });
         let request = Request { nr, args, fixups, slot_bytes, outputs, anchor };
-        Ok(Plan {
-            request,
-            image: self.image,
-            scatter: Scatter::new(self.sinks, self.fault_errno),
-            split,
-            inexact: None,
-        })
+        Ok((request, self.image, Scatter { destinations: self.destinations, fault_errno: self.fault_errno }))
     }
 
     /// Returns the offset of the first output. It gets the same page offset as the program's buffer, because `O_DIRECT`
     /// reads depend on the alignment.
-    fn first_output(&self) -> Result<u32, GatherError> {
-        let image = to_u32(self.image.len())?;
-        let program_addr = match (self.outputs.first(), self.sinks.first().and_then(Sink::start)) {
-            (Some((SlotPosition::AfterImage(0), output)), Some(program_addr))
-                if output.capacity >= SECTOR =>
-            {
-                program_addr
-            }
-            _ => return Ok(image),
-        };
-        let skew = u32::try_from(program_addr.offset_in(SECTOR.into())).unwrap_or(0);
-        let aligned = image.next_multiple_of(SECTOR) + skew;
-        let fits = aligned + self.output_bytes <= SLOT_BYTES;
-        Ok(if fits { aligned } else { image })
+    fn first_output_offset(&self) -> Result<u32, GatherError> {
+        let image: u32 = narrow_len(self.image.len())?;
+        if let Some((SlotPosition::AfterImage(0), output)) = self.outputs.first()
+            && output.capacity >= SECTOR_BYTES
+            && let Some(buffer) = self.destinations.first().and_then(|destination| destination.to.first())
+        {
+            let skew = u32::try_from(buffer.addr.offset_in(SECTOR_BYTES.into())).unwrap_or(0);
+            let aligned = image.next_multiple_of(SECTOR_BYTES) + skew;
+            return Ok(if aligned + self.output_bytes <= SLOT_BYTES { aligned } else { image });
+        }
+        Ok(image)
     }
 
     fn check_space(&self, len: usize) -> Result<(), GatherError> {
         let used = self.image.len() + self.output_bytes as usize;
-        let rounded = len.checked_next_multiple_of(ALIGN as usize).ok_or(GatherError::TooLarge)?;
+        let rounded = len.checked_next_multiple_of(ALIGN_BYTES as usize).ok_or(GatherError::TooLarge)?;
         let fits = used.checked_add(rounded).is_some_and(|total| total <= SLOT_BYTES as usize);
         if fits { Ok(()) } else { Err(GatherError::TooLarge) }
     }
 }
 
-fn to_u32(len: usize) -> Result<u32, GatherError> {
-    u32::try_from(len).map_err(|_| GatherError::TooLarge)
+/// Converts a length to another integer type. A length that overflows it is too large to forward.
+pub(super) fn narrow_len<T>(len: impl TryInto<T>) -> Result<T, GatherError> {
+    len.try_into().map_err(|_| GatherError::TooLarge)
 }
 
 /// The strictest buffer alignment that any disk requires.
-const SECTOR: u32 = 4096;
+const SECTOR_BYTES: u32 = 4096;
 
 /// Alignment of every input and output, as the kernel's structures require.
-const ALIGN: u32 = 8;
+const ALIGN_BYTES: u32 = 8;

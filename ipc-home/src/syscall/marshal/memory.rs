@@ -38,23 +38,16 @@ pub struct Fault {
     pub addr: RemoteAddr,
 }
 
-/// A wrapper that records whether an access started in readable memory but could not be completed.
+/// A wrapper around the body's memory that records whether an access started in readable memory but could not be
+/// completed.
 pub(super) struct TrackedMemory<'m, M> {
-    memory: &'m M,
-    had_partial_access: Cell<bool>,
+    pub(super) memory: &'m M,
+    pub(super) had_partial_access: Cell<bool>,
     /// Whether the kernel only writes the current argument. Read-only memory then counts as inaccessible.
     pub(super) is_output: Cell<bool>,
 }
 
-impl<'m, M: Memory> TrackedMemory<'m, M> {
-    pub(super) fn new(memory: &'m M) -> Self {
-        TrackedMemory { memory, had_partial_access: Cell::new(false), is_output: Cell::new(false) }
-    }
-
-    pub(super) fn had_partial_access(&self) -> bool {
-        self.had_partial_access.get()
-    }
-
+impl<M: Memory> TrackedMemory<'_, M> {
     fn note_short_access(&self, addr: RemoteAddr) {
         if self.memory.read(addr, &mut [0]).is_ok() {
             self.had_partial_access.set(true);
@@ -84,15 +77,13 @@ impl<M: Memory> Memory for TrackedMemory<'_, M> {
     }
 }
 
+/// Reads `len` bytes of the body's memory. As in the kernel, an empty read succeeds at any address.
 pub(super) fn read_bytes(memory: &impl Memory, addr: RemoteAddr, len: usize) -> Result<Vec<u8>, Fault> {
     let mut bytes = vec![0; len];
-    read_into(memory, addr, &mut bytes)?;
+    if len > 0 {
+        memory.read(addr, &mut bytes)?;
+    }
     Ok(bytes)
-}
-
-/// Fills a buffer. As in the kernel, an empty read succeeds at any address.
-pub(super) fn read_into(memory: &impl Memory, addr: RemoteAddr, buf: &mut [u8]) -> Result<(), Fault> {
-    if buf.is_empty() { Ok(()) } else { memory.read(addr, buf) }
 }
 
 pub(super) fn read_u32(memory: &impl Memory, addr: RemoteAddr) -> Result<u32, Fault> {

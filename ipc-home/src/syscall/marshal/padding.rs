@@ -15,8 +15,8 @@ pub(super) enum RecordKind {
 }
 
 impl RecordKind {
-    /// Returns the byte ranges that the kernel did not write.
-    pub(super) fn gaps(self, data: &[u8]) -> Vec<Range<usize>> {
+    /// Returns the ranges of padding between the records in `data`, which the kernel did not write.
+    pub(super) fn padding_ranges(self, data: &[u8]) -> Vec<Range<usize>> {
         let mut gaps = Vec::new();
         let mut start = 0;
         while let Some((used, end, next)) = self.parse_record(&data[start..]) {
@@ -35,7 +35,7 @@ impl RecordKind {
     fn parse_record(self, data: &[u8]) -> Option<(usize, usize, usize)> {
         if self == RecordKind::Control {
             let len = usize::try_from(u64::from_le_bytes(*data.first_chunk()?)).ok()?;
-            let next = len.checked_next_multiple_of(WORD)?;
+            let next = len.checked_next_multiple_of(WORD_BYTES)?;
             return Some((len, next, next));
         }
         let (name, trailer_len) =
@@ -46,7 +46,7 @@ impl RecordKind {
     }
 }
 
-const WORD: usize = 8;
+const WORD_BYTES: usize = 8;
 
 // Field offsets in `linux_dirent` and `linux_dirent64`.
 const RECLEN_OFFSET: usize = 16;
@@ -70,21 +70,24 @@ mod tests {
         let entries =
             [entry(NAME64_OFFSET, "a", 24), entry(NAME64_OFFSET, "abcd", 24), entry(NAME64_OFFSET, "b", 32)]
                 .concat();
-        assert_eq!(RecordKind::Dirent64.gaps(&entries), [21..24, 48 + 21..80]);
+        assert_eq!(RecordKind::Dirent64.padding_ranges(&entries), [21..24, 48 + 21..80]);
         let old = [entry(NAME_OFFSET, "a", 24), entry(NAME_OFFSET, "ab", 24)].concat();
-        assert_eq!(RecordKind::Dirent.gaps(&old), [20..23, 45..47]);
+        assert_eq!(RecordKind::Dirent.padding_ranges(&old), [20..23, 45..47]);
     }
 
     #[test]
     fn control_messages_are_word_aligned() {
         let message = |len: u64| [len.to_le_bytes(), [0; 8], [1; 8]].concat();
-        assert_eq!(RecordKind::Control.gaps(&[message(20), message(17)].concat()), [20..24, 41..48]);
+        assert_eq!(
+            RecordKind::Control.padding_ranges(&[message(20), message(17)].concat()),
+            [20..24, 41..48]
+        );
     }
 
     #[test]
     fn malformed_records_have_no_gaps() {
-        assert_eq!(RecordKind::Dirent64.gaps(&[0; 64]), []);
-        assert_eq!(RecordKind::Control.gaps(&[0; 64]), []);
-        assert_eq!(RecordKind::Control.gaps(&[0xff; 64]), []);
+        assert_eq!(RecordKind::Dirent64.padding_ranges(&[0; 64]), []);
+        assert_eq!(RecordKind::Control.padding_ranges(&[0; 64]), []);
+        assert_eq!(RecordKind::Control.padding_ranges(&[0xff; 64]), []);
     }
 }

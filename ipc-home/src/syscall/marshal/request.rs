@@ -3,19 +3,19 @@
 use machine::remote_addr::RemoteAddr;
 use serde::{Deserialize, Serialize};
 
-/// Everything that home needs to execute one call, except the image (the input bytes), which follows as the frame's
+/// Everything that home needs to execute one call, except the input bytes, which follow as the frame's
 /// tail.
 ///
-/// Offsets and targets are in bytes from the start of the slot, where the image is placed.
+/// Offsets and targets are in bytes from the start of the argument buffer, where the input bytes are placed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     /// The system call number.
     pub nr: u32,
-    /// The arguments. Those that a fixup sets are zero here.
+    /// The system call's arguments. Pointers that home relocates (see `fixups`) are zero here.
     pub args: [u64; 6],
-    /// Pointers that home must set to addresses in the slot.
+    /// Pointers that home must set to addresses in the argument buffer.
     pub fixups: Vec<Fixup>,
-    /// Bytes of the slot that the call uses for its image and outputs.
+    /// Bytes of the argument buffer that the call uses for its inputs and outputs.
     pub slot_bytes: u32,
     /// The outputs to send back, in order.
     pub outputs: Vec<Output>,
@@ -32,23 +32,24 @@ impl Request {
     }
 }
 
-/// A part of the slot that is placed at the program's own address while the call runs, with argument `arg` set to that
-/// address. The kernel saves the address in the thread's restart block, and it must still be valid after the family has
-/// come home.
+/// A part of the argument buffer that is placed at the program's own address while the call runs, with argument `arg`
+/// set to that address. The kernel saves the address in the thread's restart block, and it must still be valid after
+/// the family has come home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Anchor {
     /// Index of the argument, 0 to 5.
     pub arg: u8,
     /// Address of the buffer in the program.
     pub addr: RemoteAddr,
-    /// Offset of the buffer in the slot.
+    /// Offset of the buffer in the argument buffer.
     pub offset: u32,
     /// Length of the buffer in bytes.
     pub len: u32,
 }
 
 impl Anchor {
-    /// Translates a range of the slot to the program's address, if the range lies within this anchor.
+    /// Translates a range of the argument buffer to the program's address, if the range lies within the part that is
+    /// mirrored there.
     #[must_use]
     pub fn address_of(&self, offset: u32, len: usize) -> Option<RemoteAddr> {
         let end = u64::from(offset) + len as u64;
@@ -57,28 +58,28 @@ impl Anchor {
     }
 }
 
-/// A pointer relocation: sets `place` to the slot's address plus `target`.
+/// A pointer relocation: sets `place` to the argument buffer's address plus `target`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fixup {
     /// The pointer to set.
     pub place: PointerSite,
-    /// Offset in the slot to point to, at most `slot_bytes`.
+    /// Offset in the argument buffer to point to, at most `slot_bytes`.
     pub target: u32,
 }
 
-/// Where a pointer is stored.
+/// Where a pointer that home must relocate is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PointerSite {
-    /// In the argument with this index, 0 to 5.
+    /// The pointer is the system call argument with this index, 0 to 5.
     Arg(u8),
-    /// In the eight bytes at this offset of the image.
+    /// The pointer is the eight bytes at this offset of the request's input.
     Cell(u32),
 }
 
-/// A part of the slot that is sent back to the program.
+/// A part of the argument buffer that is sent back to the program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Output {
-    /// Offset of the output in the slot.
+    /// Offset of the output in the argument buffer.
     pub offset: u32,
     /// Size of the program's buffer in bytes.
     pub capacity: u32,
@@ -100,23 +101,27 @@ pub enum OutputLength {
         /// Extra bytes that the result does not include.
         plus: u32,
     },
-    /// The length is the `u32` that the kernel stores in the slot.
+    /// The length is the `u32` that the kernel stores in the argument buffer.
     Cell {
-        /// Offset of the length field in the slot.
+        /// Offset of the length field in the argument buffer.
         offset: u32,
     },
 }
 
-/// The condition under which an output is sent back.
+/// The length of an output whose system call returns the number of bytes that it wrote.
+pub(super) const RESULT_IN_BYTES: OutputLength = OutputLength::Result { unit: 1, plus: 0 };
+
+/// The results of a system call for which home sends an output buffer back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OutputCondition {
-    /// If the call succeeded.
+    /// The output is sent if the system call succeeded.
     Success,
-    /// If a signal interrupted a sleep. A sleep that will be restarted unchanged has written nothing.
+    /// The output is sent if a signal interrupted a sleep. A sleep that will be restarted unchanged has written
+    /// nothing.
     Interrupted,
-    /// Regardless of the result.
+    /// The output is sent regardless of the system call's result.
     Always,
-    /// If the result is greater than this index, meaning that this message of a batch was handled.
+    /// The output is sent if the result is greater than this index, meaning that this message of a batch was handled.
     ResultAbove(u32),
 }
 
@@ -126,7 +131,7 @@ impl OutputCondition {
     pub fn is_met(self, result: i64) -> bool {
         match self {
             OutputCondition::Success => result >= 0,
-            OutputCondition::Interrupted => INTERRUPTED.contains(&result),
+            OutputCondition::Interrupted => INTERRUPTED_RESULTS.contains(&result),
             OutputCondition::Always => true,
             OutputCondition::ResultAbove(count) => result > i64::from(count),
         }
@@ -134,7 +139,7 @@ impl OutputCondition {
 }
 
 /// The raw results `-EINTR` and `-ERESTART_RESTARTBLOCK`.
-const INTERRUPTED: [i64; 2] = [-4, -516];
+const INTERRUPTED_RESULTS: [i64; 2] = [-4, -516];
 
 /// Maximum number of pointers in one call, such as the arguments of an `execve`.
 pub(super) const FIXUPS_MAX: usize = 32 * 1024;

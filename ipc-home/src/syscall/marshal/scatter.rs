@@ -1,52 +1,33 @@
 //! Copies the outputs of a forwarded call into the program's buffers.
 
-use machine::remote_addr::RemoteAddr;
-
 use super::memory::Memory;
 use super::padding::RecordKind;
 use super::request::OutputCondition;
-use super::vector::{Segment, slice};
+use super::vector::{Segment, slice, total};
 
 /// The destinations of a request's outputs in the body's memory. This stays at the guest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Scatter {
-    sinks: Vec<Sink>,
+    pub(super) destinations: Vec<Destination>,
     /// The errno to report in place of `EFAULT`, if an argument had to be omitted.
-    fault_errno: Option<i32>,
+    pub(super) fault_errno: Option<i32>,
 }
 
-/// The destination of one output.
+/// The ranges of the body's memory that receive one output buffer of a system call.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Sink {
-    to: Vec<Segment>,
-    when: OutputCondition,
-    ignores_faults: bool,
-    records: Option<RecordKind>,
+pub(super) struct Destination {
+    pub(super) to: Vec<Segment>,
+    pub(super) when: OutputCondition,
+    /// Whether the system call keeps its result if the program's memory cannot be written.
+    pub(super) ignores_faults: bool,
+    /// Set if the output is a contiguous sequence of records, whose padding must be preserved.
+    pub(super) records: Option<RecordKind>,
 }
 
-impl Sink {
-    pub(super) fn new(to: Vec<Segment>, when: OutputCondition) -> Sink {
-        Sink { to, when, ignores_faults: false, records: None }
-    }
-
-    /// Returns the address of the first destination segment, if any.
-    pub(super) fn start(&self) -> Option<RemoteAddr> {
-        self.to.first().map(|segment| segment.addr)
-    }
-
-    /// Keeps the call's result when the program's memory cannot be written.
-    pub(super) fn ignore_faults(&mut self) {
-        self.ignores_faults = true;
-    }
-
-    /// Marks the output as a contiguous sequence of records, whose padding must be preserved.
-    pub(super) fn set_record_kind(&mut self, records: RecordKind) {
-        self.records = Some(records);
-    }
-
+impl Destination {
     /// Returns a copy of `data` whose padding holds the program's existing bytes.
-    fn fill_gaps(&self, data: &[u8], memory: &impl Memory) -> Option<Vec<u8>> {
-        let gaps = self.records?.gaps(data);
+    fn preserve_padding(&self, data: &[u8], memory: &impl Memory) -> Option<Vec<u8>> {
+        let gaps = self.records?.padding_ranges(data);
         let (first, last) = (gaps.first()?.start, gaps.last()?.end);
         let mut existing = vec![0; last - first];
         memory.read(self.to.first()?.addr.checked_add(first as u64)?, &mut existing).ok()?;
@@ -61,12 +42,9 @@ impl Sink {
 /// Home's reply does not match the request, so the peer is faulty or malicious.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadReply {
-    /// The reply ends in the middle of an output.
-    #[error("the reply is truncated in output {output}")]
-    Short {
-        /// Index of the output in the request.
-        output: usize,
-    },
+    /// The reply ends in the middle of the output with this index.
+    #[error("the reply is truncated in output {0}")]
+    Short(usize),
     /// An output is longer than the program's buffer.
     #[error("output {output} has {len} bytes, but the program's buffer has only {capacity}")]
     TooLong {
@@ -77,19 +55,12 @@ pub enum BadReply {
         /// Size of the program's buffer in bytes.
         capacity: u64,
     },
-    /// The reply has extra bytes after the last output.
-    #[error("the reply has {len} extra bytes after its last output")]
-    Trailing {
-        /// Number of extra bytes.
-        len: usize,
-    },
+    /// The reply has this many extra bytes after the last output.
+    #[error("the reply has {0} extra bytes after its last output")]
+    Trailing(usize),
 }
 
 impl Scatter {
-    pub(super) fn new(sinks: Vec<Sink>, fault_errno: Option<i32>) -> Scatter {
-        Scatter { sinks, fault_errno }
-    }
-
     /// Writes a reply's outputs and returns the result for the program: home's result, or `-EFAULT` if a buffer was not
     /// writable.
     ///
@@ -104,40 +75,36 @@ impl Scatter {
         }
         let mut rest = reply;
         let mut faulted = false;
-        for (output, sink) in self.sinks.iter().enumerate().filter(|(_, sink)| sink.when.is_met(result)) {
-            let short = BadReply::Short { output };
-            let len = u64::from(u32::from_le_bytes(take_chunk(&mut rest).ok_or(short)?));
-            let capacity = sink.to.iter().map(|segment| segment.len).sum();
+        for (output, destination) in
+            self.destinations.iter().enumerate().filter(|(_, destination)| destination.when.is_met(result))
+        {
+            let short = BadReply::Short(output);
+            let (len, after_len) = rest.split_first_chunk().ok_or(short)?;
+            rest = after_len;
+            let (len, capacity) = (u64::from(u32::from_le_bytes(*len)), total(&destination.to));
             if len > capacity {
                 return Err(BadReply::TooLong { output, len, capacity });
             }
-            for segment in slice(&sink.to, 0, len) {
+            for segment in slice(&destination.to, 0, len) {
                 let count = usize::try_from(segment.len).map_err(|_| short)?;
                 let data = rest.split_off(..count).ok_or(short)?;
-                let filled = sink.fill_gaps(data, memory);
+                let filled = destination.preserve_padding(data, memory);
                 // As in the kernel, stop writing after the first fault.
-                if faulted && !sink.ignores_faults {
+                if faulted && !destination.ignores_faults {
                     continue;
                 }
                 let written = memory.write(segment.addr, filled.as_deref().unwrap_or(data));
-                faulted |= written.is_err() && !sink.ignores_faults;
+                faulted |= written.is_err() && !destination.ignores_faults;
             }
         }
-        if rest.is_empty() {
-            Ok(if faulted && !is_restart(result) { -i64::from(libc::EFAULT) } else { result })
-        } else {
-            Err(BadReply::Trailing { len: rest.len() })
+        if !rest.is_empty() {
+            return Err(BadReply::Trailing(rest.len()));
         }
+        Ok(if faulted && !is_restart(result) { -i64::from(libc::EFAULT) } else { result })
     }
 }
 
 /// Returns whether `result` is a kernel code for restarting a call unchanged, rather than with its remaining time.
 fn is_restart(result: i64) -> bool {
     (-514..=-512).contains(&result)
-}
-
-fn take_chunk(rest: &mut &[u8]) -> Option<[u8; 4]> {
-    let (chunk, after) = rest.split_first_chunk()?;
-    *rest = after;
-    Some(*chunk)
 }

@@ -5,7 +5,7 @@
 
 use crate::syscall::at_home::{Pieces, at_home};
 
-/// The progress of a call that is split into pieces.
+/// The progress of a read or write that is too large for one request and is forwarded in pieces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Split {
     /// Bytes that the program asked for.
@@ -14,11 +14,11 @@ pub struct Split {
     pub from: u64,
     /// Size of this piece in bytes.
     pub piece: u64,
-    /// The kind of transfer.
+    /// Whether the system call reads, writes, sends or receives.
     pub kind: SplitKind,
 }
 
-/// The kind of transfer that a split call performs.
+/// The kind of I/O of a system call that is forwarded in pieces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SplitKind {
     /// `read` and its variants.
@@ -42,17 +42,17 @@ pub enum FileKind {
     Other,
 }
 
-/// The next step after a piece has completed.
+/// What the guest does after one piece of a large read or write has completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NextStep {
     /// The call is finished, with this result.
     Done(i64),
-    /// Gather the piece that starts at this byte offset.
+    /// The call continues with the piece that starts at this byte offset.
     Piece(u64),
 }
 
 impl Split {
-    /// Returns the next step, given this piece's raw result.
+    /// Returns whether a large read or write is finished or continues, given the raw result of its current piece.
     ///
     /// A read continues only if the next piece cannot block, because a native read would have returned the available
     /// data.
@@ -60,7 +60,7 @@ impl Split {
     pub fn next(&self, result: i64, file: FileKind) -> NextStep {
         let Ok(moved) = u64::try_from(result) else {
             // As in the kernel, a partial transfer is reported instead of the error that ended it.
-            return NextStep::Done(if self.from == 0 { result } else { signed(self.from) });
+            return NextStep::Done(if self.from == 0 { result } else { bytes_to_result(self.from) });
         };
         let done = self.from.saturating_add(moved);
         let may_continue = match self.kind {
@@ -71,13 +71,13 @@ impl Split {
         if may_continue && moved == self.piece && done < self.total {
             NextStep::Piece(done)
         } else {
-            NextStep::Done(signed(done))
+            NextStep::Done(bytes_to_result(done))
         }
     }
 }
 
 /// Returns how a call may be split: the kind of transfer, and the index of its file offset argument.
-pub(super) fn rule(nr: u32, args: &[u64; 6]) -> Option<(SplitKind, Option<usize>)> {
+pub(super) fn split_rule(nr: u32, args: &[u64; 6]) -> Option<(SplitKind, Option<usize>)> {
     match at_home(nr)?.pieces {
         Pieces::Reads => Some((SplitKind::Read, None)),
         Pieces::ReadsAt(i) => Some((SplitKind::Read, Some(i))),
@@ -91,13 +91,7 @@ pub(super) fn rule(nr: u32, args: &[u64; 6]) -> Option<(SplitKind, Option<usize>
     }
 }
 
-/// Returns the file offset of a piece. `-1` is kept, because `preadv2` then uses the file's own offset, which advances
-/// automatically.
-pub(super) fn position(start: u64, from: u64) -> u64 {
-    if start == u64::MAX { start } else { start.wrapping_add(from) }
-}
-
-fn signed(bytes: u64) -> i64 {
+fn bytes_to_result(bytes: u64) -> i64 {
     i64::try_from(bytes.min(TRANSFER_MAX)).expect("a transfer is smaller than 2 GiB")
 }
 

@@ -8,9 +8,9 @@ mod buffers;
 mod contained;
 mod fuzz;
 mod hostile;
+mod inaccessible;
 mod pieces;
 mod sockets;
-mod unusable;
 
 /// Fake body memory with a single mapping. Tests write it through `put`, and scattering writes it through `Memory`.
 struct Body {

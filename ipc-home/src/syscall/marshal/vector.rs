@@ -7,11 +7,11 @@
 use machine::remote_addr::RemoteAddr;
 
 use super::gather::{Gather, GatherError};
-use super::layout::{Layout, SlotPosition};
+use super::inaccessible::{PayloadAccess, invalid_address, is_beyond_user_space, read_accessible};
+use super::layout::{SlotPosition, narrow_len};
 use super::memory::{Fault, Memory, read_bytes};
 use super::request::{OutputCondition, OutputLength, PointerSite};
-use super::scatter::Sink;
-use super::unusable::{PayloadAccess, invalid_address, is_beyond_user_space, read_usable};
+use super::scatter::Destination;
 
 /// A contiguous range of the body's memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,56 +64,43 @@ pub(crate) fn slice(segments: &[Segment], mut skip: u64, mut take: u64) -> Vec<S
     part
 }
 
-/// Copies the segments into the image, up to the first unreadable byte. Returns their position and the number of bytes
-/// copied.
-pub(super) fn put(
-    layout: &mut Layout,
-    memory: &impl Memory,
-    segments: &[Segment],
-) -> Result<(SlotPosition, u64), GatherError> {
-    let len = usize::try_from(total(segments)).map_err(|_| GatherError::TooLarge)?;
-    if len > super::SLOT_BYTES as usize {
-        return Err(GatherError::TooLarge);
-    }
-    let mut bytes = vec![0; len];
-    let mut done = 0;
-    for segment in segments {
-        let count = usize::try_from(segment.len).map_err(|_| GatherError::TooLarge)?;
-        let usable = read_usable(memory, segment.addr, &mut bytes[done..done + count])?;
-        done += usable;
-        if usable < count {
-            break;
-        }
-    }
-    Ok((SlotPosition::Image(layout.put(&bytes[..done])?), done as u64))
-}
-
-/// Returns how many bytes of the segments are writable, up to the first that is not.
-pub(super) fn writable_len(memory: &impl Memory, segments: &[Segment]) -> Result<u64, GatherError> {
-    let mut sum = 0;
-    for segment in segments {
-        let writable = if segment.len == 0 { 0 } else { memory.writable_len(segment.addr, segment.len)? };
-        sum += writable;
-        if writable < segment.len {
-            break;
-        }
-    }
-    Ok(sum)
-}
-
-/// Reserves slot space for an output that is copied back into the segments.
-pub(super) fn reserve(
-    layout: &mut Layout,
-    segments: Vec<Segment>,
-    filled: OutputLength,
-    when: OutputCondition,
-) -> Result<(SlotPosition, &mut Sink), GatherError> {
-    let len = u32::try_from(total(&segments)).map_err(|_| GatherError::TooLarge)?;
-    let position = layout.reserve(len)?;
-    Ok((position, layout.output(position, segments, filled, when)))
-}
-
 impl<M: Memory> Gather<'_, M> {
+    /// Appends the content of `segments` to the request's input, up to the first unreadable byte. Returns its position
+    /// and the number of bytes copied.
+    pub(super) fn append_segments(
+        &mut self,
+        segments: &[Segment],
+    ) -> Result<(SlotPosition, u64), GatherError> {
+        let len: usize = narrow_len(total(segments))?;
+        if len > super::SLOT_BYTES as usize {
+            return Err(GatherError::TooLarge);
+        }
+        let mut bytes = vec![0; len];
+        let mut done = 0;
+        for segment in segments {
+            let count: usize = narrow_len(segment.len)?;
+            let usable = read_accessible(self.memory, segment.addr, &mut bytes[done..done + count])?;
+            done += usable;
+            if usable < count {
+                break;
+            }
+        }
+        Ok((SlotPosition::Image(self.layout.append_input(&bytes[..done])?), done as u64))
+    }
+
+    /// Returns how many bytes of the segments are writable, up to the first that is not.
+    pub(super) fn writable_len(&self, segments: &[Segment]) -> Result<u64, Fault> {
+        let mut sum = 0;
+        for segment in segments.iter().filter(|segment| segment.len > 0) {
+            let writable = self.memory.writable_len(segment.addr, segment.len)?;
+            sum += writable;
+            if writable < segment.len {
+                break;
+            }
+        }
+        Ok(sum)
+    }
+
     /// Reserves space for received data. With MSG_TRUNC a TCP socket discards the bytes but still counts them (see
     /// tcp(7)), so the space is prefilled with the program's current buffer content.
     pub(super) fn reserve_receive_buffer(
@@ -121,52 +108,49 @@ impl<M: Memory> Gather<'_, M> {
         segments: Vec<Segment>,
         filled: OutputLength,
         when: OutputCondition,
-    ) -> Result<(SlotPosition, &mut Sink), GatherError> {
+    ) -> Result<(SlotPosition, &mut Destination), GatherError> {
         let flags = match i64::from(self.nr) {
             libc::SYS_recvmsg => self.original_args[2],
             libc::SYS_recvfrom | libc::SYS_recvmmsg => self.original_args[3],
             _ => 0,
         };
         if flags & libc::MSG_TRUNC as u64 != 0 {
-            let mark = self.layout.mark();
-            let (position, usable) = put(&mut self.layout, self.memory, &segments)?;
+            let checkpoint = self.layout.checkpoint();
+            let (position, usable) = self.append_segments(&segments)?;
             if usable == total(&segments) {
-                return Ok((position, self.layout.output(position, segments, filled, when)));
+                return Ok((position, self.layout.add_output(position, segments, filled, when)));
             }
             // The buffer is not fully readable, so it cannot be prefilled.
-            self.layout.roll_back(mark);
+            self.layout.roll_back(checkpoint);
         }
-        reserve(&mut self.layout, segments, filled, when)
+        self.layout.reserve_output(segments, filled, when)
     }
-}
 
-/// Appends the iovec array for home's kernel: one entry for each of `lengths`, plus one for any inaccessible remainder.
-/// Returns its position and the number of entries.
-pub(super) fn put_iovecs(
-    layout: &mut Layout,
-    payload: SlotPosition,
-    lengths: &[u64],
-    PayloadAccess { usable, inaccessible }: PayloadAccess,
-) -> Result<(SlotPosition, u64), GatherError> {
-    let mut entries = Vec::new();
-    let mut starts = Vec::new();
-    let mut start = 0;
-    for length in lengths {
-        let length = (*length).min(usable - start);
-        entries.extend([0, length]);
-        starts.push(start);
-        start += length;
+    /// Appends the iovec array for home's kernel: one entry for each of `lengths`, plus one for any inaccessible
+    /// remainder. Returns its position and the number of entries.
+    pub(super) fn append_iovecs(
+        &mut self,
+        payload: SlotPosition,
+        lengths: &[u64],
+        PayloadAccess { accessible_len: usable, inaccessible }: PayloadAccess,
+    ) -> Result<(SlotPosition, u64), GatherError> {
+        let mut entries = Vec::new();
+        let mut starts = Vec::new();
+        let mut start = 0;
+        for length in lengths {
+            let length = (*length).min(usable - start);
+            entries.push([0, length]);
+            starts.push(start);
+            start += length;
+        }
+        entries.extend(inaccessible.map(|Segment { addr, len }| [invalid_address(addr, len), len]));
+        let bytes: Vec<u8> = entries.as_flattened().iter().flat_map(|word| word.to_le_bytes()).collect();
+        let offset = self.layout.append_input(&bytes)?;
+        for (cell, start) in (offset..).step_by(IOVEC_BYTES).zip(starts) {
+            self.layout.add_fixup(PointerSite::Cell(cell), payload.advanced_by(narrow_len(start)?));
+        }
+        Ok((SlotPosition::Image(offset), entries.len() as u64))
     }
-    if let Some(Segment { addr, len }) = inaccessible {
-        entries.extend([invalid_address(addr, len), len]);
-    }
-    let bytes: Vec<u8> = entries.iter().flat_map(|word| word.to_le_bytes()).collect();
-    let offset = layout.put(&bytes)?;
-    for (cell, start) in (offset..).step_by(IOVEC_BYTES).zip(starts) {
-        let start = u32::try_from(start).map_err(|_| GatherError::TooLarge)?;
-        layout.point(PointerSite::Cell(cell), payload.advanced_by(start));
-    }
-    Ok((SlotPosition::Image(offset), entries.len() as u64 / 2))
 }
 
 /// Maximum number of entries in an iovec array (the kernel's `UIO_MAXIOV`).

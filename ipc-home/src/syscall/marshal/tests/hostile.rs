@@ -12,7 +12,7 @@ fn output(offset: u32, capacity: u32) -> Output {
     Output { offset, capacity, filled: OutputLength::Whole, when: OutputCondition::Always }
 }
 
-fn refusal(request: Request) -> Refusal {
+fn refusal(request: Request) -> BadRequest {
     place(request, &[0; 64], RemoteAddr::new(SLOT_BASE), SLOT_BYTES).unwrap_err()
 }
 
@@ -22,7 +22,7 @@ fn calls_that_stay_at_the_guest_are_not_executed_at_home() {
         [(101, 0), (317, 0), (9, 0), (56, 0), (202, 0), (157, 22), (500, 0), (321, 0), (15, 0)]
     {
         let refused = Request { nr, args: [first_arg, 0, 0, 0, 0, 0], ..request(vec![], vec![]) };
-        assert_eq!(refusal(refused), Refusal::NotForwarded { nr });
+        assert_eq!(refusal(refused), BadRequest::NotForwarded(nr));
     }
 }
 
@@ -32,7 +32,7 @@ fn pointers_stay_in_the_slot() {
     assert!(
         place(fixup(PointerSite::Cell(56), 4096), &[0; 64], RemoteAddr::new(SLOT_BASE), SLOT_BYTES).is_ok()
     );
-    let outside = Refusal::FixupOutside { index: 0 };
+    let outside = BadRequest::FixupOutside(0);
     for place in
         [PointerSite::Cell(57), PointerSite::Cell(u32::MAX), PointerSite::Arg(6), PointerSite::Arg(255)]
     {
@@ -43,7 +43,7 @@ fn pointers_stay_in_the_slot() {
 
 #[test]
 fn outputs_stay_in_the_slot_and_within_its_size() {
-    let outside = |index| Refusal::OutputOutside { index };
+    let outside = |index| BadRequest::OutputOutside(index);
     assert_eq!(refusal(request(vec![output(4000, 97)], vec![])), outside(0));
     assert_eq!(refusal(request(vec![output(u32::MAX, 2)], vec![])), outside(0));
     assert_eq!(refusal(request(vec![output(0, 4096), output(0, 1)], vec![])), outside(1));
@@ -54,11 +54,11 @@ fn outputs_stay_in_the_slot_and_within_its_size() {
 #[test]
 fn sizes_are_bounded() {
     let large = Request { slot_bytes: SLOT_BYTES + 1, ..request(vec![], vec![]) };
-    assert!(matches!(refusal(large), Refusal::SlotTooSmall { .. }));
+    assert!(matches!(refusal(large), BadRequest::SlotTooSmall { .. }));
     let small = Request { slot_bytes: 63, ..request(vec![], vec![]) };
-    assert_eq!(refusal(small), Refusal::ImageTooLong { len: 64, declared: 63 });
+    assert_eq!(refusal(small), BadRequest::ImageTooLong { len: 64, declared: 63 });
     let many = request(vec![output(0, 0); 8193], vec![]);
-    assert_eq!(refusal(many), Refusal::TooMany { count: 8193 });
+    assert_eq!(refusal(many), BadRequest::TooMany(8193));
 }
 
 #[test]
@@ -66,11 +66,11 @@ fn replies_are_bounded_by_the_buffer_size() {
     let body = Body::new();
     let scatter = gather(0, &[0, BODY_BASE, 8, 0, 0, 0], &body).unwrap().scatter;
     let apply = |reply: &[u8]| scatter.apply(8, reply, &body);
-    assert_eq!(apply(&[]), Err(BadReply::Short { output: 0 }));
-    assert_eq!(apply(&[8, 0, 0, 0, 1]), Err(BadReply::Short { output: 0 }));
+    assert_eq!(apply(&[]), Err(BadReply::Short(0)));
+    assert_eq!(apply(&[8, 0, 0, 0, 1]), Err(BadReply::Short(0)));
     let long = [[9, 0, 0, 0].as_slice(), &[1; 9]].concat();
     assert_eq!(apply(&long), Err(BadReply::TooLong { output: 0, len: 9, capacity: 8 }));
-    assert_eq!(apply(&[1, 0, 0, 0, 1, 1]), Err(BadReply::Trailing { len: 1 }));
+    assert_eq!(apply(&[1, 0, 0, 0, 1, 1]), Err(BadReply::Trailing(1)));
     assert_eq!(apply(&[1, 0, 0, 0, 1]), Ok(8));
 }
 

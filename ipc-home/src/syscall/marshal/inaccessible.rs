@@ -10,7 +10,7 @@ use machine::remote_addr::RemoteAddr;
 use super::gather::{Gather, GatherError};
 use super::layout::SlotPosition;
 use super::memory::{Fault, Memory};
-use super::request::{OutputCondition, OutputLength};
+use super::request::{OutputCondition, OutputLength, RESULT_IN_BYTES};
 use super::split;
 use super::vector::{self, Segment};
 use crate::syscall::at_home::{Pieces, at_home};
@@ -30,7 +30,7 @@ pub(super) fn invalid_address(addr: RemoteAddr, len: u64) -> u64 {
 
 /// Returns whether the range extends beyond the user address space.
 pub(super) fn is_beyond_user_space(addr: RemoteAddr, len: u64) -> bool {
-    addr.checked_add(len).is_none_or(|end| end.get() > USER_END)
+    addr.checked_add(len).is_none_or(|end| end.get() > USER_SPACE_END)
 }
 
 /// Returns whether `addr` is one of the substitutes from `invalid_address`, which no process can map.
@@ -51,7 +51,7 @@ impl<M: Memory> Gather<'_, M> {
         if is_certain || self.memory.is_waiting_for_page() || class == Class::Special(Special::Exec) {
             return Err(error);
         }
-        let addr = self.pointer(i);
+        let addr = self.pointer_arg(i);
         self.args[i] = invalid_address(addr, 1);
         if self.memory.read(addr, &mut [0]).is_ok() {
             self.layout.set_fault_errno(error.errno());
@@ -72,15 +72,15 @@ impl<M: Memory> Gather<'_, M> {
         }
     }
 
-    /// Disables splitting for a partly inaccessible payload, because the kernel must see its full length.
-    pub(super) fn unsplit_if_partial(&mut self, part: PayloadAccess) -> PayloadAccess {
-        let (Some(split), Some(inaccessible)) = (&mut self.split, part.inaccessible) else { return part };
-        let remainder = split.total - split.from - split.piece;
-        split.piece += remainder;
-        PayloadAccess {
-            inaccessible: Some(Segment { len: inaccessible.len + remainder, ..inaccessible }),
-            ..part
+    /// Makes this request the last piece of a large read or write if its buffer is partly inaccessible, because the
+    /// kernel must see its full length.
+    pub(super) fn unsplit_if_partial(&mut self, mut part: PayloadAccess) -> PayloadAccess {
+        if let (Some(split), Some(inaccessible)) = (&mut self.split, &mut part.inaccessible) {
+            let remainder = split.total - split.from - split.piece;
+            split.piece += remainder;
+            inaccessible.len += remainder;
         }
+        part
     }
 
     /// Reserves space for a payload that the kernel writes. If the buffer is partly inaccessible, the whole accessible
@@ -91,16 +91,15 @@ impl<M: Memory> Gather<'_, M> {
         usable: u64,
     ) -> Result<SlotPosition, GatherError> {
         if usable == vector::total(&to) {
-            let filled = OutputLength::Result { unit: 1, plus: 0 };
-            return Ok(vector::reserve(&mut self.layout, to, filled, OutputCondition::Success)?.0);
+            return Ok(self.layout.reserve_output(to, RESULT_IN_BYTES, OutputCondition::Success)?.0);
         }
         let to = vector::slice(&to, 0, usable);
-        let (position, readable) = vector::put(&mut self.layout, self.memory, &to)?;
+        let (position, readable) = self.append_segments(&to)?;
         if let Some(first) = to.first().filter(|_| readable < usable) {
             // Another thread has changed the mapping since it was checked, or the kernel does not report guard pages.
             return Err(Fault { addr: first.addr }.into());
         }
-        self.layout.output(position, to, OutputLength::Whole, OutputCondition::Always);
+        self.layout.add_output(position, to, OutputLength::Whole, OutputCondition::Always);
         Ok(position)
     }
 
@@ -114,13 +113,13 @@ impl<M: Memory> Gather<'_, M> {
         payload: SlotPosition,
         part: PayloadAccess,
     ) -> Result<bool, GatherError> {
-        let is_partial = part.usable > 0 && part.inaccessible.is_some();
-        let Some(vectored) = vectored(self.nr).filter(|_| is_partial) else { return Ok(false) };
+        let is_partial = part.accessible_len > 0 && part.inaccessible.is_some();
+        let Some(vectored) = vectored_call(self.nr).filter(|_| is_partial) else { return Ok(false) };
         let part = self.unsplit_if_partial(part);
-        let (entries, number) = vector::put_iovecs(&mut self.layout, payload, &[part.usable], part)?;
+        let (entries, number) = self.append_iovecs(payload, &[part.accessible_len], part)?;
         self.nr = u32::try_from(vectored).map_err(|_| GatherError::NotForwarded)?;
         self.args[count] = number;
-        self.point(i, entries);
+        self.point_arg(i, entries);
         Ok(true)
     }
 }
@@ -128,7 +127,7 @@ impl<M: Memory> Gather<'_, M> {
 /// The length of a payload's accessible prefix, and the inaccessible remainder if there is one.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PayloadAccess {
-    pub(super) usable: u64,
+    pub(super) accessible_len: u64,
     pub(super) inaccessible: Option<Segment>,
 }
 
@@ -138,19 +137,23 @@ impl PayloadAccess {
         let remainder = vector::slice(segments, usable, u64::MAX);
         let inaccessible =
             remainder.first().map(|first| Segment { addr: first.addr, len: vector::total(&remainder) });
-        PayloadAccess { usable, inaccessible }
+        PayloadAccess { accessible_len: usable, inaccessible }
     }
 }
 
 /// Reads into `buf` up to the first inaccessible page, and returns the number of bytes read.
-pub(super) fn read_usable(memory: &impl Memory, addr: RemoteAddr, buf: &mut [u8]) -> Result<usize, Fault> {
+pub(super) fn read_accessible(
+    memory: &impl Memory,
+    addr: RemoteAddr,
+    buf: &mut [u8],
+) -> Result<usize, Fault> {
     if buf.is_empty() || memory.read(addr, buf).is_ok() {
         return Ok(buf.len());
     }
     let mut done = 0;
     while done < buf.len() && !memory.is_waiting_for_page() {
         let Some(at) = addr.checked_add(done as u64) else { break };
-        let in_page = usize::try_from(PAGE - at.offset_in(PAGE)).map_err(|_| Fault { addr })?;
+        let in_page = usize::try_from(PAGE_BYTES - at.offset_in(PAGE_BYTES)).map_err(|_| Fault { addr })?;
         let end = (done + in_page).min(buf.len());
         if memory.read(at, &mut buf[done..end]).is_err() {
             break;
@@ -161,13 +164,13 @@ pub(super) fn read_usable(memory: &impl Memory, addr: RemoteAddr, buf: &mut [u8]
 }
 
 /// Returns the vectored equivalent of a call, such as `readv` for `read`.
-pub(super) fn vectored(nr: u32) -> Option<i64> {
-    VECTORED.iter().find(|(plain, _)| i64::from(nr) == *plain).map(|(_, vectored)| *vectored)
+pub(super) fn vectored_call(nr: u32) -> Option<i64> {
+    VECTORED_CALLS.iter().find(|(plain, _)| i64::from(nr) == *plain).map(|(_, vectored)| *vectored)
 }
 
 /// File I/O calls and their vectored equivalents. The extra high-offset argument of `preadv` and `pwritev` is ignored
 /// on x86_64.
-const VECTORED: [(i64, i64); 4] = [
+const VECTORED_CALLS: [(i64, i64); 4] = [
     (libc::SYS_read, libc::SYS_readv),
     (libc::SYS_write, libc::SYS_writev),
     (libc::SYS_pread64, libc::SYS_preadv),
@@ -175,9 +178,9 @@ const VECTORED: [(i64, i64); 4] = [
 ];
 
 /// The kernel's `TASK_SIZE_MAX`.
-const USER_END: u64 = 0x7fff_ffff_f000;
+const USER_SPACE_END: u64 = 0x7fff_ffff_f000;
 const NON_USER_ADDR: u64 = 1 << 63;
 
 /// An address below `vm.mmap_min_addr`, which is therefore never mapped.
 const UNMAPPED_ADDR: u64 = 0x2000;
-const PAGE: u64 = 4096;
+const PAGE_BYTES: u64 = 4096;
