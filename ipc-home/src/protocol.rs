@@ -210,7 +210,7 @@ impl SharedMapping {
     /// Encodes the mapping as a frame tail.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let offset = if self.may_write { self.offset } else { self.offset | READ_ONLY };
+        let offset = if self.may_write { self.offset } else { self.offset | READ_ONLY_BIT };
         let mut tail = [self.memory, offset, self.bytes].map(u64::to_le_bytes).concat();
         for (at, page) in &self.content {
             tail.extend(at.to_le_bytes());
@@ -224,7 +224,7 @@ impl SharedMapping {
     pub fn decode(tail: &[u8]) -> Option<SharedMapping> {
         let word = |at: usize| Some(u64::from_le_bytes(*tail.get(at..)?.first_chunk()?));
         let (memory, offset, bytes) = (word(0)?, word(8)?, word(16)?);
-        let (offset, may_write) = (offset & !READ_ONLY, offset & READ_ONLY == 0);
+        let (offset, may_write) = (offset & !READ_ONLY_BIT, offset & READ_ONLY_BIT == 0);
         let pages = tail[24..].chunks(8 + PAGE_BYTES).map(|page| {
             let (at, content) = page.split_first_chunk()?;
             (content.len() == PAGE_BYTES).then(|| (u64::from_le_bytes(*at), content.to_vec()))
@@ -236,7 +236,7 @@ impl SharedMapping {
 }
 
 /// Flag in the encoded offset of a [`SharedMapping`]. The bit is free because offsets are multiples of the page size.
-const READ_ONLY: u64 = 1;
+const READ_ONLY_BIT: u64 = 1;
 
 #[cfg(test)]
 mod tests {

@@ -10,9 +10,9 @@ use super::queue::{Capacity, Queue};
 pub(crate) enum Phase {
     /// The guests are not connected yet, and calls are still forwarded to home.
     Linking,
-    /// Calls that are pending at home are being recalled.
+    /// The guest is interrupting the calls on this end that are still pending at home.
     Recalling,
-    /// Waiting for home to send the buffered content.
+    /// The guest waits for home to send the bytes that the kernel had buffered.
     Held,
     /// This end has its content, but the other end does not yet.
     Filled,
@@ -25,6 +25,7 @@ pub(crate) enum Phase {
     Stalled,
 }
 
+/// One end of a direct channel, as its guest warden serves it.
 #[derive(Debug)]
 pub(crate) struct DirectChannel {
     pub(crate) end: EndConfig,
@@ -68,7 +69,7 @@ impl DirectChannel {
         }
     }
 
-    pub(super) fn fill(&mut self, content: Content) {
+    pub(super) fn load_content(&mut self, content: Content) {
         self.inbound.push(&content.inbound.bytes);
         self.outbound.push(&content.outbound.bytes);
         (self.watches, self.awaits_watches) = (content.watches, false);
@@ -100,7 +101,7 @@ impl DirectChannel {
     pub(super) fn record_write(&mut self, bytes: &[u8]) {
         self.outbound.push(bytes);
         self.awaits_reply = true;
-        self.count(bytes.len(), self.end.outbound);
+        self.record_transfer(bytes.len(), self.end.outbound);
     }
 
     pub(super) fn consume(&mut self, bytes: usize) {
@@ -108,17 +109,17 @@ impl DirectChannel {
         self.inbound.consume(bytes);
         self.unacked_charge += before - self.inbound.charge();
         self.round_trips += f64::from(std::mem::take(&mut self.awaits_reply));
-        self.count(bytes, self.end.inbound);
+        self.record_transfer(bytes, self.end.inbound);
     }
 
-    fn count(&mut self, bytes: usize, capacity: Capacity) {
+    fn record_transfer(&mut self, bytes: usize, capacity: Capacity) {
         self.calls += 1;
         self.round_trips += bytes as f64 / capacity.bytes_max() as f64;
     }
 
     /// Returns a read acknowledgement for the writer. Unless the writer requested one, it is deferred while the
     /// writer's queue is nearly empty anyway.
-    pub(super) fn read_ack(&mut self, is_requested: bool) -> Option<LinkMessage> {
+    pub(super) fn take_read_ack(&mut self, is_requested: bool) -> Option<LinkMessage> {
         let writer_may_block = self.unacked_charge + self.inbound.charge() >= NEARLY_EMPTY_BYTES;
         (self.unacked_charge > 0 && (is_requested || writer_may_block)).then(|| {
             self.unacked_charge = 0;

@@ -23,6 +23,7 @@ pub(super) enum LinkState {
     Lost,
 }
 
+/// The connection to another guest warden, shared by all direct channels to it.
 #[derive(Debug, Default)]
 pub(super) struct Link {
     pub(super) state: LinkState,
@@ -51,8 +52,8 @@ impl Link {
 
     pub(super) fn write(&mut self, channel: ChannelId, bytes: &[u8], home_clock: &HomeClock) {
         let sent_version = std::mem::replace(&mut self.sent_version, home_clock.version);
-        for (key, (count, _)) in home_clock.counts.iter().filter(|(_, (_, version))| *version > sent_version)
-        {
+        let changed = home_clock.counts.iter().filter(|(_, (_, version))| *version > sent_version);
+        for (key, (count, _)) in changed {
             self.send(LinkMessage::HomeCount(*key, *count));
         }
         let (messages, tail) = self.current_frame();
@@ -62,11 +63,8 @@ impl Link {
     }
 
     fn current_frame(&mut self) -> &mut (Vec<LinkMessage>, Vec<u8>) {
-        if self
-            .unsent
-            .back()
-            .is_none_or(|(messages, tail)| messages.len() >= FRAME_MESSAGES || tail.len() >= FRAME_BYTES)
-        {
+        let last = self.unsent.back();
+        if last.is_none_or(|(messages, tail)| messages.len() >= FRAME_MESSAGES || tail.len() >= FRAME_BYTES) {
             self.unsent.push_back(Default::default());
         }
         self.unsent.back_mut().expect("a frame was just added")

@@ -26,7 +26,7 @@ pub enum OffloadAction {
     ToGuest(ChannelCommand),
     /// Send this message to the other home warden.
     ToPartner(PartnerMessage),
-    /// Recheck the end, and drain it if that [is still wanted](Offload::wants_draining).
+    /// Recheck the end, and take its unread bytes out of the kernel if that [is still wanted](Offload::wants_draining).
     Drain,
     /// Write these bytes and watches back to the kernel, and release the object.
     Restore(Vec<u8>, Vec<Watch>),
@@ -35,7 +35,7 @@ pub enum OffloadAction {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-enum Step {
+enum Phase {
     #[default]
     Offering,
     Holding,
@@ -50,17 +50,18 @@ enum Step {
 /// Home's state for one offloaded end; see [the module documentation](super).
 #[derive(Debug, Default)]
 pub struct Offload {
-    step: Step,
+    phase: Phase,
     end: Option<EndConfig>,
     /// Whether one of the guests has reported its listening UDP port.
     has_listener: bool,
+    /// Whether the guest has stopped forwarding calls on this end to home.
     is_held: bool,
     /// The end's content: first as drained from the kernel, later as returned by the guest.
     content: Option<Content>,
     has_guest_ended: bool,
     is_falling_back: bool,
     partner: Option<Partner>,
-    /// The capacities that the partner assumes this end has.
+    /// The capacities that the other home warden assumes this end has.
     capacities: Option<[Capacity; 2]>,
     is_partner_held: bool,
     partner_drained: Option<StreamChunk>,
@@ -73,27 +74,25 @@ impl Offload {
     pub fn step(&mut self, event: OffloadEvent) -> Vec<OffloadAction> {
         let mut actions = Vec::from_iter(self.apply_event(event));
         self.is_falling_back |= self.has_guest_ended || self.partner_remainder.is_some();
-        self.is_falling_back |= self
-            .end
-            .as_ref()
-            .zip(self.capacities)
-            .is_some_and(|(end, assumed)| [end.inbound, end.outbound] != assumed);
-        while let Some(next) = self.advance(&mut actions) {
-            self.step = next;
+        if let (Some(end), Some(assumed)) = (&self.end, self.capacities) {
+            self.is_falling_back |= [end.inbound, end.outbound] != assumed;
+        }
+        while let Some(next) = self.advance_phase(&mut actions) {
+            self.phase = next;
         }
         actions
     }
 
-    /// Returns whether the end should be drained now.
+    /// Returns whether the end's unread bytes should now be taken out of home's kernel.
     #[must_use]
     pub fn wants_draining(&self) -> bool {
-        self.step == Step::Draining && self.content.is_none()
+        self.phase == Phase::Draining && self.content.is_none()
     }
 
     /// Returns whether the guest has been asked to fall back but may still be serving calls.
     #[must_use]
     pub fn awaits_guest(&self) -> bool {
-        self.step == Step::AwaitingGuest
+        self.phase == Phase::AwaitingGuest
     }
 
     /// Returns the other end, once its warden has sent an offer.
@@ -103,7 +102,7 @@ impl Offload {
     }
 
     fn apply_event(&mut self, event: OffloadEvent) -> Option<OffloadAction> {
-        let is_offloaded = matches!(self.step, Step::Open | Step::AwaitingGuest);
+        let is_offloaded = matches!(self.phase, Phase::Open | Phase::AwaitingGuest);
         match event {
             OffloadEvent::Offered(end) => self.end = Some(end),
             OffloadEvent::Drained(bytes, watches) => {
@@ -114,7 +113,7 @@ impl Offload {
             }
             OffloadEvent::FallBack => self.is_falling_back = true,
             OffloadEvent::Guest(Some(ChannelReport::Held)) => {
-                let is_new = self.step == Step::Holding && !std::mem::replace(&mut self.is_held, true);
+                let is_new = self.phase == Phase::Holding && !std::mem::replace(&mut self.is_held, true);
                 return is_new.then_some(OffloadAction::ToPartner(PartnerMessage::Held));
             }
             OffloadEvent::Guest(Some(ChannelReport::Listening(port))) => {
@@ -122,7 +121,7 @@ impl Offload {
                 return is_new.then_some(OffloadAction::ToPartner(PartnerMessage::Listening(port)));
             }
             OffloadEvent::Guest(Some(ChannelReport::Watches(watches))) => {
-                self.content.as_mut().filter(|_| self.step == Step::AwaitingPartner)?.watches = watches;
+                self.content.as_mut().filter(|_| self.phase == Phase::AwaitingPartner)?.watches = watches;
                 return Some(OffloadAction::ToGuest(ChannelCommand::WatchesAck));
             }
             OffloadEvent::Guest(last) => {
@@ -136,68 +135,61 @@ impl Offload {
                     _ => {}
                 }
             }
-            OffloadEvent::Partner(Some(PartnerMessage::Offer { sender_end, capacities, .. })) => {
-                self.partner.get_or_insert(sender_end);
-                self.capacities.get_or_insert(capacities);
-            }
-            OffloadEvent::Partner(Some(PartnerMessage::Listening(port))) => {
-                let is_new = !std::mem::replace(&mut self.has_listener, true);
-                return is_new.then_some(OffloadAction::ToGuest(ChannelCommand::Dial(port)));
-            }
-            OffloadEvent::Partner(Some(PartnerMessage::Held)) => self.is_partner_held = true,
-            OffloadEvent::Partner(Some(PartnerMessage::Drained(data))) => self.partner_drained = Some(data),
-            OffloadEvent::Partner(Some(PartnerMessage::Remainder(data))) => {
-                self.partner_remainder = Some(data)
-            }
-            OffloadEvent::Partner(Some(PartnerMessage::Restored) | None) => {
-                self.partner_remainder.get_or_insert_default();
-                self.has_partner_restored = true;
-            }
+            OffloadEvent::Partner(message) => match message.unwrap_or(PartnerMessage::Restored) {
+                PartnerMessage::Offer { sender_end, capacities, .. } => {
+                    self.partner.get_or_insert(sender_end);
+                    self.capacities.get_or_insert(capacities);
+                }
+                PartnerMessage::Listening(port) => {
+                    let is_new = !std::mem::replace(&mut self.has_listener, true);
+                    return is_new.then_some(OffloadAction::ToGuest(ChannelCommand::Dial(port)));
+                }
+                PartnerMessage::Held => self.is_partner_held = true,
+                PartnerMessage::Drained(data) => self.partner_drained = Some(data),
+                PartnerMessage::Remainder(data) => self.partner_remainder = Some(data),
+                PartnerMessage::Restored => {
+                    self.partner_remainder.get_or_insert_default();
+                    self.has_partner_restored = true;
+                }
+            },
         }
         None
     }
 
-    fn advance(&mut self, actions: &mut Vec<OffloadAction>) -> Option<Step> {
-        let (action, next) = match self.step {
-            Step::Offering if self.is_falling_back => (OffloadAction::Forget, Step::Finished),
-            Step::Holding | Step::Draining | Step::Open if self.is_falling_back => {
+    fn advance_phase(&mut self, actions: &mut Vec<OffloadAction>) -> Option<Phase> {
+        let (action, next) = match self.phase {
+            Phase::Offering if self.is_falling_back => (OffloadAction::Forget, Phase::Finished),
+            Phase::Holding | Phase::Draining | Phase::Open if self.is_falling_back => {
                 // A guest that never received the content has nothing to return, and may be unreachable, so do not wait
                 // for it.
-                self.has_guest_ended |= self.step != Step::Open;
-                (OffloadAction::ToGuest(ChannelCommand::FallBack), Step::AwaitingGuest)
+                self.has_guest_ended |= self.phase != Phase::Open;
+                (OffloadAction::ToGuest(ChannelCommand::FallBack), Phase::AwaitingGuest)
             }
-            Step::Offering => (
-                OffloadAction::ToGuest(ChannelCommand::Hold(self.end.clone()?, self.partner.clone()?)),
-                Step::Holding,
-            ),
-            Step::Holding if self.is_held && self.is_partner_held => (OffloadAction::Drain, Step::Draining),
-            Step::Draining => {
+            Phase::Offering => {
+                let hold = ChannelCommand::Hold(self.end.clone()?, self.partner.clone()?);
+                (OffloadAction::ToGuest(hold), Phase::Holding)
+            }
+            Phase::Holding if self.is_held && self.is_partner_held => (OffloadAction::Drain, Phase::Draining),
+            Phase::Draining => {
                 let drained = self.content.clone()?;
-                (
-                    OffloadAction::ToGuest(ChannelCommand::Open(Content {
-                        outbound: self.partner_drained.take()?,
-                        ..drained
-                    })),
-                    Step::Open,
-                )
+                let content = Content { outbound: self.partner_drained.take()?, ..drained };
+                (OffloadAction::ToGuest(ChannelCommand::Open(content)), Phase::Open)
             }
-            Step::AwaitingGuest if self.has_guest_ended => {
+            Phase::AwaitingGuest if self.has_guest_ended => {
                 let written = self.content.as_mut().map(|content| std::mem::take(&mut content.outbound));
-                (
-                    OffloadAction::ToPartner(PartnerMessage::Remainder(written.unwrap_or_default())),
-                    Step::AwaitingPartner,
-                )
+                let remainder = PartnerMessage::Remainder(written.unwrap_or_default());
+                (OffloadAction::ToPartner(remainder), Phase::AwaitingPartner)
             }
-            Step::AwaitingPartner => {
+            Phase::AwaitingPartner => {
                 let (written, capacity) = (self.partner_remainder.as_ref()?, self.end.as_ref()?.inbound);
                 self.content.iter_mut().for_each(|content| content.inbound.extend(written, capacity));
                 let Content { inbound, watches, .. } = self.content.take().unwrap_or_default();
                 actions.push(OffloadAction::Restore(inbound.bytes, watches));
-                (OffloadAction::ToPartner(PartnerMessage::Restored), Step::Restored)
+                (OffloadAction::ToPartner(PartnerMessage::Restored), Phase::Restored)
             }
-            Step::Restored if self.has_partner_restored => {
+            Phase::Restored if self.has_partner_restored => {
                 actions.push(OffloadAction::ToGuest(ChannelCommand::FellBack));
-                (OffloadAction::Forget, Step::Finished)
+                (OffloadAction::Forget, Phase::Finished)
             }
             _ => return None,
         };

@@ -57,11 +57,8 @@ pub fn connect(node: NodeId, pid: u32) -> Option<UnixStream> {
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None).ok()?;
     refuse_descriptors(socket.as_fd());
-    rustix::net::connect(
-        &socket,
-        &SocketAddrUnix::new_abstract_name(socket_name(node, pid).as_bytes()).ok()?,
-    )
-    .ok()?;
+    let address = SocketAddrUnix::new_abstract_name(socket_name(node, pid).as_bytes()).ok()?;
+    rustix::net::connect(&socket, &address).ok()?;
     let (stream, peer) = authenticate(UnixStream::from_std(socket.into()).ok()?)?;
     (peer == pid).then_some(stream)
 }
@@ -89,8 +86,8 @@ pub fn spawn_connection(
     sender
 }
 
-/// Returns the connection and the peer's pid if the peer runs as our user. Any user can connect to an abstract name or bind it,
-/// and may have sent descriptors by now.
+/// Returns the connection and the peer's pid if the peer runs as our user. Any user can connect to an abstract name or
+/// bind it, and may have sent descriptors by now.
 fn authenticate(stream: UnixStream) -> Option<(UnixStream, u32)> {
     let peer = stream.peer_cred().ok().filter(|peer| peer.uid() == rustix::process::geteuid().as_raw());
     if let Some(pid) = peer.and_then(|peer| u32::try_from(peer.pid()?).ok()) {

@@ -20,7 +20,8 @@ pub struct Descriptor {
     pub fd: i32,
 }
 
-/// All state that calls on one end depend on. The channel falls back before any of it changes.
+/// All state that system calls on one end of a direct channel depend on. The channel falls back before any of it
+/// changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndConfig {
     /// The descriptors that refer to this end, each with whether it is blocking.
@@ -77,9 +78,9 @@ pub struct Content {
 /// A channel command from a home warden to its guest warden.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChannelCommand {
-    /// Connect to the partner, then stop forwarding calls on this end to home.
+    /// Connect to the other end's guest, then stop forwarding calls on this end to home.
     Hold(EndConfig, Partner),
-    /// Connect to the partner, which listens on this UDP port.
+    /// Connect to the other end's guest, which listens on this UDP port.
     Dial(u16),
     /// Start serving calls locally, with this initial content.
     Open(Content),
@@ -87,14 +88,14 @@ pub enum ChannelCommand {
     FallBack,
     /// The fallback is complete: forward calls to home again.
     FellBack,
-    /// Acknowledges that a `Watches` report arrived in time.
+    /// Acknowledges that the guest's changed epoll entries arrived before home restored the old ones.
     WatchesAck,
 }
 
 /// A channel report from a guest warden to its home warden.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChannelReport {
-    /// The guest is listening for the partner on this UDP port.
+    /// The guest is listening for the other end's guest on this UDP port.
     Listening(u16),
     /// No call on this end is pending at home, and no more will be sent.
     Held,
@@ -105,7 +106,7 @@ pub enum ChannelReport {
         /// Number of reads and writes that the guest served.
         calls: u64,
     },
-    /// Replaces the watches sent with `Remainder`, unless home has already restored those.
+    /// Replaces the epoll entries sent with `Remainder`, unless home has already restored those.
     Watches(Vec<Watch>),
 }
 

@@ -54,7 +54,7 @@ impl Capacity {
 pub struct StreamChunk {
     /// Stream position of the first byte, counted from the opening of the channel.
     pub position: u64,
-    /// The data.
+    /// The bytes of the stream, starting at `position`.
     #[serde(with = "transport::wire::bytes")]
     pub bytes: Vec<u8>,
 }
@@ -115,12 +115,12 @@ impl Queue {
         StreamChunk { position: self.position, bytes: self.unread().to_vec() }
     }
 
-    /// Adds bytes, or whole [packets](packet).
+    /// Appends written data to the queue: stream bytes, or whole [packets](packet).
     pub fn push(&mut self, bytes: &[u8]) {
         if let Capacity::Packets(_) = self.capacity {
             let mut end = self.position + self.unread().len() as u64;
             for packet in packets(bytes) {
-                end += (LENGTH_BYTES + packet.len()) as u64;
+                end += (PACKET_PREFIX_BYTES + packet.len()) as u64;
                 self.packet_ends.push_back(end);
             }
         }
@@ -140,11 +140,11 @@ impl Queue {
 
     /// Removes the `bytes` that a read returned. The rest of a partly read packet is dropped.
     pub(super) fn consume(&mut self, bytes: usize) {
-        self.advance(self.packet_ends.front().copied().unwrap_or(self.position + bytes as u64));
+        self.mark_read_until(self.packet_ends.front().copied().unwrap_or(self.position + bytes as u64));
     }
 
     /// Marks everything before position `to` as read.
-    pub(super) fn advance(&mut self, to: u64) {
+    pub(super) fn mark_read_until(&mut self, to: u64) {
         let bytes =
             usize::try_from(to.saturating_sub(self.position)).unwrap_or(usize::MAX).min(self.unread().len());
         self.consumed_bytes += bytes;
@@ -181,7 +181,7 @@ impl Queue {
     }
 }
 
-const LENGTH_BYTES: usize = 4;
+const PACKET_PREFIX_BYTES: usize = 4;
 
 /// A nearly full stream socket accepts one more buffer, which is smaller than this.
 const STREAM_EXCESS_BYTES: usize = 40 << 10;

@@ -42,20 +42,18 @@ impl CounterFile {
             CounterFile::Statm => {
                 (deputy_text.split(' ').count() == body_text.split(' ').count()).then(|| body_text.to_owned())
             }
-            CounterFile::Status => Some(
-                deputy_text
-                    .split_inclusive('\n')
-                    .map(|line| status_line(line, body_text).unwrap_or(line))
-                    .collect(),
-            ),
+            CounterFile::Status => {
+                let lines = deputy_text.split_inclusive('\n');
+                Some(lines.map(|line| body_memory_line(line, body_text).unwrap_or(line)).collect())
+            }
             CounterFile::Stat => {
                 let (head, fields) = deputy_text.rsplit_once(") ")?;
                 let mut fields: Vec<String> = fields.split(' ').map(str::to_owned).collect();
                 let body_fields: Vec<&str> = body_text.rsplit_once(") ")?.1.split(' ').collect();
-                for (field, extra_ticks) in fields.iter_mut().skip(UTIME).zip(ticks) {
+                for (field, extra_ticks) in fields.iter_mut().skip(UTIME_FIELD).zip(ticks) {
                     *field = field.parse::<u64>().ok()?.saturating_add(extra_ticks).to_string();
                 }
-                for at in [VSIZE, RSS] {
+                for at in [VSIZE_FIELD, RSS_FIELD] {
                     (*body_fields.get(at)?).clone_into(fields.get_mut(at)?);
                 }
                 Some(format!("{head}) {}", fields.join(" ")))
@@ -65,16 +63,16 @@ impl CounterFile {
 }
 
 /// Returns the body's version of `line` if `line` is a complete memory line of `status`.
-fn status_line<'a>(line: &str, body_text: &'a str) -> Option<&'a str> {
+fn body_memory_line<'a>(line: &str, body_text: &'a str) -> Option<&'a str> {
     let key = line.split_inclusive(':').next()?;
     let is_memory_line = line.ends_with('\n') && (key.starts_with("Vm") || key.starts_with("Rss"));
     body_text.split_inclusive('\n').find(|body_line| is_memory_line && body_line.starts_with(key))
 }
 
 /// Indexes of `stat` fields, counted from the first field after the command name.
-const UTIME: usize = 11;
-const VSIZE: usize = 20;
-const RSS: usize = 21;
+const UTIME_FIELD: usize = 11;
+const VSIZE_FIELD: usize = 20;
+const RSS_FIELD: usize = 21;
 
 #[cfg(test)]
 mod tests {

@@ -14,7 +14,7 @@ pub(crate) const NAMES: [&str; 3] = ["maps", "smaps", "smaps_rollup"];
 /// marks those that also exist at home.
 pub(crate) fn body_listing(smaps: &str, hidden: &[Range<u64>], with_details: bool) -> String {
     let mut text = String::new();
-    for (mut map, details) in entries(smaps) {
+    for (mut map, details) in parse_mappings(smaps) {
         if map.is_special() || hidden.iter().any(|range| range.contains(&map.start)) {
             continue;
         }
@@ -22,16 +22,16 @@ pub(crate) fn body_listing(smaps: &str, hidden: &[Range<u64>], with_details: boo
         if map.name == MAPPED_NAME || flags.split(' ').any(|flag| flag == "um") {
             HOME_PLACEHOLDER.clone_into(&mut map.name);
         }
-        print(&mut text, &map, if with_details { &details } else { &[] });
+        append_mapping(&mut text, &map, if with_details { &details } else { &[] });
     }
     text
 }
 
 /// Merges the guest's list with the deputy's version of the same file into the text that the program reads.
 pub(crate) fn merge(body_text: &str, deputy_text: &str) -> String {
-    let at_home = entries(deputy_text);
+    let at_home = parse_mappings(deputy_text);
     let mut all: Vec<_> = at_home.iter().filter(|(map, _)| map.is_special()).cloned().collect();
-    for (map, details) in entries(body_text) {
+    for (map, details) in parse_mappings(body_text) {
         if map.name != HOME_PLACEHOLDER {
             all.push((map, details));
             continue;
@@ -41,24 +41,19 @@ pub(crate) fn merge(body_text: &str, deputy_text: &str) -> String {
         let later = at_home[at_home.partition_point(|(file, _)| file.end <= map.start)..].iter();
         for (file, deputy_details) in later.take_while(|(file, _)| file.start < map.end) {
             let (start, end) = (file.start.max(map.start), file.end.min(map.end));
-            let part = MapLine {
-                start,
-                end,
-                protection: map.protection,
-                offset: file.offset + (start - file.start),
-                ..file.clone()
-            };
+            let offset = file.offset + (start - file.start);
+            let part = MapLine { start, end, protection: map.protection, offset, ..file.clone() };
             all.push((part, unassigned_details.take().unwrap_or_else(|| deputy_details.clone())));
         }
     }
     all.sort_by_key(|(map, _)| map.start);
     let mut text = String::new();
-    all.iter().for_each(|(map, details)| print(&mut text, map, details));
+    all.iter().for_each(|(map, details)| append_mapping(&mut text, map, details));
     text
 }
 
 /// Parses each mapping with its detail lines. The result is sorted and free of overlaps, whatever a guest sends.
-fn entries(text: &str) -> Vec<(MapLine, Vec<&str>)> {
+fn parse_mappings(text: &str) -> Vec<(MapLine, Vec<&str>)> {
     let mut entries: Vec<(MapLine, Vec<&str>)> = Vec::new();
     for line in text.lines() {
         match (procfs::parse_map_line(line), entries.last_mut()) {
@@ -74,7 +69,7 @@ fn entries(text: &str) -> Vec<(MapLine, Vec<&str>)> {
 }
 
 /// Appends one mapping in the kernel's format.
-fn print(text: &mut String, map: &MapLine, details: &[&str]) {
+fn append_mapping(text: &mut String, map: &MapLine, details: &[&str]) {
     let MapLine { start, end, offset, device, name, .. } = map;
     let [read, write, execute] = [(libc::PROT_READ, 'r'), (libc::PROT_WRITE, 'w'), (libc::PROT_EXEC, 'x')]
         .map(|(bit, letter)| if map.protection & bit.unsigned_abs() == 0 { '-' } else { letter });
@@ -104,7 +99,7 @@ mod tests {
         let deputy =
             "1000-3000 r--p 0 fe:00 5 /a\n3000-4000 r--p 0 fe:00 6 /b\n8000-9000 r--p 0 fe:00 7 /gone\n";
         let text = merge(&body_listing(body, &[], false), deputy);
-        let seen: Vec<_> = entries(&text)
+        let seen: Vec<_> = parse_mappings(&text)
             .into_iter()
             .map(|(map, _)| (map.start, map.offset, map.protection, map.name))
             .collect();

@@ -40,7 +40,8 @@ impl Channels {
         for message in messages {
             match *message {
                 LinkMessage::Opened(id) => {
-                    self.channel_to(key, id).into_iter().for_each(DirectChannel::on_partner_opened)
+                    let Some(channel) = self.channel_to(key, id) else { continue };
+                    channel.on_partner_opened();
                 }
                 LinkMessage::Written(id, length) => {
                     let Some(bytes) = tail.split_off(..length) else { return self.on_disconnected(key) };
@@ -50,20 +51,20 @@ impl Channels {
                         self.links.entry(key).and_modify(|link| link.send(missed));
                         continue;
                     }
-                    if channel.inbound.charge() + channel.end.inbound.charge(bytes)
-                        > channel.end.inbound.bytes_max()
-                    {
+                    let capacity = channel.end.inbound;
+                    if channel.inbound.charge() + capacity.charge(bytes) > capacity.bytes_max() {
                         return self.on_disconnected(key);
                     }
                     channel.inbound.push(bytes);
                 }
                 LinkMessage::Read(id, to) => {
-                    self.channel_to(key, id).into_iter().for_each(|channel| channel.outbound.advance(to))
+                    let Some(channel) = self.channel_to(key, id) else { continue };
+                    channel.outbound.mark_read_until(to);
                 }
-                LinkMessage::Missed(id) => self
-                    .channel_to(key, id)
-                    .into_iter()
-                    .for_each(|channel| channel.has_undelivered_writes = true),
+                LinkMessage::Missed(id) => {
+                    let Some(channel) = self.channel_to(key, id) else { continue };
+                    channel.has_undelivered_writes = true;
+                }
                 LinkMessage::Ping(number) => {
                     self.send_read_acks(key, true);
                     self.links.entry(key).and_modify(|link| link.send(LinkMessage::Pong(number)));
@@ -71,10 +72,8 @@ impl Channels {
                 LinkMessage::Pong(number) => {
                     self.links.entry(key).and_modify(|link| link.last_pong = number);
                 }
-                LinkMessage::HomeCount(warden, count) if warden != self.key => {
-                    self.home_clock.update(warden, count)
-                }
-                LinkMessage::HomeCount(..) => {}
+                LinkMessage::HomeCount(warden, _) if warden == self.key => {}
+                LinkMessage::HomeCount(warden, count) => self.home_clock.update(warden, count),
             }
         }
     }
@@ -86,25 +85,29 @@ impl Channels {
     fn send_read_acks(&mut self, key: KeyHash, is_requested: bool) {
         let Some(link) = self.links.get_mut(&key) else { return };
         let channels = self.channels.values_mut().filter(|channel| channel.partner.key == key);
-        channels.filter_map(|channel| channel.read_ack(is_requested)).for_each(|message| link.send(message));
+        channels
+            .filter_map(|channel| channel.take_read_ack(is_requested))
+            .for_each(|message| link.send(message));
     }
 
+    /// Sends a ping to the guest warden with this key.
     pub(crate) fn probe(&mut self, key: KeyHash) -> Probe {
-        self.pings += 1;
+        self.last_ping_number += 1;
         if let Some(link) = self.links.get_mut(&key) {
-            link.last_ping = self.pings;
-            link.ping_after_writes.get_or_insert(self.pings);
-            link.send(LinkMessage::Ping(self.pings));
+            link.last_ping = self.last_ping_number;
+            link.ping_after_writes.get_or_insert(self.last_ping_number);
+            link.send(LinkMessage::Ping(self.last_ping_number));
         }
-        Probe { key, number: self.pings }
+        Probe { key, number: self.last_ping_number }
     }
 
-    /// Returns the probes that must be acknowledged before the family may send anything else. The link `except` is
-    /// skipped, because it preserves order by itself.
+    /// Returns the pings to other guests that must be acknowledged before the family may send anything else. The link
+    /// `except` is skipped, because it preserves order by itself.
     pub(crate) fn barrier(&mut self, except: Option<KeyHash>) -> Vec<Probe> {
         let others = self.links.iter().filter(|(key, _)| **key != self.key && Some(**key) != except);
         let unconfirmed = others.filter(|(key, link)| {
-            link.ping_after_writes.is_none_or(|number| number > link.last_pong) || self.has_missed(**key)
+            link.ping_after_writes.is_none_or(|number| number > link.last_pong)
+                || self.has_undelivered_writes_to(**key)
         });
         let unconfirmed: Vec<_> = unconfirmed.map(|(key, link)| (*key, link.ping_after_writes)).collect();
         unconfirmed
@@ -113,18 +116,18 @@ impl Channels {
             .collect()
     }
 
-    /// Returns whether every probe is acknowledged, or is obsolete because its channels have stalled while falling back
-    /// through home.
+    /// Returns whether every ping in `probes` is acknowledged, or is obsolete because its channels have stalled while
+    /// falling back through home.
     pub(crate) fn are_acknowledged(&self, probes: &[Probe]) -> bool {
         probes.iter().all(|Probe { key, number }| {
-            self.links.get(key).is_none_or(|link| link.last_pong >= *number) && !self.has_missed(*key)
-                || self
-                    .iter()
-                    .all(|(_, channel)| channel.partner.key != *key || channel.phase == Phase::Stalled)
+            let has_pong = self.links.get(key).is_none_or(|link| link.last_pong >= *number);
+            let mut channels = self.iter().filter(|(_, channel)| channel.partner.key == *key);
+            has_pong && !self.has_undelivered_writes_to(*key)
+                || channels.all(|(_, channel)| channel.phase == Phase::Stalled)
         })
     }
 
-    fn has_missed(&self, key: KeyHash) -> bool {
+    fn has_undelivered_writes_to(&self, key: KeyHash) -> bool {
         self.channels.values().any(|channel| {
             channel.has_undelivered_writes && channel.partner.key == key && channel.phase != Phase::Stalled
         })
@@ -151,8 +154,8 @@ impl Channels {
     /// last check.
     pub(crate) fn take_change(&mut self) -> bool {
         self.send_read_acks(self.key, true);
-        while let Some((messages, tail)) =
-            self.links.get_mut(&self.key).and_then(|link| link.unsent.pop_front())
+        while let Some(link) = self.links.get_mut(&self.key)
+            && let Some((messages, tail)) = link.unsent.pop_front()
         {
             self.on_frame(self.key, &messages, &tail);
         }
@@ -169,7 +172,7 @@ impl Channels {
     pub fn take_outputs(&mut self) -> VecDeque<Output> {
         self.moved_bytes = 0;
         for channel in self.channels.values_mut() {
-            if let Some(message) = channel.read_ack(false) {
+            if let Some(message) = channel.take_read_ack(false) {
                 self.links.entry(channel.partner.key).and_modify(|link| link.send(message));
             }
         }

@@ -39,7 +39,7 @@ pub struct Channels {
     channels: BTreeMap<ChannelId, DirectChannel>,
     by_descriptor: BTreeMap<Descriptor, ChannelId>,
     links: BTreeMap<KeyHash, Link>,
-    pings: u64,
+    last_ping_number: u64,
     /// Bytes read or written since the outputs were last taken.
     moved_bytes: usize,
     home_clock: HomeClock,
@@ -57,7 +57,7 @@ impl Channels {
             channels: BTreeMap::new(),
             by_descriptor: BTreeMap::new(),
             links: BTreeMap::new(),
-            pings: 0,
+            last_ping_number: 0,
             moved_bytes: 0,
             home_clock: HomeClock::default(),
             outputs: VecDeque::new(),
@@ -69,23 +69,17 @@ impl Channels {
     pub fn command(&mut self, id: ChannelId, command: ChannelCommand) {
         self.has_changed = true;
         match command {
-            ChannelCommand::Hold(end, partner) => self.hold(id, end, partner),
+            ChannelCommand::Hold(end, partner) => self.add_channel(id, end, partner),
             ChannelCommand::Open(content) => {
-                let Some(channel) = self.channels.get_mut(&id).filter(|channel| channel.phase == Phase::Held)
-                else {
-                    return;
-                };
-                channel.fill(content);
-                self.links
-                    .entry(channel.partner.key)
-                    .and_modify(|link| link.send(LinkMessage::Opened(channel.partner.channel)));
+                let Some(channel) = self.channel_in_phase(id, Phase::Held) else { return };
+                channel.load_content(content);
+                let Partner { key, channel: partner_id, .. } = channel.partner;
+                self.links.entry(key).and_modify(|link| link.send(LinkMessage::Opened(partner_id)));
             }
             ChannelCommand::Dial(port) => {
-                let channel = self.channels.get(&id).filter(|channel| channel.phase == Phase::Linking);
-                self.outputs.extend(
-                    channel
-                        .map(|channel| Output::Dial(channel.partner.key, (channel.partner.ip, port).into())),
-                );
+                let Some(channel) = self.channel_in_phase(id, Phase::Linking) else { return };
+                let Partner { key, ip, .. } = channel.partner;
+                self.outputs.push_back(Output::Dial(key, (ip, port).into()));
             }
             ChannelCommand::WatchesAck => {
                 self.channels.get_mut(&id).into_iter().for_each(|channel| channel.awaits_watches = false)
@@ -98,19 +92,20 @@ impl Channels {
         }
     }
 
-    fn hold(&mut self, id: ChannelId, end: EndConfig, partner: Partner) {
+    fn channel_in_phase(&mut self, id: ChannelId, phase: Phase) -> Option<&mut DirectChannel> {
+        self.channels.get_mut(&id).filter(|channel| channel.phase == phase)
+    }
+
+    /// Adds a channel end that home wants to offload, or declines it with an empty report.
+    fn add_channel(&mut self, id: ChannelId, end: EndConfig, partner: Partner) {
         let is_taken = end.holders.iter().any(|(descriptor, _)| self.by_descriptor.contains_key(descriptor));
-        if is_taken
-            || self.channels.len() >= Channels::MAX
-            || !end.inbound.is_supported()
-            || !end.outbound.is_supported()
-        {
-            return self
-                .outputs
-                .push_back(Output::Report(id, ChannelReport::Remainder { content: None, calls: 0 }));
+        let is_supported = end.inbound.is_supported() && end.outbound.is_supported();
+        if is_taken || self.channels.len() >= Channels::MAX || !is_supported {
+            let declined = ChannelReport::Remainder { content: None, calls: 0 };
+            return self.outputs.push_back(Output::Report(id, declined));
         }
         let key = partner.key;
-        let link = self.links.entry(key).or_insert_with(|| Link::new(self.pings));
+        let link = self.links.entry(key).or_insert_with(|| Link::new(self.last_ping_number));
         let link_state = if key == self.key { LinkState::Connected } else { link.state };
         self.by_descriptor.extend(end.holders.iter().map(|(descriptor, _)| (*descriptor, id)));
         self.channels.insert(id, DirectChannel::new(end, partner));
@@ -123,8 +118,7 @@ impl Channels {
 
     /// Notes that no call on this channel is pending at home any more, and reports `Held`.
     pub(crate) fn on_calls_recalled(&mut self, id: ChannelId) {
-        if let Some(channel) = self.channels.get_mut(&id).filter(|channel| channel.phase == Phase::Recalling)
-        {
+        if let Some(channel) = self.channel_in_phase(id, Phase::Recalling) {
             channel.phase = Phase::Held;
             self.outputs.push_back(Output::Report(id, ChannelReport::Held));
         }
@@ -142,9 +136,8 @@ impl Channels {
         let bytes = if let Capacity::Packets(_) = channel.end.outbound { packet(&bytes) } else { bytes };
         channel.record_write(&bytes);
         self.moved_bytes += bytes.len();
-        self.links
-            .entry(channel.partner.key)
-            .and_modify(|link| link.write(channel.partner.channel, &bytes, &self.home_clock));
+        let Some(link) = self.links.get_mut(&channel.partner.key) else { return };
+        link.write(channel.partner.channel, &bytes, &self.home_clock);
     }
 
     /// Removes the `bytes` that a read returned.
@@ -177,10 +170,8 @@ impl Channels {
 
     /// Iterates over the channels whose calls are no longer forwarded to home.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (ChannelId, &DirectChannel)> {
-        self.channels
-            .iter()
-            .filter(|(_, channel)| channel.phase != Phase::Linking)
-            .map(|(id, channel)| (*id, channel))
+        let linked = self.channels.iter().filter(|(_, channel)| channel.phase != Phase::Linking);
+        linked.map(|(id, channel)| (*id, channel))
     }
 
     /// Returns the channel for this descriptor, if its calls are no longer forwarded to home.
@@ -197,9 +188,9 @@ impl Channels {
     pub(crate) fn set_watches(&mut self, id: ChannelId, watches: Vec<Watch>) {
         let Some(channel) = self.channels.get_mut(&id) else { return };
         channel.awaits_watches = channel.phase == Phase::Stalled;
-        self.outputs.extend(
-            channel.awaits_watches.then(|| Output::Report(id, ChannelReport::Watches(watches.clone()))),
-        );
+        if channel.awaits_watches {
+            self.outputs.push_back(Output::Report(id, ChannelReport::Watches(watches.clone())));
+        }
         (channel.watches, self.has_changed) = (watches, true);
     }
 
