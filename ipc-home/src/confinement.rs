@@ -20,7 +20,7 @@ use machine::pid::LocalPid;
 use machine::remote_addr::RemoteAddr;
 use serde::{Deserialize, Serialize};
 
-use crate::syscall::at_home::{Flags, Last, Reach};
+use crate::syscall::at_home::{LastSymlink, OpenFlags, Reach};
 use crate::syscall::commands::{self, sockopt};
 use crate::syscall::marshal::{ContainedCall, PlacedCall};
 use crate::syscall::table::row;
@@ -165,7 +165,7 @@ impl ConfinementPolicy {
             Reach::Signal(i) => is_own(i),
             Reach::Process(i) => number(i) == 0 || is_own(i),
             Reach::PerCommand => {
-                commands::for_row(row).is_some_and(|commands| commands.reach(&args) == Reach::Open)
+                commands::command_table_of(row).is_some_and(|commands| commands.reach(&args) == Reach::Open)
             }
             Reach::PerOption => sockopt::reach(&args) == Reach::Open,
             Reach::Network | Reach::World => false,
@@ -182,10 +182,10 @@ impl ConfinementPolicy {
                 return self.resolve_paths(pid, row, call, (follows_symlink(last, &args), PathAccess::Write));
             }
             Reach::Rename => return self.resolve_paths(pid, row, call, (false, PathAccess::Rename)),
-            Reach::File(Flags::Creat) => {
+            Reach::File(OpenFlags::Creat) => {
                 return self.resolve_paths(pid, row, call, (true, PathAccess::Write));
             }
-            Reach::File(Flags::As(i)) => {
+            Reach::File(OpenFlags::As(i)) => {
                 let has = |flag: i32| number(i) & flag.unsigned_abs() != 0;
                 let writes = has(libc::O_ACCMODE | libc::O_CREAT | libc::O_TRUNC);
                 let purpose = if writes { PathAccess::Write } else { PathAccess::Read };
@@ -266,11 +266,11 @@ fn path_args(row: &Row) -> impl Iterator<Item = usize> {
     row.args.iter().enumerate().filter(|(_, arg)| **arg == Arg::Path).map(|(i, _)| i)
 }
 
-fn follows_symlink(last: Last, args: &[u64; 6]) -> bool {
+fn follows_symlink(last: LastSymlink, args: &[u64; 6]) -> bool {
     match last {
-        Last::Follow => true,
-        Last::NoFollow => false,
-        Last::ByFlag(i) => low_32_bits(args[i]) & libc::AT_SYMLINK_NOFOLLOW.unsigned_abs() == 0,
+        LastSymlink::Follow => true,
+        LastSymlink::NoFollow => false,
+        LastSymlink::ByFlag(i) => low_32_bits(args[i]) & libc::AT_SYMLINK_NOFOLLOW.unsigned_abs() == 0,
     }
 }
 

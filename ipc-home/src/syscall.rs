@@ -3,7 +3,7 @@
 //! This module does no I/O: it maps call numbers and bytes to decisions and bytes.
 //!
 //! ```text
-//! guest:  filter ─trap─> classify ─> gather ─Request + image─┐            ┌─> Scatter::apply ─> result
+//! guest:  filter ─trap─> classify ─> gather ─Request + image─┐            ┌─> Scatter::write_outputs ─> result
 //!                                                            v            │
 //! home:                                                    place ─call─> collect
 //! ```
@@ -16,4 +16,4 @@ pub mod filter;
 pub mod marshal;
 
 pub use classify::classify;
-pub use syscalls::{at_home, commands, describe, home_only, name, rest, row, table, vocabulary};
+pub use syscalls::{at_home, commands, describe, home_only, name, row, table, timeouts, vocabulary};

@@ -136,12 +136,12 @@ impl DirectChannel {
         now - *since >= if self.phase == Phase::Open { IDLE_TIMEOUT } else { PHASE_TIMEOUT }
     }
 
-    pub(crate) fn blocks(&self, descriptor: Descriptor) -> bool {
+    pub(crate) fn is_blocking(&self, descriptor: Descriptor) -> bool {
         self.end.holders.contains(&(descriptor, true))
     }
 
     /// Returns those of the `wanted` poll events that are ready.
-    pub(crate) fn ready(&self, wanted: u16) -> u16 {
+    pub(crate) fn ready_events(&self, wanted: u16) -> u16 {
         let readable = if self.inbound.front().is_some() { READABLE } else { 0 };
         let writable = if self.outbound.is_writable() { self.write_events() } else { 0 };
         if self.phase == Phase::Open { (readable | writable) & wanted } else { 0 }

@@ -36,4 +36,4 @@ mod tests;
 pub(crate) use channel::{DirectChannel, Phase};
 pub use link::Probe;
 pub use offload::{Offload, OffloadAction, OffloadEvent};
-pub use table::{Channels, Output};
+pub use table::{ChannelAction, Channels};

@@ -12,7 +12,7 @@ use super::protocol::{
     ChannelCommand, ChannelId, ChannelReport, Descriptor, EndConfig, LinkMessage, Partner, PartnerMessage,
 };
 use super::queue::Capacity;
-use super::{Channels, Offload, OffloadAction, OffloadEvent, Output, Phase, Probe};
+use super::{ChannelAction, Channels, Offload, OffloadAction, OffloadEvent, Phase, Probe};
 
 /// A program with its two wardens, and the messages in flight to them.
 struct Side {
@@ -132,18 +132,18 @@ impl World {
                 .map(|(messages, tail)| own.channels.on_frame(KEYS[1 - side_index], &messages, &tail))?,
             5 => own.channels.on_calls_recalled(self.channel),
             _ => own.channels.take_outputs().into_iter().for_each(|output| match output {
-                Output::Report(channel, report) => own.reports.push_back((channel, Some(report))),
-                Output::Listen(channel, _) => {
+                ChannelAction::Report(channel, report) => own.reports.push_back((channel, Some(report))),
+                ChannelAction::Listen(channel, _) => {
                     own.reports.push_back((channel, Some(ChannelReport::Listening(0))))
                 }
-                Output::Dial(key, _) => {
+                ChannelAction::Dial(key, _) => {
                     own.channels.on_connected(key);
                     other.channels.on_connected(KEYS[side_index]);
                 }
-                Output::Send(_, messages, tail) => {
+                ChannelAction::Send(_, messages, tail) => {
                     other.frames.extend((!self.is_cut).then_some((messages, tail)))
                 }
-                Output::HangUp(_) => self.is_cut = true,
+                ChannelAction::HangUp(_) => self.is_cut = true,
             }),
         }
         Some(())

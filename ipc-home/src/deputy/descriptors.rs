@@ -13,7 +13,7 @@ use super::{Deputy, passed_fds};
 use crate::channels::protocol::Descriptor;
 use crate::proc_files::{self, counters::CounterFile};
 use crate::protocol::FileClass;
-use crate::syscall::at_home::{Pieces, at_home};
+use crate::syscall::at_home::{SplitRule, at_home};
 use crate::syscall::marshal::{PAYLOAD_BYTES, PlacedCall, Request};
 use crate::syscall::row;
 use crate::syscall::vocabulary::Arg;
@@ -24,7 +24,7 @@ impl Deputy {
         let reads = matches!(call.nr.into(), libc::SYS_read | libc::SYS_pread64);
         let counters = CounterFile::detect(outputs.get(size_of::<u32>()..).filter(|_| reads)?)?;
         let path = path_of(reader, call.first_arg)?;
-        let (pid, name) = proc_files::parse(&path, reader.at_home())?;
+        let (pid, name) = proc_files::parse_path(&path, reader.at_home())?;
         let is_thread_stat = counters == CounterFile::Stat && path.contains("/task/");
         (name == counters.name() && !is_thread_stat && self.processes.contains_key(&pid.at_home()))
             .then_some(FileClass::Counters(pid, counters))
@@ -58,7 +58,8 @@ pub(super) fn may_split_atomic_record(pid: LocalPid, request: &Request) -> bool 
         length.is_ok_and(|length| protocol[..length] == *b"UNIX\0")
     };
     let writes = || {
-        at_home(request.nr).is_some_and(|call| matches!(call.pieces, Pieces::Writes | Pieces::WritesAt(_)))
+        at_home(request.nr)
+            .is_some_and(|call| matches!(call.pieces, SplitRule::Writes | SplitRule::WritesAt(_)))
     };
     let appends = || writes() && flags(pid, request.args[0]).is_some_and(|flags| flags & libc::O_APPEND != 0);
     request.slot_bytes >= PAYLOAD_BYTES && is_on_descriptor() && (appends() || is_message_socket())

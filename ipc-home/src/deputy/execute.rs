@@ -212,7 +212,7 @@ impl Deputy {
         self.effects.extend(opened_descriptor(pid, call.nr, result).map(|new| Effect::Opened(tid, new)));
         let collected = call.placed.as_ref().map_or_else(
             || Ok(Vec::new()),
-            |placed| placed.collect(result, |offset, part| executor.read_output(&call, offset, part)),
+            |placed| placed.collect_outputs(result, |offset, part| executor.read_output(&call, offset, part)),
         );
         let mapped = if call.creates_shared_mapping && result >= 0 {
             self.classify_mapping(pid, result)

@@ -3,7 +3,7 @@
 use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER};
 
 use crate::protocol::{Attempt, FileClass};
-use crate::syscall::at_home::{Wait, at_home};
+use crate::syscall::at_home::{Blocking, at_home};
 
 /// Returns the kernel restart code (`ERESTART*`) for a call that a signal kept from being executed.
 ///
@@ -11,11 +11,11 @@ use crate::syscall::at_home::{Wait, at_home};
 /// the signal under the usual `SA_RESTART` rules. A call that never blocks, including I/O on a regular file, must not
 /// fail with EINTR.
 pub(super) fn restart_code_for_signal(nr: u32, attempt: Attempt, file: impl Fn() -> FileClass) -> i64 {
-    match (attempt, at_home(nr).map_or(Wait::Never, |call| call.wait)) {
-        (Attempt::First, _) | (_, Wait::Never) => RESTART_ALWAYS,
-        (_, Wait::ByFile(_)) if file() == FileClass::Regular => RESTART_ALWAYS,
-        (_, Wait::ByFile(_) | Wait::Restarts(_)) => RESTART_IF_WANTED,
-        (_, Wait::Fails(_)) => RESTART_WITHOUT_HANDLER,
+    match (attempt, at_home(nr).map_or(Blocking::Never, |call| call.wait)) {
+        (Attempt::First, _) | (_, Blocking::Never) => RESTART_ALWAYS,
+        (_, Blocking::ByFile(_)) if file() == FileClass::Regular => RESTART_ALWAYS,
+        (_, Blocking::ByFile(_) | Blocking::Restarts(_)) => RESTART_IF_WANTED,
+        (_, Blocking::Fails(_)) => RESTART_WITHOUT_HANDLER,
     }
 }
 

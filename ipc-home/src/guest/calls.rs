@@ -23,9 +23,9 @@ use super::thread::Thread;
 use super::{Guest, state_after_resume};
 use crate::protocol::{Attempt, FileClass, FromBody};
 use crate::syscall::classify::{classify, is_unfiltered};
-use crate::syscall::marshal::{Plan, gather, gather_classified};
+use crate::syscall::marshal::{GatheredCall, gather, gather_classified};
 use crate::syscall::vocabulary::{Class, Special};
-use crate::syscall::{name, rest};
+use crate::syscall::{name, timeouts};
 
 impl Guest {
     /// Handles the seccomp notification for a body thread's system call.
@@ -152,7 +152,7 @@ impl Guest {
         if let Some(mask) = mask
             && has_pending(&self.bodies, tid, mask)
         {
-            if let (true, Ok(Plan { scatter, split, .. })) = (call.is_unresolved, gathered) {
+            if let (true, Ok(GatheredCall { scatter, split, .. })) = (call.is_unresolved, gathered) {
                 // Home may already have a result for the call, which takes precedence over the signal.
                 request_call_outcome(&mut self.bodies, tid);
                 return ThreadState::Waiting(
@@ -172,19 +172,19 @@ impl Guest {
             );
         }
         match gathered {
-            Ok(Plan { image, .. })
+            Ok(GatheredCall { image, .. })
                 if self.bodies.terms.allows_coming_home
                     && let Some(requirement) = home_requirement(call.nr, &image) =>
             {
                 come_home_for_call(&mut self.bodies, tid, task, call, requirement)
             }
-            Ok(Plan { inexact: Some(inexact), .. })
+            Ok(GatheredCall { inexact: Some(inexact), .. })
                 if call.transferred == 0 && self.bodies.can_come_home(tid) =>
             {
                 self.bodies.outbox.request_come_home(inexact.describe(call.nr, &call.args));
                 ThreadState::Waiting(task, PendingCall { kind: PendingKind::ComingHome, ..call })
             }
-            Ok(Plan { scatter, split, .. })
+            Ok(GatheredCall { scatter, split, .. })
                 if mask.is_none() && must_yield_to_signal(&self.bodies, tid, &call) =>
             {
                 let restart_code = call.restart_code;
@@ -195,7 +195,7 @@ impl Guest {
                 }
                 self.complete_call(tid, task, call, restart_code, FileClass::Other, &Bytes::new())
             }
-            Ok(Plan { request, image, scatter, split, .. }) => {
+            Ok(GatheredCall { request, image, scatter, split, .. }) => {
                 if let Some(verdict) = self
                     .handlers
                     .first_verdict(|handler| handler.before_forward(&mut self.bodies, tid, &call, &image))
@@ -210,8 +210,8 @@ impl Guest {
                 if let Some(thread) = self.bodies.threads.get_mut(&tid) {
                     thread.signals.mask_in_call = mask;
                 }
-                let can_resume_at_home =
-                    request.anchor.is_some() || !rest::has_pointer(call.nr.into(), &call.args);
+                let can_resume_at_home = request.anchor.is_some()
+                    || !timeouts::restart_block_has_pointer(call.nr.into(), &call.args);
                 let attempt = match call.remaining_timeout {
                     RemainingTimeout::AtHome if can_resume_at_home => Attempt::Resumed,
                     _ if call.is_restarted => Attempt::Retry,

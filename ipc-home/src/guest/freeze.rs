@@ -21,7 +21,7 @@ use super::state::{InFlight, InterruptedCall, PendingCall, PendingKind, ThreadSt
 use super::thread::Thread;
 use super::{Guest, state_after_resume};
 use crate::protocol::FileClass;
-use crate::syscall::rest;
+use crate::syscall::timeouts;
 
 /// The progress of stopping a family.
 #[derive(Debug, Default)]
@@ -279,7 +279,9 @@ fn interrupt(task: &Running) -> Result<(), TraceError> {
 /// remains at home.
 fn reissue_with_home_timeout(task: &Stopped) -> Result<Option<InterruptedCall>, TraceError> {
     let registers = task.registers()?;
-    if registers.rax.cast_signed() != RESTART_BLOCK || !rest::has_restart_block_at_home(registers.orig_rax) {
+    if registers.rax.cast_signed() != RESTART_BLOCK
+        || !timeouts::has_restart_block_at_home(registers.orig_rax)
+    {
         return Ok(None);
     }
     let restart_registers = Registers { rax: RESTART_WITHOUT_HANDLER.cast_unsigned(), ..registers };

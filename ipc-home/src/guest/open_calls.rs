@@ -17,7 +17,7 @@ use super::state::{InFlight, InterruptedCall, ThreadState, TrapWait};
 use super::{Guest, state_after_resume};
 use crate::protocol::FromBody;
 use crate::syscall::classify::{classify, is_forwardable};
-use crate::syscall::marshal::{Memory, Plan, gather_piece};
+use crate::syscall::marshal::{GatheredCall, Memory, gather_piece};
 
 /// The event that is needed to resolve an open call.
 enum Awaited {
@@ -76,7 +76,7 @@ fn resolve_call(
     let view = MemoryView::new(bodies.process_of(tid)?);
     let (gathered, missing) = (gather_piece(nr, &args, transferred, &view), view.missing_page());
     let thread = bodies.threads.get_mut(&tid)?;
-    let Ok(Plan { scatter, split, .. }) = gathered else {
+    let Ok(GatheredCall { scatter, split, .. }) = gathered else {
         let pid = thread.pid;
         request_page(bodies, pid, missing?);
         return missing.map(Awaited::Page);

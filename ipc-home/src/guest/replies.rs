@@ -18,8 +18,8 @@ use super::state::{InFlight, InterruptedCall, NO_CHILD, PendingCall, PendingKind
 use super::unmapping::unmap_at_home;
 use super::{Guest, low_u32, state_after_resume};
 use crate::protocol::{FileClass, SharedMapping};
-use crate::syscall::marshal::{FileKind, NextStep, Scatter};
-use crate::syscall::rest;
+use crate::syscall::marshal::{NextStep, Scatter};
+use crate::syscall::timeouts;
 
 impl Guest {
     /// Handles home's reply to call `seq` of a thread.
@@ -97,7 +97,7 @@ impl Guest {
                 else {
                     return ThreadState::Lost;
                 };
-                match split.map_or(NextStep::Done(result), |split| split.next(result, kind_of(file))) {
+                match split.map_or(NextStep::Done(result), |split| split.next_step(result, file)) {
                     NextStep::Piece(transferred) => {
                         self.forward(tid, task, PendingCall { transferred, file: Some(file), ..call })
                     }
@@ -129,12 +129,14 @@ impl Guest {
             .all()
             .find_map(|handler| handler.replace_outputs(&self.bodies, (nr, args), file, tail));
         let (result, tail) = corrected.as_ref().map_or((result, tail), |(result, tail)| (*result, tail));
-        Some(scatter.apply(result, tail, &MemoryView::new(self.bodies.process_of(tid)?)).unwrap_or_else(
-            |error| {
-                tracing::error!(?tid, %error, "home's reply does not match the call's output buffers");
-                -i64::from(libc::EIO)
-            },
-        ))
+        Some(
+            scatter
+                .write_outputs(result, tail, &MemoryView::new(self.bodies.process_of(tid)?))
+                .unwrap_or_else(|error| {
+                    tracing::error!(?tid, %error, "home's reply does not match the call's output buffers");
+                    -i64::from(libc::EIO)
+                }),
+        )
     }
 
     /// Completes the call of a thread that has been frozen since, by writing the result to its registers. If
@@ -157,7 +159,7 @@ impl Guest {
             return ThreadState::Lost;
         };
         let (result, moved) =
-            match split.map_or(NextStep::Done(result), |split| split.next(result, kind_of(file))) {
+            match split.map_or(NextStep::Done(result), |split| split.next_step(result, file)) {
                 NextStep::Done(result) => (result, 0),
                 // Return a partial count, as when a signal interrupts the call.
                 NextStep::Piece(moved) if end_split_call => (moved.cast_signed(), 0),
@@ -236,20 +238,12 @@ impl Guest {
 fn registers_after_call(before: &Registers, nr: u64, result: i64) -> Registers {
     match result {
         // The remaining sleep time is kept in the shadow thread's restart block.
-        RESTART_BLOCK if rest::has_restart_block_at_home(nr) => {
+        RESTART_BLOCK if timeouts::has_restart_block_at_home(nr) => {
             Registers { rax: result.cast_unsigned(), orig_rax: nr, ..*before }
         }
         RESTART_BLOCK => Registers { rax: RESTART_ALWAYS.cast_unsigned(), orig_rax: nr, ..*before },
         _ if is_restart(result) => Registers { rax: result.cast_unsigned(), orig_rax: nr, ..*before },
         _ => Registers { rax: result.cast_unsigned(), orig_rax: NO_CALL, ..*before },
-    }
-}
-
-fn kind_of(file: FileClass) -> FileKind {
-    match file {
-        FileClass::Regular => FileKind::Regular,
-        FileClass::Stream => FileKind::Stream,
-        FileClass::Other | FileClass::Counters(..) => FileKind::Other,
     }
 }
 

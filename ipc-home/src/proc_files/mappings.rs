@@ -8,11 +8,11 @@ use machine::procfs::{self, MapLine};
 use migration::arrive::sharing::MAPPED_NAME;
 
 /// The `/proc/PID` files that list mappings.
-pub(crate) const NAMES: [&str; 3] = ["maps", "smaps", "smaps_rollup"];
+pub(crate) const FILE_NAMES: [&str; 3] = ["maps", "smaps", "smaps_rollup"];
 
 /// Builds the list that a guest sends home from the body's `smaps`. It omits mappings that are not the program's, and
 /// marks those that also exist at home.
-pub(crate) fn body_listing(smaps: &str, hidden: &[Range<u64>], with_details: bool) -> String {
+pub(crate) fn list_body_mappings(smaps: &str, hidden: &[Range<u64>], with_details: bool) -> String {
     let mut text = String::new();
     for (mut map, details) in parse_mappings(smaps) {
         if map.is_special() || hidden.iter().any(|range| range.contains(&map.start)) {
@@ -90,7 +90,7 @@ mod tests {
     #[test]
     fn maps_file_round_trips_unchanged() {
         let maps = procfs::read_text("/proc/self/maps").unwrap();
-        assert_eq!(merge(&body_listing(&maps, &[], false), &maps), maps);
+        assert_eq!(merge(&list_body_mappings(&maps, &[], false), &maps), maps);
     }
 
     #[test]
@@ -98,7 +98,7 @@ mod tests {
         let body = "2000-4000 r-xp 0 00:00 0\nVmFlags: rd um\n8000-9000 rw-p 0 00:00 0\nVmFlags: rd\n";
         let deputy =
             "1000-3000 r--p 0 fe:00 5 /a\n3000-4000 r--p 0 fe:00 6 /b\n8000-9000 r--p 0 fe:00 7 /gone\n";
-        let text = merge(&body_listing(body, &[], false), deputy);
+        let text = merge(&list_body_mappings(body, &[], false), deputy);
         let seen: Vec<_> = parse_mappings(&text)
             .into_iter()
             .map(|(map, _)| (map.start, map.offset, map.protection, map.name))

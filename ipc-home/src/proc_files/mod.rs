@@ -13,7 +13,7 @@ pub(crate) fn is_open_call(nr: u32) -> bool {
 }
 
 /// Splits `/proc/PID/NAME` or `/proc/PID/task/TID/NAME` into PID and file name. `self` resolves to `own_pid`.
-pub(crate) fn parse(path: &str, own_pid: HomePid) -> Option<(HomePid, &str)> {
+pub(crate) fn parse_path(path: &str, own_pid: HomePid) -> Option<(HomePid, &str)> {
     let parts: Vec<&str> = path.strip_prefix("/proc/")?.split('/').filter(|part| !part.is_empty()).collect();
     match parts[..] {
         ["self" | "thread-self", name] | ["self", "task", _, name] => Some((own_pid, name)),
@@ -29,10 +29,10 @@ mod tests {
     #[test]
     fn all_forms_of_per_process_paths_are_parsed() {
         for path in ["/proc/self/maps", "/proc/thread-self/maps", "/proc/7//maps", "/proc/self/task/8/maps"] {
-            assert_eq!(parse(path, HomePid::new(7)), Some((HomePid::new(7), "maps")), "{path}");
+            assert_eq!(parse_path(path, HomePid::new(7)), Some((HomePid::new(7), "maps")), "{path}");
         }
         for path in ["/proc/stat", "/proc/net/stat", "/tmp/7/maps", "/proc/7/fd/3"] {
-            assert_eq!(parse(path, HomePid::new(7)), None, "{path}");
+            assert_eq!(parse_path(path, HomePid::new(7)), None, "{path}");
         }
     }
 }

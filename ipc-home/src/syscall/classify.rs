@@ -13,8 +13,8 @@ use super::{commands, home_only};
 #[must_use]
 pub fn classify(nr: u32, args: &[u64; 6]) -> Class {
     let Some(row) = row(nr) else { return Class::Refuse(libc::ENOSYS) };
-    if let Some(commands) = commands::for_row(row) {
-        return commands.look_up(args).0;
+    if let Some(commands) = commands::command_table_of(row) {
+        return commands.class_and_operand(args).0;
     }
     if let Some(errno) = home_only::errno(nr, args) {
         return Class::ComesHome(errno);
@@ -67,12 +67,12 @@ pub fn is_unfiltered(nr: u32, args: &[u64; 6]) -> bool {
 ///
 /// Returns `None` if the number is not in the table.
 #[must_use]
-pub fn arguments(nr: u32, args: &[u64; 6]) -> Option<[Arg; 6]> {
+pub fn argument_kinds(nr: u32, args: &[u64; 6]) -> Option<[Arg; 6]> {
     let row = row(nr)?;
     let mut out = [Arg::Val; 6];
     out[..row.args.len()].copy_from_slice(row.args);
-    if let Some(commands) = commands::for_row(row) {
-        out[commands.command_arg + 1] = commands.look_up(args).1;
+    if let Some(commands) = commands::command_table_of(row) {
+        out[commands.command_arg + 1] = commands.class_and_operand(args).1;
     }
     Some(out)
 }

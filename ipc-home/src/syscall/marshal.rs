@@ -3,7 +3,8 @@
 //! [`gather`] reads everything that a call needs up front, so no buffer costs a second round trip. It lays the bytes
 //! out as they will appear in the *slot*, the shadow thread's argument buffer in the reserved region, and lists the
 //! pointers to adjust (*fixups*). [`place`] validates the request and fills the slot. After the call has run,
-//! [`PlacedCall::collect`] extracts what the kernel wrote, and [`Scatter::apply`] copies it into the program's buffers.
+//! [`PlacedCall::collect_outputs`] extracts what the kernel wrote, and [`Scatter::write_outputs`] copies it into the
+//! program's buffers.
 //!
 //! ```text
 //! slot:  | image: inputs, length cells, headers with pointers into the slot | outputs |
@@ -36,12 +37,12 @@ pub(crate) mod vector;
 
 pub use contained::ContainedCall;
 pub(crate) use gather::gather_classified;
-pub use gather::{GatherError, Inexact, Plan, gather, gather_piece};
+pub use gather::{GatherError, GatheredCall, Inexact, gather, gather_piece};
 pub use home::{BadRequest, PlacedCall, place};
 pub use memory::{Fault, Memory};
 pub use request::{Anchor, Fixup, Output, OutputCondition, OutputLength, PointerSite, Request};
 pub use scatter::{BadReply, Scatter};
-pub use split::{FileKind, NextStep, Split, SplitKind};
+pub use split::{NextStep, Split, SplitKind};
 
 /// Maximum payload of one call or one piece of a split call, such as the buffer of a `read` or all buffers of a
 /// `recvmmsg`.

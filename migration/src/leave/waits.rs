@@ -11,7 +11,7 @@ use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::ptrace::{NO_CALL, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers};
 use syscalls::at_home::may_fail_with_eintr_on_stop;
-use syscalls::rest::{self, RESTART, identify_restarted_call};
+use syscalls::timeouts::{self, RESTART_SYSCALL_NR, identify_restarted_call};
 
 use crate::process::deadline::{self, Deadline};
 use crate::process::tracee::{Stopped, TraceError};
@@ -68,9 +68,9 @@ impl Waits {
         let is_waiting = deadline::is_interruption(registers.rax.cast_signed());
         if let Some(nr) = deadline::untagged(&registers) {
             let plain = without_tag(registers, nr);
-            let tag = registers.orig_rax - nr + if nr == RESTART { POLL } else { nr };
+            let tag = registers.orig_rax - nr + if nr == RESTART_SYSCALL_NR { POLL } else { nr };
             let wait = self.0.entry(tid).or_default();
-            wait.has_late_timeout = nr != RESTART;
+            wait.has_late_timeout = nr != RESTART_SYSCALL_NR;
             wait.deadline =
                 Deadline::from_tag(pid, &Registers { orig_rax: tag, ..registers }).filter(|_| is_waiting);
             return task.set_registers(&plain);
@@ -95,7 +95,7 @@ impl Waits {
         if !has_late_timeout {
             // The restart block has the right deadline, but a deputy cannot use that block for a long array, so a later
             // departure needs the tag. The kernel's own restart would drop it, so name `restart_syscall` directly.
-            registers.orig_rax = Deadline { nr: RESTART, ..*deadline }.tag();
+            registers.orig_rax = Deadline { nr: RESTART_SYSCALL_NR, ..*deadline }.tag();
         }
     }
 }
@@ -106,7 +106,9 @@ fn without_tag(registers: Registers, nr: u64) -> Registers {
         // The kernel has set the call up for its restart already.
         return Registers { rax: nr, orig_rax: nr, ..registers };
     }
-    if nr == RESTART && [RESTART_BLOCK, RESTART_WITHOUT_HANDLER].contains(&registers.rax.cast_signed()) {
+    if nr == RESTART_SYSCALL_NR
+        && [RESTART_BLOCK, RESTART_WITHOUT_HANDLER].contains(&registers.rax.cast_signed())
+    {
         return Registers { rax: RESTART_BLOCK.cast_unsigned(), orig_rax: POLL, ..registers };
     }
     Registers { orig_rax: nr, ..registers }
@@ -125,27 +127,27 @@ pub(super) fn make_restart_portable(
         return RemainingTimeout::Whole;
     }
     let original_of = |number| match (number, waits) {
-        (RESTART, Some(waits)) => waits.original_nr(tid, registers.rip),
+        (RESTART_SYSCALL_NR, Some(waits)) => waits.original_nr(tid, registers.rip),
         // The other calls with a restart block are forwarded, so a guest's kernel never restarts them.
-        (RESTART, None) => Some(FUTEX),
+        (RESTART_SYSCALL_NR, None) => Some(FUTEX),
         _ => Some(number),
     };
     match (registers.rax.cast_signed(), original_of(registers.orig_rax)) {
         // The remaining time cannot be determined, so let the call return early.
-        (RESTART_BLOCK, Some(nr)) if rest::may_return_early(nr, &registers.arguments()) => {
+        (RESTART_BLOCK, Some(nr)) if timeouts::may_return_early(nr, &registers.arguments()) => {
             registers.rax = 0;
             registers.orig_rax = NO_CALL;
             RemainingTimeout::Whole
         }
         // Such calls never run at a guest: the restart block is in the thread at home, where the call is continued.
-        (RESTART_BLOCK, Some(nr)) if rest::has_restart_block_at_home(nr) && waits.is_none() => {
+        (RESTART_BLOCK, Some(nr)) if timeouts::has_restart_block_at_home(nr) && waits.is_none() => {
             RemainingTimeout::Whole
         }
         (RESTART_BLOCK, Some(nr)) => {
             // As with a restart block, a handler that runs first ends the call with EINTR.
             registers.rax = RESTART_WITHOUT_HANDLER.cast_unsigned();
             registers.orig_rax = nr;
-            if rest::has_restart_block_at_home(nr) {
+            if timeouts::has_restart_block_at_home(nr) {
                 RemainingTimeout::AtHome
             } else {
                 RemainingTimeout::Whole
@@ -169,7 +171,7 @@ pub(super) fn make_restart_portable(
 /// Returns the remaining timeout of a call whose progress is known only from the measured waiting time.
 fn measured_remainder(registers: &Registers, tid: LocalPid, waits: Option<&Waits>) -> RemainingTimeout {
     match waits.and_then(|waits| waits.deadline(tid)) {
-        Some(deadline) if rest::untracked_timeout_arg(registers.orig_rax).is_some() => {
+        Some(deadline) if timeouts::untracked_timeout_arg(registers.orig_rax).is_some() => {
             RemainingTimeout::Left(u64::try_from(deadline.left().as_nanos()).unwrap_or(u64::MAX))
         }
         _ => RemainingTimeout::Whole,
@@ -178,7 +180,7 @@ fn measured_remainder(registers: &Registers, tid: LocalPid, waits: Option<&Waits
 
 fn inspect_thread(pid: LocalPid, tid: LocalPid) -> Option<Wait> {
     let call = BlockedCall::read(pid, tid)?;
-    if call.nr == RESTART {
+    if call.nr == RESTART_SYSCALL_NR {
         let wchan = fs::read_to_string(format!("/proc/{pid}/task/{tid}/wchan")).unwrap_or_default();
         return Some(Wait { original_nr: call.original_nr(&wchan), rip: call.rip, ..Wait::default() });
     }

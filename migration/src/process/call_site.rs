@@ -18,7 +18,7 @@ use machine::procfs::{self, MapLine};
 use machine::sys::pagemap;
 use machine::sys::ptrace::{NO_CALL, RESTART_WITHOUT_HANDLER, Registers};
 use syscalls::at_home::may_fail_with_eintr_on_stop;
-use syscalls::rest::RESTART;
+use syscalls::timeouts::RESTART_SYSCALL_NR;
 
 use crate::leave::freeze::FrozenProcess;
 use crate::travel::pages::{PAGE, PAGE_BYTES};
@@ -224,7 +224,7 @@ fn as_resumed(registers: &Registers) -> Registers {
     }
     let restart_nr = match registers.rax.cast_signed() {
         -514..=-512 => registers.orig_rax,
-        -516 => RESTART,
+        -516 => RESTART_SYSCALL_NR,
         INTERRUPTED if may_fail_with_eintr_on_stop(registers.orig_rax) => registers.orig_rax,
         _ => return resumed,
     };

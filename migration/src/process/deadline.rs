@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use rustix::net::sockopt::{self, socket_timeout};
 use rustix::termios::{LocalModes, SpecialCodeIndex, tcgetattr};
-use syscalls::rest::{self, Timeout};
+use syscalls::timeouts::{self, Timeout};
 
 use machine::pid::LocalPid;
 use machine::sys::ptrace::{NO_CALL, RESTART_BLOCK, RESTART_IF_WANTED, Registers};
@@ -85,7 +85,7 @@ pub fn is_interruption(result: i64) -> bool {
 }
 
 fn timeout(pid: LocalPid, nr: u64, args: &[u64; 6]) -> Option<(Duration, i64)> {
-    match rest::timeout(nr, args)? {
+    match timeouts::relative_timeout(nr, args)? {
         Timeout::Millis(ms) => Some((Duration::from_millis(ms), 0)),
         Timeout::Timespec(addr, result) => {
             let mut raw = [[0; 8]; 2];

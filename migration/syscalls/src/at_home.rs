@@ -10,11 +10,11 @@ pub struct AtHome {
     /// Resources that the call can affect, for confinement.
     pub reach: Reach,
     /// Whether the call can block.
-    pub wait: Wait,
+    pub wait: Blocking,
     /// Whether the call is safe to repeat.
     pub repeat: Repeat,
     /// How the call is split if its data does not fit in the thread's argument buffer at home.
-    pub pieces: Pieces,
+    pub pieces: SplitRule,
 }
 
 /// The resources outside the program that a call can affect. It determines whether a confined program may make the
@@ -38,11 +38,11 @@ pub enum Reach {
     /// What the call affects is given by the socket option's row in the option table.
     PerOption,
     /// The call reads the metadata of the file at its path.
-    Inspect(Last),
+    Inspect(LastSymlink),
     /// The call opens the file at its path.
-    File(Flags),
+    File(OpenFlags),
     /// The call creates, modifies or removes the file at its path.
-    Change(Last),
+    Change(LastSymlink),
     /// The call renames its first path to its second path.
     Rename,
     /// The call can affect anything that the user has access to.
@@ -54,7 +54,7 @@ pub enum Reach {
 
 /// How a symbolic link in the last path component is treated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Last {
+pub enum LastSymlink {
     /// The link is followed.
     Follow,
     /// The call operates on the link itself.
@@ -65,7 +65,7 @@ pub enum Last {
 
 /// Where a call that opens a file gets its open flags from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Flags {
+pub enum OpenFlags {
     /// The `O_*` flags are in this argument.
     As(usize),
     /// The flags of creat(2): create or truncate, for writing.
@@ -74,7 +74,7 @@ pub enum Flags {
 
 /// Whether a call can block and, if so, what happens when a signal handler interrupts it (signal(7)).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wait {
+pub enum Blocking {
     /// The call never blocks.
     Never,
     /// The call fails with `EINTR`, regardless of `SA_RESTART`.
@@ -85,13 +85,13 @@ pub enum Wait {
     ByFile(OnStop),
 }
 
-impl Wait {
+impl Blocking {
     /// Returns the effect of a stop on the blocked call, or `None` if the call never blocks.
     #[must_use]
     pub const fn on_stop(self) -> Option<OnStop> {
         match self {
-            Wait::Never => None,
-            Wait::Fails(stop) | Wait::Restarts(stop) | Wait::ByFile(stop) => Some(stop),
+            Blocking::Never => None,
+            Blocking::Fails(stop) | Blocking::Restarts(stop) | Blocking::ByFile(stop) => Some(stop),
         }
     }
 }
@@ -121,7 +121,7 @@ pub enum Repeat {
 
 /// How a call with too much data is split into several smaller calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pieces {
+pub enum SplitRule {
     /// The call cannot be split, and fails if it is too large.
     Whole,
     /// The call is split into smaller ones like `read`.

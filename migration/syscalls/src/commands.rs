@@ -26,7 +26,7 @@ pub struct Commands {
 impl Commands {
     /// Returns the class of the command and the type of its operand.
     #[must_use]
-    pub fn look_up(&self, args: &[u64; 6]) -> (Class, Arg) {
+    pub fn class_and_operand(&self, args: &[u64; 6]) -> (Class, Arg) {
         if let Some(command) = self.find_command(args) {
             return (command.class, command.arg);
         }
@@ -59,7 +59,7 @@ impl Commands {
 
 /// Returns the command table of a system call, if it has one.
 #[must_use]
-pub fn for_row(row: &Row) -> Option<&'static Commands> {
+pub fn command_table_of(row: &Row) -> Option<&'static Commands> {
     match row.class {
         Class::Special(Special::Ioctl) => Some(&IOCTL),
         Class::Special(Special::Fcntl) => Some(&FCNTL),
@@ -73,7 +73,7 @@ pub fn for_row(row: &Row) -> Option<&'static Commands> {
 /// Returns whether this is an `ioctl` whose operand can only be guessed from its command number. The guess is used for
 /// programs that are not allowed to come home.
 #[must_use]
-pub fn is_guessed(nr: u32, args: &[u64; 6]) -> bool {
+pub fn is_operand_guessed(nr: u32, args: &[u64; 6]) -> bool {
     i64::from(nr) == libc::SYS_ioctl
         && IOCTL.find_command(args).is_none()
         && !ioctl::has_reliable_encoding(low_32_bits(args[IOCTL.command_arg]))

@@ -4,8 +4,8 @@ pub mod at_home;
 pub mod commands;
 mod describe;
 pub mod home_only;
-pub mod rest;
 pub mod table;
+pub mod timeouts;
 pub mod vocabulary;
 
 pub use describe::describe;

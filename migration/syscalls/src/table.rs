@@ -40,8 +40,8 @@ macro_rules! rows {
         pub(super) const ROWS: &[$crate::vocabulary::Row] = {
             #[allow(unused_imports, reason = "not every part of the table uses every variant")]
             use $crate::{
-                at_home::{AtHome, Flags::*, Last::*, OnStop::*, Pieces::*, Reach::*, Repeat::*, Wait::*},
-                rest::Block::{self, *},
+                at_home::{AtHome, OpenFlags::*, LastSymlink::*, OnStop::*, SplitRule::*, Reach::*, Repeat::*, Blocking::*},
+                timeouts::RestartBlock::{self, *},
                 vocabulary::{Arg::*, Class::*, CloneFlags::*, Len::*, Special::*},
             };
             #[allow(unused_imports, reason = "not every part of the table uses every constant")]
@@ -56,8 +56,8 @@ macro_rules! rows {
                     columns.first().copied()
                 },
                 args: &[$($($home_arg,)*)? $($($arg,)*)?],
-                block: {
-                    let block: &[Block] = &[$($block)?];
+                restart_block: {
+                    let block: &[RestartBlock] = &[$($block)?];
                     block.first().copied()
                 },
             }),*]
@@ -118,7 +118,7 @@ const fn check_row(row: &Row) {
                 assert!(matches!(row.class, Class::Special(_)), "`ByCommand` needs a `Special` call")
             }
             Arg::Remaining | Arg::Millis => assert!(
-                resumes_after_stop(row) == row.block.is_some(),
+                resumes_after_stop(row) == row.restart_block.is_some(),
                 "a call with a timeout must have a restart block if and only if it resumes after a stop"
             ),
             _ => {}

@@ -1,7 +1,7 @@
 //! The types used in the system call table: where a call runs, and what its arguments point to.
 
 use super::at_home::{AtHome, Reach};
-use super::rest::Block;
+use super::timeouts::RestartBlock;
 
 /// Where a call runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -190,7 +190,7 @@ pub struct Row {
     /// The argument types, in order; empty if the call is not forwarded.
     pub args: &'static [Arg],
     /// How to identify the call's restart block, if the kernel keeps one for the remaining timeout.
-    pub block: Option<Block>,
+    pub restart_block: Option<RestartBlock>,
 }
 
 /// One command of a multiplexed system call such as `ioctl`.

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use transport::KeyHash;
 
-use super::{Channels, Output};
+use super::{ChannelAction, Channels};
 use crate::channels::channel::{DirectChannel, Phase};
 use crate::channels::link::{LinkState, Probe};
 use crate::channels::protocol::{ChannelId, LinkMessage};
@@ -28,9 +28,9 @@ impl Channels {
             return;
         };
         link.state = LinkState::Lost;
-        self.outputs.push_back(Output::HangUp(key));
+        self.outputs.push_back(ChannelAction::HangUp(key));
         for (id, channel) in self.channels.iter_mut().filter(|(_, channel)| channel.partner.key == key) {
-            self.outputs.extend(channel.fall_back().map(|remainder| Output::Report(*id, remainder)));
+            self.outputs.extend(channel.fall_back().map(|remainder| ChannelAction::Report(*id, remainder)));
         }
     }
 
@@ -152,7 +152,7 @@ impl Channels {
 
     /// Delivers messages on channels within the family. Returns whether a blocked call may have become ready since the
     /// last check.
-    pub(crate) fn take_change(&mut self) -> bool {
+    pub(crate) fn take_readiness_change(&mut self) -> bool {
         self.send_read_acks(self.key, true);
         while let Some(link) = self.links.get_mut(&self.key)
             && let Some((messages, tail)) = link.unsent.pop_front()
@@ -164,12 +164,12 @@ impl Channels {
 
     /// Returns whether enough has been written or read that the other end should be notified immediately.
     #[must_use]
-    pub fn is_urgent(&self) -> bool {
-        self.moved_bytes >= URGENT_BYTES
+    pub fn needs_flush(&self) -> bool {
+        self.moved_bytes >= FLUSH_BYTES
     }
 
     /// Takes all pending outputs. Calling this less often batches more messages into each frame.
-    pub fn take_outputs(&mut self) -> VecDeque<Output> {
+    pub fn take_outputs(&mut self) -> VecDeque<ChannelAction> {
         self.moved_bytes = 0;
         for channel in self.channels.values_mut() {
             if let Some(message) = channel.take_read_ack(false) {
@@ -177,12 +177,13 @@ impl Channels {
             }
         }
         for (key, link) in self.links.iter_mut().filter(|(key, _)| **key != self.key) {
-            self.outputs
-                .extend(link.unsent.drain(..).map(|(messages, tail)| Output::Send(*key, messages, tail)));
+            self.outputs.extend(
+                link.unsent.drain(..).map(|(messages, tail)| ChannelAction::Send(*key, messages, tail)),
+            );
         }
         std::mem::take(&mut self.outputs)
     }
 }
 
 /// Half of a default pipe buffer, so that both ends stay busy.
-const URGENT_BYTES: usize = 32 << 10;
+const FLUSH_BYTES: usize = 32 << 10;

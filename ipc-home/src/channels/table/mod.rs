@@ -17,7 +17,7 @@ mod links;
 
 /// An action that the guest warden must perform for the channel table.
 #[derive(Debug)]
-pub enum Output {
+pub enum ChannelAction {
     /// Send a report to home.
     Report(ChannelId, ChannelReport),
     /// Accept a connection from this guest warden, and [report](ChannelReport::Listening) the UDP port. The warden with
@@ -43,7 +43,7 @@ pub struct Channels {
     /// Bytes read or written since the outputs were last taken.
     moved_bytes: usize,
     home_clock: HomeClock,
-    outputs: VecDeque<Output>,
+    outputs: VecDeque<ChannelAction>,
     /// Whether a blocked call may have become ready.
     has_changed: bool,
 }
@@ -79,7 +79,7 @@ impl Channels {
             ChannelCommand::Dial(port) => {
                 let Some(channel) = self.channel_in_phase(id, Phase::Linking) else { return };
                 let Partner { key, ip, .. } = channel.partner;
-                self.outputs.push_back(Output::Dial(key, (ip, port).into()));
+                self.outputs.push_back(ChannelAction::Dial(key, (ip, port).into()));
             }
             ChannelCommand::WatchesAck => {
                 self.channels.get_mut(&id).into_iter().for_each(|channel| channel.awaits_watches = false)
@@ -102,7 +102,7 @@ impl Channels {
         let is_supported = end.inbound.is_supported() && end.outbound.is_supported();
         if is_taken || self.channels.len() >= Channels::MAX || !is_supported {
             let declined = ChannelReport::Remainder { content: None, calls: 0 };
-            return self.outputs.push_back(Output::Report(id, declined));
+            return self.outputs.push_back(ChannelAction::Report(id, declined));
         }
         let key = partner.key;
         let link = self.links.entry(key).or_insert_with(|| Link::new(self.last_ping_number));
@@ -110,7 +110,9 @@ impl Channels {
         self.by_descriptor.extend(end.holders.iter().map(|(descriptor, _)| (*descriptor, id)));
         self.channels.insert(id, DirectChannel::new(end, partner));
         match link_state {
-            LinkState::Connecting => self.outputs.extend((key < self.key).then_some(Output::Listen(id, key))),
+            LinkState::Connecting => {
+                self.outputs.extend((key < self.key).then_some(ChannelAction::Listen(id, key)))
+            }
             LinkState::Connected => self.on_connected(key),
             LinkState::Lost => self.fall_back(id),
         }
@@ -120,13 +122,13 @@ impl Channels {
     pub(crate) fn on_calls_recalled(&mut self, id: ChannelId) {
         if let Some(channel) = self.channel_in_phase(id, Phase::Recalling) {
             channel.phase = Phase::Held;
-            self.outputs.push_back(Output::Report(id, ChannelReport::Held));
+            self.outputs.push_back(ChannelAction::Report(id, ChannelReport::Held));
         }
     }
 
     pub(crate) fn fall_back(&mut self, id: ChannelId) {
         if let Some(remainder) = self.channels.get_mut(&id).and_then(DirectChannel::fall_back) {
-            self.outputs.push_back(Output::Report(id, remainder));
+            self.outputs.push_back(ChannelAction::Report(id, remainder));
         }
     }
 
@@ -152,7 +154,7 @@ impl Channels {
         for (id, channel) in &mut self.channels {
             if channel.is_overdue(now) {
                 match channel.fall_back() {
-                    Some(remainder) => self.outputs.push_back(Output::Report(*id, remainder)),
+                    Some(remainder) => self.outputs.push_back(ChannelAction::Report(*id, remainder)),
                     None => channel.phase = Phase::Stalled,
                 }
             }
@@ -189,7 +191,7 @@ impl Channels {
         let Some(channel) = self.channels.get_mut(&id) else { return };
         channel.awaits_watches = channel.phase == Phase::Stalled;
         if channel.awaits_watches {
-            self.outputs.push_back(Output::Report(id, ChannelReport::Watches(watches.clone())));
+            self.outputs.push_back(ChannelAction::Report(id, ChannelReport::Watches(watches.clone())));
         }
         (channel.watches, self.has_changed) = (watches, true);
     }

@@ -12,13 +12,14 @@ use migration::travel::image::ProcessImage;
 use super::ShadowState;
 use crate::deputy::Deputy;
 use crate::deputy::work::Call;
-use crate::syscall::rest;
+use crate::syscall::timeouts;
 
 impl Call {
     /// Returns the registers for restarting the call with its remaining timeout.
     pub(super) fn with_remaining_timeout(&self, registers: Registers) -> Registers {
         let (nr, mut args) = (self.nr.into(), registers.arguments());
-        let (Some(timeout), Some(total_ms)) = (rest::untracked_timeout_arg(nr), rest::timeout_ms(nr, &args))
+        let (Some(timeout), Some(total_ms)) =
+            (timeouts::untracked_timeout_arg(nr), timeouts::timeout_ms(nr, &args))
         else {
             return registers;
         };

@@ -88,10 +88,10 @@ impl Deputy {
         (pid, guest_list): (LocalPid, &[u8]),
     ) -> Option<String> {
         let path = path_of(reader, fd)?;
-        let (file_pid, name) = proc_files::parse(&path, reader.at_home())?;
+        let (file_pid, name) = proc_files::parse_path(&path, reader.at_home())?;
         if file_pid.at_home() != pid
             || !self.processes.contains_key(&pid)
-            || !mappings::NAMES.contains(&name)
+            || !mappings::FILE_NAMES.contains(&name)
             || self.is_confined()
         {
             return None;

@@ -13,7 +13,7 @@ use crate::deputy::state::Thread;
 use crate::deputy::work::Call;
 use crate::syscall::at_home::may_fail_with_eintr_on_stop;
 use crate::syscall::marshal::PlacedCall;
-use crate::syscall::rest::{has_pointer, needs_memory};
+use crate::syscall::timeouts::{restart_block_has_pointer, restart_needs_memory};
 
 impl Deputy {
     /// Ends every call in progress, with its result if it has completed and otherwise with the kernel's restart code.
@@ -130,13 +130,16 @@ impl Deputy {
 /// Adjusts the result of an interrupted call so that the program can restart it itself at home.
 fn make_restartable_at_home(task: &Stopped, call: &Call) -> Result<(), TraceError> {
     let registers = task.registers()?;
-    let points_to_slot =
-        |placed: &PlacedCall| call.anchor.is_none() && has_pointer(call.nr.into(), &placed.args);
+    let points_to_slot = |placed: &PlacedCall| {
+        call.anchor.is_none() && restart_block_has_pointer(call.nr.into(), &placed.args)
+    };
     let restart_code = match registers.rax.cast_signed() {
         // Only the recall interrupted the call. If a signal is delivered after all, it still fails with EINTR.
         INTERRUPTED if may_fail_with_eintr_on_stop(u64::from(call.nr)) => RESTART_WITHOUT_HANDLER,
         // The restart block points to a call buffer that is about to be unmapped.
-        RESTART_BLOCK if needs_memory(call.nr.into()) && call.placed.as_ref().is_some_and(points_to_slot) => {
+        RESTART_BLOCK
+            if restart_needs_memory(call.nr.into()) && call.placed.as_ref().is_some_and(points_to_slot) =>
+        {
             RESTART_WITHOUT_HANDLER
         }
         _ => return Ok(()),

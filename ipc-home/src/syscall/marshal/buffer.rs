@@ -14,7 +14,7 @@ use super::padding::RecordKind;
 use super::request::{Anchor, OutputCondition, OutputLength, PointerSite, RESULT_IN_BYTES};
 use super::vector::{self, Segment};
 use crate::syscall::at_home::{Repeat, at_home};
-use crate::syscall::rest;
+use crate::syscall::timeouts;
 use crate::syscall::vocabulary::Len;
 
 impl<M: Memory> Gather<'_, M> {
@@ -134,7 +134,8 @@ impl<M: Memory> Gather<'_, M> {
         let offset = self.append_arg(i, &read_bytes(self.memory, addr, bytes)?)?;
         self.layout.copy_back(offset, addr, to.len, when);
         let nr = self.nr.into();
-        let has_timeout = rest::needs_memory(nr) && rest::timeout_ms(nr, self.original_args).is_some();
+        let has_timeout =
+            timeouts::restart_needs_memory(nr) && timeouts::timeout_ms(nr, self.original_args).is_some();
         if has_timeout && bytes > 0 && bytes <= ANCHOR_BYTES_MAX {
             self.set_anchor(i, addr, SlotPosition::Image(offset), bytes);
         }

@@ -12,7 +12,7 @@ use machine::remote_addr::RemoteAddr;
 use super::home::PlacedCall;
 use super::inaccessible::is_invalid_address;
 use super::vector::IOVECS_MAX;
-use crate::syscall::classify::arguments;
+use crate::syscall::classify::argument_kinds;
 use crate::syscall::vocabulary::{Arg, Len, Row};
 
 /// A call whose pointers have been verified to stay inside its argument buffer.
@@ -26,7 +26,7 @@ impl<'p> ContainedCall<'p> {
     /// Checks every pointer of a call. Returns `None` if one points outside the argument buffer.
     #[must_use]
     pub fn check(nr: u32, placed: &'p mut PlacedCall, slot: Range<RemoteAddr>) -> Option<ContainedCall<'p>> {
-        let kinds = arguments(nr, &placed.args)?;
+        let kinds = argument_kinds(nr, &placed.args)?;
         let contained = ContainedCall { placed, slot };
         let all = kinds.into_iter().enumerate().all(|(i, kind)| contained.is_argument_contained(i, kind));
         all.then_some(contained)

@@ -8,14 +8,14 @@ use super::request::{OutputCondition, PointerSite, Request};
 use super::scatter::Scatter;
 use super::split::Split;
 use super::text::PATH_BYTES;
-use crate::syscall::classify::{arguments, classify, is_forwardable};
-use crate::syscall::commands::is_guessed;
+use crate::syscall::classify::{argument_kinds, classify, is_forwardable};
+use crate::syscall::commands::is_operand_guessed;
 use crate::syscall::vocabulary::{Arg, Class, Len};
 use crate::syscall::{describe, name};
 
 /// A system call whose buffers have been read from the body's memory, ready to be sent home.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Plan {
+pub struct GatheredCall {
     /// The request to send home.
     pub request: Request,
     /// The input bytes, sent as the frame's tail.
@@ -111,7 +111,7 @@ impl GatherError {
 /// # Errors
 /// Returns [`GatherError`] if the call cannot succeed; the program gets its errno. Inaccessible memory is not an error
 /// here, because home's kernel may detect a different error first.
-pub fn gather(nr: u32, args: &[u64; 6], memory: &impl Memory) -> Result<Plan, GatherError> {
+pub fn gather(nr: u32, args: &[u64; 6], memory: &impl Memory) -> Result<GatheredCall, GatherError> {
     gather_piece(nr, args, 0, memory)
 }
 
@@ -120,7 +120,12 @@ pub fn gather(nr: u32, args: &[u64; 6], memory: &impl Memory) -> Result<Plan, Ga
 ///
 /// # Errors
 /// Fails in the same cases as [`gather`].
-pub fn gather_piece(nr: u32, args: &[u64; 6], from: u64, memory: &impl Memory) -> Result<Plan, GatherError> {
+pub fn gather_piece(
+    nr: u32,
+    args: &[u64; 6],
+    from: u64,
+    memory: &impl Memory,
+) -> Result<GatheredCall, GatherError> {
     gather_classified(classify(nr, args), nr, args, from, memory)
 }
 
@@ -131,13 +136,13 @@ pub(crate) fn gather_classified(
     args: &[u64; 6],
     from: u64,
     memory: &impl Memory,
-) -> Result<Plan, GatherError> {
+) -> Result<GatheredCall, GatherError> {
     match class {
         Class::ComesHome(errno) | Class::Refuse(errno) => return Err(GatherError::Refused(errno)),
         class if !is_forwardable(class) => return Err(GatherError::NotForwarded),
         _ => {}
     }
-    let kinds = arguments(nr, args).ok_or(GatherError::NotForwarded)?;
+    let kinds = argument_kinds(nr, args).ok_or(GatherError::NotForwarded)?;
     let memory = TrackedMemory { memory, had_partial_access: false.into(), is_output: false.into() };
     let mut gather = Gather {
         nr,
@@ -149,7 +154,7 @@ pub(crate) fn gather_classified(
         is_arg_handled: [false; 6],
         split: None,
     };
-    let mut inexact = is_guessed(nr, args).then_some(Inexact::Guessed);
+    let mut inexact = is_operand_guessed(nr, args).then_some(Inexact::Guessed);
     for (i, kind) in kinds.into_iter().enumerate() {
         memory.is_output.set(matches!(kind, Arg::Out(len) if !matches!(len, Len::Deref(_))));
         let checkpoint = gather.layout.checkpoint();
@@ -163,7 +168,7 @@ pub(crate) fn gather_classified(
         inexact = inexact.or(memory.had_partial_access.get().then_some(Inexact::PartlyAccessible(i)));
     }
     let (request, image, scatter) = gather.layout.into_request(gather.nr, gather.args)?;
-    Ok(Plan { request, image, scatter, split: gather.split, inexact })
+    Ok(GatheredCall { request, image, scatter, split: gather.split, inexact })
 }
 
 /// The state of marshalling one system call's arguments into a request for home.

@@ -122,7 +122,7 @@ impl PlacedCall {
     ///
     /// # Errors
     /// Propagates errors from `read`.
-    pub fn collect<E>(
+    pub fn collect_outputs<E>(
         &self,
         result: i64,
         mut read: impl FnMut(u32, &mut [u8]) -> Result<(), E>,

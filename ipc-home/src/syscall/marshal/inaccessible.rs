@@ -13,7 +13,7 @@ use super::memory::{Fault, Memory};
 use super::request::{OutputCondition, OutputLength, RESULT_IN_BYTES};
 use super::split;
 use super::vector::{self, Segment};
-use crate::syscall::at_home::{Pieces, at_home};
+use crate::syscall::at_home::{SplitRule, at_home};
 use crate::syscall::vocabulary::{Class, Special};
 
 /// Returns the invalid address to pass at home in place of an inaccessible range.
@@ -63,9 +63,9 @@ impl<M: Memory> Gather<'_, M> {
     pub(super) fn exceeds_user_space(&self, addr: RemoteAddr, count: usize) -> bool {
         let requested = self.original_args[count];
         match at_home(self.nr).map(|call| call.pieces) {
-            None | Some(Pieces::Whole) => false,
+            None | Some(SplitRule::Whole) => false,
             // For socket calls the kernel caps the length before it checks the range.
-            Some(Pieces::Sends | Pieces::Receives) => {
+            Some(SplitRule::Sends | SplitRule::Receives) => {
                 is_beyond_user_space(addr, requested.min(split::TRANSFER_MAX))
             }
             Some(_) => is_beyond_user_space(addr, requested),

@@ -66,7 +66,7 @@ impl Scatter {
     ///
     /// # Errors
     /// [`BadReply`] if the reply does not match this request. Outputs before the error have already been written.
-    pub fn apply(&self, result: i64, reply: &[u8], memory: &impl Memory) -> Result<i64, BadReply> {
+    pub fn write_outputs(&self, result: i64, reply: &[u8], memory: &impl Memory) -> Result<i64, BadReply> {
         let fault_errno = self.fault_errno.filter(|_| result == -i64::from(libc::EFAULT));
         let result = fault_errno.map_or(result, |errno| -i64::from(errno));
         if result < 0 && reply.is_empty() {

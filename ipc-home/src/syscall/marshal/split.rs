@@ -3,7 +3,8 @@
 //! A short count would be legal for most of these calls, but programs rely on complete transfers: on a blocking file,
 //! `write` returns early only after a signal or an error.
 
-use crate::syscall::at_home::{Pieces, at_home};
+use crate::protocol::FileClass;
+use crate::syscall::at_home::{SplitRule, at_home};
 
 /// The progress of a read or write that is too large for one request and is forwarded in pieces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,17 +32,6 @@ pub enum SplitKind {
     ReceiveAll,
 }
 
-/// The type of a file descriptor, which decides whether a split call continues.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FileKind {
-    /// A regular file or a block device.
-    Regular,
-    /// A stream socket.
-    Stream,
-    /// Any other type of file.
-    Other,
-}
-
 /// What the guest does after one piece of a large read or write has completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NextStep {
@@ -57,16 +47,16 @@ impl Split {
     /// A read continues only if the next piece cannot block, because a native read would have returned the available
     /// data.
     #[must_use]
-    pub fn next(&self, result: i64, file: FileKind) -> NextStep {
+    pub fn next_step(&self, result: i64, file: FileClass) -> NextStep {
         let Ok(moved) = u64::try_from(result) else {
             // As in the kernel, a partial transfer is reported instead of the error that ended it.
             return NextStep::Done(if self.from == 0 { result } else { bytes_to_result(self.from) });
         };
         let done = self.from.saturating_add(moved);
         let may_continue = match self.kind {
-            SplitKind::Read => file == FileKind::Regular,
+            SplitKind::Read => file == FileClass::Regular,
             SplitKind::Write => true,
-            SplitKind::Send | SplitKind::ReceiveAll => file == FileKind::Stream,
+            SplitKind::Send | SplitKind::ReceiveAll => file == FileClass::Stream,
         };
         if may_continue && moved == self.piece && done < self.total {
             NextStep::Piece(done)
@@ -79,15 +69,15 @@ impl Split {
 /// Returns how a call may be split: the kind of transfer, and the index of its file offset argument.
 pub(super) fn split_rule(nr: u32, args: &[u64; 6]) -> Option<(SplitKind, Option<usize>)> {
     match at_home(nr)?.pieces {
-        Pieces::Reads => Some((SplitKind::Read, None)),
-        Pieces::ReadsAt(i) => Some((SplitKind::Read, Some(i))),
-        Pieces::Writes => Some((SplitKind::Write, None)),
-        Pieces::WritesAt(i) => Some((SplitKind::Write, Some(i))),
-        Pieces::Sends => Some((SplitKind::Send, None)),
-        Pieces::Receives if args[3] & MSG_WAITALL != 0 && args[3] & MSG_PEEK == 0 => {
+        SplitRule::Reads => Some((SplitKind::Read, None)),
+        SplitRule::ReadsAt(i) => Some((SplitKind::Read, Some(i))),
+        SplitRule::Writes => Some((SplitKind::Write, None)),
+        SplitRule::WritesAt(i) => Some((SplitKind::Write, Some(i))),
+        SplitRule::Sends => Some((SplitKind::Send, None)),
+        SplitRule::Receives if args[3] & MSG_WAITALL != 0 && args[3] & MSG_PEEK == 0 => {
             Some((SplitKind::ReceiveAll, None))
         }
-        Pieces::Receives | Pieces::Whole => None,
+        SplitRule::Receives | SplitRule::Whole => None,
     }
 }
 

@@ -117,7 +117,7 @@ fn forward(nr: i64, args: [u64; 6], body: &Body, kernel: impl FnOnce([u64; 6], &
     run(plan, body, kernel)
 }
 
-fn run(plan: Plan, body: &Body, kernel: impl FnOnce([u64; 6], &mut Slot) -> i64) -> i64 {
+fn run(plan: GatheredCall, body: &Body, kernel: impl FnOnce([u64; 6], &mut Slot) -> i64) -> i64 {
     let placed = place(plan.request, &plan.image, RemoteAddr::new(SLOT_BASE), SLOT_BYTES).unwrap();
     let mut slot = Slot { bytes: vec![STALE; SLOT_BYTES as usize] };
     slot.write(SLOT_BASE, &placed.bytes);
@@ -126,8 +126,8 @@ fn run(plan: Plan, body: &Body, kernel: impl FnOnce([u64; 6], &mut Slot) -> i64)
         buf.copy_from_slice(slot.read(SLOT_BASE + u64::from(offset), buf.len()));
         Ok::<(), std::convert::Infallible>(())
     };
-    let reply = placed.collect(result, read).unwrap();
-    plan.scatter.apply(result, &reply, body).unwrap()
+    let reply = placed.collect_outputs(result, read).unwrap();
+    plan.scatter.write_outputs(result, &reply, body).unwrap()
 }
 
 /// Returns the errno of a call that either is not forwarded or fails at home with `EFAULT`.

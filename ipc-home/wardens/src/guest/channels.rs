@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use ipc_home::channels::protocol::{ChannelId, ChannelReport, LinkMessage};
-use ipc_home::channels::{Channels, Output};
+use ipc_home::channels::{ChannelAction, Channels};
 use ipc_home::guest::Guest;
 use machine::sys::seccomp;
 use tokio::task::{JoinSet, spawn_local};
@@ -108,15 +108,15 @@ impl PartnerLinks {
         guest.take_last_listener();
         for output in guest.channels().take_outputs() {
             match output {
-                Output::Report(channel, report) => home.send(ToHome::DirectChannel(channel, report)),
-                Output::Listen(channel, key) => self.listen_for(channel, key, home),
-                Output::Dial(key, addr) => self.dial(key, addr),
-                Output::Send(key, messages, tail) => {
+                ChannelAction::Report(channel, report) => home.send(ToHome::DirectChannel(channel, report)),
+                ChannelAction::Listen(channel, key) => self.listen_for(channel, key, home),
+                ChannelAction::Dial(key, addr) => self.dial(key, addr),
+                ChannelAction::Send(key, messages, tail) => {
                     if let Some(Link::Established { outbox, .. }) = self.links.get(&key) {
                         outbox.send(messages, tail.into());
                     }
                 }
-                Output::HangUp(key) => self.disconnect(key),
+                ChannelAction::HangUp(key) => self.disconnect(key),
             }
         }
         if let Some(due) = due.filter(|due| self.timer_expiry.is_none_or(|set| *due < set)) {
@@ -231,7 +231,7 @@ pub(super) fn serve_call_burst(guest: &mut Guest) {
         guest.poll_channels(now);
         let answered = guest
             .take_last_listener()
-            .filter(|_| now - began < CALL_BURST_MAX && !guest.channels().is_urgent());
+            .filter(|_| now - began < CALL_BURST_MAX && !guest.channels().needs_flush());
         let has_call =
             |listener: &Rc<OwnedFd>| poll_input(listener.as_fd(), NEXT_CALL_WAIT_NS) == InputState::Readable;
         let Some(listener) = answered.filter(has_call) else { return };

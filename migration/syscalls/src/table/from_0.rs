@@ -1,4 +1,4 @@
-//! System calls 0 to 99. `table.rs` describes the columns; `vocabulary.rs`, `at_home.rs` and `rest.rs` define their
+//! System calls 0 to 99. `table.rs` describes the columns; `vocabulary.rs`, `at_home.rs` and `timeouts.rs` define their
 //! values.
 
 use super::rows;

@@ -1,5 +1,5 @@
-//! System calls 200 to 299. `table.rs` describes the columns; `vocabulary.rs`, `at_home.rs` and `rest.rs` define their
-//! values.
+//! System calls 200 to 299. `table.rs` describes the columns; `vocabulary.rs`, `at_home.rs` and `timeouts.rs` define
+//! their values.
 
 use super::rows;
 

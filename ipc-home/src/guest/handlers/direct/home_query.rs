@@ -193,7 +193,9 @@ impl DirectCalls {
         let (Some(query), Some(process)) = (progress.query.take(), bodies.process_of(tid)) else { return };
         let (result, events) = match &query.scatter {
             Some(scatter) => (
-                scatter.apply(result, tail, &MemoryView::new(process)).unwrap_or(-i64::from(libc::EIO)),
+                scatter
+                    .write_outputs(result, tail, &MemoryView::new(process))
+                    .unwrap_or(-i64::from(libc::EIO)),
                 Vec::new(),
             ),
             None => {

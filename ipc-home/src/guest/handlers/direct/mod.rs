@@ -32,7 +32,7 @@ use crate::guest::outbox::Effect;
 use crate::guest::state::{HeldState, PendingCall, PendingKind, ThreadState};
 use crate::guest::thread::Thread;
 use crate::protocol::ToBody;
-use crate::syscall::rest::timeout_ms;
+use crate::syscall::timeouts::timeout_ms;
 
 /// The direct channels of one family, and the calls that wait for them.
 #[derive(Debug)]
@@ -241,7 +241,7 @@ impl Guest {
             direct.channels.tick(now);
         }
         let mut is_due = direct.waiters.values().flatten().any(|due| *due <= now);
-        while self.handlers.direct.channels.take_change() | std::mem::take(&mut is_due) {
+        while self.handlers.direct.channels.take_readiness_change() | std::mem::take(&mut is_due) {
             for tid in std::mem::take(&mut self.handlers.direct.waiters).into_keys() {
                 if waits_for_channel(&self.bodies, tid) {
                     self.offer_again(tid);

@@ -109,7 +109,7 @@ impl DirectCalls {
     ) -> Outcome {
         let channels = &mut self.channels;
         let wanted = poll.wanted(channels);
-        let is_ready = wanted.iter().any(|(channel, events)| channel.ready(*events) != 0);
+        let is_ready = wanted.iter().any(|(channel, events)| channel.ready_events(*events) != 0);
         let full: Vec<_> = wanted
             .iter()
             .filter(|(channel, events)| channel.is_write_blocked(*events))
@@ -150,14 +150,14 @@ impl DirectCalls {
                 let mut at_home = home.events.iter().copied();
                 for (entry, id) in entries {
                     let local_events =
-                        id.and_then(|id| channels.get(id)).map(|channel| channel.ready(entry.events));
+                        id.and_then(|id| channels.get(id)).map(|channel| channel.ready_events(entry.events));
                     count += usize::from(local_events.is_some_and(|events| events != 0));
                     bytes.extend(entry.to_bytes(local_events.or_else(|| at_home.next()).unwrap_or(0)));
                 }
             }
             PollKind::Epoll(epoll, max_events) => {
-                let all =
-                    watches(channels, *epoll).map(|(channel, watch)| (watch, channel.ready(watch.events)));
+                let all = watches(channels, *epoll)
+                    .map(|(channel, watch)| (watch, channel.ready_events(watch.events)));
                 let mut ready: Vec<_> = all.filter(|(_, events)| *events != 0).collect();
                 let last_fd = &mut self.poll_caches.entry(tid).or_default().last_fd;
                 // Round-robin, as the kernel does when not all events fit.

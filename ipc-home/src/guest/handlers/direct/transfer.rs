@@ -110,7 +110,7 @@ impl Transfer {
         };
         let is_supported = !buffers.has(!(flags | MSG_DONTWAIT | MSG_NOSIGNAL))
             && (1..=bytes_max).contains(&buffers.total());
-        let blocks = channel.blocks(descriptor) && !buffers.has(MSG_DONTWAIT);
+        let blocks = channel.is_blocking(descriptor) && !buffers.has(MSG_DONTWAIT);
         is_supported.then_some(Transfer { channel: id, direction, buffers, blocks })
     }
 

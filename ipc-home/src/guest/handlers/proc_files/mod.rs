@@ -59,9 +59,9 @@ fn prepare_proc_file(bodies: &mut Bodies, tid: HomePid, nr: u32, image: &[u8]) -
     let (path, own_pid) =
         (CStr::from_bytes_until_nul(image).ok()?.to_str().ok()?, bodies.threads.get(&tid)?.pid);
     // A bare file name may be relative to an open /proc directory. Home checks what it really is.
-    let (pid, name) = proc_files::parse(path, own_pid).unwrap_or((own_pid, path));
+    let (pid, name) = proc_files::parse_path(path, own_pid).unwrap_or((own_pid, path));
     let process = bodies.processes.get(&pid)?;
-    if !mappings::NAMES.contains(&name) {
+    if !mappings::FILE_NAMES.contains(&name) {
         return (path != name && PER_PAGE_FILES.contains(&name))
             .then_some("opening its pagemap, numa_maps or clear_refs in /proc");
     }
@@ -81,7 +81,7 @@ fn prepare_proc_file(bodies: &mut Bodies, tid: HomePid, nr: u32, image: &[u8]) -
     let text = if name == "smaps_rollup" {
         source
     } else {
-        mappings::body_listing(&source, &hidden, !is_plain_maps)
+        mappings::list_body_mappings(&source, &hidden, !is_plain_maps)
     };
     if text.len() > LIST_BYTES_MAX {
         return Some("reading a /proc list of its mappings that is too long to send");

@@ -145,20 +145,20 @@ fn fuzz_call_arguments_and_replies() {
             .expect("home must accept every gathered request");
         let result = i64::from(content.len().to_le_bytes()[0]) - 4;
         // Apply a malformed reply first, then a valid one.
-        let hostile = plan.scatter.apply(result, &content[content.len() / 2..], &body);
-        let honest = placed.collect(result, |offset, part| {
+        let hostile = plan.scatter.write_outputs(result, &content[content.len() / 2..], &body);
+        let honest = placed.collect_outputs(result, |offset, part| {
             assert!(offset as usize + part.len() <= SLOT_BYTES as usize);
             part.fill(9);
             Ok::<(), std::convert::Infallible>(())
         });
         let applied = plan
             .scatter
-            .apply(result, &honest.unwrap(), &body)
+            .write_outputs(result, &honest.unwrap(), &body)
             .expect("the guest must accept every collected reply");
         assert!(applied == result || applied == -i64::from(libc::EFAULT));
         assert!(body.written.get() <= 2 * SLOT_BYTES as usize);
         if let Some(split) = plan.split {
-            let _ = [FileKind::Regular, FileKind::Stream].map(|file| split.next(result, file));
+            let _ = [FileClass::Regular, FileClass::Stream].map(|file| split.next_step(result, file));
         }
         Outcome::accepted(&(crate::syscall::name(nr).len(), kinds, hostile.is_ok(), applied == result))
     });
@@ -197,7 +197,7 @@ fn fuzz_guest_requests() {
             }
         }
         let mut reads = 0;
-        let collected = placed.collect(i64::from_le_bytes(*result), |offset, part| {
+        let collected = placed.collect_outputs(i64::from_le_bytes(*result), |offset, part| {
             reads += 1;
             assert!(offset as usize + part.len() <= SLOT_BYTES as usize, "collect read outside the slot");
             let _ = placed.anchor.and_then(|anchor| anchor.address_of(offset, part.len()));

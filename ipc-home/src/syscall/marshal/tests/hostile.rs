@@ -65,7 +65,7 @@ fn sizes_are_bounded() {
 fn replies_are_bounded_by_the_buffer_size() {
     let body = Body::new();
     let scatter = gather(0, &[0, BODY_BASE, 8, 0, 0, 0], &body).unwrap().scatter;
-    let apply = |reply: &[u8]| scatter.apply(8, reply, &body);
+    let apply = |reply: &[u8]| scatter.write_outputs(8, reply, &body);
     assert_eq!(apply(&[]), Err(BadReply::Short(0)));
     assert_eq!(apply(&[8, 0, 0, 0, 1]), Err(BadReply::Short(0)));
     let long = [[9, 0, 0, 0].as_slice(), &[1; 9]].concat();
@@ -164,7 +164,7 @@ proptest! {
         let request = Request { nr, args: [1; 6], fixups, slot_bytes, outputs, anchor: None };
         if let Ok(placed) = place(request, &vec![0; image_len], RemoteAddr::new(SLOT_BASE), 4096) {
             prop_assert!(placed.bytes.len() <= 4096);
-            let reply = placed.collect(result, |offset, buf: &mut [u8]| {
+            let reply = placed.collect_outputs(result, |offset, buf: &mut [u8]| {
                 let end = offset as usize + buf.len();
                 if end <= 4096 { buf.fill(0xff); Ok(()) } else { Err(end) }
             });

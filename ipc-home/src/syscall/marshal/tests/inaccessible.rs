@@ -72,8 +72,8 @@ fn unexecuted_call_has_no_outputs() {
     let body = Body::new();
     let timeout = body.put(0, &words(&[5, 0]));
     let plan = gather(23, &[0, 0, 0, 0, timeout, 0], &body).unwrap();
-    assert_eq!(plan.scatter.apply(-514, &[], &body), Ok(-514));
-    assert!(plan.scatter.apply(0, &[], &body).is_err());
+    assert_eq!(plan.scatter.write_outputs(-514, &[], &body), Ok(-514));
+    assert!(plan.scatter.write_outputs(0, &[], &body).is_err());
 }
 
 #[test]

@@ -1,9 +1,10 @@
 use super::*;
+use crate::protocol::FileClass;
 
 const LARGE_BYTES: usize = 600_000;
 
 /// Runs all pieces of a split call. The fake kernel transfers each piece in full until `limit` bytes are reached.
-fn run_split_call(nr: i64, args: [u64; 6], body: &Body, file: FileKind, limit: u64) -> (i64, Vec<[u64; 6]>) {
+fn run_split_call(nr: i64, args: [u64; 6], body: &Body, file: FileClass, limit: u64) -> (i64, Vec<[u64; 6]>) {
     let nr = u32::try_from(nr).unwrap();
     let (mut from, mut moved, mut seen) = (0, 0, Vec::new());
     loop {
@@ -15,7 +16,7 @@ fn run_split_call(nr: i64, args: [u64; 6], body: &Body, file: FileKind, limit: u
             moved += len;
             if len == 0 { -i64::from(libc::ENOSPC) } else { len.cast_signed() }
         });
-        match split.map_or(NextStep::Done(result), |split| split.next(result, file)) {
+        match split.map_or(NextStep::Done(result), |split| split.next_step(result, file)) {
             NextStep::Done(result) => return (result, seen),
             NextStep::Piece(next) => from = next,
         }
@@ -26,7 +27,7 @@ fn run_split_call(nr: i64, args: [u64; 6], body: &Body, file: FileKind, limit: u
 fn a_large_write_is_made_in_pieces_with_positions() {
     let body = Body::new();
     let args = [1, BODY_BASE, LARGE_BYTES as u64, 1000, 0, 0];
-    let (result, seen) = run_split_call(libc::SYS_pwrite64, args, &body, FileKind::Other, u64::MAX);
+    let (result, seen) = run_split_call(libc::SYS_pwrite64, args, &body, FileClass::Other, u64::MAX);
     assert_eq!(result, LARGE_BYTES as i64);
     let pieces: Vec<_> = seen.iter().map(|args| (args[2], args[3])).collect();
     assert_eq!(pieces, [(262_144, 1000), (262_144, 263_144), (75_712, 525_288)]);
@@ -47,7 +48,7 @@ fn pieces_carry_their_part_of_the_buffer() {
 fn partial_transfer_is_reported_instead_of_the_error() {
     let body = Body::new();
     let args = [1, BODY_BASE, LARGE_BYTES as u64, 0, 0, 0];
-    let write = |limit| run_split_call(libc::SYS_write, args, &body, FileKind::Other, limit).0;
+    let write = |limit| run_split_call(libc::SYS_write, args, &body, FileClass::Other, limit).0;
     assert_eq!(write(300_000), 300_000);
     assert_eq!(write(262_144), 262_144);
     assert_eq!(write(0), -i64::from(libc::ENOSPC));
@@ -58,9 +59,9 @@ fn read_continues_only_if_it_cannot_block() {
     let body = Body::new();
     let args = [0, BODY_BASE, LARGE_BYTES as u64, 0, 0, 0];
     let read = |file| run_split_call(libc::SYS_read, args, &body, file, u64::MAX).0;
-    assert_eq!(read(FileKind::Regular), LARGE_BYTES as i64);
-    assert_eq!(read(FileKind::Stream), 262_144);
-    assert_eq!(read(FileKind::Other), 262_144);
+    assert_eq!(read(FileClass::Regular), LARGE_BYTES as i64);
+    assert_eq!(read(FileClass::Stream), 262_144);
+    assert_eq!(read(FileClass::Other), 262_144);
 }
 
 #[test]
@@ -70,15 +71,15 @@ fn a_large_message_is_split_on_streams_only() {
     let split = gather(44, &args, &body).unwrap().split.unwrap();
     assert_eq!(split.kind, crate::syscall::marshal::SplitKind::Send);
     assert_eq!(
-        run_split_call(libc::SYS_sendto, args, &body, FileKind::Stream, u64::MAX).0,
+        run_split_call(libc::SYS_sendto, args, &body, FileClass::Stream, u64::MAX).0,
         LARGE_BYTES as i64
     );
     let wait_all = [3, BODY_BASE, LARGE_BYTES as u64, 0x100, 0, 0];
     assert_eq!(
-        run_split_call(libc::SYS_recvfrom, wait_all, &body, FileKind::Stream, u64::MAX).0,
+        run_split_call(libc::SYS_recvfrom, wait_all, &body, FileClass::Stream, u64::MAX).0,
         LARGE_BYTES as i64
     );
-    assert_eq!(run_split_call(libc::SYS_recvfrom, args, &body, FileKind::Stream, u64::MAX).0, 262_144);
+    assert_eq!(run_split_call(libc::SYS_recvfrom, args, &body, FileClass::Stream, u64::MAX).0, 262_144);
 }
 
 #[test]

@@ -3,16 +3,16 @@
 //! | kind of timeout | remaining time |
 //! |---|---|
 //! | an [`Arg::Timeout`] | the kernel writes it back to the argument |
-//! | that of a row marked `resumes` | the kernel stores it in the task's *restart block* and continues with the call [`RESTART`]; the block cannot migrate |
+//! | that of a row marked `resumes` | the kernel stores it in the task's *restart block* and continues with the call [`RESTART_SYSCALL_NR`]; the block cannot migrate |
 //! | any other [`Arg::Millis`] | not stored: the code that restarts the call must compute it |
 
 use super::table::{calls, row};
 use super::vocabulary::{Arg, Len, Row};
 
 /// How to identify a call that has a restart block. After their first interruption, all such calls have the number
-/// [`RESTART`].
+/// [`RESTART_SYSCALL_NR`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Block {
+pub enum RestartBlock {
     /// The thread sleeps in a kernel function (`wchan`) whose name contains this string.
     InWchan(&'static str),
     /// The thread sleeps in any other function. The two such calls differ in whether their first argument is a number
@@ -25,21 +25,22 @@ pub enum Block {
 }
 
 /// The number of `restart_syscall`.
-pub const RESTART: u64 = libc::SYS_restart_syscall.cast_unsigned();
+pub const RESTART_SYSCALL_NR: u64 = libc::SYS_restart_syscall.cast_unsigned();
 
-/// Identifies the original call of a thread in [`RESTART`], from its `wchan` and its first argument.
+/// Identifies the original call of a thread in [`RESTART_SYSCALL_NR`], from its `wchan` and its first argument.
 #[must_use]
 pub fn identify_restarted_call(wchan: &str, first_arg: u64) -> Option<u64> {
     if wchan.is_empty() || wchan == "0" {
         return None;
     }
-    let matches_wchan = |row: &&Row| match row.block {
-        Some(Block::InWchan(part) | Block::Abortable(part, ..)) => wchan.contains(part),
-        Some(Block::OtherWchan) | None => false,
+    let matches_wchan = |row: &&Row| match row.restart_block {
+        Some(RestartBlock::InWchan(part) | RestartBlock::Abortable(part, ..)) => wchan.contains(part),
+        Some(RestartBlock::OtherWchan) | None => false,
     };
     let matches_first_arg =
         |row: &&Row| (row.args.first() == Some(&Arg::Val)) == (first_arg < CLOCK_ID_LIMIT);
-    let by_first_arg = || calls().filter(|row| row.block == Some(Block::OtherWchan)).find(matches_first_arg);
+    let by_first_arg =
+        || calls().filter(|row| row.restart_block == Some(RestartBlock::OtherWchan)).find(matches_first_arg);
     calls().find(matches_wchan).or_else(by_first_arg).map(|row| row.nr.into())
 }
 
@@ -52,14 +53,14 @@ pub fn has_restart_block_at_home(nr: u64) -> bool {
 /// Returns whether resuming the call from its restart block needs the program's memory, as `poll` needs its descriptor
 /// array.
 #[must_use]
-pub fn needs_memory(nr: u64) -> bool {
+pub fn restart_needs_memory(nr: u64) -> bool {
     row_with_restart_block_at_home(nr)
         .is_some_and(|row| row.args.iter().any(|arg| matches!(arg, Arg::InOut(_))))
 }
 
 /// Returns whether the call's restart block may point into the program's memory.
 #[must_use]
-pub fn has_pointer(nr: u64, args: &[u64; 6]) -> bool {
+pub fn restart_block_has_pointer(nr: u64, args: &[u64; 6]) -> bool {
     let is_pointer = |(arg, value): (&Arg, &u64)| match arg {
         Arg::InOut(Len::Items(count, _)) => args[*count] != 0,
         Arg::Remaining => *value != 0,
@@ -72,7 +73,7 @@ pub fn has_pointer(nr: u64, args: &[u64; 6]) -> bool {
 /// again.
 #[must_use]
 pub fn may_return_early(nr: u64, args: &[u64; 6]) -> bool {
-    matches!(row_of(nr).and_then(|row| row.block), Some(Block::Abortable(_, arg, bits)) if args[arg] & bits == 0)
+    matches!(row_of(nr).and_then(|row| row.restart_block), Some(RestartBlock::Abortable(_, arg, bits)) if args[arg] & bits == 0)
 }
 
 /// Returns the call's timeout in milliseconds, or `None` if it is infinite or specified in another form.
@@ -86,7 +87,7 @@ pub fn timeout_ms(nr: u64, args: &[u64; 6]) -> Option<u64> {
 /// Returns the index of the millisecond timeout argument of a call whose remaining time the kernel does not keep.
 #[must_use]
 pub fn untracked_timeout_arg(nr: u64) -> Option<usize> {
-    row_of(nr).filter(|row| row.block.is_none()).and_then(millis_arg)
+    row_of(nr).filter(|row| row.restart_block.is_none()).and_then(millis_arg)
 }
 
 /// The location of a relative timeout that starts over if the call is restarted.
@@ -104,7 +105,7 @@ pub enum Timeout {
 
 /// Returns the timeout of this call, unless it is absolute or the kernel writes back the remaining time.
 #[must_use]
-pub fn timeout(nr: u64, args: &[u64; 6]) -> Option<Timeout> {
+pub fn relative_timeout(nr: u64, args: &[u64; 6]) -> Option<Timeout> {
     let timespec =
         |arg: usize, errno: i32| (args[arg] != 0).then_some(Timeout::Timespec(args[arg], -i64::from(errno)));
     let fd = args[0] & u64::from(u32::MAX);
@@ -121,7 +122,7 @@ pub fn timeout(nr: u64, args: &[u64; 6]) -> Option<Timeout> {
 }
 
 fn row_with_restart_block_at_home(nr: u64) -> Option<&'static Row> {
-    row_of(nr).filter(|row| row.block.is_some() && row.at_home.is_some())
+    row_of(nr).filter(|row| row.restart_block.is_some() && row.at_home.is_some())
 }
 
 fn millis_arg(row: &Row) -> Option<usize> {
