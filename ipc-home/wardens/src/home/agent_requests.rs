@@ -4,12 +4,12 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use ipc_home::deputy::Deputy;
+use tokio::sync::mpsc::UnboundedSender;
 
 use super::HomeWarden;
 use super::error::MoveError;
-use super::status::move_report;
 use crate::bulk::TransferStats;
-use crate::control::{FromWarden, ToWarden};
+use crate::control::{Accept, FromWarden, ToWarden};
 use crate::control_socket::{AgentConnection, AgentRequest};
 use crate::describe;
 
@@ -25,10 +25,9 @@ pub(super) struct Agents {
 
 impl Agents {
     pub(super) fn on_connection(&mut self, change: AgentConnection) {
+        self.has_had_connection = true;
         match change {
-            AgentConnection::Opened => {
-                (self.open_connections, self.has_had_connection) = (self.open_connections + 1, true)
-            }
+            AgentConnection::Opened => self.open_connections += 1,
             AgentConnection::Closed => self.open_connections -= 1,
         }
     }
@@ -43,13 +42,11 @@ impl HomeWarden {
     /// Handles an agent's request. Long-running requests are queued, or refused during a migration.
     pub(super) fn on_agent_request(&mut self, agent_request: AgentRequest) {
         let reply = match &agent_request.request {
-            ToWarden::Prepare | ToWarden::Requirements { .. } | ToWarden::Move { .. } | ToWarden::Recall
-                if self.current_move.is_some() =>
-            {
-                self.failure(MoveError::Busy)
-            }
             ToWarden::Prepare | ToWarden::Requirements { .. } | ToWarden::Move { .. } | ToWarden::Recall => {
-                return self.agents.queued.push_back(agent_request);
+                if self.current_move.is_none() {
+                    return self.agents.queued.push_back(agent_request);
+                }
+                self.failure(MoveError::Busy)
             }
             request => self.apply_agent_update(request),
         };
@@ -74,54 +71,46 @@ impl HomeWarden {
         FromWarden::Status(self.status())
     }
 
-    pub(super) async fn serve_request(&mut self, AgentRequest { request, replies }: AgentRequest) {
+    /// Serves the oldest of the agents' queued requests, and sends the reply.
+    pub(super) async fn serve_next_request(&mut self) {
+        let Some(AgentRequest { request, replies }) = self.agents.queued.pop_front() else { return };
+        let (is_home, epoch) = (!self.ownership.is_away(), self.ownership.placement().epoch());
         let reply = match request {
-            ToWarden::Prepare => match self.unreachable_reason().await {
-                Some(reason) => FromWarden::Refused(vec![reason.into()]),
-                None => {
-                    let _reporter = self.transfers.report_progress(&replies);
-                    self.family.offer(self.ownership.placement().highest_issued().next()).await
-                }
-            },
-            ToWarden::Requirements { with_rseq } => {
-                FromWarden::Requirements(self.family.requirements(with_rseq))
-            }
-            ToWarden::Move { ref node, accept } => {
-                let _reporter = self.transfers.report_progress(&replies);
-                let moved = self.relocate(Some((node, accept))).await;
-                moved.map_or_else(|error| self.failure(error), FromWarden::Moved)
-            }
             // The family came home by itself while the request was in flight.
-            ToWarden::Recall
-                if !self.ownership.is_away()
-                    && self
-                        .auto_recall
-                        .was_last_return(&self.identity, self.ownership.placement().epoch()) =>
-            {
-                FromWarden::Moved(move_report(
-                    self.ownership.placement().epoch(),
-                    &self.identity.settings.node_name,
-                    Instant::now(),
-                    Duration::ZERO,
-                    TransferStats::default(),
-                ))
+            ToWarden::Recall if is_home && self.auto_recall.was_last_return(&self.identity, epoch) => {
+                let nothing_sent = TransferStats::default();
+                FromWarden::Moved(self.move_report(None, Instant::now(), Duration::ZERO, nothing_sent))
             }
-            ToWarden::Recall if !self.ownership.is_away() => self.failure(MoveError::AlreadyHome),
+            ToWarden::Recall if is_home => self.failure(MoveError::AlreadyHome),
             ToWarden::Recall if self.family.deputy.as_ref().is_some_and(Deputy::is_confined) => {
                 FromWarden::Refused(vec![describe(MoveError::Confined).into()])
             }
-            ToWarden::Recall => match self.unreachable_reason().await {
-                Some(reason) => FromWarden::Refused(vec![reason.into()]),
-                None => {
-                    let _reporter = self.transfers.report_progress(&replies);
-                    let moved = self.relocate(None).await;
-                    moved.map_or_else(|error| self.failure(error), FromWarden::Moved)
-                }
-            },
+            ToWarden::Prepare | ToWarden::Recall if let Some(reason) = self.unreachable_reason().await => {
+                FromWarden::Refused(vec![reason.into()])
+            }
+            ToWarden::Recall => self.serve_move(None, &replies).await,
+            ToWarden::Move { node, accept } => self.serve_move(Some((&node, accept)), &replies).await,
+            ToWarden::Prepare => {
+                let _reporter = self.transfers.report_progress(&replies);
+                self.family.offer(self.ownership.placement().highest_issued().next()).await
+            }
+            ToWarden::Requirements { with_rseq } => {
+                FromWarden::Requirements(self.family.requirements(with_rseq))
+            }
             update => self.apply_agent_update(&update),
         };
         // Ignore the error if the agent has disconnected.
         let _ = replies.send(reply);
+    }
+
+    /// Migrates the family to a guest, or home if `to` is `None`, and reports the progress to the agent meanwhile.
+    async fn serve_move(
+        &mut self,
+        to: Option<(&str, Accept)>,
+        replies: &UnboundedSender<FromWarden>,
+    ) -> FromWarden {
+        let _reporter = self.transfers.report_progress(replies);
+        self.relocate(to).await.map_or_else(|error| self.failure(error), FromWarden::Moved)
     }
 }
 

@@ -64,11 +64,9 @@ impl AutoRecall {
     }
 
     /// Records a failed attempt and returns the time of the next one.
-    fn record_failure(&mut self, now: Instant) -> Instant {
-        let backoff =
-            self.retry.map_or(RETRY_BACKOFF_MIN, |(_, backoff)| (backoff * 2).min(RETRY_BACKOFF_MAX));
-        self.retry = Some((now + backoff, backoff));
-        now + backoff
+    fn record_failure(&mut self) -> Instant {
+        let backoff = self.retry.map_or(RETRY_BACKOFF_MIN, |(_, last)| (last * 2).min(RETRY_BACKOFF_MAX));
+        self.retry.insert((Instant::now() + backoff, backoff)).0
     }
 }
 
@@ -87,8 +85,7 @@ impl HomeWarden {
             if let Err(reason) = returned {
                 let reason = describe(reason);
                 tracing::warn!(%what, reason, "the family needs to return home, but the migration failed; will retry");
-                let (due, events) =
-                    (self.auto_recall.record_failure(Instant::now()), self.inbox.sender.clone());
+                let (due, events) = (self.auto_recall.record_failure(), self.inbox.sender.clone());
                 tokio::task::spawn_local(async move {
                     sleep_until(due).await;
                     drop(events.send(Event::RetryRecall(cause)));

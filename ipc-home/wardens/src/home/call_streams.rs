@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use handoff::Incarnation;
 use handoff::placement::Verdict;
+use handoff::{Incarnation, Location};
 use ipc_home::protocol::{FromBody, ToBody};
 use machine::pid::LocalPid;
 use transport::Epoch;
@@ -31,24 +31,18 @@ pub(super) struct StreamId {
 /// The call streams of the family's threads.
 #[derive(Default)]
 pub(super) struct CallStreams {
-    /// The most recently assigned stream number.
-    last_sequence: Rc<Cell<u64>>,
+    /// The most recently assigned stream number. The tasks that accept streams share it.
+    pub(super) last_sequence: Rc<Cell<u64>>,
     /// For each process that has called `execve`, the first stream number that can belong to its current program.
     first_current: HashMap<LocalPid, u64>,
-    deferred: DeferredMessages,
+    /// The latest job-control message for each thread whose stream is not open.
+    deferred_to_body: HashMap<LocalPid, ToBody>,
+    /// Messages from threads that have no deputy yet, or from bodies that are not yet known to be valid.
+    pub(super) deferred_from_body: Vec<(StreamId, Frame<FromBody>)>,
     /// Processes that have exited at home and whose bodies the guest has not been asked to kill yet.
     pub(super) exited_pids: Vec<LocalPid>,
     /// Total size of the buffers of all calls and replies.
     pub(super) bytes: u64,
-}
-
-/// Messages that cannot be delivered or handled yet.
-#[derive(Default)]
-struct DeferredMessages {
-    /// The latest job-control message for each thread whose stream is not open.
-    to_body: HashMap<LocalPid, ToBody>,
-    /// Messages from threads that have no deputy yet, or from bodies that are not yet known to be valid.
-    from_body: Vec<(StreamId, Frame<FromBody>)>,
 }
 
 /// The effect of the warden's other state on a call.
@@ -61,11 +55,6 @@ pub(super) struct CallPolicy {
 }
 
 impl CallStreams {
-    /// Returns the shared counter that numbers new streams.
-    pub(super) fn counter(&self) -> Rc<Cell<u64>> {
-        Rc::clone(&self.last_sequence)
-    }
-
     /// Returns whether a stream belongs to a program that has since been replaced by `execve`.
     fn is_stale(&self, stream: StreamId) -> bool {
         self.first_current.get(&stream.tid).is_some_and(|first| stream.sequence < *first)
@@ -80,7 +69,7 @@ impl CallStreams {
     pub(super) fn clear(&mut self) {
         self.exited_pids.clear();
         self.first_current.clear();
-        self.deferred = DeferredMessages::default();
+        self.clear_deferred();
     }
 
     /// Returns whether messages on this stream are accepted.
@@ -122,17 +111,14 @@ impl CallStreams {
             }
             // Drop the final messages of a thread that has exited.
             (Verdict::Execute, Some(_)) if !policy.expects_new_threads => {}
-            (Verdict::Execute | Verdict::Defer, _) => self.deferred.from_body.push((stream, frame)),
+            (Verdict::Execute | Verdict::Defer, _) => self.deferred_from_body.push((stream, frame)),
         }
     }
 
-    /// Takes the messages that were deferred until their body was known to be valid.
-    pub(super) fn take_deferred(&mut self) -> Vec<(StreamId, Frame<FromBody>)> {
-        std::mem::take(&mut self.deferred.from_body)
-    }
-
+    /// Drops the deferred messages in both directions.
     pub(super) fn clear_deferred(&mut self) {
-        self.deferred = DeferredMessages::default();
+        self.deferred_to_body.clear();
+        self.deferred_from_body.clear();
     }
 
     /// Registers the stream on which a body thread receives messages.
@@ -149,7 +135,7 @@ impl CallStreams {
         }
         let Some(guest) = guests.get_mut(stream.guest) else { return };
         guest.call_streams.insert(stream.tid, outbox);
-        if ownership.placement().reply_target() == Some(guest.location()) {
+        if ownership.placement().reply_target() == Some(Location::Guest(stream.guest)) {
             self.resend_to_thread(guest, stream.tid, family);
         }
     }
@@ -160,7 +146,7 @@ impl CallStreams {
     }
 
     fn resend_to_thread(&mut self, target: &Guest, tid: LocalPid, family: &mut Family) {
-        if let Some(message) = self.deferred.to_body.remove(&tid) {
+        if let Some(message) = self.deferred_to_body.remove(&tid) {
             self.send_to_thread(Some(target), tid, message, Bytes::new());
         }
         if let Some(deputy) = &mut family.deputy {
@@ -187,7 +173,7 @@ impl CallStreams {
                     | ToBody::Reopened(_)
             ) => {}
             // Only the latest `Stop` or `Continue` matters.
-            None => drop(self.deferred.to_body.insert(tid, message)),
+            None => drop(self.deferred_to_body.insert(tid, message)),
         }
     }
 
@@ -196,7 +182,7 @@ impl CallStreams {
     pub(super) fn report_exits(&mut self, running_at: Option<&Guest>) {
         if let Some(guest) = running_at {
             for pid in self.exited_pids.drain(..) {
-                guest.control.send(ToGuest::KillBody { pid: pid.at_home(), transfer: None }, Bytes::new());
+                guest.send(ToGuest::KillBody { pid: pid.at_home(), transfer: None });
             }
         }
     }
@@ -204,7 +190,7 @@ impl CallStreams {
     /// Closes a thread's stream and drops its deferred message.
     pub(super) fn close_stream(&mut self, tid: LocalPid, guests: &mut Guests) {
         guests.close_stream(tid);
-        self.deferred.to_body.remove(&tid);
+        self.deferred_to_body.remove(&tid);
     }
 
     pub(super) fn on_thread_exit(&mut self, tid: LocalPid, guests: &mut Guests) {
@@ -220,7 +206,7 @@ mod tests {
     #[test]
     fn streams_opened_before_exec_are_stale() {
         let mut streams = CallStreams::default();
-        let counter = streams.counter();
+        let counter = Rc::clone(&streams.last_sequence);
         let open = |tid| {
             counter.set(counter.get() + 1);
             StreamId { guest: Incarnation(1), tid, epoch: Epoch(1), sequence: counter.get() }

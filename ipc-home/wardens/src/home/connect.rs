@@ -5,21 +5,19 @@ use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use handoff::decide::HomeEvent;
 use handoff::{Incarnation, Location};
 use ipc_home::guest::Terms;
 use ipc_home::protocol::FromBody;
-use machine::pid::LocalPid;
+use transport::KeyHash;
 use transport::channel::Channel;
 use transport::endpoint::{CODE_DONE, Connection, Peer as Caller, WardenEndpoint};
 use transport::frame::{FrameReceiver, FrameSender};
-use transport::{Epoch, KeyHash};
 
 use super::HomeWarden;
 use super::call_streams::StreamId;
 use super::error::MoveError;
-use super::event_loop::{EventSender, InboxClosed};
+use super::event_loop::EventSender;
 use super::events::Event;
 use super::guests::{Guest, Guests};
 use super::replies::STEP_TIMEOUT;
@@ -41,25 +39,24 @@ impl HomeWarden {
             (!home.ownership.is_active_guest(incarnation) || home.ownership.placement().is_lost())
                 .then(|| Err(MoveError::GuestGone))
         };
-        let dialled = connect(Rc::clone(&self.guests.endpoint), accept);
-        let dialled =
-            self.run_until(dialled, is_gone).await.unwrap_or_else(|InboxClosed| Err(MoveError::ShuttingDown));
-        let connected = dialled.inspect_err(|_| self.ownership.decide(HomeEvent::Gone(incarnation)))?;
+        let connected = self.run_until(connect(Rc::clone(&self.guests.endpoint), accept), is_gone).await;
+        let connected = connected.inspect_err(|_| self.ownership.decide(HomeEvent::Gone(incarnation)))?;
         let terms = Terms {
             allows_coming_home: self.family.accepts_recall(),
             allows_process_vm: is_ptrace_unrestricted(),
         };
-        self.guests.add(incarnation, (node, accept), connected, terms, self.calls.counter());
+        let last_sequence = Rc::clone(&self.calls.last_sequence);
+        self.guests.add_connected(incarnation, (node, accept.key), connected, terms, last_sequence);
         Ok(Location::Guest(incarnation))
     }
 }
 
 impl Guests {
     /// Starts serving the streams of a newly connected guest warden, and sends it the first message.
-    fn add(
+    fn add_connected(
         &mut self,
         incarnation: Incarnation,
-        (node, accept): (&str, Accept),
+        (node, key): (&str, KeyHash),
         (connection, sender, receiver): (Connection, FrameSender, FrameReceiver),
         terms: Terms,
         last_sequence: Rc<Cell<u64>>,
@@ -70,54 +67,51 @@ impl Guests {
         spawn_reader(receiver, Arc::clone(&control), move |frame| {
             let message = match frame {
                 Some((ToHome::Part(part), _, charge)) => {
-                    let Some(message @ ToHome::Taken { .. }) = assembly.add(&part) else {
-                        return;
-                    };
+                    let Some(message @ ToHome::Taken { .. }) = assembly.add(&part) else { return };
                     Some((message, charge))
                 }
                 frame => frame.map(|(message, _, charge)| (message, charge)),
             };
             drop(events.send(Event::Control(incarnation, message)));
         });
-        let (streams, events) = (connection.clone(), self.events.clone());
-        let stream_backlog = Arc::clone(&backlog);
+        let (streams, stream_backlog, events) =
+            (connection.clone(), Arc::clone(&backlog), self.events.clone());
         tokio::task::spawn_local(async move {
             while let Some((channel, sender, receiver)) = streams.accept().await {
+                let stream = (sender, receiver);
                 match channel {
                     Channel::Calls => {
-                        let sequence = last_sequence.get() + 1;
-                        last_sequence.set(sequence);
-                        let stream_id =
-                            StreamId { guest: incarnation, tid: LocalPid::new(0), epoch: Epoch(0), sequence };
-                        serve_calls(stream_id, (sender, receiver), stream_backlog.stream(), events.clone());
+                        last_sequence.set(last_sequence.get() + 1);
+                        serve_calls(
+                            incarnation,
+                            last_sequence.get(),
+                            stream,
+                            stream_backlog.stream(),
+                            &events,
+                        );
                     }
-                    Channel::Pages => {
-                        serve_fetches((sender, receiver), stream_backlog.stream(), events.clone())
-                    }
+                    Channel::Pages => serve_fetches(stream, stream_backlog.stream(), events.clone()),
                     Channel::Agent | Channel::Control | Channel::Cluster | Channel::Ports => {}
                 }
             }
         });
-        let (control, events) = (Outbox::new(sender, control), self.events.clone());
-
-        let (version, vdso) = (env!("CARGO_PKG_VERSION").into(), migration::vdso::Image::local().clone());
-        control.send(ToGuest::Hello { version, terms, vdso }, Bytes::new());
+        let events = self.events.clone();
         let on_contact = move |contact| drop(events.send(Event::Contact(incarnation, contact)));
-        let link = LinkMonitor::watch(Rc::clone(&self.endpoint), connection.clone(), self.lease, on_contact);
-        let (node, call_streams) = (node.to_owned(), HashMap::new());
         let guest = Guest {
             incarnation,
-            node,
-            accept,
-            connection,
+            node: node.to_owned(),
+            key,
             progress_reports: 0,
             stopped_at: None,
-            link,
-            control,
+            link: LinkMonitor::watch(Rc::clone(&self.endpoint), connection.clone(), self.lease, on_contact),
+            connection,
+            control: Outbox::new(sender, control),
             backlog,
-            pages: None,
-            call_streams,
+            memory_address: None,
+            call_streams: HashMap::new(),
         };
+        let (version, vdso) = (env!("CARGO_PKG_VERSION").into(), migration::vdso::Image::local().clone());
+        guest.send(ToGuest::Hello { version, terms, vdso });
         self.connected.insert(incarnation, guest);
     }
 }
@@ -157,27 +151,30 @@ async fn dialled_back(endpoint: &WardenEndpoint, key: KeyHash) -> Option<Connect
     None
 }
 
+/// Turns the messages on a body thread's call stream into events. The first message identifies the thread.
 fn serve_calls(
-    mut stream_id: StreamId,
+    guest: Incarnation,
+    sequence: u64,
     (sender, receiver): (FrameSender, FrameReceiver),
     backlog: Arc<StreamBacklog>,
-    events: EventSender,
+    events: &EventSender,
 ) {
-    let mut outbox = Some(Outbox::new(sender, Arc::clone(&backlog)));
-    let mut is_attached = false;
+    let (mut outbox, events) = (Some(Outbox::new(sender, Arc::clone(&backlog))), events.clone());
+    let mut stream_id: Option<StreamId> = None;
     spawn_reader::<FromBody>(receiver, backlog, move |frame| match frame {
         Some((FromBody::Attach { tid, epoch, .. }, ..)) => {
             if let Some(outbox) = outbox.take() {
-                (stream_id.tid, stream_id.epoch, is_attached) = (tid.at_home(), epoch, true);
-                drop(events.send(Event::Attached(stream_id, outbox)));
+                let id = *stream_id.insert(StreamId { guest, tid: tid.at_home(), epoch, sequence });
+                drop(events.send(Event::Attached(id, outbox)));
             }
         }
-        Some(frame) if is_attached => drop(events.send(Event::FromBody(stream_id, frame))),
+        Some(frame) if let Some(id) = stream_id => drop(events.send(Event::FromBody(id, frame))),
         // Ignore messages on a stream that has not identified its thread.
         Some(_) | None => {}
     });
 }
 
+/// Turns a guest's requests for pages of mapped files into events.
 fn serve_fetches(
     (sender, receiver): (FrameSender, FrameReceiver),
     backlog: Arc<StreamBacklog>,

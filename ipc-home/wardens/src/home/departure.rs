@@ -13,15 +13,13 @@ use migration::leave::sharers::Sharers;
 use migration::process::call_site::RecoveryArea;
 use migration::process::reserved_region::ReservedRegion;
 use migration::travel::image::{FamilyImage, Layout, ProcessImage};
-use migration::travel::layout;
-use migration::travel::layout::Side;
+use migration::travel::layout::{self, Side};
 use migration::travel::pages::DirtyCriterion;
 use migration::travel::tracking::SharedWriteHistory;
 use migration::travel::uffd_events::UffdEvents;
 use tokio::sync::oneshot;
 
-use super::claims;
-use super::claims::Claims;
+use super::claims::{self, Claims};
 use super::error::MoveError;
 use super::family::{Family, thaw};
 use super::transfers::Transfers;
@@ -173,10 +171,8 @@ impl Departure {
     pub(super) fn become_deputies(&mut self, family: &mut Family) -> Result<(), MoveError> {
         let pids: Vec<LocalPid> = self.processes.iter().map(|process| process.pid).collect();
         self.deputize(family).inspect_err(|reason| {
-            tracing::error!(
-                reason = describe(reason),
-                "cannot turn the process at home into a deputy; terminating its family"
-            );
+            let reason = describe(reason);
+            tracing::error!(reason, "cannot turn the process at home into a deputy; terminating its family");
             for pid in pids {
                 // The process may have exited already.
                 let _ = signal::kill(pid, libc::SIGKILL);
@@ -189,8 +185,7 @@ impl Departure {
         let reserved_region = family.reserved_region.ok_or(MoveError::NoReservedRegion)?;
         let mut deputy = family.new_deputy(reserved_region);
         for DepartingProcess { frozen, image, area, .. } in processes {
-            let all = frozen.zip(image).zip(area);
-            let ((frozen, image), area) = all.ok_or(MoveError::NotCaptured)?;
+            let ((frozen, image), area) = frozen.zip(image).zip(area).ok_or(MoveError::NotCaptured)?;
             let shadows = deputize(frozen, &image, &area, reserved_region, &family.waiter)?;
             deputy.adopt(&image, shadows)?;
         }

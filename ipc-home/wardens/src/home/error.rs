@@ -58,8 +58,6 @@ pub(super) enum MoveError {
     Lost,
     #[error("it is confined, and code returning from the guest would run unconfined on the home node")]
     Confined,
-    #[error("the warden is shutting down")]
-    ShuttingDown,
     #[error("a step of the migration has failed")]
     StepFailed,
 

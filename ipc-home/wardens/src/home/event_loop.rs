@@ -30,42 +30,33 @@ impl Inbox {
     }
 }
 
-/// The event channel has closed, so no more events can arrive.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct InboxClosed;
-
 impl HomeWarden {
     /// Handles events until `work` finishes or `check` returns a value. This is the warden's only event loop.
-    ///
-    /// # Errors
-    /// Returns [`InboxClosed`] if the event channel has closed.
     pub(super) async fn run_until<T>(
         &mut self,
         work: impl Future<Output = T>,
         mut check: impl FnMut(&mut HomeWarden) -> Option<T>,
-    ) -> Result<T, InboxClosed> {
+    ) -> T {
         let mut work = pin!(work);
         loop {
             if let Some(found) = check(self) {
-                return Ok(found);
+                return found;
             }
             tokio::select! {
                 biased;
-                done = &mut work => return Ok(done),
-                event = self.next_event() => self.handle(event.ok_or(InboxClosed)?),
+                done = &mut work => return done,
+                // The inbox owns a sender, so its channel never closes.
+                Some(event) = self.next_event() => self.handle(event),
             }
         }
     }
 
     /// Handles events until `check` returns a value. Returns `None` if the deadline passes first.
-    ///
-    /// # Errors
-    /// Returns [`InboxClosed`] if the event channel has closed.
     pub(super) async fn run_until_deadline<T>(
         &mut self,
         deadline: Instant,
         mut check: impl FnMut(&mut HomeWarden) -> Option<T>,
-    ) -> Result<Option<T>, InboxClosed> {
+    ) -> Option<T> {
         let timeout = async {
             sleep_until(deadline).await;
             None
@@ -81,8 +72,7 @@ impl HomeWarden {
         &mut self,
         work: impl Future<Output = Result<T, MoveError>>,
     ) -> Result<T, MoveError> {
-        let check_cancelled = |home: &mut HomeWarden| home.is_cancelled().then(|| Err(MoveError::GuestGone));
-        self.run_until(work, check_cancelled).await.unwrap_or_else(|InboxClosed| Err(MoveError::ShuttingDown))
+        self.run_until(work, |home| home.is_cancelled().then(|| Err(MoveError::GuestGone))).await
     }
 
     /// Waits for a reply from the pages thread, handling other events in the meantime.
@@ -103,14 +93,10 @@ impl HomeWarden {
             // thread that it was set for is busy again when it fires, the next timer is set then. A timer that is too
             // far away is replaced, so that a newly parked thread does not wait for it.
             let now = std::time::Instant::now();
-            if self
-                .inbox
-                .idle_timer
-                .as_ref()
-                .is_none_or(|idle_timer| idle_timer.deadline().into_std() > now + IDLE_AFTER)
-            {
+            let idle_timer = self.inbox.idle_timer.as_ref();
+            if idle_timer.is_none_or(|timer| timer.deadline().into_std() > now + IDLE_AFTER) {
                 let idle = self.family.deputy.as_mut().and_then(|deputy| deputy.run_timers(now));
-                self.inbox.idle_timer = idle.map(|due| Box::pin(tokio::time::sleep_until(due.into())));
+                self.inbox.idle_timer = idle.map(|due| Box::pin(sleep_until(due.into())));
                 // A thread that was interrupted to go idle may have completed its call.
                 self.apply_effects();
                 if self.family.waiter.has_missed() {

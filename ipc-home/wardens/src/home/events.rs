@@ -9,7 +9,6 @@ use handoff::lease::Contact;
 use ipc_home::deputy::{Deputy, Effect, files};
 use ipc_home::protocol::{FromBody, ToBody};
 use machine::pid::LocalPid;
-use migration::travel::pages::PageRun;
 
 use super::HomeWarden;
 use super::call_streams::{CallPolicy, StreamId};
@@ -62,8 +61,9 @@ impl HomeWarden {
                 self.calls.bytes += frame.1.len() as u64;
                 self.on_call(stream, frame);
             }
-            Event::Fetch(FetchRequest { pid, pages: PageRun { start, pages } }, replies, _charge) => {
-                match files::read(pid.at_home(), PageRun { start, pages }, self.family.leases()) {
+            Event::Fetch(FetchRequest { pid, pages }, replies, _charge) => {
+                let start = pages.start;
+                match files::read(pid.at_home(), pages, self.family.leases()) {
                     Ok(data) => replies.send(FetchReply { pid, start }, data.into()),
                     Err(error) => {
                         tracing::error!(?pid, start, %error, "cannot read a page of a mapped file");
@@ -114,12 +114,8 @@ impl HomeWarden {
             ToHome::ComeHome { .. } | ToHome::OutOfMemory | ToHome::Released(_) => {}
             ToHome::Refused(counts) => self.guests.refused.update(incarnation, counts),
             ToHome::RequestChannel(descriptor) => {
-                if self
-                    .family
-                    .deputy
-                    .as_ref()
-                    .is_some_and(|deputy| deputy.is_alive(LocalPid::new(descriptor.pid)))
-                {
+                let pid = LocalPid::new(descriptor.pid);
+                if self.family.deputy.as_ref().is_some_and(|deputy| deputy.is_alive(pid)) {
                     self.offloads.on_request(descriptor, self.offload_target());
                 }
             }
@@ -133,10 +129,8 @@ impl HomeWarden {
                 }
             }
 
-            ToHome::Ping => {
-                // Ignore the error if the guest warden has been dismissed.
-                let _ = self.guests.send(incarnation, ToGuest::Pong);
-            }
+            // Ignore the error if the guest warden has been dismissed.
+            ToHome::Ping => drop(self.guests.send(incarnation, ToGuest::Pong)),
             ToHome::AskClocks(query_id) => {
                 failpoints::hit("home", "ask clocks");
                 match Clocks::now() {
@@ -212,7 +206,7 @@ impl HomeWarden {
 
     /// Replays the messages that were deferred until their body was known to be valid.
     pub(super) fn replay_deferred(&mut self) {
-        for (stream, frame) in self.calls.take_deferred() {
+        for (stream, frame) in std::mem::take(&mut self.calls.deferred_from_body) {
             self.on_call(stream, frame);
         }
         self.family.reap();
@@ -238,8 +232,6 @@ impl HomeWarden {
     /// because home must see all their calls.
     fn offload_target(&self) -> Option<Incarnation> {
         let is_settled = self.current_move.is_none() && !self.ownership.placement().is_lost();
-        self.current_guest()
-            .filter(|_| is_settled && self.family.accepts_recall())
-            .map(|guest| guest.incarnation)
+        self.current_incarnation().filter(|_| is_settled && self.family.accepts_recall())
     }
 }

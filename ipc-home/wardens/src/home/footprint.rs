@@ -22,8 +22,7 @@ impl Footprint {
     }
 
     fn parse(status: &str) -> Footprint {
-        let kib = |key| procfs::parse_status(status, key)?.split_whitespace().next()?.parse::<u64>().ok();
-        let bytes = |key| kib(key).unwrap_or(0) << 10;
+        let bytes = |key| procfs::status_bytes(status, key).unwrap_or(0);
         Footprint {
             total_bytes: bytes("VmRSS") + bytes("VmSwap"),
             private_bytes: bytes("RssAnon") + bytes("VmSwap"),

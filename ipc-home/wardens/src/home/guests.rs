@@ -22,7 +22,6 @@ use super::refused::RefusedCalls;
 use super::replies::{ReplyQueue, STEP_TIMEOUT};
 use crate::backlog::Backlog;
 use crate::clocks::Clocks;
-use crate::control::Accept;
 use crate::link::LinkMonitor;
 use crate::messages::ToGuest;
 use crate::parts;
@@ -33,7 +32,8 @@ pub(super) struct Guest {
     /// Distinguishes this guest warden's late messages from another's.
     pub(super) incarnation: Incarnation,
     pub(super) node: String,
-    pub(super) accept: Accept,
+    /// Hash of the key that authenticates the guest warden.
+    pub(super) key: KeyHash,
     pub(super) connection: Connection,
     /// Number of progress reports received from the guest warden.
     pub(super) progress_reports: u64,
@@ -44,14 +44,15 @@ pub(super) struct Guest {
     /// Accounts for the memory that home holds for this guest warden's messages.
     pub(super) backlog: Arc<Backlog>,
     /// Address at which the guest warden receives memory, once it is listening.
-    pub(super) pages: Option<SocketAddr>,
+    pub(super) memory_address: Option<SocketAddr>,
     /// Call streams to the body threads, by thread ID.
     pub(super) call_streams: HashMap<LocalPid, Outbox<ToBody>>,
 }
 
 impl Guest {
-    pub(super) fn location(&self) -> Location {
-        Location::Guest(self.incarnation)
+    /// Sends a control message to this guest warden.
+    pub(super) fn send(&self, message: ToGuest) {
+        self.control.send(message, Bytes::new());
     }
 
     /// Sends a message that may exceed a frame.
@@ -61,7 +62,7 @@ impl Guest {
     pub(super) fn send_large(&self, message: ToGuest) -> Result<(), MoveError> {
         let frames = parts::split(message, ToGuest::Part)
             .map_err(|error| MoveError::TooLarge { node: self.node.clone(), error })?;
-        frames.into_iter().for_each(|frame| self.control.send(frame, Bytes::new()));
+        frames.into_iter().for_each(|frame| self.send(frame));
         Ok(())
     }
 }
@@ -146,7 +147,7 @@ impl Guests {
     /// # Errors
     /// Fails if the guest warden has been dismissed.
     pub(super) fn send(&self, incarnation: Incarnation, message: ToGuest) -> Result<(), MoveError> {
-        self.get(incarnation).ok_or(MoveError::GuestGone)?.control.send(message, Bytes::new());
+        self.get(incarnation).ok_or(MoveError::GuestGone)?.send(message);
         Ok(())
     }
 
@@ -160,7 +161,7 @@ impl Guests {
         self.replies.drop_all(incarnation);
         self.keys.remove(&incarnation);
         let Some(guest) = self.connected.remove(&incarnation) else { return };
-        guest.control.send(ToGuest::Discard { epoch }, Bytes::new());
+        guest.send(ToGuest::Discard { epoch });
         self.closing.retain(|connection| connection.close_reason().is_none());
         self.closing.push(guest.connection);
     }
@@ -195,8 +196,8 @@ impl Guests {
     pub(super) async fn close(&mut self) {
         // Guest wardens remain only if the family is lost. Dropping one ends its control stream, upon which it kills
         // the bodies and closes the connection.
-        let orphaned: Vec<_> =
-            std::mem::take(&mut self.connected).into_values().map(|guest| guest.connection).collect();
+        let guests = std::mem::take(&mut self.connected).into_values();
+        let orphaned: Vec<_> = guests.map(|guest| guest.connection).collect();
         // An unreachable guest warden times out by itself.
         let _ = tokio::join!(
             timeout(ORPHAN_TIMEOUT, all_closed(&orphaned)),

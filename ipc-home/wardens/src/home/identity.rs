@@ -12,10 +12,9 @@ use transport::ProcessId;
 use transport::identity::WardenKey;
 
 use super::error::MoveError;
-use crate::confined;
-use crate::describe;
 use crate::files::write_atomically;
 use crate::settings::Settings;
+use crate::{confined, describe};
 
 pub(super) struct Identity {
     /// PID of the family's first process.

@@ -12,10 +12,9 @@ impl HomeWarden {
     pub(super) async fn precopy_from_home(&mut self) -> Result<(), MoveError> {
         let moving = self.current_move()?;
         let (pages, transfer) = (moving.pages.ok_or(MoveError::NotPrepared)?, moving.transfer);
-        let next =
-            self.guests.at(self.ownership.placement().destination()).ok_or(MoveError::NoDestination)?;
-        let (pages, key) = (next.reachable_address(pages), next.accept.key);
-        let dialled = self.transfers.bulk()?.dial(pages, key);
+        let next = self.guests.at(self.ownership.placement().destination());
+        let next = next.ok_or(MoveError::NoDestination)?;
+        let dialled = self.transfers.bulk()?.dial(next.reachable_address(pages), next.key);
         self.wait_for_bulk(dialled).await?;
         let moving = self.current_move.as_mut().ok_or(MoveError::NoMove)?;
         let sources = moving.departure.start_tracking(&self.family).await?;

@@ -25,9 +25,9 @@ impl Guest {
         reached
     }
 
-    /// Returns the address that home can connect to for fetching memory.
+    /// Returns the address at which home reaches this guest warden's memory transfer thread, once that is listening.
     pub(super) fn pull_address(&self) -> Option<SocketAddr> {
-        self.pages.map(|pages| self.reachable_address(pages))
+        self.memory_address.map(|bound| self.reachable_address(bound))
     }
 }
 
@@ -68,10 +68,10 @@ impl Guests {
     /// programs can follow the family.
     fn reconnect_pages(&self, incarnation: Incarnation, transfers: &Transfers, ownership: &Ownership) {
         if let (Some(bulk), Some(guest)) = (&transfers.thread, self.current(ownership))
-            && let Some(pages) = guest.pages.filter(|_| guest.incarnation == incarnation)
+            && let Some(address) = guest.pull_address().filter(|_| guest.incarnation == incarnation)
         {
             // A failure is reported when the connection is next used.
-            drop(bulk.dial(guest.reachable_address(pages), guest.accept.key));
+            drop(bulk.dial(address, guest.key));
         }
     }
 
@@ -87,8 +87,8 @@ impl HomeWarden {
     /// Probes the family's guest warden. Returns an explanation for the user if it does not respond.
     pub(super) async fn unreachable_reason(&mut self) -> Option<String> {
         let guest = self.current_guest()?;
-        let (incarnation, node, connection) =
-            (guest.incarnation, guest.node.clone(), guest.connection.clone());
+        let incarnation = guest.incarnation;
+        let (node, connection) = (guest.node.clone(), guest.connection.clone());
         self.guests.follow_address(&self.transfers);
         let (probed_at, endpoint) = (Instant::now(), Rc::clone(&self.guests.endpoint));
         self.guests.send(incarnation, ToGuest::Pong).ok()?;
@@ -96,11 +96,10 @@ impl HomeWarden {
             while endpoint.check_acks(&connection).is_none_or(|sent| sent < probed_at.into_std()) {
                 sleep(PROBE_POLL_INTERVAL).await;
             }
-            true
         };
-        let is_reachable = async { timeout(PROBE_TIMEOUT, answered).await.unwrap_or(false) };
+        let is_reachable = async { timeout(PROBE_TIMEOUT, answered).await.is_ok() };
         let is_gone = |home: &mut HomeWarden| (!home.ownership.is_active_guest(incarnation)).then_some(false);
-        if self.run_until(is_reachable, is_gone).await.ok()? {
+        if self.run_until(is_reachable, is_gone).await {
             return None;
         }
         let silence = self.guests.get(incarnation)?.link.silence();

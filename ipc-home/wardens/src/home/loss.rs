@@ -42,8 +42,8 @@ impl HomeWarden {
         let all_exited =
             |home: &mut HomeWarden| home.family.deputy.as_ref().is_none_or(Deputy::is_empty).then_some(());
         match self.run_until_deadline(deadline, all_exited).await {
-            Ok(Some(())) => HomeError::Lost(loss),
-            _ => HomeError::ExitTimeout(loss),
+            Some(()) => HomeError::Lost(loss),
+            None => HomeError::ExitTimeout(loss),
         }
     }
 
@@ -51,26 +51,20 @@ impl HomeWarden {
     /// later.
     fn record_loss(&self, loss: &Loss) {
         // Without deputies, it was the program at home that exited, so there is no loss to report.
-        if self.family.deputy.is_none() {
-            return;
-        }
-        let is_known =
-            self.current_guest().is_some_and(|guest| Some(guest.incarnation) == self.guests.reported_dead);
+        let Some(deputy) = &self.family.deputy else { return };
+        let is_known = self.current_incarnation().is_some_and(|id| Some(id) == self.guests.reported_dead);
         let kind = if is_known { KNOWN_LOST_FILE } else { LOST_FILE };
         let text = format!("{loss}; the process has ended with status {JOB_LOST_STATUS}");
         self.identity.write_report(kind, &text);
-        let Some(wardens) = self.identity.settings.control.parent() else { return };
-        let lost: Vec<_> = self
-            .family
-            .deputy
-            .iter()
-            .flat_map(Deputy::pids)
-            .filter_map(procfs::process)
-            .filter(|process| !process.zombie)
-            .collect();
+        let lost = deputy.pids().filter_map(procfs::process);
+        let lost: Vec<_> = lost.filter(|process| !process.zombie).collect();
         // Processes that share memory can belong to several jobs.
         for process in lost.iter().filter(|process| lost.iter().all(|other| other.pid != process.parent)) {
-            losses::report(wardens, process, &format!("{text} (process {})", process.pid));
+            losses::report(
+                self.identity.wardens_dir(),
+                process,
+                &format!("{text} (process {})", process.pid),
+            );
         }
     }
 
@@ -99,12 +93,11 @@ impl HomeWarden {
 
 /// Formats a number with thousands separators, such as 381,204.
 fn with_separators(count: u64) -> String {
-    let digits = count.to_string();
-    let head_len = digits.len() % 3;
-    let (head, rest) = digits.split_at(head_len);
-    let groups = (0..rest.len()).step_by(3).map(|at| &rest[at..at + 3]);
-    let groups: Vec<&str> = (head_len > 0).then_some(head).into_iter().chain(groups).collect();
-    groups.join(",")
+    let mut text = count.to_string();
+    for at in (1..text.len().saturating_sub(2)).rev().step_by(3) {
+        text.insert(at, ',');
+    }
+    text
 }
 
 /// How long to wait for the deputies to exit.

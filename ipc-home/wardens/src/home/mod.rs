@@ -65,7 +65,7 @@ use self::auto_recall::AutoRecall;
 use self::call_streams::CallStreams;
 use self::channels::Offloads;
 use self::error::HomeError;
-use self::event_loop::{Inbox, InboxClosed};
+use self::event_loop::Inbox;
 use self::events::Event;
 use self::family::Family;
 use self::guests::{Guest, Guests};
@@ -158,19 +158,15 @@ impl HomeWarden {
         }
         loop {
             match self.run_until(pending(), HomeWarden::next_task).await {
-                Ok(NextTask::SendPrograms) => self.send_programs().await,
-                Ok(NextTask::ComeHome) => self.perform_recall().await,
-                Ok(NextTask::EndFamily) => {
+                NextTask::SendPrograms => self.send_programs().await,
+                NextTask::ComeHome => self.perform_recall().await,
+                NextTask::EndFamily => {
                     let error = self.terminate_family().await;
                     self.shut_down_channels().await;
                     return Err(error);
                 }
-                Ok(NextTask::ServeRequest) => {
-                    if let Some(agent_request) = self.agents.queued.pop_front() {
-                        self.serve_request(agent_request).await;
-                    }
-                }
-                Ok(NextTask::Exit) => {
+                NextTask::ServeRequest => self.serve_next_request().await,
+                NextTask::Exit => {
                     self.shut_down_channels().await;
                     if let Some(incarnation) = self.current_incarnation() {
                         self.fetch_outliving(incarnation).await;
@@ -178,7 +174,6 @@ impl HomeWarden {
                     }
                     return Ok(());
                 }
-                Err(InboxClosed) => return Ok(()),
             }
         }
     }

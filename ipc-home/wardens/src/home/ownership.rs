@@ -19,15 +19,22 @@ pub(super) struct Ownership {
     /// Actions from the state machine that have not been performed yet.
     pub(super) pending_actions: VecDeque<HomeAction>,
     control_socket: PathBuf,
-    epochs: EpochRecord,
+    /// The epoch of the last migration that was committed, as recorded in the epoch file.
+    committed_epoch: Epoch,
+    /// Upper bound on every epoch that has been used, as recorded in the epoch file.
+    highest_epoch: Epoch,
 }
 
 impl Ownership {
     /// Starts at home, after the epochs that an earlier warden of this process has recorded.
     pub(super) fn load(control_socket: &Path) -> Ownership {
-        let epochs = EpochRecord::read(control_socket);
-        let (decisions, control_socket) = (decide::Home::new(epochs.up_to), control_socket.to_owned());
-        Ownership { decisions, pending_actions: VecDeque::new(), control_socket, epochs }
+        let text = std::fs::read_to_string(control_socket.with_extension(EPOCH_FILE)).unwrap_or_default();
+        let mut epochs = text.split_whitespace().map(|word| Epoch(word.parse().unwrap_or(0)));
+        let committed_epoch = epochs.next().unwrap_or_default();
+        let highest_epoch = epochs.next().unwrap_or_default();
+        let (decisions, control_socket) = (decide::Home::new(highest_epoch), control_socket.to_owned());
+        let pending_actions = VecDeque::new();
+        Ownership { decisions, pending_actions, control_socket, committed_epoch, highest_epoch }
     }
 
     pub(super) fn placement(&self) -> &Placement {
@@ -63,7 +70,7 @@ impl Ownership {
 
     /// Records that every epoch up to this one may be in use, so that a later warden does not grant them again.
     pub(super) fn record_epochs(&mut self, up_to: Epoch) -> Result<(), MoveError> {
-        self.write_record(EpochRecord { up_to, ..self.epochs })
+        self.write_epoch_file(self.committed_epoch, up_to)
             .map_err(|source| MoveError::EpochFile { next_to: self.control_socket.clone(), source })?;
         failpoints::hit("home", "recorded");
         Ok(())
@@ -71,35 +78,16 @@ impl Ownership {
 
     /// Records the committed epoch. This is only informational.
     pub(super) fn record_commit(&mut self, epoch: Epoch) -> io::Result<()> {
-        self.write_record(EpochRecord { committed: epoch, ..self.epochs })
+        self.write_epoch_file(epoch, self.highest_epoch)
     }
 
-    fn write_record(&mut self, record: EpochRecord) -> io::Result<()> {
+    fn write_epoch_file(&mut self, committed: Epoch, highest: Epoch) -> io::Result<()> {
         let path = self.control_socket.with_extension(EPOCH_FILE);
-        write_atomically(&path, format!("{} {}\n", record.committed.0, record.up_to.0))?;
-        self.epochs = record;
+        write_atomically(&path, format!("{} {}\n", committed.0, highest.0))?;
+        (self.committed_epoch, self.highest_epoch) = (committed, highest);
         Ok(())
     }
 }
 
-/// The content of the epoch file.
-#[derive(Clone, Copy, Debug, Default)]
-struct EpochRecord {
-    /// The epoch of the last move that was committed.
-    committed: Epoch,
-    /// Upper bound on every epoch that has been used.
-    up_to: Epoch,
-}
-
-impl EpochRecord {
-    /// Reads the record that an earlier home warden of this process left, or returns zeros.
-    fn read(control: &Path) -> EpochRecord {
-        let text = std::fs::read_to_string(control.with_extension(EPOCH_FILE)).unwrap_or_default();
-        let mut numbers = text.split_whitespace().map(|word| Epoch(word.parse().unwrap_or(0)));
-        let committed = numbers.next().unwrap_or_default();
-        EpochRecord { committed, up_to: numbers.next().unwrap_or_default() }
-    }
-}
-
-/// Extension of the file next to the control socket that holds the two numbers of [`EpochRecord`].
+/// Extension of the epoch file, which is next to the control socket and holds the committed and the highest epoch.
 const EPOCH_FILE: &str = "epoch";

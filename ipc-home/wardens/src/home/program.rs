@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
 use handoff::Digest;
 use machine::pid::LocalPid;
 use machine::sys::signal;
@@ -21,7 +20,6 @@ use migration::travel::layout::Side;
 use super::HomeWarden;
 use super::departure::{movable_layout, source};
 use super::error::MoveError;
-use super::family::Family;
 use super::replies::STEP_TIMEOUT;
 use crate::control::RecallCause;
 use crate::describe;
@@ -58,14 +56,10 @@ impl PendingPrograms {
     pub(super) fn may_await(&self, reply: &ToHome) -> bool {
         match reply {
             ToHome::ProgramRuns { transfer } | ToHome::ProgramFailed { transfer, .. } => {
-                self.transfer() == Some(*transfer)
+                self.starting.is_some_and(|(_, starting)| starting == Some(*transfer))
             }
             _ => true,
         }
-    }
-
-    fn transfer(&self) -> Option<u64> {
-        self.starting?.1
     }
 }
 
@@ -83,8 +77,7 @@ impl HomeWarden {
         while let Some((pid, task)) = self.programs.waiting.pop_front() {
             self.programs.starting = Some((pid, None));
             let sent = self.send_program(pid, task).await;
-            let transfer = self.programs.transfer();
-            self.programs.starting = None;
+            let transfer = self.programs.starting.take().and_then(|(_, transfer)| transfer);
             match sent {
                 Ok(StartLocation::AtGuest) => continue,
                 Ok(StartLocation::AtHome) => {
@@ -97,30 +90,25 @@ impl HomeWarden {
                         "the newly executed program cannot follow its family and continues at home"
                     );
                     if self.family.shared().is_open_in(pid) {
-                        let cause =
-                            RecallCause::Need("shared memory used by a program that stayed at home".into());
-                        self.auto_recall.request(cause, &self.family);
+                        let need = "shared memory used by a program that stayed at home";
+                        self.auto_recall.request(RecallCause::Need(need.into()), &self.family);
                     }
                 }
             }
             if let Some(guest) = self.guests.at(self.ownership.placement().runs_at()) {
-                guest.control.send(ToGuest::KillBody { pid: pid.at_home(), transfer }, Bytes::new());
+                guest.send(ToGuest::KillBody { pid: pid.at_home(), transfer });
             }
         }
     }
 
     async fn send_program(&mut self, pid: LocalPid, task: Stopped) -> Result<StartLocation, MoveError> {
-        tracing::debug!(
-            %pid,
-            moving = self.current_move.is_some(),
-            "a process of the family executed a new program"
-        );
+        let moving = self.current_move.is_some();
+        tracing::debug!(%pid, moving, "a process of the family executed a new program");
         let ignores_trap = self.family.deputy.as_ref().is_some_and(|deputy| deputy.ignores_trap(pid));
         if let Some(deputy) = &mut self.family.deputy {
             deputy.forget(pid);
         }
-        let task = task.resume_to_stop()?;
-        let mut thread = wait_for_interrupt_stop(&self.family.waiter, task)?;
+        let mut thread = wait_for_interrupt_stop(&self.family.waiter, task.resume_to_stop()?)?;
         if ignores_trap {
             thread.task = signals::ignore_trap(thread.task, &self.family.waiter)?;
         }
@@ -135,25 +123,27 @@ impl HomeWarden {
             release_native(frozen);
             return Ok(StartLocation::AtHome);
         }
-        let built = self.offer_program(&mut frozen, reserved_region).await;
-        match built {
-            Ok((image, area)) => {
-                let deputized = deputize_program(&mut self.family, frozen, (&image, &area), reserved_region);
-                if deputized.is_err() {
-                    // The body already runs at the guest, so the process here must not continue. It may have exited
-                    // already.
-                    let _ = signal::kill(pid, libc::SIGKILL);
-                }
-                self.replay_deferred();
-                deputized.map(|()| StartLocation::AtGuest)
-            }
+        let (image, area) = match self.offer_program(&mut frozen, reserved_region).await {
+            Ok(started) => started,
             Err(reason) => {
                 release_native(frozen);
-                Err(reason)
+                return Err(reason);
             }
+        };
+        let shadows = deputize(frozen, &image, &area, reserved_region, &self.family.waiter);
+        let deputized = shadows.map_err(MoveError::from).and_then(|shadows| match &mut self.family.deputy {
+            Some(deputy) => deputy.adopt(&image, shadows).map_err(MoveError::from),
+            None => Ok(()),
+        });
+        if deputized.is_err() {
+            // The body already runs at the guest, so the process here must not continue. It may have exited already.
+            let _ = signal::kill(pid, libc::SIGKILL);
         }
+        self.replay_deferred();
+        deputized.map(|()| StartLocation::AtGuest)
     }
 
+    /// Captures a newly executed program, sends it to the family's guest, and waits until it runs there.
     async fn offer_program(
         &mut self,
         frozen: &mut FrozenProcess,
@@ -169,10 +159,8 @@ impl HomeWarden {
         let area = RecoveryArea::find(pid)?;
         let transfer = self.transfers.next_id();
         self.programs.starting = Some((pid, Some(transfer)));
-        let final_pass = self
-            .transfers
-            .bulk()?
-            .send_final(transfer, vec![(source(pid, Some(&area), None), layout.clone())]);
+        let memory = vec![(source(pid, Some(&area), None), layout.clone())];
+        let final_pass = self.transfers.bulk()?.send_final(transfer, memory);
         let mut image = capture(frozen, layout, Injection::Recoverable(&area), &self.family.waiter)?;
         // The guest continues the account of the previous program.
         image.account = Default::default();
@@ -191,20 +179,6 @@ impl HomeWarden {
         })
         .await?;
         Ok((image, area))
-    }
-}
-
-/// Turns the process at home into the deputy of the new program's body, which now runs at the guest.
-fn deputize_program(
-    family: &mut Family,
-    frozen: FrozenProcess,
-    (image, area): (&ProcessImage, &RecoveryArea),
-    reserved_region: ReservedRegion,
-) -> Result<(), MoveError> {
-    let shadows = deputize(frozen, image, area, reserved_region, &family.waiter)?;
-    match &mut family.deputy {
-        Some(deputy) => deputy.adopt(image, shadows).map_err(MoveError::from),
-        None => Ok(()),
     }
 }
 

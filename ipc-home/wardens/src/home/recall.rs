@@ -21,7 +21,7 @@ impl HomeWarden {
     pub(super) async fn expect_memory(&mut self) -> Result<(), MoveError> {
         let transfer = self.current_move()?.transfer;
         let current_guest = self.current_guest().ok_or(MoveError::AlreadyHome)?;
-        let (guest, pull_address) = (current_guest.accept.key, current_guest.pull_address());
+        let (guest, pull_address) = (current_guest.key, current_guest.pull_address());
         let connection = current_guest.connection.clone();
         let bulk = self.transfers.bulk()?;
         bulk.allow(guest);
@@ -60,11 +60,9 @@ impl HomeWarden {
         let (transfer, family) = (moving.transfer, moving.image.clone());
         let received = self.transfers.bulk()?.wait_complete(transfer);
         // Use a timeout, because nothing else detects a broken memory connection while the guest warden is alive.
-        let progress = Arc::clone(&self.transfers.progress);
-        let memory_digest =
-            timeout_unless_progressing(STEP_TIMEOUT, 1, || progress.get().1, self.wait_for_bulk(received))
-                .await;
-        let memory_digest = memory_digest.ok_or(MoveError::NoMemoryArrived)??;
+        let (progress, received) = (Arc::clone(&self.transfers.progress), self.wait_for_bulk(received));
+        let received = timeout_unless_progressing(STEP_TIMEOUT, 1, || progress.get().1, received).await;
+        let memory_digest = received.ok_or(MoveError::NoMemoryArrived)??;
         if memory_digest.finish_with(&family).map(Digest)? != expected_digest {
             return Err(TransferError::DigestMismatch.into());
         }
@@ -82,12 +80,8 @@ impl HomeWarden {
         self.wait_for_matching_threads(family).await?;
         // A thread that is not ready when the others are released would stay stopped forever.
         self.wait_for_threads(MoveError::ThreadsNotStopped, Deputy::unavailable_threads).await?;
-        self.family
-            .deputy
-            .as_ref()
-            .ok_or(MoveError::NoDeputies)?
-            .check_signal_queue_space(family)
-            .map_err(MoveError::from)
+        let deputy = self.family.deputy.as_ref().ok_or(MoveError::NoDeputies)?;
+        Ok(deputy.check_signal_queue_space(family)?)
     }
 
     /// Clears the remote state once the family runs natively at home.

@@ -15,18 +15,17 @@ use transport::Epoch;
 use super::HomeWarden;
 use super::departure::Departure;
 use super::error::MoveError;
-use super::status::move_report;
 use crate::bulk::TransferStats;
 use crate::control::{Accept, MoveReport};
-use crate::describe;
-use crate::failpoints;
+use crate::{describe, failpoints};
 
 /// The data of a migration in progress, apart from its phase.
+#[derive(Default)]
 pub(super) struct Move {
-    /// The source location.
-    from: Location,
-    /// The destination.
-    pub(super) to: Location,
+    /// Whether the source is a guest rather than home.
+    is_from_guest: bool,
+    /// Whether the destination is home. Unlike the placement's destination, this stays set during a rollback.
+    pub(super) is_to_home: bool,
     /// Transfer ID, included in every memory frame.
     pub(super) transfer: u64,
     /// Address of the memory receiver.
@@ -43,9 +42,9 @@ pub(super) struct Move {
     effects_before: u64,
     /// The error of the failed step.
     error: Option<MoveError>,
-    started: Instant,
     /// When the freeze started.
     stopped: Option<Instant>,
+    /// When the family ran again.
     resumed: Option<Instant>,
 }
 
@@ -53,19 +52,18 @@ impl HomeWarden {
     /// Migrates the family to a guest or home, handling other events in the meantime.
     pub(super) async fn relocate(&mut self, to: Option<(&str, Accept)>) -> Result<MoveReport, MoveError> {
         let _priority_boost = PriorityBoost::start();
-        self.current_move =
-            Some(Move::begin(self.ownership.placement().location(), self.transfers.next_id()));
-        let node =
-            to.as_ref().map_or(self.identity.settings.node_name.clone(), |(node, _)| (*node).to_owned());
+        let (started, transfer) = (Instant::now(), self.transfers.next_id());
+        let (is_from_guest, is_to_home) = (self.ownership.is_away(), to.is_none());
+        self.current_move = Some(Move { is_from_guest, is_to_home, transfer, ..Move::default() });
         let moved = self.migrate_to(to).await;
         // Any other guest warden that was not dismissed has died.
         self.guests.retain_only(self.current_incarnation());
         let done = self.current_move.take();
         self.replay_deferred();
         moved?;
-        let Move { started, stopped, resumed, sent, .. } = done.ok_or(MoveError::NoMove)?;
-        let (stopped, resumed) = (stopped.unwrap_or(started), resumed.unwrap_or(started));
-        Ok(move_report(self.ownership.placement().epoch(), &node, started, resumed - stopped, sent))
+        let Move { stopped, resumed, sent, .. } = done.ok_or(MoveError::NoMove)?;
+        let pause = resumed.unwrap_or(started) - stopped.unwrap_or(started);
+        Ok(self.move_report(to.map(|(node, _)| node), started, pause, sent))
     }
 
     async fn migrate_to(&mut self, to: Option<(&str, Accept)>) -> Result<(), MoveError> {
@@ -80,7 +78,6 @@ impl HomeWarden {
     }
 
     async fn run_move(&mut self, to: Location) -> Result<(), MoveError> {
-        self.current_move()?.to = to;
         self.ownership.decide(HomeEvent::MoveRequested(to));
         let mut outcome = None;
         loop {
@@ -105,7 +102,7 @@ impl HomeWarden {
                     };
                     self.ownership.decide(event);
                 }
-                HomeAction::Send(location, request) => self.execute_step(location, request).await,
+                HomeAction::Send(location, request) => self.execute_step(location, request).await?,
                 HomeAction::Dismiss(guest, epoch) => {
                     self.guests.dismiss(guest, epoch);
                     if !self.ownership.is_away() && self.family.deputy.is_none() {
@@ -121,88 +118,81 @@ impl HomeWarden {
         }
     }
 
-    /// Executes a request at a location, unless it has been superseded.
-    async fn execute_step(&mut self, location: Location, request: HandoffRequest) {
+    /// Executes one migration step at a location, unless the placement state machine no longer awaits it, and passes
+    /// the step's outcome to that state machine.
+    async fn execute_step(&mut self, location: Location, request: HandoffRequest) -> Result<(), MoveError> {
         let is_awaited = !matches!(request, HandoffRequest::Discard(_));
         if is_awaited && !self.ownership.decisions.awaits(location, request) {
-            return;
+            return Ok(());
         }
         tracing::debug!(?location, ?request, "starting a migration step");
         failpoints::hit("home", &format!("to {}", request.name()));
-        if let Some(moving) = &mut self.current_move {
-            moving.on_step_started(location, request);
-        }
-        if let HandoffRequest::Start(epoch) = request {
-            self.commit(epoch);
+        self.current_move()?.step = is_awaited.then_some((location, request));
+        match request {
+            HandoffRequest::Stop(_) => self.current_move()?.stopped = Some(Instant::now()),
+            HandoffRequest::Start(epoch) => self.commit(epoch)?,
+            _ => {}
         }
         let done = match location {
             Location::Home => self.step_at_home(request).await,
             Location::Guest(incarnation) => self.step_at_guest(incarnation, request).await,
         };
-        if let Some(moving) = &mut self.current_move {
-            moving.on_step_finished(&done);
-        }
+        self.current_move()?.step = None;
         match done {
             Ok(None) => {}
             Ok(Some(reply)) => {
+                if let HandoffReply::Running(_) = reply {
+                    self.current_move()?.resumed = Some(Instant::now());
+                }
                 self.ownership.decide(HomeEvent::Replied(location, reply));
             }
             // The request was superseded, and the superseding event determines the outcome.
-            Err(reason) if is_awaited && !self.ownership.decisions.awaits(location, request) => {
-                tracing::debug!(
-                    ?location,
-                    ?request,
-                    reason = describe(&reason),
-                    "the migration step was superseded"
-                );
+            Err(error) if is_awaited && !self.ownership.decisions.awaits(location, request) => {
+                let reason = describe(&error);
+                tracing::debug!(?location, ?request, reason, "the migration step was superseded");
             }
-            Err(reason) => {
-                tracing::info!(?location, ?request, reason = describe(&reason), "a migration step failed");
-                if let Some(moving) = &mut self.current_move {
-                    moving.error = Some(reason);
-                }
+            Err(error) => {
+                tracing::info!(?location, ?request, reason = describe(&error), "a migration step failed");
+                self.current_move()?.error = Some(error);
                 self.ownership.decide(HomeEvent::Failed(location, request));
             }
         }
+        Ok(())
     }
 
     /// Returns whether the current operation is cancelled, because the body is lost or the migration step was
     /// superseded. A superseded step does not cancel a new program that is being sent.
     pub(super) fn is_cancelled(&self) -> bool {
-        let step = self
-            .current_move
-            .as_ref()
-            .filter(|_| !self.programs.are_starting())
-            .and_then(|moving| moving.step);
+        let step = self.current_move.as_ref().and_then(|moving| moving.step);
+        let step = step.filter(|_| !self.programs.are_starting());
         self.ownership.placement().is_lost()
             || step.is_some_and(|(location, request)| !self.ownership.decisions.awaits(location, request))
     }
 
     /// Records the commit, before `Start` is sent to the destination.
-    fn commit(&mut self, epoch: Epoch) {
+    fn commit(&mut self, epoch: Epoch) -> Result<(), MoveError> {
         if let Err(error) = self.ownership.record_commit(epoch) {
             // The epoch is already reserved on disk, so the failure only misleads readers of the file.
             tracing::warn!(error = describe(error), "cannot write the committed epoch to the epoch file");
         }
         let executed = self.family.deputy.as_ref().map_or(0, Deputy::side_effect_calls);
-        if let Some(moving) = &mut self.current_move {
-            moving.effects_before = executed;
-        }
+        self.current_move()?.effects_before = executed;
         failpoints::hit("home", "committed");
+        Ok(())
     }
 
     /// Completes a migration once the family runs at the destination and the source has been released.
     async fn finish_move(&mut self) -> Result<(), MoveError> {
-        let Move { from, effects_before, .. } = *self.current_move()?;
+        let Move { is_from_guest, effects_before, .. } = *self.current_move()?;
         self.family.effects_before = effects_before;
         let Some(guest) = self.current_guest() else {
             self.finish_homecoming();
             return Ok(());
         };
-        let (key, pages) = (guest.accept.key, guest.pages.map(|pages| guest.reachable_address(pages)));
+        let (key, pages) = (guest.key, guest.pull_address());
         self.on_running_at_guest();
         // Connect for sending new programs. After a migration from home, that connection already exists.
-        if let (Location::Guest(_), Some(pages)) = (from, pages) {
+        if is_from_guest && let Some(pages) = pages {
             let dialled = self.transfers.bulk()?.dial(pages, key);
             if let Err(reason) = self.wait_for_bulk(dialled).await {
                 tracing::warn!(
@@ -222,24 +212,6 @@ impl HomeWarden {
 }
 
 impl Move {
-    fn begin(from: Location, transfer: u64) -> Move {
-        Move {
-            from,
-            to: Location::Home,
-            transfer,
-            pages: None,
-            sent: TransferStats::default(),
-            departure: Departure::default(),
-            image: FamilyImage::default(),
-            step: None,
-            effects_before: 0,
-            error: None,
-            started: Instant::now(),
-            stopped: None,
-            resumed: None,
-        }
-    }
-
     /// Returns the error for a migration that has failed. `earlier` is the one that was returned before, if any.
     fn take_error(&mut self, reason: Reason, earlier: Option<MoveError>) -> MoveError {
         match reason {
@@ -248,20 +220,6 @@ impl Move {
             Reason::Lost => MoveError::Lost,
             Reason::LocationGone(_) => MoveError::GuestGone,
             _ => self.error.take().or(earlier).unwrap_or(MoveError::StepFailed),
-        }
-    }
-
-    fn on_step_started(&mut self, location: Location, request: HandoffRequest) {
-        self.step = (!matches!(request, HandoffRequest::Discard(_))).then_some((location, request));
-        if let HandoffRequest::Stop(_) = request {
-            self.stopped = Some(Instant::now());
-        }
-    }
-
-    fn on_step_finished(&mut self, reply: &Result<Option<HandoffReply>, MoveError>) {
-        self.step = None;
-        if let Ok(Some(HandoffReply::Running(_))) = reply {
-            self.resumed = Some(Instant::now());
         }
     }
 }

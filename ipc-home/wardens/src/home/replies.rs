@@ -3,13 +3,12 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use handoff::{HandoffReply, HandoffRequest, Incarnation};
+use handoff::{HandoffRequest, Incarnation};
 use ipc_home::deputy::Deputy;
 use tokio::time::Instant;
 
 use super::HomeWarden;
 use super::error::MoveError;
-use super::event_loop::InboxClosed;
 use crate::messages::ToHome;
 use crate::{failpoints, freezing};
 
@@ -62,18 +61,14 @@ impl HomeWarden {
         incarnation: Incarnation,
         request: HandoffRequest,
     ) -> Result<ToHome, MoveError> {
-        let limit =
-            if matches!(request, HandoffRequest::Copy(_)) { COPY_TIMEOUT } else { self.step_timeout() };
-        self.wait_for_message(incarnation, limit, |message| {
-            let reply = message.reply().filter(|reply| request.is_answered_by(*reply));
-            reply.map(|reply| match (reply, message) {
-                (HandoffReply::Failed(_), ToHome::Failed { reason, .. }) => {
-                    Err(MoveError::Guest(reason.clone()))
-                }
-                _ => Ok(message.clone()),
-            })
-        })
-        .await
+        let is_copy = matches!(request, HandoffRequest::Copy(_));
+        let limit = if is_copy { COPY_TIMEOUT } else { self.step_timeout() };
+        let match_reply = |message: &ToHome| match message {
+            _ if !request.is_answered_by(message.reply()?) => None,
+            ToHome::Failed { reason, .. } => Some(Err(MoveError::Guest(reason.clone()))),
+            _ => Some(Ok(message.clone())),
+        };
+        self.wait_for_message(incarnation, limit, match_reply).await
     }
 
     /// Returns the timeout for one migration step, which grows with the size of the family.
@@ -115,18 +110,17 @@ impl HomeWarden {
                 has_program.then_some(WaitOutcome::NewProgram)
             };
             match self.run_until_deadline(deadline.min(Instant::now() + PROGRESS_POLL), check).await {
-                Ok(Some(WaitOutcome::Reply(reply))) => return reply,
-                Ok(Some(WaitOutcome::NewProgram)) => Box::pin(self.send_programs()).await,
-                Err(InboxClosed) => return Err(MoveError::ShuttingDown),
-                Ok(None) if self.progress_of(incarnation) != progress => {
+                Some(WaitOutcome::Reply(reply)) => return reply,
+                Some(WaitOutcome::NewProgram) => Box::pin(self.send_programs()).await,
+                None if self.progress_of(incarnation) != progress => {
                     progress = self.progress_of(incarnation);
                     deadline = (Instant::now() + limit).min(began + COPY_TIMEOUT);
                     if began.elapsed() >= COPY_TIMEOUT {
                         return Err(MoveError::CopyTimeout);
                     }
                 }
-                Ok(None) if Instant::now() < deadline => {}
-                Ok(None) => {
+                None if Instant::now() < deadline => {}
+                None => {
                     let states = self.family.deputy.as_ref().map(Deputy::states);
                     tracing::warn!(?states, "timed out waiting for the guest warden");
                     return Err(MoveError::NoAnswer(limit));

@@ -36,25 +36,16 @@ pub(crate) enum NextTask {
 
 /// Returns the most urgent task, or `None` to keep waiting.
 pub(crate) fn next(state: WardenState) -> Option<NextTask> {
-    let WardenState {
-        has_programs,
-        is_lost,
-        needs_recall,
-        has_requests,
-        is_away,
-        has_ended,
-        agents_have_left,
-    } = state;
     match () {
         // A process that has just called `execve` has its program at home, where it can continue even if the body is
         // lost.
-        () if has_programs => Some(NextTask::SendPrograms),
-        () if is_lost => Some(NextTask::EndFamily),
+        () if state.has_programs => Some(NextTask::SendPrograms),
+        () if state.is_lost => Some(NextTask::EndFamily),
         // A thread of the family is blocked until the recall.
-        () if needs_recall && !has_ended => Some(NextTask::ComeHome),
-        () if has_requests => Some(NextTask::ServeRequest),
-        () if is_away => has_ended.then_some(NextTask::Exit),
-        () => agents_have_left.then_some(NextTask::Exit),
+        () if state.needs_recall && !state.has_ended => Some(NextTask::ComeHome),
+        () if state.has_requests => Some(NextTask::ServeRequest),
+        () if state.is_away => state.has_ended.then_some(NextTask::Exit),
+        () => state.agents_have_left.then_some(NextTask::Exit),
     }
 }
 

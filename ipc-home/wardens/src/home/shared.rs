@@ -18,22 +18,15 @@ impl HomeWarden {
     pub(super) async fn fetch_outliving(&mut self, guest: Incarnation) {
         for (memory, bytes) in self.family.shared().outliving() {
             if let Err(error) = self.fetch_shared(guest, memory, bytes).await {
-                let reason = describe(error);
-                self.identity.write_report(
-                    LOST_FILE,
-                    &format!(
-                        "some of the data that it wrote to shared memory could not be copied home: {reason}"
-                    ),
-                );
+                let what = "some of the data that it wrote to shared memory could not be copied home";
+                self.identity.write_report(LOST_FILE, &format!("{what}: {}", describe(error)));
             }
         }
         self.family.close_shared();
     }
 
     async fn fetch_shared(&mut self, guest: Incarnation, memory: u64, bytes: u64) -> Result<(), MoveError> {
-        let Some(file) = self.family.shared().prepare_restore(memory, false, &[])? else {
-            return Ok(());
-        };
+        let Some(file) = self.family.shared().prepare_restore(memory, false, &[])? else { return Ok(()) };
         let match_chunk = |message: &ToHome| match message {
             ToHome::Shared(chunk) => Some(Ok(chunk.clone())),
             _ => None,
@@ -41,11 +34,8 @@ impl HomeWarden {
         let mut from = 0;
         while from < bytes {
             self.guests.send(guest, ToGuest::ReadShared { memory, from })?;
-            let Some(SharedChunk { start, mut content }) =
-                self.wait_for_message(guest, STEP_TIMEOUT, match_chunk).await?
-            else {
-                break;
-            };
+            let chunk = self.wait_for_message(guest, STEP_TIMEOUT, match_chunk).await?;
+            let Some(SharedChunk { start, mut content }) = chunk else { break };
             let start = if content.is_empty() { bytes } else { start.clamp(from, bytes) };
             content.truncate(usize::try_from(bytes - start).unwrap_or(usize::MAX));
             shared::punch_hole(&file, from..start).and_then(|()| file.write_all_at(&content, start))?;

@@ -39,7 +39,7 @@ impl StagingAreas {
             let empty_pages: Vec<_> = plan.empty_pages.iter().map(|run| run.start..run.end()).collect();
             let file = family.shared().prepare_restore(memory, plan.is_new_program, &empty_pages);
             file.map(|file| file.map(|memory| Target { memory, uffd: None, staged: None }))
-                .map_err(MoveError::from)
+                .map_err(Into::into)
         } else {
             let pid = pid.at_home();
             let prepared = self.prepare_target(pid, &plan, family);
@@ -49,12 +49,9 @@ impl StagingAreas {
                 deputy.mark_cleared(pid);
             }
             match prepared {
-                Err(reason) if !plan.is_frozen && has_exited(pid, family, programs) => {
-                    tracing::debug!(
-                        %pid,
-                        reason = describe(reason),
-                        "skipping the memory of a process that has exited"
-                    );
+                Err(error) if !plan.is_frozen && has_exited(pid, family, programs) => {
+                    let reason = describe(error);
+                    tracing::debug!(%pid, reason, "skipping the memory of a process that has exited");
                     Ok(None)
                 }
                 other => other.map(Some),

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 use ipc_home::deputy::Deputy;
 use machine::pid::LocalPid;
 use machine::procfs;
-use transport::Epoch;
 
 use super::HomeWarden;
 use super::error::MoveError;
@@ -16,38 +15,24 @@ use crate::describe;
 impl HomeWarden {
     /// Builds the reply for a failed request.
     pub(super) fn failure(&self, error: MoveError) -> FromWarden {
+        let pid = self.family.representative_pid();
         // If the body is lost, the deputies at home are about to exit.
-        let still_runs = describe_exit(self.family.representative_pid()).is_none()
-            && !self.ownership.placement().is_lost();
-        FromWarden::Failed {
-            still_runs,
-            reason: explain(self.family.representative_pid(), describe(error)).into(),
-        }
+        let still_runs = describe_exit(pid).is_none() && !self.ownership.placement().is_lost();
+        FromWarden::Failed { still_runs, reason: explain(pid, describe(error)).into() }
     }
 
     pub(super) fn status(&self) -> WardenStatus {
-        let pids = self.family.pids();
+        let home_name = &self.identity.settings.node_name;
         WardenStatus {
             pid: std::process::id(),
             key: self.identity.key.hash(),
             role: WardenRole::Home,
             process: self.identity.process,
-            home_name: self.identity.settings.node_name.clone(),
-            at: self
-                .current_guest()
-                .map_or_else(|| self.identity.settings.node_name.clone(), |guest| guest.node.clone()),
+            home_name: home_name.clone(),
+            at: self.current_guest().map_or(home_name, |guest| &guest.node).clone(),
             epoch: self.ownership.placement().epoch(),
             moving: self.current_move.is_some(),
-            processes: pids
-                .into_iter()
-                .map(|pid| ProcessStatus {
-                    pid: pid.get(),
-                    local_pid: pid.get(),
-                    command: procfs::command(pid).unwrap_or_default(),
-                    threads: procfs::threads(pid)
-                        .map_or(0, |threads| u32::try_from(threads.len()).unwrap_or(u32::MAX)),
-                })
-                .collect(),
+            processes: self.family.pids().into_iter().map(process_status).collect(),
             calls: self.family.deputy.as_ref().map_or(0, Deputy::calls),
             call_bytes: self.calls.bytes,
             effects: self.family.side_effect_count(),
@@ -57,34 +42,38 @@ impl HomeWarden {
 
     /// Returns the calls refused by guests as unsupported, and those refused at home because the family is confined.
     fn refused_calls(&self) -> Vec<(String, u64)> {
-        let here = self.family.deputy.iter().flat_map(Deputy::refused);
-        self.guests
-            .refused
-            .total()
-            .into_iter()
-            .chain(here.map(|(name, count)| (name.to_owned(), count)))
-            .collect()
+        let at_home = self.family.deputy.iter().flat_map(Deputy::refused);
+        let mut counts = self.guests.refused.total();
+        counts.extend(at_home.map(|(name, count)| (name.to_owned(), count)));
+        counts
+    }
+
+    /// Builds the report of a completed migration to the node `guest`, or home if that is `None`.
+    pub(super) fn move_report(
+        &self,
+        guest: Option<&str>,
+        started: Instant,
+        pause: Duration,
+        sent: TransferStats,
+    ) -> MoveReport {
+        let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+        MoveReport {
+            epoch: self.ownership.placement().epoch(),
+            at: guest.unwrap_or(&self.identity.settings.node_name).to_owned(),
+            bytes_sent: sent.wire_bytes,
+            bytes_resident: sent.raw_bytes,
+            rounds: sent.rounds,
+            dirty_rate: sent.dirty_rate,
+            pause_us: micros(pause),
+            total_us: micros(started.elapsed()),
+        }
     }
 }
 
-pub(super) fn move_report(
-    epoch: Epoch,
-    at: &str,
-    started: Instant,
-    pause: Duration,
-    sent: TransferStats,
-) -> MoveReport {
-    let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-    MoveReport {
-        epoch,
-        at: at.to_owned(),
-        bytes_sent: sent.wire_bytes,
-        bytes_resident: sent.raw_bytes,
-        rounds: sent.rounds,
-        dirty_rate: sent.dirty_rate,
-        pause_us: micros(pause),
-        total_us: micros(started.elapsed()),
-    }
+fn process_status(pid: LocalPid) -> ProcessStatus {
+    let command = procfs::command(pid).unwrap_or_default();
+    let threads = procfs::threads(pid).map_or(0, |threads| u32::try_from(threads.len()).unwrap_or(u32::MAX));
+    ProcessStatus { pid: pid.get(), local_pid: pid.get(), command, threads }
 }
 
 /// Returns the reason to report for a failed step. If the program has exited, that is the likely cause.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use handoff::{Digest, HandoffReply, HandoffRequest, Incarnation, Location};
+use handoff::{Digest, HandoffReply, HandoffRequest, Incarnation};
 use ipc_home::deputy::Deputy;
 use migration::process::limits::Limits;
 use migration::travel::image::{FamilyImage, Restrictions};
@@ -22,85 +22,58 @@ impl HomeWarden {
         request: HandoffRequest,
     ) -> Result<Option<HandoffReply>, MoveError> {
         match request {
-            HandoffRequest::Prepare(epoch) => {
-                self.expect_memory().await?;
-                Ok(Some(HandoffReply::Prepared(epoch)))
-            }
-            HandoffRequest::Accept(epoch, digest) => {
-                self.accept_at_home(digest).await?;
-                Ok(Some(HandoffReply::Accepted(epoch, digest)))
-            }
-            HandoffRequest::Start(epoch) => {
-                let image = std::mem::take(&mut self.current_move()?.image);
-                self.family.release_all(image)?;
-                Ok(Some(HandoffReply::Running(epoch)))
-            }
-            HandoffRequest::Copy(epoch) => {
-                self.precopy_from_home().await?;
-                Ok(Some(HandoffReply::Copied(epoch)))
-            }
-            HandoffRequest::Stop(epoch) => {
+            HandoffRequest::Prepare(_) => self.expect_memory().await?,
+            HandoffRequest::Copy(_) => self.precopy_from_home().await?,
+            HandoffRequest::Stop(_) => {
                 let moving = self.current_move.as_mut().ok_or(MoveError::NoMove)?;
                 moving.departure.freeze(&mut self.family)?;
-                Ok(Some(HandoffReply::Stopped(epoch)))
             }
             HandoffRequest::Take(epoch) => {
-                let digest = self.capture_and_send().await?;
-                Ok(Some(HandoffReply::Taken(epoch, digest)))
+                return Ok(Some(HandoffReply::Taken(epoch, self.capture_and_send().await?)));
             }
-            HandoffRequest::Resume { epoch, .. } => {
-                self.resume_at_home();
-                Ok(Some(HandoffReply::Running(epoch)))
+            HandoffRequest::Accept(_, digest) => self.accept_at_home(digest).await?,
+            HandoffRequest::Start(_) => {
+                let image = std::mem::take(&mut self.current_move()?.image);
+                self.family.release_all(image)?;
             }
+            HandoffRequest::Resume { .. } => self.resume_at_home(),
             // After an aborted migration home there is nothing to discard, and the deputies continue.
-            HandoffRequest::Discard(_) if self.family.deputy.is_some() => Ok(None),
-            HandoffRequest::Discard(_) => self.become_deputies().map(|()| None),
+            HandoffRequest::Discard(_) if self.family.deputy.is_some() => {}
+            HandoffRequest::Discard(_) => self.become_deputies()?,
         }
+        Ok(success_reply(request))
     }
 
     /// Executes a step at this guest warden. Returns `None` if the step has no reply.
     pub(super) async fn step_at_guest(
         &mut self,
-        incarnation: Incarnation,
+        guest: Incarnation,
         request: HandoffRequest,
     ) -> Result<Option<HandoffReply>, MoveError> {
         // Only one request is outstanding at a time, so any queued reply belongs to an earlier one.
-        self.guests.replies.drop_step_replies(incarnation);
+        self.guests.replies.drop_step_replies(guest);
         match request {
-            HandoffRequest::Prepare(epoch) => self.prepare_guest(incarnation, epoch).await?,
-            HandoffRequest::Copy(epoch) => self.precopy_from_guest(incarnation, epoch).await?,
-            HandoffRequest::Stop(epoch) => self.stop_at_guest(incarnation, epoch).await?,
+            HandoffRequest::Prepare(epoch) => self.prepare_guest(guest, epoch).await?,
+            HandoffRequest::Copy(epoch) => self.precopy_from_guest(guest, epoch).await?,
+            HandoffRequest::Stop(epoch) => self.stop_at_guest(guest, epoch).await?,
             HandoffRequest::Take(epoch) => {
-                return Ok(Some(HandoffReply::Taken(
-                    epoch,
-                    self.capture_at_guest(incarnation, epoch).await?,
-                )));
+                let digest = self.capture_at_guest(guest, epoch).await?;
+                return Ok(Some(HandoffReply::Taken(epoch, digest)));
             }
-            HandoffRequest::Accept(epoch, digest) => self.send_image(incarnation, epoch, digest).await?,
+            HandoffRequest::Accept(epoch, digest) => self.send_image(guest, epoch, digest).await?,
             HandoffRequest::Start(epoch) => {
-                self.guests.send(incarnation, ToGuest::Start { epoch })?;
-                self.wait_for_reply(incarnation, request).await?;
+                self.guests.send(guest, ToGuest::Start { epoch })?;
+                self.wait_for_reply(guest, request).await?;
             }
-            HandoffRequest::Resume { former, epoch } => {
-                self.resume_at_guest(incarnation, former, epoch).await?
-            }
+            HandoffRequest::Resume { former, epoch } => self.resume_at_guest(guest, former, epoch).await?,
             // A guest warden is discarded by dismissing it.
             HandoffRequest::Discard(_) => {}
         }
-        Ok(match request {
-            HandoffRequest::Prepare(epoch) => Some(HandoffReply::Prepared(epoch)),
-            HandoffRequest::Copy(epoch) => Some(HandoffReply::Copied(epoch)),
-            HandoffRequest::Stop(epoch) => Some(HandoffReply::Stopped(epoch)),
-            HandoffRequest::Accept(epoch, digest) => Some(HandoffReply::Accepted(epoch, digest)),
-            HandoffRequest::Start(epoch) | HandoffRequest::Resume { epoch, .. } => {
-                Some(HandoffReply::Running(epoch))
-            }
-            HandoffRequest::Take(_) | HandoffRequest::Discard(_) => None,
-        })
+        Ok(success_reply(request))
     }
 
     /// Asks a guest to prepare for the family.
-    async fn prepare_guest(&mut self, incarnation: Incarnation, epoch: Epoch) -> Result<(), MoveError> {
+    async fn prepare_guest(&mut self, guest: Incarnation, epoch: Epoch) -> Result<(), MoveError> {
         if self.family.deputy.is_none() {
             let moving = self.current_move.as_mut().ok_or(MoveError::NoMove)?;
             moving.departure.prepare(&mut self.family)?;
@@ -109,39 +82,36 @@ impl HomeWarden {
             epoch,
             reserved_region: self.family.reserved_region.ok_or(MoveError::NoReservedRegion)?,
             transfer: self.current_move()?.transfer,
-            pages_from: self.current_guest().map(|guest| guest.accept.key),
+            pages_from: self.current_guest().map(|guest| guest.key),
             lease: self.identity.settings.lease,
         };
-        self.guests.send(incarnation, prepare)?;
-        if let ToHome::Prepared { pages, .. } =
-            self.wait_for_reply(incarnation, HandoffRequest::Prepare(epoch)).await?
-        {
-            let next = self.guests.get_mut(incarnation).ok_or(MoveError::GuestGone)?;
+        self.guests.send(guest, prepare)?;
+        let reply = self.wait_for_reply(guest, HandoffRequest::Prepare(epoch)).await?;
+        if let ToHome::Prepared { pages, .. } = reply {
+            let next = self.guests.get_mut(guest).ok_or(MoveError::GuestGone)?;
             // Give other guests the address at which home reaches it, since it may be behind NAT.
             let pages = next.reachable_address(pages);
-            next.pages = Some(pages);
+            next.memory_address = Some(pages);
             self.current_move()?.pages = Some(pages);
         }
         Ok(())
     }
 
     /// Asks the guest to pre-copy memory while the family runs there.
-    async fn precopy_from_guest(&mut self, incarnation: Incarnation, epoch: Epoch) -> Result<(), MoveError> {
+    async fn precopy_from_guest(&mut self, guest: Incarnation, epoch: Epoch) -> Result<(), MoveError> {
         self.family.sweep_shared(self.guests.current(&self.ownership));
-        let copied = self.request_copy(incarnation, epoch, true).await;
-        let Err(reason) = copied else { return self.check_downtime() };
-        if !self.ownership.is_coming_home() || !self.ownership.is_active_guest(incarnation) {
-            return Err(reason);
+        let copied = self.request_copy(guest, epoch, true).await;
+        let Err(error) = copied else { return self.check_downtime() };
+        if !self.ownership.is_coming_home() || !self.ownership.is_active_guest(guest) {
+            return Err(error);
         }
         // Pre-copy fails if no thread can create staging mappings, as under a job-control stop. Send everything after
         // the freeze then.
-        tracing::info!(
-            reason = describe(&reason),
-            "pre-copy to home failed; all memory will be sent after the family is frozen"
-        );
+        let reason = describe(&error);
+        tracing::info!(reason, "pre-copy to home failed; all memory will be sent after the family is frozen");
         self.current_move()?.transfer = self.transfers.next_id();
         self.expect_memory().await?;
-        self.request_copy(incarnation, epoch, false).await
+        self.request_copy(guest, epoch, false).await
     }
 
     /// Checks that the remaining memory can be sent within an acceptable downtime.
@@ -156,18 +126,17 @@ impl HomeWarden {
 
     async fn request_copy(
         &mut self,
-        incarnation: Incarnation,
+        guest: Incarnation,
         epoch: Epoch,
         rounds: bool,
     ) -> Result<(), MoveError> {
         let next = self.guests.at(self.ownership.placement().destination());
-        let key = next.map_or_else(|| self.identity.key.hash(), |next| next.accept.key);
+        let key = next.map_or_else(|| self.identity.key.hash(), |next| next.key);
         let moving = self.current_move()?;
-        let (pages, expected_transfer) = (moving.pages.ok_or(MoveError::NotPrepared)?, moving.transfer);
-        self.guests
-            .send(incarnation, ToGuest::Copy { epoch, pages, key, transfer: expected_transfer, rounds })?;
-        match self.wait_for_reply(incarnation, HandoffRequest::Copy(epoch)).await? {
-            ToHome::Copied { transfer, sent, .. } if transfer == expected_transfer => {
+        let (pages, transfer) = (moving.pages.ok_or(MoveError::NotPrepared)?, moving.transfer);
+        self.guests.send(guest, ToGuest::Copy { epoch, pages, key, transfer, rounds })?;
+        match self.wait_for_reply(guest, HandoffRequest::Copy(epoch)).await? {
+            ToHome::Copied { transfer: copied, sent, .. } if copied == transfer => {
                 self.current_move()?.sent += sent;
                 Ok(())
             }
@@ -176,35 +145,29 @@ impl HomeWarden {
         }
     }
 
-    async fn stop_at_guest(&mut self, incarnation: Incarnation, epoch: Epoch) -> Result<(), MoveError> {
+    async fn stop_at_guest(&mut self, guest: Incarnation, epoch: Epoch) -> Result<(), MoveError> {
         let to_home = self.ownership.is_coming_home();
-        self.guests.send(incarnation, ToGuest::Stop { epoch, to_home })?;
-        let reply = self.wait_for_reply(incarnation, HandoffRequest::Stop(epoch)).await?;
-        if let (ToHome::Stopped { clocks, .. }, Some(guest)) = (reply, self.guests.get_mut(incarnation)) {
-            guest.stopped_at = clocks;
+        self.guests.send(guest, ToGuest::Stop { epoch, to_home })?;
+        let reply = self.wait_for_reply(guest, HandoffRequest::Stop(epoch)).await?;
+        if let (ToHome::Stopped { clocks, .. }, Some(source)) = (reply, self.guests.get_mut(guest)) {
+            source.stopped_at = clocks;
         }
         Ok(())
     }
 
     /// Asks the guest to send the remaining memory and the family's image. Returns their digest.
-    async fn capture_at_guest(
-        &mut self,
-        incarnation: Incarnation,
-        epoch: Epoch,
-    ) -> Result<Digest, MoveError> {
+    async fn capture_at_guest(&mut self, guest: Incarnation, epoch: Epoch) -> Result<Digest, MoveError> {
         if self.ownership.is_coming_home() {
-            self.recall_deputies(incarnation)?;
+            self.recall_deputies(guest)?;
         }
         let transfer = self.current_move()?.transfer;
-        self.guests.send(incarnation, ToGuest::Take { epoch, transfer })?;
-        let reply = self.wait_for_reply(incarnation, HandoffRequest::Take(epoch)).await?;
-        let ToHome::Taken { digest, family, sent, .. } = reply else {
-            return Err(MoveError::NoImage);
-        };
-        if !self.ownership.is_coming_home() {
+        self.guests.send(guest, ToGuest::Take { epoch, transfer })?;
+        let reply = self.wait_for_reply(guest, HandoffRequest::Take(epoch)).await?;
+        let ToHome::Taken { digest, family, sent, .. } = reply else { return Err(MoveError::NoImage) };
+        let stays_away = !self.ownership.is_coming_home();
+        if stays_away {
             family.processes.iter().try_for_each(|image| self.family.check_level(image))?;
         }
-        let stays_away = !self.ownership.is_coming_home();
         if let Some(deputy) = &mut self.family.deputy {
             deputy.acknowledge_signals(&family);
             if stays_away {
@@ -224,7 +187,7 @@ impl HomeWarden {
     /// before the commit, so that a move which fails does not wait. Returns whether it has waited.
     pub(super) async fn wait_for_clocks(&mut self) -> Result<bool, MoveError> {
         let source = self.current_incarnation();
-        let stopped_at = source.and_then(|incarnation| self.guests.get_mut(incarnation)?.stopped_at.take());
+        let stopped_at = source.and_then(|guest| self.guests.get_mut(guest)?.stopped_at.take());
         let Some(stopped_at) = stopped_at else { return Ok(false) };
         let lead = stopped_at.lead_over(Clocks::now()?);
         if lead > CLOCK_WAIT_MAX {
@@ -248,7 +211,7 @@ impl HomeWarden {
     /// Sends the family's image to the destination and waits until it has built the bodies.
     async fn send_image(
         &mut self,
-        incarnation: Incarnation,
+        guest: Incarnation,
         epoch: Epoch,
         digest: Digest,
     ) -> Result<(), MoveError> {
@@ -261,8 +224,8 @@ impl HomeWarden {
         });
         let restrictions = restrictions.collect();
         let accept = ToGuest::Accept { epoch, digest, family, restrictions, transfer };
-        self.guests.get(incarnation).ok_or(MoveError::GuestGone)?.send_large(accept)?;
-        self.wait_for_reply(incarnation, HandoffRequest::Accept(epoch, digest)).await?;
+        self.guests.get(guest).ok_or(MoveError::GuestGone)?.send_large(accept)?;
+        self.wait_for_reply(guest, HandoffRequest::Accept(epoch, digest)).await?;
         self.wait_for_clocks().await?;
         Ok(())
     }
@@ -270,16 +233,16 @@ impl HomeWarden {
     /// Resumes the family at its source guest after an aborted migration.
     async fn resume_at_guest(
         &mut self,
-        incarnation: Incarnation,
+        guest: Incarnation,
         former: Epoch,
         epoch: Epoch,
     ) -> Result<(), MoveError> {
-        if self.current_move()?.to == Location::Home {
+        if self.current_move()?.is_to_home {
             self.resume_deputies();
         }
-        self.guests.send(incarnation, ToGuest::Resume { former, epoch })?;
+        self.guests.send(guest, ToGuest::Resume { former, epoch })?;
         self.on_running_at_guest();
-        self.wait_for_reply(incarnation, HandoffRequest::Resume { former, epoch }).await?;
+        self.wait_for_reply(guest, HandoffRequest::Resume { former, epoch }).await?;
         Ok(())
     }
 
@@ -306,11 +269,21 @@ impl HomeWarden {
         let deadline = tokio::time::Instant::now() + self.step_timeout();
         let remaining = |home: &HomeWarden| home.family.deputy.as_ref().map_or_else(Vec::new, &threads);
         let result = self.run_until_deadline(deadline, |home| remaining(home).is_empty().then_some(())).await;
-        match result {
-            Ok(Some(())) => Ok(()),
-            _ => Err(error(remaining(self))),
-        }
+        result.ok_or_else(|| error(remaining(self)))
     }
+}
+
+/// Returns the reply that reports the success of a migration step. There is none for `Discard`, and that for `Take`
+/// needs the step's digest.
+fn success_reply(request: HandoffRequest) -> Option<HandoffReply> {
+    Some(match request {
+        HandoffRequest::Prepare(epoch) => HandoffReply::Prepared(epoch),
+        HandoffRequest::Copy(epoch) => HandoffReply::Copied(epoch),
+        HandoffRequest::Stop(epoch) => HandoffReply::Stopped(epoch),
+        HandoffRequest::Accept(epoch, digest) => HandoffReply::Accepted(epoch, digest),
+        HandoffRequest::Start(epoch) | HandoffRequest::Resume { epoch, .. } => HandoffReply::Running(epoch),
+        HandoffRequest::Take(_) | HandoffRequest::Discard(_) => return None,
+    })
 }
 
 /// Maximum estimated downtime for sending the remaining memory. The goal is far lower, but rates measured on a busy

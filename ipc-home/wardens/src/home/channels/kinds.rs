@@ -71,10 +71,8 @@ fn resize(socket: impl AsFd, size: usize) -> Result<(), Errno> {
 
 /// Returns the sender address that `recvmsg` reports on this end.
 pub(super) fn sender(file: &OwnedFd) -> Vec<u8> {
-    let Some(peer) = getpeername(file).ok().flatten().and_then(|peer| SocketAddrUnix::try_from(peer).ok())
-    else {
-        return Vec::new();
-    };
+    let peer = getpeername(file).ok().flatten().and_then(|peer| SocketAddrUnix::try_from(peer).ok());
+    let Some(peer) = peer else { return Vec::new() };
     let family = &libc::AF_UNIX.to_le_bytes()[..2];
     match (peer.path_bytes(), peer.abstract_name()) {
         (Some(path), _) => [family, path, &[0]].concat(),
@@ -135,10 +133,9 @@ pub(super) fn restore(into: &OwnedFd, capacity: Capacity, mut bytes: &[u8]) -> i
         Capacity::Stream(size) | Capacity::Packets(size) => {
             let whole = |bytes| send_whole(into, bytes);
             resize(into, 4 * size.max(capacity.charge(bytes)))?;
-            let sent = if let Capacity::Packets(_) = capacity {
-                packets(bytes).try_for_each(whole)
-            } else {
-                whole(bytes)
+            let sent = match capacity {
+                Capacity::Packets(_) => packets(bytes).try_for_each(whole),
+                _ => whole(bytes),
             };
             resize(into, size)?;
             Ok(sent?)
@@ -151,11 +148,8 @@ pub(super) fn restore(into: &OwnedFd, capacity: Capacity, mut bytes: &[u8]) -> i
 fn send_whole(socket: &OwnedFd, bytes: &[u8]) -> Result<(), Errno> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmCredentials(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
-    control.push(SendAncillaryMessage::ScmCredentials(UCred {
-        pid: getpid(),
-        uid: Uid::from_raw(NOBODY),
-        gid: Gid::from_raw(NOBODY),
-    }));
+    let credentials = UCred { pid: getpid(), uid: Uid::from_raw(NOBODY), gid: Gid::from_raw(NOBODY) };
+    control.push(SendAncillaryMessage::ScmCredentials(credentials));
     let sent =
         sendmsg(socket, &[IoSlice::new(bytes)], &mut control, SendFlags::DONTWAIT | SendFlags::NOSIGNAL)?;
     if sent == bytes.len() { Ok(()) } else { Err(Errno::NOBUFS) }

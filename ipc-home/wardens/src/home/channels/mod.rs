@@ -97,8 +97,8 @@ impl Offloads {
 
     /// Starts accepting connections from the wardens of other ends, and watching for alarms.
     pub(super) fn listen(&mut self) -> io::Result<()> {
-        let (alarms, events, connection_events) =
-            (epoll::create(epoll::CreateFlags::CLOEXEC)?, self.events.clone(), self.events.clone());
+        let alarms = epoll::create(epoll::CreateFlags::CLOEXEC)?;
+        let (events, connection_events) = (self.events.clone(), self.events.clone());
         partner::listen(self.identity.settings.node_id, move |stream, pid| {
             drop(connection_events.send(Event::DirectChannel(ChannelEvent::Connected(stream, pid))))
         })?;
@@ -121,10 +121,8 @@ impl Offloads {
         match event {
             ChannelEvent::Connected(stream, warden) => drop(self.begin_offload(stream, warden, target)),
             ChannelEvent::Received(channel, message) => {
-                if let (
-                    Some(PartnerMessage::Offer { receiver_descriptor, inode, .. }),
-                    Some(end @ OffloadedEnd { descriptor: None, .. }),
-                ) = (&message, self.ends.get_mut(&channel))
+                if let Some(PartnerMessage::Offer { receiver_descriptor, inode, .. }) = &message
+                    && let Some(end @ OffloadedEnd { descriptor: None, .. }) = self.ends.get_mut(&channel)
                 {
                     end.descriptor = Some((*receiver_descriptor, *inode));
                     self.to_examine.push(channel);
@@ -159,9 +157,9 @@ impl Offloads {
     }
 
     pub(super) fn on_guest_gone(&mut self, guest: Incarnation, guests: &Guests) {
-        self.channels_where(|end| end.guest == guest)
-            .into_iter()
-            .for_each(|channel| self.step_offload(channel, OffloadEvent::Guest(None), guests));
+        for channel in self.channels_where(|end| end.guest == guest) {
+            self.step_offload(channel, OffloadEvent::Guest(None), guests);
+        }
     }
 
     /// Starts the fallback of any channel that a new descriptor of the family refers to, and returns those channels.
@@ -171,11 +169,10 @@ impl Offloads {
         guests: &Guests,
     ) -> Vec<ChannelId> {
         let open = if self.ends.is_empty() { None } else { identify(descriptor) };
-        let matches_descriptor = |end: &OffloadedEnd| {
-            end.candidate
-                .as_ref()
-                .is_some_and(|candidate| [candidate.open, candidate.opposite].map(Some).contains(&open))
-        };
+        let Some(open) = open else { return Vec::new() };
+        let is_either_end =
+            |candidate: &OffloadCandidate| [candidate.open, candidate.opposite].contains(&open);
+        let matches_descriptor = |end: &OffloadedEnd| end.candidate.as_ref().is_some_and(is_either_end);
         self.fall_back_where(matches_descriptor, guests);
         self.channels_where(matches_descriptor)
     }
@@ -183,14 +180,10 @@ impl Offloads {
     /// Processes pending alarms and returns the channels that are falling back. A thread must learn of them before its
     /// next reply, which may reveal that its peer process has died.
     pub(super) fn falling_back(&mut self, guests: &Guests) -> Vec<ChannelId> {
-        let Some(alarms) = self.alarms.as_ref().filter(|_| !self.ends.is_empty()) else {
-            return Vec::new();
-        };
+        let Some(alarms) = self.alarms.as_ref().filter(|_| !self.ends.is_empty()) else { return Vec::new() };
         let mut ready_events = [MaybeUninit::uninit(); Channels::MAX];
-        for alarm in epoll::wait(alarms, &mut ready_events, Some(&Timespec::default()))
-            .map(|(raised, _)| raised)
-            .unwrap_or_default()
-        {
+        let polled = epoll::wait(alarms, &mut ready_events, Some(&Timespec::default()));
+        for alarm in polled.map(|(raised, _)| raised).unwrap_or_default() {
             self.step_offload({ alarm.data }.u64(), OffloadEvent::FallBack, guests);
         }
         self.channels_where(|end| end.offload.awaits_guest())
@@ -201,9 +194,9 @@ impl Offloads {
     }
 
     fn fall_back_where(&mut self, predicate: impl Fn(&OffloadedEnd) -> bool, guests: &Guests) {
-        self.channels_where(predicate)
-            .into_iter()
-            .for_each(|channel| self.step_offload(channel, OffloadEvent::FallBack, guests));
+        for channel in self.channels_where(predicate) {
+            self.step_offload(channel, OffloadEvent::FallBack, guests);
+        }
     }
 
     fn step_offload(&mut self, channel: ChannelId, event: OffloadEvent, guests: &Guests) {
@@ -224,38 +217,27 @@ impl Offloads {
                 }
                 OffloadAction::ToPartner(message) => drop(end.to_partner.send(message)),
                 OffloadAction::Drain => self.to_examine.push(channel),
-                OffloadAction::Restore(bytes, watches) => {
-                    self.restore_object(end.object.take(), bytes, &watches, end.outsiders)
-                }
+                OffloadAction::Restore(bytes, watches) => self.restore_object(&mut end, bytes, &watches),
                 OffloadAction::Forget => {
                     tracing::debug!(channel, end.calls, "a direct channel was closed");
-                    return end
-                        .candidate
-                        .into_iter()
-                        .for_each(|candidate| self.requests.record_usage(candidate.open, end.calls));
+                    if let Some(candidate) = &end.candidate {
+                        self.requests.record_usage(candidate.open, end.calls);
+                    }
+                    return;
                 }
             }
         }
         self.ends.insert(channel, end);
     }
 
-    fn restore_object(
-        &self,
-        object: Option<KernelObject>,
-        bytes: Vec<u8>,
-        watches: &[Watch],
-        outsiders: Outsiders,
-    ) {
-        if let Some(object) = object
-            && let Err(error) = object.restore(bytes, watches, outsiders)
-        {
+    /// Writes an end's unread bytes back to its pipe or socket. If that fails, the processes that would miss them are
+    /// killed.
+    fn restore_object(&self, end: &mut OffloadedEnd, bytes: Vec<u8>, watches: &[Watch]) {
+        let Some(object) = end.object.take() else { return };
+        if let Err(error) = object.restore(bytes, watches, end.outsiders) {
             tracing::error!(%error, "cannot restore the unread data of a direct channel");
-            self.identity.write_report(
-                LOST_FILE,
-                &format!(
-                    "killed, because unread data could not be written back to a pipe or socket: {error}"
-                ),
-            );
+            let what = "killed, because unread data could not be written back to a pipe or socket";
+            self.identity.write_report(LOST_FILE, &format!("{what}: {error}"));
             object.kill_holders();
         }
     }
@@ -265,21 +247,12 @@ impl HomeWarden {
     /// Makes all channels fall back before a migration, and waits until they have.
     pub(super) async fn fall_back_all(&mut self) -> Result<(), MoveError> {
         self.offloads.fall_back_where(|_| true, &self.guests);
-        if let Ok(Some(())) = self
-            .run_until_deadline(Instant::now() + STEP_TIMEOUT, |home| {
-                home.offloads.ends.is_empty().then_some(())
-            })
-            .await
-        {
+        let all_closed = |home: &mut HomeWarden| home.offloads.ends.is_empty().then_some(());
+        if self.run_until_deadline(Instant::now() + STEP_TIMEOUT, all_closed).await.is_some() {
             return Ok(());
         }
-        let node = self
-            .offloads
-            .ends
-            .values()
-            .find_map(|end| end.offload.partner())
-            .map(|partner| partner.node.clone());
-        Err(MoveError::FallbackTimeout(node.unwrap_or_default()))
+        let partner = self.offloads.ends.values().find_map(|end| end.offload.partner());
+        Err(MoveError::FallbackTimeout(partner.map(|partner| partner.node.clone()).unwrap_or_default()))
     }
 
     /// Makes all channels fall back before this warden exits, because data that the family wrote may still be at a
@@ -288,7 +261,6 @@ impl HomeWarden {
         self.offloads.is_ending = true;
         self.offloads.fall_back_where(|_| true, &self.guests);
         // No timeout is needed: each guest either responds or is given up when its lease expires.
-        let _ =
-            self.run_until(std::future::pending(), |home| home.offloads.ends.is_empty().then_some(())).await;
+        self.run_until(std::future::pending(), |home| home.offloads.ends.is_empty().then_some(())).await;
     }
 }

@@ -39,9 +39,8 @@ impl KernelObject {
         let own = candidate.end.holders.first()?.0;
         let (mut reads, mut writes) = (duplicate(own)?, duplicate(*candidate.others.first()?)?);
         // Verify both descriptors: root is about to write to them, and the programs may have replaced them.
-        if [&reads, &writes].map(|file| identify(own_descriptor(file)))
-            != [Some(candidate.open), Some(candidate.opposite)]
-        {
+        let targets = [&reads, &writes].map(|file| identify(own_descriptor(file)));
+        if targets != [Some(candidate.open), Some(candidate.opposite)] {
             return None;
         }
         if let FdTarget::Pipe(..) = candidate.open {
@@ -51,17 +50,11 @@ impl KernelObject {
                 .ok()?;
             writes = reads.try_clone().ok()?;
         }
-        let pids = candidate
-            .end
-            .holders
-            .iter()
-            .map(|(holder, _)| holder)
-            .chain(&candidate.others)
-            .map(|holder| holder.pid);
+        let pids = candidate.holders().chain(&candidate.others).map(|holder| holder.pid);
         let processes: BTreeMap<_, _> =
             pids.map(|pid| Some((pid, pidfd::open(pid).ok()?))).collect::<Option<_>>()?;
-        let (alarm, is_read) =
-            (epoll::create(epoll::CreateFlags::CLOEXEC).ok()?, candidate.end.inbound != Capacity::None);
+        let alarm = epoll::create(epoll::CreateFlags::CLOEXEC).ok()?;
+        let is_read = candidate.end.inbound != Capacity::None;
         for cause in processes.values().chain(is_read.then_some(&reads)) {
             epoll::add(&alarm, cause, EventData::new_u64(0), EventFlags::IN).ok()?;
         }
@@ -107,22 +100,21 @@ impl KernelObject {
     }
 
     fn restore_watches(&self, watches: &[Watch]) -> io::Result<()> {
-        let end = &self.candidate.end;
-        let is_offloaded = |Watch { epoll, fd, .. }: &&Watch| {
-            end.epolls.contains(epoll)
-                && end.holders.iter().any(|(holder, _)| *holder == Descriptor { fd: *fd, ..*epoll })
-        };
-        watches
-            .iter()
-            .filter(is_offloaded)
-            .try_for_each(|watch| self.control(watch, Some((watch.events.into(), watch.data))))
+        for watch in watches {
+            let watched = Descriptor { fd: watch.fd, ..watch.epoll };
+            let is_held = self.candidate.holders().any(|holder| *holder == watched);
+            if is_held && self.candidate.end.epolls.contains(&watch.epoll) {
+                self.control(watch, Some((watch.events.into(), watch.data)))?;
+            }
+        }
+        Ok(())
     }
 
+    /// Adds a watch to a program's epoll instance with these events and data, or removes it if `entry` is `None`.
     fn control(&self, watch: &Watch, entry: Option<(u32, u64)>) -> io::Result<()> {
         let process = self.processes.get(&watch.epoll.pid).ok_or(io::ErrorKind::NotFound)?.as_fd();
-        match pidfd::get_fd(process, watch.epoll.fd)
-            .and_then(|epoll| Ok((epoll, pidfd::get_fd(process, watch.fd)?)))
-        {
+        let epoll = pidfd::get_fd(process, watch.epoll.fd);
+        match epoll.and_then(|epoll| Ok((epoll, pidfd::get_fd(process, watch.fd)?))) {
             Ok((epoll, file)) => Ok(control_as(epoll.as_fd(), file.as_fd(), watch.fd, entry)?),
             // The process has been killed.
             Err(errno) if matches!(errno.0, libc::ESRCH | libc::EBADF) => Ok(()),
@@ -132,9 +124,7 @@ impl KernelObject {
 
     /// Kills the processes that hold this end, because they would miss data.
     pub(super) fn kill_holders(&self) {
-        for process in
-            self.candidate.end.holders.iter().filter_map(|(holder, _)| self.processes.get(&holder.pid))
-        {
+        for process in self.candidate.holders().filter_map(|holder| self.processes.get(&holder.pid)) {
             // The process may have exited already.
             let _ = pidfd::send_signal(process.as_fd(), libc::SIGKILL);
         }

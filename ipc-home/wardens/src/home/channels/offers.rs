@@ -50,21 +50,19 @@ impl Offloads {
         let to_partner = partner::spawn_connection(stream, move |message| {
             drop(events.send(Event::DirectChannel(ChannelEvent::Received(channel, message))))
         });
-        self.ends.insert(
-            channel,
-            OffloadedEnd {
-                offload: Offload::default(),
-                guest,
-                warden,
-                to_partner,
-                descriptor: None,
-                candidate: None,
-                object: None,
-                calls: 0,
-                actions: VecDeque::new(),
-                outsiders: super::Outsiders::Unchecked,
-            },
-        );
+        let end = OffloadedEnd {
+            offload: Offload::default(),
+            guest,
+            warden,
+            to_partner,
+            descriptor: None,
+            candidate: None,
+            object: None,
+            calls: 0,
+            actions: VecDeque::new(),
+            outsiders: super::Outsiders::Unchecked,
+        };
+        self.ends.insert(channel, end);
         Some(channel)
     }
 
@@ -81,12 +79,8 @@ impl Offloads {
         tokio::task::spawn_local(async move {
             let began = Instant::now();
             let survey = tokio::task::spawn_blocking(Survey::take).await.unwrap_or_default();
-            drop(events.send(Event::DirectChannel(ChannelEvent::Surveyed(Box::new(SurveyResult {
-                survey,
-                took: began.elapsed(),
-                requests,
-                channels,
-            })))));
+            let result = Box::new(SurveyResult { survey, took: began.elapsed(), requests, channels });
+            drop(events.send(Event::DirectChannel(ChannelEvent::Surveyed(result))));
         });
     }
 
@@ -118,13 +112,12 @@ impl Offloads {
     ) -> Option<()> {
         let open = identify(descriptor).filter(|open| !self.is_offloaded(*open))?;
         // Only one of two wardens starts the offer. Relays merge offers that cross.
-        let candidate = survey
-            .examine(descriptor, None)
-            .map(|(candidate, _)| candidate)
-            .filter(|candidate| open < candidate.opposite || partner::is_relay(candidate.warden));
-        let Some((stream, candidate)) = candidate.and_then(|candidate| {
-            Some((partner::connect(self.identity.settings.node_id, candidate.warden)?, candidate))
-        }) else {
+        let connected = survey.examine(descriptor, None).and_then(|(candidate, _)| {
+            let starts_offer = open < candidate.opposite || partner::is_relay(candidate.warden);
+            let warden = starts_offer.then_some(candidate.warden)?;
+            Some((partner::connect(self.identity.settings.node_id, warden)?, candidate))
+        });
+        let Some((stream, candidate)) = connected else {
             self.requests.record_failure(open, survey.local_holder(descriptor));
             return None;
         };
@@ -149,17 +142,14 @@ impl Offloads {
         let guest = guests.get(end.guest)?;
         let sender_end = Partner {
             channel,
-            key: guest.accept.key,
+            key: guest.key,
             ip: guest.connection.remote_address().ip().to_canonical(),
             node: guest.node.as_str().into(),
         };
+        let (receiver_descriptor, inode) = (candidate.others[0], candidate.opposite.inode()?);
+        let capacities = [candidate.end.outbound, candidate.end.inbound];
         end.to_partner
-            .send(PartnerMessage::Offer {
-                receiver_descriptor: candidate.others[0],
-                inode: candidate.opposite.inode()?,
-                capacities: [candidate.end.outbound, candidate.end.inbound],
-                sender_end,
-            })
+            .send(PartnerMessage::Offer { receiver_descriptor, inode, capacities, sender_end })
             .ok()?;
         end.descriptor = Some((descriptor, candidate.open.inode()?));
         Some(OffloadEvent::Offered(end.candidate.insert(candidate).end.clone()))
@@ -178,7 +168,7 @@ impl Offloads {
             .examine(descriptor, Some(end.warden))
             .filter(|(candidate, _)| candidate.open.inode() == Some(inode))?;
         // A process in the middle of `execve` may end up staying at home.
-        if candidate.end.holders.iter().any(|(holder, _)| programs.contains(LocalPid::new(holder.pid))) {
+        if candidate.holders().any(|holder| programs.contains(LocalPid::new(holder.pid))) {
             return None;
         }
         match &end.candidate {

@@ -35,6 +35,13 @@ pub(super) struct OffloadCandidate {
     pub(super) warden: u32,
 }
 
+impl OffloadCandidate {
+    /// Returns the family's descriptors for this end.
+    pub(super) fn holders(&self) -> impl Iterator<Item = &Descriptor> {
+        self.end.holders.iter().map(|(holder, _)| holder)
+    }
+}
+
 impl Survey {
     pub(super) fn take() -> Survey {
         let mut survey = Survey::default();
@@ -43,12 +50,10 @@ impl Survey {
             for (fd, open) in sockets::fd_targets(pid) {
                 let descriptor = Descriptor { pid, fd };
                 survey.has_fds_in_flight |= matches!(open, FdTarget::Socket(_)) && has_queued_fds(descriptor);
-                if open == FdTarget::Epoll {
-                    &mut survey.epolls
-                } else {
-                    survey.holders.entry(open).or_default()
+                match open {
+                    FdTarget::Epoll => survey.epolls.push(descriptor),
+                    _ => survey.holders.entry(open).or_default().push(descriptor),
                 }
-                .push(descriptor);
             }
         }
         survey
@@ -102,14 +107,13 @@ impl Survey {
             let is_same = |other: &Descriptor| {
                 other != epoll && kcmp::may_be_same_file((epoll.pid, epoll.fd), (other.pid, other.fd))
             };
-            let is_nested = instances.iter().any(|(host_pid, entries)| {
-                host_pid.pid == epoll.pid && entries.iter().any(|entry| entry.fd == epoll.fd)
+            let is_nested = instances.iter().any(|(outer, entries)| {
+                outer.pid == epoll.pid && entries.iter().any(|entry| entry.fd == epoll.fd)
             });
             let is_plain = !is_nested && !self.epolls.iter().any(is_same);
             plain.extend(is_plain.then_some(*epoll));
-            for Entry { fd, events, data, .. } in
-                entries.iter().filter(|entry| Some(entry.inode) == open.inode())
-            {
+            let on_this_inode = entries.iter().filter(|entry| Some(entry.inode) == open.inode());
+            for Entry { fd, events, data, .. } in on_this_inode {
                 let watched = Descriptor { pid: epoll.pid, fd: *fd };
                 // Both ends of a pipe have the same inode.
                 if holders.contains(&watched) || identify(watched)?.inode() != open.inode() {
@@ -135,12 +139,8 @@ fn entries(epoll: Descriptor) -> Option<Vec<Entry>> {
     let entry = |line: &str| {
         let value = |key: &str| line.split_once(key)?.1.split_whitespace().next();
         let hex = |key| u64::from_str_radix(value(key)?, 16).ok();
-        Some(Entry {
-            fd: value("tfd:")?.parse().ok()?,
-            events: hex("events:")?,
-            data: hex("data:")?,
-            inode: hex("ino:")?,
-        })
+        let fd = value("tfd:")?.parse().ok()?;
+        Some(Entry { fd, events: hex("events:")?, data: hex("data:")?, inode: hex("ino:")? })
     };
     read_fdinfo(epoll)?.lines().filter(|line| line.starts_with("tfd:")).map(entry).collect()
 }

@@ -4,8 +4,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
 use machine::pid::LocalPid;
-use migration::back::timeouts;
-use migration::back::timeouts::TimedWait;
+use migration::back::timeouts::{self, TimedWait};
 use migration::leave::freeze::FrozenProcess;
 use migration::leave::watch;
 use migration::process::call_site::RecoveryArea;
@@ -24,9 +23,8 @@ impl Family {
         area: Option<RecoveryArea>,
     ) -> Result<(FrozenProcess, RecoveryArea), MoveError> {
         let frozen = FrozenProcess::new(pid, &self.waiter)?;
-        let area = self.check_frozen(&frozen).and_then(|()| {
-            area.map_or_else(|| RecoveryArea::find_unused(&frozen), Ok).map_err(MoveError::from)
-        });
+        let find_area = || RecoveryArea::find_unused(&frozen);
+        let area = self.check_frozen(&frozen).and_then(|()| Ok(area.map_or_else(find_area, Ok)?));
         match area {
             Ok(area) => Ok((frozen, area)),
             Err(reason) => {

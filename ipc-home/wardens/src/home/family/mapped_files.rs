@@ -6,8 +6,7 @@ use std::io;
 
 use ipc_home::deputy::{Deputy, Leases};
 use machine::pid::LocalPid;
-use machine::procfs;
-use machine::procfs::MapLine;
+use machine::procfs::{self, MapLine};
 use migration::pinned::PinnedFile;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -83,8 +82,8 @@ impl Family {
     /// Handles a page that could not be read, because its process has just exited or because only the program may read
     /// the file. The latter triggers a recall.
     pub(in crate::home) fn on_unreadable_page(&self, pid: LocalPid, recall: &mut AutoRecall) {
-        if self.accepts_recall() && matches!(find_denied(pid, |file| file.open(false).map(drop)), Ok(Some(_)))
-        {
+        let open = |file: PinnedFile| file.open(false).map(drop);
+        if self.accepts_recall() && matches!(find_denied(pid, open), Ok(Some(_))) {
             recall.request(RecallCause::Need("a mapped file that root may not read".into()), self);
         }
     }

@@ -46,7 +46,7 @@ pub(super) struct Family {
     leases: Leases,
     /// The family's shared memory, until the deputies take it over.
     shared: SharedMemory,
-    open_watcher: OpenWatcher,
+    open_watcher: Option<OpenWatcher>,
     /// The CPU level that the migrated program is limited to, if it was started with one.
     cpu_level: Option<Level>,
     /// The largest rseq area of the family when it left home.
@@ -69,7 +69,7 @@ impl Family {
             sharers: Sharers::default(),
             leases: Leases::default(),
             shared: SharedMemory::default(),
-            open_watcher: OpenWatcher::default(),
+            open_watcher: None,
             cpu_level: None,
             rseq_bytes: 0,
             effects_before: 0,
@@ -94,16 +94,14 @@ impl Family {
 
     /// Returns the number of calls with lasting side effects since the last migration.
     pub(super) fn side_effect_count(&self) -> u64 {
-        self.deputy
-            .as_ref()
-            .map_or(0, |deputy| deputy.side_effect_calls().saturating_sub(self.effects_before))
+        self.deputy.as_ref().map_or(0, Deputy::side_effect_calls).saturating_sub(self.effects_before)
     }
 
     /// Returns whether the family may come home on its own request. A confined family may not, because nothing would
     /// confine it at home.
     pub(super) fn accepts_recall(&self) -> bool {
         match &self.deputy {
-            Some(deputy) => !Deputy::is_confined(deputy),
+            Some(deputy) => !deputy.is_confined(),
             None => matches!(self.identity.confinement(), Ok(None)),
         }
     }
@@ -126,11 +124,9 @@ impl Family {
     /// Checks that a process uses no registers beyond the CPU level it was started with. Code that queries CPUID itself
     /// can exceed that level.
     pub(super) fn check_level(&self, image: &ProcessImage) -> Result<(), MoveError> {
-        let Some(level) = self.cpu_level else { return Ok(()) };
-        if image.threads.iter().any(|thread| level.is_exceeded(&thread.xstate)) {
-            return Err(MoveError::CpuLevelExceeded(level));
-        }
-        Ok(())
+        let is_exceeded =
+            |level: &Level| image.threads.iter().any(|thread| level.is_exceeded(&thread.xstate));
+        self.cpu_level.filter(is_exceeded).map_or(Ok(()), |level| Err(MoveError::CpuLevelExceeded(level)))
     }
 
     /// Returns a deputy without processes, which takes over the shared memory and the file leases.
@@ -172,11 +168,8 @@ impl Family {
             // The process was killed just now.
             Err(BuildError::Trace(TraceError::Died(_))) if describe_exit(pid).is_some() => {}
             Err(error) => {
-                tracing::error!(
-                    %pid,
-                    error = describe(error),
-                    "cannot restore the process at home; killing it"
-                );
+                let error = describe(error);
+                tracing::error!(%pid, error, "cannot restore the process at home; killing it");
                 // The process may have exited already.
                 let _ = signal::kill(pid, libc::SIGKILL);
             }
@@ -187,7 +180,7 @@ impl Family {
     pub(super) fn finish_homecoming(&mut self) {
         self.deputy = None;
         self.reserved_region = None;
-        self.open_watcher = OpenWatcher::default();
+        self.open_watcher = None;
     }
 }
 

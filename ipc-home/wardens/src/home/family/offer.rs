@@ -8,8 +8,7 @@ use machine::procfs;
 use migration::cpu::{CpuFeatures, Level};
 use migration::leave::obstacles;
 use migration::leave::sharers::Sharers;
-use migration::travel::layout;
-use migration::travel::layout::Side;
+use migration::travel::layout::{self, Side};
 use rustix::process::{Pid, getpriority_process};
 use transport::Epoch;
 use transport::text::first_reasons;
@@ -19,7 +18,6 @@ use super::shared_opens::confined_obstacle;
 use super::{Family, common_level};
 use crate::control::{FromWarden, Needs, Offer};
 use crate::describe;
-use crate::home::claims::Busy;
 use crate::home::footprint::Footprint;
 use crate::home::status::explain;
 use crate::home::{claims, cooldown};
@@ -30,7 +28,7 @@ enum Refusal {
     #[error(transparent)]
     Unreadable(#[from] io::Error),
     #[error(transparent)]
-    Claimed(#[from] Busy),
+    Claimed(#[from] claims::Busy),
     #[error("{}", .0.join("; "))]
     Obstacles(Vec<String>),
 }
@@ -51,9 +49,10 @@ impl Family {
             needs = self.needs().await;
         }
         self.owner_uid = needs.as_ref().ok().map(|needs| needs.uid).or(self.owner_uid);
-        match needs.and_then(|needs| {
-            self.timer_obstacle().map_or(Ok(needs), |reason| Err(Refusal::Obstacles(vec![reason])))
-        }) {
+        match needs {
+            Ok(_) if let Some(reason) = self.timer_obstacle() => {
+                FromWarden::Refused(first_reasons(vec![reason]))
+            }
             Ok(needs) => FromWarden::Offer(Offer {
                 process: self.identity.process,
                 home_name: self.identity.settings.node_name.clone(),
@@ -137,14 +136,11 @@ impl Family {
 
     /// Returns the CPU features that the family needs: those of its CPU level, or else all that home has.
     fn cpu(&self) -> CpuFeatures {
-        let all = migration::cpu::CpuFeatures::detect().only_listed_in_cpuinfo();
-        if let Some(level) = self.required_level() { level.restrict(all) } else { all }
-    }
-
-    /// Returns the CPU level that the program was started with.
-    fn required_level(&self) -> Option<Level> {
+        let all = CpuFeatures::detect().only_listed_in_cpuinfo();
         // If the level is unknown, the program needs all of home's features.
-        if self.deputy.is_some() { self.cpu_level } else { common_level(&self.pids()).unwrap_or_default() }
+        let level_at_home = || common_level(&self.pids()).unwrap_or_default();
+        let level = if self.deputy.is_some() { self.cpu_level } else { level_at_home() };
+        if let Some(level) = level { level.restrict(all) } else { all }
     }
 }
 

@@ -5,7 +5,6 @@ use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 
-use bytes::Bytes;
 use ipc_home::deputy::{Deputy, ProtectError, SharedMemory};
 use machine::pid::LocalPid;
 use machine::procfs;
@@ -22,15 +21,13 @@ use crate::home::guests::Guest;
 use crate::messages::ToGuest;
 use crate::readiness::{Readiness, watch};
 
-/// The task that watches for opens of the shared memory. Dropping this stops it.
-#[derive(Debug, Default)]
-pub(super) struct OpenWatcher(Option<JoinHandle<()>>);
+/// Handle to the task that watches for opens of the family's shared memory. Dropping it stops the task.
+#[derive(Debug)]
+pub(super) struct OpenWatcher(JoinHandle<()>);
 
 impl Drop for OpenWatcher {
     fn drop(&mut self) {
-        if let Some(task) = self.0.take() {
-            task.abort();
-        }
+        self.0.abort();
     }
 }
 
@@ -58,9 +55,8 @@ impl Family {
     /// Makes other processes block when they open the shared memory of the frozen family.
     pub(in crate::home) fn protect_shared(&mut self) -> Result<(), MoveError> {
         let is_confined = !self.accepts_recall();
-        self.shared
-            .protect_all(self.identity.pid, &mut self.leases, is_confined)
-            .map_err(MoveError::Protect)?;
+        let protected = self.shared.protect_all(self.identity.pid, &mut self.leases, is_confined);
+        protected.map_err(MoveError::Protect)?;
         self.watch_shared_opens();
         if self.shared.has_files() {
             // A process may have opened the shared memory before it was protected.
@@ -79,7 +75,7 @@ impl Family {
 
     /// Starts watching for opens, unless already watching. Call it whenever named shared memory may have been added.
     pub(in crate::home) fn watch_shared_opens(&mut self) {
-        if self.open_watcher.0.is_some() {
+        if self.open_watcher.is_some() {
             return;
         }
         let events = self.events.clone();
@@ -90,7 +86,7 @@ impl Family {
             Readiness::Drained
         });
         match task {
-            Ok(task) => self.open_watcher = OpenWatcher(Some(task)),
+            Ok(task) => self.open_watcher = Some(OpenWatcher(task)),
             Err(error) => {
                 tracing::error!(%error, "cannot watch for opens of shared memory; processes that open it \
                     will block until the family is home")
@@ -113,7 +109,7 @@ impl Family {
         let family: Vec<LocalPid> = self.deputy.iter().flat_map(Deputy::pids).collect();
         let unreachable = self.shared().unreachable(&family);
         if let Some(guest) = guest.filter(|_| !unreachable.is_empty()) {
-            guest.control.send(ToGuest::Release(unreachable), Bytes::new());
+            guest.send(ToGuest::Release(unreachable));
         }
     }
 }
