@@ -17,7 +17,7 @@ use crate::describe;
 #[derive(Debug, Default)]
 pub(super) struct Agents {
     /// Long-running requests that are waiting to be served.
-    pub(super) queued: VecDeque<AgentRequest>,
+    pub(super) queued_requests: VecDeque<AgentRequest>,
     open_connections: usize,
     /// Whether any agent has connected yet. The first is the agent that started this warden.
     has_had_connection: bool,
@@ -33,7 +33,7 @@ impl Agents {
     }
 
     /// Returns whether all agents have disconnected. A warden whose family is at home is then no longer needed.
-    pub(super) fn have_left(&self) -> bool {
+    pub(super) fn have_all_disconnected(&self) -> bool {
         self.has_had_connection && self.open_connections == 0
     }
 }
@@ -44,9 +44,9 @@ impl HomeWarden {
         let reply = match &agent_request.request {
             ToWarden::Prepare | ToWarden::Requirements { .. } | ToWarden::Move { .. } | ToWarden::Recall => {
                 if self.current_move.is_none() {
-                    return self.agents.queued.push_back(agent_request);
+                    return self.agents.queued_requests.push_back(agent_request);
                 }
-                self.failure(MoveError::Busy)
+                self.failure_reply(MoveError::Busy)
             }
             request => self.apply_agent_update(request),
         };
@@ -73,26 +73,26 @@ impl HomeWarden {
 
     /// Serves the oldest of the agents' queued requests, and sends the reply.
     pub(super) async fn serve_next_request(&mut self) {
-        let Some(AgentRequest { request, replies }) = self.agents.queued.pop_front() else { return };
+        let Some(AgentRequest { request, replies }) = self.agents.queued_requests.pop_front() else { return };
         let (is_home, epoch) = (!self.ownership.is_away(), self.ownership.placement().epoch());
         let reply = match request {
             // The family came home by itself while the request was in flight.
-            ToWarden::Recall if is_home && self.auto_recall.was_last_return(&self.identity, epoch) => {
+            ToWarden::Recall if is_home && self.auto_recall.was_return_automatic(&self.identity, epoch) => {
                 let nothing_sent = TransferStats::default();
                 FromWarden::Moved(self.move_report(None, Instant::now(), Duration::ZERO, nothing_sent))
             }
-            ToWarden::Recall if is_home => self.failure(MoveError::AlreadyHome),
+            ToWarden::Recall if is_home => self.failure_reply(MoveError::AlreadyHome),
             ToWarden::Recall if self.family.deputy.as_ref().is_some_and(Deputy::is_confined) => {
                 FromWarden::Refused(vec![describe(MoveError::Confined).into()])
             }
-            ToWarden::Prepare | ToWarden::Recall if let Some(reason) = self.unreachable_reason().await => {
+            ToWarden::Prepare | ToWarden::Recall if let Some(reason) = self.probe_current_guest().await => {
                 FromWarden::Refused(vec![reason.into()])
             }
             ToWarden::Recall => self.serve_move(None, &replies).await,
             ToWarden::Move { node, accept } => self.serve_move(Some((&node, accept)), &replies).await,
             ToWarden::Prepare => {
                 let _reporter = self.transfers.report_progress(&replies);
-                self.family.offer(self.ownership.placement().highest_issued().next()).await
+                self.family.make_offer(self.ownership.placement().highest_issued().next()).await
             }
             ToWarden::Requirements { with_rseq } => {
                 FromWarden::Requirements(self.family.requirements(with_rseq))
@@ -110,7 +110,7 @@ impl HomeWarden {
         replies: &UnboundedSender<FromWarden>,
     ) -> FromWarden {
         let _reporter = self.transfers.report_progress(replies);
-        self.relocate(to).await.map_or_else(|error| self.failure(error), FromWarden::Moved)
+        self.migrate_family(to).await.map_or_else(|error| self.failure_reply(error), FromWarden::Moved)
     }
 }
 
@@ -121,12 +121,12 @@ mod tests {
     #[test]
     fn agents_count_as_left_only_after_one_has_connected() {
         let mut connections = Agents::default();
-        assert!(!connections.have_left());
+        assert!(!connections.have_all_disconnected());
         connections.on_connection(AgentConnection::Opened);
         connections.on_connection(AgentConnection::Opened);
         connections.on_connection(AgentConnection::Closed);
-        assert!(!connections.have_left());
+        assert!(!connections.have_all_disconnected());
         connections.on_connection(AgentConnection::Closed);
-        assert!(connections.have_left());
+        assert!(connections.have_all_disconnected());
     }
 }

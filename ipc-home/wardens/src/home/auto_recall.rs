@@ -20,14 +20,14 @@ use crate::files::write_atomically;
 /// The state of automatic recalls: the pending cause and the outcome of earlier attempts.
 #[derive(Debug, Default)]
 pub(super) struct AutoRecall {
-    /// The cause of the pending recall. A thread may be blocked on it.
+    /// Why the family must come home, if a recall is pending. A thread may be blocked until it has.
     cause: Option<RecallCause>,
     /// The epoch that began with the last automatic recall.
-    returned_in: Option<Epoch>,
+    last_return_epoch: Option<Epoch>,
     /// Whether an automatic recall is in progress.
     pub(super) is_in_progress: bool,
     /// After a failed recall, the time of the next attempt and the current backoff.
-    retry: Option<(Instant, Duration)>,
+    retry_schedule: Option<(Instant, Duration)>,
 }
 
 impl AutoRecall {
@@ -38,35 +38,37 @@ impl AutoRecall {
 
     /// Returns whether the last recall attempt failed.
     pub(super) fn has_failed(&self) -> bool {
-        self.retry.is_some()
+        self.retry_schedule.is_some()
     }
 
-    /// Returns whether the return that began this epoch was automatic rather than requested by an agent.
-    pub(super) fn was_last_return(&self, identity: &Identity, epoch: Epoch) -> bool {
-        self.returned_in == Some(epoch) || cooldown::reason(identity.wardens_dir(), identity.pid).is_some()
+    /// Returns whether the migration home that began this epoch was automatic rather than requested by an agent.
+    pub(super) fn was_return_automatic(&self, identity: &Identity, epoch: Epoch) -> bool {
+        self.last_return_epoch == Some(epoch)
+            || cooldown::describe_remaining(identity.wardens_dir(), identity.pid).is_some()
     }
 
     /// Requests a recall, unless the family is confined. After a failed recall the guest repeats its request at once,
     /// which the backoff ignores.
     pub(super) fn request(&mut self, cause: RecallCause, family: &Family) {
-        if family.accepts_recall() {
-            self.add(cause, Instant::now());
+        if family.may_come_home() {
+            self.record_cause(cause, Instant::now());
         }
     }
 
-    /// Records a cause, unless a failed recall is still backing off. A fork does not replace a need, which must be
-    /// reported.
-    fn add(&mut self, cause: RecallCause, now: Instant) {
-        let is_due = self.retry.is_none_or(|(due, _)| due <= now);
+    /// Records why the family must come home, unless a failed recall is still backing off. A fork does not replace a
+    /// call that only works at home, because that call must be reported to the user.
+    fn record_cause(&mut self, cause: RecallCause, now: Instant) {
+        let is_due = self.retry_schedule.is_none_or(|(due, _)| due <= now);
         if is_due && (self.cause.is_none() || matches!(cause, RecallCause::Need(_))) {
             self.cause = Some(cause);
         }
     }
 
-    /// Records a failed attempt and returns the time of the next one.
+    /// Records a failed recall and returns the time of the next attempt.
     fn record_failure(&mut self) -> Instant {
-        let backoff = self.retry.map_or(RETRY_BACKOFF_MIN, |(_, last)| (last * 2).min(RETRY_BACKOFF_MAX));
-        self.retry.insert((Instant::now() + backoff, backoff)).0
+        let backoff =
+            self.retry_schedule.map_or(RECALL_BACKOFF_MIN, |(_, last)| (last * 2).min(RECALL_BACKOFF_MAX));
+        self.retry_schedule.insert((Instant::now() + backoff, backoff)).0
     }
 }
 
@@ -80,7 +82,7 @@ impl HomeWarden {
         };
         if self.ownership.is_away() {
             self.auto_recall.is_in_progress = true;
-            let returned = self.relocate(None).await;
+            let returned = self.migrate_family(None).await;
             self.auto_recall.is_in_progress = false;
             if let Err(reason) = returned {
                 let reason = describe(reason);
@@ -93,12 +95,12 @@ impl HomeWarden {
                 return;
             }
         }
-        self.auto_recall =
-            AutoRecall { returned_in: Some(self.ownership.placement().epoch()), ..AutoRecall::default() };
+        let last_return_epoch = Some(self.ownership.placement().epoch());
+        self.auto_recall = AutoRecall { last_return_epoch, ..AutoRecall::default() };
         let command = procfs::command(self.identity.pid).unwrap_or_default();
         let report = self.identity.settings.control.with_extension(CAME_HOME_FILE);
         let written = write_atomically(&report, Homecoming { command, cause }.encode())
-            .and_then(|()| cooldown::begin(self.identity.wardens_dir(), cooldown_pid, &what));
+            .and_then(|()| cooldown::start(self.identity.wardens_dir(), cooldown_pid, &what));
         if let Err(error) = written {
             tracing::warn!(%error, "cannot record why the program came home");
         }
@@ -106,8 +108,8 @@ impl HomeWarden {
 }
 
 /// Initial backoff after a failed recall. It doubles with each failure.
-const RETRY_BACKOFF_MIN: Duration = Duration::from_secs(1);
-const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(60);
+const RECALL_BACKOFF_MIN: Duration = Duration::from_secs(1);
+const RECALL_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
 mod tests {
@@ -118,7 +120,7 @@ mod tests {
         let (need, now) = (RecallCause::Need("shmget".into()), Instant::now());
         for causes in [[need.clone(), RecallCause::Fork(7)], [RecallCause::Fork(7), need.clone()]] {
             let mut recall = AutoRecall::default();
-            causes.into_iter().for_each(|cause| recall.add(cause, now));
+            causes.into_iter().for_each(|cause| recall.record_cause(cause, now));
             assert_eq!(recall.cause.as_ref(), Some(&need));
         }
     }

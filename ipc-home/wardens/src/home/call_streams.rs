@@ -34,21 +34,21 @@ pub(super) struct CallStreams {
     /// The most recently assigned stream number. The tasks that accept streams share it.
     pub(super) last_sequence: Rc<Cell<u64>>,
     /// For each process that has called `execve`, the first stream number that can belong to its current program.
-    first_current: HashMap<LocalPid, u64>,
+    first_valid_sequence: HashMap<LocalPid, u64>,
     /// The latest job-control message for each thread whose stream is not open.
     deferred_to_body: HashMap<LocalPid, ToBody>,
     /// Messages from threads that have no deputy yet, or from bodies that are not yet known to be valid.
     pub(super) deferred_from_body: Vec<(StreamId, Frame<FromBody>)>,
     /// Processes that have exited at home and whose bodies the guest has not been asked to kill yet.
     pub(super) exited_pids: Vec<LocalPid>,
-    /// Total size of the buffers of all calls and replies.
-    pub(super) bytes: u64,
+    /// Total size of the buffers of all forwarded system calls and their replies.
+    pub(super) forwarded_bytes: u64,
 }
 
-/// The effect of the warden's other state on a call.
+/// The conditions of the family that decide how a forwarded system call is handled.
 #[derive(Clone, Copy)]
-pub(super) struct CallPolicy {
-    /// Whether a fork waits for a recall, so that the family can split.
+pub(super) struct CallConditions {
+    /// Whether a fork first brings the family home, so that its processes can then migrate separately.
     pub(super) splits_at_forks: bool,
     /// Whether a thread without a deputy may still get one, through a migration or a new program.
     pub(super) expects_new_threads: bool,
@@ -57,18 +57,18 @@ pub(super) struct CallPolicy {
 impl CallStreams {
     /// Returns whether a stream belongs to a program that has since been replaced by `execve`.
     fn is_stale(&self, stream: StreamId) -> bool {
-        self.first_current.get(&stream.tid).is_some_and(|first| stream.sequence < *first)
+        self.first_valid_sequence.get(&stream.tid).is_some_and(|first| stream.sequence < *first)
     }
 
     /// Marks a process's existing streams as stale, because it has executed a new program.
-    pub(super) fn begin_program(&mut self, pid: LocalPid) {
-        self.first_current.insert(pid, self.last_sequence.get() + 1);
+    pub(super) fn mark_streams_stale(&mut self, pid: LocalPid) {
+        self.first_valid_sequence.insert(pid, self.last_sequence.get() + 1);
     }
 
     /// Clears all state once the family runs natively at home again.
     pub(super) fn clear(&mut self) {
         self.exited_pids.clear();
-        self.first_current.clear();
+        self.first_valid_sequence.clear();
         self.clear_deferred();
     }
 
@@ -91,7 +91,7 @@ impl CallStreams {
         &mut self,
         stream: StreamId,
         frame: Frame<FromBody>,
-        policy: CallPolicy,
+        conditions: CallConditions,
         ownership: &mut Ownership,
         family: &mut Family,
     ) {
@@ -106,11 +106,11 @@ impl CallStreams {
             (Verdict::Execute, Some(deputy)) if deputy.has_thread(tid) => {
                 // The frame counts towards the backlog until the deputy has finished with it.
                 let (message, tail, charge) = frame;
-                deputy.split_at_forks(policy.splits_at_forks);
+                deputy.split_at_forks(conditions.splits_at_forks);
                 deputy.body_message(tid, message, charge.attach_to(tail));
             }
             // Drop the final messages of a thread that has exited.
-            (Verdict::Execute, Some(_)) if !policy.expects_new_threads => {}
+            (Verdict::Execute, Some(_)) if !conditions.expects_new_threads => {}
             (Verdict::Execute | Verdict::Defer, _) => self.deferred_from_body.push((stream, frame)),
         }
     }
@@ -122,7 +122,7 @@ impl CallStreams {
     }
 
     /// Registers the stream on which a body thread receives messages.
-    pub(super) fn attach(
+    pub(super) fn attach_stream(
         &mut self,
         stream: StreamId,
         outbox: Outbox<ToBody>,
@@ -179,7 +179,7 @@ impl CallStreams {
 
     /// Tells the guest to kill the bodies of processes that have exited at home, since nothing else would ever remove
     /// them. While the family is frozen, this is deferred until it runs again.
-    pub(super) fn report_exits(&mut self, running_at: Option<&Guest>) {
+    pub(super) fn kill_exited_bodies(&mut self, running_at: Option<&Guest>) {
         if let Some(guest) = running_at {
             for pid in self.exited_pids.drain(..) {
                 guest.send(ToGuest::KillBody { pid: pid.at_home(), transfer: None });
@@ -195,7 +195,7 @@ impl CallStreams {
 
     pub(super) fn on_thread_exit(&mut self, tid: LocalPid, guests: &mut Guests) {
         self.close_stream(tid, guests);
-        self.first_current.remove(&tid);
+        self.first_valid_sequence.remove(&tid);
     }
 }
 
@@ -212,7 +212,7 @@ mod tests {
             StreamId { guest: Incarnation(1), tid, epoch: Epoch(1), sequence: counter.get() }
         };
         let (former, other) = (open(LocalPid::new(7)), open(LocalPid::new(8)));
-        streams.begin_program(LocalPid::new(7));
+        streams.mark_streams_stale(LocalPid::new(7));
         let next = open(LocalPid::new(7));
         assert!(streams.is_stale(former) && !streams.is_stale(other) && !streams.is_stale(next));
         streams.clear();

@@ -7,36 +7,39 @@ use std::fs::{File, TryLockError};
 
 use machine::pid::LocalPid;
 
-/// Claims on a set of processes, held until this is dropped.
+/// Locks that keep other wardens from migrating a set of processes, held until this is dropped.
 #[derive(Debug, Default)]
 pub(super) struct Claims {
     _locks: Vec<File>,
 }
 
-/// Another warden has claimed this process.
+/// Another warden is migrating this process.
 #[derive(Debug, thiserror::Error)]
 #[error("busy: another move is already migrating process {0} and the processes that share memory with it")]
-pub(super) struct Busy(LocalPid);
+pub(super) struct AlreadyClaimed(LocalPid);
 
-/// Claims all of these processes or none.
-pub(super) fn take(pids: &[LocalPid]) -> Result<Claims, Busy> {
+/// Locks all of these processes against migration by another warden, or none of them.
+pub(super) fn claim_all(pids: &[LocalPid]) -> Result<Claims, AlreadyClaimed> {
     // Lock in PID order, so that one of two competing wardens gets all the locks.
     let mut pids = pids.to_vec();
     pids.sort_unstable();
-    let locks = pids.into_iter().filter_map(|pid| lock(pid, File::try_lock).transpose());
+    let locks = pids.into_iter().filter_map(|pid| lock_mem(pid, File::try_lock).transpose());
     Ok(Claims { _locks: locks.collect::<Result<_, _>>()? })
 }
 
-/// Checks that none of these processes is claimed.
-pub(super) fn check(pids: &[LocalPid]) -> Result<(), Busy> {
-    pids.iter().try_for_each(|pid| lock(*pid, File::try_lock_shared).map(drop))
+/// Checks that no other warden is migrating any of these processes.
+pub(super) fn check_unclaimed(pids: &[LocalPid]) -> Result<(), AlreadyClaimed> {
+    pids.iter().try_for_each(|pid| lock_mem(*pid, File::try_lock_shared).map(drop))
 }
 
-/// Locks one process. Returns `None` if it has exited.
-fn lock(pid: LocalPid, try_lock: fn(&File) -> Result<(), TryLockError>) -> Result<Option<File>, Busy> {
+/// Locks one process's `/proc/PID/mem`. Returns `None` if it has exited.
+fn lock_mem(
+    pid: LocalPid,
+    try_lock: fn(&File) -> Result<(), TryLockError>,
+) -> Result<Option<File>, AlreadyClaimed> {
     let Ok(file) = File::open(format!("/proc/{pid}/mem")) else { return Ok(None) };
     match try_lock(&file) {
         Ok(()) => Ok(Some(file)),
-        Err(_) => Err(Busy(pid)),
+        Err(_) => Err(AlreadyClaimed(pid)),
     }
 }

@@ -31,18 +31,19 @@ use crate::streams::{Outbox, spawn_reader};
 
 impl HomeWarden {
     /// Connects to a guest warden and returns it as a new location.
-    pub(super) async fn dial(&mut self, node: &str, accept: Accept) -> Result<Location, MoveError> {
-        let incarnation = self.guests.register(accept.key);
+    pub(super) async fn dial_guest(&mut self, node: &str, accept: Accept) -> Result<Location, MoveError> {
+        let incarnation = self.guests.assign_incarnation(accept.key);
         self.ownership.decide(HomeEvent::Joined(incarnation));
 
         let is_gone = move |home: &mut HomeWarden| {
             (!home.ownership.is_active_guest(incarnation) || home.ownership.placement().is_lost())
                 .then(|| Err(MoveError::GuestGone))
         };
-        let connected = self.run_until(connect(Rc::clone(&self.guests.endpoint), accept), is_gone).await;
+        let connected =
+            self.run_until(open_control_stream(Rc::clone(&self.guests.endpoint), accept), is_gone).await;
         let connected = connected.inspect_err(|_| self.ownership.decide(HomeEvent::Gone(incarnation)))?;
         let terms = Terms {
-            allows_coming_home: self.family.accepts_recall(),
+            allows_coming_home: self.family.may_come_home(),
             allows_process_vm: is_ptrace_unrestricted(),
         };
         let last_sequence = Rc::clone(&self.calls.last_sequence);
@@ -81,14 +82,9 @@ impl Guests {
                 let stream = (sender, receiver);
                 match channel {
                     Channel::Calls => {
-                        last_sequence.set(last_sequence.get() + 1);
-                        serve_calls(
-                            incarnation,
-                            last_sequence.get(),
-                            stream,
-                            stream_backlog.stream(),
-                            &events,
-                        );
+                        let sequence = last_sequence.get() + 1;
+                        last_sequence.set(sequence);
+                        serve_calls(incarnation, sequence, stream, stream_backlog.stream(), events.clone());
                     }
                     Channel::Pages => serve_fetches(stream, stream_backlog.stream(), events.clone()),
                     Channel::Agent | Channel::Control | Channel::Cluster | Channel::Ports => {}
@@ -96,13 +92,13 @@ impl Guests {
             }
         });
         let events = self.events.clone();
-        let on_contact = move |contact| drop(events.send(Event::Contact(incarnation, contact)));
+        let on_contact = move |contact| drop(events.send(Event::LinkState(incarnation, contact)));
         let guest = Guest {
             incarnation,
             node: node.to_owned(),
             key,
             progress_reports: 0,
-            stopped_at: None,
+            clocks_at_freeze: None,
             link: LinkMonitor::watch(Rc::clone(&self.endpoint), connection.clone(), self.lease, on_contact),
             connection,
             control: Outbox::new(sender, control),
@@ -117,7 +113,7 @@ impl Guests {
 }
 
 /// Connects to a guest warden and opens the control stream.
-async fn connect(
+async fn open_control_stream(
     endpoint: Rc<WardenEndpoint>,
     accept: Accept,
 ) -> Result<(Connection, FrameSender, FrameReceiver), MoveError> {
@@ -125,9 +121,9 @@ async fn connect(
     let first_connection = endpoint.connect(accept.addr, accept.key).await?;
     // Have the guest connect back, because QUIC lets only the client change its address. The guest follows
     // changes of home's address.
-    let dialled_back = tokio::time::timeout(STEP_TIMEOUT, dialled_back(&endpoint, accept.key)).await;
+    let accepted = tokio::time::timeout(STEP_TIMEOUT, accept_reverse_connection(&endpoint, accept.key)).await;
     endpoint.disallow(accept.key);
-    let connection = dialled_back.ok().flatten().ok_or(MoveError::NoReverseConnection)?;
+    let connection = accepted.ok().flatten().ok_or(MoveError::NoReverseConnection)?;
     first_connection.close(CODE_DONE, "replaced by the reverse connection");
     let (sender, receiver) = connection.open(Channel::Control).await?;
     Ok((connection, sender, receiver))
@@ -140,7 +136,7 @@ fn is_ptrace_unrestricted() -> bool {
 }
 
 /// Accepts the reverse connection from the guest warden with this key.
-async fn dialled_back(endpoint: &WardenEndpoint, key: KeyHash) -> Option<Connection> {
+async fn accept_reverse_connection(endpoint: &WardenEndpoint, key: KeyHash) -> Option<Connection> {
     while let Some(connection) = endpoint.accept().await {
         if *connection.peer() == Caller::Warden(key) {
             return Some(connection);
@@ -157,15 +153,15 @@ fn serve_calls(
     sequence: u64,
     (sender, receiver): (FrameSender, FrameReceiver),
     backlog: Arc<StreamBacklog>,
-    events: &EventSender,
+    events: EventSender,
 ) {
-    let (mut outbox, events) = (Some(Outbox::new(sender, Arc::clone(&backlog))), events.clone());
+    let mut outbox = Some(Outbox::new(sender, Arc::clone(&backlog)));
     let mut stream_id: Option<StreamId> = None;
     spawn_reader::<FromBody>(receiver, backlog, move |frame| match frame {
         Some((FromBody::Attach { tid, epoch, .. }, ..)) => {
             if let Some(outbox) = outbox.take() {
                 let id = *stream_id.insert(StreamId { guest, tid: tid.at_home(), epoch, sequence });
-                drop(events.send(Event::Attached(id, outbox)));
+                drop(events.send(Event::StreamOpened(id, outbox)));
             }
         }
         Some(frame) if let Some(id) = stream_id => drop(events.send(Event::FromBody(id, frame))),
@@ -186,10 +182,10 @@ fn serve_fetches(
             fetch.pages.pages = fetch.pages.pages.min(PAGES_PER_FETCH_MAX);
             // A small request causes a large reply, so charge for the reply now.
             charge.add(fetch.pages.bytes());
-            drop(events.send(Event::Fetch(fetch, Rc::clone(&replies), charge)));
+            drop(events.send(Event::FetchFilePages(fetch, Rc::clone(&replies), charge)));
         }
     });
 }
 
-/// Maximum number of pages per fetch. A guest normally requests sixteen.
+/// Maximum number of pages of a mapped file that a guest gets for one request. A guest normally requests sixteen.
 const PAGES_PER_FETCH_MAX: u32 = 256;

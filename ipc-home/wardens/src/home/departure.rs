@@ -38,20 +38,21 @@ pub(super) struct Departure {
 /// A process that is leaving home.
 struct DepartingProcess {
     pid: LocalPid,
-    /// Space for injected code, once it has been found.
+    /// Space in the process for the code that homing injects, once it has been found.
     area: Option<RecoveryArea>,
     frozen: Option<FrozenProcess>,
     image: Option<ProcessImage>,
 }
 
 impl Departure {
-    /// Claims the processes, and chooses the address range that homing reserves in every process of the family.
-    pub(super) fn prepare(&mut self, family: &mut Family) -> Result<(), MoveError> {
+    /// Locks the processes against migration by another warden, and chooses the address range that homing reserves in
+    /// every process of the family.
+    pub(super) fn claim_and_reserve(&mut self, family: &mut Family) -> Result<(), MoveError> {
         family.sharers = Sharers::for_process(family.identity.pid)?;
-        self.claims = claims::take(&family.sharers.pids)?;
+        self.claims = claims::claim_all(&family.sharers.pids)?;
         let mut occupied = Layout::default();
         for pid in &family.sharers.pids {
-            let layout = movable_layout(*pid, &Side::Home);
+            let layout = read_movable_layout(*pid, &Side::Home);
             if layout.is_err() && family.identity.is_exiting_sharer(*pid) {
                 continue;
             }
@@ -74,7 +75,8 @@ impl Departure {
                 continue;
             }
             let (tracker, area) = tracked?.map_or((None, None), |(reports, area)| (reports, Some(area)));
-            sources.push(Source { reader_uid: family.reader_uid(), ..source(pid, area.as_ref(), tracker) });
+            let source = memory_source(pid, area.as_ref(), tracker);
+            sources.push(Source { reader_uid: family.reader_uid(), ..source });
             self.processes.push(DepartingProcess { pid, area, frozen: None, image: None });
         }
         Ok(sources)
@@ -83,11 +85,11 @@ impl Departure {
     /// Freezes all processes, or none.
     pub(super) fn freeze(&mut self, family: &mut Family) -> Result<(), MoveError> {
         family.lease_mapped_files()?;
-        self.stop_all(family).inspect_err(|_| self.thaw())
+        self.freeze_all(family).inspect_err(|_| self.thaw())
     }
 
     /// Freezes the processes one at a time, including any that they start in the meantime.
-    fn stop_all(&mut self, family: &mut Family) -> Result<(), MoveError> {
+    fn freeze_all(&mut self, family: &mut Family) -> Result<(), MoveError> {
         let processes = &mut self.processes;
         loop {
             for pid in &family.sharers.pids {
@@ -96,13 +98,13 @@ impl Departure {
                     continue;
                 }
                 let area = index.and_then(|index| processes.remove(index).area);
-                match family.stop_at_home(*pid, area) {
+                match family.freeze_process(*pid, area) {
                     Ok((frozen, area)) => {
                         let (frozen, area) = (Some(frozen), Some(area));
                         processes.push(DepartingProcess { pid: *pid, frozen, area, image: None });
                     }
                     Err(_) if family.identity.is_exiting_sharer(*pid) => {}
-                    Err(error) => return Err(family.identity.name_sharer(*pid, error)),
+                    Err(error) => return Err(family.identity.attribute_error(*pid, error)),
                 }
             }
             if !family.sharers.add_new_members()? {
@@ -125,25 +127,25 @@ impl Departure {
         let reserved = family.reserved_region.ok_or(MoveError::NoReservedRegion)?.range();
         let mut memory = Vec::new();
         for DepartingProcess { pid, area, .. } in &self.processes {
-            let layout = movable_layout(*pid, &Side::HomeTracked)?;
+            let layout = read_movable_layout(*pid, &Side::HomeTracked)?;
             if layout.vmas.iter().any(|vma| vma.start < reserved.end && reserved.start < vma.end) {
                 return Err(MoveError::ReservedRegionMapped);
             }
             linker::enlarge_save_area(*pid)?;
-            family.shared().open_mapped(*pid, &layout)?;
-            memory.push((source(*pid, area.as_ref(), None), layout));
+            family.shared_memory().open_mapped(*pid, &layout)?;
+            memory.push((memory_source(*pid, area.as_ref(), None), layout));
         }
         family.protect_shared()?;
         let layouts: Vec<Layout> = memory.iter().map(|(_, layout)| layout.clone()).collect();
 
         // The pages thread reads memory while this one reads registers.
-        let final_pass = transfers.bulk()?.send_final(transfer, memory);
-        family.record_level()?;
+        let final_pass = transfers.ensure_thread()?.send_final(transfer, memory);
+        family.record_cpu_level()?;
         for (process, layout) in self.processes.iter_mut().zip(layouts) {
             let stopped = process.frozen.as_mut().zip(process.area.as_ref());
             let (frozen, area) = stopped.ok_or(MoveError::NotFrozen)?;
             let image = capture(frozen, layout, Injection::Recoverable(area), &family.waiter)?;
-            family.check_level(&image)?;
+            family.check_cpu_level(&image)?;
             process.image = Some(image);
         }
         self.confinement = family.identity.confinement()?;
@@ -204,19 +206,23 @@ fn check_sharers(family: &Family) -> Result<(), MoveError> {
     }
     let mut reasons = family.sharers.obstacles();
     for pid in &family.sharers.pids {
-        let differences = family.identity.differences(*pid)?;
-        reasons.extend(differences.iter().map(|reason| family.identity.sharer_reason(*pid, reason)));
+        let differences = family.identity.mismatches_with_first(*pid)?;
+        reasons.extend(differences.iter().map(|reason| family.identity.attribute_obstacle(*pid, reason)));
     }
     reasons.into_iter().next().map_or(Ok(()), |reason| Err(MoveError::Obstacle(reason)))
 }
 
-pub(super) fn movable_layout(pid: LocalPid, side: &Side) -> Result<Layout, MoveError> {
+pub(super) fn read_movable_layout(pid: LocalPid, side: &Side) -> Result<Layout, MoveError> {
     let (layout, obstacles) = layout::read(pid, side)?;
-    obstacles.into_iter().next().map_or(Ok(layout), |obstacle| Err(MoveError::Mapping(obstacle)))
+    obstacles.into_iter().next().map_or(Ok(layout), |obstacle| Err(MoveError::UnmovableMapping(obstacle)))
 }
 
-/// Describes a process at home for the pages thread.
-pub(super) fn source(pid: LocalPid, area: Option<&RecoveryArea>, reports: Option<UffdEvents>) -> Source {
+/// Describes a process at home for the thread that sends its memory.
+pub(super) fn memory_source(
+    pid: LocalPid,
+    area: Option<&RecoveryArea>,
+    reports: Option<UffdEvents>,
+) -> Source {
     Source {
         pid: pid.at_home(),
         host_pid: pid,

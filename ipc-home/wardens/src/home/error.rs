@@ -19,7 +19,7 @@ use transport::identity::IdentityError;
 use transport::text::Text;
 use transport::wire::WireError;
 
-use super::claims::Busy;
+use super::claims::AlreadyClaimed;
 use super::loss::Loss;
 use super::replies::{COPY_TIMEOUT, STEP_TIMEOUT};
 use crate::bulk::TransferError;
@@ -62,13 +62,13 @@ pub(super) enum MoveError {
     StepFailed,
 
     // The program cannot leave home.
-    /// An entry from a list of obstacles, which the inspection of a process returns as sentences.
+    /// Something about a process prevents it from migrating. The text is the explanation for the user.
     #[error("{0}")]
     Obstacle(String),
     #[error("{0}")]
-    Mapping(MappingObstacle),
+    UnmovableMapping(MappingObstacle),
     #[error("it shares memory with process {pid} ({name}), which cannot leave")]
-    Sharer { pid: LocalPid, name: String, source: Box<MoveError> },
+    SharerCannotLeave { pid: LocalPid, name: String, source: Box<MoveError> },
     #[error("the process has exited")]
     ProcessExited,
     #[error("process {0} has ended, and its PID was reused")]
@@ -86,16 +86,16 @@ pub(super) enum MoveError {
     #[error("another process has just opened the program's shared memory; try again")]
     SharedMemoryOpened,
     #[error("{0}")]
-    Protect(ProtectError),
+    ProtectSharedMemory(ProtectError),
     #[error(transparent)]
-    Claimed(#[from] Busy),
+    Claimed(#[from] AlreadyClaimed),
     #[error(transparent)]
     OpenForWriting(#[from] OpenForWriting),
 
     // The guest warden or the network has failed.
     /// The failure that the guest warden reported.
     #[error("{0}")]
-    Guest(Text),
+    GuestFailed(Text),
     #[error("the guest warden has exited or disconnected")]
     GuestGone,
     #[error("the guest warden did not connect back to the home node")]
@@ -116,7 +116,7 @@ pub(super) enum MoveError {
         "its memory changes faster than the network can transfer it: the program would be frozen for {} s",
         .0.as_secs()
     )]
-    Downtime(Duration),
+    DowntimeTooLong(Duration),
     #[error(
         "data in transit between it and a program at {0} could not be returned to the home node; try again \
          when both nodes respond"
@@ -132,8 +132,8 @@ pub(super) enum MoveError {
     Stream(#[from] FrameError),
 
     // An operation at home has failed.
-    #[error("cannot write the epoch file next to {}", .next_to.display())]
-    EpochFile { next_to: PathBuf, source: io::Error },
+    #[error("cannot write the epoch file next to {}", .control_socket.display())]
+    EpochFile { control_socket: PathBuf, source: io::Error },
     #[error("some threads at home did not stop in time: {}", .0.join(", "))]
     ThreadsNotStopped(Vec<String>),
     #[error(transparent)]
@@ -157,7 +157,7 @@ pub(super) enum MoveError {
 
     // A step was requested in the wrong state.
     #[error("no migration is in progress")]
-    NoMove,
+    NoMigration,
     #[error("no migration home is in progress")]
     NotComingHome,
     #[error("the family is not running on a guest")]

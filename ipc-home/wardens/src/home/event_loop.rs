@@ -75,8 +75,8 @@ impl HomeWarden {
         self.run_until(work, |home| home.is_cancelled().then(|| Err(MoveError::GuestGone))).await
     }
 
-    /// Waits for a reply from the pages thread, handling other events in the meantime.
-    pub(super) async fn wait_for_bulk<T>(
+    /// Waits for a reply from the memory transfer thread, handling other events in the meantime.
+    pub(super) async fn wait_for_transfer<T>(
         &mut self,
         reply: oneshot::Receiver<Result<T, TransferError>>,
     ) -> Result<T, MoveError> {

@@ -11,7 +11,7 @@ use ipc_home::protocol::{FromBody, ToBody};
 use machine::pid::LocalPid;
 
 use super::HomeWarden;
-use super::call_streams::{CallPolicy, StreamId};
+use super::call_streams::{CallConditions, StreamId};
 use super::channels::ChannelEvent;
 use crate::backlog::BacklogCharge;
 use crate::bulk::MappingRequest;
@@ -27,22 +27,22 @@ pub(super) enum Event {
     /// A traced thread has a wait status to collect.
     ChildStatus,
     /// A body thread has opened its call stream.
-    Attached(StreamId, Outbox<ToBody>),
+    StreamOpened(StreamId, Outbox<ToBody>),
     FromBody(StreamId, Frame<FromBody>),
-    /// A request for file pages. The charge covers the reply.
-    Fetch(FetchRequest, Rc<Outbox<FetchReply>>, BacklogCharge),
+    /// A guest requests pages of a mapped file. The reply already counts towards that guest's backlog limit.
+    FetchFilePages(FetchRequest, Rc<Outbox<FetchReply>>, BacklogCharge),
     /// A control message from a guest warden, or `None` when its stream closes.
     Control(Incarnation, Option<(ToHome, BacklogCharge)>),
     /// The link state of a guest warden.
-    Contact(Incarnation, Contact),
+    LinkState(Incarnation, Contact),
     AgentRequest(AgentRequest),
     AgentConnection(AgentConnection),
-    /// Pages that are migrating home need these mappings first.
-    Mappings(MappingRequest),
+    /// The memory transfer thread needs these mappings in a deputy before it can write the pages that migrate home.
+    MappingRequest(MappingRequest),
     /// A process wants to write a mapped file that the warden holds a file lease on.
     LeaseBreak,
     /// A process is opening the family's named shared memory.
-    SharedOpen,
+    SharedMemoryOpen,
     /// Time to retry a recall with this cause, after the last attempt failed.
     RetryRecall(RecallCause),
     DirectChannel(ChannelEvent),
@@ -54,14 +54,14 @@ impl HomeWarden {
         match event {
             Event::ChildStatus => self.family.reap(),
             Event::AgentConnection(change) => self.agents.on_connection(change),
-            Event::Attached(stream, outbox) => {
-                self.calls.attach(stream, outbox, &mut self.guests, &self.ownership, &mut self.family)
+            Event::StreamOpened(stream, outbox) => {
+                self.calls.attach_stream(stream, outbox, &mut self.guests, &self.ownership, &mut self.family)
             }
             Event::FromBody(stream, frame) => {
-                self.calls.bytes += frame.1.len() as u64;
+                self.calls.forwarded_bytes += frame.1.len() as u64;
                 self.on_call(stream, frame);
             }
-            Event::Fetch(FetchRequest { pid, pages }, replies, _charge) => {
+            Event::FetchFilePages(FetchRequest { pid, pages }, replies, _charge) => {
                 let start = pages.start;
                 match files::read(pid.at_home(), pages, self.family.leases()) {
                     Ok(data) => replies.send(FetchReply { pid, start }, data.into()),
@@ -80,16 +80,18 @@ impl HomeWarden {
             Event::DirectChannel(event) => {
                 self.offloads.on_event(event, self.offload_target(), &self.guests, &self.programs)
             }
-            Event::Contact(guest, contact) => {
-                let is_transferring = self.current_move.is_some() || self.programs.are_starting();
+            Event::LinkState(guest, contact) => {
+                let is_transferring = self.current_move.is_some() || self.programs.is_sending();
                 self.guests.on_contact(guest, contact, &self.transfers, &self.ownership, is_transferring);
             }
-            Event::Mappings(request) => {
+            Event::MappingRequest(request) => {
                 let is_coming_home = self.ownership.is_coming_home();
                 self.staging.set_up_mappings(request, is_coming_home, &mut self.family, &self.programs);
             }
             Event::LeaseBreak => self.family.on_lease_break(self.stays_at_home(), &mut self.auto_recall),
-            Event::SharedOpen => self.family.on_shared_open(self.ownership.is_away(), &mut self.auto_recall),
+            Event::SharedMemoryOpen => {
+                self.family.on_shared_open(self.ownership.is_away(), &mut self.auto_recall)
+            }
             Event::RetryRecall(cause) if self.ownership.is_away() => {
                 self.auto_recall.request(cause, &self.family)
             }
@@ -110,9 +112,9 @@ impl HomeWarden {
                 self.auto_recall.request(RecallCause::Need(what), &self.family)
             }
             ToHome::OutOfMemory if is_current => self.report_out_of_memory(),
-            ToHome::Released(objects) if is_current => self.family.shared().release(&objects),
+            ToHome::Released(objects) if is_current => self.family.shared_memory().release(&objects),
             ToHome::ComeHome { .. } | ToHome::OutOfMemory | ToHome::Released(_) => {}
-            ToHome::Refused(counts) => self.guests.refused.update(incarnation, counts),
+            ToHome::Refused(counts) => self.guests.refused_calls.update(incarnation, counts),
             ToHome::RequestChannel(descriptor) => {
                 let pid = LocalPid::new(descriptor.pid);
                 if self.family.deputy.as_ref().is_some_and(|deputy| deputy.is_alive(pid)) {
@@ -150,14 +152,14 @@ impl HomeWarden {
         }
     }
 
-    /// Carries out the effects that the deputies have produced.
+    /// Sends the replies and handles the events, such as `execve` or an exit, that the deputies have queued.
     pub(super) fn apply_effects(&mut self) {
         while let Some(effect) = self.family.deputy.as_mut().and_then(Deputy::next_effect) {
             match effect {
                 Effect::Send { tid, message, tail } => {
-                    self.calls.bytes += tail.len() as u64;
+                    self.calls.forwarded_bytes += tail.len() as u64;
                     let target = self.guests.reply_target(&self.ownership);
-                    for channel in self.offloads.falling_back(&self.guests) {
+                    for channel in self.offloads.poll_fallbacks(&self.guests) {
                         self.calls.send_to_thread(target, tid, ToBody::FallBack(channel), Bytes::new());
                     }
                     self.calls.send_to_thread(target, tid, message, tail);
@@ -165,8 +167,8 @@ impl HomeWarden {
                 Effect::Exec { pid, task } => {
                     self.calls.close_stream(pid, &mut self.guests);
                     // The staging mappings were part of the old program's memory.
-                    self.staging.forget(pid);
-                    self.calls.begin_program(pid);
+                    self.staging.remove_process(pid);
+                    self.calls.mark_streams_stale(pid);
                     self.programs.add(pid, task);
                     self.family.release_leases();
                 }
@@ -178,30 +180,30 @@ impl HomeWarden {
                 }
                 Effect::Mapped { pid } => {
                     self.family.watch_shared_opens();
-                    if self.current_move.is_none() && self.family.shared().has_grown() {
-                        self.family.sweep_shared(self.guests.current(&self.ownership));
+                    if self.current_move.is_none() && self.family.shared_memory().has_grown() {
+                        self.family.release_unreachable_shared(self.guests.current(&self.ownership));
                     }
                     self.family.lease_new_files(pid, self.stays_at_home(), &mut self.auto_recall);
                 }
                 Effect::Fork { pid } => self.auto_recall.request(RecallCause::Fork(pid.get()), &self.family),
                 Effect::ThreadExited { tid } => self.calls.on_thread_exit(tid, &mut self.guests),
                 Effect::ProcessExited { pid } => {
-                    self.staging.forget(pid);
+                    self.staging.remove_process(pid);
                     self.family.release_leases();
                     self.calls.exited_pids.push(pid);
-                    self.calls.report_exits(self.guests.at(self.ownership.placement().runs_at()));
+                    self.calls.kill_exited_bodies(self.guests.running_family(&self.ownership));
                 }
             }
         }
     }
 
     fn on_call(&mut self, stream: StreamId, frame: Frame<FromBody>) {
-        let policy = CallPolicy {
+        let conditions = CallConditions {
             // After a failed recall a fork no longer waits for one, since it also works at the guest.
             splits_at_forks: self.family.may_split && !self.auto_recall.has_failed(),
-            expects_new_threads: self.programs.are_starting() || self.current_move.is_some(),
+            expects_new_threads: self.programs.is_sending() || self.current_move.is_some(),
         };
-        self.calls.on_call(stream, frame, policy, &mut self.ownership, &mut self.family);
+        self.calls.on_call(stream, frame, conditions, &mut self.ownership, &mut self.family);
     }
 
     /// Replays the messages that were deferred until their body was known to be valid.
@@ -213,7 +215,7 @@ impl HomeWarden {
         self.apply_effects();
     }
 
-    /// Scales each guest warden's backlog limit to the family's thread count.
+    /// Scales the memory that each guest warden's queued messages may take to the family's thread count.
     fn limit_backlogs(&self) {
         let threads = match (&self.family.deputy, &self.current_move) {
             (Some(deputy), _) => deputy.threads(),
@@ -232,6 +234,6 @@ impl HomeWarden {
     /// because home must see all their calls.
     fn offload_target(&self) -> Option<Incarnation> {
         let is_settled = self.current_move.is_none() && !self.ownership.placement().is_lost();
-        self.current_incarnation().filter(|_| is_settled && self.family.accepts_recall())
+        self.current_incarnation().filter(|_| is_settled && self.family.may_come_home())
     }
 }

@@ -29,7 +29,7 @@ use crate::streams::Outbox;
 
 /// A guest warden that home is connected to.
 pub(super) struct Guest {
-    /// Distinguishes this guest warden's late messages from another's.
+    /// The number of this guest warden, which distinguishes its late messages from those of its successors.
     pub(super) incarnation: Incarnation,
     pub(super) node: String,
     /// Hash of the key that authenticates the guest warden.
@@ -38,7 +38,7 @@ pub(super) struct Guest {
     /// Number of progress reports received from the guest warden.
     pub(super) progress_reports: u64,
     /// The family's clocks when it last stopped at this guest.
-    pub(super) stopped_at: Option<Clocks>,
+    pub(super) clocks_at_freeze: Option<Clocks>,
     pub(super) link: LinkMonitor,
     pub(super) control: Outbox<ToGuest>,
     /// Accounts for the memory that home holds for this guest warden's messages.
@@ -73,18 +73,18 @@ pub(super) struct Guests {
     pub(super) lease: Duration,
     pub(super) events: EventSender,
     last_incarnation: u64,
-    /// The key by which agents identify each guest warden, including those still being connected to.
+    /// The key hash by which agents identify each guest warden, including those still being connected to.
     keys: BTreeMap<Incarnation, KeyHash>,
     /// The connected guest wardens. One that has died stays here until the consequences for the family are known.
     pub(super) connected: BTreeMap<Incarnation, Guest>,
     /// Connections to dismissed guest wardens that may not have received the dismissal yet.
-    closing: Vec<Connection>,
+    closing_connections: Vec<Connection>,
     /// The last guest warden whose death the agent reported.
     pub(super) reported_dead: Option<Incarnation>,
     /// The last guest warden that timed out.
     pub(super) timed_out: Option<Incarnation>,
     pub(super) replies: ReplyQueue,
-    pub(super) refused: RefusedCalls,
+    pub(super) refused_calls: RefusedCalls,
 }
 
 impl Guests {
@@ -96,16 +96,16 @@ impl Guests {
             last_incarnation: 0,
             keys: BTreeMap::new(),
             connected: BTreeMap::new(),
-            closing: Vec::new(),
+            closing_connections: Vec::new(),
             reported_dead: None,
             timed_out: None,
             replies: ReplyQueue::default(),
-            refused: RefusedCalls::default(),
+            refused_calls: RefusedCalls::default(),
         }
     }
 
-    /// Assigns an incarnation to a guest warden that home is about to connect to.
-    pub(super) fn register(&mut self, key: KeyHash) -> Incarnation {
+    /// Assigns a unique number to a guest warden that home is about to connect to.
+    pub(super) fn assign_incarnation(&mut self, key: KeyHash) -> Incarnation {
         self.last_incarnation += 1;
         let incarnation = Incarnation(self.last_incarnation);
         self.keys.insert(incarnation, key);
@@ -121,7 +121,7 @@ impl Guests {
     }
 
     /// Returns the guest warden at this location, or `None` for home or an unknown location.
-    pub(super) fn at(&self, location: Option<Location>) -> Option<&Guest> {
+    pub(super) fn at_location(&self, location: Option<Location>) -> Option<&Guest> {
         match location {
             Some(Location::Guest(incarnation)) => self.get(incarnation),
             Some(Location::Home) | None => None,
@@ -130,12 +130,17 @@ impl Guests {
 
     /// Returns the guest warden that has the body, or `None` if the family is at home.
     pub(super) fn current(&self, ownership: &Ownership) -> Option<&Guest> {
-        self.at(Some(ownership.placement().body_location()))
+        self.at_location(Some(ownership.placement().body_location()))
+    }
+
+    /// Returns the guest warden at which the family runs, or `None` if it is frozen or at home.
+    pub(super) fn running_family(&self, ownership: &Ownership) -> Option<&Guest> {
+        self.at_location(ownership.placement().runs_at())
     }
 
     /// Returns the guest warden that receives the replies to system calls.
     pub(super) fn reply_target(&self, ownership: &Ownership) -> Option<&Guest> {
-        self.at(ownership.placement().reply_target())
+        self.at_location(ownership.placement().reply_target())
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Guest> {
@@ -158,12 +163,12 @@ impl Guests {
 
     /// Dismisses a guest warden, telling it to discard any bodies of this epoch or an earlier one.
     pub(super) fn dismiss(&mut self, incarnation: Incarnation, epoch: Epoch) {
-        self.replies.drop_all(incarnation);
+        self.replies.drop_all_from(incarnation);
         self.keys.remove(&incarnation);
         let Some(guest) = self.connected.remove(&incarnation) else { return };
         guest.send(ToGuest::Discard { epoch });
-        self.closing.retain(|connection| connection.close_reason().is_none());
-        self.closing.push(guest.connection);
+        self.closing_connections.retain(|connection| connection.close_reason().is_none());
+        self.closing_connections.push(guest.connection);
     }
 
     /// Drops all guest wardens except `kept`.
@@ -176,17 +181,17 @@ impl Guests {
     pub(super) fn on_guest_killed(&mut self, key: KeyHash) {
         if let Some((&incarnation, _)) = self.keys.iter().find(|(_, candidate)| **candidate == key) {
             self.reported_dead = Some(incarnation);
-            self.give_up(incarnation);
+            self.declare_gone(incarnation);
         }
     }
 
     /// Handles the restart of a node, which has killed all guest wardens on it.
     pub(super) fn on_node_restarted(&self, node: &str) {
-        self.iter().filter(|guest| guest.node == node).for_each(|guest| self.give_up(guest.incarnation));
+        self.iter().filter(|guest| guest.node == node).for_each(|guest| self.declare_gone(guest.incarnation));
     }
 
     /// Treats a guest warden as if its control stream had ended.
-    pub(super) fn give_up(&self, incarnation: Incarnation) {
+    pub(super) fn declare_gone(&self, incarnation: Incarnation) {
         // Sending cannot fail, because this warden owns the receiver.
         let _ = self.events.send(Event::Control(incarnation, None));
     }
@@ -200,8 +205,8 @@ impl Guests {
         let orphaned: Vec<_> = guests.map(|guest| guest.connection).collect();
         // An unreachable guest warden times out by itself.
         let _ = tokio::join!(
-            timeout(ORPHAN_TIMEOUT, all_closed(&orphaned)),
-            timeout(STEP_TIMEOUT, all_closed(&self.closing))
+            timeout(LOST_GUEST_CLOSE_TIMEOUT, all_closed(&orphaned)),
+            timeout(STEP_TIMEOUT, all_closed(&self.closing_connections))
         );
         self.endpoint.close().await;
     }
@@ -214,4 +219,4 @@ async fn all_closed(connections: &[Connection]) {
 }
 
 /// How long to wait for the guest warden of a lost family to close its connection. It may be dead or unreachable.
-const ORPHAN_TIMEOUT: Duration = Duration::from_secs(2);
+const LOST_GUEST_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -36,7 +36,7 @@ impl Identity {
     }
 
     /// Returns the reasons why a process cannot be in the same family as the first process.
-    pub(super) fn differences(&self, pid: LocalPid) -> io::Result<Vec<String>> {
+    pub(super) fn mismatches_with_first(&self, pid: LocalPid) -> io::Result<Vec<String>> {
         let mut reasons = Vec::new();
         if pid != self.pid {
             if procfs::user_of(pid)? != procfs::user_of(self.pid)? {
@@ -49,20 +49,22 @@ impl Identity {
         Ok(reasons)
     }
 
-    /// Adds the name of the process that cannot leave to an error, unless it is the first process.
-    pub(super) fn name_sharer(&self, pid: LocalPid, error: MoveError) -> MoveError {
+    /// Adds the name of the process that cannot migrate to an error, unless it is the family's first process.
+    pub(super) fn attribute_error(&self, pid: LocalPid, error: MoveError) -> MoveError {
         if pid == self.pid {
             return error;
         }
-        MoveError::Sharer { pid, name: procfs::command(pid).unwrap_or_default(), source: Box::new(error) }
+        let name = procfs::command(pid).unwrap_or_default();
+        MoveError::SharerCannotLeave { pid, name, source: Box::new(error) }
     }
 
-    /// Like [`Identity::name_sharer`], for an entry in a list of obstacles.
-    pub(super) fn sharer_reason(&self, pid: LocalPid, reason: &str) -> String {
-        describe(self.name_sharer(pid, MoveError::Obstacle(reason.to_owned())))
+    /// Adds the name of a process to the reason why it cannot migrate, unless it is the family's first process.
+    pub(super) fn attribute_obstacle(&self, pid: LocalPid, reason: &str) -> String {
+        describe(self.attribute_error(pid, MoveError::Obstacle(reason.to_owned())))
     }
 
-    /// Returns whether a process other than the first is exiting. The others then migrate without it.
+    /// Returns whether a process that shares memory with the family's first is exiting. The others then migrate without
+    /// it.
     pub(super) fn is_exiting_sharer(&self, pid: LocalPid) -> bool {
         pid != self.pid && sharers::is_exiting(pid)
     }

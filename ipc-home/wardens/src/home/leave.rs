@@ -11,26 +11,26 @@ impl HomeWarden {
     /// Pre-copies memory while the processes run.
     pub(super) async fn precopy_from_home(&mut self) -> Result<(), MoveError> {
         let moving = self.current_move()?;
-        let (pages, transfer) = (moving.pages.ok_or(MoveError::NotPrepared)?, moving.transfer);
-        let next = self.guests.at(self.ownership.placement().destination());
+        let (pages, transfer) = (moving.memory_address.ok_or(MoveError::NotPrepared)?, moving.transfer);
+        let next = self.guests.at_location(self.ownership.placement().destination());
         let next = next.ok_or(MoveError::NoDestination)?;
-        let dialled = self.transfers.bulk()?.dial(next.reachable_address(pages), next.key);
-        self.wait_for_bulk(dialled).await?;
-        let moving = self.current_move.as_mut().ok_or(MoveError::NoMove)?;
+        let dialled = self.transfers.ensure_thread()?.dial(next.reachable_address(pages), next.key);
+        self.wait_for_transfer(dialled).await?;
+        let moving = self.current_move.as_mut().ok_or(MoveError::NoMigration)?;
         let sources = moving.departure.start_tracking(&self.family).await?;
-        let copied = self.transfers.bulk()?.copy(transfer, sources);
-        let sent = timeout(COPY_TIMEOUT, self.wait_for_bulk(copied)).await;
+        let copied = self.transfers.ensure_thread()?.copy(transfer, sources);
+        let sent = timeout(COPY_TIMEOUT, self.wait_for_transfer(copied)).await;
         self.current_move()?.sent += sent.map_err(|_| MoveError::CopyTimeout)??;
         self.check_downtime()
     }
 
     /// Captures the processes and sends their remaining memory. Returns the digest of the image and the memory.
     pub(super) async fn capture_and_send(&mut self) -> Result<Digest, MoveError> {
-        let moving = self.current_move.as_mut().ok_or(MoveError::NoMove)?;
+        let moving = self.current_move.as_mut().ok_or(MoveError::NoMigration)?;
         let captured = moving.departure.capture(&mut self.family, &mut self.transfers, moving.transfer);
         moving.image = moving.departure.image();
         self.family.rseq_bytes = moving.image.threads().map(|thread| thread.rseq.size).max().unwrap_or(0);
-        let (sent, memory_digest) = self.wait_for_bulk(captured?).await?;
+        let (sent, memory_digest) = self.wait_for_transfer(captured?).await?;
         let moving = self.current_move()?;
         moving.sent += sent;
         memory_digest.finish_with(&moving.image).map(Digest).map_err(MoveError::from)
@@ -54,7 +54,7 @@ impl HomeWarden {
 
     /// Completes the departure once the bodies run at the guest.
     pub(super) fn become_deputies(&mut self) -> Result<(), MoveError> {
-        let moving = self.current_move.as_mut().ok_or(MoveError::NoMove)?;
+        let moving = self.current_move.as_mut().ok_or(MoveError::NoMigration)?;
         if let Err(error) = moving.departure.become_deputies(&mut self.family) {
             // The bodies cannot continue without deputies.
             if let Some(incarnation) = self.current_incarnation() {
@@ -62,12 +62,12 @@ impl HomeWarden {
             }
             return Err(error);
         }
-        self.family.shared().free();
+        self.family.shared_memory().free();
         // A process may already be blocked opening the shared memory.
         self.family.on_shared_open(self.ownership.is_away(), &mut self.auto_recall);
         // Stop tracking only now: the kernel drops tracking at once for memory that was moved aside, but needs 14 ms
         // per 256 MiB otherwise.
-        self.transfers.bulk()?.stop_tracking();
+        self.transfers.ensure_thread()?.stop_tracking();
         Ok(())
     }
 }

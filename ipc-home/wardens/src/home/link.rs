@@ -26,7 +26,7 @@ impl Guest {
     }
 
     /// Returns the address at which home reaches this guest warden's memory transfer thread, once that is listening.
-    pub(super) fn pull_address(&self) -> Option<SocketAddr> {
+    pub(super) fn reachable_memory_address(&self) -> Option<SocketAddr> {
         self.memory_address.map(|bound| self.reachable_address(bound))
     }
 }
@@ -46,13 +46,13 @@ impl Guests {
             // The message has no content, but forces an acknowledgement. Ignore the error for a dismissed guest warden.
             let _ = self.send(incarnation, ToGuest::Pong);
         } else if !is_transferring {
-            self.reconnect_pages(incarnation, transfers, ownership);
+            self.reconnect_memory(incarnation, transfers, ownership);
         }
         let silence = self.get(incarnation).map_or(Duration::ZERO, |guest| guest.link.silence());
         if silence >= home_timeout(self.lease) {
             tracing::warn!(?incarnation, ?silence, "giving up on an unresponsive guest warden");
             self.timed_out = Some(incarnation);
-            self.give_up(incarnation);
+            self.declare_gone(incarnation);
         }
     }
 
@@ -66,9 +66,10 @@ impl Guests {
 
     /// Reopens the memory connection to a guest that is reachable again, possibly at a new address, so that new
     /// programs can follow the family.
-    fn reconnect_pages(&self, incarnation: Incarnation, transfers: &Transfers, ownership: &Ownership) {
+    fn reconnect_memory(&self, incarnation: Incarnation, transfers: &Transfers, ownership: &Ownership) {
         if let (Some(bulk), Some(guest)) = (&transfers.thread, self.current(ownership))
-            && let Some(address) = guest.pull_address().filter(|_| guest.incarnation == incarnation)
+            && guest.incarnation == incarnation
+            && let Some(address) = guest.reachable_memory_address()
         {
             // A failure is reported when the connection is next used.
             drop(bulk.dial(address, guest.key));
@@ -85,7 +86,7 @@ impl Guests {
 
 impl HomeWarden {
     /// Probes the family's guest warden. Returns an explanation for the user if it does not respond.
-    pub(super) async fn unreachable_reason(&mut self) -> Option<String> {
+    pub(super) async fn probe_current_guest(&mut self) -> Option<String> {
         let guest = self.current_guest()?;
         let incarnation = guest.incarnation;
         let (node, connection) = (guest.node.clone(), guest.connection.clone());

@@ -37,7 +37,7 @@ impl HomeWarden {
         self.record_loss(&loss);
         let Some(deputy) = &mut self.family.deputy else { return HomeError::Lost(loss) };
         deputy.exit_all(JOB_LOST_STATUS);
-        let deadline = tokio::time::Instant::now() + EXIT_TIMEOUT;
+        let deadline = tokio::time::Instant::now() + DEPUTY_EXIT_TIMEOUT;
         // Wait for them, because they would be killed instead if the warden exited first.
         let all_exited =
             |home: &mut HomeWarden| home.family.deputy.as_ref().is_none_or(Deputy::is_empty).then_some(());
@@ -60,11 +60,8 @@ impl HomeWarden {
         let lost: Vec<_> = lost.filter(|process| !process.zombie).collect();
         // Processes that share memory can belong to several jobs.
         for process in lost.iter().filter(|process| lost.iter().all(|other| other.pid != process.parent)) {
-            losses::report(
-                self.identity.wardens_dir(),
-                process,
-                &format!("{text} (process {})", process.pid),
-            );
+            let text = format!("{text} (process {})", process.pid);
+            losses::report(self.identity.wardens_dir(), process, &text);
         }
     }
 
@@ -101,7 +98,7 @@ fn with_separators(count: u64) -> String {
 }
 
 /// How long to wait for the deputies to exit.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+const DEPUTY_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {

@@ -5,8 +5,8 @@
 //!
 //! # Calling order
 //!
-//! 1. `serve` runs one task at a time, in the order of [`schedule::next`]: it sends new programs, ends a lost family,
-//!    recalls the family, or serves an agent's request.
+//! 1. `serve` runs one task at a time, in the order of [`schedule::choose_task`]: it sends new programs, ends a lost
+//!    family, recalls the family, or serves an agent's request.
 //! 2. A task waits in `run_until`, the only event loop. Any state may have changed when that returns.
 //! 3. `handle` passes each event to its part without waiting. It then calls `apply_effects`, which must follow everything
 //!    that drives the deputies, and `limit_backlogs`.
@@ -74,7 +74,7 @@ use self::ownership::Ownership;
 use self::program::PendingPrograms;
 use self::relocate::Move;
 use self::schedule::NextTask;
-use self::staging::StagingAreas;
+use self::staging::IncomingMemoryAreas;
 use self::transfers::Transfers;
 use crate::control_socket::listen;
 use crate::endpoints::call_connection_options;
@@ -89,7 +89,7 @@ struct HomeWarden {
     family: Family,
     current_move: Option<Move>,
     transfers: Transfers,
-    staging: StagingAreas,
+    staging: IncomingMemoryAreas,
     calls: CallStreams,
     programs: PendingPrograms,
     auto_recall: AutoRecall,
@@ -130,7 +130,7 @@ pub(super) async fn run(pid: LocalPid, settings: &Settings) -> Result<(), HomeEr
         family: Family::new(Rc::clone(&identity), waiter, events.clone()),
         current_move: None,
         transfers: Transfers::new(Rc::clone(&identity), events.clone()),
-        staging: StagingAreas::default(),
+        staging: IncomingMemoryAreas::default(),
         calls: CallStreams::default(),
         programs: PendingPrograms::default(),
         auto_recall: AutoRecall::default(),
@@ -169,7 +169,7 @@ impl HomeWarden {
                 NextTask::Exit => {
                     self.shut_down_channels().await;
                     if let Some(incarnation) = self.current_incarnation() {
-                        self.fetch_outliving(incarnation).await;
+                        self.fetch_surviving_shared_memory(incarnation).await;
                         self.guests.dismiss(incarnation, self.ownership.placement().highest_issued());
                     }
                     return Ok(());
@@ -189,15 +189,15 @@ impl HomeWarden {
 
     /// Returns the next task for an idle warden.
     fn next_task(&mut self) -> Option<NextTask> {
-        schedule::next(schedule::WardenState {
-            has_programs: self.programs.are_waiting(),
+        schedule::choose_task(schedule::WardenState {
+            has_new_programs: self.programs.has_waiting(),
             is_lost: self.ownership.placement().is_lost(),
             needs_recall: self.auto_recall.is_pending(),
-            has_requests: !self.agents.queued.is_empty(),
+            has_requests: !self.agents.queued_requests.is_empty(),
             is_away: self.current_guest().is_some(),
             has_ended: self.family.deputy.as_ref().is_some_and(Deputy::is_empty),
             // An agent that has just connected may still be in the inbox, uncounted.
-            agents_have_left: self.agents.have_left() && self.inbox.receiver.is_empty(),
+            agents_have_left: self.agents.have_all_disconnected() && self.inbox.receiver.is_empty(),
         })
     }
 }

@@ -26,9 +26,11 @@ pub(super) struct Ownership {
 }
 
 impl Ownership {
-    /// Starts at home, after the epochs that an earlier warden of this process has recorded.
+    /// Creates the placement of a family at home. Its epochs follow those that an earlier warden of this process has
+    /// recorded on disk.
     pub(super) fn load(control_socket: &Path) -> Ownership {
-        let text = std::fs::read_to_string(control_socket.with_extension(EPOCH_FILE)).unwrap_or_default();
+        let text =
+            std::fs::read_to_string(control_socket.with_extension(EPOCH_FILE_EXTENSION)).unwrap_or_default();
         let mut epochs = text.split_whitespace().map(|word| Epoch(word.parse().unwrap_or(0)));
         let committed_epoch = epochs.next().unwrap_or_default();
         let highest_epoch = epochs.next().unwrap_or_default();
@@ -71,18 +73,18 @@ impl Ownership {
     /// Records that every epoch up to this one may be in use, so that a later warden does not grant them again.
     pub(super) fn record_epochs(&mut self, up_to: Epoch) -> Result<(), MoveError> {
         self.write_epoch_file(self.committed_epoch, up_to)
-            .map_err(|source| MoveError::EpochFile { next_to: self.control_socket.clone(), source })?;
+            .map_err(|source| MoveError::EpochFile { control_socket: self.control_socket.clone(), source })?;
         failpoints::hit("home", "recorded");
         Ok(())
     }
 
-    /// Records the committed epoch. This is only informational.
+    /// Writes the committed epoch to the epoch file. Safety does not depend on this number.
     pub(super) fn record_commit(&mut self, epoch: Epoch) -> io::Result<()> {
         self.write_epoch_file(epoch, self.highest_epoch)
     }
 
     fn write_epoch_file(&mut self, committed: Epoch, highest: Epoch) -> io::Result<()> {
-        let path = self.control_socket.with_extension(EPOCH_FILE);
+        let path = self.control_socket.with_extension(EPOCH_FILE_EXTENSION);
         write_atomically(&path, format!("{} {}\n", committed.0, highest.0))?;
         (self.committed_epoch, self.highest_epoch) = (committed, highest);
         Ok(())
@@ -90,4 +92,4 @@ impl Ownership {
 }
 
 /// Extension of the epoch file, which is next to the control socket and holds the committed and the highest epoch.
-const EPOCH_FILE: &str = "epoch";
+const EPOCH_FILE_EXTENSION: &str = "epoch";

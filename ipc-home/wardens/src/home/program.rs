@@ -18,7 +18,7 @@ use migration::travel::image::ProcessImage;
 use migration::travel::layout::Side;
 
 use super::HomeWarden;
-use super::departure::{movable_layout, source};
+use super::departure::{memory_source, read_movable_layout};
 use super::error::MoveError;
 use super::replies::STEP_TIMEOUT;
 use crate::control::RecallCause;
@@ -38,21 +38,22 @@ impl PendingPrograms {
         self.waiting.push_back((pid, task));
     }
 
-    pub(super) fn are_waiting(&self) -> bool {
+    pub(super) fn has_waiting(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    pub(super) fn are_starting(&self) -> bool {
+    pub(super) fn is_sending(&self) -> bool {
         self.starting.is_some()
     }
 
     /// Returns whether this process has a new program that has not started yet.
     pub(super) fn contains(&self, pid: LocalPid) -> bool {
-        let starting = self.starting.iter().map(|(pid, _)| pid);
-        self.waiting.iter().map(|(pid, _)| pid).chain(starting).any(|started| *started == pid)
+        self.starting.is_some_and(|(starting, _)| starting == pid)
+            || self.waiting.iter().any(|(waiting, _)| *waiting == pid)
     }
 
-    /// Returns whether home may be waiting for this reply. A reply about a program must match the one being sent.
+    /// Returns whether home may be waiting for this reply from a guest warden. A reply about a newly executed program
+    /// must match the one being sent.
     pub(super) fn may_await(&self, reply: &ToHome) -> bool {
         match reply {
             ToHome::ProgramRuns { transfer } | ToHome::ProgramFailed { transfer, .. } => {
@@ -63,7 +64,7 @@ impl PendingPrograms {
     }
 }
 
-/// Where a new program starts running.
+/// Where the new program starts running after a process of a migrated family has called `execve`.
 enum StartLocation {
     AtGuest,
     /// At home, as a native process that has left the family.
@@ -71,8 +72,8 @@ enum StartLocation {
 }
 
 impl HomeWarden {
-    /// Sends pending new programs to the family's guest. A program stays at home if it cannot be sent or if the family
-    /// splits.
+    /// Sends pending new programs to the family's guest. A program stays at home if it cannot be sent, or if the agent
+    /// wants new programs to leave the family so that they can migrate separately.
     pub(super) async fn send_programs(&mut self) {
         while let Some((pid, task)) = self.programs.waiting.pop_front() {
             self.programs.starting = Some((pid, None));
@@ -89,13 +90,13 @@ impl HomeWarden {
                         reason = describe(&reason),
                         "the newly executed program cannot follow its family and continues at home"
                     );
-                    if self.family.shared().is_open_in(pid) {
+                    if self.family.shared_memory().is_open_in(pid) {
                         let need = "shared memory used by a program that stayed at home";
                         self.auto_recall.request(RecallCause::Need(need.into()), &self.family);
                     }
                 }
             }
-            if let Some(guest) = self.guests.at(self.ownership.placement().runs_at()) {
+            if let Some(guest) = self.guests.running_family(&self.ownership) {
                 guest.send(ToGuest::KillBody { pid: pid.at_home(), transfer });
             }
         }
@@ -120,13 +121,13 @@ impl HomeWarden {
         // The first process identifies the family and this warden, so it cannot split off.
         let may_split = self.family.may_split && pid != self.identity.pid;
         if may_split && self.family.deputy.as_ref().is_some_and(|deputy| deputy.keeps_new_program(pid)) {
-            release_native(frozen);
+            release_from_family(frozen);
             return Ok(StartLocation::AtHome);
         }
-        let (image, area) = match self.offer_program(&mut frozen, reserved_region).await {
+        let (image, area) = match self.start_program_at_guest(&mut frozen, reserved_region).await {
             Ok(started) => started,
             Err(reason) => {
-                release_native(frozen);
+                release_from_family(frozen);
                 return Err(reason);
             }
         };
@@ -144,14 +145,14 @@ impl HomeWarden {
     }
 
     /// Captures a newly executed program, sends it to the family's guest, and waits until it runs there.
-    async fn offer_program(
+    async fn start_program_at_guest(
         &mut self,
         frozen: &mut FrozenProcess,
         reserved_region: ReservedRegion,
     ) -> Result<(ProcessImage, RecoveryArea), MoveError> {
         let pid = frozen.pid;
         self.family.check_frozen(frozen)?;
-        let layout = movable_layout(pid, &Side::Home)?;
+        let layout = read_movable_layout(pid, &Side::Home)?;
         let reserved = reserved_region.range();
         if layout.vmas.iter().any(|vma| vma.start < reserved.end && reserved.start < vma.end) {
             return Err(MoveError::ProgramInReservedRegion);
@@ -159,21 +160,20 @@ impl HomeWarden {
         let area = RecoveryArea::find(pid)?;
         let transfer = self.transfers.next_id();
         self.programs.starting = Some((pid, Some(transfer)));
-        let memory = vec![(source(pid, Some(&area), None), layout.clone())];
-        let final_pass = self.transfers.bulk()?.send_final(transfer, memory);
+        let memory = vec![(memory_source(pid, Some(&area), None), layout.clone())];
+        let final_pass = self.transfers.ensure_thread()?.send_final(transfer, memory);
         let mut image = capture(frozen, layout, Injection::Recoverable(&area), &self.family.waiter)?;
         // The guest continues the account of the previous program.
         image.account = Default::default();
-        let guest =
-            self.guests.at(self.ownership.placement().runs_at()).ok_or(MoveError::NotAtGuest)?.incarnation;
-        let (_, memory_digest) = self.wait_for_bulk(final_pass).await?;
-        self.transfers.bulk()?.stop_tracking();
+        let guest = self.guests.running_family(&self.ownership).ok_or(MoveError::NotAtGuest)?.incarnation;
+        let (_, memory_digest) = self.wait_for_transfer(final_pass).await?;
+        self.transfers.ensure_thread()?.stop_tracking();
         let digest = memory_digest.finish_with(&image).map(Digest)?;
         self.guests.send(guest, ToGuest::NewProgram { image: Box::new(image.clone()), transfer, digest })?;
         self.wait_for_message(guest, STEP_TIMEOUT, move |message| match message {
             ToHome::ProgramRuns { transfer: id } if *id == transfer => Some(Ok(())),
             ToHome::ProgramFailed { transfer: id, reason } if *id == transfer => {
-                Some(Err(MoveError::Guest(reason.clone())))
+                Some(Err(MoveError::GuestFailed(reason.clone())))
             }
             _ => None,
         })
@@ -183,7 +183,7 @@ impl HomeWarden {
 }
 
 /// Releases a process that has left the family to run natively.
-fn release_native(frozen: FrozenProcess) {
+fn release_from_family(frozen: FrozenProcess) {
     for thread in &frozen.threads {
         let _ = thread.task.set_options(machine::sys::ptrace::OPTIONS);
     }

@@ -10,7 +10,7 @@ use migration::travel::image::FamilyImage;
 use super::HomeWarden;
 use super::error::MoveError;
 use super::replies::STEP_TIMEOUT;
-use super::staging::StagingAreas;
+use super::staging::IncomingMemoryAreas;
 use crate::bulk::{DIALLED_BY_HOME, TransferError, timeout_unless_progressing};
 use crate::describe;
 use crate::endpoints::reachable_address;
@@ -18,18 +18,18 @@ use crate::messages::ToGuest;
 
 impl HomeWarden {
     /// Prepares to receive memory. Home opens the connection itself, because it may not be reachable from outside.
-    pub(super) async fn expect_memory(&mut self) -> Result<(), MoveError> {
+    pub(super) async fn prepare_to_receive_memory(&mut self) -> Result<(), MoveError> {
         let transfer = self.current_move()?.transfer;
         let current_guest = self.current_guest().ok_or(MoveError::AlreadyHome)?;
-        let (guest, pull_address) = (current_guest.key, current_guest.pull_address());
+        let (guest, guest_address) = (current_guest.key, current_guest.reachable_memory_address());
         let connection = current_guest.connection.clone();
-        let bulk = self.transfers.bulk()?;
+        let bulk = self.transfers.ensure_thread()?;
         bulk.allow(guest);
         bulk.expect(transfer);
         let mut pages = reachable_address(&connection, bulk.addr());
-        if let Some(pull_address) = pull_address {
-            let dialled = bulk.dial(pull_address, guest);
-            match self.wait_for_bulk(dialled).await {
+        if let Some(guest_address) = guest_address {
+            let dialled = bulk.dial(guest_address, guest);
+            match self.wait_for_transfer(dialled).await {
                 Ok(()) => pages = DIALLED_BY_HOME,
                 Err(reason) => tracing::info!(
                     reason = describe(&reason),
@@ -37,12 +37,12 @@ impl HomeWarden {
                 ),
             }
         }
-        self.current_move()?.pages = Some(pages);
+        self.current_move()?.memory_address = Some(pages);
         Ok(())
     }
 
     /// Stops the deputies from executing calls, now that the bodies are frozen.
-    pub(super) fn recall_deputies(&mut self, guest: Incarnation) -> Result<(), MoveError> {
+    pub(super) fn suspend_deputies(&mut self, guest: Incarnation) -> Result<(), MoveError> {
         self.family.deputy.as_mut().ok_or(MoveError::NoDeputies)?.recall()?;
         // Processes that have died in the meantime must not be restored at home.
         self.family.reap();
@@ -58,9 +58,9 @@ impl HomeWarden {
     pub(super) async fn accept_at_home(&mut self, expected_digest: Digest) -> Result<(), MoveError> {
         let moving = self.current_move()?;
         let (transfer, family) = (moving.transfer, moving.image.clone());
-        let received = self.transfers.bulk()?.wait_complete(transfer);
+        let received = self.transfers.ensure_thread()?.wait_complete(transfer);
         // Use a timeout, because nothing else detects a broken memory connection while the guest warden is alive.
-        let (progress, received) = (Arc::clone(&self.transfers.progress), self.wait_for_bulk(received));
+        let (progress, received) = (Arc::clone(&self.transfers.progress), self.wait_for_transfer(received));
         let received = timeout_unless_progressing(STEP_TIMEOUT, 1, || progress.get().1, received).await;
         let memory_digest = received.ok_or(MoveError::NoMemoryArrived)??;
         if memory_digest.finish_with(&family).map(Digest)? != expected_digest {
@@ -84,12 +84,12 @@ impl HomeWarden {
         Ok(deputy.check_signal_queue_space(family)?)
     }
 
-    /// Clears the remote state once the family runs natively at home.
+    /// Drops the deputies, call streams and incoming transfers once the family runs natively at home.
     pub(super) fn finish_homecoming(&mut self) {
         self.family.finish_homecoming();
         // Otherwise the next warden would see this one as an outsider that has the shared memory open.
         self.transfers.close_incoming();
-        self.staging = StagingAreas::default();
+        self.staging = IncomingMemoryAreas::default();
         self.calls.clear();
     }
 
@@ -98,7 +98,7 @@ impl HomeWarden {
         if let Some(deputy) = &mut self.family.deputy {
             deputy.cancel_recall();
         }
-        self.staging.free(&mut self.family, &self.transfers);
+        self.staging.free_all(&mut self.family, &self.transfers);
         self.apply_effects();
     }
 }

@@ -7,20 +7,20 @@ use handoff::Incarnation;
 /// Counts of refused calls, by call name.
 #[derive(Debug, Default)]
 pub(super) struct RefusedCalls {
-    /// Totals from earlier guest wardens.
-    earlier: BTreeMap<String, u64>,
-    /// The current guest warden, and its counts.
+    /// The counts of refused system calls from the family's earlier guest wardens.
+    earlier_totals: BTreeMap<String, u64>,
+    /// The current guest warden, and its counts of refused system calls.
     current: (Option<Incarnation>, Vec<(String, u64)>),
 }
 
 impl RefusedCalls {
     /// Replaces the counts of a guest warden with its latest report.
     pub(super) fn update(&mut self, guest: Incarnation, mut counts: Vec<(String, u64)>) {
-        counts.retain(|(name, _)| name.len() <= NAME_BYTES_MAX);
-        counts.truncate(NAMES_MAX);
+        counts.retain(|(name, _)| name.len() <= CALL_NAME_BYTES_MAX);
+        counts.truncate(CALL_NAMES_MAX);
         if self.current.0 != Some(guest) {
             for (name, count) in std::mem::take(&mut self.current.1) {
-                add(&mut self.earlier, name, count);
+                add_count(&mut self.earlier_totals, name, count);
             }
         }
         self.current = (Some(guest), counts);
@@ -28,17 +28,17 @@ impl RefusedCalls {
 
     /// Returns the total counts, by call name.
     pub(super) fn total(&self) -> Vec<(String, u64)> {
-        let mut total = self.earlier.clone();
+        let mut total = self.earlier_totals.clone();
         for (name, count) in &self.current.1 {
-            add(&mut total, name.clone(), *count);
+            add_count(&mut total, name.clone(), *count);
         }
         total.into_iter().collect()
     }
 }
 
-/// Adds to a count. Names and counts come from guests, so both are bounded.
-fn add(counts: &mut BTreeMap<String, u64>, name: String, count: u64) {
-    if counts.len() >= NAMES_MAX && !counts.contains_key(&name) {
+/// Adds to a system call's count of refusals. Names and counts come from guests, so both are bounded.
+fn add_count(counts: &mut BTreeMap<String, u64>, name: String, count: u64) {
+    if counts.len() >= CALL_NAMES_MAX && !counts.contains_key(&name) {
         return;
     }
     let sum = counts.entry(name).or_default();
@@ -46,10 +46,10 @@ fn add(counts: &mut BTreeMap<String, u64>, name: String, count: u64) {
 }
 
 /// Maximum number of distinct names, more than any kernel has system calls.
-const NAMES_MAX: usize = 1024;
+const CALL_NAMES_MAX: usize = 1024;
 
 /// Maximum length of a name, longer than that of any system call.
-const NAME_BYTES_MAX: usize = 64;
+const CALL_NAME_BYTES_MAX: usize = 64;
 
 #[cfg(test)]
 mod tests {
@@ -59,10 +59,11 @@ mod tests {
     fn number_of_call_names_is_bounded() {
         let mut refused = RefusedCalls::default();
         for peer in 0..5 {
-            let names = (0..2 * NAMES_MAX).map(|number| (format!("{peer}-{number}"), 1));
-            refused.update(Incarnation(peer), names.chain([("x".repeat(NAME_BYTES_MAX + 1), 1)]).collect());
+            let names = (0..2 * CALL_NAMES_MAX).map(|number| (format!("{peer}-{number}"), 1));
+            refused
+                .update(Incarnation(peer), names.chain([("x".repeat(CALL_NAME_BYTES_MAX + 1), 1)]).collect());
         }
-        assert_eq!(refused.total().len(), NAMES_MAX);
+        assert_eq!(refused.total().len(), CALL_NAMES_MAX);
     }
 
     #[test]

@@ -19,7 +19,7 @@ use crate::bulk::TransferStats;
 use crate::control::{Accept, MoveReport};
 use crate::{describe, failpoints};
 
-/// The data of a migration in progress, apart from its phase.
+/// The data of a migration in progress. Which step comes next is kept in the placement.
 #[derive(Default)]
 pub(super) struct Move {
     /// Whether the source is a guest rather than home.
@@ -29,7 +29,7 @@ pub(super) struct Move {
     /// Transfer ID, included in every memory frame.
     pub(super) transfer: u64,
     /// Address of the memory receiver.
-    pub(super) pages: Option<SocketAddr>,
+    pub(super) memory_address: Option<SocketAddr>,
     /// Statistics of the memory sent so far.
     pub(super) sent: TransferStats,
     /// The processes that are leaving home, if home is the source.
@@ -37,42 +37,45 @@ pub(super) struct Move {
     /// The captured image of the family.
     pub(super) image: FamilyImage,
     /// The request in progress and its recipient, if a reply is awaited.
-    step: Option<(Location, HandoffRequest)>,
+    awaited_step: Option<(Location, HandoffRequest)>,
     /// Number of calls with lasting side effects that were executed before the commit.
-    effects_before: u64,
+    side_effects_before: u64,
     /// The error of the failed step.
     error: Option<MoveError>,
-    /// When the freeze started.
-    stopped: Option<Instant>,
+    /// When the freezing of the family started.
+    frozen_at: Option<Instant>,
     /// When the family ran again.
-    resumed: Option<Instant>,
+    resumed_at: Option<Instant>,
 }
 
 impl HomeWarden {
     /// Migrates the family to a guest or home, handling other events in the meantime.
-    pub(super) async fn relocate(&mut self, to: Option<(&str, Accept)>) -> Result<MoveReport, MoveError> {
+    pub(super) async fn migrate_family(
+        &mut self,
+        to: Option<(&str, Accept)>,
+    ) -> Result<MoveReport, MoveError> {
         let _priority_boost = PriorityBoost::start();
         let (started, transfer) = (Instant::now(), self.transfers.next_id());
         let (is_from_guest, is_to_home) = (self.ownership.is_away(), to.is_none());
         self.current_move = Some(Move { is_from_guest, is_to_home, transfer, ..Move::default() });
-        let moved = self.migrate_to(to).await;
+        let moved = self.connect_and_migrate(to).await;
         // Any other guest warden that was not dismissed has died.
         self.guests.retain_only(self.current_incarnation());
         let done = self.current_move.take();
         self.replay_deferred();
         moved?;
-        let Move { stopped, resumed, sent, .. } = done.ok_or(MoveError::NoMove)?;
-        let pause = resumed.unwrap_or(started) - stopped.unwrap_or(started);
+        let Move { frozen_at, resumed_at, sent, .. } = done.ok_or(MoveError::NoMigration)?;
+        let pause = resumed_at.unwrap_or(started) - frozen_at.unwrap_or(started);
         Ok(self.move_report(to.map(|(node, _)| node), started, pause, sent))
     }
 
-    async fn migrate_to(&mut self, to: Option<(&str, Accept)>) -> Result<(), MoveError> {
+    async fn connect_and_migrate(&mut self, to: Option<(&str, Accept)>) -> Result<(), MoveError> {
         self.fall_back_all().await?;
         let location = match to {
             // Every migration home passes this check, whatever requested it.
-            None if !self.family.accepts_recall() => return Err(MoveError::Confined),
+            None if !self.family.may_come_home() => return Err(MoveError::Confined),
             None => Location::Home,
-            Some((node, accept)) => self.dial(node, accept).await?,
+            Some((node, accept)) => self.dial_guest(node, accept).await?,
         };
         self.run_move(location).await
     }
@@ -87,7 +90,7 @@ impl HomeWarden {
                 }
                 // The last message was not a valid reply to the pending request.
                 let (location, request) =
-                    self.ownership.placement().pending_request().ok_or(MoveError::NoMove)?;
+                    self.ownership.placement().pending_request().ok_or(MoveError::NoMigration)?;
                 self.ownership.decide(HomeEvent::Failed(location, request));
                 continue;
             };
@@ -127,22 +130,22 @@ impl HomeWarden {
         }
         tracing::debug!(?location, ?request, "starting a migration step");
         failpoints::hit("home", &format!("to {}", request.name()));
-        self.current_move()?.step = is_awaited.then_some((location, request));
+        self.current_move()?.awaited_step = is_awaited.then_some((location, request));
         match request {
-            HandoffRequest::Stop(_) => self.current_move()?.stopped = Some(Instant::now()),
-            HandoffRequest::Start(epoch) => self.commit(epoch)?,
+            HandoffRequest::Stop(_) => self.current_move()?.frozen_at = Some(Instant::now()),
+            HandoffRequest::Start(epoch) => self.record_commit(epoch)?,
             _ => {}
         }
         let done = match location {
             Location::Home => self.step_at_home(request).await,
             Location::Guest(incarnation) => self.step_at_guest(incarnation, request).await,
         };
-        self.current_move()?.step = None;
+        self.current_move()?.awaited_step = None;
         match done {
             Ok(None) => {}
             Ok(Some(reply)) => {
                 if let HandoffReply::Running(_) = reply {
-                    self.current_move()?.resumed = Some(Instant::now());
+                    self.current_move()?.resumed_at = Some(Instant::now());
                 }
                 self.ownership.decide(HomeEvent::Replied(location, reply));
             }
@@ -163,38 +166,38 @@ impl HomeWarden {
     /// Returns whether the current operation is cancelled, because the body is lost or the migration step was
     /// superseded. A superseded step does not cancel a new program that is being sent.
     pub(super) fn is_cancelled(&self) -> bool {
-        let step = self.current_move.as_ref().and_then(|moving| moving.step);
-        let step = step.filter(|_| !self.programs.are_starting());
+        let step = self.current_move.as_ref().and_then(|moving| moving.awaited_step);
+        let step = step.filter(|_| !self.programs.is_sending());
         self.ownership.placement().is_lost()
             || step.is_some_and(|(location, request)| !self.ownership.decisions.awaits(location, request))
     }
 
-    /// Records the commit, before `Start` is sent to the destination.
-    fn commit(&mut self, epoch: Epoch) -> Result<(), MoveError> {
+    /// Records that the migration is committed, before `Start` is sent to the destination.
+    fn record_commit(&mut self, epoch: Epoch) -> Result<(), MoveError> {
         if let Err(error) = self.ownership.record_commit(epoch) {
             // The epoch is already reserved on disk, so the failure only misleads readers of the file.
             tracing::warn!(error = describe(error), "cannot write the committed epoch to the epoch file");
         }
         let executed = self.family.deputy.as_ref().map_or(0, Deputy::side_effect_calls);
-        self.current_move()?.effects_before = executed;
+        self.current_move()?.side_effects_before = executed;
         failpoints::hit("home", "committed");
         Ok(())
     }
 
     /// Completes a migration once the family runs at the destination and the source has been released.
     async fn finish_move(&mut self) -> Result<(), MoveError> {
-        let Move { is_from_guest, effects_before, .. } = *self.current_move()?;
-        self.family.effects_before = effects_before;
+        let Move { is_from_guest, side_effects_before, .. } = *self.current_move()?;
+        self.family.side_effects_before = side_effects_before;
         let Some(guest) = self.current_guest() else {
             self.finish_homecoming();
             return Ok(());
         };
-        let (key, pages) = (guest.key, guest.pull_address());
+        let (key, pages) = (guest.key, guest.reachable_memory_address());
         self.on_running_at_guest();
         // Connect for sending new programs. After a migration from home, that connection already exists.
         if is_from_guest && let Some(pages) = pages {
-            let dialled = self.transfers.bulk()?.dial(pages, key);
-            if let Err(reason) = self.wait_for_bulk(dialled).await {
+            let dialled = self.transfers.ensure_thread()?.dial(pages, key);
+            if let Err(reason) = self.wait_for_transfer(dialled).await {
                 tracing::warn!(
                     reason = describe(&reason),
                     "cannot open the memory connection to the guest; programs that the family executes \
@@ -207,12 +210,12 @@ impl HomeWarden {
 
     /// Returns the migration in progress.
     pub(super) fn current_move(&mut self) -> Result<&mut Move, MoveError> {
-        self.current_move.as_mut().ok_or(MoveError::NoMove)
+        self.current_move.as_mut().ok_or(MoveError::NoMigration)
     }
 }
 
 impl Move {
-    /// Returns the error for a migration that has failed. `earlier` is the one that was returned before, if any.
+    /// Returns the error for a migration that has failed. `earlier` is the error that a previous call returned, if any.
     fn take_error(&mut self, reason: Reason, earlier: Option<MoveError>) -> MoveError {
         match reason {
             Reason::Busy => MoveError::Busy,

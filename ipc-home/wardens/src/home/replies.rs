@@ -12,7 +12,7 @@ use super::error::MoveError;
 use crate::messages::ToHome;
 use crate::{failpoints, freezing};
 
-/// The replies that no step has taken yet, each with its sender.
+/// The replies of guest wardens that no migration step has consumed yet, each with its sender.
 #[derive(Default)]
 pub(super) struct ReplyQueue(VecDeque<(Incarnation, ToHome)>);
 
@@ -37,8 +37,8 @@ impl ReplyQueue {
     }
 
     /// Removes the first reply of this guest warden that `matcher` accepts.
-    fn take<T>(&mut self, incarnation: Incarnation, matcher: impl Fn(&ToHome) -> Option<T>) -> Option<T> {
-        let mut replies = self.0.iter().enumerate().filter(|(_, (guest, _))| *guest == incarnation);
+    fn take_matching<T>(&mut self, sender: Incarnation, matcher: impl Fn(&ToHome) -> Option<T>) -> Option<T> {
+        let mut replies = self.0.iter().enumerate().filter(|(_, (guest, _))| *guest == sender);
         let (index, found) = replies.find_map(|(index, (_, message))| Some((index, matcher(message)?)))?;
         self.0.remove(index);
         Some(found)
@@ -49,7 +49,7 @@ impl ReplyQueue {
         self.0.retain(|(guest, message)| *guest != incarnation || message.reply().is_none());
     }
 
-    pub(super) fn drop_all(&mut self, incarnation: Incarnation) {
+    pub(super) fn drop_all_from(&mut self, incarnation: Incarnation) {
         self.0.retain(|(guest, _)| *guest != incarnation);
     }
 }
@@ -65,7 +65,7 @@ impl HomeWarden {
         let limit = if is_copy { COPY_TIMEOUT } else { self.step_timeout() };
         let match_reply = |message: &ToHome| match message {
             _ if !request.is_answered_by(message.reply()?) => None,
-            ToHome::Failed { reason, .. } => Some(Err(MoveError::Guest(reason.clone()))),
+            ToHome::Failed { reason, .. } => Some(Err(MoveError::GuestFailed(reason.clone()))),
             _ => Some(Ok(message.clone())),
         };
         self.wait_for_message(incarnation, limit, match_reply).await
@@ -82,7 +82,7 @@ impl HomeWarden {
     }
 
     /// Returns a value that changes while memory is transferred to or from this guest.
-    fn progress_of(&self, incarnation: Incarnation) -> (u64, Option<u64>) {
+    fn transfer_progress(&self, incarnation: Incarnation) -> (u64, Option<u64>) {
         (self.transfers.progress.get().1, self.guests.get(incarnation).map(|guest| guest.progress_reports))
     }
 
@@ -95,10 +95,10 @@ impl HomeWarden {
         matcher: impl Fn(&ToHome) -> Option<Result<T, MoveError>>,
     ) -> Result<T, MoveError> {
         let began = Instant::now();
-        let (mut deadline, mut progress) = (began + limit, self.progress_of(incarnation));
+        let (mut deadline, mut progress) = (began + limit, self.transfer_progress(incarnation));
         loop {
             let check = |home: &mut HomeWarden| {
-                if let Some(result) = home.guests.replies.take(incarnation, &matcher) {
+                if let Some(result) = home.guests.replies.take_matching(incarnation, &matcher) {
                     return Some(WaitOutcome::Reply(result));
                 }
                 if home.is_cancelled() || !home.ownership.is_active_guest(incarnation) {
@@ -106,14 +106,15 @@ impl HomeWarden {
                 }
                 // A guest that was asked to stop first waits for the programs that its family is starting, so send
                 // those.
-                let has_program = !home.programs.are_starting() && home.programs.are_waiting();
+                let has_program = !home.programs.is_sending() && home.programs.has_waiting();
                 has_program.then_some(WaitOutcome::NewProgram)
             };
-            match self.run_until_deadline(deadline.min(Instant::now() + PROGRESS_POLL), check).await {
+            let next_poll = deadline.min(Instant::now() + PROGRESS_POLL_INTERVAL);
+            match self.run_until_deadline(next_poll, check).await {
                 Some(WaitOutcome::Reply(reply)) => return reply,
                 Some(WaitOutcome::NewProgram) => Box::pin(self.send_programs()).await,
-                None if self.progress_of(incarnation) != progress => {
-                    progress = self.progress_of(incarnation);
+                None if self.transfer_progress(incarnation) != progress => {
+                    progress = self.transfer_progress(incarnation);
                     deadline = (Instant::now() + limit).min(began + COPY_TIMEOUT);
                     if began.elapsed() >= COPY_TIMEOUT {
                         return Err(MoveError::CopyTimeout);
@@ -141,7 +142,7 @@ enum WaitOutcome<T> {
 const QUEUED_REPLIES_MAX: usize = 16;
 
 /// Interval between checks for memory transfer progress.
-const PROGRESS_POLL: Duration = Duration::from_secs(1);
+const PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Timeout for one step of a guest warden with a small family, while no memory is being transferred.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(10);

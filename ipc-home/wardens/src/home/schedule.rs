@@ -4,8 +4,8 @@
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct WardenState {
     /// A process of the family has called `execve`, and its new program has not started yet.
-    pub(crate) has_programs: bool,
-    /// The body has been lost.
+    pub(crate) has_new_programs: bool,
+    /// The family's bodies have been lost with their guest.
     pub(crate) is_lost: bool,
     /// The family needs to be recalled home.
     pub(crate) needs_recall: bool,
@@ -35,11 +35,11 @@ pub(crate) enum NextTask {
 }
 
 /// Returns the most urgent task, or `None` to keep waiting.
-pub(crate) fn next(state: WardenState) -> Option<NextTask> {
+pub(crate) fn choose_task(state: WardenState) -> Option<NextTask> {
     match () {
         // A process that has just called `execve` has its program at home, where it can continue even if the body is
         // lost.
-        () if state.has_programs => Some(NextTask::SendPrograms),
+        () if state.has_new_programs => Some(NextTask::SendPrograms),
         () if state.is_lost => Some(NextTask::EndFamily),
         // A thread of the family is blocked until the recall.
         () if state.needs_recall && !state.has_ended => Some(NextTask::ComeHome),
@@ -56,7 +56,7 @@ mod tests {
     #[test]
     fn the_most_urgent_comes_first() {
         let mut all = WardenState {
-            has_programs: true,
+            has_new_programs: true,
             is_lost: true,
             needs_recall: true,
             has_requests: true,
@@ -64,23 +64,27 @@ mod tests {
             has_ended: true,
             agents_have_left: true,
         };
-        assert_eq!(next(all), Some(NextTask::SendPrograms));
-        all.has_programs = false;
-        assert_eq!(next(all), Some(NextTask::EndFamily));
+        assert_eq!(choose_task(all), Some(NextTask::SendPrograms));
+        all.has_new_programs = false;
+        assert_eq!(choose_task(all), Some(NextTask::EndFamily));
         all.is_lost = false;
-        assert_eq!(next(WardenState { has_ended: false, ..all }), Some(NextTask::ComeHome));
-        assert_eq!(next(all), Some(NextTask::ServeRequest), "a family that has exited needs no recall");
+        assert_eq!(choose_task(WardenState { has_ended: false, ..all }), Some(NextTask::ComeHome));
+        assert_eq!(
+            choose_task(all),
+            Some(NextTask::ServeRequest),
+            "a family that has exited needs no recall"
+        );
         all.needs_recall = false;
-        assert_eq!(next(all), Some(NextTask::ServeRequest));
+        assert_eq!(choose_task(all), Some(NextTask::ServeRequest));
         all.has_requests = false;
-        assert_eq!(next(all), Some(NextTask::Exit));
+        assert_eq!(choose_task(all), Some(NextTask::Exit));
     }
 
     #[test]
     fn warden_runs_while_its_family_is_away_or_an_agent_is_connected() {
         let at_home = WardenState::default();
-        assert_eq!(next(at_home), None);
-        assert_eq!(next(WardenState { agents_have_left: true, ..at_home }), Some(NextTask::Exit));
-        assert_eq!(next(WardenState { agents_have_left: true, is_away: true, ..at_home }), None);
+        assert_eq!(choose_task(at_home), None);
+        assert_eq!(choose_task(WardenState { agents_have_left: true, ..at_home }), Some(NextTask::Exit));
+        assert_eq!(choose_task(WardenState { agents_have_left: true, is_away: true, ..at_home }), None);
     }
 }

@@ -15,9 +15,9 @@ use crate::messages::{SharedChunk, ToGuest, ToHome};
 impl HomeWarden {
     /// Fetches the shared memory that outlives a family that has exited at this guest. Processes that open it block
     /// until this is done.
-    pub(super) async fn fetch_outliving(&mut self, guest: Incarnation) {
-        for (memory, bytes) in self.family.shared().outliving() {
-            if let Err(error) = self.fetch_shared(guest, memory, bytes).await {
+    pub(super) async fn fetch_surviving_shared_memory(&mut self, guest: Incarnation) {
+        for (memory, bytes) in self.family.shared_memory().outliving() {
+            if let Err(error) = self.fetch_object(guest, memory, bytes).await {
                 let what = "some of the data that it wrote to shared memory could not be copied home";
                 self.identity.write_report(LOST_FILE, &format!("{what}: {}", describe(error)));
             }
@@ -25,8 +25,10 @@ impl HomeWarden {
         self.family.close_shared();
     }
 
-    async fn fetch_shared(&mut self, guest: Incarnation, memory: u64, bytes: u64) -> Result<(), MoveError> {
-        let Some(file) = self.family.shared().prepare_restore(memory, false, &[])? else { return Ok(()) };
+    async fn fetch_object(&mut self, guest: Incarnation, memory: u64, bytes: u64) -> Result<(), MoveError> {
+        let Some(file) = self.family.shared_memory().prepare_restore(memory, false, &[])? else {
+            return Ok(());
+        };
         let match_chunk = |message: &ToHome| match message {
             ToHome::Shared(chunk) => Some(Ok(chunk.clone())),
             _ => None,

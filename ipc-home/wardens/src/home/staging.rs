@@ -18,12 +18,13 @@ use crate::bulk::{MappingRequest, Target};
 use crate::describe;
 use crate::memory::LayoutPlan;
 
-/// The staging mappings of each deputy, by PID. They receive memory while the body still runs.
+/// The temporary mappings of each deputy, by PID, that receive memory during a migration home while the body
+/// still runs.
 #[derive(Default)]
-pub(super) struct StagingAreas(HashMap<LocalPid, Staging>);
+pub(super) struct IncomingMemoryAreas(HashMap<LocalPid, Staging>);
 
-impl StagingAreas {
-    /// Sets up the mappings that a deputy needs for incoming memory: staging mappings while the body runs, and the
+impl IncomingMemoryAreas {
+    /// Sets up the mappings that a deputy needs for incoming memory: temporary ones while the body runs, and the
     /// body's own mappings once it is frozen.
     pub(super) fn set_up_mappings(
         &mut self,
@@ -37,7 +38,7 @@ impl StagingAreas {
             Err(MoveError::NotComingHome)
         } else if let Some((memory, _)) = plan.shared_memory() {
             let empty_pages: Vec<_> = plan.empty_pages.iter().map(|run| run.start..run.end()).collect();
-            let file = family.shared().prepare_restore(memory, plan.is_new_program, &empty_pages);
+            let file = family.shared_memory().prepare_restore(memory, plan.is_new_program, &empty_pages);
             file.map(|file| file.map(|memory| Target { memory, uffd: None, staged: None }))
                 .map_err(Into::into)
         } else {
@@ -88,16 +89,16 @@ impl StagingAreas {
         Ok(Target { memory, uffd: None, staged })
     }
 
-    /// Forgets the mappings of a process whose address space is gone.
-    pub(super) fn forget(&mut self, pid: LocalPid) {
+    /// Drops the record of the temporary mappings of a process that has exited or called `execve`.
+    pub(super) fn remove_process(&mut self, pid: LocalPid) {
         self.0.remove(&pid);
     }
 
-    /// Frees the staged memory of an aborted migration home.
-    pub(super) fn free(&mut self, family: &mut Family, transfers: &Transfers) {
+    /// Frees the memory that the deputies have received for a migration home that was aborted.
+    pub(super) fn free_all(&mut self, family: &mut Family, transfers: &Transfers) {
         let Some(reserved_region) = family.reserved_region else { return };
         transfers.close_incoming();
-        family.shared().free();
+        family.shared_memory().free();
         for (pid, mut staging) in std::mem::take(&mut self.0) {
             let Some(deputy) = &mut family.deputy else { return };
             let cleared = deputy.with_thread::<TraceError>(pid, |task| {

@@ -14,11 +14,11 @@ use crate::describe;
 
 impl HomeWarden {
     /// Builds the reply for a failed request.
-    pub(super) fn failure(&self, error: MoveError) -> FromWarden {
+    pub(super) fn failure_reply(&self, error: MoveError) -> FromWarden {
         let pid = self.family.representative_pid();
         // If the body is lost, the deputies at home are about to exit.
         let still_runs = describe_exit(pid).is_none() && !self.ownership.placement().is_lost();
-        FromWarden::Failed { still_runs, reason: explain(pid, describe(error)).into() }
+        FromWarden::Failed { still_runs, reason: explain_failure(pid, describe(error)).into() }
     }
 
     pub(super) fn status(&self) -> WardenStatus {
@@ -34,7 +34,7 @@ impl HomeWarden {
             moving: self.current_move.is_some(),
             processes: self.family.pids().into_iter().map(process_status).collect(),
             calls: self.family.deputy.as_ref().map_or(0, Deputy::calls),
-            call_bytes: self.calls.bytes,
+            call_bytes: self.calls.forwarded_bytes,
             effects: self.family.side_effect_count(),
             refused_calls: self.refused_calls(),
         }
@@ -43,7 +43,7 @@ impl HomeWarden {
     /// Returns the calls refused by guests as unsupported, and those refused at home because the family is confined.
     fn refused_calls(&self) -> Vec<(String, u64)> {
         let at_home = self.family.deputy.iter().flat_map(Deputy::refused);
-        let mut counts = self.guests.refused.total();
+        let mut counts = self.guests.refused_calls.total();
         counts.extend(at_home.map(|(name, count)| (name.to_owned(), count)));
         counts
     }
@@ -77,7 +77,7 @@ fn process_status(pid: LocalPid) -> ProcessStatus {
 }
 
 /// Returns the reason to report for a failed step. If the program has exited, that is the likely cause.
-pub(super) fn explain(pid: LocalPid, reason: String) -> String {
+pub(super) fn explain_failure(pid: LocalPid, reason: String) -> String {
     describe_exit(pid).map_or(reason, |how| format!("process {pid} {how} while it was being moved"))
 }
 
@@ -106,9 +106,9 @@ mod tests {
         // No process has this number.
         let gone = u32::MAX;
         assert_eq!(
-            explain(LocalPid::new(gone), "ENOENT".into()),
+            explain_failure(LocalPid::new(gone), "ENOENT".into()),
             format!("process {gone} ended while it was being moved")
         );
-        assert_eq!(explain(LocalPid::own(), "ENOENT".into()), "ENOENT");
+        assert_eq!(explain_failure(LocalPid::own(), "ENOENT".into()), "ENOENT");
     }
 }

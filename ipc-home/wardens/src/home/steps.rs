@@ -22,10 +22,10 @@ impl HomeWarden {
         request: HandoffRequest,
     ) -> Result<Option<HandoffReply>, MoveError> {
         match request {
-            HandoffRequest::Prepare(_) => self.expect_memory().await?,
+            HandoffRequest::Prepare(_) => self.prepare_to_receive_memory().await?,
             HandoffRequest::Copy(_) => self.precopy_from_home().await?,
             HandoffRequest::Stop(_) => {
-                let moving = self.current_move.as_mut().ok_or(MoveError::NoMove)?;
+                let moving = self.current_move.as_mut().ok_or(MoveError::NoMigration)?;
                 moving.departure.freeze(&mut self.family)?;
             }
             HandoffRequest::Take(epoch) => {
@@ -34,7 +34,7 @@ impl HomeWarden {
             HandoffRequest::Accept(_, digest) => self.accept_at_home(digest).await?,
             HandoffRequest::Start(_) => {
                 let image = std::mem::take(&mut self.current_move()?.image);
-                self.family.release_all(image)?;
+                self.family.restore_all(image)?;
             }
             HandoffRequest::Resume { .. } => self.resume_at_home(),
             // After an aborted migration home there is nothing to discard, and the deputies continue.
@@ -75,8 +75,8 @@ impl HomeWarden {
     /// Asks a guest to prepare for the family.
     async fn prepare_guest(&mut self, guest: Incarnation, epoch: Epoch) -> Result<(), MoveError> {
         if self.family.deputy.is_none() {
-            let moving = self.current_move.as_mut().ok_or(MoveError::NoMove)?;
-            moving.departure.prepare(&mut self.family)?;
+            let moving = self.current_move.as_mut().ok_or(MoveError::NoMigration)?;
+            moving.departure.claim_and_reserve(&mut self.family)?;
         }
         let prepare = ToGuest::Prepare {
             epoch,
@@ -92,14 +92,14 @@ impl HomeWarden {
             // Give other guests the address at which home reaches it, since it may be behind NAT.
             let pages = next.reachable_address(pages);
             next.memory_address = Some(pages);
-            self.current_move()?.pages = Some(pages);
+            self.current_move()?.memory_address = Some(pages);
         }
         Ok(())
     }
 
     /// Asks the guest to pre-copy memory while the family runs there.
     async fn precopy_from_guest(&mut self, guest: Incarnation, epoch: Epoch) -> Result<(), MoveError> {
-        self.family.sweep_shared(self.guests.current(&self.ownership));
+        self.family.release_unreachable_shared(self.guests.current(&self.ownership));
         let copied = self.request_copy(guest, epoch, true).await;
         let Err(error) = copied else { return self.check_downtime() };
         if !self.ownership.is_coming_home() || !self.ownership.is_active_guest(guest) {
@@ -110,7 +110,7 @@ impl HomeWarden {
         let reason = describe(&error);
         tracing::info!(reason, "pre-copy to home failed; all memory will be sent after the family is frozen");
         self.current_move()?.transfer = self.transfers.next_id();
-        self.expect_memory().await?;
+        self.prepare_to_receive_memory().await?;
         self.request_copy(guest, epoch, false).await
     }
 
@@ -121,7 +121,7 @@ impl HomeWarden {
         if downtime <= DOWNTIME_MAX || self.auto_recall.is_in_progress {
             return Ok(());
         }
-        Err(MoveError::Downtime(downtime))
+        Err(MoveError::DowntimeTooLong(downtime))
     }
 
     async fn request_copy(
@@ -130,10 +130,10 @@ impl HomeWarden {
         epoch: Epoch,
         rounds: bool,
     ) -> Result<(), MoveError> {
-        let next = self.guests.at(self.ownership.placement().destination());
+        let next = self.guests.at_location(self.ownership.placement().destination());
         let key = next.map_or_else(|| self.identity.key.hash(), |next| next.key);
         let moving = self.current_move()?;
-        let (pages, transfer) = (moving.pages.ok_or(MoveError::NotPrepared)?, moving.transfer);
+        let (pages, transfer) = (moving.memory_address.ok_or(MoveError::NotPrepared)?, moving.transfer);
         self.guests.send(guest, ToGuest::Copy { epoch, pages, key, transfer, rounds })?;
         match self.wait_for_reply(guest, HandoffRequest::Copy(epoch)).await? {
             ToHome::Copied { transfer: copied, sent, .. } if copied == transfer => {
@@ -150,7 +150,7 @@ impl HomeWarden {
         self.guests.send(guest, ToGuest::Stop { epoch, to_home })?;
         let reply = self.wait_for_reply(guest, HandoffRequest::Stop(epoch)).await?;
         if let (ToHome::Stopped { clocks, .. }, Some(source)) = (reply, self.guests.get_mut(guest)) {
-            source.stopped_at = clocks;
+            source.clocks_at_freeze = clocks;
         }
         Ok(())
     }
@@ -158,7 +158,7 @@ impl HomeWarden {
     /// Asks the guest to send the remaining memory and the family's image. Returns their digest.
     async fn capture_at_guest(&mut self, guest: Incarnation, epoch: Epoch) -> Result<Digest, MoveError> {
         if self.ownership.is_coming_home() {
-            self.recall_deputies(guest)?;
+            self.suspend_deputies(guest)?;
         }
         let transfer = self.current_move()?.transfer;
         self.guests.send(guest, ToGuest::Take { epoch, transfer })?;
@@ -166,7 +166,7 @@ impl HomeWarden {
         let ToHome::Taken { digest, family, sent, .. } = reply else { return Err(MoveError::NoImage) };
         let stays_away = !self.ownership.is_coming_home();
         if stays_away {
-            family.processes.iter().try_for_each(|image| self.family.check_level(image))?;
+            family.processes.iter().try_for_each(|image| self.family.check_cpu_level(image))?;
         }
         if let Some(deputy) = &mut self.family.deputy {
             deputy.acknowledge_signals(&family);
@@ -187,9 +187,9 @@ impl HomeWarden {
     /// before the commit, so that a move which fails does not wait. Returns whether it has waited.
     pub(super) async fn wait_for_clocks(&mut self) -> Result<bool, MoveError> {
         let source = self.current_incarnation();
-        let stopped_at = source.and_then(|guest| self.guests.get_mut(guest)?.stopped_at.take());
-        let Some(stopped_at) = stopped_at else { return Ok(false) };
-        let lead = stopped_at.lead_over(Clocks::now()?);
+        let clocks_at_freeze = source.and_then(|guest| self.guests.get_mut(guest)?.clocks_at_freeze.take());
+        let Some(clocks_at_freeze) = clocks_at_freeze else { return Ok(false) };
+        let lead = clocks_at_freeze.lead_over(Clocks::now()?);
         if lead > CLOCK_WAIT_MAX {
             tracing::warn!(
                 ?lead,
@@ -246,9 +246,10 @@ impl HomeWarden {
         Ok(())
     }
 
-    /// Delivers everything that was deferred, now that the family runs at a guest again.
+    /// Delivers the calls, signals and process exits that were deferred during the migration, now that the family runs
+    /// at a guest again.
     pub(super) fn on_running_at_guest(&mut self) {
-        self.calls.report_exits(self.guests.at(self.ownership.placement().runs_at()));
+        self.calls.kill_exited_bodies(self.guests.running_family(&self.ownership));
         if let Some(target) = self.guests.reply_target(&self.ownership) {
             self.calls.resend_to_all(target, &mut self.family);
         }
@@ -260,7 +261,8 @@ impl HomeWarden {
         self.wait_for_threads(MoveError::ThreadMismatch, |deputy| deputy.unmatched_threads(family)).await
     }
 
-    /// Waits until `threads` returns no blocking threads, or fails with the `error` for their list.
+    /// Waits until `threads`, which lists the shadow threads that hold up the migration, returns none. After a timeout,
+    /// returns `error` with that list.
     pub(super) async fn wait_for_threads(
         &mut self,
         error: fn(Vec<String>) -> MoveError,

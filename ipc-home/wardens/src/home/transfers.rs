@@ -30,7 +30,7 @@ impl Transfers {
     }
 
     /// Returns the memory transfer thread, and starts it if necessary.
-    pub(super) fn bulk(&mut self) -> io::Result<&Bulk> {
+    pub(super) fn ensure_thread(&mut self) -> io::Result<&Bulk> {
         let bulk = match self.thread.take() {
             Some(bulk) => bulk,
             None => self.start_thread()?,
@@ -46,7 +46,7 @@ impl Transfers {
         let events = self.events.clone();
         tokio::task::spawn_local(async move {
             while let Some(mapping_request) = mapping_requests.recv().await {
-                drop(events.send(Event::Mappings(mapping_request)));
+                drop(events.send(Event::MappingRequest(mapping_request)));
             }
         });
         Ok(bulk)
@@ -57,7 +57,7 @@ impl Transfers {
         self.last_id
     }
 
-    /// Stops receiving all transfers so far, and closes their files.
+    /// Stops receiving all memory transfers that have begun so far, and closes the files that they write to.
     pub(super) fn close_incoming(&self) {
         if let Some(bulk) = &self.thread {
             bulk.expect(self.last_id + 1);

@@ -26,7 +26,7 @@ pub(super) fn capacities(open: FdTarget, file: &OwnedFd, other: &OwnedFd) -> Opt
     let both = match open {
         FdTarget::Pipe(_, false) => (Capacity::Pipe(fcntl_getpipe_size(file).ok()?), Capacity::None),
         FdTarget::Pipe(_, true) => (Capacity::None, Capacity::Pipe(fcntl_getpipe_size(file).ok()?)),
-        _ => (capacity(other)?, plain_socket_capacity(file)?),
+        _ => (socket_capacity(other)?, plain_socket_capacity(file)?),
     };
     let mut polled = [PollFd::new(file, PollFlags::PRI | PollFlags::RDHUP)];
     let is_ordinary = poll(&mut polled, Some(&Timespec::default())) == Ok(0);
@@ -40,12 +40,12 @@ fn plain_socket_capacity(socket: &OwnedFd) -> Option<Capacity> {
         sockopt::get(socket.as_fd(), *option, &mut value).is_err()
             || u128::from_le_bytes(value) == u128::from(*default)
     };
-    let is_plain = DEFAULTS.iter().all(has_default)
+    let is_plain = SOCKET_OPTION_DEFAULTS.iter().all(has_default)
         && sockopt::get(socket.as_fd(), libc::SO_GET_FILTER, &mut []) == Ok(0);
-    capacity(socket).filter(|_| is_plain)
+    socket_capacity(socket).filter(|_| is_plain)
 }
 
-fn capacity(socket: &OwnedFd) -> Option<Capacity> {
+fn socket_capacity(socket: &OwnedFd) -> Option<Capacity> {
     let size = socket_send_buffer_size(socket).ok().filter(|size| can_restore(*size))?;
     match socket_type(socket).ok()? {
         SocketType::STREAM => Some(Capacity::Stream(size)),
@@ -58,19 +58,19 @@ fn capacity(socket: &OwnedFd) -> Option<Capacity> {
 /// has limits in a container.
 fn can_restore(size: usize) -> bool {
     let Ok((trial, _peer)) = fds::socket_pair() else { return false };
-    resize(&trial, 2 * size).is_ok()
+    set_send_buffer(&trial, 2 * size).is_ok()
         && socket_send_buffer_size(&trial) == Ok(2 * size)
         && send_whole(&trial, &[0]).is_ok()
 }
 
-fn resize(socket: impl AsFd, size: usize) -> Result<(), Errno> {
+fn set_send_buffer(socket: impl AsFd, size: usize) -> Result<(), Errno> {
     // The kernel doubles the requested size.
     set_socket_send_buffer_size_force(&socket, size / 2)
         .or_else(|_| set_socket_send_buffer_size(&socket, size / 2))
 }
 
 /// Returns the sender address that `recvmsg` reports on this end.
-pub(super) fn sender(file: &OwnedFd) -> Vec<u8> {
+pub(super) fn peer_address(file: &OwnedFd) -> Vec<u8> {
     let peer = getpeername(file).ok().flatten().and_then(|peer| SocketAddrUnix::try_from(peer).ok());
     let Some(peer) = peer else { return Vec::new() };
     let family = &libc::AF_UNIX.to_le_bytes()[..2];
@@ -132,12 +132,12 @@ pub(super) fn restore(into: &OwnedFd, capacity: Capacity, mut bytes: &[u8]) -> i
         },
         Capacity::Stream(size) | Capacity::Packets(size) => {
             let whole = |bytes| send_whole(into, bytes);
-            resize(into, 4 * size.max(capacity.charge(bytes)))?;
+            set_send_buffer(into, 4 * size.max(capacity.charge(bytes)))?;
             let sent = match capacity {
                 Capacity::Packets(_) => packets(bytes).try_for_each(whole),
                 _ => whole(bytes),
             };
-            resize(into, size)?;
+            set_send_buffer(into, size)?;
             Ok(sent?)
         }
     }
@@ -148,18 +148,18 @@ pub(super) fn restore(into: &OwnedFd, capacity: Capacity, mut bytes: &[u8]) -> i
 fn send_whole(socket: &OwnedFd, bytes: &[u8]) -> Result<(), Errno> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmCredentials(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
-    let credentials = UCred { pid: getpid(), uid: Uid::from_raw(NOBODY), gid: Gid::from_raw(NOBODY) };
+    let credentials = UCred { pid: getpid(), uid: Uid::from_raw(NOBODY_ID), gid: Gid::from_raw(NOBODY_ID) };
     control.push(SendAncillaryMessage::ScmCredentials(credentials));
     let sent =
         sendmsg(socket, &[IoSlice::new(bytes)], &mut control, SendFlags::DONTWAIT | SendFlags::NOSIGNAL)?;
     if sent == bytes.len() { Ok(()) } else { Err(Errno::NOBUFS) }
 }
 
-const NOBODY: u32 = 65_534;
+const NOBODY_ID: u32 = 65_534;
 const PIPE_BYTES_MAX: usize = 16 << 20;
 
 /// Socket options that affect reads or writes, with their default values.
-const DEFAULTS: [(i32, u32); 10] = [
+const SOCKET_OPTION_DEFAULTS: [(i32, u32); 10] = [
     (libc::SO_PASSCRED, 0),
     (libc::SO_PASSSEC, 0),
     (libc::SO_PASSPIDFD, 0),
@@ -181,7 +181,7 @@ mod tests {
 
     fn pair(kind: SocketType) -> (OwnedFd, OwnedFd, Capacity) {
         let (one, other) = socketpair(AddressFamily::UNIX, kind, SocketFlags::NONBLOCK, None).unwrap();
-        resize(&one, 212_992).unwrap();
+        set_send_buffer(&one, 212_992).unwrap();
         let capacity = plain_socket_capacity(&one).unwrap();
         (one, other, capacity)
     }

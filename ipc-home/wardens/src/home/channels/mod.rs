@@ -5,7 +5,7 @@ mod object;
 mod offers;
 mod outsiders;
 mod requests;
-mod survey;
+mod scan;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -23,10 +23,10 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use self::object::KernelObject;
-use self::offers::SurveyResult;
-use self::outsiders::Outsiders;
+use self::offers::ScanResult;
+use self::outsiders::OutsideWriters;
 use self::requests::ChannelRequests;
-use self::survey::{OffloadCandidate, identify};
+use self::scan::{OffloadCandidate, fd_target};
 use super::HomeWarden;
 use super::error::MoveError;
 use super::event_loop::EventSender;
@@ -39,45 +39,47 @@ use crate::messages::ToGuest;
 use crate::readiness::{Readiness, watch};
 
 pub(super) enum ChannelEvent {
-    /// The home warden with this PID has connected.
+    /// The home warden with this PID has connected, to set up a direct channel with this family.
     Connected(UnixStream, u32),
-    Received(ChannelId, Option<PartnerMessage>),
-    Surveyed(Box<SurveyResult>),
-    Alarm,
-    /// The other writers have closed the pipe, or the wait for them has timed out.
-    Outsiders(ChannelId, Outsiders),
+    /// A message from the warden of the channel's other end, or `None` when the connection to it closes.
+    FromPartner(ChannelId, Option<PartnerMessage>),
+    ScanFinished(Box<ScanResult>),
+    FallbackTriggered,
+    /// The third processes that wrote to an offloaded pipe have closed it, or the wait for them has timed out.
+    OutsideWriters(ChannelId, OutsideWriters),
 }
 
-/// The offloaded ends of one family.
+/// The ends of pipes and sockets that this family has offloaded to direct channels.
 pub(super) struct Offloads {
     identity: Rc<Identity>,
     events: EventSender,
     last_id: ChannelId,
     ends: BTreeMap<ChannelId, OffloadedEnd>,
     requests: ChannelRequests,
-    /// Ends that are waiting for the next survey.
-    to_examine: Vec<ChannelId>,
-    is_surveying: bool,
-    /// The epoll instance that collects the alarms of all objects, or `None` if this warden cannot use direct channels.
-    alarms: Option<OwnedFd>,
-    is_ending: bool,
+    /// Channels whose ends must be checked against the next scan of the descriptors in `/proc`.
+    awaiting_scan: Vec<ChannelId>,
+    is_scanning: bool,
+    /// The epoll instance that reports which channels must fall back, because a process has exited or a third one has
+    /// written to the pipe. It is `None` if this warden cannot use direct channels.
+    fallback_epoll: Option<OwnedFd>,
+    is_shutting_down: bool,
 }
 
 struct OffloadedEnd {
     offload: Offload,
-
     guest: Incarnation,
-    /// PID of the other end's home warden. `to_partner` sends messages to it.
-    warden: u32,
+    /// PID of the home warden that manages the other end of the pipe or socket.
+    partner_pid: u32,
     to_partner: mpsc::UnboundedSender<PartnerMessage>,
-    /// A descriptor of the end, and its inode.
+    /// A descriptor that refers to this end of the pipe or socket, and its inode.
     descriptor: Option<(Descriptor, u64)>,
     candidate: Option<OffloadCandidate>,
     object: Option<KernelObject>,
-    calls: u64,
-    /// Pending actions. They stay queued, in order, while restoring the unread bytes [waits](outsiders).
+    served_calls: u64,
+    /// The state machine's pending actions. They stay queued, in order, while the fallback
+    /// [waits for other writers of the pipe](outsiders).
     actions: VecDeque<OffloadAction>,
-    outsiders: Outsiders,
+    outsiders: OutsideWriters,
 }
 
 impl Offloads {
@@ -88,29 +90,30 @@ impl Offloads {
             last_id: 0,
             ends: BTreeMap::new(),
             requests: ChannelRequests::default(),
-            to_examine: Vec::new(),
-            is_surveying: false,
-            alarms: None,
-            is_ending: false,
+            awaiting_scan: Vec::new(),
+            is_scanning: false,
+            fallback_epoll: None,
+            is_shutting_down: false,
         }
     }
 
-    /// Starts accepting connections from the wardens of other ends, and watching for alarms.
+    /// Starts accepting connections from the wardens that manage the other ends of pipes and sockets, and watching for
+    /// events that force a direct channel to fall back.
     pub(super) fn listen(&mut self) -> io::Result<()> {
-        let alarms = epoll::create(epoll::CreateFlags::CLOEXEC)?;
+        let fallback_epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         let (events, connection_events) = (self.events.clone(), self.events.clone());
         partner::listen(self.identity.settings.node_id, move |stream, pid| {
             drop(connection_events.send(Event::DirectChannel(ChannelEvent::Connected(stream, pid))))
         })?;
-        watch(&alarms, move |_| {
-            drop(events.send(Event::DirectChannel(ChannelEvent::Alarm)));
+        watch(&fallback_epoll, move |_| {
+            drop(events.send(Event::DirectChannel(ChannelEvent::FallbackTriggered)));
             Readiness::Drained
         })?;
-        self.alarms = Some(alarms);
+        self.fallback_epoll = Some(fallback_epoll);
         Ok(())
     }
 
-    /// Handles an event. `target` is the guest to which new ends may be offloaded, if any.
+    /// Handles a direct channel event. `target` is the guest to which new ends may be offloaded, if any.
     pub(super) fn on_event(
         &mut self,
         event: ChannelEvent,
@@ -120,24 +123,24 @@ impl Offloads {
     ) {
         match event {
             ChannelEvent::Connected(stream, warden) => drop(self.begin_offload(stream, warden, target)),
-            ChannelEvent::Received(channel, message) => {
+            ChannelEvent::FromPartner(channel, message) => {
                 if let Some(PartnerMessage::Offer { receiver_descriptor, inode, .. }) = &message
                     && let Some(end @ OffloadedEnd { descriptor: None, .. }) = self.ends.get_mut(&channel)
                 {
                     end.descriptor = Some((*receiver_descriptor, *inode));
-                    self.to_examine.push(channel);
+                    self.awaiting_scan.push(channel);
                 }
                 self.step_offload(channel, OffloadEvent::Partner(message), guests);
             }
-            ChannelEvent::Surveyed(surveyed) => self.on_survey_done(&surveyed, target, guests, programs),
-            ChannelEvent::Alarm => drop(self.falling_back(guests)),
-            ChannelEvent::Outsiders(channel, outsiders) => {
+            ChannelEvent::ScanFinished(result) => self.on_scan_finished(&result, target, guests, programs),
+            ChannelEvent::FallbackTriggered => drop(self.poll_fallbacks(guests)),
+            ChannelEvent::OutsideWriters(channel, outsiders) => {
                 if let Some(end) = self.ends.remove(&channel) {
                     self.run_offload_actions(channel, OffloadedEnd { outsiders, ..end }, guests);
                 }
             }
         }
-        self.survey_if_due();
+        self.scan_if_due();
     }
 
     /// Handles a channel report from this guest warden.
@@ -150,10 +153,10 @@ impl Offloads {
     ) {
         let Some(end) = self.ends.get_mut(&channel).filter(|end| end.guest == guest) else { return };
         if let ChannelReport::Remainder { calls, .. } = report {
-            end.calls = calls;
+            end.served_calls = calls;
         }
         self.step_offload(channel, OffloadEvent::Guest(Some(report)), guests);
-        self.survey_if_due();
+        self.scan_if_due();
     }
 
     pub(super) fn on_guest_gone(&mut self, guest: Incarnation, guests: &Guests) {
@@ -168,23 +171,25 @@ impl Offloads {
         descriptor: Descriptor,
         guests: &Guests,
     ) -> Vec<ChannelId> {
-        let open = if self.ends.is_empty() { None } else { identify(descriptor) };
+        let open = if self.ends.is_empty() { None } else { fd_target(descriptor) };
         let Some(open) = open else { return Vec::new() };
         let is_either_end =
-            |candidate: &OffloadCandidate| [candidate.open, candidate.opposite].contains(&open);
+            |candidate: &OffloadCandidate| [candidate.target, candidate.opposite].contains(&open);
         let matches_descriptor = |end: &OffloadedEnd| end.candidate.as_ref().is_some_and(is_either_end);
         self.fall_back_where(matches_descriptor, guests);
         self.channels_where(matches_descriptor)
     }
 
-    /// Processes pending alarms and returns the channels that are falling back. A thread must learn of them before its
-    /// next reply, which may reveal that its peer process has died.
-    pub(super) fn falling_back(&mut self, guests: &Guests) -> Vec<ChannelId> {
-        let Some(alarms) = self.alarms.as_ref().filter(|_| !self.ends.is_empty()) else { return Vec::new() };
+    /// Starts any fallbacks that are due, and returns the direct channels that are falling back. A thread must learn of
+    /// them before its next reply, which may reveal that its peer process has died.
+    pub(super) fn poll_fallbacks(&mut self, guests: &Guests) -> Vec<ChannelId> {
+        let Some(fallback_epoll) = self.fallback_epoll.as_ref().filter(|_| !self.ends.is_empty()) else {
+            return Vec::new();
+        };
         let mut ready_events = [MaybeUninit::uninit(); Channels::MAX];
-        let polled = epoll::wait(alarms, &mut ready_events, Some(&Timespec::default()));
-        for alarm in polled.map(|(raised, _)| raised).unwrap_or_default() {
-            self.step_offload({ alarm.data }.u64(), OffloadEvent::FallBack, guests);
+        let polled = epoll::wait(fallback_epoll, &mut ready_events, Some(&Timespec::default()));
+        for trigger in polled.map(|(raised, _)| raised).unwrap_or_default() {
+            self.step_offload({ trigger.data }.u64(), OffloadEvent::FallBack, guests);
         }
         self.channels_where(|end| end.offload.awaits_guest())
     }
@@ -207,7 +212,7 @@ impl Offloads {
 
     /// Executes the pending actions of an offloaded end, and stores the end again unless it is finished.
     fn run_offload_actions(&mut self, channel: ChannelId, mut end: OffloadedEnd, guests: &Guests) {
-        while !self.awaits_outsiders(channel, &mut end)
+        while !self.awaits_outside_writers(channel, &mut end)
             && let Some(action) = end.actions.pop_front()
         {
             match action {
@@ -216,12 +221,12 @@ impl Offloads {
                     drop(guests.send(end.guest, ToGuest::DirectChannel(channel, command)))
                 }
                 OffloadAction::ToPartner(message) => drop(end.to_partner.send(message)),
-                OffloadAction::Drain => self.to_examine.push(channel),
+                OffloadAction::Drain => self.awaiting_scan.push(channel),
                 OffloadAction::Restore(bytes, watches) => self.restore_object(&mut end, bytes, &watches),
                 OffloadAction::Forget => {
-                    tracing::debug!(channel, end.calls, "a direct channel was closed");
+                    tracing::debug!(channel, end.served_calls, "a direct channel was closed");
                     if let Some(candidate) = &end.candidate {
-                        self.requests.record_usage(candidate.open, end.calls);
+                        self.requests.record_usage(candidate.target, end.served_calls);
                     }
                     return;
                 }
@@ -258,7 +263,7 @@ impl HomeWarden {
     /// Makes all channels fall back before this warden exits, because data that the family wrote may still be at a
     /// guest.
     pub(super) async fn shut_down_channels(&mut self) {
-        self.offloads.is_ending = true;
+        self.offloads.is_shutting_down = true;
         self.offloads.fall_back_where(|_| true, &self.guests);
         // No timeout is needed: each guest either responds or is given up when its lease expires.
         self.run_until(std::future::pending(), |home| home.offloads.ends.is_empty().then_some(())).await;

@@ -15,67 +15,73 @@ use rustix::fs::{Mode, OFlags};
 use rustix::io::ioctl_fionread;
 
 use super::kinds;
-use super::outsiders::Outsiders;
-use super::survey::{OffloadCandidate, duplicate, has_queued_fds, identify};
+use super::outsiders::OutsideWriters;
+use super::scan::{OffloadCandidate, duplicate_fd, fd_target, has_queued_fds};
 
 #[derive(Debug)]
 pub(super) struct KernelObject {
     pub(super) candidate: OffloadCandidate,
-    reads: OwnedFd,
-    writes: OwnedFd,
+    read_fd: OwnedFd,
+    write_fd: OwnedFd,
     /// Pidfds of the processes that hold either end.
-    processes: BTreeMap<u32, OwnedFd>,
-    /// An epoll instance that becomes readable when one of those processes exits or an outsider writes to the object.
-    _alarm: OwnedFd,
+    pidfds: BTreeMap<u32, OwnedFd>,
+    /// An epoll instance that becomes readable when a process that holds either end exits or a third process writes
+    /// to the pipe or socket.
+    _trigger_epoll: OwnedFd,
 }
 
 impl KernelObject {
-    /// Opens both ends of the object, and registers its alarm with `alarms` until it is dropped.
-    pub(super) fn acquire(
+    /// Opens both ends of the pipe or socket pair. Until the result is dropped, `fallback_epoll` reports `channel` when
+    /// that must fall back.
+    pub(super) fn open_both_ends(
         candidate: &OffloadCandidate,
         channel: ChannelId,
-        alarms: &OwnedFd,
+        fallback_epoll: &OwnedFd,
     ) -> Option<KernelObject> {
         let own = candidate.end.holders.first()?.0;
-        let (mut reads, mut writes) = (duplicate(own)?, duplicate(*candidate.others.first()?)?);
+        let (mut read_fd, mut write_fd) =
+            (duplicate_fd(own)?, duplicate_fd(*candidate.opposite_holders.first()?)?);
         // Verify both descriptors: root is about to write to them, and the programs may have replaced them.
-        let targets = [&reads, &writes].map(|file| identify(own_descriptor(file)));
-        if targets != [Some(candidate.open), Some(candidate.opposite)] {
+        let targets = [&read_fd, &write_fd].map(|file| fd_target(own_descriptor(file)));
+        if targets != [Some(candidate.target), Some(candidate.opposite)] {
             return None;
         }
-        if let FdTarget::Pipe(..) = candidate.open {
+        if let FdTarget::Pipe(..) = candidate.target {
             // Reopen the pipe, so that the flags of the programs' own descriptors stay unchanged.
             let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC;
-            reads = rustix::fs::open(format!("/proc/self/fd/{}", reads.as_raw_fd()), flags, Mode::empty())
-                .ok()?;
-            writes = reads.try_clone().ok()?;
+            let path = format!("/proc/self/fd/{}", read_fd.as_raw_fd());
+            read_fd = rustix::fs::open(path, flags, Mode::empty()).ok()?;
+            write_fd = read_fd.try_clone().ok()?;
         }
-        let pids = candidate.holders().chain(&candidate.others).map(|holder| holder.pid);
-        let processes: BTreeMap<_, _> =
+        let pids = candidate.holders().chain(&candidate.opposite_holders).map(|holder| holder.pid);
+        let pidfds: BTreeMap<_, _> =
             pids.map(|pid| Some((pid, pidfd::open(pid).ok()?))).collect::<Option<_>>()?;
-        let alarm = epoll::create(epoll::CreateFlags::CLOEXEC).ok()?;
+        let trigger = epoll::create(epoll::CreateFlags::CLOEXEC).ok()?;
         let is_read = candidate.end.inbound != Capacity::None;
-        for cause in processes.values().chain(is_read.then_some(&reads)) {
-            epoll::add(&alarm, cause, EventData::new_u64(0), EventFlags::IN).ok()?;
+        for cause in pidfds.values().chain(is_read.then_some(&read_fd)) {
+            epoll::add(&trigger, cause, EventData::new_u64(0), EventFlags::IN).ok()?;
         }
-        epoll::add(alarms, &alarm, EventData::new_u64(channel), EventFlags::IN | EventFlags::ONESHOT).ok()?;
-        let fits = !is_read || ioctl_fionread(&reads).ok()? <= candidate.end.inbound.bytes_max() as u64;
-        fits.then(|| KernelObject { candidate: candidate.clone(), reads, writes, processes, _alarm: alarm })
+        let once = EventFlags::IN | EventFlags::ONESHOT;
+        epoll::add(fallback_epoll, &trigger, EventData::new_u64(channel), once).ok()?;
+        let fits = !is_read || ioctl_fionread(&read_fd).ok()? <= candidate.end.inbound.bytes_max() as u64;
+        let candidate = candidate.clone();
+        fits.then_some(KernelObject { candidate, read_fd, write_fd, pidfds, _trigger_epoll: trigger })
     }
 
     /// Removes these epoll watches and drains the unread bytes. Returns `None`, leaving everything unchanged, if that
     /// fails.
     pub(super) fn drain(&self, watches: &[Watch]) -> Option<Vec<u8>> {
-        let removed = watches.iter().take_while(|watch| self.control(watch, None).is_ok()).count();
+        let removed = watches.iter().take_while(|watch| self.update_epoll_watch(watch, None).is_ok()).count();
         if removed < watches.len() {
             self.restore_watches(&watches[..removed])
                 .unwrap_or_else(|error| tracing::error!(%error, "cannot restore an epoll registration"));
             return None;
         }
-        Some(kinds::drain(&self.reads, self.candidate.end.inbound))
+        Some(kinds::drain(&self.read_fd, self.candidate.end.inbound))
     }
 
-    /// Restores the unread bytes, ahead of those of outsiders that have closed the object, and the epoll watches.
+    /// Writes the unread bytes back to the pipe or socket, ahead of those from third processes that have closed it, and
+    /// restores the epoll watches.
     ///
     /// # Errors
     /// Returns the kernel's error. The processes that hold the end must not continue in that case.
@@ -83,20 +89,20 @@ impl KernelObject {
         &self,
         mut bytes: Vec<u8>,
         watches: &[Watch],
-        outsiders: Outsiders,
+        outsiders: OutsideWriters,
     ) -> io::Result<()> {
         let capacity = self.candidate.end.inbound;
-        if outsiders == Outsiders::Closed && self.has_foreign_bytes() {
-            bytes.extend(kinds::drain(&self.reads, capacity));
+        if outsiders == OutsideWriters::Closed && self.has_foreign_bytes() {
+            bytes.extend(kinds::drain(&self.read_fd, capacity));
         }
-        kinds::restore(&self.writes, capacity, &bytes)?;
+        kinds::restore(&self.write_fd, capacity, &bytes)?;
         self.restore_watches(watches)
     }
 
     /// Returns whether the object holds readable bytes. It was drained, so a third process must have written them.
     pub(super) fn has_foreign_bytes(&self) -> bool {
-        ioctl_fionread(&self.reads).is_ok_and(|bytes| bytes > 0)
-            && !has_queued_fds(own_descriptor(&self.reads))
+        ioctl_fionread(&self.read_fd).is_ok_and(|bytes| bytes > 0)
+            && !has_queued_fds(own_descriptor(&self.read_fd))
     }
 
     fn restore_watches(&self, watches: &[Watch]) -> io::Result<()> {
@@ -104,15 +110,15 @@ impl KernelObject {
             let watched = Descriptor { fd: watch.fd, ..watch.epoll };
             let is_held = self.candidate.holders().any(|holder| *holder == watched);
             if is_held && self.candidate.end.epolls.contains(&watch.epoll) {
-                self.control(watch, Some((watch.events.into(), watch.data)))?;
+                self.update_epoll_watch(watch, Some((watch.events.into(), watch.data)))?;
             }
         }
         Ok(())
     }
 
     /// Adds a watch to a program's epoll instance with these events and data, or removes it if `entry` is `None`.
-    fn control(&self, watch: &Watch, entry: Option<(u32, u64)>) -> io::Result<()> {
-        let process = self.processes.get(&watch.epoll.pid).ok_or(io::ErrorKind::NotFound)?.as_fd();
+    fn update_epoll_watch(&self, watch: &Watch, entry: Option<(u32, u64)>) -> io::Result<()> {
+        let process = self.pidfds.get(&watch.epoll.pid).ok_or(io::ErrorKind::NotFound)?.as_fd();
         let epoll = pidfd::get_fd(process, watch.epoll.fd);
         match epoll.and_then(|epoll| Ok((epoll, pidfd::get_fd(process, watch.fd)?))) {
             Ok((epoll, file)) => Ok(control_as(epoll.as_fd(), file.as_fd(), watch.fd, entry)?),
@@ -124,7 +130,7 @@ impl KernelObject {
 
     /// Kills the processes that hold this end, because they would miss data.
     pub(super) fn kill_holders(&self) {
-        for process in self.candidate.holders().filter_map(|holder| self.processes.get(&holder.pid)) {
+        for process in self.candidate.holders().filter_map(|holder| self.pidfds.get(&holder.pid)) {
             // The process may have exited already.
             let _ = pidfd::send_signal(process.as_fd(), libc::SIGKILL);
         }

@@ -12,13 +12,13 @@ use ipc_home::channels::protocol::{ChannelId, Descriptor};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::survey::{OffloadCandidate, Survey, identify};
+use super::scan::{DescriptorScan, OffloadCandidate, fd_target};
 use super::{ChannelEvent, OffloadedEnd, Offloads};
 use crate::home::events::Event;
 
-/// The state of the outsiders of an offloaded end.
+/// The progress of the wait for third processes that have written to an offloaded pipe to close it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::home) enum Outsiders {
+pub(in crate::home) enum OutsideWriters {
     #[default]
     Unchecked,
     Awaited,
@@ -27,9 +27,10 @@ pub(in crate::home) enum Outsiders {
 }
 
 impl Offloads {
-    /// Returns whether the next action of the offloaded end has to wait. If so, [`ChannelEvent::Outsiders`] ends the wait.
-    pub(super) fn awaits_outsiders(&self, channel: ChannelId, end: &mut OffloadedEnd) -> bool {
-        if let (Outsiders::Unchecked, Some(OffloadAction::Restore(bytes, _)), Some(object)) =
+    /// Returns whether the fallback of a direct channel has to wait for third processes to close the pipe. If so,
+    /// [`ChannelEvent::OutsideWriters`] ends the wait.
+    pub(super) fn awaits_outside_writers(&self, channel: ChannelId, end: &mut OffloadedEnd) -> bool {
+        if let (OutsideWriters::Unchecked, Some(OffloadAction::Restore(bytes, _)), Some(object)) =
             (end.outsiders, end.actions.front(), &end.object)
             && !bytes.is_empty()
             && object.has_foreign_bytes()
@@ -37,46 +38,47 @@ impl Offloads {
             let (candidate, events) = (object.candidate.clone(), self.events.clone());
             tokio::task::spawn_local(async move {
                 let outsiders = wait_until_closed(&candidate).await;
-                drop(events.send(Event::DirectChannel(ChannelEvent::Outsiders(channel, outsiders))));
+                drop(events.send(Event::DirectChannel(ChannelEvent::OutsideWriters(channel, outsiders))));
             });
-            end.outsiders = Outsiders::Awaited;
+            end.outsiders = OutsideWriters::Awaited;
         }
-        end.outsiders == Outsiders::Awaited
+        end.outsiders == OutsideWriters::Awaited
     }
 }
 
-async fn wait_until_closed(candidate: &OffloadCandidate) -> Outsiders {
-    let deadline = Instant::now() + WAIT_MAX;
+async fn wait_until_closed(candidate: &OffloadCandidate) -> OutsideWriters {
+    let deadline = Instant::now() + WRITERS_WAIT_MAX;
     let mut is_last_scan = false;
     // Only a scan that finds nobody counts, because an outsider may pass its descriptor on before closing it.
-    while let Some(outsiders) = find(candidate).await {
+    while let Some(outsiders) = find_outside_writers(candidate).await {
         if outsiders.is_empty() {
-            return Outsiders::Closed;
+            return OutsideWriters::Closed;
         }
-        let is_open = || outsiders.iter().any(|file| identify(*file) == Some(candidate.opposite));
+        let is_open = || outsiders.iter().any(|file| fd_target(*file) == Some(candidate.opposite));
         // The kernel reports the closing of the last writer only, and the warden is one.
         while is_open() && Instant::now() < deadline {
-            sleep(POLL_INTERVAL).await;
+            sleep(WRITERS_POLL_INTERVAL).await;
         }
         if is_last_scan || is_open() {
             break;
         }
         is_last_scan = Instant::now() >= deadline;
     }
-    Outsiders::StillOpen
+    OutsideWriters::StillOpen
 }
 
-/// Returns the descriptors for the other end that were opened after this end was offloaded. The scan of `/proc` takes as
-/// long as other users make it, so it runs on another thread, and for one end at a time.
-async fn find(candidate: &OffloadCandidate) -> Option<Vec<Descriptor>> {
+/// Returns the descriptors for the pipe's other end that were opened after this end was offloaded. The scan of `/proc`
+/// takes as long as other users make it, so it runs on another thread, and for one end at a time.
+async fn find_outside_writers(candidate: &OffloadCandidate) -> Option<Vec<Descriptor>> {
     static SCAN: Mutex<()> = Mutex::const_new(());
     let _scanning = SCAN.lock().await;
-    let survey = tokio::task::spawn_blocking(Survey::take).await.ok()?;
-    let mut holders = survey.holders(candidate.opposite, Some(candidate.warden));
-    holders.retain(|holder| !candidate.others.contains(holder));
+    let scan = tokio::task::spawn_blocking(DescriptorScan::read_proc).await.ok()?;
+    let mut holders = scan.holders(candidate.opposite, Some(candidate.partner_pid));
+    holders.retain(|holder| !candidate.opposite_holders.contains(holder));
     Some(holders)
 }
 
-/// Longest wait for outsiders; less than the two seconds after which a guest considers a fallback stalled.
-const WAIT_MAX: Duration = Duration::from_secs(1);
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Longest wait for third processes to close an offloaded pipe. It is less than the two seconds after which a guest
+/// considers a fallback stalled.
+const WRITERS_WAIT_MAX: Duration = Duration::from_secs(1);
+const WRITERS_POLL_INTERVAL: Duration = Duration::from_millis(5);

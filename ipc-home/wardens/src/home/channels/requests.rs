@@ -1,5 +1,5 @@
-//! Rate-limits the guest's channel requests, because each needs a survey, which takes 100 ms on a machine with 20,000
-//! descriptors.
+//! Rate-limits the guest's channel requests, because each needs a scan of `/proc`, which takes 100 ms on a machine
+//! with 20,000 descriptors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -9,64 +9,66 @@ use ipc_home::channels::partner::tracer;
 use ipc_home::channels::protocol::Descriptor;
 use machine::sockets::FdTarget;
 
-use super::survey::{identify, opposite};
+use super::scan::{fd_target, opposite_end};
 
 #[derive(Debug, Default)]
 pub(super) struct ChannelRequests {
     waiting: BTreeSet<Descriptor>,
-    not_before: Option<Instant>,
-    failures: BTreeMap<FdTarget, Failure>,
+    next_scan_at: Option<Instant>,
+    failures: BTreeMap<FdTarget, OffloadFailure>,
 }
 
 #[derive(Debug)]
-enum Failure {
-    /// A process at home holds the object. Retrying is pointless while it keeps this descriptor.
+enum OffloadFailure {
+    /// A process at home holds the pipe or socket. Retrying is pointless while it keeps this descriptor.
     LocalHolder(Descriptor, FdTarget),
-    /// The last attempt failed or did not pay off. Holds its time and the backoff before the next one.
+    /// The last attempt to offload the end failed or served too few calls. Holds its time and the backoff before the
+    /// next one.
     Backoff(Instant, Duration),
 }
 
 impl ChannelRequests {
-    /// Queues a request unless it is known to be hopeless. For a pipe, only the reader's request counts.
+    /// Queues a request for a direct channel, unless an earlier failure shows that it would fail too. For a pipe, only
+    /// the reader's request counts.
     pub(super) fn add(&mut self, descriptor: Descriptor) {
-        let Some(open) = identify(descriptor) else { return };
+        let Some(open) = fd_target(descriptor) else { return };
         let is_hopeless = self.failures.get(&open).is_some_and(|failure| match *failure {
-            Failure::LocalHolder(holder, held) => {
-                identify(holder) == Some(held) && tracer(holder.pid).is_none()
+            OffloadFailure::LocalHolder(holder, held) => {
+                fd_target(holder) == Some(held) && tracer(holder.pid).is_none()
             }
-            Failure::Backoff(at, pause) => at.elapsed() < pause,
+            OffloadFailure::Backoff(at, pause) => at.elapsed() < pause,
         });
         if !is_hopeless
             && self.waiting.len() < Channels::MAX
             && !matches!(open, FdTarget::Pipe(_, true))
-            && opposite(descriptor, open).is_some()
+            && opposite_end(descriptor, open).is_some()
         {
             self.waiting.insert(descriptor);
         }
     }
 
-    /// Takes the queued requests if a survey is due, or if one is starting anyway.
-    pub(super) fn take(&mut self, is_survey_starting: bool) -> BTreeSet<Descriptor> {
-        let is_due = is_survey_starting || self.not_before.is_none_or(|time| time <= Instant::now());
+    /// Takes the queued requests for direct channels if a scan of `/proc` is due, or if one is starting anyway.
+    pub(super) fn take_due(&mut self, is_scan_starting: bool) -> BTreeSet<Descriptor> {
+        let is_due = is_scan_starting || self.next_scan_at.is_none_or(|time| time <= Instant::now());
         if is_due { std::mem::take(&mut self.waiting) } else { BTreeSet::new() }
     }
 
-    /// Delays the next survey after one that ran only for requests. Surveys get about a fifth of the time if useful,
-    /// and a fiftieth otherwise.
-    pub(super) fn delay_next_survey(&mut self, took: Duration, was_useful: bool) {
-        self.not_before = Some(Instant::now() + took * if was_useful { 5 } else { 50 });
+    /// Delays the next scan of `/proc` after one that ran only for channel requests. Scans may take about a fifth of
+    /// the time if they lead to a direct channel, and a fiftieth otherwise.
+    pub(super) fn delay_next_scan(&mut self, duration: Duration, was_useful: bool) {
+        self.next_scan_at = Some(Instant::now() + duration * if was_useful { 5 } else { 50 });
     }
 
     pub(super) fn record_failure(&mut self, open: FdTarget, local_holder: Option<(Descriptor, FdTarget)>) {
         let failure = match (local_holder, self.failures.get(&open)) {
-            (Some((holder, held)), _) => Failure::LocalHolder(holder, held),
-            (None, Some(Failure::Backoff(_, pause))) => {
-                Failure::Backoff(Instant::now(), BACKOFF_MAX.min(*pause * 2))
+            (Some((holder, held)), _) => OffloadFailure::LocalHolder(holder, held),
+            (None, Some(OffloadFailure::Backoff(_, pause))) => {
+                OffloadFailure::Backoff(Instant::now(), BACKOFF_MAX.min(*pause * 2))
             }
-            (None, _) => Failure::Backoff(Instant::now(), BACKOFF_MIN),
+            (None, _) => OffloadFailure::Backoff(Instant::now(), BACKOFF_MIN),
         };
         self.failures.insert(open, failure);
-        if self.failures.len() > FAILURES_MAX {
+        if self.failures.len() > REMEMBERED_FAILURES_MAX {
             self.failures.pop_first();
         }
     }
@@ -84,4 +86,4 @@ impl ChannelRequests {
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 const WORTHWHILE_CALLS_MIN: u64 = 100;
-const FAILURES_MAX: usize = 4096;
+const REMEMBERED_FAILURES_MAX: usize = 4096;

@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-/// One cooldown period. It uses wall-clock time because it outlives wardens and agents.
+/// A period during which a program that came home by itself may not migrate again. It uses wall-clock time because it
+/// outlives wardens and agents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Cooldown {
     /// When the program may leave again, as time since the Unix epoch.
@@ -14,7 +15,7 @@ pub(crate) struct Cooldown {
 
 impl Cooldown {
     /// Returns a cooldown that starts now and is twice as long as the previous one, within fixed bounds.
-    pub(crate) fn after(last: Option<Cooldown>, now: Duration) -> Cooldown {
+    pub(crate) fn next_after(last: Option<Cooldown>, now: Duration) -> Cooldown {
         let duration =
             last.map_or(COOLDOWN_MIN, |last| (last.duration * 2).clamp(COOLDOWN_MIN, COOLDOWN_MAX));
         Cooldown { until: now + duration, duration }
@@ -41,7 +42,7 @@ mod tests {
         let mut last = None;
         let mut durations = Vec::new();
         for _ in 0..8 {
-            let cooldown = Cooldown::after(last, now);
+            let cooldown = Cooldown::next_after(last, now);
             assert_eq!(cooldown.remaining(now), Some(cooldown.duration));
             assert_eq!(cooldown.remaining(now + cooldown.duration), None);
             durations.push(cooldown.duration.as_secs());
@@ -52,7 +53,7 @@ mod tests {
 
     #[test]
     fn setting_the_clock_back_does_not_extend_the_cooldown() {
-        let cooldown = Cooldown::after(None, Duration::from_secs(1_800_000_000));
+        let cooldown = Cooldown::next_after(None, Duration::from_secs(1_800_000_000));
         assert_eq!(cooldown.remaining(Duration::ZERO), Some(COOLDOWN_MIN));
     }
 }

@@ -17,7 +17,7 @@ use crate::home::footprint::Footprint;
 
 impl Family {
     /// Freezes a process at home, and finds space for injected code unless `area` is given.
-    pub(in crate::home) fn stop_at_home(
+    pub(in crate::home) fn freeze_process(
         &self,
         pid: LocalPid,
         area: Option<RecoveryArea>,
@@ -42,7 +42,7 @@ impl Family {
         if Footprint::read(pid)?.private_bytes < TRACKED_BYTES_MIN {
             return Ok(None);
         }
-        let (mut frozen, area) = self.stop_at_home(pid, None)?;
+        let (mut frozen, area) = self.freeze_process(pid, None)?;
         let tracker = watch::start_write_tracking(&mut frozen, &area, &self.waiter);
         // Some kernels let only the tracer write to program text.
         let erased = area.erase();

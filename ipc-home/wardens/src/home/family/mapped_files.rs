@@ -22,14 +22,17 @@ use crate::home::events::Event;
 /// Fails if the process has exited.
 pub(super) fn mapped_file_obstacle(pid: LocalPid) -> io::Result<Option<String>> {
     // If root can stat a file but not open it, as on NFS, its pages are read through the mapping.
-    if let Some(name) = find_denied(pid, |file| file.metadata().map(drop))? {
+    if let Some(name) = find_denied_file(pid, |file| file.metadata().map(drop))? {
         return Ok(Some(format!("{name}: a mapped file that root may not read")));
     }
     Ok(Leases::find_open_for_writing(pid)?.map(|error| error.to_string()))
 }
 
 /// Returns the name of a mapped file for which `access` fails with a permission error.
-fn find_denied(pid: LocalPid, access: impl Fn(PinnedFile) -> io::Result<()>) -> io::Result<Option<String>> {
+fn find_denied_file(
+    pid: LocalPid,
+    access: impl Fn(PinnedFile) -> io::Result<()>,
+) -> io::Result<Option<String>> {
     let mut seen = HashSet::new();
     let files = procfs::maps(pid)?.into_iter().filter(|map| map.inode != 0);
     let mut unique_files = files.filter(|map| seen.insert((map.device.clone(), map.inode)));
@@ -58,7 +61,7 @@ impl Family {
         Ok(())
     }
 
-    /// Takes leases on the program's mapped files, whose pages are about to be copied.
+    /// Takes file leases on the program's mapped files, whose pages are about to be copied.
     pub(in crate::home) fn lease_mapped_files(&mut self) -> Result<(), MoveError> {
         for pid in self.sharers.pids.clone() {
             // Skip a process that has exited.
@@ -67,7 +70,7 @@ impl Family {
         Ok(())
     }
 
-    /// Takes leases after the program has mapped another file while away.
+    /// Takes file leases after the program has mapped another file while away.
     pub(in crate::home) fn lease_new_files(
         &mut self,
         pid: LocalPid,
@@ -83,12 +86,12 @@ impl Family {
     /// the file. The latter triggers a recall.
     pub(in crate::home) fn on_unreadable_page(&self, pid: LocalPid, recall: &mut AutoRecall) {
         let open = |file: PinnedFile| file.open(false).map(drop);
-        if self.accepts_recall() && matches!(find_denied(pid, open), Ok(Some(_))) {
+        if self.may_come_home() && matches!(find_denied_file(pid, open), Ok(Some(_))) {
             recall.request(RecallCause::Need("a mapped file that root may not read".into()), self);
         }
     }
 
-    /// Releases the leases that are no longer needed after a process has exited or called `exec`.
+    /// Releases the file leases that are no longer needed after a process has exited or called `exec`.
     pub(in crate::home) fn release_leases(&mut self) {
         if self.leases().has_leases()
             && let Some(deputy) = &mut self.deputy
@@ -97,7 +100,8 @@ impl Family {
         }
     }
 
-    /// Handles SIGIO. The file may have been mapped only by a process that has exited since.
+    /// Handles SIGIO, which signals that a process wants to write a mapped file. No recall is needed if only a process
+    /// that has since exited had mapped it.
     pub(in crate::home) fn on_lease_break(&mut self, stays_at_home: bool, recall: &mut AutoRecall) {
         if let Some(deputy) = &mut self.deputy {
             deputy.release_unmapped_files();
@@ -109,7 +113,7 @@ impl Family {
 
     /// Handles a write, or an imminent write, to a file that the program has mapped.
     fn on_mapped_file_write(&mut self, stays_at_home: bool, recall: &mut AutoRecall) {
-        if stays_at_home || !self.accepts_recall() {
+        if stays_at_home || !self.may_come_home() {
             *self.leases() = Leases::default();
         } else {
             self.leases().note_break();

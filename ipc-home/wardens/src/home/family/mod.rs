@@ -49,11 +49,11 @@ pub(super) struct Family {
     open_watcher: Option<OpenWatcher>,
     /// The CPU level that the migrated program is limited to, if it was started with one.
     cpu_level: Option<Level>,
-    /// The largest rseq area of the family when it left home.
+    /// Size of the largest rseq(2) area among the family's threads when it left home.
     pub(super) rseq_bytes: u32,
     /// Number of calls with lasting side effects that were executed before the last migration.
-    pub(super) effects_before: u64,
-    /// Whether the agent wants the family to split while it is away.
+    pub(super) side_effects_before: u64,
+    /// Whether the agent wants new processes to leave the family while it is away, so that they can migrate separately.
     pub(super) may_split: bool,
 }
 
@@ -72,7 +72,7 @@ impl Family {
             open_watcher: None,
             cpu_level: None,
             rseq_bytes: 0,
-            effects_before: 0,
+            side_effects_before: 0,
             may_split: false,
         }
     }
@@ -94,12 +94,12 @@ impl Family {
 
     /// Returns the number of calls with lasting side effects since the last migration.
     pub(super) fn side_effect_count(&self) -> u64 {
-        self.deputy.as_ref().map_or(0, Deputy::side_effect_calls).saturating_sub(self.effects_before)
+        self.deputy.as_ref().map_or(0, Deputy::side_effect_calls).saturating_sub(self.side_effects_before)
     }
 
     /// Returns whether the family may come home on its own request. A confined family may not, because nothing would
     /// confine it at home.
-    pub(super) fn accepts_recall(&self) -> bool {
+    pub(super) fn may_come_home(&self) -> bool {
         match &self.deputy {
             Some(deputy) => !deputy.is_confined(),
             None => matches!(self.identity.confinement(), Ok(None)),
@@ -115,18 +115,18 @@ impl Family {
         }
     }
 
-    /// Records the CPU level of the processes that are leaving home.
-    pub(super) fn record_level(&mut self) -> io::Result<()> {
-        self.cpu_level = common_level(&self.sharers.pids)?;
+    /// Records the CPU feature level of the processes that are leaving home.
+    pub(super) fn record_cpu_level(&mut self) -> io::Result<()> {
+        self.cpu_level = common_cpu_level(&self.sharers.pids)?;
         Ok(())
     }
 
     /// Checks that a process uses no registers beyond the CPU level it was started with. Code that queries CPUID itself
     /// can exceed that level.
-    pub(super) fn check_level(&self, image: &ProcessImage) -> Result<(), MoveError> {
-        let is_exceeded =
-            |level: &Level| image.threads.iter().any(|thread| level.is_exceeded(&thread.xstate));
-        self.cpu_level.filter(is_exceeded).map_or(Ok(()), |level| Err(MoveError::CpuLevelExceeded(level)))
+    pub(super) fn check_cpu_level(&self, image: &ProcessImage) -> Result<(), MoveError> {
+        let Some(level) = self.cpu_level else { return Ok(()) };
+        let is_exceeded = image.threads.iter().any(|thread| level.is_exceeded(&thread.xstate));
+        if is_exceeded { Err(MoveError::CpuLevelExceeded(level)) } else { Ok(()) }
     }
 
     /// Returns a deputy without processes, which takes over the shared memory and the file leases.
@@ -135,7 +135,7 @@ impl Family {
         Deputy::new(reserved_region, Rc::clone(&self.waiter), shared, leases)
     }
 
-    /// Discards the state of a departure that was aborted.
+    /// Discards the state of an aborted migration away from home.
     pub(super) fn abort_departure(&mut self) {
         self.reserved_region = None;
         self.leases = Leases::default();
@@ -143,14 +143,14 @@ impl Family {
     }
 
     /// Turns the deputies into the program again, and lets it run.
-    pub(super) fn release_all(&mut self, family: FamilyImage) -> Result<(), MoveError> {
+    pub(super) fn restore_all(&mut self, family: FamilyImage) -> Result<(), MoveError> {
         let reserved_region = self.reserved_region.ok_or(MoveError::AlreadyHome)?;
-        self.shared().trim();
+        self.shared_memory().trim();
         let mut waits = Vec::new();
         for mut image in family.processes {
             self.deputy.iter().for_each(|deputy| deputy.copy_deadlines_to(&mut image));
             waits.extend(timeouts::tag_calls(&mut image));
-            self.release_process(image, reserved_region);
+            self.restore_process(image, reserved_region);
         }
         spawn_deadline_helper(&waits);
         Ok(())
@@ -158,7 +158,7 @@ impl Family {
 
     /// Restores one process and lets it run natively. The migration is already committed, so the others continue even
     /// if this fails.
-    fn release_process(&mut self, mut image: ProcessImage, reserved_region: ReservedRegion) {
+    fn restore_process(&mut self, mut image: ProcessImage, reserved_region: ReservedRegion) {
         let Some(deputy) = &mut self.deputy else { return };
         let pid = image.pid.at_home();
         let threads = deputy.take_threads(pid);
@@ -185,7 +185,7 @@ impl Family {
 }
 
 /// Returns the CPU level that the processes were started with, if it is the same for all.
-fn common_level(pids: &[LocalPid]) -> io::Result<Option<Level>> {
+fn common_cpu_level(pids: &[LocalPid]) -> io::Result<Option<Level>> {
     let mut levels = pids.iter().map(|pid| Level::for_process(*pid));
     let first = levels.next().transpose()?.flatten();
     for level in levels {

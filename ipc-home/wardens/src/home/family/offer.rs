@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use machine::pid::LocalPid;
 use machine::procfs;
-use migration::cpu::{CpuFeatures, Level};
+use migration::cpu::CpuFeatures;
 use migration::leave::obstacles;
 use migration::leave::sharers::Sharers;
 use migration::travel::layout::{self, Side};
@@ -15,20 +15,20 @@ use transport::text::first_reasons;
 
 use super::mapped_files::mapped_file_obstacle;
 use super::shared_opens::confined_obstacle;
-use super::{Family, common_level};
+use super::{Family, common_cpu_level};
 use crate::control::{FromWarden, Needs, Offer};
 use crate::describe;
 use crate::home::footprint::Footprint;
-use crate::home::status::explain;
+use crate::home::status::explain_failure;
 use crate::home::{claims, cooldown};
 
-/// Why no offer can be made.
+/// Why the family cannot be offered to another node for migration.
 #[derive(Debug, thiserror::Error)]
 enum Refusal {
     #[error(transparent)]
     Unreadable(#[from] io::Error),
     #[error(transparent)]
-    Claimed(#[from] claims::Busy),
+    Claimed(#[from] claims::AlreadyClaimed),
     #[error("{}", .0.join("; "))]
     Obstacles(Vec<String>),
 }
@@ -41,16 +41,16 @@ impl Refusal {
 
 impl Family {
     /// Describes the family for a migration that would begin this epoch.
-    pub(in crate::home) async fn offer(&mut self, epoch: Epoch) -> FromWarden {
+    pub(in crate::home) async fn make_offer(&mut self, epoch: Epoch) -> FromWarden {
         let deadline = Instant::now() + VFORK_TIMEOUT;
-        let mut needs = self.needs().await;
+        let mut needs = self.inspect_needs().await;
         while needs.as_ref().is_err_and(Refusal::is_transient) && Instant::now() < deadline {
             tokio::time::sleep(VFORK_POLL_INTERVAL).await;
-            needs = self.needs().await;
+            needs = self.inspect_needs().await;
         }
         self.owner_uid = needs.as_ref().ok().map(|needs| needs.uid).or(self.owner_uid);
         match needs {
-            Ok(_) if let Some(reason) = self.timer_obstacle() => {
+            Ok(_) if let Some(reason) = self.cpu_timer_obstacle() => {
                 FromWarden::Refused(first_reasons(vec![reason]))
             }
             Ok(needs) => FromWarden::Offer(Offer {
@@ -62,7 +62,9 @@ impl Family {
                 needs,
             }),
             Err(refusal) => FromWarden::Refused(first_reasons(match refusal {
-                Refusal::Unreadable(error) => vec![explain(self.representative_pid(), describe(error))],
+                Refusal::Unreadable(error) => {
+                    vec![explain_failure(self.representative_pid(), describe(error))]
+                }
                 Refusal::Claimed(busy) => vec![busy.to_string()],
                 Refusal::Obstacles(reasons) => reasons,
             })),
@@ -70,7 +72,7 @@ impl Family {
     }
 
     /// Returns the family's resource needs, or the reasons why it cannot migrate. No process is stopped for this.
-    async fn needs(&mut self) -> Result<Needs, Refusal> {
+    async fn inspect_needs(&mut self) -> Result<Needs, Refusal> {
         let pid = self.representative_pid();
         let uid = procfs::user_of(pid)?;
         let mut needs = Needs {
@@ -78,8 +80,8 @@ impl Family {
             processes: 1,
             threads: u32::try_from(procfs::threads(pid)?.len()).unwrap_or(u32::MAX),
             uid,
-            nice: nice(pid),
-            cpu: self.cpu(),
+            nice: guest_nice_value(pid),
+            cpu: self.required_cpu_features(),
         };
         needs.cpu.flags.push(transport::version::FAMILY_PROTOCOL_FLAG.to_owned());
         if let Some(deputy) = &self.deputy {
@@ -87,20 +89,20 @@ impl Family {
             return Ok(needs);
         }
         let sharers = Sharers::for_process(pid)?;
-        claims::check(&sharers.pids)?;
+        claims::check_unclaimed(&sharers.pids)?;
         let mut reasons = self.process_obstacles(pid).await?;
-        reasons.extend(cooldown::reason(self.identity.wardens_dir(), self.identity.pid));
+        reasons.extend(cooldown::describe_remaining(self.identity.wardens_dir(), self.identity.pid));
         for other in sharers.pids.iter().copied().filter(|other| *other != pid) {
-            let obstacles_found = match self.process_obstacles(other).await {
-                Ok(obstacles_found) => obstacles_found,
+            let found = match self.process_obstacles(other).await {
+                Ok(found) => found,
                 Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(error.into()),
                 // A process that has exited no longer shares anything.
                 Err(_) => continue,
             };
-            if !obstacles_found.is_empty() && self.identity.is_exiting_sharer(other) {
+            if !found.is_empty() && self.identity.is_exiting_sharer(other) {
                 continue;
             }
-            reasons.extend(obstacles_found.iter().map(|reason| self.identity.sharer_reason(other, reason)));
+            reasons.extend(found.iter().map(|reason| self.identity.attribute_obstacle(other, reason)));
             needs.processes += 1;
             needs.threads +=
                 procfs::threads(other).map_or(0, |threads| u32::try_from(threads.len()).unwrap_or(0));
@@ -115,7 +117,7 @@ impl Family {
         }
         if !reasons.is_empty() {
             // The tracer or userfaultfd that was found may belong to a migration that has started in the meantime.
-            claims::check(&sharers.pids)?;
+            claims::check_unclaimed(&sharers.pids)?;
         }
         self.sharers = sharers;
         if reasons.is_empty() { Ok(needs) } else { Err(Refusal::Obstacles(reasons)) }
@@ -130,15 +132,15 @@ impl Family {
             reasons.extend(policy.migration_blockers(pid)?);
             reasons.extend(confined_obstacle(pid)?);
         }
-        reasons.extend(self.identity.differences(pid)?);
+        reasons.extend(self.identity.mismatches_with_first(pid)?);
         Ok(reasons)
     }
 
     /// Returns the CPU features that the family needs: those of its CPU level, or else all that home has.
-    fn cpu(&self) -> CpuFeatures {
+    fn required_cpu_features(&self) -> CpuFeatures {
         let all = CpuFeatures::detect().only_listed_in_cpuinfo();
         // If the level is unknown, the program needs all of home's features.
-        let level_at_home = || common_level(&self.pids()).unwrap_or_default();
+        let level_at_home = || common_cpu_level(&self.pids()).unwrap_or_default();
         let level = if self.deputy.is_some() { self.cpu_level } else { level_at_home() };
         if let Some(level) = level { level.restrict(all) } else { all }
     }
@@ -164,7 +166,7 @@ const INSPECTION_TIMEOUT: Duration = Duration::from_secs(30);
 const VFORK_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Returns the nice value of a program's first thread, clamped so that a guest never raises its priority.
-fn nice(pid: LocalPid) -> u8 {
+fn guest_nice_value(pid: LocalPid) -> u8 {
     let process = i32::try_from(pid.get()).ok().and_then(Pid::from_raw);
     let nice = process.and_then(|process| getpriority_process(Some(process)).ok());
     nice.and_then(|nice| u8::try_from(nice).ok()).unwrap_or(0).min(NICE_MAX)

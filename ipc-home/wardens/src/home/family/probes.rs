@@ -14,19 +14,19 @@ use crate::control::Requirements;
 
 impl Family {
     /// Returns why the family cannot leave home, if one of its processes runs a CPU-time interval timer.
-    pub(super) fn timer_obstacle(&self) -> Option<String> {
+    pub(super) fn cpu_timer_obstacle(&self) -> Option<String> {
         if self.deputy.is_some() {
             return None;
         }
-        let pid =
-            self.pids().into_iter().find(|pid| timers::is_likely_in_use(*pid) && self.runs_timer(*pid))?;
-        Some(self.identity.sharer_reason(pid, &CaptureError::CpuTimer.to_string()))
+        let has_timer = |pid: &LocalPid| timers::is_likely_in_use(*pid) && self.runs_cpu_timer(*pid);
+        let pid = self.pids().into_iter().find(has_timer)?;
+        Some(self.identity.attribute_obstacle(pid, &CaptureError::CpuTimer.to_string()))
     }
 
     /// Returns whether a process runs a CPU-time interval timer. If the probe fails, the migration reports the reason
     /// later.
-    fn runs_timer(&self, pid: LocalPid) -> bool {
-        let Ok((mut frozen, area)) = self.stop_at_home(pid, None) else { return false };
+    fn runs_cpu_timer(&self, pid: LocalPid) -> bool {
+        let Ok((mut frozen, area)) = self.freeze_process(pid, None) else { return false };
         let runs = timers::probe(&mut frozen, &area, &self.waiter);
         // The process may have exited.
         let _ = area.erase();
@@ -47,7 +47,7 @@ impl Family {
     }
 
     fn probe_rseq_bytes(&self, pid: LocalPid) -> Option<u32> {
-        let (frozen, _) = self.stop_at_home(pid, None).ok()?;
+        let (frozen, _) = self.freeze_process(pid, None).ok()?;
         let areas = frozen.threads.iter().filter_map(|thread| ptrace::rseq_area(thread.task.tid()).ok());
         let bytes = areas.map(|area| area.size).max();
         thaw(frozen);

@@ -48,15 +48,15 @@ pub(super) fn confined_obstacle(pid: LocalPid) -> io::Result<Option<String>> {
 
 impl Family {
     /// Returns the family's shared memory, whether or not the deputies have taken it over yet.
-    pub(in crate::home) fn shared(&mut self) -> &mut SharedMemory {
+    pub(in crate::home) fn shared_memory(&mut self) -> &mut SharedMemory {
         self.deputy.as_mut().map_or(&mut self.shared, Deputy::shared)
     }
 
     /// Makes other processes block when they open the shared memory of the frozen family.
     pub(in crate::home) fn protect_shared(&mut self) -> Result<(), MoveError> {
-        let is_confined = !self.accepts_recall();
+        let is_confined = !self.may_come_home();
         let protected = self.shared.protect_all(self.identity.pid, &mut self.leases, is_confined);
-        protected.map_err(MoveError::Protect)?;
+        protected.map_err(MoveError::ProtectSharedMemory)?;
         self.watch_shared_opens();
         if self.shared.has_files() {
             // A process may have opened the shared memory before it was protected.
@@ -70,19 +70,20 @@ impl Family {
 
     /// Closes the shared memory, which unblocks the processes that are waiting to open it.
     pub(in crate::home) fn close_shared(&mut self) {
-        (self.open_watcher, *self.shared()) = Default::default();
+        (self.open_watcher, *self.shared_memory()) = Default::default();
     }
 
-    /// Starts watching for opens, unless already watching. Call it whenever named shared memory may have been added.
+    /// Starts watching for processes that open the family's shared memory, unless already watching. Call it whenever
+    /// named shared memory may have been added.
     pub(in crate::home) fn watch_shared_opens(&mut self) {
         if self.open_watcher.is_some() {
             return;
         }
         let events = self.events.clone();
-        let Some(notifications) = self.shared().waiter_ready() else { return };
+        let Some(notifications) = self.shared_memory().waiter_ready() else { return };
         let task = watch(notifications, move |notifications| {
             machine::sys::signal::drain(notifications.as_fd());
-            drop(events.send(Event::SharedOpen));
+            drop(events.send(Event::SharedMemoryOpen));
             Readiness::Drained
         });
         match task {
@@ -98,16 +99,16 @@ impl Family {
     /// recall.
     pub(in crate::home) fn on_shared_open(&mut self, is_away: bool, recall: &mut AutoRecall) {
         let family: Vec<LocalPid> = self.deputy.iter().flat_map(Deputy::pids).collect();
-        if self.shared().needs_recall(&family) && is_away {
+        if self.shared_memory().needs_recall(&family) && is_away {
             recall.request(RecallCause::Need("shared memory that others open".into()), self);
         }
     }
 
-    /// Tells the guest which objects are kept alive only by their mappings. Must not be called while memory is being
-    /// sent.
-    pub(in crate::home) fn sweep_shared(&mut self, guest: Option<&Guest>) {
+    /// Reports to the guest which shared memory objects can no longer be opened, so that it frees those that are not
+    /// mapped. Must not be called while memory is being sent.
+    pub(in crate::home) fn release_unreachable_shared(&mut self, guest: Option<&Guest>) {
         let family: Vec<LocalPid> = self.deputy.iter().flat_map(Deputy::pids).collect();
-        let unreachable = self.shared().unreachable(&family);
+        let unreachable = self.shared_memory().unreachable(&family);
         if let Some(guest) = guest.filter(|_| !unreachable.is_empty()) {
             guest.send(ToGuest::Release(unreachable));
         }

@@ -16,7 +16,7 @@ use super::kinds;
 
 /// The result of one scan of all descriptors in `/proc`.
 #[derive(Debug, Default)]
-pub(in crate::home) struct Survey {
+pub(in crate::home) struct DescriptorScan {
     holders: BTreeMap<FdTarget, Vec<Descriptor>>,
     epolls: Vec<Descriptor>,
     /// Whether any socket has passed descriptors queued. They cannot be identified, so any object may have another
@@ -24,15 +24,16 @@ pub(in crate::home) struct Survey {
     has_fds_in_flight: bool,
 }
 
-/// An end that can be offloaded: only one family holds it, and only one family (possibly the same) holds the other end.
+/// An end of a pipe or socket that can be offloaded to a direct channel: only one family holds it, and only one family
+/// (possibly the same) holds the other end.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct OffloadCandidate {
-    pub(super) open: FdTarget,
+    pub(super) target: FdTarget,
     pub(super) end: EndConfig,
     pub(super) opposite: FdTarget,
-    pub(super) others: Vec<Descriptor>,
+    pub(super) opposite_holders: Vec<Descriptor>,
     /// PID of the other end's home warden, or of the relay if it holds that end.
-    pub(super) warden: u32,
+    pub(super) partner_pid: u32,
 }
 
 impl OffloadCandidate {
@@ -42,66 +43,67 @@ impl OffloadCandidate {
     }
 }
 
-impl Survey {
-    pub(super) fn take() -> Survey {
-        let mut survey = Survey::default();
+impl DescriptorScan {
+    pub(super) fn read_proc() -> DescriptorScan {
+        let mut scan = DescriptorScan::default();
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         for pid in entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()) {
             for (fd, open) in sockets::fd_targets(pid) {
                 let descriptor = Descriptor { pid, fd };
-                survey.has_fds_in_flight |= matches!(open, FdTarget::Socket(_)) && has_queued_fds(descriptor);
+                scan.has_fds_in_flight |= matches!(open, FdTarget::Socket(_)) && has_queued_fds(descriptor);
                 match open {
-                    FdTarget::Epoll => survey.epolls.push(descriptor),
-                    _ => survey.holders.entry(open).or_default().push(descriptor),
+                    FdTarget::Epoll => scan.epolls.push(descriptor),
+                    _ => scan.holders.entry(open).or_default().push(descriptor),
                 }
             }
         }
-        survey
+        scan
     }
 
-    /// Returns the descriptors that refer to an object, except those of the channel's two wardens.
+    /// Returns the descriptors that refer to a pipe end or socket, except those of the channel's two wardens.
     pub(super) fn holders(&self, open: FdTarget, partner: Option<u32>) -> Vec<Descriptor> {
         let partner = partner.filter(|partner| !is_relay(*partner));
         let all = self.holders.get(&open).into_iter().flatten().copied();
         all.filter(|holder| holder.pid != std::process::id() && Some(holder.pid) != partner).collect()
     }
 
-    /// Returns a descriptor of either end that is held by a process that is not away.
+    /// Returns a descriptor for either end of a pipe or socket that a process running at home holds.
     pub(super) fn local_holder(&self, descriptor: Descriptor) -> Option<(Descriptor, FdTarget)> {
-        let open = identify(descriptor)?;
-        [open, opposite(descriptor, open)?].into_iter().find_map(|open| {
-            Some((self.holders(open, None).into_iter().find(|holder| manager(holder.pid).is_none())?, open))
+        let open = fd_target(descriptor)?;
+        [open, opposite_end(descriptor, open)?].into_iter().find_map(|open| {
+            let mut holders = self.holders(open, None).into_iter();
+            Some((holders.find(|holder| managing_process(holder.pid).is_none())?, open))
         })
     }
 
     /// Returns the end that a deputy's descriptor refers to, with its epoll watches, if it can be offloaded.
-    pub(super) fn examine(
+    pub(super) fn find_candidate(
         &self,
         descriptor: Descriptor,
         partner: Option<u32>,
     ) -> Option<(OffloadCandidate, Vec<Watch>)> {
-        let open = identify(descriptor).filter(|_| !self.has_fds_in_flight)?;
-        let opposite = opposite(descriptor, open)?;
-        let (own, others) = (self.holders(open, partner), self.holders(opposite, partner));
-        let warden =
-            common_manager(&others).filter(|warden| partner.is_none_or(|partner| partner == *warden))?;
-        common_manager(&own).filter(|own| *own == std::process::id())?;
-        let (file, other) = (duplicate(descriptor)?, duplicate(others[0])?);
-        let (inbound, outbound) = kinds::capacities(open, &file, &other)?;
+        let target = fd_target(descriptor).filter(|_| !self.has_fds_in_flight)?;
+        let opposite = opposite_end(descriptor, target)?;
+        let (own, opposite_holders) = (self.holders(target, partner), self.holders(opposite, partner));
+        let partner_pid = common_managing_process(&opposite_holders)
+            .filter(|pid| partner.is_none_or(|partner| partner == *pid))?;
+        common_managing_process(&own).filter(|own| *own == std::process::id())?;
+        let (file, other) = (duplicate_fd(descriptor)?, duplicate_fd(opposite_holders[0])?);
+        let (inbound, outbound) = kinds::capacities(target, &file, &other)?;
         let holders =
-            own.iter().map(|holder| Some((*holder, is_blocking(*holder, open)?))).collect::<Option<_>>()?;
-        let (epolls, watches) = self.watchers(&own, open)?;
-        let end = EndConfig { holders, epolls, inbound, outbound, sender: kinds::sender(&file) };
-        Some((OffloadCandidate { open, end, opposite, others, warden }, watches))
+            own.iter().map(|holder| Some((*holder, is_blocking(*holder, target)?))).collect::<Option<_>>()?;
+        let (epolls, watches) = self.epoll_watches(&own, target)?;
+        let end = EndConfig { holders, epolls, inbound, outbound, sender: kinds::peer_address(&file) };
+        Some((OffloadCandidate { target, end, opposite, opposite_holders, partner_pid }, watches))
     }
 
     /// Returns the epoll instances that a guest can emulate and their watches on this end, or `None` if a watch cannot
     /// be emulated.
-    fn watchers(&self, holders: &[Descriptor], open: FdTarget) -> Option<(Vec<Descriptor>, Vec<Watch>)> {
+    fn epoll_watches(&self, holders: &[Descriptor], open: FdTarget) -> Option<(Vec<Descriptor>, Vec<Watch>)> {
         let instances =
             self.epolls.iter().filter(|epoll| holders.iter().any(|holder| holder.pid == epoll.pid));
         let instances: Vec<_> =
-            instances.map(|epoll| Some((*epoll, entries(*epoll)?))).collect::<Option<_>>()?;
+            instances.map(|epoll| Some((*epoll, read_epoll_entries(*epoll)?))).collect::<Option<_>>()?;
         let (mut plain, mut watches) = (Vec::new(), Vec::new());
         for (epoll, entries) in &instances {
             let is_same = |other: &Descriptor| {
@@ -113,10 +115,10 @@ impl Survey {
             let is_plain = !is_nested && !self.epolls.iter().any(is_same);
             plain.extend(is_plain.then_some(*epoll));
             let on_this_inode = entries.iter().filter(|entry| Some(entry.inode) == open.inode());
-            for Entry { fd, events, data, .. } in on_this_inode {
+            for EpollEntry { fd, events, data, .. } in on_this_inode {
                 let watched = Descriptor { pid: epoll.pid, fd: *fd };
                 // Both ends of a pipe have the same inode.
-                if holders.contains(&watched) || identify(watched)?.inode() != open.inode() {
+                if holders.contains(&watched) || fd_target(watched)?.inode() != open.inode() {
                     let events =
                         u16::try_from(*events).ok().filter(|_| is_plain && holders.contains(&watched))?;
                     watches.push(Watch { epoll: *epoll, fd: *fd, events, data: *data });
@@ -127,7 +129,7 @@ impl Survey {
     }
 }
 
-struct Entry {
+struct EpollEntry {
     fd: i32,
     events: u64,
     data: u64,
@@ -135,12 +137,12 @@ struct Entry {
 }
 
 /// Parses an epoll instance's fdinfo lines, such as `tfd: 5 events: 19 data: 5  pos:0 ino:1c2f sdev:8`.
-fn entries(epoll: Descriptor) -> Option<Vec<Entry>> {
+fn read_epoll_entries(epoll: Descriptor) -> Option<Vec<EpollEntry>> {
     let entry = |line: &str| {
         let value = |key: &str| line.split_once(key)?.1.split_whitespace().next();
         let hex = |key| u64::from_str_radix(value(key)?, 16).ok();
         let fd = value("tfd:")?.parse().ok()?;
-        Some(Entry { fd, events: hex("events:")?, data: hex("data:")?, inode: hex("ino:")? })
+        Some(EpollEntry { fd, events: hex("events:")?, data: hex("data:")?, inode: hex("ino:")? })
     };
     read_fdinfo(epoll)?.lines().filter(|line| line.starts_with("tfd:")).map(entry).collect()
 }
@@ -148,7 +150,7 @@ fn entries(epoll: Descriptor) -> Option<Vec<Entry>> {
 /// Returns whether a descriptor is blocking. Returns `None` if it has flags that a channel does not support, or a
 /// number too high for this process to restore its watches.
 fn is_blocking(holder: Descriptor, open: FdTarget) -> Option<bool> {
-    let flags = fcntl_getfl(duplicate(holder)?).ok()?;
+    let flags = fcntl_getfl(duplicate_fd(holder)?).ok()?;
     let is_both_ends = matches!(open, FdTarget::Pipe(..)) && flags.contains(OFlags::RDWR);
     let is_too_high =
         getrlimit(Resource::Nofile).current.is_some_and(|end| u64::from(holder.fd.unsigned_abs()) >= end);
@@ -157,30 +159,32 @@ fn is_blocking(holder: Descriptor, open: FdTarget) -> Option<bool> {
     (!is_unusual).then_some(!flags.contains(OFlags::NONBLOCK))
 }
 
-pub(super) fn opposite(descriptor: Descriptor, open: FdTarget) -> Option<FdTarget> {
+pub(super) fn opposite_end(descriptor: Descriptor, open: FdTarget) -> Option<FdTarget> {
     match open {
         FdTarget::Pipe(inode, writes) => Some(FdTarget::Pipe(inode, !writes)),
-        FdTarget::Socket(_) => Some(FdTarget::Socket(sockets::peer_of(duplicate(descriptor)?)?.inode.into())),
+        FdTarget::Socket(_) => {
+            Some(FdTarget::Socket(sockets::peer_of(duplicate_fd(descriptor)?)?.inode.into()))
+        }
         FdTarget::Epoll => None,
     }
 }
 
-fn common_manager(holders: &[Descriptor]) -> Option<u32> {
-    let first = manager(holders.first()?.pid).filter(|_| holders.len() <= DESCRIPTORS_MAX)?;
-    holders.iter().all(|holder| manager(holder.pid) == Some(first)).then_some(first)
+fn common_managing_process(holders: &[Descriptor]) -> Option<u32> {
+    let first = managing_process(holders.first()?.pid).filter(|_| holders.len() <= DESCRIPTORS_MAX)?;
+    holders.iter().all(|holder| managing_process(holder.pid) == Some(first)).then_some(first)
 }
 
 /// Returns the process that manages this process's descriptors: its home warden, or the process itself if it is a
 /// relay.
-fn manager(pid: u32) -> Option<u32> {
+fn managing_process(pid: u32) -> Option<u32> {
     tracer(pid).or_else(|| is_relay(pid).then_some(pid))
 }
 
-pub(super) fn identify(Descriptor { pid, fd }: Descriptor) -> Option<FdTarget> {
+pub(super) fn fd_target(Descriptor { pid, fd }: Descriptor) -> Option<FdTarget> {
     FdTarget::from_proc_link(format!("/proc/{pid}/fd/{fd}").as_ref())
 }
 
-pub(super) fn duplicate(Descriptor { pid, fd }: Descriptor) -> Option<OwnedFd> {
+pub(super) fn duplicate_fd(Descriptor { pid, fd }: Descriptor) -> Option<OwnedFd> {
     pidfd::get_fd(pidfd::open(pid).ok()?.as_fd(), fd).ok()
 }
 
@@ -194,5 +198,5 @@ fn read_fdinfo(Descriptor { pid, fd }: Descriptor) -> Option<String> {
     fs::read_to_string(format!("/proc/{pid}/fdinfo/{fd}")).ok()
 }
 
-/// Maximum number of descriptors for one end, and of epoll instances among its holders.
+/// Maximum number of descriptors for one end of a pipe or socket, and of epoll instances among its holders.
 const DESCRIPTORS_MAX: usize = 32;
