@@ -62,7 +62,7 @@ impl Guest {
     }
 
     pub(super) fn is_computing(&self) -> bool {
-        self.exit.is_none() && self.warden.keeper().running_epoch().is_some() && !self.stopped && !self.held
+        self.exit.is_none() && self.warden.handoff().running_epoch().is_some() && !self.stopped && !self.held
     }
 
     pub(super) fn on_message(&mut self, ctx: &mut SimContext, msg: SimMessage) {
@@ -111,7 +111,7 @@ impl Guest {
     }
 
     fn apply_late_stop_bug(&self, ctx: &SimContext, request: HandoffRequest) -> HandoffRequest {
-        match (request, self.warden.keeper().state()) {
+        match (request, self.warden.handoff().state()) {
             (HandoffRequest::Stop(_), State::Running(current_epoch))
                 if ctx.has_bug(Bug::LateStopIsObeyed) =>
             {
@@ -140,7 +140,7 @@ impl Guest {
                 GuestAction::Unpause if ctx.has_bug(Bug::HoldIsForever) => {}
                 GuestAction::Unpause => {
                     self.held = false;
-                    if !self.stopped && self.warden.keeper().running_epoch().is_some() {
+                    if !self.stopped && self.warden.handoff().running_epoch().is_some() {
                         self.resume_threads(ctx);
                     }
                 }
@@ -156,7 +156,7 @@ impl Guest {
             self.warden.step(GuestEvent::Paused);
         }
         if ctx.has_bug(Bug::StartOnAccepted)
-            && let State::Accepted(epoch, _) = self.warden.keeper().state()
+            && let State::Accepted(epoch, _) = self.warden.handoff().state()
         {
             self.step(ctx, GuestEvent::Requested(HandoffRequest::Start(epoch)));
         }
@@ -253,7 +253,7 @@ impl Guest {
     }
 
     fn call(&mut self, ctx: &mut SimContext, thread: usize) {
-        let Some(epoch) = self.warden.keeper().epoch() else { return };
+        let Some(epoch) = self.warden.handoff().epoch() else { return };
         let caller = self.body.threads[thread];
         let Some(argument) = caller.outstanding else { return };
         let (seq, history) = (caller.seq(), caller.history);
@@ -265,7 +265,7 @@ impl Guest {
     }
 
     fn apply_reply(&mut self, ctx: &mut SimContext, thread: usize, seq: u64, reply: Reply) {
-        if !matches!(self.warden.keeper().state(), State::Running(_) | State::Stopped(_)) {
+        if !matches!(self.warden.handoff().state(), State::Running(_) | State::Stopped(_)) {
             return;
         }
         let thread = if ctx.has_bug(Bug::WrongThread) {

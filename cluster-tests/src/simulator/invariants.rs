@@ -42,7 +42,7 @@ impl World {
         }
         let mut current_bodies = 0;
         for guest in guests.values().filter(|guest| guest.family == family) {
-            let Some(runs_in) = guest.warden.keeper().running_epoch() else { continue };
+            let Some(runs_in) = guest.warden.handoff().running_epoch() else { continue };
             let guest_location = Location::Guest(Incarnation(guest.incarnation));
             if guest.exit.is_none() && !ctx.checker.was_granted(family, runs_in, guest_location) {
                 let violation = format!(

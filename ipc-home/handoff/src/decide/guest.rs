@@ -84,7 +84,7 @@ pub struct Guest {
 impl Guest {
     /// Returns the handoff state of the family at this guest.
     #[must_use]
-    pub fn keeper(&self) -> &GuestHandoff {
+    pub fn handoff(&self) -> &GuestHandoff {
         &self.handoff
     }
 

@@ -32,7 +32,7 @@ fn running(epoch: Epoch) -> Guest {
     {
         request(&mut guest, step);
     }
-    assert_eq!(guest.keeper().running_epoch(), Some(epoch));
+    assert_eq!(guest.handoff().running_epoch(), Some(epoch));
     guest
 }
 
@@ -70,7 +70,7 @@ fn a_family_with_a_digest_mismatch_never_runs() {
     let replies = guest.step(GuestEvent::Completed(HandoffRequest::Accept(E1, Digest(8)), Some(DIGEST)));
     assert_eq!(replies, [GuestAction::Reply(HandoffReply::Failed(HandoffRequest::Accept(E1, Digest(8))))]);
     assert_eq!(request(&mut guest, HandoffRequest::Start(E1)), []);
-    assert_eq!(guest.keeper().running_epoch(), None);
+    assert_eq!(guest.handoff().running_epoch(), None);
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn a_late_stop_for_an_old_epoch_is_ignored() {
         [HandoffReply::Running(E2)]
     );
     assert_eq!(request(&mut guest, HandoffRequest::Stop(E1)), []);
-    assert_eq!(guest.keeper().running_epoch(), Some(E2));
+    assert_eq!(guest.handoff().running_epoch(), Some(E2));
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn resume_cancels_a_stop_in_progress() {
     guest.step(GuestEvent::Requested(HandoffRequest::Stop(E1)));
     request(&mut guest, HandoffRequest::Resume { former: E1, epoch: E2 });
     assert_eq!(guest.step(GuestEvent::Completed(HandoffRequest::Stop(E1), None)), []);
-    assert_eq!(guest.keeper().running_epoch(), Some(E2));
+    assert_eq!(guest.handoff().running_epoch(), Some(E2));
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn a_discard_that_arrives_first_is_final() {
         [GuestAction::Exit(ExitReason::Discarded)]
     );
     assert_eq!(request(&mut guest, HandoffRequest::Prepare(E1)), []);
-    assert_eq!(guest.keeper().state(), State::Ended);
+    assert_eq!(guest.handoff().state(), State::Ended);
 }
 
 #[test]

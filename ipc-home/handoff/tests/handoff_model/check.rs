@@ -33,7 +33,7 @@ impl World {
         let mut running = self
             .wardens
             .iter()
-            .filter(|warden| warden.is_alive && warden.guest.keeper().running_epoch() == Some(current_epoch))
+            .filter(|warden| warden.is_alive && warden.guest.handoff().running_epoch() == Some(current_epoch))
             .count();
         if let OriginalProcess::Running(_) = self.original {
             if self.home.placement().location() != Location::Home {
@@ -54,7 +54,7 @@ impl World {
             let location = Location::Guest(*incarnation);
             let current_epoch = Some(self.home.placement().epoch());
             warden.is_alive
-                && warden.guest.keeper().running_epoch() == current_epoch
+                && warden.guest.handoff().running_epoch() == current_epoch
                 && is_current(self.home.placement(), location)
         });
         let mut bodies: Vec<_> = at_guests.map(|(_, warden)| warden.body).collect();

@@ -127,7 +127,7 @@ impl World {
         let mut events = vec![event];
         while let Some(event) = events.pop() {
             let warden = self.warden(incarnation);
-            coverage::record_guest_event(warden.guest.keeper().state(), event);
+            coverage::record_guest_event(warden.guest.handoff().state(), event);
             for action in warden.guest.step(event) {
                 match action {
                     GuestAction::Execute(request) => {
@@ -211,7 +211,7 @@ impl World {
     /// Sends a thread's outstanding call to home; also used to resend it after a migration.
     fn send_call(&mut self, incarnation: Incarnation, thread: u8) {
         let Warden { guest, body, .. } = self.warden(incarnation);
-        let epoch = match guest.keeper().state() {
+        let epoch = match guest.handoff().state() {
             // A frozen body makes calls only under a weakening that omits the freeze.
             handoff::State::Running(epoch)
             | handoff::State::Stopped(epoch)
@@ -234,7 +234,7 @@ impl World {
         let (weakening, log) = (self.weakening, self.log[usize::from(thread)]);
         let Warden { guest, body, is_alive, .. } = self.warden(incarnation);
         let can_receive =
-            matches!(guest.keeper().state(), handoff::State::Running(_) | handoff::State::Stopped(_));
+            matches!(guest.handoff().state(), handoff::State::Running(_) | handoff::State::Stopped(_));
         if !*is_alive || !can_receive {
             return Ok(());
         }

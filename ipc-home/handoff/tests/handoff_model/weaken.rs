@@ -58,7 +58,7 @@ impl Weakening {
 
     /// Returns the event as a warden with this weakening would interpret it.
     pub(crate) fn weaken_event(self, warden: &Warden, event: GuestEvent) -> GuestEvent {
-        let State::Running(current_epoch) = warden.guest.keeper().state() else { return event };
+        let State::Running(current_epoch) = warden.guest.handoff().state() else { return event };
         match (self, event) {
             (Weakening::StaleRequestsAreObeyed, GuestEvent::Requested(HandoffRequest::Stop(_))) => {
                 GuestEvent::Requested(HandoffRequest::Stop(current_epoch))

@@ -171,13 +171,13 @@ impl World {
     }
 
     fn is_thread_running(&self, warden: &Warden, thread: u8) -> bool {
-        let is_frozen = matches!(warden.guest.keeper().state(), State::Stopped(_) | State::Taken(..));
+        let is_frozen = matches!(warden.guest.handoff().state(), State::Stopped(_) | State::Taken(..));
         let keeps_running = match self.weakening {
             Some(Weakening::SourceKeepsRunning) => true,
             Some(Weakening::OneThreadKeepsRunning) => thread > 0,
             _ => false,
         };
-        warden.guest.keeper().running_epoch().is_some() || is_frozen && keeps_running
+        warden.guest.handoff().running_epoch().is_some() || is_frozen && keeps_running
     }
 
     /// Returns whether a packet can be delivered: a warden that has terminated receives nothing.
@@ -191,7 +191,8 @@ impl World {
                 wardens.any(|(incarnation, warden)| {
                     incarnation == *to
                         && warden.is_alive
-                        && (warden.guest.keeper().state() != State::Ended || self.delivers_ignored_messages())
+                        && (warden.guest.handoff().state() != State::Ended
+                            || self.delivers_ignored_messages())
                         && !self.waits_for_memory(warden, packet)
                 })
             }
@@ -255,11 +256,11 @@ impl World {
     }
 
     fn steps_at_guest(&self, incarnation: Incarnation, warden: &Warden, steps: &mut Vec<Step>) {
-        let is_active = warden.guest.keeper().state() != State::Ended;
+        let is_active = warden.guest.handoff().state() != State::Ended;
         if !warden.is_alive {
             steps.push(Step::DeclareDead(incarnation));
             if self.has_weakening(Weakening::BodyOutlivesWarden)
-                && warden.guest.keeper().running_epoch().is_some()
+                && warden.guest.handoff().running_epoch().is_some()
             {
                 steps.push(Step::TouchMemory(incarnation));
             }
@@ -268,7 +269,7 @@ impl World {
         if !is_active {
             return;
         }
-        if warden.missing_memory.is_some() && warden.guest.keeper().running_epoch().is_some() {
+        if warden.missing_memory.is_some() && warden.guest.handoff().running_epoch().is_some() {
             steps.push(Step::TouchMemory(incarnation));
         }
         for thread in self.threads_with_calls_left(warden.body) {

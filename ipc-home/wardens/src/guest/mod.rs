@@ -303,7 +303,7 @@ impl GuestWarden {
 
     /// Returns the epoch of the family at this guest.
     fn epoch(&self) -> Epoch {
-        self.decisions.keeper().epoch().unwrap_or(Epoch(0))
+        self.decisions.handoff().epoch().unwrap_or(Epoch(0))
     }
 }
 

@@ -191,7 +191,7 @@ impl GuestWarden {
             Ok(digest) => self.decide(GuestEvent::Completed(request, digest), None),
             Err(error) => {
                 tracing::error!(?request, reason = %describe(&error), "a migration step failed");
-                if self.decisions.keeper().in_progress() == Some(request) {
+                if self.decisions.handoff().in_progress() == Some(request) {
                     self.step_error = Some(error);
                 }
                 self.decide(GuestEvent::Failed(request), None);
