@@ -14,8 +14,8 @@ use machine::procfs;
 ///
 /// # Errors
 /// Fails if the file cannot be written. The program must not be started in that case.
-pub fn save(wardens_dir: &Path, pid: u32, bounds: &ConfinementPolicy) -> io::Result<()> {
-    let text = [bounds.profile.name().as_bytes(), b"\n", bounds.directory.as_os_str().as_bytes()].concat();
+pub fn save(wardens_dir: &Path, pid: u32, policy: &ConfinementPolicy) -> io::Result<()> {
+    let text = [policy.profile.name().as_bytes(), b"\n", policy.directory.as_os_str().as_bytes()].concat();
     fs::write(policy_path(wardens_dir, pid)?, text)
 }
 
@@ -23,7 +23,7 @@ pub fn save(wardens_dir: &Path, pid: u32, bounds: &ConfinementPolicy) -> io::Res
 ///
 /// # Errors
 /// Fails if restrictions exist but cannot be read, or if the process has exited.
-pub fn bounds(wardens_dir: &Path, pid: u32) -> io::Result<Option<ConfinementPolicy>> {
+pub fn policy_of(wardens_dir: &Path, pid: u32) -> io::Result<Option<ConfinementPolicy>> {
     let mut next = pid;
     for _ in 0..ANCESTORS_MAX {
         match fs::read(policy_path(wardens_dir, next)?) {
@@ -105,21 +105,21 @@ mod tests {
         let wardens_dir = tempfile::tempdir().unwrap();
         let own_pid = std::process::id();
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
-        assert_eq!(bounds(wardens_dir.path(), child.id()).unwrap(), None);
+        assert_eq!(policy_of(wardens_dir.path(), child.id()).unwrap(), None);
         let files = ConfinementPolicy { profile: Profile::Files, directory: "/home/ana/a b\n".into() };
         save(wardens_dir.path(), own_pid, &files).unwrap();
-        assert_eq!(bounds(wardens_dir.path(), child.id()).unwrap(), Some(files));
+        assert_eq!(policy_of(wardens_dir.path(), child.id()).unwrap(), Some(files));
         let compute = ConfinementPolicy { profile: Profile::Compute, directory: "/".into() };
         save(wardens_dir.path(), child.id(), &compute).unwrap();
-        let child_bounds = bounds(wardens_dir.path(), child.id());
+        let child_policy = policy_of(wardens_dir.path(), child.id());
         child.kill().unwrap();
         child.wait().unwrap();
-        assert_eq!(child_bounds.unwrap(), Some(compute));
+        assert_eq!(child_policy.unwrap(), Some(compute));
         remove_stale(wardens_dir.path());
         assert_eq!(fs::read_dir(wardens_dir.path()).unwrap().count(), 1);
         fs::write(policy_path(wardens_dir.path(), own_pid).unwrap(), "levitate\n/").unwrap();
         assert!(
-            bounds(wardens_dir.path(), own_pid).is_err(),
+            policy_of(wardens_dir.path(), own_pid).is_err(),
             "a corrupt file must be an error, not mean unconfined"
         );
     }

@@ -65,7 +65,7 @@ pub(super) fn corrupt_batch(batch: &mut [u8]) {
 }
 
 /// Returns the clocks that home reports to a guest: the real ones, unless the `clocks:ahead` fault is enabled.
-pub(super) fn skew(clocks: Clocks) -> Clocks {
+pub(super) fn skew_clocks(clocks: Clocks) -> Clocks {
     let Some(Fault::ClocksAhead(seconds)) = FAULT.get() else { return clocks };
     Clocks { monotonic_ns: clocks.monotonic_ns + i64::from(*seconds) * 1_000_000_000, ..clocks }
 }

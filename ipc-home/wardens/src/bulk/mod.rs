@@ -147,7 +147,11 @@ impl Bulk {
     }
 
     /// Sends pre-copy rounds while the processes run, for as long as the remaining dirty memory shrinks.
-    pub(super) fn copy(&self, transfer: u64, sources: Vec<Source>) -> PendingReply<TransferStats> {
+    pub(super) fn send_precopy_rounds(
+        &self,
+        transfer: u64,
+        sources: Vec<Source>,
+    ) -> PendingReply<TransferStats> {
         self.request(move |thread, done| thread.submit(SendJob::Rounds { transfer, sources, done }))
     }
 
@@ -167,12 +171,12 @@ impl Bulk {
     }
 
     /// Stops sending and drops the outgoing connection.
-    pub(super) fn stop(&self) {
+    pub(super) fn stop_sending(&self) {
         self.send_command(|thread| thread.send_task = None);
     }
 
     /// Ignores all incoming transfers with an ID lower than this one.
-    pub(super) fn expect(&self, transfer: u64) {
+    pub(super) fn ignore_transfers_before(&self, transfer: u64) {
         self.send_command(move |thread| thread.inflow.ignore_transfers_before(transfer));
     }
 
@@ -190,7 +194,7 @@ impl Bulk {
     }
 
     /// Accepts connections for memory transfers from the warden with this key.
-    pub(super) fn allow(&self, key: KeyHash) {
+    pub(super) fn allow_peer(&self, key: KeyHash) {
         self.send_command(move |thread| thread.endpoint.allow(key));
     }
 

@@ -42,12 +42,14 @@ pub(super) struct TrackedProcess {
 
 impl TrackedProcess {
     pub(super) fn new(source: Source) -> Result<TrackedProcess, TransferError> {
-        let Source { pid, host_pid, changed, reports, written, excluded_pages, reader_uid, side: _ } = source;
+        let Source { pid, host_pid, dirty_criterion, uffd_events, write_history, reader_uid, .. } = source;
         let open = |name: &str| {
             let path = format!("/proc/{host_pid}/{name}");
             File::open(&path).map_err(|source| TransferError::OpenMemory { pid, path, source })
         };
-        let tracking = DirtyTracker::new(open("pagemap")?, changed, reports, written, excluded_pages);
+        let pagemap = open("pagemap")?;
+        let tracking =
+            DirtyTracker::new(pagemap, dirty_criterion, uffd_events, write_history, source.excluded_pages);
         Ok(TrackedProcess { host_pid, memory: open("mem")?, tracking, layout: None, reader_uid })
     }
 

@@ -20,12 +20,12 @@ pub(crate) struct Source {
     /// Whether the process is at home or at a guest, which determines how its mappings are read.
     pub side: Side,
     /// How to detect modified pages in a mapping that is backed by a file at home.
-    pub changed: DirtyCriterion,
+    pub dirty_criterion: DirtyCriterion,
     /// The process's userfaultfd events, for tracking dirty pages. Without them, nothing is sent until the process is
     /// frozen.
-    pub reports: Option<Arc<UffdEvents>>,
+    pub uffd_events: Option<Arc<UffdEvents>>,
     /// At a guest, the pages written in mappings that are backed by files at home.
-    pub written: SharedWriteHistory,
+    pub write_history: SharedWriteHistory,
     /// Pages that hold homing's own code and are not sent.
     pub excluded_pages: Vec<u64>,
     /// At home, the UID that must be allowed to read the memory. A running process can execute a more privileged

@@ -141,7 +141,7 @@ impl Departure {
         self.captured = None;
         self.taken_frames = Vec::new();
         if let Ok(family) = stage.active_family() {
-            family.bulk.stop();
+            family.bulk.stop_sending();
             family.guest.thaw();
         }
     }
@@ -163,7 +163,7 @@ impl Family {
             sources.retain(|source| {
                 processes.get(&source.pid).is_some_and(|process| !process.shares_parent_memory)
             });
-            self.bulk.copy(transfer, sources)
+            self.bulk.send_precopy_rounds(transfer, sources)
         });
         let events = self.events.clone();
         tokio::task::spawn_local(async move {

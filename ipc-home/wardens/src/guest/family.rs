@@ -133,9 +133,9 @@ impl Family {
             pid: *pid,
             host_pid: process.outer_pid,
             side: process.side(self.reserved_region),
-            changed: DirtyCriterion::Written,
-            reports: Some(Arc::clone(&process.uffd_events)),
-            written: process.write_history.clone(),
+            dirty_criterion: DirtyCriterion::Written,
+            uffd_events: Some(Arc::clone(&process.uffd_events)),
+            write_history: process.write_history.clone(),
             excluded_pages: Vec::new(),
             reader_uid: None,
         });

@@ -112,9 +112,9 @@ impl Preparation {
                 drop(events.send(Event::MappingRequest(mapping_request)));
             }
         });
-        bulk.expect(transfer);
-        bulk.allow(pages_from.unwrap_or(offer.home_key));
-        bulk.allow(offer.home_key);
+        bulk.ignore_transfers_before(transfer);
+        bulk.allow_peer(pages_from.unwrap_or(offer.home_key));
+        bulk.allow_peer(offer.home_key);
         home.start_monitor(lease, self.events.clone());
         let mut guest = Guest::new(reserved_region, Rc::clone(&self.waiter), self.terms, key.hash());
         guest.limit_memory(settings.family_memory.min(cgroups::memory_left_bytes().unwrap_or(u64::MAX)));

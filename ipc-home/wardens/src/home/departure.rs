@@ -227,9 +227,9 @@ pub(super) fn memory_source(
         pid: pid.at_home(),
         host_pid: pid,
         side: Side::HomeTracked,
-        changed: DirtyCriterion::Copied,
-        reports: reports.map(Arc::new),
-        written: SharedWriteHistory::default(),
+        dirty_criterion: DirtyCriterion::Copied,
+        uffd_events: reports.map(Arc::new),
+        write_history: SharedWriteHistory::default(),
         excluded_pages: area.map_or_else(Vec::new, |area| area.pages().collect()),
         reader_uid: None,
     }

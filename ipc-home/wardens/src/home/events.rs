@@ -138,7 +138,7 @@ impl HomeWarden {
                 match Clocks::now() {
                     // Ignore the error if the guest warden has been dismissed.
                     Ok(clocks) => {
-                        let reply = ToGuest::Clocks { query_id, clocks: failpoints::skew(clocks) };
+                        let reply = ToGuest::Clocks { query_id, clocks: failpoints::skew_clocks(clocks) };
                         drop(self.guests.send(incarnation, reply));
                     }
                     Err(error) => tracing::error!(%error, "cannot read the home node's clocks"),

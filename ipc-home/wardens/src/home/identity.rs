@@ -32,7 +32,7 @@ impl Identity {
 
     /// Returns the restrictions that the program was started with, if it is confined.
     pub(super) fn confinement(&self) -> io::Result<Option<ConfinementPolicy>> {
-        confined::bounds(self.wardens_dir(), self.pid.get())
+        confined::policy_of(self.wardens_dir(), self.pid.get())
     }
 
     /// Returns the reasons why a process cannot be in the same family as the first process.
@@ -42,7 +42,7 @@ impl Identity {
             if procfs::user_of(pid)? != procfs::user_of(self.pid)? {
                 reasons.push("it belongs to another user".to_owned());
             }
-            if confined::bounds(self.wardens_dir(), pid.get())? != self.confinement()? {
+            if confined::policy_of(self.wardens_dir(), pid.get())? != self.confinement()? {
                 reasons.push("it has different confinement settings".to_owned());
             }
         }

@@ -18,7 +18,7 @@ impl HomeWarden {
         self.wait_for_transfer(dialled).await?;
         let moving = self.current_move.as_mut().ok_or(MoveError::NoMigration)?;
         let sources = moving.departure.start_tracking(&self.family).await?;
-        let copied = self.transfers.ensure_thread()?.copy(transfer, sources);
+        let copied = self.transfers.ensure_thread()?.send_precopy_rounds(transfer, sources);
         let sent = timeout(COPY_TIMEOUT, self.wait_for_transfer(copied)).await;
         self.current_move()?.sent += sent.map_err(|_| MoveError::CopyTimeout)??;
         self.check_downtime()
@@ -46,7 +46,7 @@ impl HomeWarden {
 
     pub(super) fn clear_migration_state(&mut self) {
         if let Some(bulk) = &self.transfers.thread {
-            bulk.stop();
+            bulk.stop_sending();
         }
         self.family.abort_departure();
         self.calls.clear_deferred();

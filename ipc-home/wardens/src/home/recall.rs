@@ -24,8 +24,8 @@ impl HomeWarden {
         let (guest, guest_address) = (current_guest.key, current_guest.reachable_memory_address());
         let connection = current_guest.connection.clone();
         let bulk = self.transfers.ensure_thread()?;
-        bulk.allow(guest);
-        bulk.expect(transfer);
+        bulk.allow_peer(guest);
+        bulk.ignore_transfers_before(transfer);
         let mut pages = reachable_address(&connection, bulk.addr());
         if let Some(guest_address) = guest_address {
             let dialled = bulk.dial(guest_address, guest);

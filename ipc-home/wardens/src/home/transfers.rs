@@ -60,7 +60,7 @@ impl Transfers {
     /// Stops receiving all memory transfers that have begun so far, and closes the files that they write to.
     pub(super) fn close_incoming(&self) {
         if let Some(bulk) = &self.thread {
-            bulk.expect(self.last_id + 1);
+            bulk.ignore_transfers_before(self.last_id + 1);
         }
     }
 

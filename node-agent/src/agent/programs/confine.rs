@@ -41,7 +41,7 @@ impl Programs {
     pub(in crate::agent) fn confinement_of(&self, pid: u32) -> Option<ConfinementPolicy> {
         // An error, such as for an exited process, is reported as no confinement. Wardens do not rely on this result.
         let first_pid = self.families.by_home_pid(pid).map_or(pid, |family| family.status.process.pid);
-        confined::bounds(&self.supervisor.dir, first_pid).unwrap_or_default()
+        confined::policy_of(&self.supervisor.dir, first_pid).unwrap_or_default()
     }
 
     /// Checks that a process may come home. A confined one may not, because it would run unrestricted there.
