@@ -130,10 +130,8 @@ impl Confinement {
         is_family: impl Fn(LocalPid) -> bool,
     ) -> Result<(), i32> {
         let mut call = ContainedCall::check(nr, placed, slot).ok_or(libc::EFAULT)?;
-        let verdict = match row(nr).and_then(|row| Some((row, row.at_home?.reach))) {
-            Some((row, reach)) => self.policy.check(pid, (row, reach), &mut call, is_family),
-            None => Err(libc::EPERM),
-        };
+        let verdict =
+            row(nr).map_or(Err(libc::EPERM), |row| self.policy.check(pid, row, &mut call, is_family));
         if let Err(libc::EPERM | libc::EACCES) = verdict {
             self.count_denied(nr);
         }
@@ -150,15 +148,16 @@ impl ConfinementPolicy {
     fn check(
         &self,
         pid: LocalPid,
-        (row, reach): (&Row, Reach),
+        row: &Row,
         call: &mut ContainedCall<'_>,
         is_family: impl Fn(LocalPid) -> bool,
     ) -> Result<(), i32> {
-        let args = *call.args();
+        let (args, reach) = (*call.args(), row.at_home.ok_or(libc::EPERM)?.reach);
         let number = |i: usize| low_32_bits(args[i]);
         // A negative ID means a process group or all processes.
         let is_own =
             |i: usize| i32::try_from(number(i)).is_ok_and(|id| id > 0) && is_family(LocalPid::new(number(i)));
+        let allows_paths = self.profile == Profile::Files;
         let is_allowed = match reach {
             Reach::Open => true,
             Reach::Peer(i) => !call.has_destination(row, i),
@@ -170,11 +169,7 @@ impl ConfinementPolicy {
             Reach::PerOption => sockopt::reach(&args) == Reach::Open,
             Reach::Network | Reach::World => false,
             Reach::Inspect(_) if path_args(row).all(|i| call.text(i) == Some(b"")) => true,
-            Reach::Inspect(_) | Reach::File(_) | Reach::Change(_) | Reach::Rename
-                if self.profile == Profile::Compute =>
-            {
-                false
-            }
+            Reach::Inspect(_) | Reach::File(_) | Reach::Change(_) | Reach::Rename if !allows_paths => false,
             Reach::Inspect(last) => {
                 return self.resolve_paths(pid, row, call, (follows_symlink(last, &args), PathAccess::Read));
             }
@@ -218,25 +213,18 @@ impl ConfinementPolicy {
             let dirfd = i.checked_sub(1).filter(|before| row.args[*before] == Arg::Fd);
             let dirfd = dirfd.map_or(libc::AT_FDCWD, |before| low_32_bits(call.args()[before]).cast_signed());
             let absolute = paths::absolute_path(pid, dirfd, text)?;
-            let paths::ResolvedPath { path: resolved, can_be_renamed } =
-                match paths::resolve_as_process(pid, &absolute, follows) {
-                    Ok(resolved) => resolved,
-                    // Report the real errno only for permitted paths, so as not to reveal which files exist elsewhere.
-                    Err(errno)
-                        if paths::has_no_parent_components(&absolute) && self.permits(&absolute, purpose) =>
-                    {
-                        return Err(errno);
-                    }
-                    Err(_) => return Err(libc::EACCES),
-                };
+            let resolved = paths::resolve_as_process(pid, &absolute, follows).map_err(|errno| {
+                // Report the real errno only for permitted paths, so as not to reveal which files exist elsewhere.
+                let is_permitted =
+                    paths::has_no_parent_components(&absolute) && self.permits(&absolute, purpose);
+                if is_permitted { errno } else { libc::EACCES }
+            });
+            let paths::ResolvedPath { path: resolved, can_be_renamed } = resolved?;
             // Any other link may resolve to one of this warden's own descriptors, which are mostly `/dev/null`.
             let is_trusted_path = resolved == absolute || absolute.starts_with(format!("/proc/{pid}"));
-            let is_link_to_device =
-                !is_trusted_path && DEVICES.iter().any(|device| resolved == Path::new(device));
-            if is_link_to_device
-                || !self.permits(&resolved, purpose)
-                || purpose == PathAccess::Rename && !can_be_renamed
-            {
+            let is_link_to_device = !is_trusted_path && is_harmless_device(&resolved);
+            let is_unsafe_rename = purpose == PathAccess::Rename && !can_be_renamed;
+            if is_link_to_device || is_unsafe_rename || !self.permits(&resolved, purpose) {
                 return Err(libc::EACCES);
             }
             if !call.set_text(i, resolved.as_os_str().as_encoded_bytes()) {
@@ -248,7 +236,7 @@ impl ConfinementPolicy {
 
     fn permits(&self, resolved: &Path, purpose: PathAccess) -> bool {
         resolved.starts_with(&self.directory)
-            || DEVICES.iter().any(|device| resolved == Path::new(device))
+            || is_harmless_device(resolved)
             || purpose == PathAccess::Read
                 && SYSTEM_PATHS.iter().any(|directory| resolved.starts_with(directory))
     }
@@ -260,6 +248,10 @@ enum PathAccess {
     Read,
     Write,
     Rename,
+}
+
+fn is_harmless_device(path: &Path) -> bool {
+    DEVICES.iter().any(|device| path == Path::new(device))
 }
 
 fn path_args(row: &Row) -> impl Iterator<Item = usize> {

@@ -74,16 +74,16 @@ pub(super) fn resolve_as_process(
 
 fn resolve(user: &Credentials, named_path: &Path, follows: bool) -> io::Result<ResolvedPath> {
     let root = Handle::open_trusted(Path::new("/"))?;
-    let mount_namespace =
+    let describe =
         |file: Handle| Ok(ResolvedPath { path: file.location()?, can_be_renamed: file.metadata().is_file() });
     let Some((parent, name)) = named_path.parent().zip(named_path.file_name().map(Path::new)) else {
-        return mount_namespace(root.resolve_as(user, named_path)?);
+        return describe(root.resolve_as(user, named_path)?);
     };
     let directory = root.resolve_as(user, parent)?;
     let can_be_renamed = match user.run_as(|| directory.open_beneath(name)) {
         // A dangling link fails here, so no file can be created through it.
         Ok(entry) if follows && entry.metadata().is_symlink() => {
-            return mount_namespace(directory.resolve_as(user, name)?);
+            return describe(directory.resolve_as(user, name)?);
         }
         Ok(entry) => entry.metadata().is_file(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => true,
@@ -95,12 +95,10 @@ fn resolve(user: &Credentials, named_path: &Path, follows: bool) -> io::Result<R
 /// Replaces one of the process's own magic links, such as `/proc/PID/fd/1`, by its content, since [`Handle`] follows none.
 fn expand_own_link(pid: LocalPid, named_path: &Path, follows: bool) -> io::Result<PathBuf> {
     let own = PathBuf::from(format!("/proc/{pid}"));
-    let is_link = |path: &&Path| match path.strip_prefix(&own) {
-        Ok(name) => {
-            ["cwd", "root", "exe"].map(Path::new).contains(&name)
-                || name.parent() == Some(Path::new("fd")) && has_no_parent_components(name)
-        }
-        Err(_) => false,
+    let is_link = |path: &&Path| {
+        let Ok(name) = path.strip_prefix(&own) else { return false };
+        ["cwd", "root", "exe"].map(Path::new).contains(&name)
+            || name.parent() == Some(Path::new("fd")) && has_no_parent_components(name)
     };
     let Some(link) = named_path.ancestors().skip(usize::from(!follows)).find(is_link) else {
         return Ok(named_path.to_owned());

@@ -66,15 +66,10 @@ impl Calls {
         }
     }
 
-    /// Returns the sequence numbers of the queued calls.
+    /// Returns the sequence numbers of the queued calls that a recall must answer: all except `munmap` and `clone`.
     pub(super) fn queued(&self) -> Vec<u64> {
-        self.queue
-            .iter()
-            .filter_map(|work| match work {
-                Work::Call { seq, .. } | Work::MapFile { seq, .. } | Work::Exec { seq, .. } => Some(*seq),
-                _ => None,
-            })
-            .collect()
+        let calls = self.queue.iter().filter(|work| !matches!(work, Work::Unmap { .. } | Work::Clone { .. }));
+        calls.filter_map(Work::call).map(|call| call.seq).collect()
     }
 
     pub(super) fn is_queued(&self, seq: u64) -> bool {
@@ -99,37 +94,31 @@ impl Calls {
         true
     }
 
-    /// Replies with the result of a call and its output buffers.
-    pub(super) fn reply(
-        &mut self,
-        effects: &mut Effects,
-        seq: u64,
-        result: i64,
-        file: FileClass,
-        tail: Bytes,
-    ) {
-        self.store_and_send(effects, seq, ToBody::Return { seq, result, file }, tail);
+    /// Replies with the return value of a call that has no output buffers.
+    pub(super) fn reply_result(&mut self, effects: &mut Effects, seq: u64, result: i64) {
+        self.reply(effects, seq, ToBody::Return { seq, result, file: FileClass::Other }, Bytes::new());
     }
 
     /// Replies that a call fails with this positive errno.
     pub(super) fn reply_error(&mut self, effects: &mut Effects, seq: u64, errno: i32) {
-        self.reply(effects, seq, -i64::from(errno), FileClass::Other, Bytes::new());
+        self.reply_result(effects, seq, -i64::from(errno));
     }
 
     /// Replies that a call was not executed and must be restarted. After a recall, its thread does that at home. If the
     /// recall is cancelled, the body may resend the call with the same sequence number before this reply arrives. It then
     /// gets this cached reply instead of an execution, because it will act on the reply and issue the call again.
     pub(super) fn reply_restart(&mut self, effects: &mut Effects, seq: u64) {
-        self.reply(effects, seq, RESTART_ALWAYS, FileClass::Other, Bytes::new());
+        self.reply_result(effects, seq, RESTART_ALWAYS);
     }
 
     /// Replies that the call must be made by the program itself at home. The thread waits until the family has come
     /// home.
     pub(super) fn reply_come_home(&mut self, effects: &mut Effects, seq: u64) {
-        self.store_and_send(effects, seq, ToBody::ComeHome { seq }, Bytes::new());
+        self.reply(effects, seq, ToBody::ComeHome { seq }, Bytes::new());
     }
 
-    fn store_and_send(&mut self, effects: &mut Effects, seq: u64, message: ToBody, tail: Bytes) {
+    /// Sends the reply to a call, and caches it in case the body resends the call.
+    pub(super) fn reply(&mut self, effects: &mut Effects, seq: u64, message: ToBody, tail: Bytes) {
         self.replies.store(seq, (message.clone(), tail.clone()));
         effects.push_back(Effect::Send { tid: self.tid, message, tail });
     }

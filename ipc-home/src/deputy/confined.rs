@@ -3,8 +3,11 @@
 use machine::pid::LocalPid;
 use machine::remote_addr::RemoteAddr;
 use migration::process::reserved_region::SLOT_BYTES;
+use migration::travel::pages::PAGE;
 
 use super::Deputy;
+use super::mapped::{ANONYMOUS, SHARED};
+use super::work::MMAP;
 use crate::confinement::{Confinement, ConfinementPolicy};
 use crate::syscall::marshal::PlacedCall;
 
@@ -58,9 +61,5 @@ impl Deputy {
     }
 }
 
-const PAGE: u64 = 4096;
-const MMAP: u32 = 9;
-const SHARED: u64 = 0x01;
-const FIXED: u64 = 0x10;
-const ANONYMOUS: u64 = 0x20;
-const GROWS_DOWN: u64 = 0x100;
+const FIXED: u64 = libc::MAP_FIXED as u64;
+const GROWS_DOWN: u64 = libc::MAP_GROWSDOWN as u64;

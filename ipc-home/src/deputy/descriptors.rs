@@ -67,17 +67,12 @@ pub(super) fn may_split_atomic_record(pid: LocalPid, request: &Request) -> bool 
 
 /// Returns the new descriptor if the call opened a possibly existing file, such as a pipe via `/dev/stdout`.
 pub(super) fn opened_descriptor(pid: LocalPid, nr: u32, result: i64) -> Option<Descriptor> {
-    i32::try_from(result)
-        .ok()
-        .filter(|fd| is_open_call(nr) && *fd >= 0)
-        .map(|fd| Descriptor { pid: pid.get(), fd })
+    let fd = i32::try_from(result).ok().filter(|fd| is_open_call(nr) && *fd >= 0)?;
+    Some(Descriptor { pid: pid.get(), fd })
 }
 
 pub(super) fn is_open_call(nr: u32) -> bool {
-    matches!(
-        i64::from(nr),
-        libc::SYS_open | libc::SYS_openat | libc::SYS_openat2 | libc::SYS_creat | libc::SYS_pidfd_getfd
-    )
+    proc_files::is_open_call(nr) || matches!(nr.into(), libc::SYS_creat | libc::SYS_pidfd_getfd)
 }
 
 /// Returns the descriptors whose file content a call can read, change or pass to another process. The call's buffers

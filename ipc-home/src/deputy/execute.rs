@@ -4,26 +4,23 @@
 //! 2. [`Deputy::start_call`] validates the request, applies confinement and hands the call to the executor.
 //! 3. When the call has ended, [`Deputy::finish_call`] collects its outputs and replies.
 
-use bytes::Bytes;
 use machine::pid::LocalPid;
 use machine::remote_addr::RemoteAddr;
 use machine::sys::Errno;
 use migration::process::deadline::Deadline;
-use migration::process::reserved_region::SLOT_BYTES;
-use migration::process::tracee::TraceError;
 
-use super::Deputy;
 use super::calls::Calls;
 use super::descriptors::{file_class, may_split_atomic_record, opened_descriptor};
 use super::mapped::MappingKind;
 use super::ptrace::deputy_clone_flags;
 use super::restart::restart_code_for_signal;
 use super::state::{Effect, Process, Thread};
-use super::work::{Call, QueuedCall, Work, syscall_number};
-use crate::protocol::{Attempt, FileClass};
+use super::work::{CLONE, Call, QueuedCall, Work};
+use super::{Deputy, TraceResult};
+use crate::protocol::{Attempt, FileClass, ToBody};
 use crate::syscall::at_home::has_side_effects;
 use crate::syscall::commands::ioctl_name;
-use crate::syscall::marshal::{PlacedCall, Request, place};
+use crate::syscall::marshal::{PlacedCall, Request, SLOT_BYTES, place};
 
 /// A way to execute the calls of one thread at home, one at a time. No method waits for a call to end: its result is
 /// reported later, to [`Deputy::finish_call`].
@@ -64,75 +61,58 @@ pub(super) struct AuthorizedCall {
 
 impl Deputy {
     /// Starts a work item of a parked thread. An error means that the thread has died or stopped responding.
-    pub(super) fn start_work(&mut self, thread: &mut Thread, work: Work) -> Result<(), TraceError> {
+    pub(super) fn start_work(&mut self, thread: &mut Thread, work: Work) -> TraceResult {
+        let (pid, tid) = (thread.pid, thread.calls.tid);
         if let Some(QueuedCall { seq, nr, first_arg, attempt }) = work.call()
             && thread.has_crossed_signal(seq)
         {
             // The body made this call before it received a signal that is in flight to it. The handler must run first.
-            let result = restart_code_for_signal(nr, attempt, || file_class(thread.pid, first_arg));
+            let result = restart_code_for_signal(nr, attempt, || file_class(pid, first_arg));
             thread.calls.deadline = None;
             tracing::debug!(
-                tid = %thread.calls.tid,
+                %tid,
                 seq,
                 nr,
-                "a call raced with a signal in flight and is treated as interrupted"
+                "a call raced with a forwarded signal and counts as interrupted"
             );
-            thread.calls.reply(&mut self.effects, seq, result, FileClass::Other, Bytes::new());
+            thread.calls.reply_result(&mut self.effects, seq, result);
             return Ok(());
         }
+        let Thread { calls, shadow, .. } = thread;
         match work {
-            Work::Mask(mask) => thread.shadow.set_mask(mask),
-            Work::Action(signal, action) => self.mirror_action(thread, signal, action),
-            Work::Call { seq, request, .. }
-                if self.can_come_home(thread.pid) && may_split_atomic_record(thread.pid, &request) =>
-            {
-                thread.calls.reply_come_home(&mut self.effects, seq);
-                Ok(())
+            Work::Mask(mask) => shadow.set_mask(mask)?,
+            Work::Action(signal, action) => self.mirror_action(thread, signal, action)?,
+            Work::Call { seq, request, inputs, attempt } => {
+                if self.can_come_home(pid) && may_split_atomic_record(pid, &request) {
+                    calls.reply_come_home(&mut self.effects, seq);
+                } else if ioctl_name(request.nr, &request.args) == Some("PROCMAP_QUERY") {
+                    self.query_mappings(thread, seq, request.args[0])?;
+                } else {
+                    self.start_call(pid, calls, shadow, (request, &inputs), (seq, attempt))?;
+                }
             }
-            Work::Call { seq, request, .. }
-                if ioctl_name(request.nr, &request.args) == Some("PROCMAP_QUERY") =>
-            {
-                self.query_mappings(thread, seq, request.args[0])
+            Work::Exec { seq, request, inputs } => {
+                self.start_call(pid, calls, shadow, (request, &inputs), (seq, Attempt::First))?;
             }
-            Work::Call { seq, request, inputs, attempt } => self.start_call(
-                thread.pid,
-                &mut thread.calls,
-                &mut thread.shadow,
-                (request, &inputs),
-                (seq, attempt),
-            ),
-            Work::Exec { seq, request, inputs } => self.start_call(
-                thread.pid,
-                &mut thread.calls,
-                &mut thread.shadow,
-                (request, &inputs),
-                (seq, Attempt::First),
-            ),
-            Work::MapFile { seq, args } if !self.may_map(&args) => {
-                thread.calls.reply_error(&mut self.effects, seq, libc::EPERM);
-                Ok(())
+            Work::MapFile { seq, args } if self.may_map(&args) => self.map_file(thread, seq, args)?,
+            Work::MapFile { seq, .. } => calls.reply_error(&mut self.effects, seq, libc::EPERM),
+            Work::Unmap { seq, range } => self.unmap(thread, seq, range)?,
+            Work::Clone { seq, flags, .. } if self.is_out_of_slots(pid, flags) => {
+                tracing::warn!(%pid, "clone refused: the process has too many threads");
+                calls.reply_error(&mut self.effects, seq, libc::EAGAIN);
             }
-            Work::MapFile { seq, args } => self.map_file(thread, seq, args),
-            Work::Unmap { seq, range } => self.unmap(thread, seq, range),
-            Work::Clone { seq, flags, .. } if self.is_out_of_slots(thread.pid, flags) => {
-                tracing::warn!(pid = %thread.pid, "clone refused: the process has too many threads");
-                thread.calls.reply_error(&mut self.effects, seq, libc::EAGAIN);
-                Ok(())
-            }
-            Work::Clone { seq, flags, .. } if self.forks_at_home(thread.pid, flags) => {
-                thread.calls.reply_come_home(&mut self.effects, seq);
-                self.effects.push_back(Effect::Fork { pid: thread.pid });
-                Ok(())
+            Work::Clone { seq, flags, .. } if self.forks_at_home(pid, flags) => {
+                calls.reply_come_home(&mut self.effects, seq);
+                self.effects.push_back(Effect::Fork { pid });
             }
             Work::Clone { seq, flags, exit_signal } => {
                 let args = [deputy_clone_flags(flags) | u64::from(exit_signal), 0, 0, 0, 0, 0];
-                let call = Call::without_buffers(seq, syscall_number(libc::SYS_clone), flags);
-                self.run_in_shadow(thread, args, call)
+                self.run_in_shadow(thread, args, Call::without_buffers(seq, CLONE, flags))?;
             }
-            Work::ThreadExit(status) => thread.shadow.exit(libc::SYS_exit, status),
-            Work::ProcessExit(status) => thread.shadow.exit(libc::SYS_exit_group, status),
-            Work::ProcessKilled(signal) => self.kill_with_signal(thread, signal),
+            Work::Exit { nr, status } => shadow.exit(nr, status)?,
+            Work::ProcessKilled(signal) => self.kill_with_signal(thread, signal)?,
         }
+        Ok(())
     }
 
     /// Checks a forwarded call, and either starts it or replies without executing it.
@@ -146,7 +126,7 @@ impl Deputy {
     ) -> Result<(), E::Error> {
         let base = executor.prepare_buffer()?;
         let nr = request.nr;
-        let mut placed = match place(request, inputs, base, u32::try_from(SLOT_BYTES).unwrap_or(u32::MAX)) {
+        let mut placed = match place(request, inputs, base, SLOT_BYTES) {
             Ok(placed) => placed,
             Err(refusal) => {
                 tracing::warn!(tid = %calls.tid, %refusal, "rejected a malformed call from the guest");
@@ -172,12 +152,7 @@ impl Deputy {
     }
 
     /// Starts a call that changes the deputy process itself, which only its shadow thread can execute.
-    pub(super) fn run_in_shadow(
-        &mut self,
-        thread: &mut Thread,
-        args: [u64; 6],
-        call: Call,
-    ) -> Result<(), TraceError> {
+    pub(super) fn run_in_shadow(&mut self, thread: &mut Thread, args: [u64; 6], call: Call) -> TraceResult {
         let nr = call.nr.into();
         thread.shadow.run(nr, args, call)?;
         self.on_call_started(&mut thread.calls, nr);
@@ -199,44 +174,36 @@ impl Deputy {
         call: Call,
         result: i64,
     ) {
-        let tid = calls.tid;
+        let (tid, seq) = (calls.tid, call.seq);
         if call.removes_shared_mapping {
             self.release_unmapped_files();
         }
         if self.may_have_hit_lease(pid, call.nr, result) {
-            return calls.reply_come_home(&mut self.effects, call.seq);
+            return calls.reply_come_home(&mut self.effects, seq);
         }
-        if call.creates_shared_mapping && result >= 0 {
+        let has_mapped = call.creates_shared_mapping && result >= 0;
+        if has_mapped {
             self.effects.push_back(Effect::Mapped { pid });
         }
         self.effects.extend(opened_descriptor(pid, call.nr, result).map(|new| Effect::Opened(tid, new)));
-        let collected = call.placed.as_ref().map_or_else(
-            || Ok(Vec::new()),
-            |placed| placed.collect_outputs(result, |offset, part| executor.read_output(&call, offset, part)),
-        );
-        let mapped = if call.creates_shared_mapping && result >= 0 {
-            self.classify_mapping(pid, result)
-        } else {
-            MappingKind::File
+        let read = |offset, part: &mut [u8]| executor.read_output(&call, offset, part);
+        let collected =
+            call.placed.as_ref().map_or(Ok(Vec::new()), |placed| placed.collect_outputs(result, read));
+        let mapped = if has_mapped { self.classify_mapping(pid, result) } else { MappingKind::File };
+        let Ok(outputs) = collected else {
+            // The exit of the process is reported separately.
+            tracing::debug!(%tid, nr = call.nr, "cannot read the outputs of a call: the process has died");
+            return;
         };
-        match collected {
-            Ok(_) if let MappingKind::Shared(part) = mapped => {
-                calls.reply(&mut self.effects, call.seq, result, FileClass::Other, part.encode().into());
+        let (file, tail) = match mapped {
+            MappingKind::Shared(mapping) => (FileClass::Other, mapping.encode()),
+            MappingKind::NeedsHome => return calls.reply_come_home(&mut self.effects, seq),
+            MappingKind::File if result >= SPLIT_PIECE_MIN_BYTES => {
+                (file_class(pid, call.first_arg), outputs)
             }
-            Ok(_) if mapped == MappingKind::NeedsHome => calls.reply_come_home(&mut self.effects, call.seq),
-            Ok(outputs) => {
-                let file = if result >= SPLIT_PIECE_MIN_BYTES {
-                    file_class(pid, call.first_arg)
-                } else {
-                    self.counters_read(pid, &call, &outputs).unwrap_or_default()
-                };
-                calls.reply(&mut self.effects, call.seq, result, file, outputs.into());
-            }
-            // The process has died. Its exit is reported separately.
-            Err(_) => {
-                tracing::debug!(%tid, nr = call.nr, "cannot read the outputs of a call: the process has died")
-            }
-        }
+            MappingKind::File => (self.counters_read(pid, &call, &outputs).unwrap_or_default(), outputs),
+        };
+        calls.reply(&mut self.effects, seq, ToBody::Return { seq, result, file }, tail.into());
     }
 }
 

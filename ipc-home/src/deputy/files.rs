@@ -10,6 +10,7 @@ use machine::pid::LocalPid;
 use machine::procfs;
 use migration::pinned::PinnedFile;
 use migration::travel::pages::PageRun;
+use migration::travel::shared;
 
 use super::leases::{Leases, file_id};
 use super::name_caches::NameCache;
@@ -46,7 +47,7 @@ fn read_mapped(pid: LocalPid, pages: PageRun, leases: &Leases) -> io::Result<Vec
         let (part, offset) =
             (&mut data[index(from - start)..index(to - start)], map.offset + (from - map.start));
         match leases.file(file_id(&metadata)).map_or_else(|| inode.open(false).map(Arc::new), Ok) {
-            Ok(file) => read_until_end(&file, part, offset)?,
+            Ok(file) => shared::read(&file, offset, part)?,
             // This happens on NFS with `root_squash`. A page fault instead reads with the credentials of the process
             // that opened the file.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
@@ -60,19 +61,6 @@ fn read_mapped(pid: LocalPid, pages: PageRun, leases: &Leases) -> io::Result<Vec
         }
     }
     Ok(data)
-}
-
-fn read_until_end(file: &File, part: &mut [u8], offset: u64) -> io::Result<()> {
-    let mut done = 0;
-    while done < part.len() {
-        match file.read_at(&mut part[done..], offset + done as u64) {
-            Ok(0) => return Ok(()),
-            Ok(count) => done += count,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(())
 }
 
 fn index(bytes: u64) -> usize {

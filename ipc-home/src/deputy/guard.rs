@@ -7,7 +7,7 @@
 use std::fs::File;
 use std::io::{self, PipeReader, PipeWriter, pipe};
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -19,6 +19,8 @@ use machine::user_files::Credentials;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::getegid;
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
+
+use super::lock;
 
 /// How long a process of another user is blocked while waiting for the family to come home.
 const OTHER_USERS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,7 +37,7 @@ pub(super) trait OpenRule: Send + 'static {
     fn notify(&mut self);
 
     /// Called when a blocked open has reached its deadline, just before it is allowed.
-    fn on_timeout(&mut self, request: &OpenRequest);
+    fn on_timeout(&mut self, _request: &OpenRequest) {}
 }
 
 /// A fanotify group and its thread, which block opens of the watched files. Dropping it unblocks all processes.
@@ -79,9 +81,8 @@ impl OpenGuard {
         })?;
         let state = Arc::new(State { group, queue: Mutex::default() });
         let thread_state = Arc::clone(&state);
-        thread::Builder::new()
-            .name("openings".to_owned())
-            .spawn(move || thread_state.serve(&shutdown, user, rule))?;
+        let serve = move || thread_state.serve(&shutdown, user, rule);
+        thread::Builder::new().name("openings".to_owned()).spawn(serve)?;
         Ok(OpenGuard { state, _shutdown: shutdown_writer })
     }
 
@@ -101,7 +102,7 @@ impl OpenGuard {
 
     /// Allows the blocked opens for which `may_continue` returns true.
     pub(super) fn release(&self, may_continue: impl Fn(&OpenRequest) -> bool) {
-        let mut queue = self.state.queue();
+        let mut queue = lock(&self.state.queue);
         for (request, _) in queue.waiting.extract_if(.., |(request, _)| may_continue(request)) {
             self.state.allow(&request);
         }
@@ -109,7 +110,7 @@ impl OpenGuard {
 
     /// Returns whether a process is blocked or has timed out, either of which requires the family to come home.
     pub(super) fn has_waiters(&self) -> bool {
-        let queue = self.state.queue();
+        let queue = lock(&self.state.queue);
         queue.is_overdue || !queue.waiting.is_empty()
     }
 }
@@ -136,7 +137,7 @@ impl State {
             return self.allow(&request);
         }
         let is_own = user_of(request.pid).is_ok_and(|opener| opener == user);
-        let mut queue = self.queue();
+        let mut queue = lock(&self.queue);
         let others_wait = if queue.is_overdue { Duration::ZERO } else { OTHER_USERS_TIMEOUT };
         let wait = if is_own { R::OWNER_TIMEOUT } else { Some(others_wait) };
         queue.waiting.push((request, wait.map(|wait| Instant::now() + wait)));
@@ -146,7 +147,7 @@ impl State {
 
     /// Allows the opens whose deadline has passed, and returns the time until the next deadline.
     fn expire(&self, rule: &mut impl OpenRule) -> Option<Duration> {
-        let (mut queue, now) = (self.queue(), Instant::now());
+        let (mut queue, now) = (lock(&self.queue), Instant::now());
         let overdue: Vec<_> =
             queue.waiting.extract_if(.., |(_, deadline)| deadline.is_some_and(|due| due <= now)).collect();
         if !overdue.is_empty() && !std::mem::replace(&mut queue.is_overdue, true) {
@@ -166,10 +167,6 @@ impl State {
     fn allow(&self, request: &OpenRequest) {
         // This fails only if the process has exited, and then it needs no response.
         let _ = fanotify::allow(self.group.as_fd(), request);
-    }
-
-    fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -203,8 +200,6 @@ mod tests {
         fn notify(&mut self) {
             self.0.send(()).unwrap();
         }
-
-        fn on_timeout(&mut self, _: &OpenRequest) {}
     }
 
     #[test]

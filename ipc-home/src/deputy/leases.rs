@@ -35,8 +35,9 @@ pub(super) type FileId = (u64, u64);
 pub struct Leases {
     leased: LeasedFiles,
     polled: PolledFiles,
-    /// The family may be able to write a file that has no lease, or whose lease is being broken and will expire.
-    is_incomplete: bool,
+    /// The family may be able to write a file that has no lease, or whose lease is being broken and will expire. Its calls
+    /// must then be checked with [`Leases::is_writable_through`].
+    pub(super) is_incomplete: bool,
 }
 
 /// The error for a shared file mapping whose file could change undetected.
@@ -86,11 +87,6 @@ impl Leases {
         self.is_incomplete = true;
     }
 
-    /// Returns whether calls must be checked with [`Leases::is_writable_through`].
-    pub(super) fn is_incomplete(&self) -> bool {
-        self.is_incomplete
-    }
-
     /// Returns whether this descriptor can write to one of the monitored files.
     pub(super) fn is_writable_through(&self, pid: LocalPid, fd: u64) -> bool {
         let file = fs::metadata(format!("/proc/{pid}/fd/{fd}"));
@@ -135,14 +131,14 @@ impl Leases {
 
     fn lease_or_poll(&mut self, pid: LocalPid, inode: PinnedFile) -> io::Result<()> {
         let metadata = inode.metadata()?;
+        let id = file_id(&metadata);
         let has_content = metadata.is_file() || metadata.file_type().is_block_device();
-        if !has_content || self.contains(file_id(&metadata)) {
+        if !has_content || self.contains(id) {
             return Ok(());
         }
         let user = user_of(pid)?;
         let is_written = match open_to_lease(&inode)? {
-            Some(file) if may_lease(user, &metadata) => match self.leased.add(user, file_id(&metadata), file)
-            {
+            Some(file) if may_lease(user, &metadata) => match self.leased.add(user, id, file) {
                 Ok(()) => return Ok(()),
                 Err(errno) => errno == Errno(libc::EAGAIN),
             },

@@ -7,15 +7,14 @@ use std::io;
 use machine::pid::LocalPid;
 use machine::remote_addr::RemoteAddr;
 use migration::pinned::PinnedFile;
-use migration::process::tracee::TraceError;
 use migration::travel::layout::is_jvm_perf_data;
 use migration::travel::pages::{PAGE, PAGE_BYTES};
 use migration::travel::shared;
 
 use super::name_caches::NameCache;
 use super::state::Thread;
-use super::work::{Call, syscall_number};
-use super::{Deputy, Leases, SharedMemory, descriptors};
+use super::work::{Call, MMAP};
+use super::{Deputy, Leases, SharedMemory, TraceResult, descriptors};
 use crate::protocol::SharedMapping;
 use crate::syscall::marshal::PlacedCall;
 
@@ -29,15 +28,6 @@ pub(super) enum MappingKind {
     /// Shared memory that processes outside the family also use, or that has too much content to send. The family must
     /// come home.
     NeedsHome,
-}
-
-/// A shared mapping that a deputy has just made.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Mapping<'a> {
-    pub(super) family: &'a [LocalPid],
-    pub(super) pid: LocalPid,
-    pub(super) address: u64,
-    pub(super) is_confined: bool,
 }
 
 /// How an `mmap` of a body is served.
@@ -60,12 +50,8 @@ pub(super) struct MappedObjects {
 
 impl MappedObjects {
     /// Decides how to serve an `mmap`. This leases the file before the body can see any page of it.
-    fn plan_mmap(
-        &mut self,
-        pid: LocalPid,
-        &[_, length, _, flags, fd, _]: &[u64; 6],
-        is_confined: bool,
-    ) -> MmapPlan {
+    fn plan_mmap(&mut self, pid: LocalPid, args: &[u64; 6], is_confined: bool) -> MmapPlan {
+        let [_, length, _, flags, fd, _] = *args;
         // A zero length makes the call fail. Let the kernel choose the errno.
         if flags & ANONYMOUS != 0 || length == 0 {
             return MmapPlan::MapInDeputy;
@@ -107,7 +93,7 @@ impl MappedObjects {
         can_come_home: bool,
     ) -> bool {
         let checks_memory = self.shared.has_files();
-        let checks_files = self.leases.is_incomplete() && can_come_home;
+        let checks_files = self.leases.is_incomplete && can_come_home;
         let conflicts = |fd| {
             checks_memory && self.shared.is_open_as(pid, fd)
                 || checks_files && self.leases.is_writable_through(pid, fd)
@@ -119,25 +105,16 @@ impl MappedObjects {
 
 impl Deputy {
     /// Starts `mmap` in a shadow thread, or replies at once if the deputy cannot serve it.
-    pub(super) fn map_file(
-        &mut self,
-        thread: &mut Thread,
-        seq: u64,
-        args: [u64; 6],
-    ) -> Result<(), TraceError> {
+    pub(super) fn map_file(&mut self, thread: &mut Thread, seq: u64, args: [u64; 6]) -> TraceResult {
         let is_confined = self.is_confined();
         match self.mappings.plan_mmap(thread.pid, &args, is_confined) {
             MmapPlan::ComeHome => thread.calls.reply_come_home(&mut self.effects, seq),
-            MmapPlan::Refuse => {
-                thread.calls.reply_error(&mut self.effects, seq, libc::ENODEV);
-            }
+            MmapPlan::Refuse => thread.calls.reply_error(&mut self.effects, seq, libc::ENODEV),
             MmapPlan::MapInDeputy => {
-                self.free_if_overlapping(thread, &(args[0]..args[0].saturating_add(args[1])))?;
-                let creates_shared_mapping = args[3] & libc::MAP_SHARED as u64 != 0;
-                let call = Call {
-                    creates_shared_mapping,
-                    ..Call::without_buffers(seq, syscall_number(libc::SYS_mmap), args[4])
-                };
+                let [address, length, _, flags, fd, _] = args;
+                self.free_if_overlapping(thread, &(address..address.saturating_add(length)))?;
+                let mut call = Call::without_buffers(seq, MMAP, fd);
+                call.creates_shared_mapping = flags & SHARED != 0;
                 return self.run_in_shadow(thread, args, call);
             }
         }
@@ -153,13 +130,9 @@ impl Deputy {
     /// Classifies the mapping that the deputy has made at this address for its body.
     pub(super) fn classify_mapping(&mut self, pid: LocalPid, address: i64) -> MappingKind {
         let family: Vec<LocalPid> = self.pids().collect();
-        let mapping = Mapping {
-            family: &family,
-            pid,
-            address: address.cast_unsigned(),
-            is_confined: self.is_confined(),
-        };
-        let mapped = self.mappings.shared.classify_mapping(mapping, &mut self.mappings.leases);
+        let is_confined = self.is_confined();
+        let MappedObjects { shared, leases } = &mut self.mappings;
+        let mapped = shared.classify_mapping(pid, address.cast_unsigned(), &family, leases, is_confined);
         mapped.unwrap_or_else(|error| {
             tracing::warn!(%pid, %error, "cannot use this shared memory on a guest; the family must come home");
             MappingKind::NeedsHome
@@ -170,24 +143,22 @@ impl Deputy {
 /// Returns the non-zero pages of a file by offset, or `None` if there are more than [`CONTENT_PAGES_MAX`].
 pub(super) fn nonzero_pages(file: &File, bytes: u64) -> io::Result<Option<BTreeMap<u64, Vec<u8>>>> {
     let mut content = BTreeMap::new();
-    for part in shared::data_ranges(file, 0..bytes)? {
-        for at in (part.start..part.end).step_by(PAGE_BYTES) {
-            let mut page = vec![0; PAGE_BYTES];
-            shared::read(file, at, &mut page)?;
-            if page.iter().any(|byte| *byte != 0) {
-                if content.len() == CONTENT_PAGES_MAX {
-                    return Ok(None);
-                }
-                content.insert(at / PAGE * PAGE, page);
+    for at in shared::data_ranges(file, 0..bytes)?.into_iter().flat_map(|part| part.step_by(PAGE_BYTES)) {
+        let mut page = vec![0; PAGE_BYTES];
+        shared::read(file, at, &mut page)?;
+        if page.iter().any(|byte| *byte != 0) {
+            if content.len() == CONTENT_PAGES_MAX {
+                return Ok(None);
             }
+            content.insert(at / PAGE * PAGE, page);
         }
     }
     Ok(Some(content))
 }
 
 /// The bit that `MAP_SHARED` and `MAP_SHARED_VALIDATE` have in common.
-const SHARED: u64 = 1;
-const ANONYMOUS: u64 = libc::MAP_ANONYMOUS as u64;
+pub(super) const SHARED: u64 = 1;
+pub(super) const ANONYMOUS: u64 = libc::MAP_ANONYMOUS as u64;
 
 /// Maximum number of pages that are sent in the reply to `mmap`.
 const CONTENT_PAGES_MAX: usize = 32;

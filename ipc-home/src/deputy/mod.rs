@@ -37,13 +37,14 @@ pub use state::Effect;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::io;
 use std::rc::Rc;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use machine::pid::LocalPid;
 use migration::leave::deputize::ShadowThread;
 use migration::leave::unused::UnusedMemory;
 use migration::process::reserved_region::ReservedRegion;
-use migration::process::tracee::Waiter;
+use migration::process::tracee::{TraceError, Waiter};
 use migration::travel::image::ProcessImage;
 
 use crate::confinement::Confinement;
@@ -53,6 +54,9 @@ use mapped::MappedObjects;
 use ptrace::{DeputyMemory, Shadow, Tracer};
 use state::{Effects, Process, Thread};
 use work::Work;
+
+/// The result of a ptrace operation on a shadow thread.
+type TraceResult<T = ()> = Result<T, TraceError>;
 
 /// All deputies of one family.
 #[derive(Debug)]
@@ -113,13 +117,13 @@ impl Deputy {
     ) -> io::Result<()> {
         let pid = image.pid.at_home();
         let actions = image.actions.iter().copied().collect();
-        let memory = DeputyMemory::open(pid, slot_number(shadows.len()), unused)?;
+        let memory = DeputyMemory::open(pid, u32::try_from(shadows.len()).unwrap_or(u32::MAX), unused)?;
         self.processes.insert(pid, Process { memory, actions, is_vfork_child: false });
-        for (slot, ShadowThread { tid, task }) in shadows.into_iter().enumerate() {
+        for (slot, ShadowThread { tid, task }) in (0..).zip(shadows) {
             let thread_image = image.threads.iter().find(|thread| thread.tid == tid.at_home());
             let mask = thread_image.map_or(0, |thread_image| thread_image.mask);
-            let shadow = Shadow::from_frozen(self.tracer.clone(), task, slot_number(slot), mask);
-            let mut thread = Thread::new(pid, tid, shadow);
+            let shadow = Shadow::from_frozen(self.tracer.clone(), task, slot, mask);
+            let mut thread = Thread::new(pid, shadow);
             thread.calls.deadline = thread_image.and_then(|thread_image| thread_image.deadline);
             self.threads.insert(tid, thread);
         }
@@ -174,7 +178,11 @@ impl Deputy {
     /// Returns the number of threads in one process.
     #[must_use]
     pub fn thread_count(&self, pid: LocalPid) -> usize {
-        self.threads.values().filter(|thread| thread.pid == pid).count()
+        self.threads_of(pid).count()
+    }
+
+    fn threads_of(&self, pid: LocalPid) -> impl Iterator<Item = &Thread> {
+        self.threads.values().filter(move |thread| thread.pid == pid)
     }
 
     /// Returns whether no process is left.
@@ -186,8 +194,7 @@ impl Deputy {
     /// Returns whether this process exists and is not exiting.
     #[must_use]
     pub fn is_alive(&self, pid: LocalPid) -> bool {
-        let is_live = |thread: &Thread| thread.pid == pid && !thread.shadow.is_exiting();
-        self.processes.contains_key(&pid) && self.threads.values().any(is_live)
+        self.processes.contains_key(&pid) && self.threads_of(pid).any(|thread| !thread.shadow.is_exiting())
     }
 
     /// Returns whether this task belongs to the family.
@@ -204,12 +211,11 @@ impl Deputy {
     /// Describes the state and queued work of each thread, for logs.
     #[must_use]
     pub fn states(&self) -> Vec<String> {
-        let all = self.threads.iter();
-        all.map(|(tid, thread)| {
+        let describe = |thread: &Thread| {
             let queue: Vec<_> = thread.calls.queue.iter().map(Work::name).collect();
-            format!("{}, queued: {queue:?}", thread.describe(*tid))
-        })
-        .collect()
+            format!("{}, queued: {queue:?}", thread.describe())
+        };
+        self.threads.values().map(describe).collect()
     }
 
     /// Handles a message from a body thread.
@@ -226,7 +232,7 @@ impl Deputy {
                 thread.shadow.abort();
             }
         }
-        match body_message {
+        let work = match body_message {
             FromBody::Attach { .. } => return,
             FromBody::Mappings(pid) => {
                 thread.body_mappings = Some((pid.at_home(), tail));
@@ -236,33 +242,27 @@ impl Deputy {
             FromBody::Call { seq, .. } if self.is_recalled => {
                 return thread.calls.reply_restart(&mut self.effects, seq);
             }
-            FromBody::Call { seq, request, attempt } => {
-                thread.calls.enqueue(Work::Call { seq, request, inputs: tail, attempt });
-            }
+            FromBody::Call { seq, request, attempt } => Work::Call { seq, request, inputs: tail, attempt },
             FromBody::Interrupt { seq } if !thread.has_call(seq) => return,
             FromBody::FinishPending { seq } | FromBody::Interrupt { seq } => {
                 return thread.abort_call(&mut self.effects, seq);
             }
-            FromBody::MapFile { seq, args } => thread.calls.enqueue(Work::MapFile { seq, args }),
-            FromBody::Unmap { seq, start, end } => {
-                thread.calls.enqueue(Work::Unmap { seq, range: start..end })
-            }
-            FromBody::Spawn { seq, flags, exit_signal } => {
-                thread.calls.enqueue(Work::Clone { seq, flags, exit_signal });
-            }
-            FromBody::Exec { seq, request } => {
-                thread.calls.enqueue(Work::Exec { seq, request, inputs: tail });
-            }
-            FromBody::SignalMask(mask) => thread.calls.enqueue(Work::Mask(mask)),
-            FromBody::SignalAction(signal, action) => thread.calls.enqueue(Work::Action(signal, action)),
-            FromBody::ThreadExit(status) => thread.calls.enqueue(Work::ThreadExit(status)),
-            FromBody::ProcessExit(status) => thread.calls.enqueue(Work::ProcessExit(status)),
-            FromBody::ProcessKilled(signal) => thread.calls.enqueue(Work::ProcessKilled(signal)),
-        }
+            FromBody::MapFile { seq, args } => Work::MapFile { seq, args },
+            FromBody::Unmap { seq, start, end } => Work::Unmap { seq, range: start..end },
+            FromBody::Spawn { seq, flags, exit_signal } => Work::Clone { seq, flags, exit_signal },
+            FromBody::Exec { seq, request } => Work::Exec { seq, request, inputs: tail },
+            FromBody::SignalMask(mask) => Work::Mask(mask),
+            FromBody::SignalAction(signal, action) => Work::Action(signal, action),
+            FromBody::ThreadExit(status) => Work::Exit { nr: libc::SYS_exit, status },
+            FromBody::ProcessExit(status) => Work::Exit { nr: libc::SYS_exit_group, status },
+            FromBody::ProcessKilled(signal) => Work::ProcessKilled(signal),
+        };
+        thread.calls.enqueue(work);
         self.wake(tid);
     }
 }
 
-fn slot_number(index: usize) -> u32 {
-    u32::try_from(index).unwrap_or(u32::MAX)
+/// Locks a mutex, even if another thread has panicked while holding it.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

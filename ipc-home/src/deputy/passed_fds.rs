@@ -11,30 +11,19 @@ pub(super) fn in_call(nr: u32, placed: &PlacedCall, slot: RemoteAddr) -> Vec<u32
         libc::SYS_sendmmsg => placed.args[2] & u64::from(u32::MAX),
         _ => return Vec::new(),
     };
-    let buffers = CallBuffers { bytes: &placed.bytes, slot };
-    (0..headers)
-        .map_while(|index| buffers.control_of(RemoteAddr::new(placed.args[1]) + index * MMSGHDR_BYTES))
-        .flat_map(parse_scm_rights)
-        .collect()
+    let control_of = |index| {
+        control_messages(RemoteAddr::new(placed.args[1]) + index * MMSGHDR_BYTES, &placed.bytes, slot)
+    };
+    (0..headers).map_while(control_of).flat_map(parse_scm_rights).collect()
 }
 
-struct CallBuffers<'a> {
-    bytes: &'a [u8],
-    slot: RemoteAddr,
-}
-
-impl<'a> CallBuffers<'a> {
-    fn part(&self, address: RemoteAddr, length: u64) -> Option<&'a [u8]> {
-        let start = usize::try_from(address.offset_from(self.slot)?).ok()?;
-        self.bytes.get(start..start.checked_add(usize::try_from(length).ok()?)?)
-    }
-
-    /// Returns the control messages of the `struct msghdr` at address `header`.
-    fn control_of(&self, header: RemoteAddr) -> Option<&'a [u8]> {
-        let word = |at| Some(u64::from_le_bytes(self.part(header + at, 8)?.try_into().ok()?));
-        let (address, length) = (word(CONTROL_OFFSET)?, word(CONTROL_LENGTH_OFFSET)?);
-        if length == 0 { Some(&[]) } else { self.part(RemoteAddr::new(address), length) }
-    }
+/// Returns the control messages of the `struct msghdr` at address `header`, if both lie in the call's `buffers`, which are
+/// at address `slot`.
+fn control_messages(header: RemoteAddr, buffers: &[u8], slot: RemoteAddr) -> Option<&[u8]> {
+    let bytes_from = |address: RemoteAddr| buffers.get(usize::try_from(address.offset_from(slot)?).ok()?..);
+    let word = |at| Some(u64::from_le_bytes(*bytes_from(header + at)?.first_chunk()?));
+    let (address, length) = (word(CONTROL_OFFSET)?, usize::try_from(word(CONTROL_LENGTH_OFFSET)?).ok()?);
+    if length == 0 { Some(&[]) } else { bytes_from(RemoteAddr::new(address))?.get(..length) }
 }
 
 /// Returns the SCM_RIGHTS descriptors in a sequence of `struct cmsghdr`.

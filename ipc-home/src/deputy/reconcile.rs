@@ -1,13 +1,14 @@
 //! Reconciles home's records with the image of a family that is migrating, and resumes after a cancelled recall.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashSet};
 
 use machine::pid::LocalPid;
 use machine::sys::ptrace::SigInfo;
 use machine::sys::signal;
-use migration::travel::image::{FamilyImage, SignalAction};
+use migration::travel::image::FamilyImage;
 
 use super::Deputy;
+use super::state::{SignalActions, Thread};
 use super::work::Work;
 
 impl Deputy {
@@ -39,10 +40,10 @@ impl Deputy {
         let alive = family.processes.iter().filter(|process| self.is_alive(process.pid.at_home()));
         let bodies: HashSet<LocalPid> =
             alive.flat_map(|process| &process.threads).map(|thread| thread.tid.at_home()).collect();
-        let shadows = self.threads.iter().filter(|(tid, _)| !bodies.contains(tid));
-        let shadows = shadows.map(|(tid, thread)| thread.describe(*tid));
+        let shadows = self.threads.values().filter(|thread| !bodies.contains(&thread.shadow.tid));
         let bodies = bodies.iter().filter(|tid| !self.threads.contains_key(tid));
-        shadows.chain(bodies.map(|tid| format!("thread {tid}: unknown at home"))).collect()
+        let unknown = bodies.map(|tid| format!("thread {tid}: unknown at home"));
+        shadows.map(Thread::describe).chain(unknown).collect()
     }
 
     /// Drops the forwarded signals that the captured image shows the body to have received.
@@ -59,31 +60,18 @@ impl Deputy {
     pub fn sync_signal_state(&mut self, family: &FamilyImage) {
         let mut updated = Vec::new();
         for process in &family.processes {
-            let Some(deputy) = self.processes.get(&process.pid.at_home()) else { continue };
+            let pid = process.pid.at_home();
+            let Some(deputy) = self.processes.get(&pid) else { continue };
             let mut wanted = process.actions.clone();
-            self.keep_ignored_trap(process.pid.at_home(), &mut wanted);
-            let wanted: BTreeMap<i32, SignalAction> = wanted.into_iter().collect();
-            // The image omits default actions, and only home knows how children are reaped.
-            let handled =
-                deputy.actions.iter().filter(|(_, action)| action.handler != 0).map(|(signal, _)| signal);
-            let signals: BTreeSet<i32> = handled.chain(wanted.keys()).copied().collect();
-            let action = |actions: &BTreeMap<i32, SignalAction>, signal| {
-                actions.get(&signal).copied().unwrap_or_default()
-            };
-            let differs = |signal: &i32| action(&deputy.actions, *signal) != action(&wanted, *signal);
-            let changed = signals.into_iter().filter(differs);
-            let changed: Vec<Work> =
-                changed.map(|signal| Work::Action(signal, action(&wanted, signal))).collect();
-            if let Some(leader) = self.threads.get_mut(&process.pid.at_home()).filter(|_| !changed.is_empty())
-            {
+            self.keep_ignored_trap(pid, &mut wanted);
+            let changed = action_updates(&deputy.actions, &wanted.into_iter().collect());
+            if let Some(leader) = self.threads.get_mut(&pid).filter(|_| !changed.is_empty()) {
                 changed.into_iter().for_each(|work| leader.calls.enqueue(work));
                 updated.push(process.pid);
             }
             for thread_image in &process.threads {
-                if let Some(thread) = self
-                    .threads
-                    .get_mut(&thread_image.tid.at_home())
-                    .filter(|thread| thread.shadow.mask != thread_image.mask)
+                if let Some(thread) = self.threads.get_mut(&thread_image.tid.at_home())
+                    && thread.shadow.mask != thread_image.mask
                 {
                     thread.calls.enqueue(Work::Mask(thread_image.mask));
                     updated.push(thread_image.tid);
@@ -97,4 +85,14 @@ impl Deputy {
     pub fn resend_all_signals(&mut self) {
         self.threads.values().for_each(|thread| thread.signals.resend(&mut self.effects));
     }
+}
+
+/// Returns the work items that change a deputy's `current` signal actions to the `wanted` ones of a captured image.
+fn action_updates(current: &SignalActions, wanted: &SignalActions) -> Vec<Work> {
+    // The image omits default actions, and only home knows how children are reaped.
+    let handled = current.iter().filter(|(_, action)| action.handler != 0);
+    let signals: BTreeSet<i32> = handled.chain(wanted).map(|(signal, _)| *signal).collect();
+    let action = |actions: &SignalActions, signal| actions.get(&signal).copied().unwrap_or_default();
+    let changed = signals.into_iter().filter(|signal| action(current, *signal) != action(wanted, *signal));
+    changed.map(|signal| Work::Action(signal, action(wanted, signal))).collect()
 }

@@ -26,7 +26,7 @@ use migration::travel::pages::PAGE;
 use migration::travel::shared;
 
 use super::leases::{FileId, Leases, file_id};
-use super::mapped::{Mapping, MappingKind, nonzero_pages};
+use super::mapped::{MappingKind, nonzero_pages};
 use crate::protocol::SharedMapping;
 use openers::Openers;
 
@@ -104,14 +104,8 @@ impl SharedMemory {
             return Ok(());
         }
         let (bytes, is_file) = (file.metadata()?.len(), shared::has_file(map));
-        let memory = MemoryObject {
-            file,
-            is_writable,
-            bytes,
-            is_file,
-            is_guarded: false,
-            first_content: BTreeMap::new(),
-        };
+        let first_content = BTreeMap::new();
+        let memory = MemoryObject { file, is_writable, bytes, is_file, is_guarded: false, first_content };
         self.objects.insert(id, memory);
         Ok(())
     }
@@ -120,13 +114,14 @@ impl SharedMemory {
     /// the guest applies it only once.
     pub(super) fn classify_mapping(
         &mut self,
-        Mapping { family, pid, address, is_confined }: Mapping<'_>,
+        pid: LocalPid,
+        address: u64,
+        family: &[LocalPid],
         leases: &mut Leases,
+        is_confined: bool,
     ) -> io::Result<MappingKind> {
-        let maps = procfs::maps(pid)?;
-        let Some(map) = maps.into_iter().find(|map| map.start == address) else {
-            return Ok(MappingKind::File);
-        };
+        let map = procfs::maps(pid)?.into_iter().find(|map| map.start == address);
+        let Some(map) = map else { return Ok(MappingKind::File) };
         let Some(memory) = shared::id_of_mapping(pid, &map) else { return Ok(MappingKind::File) };
         let may_write = procfs::may_write_through(pid, &map)?;
         let is_known = self.objects.contains_key(&memory);
@@ -137,31 +132,19 @@ impl SharedMemory {
             }
             return Err(io::Error::other(reason));
         }
-        let Some(MemoryObject { file, bytes, is_file, first_content, .. }) = self.objects.get_mut(&memory)
-        else {
-            return Ok(MappingKind::NeedsHome);
-        };
-        let mut part =
-            SharedMapping { memory, offset: map.offset, may_write, bytes: *bytes, content: BTreeMap::new() };
-        if is_known {
-            part.content.clone_from(first_content);
-            return Ok(MappingKind::Shared(part));
-        }
-        let content = if *is_file { nonzero_pages(file, *bytes)? } else { Some(BTreeMap::new()) };
-        let is_used_outside_family = || *is_file && sharers::is_used_by_others(memory, family);
-        match content {
-            Some(content) if !is_used_outside_family() => {
-                first_content.clone_from(&content);
-                part.content = content;
-                Ok(MappingKind::Shared(part))
-            }
-            _ => {
+        let Some(object) = self.objects.get_mut(&memory) else { return Ok(MappingKind::NeedsHome) };
+        if !is_known && object.is_file {
+            let content = nonzero_pages(&object.file, object.bytes)?;
+            let Some(content) = content.filter(|_| !sharers::is_used_by_others(memory, family)) else {
                 // An object that no process can write is treated as a file, whose pages are fetched on demand.
-                let is_read_only = !may_write && leases.contains(file_id(&file.metadata()?));
+                let is_read_only = !may_write && leases.contains(file_id(&object.file.metadata()?));
                 self.objects.remove(&memory);
-                Ok(if is_read_only { MappingKind::File } else { MappingKind::NeedsHome })
-            }
+                return Ok(if is_read_only { MappingKind::File } else { MappingKind::NeedsHome });
+            };
+            object.first_content = content;
         }
+        let (bytes, content) = (object.bytes, object.first_content.clone());
+        Ok(MappingKind::Shared(SharedMapping { memory, offset: map.offset, may_write, bytes, content }))
     }
 
     pub(super) fn files(&self) -> io::Result<HashSet<FileId>> {
@@ -185,13 +168,9 @@ impl SharedMemory {
     /// Frees the content at home, which is stale while the family is away. Objects that other processes can find keep
     /// their content, so that it is not lost if the guest fails.
     pub fn free(&mut self) {
-        let files: io::Result<Vec<File>> = self
-            .objects
-            .values()
-            .filter(|memory| memory.is_writable)
-            .filter(|memory| memory.bytes > PAGE && !memory.has_name() && memory.first_content.is_empty())
-            .map(|memory| memory.file.try_clone())
-            .collect();
+        let writable = self.objects.values().filter(|memory| memory.is_writable && memory.bytes > PAGE);
+        let private = writable.filter(|memory| !memory.has_name() && memory.first_content.is_empty());
+        let files: io::Result<Vec<File>> = private.map(|memory| memory.file.try_clone()).collect();
         self.wait_for_freeing();
         match files {
             Ok(files) if files.is_empty() => {}

@@ -1,6 +1,7 @@
 //! Signals at home: default actions are left to home's kernel, caught ones go to the body.
 
 use std::collections::VecDeque;
+use std::mem;
 
 use bytes::Bytes;
 use machine::pid::LocalPid;
@@ -61,7 +62,7 @@ impl ForwardedSignals {
 
     /// Records that job control has stopped the process, and notifies the body. Returns false if it was already stopped.
     pub(super) fn on_stopped(&mut self, effects: &mut Effects) -> bool {
-        let is_new = !std::mem::replace(&mut self.job_stopped, true);
+        let is_new = !mem::replace(&mut self.job_stopped, true);
         if is_new {
             self.send(effects, ToBody::Stop);
         }
@@ -70,7 +71,7 @@ impl ForwardedSignals {
 
     /// Records that the process is no longer stopped by job control, and notifies the body.
     pub(super) fn on_continued(&mut self, effects: &mut Effects) {
-        if std::mem::take(&mut self.job_stopped) {
+        if mem::take(&mut self.job_stopped) {
             self.send(effects, ToBody::Continue);
         }
     }
@@ -137,29 +138,25 @@ impl Deputy {
     pub fn move_signals_to_image(&mut self, image: &mut ProcessImage) {
         // Drop the SIGSTOP and SIGCONT with which a guest warden mirrors home's job control. Their sender is 0, because
         // a body cannot see the warden.
-        let is_mirrored = |info: SigInfo| {
-            matches!(
-                (info.signo(), info.code(), info.sender()),
-                (libc::SIGSTOP | libc::SIGCONT, libc::SI_USER, 0)
-            )
-        };
+        let is_from_warden = |info: &SigInfo| info.code() == libc::SI_USER && info.sender() == 0;
+        let is_mirrored =
+            |info: SigInfo| matches!(info.signo(), libc::SIGSTOP | libc::SIGCONT) && is_from_warden(&info);
         image.pending.retain(|info| SigInfo::from_bytes(info).is_some_and(|info| !is_mirrored(info)));
         self.keep_ignored_trap(image.pid.at_home(), &mut image.actions);
         let is_single_threaded = image.threads.len() == 1;
         for thread in &mut image.threads {
-            let unacknowledged = self
-                .threads
-                .get_mut(&thread.tid.at_home())
-                .into_iter()
-                .flat_map(|thread| thread.signals.unacked.drain(..));
-            for info in unacknowledged
-                .map(|(_, info)| info)
-                .chain(self.held_signals.remove(&thread.tid.at_home()).unwrap_or_default())
-            {
+            let tid = thread.tid.at_home();
+            let unacked = self.threads.get_mut(&tid).map(|shadow| mem::take(&mut shadow.signals.unacked));
+            let held = self.held_signals.remove(&tid).unwrap_or_default();
+            for info in unacked.into_iter().flatten().map(|(_, info)| info).chain(held) {
                 // Use the same queue that a guest would have chosen.
                 let is_for_process = SigInfo::from_bytes(&info).is_some_and(|info| info.is_for_process());
-                if is_single_threaded && is_for_process { &mut image.pending } else { &mut thread.pending }
-                    .push(info);
+                let queue = if is_single_threaded && is_for_process {
+                    &mut image.pending
+                } else {
+                    &mut thread.pending
+                };
+                queue.push(info);
             }
         }
     }

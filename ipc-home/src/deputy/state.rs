@@ -14,12 +14,14 @@ use super::signals::ForwardedSignals;
 use crate::channels::protocol::Descriptor;
 use crate::protocol::ToBody;
 
+/// A program's signal actions by signal number. Missing signals have the default action.
+pub(super) type SignalActions = BTreeMap<i32, SignalAction>;
+
 /// Home's state for one process of the family.
 #[derive(Debug)]
 pub(super) struct Process {
     pub(super) memory: DeputyMemory,
-    /// The program's signal actions by signal number. Missing signals have the default action.
-    pub(super) actions: BTreeMap<i32, SignalAction>,
+    pub(super) actions: SignalActions,
     /// The body is a `vfork` child that has not called exec yet, so it cannot come home.
     pub(super) is_vfork_child: bool,
 }
@@ -36,14 +38,9 @@ pub(super) struct Thread {
 }
 
 impl Thread {
-    pub(super) fn new(pid: LocalPid, tid: LocalPid, shadow: Shadow) -> Thread {
-        Thread {
-            pid,
-            calls: Calls::new(tid),
-            signals: ForwardedSignals::new(tid),
-            shadow,
-            body_mappings: None,
-        }
+    pub(super) fn new(pid: LocalPid, shadow: Shadow) -> Thread {
+        let (calls, signals) = (Calls::new(shadow.tid), ForwardedSignals::new(shadow.tid));
+        Thread { pid, calls, signals, shadow, body_mappings: None }
     }
 
     /// Returns whether the call with this sequence number is executing or queued.
@@ -81,8 +78,8 @@ impl Thread {
     }
 
     /// Describes the thread and its state, for logs and error messages.
-    pub(super) fn describe(&self, tid: LocalPid) -> String {
-        format!("thread {tid} of process {}: {}", self.pid, self.shadow.state_name())
+    pub(super) fn describe(&self) -> String {
+        format!("thread {} of process {}: {}", self.shadow.tid, self.pid, self.shadow.state_name())
     }
 }
 

@@ -8,22 +8,17 @@ use std::ops::Range;
 use machine::pid::LocalPid;
 use machine::procfs;
 use migration::pinned::PinnedFile;
-use migration::process::tracee::TraceError;
 
-use super::Deputy;
 use super::execute::Executor;
 use super::leases::{FileId, file_id};
+use super::ptrace::CLONE_THREAD;
 use super::state::Thread;
-use super::work::{Call, syscall_number};
+use super::work::{CLONE, Call, MUNMAP};
+use super::{Deputy, TraceResult};
 
 impl Deputy {
     /// Starts `munmap` in a shadow thread.
-    pub(super) fn unmap(
-        &mut self,
-        thread: &mut Thread,
-        seq: u64,
-        range: Range<u64>,
-    ) -> Result<(), TraceError> {
+    pub(super) fn unmap(&mut self, thread: &mut Thread, seq: u64, range: Range<u64>) -> TraceResult {
         let reserved = self.tracer.reserved_region.range();
         // The kernel rounds the length up, but that cannot create an overlap because the reserved region is
         // page-aligned.
@@ -34,12 +29,9 @@ impl Deputy {
         if let Some(process) = self.processes.get_mut(&thread.pid) {
             process.memory.forget_anchor_pages(&range);
         }
-        let removes_shared_mapping =
+        let mut call = Call::without_buffers(seq, MUNMAP, range.start);
+        call.removes_shared_mapping =
             !self.mappings.leases.is_empty() && has_shared_mapping(thread.pid, &range);
-        let call = Call {
-            removes_shared_mapping,
-            ..Call::without_buffers(seq, syscall_number(libc::SYS_munmap), range.start)
-        };
         self.run_in_shadow(thread, [range.start, range.end - range.start, 0, 0, 0, 0], call)
     }
 
@@ -62,7 +54,7 @@ impl Deputy {
                     files.extend(file.and_then(|file| file.metadata()).map(|file| file_id(&file)));
                 }
                 // A child that is still being created may have inherited any mapping.
-                Some(call) if call.nr == syscall_number(libc::SYS_clone) && !is_thread(call.first_arg) => {
+                Some(call) if call.nr == CLONE && call.first_arg & CLONE_THREAD == 0 => {
                     return Err(io::ErrorKind::WouldBlock.into());
                 }
                 _ => {}
@@ -75,10 +67,6 @@ impl Deputy {
         }
         Ok(files)
     }
-}
-
-fn is_thread(flags: u64) -> bool {
-    flags & libc::CLONE_THREAD as u64 != 0
 }
 
 fn has_shared_mapping(pid: LocalPid, range: &Range<u64>) -> bool {

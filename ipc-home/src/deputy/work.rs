@@ -66,7 +66,8 @@ pub(super) struct QueuedCall {
     pub(super) attempt: Attempt,
 }
 
-/// A work item for a shadow thread. `inputs` are the marshalled input buffers of a call.
+/// A work item for a shadow thread. `inputs` are the marshalled input buffers of a call. The `nr` of an exit is that of
+/// `exit` or `exit_group`.
 #[derive(Debug)]
 pub(super) enum Work {
     Call { seq: u64, request: Request, inputs: Bytes, attempt: Attempt },
@@ -76,8 +77,7 @@ pub(super) enum Work {
     Exec { seq: u64, request: Request, inputs: Bytes },
     Mask(u64),
     Action(i32, SignalAction),
-    ThreadExit(i32),
-    ProcessExit(i32),
+    Exit { nr: i64, status: i32 },
     ProcessKilled(i32),
 }
 
@@ -91,7 +91,7 @@ impl Work {
             Work::Clone { .. } => "clone",
             Work::Mask(_) => "signal mask update",
             Work::Action(..) => "signal action update",
-            Work::ThreadExit(_) | Work::ProcessExit(_) | Work::ProcessKilled(_) => "exit",
+            Work::Exit { .. } | Work::ProcessKilled(_) => "exit",
         }
     }
 
@@ -100,11 +100,9 @@ impl Work {
         let (seq, nr, first_arg, attempt) = match self {
             Work::Call { seq, request, attempt, .. } => (seq, request.nr, request.args[0], *attempt),
             Work::Exec { seq, request, .. } => (seq, request.nr, request.args[0], Attempt::First),
-            Work::MapFile { seq, args } => (seq, syscall_number(libc::SYS_mmap), args[0], Attempt::First),
-            Work::Unmap { seq, range } => {
-                (seq, syscall_number(libc::SYS_munmap), range.start, Attempt::First)
-            }
-            Work::Clone { seq, flags, .. } => (seq, syscall_number(libc::SYS_clone), *flags, Attempt::First),
+            Work::MapFile { seq, args } => (seq, MMAP, args[0], Attempt::First),
+            Work::Unmap { seq, range } => (seq, MUNMAP, range.start, Attempt::First),
+            Work::Clone { seq, flags, .. } => (seq, CLONE, *flags, Attempt::First),
             _ => return None,
         };
         Some(QueuedCall { seq: *seq, nr, first_arg, attempt })
@@ -126,6 +124,7 @@ impl Work {
     }
 }
 
-pub(super) fn syscall_number(nr: i64) -> u32 {
-    u32::try_from(nr).unwrap_or(u32::MAX)
-}
+/// The x86-64 numbers of the system calls that have work items of their own, as the `u32` that the protocol uses.
+pub(super) const MMAP: u32 = 9;
+pub(super) const MUNMAP: u32 = 11;
+pub(super) const CLONE: u32 = 56;

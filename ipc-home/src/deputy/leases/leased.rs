@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::os::fd::AsFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use machine::pid::LocalPid;
@@ -17,6 +17,7 @@ use machine::sys::{Errno, lease};
 
 use super::{FileId, file_id, notify_warden};
 use crate::deputy::guard::{OpenGuard, OpenRule};
+use crate::deputy::lock;
 
 /// The files with a lease. Dropping this releases the leases and then unblocks the waiting processes.
 #[derive(Debug, Default)]
@@ -28,8 +29,7 @@ pub(super) struct LeasedFiles {
 
 /// The leases by file. Never hold the lock while opening a file or locking the guard's queue, because the guard's
 /// thread needs it to respond.
-#[derive(Clone, Debug, Default)]
-struct Table(Arc<Mutex<HashMap<FileId, Lease>>>);
+type Table = Arc<Mutex<HashMap<FileId, Lease>>>;
 
 #[derive(Debug)]
 struct Lease {
@@ -56,7 +56,7 @@ impl LeasedFiles {
                 "cannot watch a leased file with fanotify; opening it for writing with O_NONBLOCK will fail"
             );
         }
-        let mut table = self.table.lock();
+        let mut table = lock(&self.table);
         if let Err(errno) = lease::take(file.as_fd()) {
             self.guard.iter().for_each(|guard| guard.unwatch(&file));
             self.guard.take_if(|_| table.is_empty());
@@ -68,16 +68,16 @@ impl LeasedFiles {
 
     /// Returns the open file, which can be read without being blocked by the guards of other families.
     pub(super) fn file(&self, id: FileId) -> Option<Arc<File>> {
-        self.table.lock().get(&id).map(|lease| Arc::clone(&lease.file))
+        lock(&self.table).get(&id).map(|lease| Arc::clone(&lease.file))
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.table.lock().is_empty()
+        lock(&self.table).is_empty()
     }
 
     /// Releases the files for which `keeps` returns false, and unblocks the processes that wait for them.
     pub(super) fn retain(&mut self, keeps: impl Fn(FileId) -> bool) {
-        let released: HashMap<FileId, Lease> = self.table.lock().extract_if(|id, _| !keeps(*id)).collect();
+        let released: HashMap<FileId, Lease> = lock(&self.table).extract_if(|id, _| !keeps(*id)).collect();
         for Lease { file, .. } in released.values() {
             lease::release(file.as_fd());
             self.guard.iter().for_each(|guard| guard.unwatch(file));
@@ -93,20 +93,14 @@ impl LeasedFiles {
     /// Returns whether a writer is waiting or has waited.
     pub(super) fn has_waiters(&self) -> bool {
         self.guard.as_ref().is_some_and(OpenGuard::has_waiters)
-            || self.table.lock().values().any(|lease| !lease::is_intact(lease.file.as_fd()))
+            || lock(&self.table).values().any(|lease| !lease::is_intact(lease.file.as_fd()))
     }
 }
 
 impl Drop for LeasedFiles {
     fn drop(&mut self) {
         // The guard's thread shares the table and may briefly outlive this value.
-        self.table.lock().drain().for_each(|(_, lease)| lease::release(lease.file.as_fd()));
-    }
-}
-
-impl Table {
-    fn lock(&self) -> MutexGuard<'_, HashMap<FileId, Lease>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.table).drain().for_each(|(_, lease)| lease::release(lease.file.as_fd()));
     }
 }
 
@@ -122,10 +116,9 @@ impl OpenRule for BlockWriters {
     /// Deputies of any family are let through to block on the lease. A recall can interrupt them there but not in
     /// fanotify, where two families that open each other's files would deadlock.
     fn should_block(&mut self, request: &OpenRequest) -> bool {
-        let table = self.0.lock();
-        let lease =
-            opened_file_id(request).and_then(|id| table.get(&id)).filter(|lease| !lease.has_timed_out);
-        lease.is_some_and(|lease| lease::take(lease.file.as_fd()).is_err()) && !is_traced_by_root(request.pid)
+        let table = lock(&self.0);
+        let Some(lease) = opened_file_id(request).and_then(|id| table.get(&id)) else { return false };
+        !lease.has_timed_out && lease::take(lease.file.as_fd()).is_err() && !is_traced_by_root(request.pid)
     }
 
     fn notify(&mut self) {
@@ -133,7 +126,7 @@ impl OpenRule for BlockWriters {
     }
 
     fn on_timeout(&mut self, request: &OpenRequest) {
-        let mut table = self.0.lock();
+        let mut table = lock(&self.0);
         if let Some(lease) = opened_file_id(request).and_then(|id| table.get_mut(&id)) {
             lease::release(lease.file.as_fd());
             lease.has_timed_out = true;
@@ -142,10 +135,8 @@ impl OpenRule for BlockWriters {
 }
 
 fn is_traced_by_root(pid: LocalPid) -> bool {
-    let tracer = procfs::status_value(&pid.to_string(), "TracerPid")
-        .ok()
-        .and_then(|tracer| tracer.parse::<LocalPid>().ok());
-    tracer.is_some_and(|tracer| user_of(tracer).is_ok_and(|user| user == 0))
+    let Ok(tracer) = procfs::status_value(&pid.to_string(), "TracerPid") else { return false };
+    tracer.parse::<LocalPid>().is_ok_and(|tracer| user_of(tracer).is_ok_and(|user| user == 0))
 }
 
 fn opened_file_id(request: &OpenRequest) -> Option<FileId> {

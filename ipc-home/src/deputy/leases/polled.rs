@@ -8,13 +8,14 @@ use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 use std::time::Duration;
 
 use migration::pinned::PinnedFile;
 
 use super::{FileId, file_id, notify_warden};
+use crate::deputy::lock;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -22,8 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug, Default)]
 pub(super) struct PolledFiles(Option<Arc<Table>>);
 
-#[derive(Debug, Default)]
-struct Table(Mutex<HashMap<FileId, Arc<Entry>>>);
+type Table = Mutex<HashMap<FileId, Arc<Entry>>>;
 
 #[derive(Debug)]
 struct Entry {
@@ -41,40 +41,31 @@ impl PolledFiles {
     /// # Errors
     /// EAGAIN if the thread cannot be started.
     pub(super) fn add(&mut self, inode: PinnedFile, metadata: &Metadata) -> io::Result<()> {
-        let table = match self.0.take() {
-            Some(table) => table,
-            None => start()?,
-        };
+        let table = self.0.take().map_or_else(start, Ok)?;
         let entry = Entry { inode, version: version(metadata), has_changed: AtomicBool::new(false) };
-        self.0.insert(table).lock().insert(file_id(metadata), Arc::new(entry));
+        lock(self.0.insert(table).as_ref()).insert(file_id(metadata), Arc::new(entry));
         Ok(())
     }
 
     pub(super) fn contains(&self, id: FileId) -> bool {
-        self.0.as_ref().is_some_and(|table| table.lock().contains_key(&id))
+        self.0.as_ref().is_some_and(|table| lock(table).contains_key(&id))
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.0.as_ref().is_none_or(|table| table.lock().is_empty())
+        self.0.as_ref().is_none_or(|table| lock(table).is_empty())
     }
 
     /// Stops polling the files for which `keeps` returns false.
     pub(super) fn retain(&mut self, keeps: impl Fn(FileId) -> bool) {
         if let Some(table) = &self.0 {
-            table.lock().retain(|id, _| keeps(*id));
+            lock(table).retain(|id, _| keeps(*id));
         }
     }
 
     /// Returns whether the polling thread has detected a change in any file.
     pub(super) fn has_changed(&self) -> bool {
         let has_changed = |entry: &Arc<Entry>| entry.has_changed.load(Ordering::Acquire);
-        self.0.as_ref().is_some_and(|table| table.lock().values().any(has_changed))
-    }
-}
-
-impl Table {
-    fn lock(&self) -> MutexGuard<'_, HashMap<FileId, Arc<Entry>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.as_ref().is_some_and(|table| lock(table).values().any(has_changed))
     }
 }
 
@@ -87,8 +78,7 @@ fn start() -> io::Result<Arc<Table>> {
 
 fn poll(table: &Weak<Table>) {
     // The lock is not held during `stat`, which can wait for a file server.
-    while let Some(entries) = table.upgrade().map(|table| table.lock().values().cloned().collect::<Vec<_>>())
-    {
+    while let Some(entries) = table.upgrade().map(|table| Vec::from_iter(lock(&table).values().cloned())) {
         for entry in entries {
             let has_changed = entry.inode.metadata().is_ok_and(|now| version(&now) != entry.version);
             if has_changed && !entry.has_changed.swap(true, Ordering::Release) {

@@ -8,10 +8,11 @@ use std::ops::Range;
 
 use machine::sys::{Errno, procvm};
 use migration::process::reserved_region::ReservedRegion;
-use migration::process::tracee::{Stopped, TraceError};
-use migration::travel::pages::PAGE;
+use migration::process::tracee::Stopped;
+use migration::travel::pages::{PAGE, PAGE_BYTES};
 
 use super::{DeputyMemory, Tracer};
+use crate::deputy::TraceResult;
 use crate::syscall::marshal::{Anchor, PlacedCall};
 
 impl DeputyMemory {
@@ -27,14 +28,12 @@ impl DeputyMemory {
         tracer: &Tracer,
         task: Stopped,
         placed: &mut PlacedCall,
-    ) -> Result<(Stopped, Option<Anchor>), TraceError> {
+    ) -> TraceResult<(Stopped, Option<Anchor>)> {
         let Some(anchor) = placed.anchor else { return Ok((task, None)) };
         let Some(range) = anchor_pages(anchor, tracer.reserved_region) else { return Ok((task, None)) };
         let new_pages: Vec<u64> = range.filter(|page| !self.anchor_pages.contains(page)).collect();
-        if new_pages.iter().any(|page| self.freeing.overlaps(&(*page..*page + PAGE))) {
-            return Ok((task, None));
-        }
-        if self.anchor_pages.len() + new_pages.len() > PAGES_MAX {
+        let is_being_freed = new_pages.iter().any(|page| self.freeing.overlaps(&(*page..*page + PAGE)));
+        if is_being_freed || self.anchor_pages.len() + new_pages.len() > PAGES_MAX {
             return Ok((task, None));
         }
         let task = if new_pages.is_empty() { task } else { map_pages(tracer, task, &new_pages)? };
@@ -51,7 +50,7 @@ impl DeputyMemory {
 }
 
 /// Maps the given pages in the deputy. Pages that are already mapped are used as they are.
-fn map_pages(tracer: &Tracer, task: Stopped, pages: &[u64]) -> Result<Stopped, TraceError> {
+fn map_pages(tracer: &Tracer, task: Stopped, pages: &[u64]) -> TraceResult<Stopped> {
     let mask = task.mask()?;
     let mut remote = tracer.remote(task)?;
     let flags = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE) as u64;
@@ -75,14 +74,12 @@ fn anchor_pages(anchor: Anchor, reserved_region: ReservedRegion) -> Option<impl 
     let reserved = reserved_region.range();
     let end = anchor.addr.checked_add(u64::from(anchor.len))?.get();
     let pages = (anchor.addr.get() & !(PAGE - 1))..end.checked_next_multiple_of(PAGE)?;
-    let is_free = pages.start > 0
-        && pages.end <= USER_END
-        && (pages.end <= reserved.start || reserved.end <= pages.start);
-    is_free.then(|| pages.step_by(PAGE_STEP))
+    let is_outside_reserved = pages.end <= reserved.start || reserved.end <= pages.start;
+    let is_free = pages.start > 0 && pages.end <= USER_END && is_outside_reserved;
+    is_free.then(|| pages.step_by(PAGE_BYTES))
 }
 
 /// Maximum number of anchor pages per process, which keeps the deputy small.
 const PAGES_MAX: usize = 64;
-const PAGE_STEP: usize = 4096;
 /// End of the address space that a program can map.
 const USER_END: u64 = 0x7fff_ffff_f000;

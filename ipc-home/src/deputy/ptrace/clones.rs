@@ -12,21 +12,18 @@ use crate::deputy::state::{Process, Thread};
 impl Deputy {
     /// Handles the ptrace event of a clone in progress by registering the new task.
     pub(super) fn on_clone(&mut self, parent: &Thread, task: &Stopped, flags: u64) {
-        let Ok(tid) = task.event_message().map(low_32_bits).map(LocalPid::new) else { return };
+        let Ok(Ok(tid)) = task.event_message().map(u32::try_from) else { return };
+        let tid = LocalPid::new(tid);
         let is_process = fs::metadata(format!("/proc/{}/task/{tid}", parent.pid)).is_err();
         let pid = if is_process { tid } else { parent.pid };
         let state = ShadowState::Idle(Running::attached(tid));
         let shadow = Shadow::new(self.tracer.clone(), tid, parent.shadow.slot, parent.shadow.mask, state);
-        let mut child = Thread::new(pid, tid, shadow);
+        let mut child = Thread::new(pid, shadow);
         if is_process {
             let Some(process) = self.processes.get(&parent.pid) else { return };
             let Ok(memory) = process.memory.after_fork(tid, parent.shadow.slot) else { return };
-            let child_process = Process {
-                memory,
-                actions: process.actions.clone(),
-                is_vfork_child: flags & CLONE_VFORK != 0,
-            };
-            self.processes.insert(tid, child_process);
+            let (actions, is_vfork_child) = (process.actions.clone(), flags & CLONE_VFORK != 0);
+            self.processes.insert(tid, Process { memory, actions, is_vfork_child });
         } else if let Some(process) = self.processes.get_mut(&pid) {
             // The slots can run out if several threads were being created when the last one was taken. The child's
             // first call then has no buffer, and the family is terminated instead of continuing incorrectly.
@@ -49,25 +46,12 @@ impl Deputy {
 /// Returns the clone flags to use in the deputy. A child process always gets a copy of the deputy's small memory, and
 /// flags that write to the program's addresses are dropped.
 pub(crate) fn deputy_clone_flags(flags: u64) -> u64 {
-    let flag = |bit: i32| u64::from(bit.unsigned_abs());
+    let shared_state = (libc::CLONE_FS | libc::CLONE_FILES | libc::CLONE_SYSVSEM) as u64;
     if flags & CLONE_THREAD != 0 {
-        return flag(libc::CLONE_VM)
-            | flag(libc::CLONE_FS)
-            | flag(libc::CLONE_FILES)
-            | flag(libc::CLONE_SIGHAND)
-            | CLONE_THREAD
-            | flag(libc::CLONE_SYSVSEM);
+        return shared_state | CLONE_THREAD | (libc::CLONE_VM | libc::CLONE_SIGHAND) as u64;
     }
-    flags
-        & (flag(libc::CLONE_FS)
-            | flag(libc::CLONE_FILES)
-            | flag(libc::CLONE_SYSVSEM)
-            | flag(libc::CLONE_PARENT))
+    flags & (shared_state | libc::CLONE_PARENT as u64)
 }
 
-fn low_32_bits(message: u64) -> u32 {
-    u32::try_from(message & 0xffff_ffff).unwrap_or(0)
-}
-
-const CLONE_THREAD: u64 = libc::CLONE_THREAD as u64;
+pub(crate) const CLONE_THREAD: u64 = libc::CLONE_THREAD as u64;
 const CLONE_VFORK: u64 = libc::CLONE_VFORK as u64;

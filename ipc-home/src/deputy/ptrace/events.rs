@@ -19,8 +19,7 @@ impl Deputy {
     /// Handles a wait event of a task that the warden traces.
     pub fn wait_event(&mut self, tid: LocalPid, event: Event) {
         if event.is_terminated() {
-            self.on_task_exit(tid, event);
-            return;
+            return self.on_task_exit(tid, event);
         }
         let Some(mut thread) = self.threads.remove(&tid) else {
             if matches!(event, Event::Stop(_)) {
@@ -28,40 +27,38 @@ impl Deputy {
             }
             return;
         };
-        let state = thread.shadow.take_state();
-        thread.shadow.state = match state {
+        thread.shadow.state = match thread.shadow.take_state() {
             ShadowState::Idle(task) => self.on_stop(&mut thread, task.stopped(), None, event),
             ShadowState::Calling(task, call) => self.on_stop(&mut thread, task.stopped(), Some(call), event),
-            ShadowState::Parked(task) => {
-                match transition(PriorState::Parked, StopReason::from_event(event)) {
-                    Transition::HandleExec => self.on_exec(&thread, tid),
-                    _ => ShadowState::Parked(task),
-                }
-            }
-            ShadowState::Exiting(task) => {
-                match transition(PriorState::Exiting, StopReason::from_event(event)) {
-                    Transition::HandleExec => self.on_exec(&thread, tid),
-                    _ => {
-                        task.stopped().resume(Resume::Cont, 0).map_or(ShadowState::Lost, ShadowState::Exiting)
-                    }
-                }
-            }
-            ShadowState::Lost => match transition(PriorState::Lost, StopReason::from_event(event)) {
-                Transition::HandleExec => self.on_exec(&thread, tid),
-                _ => {
-                    // An earlier operation on this thread timed out. That work was never started and will be requested
-                    // again.
-                    tracing::warn!(%tid, ?event, "an unresponsive shadow thread reported an event again");
-                    thread.shadow.park(Running::attached(tid).stopped())
-                }
-            },
+            ShadowState::Parked(_) => self.on_unexpected_stop(&mut thread, PriorState::Parked, event),
+            ShadowState::Exiting(_) => self.on_unexpected_stop(&mut thread, PriorState::Exiting, event),
+            ShadowState::Lost => self.on_unexpected_stop(&mut thread, PriorState::Lost, event),
         };
-        if self.has_unused(thread.pid)
-            && let ShadowState::Parked(_) = thread.shadow.state
-            && let ShadowState::Parked(task) = thread.shadow.take_state()
-        {
-            thread.shadow.state = self.free_between_calls(thread.pid, task);
+        self.free_between_calls(&mut thread);
+        self.reinsert_thread(thread);
+    }
+
+    /// Handles a stop of a thread that was neither idle nor in a call.
+    fn on_unexpected_stop(&mut self, thread: &mut Thread, state: PriorState, event: Event) -> ShadowState {
+        let tid = thread.shadow.tid;
+        let task = Running::attached(tid).stopped();
+        match transition(state, StopReason::from_event(event)) {
+            Transition::HandleExec => self.on_exec(thread, task),
+            Transition::Stay => ShadowState::Parked(task),
+            Transition::Resume => {
+                task.resume(Resume::Cont, 0).map_or(ShadowState::Lost, ShadowState::Exiting)
+            }
+            _ => {
+                // An earlier operation on this thread timed out. That work was never started and will be requested again.
+                tracing::warn!(%tid, ?event, "an unresponsive shadow thread reported an event again");
+                thread.shadow.park(task)
+            }
         }
+    }
+
+    /// Puts a thread back into the table from which it was removed for a state change, and starts its next work item.
+    pub(super) fn reinsert_thread(&mut self, thread: Thread) {
+        let tid = thread.shadow.tid;
         self.threads.insert(tid, thread);
         self.start_next_work(tid);
     }
@@ -80,18 +77,16 @@ impl Deputy {
 
     /// Starts the next queued work item of a parked thread.
     pub(crate) fn start_next_work(&mut self, tid: LocalPid) {
-        loop {
-            let Some(thread) = self.threads.get_mut(&tid) else { return };
-            if !matches!(thread.shadow.state, ShadowState::Parked(_)) {
-                return;
-            }
-            let Some(work) = thread.calls.queue.pop_front() else { return };
+        while let Some(thread) = self.threads.get_mut(&tid)
+            && thread.shadow.is_parked()
+            && let Some(work) = thread.calls.queue.pop_front()
+        {
             if self.is_recalled && work.is_call() {
                 continue;
             }
             let Some(mut thread) = self.threads.remove(&tid) else { return };
             match self.start_work(&mut thread, work) {
-                Ok(()) if matches!(thread.shadow.state, ShadowState::Parked(_)) => thread.shadow.on_parked(),
+                Ok(()) if thread.shadow.is_parked() => thread.shadow.on_parked(),
                 Ok(()) => {}
                 Err(_) => thread.shadow.state = ShadowState::Lost,
             }
@@ -134,12 +129,9 @@ impl Deputy {
             thread.signals.on_continued(&mut self.effects);
         }
         match (next, call) {
-            (Transition::HandleExec, _) => self.on_exec(thread, task.tid()),
+            (Transition::HandleExec, _) => self.on_exec(thread, task),
             (Transition::Listen, call) => self.listen(thread, task, call),
-            (Transition::EndCall, Some(call)) => match final_registers {
-                Some(registers) => self.complete_call_with(thread, task, call, &registers),
-                None => self.complete_call(thread, task, call),
-            },
+            (Transition::EndCall, Some(call)) => self.complete_call(thread, task, call, final_registers),
             (_, Some(call)) => self.resume_call(thread, task, call, (event, signal)),
             // Any stop consumes a pending PTRACE_INTERRUPT, so a thread that resumes with work queued is interrupted
             // again.
@@ -173,21 +165,16 @@ impl Deputy {
         }
     }
 
-    /// Completes a call with the result in the thread's registers. The call has returned, or was interrupted by a
-    /// signal or a recall.
-    pub(super) fn complete_call(&mut self, thread: &mut Thread, task: Stopped, call: Call) -> ShadowState {
-        let Ok(registers) = task.registers() else { return ShadowState::Lost };
-        self.complete_call_with(thread, task, call, &registers)
-    }
-
-    /// Like `complete_call`, with the registers already read.
-    fn complete_call_with(
+    /// Completes a call with the result in the thread's registers, which are read unless the caller already has them. The
+    /// call has returned, or was interrupted by a signal or a recall.
+    pub(super) fn complete_call(
         &mut self,
         thread: &mut Thread,
         task: Stopped,
         call: Call,
-        registers: &Registers,
+        registers: Option<Registers>,
     ) -> ShadowState {
+        let Some(registers) = registers.or_else(|| task.registers().ok()) else { return ShadowState::Lost };
         thread.shadow.aborting_call = false;
         // Stopped before its first instruction: nothing was executed, so the body must issue it again.
         let not_started = registers.rip == self.tracer.reserved_region.code();
@@ -205,8 +192,7 @@ impl Deputy {
 
     /// Handles an exec. Whichever thread called it, the surviving thread has the leader's ID, and the leader's work is
     /// abandoned.
-    pub(super) fn on_exec(&mut self, thread: &Thread, tid: LocalPid) -> ShadowState {
-        let task = Running::attached(tid).stopped();
+    pub(super) fn on_exec(&mut self, thread: &Thread, task: Stopped) -> ShadowState {
         self.effects.push_back(Effect::Exec { pid: thread.pid, task });
         ShadowState::Lost
     }

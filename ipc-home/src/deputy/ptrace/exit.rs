@@ -9,12 +9,12 @@ use migration::process::tracee::TraceError;
 use migration::travel::image::SignalAction;
 
 use super::{Shadow, ShadowState};
-use crate::deputy::Deputy;
 use crate::deputy::state::{Effect, Thread};
+use crate::deputy::{Deputy, TraceResult};
 
 impl Shadow {
     /// Makes a parked thread exit with the same call and status as the body's thread or process.
-    pub(crate) fn exit(&mut self, nr: i64, status: i32) -> Result<(), TraceError> {
+    pub(crate) fn exit(&mut self, nr: i64, status: i32) -> TraceResult {
         let task = self.take_parked()?;
         self.tracer.prepare_syscall(&task, nr, [i64::from(status).cast_unsigned(), 0, 0, 0, 0, 0])?;
         self.state = ShadowState::Exiting(task.resume(Resume::Cont, 0)?);
@@ -29,14 +29,10 @@ impl Deputy {
         self.early_stops.remove(&tid);
         // The kernel reports the leader's exit last, so that event marks the exit of the process.
         let is_process = self.processes.remove(&tid).is_some();
-        let has_exited =
-            |(number, thread): (&LocalPid, &Thread)| *number == tid || is_process && thread.pid == tid;
-        let exited: Vec<LocalPid> =
-            self.threads.iter().filter(|entry| has_exited(*entry)).map(|(tid, _)| *tid).collect();
-        for tid in exited {
-            if let Some(thread) = self.threads.remove(&tid)
-                && let Some(process) = self.processes.get_mut(&thread.pid)
-            {
+        for (tid, thread) in
+            self.threads.extract_if(|id, thread| *id == tid || is_process && thread.pid == tid)
+        {
+            if let Some(process) = self.processes.get_mut(&thread.pid) {
                 process.memory.slots.release(thread.shadow.slot);
             }
             self.effects.push_back(Effect::ThreadExited { tid });
@@ -50,9 +46,8 @@ impl Deputy {
     pub fn exit_all(&mut self, status: i32) {
         // A thread that fails to stop is killed when the warden exits.
         let _ = self.recall();
-        let leaders: Vec<LocalPid> = self.processes.keys().copied().collect();
-        for tid in leaders {
-            if let Some(thread) = self.threads.get_mut(&tid) {
+        for pid in self.processes.keys() {
+            if let Some(thread) = self.threads.get_mut(pid) {
                 // A thread that is not parked or has died is left as lost.
                 let _ = thread.shadow.exit(libc::SYS_exit_group, status);
             }
@@ -60,15 +55,11 @@ impl Deputy {
     }
 
     /// Kills the deputy with the signal that killed the body, without a core dump of the deputy.
-    pub(in crate::deputy) fn kill_with_signal(
-        &mut self,
-        thread: &mut Thread,
-        number: i32,
-    ) -> Result<(), TraceError> {
+    pub(in crate::deputy) fn kill_with_signal(&mut self, thread: &mut Thread, number: i32) -> TraceResult {
         let (tid, task) = (thread.shadow.tid, thread.shadow.take_parked()?);
         thread.shadow.is_dying = true;
-        let memory = self.processes.get(&thread.pid).and_then(|process| process.memory.file.try_clone().ok());
-        let memory = memory.ok_or(TraceError::Died(tid))?;
+        let process = self.processes.get_mut(&thread.pid).ok_or(TraceError::Died(tid))?;
+        let memory = process.memory.file.try_clone().map_err(|_| TraceError::Died(tid))?;
         let remote = self.tracer.remote(task)?;
         let mut restorer = Restorer { remote, memory, reserved_region: self.tracer.reserved_region };
         let _ = restorer.set_action(number, SignalAction::default());
@@ -80,9 +71,7 @@ impl Deputy {
         let running = task.resume(Resume::Cont, 0)?;
         // Forget the handler, so that the signal-delivery-stop is treated as a default action and home's kernel kills
         // the process.
-        if let Some(process) = self.processes.get_mut(&thread.pid) {
-            process.actions.remove(&number);
-        }
+        process.actions.remove(&number);
         let _ = signal::tgkill(thread.pid, tid, number);
         thread.shadow.state = ShadowState::Idle(running);
         Ok(())

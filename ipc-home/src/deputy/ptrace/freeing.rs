@@ -11,8 +11,8 @@ use migration::process::tracee::{Stopped, TraceError};
 
 use super::halt::with_saved_state;
 use super::{ShadowState, Tracer};
-use crate::deputy::Deputy;
 use crate::deputy::state::Thread;
+use crate::deputy::{Deputy, TraceResult};
 use crate::syscall::at_home::{OnStop, on_stop};
 
 /// Progress of freeing one deputy's unused memory.
@@ -33,19 +33,14 @@ impl Freeing {
         Freeing { unused, started_at: now, due: now + DELAY_MIN, delay: DELAY_MIN }
     }
 
-    /// Returns whether all unused memory has been freed.
-    pub(super) fn is_done(&self) -> bool {
-        self.unused.is_empty()
-    }
-
     /// Returns whether part of `range` has not been freed yet.
     pub(super) fn overlaps(&self, range: &Range<u64>) -> bool {
         self.unused.overlaps(range)
     }
 
     /// Schedules the next step, backing off if this one made no progress.
-    fn schedule_next(&mut self, done: bool) {
-        self.delay = if done { DELAY_MIN } else { (self.delay * 2).min(DELAY_MAX) };
+    fn schedule_next(&mut self, has_progressed: bool) {
+        self.delay = if has_progressed { DELAY_MIN } else { (self.delay * 2).min(DELAY_MAX) };
         self.due = Instant::now() + self.delay;
     }
 }
@@ -56,36 +51,37 @@ impl Deputy {
     /// Uses an idle thread if there is one. If all threads stay in calls, the body is blocked too, so a call that can
     /// be restarted transparently is interrupted. That restarts its timeout.
     pub(super) fn free_some(&mut self, now: Instant) -> Option<Instant> {
-        let pending = self.processes.iter().filter(|(_, process)| !process.memory.freeing.is_done());
-        let (pid, process) = pending.min_by_key(|(_, process)| process.memory.freeing.due)?;
-        let (pid, due, age) = (*pid, process.memory.freeing.due, now - process.memory.freeing.started_at);
+        let (pid, &Freeing { due, started_at, .. }) = self.next_to_free()?;
         if now < due {
             return Some(due);
         }
-        let done = match self.thread_for_freeing(pid) {
-            Some((tid, is_idle)) if is_idle || age > INTERRUPT_AFTER => {
-                self.free_using_thread(pid, tid, if is_idle { IDLE_BUDGET } else { FORCED_BUDGET })
+        let has_progressed = match self.thread_for_freeing(pid) {
+            Some((tid, true)) => self.free_using_thread(pid, tid, IDLE_BUDGET),
+            Some((tid, false)) if now - started_at > INTERRUPT_AFTER => {
+                self.free_using_thread(pid, tid, FORCED_BUDGET)
             }
             _ => false,
         };
         if let Some(process) = self.processes.get_mut(&pid) {
-            process.memory.freeing.schedule_next(done);
+            process.memory.freeing.schedule_next(has_progressed);
         }
-        let pending = self.processes.values().filter(|process| !process.memory.freeing.is_done());
-        pending.map(|process| process.memory.freeing.due).min()
+        self.next_to_free().map(|(_, freeing)| freeing.due)
+    }
+
+    /// Returns the process whose next step of freeing memory is due first.
+    fn next_to_free(&self) -> Option<(LocalPid, &Freeing)> {
+        let all = self.processes.iter().map(|(pid, process)| (*pid, &process.memory.freeing));
+        all.filter(|(_, freeing)| !freeing.unused.is_empty()).min_by_key(|(_, freeing)| freeing.due)
     }
 
     /// Chooses a thread to free memory with, and returns its TID and whether it is idle.
     fn thread_for_freeing(&self, pid: LocalPid) -> Option<(LocalPid, bool)> {
         // Skip threads that are stopped by job control.
-        let process_threads =
-            self.threads.iter().filter(|(_, thread)| thread.pid == pid && !thread.signals.job_stopped);
-        let candidates = process_threads.filter_map(|(tid, thread)| match &thread.shadow.state {
-            ShadowState::Parked(_) | ShadowState::Idle(_) => Some((*tid, true)),
-            ShadowState::Calling(_, call)
-                if is_restartable_after_stop(call.nr) && is_interruptibly_sleeping(pid, *tid) =>
-            {
-                Some((*tid, false))
+        let running = self.threads_of(pid).filter(|thread| !thread.signals.job_stopped);
+        let candidates = running.filter_map(|Thread { shadow, .. }| match &shadow.state {
+            ShadowState::Parked(_) | ShadowState::Idle(_) => Some((shadow.tid, true)),
+            ShadowState::Calling(_, call) if can_interrupt_call(pid, shadow.tid, call.nr) => {
+                Some((shadow.tid, false))
             }
             _ => None,
         });
@@ -100,18 +96,18 @@ impl Deputy {
         if let Some(process) = self.processes.get_mut(&pid) {
             process.memory.freeing.unused = unused;
         }
-        match freed {
-            Ok(done) => done,
-            Err(error) => {
-                tracing::debug!(%pid, %tid, %error, "cannot free a deputy's unused memory now");
-                false
-            }
-        }
+        freed.unwrap_or_else(|error| {
+            tracing::debug!(%pid, %tid, %error, "cannot free a deputy's unused memory now");
+            false
+        })
     }
 
-    /// Frees a small chunk using a thread that has just finished a call, before it starts other work.
-    pub(super) fn free_between_calls(&mut self, pid: LocalPid, task: Stopped) -> ShadowState {
-        self.free_for_budget(pid, task, BETWEEN_CALLS_BUDGET).map_or(ShadowState::Lost, ShadowState::Parked)
+    /// Frees a small chunk of memory if the thread has just been parked, before it starts other work.
+    pub(super) fn free_between_calls(&mut self, thread: &mut Thread) {
+        if self.has_unused(thread.pid) && thread.shadow.is_parked() {
+            // After a failure the thread is lost, and its next event is reported separately.
+            let _ = self.free_for_budget(thread, BETWEEN_CALLS_BUDGET);
+        }
     }
 
     /// Frees all remaining memory with a parked thread, if something else is about to be mapped over a part of it.
@@ -119,33 +115,29 @@ impl Deputy {
         &mut self,
         thread: &mut Thread,
         range: &Range<u64>,
-    ) -> Result<(), TraceError> {
+    ) -> TraceResult {
         if self.processes.get(&thread.pid).is_some_and(|process| process.memory.freeing.overlaps(range)) {
-            let mut task = thread.shadow.take_parked()?;
             while self.has_unused(thread.pid) {
-                task = self.free_for_budget(thread.pid, task, FORCED_BUDGET)?;
+                self.free_for_budget(thread, FORCED_BUDGET)?;
             }
-            thread.shadow.state = ShadowState::Parked(task);
         }
         Ok(())
     }
 
-    fn free_for_budget(
-        &mut self,
-        pid: LocalPid,
-        task: Stopped,
-        budget: Duration,
-    ) -> Result<Stopped, TraceError> {
-        let Some(process) = self.processes.get_mut(&pid) else { return Ok(task) };
-        let (unused, tid) = (&mut process.memory.freeing.unused, task.tid());
+    /// Frees memory with a parked thread for up to `budget`.
+    fn free_for_budget(&mut self, thread: &mut Thread, budget: Duration) -> TraceResult {
+        let Some(process) = self.processes.get_mut(&thread.pid) else { return Ok(()) };
+        let (unused, task) = (&mut process.memory.freeing.unused, thread.shadow.take_parked()?);
         let (task, done) =
             with_saved_state(&self.tracer.waiter, task, |task| free(unused, &self.tracer, task, budget));
-        done.and_then(|()| task.ok_or(TraceError::Died(tid)))
+        done?;
+        thread.shadow.state = ShadowState::Parked(task.ok_or(TraceError::Died(thread.shadow.tid))?);
+        Ok(())
     }
 
     /// Returns whether the process still has memory to free.
-    pub(super) fn has_unused(&self, pid: LocalPid) -> bool {
-        self.processes.get(&pid).is_some_and(|process| !process.memory.freeing.is_done())
+    fn has_unused(&self, pid: LocalPid) -> bool {
+        self.processes.get(&pid).is_some_and(|process| !process.memory.freeing.unused.is_empty())
     }
 
     /// Records that all of this deputy's memory except file mappings has been unmapped.
@@ -157,26 +149,17 @@ impl Deputy {
 }
 
 /// Injects calls into the thread to free memory for up to `budget`.
-fn free(
-    unused: &mut UnusedMemory,
-    tracer: &Tracer,
-    task: Stopped,
-    budget: Duration,
-) -> Result<Stopped, TraceError> {
+fn free(unused: &mut UnusedMemory, tracer: &Tracer, task: Stopped, budget: Duration) -> TraceResult<Stopped> {
     let mut remote = tracer.remote(task)?;
     unused.free(&mut remote, budget)?;
     remote.release()
 }
 
-/// Returns whether a blocked call can be interrupted and restarted without the program noticing.
-fn is_restartable_after_stop(nr: u32) -> bool {
+/// Returns whether a thread's call can be interrupted at once and restarted without the program noticing. A thread that
+/// waits for disk I/O would not stop until that completes.
+fn can_interrupt_call(pid: LocalPid, tid: LocalPid, nr: u32) -> bool {
     matches!(on_stop(nr), Some(OnStop::Resumes | OnStop::Eintr))
-}
-
-/// Returns whether the thread is in interruptible sleep. One that waits for disk I/O would not stop until that
-/// completes.
-fn is_interruptibly_sleeping(pid: LocalPid, tid: LocalPid) -> bool {
-    procfs::state(&format!("{pid}/task/{tid}")).is_ok_and(|state| state == 'S')
+        && procfs::state(&format!("{pid}/task/{tid}")).is_ok_and(|state| state == 'S')
 }
 
 /// Time budget of one step on an idle thread.

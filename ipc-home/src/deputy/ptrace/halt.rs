@@ -7,9 +7,12 @@ use migration::process::call_site::restart_spurious_eintr;
 use migration::process::tracee::{Running, Stopped, TraceError, Waiter};
 
 use super::ShadowState;
-use crate::deputy::Deputy;
 use crate::deputy::state::Thread;
 use crate::deputy::work::Call;
+use crate::deputy::{Deputy, TraceResult};
+
+/// A stopped thread that has been removed from the deputy's table, with the call that it is in, if any.
+type HaltedThread = (Thread, Stopped, Option<Call>);
 
 impl Deputy {
     /// Runs `work` on a stopped thread of the process. If the thread was in a call, the call resumes transparently
@@ -26,8 +29,8 @@ impl Deputy {
         // again.
         for _ in 0..ROUNDS_MAX {
             for tid in self.stop_candidates(pid) {
-                let Some((thread, task, call)) = self.stop_and_take(tid)? else { continue };
-                return self.with_stopped_thread(thread, task, call, work);
+                let Some(halted) = self.stop_and_take(tid)? else { continue };
+                return self.with_stopped_thread(halted, work);
             }
         }
         tracing::debug!(%pid, states = ?self.states(), "no shadow thread could be stopped");
@@ -41,27 +44,23 @@ impl Deputy {
     pub(super) fn with_this_thread(
         &mut self,
         tid: LocalPid,
-        work: impl FnOnce(Stopped) -> Result<Stopped, TraceError>,
-    ) -> Result<bool, TraceError> {
-        let Some((thread, task, call)) = self.stop_and_take(tid)? else { return Ok(false) };
-        self.with_stopped_thread(thread, task, call, work).map(|()| true)
+        work: impl FnOnce(Stopped) -> TraceResult<Stopped>,
+    ) -> TraceResult<bool> {
+        let Some(halted) = self.stop_and_take(tid)? else { return Ok(false) };
+        self.with_stopped_thread(halted, work).map(|()| true)
     }
 
     /// Returns the threads of a process that are not exiting, those that are cheapest to stop first.
     fn stop_candidates(&self, pid: LocalPid) -> Vec<LocalPid> {
-        let process_threads = self.threads.iter().filter(|(_, thread)| thread.pid == pid);
-        let mut candidates: Vec<(u8, LocalPid)> = process_threads
-            .filter_map(|(tid, thread)| Some((stop_cost(&thread.shadow.state)?, *tid)))
-            .collect();
+        let rank = |thread: &Thread| Some((stop_cost(&thread.shadow.state)?, thread.shadow.tid));
+        let mut candidates: Vec<(u8, LocalPid)> = self.threads_of(pid).filter_map(rank).collect();
         candidates.sort_unstable();
         candidates.into_iter().map(|(_, tid)| tid).collect()
     }
 
     fn with_stopped_thread<E: From<TraceError>>(
         &mut self,
-        mut thread: Thread,
-        task: Stopped,
-        call: Option<Call>,
+        (mut thread, task, call): HaltedThread,
         work: impl FnOnce(Stopped) -> Result<Stopped, E>,
     ) -> Result<(), E> {
         let tid = task.tid();
@@ -80,8 +79,7 @@ impl Deputy {
                     .map_or(ShadowState::Lost, |task| ShadowState::Calling(task, call))
             }
         };
-        self.threads.insert(tid, thread);
-        self.start_next_work(tid);
+        self.reinsert_thread(thread);
         done
     }
 
@@ -89,56 +87,39 @@ impl Deputy {
     ///
     /// # Errors
     /// Fails if the thread does not stop in time. Retrying is pointless, and the warden is blocked while it waits.
-    fn stop_and_take(
-        &mut self,
-        tid: LocalPid,
-    ) -> Result<Option<(Thread, Stopped, Option<Call>)>, TraceError> {
+    fn stop_and_take(&mut self, tid: LocalPid) -> TraceResult<Option<HaltedThread>> {
         let Some(mut thread) = self.threads.remove(&tid) else { return Ok(None) };
-        let state = thread.shadow.take_state();
-        let (state, timeout_error) = match self.halt(&mut thread, state) {
-            HaltOutcome::Stopped(task, call) => return Ok(Some((thread, task, call))),
-            HaltOutcome::OtherEvent(state) => (state, None),
-            HaltOutcome::TimedOut(state, error) => (state, Some(error)),
-        };
-        thread.shadow.state = state;
-        self.threads.insert(tid, thread);
-        self.start_next_work(tid);
-        timeout_error.map_or(Ok(None), Err)
+        let halted = self.halt(&mut thread);
+        if let Ok(Some((task, call))) = halted {
+            return Ok(Some((thread, task, call)));
+        }
+        self.reinsert_thread(thread);
+        match halted.inspect_err(|error| tracing::debug!(%tid, %error, "cannot stop a shadow thread")) {
+            Ok(_) | Err(TraceError::Died(_)) => Ok(None),
+            Err(error) => Err(error),
+        }
     }
 
-    /// Tries to stop a thread. If it stops for another reason, that event is handled normally and the resulting state
-    /// is returned.
-    fn halt(&mut self, thread: &mut Thread, state: ShadowState) -> HaltOutcome {
-        let (task, call) = match state {
-            ShadowState::Parked(task) => return HaltOutcome::Stopped(task, None),
-            exiting @ (ShadowState::Exiting(_) | ShadowState::Lost) => {
-                return HaltOutcome::OtherEvent(exiting);
-            }
-            ShadowState::Idle(task) => (task, None),
-            ShadowState::Calling(task, call) => (task, Some(call)),
-        };
-        match self.tracer.interrupt_and_wait(&task) {
-            // This stop was requested in order to abort the thread's call.
-            Ok(Event::Stop(libc::SIGTRAP))
-                if thread.shadow.aborting_call
-                    && let Some(call) = call =>
-            {
-                HaltOutcome::OtherEvent(self.complete_call(thread, task.stopped(), call))
-            }
-            Ok(event @ Event::Stop(_)) => {
-                thread.shadow.wake_requested = false;
-                let task = task.stopped();
-                self.update_job_control(thread, event);
-                HaltOutcome::Stopped(task, call)
-            }
-            Ok(event) => HaltOutcome::OtherEvent(self.on_stop(thread, task.stopped(), call, event)),
-            Err(error) => {
-                tracing::debug!(tid = %task.tid(), %error, "cannot stop a shadow thread");
-                let timed_out = !matches!(error, TraceError::Died(_));
-                let state = still_running(error, task, call);
-                if timed_out { HaltOutcome::TimedOut(state, error) } else { HaltOutcome::OtherEvent(state) }
-            }
+    /// Tries to stop a thread, and returns it with the call that it is in. If it stops for another reason, that event is
+    /// handled normally and `None` is returned.
+    fn halt(&mut self, thread: &mut Thread) -> TraceResult<Option<(Stopped, Option<Call>)>> {
+        if thread.shadow.is_parked() {
+            return Ok(Some((thread.shadow.take_parked()?, None)));
         }
+        let Some((task, call, event)) = thread.shadow.stop_if_running()? else { return Ok(None) };
+        thread.shadow.state = match (event, call) {
+            // This stop was requested in order to abort the thread's call.
+            (Event::Stop(libc::SIGTRAP), Some(call)) if thread.shadow.aborting_call => {
+                self.complete_call(thread, task, call, None)
+            }
+            (Event::Stop(_), call) => {
+                thread.shadow.wake_requested = false;
+                self.update_job_control(thread, event);
+                return Ok(Some((task, call)));
+            }
+            (_, call) => self.on_stop(thread, task, call, event),
+        };
+        Ok(None)
     }
 
     /// Updates the job control state from a requested stop, which shows up as a group-stop while the process is stopped
@@ -149,24 +130,6 @@ impl Deputy {
             Event::Stop(_) => self.stopped_by_job_control(thread),
             _ => {}
         }
-    }
-}
-
-enum HaltOutcome {
-    /// The thread is stopped, in this call if any.
-    Stopped(Stopped, Option<Call>),
-    /// Another event occurred instead, leaving the thread in this state.
-    OtherEvent(ShadowState),
-    /// The thread did not stop in time.
-    TimedOut(ShadowState, TraceError),
-}
-
-/// Returns the state of a thread that could not be stopped.
-pub(super) fn still_running(error: TraceError, task: Running, call: Option<Call>) -> ShadowState {
-    match (error, call) {
-        (TraceError::Died(_), _) => ShadowState::Lost,
-        (_, None) => ShadowState::Idle(task),
-        (_, Some(call)) => ShadowState::Calling(task, call),
     }
 }
 

@@ -3,7 +3,6 @@
 
 use std::time::{Duration, Instant};
 
-use machine::pid::LocalPid;
 use machine::sys::ptrace::Resume;
 use migration::process::tracee::Stopped;
 
@@ -19,34 +18,30 @@ impl Deputy {
             return None;
         }
         let mut next = self.free_some(now).into_iter().chain(self.expire_calls(now)).min();
-        let parked: Vec<_> = self
-            .threads
-            .iter()
-            .filter(|(_, thread)| {
-                matches!(thread.shadow.state, ShadowState::Parked(_)) && thread.signals.has_capacity()
-            })
-            .map(|(tid, thread)| (*tid, thread.shadow.parked_at + IDLE_AFTER))
-            .collect();
-        for (tid, due) in parked {
+        for Thread { shadow, signals, .. } in self.threads.values_mut() {
+            if !shadow.is_parked() || !signals.has_capacity() {
+                continue;
+            }
+            let due = shadow.parked_at + IDLE_AFTER;
             if due <= now {
-                self.make_idle(tid);
+                shadow.make_idle();
             } else {
                 next = Some(next.map_or(due, |earlier| earlier.min(due)));
             }
         }
         next
     }
-
-    pub(super) fn make_idle(&mut self, tid: LocalPid) {
-        let Some(mut thread) = self.threads.remove(&tid) else { return };
-        if let ShadowState::Parked(task) = thread.shadow.take_state() {
-            thread.shadow.state = thread.shadow.start_pause(task);
-        }
-        self.threads.insert(tid, thread);
-    }
 }
 
 impl Shadow {
+    /// Lets a parked thread sleep in pause(2), where it can receive signals.
+    pub(super) fn make_idle(&mut self) {
+        if let Ok(task) = self.take_parked() {
+            self.state = self.start_pause(task);
+        }
+    }
+
+    /// Resumes a stopped thread into pause(2) with its body's signal mask, and returns its new state.
     pub(super) fn start_pause(&self, task: Stopped) -> ShadowState {
         let started = self.tracer.prepare_syscall(&task, libc::SYS_pause, [0; 6]);
         started
@@ -58,13 +53,9 @@ impl Shadow {
 
 /// Resumes an idle thread, delivering `signal`, and interrupts it again if it has work queued.
 pub(super) fn resume_idle(thread: &mut Thread, task: Stopped, signal: i32) -> ShadowState {
-    match task.resume(Resume::Cont, signal) {
-        Ok(task) => {
-            thread.shadow.wake_requested = !thread.calls.queue.is_empty() && task.interrupt().is_ok();
-            ShadowState::Idle(task)
-        }
-        Err(_) => ShadowState::Lost,
-    }
+    let Ok(task) = task.resume(Resume::Cont, signal) else { return ShadowState::Lost };
+    thread.shadow.wake_requested = !thread.calls.queue.is_empty() && task.interrupt().is_ok();
+    ShadowState::Idle(task)
 }
 
 /// Time after which a parked thread becomes idle. A parked thread starts its next call about 11 µs faster, but receives

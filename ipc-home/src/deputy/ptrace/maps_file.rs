@@ -13,9 +13,9 @@ use migration::process::tracee::{Stopped, TraceError};
 use rustix::fs::fcntl_get_seals;
 
 use super::ShadowState;
-use crate::deputy::Deputy;
 use crate::deputy::descriptors::path_of;
 use crate::deputy::state::Thread;
+use crate::deputy::{Deputy, TraceResult};
 use crate::proc_files::{self, mappings};
 
 impl Deputy {
@@ -28,13 +28,12 @@ impl Deputy {
         task: Stopped,
         nr: u32,
         result: i64,
-    ) -> Result<Stopped, TraceError> {
-        let (Some((pid, guest_list)), Ok(fd)) =
-            (thread.body_mappings.take().filter(|_| proc_files::is_open_call(nr)), u64::try_from(result))
-        else {
+    ) -> TraceResult<Stopped> {
+        let body_mappings = thread.body_mappings.take().filter(|_| proc_files::is_open_call(nr));
+        let (Some((pid, guest_list)), Ok(fd)) = (body_mappings, u64::try_from(result)) else {
             return Ok(task);
         };
-        let Some(text) = self.merged_maps_text(thread.pid, fd, (pid, &guest_list)) else { return Ok(task) };
+        let Some(text) = self.merged_maps_text(thread.pid, fd, pid, &guest_list) else { return Ok(task) };
         let name = self.tracer.reserved_region.scratch();
         procvm::write(task.tid(), RemoteAddr::new(name), format!("{COPY_NAME}{pid}\0").as_bytes())
             .map_err(|_| TraceError::Died(task.tid()))?;
@@ -56,7 +55,7 @@ impl Deputy {
         thread: &mut Thread,
         seq: u64,
         fd: u64,
-    ) -> Result<(), TraceError> {
+    ) -> TraceResult {
         let (tid, fd) = (thread.shadow.tid, fd & u64::from(u32::MAX));
         if !self.can_come_home(thread.pid) {
             thread.calls.reply_error(&mut self.effects, seq, libc::ENOTTY);
@@ -85,15 +84,13 @@ impl Deputy {
         &self,
         reader: LocalPid,
         fd: u64,
-        (pid, guest_list): (LocalPid, &[u8]),
+        pid: LocalPid,
+        guest_list: &[u8],
     ) -> Option<String> {
         let path = path_of(reader, fd)?;
         let (file_pid, name) = proc_files::parse_path(&path, reader.at_home())?;
-        if file_pid.at_home() != pid
-            || !self.processes.contains_key(&pid)
-            || !mappings::FILE_NAMES.contains(&name)
-            || self.is_confined()
-        {
+        let is_family_file = file_pid.at_home() == pid && self.processes.contains_key(&pid);
+        if !is_family_file || !mappings::FILE_NAMES.contains(&name) || self.is_confined() {
             return None;
         }
         let deputy_list = procfs::read_text(format!("/proc/{pid}/{name}")).ok()?;
@@ -102,11 +99,10 @@ impl Deputy {
 }
 
 /// Makes `fd` a duplicate of `replacement`, and keeps its close-on-exec flag.
-fn replace(remote: &mut Remote<'_>, fd: u64, replacement: u64) -> Result<(), TraceError> {
+fn replace(remote: &mut Remote<'_>, fd: u64, replacement: u64) -> TraceResult {
     let is_cloexec = remote.call(libc::SYS_fcntl, [fd, libc::F_GETFD as u64, 0, 0, 0, 0])? != Ok(0);
-    remote
-        .call(libc::SYS_dup3, [replacement, fd, if is_cloexec { libc::O_CLOEXEC as u64 } else { 0 }, 0, 0, 0])
-        .map(drop)
+    let flags = if is_cloexec { libc::O_CLOEXEC as u64 } else { 0 };
+    remote.call(libc::SYS_dup3, [replacement, fd, flags, 0, 0, 0]).map(drop)
 }
 
 /// Returns the PID whose mappings are in the memfd with this path, if it is such a copy.

@@ -29,7 +29,7 @@ mod signals;
 mod slots;
 mod transitions;
 
-pub(super) use clones::deputy_clone_flags;
+pub(super) use clones::{CLONE_THREAD, deputy_clone_flags};
 pub use idle::IDLE_AFTER;
 pub(super) use shadow::Shadow;
 
@@ -45,8 +45,9 @@ use migration::leave::unused::UnusedMemory;
 use migration::process::call_site::TRAP_BYTES;
 use migration::process::remote::Remote;
 use migration::process::reserved_region::ReservedRegion;
-use migration::process::tracee::{Running, Stopped, TraceError, Waiter};
+use migration::process::tracee::{Running, Stopped, Waiter};
 
+use super::TraceResult;
 use freeing::Freeing;
 use shadow::ShadowState;
 use slots::Slots;
@@ -60,38 +61,30 @@ pub(crate) struct Tracer {
 
 impl Tracer {
     /// Prepares a stopped thread for injected calls, each of which blocks the warden until it returns.
-    fn remote(&self, task: Stopped) -> Result<Remote<'_>, TraceError> {
+    fn remote(&self, task: Stopped) -> TraceResult<Remote<'_>> {
         Remote::trapping(&self.waiter, task, self.reserved_region.code())
     }
 
     /// Sets the registers so that the thread executes system call `nr` when it is resumed.
-    fn prepare_syscall(&self, task: &Stopped, nr: i64, args: [u64; 6]) -> Result<(), TraceError> {
-        self.prepare_syscall_from(&task.registers()?, task, nr, args)
+    fn prepare_syscall(&self, task: &Stopped, nr: i64, args: [u64; 6]) -> TraceResult {
+        task.set_registers(&self.syscall_registers(&task.registers()?, nr, args))
     }
 
-    /// Like `prepare_syscall`, but takes the other registers from `base` instead of reading them.
-    fn prepare_syscall_from(
-        &self,
-        base: &Registers,
-        task: &Stopped,
-        nr: i64,
-        args: [u64; 6],
-    ) -> Result<(), TraceError> {
+    /// Returns the registers with which a thread executes system call `nr`. Those that the call does not use are from `base`.
+    fn syscall_registers(&self, base: &Registers, nr: i64, args: [u64; 6]) -> Registers {
         let [rdi, rsi, rdx, r10, r8, r9] = args;
-        let rax = nr.cast_unsigned();
-        let rip = self.reserved_region.code();
-        task.set_registers(&Registers { rax, rdi, rsi, rdx, r10, r8, r9, rip, orig_rax: NO_CALL, ..*base })
+        let (rax, rip) = (nr.cast_unsigned(), self.reserved_region.code());
+        Registers { rax, rdi, rsi, rdx, r10, r8, r9, rip, orig_rax: NO_CALL, ..*base }
     }
 
     /// Interrupts a thread and returns the event with which it stopped. If it dies, its exit is reported later. If it
     /// does not stop in time, it keeps running and its stop is handled later as a normal event.
-    fn interrupt_and_wait(&self, task: &Running) -> Result<Event, TraceError> {
+    fn interrupt_and_wait(&self, task: &Running) -> TraceResult<Event> {
         task.interrupt()?;
         let event = self.waiter.wait_event(task)?;
         let stopped = Running::attached(task.tid()).stopped();
         if self.has_trap_pending(&stopped, event) {
-            let running = stopped.resume(Resume::Cont, 0)?;
-            return self.waiter.wait_event(&running);
+            return self.waiter.wait_event(&stopped.resume(Resume::Cont, 0)?);
         }
         Ok(event)
     }
@@ -134,12 +127,10 @@ impl DeputyMemory {
     /// Opens the memory of a child that the thread with slot `parent_slot` has forked.
     fn after_fork(&self, child: LocalPid, parent_slot: u32) -> io::Result<DeputyMemory> {
         // The child did not inherit any of the memory that its parent has yet to free.
-        let empty = DeputyMemory::open(child, 0, UnusedMemory::default())?;
-        Ok(DeputyMemory {
-            slots: self.slots.after_fork(parent_slot),
-            anchor_pages: self.anchor_pages.clone(),
-            ..empty
-        })
+        let mut memory = DeputyMemory::open(child, 0, UnusedMemory::default())?;
+        memory.slots = self.slots.after_fork(parent_slot);
+        memory.anchor_pages.clone_from(&self.anchor_pages);
+        Ok(memory)
     }
 }
 

@@ -6,11 +6,10 @@ use machine::sys::wait::Event;
 use migration::leave::deputize::ShadowThread;
 use migration::process::tracee::{Stopped, TraceError};
 
-use super::halt::still_running;
 use super::{INTERRUPTED, ShadowState};
-use crate::deputy::Deputy;
 use crate::deputy::state::Thread;
 use crate::deputy::work::Call;
+use crate::deputy::{Deputy, TraceResult};
 use crate::syscall::at_home::may_fail_with_eintr_on_stop;
 use crate::syscall::marshal::PlacedCall;
 use crate::syscall::timeouts::{restart_block_has_pointer, restart_needs_memory};
@@ -28,11 +27,13 @@ impl Deputy {
         let tids: Vec<LocalPid> = self.threads.keys().copied().collect();
         let mut failure = None;
         for tid in tids {
-            match self.recall_thread(tid) {
+            let Some(mut thread) = self.threads.remove(&tid) else { continue };
+            match self.recall_thread(&mut thread) {
                 // A dead thread's exit is reported separately, and it has no state to restore.
                 Ok(()) | Err(TraceError::Died(_)) => {}
                 Err(error) => failure = Some(error),
             }
+            self.reinsert_thread(thread);
         }
         failure.map_or(Ok(()), Err)
     }
@@ -41,9 +42,7 @@ impl Deputy {
     /// released yet.
     #[must_use]
     pub fn unavailable_threads(&self) -> Vec<String> {
-        let unavailable =
-            self.threads.iter().filter(|(_, thread)| !matches!(thread.shadow.state, ShadowState::Parked(_)));
-        unavailable.map(|(tid, thread)| thread.describe(*tid)).collect()
+        self.threads.values().filter(|thread| !thread.shadow.is_parked()).map(Thread::describe).collect()
     }
 
     /// Hands the parked threads of a process over to the caller, the leader first.
@@ -58,50 +57,26 @@ impl Deputy {
         shadows
     }
 
-    fn recall_thread(&mut self, tid: LocalPid) -> Result<(), TraceError> {
-        let Some(mut thread) = self.threads.remove(&tid) else { return Ok(()) };
-        let queued = thread.calls.queued();
+    /// Parks a thread, ends its call, and replies to its queued calls that they must be restarted.
+    fn recall_thread(&mut self, thread: &mut Thread) -> TraceResult {
+        let (tid, queued) = (thread.shadow.tid, thread.calls.queued());
         tracing::debug!(%tid, ?queued, state = thread.shadow.state_name(), "recalling a shadow thread");
-        let mut failure = None;
-        let state = match thread.shadow.take_state() {
-            ShadowState::Parked(task) => {
-                queued.into_iter().for_each(|seq| thread.calls.reply_restart(&mut self.effects, seq));
-                ShadowState::Parked(task)
+        if !thread.shadow.is_parked() {
+            let Some((task, call, event)) = thread.shadow.stop_if_running()? else { return Ok(()) };
+            if event == Event::Exec {
+                thread.shadow.state = self.on_exec(thread, task);
+                return Ok(());
             }
-            ShadowState::Idle(task) => match self.tracer.interrupt_and_wait(&task) {
-                Ok(Event::Exec) => self.on_exec(&thread, tid),
-                Ok(event) => {
-                    let task = task.stopped();
-                    self.update_job_control(&mut thread, event);
-                    self.hold_if_signal(&task, event);
-                    queued.into_iter().for_each(|seq| thread.calls.reply_restart(&mut self.effects, seq));
-                    thread.shadow.park(task)
-                }
-                Err(error) => {
-                    failure = Some(error);
-                    still_running(error, task, None)
-                }
-            },
-            ShadowState::Calling(task, call) => match self.tracer.interrupt_and_wait(&task) {
-                Ok(Event::Exec) => self.on_exec(&thread, tid),
-                Ok(event) => {
-                    let task = task.stopped();
-                    self.update_job_control(&mut thread, event);
-                    let state = self.end_call(&mut thread, task, call, event);
-                    queued.into_iter().for_each(|seq| thread.calls.reply_restart(&mut self.effects, seq));
-                    state
-                }
-                Err(error) => {
-                    failure = Some(error);
-                    still_running(error, task, Some(call))
-                }
-            },
-            ending @ (ShadowState::Exiting(_) | ShadowState::Lost) => ending,
-        };
-        thread.shadow.state = state;
-        self.threads.insert(tid, thread);
-        self.start_next_work(tid);
-        failure.map_or(Ok(()), Err)
+            self.update_job_control(thread, event);
+            thread.shadow.state = if let Some(call) = call {
+                self.end_call(thread, task, call, event)
+            } else {
+                self.hold_if_signal(&task, event);
+                thread.shadow.park(task)
+            };
+        }
+        queued.into_iter().for_each(|seq| thread.calls.reply_restart(&mut self.effects, seq));
+        Ok(())
     }
 
     fn end_call(&mut self, thread: &mut Thread, task: Stopped, mut call: Call, event: Event) -> ShadowState {
@@ -113,7 +88,7 @@ impl Deputy {
                 return ShadowState::Lost;
             }
         }
-        self.complete_call(thread, task, call)
+        self.complete_call(thread, task, call, None)
     }
 
     /// If the thread stopped for delivery of a signal, holds the signal for the program at home, whether or not it has
@@ -128,7 +103,7 @@ impl Deputy {
 }
 
 /// Adjusts the result of an interrupted call so that the program can restart it itself at home.
-fn make_restartable_at_home(task: &Stopped, call: &Call) -> Result<(), TraceError> {
+fn make_restartable_at_home(task: &Stopped, call: &Call) -> TraceResult {
     let registers = task.registers()?;
     let points_to_slot = |placed: &PlacedCall| {
         call.anchor.is_none() && restart_block_has_pointer(call.nr.into(), &placed.args)

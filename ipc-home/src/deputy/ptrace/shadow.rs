@@ -5,11 +5,13 @@ use std::time::Instant;
 use machine::pid::LocalPid;
 use machine::remote_addr::RemoteAddr;
 use machine::sys::ptrace::{Registers, Resume};
+use machine::sys::wait::Event;
 use machine::sys::{Errno, procvm};
 use migration::leave::deputize::map_slot;
 use migration::process::tracee::{Running, Stopped, TraceError};
 
 use super::Tracer;
+use crate::deputy::TraceResult;
 use crate::deputy::execute::{AuthorizedCall, Executor};
 use crate::deputy::state::Process;
 use crate::deputy::work::Call;
@@ -35,14 +37,15 @@ pub(super) enum ShadowState {
 #[derive(Debug)]
 pub(crate) struct Shadow {
     pub(super) tracer: Tracer,
-    pub(super) tid: LocalPid,
+    pub(crate) tid: LocalPid,
     pub(super) state: ShadowState,
     /// Index of the thread's slot, which is mapped on first use.
     pub(super) slot: u32,
     pub(super) slot_mapped: bool,
     /// The body thread's signal mask.
     pub(crate) mask: u64,
-    /// Cached registers that no call changes, such as the segment registers. Read before the first call.
+    /// Cached registers that no call changes, such as the segment registers. Reading them only once saves a
+    /// ptrace call for each forwarded call.
     base_registers: Option<Registers>,
     /// The thread has made no call since the freeze, so the restart block of the interrupted call is still valid.
     has_restart_block: bool,
@@ -75,10 +78,8 @@ impl Shadow {
 
     /// Takes over a thread of the program that was frozen for its migration.
     pub(crate) fn from_frozen(tracer: Tracer, task: Stopped, slot: u32, mask: u64) -> Shadow {
-        Shadow {
-            has_restart_block: true,
-            ..Shadow::new(tracer, task.tid(), slot, mask, ShadowState::Parked(task))
-        }
+        let shadow = Shadow::new(tracer, task.tid(), slot, mask, ShadowState::Parked(task));
+        Shadow { has_restart_block: true, ..shadow }
     }
 
     /// Returns a name for logs. It omits the call's data, which must not be logged.
@@ -92,6 +93,10 @@ impl Shadow {
         }
     }
 
+    pub(super) fn is_parked(&self) -> bool {
+        matches!(self.state, ShadowState::Parked(_))
+    }
+
     pub(crate) fn is_exiting(&self) -> bool {
         matches!(self.state, ShadowState::Exiting(_))
     }
@@ -102,7 +107,7 @@ impl Shadow {
     }
 
     /// Like `take_state`, for a thread that must be parked.
-    pub(super) fn take_parked(&mut self) -> Result<Stopped, TraceError> {
+    pub(super) fn take_parked(&mut self) -> TraceResult<Stopped> {
         match self.take_state() {
             ShadowState::Parked(task) => Ok(task),
             _ => Err(TraceError::Died(self.tid)),
@@ -121,8 +126,24 @@ impl Shadow {
         self.wake_requested = false;
     }
 
+    /// Interrupts a thread that is idle or in a call, and waits for its next stop. Returns the thread, its call and the
+    /// event, or `None` in any other state. A thread that does not stop in time keeps its state.
+    pub(super) fn stop_if_running(&mut self) -> TraceResult<Option<(Stopped, Option<Call>, Event)>> {
+        let (ShadowState::Idle(task) | ShadowState::Calling(task, _)) = &self.state else { return Ok(None) };
+        let event = match self.tracer.interrupt_and_wait(task) {
+            Ok(event) => event,
+            Err(error @ TraceError::Died(_)) => {
+                self.state = ShadowState::Lost;
+                return Err(error);
+            }
+            Err(error) => return Err(error),
+        };
+        let call = if let ShadowState::Calling(_, call) = self.take_state() { Some(call) } else { None };
+        Ok(Some((Running::attached(self.tid).stopped(), call, event)))
+    }
+
     /// Gives a parked thread the signal mask of its body thread.
-    pub(crate) fn set_mask(&mut self, mask: u64) -> Result<(), TraceError> {
+    pub(crate) fn set_mask(&mut self, mask: u64) -> TraceResult {
         let task = self.take_parked()?;
         task.set_mask(mask)?;
         (self.mask, self.state) = (mask, ShadowState::Parked(task));
@@ -130,33 +151,20 @@ impl Shadow {
     }
 
     /// Makes a parked thread execute system call `nr` on behalf of `call`.
-    pub(crate) fn run(&mut self, nr: i64, args: [u64; 6], call: Call) -> Result<(), TraceError> {
+    pub(crate) fn run(&mut self, nr: i64, args: [u64; 6], call: Call) -> TraceResult {
         let task = self.take_parked()?;
         self.resume_into_call(task, nr, args, call)
     }
 
-    fn resume_into_call(
-        &mut self,
-        task: Stopped,
-        nr: i64,
-        args: [u64; 6],
-        call: Call,
-    ) -> Result<(), TraceError> {
+    fn resume_into_call(&mut self, task: Stopped, nr: i64, args: [u64; 6], call: Call) -> TraceResult {
         self.has_restart_block = false;
-        let base = self.base_registers(&task)?;
-        self.tracer.prepare_syscall_from(&base, &task, nr, args)?;
+        let base = match &self.base_registers {
+            Some(base) => base,
+            None => &*self.base_registers.insert(task.registers()?),
+        };
+        task.set_registers(&self.tracer.syscall_registers(base, nr, args))?;
         self.state = ShadowState::Calling(task.resume(Resume::Cont, 0)?, call);
         Ok(())
-    }
-
-    /// Returns the registers that calls do not change. They are cached to save one ptrace call per forwarded call.
-    fn base_registers(&mut self, task: &Stopped) -> Result<Registers, TraceError> {
-        if let Some(base) = self.base_registers {
-            return Ok(base);
-        }
-        let base = task.registers()?;
-        self.base_registers = Some(base);
-        Ok(base)
     }
 
     fn slot_address(&self) -> RemoteAddr {
@@ -167,7 +175,7 @@ impl Shadow {
 impl Executor for Shadow {
     type Error = TraceError;
 
-    fn prepare_buffer(&mut self) -> Result<RemoteAddr, TraceError> {
+    fn prepare_buffer(&mut self) -> TraceResult<RemoteAddr> {
         if !self.slot_mapped {
             let task = self.take_parked()?;
             let mask = task.mask()?;
@@ -180,7 +188,7 @@ impl Executor for Shadow {
         Ok(self.slot_address())
     }
 
-    fn start(&mut self, call: AuthorizedCall, process: Option<&mut Process>) -> Result<i64, TraceError> {
+    fn start(&mut self, call: AuthorizedCall, process: Option<&mut Process>) -> TraceResult<i64> {
         let AuthorizedCall { seq, nr, attempt, deadline, mut placed, had_anchor } = call;
         let task = self.take_parked()?;
         procvm::write(self.tid, self.slot_address(), &placed.bytes)
@@ -193,13 +201,8 @@ impl Executor for Shadow {
         let uses_restart_block =
             attempt == Attempt::Resumed && self.has_restart_block && anchor.is_some() == had_anchor;
         let executed = if uses_restart_block { libc::SYS_restart_syscall } else { i64::from(nr) };
-        let call = Call {
-            placed: Some(placed),
-            anchor,
-            attempt,
-            deadline,
-            ..Call::without_buffers(seq, nr, args[0])
-        };
+        let call = Call::without_buffers(seq, nr, args[0]);
+        let call = Call { placed: Some(placed), anchor, attempt, deadline, ..call };
         self.resume_into_call(task, executed, args, call)?;
         Ok(executed)
     }

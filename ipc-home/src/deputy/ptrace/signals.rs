@@ -1,10 +1,8 @@
 //! The signal stops and job control stops of shadow threads, and the signal actions of deputies.
 
-use std::io;
-
 use machine::pid::LocalPid;
 use machine::procfs;
-use machine::sys::ptrace::{RESTART_WITHOUT_HANDLER, Registers, Resume};
+use machine::sys::ptrace::{RESTART_WITHOUT_HANDLER, Resume};
 use machine::sys::signal::{DUMPED_AT_HOME, IGNORED_BY_DEFAULT, is_in};
 use migration::arrive::restorer::Restorer;
 use migration::leave::deputize::deputy_action;
@@ -12,9 +10,9 @@ use migration::process::tracee::{Stopped, TraceError};
 use migration::travel::image::SignalAction;
 
 use super::{INTERRUPTED, ShadowState};
-use crate::deputy::Deputy;
 use crate::deputy::state::Thread;
 use crate::deputy::work::Call;
+use crate::deputy::{Deputy, TraceResult};
 use crate::syscall::at_home::may_fail_with_eintr_on_stop;
 
 /// How a signal that reached a deputy is delivered.
@@ -30,21 +28,15 @@ impl Deputy {
     /// Handles a signal-delivery-stop of a shadow thread.
     pub(super) fn on_signal(&mut self, thread: &mut Thread, task: &Stopped, signal: i32) -> Delivery {
         let action = self.signal_action(thread.pid, signal);
-        let caught = action.is_caught();
         // The trap after each call resets an ignored SIGTRAP to its default action, so emulate SIG_IGN here.
         if signal == libc::SIGTRAP && action.is_ignored() {
             return Delivery::Kernel(0);
         }
         // A core dump of the deputy would lack the program's memory. Forward the signal, so that the body comes home
         // with it pending.
-        let is_default = action.handler == 0;
-        let dumps_core = || {
-            is_default
-                && !thread.shadow.is_dying
-                && self.can_come_home(thread.pid)
-                && would_dump_core(thread.pid, signal)
-        };
-        if !caught && !dumps_core() {
+        let may_dump_core = action.handler == 0 && !thread.shadow.is_dying && self.can_come_home(thread.pid);
+        let is_forwarded = action.is_caught() || may_dump_core && would_dump_core(thread.pid, signal);
+        if !is_forwarded {
             // A child may have inherited the placeholder for a handler that its parent has just removed.
             return Delivery::Kernel(if is_in(IGNORED_BY_DEFAULT, signal) { 0 } else { signal });
         }
@@ -62,10 +54,8 @@ impl Deputy {
         let got_eintr =
             registers.rax.cast_signed() == INTERRUPTED && may_fail_with_eintr_on_stop(u64::from(call.nr));
         if ignored && got_eintr && registers.rip != self.tracer.reserved_region.code() {
-            let restarted = Registers {
-                rax: RESTART_WITHOUT_HANDLER.cast_unsigned(),
-                ..call.with_remaining_timeout(registers)
-            };
+            let mut restarted = call.with_remaining_timeout(registers);
+            restarted.rax = RESTART_WITHOUT_HANDLER.cast_unsigned();
             // If the thread has died, its exit is reported separately.
             let _ = task.set_registers(&restarted);
         }
@@ -78,7 +68,7 @@ impl Deputy {
         thread: &mut Thread,
         signal: i32,
         action: SignalAction,
-    ) -> Result<(), TraceError> {
+    ) -> TraceResult {
         let Some(process) = self.processes.get_mut(&thread.pid) else { return Ok(()) };
         let former = process.actions.insert(signal, action).unwrap_or_default();
         let mirrored = deputy_action(signal, action);
@@ -86,7 +76,7 @@ impl Deputy {
             return Ok(());
         }
         let task = thread.shadow.take_parked()?;
-        let memory = process.memory.file.try_clone().map_err(|_: io::Error| TraceError::Died(task.tid()))?;
+        let memory = process.memory.file.try_clone().map_err(|_| TraceError::Died(task.tid()))?;
         let mask = task.mask()?;
         let remote = self.tracer.remote(task)?;
         let mut restorer = Restorer { remote, memory, reserved_region: self.tracer.reserved_region };
@@ -110,23 +100,10 @@ impl Deputy {
     }
 
     pub(super) fn stopped_by_job_control(&mut self, thread: &mut Thread) {
-        if !thread.signals.on_stopped(&mut self.effects) {
-            return;
-        }
-        if self.is_recalled {
-            // During a recall the threads must stay parked. The group-stop completes when they are detached.
-            return;
-        }
-        let parked: Vec<LocalPid> = self
-            .threads
-            .iter()
-            .filter(|(_, other)| {
-                other.pid == thread.pid && matches!(other.shadow.state, ShadowState::Parked(_))
-            })
-            .map(|(tid, _)| *tid)
-            .collect();
-        for tid in parked {
-            self.make_idle(tid);
+        // During a recall the threads must stay parked. The group-stop completes when they are detached.
+        if thread.signals.on_stopped(&mut self.effects) && !self.is_recalled {
+            let siblings = self.threads.values_mut().filter(|other| other.pid == thread.pid);
+            siblings.filter(|other| other.shadow.is_parked()).for_each(|other| other.shadow.make_idle());
         }
     }
 }

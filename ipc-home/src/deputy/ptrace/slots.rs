@@ -28,13 +28,11 @@ impl Slots {
 
     /// Allocates the lowest free slot, whose buffer is the most likely to be mapped already.
     pub(super) fn allocate(&mut self) -> Option<u32> {
-        self.free.pop_first().or_else(|| {
-            let slot = self.next;
-            (slot < SLOTS_MAX).then(|| {
-                self.next += 1;
-                slot
-            })
-        })
+        if self.free.is_empty() && self.next < SLOTS_MAX {
+            self.free.insert(self.next);
+            self.next += 1;
+        }
+        self.free.pop_first()
     }
 
     /// Frees the slot of a thread that has exited.

@@ -20,11 +20,8 @@ impl SharedMemory {
     /// Returns the IDs of the objects that are kept alive only by mappings: they have no name and no open descriptor.
     #[must_use]
     pub fn unreachable(&self, family: &[LocalPid]) -> Vec<u64> {
-        let open: Vec<u64> = family
-            .iter()
-            .filter(|_| self.has_files())
-            .flat_map(|pid| sharers::open_memory_ids(*pid))
-            .collect();
+        let searched = if self.has_files() { family } else { &[] };
+        let open: Vec<u64> = searched.iter().flat_map(|pid| sharers::open_memory_ids(*pid)).collect();
         let all = self.objects.iter().filter(|(id, memory)| !memory.has_name() && !open.contains(id));
         all.map(|(id, _)| *id).collect()
     }

@@ -83,10 +83,7 @@ impl SharedMemory {
         } else if !memory.is_writable && !may_lease(user, &memory.file.metadata()?) {
             return Err(ProtectError::WrittenByOthers);
         }
-        let openers = match self.openers.take() {
-            Some(openers) => openers,
-            None => Openers::new()?,
-        };
+        let openers = self.openers.take().map_or_else(Openers::new, Ok)?;
         self.openers.insert(openers).watch(user, &memory.file)?;
         memory.is_guarded = true;
         Ok(())
@@ -151,6 +148,4 @@ impl OpenRule for BlockAll {
         // A full pipe is readable already.
         let _ = self.0.write(&[0]);
     }
-
-    fn on_timeout(&mut self, _: &OpenRequest) {}
 }
