@@ -36,7 +36,7 @@ pub enum Profile {
 }
 
 impl Profile {
-    /// All profiles.
+    /// All confinement profiles.
     pub const ALL: [Profile; 2] = [Profile::Compute, Profile::Files];
 
     /// Returns the name used on the command line.
@@ -102,19 +102,19 @@ impl ConfinementPolicy {
 #[derive(Debug)]
 pub struct Confinement {
     policy: ConfinementPolicy,
-    refused: BTreeMap<&'static str, u64>,
+    denied_counts: BTreeMap<&'static str, u64>,
 }
 
 impl Confinement {
     /// Creates a confinement with no denied calls yet.
     #[must_use]
     pub fn new(policy: ConfinementPolicy) -> Confinement {
-        Confinement { policy, refused: BTreeMap::new() }
+        Confinement { policy, denied_counts: BTreeMap::new() }
     }
 
     /// Returns the number of denied calls for each system call name.
     pub fn refused(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        self.refused.iter().map(|(name, count)| (*name, *count))
+        self.denied_counts.iter().map(|(name, count)| (*name, *count))
     }
 
     /// Checks a call before process `pid` executes it, and replaces its paths with their resolved forms. `is_family`
@@ -131,7 +131,7 @@ impl Confinement {
     ) -> Result<(), i32> {
         let mut call = ContainedCall::check(nr, placed, slot).ok_or(libc::EFAULT)?;
         let verdict =
-            row(nr).map_or(Err(libc::EPERM), |row| self.policy.check(pid, row, &mut call, is_family));
+            row(nr).map_or(Err(libc::EPERM), |row| self.policy.check_call(pid, row, &mut call, is_family));
         if let Err(libc::EPERM | libc::EACCES) = verdict {
             self.count_denied(nr);
         }
@@ -140,12 +140,13 @@ impl Confinement {
 
     /// Counts a denied call.
     pub fn count_denied(&mut self, nr: u32) {
-        *self.refused.entry(crate::syscall::name(nr)).or_default() += 1;
+        *self.denied_counts.entry(crate::syscall::name(nr)).or_default() += 1;
     }
 }
 
 impl ConfinementPolicy {
-    fn check(
+    /// Checks a call against the profile. Returns the errno with which a denied call fails.
+    fn check_call(
         &self,
         pid: LocalPid,
         row: &Row,
@@ -216,7 +217,7 @@ impl ConfinementPolicy {
             let resolved = paths::resolve_as_process(pid, &absolute, follows).map_err(|errno| {
                 // Report the real errno only for permitted paths, so as not to reveal which files exist elsewhere.
                 let is_permitted =
-                    paths::has_no_parent_components(&absolute) && self.permits(&absolute, purpose);
+                    paths::has_no_parent_components(&absolute) && self.permits_path(&absolute, purpose);
                 if is_permitted { errno } else { libc::EACCES }
             });
             let paths::ResolvedPath { path: resolved, can_be_renamed } = resolved?;
@@ -224,7 +225,7 @@ impl ConfinementPolicy {
             let is_trusted_path = resolved == absolute || absolute.starts_with(format!("/proc/{pid}"));
             let is_link_to_device = !is_trusted_path && is_harmless_device(&resolved);
             let is_unsafe_rename = purpose == PathAccess::Rename && !can_be_renamed;
-            if is_link_to_device || is_unsafe_rename || !self.permits(&resolved, purpose) {
+            if is_link_to_device || is_unsafe_rename || !self.permits_path(&resolved, purpose) {
                 return Err(libc::EACCES);
             }
             if !call.set_text(i, resolved.as_os_str().as_encoded_bytes()) {
@@ -234,11 +235,11 @@ impl ConfinementPolicy {
         Ok(())
     }
 
-    fn permits(&self, resolved: &Path, purpose: PathAccess) -> bool {
+    fn permits_path(&self, resolved: &Path, purpose: PathAccess) -> bool {
         resolved.starts_with(&self.directory)
             || is_harmless_device(resolved)
             || purpose == PathAccess::Read
-                && SYSTEM_PATHS.iter().any(|directory| resolved.starts_with(directory))
+                && READABLE_SYSTEM_PATHS.iter().any(|directory| resolved.starts_with(directory))
     }
 }
 
@@ -251,7 +252,7 @@ enum PathAccess {
 }
 
 fn is_harmless_device(path: &Path) -> bool {
-    DEVICES.iter().any(|device| path == Path::new(device))
+    HARMLESS_DEVICES.iter().any(|device| path == Path::new(device))
 }
 
 fn path_args(row: &Row) -> impl Iterator<Item = usize> {
@@ -273,10 +274,10 @@ fn low_32_bits(arg: u64) -> u32 {
 }
 
 /// Harmless devices that the `files` profile always permits.
-const DEVICES: [&str; 5] = ["/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom"];
+const HARMLESS_DEVICES: [&str; 5] = ["/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom"];
 
 /// Paths that the `files` profile permits for reading: programs, libraries, configuration and machine information.
-const SYSTEM_PATHS: [&str; 15] = [
+const READABLE_SYSTEM_PATHS: [&str; 15] = [
     "/usr",
     "/etc",
     "/opt",

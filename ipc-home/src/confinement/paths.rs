@@ -61,7 +61,7 @@ pub(super) fn resolve_as_process(
 ) -> Result<ResolvedPath, i32> {
     let resolved = Credentials::of_process(pid).and_then(|user| {
         let named_path = expand_own_link(pid, named_path, follows)?;
-        resolve(&user, &named_path, follows).map_err(|error| {
+        resolve_as_user(&user, &named_path, follows).map_err(|error| {
             // Magic links in `/proc` are refused with the same error as a loop.
             let is_loop = |error: &io::Error| error.raw_os_error() == Some(libc::ELOOP);
             let is_refused = is_loop(&error)
@@ -72,7 +72,7 @@ pub(super) fn resolve_as_process(
     resolved.map_err(|error| error.raw_os_error().unwrap_or(libc::EACCES))
 }
 
-fn resolve(user: &Credentials, named_path: &Path, follows: bool) -> io::Result<ResolvedPath> {
+fn resolve_as_user(user: &Credentials, named_path: &Path, follows: bool) -> io::Result<ResolvedPath> {
     let root = Handle::open_trusted(Path::new("/"))?;
     let describe =
         |file: Handle| Ok(ResolvedPath { path: file.location()?, can_be_renamed: file.metadata().is_file() });

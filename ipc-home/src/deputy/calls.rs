@@ -14,31 +14,31 @@ use crate::protocol::{FileClass, ToBody};
 
 /// The queued work and the last reply of one thread.
 #[derive(Debug)]
-pub(super) struct Calls {
+pub(super) struct ThreadCalls {
     pub(super) tid: LocalPid,
     pub(super) queue: VecDeque<Work>,
     /// The last reply, for a body thread that resends its call.
     replies: ReplyCache<(ToBody, Bytes)>,
     /// Sequence number of a queued call that the body sent before it acknowledged a signal.
-    pub(super) crossed_call: Option<u64>,
-    /// The deadline of the call that the last freeze or recall has interrupted, until the next call.
+    pub(super) racing_call_seq: Option<u64>,
+    /// The deadline of the call that the last migration has interrupted. It is cleared when the next call starts.
     pub(super) deadline: Option<Deadline>,
 }
 
-impl Calls {
-    pub(super) fn new(tid: LocalPid) -> Calls {
-        Calls {
+impl ThreadCalls {
+    pub(super) fn new(tid: LocalPid) -> ThreadCalls {
+        ThreadCalls {
             tid,
             queue: VecDeque::new(),
             replies: ReplyCache::default(),
-            crossed_call: None,
+            racing_call_seq: None,
             deadline: None,
         }
     }
 
     /// Registers the arrival of a call and returns whether it must be executed. A call that was already answered gets
     /// the same reply again.
-    pub(super) fn admit(&mut self, effects: &mut Effects, seq: u64, is_in_progress: bool) -> bool {
+    pub(super) fn register_call(&mut self, effects: &mut Effects, seq: u64, is_in_progress: bool) -> bool {
         let tid = self.tid;
         match self.replies.on_call(seq, is_in_progress) {
             CallStatus::New => return true,
@@ -58,7 +58,7 @@ impl Calls {
         let replaced = (after_last_call..self.queue.len()).find(|at| self.queue[*at].is_replaced_by(&work));
         match replaced {
             Some(at) => self.queue[at] = work,
-            None if self.queue.len() < QUEUE_MAX => self.queue.push_back(work),
+            None if self.queue.len() < QUEUED_WORK_MAX => self.queue.push_back(work),
             None => tracing::warn!(
                 work = work.name(),
                 "a shadow thread's work queue is full; dropping the work item"
@@ -66,8 +66,8 @@ impl Calls {
         }
     }
 
-    /// Returns the sequence numbers of the queued calls that a recall must answer: all except `munmap` and `clone`.
-    pub(super) fn queued(&self) -> Vec<u64> {
+    /// Returns the sequence numbers of the queued calls that are answered when the family comes home: all except `munmap` and `clone`.
+    pub(super) fn queued_call_seqs(&self) -> Vec<u64> {
         let calls = self.queue.iter().filter(|work| !matches!(work, Work::Unmap { .. } | Work::Clone { .. }));
         calls.filter_map(Work::call).map(|call| call.seq).collect()
     }
@@ -77,8 +77,8 @@ impl Calls {
     }
 
     /// Records that the last queued call, if any, was sent before the body received a forwarded signal.
-    pub(super) fn mark_last_as_crossed(&mut self) {
-        self.crossed_call = self.queue.iter().rev().find_map(Work::call).map(|call| call.seq);
+    pub(super) fn mark_last_call_as_racing(&mut self) {
+        self.racing_call_seq = self.queue.iter().rev().find_map(Work::call).map(|call| call.seq);
     }
 
     /// Removes a call from the queue and replies that it must be restarted.
@@ -126,7 +126,7 @@ impl Calls {
 
 /// Maximum length of a work queue. It has space for a call, all mask and action updates before and after it, and some
 /// exits.
-const QUEUE_MAX: usize = 256;
+const QUEUED_WORK_MAX: usize = 256;
 
 #[cfg(test)]
 mod tests {
@@ -137,20 +137,20 @@ mod tests {
     #[test]
     fn the_work_queue_is_bounded() {
         let action = |handler| SignalAction { handler, ..SignalAction::default() };
-        let mut calls = Calls::new(LocalPid::new(7));
+        let mut calls = ThreadCalls::new(LocalPid::new(7));
         for round in 0..10_000 {
-            calls.enqueue(Work::Mask(round));
-            calls.enqueue(Work::Action(10, action(round)));
-            calls.enqueue(Work::Action(12, action(round)));
+            calls.enqueue(Work::SignalMask(round));
+            calls.enqueue(Work::SignalAction(10, action(round)));
+            calls.enqueue(Work::SignalAction(12, action(round)));
         }
         assert_eq!(calls.queue.len(), 3);
-        assert!(matches!(calls.queue[0], Work::Mask(9_999)));
-        assert!(matches!(&calls.queue[2], Work::Action(12, last) if last.handler == 9_999));
+        assert!(matches!(calls.queue[0], Work::SignalMask(9_999)));
+        assert!(matches!(&calls.queue[2], Work::SignalAction(12, last) if last.handler == 9_999));
         calls.enqueue(Work::MapFile { seq: 1, args: [0; 6] });
         // An update queued before a call is not replaced by one queued after it.
-        calls.enqueue(Work::Mask(1));
+        calls.enqueue(Work::SignalMask(1));
         assert_eq!(calls.queue.len(), 5);
         (0..10_000).for_each(|seq| calls.enqueue(Work::MapFile { seq, args: [0; 6] }));
-        assert_eq!(calls.queue.len(), QUEUE_MAX);
+        assert_eq!(calls.queue.len(), QUEUED_WORK_MAX);
     }
 }

@@ -6,7 +6,7 @@ use migration::process::reserved_region::SLOT_BYTES;
 use migration::travel::pages::PAGE;
 
 use super::Deputy;
-use super::mapped::{ANONYMOUS, SHARED};
+use super::mapped::{MAP_ANONYMOUS, MAP_SHARED};
 use super::work::MMAP;
 use crate::confinement::{Confinement, ConfinementPolicy};
 use crate::syscall::marshal::PlacedCall;
@@ -37,8 +37,8 @@ impl Deputy {
         placed: &mut PlacedCall,
     ) -> Result<(), i32> {
         let Some(confinement) = &mut self.confinement else { return Ok(()) };
-        // An anchor would let the guest overwrite the deputy's memory. It is also useless, because a confined family
-        // never comes home.
+        // A buffer at an address of the guest's choice (an anchor) would let the guest overwrite the deputy's memory. It is also
+        // useless, because a confined family never comes home.
         placed.anchor = None;
         let is_family = |id| id == tid || self.processes.contains_key(&id) || self.threads.contains_key(&id);
         confinement.authorize((pid, buffer..buffer + SLOT_BYTES), nr, placed, is_family)
@@ -46,14 +46,15 @@ impl Deputy {
 
     /// Returns whether this `mmap` is allowed. A confined family must not map over the reserved region with homing's
     /// code and buffers.
-    pub(super) fn may_map(&mut self, [addr, length, _, flags, ..]: &[u64; 6]) -> bool {
+    pub(super) fn authorize_mmap(&mut self, [addr, length, _, flags, ..]: &[u64; 6]) -> bool {
         let Some(confinement) = &mut self.confinement else { return true };
         let reserved = self.tracer.reserved_region.range();
         let end = addr.checked_add(*length).and_then(|end| end.checked_next_multiple_of(PAGE));
         let is_outside_reserved = end.is_some_and(|end| end <= reserved.start || reserved.end <= *addr);
         // The only anonymous memory that a deputy maps is the counterpart of the family's shared memory.
-        let is_file_or_shared = flags & (ANONYMOUS | SHARED) != ANONYMOUS;
-        let is_allowed = is_outside_reserved && is_file_or_shared && flags & (FIXED | GROWS_DOWN) == FIXED;
+        let is_file_or_shared = flags & (MAP_ANONYMOUS | MAP_SHARED) != MAP_ANONYMOUS;
+        let is_allowed =
+            is_outside_reserved && is_file_or_shared && flags & (MAP_FIXED | MAP_GROWSDOWN) == MAP_FIXED;
         if !is_allowed {
             confinement.count_denied(MMAP);
         }
@@ -61,5 +62,5 @@ impl Deputy {
     }
 }
 
-const FIXED: u64 = libc::MAP_FIXED as u64;
-const GROWS_DOWN: u64 = libc::MAP_GROWSDOWN as u64;
+const MAP_FIXED: u64 = libc::MAP_FIXED as u64;
+const MAP_GROWSDOWN: u64 = libc::MAP_GROWSDOWN as u64;

@@ -20,10 +20,15 @@ use crate::syscall::vocabulary::Arg;
 
 impl Deputy {
     /// Detects from a call's outputs whether it read a `/proc` counter file of a family process, and returns which one.
-    pub(super) fn counters_read(&self, reader: LocalPid, call: &Call, outputs: &[u8]) -> Option<FileClass> {
+    pub(super) fn classify_counter_read(
+        &self,
+        reader: LocalPid,
+        call: &Call,
+        outputs: &[u8],
+    ) -> Option<FileClass> {
         let reads = matches!(call.nr.into(), libc::SYS_read | libc::SYS_pread64);
         let counters = CounterFile::detect(outputs.get(size_of::<u32>()..).filter(|_| reads)?)?;
-        let path = path_of(reader, call.first_arg)?;
+        let path = descriptor_path(reader, call.first_arg)?;
         let (pid, name) = proc_files::parse_path(&path, reader.at_home())?;
         let is_thread_stat = counters == CounterFile::Stat && path.contains("/task/");
         (name == counters.name() && !is_thread_stat && self.processes.contains_key(&pid.at_home()))
@@ -31,12 +36,12 @@ impl Deputy {
     }
 }
 
-/// Classifies a descriptor of the deputy.
+/// Returns the kind of file behind a descriptor of the deputy, which decides how the guest may divide large calls on it.
 pub(super) fn file_class(pid: LocalPid, fd: u64) -> FileClass {
     let Ok(metadata) = fs::metadata(format!("/proc/{pid}/fd/{fd}")) else { return FileClass::Other };
     let kind = metadata.file_type();
-    let is_endless =
-        kind.is_char_device() && ENDLESS_DEVICES.contains(&(major(metadata.rdev()), minor(metadata.rdev())));
+    let is_endless = kind.is_char_device()
+        && NEVER_BLOCKING_DEVICES.contains(&(major(metadata.rdev()), minor(metadata.rdev())));
     if is_endless || kind.is_file() || kind.is_block_device() {
         FileClass::Regular
     } else if kind.is_socket() {
@@ -46,9 +51,9 @@ pub(super) fn file_class(pid: LocalPid, fd: u64) -> FileClass {
     }
 }
 
-/// Returns whether a call fills its slot and so may be one piece of an operation that must be atomic: an `O_APPEND`
-/// write, or a message on a Unix socket. Messages on other sockets are smaller than a slot.
-pub(super) fn may_split_atomic_record(pid: LocalPid, request: &Request) -> bool {
+/// Returns whether a call fills its whole buffer at home and so may be one piece of an operation that must be atomic:
+/// an `O_APPEND` write, or a message on a Unix socket. Messages on other sockets are smaller than that buffer.
+pub(super) fn may_be_part_of_atomic_record(pid: LocalPid, request: &Request) -> bool {
     let is_on_descriptor = || row(request.nr).is_some_and(|row| row.args.first() == Some(&Arg::Fd));
     let is_message_socket = || {
         let mut protocol = [0; 16];
@@ -61,7 +66,8 @@ pub(super) fn may_split_atomic_record(pid: LocalPid, request: &Request) -> bool 
         at_home(request.nr)
             .is_some_and(|call| matches!(call.pieces, SplitRule::Writes | SplitRule::WritesAt(_)))
     };
-    let appends = || writes() && flags(pid, request.args[0]).is_some_and(|flags| flags & libc::O_APPEND != 0);
+    let appends =
+        || writes() && open_flags(pid, request.args[0]).is_some_and(|flags| flags & libc::O_APPEND != 0);
     request.slot_bytes >= PAYLOAD_BYTES && is_on_descriptor() && (appends() || is_message_socket())
 }
 
@@ -71,19 +77,20 @@ pub(super) fn opened_descriptor(pid: LocalPid, nr: u32, result: i64) -> Option<D
     Some(Descriptor { pid: pid.get(), fd })
 }
 
+/// Returns whether a system call can return a new descriptor for an existing file.
 pub(super) fn is_open_call(nr: u32) -> bool {
     proc_files::is_open_call(nr) || matches!(nr.into(), libc::SYS_creat | libc::SYS_pidfd_getfd)
 }
 
 /// Returns the descriptors whose file content a call can read, change or pass to another process. The call's buffers
 /// are at address `slot`.
-pub(super) fn used_for_content(nr: u32, placed: &PlacedCall, slot: RemoteAddr) -> Vec<u64> {
+pub(super) fn descriptors_used_for_content(nr: u32, placed: &PlacedCall, slot: RemoteAddr) -> Vec<u64> {
     if ignores_file_content(nr, &placed.args) {
         return Vec::new();
     }
     let fd_args = row(nr).into_iter().flat_map(|row| row.args.iter().zip(placed.args));
     let fd_args = fd_args.filter(|(arg, _)| **arg == Arg::Fd).map(|(_, value)| value);
-    passed_fds::in_call(nr, placed, slot).into_iter().map(u64::from).chain(fd_args).collect()
+    passed_fds::descriptors_passed_by(nr, placed, slot).into_iter().map(u64::from).chain(fd_args).collect()
 }
 
 /// Returns whether a call on a descriptor neither reads nor changes the file's content.
@@ -110,18 +117,18 @@ fn ignores_file_content(nr: u32, args: &[u64; 6]) -> bool {
 }
 
 pub(super) fn is_open_for_writing(pid: LocalPid, fd: u64) -> bool {
-    flags(pid, fd).is_some_and(|flags| flags & libc::O_ACCMODE != libc::O_RDONLY)
+    open_flags(pid, fd).is_some_and(|flags| flags & libc::O_ACCMODE != libc::O_RDONLY)
 }
 
-pub(super) fn path_of(pid: LocalPid, fd: u64) -> Option<String> {
+pub(super) fn descriptor_path(pid: LocalPid, fd: u64) -> Option<String> {
     fs::read_link(format!("/proc/{pid}/fd/{fd}")).ok()?.into_os_string().into_string().ok()
 }
 
 /// Returns the `O_*` flags of a descriptor.
-fn flags(pid: LocalPid, fd: u64) -> Option<i32> {
+fn open_flags(pid: LocalPid, fd: u64) -> Option<i32> {
     let text = procfs::read_text(format!("/proc/{pid}/fdinfo/{fd}")).ok()?;
     i32::from_str_radix(procfs::parse_status(&text, "flags")?, 8).ok()
 }
 
 /// Devices that fill any buffer without waiting: zero, full, random and urandom.
-const ENDLESS_DEVICES: [(u32, u32); 4] = [(1, 5), (1, 7), (1, 8), (1, 9)];
+const NEVER_BLOCKING_DEVICES: [(u32, u32); 4] = [(1, 5), (1, 7), (1, 8), (1, 9)];

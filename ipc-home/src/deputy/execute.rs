@@ -1,6 +1,6 @@
 //! The steps of a forwarded call that do not depend on how it is executed.
 //!
-//! 1. [`Deputy::start_work`] interrupts a call that has crossed a signal on the wire, and chooses the [`Executor`].
+//! 1. [`Deputy::start_work`] interrupts a call that has raced with a forwarded signal, and chooses the [`Executor`].
 //! 2. [`Deputy::start_call`] validates the request, applies confinement and hands the call to the executor.
 //! 3. When the call has ended, [`Deputy::finish_call`] collects its outputs and replies.
 
@@ -9,8 +9,8 @@ use machine::remote_addr::RemoteAddr;
 use machine::sys::Errno;
 use migration::process::deadline::Deadline;
 
-use super::calls::Calls;
-use super::descriptors::{file_class, may_split_atomic_record, opened_descriptor};
+use super::calls::ThreadCalls;
+use super::descriptors::{file_class, may_be_part_of_atomic_record, opened_descriptor};
 use super::mapped::MappingKind;
 use super::ptrace::deputy_clone_flags;
 use super::restart::restart_code_for_signal;
@@ -47,7 +47,7 @@ pub(super) trait Executor {
     fn read_output(&self, call: &Call, offset: u32, output: &mut [u8]) -> Result<(), Errno>;
 }
 
-/// A call that has passed all checks; see [`Call`] for the fields.
+/// A forwarded call that has passed validation and confinement; see [`Call`] for the fields.
 #[derive(Debug)]
 pub(super) struct AuthorizedCall {
     pub(super) seq: u64,
@@ -55,16 +55,18 @@ pub(super) struct AuthorizedCall {
     pub(super) attempt: Attempt,
     pub(super) deadline: Option<Deadline>,
     pub(super) placed: PlacedCall,
-    /// The request had an [`Anchor`](crate::syscall::marshal::Anchor), even if confinement has removed it since.
+    /// The request asked for a buffer at the program's own address (an [`Anchor`](crate::syscall::marshal::Anchor)), even
+    /// if confinement has since denied that.
     pub(super) had_anchor: bool,
 }
 
 impl Deputy {
-    /// Starts a work item of a parked thread. An error means that the thread has died or stopped responding.
+    /// Starts a work item in a shadow thread that is parked in a ptrace stop. An error means that the thread has died or
+    /// stopped responding.
     pub(super) fn start_work(&mut self, thread: &mut Thread, work: Work) -> TraceResult {
         let (pid, tid) = (thread.pid, thread.calls.tid);
         if let Some(QueuedCall { seq, nr, first_arg, attempt }) = work.call()
-            && thread.has_crossed_signal(seq)
+            && thread.has_raced_with_signal(seq)
         {
             // The body made this call before it received a signal that is in flight to it. The handler must run first.
             let result = restart_code_for_signal(nr, attempt, || file_class(pid, first_arg));
@@ -80,13 +82,13 @@ impl Deputy {
         }
         let Thread { calls, shadow, .. } = thread;
         match work {
-            Work::Mask(mask) => shadow.set_mask(mask)?,
-            Work::Action(signal, action) => self.mirror_action(thread, signal, action)?,
+            Work::SignalMask(mask) => shadow.set_mask(mask)?,
+            Work::SignalAction(signal, action) => self.mirror_signal_action(thread, signal, action)?,
             Work::Call { seq, request, inputs, attempt } => {
-                if self.can_come_home(pid) && may_split_atomic_record(pid, &request) {
+                if self.can_come_home(pid) && may_be_part_of_atomic_record(pid, &request) {
                     calls.reply_come_home(&mut self.effects, seq);
                 } else if ioctl_name(request.nr, &request.args) == Some("PROCMAP_QUERY") {
-                    self.query_mappings(thread, seq, request.args[0])?;
+                    self.serve_procmap_query(thread, seq, request.args[0])?;
                 } else {
                     self.start_call(pid, calls, shadow, (request, &inputs), (seq, attempt))?;
                 }
@@ -94,14 +96,14 @@ impl Deputy {
             Work::Exec { seq, request, inputs } => {
                 self.start_call(pid, calls, shadow, (request, &inputs), (seq, Attempt::First))?;
             }
-            Work::MapFile { seq, args } if self.may_map(&args) => self.map_file(thread, seq, args)?,
+            Work::MapFile { seq, args } if self.authorize_mmap(&args) => self.map_file(thread, seq, args)?,
             Work::MapFile { seq, .. } => calls.reply_error(&mut self.effects, seq, libc::EPERM),
             Work::Unmap { seq, range } => self.unmap(thread, seq, range)?,
             Work::Clone { seq, flags, .. } if self.is_out_of_slots(pid, flags) => {
                 tracing::warn!(%pid, "clone refused: the process has too many threads");
                 calls.reply_error(&mut self.effects, seq, libc::EAGAIN);
             }
-            Work::Clone { seq, flags, .. } if self.forks_at_home(pid, flags) => {
+            Work::Clone { seq, flags, .. } if self.must_fork_at_home(pid, flags) => {
                 calls.reply_come_home(&mut self.effects, seq);
                 self.effects.push_back(Effect::Fork { pid });
             }
@@ -119,7 +121,7 @@ impl Deputy {
     fn start_call<E: Executor>(
         &mut self,
         pid: LocalPid,
-        calls: &mut Calls,
+        calls: &mut ThreadCalls,
         executor: &mut E,
         (request, inputs): (Request, &[u8]),
         (seq, attempt): (u64, Attempt),
@@ -154,13 +156,13 @@ impl Deputy {
     /// Starts a call that changes the deputy process itself, which only its shadow thread can execute.
     pub(super) fn run_in_shadow(&mut self, thread: &mut Thread, args: [u64; 6], call: Call) -> TraceResult {
         let nr = call.nr.into();
-        thread.shadow.run(nr, args, call)?;
+        thread.shadow.run_syscall(nr, args, call)?;
         self.on_call_started(&mut thread.calls, nr);
         Ok(())
     }
 
-    fn on_call_started(&mut self, calls: &mut Calls, nr: i64) {
-        self.calls += 1;
+    fn on_call_started(&mut self, calls: &mut ThreadCalls, nr: i64) {
+        self.executed_calls += 1;
         self.side_effect_calls += u64::from(has_side_effects(nr));
         calls.deadline = None;
     }
@@ -169,7 +171,7 @@ impl Deputy {
     pub(super) fn finish_call(
         &mut self,
         pid: LocalPid,
-        calls: &mut Calls,
+        calls: &mut ThreadCalls,
         executor: &impl Executor,
         call: Call,
         result: i64,
@@ -198,14 +200,16 @@ impl Deputy {
         let (file, tail) = match mapped {
             MappingKind::Shared(mapping) => (FileClass::Other, mapping.encode()),
             MappingKind::NeedsHome => return calls.reply_come_home(&mut self.effects, seq),
-            MappingKind::File if result >= SPLIT_PIECE_MIN_BYTES => {
+            MappingKind::File if result >= PARTIAL_CALL_MIN_BYTES => {
                 (file_class(pid, call.first_arg), outputs)
             }
-            MappingKind::File => (self.counters_read(pid, &call, &outputs).unwrap_or_default(), outputs),
+            MappingKind::File => {
+                (self.classify_counter_read(pid, &call, &outputs).unwrap_or_default(), outputs)
+            }
         };
         calls.reply(&mut self.effects, seq, ToBody::Return { seq, result, file }, tail.into());
     }
 }
 
-/// Minimum size of a call that can be one piece of a larger, split call.
-const SPLIT_PIECE_MIN_BYTES: i64 = 128 * 1024;
+/// The guest forwards a large read or write as several calls. One that transfers fewer bytes than this is never continued.
+const PARTIAL_CALL_MIN_BYTES: i64 = 128 * 1024;

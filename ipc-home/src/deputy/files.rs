@@ -15,7 +15,8 @@ use migration::travel::shared;
 use super::leases::{Leases, file_id};
 use super::name_caches::NameCache;
 
-const ATTEMPTS_MAX: u32 = 100;
+/// Maximum number of attempts to read pages while the deputy's mappings keep changing.
+const READ_ATTEMPTS_MAX: u32 = 100;
 
 /// Reads pages of the files that a deputy has mapped at these addresses. Bytes past the end of a file read as zero.
 ///
@@ -28,13 +29,13 @@ pub fn read(pid: LocalPid, pages: PageRun, leases: &Leases) -> io::Result<Vec<u8
         return Err(io::ErrorKind::PermissionDenied.into());
     }
     // Another thread's `mmap` or `munmap` can split a mapping between listing and opening it.
-    let mut attempts = (0..ATTEMPTS_MAX).map(|_| read_mapped(pid, pages, leases));
+    let mut attempts = (0..READ_ATTEMPTS_MAX).map(|_| try_read_pages(pid, pages, leases));
     let is_final =
         |read: &io::Result<_>| !read.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
     attempts.find(is_final).unwrap_or_else(|| Err(io::ErrorKind::NotFound.into()))
 }
 
-fn read_mapped(pid: LocalPid, pages: PageRun, leases: &Leases) -> io::Result<Vec<u8>> {
+fn try_read_pages(pid: LocalPid, pages: PageRun, leases: &Leases) -> io::Result<Vec<u8>> {
     let (start, end) = (pages.start, pages.end());
     let mut data = vec![0; pages.bytes()];
     for map in procfs::maps(pid)?.iter().filter(|map| map.inode != 0) {
@@ -45,25 +46,25 @@ fn read_mapped(pid: LocalPid, pages: PageRun, leases: &Leases) -> io::Result<Vec
         let inode = PinnedFile::from_mapping(pid, map.start..map.end)?;
         let metadata = inode.metadata()?;
         let (part, offset) =
-            (&mut data[index(from - start)..index(to - start)], map.offset + (from - map.start));
-        match leases.file(file_id(&metadata)).map_or_else(|| inode.open(false).map(Arc::new), Ok) {
+            (&mut data[to_usize(from - start)..to_usize(to - start)], map.offset + (from - map.start));
+        match leases.leased_file(file_id(&metadata)).map_or_else(|| inode.open(false).map(Arc::new), Ok) {
             Ok(file) => shared::read(&file, offset, part)?,
             // This happens on NFS with `root_squash`. A page fault instead reads with the credentials of the process
             // that opened the file.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                let in_file = index(metadata.len().saturating_sub(offset)).min(part.len());
+                let in_file = to_usize(metadata.len().saturating_sub(offset)).min(part.len());
                 File::open(format!("/proc/{pid}/mem"))?.read_exact_at(&mut part[..in_file], from)?;
             }
             Err(error) => return Err(error),
         }
         if let Some(cache) = NameCache::from_path(&map.name).filter(|_| map.shared && offset == 0) {
-            cache.disable(part);
+            cache.mark_header_unusable(part);
         }
     }
     Ok(data)
 }
 
-fn index(bytes: u64) -> usize {
+fn to_usize(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 

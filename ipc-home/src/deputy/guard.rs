@@ -23,18 +23,18 @@ use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 use super::lock;
 
 /// How long a process of another user is blocked while waiting for the family to come home.
-const OTHER_USERS_TIMEOUT: Duration = Duration::from_secs(5);
+const OTHER_USERS_BLOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Decides which opens are blocked. It runs on the guard's thread and must not open a watched file.
 pub(super) trait OpenRule: Send + 'static {
     /// How long a process of the family's own user is blocked; `None` means no limit.
-    const OWNER_TIMEOUT: Option<Duration>;
+    const OWNER_BLOCK_TIMEOUT: Option<Duration>;
 
     /// Returns whether this open must be blocked.
     fn should_block(&mut self, request: &OpenRequest) -> bool;
 
     /// Notifies the warden that a process is now blocked.
-    fn notify(&mut self);
+    fn notify_blocked(&mut self);
 
     /// Called when a blocked open has reached its deadline, just before it is allowed.
     fn on_timeout(&mut self, _request: &OpenRequest) {}
@@ -43,19 +43,20 @@ pub(super) trait OpenRule: Send + 'static {
 /// A fanotify group and its thread, which block opens of the watched files. Dropping it unblocks all processes.
 #[derive(Debug)]
 pub(super) struct OpenGuard {
-    state: Arc<State>,
+    state: Arc<GuardState>,
     /// Closing this pipe stops the thread.
     _shutdown: PipeWriter,
 }
 
+/// The part of an [`OpenGuard`] that its thread shares.
 #[derive(Debug)]
-struct State {
+struct GuardState {
     group: OwnedFd,
-    queue: Mutex<Queue>,
+    queue: Mutex<BlockedOpens>,
 }
 
 #[derive(Debug, Default)]
-struct Queue {
+struct BlockedOpens {
     /// The blocked opens, with their deadlines.
     waiting: Vec<(OpenRequest, Option<Instant>)>,
     /// Set once a deadline has passed. Other users are then no longer blocked, because each of their opens would be
@@ -71,7 +72,7 @@ impl OpenGuard {
     /// namespace.
     pub(super) fn start(user: u32, rule: impl OpenRule) -> io::Result<OpenGuard> {
         let (shutdown, shutdown_writer) = pipe()?;
-        let group = group_for(user).map_err(|error| match error.raw_os_error() {
+        let group = create_group_as_user(user).map_err(|error| match error.raw_os_error() {
             // The kernel has the same error for a full descriptor table.
             Some(libc::EMFILE) if shutdown.try_clone().is_ok() => io::Error::other(format!(
                 "{} has as many fanotify groups as fs.fanotify.max_user_groups allows",
@@ -79,9 +80,9 @@ impl OpenGuard {
             )),
             _ => error,
         })?;
-        let state = Arc::new(State { group, queue: Mutex::default() });
+        let state = Arc::new(GuardState { group, queue: Mutex::default() });
         let thread_state = Arc::clone(&state);
-        let serve = move || thread_state.serve(&shutdown, user, rule);
+        let serve = move || thread_state.handle_events(&shutdown, user, rule);
         thread::Builder::new().name("openings".to_owned()).spawn(serve)?;
         Ok(OpenGuard { state, _shutdown: shutdown_writer })
     }
@@ -101,10 +102,10 @@ impl OpenGuard {
     }
 
     /// Allows the blocked opens for which `may_continue` returns true.
-    pub(super) fn release(&self, may_continue: impl Fn(&OpenRequest) -> bool) {
+    pub(super) fn allow_blocked_opens(&self, may_continue: impl Fn(&OpenRequest) -> bool) {
         let mut queue = lock(&self.state.queue);
         for (request, _) in queue.waiting.extract_if(.., |(request, _)| may_continue(request)) {
-            self.state.allow(&request);
+            self.state.allow_open(&request);
         }
     }
 
@@ -115,10 +116,11 @@ impl OpenGuard {
     }
 }
 
-impl State {
-    fn serve(&self, shutdown: &PipeReader, user: u32, mut rule: impl OpenRule) {
+impl GuardState {
+    fn handle_events(&self, shutdown: &PipeReader, user: u32, mut rule: impl OpenRule) {
         loop {
-            let timeout = self.expire(&mut rule).and_then(|timeout| Timespec::try_from(timeout).ok());
+            let timeout =
+                self.allow_overdue_opens(&mut rule).and_then(|timeout| Timespec::try_from(timeout).ok());
             let mut polled = [PollFd::new(&self.group, PollFlags::IN), PollFd::new(shutdown, PollFlags::IN)];
             let failed =
                 poll(&mut polled, timeout.as_ref()).is_err_and(|error| error != rustix::io::Errno::INTR);
@@ -134,19 +136,19 @@ impl State {
 
     fn on_open<R: OpenRule>(&self, request: OpenRequest, user: u32, rule: &mut R) {
         if request.pid == LocalPid::own() || !rule.should_block(&request) {
-            return self.allow(&request);
+            return self.allow_open(&request);
         }
         let is_own = user_of(request.pid).is_ok_and(|opener| opener == user);
         let mut queue = lock(&self.queue);
-        let others_wait = if queue.is_overdue { Duration::ZERO } else { OTHER_USERS_TIMEOUT };
-        let wait = if is_own { R::OWNER_TIMEOUT } else { Some(others_wait) };
+        let others_wait = if queue.is_overdue { Duration::ZERO } else { OTHER_USERS_BLOCK_TIMEOUT };
+        let wait = if is_own { R::OWNER_BLOCK_TIMEOUT } else { Some(others_wait) };
         queue.waiting.push((request, wait.map(|wait| Instant::now() + wait)));
         drop(queue);
-        rule.notify();
+        rule.notify_blocked();
     }
 
     /// Allows the opens whose deadline has passed, and returns the time until the next deadline.
-    fn expire(&self, rule: &mut impl OpenRule) -> Option<Duration> {
+    fn allow_overdue_opens(&self, rule: &mut impl OpenRule) -> Option<Duration> {
         let (mut queue, now) = (lock(&self.queue), Instant::now());
         let overdue: Vec<_> =
             queue.waiting.extract_if(.., |(_, deadline)| deadline.is_some_and(|due| due <= now)).collect();
@@ -159,12 +161,12 @@ impl State {
         drop(queue);
         for (request, _) in overdue {
             rule.on_timeout(&request);
-            self.allow(&request);
+            self.allow_open(&request);
         }
         next.map(|due| due - now)
     }
 
-    fn allow(&self, request: &OpenRequest) {
+    fn allow_open(&self, request: &OpenRequest) {
         // This fails only if the process has exited, and then it needs no response.
         let _ = fanotify::allow(self.group.as_fd(), request);
     }
@@ -172,7 +174,7 @@ impl State {
 
 /// Creates a fanotify group that counts, with its marks, against the limits of `user` instead of root's. The kernel
 /// charges the effective user, and requires only CAP_SYS_ADMIN.
-fn group_for(user: u32) -> io::Result<OwnedFd> {
+fn create_group_as_user(user: u32) -> io::Result<OwnedFd> {
     Credentials { uid: user, gid: getegid().as_raw(), groups: Vec::new() }.run_as(|| {
         let mut sets = capabilities(None)?;
         sets.effective |= sets.permitted & CapabilitySet::SYS_ADMIN;
@@ -191,13 +193,13 @@ mod tests {
     struct BlockAll(mpsc::Sender<()>);
 
     impl OpenRule for BlockAll {
-        const OWNER_TIMEOUT: Option<Duration> = None;
+        const OWNER_BLOCK_TIMEOUT: Option<Duration> = None;
 
         fn should_block(&mut self, _: &OpenRequest) -> bool {
             true
         }
 
-        fn notify(&mut self) {
+        fn notify_blocked(&mut self) {
             self.0.send(()).unwrap();
         }
     }
@@ -213,7 +215,7 @@ mod tests {
         File::open(file.path()).unwrap();
         let mut other = Command::new("cat").arg(file.path()).stdout(Stdio::null()).spawn().unwrap();
         notified.recv().unwrap();
-        guard.release(|request| request.pid != LocalPid::new(other.id()));
+        guard.allow_blocked_opens(|request| request.pid != LocalPid::new(other.id()));
         assert!(guard.has_waiters() && other.try_wait().unwrap().is_none());
         drop(guard);
         assert!(other.wait().unwrap().success());

@@ -26,7 +26,7 @@ use super::name_caches::NameCache;
 use leased::LeasedFiles;
 use polled::PolledFiles;
 
-/// Device and inode.
+/// The device and inode numbers that identify a file.
 pub(super) type FileId = (u64, u64);
 
 /// The files that a family has mapped with `MAP_SHARED`. The warden gets SIGIO when [`Leases::needs_recall`] may have
@@ -37,7 +37,7 @@ pub struct Leases {
     polled: PolledFiles,
     /// The family may be able to write a file that has no lease, or whose lease is being broken and will expire. Its calls
     /// must then be checked with [`Leases::is_writable_through`].
-    pub(super) is_incomplete: bool,
+    pub(super) may_write_unnoticed: bool,
 }
 
 /// The error for a shared file mapping whose file could change undetected.
@@ -58,7 +58,7 @@ impl Leases {
                 PinnedFile::from_mapping(pid, map.start..map.end).and_then(|inode| open_to_lease(&inode));
             file.is_ok_and(|file| file.is_some_and(has_writers))
         };
-        Ok(shared_files(pid)?.find(is_written).map(|map| map.name))
+        Ok(shared_file_mappings(pid)?.find(is_written).map(|map| map.name))
     }
 
     /// Starts monitoring every file that the process has mapped shared.
@@ -66,14 +66,14 @@ impl Leases {
     /// # Errors
     /// The outer error means that the process has exited. The inner error names a file that is open for writing.
     pub fn monitor_mappings(&mut self, pid: LocalPid) -> io::Result<Result<(), OpenForWriting>> {
-        let written = shared_files(pid)?
-            .find(|map| !self.try_monitor(pid, PinnedFile::from_mapping(pid, map.start..map.end)));
+        let written = shared_file_mappings(pid)?
+            .find(|map| !self.try_monitor_file(pid, PinnedFile::from_mapping(pid, map.start..map.end)));
         Ok(written.map_or(Ok(()), |map| Err(OpenForWriting { path: map.name })))
     }
 
     /// Starts monitoring the file that a process is about to map. Returns false if it could change undetected.
     pub(super) fn monitor_descriptor(&mut self, pid: LocalPid, fd: u64) -> bool {
-        !is_open_for_writing(pid, fd) && self.try_monitor(pid, PinnedFile::from_descriptor(pid, fd))
+        !is_open_for_writing(pid, fd) && self.try_monitor_file(pid, PinnedFile::from_descriptor(pid, fd))
     }
 
     /// Returns whether a writer is waiting for one of the files or has changed one, so that the family must come home.
@@ -82,9 +82,9 @@ impl Leases {
         self.leased.has_waiters() || self.polled.has_changed()
     }
 
-    /// Records that a lease is being broken. The writer may proceed while the family is still away.
+    /// Records that the kernel is breaking a file lease for a writer. The writer may proceed while the family is still away.
     pub fn note_break(&mut self) {
-        self.is_incomplete = true;
+        self.may_write_unnoticed = true;
     }
 
     /// Returns whether this descriptor can write to one of the monitored files.
@@ -107,8 +107,8 @@ impl Leases {
         self.leased.file(id).is_some() || self.polled.contains(id)
     }
 
-    /// Returns the open file, if it has a lease.
-    pub(super) fn file(&self, id: FileId) -> Option<Arc<File>> {
+    /// Returns the warden's open descriptor of a mapped file, if it holds a file lease on it.
+    pub(super) fn leased_file(&self, id: FileId) -> Option<Arc<File>> {
         self.leased.file(id)
     }
 
@@ -120,7 +120,7 @@ impl Leases {
 
     /// Starts monitoring a file on behalf of the user of this process. Returns false if it is open for writing, or if
     /// the warden has run out of descriptors or threads.
-    pub(super) fn try_monitor(&mut self, pid: LocalPid, inode: io::Result<PinnedFile>) -> bool {
+    pub(super) fn try_monitor_file(&mut self, pid: LocalPid, inode: io::Result<PinnedFile>) -> bool {
         match inode.and_then(|inode| self.lease_or_poll(pid, inode)) {
             Ok(()) => true,
             // Any other error is harmless: the file is unmapped or closed by now, or root cannot read it and so no page
@@ -148,7 +148,7 @@ impl Leases {
             return Err(io::Error::from_raw_os_error(libc::EAGAIN));
         }
         // The group bits are also the upper limit (mask) of an ACL.
-        self.is_incomplete |=
+        self.may_write_unnoticed |=
             may_lease(user, &metadata) || metadata.mode() & (libc::S_IWGRP | libc::S_IWOTH) != 0;
         self.polled.add(inode, &metadata)
     }
@@ -164,7 +164,7 @@ pub(super) fn file_id(file: &Metadata) -> FileId {
 }
 
 /// Returns the shared file mappings of a process that must stay coherent with their files.
-fn shared_files(pid: LocalPid) -> io::Result<impl Iterator<Item = MapLine>> {
+fn shared_file_mappings(pid: LocalPid) -> io::Result<impl Iterator<Item = MapLine>> {
     let is_exempt = |name: &str| is_jvm_perf_data(name) || NameCache::from_path(name).is_some();
     let is_file = move |map: &MapLine| map.inode != 0 && shared::id_of_mapping(pid, map).is_none();
     Ok(procfs::maps(pid)?.into_iter().filter(move |map| map.shared && is_file(map) && !is_exempt(&map.name)))
@@ -190,7 +190,7 @@ fn has_writers(file: File) -> bool {
     taken == Err(Errno(libc::EAGAIN))
 }
 
-/// Raises the signal that the kernel sends when a lease is being broken.
+/// Sends SIGIO to the warden, as the kernel does when it breaks a file lease.
 fn notify_warden() {
     // A process can always signal itself.
     let _ = signal::kill(std::process::id(), libc::SIGIO);

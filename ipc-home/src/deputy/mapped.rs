@@ -53,14 +53,15 @@ impl MappedObjects {
     fn plan_mmap(&mut self, pid: LocalPid, args: &[u64; 6], is_confined: bool) -> MmapPlan {
         let [_, length, _, flags, fd, _] = *args;
         // A zero length makes the call fail. Let the kernel choose the errno.
-        if flags & ANONYMOUS != 0 || length == 0 {
+        if flags & MAP_ANONYMOUS != 0 || length == 0 {
             return MmapPlan::MapInDeputy;
         }
         // The kernel takes the descriptor as an int.
         let fd = fd & u64::from(u32::MAX);
-        if flags & SHARED == 0 {
+        if flags & MAP_SHARED == 0 {
             // The current content of the family's shared memory is at the guest.
-            let is_stale = !is_confined && self.shared.has_files() && self.shared.is_open_as(pid, fd);
+            let is_stale =
+                !is_confined && self.shared.has_files() && self.shared.is_behind_descriptor(pid, fd);
             return if is_stale { MmapPlan::ComeHome } else { MmapPlan::MapInDeputy };
         }
         let name = PinnedFile::from_descriptor(pid, fd).and_then(|file| file.name()).unwrap_or_default();
@@ -93,13 +94,13 @@ impl MappedObjects {
         can_come_home: bool,
     ) -> bool {
         let checks_memory = self.shared.has_files();
-        let checks_files = self.leases.is_incomplete && can_come_home;
+        let checks_files = self.leases.may_write_unnoticed && can_come_home;
         let conflicts = |fd| {
-            checks_memory && self.shared.is_open_as(pid, fd)
+            checks_memory && self.shared.is_behind_descriptor(pid, fd)
                 || checks_files && self.leases.is_writable_through(pid, fd)
         };
         (checks_memory || checks_files)
-            && descriptors::used_for_content(nr, placed, slot).into_iter().any(conflicts)
+            && descriptors::descriptors_used_for_content(nr, placed, slot).into_iter().any(conflicts)
     }
 }
 
@@ -114,7 +115,7 @@ impl Deputy {
                 let [address, length, _, flags, fd, _] = args;
                 self.free_if_overlapping(thread, &(address..address.saturating_add(length)))?;
                 let mut call = Call::without_buffers(seq, MMAP, fd);
-                call.creates_shared_mapping = flags & SHARED != 0;
+                call.creates_shared_mapping = flags & MAP_SHARED != 0;
                 return self.run_in_shadow(thread, args, call);
             }
         }
@@ -141,7 +142,7 @@ impl Deputy {
 }
 
 /// Returns the non-zero pages of a file by offset, or `None` if there are more than [`CONTENT_PAGES_MAX`].
-pub(super) fn nonzero_pages(file: &File, bytes: u64) -> io::Result<Option<BTreeMap<u64, Vec<u8>>>> {
+pub(super) fn read_nonzero_pages(file: &File, bytes: u64) -> io::Result<Option<BTreeMap<u64, Vec<u8>>>> {
     let mut content = BTreeMap::new();
     for at in shared::data_ranges(file, 0..bytes)?.into_iter().flat_map(|part| part.step_by(PAGE_BYTES)) {
         let mut page = vec![0; PAGE_BYTES];
@@ -157,8 +158,8 @@ pub(super) fn nonzero_pages(file: &File, bytes: u64) -> io::Result<Option<BTreeM
 }
 
 /// The bit that `MAP_SHARED` and `MAP_SHARED_VALIDATE` have in common.
-pub(super) const SHARED: u64 = 1;
-pub(super) const ANONYMOUS: u64 = libc::MAP_ANONYMOUS as u64;
+pub(super) const MAP_SHARED: u64 = 1;
+pub(super) const MAP_ANONYMOUS: u64 = libc::MAP_ANONYMOUS as u64;
 
 /// Maximum number of pages that are sent in the reply to `mmap`.
 const CONTENT_PAGES_MAX: usize = 32;
@@ -175,9 +176,9 @@ mod tests {
         file.set_len(1 << 20).unwrap();
         file.write_all_at(&[0; PAGE_BYTES], 0).unwrap();
         file.write_all_at(b"x", 8 * PAGE + 5).unwrap();
-        let found = nonzero_pages(&file, 1 << 20).unwrap().unwrap();
+        let found = read_nonzero_pages(&file, 1 << 20).unwrap().unwrap();
         assert_eq!((found.len(), found[&(8 * PAGE)][5]), (1, b'x'));
         file.write_all_at(&[1; (CONTENT_PAGES_MAX + 1) * PAGE_BYTES], 0).unwrap();
-        assert_eq!(nonzero_pages(&file, 1 << 20).unwrap(), None);
+        assert_eq!(read_nonzero_pages(&file, 1 << 20).unwrap(), None);
     }
 }

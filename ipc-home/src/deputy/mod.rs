@@ -62,22 +62,24 @@ type TraceResult<T = ()> = Result<T, TraceError>;
 #[derive(Debug)]
 pub struct Deputy {
     tracer: Tracer,
+    /// The family's processes, by PID.
     processes: BTreeMap<LocalPid, Process>,
     threads: HashMap<LocalPid, Thread>,
     /// New tasks whose first stop was reported before their parent's clone event.
     early_stops: HashSet<LocalPid>,
     effects: Effects,
-    calls: u64,
+    /// Number of calls executed so far.
+    executed_calls: u64,
     /// Number of executed calls that had side effects.
     side_effect_calls: u64,
-    /// Present if the family is confined.
+    /// The restrictions on the family's system calls, if it is confined.
     confinement: Option<Confinement>,
     /// The family is coming home, so no more calls are executed.
     is_recalled: bool,
-    /// Signals that arrived since the recall, by thread.
+    /// The `siginfo_t` of each signal that has arrived since the family started to come home, by thread.
     held_signals: HashMap<LocalPid, Vec<Vec<u8>>>,
     mappings: MappedObjects,
-    /// A fork that starts a pool of workers brings the family home.
+    /// Whether a fork that starts a pool of worker processes brings the family home first.
     splits_at_forks: bool,
 }
 
@@ -97,7 +99,7 @@ impl Deputy {
             threads: HashMap::new(),
             early_stops: HashSet::new(),
             effects: VecDeque::new(),
-            calls: 0,
+            executed_calls: 0,
             side_effect_calls: 0,
             confinement: None,
             is_recalled: false,
@@ -141,10 +143,10 @@ impl Deputy {
         self.effects.pop_front()
     }
 
-    /// Returns the number of calls executed so far.
+    /// Returns the number of forwarded system calls that the family's deputies have executed.
     #[must_use]
     pub fn calls(&self) -> u64 {
-        self.calls
+        self.executed_calls
     }
 
     /// Returns the number of executed calls that had side effects; see
@@ -159,7 +161,7 @@ impl Deputy {
         &mut self.mappings.shared
     }
 
-    /// Returns the leases on the files that the family has mapped.
+    /// Returns the file leases (fcntl(2)) on the files that the family has mapped.
     pub fn leases(&mut self) -> &mut Leases {
         &mut self.mappings.leases
     }
@@ -175,17 +177,11 @@ impl Deputy {
         self.threads.len()
     }
 
-    /// Returns the number of threads in one process.
-    #[must_use]
-    pub fn thread_count(&self, pid: LocalPid) -> usize {
-        self.threads_of(pid).count()
-    }
-
     fn threads_of(&self, pid: LocalPid) -> impl Iterator<Item = &Thread> {
         self.threads.values().filter(move |thread| thread.pid == pid)
     }
 
-    /// Returns whether no process is left.
+    /// Returns whether every process of the family has exited or been removed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.processes.is_empty()
@@ -224,7 +220,7 @@ impl Deputy {
         let Some(thread) = self.threads.get_mut(&tid) else { return };
         if let Some(seq) = body_message.call_seq() {
             let is_in_progress = thread.has_call(seq);
-            if !thread.calls.admit(&mut self.effects, seq, is_in_progress) {
+            if !thread.calls.register_call(&mut self.effects, seq, is_in_progress) {
                 return;
             }
             // If an earlier call is still executing, the guest's `Interrupt` for it was lost in a migration.
@@ -251,14 +247,14 @@ impl Deputy {
             FromBody::Unmap { seq, start, end } => Work::Unmap { seq, range: start..end },
             FromBody::Spawn { seq, flags, exit_signal } => Work::Clone { seq, flags, exit_signal },
             FromBody::Exec { seq, request } => Work::Exec { seq, request, inputs: tail },
-            FromBody::SignalMask(mask) => Work::Mask(mask),
-            FromBody::SignalAction(signal, action) => Work::Action(signal, action),
+            FromBody::SignalMask(mask) => Work::SignalMask(mask),
+            FromBody::SignalAction(signal, action) => Work::SignalAction(signal, action),
             FromBody::ThreadExit(status) => Work::Exit { nr: libc::SYS_exit, status },
             FromBody::ProcessExit(status) => Work::Exit { nr: libc::SYS_exit_group, status },
             FromBody::ProcessKilled(signal) => Work::ProcessKilled(signal),
         };
         thread.calls.enqueue(work);
-        self.wake(tid);
+        self.wake_thread(tid);
     }
 }
 

@@ -13,8 +13,9 @@ pub(super) enum NameCache {
     Nscd,
 }
 
-/// Distributions keep nscd's files in different places; those that are not persistent are in `/run`, deleted.
-const DIRECTORIES: [(&str, NameCache); 6] = [
+/// The directories of the cache files. Distributions keep nscd's in different places, and caches that are not persistent
+/// are deleted files in `/run`.
+const CACHE_DIRECTORIES: [(&str, NameCache); 6] = [
     ("/var/lib/sss/mc", NameCache::Sssd),
     ("/var/cache/nscd", NameCache::Nscd),
     ("/var/db/nscd", NameCache::Nscd),
@@ -28,11 +29,14 @@ impl NameCache {
     /// their own program.
     pub(super) fn from_path(path: &str) -> Option<NameCache> {
         let parent = Path::new(path).parent()?;
-        DIRECTORIES.into_iter().find(|(directory, _)| parent == Path::new(directory)).map(|(_, kind)| kind)
+        CACHE_DIRECTORIES
+            .into_iter()
+            .find(|(directory, _)| parent == Path::new(directory))
+            .map(|(_, kind)| kind)
     }
 
     /// Marks a copy of the cache's first page as unusable. The rest is left unchanged, for any lookup in progress.
-    pub(super) fn disable(self, header: &mut [u8]) {
+    pub(super) fn mark_header_unusable(self, header: &mut [u8]) {
         let (offset, bytes): (usize, &[u8]) = match self {
             // `status` of `struct sss_mc_header` is SSS_MC_HEADER_RECYCLED.
             NameCache::Sssd => (12, &[2, 0, 0, 0]),

@@ -5,7 +5,7 @@ use machine::remote_addr::RemoteAddr;
 use crate::syscall::marshal::PlacedCall;
 
 /// Returns the descriptors that a call is about to pass. Its buffers are placed at address `slot`.
-pub(super) fn in_call(nr: u32, placed: &PlacedCall, slot: RemoteAddr) -> Vec<u32> {
+pub(super) fn descriptors_passed_by(nr: u32, placed: &PlacedCall, slot: RemoteAddr) -> Vec<u32> {
     let headers = match i64::from(nr) {
         libc::SYS_sendmsg => 1,
         libc::SYS_sendmmsg => placed.args[2] & u64::from(u32::MAX),
@@ -29,12 +29,12 @@ fn control_messages(header: RemoteAddr, buffers: &[u8], slot: RemoteAddr) -> Opt
 /// Returns the SCM_RIGHTS descriptors in a sequence of `struct cmsghdr`.
 fn parse_scm_rights(mut control: &[u8]) -> Vec<u32> {
     let mut found = Vec::new();
-    while let Some((header, _)) = control.split_first_chunk::<HEADER_BYTES>() {
+    while let Some((header, _)) = control.split_first_chunk::<CMSGHDR_BYTES>() {
         let read_i32 =
             |at: usize| i32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
-        let length = usize::try_from(read_i32(0)).unwrap_or(0).clamp(HEADER_BYTES, control.len());
+        let length = usize::try_from(read_i32(0)).unwrap_or(0).clamp(CMSGHDR_BYTES, control.len());
         if (read_i32(8), read_i32(12)) == (libc::SOL_SOCKET, libc::SCM_RIGHTS) {
-            let numbers = control[HEADER_BYTES..length].as_chunks::<4>().0;
+            let numbers = control[CMSGHDR_BYTES..length].as_chunks::<4>().0;
             found.extend(numbers.iter().map(|number| u32::from_le_bytes(*number)));
         }
         control = control.get(length.next_multiple_of(8)..).unwrap_or_default();
@@ -48,7 +48,7 @@ const MMSGHDR_BYTES: u64 = 64;
 const CONTROL_OFFSET: u64 = 32;
 const CONTROL_LENGTH_OFFSET: u64 = 40;
 /// Size of `struct cmsghdr`.
-const HEADER_BYTES: usize = 16;
+const CMSGHDR_BYTES: usize = 16;
 
 #[cfg(test)]
 mod tests {
@@ -57,7 +57,7 @@ mod tests {
     #[test]
     fn descriptors_are_found_among_other_messages() {
         let message = |level: i32, kind: i32, data: &[u8]| {
-            let mut bytes = (HEADER_BYTES as u64 + data.len() as u64).to_le_bytes().to_vec();
+            let mut bytes = (CMSGHDR_BYTES as u64 + data.len() as u64).to_le_bytes().to_vec();
             bytes.extend([level, kind].map(i32::to_le_bytes).concat());
             bytes.extend(data);
             bytes.resize(bytes.len().next_multiple_of(8), 0);

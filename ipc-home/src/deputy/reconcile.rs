@@ -12,7 +12,7 @@ use super::state::{SignalActions, Thread};
 use super::work::Work;
 
 impl Deputy {
-    /// Cancels a recall: calls are executed again, and the signals held in the meantime are delivered.
+    /// Cancels the family's return home: calls are executed again, and the signals held in the meantime are delivered.
     pub fn cancel_recall(&mut self) {
         self.is_recalled = false;
         for (tid, held) in std::mem::take(&mut self.held_signals) {
@@ -63,7 +63,7 @@ impl Deputy {
             let pid = process.pid.at_home();
             let Some(deputy) = self.processes.get(&pid) else { continue };
             let mut wanted = process.actions.clone();
-            self.keep_ignored_trap(pid, &mut wanted);
+            self.add_ignored_sigtrap(pid, &mut wanted);
             let changed = action_updates(&deputy.actions, &wanted.into_iter().collect());
             if let Some(leader) = self.threads.get_mut(&pid).filter(|_| !changed.is_empty()) {
                 changed.into_iter().for_each(|work| leader.calls.enqueue(work));
@@ -73,12 +73,12 @@ impl Deputy {
                 if let Some(thread) = self.threads.get_mut(&thread_image.tid.at_home())
                     && thread.shadow.mask != thread_image.mask
                 {
-                    thread.calls.enqueue(Work::Mask(thread_image.mask));
+                    thread.calls.enqueue(Work::SignalMask(thread_image.mask));
                     updated.push(thread_image.tid);
                 }
             }
         }
-        updated.into_iter().for_each(|tid| self.wake(tid.at_home()));
+        updated.into_iter().for_each(|tid| self.wake_thread(tid.at_home()));
     }
 
     /// Resends the unacknowledged signals to every body thread, for a family that resumes on the same guest.
@@ -94,5 +94,5 @@ fn action_updates(current: &SignalActions, wanted: &SignalActions) -> Vec<Work> 
     let signals: BTreeSet<i32> = handled.chain(wanted).map(|(signal, _)| *signal).collect();
     let action = |actions: &SignalActions, signal| actions.get(&signal).copied().unwrap_or_default();
     let changed = signals.into_iter().filter(|signal| action(current, *signal) != action(wanted, *signal));
-    changed.map(|signal| Work::Action(signal, action(wanted, signal))).collect()
+    changed.map(|signal| Work::SignalAction(signal, action(wanted, signal))).collect()
 }

@@ -26,22 +26,23 @@ use migration::travel::pages::PAGE;
 use migration::travel::shared;
 
 use super::leases::{FileId, Leases, file_id};
-use super::mapped::{MappingKind, nonzero_pages};
+use super::mapped::{MappingKind, read_nonzero_pages};
 use crate::protocol::SharedMapping;
-use openers::Openers;
+use openers::OpenBlocker;
 
 /// All shared memory objects of a family, by ID.
 #[derive(Debug, Default)]
 pub struct SharedMemory {
     objects: HashMap<u64, MemoryObject>,
     /// Blocks processes that open the named objects.
-    openers: Option<Openers>,
+    open_blocker: Option<OpenBlocker>,
     /// Background thread that frees the content at home, which takes about 0.1 ms per MiB.
     freeing: Option<JoinHandle<()>>,
     /// The [`SharedMemory::accounted_bytes`] after the guest last released objects.
     bytes_after_sweep: u64,
 }
 
+/// One shared memory object of the family, as the home warden has opened it.
 #[derive(Debug)]
 struct MemoryObject {
     file: File,
@@ -55,11 +56,11 @@ struct MemoryObject {
     is_guarded: bool,
     /// The content when the object was first mapped on a guest. Every `mmap` reply includes it, because the first reply
     /// may be delayed or lost.
-    first_content: BTreeMap<u64, Vec<u8>>,
+    initial_content: BTreeMap<u64, Vec<u8>>,
 }
 
 impl SharedMemory {
-    /// Returns whether any object can also be open as a file.
+    /// Returns whether any shared memory object is a POSIX object or a memfd, which a program can also have open as a file.
     #[must_use]
     pub fn has_files(&self) -> bool {
         self.objects.values().any(|memory| memory.is_file)
@@ -75,7 +76,7 @@ impl SharedMemory {
         let maps = if vmas.peek().is_some() { procfs::maps(pid)? } else { Vec::new() };
         for vma in vmas {
             let Backing::Shared { memory, writes, .. } = vma.backing else { continue };
-            if self.is_open(memory, writes) {
+            if self.has_opened(memory, writes) {
                 continue;
             }
             let map = maps.binary_search_by_key(&vma.start, |map| map.start).ok().map(|at| &maps[at]);
@@ -88,14 +89,14 @@ impl SharedMemory {
         Ok(())
     }
 
-    fn is_open(&self, id: u64, to_write: bool) -> bool {
+    fn has_opened(&self, id: u64, to_write: bool) -> bool {
         self.objects.get(&id).is_some_and(|memory| memory.is_writable || !to_write)
     }
 
     /// Opens the object behind a mapping, or reopens it for writing. `is_writable` must be what the kernel permits for
     /// this mapping.
     fn open_object(&mut self, id: u64, pid: LocalPid, map: &MapLine, is_writable: bool) -> io::Result<()> {
-        if self.is_open(id, is_writable) {
+        if self.has_opened(id, is_writable) {
             return Ok(());
         }
         let file = shared::open(pid, map.start..map.end, id, is_writable)?;
@@ -104,8 +105,8 @@ impl SharedMemory {
             return Ok(());
         }
         let (bytes, is_file) = (file.metadata()?.len(), shared::has_file(map));
-        let first_content = BTreeMap::new();
-        let memory = MemoryObject { file, is_writable, bytes, is_file, is_guarded: false, first_content };
+        let initial_content = BTreeMap::new();
+        let memory = MemoryObject { file, is_writable, bytes, is_file, is_guarded: false, initial_content };
         self.objects.insert(id, memory);
         Ok(())
     }
@@ -126,7 +127,7 @@ impl SharedMemory {
         let may_write = procfs::may_write_through(pid, &map)?;
         let is_known = self.objects.contains_key(&memory);
         self.open_object(memory, pid, &map, may_write)?;
-        if let Err(reason) = self.protect(memory, pid, leases, is_confined) {
+        if let Err(reason) = self.protect_object(memory, pid, leases, is_confined) {
             if !is_known {
                 self.objects.remove(&memory);
             }
@@ -134,42 +135,43 @@ impl SharedMemory {
         }
         let Some(object) = self.objects.get_mut(&memory) else { return Ok(MappingKind::NeedsHome) };
         if !is_known && object.is_file {
-            let content = nonzero_pages(&object.file, object.bytes)?;
+            let content = read_nonzero_pages(&object.file, object.bytes)?;
             let Some(content) = content.filter(|_| !sharers::is_used_by_others(memory, family)) else {
                 // An object that no process can write is treated as a file, whose pages are fetched on demand.
                 let is_read_only = !may_write && leases.contains(file_id(&object.file.metadata()?));
                 self.objects.remove(&memory);
                 return Ok(if is_read_only { MappingKind::File } else { MappingKind::NeedsHome });
             };
-            object.first_content = content;
+            object.initial_content = content;
         }
-        let (bytes, content) = (object.bytes, object.first_content.clone());
+        let (bytes, content) = (object.bytes, object.initial_content.clone());
         Ok(MappingKind::Shared(SharedMapping { memory, offset: map.offset, may_write, bytes, content }))
     }
 
-    pub(super) fn files(&self) -> io::Result<HashSet<FileId>> {
+    /// Returns the device and inode numbers of the objects that can also be open as files.
+    pub(super) fn file_ids(&self) -> io::Result<HashSet<FileId>> {
         let files = self.objects.values().filter(|memory| memory.is_file);
         files.map(|memory| Ok(file_id(&memory.file.metadata()?))).collect()
     }
 
-    /// Returns whether this descriptor refers to one of the objects.
-    pub(super) fn is_open_as(&self, pid: LocalPid, fd: u64) -> bool {
+    /// Returns whether this descriptor refers to one of the family's shared memory objects.
+    pub(super) fn is_behind_descriptor(&self, pid: LocalPid, fd: u64) -> bool {
         let file = fs::metadata(format!("/proc/{pid}/fd/{fd}")).ok();
         file.and_then(|file| shared::id_of_file(&file)).is_some_and(|id| self.objects.contains_key(&id))
     }
 
-    /// Returns whether a process has one of the objects open as a file.
+    /// Returns whether a process has one of the family's shared memory objects open as a file.
     #[must_use]
     pub fn is_open_in(&self, pid: LocalPid) -> bool {
         let ids = self.objects.iter().filter(|(_, memory)| memory.is_file).map(|(id, _)| *id);
         sharers::has_open(pid, &ids.collect())
     }
 
-    /// Frees the content at home, which is stale while the family is away. Objects that other processes can find keep
-    /// their content, so that it is not lost if the guest fails.
+    /// Frees home's copy of the shared memory, which is stale while the family is away. Objects that other processes can
+    /// find keep their content, so that it is not lost if the guest fails.
     pub fn free(&mut self) {
         let writable = self.objects.values().filter(|memory| memory.is_writable && memory.bytes > PAGE);
-        let private = writable.filter(|memory| !memory.has_name() && memory.first_content.is_empty());
+        let private = writable.filter(|memory| !memory.has_name() && memory.initial_content.is_empty());
         let files: io::Result<Vec<File>> = private.map(|memory| memory.file.try_clone()).collect();
         self.wait_for_freeing();
         match files {
@@ -206,7 +208,7 @@ impl SharedMemory {
         file.try_clone().map(Some)
     }
 
-    /// Truncates the restored objects to their original sizes, which whole-page writes may have exceeded.
+    /// Truncates the restored shared memory objects to their original sizes, which whole-page writes may have exceeded.
     pub fn trim(&mut self) {
         for MemoryObject { file, bytes, .. } in self.objects.values().filter(|memory| memory.is_writable) {
             if file.metadata().is_ok_and(|file| file.len() != *bytes)

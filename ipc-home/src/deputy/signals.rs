@@ -18,28 +18,28 @@ use crate::protocol::ToBody;
 pub(super) struct ForwardedSignals {
     tid: LocalPid,
     /// Number of signals forwarded so far, which is also the sequence number of the last one.
-    count: u64,
+    forwarded_count: u64,
     /// Sequence number and `siginfo_t` of the signals that the body has not acknowledged yet.
     pub(super) unacked: VecDeque<(u64, Vec<u8>)>,
     /// The thread is stopped by job control, and the body has been notified.
-    pub(super) job_stopped: bool,
+    pub(super) is_job_stopped: bool,
 }
 
 impl ForwardedSignals {
     pub(super) fn new(tid: LocalPid) -> ForwardedSignals {
-        ForwardedSignals { tid, count: 0, unacked: VecDeque::new(), job_stopped: false }
+        ForwardedSignals { tid, forwarded_count: 0, unacked: VecDeque::new(), is_job_stopped: false }
     }
 
     /// Sends a signal to the body, and keeps it until the body acknowledges it.
     pub(super) fn forward(&mut self, effects: &mut Effects, info: Vec<u8>) {
-        self.count += 1;
-        self.unacked.push_back((self.count, info.clone()));
-        self.send(effects, ToBody::Signal { number: self.count, info });
+        self.forwarded_count += 1;
+        self.unacked.push_back((self.forwarded_count, info.clone()));
+        self.send(effects, ToBody::Signal { number: self.forwarded_count, info });
     }
 
     /// Sends the job control state and all unacknowledged signals again.
     pub(super) fn resend(&self, effects: &mut Effects) {
-        if self.job_stopped {
+        if self.is_job_stopped {
             self.send(effects, ToBody::Stop);
         }
         for (number, info) in &self.unacked {
@@ -62,7 +62,7 @@ impl ForwardedSignals {
 
     /// Records that job control has stopped the process, and notifies the body. Returns false if it was already stopped.
     pub(super) fn on_stopped(&mut self, effects: &mut Effects) -> bool {
-        let is_new = !mem::replace(&mut self.job_stopped, true);
+        let is_new = !mem::replace(&mut self.is_job_stopped, true);
         if is_new {
             self.send(effects, ToBody::Stop);
         }
@@ -71,7 +71,7 @@ impl ForwardedSignals {
 
     /// Records that the process is no longer stopped by job control, and notifies the body.
     pub(super) fn on_continued(&mut self, effects: &mut Effects) {
-        if mem::take(&mut self.job_stopped) {
+        if mem::take(&mut self.is_job_stopped) {
             self.send(effects, ToBody::Continue);
         }
     }
@@ -100,7 +100,7 @@ impl Deputy {
 
     /// Adds an ignored SIGTRAP to the captured actions of a body, because homing's own traps reset it to the default in
     /// a guest's kernel.
-    pub(super) fn keep_ignored_trap(&self, pid: LocalPid, actions: &mut Vec<(i32, SignalAction)>) {
+    pub(super) fn add_ignored_sigtrap(&self, pid: LocalPid, actions: &mut Vec<(i32, SignalAction)>) {
         let action = self.signal_action(pid, libc::SIGTRAP);
         if action.is_ignored() && actions.iter().all(|(signal, _)| *signal != libc::SIGTRAP) {
             actions.push((libc::SIGTRAP, action));
@@ -134,7 +134,7 @@ impl Deputy {
         Ok(())
     }
 
-    /// Adds the unacknowledged signals, and those held since the recall, to the pending signals in the image.
+    /// Adds the unacknowledged signals, and those held since the family began to come home, to the pending signals in the image.
     pub fn move_signals_to_image(&mut self, image: &mut ProcessImage) {
         // Drop the SIGSTOP and SIGCONT with which a guest warden mirrors home's job control. Their sender is 0, because
         // a body cannot see the warden.
@@ -142,7 +142,7 @@ impl Deputy {
         let is_mirrored =
             |info: SigInfo| matches!(info.signo(), libc::SIGSTOP | libc::SIGCONT) && is_from_warden(&info);
         image.pending.retain(|info| SigInfo::from_bytes(info).is_some_and(|info| !is_mirrored(info)));
-        self.keep_ignored_trap(image.pid.at_home(), &mut image.actions);
+        self.add_ignored_sigtrap(image.pid.at_home(), &mut image.actions);
         let is_single_threaded = image.threads.len() == 1;
         for thread in &mut image.threads {
             let tid = thread.tid.at_home();

@@ -14,7 +14,8 @@ impl Deputy {
         self.splits_at_forks = is_enabled;
     }
 
-    /// Returns whether a process that has just called `exec` stays at home when the family splits.
+    /// Returns whether a process that has just called `exec` may leave its family and stay at home, so that the balancer
+    /// can place it separately.
     #[must_use]
     pub fn keeps_new_program(&self, pid: LocalPid) -> bool {
         let exec = ProcessAfterExec {
@@ -26,14 +27,14 @@ impl Deputy {
     }
 
     /// Returns whether the family must come home before this process calls `clone` with these flags.
-    pub(super) fn forks_at_home(&self, pid: LocalPid, flags: u64) -> bool {
+    pub(super) fn must_fork_at_home(&self, pid: LocalPid, flags: u64) -> bool {
         let is_vforked =
             |child: &LocalPid| self.processes.get(child).is_some_and(|process| process.is_vfork_child);
         let workers = || {
             let children = procfs::children(pid).into_iter().filter(|child| !is_vforked(child));
-            children.filter(|child| procfs::is_forked_worker(*child)).take(WORKERS_MAX).count()
+            children.filter(|child| procfs::is_forked_worker(*child)).take(FORKED_WORKERS_MAX).count()
         };
-        self.splits_at_forks && self.can_come_home(pid) && starts_pool(flags, workers)
+        self.splits_at_forks && self.can_come_home(pid) && starts_worker_pool(flags, workers)
     }
 }
 
@@ -53,17 +54,17 @@ impl ProcessAfterExec {
     }
 }
 
-/// Returns whether a `clone` would give its caller more than [`WORKERS_MAX`] workers. `workers` returns the current
+/// Returns whether a `clone` would give its caller more than [`FORKED_WORKERS_MAX`] workers. `workers` returns the current
 /// count.
-fn starts_pool(flags: u64, workers: impl FnOnce() -> usize) -> bool {
+fn starts_worker_pool(flags: u64, workers: impl FnOnce() -> usize) -> bool {
     // A thread is no child, a child of `vfork` is about to exec, and `CLONE_PARENT` makes a sibling.
     let non_worker_flags = libc::CLONE_THREAD | libc::CLONE_VFORK | libc::CLONE_PARENT;
-    flags & u64::from(non_worker_flags.unsigned_abs()) == 0 && workers() >= WORKERS_MAX
+    flags & u64::from(non_worker_flags.unsigned_abs()) == 0 && workers() >= FORKED_WORKERS_MAX
 }
 
-/// Living children without `exec` that a process may have before its next fork brings the family home. Two allow for a pipeline
-/// or a helper process.
-const WORKERS_MAX: usize = 2;
+/// Number of living children that have not called `exec` at which a process's next fork brings the family home. Two allow
+/// for a pipeline or a helper process.
+const FORKED_WORKERS_MAX: usize = 2;
 
 #[cfg(test)]
 mod tests {
@@ -85,11 +86,14 @@ mod tests {
     #[test]
     fn the_third_fork_starts_a_pool() {
         let fork = u64::from((libc::CLONE_CHILD_SETTID | libc::CLONE_CHILD_CLEARTID).unsigned_abs());
-        assert_eq!([0, 1, 2, 3].map(|workers| starts_pool(fork, || workers)), [false, false, true, true]);
+        assert_eq!(
+            [0, 1, 2, 3].map(|workers| starts_worker_pool(fork, || workers)),
+            [false, false, true, true]
+        );
         for flags in
             [libc::CLONE_VM | libc::CLONE_THREAD, libc::CLONE_VM | libc::CLONE_VFORK, libc::CLONE_PARENT]
         {
-            assert!(!starts_pool(flags.unsigned_abs().into(), || 2), "{flags:#x}");
+            assert!(!starts_worker_pool(flags.unsigned_abs().into(), || 2), "{flags:#x}");
         }
     }
 

@@ -7,7 +7,7 @@ use machine::pid::LocalPid;
 use migration::process::tracee::Stopped;
 use migration::travel::image::SignalAction;
 
-use super::calls::Calls;
+use super::calls::ThreadCalls;
 use super::execute::Executor;
 use super::ptrace::{DeputyMemory, Shadow};
 use super::signals::ForwardedSignals;
@@ -30,7 +30,7 @@ pub(super) struct Process {
 #[derive(Debug)]
 pub(super) struct Thread {
     pub(super) pid: LocalPid,
-    pub(super) calls: Calls,
+    pub(super) calls: ThreadCalls,
     pub(super) signals: ForwardedSignals,
     pub(super) shadow: Shadow,
     /// PID and mapping list of a body, sent by the guest for the next call that completes.
@@ -39,7 +39,7 @@ pub(super) struct Thread {
 
 impl Thread {
     pub(super) fn new(pid: LocalPid, shadow: Shadow) -> Thread {
-        let (calls, signals) = (Calls::new(shadow.tid), ForwardedSignals::new(shadow.tid));
+        let (calls, signals) = (ThreadCalls::new(shadow.tid), ForwardedSignals::new(shadow.tid));
         Thread { pid, calls, signals, shadow, body_mappings: None }
     }
 
@@ -68,13 +68,13 @@ impl Thread {
     /// that and must not start, because nothing would interrupt it for those signals.
     pub(super) fn acknowledge_signals(&mut self, number: u64) {
         if self.signals.acknowledge(number) {
-            self.calls.mark_last_as_crossed();
+            self.calls.mark_last_call_as_racing();
         }
     }
 
     /// Returns whether the body made this call before it received a signal that home had already forwarded.
-    pub(super) fn has_crossed_signal(&self, seq: u64) -> bool {
-        self.calls.crossed_call == Some(seq) || !self.signals.unacked.is_empty()
+    pub(super) fn has_raced_with_signal(&self, seq: u64) -> bool {
+        self.calls.racing_call_seq == Some(seq) || !self.signals.unacked.is_empty()
     }
 
     /// Describes the thread and its state, for logs and error messages.
@@ -83,7 +83,7 @@ impl Thread {
     }
 }
 
-/// The outputs that the warden has not fetched yet.
+/// The deputy's messages and events that the home warden has not fetched yet.
 pub(super) type Effects = VecDeque<Effect>;
 
 /// An output of the deputy: a message for the body or an event for the warden.
@@ -91,30 +91,30 @@ pub(super) type Effects = VecDeque<Effect>;
 pub enum Effect {
     /// Send a message to the body thread with the same TID.
     Send {
-        /// The body thread.
+        /// The body thread that receives the message.
         tid: LocalPid,
-        /// The message.
+        /// The reply, signal or job control message to send.
         message: ToBody,
         /// Raw payload that follows the message in the frame.
         tail: Bytes,
     },
     /// A process has mapped a file.
     Mapped {
-        /// The process.
+        /// The process that has called `mmap`.
         pid: LocalPid,
     },
     /// A process is blocked before a fork until the warden has brought the family home.
     Fork {
-        /// The process.
+        /// The process that is about to fork.
         pid: LocalPid,
     },
     /// This thread has opened a file. The reply to its call follows.
     Opened(LocalPid, Descriptor),
     /// A thread has a new program image; nothing of it has run yet.
     Exec {
-        /// The process, and from now on the thread's id.
+        /// The PID of the process, which is now also the TID of its only thread.
         pid: LocalPid,
-        /// The thread.
+        /// The thread that has called exec, in its ptrace stop.
         task: Stopped,
     },
     /// A thread of the family has exited at home. Messages for it are dropped.

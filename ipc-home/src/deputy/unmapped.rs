@@ -45,7 +45,7 @@ impl Deputy {
 
     fn mapped_files(&self) -> io::Result<HashSet<FileId>> {
         // Keep shared memory objects, because the guest retains its copy even while they are not mapped.
-        let mut files = self.mappings.shared.files()?;
+        let mut files = self.mappings.shared.file_ids()?;
         for thread in self.threads.values() {
             match thread.shadow.current_call() {
                 Some(call) if call.creates_shared_mapping => {

@@ -19,9 +19,9 @@ pub(crate) struct Call {
     pub nr: u32,
     /// First argument, usually a descriptor.
     pub first_arg: u64,
-    /// The call's buffers in the slot, if it has any.
+    /// The call's arguments and buffers as laid out in the shadow thread's memory, if it has buffers.
     pub placed: Option<PlacedCall>,
-    /// The buffer that is placed at the program's own address, if any.
+    /// The buffer that is placed at the program's own address, if any, so that the call can be resumed at home.
     pub anchor: Option<Anchor>,
     /// Whether the call is new, reissued or resumed.
     pub attempt: Attempt,
@@ -29,7 +29,7 @@ pub(crate) struct Call {
     pub started_at: Instant,
     /// The original deadline, set once a restart has made the kernel's timeout later than the program's.
     pub deadline: Option<Deadline>,
-    /// The call was interrupted because of that deadline.
+    /// Home has interrupted the call because its original `deadline` had passed.
     pub has_expired: bool,
     /// The call is an `mmap` with `MAP_SHARED`.
     pub creates_shared_mapping: bool,
@@ -75,22 +75,22 @@ pub(super) enum Work {
     Unmap { seq: u64, range: Range<u64> },
     Clone { seq: u64, flags: u64, exit_signal: u32 },
     Exec { seq: u64, request: Request, inputs: Bytes },
-    Mask(u64),
-    Action(i32, SignalAction),
+    SignalMask(u64),
+    SignalAction(i32, SignalAction),
     Exit { nr: i64, status: i32 },
     ProcessKilled(i32),
 }
 
 impl Work {
-    /// Returns a name for logs. It omits the call's data, which must not be logged.
+    /// Returns the name of this work item for logs. It omits the call's data, which must not be logged.
     pub(super) fn name(&self) -> &'static str {
         match self {
             Work::Call { request, .. } | Work::Exec { request, .. } => crate::syscall::name(request.nr),
             Work::MapFile { .. } => "mmap",
             Work::Unmap { .. } => "munmap",
             Work::Clone { .. } => "clone",
-            Work::Mask(_) => "signal mask update",
-            Work::Action(..) => "signal action update",
+            Work::SignalMask(_) => "signal mask update",
+            Work::SignalAction(..) => "signal action update",
             Work::Exit { .. } | Work::ProcessKilled(_) => "exit",
         }
     }
@@ -111,13 +111,13 @@ impl Work {
     /// Returns whether `later` supersedes this item, provided that no call is queued between them.
     pub(super) fn is_replaced_by(&self, later: &Work) -> bool {
         match (self, later) {
-            (Work::Mask(_), Work::Mask(_)) => true,
-            (Work::Action(signal, _), Work::Action(other, _)) => signal == other,
+            (Work::SignalMask(_), Work::SignalMask(_)) => true,
+            (Work::SignalAction(signal, _), Work::SignalAction(other, _)) => signal == other,
             _ => false,
         }
     }
 
-    /// Returns whether this item needs a reply. Such items are rejected during a recall; the others mirror changes that
+    /// Returns whether this item needs a reply. Such items are rejected while the family comes home; the others mirror changes that
     /// the body has already made.
     pub(super) fn is_call(&self) -> bool {
         self.call().is_some()

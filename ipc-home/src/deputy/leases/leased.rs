@@ -22,14 +22,14 @@ use crate::deputy::lock;
 /// The files with a lease. Dropping this releases the leases and then unblocks the waiting processes.
 #[derive(Debug, Default)]
 pub(super) struct LeasedFiles {
-    table: Table,
+    table: LeaseTable,
     /// The fanotify guard; `None` while the table is empty, or if the kernel grants no fanotify group.
     guard: Option<OpenGuard>,
 }
 
 /// The leases by file. Never hold the lock while opening a file or locking the guard's queue, because the guard's
 /// thread needs it to respond.
-type Table = Arc<Mutex<HashMap<FileId, Lease>>>;
+type LeaseTable = Arc<Mutex<HashMap<FileId, Lease>>>;
 
 #[derive(Debug)]
 struct Lease {
@@ -47,7 +47,9 @@ impl LeasedFiles {
         if self.guard.is_none() {
             match OpenGuard::start(user, BlockWriters(self.table.clone())) {
                 Ok(guard) => self.guard = Some(guard),
-                Err(error) if self.is_empty() => tracing::warn!(%error, "mapped files have no guard"),
+                Err(error) if self.is_empty() => {
+                    tracing::warn!(%error, "cannot watch leased files with fanotify")
+                }
                 Err(_) => {}
             }
         }
@@ -83,14 +85,16 @@ impl LeasedFiles {
             self.guard.iter().for_each(|guard| guard.unwatch(file));
         }
         if let Some(guard) = &self.guard {
-            guard.release(|request| opened_file_id(request).is_some_and(|id| released.contains_key(&id)));
+            guard.allow_blocked_opens(|request| {
+                opened_file_id(request).is_some_and(|id| released.contains_key(&id))
+            });
         }
         if self.is_empty() {
             self.guard = None;
         }
     }
 
-    /// Returns whether a writer is waiting or has waited.
+    /// Returns whether a process is or was blocked while opening a leased file for writing.
     pub(super) fn has_waiters(&self) -> bool {
         self.guard.as_ref().is_some_and(OpenGuard::has_waiters)
             || lock(&self.table).values().any(|lease| !lease::is_intact(lease.file.as_fd()))
@@ -104,11 +108,12 @@ impl Drop for LeasedFiles {
     }
 }
 
-struct BlockWriters(Table);
+/// Blocks the processes that open a leased file for writing.
+struct BlockWriters(LeaseTable);
 
 impl OpenRule for BlockWriters {
     /// The kernel's default for `lease-break-time`.
-    const OWNER_TIMEOUT: Option<Duration> = Some(Duration::from_secs(45));
+    const OWNER_BLOCK_TIMEOUT: Option<Duration> = Some(Duration::from_secs(45));
 
     /// The fanotify event does not include the open mode. But the kernel has already counted a writer, so renewing the
     /// lease fails. A reader that arrives while a writer is waiting is treated as a writer too.
@@ -121,7 +126,7 @@ impl OpenRule for BlockWriters {
         !lease.has_timed_out && lease::take(lease.file.as_fd()).is_err() && !is_traced_by_root(request.pid)
     }
 
-    fn notify(&mut self) {
+    fn notify_blocked(&mut self) {
         notify_warden();
     }
 

@@ -21,19 +21,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The files that are polled. The thread starts with the first one, and ends when this is dropped.
 #[derive(Debug, Default)]
-pub(super) struct PolledFiles(Option<Arc<Table>>);
+pub(super) struct PolledFiles(Option<Arc<PollTable>>);
 
-type Table = Mutex<HashMap<FileId, Arc<Entry>>>;
+type PollTable = Mutex<HashMap<FileId, Arc<PolledFile>>>;
 
 #[derive(Debug)]
-struct Entry {
+struct PolledFile {
     inode: PinnedFile,
-    version: Version,
+    version: ContentVersion,
     has_changed: AtomicBool,
 }
 
-/// Size and modification time. Not the change time: a file that is merely replaced or renamed keeps its content.
-type Version = (u64, i64, i64);
+/// The size and modification time of a file. The change time is left out, because a file
+/// that is merely replaced or renamed keeps its content.
+type ContentVersion = (u64, i64, i64);
 
 impl PolledFiles {
     /// Starts polling a file whose current state is `metadata`.
@@ -41,8 +42,9 @@ impl PolledFiles {
     /// # Errors
     /// EAGAIN if the thread cannot be started.
     pub(super) fn add(&mut self, inode: PinnedFile, metadata: &Metadata) -> io::Result<()> {
-        let table = self.0.take().map_or_else(start, Ok)?;
-        let entry = Entry { inode, version: version(metadata), has_changed: AtomicBool::new(false) };
+        let table = self.0.take().map_or_else(start_polling_thread, Ok)?;
+        let entry =
+            PolledFile { inode, version: content_version(metadata), has_changed: AtomicBool::new(false) };
         lock(self.0.insert(table).as_ref()).insert(file_id(metadata), Arc::new(entry));
         Ok(())
     }
@@ -64,23 +66,23 @@ impl PolledFiles {
 
     /// Returns whether the polling thread has detected a change in any file.
     pub(super) fn has_changed(&self) -> bool {
-        let has_changed = |entry: &Arc<Entry>| entry.has_changed.load(Ordering::Acquire);
+        let has_changed = |entry: &Arc<PolledFile>| entry.has_changed.load(Ordering::Acquire);
         self.0.as_ref().is_some_and(|table| lock(table).values().any(has_changed))
     }
 }
 
-fn start() -> io::Result<Arc<Table>> {
+fn start_polling_thread() -> io::Result<Arc<PollTable>> {
     let table = Arc::default();
     let polled = Arc::downgrade(&table);
-    thread::Builder::new().name("mapped-files".to_owned()).spawn(move || poll(&polled))?;
+    thread::Builder::new().name("mapped-files".to_owned()).spawn(move || poll_until_dropped(&polled))?;
     Ok(table)
 }
 
-fn poll(table: &Weak<Table>) {
+fn poll_until_dropped(table: &Weak<PollTable>) {
     // The lock is not held during `stat`, which can wait for a file server.
     while let Some(entries) = table.upgrade().map(|table| Vec::from_iter(lock(&table).values().cloned())) {
         for entry in entries {
-            let has_changed = entry.inode.metadata().is_ok_and(|now| version(&now) != entry.version);
+            let has_changed = entry.inode.metadata().is_ok_and(|now| content_version(&now) != entry.version);
             if has_changed && !entry.has_changed.swap(true, Ordering::Release) {
                 notify_warden();
             }
@@ -89,6 +91,6 @@ fn poll(table: &Weak<Table>) {
     }
 }
 
-fn version(file: &Metadata) -> Version {
+fn content_version(file: &Metadata) -> ContentVersion {
     (file.len(), file.mtime(), file.mtime_nsec())
 }

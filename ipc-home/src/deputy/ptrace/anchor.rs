@@ -16,13 +16,13 @@ use crate::deputy::TraceResult;
 use crate::syscall::marshal::{Anchor, PlacedCall};
 
 impl DeputyMemory {
-    /// Records that the deputy is about to unmap a range, with any anchor pages in it.
+    /// Records that the deputy is about to unmap a range, including any pages that it had mapped there for call buffers.
     pub(crate) fn forget_anchor_pages(&mut self, range: &Range<u64>) {
         self.anchor_pages.retain(|page| !range.contains(page));
     }
 
-    /// Copies the call's anchored buffer to the program's address. If that is impossible, the buffer stays in the slot,
-    /// and an interrupted call then restarts with its full timeout.
+    /// Copies the buffer that the kernel needs for resuming the call to its address in the program. If that is impossible,
+    /// it stays in the reserved region, and an interrupted call then restarts with its full timeout.
     pub(super) fn place_anchor(
         &mut self,
         tracer: &Tracer,
@@ -33,7 +33,7 @@ impl DeputyMemory {
         let Some(range) = anchor_pages(anchor, tracer.reserved_region) else { return Ok((task, None)) };
         let new_pages: Vec<u64> = range.filter(|page| !self.anchor_pages.contains(page)).collect();
         let is_being_freed = new_pages.iter().any(|page| self.freeing.overlaps(&(*page..*page + PAGE)));
-        if is_being_freed || self.anchor_pages.len() + new_pages.len() > PAGES_MAX {
+        if is_being_freed || self.anchor_pages.len() + new_pages.len() > ANCHOR_PAGES_MAX {
             return Ok((task, None));
         }
         let task = if new_pages.is_empty() { task } else { map_pages(tracer, task, &new_pages)? };
@@ -75,11 +75,11 @@ fn anchor_pages(anchor: Anchor, reserved_region: ReservedRegion) -> Option<impl 
     let end = anchor.addr.checked_add(u64::from(anchor.len))?.get();
     let pages = (anchor.addr.get() & !(PAGE - 1))..end.checked_next_multiple_of(PAGE)?;
     let is_outside_reserved = pages.end <= reserved.start || reserved.end <= pages.start;
-    let is_free = pages.start > 0 && pages.end <= USER_END && is_outside_reserved;
+    let is_free = pages.start > 0 && pages.end <= USER_SPACE_END && is_outside_reserved;
     is_free.then(|| pages.step_by(PAGE_BYTES))
 }
 
-/// Maximum number of anchor pages per process, which keeps the deputy small.
-const PAGES_MAX: usize = 64;
+/// Maximum number of pages that a deputy maps at the program's own addresses for call buffers, which keeps it small.
+const ANCHOR_PAGES_MAX: usize = 64;
 /// End of the address space that a program can map.
-const USER_END: u64 = 0x7fff_ffff_f000;
+const USER_SPACE_END: u64 = 0x7fff_ffff_f000;

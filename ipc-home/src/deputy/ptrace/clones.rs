@@ -28,7 +28,7 @@ impl Deputy {
             // The slots can run out if several threads were being created when the last one was taken. The child's
             // first call then has no buffer, and the family is terminated instead of continuing incorrectly.
             child.shadow.slot = process.memory.slots.allocate().unwrap_or(u32::MAX);
-            child.shadow.slot_mapped = false;
+            child.shadow.is_slot_mapped = false;
         }
         if self.early_stops.remove(&tid) {
             child.shadow.state = ShadowState::Parked(Running::attached(tid).stopped());

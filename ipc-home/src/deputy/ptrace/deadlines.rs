@@ -11,6 +11,7 @@ use migration::travel::image::ProcessImage;
 
 use super::ShadowState;
 use crate::deputy::Deputy;
+use crate::deputy::state::Thread;
 use crate::deputy::work::Call;
 use crate::syscall::timeouts;
 
@@ -37,7 +38,7 @@ impl Call {
     }
 
     /// Returns the call's timeout result if it was interrupted because its deadline passed, and otherwise `result`.
-    pub(super) fn or_timeout(&self, result: i64) -> i64 {
+    pub(super) fn result_or_timeout(&self, result: i64) -> i64 {
         self.deadline
             .filter(|_| self.has_expired && is_interruption(result))
             .map_or(result, |deadline| deadline.result)
@@ -46,17 +47,17 @@ impl Call {
 
 impl Deputy {
     /// Interrupts the calls whose deadline has passed. Returns when to check again.
-    pub(super) fn expire_calls(&mut self, now: Instant) -> Option<Instant> {
-        let due = self.threads.values_mut().filter_map(|thread| {
-            let ShadowState::Calling(task, call) = &mut thread.shadow.state else { return None };
-            let remaining =
-                call.deadline.filter(|_| !thread.shadow.aborting_call && !thread.signals.job_stopped)?.left();
+    pub(super) fn interrupt_overdue_calls(&mut self, now: Instant) -> Option<Instant> {
+        let due = self.threads.values_mut().filter_map(|Thread { shadow, signals, .. }| {
+            let ShadowState::Calling(task, call) = &mut shadow.state else { return None };
+            let is_waiting = !shadow.is_aborting_call && !signals.is_job_stopped;
+            let remaining = call.deadline.filter(|_| is_waiting)?.left();
             // The awaited event may have occurred by now, so only interrupt a thread that is asleep in the call.
             if !remaining.is_zero() || procfs::is_runnable(task.tid()) {
-                return Some(now + remaining.max(RECHECK_INTERVAL));
+                return Some(now + remaining.max(DEADLINE_RECHECK_INTERVAL));
             }
             call.has_expired = true;
-            thread.shadow.aborting_call = task.interrupt().is_ok();
+            shadow.is_aborting_call = task.interrupt().is_ok();
             None
         });
         due.min()
@@ -71,4 +72,5 @@ impl Deputy {
     }
 }
 
-const RECHECK_INTERVAL: Duration = Duration::from_millis(1);
+/// Delay before a call whose deadline has passed is checked again, if its thread was not asleep.
+const DEADLINE_RECHECK_INTERVAL: Duration = Duration::from_millis(1);

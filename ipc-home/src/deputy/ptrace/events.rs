@@ -7,7 +7,7 @@ use migration::process::tracee::{Running, Stopped};
 
 use super::ShadowState;
 use super::idle::resume_idle;
-use super::signals::Delivery;
+use super::signals::SignalDelivery;
 use super::transitions::{PriorState, StopReason, Transition, transition};
 use crate::deputy::Deputy;
 use crate::deputy::descriptors::file_class;
@@ -64,11 +64,11 @@ impl Deputy {
     }
 
     /// Wakes a thread that has work queued.
-    pub(crate) fn wake(&mut self, tid: LocalPid) {
+    pub(crate) fn wake_thread(&mut self, tid: LocalPid) {
         let Some(thread) = self.threads.get_mut(&tid) else { return };
         if let ShadowState::Idle(task) = &thread.shadow.state {
-            if !thread.shadow.wake_requested {
-                thread.shadow.wake_requested = task.interrupt().is_ok();
+            if !thread.shadow.is_wake_requested {
+                thread.shadow.is_wake_requested = task.interrupt().is_ok();
             }
         } else {
             self.start_next_work(tid);
@@ -103,11 +103,11 @@ impl Deputy {
         event: Event,
     ) -> ShadowState {
         // Do not interrupt a call that has just completed: its pending trap would hit the next call.
-        thread.shadow.aborting_call =
-            thread.shadow.aborting_call && !self.tracer.has_trap_pending(&task, event);
+        thread.shadow.is_aborting_call =
+            thread.shadow.is_aborting_call && !self.tracer.has_trap_pending(&task, event);
         let state = match &call {
             None => PriorState::Idle { has_work: !thread.calls.queue.is_empty() },
-            Some(_) => PriorState::Calling { is_aborting: thread.shadow.aborting_call },
+            Some(_) => PriorState::Calling { is_aborting: thread.shadow.is_aborting_call },
         };
         // Read the registers only once. If the call has completed, they contain its result.
         let final_registers = match event {
@@ -119,8 +119,8 @@ impl Deputy {
         let (observed, signal) = match event {
             _ if final_registers.is_some() => (StopReason::CallEnd, 0),
             Event::Signal(signal) => match self.on_signal(thread, &task, signal) {
-                Delivery::Forwarded => (StopReason::Signal { is_caught: true }, 0),
-                Delivery::Kernel(signal) => (StopReason::Signal { is_caught: false }, signal),
+                SignalDelivery::Forwarded => (StopReason::Signal { is_caught: true }, 0),
+                SignalDelivery::Kernel(signal) => (StopReason::Signal { is_caught: false }, signal),
             },
             event => (StopReason::from_event(event), 0),
         };
@@ -130,14 +130,14 @@ impl Deputy {
         }
         match (next, call) {
             (Transition::HandleExec, _) => self.on_exec(thread, task),
-            (Transition::Listen, call) => self.listen(thread, task, call),
+            (Transition::Listen, call) => self.enter_group_stop(thread, task, call),
             (Transition::EndCall, Some(call)) => self.complete_call(thread, task, call, final_registers),
             (_, Some(call)) => self.resume_call(thread, task, call, (event, signal)),
             // Any stop consumes a pending PTRACE_INTERRUPT, so a thread that resumes with work queued is interrupted
             // again.
             (Transition::Resume, None) => resume_idle(thread, task, signal),
             (Transition::GoIdle, None) => {
-                thread.shadow.wake_requested = false;
+                thread.shadow.is_wake_requested = false;
                 thread.shadow.start_pause(task)
             }
             (_, None) => thread.shadow.park(task),
@@ -159,7 +159,7 @@ impl Deputy {
         }
         match task.resume(Resume::Cont, signal) {
             // The stop consumed the pending interrupt, so issue it again.
-            Ok(task) if thread.shadow.aborting_call && task.interrupt().is_err() => ShadowState::Lost,
+            Ok(task) if thread.shadow.is_aborting_call && task.interrupt().is_err() => ShadowState::Lost,
             Ok(task) => ShadowState::Calling(task, call),
             Err(_) => ShadowState::Lost,
         }
@@ -175,13 +175,13 @@ impl Deputy {
         registers: Option<Registers>,
     ) -> ShadowState {
         let Some(registers) = registers.or_else(|| task.registers().ok()) else { return ShadowState::Lost };
-        thread.shadow.aborting_call = false;
+        thread.shadow.is_aborting_call = false;
         // Stopped before its first instruction: nothing was executed, so the body must issue it again.
         let not_started = registers.rip == self.tracer.reserved_region.code();
         let result = if not_started {
             restart_code_for_signal(call.nr, call.attempt, || file_class(thread.pid, call.first_arg))
         } else {
-            call.or_timeout(registers.rax.cast_signed())
+            call.result_or_timeout(registers.rax.cast_signed())
         };
         let Ok(task) = self.substitute_maps_file(thread, task, call.nr, result) else {
             return ShadowState::Lost;

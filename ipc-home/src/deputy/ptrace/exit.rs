@@ -29,9 +29,8 @@ impl Deputy {
         self.early_stops.remove(&tid);
         // The kernel reports the leader's exit last, so that event marks the exit of the process.
         let is_process = self.processes.remove(&tid).is_some();
-        for (tid, thread) in
-            self.threads.extract_if(|id, thread| *id == tid || is_process && thread.pid == tid)
-        {
+        let has_exited = |id: &LocalPid, thread: &mut Thread| *id == tid || is_process && thread.pid == tid;
+        for (tid, thread) in self.threads.extract_if(has_exited) {
             if let Some(process) = self.processes.get_mut(&thread.pid) {
                 process.memory.slots.release(thread.shadow.slot);
             }

@@ -17,20 +17,20 @@ use crate::syscall::at_home::{OnStop, on_stop};
 
 /// Progress of freeing one deputy's unused memory.
 #[derive(Debug)]
-pub(super) struct Freeing {
+pub(super) struct FreeingProgress {
     unused: UnusedMemory,
-    /// When freeing started.
+    /// When the process became a deputy.
     started_at: Instant,
-    /// When the next step is due.
+    /// When the next chunk of memory is to be freed.
     due: Instant,
-    /// Delay between steps.
+    /// Current delay between freeing two chunks.
     delay: Duration,
 }
 
-impl Freeing {
-    pub(super) fn new(unused: UnusedMemory) -> Freeing {
+impl FreeingProgress {
+    pub(super) fn new(unused: UnusedMemory) -> FreeingProgress {
         let now = Instant::now();
-        Freeing { unused, started_at: now, due: now + DELAY_MIN, delay: DELAY_MIN }
+        FreeingProgress { unused, started_at: now, due: now + STEP_DELAY_MIN, delay: STEP_DELAY_MIN }
     }
 
     /// Returns whether part of `range` has not been freed yet.
@@ -40,25 +40,25 @@ impl Freeing {
 
     /// Schedules the next step, backing off if this one made no progress.
     fn schedule_next(&mut self, has_progressed: bool) {
-        self.delay = if has_progressed { DELAY_MIN } else { (self.delay * 2).min(DELAY_MAX) };
+        self.delay = if has_progressed { STEP_DELAY_MIN } else { (self.delay * 2).min(STEP_DELAY_MAX) };
         self.due = Instant::now() + self.delay;
     }
 }
 
 impl Deputy {
-    /// Frees one chunk if it is due. Returns when to call again, if memory remains.
+    /// Frees one chunk of a deputy's migrated memory if that is due. Returns when to call again, if memory remains.
     ///
     /// Uses an idle thread if there is one. If all threads stay in calls, the body is blocked too, so a call that can
     /// be restarted transparently is interrupted. That restarts its timeout.
-    pub(super) fn free_some(&mut self, now: Instant) -> Option<Instant> {
-        let (pid, &Freeing { due, started_at, .. }) = self.next_to_free()?;
+    pub(super) fn free_due_memory(&mut self, now: Instant) -> Option<Instant> {
+        let (pid, &FreeingProgress { due, started_at, .. }) = self.next_to_free()?;
         if now < due {
             return Some(due);
         }
         let has_progressed = match self.thread_for_freeing(pid) {
-            Some((tid, true)) => self.free_using_thread(pid, tid, IDLE_BUDGET),
-            Some((tid, false)) if now - started_at > INTERRUPT_AFTER => {
-                self.free_using_thread(pid, tid, FORCED_BUDGET)
+            Some((tid, true)) => self.free_using_thread(pid, tid, IDLE_STEP_BUDGET),
+            Some((tid, false)) if now - started_at > INTERRUPT_CALL_AFTER => {
+                self.free_using_thread(pid, tid, FORCED_STEP_BUDGET)
             }
             _ => false,
         };
@@ -69,7 +69,7 @@ impl Deputy {
     }
 
     /// Returns the process whose next step of freeing memory is due first.
-    fn next_to_free(&self) -> Option<(LocalPid, &Freeing)> {
+    fn next_to_free(&self) -> Option<(LocalPid, &FreeingProgress)> {
         let all = self.processes.iter().map(|(pid, process)| (*pid, &process.memory.freeing));
         all.filter(|(_, freeing)| !freeing.unused.is_empty()).min_by_key(|(_, freeing)| freeing.due)
     }
@@ -77,7 +77,7 @@ impl Deputy {
     /// Chooses a thread to free memory with, and returns its TID and whether it is idle.
     fn thread_for_freeing(&self, pid: LocalPid) -> Option<(LocalPid, bool)> {
         // Skip threads that are stopped by job control.
-        let running = self.threads_of(pid).filter(|thread| !thread.signals.job_stopped);
+        let running = self.threads_of(pid).filter(|thread| !thread.signals.is_job_stopped);
         let candidates = running.filter_map(|Thread { shadow, .. }| match &shadow.state {
             ShadowState::Parked(_) | ShadowState::Idle(_) => Some((shadow.tid, true)),
             ShadowState::Calling(_, call) if can_interrupt_call(pid, shadow.tid, call.nr) => {
@@ -88,11 +88,16 @@ impl Deputy {
         candidates.max_by_key(|(_, is_idle)| *is_idle)
     }
 
+    /// Stops a thread and frees memory with it for up to `budget`. Returns whether that was possible.
     fn free_using_thread(&mut self, pid: LocalPid, tid: LocalPid, budget: Duration) -> bool {
         let Some(process) = self.processes.get_mut(&pid) else { return false };
         let mut unused = mem::take(&mut process.memory.freeing.unused);
         let tracer = self.tracer.clone();
-        let freed = self.with_this_thread(tid, |task| free(&mut unused, &tracer, task, budget));
+        let free = |task| inject_freeing_calls(&mut unused, &tracer, task, budget);
+        let freed = self.stop_and_take(tid).and_then(|halted| match halted {
+            Some(halted) => self.with_stopped_thread(halted, free).map(|()| true),
+            None => Ok(false),
+        });
         if let Some(process) = self.processes.get_mut(&pid) {
             process.memory.freeing.unused = unused;
         }
@@ -104,7 +109,7 @@ impl Deputy {
 
     /// Frees a small chunk of memory if the thread has just been parked, before it starts other work.
     pub(super) fn free_between_calls(&mut self, thread: &mut Thread) {
-        if self.has_unused(thread.pid) && thread.shadow.is_parked() {
+        if self.has_memory_to_free(thread.pid) && thread.shadow.is_parked() {
             // After a failure the thread is lost, and its next event is reported separately.
             let _ = self.free_for_budget(thread, BETWEEN_CALLS_BUDGET);
         }
@@ -117,8 +122,8 @@ impl Deputy {
         range: &Range<u64>,
     ) -> TraceResult {
         if self.processes.get(&thread.pid).is_some_and(|process| process.memory.freeing.overlaps(range)) {
-            while self.has_unused(thread.pid) {
-                self.free_for_budget(thread, FORCED_BUDGET)?;
+            while self.has_memory_to_free(thread.pid) {
+                self.free_for_budget(thread, FORCED_STEP_BUDGET)?;
             }
         }
         Ok(())
@@ -128,28 +133,33 @@ impl Deputy {
     fn free_for_budget(&mut self, thread: &mut Thread, budget: Duration) -> TraceResult {
         let Some(process) = self.processes.get_mut(&thread.pid) else { return Ok(()) };
         let (unused, task) = (&mut process.memory.freeing.unused, thread.shadow.take_parked()?);
-        let (task, done) =
-            with_saved_state(&self.tracer.waiter, task, |task| free(unused, &self.tracer, task, budget));
+        let free = |task| inject_freeing_calls(unused, &self.tracer, task, budget);
+        let (task, done) = with_saved_state(&self.tracer.waiter, task, free);
         done?;
         thread.shadow.state = ShadowState::Parked(task.ok_or(TraceError::Died(thread.shadow.tid))?);
         Ok(())
     }
 
     /// Returns whether the process still has memory to free.
-    fn has_unused(&self, pid: LocalPid) -> bool {
+    fn has_memory_to_free(&self, pid: LocalPid) -> bool {
         self.processes.get(&pid).is_some_and(|process| !process.memory.freeing.unused.is_empty())
     }
 
     /// Records that all of this deputy's memory except file mappings has been unmapped.
     pub fn mark_cleared(&mut self, pid: LocalPid) {
         if let Some(process) = self.processes.get_mut(&pid) {
-            process.memory.freeing = Freeing::new(UnusedMemory::default());
+            process.memory.freeing = FreeingProgress::new(UnusedMemory::default());
         }
     }
 }
 
 /// Injects calls into the thread to free memory for up to `budget`.
-fn free(unused: &mut UnusedMemory, tracer: &Tracer, task: Stopped, budget: Duration) -> TraceResult<Stopped> {
+fn inject_freeing_calls(
+    unused: &mut UnusedMemory,
+    tracer: &Tracer,
+    task: Stopped,
+    budget: Duration,
+) -> TraceResult<Stopped> {
     let mut remote = tracer.remote(task)?;
     unused.free(&mut remote, budget)?;
     remote.release()
@@ -162,20 +172,20 @@ fn can_interrupt_call(pid: LocalPid, tid: LocalPid, nr: u32) -> bool {
         && procfs::state(&format!("{pid}/task/{tid}")).is_ok_and(|state| state == 'S')
 }
 
-/// Time budget of one step on an idle thread.
-const IDLE_BUDGET: Duration = Duration::from_micros(1500);
+/// How long one step may free memory with an idle thread.
+const IDLE_STEP_BUDGET: Duration = Duration::from_micros(1500);
 
-/// Time budget of a step between two calls. Zero frees the minimum amount.
+/// How long one step may free memory between two calls. Zero frees the minimum amount.
 const BETWEEN_CALLS_BUDGET: Duration = Duration::ZERO;
 
-/// Time budget of a step for which a call was interrupted, usually enough for 256 MiB.
-const FORCED_BUDGET: Duration = Duration::from_millis(25);
+/// How long one step may free memory after interrupting a call; usually enough for 256 MiB.
+const FORCED_STEP_BUDGET: Duration = Duration::from_millis(25);
 
-/// Normal delay between two steps.
-const DELAY_MIN: Duration = Duration::from_millis(4);
+/// Normal delay between two steps of freeing memory.
+const STEP_DELAY_MIN: Duration = Duration::from_millis(4);
 
-/// Maximum delay between attempts that make no progress.
-const DELAY_MAX: Duration = Duration::from_secs(1);
+/// Maximum delay between attempts to free memory that make no progress.
+const STEP_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// How long all threads may stay in calls before one is interrupted to free memory.
-const INTERRUPT_AFTER: Duration = Duration::from_millis(40);
+const INTERRUPT_CALL_AFTER: Duration = Duration::from_millis(40);

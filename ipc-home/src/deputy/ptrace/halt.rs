@@ -12,7 +12,7 @@ use crate::deputy::work::Call;
 use crate::deputy::{Deputy, TraceResult};
 
 /// A stopped thread that has been removed from the deputy's table, with the call that it is in, if any.
-type HaltedThread = (Thread, Stopped, Option<Call>);
+pub(super) type HaltedThread = (Thread, Stopped, Option<Call>);
 
 impl Deputy {
     /// Runs `work` on a stopped thread of the process. If the thread was in a call, the call resumes transparently
@@ -27,7 +27,7 @@ impl Deputy {
     ) -> Result<(), E> {
         // A thread may be busy with another event, such as a signal. That event is handled, and the next round tries
         // again.
-        for _ in 0..ROUNDS_MAX {
+        for _ in 0..STOP_ATTEMPTS_MAX {
             for tid in self.stop_candidates(pid) {
                 let Some(halted) = self.stop_and_take(tid)? else { continue };
                 return self.with_stopped_thread(halted, work);
@@ -35,19 +35,6 @@ impl Deputy {
         }
         tracing::debug!(%pid, states = ?self.states(), "no shadow thread could be stopped");
         Err(TraceError::Died(pid).into())
-    }
-
-    /// Like [`Deputy::with_thread`], but uses only thread `tid`. Returns false if it cannot be stopped now.
-    ///
-    /// # Errors
-    /// Fails in the same cases as [`Deputy::with_thread`].
-    pub(super) fn with_this_thread(
-        &mut self,
-        tid: LocalPid,
-        work: impl FnOnce(Stopped) -> TraceResult<Stopped>,
-    ) -> TraceResult<bool> {
-        let Some(halted) = self.stop_and_take(tid)? else { return Ok(false) };
-        self.with_stopped_thread(halted, work).map(|()| true)
     }
 
     /// Returns the threads of a process that are not exiting, those that are cheapest to stop first.
@@ -58,14 +45,15 @@ impl Deputy {
         candidates.into_iter().map(|(_, tid)| tid).collect()
     }
 
-    fn with_stopped_thread<E: From<TraceError>>(
+    /// Runs `work` on a thread that [`Deputy::stop_and_take`] has returned, and then lets it continue.
+    pub(super) fn with_stopped_thread<E: From<TraceError>>(
         &mut self,
         (mut thread, task, call): HaltedThread,
         work: impl FnOnce(Stopped) -> Result<Stopped, E>,
     ) -> Result<(), E> {
         let tid = task.tid();
         let (task, done) = with_saved_state(&self.tracer.waiter, task, work);
-        if thread.signals.job_stopped || (thread.shadow.aborting_call && call.is_some()) {
+        if thread.signals.is_job_stopped || (thread.shadow.is_aborting_call && call.is_some()) {
             // Injection ended the thread's previous stop, so make the kernel report it again. This fails only if the
             // thread is dead.
             let _ = ptrace::interrupt(tid);
@@ -87,9 +75,9 @@ impl Deputy {
     ///
     /// # Errors
     /// Fails if the thread does not stop in time. Retrying is pointless, and the warden is blocked while it waits.
-    fn stop_and_take(&mut self, tid: LocalPid) -> TraceResult<Option<HaltedThread>> {
+    pub(super) fn stop_and_take(&mut self, tid: LocalPid) -> TraceResult<Option<HaltedThread>> {
         let Some(mut thread) = self.threads.remove(&tid) else { return Ok(None) };
-        let halted = self.halt(&mut thread);
+        let halted = self.stop_thread(&mut thread);
         if let Ok(Some((task, call))) = halted {
             return Ok(Some((thread, task, call)));
         }
@@ -102,18 +90,18 @@ impl Deputy {
 
     /// Tries to stop a thread, and returns it with the call that it is in. If it stops for another reason, that event is
     /// handled normally and `None` is returned.
-    fn halt(&mut self, thread: &mut Thread) -> TraceResult<Option<(Stopped, Option<Call>)>> {
+    fn stop_thread(&mut self, thread: &mut Thread) -> TraceResult<Option<(Stopped, Option<Call>)>> {
         if thread.shadow.is_parked() {
             return Ok(Some((thread.shadow.take_parked()?, None)));
         }
         let Some((task, call, event)) = thread.shadow.stop_if_running()? else { return Ok(None) };
         thread.shadow.state = match (event, call) {
             // This stop was requested in order to abort the thread's call.
-            (Event::Stop(libc::SIGTRAP), Some(call)) if thread.shadow.aborting_call => {
+            (Event::Stop(libc::SIGTRAP), Some(call)) if thread.shadow.is_aborting_call => {
                 self.complete_call(thread, task, call, None)
             }
             (Event::Stop(_), call) => {
-                thread.shadow.wake_requested = false;
+                thread.shadow.is_wake_requested = false;
                 self.update_job_control(thread, event);
                 return Ok(Some((task, call)));
             }
@@ -127,7 +115,7 @@ impl Deputy {
     pub(super) fn update_job_control(&mut self, thread: &mut Thread, stop: Event) {
         match stop {
             Event::Stop(libc::SIGTRAP) => thread.signals.on_continued(&mut self.effects),
-            Event::Stop(_) => self.stopped_by_job_control(thread),
+            Event::Stop(_) => self.on_job_control_stop(thread),
             _ => {}
         }
     }
@@ -170,4 +158,4 @@ pub(super) fn with_saved_state<E: From<TraceError>>(
 }
 
 /// Maximum number of attempts to stop a thread that keeps reporting other events.
-const ROUNDS_MAX: u32 = 10;
+const STOP_ATTEMPTS_MAX: u32 = 10;

@@ -11,13 +11,13 @@ use crate::deputy::Deputy;
 use crate::deputy::state::Thread;
 
 impl Deputy {
-    /// Does periodic work: makes long-parked threads idle, expires calls and frees memory. Returns when to call it
-    /// again.
+    /// Does periodic work: makes long-parked threads idle, interrupts calls that have timed out and frees migrated memory.
+    /// Returns when to call it again.
     pub fn run_timers(&mut self, now: Instant) -> Option<Instant> {
         if self.is_recalled {
             return None;
         }
-        let mut next = self.free_some(now).into_iter().chain(self.expire_calls(now)).min();
+        let mut next = self.free_due_memory(now).into_iter().chain(self.interrupt_overdue_calls(now)).min();
         for Thread { shadow, signals, .. } in self.threads.values_mut() {
             if !shadow.is_parked() || !signals.has_capacity() {
                 continue;
@@ -54,10 +54,10 @@ impl Shadow {
 /// Resumes an idle thread, delivering `signal`, and interrupts it again if it has work queued.
 pub(super) fn resume_idle(thread: &mut Thread, task: Stopped, signal: i32) -> ShadowState {
     let Ok(task) = task.resume(Resume::Cont, signal) else { return ShadowState::Lost };
-    thread.shadow.wake_requested = !thread.calls.queue.is_empty() && task.interrupt().is_ok();
+    thread.shadow.is_wake_requested = !thread.calls.queue.is_empty() && task.interrupt().is_ok();
     ShadowState::Idle(task)
 }
 
-/// Time after which a parked thread becomes idle. A parked thread starts its next call about 11 µs faster, but receives
-/// no signals.
+/// How long a shadow thread without work stays in its ptrace stop before it sleeps in pause(2). From the stop it starts
+/// its next call about 11 µs faster, but it receives no signals there.
 pub const IDLE_AFTER: Duration = Duration::from_millis(2);

@@ -13,7 +13,7 @@ use migration::process::tracee::{Stopped, TraceError};
 use rustix::fs::fcntl_get_seals;
 
 use super::ShadowState;
-use crate::deputy::descriptors::path_of;
+use crate::deputy::descriptors::descriptor_path;
 use crate::deputy::state::Thread;
 use crate::deputy::{Deputy, TraceResult};
 use crate::proc_files::{self, mappings};
@@ -35,13 +35,13 @@ impl Deputy {
         };
         let Some(text) = self.merged_maps_text(thread.pid, fd, pid, &guest_list) else { return Ok(task) };
         let name = self.tracer.reserved_region.scratch();
-        procvm::write(task.tid(), RemoteAddr::new(name), format!("{COPY_NAME}{pid}\0").as_bytes())
+        procvm::write(task.tid(), RemoteAddr::new(name), format!("{MAPS_COPY_PREFIX}{pid}\0").as_bytes())
             .map_err(|_| TraceError::Died(task.tid()))?;
         let mut remote = self.tracer.remote(task)?;
         // If no descriptor is available, the program sees the deputy's mappings.
         if let Ok(copy) = remote.call(libc::SYS_memfd_create, [name, libc::MFD_CLOEXEC.into(), 0, 0, 0, 0])? {
             if write_to_memfd(thread.pid, copy, &text).is_some() {
-                replace(&mut remote, fd, copy)?;
+                replace_descriptor(&mut remote, fd, copy)?;
             }
             let _ = remote.call(libc::SYS_close, [copy, 0, 0, 0, 0, 0])?;
         }
@@ -50,7 +50,7 @@ impl Deputy {
 
     /// Serves `PROCMAP_QUERY`, which needs the program's own address space, by bringing the family home. A descriptor
     /// that [`Deputy::substitute_maps_file`] has replaced is switched back to the kernel's file, at the same position.
-    pub(in crate::deputy) fn query_mappings(
+    pub(in crate::deputy) fn serve_procmap_query(
         &mut self,
         thread: &mut Thread,
         seq: u64,
@@ -61,7 +61,7 @@ impl Deputy {
             thread.calls.reply_error(&mut self.effects, seq, libc::ENOTTY);
             return Ok(());
         }
-        if let Some(pid) = path_of(thread.pid, fd).as_deref().and_then(pid_of_maps_copy) {
+        if let Some(pid) = descriptor_path(thread.pid, fd).as_deref().and_then(pid_of_maps_copy) {
             let path = self.tracer.reserved_region.scratch();
             procvm::write(tid, RemoteAddr::new(path), format!("/proc/{pid}/maps\0").as_bytes())
                 .map_err(|_| TraceError::Died(tid))?;
@@ -71,7 +71,7 @@ impl Deputy {
                 let position =
                     remote.call(libc::SYS_lseek, [fd, 0, libc::SEEK_CUR as u64, 0, 0, 0])?.unwrap_or(0);
                 let _ = remote.call(libc::SYS_lseek, [original, position, libc::SEEK_SET as u64, 0, 0, 0])?;
-                replace(&mut remote, fd, original)?;
+                replace_descriptor(&mut remote, fd, original)?;
                 let _ = remote.call(libc::SYS_close, [original, 0, 0, 0, 0, 0])?;
             }
             thread.shadow.state = ShadowState::Parked(remote.restore()?);
@@ -87,7 +87,7 @@ impl Deputy {
         pid: LocalPid,
         guest_list: &[u8],
     ) -> Option<String> {
-        let path = path_of(reader, fd)?;
+        let path = descriptor_path(reader, fd)?;
         let (file_pid, name) = proc_files::parse_path(&path, reader.at_home())?;
         let is_family_file = file_pid.at_home() == pid && self.processes.contains_key(&pid);
         if !is_family_file || !mappings::FILE_NAMES.contains(&name) || self.is_confined() {
@@ -99,7 +99,7 @@ impl Deputy {
 }
 
 /// Makes `fd` a duplicate of `replacement`, and keeps its close-on-exec flag.
-fn replace(remote: &mut Remote<'_>, fd: u64, replacement: u64) -> TraceResult {
+fn replace_descriptor(remote: &mut Remote<'_>, fd: u64, replacement: u64) -> TraceResult {
     let is_cloexec = remote.call(libc::SYS_fcntl, [fd, libc::F_GETFD as u64, 0, 0, 0, 0])? != Ok(0);
     let flags = if is_cloexec { libc::O_CLOEXEC as u64 } else { 0 };
     remote.call(libc::SYS_dup3, [replacement, fd, flags, 0, 0, 0]).map(drop)
@@ -107,7 +107,7 @@ fn replace(remote: &mut Remote<'_>, fd: u64, replacement: u64) -> TraceResult {
 
 /// Returns the PID whose mappings are in the memfd with this path, if it is such a copy.
 fn pid_of_maps_copy(path: &str) -> Option<LocalPid> {
-    path.strip_prefix("/memfd:")?.strip_prefix(COPY_NAME)?.strip_suffix(" (deleted)")?.parse().ok()
+    path.strip_prefix("/memfd:")?.strip_prefix(MAPS_COPY_PREFIX)?.strip_suffix(" (deleted)")?.parse().ok()
 }
 
 /// Writes `text` to the deputy's memfd. It uses the deputy's own open file, so the write has no extra privileges even
@@ -121,4 +121,4 @@ fn write_to_memfd(pid: LocalPid, fd: u64, text: &str) -> Option<()> {
 }
 
 /// Name prefix of a memfd that holds a list of mappings. The PID follows it.
-const COPY_NAME: &str = "maps-of-";
+const MAPS_COPY_PREFIX: &str = "maps-of-";

@@ -48,7 +48,7 @@ use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{Running, Stopped, Waiter};
 
 use super::TraceResult;
-use freeing::Freeing;
+use freeing::FreeingProgress;
 use shadow::ShadowState;
 use slots::Slots;
 
@@ -110,7 +110,7 @@ pub(crate) struct DeputyMemory {
     /// Pages that the deputy has mapped at the program's own addresses for anchors.
     anchor_pages: BTreeSet<u64>,
     /// Memory that has migrated with the body and is still to be freed here.
-    freeing: Freeing,
+    freeing: FreeingProgress,
 }
 
 impl DeputyMemory {
@@ -120,11 +120,11 @@ impl DeputyMemory {
             file: OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem"))?,
             slots: Slots::with_used(threads),
             anchor_pages: BTreeSet::new(),
-            freeing: Freeing::new(unused),
+            freeing: FreeingProgress::new(unused),
         })
     }
 
-    /// Opens the memory of a child that the thread with slot `parent_slot` has forked.
+    /// Opens the memory of a forked child. `parent_slot` is the index of the forking thread's call buffer.
     fn after_fork(&self, child: LocalPid, parent_slot: u32) -> io::Result<DeputyMemory> {
         // The child did not inherit any of the memory that its parent has yet to free.
         let mut memory = DeputyMemory::open(child, 0, UnusedMemory::default())?;
@@ -134,4 +134,5 @@ impl DeputyMemory {
     }
 }
 
-const INTERRUPTED: i64 = -(libc::EINTR as i64);
+/// The return value of a system call that has failed with EINTR.
+const EINTR_RESULT: i64 = -(libc::EINTR as i64);

@@ -6,7 +6,7 @@ use machine::sys::wait::Event;
 use migration::leave::deputize::ShadowThread;
 use migration::process::tracee::{Stopped, TraceError};
 
-use super::{INTERRUPTED, ShadowState};
+use super::{EINTR_RESULT, ShadowState};
 use crate::deputy::state::Thread;
 use crate::deputy::work::Call;
 use crate::deputy::{Deputy, TraceResult};
@@ -59,7 +59,7 @@ impl Deputy {
 
     /// Parks a thread, ends its call, and replies to its queued calls that they must be restarted.
     fn recall_thread(&mut self, thread: &mut Thread) -> TraceResult {
-        let (tid, queued) = (thread.shadow.tid, thread.calls.queued());
+        let (tid, queued) = (thread.shadow.tid, thread.calls.queued_call_seqs());
         tracing::debug!(%tid, ?queued, state = thread.shadow.state_name(), "recalling a shadow thread");
         if !thread.shadow.is_parked() {
             let Some((task, call, event)) = thread.shadow.stop_if_running()? else { return Ok(()) };
@@ -69,7 +69,7 @@ impl Deputy {
             }
             self.update_job_control(thread, event);
             thread.shadow.state = if let Some(call) = call {
-                self.end_call(thread, task, call, event)
+                self.end_call_for_recall(thread, task, call, event)
             } else {
                 self.hold_if_signal(&task, event);
                 thread.shadow.park(task)
@@ -79,7 +79,13 @@ impl Deputy {
         Ok(())
     }
 
-    fn end_call(&mut self, thread: &mut Thread, task: Stopped, mut call: Call, event: Event) -> ShadowState {
+    fn end_call_for_recall(
+        &mut self,
+        thread: &mut Thread,
+        task: Stopped,
+        mut call: Call,
+        event: Event,
+    ) -> ShadowState {
         if event != Event::Signal(libc::SIGTRAP) {
             call.record_deadline(thread.pid);
             thread.calls.deadline = call.deadline.filter(|_| !call.has_expired);
@@ -110,7 +116,7 @@ fn make_restartable_at_home(task: &Stopped, call: &Call) -> TraceResult {
     };
     let restart_code = match registers.rax.cast_signed() {
         // Only the recall interrupted the call. If a signal is delivered after all, it still fails with EINTR.
-        INTERRUPTED if may_fail_with_eintr_on_stop(u64::from(call.nr)) => RESTART_WITHOUT_HANDLER,
+        EINTR_RESULT if may_fail_with_eintr_on_stop(u64::from(call.nr)) => RESTART_WITHOUT_HANDLER,
         // The restart block points to a call buffer that is about to be unmapped.
         RESTART_BLOCK
             if restart_needs_memory(call.nr.into()) && call.placed.as_ref().is_some_and(points_to_slot) =>

@@ -33,15 +33,15 @@ pub(super) enum ShadowState {
     Lost,
 }
 
-/// A shadow thread.
+/// A thread of a deputy, which executes the system calls of one body thread under ptrace.
 #[derive(Debug)]
 pub(crate) struct Shadow {
     pub(super) tracer: Tracer,
     pub(crate) tid: LocalPid,
     pub(super) state: ShadowState,
-    /// Index of the thread's slot, which is mapped on first use.
+    /// Index of the thread's call buffer in the reserved region. The buffer is mapped on first use.
     pub(super) slot: u32,
-    pub(super) slot_mapped: bool,
+    pub(super) is_slot_mapped: bool,
     /// The body thread's signal mask.
     pub(crate) mask: u64,
     /// Cached registers that no call changes, such as the segment registers. Reading them only once saves a
@@ -52,9 +52,9 @@ pub(crate) struct Shadow {
     /// The body was killed by a signal, and the deputy is being killed by the same one.
     pub(super) is_dying: bool,
     /// The idle thread has been interrupted because it has work.
-    pub(super) wake_requested: bool,
+    pub(super) is_wake_requested: bool,
     /// The thread has been interrupted in order to abort its call.
-    pub(super) aborting_call: bool,
+    pub(super) is_aborting_call: bool,
     pub(super) parked_at: Instant,
 }
 
@@ -65,13 +65,13 @@ impl Shadow {
             tid,
             state,
             slot,
-            slot_mapped: true,
+            is_slot_mapped: true,
             mask,
             base_registers: None,
             has_restart_block: false,
             is_dying: false,
-            wake_requested: false,
-            aborting_call: false,
+            is_wake_requested: false,
+            is_aborting_call: false,
             parked_at: Instant::now(),
         }
     }
@@ -82,7 +82,7 @@ impl Shadow {
         Shadow { has_restart_block: true, ..shadow }
     }
 
-    /// Returns a name for logs. It omits the call's data, which must not be logged.
+    /// Returns the thread's state or current system call, for logs. It omits the call's data, which must not be logged.
     pub(crate) fn state_name(&self) -> &'static str {
         match &self.state {
             ShadowState::Parked(_) => "parked",
@@ -106,7 +106,8 @@ impl Shadow {
         std::mem::replace(&mut self.state, ShadowState::Lost)
     }
 
-    /// Like `take_state`, for a thread that must be parked.
+    /// Takes the ptrace handle of a parked thread, which counts as lost until its next state is stored. Fails in any other
+    /// state.
     pub(super) fn take_parked(&mut self) -> TraceResult<Stopped> {
         match self.take_state() {
             ShadowState::Parked(task) => Ok(task),
@@ -114,6 +115,7 @@ impl Shadow {
         }
     }
 
+    /// Returns the state of a thread that stays in its ptrace stop, ready for work.
     pub(super) fn park(&mut self, task: Stopped) -> ShadowState {
         self.on_parked();
         ShadowState::Parked(task)
@@ -123,7 +125,7 @@ impl Shadow {
         self.parked_at = Instant::now();
         // A requested stop may still arrive during the thread's next work, where it is ignored. Keeping the flag set
         // would prevent the thread from ever being interrupted again.
-        self.wake_requested = false;
+        self.is_wake_requested = false;
     }
 
     /// Interrupts a thread that is idle or in a call, and waits for its next stop. Returns the thread, its call and the
@@ -151,7 +153,7 @@ impl Shadow {
     }
 
     /// Makes a parked thread execute system call `nr` on behalf of `call`.
-    pub(crate) fn run(&mut self, nr: i64, args: [u64; 6], call: Call) -> TraceResult {
+    pub(crate) fn run_syscall(&mut self, nr: i64, args: [u64; 6], call: Call) -> TraceResult {
         let task = self.take_parked()?;
         self.resume_into_call(task, nr, args, call)
     }
@@ -176,14 +178,14 @@ impl Executor for Shadow {
     type Error = TraceError;
 
     fn prepare_buffer(&mut self) -> TraceResult<RemoteAddr> {
-        if !self.slot_mapped {
+        if !self.is_slot_mapped {
             let task = self.take_parked()?;
             let mask = task.mask()?;
             let mut remote = self.tracer.remote(task)?;
             map_slot(&mut remote, self.tracer.reserved_region, self.slot)?;
             let task = remote.release()?;
             task.set_mask(mask)?;
-            (self.slot_mapped, self.state) = (true, ShadowState::Parked(task));
+            (self.is_slot_mapped, self.state) = (true, ShadowState::Parked(task));
         }
         Ok(self.slot_address())
     }
@@ -216,12 +218,12 @@ impl Executor for Shadow {
 
     fn abort(&mut self) {
         if let ShadowState::Calling(task, _) = &self.state {
-            self.aborting_call = task.interrupt().is_ok();
+            self.is_aborting_call = task.interrupt().is_ok();
         }
     }
 
     fn is_aborting(&self) -> bool {
-        self.aborting_call
+        self.is_aborting_call
     }
 
     fn read_output(&self, call: &Call, offset: u32, output: &mut [u8]) -> Result<(), Errno> {

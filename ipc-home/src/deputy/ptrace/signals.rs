@@ -9,7 +9,7 @@ use migration::leave::deputize::deputy_action;
 use migration::process::tracee::{Stopped, TraceError};
 use migration::travel::image::SignalAction;
 
-use super::{INTERRUPTED, ShadowState};
+use super::{EINTR_RESULT, ShadowState};
 use crate::deputy::state::Thread;
 use crate::deputy::work::Call;
 use crate::deputy::{Deputy, TraceResult};
@@ -17,7 +17,7 @@ use crate::syscall::at_home::may_fail_with_eintr_on_stop;
 
 /// How a signal that reached a deputy is delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Delivery {
+pub(super) enum SignalDelivery {
     /// The signal was forwarded to the body.
     Forwarded,
     /// Home's kernel applies the default action of this signal; 0 suppresses the signal.
@@ -26,11 +26,11 @@ pub(super) enum Delivery {
 
 impl Deputy {
     /// Handles a signal-delivery-stop of a shadow thread.
-    pub(super) fn on_signal(&mut self, thread: &mut Thread, task: &Stopped, signal: i32) -> Delivery {
+    pub(super) fn on_signal(&mut self, thread: &mut Thread, task: &Stopped, signal: i32) -> SignalDelivery {
         let action = self.signal_action(thread.pid, signal);
         // The trap after each call resets an ignored SIGTRAP to its default action, so emulate SIG_IGN here.
         if signal == libc::SIGTRAP && action.is_ignored() {
-            return Delivery::Kernel(0);
+            return SignalDelivery::Kernel(0);
         }
         // A core dump of the deputy would lack the program's memory. Forward the signal, so that the body comes home
         // with it pending.
@@ -38,11 +38,11 @@ impl Deputy {
         let is_forwarded = action.is_caught() || may_dump_core && would_dump_core(thread.pid, signal);
         if !is_forwarded {
             // A child may have inherited the placeholder for a handler that its parent has just removed.
-            return Delivery::Kernel(if is_in(IGNORED_BY_DEFAULT, signal) { 0 } else { signal });
+            return SignalDelivery::Kernel(if is_in(IGNORED_BY_DEFAULT, signal) { 0 } else { signal });
         }
-        let Ok(info) = task.signal_info() else { return Delivery::Kernel(signal) };
+        let Ok(info) = task.signal_info() else { return SignalDelivery::Kernel(signal) };
         thread.signals.forward(&mut self.effects, info.0.to_vec());
-        Delivery::Forwarded
+        SignalDelivery::Forwarded
     }
 
     /// Hides an ignored signal from a call. Natively such a signal interrupts nothing, but it does interrupt a traced
@@ -52,7 +52,7 @@ impl Deputy {
         let ignored = is_in(IGNORED_BY_DEFAULT, signal) || action.is_ignored();
         let Ok(registers) = task.registers() else { return };
         let got_eintr =
-            registers.rax.cast_signed() == INTERRUPTED && may_fail_with_eintr_on_stop(u64::from(call.nr));
+            registers.rax.cast_signed() == EINTR_RESULT && may_fail_with_eintr_on_stop(u64::from(call.nr));
         if ignored && got_eintr && registers.rip != self.tracer.reserved_region.code() {
             let mut restarted = call.with_remaining_timeout(registers);
             restarted.rax = RESTART_WITHOUT_HANDLER.cast_unsigned();
@@ -63,7 +63,7 @@ impl Deputy {
 
     /// Mirrors a signal action to the deputy. Home's kernel must know which signals are ignored or caught and how
     /// children are reaped. The handlers themselves run in the body.
-    pub(in crate::deputy) fn mirror_action(
+    pub(in crate::deputy) fn mirror_signal_action(
         &mut self,
         thread: &mut Thread,
         signal: i32,
@@ -91,15 +91,21 @@ impl Deputy {
 
     /// Handles a job control stop with PTRACE_LISTEN. Parked threads must join it too, because a group-stop is
     /// complete, and reported to the parent, only when all threads have stopped.
-    pub(super) fn listen(&mut self, thread: &mut Thread, task: Stopped, call: Option<Call>) -> ShadowState {
-        self.stopped_by_job_control(thread);
+    pub(super) fn enter_group_stop(
+        &mut self,
+        thread: &mut Thread,
+        task: Stopped,
+        call: Option<Call>,
+    ) -> ShadowState {
+        self.on_job_control_stop(thread);
         task.resume(Resume::Listen, 0).map_or(ShadowState::Lost, |task| match call {
             None => ShadowState::Idle(task),
             Some(call) => ShadowState::Calling(task, call),
         })
     }
 
-    pub(super) fn stopped_by_job_control(&mut self, thread: &mut Thread) {
+    /// Notifies the body of a job control stop, and makes the parked threads of the process join the group-stop.
+    pub(super) fn on_job_control_stop(&mut self, thread: &mut Thread) {
         // During a recall the threads must stay parked. The group-stop completes when they are detached.
         if thread.signals.on_stopped(&mut self.effects) && !self.is_recalled {
             let siblings = self.threads.values_mut().filter(|other| other.pid == thread.pid);

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use migration::process::reserved_region::SLOTS_MAX;
 
-/// The slot allocator of one process.
+/// Allocates the slots of one process: the numbered call buffers in its reserved region, one for each thread.
 #[derive(Debug)]
 pub(super) struct Slots {
     /// The lowest slot that has never been allocated.

@@ -81,6 +81,7 @@ pub(super) enum Transition {
     HandleExec,
 }
 
+/// Returns what to do with a shadow thread that was in `state` and has stopped for `reason`.
 pub(super) fn transition(state: PriorState, reason: StopReason) -> Transition {
     match (state, reason) {
         (_, StopReason::Exec) => Transition::HandleExec,

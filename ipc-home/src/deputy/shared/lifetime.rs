@@ -11,7 +11,8 @@ use migration::leave::sharers;
 use super::{MemoryObject, SharedMemory};
 
 impl SharedMemory {
-    /// Returns whether the total size has doubled since the last sweep, so that the cost of another sweep is amortized.
+    /// Returns whether the family's shared memory has doubled in size since it was last garbage collected, so that the
+    /// cost of another collection is amortized.
     #[must_use]
     pub fn has_grown(&self) -> bool {
         self.accounted_bytes() > self.bytes_after_sweep.saturating_mul(2).saturating_add(SWEEP_MIN_BYTES)
@@ -26,7 +27,7 @@ impl SharedMemory {
         all.map(|(id, _)| *id).collect()
     }
 
-    /// Drops the objects that the guest has released.
+    /// Closes the shared memory objects that the guest has released.
     pub fn release(&mut self, ids: &[u64]) {
         ids.iter().for_each(|id| drop(self.objects.remove(id)));
         self.release_unused_guard();
@@ -56,6 +57,7 @@ impl MemoryObject {
     }
 }
 
-/// Growth below this size does not trigger a sweep.
+/// Shared memory that grows by less than this is not garbage collected.
 const SWEEP_MIN_BYTES: u64 = 256 << 20;
+/// The least that one shared memory object counts towards the next garbage collection.
 const OBJECT_MIN_BYTES: u64 = 8 << 20;

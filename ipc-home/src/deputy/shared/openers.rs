@@ -37,7 +37,7 @@ pub enum ProtectError {
 
 /// Blocks processes that open a family's named shared memory.
 #[derive(Debug)]
-pub(super) struct Openers {
+pub(super) struct OpenBlocker {
     /// The fanotify guard; `None` while no memory is guarded. The pipe stays open, because the warden polls it.
     guard: Option<OpenGuard>,
     /// Readable when a process has been blocked.
@@ -46,7 +46,8 @@ pub(super) struct Openers {
 }
 
 impl SharedMemory {
-    /// Protects all opened objects, on behalf of the user of process `pid`.
+    /// Keeps processes at home from seeing stale content in the family's named shared memory, on behalf of the user of
+    /// process `pid`.
     ///
     /// # Errors
     /// Fails if an object cannot be protected. The family must not migrate then.
@@ -57,12 +58,12 @@ impl SharedMemory {
         is_confined: bool,
     ) -> Result<(), ProtectError> {
         let ids: Vec<u64> = self.objects.keys().copied().collect();
-        ids.into_iter().try_for_each(|id| self.protect(id, pid, leases, is_confined))
+        ids.into_iter().try_for_each(|id| self.protect_object(id, pid, leases, is_confined))
     }
 
-    /// Protects one object. If no process can write it, it is monitored like any mapped file and readers are not
-    /// blocked. Otherwise every open is blocked.
-    pub(super) fn protect(
+    /// Keeps processes at home from seeing stale content in one named object. If no process can write it, it is monitored
+    /// like any mapped file and readers are not blocked. Otherwise every open is blocked.
+    pub(super) fn protect_object(
         &mut self,
         id: u64,
         pid: LocalPid,
@@ -74,7 +75,7 @@ impl SharedMemory {
         };
         let pin_file =
             || PinnedFile::from_descriptor(LocalPid::own(), memory.file.as_raw_fd().unsigned_abs().into());
-        if memory.is_guarded || !memory.is_writable && leases.try_monitor(pid, pin_file()) {
+        if memory.is_guarded || !memory.is_writable && leases.try_monitor_file(pid, pin_file()) {
             return Ok(());
         }
         let user = user_of(pid)?;
@@ -83,18 +84,18 @@ impl SharedMemory {
         } else if !memory.is_writable && !may_lease(user, &memory.file.metadata()?) {
             return Err(ProtectError::WrittenByOthers);
         }
-        let openers = self.openers.take().map_or_else(Openers::new, Ok)?;
-        self.openers.insert(openers).watch(user, &memory.file)?;
+        let blocker = self.open_blocker.take().map_or_else(OpenBlocker::new, Ok)?;
+        self.open_blocker.insert(blocker).watch(user, &memory.file)?;
         memory.is_guarded = true;
         Ok(())
     }
 
     /// Releases the fanotify group if no guarded memory is left.
     pub(super) fn release_unused_guard(&mut self) {
-        if let Some(openers) = &mut self.openers
+        if let Some(blocker) = &mut self.open_blocker
             && !self.objects.values().any(|memory| memory.is_guarded)
         {
-            openers.guard = None;
+            blocker.guard = None;
         }
     }
 
@@ -102,25 +103,25 @@ impl SharedMemory {
     /// guarded.
     #[must_use]
     pub fn waiter_ready(&self) -> Option<&OwnedFd> {
-        self.openers.as_ref().map(|openers| &openers.waiter_ready)
+        self.open_blocker.as_ref().map(|blocker| &blocker.waiter_ready)
     }
 
     /// Unblocks the family's own processes, and returns whether another process is waiting for the family to come home.
     #[must_use]
     pub fn needs_recall(&self, family: &[LocalPid]) -> bool {
-        self.openers.as_ref().and_then(|openers| openers.guard.as_ref()).is_some_and(|guard| {
-            guard.release(|request| family.contains(&request.pid));
+        self.open_blocker.as_ref().and_then(|blocker| blocker.guard.as_ref()).is_some_and(|guard| {
+            guard.allow_blocked_opens(|request| family.contains(&request.pid));
             guard.has_waiters()
         })
     }
 }
 
-impl Openers {
-    fn new() -> io::Result<Openers> {
+impl OpenBlocker {
+    fn new() -> io::Result<OpenBlocker> {
         let (waiter_ready, notify) = pipe()?;
         ioctl_fionbio(&waiter_ready, true)?;
         ioctl_fionbio(&notify, true)?;
-        Ok(Openers { guard: None, waiter_ready: waiter_ready.into(), notify })
+        Ok(OpenBlocker { guard: None, waiter_ready: waiter_ready.into(), notify })
     }
 
     fn watch(&mut self, user: u32, file: &File) -> io::Result<()> {
@@ -134,17 +135,18 @@ impl Openers {
     }
 }
 
+/// Blocks every open, and wakes the warden through this pipe.
 struct BlockAll(PipeWriter);
 
 impl OpenRule for BlockAll {
     /// No timeout, because the user's own programs would then read stale content.
-    const OWNER_TIMEOUT: Option<Duration> = None;
+    const OWNER_BLOCK_TIMEOUT: Option<Duration> = None;
 
     fn should_block(&mut self, _: &OpenRequest) -> bool {
         true
     }
 
-    fn notify(&mut self) {
+    fn notify_blocked(&mut self) {
         // A full pipe is readable already.
         let _ = self.0.write(&[0]);
     }
