@@ -11,9 +11,9 @@ pub(super) fn descriptors_passed_by(nr: u32, placed: &PlacedCall, slot: RemoteAd
         libc::SYS_sendmmsg => placed.args[2] & u64::from(u32::MAX),
         _ => return Vec::new(),
     };
-    let control_of = |index| {
-        control_messages(RemoteAddr::new(placed.args[1]) + index * MMSGHDR_BYTES, &placed.bytes, slot)
-    };
+    // The guest chooses the address of the headers.
+    let header = |index| RemoteAddr::new(placed.args[1]).checked_add(index * MMSGHDR_BYTES);
+    let control_of = |index| control_messages(header(index)?, &placed.bytes, slot);
     (0..headers).map_while(control_of).flat_map(parse_scm_rights).collect()
 }
 
@@ -21,7 +21,7 @@ pub(super) fn descriptors_passed_by(nr: u32, placed: &PlacedCall, slot: RemoteAd
 /// at address `slot`.
 fn control_messages(header: RemoteAddr, buffers: &[u8], slot: RemoteAddr) -> Option<&[u8]> {
     let bytes_from = |address: RemoteAddr| buffers.get(usize::try_from(address.offset_from(slot)?).ok()?..);
-    let word = |at| Some(u64::from_le_bytes(*bytes_from(header + at)?.first_chunk()?));
+    let word = |at| Some(u64::from_le_bytes(*bytes_from(header.checked_add(at)?)?.first_chunk()?));
     let (address, length) = (word(CONTROL_OFFSET)?, usize::try_from(word(CONTROL_LENGTH_OFFSET)?).ok()?);
     if length == 0 { Some(&[]) } else { bytes_from(RemoteAddr::new(address))?.get(..length) }
 }
@@ -53,6 +53,13 @@ const CMSGHDR_BYTES: usize = 16;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_header_at_the_end_of_the_address_space_has_no_control_messages() {
+        let slot = RemoteAddr::new(0x1000);
+        assert_eq!(control_messages(slot, &[0; 64], slot), Some(&[][..]));
+        assert_eq!(control_messages(RemoteAddr::new(u64::MAX - 8), &[0; 64], slot), None);
+    }
 
     #[test]
     fn descriptors_are_found_among_other_messages() {
