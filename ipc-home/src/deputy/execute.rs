@@ -99,6 +99,10 @@ impl Deputy {
             Work::MapFile { seq, args } if self.authorize_mmap(&args) => self.map_file(thread, seq, args)?,
             Work::MapFile { seq, .. } => calls.reply_error(&mut self.effects, seq, libc::EPERM),
             Work::Unmap { seq, range } => self.unmap(thread, seq, range)?,
+            // Higher bits would become clone flags, which the guest must not choose freely. clone3(2) rejects them too.
+            Work::Clone { seq, exit_signal, .. } if exit_signal > libc::CSIGNAL.unsigned_abs() => {
+                calls.reply_error(&mut self.effects, seq, libc::EINVAL);
+            }
             Work::Clone { seq, flags, .. } if self.is_out_of_slots(pid, flags) => {
                 tracing::warn!(%pid, "clone refused: the process has too many threads");
                 calls.reply_error(&mut self.effects, seq, libc::EAGAIN);
