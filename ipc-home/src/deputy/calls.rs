@@ -66,7 +66,8 @@ impl ThreadCalls {
         }
     }
 
-    /// Returns the sequence numbers of the queued calls that are answered when the family comes home: all except `munmap` and `clone`.
+    /// Returns the sequence numbers of the queued calls that are answered when the family comes home: all except
+    /// `munmap` and `clone`.
     pub(super) fn queued_call_seqs(&self) -> Vec<u64> {
         let calls = self.queue.iter().filter(|work| !matches!(work, Work::Unmap { .. } | Work::Clone { .. }));
         calls.filter_map(Work::call).map(|call| call.seq).collect()

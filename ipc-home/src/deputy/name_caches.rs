@@ -29,10 +29,8 @@ impl NameCache {
     /// their own program.
     pub(super) fn from_path(path: &str) -> Option<NameCache> {
         let parent = Path::new(path).parent()?;
-        CACHE_DIRECTORIES
-            .into_iter()
-            .find(|(directory, _)| parent == Path::new(directory))
-            .map(|(_, kind)| kind)
+        let (_, kind) = CACHE_DIRECTORIES.iter().find(|(directory, _)| parent == Path::new(directory))?;
+        Some(*kind)
     }
 
     /// Marks a copy of the cache's first page as unusable. The rest is left unchanged, for any lookup in progress.

@@ -31,7 +31,7 @@ impl Deputy {
             ShadowState::Idle(task) => self.on_stop(&mut thread, task.stopped(), None, event),
             ShadowState::Calling(task, call) => self.on_stop(&mut thread, task.stopped(), Some(call), event),
             ShadowState::Parked(_) => self.on_unexpected_stop(&mut thread, PriorState::Parked, event),
-            ShadowState::Exiting(_) => self.on_unexpected_stop(&mut thread, PriorState::Exiting, event),
+            ShadowState::Exiting => self.on_unexpected_stop(&mut thread, PriorState::Exiting, event),
             ShadowState::Lost => self.on_unexpected_stop(&mut thread, PriorState::Lost, event),
         };
         self.free_between_calls(&mut thread);
@@ -46,7 +46,7 @@ impl Deputy {
             Transition::HandleExec => self.on_exec(thread, task),
             Transition::Stay => ShadowState::Parked(task),
             Transition::Resume => {
-                task.resume(Resume::Cont, 0).map_or(ShadowState::Lost, ShadowState::Exiting)
+                task.resume(Resume::Cont, 0).map_or(ShadowState::Lost, |_| ShadowState::Exiting)
             }
             _ => {
                 // An earlier operation on this thread timed out. That work was never started and will be requested again.

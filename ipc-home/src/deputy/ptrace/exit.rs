@@ -17,7 +17,8 @@ impl Shadow {
     pub(crate) fn exit(&mut self, nr: i64, status: i32) -> TraceResult {
         let task = self.take_parked()?;
         self.tracer.prepare_syscall(&task, nr, [i64::from(status).cast_unsigned(), 0, 0, 0, 0, 0])?;
-        self.state = ShadowState::Exiting(task.resume(Resume::Cont, 0)?);
+        task.resume(Resume::Cont, 0)?;
+        self.state = ShadowState::Exiting;
         Ok(())
     }
 }

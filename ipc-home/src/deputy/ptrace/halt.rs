@@ -127,7 +127,7 @@ fn stop_cost(state: &ShadowState) -> Option<u8> {
         ShadowState::Parked(_) => Some(0),
         ShadowState::Idle(_) => Some(1),
         ShadowState::Calling(..) => Some(2),
-        ShadowState::Exiting(_) | ShadowState::Lost => None,
+        ShadowState::Exiting | ShadowState::Lost => None,
     }
 }
 

@@ -28,7 +28,7 @@ pub(super) enum ShadowState {
     /// Executing a call.
     Calling(Running, Call),
     /// Executing exit(2). A stop that was requested earlier must not hold it up.
-    Exiting(Running),
+    Exiting,
     /// Dead, dying or unresponsive. Its next event is reported separately.
     Lost,
 }
@@ -88,7 +88,7 @@ impl Shadow {
             ShadowState::Parked(_) => "parked",
             ShadowState::Idle(_) => "idle",
             ShadowState::Calling(_, call) => crate::syscall::name(call.nr),
-            ShadowState::Exiting(_) => "exiting",
+            ShadowState::Exiting => "exiting",
             ShadowState::Lost => "lost",
         }
     }
@@ -98,7 +98,7 @@ impl Shadow {
     }
 
     pub(crate) fn is_exiting(&self) -> bool {
-        matches!(self.state, ShadowState::Exiting(_))
+        matches!(self.state, ShadowState::Exiting)
     }
 
     /// Takes the state for a transition. The thread counts as lost until the next state is stored.
