@@ -113,7 +113,7 @@ impl Confinement {
     }
 
     /// Returns the number of denied calls for each system call name.
-    pub fn refused(&self) -> impl Iterator<Item = (&'static str, u64)> {
+    pub fn denied_calls(&self) -> impl Iterator<Item = (&'static str, u64)> {
         self.denied_counts.iter().map(|(name, count)| (*name, *count))
     }
 

@@ -212,5 +212,5 @@ fn denied_calls_are_counted() {
         let mut placed = place(request(nr), &[], SLOT, SLOT_BYTES).unwrap();
         let _ = confinement.authorize((LocalPid::new(1), SLOT..SLOT + 4096), nr, &mut placed, |_| false);
     }
-    assert_eq!(confinement.refused().collect::<Vec<_>>(), [("socket", 2)]);
+    assert_eq!(confinement.denied_calls().collect::<Vec<_>>(), [("socket", 2)]);
 }

@@ -24,8 +24,8 @@ impl Deputy {
     }
 
     /// Returns the number of calls that confinement has denied, for each system call name.
-    pub fn refused(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        self.confinement.iter().flat_map(Confinement::refused)
+    pub fn denied_calls(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        self.confinement.iter().flat_map(Confinement::denied_calls)
     }
 
     /// Checks a call against the confinement policy before it is executed. Its buffers are at address `buffer`.

@@ -23,7 +23,7 @@ const READ_ATTEMPTS_MAX: u32 = 100;
 /// # Errors
 /// Fails if the deputy has no file mapped there or the file cannot be read. Returns `PermissionDenied` if this process
 /// does not trace `pid`, because a guest must not read the mappings of other processes at home.
-pub fn read(pid: LocalPid, pages: PageRun, leases: &Leases) -> io::Result<Vec<u8>> {
+pub fn read_mapped_pages(pid: LocalPid, pages: PageRun, leases: &Leases) -> io::Result<Vec<u8>> {
     let tracer = procfs::status_value(&pid.to_string(), "TracerPid")?;
     if !Path::new("/proc/self/task").join(tracer).exists() {
         return Err(io::ErrorKind::PermissionDenied.into());
@@ -90,9 +90,9 @@ mod tests {
             std::thread::yield_now();
         };
         let first = PageRun { start: program.start, pages: 1 };
-        let untraced_result = read(pid, first, &Leases::default());
+        let untraced_result = read_mapped_pages(pid, first, &Leases::default());
         let _traced = Running::seize(pid, 0).unwrap();
-        let traced_result = read(pid, first, &Leases::default());
+        let traced_result = read_mapped_pages(pid, first, &Leases::default());
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!(untraced_result.unwrap_err().kind(), io::ErrorKind::PermissionDenied);

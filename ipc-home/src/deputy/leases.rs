@@ -83,7 +83,7 @@ impl Leases {
     }
 
     /// Records that the kernel is breaking a file lease for a writer. The writer may proceed while the family is still away.
-    pub fn note_break(&mut self) {
+    pub fn on_lease_break(&mut self) {
         self.may_write_unnoticed = true;
     }
 

@@ -80,7 +80,7 @@ pub struct Deputy {
     held_signals: HashMap<LocalPid, Vec<Vec<u8>>>,
     mappings: MappedObjects,
     /// Whether a fork that starts a pool of worker processes brings the family home first.
-    splits_at_forks: bool,
+    is_recalled_at_forks: bool,
 }
 
 impl Deputy {
@@ -103,7 +103,7 @@ impl Deputy {
             side_effect_calls: 0,
             confinement: None,
             is_recalled: false,
-            splits_at_forks: false,
+            is_recalled_at_forks: false,
             held_signals: HashMap::new(),
         }
     }
@@ -112,7 +112,7 @@ impl Deputy {
     ///
     /// # Errors
     /// Fails if the process has exited.
-    pub fn adopt(
+    pub fn adopt_process(
         &mut self,
         image: &ProcessImage,
         (shadows, unused): (Vec<ShadowThread>, UnusedMemory),
@@ -133,7 +133,7 @@ impl Deputy {
     }
 
     /// Removes a process that has called exec, which destroyed its shadow threads.
-    pub fn forget(&mut self, pid: LocalPid) {
+    pub fn remove_process(&mut self, pid: LocalPid) {
         self.processes.remove(&pid);
         self.threads.retain(|_, thread| thread.pid != pid);
     }
@@ -145,7 +145,7 @@ impl Deputy {
 
     /// Returns the number of forwarded system calls that the family's deputies have executed.
     #[must_use]
-    pub fn calls(&self) -> u64 {
+    pub fn executed_calls(&self) -> u64 {
         self.executed_calls
     }
 
@@ -157,7 +157,7 @@ impl Deputy {
     }
 
     /// Returns the family's shared memory.
-    pub fn shared(&mut self) -> &mut SharedMemory {
+    pub fn shared_memory(&mut self) -> &mut SharedMemory {
         &mut self.mappings.shared
     }
 
@@ -173,7 +173,7 @@ impl Deputy {
 
     /// Returns the number of threads in all processes.
     #[must_use]
-    pub fn threads(&self) -> usize {
+    pub fn thread_count(&self) -> usize {
         self.threads.len()
     }
 
@@ -206,7 +206,7 @@ impl Deputy {
 
     /// Describes the state and queued work of each thread, for logs.
     #[must_use]
-    pub fn states(&self) -> Vec<String> {
+    pub fn describe_threads(&self) -> Vec<String> {
         let describe = |thread: &Thread| {
             let queue: Vec<_> = thread.calls.queue.iter().map(Work::name).collect();
             format!("{}, queued: {queue:?}", thread.describe())
@@ -215,7 +215,7 @@ impl Deputy {
     }
 
     /// Handles a message from a body thread.
-    pub fn body_message(&mut self, tid: LocalPid, body_message: FromBody, tail: Bytes) {
+    pub fn on_body_message(&mut self, tid: LocalPid, body_message: FromBody, tail: Bytes) {
         // Ignore late messages from a thread whose process has exited. Its guest is notified of that exit.
         let Some(thread) = self.threads.get_mut(&tid) else { return };
         if let Some(seq) = body_message.call_seq() {

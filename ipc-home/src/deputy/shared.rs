@@ -169,7 +169,7 @@ impl SharedMemory {
 
     /// Frees home's copy of the shared memory, which is stale while the family is away. Objects that other processes can
     /// find keep their content, so that it is not lost if the guest fails.
-    pub fn free(&mut self) {
+    pub fn free_stale_content(&mut self) {
         let writable = self.objects.values().filter(|memory| memory.is_writable && memory.bytes > PAGE);
         let private = writable.filter(|memory| !memory.has_name() && memory.initial_content.is_empty());
         let files: io::Result<Vec<File>> = private.map(|memory| memory.file.try_clone()).collect();
@@ -209,7 +209,7 @@ impl SharedMemory {
     }
 
     /// Truncates the restored shared memory objects to their original sizes, which whole-page writes may have exceeded.
-    pub fn trim(&mut self) {
+    pub fn restore_original_sizes(&mut self) {
         for MemoryObject { file, bytes, .. } in self.objects.values().filter(|memory| memory.is_writable) {
             if file.metadata().is_ok_and(|file| file.len() != *bytes)
                 && let Err(error) = file.set_len(*bytes)

@@ -10,14 +10,14 @@ use super::Deputy;
 
 impl Deputy {
     /// Sets whether a fork that starts a pool of workers brings the family home.
-    pub fn split_at_forks(&mut self, is_enabled: bool) {
-        self.splits_at_forks = is_enabled;
+    pub fn set_recall_at_forks(&mut self, is_enabled: bool) {
+        self.is_recalled_at_forks = is_enabled;
     }
 
     /// Returns whether a process that has just called `exec` may leave its family and stay at home, so that the balancer
     /// can place it separately.
     #[must_use]
-    pub fn keeps_new_program(&self, pid: LocalPid) -> bool {
+    pub fn may_stay_home_after_exec(&self, pid: LocalPid) -> bool {
         let exec = ProcessAfterExec {
             is_confined: self.is_confined(),
             has_relatives: self.pids().any(|other| other != pid && self.is_alive(other)),
@@ -34,7 +34,7 @@ impl Deputy {
             let children = procfs::children(pid).into_iter().filter(|child| !is_vforked(child));
             children.filter(|child| procfs::is_forked_worker(*child)).take(FORKED_WORKERS_MAX).count()
         };
-        self.splits_at_forks && self.can_come_home(pid) && starts_worker_pool(flags, workers)
+        self.is_recalled_at_forks && self.can_come_home(pid) && starts_worker_pool(flags, workers)
     }
 }
 

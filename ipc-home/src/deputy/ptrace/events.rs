@@ -17,7 +17,7 @@ use crate::deputy::work::Call;
 
 impl Deputy {
     /// Handles a wait event of a task that the warden traces.
-    pub fn wait_event(&mut self, tid: LocalPid, event: Event) {
+    pub fn on_wait_event(&mut self, tid: LocalPid, event: Event) {
         if event.is_terminated() {
             return self.on_task_exit(tid, event);
         }

@@ -146,7 +146,7 @@ impl Deputy {
     }
 
     /// Records that all of this deputy's memory except file mappings has been unmapped.
-    pub fn mark_cleared(&mut self, pid: LocalPid) {
+    pub fn mark_memory_unmapped(&mut self, pid: LocalPid) {
         if let Some(process) = self.processes.get_mut(&pid) {
             process.memory.freeing = FreeingProgress::new(UnusedMemory::default());
         }

@@ -33,7 +33,7 @@ impl Deputy {
                 return self.with_stopped_thread(halted, work);
             }
         }
-        tracing::debug!(%pid, states = ?self.states(), "no shadow thread could be stopped");
+        tracing::debug!(%pid, states = ?self.describe_threads(), "no shadow thread could be stopped");
         Err(TraceError::Died(pid).into())
     }
 

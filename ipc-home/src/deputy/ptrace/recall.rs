@@ -41,7 +41,7 @@ impl Deputy {
     /// Describes the shadow threads that are not parked after a recall, because an operation timed out. They cannot be
     /// released yet.
     #[must_use]
-    pub fn unavailable_threads(&self) -> Vec<String> {
+    pub fn unstopped_threads(&self) -> Vec<String> {
         self.threads.values().filter(|thread| !thread.shadow.is_parked()).map(Thread::describe).collect()
     }
 

@@ -14,13 +14,13 @@ impl SharedMemory {
     /// Returns whether the family's shared memory has doubled in size since it was last garbage collected, so that the
     /// cost of another collection is amortized.
     #[must_use]
-    pub fn has_grown(&self) -> bool {
+    pub fn needs_garbage_collection(&self) -> bool {
         self.accounted_bytes() > self.bytes_after_sweep.saturating_mul(2).saturating_add(SWEEP_MIN_BYTES)
     }
 
     /// Returns the IDs of the objects that are kept alive only by mappings: they have no name and no open descriptor.
     #[must_use]
-    pub fn unreachable(&self, family: &[LocalPid]) -> Vec<u64> {
+    pub fn objects_kept_only_by_mappings(&self, family: &[LocalPid]) -> Vec<u64> {
         let searched = if self.has_files() { family } else { &[] };
         let open: Vec<u64> = searched.iter().flat_map(|pid| sharers::open_memory_ids(*pid)).collect();
         let all = self.objects.iter().filter(|(id, memory)| !memory.has_name() && !open.contains(id));
@@ -28,7 +28,7 @@ impl SharedMemory {
     }
 
     /// Closes the shared memory objects that the guest has released.
-    pub fn release(&mut self, ids: &[u64]) {
+    pub fn close_objects(&mut self, ids: &[u64]) {
         ids.iter().for_each(|id| drop(self.objects.remove(id)));
         self.release_unused_guard();
         self.bytes_after_sweep = self.accounted_bytes();
@@ -37,7 +37,7 @@ impl SharedMemory {
     /// Returns the ID and size of each object that the family can write and that other processes can still read after
     /// it exits.
     #[must_use]
-    pub fn outliving(&self) -> Vec<(u64, u64)> {
+    pub fn objects_outliving_family(&self) -> Vec<(u64, u64)> {
         let outlives = |id: u64, memory: &MemoryObject| {
             memory.is_writable && (memory.has_name() || memory.is_file && sharers::is_used_by_others(id, &[]))
         };

@@ -102,7 +102,7 @@ impl SharedMemory {
     /// Returns a descriptor that becomes readable when a process opens guarded memory, or `None` if no memory was ever
     /// guarded.
     #[must_use]
-    pub fn waiter_ready(&self) -> Option<&OwnedFd> {
+    pub fn blocked_open_notifier(&self) -> Option<&OwnedFd> {
         self.open_blocker.as_ref().map(|blocker| &blocker.waiter_ready)
     }
 

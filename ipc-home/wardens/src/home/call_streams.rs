@@ -106,8 +106,8 @@ impl CallStreams {
             (Verdict::Execute, Some(deputy)) if deputy.has_thread(tid) => {
                 // The frame counts towards the backlog until the deputy has finished with it.
                 let (message, tail, charge) = frame;
-                deputy.split_at_forks(conditions.splits_at_forks);
-                deputy.body_message(tid, message, charge.attach_to(tail));
+                deputy.set_recall_at_forks(conditions.splits_at_forks);
+                deputy.on_body_message(tid, message, charge.attach_to(tail));
             }
             // Drop the final messages of a thread that has exited.
             (Verdict::Execute, Some(_)) if !conditions.expects_new_threads => {}

@@ -189,7 +189,7 @@ impl Departure {
         for DepartingProcess { frozen, image, area, .. } in processes {
             let ((frozen, image), area) = frozen.zip(image).zip(area).ok_or(MoveError::NotCaptured)?;
             let shadows = deputize(frozen, &image, &area, reserved_region, &family.waiter)?;
-            deputy.adopt(&image, shadows)?;
+            deputy.adopt_process(&image, shadows)?;
         }
         if let Some(policy) = self.confinement.take() {
             deputy.confine(policy);

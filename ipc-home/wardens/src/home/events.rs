@@ -63,7 +63,7 @@ impl HomeWarden {
             }
             Event::FetchFilePages(FetchRequest { pid, pages }, replies, _charge) => {
                 let start = pages.start;
-                match files::read(pid.at_home(), pages, self.family.leases()) {
+                match files::read_mapped_pages(pid.at_home(), pages, self.family.leases()) {
                     Ok(data) => replies.send(FetchReply { pid, start }, data.into()),
                     Err(error) => {
                         tracing::error!(?pid, start, %error, "cannot read a page of a mapped file");
@@ -112,7 +112,7 @@ impl HomeWarden {
                 self.auto_recall.request(RecallCause::Need(what), &self.family)
             }
             ToHome::OutOfMemory if is_current => self.report_out_of_memory(),
-            ToHome::Released(objects) if is_current => self.family.shared_memory().release(&objects),
+            ToHome::Released(objects) if is_current => self.family.shared_memory().close_objects(&objects),
             ToHome::ComeHome { .. } | ToHome::OutOfMemory | ToHome::Released(_) => {}
             ToHome::Refused(counts) => self.guests.refused_calls.update(incarnation, counts),
             ToHome::RequestChannel(descriptor) => {
@@ -180,7 +180,7 @@ impl HomeWarden {
                 }
                 Effect::Mapped { pid } => {
                     self.family.watch_shared_opens();
-                    if self.current_move.is_none() && self.family.shared_memory().has_grown() {
+                    if self.current_move.is_none() && self.family.shared_memory().needs_garbage_collection() {
                         self.family.release_unreachable_shared(self.guests.current(&self.ownership));
                     }
                     self.family.lease_new_files(pid, self.stays_at_home(), &mut self.auto_recall);
@@ -218,7 +218,7 @@ impl HomeWarden {
     /// Scales the memory that each guest warden's queued messages may take to the family's thread count.
     fn limit_backlogs(&self) {
         let threads = match (&self.family.deputy, &self.current_move) {
-            (Some(deputy), _) => deputy.threads(),
+            (Some(deputy), _) => deputy.thread_count(),
             (None, Some(moving)) => moving.image.processes.iter().map(|process| process.threads.len()).sum(),
             (None, None) => return,
         };

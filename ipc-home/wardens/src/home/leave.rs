@@ -62,7 +62,7 @@ impl HomeWarden {
             }
             return Err(error);
         }
-        self.family.shared_memory().free();
+        self.family.shared_memory().free_stale_content();
         // A process may already be blocked opening the shared memory.
         self.family.on_shared_open(self.ownership.is_away(), &mut self.auto_recall);
         // Stop tracking only now: the kernel drops tracking at once for memory that was moved aside, but needs 14 ms

@@ -77,7 +77,8 @@ impl HomeWarden {
 
     fn diagnose_loss(&self) -> Loss {
         let Some(guest) = self.current_guest() else { return Loss::GuestDismissed };
-        let (node, calls) = (guest.node.clone(), self.family.deputy.as_ref().map_or(0, Deputy::calls));
+        let (node, calls) =
+            (guest.node.clone(), self.family.deputy.as_ref().map_or(0, Deputy::executed_calls));
         if self.guests.timed_out == Some(guest.incarnation)
             || guest.connection.close_reason() == Some(Closed::TimedOut)
         {

@@ -107,7 +107,7 @@ impl HomeWarden {
         tracing::debug!(%pid, moving, "a process of the family executed a new program");
         let ignores_trap = self.family.deputy.as_ref().is_some_and(|deputy| deputy.ignores_trap(pid));
         if let Some(deputy) = &mut self.family.deputy {
-            deputy.forget(pid);
+            deputy.remove_process(pid);
         }
         let mut thread = wait_for_interrupt_stop(&self.family.waiter, task.resume_to_stop()?)?;
         if ignores_trap {
@@ -120,7 +120,8 @@ impl HomeWarden {
         };
         // The first process identifies the family and this warden, so it cannot split off.
         let may_split = self.family.may_split && pid != self.identity.pid;
-        if may_split && self.family.deputy.as_ref().is_some_and(|deputy| deputy.keeps_new_program(pid)) {
+        if may_split && self.family.deputy.as_ref().is_some_and(|deputy| deputy.may_stay_home_after_exec(pid))
+        {
             release_from_family(frozen);
             return Ok(StartLocation::AtHome);
         }
@@ -133,7 +134,7 @@ impl HomeWarden {
         };
         let shadows = deputize(frozen, &image, &area, reserved_region, &self.family.waiter);
         let deputized = shadows.map_err(MoveError::from).and_then(|shadows| match &mut self.family.deputy {
-            Some(deputy) => deputy.adopt(&image, shadows).map_err(MoveError::from),
+            Some(deputy) => deputy.adopt_process(&image, shadows).map_err(MoveError::from),
             None => Ok(()),
         });
         if deputized.is_err() {

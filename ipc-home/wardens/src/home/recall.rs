@@ -79,7 +79,7 @@ impl HomeWarden {
     async fn check_deputies(&mut self, family: &FamilyImage) -> Result<(), MoveError> {
         self.wait_for_matching_threads(family).await?;
         // A thread that is not ready when the others are released would stay stopped forever.
-        self.wait_for_threads(MoveError::ThreadsNotStopped, Deputy::unavailable_threads).await?;
+        self.wait_for_threads(MoveError::ThreadsNotStopped, Deputy::unstopped_threads).await?;
         let deputy = self.family.deputy.as_ref().ok_or(MoveError::NoDeputies)?;
         Ok(deputy.check_signal_queue_space(family)?)
     }

@@ -74,7 +74,7 @@ impl HomeWarden {
     /// Returns the timeout for one migration step, which grows with the size of the family.
     pub(super) fn step_timeout(&self) -> Duration {
         let (processes, threads) = match (&self.family.deputy, &self.current_move) {
-            (Some(deputy), _) => (deputy.pids().count(), deputy.threads()),
+            (Some(deputy), _) => (deputy.pids().count(), deputy.thread_count()),
             (None, Some(moving)) => (moving.image.processes.len(), moving.image.threads().count()),
             (None, None) => (0, 0),
         };
@@ -122,7 +122,7 @@ impl HomeWarden {
                 }
                 None if Instant::now() < deadline => {}
                 None => {
-                    let states = self.family.deputy.as_ref().map(Deputy::states);
+                    let states = self.family.deputy.as_ref().map(Deputy::describe_threads);
                     tracing::warn!(?states, "timed out waiting for the guest warden");
                     return Err(MoveError::NoAnswer(limit));
                 }

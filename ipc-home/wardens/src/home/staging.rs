@@ -47,7 +47,7 @@ impl IncomingMemoryAreas {
             if plan.is_frozen
                 && let Some(deputy) = &mut family.deputy
             {
-                deputy.mark_cleared(pid);
+                deputy.mark_memory_unmapped(pid);
             }
             match prepared {
                 Err(error) if !plan.is_frozen && has_exited(pid, family, programs) => {
@@ -98,7 +98,7 @@ impl IncomingMemoryAreas {
     pub(super) fn free_all(&mut self, family: &mut Family, transfers: &Transfers) {
         let Some(reserved_region) = family.reserved_region else { return };
         transfers.close_incoming();
-        family.shared_memory().free();
+        family.shared_memory().free_stale_content();
         for (pid, mut staging) in std::mem::take(&mut self.0) {
             let Some(deputy) = &mut family.deputy else { return };
             let cleared = deputy.with_thread::<TraceError>(pid, |task| {

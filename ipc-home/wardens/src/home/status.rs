@@ -33,7 +33,7 @@ impl HomeWarden {
             epoch: self.ownership.placement().epoch(),
             moving: self.current_move.is_some(),
             processes: self.family.pids().into_iter().map(process_status).collect(),
-            calls: self.family.deputy.as_ref().map_or(0, Deputy::calls),
+            calls: self.family.deputy.as_ref().map_or(0, Deputy::executed_calls),
             call_bytes: self.calls.forwarded_bytes,
             effects: self.family.side_effect_count(),
             refused_calls: self.refused_calls(),
@@ -42,7 +42,7 @@ impl HomeWarden {
 
     /// Returns the calls refused by guests as unsupported, and those refused at home because the family is confined.
     fn refused_calls(&self) -> Vec<(String, u64)> {
-        let at_home = self.family.deputy.iter().flat_map(Deputy::refused);
+        let at_home = self.family.deputy.iter().flat_map(Deputy::denied_calls);
         let mut counts = self.guests.refused_calls.total();
         counts.extend(at_home.map(|(name, count)| (name.to_owned(), count)));
         counts

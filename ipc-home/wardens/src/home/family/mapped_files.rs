@@ -116,7 +116,7 @@ impl Family {
         if stays_at_home || !self.may_come_home() {
             *self.leases() = Leases::default();
         } else {
-            self.leases().note_break();
+            self.leases().on_lease_break();
             recall.request(RecallCause::Need("a mapped file that others write".into()), self);
         }
     }

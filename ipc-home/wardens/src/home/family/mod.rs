@@ -110,7 +110,7 @@ impl Family {
     pub(super) fn reap(&mut self) {
         while let Ok(Some((tid, event))) = self.waiter.poll_any() {
             if let Some(deputy) = &mut self.deputy {
-                deputy.wait_event(tid, event);
+                deputy.on_wait_event(tid, event);
             }
         }
     }
@@ -145,7 +145,7 @@ impl Family {
     /// Turns the deputies into the program again, and lets it run.
     pub(super) fn restore_all(&mut self, family: FamilyImage) -> Result<(), MoveError> {
         let reserved_region = self.reserved_region.ok_or(MoveError::AlreadyHome)?;
-        self.shared_memory().trim();
+        self.shared_memory().restore_original_sizes();
         let mut waits = Vec::new();
         for mut image in family.processes {
             self.deputy.iter().for_each(|deputy| deputy.copy_deadlines_to(&mut image));

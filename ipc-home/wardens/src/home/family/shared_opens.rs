@@ -49,7 +49,7 @@ pub(super) fn confined_obstacle(pid: LocalPid) -> io::Result<Option<String>> {
 impl Family {
     /// Returns the family's shared memory, whether or not the deputies have taken it over yet.
     pub(in crate::home) fn shared_memory(&mut self) -> &mut SharedMemory {
-        self.deputy.as_mut().map_or(&mut self.shared, Deputy::shared)
+        self.deputy.as_mut().map_or(&mut self.shared, Deputy::shared_memory)
     }
 
     /// Makes other processes block when they open the shared memory of the frozen family.
@@ -80,7 +80,7 @@ impl Family {
             return;
         }
         let events = self.events.clone();
-        let Some(notifications) = self.shared_memory().waiter_ready() else { return };
+        let Some(notifications) = self.shared_memory().blocked_open_notifier() else { return };
         let task = watch(notifications, move |notifications| {
             machine::sys::signal::drain(notifications.as_fd());
             drop(events.send(Event::SharedMemoryOpen));
@@ -108,7 +108,7 @@ impl Family {
     /// mapped. Must not be called while memory is being sent.
     pub(in crate::home) fn release_unreachable_shared(&mut self, guest: Option<&Guest>) {
         let family: Vec<LocalPid> = self.deputy.iter().flat_map(Deputy::pids).collect();
-        let unreachable = self.shared_memory().unreachable(&family);
+        let unreachable = self.shared_memory().objects_kept_only_by_mappings(&family);
         if let Some(guest) = guest.filter(|_| !unreachable.is_empty()) {
             guest.send(ToGuest::Release(unreachable));
         }
