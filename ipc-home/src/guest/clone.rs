@@ -31,8 +31,7 @@ pub(super) fn decode_clone(
             (PendingClone { flags: flags.unsigned_abs().into(), ..defaults }, libc::SIGCHLD.unsigned_abs())
         }
         CloneFlags::Argument => {
-            // clone(2) takes the top of the stack, whereas clone3(2) takes its base and size.
-            let (stack, stack_size) = if r.rsi == 0 { (0, 0) } else { (r.rsi - STACK_STEP, STACK_STEP) };
+            let (stack, stack_size) = stack_below(r.rsi);
             let flags = r.rdi & !EXIT_SIGNAL_BITS;
             // clone(2) uses the same argument for the parent TID and the pidfd.
             let pidfd = (flags & CLONE_PIDFD != 0).then_some(RemoteAddr::new(r.rdx));
@@ -57,6 +56,13 @@ pub(super) fn decode_clone(
     }
     let flags = pending_clone.flags & !(CLONE_PIDFD | CLONE_DETACHED | CLONE_UNTRACED | CLONE_PTRACE);
     Ok((PendingClone { flags, ..pending_clone }, exit_signal))
+}
+
+/// Converts the top of a stack, which clone(2) takes, to the base and size that clone3(2) takes. clone3 rejects a base
+/// of 0 with a size, so a top of 1 cannot be expressed and fails with EINVAL.
+fn stack_below(top: u64) -> (u64, u64) {
+    let size = if top == 0 { 0 } else { (top - 1).clamp(1, STACK_STEP) };
+    (top - size, size)
 }
 
 fn from_clone_args(
@@ -99,3 +105,14 @@ const CLONE_INTO_CGROUP: u64 = 0x2_0000_0000;
 const NAMESPACES: u64 = 0x7e02_0080;
 const EXIT_SIGNAL_BITS: u64 = 0xff;
 const STACK_STEP: u64 = 16;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stack_top_near_zero_does_not_underflow() {
+        assert_eq!([0, 1, 2, 16, 17].map(stack_below), [(0, 0), (0, 1), (1, 1), (1, 15), (1, 16)]);
+        assert_eq!(stack_below(0x7000), (0x6ff0, 16));
+    }
+}

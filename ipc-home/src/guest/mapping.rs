@@ -147,7 +147,8 @@ pub(super) fn on_map_reply(
     (addr, length, at_exit): (u64, u64, bool),
     (result, shared): (i64, Option<SharedMapping>),
 ) -> ThreadState {
-    let length = length.next_multiple_of(PAGE);
+    // Home has refused a length that overflows.
+    let length = length.checked_next_multiple_of(PAGE).unwrap_or(length);
     let Ok(registers) = task.registers() else { return ThreadState::Lost };
     let refused = (-4095..0).contains(&result);
     if let Some(part) = shared.filter(|_| !refused) {

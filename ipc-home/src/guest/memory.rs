@@ -96,7 +96,7 @@ impl<'a> MemoryView<'a> {
 
     fn record_fault(&self, addr: RemoteAddr, len: usize) -> Fault {
         if let Some(page) = self.first_absent(addr.get(), addr.get().saturating_add(len as u64))
-            && self.is_from_home(page, page + PAGE)
+            && self.is_from_home(page, page.saturating_add(PAGE))
             && protection::first_guard(self.pagemap, page..page + PAGE).is_none()
         {
             self.missing_page.set(Some(RemoteAddr::new(page)));

@@ -187,7 +187,7 @@ pub(super) fn after_interrupt(bodies: &mut Bodies, tid: HomePid, task: Stopped) 
 /// Handles the stop at a handler's first instruction, by writing the mask to restore into the signal frame.
 pub(super) fn on_handler_entry(task: Stopped, mask: u64) -> ThreadState {
     if let Ok(registers) = task.registers() {
-        let mask_address = RemoteAddr::new(registers.rsp) + FRAME_MASK_OFFSET;
+        let mask_address = RemoteAddr::new(registers.rsp).wrapping_add(FRAME_MASK_OFFSET);
         if procvm::write(task.tid(), mask_address, &mask.to_le_bytes()).is_err() {
             tracing::warn!(tid = %task.tid(), "cannot write the signal mask into the signal frame");
         }
