@@ -8,7 +8,6 @@ use machine::pid::{HomePid, LocalPid};
 use machine::procfs;
 use machine::remote_addr::RemoteAddr;
 use machine::sys::clock;
-use machine::sys::ptrace::Resume;
 use machine::sys::wait::Event;
 use migration::process::tracee::Stopped;
 use migration::travel::image::ProcessImage;
@@ -17,8 +16,9 @@ use migration::travel::usage::{CpuAccount, CpuUsage, PeakRss};
 use super::bodies::Bodies;
 use super::memory::MemoryView;
 use super::process::BodyProcess;
-use super::state::ThreadState;
-use super::{Guest, low_i32, state_after_resume};
+use super::state::{NextState, ThreadLost, ThreadState};
+use super::trap::resume;
+use super::{Guest, low_i32};
 use crate::syscall::marshal::Memory;
 
 /// The CPU time of a family that no live process's account holds.
@@ -37,7 +37,7 @@ impl BodyProcess {
     pub(super) fn cpu_time_away(&self) -> CpuUsage {
         // For another process the kernel gives the total exactly, but the user/system split only in ticks.
         let total = clock::cpu_time_ns(self.outer_pid).map_or(0, |ns| ns.unsigned_abs() / 1000);
-        let system = procfs::stat_field(self.outer_pid, STIME).unwrap_or(0) * MICROS_PER_TICK;
+        let system = procfs::stat_field(self.outer_pid, STIME_FIELD).unwrap_or(0) * MICROS_PER_TICK;
         self.account.away + CpuUsage { user: total.saturating_sub(system), system }
     }
 
@@ -48,7 +48,10 @@ impl BodyProcess {
         let mut ticks =
             [away.user, away.system, children.user, children.system].map(|micros| micros / MICROS_PER_TICK);
         let local_stat = procfs::stat_numbers(self.outer_pid).unwrap_or_default();
-        ticks.iter_mut().zip(local_stat.iter().skip(UTIME - 4).take(2)).for_each(|(sum, more)| *sum += more);
+        ticks
+            .iter_mut()
+            .zip(local_stat.iter().skip(UTIME_FIELD - 4).take(2))
+            .for_each(|(sum, more)| *sum += more);
         ticks
     }
 }
@@ -61,22 +64,20 @@ impl Accounts {
         }
     }
 
-    /// Adds the last reading of an exited body to the total.
-    pub(super) fn add_exited(&mut self, outer_pid: LocalPid) {
+    /// Adds the last reading of an exited body's CPU clock to the family's total.
+    pub(super) fn add_exited_body(&mut self, outer_pid: LocalPid) {
         self.exited_time += self.clock_readings.remove(&outer_pid).unwrap_or_default();
     }
 
-    /// Creates the account of an arriving process. After an exec it continues the account of the previous program.
+    /// Creates the CPU time account of an arriving process. After an exec it continues the account of the previous
+    /// program.
     pub(super) fn open_account(&mut self, image: &ProcessImage) -> CpuAccount {
-        let mut account = image.account.clone();
-        if let Some(former) = self.closed.remove(&image.pid) {
-            account = CpuAccount { threads: vec![(image.pid, former.at_home + former.away)], ..former };
-        }
-        account
+        let Some(former) = self.closed.remove(&image.pid) else { return image.account.clone() };
+        CpuAccount { threads: vec![(image.pid, former.at_home + former.away)], ..former }
     }
 
-    /// Saves the account of a body that is about to exit, for the parent's `wait` or for the next program after an
-    /// exec.
+    /// Saves the CPU time and peak memory of a body that is about to exit, for the parent's `wait` or for the next
+    /// program after an exec.
     pub(super) fn close_account(&mut self, bodies: &Bodies, pid: HomePid) {
         let Some(process) = bodies.processes.get(&pid).filter(|process| !process.is_exiting) else { return };
         self.read_clock(process.outer_pid);
@@ -86,10 +87,8 @@ impl Accounts {
         }
         let before = process.account.peaks;
         let peaks = PeakRss { own: before.own.max(procfs::peak_kib(process.outer_pid)), ..before };
-        self.closed.insert(
-            pid,
-            CpuAccount { away: process.cpu_time_away(), threads: Vec::new(), peaks, ..process.account },
-        );
+        let away = process.cpu_time_away();
+        self.closed.insert(pid, CpuAccount { away, threads: Vec::new(), peaks, ..process.account });
     }
 
     /// Adds the CPU time used on guests to the result of a call that home has executed, if the call reports CPU time.
@@ -104,24 +103,20 @@ impl Accounts {
         let process = bodies.process_of(tid)?;
         match i64::from(nr) {
             libc::SYS_wait4 if result > 0 => {
-                let usage =
-                    self.collect_child_usage(bodies, tid, HomePid::new(u32::try_from(result).ok()?))?;
+                let child = HomePid::new(u32::try_from(result).ok()?);
+                let usage = self.collect_child_usage(bodies, tid, child)?;
                 add_usage(bodies, tid, RemoteAddr::new(args[3]), usage)
             }
             libc::SYS_waitid if result == 0 && low_i32(args[3]) & libc::WNOWAIT == 0 => {
-                let mut pid = [0; 4];
-                MemoryView::new(process)
-                    .read(RemoteAddr::new(args[2]).wrapping_add(PID_IN_SIGINFO), &mut pid)
-                    .ok()?;
+                let (pid_address, mut pid) = (RemoteAddr::new(args[2]).wrapping_add(SI_PID_OFFSET), [0; 4]);
+                MemoryView::new(process).read(pid_address, &mut pid).ok()?;
                 let usage = self.collect_child_usage(bodies, tid, HomePid::new(u32::from_le_bytes(pid)))?;
                 add_usage(bodies, tid, RemoteAddr::new(args[4]), usage)
             }
-            libc::SYS_getrusage if result == 0 => add_usage(
-                bodies,
-                tid,
-                RemoteAddr::new(args[1]),
-                (process.account.children, process.account.peaks.children),
-            ),
+            libc::SYS_getrusage if result == 0 => {
+                let usage = (process.account.children, process.account.peaks.children);
+                add_usage(bodies, tid, RemoteAddr::new(args[1]), usage)
+            }
             libc::SYS_times if result >= 0 => {
                 let (view, addr, mut raw) = (MemoryView::new(process), RemoteAddr::new(args[0]), [0; 32]);
                 view.read(addr, &mut raw).ok()?;
@@ -142,7 +137,7 @@ impl Accounts {
         child: HomePid,
     ) -> Option<(CpuUsage, u64)> {
         let CpuAccount { away, children, peaks, .. } = self.closed.remove(&child)?;
-        let account = &mut bodies.processes.get_mut(&bodies.threads.get(&tid)?.pid)?.account;
+        let account = &mut bodies.process_of_mut(tid)?.account;
         let peak = peaks.own.max(peaks.children);
         account.children = account.children + away + children;
         account.peaks.children = account.peaks.children.max(peak);
@@ -159,28 +154,21 @@ impl Guest {
 
     /// Handles the completion of a local `getrusage` for the process or thread, by adding the time used on earlier
     /// nodes.
-    pub(super) fn on_getrusage_exit(&mut self, tid: HomePid, task: Stopped, event: Event) -> ThreadState {
+    pub(super) fn on_getrusage_exit(&mut self, tid: HomePid, task: Stopped, event: Event) -> NextState {
         if event != Event::Syscall {
             return self.on_stop(tid, task, event);
         }
-        let (Ok(registers), Some(thread), Some(process)) =
-            (task.registers(), self.bodies.threads.get(&tid), self.bodies.process_of(tid))
-        else {
-            return ThreadState::Lost;
-        };
+        let registers = task.registers()?;
+        let process = self.bodies.process_of(tid).ok_or(ThreadLost)?;
         if registers.rax == 0 {
             let before = match low_i32(registers.rdi) {
-                libc::RUSAGE_THREAD => thread.earlier_cpu_time,
+                libc::RUSAGE_THREAD => self.bodies.threads.get(&tid).ok_or(ThreadLost)?.earlier_cpu_time,
                 _ => process.account.at_home + process.account.away,
             };
             add_usage(&self.bodies, tid, RemoteAddr::new(registers.rsi), (before, process.account.peaks.own));
         }
         // A freeze does not wait for threads in this state, so this thread must stop by itself.
-        state_after_resume(if self.freeze.is_active {
-            task.resume_to_stop()
-        } else {
-            task.resume(Resume::Cont, 0)
-        })
+        if self.freeze.is_active { Ok(ThreadState::Running(task.resume_to_stop()?)) } else { resume(task, 0) }
     }
 }
 
@@ -190,22 +178,17 @@ pub(super) fn complete_account(bodies: &Bodies, pid: HomePid, captured: &mut Cpu
     let threads = captured
         .threads
         .iter()
-        .filter_map(|(tid, cpu_time)| Some((*tid, bodies.threads.get(tid)?.earlier_cpu_time + *cpu_time)));
+        .filter_map(|(tid, time)| Some((*tid, bodies.threads.get(tid)?.earlier_cpu_time + *time)))
+        .collect();
     let peaks = PeakRss { own: account.peaks.own.max(captured.peaks.own), ..account.peaks };
-    *captured =
-        CpuAccount { away: account.away + captured.away, threads: threads.collect(), peaks, ..*account };
+    *captured = CpuAccount { away: account.away + captured.away, threads, peaks, ..*account };
 }
 
 /// Adds to the times of the `struct rusage` at this address, if there is one, and raises `ru_maxrss`, which follows them.
-fn add_usage(
-    bodies: &Bodies,
-    tid: HomePid,
-    addr: RemoteAddr,
-    (cpu_time, peak): (CpuUsage, u64),
-) -> Option<()> {
-    let (view, mut raw) = (MemoryView::new(bodies.process_of(tid)?), [0; 40]);
+fn add_usage(bodies: &Bodies, tid: HomePid, addr: RemoteAddr, (time, peak): (CpuUsage, u64)) -> Option<()> {
+    let (view, mut raw) = (bodies.memory_of(tid)?, [0; 40]);
     view.read(addr, &mut raw).ok()?;
-    let mut usage = (CpuUsage::from_usage(raw.first_chunk()?) + cpu_time).to_usage();
+    let mut usage = (CpuUsage::from_usage(raw.first_chunk()?) + time).to_usage();
     usage.extend(u64::from_le_bytes(*raw.last_chunk()?).max(peak).to_le_bytes());
     view.write(addr, &usage).ok()
 }
@@ -214,11 +197,11 @@ fn add_usage(
 const MICROS_PER_TICK: u64 = 10_000;
 
 /// Fields of `/proc/PID/stat`, proc_pid_stat(5).
-const UTIME: usize = 14;
-const STIME: usize = 15;
+const UTIME_FIELD: usize = 14;
+const STIME_FIELD: usize = 15;
 
-/// `si_pid` of a `siginfo_t`.
-const PID_IN_SIGINFO: u64 = 16;
+/// Offset of `si_pid` in a `siginfo_t`.
+const SI_PID_OFFSET: u64 = 16;
 
 /// Maximum number of saved accounts of children that have not been waited for.
 const CLOSED_ACCOUNTS_MAX: usize = 4096;

@@ -1,9 +1,9 @@
-//! Reads and adjusts the system call arguments that the guest must interpret: timeouts and signal masks.
+//! Reads and adjusts the system call arguments that the guest must interpret: timeouts, signal masks and structures.
 
 use machine::remote_addr::RemoteAddr;
 use migration::travel::image::RemainingTimeout;
 
-use crate::syscall::marshal::Memory;
+use crate::syscall::marshal::{Fixup, Memory, Output, OutputCondition, OutputLength, PointerSite, Request};
 use crate::syscall::row;
 use crate::syscall::vocabulary::Arg;
 
@@ -20,16 +20,28 @@ pub(super) fn with_remaining_timeout(nr: u32, args: [u64; 6], remaining: Remaini
 
 /// Returns the temporary signal mask that a call such as `ppoll` applies while it runs.
 pub(super) fn mask_argument(nr: u32, args: &[u64; 6], memory: &impl Memory) -> Option<u64> {
-    let word = |addr: RemoteAddr| {
-        let mut raw = [0; 8];
-        (!addr.is_null() && memory.read(addr, &mut raw).is_ok()).then(|| u64::from_le_bytes(raw))
-    };
+    let word = |addr: u64| if addr == 0 { None } else { read_words::<1>(memory, addr).map(|[word]| word) };
     let pointer = |(arg, addr): (&Arg, &u64)| match arg {
         Arg::Mask => Some(*addr),
-        Arg::SigsetPair => word(RemoteAddr::new(*addr)),
+        Arg::SigsetPair => word(*addr),
         _ => None,
     };
-    row(nr)?.args.iter().zip(args).find_map(pointer).map(RemoteAddr::new).and_then(word)
+    row(nr)?.args.iter().zip(args).find_map(pointer).and_then(word)
+}
+
+/// Reads the `N` 64-bit words that a pointer argument of a system call points to. Returns `None` on a fault.
+pub(super) fn read_words<const N: usize>(memory: &impl Memory, pointer: u64) -> Option<[u64; N]> {
+    let mut raw = [[0; 8]; N];
+    memory.read(RemoteAddr::new(pointer), raw.as_flattened_mut()).ok()?;
+    Some(raw.map(u64::from_le_bytes))
+}
+
+/// Points argument `arg` of a request that the warden makes up to a buffer of `bytes`, which home returns on success.
+pub(super) fn with_output_buffer(request: Request, arg: u8, bytes: u32) -> Request {
+    let (filled, when) = (OutputLength::Whole, OutputCondition::Success);
+    let outputs = vec![Output { offset: 0, capacity: bytes, filled, when }];
+    let fixups = vec![Fixup { place: PointerSite::Arg(arg), target: 0 }];
+    Request { fixups, slot_bytes: bytes, outputs, ..request }
 }
 
 const NS_PER_MS: u64 = 1_000_000;

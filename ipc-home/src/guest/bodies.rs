@@ -15,10 +15,11 @@ use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{Running, Waiter};
 
 use super::come_home::Terms;
+use super::memory::MemoryView;
 use super::outbox::Outbox;
 use super::process::BodyProcess;
 use super::replies::is_restart;
-use super::state::{ThreadState, TrapWait};
+use super::state::{NextState, PendingCall, ThreadLost, ThreadState, TrapWait};
 use super::thread::Thread;
 use crate::protocol::{Attempt, FromBody};
 use crate::syscall::marshal::Request;
@@ -48,13 +49,34 @@ impl Bodies {
         self.processes.get_mut(&self.threads.get(&tid)?.pid)
     }
 
-    pub(super) fn thread_count(&self, pid: HomePid) -> usize {
-        self.threads.values().filter(|thread| thread.pid == pid).count()
+    pub(super) fn pid_of(&self, tid: HomePid) -> Option<HomePid> {
+        self.threads.get(&tid).map(|thread| thread.pid)
     }
 
-    pub(super) fn set_state(&mut self, tid: HomePid, state: ThreadState) {
+    pub(super) fn memory_of(&self, tid: HomePid) -> Option<MemoryView<'_>> {
+        self.process_of(tid).map(MemoryView::new)
+    }
+
+    pub(super) fn thread_mut(&mut self, tid: HomePid) -> Result<&mut Thread, ThreadLost> {
+        self.threads.get_mut(&tid).ok_or(ThreadLost)
+    }
+
+    /// Returns the threads of a process with their TIDs, in no particular order.
+    pub(super) fn threads_of(&self, pid: HomePid) -> impl Iterator<Item = (HomePid, &Thread)> {
+        self.threads.iter().filter(move |(_, thread)| thread.pid == pid).map(|(tid, thread)| (*tid, thread))
+    }
+
+    pub(super) fn tids_of(&self, pid: HomePid) -> Vec<HomePid> {
+        self.threads_of(pid).map(|(tid, _)| tid).collect()
+    }
+
+    pub(super) fn thread_count(&self, pid: HomePid) -> usize {
+        self.threads_of(pid).count()
+    }
+
+    pub(super) fn set_state(&mut self, tid: HomePid, next: NextState) {
         if let Some(thread) = self.threads.get_mut(&tid) {
-            thread.state = state;
+            thread.state = next.unwrap_or(ThreadState::Lost);
         }
     }
 
@@ -66,9 +88,9 @@ impl Bodies {
         })
     }
 
-    /// Returns whether a thread of the same process is in a local clone.
+    /// Returns whether any thread of this thread's process is executing a clone in the guest's kernel.
     pub(super) fn is_forking(&self, tid: HomePid) -> bool {
-        let pid = self.threads.get(&tid).map(|thread| thread.pid);
+        let pid = self.pid_of(tid);
         self.threads.values().any(|thread| Some(thread.pid) == pid && thread.pending_clone.is_some())
     }
 
@@ -80,48 +102,52 @@ impl Bodies {
     }
 
     /// Assigns the sequence number of the thread's next call.
-    pub(super) fn next_seq(&mut self, tid: HomePid) -> Option<u64> {
-        let thread = self.threads.get_mut(&tid)?;
+    pub(super) fn next_seq(&mut self, tid: HomePid) -> Result<u64, ThreadLost> {
+        let thread = self.thread_mut(tid)?;
         thread.seq += 1;
-        Some(thread.seq)
+        Ok(thread.seq)
     }
 
     /// Sends a call to the thread's shadow thread.
     pub(super) fn send_call(&mut self, tid: HomePid, request: Request, image: Bytes, attempt: Attempt) {
         self.outbox.calls += 1;
-        let Some(seq) = self.next_seq(tid) else { return };
-        self.outbox.send(tid, FromBody::Call { seq, request, attempt }, image);
+        let Ok(seq) = self.next_seq(tid) else { return };
+        self.outbox.send_with_tail(tid, FromBody::Call { seq, request, attempt }, image);
     }
 
     /// Responds to a seccomp notification. For a restart code the thread is also interrupted, because the kernel
     /// handles restarts only on the way through a stop or signal.
     pub(super) fn respond(
         &mut self,
-        tid: HomePid,
         task: Running,
-        id: u64,
+        call: &PendingCall,
         reply: NotificationReply,
-    ) -> ThreadState {
+    ) -> NextState {
         let reply = match reply {
             NotificationReply::Return(RESTART_BLOCK) => NotificationReply::Return(RESTART_WITHOUT_HANDLER),
             other => other,
         };
-        let Some(thread) = self.threads.get_mut(&tid) else { return ThreadState::Lost };
+        let thread = self.threads.get_mut(&call.tid).ok_or(ThreadLost)?;
         let restarts = matches!(reply, NotificationReply::Return(result) if is_restart(result));
         // A call that home never started does not count as interrupted.
         thread.interrupted_at_home = restarts && reply != NotificationReply::Return(RESTART_ALWAYS);
         let interrupts = restarts || thread.signals.delivery_mask.is_some();
         let is_awake = std::mem::take(&mut thread.signals.was_woken) || interrupts;
-        if interrupts && task.interrupt().is_err() {
-            return ThreadState::Lost;
+        if interrupts {
+            task.interrupt()?;
         }
-        let Some(process) = self.processes.get(&thread.pid) else { return ThreadState::Lost };
+        let process = self.processes.get(&thread.pid).ok_or(ThreadLost)?;
         if is_awake {
             wait_until_asleep(task.tid());
         }
         // ENOENT means that the caller was killed. Its exit is reported separately.
-        let _ = seccomp::reply(process.listener.as_fd(), id, reply);
-        ThreadState::Running(task)
+        let _ = seccomp::reply(process.listener.as_fd(), call.notification_id, reply);
+        Ok(ThreadState::Running(task))
+    }
+
+    /// Ends a call that waits in a seccomp notification, with this result or restart code.
+    pub(super) fn return_from_call(&mut self, task: Running, call: &PendingCall, result: i64) -> NextState {
+        self.respond(task, call, NotificationReply::Return(result))
     }
 }
 
@@ -134,5 +160,6 @@ pub(super) fn wait_until_asleep(outer_tid: LocalPid) {
     }
 }
 
-/// Timeout for a woken thread to sleep again. It takes only microseconds if a CPU is free.
+/// Timeout for a thread that a signal woke in a seccomp notification to sleep again. It takes only microseconds if
+/// a CPU is free.
 const SLEEP_TIMEOUT: Duration = Duration::from_secs(1);

@@ -10,17 +10,19 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use machine::pid::HomePid;
 use machine::procfs;
-use machine::sys::ptrace::{Resume, SigInfo};
+use machine::sys::ptrace::SigInfo;
 use machine::sys::signal::{self, DUMPED_AT_HOME, bit, is_in};
 use migration::process::tracee::Stopped;
 use migration::travel::image::ThreadImage;
 
+use super::Guest;
+use super::arguments::with_output_buffer;
 use super::bodies::Bodies;
-use super::replies::is_restart;
-use super::state::{ThreadState, TrapWait};
-use super::{Guest, state_after_resume};
+use super::replies::{Reply, is_restart};
+use super::state::{NextState, ThreadState, TrapWait};
+use super::trap::{Trap, resume};
 use crate::protocol::{Attempt, FromBody};
-use crate::syscall::marshal::{Fixup, Output, OutputCondition, OutputLength, PointerSite, Request};
+use crate::syscall::marshal::Request;
 
 /// A fatal signal that has not been delivered yet.
 #[derive(Clone, Copy, Debug)]
@@ -43,7 +45,7 @@ impl Crashes {
 
     /// Puts the fatal signal first in its thread's pending signals and unblocks it, because a call's temporary mask may
     /// have let it through.
-    pub(super) fn add_crash(&self, pid: HomePid, thread_image: &mut ThreadImage) {
+    pub(super) fn add_fatal_signal(&self, pid: HomePid, thread_image: &mut ThreadImage) {
         if let Some(Crash { info, .. }) = self.by_pid.get(&pid).filter(|crash| crash.tid == thread_image.tid)
         {
             thread_image.pending.insert(0, info.0.to_vec());
@@ -54,49 +56,39 @@ impl Crashes {
 
 impl Guest {
     /// Handles the delivery of a signal that dumps core.
-    pub(super) fn on_fatal_signal(&mut self, tid: HomePid, task: Stopped, number: i32) -> ThreadState {
-        let (Some(thread), Ok(info)) = (self.bodies.threads.get_mut(&tid), task.signal_info()) else {
-            return ThreadState::Lost;
-        };
+    pub(super) fn on_fatal_signal(&mut self, tid: HomePid, task: Stopped, number: i32) -> NextState {
+        let (thread, info) = (self.bodies.thread_mut(tid)?, task.signal_info()?);
         // Clear this state, because it would prevent the family from being frozen.
         (thread.signals.saved_mask, thread.signals.delivery_mask, thread.interrupted_call) =
             (None, None, None);
         let pid = thread.pid;
         if self.crashes.has_crashed(&self.bodies, tid) {
-            return ThreadState::Trapped(task, TrapWait::ComingHome);
+            return Ok(ThreadState::Trapped(task, TrapWait::ComingHome));
         }
         if !self.bodies.can_come_home(tid) {
             return self.deliver_fatal_signal(tid, task, number);
         }
         self.crashes.by_pid.insert(pid, Crash { tid, info });
-        request_core_limit(&mut self.bodies, tid);
-        ThreadState::Trapped(task, TrapWait::CoreLimit(number))
+        request_core_limit(&mut self.bodies, tid, task, number)
     }
 
     /// Handles home's reply to `getrlimit`, in which the soft limit follows the 4-byte output length.
-    pub(super) fn on_core_limit(
-        &mut self,
-        tid: HomePid,
-        task: Stopped,
-        number: i32,
-        (result, reply): (i64, &[u8]),
-    ) -> ThreadState {
-        if is_restart(result) {
-            request_core_limit(&mut self.bodies, tid);
-            return ThreadState::Trapped(task, TrapWait::CoreLimit(number));
+    pub(super) fn on_core_limit(&mut self, trap: Trap, number: i32, reply: Reply<'_>) -> NextState {
+        if is_restart(reply.result) {
+            return request_core_limit(&mut self.bodies, trap.tid, trap.task, number);
         }
-        if result != 0 || reply.get(4..12).is_none_or(|limit| limit == [0; 8]) {
-            return self.deliver_fatal_signal(tid, task, number);
+        if reply.result != 0 || reply.tail.get(4..12).is_none_or(|limit| limit == [0; 8]) {
+            return self.deliver_fatal_signal(trap.tid, trap.task, number);
         }
         self.bodies.outbox.request_come_home(format!("a core dump after signal {number}"));
-        ThreadState::Trapped(task, TrapWait::ComingHome)
+        trap.wait_for(TrapWait::ComingHome)
     }
 
-    fn deliver_fatal_signal(&mut self, tid: HomePid, task: Stopped, number: i32) -> ThreadState {
-        if let Some(pid) = self.bodies.threads.get(&tid).map(|thread| thread.pid) {
+    fn deliver_fatal_signal(&mut self, tid: HomePid, task: Stopped, number: i32) -> NextState {
+        if let Some(pid) = self.bodies.pid_of(tid) {
             self.accounts.close_account(&self.bodies, pid);
         }
-        state_after_resume(task.resume(Resume::Cont, number))
+        resume(task, number)
     }
 
     /// Kills the crashed processes without a core dump after the migration home was aborted, instead of waiting for
@@ -122,17 +114,11 @@ pub(super) fn dumps_core(task: &Stopped, number: i32) -> bool {
         && procfs::signals(task.tid()).is_ok_and(|signals| !is_in(signals.caught | signals.ignored, number))
 }
 
-fn request_core_limit(bodies: &mut Bodies, tid: HomePid) {
-    let mut request = Request::plain(libc::SYS_getrlimit, [libc::RLIMIT_CORE.into(), 0, 0, 0, 0, 0]);
-    request.slot_bytes = RLIMIT_BYTES;
-    request.fixups.push(Fixup { place: PointerSite::Arg(1), target: 0 });
-    request.outputs.push(Output {
-        offset: 0,
-        capacity: RLIMIT_BYTES,
-        filled: OutputLength::Whole,
-        when: OutputCondition::Success,
-    });
-    bodies.send_call(tid, request, Bytes::new(), Attempt::First);
+/// Asks home for the program's `RLIMIT_CORE`, and keeps the thread stopped before the fatal `signal` until the reply.
+fn request_core_limit(bodies: &mut Bodies, tid: HomePid, task: Stopped, signal: i32) -> NextState {
+    let request = Request::plain(libc::SYS_getrlimit, [libc::RLIMIT_CORE.into(), 0, 0, 0, 0, 0]);
+    bodies.send_call(tid, with_output_buffer(request, 1, RLIMIT_BYTES), Bytes::new(), Attempt::First);
+    Ok(ThreadState::Trapped(task, TrapWait::CoreLimit(signal)))
 }
 
 /// Size of `struct rlimit`.

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Pending requests by start address, which is the only identifier in a reply.
+/// The requests to home for file pages that have no reply yet, by start address, which is the only identifier in a
+/// reply.
 #[derive(Debug, Default)]
-pub(super) struct Fetches(BTreeMap<u64, Fetch>);
+pub(super) struct PendingFetches(BTreeMap<u64, Fetch>);
 
-/// One pending request.
+/// One request to home for file pages that has no reply yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Fetch {
     /// End of the range in which threads may be waiting for the reply. It can extend past the requested pages.
@@ -16,10 +17,10 @@ pub(super) struct Fetch {
     pub(super) is_outdated: bool,
 }
 
-impl Fetches {
+impl PendingFetches {
     /// Records that a thread waits in this range. Returns false if a pending request already starts at the same
     /// address. That request's reply wakes the thread, which faults again if its page is still missing.
-    pub(super) fn begin(&mut self, range: Range<u64>) -> bool {
+    pub(super) fn record_wait(&mut self, range: Range<u64>) -> bool {
         if let Some(pending) = self.0.get_mut(&range.start) {
             pending.end = pending.end.max(range.end);
             return false;
@@ -29,19 +30,19 @@ impl Fetches {
     }
 
     /// Returns whether a pending request covers part of this range.
-    pub(super) fn overlap(&self, range: &Range<u64>) -> bool {
+    pub(super) fn overlaps(&self, range: &Range<u64>) -> bool {
         !range.is_empty() && self.0.range(..range.end).any(|(_, fetch)| range.start < fetch.end)
     }
 
     /// Marks the requests that overlap a remapped range as outdated.
-    pub(super) fn invalidate(&mut self, range: Range<u64>) {
+    pub(super) fn mark_outdated(&mut self, range: Range<u64>) {
         for (_, fetch) in self.0.range_mut(..range.end) {
             fetch.is_outdated |= range.start < fetch.end;
         }
     }
 
     /// Removes and returns the request that a reply belongs to.
-    pub(super) fn finish(&mut self, start: u64) -> Option<Fetch> {
+    pub(super) fn take_request(&mut self, start: u64) -> Option<Fetch> {
         self.0.remove(&start)
     }
 }
@@ -52,13 +53,13 @@ mod tests {
 
     #[test]
     fn a_fault_in_a_new_mapping_does_not_revive_the_request_of_the_old_one() {
-        let mut fetches = Fetches::default();
-        assert!(fetches.begin(0x1_0000..0x1_4000) && fetches.begin(0x2_0000..0x3_0000));
-        assert!(fetches.overlap(&(0x1_3000..0x1_5000)) && !fetches.overlap(&(0x1_4000..0x2_0000)));
-        fetches.invalidate(0x1_0000..0x2_0000);
-        assert!(!fetches.begin(0x1_0000..0x2_0000));
-        assert_eq!(fetches.finish(0x1_0000), Some(Fetch { end: 0x2_0000, is_outdated: true }));
-        assert_eq!(fetches.finish(0x2_0000), Some(Fetch { end: 0x3_0000, is_outdated: false }));
-        assert!(fetches.begin(0x1_0000..0x2_0000));
+        let mut fetches = PendingFetches::default();
+        assert!(fetches.record_wait(0x1_0000..0x1_4000) && fetches.record_wait(0x2_0000..0x3_0000));
+        assert!(fetches.overlaps(&(0x1_3000..0x1_5000)) && !fetches.overlaps(&(0x1_4000..0x2_0000)));
+        fetches.mark_outdated(0x1_0000..0x2_0000);
+        assert!(!fetches.record_wait(0x1_0000..0x2_0000));
+        assert_eq!(fetches.take_request(0x1_0000), Some(Fetch { end: 0x2_0000, is_outdated: true }));
+        assert_eq!(fetches.take_request(0x2_0000), Some(Fetch { end: 0x3_0000, is_outdated: false }));
+        assert!(fetches.record_wait(0x1_0000..0x2_0000));
     }
 }

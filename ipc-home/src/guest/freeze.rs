@@ -3,7 +3,7 @@
 use std::os::fd::AsFd;
 
 use machine::pid::HomePid;
-use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers, SigInfo};
+use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers};
 use machine::sys::seccomp::{self, NotificationReply};
 use machine::sys::wait::Event;
 use migration::leave::freeze::{FrozenProcess, FrozenThread};
@@ -11,19 +11,19 @@ use migration::leave::waits::Waits;
 use migration::process::tracee::{Running, Stopped, TraceError};
 use migration::travel::image::{ProcessImage, RemainingTimeout, ThreadImage};
 
+use super::Guest;
 use super::accounts::complete_account;
 use super::bodies::wait_until_asleep;
-use super::calls::rewind_to_syscall;
-use super::ignored_trap::add_ignored_trap;
+use super::ignored_sigtrap::add_ignored_sigtrap;
 use super::open_calls::reenter_open_call;
-use super::signals::QueuedSignals;
-use super::state::{InFlight, InterruptedCall, PendingCall, PendingKind, ThreadState, TrapWait};
+use super::replies::Reply;
+use super::state::{InFlight, InterruptedCall, NextState, PendingCall, PendingKind, ThreadState, TrapWait};
 use super::thread::Thread;
-use super::{Guest, state_after_resume};
+use super::trap::Trap;
 use crate::protocol::FileClass;
 use crate::syscall::timeouts;
 
-/// The progress of stopping a family.
+/// The progress of stopping all threads of a family, for a migration or to drop clean pages.
 #[derive(Debug, Default)]
 pub(super) struct Freeze {
     /// Every thread that stops is kept stopped.
@@ -36,7 +36,7 @@ pub(super) struct Freeze {
 
 impl Guest {
     /// Returns whether a thread is in an operation that must finish before a freeze: a clone, an exec, a mapping, a
-    /// call that a handler holds, or the entry to a signal handler. It is also true until the handlers are drained.
+    /// call that a handler holds, or the entry to a signal handler. It is also true while a direct channel is open.
     #[must_use]
     pub fn is_busy(&self) -> bool {
         if !self.handlers.are_drained() {
@@ -61,17 +61,13 @@ impl Guest {
         })
     }
 
-    /// Returns whether any thread is in a split call. Such a call can be interrupted at any point, but a program that
-    /// migrates home then sees a short count, so it is better to let the call finish.
+    /// Returns whether any thread is in a read or write that is forwarded in pieces. Such a call can be interrupted at
+    /// any point, but a program that migrates home then sees a short count, so it is better to let the call finish.
     #[must_use]
     pub fn split_calls(&self) -> SplitCalls {
-        let calls = self.bodies.threads.values().filter_map(|thread| match &thread.state {
-            ThreadState::Waiting(_, call)
-                if matches!(call.kind, PendingKind::Forwarded { split: Some(_), .. }) =>
-            {
-                Some(call.file)
-            }
-            _ => None,
+        let calls = self.bodies.threads.values().filter_map(|thread| {
+            let ThreadState::Waiting(_, call) = &thread.state else { return None };
+            matches!(call.kind, PendingKind::Forwarded { split: Some(_), .. }).then_some(call.file)
         });
         calls.fold(SplitCalls::None, |all, file| match file {
             Some(FileClass::Regular) => SplitCalls::WillFinish,
@@ -84,8 +80,8 @@ impl Guest {
     /// thread may be blocked in the kernel on a page that must still be fetched.
     ///
     /// Forwarded calls keep running at home. Unless home replies first, their threads reissue them with the same
-    /// sequence number. A split call continues after its last piece, except when migrating home, where the thread makes
-    /// its own calls: there it returns the bytes transferred so far.
+    /// sequence number. A large read or write continues after its last piece, except when migrating home, where the
+    /// thread makes its own calls: there it returns the bytes transferred so far.
     ///
     /// # Errors
     /// Fails if a thread cannot be interrupted for an unexpected reason.
@@ -93,7 +89,7 @@ impl Guest {
         self.freeze.is_active = true;
         self.freeze.is_going_home = to_home;
         for thread in self.bodies.threads.values_mut() {
-            match std::mem::replace(&mut thread.state, ThreadState::Lost) {
+            match thread.take_state() {
                 ThreadState::Running(task) => {
                     interrupt(&task)?;
                     thread.state = ThreadState::Running(task);
@@ -117,7 +113,7 @@ impl Guest {
                         let restart = NotificationReply::Return(RESTART_ALWAYS);
                         wait_until_asleep(task.tid());
                         // ENOENT means that the thread was killed. Its exit is reported separately.
-                        let _ = seccomp::reply(process.listener.as_fd(), call.notification, restart);
+                        let _ = seccomp::reply(process.listener.as_fd(), call.notification_id, restart);
                     }
                     thread.state = ThreadState::Running(task);
                 }
@@ -141,30 +137,27 @@ impl Guest {
         self.freeze.is_active && self.bodies.threads.values().all(is_stopped)
     }
 
-    /// Handles a stop during a freeze by keeping the thread stopped.
-    pub(super) fn hold_for_freeze(&mut self, tid: HomePid, task: Stopped, event: Event) -> ThreadState {
-        match prepare_for_capture(task, event, &mut self.signals) {
-            Ok((task, held)) => {
-                // Not at a seccomp stop, where the kernel would execute the call that the registers specify.
-                let task = if event == Event::Seccomp {
-                    Ok(task)
-                } else {
-                    reenter_open_call(&self.bodies, tid, task)
-                };
-                let Ok(task) = task else { return ThreadState::Lost };
-                let Some(thread) = self.bodies.threads.get_mut(&tid) else { return ThreadState::Lost };
-                if held.is_some() {
-                    thread.signals.held = held;
-                }
-                match thread.early_reply.take() {
-                    Some((result, file, tail)) => {
-                        self.complete_frozen_call(tid, task, self.freeze.is_going_home, (result, file, &tail))
-                    }
-                    None => ThreadState::Frozen(task),
-                }
-            }
-            Err(_) => ThreadState::Lost,
+    /// Keeps a thread stopped during a freeze, and prepares it for capture. One in a seccomp stop is rewound to its
+    /// `syscall` instruction. A signal that was about to be delivered is kept with its original `siginfo_t`.
+    pub(super) fn hold_for_freeze(&mut self, tid: HomePid, mut task: Stopped, event: Event) -> NextState {
+        let mut signal = None;
+        if let Event::Signal(_) = event {
+            let info = task.signal_info()?;
+            signal = Some(self.signals.take_original(&info).unwrap_or(info));
         }
+        if event == Event::Seccomp {
+            task = Trap::new(tid, task)?.rewind_to_syscall()?;
+        } else {
+            // Not at a seccomp stop, where the kernel would execute the call that the registers specify.
+            reenter_open_call(&self.bodies, tid, &task)?;
+        }
+        let thread = self.bodies.thread_mut(tid)?;
+        thread.signals.undelivered = signal.or(thread.signals.undelivered);
+        if let Some((result, file, tail)) = thread.early_reply.take() {
+            let reply = Reply { result, file, tail: &tail };
+            self.complete_frozen_call(tid, &task, self.freeze.is_going_home, reply)?;
+        }
+        Ok(ThreadState::Frozen(task))
     }
 
     /// Returns the TID and sequence number of each call that home has yet to reply to, for logs.
@@ -186,13 +179,12 @@ impl Guest {
     pub fn take_threads(&mut self, pid: HomePid) -> Option<FrozenProcess> {
         let outer_pid = self.bodies.processes.get(&pid)?.outer_pid;
         let mut threads = Vec::new();
-        let mut tids: Vec<HomePid> =
-            self.bodies.threads.iter().filter(|(_, thread)| thread.pid == pid).map(|(tid, _)| *tid).collect();
+        let mut tids = self.bodies.tids_of(pid);
         tids.sort_unstable_by_key(|tid| (*tid != pid, *tid));
         for tid in tids {
             let thread = self.bodies.threads.get_mut(&tid)?;
-            if let ThreadState::Frozen(task) = std::mem::replace(&mut thread.state, ThreadState::Lost) {
-                threads.push(FrozenThread { task, signal: thread.signals.held.take() });
+            if let ThreadState::Frozen(task) = thread.take_state() {
+                threads.push(FrozenThread { task, signal: thread.signals.undelivered.take() });
             }
         }
         Some(FrozenProcess { pid: outer_pid, threads, waits: Waits::default() })
@@ -204,7 +196,7 @@ impl Guest {
             let Some(tid) = self.bodies.tid_by_outer_tid.get(&task.tid()) else { continue };
             if let Some(thread) = self.bodies.threads.get_mut(tid) {
                 thread.state = ThreadState::Frozen(task);
-                thread.signals.held = signal;
+                thread.signals.undelivered = signal;
             }
         }
     }
@@ -214,20 +206,20 @@ impl Guest {
     pub fn complete_image(&mut self, image: &mut ProcessImage) {
         self.freeze.is_captured = true;
 
-        add_ignored_trap(&self.bodies, image);
+        add_ignored_sigtrap(&self.bodies, image);
         self.signals.restore_original_siginfo(&mut image.pending);
         complete_account(&self.bodies, image.pid, &mut image.account);
-        image.threads.iter_mut().for_each(|thread_image| self.complete_thread(thread_image));
+        image.threads.iter_mut().for_each(|thread_image| self.complete_thread_image(thread_image));
     }
 
-    /// Adds a thread's TID at home and its call progress to its image. A call in flight is reissued with its current
+    /// Adds the progress of a thread's calls and signals to its image. A call in flight is reissued with its current
     /// sequence number.
-    fn complete_thread(&self, thread_image: &mut ThreadImage) {
+    fn complete_thread_image(&self, thread_image: &mut ThreadImage) {
         let Some(thread) = self.bodies.threads.get(&thread_image.tid) else { return };
         thread_image.calls = thread.seq - u64::from(thread.in_flight.is_some());
         thread_image.signals = thread.signals.last_number;
         self.signals.restore_original_siginfo(&mut thread_image.pending);
-        self.crashes.add_crash(thread.pid, thread_image);
+        self.crashes.add_fatal_signal(thread.pid, thread_image);
         if let Some(interrupted) = thread.interrupted_call {
             (thread_image.remaining_timeout, thread_image.bytes_transferred) =
                 (interrupted.remaining_timeout, interrupted.transferred);
@@ -238,7 +230,7 @@ impl Guest {
     /// numbers.
     pub fn thaw(&mut self) {
         self.freeze.is_active = false;
-        self.pressure.thawed();
+        self.pressure.on_thaw();
         let was_captured = std::mem::take(&mut self.freeze.is_captured);
         self.bodies.outbox.has_requested_home = false;
         self.kill_crashed();
@@ -259,11 +251,11 @@ impl Guest {
             }
         }
         // Home has already sent these signals and is waiting for their acknowledgment.
-        for (tid, number, info) in std::mem::take(&mut self.signals.late) {
+        for (tid, number, info) in std::mem::take(&mut self.signals.after_capture) {
             self.on_signal(tid, number, &info);
         }
         // Resume into another stop, so that the kernel reports again which threads are stopped by job control.
-        self.start_with(|task| state_after_resume(task.resume_to_stop()));
+        self.start_with(|task| Ok(ThreadState::Running(task.resume_to_stop()?)));
     }
 }
 
@@ -289,33 +281,13 @@ fn reissue_with_home_timeout(task: &Stopped) -> Result<Option<InterruptedCall>, 
     Ok(InterruptedCall::from_registers(&restart_registers, RemainingTimeout::AtHome, 0))
 }
 
-/// Whether split calls are in progress, and of which kind.
+/// Whether any reads or writes that are too large for one message, and so are forwarded in pieces, are in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SplitCalls {
-    /// No split call is in progress.
+    /// No call is being forwarded in pieces.
     None,
-    /// At least one is in progress, and it may block on a peer indefinitely.
+    /// A call is being forwarded in pieces, and it may block on a peer indefinitely.
     MayBlock,
-    /// At least one is on a regular file, and so will finish by itself.
+    /// A call on a regular file is being forwarded in pieces, and will finish by itself.
     WillFinish,
-}
-
-/// Prepares a stopped thread for capture. One in a seccomp stop is rewound to its `syscall` instruction. A signal that
-/// was about to be delivered is returned with its original `siginfo_t`.
-fn prepare_for_capture(
-    task: Stopped,
-    event: Event,
-    signals: &mut QueuedSignals,
-) -> Result<(Stopped, Option<SigInfo>), TraceError> {
-    match event {
-        Event::Seccomp => {
-            let registers = task.registers()?;
-            Ok((rewind_to_syscall(task, &registers)?, None))
-        }
-        Event::Signal(_) => {
-            let info = task.signal_info()?;
-            Ok((task, Some(signals.take_original(&info).unwrap_or(info))))
-        }
-        _ => Ok((task, None)),
-    }
 }

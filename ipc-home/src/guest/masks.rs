@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use machine::pid::{HomePid, LocalPid};
 use machine::procfs::{self, SignalSets};
-use machine::sys::signal::{REAL_TIME, bit, is_in};
+use machine::sys::signal::{IGNORED_BY_DEFAULT, REAL_TIME, bit, is_in};
 
 use super::bodies::Bodies;
 use crate::protocol::{Attempt, FromBody};
@@ -18,7 +18,7 @@ use crate::syscall::marshal::Request;
 pub(super) fn on_signal_queued(bodies: &mut Bodies, tid: HomePid, number: i32) {
     let Some(thread) = bodies.threads.get_mut(&tid).filter(|_| is_in(REAL_TIME, number)) else { return };
     thread.signals.backlog += 1;
-    if thread.signals.backlog >= BACKLOG_MAX {
+    if thread.signals.backlog >= SIGNAL_BACKLOG_MAX {
         let mask = thread.signals.sent_mask.unwrap_or_else(|| signal_sets(thread.outer_tid).blocked);
         let extra_blocked = thread.signals.blocked_at_home | bit(number);
         send_mask(bodies, tid, mask, extra_blocked);
@@ -35,20 +35,18 @@ pub(super) fn on_signal_delivered(bodies: &mut Bodies, tid: HomePid, number: i32
 /// Unblocks a signal at home after its pending instances were discarded by `SIG_IGN`, since no handler return will
 /// do that.
 pub(super) fn on_signal_discarded(bodies: &mut Bodies, tid: HomePid, number: i32) {
-    let Some(pid) = bodies.threads.get(&tid).filter(|_| is_in(REAL_TIME, number)).map(|thread| thread.pid)
-    else {
-        return;
-    };
-    let process_threads = bodies.threads.iter().filter(|(_, thread)| thread.pid == pid);
-    let masks: Vec<_> = process_threads
-        .filter_map(|(tid, thread)| Some((*tid, thread.signals.sent_mask?, thread.signals.blocked_at_home)))
+    let Some(pid) = bodies.pid_of(tid).filter(|_| is_in(REAL_TIME, number)) else { return };
+    let masks: Vec<_> = bodies
+        .threads_of(pid)
+        .filter_map(|(tid, thread)| Some((tid, thread.signals.sent_mask?, thread.signals.blocked_at_home)))
         .collect();
     for (tid, mask, extra_blocked) in masks {
         send_mask(bodies, tid, mask, extra_blocked & !bit(number));
     }
 }
 
-/// Mirrors a thread's new signal mask. Returns true if it unblocks signals that home may have pending.
+/// Sends a thread's new signal mask to its shadow thread. Returns true if it unblocks signals that home may have
+/// pending.
 pub(super) fn mirror_mask(bodies: &mut Bodies, tid: HomePid, mask: u64) -> bool {
     let Some(thread) = bodies.threads.get(&tid) else { return false };
     let mut extra_blocked = thread.signals.blocked_at_home;
@@ -61,17 +59,18 @@ pub(super) fn mirror_mask(bodies: &mut Bodies, tid: HomePid, mask: u64) -> bool 
     send_mask(bodies, tid, mask, extra_blocked)
 }
 
-/// Sends a thread's mask to home if it has changed. Returns the same as [`mirror_mask`].
+/// Sends a thread's signal mask to home if it has changed. Returns true if it unblocks signals that home may have
+/// pending.
 fn send_mask(bodies: &mut Bodies, tid: HomePid, mask: u64, extra_blocked: u64) -> bool {
     let Some(thread) = bodies.threads.get_mut(&tid) else { return false };
-    let (previous, current) =
-        (thread.signals.sent_mask.map(|sent| sent | thread.signals.blocked_at_home), mask | extra_blocked);
+    let previous = thread.signals.sent_mask.map(|sent| sent | thread.signals.blocked_at_home);
+    let current = mask | extra_blocked;
     if thread.signals.blocked_at_home & !extra_blocked != 0 {
         thread.signals.backlog = 0;
     }
     (thread.signals.sent_mask, thread.signals.blocked_at_home) = (Some(mask), extra_blocked);
     if previous != Some(current) {
-        bodies.outbox.send(tid, FromBody::SignalMask(current), Bytes::new());
+        bodies.outbox.send(tid, FromBody::SignalMask(current));
     }
     previous.is_none_or(|previous| previous & !current != 0)
 }
@@ -83,13 +82,18 @@ pub(super) fn request_pending_signals(bodies: &mut Bodies, tid: HomePid) {
 }
 
 /// Returns whether the thread has a locally pending signal that `mask` does not block.
-pub(super) fn has_pending(bodies: &Bodies, tid: HomePid, mask: u64) -> bool {
+pub(super) fn has_pending_signal(bodies: &Bodies, tid: HomePid, mask: u64) -> bool {
     bodies.threads.get(&tid).is_some_and(|thread| signal_sets(thread.outer_tid).pending() & !mask != 0)
 }
 
 /// Returns whether the thread has a pending signal that it does not block.
 pub(super) fn has_deliverable_signal(outer_tid: LocalPid) -> bool {
     signal_sets(outer_tid).has_deliverable()
+}
+
+/// Returns whether delivering the signal has no effect, because its action is `SIG_IGN` or its default is to be ignored.
+pub(super) fn is_signal_ignored(sets: &SignalSets, number: i32) -> bool {
+    is_in((IGNORED_BY_DEFAULT | sets.ignored) & !sets.caught, number)
 }
 
 /// Reads the signal state of a thread. It is empty if the thread has exited.
@@ -99,4 +103,4 @@ pub(super) fn signal_sets(outer_tid: LocalPid) -> SignalSets {
 
 /// Number of pending real-time signals per thread at which home starts to block them. Signals already in flight come on
 /// top.
-const BACKLOG_MAX: usize = 64;
+const SIGNAL_BACKLOG_MAX: usize = 64;

@@ -4,10 +4,9 @@
 use std::cell::Cell;
 use std::fs::File;
 use std::ops::Range;
-use std::os::fd::BorrowedFd;
 use std::os::unix::fs::FileExt;
 
-use machine::pid::{HomePid, LocalPid};
+use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
 use machine::sys::{Errno, kernel, procvm, uffd};
 use migration::travel::pages::{PAGE, PAGE_BYTES};
@@ -15,32 +14,26 @@ use migration::travel::pages::{PAGE, PAGE_BYTES};
 use super::Guest;
 use super::bodies::Bodies;
 use super::outbox::Effect;
-use super::process::BodyProcess;
+use super::process::{BodyProcess, overlaps};
 use super::protection::{self, Access};
-use super::state::{PendingKind, ThreadState, TrapWait};
+use super::state::{PendingCall, PendingKind, ThreadState, TrapWait};
 use crate::syscall::marshal::{Fault, Memory};
 
 /// An accessor for a body's memory that records the first page that must be fetched.
 #[derive(Debug)]
 pub(super) struct MemoryView<'a> {
-    outer_pid: LocalPid,
-    file: &'a File,
+    process: &'a BodyProcess,
     maps: Option<&'a File>,
     pagemap: Option<&'a File>,
-    uffd: BorrowedFd<'a>,
-    from_home: &'a [Range<u64>],
     missing_page: Cell<Option<RemoteAddr>>,
 }
 
 impl<'a> MemoryView<'a> {
     pub(super) fn new(process: &'a BodyProcess) -> MemoryView<'a> {
         MemoryView {
-            outer_pid: process.outer_pid,
-            file: &process.files.memory,
+            process,
             maps: process.maps(),
             pagemap: process.pagemap(),
-            uffd: process.uffd_events.uffd(),
-            from_home: &process.mappings.from_home,
             missing_page: Cell::new(None),
         }
     }
@@ -50,7 +43,7 @@ impl<'a> MemoryView<'a> {
         self.missing_page.get()
     }
 
-    /// Writes as the kernel would for the program, which fails for read-only file pages.
+    /// Writes to the body's memory as the kernel would for the program, which fails for read-only file pages.
     pub(super) fn store(&self, addr: RemoteAddr, data: &[u8]) -> Result<(), Fault> {
         let (start, len) = (addr.get(), data.len() as u64);
         if self.is_from_home(start, start.saturating_add(len)) && self.writable_len(addr, len)? < len {
@@ -60,13 +53,13 @@ impl<'a> MemoryView<'a> {
     }
 
     fn is_from_home(&self, start: u64, end: u64) -> bool {
-        self.from_home.iter().any(|range| range.start < end && start < range.end)
+        self.process.mappings.from_home.iter().any(|range| overlaps(range, &(start..end)))
     }
 
     /// Returns the end of the longest prefix of `range` that the program's mappings permit this access to.
     fn allowed_end(&self, range: Range<u64>, access: Access) -> u64 {
-        protection::query(self.maps, range.clone(), access)
-            .or_else(|| protection::scan(self.outer_pid, range.clone(), access))
+        protection::query_allowed_end(self.maps, range.clone(), access)
+            .or_else(|| protection::scan_allowed_end(self.process.outer_pid, range.clone(), access))
             .unwrap_or(range.end)
     }
 
@@ -77,16 +70,15 @@ impl<'a> MemoryView<'a> {
         if self.is_from_home(start, end) {
             return self.allowed_end(start..end, Access::Write);
         }
-        protection::query(self.maps, start..end, Access::Write)
+        protection::query_allowed_end(self.maps, start..end, Access::Write)
             .unwrap_or_else(|| if self.read(RemoteAddr::new(start), &mut [0]).is_ok() { end } else { start })
     }
 
     /// Returns the first page in the range that cannot be read.
-    fn first_absent(&self, start: u64, end: u64) -> Option<u64> {
-        let mut byte = [0];
+    fn first_absent_page(&self, start: u64, end: u64) -> Option<u64> {
         let mut at = start;
         while at < end {
-            if self.file.read_exact_at(&mut byte, at).is_err() {
+            if lacks_page(&self.process.files.memory, at) {
                 return Some(at & !(PAGE - 1));
             }
             at = (at & !(PAGE - 1)) + PAGE;
@@ -94,8 +86,9 @@ impl<'a> MemoryView<'a> {
         None
     }
 
+    /// Returns the fault for a failed access, and records the page if the cause is that it must be fetched from home.
     fn record_fault(&self, addr: RemoteAddr, len: usize) -> Fault {
-        if let Some(page) = self.first_absent(addr.get(), addr.get().saturating_add(len as u64))
+        if let Some(page) = self.first_absent_page(addr.get(), addr.get().saturating_add(len as u64))
             && self.is_from_home(page, page.saturating_add(PAGE))
             && protection::first_guard(self.pagemap, page..page + PAGE).is_none()
         {
@@ -109,7 +102,7 @@ impl Memory for MemoryView<'_> {
     fn read(&self, addr: RemoteAddr, buf: &mut [u8]) -> Result<(), Fault> {
         let (start, end) = (addr.get(), addr.checked_add(buf.len() as u64).ok_or(Fault { addr })?.get());
         // This fails for write-only memory, although the program's own call could read it, so fall through on an error.
-        if !self.is_from_home(start, end) && procvm::read(self.outer_pid, addr, buf).is_ok() {
+        if !self.is_from_home(start, end) && procvm::read(self.process.outer_pid, addr, buf).is_ok() {
             return Ok(());
         }
         if self.allowed_end(start..end, Access::Read) < end {
@@ -117,7 +110,7 @@ impl Memory for MemoryView<'_> {
         }
         // /proc/PID/mem fails with EIO on a missing page, whereas process_vm_readv would block until this warden
         // supplies it.
-        self.file.read_exact_at(buf, start).map_err(|_| self.record_fault(addr, buf.len()))
+        self.process.files.memory.read_exact_at(buf, start).map_err(|_| self.record_fault(addr, buf.len()))
     }
 
     fn writable_len(&self, addr: RemoteAddr, len: u64) -> Result<u64, Fault> {
@@ -127,7 +120,7 @@ impl Memory for MemoryView<'_> {
         let end = protection::first_guard(self.pagemap, start..end).map_or(end, |guard| guard.max(start));
         // The reply is written without waiting for pages, so all of them must be present beforehand.
         if self.is_from_home(start, end)
-            && let Some(page) = self.first_absent(start, end)
+            && let Some(page) = self.first_absent_page(start, end)
         {
             let fault = self.record_fault(RemoteAddr::new(page), 1);
             return if self.is_waiting_for_page() { Err(fault) } else { Ok(page.saturating_sub(start)) };
@@ -142,7 +135,7 @@ impl Memory for MemoryView<'_> {
     fn write(&self, addr: RemoteAddr, data: &[u8]) -> Result<(), Fault> {
         let (start, end) = (addr.get(), addr.checked_add(data.len() as u64).ok_or(Fault { addr })?.get());
         if !self.is_from_home(start, end) {
-            return procvm::write(self.outer_pid, addr, data).map_err(|_| Fault { addr });
+            return procvm::write(self.process.outer_pid, addr, data).map_err(|_| Fault { addr });
         }
         let allowed = self.allowed_end(start..end, Access::Write);
         if allowed < end {
@@ -153,14 +146,12 @@ impl Memory for MemoryView<'_> {
         if !kernel::tracks_writes() {
             // A write through /proc/PID/mem fails on a write-protected page instead of waiting, so remove the
             // protection.
-            let mut page = start & !(PAGE - 1);
-            while page < end {
+            for page in (start & !(PAGE - 1)..end).step_by(PAGE_BYTES) {
                 // This fails for an unregistered mapping, which has no protected pages anyway.
-                let _ = uffd::protect(self.uffd, page, PAGE, false);
-                page += PAGE;
+                let _ = uffd::protect(self.process.uffd_events.uffd(), page, PAGE, false);
             }
         }
-        self.file.write_all_at(data, start).map_err(|_| self.record_fault(addr, data.len()))
+        self.process.files.memory.write_all_at(data, start).map_err(|_| self.record_fault(addr, data.len()))
     }
 }
 
@@ -186,7 +177,7 @@ impl Guest {
     pub fn on_pages_fetched(&mut self, pid: HomePid, start: u64, data: &[u8]) {
         let Some(process) = self.bodies.processes.get_mut(&pid) else { return };
         let Some(end) = start.checked_add(data.len() as u64) else { return };
-        let fetch = process.mappings.fetches.finish(start);
+        let fetch = process.mappings.fetches.take_request(start);
         let outdated = fetch.is_none_or(|fetch| fetch.is_outdated);
         let awaited_end = fetch.map_or(end, |fetch| fetch.end.max(end));
         let mut pages = data.chunks_exact(PAGE_BYTES).zip((start..).step_by(PAGE_BYTES)).peekable();
@@ -216,30 +207,24 @@ impl Guest {
         if let Some(process) = self.bodies.processes.get(&pid).filter(|_| end < awaited_end) {
             let _ = uffd::wake(process.uffd_events.uffd(), end, awaited_end - end);
         }
-        self.count_fetched(pid, end - start);
-        self.retry_calls_in_range(pid, start, awaited_end);
+        self.count_fetched_bytes(pid, end - start);
+        self.retry_calls_in_range(pid, start..awaited_end);
     }
 
-    /// Retries the calls whose arguments are on one of these pages.
-    fn retry_calls_in_range(&mut self, pid: HomePid, start: u64, end: u64) {
-        let waiting: Vec<HomePid> = self
-            .bodies
-            .threads
-            .iter()
-            .filter(|(_, thread)| thread.pid == pid)
-            .filter(|(_, thread)| match &thread.state {
-                ThreadState::Waiting(_, call) => {
-                    matches!(call.kind, PendingKind::AwaitingPage(page) if (start..end).contains(&page.get()))
-                }
-                ThreadState::Trapped(_, TrapWait::ExecStrings(page) | TrapWait::OutputPage(_, page)) => {
-                    (start..end).contains(&page.get())
-                }
-                _ => false,
-            })
-            .map(|(tid, _)| *tid)
-            .collect();
-        for tid in waiting {
-            self.retry_call(tid);
+    /// Retries the calls of a process that wait for a page in this range.
+    fn retry_calls_in_range(&mut self, pid: HomePid, range: Range<u64>) {
+        let awaited_page = |state: &ThreadState| match state {
+            ThreadState::Waiting(_, PendingCall { kind: PendingKind::AwaitingPage(page), .. })
+            | ThreadState::Trapped(_, TrapWait::ExecStrings(page) | TrapWait::OutputPage(_, page)) => {
+                Some(page.get())
+            }
+            _ => None,
+        };
+        let threads = self.bodies.threads_of(pid);
+        let awaited = threads.filter_map(|(tid, thread)| Some((tid, awaited_page(&thread.state)?)));
+        for (tid, _) in awaited.filter(|(_, page)| range.contains(page)).collect::<Vec<_>>() {
+            let next = self.retry_call(tid);
+            self.bodies.set_state(tid, next);
         }
     }
 }
@@ -257,7 +242,7 @@ pub(super) fn request_page(bodies: &mut Bodies, pid: HomePid, addr: RemoteAddr) 
     // pages.
     let start = (page & !(FAULT_AROUND_BYTES - 1)).max(range.start);
     let end = ((page & !(FAULT_AROUND_BYTES - 1)) + FAULT_AROUND_BYTES).min(range.end);
-    if !process.mappings.fetches.begin(start..end) {
+    if !process.mappings.fetches.record_wait(start..end) {
         return;
     }
     let pages = u32::try_from((end - start) / PAGE).unwrap_or(1);

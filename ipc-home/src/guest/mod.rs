@@ -23,7 +23,7 @@ mod events;
 mod fetches;
 mod freeze;
 mod handlers;
-mod ignored_trap;
+mod ignored_sigtrap;
 mod mapping;
 mod masks;
 mod memory;
@@ -39,6 +39,7 @@ mod spawn;
 mod state;
 mod stepping;
 mod thread;
+mod trap;
 mod unmapping;
 
 pub use come_home::Terms;
@@ -54,12 +55,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use machine::pid::{HomePid, LocalPid};
-use machine::sys::ptrace::Resume;
 use machine::sys::{pidfd, signal};
 use migration::arrive::body::Body;
 use migration::process::reserved_region::ReservedRegion;
-use migration::process::tracee::{Running, Stopped, Waiter};
-use migration::travel::image::ProcessImage;
+use migration::process::tracee::{Stopped, Waiter};
+use migration::travel::image::{ProcessImage, ThreadImage};
 use migration::travel::tracking::SharedWriteHistory;
 use transport::KeyHash;
 
@@ -68,13 +68,16 @@ use self::bodies::Bodies;
 use self::crashes::Crashes;
 use self::freeze::Freeze;
 use self::handlers::{FamilyEvent, Handlers};
+use self::ignored_sigtrap::ignored_sigtrap_action;
 use self::outbox::Outbox;
-use self::pressure::Pressure;
+use self::pressure::MemoryPressure;
 use self::process::{HomeMappings, MemoryFiles};
+use self::replies::Reply;
 use self::signals::QueuedSignals;
 use self::spawn::Clones;
-use self::state::{InterruptedCall, ThreadState};
+use self::state::{InterruptedCall, NextState, ThreadState};
 use self::thread::Thread;
+use self::trap::resume;
 use crate::protocol::{FromBody, ToBody};
 
 /// All bodies of one family at this node. It connects the parts, each of which owns its state.
@@ -87,7 +90,7 @@ pub struct Guest {
     crashes: Crashes,
     clones: Clones,
     accounts: Accounts,
-    pressure: Pressure,
+    pressure: MemoryPressure,
 }
 
 impl Guest {
@@ -110,7 +113,7 @@ impl Guest {
             crashes: Crashes::default(),
             clones: Clones::default(),
             accounts: Accounts::default(),
-            pressure: Pressure::default(),
+            pressure: MemoryPressure::default(),
         }
     }
 
@@ -119,7 +122,7 @@ impl Guest {
         self.bodies.outbox.pop()
     }
 
-    /// Adds a restored process. It stays stopped until [`Guest::start`].
+    /// Adds a process that a migration has restored on this guest. It stays stopped until [`Guest::start`].
     pub fn adopt(&mut self, body: Body, image: &ProcessImage) {
         let pid = body.process.pid;
         let mut mappings = HomeMappings { read_only: ReadOnly::of(image), ..HomeMappings::default() };
@@ -136,7 +139,7 @@ impl Guest {
             special: image.layout.special.clone(),
             shared: body.process.shared,
             listener: Rc::new(body.listener),
-            ignored_trap: ignored_trap::of(image),
+            ignored_sigtrap: ignored_sigtrap_action(image),
             shares_parent_memory: false,
             account,
             write_history: SharedWriteHistory::default(),
@@ -148,22 +151,19 @@ impl Guest {
         self.bodies.processes.insert(pid, process);
         for thread in body.threads {
             let tid = thread.tid;
-            let (outer_tid, thread_image) =
-                (thread.task.tid(), image.threads.iter().find(|thread_image| thread_image.tid == tid));
+            let outer_tid = thread.task.tid();
             self.bodies.tid_by_outer_tid.insert(outer_tid, tid);
             self.bodies.outbox.push(Effect::Attach { pid, tid });
-            let seq = thread_image.map_or(0, |thread_image| thread_image.calls);
-            let mut adopted = Thread::new(pid, outer_tid, seq, ThreadState::Frozen(thread.task));
+            let mut adopted = Thread::new(pid, outer_tid, ThreadState::Frozen(thread.task));
             adopted.earlier_cpu_time = cpu_times.get(&tid).copied().unwrap_or_default();
-            if let Some(thread_image) = thread_image {
-                adopted.interrupted_at_home = replies::is_interrupted(&thread_image.registers);
-                adopted.interrupted_call = InterruptedCall::from_registers(
-                    &thread_image.registers,
-                    thread_image.remaining_timeout,
-                    thread_image.bytes_transferred,
-                );
-                adopted.signals.last_number = thread_image.signals;
-                adopted.signals.backlog = thread_image.pending.len() + image.pending.len();
+            if let Some(saved) = image.threads.iter().find(|saved| saved.tid == tid) {
+                let ThreadImage { registers, remaining_timeout, bytes_transferred, .. } = saved;
+                adopted.seq = saved.calls;
+                adopted.interrupted_at_home = replies::is_interrupted(registers);
+                adopted.interrupted_call =
+                    InterruptedCall::from_registers(registers, *remaining_timeout, *bytes_transferred);
+                adopted.signals.last_number = saved.signals;
+                adopted.signals.backlog = saved.pending.len() + image.pending.len();
             }
             self.bodies.threads.insert(tid, adopted);
         }
@@ -171,26 +171,24 @@ impl Guest {
 
     /// Resumes every stopped thread.
     pub fn start(&mut self) {
-        self.start_with(|task| state_after_resume(task.resume(Resume::Cont, 0)));
+        self.start_with(|task| resume(task, 0));
     }
 
-    fn start_with(&mut self, resume: impl Fn(Stopped) -> ThreadState) {
+    /// Resumes each frozen thread with `resume`, except one that has a signal to deliver first.
+    fn start_with(&mut self, resume: impl Fn(Stopped) -> NextState) {
         let tids: Vec<HomePid> = self.bodies.threads.keys().copied().collect();
         for tid in tids {
             let Some(thread) = self.bodies.threads.get_mut(&tid) else { continue };
-            if matches!(thread.state, ThreadState::Frozen(_))
-                && let ThreadState::Frozen(task) = std::mem::replace(&mut thread.state, ThreadState::Lost)
-            {
-                let state = match thread.signals.held.take().filter(|info| !info.is_fault()) {
-                    Some(info) => {
-                        // The thread may be in a different stop by now, which does not carry the signal's information.
-                        let _ = task.set_signal_info(&info);
-                        self.resolve_then_deliver(tid, task, info.signo())
-                    }
-                    None => resume(task),
-                };
-                self.bodies.set_state(tid, state);
-            }
+            let Some(task) = thread.take_frozen_task() else { continue };
+            let next = match thread.signals.undelivered.take().filter(|info| !info.is_fault()) {
+                Some(info) => {
+                    // The thread may be in a different stop by now, which does not carry the signal's information.
+                    let _ = task.set_signal_info(&info);
+                    self.resolve_then_deliver(tid, task, info.signo())
+                }
+                None => resume(task),
+            };
+            self.bodies.set_state(tid, next);
         }
     }
 
@@ -255,36 +253,29 @@ impl Guest {
         let outer_pid = self.bodies.processes.get(&thread.pid).map(|process| process.outer_pid);
         self.handlers.observe(&mut self.bodies, tid, FamilyEvent::Received(&home_message));
         match home_message {
-            ToBody::Return { seq, result, file } => self.on_reply(tid, seq, result, file, tail),
+            ToBody::Return { seq, result, file } => self.on_reply(tid, seq, Reply { result, file, tail }),
             ToBody::ComeHome { seq } => self.on_come_home_reply(tid, seq),
             ToBody::Signal { number, info } => self.on_signal(tid, number, &info),
             // These concern only handlers.
             ToBody::FallBack(_) | ToBody::Reopened(_) => {}
-            ToBody::Stop => {
-                let _ = outer_pid.map(|outer_pid| signal::kill(outer_pid, libc::SIGSTOP));
-            }
-            ToBody::Continue => {
-                let _ = outer_pid.map(|outer_pid| signal::kill(outer_pid, libc::SIGCONT));
-            }
+            ToBody::Stop => _ = outer_pid.map(|outer_pid| signal::kill(outer_pid, libc::SIGSTOP)),
+            ToBody::Continue => _ = outer_pid.map(|outer_pid| signal::kill(outer_pid, libc::SIGCONT)),
         }
     }
 
     /// Sends a message that creates, replaces or ends a thread or process. The handlers see it first.
     fn send_task_change(&mut self, tid: HomePid, message: FromBody, tail: Bytes) {
         self.handlers.observe(&mut self.bodies, tid, FamilyEvent::TaskChange(&message));
-        self.bodies.outbox.send(tid, message, tail);
+        self.bodies.outbox.send_with_tail(tid, message, tail);
     }
 }
 
-/// Returns the state of a thread after an attempt to resume it: running, or lost.
-fn state_after_resume(resumed: Result<Running, migration::process::tracee::TraceError>) -> ThreadState {
-    resumed.map_or(ThreadState::Lost, ThreadState::Running)
-}
-
+/// Returns the C `int` in the low 32 bits of a register or system call argument.
 fn low_i32(word: u64) -> i32 {
     i32::from_ne_bytes(low_u32(word).to_ne_bytes())
 }
 
+/// Returns the C `unsigned int` in the low 32 bits of a register or system call argument.
 fn low_u32(word: u64) -> u32 {
     u32::try_from(word & 0xffff_ffff).unwrap_or(0)
 }

@@ -79,7 +79,9 @@ pub(super) struct Outbox {
     effects: VecDeque<Effect>,
     /// The effects of threads whose messages are held back, by TID.
     held: BTreeMap<HomePid, Vec<Effect>>,
+    /// The number of calls forwarded home.
     pub(super) calls: u64,
+    /// The payload bytes of the forwarded calls and their replies.
     pub(super) call_bytes: u64,
     /// The number of calls that failed because the program could not come home, by reason.
     pub(super) refused: BTreeMap<&'static str, u64>,
@@ -93,7 +95,12 @@ impl Outbox {
     }
 
     /// Queues a message for the thread's shadow thread.
-    pub(super) fn send(&mut self, tid: HomePid, message: FromBody, tail: Bytes) {
+    pub(super) fn send(&mut self, tid: HomePid, message: FromBody) {
+        self.push(Effect::Send { tid, message, tail: Bytes::new() });
+    }
+
+    /// Queues a message for the thread's shadow thread, with a raw payload that follows it in the frame.
+    pub(super) fn send_with_tail(&mut self, tid: HomePid, message: FromBody, tail: Bytes) {
         self.call_bytes += tail.len() as u64;
         self.push(Effect::Send { tid, message, tail });
     }
@@ -105,13 +112,13 @@ impl Outbox {
         }
     }
 
-    /// Holds back the thread's messages, including those already queued, until [`Outbox::release`].
-    pub(super) fn hold(&mut self, tid: HomePid) {
+    /// Holds back the thread's messages, including those already queued, until [`Outbox::release_messages`].
+    pub(super) fn hold_messages(&mut self, tid: HomePid) {
         self.held.entry(tid).or_default();
     }
 
     /// Puts the thread's held messages at the front of the queue.
-    pub(super) fn release(&mut self, tid: HomePid) {
+    pub(super) fn release_messages(&mut self, tid: HomePid) {
         self.held.remove(&tid).into_iter().flatten().rev().for_each(|effect| self.effects.push_front(effect));
     }
 

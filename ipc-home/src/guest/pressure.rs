@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use machine::pid::{HomePid, LocalPid};
+use machine::pid::HomePid;
 use machine::procfs;
 use machine::remote_addr::RemoteAddr;
 use migration::travel::clean;
@@ -19,25 +19,25 @@ use super::memory::request_page;
 use super::state::ThreadState;
 use super::thread::Thread;
 
-/// Compares the bytes that a family has fetched with its memory limit.
+/// Compares the bytes of mapped files that a family has fetched from home with its memory limit.
 #[derive(Debug, Default)]
-pub(super) struct Pressure {
+pub(super) struct MemoryPressure {
     /// The family's memory limit in bytes.
     limit: Option<u64>,
     fetched: u64,
-    /// The value of `fetched` at which to check again.
+    /// The number of fetched bytes at which the memory use is checked again.
     next_check: u64,
     /// The family has requested to come home because of memory pressure.
-    is_high: bool,
-    /// Page faults (PID and address) that are deferred until then, because serving them would exhaust memory before the
-    /// migration completes.
+    wants_home: bool,
+    /// Page faults (PID and address) that are deferred until the family is home, because serving them would exhaust
+    /// memory before the migration completes.
     deferred_faults: Vec<(HomePid, RemoteAddr)>,
-    dropping: Dropping,
+    dropping: PageDrop,
 }
 
 /// Progress of dropping clean pages, with the PID whose page fetch triggered it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Dropping {
+enum PageDrop {
     #[default]
     No,
     /// Dropping begins as soon as the family can be stopped.
@@ -46,18 +46,16 @@ enum Dropping {
     Stopping(HomePid, Instant),
 }
 
-impl Pressure {
-    /// Records that the family has resumed, whatever it was stopped for. The next check decides whether pages must
+impl MemoryPressure {
+    /// Records that the frozen family has resumed. The next check of its memory decides whether clean file pages must
     /// still be dropped.
-    pub(super) fn thawed(&mut self) {
-        self.dropping = Dropping::No;
+    pub(super) fn on_thaw(&mut self) {
+        self.dropping = PageDrop::No;
     }
-}
 
-impl Pressure {
     fn come_home_for_memory(&mut self, bodies: &mut Bodies, pid: HomePid) {
         if bodies.can_come_home(pid) {
-            self.is_high = try_come_home(bodies, pid, "mapped files that its guest has no memory for");
+            self.wants_home = try_come_home(bodies, pid, "mapped files that its guest has no memory for");
         }
     }
 }
@@ -65,14 +63,15 @@ impl Pressure {
 impl Guest {
     /// Sets how much memory the family may have here.
     pub fn limit_memory(&mut self, bytes: u64) {
-        self.pressure = Pressure { limit: Some(bytes), next_check: bytes / 8, ..Pressure::default() };
+        self.pressure =
+            MemoryPressure { limit: Some(bytes), next_check: bytes / 8, ..MemoryPressure::default() };
     }
 
     /// Counts pages fetched from home. Once they total an eighth of the memory limit, clean pages are dropped when
     /// usage reaches three quarters of the limit.
-    pub(super) fn count_fetched(&mut self, pid: HomePid, bytes: u64) {
+    pub(super) fn count_fetched_bytes(&mut self, pid: HomePid, bytes: u64) {
         self.pressure.fetched += bytes;
-        let Pressure { limit: Some(limit), fetched, next_check, .. } = self.pressure else { return };
+        let MemoryPressure { limit: Some(limit), fetched, next_check, .. } = self.pressure else { return };
         if fetched < next_check {
             return;
         }
@@ -82,34 +81,35 @@ impl Guest {
             return;
         }
         // A family cannot be stopped while it has a direct channel, or during an mmap or a fork.
-        let is_late = self.pressure.dropping != Dropping::No && resident >= limit / 8 * 7;
+        let is_late = self.pressure.dropping != PageDrop::No && resident >= limit / 8 * 7;
         if is_late || !self.handlers.are_drained() || self.bodies.outbox.has_requested_home {
             self.pressure.come_home_for_memory(&mut self.bodies, pid);
         }
-        self.pressure.dropping = Dropping::Due(pid);
+        self.pressure.dropping = PageDrop::Due(pid);
     }
 
     /// Returns whether the family is being stopped to drop its clean pages. It resumes automatically afterwards.
     #[must_use]
     pub fn is_dropping_pages(&self) -> bool {
-        matches!(self.pressure.dropping, Dropping::Stopping(..))
+        matches!(self.pressure.dropping, PageDrop::Stopping(..))
     }
 
     /// Takes the next step towards dropping clean pages, if one is due. Must be called after each event.
     ///
     /// All threads are stopped for it, since a page that is written between the scan and the drop would be lost.
     pub fn drop_clean_pages(&mut self) {
-        if let Dropping::Due(pid) = self.pressure.dropping
+        if let PageDrop::Due(pid) = self.pressure.dropping
             && !(self.freeze.is_active || self.bodies.outbox.has_requested_home || self.is_busy())
         {
-            self.pressure.dropping = Dropping::Stopping(pid, Instant::now() + STOP_TIMEOUT);
+            self.pressure.dropping = PageDrop::Stopping(pid, Instant::now() + STOP_TIMEOUT);
             if let Err(error) = self.freeze(false) {
                 tracing::warn!(%error, "cannot stop the family to drop clean pages");
                 return self.thaw();
             }
         }
-        let Pressure { limit: Some(limit), dropping: Dropping::Stopping(pid, deadline), fetched, .. } =
-            self.pressure
+        let MemoryPressure {
+            limit: Some(limit), dropping: PageDrop::Stopping(pid, deadline), fetched, ..
+        } = self.pressure
         else {
             return;
         };
@@ -143,7 +143,7 @@ impl Guest {
         }
     }
 
-    /// Serves the deferred faults if they would now block the migration home.
+    /// Serves the page faults that were deferred under memory pressure, if they would now block the migration home.
     pub fn serve_held_faults(&mut self) {
         if !self.pressure.deferred_faults.is_empty() && !self.defers_faults() {
             std::mem::take(&mut self.pressure.deferred_faults)
@@ -152,50 +152,38 @@ impl Guest {
         }
     }
 
-    /// Returns whether faults are deferred. They are not during a freeze or an unfinished operation, because a thread
-    /// that faults inside the kernel can neither stop nor finish its call without its page.
+    /// Returns whether page faults are deferred because memory is short. They are not during a freeze or an unfinished
+    /// operation, because a thread that faults inside the kernel can neither stop nor finish its call without its page.
     fn defers_faults(&self) -> bool {
-        self.pressure.is_high
+        self.pressure.wants_home
             && self.bodies.outbox.has_requested_home
             && !self.freeze.is_active
             && !self.is_busy()
     }
 }
 
+/// Drops the clean file pages of a process whose threads are frozen.
 fn drop_pages_of(bodies: &mut Bodies, pid: HomePid) {
     let Some(process) = bodies.processes.get(&pid) else { return };
     let is_stopped =
         |thread: &&mut Thread| thread.pid == pid && matches!(thread.state, ThreadState::Frozen(_));
     let Some(thread) = bodies.threads.values_mut().find(is_stopped) else { return };
+    let (side, code) = (process.side(bodies.reserved_region), bodies.reserved_region.code());
     // The exit of a process is reported separately.
-    let Ok(pages) =
-        clean::find(process.outer_pid, &process.side(bodies.reserved_region), &process.write_history)
-    else {
-        return;
-    };
-    if let ThreadState::Frozen(task) = std::mem::replace(&mut thread.state, ThreadState::Lost) {
-        let task = clean::discard(
-            &bodies.waiter,
-            task,
-            (&process.files.memory, bodies.reserved_region.code()),
-            &pages,
-        );
-        thread.state = task.map_or(ThreadState::Lost, ThreadState::Frozen);
-    }
+    let Ok(pages) = clean::find(process.outer_pid, &side, &process.write_history) else { return };
+    let Some(task) = thread.take_frozen_task() else { return };
+    let task = clean::discard(&bodies.waiter, task, (&process.files.memory, code), &pages);
+    thread.state = task.map_or(ThreadState::Lost, ThreadState::Frozen);
 }
 
+/// Returns the resident memory of the family's processes. One that has exited counts as zero.
 fn family_resident_bytes(bodies: &Bodies) -> u64 {
     let own_memory = bodies.processes.values().filter(|process| !process.shares_parent_memory);
-    own_memory.map(|process| resident_bytes(process.outer_pid)).sum()
-}
-
-/// Returns the resident memory of a process, or zero if it has exited.
-fn resident_bytes(outer_pid: LocalPid) -> u64 {
-    procfs::stat_field(outer_pid, RESIDENT_PAGES_FIELD).unwrap_or(0) * PAGE
+    own_memory.map(|process| procfs::stat_field(process.outer_pid, RSS_FIELD).unwrap_or(0) * PAGE).sum()
 }
 
 /// Index of the `rss` field in `/proc/PID/stat` (proc(5)).
-const RESIDENT_PAGES_FIELD: usize = 24;
+const RSS_FIELD: usize = 24;
 
 /// Time limit for stopping all threads. A main thread that has exited before the others never stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);

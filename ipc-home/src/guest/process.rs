@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use machine::pid::LocalPid;
+use machine::sys::pagemap::guard_category;
 use migration::arrive::sharing::SharedMemory;
 use migration::process::reserved_region::ReservedRegion;
 use migration::travel::image::{Backing, SignalAction, SpecialVma, Vma};
@@ -17,7 +18,7 @@ use migration::travel::uffd_events::UffdEvents;
 use migration::travel::usage::CpuAccount;
 use migration::vdso::Vdso;
 
-use super::fetches::Fetches;
+use super::fetches::PendingFetches;
 use super::read_only::ReadOnly;
 
 /// The guest's state for one process of the family.
@@ -33,14 +34,14 @@ pub struct BodyProcess {
     pub uffd_events: Arc<UffdEvents>,
     /// Location of the vDSO, inside which threads must not be frozen.
     pub vdso: Vdso,
-    /// The kernel's special mappings at home.
+    /// The kernel's own mappings, such as the vDSO, as they are at home.
     pub special: Vec<SpecialVma>,
     /// The family's shared memory on this guest.
     pub shared: SharedMemory,
     /// The seccomp listener on which the process's calls are received and answered.
     pub listener: Rc<OwnedFd>,
     /// The process's SIGTRAP action, if it ignores the signal.
-    pub(super) ignored_trap: Option<SignalAction>,
+    pub(super) ignored_sigtrap: Option<SignalAction>,
     /// The process shares its parent's address space, as after `vfork`.
     pub shares_parent_memory: bool,
     /// CPU time that the local kernel does not count for the process. Per-thread times are stored with the threads.
@@ -54,18 +55,16 @@ pub struct BodyProcess {
 }
 
 impl BodyProcess {
-    /// Returns the open maps file, for `PROCMAP_QUERY`.
+    /// Returns the process's `/proc/PID/maps`, which is opened on first use, for `PROCMAP_QUERY`.
     pub(super) fn maps(&self) -> Option<&File> {
         self.files.maps.get_or_init(|| File::open(format!("/proc/{}/maps", self.outer_pid)).ok()).as_ref()
     }
 
-    /// Returns the file that shows guard pages, or `None` if the kernel does not report them.
+    /// Returns the process's `/proc/PID/pagemap`, for finding guard pages, or `None` if the kernel does not report
+    /// them.
     pub(super) fn pagemap(&self) -> Option<&File> {
         let open = || File::open(format!("/proc/{}/pagemap", self.outer_pid)).ok();
-        self.files
-            .pagemap
-            .get_or_init(|| (machine::sys::pagemap::guard_category() != 0).then(open).flatten())
-            .as_ref()
+        self.files.pagemap.get_or_init(|| (guard_category() != 0).then(open).flatten()).as_ref()
     }
 
     /// Returns the context for reading this body's memory layout.
@@ -105,16 +104,21 @@ pub(super) struct HomeMappings {
     /// File mappings that must not become writable.
     pub(super) read_only: ReadOnly,
     /// Page requests that are pending at home.
-    pub(super) fetches: Fetches,
+    pub(super) fetches: PendingFetches,
 }
 
 impl HomeMappings {
-    /// Replaces the ranges with those of a current layout.
+    /// Replaces the recorded ranges of file mappings and shared memory with those of a current layout.
     pub(super) fn set_ranges(&mut self, vmas: &[Vma]) {
         let home = vmas.iter().filter(|vma| vma.backing == Backing::Home);
         self.from_home = home.map(|vma| vma.start..vma.end).collect();
         let shared = vmas.iter().filter(|vma| matches!(vma.backing, Backing::Shared { .. }));
         self.shared_ranges = shared.map(|vma| vma.start..vma.end).collect();
+    }
+
+    /// Returns the ranges of all file mappings and shared memory that the deputy has too.
+    pub(super) fn all_ranges(&self) -> impl Iterator<Item = &Range<u64>> {
+        self.from_home.iter().chain(&self.shared_ranges)
     }
 
     /// Returns the mappings that a child inherits.
@@ -123,20 +127,23 @@ impl HomeMappings {
             from_home: self.from_home.clone(),
             shared_ranges: self.shared_ranges.clone(),
             read_only: self.read_only.clone(),
-            fetches: Fetches::default(),
+            fetches: PendingFetches::default(),
         }
     }
 
     /// Records that home no longer has a mapping in this range.
-    pub(super) fn forget(&mut self, unmapped: &Range<u64>) {
+    pub(super) fn remove_range(&mut self, unmapped: &Range<u64>) {
         for ranges in [&mut self.from_home, &mut self.shared_ranges] {
-            let overlapping: Vec<_> = ranges
-                .extract_if(.., |range| range.start < unmapped.end && unmapped.start < range.end)
-                .collect();
+            let overlapping: Vec<_> = ranges.extract_if(.., |range| overlaps(range, unmapped)).collect();
             let remainders = overlapping
                 .into_iter()
                 .flat_map(|range| [range.start..unmapped.start, unmapped.end..range.end]);
             ranges.extend(remainders.filter(|remainder| !remainder.is_empty()));
         }
     }
+}
+
+/// Returns whether each of two address ranges starts before the other ends.
+pub(super) fn overlaps(first: &Range<u64>, second: &Range<u64>) -> bool {
+    first.start < second.end && second.start < first.end
 }

@@ -30,7 +30,7 @@ impl Access {
 
 /// Returns the end of the longest prefix of `range` that allows the access, or `None` if the kernel lacks
 /// `PROCMAP_QUERY` (Linux 6.11).
-pub(super) fn query(maps: Option<&File>, range: Range<u64>, access: Access) -> Option<u64> {
+pub(super) fn query_allowed_end(maps: Option<&File>, range: Range<u64>, access: Access) -> Option<u64> {
     let maps = maps.filter(|_| kernel::tracks_writes())?;
     let mut at = range.start;
     while at < range.end {
@@ -42,8 +42,8 @@ pub(super) fn query(maps: Option<&File>, range: Range<u64>, access: Access) -> O
     Some(range.end)
 }
 
-/// Like [`query`], but parses `/proc/PID/maps`, which works on any kernel and is much slower.
-pub(super) fn scan(pid: LocalPid, range: Range<u64>, access: Access) -> Option<u64> {
+/// Like [`query_allowed_end`], but parses `/proc/PID/maps`, which works on any kernel and is much slower.
+pub(super) fn scan_allowed_end(pid: LocalPid, range: Range<u64>, access: Access) -> Option<u64> {
     let lines = BufReader::new(File::open(format!("/proc/{pid}/maps")).ok()?).split(b'\n');
     let mut at = range.start;
     for line in lines {

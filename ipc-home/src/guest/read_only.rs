@@ -8,27 +8,25 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 use machine::pid::HomePid;
-use machine::sys::ptrace::{Registers, Resume};
 use machine::sys::seccomp;
 use migration::process::remote::Remote;
-use migration::process::tracee::Stopped;
 use migration::travel::image::{Backing, ProcessImage};
 use migration::travel::pages::PAGE;
 use rangemap::RangeSet;
 
 use super::bodies::Bodies;
 use super::come_home::come_home_for_trap;
-use super::mapping::touches_home;
-use super::state::ThreadState;
-use super::state_after_resume;
+use super::mapping::is_mapped_at_home;
+use super::state::{NextState, ThreadLost};
+use super::trap::Trap;
 use crate::syscall::filter::{Instruction, filter_for, read_only_filter};
 
-/// The read-only mappings of one process.
+/// The shared file mappings of one process that `mprotect` must not make writable.
 #[derive(Clone, Debug, Default)]
 pub struct ReadOnly {
     /// The mapped ranges. Some may since have been replaced by anonymous memory.
     mapped: RangeSet<u64>,
-    /// The ranges that the filters of the process cover. A filter cannot be removed.
+    /// The ranges in which the seccomp filters of the process trap `mprotect`. A filter cannot be removed.
     traced: RangeSet<u64>,
     /// Number of filters added after the first one.
     filters: u32,
@@ -52,15 +50,16 @@ impl ReadOnly {
     }
 
     /// Records that another mapping has replaced whatever was in `range`.
-    pub(super) fn forget(&mut self, range: Range<u64>) {
+    pub(super) fn remove_range(&mut self, range: Range<u64>) {
         if !range.is_empty() {
             self.mapped.remove(range);
         }
     }
 }
 
-/// Records a new file mapping, and adds a filter for it if it needs one. Returns false if that fails.
-pub(super) fn note_file_mapping(
+/// Records a new file mapping. For a read-only one, it adds a seccomp filter that traps `mprotect` on it, unless
+/// one does already. Returns false if that fails.
+pub(super) fn record_file_mapping(
     bodies: &mut Bodies,
     tid: HomePid,
     remote: &mut Remote<'_>,
@@ -68,12 +67,10 @@ pub(super) fn note_file_mapping(
     is_read_only: bool,
 ) -> bool {
     let (is_forking, scratch) = (bodies.is_forking(tid), bodies.reserved_region.scratch());
-    let Some(process) = bodies.process_of_mut(tid) else {
-        return false;
-    };
+    let Some(process) = bodies.process_of_mut(tid) else { return false };
     let known = &mut process.mappings.read_only;
     if !is_read_only {
-        known.forget(range);
+        known.remove_range(range);
         return true;
     }
     known.mapped.insert(range.clone());
@@ -97,32 +94,20 @@ pub(super) fn note_file_mapping(
 }
 
 /// Handles a thread that is stopped on entry to an `mprotect(PROT_WRITE)` near a read-only mapping.
-pub(super) fn make_writable(
-    bodies: &mut Bodies,
-    tid: HomePid,
-    task: Stopped,
-    registers: &Registers,
-) -> ThreadState {
-    let Some(process) = bodies.process_of(tid) else { return ThreadState::Lost };
-    let (start, length) = (registers.rdi, registers.rsi);
+pub(super) fn on_mprotect(bodies: &mut Bodies, trap: Trap) -> NextState {
+    let (tid, start, length) = (trap.tid, trap.registers.rdi, trap.registers.rsi);
+    let process = bodies.process_of(tid).ok_or(ThreadLost)?;
     // The kernel refuses an invalid range before it looks at any mapping.
     let end = start.checked_add(length).filter(|_| start.is_multiple_of(PAGE)).unwrap_or(start);
     let parts = process.mappings.read_only.mapped.overlapping(start..end);
     let parts: Vec<_> = parts.map(|part| part.start.max(start)..part.end.min(end)).collect();
-    if parts
-        .iter()
-        .any(|part| !part.is_empty() && touches_home(bodies, tid, part.start, part.end - part.start))
-    {
-        return come_home_for_trap(
-            bodies,
-            tid,
-            task,
-            registers,
-            ("mprotect of a shared file mapping", libc::EACCES),
-        );
+    let mut parts = parts.iter().filter(|part| !part.is_empty());
+    if parts.any(|part| is_mapped_at_home(bodies, tid, part.start, part.end - part.start)) {
+        return come_home_for_trap(bodies, trap, ("mprotect of a shared file mapping", libc::EACCES));
     }
-    state_after_resume(task.resume(Resume::Cont, 0))
+    trap.resume()
 }
 
-/// Limit on added filters, each of which slows every trapped call a little. The next filter covers all addresses.
+/// Limit on the seccomp filters added for read-only mappings, each of which slows every trapped call a little. The
+/// next filter covers all addresses.
 const FILTERS_MAX: u32 = 32;

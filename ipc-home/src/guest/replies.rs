@@ -1,111 +1,124 @@
 //! Delivers home's replies to the threads that wait for them, in whatever state those threads are by now.
 
-use bytes::Bytes;
 use machine::pid::HomePid;
 use machine::sys::ptrace::{
-    NO_CALL, RESTART_ALWAYS, RESTART_BLOCK, RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER, Registers, Resume,
+    NO_CALL, RESTART_ALWAYS, RESTART_BLOCK, RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER, Registers,
 };
 use machine::sys::seccomp::NotificationReply;
 use migration::process::tracee::{Running, Stopped};
 use migration::travel::image::RemainingTimeout;
 
-use super::calls::{rewind_to_syscall, skip_call};
 use super::handlers::FamilyEvent;
 use super::mapping::on_map_reply;
 use super::masks::request_pending_signals;
-use super::memory::MemoryView;
-use super::state::{InFlight, InterruptedCall, NO_CHILD, PendingCall, PendingKind, ThreadState, TrapWait};
+use super::state::{
+    InFlight, InterruptedCall, NO_CHILD, NextState, PendingCall, PendingKind, ThreadLost, ThreadState,
+    TrapWait,
+};
+use super::trap::{Trap, resume};
 use super::unmapping::unmap_at_home;
-use super::{Guest, low_u32, state_after_resume};
-use crate::protocol::{FileClass, SharedMapping};
-use crate::syscall::marshal::{NextStep, Scatter};
+use super::{Guest, low_u32};
+use crate::protocol::FileClass;
+use crate::syscall::marshal::{NextStep, Scatter, Split};
 use crate::syscall::timeouts;
+
+/// Home's reply to a forwarded system call or to another request of a thread.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Reply<'a> {
+    /// The kernel's raw result, which may be a restart code.
+    pub(super) result: i64,
+    /// The type of the call's file descriptor.
+    pub(super) file: FileClass,
+    /// The raw payload of the frame, which holds the call's output buffers.
+    pub(super) tail: &'a [u8],
+}
+
+impl Reply<'_> {
+    /// Returns a reply that carries only a result or restart code.
+    pub(super) fn without_outputs(result: i64) -> Reply<'static> {
+        Reply { result, file: FileClass::Other, tail: &[] }
+    }
+}
 
 impl Guest {
     /// Handles home's reply to call `seq` of a thread.
-    pub(super) fn on_reply(&mut self, tid: HomePid, seq: u64, result: i64, file: FileClass, tail: &Bytes) {
-        self.bodies.outbox.call_bytes += tail.len() as u64;
+    pub(super) fn on_reply(&mut self, tid: HomePid, seq: u64, reply: Reply<'_>) {
+        self.bodies.outbox.call_bytes += reply.tail.len() as u64;
         if self.bodies.threads.get(&tid).is_none_or(|thread| thread.seq != seq) {
             return tracing::debug!(?tid, seq, "ignoring a reply with a stale sequence number");
         }
         self.handlers.observe(&mut self.bodies, tid, FamilyEvent::ReplyArrived);
-        let Some(thread) = self.bodies.threads.get_mut(&tid) else { return };
-        let next = match std::mem::replace(&mut thread.state, ThreadState::Lost) {
-            ThreadState::Waiting(task, call) => self.complete_call(tid, task, call, result, file, tail),
-            ThreadState::Trapped(task, TrapWait::CallOutcome(signal)) => {
-                // Home does not know that a call which it has not started was blocked before the migration.
-                let interrupted = thread.interrupted_call.filter(|_| result == RESTART_ALWAYS);
-                let result = interrupted.map_or(result, |call| call.restart_code);
-                match self.complete_frozen_call(tid, task, true, (result, file, tail)) {
-                    ThreadState::Frozen(task) => self.enter_handler(tid, task, signal),
-                    other => other,
-                }
-            }
-            ThreadState::Trapped(task, awaited) => self.complete_trap(tid, task, awaited, (result, tail)),
-            ThreadState::Frozen(task) => {
-                self.complete_frozen_call(tid, task, self.freeze.is_going_home, (result, file, tail))
-            }
-            ThreadState::Running(task) if thread.in_flight.is_some() => {
-                thread.early_reply = Some((result, file, tail.clone()));
-                ThreadState::Running(task)
-            }
-            other => other,
-        };
+        let next = self.deliver_reply(tid, reply);
         self.bodies.set_state(tid, next);
     }
 
+    fn deliver_reply(&mut self, tid: HomePid, reply: Reply<'_>) -> NextState {
+        let thread = self.bodies.thread_mut(tid)?;
+        match thread.take_state() {
+            ThreadState::Waiting(task, call) => self.complete_call(task, call, reply),
+            ThreadState::Trapped(task, TrapWait::CallOutcome(signal)) => {
+                // Home does not know that a call which it has not started was blocked before the migration.
+                let interrupted = thread.interrupted_call.filter(|_| reply.result == RESTART_ALWAYS);
+                let result = interrupted.map_or(reply.result, |call| call.restart_code);
+                self.complete_frozen_call(tid, &task, true, Reply { result, ..reply })?;
+                self.enter_handler(tid, task, signal)
+            }
+            ThreadState::Trapped(task, awaited) => self.complete_trap(Trap::new(tid, task)?, awaited, reply),
+            ThreadState::Frozen(task) => {
+                self.complete_frozen_call(tid, &task, self.freeze.is_going_home, reply)?;
+                Ok(ThreadState::Frozen(task))
+            }
+            ThreadState::Running(task) if thread.in_flight.is_some() => {
+                thread.early_reply = Some((reply.result, reply.file, reply.tail.to_vec()));
+                Ok(ThreadState::Running(task))
+            }
+            other => Ok(other),
+        }
+    }
+
+    /// Handles home's reply for a thread that waits in a seccomp notification.
     pub(super) fn complete_call(
         &mut self,
-        tid: HomePid,
         task: Running,
         mut call: PendingCall,
-        result: i64,
-        file: FileClass,
-        tail: &Bytes,
-    ) -> ThreadState {
-        if let Some(verdict) = self
-            .handlers
-            .first_verdict(|handler| handler.on_reply(&mut self.bodies, tid, &mut call, result, tail))
+        reply: Reply<'_>,
+    ) -> NextState {
+        let bodies = &mut self.bodies;
+        if let Some(verdict) =
+            self.handlers.first_verdict(|handler| handler.on_reply(bodies, &mut call, reply))
         {
-            return self.apply_verdict(tid, task, call, verdict);
+            return self.apply_verdict(task, call, verdict);
         }
-        let id = call.notification;
-        match &call.kind {
+        let Reply { result, file, .. } = reply;
+        let (scatter, split) = match &call.kind {
+            PendingKind::Forwarded { scatter, split } => (scatter, *split),
+            PendingKind::Mirrored if result >= 0 => {
+                return bodies.respond(task, &call, NotificationReply::Continue);
+            }
+            PendingKind::Mirrored => return bodies.return_from_call(task, &call, result),
             PendingKind::New
             | PendingKind::AwaitingPage(_)
             | PendingKind::ComingHome
-            | PendingKind::Held(_) => ThreadState::Waiting(task, call),
-            PendingKind::Mirrored if result >= 0 => {
-                self.bodies.respond(tid, task, id, NotificationReply::Continue)
+            | PendingKind::Held(_) => {
+                return Ok(ThreadState::Waiting(task, call));
             }
-            PendingKind::Mirrored => self.bodies.respond(tid, task, id, NotificationReply::Return(result)),
-            PendingKind::Forwarded { .. }
-                if call.is_unresolved && (is_restart(result) || result == -i64::from(libc::EINTR)) =>
-            {
-                let restart_code = if result == RESTART_ALWAYS { call.restart_code } else { result };
-                self.forward(tid, task, PendingCall { is_unresolved: false, restart_code, ..call })
+        };
+        if call.is_unresolved && is_interruption(result) {
+            let restart_code = if result == RESTART_ALWAYS { call.restart_code } else { result };
+            return self.forward(task, PendingCall { is_unresolved: false, restart_code, ..call });
+        }
+        // Home has skipped this piece for a signal. Natively the handler would run after the whole transfer.
+        if call.file == Some(FileClass::Regular) && result == RESTART_ALWAYS {
+            return self.forward(task, call);
+        }
+        let result = self.write_outputs(call.tid, scatter, (call.nr, &call.args), reply)?;
+        match next_piece(split, result, file) {
+            NextStep::Piece(transferred) => {
+                self.forward(task, PendingCall { transferred, file: Some(file), ..call })
             }
-            // Home has skipped this piece for a signal. Natively the handler would run after the whole transfer.
-            PendingKind::Forwarded { .. }
-                if call.file == Some(FileClass::Regular) && result == RESTART_ALWAYS =>
-            {
-                self.forward(tid, task, call)
-            }
-            PendingKind::Forwarded { scatter, split } => {
-                let Some(result) =
-                    self.write_outputs(tid, scatter, (call.nr, &call.args), (result, file, tail))
-                else {
-                    return ThreadState::Lost;
-                };
-                match split.map_or(NextStep::Done(result), |split| split.next_step(result, file)) {
-                    NextStep::Piece(transferred) => {
-                        self.forward(tid, task, PendingCall { transferred, file: Some(file), ..call })
-                    }
-                    NextStep::Done(result) => {
-                        self.on_call_completed(tid, call.nr, &call.args, result);
-                        self.bodies.respond(tid, task, id, NotificationReply::Return(result))
-                    }
-                }
+            NextStep::Done(result) => {
+                self.on_call_completed(call.tid, call.nr, &call.args, result);
+                self.bodies.return_from_call(task, &call, result)
             }
         }
     }
@@ -116,135 +129,109 @@ impl Guest {
         self.accounts.adjust_forwarded_usage(&mut self.bodies, tid, nr, args, result);
     }
 
-    /// Writes the outputs of a call into the body, and returns the result for the program; `None` if the body is gone.
+    /// Writes the outputs of a forwarded call into the body's memory, and returns the result for the program.
     fn write_outputs(
         &mut self,
         tid: HomePid,
         scatter: &Scatter,
-        (nr, args): (u32, &[u64; 6]),
-        (result, file, tail): (i64, FileClass, &Bytes),
-    ) -> Option<i64> {
-        let corrected = self
-            .handlers
-            .all()
-            .find_map(|handler| handler.replace_outputs(&self.bodies, (nr, args), file, tail));
-        let (result, tail) = corrected.as_ref().map_or((result, tail), |(result, tail)| (*result, tail));
-        Some(
-            scatter
-                .write_outputs(result, tail, &MemoryView::new(self.bodies.process_of(tid)?))
-                .unwrap_or_else(|error| {
-                    tracing::error!(?tid, %error, "home's reply does not match the call's output buffers");
-                    -i64::from(libc::EIO)
-                }),
-        )
+        call: (u32, &[u64; 6]),
+        reply: Reply<'_>,
+    ) -> Result<i64, ThreadLost> {
+        let replaced =
+            self.handlers.all().find_map(|handler| handler.replace_outputs(&self.bodies, call, reply));
+        let (result, tail) = match &replaced {
+            Some((result, tail)) => (*result, &tail[..]),
+            None => (reply.result, reply.tail),
+        };
+        let view = self.bodies.memory_of(tid).ok_or(ThreadLost)?;
+        Ok(scatter.write_outputs(result, tail, &view).unwrap_or_else(|error| {
+            tracing::error!(?tid, %error, "home's reply does not match the call's output buffers");
+            -i64::from(libc::EIO)
+        }))
     }
 
     /// Completes the call of a thread that has been frozen since, by writing the result to its registers. If
-    /// `end_split_call` is set, a split call ends with the bytes transferred so far.
+    /// `end_split_call` is set, a read or write that is sent in pieces ends with the bytes transferred so far.
     pub(super) fn complete_frozen_call(
         &mut self,
         tid: HomePid,
-        task: Stopped,
+        task: &Stopped,
         end_split_call: bool,
-        (result, file, tail): (i64, FileClass, &Bytes),
-    ) -> ThreadState {
-        let Some(thread) = self.bodies.threads.get_mut(&tid) else { return ThreadState::Lost };
-        let Some(InFlight { scatter, split }) = thread.in_flight.take() else {
-            return ThreadState::Frozen(task);
-        };
+        reply: Reply<'_>,
+    ) -> Result<(), ThreadLost> {
+        let thread = self.bodies.thread_mut(tid)?;
+        let Some(InFlight { scatter, split }) = thread.in_flight.take() else { return Ok(()) };
         thread.interrupted_call = None;
-        let Ok(before) = task.registers() else { return ThreadState::Lost };
+        let before = task.registers()?;
         let (nr, args) = (low_u32(before.orig_rax), before.arguments());
-        let Some(result) = self.write_outputs(tid, &scatter, (nr, &args), (result, file, tail)) else {
-            return ThreadState::Lost;
+        let result = self.write_outputs(tid, &scatter, (nr, &args), reply)?;
+        let (result, moved) = match next_piece(split, result, reply.file) {
+            NextStep::Done(result) => (result, 0),
+            // Return a partial count, as when a signal interrupts the call.
+            NextStep::Piece(moved) if end_split_call => (moved.cast_signed(), 0),
+            NextStep::Piece(moved) => (RESTART_ALWAYS, moved),
         };
-        let (result, moved) =
-            match split.map_or(NextStep::Done(result), |split| split.next_step(result, file)) {
-                NextStep::Done(result) => (result, 0),
-                // Return a partial count, as when a signal interrupts the call.
-                NextStep::Piece(moved) if end_split_call => (moved.cast_signed(), 0),
-                NextStep::Piece(moved) => (RESTART_ALWAYS, moved),
-            };
         self.on_call_completed(tid, nr, &args, result);
-        // The restart block is usable only at home.
-        let going_home = self.freeze.is_going_home;
-        let result = if result == RESTART_BLOCK && !going_home { RESTART_WITHOUT_HANDLER } else { result };
-        let after = registers_after_call(&before, before.orig_rax, result);
-        if let Some(thread) = self.bodies.threads.get_mut(&tid) {
-            thread.interrupted_call = InterruptedCall::from_registers(&after, RemainingTimeout::Whole, moved)
-                .map(|interrupted| InterruptedCall { is_unresolved: moved > 0, ..interrupted });
-        }
-        match task.set_registers(&after) {
-            Ok(()) => ThreadState::Frozen(task),
-            Err(_) => ThreadState::Lost,
-        }
+        let result = match result {
+            // The remaining sleep time is kept in the shadow thread's restart block, which is usable only at home.
+            RESTART_BLOCK if !self.freeze.is_going_home => RESTART_WITHOUT_HANDLER,
+            RESTART_BLOCK if !timeouts::has_restart_block_at_home(before.orig_rax) => RESTART_ALWAYS,
+            other => other,
+        };
+        let orig_rax = if is_restart(result) { before.orig_rax } else { NO_CALL };
+        let after = Registers { rax: result.cast_unsigned(), orig_rax, ..before };
+        let interrupted = InterruptedCall::from_registers(&after, RemainingTimeout::Whole, moved);
+        self.bodies.thread_mut(tid)?.interrupted_call =
+            interrupted.map(|call| InterruptedCall { is_unresolved: moved > 0, ..call });
+        Ok(task.set_registers(&after)?)
     }
 
-    pub(super) fn complete_trap(
-        &mut self,
-        tid: HomePid,
-        task: Stopped,
-        awaited: TrapWait,
-        (result, tail): (i64, &[u8]),
-    ) -> ThreadState {
-        let Ok(registers) = task.registers() else { return ThreadState::Lost };
-        let has_taken_effect = matches!(
-            &awaited,
-            TrapWait::FailedClone | TrapWait::SigReturn | TrapWait::CoreLimit(_) | TrapWait::Unmap(_)
-        ) || matches!(&awaited, TrapWait::Clone(pending_clone) if pending_clone.tid != NO_CHILD);
+    /// Handles home's reply for a thread that waits in a ptrace stop.
+    fn complete_trap(&mut self, trap: Trap, awaited: TrapWait, reply: Reply<'_>) -> NextState {
+        let (bodies, tid, result) = (&mut self.bodies, trap.tid, reply.result);
+        let has_taken_effect = match &awaited {
+            TrapWait::FailedClone | TrapWait::SigReturn | TrapWait::CoreLimit(_) | TrapWait::Unmap(_) => true,
+            TrapWait::Clone(pending_clone) => pending_clone.tid != NO_CHILD,
+            _ => false,
+        };
         if is_restart(result) && !has_taken_effect {
             // Home has forwarded a signal, which has already arrived. Its handler runs first, and then the call is
             // restarted.
-            return state_after_resume(
-                rewind_to_syscall(task, &registers).and_then(|task| task.resume(Resume::Cont, 0)),
-            );
+            return resume(trap.rewind_to_syscall()?, 0);
         }
         match awaited {
-            TrapWait::Exec | TrapWait::ExecStrings(_) => skip_call(task, &registers, result),
+            TrapWait::Exec | TrapWait::ExecStrings(_) => trap.skip_call(result),
             TrapWait::CallOutcome(signal) | TrapWait::OutputPage(signal, _) => {
-                self.enter_handler(tid, task, signal)
+                self.enter_handler(tid, trap.task, signal)
             }
-            TrapWait::CoreLimit(signal) => self.on_core_limit(tid, task, signal, (result, tail)),
-            TrapWait::ComingHome => ThreadState::Trapped(task, awaited),
+            TrapWait::CoreLimit(signal) => self.on_core_limit(trap, signal, reply),
+            TrapWait::ComingHome => trap.wait_for(awaited),
             TrapWait::SigReturn if is_restart(result) => {
-                request_pending_signals(&mut self.bodies, tid);
-                ThreadState::Trapped(task, awaited)
+                request_pending_signals(bodies, tid);
+                trap.wait_for(awaited)
             }
-            TrapWait::FailedClone | TrapWait::SigReturn => state_after_resume(task.resume(Resume::Cont, 0)),
-            TrapWait::Clone(pending_clone) => {
-                self.clones.on_clone_reply(&mut self.bodies, tid, task, *pending_clone, result)
-            }
-            TrapWait::FailedMap(_) if result == -i64::from(libc::EBADF) => {
-                skip_call(task, &registers, result)
-            }
-            TrapWait::FailedMap(failure) => skip_call(task, &registers, failure),
+            TrapWait::FailedClone | TrapWait::SigReturn => trap.resume(),
+            TrapWait::Clone(pending_clone) => self.on_clone_reply(trap, *pending_clone, result),
+            TrapWait::FailedMap(_) if result == -i64::from(libc::EBADF) => trap.skip_call(result),
+            TrapWait::FailedMap(failure) => trap.skip_call(failure),
             TrapWait::Unmap(mut parts) => {
                 // If a signal interrupted the request, keep the range and send it again.
                 parts.pop_if(|_| !is_restart(result));
-                unmap_at_home(&mut self.bodies, tid, task, parts)
+                unmap_at_home(bodies, tid, trap.task, parts)
             }
-            TrapWait::Map { addr, length, at_exit } => on_map_reply(
-                &mut self.bodies,
-                tid,
-                task,
-                (addr, length, at_exit),
-                (result, SharedMapping::decode(tail)),
-            ),
+            TrapWait::Map(map) => on_map_reply(bodies, Trap::new(tid, trap.task)?, map, reply),
         }
     }
 }
 
-/// Returns the registers of a frozen thread whose call has completed or must be restarted.
-fn registers_after_call(before: &Registers, nr: u64, result: i64) -> Registers {
-    match result {
-        // The remaining sleep time is kept in the shadow thread's restart block.
-        RESTART_BLOCK if timeouts::has_restart_block_at_home(nr) => {
-            Registers { rax: result.cast_unsigned(), orig_rax: nr, ..*before }
-        }
-        RESTART_BLOCK => Registers { rax: RESTART_ALWAYS.cast_unsigned(), orig_rax: nr, ..*before },
-        _ if is_restart(result) => Registers { rax: result.cast_unsigned(), orig_rax: nr, ..*before },
-        _ => Registers { rax: result.cast_unsigned(), orig_rax: NO_CALL, ..*before },
-    }
+/// Returns whether a forwarded call is done after this result, or is sent in pieces and continues with another.
+fn next_piece(split: Option<Split>, result: i64, file: FileClass) -> NextStep {
+    split.map_or(NextStep::Done(result), |split| split.next_step(result, file))
+}
+
+/// Returns whether `result` means that a system call was interrupted: it is EINTR or a restart code.
+pub(super) fn is_interruption(result: i64) -> bool {
+    is_restart(result) || result == -i64::from(libc::EINTR)
 }
 
 /// Returns whether the thread's call fails with EINTR if a handler without SA_RESTART runs next.

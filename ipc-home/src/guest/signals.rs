@@ -2,23 +2,24 @@
 
 use std::collections::HashMap;
 
-use bytes::Bytes;
 use machine::pid::HomePid;
 use machine::procfs;
 use machine::remote_addr::RemoteAddr;
-use machine::sys::ptrace::{Registers, Resume, SigInfo};
+use machine::sys::ptrace::{Resume, SigInfo};
 use machine::sys::{procvm, signal};
 use migration::process::tracee::Stopped;
 
+use super::Guest;
+use super::arguments::read_words;
 use super::bodies::Bodies;
 use super::crashes::dumps_core;
 use super::handlers::FamilyEvent;
-use super::masks::{mirror_mask, on_signal_delivered, on_signal_queued, request_pending_signals};
-use super::memory::MemoryView;
-use super::state::{ThreadState, TrapWait};
-use super::{Guest, state_after_resume};
+use super::masks::{
+    is_signal_ignored, mirror_mask, on_signal_delivered, on_signal_queued, request_pending_signals,
+};
+use super::state::{NextState, ThreadLost, ThreadState, TrapWait};
+use super::trap::{Trap, resume};
 use crate::protocol::FromBody;
-use crate::syscall::marshal::Memory;
 
 /// The signals from home that have not been delivered yet.
 #[derive(Debug, Default)]
@@ -27,7 +28,7 @@ pub(super) struct QueuedSignals {
     originals: HashMap<i32, SigInfo>,
     last_cookie: i32,
     /// Signals that arrived after the family was captured: TID, sequence number and `siginfo_t`.
-    pub(super) late: Vec<(HomePid, u64, Vec<u8>)>,
+    pub(super) after_capture: Vec<(HomePid, u64, Vec<u8>)>,
 }
 
 impl QueuedSignals {
@@ -36,16 +37,11 @@ impl QueuedSignals {
         let Some(info) = SigInfo::from_bytes(raw) else { return false };
         let Some(thread) = bodies.threads.get_mut(&tid) else { return false };
         let Some(process) = bodies.processes.get(&thread.pid) else { return false };
-        tracing::debug!(
-            ?tid,
-            number,
-            last_number = thread.signals.last_number,
-            "received a signal from home"
-        );
-        let is_new = number > thread.signals.last_number;
-        thread.signals.last_number = thread.signals.last_number.max(number);
-        bodies.outbox.send(tid, FromBody::SignalAck(thread.signals.last_number), Bytes::new());
-        if !is_new {
+        let last_number = thread.signals.last_number;
+        tracing::debug!(?tid, number, last_number, "received a signal from home");
+        thread.signals.last_number = last_number.max(number);
+        bodies.outbox.send(tid, FromBody::SignalAck(thread.signals.last_number));
+        if number <= last_number {
             return false;
         }
         if matches!(thread.state, ThreadState::Waiting(..)) {
@@ -110,8 +106,8 @@ impl Guest {
     pub(super) fn on_signal(&mut self, tid: HomePid, number: u64, raw: &[u8]) {
         // If the family resumes elsewhere, home resends the signal there.
         if self.freeze.is_captured {
-            if self.signals.late.len() < LATE_SIGNALS_MAX {
-                self.signals.late.push((tid, number, raw.to_vec()));
+            if self.signals.after_capture.len() < SIGNALS_AFTER_CAPTURE_MAX {
+                self.signals.after_capture.push((tid, number, raw.to_vec()));
             }
         } else if self.signals.queue_signal(&mut self.bodies, tid, number, raw) {
             self.handlers.observe(&mut self.bodies, tid, FamilyEvent::SignalArrived);
@@ -119,7 +115,7 @@ impl Guest {
     }
 
     /// Handles a signal-delivery-stop of a body thread.
-    pub(super) fn deliver(&mut self, tid: HomePid, task: Stopped, number: i32) -> ThreadState {
+    pub(super) fn on_signal_stop(&mut self, tid: HomePid, task: Stopped, number: i32) -> NextState {
         let info = task.signal_info();
         if let Some(info) = info.as_ref().ok().filter(|info| info.is_fault()) {
             let rip = task.registers().map(|registers| registers.rip).unwrap_or_default();
@@ -127,23 +123,22 @@ impl Guest {
         }
         if let Ok(info) = info
             && let Some(original) = self.signals.take_original(&info)
-            && task.set_signal_info(&original).is_err()
         {
-            return ThreadState::Lost;
+            task.set_signal_info(&original)?;
         }
         on_signal_delivered(&mut self.bodies, tid, number);
         self.resolve_then_deliver(tid, task, number)
     }
 
     /// Resumes a thread from its signal-delivery-stop, so that the kernel delivers the signal.
-    pub(super) fn enter_handler(&mut self, tid: HomePid, task: Stopped, number: i32) -> ThreadState {
+    pub(super) fn enter_handler(&mut self, tid: HomePid, task: Stopped, number: i32) -> NextState {
         if dumps_core(&task, number) {
             return self.on_fatal_signal(tid, task, number);
         }
-        let Some(thread) = self.bodies.threads.get_mut(&tid) else { return ThreadState::Lost };
+        let thread = self.bodies.thread_mut(tid)?;
         thread.interrupted_at_home = false;
         if thread.signals.saved_mask.is_none() && thread.interrupted_call.is_none() {
-            return state_after_resume(task.resume(Resume::Cont, number));
+            return resume(task, number);
         }
         // Check the local disposition: home does not learn of `SA_RESETHAND` resets, and job control sends signals that
         // have no handler.
@@ -152,74 +147,59 @@ impl Guest {
             // The call that a migration interrupted now fails or restarts from scratch. A later identical call is a new
             // one.
             thread.interrupted_call = None;
-            let Some(program_mask) = thread.signals.saved_mask.take() else {
-                return state_after_resume(task.resume(Resume::Cont, number));
-            };
+            let Some(program_mask) = thread.signals.saved_mask.take() else { return resume(task, number) };
             // The call's temporary mask is in effect, but the signal frame must store the program's own mask.
-            return task
-                .resume(Resume::Step, number)
-                .map_or(ThreadState::Lost, |task| ThreadState::EnteringHandler(task, program_mask));
+            return Ok(ThreadState::EnteringHandler(task.resume(Resume::Step, number)?, program_mask));
         }
-        let is_ignored = signal::is_in(signal::IGNORED_BY_DEFAULT | local.ignored, number);
-        match thread.signals.saved_mask.take_if(|_| is_ignored && !local.has_deliverable()) {
-            Some(program_mask) => {
-                state_after_resume(task.set_mask(program_mask).and_then(|()| task.resume(Resume::Cont, 0)))
-            }
-            None => state_after_resume(task.resume(Resume::Cont, number)),
+        let ends_temporary_mask = is_signal_ignored(&local, number) && !local.has_deliverable();
+        if let Some(program_mask) = thread.signals.saved_mask.take_if(|_| ends_temporary_mask) {
+            task.set_mask(program_mask)?;
+            return resume(task, 0);
         }
+        resume(task, number)
     }
 }
 
-/// Handles the stop that was requested along with a restart code, or to deliver a signal under a call's temporary
-/// mask.
-pub(super) fn after_interrupt(bodies: &mut Bodies, tid: HomePid, task: Stopped) -> ThreadState {
-    let Some(thread) = bodies.threads.get_mut(&tid) else { return ThreadState::Lost };
+/// Handles the `PTRACE_INTERRUPT` stop that was requested along with a restart code, or to deliver a signal under a
+/// call's temporary mask.
+pub(super) fn on_interrupt_stop(bodies: &mut Bodies, tid: HomePid, task: Stopped) -> NextState {
+    let thread = bodies.thread_mut(tid)?;
     if let Some(temporary) = thread.signals.delivery_mask.take() {
-        let Ok(program_mask) = task.mask() else { return ThreadState::Lost };
-        thread.signals.saved_mask.get_or_insert(program_mask);
-        if task.set_mask(temporary).is_err() {
-            return ThreadState::Lost;
-        }
+        thread.signals.saved_mask.get_or_insert(task.mask()?);
+        task.set_mask(temporary)?;
     }
-    state_after_resume(task.resume(Resume::Cont, 0))
+    resume(task, 0)
 }
 
 /// Handles the stop at a handler's first instruction, by writing the mask to restore into the signal frame.
-pub(super) fn on_handler_entry(task: Stopped, mask: u64) -> ThreadState {
+pub(super) fn on_handler_entry(task: Stopped, mask: u64) -> NextState {
     if let Ok(registers) = task.registers() {
         let mask_address = RemoteAddr::new(registers.rsp).wrapping_add(FRAME_MASK_OFFSET);
         if procvm::write(task.tid(), mask_address, &mask.to_le_bytes()).is_err() {
             tracing::warn!(tid = %task.tid(), "cannot write the signal mask into the signal frame");
         }
     }
-    state_after_resume(task.resume(Resume::Cont, 0))
+    resume(task, 0)
 }
 
 /// Handles `rt_sigreturn`, by mirroring the mask that the kernel will restore from the signal frame.
-pub(super) fn on_sigreturn(
-    bodies: &mut Bodies,
-    tid: HomePid,
-    task: Stopped,
-    registers: &Registers,
-) -> ThreadState {
-    let Some(process) = bodies.process_of(tid) else { return ThreadState::Lost };
-    let mut raw = [0; 8];
+pub(super) fn on_sigreturn(bodies: &mut Bodies, trap: Trap) -> NextState {
+    let view = bodies.memory_of(trap.tid).ok_or(ThreadLost)?;
     // The return address has already been popped off the stack.
-    let mask_address = RemoteAddr::new(registers.rsp).wrapping_add(FRAME_MASK_OFFSET - 8);
+    let mask_address = trap.registers.rsp.wrapping_add(FRAME_MASK_OFFSET - 8);
     // A frame that the kernel wrote cannot be on a missing page, so a read error can be ignored.
-    if MemoryView::new(process).read(mask_address, &mut raw).is_ok() {
-        // Home may have held signals back, for example if a migration happened during the handler. They must be
-        // delivered before the program continues or exits.
-        if mirror_mask(bodies, tid, u64::from_le_bytes(raw)) {
-            request_pending_signals(bodies, tid);
-            return ThreadState::Trapped(task, TrapWait::SigReturn);
-        }
+    let Some([mask]) = read_words::<1>(&view, mask_address) else { return trap.resume() };
+    // Home may have held signals back, for example if a migration happened during the handler. They must be delivered
+    // before the program continues or exits.
+    if mirror_mask(bodies, trap.tid, mask) {
+        request_pending_signals(bodies, trap.tid);
+        return trap.wait_for(TrapWait::SigReturn);
     }
-    state_after_resume(task.resume(Resume::Cont, 0))
+    trap.resume()
 }
 
 /// Maximum number of signals kept between a family's capture and the decision where it resumes.
-const LATE_SIGNALS_MAX: usize = 4096;
+const SIGNALS_AFTER_CAPTURE_MAX: usize = 4096;
 
 /// Offset of `uc_sigmask` in `struct rt_sigframe`, after the return address, flags, link, stack and `struct
 /// sigcontext_64`.

@@ -16,17 +16,16 @@ use migration::travel::uffd_events::UffdEvents;
 use migration::travel::usage::CpuAccount;
 
 use super::bodies::Bodies;
-use super::calls::skip_call;
 use super::clone::{CLONE_PARENT, CLONE_VFORK, CLONE_VM, decode_clone, is_thread};
 use super::come_home::come_home_for_trap;
 use super::handlers::FamilyEvent;
-use super::memory::MemoryView;
 use super::outbox::Effect;
 use super::process::{BodyProcess, MemoryFiles};
 use super::replies::is_restart;
-use super::state::{NO_CHILD, PendingClone, ThreadState, TrapWait};
+use super::state::{NO_CHILD, NextState, PendingClone, ThreadLost, ThreadState, TrapWait};
 use super::thread::Thread;
-use super::{Guest, low_u32, state_after_resume};
+use super::trap::{Trap, resume};
+use super::{Guest, low_u32};
 use crate::protocol::{Attempt, FromBody};
 use crate::syscall::marshal::{Memory, Request};
 use crate::syscall::vocabulary::CloneFlags;
@@ -38,216 +37,140 @@ pub(super) struct Clones {
     pub(super) early_stops: HashSet<LocalPid>,
     /// Processes whose deputy exited before home's reply to their clone arrived.
     pub(super) exited_early: HashSet<HomePid>,
-    /// The number of local clones so far, which selects the area for the next one's arguments.
+    /// The number of local clones so far, which selects the slot for the next one's `clone_args`.
     count: u64,
 }
 
-impl Clones {
-    /// Handles home's reply, which is the ID of the new task or the pidfd for it, and then starts the local clone.
-    pub(super) fn on_clone_reply(
-        &mut self,
-        bodies: &mut Bodies,
-        tid: HomePid,
-        task: Stopped,
-        pending_clone: PendingClone,
-        result: i64,
-    ) -> ThreadState {
-        let child = match (pending_clone.tid, pending_clone.pidfd) {
-            (NO_CHILD, pidfd) => {
-                let Ok(child) = u32::try_from(result).map(HomePid::new) else {
-                    return skip_call(task, &pending_clone.registers, result);
-                };
-                if pidfd.is_some() {
-                    return request_pidfd(bodies, tid, task, PendingClone { tid: child, ..pending_clone });
-                }
-                child
-            }
-            // A signal interrupted the request.
-            _ if is_restart(result) => return request_pidfd(bodies, tid, task, pending_clone),
-            (child, pidfd) => {
-                let Some(process) = bodies.process_of(tid) else { return ThreadState::Lost };
-                let number = i32::try_from(result.max(-1)).unwrap_or(-1).to_le_bytes();
-                if pidfd.is_some_and(|at| MemoryView::new(process).write(at, &number).is_err()) {
-                    tracing::warn!(?child, "cannot write the child's pidfd to the program's memory");
-                }
-                child
-            }
-        };
-        self.count += 1;
-        let at = clone_args_area(bodies).start + self.count % AREAS * AREA_BYTES;
-        let flags = pending_clone.flags | if is_thread(pending_clone.flags) { 0 } else { CLONE_PARENT };
-        let words: [u64; 11] = [
-            flags,
-            0,
-            pending_clone.child_tid,
-            pending_clone.parent_tid,
-            0,
-            pending_clone.stack,
-            pending_clone.stack_size,
-            pending_clone.tls,
-            at + CLONE_ARGS_BYTES,
-            1,
-            0,
-        ];
-        let mut area = words.map(u64::to_le_bytes).concat();
-        area.extend_from_slice(&child.get().to_le_bytes());
-        let Some(process) = bodies.process_of(tid) else { return ThreadState::Lost };
-        if process.files.memory.write_all_at(&area, at).is_err() {
-            return ThreadState::Lost;
-        }
-        let entered = Registers {
-            orig_rax: libc::SYS_clone3.cast_unsigned(),
-            rax: libc::SYS_clone3.cast_unsigned(),
-            rdi: at,
-            rsi: CLONE_ARGS_BYTES,
-            ..pending_clone.registers
-        };
-        if task.set_registers(&entered).is_err() {
-            return ThreadState::Lost;
-        }
-        if let Some(thread) = bodies.threads.get_mut(&tid) {
-            thread.pending_clone = Some(PendingClone { tid: child, ..pending_clone });
-        }
-        // Run to the syscall-exit-stop, which comes without a clone event if the local clone fails.
-        state_after_resume(task.resume(Resume::Syscall, 0))
-    }
-}
-
 impl Guest {
+    /// Handles home's reply to a clone, which is the ID of the new task or its pidfd, and then starts the local clone.
+    pub(super) fn on_clone_reply(&mut self, trap: Trap, mut clone: PendingClone, result: i64) -> NextState {
+        let (bodies, tid) = (&mut self.bodies, trap.tid);
+        if clone.tid == NO_CHILD {
+            let Ok(child) = u32::try_from(result) else {
+                return Trap { registers: clone.registers, ..trap }.skip_call(result);
+            };
+            clone.tid = HomePid::new(child);
+            if clone.pidfd.is_some() {
+                return request_pidfd(bodies, trap, clone);
+            }
+        } else if is_restart(result) {
+            // A signal interrupted the request.
+            return request_pidfd(bodies, trap, clone);
+        } else {
+            let view = bodies.memory_of(tid).ok_or(ThreadLost)?;
+            let number = i32::try_from(result.max(-1)).unwrap_or(-1).to_le_bytes();
+            if clone.pidfd.is_some_and(|at| view.write(at, &number).is_err()) {
+                tracing::warn!(child = ?clone.tid, "cannot write the child's pidfd to the program's memory");
+            }
+        }
+        self.clones.count += 1;
+        let at = clone_args_area(bodies).start + self.clones.count % CLONE_ARGS_SLOTS * CLONE_ARGS_SLOT_BYTES;
+        let PendingClone { child_tid, parent_tid, stack, stack_size, tls, .. } = clone;
+        let flags = clone.flags | if is_thread(clone.flags) { 0 } else { CLONE_PARENT };
+        // `struct clone_args`, followed by its `set_tid` array of one ID.
+        let set_tid = at + CLONE_ARGS_BYTES;
+        let words = [flags, 0, child_tid, parent_tid, 0, stack, stack_size, tls, set_tid, 1, 0];
+        let mut area = words.map(u64::to_le_bytes).concat();
+        area.extend_from_slice(&clone.tid.get().to_le_bytes());
+        let process = bodies.process_of(tid).ok_or(ThreadLost)?;
+        process.files.memory.write_all_at(&area, at).map_err(|_| ThreadLost)?;
+        let nr = libc::SYS_clone3.cast_unsigned();
+        let entered = Registers { orig_rax: nr, rax: nr, rdi: at, rsi: CLONE_ARGS_BYTES, ..clone.registers };
+        trap.task.set_registers(&entered)?;
+        bodies.thread_mut(tid)?.pending_clone = Some(clone);
+        // Run to the syscall-exit-stop, which comes without a clone event if the local clone fails.
+        Ok(ThreadState::Running(trap.task.resume(Resume::Syscall, 0)?))
+    }
+
     /// Handles a thread that is stopped before `clone`, `clone3`, `fork` or `vfork`.
-    pub(super) fn start_clone(
-        &mut self,
-        tid: HomePid,
-        task: Stopped,
-        registers: &Registers,
-        flags: CloneFlags,
-    ) -> ThreadState {
-        let granted = self.bodies.threads.get(&tid).is_some_and(|thread| thread.pending_clone.is_some());
-        if granted && clone_args_area(&self.bodies).contains(&registers.rdi) {
+    pub(super) fn start_clone(&mut self, trap: Trap, flags: CloneFlags) -> NextState {
+        let (bodies, tid) = (&mut self.bodies, trap.tid);
+        let is_granted = bodies.thread_mut(tid)?.pending_clone.is_some();
+        if is_granted && clone_args_area(bodies).contains(&trap.registers.rdi) {
             // A signal arrived between home's clone and the local one, so the kernel restarted the call. Home's part is
             // already done.
-            return state_after_resume(task.resume(Resume::Syscall, 0));
+            return Ok(ThreadState::Running(trap.task.resume(Resume::Syscall, 0)?));
         }
-        let Some(process) = self.bodies.process_of(tid) else { return ThreadState::Lost };
-        let (pending_clone, exit_signal) = match decode_clone(registers, flags, &MemoryView::new(process)) {
-            Ok(request) => request,
-            Err(errno) => {
-                if errno == libc::ENOSYS {
-                    return come_home_for_trap(
-                        &mut self.bodies,
-                        tid,
-                        task,
-                        registers,
-                        ("clone with new namespaces", errno),
-                    );
-                }
-                return skip_call(task, registers, -i64::from(errno));
+        let view = bodies.memory_of(tid).ok_or(ThreadLost)?;
+        let (clone, exit_signal) = match decode_clone(&trap.registers, flags, &view) {
+            Ok(decoded) => decoded,
+            Err(libc::ENOSYS) => {
+                return come_home_for_trap(bodies, trap, ("clone with new namespaces", libc::ENOSYS));
             }
+            Err(errno) => return trap.skip_call(-i64::from(errno)),
         };
         // The two processes would have to share an address space at home too, which deputies cannot do.
-        if self.bodies.terms.allows_coming_home
-            && pending_clone.flags & (CLONE_VM | CLONE_VFORK) == CLONE_VM
-            && !is_thread(pending_clone.flags)
-        {
-            return come_home_for_trap(
-                &mut self.bodies,
-                tid,
-                task,
-                registers,
-                ("clone with CLONE_VM", libc::ENOSYS),
-            );
+        let shares_memory = clone.flags & (CLONE_VM | CLONE_VFORK) == CLONE_VM && !is_thread(clone.flags);
+        if bodies.terms.allows_coming_home && shares_memory {
+            return come_home_for_trap(bodies, trap, ("clone with CLONE_VM", libc::ENOSYS));
         }
-        let Some(seq) = self.bodies.next_seq(tid) else { return ThreadState::Lost };
-        if !self.bodies.has_clone_in_progress() {
+        let seq = bodies.next_seq(tid)?;
+        if !bodies.has_clone_in_progress() {
             // No clone is in progress, so these entries are stale, and their PIDs may have been reused.
             self.clones.exited_early.clear();
         }
-        self.send_task_change(
-            tid,
-            FromBody::Spawn { seq, flags: pending_clone.flags, exit_signal },
-            Bytes::new(),
-        );
-        ThreadState::Trapped(task, TrapWait::Clone(Box::new(pending_clone)))
+        self.send_task_change(tid, FromBody::Spawn { seq, flags: clone.flags, exit_signal }, Bytes::new());
+        trap.wait_for(TrapWait::Clone(Box::new(clone)))
     }
 
     /// Handles a failed local clone: the family has reached its thread limit, or memory is short. The program gets the
     /// error once home's task has been removed again.
-    pub(super) fn on_clone_failed(&mut self, tid: HomePid, task: Stopped) -> ThreadState {
-        let Ok(registers) = task.registers() else { return ThreadState::Lost };
-        let Some(thread) = self.bodies.threads.get_mut(&tid) else { return ThreadState::Lost };
+    pub(super) fn on_clone_failed(&mut self, trap: Trap) -> NextState {
+        let (thread, result) = (self.bodies.thread_mut(trap.tid)?, trap.registers.rax.cast_signed());
         // With a restart code, a signal is delivered first and the kernel then restarts the call.
-        let pending_clone =
-            if is_restart(registers.rax.cast_signed()) { None } else { thread.pending_clone.take() };
-        let Some(pending_clone) = pending_clone else {
-            return state_after_resume(task.resume(Resume::Cont, 0));
-        };
-        let (rdi, rsi) = (pending_clone.registers.rdi, pending_clone.registers.rsi);
-        if task.set_registers(&Registers { rdi, rsi, ..registers }).is_err() {
-            return ThreadState::Lost;
-        }
-        let (child, pid) = (pending_clone.tid, thread.pid);
+        let Some(clone) = thread.pending_clone.take_if(|_| !is_restart(result)) else { return trap.resume() };
+        let Registers { rdi, rsi, .. } = clone.registers;
+        trap.task.set_registers(&Registers { rdi, rsi, ..trap.registers })?;
+        let (child, pid) = (clone.tid, thread.pid);
         tracing::warn!(
             ?child,
-            result = registers.rax.cast_signed(),
+            result,
             "cannot create a thread or process on this guest: task limit reached or out of memory"
         );
-        if is_thread(pending_clone.flags) {
-            self.send_only_message(pid, child, FromBody::ThreadExit(0));
-            return state_after_resume(task.resume(Resume::Cont, 0));
+        if is_thread(clone.flags) {
+            self.end_shadow_task(pid, child, FromBody::ThreadExit(0));
+            return trap.resume();
         }
-        thread.seq += 1;
-        let seq = thread.seq;
-        self.send_only_message(child, child, FromBody::ProcessExit(0));
+        self.end_shadow_task(child, child, FromBody::ProcessExit(0));
         // Reap the child, so that the program never sees it. A SIGCHLD handler may be faster and find an unknown child.
         let args = [child.get().into(), 0, libc::__WALL.unsigned_abs().into(), 0, 0, 0];
-        let request = Request::plain(libc::SYS_wait4, args);
-        self.bodies.outbox.send(tid, FromBody::Call { seq, request, attempt: Attempt::First }, Bytes::new());
-        ThreadState::Trapped(task, TrapWait::FailedClone)
+        call_at_home(&mut self.bodies, trap, Request::plain(libc::SYS_wait4, args), TrapWait::FailedClone)
     }
 
-    /// Sends the one and only message of a task that exists at home but not on this guest.
-    fn send_only_message(&mut self, pid: HomePid, tid: HomePid, message: FromBody) {
+    /// Ends a thread or process that exists at home but not on this guest. The exit `message` is the only one on its
+    /// stream.
+    fn end_shadow_task(&mut self, pid: HomePid, tid: HomePid, message: FromBody) {
         self.bodies.outbox.push(Effect::Attach { pid, tid });
         self.send_task_change(tid, message, Bytes::new());
         self.bodies.outbox.push(Effect::ThreadExited { tid });
     }
 
     /// Handles the ptrace event of a successful local clone.
-    pub(super) fn on_cloned(&mut self, tid: HomePid, task: Stopped) -> ThreadState {
-        let Some(thread) = self.bodies.threads.get_mut(&tid) else { return ThreadState::Lost };
-        let Some(pending_clone) = thread.pending_clone.take() else {
-            return state_after_resume(task.resume(Resume::Cont, 0));
-        };
-        let (Ok(outer_tid), Ok(registers)) =
-            (task.event_message().map(low_u32).map(LocalPid::new), task.registers())
-        else {
-            return ThreadState::Lost;
-        };
+    pub(super) fn on_cloned(&mut self, tid: HomePid, task: Stopped) -> NextState {
+        let thread = self.bodies.thread_mut(tid)?;
+        let Some(clone) = thread.pending_clone.take() else { return resume(task, 0) };
+        let (outer_tid, registers) = (LocalPid::new(low_u32(task.event_message()?)), task.registers()?);
         let pid = thread.pid;
-        thread.vfork_child = (pending_clone.flags & CLONE_VFORK != 0).then_some(pending_clone.tid);
-        let original_args = (pending_clone.registers.rdi, pending_clone.registers.rsi);
-        let restored = Registers { rdi: original_args.0, rsi: original_args.1, ..registers };
-        if task.set_registers(&restored).is_err() {
-            return ThreadState::Lost;
-        }
-        let child_pid = if is_thread(pending_clone.flags) { pid } else { pending_clone.tid };
+        thread.vfork_child = (clone.flags & CLONE_VFORK != 0).then_some(clone.tid);
+        let Registers { rdi, rsi, .. } = clone.registers;
+        task.set_registers(&Registers { rdi, rsi, ..registers })?;
+        let child_pid = if is_thread(clone.flags) { pid } else { clone.tid };
         if child_pid != pid {
             // Drop the account of an earlier process with this PID that was never waited for.
             self.accounts.closed.remove(&child_pid);
             self.handlers.observe(&mut self.bodies, tid, FamilyEvent::Forked { child: child_pid });
-            self.add_child_process(pid, child_pid, outer_tid, pending_clone.flags);
+            self.add_child_process(pid, child_pid, outer_tid, clone.flags);
         }
-        let mut child = Thread::new(child_pid, outer_tid, 0, ThreadState::New(Running::attached(outer_tid)));
-        child.first_registers = Some(original_args);
-        self.bodies.threads.insert(pending_clone.tid, child);
-        self.bodies.tid_by_outer_tid.insert(outer_tid, pending_clone.tid);
-        self.bodies.outbox.push(Effect::Attach { pid: child_pid, tid: pending_clone.tid });
+        let mut child = Thread::new(child_pid, outer_tid, ThreadState::New(Running::attached(outer_tid)));
+        child.clone_arg_registers = Some((rdi, rsi));
+        self.bodies.threads.insert(clone.tid, child);
+        self.bodies.tid_by_outer_tid.insert(outer_tid, clone.tid);
+        self.bodies.outbox.push(Effect::Attach { pid: child_pid, tid: clone.tid });
         if self.clones.early_stops.remove(&outer_tid) {
-            let next =
-                on_first_stop(&mut self.bodies, pending_clone.tid, Running::attached(outer_tid).stopped());
-            self.bodies.set_state(pending_clone.tid, next);
+            let next = on_first_stop(&mut self.bodies, clone.tid, Running::attached(outer_tid).stopped());
+            self.bodies.set_state(clone.tid, next);
         }
-        state_after_resume(task.resume(Resume::Cont, 0))
+        resume(task, 0)
     }
 
     fn add_child_process(&mut self, parent: HomePid, pid: HomePid, outer_pid: LocalPid, flags: u64) {
@@ -265,6 +188,7 @@ impl Guest {
         let memory = OpenOptions::new().read(true).write(true).open(format!("/proc/{outer_pid}/mem"));
         let pidfd = machine::sys::pidfd::open(outer_pid);
         let (Ok(memory), Ok(pidfd)) = (memory, pidfd) else { return };
+        let history = &process.write_history;
         let child = BodyProcess {
             outer_pid,
             pidfd: Rc::new(pidfd),
@@ -275,14 +199,10 @@ impl Guest {
             special: process.special.clone(),
             shared: process.shared.clone(),
             listener: Rc::clone(&process.listener),
-            ignored_trap: process.ignored_trap,
+            ignored_sigtrap: process.ignored_sigtrap,
             shares_parent_memory: !own_memory,
             account: CpuAccount::default(),
-            write_history: if own_memory {
-                process.write_history.forked()
-            } else {
-                process.write_history.clone()
-            },
+            write_history: if own_memory { history.forked() } else { history.clone() },
             forked_uffd: None,
             is_exiting: false,
         };
@@ -297,39 +217,34 @@ impl Guest {
 }
 
 /// Requests a pidfd for the child that home has created.
-fn request_pidfd(
-    bodies: &mut Bodies,
-    tid: HomePid,
-    task: Stopped,
-    pending_clone: PendingClone,
-) -> ThreadState {
-    let Some(seq) = bodies.next_seq(tid) else { return ThreadState::Lost };
-    let request = Request::plain(libc::SYS_pidfd_open, [pending_clone.tid.get().into(), 0, 0, 0, 0, 0]);
-    bodies.outbox.send(tid, FromBody::Call { seq, request, attempt: Attempt::First }, Bytes::new());
-    ThreadState::Trapped(task, TrapWait::Clone(Box::new(pending_clone)))
+fn request_pidfd(bodies: &mut Bodies, trap: Trap, clone: PendingClone) -> NextState {
+    let request = Request::plain(libc::SYS_pidfd_open, [clone.tid.get().into(), 0, 0, 0, 0, 0]);
+    call_at_home(bodies, trap, request, TrapWait::Clone(Box::new(clone)))
 }
 
-/// Handles the first stop of a new task.
-pub(super) fn on_first_stop(bodies: &mut Bodies, tid: HomePid, task: Stopped) -> ThreadState {
-    let Some(thread) = bodies.threads.get_mut(&tid) else { return ThreadState::Lost };
-    if let Some((rdi, rsi)) = thread.first_registers.take() {
-        let set =
-            task.registers().and_then(|registers| task.set_registers(&Registers { rdi, rsi, ..registers }));
-        if set.is_err() {
-            return ThreadState::Lost;
-        }
+/// Has the shadow thread execute a system call that a clone needs, and keeps the thread stopped until the reply.
+fn call_at_home(bodies: &mut Bodies, trap: Trap, request: Request, awaited: TrapWait) -> NextState {
+    let seq = bodies.next_seq(trap.tid)?;
+    bodies.outbox.send(trap.tid, FromBody::Call { seq, request, attempt: Attempt::First });
+    trap.wait_for(awaited)
+}
+
+/// Handles the first ptrace stop of a new thread or process, by restoring the registers that the local clone changed.
+pub(super) fn on_first_stop(bodies: &mut Bodies, tid: HomePid, task: Stopped) -> NextState {
+    if let Some((rdi, rsi)) = bodies.thread_mut(tid)?.clone_arg_registers.take() {
+        task.set_registers(&Registers { rdi, rsi, ..task.registers()? })?;
     }
-    state_after_resume(task.resume(Resume::Cont, 0))
+    resume(task, 0)
 }
 
 /// Returns the scratch range that holds the `clone_args` of clones that home has granted.
 fn clone_args_area(bodies: &Bodies) -> Range<u64> {
     let start = bodies.reserved_region.scratch() + CLONE_ARGS_OFFSET;
-    start..start + AREAS * AREA_BYTES
+    start..start + CLONE_ARGS_SLOTS * CLONE_ARGS_SLOT_BYTES
 }
 
 /// Offset of the clone arguments in the scratch memory, after the part that is used to build a body.
 const CLONE_ARGS_OFFSET: u64 = 0x8000;
-const AREA_BYTES: u64 = 128;
-const AREAS: u64 = 128;
+const CLONE_ARGS_SLOT_BYTES: u64 = 128;
+const CLONE_ARGS_SLOTS: u64 = 128;
 const CLONE_ARGS_BYTES: u64 = 88;

@@ -8,7 +8,7 @@ use std::time::Instant;
 use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
 use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers};
-use migration::process::tracee::{Running, Stopped};
+use migration::process::tracee::{Running, Stopped, TraceError};
 use migration::travel::image::RemainingTimeout;
 
 use super::replies::is_restart;
@@ -36,22 +36,37 @@ pub(super) enum ThreadState {
     Stepping(Running, Box<Stepping>),
     /// Newly created; its first stop has not been reported yet.
     New(Running),
-    /// Frozen, or not started yet.
+    /// Stopped for a migration, or restored and not started yet.
     Frozen(Stopped),
     /// Dead or dying. Its exit is reported separately.
     Lost,
 }
 
-/// A call whose thread is blocked in a seccomp notification.
+/// The error of an operation on a thread that has died. The thread's exit is reported separately.
+#[derive(Debug)]
+pub(super) struct ThreadLost;
+
+impl From<TraceError> for ThreadLost {
+    fn from(_: TraceError) -> ThreadLost {
+        ThreadLost
+    }
+}
+
+/// The state of a thread after an event has been handled. An error makes it [`ThreadState::Lost`].
+pub(super) type NextState = Result<ThreadState, ThreadLost>;
+
+/// A system call whose thread is blocked in a seccomp notification.
 #[derive(Debug)]
 pub(super) struct PendingCall {
-    pub(super) notification: u64,
+    pub(super) pid: HomePid,
+    pub(super) tid: HomePid,
+    pub(super) notification_id: u64,
     pub(super) nr: u32,
     pub(super) args: [u64; 6],
     pub(super) class: Class,
     pub(super) kind: PendingKind,
     pub(super) started_at: Instant,
-    /// The class of the call's descriptor, known once home has replied to one piece.
+    /// The type of the call's file descriptor, known once home has replied to one piece of a large read or write.
     pub(super) file: Option<FileClass>,
     /// A migration interrupted the call, and this is its restart.
     pub(super) is_restarted: bool,
@@ -61,11 +76,16 @@ pub(super) struct PendingCall {
     pub(super) restart_code: i64,
     /// The timeout that remained when the call was interrupted.
     pub(super) remaining_timeout: RemainingTimeout,
-    /// Bytes transferred by the earlier pieces of a split call.
+    /// Bytes transferred so far by a read or write that is too large for one message and is sent in pieces.
     pub(super) transferred: u64,
 }
 
 impl PendingCall {
+    /// Keeps the call's thread blocked in its notification until the event that `kind` names.
+    pub(super) fn wait_as(self, task: Running, kind: PendingKind) -> NextState {
+        Ok(ThreadState::Waiting(task, PendingCall { kind, ..self }))
+    }
+
     /// Returns whether a handler holds the call with a state of type `T`.
     pub(super) fn is_held_with<T: Any>(&self) -> bool {
         matches!(&self.kind, PendingKind::Held(state) if (&**state as &dyn Any).is::<T>())
@@ -118,7 +138,7 @@ impl InterruptedCall {
     }
 }
 
-/// The output buffers and split state of a forwarded call whose thread was frozen.
+/// The output buffers of a forwarded call whose thread was frozen, and its progress if it is sent in pieces.
 #[derive(Debug)]
 pub(super) struct InFlight {
     pub(super) scatter: Scatter,
@@ -145,8 +165,8 @@ pub(super) enum PendingKind {
 /// The event that a thread in a ptrace stop is waiting for.
 #[derive(Debug)]
 pub(super) enum TrapWait {
-    /// Home mapping a file at `addr`. `at_exit` is set if the local `mmap` has already reserved the address.
-    Map { addr: u64, length: u64, at_exit: bool },
+    /// Home mapping a file in the deputy.
+    Map(PendingMap),
     /// Home checking the descriptor of an `mmap` that failed locally with this result.
     FailedMap(i64),
     /// Home unmapping the last of these ranges. The others follow.
@@ -155,13 +175,13 @@ pub(super) enum TrapWait {
     Clone(Box<PendingClone>),
     /// Home removing a child whose local clone failed.
     FailedClone,
-    /// Home forwarding the signals that the return from a handler unblocks.
+    /// Home forwarding the pending signals that the thread's `rt_sigreturn` unblocks.
     SigReturn,
     /// Home executing an `execve`. A reply means that it failed; on success this body is killed.
     Exec,
     /// The fetch of this page, which holds strings of an `execve`.
     ExecStrings(RemoteAddr),
-    /// The outcome of an open call (one that was in progress during a migration), before this signal is delivered.
+    /// The outcome of a call that was in progress during a migration, before this signal is delivered.
     CallOutcome(i32),
     /// Like `CallOutcome`, but first the fetch of this page, to which the call's outputs go.
     OutputPage(i32, RemoteAddr),
@@ -171,7 +191,16 @@ pub(super) enum TrapWait {
     ComingHome,
 }
 
-/// A clone in progress.
+/// A file mapping that home has been asked to create in the deputy.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PendingMap {
+    pub(super) addr: u64,
+    pub(super) length: u64,
+    /// The local `mmap` has already reserved the addresses, so the thread is stopped after its call, not before it.
+    pub(super) is_reserved: bool,
+}
+
+/// The decoded arguments of a `clone` or `fork` that is in progress.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PendingClone {
     pub(super) flags: u64,

@@ -11,7 +11,7 @@ use migration::process::tracee::{Running, Stopped, TraceError};
 
 use super::Guest;
 use super::bodies::Bodies;
-use super::state::ThreadState;
+use super::state::{NextState, ThreadState};
 
 /// The state of a thread that is being stepped out of the vDSO.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub(super) struct Stepping {
 
 impl Guest {
     /// Handles a stop of a running thread, first stepping it out of the vDSO if necessary.
-    pub(super) fn on_stop_while_running(&mut self, tid: HomePid, task: Stopped, event: Event) -> ThreadState {
+    pub(super) fn on_stop_while_running(&mut self, tid: HomePid, task: Stopped, event: Event) -> NextState {
         let may_need_stepping = match event {
             // Do not defer SIGSTOP, because a SIGCONT cancels it only while the kernel has it pending. A freeze still
             // steps the thread out.
@@ -46,80 +46,61 @@ impl Guest {
         if !may_need_stepping || !is_in_vdso(&self.bodies, tid, &task) {
             return self.on_stop(tid, task, event);
         }
-        let start_stepping = || -> Result<Stepping, TraceError> {
-            let signal = if let Event::Signal(_) = event { Some(task.signal_info()?) } else { None };
-            let mask = task.mask()?;
-            task.set_mask(!FAULT_SIGNALS)?;
-            // For a job control stop, the kernel is made to report it again afterwards.
-            let (event, was_stopped) = match event {
-                Event::Stop(number) => (Event::Stop(libc::SIGTRAP), number != libc::SIGTRAP),
-                other => (other, false),
-            };
-            let started_at = Instant::now();
-            Ok(Stepping { event, signal, mask, started_at, steps: 0, was_stopped, has_breakpoint: false })
+        let signal = if let Event::Signal(_) = event { Some(task.signal_info()?) } else { None };
+        let mask = task.mask()?;
+        task.set_mask(!FAULT_SIGNALS)?;
+        // For a job control stop, the kernel is made to report it again afterwards.
+        let (event, was_stopped) = match event {
+            Event::Stop(number) => (Event::Stop(libc::SIGTRAP), number != libc::SIGTRAP),
+            other => (other, false),
         };
-        start_stepping().map_or(ThreadState::Lost, |stepping| self.step(tid, task, stepping, 0))
+        let started_at = Instant::now();
+        let mut stepping =
+            Stepping { event, signal, mask, started_at, steps: 0, was_stopped, has_breakpoint: false };
+        let running = resume_stepping(&self.bodies, tid, task, &mut stepping, 0)?;
+        match self.bodies.waiter.spin_for_event(&running, STEP_WAIT)? {
+            Some(event) => self.on_step_event(tid, running.stopped(), event, stepping),
+            None => Ok(ThreadState::Stepping(running, Box::new(stepping))),
+        }
     }
 
-    /// Handles an event of a thread that is being stepped.
+    /// Handles an event of a thread that is being stepped out of the vDSO. It steps on synchronously for as long as each
+    /// step is quick. A step that waits for a page completes later, as an event.
     pub(super) fn on_step_event(
         &mut self,
         tid: HomePid,
-        task: Stopped,
-        event: Event,
-        stepping: Stepping,
-    ) -> ThreadState {
-        match next_step_action(&self.bodies, tid, &task, event, stepping) {
-            StepAction::Step(stepping, signal) => self.step(tid, task, stepping, signal),
-            StepAction::Finish(stepping, deferred_signal) => {
-                self.finish_stepping(tid, task, stepping, deferred_signal)
-            }
-        }
-    }
-
-    /// Steps synchronously for as long as each step is quick. A step that waits for a page completes later, as an
-    /// event.
-    fn step(
-        &mut self,
-        tid: HomePid,
         mut task: Stopped,
+        mut event: Event,
         mut stepping: Stepping,
-        mut signal: i32,
-    ) -> ThreadState {
+    ) -> NextState {
         loop {
-            let Ok(running) = resume_stepping(&self.bodies, tid, task, &mut stepping, signal) else {
-                return ThreadState::Lost;
+            let signal = match stepping.next_action(&self.bodies, tid, &task, event) {
+                StepAction::Step(signal) => signal,
+                StepAction::Finish(deferred) => return self.finish_stepping(tid, task, stepping, deferred),
             };
-            let event = match self.bodies.waiter.spin_for_event(&running, STEP_WAIT) {
-                Ok(Some(event)) => event,
-                Ok(None) => return ThreadState::Stepping(running, Box::new(stepping)),
-                Err(_) => return ThreadState::Lost,
+            let running = resume_stepping(&self.bodies, tid, task, &mut stepping, signal)?;
+            let Some(next_event) = self.bodies.waiter.spin_for_event(&running, STEP_WAIT)? else {
+                return Ok(ThreadState::Stepping(running, Box::new(stepping)));
             };
-            task = running.stopped();
-            (stepping, signal) = match next_step_action(&self.bodies, tid, &task, event, stepping) {
-                StepAction::Step(stepping, signal) => (stepping, signal),
-                StepAction::Finish(stepping, deferred_signal) => {
-                    return self.finish_stepping(tid, task, stepping, deferred_signal);
-                }
-            };
+            (task, event) = (running.stopped(), next_event);
         }
     }
 
-    /// Ends stepping and handles the original stop. A deferred signal is queued again.
+    /// Stops stepping a thread out of the vDSO and handles its original stop. A deferred signal is queued again.
     fn finish_stepping(
         &mut self,
         tid: HomePid,
         task: Stopped,
         stepping: Stepping,
         deferred_signal: Option<SigInfo>,
-    ) -> ThreadState {
-        if stepping.has_breakpoint && task.set_breakpoint(None).is_err() {
-            return ThreadState::Lost;
+    ) -> NextState {
+        if stepping.has_breakpoint {
+            task.set_breakpoint(None)?;
         }
-        let restored = stepping.signal.as_ref().map_or(Ok(()), |info| task.set_signal_info(info));
-        if restored.and_then(|()| task.set_mask(stepping.mask)).is_err() {
-            return ThreadState::Lost;
+        if let Some(info) = &stepping.signal {
+            task.set_signal_info(info)?;
         }
+        task.set_mask(stepping.mask)?;
         let outer_tid = task.tid();
         if let Some(info) = deferred_signal {
             let process = self.bodies.process_of(tid).map_or(outer_tid, |process| process.outer_pid);
@@ -140,10 +121,8 @@ impl Guest {
 
 /// Returns whether a thread is inside the vDSO, which it must leave before it is frozen or enters a handler.
 fn is_in_vdso(bodies: &Bodies, tid: HomePid, task: &Stopped) -> bool {
-    let process = bodies.process_of(tid);
-    process.is_some_and(|process| {
-        task.registers().is_ok_and(|registers| process.vdso.contains_thread(&registers))
-    })
+    let Some(process) = bodies.process_of(tid) else { return false };
+    task.registers().is_ok_and(|registers| process.vdso.contains_thread(&registers))
 }
 
 /// Runs the thread to a breakpoint at the vDSO exit if that address is certain, or else for one step. The kernel
@@ -164,46 +143,40 @@ fn resume_stepping(
     task.resume(if stepping.has_breakpoint { Resume::Cont } else { Resume::Step }, signal)
 }
 
-fn next_step_action(
-    bodies: &Bodies,
-    tid: HomePid,
-    task: &Stopped,
-    event: Event,
-    mut stepping: Stepping,
-) -> StepAction {
-    match event {
-        Event::Signal(libc::SIGTRAP) if task.signal_info().is_ok_and(|info| info.is_step()) => {}
-        Event::Signal(libc::SIGSTOP) => return StepAction::Step(stepping, libc::SIGSTOP),
-        // A fault or the program's own SIGTRAP is handled first.
-        Event::Signal(_) => {
-            let deferred_signal = stepping.signal.take();
-            return StepAction::Finish(Stepping { event, ..stepping }, deferred_signal);
+impl Stepping {
+    /// Records an event of the stepped thread, and decides whether to step it further.
+    fn next_action(&mut self, bodies: &Bodies, tid: HomePid, task: &Stopped, event: Event) -> StepAction {
+        match event {
+            Event::Signal(libc::SIGTRAP) if task.signal_info().is_ok_and(|info| info.is_step()) => {}
+            Event::Signal(libc::SIGSTOP) => return StepAction::Step(libc::SIGSTOP),
+            // A fault or the program's own SIGTRAP is handled first.
+            Event::Signal(_) => {
+                self.event = event;
+                return StepAction::Finish(self.signal.take());
+            }
+            // The step may already be done, with its trap queued. The trap is then reported next, and nothing more is
+            // executed.
+            Event::Stop(number) => {
+                self.was_stopped |= number != libc::SIGTRAP;
+                return StepAction::Step(0);
+            }
+            _ => return StepAction::Step(0),
         }
-        // The step may already be done, with its trap queued. The trap is then reported next, and nothing more is
-        // executed.
-        Event::Stop(number) => {
-            stepping.was_stopped |= number != libc::SIGTRAP;
-            return StepAction::Step(stepping, 0);
-        }
-        _ => return StepAction::Step(stepping, 0),
-    }
-    stepping.steps += 1;
-    let may_stay = bodies.process_of(tid).is_none_or(|process| process.vdso.is_unbridged());
-    let has_timed_out =
-        may_stay && stepping.steps >= STEPS_MIN && stepping.started_at.elapsed() >= STEPPING_TIMEOUT;
-    if has_timed_out || !is_in_vdso(bodies, tid, task) {
-        StepAction::Finish(stepping, None)
-    } else {
-        StepAction::Step(stepping, 0)
+        self.steps += 1;
+        let may_stay = bodies.process_of(tid).is_none_or(|process| process.vdso.is_unbridged());
+        let has_timed_out =
+            may_stay && self.steps >= STEPS_MIN && self.started_at.elapsed() >= STEPPING_TIMEOUT;
+        let is_finished = has_timed_out || !is_in_vdso(bodies, tid, task);
+        if is_finished { StepAction::Finish(None) } else { StepAction::Step(0) }
     }
 }
 
 /// The next action for a thread that is being stepped.
 enum StepAction {
     /// Step again, delivering this signal (0 for none).
-    Step(Stepping, i32),
+    Step(i32),
     /// Stop stepping, because the thread has left the vDSO or cannot. Any signal given is delivered later.
-    Finish(Stepping, Option<SigInfo>),
+    Finish(Option<SigInfo>),
 }
 
 /// Stepping is abandoned after both this many steps and [`STEPPING_TIMEOUT`], because the vDSO's `getrandom` runs in

@@ -1,9 +1,9 @@
 //! The guest's per-thread data.
 
-use bytes::Bytes;
 use machine::pid::{HomePid, LocalPid};
 use machine::remote_addr::RemoteAddr;
 use machine::sys::ptrace::SigInfo;
+use migration::process::tracee::Stopped;
 use migration::travel::usage::CpuUsage;
 
 use super::masks::has_deliverable_signal;
@@ -14,6 +14,7 @@ use crate::protocol::FileClass;
 #[derive(Debug)]
 pub(super) struct Thread {
     pub(super) pid: HomePid,
+    /// TID in the warden's PID namespace.
     pub(super) outer_tid: LocalPid,
     /// Sequence number of the thread's last call.
     pub(super) seq: u64,
@@ -31,15 +32,16 @@ pub(super) struct Thread {
     pub(super) interrupted_at_home: bool,
     /// The forwarded call during which the thread was frozen.
     pub(super) in_flight: Option<InFlight>,
-    /// The reply to that call, if it arrived before the thread had stopped.
-    pub(super) early_reply: Option<(i64, FileClass, Bytes)>,
+    /// Home's reply to the `in_flight` call, if it arrived before the thread had stopped.
+    pub(super) early_reply: Option<(i64, FileClass, Vec<u8>)>,
     /// The call that the thread will restart after a migration.
     pub(super) interrupted_call: Option<InterruptedCall>,
-    /// The values of `rdi` and `rsi` to restore at the first stop of a new task.
-    pub(super) first_registers: Option<(u64, u64)>,
+    /// The program's `rdi` and `rsi`, which the local clone has overwritten, to restore at the first stop of a new
+    /// task.
+    pub(super) clone_arg_registers: Option<(u64, u64)>,
 }
 
-/// The signal state of a thread that its kernel does not hold.
+/// The signal state of a thread that the guest's kernel does not hold.
 #[derive(Debug, Default)]
 pub(super) struct ThreadSignals {
     /// The temporary signal mask of the call in progress.
@@ -61,17 +63,17 @@ pub(super) struct ThreadSignals {
     /// Sequence number of the last signal received from home.
     pub(super) last_number: u64,
     /// The signal that was about to be delivered when the thread was frozen.
-    pub(super) held: Option<SigInfo>,
+    pub(super) undelivered: Option<SigInfo>,
     /// Address at which the thread's `rt_sigaction` stores the old action of an ignored SIGTRAP.
-    pub(super) former_trap_at: Option<RemoteAddr>,
+    pub(super) old_sigtrap_action_at: Option<RemoteAddr>,
 }
 
 impl Thread {
-    pub(super) fn new(pid: HomePid, outer_tid: LocalPid, seq: u64, state: ThreadState) -> Thread {
+    pub(super) fn new(pid: HomePid, outer_tid: LocalPid, state: ThreadState) -> Thread {
         Thread {
             pid,
             outer_tid,
-            seq,
+            seq: 0,
             state,
             signals: ThreadSignals::default(),
             pending_clone: None,
@@ -82,8 +84,22 @@ impl Thread {
             in_flight: None,
             early_reply: None,
             interrupted_call: None,
-            first_registers: None,
+            clone_arg_registers: None,
         }
+    }
+
+    /// Moves the state out, for a transition. The thread counts as lost until its next state is stored.
+    pub(super) fn take_state(&mut self) -> ThreadState {
+        std::mem::replace(&mut self.state, ThreadState::Lost)
+    }
+
+    /// Moves the stopped task out if the thread is frozen, like [`Thread::take_state`]. Other states are kept.
+    pub(super) fn take_frozen_task(&mut self) -> Option<Stopped> {
+        match self.take_state() {
+            ThreadState::Frozen(task) => return Some(task),
+            other => self.state = other,
+        }
+        None
     }
 
     /// Returns whether a signal arrived during the thread's call and can be delivered now.

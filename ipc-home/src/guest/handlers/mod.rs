@@ -18,8 +18,9 @@ use machine::remote_addr::RemoteAddr;
 use transport::KeyHash;
 
 use super::bodies::Bodies;
+use super::replies::Reply;
 use super::state::PendingCall;
-use crate::protocol::{FileClass, FromBody, ToBody};
+use crate::protocol::{FromBody, ToBody};
 
 /// Defines [`Handlers`] with a field for each listed handler.
 macro_rules! register {
@@ -79,31 +80,19 @@ impl Handlers {
 /// call, the `state` of its thread in `bodies` is a placeholder.
 #[expect(unused_variables, reason = "the default methods name their parameters for the reader")]
 pub(super) trait Handler {
-    /// Offers a call of thread `tid`. The same call is offered again after a page that it needs has arrived.
-    fn on_call(&mut self, bodies: &mut Bodies, tid: HomePid, call: &mut PendingCall) -> Option<Verdict> {
+    /// Offers a trapped system call to the handler. The same call is offered again after a page that it needs has
+    /// arrived from home.
+    fn on_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall) -> Option<Verdict> {
         None
     }
 
     /// Offers a call that is about to be sent home, with the `image` of its input buffers.
-    fn before_forward(
-        &mut self,
-        bodies: &mut Bodies,
-        tid: HomePid,
-        call: &PendingCall,
-        image: &[u8],
-    ) -> Option<Verdict> {
+    fn before_forward(&mut self, bodies: &mut Bodies, call: &PendingCall, image: &[u8]) -> Option<Verdict> {
         None
     }
 
     /// Offers home's reply for a waiting call: to the call itself, or to a request that its handler has sent.
-    fn on_reply(
-        &mut self,
-        bodies: &mut Bodies,
-        tid: HomePid,
-        call: &mut PendingCall,
-        result: i64,
-        outputs: &[u8],
-    ) -> Option<Verdict> {
+    fn on_reply(&mut self, bodies: &mut Bodies, call: &mut PendingCall, reply: Reply<'_>) -> Option<Verdict> {
         None
     }
 
@@ -112,8 +101,7 @@ pub(super) trait Handler {
         &mut self,
         bodies: &Bodies,
         call: (u32, &[u64; 6]),
-        file: FileClass,
-        outputs: &[u8],
+        reply: Reply<'_>,
     ) -> Option<(i64, Bytes)> {
         None
     }
@@ -121,14 +109,14 @@ pub(super) trait Handler {
     /// Reports an event of thread `tid`.
     fn observe(&mut self, bodies: &mut Bodies, tid: HomePid, event: FamilyEvent<'_>) {}
 
-    /// The drain step: returns whether the handler has no state left that a migration would lose. A migration waits for
+    /// Returns whether the handler has no state left that a migration would lose. A migration waits for
     /// this, and for all held calls, before it freezes the family.
     fn is_drained(&self) -> bool {
         true
     }
 }
 
-/// A handler's decision for a call.
+/// A handler's decision on what happens to a trapped system call.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Verdict {
     /// The call returns this result or restart code.
@@ -141,7 +129,7 @@ pub(super) enum Verdict {
     FetchPage(RemoteAddr),
     /// The family comes home for this reason. If it may not, the call fails with this errno.
     ComeHome(&'static str, i32),
-    /// The call is offered to the handlers from the start.
+    /// The call is offered to all handlers, starting with the first.
     Offer,
     /// The thread has died. Its exit is reported separately.
     ThreadLost,

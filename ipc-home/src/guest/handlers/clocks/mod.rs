@@ -45,17 +45,17 @@ impl ClockOwner {
 pub(in crate::guest) struct Clocks;
 
 impl Handler for Clocks {
-    fn on_call(&mut self, bodies: &mut Bodies, tid: HomePid, call: &mut PendingCall) -> Option<Verdict> {
-        (call.class == Class::Special(Special::Clock)).then(|| read_cpu_clock(bodies, tid, &call.args))
+    fn on_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall) -> Option<Verdict> {
+        (call.class == Class::Special(Special::Clock)).then(|| read_cpu_clock(bodies, call.tid, &call.args))
     }
 }
 
 fn read_cpu_clock(bodies: &Bodies, tid: HomePid, args: &[u64; 6]) -> Verdict {
-    if matches!(owner(bodies, tid, args[0]), Some(ClockOwner::Process(pid)) if !bodies.processes.contains_key(&pid))
-    {
+    let owner = clock_owner(bodies, tid, args[0]);
+    if matches!(owner, Some(ClockOwner::Process(pid)) if !bodies.processes.contains_key(&pid)) {
         return Verdict::ComeHome("reading the CPU clock of another process", libc::EINVAL);
     }
-    let Some(view) = bodies.process_of(tid).map(MemoryView::new) else { return Verdict::ThreadLost };
+    let Some(view) = bodies.memory_of(tid) else { return Verdict::ThreadLost };
     let is_written = write_cpu_time(bodies, tid, args, &view);
     match view.missing_page() {
         Some(page) => Verdict::FetchPage(page),
@@ -66,48 +66,38 @@ fn read_cpu_clock(bodies: &Bodies, tid: HomePid, args: &[u64; 6]) -> Verdict {
 
 /// Answers the call of a thread that is being stepped out of the vDSO, which makes this call for clocks that it
 /// cannot read itself.
-pub(in crate::guest) fn read_clock_in_vdso(
-    bodies: &Bodies,
-    tid: HomePid,
-    Notification { id, args, .. }: Notification,
-) {
+pub(in crate::guest) fn read_clock_in_vdso(bodies: &Bodies, tid: HomePid, call: Notification) {
     let Some(process) = bodies.process_of(tid) else { return };
-    let is_written = write_cpu_time(bodies, tid, &args, &MemoryView::new(process));
+    let is_written = write_cpu_time(bodies, tid, &call.args, &MemoryView::new(process));
     let response = if is_written { NotificationReply::Return(0) } else { NotificationReply::Continue };
     // ENOENT means that the caller was killed. Its exit is reported separately.
-    let _ = seccomp::reply(process.listener.as_fd(), id, response);
+    let _ = seccomp::reply(process.listener.as_fd(), call.id, response);
 }
 
 /// Writes the corrected CPU time to the program's buffer. Returns false for other clocks and for all errors, which
 /// are left to the local kernel.
-fn write_cpu_time(
-    bodies: &Bodies,
-    tid: HomePid,
-    [clock, addr, ..]: &[u64; 6],
-    view: &MemoryView<'_>,
-) -> bool {
-    time_ns(bodies, tid, *clock).is_some_and(|ns| {
+fn write_cpu_time(bodies: &Bodies, tid: HomePid, args: &[u64; 6], view: &MemoryView<'_>) -> bool {
+    total_cpu_time_ns(bodies, tid, args[0]).is_some_and(|ns| {
         let time = [ns / NANOS_PER_SECOND, ns % NANOS_PER_SECOND].map(u64::to_le_bytes);
-        let (addr, time) = (RemoteAddr::new(*addr), time.as_flattened());
+        let (addr, time) = (RemoteAddr::new(args[1]), time.as_flattened());
         view.writable_len(addr, time.len() as u64) == Ok(time.len() as u64) && view.write(addr, time).is_ok()
     })
 }
 
-fn owner(bodies: &Bodies, tid: HomePid, clock: u64) -> Option<ClockOwner> {
-    ClockOwner::from_clock_id(low_i32(clock), bodies.threads.get(&tid)?.pid, tid)
+fn clock_owner(bodies: &Bodies, tid: HomePid, clock: u64) -> Option<ClockOwner> {
+    ClockOwner::from_clock_id(low_i32(clock), bodies.pid_of(tid)?, tid)
 }
 
-fn time_ns(bodies: &Bodies, tid: HomePid, clock: u64) -> Option<u64> {
-    let (before, local_ns) = match owner(bodies, tid, clock)? {
+/// Returns the time of a CPU-time clock, including the time used on earlier nodes, or `None` for any other clock.
+fn total_cpu_time_ns(bodies: &Bodies, tid: HomePid, clock: u64) -> Option<u64> {
+    let (before, local_ns) = match clock_owner(bodies, tid, clock)? {
         ClockOwner::Process(pid) => {
             let process = bodies.processes.get(&pid)?;
-            (
-                process.account.at_home + process.account.away,
-                clock::cpu_time_ns(process.outer_pid).ok()?.unsigned_abs(),
-            )
+            let local_ns = clock::cpu_time_ns(process.outer_pid).ok()?.unsigned_abs();
+            (process.account.at_home + process.account.away, local_ns)
         }
         ClockOwner::Thread(target_tid) => {
-            let pid = bodies.threads.get(&tid)?.pid;
+            let pid = bodies.pid_of(tid)?;
             let thread = bodies.threads.get(&target_tid).filter(|thread| thread.pid == pid)?;
             let counters = procfs::read_text(format!("/proc/{}/schedstat", thread.outer_tid)).ok()?;
             (thread.earlier_cpu_time, counters.split(' ').next()?.parse().ok()?)

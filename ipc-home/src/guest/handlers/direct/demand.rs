@@ -3,8 +3,6 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use machine::pid::HomePid;
-
 use super::transfer::direction;
 use super::usage::descriptor;
 use crate::channels::protocol::Descriptor;
@@ -12,32 +10,33 @@ use crate::guest::state::PendingCall;
 
 /// Counts the forwarded reads and writes per descriptor in the current second.
 #[derive(Debug, Default)]
-pub(super) struct Demand {
+pub(super) struct ChannelDemand {
     calls: HashMap<Descriptor, u32>,
     window_end: Option<Instant>,
 }
 
-impl Demand {
+impl ChannelDemand {
     /// Counts a forwarded call. Returns its descriptor when the count reaches the threshold, and each time it doubles.
-    pub(super) fn count(&mut self, pid: HomePid, call: &PendingCall) -> Option<Descriptor> {
+    pub(super) fn count_call(&mut self, call: &PendingCall) -> Option<Descriptor> {
         direction(call.nr)?;
         if self.window_end.is_none_or(|window_end| call.started_at >= window_end) {
             self.window_end = Some(call.started_at + Duration::from_secs(1));
             self.calls.clear();
         }
-        let descriptor = descriptor(pid, call.args[0]);
+        let descriptor = descriptor(call.pid, call.args[0]);
         let calls = self.calls.entry(descriptor).or_default();
         *calls += 1;
-        (*calls >= CALLS_MIN && calls.is_power_of_two()).then_some(descriptor)
+        (*calls >= CALLS_PER_SECOND_MIN && calls.is_power_of_two()).then_some(descriptor)
     }
 }
 
 /// Calls per second that justify a channel. Opening one and falling back costs about as much as this many forwarded
 /// calls.
-const CALLS_MIN: u32 = 32;
+const CALLS_PER_SECOND_MIN: u32 = 32;
 
 #[cfg(test)]
 mod tests {
+    use machine::pid::HomePid;
     use migration::travel::image::RemainingTimeout;
 
     use super::*;
@@ -47,7 +46,9 @@ mod tests {
     fn a_descriptor_is_busy_at_its_32nd_call_within_a_second() {
         let start = Instant::now();
         let read_at = |ms| PendingCall {
-            notification: 0,
+            pid: HomePid::new(7),
+            tid: HomePid::new(7),
+            notification_id: 0,
             nr: libc::SYS_read.try_into().unwrap(),
             args: [3, 0, 0, 0, 0, 0],
             class: crate::syscall::vocabulary::Class::Home,
@@ -61,9 +62,9 @@ mod tests {
             transferred: 0,
         };
         for (last_ms, is_busy) in [(999, true), (1000, false)] {
-            let mut demand = Demand::default();
-            assert!((0..31).all(|ms| demand.count(HomePid::new(7), &read_at(ms)).is_none()));
-            assert_eq!(demand.count(HomePid::new(7), &read_at(last_ms)).is_some(), is_busy);
+            let mut demand = ChannelDemand::default();
+            assert!((0..31).all(|ms| demand.count_call(&read_at(ms)).is_none()));
+            assert_eq!(demand.count_call(&read_at(last_ms)).is_some(), is_busy);
         }
     }
 }

@@ -12,14 +12,18 @@ use crate::guest::clone::is_thread;
 use crate::guest::outbox::Outbox;
 use crate::protocol::FromBody;
 
+/// What must happen before the messages of a thread, which are held back, may be sent home.
 #[derive(Debug, Default)]
 pub(super) struct Gate {
+    /// The direct channels that must have fallen back.
     channels: Vec<ChannelId>,
+    /// The requests to peer wardens whose acknowledgments confirm that the family's written bytes have been delivered.
     barrier: Vec<Probe>,
 }
 
 impl DirectCalls {
-    /// Closes the thread's gate if `message` copies or closes descriptors.
+    /// Holds back the thread's messages to home if `message` copies or closes descriptors, until the direct channels
+    /// among them have fallen back.
     pub(super) fn close_gate_for(&mut self, bodies: &mut Bodies, tid: HomePid, message: &FromBody) {
         match message {
             FromBody::Spawn { flags, .. } if is_thread(*flags) => {}
@@ -28,21 +32,19 @@ impl DirectCalls {
             | FromBody::Exec { .. }
             | FromBody::ProcessExit(_)
             | FromBody::ProcessKilled(_) => {
-                let channels =
-                    bodies.threads.get(&tid).map(|thread| channels_of(&self.channels, thread.pid, |_| true));
+                let channels = bodies.pid_of(tid).map(|pid| channels_of(&self.channels, pid, |_| true));
                 self.close_gate(bodies, tid, channels.unwrap_or_default(), true);
             }
             _ => {}
         }
     }
 
-    /// Closes the gates of all threads of a process until the channel has fallen back.
+    /// Holds back the messages of all threads of a process to home, until the direct channel has fallen back.
     pub(super) fn close_gates_of(&mut self, bodies: &mut Bodies, pid: HomePid, channel: ChannelId) {
-        let threads = bodies
-            .threads
-            .iter()
-            .filter(|(_, thread)| thread.pid == pid && self.channels.get(channel).is_some());
-        for tid in threads.map(|(tid, _)| *tid).collect::<Vec<_>>() {
+        if self.channels.get(channel).is_none() {
+            return;
+        }
+        for tid in bodies.tids_of(pid) {
             self.close_gate(bodies, tid, vec![channel], false);
         }
     }
@@ -59,12 +61,13 @@ impl DirectCalls {
         let barrier = if is_visible_to_others { self.channels.barrier(None) } else { Vec::new() };
         if !channels.is_empty() || !self.channels.are_acknowledged(&barrier) {
             let gate = self.gates.entry(tid).or_default();
-            bodies.outbox.hold(tid);
+            bodies.outbox.hold_messages(tid);
             gate.channels.extend(channels);
             gate.barrier.extend(barrier);
         }
     }
 
+    /// Releases the held messages of each thread whose channels have fallen back and whose probes are acknowledged.
     pub(super) fn open_gates(&mut self, outbox: &mut Outbox) {
         let channels = &self.channels;
         let is_due = |_: &HomePid, gate: &mut Gate| {
@@ -72,7 +75,7 @@ impl DirectCalls {
                 && channels.are_acknowledged(&gate.barrier)
         };
         for (tid, _) in self.gates.extract_if(.., is_due) {
-            outbox.release(tid);
+            outbox.release_messages(tid);
         }
     }
 }

@@ -5,17 +5,16 @@
 
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use machine::pid::HomePid;
 
 use super::polling::{Poll, PollKind};
 use super::{DirectCalls, Outcome, Progress};
+use crate::guest::arguments::with_output_buffer;
 use crate::guest::bodies::Bodies;
 use crate::guest::memory::MemoryView;
+use crate::guest::replies::{Reply, is_interruption};
 use crate::protocol::{Attempt, FromBody};
-use crate::syscall::marshal::{
-    Fixup, Output, OutputCondition, OutputLength, PointerSite, Request, Scatter, gather,
-};
+use crate::syscall::marshal::{Request, Scatter, gather};
 
 /// A `pollfd` without `revents`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +46,7 @@ pub(super) struct HomeQuery {
     scatter: Option<Scatter>,
 }
 
-/// Home's reply to a query.
+/// Home's reply to the `poll` or `epoll_wait` that the guest warden sent for the descriptors at home.
 #[derive(Debug, Default)]
 pub(super) struct QueryReply {
     entries: Vec<PollEntry>,
@@ -57,7 +56,7 @@ pub(super) struct QueryReply {
     has_failed: bool,
 }
 
-/// State that a thread keeps between polls.
+/// What a thread remembers between its polls of direct channels, mainly to query home less often.
 #[derive(Debug, Default)]
 pub(super) struct PollCache {
     /// Entries that were not ready at home, with the activity counter at that time and the expiry of this result.
@@ -88,8 +87,8 @@ impl Progress {
 }
 
 impl DirectCalls {
-    /// Returns home's part of the result, or the outcome for the call while it waits for that. `should_return` is set
-    /// if a channel `is_ready` or the timeout has expired.
+    /// Returns the events of the polled descriptors that are at home, or the outcome for the call while it waits for
+    /// them. `should_return` is set if a channel `is_ready` or the timeout has expired.
     pub(super) fn query_home(
         &mut self,
         bodies: &mut Bodies,
@@ -98,25 +97,16 @@ impl DirectCalls {
         (is_ready, should_return): (bool, bool),
         progress: &mut Progress,
     ) -> Result<QueryReply, Outcome> {
-        let mut blocks = !should_return;
+        let (mut blocks, is_epoll) = (!should_return, matches!(poll.kind, PollKind::Epoll(..)));
         match progress.reply.take().filter(|reply| reply.entries == poll.at_home) {
             Some(reply) if reply.has_failed => return Err(Outcome::Home(poll.channels.clone())),
-            Some(reply)
-                if reply.count > 0
-                    && reply.consumed_events().is_none()
-                    && matches!(poll.kind, PollKind::Epoll(..)) =>
-            {
-                blocks = false
-            }
+            Some(reply) if reply.count > 0 && reply.consumed_events().is_none() && is_epoll => blocks = false,
             Some(reply) if reply.count > 0 || should_return => return Ok(reply),
             _ => {}
         }
         let waiting_outcome = |due| if blocks { Outcome::Sleeps(due) } else { Outcome::Pending };
-        if progress
-            .query
-            .as_ref()
-            .is_some_and(|pending| pending.entries == poll.at_home && (blocks || !pending.blocks))
-        {
+        let pending = progress.query.as_ref();
+        if pending.is_some_and(|pending| pending.entries == poll.at_home && (blocks || !pending.blocks)) {
             return Err(waiting_outcome(None));
         }
         self.cancel_query(bodies, tid, progress);
@@ -135,49 +125,39 @@ impl DirectCalls {
         let (request, image, scatter) = match poll.kind {
             PollKind::Epoll(epoll, max_events) if !blocks => {
                 poll_cache.is_homes_turn ^= true;
-                let share = if is_ready {
-                    (max_events + usize::from(poll_cache.is_homes_turn)) / 2
-                } else {
-                    max_events
-                };
-                if share == 0 {
+                let half = (max_events + usize::from(poll_cache.is_homes_turn)) / 2;
+                let home_events = if is_ready { half } else { max_events };
+                if home_events == 0 {
                     return Ok(QueryReply::default());
                 }
-                let view = MemoryView::new(bodies.process_of(tid).ok_or(Outcome::Pending)?);
-                let call = Request::plain(
-                    libc::SYS_epoll_wait,
-                    [epoll.fd.unsigned_abs().into(), poll.addr.get(), share as u64, 0, 0, 0],
-                );
+                let view = bodies.memory_of(tid).ok_or(Outcome::Pending)?;
+                let args = [epoll.fd.unsigned_abs().into(), poll.addr.get(), home_events as u64, 0, 0, 0];
+                let call = Request::plain(libc::SYS_epoll_wait, args);
                 let plan = gather(call.nr, &call.args, &view).ok().filter(|plan| plan.inexact.is_none());
                 let plan = plan.ok_or_else(|| {
                     view.missing_page().map_or(Outcome::Home(poll.channels.clone()), Outcome::Missing)
                 })?;
                 (plan.request, plan.image, Some(plan.scatter))
             }
-            _ => (
-                poll_request(&poll.at_home, blocks),
-                poll.at_home.iter().flat_map(|entry| entry.to_bytes(0)).collect(),
-                None,
-            ),
+            _ => {
+                let image = poll.at_home.iter().flat_map(|entry| entry.to_bytes(0)).collect();
+                (poll_request(&poll.at_home, blocks), image, None)
+            }
         };
         bodies.send_call(tid, request, image.into(), Attempt::First);
-        progress.query = Some(HomeQuery {
-            entries: poll.at_home.clone(),
-            blocks,
-            home_activity,
-            sent_at: Instant::now(),
-            scatter,
-        });
+        let (entries, sent_at) = (poll.at_home.clone(), Instant::now());
+        progress.query = Some(HomeQuery { entries, blocks, home_activity, sent_at, scatter });
         Err(waiting_outcome(None))
     }
 
-    /// Cancels a query without waiting. Its reply is ignored, because its sequence number will be stale.
+    /// Cancels the warden's `poll` at home without waiting. Its reply is ignored, because its sequence number will be
+    /// stale.
     pub(super) fn cancel_query(&mut self, bodies: &mut Bodies, tid: HomePid, progress: &mut Progress) {
         progress.reply = None;
         if let (Some(_), Some(thread)) = (progress.query.take(), bodies.threads.get_mut(&tid)) {
             let seq = thread.seq;
             thread.seq += 1;
-            bodies.outbox.send(tid, FromBody::Interrupt { seq }, Bytes::new());
+            bodies.outbox.send(tid, FromBody::Interrupt { seq });
         }
     }
 
@@ -187,19 +167,16 @@ impl DirectCalls {
         bodies: &Bodies,
         tid: HomePid,
         progress: &mut Progress,
-        result: i64,
-        tail: &[u8],
+        Reply { result, tail, .. }: Reply<'_>,
     ) {
         let (Some(query), Some(process)) = (progress.query.take(), bodies.process_of(tid)) else { return };
         let (result, events) = match &query.scatter {
-            Some(scatter) => (
-                scatter
-                    .write_outputs(result, tail, &MemoryView::new(process))
-                    .unwrap_or(-i64::from(libc::EIO)),
-                Vec::new(),
-            ),
+            Some(scatter) => {
+                let applied = scatter.write_outputs(result, tail, &MemoryView::new(process));
+                (applied.unwrap_or(-i64::from(libc::EIO)), Vec::new())
+            }
             None => {
-                let entries = tail.get(LENGTH_BYTES..).unwrap_or_default().as_chunks::<8>().0;
+                let entries = tail.get(LENGTH_PREFIX_BYTES..).unwrap_or_default().as_chunks::<8>().0;
                 (result, entries.iter().map(|[.., low, high]| u16::from_le_bytes([*low, *high])).collect())
             }
         };
@@ -208,47 +185,30 @@ impl DirectCalls {
             poll_cache.busy_until = Some(now + BUSY_PERIOD);
             self.channels.on_home_message();
         } else if result == 0 && poll_cache.busy_until.is_none_or(|until| until <= now) {
-            poll_cache.not_ready = Some((
-                query.entries.clone(),
-                query.home_activity,
-                now + ((now - query.sent_at) * CACHE_ROUND_TRIPS).min(CACHE_TIME_MAX),
-            ));
+            let until = now + ((now - query.sent_at) * CACHE_ROUND_TRIPS).min(CACHE_TIME_MAX);
+            poll_cache.not_ready = Some((query.entries.clone(), query.home_activity, until));
         }
-        let reply = QueryReply {
-            entries: query.entries,
-            count: usize::try_from(result).unwrap_or(0),
-            events,
-            has_failed: result < 0,
-        };
-        progress.reply = Some(reply).filter(|_| !super::recall::was_interrupted(result));
+        let count = usize::try_from(result).unwrap_or(0);
+        let reply = QueryReply { entries: query.entries, count, events, has_failed: result < 0 };
+        progress.reply = Some(reply).filter(|_| !is_interruption(result));
         self.waiters.insert(tid, Some(now));
     }
 }
 
+/// Returns the request for a `poll` of these entries at home, with an infinite or a zero timeout.
 fn poll_request(entries: &[PollEntry], blocks: bool) -> Request {
+    let args = [0, entries.len() as u64, if blocks { u64::MAX } else { 0 }, 0, 0, 0];
     let bytes = u32::try_from(entries.len() * 8).unwrap_or(u32::MAX);
-    Request {
-        fixups: vec![Fixup { place: PointerSite::Arg(0), target: 0 }],
-        slot_bytes: bytes,
-        outputs: vec![Output {
-            offset: 0,
-            capacity: bytes,
-            filled: OutputLength::Whole,
-            when: OutputCondition::Success,
-        }],
-        ..Request::plain(
-            libc::SYS_poll,
-            [0, entries.len() as u64, if blocks { u64::MAX } else { 0 }, 0, 0, 0],
-        )
-    }
+    with_output_buffer(Request::plain(libc::SYS_poll, args), 0, bytes)
 }
 
 /// Size of the length prefix of each output in a reply.
-const LENGTH_BYTES: usize = 4;
+const LENGTH_PREFIX_BYTES: usize = 4;
 
 /// A "not ready" reply is cached for this multiple of the query's round-trip time. The first event at home can be
 /// delayed by that much.
 const CACHE_ROUND_TRIPS: u32 = 20;
 const CACHE_TIME_MAX: Duration = Duration::from_millis(10);
 
+/// After a descriptor was ready at home, "not ready" replies are not cached for this long.
 const BUSY_PERIOD: Duration = Duration::from_millis(50);

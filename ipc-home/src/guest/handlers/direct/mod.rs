@@ -29,6 +29,7 @@ use crate::guest::Guest;
 use crate::guest::bodies::Bodies;
 use crate::guest::memory::MemoryView;
 use crate::guest::outbox::Effect;
+use crate::guest::replies::Reply;
 use crate::guest::state::{HeldState, PendingCall, PendingKind, ThreadState};
 use crate::guest::thread::Thread;
 use crate::protocol::ToBody;
@@ -38,30 +39,32 @@ use crate::syscall::timeouts::timeout_ms;
 #[derive(Debug)]
 pub(in crate::guest) struct DirectCalls {
     channels: Channels,
-    demand: demand::Demand,
+    demand: demand::ChannelDemand,
     /// Threads that wait for a channel, each with an optional time at which to retry regardless.
     waiters: BTreeMap<HomePid, Option<Instant>>,
+    /// The threads whose messages to home are held back, each with what it waits for.
     gates: BTreeMap<HomePid, gate::Gate>,
     /// Threads whose forwarded calls home was asked to interrupt, so that they can continue on a channel.
     recalled: BTreeSet<HomePid>,
-    /// By TID, for the threads that have polled a channel.
+    /// The cached poll results from home, by TID, for the threads that have polled a direct channel.
     poll_caches: HashMap<HomePid, PollCache>,
     last_tick: Instant,
     /// Seccomp listener of the thread whose call was last completed on a channel.
     listener: Option<Rc<OwnedFd>>,
 }
 
-/// The progress of a call that is waiting on the guest.
+/// The progress of a system call that waits on the guest for a direct channel.
 #[derive(Debug, Default)]
 struct Progress {
     /// The call would have blocked in the kernel too, so a signal interrupts it.
     has_slept: bool,
-    /// Probes that confirm delivery of everything the family had written when the call started.
+    /// The probes (requests for an acknowledgment from a peer warden) that confirm delivery of everything that the
+    /// family had written to direct channels when the call started.
     barrier: Option<Vec<Probe>>,
-    /// Probes that fetch the current free space of channels that appeared full.
+    /// Requests to peer wardens for the current free space of direct channels that appeared full.
     probes: Option<Vec<Probe>>,
-    /// The call has changed the epoll watches of a stalled channel. It completes when home has recorded the change, or
-    /// runs at home if the change came too late.
+    /// The call has changed the epoll watches of a channel whose data flow is paused. It completes when home has
+    /// recorded the change, or runs at home if the change came too late.
     has_changed_watches: bool,
     query: Option<HomeQuery>,
     reply: Option<QueryReply>,
@@ -69,7 +72,7 @@ struct Progress {
 
 impl HeldState for Progress {}
 
-/// The result of one attempt to serve a call.
+/// The result of one attempt to serve a system call on a direct channel.
 enum Outcome {
     Done(i64),
     /// The call blocks waiting for the peer program, at most until this time.
@@ -86,7 +89,7 @@ impl DirectCalls {
     pub(super) fn new(key: KeyHash) -> DirectCalls {
         DirectCalls {
             channels: Channels::new(key),
-            demand: demand::Demand::default(),
+            demand: demand::ChannelDemand::default(),
             waiters: BTreeMap::new(),
             gates: BTreeMap::new(),
             recalled: BTreeSet::new(),
@@ -96,26 +99,21 @@ impl DirectCalls {
         }
     }
 
-    fn attempt(
-        &mut self,
-        bodies: &mut Bodies,
-        (pid, tid): (HomePid, HomePid),
-        call: &mut PendingCall,
-        progress: &mut Progress,
-    ) -> Outcome {
+    /// Tries once to serve a call on the direct channels.
+    fn try_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall, progress: &mut Progress) -> Outcome {
         if progress.is_consuming_events() {
             return Outcome::Pending;
         }
-        let Some(process) = bodies.processes.get(&pid) else { return Outcome::Pending };
+        let Some(process) = bodies.processes.get(&call.pid) else { return Outcome::Pending };
         let (view, channels) = (MemoryView::new(process), &mut self.channels);
-        let outcome = match ChannelUse::classify(channels, pid, (call.nr, &call.args), &view) {
+        let outcome = match ChannelUse::classify(channels, call.pid, (call.nr, &call.args), &view) {
             // Home may have executed the call before the last migration.
             usage if call.is_unresolved => Outcome::Home(usage.channels()),
             ChannelUse::Transfer(transfer) => {
-                transfer.attempt(channels, &view, &mut call.transferred, progress)
+                transfer.try_serve(channels, &view, &mut call.transferred, progress)
             }
-            ChannelUse::Control(control) => control.attempt(channels, progress),
-            ChannelUse::Poll(poll) => return self.poll(bodies, tid, &poll, deadline(call), progress),
+            ChannelUse::Control(control) => control.try_serve(channels, progress),
+            ChannelUse::Poll(poll) => return self.try_poll(bodies, call, &poll, progress),
             ChannelUse::Other(channels) => {
                 progress.consumed_events().map_or(Outcome::Home(channels), Outcome::Done)
             }
@@ -126,16 +124,14 @@ impl DirectCalls {
 
 impl Handler for DirectCalls {
     /// Serves a call on a direct channel, or prepares the channels for its execution at home and passes it on.
-    fn on_call(&mut self, bodies: &mut Bodies, tid: HomePid, call: &mut PendingCall) -> Option<Verdict> {
-        let Some(pid) = bodies.threads.get(&tid).map(|thread| thread.pid) else {
-            return Some(Verdict::ThreadLost);
-        };
+    fn on_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall) -> Option<Verdict> {
+        let (pid, tid) = (call.pid, call.tid);
         let (mut progress, has_waited) = match call.held_state::<Progress>() {
             Some(progress) => (std::mem::take(progress), true),
             None => (Progress { has_slept: call.is_restarted, ..Progress::default() }, false),
         };
         call.kind = PendingKind::New;
-        let mut outcome = self.attempt(bodies, (pid, tid), call, &mut progress);
+        let mut outcome = self.try_call(bodies, call, &mut progress);
         progress.has_slept |= matches!(outcome, Outcome::Sleeps(_));
         let is_interruptible = match outcome {
             Outcome::Done(_) => false,
@@ -162,11 +158,11 @@ impl Handler for DirectCalls {
             Outcome::Home(channels) => {
                 if has_waited && let Some(deadline) = deadline(call) {
                     call.started_at = Instant::now();
-                    call.remaining_timeout = RemainingTimeout::Left(
-                        u64::try_from((deadline - call.started_at).as_nanos()).unwrap_or(u64::MAX),
-                    );
+                    let left_ns = (deadline - call.started_at).as_nanos();
+                    call.remaining_timeout =
+                        RemainingTimeout::Left(u64::try_from(left_ns).unwrap_or(u64::MAX));
                 }
-                if let Some(descriptor) = self.demand.count(pid, call) {
+                if let Some(descriptor) = self.demand.count_call(call) {
                     bodies.outbox.push(Effect::RequestChannel(descriptor));
                 }
                 self.close_gate(bodies, tid, channels, usage::is_visible_to_others(call.nr));
@@ -179,28 +175,20 @@ impl Handler for DirectCalls {
         Some(Verdict::Wait)
     }
 
-    fn on_reply(
-        &mut self,
-        bodies: &mut Bodies,
-        tid: HomePid,
-        call: &mut PendingCall,
-        result: i64,
-        outputs: &[u8],
-    ) -> Option<Verdict> {
+    fn on_reply(&mut self, bodies: &mut Bodies, call: &mut PendingCall, reply: Reply<'_>) -> Option<Verdict> {
+        let tid = call.tid;
         if let Some(progress) = call.held_state() {
-            self.on_query_reply(bodies, tid, progress, result, outputs);
+            self.on_query_reply(bodies, tid, progress, reply);
             return Some(Verdict::Wait);
         }
-        self.must_reroute(bodies, tid, call, result).then_some(Verdict::Offer)
+        self.must_reroute(bodies, call, reply.result).then_some(Verdict::Offer)
     }
 
     fn observe(&mut self, bodies: &mut Bodies, tid: HomePid, event: FamilyEvent<'_>) {
         match event {
             FamilyEvent::Received(ToBody::FallBack(channel)) => self.channels.fall_back(*channel),
-            FamilyEvent::Received(ToBody::Reopened(channel))
-                if let Some(thread) = bodies.threads.get(&tid) =>
-            {
-                self.close_gates_of(bodies, thread.pid, *channel);
+            FamilyEvent::Received(ToBody::Reopened(channel)) if let Some(pid) = bodies.pid_of(tid) => {
+                self.close_gates_of(bodies, pid, *channel);
             }
             FamilyEvent::Received(ToBody::ComeHome { .. }) => _ = self.recalled.remove(&tid),
             // The reply to a query counts only if it reports events.
@@ -263,11 +251,10 @@ fn waits_for_channel(bodies: &Bodies, tid: HomePid) -> bool {
 /// Returns when the call's timeout expires.
 fn deadline(call: &PendingCall) -> Option<Instant> {
     let full_timeout = Duration::from_millis(timeout_ms(call.nr.into(), &call.args)?);
-    call.started_at.checked_add(if let RemainingTimeout::Left(ns) = call.remaining_timeout {
-        Duration::from_nanos(ns)
-    } else {
-        full_timeout
-    })
+    match call.remaining_timeout {
+        RemainingTimeout::Left(ns) => call.started_at.checked_add(Duration::from_nanos(ns)),
+        _ => call.started_at.checked_add(full_timeout),
+    }
 }
 
 /// Returns the result of a call that a signal handler interrupts.
@@ -280,4 +267,5 @@ fn interrupted_result(call: &PendingCall, has_slept: bool) -> i64 {
     }
 }
 
+/// How often the timers of the direct channels are advanced.
 const TICK_INTERVAL: Duration = Duration::from_millis(250);

@@ -12,10 +12,11 @@ use super::{DirectCalls, Outcome, Progress};
 use crate::channels::protocol::{ChannelId, Descriptor, Watch};
 use crate::channels::{Channels, DirectChannel, Phase};
 use crate::guest::bodies::Bodies;
-use crate::guest::memory::MemoryView;
+use crate::guest::state::PendingCall;
 use crate::guest::{low_i32, low_u32};
 use crate::syscall::marshal::Memory;
 
+/// The decoded arguments of a `poll` or `epoll_wait` that includes direct channels.
 pub(super) struct Poll {
     pub(super) channels: Vec<ChannelId>,
     /// The descriptors to poll at home. An epoll instance is polled as one descriptor, which is readable while it has
@@ -40,7 +41,8 @@ impl Poll {
         args: &[u64; 6],
         memory: &impl Memory,
     ) -> Option<ChannelUse> {
-        let mut raw = vec![[0; 8]; Some(low_u32(args[1]) as usize).filter(|count| *count <= ENTRIES_MAX)?];
+        let mut raw =
+            vec![[0; 8]; Some(low_u32(args[1]) as usize).filter(|count| *count <= POLL_ENTRIES_MAX)?];
         let addr = RemoteAddr::new(args[0]);
         memory.read(addr, raw.as_flattened_mut()).ok()?;
         let with_channel = |entry: PollEntry| {
@@ -54,76 +56,63 @@ impl Poll {
         if polled_channels.is_empty() || !behind_epolls.is_empty() {
             return Some(ChannelUse::Other([polled_channels, behind_epolls].concat()));
         }
-        Some(ChannelUse::Poll(Poll {
-            channels: polled_channels,
-            at_home,
-            addr,
-            kind: PollKind::Array(entries),
-        }))
+        let kind = PollKind::Array(entries);
+        Some(ChannelUse::Poll(Poll { channels: polled_channels, at_home, addr, kind }))
     }
 
     pub(super) fn from_epoll_args(channels: &Channels, pid: HomePid, args: &[u64; 6]) -> Option<ChannelUse> {
         let (epoll, max_events) = (descriptor(pid, args[0]), low_u32(args[2]) as usize);
-        let channels: Vec<ChannelId> = channels
-            .iter()
-            .filter(|(_, channel)| channel.end.epolls.contains(&epoll))
-            .map(|(id, _)| id)
-            .collect();
+        let watched = channels.iter().filter(|(_, channel)| channel.end.epolls.contains(&epoll));
+        let channels: Vec<ChannelId> = watched.map(|(id, _)| id).collect();
         let at_home = vec![PollEntry { fd: epoll.fd, events: libc::POLLIN.cast_unsigned() }];
-        let is_supported = !channels.is_empty() && (1..=EVENTS_MAX).contains(&max_events);
-        is_supported.then_some(ChannelUse::Poll(Poll {
-            channels,
-            at_home,
-            addr: RemoteAddr::new(args[1]),
-            kind: PollKind::Epoll(epoll, max_events),
-        }))
+        let is_supported = !channels.is_empty() && (1..=EPOLL_EVENTS_MAX).contains(&max_events);
+        let (addr, kind) = (RemoteAddr::new(args[1]), PollKind::Epoll(epoll, max_events));
+        is_supported.then_some(ChannelUse::Poll(Poll { channels, at_home, addr, kind }))
     }
 
     /// Returns the requested events for each channel.
-    fn wanted<'a>(&self, channels: &'a Channels) -> Vec<(&'a DirectChannel, u16)> {
+    fn requested_events<'a>(&self, channels: &'a Channels) -> Vec<(&'a DirectChannel, u16)> {
         match &self.kind {
             PollKind::Array(entries) => {
                 entries.iter().filter_map(|(entry, id)| Some((channels.get((*id)?)?, entry.events))).collect()
             }
             PollKind::Epoll(epoll, _) => {
-                watches(channels, *epoll).map(|(channel, watch)| (channel, watch.events)).collect()
+                epoll_watches(channels, *epoll).map(|(channel, watch)| (channel, watch.events)).collect()
             }
         }
     }
 }
 
-fn watches(channels: &Channels, epoll: Descriptor) -> impl Iterator<Item = (&DirectChannel, &Watch)> {
+fn is_open_or_stalled(channel: &DirectChannel) -> bool {
+    matches!(channel.phase, Phase::Open | Phase::Stalled)
+}
+
+/// Returns the watches that an epoll instance has on direct channels.
+fn epoll_watches(channels: &Channels, epoll: Descriptor) -> impl Iterator<Item = (&DirectChannel, &Watch)> {
     channels.iter().flat_map(move |(_, channel)| {
         channel.watches.iter().filter(move |watch| watch.epoll == epoll).map(move |watch| (channel, watch))
     })
 }
 
 impl DirectCalls {
-    pub(super) fn poll(
+    /// Tries to complete a `poll` or `epoll_wait` from the state of its channels and from a query to home.
+    pub(super) fn try_poll(
         &mut self,
         bodies: &mut Bodies,
-        tid: HomePid,
+        call: &PendingCall,
         poll: &Poll,
-        deadline: Option<Instant>,
         progress: &mut Progress,
     ) -> Outcome {
+        let (tid, deadline) = (call.tid, super::deadline(call));
         let channels = &mut self.channels;
-        let wanted = poll.wanted(channels);
+        let wanted = poll.requested_events(channels);
         let is_ready = wanted.iter().any(|(channel, events)| channel.ready_events(*events) != 0);
-        let full: Vec<_> = wanted
-            .iter()
-            .filter(|(channel, events)| channel.is_write_blocked(*events))
-            .map(|(channel, _)| channel.partner.key)
-            .collect();
-        let is_stable = poll
-            .channels
-            .iter()
-            .filter_map(|id| channels.get(*id))
-            .all(|channel| matches!(channel.phase, Phase::Open | Phase::Stalled));
+        let blocked = wanted.iter().filter(|(channel, events)| channel.is_write_blocked(*events));
+        let full: Vec<_> = blocked.map(|(channel, _)| channel.partner.key).collect();
+        let is_stable = poll.channels.iter().filter_map(|id| channels.get(*id)).all(is_open_or_stalled);
         let is_state_current = is_stable && {
-            let probes = progress
-                .probes
-                .get_or_insert_with(|| full.into_iter().map(|key| channels.probe(key)).collect());
+            let send_probes = || full.into_iter().map(|key| channels.probe(key)).collect();
+            let probes = progress.probes.get_or_insert_with(send_probes);
             channels.are_acknowledged(probes)
         };
         if !is_state_current && progress.consumed_events().is_none() {
@@ -141,9 +130,7 @@ impl DirectCalls {
     /// Writes the events of the channels and of home to the program's buffer.
     fn complete_poll(&mut self, bodies: &Bodies, tid: HomePid, poll: &Poll, home: &QueryReply) -> Outcome {
         let (channels, mut count, mut bytes) = (&self.channels, home.count, Vec::new());
-        let Some(view) = bodies.process_of(tid).map(MemoryView::new) else {
-            return Outcome::Pending;
-        };
+        let Some(view) = bodies.memory_of(tid) else { return Outcome::Pending };
         let mut addr = poll.addr;
         match &poll.kind {
             PollKind::Array(entries) => {
@@ -156,13 +143,13 @@ impl DirectCalls {
                 }
             }
             PollKind::Epoll(epoll, max_events) => {
-                let all = watches(channels, *epoll)
+                let all = epoll_watches(channels, *epoll)
                     .map(|(channel, watch)| (watch, channel.ready_events(watch.events)));
                 let mut ready: Vec<_> = all.filter(|(_, events)| *events != 0).collect();
                 let last_fd = &mut self.poll_caches.entry(tid).or_default().last_fd;
                 // Round-robin, as the kernel does when not all events fit.
                 ready.sort_by_key(|(watch, _)| (watch.fd <= *last_fd, watch.fd));
-                addr = addr + (count * EVENT_BYTES) as u64;
+                addr = addr + (count * EPOLL_EVENT_BYTES) as u64;
                 for (watch, events) in ready.into_iter().take(max_events.saturating_sub(count)) {
                     bytes.extend(u32::from(events).to_le_bytes().into_iter().chain(watch.data.to_le_bytes()));
                     (*last_fd, count) = (watch.fd, count + 1);
@@ -197,7 +184,7 @@ impl EpollControl {
             (descriptor(pid, args[0]), low_i32(args[1]), descriptor(pid, args[2]));
         let (channel, _) =
             channels.find(watched).filter(|(_, channel)| channel.end.epolls.contains(&epoll))?;
-        let mut event = [0; EVENT_BYTES];
+        let mut event = [0; EPOLL_EVENT_BYTES];
         match operation {
             libc::EPOLL_CTL_ADD | libc::EPOLL_CTL_MOD => {
                 memory.read(RemoteAddr::new(args[3]), &mut event).ok()?
@@ -206,17 +193,14 @@ impl EpollControl {
             _ => return None,
         }
         let events = u16::try_from(u32::from_le_bytes(*event.first_chunk()?)).ok()?;
-        Some(EpollControl {
-            channel,
-            operation,
-            watch: Watch { epoll, fd: watched.fd, events, data: u64::from_le_bytes(*event.last_chunk()?) },
-        })
+        let data = u64::from_le_bytes(*event.last_chunk()?);
+        Some(EpollControl { channel, operation, watch: Watch { epoll, fd: watched.fd, events, data } })
     }
 
-    pub(super) fn attempt(&self, channels: &mut Channels, progress: &mut Progress) -> Outcome {
-        let channel = channels.get(self.channel).filter(|channel| {
-            matches!(channel.phase, Phase::Open | Phase::Stalled) && !channel.awaits_watches
-        });
+    pub(super) fn try_serve(&self, channels: &mut Channels, progress: &mut Progress) -> Outcome {
+        let channel = channels
+            .get(self.channel)
+            .filter(|channel| is_open_or_stalled(channel) && !channel.awaits_watches);
         let Some(channel) = channel else { return Outcome::Pending };
         if progress.has_changed_watches {
             return Outcome::Done(0);
@@ -237,6 +221,6 @@ impl EpollControl {
     }
 }
 
-const EVENT_BYTES: usize = 12;
-const ENTRIES_MAX: usize = 1024;
-const EVENTS_MAX: usize = 1 << 24;
+const EPOLL_EVENT_BYTES: usize = 12;
+const POLL_ENTRIES_MAX: usize = 1024;
+const EPOLL_EVENTS_MAX: usize = 1 << 24;

@@ -5,11 +5,12 @@ use libc::{MSG_CMSG_CLOEXEC, MSG_DONTWAIT, MSG_NOSIGNAL, MSG_PEEK, MSG_TRUNC};
 use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
 
-use super::usage::{descriptor, read_words};
+use super::usage::descriptor;
 use super::{Outcome, Progress};
 use crate::channels::protocol::ChannelId;
 use crate::channels::queue::Capacity;
 use crate::channels::{Channels, Phase};
+use crate::guest::arguments::read_words;
 use crate::guest::low_i32;
 use crate::guest::memory::MemoryView;
 use crate::syscall::marshal::vector::{self, Segment};
@@ -21,6 +22,7 @@ pub(super) enum Direction {
     Out,
 }
 
+/// Returns whether a system call reads or writes, or `None` if it is not one that a direct channel can serve.
 pub(super) fn direction(nr: u32) -> Option<Direction> {
     match i64::from(nr) {
         libc::SYS_read | libc::SYS_readv | libc::SYS_recvfrom | libc::SYS_recvmsg => Some(Direction::In),
@@ -47,28 +49,25 @@ impl Buffers {
             libc::SYS_readv | libc::SYS_writev => (vector::read(memory, addr, args[2]).ok()?, None, None),
             libc::SYS_recvfrom | libc::SYS_sendto if args[4] == 0 => (plain(), Some(args[3]), None),
             nr @ (libc::SYS_recvmsg | libc::SYS_sendmsg) => {
-                let [name, name_bytes, entries, count, _, control_bytes, _] = read_words(memory, addr)?;
+                let [name, name_bytes, entries, count, _, control_bytes, _] = read_words(memory, args[1])?;
                 if nr == libc::SYS_sendmsg && (name != 0 || control_bytes != 0) {
                     return None;
                 }
                 let name =
                     Segment { addr: RemoteAddr::new(name), len: u64::try_from(low_i32(name_bytes)).ok()? };
-                (
-                    vector::read(memory, RemoteAddr::new(entries), count).ok()?,
-                    Some(args[2]),
-                    Some((addr, name)),
-                )
+                let segments = vector::read(memory, RemoteAddr::new(entries), count).ok()?;
+                (segments, Some(args[2]), Some((addr, name)))
             }
             _ => return None,
         };
         Some(Buffers { segments, flags: flags.map(low_i32), header })
     }
 
-    pub(super) fn total(&self) -> u64 {
+    pub(super) fn total_bytes(&self) -> u64 {
         vector::total(&self.segments)
     }
 
-    fn has(&self, flag: i32) -> bool {
+    fn has_flag(&self, flag: i32) -> bool {
         self.flags.is_some_and(|flags| flags & flag != 0)
     }
 
@@ -82,6 +81,7 @@ impl Buffers {
     }
 }
 
+/// A read or write that a direct channel can serve.
 pub(super) struct Transfer {
     pub(super) channel: ChannelId,
     direction: Direction,
@@ -101,21 +101,21 @@ impl Transfer {
         let buffers = Buffers::from_args((nr, args), memory)?;
         let capacity = if direction == Direction::In { channel.end.inbound } else { channel.end.outbound };
         let (flags, bytes_max) = match (capacity, direction) {
-            (Capacity::Pipe(_), _) if buffers.flags.is_none() => (0, BYTES_MAX),
+            (Capacity::Pipe(_), _) if buffers.flags.is_none() => (0, IO_BYTES_MAX),
             (Capacity::None | Capacity::Pipe(_), _) => return None,
-            (Capacity::Stream(_), Direction::In) => (MSG_PEEK | MSG_CMSG_CLOEXEC, BYTES_MAX),
-            (Capacity::Packets(_), Direction::In) => (MSG_PEEK | MSG_CMSG_CLOEXEC | MSG_TRUNC, BYTES_MAX),
-            (Capacity::Stream(_), Direction::Out) => (0, BYTES_MAX),
+            (Capacity::Stream(_), Direction::In) => (MSG_PEEK | MSG_CMSG_CLOEXEC, IO_BYTES_MAX),
+            (Capacity::Packets(_), Direction::In) => (MSG_PEEK | MSG_CMSG_CLOEXEC | MSG_TRUNC, IO_BYTES_MAX),
+            (Capacity::Stream(_), Direction::Out) => (0, IO_BYTES_MAX),
             (Capacity::Packets(size), Direction::Out) => (0, size as u64 / 2),
         };
-        let is_supported = !buffers.has(!(flags | MSG_DONTWAIT | MSG_NOSIGNAL))
-            && (1..=bytes_max).contains(&buffers.total());
-        let blocks = channel.is_blocking(descriptor) && !buffers.has(MSG_DONTWAIT);
+        let is_supported = !buffers.has_flag(!(flags | MSG_DONTWAIT | MSG_NOSIGNAL))
+            && (1..=bytes_max).contains(&buffers.total_bytes());
+        let blocks = channel.is_blocking(descriptor) && !buffers.has_flag(MSG_DONTWAIT);
         is_supported.then_some(Transfer { channel: id, direction, buffers, blocks })
     }
 
-    /// Tries the transfer. `moved` counts the bytes that a write has already transferred.
-    pub(super) fn attempt(
+    /// Tries the read or write on its channel. `moved` counts the bytes that a write has already transferred.
+    pub(super) fn try_serve(
         &self,
         channels: &mut Channels,
         view: &MemoryView<'_>,
@@ -140,12 +140,9 @@ impl Transfer {
     }
 
     fn read(&self, channels: &mut Channels, view: &MemoryView<'_>) -> Result<Outcome, Fault> {
-        let Some((channel, front)) =
-            channels.get(self.channel).and_then(|channel| Some((channel, channel.inbound.front()?)))
-        else {
-            return Ok(self.would_block(0));
-        };
-        let bytes = front.len().min(to_usize(self.buffers.total()));
+        let Some(channel) = channels.get(self.channel) else { return Ok(self.would_block(0)) };
+        let Some(front) = channel.inbound.front() else { return Ok(self.would_block(0)) };
+        let bytes = front.len().min(to_usize(self.buffers.total_bytes()));
         self.buffers.pieces(0, bytes).try_for_each(|(addr, piece)| view.store(addr, &front[piece]))?;
         if let Some((header, name)) = self.buffers.header {
             if !name.addr.is_null() {
@@ -158,8 +155,8 @@ impl Transfer {
                 self.buffers.flags.unwrap_or(0) & MSG_CMSG_CLOEXEC | if is_truncated { MSG_TRUNC } else { 0 };
             view.store(header + CONTROLLEN_OFFSET, &[&[0; 8][..], &flags.to_le_bytes()].concat())?;
         }
-        let result = if self.buffers.has(MSG_TRUNC) { front.len() } else { bytes };
-        if !self.buffers.has(MSG_PEEK) {
+        let result = if self.buffers.has_flag(MSG_TRUNC) { front.len() } else { bytes };
+        if !self.buffers.has_flag(MSG_PEEK) {
             channels.consume(self.channel, bytes);
         }
         Ok(Outcome::Done((result as u64).cast_signed()))
@@ -173,7 +170,7 @@ impl Transfer {
         progress: &mut Progress,
     ) -> Result<Outcome, Fault> {
         let Some(channel) = channels.get(self.channel) else { return Ok(Outcome::Pending) };
-        let wanted = to_usize(self.buffers.total().saturating_sub(*moved));
+        let wanted = to_usize(self.buffers.total_bytes().saturating_sub(*moved));
         let (key, accepted) = (channel.partner.key, channel.outbound.accepted_len(wanted));
         if accepted < wanted && !self.blocks && !channel.outbound.unread().is_empty() {
             progress.probes.get_or_insert_with(|| vec![channels.probe(key)]);
@@ -198,8 +195,8 @@ fn to_usize(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
-/// Maximum size of one call. From 2 GiB on, the kernel would shorten it.
-const BYTES_MAX: u64 = 1 << 30;
+/// Maximum size of one read or write on a direct channel. From 2 GiB on, the kernel would shorten it.
+const IO_BYTES_MAX: u64 = 1 << 30;
 
 // Offsets of `msg_namelen` and `msg_controllen` in a `msghdr`. `msg_flags` follows the latter.
 const NAMELEN_OFFSET: u64 = 8;

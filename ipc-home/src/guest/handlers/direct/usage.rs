@@ -2,18 +2,19 @@
 //! fall back.
 
 use machine::pid::HomePid;
-use machine::remote_addr::RemoteAddr;
 
 use super::polling::{EpollControl, Poll};
 use super::transfer::Transfer;
 use crate::channels::Channels;
 use crate::channels::protocol::{ChannelId, Descriptor};
+use crate::guest::arguments::read_words;
 use crate::guest::{low_i32, low_u32};
 use crate::syscall::at_home::{Reach, at_home, has_side_effects};
 use crate::syscall::marshal::Memory;
 use crate::syscall::row;
 use crate::syscall::vocabulary::Arg;
 
+/// How a system call uses the family's direct channels.
 pub(super) enum ChannelUse {
     Transfer(Transfer),
     Poll(Poll),
@@ -56,6 +57,7 @@ impl ChannelUse {
     }
 }
 
+/// Returns the direct channels that must fall back before home executes this call.
 fn conflicting_channels(
     channels: &Channels,
     pid: HomePid,
@@ -63,9 +65,8 @@ fn conflicting_channels(
     memory: &impl Memory,
 ) -> Vec<ChannelId> {
     let [first, second, third, ..] = args.map(low_i32);
-    let has_control = || {
-        read_words::<6>(memory, RemoteAddr::new(args[1])).is_none_or(|[.., control_bytes]| control_bytes != 0)
-    };
+    let has_control =
+        || read_words::<6>(memory, args[1]).is_none_or(|[.., control_bytes]| control_bytes != 0);
     let reach = at_home(nr).map(|call| call.reach);
     let signals_another =
         matches!(reach, Some(Reach::Signal(target_arg)) if low_u32(args[target_arg]) != pid.get());
@@ -125,10 +126,4 @@ pub(super) fn is_visible_to_others(nr: u32) -> bool {
 
 pub(super) fn descriptor(pid: HomePid, argument: u64) -> Descriptor {
     Descriptor { pid: pid.get(), fd: low_i32(argument) }
-}
-
-pub(super) fn read_words<const N: usize>(memory: &impl Memory, addr: RemoteAddr) -> Option<[u64; N]> {
-    let mut raw = [[0; 8]; N];
-    memory.read(addr, raw.as_flattened_mut()).ok()?;
-    Some(raw.map(u64::from_le_bytes))
 }

@@ -3,16 +3,14 @@
 use std::collections::HashMap;
 
 use machine::pid::{HomePid, LocalPid};
-use machine::remote_addr::RemoteAddr;
-use migration::process::limits::{Limit, Limits};
+use migration::process::limits::Limits;
 
 use super::{FamilyEvent, Handler, Verdict};
 use crate::guest::Guest;
+use crate::guest::arguments::read_words;
 use crate::guest::bodies::Bodies;
-use crate::guest::memory::MemoryView;
 use crate::guest::state::PendingCall;
 use crate::protocol::FromBody;
-use crate::syscall::marshal::Memory;
 use crate::syscall::vocabulary::{Class, Special};
 
 /// The memory limits of each process. They are kept across an exec.
@@ -23,33 +21,28 @@ pub(in crate::guest) struct MemoryLimits {
 
 impl Handler for MemoryLimits {
     /// Brings the family home for a call that locks more memory than this guest allows, if home's limit is higher.
-    fn on_call(&mut self, bodies: &mut Bodies, tid: HomePid, call: &mut PendingCall) -> Option<Verdict> {
+    fn on_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall) -> Option<Verdict> {
         if call.class != Class::Special(Special::MemLock) {
             return None;
         }
-        let fits = || {
-            let pid = bodies.threads.get(&tid)?.pid;
-            let (wanted, outer_pid) = (self.by_pid.get(&pid)?, bodies.processes.get(&pid)?.outer_pid);
-            let bytes = if i64::from(call.nr) == libc::SYS_mlockall { u64::MAX } else { call.args[1] };
-            wanted.may_lock(outer_pid, bytes).ok()
-        };
-        Some(if fits() == Some(false) {
-            Verdict::ComeHome("mlock", libc::ENOMEM)
-        } else {
-            Verdict::RunLocally
-        })
+        let bytes = if i64::from(call.nr) == libc::SYS_mlockall { u64::MAX } else { call.args[1] };
+        if let (Some(limits), Some(process)) = (self.by_pid.get(&call.pid), bodies.processes.get(&call.pid))
+            && limits.may_lock(process.outer_pid, bytes).is_ok_and(|fits| !fits)
+        {
+            return Some(Verdict::ComeHome("mlock", libc::ENOMEM));
+        }
+        Some(Verdict::RunLocally)
     }
 
     fn observe(&mut self, bodies: &mut Bodies, tid: HomePid, event: FamilyEvent<'_>) {
-        let pid = || bodies.threads.get(&tid).map(|thread| thread.pid);
         match event {
             FamilyEvent::Completed { nr, args, result: 0 } => self.mirror_rlimit(bodies, tid, nr, args),
             FamilyEvent::Forked { child } => {
-                let inherited = pid().and_then(|parent| self.by_pid.get(&parent).copied());
+                let inherited = bodies.pid_of(tid).and_then(|parent| self.by_pid.get(&parent).copied());
                 self.by_pid.extend(inherited.map(|limits| (child, limits)));
             }
             FamilyEvent::TaskChange(FromBody::ProcessExit(_) | FromBody::ProcessKilled(_))
-                if let Some(pid) = pid() =>
+                if let Some(pid) = bodies.pid_of(tid) =>
             {
                 self.by_pid.remove(&pid);
             }
@@ -74,25 +67,14 @@ impl MemoryLimits {
             libc::SYS_prlimit64 => (args[0], args[1], args[2]),
             _ => return,
         };
-        let Some(caller_pid) = bodies.threads.get(&tid).map(|thread| thread.pid) else { return };
+        let Some(caller_pid) = bodies.pid_of(tid) else { return };
         let pid = u32::try_from(target_pid).ok().filter(|pid| *pid != 0).map_or(caller_pid, HomePid::new);
-        let (Some(process), Some(caller)) = (bodies.processes.get(&pid), bodies.processes.get(&caller_pid))
-        else {
-            return;
-        };
-        let mut raw = [0; 16];
-        if new == 0 || MemoryView::new(caller).read(RemoteAddr::new(new), &mut raw).is_err() {
-            return;
-        }
-        let (soft, hard) = raw.split_at(8);
-        let bytes = |raw: &[u8]| {
-            raw.try_into().ok().map(u64::from_le_bytes).filter(|limit| *limit != libc::RLIM_INFINITY)
-        };
-        let limit: Limit = (bytes(soft), bytes(hard));
-        let outer_pid = process.outer_pid;
+        let Some(process) = bodies.processes.get(&pid).filter(|_| new != 0) else { return };
+        let Some(words) = bodies.memory_of(tid).and_then(|view| read_words::<2>(&view, new)) else { return };
+        let [soft, hard] = words.map(|limit| (limit != libc::RLIM_INFINITY).then_some(limit));
         if let Some(limits) = self.by_pid.get_mut(&pid) {
-            limits.set(resource, limit);
-            self.impose_limits(pid, outer_pid);
+            limits.set(resource, (soft, hard));
+            self.impose_limits(pid, process.outer_pid);
         }
     }
 }

@@ -3,11 +3,11 @@
 use std::ffi::CStr;
 
 use bytes::Bytes;
-use machine::pid::HomePid;
 use machine::procfs;
 
 use super::{Handler, Verdict};
 use crate::guest::bodies::Bodies;
+use crate::guest::replies::Reply;
 use crate::guest::state::PendingCall;
 use crate::proc_files::{self, mappings};
 use crate::protocol::{FileClass, FromBody};
@@ -18,14 +18,8 @@ use crate::syscall::marshal::SLOT_BYTES;
 pub(in crate::guest) struct ProcFiles;
 
 impl Handler for ProcFiles {
-    fn before_forward(
-        &mut self,
-        bodies: &mut Bodies,
-        tid: HomePid,
-        call: &PendingCall,
-        image: &[u8],
-    ) -> Option<Verdict> {
-        prepare_proc_file(bodies, tid, call.nr, image).map(|reason| Verdict::ComeHome(reason, libc::ENOENT))
+    fn before_forward(&mut self, bodies: &mut Bodies, call: &PendingCall, image: &[u8]) -> Option<Verdict> {
+        prepare_proc_file(bodies, call, image).map(|reason| Verdict::ComeHome(reason, libc::ENOENT))
     }
 
     /// Returns the result and outputs of a read of a `/proc` counter file, with the body's counters merged in.
@@ -33,12 +27,11 @@ impl Handler for ProcFiles {
         &mut self,
         bodies: &Bodies,
         (nr, args): (u32, &[u64; 6]),
-        file: FileClass,
-        outputs: &[u8],
+        reply: Reply<'_>,
     ) -> Option<(i64, Bytes)> {
-        let FileClass::Counters(pid, counters) = file else { return None };
+        let FileClass::Counters(pid, counters) = reply.file else { return None };
         let process = bodies.processes.get(&pid)?;
-        let deputy_text = str::from_utf8(outputs.get(size_of::<u32>()..)?).ok()?;
+        let deputy_text = str::from_utf8(reply.tail.get(size_of::<u32>()..)?).ok()?;
         let body_text = procfs::read_text(format!("/proc/{}/{}", process.outer_pid, counters.name())).ok()?;
         let mut text = counters.merge(deputy_text, &body_text, process.ticks_away())?;
         if i64::from(nr) == libc::SYS_pread64 && text.len() < deputy_text.len() {
@@ -52,44 +45,33 @@ impl Handler for ProcFiles {
 
 /// Prepares a call that may open a `/proc` file about a body's memory, by sending home the content that the file
 /// must show. Returns a reason to come home if only the program itself can open the file.
-fn prepare_proc_file(bodies: &mut Bodies, tid: HomePid, nr: u32, image: &[u8]) -> Option<&'static str> {
-    if !proc_files::is_open_call(nr) || !bodies.can_come_home(tid) {
+fn prepare_proc_file(bodies: &mut Bodies, call: &PendingCall, image: &[u8]) -> Option<&'static str> {
+    if !proc_files::is_open_call(call.nr) || !bodies.can_come_home(call.tid) {
         return None;
     }
-    let (path, own_pid) =
-        (CStr::from_bytes_until_nul(image).ok()?.to_str().ok()?, bodies.threads.get(&tid)?.pid);
+    let path = CStr::from_bytes_until_nul(image).ok()?.to_str().ok()?;
     // A bare file name may be relative to an open /proc directory. Home checks what it really is.
-    let (pid, name) = proc_files::parse_path(path, own_pid).unwrap_or((own_pid, path));
+    let (pid, name) = proc_files::parse_path(path, call.pid).unwrap_or((call.pid, path));
     let process = bodies.processes.get(&pid)?;
     if !mappings::FILE_NAMES.contains(&name) {
         return (path != name && PER_PAGE_FILES.contains(&name))
             .then_some("opening its pagemap, numa_maps or clear_refs in /proc");
     }
-    let is_plain_maps = name == "maps";
-    let source = procfs::read_text(format!(
-        "/proc/{}/{}",
-        process.outer_pid,
-        if is_plain_maps { "smaps" } else { name }
-    ))
-    .ok()?;
-    let hidden: Vec<_> = process
-        .special
-        .iter()
-        .map(|vma| vma.start..vma.end)
-        .chain([bodies.reserved_region.range()])
-        .collect();
-    let text = if name == "smaps_rollup" {
-        source
-    } else {
-        mappings::list_body_mappings(&source, &hidden, !is_plain_maps)
-    };
+    let source_name = if name == "maps" { "smaps" } else { name };
+    let mut text = procfs::read_text(format!("/proc/{}/{source_name}", process.outer_pid)).ok()?;
+    if name != "smaps_rollup" {
+        let special = process.special.iter().map(|vma| vma.start..vma.end);
+        let hidden: Vec<_> = special.chain([bodies.reserved_region.range()]).collect();
+        text = mappings::list_body_mappings(&text, &hidden, name != "maps");
+    }
     if text.len() > LIST_BYTES_MAX {
         return Some("reading a /proc list of its mappings that is too long to send");
     }
-    bodies.outbox.send(tid, FromBody::Mappings(pid), text.into());
+    bodies.outbox.send_with_tail(call.tid, FromBody::Mappings(pid), text.into());
     None
 }
 
+/// The files in `/proc/PID` that concern individual pages, which the deputy's files cannot stand in for.
 const PER_PAGE_FILES: [&str; 3] = ["pagemap", "numa_maps", "clear_refs"];
 
 /// Maximum size of a mapping list that home stores for one thread: about 10,000 lines of `maps`.

@@ -20,23 +20,22 @@ struct IoRange {
     bytes: u64,
 }
 
-/// Copies the bytes. A target process that is not on this guest, or a missing page, brings the family home.
+/// Emulates `process_vm_readv` and `process_vm_writev`. A target process that is not on this guest, or a missing
+/// page, brings the family home.
 #[derive(Debug, Default)]
 pub(in crate::guest) struct ProcessVm;
 
 impl Handler for ProcessVm {
-    fn on_call(&mut self, bodies: &mut Bodies, tid: HomePid, call: &mut PendingCall) -> Option<Verdict> {
+    fn on_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall) -> Option<Verdict> {
         if call.class != Class::Special(Special::ProcessVm) {
             return None;
         }
         let come_home = Some(Verdict::ComeHome(name(call.nr), libc::ENOSYS));
-        let other = bodies
-            .processes
-            .get(&HomePid::new(low_u32(call.args[0])))
-            .filter(|_| bodies.terms.allows_process_vm);
-        let (Some(own), Some(other)) = (bodies.process_of(tid), other) else { return come_home };
+        let other_pid = HomePid::new(low_u32(call.args[0]));
+        let other = bodies.processes.get(&other_pid).filter(|_| bodies.terms.allows_process_vm);
+        let (Some(own), Some(other)) = (bodies.process_of(call.tid), other) else { return come_home };
         let (own, other) = (MemoryView::new(own), MemoryView::new(other));
-        let result = copy(&own, &other, call);
+        let result = copy_between_processes(&own, &other, call);
         if own.missing_page().or(other.missing_page()).is_some() {
             return come_home;
         }
@@ -44,8 +43,8 @@ impl Handler for ProcessVm {
     }
 }
 
-/// Copies as many bytes as both vectors cover, stopping at the first fault.
-fn copy(own: &impl Memory, other: &impl Memory, call: &PendingCall) -> Result<u64, i32> {
+/// Copies as many bytes as both iovec arrays of the call cover, stopping at the first fault.
+fn copy_between_processes(own: &impl Memory, other: &impl Memory, call: &PendingCall) -> Result<u64, i32> {
     let [_, own_vector, own_count, other_vector, other_count, flags] = call.args;
     if flags != 0 {
         return Err(libc::EINVAL);
@@ -88,12 +87,9 @@ fn read_iovecs(memory: &impl Memory, address: RemoteAddr, count: u64) -> Result<
         memory.read(address, &mut bytes).map_err(|_| libc::EFAULT)?;
     }
     let words: Vec<u64> = bytes.as_chunks::<8>().0.iter().map(|word| u64::from_le_bytes(*word)).collect();
-    let all = words
-        .as_chunks::<2>()
-        .0
-        .iter()
-        .map(|[start, bytes]| IoRange { start: RemoteAddr::new(*start), bytes: *bytes });
-    let all: Vec<IoRange> = all.filter(|range| range.bytes > 0).collect();
+    let nonempty = words.as_chunks::<2>().0.iter().filter(|[_, bytes]| *bytes > 0);
+    let all: Vec<_> =
+        nonempty.map(|&[start, bytes]| IoRange { start: RemoteAddr::new(start), bytes }).collect();
     let is_valid = all.iter().all(|range| i64::try_from(range.bytes).is_ok());
     is_valid.then_some(all).ok_or(libc::EINVAL)
 }

@@ -3,35 +3,36 @@
 
 use std::ops::Range;
 
-use machine::pid::{HomePid, LocalPid};
+use machine::pid::LocalPid;
 use machine::procfs;
 
 use super::{Handler, Verdict};
 use crate::guest::bodies::Bodies;
-use crate::guest::mapping::touches_home;
+use crate::guest::mapping::is_mapped_at_home;
 use crate::guest::state::PendingCall;
 use crate::syscall::vocabulary::{Class, Special};
 
+/// Decides whether an `mremap` runs on the guest or brings the family home.
 #[derive(Debug, Default)]
 pub(in crate::guest) struct Remap;
 
 impl Handler for Remap {
-    fn on_call(&mut self, bodies: &mut Bodies, tid: HomePid, call: &mut PendingCall) -> Option<Verdict> {
+    fn on_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall) -> Option<Verdict> {
         if call.class != Class::Special(Special::Mremap) {
             return None;
         }
         let [start, length, new_length, ..] = call.args;
-        if touches_home(bodies, tid, start, length) {
+        if is_mapped_at_home(bodies, call.tid, start, length) {
             return Some(Verdict::ComeHome("mremap of a file mapping", libc::ENOMEM));
         }
         let growth = start.saturating_add(length)..start.saturating_add(new_length);
         // Tracked memory that grows in place stays registered, so it would accept the pages of a file that was unmapped
         // there.
-        if let Some(process) = bodies.process_of_mut(tid)
-            && process.mappings.fetches.overlap(&growth)
+        if let Some(process) = bodies.process_of_mut(call.tid)
+            && process.mappings.fetches.overlaps(&growth)
             && is_unmapped(process.outer_pid, &growth)
         {
-            process.mappings.fetches.invalidate(growth);
+            process.mappings.fetches.mark_outdated(growth);
         }
         Some(Verdict::RunLocally)
     }

@@ -1,23 +1,24 @@
 //! Handles `rt_sigaction` and `rt_sigprocmask`. The guest's kernel runs them, after they have been
 //! [mirrored](crate::guest::masks) at home.
 
-use bytes::Bytes;
 use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
 use machine::sys::ptrace;
 use migration::travel::image::SignalAction;
 
 use super::{Handler, Verdict};
+use crate::guest::arguments::read_words;
 use crate::guest::bodies::{Bodies, wait_until_asleep};
 use crate::guest::low_i32;
 use crate::guest::masks::{mirror_mask, on_signal_discarded, request_pending_signals, signal_sets};
 use crate::guest::memory::MemoryView;
-use crate::guest::replies::is_restart;
+use crate::guest::replies::{Reply, is_restart};
 use crate::guest::state::{HeldState, PendingCall, PendingKind};
 use crate::protocol::FromBody;
 use crate::syscall::marshal::Memory;
 use crate::syscall::vocabulary::{Class, Special};
 
+/// Sends the program's changes of signal actions and masks to its deputy, before the guest's kernel applies them.
 #[derive(Debug, Default)]
 pub(in crate::guest) struct SignalCalls;
 
@@ -28,51 +29,44 @@ struct AwaitingSignals;
 impl HeldState for AwaitingSignals {}
 
 impl Handler for SignalCalls {
-    fn on_call(&mut self, bodies: &mut Bodies, tid: HomePid, call: &mut PendingCall) -> Option<Verdict> {
+    fn on_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall) -> Option<Verdict> {
         match call.class {
-            Class::Special(Special::SigAction) => Some(change_action(bodies, tid, call)),
-            Class::Special(Special::SigMask) => Some(change_mask(bodies, tid, call)),
+            Class::Special(Special::SigAction) => Some(change_action(bodies, call)),
+            Class::Special(Special::SigMask) => Some(change_mask(bodies, call)),
             _ => None,
         }
     }
 
-    fn on_reply(
-        &mut self,
-        bodies: &mut Bodies,
-        tid: HomePid,
-        call: &mut PendingCall,
-        result: i64,
-        _outputs: &[u8],
-    ) -> Option<Verdict> {
+    fn on_reply(&mut self, bodies: &mut Bodies, call: &mut PendingCall, reply: Reply<'_>) -> Option<Verdict> {
         call.held_state::<AwaitingSignals>()?;
-        if !is_restart(result) {
+        if !is_restart(reply.result) {
             return Some(Verdict::RunLocally);
         }
         // A signal interrupted the check. It is queued now, but there may be more, so check again.
-        request_pending_signals(bodies, tid);
+        request_pending_signals(bodies, call.tid);
         Some(Verdict::Wait)
     }
 }
 
 /// Mirrors an `rt_sigaction` at home, and lets the guest's kernel run it.
-fn change_action(bodies: &mut Bodies, tid: HomePid, call: &PendingCall) -> Verdict {
+fn change_action(bodies: &mut Bodies, call: &PendingCall) -> Verdict {
     let [signal, _, former_at, size, ..] = call.args;
-    let action = mirror_action(bodies, tid, &call.args);
+    let action = mirror_action(bodies, call.tid, &call.args);
     if low_i32(signal) == libc::SIGTRAP
         && size == 8
-        && let Some(thread) = bodies.threads.get_mut(&tid)
+        && let Some(thread) = bodies.threads.get_mut(&call.tid)
         && let Some(process) = bodies.processes.get_mut(&thread.pid)
     {
-        if process.ignored_trap.is_some() && former_at != 0 {
+        if process.ignored_sigtrap.is_some() && former_at != 0 {
             // The thread stops after the call, before it can read the old action.
             if ptrace::interrupt(thread.outer_tid).is_err() {
                 return Verdict::ThreadLost;
             }
             wait_until_asleep(thread.outer_tid);
-            thread.signals.former_trap_at = Some(RemoteAddr::new(former_at));
+            thread.signals.old_sigtrap_action_at = Some(RemoteAddr::new(former_at));
         }
         if let Some(action) = action {
-            process.ignored_trap = Some(action).filter(SignalAction::is_ignored);
+            process.ignored_sigtrap = Some(action).filter(SignalAction::is_ignored);
         }
     }
     Verdict::RunLocally
@@ -84,7 +78,7 @@ fn mirror_action(bodies: &mut Bodies, tid: HomePid, args: &[u64; 6]) -> Option<S
     let mut raw = [0; 32];
     MemoryView::new(process).read(RemoteAddr::new(args[1]), &mut raw).ok()?;
     let action = SignalAction::from_bytes(&raw);
-    bodies.outbox.send(tid, FromBody::SignalAction(low_i32(args[0]), action), Bytes::new());
+    bodies.outbox.send(tid, FromBody::SignalAction(low_i32(args[0]), action));
     if action.is_ignored() {
         on_signal_discarded(bodies, tid, low_i32(args[0]));
     }
@@ -93,17 +87,16 @@ fn mirror_action(bodies: &mut Bodies, tid: HomePid, args: &[u64; 6]) -> Option<S
 
 /// Handles `rt_sigprocmask`. A mask that only blocks more is mirrored asynchronously. One that unblocks signals
 /// waits until home has forwarded the pending ones.
-fn change_mask(bodies: &mut Bodies, tid: HomePid, call: &mut PendingCall) -> Verdict {
+fn change_mask(bodies: &mut Bodies, call: &mut PendingCall) -> Verdict {
     let [how, set, _, size, ..] = call.args;
-    let Some(process) = bodies.process_of(tid) else { return Verdict::ThreadLost };
-    let mut raw = [0; 8];
-    let is_valid = (libc::SIG_BLOCK..=libc::SIG_SETMASK).contains(&low_i32(how)) && size == raw.len() as u64;
-    if set == 0 || !is_valid || MemoryView::new(process).read(RemoteAddr::new(set), &mut raw).is_err() {
+    let Some(process) = bodies.process_of(call.tid) else { return Verdict::ThreadLost };
+    let is_valid = (libc::SIG_BLOCK..=libc::SIG_SETMASK).contains(&low_i32(how)) && size == 8;
+    if set == 0 || !is_valid {
         return Verdict::RunLocally;
     }
-    let Some(thread) = bodies.threads.get(&tid) else { return Verdict::ThreadLost };
+    let Some([given]) = read_words::<1>(&MemoryView::new(process), set) else { return Verdict::RunLocally };
+    let Some(thread) = bodies.threads.get(&call.tid) else { return Verdict::ThreadLost };
     let blocked = signal_sets(thread.outer_tid).blocked;
-    let given = u64::from_le_bytes(raw);
     let wanted = match low_i32(how) {
         libc::SIG_BLOCK => blocked | given,
         libc::SIG_UNBLOCK => blocked & !given,
@@ -113,11 +106,11 @@ fn change_mask(bodies: &mut Bodies, tid: HomePid, call: &mut PendingCall) -> Ver
     if wanted == blocked && wanted == sent {
         return Verdict::RunLocally;
     }
-    mirror_mask(bodies, tid, wanted);
+    mirror_mask(bodies, call.tid, wanted);
     if (blocked | sent) & !wanted == 0 {
         return Verdict::RunLocally;
     }
-    request_pending_signals(bodies, tid);
+    request_pending_signals(bodies, call.tid);
     call.kind = PendingKind::Held(Box::new(AwaitingSignals));
     Verdict::Wait
 }

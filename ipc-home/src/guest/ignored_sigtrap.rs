@@ -10,14 +10,12 @@ use super::bodies::Bodies;
 use super::memory::MemoryView;
 use crate::syscall::marshal::Memory;
 
-/// Corrects the old action that the thread's `rt_sigaction` has just stored, if necessary. Called at every stop of
-/// a thread.
-pub(super) fn correct_former_trap(bodies: &mut Bodies, tid: HomePid, task: &Stopped) {
-    let Some(at) = bodies.threads.get_mut(&tid).and_then(|thread| thread.signals.former_trap_at.take())
-    else {
-        return;
-    };
-    if let Some(process) = bodies.process_of(tid)
+/// Corrects the old SIGTRAP action that the thread's `rt_sigaction` has just stored, if necessary. Called at every stop
+/// of a thread.
+pub(super) fn correct_old_sigtrap_action(bodies: &mut Bodies, tid: HomePid, task: &Stopped) {
+    if let Some(at) =
+        bodies.threads.get_mut(&tid).and_then(|thread| thread.signals.old_sigtrap_action_at.take())
+        && let Some(process) = bodies.process_of(tid)
         && task.registers().is_ok_and(|registers| registers.rax == 0)
     {
         // Another thread may have unmapped it since.
@@ -26,15 +24,15 @@ pub(super) fn correct_former_trap(bodies: &mut Bodies, tid: HomePid, task: &Stop
 }
 
 /// Adds an ignored SIGTRAP to the captured actions of a process.
-pub(super) fn add_ignored_trap(bodies: &Bodies, image: &mut ProcessImage) {
-    if let Some(action) = bodies.processes.get(&image.pid).and_then(|process| process.ignored_trap) {
+pub(super) fn add_ignored_sigtrap(bodies: &Bodies, image: &mut ProcessImage) {
+    if let Some(action) = bodies.processes.get(&image.pid).and_then(|process| process.ignored_sigtrap) {
         image.actions.retain(|(signal, _)| *signal != libc::SIGTRAP);
         image.actions.push((libc::SIGTRAP, action));
     }
 }
 
 /// Returns the SIGTRAP action of an arriving process, if it ignores the signal.
-pub(super) fn of(image: &ProcessImage) -> Option<SignalAction> {
+pub(super) fn ignored_sigtrap_action(image: &ProcessImage) -> Option<SignalAction> {
     let action = image.actions.iter().find(|(signal, _)| *signal == libc::SIGTRAP);
     action.map(|(_, action)| *action).filter(SignalAction::is_ignored)
 }

@@ -1,0 +1,55 @@
+//! A thread that ptrace has stopped at a system call, and the ways in which it can continue.
+
+use machine::pid::HomePid;
+use machine::sys::ptrace::{NO_CALL, Registers, Resume};
+use migration::process::tracee::{Stopped, TraceError};
+
+use super::state::{NextState, ThreadState, TrapWait};
+
+/// A thread in a ptrace stop, usually before a system call, with the registers that it stopped with.
+#[derive(Debug)]
+pub(super) struct Trap {
+    pub(super) tid: HomePid,
+    pub(super) task: Stopped,
+    pub(super) registers: Registers,
+}
+
+impl Trap {
+    /// Reads the registers of the stopped thread.
+    pub(super) fn new(tid: HomePid, task: Stopped) -> Result<Trap, TraceError> {
+        Ok(Trap { tid, registers: task.registers()?, task })
+    }
+
+    /// Resumes the thread, so that the guest's kernel executes or completes its system call.
+    pub(super) fn resume(self) -> NextState {
+        resume(self.task, 0)
+    }
+
+    /// Skips the system call and resumes the thread with `result`.
+    pub(super) fn skip_call(self, result: i64) -> NextState {
+        let after = Registers { rax: result.cast_unsigned(), orig_rax: NO_CALL, ..self.registers };
+        self.task.set_registers(&after)?;
+        self.resume()
+    }
+
+    /// Keeps the thread stopped until the `awaited` event.
+    pub(super) fn wait_for(self, awaited: TrapWait) -> NextState {
+        Ok(ThreadState::Trapped(self.task, awaited))
+    }
+
+    /// Rewinds the thread to its `syscall` instruction, so that it repeats the call when it resumes.
+    pub(super) fn rewind_to_syscall(self) -> Result<Stopped, TraceError> {
+        let Trap { task, registers, .. } = self;
+        let rip = registers.rip - SYSCALL_BYTES;
+        task.set_registers(&Registers { rip, rax: registers.orig_rax, orig_rax: NO_CALL, ..registers })?;
+        Ok(task)
+    }
+}
+
+/// Resumes a stopped thread and delivers `signal` to it (0 for none).
+pub(super) fn resume(task: Stopped, signal: i32) -> NextState {
+    Ok(ThreadState::Running(task.resume(Resume::Cont, signal)?))
+}
+
+/// Length of the `syscall` instruction.
+pub(super) const SYSCALL_BYTES: u64 = 2;
