@@ -1,6 +1,5 @@
 //! Frees the deputy's copy of the memory that has migrated, in small steps while no call is waiting for the deputy.
 
-use std::mem;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
@@ -90,17 +89,15 @@ impl Deputy {
 
     /// Stops a thread and frees memory with it for up to `budget`. Returns whether that was possible.
     fn free_using_thread(&mut self, pid: LocalPid, tid: LocalPid, budget: Duration) -> bool {
-        let Some(process) = self.processes.get_mut(&pid) else { return false };
-        let mut unused = mem::take(&mut process.memory.freeing.unused);
-        let tracer = self.tracer.clone();
-        let free = |task| inject_freeing_calls(&mut unused, &tracer, task, budget);
+        // The record stays in the process, because a queued `mmap` may start before and after the step, and checks it.
+        let free = |deputy: &mut Deputy, task| match deputy.processes.get_mut(&pid) {
+            Some(process) => inject_freeing_calls(&mut process.memory.freeing.unused, &deputy.tracer, task, budget),
+            None => Ok(task),
+        };
         let freed = self.stop_and_take(tid).and_then(|halted| match halted {
             Some(halted) => self.with_stopped_thread(halted, free).map(|()| true),
             None => Ok(false),
         });
-        if let Some(process) = self.processes.get_mut(&pid) {
-            process.memory.freeing.unused = unused;
-        }
         freed.unwrap_or_else(|error| {
             tracing::debug!(%pid, %tid, %error, "cannot free a deputy's unused memory now");
             false

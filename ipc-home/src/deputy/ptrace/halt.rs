@@ -30,7 +30,7 @@ impl Deputy {
         for _ in 0..STOP_ATTEMPTS_MAX {
             for tid in self.stop_candidates(pid) {
                 let Some(halted) = self.stop_and_take(tid)? else { continue };
-                return self.with_stopped_thread(halted, work);
+                return self.with_stopped_thread(halted, |_, task| work(task));
             }
         }
         tracing::debug!(%pid, states = ?self.describe_threads(), "no shadow thread could be stopped");
@@ -45,14 +45,14 @@ impl Deputy {
         candidates.into_iter().map(|(_, tid)| tid).collect()
     }
 
-    /// Runs `work` on a thread that [`Deputy::stop_and_take`] has returned, and then lets it continue.
+    /// Runs `work` on a thread that [`Deputy::stop_and_take`] has returned, and then lets it continue with its queued work.
     pub(super) fn with_stopped_thread<E: From<TraceError>>(
         &mut self,
         (mut thread, task, call): HaltedThread,
-        work: impl FnOnce(Stopped) -> Result<Stopped, E>,
+        work: impl FnOnce(&mut Deputy, Stopped) -> Result<Stopped, E>,
     ) -> Result<(), E> {
-        let tid = task.tid();
-        let (task, done) = with_saved_state(&self.tracer.waiter, task, work);
+        let (tid, waiter) = (task.tid(), self.tracer.waiter.clone());
+        let (task, done) = with_saved_state(&waiter, task, |task| work(self, task));
         if thread.signals.is_job_stopped || (thread.shadow.is_aborting_call && call.is_some()) {
             // Injection ended the thread's previous stop, so make the kernel report it again. This fails only if the
             // thread is dead.
