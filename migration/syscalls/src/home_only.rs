@@ -26,7 +26,7 @@ pub(super) fn find_home_only_argument(nr: u32, args: &[u64; 6]) -> Option<(&'sta
         // Each node counts only the CPU time that was used on it.
         libc::SYS_setrlimit if int(0) == RLIMIT_CPU => ("RLIMIT_CPU", libc::EPERM),
         libc::SYS_prlimit64 if int(1) == RLIMIT_CPU && args[2] != 0 => ("RLIMIT_CPU", libc::EPERM),
-        libc::SYS_setitimer if args[0] != ITIMER_REAL => ("ITIMER_VIRTUAL or ITIMER_PROF", libc::EINVAL),
+        libc::SYS_setitimer if int(0) != libc::ITIMER_REAL => ("ITIMER_VIRTUAL or ITIMER_PROF", libc::EINVAL),
         libc::SYS_timer_create | libc::SYS_clock_nanosleep if int(0) == libc::CLOCK_PROCESS_CPUTIME_ID => {
             ("CLOCK_PROCESS_CPUTIME_ID", libc::EINVAL)
         }
@@ -42,7 +42,6 @@ pub(super) fn find_home_only_argument(nr: u32, args: &[u64; 6]) -> Option<(&'sta
 const MSG_ZEROCOPY: u64 = 0x400_0000;
 /// A kernel-internal flag, which the kernel rejects from user space.
 const MSG_CMSG_COMPAT: u64 = 0x8000_0000;
-const ITIMER_REAL: u64 = libc::ITIMER_REAL as u64;
 const RLIMIT_CPU: i32 = 0;
 
 #[cfg(test)]

@@ -91,7 +91,9 @@ impl Deputy {
     fn free_using_thread(&mut self, pid: LocalPid, tid: LocalPid, budget: Duration) -> bool {
         // The record stays in the process, because a queued `mmap` may start before and after the step, and checks it.
         let free = |deputy: &mut Deputy, task| match deputy.processes.get_mut(&pid) {
-            Some(process) => inject_freeing_calls(&mut process.memory.freeing.unused, &deputy.tracer, task, budget),
+            Some(process) => {
+                inject_freeing_calls(&mut process.memory.freeing.unused, &deputy.tracer, task, budget)
+            }
             None => Ok(task),
         };
         let freed = self.stop_and_take(tid).and_then(|halted| match halted {
