@@ -2,7 +2,7 @@
 //! traffic.
 
 use policy::balance::{NodeNumber, Random};
-use policy::gossip::{Action, Event, Gossip, LoadEntry, Settings};
+use policy::gossip::{Gossip, LoadEntry, Round, Settings};
 
 use super::outcome::{mean, quantile};
 use super::world::node_number;
@@ -42,19 +42,18 @@ pub fn measure(nodes: usize, intervals: u32, loss_rate: f64, seed: u64) -> Gossi
     for number in 0..steps {
         let now = step * number;
         for node in std::mem::take(&mut due[number as usize]) {
-            let actions = all[node].step(Event::Tick { now, own: own_load, members: &members });
+            let round = all[node].tick(now, own_load, &members);
             let next = all[node].next_round().map_or(0, |next| next.as_nanos().div_ceil(step.as_nanos()));
             let next = usize::try_from(next).unwrap_or(usize::MAX).max(number as usize + 1);
             if let Some(due) = due.get_mut(next) {
                 due.push(node);
             }
-            for action in actions {
-                let Action::Send { to, message } = action else { continue };
+            if let Some(Round { to, message }) = round {
                 for peer in to {
                     sent += message.encoded_len();
                     if random.next_fraction() >= loss_rate {
                         received[peer.0 as usize] += message.encoded_len();
-                        all[peer.0 as usize].step(Event::Received { now, message: &message });
+                        all[peer.0 as usize].receive(now, &message);
                     }
                 }
             }

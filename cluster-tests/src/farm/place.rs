@@ -4,7 +4,7 @@ use policy::balance::placement::{self, PlacementOption, Program};
 use policy::balance::reservations::{Refusal, ReservationRequest};
 use policy::balance::search::{TargetQuery, TargetSearch};
 use policy::balance::{Affinity, NodeLoad};
-use policy::gossip::{Event, LoadEntry};
+use policy::gossip::LoadEntry;
 
 use super::baseline::{self, CostModel};
 use super::policy::Policy;
@@ -138,7 +138,7 @@ pub(super) fn record_reply(
     let entry = LoadEntry { incarnation: 1, moves_30s, ..LoadEntry::from_load(&actual_load(world, to)) };
     let machine = &mut world.machines[from];
     if let Some(gossip) = &mut machine.gossip {
-        gossip.step(Event::LoadReported { now, entry });
+        gossip.record_load(now, entry);
     }
     if reply.is_ok() && machine.gossip.is_none() {
         machine.sends.record(target_number, claim.demand, claim.mem_mib, now);

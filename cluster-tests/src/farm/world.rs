@@ -5,7 +5,7 @@ use std::collections::BinaryHeap;
 use std::time::Duration;
 
 use policy::balance::{Affinity, Cause, NodeNumber, Random, Tunables, UniformDistance};
-use policy::gossip::{Action, Event as GossipEvent, Gossip, LoadEntry, Settings};
+use policy::gossip::{Gossip, LoadEntry, Round, Settings};
 
 use super::machine::{Job, Machine, Stage};
 use super::outcome::Outcome;
@@ -264,15 +264,13 @@ impl<'a> World<'a> {
             ..LoadEntry::from_load(&machine.reservations.load(&machine.measured_load(), now))
         };
         let Some(gossip) = &mut machine.gossip else { return };
-        let actions = gossip.step(GossipEvent::Tick { now, own: own_load, members: &self.members });
+        let round = gossip.tick(now, own_load, &self.members);
         let next_s = gossip.next_round().map_or(self.now_s + 1.0, |next| next.as_secs_f64());
         self.schedule(next_s.max(self.now_s), Event::Gossip { node });
-        for action in actions {
-            if let Action::Send { to, message } = action {
-                for peer in to {
-                    if let Some(peer) = &mut self.machines[peer.0 as usize].gossip {
-                        peer.step(GossipEvent::Received { now, message: &message });
-                    }
+        if let Some(Round { to, message }) = round {
+            for peer in to {
+                if let Some(peer) = &mut self.machines[peer.0 as usize].gossip {
+                    peer.receive(now, &message);
                 }
             }
         }

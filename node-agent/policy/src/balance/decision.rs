@@ -90,43 +90,28 @@ impl Estimate {
 /// Lower bound on the cost used for ranking, in seconds, so that tiny costs do not dominate the ratio.
 const RANKING_COST_MIN_S: f64 = 0.02;
 
-/// Outcome of a balancing decision.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DecisionOutcome {
-    /// The process migrates, or the new program starts on the target.
-    Migrate,
-    /// The process stays, because no better node is known.
-    Stay,
-    /// The target's agent refused, based on its own load.
-    Refused(super::reservations::Refusal),
-}
-
-/// A balancing decision about one process.
+/// The reason and the figures behind the decision to migrate a process.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Decision {
-    /// Caller-assigned ID of the process.
-    pub process: u64,
     /// Reason why a migration was considered.
     pub cause: Cause,
     /// Load of the node on which the process runs.
     pub source: LoadSummary,
     /// Load of the target, as known to the source.
     pub target: LoadSummary,
-    /// Load that the target itself reported, if it was asked.
-    pub actual_target: Option<LoadSummary>,
+    /// Load that the target itself reported.
+    pub actual_target: LoadSummary,
     /// The source's estimate.
     pub source_estimate: Estimate,
-    /// The target's estimate, if it accepted.
-    pub target_estimate: Option<Estimate>,
-    /// The outcome.
-    pub outcome: DecisionOutcome,
+    /// The target's estimate.
+    pub target_estimate: Estimate,
 }
 
 impl Decision {
     /// Returns a one-line description with the figures of both nodes. `name` maps a node number to its name.
     #[must_use]
     pub fn describe(&self, name: impl Fn(NodeNumber) -> String) -> String {
-        let target = self.actual_target.as_ref().unwrap_or(&self.target);
+        let target = &self.actual_target;
         let (source_name, target_name) = (name(self.source.node), name(target.node));
         let numbers = match self.cause {
             Cause::Memory => {
@@ -144,30 +129,24 @@ impl Decision {
         let gain = match self.cause {
             Cause::Benefit => {
                 let Estimate { benefit_s, threshold_s, .. } = self.source_estimate;
-                let at_target =
-                    self.target_estimate.map_or(String::new(), |Estimate { benefit_s, .. }| {
-                        format!(
-                            " as estimated by {source_name}, {benefit_s:.1} s as estimated by {target_name}"
-                        )
-                    });
-                format!("saves {benefit_s:.1} s{at_target}, threshold {threshold_s:.1} s")
+                let target_benefit_s = self.target_estimate.benefit_s;
+                format!(
+                    "saves {benefit_s:.1} s as estimated by {source_name}, {target_benefit_s:.1} s as estimated by \
+                     {target_name}, threshold {threshold_s:.1} s"
+                )
             }
             Cause::Memory => "the node is low on memory".to_owned(),
             Cause::Owner => "the owner is using the machine".to_owned(),
             Cause::Drain => "the node is being drained".to_owned(),
             Cause::Recall => "recalled by its home node".to_owned(),
             Cause::Start => {
-                let Estimate { here_s, there_s, .. } = self.target_estimate.unwrap_or(self.source_estimate);
+                let Estimate { here_s, there_s, .. } = self.target_estimate;
                 format!(
                     "it has just started; each CPU-second costs it and other processes {here_s:.1} s here, {there_s:.1} s there"
                 )
             }
         };
-        match self.outcome {
-            DecisionOutcome::Migrate => format!("{numbers}; {gain}"),
-            DecisionOutcome::Stay => format!("{numbers}; stays: {gain}"),
-            DecisionOutcome::Refused(refusal) => format!("{numbers}; {target_name} refuses: {refusal}"),
-        }
+        format!("{numbers}; {gain}")
     }
 }
 
@@ -189,14 +168,12 @@ mod tests {
         let load = |number, demand| LoadSummary::from(&node(number).with_load(demand, 100.0).unwrap());
         let estimate = |benefit_s| Estimate { benefit_s, threshold_s: 0.56, ..Estimate::default() };
         let decision = Decision {
-            process: 7,
             cause: Cause::Benefit,
             source: load(1, 6.0),
             target: load(2, 0.0),
-            actual_target: Some(load(2, 1.5)),
+            actual_target: load(2, 1.5),
             source_estimate: estimate(35.12),
-            target_estimate: Some(estimate(34.0)),
-            outcome: DecisionOutcome::Migrate,
+            target_estimate: estimate(34.0),
         };
         let name = |number: NodeNumber| format!("n{}", number.0);
         assert_eq!(
@@ -204,11 +181,6 @@ mod tests {
             "load 6.0 on 2 cores at n1, 1.5 on 2 cores with it at n2; saves 35.1 s as estimated by \
              n1, 34.0 s as estimated by n2, threshold 0.6 s"
         );
-        let refused = Decision {
-            outcome: DecisionOutcome::Refused(super::super::reservations::Refusal::NoSlot),
-            ..decision
-        };
-        assert!(refused.describe(name).ends_with("; n2 refuses: too many migrations are arriving at once"));
         let memory = Decision { cause: Cause::Memory, ..decision };
         assert_eq!(
             memory.describe(name),

@@ -25,22 +25,6 @@ pub struct Evictee<'a> {
     pub affinity: Affinity<'a>,
 }
 
-/// An input to the eviction state machine.
-#[derive(Clone, Copy, Debug)]
-pub enum Event<'a> {
-    /// Periodic update with the current bodies and nodes.
-    Tick {
-        /// The bodies on this node that must leave.
-        bodies: &'a [Evictee<'a>],
-        /// Loads of the other nodes, including the bodies' homes.
-        nodes: &'a [NodeLoad],
-    },
-    /// The body with this ID has left the node.
-    Departed(u64),
-    /// The migration of the body with this ID failed.
-    Failed(u64),
-}
-
 /// An output of the eviction state machine, for the caller to act on.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Action {
@@ -79,23 +63,23 @@ impl Eviction {
         &self.migrating
     }
 
-    /// Handles an event and returns the resulting actions. This is the only method that changes the state.
-    pub fn step(&mut self, event: Event<'_>, distance: &impl Distance, tunables: &Tunables) -> Vec<Action> {
-        match event {
-            Event::Tick { bodies, nodes } => return self.start_migrations(bodies, nodes, distance, tunables),
-            Event::Departed(number) => self.migrating.retain(|id| *id != number),
-            Event::Failed(number) => {
-                self.migrating.retain(|id| *id != number);
-                // If the migration home failed too, try the other nodes again.
-                if !self.retry_at_home.remove(&number) && self.retry_at_home.len() < BODIES_MAX {
-                    self.retry_at_home.insert(number);
-                }
-            }
-        }
-        Vec::new()
+    /// Records that the body with this ID has left the node.
+    pub fn record_departure(&mut self, number: u64) {
+        self.migrating.retain(|id| *id != number);
     }
 
-    fn start_migrations(
+    /// Records that the migration of the body with this ID failed.
+    pub fn record_failure(&mut self, number: u64) {
+        self.migrating.retain(|id| *id != number);
+        // If the migration home failed too, try the other nodes again.
+        if !self.retry_at_home.remove(&number) && self.retry_at_home.len() < BODIES_MAX {
+            self.retry_at_home.insert(number);
+        }
+    }
+
+    /// Chooses the migrations to start now; it is called periodically. `bodies` are those that must leave this node, and
+    /// `nodes` are the loads of the other nodes, including the bodies' homes.
+    pub fn start_migrations(
         &mut self,
         bodies: &[Evictee<'_>],
         nodes: &[NodeLoad],

@@ -7,7 +7,7 @@ mod properties;
 use super::Random;
 use super::affinity::{Affinity, Peer, UniformDistance};
 use super::decision::Cause;
-use super::evict::{Action, CONCURRENT_EVICTIONS_MAX, Event, Evictee, Eviction};
+use super::evict::{Action, CONCURRENT_EVICTIONS_MAX, Evictee, Eviction};
 use super::load::{AdmissionState, NodeLoad, NodeNumber};
 use super::memory_relief::{self, MemoryPressure};
 use super::migration::{self, Process, RankContext};
@@ -279,7 +279,7 @@ fn eviction_empties_the_node() {
     let mut eviction = Eviction::new(NodeNumber(9));
     let mut steps = 0;
     while !here.is_empty() {
-        let actions = eviction.step(Event::Tick { bodies: &here, nodes: &nodes }, &LAN_DISTANCE, &tunables);
+        let actions = eviction.start_migrations(&here, &nodes, &LAN_DISTANCE, &tunables);
         let moved: Vec<u64> = actions
             .iter()
             .filter_map(|action| match action {
@@ -294,13 +294,13 @@ fn eviction_empties_the_node() {
         let smallest = here.iter().map(|body| body.mem_mib).fold(f64::INFINITY, f64::min);
         assert!(here.iter().any(|body| body.number == moved[0] && body.mem_mib == smallest));
         for number in moved {
-            assert!(eviction.step(Event::Departed(number), &LAN_DISTANCE, &tunables).is_empty());
+            eviction.record_departure(number);
             here.retain(|body| body.number != number);
         }
         steps += 1;
     }
     assert_eq!(steps, 3, "four bodies must leave per step");
-    let rest = eviction.step(Event::Tick { bodies: &[], nodes: &nodes }, &LAN_DISTANCE, &tunables);
+    let rest = eviction.start_migrations(&[], &nodes, &LAN_DISTANCE, &tunables);
     assert_eq!(rest, [Action::Empty]);
 }
 
@@ -312,17 +312,17 @@ fn without_capacity_bodies_go_home_or_wait() {
         Evictee { number: 1, demand: 1.0, mem_mib: 500.0, affinity: Affinity::home_only(NodeNumber(1)) };
     let mut eviction = Eviction::new(NodeNumber(9));
     let nodes = [full(2)];
-    let actions = eviction.step(Event::Tick { bodies: &[body], nodes: &nodes }, &LAN_DISTANCE, &tunables);
+    let actions = eviction.start_migrations(&[body], &nodes, &LAN_DISTANCE, &tunables);
     assert_eq!(actions, [], "the body must stay while home is unreachable");
     let nodes = [full(1), full(2)];
-    let actions = eviction.step(Event::Tick { bodies: &[body], nodes: &nodes }, &LAN_DISTANCE, &tunables);
+    let actions = eviction.start_migrations(&[body], &nodes, &LAN_DISTANCE, &tunables);
     assert_eq!(
         actions,
         [Action::Move { number: 1, to: NodeNumber(1) }],
         "home must accept its own process even when full"
     );
-    eviction.step(Event::Failed(1), &LAN_DISTANCE, &tunables);
-    let actions = eviction.step(Event::Tick { bodies: &[body], nodes: &nodes }, &LAN_DISTANCE, &tunables);
+    eviction.record_failure(1);
+    let actions = eviction.start_migrations(&[body], &nodes, &LAN_DISTANCE, &tunables);
     assert_eq!(
         actions,
         [Action::Move { number: 1, to: NodeNumber(1) }],

@@ -80,7 +80,7 @@ pub mod tunables;
 mod invariants;
 
 pub use affinity::{Affinity, Distance, Peer, UniformDistance};
-pub use decision::{Cause, Decision, DecisionOutcome};
+pub use decision::{Cause, Decision};
 pub use load::{AdmissionState, InvalidLoad, NodeLoad, NodeNumber};
 pub use random::Random;
 pub use tunables::Tunables;

@@ -1,13 +1,13 @@
 //! The load gossip protocol, as a state machine. The caller supplies time, datagrams and the random seed.
 //!
-//! Once per interval each node sends its most recent entries to a few peers of its *active view*, a bounded set of
-//! peers to which it keeps connections. No node has a complete picture, and none needs one: a decision uses a random
+//! Once per interval each node sends its most recent entries to a few peers of its *active view*, a bounded subset
+//! of the members. No node has a complete picture, and none needs one: a decision uses a random
 //! sample of recent entries, whose age does not depend on the cluster size.
 //!
 //! ```text
-//!   Tick ──▶ own entry, age 0 ──┐                        ┌──▶ Send to 3 of the view, once an interval
-//!   Received ──▶ newer ones ────┴──▶ table (256) ──▶ 32 freshest
-//!   Urgent ──▶ own entry ───────────────────────────────────▶ Send at once
+//!   tick ──▶ own entry, age 0 ──┐                        ┌──▶ Send to 3 of the view, once an interval
+//!   receive ──▶ newer ones ─────┴──▶ table (256) ──▶ 32 freshest
+//!   urgent ──▶ own entry ───────────────────────────────────▶ Send at once
 //! ```
 //!
 //! Entries carry ages, never timestamps, so clocks need not be synchronized: a node adds the time for which it has held
@@ -41,60 +41,16 @@ impl Default for Settings {
     }
 }
 
-/// An input to the gossip state machine. `now` is the node's monotonic clock.
-#[derive(Clone, Copy, Debug)]
-pub enum Event<'a> {
-    /// A timer tick, at which old entries expire and a gossip round is sent if one is due.
-    Tick {
-        /// Current time.
-        now: Duration,
-        /// This node's load. The state machine fills in its age and incarnation.
-        own: LoadEntry,
-        /// All nodes that can be gossiped with, possibly including this one.
-        members: &'a [NodeNumber],
-    },
-    /// This node's load has changed in a way that must be announced immediately.
-    Urgent {
-        /// Current time.
-        now: Duration,
-        /// This node's load.
-        own: LoadEntry,
-    },
-    /// A gossip message was received.
-    Received {
-        /// Current time.
-        now: Duration,
-        /// The received message.
-        message: &'a Message,
-    },
-    /// A node reported its load in reply to a direct request.
-    LoadReported {
-        /// Current time.
-        now: Duration,
-        /// The reported load.
-        entry: LoadEntry,
-    },
-    /// A node is no longer a member.
-    Left(NodeNumber),
-}
-
-/// An output of the gossip state machine, for the caller to act on.
+/// One round of gossip, which the caller sends as a datagram to each recipient. It may be lost.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Action {
-    /// Send a message as a datagram to each of these peers. It may be lost.
-    Send {
-        /// The recipients.
-        to: Vec<NodeNumber>,
-        /// The message to send.
-        message: Message,
-    },
-    /// Keep a connection to this peer.
-    Connect(NodeNumber),
-    /// Gossip no longer needs a connection to this peer.
-    Disconnect(NodeNumber),
+pub struct Round {
+    /// The recipients.
+    pub to: Vec<NodeNumber>,
+    /// The message to send.
+    pub message: Message,
 }
 
-/// The gossip state of one node.
+/// The gossip state of one node. In all methods, `now` is the node's monotonic clock.
 #[derive(Clone, Debug)]
 pub struct Gossip {
     settings: Settings,
@@ -146,53 +102,54 @@ impl Gossip {
         self.next_round
     }
 
-    /// Handles an event and returns the resulting actions. This is the only method that changes the state.
-    pub fn step(&mut self, event: Event<'_>) -> Vec<Action> {
+    /// Merges the entries of a received gossip message into the table.
+    pub fn receive(&mut self, now: Duration, message: &Message) {
         let me = self.me.0;
-        match event {
-            Event::Tick { now, own, members } => return self.tick(now, own, members),
-            Event::Urgent { now, own } => return self.send_urgent_round(now, own),
-            Event::Received { now, message } => {
-                if message.cluster == self.settings.cluster && message.sender != me {
-                    self.table.merge(message.entries.iter().filter(|entry| entry.node != me), now);
-                }
-            }
-            Event::LoadReported { entry, .. } if entry.node == me => {}
-            Event::LoadReported { now, entry } => self.table.merge(std::iter::once(&entry), now),
-            Event::Left(node) => {
-                self.table.remove_node(node);
-                let removed = self.active_view.extract_if(.., |peer| *peer == node);
-                return removed.map(Action::Disconnect).collect();
-            }
+        if message.cluster == self.settings.cluster && message.sender != me {
+            self.table.merge(message.entries.iter().filter(|entry| entry.node != me), now);
         }
-        Vec::new()
     }
 
-    fn tick(&mut self, now: Duration, own: LoadEntry, members: &[NodeNumber]) -> Vec<Action> {
-        let mut actions = Vec::new();
+    /// Records the load that a node reported in reply to a direct request.
+    pub fn record_load(&mut self, now: Duration, entry: LoadEntry) {
+        if entry.node != self.me.0 {
+            self.table.merge(std::iter::once(&entry), now);
+        }
+    }
+
+    /// Forgets a node that is no longer a member.
+    pub fn remove_node(&mut self, node: NodeNumber) {
+        self.table.remove_node(node);
+        self.active_view.retain(|peer| *peer != node);
+    }
+
+    /// Expires old entries, and returns a round to send if one is due. `own` is this node's load, whose age and
+    /// incarnation are filled in here. `members` are all nodes that can be gossiped with, possibly including this one.
+    pub fn tick(&mut self, now: Duration, own: LoadEntry, members: &[NodeNumber]) -> Option<Round> {
         self.table.remove_expired(now);
-        self.refresh_view(now, members, &mut actions);
+        self.refresh_view(now, members);
         let due = *self.next_round.get_or_insert_with(|| {
             // Start at a random phase, so that nodes that start together do not all send at once.
             now + self.settings.interval.mul_f64(self.random.next_fraction())
         });
-        if now >= due {
-            let jitter = 1.0 + ROUND_JITTER * (2.0 * self.random.next_fraction() - 1.0);
-            self.next_round = Some(now + self.settings.interval.mul_f64(jitter));
-            actions.extend(self.send_round(now, own));
+        if now < due {
+            return None;
         }
-        actions
+        let jitter = 1.0 + ROUND_JITTER * (2.0 * self.random.next_fraction() - 1.0);
+        self.next_round = Some(now + self.settings.interval.mul_f64(jitter));
+        self.build_round(now, own)
     }
 
-    fn send_urgent_round(&mut self, now: Duration, own: LoadEntry) -> Vec<Action> {
+    /// Returns an unscheduled round that announces a sudden change of this node's load, unless one was just sent.
+    pub fn urgent_round(&mut self, now: Duration, own: LoadEntry) -> Option<Round> {
         if self.last_urgent_round.is_some_and(|last| now.saturating_sub(last) < URGENT_ROUND_INTERVAL_MIN) {
-            return Vec::new();
+            return None;
         }
         self.last_urgent_round = Some(now);
-        self.send_round(now, own).into_iter().collect()
+        self.build_round(now, own)
     }
 
-    fn send_round(&mut self, now: Duration, own: LoadEntry) -> Option<Action> {
+    fn build_round(&mut self, now: Duration, own: LoadEntry) -> Option<Round> {
         if self.active_view.is_empty() {
             return None;
         }
@@ -211,19 +168,18 @@ impl Gossip {
             entries,
             updates: Vec::new(),
         };
-        Some(Action::Send { to, message })
+        Some(Round { to, message })
     }
 
     /// Fills the active view, and periodically replaces one peer so that no part of the cluster stays isolated.
-    fn refresh_view(&mut self, now: Duration, members: &[NodeNumber], actions: &mut Vec<Action>) {
+    fn refresh_view(&mut self, now: Duration, members: &[NodeNumber]) {
         let others = members.len().saturating_sub(usize::from(members.contains(&self.me)));
         // If the view would omit only one peer, include all of them.
         let target_size = if others <= ACTIVE_VIEW_SIZE + 1 { others } else { ACTIVE_VIEW_SIZE };
         if now >= self.next_peer_replacement {
             self.next_peer_replacement = now + PEER_REPLACEMENT_INTERVAL;
             if self.active_view.len() == target_size && target_size < others {
-                let replaced = self.active_view.swap_remove(self.random.below(self.active_view.len()));
-                actions.push(Action::Disconnect(replaced));
+                self.active_view.swap_remove(self.random.below(self.active_view.len()));
             }
         }
         if self.active_view.len() >= target_size {
@@ -233,7 +189,6 @@ impl Gossip {
             for peer in members {
                 if *peer != self.me && !self.active_view.contains(peer) {
                     self.active_view.push(*peer);
-                    actions.push(Action::Connect(*peer));
                 }
             }
             return;
@@ -245,7 +200,6 @@ impl Gossip {
             let peer = members[self.random.below(members.len())];
             if peer != self.me && !self.active_view.contains(&peer) {
                 self.active_view.push(peer);
-                actions.push(Action::Connect(peer));
             }
         }
     }

@@ -12,8 +12,8 @@ fn members(count: u32) -> Vec<NodeNumber> {
     (0..count).map(NodeNumber).collect()
 }
 
-fn tick(gossip: &mut Gossip, now_ms: u64, members: &[NodeNumber]) -> Vec<Action> {
-    gossip.step(Event::Tick { now: Duration::from_millis(now_ms), own: own_entry(), members })
+fn tick(gossip: &mut Gossip, now_ms: u64, members: &[NodeNumber]) -> Option<Round> {
+    gossip.tick(Duration::from_millis(now_ms), own_entry(), members)
 }
 
 fn receive_entry(gossip: &mut Gossip, now_ms: u64, entry: LoadEntry) {
@@ -29,7 +29,7 @@ fn receive_entry(gossip: &mut Gossip, now_ms: u64, entry: LoadEntry) {
         entries: vec![entry],
         updates: vec![],
     };
-    gossip.step(Event::Received { now: Duration::from_millis(now_ms), message: &message });
+    gossip.receive(Duration::from_millis(now_ms), &message);
 }
 
 fn known_entries(gossip: &Gossip) -> usize {
@@ -47,13 +47,11 @@ fn one_round_is_sent_per_interval() {
     let all = members(100);
     let mut rounds = 0;
     for now_ms in (0..60_000).step_by(10) {
-        for action in tick(&mut gossip, now_ms, &all) {
-            if let Action::Send { to, message } = action {
-                rounds += 1;
-                assert_eq!(to.len(), 3);
-                assert!(to.iter().all(|peer| gossip.active_view.contains(peer)));
-                assert_eq!(message.entries[0].age_10ms, 0);
-            }
+        if let Some(Round { to, message }) = tick(&mut gossip, now_ms, &all) {
+            rounds += 1;
+            assert_eq!(to.len(), 3);
+            assert!(to.iter().all(|peer| gossip.active_view.contains(peer)));
+            assert_eq!(message.entries[0].age_10ms, 0);
         }
     }
     assert!((57..=63).contains(&rounds), "{rounds}");
@@ -63,21 +61,16 @@ fn one_round_is_sent_per_interval() {
 fn the_view_is_bounded_and_changes() {
     let mut gossip = Gossip::new(Settings::default(), NodeNumber(0), 1, 7);
     let all = members(1000);
-    let (mut connected, mut disconnected) = (0, 0);
+    let (mut added, mut removed) = (0, 0);
     for second in 0..301 {
-        for action in tick(&mut gossip, second * 1000, &all) {
-            match action {
-                Action::Connect(peer) => {
-                    assert_ne!(peer, NodeNumber(0));
-                    connected += 1;
-                }
-                Action::Disconnect(_) => disconnected += 1,
-                Action::Send { .. } => {}
-            }
-        }
+        let before = gossip.active_view.clone();
+        tick(&mut gossip, second * 1000, &all);
+        assert!(!gossip.active_view.contains(&NodeNumber(0)));
+        added += gossip.active_view.iter().filter(|peer| !before.contains(peer)).count();
+        removed += before.iter().filter(|peer| !gossip.active_view.contains(peer)).count();
         assert_eq!(gossip.active_view.len(), 24);
     }
-    assert_eq!((connected, disconnected), (24 + 10, 10));
+    assert_eq!((added, removed), (24 + 10, 10));
 }
 
 #[test]
@@ -85,7 +78,7 @@ fn small_cluster_has_a_full_view() {
     let mut gossip = Gossip::new(Settings::default(), NodeNumber(3), 1, 7);
     tick(&mut gossip, 0, &members(26));
     assert_eq!(gossip.active_view.len(), 25);
-    gossip.step(Event::Left(NodeNumber(4)));
+    gossip.remove_node(NodeNumber(4));
     assert_eq!(gossip.active_view.len(), 24);
 }
 
@@ -93,9 +86,8 @@ fn small_cluster_has_a_full_view() {
 fn urgent_rounds_are_immediate_but_rate_limited() {
     let mut gossip = Gossip::new(Settings::default(), NodeNumber(0), 1, 7);
     tick(&mut gossip, 0, &members(9));
-    let mut urgent =
-        |now_ms| gossip.step(Event::Urgent { now: Duration::from_millis(now_ms), own: own_entry() }).len();
-    assert_eq!([urgent(1), urgent(50), urgent(100), urgent(101)], [1, 0, 0, 1]);
+    let mut urgent = |now_ms| gossip.urgent_round(Duration::from_millis(now_ms), own_entry()).is_some();
+    assert_eq!([urgent(1), urgent(50), urgent(100), urgent(101)], [true, false, false, true]);
 }
 
 #[test]
@@ -103,9 +95,9 @@ fn own_and_foreign_entries_are_ignored() {
     let mut gossip = Gossip::new(Settings { cluster: 5, ..Settings::default() }, NodeNumber(0), 1, 7);
     receive_entry(&mut gossip, 0, LoadEntry { node: 2, ..own_entry() });
     assert!(known_entries(&gossip) == 0, "messages from another cluster must be ignored");
-    gossip.step(Event::LoadReported { now: Duration::ZERO, entry: LoadEntry { node: 0, ..own_entry() } });
+    gossip.record_load(Duration::ZERO, LoadEntry { node: 0, ..own_entry() });
     assert!(known_entries(&gossip) == 0, "entries about the node itself must be ignored");
-    gossip.step(Event::LoadReported { now: Duration::ZERO, entry: LoadEntry { node: 2, ..own_entry() } });
+    gossip.record_load(Duration::ZERO, LoadEntry { node: 2, ..own_entry() });
     assert_eq!(known_entries(&gossip), 1);
 }
 
@@ -164,11 +156,9 @@ proptest! {
             receive_entry(&mut gossip, 0, LoadEntry { node, ..own_entry() });
         }
         for second in 0..4 {
-            for action in tick(&mut gossip, second * 1000, &members(count)) {
-                if let Action::Send { message, .. } = action {
-                    prop_assert!(message.encode().unwrap().len() <= MESSAGE_BYTES);
-                    prop_assert_eq!(message.entries[0].node, 0);
-                }
+            if let Some(Round { message, .. }) = tick(&mut gossip, second * 1000, &members(count)) {
+                prop_assert!(message.encode().unwrap().len() <= MESSAGE_BYTES);
+                prop_assert_eq!(message.entries[0].node, 0);
             }
         }
     }

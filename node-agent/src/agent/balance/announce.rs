@@ -2,7 +2,7 @@
 
 use cluster::membership::node_number;
 use policy::balance::NodeNumber;
-use policy::gossip::{self, LoadEntry};
+use policy::gossip::{LoadEntry, Round};
 
 use super::{Action, Balancer, Context};
 
@@ -18,27 +18,23 @@ impl Balancer {
     pub(super) fn gossip_if_due(&mut self, context: &Context<'_>) {
         let Some(own) = self.own_load_entry(context) else { return };
         let members: Vec<NodeNumber> = context.peers.connections().map(|(id, _)| node_number(id)).collect();
-        let actions = self.gossip.step(gossip::Event::Tick { now: context.now, own, members: &members });
-        self.send_gossip(actions);
+        let round = self.gossip.tick(context.now, own, &members);
+        self.send_gossip(round);
     }
 
-    fn send_gossip(&mut self, actions: Vec<gossip::Action>) {
-        for action in actions {
-            // Ignore connect and disconnect actions: agents keep a connection to every member anyway.
-            let gossip::Action::Send { to, message } = action else { continue };
-            match message.encode() {
-                Ok(bytes) => self.pending_actions.push(Action::SendGossip { to, bytes }),
-                Err(error) => tracing::error!("cannot encode this node's load gossip: {error}"),
-            }
+    fn send_gossip(&mut self, round: Option<Round>) {
+        let Some(Round { to, message }) = round else { return };
+        match message.encode() {
+            Ok(bytes) => self.pending_actions.push(Action::SendGossip { to, bytes }),
+            Err(error) => tracing::error!("cannot encode this node's load gossip: {error}"),
         }
     }
 
     /// Gossips this node's load now, without waiting for the next round.
     pub(super) fn gossip_now(&mut self, context: &Context<'_>) {
-        let now = context.now;
         if let Some(own) = self.own_load_entry(context) {
-            let actions = self.gossip.step(gossip::Event::Urgent { now, own });
-            self.send_gossip(actions);
+            let round = self.gossip.urgent_round(context.now, own);
+            self.send_gossip(round);
         }
     }
 }

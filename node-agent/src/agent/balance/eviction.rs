@@ -48,10 +48,10 @@ impl Balancer {
         let (usage, distance, tunables) = (self.family_usages(), self.round_trips.clone(), self.tunables);
         for number in eviction.migrating().to_vec() {
             match usage.iter().find(|usage| family_number(usage) == number) {
-                None => eviction.step(evict::Event::Departed(number), &distance, &tunables),
-                Some(usage) if self.leaving.contains_key(&usage.process) => continue,
-                Some(_) => eviction.step(evict::Event::Failed(number), &distance, &tunables),
-            };
+                None => eviction.record_departure(number),
+                Some(usage) if self.leaving.contains_key(&usage.process) => {}
+                Some(_) => eviction.record_failure(number),
+            }
         }
         // Reclaiming the machine does not evict this node's own programs.
         let must_leave = |usage: &&FamilyUsage| cause == Cause::Drain || usage.process.home != context.me.id;
@@ -63,8 +63,7 @@ impl Balancer {
             affinity: usage.affinity(),
         });
         let nodes = self.gossiped_loads(now);
-        let tick = evict::Event::Tick { bodies: &leaving.collect::<Vec<_>>(), nodes: &nodes };
-        for action in eviction.step(tick, &distance, &tunables) {
+        for action in eviction.start_migrations(&leaving.collect::<Vec<_>>(), &nodes, &distance, &tunables) {
             match action {
                 evict::Action::Move { number, to } => {
                     let usage = usage.iter().find(|usage| family_number(usage) == number).cloned();

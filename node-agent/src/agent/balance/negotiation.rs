@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use cluster::membership::node_number;
-use policy::balance::decision::{Decision, DecisionOutcome, Estimate, LoadSummary};
+use policy::balance::decision::{Decision, Estimate, LoadSummary};
 use policy::balance::placement;
 use policy::balance::reservations::Refusal;
 use policy::balance::search::{TargetQuery, TargetSearch};
 use policy::balance::{Cause, NodeLoad, NodeNumber};
-use policy::gossip::{self, LoadEntry};
+use policy::gossip::LoadEntry;
 use protocol::balance::{CapacityReply, CapacityRequest, FamilyUsage, RebalanceRequest};
 use protocol::control::Offer;
 use protocol::peer::PeerResponse;
@@ -138,7 +138,7 @@ impl Balancer {
         let Some(reply) = reply.filter(|reply| reply.load.node == to.0) else {
             return self.query_next_target(context, process);
         };
-        self.gossip.step(gossip::Event::LoadReported { now, entry: reply.load });
+        self.gossip.record_load(now, reply.load);
         let target_estimate = match reply.result {
             Ok(target_estimate) => target_estimate,
             Err(refusal) => {
@@ -242,14 +242,12 @@ fn build_decision(
     let summarize = |entry: &LoadEntry| entry.load().ok().map(|load| LoadSummary::from(&load));
     let TargetQuery { node: target, source_estimate, .. } = negotiation.pending_query?;
     Some(Decision {
-        process: u64::from(negotiation.request.usage.process.pid),
         cause: negotiation.request.cause,
         source: summarize(&negotiation.request.source)?,
         target: summarize(&target)?,
-        actual_target: Some(summarize(&reply.load)?),
+        actual_target: summarize(&reply.load)?,
         source_estimate,
-        target_estimate: Some(target_estimate),
-        outcome: DecisionOutcome::Migrate,
+        target_estimate,
     })
 }
 

@@ -48,7 +48,7 @@ impl Balancer {
                 message.entries.retain(|entry| {
                     members.contains(&entry.node) && !context.peers.is_dead(NodeNumber(entry.node))
                 });
-                self.gossip.step(gossip::Event::Received { now, message: &message });
+                self.gossip.receive(now, &message);
             }
             BalancerMessage::CapacityReplied { process, reply } => {
                 self.on_capacity_reply(context, process, reply)
@@ -59,7 +59,7 @@ impl Balancer {
 
     /// Forgets the load of a node that is disconnected or dead, so that nothing migrates there.
     pub(in crate::agent) fn forget_node(&mut self, node: NodeNumber) {
-        self.gossip.step(gossip::Event::Left(node));
+        self.gossip.remove_node(node);
     }
 
     fn measure(&mut self, context: &Context<'_>) {
