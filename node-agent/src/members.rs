@@ -163,18 +163,6 @@ fn push_addr(addrs: &mut Vec<SocketAddr>, addr: SocketAddr) {
     }
 }
 
-/// Formats a node ID as 64 hexadecimal digits.
-#[must_use]
-pub fn node_id_to_hex(id: NodeId) -> String {
-    id.to_hex()
-}
-
-/// Parses a node ID from 64 hexadecimal digits.
-#[must_use]
-pub fn node_id_from_hex(text: &str) -> Option<NodeId> {
-    text.parse().ok()
-}
-
 /// A member as it is stored in the member list file.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Row {
@@ -203,9 +191,9 @@ mod tests {
     #[test]
     fn node_ids_round_trip_through_hex() {
         let id = NodeId([0x0f; 32]);
-        assert_eq!(node_id_from_hex(&node_id_to_hex(id)), Some(id));
+        assert_eq!(id.to_hex().parse::<NodeId>().ok(), Some(id));
         for bad in ["", "0f", &"zz".repeat(32), &"é".repeat(32)] {
-            assert_eq!(node_id_from_hex(bad), None, "{bad}");
+            assert_eq!(bad.parse::<NodeId>().ok(), None, "{bad}");
         }
     }
 

@@ -94,14 +94,7 @@ impl Cluster {
             cpu_percent: Some(90.0),
             threads: at * 2,
             rss_bytes: Some(u64::from(pid) * 12_345),
-            calls_per_s: 0.0,
-            call_bytes_per_s: 0.0,
-            effects: 0,
-            epoch: 0,
-            last_pause_us: None,
-            moves: 0,
-            lineage: None,
-            confinement: None,
+            ..Process::default()
         });
         let nodes = ["n1", "n2", "n3"].map(|name| Node {
             name: name.into(),

@@ -14,13 +14,6 @@ pub(crate) fn process(pid: u32, command: &str, home: &str, at: &str) -> Process 
         cpu_percent: Some(100.0),
         threads: 1,
         rss_bytes: Some(1 << 20),
-        calls_per_s: 0.0,
-        call_bytes_per_s: 0.0,
-        effects: 0,
-        epoch: 0,
-        last_pause_us: None,
-        moves: 0,
-        lineage: None,
-        confinement: None,
+        ..Process::default()
     }
 }

@@ -19,5 +19,3 @@ pub mod servers;
 mod unix;
 pub mod users;
 pub mod worker;
-
-pub use publisher as registrar;

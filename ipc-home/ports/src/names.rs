@@ -26,8 +26,6 @@ impl PortList {
     }
 }
 
-pub use PortList as Listing;
-
 /// The UDP port and key needed to connect to a node's relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RelayContact {

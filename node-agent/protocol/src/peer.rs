@@ -6,7 +6,7 @@ use cluster::queue::TaskId;
 use jobs::output::{OutputChunk, Stream};
 use machine::procfs;
 use policy::balance::NodeNumber;
-use ports::names::Listing;
+use ports::names::PortList;
 use serde::{Deserialize, Serialize};
 use transport::wire::added;
 use transport::{Capabilities, KeyHash, NodeId, ProcessId};
@@ -86,7 +86,7 @@ pub enum PeerRequest {
         nonce: u64,
     },
     /// Lists the sender's ports. Reply: `Ack`. Sent only to nodes that advertise support for ports.
-    Ports(Listing),
+    Ports(PortList),
     /// Requests the ends of pipes and connections that the receiver's programs hold. Reply: `OpenEnds`. Sent only to nodes
     /// that advertise this capability.
     OpenEnds,
@@ -200,7 +200,7 @@ impl Machine {
 }
 
 /// A node's status, sent once a second. A lost report is superseded by the next.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Report {
     /// Start time of the agent, in milliseconds since 1970-01-01 UTC. Event numbers restart with each incarnation.
     pub incarnation: u64,

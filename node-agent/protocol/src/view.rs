@@ -136,7 +136,7 @@ impl NodeState {
 }
 
 /// One process, identified by its PID at home.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Process {
     /// PID at home.
     pub pid: u32,
@@ -217,11 +217,14 @@ pub struct ProcessRef {
 }
 
 /// Migration state of a process.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, IntoStaticStr)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, IntoStaticStr,
+)]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
 pub enum ProcessState {
     /// The process runs natively at home.
+    #[default]
     Home,
     /// The body runs on a guest node.
     Away,

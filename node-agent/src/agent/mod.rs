@@ -148,7 +148,7 @@ impl Agent {
                 self.forget_node_loads(dead);
             }
             Event::ClientRequest { caller, request, reply } => {
-                self.ports.iter().for_each(|ports| ports.registrar.ensure_user_dir(caller.uid));
+                self.ports.iter().for_each(|ports| ports.publisher.ensure_user_dir(caller.uid));
                 self.handle_local_request(caller, request, reply);
             }
             Event::PeerConnected { connection, dialled } => self.on_peer_connected(&connection, dialled),

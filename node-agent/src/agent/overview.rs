@@ -108,17 +108,9 @@ impl Agent {
             home: self.node.me.name.clone(),
             at: self.node.me.name.clone(),
             state: ProcessState::Home,
-            cpu_percent: None,
             threads: process.threads,
             rss_bytes: Some(process.rss_bytes),
-            calls_per_s: 0.0,
-            call_bytes_per_s: 0.0,
-            effects: 0,
-            epoch: 0,
-            last_pause_us: None,
-            moves: 0,
-            lineage: None,
-            confinement: None,
+            ..Process::default()
         }));
     }
 }

@@ -1,12 +1,12 @@
-//! Sends the list of this node's ports to all other nodes, and keeps the [`Registrar`], which watches the local ports
-//! and runs the relay, informed of the cluster's members.
+//! Sends the list of this node's ports to all other nodes, and keeps the [`PortPublisher`], which watches the local
+//! ports and runs the relay, informed of the cluster's members.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
 use ports::control::Member;
-use ports::names::Listing;
-use ports::registrar::{Registrar, RelayConfig};
+use ports::names::PortList;
+use ports::publisher::{PortPublisher, RelayConfig};
 use ports::relay::Settings;
 use protocol::peer::PeerRequest;
 use protocol::view::{EventLevel, NodeState};
@@ -22,8 +22,8 @@ use super::{Agent, Options};
 
 #[derive(Debug)]
 pub(super) struct Ports {
-    pub(super) registrar: Registrar,
-    local_ports: watch::Receiver<Option<Listing>>,
+    pub(super) publisher: PortPublisher,
+    local_ports: watch::Receiver<Option<PortList>>,
     notices: mpsc::Receiver<Text>,
     /// For each node, the serial number of the connection on which it is being sent the list of this node's ports.
     publishing_on: HashMap<NodeId, u64>,
@@ -34,8 +34,8 @@ impl Agent {
     /// without ports.
     pub(super) fn open_ports(&mut self, options: &Options) {
         let (root, me) = (options.dirs.ports(), &self.node.me);
-        let registrar = match Registrar::new(root.clone(), &me.name) {
-            Ok(registrar) => registrar,
+        let publisher = match PortPublisher::new(root.clone(), &me.name) {
+            Ok(publisher) => publisher,
             Err(error) => {
                 let text = format!("ports are disabled: cannot create {}: {error}", root.display());
                 return self.log_notices([(EventLevel::Warning, text)]);
@@ -51,11 +51,11 @@ impl Agent {
             lease: Duration::from_secs(options.lease_s.into()),
         };
         let (program, log) = (options.program.clone(), options.dirs.wardens().join("relay.log"));
-        let ((listing_sender, local_ports), (notice_sender, notices)) =
+        let ((port_list_sender, local_ports), (notice_sender, notices)) =
             (watch::channel(None), mpsc::channel(QUEUED_WARNINGS_MAX));
         let config = RelayConfig { program, log, settings, trust: options.port_users.clone() };
-        tokio::spawn(registrar.clone().run(config, listing_sender, notice_sender));
-        self.ports = Some(Ports { registrar, local_ports, notices, publishing_on: HashMap::new() });
+        tokio::spawn(publisher.clone().run(config, port_list_sender, notice_sender));
+        self.ports = Some(Ports { publisher, local_ports, notices, publishing_on: HashMap::new() });
         self.update_ports();
     }
 
@@ -70,7 +70,7 @@ impl Agent {
             Member { id: member.id, name: member.name.clone(), ip, distance }
         });
         let own = Member { id: me.id, name: me.name.clone(), ip: me.addr.ip(), distance: Some(0) };
-        ports.registrar.set_members(others.chain([own]).collect());
+        ports.publisher.set_members(others.chain([own]).collect());
         for (id, connection) in peers.connections() {
             if let Some(serial) =
                 peers.connection_serial(id).filter(|serial| ports.publishing_on.get(&id) != Some(serial))
@@ -86,15 +86,15 @@ impl Agent {
     }
 }
 
-async fn publish_port_list(connection: Connection, mut listing: watch::Receiver<Option<Listing>>) {
+async fn publish_port_list(connection: Connection, mut port_list: watch::Receiver<Option<PortList>>) {
     let publish = async {
         loop {
-            let request = listing.borrow_and_update().clone().map(PeerRequest::Ports);
+            let request = port_list.borrow_and_update().clone().map(PeerRequest::Ports);
             if let Some(request) = request
                 && peers::send_request(&connection, &request).await.is_err()
             {
                 sleep(PUBLISH_RETRY_DELAY).await;
-            } else if listing.changed().await.is_err() {
+            } else if port_list.changed().await.is_err() {
                 return;
             }
         }

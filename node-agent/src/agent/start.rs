@@ -86,7 +86,7 @@ pub async fn serve(options: Options) -> Result<(), AgentError> {
     let saved_node = node.clone();
     let peer_ip = Members::load(&options.dirs.members_file())?.iter().next().map(|member| member.addr.ip());
     addresses::update_config(&mut node, options.listen, options.announce, peer_ip);
-    let bind = |addr| AgentEndpoint::bind_with(&identity, addr, options.versions.clone());
+    let bind = |addr| AgentEndpoint::bind(&identity, addr, options.versions.clone());
     let (socket, endpoint) = addresses::bind_listeners(&node, &options.socket, bind).await?;
     let endpoint = Arc::new(endpoint);
 

@@ -22,7 +22,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 use transport::frame::{Reader, Writer};
 use transport::{NodeId, ProcessId};
 
-use crate::members::node_id_to_hex;
 use crate::mover::place::Reserve;
 use crate::self_test::SelfTestStatus;
 use client::connect_if_alive;
@@ -241,7 +240,7 @@ impl WardenSupervisor {
         let mut command = Command::new(&self.program);
         command.args(["warden", role, "--control"]).arg(socket);
         command.args(["--ip", &self.bind_ip().to_string(), "--ports", &self.ports.to_string()]);
-        command.args(["--node-name", &self.node_name, "--node-id", &node_id_to_hex(self.node_id)]);
+        command.args(["--node-name", &self.node_name, "--node-id", &self.node_id.to_hex()]);
         command.args(["--lease", &self.lease_s.to_string()]);
         command.args(["--family-memory", &self.family_memory_bytes.to_string()]);
         if self.allow_root {

@@ -52,7 +52,7 @@ pub(super) fn remove_relay_and_files(paths: &DevPaths) -> io::Result<()> {
     let first_ports = paths.node(FIRST_NODE).ports();
     listener_pid(&ports::control::socket_path(&first_ports)).into_iter().for_each(terminate);
     // The mounts of the other nodes disappear with their namespaces.
-    ports::registrar::unmount_all(&first_ports);
+    ports::publisher::unmount_all(&first_ports);
     if paths.ports().is_symlink() {
         fs::remove_file(paths.ports())?;
     }

@@ -63,7 +63,7 @@ impl Cluster {
             let dirs = paths.node(&name);
             let mut args = agent_arguments(&dirs, &dirs.agent_socket(), cpus);
             args.insert(0, program.to_string_lossy().into_owned());
-            let env = vec![(ports::registrar::NO_MOUNTS_VARIABLE.into(), "1".into())];
+            let env = vec![(ports::publisher::NO_MOUNTS_VARIABLE.into(), "1".into())];
             let spec = NodeSpec {
                 name: name.clone(),
                 isolation: Isolation::Namespaces { clock_ahead_s: 0 },

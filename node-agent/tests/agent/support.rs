@@ -104,7 +104,7 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         self.kill();
-        ports::registrar::unmount_all(&self.dir("run/port"));
+        ports::publisher::unmount_all(&self.dir("run/port"));
     }
 }
 

@@ -47,19 +47,12 @@ pub struct JoinListener {
 }
 
 impl AgentEndpoint {
-    /// Binds to `addr`; with UDP port 0 the kernel chooses one. Must be called within a tokio runtime.
+    /// Binds to `addr` and offers these protocol versions. With UDP port 0 the kernel chooses one. Must be called within
+    /// a tokio runtime.
     ///
     /// # Errors
     /// [`EndpointError::Bind`] and [`EndpointError::Key`].
-    pub fn bind(identity: &NodeIdentity, addr: SocketAddr) -> Result<AgentEndpoint, EndpointError> {
-        AgentEndpoint::bind_with(identity, addr, Versions::default())
-    }
-
-    /// Like [`AgentEndpoint::bind`], but offers the given protocol versions instead of the default ones.
-    ///
-    /// # Errors
-    /// See [`AgentEndpoint::bind`].
-    pub fn bind_with(
+    pub fn bind(
         identity: &NodeIdentity,
         addr: SocketAddr,
         versions: Versions,

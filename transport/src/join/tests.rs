@@ -29,7 +29,7 @@ impl FirstNode {
     fn with_versions(versions: Versions) -> FirstNode {
         let authority = CertificateAuthority::create("lab", SystemTime::now()).unwrap();
         let identity = authority.issue("n1", SystemTime::now()).unwrap();
-        let endpoint = AgentEndpoint::bind_with(&identity, loopback(), versions).unwrap();
+        let endpoint = AgentEndpoint::bind(&identity, loopback(), versions).unwrap();
         let joins = endpoint.listen_for_joins();
         FirstNode { authority, endpoint, joins, tokens: TokenStore::default() }
     }
@@ -145,7 +145,7 @@ async fn a_joined_node_is_known_by_name_and_id() {
     assert_eq!(joined.peers, [first_node.addr().to_string()]);
 
     let id = joined.identity.id();
-    let second = AgentEndpoint::bind(&joined.identity, loopback()).unwrap();
+    let second = AgentEndpoint::bind(&joined.identity, loopback(), Versions::default()).unwrap();
     let (dialled, accepted) = with_timeout(async {
         tokio::join!(second.connect(first_node.addr(), None), first_node.endpoint.accept())
     })
@@ -245,7 +245,7 @@ async fn the_eleventh_attempt_in_a_row_is_refused() {
 
     // Cluster members are not affected by the limit.
     let identity = first_node.authority.issue("n2", SystemTime::now()).unwrap();
-    let second = AgentEndpoint::bind(&identity, loopback()).unwrap();
+    let second = AgentEndpoint::bind(&identity, loopback(), Versions::default()).unwrap();
     with_timeout(second.connect(first_node.addr(), None)).await.unwrap();
 }
 

@@ -46,8 +46,6 @@ pub struct PortPublisher {
     prober: Arc<Mutex<PortProber>>,
 }
 
-pub use PortPublisher as Registrar;
-
 /// The inotify instance that watches this node's ports directory, if one could be created.
 type Inotify = Option<Arc<AsyncFd<OwnedFd>>>;
 
@@ -119,7 +117,7 @@ impl PortPublisher {
     }
 
     /// Stores a port list received from another node, unless it is outdated.
-    pub fn on_listing(&self, node: NodeId, mut port_list: PortList) {
+    pub fn on_port_list(&self, node: NodeId, mut port_list: PortList) {
         port_list.ports.truncate(PORTS_MAX);
         self.cluster.send_modify(|cluster| {
             let (agent_started_ms, number) = port_list.version;

@@ -8,6 +8,7 @@ use tokio::sync::watch;
 use transport::channel::Channel;
 use transport::endpoint::{AgentEndpoint, Connection};
 use transport::identity::CertificateAuthority;
+use transport::version::Versions;
 
 use super::*;
 use crate::handle::DriverChannels;
@@ -29,7 +30,7 @@ impl Follower {
         let ephemeral_addr: SocketAddr = ([127, 0, 0, 1], 0).into();
         let [server, node] = ["server", "node"].map(|name| {
             let identity = ca.issue(name, SystemTime::now()).unwrap();
-            (identity.id(), AgentEndpoint::bind(&identity, ephemeral_addr).unwrap())
+            (identity.id(), AgentEndpoint::bind(&identity, ephemeral_addr, Versions::default()).unwrap())
         });
         let dialling = node.1.connect(server.1.local_addr(), Some(server.0));
         let (dialled, accepted) = tokio::join!(dialling, server.1.accept());

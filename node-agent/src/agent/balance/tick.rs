@@ -5,7 +5,6 @@ use std::collections::HashSet;
 use cluster::membership::node_number;
 use machine::procfs;
 use policy::balance::{NodeLoad, NodeNumber, Peer, payback};
-use policy::gossip;
 use transport::ProcessId;
 
 use super::meter::{Measurement, MeteredFamily};

@@ -1,6 +1,6 @@
 //! Information about the cluster that a joining node receives.
 
-use crate::members::{Member, node_id_from_hex, node_id_to_hex};
+use crate::members::Member;
 
 /// Cluster information for a joining node, sent as the text lines of a [grant](transport::join::JoinGrant).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,8 +17,7 @@ impl JoinInfo {
     /// Encodes the cluster's name, the new node's role and the members as the text lines of the reply to a join
     /// request.
     pub(in crate::agent) fn to_lines(&self) -> Vec<String> {
-        let member =
-            |Member { id, name, addr }: &Member| format!("member {} {name} {addr}", node_id_to_hex(*id));
+        let member = |Member { id, name, addr }: &Member| format!("member {} {name} {addr}", id.to_hex());
         let cluster = format!("cluster {}", self.cluster);
         let role = self.server.then(|| "role server".to_owned());
         std::iter::once(cluster).chain(role).chain(self.members.iter().map(member)).collect()
@@ -33,7 +32,7 @@ impl JoinInfo {
                 ["role", "server"] => info.server = true,
                 ["cluster", name] => info.cluster = (*name).to_owned(),
                 ["member", id, name, addr] => {
-                    if let (Some(id), Ok(addr)) = (node_id_from_hex(id), addr.parse()) {
+                    if let (Ok(id), Ok(addr)) = (id.parse(), addr.parse()) {
                         info.members.push(Member { id, name: (*name).to_owned(), addr });
                     }
                 }

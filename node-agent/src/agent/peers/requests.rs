@@ -51,9 +51,9 @@ impl Agent {
                 let killed = async move { killed.await.map_err(|error| error.to_string().into()) };
                 return reply_later(reply, killed.map(PeerResponse::LeftoversKilled));
             }
-            PeerRequest::Ports(listing) => {
+            PeerRequest::Ports(port_list) => {
                 if let Some(ports) = &self.ports {
-                    ports.registrar.on_listing(id, listing);
+                    ports.publisher.on_port_list(id, port_list);
                 }
                 PeerResponse::Ack
             }

@@ -33,16 +33,7 @@ impl Reporter {
     /// # Errors
     /// If `/proc` cannot be read.
     pub(super) fn new(incarnation: u64) -> Result<Reporter, sysinfo::Error> {
-        let report = Report {
-            incarnation,
-            sample: NodeSample::default(),
-            processes: Vec::new(),
-            bodies: Vec::new(),
-            flows: Vec::new(),
-            moves: Vec::new(),
-            events: Vec::new(),
-            accounting: None,
-        };
+        let report = Report { incarnation, ..Report::default() };
         Ok(Reporter { sampler: Sampler::new()?, report, load_history: Vec::new() })
     }
 

@@ -13,6 +13,7 @@ use transport::channel::Channel;
 use transport::endpoint::Connection;
 use transport::identity::{CaPin, TokenStore};
 use transport::join::join;
+use transport::version::Versions;
 use transport::wire::STRING_BYTES_MAX;
 
 use super::super::peers::send_request;
@@ -79,7 +80,7 @@ impl Fixture {
         };
         let serving = tokio::spawn(serve(options));
         let any_port: SocketAddr = ([127, 0, 0, 1], 0).into();
-        let endpoint = AgentEndpoint::bind(&mallory_identity, any_port).unwrap();
+        let endpoint = AgentEndpoint::bind(&mallory_identity, any_port, Versions::default()).unwrap();
         let mallory =
             Member { id: mallory_identity.id(), name: "mallory".into(), addr: endpoint.local_addr() };
         let alpha = Member { id: identity.id(), name: "alpha".into(), addr: listen };

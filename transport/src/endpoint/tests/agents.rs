@@ -18,7 +18,7 @@ fn authority() -> CertificateAuthority {
 }
 
 fn agent(identity: &NodeIdentity) -> AgentEndpoint {
-    AgentEndpoint::bind(identity, SocketAddr::new(LOOPBACK, 0)).unwrap()
+    AgentEndpoint::bind(identity, SocketAddr::new(LOOPBACK, 0), Versions::default()).unwrap()
 }
 
 /// Creates an agent endpoint with a fresh certificate.
