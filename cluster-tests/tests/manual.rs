@@ -8,7 +8,7 @@ use cluster::MEMBERS_MAX;
 use cluster::queue::{ARRAY_TASKS_MAX, BYTES_MAX, BYTES_PER_UID_MAX, QUEUED_PER_UID_MAX, SPEC_BYTES_MAX};
 use ipc_home::syscall::table::calls;
 use ipc_home::syscall::vocabulary::{Class, Row};
-use jobs::quota::{SHARE_BYTES_MAX, SHARE_BYTES_MIN};
+use jobs::quota::{USER_QUOTA_BYTES_MAX, USER_QUOTA_BYTES_MIN};
 use machine::config::{AGENT_PORT, WARDEN_PORTS};
 use node_agent::mover::place::{FAMILIES_MAX, THREADS_MAX};
 
@@ -71,8 +71,8 @@ fn the_documented_limits_match_the_code() {
         format!("| description of a job | {} KiB |", SPEC_BYTES_MAX >> 10),
         format!(
             "| a tenth of the disk, from {} MiB to {} GiB |",
-            SHARE_BYTES_MIN >> 20,
-            SHARE_BYTES_MAX >> 30
+            USER_QUOTA_BYTES_MIN >> 20,
+            USER_QUOTA_BYTES_MAX >> 30
         ),
         format!("| UDP ports: agent, wardens and relay | {AGENT_PORT}, {WARDEN_PORTS} |"),
     ] {

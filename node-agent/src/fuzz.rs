@@ -60,7 +60,7 @@ fn new_job() -> NewJob {
     NewJob {
         owner,
         spec,
-        usual_home: true,
+        uses_default_home: true,
         memory_limit_bytes: Some(1 << 30),
         after: vec!["71".into()],
         after_any: vec![],
@@ -84,7 +84,7 @@ fn accounting() -> Accounting {
             nodes,
         }],
         immobile: vec![(71, "sim: it is pinned".into())],
-        stays: vec![GuestUsage { family: process(), warden: 5, cpu_ms: 700, memory_bytes: Some(4096) }],
+        guest_usage: vec![GuestUsage { family: process(), warden: 5, cpu_ms: 700, memory_bytes: Some(4096) }],
     }
 }
 
@@ -221,7 +221,7 @@ fn build_view(report: &Report) {
         load_history: Vec::new(),
         report: Some(report),
     };
-    let built = view::build("lab", 1, &[known], Vec::new());
+    let built = view::build_view("lab", 1, &[known], Vec::new());
     assert!(built.processes.len() <= view::PROCESSES_MAX);
     let _ = view::sum_flows(built.flows);
     assert!(built.moves.iter().all(|one| one.percent().is_none_or(|percent| percent < 100)));
@@ -375,7 +375,10 @@ fn messages_of_users_and_answers_to_them() {
             Response::CaStatus(CaReport {
                 authorities: vec![("5f3c".into(), 7), ("91aa".into(), 8)],
                 signs_here: true,
-                rotation: Some(RotationReport { shows: true, waits_for: vec!["bravo".into()] }),
+                rotation: Some(RotationReport {
+                    is_issuing_certificates: true,
+                    waits_for: vec!["bravo".into()],
+                }),
             }),
         ];
         let daemon = [FromDaemon::InUse { pid: 7 }, FromDaemon::Notice("up".into()), FromDaemon::Stopped];

@@ -116,16 +116,16 @@ impl Members {
     }
 
     /// Records the identity of the machine that a member runs on. Returns whether that changed.
-    pub(crate) fn set_presence(&mut self, id: NodeId, presence: MachineIdentity) -> bool {
-        let has_changed = self.by_id.contains_key(&id) && self.machine_identities.get(&id) != Some(&presence);
+    pub(crate) fn set_machine_identity(&mut self, id: NodeId, identity: MachineIdentity) -> bool {
+        let has_changed = self.by_id.contains_key(&id) && self.machine_identities.get(&id) != Some(&identity);
         if has_changed {
-            self.machine_identities.insert(id, presence);
+            self.machine_identities.insert(id, identity);
         }
         has_changed
     }
 
     /// Returns the machine that a member last identified itself as.
-    pub(crate) fn presence(&self, id: NodeId) -> Option<&MachineIdentity> {
+    pub(crate) fn machine_identity(&self, id: NodeId) -> Option<&MachineIdentity> {
         self.machine_identities.get(&id)
     }
 

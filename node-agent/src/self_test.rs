@@ -28,9 +28,11 @@ use crate::hardening;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Obstacles {
     /// Why programs cannot migrate away from this machine, if they cannot.
-    pub leaving: Option<Reason>,
+    #[serde(rename = "leaving")]
+    pub outgoing: Option<Reason>,
     /// Why bodies cannot be restored on this machine, if they cannot.
-    pub coming: Option<Reason>,
+    #[serde(rename = "coming")]
+    pub incoming: Option<Reason>,
 }
 
 /// The agent's latest self-test result. Until there is one, no obstacles are assumed.
@@ -49,7 +51,7 @@ impl SelfTestStatus {
     pub async fn run_until_clear(&self, program: &Path) {
         while let Some(result) = run_self_test(self_test_command(program).into()).await {
             if self.0.send_replace(result.clone()) != result {
-                for Reason { text, .. } in result.leaving.iter().chain(&result.coming) {
+                for Reason { text, .. } in result.outgoing.iter().chain(&result.incoming) {
                     tracing::warn!("{text}");
                 }
             }
@@ -84,7 +86,7 @@ pub fn doctor_checks(program: &Path) -> Vec<Check> {
     }
     let output = self_test_command(program).output().ok();
     let result = output.and_then(|output| serde_json::from_slice::<Obstacles>(&output.stdout).ok());
-    let Some(Obstacles { leaving, coming: arriving }) = result else {
+    let Some(Obstacles { outgoing, incoming }) = result else {
         let fix = "run `homing trial` as root and check its output";
         return vec![Check::fail("trial", "the migration self-test produced no result", fix)];
     };
@@ -93,8 +95,8 @@ pub fn doctor_checks(program: &Path) -> Vec<Check> {
         Some(Reason { text, fix }) => Check::fail(name, text, fix.unwrap_or_default()),
     };
     vec![
-        check("leaving", leaving, "programs can migrate away from this machine"),
-        check("coming", arriving, "guest processes can be restored on this machine"),
+        check("leaving", outgoing, "programs can migrate away from this machine"),
+        check("coming", incoming, "guest processes can be restored on this machine"),
     ]
 }
 
@@ -127,8 +129,8 @@ fn report_to_obstacles(report: SelfTestReport) -> Obstacles {
         Some(Reason { text, fix: Some(suggest_fix().into()) })
     };
     Obstacles {
-        leaving: hardened.clone().or(reason(report.capture_result, "programs cannot leave this machine")),
-        coming: hardened.or(reason(report.restore_result, "this machine cannot restore guest processes")),
+        outgoing: hardened.clone().or(reason(report.capture_result, "programs cannot leave this machine")),
+        incoming: hardened.or(reason(report.restore_result, "this machine cannot restore guest processes")),
     }
 }
 
@@ -169,13 +171,13 @@ mod tests {
             || SelfTestReport { capture_result: Ok(()), restore_result: Ok(()), is_text_protected: false };
         assert_eq!(report_to_obstacles(passed()), Obstacles::default());
         let hardened = report_to_obstacles(SelfTestReport { is_text_protected: true, ..passed() });
-        assert!(hardened.coming.unwrap().fix.unwrap().ends_with("force_override=ptrace"));
+        assert!(hardened.incoming.unwrap().fix.unwrap().ends_with("force_override=ptrace"));
         let result = report_to_obstacles(SelfTestReport {
             restore_result: Err(std::io::Error::other("cannot make /proc the root").into()),
             ..passed()
         });
-        assert_eq!(result.leaving, None);
-        let Reason { text, fix } = result.coming.unwrap();
+        assert_eq!(result.outgoing, None);
+        let Reason { text, fix } = result.incoming.unwrap();
         assert_eq!(text, "this machine cannot restore guest processes: cannot make /proc the root");
         assert!(fix.is_some());
     }
@@ -189,7 +191,7 @@ mod tests {
         };
         let json = r#"{"leaving":null,"coming":{"text":"it cannot build bodies","fix":null}}"#;
         let result = run_printing(json).await.unwrap();
-        assert!(result.leaving.is_none() && result.coming.is_some());
+        assert!(result.outgoing.is_none() && result.incoming.is_some());
         assert_eq!(run_printing("homing: unknown verb").await, None);
         assert_eq!(run_self_test(tokio::process::Command::new("/nowhere/at/all")).await, None);
     }

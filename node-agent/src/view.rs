@@ -29,7 +29,12 @@ pub struct NodeSnapshot<'a> {
 
 /// Merges the nodes' reports into a view. A process's location comes from its home, its resource usage from its guest.
 #[must_use]
-pub fn build(cluster: &str, now_unix_ms: u64, nodes: &[NodeSnapshot<'_>], events: Vec<LoggedEvent>) -> View {
+pub fn build_view(
+    cluster: &str,
+    now_unix_ms: u64,
+    nodes: &[NodeSnapshot<'_>],
+    events: Vec<LoggedEvent>,
+) -> View {
     let names: HashMap<NodeId, &str> = nodes.iter().map(|node| (node.id, node.name)).collect();
     let reports = || nodes.iter().filter_map(|node| Some((node, node.report?)));
     let bodies: BodySamples<'_> = reports()
@@ -85,7 +90,7 @@ pub fn sum_flows(flows: impl IntoIterator<Item = Flow>) -> Vec<Flow> {
 /// Drops processes from the end of the view, and then the oldest load samples, until it fits into one message.
 #[must_use]
 pub fn fit_to_message(mut view: View) -> View {
-    while !Response::View(Box::new(view.clone())).fits() {
+    while !Response::View(Box::new(view.clone())).fits_size_limit() {
         if !view.processes.is_empty() {
             view.processes.truncate(view.processes.len() * 3 / 4);
         } else if view.nodes.iter().any(|node| !node.load_history.is_empty()) {
@@ -101,7 +106,7 @@ pub fn fit_to_message(mut view: View) -> View {
 
 /// Truncates a command line to `COMMAND_CHARS_MAX` characters, so that it fits in a table or a frame.
 #[must_use]
-pub fn shorten(command: &str) -> String {
+pub fn truncate_command(command: &str) -> String {
     command.chars().take(COMMAND_CHARS_MAX).collect()
 }
 
@@ -233,7 +238,7 @@ mod tests {
             snapshot(1, "alpha", NodeState::Ok, Some(&alpha)),
             snapshot(2, "bravo", NodeState::Ok, Some(&bravo)),
         ];
-        let view = build("lab", 5, &nodes, vec![]);
+        let view = build_view("lab", 5, &nodes, vec![]);
         let [shown] = view.processes.as_slice() else { panic!("{view:?}") };
         assert_eq!((shown.cpu_percent, shown.rss_bytes, shown.threads), (Some(99.0), Some(4096), 5));
         assert_eq!((view.nodes[0].away, view.nodes[0].guests), (1, 0));
@@ -249,7 +254,7 @@ mod tests {
             snapshot(1, "alpha", NodeState::Ok, Some(&alpha)),
             snapshot(2, "bravo", NodeState::Lost, Some(&bravo)),
         ];
-        let view = build("lab", 5, &nodes, vec![]);
+        let view = build_view("lab", 5, &nodes, vec![]);
         assert_eq!(view.processes[0].state, ProcessState::Frozen);
         assert_eq!((view.nodes[1].cpu_percent, view.nodes[1].rtt_ms), (None, None));
     }
@@ -259,7 +264,7 @@ mod tests {
         let alpha = report(vec![process("bravo")], vec![]);
         let alpha = |state| snapshot(1, "alpha", state, Some(&alpha));
         let bravo = snapshot(2, "bravo", NodeState::Unreached, None);
-        let seen_by = |nodes: &[NodeSnapshot<'_>]| build("lab", 5, nodes, vec![]).processes[0].state;
+        let seen_by = |nodes: &[NodeSnapshot<'_>]| build_view("lab", 5, nodes, vec![]).processes[0].state;
         assert_eq!(seen_by(&[alpha(NodeState::Ok), bravo.clone()]), ProcessState::Frozen);
         let charlie = snapshot(3, "charlie", NodeState::Ok, None);
         assert_eq!(seen_by(&[charlie, alpha(NodeState::Ok), bravo]), ProcessState::Away);
@@ -271,11 +276,11 @@ mod tests {
         let full_report = report(vec![Process { command, ..process("alpha") }; PROCESSES_MAX], vec![]);
         let nodes: Vec<_> = (0..255)
             .map(|id| {
-                let load_history = vec![1.0; protocol::view::HISTORY_MAX];
+                let load_history = vec![1.0; protocol::view::LOAD_HISTORY_MAX];
                 NodeSnapshot { load_history, ..snapshot(id, "alpha", NodeState::Ok, Some(&full_report)) }
             })
             .collect();
-        let view = fit_to_message(build("lab", 5, &nodes, vec![]));
+        let view = fit_to_message(build_view("lab", 5, &nodes, vec![]));
         assert!(view.processes.len() > PROCESSES_MAX / 4);
         wire::check(&view).unwrap();
     }
@@ -287,7 +292,7 @@ mod tests {
             snapshot(1, "alpha", NodeState::Ok, Some(&alpha)),
             snapshot(2, "bravo", NodeState::Ok, Some(&bravo)),
         ];
-        assert_eq!(build("lab", 5, &nodes, vec![]).processes, []);
+        assert_eq!(build_view("lab", 5, &nodes, vec![]).processes, []);
     }
 
     #[test]

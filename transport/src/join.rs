@@ -119,7 +119,10 @@ pub async fn join(addr: SocketAddr, token: &JoinToken, name: &str) -> Result<Joi
 ///
 /// # Errors
 /// See [`JoinError`].
-pub async fn renew(addr: SocketAddr, member: &NodeIdentity) -> Result<JoinGrant, JoinError> {
+pub async fn renew_expired_certificate(
+    addr: SocketAddr,
+    member: &NodeIdentity,
+) -> Result<JoinGrant, JoinError> {
     let request_der = member.renewal_request()?;
     let mut last_error = JoinError::NoReply;
     // Try the newest CA first: after a rotation it may be the only one that the cluster still has.

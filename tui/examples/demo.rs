@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use protocol::view::{
-    EventLevel, Flow, FlowKind, HISTORY_MAX, LoggedEvent, MoveInProgress, Node, NodeState, Process,
+    EventLevel, Flow, FlowKind, LOAD_HISTORY_MAX, LoggedEvent, MoveInProgress, Node, NodeState, Process,
     ProcessState, View,
 };
 use tui::Outcome;
@@ -199,7 +199,7 @@ impl Cluster {
             let load = 30.0 * here.count() as f32 + 10.0 * wave;
             node.cpu_percent = Some(load.min(100.0));
             node.load_history.push(load.min(100.0));
-            let surplus = node.load_history.len().saturating_sub(HISTORY_MAX);
+            let surplus = node.load_history.len().saturating_sub(LOAD_HISTORY_MAX);
             node.load_history.drain(..surplus);
             node.last_seen_unix_ms = Some(view.taken_at_unix_ms);
             let away = |process: &&Process| process.at != process.home;

@@ -98,7 +98,7 @@ impl User {
         let job = Box::new(NewJob {
             owner,
             spec,
-            usual_home: true,
+            uses_default_home: true,
             memory_limit_bytes: None,
             after: vec![],
             after_any: vec![],

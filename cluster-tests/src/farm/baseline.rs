@@ -37,7 +37,7 @@ impl CostModel {
             CostModel::Load => normalized_load(&after),
             CostModel::Opportunity { nodes, scale } => {
                 let total = |node: &NodeLoad| {
-                    nodes.powf(normalized_load(node) / scale) + nodes.powf(node.memory_share())
+                    nodes.powf(normalized_load(node) / scale) + nodes.powf(node.memory_used_fraction())
                 };
                 total(&after) - total(node)
             }

@@ -51,7 +51,7 @@ fn migrate_by_benefit(world: &mut World<'_>, node: usize) {
             benefit_min_s,
             tunables: &tunables,
         };
-        let needs_eviction = memory_relief::is_needed(&here, MemoryPressure::default(), &tunables);
+        let needs_eviction = memory_relief::is_low_on_memory(&here, MemoryPressure::default(), &tunables);
         let evictions =
             if needs_eviction { memory_relief::rank(&here, &processes, &surroundings) } else { Vec::new() };
         (migration::rank(&here, &processes, &surroundings), evictions)
@@ -188,7 +188,7 @@ fn movable_jobs(world: &World<'_>, node: usize) -> Vec<usize> {
 }
 
 fn fits(candidate: &NodeLoad, mem_mib: f64) -> bool {
-    candidate.plus_load(0.0, mem_mib).memory_share() <= 0.9
+    candidate.plus_load(0.0, mem_mib).memory_used_fraction() <= 0.9
 }
 
 fn offer(
@@ -202,7 +202,7 @@ fn offer(
     let tunables = world.tunables;
     let target = &mut world.machines[to];
     let measured = target.measured_load();
-    let reply = target.reservations.admit(&claim, &measured, tunables.memory_hard, &tunables, worth_it);
+    let reply = target.reservations.admit(&claim, &measured, tunables.memory_admit_max, &tunables, worth_it);
     if record_reply(world, node, to, &claim, reply) {
         world.start_move(job, to, Cause::Benefit);
     }

@@ -42,7 +42,7 @@ pub(super) fn actual_load(world: &World<'_>, node: usize) -> NodeLoad {
 pub(super) fn load_window(world: &World<'_>, node: usize) -> Vec<NodeLoad> {
     let (now, machine) = (world.now(), &world.machines[node]);
     let Some(gossip) = &machine.gossip else { return Vec::new() };
-    let entries = gossip.table().freshest(now, world.tunables.window);
+    let entries = gossip.table().freshest(now, world.tunables.candidate_nodes_max);
     entries
         .iter()
         .filter_map(|entry| {
@@ -110,9 +110,10 @@ fn place_by_cost(world: &mut World<'_>, job: usize, cost_model: CostModel, hands
         let tunables = world.tunables;
         let target = &mut world.machines[to];
         let measured = target.measured_load();
-        let reply = target.reservations.admit(&claim, &measured, tunables.memory_hard, &tunables, |now| {
-            baseline::acceptable(cost_model.cost(now, ASSUMED_MEM_MIB), claimed, home_cost)
-        });
+        let reply =
+            target.reservations.admit(&claim, &measured, tunables.memory_admit_max, &tunables, |now| {
+                baseline::acceptable(cost_model.cost(now, ASSUMED_MEM_MIB), claimed, home_cost)
+            });
         if record_reply(world, home, to, &claim, reply) {
             return to;
         }

@@ -93,9 +93,11 @@ impl Policy {
     pub fn tunables(self) -> Tunables {
         let defaults = Tunables::default();
         match self {
-            Policy::EMosix | Policy::HarcholBalter => {
-                Tunables { tick: Duration::from_secs(1), min_residency: Duration::from_secs(10), ..defaults }
-            }
+            Policy::EMosix | Policy::HarcholBalter => Tunables {
+                balance_interval: Duration::from_secs(1),
+                min_residency: Duration::from_secs(10),
+                ..defaults
+            },
             _ => defaults,
         }
     }

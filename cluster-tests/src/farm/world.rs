@@ -140,7 +140,8 @@ impl<'a> World<'a> {
                 self.gossip(node);
             }
             if self.policy.migrates() {
-                let at_s = WARM_UP_S + self.random.next_fraction() * self.tunables.tick.as_secs_f64();
+                let at_s =
+                    WARM_UP_S + self.random.next_fraction() * self.tunables.balance_interval.as_secs_f64();
                 self.schedule(at_s, Event::Balance { node });
             }
         }
@@ -204,7 +205,7 @@ impl<'a> World<'a> {
                 migrate::balance(self, node);
                 let jitter = 0.9 + 0.2 * self.random.next_fraction();
                 self.schedule(
-                    self.now_s + jitter * self.tunables.tick.as_secs_f64(),
+                    self.now_s + jitter * self.tunables.balance_interval.as_secs_f64(),
                     Event::Balance { node },
                 );
             }

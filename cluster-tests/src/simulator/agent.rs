@@ -52,8 +52,8 @@ impl Agent {
             SimMessage::Place { ticket, family } => self.spawn_guest_warden(ctx, from, ticket, family),
             SimMessage::Placed { ticket, accepted } => {
                 let event = match accepted {
-                    Some(incarnation) => Event::Placed(accept(incarnation)),
-                    None => Event::Checked(vec![Refusal::Root]),
+                    Some(incarnation) => Event::GuestWardenStarted(accept(incarnation)),
+                    None => Event::TargetReplied(vec![Refusal::Root]),
                 };
                 self.step(ctx, ticket, event);
             }

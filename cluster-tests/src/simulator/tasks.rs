@@ -98,13 +98,16 @@ impl Cluster {
         let is_pending = |attempt: &Attempt| {
             tasks.pending.get(attempt).is_some_and(|request| state.outcome(request).is_none())
         };
-        let assigned = state.queue.active().filter(|(_, _, task)| task.state.node() == Some(node_id(node)));
+        let assigned =
+            state.queue.running_tasks().filter(|(_, _, task)| task.state.node() == Some(node_id(node)));
         let assigned = assigned.map(|(id, _, task)| ((id, task.attempt), DesiredState::from_task(task)));
         let assigned: Vec<(Attempt, DesiredState)> =
             assigned.filter(|(attempt, _)| !is_pending(attempt)).collect();
-        let ready = state.queue.ready();
-        let ready =
-            ready.iter().flat_map(|(job, _)| job.waiting().take(1)).filter(|attempt| !is_pending(attempt));
+        let ready = state.queue.startable_jobs();
+        let ready = ready
+            .iter()
+            .flat_map(|(job, _)| job.waiting_tasks().take(1))
+            .filter(|attempt| !is_pending(attempt));
         let ready: Vec<Attempt> = ready.collect();
         for attempt in ready {
             if ctx.random.with_permille(300) {
@@ -124,7 +127,7 @@ impl Cluster {
             tasks.parents.push((task, attempt));
         }
         let at_unix_ms = ctx.now / 1000;
-        let request = self.propose(queue::Command::Take { task, attempt, node: node_id(node), at_unix_ms });
+        let request = self.propose(queue::Command::Claim { task, attempt, node: node_id(node), at_unix_ms });
         self.node_tasks[node].pending.insert((task, attempt), request);
     }
 
@@ -183,7 +186,7 @@ impl Cluster {
         if in_queue != submitted || submitted.len() != self.submitted.len() {
             return Err(format!("jobs {submitted:?} were submitted, but the queue has {in_queue:?}"));
         }
-        if let Some(job) = state.queue.live().next() {
+        if let Some(job) = state.queue.unfinished_jobs().next() {
             return Err(format!("a job never finished: {job:?}"));
         }
         for job in state.queue.jobs() {

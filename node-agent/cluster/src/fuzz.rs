@@ -22,7 +22,7 @@ fn commands() -> Vec<Command> {
     let (task, node) = (TaskId { job: 1, index: 0 }, NODES[0]);
     let queue = [
         queue::Command::Submit(Box::new(submission)),
-        queue::Command::Take { task, attempt: 0, node, at_unix_ms: 2 },
+        queue::Command::Claim { task, attempt: 0, node, at_unix_ms: 2 },
         queue::Command::Started { task, attempt: 0, node, pid: 77 },
         queue::Command::Ended { task, attempt: 0, node, end: AttemptEnd::Exit(0), at_unix_ms: 3 },
         queue::Command::Cancel { job: 1, index: None, by: 1000, at_unix_ms: 4 },

@@ -125,7 +125,9 @@ impl Handle {
         let result = self.propose_as(request, command).await;
         let is_committed = match &result {
             Ok(_) => true,
-            Err(ProposeError::Refused(refused)) => !matches!(refused, Refused::NotAllowed | Refused::Late),
+            Err(ProposeError::Refused(refused)) => {
+                !matches!(refused, Refused::NotAllowed | Refused::RetriedTooLate)
+            }
             Err(_) => false,
         };
         if is_committed {

@@ -125,7 +125,7 @@ impl Participant {
 
     /// Returns why this Raft server takes no part in consensus, such as an unwritable log, or `None` if it does.
     #[must_use]
-    pub fn fault(&self) -> Option<String> {
+    pub fn stop_reason(&self) -> Option<String> {
         self.fault.borrow().clone()
     }
 
@@ -134,7 +134,7 @@ impl Participant {
     /// # Errors
     /// Returns [`ProposeError::Stopped`] if this server no longer participates.
     pub async fn status(&self) -> Result<Option<Status>, ProposeError> {
-        if let Some(fault) = self.fault() {
+        if let Some(fault) = self.stop_reason() {
             return Err(ProposeError::Stopped(fault));
         }
         let Some(server) = &self.server else { return Ok(None) };

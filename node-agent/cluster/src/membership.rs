@@ -191,7 +191,7 @@ impl Membership {
     /// Moves the CA rotation to its next step if every node has confirmed the current one.
     fn advance_rotation(&mut self) {
         let Some(rotation) = &mut self.rotation else { return };
-        if rotation.advance(self.nodes.keys()) && rotation.step == RotationStep::Show {
+        if rotation.advance(self.nodes.keys()) && rotation.step == RotationStep::PresentNew {
             // Drop unused tokens: they name the old CA, whose certificates no node will present any more.
             self.tokens.retain(|_, token| token.record.used);
         }

@@ -58,7 +58,8 @@ pub enum Refused {
     NotAllowed,
     /// The command reached the log too late to determine whether an earlier copy of it was applied.
     #[error("the command was retried too late to determine whether it had already been applied")]
-    Late,
+    #[serde(rename = "Late")]
+    RetriedTooLate,
 }
 
 /// Result of applying a command to the replicated state.
@@ -92,7 +93,7 @@ impl State {
             return outcome;
         }
         if request.is_expired_at(index) {
-            return Err(Refused::Late);
+            return Err(Refused::RetriedTooLate);
         }
         let outcome = self.execute_command(command);
         self.recent.insert(index, request, outcome.clone());
@@ -146,7 +147,7 @@ impl State {
             Command::Drain(command) => self.drains.apply(command),
             // A leader keeps running briefly after its removal. If it took a task then, the task's result would never
             // be reported.
-            Command::Queue(queue::Command::Take { node, .. })
+            Command::Queue(queue::Command::Claim { node, .. })
                 if self.membership.removed().contains(&node) =>
             {
                 return Err(Refused::Membership(membership::Refused::UnknownNode));

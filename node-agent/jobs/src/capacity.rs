@@ -113,7 +113,7 @@ pub fn default_home(spec: &Spec, origin: &NodeCapacity) -> Home {
 ///
 /// # Errors
 /// Returns the reason why the task has to wait.
-pub fn reserve(spec: &Spec, nodes: &mut [NodeCapacity]) -> Result<NodeId, WaitReason> {
+pub fn reserve_for_task(spec: &Spec, nodes: &mut [NodeCapacity]) -> Result<NodeId, WaitReason> {
     let home = find_home(spec, nodes)?;
     cores::charge_task(home, spec, nodes);
     Ok(home)
@@ -145,7 +145,7 @@ pub fn find_home(spec: &Spec, nodes: &[NodeCapacity]) -> Result<NodeId, WaitReas
 /// Returns, for each node, why it could never run the task. The result is empty if some node could, or if a node's
 /// resources are unknown.
 #[must_use]
-pub fn obstacles(spec: &Spec, nodes: &[NodeCapacity]) -> Vec<String> {
+pub fn reasons_job_cannot_run(spec: &Spec, nodes: &[NodeCapacity]) -> Vec<String> {
     let mut all = Vec::new();
     for node in nodes {
         let reasons = unmet_requirements(spec, node);

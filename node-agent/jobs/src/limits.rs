@@ -8,7 +8,7 @@ use rustix::process::{Resource, Rlimit};
 
 /// Reads the resource limits of a process from `/proc/PID/limits`, omitting any that cannot be read.
 #[must_use]
-pub fn read(pid: u32) -> Vec<ResourceLimit> {
+pub fn read_process_limits(pid: u32) -> Vec<ResourceLimit> {
     parse_limits(&fs::read_to_string(format!("/proc/{pid}/limits")).unwrap_or_default())
 }
 
@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn parsed_limits_match_getrlimit() {
-        let own = read(std::process::id());
+        let own = read_process_limits(std::process::id());
         assert_eq!(own.len(), RESOURCES.len(), "{own:?}");
         for (limit, (resource, name)) in own.iter().zip(RESOURCES) {
             let actual = rustix::process::getrlimit(resource);

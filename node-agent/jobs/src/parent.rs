@@ -48,7 +48,8 @@ pub fn main(dir: &Path, notify: impl AsyncFn(&Path, TaskId)) -> Result<(), Failu
     rustix::process::umask(Mode::from_raw_mode(0o077));
     let record = Record::from_dir(dir.to_owned());
     let Some(lock) = record.lock().map_err(failed)? else { return Ok(()) };
-    if record.started().map_err(failed)?.is_some() || record.status().map_err(failed)?.is_some() {
+    if record.read_started_process().map_err(failed)?.is_some() || record.status().map_err(failed)?.is_some()
+    {
         return Ok(());
     }
     let _cgroup_guard = cgroup::leave_agent_cgroup(&record.launch().map_err(failed)?.wardens);

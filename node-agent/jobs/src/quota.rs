@@ -80,7 +80,7 @@ impl Quota {
     fn usage_by_user(&mut self, queue: &Queue) -> HashMap<u32, UserDiskUsage> {
         let mut users: HashMap<u32, UserDiskUsage> = HashMap::new();
         let cache = mem::take(&mut self.finished);
-        for (task, record) in Record::all(&self.dir) {
+        for (task, record) in Record::list(&self.dir) {
             let (Some(job), Some(attempt)) = (queue.job(task.job), record.attempt()) else { continue };
             // Keep the record until the queue has committed the result, which exists nowhere else before that.
             let is_over = job.end_of(task.index).is_some()
@@ -138,7 +138,7 @@ impl UserDiskUsage {
 fn has_no_process(record: &Record) -> bool {
     let has_leftovers = || {
         record.status().ok().flatten().is_some_and(|status| status.has_leftovers)
-            && record.started().ok().flatten().is_some_and(|started| tree::exists(&started))
+            && matches!(record.read_started_process(), Ok(Some(started)) if tree::has_processes(&started))
     };
     let has_parent = matches!(record.lock(), Ok(None));
     !has_parent && !has_leftovers()
@@ -155,15 +155,15 @@ fn measure_record(dir: &Path) -> RecordSize {
 
 /// Returns the disk space that each user's job records and output may use on a disk of this size.
 fn user_quota_bytes(disk_bytes: u64) -> u64 {
-    (disk_bytes / 10).clamp(SHARE_BYTES_MIN, SHARE_BYTES_MAX)
+    (disk_bytes / 10).clamp(USER_QUOTA_BYTES_MIN, USER_QUOTA_BYTES_MAX)
 }
 
 /// Lower bound on a user's disk quota for job records and output. It holds all the output that is kept for one task.
-pub const SHARE_BYTES_MIN: u64 = 100 << 20;
+pub const USER_QUOTA_BYTES_MIN: u64 = 100 << 20;
 
 /// Upper bound on a user's disk quota for job records and output.
 /// It holds the records of the largest array, if its tasks write little.
-pub const SHARE_BYTES_MAX: u64 = 4 << 30;
+pub const USER_QUOTA_BYTES_MAX: u64 = 4 << 30;
 
 /// Number of times that the job records are measured while disk usage grows by one user's quota.
 const SCANS_PER_QUOTA: u64 = 16;

@@ -139,7 +139,7 @@ impl AttemptReconciler {
                     return Ok(Some(started));
                 }
                 (AttemptAction::Stop, Some(started)) => {
-                    stop(&self.record, &started).await;
+                    stop_attempt(&self.record, &started).await;
                     return Ok(None);
                 }
                 (AttemptAction::RecordEnd(end), _) => self.record_end(state, end).await?,
@@ -149,7 +149,7 @@ impl AttemptReconciler {
                     self.propose_update(Command::Ended { task, attempt, node, end, at_unix_ms }).await?;
                     // A cancellation may have been committed just before, while the task still counted as running.
                     if let Some(started) = leftovers.take_if(|_| self.is_cancelled()) {
-                        stop(&self.record, &started).await;
+                        stop_attempt(&self.record, &started).await;
                     }
                     return Ok(None);
                 }
@@ -168,13 +168,13 @@ impl AttemptReconciler {
         desired: DesiredState,
     ) -> Result<Option<StartedProcess>, ReconcileError> {
         let RecordState::Ended(Status { end, has_leftovers: true, .. }) = state else { return Ok(None) };
-        let Some(started) = self.access_record("read its record", Record::started).await? else {
+        let Some(started) = self.access_record("read its record", Record::read_started_process).await? else {
             return Ok(None);
         };
         let will_retry =
             self.job.stored_task(self.task.index).is_some_and(|task| self.job.will_retry(task, end));
         if desired == DesiredState::Cancelled || will_retry {
-            stop(&self.record, &started).await;
+            stop_attempt(&self.record, &started).await;
             return Ok(None);
         }
         Ok(Some(started))
@@ -195,7 +195,7 @@ impl AttemptReconciler {
             launch.owner.groups = allowed_groups(launch.owner.uid, &launch.owner.groups);
         }
         self.access_record("prepare it", move |record| record.create(&launch)).await?;
-        self.propose_update(Command::Take { task, attempt, node, at_unix_ms: unix_ms() }).await
+        self.propose_update(Command::Claim { task, attempt, node, at_unix_ms: unix_ms() }).await
     }
 
     /// Returns the failure to record if this node must never start the task.
@@ -257,7 +257,7 @@ impl AttemptReconciler {
 }
 
 /// Terminates the process tree of an attempt. The parent completes this if the caller dies in the meantime.
-pub async fn stop(record: &Record, started: &StartedProcess) {
+pub async fn stop_attempt(record: &Record, started: &StartedProcess) {
     if let Err(error) = record.request_stop() {
         tracing::warn!(%error, "{}: cannot notify the job's parent", record.dir().display());
     }

@@ -115,7 +115,7 @@ impl Record {
 
     /// Lists all records of a node, with their tasks.
     #[must_use]
-    pub fn all(jobs: &Path) -> Vec<(TaskId, Record)> {
+    pub fn list(jobs: &Path) -> Vec<(TaskId, Record)> {
         let entries = fs::read_dir(jobs).into_iter().flatten().flatten();
         let records = entries.filter_map(|entry| {
             let name = entry.file_name();
@@ -185,11 +185,13 @@ impl Record {
         if let Some(status) = self.status()? {
             return Ok(RecordState::Ended(status));
         }
-        let Some(lock) = self.lock()? else { return Ok(RecordState::Supervised(self.started()?)) };
+        let Some(lock) = self.lock()? else {
+            return Ok(RecordState::Supervised(self.read_started_process()?));
+        };
         // The parent may have exited since the first check.
         match self.status()? {
             Some(status) => Ok(RecordState::Ended(status)),
-            None => Ok(RecordState::Unsupervised(self.started()?, lock)),
+            None => Ok(RecordState::Unsupervised(self.read_started_process()?, lock)),
         }
     }
 
@@ -218,7 +220,7 @@ impl Record {
     ///
     /// # Errors
     /// Fails if the file is unreadable or corrupt.
-    pub fn started(&self) -> io::Result<Option<StartedProcess>> {
+    pub fn read_started_process(&self) -> io::Result<Option<StartedProcess>> {
         self.read_json(PROGRAM_FILE)
     }
 
@@ -258,11 +260,11 @@ impl Record {
     ///
     /// # Errors
     /// Fails if the file cannot be written.
-    pub fn impose_end(&self, end: &AttemptEnd) -> io::Result<()> {
+    pub fn request_stop_with_result(&self, end: &AttemptEnd) -> io::Result<()> {
         self.write_json(STOP_REQUEST_FILE, end)
     }
 
-    /// Returns the attempt result that the agent passed to [`Record::impose_end`], if any.
+    /// Returns the attempt result that the agent passed to [`Record::request_stop_with_result`], if any.
     pub(crate) fn requested_attempt_end(&self) -> Option<AttemptEnd> {
         self.read_json(STOP_REQUEST_FILE).ok().flatten()
     }

@@ -10,7 +10,7 @@
 //!    happened. So the program starts once, however many agents try, and never after the attempt has ended.
 //! 3. A result is recorded before it is reported. So the same result is reported again until the queue has it.
 
-use cluster::queue::{AttemptEnd, State, Task};
+use cluster::queue::{AttemptEnd, Task, TaskState};
 
 /// The state that the replicated queue wants for an attempt that this node has claimed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +62,7 @@ impl DesiredState {
     /// Derives the desired state from a task in the queue.
     #[must_use]
     pub fn from_task(task: &Task) -> DesiredState {
-        let is_pid_reported = matches!(task.state, State::Running { pid: Some(_), .. });
+        let is_pid_reported = matches!(task.state, TaskState::Running { pid: Some(_), .. });
         if task.cancel.is_some() {
             DesiredState::Cancelled
         } else {

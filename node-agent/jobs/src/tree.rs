@@ -20,7 +20,7 @@ use crate::record::StartedProcess;
 
 /// Returns whether any process of an attempt exists, or has yet to be reaped by its parent.
 #[must_use]
-pub fn exists(started: &StartedProcess) -> bool {
+pub fn has_processes(started: &StartedProcess) -> bool {
     !tree_pids(started, Instant::now()).is_empty()
 }
 
@@ -42,7 +42,7 @@ pub async fn terminate(started: &StartedProcess) {
 /// Waits until the tree is empty, and kills any process that remains after `grace`.
 pub async fn kill_after(started: &StartedProcess, grace: Duration) {
     let (kill_at, mut pause) = (Instant::now() + grace, EXIT_POLL_INTERVAL_MIN);
-    while run_blocking(started, exists).await {
+    while run_blocking(started, has_processes).await {
         if Instant::now() >= kill_at {
             signal(started, Signal::KILL).await;
         }

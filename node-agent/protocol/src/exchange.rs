@@ -57,7 +57,7 @@ pub trait Message: Serialize + DeserializeOwned {
     }
 
     /// Returns whether the message is within the size limit in both encodings.
-    fn fits(&self) -> bool {
+    fn fits_size_limit(&self) -> bool {
         extensible::encode(self).is_ok() && self.to_legacy().is_ok()
     }
 }

@@ -18,7 +18,7 @@ pub use conversation::{Conversation, ConversationEnd};
 pub const VIEW_VERSION: u32 = 1;
 
 /// Maximum number of samples in a load history: five minutes at one per second.
-pub const HISTORY_MAX: usize = 300;
+pub const LOAD_HISTORY_MAX: usize = 300;
 
 /// A snapshot of the cluster as one agent sees it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -84,7 +84,7 @@ pub struct Node {
     pub rtt_ms: Option<f32>,
     /// Time of the last message from the node, in milliseconds since 1970-01-01 UTC; `None` if there was none.
     pub last_seen_unix_ms: Option<u64>,
-    /// `cpu_percent` sampled once a second, newest last, at most [`HISTORY_MAX`] samples.
+    /// `cpu_percent` sampled once a second, newest last, at most [`LOAD_HISTORY_MAX`] samples.
     pub load_history: Vec<f32>,
 }
 

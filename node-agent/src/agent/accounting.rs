@@ -19,7 +19,7 @@ impl Peers {
         (received_at.elapsed() < self.accounting_lifetime()).then_some(accounting)
     }
 
-    /// Returns how long reported usage stays valid, which is long enough for every peer to be sent several reports.
+    /// Returns how long reported usage guest_usage valid, which is long enough for every peer to be sent several reports.
     pub(super) fn accounting_lifetime(&self) -> Duration {
         Duration::from_secs(3 * u64::from(self.report_cycle_s()) + 2)
     }
@@ -29,17 +29,18 @@ impl Agent {
     /// Collects the CPU and memory usage of this node's tasks and of the families that it hosts, for its next status
     /// report.
     pub(super) fn own_accounting(&mut self) -> Accounting {
-        let stays = self.programs.guest_meter.measure(
+        let guest_usage = self.programs.guest_meter.measure(
             &self.programs.families,
             self.programs.supervisor.cpu_times(),
             self.peers.accounting_lifetime(),
         );
         let immobile = self.jobs.usage.unmovable_jobs.clone().into_iter().collect();
-        Accounting { tasks: self.jobs.usage.tasks.clone(), immobile, stays }
+        Accounting { tasks: self.jobs.usage.tasks.clone(), immobile, guest_usage }
     }
 
     pub(super) fn on_accounting(&mut self, id: NodeId, mut accounting: Accounting) {
-        self.programs.on_guest_usage(id, &self.peers.name_of(id), &std::mem::take(&mut accounting.stays));
+        let guest_usage = std::mem::take(&mut accounting.guest_usage);
+        self.programs.on_guest_usage(id, &self.peers.name_of(id), &guest_usage);
         self.peers.entry(id).accounting = Some((accounting, Instant::now()));
     }
 }

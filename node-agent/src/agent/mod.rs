@@ -242,7 +242,7 @@ impl Agent {
         let accounting = self.own_accounting();
         for (id, connection) in self.peers.next_report_recipients() {
             let mut accounting = accounting.clone();
-            accounting.stays.retain(|stay| stay.family.home == id);
+            accounting.guest_usage.retain(|stay| stay.family.home == id);
             let request = report_request(Report { accounting: Some(accounting), ..report.clone() });
             tokio::spawn(async move {
                 // A peer that does not even acknowledge a report is dead or unreachable. Close the connection, so that

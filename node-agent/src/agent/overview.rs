@@ -38,13 +38,14 @@ impl Agent {
             }
         });
         let nodes: Vec<NodeSnapshot<'_>> = std::iter::once(own).chain(others).collect();
-        let mut view = view::build(&self.node.cluster, unix_ms(), &nodes, self.log.latest(EVENTS_SHOWN_MAX));
+        let mut view =
+            view::build_view(&self.node.cluster, unix_ms(), &nodes, self.log.latest(EVENTS_SHOWN_MAX));
         view.processes.retain_mut(|process| {
             let managed =
                 self.programs.managed.get(process.pid).filter(|_| process.home == self.node.me.name);
             let Some(managed) = managed else { return true };
             if caller.is_allowed(Action::ReadCommand, managed.uid) {
-                process.command = view::shorten(&managed.command_line);
+                process.command = view::truncate_command(&managed.command_line);
             }
             caller.is_allowed(Action::List, managed.uid)
         });
@@ -101,7 +102,7 @@ impl Agent {
         view.processes.extend(others.take(free_rows).map(|process| Process {
             pid: process.pid,
             command: match caller.is_allowed(Action::ReadCommand, process.uids[0]) {
-                true => view::shorten(&procfs::command_line(&process)),
+                true => view::truncate_command(&procfs::command_line(&process)),
                 false => process.comm.clone(),
             },
             user: user_name(process.uids[0]),

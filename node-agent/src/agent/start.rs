@@ -158,7 +158,7 @@ pub(super) fn build_agent(
         allow_root: options.allow_root,
         lease_s: options.lease_s,
         reserve: options.reserve.clone(),
-        family_memory_bytes: options.reserve.family_bytes(procfs::memory_bytes()),
+        family_memory_bytes: options.reserve.family_memory_limit(procfs::memory_bytes()),
         self_test: SelfTestStatus::default(),
         home_start_locks: Default::default(),
         spawn_lock: RwLock::new(()),

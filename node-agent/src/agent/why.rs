@@ -68,7 +68,7 @@ impl WhyQuery {
         ];
         let reason = |failure: Failure| Reason { text: failure.why.join("; "), fix: failure.next };
         let mut obstacles: Vec<Reason> = checks.into_iter().filter_map(Result::err).map(reason).collect();
-        obstacles.extend(supervisor.self_test.get().leaving.filter(|_| at == home));
+        obstacles.extend(supervisor.self_test.get().outgoing.filter(|_| at == home));
         let family = programs.families.by_home_pid(pid);
         let mut report = WhyReport {
             pid,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use machine::exit::Failure;
-use protocol::api::client::unexpected;
+use protocol::api::client::unexpected_reply;
 use protocol::api::{CaReport, Request, Response, RotationReport};
 use serde_json::json;
 
@@ -40,7 +40,7 @@ pub(super) async fn rotate_ca(common: &Common, no_wait: bool) -> Result<(), Fail
 async fn fetch_report(common: &Common) -> Result<CaReport, Failure> {
     match request_agent(common, &Request::CaStatus).await? {
         Response::CaStatus(report) => Ok(report),
-        other => Err(unexpected(&other)),
+        other => Err(unexpected_reply(&other)),
     }
 }
 
@@ -60,8 +60,11 @@ fn format_report(report: &CaReport) -> String {
 }
 
 fn format_progress(rotation: &RotationReport) -> String {
-    let step =
-        if rotation.shows { "to present a certificate from the new CA" } else { "to trust the new CA" };
+    let step = if rotation.is_issuing_certificates {
+        "to present a certificate from the new CA"
+    } else {
+        "to trust the new CA"
+    };
     let names = rotation.waits_for.join(", ");
     if names.is_empty() {
         return "committing the next step of the rotation".into();
@@ -78,7 +81,10 @@ mod tests {
     #[test]
     fn report_lists_the_nodes_that_a_rotation_waits_for() {
         let authorities = vec![("5f3c".into(), 0), ("91aa".into(), u64::MAX)];
-        let rotation = RotationReport { shows: true, waits_for: vec!["bravo".into(), "charlie".into()] };
+        let rotation = RotationReport {
+            is_issuing_certificates: true,
+            waits_for: vec!["bravo".into(), "charlie".into()],
+        };
         let mut report = CaReport { authorities, signs_here: true, rotation: Some(rotation) };
         let output = format_report(&report);
         assert!(output.starts_with("CA 5f3c, valid for another 0"), "{output}");

@@ -9,7 +9,7 @@ use itertools::Itertools;
 use machine::address::{AddressError, NodeAddresses};
 use machine::config::{NodeFile, default_node_name, write_json};
 use machine::exit::{ExitCode, Failure};
-use protocol::api::client::unexpected;
+use protocol::api::client::unexpected_reply;
 use protocol::api::{RaftReport, Request, Response};
 use serde_json::json;
 use transport::endpoint::{CertificateProblem, EndpointError};
@@ -124,14 +124,14 @@ pub(super) async fn run_token_verb(common: &Common, verb: TokenVerb) -> Result<(
         TokenVerb::Create { ttl, role } => {
             let request = Request::TokenCreate { ttl, server: role == TokenRole::Server };
             let response = request_agent(common, &request).await?;
-            let Response::Token { token, addr } = response else { return Err(unexpected(&response)) };
+            let Response::Token { token, addr } = response else { return Err(unexpected_reply(&response)) };
             let ttl = format_duration(ttl);
             print_status(common, &format!("run this on the new machine (single use, valid for {ttl}):"));
             print(&format!("homing join {addr} {token}\n"))
         }
         TokenVerb::List(args) => {
             let response = request_agent(common, &Request::TokenList).await?;
-            let Response::Tokens(tokens) = response else { return Err(unexpected(&response)) };
+            let Response::Tokens(tokens) = response else { return Err(unexpected_reply(&response)) };
             if args.json {
                 return print_json(&json!({ "v": 1, "tokens": tokens }));
             }
@@ -151,7 +151,7 @@ pub(super) async fn run_node_verb(common: &Common, verb: NodeVerb) -> Result<(),
 async fn request_revocation(common: &Common, request: &Request) -> Result<(), Failure> {
     match request_agent(common, request).await? {
         Response::Revoked => Ok(()),
-        other => Err(unexpected(&other)),
+        other => Err(unexpected_reply(&other)),
     }
 }
 
@@ -159,7 +159,7 @@ pub(super) async fn show_raft_status(common: &Common, json: bool) -> Result<(), 
     match request_agent(common, &Request::RaftStatus).await? {
         Response::RaftStatus(report) if json => print_json(&json!({ "v": 1, "raft": report })),
         Response::RaftStatus(report) => print(&raft_table(&report, use_colour(common.color))),
-        other => Err(unexpected(&other)),
+        other => Err(unexpected_reply(&other)),
     }
 }
 

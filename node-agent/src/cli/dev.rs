@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use machine::config::RUN_DIR;
 use machine::exit::{ExitCode, Failure};
-use protocol::api::client::{Client, unexpected};
+use protocol::api::client::{Client, unexpected_reply};
 use protocol::api::{Request, Response};
 use time::{OffsetDateTime, UtcOffset};
 use tokio::signal::unix::{SignalKind, signal};
@@ -170,7 +170,7 @@ impl DevSession<'_> {
                         after = next;
                         events.iter().try_for_each(|event| print(&event_line(event, self.offset)))?;
                     }
-                    Ok(other) => return Err(unexpected(&other)),
+                    Ok(other) => return Err(unexpected_reply(&other)),
                     Err(failure) => tracing::debug!("{failure}"),
                 }
             }

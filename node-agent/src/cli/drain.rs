@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use machine::exit::{ExitCode, Failure};
-use protocol::api::client::unexpected;
+use protocol::api::client::unexpected_reply;
 use protocol::api::{MoveRequest, Request, Response, Target};
 use protocol::view::{Closed, NodeState, Process, View};
 
@@ -63,7 +63,7 @@ pub(super) async fn set_guests_blocked(common: &Common, blocks: bool) -> Result<
 pub(super) async fn print_best_node(common: &Common, memory: Option<Memory>) -> Result<(), Failure> {
     let memory_bytes = memory.map(|memory| memory.in_bytes(common));
     let response = request_agent(common, &Request::BestNodes { memory_bytes }).await?;
-    let Response::BestNodes { nodes } = response else { return Err(unexpected(&response)) };
+    let Response::BestNodes { nodes } = response else { return Err(unexpected_reply(&response)) };
     let Some(node) = nodes.first() else {
         let why = "no node has capacity for the program";
         return Err(Failure::new(ExitCode::Refused, "cannot recommend a node", why).next("homing nodes"));
@@ -84,7 +84,7 @@ pub(super) async fn bring_all_home(common: &Common) -> Result<(), Failure> {
                 print_status(common, &format!("{pid} is home again from {from}"))
             }
             Ok(Response::AlreadyThere { .. }) => {}
-            Ok(other) => return Err(unexpected(&other)),
+            Ok(other) => return Err(unexpected_reply(&other)),
             Err(failure) => result = result.and(Err(failure)),
         }
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use machine::exit::Failure;
 use ports::control::{self, PortRow};
 use ports::users::PeerProcess;
-use protocol::api::client::unexpected;
+use protocol::api::client::unexpected_reply;
 use protocol::api::{Connection, Request, Response};
 use protocol::view::{Conversation, ConversationEnd, Process};
 use serde_json::json;
@@ -48,7 +48,9 @@ impl FlowMeter {
         let mut agent = connect(common).await?;
         let processes = show::request_view(&mut agent, false).await?.processes;
         let response = agent.request(&Request::Connections, |_, _| {}).await?;
-        let Response::Connections(mut connections) = response else { return Err(unexpected(&response)) };
+        let Response::Connections(mut connections) = response else {
+            return Err(unexpected_reply(&response));
+        };
         // An error means that the relay has just exited, so there are no port connections.
         let ports = control::list(&common.dirs().ports()).await.unwrap_or_default();
         for port in ports.into_iter().filter_map(port_connections).flatten() {

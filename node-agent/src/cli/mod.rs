@@ -10,7 +10,7 @@ use clap::Parser;
 use machine::config::{NodeFile, read_json};
 use machine::exit::{ExitCode, Failure};
 use machine::{address, cgroup, priority};
-use protocol::api::client::{Client, unexpected};
+use protocol::api::client::{Client, unexpected_reply};
 use protocol::api::{Request, Response};
 use protocol::view::View;
 use transport::version::Versions;
@@ -247,7 +247,7 @@ async fn request_agent(common: &Common, request: &Request) -> Result<Response, F
 /// Sends a request whose only valid reply is `Ack`, and then prints `confirmation` for the user.
 async fn request_and_confirm(common: &Common, request: &Request, confirmation: &str) -> Result<(), Failure> {
     let response = request_agent(common, request).await?;
-    let Response::Ack = response else { return Err(unexpected(&response)) };
+    let Response::Ack = response else { return Err(unexpected_reply(&response)) };
     print_status(common, confirmation);
     Ok(())
 }

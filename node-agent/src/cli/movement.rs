@@ -4,7 +4,7 @@ use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
 use machine::exit::{ExitCode, Failure};
-use protocol::api::client::{Client, unexpected};
+use protocol::api::client::{Client, unexpected_reply};
 use protocol::api::{Gain, MoveRequest, Plan, Reason, Request, Response, Target, WhyReport};
 use protocol::control::MoveReport;
 use tui::escape;
@@ -52,14 +52,14 @@ pub(super) async fn migrate_one(
         Response::AlreadyThere { at } => print_status(common, &format!("{pid} is at {at} already")),
         Response::Plan(plan) => print(&format_plan(pid, &plan))?,
         Response::Started { from, to } => print_status(common, &format!("{pid} is moving {from} -> {to}")),
-        other => return Err(unexpected(&other)),
+        other => return Err(unexpected_reply(&other)),
     }
     Ok(())
 }
 
 pub(super) async fn set_pinned(common: &Common, pid: u32, pinned: bool) -> Result<(), Failure> {
     let response = request_agent(common, &Request::Pin { pid, pinned }).await?;
-    let Response::Pinned { at } = response else { return Err(unexpected(&response)) };
+    let Response::Pinned { at } = response else { return Err(unexpected_reply(&response)) };
     match pinned {
         true => print_status(common, &format!("{pid} stays at {at}")),
         false => print_status(common, &format!("{pid} is at {at} and is load-balanced again")),
@@ -76,7 +76,7 @@ pub(super) async fn explain_placement(common: &Common, args: &WhyArgs) -> Result
             print_json(&json)
         }
         Response::Why(report) => print(&format_why_report(&report)),
-        other => Err(unexpected(&other)),
+        other => Err(unexpected_reply(&other)),
     }
 }
 

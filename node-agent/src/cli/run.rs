@@ -6,7 +6,7 @@ use std::path::Path;
 use cluster::queue::TaskId;
 use machine::exit::{ExitCode, Failure};
 use machine::mark::RunMark;
-use protocol::api::client::{Client, unexpected};
+use protocol::api::client::{Client, unexpected_reply};
 use protocol::api::jobs::JobRequest;
 use protocol::api::{Request, Response};
 
@@ -18,7 +18,7 @@ use super::output::warn;
 pub(super) async fn register_run(common: &Common, args: &RunArgs) -> Result<(), Failure> {
     let mut client = super::connect(common).await?;
     let response = client.request(&Request::Register { alone: args.alone }, |_, _| {}).await?;
-    let Response::Registered { mark, unmanaged } = response else { return Err(unexpected(&response)) };
+    let Response::Registered { mark, unmanaged } = response else { return Err(unexpected_reply(&response)) };
     if let Some(why) = unmanaged {
         let what = "the program starts, but its processes will not be load-balanced";
         warn(common, &Failure::new(ExitCode::Done, what, why).next("list the managed processes: homing ps"));
@@ -28,7 +28,7 @@ pub(super) async fn register_run(common: &Common, args: &RunArgs) -> Result<(), 
     let Some(profile) = args.confine else { return Ok(()) };
     match client.request(&Request::Confine(profile), |_, _| {}).await? {
         Response::Ack => Ok(()),
-        other => Err(unexpected(&other)),
+        other => Err(unexpected_reply(&other)),
     }
 }
 

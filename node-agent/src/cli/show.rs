@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use itertools::Itertools;
 use machine::exit::Failure;
-use protocol::api::client::{Client, unexpected};
+use protocol::api::client::{Client, unexpected_reply};
 use protocol::api::{Request, Response};
 use protocol::view::{
     Confinement, EventKind, LoggedEvent, Node, Process, ProcessState, View, came_home_text,
@@ -44,7 +44,7 @@ pub(super) fn print_events(common: &Common, follow: bool, json: bool) -> Result<
     let mut after = 0;
     run_or_repeat_verb(common, follow.then_some(FOLLOW_INTERVAL), async || {
         let response = request_agent(common, &Request::Events { after }).await?;
-        let Response::Events { events, next } = response else { return Err(unexpected(&response)) };
+        let Response::Events { events, next } = response else { return Err(unexpected_reply(&response)) };
         after = next;
         // Fall back to UTC if the local offset cannot be determined.
         let offset = UtcOffset::current_local_offset().unwrap_or(UtcOffset::UTC);
@@ -59,7 +59,7 @@ pub(super) fn print_events(common: &Common, follow: bool, json: bool) -> Result<
 pub(super) async fn request_view(client: &mut Client, all: bool) -> Result<View, Failure> {
     match client.request(&Request::View { all }, |_, _| {}).await? {
         Response::View(view) => Ok(*view),
-        other => Err(unexpected(&other)),
+        other => Err(unexpected_reply(&other)),
     }
 }
 

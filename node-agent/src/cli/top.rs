@@ -5,7 +5,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use machine::exit::{ExitCode, Failure};
-use protocol::api::client::unexpected;
+use protocol::api::client::unexpected_reply;
 use protocol::api::{MoveRequest, Request, Response, Target};
 use protocol::view::ProcessRef;
 use rustix::process::{Pid, Signal, kill_process};
@@ -154,7 +154,7 @@ fn execute_command(common: &Common, node: &str, command: &DashboardCommand) -> R
         }
         Response::AlreadyThere { at } => Ok(format!("the process is at {at} already")),
         Response::Why(report) => Ok(format_why_report(&report)),
-        other => Err(unexpected(&other)),
+        other => Err(unexpected_reply(&other)),
     }
 }
 

@@ -33,9 +33,9 @@ pub enum Event {
     /// The process has exited. The agent sends this in place of the lost connection or refusal that the exit has caused.
     ProcessExited,
     /// The target's agent has started a guest warden.
-    Placed(Accept),
+    GuestWardenStarted(Accept),
     /// The target's agent has replied to a dry run, or has refused the family.
-    Checked(Vec<Refusal>),
+    TargetReplied(Vec<Refusal>),
     /// Time has passed, so the mover must check its deadline.
     Tick,
 }

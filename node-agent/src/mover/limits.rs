@@ -57,7 +57,7 @@ impl Limits {
 
     /// Adds the limits to a node's capabilities.
     #[must_use]
-    pub fn publish(self, capabilities: Capabilities) -> Capabilities {
+    pub fn add_to_capabilities(self, capabilities: Capabilities) -> Capabilities {
         capabilities
             .with(PID_MAX_KEY, &self.pid_max)
             .with(FIXED_RSEQ_KEY, &self.has_fixed_rseq)
@@ -134,7 +134,9 @@ mod tests {
     #[test]
     fn each_limit_refuses_exactly_at_its_boundary() {
         let node = |release, pid_max| {
-            Limits::from_capabilities(&Limits::for_kernel(release, pid_max).publish(Capabilities::default()))
+            Limits::from_capabilities(
+                &Limits::for_kernel(release, pid_max).add_to_capabilities(Capabilities::default()),
+            )
         };
         let old = node("6.1.0-18-amd64", "32768\n");
         assert_eq!(check(old, 4096, 32_767, 32), []);

@@ -108,10 +108,10 @@ impl Mover {
                 self.state = State::Preparing;
                 vec![Action::SendToWarden(ToWarden::Prepare)]
             }
-            (State::Placing { .. }, Event::Placed(accept)) => {
+            (State::Placing { .. }, Event::GuestWardenStarted(accept)) => {
                 self.start_moving(now, ToWarden::Move { node: to.clone(), accept })
             }
-            (State::Placing { plan }, Event::Checked(refusals)) => {
+            (State::Placing { plan }, Event::TargetReplied(refusals)) => {
                 self.on_target_reply(plan.clone(), &refusals)
             }
             // Ignore early ticks, and late or duplicate events, which belong to a step that has finished.

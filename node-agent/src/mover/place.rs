@@ -30,7 +30,7 @@ impl Reserve {
     /// Returns the part of `total` that is available to one more family, given that guest processes already use
     /// `guests_bytes`.
     #[must_use]
-    pub fn offered(&self, mut total: Capacity, guests_bytes: u64) -> Capacity {
+    pub fn capacity_for_guests(&self, mut total: Capacity, guests_bytes: u64) -> Capacity {
         total.cpu.flags.retain(|flag| !self.cpu_flags.contains(flag));
         if let Some(limit_bytes) = self.guest_memory_bytes {
             let left_bytes = limit_bytes.saturating_sub(guests_bytes);
@@ -44,7 +44,7 @@ impl Reserve {
     /// Returns the memory limit for one family on a machine with `machine_bytes`: the configured limit for all guest
     /// processes, or 90 % of the machine so that its own programs keep some.
     #[must_use]
-    pub fn family_bytes(&self, machine_bytes: u64) -> u64 {
+    pub fn family_memory_limit(&self, machine_bytes: u64) -> u64 {
         let configured = self.guest_memory_bytes.map(|bytes| bytes.saturating_add(MEMORY_SPARE_BYTES));
         configured.unwrap_or(machine_bytes / 10 * 9)
     }
@@ -52,7 +52,7 @@ impl Reserve {
 
 /// Compares a family's needs with a node's capacity. Returns the reasons to refuse it, or none if the node accepts it.
 #[must_use]
-pub fn check(needs: &Needs, capacity: &Capacity) -> Vec<Refusal> {
+pub fn check_admission(needs: &Needs, capacity: &Capacity) -> Vec<Refusal> {
     let mut refusals = Vec::new();
     if needs.uid == 0 && !capacity.allow_root {
         refusals.push(Refusal::Root);

@@ -74,7 +74,7 @@ fn move_prepares_both_sides_and_then_starts_the_transfer() {
         vec![
             Event::WardenFound,
             from_warden(FromWarden::Offer(offer())),
-            Event::Placed(accept()),
+            Event::GuestWardenStarted(accept()),
             from_warden(FromWarden::Progress { round: 1, bytes: 9 }),
             from_warden(FromWarden::Moved(report)),
         ],
@@ -92,7 +92,8 @@ fn recall_involves_no_other_agent() {
 
 #[test]
 fn a_dry_run_changes_nothing() {
-    let events = || vec![Event::WardenFound, from_warden(FromWarden::Offer(offer())), Event::Checked(vec![])];
+    let events =
+        || vec![Event::WardenFound, from_warden(FromWarden::Offer(offer())), Event::TargetReplied(vec![])];
     let actions = drive(recall_command("bravo", true), events());
     assert_eq!(actions, ["find", "prepare", "check bravo", "possible alpha to bravo"]);
     let home = MoveCommand { from: "bravo".into(), ..recall_command("alpha", true) };
@@ -128,7 +129,7 @@ fn each_refusal_of_the_target_has_its_exit_code() {
             let events = vec![
                 Event::WardenFound,
                 from_warden(FromWarden::Offer(offer())),
-                Event::Checked(vec![refusal.clone()]),
+                Event::TargetReplied(vec![refusal.clone()]),
             ];
             assert_eq!(drive(recall_command("bravo", dry_run), events).last().unwrap(), expected);
         }
@@ -138,7 +139,8 @@ fn each_refusal_of_the_target_has_its_exit_code() {
 #[test]
 fn a_lost_warden_ends_the_move_in_any_state() {
     let lost = || Event::WardenLost("gone".into());
-    let steps = [Event::WardenFound, from_warden(FromWarden::Offer(offer())), Event::Placed(accept())];
+    let steps =
+        [Event::WardenFound, from_warden(FromWarden::Offer(offer())), Event::GuestWardenStarted(accept())];
     for done in 0..=steps.len() {
         let mut events = steps[..done].to_vec();
         events.extend([lost(), lost(), Event::Tick]);
@@ -150,7 +152,8 @@ fn a_lost_warden_ends_the_move_in_any_state() {
 
 #[test]
 fn timeout_fires_exactly_at_the_deadline() {
-    let steps = [Event::WardenFound, from_warden(FromWarden::Offer(offer())), Event::Placed(accept())];
+    let steps =
+        [Event::WardenFound, from_warden(FromWarden::Offer(offer())), Event::GuestWardenStarted(accept())];
     for (done, code) in
         [ExitCode::Failed, ExitCode::Failed, ExitCode::Refused, ExitCode::UnderWay].into_iter().enumerate()
     {
@@ -169,7 +172,9 @@ fn timeout_fires_exactly_at_the_deadline() {
 #[test]
 fn progress_extends_the_deadline() {
     let (mut mover, _) = Mover::start(recall_command("bravo", false), T0);
-    for event in [Event::WardenFound, from_warden(FromWarden::Offer(offer())), Event::Placed(accept())] {
+    for event in
+        [Event::WardenFound, from_warden(FromWarden::Offer(offer())), Event::GuestWardenStarted(accept())]
+    {
         mover.step(T0, event);
     }
     let before = mover.deadline();
@@ -182,14 +187,14 @@ fn late_and_duplicate_events_are_ignored() {
     let actions = drive(
         recall_command("bravo", false),
         vec![
-            Event::Placed(accept()),
+            Event::GuestWardenStarted(accept()),
             Event::WardenFound,
             Event::WardenFound,
             from_warden(FromWarden::Offer(offer())),
             from_warden(FromWarden::Offer(offer())),
-            Event::Placed(accept()),
-            Event::Placed(accept()),
-            Event::Checked(vec![Refusal::Root]),
+            Event::GuestWardenStarted(accept()),
+            Event::GuestWardenStarted(accept()),
+            Event::TargetReplied(vec![Refusal::Root]),
             from_warden(FromWarden::Moved(MoveReport::default())),
             from_warden(FromWarden::Moved(MoveReport::default())),
         ],
@@ -205,8 +210,12 @@ fn a_warden_that_fails_early_names_the_phase() {
         actions.last().unwrap(),
         "Failed: while inspecting the process: no memory; the program continues at alpha"
     );
-    let events =
-        vec![Event::WardenFound, from_warden(FromWarden::Offer(offer())), Event::Placed(accept()), failed()];
+    let events = vec![
+        Event::WardenFound,
+        from_warden(FromWarden::Offer(offer())),
+        Event::GuestWardenStarted(accept()),
+        failed(),
+    ];
     let actions = drive(recall_command("bravo", false), events);
     assert_eq!(actions.last().unwrap(), "Failed: during the move: no memory; the program continues at alpha");
 }

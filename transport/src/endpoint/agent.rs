@@ -116,7 +116,7 @@ impl AgentEndpoint {
     /// # Errors
     /// [`EndpointError::Key`] if the certificate is not currently valid or is not signed by any of the CAs. Nothing is
     /// changed in that case.
-    pub fn renew(&self, identity: &NodeIdentity) -> Result<(), EndpointError> {
+    pub fn set_identity(&self, identity: &NodeIdentity) -> Result<(), EndpointError> {
         tls::check_signed(&identity.certificate, &identity.trusted_cas, UnixTime::now())?;
         self.endpoint.set_server_config(Some(server_config(identity, &self.versions)?));
         *self.identity.write().unwrap_or_else(PoisonError::into_inner) = identity.clone();

@@ -65,7 +65,7 @@ impl NodeIdentity {
     }
 
     /// Returns this identity with a new certificate. The CA's signature is not checked here but by the
-    /// [endpoint](crate::endpoint::AgentEndpoint::renew).
+    /// [endpoint](crate::endpoint::AgentEndpoint::set_identity).
     ///
     /// # Errors
     /// [`IdentityError::NotNodeCertificate`], also if the certificate cannot be parsed, and

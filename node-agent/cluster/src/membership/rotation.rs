@@ -30,9 +30,11 @@ pub enum RotationStep {
     /// Trust the new CA in addition to the old one.
     Trust,
     /// Present a certificate from the new CA.
-    Show,
+    #[serde(rename = "Show")]
+    PresentNew,
     /// Stop trusting the old CA, whose certificates no node presents any more.
-    Forget,
+    #[serde(rename = "Forget")]
+    DistrustOld,
 }
 
 impl Rotation {
@@ -45,7 +47,7 @@ impl Rotation {
     /// Returns whether the rotation has reached its last step, so that nothing remains to wait for.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        self.step == RotationStep::Forget
+        self.step == RotationStep::DistrustOld
     }
 
     /// Returns the PEM certificates of the CAs that nodes must currently trust. `first_pem` is that of the cluster's
@@ -53,10 +55,10 @@ impl Rotation {
     #[must_use]
     pub fn trusted_pem(&self, first_pem: &str) -> String {
         match self.step {
-            RotationStep::Trust | RotationStep::Show => {
+            RotationStep::Trust | RotationStep::PresentNew => {
                 self.former_pem.as_deref().unwrap_or(first_pem).to_owned() + &self.authority_pem
             }
-            RotationStep::Forget => self.authority_pem.clone(),
+            RotationStep::DistrustOld => self.authority_pem.clone(),
         }
     }
 
@@ -79,7 +81,11 @@ impl Rotation {
             return false;
         }
         self.confirmed.clear();
-        self.step = if self.step == RotationStep::Trust { RotationStep::Show } else { RotationStep::Forget };
+        self.step = if self.step == RotationStep::Trust {
+            RotationStep::PresentNew
+        } else {
+            RotationStep::DistrustOld
+        };
         true
     }
 }

@@ -108,11 +108,11 @@ fn the_old_ca_is_dropped_only_after_all_nodes_confirm() {
     confirm(&mut membership, 1, 1, RotationStep::Trust);
     // Duplicate, early or outdated confirmations do not count for another node.
     confirm(&mut membership, 1, 1, RotationStep::Trust);
-    confirm(&mut membership, 2, 1, RotationStep::Show);
+    confirm(&mut membership, 2, 1, RotationStep::PresentNew);
     confirm(&mut membership, 2, 0, RotationStep::Trust);
     assert_eq!((step(&membership), membership.tokens().len()), (RotationStep::Trust, 3));
     confirm(&mut membership, 2, 1, RotationStep::Trust);
-    assert_eq!(step(&membership), RotationStep::Show);
+    assert_eq!(step(&membership), RotationStep::PresentNew);
     assert_eq!(
         membership.tokens().keys().collect::<Vec<_>>(),
         [&[1; 4]],
@@ -122,11 +122,11 @@ fn the_old_ca_is_dropped_only_after_all_nodes_confirm() {
     // A node that joins during the rotation must confirm too, and a removed node is not waited for.
     membership.apply(Command::AddToken { now_s: 0, token: token(4, Role::Node) }).unwrap();
     admit(&mut membership, 4, 3, "charlie").unwrap();
-    confirm(&mut membership, 1, 1, RotationStep::Show);
-    confirm(&mut membership, 3, 1, RotationStep::Show);
-    assert_eq!(step(&membership), RotationStep::Show);
+    confirm(&mut membership, 1, 1, RotationStep::PresentNew);
+    confirm(&mut membership, 3, 1, RotationStep::PresentNew);
+    assert_eq!(step(&membership), RotationStep::PresentNew);
     membership.apply(Command::Remove { id: id(2) }).unwrap();
-    assert_eq!(step(&membership), RotationStep::Forget);
+    assert_eq!(step(&membership), RotationStep::DistrustOld);
     membership.apply(rotate("third")).unwrap();
     assert_eq!((membership.rotation().unwrap().number, step(&membership)), (2, RotationStep::Trust));
 }

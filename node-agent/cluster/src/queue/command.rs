@@ -14,7 +14,8 @@ pub enum Command {
     /// A user submits a job.
     Submit(Box<Submission>),
     /// A node claims a waiting task and becomes its home.
-    Take {
+    #[serde(rename = "Take")]
+    Claim {
         /// The waiting task.
         task: TaskId,
         /// Number of the attempt to start.

@@ -81,7 +81,7 @@ pub struct Task {
     /// Number of attempts whose result is unknown because their home or guest failed. They do not count as retries.
     pub losses: u32,
     /// Whether the task is waiting, running or has ended.
-    pub state: State,
+    pub state: TaskState,
     /// The reason for cancellation, if the task is being cancelled.
     pub cancel: Option<String>,
     /// Result of the previous attempt.
@@ -92,7 +92,7 @@ pub struct Task {
 
 /// The lifecycle state of a task.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum State {
+pub enum TaskState {
     /// The task is waiting to be started.
     #[default]
     Waiting,
@@ -166,7 +166,7 @@ impl Job {
 
     /// Returns the number of running tasks.
     #[must_use]
-    pub fn active_count(&self) -> u32 {
+    pub fn running_count(&self) -> u32 {
         self.active_count
     }
 
@@ -212,7 +212,7 @@ impl Job {
     }
 
     /// Iterates over the waiting tasks in start order, with the number of their next attempt.
-    pub fn waiting(&self) -> impl Iterator<Item = (TaskId, u32)> {
+    pub fn waiting_tasks(&self) -> impl Iterator<Item = (TaskId, u32)> {
         let retry_queue = self.retry_queue.iter().copied();
         let next_index = |index: &u32| self.spec.array.and_then(|array| array.next(*index));
         let fresh = std::iter::successors(self.next_unstarted, next_index)
@@ -232,13 +232,13 @@ impl Job {
     }
 }
 
-impl State {
+impl TaskState {
     /// Returns the home of a running task.
     #[must_use]
     pub fn node(&self) -> Option<NodeId> {
         match self {
-            State::Running { node, .. } => Some(*node),
-            State::Waiting | State::Ended { .. } => None,
+            TaskState::Running { node, .. } => Some(*node),
+            TaskState::Waiting | TaskState::Ended { .. } => None,
         }
     }
 
@@ -246,7 +246,7 @@ impl State {
     #[must_use]
     pub fn last_node(&self) -> Option<NodeId> {
         match self {
-            State::Ended { node, .. } => *node,
+            TaskState::Ended { node, .. } => *node,
             _ => self.node(),
         }
     }
@@ -255,7 +255,7 @@ impl State {
     #[must_use]
     pub fn end(&self) -> Option<&AttemptEnd> {
         match self {
-            State::Ended { end, .. } => Some(end),
+            TaskState::Ended { end, .. } => Some(end),
             _ => None,
         }
     }
@@ -264,10 +264,10 @@ impl State {
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
-            State::Waiting => "waiting",
-            State::Running { pid: None, .. } => "starting",
-            State::Running { .. } => "running",
-            State::Ended { end, .. } => end.name(),
+            TaskState::Waiting => "waiting",
+            TaskState::Running { pid: None, .. } => "starting",
+            TaskState::Running { .. } => "running",
+            TaskState::Ended { end, .. } => end.name(),
         }
     }
 }

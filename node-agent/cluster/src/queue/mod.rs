@@ -41,7 +41,7 @@ mod tests;
 pub use array::{ARRAY_TASKS_MAX, Array, ArrayError};
 pub use command::{Command, Refused, Reply, Submission};
 pub use device::SHARED_DEVICES;
-pub use job::{AttemptEnd, CANCELLED_CODE, Job, Owner, State, TIME_LIMIT_CODE, Task, TaskId};
+pub use job::{AttemptEnd, CANCELLED_CODE, Job, Owner, TIME_LIMIT_CODE, Task, TaskId, TaskState};
 pub use reserve::{QueueUsage, respects_reserve};
 pub use spec::check_name;
 pub use spec::{Bytes, Dependency, ExecEnvironment, Home, ProgramSpec, ResourceLimit, Restart, Spec};
@@ -89,7 +89,7 @@ impl Queue {
     pub fn apply(&mut self, command: Command) -> Result<Reply, Refused> {
         match command {
             Command::Submit(submission) => return self.submit(*submission),
-            Command::Take { task, attempt, node, at_unix_ms } => {
+            Command::Claim { task, attempt, node, at_unix_ms } => {
                 self.claim_task(task, attempt, node, at_unix_ms)?
             }
             Command::Started { task, attempt, node, pid } => self.set_pid(task, attempt, node, pid)?,
@@ -120,7 +120,7 @@ impl Queue {
     }
 
     /// Iterates over the unfinished jobs, oldest first.
-    pub fn live(&self) -> impl Iterator<Item = &Arc<Job>> {
+    pub fn unfinished_jobs(&self) -> impl Iterator<Item = &Arc<Job>> {
         self.unfinished.iter().filter_map(|id| self.job(*id))
     }
 
@@ -139,7 +139,7 @@ impl Queue {
     }
 
     /// Iterates over the running tasks, with their jobs.
-    pub fn active(&self) -> impl Iterator<Item = (TaskId, &Arc<Job>, &Task)> {
+    pub fn running_tasks(&self) -> impl Iterator<Item = (TaskId, &Arc<Job>, &Task)> {
         self.running.iter().filter_map(|id| {
             let job = self.job(id.job)?;
             Some((*id, job, job.tasks.get(&id.index)?))
@@ -148,11 +148,11 @@ impl Queue {
 
     /// Returns the jobs that may start tasks now, ordered by priority and then by age.
     ///
-    /// Each job comes with the maximum number of its tasks that may start. [`Job::waiting`] iterates over those tasks.
+    /// Each job comes with the maximum number of its tasks that may start. [`Job::waiting_tasks`] iterates over those tasks.
     #[must_use]
-    pub fn ready(&self) -> Vec<(&Arc<Job>, u32)> {
+    pub fn startable_jobs(&self) -> Vec<(&Arc<Job>, u32)> {
         let mut ready: Vec<(&Arc<Job>, u32)> = self
-            .live()
+            .unfinished_jobs()
             .filter(|job| !job.held && job.waits_for.is_empty())
             .filter_map(|job| Some((job, job.startable_count())).filter(|(_, count)| *count > 0))
             .collect();
@@ -166,14 +166,14 @@ impl Queue {
     pub fn may_propose(&self, node: NodeId, name: &str, command: &Command) -> bool {
         match command {
             Command::Submit(submission) => submission.origin == node,
-            Command::Take { task, node: home, .. } => {
+            Command::Claim { task, node: home, .. } => {
                 *home == node && self.job(task.job).is_none_or(|job| job.spec.allows_home(name))
             }
             Command::Started { node: home, .. } | Command::Ended { node: home, .. } => *home == node,
             Command::Hold { job, .. } | Command::Resume { job, .. } | Command::Cancel { job, .. } => {
                 let runs_there =
                     |(id, _, task): (TaskId, _, &Task)| id.job == *job && task.state.node() == Some(node);
-                self.job(*job).is_none_or(|job| job.origin == node) || self.active().any(runs_there)
+                self.job(*job).is_none_or(|job| job.origin == node) || self.running_tasks().any(runs_there)
             }
         }
     }

@@ -1,9 +1,9 @@
-//! State transitions of tasks.
+//! TaskState transitions of tasks.
 
 use transport::NodeId;
 
 use super::command::Refused;
-use super::job::{AttemptEnd, Job, State, Task, TaskId};
+use super::job::{AttemptEnd, Job, Task, TaskId, TaskState};
 use super::spec::Restart;
 use super::{Queue, RETRIES_MAX};
 
@@ -28,7 +28,7 @@ impl Queue {
             return Err(stale_error(job, id, attempt));
         }
         job.retry_queue.remove(&id.index);
-        job.tasks.entry(id.index).or_default().state = State::Running { node, pid: None, at_unix_ms };
+        job.tasks.entry(id.index).or_default().state = TaskState::Running { node, pid: None, at_unix_ms };
         job.active_count += 1;
         job.advance_next_unstarted();
         self.running.insert(id);
@@ -45,7 +45,8 @@ impl Queue {
     ) -> Result<(), Refused> {
         let job = self.job_with_task(id)?;
         job.running_attempt(id, attempt, node)?;
-        if let Some(Task { state: State::Running { pid: stored, .. }, .. }) = job.tasks.get_mut(&id.index) {
+        if let Some(Task { state: TaskState::Running { pid: stored, .. }, .. }) = job.tasks.get_mut(&id.index)
+        {
             *stored = Some(pid);
         }
         Ok(())
@@ -55,9 +56,9 @@ impl Queue {
     /// there.
     pub(crate) fn mark_tasks_lost(&mut self, node: NodeId) {
         let tasks_on_node: Vec<(TaskId, u64)> = self
-            .active()
+            .running_tasks()
             .filter_map(|(id, _, task)| match task.state {
-                State::Running { node: home, at_unix_ms, .. } if home == node => Some((id, at_unix_ms)),
+                TaskState::Running { node: home, at_unix_ms, .. } if home == node => Some((id, at_unix_ms)),
                 _ => None,
             })
             .collect();
@@ -76,7 +77,7 @@ impl Queue {
             task.attempt += 1;
             task.losses += u32::from(matches!(end, AttemptEnd::Lost { .. }));
             task.node_before = task.state.node();
-            task.state = State::Waiting;
+            task.state = TaskState::Waiting;
             task.last_end = Some(end);
             job.retry_queue.insert(id.index);
         } else {
@@ -114,7 +115,7 @@ impl Queue {
         }
         match index {
             None => self.cancel_waiting_tasks(id, &reason, at_unix_ms),
-            Some(index) if job.tasks.get(&index).is_none_or(|task| task.state == State::Waiting) => {
+            Some(index) if job.tasks.get(&index).is_none_or(|task| task.state == TaskState::Waiting) => {
                 job.retry_queue.remove(&index);
                 job.end_task(index, AttemptEnd::Cancelled { reason }, at_unix_ms);
                 job.advance_next_unstarted();
@@ -147,7 +148,7 @@ impl Job {
         self.ended_count += 1;
         self.failed_count += u32::from(!end.is_success());
         let task = self.tasks.entry(index).or_default();
-        task.state = State::Ended { node: task.state.node(), end, at_unix_ms };
+        task.state = TaskState::Ended { node: task.state.node(), end, at_unix_ms };
         task.last_end = None;
     }
 

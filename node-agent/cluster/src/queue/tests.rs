@@ -31,7 +31,7 @@ fn submit(queue: &mut Queue, spec: Spec) -> Result<u64, Refused> {
 
 fn take(queue: &mut Queue, job: u64, index: u32, attempt: u32) -> Result<Reply, Refused> {
     let task = TaskId { job, index };
-    queue.apply(Command::Take { task, attempt, node: NODES[0], at_unix_ms: 2 })
+    queue.apply(Command::Claim { task, attempt, node: NODES[0], at_unix_ms: 2 })
 }
 
 fn end(queue: &mut Queue, job: u64, index: u32, attempt: u32, end: AttemptEnd) -> Result<Reply, Refused> {
@@ -50,7 +50,7 @@ fn a_job_runs_once_and_its_status_stays() {
     take(&mut queue, job, 0, 0).unwrap();
     assert_eq!(take(&mut queue, job, 0, 0), Ok(Reply::Done), "the same home may repeat its claim");
     let task = TaskId { job, index: 0 };
-    let elsewhere = Command::Take { task, attempt: 0, node: NODES[1], at_unix_ms: 2 };
+    let elsewhere = Command::Claim { task, attempt: 0, node: NODES[1], at_unix_ms: 2 };
     assert!(matches!(queue.apply(elsewhere), Err(Refused::Stale { .. })));
     let not_home =
         Command::Ended { task, attempt: 0, node: NODES[1], end: AttemptEnd::Exit(0), at_unix_ms: 2 };
@@ -66,12 +66,12 @@ fn a_failed_task_is_retried_as_often_as_requested() {
     let mut queue = Queue::default();
     let job = submit(&mut queue, Spec { retries: 2, ..spec() }).unwrap();
     for attempt in 0..3 {
-        assert_eq!(queue.ready().len(), 1);
+        assert_eq!(queue.startable_jobs().len(), 1);
         take(&mut queue, job, 0, attempt).unwrap();
         end(&mut queue, job, 0, attempt, AttemptEnd::Exit(1)).unwrap();
         assert!(matches!(take(&mut queue, job, 0, attempt), Err(Refused::Stale { .. })));
     }
-    assert!(queue.ready().is_empty());
+    assert!(queue.startable_jobs().is_empty());
     assert_eq!(queue.job(job).unwrap().end(), Some(&AttemptEnd::Exit(1)));
 }
 
@@ -105,7 +105,7 @@ fn dependents_start_or_are_cancelled_when_a_job_ends() {
     let second = submit(&mut queue, after(first, false)).unwrap();
     let third = submit(&mut queue, after(second, false)).unwrap();
     let anyway = submit(&mut queue, after(second, true)).unwrap();
-    assert_eq!(queue.ready().iter().map(|(job, _)| job.id).collect::<Vec<_>>(), [first]);
+    assert_eq!(queue.startable_jobs().iter().map(|(job, _)| job.id).collect::<Vec<_>>(), [first]);
     assert!(matches!(take(&mut queue, second, 0, 0), Err(Refused::Stale { .. })));
     take(&mut queue, first, 0, 0).unwrap();
     end(&mut queue, first, 0, 0, AttemptEnd::Signal(9)).unwrap();
@@ -115,7 +115,7 @@ fn dependents_start_or_are_cancelled_when_a_job_ends() {
         };
         assert!(reason.contains("which it waits for"), "{reason}");
     }
-    assert_eq!(queue.ready().iter().map(|(job, _)| job.id).collect::<Vec<_>>(), [anyway]);
+    assert_eq!(queue.startable_jobs().iter().map(|(job, _)| job.id).collect::<Vec<_>>(), [anyway]);
     assert!(matches!(submit(&mut queue, after(first, false)), Err(Refused::DependencyFailed { .. })));
     assert!(matches!(submit(&mut queue, after(99, true)), Err(Refused::NoSuchJob { .. })));
 }
@@ -125,14 +125,14 @@ fn an_array_respects_its_concurrency_limit() {
     let mut queue = Queue::default();
     let job = submit(&mut queue, Spec { array: Some("2-20:2%3".parse().unwrap()), ..spec() }).unwrap();
     let mut seen = BTreeSet::new();
-    while let [(ready, count)] = queue.ready().as_slice() {
+    while let [(ready, count)] = queue.startable_jobs().as_slice() {
         let count = usize::try_from(*count).unwrap();
-        let now: Vec<u32> = ready.waiting().take(count).map(|(task, _)| task.index).collect();
+        let now: Vec<u32> = ready.waiting_tasks().take(count).map(|(task, _)| task.index).collect();
         for index in &now {
             take(&mut queue, job, *index, 0).unwrap();
         }
-        assert!(queue.job(job).unwrap().active_count() <= 3);
-        let blocked = queue.job(job).unwrap().waiting().next().map(|(task, _)| task.index);
+        assert!(queue.job(job).unwrap().running_count() <= 3);
+        let blocked = queue.job(job).unwrap().waiting_tasks().next().map(|(task, _)| task.index);
         assert!(blocked.is_none_or(|index| take(&mut queue, job, index, 0).is_err()) || now.len() < 3);
         for index in now {
             assert!(seen.insert(index));
@@ -153,7 +153,7 @@ fn cancel_flags_running_tasks_and_ends_waiting_ones() {
     assert!(matches!(take(&mut queue, job, 4, 0), Err(Refused::Stale { .. })));
     cancel(&mut queue, job, None).unwrap();
     let known = queue.job(job).unwrap();
-    assert_eq!((known.active_count(), known.ended_count(), known.waiting().count()), (1, 9, 0));
+    assert_eq!((known.running_count(), known.ended_count(), known.waiting_tasks().count()), (1, 9, 0));
     assert!(known.stored_task(0).unwrap().cancel.is_some() && !known.is_finished());
     end(&mut queue, job, 0, 0, AttemptEnd::Signal(15)).unwrap();
     assert!(matches!(queue.job(job).unwrap().end_of(0), Some(AttemptEnd::Cancelled { .. })));
@@ -279,7 +279,7 @@ fn a_node_may_not_claim_a_task_that_excludes_it() {
     let at_n1 = submit(&mut queue, Spec { home: Home::Node("n1".into()), ..spec() }).unwrap();
     let not_at_n2 = submit(&mut queue, Spec { not_nodes: vec!["n2".into()], ..spec() }).unwrap();
     for job in [at_n1, not_at_n2] {
-        let take = |node| Command::Take { task: TaskId { job, index: 0 }, attempt: 0, node, at_unix_ms: 2 };
+        let take = |node| Command::Claim { task: TaskId { job, index: 0 }, attempt: 0, node, at_unix_ms: 2 };
         assert!(queue.may_propose(NODES[0], "n1", &take(NODES[0])));
         assert!(!queue.may_propose(NODES[1], "n2", &take(NODES[1])));
     }
@@ -358,10 +358,10 @@ fn tasks_of_a_removed_node_are_lost_and_not_restarted() {
         take(&mut queue, job, 0, 0).unwrap();
     }
     queue.mark_tasks_lost(NODES[1]);
-    assert_eq!(queue.active().count(), 2);
+    assert_eq!(queue.running_tasks().count(), 2);
     queue.mark_tasks_lost(NODES[0]);
     assert!(jobs.iter().all(|job| queue.job(*job).unwrap().end().map(AttemptEnd::code) == Some(75)));
-    assert!(queue.ready().is_empty());
+    assert!(queue.startable_jobs().is_empty());
 }
 
 /// Generates arbitrary commands, valid or not, that a client or agent could send.
@@ -396,7 +396,7 @@ fn commands() -> impl Strategy<Value = Command> {
             Command::Submit(Box::new(submission))
         }),
         8 => (task.clone(), 0_u32..4, node.clone())
-            .prop_map(|(task, attempt, node)| Command::Take { task, attempt, node, at_unix_ms: 2 }),
+            .prop_map(|(task, attempt, node)| Command::Claim { task, attempt, node, at_unix_ms: 2 }),
         4 => (task.clone(), 0_u32..4, node.clone())
             .prop_map(|(task, attempt, node)| Command::Started { task, attempt, node, pid: 5 }),
         8 => (task.clone(), 0_u32..4, node.clone(), end)
@@ -410,7 +410,7 @@ fn commands() -> impl Strategy<Value = Command> {
 }
 
 /// Returns the attempt number and state of every task of every job.
-fn states(queue: &Queue) -> BTreeMap<TaskId, (u32, State)> {
+fn states(queue: &Queue) -> BTreeMap<TaskId, (u32, TaskState)> {
     let mut states = BTreeMap::new();
     for job in queue.jobs() {
         let first = job.spec.array.map_or(0, |array| array.first());
@@ -418,8 +418,8 @@ fn states(queue: &Queue) -> BTreeMap<TaskId, (u32, State)> {
         for index in std::iter::successors(Some(first), next) {
             let state = match (job.stored_task(index), job.end_of(index)) {
                 (Some(task), _) => (task.attempt, task.state.clone()),
-                (None, Some(end)) => (0, State::Ended { node: None, end: end.clone(), at_unix_ms: 0 }),
-                (None, None) => (0, State::Waiting),
+                (None, Some(end)) => (0, TaskState::Ended { node: None, end: end.clone(), at_unix_ms: 0 }),
+                (None, None) => (0, TaskState::Waiting),
             };
             states.insert(TaskId { job: job.id, index }, state);
         }
@@ -428,15 +428,17 @@ fn states(queue: &Queue) -> BTreeMap<TaskId, (u32, State)> {
 }
 
 /// Returns whether a transition is in the state diagram, with the right attempt numbers.
-fn is_legal(before: &(u32, State), now: &(u32, State)) -> bool {
+fn is_legal(before: &(u32, TaskState), now: &(u32, TaskState)) -> bool {
     let ((old, from), (new, to)) = (before, now);
     match (from, to) {
-        (State::Waiting, State::Running { .. } | State::Ended { node: None, .. }) => old == new,
-        (State::Running { node, .. }, State::Running { node: home, pid: Some(_), .. }) => {
+        (TaskState::Waiting, TaskState::Running { .. } | TaskState::Ended { node: None, .. }) => old == new,
+        (TaskState::Running { node, .. }, TaskState::Running { node: home, pid: Some(_), .. }) => {
             old == new && node == home
         }
-        (State::Running { node, .. }, State::Ended { node: home, .. }) => old == new && Some(*node) == *home,
-        (State::Running { .. }, State::Waiting) => old + 1 == *new,
+        (TaskState::Running { node, .. }, TaskState::Ended { node: home, .. }) => {
+            old == new && Some(*node) == *home
+        }
+        (TaskState::Running { .. }, TaskState::Waiting) => old + 1 == *new,
         _ => false,
     }
 }
@@ -444,26 +446,27 @@ fn is_legal(before: &(u32, State), now: &(u32, State)) -> bool {
 fn check(queue: &Queue) {
     let states = states(queue);
     for job in queue.jobs() {
-        let count_states = |predicate: fn(&State) -> bool| {
+        let count_states = |predicate: fn(&TaskState) -> bool| {
             let all = states.iter().filter(|(id, _)| id.job == job.id);
             u32::try_from(all.filter(|(_, (_, state))| predicate(state)).count()).unwrap()
         };
         let active = count_states(|state| state.node().is_some());
-        assert_eq!(job.active_count(), active);
+        assert_eq!(job.running_count(), active);
         assert_eq!(job.ended_count(), count_states(|state| state.end().is_some()));
         assert_eq!(
             job.failed_count(),
             count_states(|state| state.end().is_some_and(|end| !end.is_success()))
         );
         assert!(job.spec.array.and_then(|array| array.max_concurrent()).is_none_or(|limit| active <= limit));
-        let waiting: BTreeSet<u32> = job.waiting().map(|(task, _)| task.index).collect();
-        let expected = states.iter().filter(|(id, (_, state))| id.job == job.id && *state == State::Waiting);
+        let waiting: BTreeSet<u32> = job.waiting_tasks().map(|(task, _)| task.index).collect();
+        let expected =
+            states.iter().filter(|(id, (_, state))| id.job == job.id && *state == TaskState::Waiting);
         assert_eq!(
             waiting,
             expected.map(|(id, _)| id.index).collect(),
             "each waiting task is listed exactly once"
         );
-        assert_eq!(job.waiting().count(), waiting.len());
+        assert_eq!(job.waiting_tasks().count(), waiting.len());
         assert_eq!(job.is_finished(), !queue.unfinished.contains(&job.id));
         assert_eq!(job.is_finished(), job.finished_at_unix_ms.is_some());
         assert!(job.waits_for.iter().all(|after| queue.unfinished.contains(after)));
@@ -474,10 +477,10 @@ fn check(queue: &Queue) {
             let same = |other: &&Arc<Job>| {
                 other.spec.name.as_ref() == Some(name) && other.owner.uid == job.owner.uid
             };
-            assert!(queue.live().filter(same).count() <= 1);
+            assert!(queue.unfinished_jobs().filter(same).count() <= 1);
         }
     }
-    let active: Vec<TaskId> = queue.active().map(|(id, _, _)| id).collect();
+    let active: Vec<TaskId> = queue.running_tasks().map(|(id, _, _)| id).collect();
     let expected = states.iter().filter(|(_, (_, state))| state.node().is_some()).map(|(id, _)| *id);
     assert_eq!(active, expected.collect::<Vec<_>>());
 }

@@ -42,7 +42,7 @@ fn retry_after_the_dedup_window_is_rejected() {
     }
     // The result has left the deduplication window, so the retry is rejected instead of applied.
     assert_eq!(state.outcome(&ProposalId::from_number(1, 0)), None);
-    assert_eq!(state.apply(DEDUP_WINDOW + 3, proposal(1, 0, drain(1))), Err(Refused::Late));
+    assert_eq!(state.apply(DEDUP_WINDOW + 3, proposal(1, 0, drain(1))), Err(Refused::RetriedTooLate));
     assert_eq!(state.drains, Drains::default());
 }
 
@@ -74,7 +74,7 @@ fn a_removed_node_takes_no_task() {
     state.apply(3, proposal(2, 2, remove)).unwrap();
     let take = |node| {
         let task = TaskId { job: 1, index: 0 };
-        Command::Queue(queue::Command::Take { task, attempt: 0, node, at_unix_ms: 2 })
+        Command::Queue(queue::Command::Claim { task, attempt: 0, node, at_unix_ms: 2 })
     };
     // The command was in flight when the node was removed. If accepted, the task would stay assigned to that node
     // forever.

@@ -21,23 +21,23 @@ fn tasks_start_at_their_home_as_long_as_the_cluster_has_cores() {
     let mut nodes = [capacity(1, 2, 100), capacity(2, 2, 100)];
     let spec = spec(1, 0, home_at("n1"));
     for _ in 0..4 {
-        assert_eq!(reserve(&spec, &mut nodes), Ok(NodeId([1; 32])));
+        assert_eq!(reserve_for_task(&spec, &mut nodes), Ok(NodeId([1; 32])));
     }
     assert_eq!(nodes.iter().map(|room| room.cores_free).collect::<Vec<_>>(), [0, 0]);
-    assert!(reserve(&spec, &mut nodes).unwrap_err().to_string().contains("0 of 4 cores are free"));
+    assert!(reserve_for_task(&spec, &mut nodes).unwrap_err().to_string().contains("0 of 4 cores are free"));
 }
 
 #[test]
 fn cores_are_held_back_only_for_a_task_that_waits_for_cores() {
     let mut nodes = [capacity(1, 4, 100), capacity(2, 4, 100)];
-    reserve(&spec(1, 0, home_at("n1")), &mut nodes).unwrap();
+    reserve_for_task(&spec(1, 0, home_at("n1")), &mut nodes).unwrap();
     for unplaceable in [spec(5, 0, home_at("n1")), spec(4, 200, home_at("n1")), spec(4, 0, home_at("n3"))] {
         assert!(!waits_for_cores(&unplaceable, &nodes));
     }
     assert!(waits_for_cores(&spec(4, 0, home_at("n1")), &nodes));
     hold_back_cores(&spec(4, 0, home_at("n1")), &mut nodes);
-    assert!(reserve(&spec(1, 0, home_at("n2")), &mut nodes).is_err());
-    assert!(reserve(&spec(0, 0, home_at("n2")), &mut nodes).is_ok());
+    assert!(reserve_for_task(&spec(1, 0, home_at("n2")), &mut nodes).is_err());
+    assert!(reserve_for_task(&spec(0, 0, home_at("n2")), &mut nodes).is_ok());
 }
 
 #[test]
@@ -46,9 +46,9 @@ fn tasks_that_need_no_core_are_limited_too() {
     for home in [home_at("n1"), Home::Any] {
         let spec = spec(0, 0, home);
         while nodes[0].tasks < TASKS_PER_HOME_MAX {
-            assert!(reserve(&spec, &mut nodes).is_ok());
+            assert!(reserve_for_task(&spec, &mut nodes).is_ok());
         }
-        assert!(reserve(&spec, &mut nodes).is_err());
+        assert!(reserve_for_task(&spec, &mut nodes).is_err());
     }
 }
 
@@ -56,10 +56,13 @@ fn tasks_that_need_no_core_are_limited_too() {
 fn home_any_picks_the_node_with_most_free_cores() {
     let mut nodes = [capacity(1, 2, 100), capacity(2, 4, 100), capacity(3, 8, 10)];
     let spec = spec(1, 50, Home::Any);
-    assert_eq!(reserve(&spec, &mut nodes), Ok(NodeId([2; 32])));
-    assert_eq!(reserve(&spec, &mut nodes), Ok(NodeId([2; 32])));
-    assert_eq!(reserve(&spec, &mut nodes), Ok(NodeId([1; 32])));
-    assert!(reserve(&spec, &mut nodes).is_ok() && reserve(&spec, &mut nodes).is_err(), "no memory is left");
+    assert_eq!(reserve_for_task(&spec, &mut nodes), Ok(NodeId([2; 32])));
+    assert_eq!(reserve_for_task(&spec, &mut nodes), Ok(NodeId([2; 32])));
+    assert_eq!(reserve_for_task(&spec, &mut nodes), Ok(NodeId([1; 32])));
+    assert!(
+        reserve_for_task(&spec, &mut nodes).is_ok() && reserve_for_task(&spec, &mut nodes).is_err(),
+        "no memory is left"
+    );
 }
 
 #[test]
@@ -76,31 +79,37 @@ fn the_default_home_is_the_submitting_node_if_the_job_fits() {
 fn reserved_memory_is_not_counted_again_when_used() {
     let mut nodes = [capacity(1, 9, 100)];
     let spec = spec(1, 40, home_at("n1"));
-    assert!(reserve(&spec, &mut nodes).is_ok());
+    assert!(reserve_for_task(&spec, &mut nodes).is_ok());
     nodes[0].resources.memory_used_bytes = 45;
-    assert!(reserve(&spec, &mut nodes).is_ok());
-    assert!(reserve(&spec, &mut nodes).unwrap_err().to_string().contains("free at n1"));
+    assert!(reserve_for_task(&spec, &mut nodes).is_ok());
+    assert!(reserve_for_task(&spec, &mut nodes).unwrap_err().to_string().contains("free at n1"));
 }
 
 #[test]
 fn a_task_waits_for_an_unreachable_home() {
     let mut nodes = [NodeCapacity { is_reachable: false, ..capacity(1, 2, 100) }, capacity(2, 2, 100)];
     assert!(
-        reserve(&spec(1, 0, home_at("n1")), &mut nodes)
+        reserve_for_task(&spec(1, 0, home_at("n1")), &mut nodes)
             .unwrap_err()
             .to_string()
             .contains("n1 does not answer")
     );
     assert!(
-        reserve(&spec(1, 200, home_at("n2")), &mut nodes).unwrap_err().to_string().contains("free at n2")
+        reserve_for_task(&spec(1, 200, home_at("n2")), &mut nodes)
+            .unwrap_err()
+            .to_string()
+            .contains("free at n2")
     );
     charge_running(vec![(NodeId([1; 32]), &spec(2, 0, home_at("n1")))], &mut nodes);
     assert_eq!(nodes[1].cores_free, 2, "tasks on an unreachable node use no cores of other nodes");
     nodes[1].is_drained = true;
     assert!(
-        reserve(&spec(1, 0, home_at("n2")), &mut nodes).unwrap_err().to_string().contains("n2 is drained")
+        reserve_for_task(&spec(1, 0, home_at("n2")), &mut nodes)
+            .unwrap_err()
+            .to_string()
+            .contains("n2 is drained")
     );
-    assert!(reserve(&spec(1, 0, Home::Any), &mut nodes).is_err());
+    assert!(reserve_for_task(&spec(1, 0, Home::Any), &mut nodes).is_err());
 }
 
 #[test]
@@ -109,7 +118,7 @@ fn a_node_with_a_failing_disk_is_not_chosen_as_home() {
     nodes[0].resources.is_disk_failing = true;
     for _ in 0..3 {
         assert_eq!(
-            reserve(&spec(1, 0, Home::Any), &mut nodes),
+            reserve_for_task(&spec(1, 0, Home::Any), &mut nodes),
             Ok(NodeId([2; 32])),
             "the cores of the node with the failing disk still count"
         );
@@ -125,10 +134,15 @@ fn a_closed_node_accepts_only_tasks_that_name_it_as_home() {
     let mut nodes = [capacity(1, 8, 100), capacity(2, 2, 100)];
     nodes[0].resources.is_closed = true;
     for expected in [Ok(NodeId([2; 32])), Ok(NodeId([2; 32]))] {
-        assert_eq!(reserve(&spec(1, 0, Home::Any), &mut nodes), expected);
+        assert_eq!(reserve_for_task(&spec(1, 0, Home::Any), &mut nodes), expected);
     }
-    assert!(reserve(&spec(1, 0, Home::Any), &mut nodes).unwrap_err().to_string().contains("0 of 2 cores"));
-    assert_eq!(reserve(&spec(1, 0, home_at("n1")), &mut nodes), Ok(NodeId([1; 32])));
+    assert!(
+        reserve_for_task(&spec(1, 0, Home::Any), &mut nodes)
+            .unwrap_err()
+            .to_string()
+            .contains("0 of 2 cores")
+    );
+    assert_eq!(reserve_for_task(&spec(1, 0, home_at("n1")), &mut nodes), Ok(NodeId([1; 32])));
     // Tasks that started there earlier use that node's cores and no other's.
     let mut nodes = [capacity(1, 8, 100), capacity(2, 2, 100)];
     nodes[0].resources.is_closed = true;
@@ -139,17 +153,17 @@ fn a_closed_node_accepts_only_tasks_that_name_it_as_home() {
 #[test]
 fn unmet_requirements_are_reported_for_each_node() {
     let nodes = [capacity(1, 2, 100), capacity(2, 8, 10)];
-    assert!(obstacles(&spec(8, 0, home_at("n1")), &nodes).is_empty());
-    let both = obstacles(&spec(4, 50, Home::Any), &nodes);
+    assert!(reasons_job_cannot_run(&spec(8, 0, home_at("n1")), &nodes).is_empty());
+    let both = reasons_job_cannot_run(&spec(4, 50, Home::Any), &nodes);
     assert!(
         matches!(both.as_slice(), [one, two] if one.contains("n1: 2 cores, it needs 4") && two.contains("n2") && two.contains("memory")),
         "{both:?}"
     );
-    let home = obstacles(&spec(1, 50, home_at("n2")), &nodes);
+    let home = reasons_job_cannot_run(&spec(1, 50, home_at("n2")), &nodes);
     assert!(matches!(home.as_slice(), [one] if one.contains("n2, its home")), "{home:?}");
     let unknown = [nodes[0].clone(), NodeCapacity::new(NodeId([2; 32]), "n2", false, None)];
     assert!(
-        obstacles(&spec(64, 0, Home::Any), &unknown).is_empty(),
+        reasons_job_cannot_run(&spec(64, 0, Home::Any), &unknown).is_empty(),
         "a node with unknown resources may come back"
     );
 }
@@ -157,7 +171,8 @@ fn unmet_requirements_are_reported_for_each_node() {
 #[test]
 fn cores_scattered_over_nodes_admit_no_task_that_needs_them_together() {
     let mut nodes = [1, 2, 3, 4].map(|number| capacity(number, 2, 100));
-    let mut admitted = |spec: Spec, count| (0..count).filter(|_| reserve(&spec, &mut nodes).is_ok()).count();
+    let mut admitted =
+        |spec: Spec, count| (0..count).filter(|_| reserve_for_task(&spec, &mut nodes).is_ok()).count();
     assert_eq!(admitted(spec(1, 0, home_at("n1")), 5), 5);
     assert_eq!(admitted(spec(2, 0, home_at("n1")), 40), 1);
     let mut nodes = [capacity(1, 3, 100), capacity(2, 3, 100)];
@@ -235,7 +250,7 @@ proptest! {
             }
             let mut nodes = empty.clone();
             charge_running(running.iter().map(|(home, spec)| (*home, spec)).collect(), &mut nodes);
-            match reserve(&task, &mut nodes) {
+            match reserve_for_task(&task, &mut nodes) {
                 Ok(home) => running.push((home, task)),
                 Err(why) => {
                     let is_home = |room: &NodeCapacity| task.allows_home(&room.name);

@@ -85,7 +85,7 @@ impl Supervisor {
 
     /// Returns whether any descendant still exists.
     pub(super) fn has_processes(&self) -> bool {
-        !self.reaper.is_finished() && tree::exists(&self.started)
+        !self.reaper.is_finished() && tree::has_processes(&self.started)
     }
 
     /// Waits for the processes that outlive the program, and kills them if the job is cancelled.

@@ -39,10 +39,10 @@ fn a_record_follows_the_attempt_lifecycle() {
     let status = Status::from_end(AttemptEnd::Exit(3));
     record.write_status(&lock, &status).unwrap();
     assert!(matches!(record.inspect().unwrap(), RecordState::Ended(found) if found == status));
-    assert_eq!(Record::all(dir.path()), [(TASK, record.clone())]);
+    assert_eq!(Record::list(dir.path()), [(TASK, record.clone())]);
     assert_eq!(record.attempt(), Some(1));
     record.remove().unwrap();
-    assert!(Record::all(dir.path()).is_empty());
+    assert!(Record::list(dir.path()).is_empty());
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn a_cancellation_does_not_erase_an_imposed_end() {
     record.request_stop().unwrap();
     assert_eq!((record.is_stop_requested(), record.requested_attempt_end()), (true, None));
     let end = AttemptEnd::out_of_memory(608 << 20, 20 << 20);
-    record.impose_end(&end).unwrap();
+    record.request_stop_with_result(&end).unwrap();
     record.request_stop().unwrap();
     assert_eq!(record.requested_attempt_end().as_ref(), Some(&end));
     assert_eq!((end.code(), end.to_string().as_str()), (137, "out of memory: 608 MiB used, limit 20 MiB"));

@@ -39,13 +39,14 @@ pub struct LoadSummary {
     /// Number of cores.
     pub cores: f64,
     /// Fraction of the memory that is in use or reserved.
-    pub memory_share: f64,
+    pub memory_used_fraction: f64,
 }
 
 impl From<&NodeLoad> for LoadSummary {
     fn from(load: &NodeLoad) -> LoadSummary {
-        let (demand, cores, memory_share) = (load.demand(), load.cores(), load.memory_share());
-        LoadSummary { node: load.node, demand, cores, memory_share }
+        let (demand, cores, memory_used_fraction) =
+            (load.demand(), load.cores(), load.memory_used_fraction());
+        LoadSummary { node: load.node, demand, cores, memory_used_fraction }
     }
 }
 
@@ -115,7 +116,7 @@ impl Decision {
         let (source_name, target_name) = (name(self.source.node), name(target.node));
         let numbers = match self.cause {
             Cause::Memory => {
-                let [source, target] = [&self.source, target].map(|side| 100.0 * side.memory_share);
+                let [source, target] = [&self.source, target].map(|side| 100.0 * side.memory_used_fraction);
                 format!("memory {source:.0} % full at {source_name}, {target:.0} % with it at {target_name}")
             }
             cause => {

@@ -128,8 +128,8 @@ impl Eviction {
             after.slowdown() * body.affinity.network_slowdown_at(node.node, distance)
         };
         let fits = |node: &NodeLoad| {
-            let share = node.memory_share_with(body.mem_mib);
-            node.node != self.node && node.admission.is_open() && share <= tunables.memory_hard
+            let share = node.memory_used_fraction_with(body.mem_mib);
+            node.node != self.node && node.admission.is_open() && share <= tunables.memory_admit_max
         };
         let best = nodes.iter().enumerate().filter(|(_, node)| fits(node));
         best.min_by(|a, b| seconds(a.1).total_cmp(&seconds(b.1))).map(|(index, _)| index).or(home)

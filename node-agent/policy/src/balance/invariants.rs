@@ -134,7 +134,7 @@ fn last_migration_tick(speeds: &[f64], processes: usize, stale_ticks: usize, tic
     let mut load_history = vec![loads(&locations)];
     let mut last = 0;
     for tick in 0..ticks {
-        let now = tunables.tick * u32::try_from(tick).unwrap() + seconds(100.0);
+        let now = tunables.balance_interval * u32::try_from(tick).unwrap() + seconds(100.0);
         for number in 0..speeds.len() {
             let actual_load = loads(&locations);
             let stale_loads = &load_history[load_history.len().saturating_sub(stale_ticks + 1)];
@@ -218,7 +218,7 @@ fn only_the_target_reserves_capacity() {
         now: seconds(now_s),
     };
     let mut reserve = |number, now_s| {
-        reservations.admit(&request(number, now_s), &target, tunables.memory_hard, &tunables, |_| true)
+        reservations.admit(&request(number, now_s), &target, tunables.memory_admit_max, &tunables, |_| true)
     };
     assert_eq!([reserve(1, 0.0), reserve(2, 0.0), reserve(3, 0.0)], [Ok(()), Ok(()), Ok(())]);
     assert_eq!(reserve(4, 0.0), Err(Refusal::Memory), "7600 of 8192 MiB would exceed the 90 % limit");
@@ -227,7 +227,8 @@ fn only_the_target_reserves_capacity() {
     assert_eq!(reservations.reserved(seconds(10.0)), (0.0, 0.0), "the reservation has expired");
     let admission = AdmissionState { draining: true, ..AdmissionState::default() };
     let closed = target.with_admission(admission);
-    let refused = reservations.admit(&request(6, 20.0), &closed, tunables.memory_hard, &tunables, |_| true);
+    let refused =
+        reservations.admit(&request(6, 20.0), &closed, tunables.memory_admit_max, &tunables, |_| true);
     assert_eq!(refused, Err(Refusal::Closed));
 }
 
@@ -383,11 +384,12 @@ fn communicating_peers_end_up_on_one_node() {
 fn processes_leave_above_97_percent_of_the_memory_and_arrive_up_to_90() {
     let tunables = Tunables::default();
     let using = |mib| NodeLoad::new(NodeNumber(1), 4.0, 1.0, 10_000.0).unwrap().with_load(0.0, mib).unwrap();
-    let sheds = |mib| memory_relief::is_needed(&using(mib), MemoryPressure::default(), &tunables);
+    let sheds = |mib| memory_relief::is_low_on_memory(&using(mib), MemoryPressure::default(), &tunables);
     assert!(!sheds(9699.0) && sheds(9701.0));
     let admit = |mem_mib| {
         let request = ReservationRequest { key: (NodeNumber(7), 1), demand: 1.0, mem_mib, now: seconds(0.0) };
-        Reservations::default().admit(&request, &using(8000.0), tunables.memory_hard, &tunables, |_| true)
+        Reservations::default()
+            .admit(&request, &using(8000.0), tunables.memory_admit_max, &tunables, |_| true)
     };
     assert_eq!([admit(999.0), admit(1001.0)], [Ok(()), Err(Refusal::Memory)]);
 }
@@ -400,7 +402,7 @@ fn memory_pressure_evicts_the_smallest_sufficient_process() {
     let sized = |number, mem_mib| Process { age_s: 0.0, mem_mib, ..process(number, affinity, &history) };
     let processes = [sized(1, 100.0), sized(2, 400.0), sized(3, 900.0), sized(4, 6800.0)];
     let here = node(1, 4.0, 1.0).with_load(4.0, 8200.0).unwrap();
-    assert!(memory_relief::is_needed(&here, MemoryPressure::default(), &tunables));
+    assert!(memory_relief::is_low_on_memory(&here, MemoryPressure::default(), &tunables));
     let window =
         [node(2, 4.0, 1.0).with_load(3.0, 6000.0).unwrap(), node(3, 4.0, 1.0).with_load(9.0, 0.0).unwrap()];
     let proposals =
@@ -419,8 +421,8 @@ fn memory_pressure_evicts_the_smallest_sufficient_process() {
     };
     assert_eq!((targets(&processes[1..2]), targets(&stuck)), (vec![2, 4], vec![4]));
     let calm = here.with_load(4.0, 7900.0).unwrap();
-    assert!(!memory_relief::is_needed(&calm, MemoryPressure::default(), &tunables));
-    assert!(memory_relief::is_needed(
+    assert!(!memory_relief::is_low_on_memory(&calm, MemoryPressure::default(), &tunables));
+    assert!(memory_relief::is_low_on_memory(
         &calm,
         MemoryPressure { swap_in_mib_s: 2.0, ..MemoryPressure::default() },
         &tunables

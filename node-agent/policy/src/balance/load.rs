@@ -139,19 +139,19 @@ impl NodeLoad {
 
     /// Returns the fraction of the memory that is in use or reserved. Above 1 the node swaps.
     #[must_use]
-    pub fn memory_share(&self) -> f64 {
+    pub fn memory_used_fraction(&self) -> f64 {
         self.mem_used_mib / self.mem_total_mib
     }
 
     /// Returns the fraction of the memory that would be in use or reserved after `mem_mib` more had arrived.
-    pub(crate) fn memory_share_with(&self, mem_mib: f64) -> f64 {
-        self.plus_load(0.0, mem_mib).memory_share()
+    pub(crate) fn memory_used_fraction_with(&self, mem_mib: f64) -> f64 {
+        self.plus_load(0.0, mem_mib).memory_used_fraction()
     }
 
     /// Returns the seconds that one CPU-second of reference work takes on this node.
     #[must_use]
     pub fn slowdown(&self) -> f64 {
-        (self.demand / self.cores).max(1.0) / (self.speed * swap_speed_factor(self.memory_share()))
+        (self.demand / self.cores).max(1.0) / (self.speed * swap_speed_factor(self.memory_used_fraction()))
     }
 
     /// Returns the total delay that a new process would cause the node's processes, in seconds per second.
@@ -169,8 +169,8 @@ impl NodeLoad {
 /// Returns the fraction of its speed that a node keeps at the given memory usage: 1 until memory is almost full, then
 /// falling as it swaps.
 #[must_use]
-pub fn swap_speed_factor(memory_share: f64) -> f64 {
-    let over = memory_share - SWAP_START_MEMORY_FRACTION;
+pub fn swap_speed_factor(memory_used_fraction: f64) -> f64 {
+    let over = memory_used_fraction - SWAP_START_MEMORY_FRACTION;
     if over <= 0.0 { 1.0 } else { (1.0 / (1.0 + SWAP_SLOWDOWN_SLOPE * over)).max(SWAP_SPEED_FACTOR_MIN) }
 }
 

@@ -18,8 +18,8 @@ pub struct MemoryPressure {
 
 /// Returns whether the node must migrate processes away to free memory.
 #[must_use]
-pub fn is_needed(source: &NodeLoad, pressure: MemoryPressure, tunables: &Tunables) -> bool {
-    source.memory_share() > tunables.memory_evict_above
+pub fn is_low_on_memory(source: &NodeLoad, pressure: MemoryPressure, tunables: &Tunables) -> bool {
+    source.memory_used_fraction() > tunables.memory_evict_above
         || pressure.swap_in_mib_s > SWAP_IN_MIB_S_MAX
         || pressure.stalled_percent > STALLED_PERCENT_MAX
 }
@@ -86,7 +86,7 @@ pub fn admit(
 
 fn has_capacity(target: &NodeLoad, demand: f64, mem_mib: f64, tunables: &Tunables) -> bool {
     let after = target.plus_load(demand, mem_mib);
-    after.memory_share() <= tunables.memory_relief_target_max
+    after.memory_used_fraction() <= tunables.memory_relief_target_max
         && after.demand() <= DEMAND_PER_CORE_MAX * after.cores()
 }
 

@@ -188,7 +188,7 @@ fn add_if_worthwhile<D: Distance>(
     proposals: &mut Vec<Proposal>,
 ) {
     let tunables = context.tunables;
-    let fits = target.memory_share_with(process.mem_mib) <= tunables.memory_hard;
+    let fits = target.memory_used_fraction_with(process.mem_mib) <= tunables.memory_admit_max;
     if !fits || !process.history.may_go_to(target.node, Cause::Benefit, context.now, tunables) {
         return;
     }
@@ -219,7 +219,7 @@ pub fn admit(
     tunables: &Tunables,
 ) -> Result<Estimate, Refusal> {
     let mut confirmed = Estimate::default();
-    reservations.admit(request, actual_load, tunables.memory_hard, tunables, |reserved_load| {
+    reservations.admit(request, actual_load, tunables.memory_admit_max, tunables, |reserved_load| {
         confirmed = estimate(process, source, reserved_load, distance, benefit_min_s, tunables);
         confirmed.is_worthwhile()
     })?;

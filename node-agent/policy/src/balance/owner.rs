@@ -34,7 +34,7 @@ pub struct OwnerDetector {
 
 impl OwnerDetector {
     /// Updates the state from `activity`, and returns whether the owner is active.
-    pub fn step(&mut self, activity: OwnerActivity, now: Duration) -> bool {
+    pub fn update(&mut self, activity: OwnerActivity, now: Duration) -> bool {
         self.busy_since = (activity.demand > ACTIVE_DEMAND_MIN).then(|| self.busy_since.unwrap_or(now));
         let busy = self.busy_since.is_some_and(|since| now.saturating_sub(since) >= BUSY_DURATION_MIN);
         // The last input may predate the origin of the monotonic clock.
@@ -75,40 +75,40 @@ mod tests {
     fn input_or_sustained_load_marks_the_owner_active() {
         let mut owner = OwnerDetector::default();
         let idle = |idle| OwnerActivity { idle: Some(seconds(idle)), ..OwnerActivity::default() };
-        assert!(!owner.step(idle(3600), seconds(4000)));
-        assert!(owner.step(idle(0), seconds(4001)));
-        assert!(owner.step(idle(59), seconds(4060)));
-        assert!(!owner.step(idle(60), seconds(4061)));
+        assert!(!owner.update(idle(3600), seconds(4000)));
+        assert!(owner.update(idle(0), seconds(4001)));
+        assert!(owner.update(idle(59), seconds(4060)));
+        assert!(!owner.update(idle(60), seconds(4061)));
         let busy = OwnerActivity { demand: 0.5, ..OwnerActivity::default() };
-        assert!(!owner.step(busy, seconds(5000)));
-        assert!(!owner.step(busy, seconds(5009)));
-        assert!(owner.step(busy, seconds(5010)));
-        assert!(!owner.step(OwnerActivity::default(), seconds(5071)));
-        assert!(!owner.step(busy, seconds(5072)), "the busy period must start over");
+        assert!(!owner.update(busy, seconds(5000)));
+        assert!(!owner.update(busy, seconds(5009)));
+        assert!(owner.update(busy, seconds(5010)));
+        assert!(!owner.update(OwnerActivity::default(), seconds(5071)));
+        assert!(!owner.update(busy, seconds(5072)), "the busy period must start over");
     }
 
     #[test]
     fn input_long_before_startup_is_ignored() {
         assert!(
             !OwnerDetector::default()
-                .step(OwnerActivity { idle: Some(seconds(3600)), ..OwnerActivity::default() }, seconds(1))
+                .update(OwnerActivity { idle: Some(seconds(3600)), ..OwnerActivity::default() }, seconds(1))
         );
     }
 
     #[test]
     fn reclaim_expires_after_a_minute_of_inactivity() {
         let mut owner = OwnerDetector::default();
-        assert!(owner.step(OwnerActivity { reclaim: true, ..OwnerActivity::default() }, seconds(1)));
-        assert!(owner.step(OwnerActivity::default(), seconds(60)));
-        assert!(!owner.step(OwnerActivity::default(), seconds(61)));
+        assert!(owner.update(OwnerActivity { reclaim: true, ..OwnerActivity::default() }, seconds(1)));
+        assert!(owner.update(OwnerActivity::default(), seconds(60)));
+        assert!(!owner.update(OwnerActivity::default(), seconds(61)));
     }
 
     #[test]
     fn eviction_extends_reclaim_up_to_a_timeout() {
         let mut owner = OwnerDetector::default();
         let evicting = OwnerActivity { evicting: true, ..OwnerActivity::default() };
-        assert!(owner.step(OwnerActivity { reclaim: true, ..evicting }, seconds(1)));
-        assert!(owner.step(evicting, seconds(600)));
-        assert!(!owner.step(evicting, seconds(601)));
+        assert!(owner.update(OwnerActivity { reclaim: true, ..evicting }, seconds(1)));
+        assert!(owner.update(evicting, seconds(600)));
+        assert!(!owner.update(evicting, seconds(601)));
     }
 }

@@ -22,7 +22,7 @@ pub struct Candidate {
 ///
 /// `earlier_s` holds the CPU-seconds of earlier runs of the same program, and is empty if too few are known.
 #[must_use]
-pub fn repays(candidate: &Candidate, earlier_s: &[f64], tunables: &Tunables) -> bool {
+pub fn repays_migration_cost(candidate: &Candidate, earlier_s: &[f64], tunables: &Tunables) -> bool {
     let remaining_s = remaining_s(candidate, earlier_s);
     let mem_mib = candidate.mem_mib;
     let memory_s = SCATTERED_COST_S_PER_MIB * mem_mib.min(SCATTERED_PAGES_MIB)
@@ -72,7 +72,7 @@ mod tests {
         Candidate { age_s: 0.05, demanded_s: 1.0, mem_mib: 30.0, calls_per_cpu_s: 500.0 };
 
     fn migrates(candidate: Candidate, earlier_s: &[f64]) -> bool {
-        repays(&candidate, earlier_s, &Tunables::default())
+        repays_migration_cost(&candidate, earlier_s, &Tunables::default())
     }
 
     #[test]

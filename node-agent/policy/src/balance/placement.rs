@@ -39,7 +39,8 @@ pub fn cost(program: &Program<'_>, node: &NodeLoad, distance: &impl Distance, tu
     let after = node.plus_load(program.demand, program.mem_mib);
     let others_delay =
         OTHERS_DELAY_WEIGHT * node.delay_of_arrival(program.demand, program.mem_mib).min(OTHERS_DELAY_MAX);
-    let memory_penalty = (after.memory_share() - tunables.memory_soft).max(0.0) * MEMORY_PENALTY_WEIGHT;
+    let memory_penalty =
+        (after.memory_used_fraction() - tunables.memory_avoid_above).max(0.0) * MEMORY_PENALTY_WEIGHT;
     let startup_cost = if node.node == program.affinity.home {
         0.0
     } else {
@@ -67,7 +68,7 @@ pub fn rank(
     let mut options: Vec<PlacementOption> = candidates
         .iter()
         .filter(|node| node.admission.is_open() && node.node != home.node)
-        .filter(|node| node.memory_share_with(program.mem_mib) <= tunables.memory_hard)
+        .filter(|node| node.memory_used_fraction_with(program.mem_mib) <= tunables.memory_admit_max)
         .map(|node| PlacementOption { node: *node, cost: cost(program, node, distance, tunables), home_cost })
         .filter(|option| option.cost < tunables.remote_cost_ratio_max * home_cost)
         .collect();
@@ -99,7 +100,7 @@ pub fn admit(
     distance: &impl Distance,
     tunables: &Tunables,
 ) -> Result<(), Refusal> {
-    reservations.admit(request, actual_load, tunables.memory_hard, tunables, |reserved_load| {
+    reservations.admit(request, actual_load, tunables.memory_admit_max, tunables, |reserved_load| {
         cost(program, reserved_load, distance, tunables) <= cost_max
     })
 }
@@ -131,7 +132,7 @@ const OTHERS_DELAY_MAX: f64 = 3.0;
 /// raises the mean slowdown, a lower one delays long programs.
 const OTHERS_DELAY_WEIGHT: f64 = 0.4;
 
-/// Cost per unit of memory usage above [`Tunables::memory_soft`].
+/// Cost per unit of memory usage above [`Tunables::memory_avoid_above`].
 const MEMORY_PENALTY_WEIGHT: f64 = 50.0;
 
 /// Nodes whose cost is at most this multiple of the best cost count as tied.

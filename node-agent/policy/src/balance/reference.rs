@@ -31,7 +31,7 @@ impl Benchmark {
 /// Returns the speed of a CPU that runs the [`Benchmark`] in `time`, rounded to steps of about 10 % so that identical
 /// machines get the same speed.
 #[must_use]
-pub fn speed(time: Duration) -> f64 {
+pub fn speed_from_benchmark_time(time: Duration) -> f64 {
     let speed = REFERENCE_TIME.as_secs_f64() / time.as_secs_f64().max(f64::EPSILON);
     ((speed.ln() / SPEED_LOG_STEP).round() * SPEED_LOG_STEP).exp().clamp(SPEED_RANGE.0, SPEED_RANGE.1)
 }
@@ -59,7 +59,7 @@ mod tests {
 
     #[test]
     fn reference_has_speed_one_and_similar_times_round_alike() {
-        let speed = |micros| speed(Duration::from_micros(micros));
+        let speed = |micros| speed_from_benchmark_time(Duration::from_micros(micros));
         assert_eq!([speed(700), speed(680), speed(720)], [1.0; 3]);
         assert_eq!(speed(7_000), speed(6_800));
         assert!((speed(7_000) - 0.1).abs() < 0.005 && (speed(350) - 2.0).abs() < 0.1);

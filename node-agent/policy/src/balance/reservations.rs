@@ -99,7 +99,7 @@ impl Reservations {
             Err(Refusal::Closed)
         } else if slots_in_use >= tunables::incoming_slots(measured.cores()) {
             Err(Refusal::NoSlot)
-        } else if actual_load.memory_share_with(mem_mib) > memory_max {
+        } else if actual_load.memory_used_fraction_with(mem_mib) > memory_max {
             Err(Refusal::Memory)
         } else if !is_worthwhile(&actual_load) {
             Err(Refusal::NotWorthIt)

@@ -32,7 +32,7 @@ pub struct Tunables {
     /// Minimum and maximum of a process's predicted remaining CPU-seconds.
     pub remaining_s: (f64, f64),
     /// Interval between two balancing passes over a node's processes. Tuned by simulation.
-    pub tick: Duration,
+    pub balance_interval: Duration,
     /// Minimum time that a process stays on a node after migrating there. Tuned by simulation.
     pub min_residency: Duration,
     /// Time for which a process does not return to a node that it left, except for a reason stronger than CPU load.
@@ -40,7 +40,7 @@ pub struct Tunables {
     pub no_return_period: Duration,
     /// Number of other nodes that a balancing decision considers: those with the most recent gossip entries. Tuned by
     /// simulation.
-    pub window: usize,
+    pub candidate_nodes_max: usize,
     /// Maximum number of concurrent large migrations away from a small node. Tuned by simulation.
     pub out_slots: usize,
     /// Time after which an unused reservation expires.
@@ -56,9 +56,9 @@ pub struct Tunables {
     /// Memory assumed for a program without a profile, in MiB.
     pub memory_guess_mib: f64,
     /// Memory usage, as a fraction, above which placement avoids a node.
-    pub memory_soft: f64,
+    pub memory_avoid_above: f64,
     /// Memory usage, as a fraction, that no incoming process may push a node above.
-    pub memory_hard: f64,
+    pub memory_admit_max: f64,
     /// Memory usage, as a fraction, above which a node migrates processes away.
     pub memory_evict_above: f64,
     /// Maximum memory usage of a target, as a fraction, after it accepts a process that was evicted for memory.
@@ -87,10 +87,10 @@ impl Default for Tunables {
             bandwidth_mib_s: 1000.0,
             age_min_s: 0.5,
             remaining_s: (0.2, 600.0),
-            tick: Duration::from_millis(500),
+            balance_interval: Duration::from_millis(500),
             min_residency: Duration::from_secs(5),
             no_return_period: Duration::from_secs(60),
-            window: 128,
+            candidate_nodes_max: 128,
             out_slots: 2,
             reservation_timeout: Duration::from_secs(5),
             max_attempts: 16,
@@ -98,8 +98,8 @@ impl Default for Tunables {
             assumed_lifetime_s: 0.5,
             remote_cost_ratio_max: 0.95,
             memory_guess_mib: 256.0,
-            memory_soft: 0.85,
-            memory_hard: 0.9,
+            memory_avoid_above: 0.85,
+            memory_admit_max: 0.9,
             memory_evict_above: 0.97,
             memory_relief_target_max: 0.85,
             migration_failures_max: 5,
@@ -121,7 +121,7 @@ impl Tunables {
 
     /// Returns whether a node may start another migration while those of these sizes, in MiB, are under way.
     #[must_use]
-    pub fn has_out_slot(&self, cores: f64, leaving_mib: impl Iterator<Item = f64>) -> bool {
+    pub fn may_start_migration(&self, cores: f64, leaving_mib: impl Iterator<Item = f64>) -> bool {
         self.slots_used(leaving_mib) < incoming_slots(cores).max(self.out_slots as f64)
     }
 }

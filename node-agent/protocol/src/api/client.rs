@@ -157,7 +157,7 @@ fn connection_failure(socket: &Path, why: impl fmt::Display) -> Failure {
 /// Returns the failure for a response that does not match its request, which indicates a bug in the client or the
 /// agent.
 #[must_use]
-pub fn unexpected(response: &Response) -> Failure {
+pub fn unexpected_reply(response: &Response) -> Failure {
     let what = "the agent sent an unexpected reply";
     Failure::new(ExitCode::Failed, what, format!("{response:?}").chars().take(200).collect::<String>())
 }

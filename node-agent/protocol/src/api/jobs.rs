@@ -77,7 +77,7 @@ pub struct NewJob {
     /// The command to run and its settings.
     pub spec: Spec,
     /// Whether the job gets the default home node, because the user did not specify one.
-    pub usual_home: bool,
+    pub uses_default_home: bool,
     /// Memory that all processes of a task may use together.
     #[serde(default, with = "added")]
     pub memory_limit_bytes: Option<u64>,
@@ -116,7 +116,7 @@ pub enum JobResponse {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Output {
     /// The output bytes.
-    pub piece: OutputChunk,
+    pub chunk: OutputChunk,
     /// Number of the attempt that wrote the output.
     pub attempt: u32,
     /// Whether this attempt will produce no more output.

@@ -49,7 +49,8 @@ pub struct CaReport {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RotationReport {
     /// Whether all nodes already trust the new CA and are now getting certificates from it.
-    pub shows: bool,
+    #[serde(rename = "shows")]
+    pub is_issuing_certificates: bool,
     /// Nodes that have not completed the current step yet.
     pub waits_for: Vec<String>,
 }

@@ -13,7 +13,7 @@ pub struct Accounting {
     /// The jobs whose tasks cannot leave the sender, each with the reason.
     pub immobile: Vec<(u64, String)>,
     /// Usage of the receiver's families that run on the sender, or did until recently.
-    pub stays: Vec<GuestUsage>,
+    pub guest_usage: Vec<GuestUsage>,
 }
 
 /// Resource usage of a task, summed over its process tree on all nodes.

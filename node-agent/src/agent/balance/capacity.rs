@@ -123,7 +123,7 @@ pub(super) fn measure_cpu_speed() -> f64 {
         black_box(benchmark.run());
         best = best.min(thread_cpu_time().saturating_sub(start));
     }
-    reference::speed(best)
+    reference::speed_from_benchmark_time(best)
 }
 
 /// Inode number of the kernel's initial PID namespace.

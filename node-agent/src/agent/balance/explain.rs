@@ -56,7 +56,7 @@ impl Balancer {
         others.retain(|other| !context.runs_another_version(other.node));
         let offers =
             placement::rank(&program, &home, &others, &self.round_trips, &mut self.random, &tunables);
-        let fits = home.plus_load(0.0, mem_mib).memory_share() <= tunables.memory_hard;
+        let fits = home.plus_load(0.0, mem_mib).memory_used_fraction() <= tunables.memory_admit_max;
         let home = (fits && !home.admission.draining).then_some(me);
         let nodes = offers.iter().map(|offer| offer.node.node).chain(home);
         nodes.map(|node| context.peers.name_of_number(node)).collect()

@@ -34,7 +34,7 @@ impl AdmissionGate {
         let reclaim_flag = PersistentFlag::load(dirs.flag_file("reclaimed"));
         let is_reclaimed = reclaim_flag.was_set_within(owner::EVICTION_TIMEOUT);
         let activity = OwnerActivity { reclaim: is_reclaimed, ..OwnerActivity::default() };
-        let owner_active = owner_detector.step(activity, Duration::ZERO);
+        let owner_active = owner_detector.update(activity, Duration::ZERO);
         AdmissionGate {
             balancing_enabled: options.enabled,
             owner_detector,
@@ -76,7 +76,7 @@ impl AdmissionGate {
     /// Records that the machine's owner has taken it back, which closes it to guest processes for a while.
     pub(super) fn reclaim_for_owner(&mut self, now: Duration) {
         self.owner_active =
-            self.owner_detector.step(OwnerActivity { reclaim: true, ..OwnerActivity::default() }, now);
+            self.owner_detector.update(OwnerActivity { reclaim: true, ..OwnerActivity::default() }, now);
         // Recreate the flag file, because its modification time matters.
         if let Err(error) = self.reclaim_flag.set(false).and_then(|()| self.reclaim_flag.set(true)) {
             tracing::warn!(%error, "cannot save that this node was reclaimed; this will be lost if the agent restarts");
@@ -88,7 +88,7 @@ impl AdmissionGate {
     pub(super) fn poll_owner(&mut self, now: Duration, has_guests: bool, is_excluded: impl Fn(u32) -> bool) {
         let evicting = self.owner_active && has_guests;
         let activity = self.activity_monitor.poll(now, is_excluded);
-        self.owner_active = self.owner_detector.step(OwnerActivity { evicting, ..activity }, now);
+        self.owner_active = self.owner_detector.update(OwnerActivity { evicting, ..activity }, now);
         if !self.owner_active {
             // A failure is harmless: removal is retried on every poll, and the flag soon expires.
             let _ = self.reclaim_flag.set(false);

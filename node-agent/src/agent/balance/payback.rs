@@ -24,7 +24,7 @@ impl Balancer {
             mem_mib: usage.mem_mib,
             calls_per_cpu_s: usage.calls_per_cpu_s,
         };
-        payback::repays(&candidate, &earlier_s, &self.tunables)
+        payback::repays_migration_cost(&candidate, &earlier_s, &self.tunables)
     }
 }
 

@@ -22,7 +22,7 @@ impl Balancer {
         // A request that is refused immediately also frees its slot immediately, so the loop needs a bound.
         for _ in 0..REQUESTS_PER_PASS_MAX {
             let leaving_mib = self.leaving.keys().map(|process| self.mem_mib_of(process));
-            if !self.tunables.has_out_slot(self.own_load.cores, leaving_mib) {
+            if !self.tunables.may_start_migration(self.own_load.cores, leaving_mib) {
                 return;
             }
             let Some(request) =
@@ -72,7 +72,7 @@ impl Balancer {
         let now = context.now;
         let Balancer { tunables, gossip, churn_brake, .. } = self;
         let local_load = self.load_without_leaving(context)?;
-        let entries = gossip.table().freshest(now, tunables.window);
+        let entries = gossip.table().freshest(now, tunables.candidate_nodes_max);
         let benefit_min_s =
             churn_brake.benefit_min_s(now, entries.iter().map(|entry| entry.moves_30s), tunables);
         let window = self.candidate_loads(&local_load, now);
@@ -99,7 +99,7 @@ impl Balancer {
         };
         // Relieving memory pressure takes priority over migrations for CPU load.
         let mut proposals = Vec::new();
-        if memory_relief::is_needed(&local_load, self.own_load.pressure, tunables) {
+        if memory_relief::is_low_on_memory(&local_load, self.own_load.pressure, tunables) {
             proposals = memory_relief::rank(&local_load, &processes, &rank_context);
         }
         let repaying = processes.iter().filter(|process| {
@@ -123,7 +123,7 @@ impl Balancer {
 
     /// Returns the loads of the other nodes that a decision considers, adjusted for comparison with this node.
     pub(super) fn candidate_loads(&self, local_load: &NodeLoad, now: Duration) -> Vec<NodeLoad> {
-        let entries = self.gossip.table().freshest(now, self.tunables.window);
+        let entries = self.gossip.table().freshest(now, self.tunables.candidate_nodes_max);
         entries.iter().filter_map(|entry| self.adjusted_load(local_load, entry, now)).collect()
     }
 

@@ -43,7 +43,8 @@ impl Balancer {
             bodies.iter().filter(|body| f64::from(body.cpu_percent) >= BUSY_SHARE_MIN * fair_percent).count();
         let home = self.load_with_reservations(context)?;
         let memory_mib = mib(bodies.iter().fold(0, |sum, body| body.rss_bytes.saturating_add(sum)));
-        let has_memory = home.plus_load(0.0, memory_mib).memory_share() <= tunables.memory_soft;
+        let has_memory =
+            home.plus_load(0.0, memory_mib).memory_used_fraction() <= tunables.memory_avoid_above;
         let others = self.candidate_loads(&home, now).into_iter();
         let others = others.filter(|node| node.admission.is_open() && node.node != guest.node);
         // The processes would leave home again with wardens of this version.

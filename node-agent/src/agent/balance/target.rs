@@ -51,7 +51,7 @@ impl Balancer {
         let pressure = self.own_load.pressure;
         let Balancer { reservations, tunables, arrivals, round_trips: distance, .. } = self;
         // A node under memory pressure would only pass the family on.
-        if cause.is_load_balancing() && memory_relief::is_needed(&measured, pressure, tunables) {
+        if cause.is_load_balancing() && memory_relief::is_low_on_memory(&measured, pressure, tunables) {
             return Err(Refusal::Memory);
         }
         let reservation =
@@ -94,7 +94,8 @@ impl Balancer {
             Cause::Owner | Cause::Drain | Cause::Recall => {
                 // Home always accepts its own processes, and any node with capacity accepts evicted ones.
                 let admitted =
-                    reservations.admit(&reservation, &measured, tunables.memory_hard, tunables, |_| true);
+                    reservations
+                        .admit(&reservation, &measured, tunables.memory_admit_max, tunables, |_| true);
                 admitted.or_else(|refusal| if is_home { Ok(()) } else { Err(refusal) })?;
                 migration::estimate(&process, &source, &measured, distance, threshold_s, tunables)
             }

@@ -19,7 +19,8 @@ impl Balancer {
         let is_poll_due = self.is_poll_due(now);
         if is_poll_due {
             let jitter = 1.0 + POLL_JITTER * (2.0 * self.random.next_fraction() - 1.0);
-            let tick = if now < self.fast_poll_until { FAST_POLL_INTERVAL } else { self.tunables.tick };
+            let tick =
+                if now < self.fast_poll_until { FAST_POLL_INTERVAL } else { self.tunables.balance_interval };
             self.next_poll = now + tick.mul_f64(jitter);
             if self.own_load.is_due(now) || context.programs.scanner.has_new_processes() {
                 self.measure(context);

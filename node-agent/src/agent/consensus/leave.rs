@@ -94,7 +94,8 @@ impl LeaveCheck<'_> {
     }
 
     fn active_tasks_at(&self, node: NodeId) -> usize {
-        self.cluster_state.queue.active().filter(|(_, _, task)| task.state.node() == Some(node)).count()
+        let running = self.cluster_state.queue.running_tasks();
+        running.filter(|(_, _, task)| task.state.node() == Some(node)).count()
     }
 
     fn is_rotating(&self) -> bool {

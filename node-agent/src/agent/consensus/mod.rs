@@ -58,7 +58,7 @@ impl Consensus {
     /// Returns a message for the event log if this Raft server, named `name`, has dropped out of consensus or rejoined
     /// since the last call.
     pub(super) fn poll_raft_health(&mut self, name: &str) -> Option<Notice> {
-        let raft_failure = self.participant.fault();
+        let raft_failure = self.participant.stop_reason();
         if raft_failure == self.raft_failure {
             return None;
         }

@@ -111,7 +111,9 @@ impl Admitter {
     /// node must see here.
     fn check_certificate_is_current(&self, summary: &str) -> Result<(), Failure> {
         match self.state().membership.rotation() {
-            Some(rotation) if rotation.step == RotationStep::Show && !rotation.has_confirmed(self.me.id) => {
+            Some(rotation)
+                if rotation.step == RotationStep::PresentNew && !rotation.has_confirmed(self.me.id) =>
+            {
                 let reason = "this node does not have a certificate from the new CA yet";
                 Err(Failure::new(ExitCode::Refused, summary, reason).next("try again in a few seconds"))
             }

@@ -121,7 +121,7 @@ mod tests {
         let commands = (1..).zip(authorities).flat_map(|(number, ca)| {
             let follow = |step| Command::ConfirmRotationStep { id, number, step };
             let rotate = Command::Rotate { authority_pem: ca.certificate_pem().to_owned() };
-            [rotate, follow(RotationStep::Trust), follow(RotationStep::Show)]
+            [rotate, follow(RotationStep::Trust), follow(RotationStep::PresentNew)]
         });
         for (command, index) in commands.take(3 * authorities.len() - 2 + steps).zip(2..) {
             let command = cluster::Command::Membership(command);

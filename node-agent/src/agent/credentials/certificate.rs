@@ -139,7 +139,7 @@ impl Credentials {
     /// Makes the QUIC endpoint use a newly issued certificate or list of trusted CAs, if there is one, and saves it.
     pub(in crate::agent) fn install_pending_identity(&mut self, endpoint: &AgentEndpoint) -> Option<Notice> {
         let identity = self.renewal.pending_identity.take()?;
-        if let Err(error) = endpoint.renew(&identity) {
+        if let Err(error) = endpoint.set_identity(&identity) {
             self.renewal.identity_rejected_at = Some(Instant::now());
             return self.warn_of_expiry(&error_chain(&error));
         }
@@ -180,7 +180,7 @@ impl Credentials {
 async fn renew_expired(identity: &NodeIdentity, addrs: Vec<SocketAddr>) -> RenewalResult {
     let mut reason = RenewalError::NoMember;
     for addr in addrs {
-        match join::renew(addr, identity).await {
+        match join::renew_expired_certificate(addr, identity).await {
             Ok(JoinGrant { certificate_pem, authorities_pem, .. }) => {
                 return Ok(IssuedCertificate { certificate_pem, authorities_pem: Some(authorities_pem) });
             }

@@ -23,18 +23,20 @@ impl Credentials {
             (identity.trusted_cas_pem(), identity.is_issued_by(new_ca_pem));
         let trusted = match rotation.step {
             // This node was restored from a backup, and must trust the old CA until it has a new certificate.
-            RotationStep::Forget if !is_issued_by_new_ca => current_pem.replace(new_ca_pem, "") + new_ca_pem,
+            RotationStep::DistrustOld if !is_issued_by_new_ca => {
+                current_pem.replace(new_ca_pem, "") + new_ca_pem
+            }
             _ => rotation.trusted_pem(&current_pem.replace(new_ca_pem, "")),
         };
         if current_pem != trusted {
             return self.set_trusted_cas(&trusted, peers);
         }
         match rotation.step {
-            RotationStep::Show | RotationStep::Forget if !is_issued_by_new_ca => {
+            RotationStep::PresentNew | RotationStep::DistrustOld if !is_issued_by_new_ca => {
                 self.request_certificate(CERTIFICATE_RETRY_INTERVAL, peers, state)
             }
-            RotationStep::Trust | RotationStep::Show => self.confirm_rotation_step(rotation, handle),
-            RotationStep::Forget => {
+            RotationStep::Trust | RotationStep::PresentNew => self.confirm_rotation_step(rotation, handle),
+            RotationStep::DistrustOld => {
                 if let Err(error) = self.admitter.delete_replaced_ca(rotation) {
                     tracing::error!("cannot delete the key of the previous CA: {}", error_chain(&error));
                 }
@@ -100,7 +102,7 @@ impl Credentials {
             authorities: authorities.map(|(pin, expiry)| (pin.to_string(), unix_s(expiry))).collect(),
             signs_here: self.admitter.has_ca_key(),
             rotation: in_progress.map(|rotation| RotationReport {
-                shows: rotation.step == RotationStep::Show,
+                is_issuing_certificates: rotation.step == RotationStep::PresentNew,
                 waits_for: waits_for(rotation),
             }),
         })

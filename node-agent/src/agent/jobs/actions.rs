@@ -22,7 +22,7 @@ impl Agent {
     /// Returns whether disk errors keep jobs from starting here: writing a task record has failed, or writing the Raft
     /// log has, in which case this server learns of no new jobs.
     pub(in crate::agent) fn is_disk_failing(&self) -> bool {
-        self.jobs.has_disk_error() || self.consensus.participant.fault().is_some()
+        self.jobs.has_disk_error() || self.consensus.participant.stop_reason().is_some()
     }
 
     pub(in crate::agent) fn on_task_reconciled(

@@ -32,14 +32,14 @@ impl Jobs {
     /// two nodes claim the same task, the queue assigns it to the first.
     pub(super) fn claim_tasks(&mut self, context: &Context<'_>, state: &ClusterState) {
         self.first_waiting_job = None;
-        let ready = state.queue.ready();
+        let ready = state.queue.startable_jobs();
         if ready.is_empty() {
             return;
         }
         let mut capacities = self.node_capacities(context, state);
         let mut claimed = 0;
         for (job, count) in ready {
-            for (task, attempt) in job.waiting().take(usize::try_from(count).unwrap_or(usize::MAX)) {
+            for (task, attempt) in job.waiting_tasks().take(usize::try_from(count).unwrap_or(usize::MAX)) {
                 if let Some(local) = self.local_tasks.get_mut(&task).filter(|local| local.is_busy_or_failed())
                 {
                     // The previous attempt may still be finishing; reconcile this one afterwards.
@@ -47,9 +47,9 @@ impl Jobs {
                     continue;
                 }
                 // Also account for the tasks that other nodes will claim, so that higher-priority jobs go first.
-                let Ok(home) = capacity::reserve(&job.spec, &mut capacities) else {
+                let Ok(home) = capacity::reserve_for_task(&job.spec, &mut capacities) else {
                     if self.first_waiting_job.is_none()
-                        && job.active_count() == 0
+                        && job.running_count() == 0
                         && capacity::waits_for_cores(&job.spec, &capacities)
                     {
                         self.reserve_for_first_waiting_job(job, &mut capacities);
@@ -96,7 +96,8 @@ impl Jobs {
             let jobs = reported.map(|(job, _)| job).chain(local).filter_map(|job| state.queue.job(*job));
             capacity.immobile = jobs.map(|job| ProgramKey::from_spec(&job.spec)).collect();
         }
-        let claimed = state.queue.active().filter_map(|(_, job, task)| Some((task.state.node()?, &job.spec)));
+        let claimed =
+            state.queue.running_tasks().filter_map(|(_, job, task)| Some((task.state.node()?, &job.spec)));
         let being_claimed =
             self.local_tasks.iter().filter(|(_, local)| local.is_reconciling).filter_map(|(id, _)| {
                 let job = state.queue.job(id.job)?;

@@ -2,7 +2,7 @@
 
 use cluster::queue::{Command, Dependency, Home, Refused, Reply, Submission};
 use cluster::{Handle, ProposalId, ProposeError};
-use jobs::share::PendingSubmissions;
+use jobs::pending_submissions::PendingSubmissions;
 use jobs::{capacity, launch};
 use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure, error_chain};
@@ -21,7 +21,7 @@ impl Jobs {
         caller: Caller,
         new_job: NewJob,
     ) -> Result<Submission, Failure> {
-        let NewJob { owner, mut spec, usual_home, memory_limit_bytes, after, after_any } = new_job;
+        let NewJob { owner, mut spec, uses_default_home, memory_limit_bytes, after, after_any } = new_job;
         if let Some(bytes) = memory_limit_bytes {
             spec.limit_memory(bytes);
         }
@@ -45,7 +45,7 @@ impl Jobs {
             return Err(cannot_submit(ExitCode::Usage, reason).next("put %a in the file name"));
         }
         let nodes = self.node_capacities(context, &self.cluster_state());
-        if usual_home && let Some(local_node) = nodes.first() {
+        if uses_default_home && let Some(local_node) = nodes.first() {
             spec.home = capacity::default_home(&spec, local_node);
         }
         let home = if let Home::Node(name) = &spec.home { Some(name) } else { None };
@@ -66,7 +66,7 @@ impl Jobs {
             let hint = format!("upgrade {0}, or exclude it: --not-node {0}", outdated.name);
             return Err(cannot_submit(ExitCode::Version, reason).next(hint));
         }
-        let obstacles = capacity::obstacles(&spec, &nodes);
+        let obstacles = capacity::reasons_job_cannot_run(&spec, &nodes);
         if !obstacles.is_empty() {
             let failure = Failure::new(ExitCode::Refused, "cannot submit: no node could ever run it", "");
             let hint = "request fewer resources, or add a node that has them";

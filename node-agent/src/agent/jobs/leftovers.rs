@@ -108,12 +108,13 @@ fn is_selected_task(job: u64, index: Option<u32>, task: TaskId) -> bool {
 async fn kill_local_leftovers(dir: PathBuf, job: Arc<Job>, index: Option<u32>) -> bool {
     let find = move || -> Vec<(Record, StartedProcess)> {
         let records =
-            Record::all(&dir).into_iter().filter(|(task, _)| is_selected_task(job.id, index, *task));
+            Record::list(&dir).into_iter().filter(|(task, _)| is_selected_task(job.id, index, *task));
         let with_leftovers = records.filter_map(|(_, record)| {
             record.status().ok()?.filter(|status| status.has_leftovers)?;
             // Check the owner, because a record from another cluster can have the same job number.
-            let started = record.started().ok()?.filter(|started| started.owner == Some(job.owner.uid))?;
-            tree::exists(&started).then_some((record, started))
+            let started =
+                record.read_started_process().ok()?.filter(|started| started.owner == Some(job.owner.uid))?;
+            tree::has_processes(&started).then_some((record, started))
         });
         // Once the record is marked, the job's parent process kills the leftovers even if this agent dies.
         with_leftovers.inspect(|(record, _)| drop(record.request_stop())).collect()
@@ -121,7 +122,7 @@ async fn kill_local_leftovers(dir: PathBuf, job: Arc<Job>, index: Option<u32>) -
     let found = tokio::task::spawn_blocking(find).await.unwrap_or_default();
     let has_any = !found.is_empty();
     for (record, started) in found {
-        tokio::spawn(async move { reconcile::stop(&record, &started).await });
+        tokio::spawn(async move { reconcile::stop_attempt(&record, &started).await });
     }
     has_any
 }

@@ -101,7 +101,7 @@ fn measure_attempt_memory((away, limited): (AwayUsage, MemoryLimitedAttempt)) ->
 }
 
 async fn kill_over_limit(record: Record, started: StartedProcess, end: AttemptEnd) {
-    let written = tokio::task::spawn_blocking(move || record.impose_end(&end)).await;
+    let written = tokio::task::spawn_blocking(move || record.request_stop_with_result(&end)).await;
     if let Ok(Err(error)) = written {
         tracing::warn!(%error, "cannot record that process {} is being killed for exceeding its memory limit", started.pid);
     }

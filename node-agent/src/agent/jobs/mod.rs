@@ -21,10 +21,10 @@ use std::sync::Arc;
 
 use cluster::queue::{Job, TaskId};
 use cluster::{Handle, State as ClusterState};
+use jobs::pending_submissions::PendingSubmissions;
 use jobs::quota::Quota;
 use jobs::reconcile::{AttemptReconciler, ReconcileError};
 use jobs::record::{Record, StartedProcess};
-use jobs::share::PendingSubmissions;
 use jobs::step::{AttemptAction, DesiredState, next_action};
 use machine::{cgroup, losses};
 use protocol::peer::NodeSample;
@@ -148,7 +148,7 @@ impl Jobs {
     pub(super) fn reconcile(&mut self, context: &Context<'_>) {
         let cluster_state = self.cluster_state();
         let assigned =
-            cluster_state.queue.active().filter(|(_, _, task)| task.state.node() == Some(self.me.id));
+            cluster_state.queue.running_tasks().filter(|(_, _, task)| task.state.node() == Some(self.me.id));
         let assigned: BTreeMap<TaskId, _> = assigned.map(|(id, job, task)| (id, (job, task))).collect();
         self.local_tasks.retain(|id, local| assigned.contains_key(id) || local.is_busy_or_failed());
         for (id, (job, task)) in assigned {
@@ -288,7 +288,7 @@ impl Jobs {
             let is_stale = |(task, _): &(TaskId, Record)| {
                 cluster_state.queue.job(task.job).is_none() && cluster_state.queue.was_issued(task.job)
             };
-            for (_, record) in Record::all(&dir).into_iter().filter(is_stale) {
+            for (_, record) in Record::list(&dir).into_iter().filter(is_stale) {
                 if let Err(error) = record.remove() {
                     tracing::warn!("cannot delete the task record {}: {error}", record.dir().display());
                 }

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use cluster::queue::{Job, State, TaskId};
+use cluster::queue::{Job, TaskId, TaskState};
 use machine::exit::{ExitCode, Failure};
 use protocol::api::jobs::{JobResponse, Output};
 use protocol::peer::{PeerError, PeerRequest, PeerResponse};
@@ -90,7 +90,7 @@ impl Jobs {
                     read_remote_output(connection.clone(), &request).await
                 }
             };
-            let (piece, dropped_bytes) = read.map_err(|error| match (error, remote) {
+            let (chunk, dropped_bytes) = read.map_err(|error| match (error, remote) {
                 (error @ TaskError::OutputGone, _) => {
                     Failure::new(ExitCode::NotFound, format!("{summary}, attempt {attempt}"), error)
                         .next("to keep all output of a job, submit it with --stdout FILE and --stderr FILE")
@@ -103,8 +103,8 @@ impl Jobs {
             })?;
             let will_retry = is_finished && has_next_attempt;
             // Report the end only with an empty chunk: more output may remain after this one.
-            let is_finished = is_finished && piece.bytes.is_empty();
-            let output = Output { piece, attempt, is_finished, will_retry, file, dropped_bytes };
+            let is_finished = is_finished && chunk.bytes.is_empty();
+            let output = Output { chunk, attempt, is_finished, will_retry, file, dropped_bytes };
             Ok(JobResponse::Output(Box::new(output)))
         }
     }
@@ -138,7 +138,7 @@ impl Jobs {
         let summary = format!("cannot send a signal to {}", selection_label(job, index));
         let (mut local, mut remote, since) = (Vec::new(), Vec::new(), Instant::now());
         for (index, task) in job.stored_tasks().filter(|(own, _)| index.is_none_or(|index| index == *own)) {
-            let State::Running { node, .. } = task.state else { continue };
+            let TaskState::Running { node, .. } = task.state else { continue };
             let (task, attempt) = (TaskId { job: job.id, index }, task.attempt);
             if node == self.me.id {
                 local.push(self.signal_local_task((task, attempt), signal, uid, since));
@@ -189,7 +189,7 @@ impl Jobs {
         let send = move || {
             allowed?;
             let signal = Signal::from_named_raw(signal).ok_or(TaskError::UnknownSignal(signal))?;
-            let started = record.started().map_err(TaskError::UnreadableRecord)?;
+            let started = record.read_started_process().map_err(TaskError::UnreadableRecord)?;
             let started =
                 started.filter(|started| started.process().is_some()).ok_or(TaskError::NotRunning)?;
             Ok(signal::send(&started, signal, uid, since)?)

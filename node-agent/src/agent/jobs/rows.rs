@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use cluster::State as ClusterState;
-use cluster::queue::{AttemptEnd, Job, ProgramSpec, State, Task, TaskId};
+use cluster::queue::{AttemptEnd, Job, ProgramSpec, Task, TaskId, TaskState};
 use machine::accounts::user_name;
 use machine::units::format_mib;
 use protocol::api::jobs::{JobResponse, JobRow, ROWS_MAX};
@@ -92,8 +92,8 @@ impl<'a> RowBuilder<'a> {
         let home = task.and_then(|task| task.state.last_node());
         let subject = RowSubject { job, task_index, task, end };
         let (pid, started_unix_ms, ended_unix_ms) = match task.map(|task| &task.state) {
-            Some(State::Running { pid, at_unix_ms, .. }) => (*pid, Some(*at_unix_ms), None),
-            Some(State::Ended { at_unix_ms, .. }) => (None, None, Some(*at_unix_ms)),
+            Some(TaskState::Running { pid, at_unix_ms, .. }) => (*pid, Some(*at_unix_ms), None),
+            Some(TaskState::Ended { at_unix_ms, .. }) => (None, None, Some(*at_unix_ms)),
             _ => (None, None, job.finished_at_unix_ms.filter(|_| task_index.is_none())),
         };
         let usage: Vec<_> = self.usage.range(task_range(job, task_index)).map(|(_, usage)| *usage).collect();
@@ -122,7 +122,7 @@ impl<'a> RowBuilder<'a> {
             pid,
             array: job.spec.array.filter(|_| index.is_none()).map(|array| array.to_string()),
             waiting: job.waiting_count(),
-            running: job.active_count(),
+            running: job.running_count(),
             done: job.ended_count() - job.failed_count(),
             failed: job.failed_count(),
             priority: job.spec.priority,
@@ -149,7 +149,7 @@ impl<'a> RowBuilder<'a> {
         let mut reported = reported.flat_map(|accounting| &accounting.immobile);
         let find_reported = || reported.find(|(id, _)| *id == job.id).map(|(_, reason)| reason);
         let reason = self.jobs.usage.unmovable_jobs.get(&job.id).or_else(find_reported)?;
-        Some(format!("cannot migrate: {}", view::shorten(reason)))
+        Some(format!("cannot migrate: {}", view::truncate_command(reason)))
     }
 
     /// Returns the note that explains why a job or task is waiting, or how it ended.
@@ -160,7 +160,7 @@ impl<'a> RowBuilder<'a> {
         // A local startup error no longer applies once another node has claimed the task.
         let is_here = |id: &TaskId| {
             let state = job.stored_task(id.index).map(|task| &task.state);
-            state.is_none_or(|state| *state == State::Waiting || state.node() == Some(self.jobs.me.id))
+            state.is_none_or(|state| *state == TaskState::Waiting || state.node() == Some(self.jobs.me.id))
         };
         let mut local =
             self.jobs.local_tasks.range(task_range(job, task_index)).filter(|(id, _)| is_here(id));
@@ -192,7 +192,7 @@ impl<'a> RowBuilder<'a> {
             return format!("waits for job {}", jobs.join(", "));
         }
         if job.startable_count() == 0 {
-            return format!("limited to {} tasks at a time", job.active_count());
+            return format!("limited to {} tasks at a time", job.running_count());
         }
         let first = self.jobs.first_waiting_job.and_then(|head| head.blocking_job(job));
         match (capacity::find_home(&job.spec, &self.capacities), first) {
@@ -242,8 +242,8 @@ fn usage_notes(job: &Job, usage: &[&TaskUsage]) -> impl Iterator<Item = String> 
 fn state_label(RowSubject { job, task_index, task, end }: RowSubject<'_>) -> &'static str {
     match (end, task.map(|task| &task.state)) {
         (Some(end), _) => end.name(),
-        (None, Some(state @ State::Running { .. })) => state.name(),
-        (None, _) if task_index.is_none() && job.active_count() > 0 => "running",
+        (None, Some(state @ TaskState::Running { .. })) => state.name(),
+        (None, _) if task_index.is_none() && job.running_count() > 0 => "running",
         (None, _) if job.held => "held",
         (None, _) => "waiting",
     }
@@ -259,11 +259,11 @@ fn command_text(job: &Job, task_index: Option<u32>, in_full: bool) -> String {
         }
     };
     if in_full {
-        return view::shorten(&words.join(" "));
+        return view::truncate_command(&words.join(" "));
     }
     // Show only the program name, because arguments can contain secrets.
     let first = words.first().and_then(|word| word.split_whitespace().next()).unwrap_or_default();
-    view::shorten(first.rsplit('/').next().unwrap_or(first))
+    view::truncate_command(first.rsplit('/').next().unwrap_or(first))
 }
 
 /// Maximum number of nodes named in a row, so that a reply with all rows fits in a frame.

@@ -43,7 +43,7 @@ impl ClientProcess {
 
     /// Returns the process's resource limits, or `None` if they can no longer be read.
     pub(super) fn limits(&self) -> Option<Vec<ResourceLimit>> {
-        let limits = limits::read(self.pid()?);
+        let limits = limits::read_process_limits(self.pid()?);
         // Check again that the process exists, so that the limits are not those of a process that reused its PID.
         self.pid().filter(|_| !limits.is_empty())?;
         Some(limits)
@@ -64,7 +64,7 @@ mod tests {
         let (local_end, _peer_end) = UnixStream::pair().unwrap();
         let own = std::process::id();
         let client = ClientProcess::from_stream(&local_end, own.try_into().ok());
-        assert_eq!((client.pid(), client.limits()), (Some(own), Some(limits::read(own))));
+        assert_eq!((client.pid(), client.limits()), (Some(own), Some(limits::read_process_limits(own))));
         assert!(ClientProcess::from_stream(&local_end, None).limits().is_none());
     }
 

@@ -51,7 +51,7 @@ impl Moves {
         if from == to {
             return Ok(None);
         }
-        if let Some(Reason { text, fix }) = supervisor.self_test.get().leaving.filter(|_| from == home) {
+        if let Some(Reason { text, fix }) = supervisor.self_test.get().outgoing.filter(|_| from == home) {
             return Err(Failure { code: ExitCode::Refused, what: summary(), why: vec![text], next: fix });
         }
         // A warden that is still running after the family came home already has its UDP ports.

@@ -185,8 +185,8 @@ impl Agent {
                 peers::send_request(&connection, &request(offer)).await
             };
             let event = match response.await {
-                Ok(PeerResponse::Accepted(accept)) => mover::Event::Placed(accept),
-                other => mover::Event::Checked(peers::refusals_in(other)),
+                Ok(PeerResponse::Accepted(accept)) => mover::Event::GuestWardenStarted(accept),
+                other => mover::Event::TargetReplied(peers::refusals_in(other)),
             };
             Event::Move { move_id, event }.send_to(&events).await;
         });

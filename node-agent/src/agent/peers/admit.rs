@@ -79,7 +79,7 @@ impl Agent {
             return self.peers.abandon_dial(id);
         }
         let identity = MachineIdentity::from_report(hello.machine.clone(), hello.member.addr, &capabilities);
-        let known = self.peers.members.presence(id).cloned();
+        let known = self.peers.members.machine_identity(id).cloned();
         if self.peers.connection_serial(id) != previous_serial
             && known.as_ref().is_some_and(|known| known.machine != identity.machine)
         {

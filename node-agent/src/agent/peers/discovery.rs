@@ -76,8 +76,8 @@ impl Agent {
 
     /// Returns the capabilities that this node advertises.
     pub(in crate::agent) fn own_capabilities(&self) -> Capabilities {
-        let capabilities =
-            self.node.machine_identity.add_to_capabilities(Limits::local().publish(Capabilities::default()));
+        let limits = Limits::local().add_to_capabilities(Capabilities::default());
+        let capabilities = self.node.machine_identity.add_to_capabilities(limits);
         capabilities
             .with(OTHER_ADDRESSES_KEY, &self.node.addresses.alternative_addrs())
             .with(SUPPORTS_ECHO, &true)

@@ -60,7 +60,7 @@ impl Peers {
     /// machine has used its identity before.
     pub(super) fn queue_identity_check(&mut self, new_peer: UnverifiedPeer) -> Option<UnverifiedPeer> {
         let id = new_peer.id;
-        if self.members.presence(id).is_none() && self.connection_serial(id).is_none() {
+        if self.members.machine_identity(id).is_none() && self.connection_serial(id).is_none() {
             return Some(new_peer);
         }
         let peer = self.entry(id);
@@ -89,7 +89,7 @@ impl Peers {
         events: &mpsc::Sender<Event>,
     ) {
         for new_peer in std::mem::take(&mut self.unverified_peers) {
-            let known = self.members.presence(new_peer.id).cloned();
+            let known = self.members.machine_identity(new_peer.id).cloned();
             let (previous_serial, connection) =
                 (self.connection_serial(new_peer.id), self.connection(new_peer.id).ok());
             let (hello, endpoint, events) = (hello.clone(), Arc::clone(endpoint), events.clone());
@@ -134,8 +134,8 @@ impl Peers {
 
     /// Records which machine runs a node. The record is saved with the member list and survives a restart.
     pub(in crate::agent) fn record_machine_identity(&mut self, id: NodeId, identity: MachineIdentity) {
-        let identity = identity.fill_missing_from(self.members.presence(id));
-        self.has_unsaved_members |= self.members.set_presence(id, identity);
+        let identity = identity.fill_missing_from(self.members.machine_identity(id));
+        self.has_unsaved_members |= self.members.set_machine_identity(id, identity);
     }
 
     /// Closes the connection of a machine whose disk is a clone of node `name`, and tells it the address `at` of the

@@ -95,7 +95,7 @@ impl Peer {
 
 /// Appends a load sample to `history`, dropping the oldest one if it is full.
 pub(in crate::agent) fn push_load_sample(history: &mut Vec<f32>, cpu_percent: f32) {
-    if history.len() >= protocol::view::HISTORY_MAX {
+    if history.len() >= protocol::view::LOAD_HISTORY_MAX {
         history.remove(0);
     }
     history.push(cpu_percent);

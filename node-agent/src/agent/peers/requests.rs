@@ -19,7 +19,7 @@ use crate::agent::jobs::OutputPosition;
 use crate::agent::report::bounds::truncate_report;
 use crate::agent::warden_tasks::{start_guest_warden, wardens_ip};
 use crate::mover::Refusal;
-use crate::mover::place::{Capacity, check};
+use crate::mover::place::{Capacity, check_admission};
 
 impl Agent {
     pub(in crate::agent) fn on_peer_request(
@@ -126,7 +126,7 @@ impl Agent {
         if self.with_balancer(|balancer, context| balancer.closed_reason(context)).is_some() {
             return vec![Refusal::Closed];
         }
-        if let Some(Reason { text, .. }) = self.programs.supervisor.self_test.get().coming {
+        if let Some(Reason { text, .. }) = self.programs.supervisor.self_test.get().incoming {
             return vec![Refusal::Warden { reason: text.into() }];
         }
         if let Err(error) = self.programs.supervisor.udp_port_quota.claim(offer.needs.uid) {
@@ -144,7 +144,8 @@ impl Agent {
         };
         let guests_bytes =
             self.reporter.report.bodies.iter().filter(is_here).map(|body| body.rss_bytes).sum();
-        check(&offer.needs, &self.programs.supervisor.reserve.offered(node_capacity, guests_bytes))
+        let capacity = self.programs.supervisor.reserve.capacity_for_guests(node_capacity, guests_bytes);
+        check_admission(&offer.needs, &capacity)
     }
 }
 

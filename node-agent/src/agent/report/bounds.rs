@@ -12,7 +12,7 @@ use crate::view::PROCESSES_MAX;
 /// Returns the request that sends a report. If a report is near several limits at once, it loses rows until it fits.
 pub(in crate::agent) fn report_request(report: Report) -> PeerRequest {
     let mut request = PeerRequest::Report(Box::new(truncate_report(report)));
-    while may_be_too_long(&request) && !request.fits() {
+    while may_be_too_long(&request) && !request.fits_size_limit() {
         let PeerRequest::Report(report) = &mut request else { break };
         report.processes.truncate(report.processes.len() * 3 / 4);
         report.accounting.iter_mut().for_each(|Accounting { tasks, .. }| tasks.truncate(tasks.len() * 3 / 4));
@@ -51,12 +51,12 @@ pub(in crate::agent) fn truncate_report(mut report: Report) -> Report {
     for MoveInProgress { process, from, to, .. } in &mut report.moves {
         [&mut process.home, from, to].into_iter().for_each(|name| truncate(name, NAME_BYTES_MAX));
     }
-    if let Some(Accounting { tasks, immobile, stays }) = &mut report.accounting {
+    if let Some(Accounting { tasks, immobile, guest_usage }) = &mut report.accounting {
         tasks.truncate(TASKS_MAX);
         tasks.iter_mut().for_each(|task| task.nodes.truncate(NODES_PER_TASK_MAX));
         immobile.truncate(UNMOVABLE_JOBS_MAX);
         immobile.iter_mut().for_each(|(_, reason)| truncate(reason, REASON_BYTES_MAX));
-        stays.truncate(GUEST_USAGES_MAX);
+        guest_usage.truncate(GUEST_USAGES_MAX);
     }
     report.events =
         report.events.into_iter().map(|(number, event)| (number, truncate_event(event))).collect();
@@ -193,7 +193,7 @@ mod tests {
         let accounting = Accounting {
             tasks: vec![task; 5000],
             immobile: vec![(u64::MAX, long()); 1000],
-            stays: vec![stay; 5000],
+            guest_usage: vec![stay; 5000],
         };
         let report = Report {
             incarnation: u64::MAX,

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use tui::escape;
 
 use super::args::LogsArgs;
-use super::{RetryingClient, describe_job, unexpected};
+use super::{RetryingClient, describe_job, unexpected_reply};
 use crate::cli::OrFail;
 use crate::cli::args::Common;
 use crate::cli::output::{print_status, warn};
@@ -87,7 +87,7 @@ async fn show_attempt(
     if !follow {
         // Stop at the current end of the output, since the job could keep writing forever.
         for reader in &mut readers {
-            reader.stop_offset = Some(reader.fetch(agent, Some(attempt), u64::MAX).await?.piece.offset);
+            reader.stop_offset = Some(reader.fetch(agent, Some(attempt), u64::MAX).await?.chunk.offset);
         }
     }
     loop {
@@ -150,13 +150,13 @@ impl<'a> OutputReader<'a> {
         let request = JobRequest::Output { job: self.job.to_owned(), attempt, stream: self.stream, offset };
         match agent.request(&request).await? {
             JobResponse::Output(output) => Ok(*output),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_reply(&other)),
         }
     }
 
     /// Prints the next chunk of the job's output. Returns whether it contained any bytes.
     fn print_chunk(&mut self, common: &Common, output: Output) -> Result<bool, Failure> {
-        let Output { piece, is_finished, file, dropped_bytes, .. } = output;
+        let Output { chunk, is_finished, file, dropped_bytes, .. } = output;
         if let Some(path) = file.filter(|_| self.reports_file) {
             print_status(
                 common,
@@ -164,8 +164,8 @@ impl<'a> OutputReader<'a> {
             );
             self.reports_file = false;
         }
-        if piece.offset > self.offset {
-            let (gap, name) = (piece.offset - self.offset, self.stream_name());
+        if chunk.offset > self.offset {
+            let (gap, name) = (chunk.offset - self.offset, self.stream_name());
             print_status(common, &format!("{gap} bytes of {name} were dropped: only the last are kept"));
         }
         if is_finished && dropped_bytes > 0 {
@@ -173,9 +173,9 @@ impl<'a> OutputReader<'a> {
             print_status(common, &format!("{dropped_bytes} bytes of output could not be kept: {why}"));
         }
         self.is_done = is_finished || self.stop_offset.is_some_and(|until| self.offset >= until);
-        self.offset = piece.offset + piece.bytes.len() as u64;
-        self.write(&piece.bytes)?;
-        Ok(!piece.bytes.is_empty())
+        self.offset = chunk.offset + chunk.bytes.len() as u64;
+        self.write(&chunk.bytes)?;
+        Ok(!chunk.bytes.is_empty())
     }
 
     fn write(&self, bytes: &[u8]) -> Result<(), Failure> {

@@ -34,7 +34,7 @@ pub(super) fn list_jobs(common: &Common, args: &JobsArgs) -> Result<(), Failure>
     run_or_repeat_verb(common, args.watch.then_some(WATCH_INTERVAL), async || {
         let request = JobRequest::List { job: args.job.clone(), all: args.all };
         let response = send_job_request(&mut connect(common).await?, request).await?;
-        let JobResponse::Rows { rows, more } = response else { return Err(unexpected(&response)) };
+        let JobResponse::Rows { rows, more } = response else { return Err(unexpected_reply(&response)) };
         if args.json {
             return print_json(&serde_json::json!({ "v": 1, "jobs": rows, "more": more }));
         }
@@ -77,7 +77,7 @@ pub(super) async fn running_tasks_with_home_here(
     let here = super::show::request_view(client, false).await?.node;
     let response =
         send_job_request(client, JobRequest::List { job: Some(job.to_owned()), all: false }).await?;
-    let JobResponse::Rows { rows, more } = response else { return Err(unexpected(&response)) };
+    let JobResponse::Rows { rows, more } = response else { return Err(unexpected_reply(&response)) };
     let running: Vec<&JobRow> = rows.iter().filter(|row| row.pid.is_some()).collect();
     let own = running.iter().filter(|row| row.home.as_ref() == Some(&here));
     let pids: Vec<(String, u32)> = own.filter_map(|row| Some((row.id.clone(), row.pid?))).collect();
@@ -188,7 +188,7 @@ impl<'a> RetryingClient<'a> {
     async fn find_job(&mut self, job: &str) -> Result<JobRow, Failure> {
         match self.request(&JobRequest::Find { job: job.to_owned() }).await? {
             JobResponse::Row(row) => Ok(*row),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_reply(&other)),
         }
     }
 
@@ -223,12 +223,12 @@ pub(crate) fn read_job_file(text: &str) -> Result<(), ()> {
 async fn send_job_request(client: &mut Client, request: JobRequest) -> Result<JobResponse, Failure> {
     match client.request(&Request::Job(request), |_, _| {}).await? {
         Response::Job(response) => Ok(response),
-        other => Err(protocol::api::client::unexpected(&other)),
+        other => Err(protocol::api::client::unexpected_reply(&other)),
     }
 }
 
-fn unexpected(response: &JobResponse) -> Failure {
-    protocol::api::client::unexpected(&Response::Job(response.clone()))
+fn unexpected_reply(response: &JobResponse) -> Failure {
+    protocol::api::client::unexpected_reply(&Response::Job(response.clone()))
 }
 
 /// Initial interval for polling a job. It is short, so that short jobs are noticed quickly.

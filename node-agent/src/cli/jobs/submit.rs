@@ -30,11 +30,13 @@ pub(in crate::cli) async fn submit_job(common: &Common, args: SubmitArgs) -> Res
     })?;
     let mut agent = RetryingClient::new(common).await?;
     let response = agent.request(&JobRequest::SubmissionId).await?;
-    let JobResponse::SubmissionId(submission_id) = response else { return Err(super::unexpected(&response)) };
+    let JobResponse::SubmissionId(submission_id) = response else {
+        return Err(super::unexpected_reply(&response));
+    };
     // An agent that is killed before it replies may have queued the job. The retry uses the same submission ID, so the
     // job is queued only once.
     let response = agent.request(&JobRequest::Submit { submission_id, job }).await?;
-    let JobResponse::Submitted { job } = response else { return Err(super::unexpected(&response)) };
+    let JobResponse::Submitted { job } = response else { return Err(super::unexpected_reply(&response)) };
     print(&format!("{job}\n"))
 }
 
@@ -97,8 +99,8 @@ fn build_job(common: &Common, mut args: SubmitArgs) -> Result<NewJob, Failure> {
     // The agent replaces the owner with the credentials that the kernel reports for this process.
     let owner = Owner { uid: 0, gid: 0, groups: Vec::new() };
     let memory_limit_bytes = args.mem_limit.map(|limit| limit.in_bytes(common));
-    let (usual_home, after, after_any) = (args.home.is_none(), args.after, args.after_any);
-    Ok(NewJob { owner, spec, usual_home, memory_limit_bytes, after, after_any })
+    let (uses_default_home, after, after_any) = (args.home.is_none(), args.after, args.after_any);
+    Ok(NewJob { owner, spec, uses_default_home, memory_limit_bytes, after, after_any })
 }
 
 /// Fills in the settings that no flag has set from a job file. Returns its program and environment variables.

@@ -11,7 +11,7 @@ use protocol::api::jobs::{JobRequest, JobResponse, JobRow};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{send_job_request, unexpected};
+use super::{send_job_request, unexpected_reply};
 use crate::cli::args::Common;
 use crate::cli::output::{confirm, warn};
 use crate::cli::{connect, print_status, show};
@@ -63,7 +63,7 @@ async fn apply_to_job(
 ) -> Result<(), Failure> {
     let row = match send_job_request(client, JobRequest::Find { job: job.to_owned() }).await {
         Ok(JobResponse::Row(row)) => *row,
-        Ok(other) => return Err(unexpected(&other)),
+        Ok(other) => return Err(unexpected_reply(&other)),
         Err(failure) if failure.code == ExitCode::NotFound && effect == Effect::Irreversible => {
             let Some(process) = process_with_same_number(client, job).await? else { return Err(failure) };
             let next = format!("that number is {process}; to signal it: homing kill --pid {job}");

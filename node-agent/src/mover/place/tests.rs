@@ -18,20 +18,20 @@ fn capacity() -> Capacity {
 
 #[test]
 fn node_that_meets_all_needs_accepts() {
-    assert_eq!(check(&needs(), &capacity()), []);
+    assert_eq!(check_admission(&needs(), &capacity()), []);
     let root = Needs { uid: 0, ..needs() };
-    assert_eq!(check(&root, &Capacity { allow_root: true, ..capacity() }), []);
+    assert_eq!(check_admission(&root, &Capacity { allow_root: true, ..capacity() }), []);
 }
 
 #[test]
 fn a_node_takes_the_1024th_family_and_no_more() {
-    assert_eq!(check(&needs(), &Capacity { families: 1023, ..capacity() }), []);
-    assert_eq!(check(&needs(), &Capacity { families: 1024, ..capacity() }), [Refusal::Families]);
+    assert_eq!(check_admission(&needs(), &Capacity { families: 1023, ..capacity() }), []);
+    assert_eq!(check_admission(&needs(), &Capacity { families: 1024, ..capacity() }), [Refusal::Families]);
 }
 
 #[test]
 fn each_refusal_has_its_message_and_exit_code() {
-    let check = |needs: Needs, capacity: Capacity| match check(&needs, &capacity).as_slice() {
+    let check = |needs: Needs, capacity: Capacity| match check_admission(&needs, &capacity).as_slice() {
         [one] => (one.code(), one.to_string()),
         other => panic!("{other:?}"),
     };
@@ -72,7 +72,7 @@ fn compatibility_of_every_pair_of_flags() {
             let capacity = Capacity { cpu: CpuFeatures { flags, ..all.clone() }, ..capacity() };
             let missing: Vec<String> =
                 used.into_iter().filter(|flag| absent.contains(flag)).cloned().collect();
-            let refusals = check(&needs, &capacity);
+            let refusals = check_admission(&needs, &capacity);
             match missing.is_empty() {
                 true => assert_eq!(refusals, []),
                 false => assert_eq!(refusals, [Refusal::CpuFlags { missing }]),
@@ -84,8 +84,9 @@ fn compatibility_of_every_pair_of_flags() {
 /// Covers every combination of XSAVE state components, and a range of XSAVE area sizes.
 #[test]
 fn compatibility_of_every_pair_of_state_layouts() {
-    let capacity =
-        |cpu| check(&Needs { cpu: self::cpu(&[], 832, 7), ..needs() }, &Capacity { cpu, ..capacity() });
+    let capacity = |cpu| {
+        check_admission(&Needs { cpu: self::cpu(&[], 832, 7), ..needs() }, &Capacity { cpu, ..capacity() })
+    };
     for bits in 0..1 << 10 {
         let missing = 7 & !bits;
         let refusals = capacity(cpu(&[], 832, bits));
@@ -106,7 +107,7 @@ fn kernel_only_features_do_not_cause_a_refusal() {
     let flags = ["avx", "cr8_legacy", "hypervisor", "nx", "pti", "sse", "svm", "vmmcall"];
     // The state includes the MPX bounds registers, which kernels have not enabled for years.
     let needs = Needs { cpu: cpu(&flags, 2696, 0x1f), ..needs() };
-    assert_eq!(check(&needs, &capacity()), []);
+    assert_eq!(check_admission(&needs, &capacity()), []);
 }
 
 #[test]
@@ -126,8 +127,9 @@ fn reserved_resources_are_not_offered() {
         cpu_flags: cpu_flags.iter().map(|&flag| flag.into()).collect(),
         guest_memory_bytes,
     };
-    let offered =
-        |reserve: Reserve, guests_bytes| check(&needs(), &reserve.offered(capacity(), guests_bytes));
+    let offered = |reserve: Reserve, guests_bytes| {
+        check_admission(&needs(), &reserve.capacity_for_guests(capacity(), guests_bytes))
+    };
     assert_eq!(offered(reserving(&[], None), u64::MAX), []);
     assert_eq!(offered(reserving(&["avx2", "amx_tile"], Some(100 << 20)), 0), []);
     let missing = vec!["avx".to_owned()];
@@ -141,12 +143,12 @@ fn reserved_resources_are_not_offered() {
 #[test]
 fn family_memory_limit_follows_the_guest_limit() {
     let offered = Reserve { guest_memory_bytes: Some(100 << 20), ..Reserve::default() };
-    assert_eq!(offered.family_bytes(1 << 40), 164 << 20);
-    assert_eq!(Reserve::default().family_bytes(1000), 900);
+    assert_eq!(offered.family_memory_limit(1 << 40), 164 << 20);
+    assert_eq!(Reserve::default().family_memory_limit(1000), 900);
 }
 
 #[test]
 fn huge_memory_need_does_not_overflow() {
     let all = Needs { memory_bytes: u64::MAX, ..needs() };
-    assert!(matches!(check(&all, &capacity()).as_slice(), [Refusal::Memory { .. }]));
+    assert!(matches!(check_admission(&all, &capacity()).as_slice(), [Refusal::Memory { .. }]));
 }

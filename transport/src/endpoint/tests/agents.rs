@@ -111,12 +111,12 @@ async fn a_renewed_certificate_is_used_for_new_connections() {
     };
     let foreign = sign(&CertificateAuthority::create("lab", SystemTime::now()).unwrap(), SystemTime::now());
     for bad in [foreign, sign(&authority, SystemTime::now() - 361 * DAY)] {
-        assert!(matches!(second.renew(&bad), Err(EndpointError::Key(_))));
+        assert!(matches!(second.set_identity(&bad), Err(EndpointError::Key(_))));
     }
     let new = sign(&authority, SystemTime::now());
     assert_eq!(new.id(), old.id());
     assert!(old.renewal_time() < SystemTime::now() && new.renewal_time() > SystemTime::now() + 239 * DAY);
-    second.renew(&new).unwrap();
+    second.set_identity(&new).unwrap();
     with_timeout(second.connect(first.local_addr(), None)).await.unwrap();
     with_timeout(first.connect(second.local_addr(), Some(old.id()))).await.unwrap();
 }

@@ -44,7 +44,7 @@ proptest! {
             );
             if let Ok(confirmed) = answer {
                 prop_assert!(confirmed.benefit_s > confirmed.threshold_s);
-                prop_assert!(actual_load.plus_load(0.0, mem_mib).memory_share() <= tunables.memory_hard);
+                prop_assert!(actual_load.plus_load(0.0, mem_mib).memory_used_fraction() <= tunables.memory_admit_max);
             }
         }
     }
@@ -59,8 +59,8 @@ proptest! {
         for (number, mem_mib, later_s) in asked {
             now_s += later_s;
             let claim = ReservationRequest { key: (NodeNumber(2), number), demand: 1.0, mem_mib, now: seconds(now_s) };
-            let _ = reservations.admit(&claim, &target, tunables.memory_hard, &tunables, |_| true);
-            prop_assert!(reservations.load(&target, seconds(now_s)).memory_share() <= tunables.memory_hard);
+            let _ = reservations.admit(&claim, &target, tunables.memory_admit_max, &tunables, |_| true);
+            prop_assert!(reservations.load(&target, seconds(now_s)).memory_used_fraction() <= tunables.memory_admit_max);
             prop_assert!(reservations.active_count(seconds(now_s)) as f64 <= tunables::incoming_slots(64.0));
         }
     }
