@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 use super::load::{NodeLoad, NodeNumber};
@@ -26,22 +25,17 @@ pub struct ReservationRequest {
 }
 
 /// Reason why a target refuses a process.
-#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
     /// The node is draining or blocked, or its owner is using it.
-    #[display("it currently accepts no guest processes")]
     Closed,
     /// The node has reached its limit on concurrent incoming migrations.
-    #[display("too many migrations are arriving at once")]
     NoSlot,
     /// Too little memory would remain free.
-    #[display("too little free memory would remain")]
     Memory,
     /// At the target's actual load, the migration is not worthwhile.
-    #[display("its actual load is higher than the source assumed")]
     NotWorthIt,
     /// The request contains invalid figures or comes from the wrong node.
-    #[display("the capacity request is invalid")]
     InvalidRequest,
 }
 
