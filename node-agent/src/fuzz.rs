@@ -16,7 +16,8 @@ use protocol::api::{
 };
 use protocol::balance::{CapacityReply, CapacityRequest, FamilyUsage, RebalanceRequest};
 use protocol::control::{
-    Accept, FromWarden, MoveReport, Needs, Offer, ProcessStatus, ToWarden, WardenRole, WardenStatus,
+    FromWarden, GuestWardenEndpoint, MoveReport, Needs, Offer, ProcessStatus, ToWarden, WardenRole,
+    WardenStatus,
 };
 use protocol::control::{Homecoming, RecallCause};
 use protocol::exchange::Message as _;
@@ -67,8 +68,8 @@ fn new_job() -> NewJob {
     }
 }
 
-fn accept() -> Accept {
-    Accept { addr: ([10, 0, 0, 2], 7750).into(), key: KeyHash([8; 32]) }
+fn accept() -> GuestWardenEndpoint {
+    GuestWardenEndpoint { addr: ([10, 0, 0, 2], 7750).into(), key: KeyHash([8; 32]) }
 }
 
 fn accounting() -> Accounting {
@@ -462,7 +463,7 @@ fn messages_between_agent_and_warden() {
         messages::<ToWarden>(),
         messages::<FromWarden>(),
         messages::<Offer>(),
-        messages::<Accept>(),
+        messages::<GuestWardenEndpoint>(),
         extensible_messages::<ToWarden>(),
         extensible_messages::<FromWarden>(),
         extensible_messages::<Homecoming>(),

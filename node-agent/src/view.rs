@@ -8,7 +8,7 @@ use protocol::peer::{BodySample, Report};
 use protocol::view::{Flow, LoggedEvent, Node, NodeState, Process, ProcessState, VIEW_VERSION, View};
 use transport::NodeId;
 
-/// An agent's information about one node, the input to [`build`].
+/// An agent's information about one node, the input to [`build_view`].
 #[derive(Clone, Debug)]
 pub struct NodeSnapshot<'a> {
     /// Node ID.
@@ -282,7 +282,7 @@ mod tests {
             .collect();
         let view = fit_to_message(build_view("lab", 5, &nodes, vec![]));
         assert!(view.processes.len() > PROCESSES_MAX / 4);
-        wire::check(&view).unwrap();
+        wire::check_round_trip(&view).unwrap();
     }
 
     #[test]

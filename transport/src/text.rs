@@ -44,7 +44,7 @@ pub fn truncate(text: &mut String, bytes_max: usize) {
 
 /// Shortens a list of reasons to its first entries, followed by a count of the omitted ones.
 #[must_use]
-pub fn first_reasons<T: Into<Text>>(reasons: Vec<T>) -> Vec<Text> {
+pub fn truncate_reasons<T: Into<Text>>(reasons: Vec<T>) -> Vec<Text> {
     // A list that was already shortened must keep its final count entry.
     let kept = if reasons.len() == REASONS_MAX + 1 { reasons.len() } else { REASONS_MAX };
     let more = reasons.len().saturating_sub(kept);
@@ -53,13 +53,13 @@ pub fn first_reasons<T: Into<Text>>(reasons: Vec<T>) -> Vec<Text> {
 }
 
 /// Serialises a string field as a sanitised [`Text`]. For use with `serialize_with`.
-pub fn short<S: Serializer>(text: &str, encoder: S) -> Result<S::Ok, S::Error> {
+pub fn serialize_truncated<S: Serializer>(text: &str, encoder: S) -> Result<S::Ok, S::Error> {
     Text::from(text).serialize(encoder)
 }
 
 /// Serialises a list of reasons, shortened and sanitised. For use with `serialize_with`.
-pub fn short_list<S: Serializer>(reasons: &[String], encoder: S) -> Result<S::Ok, S::Error> {
-    first_reasons(reasons.iter().map(String::as_str).collect()).serialize(encoder)
+pub fn serialize_truncated_list<S: Serializer>(reasons: &[String], encoder: S) -> Result<S::Ok, S::Error> {
+    truncate_reasons(reasons.iter().map(String::as_str).collect()).serialize(encoder)
 }
 
 /// Maximum length of a [`Text`]. An agent's report contains 32 of them, which take a sixteenth of the message size
@@ -110,9 +110,9 @@ mod tests {
 
     #[test]
     fn a_long_list_of_reasons_is_shortened() {
-        let reasons = first_reasons(vec!["shared"; 1000]);
+        let reasons = truncate_reasons(vec!["shared"; 1000]);
         assert_eq!(reasons.len(), REASONS_MAX + 1);
         assert_eq!(&*reasons[REASONS_MAX], "and 936 more reasons");
-        assert_eq!(first_reasons(vec!["shared"; REASONS_MAX]).len(), REASONS_MAX);
+        assert_eq!(truncate_reasons(vec!["shared"; REASONS_MAX]).len(), REASONS_MAX);
     }
 }

@@ -6,8 +6,8 @@
 //! other change to a message needs a new [version](crate::version). A message must not contain a sequence of zero-sized
 //! elements (`Vec<()>`), because nothing would bound its length.
 //!
-//! Everything that encodes also decodes, except strings and lists that exceed their [bounds](ITEMS_MAX). Call [`check`]
-//! before sending data from an untrusted source.
+//! Everything that encodes also decodes, except strings and lists that exceed their [bounds](ITEMS_MAX). Call
+//! [`check_round_trip`] before sending data from an untrusted source.
 
 pub mod added;
 mod bounds;
@@ -168,7 +168,7 @@ fn decode_with<'de, T>(
 ///
 /// # Errors
 /// See [`encode`] and [`decode`].
-pub fn check<T: Serialize + DeserializeOwned>(message: &T) -> Result<(), WireError> {
+pub fn check_round_trip<T: Serialize + DeserializeOwned>(message: &T) -> Result<(), WireError> {
     let mut bytes = Vec::new();
     encode(message, &mut bytes)?;
     decode::<T>(&bytes).map(drop)
@@ -239,7 +239,7 @@ mod tests {
         // Two bytes each on the wire, sixteen in memory.
         let pairs = |count: usize| vec![(1_u64, 2_u64); count];
         let max_pairs = MESSAGE_BYTES_MAX / 16 - 1;
-        super::check(&pairs(max_pairs)).unwrap();
+        super::check_round_trip(&pairs(max_pairs)).unwrap();
         let mut bytes = vec![42];
         assert!(matches!(encode(&pairs(max_pairs + 1), &mut bytes), Err(WireError::TooLong)));
         assert_eq!(bytes, [42]);
@@ -251,19 +251,19 @@ mod tests {
             Err(WireError::Decode(error)) => assert!(error.to_string().contains("allowed"), "{error}"),
             other => panic!("{other:?}"),
         };
-        super::check(&"x".repeat(STRING_BYTES_MAX)).unwrap();
-        refused(super::check(&"x".repeat(STRING_BYTES_MAX + 1)));
-        super::check(&vec![true; ITEMS_MAX]).unwrap();
-        refused(super::check(&vec![true; ITEMS_MAX + 1]));
+        super::check_round_trip(&"x".repeat(STRING_BYTES_MAX)).unwrap();
+        refused(super::check_round_trip(&"x".repeat(STRING_BYTES_MAX + 1)));
+        super::check_round_trip(&vec![true; ITEMS_MAX]).unwrap();
+        refused(super::check_round_trip(&vec![true; ITEMS_MAX + 1]));
         let map =
             |entries: u32| (0..entries).map(|key| (key, ())).collect::<std::collections::BTreeMap<_, _>>();
-        super::check(&map(65_536)).unwrap();
-        refused(super::check(&map(65_537)));
+        super::check_round_trip(&map(65_536)).unwrap();
+        refused(super::check_round_trip(&map(65_537)));
 
         // Each step uses two nesting levels: the variant and its list.
         let nested = |depth: u32| (1..depth).fold(Sample::Empty, |inner, _| Sample::Nested(vec![inner]));
-        super::check(&nested(NESTING_MAX / 2)).unwrap();
-        assert!(matches!(super::check(&nested(NESTING_MAX / 2 + 1)), Err(WireError::Decode(_))));
+        super::check_round_trip(&nested(NESTING_MAX / 2)).unwrap();
+        assert!(matches!(super::check_round_trip(&nested(NESTING_MAX / 2 + 1)), Err(WireError::Decode(_))));
         let hostile = [4, 1].repeat(MESSAGE_BYTES_MAX / 2);
         assert!(
             matches!(decode::<Sample>(&hostile), Err(WireError::Decode(_))),
@@ -277,7 +277,7 @@ mod tests {
         struct Long(#[serde(with = "bytes")] Vec<u8>);
         let long = vec![7; 2 * ITEMS_MAX];
         assert_eq!(encoded(&Long(long.clone())), encoded(&long));
-        super::check(&Long(long)).unwrap();
+        super::check_round_trip(&Long(long)).unwrap();
         assert!(decode::<Long>(&[253, 0, 0, 0, 0, 0, 1, 0, 0]).is_err());
     }
 

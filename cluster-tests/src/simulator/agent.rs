@@ -6,7 +6,7 @@ use std::time::Duration;
 use machine::exit::ExitCode;
 use migration::cpu::CpuFeatures;
 use node_agent::mover::{Action, Event, MoveCommand, Mover, Outcome, Refusal};
-use protocol::control::{Accept, FromWarden, Needs, Offer};
+use protocol::control::{FromWarden, GuestWardenEndpoint, Needs, Offer};
 use transport::{Epoch, KeyHash, NodeId, ProcessId};
 
 use super::context::{Effect, SimContext};
@@ -192,13 +192,13 @@ pub(super) fn offer(family: usize) -> FromWarden {
 }
 
 /// Builds an `Accept` whose key encodes the warden's incarnation, which identifies it in the simulation.
-fn accept(incarnation: u64) -> Accept {
+fn accept(incarnation: u64) -> GuestWardenEndpoint {
     let mut key = [0; 32];
     key[..8].copy_from_slice(&incarnation.to_le_bytes());
-    Accept { addr: ([0, 0, 0, 0], 0).into(), key: KeyHash(key) }
+    GuestWardenEndpoint { addr: ([0, 0, 0, 0], 0).into(), key: KeyHash(key) }
 }
 
-pub(super) fn incarnation(accept: &Accept) -> u64 {
+pub(super) fn incarnation(accept: &GuestWardenEndpoint) -> u64 {
     let mut bytes = [0; 8];
     bytes.copy_from_slice(&accept.key.0[..8]);
     u64::from_le_bytes(bytes)

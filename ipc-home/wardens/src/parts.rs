@@ -82,7 +82,7 @@ mod tests {
     fn the_largest_family_is_sent_in_parts_that_fit_a_frame() {
         let mut reassembler = Reassembler::default();
         let received = frames(4096).unwrap().into_iter().filter_map(|frame| {
-            wire::check(&frame).unwrap();
+            wire::check_round_trip(&frame).unwrap();
             let ToGuest::Part(part) = frame else { panic!("expected a Part frame") };
             reassembler.add(&part)
         });

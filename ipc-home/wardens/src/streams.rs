@@ -145,7 +145,7 @@ mod tests {
         let warden = || {
             let (key, options) =
                 (WardenKey::generate().unwrap(), Options { tasks: Executor::Local, ..Options::default() });
-            WardenEndpoint::bind_with(&key, Ipv4Addr::LOCALHOST.into(), 0..=0, options).unwrap()
+            WardenEndpoint::bind(&key, Ipv4Addr::LOCALHOST.into(), 0..=0, options).unwrap()
         };
         let (peer, own) = (warden(), warden());
         own.allow(peer.key_hash());

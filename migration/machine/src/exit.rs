@@ -48,10 +48,10 @@ pub struct Failure {
     /// Exit code of the command.
     pub code: ExitCode,
     /// Description of the operation that failed, and where.
-    #[serde(serialize_with = "text::short")]
+    #[serde(serialize_with = "text::serialize_truncated")]
     pub what: String,
     /// The reasons, most important first.
-    #[serde(serialize_with = "text::short_list")]
+    #[serde(serialize_with = "text::serialize_truncated_list")]
     pub why: Vec<String>,
     /// Advice for the user, if there is any.
     pub next: Option<String>,

@@ -197,7 +197,7 @@ mod tests {
     #[test]
     fn the_largest_chunk_fits_in_a_message() {
         let bytes = vec![7; usize::try_from(CHUNK_BYTES_MAX).unwrap()];
-        transport::wire::check(&OutputChunk { offset: 0, bytes }).unwrap();
+        transport::wire::check_round_trip(&OutputChunk { offset: 0, bytes }).unwrap();
     }
 
     fn read_all(dir: &Path, mut offset: u64) -> (u64, Vec<u8>) {
@@ -226,7 +226,7 @@ mod tests {
         }
         assert_eq!(read_all(dir.path(), 0), (0, expected.clone()));
         assert_eq!(read_all(dir.path(), 1234).1, expected[1234..]);
-        transport::wire::check(&read(dir.path(), Stream::Out, 0).unwrap()).unwrap();
+        transport::wire::check_round_trip(&read(dir.path(), Stream::Out, 0).unwrap()).unwrap();
         assert_eq!(read(dir.path(), Stream::Err, 0).unwrap(), OutputChunk::default());
         let end = expected.len() as u64;
         assert_eq!(

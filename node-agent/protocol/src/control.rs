@@ -50,7 +50,7 @@ pub struct Needs {
 
 /// A guest warden's acceptance of an offer: it has started and is waiting for the home warden.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct Accept {
+pub struct GuestWardenEndpoint {
     /// UDP address on which the guest warden listens.
     pub addr: SocketAddr,
     /// Hash of the guest warden's key.
@@ -67,7 +67,7 @@ pub enum ToWarden {
         /// The node's name, for messages and events.
         node: String,
         /// Address and key of that node's guest warden.
-        accept: Accept,
+        accept: GuestWardenEndpoint,
     },
     /// Asks a home warden to bring the family home. The reply is `Moved` or `Failed`.
     Recall,

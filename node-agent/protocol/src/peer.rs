@@ -12,7 +12,7 @@ use transport::wire::added;
 use transport::{Capabilities, KeyHash, NodeId, ProcessId};
 
 use crate::balance::{CapacityReply, CapacityRequest, RebalanceRequest};
-use crate::control::{Accept, Offer};
+use crate::control::{GuestWardenEndpoint, Offer};
 use crate::view::{Closed, Flow, LoggedEvent, MoveInProgress, Process};
 
 mod accounting;
@@ -113,7 +113,7 @@ pub enum PeerResponse {
     /// Reply to `Report`, `WardenGone` and `Ports`.
     Ack,
     /// Reply to `Place`: the guest warden that is now waiting for the family.
-    Accepted(Accept),
+    Accepted(GuestWardenEndpoint),
     /// Reply to `Check` and `Place`: the reasons for refusing the family.
     Refused(Vec<Refusal>),
     /// Reply to `Certify`: the PEM-encoded certificate, or an error.

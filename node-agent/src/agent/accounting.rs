@@ -19,7 +19,7 @@ impl Peers {
         (received_at.elapsed() < self.accounting_lifetime()).then_some(accounting)
     }
 
-    /// Returns how long reported usage guest_usage valid, which is long enough for every peer to be sent several reports.
+    /// Returns how long reported usage stays valid, which is long enough for every peer to be sent several reports.
     pub(super) fn accounting_lifetime(&self) -> Duration {
         Duration::from_secs(3 * u64::from(self.report_cycle_s()) + 2)
     }

@@ -15,7 +15,7 @@ use machine::address;
 use machine::config::{HOME_UNREACHABLE_FILE, UdpPortRange, home_warden_file};
 use machine::procfs;
 use machine::shares::Claim;
-use protocol::control::{Accept, Offer};
+use protocol::control::{GuestWardenEndpoint, Offer};
 use tokio::process::{Child, Command};
 use tokio::sync::{Mutex, RwLock};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -174,7 +174,7 @@ impl WardenSupervisor {
         &self,
         offer: &Offer,
         deadline: Instant,
-    ) -> Result<(Accept, u32, PathBuf), WardenError> {
+    ) -> Result<(GuestWardenEndpoint, u32, PathBuf), WardenError> {
         let _spawn_guard = self.spawn_lock.read().await;
         let ports = self.udp_port_quota.claim(offer.needs.uid)?;
         let socket = self.guest_socket(offer.process, offer.epoch.0);
@@ -187,7 +187,8 @@ impl WardenSupervisor {
         };
         let exchange = async {
             Writer::new(stdin).send(offer, &[]).await.map_err(WardenError::Transport)?;
-            let reply = Reader::new(stdout).recv::<Accept>().await.map_err(WardenError::Transport)?;
+            let reply =
+                Reader::new(stdout).recv::<GuestWardenEndpoint>().await.map_err(WardenError::Transport)?;
             reply.map(|(accept, _)| accept).ok_or_else(|| exit_error(&socket))
         };
         let error = match timeout_at(deadline, exchange).await {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use machine::exit::error_chain;
-use protocol::control::{Accept, Offer, ToWarden, WardenRole, WardenStatus};
+use protocol::control::{GuestWardenEndpoint, Offer, ToWarden, WardenRole, WardenStatus};
 use protocol::peer::PeerResponse;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -92,7 +92,12 @@ pub(super) async fn start_guest_warden(
 }
 
 /// Returns the status of a guest warden that has not received anything from home yet.
-fn initial_status(supervisor: &WardenSupervisor, offer: &Offer, accept: Accept, pid: u32) -> WardenStatus {
+fn initial_status(
+    supervisor: &WardenSupervisor,
+    offer: &Offer,
+    accept: GuestWardenEndpoint,
+    pid: u32,
+) -> WardenStatus {
     WardenStatus {
         pid,
         key: accept.key,

@@ -21,8 +21,8 @@ pub enum WardenSide {
         #[command(flatten)]
         common: WardenCommon,
     },
-    /// Run a guest warden, which traces the bodies. It reads an `Offer` frame from standard input, writes an `Accept`
-    /// frame to standard output, and then serves its control socket
+    /// Run a guest warden, which traces the bodies. It reads an `Offer` frame from standard input, writes its endpoint
+    /// in a frame to standard output, and then serves its control socket
     Guest {
         /// Options that both kinds of warden take.
         #[command(flatten)]

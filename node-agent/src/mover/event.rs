@@ -2,7 +2,7 @@
 
 use machine::exit::Failure;
 use protocol::api::Plan;
-use protocol::control::{Accept, FromWarden, MoveReport, Offer, ToWarden};
+use protocol::control::{FromWarden, GuestWardenEndpoint, MoveReport, Offer, ToWarden};
 
 use super::place::Refusal;
 
@@ -33,7 +33,7 @@ pub enum Event {
     /// The process has exited. The agent sends this in place of the lost connection or refusal that the exit has caused.
     ProcessExited,
     /// The target's agent has started a guest warden.
-    GuestWardenStarted(Accept),
+    GuestWardenStarted(GuestWardenEndpoint),
     /// The target's agent has replied to a dry run, or has refused the family.
     TargetReplied(Vec<Refusal>),
     /// Time has passed, so the mover must check its deadline.

@@ -1,7 +1,7 @@
 //! Tests of the mover in virtual time, covering every path from command to outcome.
 
 use migration::cpu::CpuFeatures;
-use protocol::control::{Accept, MoveReport, Needs};
+use protocol::control::{GuestWardenEndpoint, MoveReport, Needs};
 use transport::{Epoch, KeyHash, NodeId, ProcessId};
 
 use super::*;
@@ -30,8 +30,8 @@ fn offer() -> Offer {
     }
 }
 
-fn accept() -> Accept {
-    Accept { addr: ([10, 0, 0, 2], 7750).into(), key: KeyHash([3; 32]) }
+fn accept() -> GuestWardenEndpoint {
+    GuestWardenEndpoint { addr: ([10, 0, 0, 2], 7750).into(), key: KeyHash([3; 32]) }
 }
 
 fn from_warden(said: FromWarden) -> Event {

@@ -47,8 +47,8 @@ pub struct JoinListener {
 }
 
 impl AgentEndpoint {
-    /// Binds to `addr` and offers these protocol versions. With UDP port 0 the kernel chooses one. Must be called within
-    /// a tokio runtime.
+    /// Binds to `addr` and offers these protocol versions. With UDP port 0 the kernel chooses one. Must be called
+    /// within a tokio runtime.
     ///
     /// # Errors
     /// [`EndpointError::Bind`] and [`EndpointError::Key`].

@@ -44,7 +44,7 @@ impl WardenEndpoint {
     ///
     /// # Errors
     /// [`EndpointError::NoFreePort`], [`EndpointError::Bind`] and [`EndpointError::Key`].
-    pub fn bind_with(
+    pub fn bind(
         key: &WardenKey,
         ip: IpAddr,
         ports: RangeInclusive<u16>,
@@ -92,7 +92,7 @@ impl WardenEndpoint {
 
     /// If this machine has lost the address that peers know, switches to its current address with the same UDP port and
     /// returns true. A connection survives if its peer accepts the new address, that is, if this side opened it or the
-    /// peer [follows](WardenEndpoint::follow) it.
+    /// peer [follows](WardenEndpoint::allow_peer_roaming) it.
     ///
     /// # Errors
     /// [`EndpointError::Bind`], in which case nothing has changed.
@@ -120,7 +120,7 @@ impl WardenEndpoint {
 
     /// Lets this outgoing connection survive a change of its peer's address, which QUIC alone does not. An endpoint does
     /// this for at most one peer.
-    pub fn follow(&self, connection: &Connection) {
+    pub fn allow_peer_roaming(&self, connection: &Connection) {
         if let Peer::Warden(key) = *connection.peer() {
             self.roaming_state.paths().allow_roaming(key, connection.remote_address(), Instant::now());
         }

@@ -147,7 +147,7 @@ async fn serve(settings: Settings) -> io::Result<()> {
     let liveness = Liveness { keep_alive: KEEP_ALIVE.min(settings.lease / 4), idle_timeout: settings.lease };
     let options = Options { profile: Profile::Relay, tasks: Executor::Local, liveness, ..Options::default() };
     let key = WardenKey::generate().map_err(io::Error::other)?;
-    let endpoint = WardenEndpoint::bind_with(&key, settings.ip, settings.udp_ports.clone(), options);
+    let endpoint = WardenEndpoint::bind(&key, settings.ip, settings.udp_ports.clone(), options);
     let endpoint = endpoint.map_err(|error| io::Error::other(error_chain(&error)))?;
     let mut terminate = signal(SignalKind::terminate())?;
     let listener = UnixListener::bind(control::socket_path(&settings.root))?;

@@ -112,7 +112,7 @@ impl Bulk {
                 // The family may call `execve` at any time in its life, and the new program's memory also uses this
                 // endpoint.
                 let options = Options { profile: Profile::Bulk, ..call_connection_options(lease) };
-                let endpoint = match WardenEndpoint::bind_with(&key, ip, ports, options) {
+                let endpoint = match WardenEndpoint::bind(&key, ip, ports, options) {
                     Ok(endpoint) => Rc::new(endpoint),
                     Err(error) => return drop(addr_sender.send(Err(io::Error::other(error.to_string())))),
                 };

@@ -141,7 +141,7 @@ impl PartnerLinks {
             // These UDP ports count towards no user's quota, so they are limited to the last fifth of a large range.
             let (all, last) = (&settings.ports, *settings.ports.end());
             let first = all.clone().nth_back((all.len() / 5).max(UDP_PORTS_MIN) - 1).unwrap_or(*all.start());
-            let bound = WardenEndpoint::bind_with(key, settings.ip, first..=last, options);
+            let bound = WardenEndpoint::bind(key, settings.ip, first..=last, options);
             let log =
                 |error: &EndpointError| tracing::debug!(%error, "cannot bind a UDP port for direct channels");
             let (endpoint, mut accepting) = (Rc::new(bound.inspect_err(log).ok()?), JoinSet::new());

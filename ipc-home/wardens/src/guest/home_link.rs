@@ -51,7 +51,7 @@ impl HomeLink {
         let dialled = endpoint.connect(incoming.remote_address(), home_key).await;
         let connection =
             dialled.inspect_err(|error| tracing::warn!(%error, "cannot connect to the home warden")).ok()?;
-        endpoint.follow(&connection);
+        endpoint.allow_peer_roaming(&connection);
         let (Channel::Control, sender, receiver) = connection.accept().await? else { return None };
         let backlog = Backlog::for_connection(&connection);
         let control_backlog = backlog.stream();

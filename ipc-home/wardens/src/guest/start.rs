@@ -18,7 +18,7 @@ use super::{
     Arrivals, CallStreams, Departure, Event, FamilyStage, GuestError, GuestWarden, HomeLink, Identity,
     PartnerLinks, Preparation, ReportedCounts,
 };
-use crate::control::{Accept, Offer};
+use crate::control::{GuestWardenEndpoint, Offer};
 use crate::control_socket::listen;
 use crate::endpoints::call_connection_options;
 use crate::settings::Settings;
@@ -33,13 +33,13 @@ pub(crate) async fn run(settings: &Settings) -> Result<(), GuestError> {
     let key = Arc::new(WardenKey::generate()?);
     // Home's lease applies, regardless of the lease that this node uses for its own families.
     let (ports, options) = (settings.ports.clone(), call_connection_options(LEASE_MAX));
-    let endpoint = Rc::new(WardenEndpoint::bind_with(&key, settings.ip, ports, options)?);
+    let endpoint = Rc::new(WardenEndpoint::bind(&key, settings.ip, ports, options)?);
     endpoint.allow(offer.home_key);
     let (events, inbox) = mpsc::unbounded_channel();
     let agent_events = events.clone();
     listen(&settings.control, move |request| drop(agent_events.send(Event::AgentRequest(request))), |_| {})
         .map_err(|source| GuestError::Listen { path: settings.control.clone(), source })?;
-    accept_offer(Accept { addr: endpoint.local_addr(), key: key.hash() }).await?;
+    accept_offer(GuestWardenEndpoint { addr: endpoint.local_addr(), key: key.hash() }).await?;
     let home =
         timeout(CONNECT_TIMEOUT, HomeLink::establish(Rc::clone(&endpoint), offer.home_key, events.clone()));
     let home = home.await.ok().flatten().ok_or(GuestError::ConnectTimeout)?;
@@ -82,7 +82,7 @@ async fn read_offer() -> Result<Offer, GuestError> {
     Ok(offer)
 }
 
-async fn accept_offer(accept: Accept) -> Result<(), GuestError> {
+async fn accept_offer(accept: GuestWardenEndpoint) -> Result<(), GuestError> {
     let pipe = pipe::Sender::from_owned_fd(std::io::stdout().as_fd().try_clone_to_owned()?)
         .map_err(|source| GuestError::NotAPipe { stream: "output", source })?;
     Ok(Writer::new(pipe).send(&accept, &[]).await?)

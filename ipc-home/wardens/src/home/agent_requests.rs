@@ -9,7 +9,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use super::HomeWarden;
 use super::error::MoveError;
 use crate::bulk::TransferStats;
-use crate::control::{Accept, FromWarden, ToWarden};
+use crate::control::{FromWarden, GuestWardenEndpoint, ToWarden};
 use crate::control_socket::{AgentConnection, AgentRequest};
 use crate::describe;
 
@@ -106,7 +106,7 @@ impl HomeWarden {
     /// Migrates the family to a guest, or home if `to` is `None`, and reports the progress to the agent meanwhile.
     async fn serve_move(
         &mut self,
-        to: Option<(&str, Accept)>,
+        to: Option<(&str, GuestWardenEndpoint)>,
         replies: &UnboundedSender<FromWarden>,
     ) -> FromWarden {
         let _reporter = self.transfers.report_progress(replies);

@@ -22,7 +22,7 @@ use super::events::Event;
 use super::guests::{Guest, Guests};
 use super::replies::STEP_TIMEOUT;
 use crate::backlog::{Backlog, StreamBacklog};
-use crate::control::Accept;
+use crate::control::GuestWardenEndpoint;
 use crate::link::LinkMonitor;
 use crate::memory::{FetchReply, FetchRequest};
 use crate::messages::{ToGuest, ToHome};
@@ -31,7 +31,11 @@ use crate::streams::{Outbox, spawn_reader};
 
 impl HomeWarden {
     /// Connects to a guest warden and returns it as a new location.
-    pub(super) async fn dial_guest(&mut self, node: &str, accept: Accept) -> Result<Location, MoveError> {
+    pub(super) async fn dial_guest(
+        &mut self,
+        node: &str,
+        accept: GuestWardenEndpoint,
+    ) -> Result<Location, MoveError> {
         let incarnation = self.guests.assign_incarnation(accept.key);
         self.ownership.decide(HomeEvent::Joined(incarnation));
 
@@ -115,7 +119,7 @@ impl Guests {
 /// Connects to a guest warden and opens the control stream.
 async fn open_control_stream(
     endpoint: Rc<WardenEndpoint>,
-    accept: Accept,
+    accept: GuestWardenEndpoint,
 ) -> Result<(Connection, FrameSender, FrameReceiver), MoveError> {
     endpoint.allow(accept.key);
     let first_connection = endpoint.connect(accept.addr, accept.key).await?;

@@ -111,7 +111,7 @@ pub(super) async fn run(pid: LocalPid, settings: &Settings) -> Result<(), HomeEr
     }
     let key = Arc::new(WardenKey::generate()?);
     let (ports, options) = (settings.ports.clone(), call_connection_options(settings.lease));
-    let endpoint = WardenEndpoint::bind_with(&key, settings.ip, ports, options)?;
+    let endpoint = WardenEndpoint::bind(&key, settings.ip, ports, options)?;
     let inbox = Inbox::new();
     let events = inbox.sender.clone();
     let (request_events, connection_events) = (events.clone(), events.clone());

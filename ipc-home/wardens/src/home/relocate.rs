@@ -16,7 +16,7 @@ use super::HomeWarden;
 use super::departure::Departure;
 use super::error::MoveError;
 use crate::bulk::TransferStats;
-use crate::control::{Accept, MoveReport};
+use crate::control::{GuestWardenEndpoint, MoveReport};
 use crate::{describe, failpoints};
 
 /// The data of a migration in progress. Which step comes next is kept in the placement.
@@ -52,7 +52,7 @@ impl HomeWarden {
     /// Migrates the family to a guest or home, handling other events in the meantime.
     pub(super) async fn migrate_family(
         &mut self,
-        to: Option<(&str, Accept)>,
+        to: Option<(&str, GuestWardenEndpoint)>,
     ) -> Result<MoveReport, MoveError> {
         let _priority_boost = PriorityBoost::start();
         let (started, transfer) = (Instant::now(), self.transfers.next_id());
@@ -69,7 +69,10 @@ impl HomeWarden {
         Ok(self.move_report(to.map(|(node, _)| node), started, pause, sent))
     }
 
-    async fn connect_and_migrate(&mut self, to: Option<(&str, Accept)>) -> Result<(), MoveError> {
+    async fn connect_and_migrate(
+        &mut self,
+        to: Option<(&str, GuestWardenEndpoint)>,
+    ) -> Result<(), MoveError> {
         self.fall_back_all().await?;
         let location = match to {
             // Every migration home passes this check, whatever requested it.

@@ -4,7 +4,7 @@
 //! should run and its results; the agents read it and act. A [job](Job) has one [task](Task) or an array of them:
 //!
 //! ```text
-//!           Take               Ended
+//!           Claim              Ended
 //! waiting --------> running --------> ended: done, failed, cancelled or lost
 //!  |   ^               |                ^
 //!  |   |_______________|                |
@@ -148,7 +148,8 @@ impl Queue {
 
     /// Returns the jobs that may start tasks now, ordered by priority and then by age.
     ///
-    /// Each job comes with the maximum number of its tasks that may start. [`Job::waiting_tasks`] iterates over those tasks.
+    /// Each job comes with the maximum number of its tasks that may start. [`Job::waiting_tasks`] iterates over those
+    /// tasks.
     #[must_use]
     pub fn startable_jobs(&self) -> Vec<(&Arc<Job>, u32)> {
         let mut ready: Vec<(&Arc<Job>, u32)> = self

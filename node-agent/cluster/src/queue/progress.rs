@@ -1,4 +1,4 @@
-//! TaskState transitions of tasks.
+//! State transitions of tasks.
 
 use transport::NodeId;
 

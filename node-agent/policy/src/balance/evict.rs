@@ -77,8 +77,8 @@ impl Eviction {
         }
     }
 
-    /// Chooses the migrations to start now; it is called periodically. `bodies` are those that must leave this node, and
-    /// `nodes` are the loads of the other nodes, including the bodies' homes.
+    /// Chooses the migrations to start now; it is called periodically. `bodies` are those that must leave this node,
+    /// and `nodes` are the loads of the other nodes, including the bodies' homes.
     pub fn start_migrations(
         &mut self,
         bodies: &[Evictee<'_>],

@@ -207,7 +207,7 @@ mod tests {
         };
         let truncated = truncate_report(report);
         assert_eq!(truncated.events.last().map(|(number, _)| *number), Some(99));
-        wire::check(&PeerRequest::Report(Box::new(truncated.clone()))).unwrap();
+        wire::check_round_trip(&PeerRequest::Report(Box::new(truncated.clone()))).unwrap();
         let request = report_request(truncated);
         assert!(may_be_too_long(&request), "a report with `ROWS_THAT_ALWAYS_FIT` rows must fit");
         extensible::decode::<PeerRequest>(&extensible::encode(&request).unwrap()).unwrap();

@@ -23,7 +23,8 @@ type Variables = Vec<(Bytes, Bytes)>;
 pub(in crate::cli) async fn submit_job(common: &Common, args: SubmitArgs) -> Result<(), Failure> {
     let job = Box::new(build_job(common, args)?);
     // Check the size first: an agent closes the connection on an oversized request, which looks like a killed agent.
-    let encoded = transport::wire::check(&*job).and_then(|()| transport::wire::extensible::encode(&job));
+    let encoded =
+        transport::wire::check_round_trip(&*job).and_then(|()| transport::wire::extensible::encode(&job));
     encoded.map_err(|error| {
         Failure::from_error(ExitCode::Failed, "cannot submit the job: it is too long", &error)
             .next("put long arguments into a file, or split the job")

@@ -33,7 +33,7 @@ fn warden() -> WardenEndpoint {
 }
 
 fn warden_with(options: Options) -> WardenEndpoint {
-    WardenEndpoint::bind_with(&WardenKey::generate().unwrap(), LOOPBACK, ANY_PORT, options).unwrap()
+    WardenEndpoint::bind(&WardenKey::generate().unwrap(), LOOPBACK, ANY_PORT, options).unwrap()
 }
 
 /// Connects the first endpoint to the second and returns both ends of the connection.
@@ -115,7 +115,7 @@ impl EchoStream {
 async fn both_sides_may_change_their_addresses() {
     let [guest, home] = [2, 3].map(|host| {
         let (key, ip) = (WardenKey::generate().unwrap(), Ipv4Addr::new(127, 0, 0, host).into());
-        WardenEndpoint::bind_with(&key, ip, ANY_PORT, Options::default()).unwrap()
+        WardenEndpoint::bind(&key, ip, ANY_PORT, Options::default()).unwrap()
     });
     assert!(!guest.handle_address_change().unwrap(), "the address has not changed yet");
     let (dialled, accepted) = connect_pair(&guest, &home).await;
@@ -125,8 +125,8 @@ async fn both_sides_may_change_their_addresses() {
     guest.rebind().unwrap();
     stream.exchange_pings().await;
     assert_eq!(accepted.remote_address(), (LOOPBACK, guest.local_addr().port()).into());
-    // An address change of the server needs `follow`.
-    guest.follow(&dialled);
+    // An address change of the server needs `allow_peer_roaming`.
+    guest.allow_peer_roaming(&dialled);
     home.rebind().unwrap();
     let moved = Instant::now();
     stream.exchange_pings().await;
@@ -256,7 +256,7 @@ async fn an_exhausted_udp_port_range_is_reported() {
     let taken = UdpSocket::bind((LOOPBACK, 0)).unwrap();
     let port = taken.local_addr().unwrap().port();
     let key = WardenKey::generate().unwrap();
-    let error = WardenEndpoint::bind_with(&key, LOOPBACK, port..=port, Options::default()).unwrap_err();
+    let error = WardenEndpoint::bind(&key, LOOPBACK, port..=port, Options::default()).unwrap_err();
     assert!(matches!(error, EndpointError::NoFreePort { first, last, .. } if (first, last) == (port, port)));
 }
 

@@ -11,7 +11,7 @@ use migration::leave::sharers::Sharers;
 use migration::travel::layout::{self, Side};
 use rustix::process::{Pid, getpriority_process};
 use transport::Epoch;
-use transport::text::first_reasons;
+use transport::text::truncate_reasons;
 
 use super::mapped_files::mapped_file_obstacle;
 use super::shared_opens::confined_obstacle;
@@ -51,7 +51,7 @@ impl Family {
         self.owner_uid = needs.as_ref().ok().map(|needs| needs.uid).or(self.owner_uid);
         match needs {
             Ok(_) if let Some(reason) = self.cpu_timer_obstacle() => {
-                FromWarden::Refused(first_reasons(vec![reason]))
+                FromWarden::Refused(truncate_reasons(vec![reason]))
             }
             Ok(needs) => FromWarden::Offer(Offer {
                 process: self.identity.process,
@@ -61,7 +61,7 @@ impl Family {
                 home_key: self.identity.key.hash(),
                 needs,
             }),
-            Err(refusal) => FromWarden::Refused(first_reasons(match refusal {
+            Err(refusal) => FromWarden::Refused(truncate_reasons(match refusal {
                 Refusal::Unreadable(error) => {
                     vec![explain_failure(self.representative_pid(), describe(error))]
                 }
