@@ -6,7 +6,7 @@
 //! | [`KERNEL_MAPPINGS_TEMP`] | the kernel's own mappings, while they are being relocated | at a guest, while a body is built |
 //! | [`SCRATCH`] | a page for the results of injected calls | in a program at home, while its state is captured |
 //! | [`RESERVED_REGIONS`] | homing's code and buffers ([`ReservedRegion`](crate::process::reserved_region::ReservedRegion)); deputy memory that is being freed gradually lies in the next free slot | in every process of a family |
-//! | [`STAGED_LOW`] and above | memory that comes home, until its final address is free; wherever the program has mapped nothing | in a deputy |
+//! | [`STAGING_AREA_START`] and above | memory that comes home, until its final address is free; wherever the program has mapped nothing | in a deputy |
 
 /// Temporary address for the kernel's own mappings while they are relocated. It lies below the other areas in this
 /// module.
@@ -20,18 +20,19 @@ pub(crate) const SCRATCH: u64 = 0x1233_0000_0000;
 pub(crate) const RESERVED_REGIONS: u64 = 0x1234_0000_0000;
 pub(crate) const RESERVED_REGION_STEP: u64 = 0x40_0000_0000;
 
-/// Start of the staging area, which ends at [`STAGED_END`]. All of homing's other addresses lie below it.
-pub(crate) const STAGED_LOW: u64 = 0x1400_0000_0000;
+/// Start of the staging area: the addresses at which a deputy holds memory that is returning home, until its final
+/// addresses are free. All of homing's other addresses lie below it.
+pub(crate) const STAGING_AREA_START: u64 = 0x1400_0000_0000;
 /// End of the staging area. Position-independent programs lie above it, and so do all kernel-placed mappings with an
 /// ordinary stack limit.
-pub(crate) const STAGED_END: u64 = 0x5500_0000_0000;
+pub(crate) const STAGING_AREA_END: u64 = 0x5500_0000_0000;
 
-/// Returns the distances by which memory may be shifted for staging, best first.
+/// Returns the candidate distances between the final address of returning memory and its temporary one, best first.
 ///
 /// The first two suit the kernel's two layouts: the usual one, and that of `ulimit -s unlimited`, which maps below
 /// 0x1555_5555_5000. Each is a multiple of the span of a page middle directory, so that page tables can be moved
 /// unchanged.
-pub(crate) fn stage_distances() -> impl Iterator<Item = i64> {
+pub(crate) fn staging_offsets() -> impl Iterator<Item = i64> {
     let bases = [-0x3000_0000_0000, 0x2000_0000_0000, 0x3400_0000_0000, -0x1800_0000_0000];
     (0..16).flat_map(move |round| bases.map(|base: i64| base + round * 0x41_4000_0000))
 }
@@ -43,7 +44,7 @@ mod tests {
 
     #[test]
     fn the_fixed_areas_do_not_overlap() {
-        let stage = STAGED_LOW..STAGED_END;
+        let stage = STAGING_AREA_START..STAGING_AREA_END;
         let areas = [
             STUB..STUB + 4096,
             KERNEL_MAPPINGS_TEMP..SCRATCH,
@@ -52,6 +53,6 @@ mod tests {
             stage,
         ];
         assert!(areas.is_sorted_by(|below, above| below.end <= above.start), "{areas:x?}");
-        assert!(stage_distances().all(|distance| distance % (1 << 30) == 0));
+        assert!(staging_offsets().all(|distance| distance % (1 << 30) == 0));
     }
 }

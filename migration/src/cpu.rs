@@ -17,6 +17,7 @@ pub mod linker;
 mod registers;
 pub(crate) mod tiles;
 
+pub use features::summarize_features;
 pub(crate) use frames::resume_addresses;
 pub use level::{Level, TUNABLES};
 pub use registers::UnsupportedRegisters;
@@ -42,7 +43,7 @@ impl CpuFeatures {
     #[must_use]
     pub fn detect() -> CpuFeatures {
         let xfeatures = xcr0::enabled_components();
-        CpuFeatures { flags: features::offered(xfeatures), xsave_bytes: area_bytes(), xfeatures }
+        CpuFeatures { flags: features::usable_features(xfeatures), xsave_bytes: area_bytes(), xfeatures }
     }
 
     /// Removes the features that this kernel does not list in `/proc/cpuinfo`.
@@ -63,7 +64,7 @@ impl CpuFeatures {
     /// Returns the XSAVE state components in `needs` that this set lacks, as XCR0 bits.
     #[must_use]
     pub fn missing_components(&self, needs: &CpuFeatures) -> u64 {
-        needs.xfeatures & registers::ALL & !self.xfeatures
+        needs.xfeatures & registers::USER_COMPONENTS & !self.xfeatures
     }
 }
 
@@ -80,16 +81,10 @@ pub(crate) fn restore_xstate(task: &Stopped, thread: &ThreadImage, memory: &File
     Ok(task.set_xstate(&converted)?)
 }
 
-/// Formats a short summary of CPU features, with the best-known ones first.
-#[must_use]
-pub fn summarize_features(flags: &[String]) -> String {
-    features::summarize(flags)
-}
-
 /// Formats the names of the state components that are set in an XCR0 mask.
 #[must_use]
 pub fn state_names(components: u64) -> String {
-    registers::names(components).join(", ")
+    registers::component_names(components).join(", ")
 }
 
 /// Checks that the registers of all of a family's threads can be restored on this machine's CPU.
@@ -98,8 +93,7 @@ pub fn state_names(components: u64) -> String {
 /// Fails if a thread has data in registers that this CPU lacks.
 pub fn check_registers(family: &FamilyImage) -> Result<(), UnsupportedRegisters> {
     let local_area = registers::new_area(area_bytes() as usize, xcr0::enabled_components(), 0);
-    let mut threads = family.processes.iter().flat_map(|process| &process.threads);
-    threads.try_for_each(|thread| convert_area(&thread.xstate, &local_area).map(drop))
+    family.threads().try_for_each(|thread| convert_area(&thread.xstate, &local_area).map(drop))
 }
 
 /// Returns the size of an XSAVE area with all components that are enabled on this machine.

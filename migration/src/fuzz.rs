@@ -9,11 +9,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use transport::wire::{self, MESSAGE_BYTES_MAX, WireError};
 
-use crate::arrive::relayout::{ExistingMapping, LayoutStep, plan};
+use crate::arrive::relayout::{LayoutStep, plan_layout_steps};
 use crate::cpu::CpuFeatures;
 use crate::leave::unused::UnusedMemory;
 use crate::process::reserved_region::ReservedRegion;
-use crate::travel::image::{FamilyImage, Layout, ProcessImage, SignalAction, ThreadImage};
+use crate::travel::image::{FamilyImage, Layout, ProcessImage, SignalAction, ThreadImage, Vma};
 use crate::travel::layout::{self, Side};
 use crate::travel::pages::{self, PageRun};
 use crate::travel::{compression, digest};
@@ -40,7 +40,7 @@ fn own_layout() -> Layout {
     layout::read(std::process::id(), &Side::Home).unwrap().0
 }
 
-fn exercise_layout(layout: &Layout, existing: &[ExistingMapping]) {
+fn exercise_layout(layout: &Layout, existing: &[Vma]) {
     let reserved_region = ReservedRegion::find(layout);
     let free = reserved_region.map(ReservedRegion::range);
     assert!(
@@ -51,7 +51,7 @@ fn exercise_layout(layout: &Layout, existing: &[ExistingMapping]) {
     }
     let mut ranges = RangeSet::new();
     layout.vmas.iter().for_each(|vma| ranges.insert(vma.start..vma.end));
-    for step in plan(existing, &layout.vmas) {
+    for step in plan_layout_steps(existing, &layout.vmas) {
         if let LayoutStep::Map(vma) = step {
             assert!(!vma.is_empty() && ranges.overlaps(&(vma.start..vma.end)));
         }
@@ -99,7 +99,7 @@ fn process_images() {
             ("cpu", choice_input(4, &encoded(&cpu).unwrap())),
         ]
     };
-    let existing: Vec<ExistingMapping> = own_layout().vmas.iter().map(ExistingMapping::from).collect();
+    let existing = own_layout().vmas;
     let reserved_region = |reserved_region: ReservedRegion| {
         assert!(
             reserved_region.slot(crate::process::reserved_region::SLOTS_MAX - 1).get()

@@ -9,7 +9,6 @@
 mod addresses;
 pub mod arrive;
 pub mod back;
-pub mod causes;
 pub mod cpu;
 #[cfg(test)]
 mod fuzz;

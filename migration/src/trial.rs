@@ -41,7 +41,7 @@ pub struct SelfTestReport {
 pub enum SelfTestError {
     #[error("cannot write to the code of a traced program")]
     ProtectedText(#[source] io::Error),
-    #[error("the address space is full")]
+    #[error("the test process has no free address range for the reserved region")]
     AddressSpaceFull,
     #[error(transparent)]
     Syscall(#[from] Errno),
@@ -66,43 +66,41 @@ pub fn run_self_test(groups: &FamilyCgroups, filter: &[FilterInstruction]) -> Se
     let waiter = match Waiter::new() {
         Ok(waiter) => waiter,
         Err(error) => {
-            return SelfTestReport {
-                capture_result: Err(error.into()),
-                restore_result: Err(error.into()),
-                is_text_protected: false,
-            };
+            let (capture_result, restore_result) = (Err(error.into()), Err(error.into()));
+            return SelfTestReport { capture_result, restore_result, is_text_protected: false };
         }
     };
     let captured = capture_stub(&waiter);
-    let restore_result = family.map_err(SelfTestError::Init).and_then(|family| {
-        let built = build(&family, captured.as_ref().ok(), filter, &waiter);
-        verdict(built)
-    });
+    let restore_result = family
+        .map_err(SelfTestError::Init)
+        .and_then(|family| ignore_timeout(build_body(&family, captured.as_ref().ok(), filter, &waiter)));
     let is_text_protected = matches!(captured, Err(SelfTestError::ProtectedText(_)));
-    SelfTestReport { capture_result: verdict(captured), restore_result, is_text_protected }
+    SelfTestReport { capture_result: ignore_timeout(captured), restore_result, is_text_protected }
 }
 
 /// Starts the stub program, freezes it and captures its image.
 fn capture_stub(waiter: &Waiter) -> Result<ProcessImage, SelfTestError> {
     let program = spawn::stub_executable()?;
-    let mut child = start(&program)?;
-    let captured = (|| {
-        let pid = LocalPid::new(child.id());
-        let mut frozen = FrozenProcess::new(pid, waiter)?;
-        let captured = RecoveryArea::find_unused(&frozen).map_err(Into::into).and_then(|area| {
-            area.erase().map_err(SelfTestError::ProtectedText)?;
-            let layout = layout::read(pid, &Side::Home)?.0;
-            Ok(capture(&mut frozen, layout, Injection::Recoverable(&area), waiter)?)
+    let mut child = spawn_stub(&program)?;
+    let captured =
+        FrozenProcess::new(LocalPid::new(child.id()), waiter).map_err(Into::into).and_then(|mut frozen| {
+            let captured = capture_frozen(&mut frozen, waiter);
+            frozen.thaw();
+            captured
         });
-        frozen.thaw();
-        captured
-    })();
     // The stub never exits by itself. An error only means that it is already dead.
     let _ = child.kill().and_then(|()| child.wait());
     captured
 }
 
-fn start(program: &OwnedFd) -> io::Result<Child> {
+fn capture_frozen(frozen: &mut FrozenProcess, waiter: &Waiter) -> Result<ProcessImage, SelfTestError> {
+    let area = RecoveryArea::find_unused(frozen)?;
+    area.erase().map_err(SelfTestError::ProtectedText)?;
+    let layout = layout::read(frozen.pid, &Side::Home)?.0;
+    Ok(capture(frozen, layout, Injection::Recoverable(&area), waiter)?)
+}
+
+fn spawn_stub(program: &OwnedFd) -> io::Result<Child> {
     let mut command = Command::new(format!("/proc/self/fd/{}", program.as_raw_fd()));
     // The agent kills this process on a timeout, and the stub must not outlive it.
     spawn::kill_on_thread_exit(&mut command);
@@ -110,13 +108,14 @@ fn start(program: &OwnedFd) -> io::Result<Child> {
 }
 
 /// Builds a body from `image`. Without an image, builds only the stub process.
-fn build(
+fn build_body(
     family: &FamilyInit,
     image: Option<&ProcessImage>,
     filter: &[FilterInstruction],
     waiter: &Waiter,
 ) -> Result<(), SelfTestError> {
-    let (pid, layout) = image.map_or((PID, Layout::default()), |image| (image.pid, image.layout.clone()));
+    let (pid, layout) =
+        image.map_or((STUB_PID, Layout::default()), |image| (image.pid, image.layout.clone()));
     let reserved_region = ReservedRegion::find(&layout).ok_or(SelfTestError::AddressSpaceFull)?;
     let stub = Stub::build(family, waiter, pid, layout, reserved_region, None)?;
     if let Some(image) = image {
@@ -126,9 +125,8 @@ fn build(
     Ok(())
 }
 
-/// Converts a result into a verdict on the machine. A timeout while stopping a thread only shows that the machine is
-/// busy, so it counts as success.
-fn verdict<T>(result: Result<T, SelfTestError>) -> Result<(), SelfTestError> {
+/// Treats a timeout while stopping a thread as success, because it only shows that the machine is busy.
+fn ignore_timeout<T>(result: Result<T, SelfTestError>) -> Result<(), SelfTestError> {
     let Err(error) = result else { return Ok(()) };
     let mut causes = std::iter::successors(Some(&error as &(dyn Error + 'static)), |&error| error.source());
     let timed_out = causes.any(|cause| matches!(cause.downcast_ref(), Some(TraceError::TimedOut(..))));
@@ -136,14 +134,14 @@ fn verdict<T>(result: Result<T, SelfTestError>) -> Result<(), SelfTestError> {
 }
 
 /// An arbitrary PID other than that of the family's init process.
-const PID: HomePid = HomePid::new(2);
+const STUB_PID: HomePid = HomePid::new(2);
 
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::causes::error_chain;
+    use machine::exit::error_chain;
 
     #[test]
     fn a_timeout_on_a_busy_machine_is_not_a_failure() {
@@ -151,8 +149,10 @@ mod tests {
             LocalPid::new(7),
             TraceError::TimedOut(LocalPid::new(7), Duration::from_secs(2)),
         );
-        verdict::<()>(Err(late.into())).unwrap();
+        ignore_timeout::<()>(Err(late.into())).unwrap();
         let gone = FreezeError::Thread(LocalPid::new(7), TraceError::Died(LocalPid::new(7)));
-        assert!(error_chain(&verdict::<()>(Err(gone.into())).unwrap_err()).ends_with(": task 7 has died"));
+        assert!(
+            error_chain(&ignore_timeout::<()>(Err(gone.into())).unwrap_err()).ends_with(": task 7 has died")
+        );
     }
 }

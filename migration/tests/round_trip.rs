@@ -29,6 +29,7 @@ use migration::process::tracee::Waiter;
 use migration::travel::image::ProcessImage;
 use migration::travel::layout::{self, Side};
 use migration::travel::pages::{self, DirtyCriterion};
+use migration::travel::tracking::{DirtyTracker, Phase, SharedWriteHistory};
 use migration::trial::SelfTestReport;
 
 /// A seccomp filter that fails every call with EPERM, to show that injected calls do not depend on what the filter
@@ -56,9 +57,10 @@ fn copy_pages(
     skip: impl Iterator<Item = u64>,
 ) {
     let pagemap = File::open(format!("/proc/{from}/pagemap")).expect("cannot open the pagemap");
-    let runs = pages::private_pages(&pagemap, &image.layout, criterion).expect("cannot scan the pagemap");
-    let runs = skip.fold(runs, pages::exclude_page);
-    for batch in pages::batches(&runs, 256) {
+    let mut tracker =
+        DirtyTracker::new(pagemap, criterion, None, SharedWriteHistory::default(), skip.collect());
+    let changes = tracker.scan(&image.layout, Phase::Frozen).expect("cannot scan the pagemap");
+    for batch in pages::batches(&changes.send, 256) {
         let data = pages::read(from, &open_memory(from), &batch).expect("cannot read the pages");
         pages::write(to, uffd, &batch, &data).expect("cannot write the pages");
     }

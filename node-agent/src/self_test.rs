@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use ipc_home::syscall::filter::filter;
 use machine::exit::Failure;
+use machine::exit::error_chain;
 use migration::arrive::body::FilterInstruction;
 use migration::arrive::cgroups::FamilyCgroups;
-use migration::causes;
 use migration::trial::{self, SelfTestError, SelfTestReport};
 use protocol::api::Reason;
 use serde::{Deserialize, Serialize};
@@ -125,7 +125,7 @@ fn report_to_obstacles(report: SelfTestReport) -> Obstacles {
         fix: Some("boot with proc_mem.force_override=ptrace".into()),
     });
     let reason = |result: Result<(), SelfTestError>, what: &str| {
-        let text = format!("{what}: {}", causes::error_chain(&result.err()?));
+        let text = format!("{what}: {}", error_chain(&result.err()?));
         Some(Reason { text, fix: Some(suggest_fix().into()) })
     };
     Obstacles {

@@ -84,5 +84,5 @@ pub fn run(side: Side, settings: Settings) -> Result<(), RunError> {
 
 /// Formats an error with its chain of causes.
 pub(crate) fn describe(error: impl std::error::Error) -> String {
-    migration::causes::error_chain(&error)
+    machine::exit::error_chain(&error)
 }

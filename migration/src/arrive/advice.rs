@@ -3,31 +3,30 @@
 //! New mappings get their advice when they are created. But the program may have changed the advice since then: during
 //! the pre-copy or, for file mappings that a deputy keeps, at any time while it was away.
 
-use crate::arrive::mappings::advise;
+use crate::arrive::mappings::apply_advice;
 use crate::process::batch::Batch;
 use crate::process::reserved_region::ReservedRegion;
-use crate::travel::image::{Advice, Backing, Layout, Vma};
+use crate::travel::image::{Advice, Layout, Vma};
 
 /// Sets or clears each kind of advice, with one call for each run of consecutive mappings that have the same value.
-pub(crate) fn restore(batch: &mut Batch, layout: &Layout, reserved_region: ReservedRegion) {
+pub(crate) fn restore_advice(batch: &mut Batch, layout: &Layout, reserved_region: ReservedRegion) {
     // A call may span unmapped addresses, but must not cover the kernel's or homing's own mappings.
     let foreign: Vec<u64> =
         layout.special.iter().map(|vma| vma.start).chain([reserved_region.range().start]).collect();
     let are_neighbours = |one: &Vma, next: &Vma| !foreign.iter().any(|at| (one.end..next.start).contains(at));
     for kind in ADVICE_KINDS {
-        for run in layout
-            .vmas
-            .chunk_by(|one, next| kind(&one.advice) == kind(&next.advice) && are_neighbours(one, next))
-        {
+        let is_same_run =
+            |one: &Vma, next: &Vma| kind(&one.advice) == kind(&next.advice) && are_neighbours(one, next);
+        for run in layout.vmas.chunk_by(is_same_run) {
             let (Some(first), Some(last)) = (run.first(), run.last()) else { continue };
             let advice = kind(&first.advice).unsigned_abs().into();
-            batch.push_optional(libc::SYS_madvise, [first.start, last.end - first.start, advice, 0, 0, 0]);
+            batch.push_optional(libc::SYS_madvise, [first.start, last.end - first.start, advice]);
         }
     }
     // Huge page advice cannot be cleared, so it is only set.
-    let is_kept = |vma: &&Vma| matches!(vma.backing, Backing::Home | Backing::Shared { .. });
-    for vma in layout.vmas.iter().filter(is_kept).filter(|vma| vma.advice.huge || vma.advice.no_huge) {
-        advise(batch, vma);
+    let has_huge_page_advice = |vma: &Vma| vma.advice.huge || vma.advice.no_huge;
+    for vma in layout.vmas.iter().filter(|vma| vma.is_file_backed() && has_huge_page_advice(vma)) {
+        apply_advice(batch, vma);
     }
 }
 

@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::fs;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::FileExt;
 
 use machine::pid::{HomePid, LocalPid};
 use machine::procfs;
@@ -14,6 +13,7 @@ use crate::arrive::restorer::Restorer;
 use crate::arrive::sharing::SharedMemory;
 use crate::arrive::stub::{BuildError, Stub, take_fd};
 use crate::cpu;
+use crate::process::memory::{read_words, write_words};
 use crate::process::remote::Remote;
 use crate::process::tracee::{Running, Stopped, Waiter};
 use crate::travel::image::{ProcessImage, ThreadImage};
@@ -86,60 +86,55 @@ impl Body {
         init: &FamilyInit,
         waiter: &Waiter,
     ) -> Result<Body, BuildError> {
-        let Stub { pid, outer_pid, pidfd, memory, uffd, reserved_region, leader, vdso, shared, layout: _ } =
-            stub;
+        let Stub { pid, outer_pid, pidfd, memory, uffd, reserved_region, leader, vdso, shared, .. } = stub;
         let remote = Remote::unfiltered(waiter, leader, (&memory, reserved_region.code()))?;
-        let mut work = Restorer { remote, memory, reserved_region };
-        work.restore_process(image, 0)?;
-        let listener = work.install_filter(filter, &pidfd)?;
+        let mut restorer = Restorer { remote, memory, reserved_region };
+        restorer.restore_process(image, 0)?;
+        let listener = restorer.install_filter(filter, &pidfd)?;
         init.keep(listener.as_fd()).map_err(BuildError::Descriptor)?;
         // This is only a scheduler hint, which older kernels do not support.
         let _ = seccomp::wake_on_this_cpu(listener.as_fd());
         for thread in image.threads.iter().skip(1) {
-            work.new_thread(thread.tid)?;
+            restorer.spawn_thread(thread.tid)?;
         }
-        let Restorer { remote, memory, .. } = work;
-        let mut memory = memory;
+        let Restorer { remote, mut memory, .. } = restorer;
         let mut leader = Some(remote.release()?);
-        let outer_tids = if image.threads.len() > 1 { outer_tids(outer_pid)? } else { HashMap::new() };
+        let local_tids = if image.threads.len() > 1 { local_tids(outer_pid)? } else { HashMap::new() };
         let mut threads = Vec::new();
         for thread in &image.threads {
             let task = if thread.tid == pid {
                 leader.take().ok_or(BuildError::MissingThread(pid))?
             } else {
-                let outer_tid = outer_tids.get(&thread.tid).ok_or(BuildError::MissingThread(thread.tid))?;
+                let outer_tid = local_tids.get(&thread.tid).ok_or(BuildError::MissingThread(thread.tid))?;
                 waiter.next(Running::attached(*outer_tid))?.0
             };
             let remote = Remote::unfiltered(waiter, task, (&memory, reserved_region.code()))?;
-            let mut work = Restorer { remote, memory, reserved_region };
-            work.thread_state(pid, thread)?;
+            let mut restorer = Restorer { remote, memory, reserved_region };
+            restorer.restore_thread(pid, thread)?;
             if !vdso.is_unbridged() {
-                let mut code_addresses = cpu::resume_addresses(&work.memory, thread.registers.rsp);
+                let mut code_addresses = cpu::resume_addresses(&restorer.memory, thread.registers.rsp);
                 code_addresses.push(thread.registers.rip);
-                vdso.restore_interrupted_entries(&work.memory, &code_addresses)?;
+                vdso.restore_interrupted_entries(&restorer.memory, &code_addresses)?;
                 for (at, datum) in vdso.fields_needed_by(&code_addresses) {
-                    work.write_clock_value(*at, *datum)?;
+                    restorer.write_clock_value(*at, *datum)?;
                 }
             }
             let task;
-            (task, memory) = finish_thread(work, thread)?;
+            (task, memory) = finish_thread(restorer, thread)?;
             threads.push(BodyThread { tid: thread.tid, task });
         }
         let reports = UffdEvents::new(uffd)?;
-        Ok(Body {
-            process: RestoredProcess { pid, outer_pid, pidfd, memory, reports, vdso, shared },
-            listener,
-            threads,
-        })
+        let process = RestoredProcess { pid, outer_pid, pidfd, memory, reports, vdso, shared };
+        Ok(Body { process, listener, threads })
     }
 }
 
 /// Restores a thread's registers and signal mask. This must be the last step for the thread.
 pub(crate) fn finish_thread(
-    work: Restorer<'_>,
+    restorer: Restorer<'_>,
     thread: &ThreadImage,
 ) -> Result<(Stopped, fs::File), BuildError> {
-    let Restorer { remote, memory, .. } = work;
+    let Restorer { remote, memory, .. } = restorer;
     let task = remote.release()?;
     cpu::restore_xstate(&task, thread, &memory)?;
     task.set_mask(thread.mask)?;
@@ -154,9 +149,7 @@ impl Restorer<'_> {
         let scratch = self.reserved_region.scratch();
         let args = [u64::from(clock.unsigned_abs()), scratch, 0, 0, 0, 0];
         self.remote.call_checked("reading the clock", call, args)?;
-        let mut timespec = [0; 16];
-        self.memory.read_exact_at(&mut timespec, scratch)?;
-        Ok(self.memory.write_all_at(&timespec, at)?)
+        Ok(write_words(&self.memory, at, &read_words::<2>(&self.memory, scratch)?)?)
     }
 
     /// Installs the seccomp filter and returns its listener. The process does not keep the listener's descriptor.
@@ -167,17 +160,14 @@ impl Restorer<'_> {
     ) -> Result<OwnedFd, BuildError> {
         let scratch = self.reserved_region.scratch();
         let code: Vec<u8> = filter.iter().flat_map(|step| step.to_bytes()).collect();
-        self.write_scratch(
-            0,
-            &[filter.len() as u64, scratch + FILTER_OFFSET].map(u64::to_le_bytes).concat(),
-        )?;
+        self.write_scratch_words(&[filter.len() as u64, scratch + FILTER_OFFSET])?;
         self.write_scratch(FILTER_OFFSET, &code)?;
-        let args = [seccomp::SET_MODE_FILTER, seccomp::LISTENER_FLAGS, scratch, 0, 0, 0];
+        let args = [seccomp::SET_MODE_FILTER, seccomp::LISTENER_FLAGS, scratch];
         let remote_fd = self.remote.call_checked("installing the seccomp filter", libc::SYS_seccomp, args)?;
         take_fd(&mut self.remote, pidfd, remote_fd)
     }
 
-    fn new_thread(&mut self, tid: HomePid) -> Result<(), BuildError> {
+    fn spawn_thread(&mut self, tid: HomePid) -> Result<(), BuildError> {
         let scratch = self.reserved_region.scratch();
         let flags = libc::CLONE_VM
             | libc::CLONE_FS
@@ -189,9 +179,9 @@ impl Restorer<'_> {
         args[0] = flags as u64;
         args[8] = scratch + CLONE_ARGS_BYTES;
         args[9] = 1;
-        self.write_scratch(0, &args.map(u64::to_le_bytes).concat())?;
+        self.write_scratch_words(&args)?;
         self.write_scratch(CLONE_ARGS_BYTES, &tid.get().to_le_bytes())?;
-        let args = [scratch, CLONE_ARGS_BYTES, 0, 0, 0, 0];
+        let args = [scratch, CLONE_ARGS_BYTES];
         // A thread that has just exited may still hold its ID for a moment.
         for _ in 0..TID_IN_USE_RETRIES {
             match self.remote.call(libc::SYS_clone3, args)? {
@@ -213,7 +203,7 @@ impl FilterInstruction {
 }
 
 /// Maps the thread IDs of a process in the family's namespace to those in the warden's.
-fn outer_tids(outer_pid: LocalPid) -> Result<HashMap<HomePid, LocalPid>, BuildError> {
+fn local_tids(outer_pid: LocalPid) -> Result<HashMap<HomePid, LocalPid>, BuildError> {
     let mut tids = HashMap::new();
     for outer_tid in procfs::threads(outer_pid)? {
         let line = procfs::status_value(&format!("{outer_pid}/task/{outer_tid}"), "NSpid")?;

@@ -47,7 +47,7 @@ impl FamilyCgroups {
     #[must_use]
     pub fn for_family(node: NodeId, memory_bytes: u64, nice: u8) -> FamilyCgroups {
         let nice = nice.min(19);
-        let name = format!("{PREFIX}{node}-{}", std::process::id());
+        let name = format!("{FAMILY_CGROUP_PREFIX}{node}-{}", std::process::id());
         let (memory, tasks) = (memory_bytes.to_string(), TASKS_MAX.to_string());
         let limits = vec![
             ("memory.max", memory.clone()),
@@ -82,15 +82,15 @@ impl FamilyCgroups {
         remove_stale();
         let handles = self.hierarchies.iter().filter_map(|hierarchy| {
             // Retry, because a concurrent cleanup may remove the new cgroup as stale.
-            let tried = (1..ATTEMPTS_MAX).map(|_| self.enter_one(hierarchy)).find(Result::is_ok);
-            let handle = tried.unwrap_or_else(|| self.enter_one(hierarchy));
+            let tried = (1..ENTER_ATTEMPTS_MAX).map(|_| self.enter_hierarchy(hierarchy)).find(Result::is_ok);
+            let handle = tried.unwrap_or_else(|| self.enter_hierarchy(hierarchy));
             let dir = hierarchy.parent.display();
             handle.inspect_err(|error| tracing::warn!(%dir, %error, "cannot create a cgroup for the family; its limits do not apply")).ok()
         });
         CgroupExit(handles.collect())
     }
 
-    fn enter_one(&self, Hierarchy { parent, own: original, .. }: &Hierarchy) -> io::Result<ExitHandle> {
+    fn enter_hierarchy(&self, Hierarchy { parent, own: original, .. }: &Hierarchy) -> io::Result<ExitHandle> {
         let dir = parent.join(&self.name);
         fs::create_dir_all(&dir)?;
         enable_controllers(parent);
@@ -111,6 +111,7 @@ impl FamilyCgroups {
 #[derive(Debug)]
 pub(crate) struct CgroupExit(Vec<ExitHandle>);
 
+/// Open files with which a process can leave and remove the family's cgroup in one hierarchy.
 #[derive(Debug)]
 struct ExitHandle {
     parent: File,
@@ -148,7 +149,7 @@ pub fn remove_stale() {
     let parents: BTreeSet<PathBuf> = all.map(|hierarchy| hierarchy.parent).collect();
     let groups = parents.into_iter().flat_map(fs::read_dir).flatten().flatten().map(|entry| entry.path());
     // The kernel refuses to remove cgroups that still contain a process.
-    groups.filter(|group| is_family(group)).for_each(|group| drop(fs::remove_dir(group)));
+    groups.filter(|group| is_family_cgroup(group)).for_each(|group| drop(fs::remove_dir(group)));
 }
 
 /// Throttles the families of these bodies to almost no CPU time, or lifts the throttle. It takes effect immediately,
@@ -171,7 +172,7 @@ pub fn throttle_cpu(bodies: impl Iterator<Item = u32>, throttled: bool) -> io::R
 /// Returns the cgroups of the family that a body belongs to.
 fn family_groups(body: u32) -> impl Iterator<Item = PathBuf> {
     let groups = groups_of(body).into_iter();
-    groups.filter_map(|group| group.ancestors().find(|dir| is_family(dir)).map(Path::to_owned))
+    groups.filter_map(|group| group.ancestors().find(|dir| is_family_cgroup(dir)).map(Path::to_owned))
 }
 
 /// Returns those of [`CONTROLLERS`] that are usable on this node.
@@ -196,8 +197,8 @@ fn memory_left_in(group: &Path) -> Option<u64> {
 }
 
 /// Returns whether a cgroup directory belongs to a family.
-fn is_family(group: &Path) -> bool {
-    group.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(PREFIX.as_bytes()))
+fn is_family_cgroup(group: &Path) -> bool {
+    group.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(FAMILY_CGROUP_PREFIX.as_bytes()))
 }
 
 /// Converts a nice value to `cpu.shares`. Each step lowers the weight by a fifth, as in the kernel's own table.
@@ -229,10 +230,10 @@ const UNLIMITED_QUOTA: [&str; 2] = ["max 100000", "-1"];
 
 /// Maximum number of tasks in a family, the same as `RLIMIT_NPROC` of the family's user.
 pub(crate) const TASKS_MAX: u64 = 4096 + 256;
-const PREFIX: &str = "homing-guest-";
+const FAMILY_CGROUP_PREFIX: &str = "homing-guest-";
 /// The files that contain the OOM kill count, in cgroup v1 and v2.
 const MEMORY_EVENTS: [&str; 2] = ["memory.oom_control", "memory.events"];
-const ATTEMPTS_MAX: u32 = 5;
+const ENTER_ATTEMPTS_MAX: u32 = 5;
 /// How long to wait for the kernel to kill a family's last processes.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(10);
 const REMOVE_RETRY_INTERVAL: Duration = Duration::from_millis(5);

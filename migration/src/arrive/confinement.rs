@@ -21,25 +21,22 @@ pub(crate) const FAMILY_USERNS_FD: RawFd = 0;
 ///
 /// # Errors
 /// Fails if the kernel refuses a step or the process dies.
-pub(crate) fn confine(
+pub(crate) fn drop_privileges(
     remote: &mut Remote<'_>,
     (memory, reserved_region): (&File, ReservedRegion),
     user: u32,
 ) -> Result<(), BuildError> {
     let (userns_fd, id) = (u64::from(FAMILY_USERNS_FD.unsigned_abs()), u64::from(user));
-    let mut must = |what, nr, args: [u64; 3]| {
-        let [a, b, c] = args;
-        remote.call_checked(what, nr, [a, b, c, 0, 0, 0])
-    };
-    let enter = [userns_fd, libc::CLONE_NEWUSER.unsigned_abs().into(), 0];
-    must("entering the family's user namespace", libc::SYS_setns, enter)?;
-    must("closing the user namespace descriptor", libc::SYS_close, [userns_fd, 0, 0])?;
-    must("dropping supplementary groups", libc::SYS_setgroups, [0; 3])?;
-    must("switching to the family's group ID", libc::SYS_setresgid, [id; 3])?;
-    must("switching to the family's user ID", libc::SYS_setresuid, [id; 3])?;
-    must("locking the securebits", libc::SYS_prctl, [libc::PR_SET_SECUREBITS as u64, SECURE_BITS, 0])?;
+    let enter = [userns_fd, libc::CLONE_NEWUSER.unsigned_abs().into()];
+    remote.call_checked("entering the family's user namespace", libc::SYS_setns, enter)?;
+    remote.call_checked("closing the user namespace descriptor", libc::SYS_close, [userns_fd])?;
+    remote.call_checked("dropping supplementary groups", libc::SYS_setgroups, [0, 0])?;
+    remote.call_checked("switching to the family's group ID", libc::SYS_setresgid, [id; 3])?;
+    remote.call_checked("switching to the family's user ID", libc::SYS_setresuid, [id; 3])?;
+    let args = [libc::PR_SET_SECUREBITS as u64, SECURE_BITS];
+    remote.call_checked("locking the securebits", libc::SYS_prctl, args)?;
     for capability in (0..=CAPABILITY_MAX).filter(|capability| *capability != CAP_CHECKPOINT_RESTORE) {
-        let args = [libc::PR_CAPBSET_DROP as u64, u64::from(capability), 0, 0, 0, 0];
+        let args = [libc::PR_CAPBSET_DROP as u64, u64::from(capability)];
         match remote.call(libc::SYS_prctl, args)? {
             Ok(_) => {}
             // This kernel has no further capabilities.
@@ -47,17 +44,15 @@ pub(crate) fn confine(
             Err(errno) => return Err(BuildError::Descriptor(errno)),
         }
     }
-    // `struct __user_cap_header_struct`, followed by two data structs (effective, permitted, inheritable).
-    let low_high = |mask: u64| [mask & 0xffff_ffff, mask >> 32];
-    let [low, high] = low_high(1 << CAP_CHECKPOINT_RESTORE);
-    let words = [CAPABILITY_VERSION, 0, low, low, 0, high, high, 0];
-    let bytes: Vec<u8> =
-        words.iter().flat_map(|word| u32::try_from(*word).unwrap_or(0).to_le_bytes()).collect();
-    memory.write_all_at(&bytes, reserved_region.scratch())?;
-    let args = [reserved_region.scratch(), reserved_region.scratch() + HEADER_BYTES, 0, 0, 0, 0];
+    // `struct __user_cap_header_struct`, followed by two data structs (effective, permitted, inheritable): one for
+    // capabilities 0 to 31 and one for the rest.
+    let high: u32 = 1 << (CAP_CHECKPOINT_RESTORE - 32);
+    let words = [CAPABILITY_VERSION, 0, 0, 0, 0, high, high, 0];
+    memory.write_all_at(&words.map(u32::to_le_bytes).concat(), reserved_region.scratch())?;
+    let args = [reserved_region.scratch(), reserved_region.scratch() + CAPABILITY_HEADER_BYTES];
     remote.call_checked("dropping capabilities", libc::SYS_capset, args)?;
     // This must follow the change of user, which resets the dumpable flag.
-    let args = [libc::PR_SET_DUMPABLE as u64, 0, 0, 0, 0, 0];
+    let args = [libc::PR_SET_DUMPABLE as u64, 0];
     remote.call_checked("clearing the dumpable flag", libc::SYS_prctl, args)?;
     Ok(())
 }
@@ -67,7 +62,7 @@ const CAP_CHECKPOINT_RESTORE: u32 = 40;
 /// Upper bound for capability numbers, above those of any current kernel.
 const CAPABILITY_MAX: u32 = 63;
 /// `_LINUX_CAPABILITY_VERSION_3`.
-const CAPABILITY_VERSION: u64 = 0x2008_0522;
-const HEADER_BYTES: u64 = 8;
+const CAPABILITY_VERSION: u32 = 0x2008_0522;
+const CAPABILITY_HEADER_BYTES: u64 = 8;
 /// NOROOT, NO_SETUID_FIXUP and NO_CAP_AMBIENT_RAISE, and the locks of these and of KEEP_CAPS (`linux/securebits.h`).
 const SECURE_BITS: u64 = 0b1110_1111;

@@ -7,35 +7,36 @@
 use crate::process::batch::Batch;
 use crate::process::remote::Remote;
 use crate::process::tracee::TraceError;
-use crate::travel::image::{Backing, Layout};
+use crate::travel::image::Layout;
 use crate::travel::pages::{PAGE, PageRun};
 
 /// Prevents huge pages in the blocks in which these empty ranges begin.
-pub(crate) fn prevent(remote: &mut Remote<'_>, layout: &Layout, holes: &[PageRun]) -> Result<(), TraceError> {
+pub(crate) fn prevent_in_holes(
+    remote: &mut Remote<'_>,
+    layout: &Layout,
+    holes: &[PageRun],
+) -> Result<(), TraceError> {
     // Reading any other kind of page could block on a fetch from home.
-    let is_anonymous = |page: &u64| {
-        let vma = layout.vmas.get(layout.vmas.partition_point(|vma| vma.end <= *page));
-        vma.is_some_and(|vma| vma.start <= *page && matches!(vma.backing, Backing::Zero | Backing::Stack))
-    };
-    prevent_at(remote, &holes.iter().map(|hole| hole.start).filter(is_anonymous).collect::<Vec<_>>())
+    let is_anonymous = |page: &u64| layout.vma_at(*page).is_some_and(|vma| !vma.is_file_backed());
+    prevent_at_pages(remote, &holes.iter().map(|hole| hole.start).filter(is_anonymous).collect::<Vec<_>>())
 }
 
 /// Prevents huge pages in the blocks of these pages of anonymous memory.
-pub(crate) fn prevent_at(remote: &mut Remote<'_>, pages: &[u64]) -> Result<(), TraceError> {
+pub(crate) fn prevent_at_pages(remote: &mut Remote<'_>, pages: &[u64]) -> Result<(), TraceError> {
     if pages.is_empty() {
         return Ok(());
     }
-    let Some(restore) = disable(remote)? else { return Ok(()) };
+    let Some(restore) = disable_for_process(remote)? else { return Ok(()) };
     let mut batch = Batch::default();
     for page in pages {
-        batch.push_optional(libc::SYS_madvise, [*page, PAGE, libc::MADV_POPULATE_READ as u64, 0, 0, 0]);
+        batch.push_optional(libc::SYS_madvise, [*page, PAGE, libc::MADV_POPULATE_READ as u64]);
     }
     batch.push_optional(libc::SYS_prctl, restore);
     batch.run(remote)
 }
 
 /// Switches huge pages off for a process. Returns the arguments of the `prctl` that restores its setting.
-pub(crate) fn disable(remote: &mut Remote<'_>) -> Result<Option<[u64; 6]>, TraceError> {
+pub(crate) fn disable_for_process(remote: &mut Remote<'_>) -> Result<Option<[u64; 6]>, TraceError> {
     let (get, set) = (libc::PR_GET_THP_DISABLE as u64, libc::PR_SET_THP_DISABLE as u64);
     let Ok(setting) = remote.call(libc::SYS_prctl, [get, 0, 0, 0, 0, 0])? else { return Ok(None) };
     let switched = remote.call(libc::SYS_prctl, [set, 1, 0, 0, 0, 0])?;

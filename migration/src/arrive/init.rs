@@ -54,10 +54,9 @@ pub enum InitError {
     Helper(String),
 }
 
-impl InitError {
-    fn in_step<E: Into<io::Error>>(what: &'static str) -> impl FnOnce(E) -> InitError {
-        move |error| InitError::Step { what, source: error.into() }
-    }
+/// Returns a function that converts the error of the setup step `what` into an [`InitError`].
+fn in_step<E: Into<io::Error>>(what: &'static str) -> impl FnOnce(E) -> InitError {
+    move |error| InitError::Step { what, source: error.into() }
 }
 
 /// The warden's handle to a family's init and spawner.
@@ -86,10 +85,9 @@ impl FamilyInit {
     ) -> Result<FamilyInit, InitError> {
         let map = std::fs::read_to_string("/proc/self/uid_map");
         let shared = SharedMemory::with_limit(shared_bytes_max)
-            .map_err(InitError::in_step("creating the family's shared memory"))?;
-        let user = family_user(&map.map_err(InitError::in_step("reading /proc/self/uid_map"))?);
-        let pair = || fds::socket_pair().map_err(InitError::in_step("creating a socket pair"));
-        let ((spawner, spawner_end), (init, init_end)) = (pair()?, pair()?);
+            .map_err(in_step("creating the family's shared memory"))?;
+        let user = choose_family_uid(&map.map_err(in_step("reading /proc/self/uid_map"))?);
+        let ((spawner, spawner_end), (init, init_end)) = (setup::socket_pair()?, setup::socket_pair()?);
         let spawner_pid = namespaces::fork_child(|| {
             let cgroup_exit = groups.enter();
             let setup_result = setup::set_up_family(
@@ -145,7 +143,7 @@ impl FamilyInit {
 
 /// Chooses a user ID for the family alone, given the text of `uid_map`: above the IDs that machines give to people and
 /// services, or near the end of a container's ID range.
-fn family_user(map: &str) -> u32 {
+fn choose_family_uid(map: &str) -> u32 {
     let last = map.lines().filter_map(|line| {
         let mut numbers = line.split_whitespace().filter_map(|word| word.parse::<u64>().ok());
         let (first, _, count) = (numbers.next()?, numbers.next()?, numbers.next()?);
@@ -218,10 +216,10 @@ mod tests {
     #[test]
     fn a_family_has_a_user_of_its_own() {
         let warden_pid = std::process::id();
-        assert_eq!(family_user("         0          0 4294967295\n"), 2_013_265_920 + warden_pid);
-        assert_eq!(family_user("0 1000000 1000000000\n"), 1_000_000_000 - (1 << 22) + warden_pid);
-        let small = family_user("0 100000 65536\n");
+        assert_eq!(choose_family_uid("         0          0 4294967295\n"), 2_013_265_920 + warden_pid);
+        assert_eq!(choose_family_uid("0 1000000 1000000000\n"), 1_000_000_000 - (1 << 22) + warden_pid);
+        let small = choose_family_uid("0 100000 65536\n");
         assert!((61_000..65_536).contains(&small), "{small}");
-        assert_eq!(family_user("0 1000 1\n"), 1);
+        assert_eq!(choose_family_uid("0 1000 1\n"), 1);
     }
 }

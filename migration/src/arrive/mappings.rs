@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use machine::sys::pagemap;
 
+use crate::arrive::huge_pages;
 use crate::process::batch::Batch;
 use crate::process::remote::Remote;
 use crate::process::tracee::TraceError;
@@ -11,7 +12,7 @@ use crate::travel::image::{Advice, Backing, Layout, Vma};
 use crate::travel::pages::PageRun;
 
 /// Maps one VMA as private anonymous memory, whatever it is at home.
-pub(crate) fn map(batch: &mut Batch, vma: &Vma) {
+pub(crate) fn map_anonymous(batch: &mut Batch, vma: &Vma) {
     let mut flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE;
     if vma.backing == Backing::Stack {
         flags |= libc::MAP_GROWSDOWN | libc::MAP_STACK;
@@ -22,12 +23,13 @@ pub(crate) fn map(batch: &mut Batch, vma: &Vma) {
     let protection = u64::from(vma.protection);
     let args = [vma.start, vma.len(), protection, flags as u64, u64::MAX, 0];
     batch.push_required("mapping memory", libc::SYS_mmap, args);
-    advise(batch, vma);
+    apply_advice(batch, vma);
 }
 
-/// Returns a writable staging mapping at another address for the content of `vma`. The kernel refuses writable mappings
-/// larger than the machine's memory, so sparse memory and large address reservations get `MAP_NORESERVE`.
-pub(crate) fn staging_mapping(vma: &Vma, Range { start, end }: Range<u64>) -> Vma {
+/// Returns a writable mapping at a temporary address, in which the content of `vma` is collected before `mremap` moves it
+/// to its final address. The kernel refuses writable mappings larger than the machine's memory, so sparse memory and large
+/// address reservations get `MAP_NORESERVE`.
+pub(crate) fn temporary_mapping(vma: &Vma, Range { start, end }: Range<u64>) -> Vma {
     let is_reservation =
         vma.protection & libc::PROT_WRITE.unsigned_abs() == 0 && vma.len() >= RESERVATION_BYTES_MIN;
     let advice = Advice { no_reserve: vma.advice.no_reserve || is_reservation, ..Advice::default() };
@@ -35,18 +37,15 @@ pub(crate) fn staging_mapping(vma: &Vma, Range { start, end }: Range<u64>) -> Vm
     Vma { start, end, protection, advice, backing: vma.backing }
 }
 
-/// Restores the protection and advice of a staging mapping that has been moved to its final address.
-pub(crate) fn restore(batch: &mut Batch, vma: &Vma) {
-    batch.push_required(
-        "setting memory protection",
-        libc::SYS_mprotect,
-        [vma.start, vma.len(), vma.protection.into(), 0, 0, 0],
-    );
-    advise(batch, vma);
+/// Restores the protection and advice of a mapping that `mremap` has moved from a temporary to its final address.
+pub(crate) fn restore_attributes(batch: &mut Batch, vma: &Vma) {
+    let args = [vma.start, vma.len(), vma.protection.into()];
+    batch.push_required("setting memory protection", libc::SYS_mprotect, args);
+    apply_advice(batch, vma);
 }
 
 /// Reapplies the `madvise` advice that the program has given.
-pub(crate) fn advise(batch: &mut Batch, vma: &Vma) {
+pub(crate) fn apply_advice(batch: &mut Batch, vma: &Vma) {
     let Advice { dont_fork, wipe_on_fork, dont_dump, huge, no_huge, no_reserve: _, locked: _, hints: _ } =
         vma.advice;
     let wanted = [
@@ -58,25 +57,32 @@ pub(crate) fn advise(batch: &mut Batch, vma: &Vma) {
     ];
     for (_, advice) in wanted.into_iter().filter(|(set, _)| *set) {
         // Advice does not affect content, so a kernel that lacks it only loses speed.
-        batch.push_optional(libc::SYS_madvise, [vma.start, vma.len(), advice as u64, 0, 0, 0]);
+        batch.push_optional(libc::SYS_madvise, [vma.start, vma.len(), advice as u64]);
     }
 }
 
 /// Locks the mappings that were locked, as far as this node's limits allow. Call this last, because locked pages cannot
 /// be dropped. It faults no pages in, because some may have to be fetched from home.
-pub(crate) fn lock(batch: &mut Batch, layout: &Layout) {
+pub(crate) fn restore_locks(batch: &mut Batch, layout: &Layout) {
     for vma in layout.vmas.iter().filter(|vma| vma.advice.locked) {
-        batch.push_optional(libc::SYS_mlock2, [vma.start, vma.len(), libc::MLOCK_ONFAULT.into(), 0, 0, 0]);
+        batch.push_optional(libc::SYS_mlock2, [vma.start, vma.len(), libc::MLOCK_ONFAULT.into()]);
     }
 }
 
-/// Discards pages, as if they had never been written. This also works in a deputy whose new mappings are locked by
-/// `mlockall`.
-pub(crate) fn drop_pages(batch: &mut Batch, runs: &[PageRun]) {
+/// Discards pages, as if they had never been written, and prevents huge pages from populating them again. This also works
+/// in a deputy whose new mappings are locked by `mlockall`.
+pub(crate) fn discard_pages(
+    remote: &mut Remote<'_>,
+    layout: &Layout,
+    runs: &[PageRun],
+) -> Result<(), TraceError> {
+    huge_pages::prevent_in_holes(remote, layout, runs)?;
+    let mut batch = Batch::default();
     for run in runs {
-        let args = [run.start, run.bytes() as u64, libc::MADV_DONTNEED_LOCKED as u64, 0, 0, 0];
+        let args = [run.start, run.bytes() as u64, libc::MADV_DONTNEED_LOCKED as u64];
         batch.push_required("discarding pages", libc::SYS_madvise, args);
     }
+    batch.run(remote)
 }
 
 /// Reinstalls guard pages, but only if this kernel's pagemap can report them; otherwise the program could not migrate
@@ -87,8 +93,7 @@ pub(crate) fn install_guards(remote: &mut Remote<'_>, layout: &Layout) -> Result
     }
     let mut batch = Batch::default();
     for run in &layout.guards {
-        let args = [run.start, run.bytes() as u64, GUARD_INSTALL, 0, 0, 0];
-        batch.push_optional(libc::SYS_madvise, args);
+        batch.push_optional(libc::SYS_madvise, [run.start, run.bytes() as u64, GUARD_INSTALL]);
     }
     batch.run(remote)
 }
@@ -96,7 +101,7 @@ pub(crate) fn install_guards(remote: &mut Remote<'_>, layout: &Layout) -> Result
 /// Removes the guard pages of a mapping that a deputy has kept, since the body may have removed them. `MADV_DONTNEED` does not.
 pub(crate) fn remove_guards(batch: &mut Batch, range: Range<u64>) {
     if pagemap::guard_category() != 0 {
-        batch.push_optional(libc::SYS_madvise, [range.start, range.end - range.start, GUARD_REMOVE, 0, 0, 0]);
+        batch.push_optional(libc::SYS_madvise, [range.start, range.end - range.start, GUARD_REMOVE]);
     }
 }
 

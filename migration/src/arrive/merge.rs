@@ -10,12 +10,13 @@ use std::os::unix::fs::FileExt;
 
 use machine::pid::LocalPid;
 use machine::procfs;
-use machine::sys::pagemap::{self, PRESENT, Query, SWAPPED, ZERO};
+use machine::sys::pagemap::{self, ZERO};
 
 use crate::arrive::huge_pages;
-use crate::arrive::mappings::{map, restore, staging_mapping};
+use crate::arrive::mappings::{map_anonymous, restore_attributes, temporary_mapping};
 use crate::arrive::stub::BuildError;
 use crate::process::batch::Batch;
+use crate::process::memory::open_memory;
 use crate::process::remote::{Remote, mremap_args};
 use crate::travel::image::{Backing, Layout, Vma};
 use crate::travel::pages;
@@ -38,21 +39,20 @@ pub(crate) fn merge_split_mappings(
 }
 
 fn recreate_mapping(remote: &mut Remote<'_>, pid: LocalPid, vma: &Vma) -> Result<(), BuildError> {
-    let temp_address = TEMP_BASE + vma.start % ALIGN;
+    let temp_address = TEMP_BASE + vma.start % TEMP_ALIGNMENT;
     let mut map_batch = Batch::default();
-    map(&mut map_batch, &staging_mapping(vma, temp_address..temp_address + vma.len()));
+    map_anonymous(&mut map_batch, &temporary_mapping(vma, temp_address..temp_address + vma.len()));
     map_batch.run(remote)?;
-    let memory = File::options().read(true).write(true).open(format!("/proc/{pid}/mem"))?;
+    let memory = open_memory(pid)?;
     let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
-    let content = Query { inverted: ZERO, mask: ZERO, any_of: PRESENT | SWAPPED, ..Query::default() };
-    let content = pagemap::without_guards(content);
+    let content = pagemap::without_guards(pages::populated_except(ZERO));
     let mut runs = Vec::new();
     let regions = pagemap::scan(&pagemap, vma.start, vma.end, content);
     for region in regions.map_err(BuildError::Descriptor)? {
         pages::push(&mut runs, region.start, region.end);
     }
     let is_sparse = runs.iter().map(|run| run.bytes() as u64).sum::<u64>() < vma.len() / 2;
-    let huge_pages = if is_sparse { huge_pages::disable(remote)? } else { None };
+    let huge_pages = if is_sparse { huge_pages::disable_for_process(remote)? } else { None };
     for batch in pages::batches(&runs, BATCH_PAGES) {
         let data = pages::read(pid, &memory, &batch)?;
         let mut rest = &data[..];
@@ -66,17 +66,14 @@ fn recreate_mapping(remote: &mut Remote<'_>, pid: LocalPid, vma: &Vma) -> Result
     if let Some(restore) = huge_pages {
         batch.push_optional(libc::SYS_prctl, restore);
     }
-    batch.push_required(
-        "moving a merged mapping into place",
-        libc::SYS_mremap,
-        mremap_args(temp_address, vma.len(), vma.start),
-    );
-    restore(&mut batch, vma);
+    let args = mremap_args(temp_address, vma.len(), vma.start);
+    batch.push_required("moving a merged mapping into place", libc::SYS_mremap, args);
+    restore_attributes(&mut batch, vma);
     Ok(batch.run(remote)?)
 }
 
-/// Temporary address for the copy. It lies below the reserved regions and the staging area, where programs map nothing.
+/// Temporary address for the copy. It lies below the reserved regions, where programs map nothing.
 const TEMP_BASE: u64 = 0x1100_0000_0000;
-const ALIGN: u64 = 1 << 30;
+const TEMP_ALIGNMENT: u64 = 1 << 30;
 /// Number of pages copied per batch (1 MiB).
 const BATCH_PAGES: u32 = 256;

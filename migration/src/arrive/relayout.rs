@@ -3,22 +3,9 @@
 use crate::process::batch::Batch;
 use crate::travel::image::{Backing, Vma};
 
-/// A mapping that currently exists in the process.
+/// The kind of memory that backs a mapping. Pages can be kept only where the old and the new mapping are of one kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ExistingMapping {
-    /// Start address.
-    pub start: u64,
-    /// End address (exclusive).
-    pub end: u64,
-    /// Protection as `PROT_*` bits.
-    pub protection: u32,
-    /// The mapping's backing. The mapping can be kept only if the target has the same kind.
-    pub kind: MappingKind,
-}
-
-/// The kind of memory that backs a mapping.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum MappingKind {
+enum MappingKind {
     /// Private anonymous memory.
     Private,
     /// A file mapping at home, or the userfaultfd-backed mapping that replaces it at a guest.
@@ -39,18 +26,12 @@ impl From<&Vma> for MappingKind {
     }
 }
 
-impl From<&Vma> for ExistingMapping {
-    fn from(vma: &Vma) -> ExistingMapping {
-        ExistingMapping { start: vma.start, end: vma.end, protection: vma.protection, kind: vma.into() }
-    }
-}
-
 /// One change to the address space.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum LayoutStep {
-    /// Unmap the range.
+    /// Unmaps the address range from the first value to the second.
     Unmap(u64, u64),
-    /// Change the protection of the range.
+    /// Sets the protection (`PROT_*`) of the address range from the first value to the second.
     Protect(u64, u64, u32),
     /// Create a new mapping.
     Map(Vma),
@@ -59,13 +40,13 @@ pub(crate) enum LayoutStep {
 impl LayoutStep {
     /// Adds the step's call to `batch`. A new mapping is returned instead, because home and guest create mappings
     /// differently.
-    pub(crate) fn apply(self, batch: &mut Batch) -> Option<Vma> {
+    pub(crate) fn add_to_batch(self, batch: &mut Batch) -> Option<Vma> {
         match self {
             LayoutStep::Unmap(start, end) => {
-                batch.push_required("unmapping memory", libc::SYS_munmap, [start, end - start, 0, 0, 0, 0]);
+                batch.push_required("unmapping memory", libc::SYS_munmap, [start, end - start]);
             }
             LayoutStep::Protect(start, end, protection) => {
-                let args = [start, end - start, u64::from(protection), 0, 0, 0];
+                let args = [start, end - start, u64::from(protection)];
                 batch.push_required("setting memory protection", libc::SYS_mprotect, args);
             }
             LayoutStep::Map(vma) => return Some(vma),
@@ -76,15 +57,13 @@ impl LayoutStep {
 
 /// Returns the steps that turn `existing` into `wanted`, in an executable order. Memory of the same kind at the same
 /// addresses is kept. Both lists must be sorted.
-pub(crate) fn plan(existing: &[ExistingMapping], wanted: &[Vma]) -> Vec<LayoutStep> {
+pub(crate) fn plan_layout_steps(existing: &[Vma], wanted: &[Vma]) -> Vec<LayoutStep> {
     let mut steps = Vec::new();
     for mapping in existing {
         let mut cursor = mapping.start;
         let later = wanted[wanted.partition_point(|vma| vma.end <= mapping.start)..].iter();
-        for vma in later
-            .take_while(|vma| vma.start < mapping.end)
-            .filter(|vma| MappingKind::from(*vma) == mapping.kind)
-        {
+        let overlapping = later.take_while(|vma| vma.start < mapping.end);
+        for vma in overlapping.filter(|vma| MappingKind::from(*vma) == MappingKind::from(mapping)) {
             let (start, end) = (vma.start.max(cursor), vma.end.min(mapping.end));
             if start >= end {
                 continue;
@@ -104,10 +83,8 @@ pub(crate) fn plan(existing: &[ExistingMapping], wanted: &[Vma]) -> Vec<LayoutSt
     for vma in wanted {
         let mut cursor = vma.start;
         let later = existing[existing.partition_point(|mapping| mapping.end <= vma.start)..].iter();
-        for mapping in later
-            .take_while(|mapping| mapping.start < vma.end)
-            .filter(|mapping| mapping.kind == MappingKind::from(vma))
-        {
+        let overlapping = later.take_while(|mapping| mapping.start < vma.end);
+        for mapping in overlapping.filter(|mapping| MappingKind::from(*mapping) == MappingKind::from(vma)) {
             if cursor < mapping.start {
                 steps.push(LayoutStep::Map(vma.part(cursor, mapping.start)));
             }
@@ -124,13 +101,8 @@ pub(crate) fn plan(existing: &[ExistingMapping], wanted: &[Vma]) -> Vec<LayoutSt
 mod tests {
     use super::*;
 
-    fn existing(start: u64, end: u64, protection: u32, from_home: bool) -> ExistingMapping {
-        ExistingMapping {
-            start,
-            end,
-            protection,
-            kind: if from_home { MappingKind::FromHome } else { MappingKind::Private },
-        }
+    fn existing(start: u64, end: u64, protection: u32, from_home: bool) -> Vma {
+        vma(start, end, protection, if from_home { Backing::Home } else { Backing::Zero })
     }
 
     fn vma(start: u64, end: u64, protection: u32, backing: Backing) -> Vma {
@@ -139,14 +111,15 @@ mod tests {
 
     #[test]
     fn file_mappings_survive_where_the_body_still_has_them() {
-        let steps = plan(&[existing(0x1000, 0x5000, 1, true)], &[vma(0x2000, 0x4000, 1, Backing::Home)]);
+        let steps =
+            plan_layout_steps(&[existing(0x1000, 0x5000, 1, true)], &[vma(0x2000, 0x4000, 1, Backing::Home)]);
         assert_eq!(steps, [LayoutStep::Unmap(0x1000, 0x2000), LayoutStep::Unmap(0x4000, 0x5000)]);
     }
 
     #[test]
     fn changed_protection_follows_and_other_memory_is_replaced() {
         let heap = vma(0x7000, 0xa000, 3, Backing::Zero);
-        let steps = plan(
+        let steps = plan_layout_steps(
             &[existing(0x1000, 0x2000, 1, true), existing(0x7000, 0x8000, 1, true)],
             &[vma(0x1000, 0x2000, 5, Backing::Home), heap.clone()],
         );
@@ -162,7 +135,10 @@ mod tests {
 
     #[test]
     fn memory_that_grew_on_both_sides_keeps_its_middle() {
-        let steps = plan(&[existing(0x4000, 0x6000, 3, false)], &[vma(0x2000, 0x9000, 3, Backing::Stack)]);
+        let steps = plan_layout_steps(
+            &[existing(0x4000, 0x6000, 3, false)],
+            &[vma(0x2000, 0x9000, 3, Backing::Stack)],
+        );
         assert_eq!(
             steps,
             [
@@ -176,12 +152,11 @@ mod tests {
     fn one_mapping_may_become_several_and_several_one() {
         let split = [vma(0x1000, 0x2000, 3, Backing::Zero), vma(0x2000, 0x3000, 0, Backing::Zero)];
         assert_eq!(
-            plan(&[existing(0x1000, 0x3000, 3, false)], &split),
+            plan_layout_steps(&[existing(0x1000, 0x3000, 3, false)], &split),
             [LayoutStep::Protect(0x2000, 0x3000, 0)]
         );
         let joined = [vma(0x1000, 0x3000, 3, Backing::Zero)];
-        let parts = split.each_ref().map(ExistingMapping::from);
-        assert_eq!(plan(&parts, &joined), [LayoutStep::Protect(0x2000, 0x3000, 3)]);
+        assert_eq!(plan_layout_steps(&split, &joined), [LayoutStep::Protect(0x2000, 0x3000, 3)]);
     }
 
     /// For any two layouts, applying the plan to the first yields the second, and no step touches memory that another
@@ -221,8 +196,7 @@ mod tests {
             for vma in &before {
                 set(vma.start, vma.end, Some((vma.protection, MappingKind::from(vma))), Some(false));
             }
-            let existing: Vec<ExistingMapping> = before.iter().map(ExistingMapping::from).collect();
-            for step in plan(&existing, &wanted) {
+            for step in plan_layout_steps(&before, &wanted) {
                 match step {
                     LayoutStep::Unmap(start, end) => set(start, end, None, Some(true)),
                     LayoutStep::Protect(start, end, protection) => {

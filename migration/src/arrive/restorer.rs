@@ -10,6 +10,7 @@ use crate::arrive::stub::BuildError;
 use crate::arrive::{advice, mappings};
 use crate::cpu::tiles;
 use crate::process::batch::Batch;
+use crate::process::memory::write_words;
 use crate::process::remote::Remote;
 use crate::process::reserved_region::ReservedRegion;
 use crate::travel::image::{MmFields, ProcessImage, SignalAction, ThreadImage};
@@ -33,19 +34,16 @@ impl Restorer<'_> {
         let mut batch = Batch::default();
         self.restore_signal_actions(&mut batch, &image.actions, kept)?;
         // Registrations belong to the address space, which is new.
-        for command in MEMBARRIER_REGISTRATIONS.into_iter().filter(|command| image.membarrier & command != 0)
-        {
-            batch.push_required(
-                "registering a membarrier",
-                libc::SYS_membarrier,
-                [command.into(), 0, 0, 0, 0, 0],
-            );
+        for command in MEMBARRIER_REGISTRATIONS {
+            if image.membarrier & command != 0 {
+                batch.push_required("registering a membarrier", libc::SYS_membarrier, [command.into()]);
+            }
         }
         if image.may_use_tiles {
-            tiles::request(&mut batch);
+            tiles::request_permission(&mut batch);
         }
-        advice::restore(&mut batch, &image.layout, self.reserved_region);
-        mappings::lock(&mut batch, &image.layout);
+        advice::restore_advice(&mut batch, &image.layout, self.reserved_region);
+        mappings::restore_locks(&mut batch, &image.layout);
         batch.run(&mut self.remote)?;
         self.queue_signals(libc::SYS_rt_sigqueueinfo, &[image.pid.get().into()], &image.pending)
     }
@@ -68,16 +66,16 @@ impl Restorer<'_> {
             auxv_at,
             mm.auxv.len() as u64 | NO_EXE_FD,
         ];
-        self.write_scratch(0, &fields.map(u64::to_le_bytes).concat())?;
+        self.write_scratch_words(&fields)?;
         self.write_scratch(AUXV_OFFSET, &mm.auxv)?;
         let scratch = self.reserved_region.scratch();
-        let args = [PR_SET_MM, PR_SET_MM_MAP, scratch, MM_MAP_BYTES, 0, 0];
+        let args = [PR_SET_MM, PR_SET_MM_MAP, scratch, MM_MAP_BYTES];
         self.remote.call_checked("restoring the memory map fields (PR_SET_MM_MAP)", libc::SYS_prctl, args)?;
         let mut name = command.as_bytes().to_vec();
         name.truncate(COMMAND_BYTES_MAX);
         name.push(0);
         self.write_scratch(0, &name)?;
-        let args = [libc::PR_SET_NAME as u64, scratch, 0, 0, 0, 0];
+        let args = [libc::PR_SET_NAME as u64, scratch];
         self.remote.call_checked("setting the process name", libc::SYS_prctl, args)?;
         Ok(())
     }
@@ -92,14 +90,8 @@ impl Restorer<'_> {
         let mut encoded = Vec::new();
         let kept = kept | bit(libc::SIGKILL) | bit(libc::SIGSTOP);
         for signal in (1..=64).filter(|signal| kept & bit(*signal) == 0) {
-            let args = [
-                u64::from(signal.unsigned_abs()),
-                self.reserved_region.scratch() + encoded.len() as u64,
-                0,
-                8,
-                0,
-                0,
-            ];
+            let action_at = self.reserved_region.scratch() + encoded.len() as u64;
+            let args = [signal.unsigned_abs().into(), action_at, 0, 8];
             batch.push_required("setting a signal action", libc::SYS_rt_sigaction, args);
             let action = actions.iter().find(|(number, _)| *number == signal);
             encoded.extend(action.map(|(_, action)| *action).unwrap_or_default().to_bytes());
@@ -111,12 +103,11 @@ impl Restorer<'_> {
     /// allowed.
     fn queue_signals(&mut self, nr: i64, target_ids: &[u64], signals: &[Vec<u8>]) -> Result<(), BuildError> {
         for info in signals {
-            let mut number = [0; 4];
-            number.copy_from_slice(&info[..4]);
+            let number = u32::from_le_bytes([info[0], info[1], info[2], info[3]]);
             self.write_scratch(0, info)?;
             let mut args = [0; 6];
             args[..target_ids.len()].copy_from_slice(target_ids);
-            args[target_ids.len()] = u64::from(u32::from_le_bytes(number));
+            args[target_ids.len()] = number.into();
             args[target_ids.len() + 1] = self.reserved_region.scratch();
             self.remote.call_checked("requeueing a pending signal", nr, args)?;
         }
@@ -124,35 +115,33 @@ impl Restorer<'_> {
     }
 
     /// Restores a thread's kernel registrations and pending signals.
-    pub(crate) fn thread_state(
-        &mut self,
-        pid: HomePid,
-        thread_state: &ThreadImage,
-    ) -> Result<(), BuildError> {
-        let rseq = thread_state.rseq;
+    pub(crate) fn restore_thread(&mut self, pid: HomePid, thread: &ThreadImage) -> Result<(), BuildError> {
+        let rseq = thread.rseq;
         if rseq.pointer != 0 {
-            let args = [rseq.pointer, u64::from(rseq.size), 0, u64::from(rseq.signature), 0, 0];
+            let args = [rseq.pointer, u64::from(rseq.size), 0, u64::from(rseq.signature)];
             self.remote.call_checked("registering rseq", libc::SYS_rseq, args)?;
         }
-        let (head, length) = thread_state.robust;
+        let (head, length) = thread.robust;
         if head != 0 {
-            self.remote.call_checked(
-                "setting the robust futex list",
-                libc::SYS_set_robust_list,
-                [head, length, 0, 0, 0, 0],
-            )?;
+            let args = [head, length];
+            self.remote.call_checked("setting the robust futex list", libc::SYS_set_robust_list, args)?;
         }
-        let args = [thread_state.tid_address, 0, 0, 0, 0, 0];
+        let args = [thread.tid_address];
         self.remote.call_checked("setting the thread id address", libc::SYS_set_tid_address, args)?;
-        let (pointer, flags, size) = thread_state.alternate_stack;
-        let words = [pointer, u64::from(flags.unsigned_abs()), size];
-        self.write_scratch(0, &words.map(u64::to_le_bytes).concat())?;
-        let args = [self.reserved_region.scratch(), 0, 0, 0, 0, 0];
+        let (pointer, flags, size) = thread.alternate_stack;
+        self.write_scratch_words(&[pointer, u64::from(flags.unsigned_abs()), size])?;
+        let args = [self.reserved_region.scratch(), 0];
         self.remote.call_checked("setting the alternate signal stack", libc::SYS_sigaltstack, args)?;
-        let target_ids = [pid, thread_state.tid].map(|id| id.get().into());
-        self.queue_signals(libc::SYS_rt_tgsigqueueinfo, &target_ids, &thread_state.pending)
+        let target_ids = [pid, thread.tid].map(|id| id.get().into());
+        self.queue_signals(libc::SYS_rt_tgsigqueueinfo, &target_ids, &thread.pending)
     }
 
+    /// Writes 64-bit words to the start of the scratch area, as the argument of an injected call.
+    pub(crate) fn write_scratch_words(&self, words: &[u64]) -> Result<(), BuildError> {
+        Ok(write_words(&self.memory, self.reserved_region.scratch(), words)?)
+    }
+
+    /// Writes bytes at `offset` in the scratch area, as the argument of an injected call.
     pub(crate) fn write_scratch(&self, offset: u64, data: &[u8]) -> Result<(), BuildError> {
         Ok(self.memory.write_all_at(data, self.reserved_region.scratch() + offset)?)
     }

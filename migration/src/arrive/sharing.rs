@@ -15,7 +15,7 @@ use machine::procfs;
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
 
-use crate::arrive::mappings::advise;
+use crate::arrive::mappings::apply_advice;
 use crate::process::batch::Batch;
 use crate::process::remote::Remote;
 use crate::process::tracee::TraceError;
@@ -24,10 +24,10 @@ use crate::travel::shared;
 
 /// A cloneable handle to a family's shared memory file.
 #[derive(Clone, Debug)]
-pub struct SharedMemory(Arc<SharedState>);
+pub struct SharedMemory(Arc<SharedMemoryFile>);
 
 #[derive(Debug)]
-struct SharedState {
+struct SharedMemoryFile {
     file: File,
     /// The same file opened read-only, for read-only mappings.
     read_only: File,
@@ -52,14 +52,14 @@ impl SharedMemory {
     pub fn with_limit(bytes_max: u64) -> io::Result<SharedMemory> {
         let flags = MemfdFlags::CLOEXEC;
         // `NOEXEC_SEAL` is required where `vm.memfd_noexec` is 2, but unknown before Linux 6.3.
-        let memfd = memfd_create(NAME, flags | MemfdFlags::NOEXEC_SEAL).or_else(|error| match error {
-            Errno::INVAL => memfd_create(NAME, flags),
+        let memfd = memfd_create(MEMFD_NAME, flags | MemfdFlags::NOEXEC_SEAL).or_else(|error| match error {
+            Errno::INVAL => memfd_create(MEMFD_NAME, flags),
             error => Err(error),
         });
         let file = File::from(memfd?);
         file.set_len(SLOT_BYTES * SLOTS_MAX)?;
         let read_only = File::open(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
-        Ok(SharedMemory(Arc::new(SharedState { file, read_only, objects: Mutex::default(), bytes_max })))
+        Ok(SharedMemory(Arc::new(SharedMemoryFile { file, read_only, objects: Mutex::default(), bytes_max })))
     }
 
     /// Returns the descriptors that every process of the family inherits as [`WRITABLE_FD`] and [`READABLE_FD`].
@@ -73,7 +73,7 @@ impl SharedMemory {
         &self.0.file
     }
 
-    /// Allocates or resizes the object with this number, and returns its byte range in the file.
+    /// Allocates or resizes the shared memory object with this number, and returns its byte range in the file.
     ///
     /// # Errors
     /// Fails if the family's shared memory limit would be exceeded.
@@ -96,7 +96,7 @@ impl SharedMemory {
         Ok(start..start + bytes)
     }
 
-    /// Returns the byte range of an object in the file, if it is allocated.
+    /// Returns the byte range of a shared memory object in the file, if it is allocated.
     #[must_use]
     pub fn range_of(&self, number: u64) -> Option<Range<u64>> {
         let objects = self.lock();
@@ -105,13 +105,13 @@ impl SharedMemory {
         Some(start..start + objects[slot]?.bytes)
     }
 
-    /// Returns the numbers of all allocated objects, mapped or not.
+    /// Returns the numbers of all allocated shared memory objects, mapped or not.
     #[must_use]
     pub fn numbers(&self) -> Vec<u64> {
         self.lock().iter().flatten().map(|memory| memory.number).collect()
     }
 
-    /// Frees an object that no process will use again. Returns false if it is not allocated or cannot be freed.
+    /// Frees a shared memory object that no process will use again. Returns false if it is not allocated or cannot be freed.
     #[must_use]
     pub fn release(&self, number: u64) -> bool {
         let mut objects = self.lock();
@@ -120,7 +120,7 @@ impl SharedMemory {
         shared::punch_hole(self.file(), start..start + SLOT_BYTES).is_ok() && objects[slot].take().is_some()
     }
 
-    /// Returns the numbers of the objects that a process has mapped.
+    /// Returns the numbers of the shared memory objects that a process has mapped.
     ///
     /// # Errors
     /// Fails if the process has exited.
@@ -136,7 +136,7 @@ impl SharedMemory {
         Some((self.lock().get(part)?.as_ref()?.number, offset % SLOT_BYTES))
     }
 
-    /// Maps part of an object into a process, replacing any existing mapping.
+    /// Maps part of a shared memory object into a process, replacing any existing mapping.
     ///
     /// # Errors
     /// Fails if the process dies or the kernel refuses the mapping.
@@ -158,7 +158,7 @@ impl SharedMemory {
         let file = u64::from(descriptor.unsigned_abs());
         let args = [vma.start, vma.len(), vma.protection.into(), flags, file, start.saturating_add(offset)];
         batch.push_required("mapping shared memory", libc::SYS_mmap, args);
-        advise(batch, vma);
+        apply_advice(batch, vma);
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Option<SharedObject>>> {
@@ -170,26 +170,18 @@ fn slot_of(objects: &[Option<SharedObject>], number: u64) -> Option<usize> {
     objects.iter().position(|part| part.is_some_and(|memory| memory.number == number))
 }
 
-/// Compares by identity, since each family has exactly one instance.
-impl PartialEq for SharedMemory {
-    fn eq(&self, other: &SharedMemory) -> bool {
-        Arc::ptr_eq(&self.0, &other.0)
-    }
-}
-
-impl Eq for SharedMemory {}
-
 /// The descriptor numbers under which a family's processes inherit the shared memory file.
 pub(crate) const WRITABLE_FD: RawFd = 1;
 pub(crate) const READABLE_FD: RawFd = 2;
 
 /// The name of the shared memory file in `/proc/PID/maps`.
 pub const MAPPED_NAME: &str = "/memfd:homing-shared (deleted)";
-const NAME: &str = "homing-shared";
+const MEMFD_NAME: &str = "homing-shared";
 
-/// Size of one slot: 1 TiB, so that an access past the end of an object stays within its slot.
+/// File space for each shared memory object (its slot): 1 TiB, so that an access past the end of an object stays within
+/// its slot.
 const SLOT_BYTES: u64 = 1 << 40;
-/// Maximum number of slots, limited by the maximum file size.
+/// Maximum number of shared memory objects of a family, which follows from the maximum file size.
 const SLOTS_MAX: u64 = 1 << 22;
 
 #[cfg(test)]

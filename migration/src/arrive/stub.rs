@@ -1,6 +1,6 @@
 //! The stub process: an empty process with the right PID, in which the mappings of a body are recreated.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::FileExt;
@@ -11,22 +11,23 @@ use machine::sys::ptrace::{EXIT_KILL, NO_CALL, OPTIONS, Registers};
 use machine::sys::wait::Event;
 use machine::sys::{Errno, pidfd, spawn, uffd};
 
-use crate::arrive::confinement::confine;
+use crate::arrive::confinement::drop_privileges;
 use crate::arrive::init::FamilyInit;
-use crate::arrive::mappings::{advise, drop_pages, install_guards, map};
-use crate::arrive::relayout::{ExistingMapping, plan};
+use crate::arrive::mappings::{apply_advice, discard_pages, install_guards, map_anonymous};
+use crate::arrive::merge;
+use crate::arrive::relayout::plan_layout_steps;
 use crate::arrive::sharing::SharedMemory;
-use crate::arrive::{huge_pages, merge};
 use crate::cpu::UnsupportedRegisters;
 use crate::leave::freeze::FrozenThread;
 use crate::process::batch::Batch;
 use crate::process::call_site::TRAP_CODE;
+use crate::process::memory::open_memory;
 use crate::process::remote::Remote;
 use crate::process::reserved_region::{ReservedRegion, SCRATCH_BYTES};
 use crate::process::tracee::{Running, Stopped, TraceError, Waiter};
 use crate::travel::image::{Backing, Layout, SpecialVma, Vma};
-use crate::travel::pages::PageRun;
-use crate::vdso::{self, TargetProcess, Vdso, place};
+use crate::travel::pages::{PAGE, PageRun};
+use crate::vdso::{self, Vdso, place_kernel_mappings};
 
 /// An error from building a body. Terminating the family's init removes whatever was built.
 #[derive(Debug, thiserror::Error)]
@@ -45,9 +46,9 @@ pub enum BuildError {
     MissingThread(HomePid),
     /// Accessing a file under `/proc` or the new process's memory failed.
     #[error("preparing the memory of the new process")]
-    Memory(#[source] io::Error),
+    Memory(#[from] io::Error),
     /// An injected system call failed.
-    #[error("restoring the process")]
+    #[error("restoring the state of the migrated process")]
     Trace(#[from] TraceError),
     /// An operation on a descriptor of the new process failed.
     #[error("fetching a descriptor of the new process")]
@@ -61,12 +62,6 @@ pub enum BuildError {
     /// The program uses registers that this CPU lacks.
     #[error(transparent)]
     Cpu(#[from] UnsupportedRegisters),
-}
-
-impl From<io::Error> for BuildError {
-    fn from(error: io::Error) -> BuildError {
-        BuildError::Memory(error)
-    }
 }
 
 /// A process that has its PID, mappings and userfaultfd, and a single stopped thread.
@@ -110,20 +105,18 @@ impl Stub {
         let task = Running::seize(outer_pid, OPTIONS | EXIT_KILL)?;
         task.interrupt()?;
         let mut task = wait_for_interrupt_stop(waiter, task)?.task;
-        let memory = OpenOptions::new().read(true).write(true).open(format!("/proc/{outer_pid}/mem"))?;
+        let memory = open_memory(outer_pid)?;
         task = bootstrap_reserved_region(waiter, task, &memory, reserved_region)?;
         let mut remote = Remote::trapping(waiter, task, reserved_region.code())?;
         unmap_all(&mut remote, outer_pid, reserved_region)?;
-        let site = TargetProcess { outer_pid, memory: &memory, reserved_region };
-        let vdso = place(&mut remote, &site, &layout.special, home)?;
+        let vdso =
+            place_kernel_mappings(&mut remote, outer_pid, &memory, reserved_region, &layout.special, home)?;
         let mut batch = Batch::default();
-        layout.vmas.iter().for_each(|vma| map_any(&mut batch, vma, init.shared()));
+        layout.vmas.iter().for_each(|vma| map_vma(&mut batch, vma, init.shared()));
         batch.run(&mut remote)?;
         let uffd = open_uffd(&mut remote, &pidfd)?;
-        confine(&mut remote, (&memory, reserved_region), init.user())?;
-        for vma in layout.vmas.iter().filter(|vma| vma.backing == Backing::Home) {
-            register_with_uffd(&uffd, vma)?;
-        }
+        drop_privileges(&mut remote, (&memory, reserved_region), init.user())?;
+        register_file_mappings(&uffd, &layout.vmas)?;
         init.keep(uffd.as_fd()).map_err(BuildError::Descriptor)?;
         // A process that was created during the last round gets its layout only once, so install its guard pages now.
         install_guards(&mut remote, &layout)?;
@@ -145,22 +138,19 @@ impl Stub {
         is_final: bool,
     ) -> Result<Stub, BuildError> {
         let mut remote = Remote::trapping(waiter, self.leader, self.reserved_region.code())?;
-        let existing: Vec<ExistingMapping> = self.layout.vmas.iter().map(ExistingMapping::from).collect();
         let (mut batch, mut new) = (Batch::default(), Vec::new());
-        for step in plan(&existing, &layout.vmas) {
-            let Some(vma) = step.apply(&mut batch) else { continue };
-            map_any(&mut batch, &vma, &self.shared);
+        for step in plan_layout_steps(&self.layout.vmas, &layout.vmas) {
+            let Some(vma) = step.add_to_batch(&mut batch) else { continue };
+            map_vma(&mut batch, &vma, &self.shared);
             new.push(vma);
         }
         let before = &self.layout.vmas;
         let is_unchanged =
             |vma: &Vma| before.get(before.partition_point(|old| old.start < vma.start)) == Some(vma);
-        layout.vmas.iter().filter(|vma| !is_unchanged(vma)).for_each(|vma| advise(&mut batch, vma));
+        layout.vmas.iter().filter(|vma| !is_unchanged(vma)).for_each(|vma| apply_advice(&mut batch, vma));
         batch.run(&mut remote)?;
         discard_pages(&mut remote, &layout, discarded)?;
-        new.iter()
-            .filter(|vma| vma.backing == Backing::Home)
-            .try_for_each(|vma| register_with_uffd(&self.uffd, vma))?;
+        register_file_mappings(&self.uffd, &new)?;
         if is_final {
             merge::merge_split_mappings(&mut remote, self.outer_pid, &layout)?;
             install_guards(&mut remote, &layout)?;
@@ -170,7 +160,7 @@ impl Stub {
         Ok(self)
     }
 
-    /// Keeps these pages of a new stub unpopulated when their neighbours are written.
+    /// Keeps these pages of a new stub process unpopulated: a write to a neighbour must not fill them with a huge page.
     ///
     /// # Errors
     /// Fails if the process dies.
@@ -193,14 +183,11 @@ impl Stub {
         special: &[SpecialVma],
         home: Option<&vdso::Image>,
     ) -> Result<Stub, BuildError> {
-        let mut remote = Remote::trapping(waiter, self.leader, self.reserved_region.code())?;
-        unmap_all(&mut remote, self.outer_pid, self.reserved_region)?;
-        let site = TargetProcess {
-            outer_pid: self.outer_pid,
-            memory: &self.memory,
-            reserved_region: self.reserved_region,
-        };
-        self.vdso = place(&mut remote, &site, special, home)?;
+        let Stub { outer_pid, reserved_region, .. } = self;
+        let mut remote = Remote::trapping(waiter, self.leader, reserved_region.code())?;
+        unmap_all(&mut remote, outer_pid, reserved_region)?;
+        self.vdso =
+            place_kernel_mappings(&mut remote, outer_pid, &self.memory, reserved_region, special, home)?;
         self.layout = Layout { special: special.to_vec(), ..Layout::default() };
         self.leader = remote.release()?;
         Ok(self)
@@ -213,25 +200,21 @@ impl Stub {
     }
 }
 
-/// Discards these pages, and prevents a huge page from populating them again.
-fn discard_pages(remote: &mut Remote<'_>, layout: &Layout, holes: &[PageRun]) -> Result<(), TraceError> {
-    huge_pages::prevent(remote, layout, holes)?;
-    let mut batch = Batch::default();
-    drop_pages(&mut batch, holes);
-    batch.run(remote)
-}
-
 /// Maps one VMA according to its backing.
-fn map_any(batch: &mut Batch, vma: &Vma, shared: &SharedMemory) {
+fn map_vma(batch: &mut Batch, vma: &Vma, shared: &SharedMemory) {
     match vma.backing {
         Backing::Shared { .. } => shared.add_mapping(batch, vma, false),
-        Backing::Zero | Backing::Stack | Backing::Home => map(batch, vma),
+        Backing::Zero | Backing::Stack | Backing::Home => map_anonymous(batch, vma),
     }
 }
 
-fn register_with_uffd(uffd: &OwnedFd, vma: &Vma) -> Result<(), BuildError> {
-    uffd::register(uffd.as_fd(), vma.start, vma.len(), uffd::RegisterMode::MissingAndWrites)
-        .map_err(BuildError::Descriptor)
+/// Registers those of `vmas` whose missing pages are fetched from home with the userfaultfd.
+fn register_file_mappings(uffd: &OwnedFd, vmas: &[Vma]) -> Result<(), BuildError> {
+    for vma in vmas.iter().filter(|vma| vma.backing == Backing::Home) {
+        uffd::register(uffd.as_fd(), vma.start, vma.len(), uffd::RegisterMode::MissingAndWrites)
+            .map_err(BuildError::Descriptor)?;
+    }
+    Ok(())
 }
 
 /// Returns the PID that a pidfd refers to, in this process's namespace.
@@ -247,15 +230,11 @@ fn pid_of_pidfd(pidfd: &OwnedFd) -> io::Result<LocalPid> {
 ///
 /// # Errors
 /// Fails if the task dies.
-pub fn wait_for_interrupt_stop(waiter: &Waiter, task: Running) -> Result<FrozenThread, TraceError> {
-    let mut task = task;
+pub fn wait_for_interrupt_stop(waiter: &Waiter, mut task: Running) -> Result<FrozenThread, TraceError> {
     loop {
         match waiter.next(task)? {
             (task, Event::Stop(_)) => return Ok(FrozenThread { task, signal: None }),
-            (task, Event::Signal(_)) => {
-                let signal = Some(task.signal_info()?);
-                return Ok(FrozenThread { task, signal });
-            }
+            (task, Event::Signal(_)) => return Ok(FrozenThread { signal: Some(task.signal_info()?), task }),
             (other_stop, _) => task = other_stop.resume_to_stop()?,
         }
     }
@@ -282,7 +261,7 @@ fn bootstrap_reserved_region(
 ///
 /// # Errors
 /// Fails if the address range is in use or the process dies.
-pub fn map_reserved_region(
+pub(crate) fn map_reserved_region(
     remote: &mut Remote<'_>,
     memory: &File,
     reserved_region: ReservedRegion,
@@ -306,11 +285,8 @@ fn unmap_all(
 ) -> Result<(), BuildError> {
     for map in procfs::maps(outer_pid)? {
         if !map.is_special() && !reserved_region.range().contains(&map.start) {
-            remote.call_checked(
-                "unmapping the stub's memory",
-                libc::SYS_munmap,
-                [map.start, map.end - map.start, 0, 0, 0, 0],
-            )?;
+            let args = [map.start, map.end - map.start];
+            remote.call_checked("unmapping the stub's memory", libc::SYS_munmap, args)?;
         }
     }
     Ok(())
@@ -318,8 +294,7 @@ fn unmap_all(
 
 fn open_uffd(remote: &mut Remote<'_>, pidfd: &OwnedFd) -> Result<OwnedFd, BuildError> {
     let flags = (libc::O_CLOEXEC | libc::O_NONBLOCK) as u64;
-    let remote_fd =
-        remote.call_checked("opening a userfaultfd", libc::SYS_userfaultfd, [flags, 0, 0, 0, 0, 0])?;
+    let remote_fd = remote.call_checked("opening a userfaultfd", libc::SYS_userfaultfd, [flags])?;
     let fd = take_fd(remote, pidfd, remote_fd)?;
     uffd::enable(fd.as_fd(), uffd::Purpose::Serving).map_err(BuildError::Descriptor)?;
     Ok(fd)
@@ -333,8 +308,6 @@ pub(crate) fn take_fd(
 ) -> Result<OwnedFd, BuildError> {
     let raw = RawFd::try_from(remote_fd).map_err(|_| BuildError::Descriptor(Errno(libc::EBADF)))?;
     let fd = pidfd::get_fd(pidfd.as_fd(), raw).map_err(BuildError::Descriptor)?;
-    remote.call_checked("closing a descriptor", libc::SYS_close, [remote_fd, 0, 0, 0, 0, 0])?;
+    remote.call_checked("closing a descriptor", libc::SYS_close, [remote_fd])?;
     Ok(fd)
 }
-
-const PAGE: u64 = 4096;

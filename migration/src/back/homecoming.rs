@@ -1,8 +1,8 @@
-//! The *homecoming*, the last step of a migration back home: turns a deputy back into the plain program, reusing
-//! the file mappings that it kept.
+//! The last step of a migration back home: turns a deputy back into the plain program, reusing the file mappings that it
+//! kept.
 
 use std::collections::HashMap;
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -15,25 +15,26 @@ use machine::sys::procvm;
 use machine::sys::ptrace::OPTIONS;
 
 use crate::arrive::body::finish_thread;
-use crate::arrive::mappings::{drop_pages, install_guards, remove_guards};
-use crate::arrive::relayout::{ExistingMapping, MappingKind, plan};
+use crate::arrive::mappings::{discard_pages, install_guards, remove_guards};
+use crate::arrive::merge;
+use crate::arrive::relayout::plan_layout_steps;
 use crate::arrive::restorer::Restorer;
 use crate::arrive::stub::BuildError;
-use crate::arrive::{huge_pages, merge};
 use crate::back::signals;
 use crate::back::staging::Staging;
 use crate::leave::deputize::ShadowThread;
 use crate::process::batch::Batch;
 use crate::process::call_site::SYSCALL;
+use crate::process::memory::open_memory;
 use crate::process::remote::Remote;
 use crate::process::reserved_region::ReservedRegion;
 use crate::process::tracee::{Stopped, TraceError, Waiter};
-use crate::travel::image::{Backing, Layout, ProcessImage, Vma};
+use crate::travel::image::{Advice, Backing, Layout, ProcessImage, Vma};
 use crate::travel::pages::{PAGE_BYTES, PageRun};
 use crate::vdso::Vdso;
 
-/// Changes the deputy's mappings to the body's layout and moves staged memory to its final addresses. The remaining
-/// pages can be written afterwards.
+/// Changes the deputy's mappings to the body's layout and moves the memory that has already arrived from its temporary
+/// addresses ([`Staging`]) to its final ones. The remaining pages can be written afterwards.
 ///
 /// # Errors
 /// Fails if the deputy dies, or if the layout has a file mapping that the deputy does not have.
@@ -45,12 +46,12 @@ pub fn apply_layout(
     staging: &mut Staging,
     waiter: &Waiter,
 ) -> Result<Stopped, BuildError> {
-    staging.check(layout)?;
+    staging.check_conflicts(layout)?;
     let mut remote = Remote::trapping(waiter, leader, reserved_region.code())?;
     let (mut batch, mut new) = (Batch::default(), Vec::new());
     let existing = keep_only_file_mappings(pid, &mut batch, reserved_region, staging)?;
-    for step in plan(&existing, &home_view(layout)) {
-        let Some(vma) = step.apply(&mut batch) else { continue };
+    for step in plan_layout_steps(&existing, &mappings_at_home(layout)) {
+        let Some(vma) = step.add_to_batch(&mut batch) else { continue };
         if vma.backing == Backing::Home {
             let range = format!("{:x}-{:x}", vma.start, vma.end);
             return Err(io::Error::other(format!("home has no file mapped at {range}")).into());
@@ -60,30 +61,27 @@ pub fn apply_layout(
     batch.run(&mut remote)?;
     staging.move_into_place(&mut remote, layout, &new)?;
     staging.clear(&mut remote)?;
-    huge_pages::prevent(&mut remote, layout, discarded)?;
-    let mut drops = Batch::default();
-    drop_pages(&mut drops, discarded);
-    drops.run(&mut remote)?;
+    discard_pages(&mut remote, layout, discarded)?;
     merge::merge_split_mappings(&mut remote, pid, layout)?;
     install_guards(&mut remote, layout)?;
     Ok(remote.release()?)
 }
 
 /// Converts the layout to its form at home, where shared memory counts as a file mapping that the deputy has kept.
-fn home_view(layout: &Layout) -> Vec<Vma> {
-    let is_shared = |vma: &Vma| matches!(vma.backing, Backing::Shared { .. });
+fn mappings_at_home(layout: &Layout) -> Vec<Vma> {
     let at_home =
-        |vma: &Vma| Vma { backing: if is_shared(vma) { Backing::Home } else { vma.backing }, ..vma.clone() };
+        |vma: &Vma| Vma { backing: if vma.is_shared() { Backing::Home } else { vma.backing }, ..vma.clone() };
     layout.vmas.iter().map(at_home).collect()
 }
 
-/// Unmaps all anonymous memory that is not staged and discards private copies of file pages. Returns the file mappings.
+/// Unmaps all anonymous memory except the pages that have already arrived from the body, and discards private copies of
+/// file pages. Returns the file mappings.
 fn keep_only_file_mappings(
     pid: LocalPid,
     batch: &mut Batch,
     reserved_region: ReservedRegion,
     staging: &Staging,
-) -> Result<Vec<ExistingMapping>, BuildError> {
+) -> Result<Vec<Vma>, BuildError> {
     let mut existing = Vec::new();
     for map in procfs::maps(pid)? {
         let MapLine { start, end, protection, inode, .. } = map;
@@ -91,15 +89,14 @@ fn keep_only_file_mappings(
             continue;
         }
         if inode == 0 {
-            batch.push_required("unmapping memory", libc::SYS_munmap, [start, end - start, 0, 0, 0, 0]);
+            batch.push_required("unmapping memory", libc::SYS_munmap, [start, end - start]);
             continue;
         }
         // Discard the private copies that forwarded calls made by writing to program memory at home. A locked mapping
         // keeps them.
-        let args = [start, end - start, libc::MADV_DONTNEED as u64, 0, 0, 0];
-        batch.push_optional(libc::SYS_madvise, args);
+        batch.push_optional(libc::SYS_madvise, [start, end - start, libc::MADV_DONTNEED as u64]);
         remove_guards(batch, start..end);
-        existing.push(ExistingMapping { start, end, protection, kind: MappingKind::FromHome });
+        existing.push(Vma { start, end, protection, backing: Backing::Home, advice: Advice::default() });
     }
     Ok(existing)
 }
@@ -116,25 +113,26 @@ pub fn restore_and_detach(
     waiter: &Waiter,
 ) -> Result<(), BuildError> {
     let pid = image.pid.at_home();
-    let open =
-        || -> io::Result<File> { OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem")) };
     signals::move_to_leader_queue(&mut image)?;
     let indices: HashMap<LocalPid, usize> =
         image.threads.iter().map(|thread| thread.tid.at_home()).zip(0..).collect();
     let mut restored = Vec::new();
     for ShadowThread { tid, task } in shadows {
         let remote = Remote::trapping(waiter, task, reserved_region.code())?;
-        let mut restorer = Restorer { remote, memory: open()?, reserved_region };
+        let mut restorer = Restorer { remote, memory: open_memory(pid)?, reserved_region };
         if tid == pid {
-            restorer.restore_process(&image, signals::kept_actions(&image)?)?;
+            restorer.restore_process(&image, signals::signals_with_unchanged_action(&image)?)?;
         }
         let thread = &mut image.threads[*indices.get(&tid).ok_or(TraceError::Died(tid))?];
-        signals::dequeue_newer(&mut restorer, thread)?;
-        restorer.thread_state(image.pid, thread)?;
+        signals::dequeue_newer_signals(&mut restorer, thread)?;
+        restorer.restore_thread(image.pid, thread)?;
         let (task, _) = finish_thread(restorer, thread)?;
         restored.push(task);
     }
-    unmap_reserved_region(&image, &mut restored, reserved_region, waiter)?;
+    if !restored.is_empty() {
+        let leader = unmap_reserved_region(&image, restored.remove(0), reserved_region, waiter)?;
+        restored.insert(0, leader);
+    }
     // Clear `PTRACE_O_EXITKILL` on all threads first: a thread killed by another one cannot be detached, and must not
     // get a SIGKILL when this process exits.
     restored.iter().try_for_each(|task| task.set_options(OPTIONS))?;
@@ -142,11 +140,11 @@ pub fn restore_and_detach(
     // or one could exit with 0.
     let crashing = signals::crashing_thread(&image);
     restored.sort_by_key(|task| Some(task.tid()) != crashing);
-    let crash_deadline = Instant::now() + CRASH_WAIT_MAX;
+    let crash_deadline = Instant::now() + CORE_DUMP_WAIT_MAX;
     for task in restored {
         if crashing.is_some_and(|tid| tid != task.tid()) {
             while task.registers().is_ok() && Instant::now() < crash_deadline {
-                std::thread::sleep(CRASH_POLL);
+                std::thread::sleep(CORE_DUMP_POLL_INTERVAL);
             }
         }
         match task.detach(0) {
@@ -161,31 +159,28 @@ pub fn restore_and_detach(
 /// Unmaps the reserved region with a `syscall` instruction outside it, because the code page cannot unmap itself.
 fn unmap_reserved_region(
     image: &ProcessImage,
-    restored: &mut [Stopped],
+    leader: Stopped,
     reserved_region: ReservedRegion,
     waiter: &Waiter,
-) -> Result<(), BuildError> {
-    let Some(leader) = restored.first_mut() else { return Ok(()) };
+) -> Result<Stopped, BuildError> {
     let (pid, range) = (image.pid.at_home(), reserved_region.range());
     let missing = || io::Error::other("cannot find a syscall instruction in the program");
     let at = match Vdso::read(pid)?.syscall_address() {
         Some(at) => at,
         None => syscall_in_text(pid, &range)?.ok_or_else(missing)?,
     };
-    with_owned_task(leader, |task| {
-        // The registers may request a system call restart; `Remote::restore` puts them back exactly.
-        let mut remote = Remote::stepping(waiter, task, at)?;
-        // Every earlier injected call ends in a trap, which resets an ignored SIGTRAP to its default action.
-        if let Some((_, action)) = image.actions.iter().find(|(signal, _)| *signal == libc::SIGTRAP) {
-            procvm::write(pid, RemoteAddr::new(reserved_region.scratch()), &action.to_bytes())
-                .map_err(io::Error::from)?;
-            let args = [libc::SIGTRAP as u64, reserved_region.scratch(), 0, 8, 0, 0];
-            remote.call_checked("setting the action of SIGTRAP", libc::SYS_rt_sigaction, args)?;
-        }
-        let args = [range.start, range.end - range.start, 0, 0, 0, 0];
-        remote.call_checked("unmapping the reserved region", libc::SYS_munmap, args)?;
-        Ok(remote.restore()?)
-    })
+    // The registers may request a system call restart; `Remote::restore` puts them back exactly.
+    let mut remote = Remote::stepping(waiter, leader, at)?;
+    // Every earlier injected call ends in a trap, which resets an ignored SIGTRAP to its default action.
+    if let Some((_, action)) = image.actions.iter().find(|(signal, _)| *signal == libc::SIGTRAP) {
+        procvm::write(pid, RemoteAddr::new(reserved_region.scratch()), &action.to_bytes())
+            .map_err(io::Error::from)?;
+        let args = [libc::SIGTRAP as u64, reserved_region.scratch(), 0, 8];
+        remote.call_checked("setting the action of SIGTRAP", libc::SYS_rt_sigaction, args)?;
+    }
+    let args = [range.start, range.end - range.start];
+    remote.call_checked("unmapping the reserved region", libc::SYS_munmap, args)?;
+    Ok(remote.restore()?)
 }
 
 /// Finds a `syscall` instruction in the program's own code, for kernels without a vDSO.
@@ -207,20 +202,9 @@ fn syscall_in_text(pid: LocalPid, reserved: &Range<u64>) -> io::Result<Option<u6
     Ok(None)
 }
 
-/// Passes a stopped thread by value to `action` and stores the thread that it returns.
-fn with_owned_task(
-    task: &mut Stopped,
-    action: impl FnOnce(Stopped) -> Result<Stopped, BuildError>,
-) -> Result<(), BuildError> {
-    let tid = task.tid();
-    let owned = std::mem::replace(task, crate::process::tracee::Running::attached(tid).stopped());
-    *task = action(owned)?;
-    Ok(())
-}
-
 /// Maximum time that the other threads are kept stopped for a thread that is about to dump core.
-const CRASH_WAIT_MAX: Duration = Duration::from_secs(1);
-const CRASH_POLL: Duration = Duration::from_micros(200);
+const CORE_DUMP_WAIT_MAX: Duration = Duration::from_secs(1);
+const CORE_DUMP_POLL_INTERVAL: Duration = Duration::from_micros(200);
 
 #[cfg(test)]
 mod tests {

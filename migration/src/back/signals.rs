@@ -37,11 +37,7 @@ pub fn ignore_trap(task: Stopped, waiter: &Waiter) -> Result<Stopped, BuildError
         return Ok(task);
     };
     let mut remote = Remote::recoverable(waiter, task, &area)?;
-    remote.call_checked(
-        "ignoring SIGTRAP",
-        libc::SYS_rt_sigaction,
-        [libc::SIGTRAP as u64, at, 0, 8, 0, 0],
-    )?;
+    remote.call_checked("ignoring SIGTRAP", libc::SYS_rt_sigaction, [libc::SIGTRAP as u64, at, 0, 8])?;
     Ok(remote.restore()?)
 }
 
@@ -77,7 +73,10 @@ pub(super) fn move_to_leader_queue(image: &mut ProcessImage) -> io::Result<()> {
 
 /// Dequeues a thread's real-time signals at home and appends them to those that it brings, so that they are requeued in
 /// order.
-pub(super) fn dequeue_newer(restorer: &mut Restorer<'_>, thread: &mut ThreadImage) -> Result<(), BuildError> {
+pub(super) fn dequeue_newer_signals(
+    restorer: &mut Restorer<'_>,
+    thread: &mut ThreadImage,
+) -> Result<(), BuildError> {
     let brought = real_time_set(&thread.pending);
     if brought == 0 {
         return Ok(());
@@ -86,13 +85,10 @@ pub(super) fn dequeue_newer(restorer: &mut Restorer<'_>, thread: &mut ThreadImag
         ptrace::pending_signals(thread.tid.at_home(), Queue::Thread, usize::MAX).map_err(io::Error::from)?;
     for info in waiting.into_iter().filter(|info| brought & bit(info.signo()) != 0) {
         // The arguments of `rt_sigtimedwait`: the signal set and a zero timeout.
-        restorer.write_scratch(0, &[bit(info.signo()), 0, 0].map(u64::to_le_bytes).concat())?;
+        restorer.write_scratch_words(&[bit(info.signo()), 0, 0])?;
         let set = restorer.reserved_region.scratch();
-        restorer.remote.call_checked(
-            "dequeueing a pending signal",
-            libc::SYS_rt_sigtimedwait,
-            [set, 0, set + 8, 8, 0, 0],
-        )?;
+        let args = [set, 0, set + 8, 8];
+        restorer.remote.call_checked("dequeueing a pending signal", libc::SYS_rt_sigtimedwait, args)?;
         thread.pending.push(info.0.to_vec());
     }
     Ok(())
@@ -100,7 +96,7 @@ pub(super) fn dequeue_newer(restorer: &mut Restorer<'_>, thread: &mut ThreadImag
 
 /// Returns the signals whose action is already right in the deputy and must not be set again, because that would
 /// discard pending ones.
-pub(super) fn kept_actions(image: &ProcessImage) -> io::Result<u64> {
+pub(super) fn signals_with_unchanged_action(image: &ProcessImage) -> io::Result<u64> {
     let deputy = procfs::signals(image.pid.at_home())?;
     let mut kept = IGNORED_BY_DEFAULT & !deputy.caught & !deputy.ignored;
     for (number, action) in image.actions.iter().filter(|(number, _)| is_in(u64::MAX, *number)) {
@@ -127,11 +123,8 @@ pub(super) fn crashing_thread(image: &ProcessImage) -> Option<LocalPid> {
 
 /// Returns the set of real-time signal numbers among these signals.
 pub fn real_time_set<'a>(signals: impl IntoIterator<Item = &'a Vec<u8>>) -> u64 {
-    signals
-        .into_iter()
-        .filter_map(|raw| SigInfo::from_bytes(raw))
-        .fold(0, |set, info| set | bit(info.signo()))
-        & REAL_TIME
+    let infos = signals.into_iter().filter_map(|raw| SigInfo::from_bytes(raw));
+    infos.fold(0, |set, info| set | bit(info.signo())) & REAL_TIME
 }
 
 /// One part in this many of `RLIMIT_SIGPENDING` is kept free as headroom.

@@ -55,7 +55,7 @@ pub(crate) fn tag_call(
     }
     registers.orig_rax = deadline.tag();
     let waited = Duration::from_millis(deadline.timeout_ms).saturating_sub(deadline.left());
-    (waited >= WAITED_MIN).then_some(TimedWait { pid, tid, deadline })
+    (waited >= TIME_WAITED_MIN).then_some(TimedWait { pid, tid, deadline })
 }
 
 /// Blocks until every call has returned, interrupting those that reach their deadline.
@@ -66,16 +66,16 @@ pub fn enforce_deadlines(waits: &[TimedWait]) -> Result<(), Errno> {
     let (waiter, started_at) = (Waiter::new()?, Instant::now());
     let mut pending: Vec<_> = waits.iter().map(|wait| (*wait, None)).collect();
     loop {
-        pending.retain_mut(|(wait, sleeps)| wait.poll(sleeps, &waiter));
+        pending.retain_mut(|(wait, sleeps)| wait.expire_if_due(sleeps, &waiter));
         let Some(next) = pending.iter().map(|(wait, _)| wait.deadline.left()).min() else { return Ok(()) };
-        thread::sleep(next.min(started_at.elapsed()).clamp(POLL_MIN, POLL_MAX));
+        thread::sleep(next.min(started_at.elapsed()).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
     }
 }
 
 impl TimedWait {
     /// Returns whether the call may still be waiting. `sleeps` is the thread's sleep count when it was first seen in
     /// the call. A thread that has run since then is left alone, because attaching would disturb its next call.
-    fn poll(&self, sleeps: &mut Option<u64>, waiter: &Waiter) -> bool {
+    fn expire_if_due(&self, sleeps: &mut Option<u64>, waiter: &Waiter) -> bool {
         let TimedWait { pid, tid, deadline } = *self;
         let Some(count) = procfs::sleep_count(pid, tid) else { return false };
         let Ok(state) = procfs::state(&format!("{pid}/task/{tid}")) else { return false };
@@ -139,7 +139,7 @@ impl FromStr for TimedWait {
 
 /// Calls that have waited less than this are not tagged and time out late by that much. This avoids starting a helper
 /// whenever an event loop comes home.
-const WAITED_MIN: Duration = Duration::from_millis(250);
+const TIME_WAITED_MIN: Duration = Duration::from_millis(250);
 
-const POLL_MIN: Duration = Duration::from_millis(2);
-const POLL_MAX: Duration = Duration::from_secs(1);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(2);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);

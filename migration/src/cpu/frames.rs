@@ -12,13 +12,14 @@ use std::os::unix::fs::FileExt;
 use crate::numbers::read_u64;
 
 use super::registers::{self, AVX, SSE, convert_area};
+use crate::travel::pages::PAGE;
 
 /// Converts the signal frames on the stack at `rsp` to this CPU's format. `local_area` is any XSAVE area of this CPU.
 ///
 /// # Errors
 /// Fails if the memory cannot be written.
 pub(crate) fn convert_signal_frames(memory: &File, mut rsp: u64, local_area: &[u8]) -> io::Result<()> {
-    for _ in 0..NESTED_MAX {
+    for _ in 0..NESTED_HANDLERS_MAX {
         let Some(frame) = SignalFrame::find(memory, rsp) else { break };
         if let Some(converted) = frame.converted(local_area) {
             memory.write_all_at(&converted, frame.address)?;
@@ -31,10 +32,9 @@ pub(crate) fn convert_signal_frames(memory: &File, mut rsp: u64, local_area: &[u
 
 /// Returns the addresses at which code interrupted by signals will resume, innermost first.
 pub(crate) fn resume_addresses(memory: &File, rsp: u64) -> Vec<u64> {
-    let frames = iter::successors(SignalFrame::find(memory, rsp), |frame| {
-        SignalFrame::find(memory, frame.interrupted_rsp)
-    });
-    frames.take(NESTED_MAX).map(|frame| frame.interrupted_rip).collect()
+    let next = |frame: &SignalFrame| SignalFrame::find(memory, frame.interrupted_rsp);
+    let frames = iter::successors(SignalFrame::find(memory, rsp), next);
+    frames.take(NESTED_HANDLERS_MAX).map(|frame| frame.interrupted_rip).collect()
 }
 
 /// A signal frame on a stack, with its XSAVE area.
@@ -63,8 +63,8 @@ impl SignalFrame {
             read = part.end;
         }
         stack.truncate(read);
-        let first = usize::try_from(start.next_multiple_of(ALIGNMENT) - start).unwrap_or(0);
-        (first..stack.len()).step_by(ALIGNMENT_BYTES).find_map(|place| {
+        let first = usize::try_from(start.next_multiple_of(XSAVE_ALIGNMENT as u64) - start).unwrap_or(0);
+        (first..stack.len()).step_by(XSAVE_ALIGNMENT).find_map(|place| {
             let (address, area) = (start + place as u64, parse_area(&stack[place..])?);
             // The `sigcontext` of the interrupted code lies below the area and points to it.
             let before = (1..=CONTEXT_WORDS_MAX).filter_map(|words| place.checked_sub(8 * words));
@@ -79,16 +79,16 @@ impl SignalFrame {
     /// Returns the area converted for this CPU, or `None` if no suitable format fits in the frame.
     fn converted(&self, local_area: &[u8]) -> Option<Vec<u8>> {
         // Up to AVX all CPUs use the same layout, and kernels accept areas smaller than their own.
-        let common = registers::enabled(local_area) & (SSE | AVX);
+        let common = registers::enabled_components(local_area) & (SSE | AVX);
         let small = registers::new_area(if common & AVX == 0 { 0 } else { AVX_BYTES }, common, 0);
         let formats = [&small, local_area].into_iter().filter(|format| format.len() <= self.area.len());
         let mut frame = formats.filter_map(|format| convert_area(&self.area, format).ok()).next()?;
-        let (bytes, enabled) = (u32::try_from(frame.len()).ok()?, registers::enabled(&frame));
-        let sw_bytes = [join_halves(MAGIC_1, bytes + 4), enabled, bytes.into()];
+        let (bytes, enabled) = (u32::try_from(frame.len()).ok()?, registers::enabled_components(&frame));
+        let sw_bytes = [join_halves(FP_XSTATE_MAGIC1, bytes + 4), enabled, bytes.into()];
         for (place, word) in (SW_BYTES_OFFSET..).step_by(8).zip(sw_bytes) {
             frame[place..place + 8].copy_from_slice(&word.to_le_bytes());
         }
-        frame.extend_from_slice(&MAGIC_2.to_le_bytes());
+        frame.extend_from_slice(&FP_XSTATE_MAGIC2.to_le_bytes());
         Some(frame)
     }
 }
@@ -96,14 +96,14 @@ impl SignalFrame {
 /// Parses the XSAVE area at the start of `stack`, if the kernel's two magic numbers enclose one (`struct
 /// _fpx_sw_bytes`).
 fn parse_area(stack: &[u8]) -> Option<Vec<u8>> {
-    let (first, enabled, bytes) = (
-        read_u64(stack, SW_BYTES_OFFSET)?,
-        read_u64(stack, SW_BYTES_OFFSET + 8)?,
-        read_u64(stack, SW_BYTES_OFFSET + 16)?,
-    );
+    let word = |index: usize| read_u64(stack, SW_BYTES_OFFSET + 8 * index);
+    let (first, enabled, bytes) = (word(0)?, word(1)?, word(2)?);
     let bytes = usize::try_from(bytes & u64::from(u32::MAX)).ok()?;
     let mark = stack.get(bytes..)?.first_chunk().map(|mark| u32::from_le_bytes(*mark));
-    if first & u64::from(u32::MAX) != u64::from(MAGIC_1) || mark != Some(MAGIC_2) || bytes <= IN_USE_OFFSET {
+    if first & u64::from(u32::MAX) != u64::from(FP_XSTATE_MAGIC1)
+        || mark != Some(FP_XSTATE_MAGIC2)
+        || bytes <= IN_USE_OFFSET
+    {
         return None;
     }
     let mut area = stack[..bytes].to_vec();
@@ -116,18 +116,16 @@ fn join_halves(low: u32, high: u32) -> u64 {
     u64::from(high) << 32 | u64::from(low)
 }
 
-/// `FP_XSTATE_MAGIC1`, in the software-reserved bytes of an XSAVE area.
-const MAGIC_1: u32 = 0x4650_5853;
-/// `FP_XSTATE_MAGIC2`, which follows the area.
-const MAGIC_2: u32 = 0x4650_5845;
+/// The kernel's marker in the software-reserved bytes of an XSAVE area in a signal frame.
+const FP_XSTATE_MAGIC1: u32 = 0x4650_5853;
+/// The kernel's marker that follows an XSAVE area in a signal frame.
+const FP_XSTATE_MAGIC2: u32 = 0x4650_5845;
 const SW_BYTES_OFFSET: usize = 464;
 const IN_USE_OFFSET: usize = 512;
 const AVX_BYTES: usize = 832;
 
 /// Alignment of an XSAVE area.
-const ALIGNMENT: u64 = 64;
-const ALIGNMENT_BYTES: usize = 64;
-const PAGE: u64 = 4096;
+const XSAVE_ALIGNMENT: usize = 64;
 
 /// Distance between `rsp` and `fpstate` in `struct sigcontext`.
 const RSP_BEFORE_POINTER: usize = 64;
@@ -137,7 +135,7 @@ const CONTEXT_WORDS_MAX: usize = 64;
 
 /// Limits of the search: how much stack a handler may have used, and how deeply handlers may be nested.
 const STACK_BYTES_MAX: usize = 128 << 10;
-const NESTED_MAX: usize = 8;
+const NESTED_HANDLERS_MAX: usize = 8;
 
 #[cfg(test)]
 mod tests {
@@ -150,9 +148,10 @@ mod tests {
         for (at, interrupted_rsp) in places.into_iter().zip([0x5008_u64, 0x8000]) {
             memory.write_all_at(area, at).unwrap();
             let bytes = u32::try_from(area.len()).unwrap();
-            let sw_bytes = [join_halves(MAGIC_1, bytes + 4), registers::enabled(area), bytes.into()];
+            let sw_bytes =
+                [join_halves(FP_XSTATE_MAGIC1, bytes + 4), registers::enabled_components(area), bytes.into()];
             memory.write_all_at(&sw_bytes.map(u64::to_le_bytes).concat(), at + 464).unwrap();
-            memory.write_all_at(&MAGIC_2.to_le_bytes(), at + area.len() as u64).unwrap();
+            memory.write_all_at(&FP_XSTATE_MAGIC2.to_le_bytes(), at + area.len() as u64).unwrap();
             let pointer = at - 0xd8;
             memory.write_all_at(&at.to_le_bytes(), pointer).unwrap();
             memory.write_all_at(&interrupted_rsp.to_le_bytes(), pointer - 64).unwrap();
@@ -181,7 +180,10 @@ mod tests {
                 let mut found = vec![0; 4096];
                 memory.read_exact_at(&mut found, at).unwrap();
                 let area = parse_area(&found).unwrap();
-                assert_eq!((area.len(), registers::enabled(&area), registers::in_use(&area)), (832, 7, 6));
+                assert_eq!(
+                    (area.len(), registers::enabled_components(&area), registers::components_in_use(&area)),
+                    (832, 7, 6)
+                );
                 assert_eq!(&area[576..579], b"avx");
             }
         }

@@ -60,18 +60,15 @@ impl Level {
         let CpuFeatures { mut flags, xsave_bytes, xfeatures } = cpu;
         flags.retain(|flag| self.includes(flag));
         let level_bytes = if self == Level::V2 { SSE_BYTES } else { AVX_BYTES };
-        CpuFeatures {
-            flags,
-            xsave_bytes: xsave_bytes.min(level_bytes),
-            xfeatures: xfeatures & self.components(),
-        }
+        let (xsave_bytes, xfeatures) = (xsave_bytes.min(level_bytes), xfeatures & self.components());
+        CpuFeatures { flags, xsave_bytes, xfeatures }
     }
 
     /// Returns whether a thread currently uses registers above this level. `area` is its XSAVE area.
     #[must_use]
     pub fn is_exceeded(self, area: &[u8]) -> bool {
         // Ignore protection keys, which are always in use on CPUs that have them.
-        registers::in_use(area) & !(self.components() | PKRU) != 0
+        registers::components_in_use(area) & !(self.components() | PKRU) != 0
     }
 
     /// Returns whether this level includes a feature, named as in `/proc/cpuinfo`.

@@ -4,12 +4,14 @@
 //! the size once, for the CPU on which the program started. A CPU with more registers would overwrite the program's
 //! stack.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
 use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
+
+use crate::process::memory::{open_memory, read_words};
 
 /// Makes a program's dynamic linker reserve enough stack for any CPU. Does nothing if the program has no such linker or
 /// the linker is not initialised yet.
@@ -17,7 +19,7 @@ use machine::procfs::{self, MapLine};
 /// # Errors
 /// Fails if the program's memory cannot be read or written.
 pub fn enlarge_save_area(pid: LocalPid) -> io::Result<()> {
-    let memory = OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem"))?;
+    let memory = open_memory(pid)?;
     let Some(size_address) = find_size_variable(&memory, &procfs::maps(pid)?)? else { return Ok(()) };
     let size = read_size(&memory, size_address)?;
     if (1..SAVE_AREA_BYTES).contains(&size) {
@@ -27,9 +29,7 @@ pub fn enlarge_save_area(pid: LocalPid) -> io::Result<()> {
 }
 
 fn read_size(memory: &File, size_address: u64) -> io::Result<u64> {
-    let mut word = [0; 8];
-    memory.read_exact_at(&mut word, size_address)?;
-    Ok(u64::from_le_bytes(word))
+    read_words(memory, size_address).map(|[size]| size)
 }
 
 /// Finds the address of the variable that holds the save area's size, by decoding the linker's code that reads it.

@@ -8,6 +8,8 @@ use std::ops::Range;
 
 use thiserror::Error;
 
+use crate::numbers::read_u64;
+
 /// Error for a thread that uses registers which the target CPU lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("it is currently using {0}, which the target CPU does not have")]
@@ -40,7 +42,7 @@ const COMPONENTS: [Component; 8] = [
 /// # Errors
 /// Fails if the area uses registers that this CPU lacks.
 pub(crate) fn convert_area(area: &[u8], local_area: &[u8]) -> Result<Vec<u8>, UnsupportedRegisters> {
-    let (source, target) = (Area::parse(area), Area::parse(local_area));
+    let (source, target) = (XsaveArea::parse(area), XsaveArea::parse(local_area));
     if (area.len(), source.enabled) == (local_area.len(), target.enabled) {
         return Ok(area.to_vec());
     }
@@ -71,19 +73,19 @@ pub(crate) fn convert_area(area: &[u8], local_area: &[u8]) -> Result<Vec<u8>, Un
 
 /// Returns the state components that differ from their initial state. The header alone is not enough, because CPUs may
 /// mark unchanged components as in use.
-pub(super) fn in_use(area: &[u8]) -> u64 {
-    let area = Area::parse(area);
+pub(super) fn components_in_use(area: &[u8]) -> u64 {
+    let area = XsaveArea::parse(area);
     let changed = COMPONENTS.iter().filter(|component| area.content(component).is_some());
     changed.fold(area.in_use & SSE | area.unknown_components(), |all, component| all | component.bit)
 }
 
 /// Returns the state components that were enabled on the machine that produced the area.
-pub(super) fn enabled(area: &[u8]) -> u64 {
-    Area::parse(area).enabled
+pub(super) fn enabled_components(area: &[u8]) -> u64 {
+    XsaveArea::parse(area).enabled
 }
 
 /// Returns the names of the state components in an XCR0 mask.
-pub(super) fn names(bits: u64) -> Vec<&'static str> {
+pub(super) fn component_names(bits: u64) -> Vec<&'static str> {
     let present = COMPONENTS.iter().filter(|component| bits & component.bit != 0);
     let mut names: Vec<_> = present.map(|component| component.name).collect();
     names.dedup();
@@ -114,7 +116,7 @@ pub(super) fn set_masks(area: &mut [u8], enabled: u64, in_use: u64) {
 }
 
 /// An XSAVE area with its parsed header.
-struct Area<'a> {
+struct XsaveArea<'a> {
     bytes: &'a [u8],
     /// Components that the CPU has and the kernel has enabled (XCR0).
     enabled: u64,
@@ -124,20 +126,15 @@ struct Area<'a> {
     column: Option<usize>,
 }
 
-impl Area<'_> {
-    fn parse(bytes: &[u8]) -> Area<'_> {
-        let word = |offset: usize| {
-            bytes
-                .get(offset..)
-                .and_then(|rest| rest.first_chunk())
-                .map_or(0, |word| u64::from_le_bytes(*word))
-        };
+impl XsaveArea<'_> {
+    fn parse(bytes: &[u8]) -> XsaveArea<'_> {
+        let word = |offset| read_u64(bytes, offset).unwrap_or(0);
         let (enabled, in_use) = (word(ENABLED_OFFSET), word(IN_USE_OFFSET));
         let present = || COMPONENTS.iter().filter(|component| enabled & component.bit != 0);
         let end =
             |column: usize| present().map(|component| component.offsets[column] + component.bytes).max();
         let column = (0..2).find(|column| end(*column).unwrap_or(SSE_BYTES) == bytes.len());
-        Area { bytes, enabled, in_use, column }
+        XsaveArea { bytes, enabled, in_use, column }
     }
 
     /// Returns the byte range of a component, if it is enabled and its offset is known.
@@ -182,7 +179,7 @@ pub(super) const AMX: u64 = 0b11 << 17;
 pub(super) const APX: u64 = 1 << 19;
 
 /// All components that Linux enables for user programs.
-pub(super) const ALL: u64 = SSE | AVX | AVX_512 | PKRU | AMX | APX;
+pub(super) const USER_COMPONENTS: u64 = SSE | AVX | AVX_512 | PKRU | AMX | APX;
 
 /// Size of an area that contains only [`SSE`].
 const SSE_BYTES: usize = 576;
@@ -212,7 +209,7 @@ mod tests {
     }
 
     fn in_use_mask(area: &[u8]) -> u64 {
-        Area::parse(area).in_use
+        XsaveArea::parse(area).in_use
     }
 
     const INTEL: (usize, u64) = (2696, 0x2e7);
@@ -238,7 +235,7 @@ mod tests {
             for to in ALL_FORMATS {
                 let local_area = fresh(to);
                 let converted = convert_area(&sent, &local_area).unwrap();
-                assert_eq!((converted.len(), Area::parse(&converted).enabled), to);
+                assert_eq!((converted.len(), XsaveArea::parse(&converted).enabled), to);
                 assert_eq!(
                     (&converted[160..176], in_use_mask(&converted) & SSE),
                     (&b"sixteen bytes..."[..], 2)
@@ -297,7 +294,7 @@ mod tests {
     fn fxsave_registers_convert_to_an_xsave_area() {
         let registers = patched(vec![0; 512], 160, b"sse");
         let area = without_xsave(registers);
-        assert_eq!((area.len(), in_use_mask(&area), Area::parse(&area).enabled), (576, SSE, SSE));
+        assert_eq!((area.len(), in_use_mask(&area), XsaveArea::parse(&area).enabled), (576, SSE, SSE));
         assert_eq!(&convert_area(&area, &fresh(INTEL)).unwrap()[160..163], b"sse");
     }
 }

@@ -22,13 +22,10 @@ pub(crate) fn includes_tiles(components: u64) -> bool {
 
 /// Requests the permission if this machine has AMX. A thread with data in the tile registers is refused on a CPU
 /// without them anyway.
-pub(crate) fn request(batch: &mut Batch) {
+pub(crate) fn request_permission(batch: &mut Batch) {
     if includes_tiles(xcr0::enabled_components()) {
-        batch.push_required(
-            "requesting permission to use the AMX registers",
-            libc::SYS_arch_prctl,
-            [REQUEST_PERMISSION, TILE_DATA_COMPONENT, 0, 0, 0, 0],
-        );
+        let args = [REQUEST_PERMISSION, TILE_DATA_COMPONENT];
+        batch.push_required("requesting permission to use the AMX registers", libc::SYS_arch_prctl, args);
     }
 }
 

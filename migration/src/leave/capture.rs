@@ -1,7 +1,7 @@
 //! Captures all state of a frozen process except its memory pages.
 
 use std::collections::HashMap;
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
@@ -14,6 +14,7 @@ use crate::leave::freeze::{FrozenProcess, FrozenThread};
 use crate::leave::timers;
 use crate::leave::waits::make_restart_portable;
 use crate::process::call_site::RecoveryArea;
+use crate::process::memory::{open_memory, read_words};
 use crate::process::remote::Remote;
 use crate::process::scratch;
 use crate::process::tracee::{Stopped, TraceError, Waiter};
@@ -27,7 +28,7 @@ pub enum CaptureError {
     #[error("reading /proc/{0}")]
     Proc(LocalPid, #[source] io::Error),
     /// Reading registers or signals, or an injected call, failed.
-    #[error("reading the state of a thread")]
+    #[error("capturing the registers and signals of a thread")]
     Trace(#[from] TraceError),
     /// The process has a CPU-time interval timer, which only home could keep accurate.
     #[error("it has a timer that counts its CPU time (setitimer)")]
@@ -44,7 +45,7 @@ pub enum Injection<'a> {
     Recoverable(&'a RecoveryArea),
     /// For a body, which has homing's `syscall; int3` code and a scratch page.
     Trap {
-        /// Address of the code.
+        /// Address of the `syscall; int3` code in the body.
         code: u64,
         /// Address of the scratch page.
         scratch: u64,
@@ -77,43 +78,30 @@ pub fn capture(
 ) -> Result<ProcessImage, CaptureError> {
     let pid = frozen.pid;
     let proc = |error| CaptureError::Proc(pid, error);
-    let memory = OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem")).map_err(proc)?;
-    let signals_with_action =
-        procfs::signals(pid).map(|signals| signals.caught | signals.ignored).map_err(proc)?;
+    let memory = open_memory(pid).map_err(proc)?;
+    let signals = procfs::signals(pid).map_err(proc)?;
     let mut image = ProcessImage {
         pid: injection.home_pid(pid)?,
         command: procfs::command(pid).map_err(proc)?,
         layout,
-        mm: mm_fields(pid).map_err(proc)?,
+        mm: read_mm_fields(pid).map_err(proc)?,
         ..ProcessImage::default()
     };
-    let mut reader = StateReader {
-        pid,
-        has_timer: false,
-        scratch: 0,
-        memory: &memory,
-        non_default_signals: signals_with_action,
-        image: &mut image,
-    };
+    let mut reader = StateReader { pid, has_timer: false, scratch: 0, memory: &memory, image: &mut image };
+    let at_home = matches!(injection, Injection::Recoverable(_));
     // At home, pending signals stay queued for the threads that become the deputy. A body's are read first, so that all
     // threads are still in `frozen` if there are too many.
-    let mut pending = match injection {
-        Injection::Recoverable(_) => Vec::new(),
-        Injection::Trap { .. } => {
-            reader.image.pending = read_pending_signals(pid, Queue::Process)?;
-            frozen
-                .threads
-                .iter()
-                .map(|thread| read_pending_signals(thread.task.tid(), Queue::Thread))
-                .collect::<Result<_, _>>()?
+    let mut pending = Vec::new();
+    if !at_home {
+        reader.image.pending = read_pending_signals(pid, Queue::Process)?;
+        for thread in &frozen.threads {
+            pending.push(read_pending_signals(thread.task.tid(), Queue::Thread)?);
         }
-    };
+    }
     let threads = std::mem::take(&mut frozen.threads);
     let last = threads.len().saturating_sub(1);
-    for (index, thread) in threads.into_iter().enumerate() {
-        let FrozenThread { task, signal } = thread;
-        let at_home = matches!(injection, Injection::Recoverable(_));
-        let mut captured = thread_image(&task, injection.home_pid(task.tid())?, signal.as_ref(), &memory)?;
+    for (index, FrozenThread { task, signal }) in threads.into_iter().enumerate() {
+        let mut captured = capture_thread(&task, injection.home_pid(task.tid())?, signal.as_ref(), &memory)?;
         captured.pending.extend(pending.get_mut(index).map(std::mem::take).unwrap_or_default());
         captured.remaining_timeout =
             make_restart_portable(&mut captured.registers, task.tid(), at_home.then_some(&frozen.waits));
@@ -126,7 +114,7 @@ pub fn capture(
             }
         };
         if index == 0 {
-            reader.read_process_state(&mut remote)?;
+            reader.read_process_state(&mut remote, signals.caught | signals.ignored)?;
             let cpu_time = reader.read_cpu_time(&mut remote, libc::RUSAGE_SELF)?;
             let account = &mut reader.image.account;
             *(if at_home { &mut account.at_home } else { &mut account.away }) = cpu_time;
@@ -135,7 +123,7 @@ pub fn capture(
         reader.read_thread_state(&mut remote, &mut captured)?;
         let cpu_time = reader.read_cpu_time(&mut remote, libc::RUSAGE_THREAD)?;
         reader.image.account.threads.push((captured.tid, cpu_time));
-        if index == last && matches!(injection, Injection::Recoverable(_)) {
+        if index == last && at_home {
             scratch::unmap(&mut remote, reader.scratch)?;
         }
         frozen.threads.push(FrozenThread { task: remote.restore()?, signal });
@@ -144,14 +132,11 @@ pub fn capture(
     if reader.has_timer {
         return Err(CaptureError::CpuTimer);
     }
-    if matches!(injection, Injection::Recoverable(_)) {
-        let uncaught =
-            |thread: &FrozenThread| thread.signal.is_some_and(|info| !image.has_handler(info.signo()));
-        let is_uncaught: Vec<bool> = frozen.threads.iter().map(uncaught).collect();
-        for (captured, _) in image.threads.iter_mut().zip(is_uncaught).filter(|(_, stays_home)| *stays_home) {
-            // A signal without a handler is left to home's kernel, which applies it to the deputy. It does not travel
-            // with the image.
-            captured.pending.clear();
+    for (index, thread) in frozen.threads.iter().enumerate() {
+        // A signal without a handler is left to home's kernel, which applies it to the deputy. It does not travel with the
+        // image.
+        if at_home && thread.signal.is_some_and(|info| !image.has_handler(info.signo())) {
+            image.threads[index].pending.clear();
         }
     }
     Ok(image)
@@ -164,34 +149,30 @@ struct StateReader<'a> {
     has_timer: bool,
     scratch: u64,
     memory: &'a File,
-    non_default_signals: u64,
     image: &'a mut ProcessImage,
 }
 
 impl StateReader<'_> {
-    fn read_process_state(&mut self, remote: &mut Remote<'_>) -> Result<(), CaptureError> {
+    /// Reads the process-wide state, including the actions of the signals in the set `signals`.
+    fn read_process_state(&mut self, remote: &mut Remote<'_>, signals: u64) -> Result<(), CaptureError> {
         if self.scratch == 0 {
             self.scratch = scratch::map(remote, self.memory)?;
         }
         self.has_timer = timers::is_any_running(remote, self.memory, self.scratch)?;
         if let Some(args) = tiles::permission_query(self.scratch) {
             remote.call_checked("reading the permitted XSAVE components", libc::SYS_arch_prctl, args)?;
-            let mut word = [0; 8];
-            self.read_scratch(&mut word)?;
-            self.image.may_use_tiles = tiles::includes_tiles(u64::from_le_bytes(word));
+            self.image.may_use_tiles = tiles::includes_tiles(u64::from_le_bytes(self.read_scratch()?));
         }
         self.image.mm.brk = remote.call_checked("reading the program break", libc::SYS_brk, [0; 6])?;
         // Before Linux 6.3 the registrations cannot be read. Assume all of them, which is harmless.
         self.image.membarrier = remote
-            .call(libc::SYS_membarrier, [MEMBARRIER_GET_REGISTRATIONS, 0, 0, 0, 0, 0])?
+            .call(libc::SYS_membarrier, [MEMBARRIER_GET_REGISTRATIONS, 0, 0])?
             .map_or(u32::MAX, |bits| u32::try_from(bits).unwrap_or(0));
-        for signal in (1..=SIGNAL_COUNT).filter(|signal| self.non_default_signals & 1 << (signal - 1) != 0) {
-            let args = [signal, 0, self.scratch, 8, 0, 0];
+        for signal in (1..=SIGNAL_COUNT).filter(|signal| signals & 1 << (signal - 1) != 0) {
+            let args = [signal, 0, self.scratch, 8];
             remote.call_checked("reading a signal action", libc::SYS_rt_sigaction, args)?;
-            let mut raw = [0; 32];
-            self.read_scratch(&mut raw)?;
             let number = i32::try_from(signal).unwrap_or(0);
-            self.image.actions.push((number, SignalAction::from_bytes(&raw)));
+            self.image.actions.push((number, SignalAction::from_bytes(&self.read_scratch()?)));
         }
         Ok(())
     }
@@ -201,36 +182,32 @@ impl StateReader<'_> {
         remote: &mut Remote<'_>,
         captured: &mut ThreadImage,
     ) -> Result<(), CaptureError> {
-        let args = [libc::PR_GET_TID_ADDRESS as u64, self.scratch, 0, 0, 0, 0];
+        let args = [libc::PR_GET_TID_ADDRESS as u64, self.scratch];
         remote.call_checked("reading the thread id address", libc::SYS_prctl, args)?;
-        let mut word = [0; 8];
-        self.read_scratch(&mut word)?;
-        captured.tid_address = u64::from_le_bytes(word);
-        let args = [0, self.scratch, 0, 0, 0, 0];
+        captured.tid_address = u64::from_le_bytes(self.read_scratch()?);
+        let args = [0, self.scratch];
         remote.call_checked("reading the alternate signal stack", libc::SYS_sigaltstack, args)?;
-        let mut raw = [0; 24];
-        self.read_scratch(&mut raw)?;
-        let [pointer, flags, size] = words(&raw);
+        let [pointer, flags, size] =
+            read_words(self.memory, self.scratch).map_err(|error| CaptureError::Proc(self.pid, error))?;
         // SS_ONSTACK (1) only reports which stack the thread is on; it is not part of the setting.
         captured.alternate_stack = (pointer, (flags & !1 & 0xffff_ffff) as i32, size);
         Ok(())
     }
 
     fn read_cpu_time(&self, remote: &mut Remote<'_>, who: i32) -> Result<CpuUsage, CaptureError> {
-        let args = [who.unsigned_abs().into(), self.scratch, 0, 0, 0, 0];
+        let args = [who.unsigned_abs().into(), self.scratch];
         remote.call_checked("reading the CPU time", libc::SYS_getrusage, args)?;
-        let mut raw = [0; 32];
-        self.read_scratch(&mut raw)?;
-        Ok(CpuUsage::from_usage(&raw))
+        Ok(CpuUsage::from_usage(&self.read_scratch()?))
     }
 
-    fn read_scratch(&self, buffer: &mut [u8]) -> Result<(), CaptureError> {
-        let proc = |error| CaptureError::Proc(self.pid, error);
-        self.memory.read_exact_at(buffer, self.scratch).map_err(proc)
+    fn read_scratch<const N: usize>(&self) -> Result<[u8; N], CaptureError> {
+        let mut bytes = [0; N];
+        let read = self.memory.read_exact_at(&mut bytes, self.scratch);
+        read.map(|()| bytes).map_err(|error| CaptureError::Proc(self.pid, error))
     }
 }
 
-fn thread_image(
+fn capture_thread(
     task: &Stopped,
     home_tid: HomePid,
     signal: Option<&SigInfo>,
@@ -255,20 +232,12 @@ fn thread_image(
 
 /// Aborts an interrupted restartable sequence, as the kernel does on preemption.
 pub(crate) fn abort_rseq_section(registers: &mut Registers, rseq: RseqArea, memory: &File) {
-    if rseq.pointer == 0 {
-        return;
-    }
-    let mut pointer = [0; 8];
-    if memory.read_exact_at(&mut pointer, rseq.pointer + 8).is_err() {
-        return;
-    }
-    let section = u64::from_le_bytes(pointer);
-    let mut raw = [0; 24];
-    if section == 0 || memory.read_exact_at(&mut raw, section + 8).is_err() {
-        return;
-    }
-    let [start, length, abort] = words(&raw);
-    if registers.rip.wrapping_sub(start) < length {
+    if rseq.pointer != 0
+        && let Ok([section]) = read_words(memory, rseq.pointer + 8)
+        && section != 0
+        && let Ok([start, length, abort]) = read_words(memory, section + 8)
+        && registers.rip.wrapping_sub(start) < length
+    {
         registers.rip = abort;
     }
 }
@@ -282,7 +251,7 @@ fn read_pending_signals(tid: LocalPid, queue: Queue) -> Result<Vec<Vec<u8>>, Cap
     Ok(signals.into_iter().map(|info| info.0.to_vec()).collect())
 }
 
-fn mm_fields(pid: LocalPid) -> io::Result<MmFields> {
+fn read_mm_fields(pid: LocalPid) -> io::Result<MmFields> {
     let numbers = procfs::stat_numbers(pid)?;
     let field = |number: usize| numbers.get(number - 4).copied().unwrap_or(0);
     Ok(MmFields {
@@ -298,14 +267,6 @@ fn mm_fields(pid: LocalPid) -> io::Result<MmFields> {
         env_start: field(50),
         env_end: field(51),
         auxv: std::fs::read(format!("/proc/{pid}/auxv"))?,
-    })
-}
-
-fn words(raw: &[u8; 24]) -> [u64; 3] {
-    [0, 8, 16].map(|at| {
-        let mut bytes = [0; 8];
-        bytes.copy_from_slice(&raw[at..at + 8]);
-        u64::from_le_bytes(bytes)
     })
 }
 

@@ -4,8 +4,6 @@
 //! itself, so it is killed if its warden dies.
 
 use std::collections::HashMap;
-use std::fs::{File, OpenOptions};
-use std::io;
 
 use machine::pid::LocalPid;
 use machine::sys::ptrace::{EXIT_KILL, OPTIONS};
@@ -17,10 +15,12 @@ use crate::leave::freeze::FrozenProcess;
 use crate::leave::unused::UnusedMemory;
 use crate::process::batch::Batch;
 use crate::process::call_site::RecoveryArea;
+use crate::process::memory::open_memory;
 use crate::process::remote::Remote;
 use crate::process::reserved_region::{ReservedRegion, SLOT_BYTES};
 use crate::process::tracee::{Stopped, TraceError, Waiter};
-use crate::travel::image::{Backing, Layout, ProcessImage, SignalAction};
+use crate::travel::image::{ProcessImage, SignalAction, ThreadImage};
+use crate::travel::pages::PAGE;
 
 /// A shadow thread that is stopped and has not made its first call yet.
 #[derive(Debug)]
@@ -44,29 +44,25 @@ pub fn deputize(
     waiter: &Waiter,
 ) -> Result<(Vec<ShadowThread>, UnusedMemory), BuildError> {
     let pid = frozen.pid;
-    let open =
-        || -> io::Result<File> { OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem")) };
     let images: HashMap<LocalPid, _> =
         image.threads.iter().map(|captured| (captured.tid.at_home(), captured)).collect();
     let mut shadows = Vec::new();
     let mut uncaught = Vec::new();
     for (index, thread) in frozen.threads.into_iter().enumerate() {
-        let task = thread.task;
+        let mut task = thread.task;
         let signal = thread.signal.map(|info| info.signo()).filter(|signal| !image.has_handler(*signal));
         uncaught.extend(signal.map(|signal| (task.tid(), signal)));
         task.set_options(OPTIONS | EXIT_KILL)?;
-        let task = if index == 0 {
+        if index == 0 {
             let mut remote = Remote::recoverable(waiter, task, area)?;
-            map_reserved_region(&mut remote, &open()?, reserved_region)?;
-            remote.release()?
-        } else {
-            task
-        };
+            map_reserved_region(&mut remote, &open_memory(pid)?, reserved_region)?;
+            task = remote.release()?;
+        }
         let tid = task.tid();
         let remote = Remote::trapping(waiter, task, reserved_region.code())?;
-        let mut restorer = Restorer { remote, memory: open()?, reserved_region };
+        let mut restorer = Restorer { remote, memory: open_memory(pid)?, reserved_region };
         let captured = images.get(&tid).ok_or(TraceError::Died(tid))?;
-        restorer.unregister(captured.rseq, captured.robust.0 != 0)?;
+        restorer.unregister_addresses(captured)?;
         map_slot(&mut restorer.remote, reserved_region, u32::try_from(index).unwrap_or(u32::MAX))?;
         if index == 0 {
             restorer.reset_handlers(image)?;
@@ -75,7 +71,16 @@ pub fn deputize(
         task.set_mask(captured.mask)?;
         shadows.push(ShadowThread { tid, task });
     }
-    let unused = release_memory(&mut shadows, image, area, reserved_region, waiter)?;
+    let mut unused = UnusedMemory::for_layout(&image.layout, reserved_region);
+    if !shadows.is_empty() {
+        let ShadowThread { tid, task } = shadows.remove(0);
+        let mask = task.mask()?;
+        let mut remote = Remote::trapping(waiter, task, reserved_region.code())?;
+        release_memory(&mut remote, image, area, &mut unused)?;
+        let task = remote.release()?;
+        task.set_mask(mask)?;
+        shadows.insert(0, ShadowThread { tid, task });
+    }
     for (tid, signal) in uncaught {
         // Resend the signal that was about to be delivered. This fails only if the thread has exited.
         let _ = signal::tgkill(pid, tid, signal);
@@ -105,57 +110,29 @@ pub fn map_slot(
 /// Releases private memory and the private copies of file pages. File mappings stay, and so do the pages with the
 /// command line, for `ps`.
 fn release_memory(
-    shadows: &mut [ShadowThread],
+    remote: &mut Remote<'_>,
     image: &ProcessImage,
     area: &RecoveryArea,
-    reserved_region: ReservedRegion,
-    waiter: &Waiter,
-) -> Result<UnusedMemory, BuildError> {
-    let mut unused = UnusedMemory::for_layout(&image.layout, reserved_region);
-    let Some(leader) = shadows.first_mut() else { return Ok(unused) };
-    // The ptrace handle must be moved by value; the leader's handle is put back below.
-    let task =
-        std::mem::replace(&mut leader.task, crate::process::tracee::Running::attached(leader.tid).stopped());
-    let mask = task.mask()?;
-    let mut remote = Remote::trapping(waiter, task, reserved_region.code())?;
+    unused: &mut UnusedMemory,
+) -> Result<(), TraceError> {
+    let arguments = image.mm.arg_start & !(PAGE - 1);
     let mut batch = Batch::default();
-    for (start, end, keep) in ranges_to_release(&image.layout, image.mm.arg_start) {
-        if keep {
-            let args = [start, end - start, libc::MADV_DONTNEED as u64, 0, 0, 0];
+    for vma in &image.layout.vmas {
+        if vma.is_file_backed() {
             // A locked mapping refuses the advice and keeps its copies, which only costs memory.
-            batch.push_optional(libc::SYS_madvise, args);
-        } else {
-            unused.move_aside(&mut remote, &mut batch, start..end)?;
+            batch.push_optional(libc::SYS_madvise, [vma.start, vma.len(), libc::MADV_DONTNEED as u64]);
+        } else if image.mm.arg_start == 0 || !(vma.start..vma.end).contains(&arguments) {
+            unused.move_aside(remote, &mut batch, vma.start..vma.end)?;
+        } else if vma.start < arguments {
+            unused.move_aside(remote, &mut batch, vma.start..arguments)?;
         }
     }
     for page in area.pages() {
         // Errors are ignored: in a file mapping the page was discarded above, and an earlier one may no longer be
         // mapped.
-        batch.push_optional(libc::SYS_madvise, [page, PAGE, libc::MADV_DONTNEED as u64, 0, 0, 0]);
+        batch.push_optional(libc::SYS_madvise, [page, PAGE, libc::MADV_DONTNEED as u64]);
     }
-    batch.run(&mut remote)?;
-    let task = remote.release()?;
-    task.set_mask(mask)?;
-    leader.task = task;
-    Ok(unused)
-}
-
-/// Returns the ranges to release, as start, end, and whether the mapping itself is kept.
-fn ranges_to_release(layout: &Layout, arg_start: u64) -> Vec<(u64, u64, bool)> {
-    let arguments = arg_start & !(PAGE - 1);
-    let mut ranges = Vec::new();
-    for vma in &layout.vmas {
-        if matches!(vma.backing, Backing::Home | Backing::Shared { .. }) {
-            ranges.push((vma.start, vma.end, true));
-        } else if arg_start != 0 && (vma.start..vma.end).contains(&arguments) {
-            if vma.start < arguments {
-                ranges.push((vma.start, arguments, false));
-            }
-        } else {
-            ranges.push((vma.start, vma.end, false));
-        }
-    }
-    ranges
+    batch.run(remote)
 }
 
 /// Returns the signal action to install in the deputy in place of the program's. Home's kernel needs to know only which
@@ -168,47 +145,33 @@ pub fn deputy_action(number: i32, action: SignalAction) -> SignalAction {
         _ if signal::is_in(signal::IGNORED_BY_DEFAULT, number) => DUMMY_HANDLER,
         _ => 0,
     };
-    SignalAction { handler, flags: action.flags & CHILD_FLAGS, ..SignalAction::default() }
+    SignalAction { handler, flags: action.flags & CHILD_REAPING_FLAGS, ..SignalAction::default() }
 }
 
 impl Restorer<'_> {
     /// Unregisters the addresses that the kernel writes to, because their memory is about to be unmapped. With rseq
     /// still registered, the thread would get SIGSEGV at its next return to user mode.
-    fn unregister(&mut self, rseq: crate::travel::image::RseqArea, robust: bool) -> Result<(), BuildError> {
+    fn unregister_addresses(&mut self, thread: &ThreadImage) -> Result<(), BuildError> {
+        let rseq = thread.rseq;
         if rseq.pointer != 0 {
-            let args = [rseq.pointer, u64::from(rseq.size), RSEQ_UNREGISTER, u64::from(rseq.signature), 0, 0];
+            let args = [rseq.pointer, u64::from(rseq.size), RSEQ_UNREGISTER, u64::from(rseq.signature)];
             self.remote.call_checked("unregistering rseq", libc::SYS_rseq, args)?;
         }
-        if robust {
-            self.remote.call_checked(
-                "clearing the robust list",
-                libc::SYS_set_robust_list,
-                [0, 24, 0, 0, 0, 0],
-            )?;
+        if thread.robust.0 != 0 {
+            self.remote.call_checked("clearing the robust list", libc::SYS_set_robust_list, [0, 24])?;
         }
         self.remote.call_checked("clearing the thread id address", libc::SYS_set_tid_address, [0; 6])?;
-        self.disable_alternate_stack()
-    }
-
-    fn disable_alternate_stack(&mut self) -> Result<(), BuildError> {
         self.remote.clear_stack_pointer();
-        let scratch = self.reserved_region.scratch();
-        let words = [0u64, libc::SS_DISABLE as u64, 0];
-        self.write_scratch(0, &words.map(u64::to_le_bytes).concat())?;
-        self.remote.call_checked(
-            "disabling the alternate signal stack",
-            libc::SYS_sigaltstack,
-            [scratch, 0, 0, 0, 0, 0],
-        )?;
+        self.write_scratch_words(&[0, libc::SS_DISABLE as u64, 0])?;
+        let args = [self.reserved_region.scratch()];
+        self.remote.call_checked("disabling the alternate signal stack", libc::SYS_sigaltstack, args)?;
         Ok(())
     }
 
     /// Replaces the program's signal handlers, which cannot run once its memory is gone.
     fn reset_handlers(&mut self, image: &ProcessImage) -> Result<(), BuildError> {
-        for (signal, action) in &image.actions {
-            if action.handler > IGNORE_HANDLER {
-                self.set_action(*signal, deputy_action(*signal, *action))?;
-            }
+        for (signal, action) in image.actions.iter().filter(|(_, action)| action.is_caught()) {
+            self.set_action(*signal, deputy_action(*signal, *action))?;
         }
         Ok(())
     }
@@ -219,14 +182,13 @@ impl Restorer<'_> {
     /// Fails if the process dies.
     pub fn set_action(&mut self, signal: i32, action: SignalAction) -> Result<(), BuildError> {
         self.write_scratch(0, &action.to_bytes())?;
-        let args = [u64::from(signal.unsigned_abs()), self.reserved_region.scratch(), 0, 8, 0, 0];
+        let args = [u64::from(signal.unsigned_abs()), self.reserved_region.scratch(), 0, 8];
         self.remote.call_checked("setting a signal action", libc::SYS_rt_sigaction, args)?;
         Ok(())
     }
 }
 
-const PAGE: u64 = 4096;
 const RSEQ_UNREGISTER: u64 = 1;
 const IGNORE_HANDLER: u64 = 1;
 const DUMMY_HANDLER: u64 = 2;
-const CHILD_FLAGS: u64 = (libc::SA_NOCLDSTOP | libc::SA_NOCLDWAIT) as u64;
+const CHILD_REAPING_FLAGS: u64 = (libc::SA_NOCLDSTOP | libc::SA_NOCLDWAIT) as u64;

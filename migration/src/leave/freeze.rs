@@ -11,7 +11,8 @@ use machine::sys::wait::Event;
 
 use crate::back::timeouts::{TimedWait, tag_call};
 use crate::leave::waits::Waits;
-use crate::process::call_site::restart_spurious_eintr;
+use crate::process::call_site::{RecoveryArea, restart_spurious_eintr};
+use crate::process::remote::Remote;
 use crate::process::tracee::{Running, Stopped, TraceError, Waiter};
 use crate::vdso::Vdso;
 
@@ -62,27 +63,16 @@ impl FrozenProcess {
     pub fn new(pid: LocalPid, waiter: &Waiter) -> Result<FrozenProcess, FreezeError> {
         let waits = Waits::read(pid);
         let mut frozen = FrozenProcess { pid, threads: Vec::new(), waits };
-        for _ in 0..ROUNDS_MAX {
-            match frozen.stop_new_threads(waiter) {
-                // The kernel may omit threads from the list if another thread exits while it is read.
-                Ok(0) if has_more_threads(pid, frozen.threads.len()) => std::thread::yield_now(),
-                Ok(0) => {
-                    // Thread ids wrap round, so the leader's need not be the lowest.
-                    frozen.threads.sort_by_key(|thread| (thread.task.tid() != pid, thread.task.tid()));
-                    frozen.confirm_waits();
-                    return Ok(frozen);
-                }
-                Ok(_) => {}
-                Err(error) => {
-                    frozen.confirm_waits();
-                    frozen.thaw();
-                    return Err(error);
-                }
-            }
+        let stopped = frozen.stop_all_threads(waiter);
+        for thread in &frozen.threads {
+            // A thread that has died fails the next step.
+            let _ = frozen.waits.confirm_deadline(pid, &thread.task);
         }
-        frozen.confirm_waits();
-        frozen.thaw();
-        Err(FreezeError::ThreadChurn(pid))
+        if let Err(error) = stopped {
+            frozen.thaw();
+            return Err(error);
+        }
+        Ok(frozen)
     }
 
     /// Detaches from every thread, delivering the signal that was pending delivery. Fault signals are not resent,
@@ -97,23 +87,48 @@ impl FrozenProcess {
     #[must_use]
     pub fn thaw_with_waits(self) -> Vec<TimedWait> {
         let mut waits = Vec::new();
-        for thread in self.threads {
+        for FrozenThread { task, signal } in self.threads {
             // Errors are ignored: a thread that has died need not be detached.
-            if let Ok(wait) = hide_interruption(self.pid, &thread.task, &self.waits) {
-                waits.extend(wait);
-            }
-            let _ = thread
-                .task
-                .detach(thread.signal.filter(|info| !info.is_fault()).map_or(0, |info| info.signo()));
+            waits.extend(hide_interruption(self.pid, &task, &self.waits).unwrap_or_default());
+            let _ = task.detach(signal.filter(|info| !info.is_fault()).map_or(0, |info| info.signo()));
         }
         waits
     }
 
-    fn confirm_waits(&mut self) {
-        for thread in &self.threads {
-            // A thread that has died fails the next step.
-            let _ = self.waits.confirm(self.pid, &thread.task);
+    /// Stops threads until a pass over the thread list finds no new one.
+    fn stop_all_threads(&mut self, waiter: &Waiter) -> Result<(), FreezeError> {
+        let pid = self.pid;
+        for _ in 0..THREAD_LIST_PASSES_MAX {
+            if self.stop_new_threads(waiter)? > 0 {
+                continue;
+            }
+            // The kernel may omit threads from the list if another thread exits while it is read.
+            if !has_more_threads(pid, self.threads.len()) {
+                // Thread ids wrap round, so the leader's need not be the lowest.
+                self.threads.sort_by_key(|thread| (thread.task.tid() != pid, thread.task.tid()));
+                return Ok(());
+            }
+            std::thread::yield_now();
         }
+        Err(FreezeError::ThreadChurn(pid))
+    }
+
+    /// Lets `inject` make system calls in the leader thread, and then restores that thread. If `inject` fails, the thread
+    /// is left to its recovery code.
+    pub(super) fn inject_in_leader<T>(
+        &mut self,
+        area: &RecoveryArea,
+        waiter: &Waiter,
+        inject: impl FnOnce(&mut Remote<'_>) -> Result<T, TraceError>,
+    ) -> Result<T, TraceError> {
+        if self.threads.is_empty() {
+            return Err(TraceError::Died(self.pid));
+        }
+        let FrozenThread { task, signal } = self.threads.remove(0);
+        let mut remote = Remote::recoverable(waiter, task, area)?;
+        let result = inject(&mut remote)?;
+        self.threads.insert(0, FrozenThread { task: remote.restore()?, signal });
+        Ok(result)
     }
 
     fn stop_new_threads(&mut self, waiter: &Waiter) -> Result<usize, FreezeError> {
@@ -126,7 +141,7 @@ impl FrozenProcess {
             }
             // Attach without options. Otherwise a process or thread created before the stop would be traced too, and
             // never detached.
-            match seize(pid, tid).and_then(|task| task.interrupt().map(|()| task)) {
+            match seize_with_retries(pid, tid).and_then(|task| task.interrupt().map(|()| task)) {
                 Ok(task) => seized.push(task),
                 Err(TraceError::Died(_)) => {}
                 // EPERM: the kernel does not attach to a thread that is exiting.
@@ -147,21 +162,9 @@ impl FrozenProcess {
         let vdso = if seized.is_empty() { None } else { Vdso::read(self.pid).ok() };
         let caught = procfs::signals(self.pid).unwrap_or_default().caught;
         for task in seized {
-            let stopped = waiter.next(task).and_then(|(task, event)| match event {
-                Event::Stop(libc::SIGTRAP) => run_to_pending_signal(task, caught, waiter),
-                _ => Ok((task, event)),
-            });
-            let stopped = stopped.and_then(|(task, event)| match &vdso {
-                Some(vdso) if event == Event::Stop(libc::SIGTRAP) => run_out_of_vdso(task, vdso, waiter),
-                _ => Ok((task, event)),
-            });
-            let stopped = stopped.and_then(|(task, event)| task.set_options(OPTIONS).map(|()| (task, event)));
-            match stopped {
+            match wait_for_stop(task, caught, vdso.as_ref(), waiter) {
                 Ok((task, event)) => {
-                    let signal = match event {
-                        Event::Signal(_) => task.signal_info().ok(),
-                        _ => None,
-                    };
+                    let signal = if let Event::Signal(_) = event { task.signal_info().ok() } else { None };
                     if let Event::Stop(signal) = event
                         && signal != libc::SIGTRAP
                     {
@@ -177,6 +180,25 @@ impl FrozenProcess {
     }
 }
 
+/// Waits for an interrupted thread to stop, and advances it to a point at which it can be captured. `caught` is the set of
+/// signals that have a handler.
+fn wait_for_stop(
+    task: Running,
+    caught: u64,
+    vdso: Option<&Vdso>,
+    waiter: &Waiter,
+) -> Result<(Stopped, Event), TraceError> {
+    let (mut task, mut event) = waiter.next(task)?;
+    if event == Event::Stop(libc::SIGTRAP) {
+        (task, event) = run_to_pending_signal(task, caught, waiter)?;
+    }
+    if let (Some(vdso), Event::Stop(libc::SIGTRAP)) = (vdso, event) {
+        (task, event) = run_out_of_vdso(task, vdso, waiter)?;
+    }
+    task.set_options(OPTIONS)?;
+    Ok((task, event))
+}
+
 /// Runs a thread up to the delivery of a pending signal that its program handles. That handler must run before anything
 /// else the program does, even after a call that has just finished; the deputy would report the signal too late.
 fn run_to_pending_signal(
@@ -184,7 +206,7 @@ fn run_to_pending_signal(
     caught: u64,
     waiter: &Waiter,
 ) -> Result<(Stopped, Event), TraceError> {
-    for _ in 0..STOPS_MAX {
+    for _ in 0..EXTRA_STOPS_MAX {
         let awaited = caught & !task.mask()?;
         if awaited == 0 || !task.has_pending(awaited)? {
             break;
@@ -208,7 +230,7 @@ fn run_to_pending_signal(
 /// fork in that time. A thread that does little but read clocks is finally taken where it is, which is safe except at
 /// two instructions; see [`crate::vdso`].
 fn run_out_of_vdso(mut task: Stopped, vdso: &Vdso, waiter: &Waiter) -> Result<(Stopped, Event), TraceError> {
-    for _ in 0..STOPS_MAX {
+    for _ in 0..EXTRA_STOPS_MAX {
         if !vdso.contains_thread(&task.registers()?) {
             break;
         }
@@ -237,10 +259,10 @@ fn has_exited(pid: LocalPid, tid: LocalPid) -> bool {
 }
 
 /// Attaches to a thread. `homing end-waits` may be tracing it for a moment.
-fn seize(pid: LocalPid, tid: LocalPid) -> Result<Running, TraceError> {
+fn seize_with_retries(pid: LocalPid, tid: LocalPid) -> Result<Running, TraceError> {
     for _ in 0..SEIZE_RETRIES {
         match Running::seize(tid, 0) {
-            Err(_) if !has_exited(pid, tid) => std::thread::sleep(SEIZE_PAUSE),
+            Err(_) if !has_exited(pid, tid) => std::thread::sleep(SEIZE_RETRY_INTERVAL),
             result => return result,
         }
     }
@@ -260,16 +282,16 @@ fn hide_interruption(pid: LocalPid, task: &Stopped, waits: &Waits) -> Result<Opt
 }
 
 const SEIZE_RETRIES: usize = 20;
-const SEIZE_PAUSE: Duration = Duration::from_millis(5);
+const SEIZE_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Maximum passes over the thread list before giving up on a process that keeps creating threads.
-const ROUNDS_MAX: usize = 100;
+const THREAD_LIST_PASSES_MAX: usize = 100;
 
 /// `num_threads` in proc(5)'s list for `stat`.
 const THREADS_FIELD: usize = 20;
 
 /// Maximum number of times that a thread is resumed and stopped again, each of which takes a few microseconds.
-const STOPS_MAX: usize = 20;
+const EXTRA_STOPS_MAX: usize = 20;
 
 /// How long to wait for a signal-delivery stop. A thread that has a CPU gets there within microseconds.
 const DELIVERY_TIMEOUT: Duration = Duration::from_millis(5);

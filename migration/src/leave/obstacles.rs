@@ -12,6 +12,7 @@ use syscalls::vocabulary::{Class, CloneFlags, Special};
 
 use super::clone_vm;
 use super::waits::BlockedCall;
+use crate::process::memory::read_words;
 use crate::process::reserved_region::SLOTS_MAX;
 
 /// Returns all obstacles to migrating a process, as messages that say what to do about them.
@@ -23,11 +24,8 @@ pub fn find(pid: LocalPid) -> io::Result<Vec<String>> {
     let mut reasons = Vec::new();
     let tracer = procfs::status_value(&task, "TracerPid")?;
     if tracer != "0" {
-        let name = tracer
-            .parse::<LocalPid>()
-            .ok()
-            .and_then(|tracer| procfs::command(tracer).ok())
-            .unwrap_or_default();
+        let name =
+            tracer.parse::<LocalPid>().ok().and_then(|pid| procfs::command(pid).ok()).unwrap_or_default();
         reasons.push(format!("it is traced by process {tracer} ({name}); detach that tracer first"));
     }
     if procfs::state(&task)? == 'T' {
@@ -36,7 +34,7 @@ pub fn find(pid: LocalPid) -> io::Result<Vec<String>> {
     reasons.extend(self_imposed_obstacles(pid)?);
     for tid in procfs::threads(pid)? {
         if waits_for_vfork(pid, tid) {
-            reasons.push(format!("its thread {tid} {IN_VFORK}"));
+            reasons.push(format!("its thread {tid} {VFORK_REASON}"));
         }
     }
     if reasons.is_empty()
@@ -53,10 +51,9 @@ pub fn find(pid: LocalPid) -> io::Result<Vec<String>> {
 /// See [`find`].
 pub fn find_frozen(pid: impl KernelPid) -> io::Result<Vec<String>> {
     let pid = pid.local();
-    Ok(self_imposed_obstacles(pid)?
-        .into_iter()
-        .chain(clone_vm::find_child_sibling(pid).map(clone_vm_reason))
-        .collect())
+    let mut reasons = self_imposed_obstacles(pid)?;
+    reasons.extend(clone_vm::find_child_sibling(pid).map(clone_vm_reason));
+    Ok(reasons)
 }
 
 fn clone_vm_reason(sibling: LocalPid) -> String {
@@ -98,7 +95,7 @@ fn self_imposed_obstacles(pid: LocalPid) -> io::Result<Vec<String>> {
         reasons.push(format!("it has {count} threads; no more than {SLOTS_MAX} can be moved"));
     }
     let opened = open_files(pid);
-    if let Some(what) = asynchronous_io(pid, &opened) {
+    if let Some(what) = asynchronous_io_in_use(pid, &opened) {
         reasons.push(format!(
             "it uses {what}, whose requests are kernel state that cannot be moved; start it without"
         ));
@@ -164,10 +161,10 @@ fn open_files(pid: LocalPid) -> Vec<PathBuf> {
 /// Returns whether an obstacle is transient; these usually last about a millisecond.
 #[must_use]
 pub fn is_transient(obstacle: &str) -> bool {
-    obstacle.ends_with(IN_VFORK)
+    obstacle.ends_with(VFORK_REASON)
 }
 
-const IN_VFORK: &str = "waits until a child of vfork(2) has started its program; try again then";
+const VFORK_REASON: &str = "waits until a child of vfork(2) has started its program; try again then";
 
 /// Returns whether the ELF header of the process's executable declares it 32-bit.
 pub(crate) fn is_32_bit(pid: LocalPid) -> bool {
@@ -185,16 +182,14 @@ fn waits_for_vfork(pid: LocalPid, tid: LocalPid) -> bool {
         CloneFlags::Fixed(flags) => flags.unsigned_abs().into(),
         CloneFlags::Argument => call.args[0],
         CloneFlags::Structure => {
-            let mut word = [0; 8];
             let memory = File::open(format!("/proc/{pid}/mem"));
-            let read = memory.and_then(|memory| memory.read_exact_at(&mut word, call.args[0]));
-            read.map_or(0, |()| u64::from_le_bytes(word))
+            memory.and_then(|memory| read_words(&memory, call.args[0])).map_or(0, |[flags]| flags)
         }
     };
     flags & libc::CLONE_VFORK as u64 != 0
 }
 
-fn asynchronous_io(pid: LocalPid, opened: &[PathBuf]) -> Option<&'static str> {
+fn asynchronous_io_in_use(pid: LocalPid, opened: &[PathBuf]) -> Option<&'static str> {
     if opened.iter().any(|path| path.as_os_str() == "anon_inode:[io_uring]") {
         return Some("io_uring");
     }

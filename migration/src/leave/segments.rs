@@ -13,8 +13,8 @@ use machine::procfs::{self, MapLine};
 /// Returns whether the segment behind this mapping may migrate with the process.
 pub(crate) fn may_migrate(pid: LocalPid, map: &MapLine, memory: &File) -> bool {
     let table = procfs::read_text("/proc/sysvipc/shm").unwrap_or_default();
-    let Some((mode, bytes)) = map.segment().and_then(|id| find(&table, id)) else { return false };
-    is_in_our_ipc_namespace(pid) && (mode & REMOVED != 0 || is_postgres_interlock(bytes, map.start, memory))
+    let Some((mode, bytes)) = map.segment().and_then(|id| find_segment(&table, id)) else { return false };
+    is_in_our_ipc_namespace(pid) && (mode & SHM_DEST != 0 || is_postgres_interlock(bytes, map.start, memory))
 }
 
 /// Returns whether a process is in this process's IPC namespace, since segment IDs are valid only within one.
@@ -33,7 +33,7 @@ fn is_postgres_interlock(bytes: u64, address: u64, memory: &File) -> bool {
 }
 
 /// Looks up the mode and size of a segment in the text of `/proc/sysvipc/shm`.
-fn find(table: &str, id: u64) -> Option<(u32, u64)> {
+fn find_segment(table: &str, id: u64) -> Option<(u32, u64)> {
     table.lines().find_map(|line| {
         let mut words = line.split_whitespace().skip(1);
         words.next().filter(|word| word.parse() == Ok(id))?;
@@ -41,8 +41,8 @@ fn find(table: &str, id: u64) -> Option<(u32, u64)> {
     })
 }
 
-/// `SHM_DEST`: the segment is marked for removal.
-const REMOVED: u32 = 0o1000;
+/// The mode bit of a System V segment that is marked for removal.
+const SHM_DEST: u32 = 0o1000;
 
 /// PostgreSQL's `PGShmemMagic`, and an upper bound for the size of its `PGShmemHeader`.
 const INTERLOCK_MAGIC: u32 = 679_834_894;
@@ -55,6 +55,9 @@ mod tests {
     #[test]
     fn a_segment_is_found_by_its_id_and_not_by_its_key() {
         let table = "  key  shmid perms  size  cpid\n    7      0   600    56   411\n    0      7  1600  5000   412\n";
-        assert_eq!([0, 7, 8].map(|id| find(table, id)), [Some((0o600, 56)), Some((0o1600, 5000)), None]);
+        assert_eq!(
+            [0, 7, 8].map(|id| find_segment(table, id)),
+            [Some((0o600, 56)), Some((0o1600, 5000)), None]
+        );
     }
 }

@@ -34,7 +34,7 @@ impl Sharers {
     /// Fails if the process has exited and its mappings cannot be read.
     pub fn for_process(pid: LocalPid) -> io::Result<Sharers> {
         let mut sharers = Sharers { pids: vec![pid], ..Sharers::default() };
-        sharers.search(SharedMappings::for_process(pid)?)?;
+        sharers.search_processes(SharedMappings::for_process(pid)?)?;
         Ok(sharers)
     }
 
@@ -52,15 +52,14 @@ impl Sharers {
     pub fn add_new_members(&mut self) -> io::Result<bool> {
         // The members have run since the last search, and may have created shared memory and children.
         let mut current = SharedMappings::default();
-        self.pids
-            .iter()
-            .filter_map(|pid| SharedMappings::for_process(*pid).ok())
-            .for_each(|mappings| current.merge(mappings));
-        self.search(current)
+        for mappings in self.pids.iter().flat_map(|pid| SharedMappings::for_process(*pid)) {
+            current.merge(mappings);
+        }
+        self.search_processes(current)
     }
 
     /// Adds all processes that map any of the group's memory, and returns whether there were any.
-    fn search(&mut self, current: SharedMappings) -> io::Result<bool> {
+    fn search_processes(&mut self, current: SharedMappings) -> io::Result<bool> {
         // Memory that cannot be opened spreads only by fork, so a process that lacked it at the last search still lacks
         // it.
         let may_have_spread = !self.files.is_empty() || !current.is_subset_of(&self.mappings);
@@ -75,17 +74,15 @@ impl Sharers {
         self.add_sharers(self.searched_pids.iter().copied().filter(is_new).collect());
         let has_grown = self.pids.len() > member_count;
         if may_have_spread || has_grown {
-            self.find_files();
+            self.find_openable_objects();
         }
         Ok(has_grown)
     }
 
     fn add_sharers(&mut self, others: Vec<LocalPid>) {
         // Skip processes that exit in the meantime.
-        let mut others: BTreeMap<LocalPid, SharedMappings> = others
-            .into_iter()
-            .filter_map(|other| Some((other, SharedMappings::for_process(other).ok()?)))
-            .collect();
+        let with_mappings = |pid| Some((pid, SharedMappings::for_process(pid).ok()?));
+        let mut others: BTreeMap<_, _> = others.into_iter().filter_map(with_mappings).collect();
         while let Some(next) =
             others.iter().find_map(|(pid, other)| other.shares_with(&self.mappings).then_some(*pid))
         {
@@ -95,7 +92,7 @@ impl Sharers {
     }
 
     /// Determines which of the shared objects other processes can open or have open.
-    fn find_files(&mut self) {
+    fn find_openable_objects(&mut self) {
         let SharedMappings { shared, openable, .. } = &self.mappings;
         if openable.is_empty() {
             (self.files, self.outsiders) = Default::default();
@@ -189,10 +186,8 @@ struct SharedMappings {
 impl SharedMappings {
     fn for_process(pid: LocalPid) -> io::Result<SharedMappings> {
         let mut mappings = SharedMappings::default();
-        for map in procfs::maps(pid)?
-            .into_iter()
-            .filter(|map| map.segment().is_none() || segments::is_in_our_ipc_namespace(pid))
-        {
+        let is_comparable = |map: &MapLine| map.segment().is_none() || segments::is_in_our_ipc_namespace(pid);
+        for map in procfs::maps(pid)?.into_iter().filter(is_comparable) {
             if let Some(memory) = shared::id_of_mapping(pid, &map) {
                 let path = format!("/proc/{pid}/map_files/{:x}-{:x}", map.start, map.end);
                 mappings.shared.insert(memory, path.into());
@@ -239,10 +234,8 @@ pub fn open_memory_ids(pid: LocalPid) -> impl Iterator<Item = u64> {
     let is_memory = |link: &PathBuf| {
         fs::read_link(link).is_ok_and(|target| shared::is_shared_memory_path(&target.to_string_lossy()))
     };
-    entries
-        .map(|entry| entry.path())
-        .filter(is_memory)
-        .filter_map(|link| shared::id_of_file(&fs::metadata(link).ok()?))
+    let links = entries.map(|entry| entry.path()).filter(is_memory);
+    links.filter_map(|link| shared::id_of_file(&fs::metadata(link).ok()?))
 }
 
 pub(super) fn all_pids() -> io::Result<BTreeSet<LocalPid>> {

@@ -1,15 +1,15 @@
 //! Interval timers that count CPU time (`ITIMER_VIRTUAL`, `ITIMER_PROF`), which only the process itself can read.
 
 use std::fs::File;
-use std::os::unix::fs::FileExt;
 
 use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::signal::bit;
 
 use crate::leave::capture::CaptureError;
-use crate::leave::freeze::{FrozenProcess, FrozenThread};
+use crate::leave::freeze::FrozenProcess;
 use crate::process::call_site::RecoveryArea;
+use crate::process::memory::{open_memory, read_words};
 use crate::process::remote::Remote;
 use crate::process::scratch;
 use crate::process::tracee::{TraceError, Waiter};
@@ -31,18 +31,14 @@ pub fn is_likely_in_use(pid: LocalPid) -> bool {
 /// Fails if the process dies.
 pub fn probe(frozen: &mut FrozenProcess, area: &RecoveryArea, waiter: &Waiter) -> Result<bool, CaptureError> {
     let pid = frozen.pid;
-    let memory = File::options().read(true).write(true).open(format!("/proc/{pid}/mem"));
-    let memory = memory.map_err(|error| CaptureError::Proc(pid, error))?;
-    if frozen.threads.is_empty() {
-        return Err(TraceError::Died(pid).into());
-    }
-    let FrozenThread { task, signal } = frozen.threads.remove(0);
-    let mut remote = Remote::recoverable(waiter, task, area)?;
-    let is_running = scratch::map(&mut remote, &memory).and_then(|scratch| {
-        let is_running = is_any_running(&mut remote, &memory, scratch);
-        scratch::unmap(&mut remote, scratch).and(is_running)
-    });
-    frozen.threads.insert(0, FrozenThread { task: remote.restore()?, signal });
+    let memory = open_memory(pid).map_err(|error| CaptureError::Proc(pid, error))?;
+    // The thread is restored even if a call fails.
+    let is_running = frozen.inject_in_leader(area, waiter, |remote| {
+        Ok(scratch::map(remote, &memory).and_then(|scratch| {
+            let is_running = is_any_running(remote, &memory, scratch);
+            scratch::unmap(remote, scratch).and(is_running)
+        }))
+    })?;
     Ok(is_running?)
 }
 
@@ -53,14 +49,11 @@ pub(super) fn is_any_running(
     scratch: u64,
 ) -> Result<bool, TraceError> {
     for which in [libc::ITIMER_VIRTUAL, libc::ITIMER_PROF] {
-        remote.call_checked(
-            "reading an interval timer",
-            libc::SYS_getitimer,
-            [which as u64, scratch, 0, 0, 0, 0],
-        )?;
-        let mut raw = [0; 32];
-        memory.read_exact_at(&mut raw, scratch).map_err(|_| TraceError::Died(remote.tid()))?;
-        if raw[16..] != [0; 16] {
+        remote.call_checked("reading an interval timer", libc::SYS_getitimer, [which as u64, scratch])?;
+        // A `struct itimerval`: the interval, then the time until the timer expires.
+        let [_, _, seconds, micros] =
+            read_words(memory, scratch).map_err(|_| TraceError::Died(remote.tid()))?;
+        if seconds != 0 || micros != 0 {
             return Ok(true);
         }
     }

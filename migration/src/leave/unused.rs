@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use machine::sys::Errno;
 
-use crate::addresses::STAGED_LOW;
+use crate::addresses::STAGING_AREA_START;
 use crate::process::batch::Batch;
 use crate::process::remote::{Remote, mremap_args};
 use crate::process::reserved_region::ReservedRegion;
@@ -41,7 +41,7 @@ impl UnusedMemory {
         let start = free_range_excluding(layout, &reserved_region.range(), bytes);
         let free_space = start
             .map(|start| start..start.saturating_add(bytes))
-            .filter(|free_space| free_space.end <= STAGED_LOW);
+            .filter(|free_space| free_space.end <= STAGING_AREA_START);
         UnusedMemory { free_space: free_space.unwrap_or(0..0), ..UnusedMemory::default() }
     }
 
@@ -54,8 +54,8 @@ impl UnusedMemory {
         from: Range<u64>,
     ) -> Result<(), TraceError> {
         let size = from.end - from.start;
-        if size < MOVED_BYTES_MIN || self.free_space.end - self.free_space.start < size {
-            batch.push_optional(libc::SYS_munmap, [from.start, size, 0, 0, 0, 0]);
+        if size < MOVE_ASIDE_BYTES_MIN || self.free_space.end - self.free_space.start < size {
+            batch.push_optional(libc::SYS_munmap, [from.start, size]);
             return Ok(());
         }
         let moved_range = self.free_space.start..self.free_space.start + size;
@@ -63,7 +63,7 @@ impl UnusedMemory {
         if moved.is_err() {
             return unmap(remote, &from);
         }
-        let args = [moved_range.start, size, libc::MADV_DONTFORK as u64, 0, 0, 0];
+        let args = [moved_range.start, size, libc::MADV_DONTFORK as u64];
         if remote.call(libc::SYS_madvise, args)?.is_err() {
             return unmap(remote, &moved_range);
         }
@@ -72,7 +72,7 @@ impl UnusedMemory {
         Ok(())
     }
 
-    /// Returns whether all memory has been freed.
+    /// Returns whether all of the deputy's unused memory has been freed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.pending.is_empty()
@@ -117,7 +117,7 @@ fn split_off_end(moved_range: &mut Range<u64>, bytes: u64) -> Range<u64> {
 
 /// Unmaps a range. A failure only leaks the memory until the process comes home or exits.
 fn unmap(remote: &mut Remote<'_>, range: &Range<u64>) -> Result<(), TraceError> {
-    let unmapped = remote.call(libc::SYS_munmap, [range.start, range.end - range.start, 0, 0, 0, 0])?;
+    let unmapped = remote.call(libc::SYS_munmap, [range.start, range.end - range.start])?;
     if let Err(Errno(errno)) = unmapped {
         tracing::warn!(errno, ?range, "cannot free a deputy's unused memory");
     }
@@ -125,7 +125,7 @@ fn unmap(remote: &mut Remote<'_>, range: &Range<u64>) -> Result<(), TraceError> 
 }
 
 /// Minimum size of a range that is moved aside. Smaller ones take at most half a millisecond to unmap.
-const MOVED_BYTES_MIN: u64 = 6 << 20;
+const MOVE_ASIDE_BYTES_MIN: u64 = 6 << 20;
 
 /// Minimum chunk size, which takes 0.1 ms to free if it is populated.
 const CHUNK_BYTES_MIN: u64 = 1 << 20;

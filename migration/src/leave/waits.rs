@@ -19,11 +19,11 @@ use crate::travel::image::RemainingTimeout;
 
 /// The blocking calls of a process's threads, by thread ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Waits(HashMap<LocalPid, Wait>);
+pub struct Waits(HashMap<LocalPid, ThreadWait>);
 
 /// The blocking call of one thread.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Wait {
+struct ThreadWait {
     /// The number of the original call, if the thread is in `restart_syscall`.
     original_nr: Option<u64>,
     /// The thread's instruction pointer during the call.
@@ -40,18 +40,12 @@ impl Waits {
     /// Inspects every thread of a running process.
     #[must_use]
     pub fn read(pid: LocalPid) -> Waits {
-        let mut waits = HashMap::new();
-        for tid in procfs::threads(pid).unwrap_or_default() {
-            if let Some(wait) = inspect_thread(pid, tid) {
-                waits.insert(tid, wait);
-            }
-        }
-        Waits(waits)
+        let threads = procfs::threads(pid).unwrap_or_default().into_iter();
+        Waits(threads.filter_map(|tid| Some((tid, inspect_thread(pid, tid)?))).collect())
     }
 
     /// Returns the number of the original call that a thread at `rip` is continuing with `restart_syscall`.
-    #[must_use]
-    pub fn original_nr(&self, tid: LocalPid, rip: u64) -> Option<u64> {
+    fn original_nr(&self, tid: LocalPid, rip: u64) -> Option<u64> {
         self.0.get(&tid).filter(|wait| wait.rip == rip)?.original_nr
     }
 
@@ -63,10 +57,10 @@ impl Waits {
 
     /// Keeps the deadline of a thread that has just stopped only if it is still in the same call. A call that came home
     /// or was thawed with a deadline carries it as a tag in its system call number; this removes the tag.
-    pub(super) fn confirm(&mut self, pid: LocalPid, task: &Stopped) -> Result<(), TraceError> {
+    pub(super) fn confirm_deadline(&mut self, pid: LocalPid, task: &Stopped) -> Result<(), TraceError> {
         let (tid, registers) = (task.tid(), task.registers()?);
         let is_waiting = deadline::is_interruption(registers.rax.cast_signed());
-        if let Some(nr) = deadline::untagged(&registers) {
+        if let Some(nr) = deadline::untagged_call_number(&registers) {
             let plain = without_tag(registers, nr);
             let tag = registers.orig_rax - nr + if nr == RESTART_SYSCALL_NR { POLL } else { nr };
             let wait = self.0.entry(tid).or_default();
@@ -87,7 +81,9 @@ impl Waits {
 
     /// Prepares the registers of a thread that is about to be thawed, if it was interrupted in a `poll` with a deadline.
     pub(super) fn restart_poll(&self, tid: LocalPid, registers: &mut Registers) {
-        let Some(Wait { deadline: Some(deadline), has_late_timeout, .. }) = self.0.get(&tid) else { return };
+        let Some(ThreadWait { deadline: Some(deadline), has_late_timeout, .. }) = self.0.get(&tid) else {
+            return;
+        };
         if registers.rax.cast_signed() != RESTART_BLOCK || registers.orig_rax != POLL || deadline.nr != POLL {
             return;
         }
@@ -147,11 +143,8 @@ pub(super) fn make_restart_portable(
             // As with a restart block, a handler that runs first ends the call with EINTR.
             registers.rax = RESTART_WITHOUT_HANDLER.cast_unsigned();
             registers.orig_rax = nr;
-            if timeouts::has_restart_block_at_home(nr) {
-                RemainingTimeout::AtHome
-            } else {
-                RemainingTimeout::Whole
-            }
+            let is_kept_at_home = timeouts::has_restart_block_at_home(nr);
+            if is_kept_at_home { RemainingTimeout::AtHome } else { RemainingTimeout::Whole }
         }
         // The original call is unknown, so the program can only be given EINTR.
         (RESTART_BLOCK, None) => {
@@ -162,14 +155,18 @@ pub(super) fn make_restart_portable(
         (EINTR, _) if may_fail_with_eintr_on_stop(registers.orig_rax) => {
             // Restart the call, unless a signal handler runs first; then it still fails with EINTR.
             registers.rax = RESTART_WITHOUT_HANDLER.cast_unsigned();
-            measured_remainder(registers, tid, waits)
+            measured_remaining_timeout(registers, tid, waits)
         }
         _ => RemainingTimeout::Whole,
     }
 }
 
 /// Returns the remaining timeout of a call whose progress is known only from the measured waiting time.
-fn measured_remainder(registers: &Registers, tid: LocalPid, waits: Option<&Waits>) -> RemainingTimeout {
+fn measured_remaining_timeout(
+    registers: &Registers,
+    tid: LocalPid,
+    waits: Option<&Waits>,
+) -> RemainingTimeout {
     match waits.and_then(|waits| waits.deadline(tid)) {
         Some(deadline) if timeouts::untracked_timeout_arg(registers.orig_rax).is_some() => {
             RemainingTimeout::Left(u64::try_from(deadline.left().as_nanos()).unwrap_or(u64::MAX))
@@ -178,18 +175,19 @@ fn measured_remainder(registers: &Registers, tid: LocalPid, waits: Option<&Waits
     }
 }
 
-fn inspect_thread(pid: LocalPid, tid: LocalPid) -> Option<Wait> {
+fn inspect_thread(pid: LocalPid, tid: LocalPid) -> Option<ThreadWait> {
     let call = BlockedCall::read(pid, tid)?;
     if call.nr == RESTART_SYSCALL_NR {
         let wchan = fs::read_to_string(format!("/proc/{pid}/task/{tid}/wchan")).unwrap_or_default();
-        return Some(Wait { original_nr: call.original_nr(&wchan), rip: call.rip, ..Wait::default() });
+        let original_nr = call.original_nr(&wchan);
+        return Some(ThreadWait { original_nr, rip: call.rip, ..ThreadWait::default() });
     }
     let mut sleep_count = None;
     let deadline = Deadline::for_call(pid, (call.nr, &call.args), || {
         sleep_count = procfs::sleep_count(pid, tid);
         waited_ns(pid, tid).map(Duration::from_nanos)
     })?;
-    Some(Wait { rip: call.rip, deadline: Some(deadline), sleep_count, ..Wait::default() })
+    Some(ThreadWait { rip: call.rip, deadline: Some(deadline), sleep_count, ..ThreadWait::default() })
 }
 
 /// A system call in which a thread is blocked.
@@ -229,7 +227,7 @@ impl BlockedCall {
 fn waited_ns(pid: LocalPid, tid: LocalPid) -> Option<u64> {
     let since = exec_start_ns(&format!("/proc/{pid}/task/{tid}"))?;
     let stat = procfs::read_text(format!("/proc/{pid}/task/{tid}/stat")).ok()?;
-    let cpu = stat.rsplit_once(')')?.1.split_whitespace().nth(CPU_FIELD - 3)?.parse().ok()?;
+    let cpu = procfs::parse_stat_field(&stat, CPU_FIELD)?;
     let now = machine::sys::clock::on_cpu(cpu, || exec_start_ns("/proc/thread-self")).ok()??;
     // The kernel resets `exec_start` to zero when it wakes a thread on another CPU.
     let is_still_asleep = procfs::state(&format!("{pid}/task/{tid}")).is_ok_and(|state| state == 'S');

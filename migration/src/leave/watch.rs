@@ -2,13 +2,13 @@
 
 use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd, RawFd};
-use std::os::unix::fs::FileExt;
 
 use machine::pid::LocalPid;
 use machine::sys::{Errno, fds, kernel, pidfd, uffd};
 
-use crate::leave::freeze::{FrozenProcess, FrozenThread};
+use crate::leave::freeze::FrozenProcess;
 use crate::process::call_site::RecoveryArea;
+use crate::process::memory::{open_memory, read_words, write_words};
 use crate::process::remote::Remote;
 use crate::process::scratch;
 use crate::process::tracee::{TraceError, Waiter};
@@ -25,19 +25,15 @@ pub fn start_write_tracking(
     area: &RecoveryArea,
     waiter: &Waiter,
 ) -> Result<Option<UffdEvents>, TraceError> {
-    if frozen.threads.is_empty() {
-        return Err(TraceError::Died(frozen.pid));
-    }
-    let FrozenThread { task, signal } = frozen.threads.remove(0);
-    let mut remote = Remote::recoverable(waiter, task, area)?;
-    let opened = if kernel::tracks_writes() {
+    let pid = frozen.pid;
+    let opened = frozen.inject_in_leader(area, waiter, |remote| {
+        if !kernel::tracks_writes() {
+            return open_by_device(remote, pid);
+        }
         // A user-mode-only userfaultfd needs no privileges, and still tracks writes by the kernel.
         let flags = libc::O_CLOEXEC | libc::O_NONBLOCK | uffd::USER_MODE_ONLY;
-        inject_open(&mut remote, frozen.pid, libc::SYS_userfaultfd, [flags as u64, 0, 0, 0, 0, 0])?
-    } else {
-        open_by_device(&mut remote, frozen.pid)?
-    };
-    frozen.threads.insert(0, FrozenThread { task: remote.restore()?, signal });
+        inject_open(remote, pid, libc::SYS_userfaultfd, [flags as u64, 0, 0])
+    })?;
     let enabled = opened.filter(|fd| uffd::enable(fd.as_fd(), uffd::Purpose::Tracking).is_ok());
     Ok(enabled.and_then(|fd| UffdEvents::new(fd).ok()))
 }
@@ -47,11 +43,11 @@ fn inject_open(
     remote: &mut Remote<'_>,
     pid: LocalPid,
     nr: i64,
-    args: [u64; 6],
+    args: [u64; 3],
 ) -> Result<Option<OwnedFd>, TraceError> {
     let Ok(number) = remote.call(nr, args)? else { return Ok(None) };
     let fetched = duplicate_fd(pid, number);
-    remote.call_checked("closing a descriptor", libc::SYS_close, [number, 0, 0, 0, 0, 0])?;
+    remote.call_checked("closing a descriptor", libc::SYS_close, [number])?;
     Ok(fetched.ok())
 }
 
@@ -63,23 +59,17 @@ fn duplicate_fd(pid: LocalPid, number: u64) -> Result<OwnedFd, Errno> {
 /// Where writes are reported as faults, kernel-mode faults must be handled too, or a `read` into the program's memory
 /// would fail; and only root may request that.
 fn open_by_device(remote: &mut Remote<'_>, pid: LocalPid) -> Result<Option<OwnedFd>, TraceError> {
-    let Ok(device) = File::options().read(true).write(true).open(DEVICE) else { return Ok(None) };
-    let Ok(memory) = File::options().read(true).write(true).open(format!("/proc/{pid}/mem")) else {
-        return Ok(None);
-    };
-    let scratch_address = scratch::map(remote, &memory)?;
-    let device_fd = pass_descriptor(remote, pid, (&memory, scratch_address), &device)?;
-    let opened = match device_fd {
-        Some(number) => {
-            let flags = (libc::O_CLOEXEC | libc::O_NONBLOCK) as u64;
-            let opened =
-                inject_open(remote, pid, libc::SYS_ioctl, [number, USERFAULTFD_IOC_NEW, flags, 0, 0, 0])?;
-            remote.call_checked("closing a descriptor", libc::SYS_close, [number, 0, 0, 0, 0, 0])?;
-            opened
-        }
-        None => None,
-    };
-    scratch::unmap(remote, scratch_address)?;
+    let Ok(device) = File::options().read(true).write(true).open(USERFAULTFD_DEVICE) else { return Ok(None) };
+    let Ok(memory) = open_memory(pid) else { return Ok(None) };
+    let scratch_at = scratch::map(remote, &memory)?;
+    let device_fd = pass_descriptor(remote, pid, (&memory, scratch_at), &device)?;
+    let mut opened = None;
+    if let Some(number) = device_fd {
+        let flags = (libc::O_CLOEXEC | libc::O_NONBLOCK) as u64;
+        opened = inject_open(remote, pid, libc::SYS_ioctl, [number, USERFAULTFD_IOC_NEW, flags])?;
+        remote.call_checked("closing a descriptor", libc::SYS_close, [number])?;
+    }
+    scratch::unmap(remote, scratch_at)?;
     Ok(opened)
 }
 
@@ -87,47 +77,40 @@ fn open_by_device(remote: &mut Remote<'_>, pid: LocalPid) -> Result<Option<Owned
 fn pass_descriptor(
     remote: &mut Remote<'_>,
     pid: LocalPid,
-    (memory, scratch_address): (&File, u64),
+    (memory, scratch_at): (&File, u64),
     file: &File,
 ) -> Result<Option<u64>, TraceError> {
     let kind = (libc::SOCK_DGRAM | libc::SOCK_CLOEXEC) as u64;
-    let pair = remote.call(libc::SYS_socketpair, [libc::AF_UNIX as u64, kind, 0, scratch_address, 0, 0])?;
-    let mut numbers = [0; 8];
-    if pair.is_err() || memory.read_exact_at(&mut numbers, scratch_address).is_err() {
-        return Ok(None);
-    }
-    let [sending_fd, receiving_fd] = [&numbers[..4], &numbers[4..]]
-        .map(|number| u64::from(u32::from_le_bytes(number.try_into().unwrap_or_default())));
+    let pair = remote.call(libc::SYS_socketpair, [libc::AF_UNIX as u64, kind, 0, scratch_at])?;
+    let Some([both]) = pair.ok().and_then(|_| read_words(memory, scratch_at).ok()) else { return Ok(None) };
+    let (sending_fd, receiving_fd) = (both & 0xffff_ffff, both >> 32);
     let sent =
         duplicate_fd(pid, sending_fd).and_then(|socket| fds::send(socket.as_fd(), &[0], Some(file.as_fd())));
     // A `struct msghdr` for one data byte and one passed descriptor.
-    let message =
-        [0, 0, scratch_address + IOVEC_OFFSET, 1, scratch_address + CONTROL_OFFSET, CONTROL_BYTES, 0];
-    let vector = [scratch_address + DATA_OFFSET, 1];
-    let words = |words: &[u64]| words.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<u8>>();
-    let written = memory
-        .write_all_at(&words(&message), scratch_address)
-        .and_then(|()| memory.write_all_at(&words(&vector), scratch_address + IOVEC_OFFSET));
+    let message = [0, 0, scratch_at + IOVEC_OFFSET, 1, scratch_at + CONTROL_OFFSET, CONTROL_BYTES, 0];
+    let vector = [scratch_at + DATA_OFFSET, 1];
+    let written = write_words(memory, scratch_at, &message)
+        .and_then(|()| write_words(memory, scratch_at + IOVEC_OFFSET, &vector));
     let mut number = None;
     if sent.is_ok() && written.is_ok() {
         let flags = (libc::MSG_CMSG_CLOEXEC | libc::MSG_DONTWAIT) as u64;
-        let got = remote.call(libc::SYS_recvmsg, [receiving_fd, scratch_address, flags, 0, 0, 0])?;
-        let (mut length, mut raw) = ([0; 8], [0; 4]);
-        let read =
-            memory.read_exact_at(&mut length, scratch_address + CONTROL_LENGTH_OFFSET).and_then(|()| {
-                memory.read_exact_at(&mut raw, scratch_address + CONTROL_OFFSET + CONTROL_HEADER_BYTES)
-            });
+        let got = remote.call(libc::SYS_recvmsg, [receiving_fd, scratch_at, flags])?;
         // A program at its descriptor limit receives only the data byte.
-        let has_descriptor = got.is_ok() && read.is_ok() && u64::from_le_bytes(length) > CONTROL_HEADER_BYTES;
-        number = has_descriptor.then(|| u64::from(u32::from_le_bytes(raw)));
+        if got.is_ok()
+            && let Ok([length]) = read_words(memory, scratch_at + CONTROL_LENGTH_OFFSET)
+            && let Ok([data]) = read_words(memory, scratch_at + CONTROL_OFFSET + CONTROL_HEADER_BYTES)
+            && length > CONTROL_HEADER_BYTES
+        {
+            number = Some(data & 0xffff_ffff);
+        }
     }
     for socket in [sending_fd, receiving_fd] {
-        remote.call_checked("closing a socket", libc::SYS_close, [socket, 0, 0, 0, 0, 0])?;
+        remote.call_checked("closing a socket", libc::SYS_close, [socket])?;
     }
     Ok(number)
 }
 
-const DEVICE: &str = "/dev/userfaultfd";
+const USERFAULTFD_DEVICE: &str = "/dev/userfaultfd";
 /// `USERFAULTFD_IOC_NEW`.
 const USERFAULTFD_IOC_NEW: u64 = 0xaa00;
 

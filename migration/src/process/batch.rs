@@ -2,21 +2,21 @@
 //!
 //! Each stop of a traced thread costs two context switches, which is many times the cost of `mmap` or `rt_sigaction`.
 
-use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
 use machine::sys::Errno;
 
-use crate::process::remote::{Remote, syscall_result};
+use crate::process::memory::open_memory;
+use crate::process::remote::{Remote, pad_args, syscall_result};
 use crate::process::tracee::TraceError;
 
 /// A list of calls to inject, whose arguments do not depend on each other's results.
 #[derive(Debug, Default)]
-pub(crate) struct Batch(Vec<Call>);
+pub(crate) struct Batch(Vec<InjectedCall>);
 
 #[derive(Debug)]
-struct Call {
+struct InjectedCall {
     /// Description for the error message if the call must succeed; `None` if it may fail.
     what: Option<&'static str>,
     nr: i64,
@@ -25,13 +25,13 @@ struct Call {
 
 impl Batch {
     /// Adds a call that must succeed. Later calls are executed even if it fails.
-    pub(crate) fn push_required(&mut self, what: &'static str, nr: i64, args: [u64; 6]) {
-        self.0.push(Call { what: Some(what), nr, args });
+    pub(crate) fn push_required<const N: usize>(&mut self, what: &'static str, nr: i64, args: [u64; N]) {
+        self.0.push(InjectedCall { what: Some(what), nr, args: pad_args(args) });
     }
 
-    /// Adds a call that may fail.
-    pub(crate) fn push_optional(&mut self, nr: i64, args: [u64; 6]) {
-        self.0.push(Call { what: None, nr, args });
+    /// Adds a system call whose failure does not fail the batch.
+    pub(crate) fn push_optional<const N: usize>(&mut self, nr: i64, args: [u64; N]) {
+        self.0.push(InjectedCall { what: None, nr, args: pad_args(args) });
     }
 
     /// Executes the calls in a thread whose call site is in the reserved region. For all but the smallest batches, no
@@ -47,9 +47,9 @@ impl Batch {
         mut on_result: impl FnMut(bool),
     ) -> Result<(), TraceError> {
         let (tid, mut failure) = (remote.tid(), None);
-        for calls in self.0.chunks(CALLS_MAX) {
+        for calls in self.0.chunks(LOOP_CALLS_MAX) {
             let results = match calls.len() {
-                ..CALLS_MIN => calls.iter().map(|call| remote.call(call.nr, call.args)).collect(),
+                ..LOOP_CALLS_MIN => calls.iter().map(|call| remote.call(call.nr, call.args)).collect(),
                 _ => run_in_loop(remote, calls),
             };
             for (call, result) in calls.iter().zip(results?) {
@@ -61,7 +61,11 @@ impl Batch {
     }
 }
 
-fn run_in_loop(remote: &mut Remote<'_>, calls: &[Call]) -> Result<Vec<Result<u64, Errno>>, TraceError> {
+/// Executes these calls with a single ptrace stop, and returns their results.
+fn run_in_loop(
+    remote: &mut Remote<'_>,
+    calls: &[InjectedCall],
+) -> Result<Vec<Result<u64, Errno>>, TraceError> {
     let tid = remote.tid();
     let failed = |error: io::Error| match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::WriteZero | io::ErrorKind::UnexpectedEof => {
@@ -69,14 +73,14 @@ fn run_in_loop(remote: &mut Remote<'_>, calls: &[Call]) -> Result<Vec<Result<u64
         }
         _ => TraceError::Kernel { what: "transferring a batch of injected calls", tid, errno: error.into() },
     };
-    let memory = File::options().read(true).write(true).open(format!("/proc/{tid}/mem")).map_err(failed)?;
+    let memory = open_memory(tid).map_err(failed)?;
     let words = calls.iter().flat_map(|call| [call.nr.cast_unsigned()].into_iter().chain(call.args));
     let mut records: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
-    let (code, records_address) =
-        (remote.call_site_address() + LOOP_OFFSET, remote.call_site_address() + RECORDS_OFFSET);
+    let code = remote.call_site_address() + LOOP_OFFSET;
+    let records_address = remote.call_site_address() + RECORDS_OFFSET;
     memory.write_all_at(&LOOP_CODE, code).map_err(failed)?;
     memory.write_all_at(&records, records_address).map_err(failed)?;
-    remote.execute(code, records_address..records_address + records.len() as u64)?;
+    remote.run_code(code, records_address..records_address + records.len() as u64)?;
     memory.read_exact_at(&mut records, records_address).map_err(failed)?;
     let results = records.as_chunks::<8>().0.iter().step_by(RECORD_WORDS);
     Ok(results.map(|word| syscall_result(i64::from_le_bytes(*word))).collect())
@@ -109,7 +113,7 @@ const RECORDS_OFFSET: u64 = 0x2000;
 const RECORD_WORDS: usize = 7;
 
 /// Minimum batch size for the loop; fewer calls are just as fast one by one.
-const CALLS_MIN: usize = 3;
+const LOOP_CALLS_MIN: usize = 3;
 
 /// Maximum calls per run of the loop; their records fill seven pages.
-const CALLS_MAX: usize = 512;
+const LOOP_CALLS_MAX: usize = 512;

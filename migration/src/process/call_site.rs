@@ -8,7 +8,7 @@
 
 mod in_use;
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -21,7 +21,9 @@ use syscalls::at_home::may_fail_with_eintr_on_stop;
 use syscalls::timeouts::RESTART_SYSCALL_NR;
 
 use crate::leave::freeze::FrozenProcess;
-use crate::travel::pages::{PAGE, PAGE_BYTES};
+use crate::process::memory::open_memory;
+use crate::travel::pages::{PAGE, PAGE_BYTES, populated_except};
+use crate::travel::shared;
 use crate::vdso;
 
 /// The address of a `syscall` instruction for injected calls, and how control returns to the tracer.
@@ -54,14 +56,14 @@ pub struct RecoveryArea {
 }
 
 impl RecoveryArea {
-    /// Finds space for the area: the end of a text page after the last instruction, where the file has zeros. A page
-    /// already copied by an earlier migration is preferred. The vDSO is the last resort, since a static program may
-    /// have no other such page.
+    /// Finds space for the recovery code in a process: the end of a text page after the last instruction, where the
+    /// file has zeros. A page already copied by an earlier migration is preferred. The vDSO is the last resort, since a
+    /// static program may have no other such page.
     ///
     /// # Errors
     /// `NotFound` if no mapping has such a page; otherwise the error from reading the process.
     pub fn find(pid: LocalPid) -> io::Result<RecoveryArea> {
-        RecoveryArea::find_among(pid, Ok)
+        RecoveryArea::find_reusable_or_fresh(pid, Ok)
     }
 
     /// Like [`RecoveryArea::find`], but skips areas that a thread of the frozen process may still need.
@@ -71,10 +73,11 @@ impl RecoveryArea {
     pub fn find_unused(frozen: &FrozenProcess) -> io::Result<RecoveryArea> {
         let memory = File::open(format!("/proc/{}/mem", frozen.pid))?;
         let maps = procfs::maps(frozen.pid)?;
-        RecoveryArea::find_among(frozen.pid, |armed| in_use::unused_areas(armed, frozen, &memory, &maps))
+        let unused = |armed| in_use::unused_areas(armed, frozen, &memory, &maps);
+        RecoveryArea::find_reusable_or_fresh(frozen.pid, unused)
     }
 
-    fn find_among(
+    fn find_reusable_or_fresh(
         pid: LocalPid,
         unused: impl Fn(Vec<RecoveryArea>) -> io::Result<Vec<RecoveryArea>>,
     ) -> io::Result<RecoveryArea> {
@@ -86,10 +89,10 @@ impl RecoveryArea {
             if !executable || map.shared || (map.inode == 0 && map.name != vdso::NAME) {
                 continue;
             }
-            let memory = OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem"))?;
+            let memory = open_memory(pid)?;
             let area = RecoveryArea { memory, addr: map.end - AREA_BYTES, earlier_areas: Vec::new() };
             let copied = is_private_copy(&pages, area.page())?;
-            match area.state(pid, &map, copied) {
+            match area.classify_content(pid, &map, copied) {
                 Ok(AreaState::Erased) => earlier_areas.push(area),
                 Ok(AreaState::Armed) => armed.push(area),
                 Ok(AreaState::Fresh) if fresh.is_none() => fresh = Some(area),
@@ -100,16 +103,12 @@ impl RecoveryArea {
         earlier_areas.extend(unused(armed)?);
         let pages = earlier_areas.iter().map(RecoveryArea::page).collect();
         let best = earlier_areas.into_iter().next().or(fresh);
-        let none = || {
-            io::Error::new(
-                io::ErrorKind::NotFound,
-                "no executable page of the program has 512 unused bytes for homing's recovery code",
-            )
-        };
-        Ok(RecoveryArea { earlier_areas: pages, ..best.ok_or_else(none)? })
+        let reason = "no executable page of the program has 512 unused bytes for homing's recovery code";
+        let best = best.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, reason))?;
+        Ok(RecoveryArea { earlier_areas: pages, ..best })
     }
 
-    /// Returns the call site in this area.
+    /// Returns the `syscall` instruction in this area, at which calls are injected.
     #[must_use]
     pub fn call_site(&self) -> CallSite {
         CallSite::Stepped(self.addr)
@@ -140,10 +139,10 @@ impl RecoveryArea {
     /// # Errors
     /// Fails if the process has exited.
     pub fn arm(&self, registers: &Registers, mask: u64) -> io::Result<()> {
-        self.memory.write_all_at(&recovery_code(&as_resumed(registers), mask), self.addr)
+        self.memory.write_all_at(&recovery_code(&registers_for_restart(registers), mask), self.addr)
     }
 
-    /// Zeroes the area, which restores the file's content.
+    /// Overwrites the recovery code with zeros, which restores the content of the program's file.
     ///
     /// # Errors
     /// Fails if the process has exited.
@@ -151,7 +150,7 @@ impl RecoveryArea {
         self.memory.write_all_at(&[0; AREA_LENGTH], self.addr)
     }
 
-    fn state(&self, pid: LocalPid, map: &MapLine, copied: bool) -> io::Result<AreaState> {
+    fn classify_content(&self, pid: LocalPid, map: &MapLine, copied: bool) -> io::Result<AreaState> {
         let mut in_memory = [0; PAGE_BYTES];
         self.memory.read_exact_at(&mut in_memory, self.page())?;
         let (text, area) = in_memory.split_at(PAGE_BYTES - AREA_LENGTH);
@@ -164,7 +163,7 @@ impl RecoveryArea {
             original.copy_from_slice(vdso::last_page()?);
         } else {
             let file = File::open(format!("/proc/{pid}/map_files/{:x}-{:x}", map.start, map.end))?;
-            read_until_eof(&file, &mut original, map.offset + (self.page() - map.start))?;
+            shared::read(&file, map.offset + (self.page() - map.start), &mut original)?;
         }
         let (original_text, original_area) = original[..].split_at(PAGE_BYTES - AREA_LENGTH);
         let armed = area.starts_with(&recovery_code(&Registers::default(), 0)[..MASK_OFFSET]);
@@ -176,7 +175,7 @@ impl RecoveryArea {
         })
     }
 
-    fn code(&self) -> Range<u64> {
+    fn code_range(&self) -> Range<u64> {
         self.addr..self.addr + MASK_OFFSET as u64
     }
 }
@@ -184,7 +183,7 @@ impl RecoveryArea {
 /// The content of the end of a text page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AreaState {
-    /// Zeros, and the page is still the file's own.
+    /// The end of the page is all zeros, and the page has never been written.
     Fresh,
     /// A private copy with the file's content: an earlier area that was erased.
     Erased,
@@ -195,29 +194,12 @@ enum AreaState {
 }
 
 fn is_private_copy(pagemap: &File, page: u64) -> io::Result<bool> {
-    let private = pagemap::Query {
-        inverted: pagemap::FILE,
-        mask: pagemap::FILE,
-        any_of: pagemap::PRESENT | pagemap::SWAPPED,
-        ..pagemap::Query::default()
-    };
+    let private = populated_except(pagemap::FILE);
     Ok(!pagemap::scan(pagemap, page, page + PAGE, private)?.is_empty())
 }
 
-/// Reads until the buffer is full or the file ends. The rest stays zero, as it would in a mapping.
-fn read_until_eof(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-    let mut done = 0;
-    while done < buffer.len() {
-        match file.read_at(&mut buffer[done..], offset + done as u64)? {
-            0 => return Ok(()),
-            count => done += count,
-        }
-    }
-    Ok(())
-}
-
 /// Returns the registers that restart an interrupted call from user mode, as the kernel itself would.
-fn as_resumed(registers: &Registers) -> Registers {
+fn registers_for_restart(registers: &Registers) -> Registers {
     let mut resumed = *registers;
     if registers.orig_rax == NO_CALL {
         return resumed;
@@ -225,7 +207,7 @@ fn as_resumed(registers: &Registers) -> Registers {
     let restart_nr = match registers.rax.cast_signed() {
         -514..=-512 => registers.orig_rax,
         -516 => RESTART_SYSCALL_NR,
-        INTERRUPTED if may_fail_with_eintr_on_stop(registers.orig_rax) => registers.orig_rax,
+        EINTR_RESULT if may_fail_with_eintr_on_stop(registers.orig_rax) => registers.orig_rax,
         _ => return resumed,
     };
     resumed.rax = restart_nr;
@@ -238,7 +220,7 @@ fn as_resumed(registers: &Registers) -> Registers {
 /// runs first.
 #[must_use]
 pub fn restart_spurious_eintr(registers: Registers) -> Registers {
-    if registers.rax.cast_signed() == INTERRUPTED && may_fail_with_eintr_on_stop(registers.orig_rax) {
+    if registers.rax.cast_signed() == EINTR_RESULT && may_fail_with_eintr_on_stop(registers.orig_rax) {
         return Registers { rax: RESTART_WITHOUT_HANDLER.cast_unsigned(), ..registers };
     }
     registers
@@ -247,24 +229,10 @@ pub fn restart_spurious_eintr(registers: Registers) -> Registers {
 /// Generates the position-independent content of the area: `syscall`, the recovery code and its data.
 fn recovery_code(registers: &Registers, mask: u64) -> Vec<u8> {
     let r = registers;
-    // Pairs of hardware register number and value. rsp is restored separately, last.
-    let general: [(u8, u64); 15] = [
-        (0, r.rax),
-        (1, r.rcx),
-        (2, r.rdx),
-        (3, r.rbx),
-        (5, r.rbp),
-        (6, r.rsi),
-        (7, r.rdi),
-        (8, r.r8),
-        (9, r.r9),
-        (10, r.r10),
-        (11, r.r11),
-        (12, r.r12),
-        (13, r.r13),
-        (14, r.r14),
-        (15, r.r15),
-    ];
+    // The registers in the order of their hardware numbers, without rsp (number 4), which is restored last.
+    let numbers = (0..16u8).filter(|number| *number != 4);
+    let low = [r.rax, r.rcx, r.rdx, r.rbx, r.rbp, r.rsi, r.rdi];
+    let high = [r.r8, r.r9, r.r10, r.r11, r.r12, r.r13, r.r14, r.r15];
     let mut code = SYSCALL.to_vec();
     code.extend_from_slice(&[0xb8, 14, 0, 0, 0]); // mov eax, rt_sigprocmask
     code.extend_from_slice(&[0xbf, 2, 0, 0, 0]); // mov edi, SIG_SETMASK
@@ -272,21 +240,18 @@ fn recovery_code(registers: &Registers, mask: u64) -> Vec<u8> {
     code.extend_from_slice(&[0x31, 0xd2]); // xor edx, edx
     code.extend_from_slice(&[0x41, 0xba, 8, 0, 0, 0]); // mov r10d, 8
     code.extend_from_slice(&SYSCALL);
-    for (at, (number, _)) in general.iter().enumerate() {
-        let prefix = if *number < 8 { 0x48 } else { 0x4c };
-        push_rip_relative(&mut code, &[prefix, 0x8b, 0x05 | (number & 7) << 3], GENERAL_OFFSET + at * 8); // mov reg, [value]
+    for (at, number) in numbers.enumerate() {
+        let prefix = if number < 8 { 0x48 } else { 0x4c };
+        let opcode = [prefix, 0x8b, 0x05 | (number & 7) << 3]; // mov reg, [value]
+        push_rip_relative(&mut code, &opcode, SAVED_REGISTERS_OFFSET + at * 8);
     }
     push_rip_relative(&mut code, &[0x48, 0x8d, 0x25], FLAGS_OFFSET); // lea rsp, [flags]
     code.push(0x9d); // popfq
     push_rip_relative(&mut code, &[0x48, 0x8b, 0x25], STACK_OFFSET); // mov rsp, [stack]
     push_rip_relative(&mut code, &[0xff, 0x25], RESUME_OFFSET); // jmp [resume]
     code.resize(MASK_OFFSET, 0);
-    for word in [mask, r.eflags, r.rsp, r.rip] {
-        code.extend_from_slice(&word.to_le_bytes());
-    }
-    for (_, word) in general {
-        code.extend_from_slice(&word.to_le_bytes());
-    }
+    let data = [mask, r.eflags, r.rsp, r.rip].into_iter().chain(low).chain(high);
+    code.extend(data.flat_map(u64::to_le_bytes));
     code
 }
 
@@ -299,14 +264,14 @@ fn push_rip_relative(code: &mut Vec<u8>, opcode: &[u8], target: usize) {
 
 /// Machine code of the `syscall` instruction.
 pub(crate) const SYSCALL: [u8; 2] = [0x0f, 0x05];
-const INTERRUPTED: i64 = -(libc::EINTR as i64);
+const EINTR_RESULT: i64 = -(libc::EINTR as i64);
 const AREA_BYTES: u64 = AREA_LENGTH as u64;
 const AREA_LENGTH: usize = 512;
 const MASK_OFFSET: usize = 256;
 const FLAGS_OFFSET: usize = MASK_OFFSET + 8;
 const STACK_OFFSET: usize = FLAGS_OFFSET + 8;
 const RESUME_OFFSET: usize = STACK_OFFSET + 8;
-const GENERAL_OFFSET: usize = RESUME_OFFSET + 8;
+const SAVED_REGISTERS_OFFSET: usize = RESUME_OFFSET + 8;
 
 #[cfg(test)]
 mod tests {
@@ -315,7 +280,7 @@ mod tests {
     #[test]
     fn the_code_fits_before_its_data() {
         let code = recovery_code(&Registers::default(), 0);
-        assert_eq!(code.len(), GENERAL_OFFSET + 15 * 8);
+        assert_eq!(code.len(), SAVED_REGISTERS_OFFSET + 15 * 8);
         assert!(code.len() as u64 <= AREA_BYTES);
         assert_eq!(code[MASK_OFFSET - 1], 0, "the code must end before the mask");
     }
@@ -324,13 +289,19 @@ mod tests {
     fn an_interrupted_call_is_issued_again() {
         let mut registers = Registers { rip: 0x1002, orig_rax: 0, ..Registers::default() };
         registers.rax = (-512i64).cast_unsigned();
-        assert_eq!((as_resumed(&registers).rax, as_resumed(&registers).rip), (0, 0x1000));
+        assert_eq!(
+            (registers_for_restart(&registers).rax, registers_for_restart(&registers).rip),
+            (0, 0x1000)
+        );
         registers.rax = (-516i64).cast_unsigned();
-        assert_eq!(as_resumed(&registers).rax, 219);
+        assert_eq!(registers_for_restart(&registers).rax, 219);
         registers.rax = 5;
-        assert_eq!((as_resumed(&registers).rax, as_resumed(&registers).rip), (5, 0x1002));
+        assert_eq!(
+            (registers_for_restart(&registers).rax, registers_for_restart(&registers).rip),
+            (5, 0x1002)
+        );
         registers.orig_rax = NO_CALL;
         registers.rax = (-512i64).cast_unsigned();
-        assert_eq!(as_resumed(&registers).rip, 0x1002);
+        assert_eq!(registers_for_restart(&registers).rip, 0x1002);
     }
 }

@@ -7,7 +7,6 @@
 
 use std::fs::{self, File};
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use rustix::net::sockopt::{self, socket_timeout};
@@ -18,7 +17,9 @@ use machine::pid::LocalPid;
 use machine::sys::ptrace::{NO_CALL, RESTART_BLOCK, RESTART_IF_WANTED, Registers};
 use machine::sys::{clock, pidfd};
 
-/// The timeout of one call.
+use crate::process::memory::read_words;
+
+/// The time at which one blocking system call times out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Deadline {
     /// The system call number.
@@ -40,7 +41,7 @@ impl Deadline {
         (nr, args): (u64, &[u64; 6]),
         waited: impl FnOnce() -> Option<Duration>,
     ) -> Option<Deadline> {
-        let (timeout, result) = timeout(pid, nr, args).filter(|(timeout, _)| !timeout.is_zero())?;
+        let (timeout, result) = call_timeout(pid, nr, args).filter(|(timeout, _)| !timeout.is_zero())?;
         let timeout_ms =
             u64::try_from(timeout.as_nanos().div_ceil(1_000_000)).ok().filter(|ms| *ms <= TIMEOUT_MS_MAX)?;
         let waited_ms = u64::try_from(waited()?.as_millis()).ok()?;
@@ -64,7 +65,7 @@ impl Deadline {
     /// Recovers the deadline of a stopped thread's call, if its number is a [`Deadline::tag`].
     #[must_use]
     pub fn from_tag(pid: LocalPid, registers: &Registers) -> Option<Deadline> {
-        let nr = untagged(registers)?;
+        let nr = untagged_call_number(registers)?;
         let full_timeout = Deadline::for_call(pid, (nr, &registers.arguments()), || Some(Duration::ZERO))?;
         let waited_ms = full_timeout.at_ms.wrapping_sub(registers.orig_rax >> 32) & LOW_32_BITS;
         Some(Deadline { at_ms: full_timeout.at_ms.checked_sub(waited_ms)?, ..full_timeout })
@@ -73,7 +74,7 @@ impl Deadline {
 
 /// Returns the plain number of a stopped thread's call, if that number is a [`Deadline::tag`].
 #[must_use]
-pub fn untagged(registers: &Registers) -> Option<u64> {
+pub(crate) fn untagged_call_number(registers: &Registers) -> Option<u64> {
     (registers.orig_rax != NO_CALL && registers.orig_rax > LOW_32_BITS)
         .then_some(registers.orig_rax & LOW_32_BITS)
 }
@@ -84,13 +85,12 @@ pub fn is_interruption(result: i64) -> bool {
     result == -i64::from(libc::EINTR) || (RESTART_BLOCK..=RESTART_IF_WANTED).contains(&result)
 }
 
-fn timeout(pid: LocalPid, nr: u64, args: &[u64; 6]) -> Option<(Duration, i64)> {
+/// Returns the timeout of a system call, and the result that the call returns when it times out.
+fn call_timeout(pid: LocalPid, nr: u64, args: &[u64; 6]) -> Option<(Duration, i64)> {
     match timeouts::relative_timeout(nr, args)? {
         Timeout::Millis(ms) => Some((Duration::from_millis(ms), 0)),
         Timeout::Timespec(addr, result) => {
-            let mut raw = [[0; 8]; 2];
-            File::open(format!("/proc/{pid}/mem")).ok()?.read_exact_at(raw.as_flattened_mut(), addr).ok()?;
-            let [seconds, nanos] = raw.map(u64::from_le_bytes);
+            let [seconds, nanos] = read_words(&File::open(format!("/proc/{pid}/mem")).ok()?, addr).ok()?;
             Some((Duration::from_secs(seconds).checked_add(Duration::from_nanos(nanos))?, result))
         }
         Timeout::Input(fd) => descriptor_timeout(pid, fd, sockopt::Timeout::Recv),

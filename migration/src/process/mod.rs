@@ -5,6 +5,7 @@ pub(crate) mod batch;
 pub mod call_site;
 pub mod deadline;
 pub mod limits;
+pub(crate) mod memory;
 pub mod remote;
 pub mod reserved_region;
 pub(crate) mod scratch;

@@ -1,6 +1,5 @@
 //! Injects system calls into one thread of a traced process, and restores the thread afterwards.
 
-use std::cell::Cell;
 use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -32,7 +31,7 @@ pub struct Remote<'w> {
     registers: Registers,
     mask: u64,
     /// Signals that were intercepted during injection and must be resent; bit n-1 stands for signal n.
-    deferred_signals: Cell<u64>,
+    deferred_signals: u64,
 }
 
 impl<'w> Remote<'w> {
@@ -45,25 +44,7 @@ impl<'w> Remote<'w> {
         task: Stopped,
         area: &RecoveryArea,
     ) -> Result<Remote<'w>, TraceError> {
-        let tid = task.tid();
-        let registers = task.registers()?;
-        let mask = task.mask()?;
-        area.arm(&registers, mask).map_err(|_| TraceError::Died(tid))?;
-        // From here on the thread restores itself if it is resumed, so it is safe to block all signals.
-        task.set_registers(&Registers { rip: area.recovery_address(), orig_rax: NO_CALL, ..registers })?;
-        task.set_mask(ALL_SIGNALS)?;
-        let recovery_address = Some(area.recovery_address());
-        let (task, call_site, deferred_signals) = (Some(task), area.call_site(), Cell::new(0));
-        Ok(Remote {
-            waiter,
-            task,
-            call_site,
-            recovery_address,
-            is_seccomp_suspended: false,
-            registers,
-            mask,
-            deferred_signals,
-        })
+        Remote::take_over(waiter, task, area.call_site(), Some(area))
     }
 
     /// Takes over a thread of a process that dies with its tracer: a deputy, or a body that is being built.
@@ -71,7 +52,7 @@ impl<'w> Remote<'w> {
     /// # Errors
     /// Fails if the thread dies.
     pub fn trapping(waiter: &'w Waiter, task: Stopped, syscall_at: u64) -> Result<Remote<'w>, TraceError> {
-        Remote::call_site(waiter, task, CallSite::Trap(syscall_at))
+        Remote::take_over(waiter, task, CallSite::Trap(syscall_at), None)
     }
 
     /// Takes over a thread of a body and suspends the seccomp filter for that thread (`PTRACE_O_SUSPEND_SECCOMP`) until
@@ -102,26 +83,35 @@ impl<'w> Remote<'w> {
     /// # Errors
     /// Fails if the thread dies.
     pub fn stepping(waiter: &'w Waiter, task: Stopped, syscall_at: u64) -> Result<Remote<'w>, TraceError> {
-        Remote::call_site(waiter, task, CallSite::Stepped(syscall_at))
+        Remote::take_over(waiter, task, CallSite::Stepped(syscall_at), None)
     }
 
-    fn call_site(waiter: &'w Waiter, task: Stopped, call_site: CallSite) -> Result<Remote<'w>, TraceError> {
+    fn take_over(
+        waiter: &'w Waiter,
+        task: Stopped,
+        call_site: CallSite,
+        area: Option<&RecoveryArea>,
+    ) -> Result<Remote<'w>, TraceError> {
         let registers = task.registers()?;
         let mask = task.mask()?;
+        if let Some(area) = area {
+            area.arm(&registers, mask).map_err(|_| TraceError::Died(task.tid()))?;
+            // From here on the thread restores itself if it is resumed, so it is safe to block all signals.
+            task.set_registers(&Registers { rip: area.recovery_address(), orig_rax: NO_CALL, ..registers })?;
+        }
         // If SIGTRAP is blocked when a trap occurs, the kernel resets the program's handler for it.
         let blocked =
             if let CallSite::Trap(_) = call_site { ALL_SIGNALS & !bit(libc::SIGTRAP) } else { ALL_SIGNALS };
         task.set_mask(blocked)?;
-        let (task, deferred_signals) = (Some(task), Cell::new(0));
         Ok(Remote {
             waiter,
-            task,
+            task: Some(task),
             call_site,
-            recovery_address: None,
+            recovery_address: area.map(RecoveryArea::recovery_address),
             is_seccomp_suspended: false,
             registers,
             mask,
-            deferred_signals,
+            deferred_signals: 0,
         })
     }
 
@@ -137,25 +127,17 @@ impl<'w> Remote<'w> {
         self.task.as_ref().map_or(UNKNOWN_TID, Stopped::tid)
     }
 
-    /// Returns the registers that the thread had when it was taken over.
-    #[must_use]
-    pub fn registers(&self) -> &Registers {
-        &self.registers
-    }
-
-    /// Returns the signal mask that the thread had when it was taken over.
-    #[must_use]
-    pub fn mask(&self) -> u64 {
-        self.mask
-    }
-
-    /// Injects one system call and returns its result.
+    /// Injects one system call and returns its result. Argument registers beyond `args` are zero.
     ///
     /// # Errors
     /// [`TraceError`] if the thread did not stop again after the call. The inner error is the call's own errno.
-    pub fn call(&mut self, nr: i64, args: [u64; 6]) -> Result<Result<u64, Errno>, TraceError> {
+    pub fn call<const N: usize>(
+        &mut self,
+        nr: i64,
+        args: [u64; N],
+    ) -> Result<Result<u64, Errno>, TraceError> {
         let Some(task) = self.task.take() else { return Err(TraceError::Died(UNKNOWN_TID)) };
-        let [rdi, rsi, rdx, r10, r8, r9] = args;
+        let [rdi, rsi, rdx, r10, r8, r9] = pad_args(args);
         let rip = self.call_site_address();
         let rax = nr.cast_unsigned();
         let entered = Registers { rax, rdi, rsi, rdx, r10, r8, r9, rip, orig_rax: NO_CALL, ..self.registers };
@@ -179,24 +161,24 @@ impl<'w> Remote<'w> {
     }
 
     /// Runs code at `rip` that takes the bounds of its data in `rbx` and `rbp` and ends at the call site's trap.
-    pub(crate) fn execute(&mut self, rip: u64, data: Range<u64>) -> Result<(), TraceError> {
+    pub(crate) fn run_code(&mut self, rip: u64, data: Range<u64>) -> Result<(), TraceError> {
         let task = self.task.take().ok_or(TraceError::Died(UNKNOWN_TID))?;
-        task.set_registers(&Registers {
-            rip,
-            rbx: data.start,
-            rbp: data.end,
-            orig_rax: NO_CALL,
-            ..self.registers
-        })?;
+        let Range { start: rbx, end: rbp } = data;
+        task.set_registers(&Registers { rip, rbx, rbp, orig_rax: NO_CALL, ..self.registers })?;
         self.task = Some(self.resume_until(task, Resume::Cont, Event::Signal(libc::SIGTRAP))?);
         Ok(())
     }
 
-    /// Like [`Remote::call`], for a call that must succeed. `what` describes it in the error.
+    /// Injects a system call that must succeed, and returns its result. `what` describes it in the error.
     ///
     /// # Errors
     /// Fails if the thread dies or the call returns an error.
-    pub fn call_checked(&mut self, what: &'static str, nr: i64, args: [u64; 6]) -> Result<u64, TraceError> {
+    pub fn call_checked<const N: usize>(
+        &mut self,
+        what: &'static str,
+        nr: i64,
+        args: [u64; N],
+    ) -> Result<u64, TraceError> {
         let tid = self.tid();
         self.call(nr, args)?.map_err(|errno| TraceError::Kernel { what, tid, errno })
     }
@@ -233,18 +215,17 @@ impl<'w> Remote<'w> {
     }
 
     fn resend_deferred_signals(&self, task: &Stopped) {
-        let deferred_signals = self.deferred_signals.take();
         for number in [libc::SIGSTOP, libc::SIGTRAP] {
-            if deferred_signals & bit(number) != 0 {
+            if self.deferred_signals & bit(number) != 0 {
                 // This fails only if the thread has exited.
                 let _ = signal::tkill(task.tid(), number);
             }
         }
     }
 
-    fn resume_until(&self, task: Stopped, how: Resume, wanted: Event) -> Result<Stopped, TraceError> {
+    fn resume_until(&mut self, task: Stopped, how: Resume, wanted: Event) -> Result<Stopped, TraceError> {
         let mut task = task.resume(how, 0)?;
-        for _ in 0..STOPS_MAX {
+        for _ in 0..UNRELATED_STOPS_MAX {
             let (stopped, event) = self.waiter.next(task)?;
             // The trap may be left over from an earlier call, if it was still pending when the thread was stopped.
             let is_ours = match self.call_site {
@@ -259,12 +240,10 @@ impl<'w> Remote<'w> {
                 return Err(self.waiter.save_event(stopped.tid(), event));
             }
             match event {
-                Event::Signal(libc::SIGSTOP) => {
-                    self.deferred_signals.set(self.deferred_signals.get() | bit(libc::SIGSTOP))
-                }
+                Event::Signal(libc::SIGSTOP) => self.deferred_signals |= bit(libc::SIGSTOP),
                 // A SIGTRAP from the kernel comes from `int3`; one sent by a process is meant for the program.
                 Event::Signal(libc::SIGTRAP) if stopped.signal_info()?.code() <= 0 => {
-                    self.deferred_signals.set(self.deferred_signals.get() | bit(libc::SIGTRAP));
+                    self.deferred_signals |= bit(libc::SIGTRAP);
                 }
                 _ => {}
             }
@@ -276,6 +255,12 @@ impl<'w> Remote<'w> {
     }
 }
 
+/// Extends the arguments of a system call with zeros to fill all six argument registers.
+pub(super) fn pad_args<const N: usize>(args: [u64; N]) -> [u64; 6] {
+    const { assert!(N <= 6) };
+    std::array::from_fn(|index| args.get(index).copied().unwrap_or(0))
+}
+
 /// Converts a raw system call result into a value or an errno.
 pub(crate) fn syscall_result(result: i64) -> Result<u64, Errno> {
     match result {
@@ -285,13 +270,13 @@ pub(crate) fn syscall_result(result: i64) -> Result<u64, Errno> {
 }
 
 /// Maximum number of unrelated stops during one call, such as those for job control and debugger signals.
-const STOPS_MAX: u32 = 10_000;
+const UNRELATED_STOPS_MAX: u32 = 10_000;
 
 /// Stands for the TID in errors once the task has been lost.
 const UNKNOWN_TID: LocalPid = LocalPid::new(0);
 
 /// A mask that blocks every signal; the kernel ignores it for SIGKILL and SIGSTOP.
-pub const ALL_SIGNALS: u64 = u64::MAX;
+const ALL_SIGNALS: u64 = u64::MAX;
 
 /// Returns the `mremap` arguments that move a whole mapping to `to`, replacing whatever is there.
 pub(crate) fn mremap_args(from: u64, size: u64, to: u64) -> [u64; 6] {

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::travel::image::{InvalidMemoryRange, Layout, check_range};
 use crate::travel::layout;
+use crate::travel::pages::PAGE;
 
 /// The location of the reserved region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,6 +84,5 @@ pub const SLOT_BYTES: u64 = 384 * 1024;
 /// Maximum number of threads of one process that can be in forwarded calls at the same time.
 pub const SLOTS_MAX: u32 = 4096;
 
-const PAGE: u64 = 4096;
 const SLOTS_OFFSET: u64 = 0x10000;
 const RANGE_BYTES: u64 = SLOTS_OFFSET + SLOTS_MAX as u64 * SLOT_BYTES;

@@ -12,7 +12,7 @@ use machine::sys::Errno;
 use crate::addresses::SCRATCH as ADDRESS;
 use crate::process::remote::Remote;
 use crate::process::tracee::TraceError;
-use crate::travel::pages::PAGE_BYTES;
+use crate::travel::pages::{PAGE, PAGE_BYTES};
 
 /// Maps the scratch page, or reuses one that was left behind, and returns its address.
 ///
@@ -23,10 +23,10 @@ pub(crate) fn map(remote: &mut Remote<'_>, memory: &File) -> Result<u64, TraceEr
     let anonymous = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
     let fixed = (anonymous | libc::MAP_FIXED_NOREPLACE) as u64;
     match remote.call(libc::SYS_mmap, [ADDRESS, PAGE, protection, fixed, u64::MAX, 0])? {
-        Ok(addr) => mark(memory, addr, remote),
+        Ok(addr) => write_marker(memory, addr, remote),
         // Mark it again: the last warden may have been killed before marking it, and once written to, an unmarked page
         // is no longer recognised.
-        Err(Errno(libc::EEXIST)) if is_ours(memory) => mark(memory, ADDRESS, remote),
+        Err(Errno(libc::EEXIST)) if is_scratch_page(memory) => write_marker(memory, ADDRESS, remote),
         Err(_) => {
             let args = [0, PAGE, protection, anonymous as u64, u64::MAX, 0];
             remote.call_checked("mapping scratch memory", libc::SYS_mmap, args)
@@ -34,8 +34,8 @@ pub(crate) fn map(remote: &mut Remote<'_>, memory: &File) -> Result<u64, TraceEr
     }
 }
 
-fn mark(memory: &File, addr: u64, remote: &Remote<'_>) -> Result<u64, TraceError> {
-    memory.write_all_at(&MARK, addr + MARK_OFFSET).map_err(|_| TraceError::Died(remote.tid()))?;
+fn write_marker(memory: &File, addr: u64, remote: &Remote<'_>) -> Result<u64, TraceError> {
+    memory.write_all_at(&MARKER, addr + MARKER_OFFSET).map_err(|_| TraceError::Died(remote.tid()))?;
     Ok(addr)
 }
 
@@ -44,21 +44,21 @@ fn mark(memory: &File, addr: u64, remote: &Remote<'_>) -> Result<u64, TraceError
 /// # Errors
 /// Fails if the thread dies.
 pub(crate) fn unmap(remote: &mut Remote<'_>, addr: u64) -> Result<(), TraceError> {
-    remote.call_checked("unmapping scratch memory", libc::SYS_munmap, [addr, PAGE, 0, 0, 0, 0]).map(drop)
+    remote.call_checked("unmapping scratch memory", libc::SYS_munmap, [addr, PAGE]).map(drop)
 }
 
 /// Returns whether this mapping is a scratch page that a killed warden left behind.
 pub(crate) fn is_left_behind(map: &MapLine, memory: &File) -> bool {
-    map.start == ADDRESS && map.end == ADDRESS + PAGE && map.inode == 0 && is_ours(memory)
+    map.start == ADDRESS && map.end == ADDRESS + PAGE && map.inode == 0 && is_scratch_page(memory)
 }
 
 /// Returns whether the page has the marker, or is all zeros because its warden was killed before marking it.
-fn is_ours(memory: &File) -> bool {
+fn is_scratch_page(memory: &File) -> bool {
     let mut found = [0; PAGE_BYTES];
-    memory.read_exact_at(&mut found, ADDRESS).is_ok() && (found.ends_with(&MARK) || found == [0; PAGE_BYTES])
+    memory.read_exact_at(&mut found, ADDRESS).is_ok()
+        && (found.ends_with(&MARKER) || found == [0; PAGE_BYTES])
 }
 
-const PAGE: u64 = PAGE_BYTES as u64;
 /// Offset of the marker, past everything that injected calls write.
-const MARK_OFFSET: u64 = PAGE - MARK.len() as u64;
-const MARK: [u8; 16] = *b"homing's scratch";
+const MARKER_OFFSET: u64 = PAGE - MARKER.len() as u64;
+const MARKER: [u8; 16] = *b"homing's scratch";

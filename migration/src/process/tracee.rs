@@ -43,8 +43,9 @@ pub enum TraceError {
     },
 }
 
-impl TraceError {
-    fn new(what: &'static str, tid: LocalPid, errno: Errno) -> TraceError {
+/// Returns a function that converts the errno of the ptrace operation `what` into a [`TraceError`].
+fn trace_error(what: &'static str, tid: LocalPid) -> impl Fn(Errno) -> TraceError + Copy {
+    move |errno| {
         if errno.is_task_gone() { TraceError::Died(tid) } else { TraceError::Kernel { what, tid, errno } }
     }
 }
@@ -63,7 +64,7 @@ impl Running {
     /// # Errors
     /// EPERM if the task is already traced.
     pub fn seize(tid: LocalPid, options: u64) -> Result<Running, TraceError> {
-        ptrace::seize(tid, options).map_err(|errno| TraceError::new("attaching", tid, errno))?;
+        ptrace::seize(tid, options).map_err(trace_error("attaching", tid))?;
         Ok(Running(tid))
     }
 
@@ -84,7 +85,7 @@ impl Running {
     /// # Errors
     /// Fails if the task has died.
     pub fn interrupt(&self) -> Result<(), TraceError> {
-        ptrace::interrupt(self.0).map_err(|errno| TraceError::new("interrupting", self.0, errno))
+        ptrace::interrupt(self.0).map_err(trace_error("interrupting", self.0))
     }
 
     /// Converts the handle after an event has shown that the task is stopped.
@@ -106,7 +107,7 @@ impl Stopped {
     /// # Errors
     /// Fails if the task has died.
     pub fn registers(&self) -> Result<Registers, TraceError> {
-        ptrace::registers(self.0).map_err(|errno| TraceError::new("reading registers", self.0, errno))
+        ptrace::registers(self.0).map_err(trace_error("reading registers", self.0))
     }
 
     /// Writes the general-purpose registers.
@@ -114,8 +115,7 @@ impl Stopped {
     /// # Errors
     /// Fails if the task has died.
     pub fn set_registers(&self, registers: &Registers) -> Result<(), TraceError> {
-        ptrace::set_registers(self.0, registers)
-            .map_err(|errno| TraceError::new("setting registers", self.0, errno))
+        ptrace::set_registers(self.0, registers).map_err(trace_error("setting registers", self.0))
     }
 
     /// Sets a hardware breakpoint at an address, or clears it with `None`.
@@ -123,8 +123,7 @@ impl Stopped {
     /// # Errors
     /// Fails if the task has died or the CPU has no hardware breakpoints.
     pub fn set_breakpoint(&self, address: Option<u64>) -> Result<(), TraceError> {
-        ptrace::set_breakpoint(self.0, address)
-            .map_err(|errno| TraceError::new("setting a breakpoint", self.0, errno))
+        ptrace::set_breakpoint(self.0, address).map_err(trace_error("setting a breakpoint", self.0))
     }
 
     /// Reads the XSAVE area. On a CPU without XSAVE, it is built from the FXSAVE registers.
@@ -136,7 +135,7 @@ impl Stopped {
             Err(NO_XSAVE) => ptrace::fxstate(self.0).map(cpu::without_xsave),
             area => area,
         };
-        area.map_err(|errno| TraceError::new("reading vector registers", self.0, errno))
+        area.map_err(trace_error("reading vector registers", self.0))
     }
 
     /// Writes the XSAVE area.
@@ -148,7 +147,7 @@ impl Stopped {
             Err(NO_XSAVE) => ptrace::set_fxstate(self.0, area),
             set => set,
         };
-        set.map_err(|errno| TraceError::new("setting vector registers", self.0, errno))
+        set.map_err(trace_error("setting vector registers", self.0))
     }
 
     /// Reads the signal mask.
@@ -156,7 +155,7 @@ impl Stopped {
     /// # Errors
     /// Fails if the task has died.
     pub fn mask(&self) -> Result<u64, TraceError> {
-        ptrace::signal_mask(self.0).map_err(|errno| TraceError::new("reading the signal mask", self.0, errno))
+        ptrace::signal_mask(self.0).map_err(trace_error("reading the signal mask", self.0))
     }
 
     /// Sets the signal mask.
@@ -164,8 +163,7 @@ impl Stopped {
     /// # Errors
     /// Fails if the task has died.
     pub fn set_mask(&self, mask: u64) -> Result<(), TraceError> {
-        ptrace::set_signal_mask(self.0, mask)
-            .map_err(|errno| TraceError::new("setting the signal mask", self.0, errno))
+        ptrace::set_signal_mask(self.0, mask).map_err(trace_error("setting the signal mask", self.0))
     }
 
     /// Returns whether any of these signals is pending for the thread or its process.
@@ -173,7 +171,7 @@ impl Stopped {
     /// # Errors
     /// Fails if the task has died.
     pub fn has_pending(&self, signals: u64) -> Result<bool, TraceError> {
-        let failed = |errno| TraceError::new("reading pending signals", self.0, errno);
+        let failed = trace_error("reading pending signals", self.0);
         for queue in [Queue::Thread, Queue::Process] {
             // Both queues are almost always empty, and ptrace shows that faster than `/proc`.
             if !ptrace::pending_signals(self.0, queue, 1).map_err(failed)?.is_empty() {
@@ -189,7 +187,7 @@ impl Stopped {
     /// # Errors
     /// Fails if the task has died or is in a group-stop.
     pub fn signal_info(&self) -> Result<SigInfo, TraceError> {
-        ptrace::signal_info(self.0).map_err(|errno| TraceError::new("reading the siginfo", self.0, errno))
+        ptrace::signal_info(self.0).map_err(trace_error("reading the siginfo", self.0))
     }
 
     /// Replaces the `siginfo` of the signal that is being delivered.
@@ -197,8 +195,7 @@ impl Stopped {
     /// # Errors
     /// Fails if the task has died.
     pub fn set_signal_info(&self, info: &SigInfo) -> Result<(), TraceError> {
-        ptrace::set_signal_info(self.0, info)
-            .map_err(|errno| TraceError::new("setting the siginfo", self.0, errno))
+        ptrace::set_signal_info(self.0, info).map_err(trace_error("setting the siginfo", self.0))
     }
 
     /// Reads the ptrace event message, such as a new task's ID or the seccomp filter's data.
@@ -206,8 +203,7 @@ impl Stopped {
     /// # Errors
     /// Fails if the task has died.
     pub fn event_message(&self) -> Result<u64, TraceError> {
-        ptrace::event_message(self.0)
-            .map_err(|errno| TraceError::new("reading the ptrace event message", self.0, errno))
+        ptrace::event_message(self.0).map_err(trace_error("reading the ptrace event message", self.0))
     }
 
     /// Sets the task's ptrace options.
@@ -215,8 +211,7 @@ impl Stopped {
     /// # Errors
     /// Fails if the task has died.
     pub fn set_options(&self, options: u64) -> Result<(), TraceError> {
-        ptrace::set_options(self.0, options)
-            .map_err(|errno| TraceError::new("setting trace options", self.0, errno))
+        ptrace::set_options(self.0, options).map_err(trace_error("setting trace options", self.0))
     }
 
     /// Resumes the task, delivering `signal` (0 for none).
@@ -224,7 +219,7 @@ impl Stopped {
     /// # Errors
     /// Fails if the task has died.
     pub fn resume(self, how: Resume, signal: i32) -> Result<Running, TraceError> {
-        ptrace::resume(self.0, how, signal).map_err(|errno| TraceError::new("resuming", self.0, errno))?;
+        ptrace::resume(self.0, how, signal).map_err(trace_error("resuming", self.0))?;
         Ok(Running(self.0))
     }
 
@@ -235,7 +230,7 @@ impl Stopped {
     /// # Errors
     /// Fails if the task has died.
     pub fn resume_to_stop(self) -> Result<Running, TraceError> {
-        ptrace::interrupt(self.0).map_err(|errno| TraceError::new("interrupting", self.0, errno))?;
+        ptrace::interrupt(self.0).map_err(trace_error("interrupting", self.0))?;
         self.resume(Resume::Cont, 0)
     }
 
@@ -244,7 +239,7 @@ impl Stopped {
     /// # Errors
     /// Fails if the task has died.
     pub fn detach(self, signal: i32) -> Result<(), TraceError> {
-        ptrace::detach(self.0, signal).map_err(|errno| TraceError::new("detaching", self.0, errno))
+        ptrace::detach(self.0, signal).map_err(trace_error("detaching", self.0))
     }
 }
 
@@ -267,11 +262,8 @@ impl Waiter {
     /// # Errors
     /// Fails if the signalfd cannot be created.
     pub fn new() -> Result<Waiter, Errno> {
-        Ok(Waiter {
-            sigchld: signal::sigchld_fd()?,
-            saved_events: RefCell::default(),
-            has_missed_sigchld: Cell::new(false),
-        })
+        let sigchld = signal::sigchld_fd()?;
+        Ok(Waiter { sigchld, saved_events: RefCell::default(), has_missed_sigchld: Cell::new(false) })
     }
 
     /// Returns a descriptor that is readable when a tracee or child has an event. Also check [`Waiter::has_missed`].
@@ -315,18 +307,11 @@ impl Waiter {
     pub fn wait_event(&self, task: &Running) -> Result<Event, TraceError> {
         let tid = task.tid();
         self.has_missed_sigchld.set(true);
-        let event = wait::wait_task_until(tid, self.sigchld.as_fd(), Instant::now() + STEP_TIMEOUT);
-        let event = event.map_err(|errno| {
-            if errno == Errno(libc::ETIMEDOUT) {
-                TraceError::TimedOut(tid, STEP_TIMEOUT)
-            } else {
-                TraceError::new("waiting", tid, errno)
-            }
-        })?;
-        if event.is_terminated() {
-            return Err(self.save_event(tid, event));
+        match wait::wait_task_until(tid, self.sigchld.as_fd(), Instant::now() + STEP_TIMEOUT) {
+            Ok(event) if event.is_terminated() => Err(self.save_event(tid, event)),
+            Err(Errno(libc::ETIMEDOUT)) => Err(TraceError::TimedOut(tid, STEP_TIMEOUT)),
+            result => result.map_err(trace_error("waiting", tid)),
         }
-        Ok(event)
     }
 
     /// Spins for up to `limit` until a running task has an event. For waits too short to be worth sleeping.
@@ -342,7 +327,7 @@ impl Waiter {
                 Ok(None) if started_at.elapsed() > limit => return Ok(None),
                 Ok(None) => std::thread::yield_now(),
                 Err(Errno(libc::ECHILD)) => return Err(TraceError::Died(tid)),
-                Err(errno) => return Err(TraceError::new("waiting", tid, errno)),
+                Err(errno) => return Err(trace_error("waiting", tid)(errno)),
             }
         }
     }

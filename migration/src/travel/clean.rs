@@ -17,7 +17,7 @@ use crate::travel::image::Backing;
 use crate::travel::layout::{self, Side};
 use crate::travel::tracking::SharedWriteHistory;
 
-/// Returns the clean pages in the file mappings of a body whose threads are all stopped. Locked pages are left out.
+/// Returns the pages that a body has fetched from home and not written, except locked ones. All its threads must be stopped.
 ///
 /// # Errors
 /// When the process is gone.
@@ -26,7 +26,7 @@ pub fn find(outer: LocalPid, side: &Side, written: &SharedWriteHistory) -> io::R
     let (layout, _) = layout::read(outer, side)?;
     let mut clean = Vec::new();
     for vma in layout.vmas.iter().filter(|vma| vma.backing == Backing::Home && !vma.advice.locked) {
-        clean.extend(written.clean(&pagemap, vma.start..vma.end)?);
+        clean.extend(written.clean_ranges(&pagemap, vma.start..vma.end)?);
     }
     Ok(clean)
 }
@@ -48,7 +48,7 @@ pub fn discard(
     task.set_registers(&registers)?;
     let mut batch = Batch::default();
     for Range { start, end } in clean {
-        batch.push_optional(libc::SYS_madvise, [*start, end - start, libc::MADV_DONTNEED as u64, 0, 0, 0]);
+        batch.push_optional(libc::SYS_madvise, [*start, end - start, libc::MADV_DONTNEED as u64]);
     }
     let mut remote = Remote::trapping(waiter, task, code)?;
     batch.run(&mut remote)?;

@@ -6,11 +6,11 @@ use crate::travel::image::Vma;
 use crate::travel::pages::PageRun;
 
 /// Appends one empty page for each 2 MiB block that `content` fills only partly and that has no pages in `sent`.
-pub(super) fn find(holes: &mut Vec<PageRun>, vma: &Vma, content: &RangeSet<u64>, sent: &RangeSet<u64>) {
-    let block_of = |address: u64| address & !(BLOCK_BYTES - 1);
+pub(super) fn find_holes(holes: &mut Vec<PageRun>, vma: &Vma, content: &RangeSet<u64>, sent: &RangeSet<u64>) {
+    let block_of = |address: u64| address & !(HUGE_PAGE_BYTES - 1);
     // Only the first and the last block of a range can be partly filled.
     for start in content.iter().flat_map(|part| [block_of(part.start), block_of(part.end - 1)]) {
-        let block = start..start + BLOCK_BYTES;
+        let block = start..start + HUGE_PAGE_BYTES;
         if holes.last().is_some_and(|hole| block.contains(&hole.start)) || sent.overlaps(&block) {
             continue;
         }
@@ -19,7 +19,7 @@ pub(super) fn find(holes: &mut Vec<PageRun>, vma: &Vma, content: &RangeSet<u64>,
     }
 }
 
-const BLOCK_BYTES: u64 = 2 << 20;
+const HUGE_PAGE_BYTES: u64 = 2 << 20;
 
 #[cfg(test)]
 mod tests {
@@ -29,12 +29,12 @@ mod tests {
 
     #[test]
     fn only_new_partly_filled_blocks_get_a_hole() {
-        let at = |block: u64, page: u64| block * BLOCK_BYTES + page * PAGE;
+        let at = |block: u64, page: u64| block * HUGE_PAGE_BYTES + page * PAGE;
         let (backing, advice) = (Backing::Zero, Default::default());
         let vma = Vma { start: at(1, 0), end: at(9, 0), protection: 3, backing, advice };
         let content = [at(1, 0)..at(3, 1), at(3, 5)..at(3, 6), at(5, 7)..at(5, 8), at(7, 0)..at(7, 1)];
         let mut holes = Vec::new();
-        find(
+        find_holes(
             &mut holes,
             &vma,
             &content.into_iter().collect(),

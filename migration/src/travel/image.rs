@@ -30,7 +30,7 @@ impl FamilyImage {
 pub struct ProcessImage {
     /// PID at home, which the process keeps when it migrates.
     pub pid: HomePid,
-    /// `/proc/PID/comm`.
+    /// The command name, as in `/proc/PID/comm`.
     pub command: String,
     /// Memory layout.
     pub layout: Layout,
@@ -40,7 +40,7 @@ pub struct ProcessImage {
     pub actions: Vec<(i32, SignalAction)>,
     /// Signals pending for the whole process, each a `siginfo_t`.
     pub pending: Vec<Vec<u8>>,
-    /// `MEMBARRIER_CMD_GET_REGISTRATIONS`.
+    /// The membarrier(2) commands that the process has registered for, as a bit mask.
     pub membarrier: u32,
     /// The threads, starting with the thread group leader.
     pub threads: Vec<ThreadImage>,
@@ -48,7 +48,8 @@ pub struct ProcessImage {
     pub account: CpuAccount,
     /// Whether the process may use the AMX tile registers, a permission that it must request with arch_prctl(2).
     pub may_use_tiles: bool,
-    /// Not encoded with the image, because home adds them after the source has computed the image's digest.
+    /// The limits that a guest enforces on the process. They are not encoded with the image, because home adds them after
+    /// the source has computed the image's digest.
     #[serde(skip)]
     pub restrictions: Restrictions,
 }
@@ -74,12 +75,25 @@ impl ProcessImage {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "UncheckedLayout")]
 pub struct Layout {
-    /// Sorted by address, not overlapping.
+    /// The program's own mappings, sorted by address and not overlapping.
     pub vmas: Vec<Vma>,
     /// The kernel's special mappings, with the addresses at which they must be placed.
     pub special: Vec<SpecialVma>,
     /// Guard pages that the program has installed (`MADV_GUARD_INSTALL`). Filled in only when the process is frozen.
     pub guards: Vec<PageRun>,
+}
+
+impl Layout {
+    /// Returns the mapping that contains `address`.
+    pub(crate) fn vma_at(&self, address: u64) -> Option<&Vma> {
+        self.vmas_in(address..address + 1).next()
+    }
+
+    /// Returns the mappings that overlap `range`, in address order.
+    pub(crate) fn vmas_in(&self, range: Range<u64>) -> impl Iterator<Item = &Vma> {
+        let first = self.vmas.partition_point(|vma| vma.end <= range.start);
+        self.vmas[first..].iter().take_while(move |vma| vma.start < range.end)
+    }
 }
 
 /// A layout received from a peer, before validation.
@@ -93,18 +107,14 @@ struct UncheckedLayout {
 impl TryFrom<UncheckedLayout> for Layout {
     type Error = InvalidMemoryRange;
 
-    fn try_from(
-        UncheckedLayout { vmas, special, guards }: UncheckedLayout,
-    ) -> Result<Layout, InvalidMemoryRange> {
-        vmas.iter().try_for_each(|vma| check_range(vma.start, vma.end))?;
-        special.iter().try_for_each(|vma| check_range(vma.start, vma.end))?;
-        let are_disjoint = vmas.is_sorted_by(|before, after| before.end <= after.start);
-        let is_inside = |run: &PageRun| {
-            let vma = vmas.get(vmas.partition_point(|vma| vma.end <= run.start));
-            vma.is_some_and(|vma| vma.start <= run.start && run.end() <= vma.end)
-        };
-        let is_valid = are_disjoint && guards.iter().all(is_inside);
-        is_valid.then_some(Layout { vmas, special, guards }).ok_or(InvalidMemoryRange)
+    fn try_from(unchecked: UncheckedLayout) -> Result<Layout, InvalidMemoryRange> {
+        let layout = Layout { vmas: unchecked.vmas, special: unchecked.special, guards: unchecked.guards };
+        layout.vmas.iter().try_for_each(|vma| check_range(vma.start, vma.end))?;
+        layout.special.iter().try_for_each(|vma| check_range(vma.start, vma.end))?;
+        let are_disjoint = layout.vmas.is_sorted_by(|before, after| before.end <= after.start);
+        let is_inside = |run: &PageRun| layout.vma_at(run.start).is_some_and(|vma| run.end() <= vma.end);
+        let is_valid = are_disjoint && layout.guards.iter().all(is_inside);
+        is_valid.then_some(layout).ok_or(InvalidMemoryRange)
     }
 }
 
@@ -120,14 +130,14 @@ pub(crate) fn check_range(start: u64, end: u64) -> Result<(), InvalidMemoryRange
     if is_aligned && start < end && end <= ADDRESS_END { Ok(()) } else { Err(InvalidMemoryRange) }
 }
 
-/// One mapping.
+/// One memory mapping (virtual memory area) of a process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vma {
-    /// First byte.
+    /// Start address of the mapping.
     pub start: u64,
-    /// One past the last byte.
+    /// End address of the mapping (exclusive).
     pub end: u64,
-    /// `PROT_*`.
+    /// Memory protection, as the `PROT_*` bits of mmap(2).
     pub protection: u32,
     /// Source of the pages that the program has never written.
     pub backing: Backing,
@@ -146,6 +156,16 @@ impl Vma {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.end == self.start
+    }
+
+    /// Returns whether this is shared memory, which is transferred separately, once for all processes.
+    pub(crate) fn is_shared(&self) -> bool {
+        matches!(self.backing, Backing::Shared { .. })
+    }
+
+    /// Returns whether a file or shared memory backs this mapping. A deputy keeps such mappings.
+    pub(crate) fn is_file_backed(&self) -> bool {
+        self.backing == Backing::Home || self.is_shared()
     }
 
     /// Returns the part of this mapping from `start` to `end`.
@@ -184,19 +204,19 @@ pub enum Backing {
 /// `madvise` states that are visible in the `VmFlags` of smaps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Advice {
-    /// `dc`: not copied at fork.
+    /// Whether `MADV_DONTFORK` applies to the mapping (`dc` in `VmFlags`).
     pub dont_fork: bool,
-    /// `wf`: zeroed in the child at fork.
+    /// Whether `MADV_WIPEONFORK` applies to the mapping (`wf` in `VmFlags`).
     pub wipe_on_fork: bool,
-    /// `dd`: not dumped.
+    /// Whether `MADV_DONTDUMP` applies to the mapping (`dd` in `VmFlags`).
     pub dont_dump: bool,
-    /// `hg`: huge pages wanted.
+    /// Whether `MADV_HUGEPAGE` applies to the mapping (`hg` in `VmFlags`).
     pub huge: bool,
-    /// `nh`: huge pages not wanted.
+    /// Whether `MADV_NOHUGEPAGE` applies to the mapping (`nh` in `VmFlags`).
     pub no_huge: bool,
-    /// `nr`: no swap reserved.
+    /// Whether `MAP_NORESERVE` applies to the mapping (`nr` in `VmFlags`).
     pub no_reserve: bool,
-    /// `lo`: locked in memory.
+    /// Whether mlock(2) applies to the mapping (`lo` in `VmFlags`).
     pub locked: bool,
     /// Hints that affect only performance.
     pub hints: Hints,
@@ -205,11 +225,11 @@ pub struct Advice {
 /// The `madvise` hints for read-ahead and page merging.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hints {
-    /// `sr`: sequential reads expected.
+    /// Whether `MADV_SEQUENTIAL` applies to the mapping (`sr` in `VmFlags`).
     pub sequential: bool,
-    /// `rr`: random reads expected.
+    /// Whether `MADV_RANDOM` applies to the mapping (`rr` in `VmFlags`).
     pub random: bool,
-    /// `mg`: equal pages may be merged.
+    /// Whether `MADV_MERGEABLE` applies to the mapping (`mg` in `VmFlags`).
     pub mergeable: bool,
 }
 
@@ -218,9 +238,9 @@ pub struct Hints {
 pub struct SpecialVma {
     /// Name in `/proc/PID/maps`.
     pub name: String,
-    /// First byte.
+    /// Start address of the mapping.
     pub start: u64,
-    /// One past the last byte.
+    /// End address of the mapping (exclusive).
     pub end: u64,
 }
 
@@ -245,9 +265,9 @@ pub struct MmFields {
 /// The kernel's `struct sigaction` of x86_64.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignalAction {
-    /// 0: default; 1: ignore; else the handler's address.
+    /// Address of the signal handler, or 0 for `SIG_DFL` and 1 for `SIG_IGN`.
     pub handler: u64,
-    /// `SA_*`.
+    /// The `SA_*` flags of sigaction(2).
     pub flags: u64,
     /// Address that the handler returns to (`sa_restorer`).
     pub restorer: u64,
@@ -271,12 +291,9 @@ impl SignalAction {
     /// Decodes the kernel's binary layout.
     #[must_use]
     pub fn from_bytes(raw: &[u8; 32]) -> SignalAction {
-        let word = |at: usize| {
-            let mut bytes = [0; 8];
-            bytes.copy_from_slice(&raw[at..at + 8]);
-            u64::from_le_bytes(bytes)
-        };
-        SignalAction { handler: word(0), flags: word(8), restorer: word(16), mask: word(24) }
+        let [handler, flags, restorer, mask] =
+            std::array::from_fn(|at| u64::from_le_bytes(raw.as_chunks().0[at]));
+        SignalAction { handler, flags, restorer, mask }
     }
 
     /// Encodes the action in the kernel's binary layout.

@@ -15,7 +15,8 @@ use crate::travel::image::{Advice, Backing, Hints, Layout, SpecialVma, Vma};
 use crate::travel::shared;
 
 /// A mapping that prevents the process from migrating, with a reason for the user.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{mapping}: {reason}")]
 pub struct MappingObstacle {
     /// The mapping, as `/proc/PID/maps` names it.
     pub mapping: String,
@@ -26,22 +27,14 @@ pub struct MappingObstacle {
 impl MappingObstacle {
     fn new(map: &MapLine, reason: &'static str) -> MappingObstacle {
         let range = format!("{:x}-{:x}", map.start, map.end);
-        MappingObstacle {
-            mapping: if map.name.is_empty() { range } else { format!("{range} {}", map.name) },
-            reason,
-        }
-    }
-}
-
-impl std::fmt::Display for MappingObstacle {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}: {}", self.mapping, self.reason)
+        let mapping = if map.name.is_empty() { range } else { format!("{range} {}", map.name) };
+        MappingObstacle { mapping, reason }
     }
 }
 
 /// Where a process is being inspected. File mappings are real at home; on a guest they are anonymous memory registered
 /// with a userfaultfd.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub enum Side {
     /// An unmodified process at home.
     Home,
@@ -49,7 +42,7 @@ pub enum Side {
     HomeTracked,
     /// A body on a guest. The mappings that homing has added are omitted.
     Guest {
-        /// The reserved region.
+        /// The address range of the body's reserved region.
         reserved: Range<u64>,
         /// The kernel's special mappings at home, which replace whatever is mapped at those addresses here.
         special: Vec<SpecialVma>,
@@ -83,13 +76,9 @@ pub fn read(pid: impl KernelPid, side: &Side) -> io::Result<(Layout, Vec<Mapping
             continue;
         }
         if map.segment().is_some() && !segments::may_migrate(pid, &map, &memory) {
-            blockers.push(MappingObstacle::new(
-                &map,
-                "System V shared memory (shmget) that other processes can attach; it can move once it \
-                 is removed (IPC_RMID)",
-            ));
+            blockers.push(MappingObstacle::new(&map, ATTACHABLE_SEGMENT_REASON));
         }
-        let vma = classify(pid, &map, &flags, side, &mut blockers);
+        let vma = classify_mapping(pid, &map, &flags, side, &mut blockers);
         layout.vmas.push(vma);
     }
     if blockers.iter().any(|blocker| blocker.reason == OWN_USERFAULTFD_REASON)
@@ -102,15 +91,13 @@ pub fn read(pid: impl KernelPid, side: &Side) -> io::Result<(Layout, Vec<Mapping
     if let Side::Guest { special, .. } = side {
         layout.special.clone_from(special);
     } else if layout.vmas.len() > MAPPINGS_MAX {
-        blockers.push(MappingObstacle {
-            mapping: format!("{} mappings", layout.vmas.len()),
-            reason: "at most 30,000 mappings can be moved",
-        });
+        let mapping = format!("{} mappings", layout.vmas.len());
+        blockers.push(MappingObstacle { mapping, reason: "at most 30,000 mappings can be moved" });
     }
     Ok((layout, blockers))
 }
 
-fn classify(
+fn classify_mapping(
     pid: LocalPid,
     map: &MapLine,
     flags: &[String],
@@ -134,7 +121,7 @@ fn classify(
         add_blocker("a shadow stack");
     } else if has("sl") {
         add_blocker("sealed with mseal, so it could not be restored at home");
-    } else if (has("um") || has("uw") && *side == Side::Home) && !matches!(side, Side::Guest { .. }) {
+    } else if has("um") && !matches!(side, Side::Guest { .. }) || has("uw") && matches!(side, Side::Home) {
         add_blocker(OWN_USERFAULTFD_REASON);
     }
     let from_home = match side {
@@ -150,22 +137,17 @@ fn classify(
     } else {
         Backing::Zero
     };
-    Vma {
-        start: map.start,
-        end: map.end,
-        protection: map.protection,
-        backing,
-        advice: Advice {
-            dont_fork: has("dc"),
-            wipe_on_fork: has("wf"),
-            dont_dump: has("dd"),
-            huge: has("hg"),
-            no_huge: has("nh"),
-            no_reserve: has("nr"),
-            locked: has("lo"),
-            hints: Hints { sequential: has("sr"), random: has("rr"), mergeable: has("mg") },
-        },
-    }
+    let advice = Advice {
+        dont_fork: has("dc"),
+        wipe_on_fork: has("wf"),
+        dont_dump: has("dd"),
+        huge: has("hg"),
+        no_huge: has("nh"),
+        no_reserve: has("nr"),
+        locked: has("lo"),
+        hints: Hints { sequential: has("sr"), random: has("rr"), mergeable: has("mg") },
+    };
+    Vma { start: map.start, end: map.end, protection: map.protection, backing, advice }
 }
 
 /// Returns whether `name` is the performance counter file of a Java VM, a writable mapping that exists only for outside
@@ -182,12 +164,8 @@ pub fn is_jvm_perf_data(name: &str) -> bool {
 #[must_use]
 pub fn read_only_ranges(pid: LocalPid) -> Vec<Range<u64>> {
     let is_read_only = |map: &MapLine| map.shared && map.protection & libc::PROT_WRITE.unsigned_abs() == 0;
-    procfs::maps(pid)
-        .unwrap_or_default()
-        .into_iter()
-        .filter(is_read_only)
-        .map(|map| map.start..map.end)
-        .collect()
+    let maps = procfs::maps(pid).unwrap_or_default();
+    maps.into_iter().filter(is_read_only).map(|map| map.start..map.end).collect()
 }
 
 /// Finds an address at which `bytes` are free in the layout and likely to stay free, so that every node can use the
@@ -209,6 +187,7 @@ pub(crate) fn free_range_excluding(layout: &Layout, taken: &Range<u64>, bytes: u
     })
 }
 
+const ATTACHABLE_SEGMENT_REASON: &str = "System V shared memory (shmget) that other processes can attach; it can move once it is removed (IPC_RMID)";
 const OWN_USERFAULTFD_REASON: &str = "watched by the program's own userfaultfd";
 const FOREIGN_USERFAULTFD_REASON: &str =
     "watched by another process's userfaultfd, as during another move; try again after that";
@@ -235,7 +214,7 @@ mod tests {
         };
         let flags = ["sh".to_owned()];
         let mut blockers = Vec::new();
-        let vma = classify(LocalPid::new(0), &map, &flags, &Side::Home, &mut blockers);
+        let vma = classify_mapping(LocalPid::new(0), &map, &flags, &Side::Home, &mut blockers);
         assert!(matches!(vma.backing, Backing::Home | Backing::Shared { .. }));
         blockers
     }

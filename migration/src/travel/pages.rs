@@ -11,7 +11,7 @@ use machine::sys::pagemap::{self, Query};
 use machine::sys::{Errno, procvm, uffd};
 use serde::{Deserialize, Serialize};
 
-use crate::travel::image::{self, Backing, InvalidMemoryRange, Layout};
+use crate::travel::image::{self, InvalidMemoryRange};
 
 /// Page size, for address arithmetic.
 pub const PAGE: u64 = 4096;
@@ -23,7 +23,7 @@ pub const PAGE_BYTES: usize = 4096;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "UncheckedPageRun")]
 pub struct PageRun {
-    /// First byte.
+    /// Address of the first page.
     pub start: u64,
     /// The number of pages.
     pub pages: u32,
@@ -46,13 +46,13 @@ impl TryFrom<UncheckedPageRun> for PageRun {
 }
 
 impl PageRun {
-    /// Size in bytes.
+    /// Returns the size of the run in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.pages as usize * PAGE_BYTES
     }
 
-    /// One past the last byte.
+    /// Returns the end address of the run (exclusive).
     #[must_use]
     pub fn end(&self) -> u64 {
         self.start + u64::from(self.pages) * PAGE
@@ -68,55 +68,10 @@ pub enum DirtyCriterion {
     Written,
 }
 
-/// Returns the pages needed to restore the process: all private content, but no pages that can be fetched from home
-/// again.
-///
-/// # Errors
-/// Fails if the pagemap cannot be read.
-pub fn private_pages(
-    pagemap: &File,
-    layout: &Layout,
-    criterion: DirtyCriterion,
-) -> Result<Vec<PageRun>, Errno> {
-    let in_memory = pagemap::PRESENT | pagemap::SWAPPED;
-    let private =
-        Query { inverted: pagemap::ZERO, mask: pagemap::ZERO, any_of: in_memory, ..Query::default() };
-    let file_query = match criterion {
-        DirtyCriterion::Copied => {
-            Query { inverted: pagemap::FILE, mask: pagemap::FILE, any_of: in_memory, ..Query::default() }
-        }
-        DirtyCriterion::Written => Query { mask: pagemap::WRITTEN, any_of: in_memory, ..Query::default() },
-    };
-    let mut runs = Vec::new();
-    // Shared memory is transferred separately.
-    for vma in layout.vmas.iter().filter(|vma| !matches!(vma.backing, Backing::Shared { .. })) {
-        let query = if vma.backing == Backing::Home { file_query } else { private };
-        // A run never spans two mappings, because different mappings are written in different ways.
-        let mut vma_runs = Vec::new();
-        for region in pagemap::scan(pagemap, vma.start, vma.end, pagemap::without_guards(query))? {
-            push(&mut vma_runs, region.start, region.end);
-        }
-        runs.append(&mut vma_runs);
-    }
-    Ok(runs)
-}
-
-/// Removes one page from the runs. Used for the page that holds homing's injected code.
-#[must_use]
-pub fn exclude_page(runs: Vec<PageRun>, page: u64) -> Vec<PageRun> {
-    let mut remaining = Vec::with_capacity(runs.len() + 1);
-    for run in runs {
-        let parts = [
-            (run.start, run.end().min(page.max(run.start))),
-            (run.start.max((page + PAGE).min(run.end())), run.end()),
-        ];
-        for (start, end) in parts.into_iter().filter(|(start, end)| start < end) {
-            // Runs of different mappings stay apart, so they are not joined here.
-            let pages = u32::try_from((end - start) / PAGE).unwrap_or(u32::MAX);
-            remaining.push(PageRun { start, pages });
-        }
-    }
-    remaining
+/// Returns the pagemap query for pages that are present or swapped out, except those in `category`.
+pub(crate) fn populated_except(category: u64) -> Query<'static> {
+    let any_of = pagemap::PRESENT | pagemap::SWAPPED;
+    Query { inverted: category, mask: category, any_of, ..Query::default() }
 }
 
 /// Splits runs into batches of at most `pages_max` pages. The batches are produced lazily, because a run may have
@@ -145,7 +100,7 @@ pub fn batches(runs: &[PageRun], pages_max: u32) -> impl Iterator<Item = Vec<Pag
 /// Fails if the process has exited or a page is no longer mapped.
 pub fn read(pid: LocalPid, memory: &File, runs: &[PageRun]) -> io::Result<Vec<u8>> {
     // process_vm_readv is faster but respects page protection, so fall back to /proc/PID/mem for unreadable pages.
-    gather(runs, |start, part| {
+    read_runs_with(runs, |start, part| {
         procvm::read(pid, RemoteAddr::new(start), part).or_else(|_| memory.read_exact_at(part, start))
     })
 }
@@ -155,10 +110,10 @@ pub fn read(pid: LocalPid, memory: &File, runs: &[PageRun]) -> io::Result<Vec<u8
 /// # Errors
 /// Fails in the same cases as [`read`].
 pub fn read_forced(memory: &File, runs: &[PageRun]) -> io::Result<Vec<u8>> {
-    gather(runs, |start, part| memory.read_exact_at(part, start))
+    read_runs_with(runs, |start, part| memory.read_exact_at(part, start))
 }
 
-fn gather(runs: &[PageRun], read: impl Fn(u64, &mut [u8]) -> io::Result<()>) -> io::Result<Vec<u8>> {
+fn read_runs_with(runs: &[PageRun], read: impl Fn(u64, &mut [u8]) -> io::Result<()>) -> io::Result<Vec<u8>> {
     let mut data = vec![0; runs.iter().map(PageRun::bytes).sum()];
     let mut at = 0;
     for run in runs {
@@ -188,21 +143,18 @@ pub fn write(memory: &File, missing: Option<&OwnedFd>, runs: &[PageRun], data: &
 }
 
 fn install_missing(memory: &File, uffd: &OwnedFd, start: u64, data: &[u8]) -> io::Result<()> {
-    let mut at = start;
-    for page in data.chunks(PAGE_BYTES) {
+    for (at, page) in (start..).step_by(PAGE_BYTES).zip(data.chunks(PAGE_BYTES)) {
         match uffd::copy(uffd.as_fd(), at, page, false) {
             Ok(()) => {}
             Err(Errno(libc::EEXIST)) => memory.write_all_at(page, at)?,
             Err(errno) => return Err(errno.into()),
         }
-        at += PAGE;
     }
     Ok(())
 }
 
 /// Appends a range, merging it with the last run if they are adjacent.
-pub fn push(runs: &mut Vec<PageRun>, start: u64, end: u64) {
-    let mut start = start;
+pub fn push(runs: &mut Vec<PageRun>, mut start: u64, end: u64) {
     while start < end {
         let pages = u32::try_from((end - start) / PAGE).unwrap_or(u32::MAX);
         match runs.last_mut() {
@@ -235,19 +187,6 @@ mod tests {
                 && !decodes(1 << 56, 1)
                 && !decodes(u64::MAX - 0xfff, u32::MAX)
         );
-    }
-
-    #[test]
-    fn a_page_is_excluded_at_any_position() {
-        let runs = vec![PageRun { start: 0x1000, pages: 4 }];
-        let remaining = |page| {
-            exclude_page(runs.clone(), page).iter().map(|run| (run.start, run.pages)).collect::<Vec<_>>()
-        };
-        assert_eq!(remaining(0x1000), [(0x2000, 3)]);
-        assert_eq!(remaining(0x2000), [(0x1000, 1), (0x3000, 2)]);
-        assert_eq!(remaining(0x4000), [(0x1000, 3)]);
-        assert_eq!(remaining(0x5000), [(0x1000, 4)]);
-        assert_eq!(remaining(0x0), [(0x1000, 4)]);
     }
 
     #[test]

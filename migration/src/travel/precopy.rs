@@ -75,9 +75,8 @@ impl Precopy {
                 if let (1, Some((_, changed))) = (self.rounds, &mut self.first_round) {
                     *changed = bytes;
                 }
-                let shrinks = self
-                    .min_dirty
-                    .is_none_or(|min_dirty| bytes.saturating_mul(5) < min_dirty.saturating_mul(4));
+                let shrinks =
+                    self.min_dirty.is_none_or(|min| bytes.saturating_mul(5) < min.saturating_mul(4));
                 self.stalled_scans = if shrinks { 0 } else { self.stalled_scans + 1 };
                 self.min_dirty = Some(self.min_dirty.map_or(bytes, |min_dirty| min_dirty.min(bytes)));
                 if self.should_send_round(bytes) {
@@ -113,7 +112,7 @@ const DOWNTIME_TARGET: Duration = Duration::from_millis(4);
 /// Number of scans without progress after which a program that dirties memory as fast as the link carries it is frozen.
 const STALLED_SCANS_MAX: u32 = 2;
 
-/// Hard limit on the number of rounds.
+/// Maximum number of pre-copy rounds before the program is frozen.
 const ROUNDS_MAX: u32 = 12;
 
 #[cfg(test)]

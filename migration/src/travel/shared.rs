@@ -35,8 +35,8 @@ pub fn is_shared_memory_fd(pid: LocalPid, fd: u64) -> bool {
 }
 
 fn id_by_name(map: &MapLine) -> Option<u64> {
-    let is_memory =
-        map.shared && (map.name == ANONYMOUS || map.segment().is_some() || is_shared_memory_path(&map.name));
+    let is_unnamed = map.name == ANONYMOUS_MAPPING_NAME || map.segment().is_some();
+    let is_memory = map.shared && (is_unnamed || is_shared_memory_path(&map.name));
     let (major, minor) = map.device.split_once(':').filter(|_| is_memory)?;
     let [major, minor] = [major, minor].map(|number| u32::from_str_radix(number, 16).ok());
     make_id(major?, minor?, map.inode)
@@ -140,7 +140,7 @@ pub fn read(file: &File, start: u64, data: &mut [u8]) -> io::Result<()> {
 }
 
 /// Name of an anonymous shared mapping in `/proc/PID/maps`.
-const ANONYMOUS: &str = "/dev/zero (deleted)";
+const ANONYMOUS_MAPPING_NAME: &str = "/dev/zero (deleted)";
 const MEMFD_PREFIX: &str = "/memfd:";
 /// Path prefix of objects created by `shm_open` and `sem_open`.
 const POSIX_PREFIX: &str = "/dev/shm/";

@@ -11,19 +11,17 @@ use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use machine::sys::kernel;
-use machine::sys::pagemap::{self, Query, Region};
-use machine::sys::uffd::{self, RegisterMode};
-use machine::sys::{
-    Errno, pagemap::FILE, pagemap::PRESENT, pagemap::SWAPPED, pagemap::WRITTEN, pagemap::ZERO,
-    pagemap::guard_category, pagemap::without_guards,
+use machine::sys::pagemap::{
+    self, FILE, PRESENT, Query, Region, SWAPPED, WRITTEN, ZERO, guard_category, without_guards,
 };
+use machine::sys::uffd::{self, RegisterMode};
+use machine::sys::{Errno, kernel};
 use rangemap::RangeSet;
 
-use crate::arrive::relayout::{ExistingMapping, LayoutStep, plan};
-use crate::travel::holes;
+use crate::arrive::relayout::{LayoutStep, plan_layout_steps};
+use crate::travel::holes::find_holes;
 use crate::travel::image::{Backing, Layout, Vma};
-use crate::travel::pages::{DirtyCriterion, PAGE, PageRun, push};
+use crate::travel::pages::{DirtyCriterion, PAGE, PageRun, populated_except, push};
 use crate::travel::uffd_events::UffdEvents;
 
 /// Whether the process is running, which determines what a round may send.
@@ -39,7 +37,7 @@ pub enum Phase {
 /// The result of a scan: the pages that the receiver must add, update or drop.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
-    /// Pages to be sent.
+    /// Pages that the receiver lacks, or of which it has an outdated version.
     pub send: Vec<PageRun>,
     /// Pages that were sent earlier and have since been discarded by the process.
     pub discarded: Vec<PageRun>,
@@ -61,7 +59,7 @@ impl Changes {
 /// Remembers which pages of a body's file mappings were ever written. Scans clear the kernel's written bits, but such
 /// pages still differ from the file at home.
 #[derive(Debug, Default)]
-pub struct WriteHistory {
+struct WriteHistory {
     /// Pages that a scan has found to be written since they were fetched.
     pages: RangeSet<u64>,
     /// Ranges that were remapped since the last scan.
@@ -118,7 +116,7 @@ impl SharedWriteHistory {
     }
 
     /// Returns the pages in a file mapping of a body that are present and were never written since they were fetched.
-    pub(crate) fn clean(&self, pagemap: &File, range: Range<u64>) -> Result<Vec<Range<u64>>, Errno> {
+    pub(crate) fn clean_ranges(&self, pagemap: &File, range: Range<u64>) -> Result<Vec<Range<u64>>, Errno> {
         // A scan that protects written pages records them under this lock.
         let written = self.lock();
         let protected = excluding_category(WRITTEN, Query { mask: PRESENT, ..Query::default() });
@@ -196,7 +194,7 @@ impl DirtyTracker {
         if phase == Phase::Frozen {
             changes.guards = self.guards_in_files(layout)?;
         }
-        for vma in layout.vmas.iter().filter(|vma| !is_shared(vma)) {
+        for vma in layout.vmas.iter().filter(|vma| !vma.is_shared()) {
             if phase == Phase::Running && vma.backing != Backing::Zero {
                 continue;
             }
@@ -210,7 +208,7 @@ impl DirtyTracker {
             let (mut content, guards) = self.pages_to_send(vma)?;
             append_runs(&mut changes.send, content.iter().flat_map(|part| gaps_in(&self.up_to_date, part)));
             if vma.backing != Backing::Home {
-                holes::find(&mut changes.holes, vma, &content, &self.at_receiver);
+                find_holes(&mut changes.holes, vma, &content, &self.at_receiver);
             }
             if phase == Phase::Frozen {
                 // Guard pages lose their content anyway, so they need not be listed as discarded.
@@ -218,10 +216,7 @@ impl DirtyTracker {
                 append_runs(&mut changes.guards, guards);
                 let sent = self.at_receiver.overlapping(vma.start..vma.end);
                 let sent = sent.map(|part| part.start.max(vma.start)..part.end.min(vma.end));
-                append_runs(
-                    &mut changes.discarded,
-                    sent.flat_map(|part| gaps_in(&content, &part)).collect::<Vec<_>>(),
-                );
+                append_runs(&mut changes.discarded, sent.flat_map(|part| gaps_in(&content, &part)));
             }
         }
         Ok(changes)
@@ -245,8 +240,7 @@ impl DirtyTracker {
     /// Adopts a new layout and marks as stale every range that the receiver will unmap for it. That can include
     /// mappings that were never unmapped here, because reading the mappings of a running process is not atomic.
     fn update_layout(&mut self, layout: &Layout) {
-        let existing: Vec<ExistingMapping> = self.layout.vmas.iter().map(ExistingMapping::from).collect();
-        for step in plan(&existing, &layout.vmas) {
+        for step in plan_layout_steps(&self.layout.vmas, &layout.vmas) {
             if let LayoutStep::Unmap(start, end) = step {
                 self.up_to_date.remove(start..end);
             }
@@ -258,7 +252,7 @@ impl DirtyTracker {
     fn register_all(&mut self, layout: &Layout) {
         let Some(uffd) = self.uffd_events.as_deref().map(UffdEvents::uffd) else { return };
         let mut is_complete = true;
-        for vma in layout.vmas.iter().filter(|vma| !is_shared(vma)) {
+        for vma in layout.vmas.iter().filter(|vma| !vma.is_shared()) {
             if !is_registered(&self.pagemap, uffd, vma.start) {
                 self.up_to_date.remove(vma.start..vma.end);
                 is_complete = false;
@@ -274,7 +268,7 @@ impl DirtyTracker {
         // a protected page from another process, and homing's injected code is in a private copy of a file page.
         let mut start = 0;
         let mut skipped: Vec<_> = layout.special.iter().map(|special| (special.start, special.end)).collect();
-        skipped.extend(layout.vmas.iter().filter(|vma| is_shared(vma)).map(|vma| (vma.start, vma.end)));
+        skipped.extend(layout.vmas.iter().filter(|vma| vma.is_shared()).map(|vma| (vma.start, vma.end)));
         if self.criterion == DirtyCriterion::Written || !kernel::tracks_writes() {
             let files = layout.vmas.iter().filter(|vma| vma.backing == Backing::Home);
             skipped.extend(files.map(|vma| (vma.start, vma.end)));
@@ -283,12 +277,12 @@ impl DirtyTracker {
         // Registered memory accepts pages from home, so hold the lock: see `SharedWriteHistory::install_page`.
         let mut written = self.written.lock();
         // If the layout is older than such a mapping, registering around the files that it shows would split it.
-        let replaced_files = std::mem::take(&mut written.replaced_files)
-            .into_iter()
-            .chain(written.files_being_replaced.iter().cloned());
-        skipped.extend(
-            replaced_files.filter(|range| has_files(layout, range)).map(|range| (range.start, range.end)),
-        );
+        let replaced = std::mem::take(&mut written.replaced_files);
+        for range in replaced.iter().chain(written.files_being_replaced.iter()) {
+            if layout.vmas_in(range.clone()).any(Vma::is_file_backed) {
+                skipped.push((range.start, range.end));
+            }
+        }
         skipped.sort_unstable();
         for (end, next) in skipped {
             let first = layout.vmas.partition_point(|vma| vma.start < start);
@@ -346,8 +340,7 @@ impl DirtyTracker {
             }
             (Backing::Shared { .. }, _) => {}
             (Backing::Zero | Backing::Stack, _) => {
-                let all = Query { any_of: PRESENT | SWAPPED, returned: guard_category(), ..Query::default() };
-                for region in scan(excluding_category(ZERO, all))? {
+                for region in scan(Query { returned: guard_category(), ..populated_except(ZERO) })? {
                     match region.categories {
                         0 => content.insert(region.start..region.end),
                         _ => guards.push(region.start..region.end),
@@ -368,7 +361,7 @@ impl DirtyTracker {
         if guard_category() == 0 {
             return Ok(guards);
         }
-        for vma in layout.vmas.iter().filter(|vma| vma.backing == Backing::Home || is_shared(vma)) {
+        for vma in layout.vmas.iter().filter(|vma| vma.is_file_backed()) {
             let query = Query { any_of: guard_category(), ..Query::default() };
             let regions = pagemap::scan(&self.pagemap, vma.start, vma.end, query)?;
             append_runs(&mut guards, regions.iter().map(|region| region.start..region.end));
@@ -382,24 +375,8 @@ impl DirtyTracker {
             (Backing::Home, DirtyCriterion::Written) => 0,
             (Backing::Zero | Backing::Stack | Backing::Shared { .. }, _) => ZERO,
         };
-        without_guards(Query {
-            inverted: excluded,
-            mask: WRITTEN | excluded,
-            any_of: PRESENT | SWAPPED,
-            ..Query::default()
-        })
+        without_guards(Query { mask: WRITTEN | excluded, ..populated_except(excluded) })
     }
-}
-
-/// Returns whether the layout has a mapping of a file or of shared memory in `range`.
-fn has_files(layout: &Layout, range: &Range<u64>) -> bool {
-    let later = layout.vmas.iter().skip(layout.vmas.partition_point(|vma| vma.end <= range.start));
-    later.take_while(|vma| vma.start < range.end).any(|vma| vma.backing == Backing::Home || is_shared(vma))
-}
-
-/// Returns whether the mapping is shared memory, which is transferred separately, once for all processes.
-fn is_shared(vma: &Vma) -> bool {
-    matches!(vma.backing, Backing::Shared { .. })
 }
 
 /// Returns `query` restricted to pages that are not in `category`.

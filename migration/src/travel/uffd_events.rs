@@ -101,11 +101,10 @@ fn handle_events(
         let mut polled = [PollFd::new(uffd, PollFlags::IN), PollFd::new(shutdown, PollFlags::IN)];
         // Retry on a timer, because a fork in progress may finish without another event.
         let retry_delay = Timespec { tv_sec: 0, tv_nsec: 1_000_000 };
-        if poll(&mut polled, Some(&retry_delay).filter(|_| !waiting.is_empty()))
-            .is_err_and(|error| error != rustix::io::Errno::INTR)
-            || !polled[1].revents().is_empty()
-            || polled[0].revents().intersects(PollFlags::ERR | PollFlags::HUP)
-        {
+        let timeout = Some(&retry_delay).filter(|_| !waiting.is_empty());
+        let has_failed = poll(&mut polled, timeout).is_err_and(|error| error != rustix::io::Errno::INTR);
+        let is_closed = polled[0].revents().intersects(PollFlags::ERR | PollFlags::HUP);
+        if has_failed || is_closed || !polled[1].revents().is_empty() {
             return;
         }
         let mut queued = lock(queue);

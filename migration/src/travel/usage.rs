@@ -51,14 +51,8 @@ impl CpuUsage {
     #[must_use]
     pub fn to_usage(self) -> Vec<u8> {
         let CpuUsage { user, system } = self;
-        [
-            user / MICROS_PER_SECOND,
-            user % MICROS_PER_SECOND,
-            system / MICROS_PER_SECOND,
-            system % MICROS_PER_SECOND,
-        ]
-        .map(u64::to_le_bytes)
-        .concat()
+        let timevals = [user, system].map(|micros| [micros / MICROS_PER_SECOND, micros % MICROS_PER_SECOND]);
+        timevals.into_iter().flatten().flat_map(u64::to_le_bytes).collect()
     }
 }
 

@@ -6,8 +6,8 @@
 //! program ──▶ patched function in home's [vdso] ──▶ gate ──▶ this kernel's [vdso]
 //! program ◀──────────────────────────────────────── gate ◀── this kernel's [vdso]
 //! ```
-//! Home's `[vvar]` holds only zeros. All functions return through the gate, so a thread that must leave this kernel's
-//! vDSO can be stopped there.
+//! The *gate* is a small trampoline at the end of home's vDSO. All functions return through it, so a thread that must leave
+//! this kernel's vDSO can be stopped there. Home's `[vvar]` holds only zeros.
 //!
 //! The rest of home's vDSO code is unchanged. A thread that was interrupted there by a signal and returns to it on this
 //! node reads zeros as clock data. The vDSO takes that for a clock that user space cannot read, and falls back to the
@@ -21,7 +21,7 @@ use super::image::Image;
 #[derive(Debug)]
 pub(super) struct Bridge {
     pub(super) code: Vec<u8>,
-    /// Offset in the gate to which this kernel's functions return.
+    /// Offset in the patched vDSO to which this kernel's vDSO functions return.
     pub(super) return_offset: Option<usize>,
     /// The byte ranges of the patched function entry points.
     pub(super) entries: Vec<Range<usize>>,

@@ -65,28 +65,23 @@ fn read_local_fields() -> io::Result<Vec<VvarField>> {
         procvm::read_own(map.start, &mut page)?;
         // Equal readings mean that no kernel tick came in between, so the page matches them.
         if read_clocks()? == before {
-            return Ok(find(&page, &before));
+            return Ok(find_fields(&page, &before));
         }
     }
 }
 
 /// Finds the positions of these clock readings in `page`.
-fn find(page: &[u8], readings: &[RawTimespec]) -> Vec<VvarField> {
-    let words: Vec<u64> =
-        page.chunks_exact(8).filter_map(|word| Some(u64::from_le_bytes(word.try_into().ok()?))).collect();
+fn find_fields(page: &[u8], readings: &[RawTimespec]) -> Vec<VvarField> {
+    let words: Vec<u64> = page.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect();
     let mut found = Vec::new();
     for (query, reading) in (0..).zip(readings) {
         // `time` reads only the seconds, which may be followed by unrelated data.
-        let length = if CLOCK_QUERIES[usize::from(query)].1 == libc::CLOCK_REALTIME_COARSE {
-            1
-        } else {
-            reading.len()
-        };
+        let is_seconds = CLOCK_QUERIES[usize::from(query)].1 == libc::CLOCK_REALTIME_COARSE;
+        let length = if is_seconds { 1 } else { reading.len() };
         let matches =
             words.windows(reading.len()).enumerate().filter(|(_, pair)| pair[..length] == reading[..length]);
-        found.extend(
-            matches.filter_map(|(at, _)| Some(VvarField { query, offset: u16::try_from(at * 8).ok()? })),
-        );
+        let field_at = |(at, _): (usize, _)| Some(VvarField { query, offset: u16::try_from(at * 8).ok()? });
+        found.extend(matches.filter_map(field_at));
     }
     found.truncate(FIELDS_MAX);
     found

@@ -33,7 +33,7 @@ impl Image {
     /// Returns whether an image from a peer is neither empty nor too large for a vDSO.
     #[must_use]
     pub fn is_usable(&self) -> bool {
-        (1..=BYTES_MAX).contains(&self.code.len()) && self.data.len() <= FIELDS_MAX
+        (1..=VDSO_BYTES_MAX).contains(&self.code.len()) && self.data.len() <= FIELDS_MAX
     }
 
     /// Returns the bytes of the vDSO.
@@ -60,10 +60,10 @@ impl Image {
 
     fn build_id(&self) -> Option<&[u8]> {
         let mut notes = self.code.get(self.segment(PT_NOTE)?)?;
-        while notes.len() >= NOTE_HEADER {
-            let name_end = NOTE_HEADER + read_u32(notes, 0)?.next_multiple_of(4);
+        while notes.len() >= NOTE_HEADER_BYTES {
+            let name_end = NOTE_HEADER_BYTES + read_u32(notes, 0)?.next_multiple_of(4);
             let content = notes.get(name_end..name_end.checked_add(read_u32(notes, 4)?)?)?;
-            if read_u32(notes, 8)? == NT_GNU_BUILD_ID && notes.get(NOTE_HEADER..name_end)? == b"GNU\0" {
+            if read_u32(notes, 8)? == NT_GNU_BUILD_ID && notes.get(NOTE_HEADER_BYTES..name_end)? == b"GNU\0" {
                 return Some(content);
             }
             notes = notes.get(name_end + content.len().next_multiple_of(4)..)?;
@@ -126,12 +126,12 @@ fn read_u32(bytes: &[u8], at: usize) -> Option<usize> {
 }
 
 /// Maximum size of a vDSO, about ten times that of real ones.
-const BYTES_MAX: usize = 64 * 1024;
+const VDSO_BYTES_MAX: usize = 64 * 1024;
 
 // Constants from elf(5).
 const PROGRAM_HEADER_BYTES: usize = 56;
 const SYMBOL_BYTES: usize = 24;
-const NOTE_HEADER: usize = 12;
+const NOTE_HEADER_BYTES: usize = 12;
 const PT_DYNAMIC: usize = 2;
 const PT_NOTE: usize = 4;
 const DT_STRTAB: u64 = 5;
@@ -167,7 +167,7 @@ mod tests {
             let changed = Image { code: changed, data: Vec::new() };
             let _ = (changed.functions().len(), changed.build_id());
         }
-        assert!(!Image { code: vec![0; BYTES_MAX + 1], data: Vec::new() }.is_usable());
+        assert!(!Image { code: vec![0; VDSO_BYTES_MAX + 1], data: Vec::new() }.is_usable());
         assert!(!Image::default().is_usable(), "an empty image means a kernel without a vDSO");
     }
 }

@@ -29,6 +29,7 @@ use std::os::unix::fs::FileExt;
 use machine::pid::LocalPid;
 use machine::sys::ptrace::Registers;
 
+use crate::numbers::read_u64;
 use crate::process::call_site::SYSCALL;
 use crate::travel::image::SpecialVma;
 use crate::travel::pages::PAGE_BYTES;
@@ -36,7 +37,7 @@ use bridge::Bridge;
 
 pub use data::VvarField;
 pub use image::Image;
-pub(crate) use place::{TargetProcess, place};
+pub(crate) use place::place_kernel_mappings;
 
 /// The locations of vDSO code in a process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -60,11 +61,8 @@ impl Vdso {
     /// Fails if the process has exited.
     pub fn read(pid: LocalPid) -> io::Result<Vdso> {
         let vector = fs::read(format!("/proc/{pid}/auxv"))?;
-        let words =
-            vector.chunks_exact(8).map(|word| u64::from_ne_bytes(word.try_into().unwrap_or_default()));
-        let words: Vec<u64> = words.collect();
-        let entry = words.chunks_exact(2).find(|entry| entry[0] == libc::AT_SYSINFO_EHDR);
-        Ok(Vdso::from_address(entry.map_or(0, |entry| entry[1])))
+        let entry = vector.chunks_exact(16).find(|entry| read_u64(entry, 0) == Some(libc::AT_SYSINFO_EHDR));
+        Ok(Vdso::from_address(entry.and_then(|entry| read_u64(entry, 8)).unwrap_or(0)))
     }
 
     /// Locates the vDSO among the special mappings of a process that uses this machine's kernel.
@@ -79,16 +77,13 @@ impl Vdso {
         let at = |offset: usize| start + offset as u64;
         let original_entries =
             bridge.entries.into_iter().map(|offset| (at(offset.start), home.bytes()[offset].to_vec()));
+        let fields = home.data().iter().filter_map(|field| Some((data + field.checked_offset()?, *field)));
         Vdso {
             program_range: start..at(home.bytes().len()),
             bridge_target: Some(own),
             return_address: bridge.return_offset.map(at),
             original_entries: original_entries.collect(),
-            data: home
-                .data()
-                .iter()
-                .filter_map(|datum| Some((data + datum.checked_offset()?, *datum)))
-                .collect(),
+            data: fields.collect(),
         }
     }
 
@@ -165,7 +160,7 @@ impl Vdso {
 pub(crate) fn last_page() -> io::Result<&'static [u8]> {
     let code = Image::local().bytes();
     let start = code.len().checked_sub(PAGE_BYTES);
-    start.map(|start| &code[start..]).ok_or_else(|| io::Error::other("cannot read the vDSO"))
+    start.map(|start| &code[start..]).ok_or_else(|| io::Error::other("cannot read this kernel's vDSO"))
 }
 
 /// Name of the mapping in `/proc/PID/maps`.

@@ -15,28 +15,21 @@ use crate::process::remote::{Remote, mremap_args};
 use crate::process::reserved_region::ReservedRegion;
 use crate::travel::image::SpecialVma;
 
-/// A process that is being built, with its region for node-local mappings.
-pub(crate) struct TargetProcess<'a> {
-    /// PID in the warden's PID namespace.
-    pub(crate) outer_pid: LocalPid,
-    /// The open `/proc/PID/mem` of the process.
-    pub(crate) memory: &'a File,
-    pub(crate) reserved_region: ReservedRegion,
-}
-
 /// Moves this kernel's special mappings to home's addresses if both kernels are the same build. Otherwise moves them
 /// into the reserved region and installs a bridge to them. `home_image` is `None` if home did not send its vDSO; then only
 /// the sizes are compared.
 ///
 /// # Errors
 /// Fails if the process dies, or if home runs a different kernel and did not send its vDSO.
-pub(crate) fn place(
+pub(crate) fn place_kernel_mappings(
     remote: &mut Remote<'_>,
-    target: &TargetProcess<'_>,
+    outer_pid: LocalPid,
+    memory: &File,
+    reserved_region: ReservedRegion,
     special: &[SpecialVma],
     home_image: Option<&Image>,
 ) -> Result<Vdso, BuildError> {
-    let mut local_maps = procfs::maps(target.outer_pid)?;
+    let mut local_maps = procfs::maps(outer_pid)?;
     local_maps.retain(|map| map.is_special() && map.name != VSYSCALL);
     let size = |vma: &SpecialVma| vma.end - vma.start;
     let local_match = |vma: &SpecialVma| {
@@ -46,10 +39,10 @@ pub(crate) fn place(
     let is_same = home_image.is_none_or(|home_image| home_image.is_same_build(Image::local()));
     if unmatched.is_none() && is_same && local_maps.len() == special.len() {
         let moves = special.iter().filter_map(|vma| local_match(vma).map(|map| (map, vma.start)));
-        move_all(remote, moves.collect())?;
+        move_mappings(remote, moves.collect())?;
         return Ok(Vdso::from_mappings(special));
     }
-    let own = move_to_reserved_region(remote, target.reserved_region, &local_maps)?;
+    let own = move_to_reserved_region(remote, reserved_region, &local_maps)?;
     let Some(home_vdso) = special.iter().find(|vma| vma.name == NAME) else {
         return Ok(Vdso { bridge_target: Some(own), ..Vdso::default() });
     };
@@ -63,7 +56,7 @@ pub(crate) fn place(
         remote.call_checked("mapping home's vdso", libc::SYS_mmap, args)?;
     }
     let bridge = Bridge::new(home_image, Image::local(), own.start);
-    target.memory.write_all_at(&bridge.code, home_vdso.start)?;
+    memory.write_all_at(&bridge.code, home_vdso.start)?;
     // Without a `[vvar]` mapping the data address is never used.
     let data = special.iter().find(|vma| vma.name == DATA_NAME);
     Ok(Vdso::bridged((home_vdso.start, data.map_or(0, |vma| vma.start)), home_image, bridge, own))
@@ -78,13 +71,13 @@ fn move_to_reserved_region(
 ) -> Result<std::ops::Range<u64>, BuildError> {
     let first = local_maps.iter().map(|map| map.start).min().unwrap_or(0);
     let new_address = |map: &MapLine| reserved_region.guest_vdso() + (map.start - first);
-    move_all(remote, local_maps.iter().map(|map| (map, new_address(map))).collect())?;
+    move_mappings(remote, local_maps.iter().map(|map| (map, new_address(map))).collect())?;
     let code = local_maps.iter().find(|map| map.name == NAME);
     Ok(code.map_or(0..0, |map| new_address(map)..new_address(map) + (map.end - map.start)))
 }
 
 /// Moves mappings via a temporary free range, because the old and new addresses may overlap.
-fn move_all(remote: &mut Remote<'_>, moves: Vec<(&MapLine, u64)>) -> Result<(), BuildError> {
+fn move_mappings(remote: &mut Remote<'_>, moves: Vec<(&MapLine, u64)>) -> Result<(), BuildError> {
     if moves.iter().all(|(map, to)| map.start == *to) {
         return Ok(());
     }
@@ -92,20 +85,14 @@ fn move_all(remote: &mut Remote<'_>, moves: Vec<(&MapLine, u64)>) -> Result<(), 
     let mut waiting = Vec::new();
     for (map, to) in moves {
         let bytes = map.end - map.start;
-        remote.call_checked(
-            "moving the vDSO to a temporary address",
-            libc::SYS_mremap,
-            mremap_args(map.start, bytes, parked),
-        )?;
+        let args = mremap_args(map.start, bytes, parked);
+        remote.call_checked("moving the vDSO to a temporary address", libc::SYS_mremap, args)?;
         waiting.push((parked, bytes, to));
         parked += bytes;
     }
     for (from, bytes, to) in waiting {
-        remote.call_checked(
-            "moving the vDSO to its final address",
-            libc::SYS_mremap,
-            mremap_args(from, bytes, to),
-        )?;
+        let args = mremap_args(from, bytes, to);
+        remote.call_checked("moving the vDSO to its final address", libc::SYS_mremap, args)?;
     }
     Ok(())
 }

@@ -18,7 +18,7 @@ use std::path::Path;
 use machine::cgroup::{is_systemd_booted, membership_file};
 
 use super::enable_controllers;
-use super::hierarchy::{Hierarchy, delegated};
+use super::hierarchy::{Hierarchy, delegated_hierarchy};
 
 /// The part of this machine's control groups that homing may write.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl Delegation {
     /// Detects the delegation state of this machine.
     #[must_use]
     pub fn current() -> Delegation {
-        match fs::read_to_string(RECORD) {
+        match fs::read_to_string(DELEGATION_FILE) {
             Ok(groups) => Delegation::Unit(groups),
             Err(_) if is_systemd_booted() => Delegation::Missing,
             Err(_) => Delegation::Unmanaged,
@@ -51,7 +51,8 @@ impl Delegation {
 pub fn accept_delegation() -> io::Result<()> {
     let (mounts, groups) =
         (fs::read_to_string("/proc/self/mountinfo")?, fs::read_to_string("/proc/self/cgroup")?);
-    let hierarchies: Vec<Hierarchy> = mounts.lines().filter_map(|mount| delegated(mount, &groups)).collect();
+    let hierarchies: Vec<Hierarchy> =
+        mounts.lines().filter_map(|mount| delegated_hierarchy(mount, &groups)).collect();
     if hierarchies.is_empty() {
         return Err(io::Error::other(format!("this process is not in the control group of {GUESTS_UNIT}")));
     }
@@ -61,16 +62,16 @@ pub fn accept_delegation() -> io::Result<()> {
         fs::write(membership_file(own), "0")?;
         enable_controllers(parent);
     }
-    let draft = Path::new(RECORD).with_extension("new");
+    let draft = Path::new(DELEGATION_FILE).with_extension("new");
     fs::write(&draft, groups)?;
-    fs::rename(draft, RECORD)
+    fs::rename(draft, DELEGATION_FILE)
 }
 
 /// The unit whose subtree holds the guests.
 pub const GUESTS_UNIT: &str = "homing-guests.service";
 
 /// The subgroup for processes of the unit that belong to no family.
-pub(super) const IDLE: &str = "idle";
+pub(super) const IDLE_SUBGROUP: &str = "idle";
 
 /// File that records the subtree. It is in the unit's `RuntimeDirectory=`, which systemd removes when the unit stops.
-const RECORD: &str = "/run/homing-guests/cgroup";
+const DELEGATION_FILE: &str = "/run/homing-guests/cgroup";

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use machine::cgroup::CgroupMount;
 use rustix::fs::{Access, access};
 
-use super::delegation::{Delegation, GUESTS_UNIT, IDLE};
+use super::delegation::{Delegation, GUESTS_UNIT, IDLE_SUBGROUP};
 
 /// A cgroup hierarchy with at least one relevant controller.
 #[derive(Debug, PartialEq, Eq)]
@@ -28,24 +28,23 @@ pub(super) fn hierarchies() -> Vec<Hierarchy> {
 pub(super) fn hierarchies_with(delegation: &Delegation) -> Vec<Hierarchy> {
     let (mounts, own) = (read_or_empty("/proc/self/mountinfo"), read_or_empty("/proc/self/cgroup"));
     let usable = |hierarchy: &Hierarchy| access(&hierarchy.parent, Access::WRITE_OK).is_ok();
-    mounts.lines().filter_map(|line| choose(line, &own, delegation)).filter(usable).collect()
+    mounts.lines().filter_map(|line| choose_hierarchy(line, &own, delegation)).filter(usable).collect()
 }
 
 /// Chooses where families get their groups in one mounted tree, for a process in the groups `own`.
-fn choose(mount: &str, own: &str, delegation: &Delegation) -> Option<Hierarchy> {
+fn choose_hierarchy(mount: &str, own: &str, delegation: &Delegation) -> Option<Hierarchy> {
     match delegation {
-        Delegation::Unit(groups) => delegated(mount, groups),
-        Delegation::Missing | Delegation::Unmanaged => hierarchy(mount, own),
+        Delegation::Unit(groups) => delegated_hierarchy(mount, groups),
+        Delegation::Missing | Delegation::Unmanaged => undelegated_hierarchy(mount, own),
     }
 }
 
 /// Returns the subtree of the unit for guests, whose process was started in `groups`.
-pub(super) fn delegated(mount: &str, groups: &str) -> Option<Hierarchy> {
+pub(super) fn delegated_hierarchy(mount: &str, groups: &str) -> Option<Hierarchy> {
     let MountedCgroup { path: parent, controllers, .. } = find_own_cgroup(mount, groups)?;
-    let controllers = controllers
-        .unwrap_or_else(|| relevant_controllers(&read_or_empty(parent.join("cgroup.controllers"))));
+    let controllers = controllers.unwrap_or_else(|| v2_controllers(&parent));
     // In a tree of version 1 whose controller is not delegated, the process is in one of systemd's own groups.
-    parent.ends_with(GUESTS_UNIT).then(|| Hierarchy { own: parent.join(IDLE), parent, controllers })
+    parent.ends_with(GUESTS_UNIT).then(|| Hierarchy { own: parent.join(IDLE_SUBGROUP), parent, controllers })
 }
 
 /// Returns the cgroups of a process in all hierarchies that have a relevant controller.
@@ -73,32 +72,29 @@ fn find_own_cgroup<'a>(mount: &'a str, groups: &str) -> Option<MountedCgroup<'a>
         false => v1_controllers.iter().any(|name| relevant_controllers(controller_list).contains(name)),
     })?;
     let path = tree.mount_point.join(inside).components().collect();
-    Some(MountedCgroup {
-        path,
-        mount_point: tree.mount_point,
-        controllers: (!tree.is_version_2).then_some(v1_controllers),
-    })
+    let controllers = (!tree.is_version_2).then_some(v1_controllers);
+    Some(MountedCgroup { path, mount_point: tree.mount_point, controllers })
 }
 
-fn hierarchy(mount: &str, groups: &str) -> Option<Hierarchy> {
+fn undelegated_hierarchy(mount: &str, groups: &str) -> Option<Hierarchy> {
     let MountedCgroup { path: own, mount_point, controllers } = find_own_cgroup(mount, groups)?;
-    let (parent, controllers) = if let Some(controllers) = controllers {
-        (own.clone(), controllers)
-    } else {
-        let parent = own
-            .ancestors()
-            .take_while(|dir| dir.starts_with(mount_point))
-            .find(|dir| can_limit_children(dir))?;
-        (parent.to_owned(), relevant_controllers(&read_or_empty(parent.join("cgroup.controllers"))))
-    };
-    Some(Hierarchy { parent, own, controllers })
+    if let Some(controllers) = controllers {
+        return Some(Hierarchy { parent: own.clone(), own, controllers });
+    }
+    let mut ancestors = own.ancestors().take_while(|dir| dir.starts_with(mount_point));
+    let parent = ancestors.find(|dir| can_limit_children(dir))?.to_owned();
+    Some(Hierarchy { controllers: v2_controllers(&parent), parent, own })
 }
 
 /// Returns whether a v2 cgroup can limit its children. Except for the root, a cgroup that contains processes cannot.
 fn can_limit_children(dir: &Path) -> bool {
     let is_root = !dir.join("cgroup.type").exists();
-    let has_controllers = !relevant_controllers(&read_or_empty(dir.join("cgroup.controllers"))).is_empty();
-    has_controllers && (is_root || read_or_empty(dir.join("cgroup.procs")).is_empty())
+    !v2_controllers(dir).is_empty() && (is_root || read_or_empty(dir.join("cgroup.procs")).is_empty())
+}
+
+/// Returns those of [`CONTROLLERS`] that are available in a v2 cgroup.
+fn v2_controllers(dir: &Path) -> Vec<&'static str> {
+    relevant_controllers(&read_or_empty(dir.join("cgroup.controllers")))
 }
 
 /// Returns those of [`CONTROLLERS`] that occur in a list.
@@ -122,7 +118,7 @@ mod tests {
 
     #[test]
     fn hierarchies_of_version_1_are_found_by_their_controllers() {
-        let found = |line| hierarchy(line, OWN).map(|found| (found.parent, found.controllers));
+        let found = |line| undelegated_hierarchy(line, OWN).map(|found| (found.parent, found.controllers));
         for (line, parent, controller) in [
             (
                 "30 20 0:27 / /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory",
@@ -154,7 +150,7 @@ mod tests {
             fs::write(group.join("cgroup.controllers"), "io memory pids\n").unwrap();
         }
         let mount = format!("36 20 0:32 / {} rw - cgroup2 cgroup2 rw,nsdelegate", root.path().display());
-        let found = |delegation| choose(&mount, "0::/system.slice/homing.service\n", &delegation);
+        let found = |delegation| choose_hierarchy(&mount, "0::/system.slice/homing.service\n", &delegation);
         assert_eq!(found(Delegation::Unmanaged).unwrap().parent, root.path().join("system.slice"));
         assert_eq!(found(Delegation::Missing), found(Delegation::Unmanaged));
         let expected =
@@ -165,7 +161,7 @@ mod tests {
     #[test]
     fn in_version_1_only_delegated_controllers_are_used() {
         let unit = Delegation::Unit("8:pids:/homing-guests.service\n4:memory:/system.slice\n".into());
-        let found = |mount| choose(mount, OWN, &unit).map(|found| found.parent);
+        let found = |mount| choose_hierarchy(mount, OWN, &unit).map(|found| found.parent);
         let pids = found("31 20 0:28 / /pids rw - cgroup none rw,pids");
         assert_eq!(pids, Some("/pids/homing-guests.service".into()));
         assert_eq!(found("30 20 0:27 / /memory rw - cgroup none rw,memory"), None);
@@ -181,7 +177,7 @@ mod tests {
             fs::write(dir.join(file), text).unwrap();
         };
         let line = format!("36 20 0:32 / {} rw - cgroup2 cgroup2 rw,nsdelegate", root.path().display());
-        let found = || hierarchy(&line, OWN).map(|found| (found.parent, found.controllers));
+        let found = || undelegated_hierarchy(&line, OWN).map(|found| (found.parent, found.controllers));
         for dir in ["service", "service/agent"] {
             put(dir, "cgroup.controllers", "cpuset cpu memory pids\n");
             put(dir, "cgroup.type", "domain\n");

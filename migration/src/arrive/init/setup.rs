@@ -16,7 +16,7 @@ use machine::sys::{Errno, fds, signal, spawn};
 use rustix::process::setpriority_process;
 
 use super::status::{report_result, send_done, wait_for_done};
-use super::{ClockOffsets, InitError, run_init, run_spawner};
+use super::{ClockOffsets, InitError, in_step, run_init, run_spawner};
 use crate::arrive::cgroups::TASKS_MAX;
 use crate::arrive::confinement::FAMILY_USERNS_FD;
 use crate::arrive::sharing::{READABLE_FD, SharedMemory, WRITABLE_FD};
@@ -69,11 +69,12 @@ pub(super) fn set_up_family(
     signal::ignore_children().map_err(in_step("ignoring SIGCHLD"))?;
     confine::set_no_new_privs().map_err(in_step("setting no_new_privs"))?;
     confine::set_not_dumpable().map_err(in_step("clearing the dumpable flag"))?;
-    LIMITS.into_iter().try_for_each(confine::set_limit).map_err(in_step("lowering the resource limits"))?;
-    SOFT_LIMITS
-        .into_iter()
-        .try_for_each(confine::set_soft_limit)
-        .map_err(in_step("lowering the soft resource limits"))?;
+    for limit in HARD_LIMITS {
+        confine::set_limit(limit).map_err(in_step("lowering the resource limits"))?;
+    }
+    for limit in SOFT_LIMITS {
+        confine::set_soft_limit(limit).map_err(in_step("lowering the soft resource limits"))?;
+    }
     send_done(warden)?;
     run_spawner(warden, stub.as_fd());
     Ok(())
@@ -98,21 +99,21 @@ fn create_namespaces(
     init_socket: BorrowedFd<'_>,
 ) -> Result<(), InitError> {
     // Close the inherited other end of the socket, or this process would never see EOF when the spawner exits.
-    keep_only([spawner, init_socket])?;
+    close_all_except([spawner, init_socket])?;
     namespaces::unshare(Flags::USER)?;
     send_done(spawner)?;
     wait_for_spawner(spawner)?;
     let all = Flags::PID | Flags::TIME | Flags::NET | Flags::MOUNT | Flags::IPC | Flags::UTS | Flags::CGROUP;
     namespaces::unshare(all)?;
-    write_offsets(offsets).map_err(in_step("setting the family's clock offsets"))?;
+    write_clock_offsets(offsets).map_err(in_step("setting the family's clock offsets"))?;
     namespaces::sethostname("homing-family")?;
     // Switch users only now, because the files under /proc that are written above belong to root.
     confine::become_user(user, user, &[]).map_err(in_step("switching to the family's user ID"))?;
     let (parent_end, child_end) = socket_pair()?;
     let init = namespaces::fork_child(|| {
-        let sealed = keep_only([child_end.as_fd(), init_socket]).and_then(|()| seal());
-        let sealed = sealed.and_then(|()| send_done(child_end.as_fd()));
-        if sealed.is_ok() { run_init(init_socket) } else { report_result(child_end.as_fd(), sealed) }
+        let isolated = close_all_except([child_end.as_fd(), init_socket]).and_then(|()| isolate_from_node());
+        let isolated = isolated.and_then(|()| send_done(child_end.as_fd()));
+        if isolated.is_ok() { run_init(init_socket) } else { report_result(child_end.as_fd(), isolated) }
     })?;
     drop(child_end);
     wait_for_done(parent_end.as_fd(), init, "starting the family's init")?;
@@ -121,7 +122,7 @@ fn create_namespaces(
     wait_for_spawner(spawner)
 }
 
-fn keep_only(sockets: [BorrowedFd<'_>; 2]) -> Result<(), InitError> {
+fn close_all_except(sockets: [BorrowedFd<'_>; 2]) -> Result<(), InitError> {
     spawn::close_others(&sockets.map(|socket| socket.as_raw_fd()))
         .map_err(in_step("closing inherited descriptors"))
 }
@@ -151,7 +152,7 @@ fn join_namespaces(creator: ChildPid) -> Result<File, InitError> {
 
 /// Runs in the init: replaces the root with an empty 4 KiB file system, which hides the node, and forbids further
 /// namespaces.
-fn seal() -> Result<(), InitError> {
+fn isolate_from_node() -> Result<(), InitError> {
     confine::set_not_dumpable().map_err(in_step("clearing the dumpable flag"))?;
     confine::set_no_new_privs().map_err(in_step("setting no_new_privs"))?;
     for kind in ["user", "pid", "mnt", "net", "ipc", "uts", "cgroup", "time"] {
@@ -176,7 +177,7 @@ fn seal() -> Result<(), InitError> {
     Ok(())
 }
 
-fn write_offsets(offsets: ClockOffsets) -> io::Result<()> {
+fn write_clock_offsets(offsets: ClockOffsets) -> io::Result<()> {
     let line = |clock, ns: i64| format!("{clock} {} {}\n", ns.div_euclid(NS_PER_S), ns.rem_euclid(NS_PER_S));
     let text = line("monotonic", offsets.monotonic_ns) + &line("boottime", offsets.boottime_ns);
     fs::write("/proc/self/timens_offsets", text)
@@ -191,17 +192,13 @@ fn wait_for_spawner(spawner: BorrowedFd<'_>) -> Result<(), InitError> {
     }
 }
 
-fn socket_pair() -> Result<(OwnedFd, OwnedFd), InitError> {
+pub(super) fn socket_pair() -> Result<(OwnedFd, OwnedFd), InitError> {
     fds::socket_pair().map_err(in_step("creating a socket pair"))
-}
-
-fn in_step<E: Into<io::Error>>(what: &'static str) -> impl FnOnce(E) -> InitError {
-    InitError::in_step(what)
 }
 
 /// Hard resource limits for every process of a family, on every node, even without cgroups. They guard against a
 /// misbehaving body; memory is limited separately by the guest ([`crate::arrive::cgroups`]).
-const LIMITS: [confine::Limit; 7] = [
+const HARD_LIMITS: [confine::Limit; 7] = [
     (confine::CORE_BYTES, 0),
     (confine::FILE_BYTES, 0),
     (confine::QUEUE_BYTES, 0),

@@ -3,19 +3,18 @@
 use std::os::fd::BorrowedFd;
 use std::os::unix::process::ExitStatusExt;
 
+use machine::exit::error_chain;
 use machine::sys::fds;
 use machine::sys::namespaces::{self, ChildPid};
 
-use super::InitError;
-use crate::causes::error_chain;
+use super::{InitError, in_step};
 
 /// Reports that the current step has succeeded.
 ///
 /// # Errors
 /// Fails if the other process has closed the socket.
 pub(super) fn send_done(socket: BorrowedFd<'_>) -> Result<(), InitError> {
-    fds::send(socket, &[DONE], None)
-        .map_err(InitError::in_step("sending a status report to the parent process"))
+    fds::send(socket, &[DONE], None).map_err(in_step("sending a status report to the parent process"))
 }
 
 /// Sends the error text if `result` is an error, and returns the exit status for this process.
@@ -36,7 +35,7 @@ pub(super) fn wait_for_done(
     what: &'static str,
 ) -> Result<(), InitError> {
     let mut message = [0; REASON_BYTES_MAX];
-    match fds::receive(socket, &mut message).map_err(InitError::in_step(what))? {
+    match fds::receive(socket, &mut message).map_err(in_step(what))? {
         (1, _) if message[0] == DONE => Ok(()),
         (0, _) => Err(InitError::Helper(format!("{what}: {}", describe_exit(child)))),
         (length, _) => Err(InitError::Helper(String::from_utf8_lossy(&message[..length]).into_owned())),

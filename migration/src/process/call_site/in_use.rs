@@ -9,10 +9,12 @@ use machine::sys::ptrace::Registers;
 
 use super::{RESUME_OFFSET, RecoveryArea, STACK_OFFSET};
 use crate::leave::freeze::FrozenProcess;
+use crate::numbers::read_u64;
+use crate::process::memory::read_words;
 
 /// A thread's instruction and stack pointers.
 #[derive(Clone, Copy, Debug)]
-struct Position {
+struct ThreadPosition {
     rip: u64,
     rsp: u64,
 }
@@ -28,7 +30,7 @@ pub(super) fn unused_areas(
     let mut positions = Vec::new();
     for thread in &frozen.threads {
         let Ok(Registers { rip, rsp, .. }) = thread.task.registers() else { return Ok(Vec::new()) };
-        positions.push(Position { rip, rsp });
+        positions.push(ThreadPosition { rip, rsp });
     }
     let mut remaining = armed;
     while let Some(position) = positions.pop() {
@@ -44,19 +46,17 @@ pub(super) fn unused_areas(
 
 impl RecoveryArea {
     /// Returns whether a thread at this position is in the area, or is in a signal handler that will return to it.
-    fn is_used_at(&self, position: Position, memory: &File, maps: &[MapLine]) -> bool {
+    fn is_used_at(&self, position: ThreadPosition, memory: &File, maps: &[MapLine]) -> bool {
         // If the stack cannot be read, assume that the area is in use.
-        self.code().contains(&position.rip)
+        self.code_range().contains(&position.rip)
             || self.has_signal_frame_into_area(position.rsp, memory, maps).unwrap_or(true)
     }
 
     /// Returns the position at which the area's recovery code resumes the thread.
-    fn resume_position(&self) -> io::Result<Position> {
-        let word = |at: usize| {
-            let mut bytes = [0; 8];
-            self.memory.read_exact_at(&mut bytes, self.addr + at as u64).map(|()| u64::from_le_bytes(bytes))
-        };
-        Ok(Position { rip: word(RESUME_OFFSET)?, rsp: word(STACK_OFFSET)? })
+    fn resume_position(&self) -> io::Result<ThreadPosition> {
+        let [rip] = read_words(&self.memory, self.addr + RESUME_OFFSET as u64)?;
+        let [rsp] = read_words(&self.memory, self.addr + STACK_OFFSET as u64)?;
+        Ok(ThreadPosition { rip, rsp })
     }
 
     /// Searches a thread's stack for a signal frame that returns to the area.
@@ -71,11 +71,10 @@ impl RecoveryArea {
             let remaining = usize::try_from(end - at).unwrap_or(usize::MAX);
             let length = remaining.min(STACK_CHUNK_BYTES);
             memory.read_exact_at(&mut part[..length], at)?;
-            let word = |index: usize| part[..length].get(index * 8..).and_then(|rest| rest.first_chunk());
+            let word = |index: usize| read_u64(&part[..length], index * 8);
             let returns_here = |index: usize| {
-                let rip = word(index).map(|bytes| u64::from_le_bytes(*bytes));
-                let segments = word(index + 2).map(|bytes| u64::from_le_bytes(*bytes));
-                rip.is_some_and(|rip| self.code().contains(&rip))
+                let (rip, segments) = (word(index), word(index + 2));
+                rip.is_some_and(|rip| self.code_range().contains(&rip))
                     && segments.is_none_or(|words| words & 0xffff == USER_CODE_SEGMENT)
             };
             if (0..length / 8).any(returns_here) {
