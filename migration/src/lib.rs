@@ -16,6 +16,6 @@ pub mod leave;
 mod numbers;
 pub mod pinned;
 pub mod process;
+pub mod self_test;
 pub mod travel;
-pub mod trial;
 pub mod vdso;

@@ -17,7 +17,7 @@ use migration::arrive::body::{Body, FilterInstruction};
 use migration::arrive::cgroups::FamilyCgroups;
 use migration::arrive::init::{ClockOffsets, FamilyInit};
 use migration::arrive::stub::Stub;
-use migration::back::homecoming;
+use migration::back::return_home;
 use migration::back::staging::Staging;
 use migration::leave::capture::{Injection, capture};
 use migration::leave::deputize::{ShadowThread, deputize};
@@ -26,11 +26,11 @@ use migration::leave::waits::Waits;
 use migration::process::call_site::RecoveryArea;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::Waiter;
+use migration::self_test::SelfTestReport;
 use migration::travel::image::ProcessImage;
 use migration::travel::layout::{self, Side};
 use migration::travel::pages::{self, DirtyCriterion};
 use migration::travel::tracking::{DirtyTracker, Phase, SharedWriteHistory};
-use migration::trial::SelfTestReport;
 
 /// A seccomp filter that fails every call with EPERM, to show that injected calls do not depend on what the filter
 /// allows.
@@ -175,7 +175,7 @@ fn namespace_failure() {
 
 fn self_test() {
     let SelfTestReport { capture_result, restore_result, is_text_protected } =
-        migration::trial::run_self_test(&FamilyCgroups::default(), &REFUSE_ALL);
+        migration::self_test::run_self_test(&FamilyCgroups::default(), &REFUSE_ALL);
     capture_result.and(restore_result).expect("the self-test failed");
     assert!(!is_text_protected);
 }
@@ -424,7 +424,7 @@ fn round_trip(shell: &Child) {
     let mut shadows = shadows;
     let leader = shadows.remove(0);
     let mut staging = Staging::default();
-    let task = homecoming::apply_layout(
+    let task = return_home::apply_layout(
         pid,
         leader.task,
         (&image.layout, &[]),
@@ -441,7 +441,7 @@ fn round_trip(shell: &Child) {
         DirtyCriterion::Written,
         [reserved_region.code()].into_iter(),
     );
-    homecoming::restore_and_detach(image, shadows, reserved_region, &waiter)
+    return_home::restore_and_detach(image, shadows, reserved_region, &waiter)
         .expect("cannot resume the process at home");
     println!("migration home took {:?}", started.elapsed());
     drop(family);

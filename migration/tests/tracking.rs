@@ -10,7 +10,7 @@ use std::sync::Arc;
 use machine::pid::LocalPid;
 use machine::sys::kernel;
 use migration::leave::freeze::FrozenProcess;
-use migration::leave::watch;
+use migration::leave::write_tracking;
 use migration::process::call_site::RecoveryArea;
 use migration::process::tracee::Waiter;
 use migration::travel::image::{Backing, Vma};
@@ -78,7 +78,7 @@ fn track(pid: LocalPid, criterion: DirtyCriterion, history: SharedWriteHistory) 
     let waiter = Waiter::new().expect("cannot create the waiter");
     let mut frozen = FrozenProcess::new(pid, &waiter).expect("cannot freeze the program");
     let area = RecoveryArea::find_unused(&frozen).expect("no space for the recovery area");
-    let uffd_events = watch::start_write_tracking(&mut frozen, &area, &waiter)
+    let uffd_events = write_tracking::start_write_tracking(&mut frozen, &area, &waiter)
         .expect("the program died")
         .expect("cannot create a userfaultfd");
     frozen.thaw();

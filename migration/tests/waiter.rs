@@ -29,10 +29,10 @@ fn exit_during_wait() {
     sleeper.kill().expect("cannot kill the child");
     let tid = task.tid();
     assert_eq!(waiter.next(task), Err(TraceError::Died(tid)));
-    assert!(waiter.has_missed());
+    assert!(waiter.may_have_missed_events());
     assert_eq!(waiter.poll_any(), Ok(Some((tid, Event::Killed(libc::SIGKILL)))));
     assert_eq!(waiter.poll_any(), Ok(None));
-    assert!(!waiter.has_missed());
+    assert!(!waiter.may_have_missed_events());
     // The waiter has already reaped the child.
     assert!(sleeper.wait().is_err());
 }

@@ -14,7 +14,7 @@ use machine::exit::Failure;
 use machine::exit::error_chain;
 use migration::arrive::body::FilterInstruction;
 use migration::arrive::cgroups::FamilyCgroups;
-use migration::trial::{self, SelfTestError, SelfTestReport};
+use migration::self_test::{self, SelfTestError, SelfTestReport};
 use protocol::api::Reason;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -113,7 +113,7 @@ pub fn main() -> Result<(), Failure> {
     let filter: Vec<_> = filter
         .map(|step| FilterInstruction { code: step.code, jt: step.jt, jf: step.jf, k: step.k })
         .collect();
-    let result = report_to_obstacles(trial::run_self_test(&groups, &filter));
+    let result = report_to_obstacles(self_test::run_self_test(&groups, &filter));
     println!("{}", serde_json::to_string(&result).unwrap_or_default());
     Ok(())
 }

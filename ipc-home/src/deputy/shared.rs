@@ -104,7 +104,7 @@ impl SharedMemory {
             (memory.file, memory.is_writable) = (file, is_writable);
             return Ok(());
         }
-        let (bytes, is_file) = (file.metadata()?.len(), shared::has_file(map));
+        let (bytes, is_file) = (file.metadata()?.len(), shared::is_openable_as_file(map));
         let initial_content = BTreeMap::new();
         let memory = MemoryObject { file, is_writable, bytes, is_file, is_guarded: false, initial_content };
         self.objects.insert(id, memory);

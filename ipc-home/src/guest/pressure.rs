@@ -170,9 +170,9 @@ fn drop_pages_of(bodies: &mut Bodies, pid: HomePid) {
     let Some(thread) = bodies.threads.values_mut().find(is_stopped) else { return };
     let (side, code) = (process.side(bodies.reserved_region), bodies.reserved_region.code());
     // The exit of a process is reported separately.
-    let Ok(pages) = clean::find(process.outer_pid, &side, &process.write_history) else { return };
+    let Ok(pages) = clean::find_clean_pages(process.outer_pid, &side, &process.write_history) else { return };
     let Some(task) = thread.take_frozen_task() else { return };
-    let task = clean::discard(&bodies.waiter, task, (&process.files.memory, code), &pages);
+    let task = clean::discard_clean_pages(&bodies.waiter, task, (&process.files.memory, code), &pages);
     thread.state = task.map_or(ThreadState::Lost, ThreadState::Frozen);
 }
 

@@ -87,7 +87,7 @@ impl Body {
         waiter: &Waiter,
     ) -> Result<Body, BuildError> {
         let Stub { pid, outer_pid, pidfd, memory, uffd, reserved_region, leader, vdso, shared, .. } = stub;
-        let remote = Remote::unfiltered(waiter, leader, (&memory, reserved_region.code()))?;
+        let remote = Remote::without_seccomp(waiter, leader, (&memory, reserved_region.code()))?;
         let mut restorer = Restorer { remote, memory, reserved_region };
         restorer.restore_process(image, 0)?;
         let listener = restorer.install_filter(filter, &pidfd)?;
@@ -108,7 +108,7 @@ impl Body {
                 let outer_tid = local_tids.get(&thread.tid).ok_or(BuildError::MissingThread(thread.tid))?;
                 waiter.next(Running::attached(*outer_tid))?.0
             };
-            let remote = Remote::unfiltered(waiter, task, (&memory, reserved_region.code()))?;
+            let remote = Remote::without_seccomp(waiter, task, (&memory, reserved_region.code()))?;
             let mut restorer = Restorer { remote, memory, reserved_region };
             restorer.restore_thread(pid, thread)?;
             if !vdso.is_unbridged() {

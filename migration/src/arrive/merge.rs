@@ -49,7 +49,7 @@ fn recreate_mapping(remote: &mut Remote<'_>, pid: LocalPid, vma: &Vma) -> Result
     let mut runs = Vec::new();
     let regions = pagemap::scan(&pagemap, vma.start, vma.end, content);
     for region in regions.map_err(BuildError::Descriptor)? {
-        pages::push(&mut runs, region.start, region.end);
+        pages::append_range(&mut runs, region.start, region.end);
     }
     let is_sparse = runs.iter().map(|run| run.bytes() as u64).sum::<u64>() < vma.len() / 2;
     let huge_pages = if is_sparse { huge_pages::disable_for_process(remote)? } else { None };

@@ -164,7 +164,7 @@ impl Stub {
     ///
     /// # Errors
     /// Fails if the process dies.
-    pub fn keep_empty(mut self, waiter: &Waiter, holes: &[PageRun]) -> Result<Stub, BuildError> {
+    pub fn keep_pages_unpopulated(mut self, waiter: &Waiter, holes: &[PageRun]) -> Result<Stub, BuildError> {
         if !holes.is_empty() {
             let mut remote = Remote::trapping(waiter, self.leader, self.reserved_region.code())?;
             discard_pages(&mut remote, &self.layout, holes)?;

@@ -1,6 +1,6 @@
 //! Migration back home: the original process becomes the running program again.
 
-pub mod homecoming;
+pub mod return_home;
 pub mod signals;
 pub mod staging;
 pub mod timeouts;

@@ -22,7 +22,7 @@ use crate::travel::image::{ProcessImage, SignalAction, ThreadImage};
 ///
 /// # Errors
 /// When the process dies.
-pub fn ignore_trap(task: Stopped, waiter: &Waiter) -> Result<Stopped, BuildError> {
+pub fn ignore_sigtrap(task: Stopped, waiter: &Waiter) -> Result<Stopped, BuildError> {
     if crate::leave::obstacles::is_32_bit(task.tid()) {
         // The injected code is 64-bit.
         return Ok(task);

@@ -21,7 +21,7 @@ use crate::process::tracee::{Running, TraceError, Waiter};
 use crate::travel::image::ProcessImage;
 
 /// The hidden subcommand that starts the helper process. Its arguments are [`TimedWait`]s.
-pub const VERB: &str = "end-waits";
+pub const END_WAITS_VERB: &str = "end-waits";
 
 /// A thread whose restarted system call is tagged with a deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

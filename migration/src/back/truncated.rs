@@ -17,7 +17,12 @@ use crate::travel::pages::{self, PAGE, PAGE_BYTES, PageRun};
 ///
 /// # Errors
 /// See [`pages::write`].
-pub fn write_remaining(pid: LocalPid, memory: &File, runs: &[PageRun], data: &[u8]) -> io::Result<()> {
+pub fn write_pages_within_files(
+    pid: LocalPid,
+    memory: &File,
+    runs: &[PageRun],
+    data: &[u8],
+) -> io::Result<()> {
     let error = match pages::write(memory, None, runs, data) {
         Err(error) if error.raw_os_error() == Some(libc::EFAULT) => error,
         outcome => return outcome,

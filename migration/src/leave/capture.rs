@@ -110,7 +110,7 @@ pub fn capture(
             Injection::Recoverable(area) => Remote::recoverable(waiter, task, area)?,
             Injection::Trap { code, scratch, .. } => {
                 reader.scratch = scratch;
-                Remote::unfiltered(waiter, task, (&memory, code))?
+                Remote::without_seccomp(waiter, task, (&memory, code))?
             }
         };
         if index == 0 {

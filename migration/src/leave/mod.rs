@@ -12,4 +12,4 @@ pub mod sharers;
 pub mod timers;
 pub mod unused;
 pub mod waits;
-pub mod watch;
+pub mod write_tracking;

@@ -191,7 +191,7 @@ impl SharedMappings {
             if let Some(memory) = shared::id_of_mapping(pid, &map) {
                 let path = format!("/proc/{pid}/map_files/{:x}-{:x}", map.start, map.end);
                 mappings.shared.insert(memory, path.into());
-                if shared::has_file(&map) {
+                if shared::is_openable_as_file(&map) {
                     mappings.openable.insert(memory);
                 }
             } else if let Some(memory) = shared::id_of_mapping(pid, &MapLine { shared: true, ..map }) {

@@ -29,7 +29,11 @@ pub fn is_likely_in_use(pid: LocalPid) -> bool {
 ///
 /// # Errors
 /// Fails if the process dies.
-pub fn probe(frozen: &mut FrozenProcess, area: &RecoveryArea, waiter: &Waiter) -> Result<bool, CaptureError> {
+pub fn has_running_timer(
+    frozen: &mut FrozenProcess,
+    area: &RecoveryArea,
+    waiter: &Waiter,
+) -> Result<bool, CaptureError> {
     let pid = frozen.pid;
     let memory = open_memory(pid).map_err(|error| CaptureError::Proc(pid, error))?;
     // The thread is restored even if a call fails.

@@ -64,7 +64,7 @@ impl<'w> Remote<'w> {
     /// # Errors
     /// Fails if the thread dies, the body has unmapped the code page, or the kernel does not let this process suspend
     /// filters.
-    pub fn unfiltered(
+    pub fn without_seccomp(
         waiter: &'w Waiter,
         task: Stopped,
         (memory, syscall_at): (&File, u64),

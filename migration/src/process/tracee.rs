@@ -266,7 +266,8 @@ impl Waiter {
         Ok(Waiter { sigchld, saved_events: RefCell::default(), has_missed_sigchld: Cell::new(false) })
     }
 
-    /// Returns a descriptor that is readable when a tracee or child has an event. Also check [`Waiter::has_missed`].
+    /// Returns a descriptor that is readable when a tracee or child has an event. Also check
+    /// [`Waiter::may_have_missed_events`].
     #[must_use]
     pub fn descriptor(&self) -> &OwnedFd {
         &self.sigchld
@@ -274,7 +275,7 @@ impl Waiter {
 
     /// Returns whether events may be pending even though the descriptor is not readable.
     #[must_use]
-    pub fn has_missed(&self) -> bool {
+    pub fn may_have_missed_events(&self) -> bool {
         self.has_missed_sigchld.get()
     }
 

@@ -21,7 +21,11 @@ use crate::travel::tracking::SharedWriteHistory;
 ///
 /// # Errors
 /// When the process is gone.
-pub fn find(outer: LocalPid, side: &Side, written: &SharedWriteHistory) -> io::Result<Vec<Range<u64>>> {
+pub fn find_clean_pages(
+    outer: LocalPid,
+    side: &Side,
+    written: &SharedWriteHistory,
+) -> io::Result<Vec<Range<u64>>> {
     let pagemap = File::open(format!("/proc/{outer}/pagemap"))?;
     let (layout, _) = layout::read(outer, side)?;
     let mut clean = Vec::new();
@@ -32,11 +36,11 @@ pub fn find(outer: LocalPid, side: &Side, written: &SharedWriteHistory) -> io::R
 }
 
 /// Drops the clean pages by injecting calls into one of the body's threads, at the reserved region's `code`. No thread
-/// may have run since [`find`] returned them.
+/// may have run since [`find_clean_pages`] returned them.
 ///
 /// # Errors
 /// When the thread dies.
-pub fn discard(
+pub fn discard_clean_pages(
     waiter: &Waiter,
     task: Stopped,
     (memory, code): (&File, u64),

@@ -109,7 +109,7 @@ pub fn read(pid: LocalPid, memory: &File, runs: &[PageRun]) -> io::Result<Vec<u8
 ///
 /// # Errors
 /// Fails in the same cases as [`read`].
-pub fn read_forced(memory: &File, runs: &[PageRun]) -> io::Result<Vec<u8>> {
+pub fn read_through_proc(memory: &File, runs: &[PageRun]) -> io::Result<Vec<u8>> {
     read_runs_with(runs, |start, part| memory.read_exact_at(part, start))
 }
 
@@ -154,7 +154,7 @@ fn install_missing(memory: &File, uffd: &OwnedFd, start: u64, data: &[u8]) -> io
 }
 
 /// Appends a range, merging it with the last run if they are adjacent.
-pub fn push(runs: &mut Vec<PageRun>, mut start: u64, end: u64) {
+pub fn append_range(runs: &mut Vec<PageRun>, mut start: u64, end: u64) {
     while start < end {
         let pages = u32::try_from((end - start) / PAGE).unwrap_or(u32::MAX);
         match runs.last_mut() {
@@ -200,7 +200,7 @@ mod tests {
         assert!(groups.iter().all(|group| group.iter().map(|run| run.pages).sum::<u32>() <= 4));
         let mut rejoined = Vec::new();
         for run in groups.iter().flatten() {
-            push(&mut rejoined, run.start, run.end());
+            append_range(&mut rejoined, run.start, run.end());
         }
         assert_eq!(rejoined, runs);
     }

@@ -56,7 +56,7 @@ fn make_id(major: u32, minor: u32, inode: u64) -> Option<u64> {
 
 /// Returns whether a program can also have this mapping's memory open as a file (POSIX shared memory or a memfd).
 #[must_use]
-pub fn has_file(map: &MapLine) -> bool {
+pub fn is_openable_as_file(map: &MapLine) -> bool {
     is_shared_memory_path(&map.name)
 }
 

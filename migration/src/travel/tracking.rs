@@ -21,7 +21,7 @@ use rangemap::RangeSet;
 use crate::arrive::relayout::{LayoutStep, plan_layout_steps};
 use crate::travel::holes::find_holes;
 use crate::travel::image::{Backing, Layout, Vma};
-use crate::travel::pages::{DirtyCriterion, PAGE, PageRun, populated_except, push};
+use crate::travel::pages::{DirtyCriterion, PAGE, PageRun, append_range, populated_except};
 use crate::travel::uffd_events::UffdEvents;
 
 /// Whether the process is running, which determines what a round may send.
@@ -423,7 +423,7 @@ fn gaps_in(set: &RangeSet<u64>, range: &Range<u64>) -> Vec<Range<u64>> {
 fn append_runs(to: &mut Vec<PageRun>, ranges: impl IntoIterator<Item = Range<u64>>) {
     let mut vma_runs = Vec::new();
     for range in ranges {
-        push(&mut vma_runs, range.start, range.end);
+        append_range(&mut vma_runs, range.start, range.end);
     }
     to.append(&mut vma_runs);
 }

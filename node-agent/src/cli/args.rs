@@ -231,7 +231,7 @@ pub enum Verb {
     #[command(hide = true)]
     GuestCgroup,
     /// Enforce the timeouts of calls that were pending when a program came home; started by a warden
-    #[command(hide = true, name = migration::back::timeouts::VERB)]
+    #[command(hide = true, name = migration::back::timeouts::END_WAITS_VERB)]
     EndWaits {
         /// The pending timed calls, one per thread
         waits: Vec<migration::back::timeouts::TimedWait>,

@@ -56,7 +56,7 @@ impl TrackedProcess {
     /// Reads pages whose protection forbids reading, such as `PROT_NONE` pages, on the thread that traces the process.
     pub(super) async fn read_protected(&self, tracer: &Tracer, runs: &[PageRun]) -> io::Result<Vec<u8>> {
         let (memory, runs) = (self.memory.try_clone()?, runs.to_vec());
-        tracer.run(move || pages::read_forced(&memory, &runs)).await
+        tracer.run(move || pages::read_through_proc(&memory, &runs)).await
     }
 
     /// Returns the process's mappings and the pages that changed since the last scan.

@@ -100,7 +100,8 @@ impl SharedObject {
         let written: RangeSet<u64> = written.collect();
         let mut changes = Changes::default();
         for part in written.gaps(&(0..bytes)) {
-            self.sent.clear_range(part, |page| pages::push(&mut changes.discarded, page, page + PAGE));
+            self.sent
+                .clear_range(part, |page| pages::append_range(&mut changes.discarded, page, page + PAGE));
         }
         let mut buffer = vec![0; BLOCK_BYTES];
         for part in written.iter() {
@@ -111,7 +112,7 @@ impl SharedObject {
                 shared::read(&self.file, base + at, data)?;
                 for (page, content) in (at..).step_by(PAGE_BYTES).zip(data.chunks(PAGE_BYTES)) {
                     if self.sent.get(page) != digest::page(content) {
-                        pages::push(&mut changes.send, page, page + PAGE);
+                        pages::append_range(&mut changes.send, page, page + PAGE);
                     }
                 }
                 at = end;

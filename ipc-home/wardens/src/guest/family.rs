@@ -98,7 +98,7 @@ impl Family {
         let (waiter, vdso) = (&*self.waiter, self.home_vdso.as_ref());
         let stub = match self.stubs.remove(&pid) {
             None => Stub::build(&self.init, waiter, pid, layout, self.reserved_region, vdso)?
-                .keep_empty(waiter, &empty_pages)?,
+                .keep_pages_unpopulated(waiter, &empty_pages)?,
             Some(stub) => {
                 let stub = if is_new_program { stub.reset(waiter, &layout.special, vdso)? } else { stub };
                 stub.apply_layout(waiter, layout, &empty_pages, is_frozen)?

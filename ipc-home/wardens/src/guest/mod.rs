@@ -141,7 +141,7 @@ impl GuestWarden {
                 guest => guest.and_then(|guest| self.reports.send_refused_calls(guest, &self.home)),
             };
             let event = match wait_max {
-                _ if self.waiter.has_missed() => Some(Event::ChildSignal),
+                _ if self.waiter.may_have_missed_events() => Some(Event::ChildSignal),
                 None => spinner.next(&mut inbox).await,
                 Some(limit) => {
                     tokio::time::timeout(limit, inbox.recv()).await.unwrap_or(Some(Event::ChildSignal))

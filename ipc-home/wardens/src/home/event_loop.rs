@@ -86,7 +86,7 @@ impl HomeWarden {
     /// Returns the next event. While waiting, it puts shadow threads without work into the idle state.
     async fn next_event(&mut self) -> Option<Event> {
         loop {
-            if self.family.waiter.has_missed() {
+            if self.family.waiter.may_have_missed_events() {
                 return Some(Event::ChildStatus);
             }
             // Reuse the timer instead of creating one per event, because a new earliest timer wakes the runtime. If the
@@ -99,7 +99,7 @@ impl HomeWarden {
                 self.inbox.idle_timer = idle.map(|due| Box::pin(sleep_until(due.into())));
                 // A thread that was interrupted to go idle may have completed its call.
                 self.apply_effects();
-                if self.family.waiter.has_missed() {
+                if self.family.waiter.may_have_missed_events() {
                     continue;
                 }
             }

@@ -111,7 +111,7 @@ impl HomeWarden {
         }
         let mut thread = wait_for_interrupt_stop(&self.family.waiter, task.resume_to_stop()?)?;
         if ignores_trap {
-            thread.task = signals::ignore_trap(thread.task, &self.family.waiter)?;
+            thread.task = signals::ignore_sigtrap(thread.task, &self.family.waiter)?;
         }
         let mut frozen = FrozenProcess { pid, threads: vec![thread], waits: Waits::default() };
         let Some(reserved_region) = self.family.reserved_region else {

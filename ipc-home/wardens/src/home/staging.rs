@@ -5,7 +5,7 @@ use std::fs::File;
 
 use machine::pid::LocalPid;
 use migration::arrive::stub::BuildError;
-use migration::back::homecoming;
+use migration::back::return_home;
 use migration::back::staging::Staging;
 use migration::process::remote::Remote;
 use migration::process::tracee::TraceError;
@@ -82,7 +82,7 @@ impl IncomingMemoryAreas {
                 return Ok(remote.release()?);
             }
             let task = remote.release()?;
-            homecoming::apply_layout(pid, task, (layout, empty_pages), reserved_region, staging, waiter)
+            return_home::apply_layout(pid, task, (layout, empty_pages), reserved_region, staging, waiter)
         })?;
         let staged = (!is_frozen).then(|| staging.ranges());
         let memory = File::options().read(true).write(true).open(format!("/proc/{pid}/mem"))?;

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use machine::pid::LocalPid;
 use migration::back::timeouts::{self, TimedWait};
 use migration::leave::freeze::FrozenProcess;
-use migration::leave::watch;
+use migration::leave::write_tracking;
 use migration::process::call_site::RecoveryArea;
 use migration::travel::precopy::BYTES_MIN;
 use migration::travel::uffd_events::UffdEvents;
@@ -43,7 +43,7 @@ impl Family {
             return Ok(None);
         }
         let (mut frozen, area) = self.freeze_process(pid, None)?;
-        let tracker = watch::start_write_tracking(&mut frozen, &area, &self.waiter);
+        let tracker = write_tracking::start_write_tracking(&mut frozen, &area, &self.waiter);
         // Some kernels let only the tracer write to program text.
         let erased = area.erase();
         thaw(frozen);
@@ -63,7 +63,7 @@ pub(super) fn spawn_deadline_helper(waits: &[TimedWait]) {
         return;
     }
     let mut command = Command::new("/proc/self/exe");
-    command.arg0("homing").arg(timeouts::VERB).args(waits.iter().map(TimedWait::to_string));
+    command.arg0("homing").arg(timeouts::END_WAITS_VERB).args(waits.iter().map(TimedWait::to_string));
     if let Err(error) = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn() {
         tracing::warn!(%error, "cannot start the timeout helper; blocked system calls restart with their full timeout");
     }

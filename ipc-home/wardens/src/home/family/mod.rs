@@ -14,7 +14,7 @@ use ipc_home::deputy::{Deputy, Leases, SharedMemory};
 use machine::pid::LocalPid;
 use machine::sys::signal;
 use migration::arrive::stub::BuildError;
-use migration::back::{homecoming, timeouts};
+use migration::back::{return_home, timeouts};
 use migration::cpu::Level;
 use migration::leave::sharers::Sharers;
 use migration::process::reserved_region::ReservedRegion;
@@ -163,7 +163,7 @@ impl Family {
         let pid = image.pid.at_home();
         let threads = deputy.take_threads(pid);
         deputy.move_signals_to_image(&mut image);
-        match homecoming::restore_and_detach(image, threads, reserved_region, &self.waiter) {
+        match return_home::restore_and_detach(image, threads, reserved_region, &self.waiter) {
             Ok(()) => {}
             // The process was killed just now.
             Err(BuildError::Trace(TraceError::Died(_))) if describe_exit(pid).is_some() => {}

@@ -27,7 +27,7 @@ impl Family {
     /// later.
     fn runs_cpu_timer(&self, pid: LocalPid) -> bool {
         let Ok((mut frozen, area)) = self.freeze_process(pid, None) else { return false };
-        let runs = timers::probe(&mut frozen, &area, &self.waiter);
+        let runs = timers::has_running_timer(&mut frozen, &area, &self.waiter);
         // The process may have exited.
         let _ = area.erase();
         thaw(frozen);

@@ -38,7 +38,7 @@ impl Drop for OpenWatcher {
 pub(super) fn confined_obstacle(pid: LocalPid) -> io::Result<Option<String>> {
     for map in procfs::maps(pid)?.iter().filter(|map| shared::id_of_mapping(pid, map).is_some()) {
         let file = PinnedFile::from_mapping(pid, map.start..map.end).and_then(|file| file.metadata());
-        let has_name = shared::has_file(map) && file.is_ok_and(|file| file.nlink() > 0);
+        let has_name = shared::is_openable_as_file(map) && file.is_ok_and(|file| file.nlink() > 0);
         if has_name && procfs::may_write_through(pid, map)? {
             return Ok(Some(format!("{}: {}; unlink the file first", map.name, ProtectError::Confined)));
         }
