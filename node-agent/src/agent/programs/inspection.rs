@@ -142,7 +142,7 @@ impl Inspector {
         match self.inspections.get(&process.pid) {
             _ if self.sharing_unknown.contains(&process.pid) => true,
             None => procfs::age(process.start_ticks).is_some_and(|age| age >= FIRST_INSPECTION_AGE),
-            Some(inspection) if inspection.is_outdated => true,
+            Some(inspection) if inspection.is_outdated || inspection.process.tracer != process.tracer => true,
             Some(inspection) => {
                 inspection.at.elapsed() >= REINSPECTION_INTERVAL
                     && (inspection.obstacle.is_some() || inspection.process != *process)
