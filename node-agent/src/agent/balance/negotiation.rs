@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use cluster::membership::node_number;
 use policy::balance::decision::{Decision, Estimate, LoadSummary};
 use policy::balance::placement;
 use policy::balance::reservations::Refusal;
@@ -84,9 +83,7 @@ impl Balancer {
         let mut spare_nodes = if cause.is_load_balancing() { Vec::new() } else { self.gossiped_loads(now) };
         spare_nodes.retain(|spare| spare.node != source);
         replace_unusable_targets(&mut request.targets, &spare_nodes, is_allowed);
-        // An eviction names home first once another node has failed, and must then not be diverted again.
-        let is_elsewhere = |(target, _): &(LoadEntry, _)| target.node != node_number(context.me.id).0;
-        if was_refused && cause != Cause::Benefit && request.targets.first().is_some_and(is_elsewhere) {
+        if was_refused && cause != Cause::Benefit && !request.targets.is_empty() {
             // Ask a random target first, because the best one may be the very one that always refuses this family.
             let other = self.random.below(request.targets.len());
             request.targets.swap(0, other);
