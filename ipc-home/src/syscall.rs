@@ -5,7 +5,7 @@
 //! ```text
 //! guest:  filter ─trap─> classify ─> gather ─Request + image─┐            ┌─> Scatter::write_outputs ─> result
 //!                                                            v            │
-//! home:                                                    place ─call─> collect
+//! home:                                                    place ─call─> collect_outputs
 //! ```
 //!
 //! Home does not interpret calls. A [`marshal::Request`] specifies which bytes to put where, which pointers to adjust

@@ -190,7 +190,7 @@ impl SharedResources {
             let name = user_name(user.uid);
             io::Error::other(format!(
                 "{name} has {held} homing-port processes here, one for each combination of groups, \
-                 and has reached the per-user limit"
+                 and the rest is kept for other users"
             ))
         };
         let (claim, worker) = match workers.remove(user).filter(|(worker, ..)| !worker.has_exited()) {

@@ -73,7 +73,7 @@ impl Link {
         self.stream_quota.claim(uid, 1).map_err(|ShareExceeded { held, .. }| {
             let (user, node) = (user_name(uid), &self.node.name);
             io::Error::other(format!(
-                "{user} has {held} connections and passed descriptors to {node}, which is the per-user limit"
+                "{user} has {held} connections and passed descriptors to {node}, and the rest is kept for other users"
             ))
         })
     }

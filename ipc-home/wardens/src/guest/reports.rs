@@ -1,4 +1,4 @@
-//! ReportedCounts refused calls and OOM kills to home.
+//! Reports refused calls and OOM kills to home.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ pub(super) struct ReportedCounts {
 }
 
 impl ReportedCounts {
-    /// ReportedCounts refused calls, rate-limited. Returns the time until the next report if one is pending.
+    /// Reports refused calls, rate-limited. Returns the time until the next report if one is pending.
     pub(super) fn send_refused_calls(&mut self, guest: &Guest, home: &HomeLink) -> Option<Duration> {
         let total = guest.refused().values().sum();
         if total == self.refused_calls {
@@ -33,7 +33,7 @@ impl ReportedCounts {
         None
     }
 
-    /// ReportedCounts new OOM kills, so that home learns the cause before it learns of the exit.
+    /// Reports new OOM kills, so that home learns the cause before it learns of the exit.
     pub(super) fn send_oom_kills(&mut self, cgroups: &FamilyCgroups, home: &HomeLink) {
         let kills = cgroups.oom_kills();
         if kills > self.oom_kills {

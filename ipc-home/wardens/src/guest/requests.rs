@@ -185,7 +185,7 @@ impl GuestWarden {
         Ok(())
     }
 
-    /// ReportedCounts the result of a step to the state machine, with the step's digest if it has one.
+    /// Reports the result of a step to the state machine, with the step's digest if it has one.
     pub(super) fn finish_step(&mut self, request: HandoffRequest, result: Result<Option<Digest>, StepError>) {
         match result {
             Ok(digest) => self.decide(GuestEvent::Completed(request, digest), None),
