@@ -2,10 +2,12 @@
 
 use std::{mem, ptr};
 
+use super::GROUPS_MAX;
+
 /// Returns the groups that a user gets at login, or `None` if the user is unknown. It may wait for a directory server.
 #[must_use]
 pub fn login_groups(uid: u32) -> Option<Vec<u32>> {
-    let (mut strings, mut groups) = (vec![0; ENTRY_BYTES_MAX], vec![0; GROUPS_MAX]);
+    let (mut strings, mut groups) = (vec![0; PASSWD_ENTRY_BYTES_MAX], vec![0; GROUPS_MAX]);
     // SAFETY: the structure is plain data.
     let (mut entry, mut found): (libc::passwd, _) = (unsafe { mem::zeroed() }, ptr::null_mut());
     // SAFETY: the call writes the two locals, and no more of the buffer than its length.
@@ -21,7 +23,4 @@ pub fn login_groups(uid: u32) -> Option<Vec<u32>> {
     Some(groups.get(..usize::try_from(listed).ok()?)?.to_vec())
 }
 
-const ENTRY_BYTES_MAX: usize = 64 << 10;
-
-/// The kernel's `NGROUPS_MAX`.
-const GROUPS_MAX: usize = 65_536;
+const PASSWD_ENTRY_BYTES_MAX: usize = 64 << 10;

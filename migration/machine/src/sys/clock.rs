@@ -1,6 +1,6 @@
 //! Reads the clocks that a time namespace shifts, CPU-time clocks, and per-CPU values.
 
-use std::mem;
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity, sched_yield};
 
 use super::{Errno, check};
 use crate::pid::KernelPid;
@@ -10,7 +10,7 @@ use crate::pid::KernelPid;
 /// # Errors
 /// The errno of clock_gettime(2).
 pub fn monotonic_ns() -> Result<i64, Errno> {
-    read(libc::CLOCK_MONOTONIC)
+    read_clock_ns(libc::CLOCK_MONOTONIC)
 }
 
 /// Returns CLOCK_BOOTTIME in nanoseconds, in this process's time namespace.
@@ -18,7 +18,7 @@ pub fn monotonic_ns() -> Result<i64, Errno> {
 /// # Errors
 /// The errno of clock_gettime(2).
 pub fn boottime_ns() -> Result<i64, Errno> {
-    read(libc::CLOCK_BOOTTIME)
+    read_clock_ns(libc::CLOCK_BOOTTIME)
 }
 
 /// Returns the CPU time of a process in nanoseconds (clock_getcpuclockid(3)).
@@ -26,13 +26,13 @@ pub fn boottime_ns() -> Result<i64, Errno> {
 /// # Errors
 /// EINVAL if the process has exited.
 pub fn cpu_time_ns(pid: impl KernelPid) -> Result<i64, Errno> {
-    read(!pid.local().raw() << 3 | 2)
+    read_clock_ns(!pid.local().raw() << 3 | 2)
 }
 
-fn read(clock: libc::clockid_t) -> Result<i64, Errno> {
+fn read_clock_ns(clock: libc::clockid_t) -> Result<i64, Errno> {
     let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the kernel writes one timespec to the local.
-    check(i64::from(unsafe { libc::clock_gettime(clock, &raw mut now) }))?;
+    check(unsafe { libc::clock_gettime(clock, &raw mut now) })?;
     Ok(now.tv_sec * 1_000_000_000 + now.tv_nsec)
 }
 
@@ -59,23 +59,14 @@ pub fn query(call: i64, clock: libc::clockid_t) -> Result<RawTimespec, Errno> {
 /// # Errors
 /// The errno of sched_setaffinity(2) if the caller may not use that CPU.
 pub fn on_cpu<T>(cpu: usize, read: impl FnOnce() -> T) -> Result<T, Errno> {
-    if cpu >= libc::CPU_SETSIZE as usize {
+    if cpu >= CpuSet::MAX_CPU {
         return Err(Errno(libc::EINVAL));
     }
-    let bytes = mem::size_of::<libc::cpu_set_t>();
-    // SAFETY: an all-zero set is a valid value.
-    let mut saved_affinity: libc::cpu_set_t = unsafe { mem::zeroed() };
-    let mut single_cpu = saved_affinity;
-    // SAFETY: the kernel writes at most `bytes` to the local.
-    check(i64::from(unsafe { libc::sched_getaffinity(0, bytes, &raw mut saved_affinity) }))?;
-    // SAFETY: the CPU number was checked against the size of the set.
-    unsafe { libc::CPU_SET(cpu, &mut single_cpu) };
-    // SAFETY: the kernel reads `bytes` of the local.
-    check(i64::from(unsafe { libc::sched_setaffinity(0, bytes, &raw const single_cpu) }))?;
-    // SAFETY: no memory is passed.
-    unsafe { libc::sched_yield() };
+    let (saved_affinity, mut single_cpu) = (sched_getaffinity(None)?, CpuSet::new());
+    single_cpu.set(cpu);
+    sched_setaffinity(None, &single_cpu)?;
+    sched_yield();
     let value = read();
-    // SAFETY: the kernel reads `bytes` of the local.
-    check(i64::from(unsafe { libc::sched_setaffinity(0, bytes, &raw const saved_affinity) }))?;
+    sched_setaffinity(None, &saved_affinity)?;
     Ok(value)
 }

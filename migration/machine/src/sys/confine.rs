@@ -1,50 +1,46 @@
 //! Drops privileges and lowers resource limits, for this process and all its future children.
 
+use rustix::process::{self, DumpableBehavior, Resource, Rlimit, getrlimit, setrlimit};
+
 use super::{Errno, check};
 
 /// A resource and the value to limit it to (setrlimit(2)).
-pub type Limit = (u32, u64);
+pub type Limit = (Resource, u64);
 
 /// Maximum size of a core file in bytes.
-pub const CORE_BYTES: u32 = libc::RLIMIT_CORE;
+pub const CORE_BYTES: Resource = Resource::Core;
 /// Maximum number of open file descriptors.
-pub const DESCRIPTORS: u32 = libc::RLIMIT_NOFILE;
+pub const DESCRIPTORS: Resource = Resource::Nofile;
 /// Maximum locked memory in bytes.
-pub const LOCKED_BYTES: u32 = libc::RLIMIT_MEMLOCK;
+pub const LOCKED_BYTES: Resource = Resource::Memlock;
 /// Maximum stack size of the main thread in bytes.
-pub const STACK_BYTES: u32 = libc::RLIMIT_STACK;
+pub const STACK_BYTES: Resource = Resource::Stack;
 /// Maximum number of threads per user.
-pub const TASKS: u32 = libc::RLIMIT_NPROC;
+pub const TASKS: Resource = Resource::Nproc;
 /// Maximum bytes in POSIX message queues per user.
-pub const QUEUE_BYTES: u32 = libc::RLIMIT_MSGQUEUE;
+pub const QUEUE_BYTES: Resource = Resource::Msgqueue;
 /// Maximum size of a written file in bytes.
-pub const FILE_BYTES: u32 = libc::RLIMIT_FSIZE;
+pub const FILE_BYTES: Resource = Resource::Fsize;
 /// Maximum real-time priority.
-pub const REALTIME: u32 = libc::RLIMIT_RTPRIO;
+pub const REALTIME: Resource = Resource::Rtprio;
 /// Limit on lowering the nice value.
-pub const NICE: u32 = libc::RLIMIT_NICE;
+pub const NICE: Resource = Resource::Nice;
 
-/// Lowers the soft and the hard limit.
+/// Lowers both the soft and the hard limit of one of this process's resources.
 ///
 /// # Errors
 /// The errno of setrlimit(2); EPERM for a value above the hard limit.
 pub fn set_limit((resource, value): Limit) -> Result<(), Errno> {
-    let both = libc::rlimit { rlim_cur: value, rlim_max: value };
-    // SAFETY: the kernel reads the live local.
-    check(i64::from(unsafe { libc::setrlimit(resource, &raw const both) })).map(drop)
+    Ok(setrlimit(resource, Rlimit { current: Some(value), maximum: Some(value) })?)
 }
 
-/// Sets only the soft limit, capped at the hard limit. This process can raise it again.
+/// Sets only the soft limit of a resource, capped at the hard limit. This process can raise it again.
 ///
 /// # Errors
-/// The errno of getrlimit(2) or setrlimit(2).
+/// The errno of setrlimit(2).
 pub fn set_soft_limit((resource, value): Limit) -> Result<(), Errno> {
-    let mut both = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: the kernel writes the live local.
-    check(i64::from(unsafe { libc::getrlimit(resource, &raw mut both) }))?;
-    both.rlim_cur = value.min(both.rlim_max);
-    // SAFETY: the kernel reads the live local.
-    check(i64::from(unsafe { libc::setrlimit(resource, &raw const both) })).map(drop)
+    let maximum = getrlimit(resource).maximum;
+    Ok(setrlimit(resource, Rlimit { current: Some(value.min(maximum.unwrap_or(u64::MAX))), maximum })?)
 }
 
 /// Prevents programs executed from now on from gaining privileges (prctl(2), PR_SET_NO_NEW_PRIVS).
@@ -52,7 +48,7 @@ pub fn set_soft_limit((resource, value): Limit) -> Result<(), Errno> {
 /// # Errors
 /// The errno of prctl(2).
 pub fn set_no_new_privs() -> Result<(), Errno> {
-    prctl_set(libc::PR_SET_NO_NEW_PRIVS, 1)
+    Ok(rustix::thread::set_no_new_privs(true)?)
 }
 
 /// Disables core dumps, and access to this process's memory by anyone but root (prctl(2), PR_SET_DUMPABLE).
@@ -60,7 +56,7 @@ pub fn set_no_new_privs() -> Result<(), Errno> {
 /// # Errors
 /// The errno of prctl(2).
 pub fn set_not_dumpable() -> Result<(), Errno> {
-    prctl_set(libc::PR_SET_DUMPABLE, 0)
+    Ok(process::set_dumpable_behavior(DumpableBehavior::NotDumpable)?)
 }
 
 /// Switches to this user and these groups. Capabilities change as described in capabilities(7).
@@ -72,16 +68,11 @@ pub fn become_user(uid: u32, gid: u32, groups: &[u32]) -> Result<(), Errno> {
         return Err(Errno(libc::EINVAL));
     }
     // SAFETY: the kernel reads as many ids as the slice has.
-    check(i64::from(unsafe { libc::setgroups(groups.len(), groups.as_ptr()) }))?;
+    check(unsafe { libc::setgroups(groups.len(), groups.as_ptr()) })?;
     // SAFETY: no memory is passed.
-    check(i64::from(unsafe { libc::setresgid(gid, gid, gid) }))?;
+    check(unsafe { libc::setresgid(gid, gid, gid) })?;
     // SAFETY: no memory is passed.
-    check(i64::from(unsafe { libc::setresuid(uid, uid, uid) })).map(drop)
-}
-
-fn prctl_set(option: libc::c_int, value: libc::c_ulong) -> Result<(), Errno> {
-    // SAFETY: both options take an integer and no pointer; the others must be zero.
-    check(i64::from(unsafe { libc::prctl(option, value, 0, 0, 0) })).map(drop)
+    check(unsafe { libc::setresuid(uid, uid, uid) }).map(drop)
 }
 
 #[cfg(test)]

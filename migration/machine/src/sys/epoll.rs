@@ -5,8 +5,8 @@ use std::thread;
 
 use super::{Errno, check};
 
-/// Adds a file with the given events and data, or removes it if `entry` is `None`, as if it were open as descriptor
-/// `number`.
+/// Adds a file to an epoll instance with the given events and data, or removes it if `entry` is `None`, as if it were
+/// open as descriptor `number`.
 ///
 /// The kernel identifies an entry by file and descriptor number, so the call is made by a thread with a private
 /// descriptor table.
@@ -24,15 +24,15 @@ pub fn control_as(
     let (events, data) = entry.unwrap_or_default();
     let in_private_table = move || {
         // SAFETY: no memory is passed, and this thread owns no descriptor and shares none from here on.
-        check(unsafe { libc::unshare(libc::CLONE_FILES) }.into())?;
+        check(unsafe { libc::unshare(libc::CLONE_FILES) })?;
         let mut event = libc::epoll_event { events, u64: data };
         // SAFETY: only this thread's table is changed, and the kernel reads the live local.
         unsafe {
             if epoll == number {
                 epoll = libc::dup(epoll);
             }
-            let done = check(libc::dup2(file, number).into())
-                .and_then(|_| check(libc::epoll_ctl(epoll, operation, number, &raw mut event).into()));
+            let done = check(libc::dup2(file, number))
+                .and_then(|_| check(libc::epoll_ctl(epoll, operation, number, &raw mut event)));
             // Close them explicitly, because `join` can return before the kernel closes an exiting thread's
             // descriptors.
             libc::syscall(libc::SYS_close_range, 0, u32::MAX, 0);

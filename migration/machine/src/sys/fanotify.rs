@@ -2,10 +2,10 @@
 
 use std::fs::File;
 use std::mem;
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::ptr;
 
-use super::{Errno, check};
+use super::{Errno, check, check_new_fd};
 use crate::pid::LocalPid;
 
 /// A blocked attempt to open a watched file.
@@ -32,10 +32,7 @@ impl OpenRequest {
 pub fn create_group() -> Result<OwnedFd, Errno> {
     let flags = libc::FAN_CLASS_CONTENT | libc::FAN_CLOEXEC | libc::FAN_NONBLOCK;
     // SAFETY: no memory is passed.
-    let group = check(i64::from(unsafe { libc::fanotify_init(flags, EVENT_OPEN_FLAGS.unsigned_abs()) }))?;
-    let group = RawFd::try_from(group).map_err(|_| Errno(libc::EBADF))?;
-    // SAFETY: the kernel has just returned this descriptor and nobody else owns it.
-    Ok(unsafe { OwnedFd::from_raw_fd(group) })
+    check_new_fd(unsafe { libc::fanotify_init(flags, EVENT_OPEN_FLAGS.unsigned_abs()) })
 }
 
 /// Makes every future open of this file block until it is allowed, including opens by this process.
@@ -43,22 +40,21 @@ pub fn create_group() -> Result<OwnedFd, Errno> {
 /// # Errors
 /// The errno of fanotify_mark(2).
 pub fn watch(group: BorrowedFd<'_>, file: BorrowedFd<'_>) -> Result<(), Errno> {
-    mark(group, libc::FAN_MARK_ADD, file)
+    change_mark(group, libc::FAN_MARK_ADD, file)
 }
 
-/// Undoes [`watch`].
+/// Stops blocking the opens of a file that was passed to [`watch`].
 ///
 /// # Errors
 /// The errno of fanotify_mark(2); ENOENT if the file is not watched.
 pub fn unwatch(group: BorrowedFd<'_>, file: BorrowedFd<'_>) -> Result<(), Errno> {
-    mark(group, libc::FAN_MARK_REMOVE, file)
+    change_mark(group, libc::FAN_MARK_REMOVE, file)
 }
 
-fn mark(group: BorrowedFd<'_>, action: u32, file: BorrowedFd<'_>) -> Result<(), Errno> {
+fn change_mark(group: BorrowedFd<'_>, action: u32, file: BorrowedFd<'_>) -> Result<(), Errno> {
     let (group, file) = (group.as_raw_fd(), file.as_raw_fd());
     // SAFETY: without a path the kernel reads no memory.
-    let marked = unsafe { libc::fanotify_mark(group, action, libc::FAN_OPEN_PERM, file, ptr::null()) };
-    check(i64::from(marked)).map(drop)
+    check(unsafe { libc::fanotify_mark(group, action, libc::FAN_OPEN_PERM, file, ptr::null()) }).map(drop)
 }
 
 /// Returns the next blocked open, or `None` if there is none.
@@ -70,8 +66,7 @@ pub fn next_request(group: BorrowedFd<'_>) -> Result<Option<OpenRequest>, Errno>
     let mut event: libc::fanotify_event_metadata = unsafe { mem::zeroed() };
     let size = mem::size_of_val(&event);
     // SAFETY: the kernel writes at most `size` bytes, one event, to the local.
-    let got = unsafe { libc::read(group.as_raw_fd(), (&raw mut event).cast(), size) };
-    match check(got as i64) {
+    match check(unsafe { libc::read(group.as_raw_fd(), (&raw mut event).cast(), size) }) {
         Ok(_) if event.fd >= 0 => {}
         Ok(_) | Err(Errno(libc::EAGAIN)) => return Ok(None),
         Err(errno) => return Err(errno),
@@ -87,10 +82,9 @@ pub fn next_request(group: BorrowedFd<'_>) -> Result<Option<OpenRequest>, Errno>
 /// The errno of write(2).
 pub fn allow(group: BorrowedFd<'_>, request: &OpenRequest) -> Result<(), Errno> {
     let response = libc::fanotify_response { fd: request.file.as_raw_fd(), response: libc::FAN_ALLOW };
+    let size = mem::size_of_val(&response);
     // SAFETY: the kernel reads the local, of this size.
-    let written =
-        unsafe { libc::write(group.as_raw_fd(), (&raw const response).cast(), mem::size_of_val(&response)) };
-    check(written as i64).map(drop)
+    check(unsafe { libc::write(group.as_raw_fd(), (&raw const response).cast(), size) }).map(drop)
 }
 
 /// The flags with which the kernel opens the file descriptors that it passes in events.

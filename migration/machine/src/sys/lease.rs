@@ -12,7 +12,7 @@ use super::{Errno, check};
 /// EAGAIN if the file is open for writing; other errors where leases are unsupported, as on network file systems.
 pub fn take(file: BorrowedFd<'_>) -> Result<(), Errno> {
     // SAFETY: the command takes an integer and no pointer.
-    check(i64::from(unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_RDLCK) })).map(drop)
+    check(unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_RDLCK) }).map(drop)
 }
 
 /// Releases the file lease, if there is one.

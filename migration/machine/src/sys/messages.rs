@@ -6,7 +6,7 @@ use std::io::{self, IoSliceMut};
 use std::mem;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
-use super::check;
+use super::sockopt;
 use super::untrusted::Untrusted;
 
 /// The result of one `recvmsg` call.
@@ -23,22 +23,22 @@ pub struct ReceivedMessage {
 }
 
 impl ReceivedMessage {
-    /// [Charges](Untrusted::charge) the descriptors to a user.
+    /// [Attributes](Untrusted::charge) the received descriptors to a user, so that closing them can delay only that
+    /// user's other closes.
     #[must_use]
     pub fn charge(self, uid: u32) -> ReceivedMessage {
-        ReceivedMessage {
-            descriptors: self.descriptors.into_iter().map(|one| one.charge(uid)).collect(),
-            ..self
-        }
+        let descriptors = self.descriptors.into_iter().map(|fd| fd.charge(uid)).collect();
+        ReceivedMessage { descriptors, ..self }
     }
 }
 
-/// Receives without blocking. With `peek`, the data stays queued. Descriptors are charged to the sender, if that is known.
+/// Receives one message without blocking. With `peek`, the data stays queued. Passed descriptors are closed in the
+/// background, on threads that count against the sender if that is known.
 ///
 /// # Errors
 /// The errno of recvmsg(2); `EMSGSIZE` if the message was truncated, `EMFILE` if its descriptors were.
 pub fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8], peek: bool) -> io::Result<ReceivedMessage> {
-    let (mut received, flags) = receive_any(socket, buffer, peek, CONTROL_BYTES)?;
+    let (mut received, flags) = receive_with_flags(socket, buffer, peek, CONTROL_BYTES)?;
     if let Some(sender) = received.sender {
         received = received.charge(sender.uid);
     }
@@ -49,12 +49,13 @@ pub fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8], peek: bool) -> io::Res
     }
 }
 
-/// Like a non-blocking `recv`, but passed descriptors are closed in the background and charged to user `uid`.
+/// Like a non-blocking `recv`, but passed descriptors are closed in the background on threads that count against user
+/// `uid`.
 ///
 /// # Errors
 /// The errno of recvmsg(2).
 pub fn receive_bytes(socket: BorrowedFd<'_>, buffer: &mut [u8], uid: u32) -> io::Result<usize> {
-    receive_any(socket, buffer, false, CONTROL_BYTES).map(|(received, _)| received.charge(uid).bytes)
+    receive_with_flags(socket, buffer, false, CONTROL_BYTES).map(|(received, _)| received.charge(uid).bytes)
 }
 
 /// Returns the user who has sent the next message to a socket with `SO_PASSCRED`, without receiving its descriptors.
@@ -64,11 +65,12 @@ pub fn receive_bytes(socket: BorrowedFd<'_>, buffer: &mut [u8], uid: u32) -> io:
 pub fn peek_sender(socket: BorrowedFd<'_>) -> io::Result<Option<u32>> {
     // The credentials come first, and leave no room for more.
     let room = size_of::<libc::cmsghdr>() + size_of::<libc::ucred>();
-    receive_any(socket, &mut [], true, room).map(|(received, _)| received.sender.map(|sender| sender.uid))
+    receive_with_flags(socket, &mut [], true, room)
+        .map(|(received, _)| received.sender.map(|sender| sender.uid))
 }
 
 /// Receives one message, even a truncated one, and also returns its `msg_flags`.
-fn receive_any(
+fn receive_with_flags(
     socket: BorrowedFd<'_>,
     buffer: &mut [u8],
     peek: bool,
@@ -123,17 +125,7 @@ fn receive_any(
 /// # Errors
 /// The errno of setsockopt(2).
 pub fn set_peek_offset(socket: BorrowedFd<'_>, offset: i32) -> io::Result<()> {
-    // SAFETY: the kernel reads the four bytes of the local.
-    check(i64::from(unsafe {
-        libc::setsockopt(
-            socket.as_raw_fd(),
-            libc::SOL_SOCKET,
-            libc::SO_PEEK_OFF,
-            (&raw const offset).cast(),
-            4,
-        )
-    }))?;
-    Ok(())
+    Ok(sockopt::set_int(socket, libc::SO_PEEK_OFF, offset)?)
 }
 
 /// Size of the control buffer: enough for the maximum of 253 descriptors, credentials and a security label.

@@ -31,18 +31,20 @@ pub mod untrusted;
 pub mod wait;
 pub mod xcr0;
 
-use std::fmt;
 use std::io;
+use std::os::fd::{FromRawFd, OwnedFd, RawFd};
 
 /// A raw kernel error number. It stays a number because a migrated program must see exactly this value.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, derive_more::Debug, thiserror::Error)]
+#[debug("Errno({})", self)]
+#[error("{}", io::Error::from_raw_os_error(self.0))]
 pub struct Errno(pub i32);
 
 impl Errno {
     /// Returns the calling thread's `errno`.
     #[must_use]
     pub fn last() -> Errno {
-        Errno(io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO))
+        io::Error::last_os_error().into()
     }
 
     /// Returns true if the error means that the task no longer exists (ESRCH).
@@ -51,20 +53,6 @@ impl Errno {
         self.0 == libc::ESRCH
     }
 }
-
-impl fmt::Display for Errno {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", io::Error::from_raw_os_error(self.0))
-    }
-}
-
-impl fmt::Debug for Errno {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Errno({self})")
-    }
-}
-
-impl std::error::Error for Errno {}
 
 impl From<io::Error> for Errno {
     fn from(error: io::Error) -> Errno {
@@ -85,6 +73,17 @@ impl From<Errno> for io::Error {
 }
 
 /// Turns the C convention (-1 and errno) into a `Result`.
-fn check(result: i64) -> Result<u64, Errno> {
+fn check(result: impl TryInto<i64>) -> Result<u64, Errno> {
+    let result = result.try_into().unwrap_or(-1);
     if result == -1 { Err(Errno::last()) } else { Ok(result.cast_unsigned()) }
 }
+
+/// Converts the result of a system call that returns a new descriptor into an `OwnedFd`.
+fn check_new_fd(result: impl TryInto<i64>) -> Result<OwnedFd, Errno> {
+    let fd = RawFd::try_from(check(result)?).map_err(|_| Errno(libc::EBADF))?;
+    // SAFETY: the kernel has just returned this descriptor, so it has no other owner.
+    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
+}
+
+/// The maximum number of supplementary groups of a process: the kernel's `NGROUPS_MAX`.
+const GROUPS_MAX: usize = 65_536;

@@ -1,17 +1,18 @@
 //! Wrappers for namespaces, mounts, and forking children into them.
 
-use std::ffi::CString;
-use std::fs;
-use std::io;
 use std::ops::BitOr;
 use std::os::fd::{AsRawFd, BorrowedFd};
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
-use std::ptr;
+use std::{fs, io};
 
+use rustix::mount::{self, MountFlags, MountPropagationFlags, UnmountFlags};
+use rustix::path::Arg;
+use rustix::process::{Signal, set_parent_process_death_signal};
 use thiserror::Error;
+
+use super::{Errno, check};
 
 /// Moves the caller into new namespaces of the kinds in `flags`.
 ///
@@ -19,19 +20,20 @@ use thiserror::Error;
 /// on the calling thread, so a thread of its own can hold a network namespace.
 ///
 /// # Errors
-/// [`NamespaceError::Unshare`], for lack of CAP_SYS_ADMIN in most cases.
+/// [`NamespaceError::Call`], for lack of CAP_SYS_ADMIN in most cases.
 pub fn unshare(flags: Flags) -> Result<(), NamespaceError> {
     // SAFETY: unshare takes no pointers; it changes the caller's own context only.
-    check(unsafe { libc::unshare(flags.0) }).map(drop).map_err(NamespaceError::Unshare)
+    let result = check(unsafe { libc::unshare(flags.0) });
+    result.map(drop).map_err(cannot("create new namespaces; this needs root (CAP_SYS_ADMIN)"))
 }
 
 /// Enters the namespaces in `flags` that `fd` refers to, which is a file in `/proc/PID/ns` or a pidfd.
 ///
 /// # Errors
-/// [`NamespaceError::SetNs`].
+/// [`NamespaceError::Call`].
 pub fn setns(fd: BorrowedFd<'_>, flags: Flags) -> Result<(), NamespaceError> {
     // SAFETY: the descriptor is open for the whole call; no pointers.
-    check(unsafe { libc::setns(fd.as_raw_fd(), flags.0) }).map(drop).map_err(NamespaceError::SetNs)
+    check(unsafe { libc::setns(fd.as_raw_fd(), flags.0) }).map(drop).map_err(cannot("enter a namespace"))
 }
 
 /// Forks; the child runs `child` and exits with its result, without running exit handlers or destructors.
@@ -39,15 +41,16 @@ pub fn setns(fd: BorrowedFd<'_>, flags: Flags) -> Result<(), NamespaceError> {
 /// Use it only in a single-threaded process; otherwise the child could inherit a lock that is never released.
 ///
 /// # Errors
-/// [`NamespaceError::Threaded`] with more than one thread, [`NamespaceError::Fork`] when the kernel refuses.
+/// [`NamespaceError::Threaded`] with more than one thread, [`NamespaceError::Call`] when the kernel refuses.
 pub fn fork_child(child: impl FnOnce() -> i32) -> Result<ChildPid, NamespaceError> {
-    let threads = fs::read_dir("/proc/self/task").map_err(NamespaceError::Fork)?.count();
+    let threads = fs::read_dir("/proc/self/task").map_err(cannot("fork"))?.count();
     if threads != 1 {
         return Err(NamespaceError::Threaded { threads });
     }
     // SAFETY: the process has one thread (checked above), so no lock of the allocator or of libc is held by anybody
     // else and the child may run any code.
-    match check(unsafe { libc::fork() }).map_err(NamespaceError::Fork)? {
+    match unsafe { libc::fork() } {
+        -1 => Err(cannot("fork")(Errno::last())),
         0 => {
             let code = child();
             // SAFETY: _exit takes a plain integer and does not return.
@@ -60,40 +63,37 @@ pub fn fork_child(child: impl FnOnce() -> i32) -> Result<ChildPid, NamespaceErro
 /// Waits for a child made by [`fork_child`].
 ///
 /// # Errors
-/// [`NamespaceError::Wait`]: the child was already reaped.
+/// [`NamespaceError::Call`]: the child was already reaped.
 pub fn wait_child(child: ChildPid) -> Result<ExitStatus, NamespaceError> {
-    wait(child.0, 0).map(|(_, status)| status)
+    wait_for_exit(child.0, 0).map(|(_, status)| status).map_err(cannot("wait for a child"))
 }
 
 /// Reaps one exited child, if there is one. A process that adopts orphans calls this until it returns `None`.
 ///
 /// # Errors
-/// [`NamespaceError::Wait`] for any error other than having no children.
+/// [`NamespaceError::Call`] for any error other than having no children.
 pub fn reap() -> Result<Option<(ChildPid, ExitStatus)>, NamespaceError> {
-    match wait(-1, libc::WNOHANG) {
-        Ok((0, _)) => Ok(None),
+    match wait_for_exit(-1, libc::WNOHANG) {
+        Ok((0, _)) | Err(Errno(libc::ECHILD)) => Ok(None),
         Ok((pid, status)) => Ok(Some((ChildPid(pid), status))),
-        Err(NamespaceError::Wait(error)) if error.raw_os_error() == Some(libc::ECHILD) => Ok(None),
-        Err(error) => Err(error),
+        Err(errno) => Err(cannot("wait for a child")(errno)),
     }
 }
 
 /// Requests SIGKILL for this process when the thread that created it exits (`PR_SET_PDEATHSIG`).
 ///
 /// # Errors
-/// [`NamespaceError::Control`].
+/// [`NamespaceError::Call`].
 pub fn die_with_parent() -> Result<(), NamespaceError> {
-    prctl_set(libc::PR_SET_PDEATHSIG, libc::SIGKILL)
+    set_parent_process_death_signal(Some(Signal::KILL)).map_err(cannot("set the parent-death signal"))
 }
 
 /// Sets the host name of this UTS namespace.
 ///
 /// # Errors
-/// [`NamespaceError::Hostname`].
+/// [`NamespaceError::Call`].
 pub fn sethostname(name: &str) -> Result<(), NamespaceError> {
-    // SAFETY: pointer and length describe `name`, which the kernel only reads.
-    let result = unsafe { libc::sethostname(name.as_ptr().cast(), name.len()) };
-    check(result).map(drop).map_err(NamespaceError::Hostname)
+    rustix::system::sethostname(name.as_bytes()).map_err(cannot("set the host name"))
 }
 
 /// Sets the clock offsets, in seconds, of the time namespace in which the next child will start.
@@ -101,10 +101,11 @@ pub fn sethostname(name: &str) -> Result<(), NamespaceError> {
 /// To be called after [`unshare`] with [`Flags::TIME`] and before the first child.
 ///
 /// # Errors
-/// [`NamespaceError::Offsets`], with EACCES once the namespace contains a process.
+/// [`NamespaceError::Call`], with EACCES once the namespace contains a process.
 pub fn set_clock_offsets(monotonic_s: i64, boottime_s: i64) -> Result<(), NamespaceError> {
     let offsets = format!("monotonic {monotonic_s} 0\nboottime {boottime_s} 0\n");
-    fs::write("/proc/self/timens_offsets", offsets).map_err(NamespaceError::Offsets)
+    fs::write("/proc/self/timens_offsets", offsets)
+        .map_err(cannot("set the clock offsets of a time namespace"))
 }
 
 /// Mounts a new file system of `kind` at `at`; `options` are those of the file system, comma-separated.
@@ -112,7 +113,7 @@ pub fn set_clock_offsets(monotonic_s: i64, boottime_s: i64) -> Result<(), Namesp
 /// # Errors
 /// [`NamespaceError::Mount`].
 pub fn mount(kind: &str, at: &Path, options: &str) -> Result<(), NamespaceError> {
-    raw_mount(Path::new(kind), at, Some(kind), libc::MS_NOSUID, options)
+    mount_with_flags(kind, at, MountFlags::NOSUID, options)
 }
 
 /// Like [`mount`] for a tmpfs on which no program can be executed and no device opened.
@@ -120,8 +121,7 @@ pub fn mount(kind: &str, at: &Path, options: &str) -> Result<(), NamespaceError>
 /// # Errors
 /// [`NamespaceError::Mount`].
 pub fn mount_data_tmpfs(at: &Path, options: &str) -> Result<(), NamespaceError> {
-    let flags = libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC;
-    raw_mount(Path::new("tmpfs"), at, Some("tmpfs"), flags, options)
+    mount_with_flags("tmpfs", at, RESTRICTED_MOUNT_FLAGS, options)
 }
 
 /// Bind-mounts the tree at `from`, including all mounts below it, at `at`.
@@ -129,7 +129,7 @@ pub fn mount_data_tmpfs(at: &Path, options: &str) -> Result<(), NamespaceError> 
 /// # Errors
 /// [`NamespaceError::Mount`].
 pub fn bind(from: &Path, at: &Path) -> Result<(), NamespaceError> {
-    raw_mount(from, at, None, libc::MS_BIND | libc::MS_REC, "")
+    mount::mount_bind_recursive(from, at).map_err(cannot_mount(from, at))
 }
 
 /// Remounts the bind mount at `at` read-only. Mounts below it are not affected.
@@ -137,7 +137,7 @@ pub fn bind(from: &Path, at: &Path) -> Result<(), NamespaceError> {
 /// # Errors
 /// [`NamespaceError::Mount`].
 pub fn make_read_only(at: &Path) -> Result<(), NamespaceError> {
-    raw_mount(Path::new("none"), at, None, libc::MS_REMOUNT | libc::MS_BIND | libc::MS_RDONLY, "")
+    mount::mount_remount(at, MountFlags::BIND | MountFlags::RDONLY, "").map_err(cannot_mount("none", at))
 }
 
 /// Remounts the mount at `at` read-only, with `nosuid`, `nodev` and `noexec`.
@@ -145,8 +145,8 @@ pub fn make_read_only(at: &Path) -> Result<(), NamespaceError> {
 /// # Errors
 /// [`NamespaceError::Mount`].
 pub fn remount_restricted(at: &Path) -> Result<(), NamespaceError> {
-    let flags = libc::MS_RDONLY | libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC;
-    raw_mount(Path::new("none"), at, None, libc::MS_REMOUNT | libc::MS_BIND | flags, "")
+    let flags = MountFlags::BIND | MountFlags::RDONLY | RESTRICTED_MOUNT_FLAGS;
+    mount::mount_remount(at, flags, "").map_err(cannot_mount("none", at))
 }
 
 /// Makes all mounts of this namespace private, so that mount events propagate neither in nor out.
@@ -154,7 +154,8 @@ pub fn remount_restricted(at: &Path) -> Result<(), NamespaceError> {
 /// # Errors
 /// [`NamespaceError::Mount`].
 pub fn make_mounts_private() -> Result<(), NamespaceError> {
-    raw_mount(Path::new("none"), Path::new("/"), None, libc::MS_REC | libc::MS_PRIVATE, "")
+    let flags = MountPropagationFlags::REC | MountPropagationFlags::PRIVATE;
+    mount::mount_change("/", flags).map_err(cannot_mount("none", Path::new("/")))
 }
 
 /// Lazily unmounts the mount at `at` and all below it. It is freed when its last user is gone.
@@ -162,10 +163,8 @@ pub fn make_mounts_private() -> Result<(), NamespaceError> {
 /// # Errors
 /// [`NamespaceError::Umount`].
 pub fn umount(at: &Path) -> Result<(), NamespaceError> {
-    let failed = |source| NamespaceError::Umount { at: at.to_owned(), source };
-    let path = c_path(at).map_err(failed)?;
-    // SAFETY: the path is NUL-terminated and lives during the call.
-    check(unsafe { libc::umount2(path.as_ptr(), libc::MNT_DETACH) }).map(drop).map_err(failed)
+    mount::unmount(at, UnmountFlags::DETACH)
+        .map_err(|errno| NamespaceError::Umount { at: at.to_owned(), source: errno.into() })
 }
 
 /// Makes the mount at `root` the root of this mount namespace, and moves the old root to `put_old` below it.
@@ -174,12 +173,7 @@ pub fn umount(at: &Path) -> Result<(), NamespaceError> {
 /// [`NamespaceError::PivotRoot`], with EINVAL when `root` is not a mount point or mounts are still shared.
 pub fn pivot_root(root: &Path, put_old: &Path) -> Result<(), NamespaceError> {
     let failed = |source| NamespaceError::PivotRoot { root: root.to_owned(), source };
-    let (new, old) = (c_path(root).map_err(failed)?, c_path(put_old).map_err(failed)?);
-    // SAFETY: both paths are NUL-terminated and live during the call.
-    let result = unsafe { libc::syscall(libc::SYS_pivot_root, new.as_ptr(), old.as_ptr()) };
-    if result == -1 {
-        return Err(failed(io::Error::last_os_error()));
-    }
+    rustix::process::pivot_root(root, put_old).map_err(|errno| failed(errno.into()))?;
     std::env::set_current_dir("/").map_err(failed)
 }
 
@@ -191,7 +185,7 @@ pub fn pivot_root(root: &Path, put_old: &Path) -> Result<(), NamespaceError> {
 pub fn cover_root(root: &Path) -> Result<(), NamespaceError> {
     let failed = |source| NamespaceError::PivotRoot { root: root.to_owned(), source };
     std::env::set_current_dir(root).map_err(failed)?;
-    raw_mount(root, Path::new("/"), None, libc::MS_MOVE, "")?;
+    mount::mount_move(root, "/").map_err(cannot_mount(root, Path::new("/")))?;
     std::os::unix::fs::chroot(".").map_err(failed)?;
     std::env::set_current_dir("/").map_err(failed)
 }
@@ -243,22 +237,10 @@ impl BitOr for Flags {
 #[derive(Debug, Error)]
 #[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum NamespaceError {
-    #[error("cannot create new namespaces; this needs root (CAP_SYS_ADMIN)")]
-    Unshare(#[source] io::Error),
-    #[error("cannot enter a namespace")]
-    SetNs(#[source] io::Error),
+    #[error("cannot {action}")]
+    Call { action: &'static str, source: io::Error },
     #[error("cannot fork with {threads} threads: fork before the first thread starts")]
     Threaded { threads: usize },
-    #[error("cannot fork")]
-    Fork(#[source] io::Error),
-    #[error("cannot wait for a child")]
-    Wait(#[source] io::Error),
-    #[error("cannot set an attribute of this process (prctl {option})")]
-    Control { option: i32, source: io::Error },
-    #[error("cannot set the host name")]
-    Hostname(#[source] io::Error),
-    #[error("cannot set the clock offsets of a time namespace")]
-    Offsets(#[source] io::Error),
     #[error("cannot mount {what} at {at}")]
     Mount { what: PathBuf, at: PathBuf, source: io::Error },
     #[error("cannot unmount {at}")]
@@ -267,49 +249,37 @@ pub enum NamespaceError {
     PivotRoot { root: PathBuf, source: io::Error },
 }
 
-fn wait(pid: libc::pid_t, options: libc::c_int) -> Result<(libc::pid_t, ExitStatus), NamespaceError> {
+/// Calls waitpid(2), and repeats it after EINTR.
+fn wait_for_exit(pid: libc::pid_t, options: libc::c_int) -> Result<(libc::pid_t, ExitStatus), Errno> {
     let mut status = 0;
     loop {
         // SAFETY: `status` is a valid place for one int during the call.
-        match check(unsafe { libc::waitpid(pid, &raw mut status, options) }) {
-            Ok(pid) => return Ok((pid, ExitStatus::from_raw(status))),
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(NamespaceError::Wait(error)),
+        let child = unsafe { libc::waitpid(pid, &raw mut status, options) };
+        match check(child) {
+            Err(Errno(libc::EINTR)) => {}
+            result => return result.map(|_| (child, ExitStatus::from_raw(status))),
         }
     }
 }
 
-fn prctl_set(option: libc::c_int, value: libc::c_int) -> Result<(), NamespaceError> {
-    // SAFETY: both options used here take an integer, no pointer.
-    let result = unsafe { libc::prctl(option, value, 0, 0, 0) };
-    check(result).map(drop).map_err(|source| NamespaceError::Control { option, source })
+fn mount_with_flags(kind: &str, at: &Path, flags: MountFlags, options: &str) -> Result<(), NamespaceError> {
+    let mounted = options.into_with_c_str(|options| mount::mount(kind, at, kind, flags, options));
+    mounted.map_err(cannot_mount(kind, at))
 }
 
-fn raw_mount(
-    what: &Path,
-    at: &Path,
-    kind: Option<&str>,
-    flags: libc::c_ulong,
-    options: &str,
-) -> Result<(), NamespaceError> {
-    let failed = |source| NamespaceError::Mount { what: what.to_owned(), at: at.to_owned(), source };
-    let (source, target) = (c_path(what).map_err(failed)?, c_path(at).map_err(failed)?);
-    let kind = kind.map(|kind| c_path(Path::new(kind))).transpose().map_err(failed)?;
-    let options = c_path(Path::new(options)).map_err(failed)?;
-    let kind = kind.as_ref().map_or(ptr::null(), |kind| kind.as_ptr());
-    // SAFETY: all strings are NUL-terminated and live during the call; a null kind is allowed with these flags.
-    let result =
-        unsafe { libc::mount(source.as_ptr(), target.as_ptr(), kind, flags, options.as_ptr().cast()) };
-    check(result).map(drop).map_err(failed)
+/// Returns a function that wraps the kernel's error in the message "cannot `action`".
+fn cannot<E: Into<io::Error>>(action: &'static str) -> impl FnOnce(E) -> NamespaceError {
+    move |error| NamespaceError::Call { action, source: error.into() }
 }
 
-fn c_path(path: &Path) -> io::Result<CString> {
-    CString::new(path.as_os_str().as_bytes()).map_err(io::Error::from)
+/// Returns a function that wraps the error of mount(2) in a message with the source and the target.
+fn cannot_mount<P: Into<PathBuf>>(what: P, at: &Path) -> impl FnOnce(rustix::io::Errno) -> NamespaceError {
+    move |errno| NamespaceError::Mount { what: what.into(), at: at.into(), source: errno.into() }
 }
 
-fn check(result: libc::c_int) -> io::Result<libc::c_int> {
-    if result == -1 { Err(io::Error::last_os_error()) } else { Ok(result) }
-}
+/// Mount flags that disable set-user-ID bits, devices and execution.
+const RESTRICTED_MOUNT_FLAGS: MountFlags =
+    MountFlags::NOSUID.union(MountFlags::NODEV).union(MountFlags::NOEXEC);
 
 #[cfg(test)]
 mod tests {

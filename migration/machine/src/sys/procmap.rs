@@ -13,11 +13,10 @@ use super::{Errno, check};
 /// # Errors
 /// The errno of the ioctl; ENOTTY before Linux 6.11.
 pub fn find(maps: &File, addr: u64) -> Result<Option<(Range<u64>, u32)>, Errno> {
-    let mut query = Query { size: size_of::<Query>() as u64, addr, ..Query::default() };
+    let mut query = ProcmapQuery { size: size_of::<ProcmapQuery>() as u64, addr, ..ProcmapQuery::default() };
     // SAFETY: the structure's `size` field is correct, and it points to no name buffers.
-    let result = unsafe { libc::ioctl(maps.as_raw_fd(), PROCMAP_QUERY, &raw mut query) };
-    match check(result.into()) {
-        Ok(_) => Ok(Some((query.start..query.end, (query.vma_flags & PROTECTION) as u32))),
+    match check(unsafe { libc::ioctl(maps.as_raw_fd(), PROCMAP_QUERY, &raw mut query) }) {
+        Ok(_) => Ok(Some((query.start..query.end, (query.vma_flags & PROTECTION_MASK) as u32))),
         Err(Errno(libc::ENOENT)) => Ok(None),
         Err(errno) => Err(errno),
     }
@@ -26,7 +25,7 @@ pub fn find(maps: &File, addr: u64) -> Result<Option<(Range<u64>, u32)>, Errno> 
 /// `struct procmap_query` of linux/fs.h.
 #[repr(C)]
 #[derive(Default)]
-struct Query {
+struct ProcmapQuery {
     size: u64,
     flags: u64,
     addr: u64,
@@ -43,7 +42,7 @@ struct Query {
 
 const PROCMAP_QUERY: libc::c_ulong = 0xc068_6611;
 /// Mask for the read, write and execute flags, which have the same values as `PROT_*`.
-const PROTECTION: u64 = 7;
+const PROTECTION_MASK: u64 = 7;
 
 #[cfg(test)]
 mod tests {

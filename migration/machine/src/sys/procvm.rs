@@ -18,8 +18,7 @@ pub fn read_own(addr: u64, buffer: &mut [u8]) -> io::Result<()> {
     }
     let (mut reader, writer) = io::pipe()?;
     // SAFETY: the kernel only reads the range, and answers EFAULT where it cannot.
-    let written = unsafe { libc::write(writer.as_raw_fd(), addr as *const libc::c_void, buffer.len()) };
-    check(i64::try_from(written).unwrap_or(-1))?;
+    check(unsafe { libc::write(writer.as_raw_fd(), addr as *const libc::c_void, buffer.len()) })?;
     drop(writer);
     reader.read_exact(buffer)
 }
@@ -38,12 +37,7 @@ pub fn read(pid: LocalPid, addr: RemoteAddr, buffer: &mut [u8]) -> Result<(), Er
     let local = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
     let remote = libc::iovec { iov_base: addr.get() as *mut libc::c_void, iov_len: buffer.len() };
     // SAFETY: `local` covers exactly the buffer; `remote` is only interpreted in the other process.
-    let done = check(
-        i64::try_from(unsafe {
-            libc::process_vm_readv(pid.raw(), &raw const local, 1, &raw const remote, 1, 0)
-        })
-        .unwrap_or(-1),
-    )?;
+    let done = check(unsafe { libc::process_vm_readv(pid.raw(), &local, 1, &remote, 1, 0) })?;
     if done == buffer.len() as u64 { Ok(()) } else { Err(Errno(libc::EFAULT)) }
 }
 
@@ -59,11 +53,6 @@ pub fn write(pid: LocalPid, addr: RemoteAddr, data: &[u8]) -> Result<(), Errno> 
     let remote = libc::iovec { iov_base: addr.get() as *mut libc::c_void, iov_len: data.len() };
     // SAFETY: `local` covers exactly the data, which the kernel only reads; `remote` is only interpreted in the
     // other process.
-    let done = check(
-        i64::try_from(unsafe {
-            libc::process_vm_writev(pid.raw(), &raw const local, 1, &raw const remote, 1, 0)
-        })
-        .unwrap_or(-1),
-    )?;
+    let done = check(unsafe { libc::process_vm_writev(pid.raw(), &local, 1, &remote, 1, 0) })?;
     if done == data.len() as u64 { Ok(()) } else { Err(Errno(libc::EFAULT)) }
 }

@@ -74,7 +74,8 @@ pub const RESTART_WITHOUT_HANDLER: i64 = -514;
 pub const RESTART_BLOCK: i64 = -516;
 
 /// A raw 128-byte `siginfo_t`. It is passed on unchanged, and only its first few fields are interpreted.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, derive_more::Debug)]
+#[debug("SigInfo {{ signo: {}, code: {} }}", self.signo(), self.code())]
 pub struct SigInfo(pub [u8; 128]);
 
 impl SigInfo {
@@ -120,7 +121,8 @@ impl SigInfo {
     /// codes.
     #[must_use]
     pub fn is_step(&self) -> bool {
-        self.signo() == libc::SIGTRAP && [TRAP_TRACE, TRAP_BRKPT, TRAP_HWBKPT].contains(&self.code())
+        let step_codes = [libc::TRAP_TRACE, libc::TRAP_BRKPT, libc::TRAP_HWBKPT];
+        self.signo() == libc::SIGTRAP && step_codes.contains(&self.code())
     }
 
     /// Returns the sender's PID, for signals that have one; 0 if the sender is not visible in the receiver's PID
@@ -141,14 +143,10 @@ impl SigInfo {
     }
 }
 
-impl std::fmt::Debug for SigInfo {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "SigInfo {{ signo: {}, code: {} }}", self.signo(), self.code())
-    }
-}
-
-/// The rseq area that a thread has registered.
+/// The area that a thread has registered with rseq(2). The layout is that of the start of the kernel's
+/// `struct ptrace_rseq_configuration`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[repr(C)]
 pub struct RseqArea {
     /// Address of `struct rseq`; 0 when none is registered.
     pub pointer: u64,
@@ -160,18 +158,19 @@ pub struct RseqArea {
 
 /// The way in which a stopped task is resumed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u32)]
 pub enum Resume {
     /// Run until the next event.
-    Cont,
+    Cont = libc::PTRACE_CONT,
     /// Run until the next system call entry or exit.
-    Syscall,
+    Syscall = libc::PTRACE_SYSCALL,
     /// Execute one instruction.
-    Step,
+    Step = libc::PTRACE_SINGLESTEP,
     /// Stay in the group-stop, but report SIGCONT (`PTRACE_LISTEN`).
-    Listen,
+    Listen = libc::PTRACE_LISTEN,
 }
 
-/// Options that every tracee of homing gets: events for new tasks, exec and system call stops with bit 7 set.
+/// The ptrace options of every tracee of homing: stops for new tasks, exec and seccomp, and `PTRACE_O_TRACESYSGOOD`.
 pub const OPTIONS: u64 = (libc::PTRACE_O_TRACESYSGOOD
     | libc::PTRACE_O_TRACECLONE
     | libc::PTRACE_O_TRACEFORK
@@ -179,21 +178,19 @@ pub const OPTIONS: u64 = (libc::PTRACE_O_TRACESYSGOOD
     | libc::PTRACE_O_TRACEEXEC
     | libc::PTRACE_O_TRACESECCOMP) as u64;
 
-/// Option that kills the task when its tracer dies. It must not be set on the original before the migration commits.
+/// The ptrace option that kills the task when its tracer dies. It must not be set on the process at the source of a
+/// migration before that migration commits.
 pub const EXIT_KILL: u64 = libc::PTRACE_O_EXITKILL as u64;
 
 /// Option that suspends the task's seccomp filters, for injected calls. It needs CAP_SYS_ADMIN and a tracer that has no
 /// filter itself (ptrace(2), PTRACE_O_SUSPEND_SECCOMP).
 pub const SUSPEND_FILTER: u64 = 1 << 21;
 
-const PTRACE_GETSIGMASK: u32 = 0x420a;
-const PTRACE_SETSIGMASK: u32 = 0x420b;
-const PTRACE_GET_RSEQ_CONFIGURATION: u32 = 0x420f;
 const NT_PRSTATUS: u64 = 1;
 const NT_PRFPREG: u64 = 2;
 const NT_X86_XSTATE: u64 = 0x202;
 
-fn request(op: u32, tid: LocalPid, addr: u64, data: u64) -> Result<u64, Errno> {
+fn ptrace(op: u32, tid: LocalPid, addr: u64, data: u64) -> Result<u64, Errno> {
     // SAFETY: each caller passes an `addr`/`data` that is either a plain number for this request or the address of
     // a live local of the size that the request reads or writes.
     check(unsafe { libc::ptrace(op, tid.raw(), addr, data) })
@@ -204,7 +201,7 @@ fn request(op: u32, tid: LocalPid, addr: u64, data: u64) -> Result<u64, Errno> {
 /// # Errors
 /// The errno of ptrace(2).
 pub fn seize(tid: LocalPid, options: u64) -> Result<(), Errno> {
-    request(libc::PTRACE_SEIZE, tid, 0, options).map(drop)
+    ptrace(libc::PTRACE_SEIZE, tid, 0, options).map(drop)
 }
 
 /// Changes the options of a stopped task.
@@ -212,7 +209,7 @@ pub fn seize(tid: LocalPid, options: u64) -> Result<(), Errno> {
 /// # Errors
 /// The errno of ptrace(2).
 pub fn set_options(tid: LocalPid, options: u64) -> Result<(), Errno> {
-    request(libc::PTRACE_SETOPTIONS, tid, 0, options).map(drop)
+    ptrace(libc::PTRACE_SETOPTIONS, tid, 0, options).map(drop)
 }
 
 /// Asks a running task to stop; the stop is reported by wait.
@@ -220,7 +217,7 @@ pub fn set_options(tid: LocalPid, options: u64) -> Result<(), Errno> {
 /// # Errors
 /// The errno of ptrace(2).
 pub fn interrupt(tid: LocalPid) -> Result<(), Errno> {
-    request(libc::PTRACE_INTERRUPT, tid, 0, 0).map(drop)
+    ptrace(libc::PTRACE_INTERRUPT, tid, 0, 0).map(drop)
 }
 
 /// Resumes a stopped task, delivering `signal` (0 for none).
@@ -228,13 +225,7 @@ pub fn interrupt(tid: LocalPid) -> Result<(), Errno> {
 /// # Errors
 /// The errno of ptrace(2).
 pub fn resume(tid: LocalPid, how: Resume, signal: i32) -> Result<(), Errno> {
-    let op = match how {
-        Resume::Cont => libc::PTRACE_CONT,
-        Resume::Syscall => libc::PTRACE_SYSCALL,
-        Resume::Step => libc::PTRACE_SINGLESTEP,
-        Resume::Listen => libc::PTRACE_LISTEN,
-    };
-    request(op, tid, 0, u64::from(signal.unsigned_abs())).map(drop)
+    ptrace(how as u32, tid, 0, u64::from(signal.unsigned_abs())).map(drop)
 }
 
 /// Sets a hardware breakpoint in a stopped task, or clears it with `None`. Other tasks are not affected.
@@ -245,10 +236,10 @@ pub fn set_breakpoint(tid: LocalPid, address: Option<u64>) -> Result<(), Errno> 
     let registers = mem::offset_of!(libc::user, u_debugreg) as u64;
     let register = |number: u64| registers + 8 * number;
     if let Some(address) = address {
-        request(libc::PTRACE_POKEUSER, tid, register(0), address)?;
+        ptrace(libc::PTRACE_POKEUSER, tid, register(0), address)?;
     }
     // Bit 0 of DR7 enables breakpoint 0 for this task, triggered on execution.
-    request(libc::PTRACE_POKEUSER, tid, register(7), address.is_some().into()).map(drop)
+    ptrace(libc::PTRACE_POKEUSER, tid, register(7), address.is_some().into()).map(drop)
 }
 
 /// Detaches from a stopped task, delivering `signal` (0 for none).
@@ -256,7 +247,7 @@ pub fn set_breakpoint(tid: LocalPid, address: Option<u64>) -> Result<(), Errno> 
 /// # Errors
 /// The errno of ptrace(2).
 pub fn detach(tid: LocalPid, signal: i32) -> Result<(), Errno> {
-    request(libc::PTRACE_DETACH, tid, 0, u64::from(signal.unsigned_abs())).map(drop)
+    ptrace(libc::PTRACE_DETACH, tid, 0, u64::from(signal.unsigned_abs())).map(drop)
 }
 
 /// Returns the message of the last ptrace event: a new task's ID, an exit status, or the seccomp filter's data.
@@ -265,7 +256,7 @@ pub fn detach(tid: LocalPid, signal: i32) -> Result<(), Errno> {
 /// The errno of ptrace(2).
 pub fn event_message(tid: LocalPid) -> Result<u64, Errno> {
     let mut message = 0u64;
-    request(libc::PTRACE_GETEVENTMSG, tid, 0, (&raw mut message) as u64)?;
+    ptrace(libc::PTRACE_GETEVENTMSG, tid, 0, (&raw mut message) as u64)?;
     Ok(message)
 }
 
@@ -276,7 +267,7 @@ pub fn event_message(tid: LocalPid) -> Result<u64, Errno> {
 pub fn registers(tid: LocalPid) -> Result<Registers, Errno> {
     let mut regs = Registers::default();
     let mut iov = libc::iovec { iov_base: (&raw mut regs).cast(), iov_len: mem::size_of::<Registers>() };
-    request(libc::PTRACE_GETREGSET, tid, NT_PRSTATUS, (&raw mut iov) as u64)?;
+    ptrace(libc::PTRACE_GETREGSET, tid, NT_PRSTATUS, (&raw mut iov) as u64)?;
     Ok(regs)
 }
 
@@ -287,7 +278,7 @@ pub fn registers(tid: LocalPid) -> Result<Registers, Errno> {
 pub fn set_registers(tid: LocalPid, regs: &Registers) -> Result<(), Errno> {
     let mut copy = *regs;
     let mut iov = libc::iovec { iov_base: (&raw mut copy).cast(), iov_len: mem::size_of::<Registers>() };
-    request(libc::PTRACE_SETREGSET, tid, NT_PRSTATUS, (&raw mut iov) as u64).map(drop)
+    ptrace(libc::PTRACE_SETREGSET, tid, NT_PRSTATUS, (&raw mut iov) as u64).map(drop)
 }
 
 /// Reads the whole XSAVE area: x87, SSE, AVX, AVX-512, PKRU.
@@ -326,14 +317,14 @@ pub fn set_fxstate(tid: LocalPid, area: &[u8]) -> Result<(), Errno> {
 fn register_set(tid: LocalPid, which: u64, bytes_max: usize) -> Result<Vec<u8>, Errno> {
     let mut area = vec![0u8; bytes_max];
     let mut iov = libc::iovec { iov_base: area.as_mut_ptr().cast(), iov_len: area.len() };
-    request(libc::PTRACE_GETREGSET, tid, which, (&raw mut iov) as u64)?;
+    ptrace(libc::PTRACE_GETREGSET, tid, which, (&raw mut iov) as u64)?;
     area.truncate(iov.iov_len);
     Ok(area)
 }
 
 fn set_register_set(tid: LocalPid, which: u64, area: &[u8]) -> Result<(), Errno> {
     let mut iov = libc::iovec { iov_base: area.as_ptr().cast_mut().cast(), iov_len: area.len() };
-    request(libc::PTRACE_SETREGSET, tid, which, (&raw mut iov) as u64).map(drop)
+    ptrace(libc::PTRACE_SETREGSET, tid, which, (&raw mut iov) as u64).map(drop)
 }
 
 /// Reads the signal mask of a stopped task, with bit n-1 for signal n.
@@ -342,7 +333,7 @@ fn set_register_set(tid: LocalPid, which: u64, area: &[u8]) -> Result<(), Errno>
 /// The errno of ptrace(2).
 pub fn signal_mask(tid: LocalPid) -> Result<u64, Errno> {
     let mut mask = 0u64;
-    request(PTRACE_GETSIGMASK, tid, 8, (&raw mut mask) as u64)?;
+    ptrace(libc::PTRACE_GETSIGMASK, tid, 8, (&raw mut mask) as u64)?;
     Ok(mask)
 }
 
@@ -351,8 +342,7 @@ pub fn signal_mask(tid: LocalPid) -> Result<u64, Errno> {
 /// # Errors
 /// The errno of ptrace(2).
 pub fn set_signal_mask(tid: LocalPid, mask: u64) -> Result<(), Errno> {
-    let copy = mask;
-    request(PTRACE_SETSIGMASK, tid, 8, (&raw const copy) as u64).map(drop)
+    ptrace(libc::PTRACE_SETSIGMASK, tid, 8, (&raw const mask) as u64).map(drop)
 }
 
 /// Reads the `siginfo` of the signal whose delivery stopped the task. Fails with EINVAL in a group-stop.
@@ -361,7 +351,7 @@ pub fn set_signal_mask(tid: LocalPid, mask: u64) -> Result<(), Errno> {
 /// The errno of ptrace(2).
 pub fn signal_info(tid: LocalPid) -> Result<SigInfo, Errno> {
     let mut info = SigInfo([0; 128]);
-    request(libc::PTRACE_GETSIGINFO, tid, 0, (&raw mut info.0) as u64)?;
+    ptrace(libc::PTRACE_GETSIGINFO, tid, 0, (&raw mut info.0) as u64)?;
     Ok(info)
 }
 
@@ -370,11 +360,10 @@ pub fn signal_info(tid: LocalPid) -> Result<SigInfo, Errno> {
 /// # Errors
 /// The errno of ptrace(2).
 pub fn set_signal_info(tid: LocalPid, info: &SigInfo) -> Result<(), Errno> {
-    let copy = *info;
-    request(libc::PTRACE_SETSIGINFO, tid, 0, (&raw const copy.0) as u64).map(drop)
+    ptrace(libc::PTRACE_SETSIGINFO, tid, 0, (&raw const info.0) as u64).map(drop)
 }
 
-/// Which queue `pending_signals` reads.
+/// One of the two queues of pending signals that a thread receives from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Queue {
     /// Signals sent to this thread.
@@ -389,17 +378,12 @@ pub enum Queue {
 /// # Errors
 /// The errno of ptrace(2).
 pub fn pending_signals(tid: LocalPid, queue: Queue, count_max: usize) -> Result<Vec<SigInfo>, Errno> {
-    #[repr(C)]
-    struct Args {
-        offset: u64,
-        flags: u32,
-        count: i32,
-    }
+    let flags = u32::from(queue == Queue::Process);
     let mut found = Vec::new();
     while found.len() < count_max {
-        let args = Args { offset: found.len() as u64, flags: u32::from(queue == Queue::Process), count: 1 };
+        let args = libc::ptrace_peeksiginfo_args { off: found.len() as u64, flags, nr: 1 };
         let mut info = SigInfo([0; 128]);
-        let got = request(libc::PTRACE_PEEKSIGINFO, tid, (&raw const args) as u64, (&raw mut info.0) as u64)?;
+        let got = ptrace(libc::PTRACE_PEEKSIGINFO, tid, (&raw const args) as u64, (&raw mut info.0) as u64)?;
         if got == 0 {
             break;
         }
@@ -413,19 +397,10 @@ pub fn pending_signals(tid: LocalPid, queue: Queue, count_max: usize) -> Result<
 /// # Errors
 /// The errno of ptrace(2).
 pub fn rseq_area(tid: LocalPid) -> Result<RseqArea, Errno> {
-    #[repr(C)]
-    #[derive(Default)]
-    struct Configuration {
-        pointer: u64,
-        size: u32,
-        signature: u32,
-        flags: u32,
-        pad: u32,
-    }
-    let mut found = Configuration::default();
-    let size = mem::size_of::<Configuration>() as u64;
-    request(PTRACE_GET_RSEQ_CONFIGURATION, tid, size, (&raw mut found) as u64)?;
-    Ok(RseqArea { pointer: found.pointer, size: found.size, signature: found.signature })
+    let mut area = RseqArea::default();
+    // The kernel writes no more than the size that it is given.
+    ptrace(libc::PTRACE_GET_RSEQ_CONFIGURATION, tid, size_of::<RseqArea>() as u64, (&raw mut area) as u64)?;
+    Ok(area)
 }
 
 /// Returns the head and length of a thread's robust futex list, as passed to `set_robust_list`.
@@ -444,12 +419,6 @@ const FXSTATE_BYTES: usize = 512;
 
 /// Buffer size that exceeds the XSAVE area of any x86_64 CPU (about 11 KiB with AMX).
 const XSTATE_BYTES_MAX: usize = 16 * 1024;
-
-/// The `si_code` values of SIGTRAP after a single step over a system call, after any other step, and at a hardware
-/// breakpoint.
-const TRAP_BRKPT: i32 = 1;
-const TRAP_TRACE: i32 = 2;
-const TRAP_HWBKPT: i32 = 4;
 
 /// Signals that faulting instructions raise. If one is blocked when it is raised, the kernel resets the program's
 /// handler for it.

@@ -2,6 +2,8 @@
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 
+use libc::{SECCOMP_IOCTL_NOTIF_RECV, SECCOMP_IOCTL_NOTIF_SEND, SECCOMP_IOCTL_NOTIF_SET_FLAGS};
+
 use super::{Errno, check};
 use crate::pid::LocalPid;
 
@@ -38,7 +40,7 @@ pub const LISTENER_FLAGS: u64 = 1 << 3 | 1 << 5;
 /// `SECCOMP_FILTER_FLAG_TSYNC | SECCOMP_FILTER_FLAG_TSYNC_ESRCH`: a further filter is for all threads, or the call fails.
 pub const ALL_THREADS_FLAGS: u32 = 1 | 1 << 4;
 
-/// `SECCOMP_SET_MODE_FILTER`.
+/// The operation of seccomp(2) that installs a filter: `SECCOMP_SET_MODE_FILTER`.
 pub const SET_MODE_FILTER: u64 = 1;
 
 /// Receives the next notification. Returns `None` if the calling thread died or was interrupted first.
@@ -49,7 +51,7 @@ pub fn receive(listener: BorrowedFd<'_>) -> Result<Option<Notification>, Errno> 
     // SAFETY: plain data; the kernel demands that it be all zero.
     let mut raw: libc::seccomp_notif = unsafe { std::mem::zeroed() };
     // SAFETY: the kernel writes one seccomp_notif, whose size is part of the request, to the local.
-    match check(i64::from(unsafe { libc::ioctl(listener.as_raw_fd(), NOTIF_RECV, &raw mut raw) })) {
+    match check(unsafe { libc::ioctl(listener.as_raw_fd(), SECCOMP_IOCTL_NOTIF_RECV, &raw mut raw) }) {
         Err(Errno(libc::ENOENT | libc::EINTR)) => return Ok(None),
         Err(error) => return Err(error),
         Ok(_) => {}
@@ -74,26 +76,21 @@ pub fn reply(listener: BorrowedFd<'_>, id: u64, reply: NotificationReply) -> Res
             raw.error = i32::try_from(value).unwrap_or(-libc::EIO)
         }
         NotificationReply::Return(value) => raw.val = value,
-        NotificationReply::Continue => raw.flags = CONTINUE,
+        NotificationReply::Continue => raw.flags = FLAG_CONTINUE,
     }
     // SAFETY: the kernel reads one seccomp_notif_resp, whose size is part of the request, from the local.
-    check(i64::from(unsafe { libc::ioctl(listener.as_raw_fd(), NOTIF_SEND, &raw mut raw) })).map(drop)
+    check(unsafe { libc::ioctl(listener.as_raw_fd(), SECCOMP_IOCTL_NOTIF_SEND, &raw mut raw) }).map(drop)
 }
 
-/// Lets the kernel wake the other side on the current CPU, which lowers the latency of a trapped call.
+/// Makes the kernel wake the seccomp supervisor and the trapped thread on the CPU of whichever wakes the other, which
+/// lowers the latency of a trapped call.
 ///
 /// # Errors
 /// The errno of the ioctl; EINVAL before Linux 6.6.
 pub fn wake_on_this_cpu(listener: BorrowedFd<'_>) -> Result<(), Errno> {
     // SAFETY: the request takes a number, not a pointer.
-    check(i64::from(unsafe { libc::ioctl(listener.as_raw_fd(), NOTIF_SET_FLAGS, 1u64) })).map(drop)
+    check(unsafe { libc::ioctl(listener.as_raw_fd(), SECCOMP_IOCTL_NOTIF_SET_FLAGS, 1u64) }).map(drop)
 }
 
-/// `_IOWR('!', 0, struct seccomp_notif)`.
-const NOTIF_RECV: u64 = 0xc050_2100;
-/// `_IOWR('!', 1, struct seccomp_notif_resp)`.
-const NOTIF_SEND: u64 = 0xc018_2101;
-/// `_IOW('!', 4, __u64)`.
-const NOTIF_SET_FLAGS: u64 = 0x4008_2104;
 /// `SECCOMP_USER_NOTIF_FLAG_CONTINUE`.
-const CONTINUE: u32 = 1;
+const FLAG_CONTINUE: u32 = 1;

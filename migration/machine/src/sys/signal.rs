@@ -1,9 +1,9 @@
 //! Sends signals, and receives SIGCHLD through a signalfd.
 
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::fd::{BorrowedFd, OwnedFd};
 
 use super::ptrace::SigInfo;
-use super::{Errno, check};
+use super::{Errno, check, check_new_fd};
 use crate::pid::{KernelPid, LocalPid};
 
 /// Returns the bit that represents a signal in a signal set.
@@ -55,23 +55,14 @@ pub fn sigchld_fd() -> Result<OwnedFd, Errno> {
         return Err(Errno(blocked));
     }
     // SAFETY: `set` is a live local.
-    let fd = unsafe { libc::signalfd(-1, &raw const set, libc::SFD_NONBLOCK | libc::SFD_CLOEXEC) };
-    check(i64::from(fd))?;
-    // SAFETY: the kernel has just returned this descriptor and nobody else owns it.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
+    check_new_fd(unsafe { libc::signalfd(-1, &raw const set, libc::SFD_NONBLOCK | libc::SFD_CLOEXEC) })
 }
 
 /// Empties a signalfd.
 pub fn drain(fd: BorrowedFd<'_>) {
-    let mut records = [0u8; 4 * RECORD_BYTES];
-    loop {
-        // SAFETY: the kernel writes at most the buffer's length; the descriptor does not block.
-        let read = unsafe { libc::read(fd.as_raw_fd(), records.as_mut_ptr().cast(), records.len()) };
-        // A short read means that no more signals are pending.
-        if usize::try_from(read) != Ok(records.len()) {
-            return;
-        }
-    }
+    let mut records = [0u8; 4 * SIGNALFD_RECORD_BYTES];
+    // A short read means that no more signals are pending.
+    while rustix::io::read(fd, &mut records) == Ok(records.len()) {}
 }
 
 /// Sends a signal to a process.
@@ -80,7 +71,7 @@ pub fn drain(fd: BorrowedFd<'_>) {
 /// The errno of kill(2).
 pub fn kill(pid: impl KernelPid, signal: i32) -> Result<(), Errno> {
     // SAFETY: no memory is passed.
-    check(i64::from(unsafe { libc::kill(pid.local().raw(), signal) })).map(drop)
+    check(unsafe { libc::kill(pid.local().raw(), signal) }).map(drop)
 }
 
 /// Sends a signal to a thread whose process is unknown. The thread must be traced and stopped, so that its ID cannot be
@@ -115,16 +106,15 @@ pub fn queue(pid: LocalPid, tid: Option<LocalPid>, signal: i32, value: i32) -> R
     info.0[8..12].copy_from_slice(&libc::SI_QUEUE.to_ne_bytes());
     info.0[16..20].copy_from_slice(&std::process::id().to_ne_bytes());
     info.0[24..28].copy_from_slice(&value.to_ne_bytes());
+    let (pid, info) = (pid.raw(), info.0.as_ptr());
     // SAFETY: the kernel reads the 128 bytes of the local.
-    check(unsafe {
+    let result = unsafe {
         match tid {
-            Some(tid) => {
-                libc::syscall(libc::SYS_rt_tgsigqueueinfo, pid.raw(), tid.raw(), signal, info.0.as_ptr())
-            }
-            None => libc::syscall(libc::SYS_rt_sigqueueinfo, pid.raw(), signal, info.0.as_ptr()),
+            Some(tid) => libc::syscall(libc::SYS_rt_tgsigqueueinfo, pid, tid.raw(), signal, info),
+            None => libc::syscall(libc::SYS_rt_sigqueueinfo, pid, signal, info),
         }
-    })
-    .map(drop)
+    };
+    check(result).map(drop)
 }
 
 /// Lets the kernel reap children by itself.
@@ -151,8 +141,8 @@ pub fn kill_all_others() {
 /// Interval between checks whether the killed processes are gone.
 const KILL_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(1);
 
-/// Maximum time to wait for them.
+/// Maximum time to wait until the killed processes of a PID namespace are gone.
 const KILL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
 
 /// Size of a `signalfd_siginfo`.
-const RECORD_BYTES: usize = 128;
+const SIGNALFD_RECORD_BYTES: usize = 128;

@@ -13,19 +13,22 @@ pub fn get(socket: BorrowedFd<'_>, option: i32, value: &mut [u8]) -> Result<u32,
     let mut length = if option == libc::SO_GET_FILTER { 0 } else { u32::try_from(value.len()).unwrap_or(0) };
     let (socket, value) = (socket.as_raw_fd(), value.as_mut_ptr().cast());
     // SAFETY: the kernel writes at most `length` bytes to the slice, and the new length to the live local `length`.
-    check(unsafe { libc::getsockopt(socket, libc::SOL_SOCKET, option, value, &raw mut length) }.into())?;
+    check(unsafe { libc::getsockopt(socket, libc::SOL_SOCKET, option, value, &raw mut length) })?;
     Ok(length)
 }
 
 /// Makes `sendmsg` fail with EPERM for peers that send descriptors to this Unix socket, or to the connections of this
 /// listener. Does nothing before Linux 6.16, so the caller must still cope with descriptors that arrive.
 pub fn refuse_descriptors(socket: BorrowedFd<'_>) {
-    let off: libc::c_int = 0;
-    // SAFETY: the kernel reads the four bytes of the local.
-    unsafe {
-        libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, SO_PASSRIGHTS, (&raw const off).cast(), 4)
-    };
+    let _ = set_int(socket, SO_PASSRIGHTS, 0);
 }
 
-/// From asm-generic/socket.h.
+/// Sets a `SOL_SOCKET` option whose value is an `int`.
+pub(super) fn set_int(socket: BorrowedFd<'_>, option: i32, value: libc::c_int) -> Result<(), Errno> {
+    let (socket, value) = (socket.as_raw_fd(), (&raw const value).cast());
+    // SAFETY: the kernel reads the four bytes of the argument.
+    check(unsafe { libc::setsockopt(socket, libc::SOL_SOCKET, option, value, 4) }).map(drop)
+}
+
+/// The socket option that allows or refuses passed descriptors, from asm-generic/socket.h.
 const SO_PASSRIGHTS: libc::c_int = 83;

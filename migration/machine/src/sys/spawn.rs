@@ -1,6 +1,5 @@
 //! Spawns stub processes: children with a chosen PID that contain only a `pause` loop, in which bodies are later built.
 
-use std::ffi::CStr;
 use std::fs::File;
 use std::io::Write;
 use std::mem;
@@ -9,6 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create, openat};
+use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 
 use super::{Errno, check};
 use crate::pid::HomePid;
@@ -30,40 +30,24 @@ pub fn stub_executable() -> Result<OwnedFd, Errno> {
         rustix::io::Errno::INVAL => memfd_create(c"homing-body", flags),
         error => Err(error),
     });
-    match memfd {
-        Ok(fd) => {
-            let mut file = File::from(fd);
-            file.write_all(&stub_image())?;
-            Ok(file.into())
-        }
+    let mut file = match memfd {
         // With `vm.memfd_noexec` = 2, executable memfds are forbidden, but files on a tmpfs can still be executed.
-        Err(rustix::io::Errno::ACCESS) => stub_in_file_system(),
-        Err(error) => Err(error.into()),
-    }
+        Err(rustix::io::Errno::ACCESS) => return create_stub_on_tmpfs(),
+        memfd => File::from(memfd?),
+    };
+    file.write_all(&stub_image())?;
+    Ok(file.into())
 }
 
 /// Creates the stub executable on a new, detached tmpfs, which disappears when the descriptor is closed.
-fn stub_in_file_system() -> Result<OwnedFd, Errno> {
-    let cloexec = FILE_SYSTEM_CLOEXEC;
-    // SAFETY: the name is a C string.
-    let context =
-        owned_fd_from_result(unsafe { libc::syscall(libc::SYS_fsopen, c"tmpfs".as_ptr(), cloexec) })?;
-    let (null, context_fd) = (std::ptr::null::<libc::c_char>(), context.as_raw_fd());
-    // SAFETY: this command takes neither a key nor a value.
-    check(unsafe { libc::syscall(libc::SYS_fsconfig, context_fd, FSCONFIG_CREATE, null, null, 0) })?;
-    // SAFETY: no memory is passed.
-    let root = owned_fd_from_result(unsafe { libc::syscall(libc::SYS_fsmount, context_fd, cloexec, 0) })?;
+fn create_stub_on_tmpfs() -> Result<OwnedFd, Errno> {
+    let context = fsopen(c"tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    fsconfig_create(&context)?;
+    let root = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
     let writable = openat(&root, c"body", OFlags::CREATE | OFlags::WRONLY | OFlags::CLOEXEC, Mode::RWXU)?;
     File::from(writable).write_all(&stub_image())?;
     // Reopen it read-only: a file that is open for writing cannot be executed (ETXTBSY).
     Ok(openat(&root, c"body", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?)
-}
-
-/// Converts the result of a system call that returns a new descriptor into an `OwnedFd`.
-fn owned_fd_from_result(result: libc::c_long) -> Result<OwnedFd, Errno> {
-    let fd = RawFd::try_from(check(result)?).map_err(|_| Errno(libc::EBADF))?;
-    // SAFETY: the kernel has just returned this descriptor, so it has no other owner.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
 /// Duplicates `fd` to descriptor `number` without close-on-exec, so that stubs spawned later inherit it.
@@ -72,7 +56,7 @@ fn owned_fd_from_result(result: libc::c_long) -> Result<OwnedFd, Errno> {
 /// Returns the errno of `dup2`.
 pub fn dup_inheritable(fd: RawFd, number: RawFd) -> Result<(), Errno> {
     // SAFETY: no memory is passed, and the caller has closed any descriptor with that number.
-    check(i64::from(unsafe { libc::dup2(fd, number) })).map(drop)
+    check(unsafe { libc::dup2(fd, number) }).map(drop)
 }
 
 /// Makes the kernel kill the command's process when the calling thread exits for any reason (PR_SET_PDEATHSIG).
@@ -80,7 +64,7 @@ pub fn kill_on_thread_exit(command: &mut Command) {
     let parent = std::process::id().cast_signed();
     let set_death_signal = move || {
         // SAFETY: no memory is passed.
-        check(i64::from(unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) }))?;
+        check(unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) })?;
         // SAFETY: no memory is passed. The check catches a parent that exited before the `prctl`.
         if unsafe { libc::getppid() } == parent { Ok(()) } else { Err(Errno(libc::ESRCH).into()) }
     };
@@ -95,32 +79,18 @@ pub fn kill_on_thread_exit(command: &mut Command) {
 /// # Errors
 /// Returns the errno of `clone3`: EEXIST if the PID is in use.
 pub fn stub_with_pid(executable: BorrowedFd<'_>, pid: HomePid) -> Result<OwnedFd, Errno> {
-    #[repr(C)]
-    #[derive(Default)]
-    struct CloneArgs {
-        flags: u64,
-        pidfd: u64,
-        child_tid: u64,
-        parent_tid: u64,
-        exit_signal: u64,
-        stack: u64,
-        stack_size: u64,
-        tls: u64,
-        set_tid: u64,
-        set_tid_size: u64,
-        cgroup: u64,
-    }
     let mut pidfd: RawFd = -1;
     let set_tid = [pid.get().cast_signed()];
-    let args = CloneArgs {
+    let args = libc::clone_args {
         flags: (libc::CLONE_VFORK | libc::CLONE_PIDFD) as u64,
         pidfd: (&raw mut pidfd) as u64,
         exit_signal: libc::SIGCHLD as u64,
         set_tid: set_tid.as_ptr() as u64,
         set_tid_size: 1,
-        ..CloneArgs::default()
+        // SAFETY: the structure consists of integers, and zero leaves each feature unused.
+        ..unsafe { mem::zeroed() }
     };
-    let size = mem::size_of::<CloneArgs>();
+    let size = mem::size_of::<libc::clone_args>();
     // SAFETY: like fork: the child has its own copy of this memory and calls nothing but execveat and _exit.
     let child = check(unsafe { libc::syscall(libc::SYS_clone3, &raw const args, size) })?;
     if child == 0 {
@@ -131,19 +101,11 @@ pub fn stub_with_pid(executable: BorrowedFd<'_>, pid: HomePid) -> Result<OwnedFd
 }
 
 fn exec_stub(executable: BorrowedFd<'_>) -> ! {
-    let empty: &CStr = c"";
+    let (fd, path) = (executable.as_raw_fd(), c"".as_ptr());
     let empty_list = [std::ptr::null::<libc::c_char>()];
+    let (argv, envp) = (empty_list.as_ptr(), empty_list.as_ptr());
     // SAFETY: all pointers are to live NUL-terminated data; on success this image is gone.
-    unsafe {
-        libc::syscall(
-            libc::SYS_execveat,
-            executable.as_raw_fd(),
-            empty.as_ptr(),
-            empty_list.as_ptr(),
-            empty_list.as_ptr(),
-            libc::AT_EMPTY_PATH,
-        )
-    };
+    unsafe { libc::syscall(libc::SYS_execveat, fd, path, argv, envp, libc::AT_EMPTY_PATH) };
     // SAFETY: terminates only this child, without running destructors on its copy of the parent's memory.
     unsafe { libc::_exit(127) }
 }
@@ -179,7 +141,7 @@ fn stub_image() -> Vec<u8> {
     image.extend_from_slice(&2u16.to_le_bytes()); // ET_EXEC
     image.extend_from_slice(&62u16.to_le_bytes()); // EM_X86_64
     image.extend_from_slice(&1u32.to_le_bytes());
-    image.extend_from_slice(&(STUB_PAGE + HEADER_BYTES).to_le_bytes()); // entry
+    image.extend_from_slice(&(STUB_PAGE + ELF_HEADERS_BYTES).to_le_bytes()); // entry
     image.extend_from_slice(&64u64.to_le_bytes()); // program headers follow
     image.extend_from_slice(&0u64.to_le_bytes());
     image.extend_from_slice(&0u32.to_le_bytes());
@@ -188,7 +150,7 @@ fn stub_image() -> Vec<u8> {
     }
     image.extend_from_slice(&1u32.to_le_bytes()); // PT_LOAD
     image.extend_from_slice(&5u32.to_le_bytes()); // r-x
-    let size = HEADER_BYTES + code.len() as u64;
+    let size = ELF_HEADERS_BYTES + code.len() as u64;
     for word in [0, STUB_PAGE, STUB_PAGE, size, size, STUB_BYTES] {
         image.extend_from_slice(&word.to_le_bytes());
     }
@@ -196,10 +158,4 @@ fn stub_image() -> Vec<u8> {
     image
 }
 
-const HEADER_BYTES: u64 = 64 + 56;
-
-/// `FSOPEN_CLOEXEC` and `FSMOUNT_CLOEXEC`.
-const FILE_SYSTEM_CLOEXEC: libc::c_uint = 1;
-
-/// `FSCONFIG_CMD_CREATE`.
-const FSCONFIG_CREATE: libc::c_uint = 6;
+const ELF_HEADERS_BYTES: u64 = 64 + 56;

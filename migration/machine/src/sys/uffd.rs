@@ -1,9 +1,9 @@
 //! userfaultfd(2): serving missing pages and tracking writes (admin-guide/mm/userfaultfd.rst).
 
 use std::mem;
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
-use super::{Errno, check, kernel};
+use super::{Errno, check, check_new_fd, kernel};
 
 /// The purpose of a userfaultfd, which determines the features to enable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,11 +16,12 @@ pub enum Purpose {
 
 /// The faults for which a range is registered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u64)]
 pub enum RegisterMode {
     /// Write tracking.
-    Writes,
+    Writes = MODE_WP,
     /// Missing-page faults and write tracking.
-    MissingAndWrites,
+    MissingAndWrites = MODE_WP | MODE_MISSING,
 }
 
 /// An event read from a userfaultfd.
@@ -42,8 +43,7 @@ pub enum Event {
 /// Returns the errno of `userfaultfd`: EPERM for non-root users, unless `flags` contains [`USER_MODE_ONLY`].
 pub fn open(flags: i32) -> Result<OwnedFd, Errno> {
     // SAFETY: no memory is passed.
-    let raw = check(unsafe { libc::syscall(libc::SYS_userfaultfd, libc::O_CLOEXEC | flags) })?;
-    RawFd::try_from(raw).map(adopt).map_err(|_| Errno(libc::EBADF))
+    check_new_fd(unsafe { libc::syscall(libc::SYS_userfaultfd, libc::O_CLOEXEC | flags) })
 }
 
 /// Maps unpopulated anonymous memory, for tests. It stays mapped until the process exits.
@@ -71,30 +71,23 @@ pub fn enable(fd: BorrowedFd<'_>, purpose: Purpose) -> Result<(), Errno> {
 }
 
 pub(super) fn request_features(fd: BorrowedFd<'_>, features: u64) -> Result<(), Errno> {
-    let mut api = [API_VERSION, features, 0];
-    ioctl(fd, UFFDIO_API, api.as_mut_ptr().cast())
+    ioctl(fd, UFFDIO_API, &mut [API_VERSION, features, 0])
 }
 
-/// Registers a range that consists of whole VMAs.
+/// Registers an address range with a userfaultfd. The range must consist of whole VMAs.
 ///
 /// # Errors
 /// Returns the errno of the ioctl: EINVAL for special mappings (`[vdso]`, `[vvar]`, `[vsyscall]`).
-pub fn register(fd: BorrowedFd<'_>, start: u64, len: u64, watch: RegisterMode) -> Result<(), Errno> {
-    let mode = match watch {
-        RegisterMode::Writes => MODE_WP,
-        RegisterMode::MissingAndWrites => MODE_WP | MODE_MISSING,
-    };
-    let mut arg = [start, len, mode, 0];
-    ioctl(fd, UFFDIO_REGISTER, arg.as_mut_ptr().cast())
+pub fn register(fd: BorrowedFd<'_>, start: u64, len: u64, mode: RegisterMode) -> Result<(), Errno> {
+    ioctl(fd, UFFDIO_REGISTER, &mut [start, len, mode as u64, 0])
 }
 
-/// Unregisters a range.
+/// Unregisters an address range from a userfaultfd.
 ///
 /// # Errors
 /// Returns the errno of the ioctl.
 pub fn unregister(fd: BorrowedFd<'_>, start: u64, len: u64) -> Result<(), Errno> {
-    let mut arg = [start, len];
-    ioctl(fd, UFFDIO_UNREGISTER, arg.as_mut_ptr().cast())
+    ioctl(fd, UFFDIO_UNREGISTER, &mut [start, len])
 }
 
 /// Copies pages into a missing range and wakes the tasks that wait for them. With `clean` the pages stay
@@ -107,18 +100,16 @@ pub fn copy(fd: BorrowedFd<'_>, addr: u64, data: &[u8], clean: bool) -> Result<(
     let mut done = 0;
     while done < data.len() {
         let rest = &data[done..];
-        let mut arg = CopyArg {
+        let mut arg = UffdioCopy {
             dst: addr + done as u64,
             src: rest.as_ptr() as u64,
             len: rest.len() as u64,
             mode: if clean { COPY_MODE_WP } else { 0 },
             copied: 0,
         };
-        match ioctl(fd, UFFDIO_COPY, (&raw mut arg).cast()) {
+        match ioctl(fd, UFFDIO_COPY, &mut arg) {
             Ok(()) => return Ok(()),
-            Err(Errno(libc::EAGAIN)) if arg.copied > 0 => {
-                done += usize::try_from(arg.copied).unwrap_or(0);
-            }
+            Err(Errno(libc::EAGAIN)) if arg.copied > 0 => done += usize::try_from(arg.copied).unwrap_or(0),
             Err(error) => return Err(error),
         }
     }
@@ -131,8 +122,7 @@ pub fn copy(fd: BorrowedFd<'_>, addr: u64, data: &[u8], clean: bool) -> Result<(
 /// # Errors
 /// Returns the errno of the ioctl: ENOENT if the range is not within one registered mapping.
 pub fn protect(fd: BorrowedFd<'_>, start: u64, len: u64, protected: bool) -> Result<(), Errno> {
-    let mut arg = [start, len, u64::from(protected)];
-    ioctl(fd, UFFDIO_WRITEPROTECT, arg.as_mut_ptr().cast())
+    ioctl(fd, UFFDIO_WRITEPROTECT, &mut [start, len, u64::from(protected)])
 }
 
 /// Wakes the tasks that are blocked on a range whose pages are now present.
@@ -140,8 +130,7 @@ pub fn protect(fd: BorrowedFd<'_>, start: u64, len: u64, protected: bool) -> Res
 /// # Errors
 /// Returns the errno of the ioctl.
 pub fn wake(fd: BorrowedFd<'_>, start: u64, len: u64) -> Result<(), Errno> {
-    let mut arg = [start, len];
-    ioctl(fd, UFFDIO_WAKE, arg.as_mut_ptr().cast())
+    ioctl(fd, UFFDIO_WAKE, &mut [start, len])
 }
 
 /// Reads the next event, or returns `None` if none is pending. The descriptor must be non-blocking.
@@ -152,8 +141,7 @@ pub fn next_event(fd: BorrowedFd<'_>) -> Result<Option<Event>, Errno> {
     let mut message = [0u64; 4];
     let size = mem::size_of_val(&message);
     // SAFETY: the kernel writes one 32-byte message to the local.
-    let bytes_read = unsafe { libc::read(fd.as_raw_fd(), message.as_mut_ptr().cast(), size) };
-    match check(bytes_read as i64) {
+    match check(unsafe { libc::read(fd.as_raw_fd(), message.as_mut_ptr().cast(), size) }) {
         Err(Errno(libc::EAGAIN)) => return Ok(None),
         Err(error) => return Err(error),
         Ok(_) => {}
@@ -169,13 +157,12 @@ pub fn next_event(fd: BorrowedFd<'_>) -> Result<Option<Event>, Errno> {
 
 /// Takes ownership of the descriptor in a fork event.
 pub fn adopt(raw: RawFd) -> OwnedFd {
-    use std::os::fd::FromRawFd;
     // SAFETY: the number comes from a fork event, by which the kernel has just installed it in this process.
     unsafe { OwnedFd::from_raw_fd(raw) }
 }
 
 #[repr(C)]
-struct CopyArg {
+struct UffdioCopy {
     dst: u64,
     src: u64,
     len: u64,
@@ -183,19 +170,19 @@ struct CopyArg {
     copied: i64,
 }
 
-fn ioctl(fd: BorrowedFd<'_>, op: u64, arg: *mut libc::c_void) -> Result<(), Errno> {
+fn ioctl<T>(fd: BorrowedFd<'_>, op: u64, arg: &mut T) -> Result<(), Errno> {
     // SAFETY: each caller passes a live local of the size that `op` encodes.
-    check(i64::from(unsafe { libc::ioctl(fd.as_raw_fd(), op, arg) })).map(drop)
+    check(unsafe { libc::ioctl(fd.as_raw_fd(), op, std::ptr::from_mut(arg)) }).map(drop)
 }
 
-/// `UFFD_USER_MODE_ONLY`, which unprivileged users may use.
+/// `UFFD_USER_MODE_ONLY`: the userfaultfd handles only faults of user-mode code, so unprivileged users may open it.
 pub const USER_MODE_ONLY: i32 = 1;
 
-/// `UFFD_FEATURE_PAGEFAULT_FLAG_WP`.
+/// The userfaultfd feature for write protection: `UFFD_FEATURE_PAGEFAULT_FLAG_WP`.
 const FEATURE_WP: u64 = 1;
-/// `UFFD_FEATURE_EVENT_FORK`.
+/// The userfaultfd feature that reports each fork: `UFFD_FEATURE_EVENT_FORK`.
 const FEATURE_FORK: u64 = 1 << 1;
-/// `UFFD_FEATURE_WP_UNPOPULATED | UFFD_FEATURE_WP_ASYNC`.
+/// The features that track writes without blocking the writer: `UFFD_FEATURE_WP_UNPOPULATED | UFFD_FEATURE_WP_ASYNC`.
 pub(super) const FEATURE_WP_ASYNC: u64 = 1 << 13 | 1 << 15;
 
 const API_VERSION: u64 = 0xaa;
@@ -209,6 +196,6 @@ const MODE_MISSING: u64 = 1;
 const MODE_WP: u64 = 2;
 const COPY_MODE_WP: u64 = 2;
 const EVENT_PAGEFAULT: u8 = 0x12;
-/// `UFFD_PAGEFAULT_FLAG_WP`.
+/// Marks a fault as a write to a write-protected page: `UFFD_PAGEFAULT_FLAG_WP`.
 const PAGEFAULT_FLAG_WP: u64 = 1 << 1;
 const EVENT_FORK: u8 = 0x13;

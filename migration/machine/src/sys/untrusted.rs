@@ -22,7 +22,7 @@ use super::{Errno, check, pidfd};
 /// A descriptor that is closed in the background when this is dropped.
 #[derive(Debug)]
 pub struct Untrusted {
-    /// `None` only during `into_inner` and `drop`.
+    /// The wrapped descriptor. It is `None` only during `into_inner` and `drop`.
     descriptor: Option<OwnedFd>,
     closes_synchronously: bool,
     user: Option<u32>,
@@ -41,7 +41,7 @@ impl Untrusted {
         Untrusted { descriptor: Some(descriptor), closes_synchronously: true, user: None }
     }
 
-    /// Charges the close to the user who can make it block.
+    /// Attributes the descriptor to the user who can make its close block, so that it delays no close of another user.
     #[must_use]
     pub fn charge(mut self, uid: u32) -> Untrusted {
         self.user = Some(uid);
@@ -90,24 +90,24 @@ impl Drop for Untrusted {
 /// Returns since when [`CONGESTED_THREADS`] or more closes of a user's files have been under way, if they are now.
 #[must_use]
 pub fn congested_since(uid: u32) -> Option<Instant> {
-    closing().get(&Some(uid))?.congested_since
+    closes_by_user().get(&Some(uid))?.congested_since
 }
 
-/// Returns whether [`congested_since`] has a value for any user.
+/// Returns whether any user has [`CONGESTED_THREADS`] or more files whose close has not finished.
 #[must_use]
 pub fn is_any_congested() -> bool {
-    closing().values().any(|closing| closing.congested_since.is_some())
+    closes_by_user().values().any(|closes| closes.congested_since.is_some())
 }
 
 /// The files of one user that are being closed.
 #[derive(Default)]
-struct Closing {
+struct UserCloses {
     waiting: Vec<OwnedFd>,
     threads: usize,
     congested_since: Option<Instant>,
 }
 
-impl Closing {
+impl UserCloses {
     fn set_threads(&mut self, threads: usize) {
         self.threads = threads;
         let since = self.congested_since;
@@ -115,16 +115,16 @@ impl Closing {
     }
 }
 
-fn closing() -> MutexGuard<'static, BTreeMap<Option<u32>, Closing>> {
-    static CLOSING: Mutex<BTreeMap<Option<u32>, Closing>> = Mutex::new(BTreeMap::new());
-    CLOSING.lock().unwrap_or_else(PoisonError::into_inner)
+fn closes_by_user() -> MutexGuard<'static, BTreeMap<Option<u32>, UserCloses>> {
+    static CLOSES_BY_USER: Mutex<BTreeMap<Option<u32>, UserCloses>> = Mutex::new(BTreeMap::new());
+    CLOSES_BY_USER.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Closes a file on its own thread, because any close may block, not only the last. Beyond [`FILE_THREADS_MAX`], or if
 /// no thread can be started, the file waits for the next free thread of its user.
 fn close_file(file: OwnedFd, user: Option<u32>) {
     let next = move || {
-        let mut all = closing();
+        let mut all = closes_by_user();
         let own = all.get_mut(&user)?;
         let file = own.waiting.pop();
         own.set_threads(own.threads - usize::from(file.is_none()));
@@ -133,7 +133,7 @@ fn close_file(file: OwnedFd, user: Option<u32>) {
         }
         file
     };
-    let mut all = closing();
+    let mut all = closes_by_user();
     let own = all.entry(user).or_default();
     own.waiting.push(file);
     if own.threads < FILE_THREADS_MAX
@@ -166,7 +166,7 @@ fn close_via_thread_exit(sockets: Vec<OwnedFd>) {
     let ((copying, copied), (closing, closed)) = (mpsc::channel::<()>(), mpsc::channel::<()>());
     // If any of this fails, the sockets are closed by this thread, which may then linger.
     let _ = spawn_closer_thread(move || {
-        let _ = hold_until_exit(&numbers);
+        let _ = hold_fds_until_thread_exit(&numbers);
         drop(copying);
         let _ = closed.recv();
     });
@@ -176,7 +176,7 @@ fn close_via_thread_exit(sockets: Vec<OwnedFd>) {
 }
 
 /// Gives the calling thread a descriptor table of its own, with copies of these descriptors and no others.
-fn hold_until_exit(numbers: &[RawFd]) -> Result<(), Errno> {
+fn hold_fds_until_thread_exit(numbers: &[RawFd]) -> Result<(), Errno> {
     // SAFETY: no memory is passed. The table of the other threads is unchanged; this thread owns none of its descriptors and
     // uses none until it exits.
     check(unsafe { libc::syscall(libc::SYS_close_range, 0, u32::MAX, libc::CLOSE_RANGE_UNSHARE) })?;
@@ -188,7 +188,7 @@ fn hold_until_exit(numbers: &[RawFd]) -> Result<(), Errno> {
 }
 
 fn spawn_closer_thread(work: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
-    thread::Builder::new().name("close".into()).stack_size(STACK_BYTES).spawn(work).map(drop)
+    thread::Builder::new().name("close".into()).stack_size(CLOSER_STACK_BYTES).spawn(work).map(drop)
 }
 
 /// Timeout for the helper thread to copy the sockets. Unsharing the table closes copies of other descriptors, which may
@@ -199,10 +199,11 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(1);
 /// apply.
 const FILE_THREADS_MAX: usize = 1024;
 
-/// The number of closes from which a user counts as congested. A few more messages of 253 descriptors still get threads.
+/// The number of threads closing one user's files at which no more descriptors are received from that user. It is far
+/// enough below the thread limit for a few more messages of 253 descriptors.
 pub const CONGESTED_THREADS: usize = 256;
 
-const STACK_BYTES: usize = 128 << 10;
+const CLOSER_STACK_BYTES: usize = 128 << 10;
 
 #[cfg(test)]
 mod tests {

@@ -71,7 +71,7 @@ impl Event {
 /// # Errors
 /// Returns the errno of `waitpid`, except that ECHILD (no children) yields `None`.
 pub fn poll_any() -> Result<Option<(LocalPid, Event)>, Errno> {
-    match wait(-1) {
+    match try_waitpid(-1) {
         Err(Errno(libc::ECHILD)) => Ok(None),
         other => other,
     }
@@ -82,7 +82,7 @@ pub fn poll_any() -> Result<Option<(LocalPid, Event)>, Errno> {
 /// # Errors
 /// Returns the errno of `waitpid`: ECHILD if the task no longer exists or is not our child or tracee.
 pub fn poll_task(tid: LocalPid) -> Result<Option<Event>, Errno> {
-    Ok(wait(tid.raw())?.map(|(_, event)| event))
+    Ok(try_waitpid(tid.raw())?.map(|(_, event)| event))
 }
 
 /// Waits for one task's next event until `deadline`, woken by `sigchld`, a signalfd for SIGCHLD.
@@ -113,17 +113,16 @@ fn poll_readable(fd: BorrowedFd<'_>, limit: Duration) -> Result<(), Errno> {
     let mut entry = libc::pollfd { fd: fd.as_raw_fd(), events: libc::POLLIN, revents: 0 };
     let limit_ms = i32::try_from(limit.as_millis().max(1)).unwrap_or(i32::MAX);
     // SAFETY: one pollfd is passed with the count one.
-    match check(i64::from(unsafe { libc::poll(&raw mut entry, 1, limit_ms) })) {
+    match check(unsafe { libc::poll(&raw mut entry, 1, limit_ms) }) {
         Err(Errno(libc::EINTR)) | Ok(_) => Ok(()),
         Err(error) => Err(error),
     }
 }
 
-fn wait(pid: i32) -> Result<Option<(LocalPid, Event)>, Errno> {
+fn try_waitpid(pid: i32) -> Result<Option<(LocalPid, Event)>, Errno> {
     let mut status = 0;
     // SAFETY: the kernel writes the status to the local.
-    let waited_pid =
-        check(i64::from(unsafe { libc::waitpid(pid, &raw mut status, libc::WNOHANG | libc::__WALL) }))?;
+    let waited_pid = check(unsafe { libc::waitpid(pid, &raw mut status, libc::WNOHANG | libc::__WALL) })?;
     let tid = u32::try_from(waited_pid).map_err(|_| Errno(libc::EIO))?;
     Ok((tid != 0).then(|| (LocalPid::new(tid), Event::decode(status))))
 }

@@ -2,7 +2,6 @@
 //! which has eight bytes for every page, populated or not.
 
 use std::fs::File;
-use std::os::fd::BorrowedFd;
 use std::os::unix::fs::FileExt;
 use std::sync::OnceLock;
 
@@ -23,9 +22,8 @@ pub(super) fn scan(pagemap: &File, start: u64, end: u64, query: Query<'_>) -> Re
         let wanted = usize::try_from((end - at) / PAGE).unwrap_or(usize::MAX).min(ENTRIES_PER_READ);
         let part = &mut entries[..wanted * ENTRY_BYTES];
         pagemap.read_exact_at(part, at / PAGE * ENTRY_BYTES as u64)?;
-        for entry in part.chunks_exact(ENTRY_BYTES) {
-            let entry = u64::from_le_bytes(entry.try_into().unwrap_or_default());
-            let categories = categories(entry, zero_frame());
+        for entry in part.as_chunks().0 {
+            let categories = categories(u64::from_le_bytes(*entry), zero_frame());
             if query.matches(categories) {
                 push_page(&mut regions, at, categories & query.returned);
             }
@@ -33,13 +31,9 @@ pub(super) fn scan(pagemap: &File, start: u64, end: u64, query: Query<'_>) -> Re
         }
     }
     if let Some(uffd) = query.protect {
-        protect(uffd, &regions)?;
+        regions.iter().try_for_each(|run| uffd::protect(uffd, run.start, run.end - run.start, true))?;
     }
     Ok(regions)
-}
-
-fn protect(uffd: BorrowedFd<'_>, regions: &[Region]) -> Result<(), Errno> {
-    regions.iter().try_for_each(|run| uffd::protect(uffd, run.start, run.end - run.start, true))
 }
 
 fn push_page(regions: &mut Vec<Region>, page: u64, categories: u64) {

@@ -81,7 +81,7 @@ impl Query<'_> {
 }
 
 #[repr(C)]
-struct ScanArg {
+struct PagemapScanArg {
     size: u64,
     flags: u64,
     start: u64,
@@ -125,8 +125,8 @@ fn scan_with_ioctl<const REGIONS: usize>(
     let mut at = start;
     let mut regions = [Region::default(); REGIONS];
     while at < end {
-        let mut arg = ScanArg {
-            size: mem::size_of::<ScanArg>() as u64,
+        let mut arg = PagemapScanArg {
+            size: mem::size_of::<PagemapScanArg>() as u64,
             flags: if query.protect.is_some() { WP_MATCHING | CHECK_WP_ASYNC } else { 0 },
             start: at,
             end,
@@ -140,8 +140,7 @@ fn scan_with_ioctl<const REGIONS: usize>(
             return_mask: query.returned,
         };
         // SAFETY: `arg` and the region array are live locals of the stated sizes.
-        let count =
-            check(i64::from(unsafe { libc::ioctl(pagemap.as_raw_fd(), PAGEMAP_SCAN, &raw mut arg) }))?;
+        let count = check(unsafe { libc::ioctl(pagemap.as_raw_fd(), PAGEMAP_SCAN, &raw mut arg) })?;
         let count = usize::try_from(count).unwrap_or(0).min(regions.len());
         found.extend_from_slice(&regions[..count]);
         if arg.walk_end <= at {
