@@ -22,49 +22,39 @@ pub fn user_name(uid: u32) -> String {
 /// Returns the names of all users in `/etc/passwd`, by uid.
 #[must_use]
 pub fn user_names() -> HashMap<u32, String> {
-    let passwd = fs::read_to_string("/etc/passwd").unwrap_or_default();
-    let users = passwd.lines().filter_map(|line| {
-        let mut fields = line.split(':');
-        let name = fields.next()?;
-        Some((fields.nth(1)?.parse().ok()?, name.to_owned()))
-    });
-    // If a uid has several names, the first one wins.
-    users.collect::<Vec<_>>().into_iter().rev().collect()
+    let mut names = HashMap::new();
+    for user in split_entries(&read_passwd()) {
+        if let Some(uid) = id_of_entry(&user) {
+            // If a uid has several names, the first one wins.
+            names.entry(uid).or_insert_with(|| user[0].to_owned());
+        }
+    }
+    names
 }
 
 /// Returns the uid of the local user with this name, if there is one.
 #[must_use]
 pub fn user_id(name: &str) -> Option<u32> {
-    find_passwd_entry(|fields| fields[0] == name && !name.is_empty())?.get(2)?.parse().ok()
+    id_of_entry(&split_entries(&read_passwd()).find(|user| user[0] == name && !name.is_empty())?)
 }
 
 /// Returns the user's home directory, if the user exists on this machine.
 #[must_use]
 pub fn home_directory(uid: u32) -> Option<PathBuf> {
-    let user = find_passwd_entry(|fields| fields.get(2).is_some_and(|id| id.parse() == Ok(uid)))?;
-    user.get(5).map(PathBuf::from)
-}
-
-/// Returns the fields of the first `/etc/passwd` entry that matches.
-fn find_passwd_entry(is_match: impl Fn(&[&str]) -> bool) -> Option<Vec<String>> {
-    let passwd = fs::read_to_string("/etc/passwd").unwrap_or_default();
-    let mut users = passwd.lines().map(|line| line.split(':').collect::<Vec<_>>());
-    users.find(|fields| is_match(fields)).map(|fields| fields.into_iter().map(str::to_owned).collect())
+    split_entries(&read_passwd()).find(|user| id_of_entry(user) == Some(uid))?.get(5).map(PathBuf::from)
 }
 
 /// Returns whether a user belongs to a local group, as the primary or a supplementary group.
 #[must_use]
 pub fn is_in_group(uid: u32, group: &str) -> bool {
-    let read = |path| fs::read_to_string(path).unwrap_or_default();
-    is_member(uid, group, &read("/etc/passwd"), &read("/etc/group"))
+    is_member(uid, group, &read_passwd(), &read_group())
 }
 
 /// Filters `gids` to the groups that a user may have on this machine. A locally known group is allowed only to its
 /// members, because some groups, such as `disk`, are equivalent to root.
 #[must_use]
 pub fn allowed_groups(uid: u32, gids: &[u32]) -> Vec<u32> {
-    let read = |path| fs::read_to_string(path).unwrap_or_default();
-    let (passwd, groups) = (read("/etc/passwd"), read("/etc/group"));
+    let (passwd, groups) = (read_passwd(), read_group());
     gids.iter().copied().filter(|gid| is_group_allowed(uid, *gid, &passwd, &groups)).collect()
 }
 
@@ -84,27 +74,37 @@ pub fn groups_of(uid: u32) -> Vec<u32> {
 }
 
 fn is_group_allowed(uid: u32, gid: u32, passwd: &str, groups: &str) -> bool {
-    let named = groups.lines().filter_map(|line| {
-        let mut fields = line.split(':');
-        let name = fields.next()?;
-        (fields.nth(1)?.parse() == Ok(gid)).then_some(name)
-    });
-    let names: Vec<&str> = named.collect();
-    if names.is_empty() {
+    let known: Vec<_> = split_entries(groups).filter(|group| id_of_entry(group) == Some(gid)).collect();
+    if known.is_empty() {
         return gid != 0;
     }
-    names.iter().any(|name| is_member(uid, name, passwd, groups))
+    known.iter().any(|group| is_member(uid, group[0], passwd, groups))
 }
 
 fn is_member(uid: u32, group: &str, passwd: &str, groups: &str) -> bool {
-    let rows = |text: &str| {
-        text.lines().map(|line| line.split(':').map(str::to_owned).collect()).collect::<Vec<Vec<_>>>()
-    };
-    let Some(group) = rows(groups).into_iter().find(|row| row[0] == group && row.len() == 4) else {
+    let Some(group) = split_entries(groups).find(|entry| entry[0] == group && entry.len() == 4) else {
         return false;
     };
-    let users = rows(passwd).into_iter().filter(|row| row.len() == 7 && row[2].parse() == Ok(uid));
-    users.into_iter().any(|user| user[3] == group[2] || group[3].split(',').any(|member| member == user[0]))
+    let mut users = split_entries(passwd).filter(|user| user.len() == 7 && id_of_entry(user) == Some(uid));
+    users.any(|user| user[3] == group[2] || group[3].split(',').any(|member| member == user[0]))
+}
+
+fn read_passwd() -> String {
+    fs::read_to_string("/etc/passwd").unwrap_or_default()
+}
+
+fn read_group() -> String {
+    fs::read_to_string("/etc/group").unwrap_or_default()
+}
+
+/// Splits the text of `/etc/passwd` or `/etc/group` into entries, each of which has at least one field.
+fn split_entries(text: &str) -> impl Iterator<Item = Vec<&str>> {
+    text.lines().map(|line| line.split(':').collect())
+}
+
+/// Returns the uid of an entry of `/etc/passwd`, or the gid of an entry of `/etc/group`.
+fn id_of_entry(fields: &[&str]) -> Option<u32> {
+    fields.get(2)?.parse().ok()
 }
 
 /// Lifetime of the user name cache. A newly added user is resolved after this time.

@@ -3,6 +3,7 @@
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 
+use itertools::Itertools;
 use thiserror::Error;
 
 use crate::config::{AGENT_PORT, NodeFile};
@@ -10,37 +11,18 @@ use crate::interface;
 
 /// The reason why an agent cannot listen at an address.
 #[derive(Debug, Error)]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum AddressError {
-    /// The address does not belong to this machine.
-    #[error("this machine does not have the address {ip}{}", hint(*ip, has))]
-    NotLocal {
-        /// The requested address.
-        ip: IpAddr,
-        /// The addresses that the machine has.
-        has: Vec<IpAddr>,
-    },
-    /// A loopback address would be advertised to other machines.
+    #[error("this machine does not have the address {ip}{}", local_address_hint(*ip, has))]
+    NotLocal { ip: IpAddr, has: Vec<IpAddr> },
     #[error("{0} is a loopback address: other machines could not reach this node")]
     Loopback(IpAddr),
-    /// The user may not bind the UDP port, or the kernel refuses it for another reason.
     #[error("cannot bind UDP {addr}: {source}")]
-    Port {
-        /// The requested address and UDP port.
-        addr: SocketAddr,
-        /// The error from `bind`.
-        source: io::Error,
-    },
-    /// The machine has no address that peers could reach.
+    Port { addr: SocketAddr, source: io::Error },
     #[error("this machine has no address that other nodes could reach")]
     None,
-    /// A host name cannot be resolved.
     #[error("cannot resolve the host name {name}: {source}")]
-    Name {
-        /// The host name.
-        name: String,
-        /// The resolver's error.
-        source: io::Error,
-    },
+    Name { name: String, source: io::Error },
 }
 
 impl AddressError {
@@ -62,7 +44,7 @@ impl AddressError {
 }
 
 /// Returns a hint that lists the machine's addresses or suggests the intended IPv6 syntax.
-fn hint(ip: IpAddr, local_ips: &[IpAddr]) -> String {
+fn local_address_hint(ip: IpAddr, local_ips: &[IpAddr]) -> String {
     if let IpAddr::V6(_) = ip
         && let Some((head, port)) = ip.to_string().rsplit_once(':')
         && let (Ok(head), Ok(port)) = (head.parse::<Ipv6Addr>(), port.parse::<u16>())
@@ -70,8 +52,7 @@ fn hint(ip: IpAddr, local_ips: &[IpAddr]) -> String {
     {
         return format!("; if {port} is meant as the port, write [{head}]:{port}");
     }
-    let local_ips: Vec<String> = local_ips.iter().map(IpAddr::to_string).collect();
-    if local_ips.is_empty() { String::new() } else { format!("; it has {}", local_ips.join(", ")) }
+    if local_ips.is_empty() { String::new() } else { format!("; it has {}", local_ips.iter().join(", ")) }
 }
 
 /// Returns whether an address belongs to this machine.
@@ -101,13 +82,9 @@ pub fn check_listen(listen: SocketAddr, peer_ip: Option<IpAddr>) -> Result<(), A
 ///
 /// # Errors
 /// [`AddressError::Loopback`].
-pub fn check_advertised(advertised: SocketAddr, peer_ip: Option<IpAddr>) -> Result<(), AddressError> {
-    match peer_ip {
-        Some(peer_ip) if advertised.ip().is_loopback() && !peer_ip.is_loopback() => {
-            Err(AddressError::Loopback(advertised.ip()))
-        }
-        _ => Ok(()),
-    }
+fn check_advertised(advertised: SocketAddr, peer_ip: Option<IpAddr>) -> Result<(), AddressError> {
+    let is_unreachable = advertised.ip().is_loopback() && peer_ip.is_some_and(|ip| !ip.is_loopback());
+    if is_unreachable { Err(AddressError::Loopback(advertised.ip())) } else { Ok(()) }
 }
 
 /// Returns the best address for reaching this machine, from `peer_ip` if that is given.
@@ -115,8 +92,7 @@ pub fn check_advertised(advertised: SocketAddr, peer_ip: Option<IpAddr>) -> Resu
 /// # Errors
 /// [`AddressError::None`].
 pub fn best_local_address(peer_ip: Option<IpAddr>) -> Result<IpAddr, AddressError> {
-    let destinations = peer_ip.into_iter().chain(ROUTE_PROBE_ADDRESSES);
-    let found = destinations.filter_map(self::source_address_for).next();
+    let found = peer_ip.into_iter().chain(ROUTE_PROBE_ADDRESSES).find_map(source_address_for);
     found.or_else(|| external_addresses().first().copied()).ok_or(AddressError::None)
 }
 
@@ -161,17 +137,11 @@ impl NodeAddresses {
         announce.map_or(Ok(()), |advertised| check_advertised(advertised, peer_ip))?;
         let is_automatic = listen.is_none();
         let listen = match listen {
-            Some(listen) => {
-                // If another address is advertised, peers do not need to reach this one.
-                check_listen(listen, peer_ip.filter(|_| announce.is_none()))?;
-                listen
-            }
-            None => {
-                let listen = (best_local_address(peer_ip)?, AGENT_PORT).into();
-                check_listen(listen, None)?;
-                listen
-            }
+            Some(listen) => listen,
+            None => (best_local_address(peer_ip)?, AGENT_PORT).into(),
         };
+        // If another address is advertised, peers do not need to reach this one.
+        check_listen(listen, peer_ip.filter(|_| !is_automatic && announce.is_none()))?;
         Ok(NodeAddresses { listen, announce, is_automatic })
     }
 
@@ -204,13 +174,9 @@ impl NodeAddresses {
     /// Returns a hint on how to choose another address, if this one was picked automatically from several.
     #[must_use]
     pub fn alternatives_hint(&self, advertised: SocketAddr) -> Option<String> {
-        let others: Vec<String> = external_addresses()
-            .into_iter()
-            .filter(|ip| *ip != advertised.ip())
-            .map(|ip| ip.to_string())
-            .collect();
+        let ip = advertised.ip();
+        let others = external_addresses().iter().filter(|other| **other != ip).join(", ");
         (self.is_automatic && !others.is_empty()).then(|| {
-            let (others, ip) = (others.join(", "), advertised.ip());
             format!(
                 "this node advertises {ip}; if peers can reach it only at {others}, run homing agent --listen IP"
             )
@@ -219,7 +185,8 @@ impl NodeAddresses {
 }
 
 /// A machine named on the command line: an IP address or host name, optionally with the agent's UDP port.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{host}")]
 pub struct HostPort {
     host: String,
     port: u16,
@@ -247,15 +214,9 @@ impl HostPort {
         let (host, port) =
             text.rsplit_once(':').map_or((text, Some(AGENT_PORT)), |(host, port)| (host, port.parse().ok()));
         let is_host_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+        let is_host = (1..=HOST_BYTES_MAX).contains(&host.len()) && host.chars().all(is_host_char);
         match port {
-            Some(port)
-                if port > 0
-                    && !host.is_empty()
-                    && host.len() <= HOST_BYTES_MAX
-                    && host.chars().all(is_host_char) =>
-            {
-                Ok(HostPort { host: host.to_owned(), port })
-            }
+            Some(port @ 1..) if is_host => Ok(HostPort { host: host.to_owned(), port }),
             _ => Err(InvalidHostPort { text: text.to_owned() }),
         }
     }
@@ -269,12 +230,6 @@ impl HostPort {
         let found: Vec<SocketAddr> =
             (self.host.as_str(), self.port).to_socket_addrs().map_err(failed)?.collect();
         if found.is_empty() { Err(failed(ErrorKind::NotFound.into())) } else { Ok(found) }
-    }
-}
-
-impl std::fmt::Display for HostPort {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.host)
     }
 }
 

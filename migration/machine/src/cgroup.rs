@@ -45,8 +45,8 @@ pub fn leave_agent_cgroup(records: &Path) -> CgroupGuard {
         return CgroupGuard(Vec::new());
     }
     if is_systemd_booted() {
-        if let Err(error) = scope::enter() {
-            tracing::warn!(%error, "no scope from systemd: stopping the agent's unit ends this process, too");
+        if let Err(error) = scope::enter_new_scope() {
+            tracing::warn!(%error, "cannot enter a systemd scope; stopping the agent's unit will kill this process too");
         }
         return CgroupGuard(Vec::new());
     }
@@ -55,39 +55,29 @@ pub fn leave_agent_cgroup(records: &Path) -> CgroupGuard {
     // Use a set, because a hierarchy may be mounted several times.
     let moves: BTreeSet<CgroupMove> =
         mounts.lines().filter_map(|mount| CgroupMove::plan(mount, &groups)).collect();
-    let joined_cgroups = moves.iter().filter_map(|planned| {
-        // Retry, because a concurrent cleanup may remove the new cgroup while it is still empty.
-        let attempt = (1..ATTEMPTS_MAX).map(|_| planned.perform()).find(Result::is_ok);
-        let joined = attempt.unwrap_or_else(|| planned.perform());
-        let from = planned.from.display();
-        joined.inspect_err(|error| tracing::warn!(%from, %error, "cannot leave the agent's cgroup; stopping the agent's service will kill this process too"))
-            .ok()
-    });
-    let joined_cgroups: Vec<JoinedCgroup> = joined_cgroups.collect();
+    let joined_cgroups: Vec<JoinedCgroup> = moves.iter().filter_map(CgroupMove::perform_or_warn).collect();
     if !joined_cgroups.is_empty() {
-        let paths: Vec<String> =
+        let paths: String =
             joined_cgroups.iter().map(|joined| format!("{}\n", joined.group.display())).collect();
         let record = records.join(format!("{}.{RECORD_EXTENSION}", std::process::id()));
         // Append, because an earlier process with this PID may have recorded another cgroup.
         let written = File::options().create(true).append(true).open(&record);
-        if let Err(error) = written.and_then(|mut file| file.write_all(paths.concat().as_bytes())) {
-            tracing::warn!(%error, "cannot record the cgroup {}; it will not be cleaned up", paths.concat().trim_end());
+        if let Err(error) = written.and_then(|mut file| file.write_all(paths.as_bytes())) {
+            tracing::warn!(%error, "cannot record the cgroup {}; it will not be cleaned up", paths.trim_end());
         }
     }
     CgroupGuard(joined_cgroups)
 }
 
-/// Removes the cgroups recorded in `records` that are empty.
+/// Removes the empty ones among the cgroups that [`leave_agent_cgroup`] has recorded in the directory `records`.
 pub fn remove_empty(records: &Path) {
     let files = fs::read_dir(records).into_iter().flatten().flatten().map(|entry| entry.path());
     for record in files.filter(|path| path.extension().is_some_and(|kind| kind == RECORD_EXTENSION)) {
         let paths = fs::read_to_string(&record).unwrap_or_default();
         // The kernel refuses to remove a cgroup that contains a process.
-        let is_gone = |path: &str| match fs::remove_dir(path) {
-            Err(error) => error.kind() == io::ErrorKind::NotFound,
-            Ok(()) => true,
-        };
-        let remaining = paths.lines().filter(|path| !is_gone(path)).count();
+        let is_gone =
+            |path| fs::remove_dir(path).err().is_none_or(|error| error.kind() == io::ErrorKind::NotFound);
+        let remaining = paths.lines().filter(|path| !is_gone(*path)).count();
         if remaining == 0 {
             // On failure, the next cleanup tries again.
             let _ = fs::remove_file(record);
@@ -143,10 +133,19 @@ impl CgroupMove {
         // A unit may have child cgroups, which are killed with it, so move next to the unit itself.
         let depth = own.iter().position(is_unit).or_else(|| own.len().checked_sub(1))?;
         let parent = tree.mount_point.join(own[..depth].iter().collect::<PathBuf>());
-        Some(CgroupMove {
-            from: tree.mount_point.join(own.iter().collect::<PathBuf>()),
-            to: parent.join(CGROUP_NAME),
-        })
+        let from = tree.mount_point.join(own.iter().collect::<PathBuf>());
+        Some(CgroupMove { from, to: parent.join(CGROUP_NAME) })
+    }
+
+    /// Moves this process into the new cgroup, and logs a warning if that fails.
+    fn perform_or_warn(&self) -> Option<JoinedCgroup> {
+        // Retry, because a concurrent cleanup may remove the new cgroup while it is still empty.
+        let joined =
+            (1..MOVE_ATTEMPTS_MAX).find_map(|_| self.perform().ok()).map_or_else(|| self.perform(), Ok);
+        if let Err(error) = &joined {
+            tracing::warn!(from = %self.from.display(), %error, "cannot leave the agent's cgroup; stopping the agent's service will kill this process too");
+        }
+        joined.ok()
     }
 
     fn perform(&self) -> io::Result<JoinedCgroup> {
@@ -170,7 +169,7 @@ const UNIT_SUFFIXES: [&str; 2] = [".service", ".scope"];
 /// Extension of the files that record cgroups.
 const RECORD_EXTENSION: &str = "groups";
 
-const ATTEMPTS_MAX: u32 = 5;
+const MOVE_ATTEMPTS_MAX: u32 = 5;
 
 #[cfg(test)]
 mod tests {

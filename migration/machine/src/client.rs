@@ -40,10 +40,8 @@ impl ClientStream {
         let (empty_control, flags) = (&mut RecvAncillaryBuffer::default(), RecvFlags::PEEK);
         let peeked = net::recvmsg(socket, &mut [IoSliceMut::new(buffer)], empty_control, flags)?;
         if peeked.flags.contains(ReturnFlags::CTRUNC) {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                "this socket does not accept passed descriptors",
-            ));
+            let reason = "this socket does not accept passed descriptors";
+            return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
         match peeked.bytes {
             0 => Ok(0),

@@ -84,7 +84,7 @@ impl Dirs {
         self.state.join(name)
     }
 
-    /// Returns the path of the file with the profiles of earlier program runs.
+    /// Returns the path of the file with the recorded resource usage of earlier program runs.
     #[must_use]
     pub fn profiles(&self) -> PathBuf {
         self.state.join("profiles.json")
@@ -108,11 +108,10 @@ impl Dirs {
         let removed = files.into_iter().map(|path| (fs::remove_file(&path), path));
         let dirs = [self.identity(), self.ca_dir()];
         for (result, path) in removed.chain(dirs.into_iter().map(|path| (fs::remove_dir_all(&path), path))) {
-            match result {
-                Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                    return Err(ConfigError::Write { path, source });
-                }
-                _ => {}
+            if let Err(source) = result
+                && source.kind() != io::ErrorKind::NotFound
+            {
+                return Err(ConfigError::Write { path, source });
             }
         }
         Ok(())
@@ -240,31 +239,14 @@ fn create_dir(path: &Path, mode: u32) -> Result<(), ConfigError> {
 
 /// An error in accessing one of the node's files or directories.
 #[derive(Debug, Error)]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum ConfigError {
-    /// The file exists but cannot be read.
     #[error("cannot read {}", path.display())]
-    Read {
-        /// Path of the file.
-        path: PathBuf,
-        /// The underlying I/O error.
-        source: io::Error,
-    },
-    /// The file cannot be parsed.
+    Read { path: PathBuf, source: io::Error },
     #[error("{} is damaged", path.display())]
-    Parse {
-        /// Path of the file.
-        path: PathBuf,
-        /// The parse error, with its position.
-        source: serde_json::Error,
-    },
-    /// The file cannot be written.
+    Parse { path: PathBuf, source: serde_json::Error },
     #[error("cannot write {}", path.display())]
-    Write {
-        /// Path of the file.
-        path: PathBuf,
-        /// The underlying I/O error.
-        source: io::Error,
-    },
+    Write { path: PathBuf, source: io::Error },
 }
 
 /// The agents' UDP port.
@@ -286,7 +268,7 @@ pub fn home_warden_file(wardens: &Path, pid: u32, start_ticks: u64, kind: &str) 
 /// processes exit and stays until they are reaped; then the agent reports the loss and removes it.
 pub const LOST_FILE: &str = "lost";
 
-/// Like [`LOST_FILE`], for a loss that the agent has already reported.
+/// Extension that replaces [`LOST_FILE`] once the agent has reported that the family was lost.
 pub const KNOWN_LOST_FILE: &str = "known-lost";
 
 /// Extension of the file beside a home warden's socket that names a program that came home by itself, with the reason

@@ -1,7 +1,6 @@
 //! Lists and configures network interfaces and their addresses over netlink, in the caller's network namespace.
 
 use std::fs;
-use std::future::Future;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
@@ -29,7 +28,7 @@ pub struct Address {
 /// Returns an [`InterfaceError`] that names the interface.
 pub fn configure(interface: &str, address: Option<Address>) -> Result<(), InterfaceError> {
     with_netlink(|handle| async move {
-        let index = index_of(&handle, interface).await?;
+        let index = interface_index(&handle, interface).await?;
         let failed = |source| InterfaceError::Configure { interface: interface.to_owned(), source };
         if let Some(Address { ip, prefix }) = address {
             handle.address().add(index, ip.into(), prefix).execute().await.map_err(failed)?;
@@ -44,7 +43,7 @@ pub fn configure(interface: &str, address: Option<Address>) -> Result<(), Interf
 /// Returns an [`InterfaceError`] that names the interface.
 pub fn remove(interface: &str) -> Result<(), InterfaceError> {
     with_netlink(|handle| async move {
-        let index = index_of(&handle, interface).await?;
+        let index = interface_index(&handle, interface).await?;
         let failed = |source| InterfaceError::Remove { interface: interface.to_owned(), source };
         handle.link().del(index).execute().await.map_err(failed)
     })
@@ -55,11 +54,8 @@ pub fn remove(interface: &str) -> Result<(), InterfaceError> {
 /// # Errors
 /// [`InterfaceError::List`].
 pub fn addresses() -> Result<Vec<Ipv4Addr>, InterfaceError> {
-    with_netlink(|handle| async move {
-        let messages: Vec<AddressMessage> =
-            handle.address().get().execute().try_collect().await.map_err(InterfaceError::List)?;
-        Ok(messages.iter().flat_map(|message| &message.attributes).filter_map(ipv4).collect())
-    })
+    let messages = address_messages()?;
+    Ok(messages.iter().flat_map(|message| &message.attributes).filter_map(ipv4_of_attribute).collect())
 }
 
 /// Returns the addresses of this network namespace that other machines may be able to reach, IPv4 first.
@@ -67,15 +63,19 @@ pub fn addresses() -> Result<Vec<Ipv4Addr>, InterfaceError> {
 /// # Errors
 /// [`InterfaceError::List`].
 pub fn external_addresses() -> Result<Vec<IpAddr>, InterfaceError> {
-    let messages: Vec<AddressMessage> = with_netlink(|handle| async move {
-        handle.address().get().execute().try_collect().await.map_err(InterfaceError::List)
-    })?;
-    let internal = internal_bridges();
+    let (messages, internal) = (address_messages()?, internal_bridges());
     let usable = messages.iter().filter(|message| !internal.contains(&message.header.index));
     let mut addresses: Vec<IpAddr> = usable.filter_map(stable_global_address).collect();
     addresses.sort_by_key(IpAddr::is_ipv6);
     addresses.dedup();
     Ok(addresses)
+}
+
+/// Asks the kernel for all addresses of this network namespace.
+fn address_messages() -> Result<Vec<AddressMessage>, InterfaceError> {
+    with_netlink(|handle| async move {
+        handle.address().get().execute().try_collect().await.map_err(InterfaceError::List)
+    })
 }
 
 /// Returns the address in a netlink message if it has global scope and is not tentative, deprecated or temporary.
@@ -86,17 +86,16 @@ fn stable_global_address(message: &AddressMessage) -> Option<IpAddr> {
     if scope != AddressScope::Universe || is_temporary {
         return None;
     }
-    let local = message.attributes.iter().find_map(|attribute| match attribute {
-        AddressAttribute::Local(ip) => Some(*ip),
-        _ => None,
-    });
-    // Fall back to `Address`. On a point-to-point link it is the peer's address, so `Local` takes precedence.
-    local.or_else(|| {
-        message.attributes.iter().find_map(|attribute| match attribute {
-            AddressAttribute::Address(ip) => Some(*ip),
-            _ => None,
-        })
-    })
+    let mut fallback = None;
+    for attribute in &message.attributes {
+        match attribute {
+            AddressAttribute::Local(ip) => return Some(*ip),
+            // On a point-to-point link this is the peer's address, so `Local` takes precedence.
+            AddressAttribute::Address(ip) => fallback = fallback.or(Some(*ip)),
+            _ => {}
+        }
+    }
+    fallback
 }
 
 /// Returns the indices of bridges without a physical port, such as container bridges. Their addresses are the same on
@@ -142,16 +141,14 @@ fn with_netlink<T: Send, F: Future<Output = Result<T, InterfaceError>>>(
     thread::scope(|scope| scope.spawn(session).join().expect("the netlink thread must not panic"))
 }
 
-async fn index_of(handle: &Handle, interface: &str) -> Result<u32, InterfaceError> {
+async fn interface_index(handle: &Handle, interface: &str) -> Result<u32, InterfaceError> {
     let missing = |source| InterfaceError::Missing { interface: interface.to_owned(), source };
     let found = handle.link().get().match_name(interface.to_owned()).execute().try_next().await;
-    match found.map_err(missing)? {
-        Some(link) => Ok(link.header.index),
-        None => Err(missing(rtnetlink::Error::RequestFailed)),
-    }
+    let link = found.and_then(|link| link.ok_or(rtnetlink::Error::RequestFailed)).map_err(missing)?;
+    Ok(link.header.index)
 }
 
-fn ipv4(attribute: &AddressAttribute) -> Option<Ipv4Addr> {
+fn ipv4_of_attribute(attribute: &AddressAttribute) -> Option<Ipv4Addr> {
     match attribute {
         AddressAttribute::Address(std::net::IpAddr::V4(ip)) => Some(*ip),
         _ => None,

@@ -15,7 +15,7 @@ use crate::procfs::{self, Process};
 pub struct LossInbox(PathBuf);
 
 impl LossInbox {
-    /// Creates the inbox of `process`.
+    /// Creates the file in which lost descendants of `process` are reported.
     ///
     /// # Errors
     /// If the file cannot be created.
@@ -25,7 +25,7 @@ impl LossInbox {
         Ok(LossInbox(path))
     }
 
-    /// Returns the reason of the first loss, if there was one.
+    /// Returns why the first descendant was lost with its guest, if any was.
     #[must_use]
     pub fn first_reason(&self) -> Option<String> {
         Some(fs::read_to_string(&self.0).ok()?.split_once('\n')?.0.to_owned())
@@ -39,25 +39,25 @@ impl Drop for LossInbox {
     }
 }
 
-/// Reports the loss of a process to each of its ancestors that has an inbox.
+/// Reports that a process was lost with its guest, by appending `reason` to the [`LossInbox`] file of each ancestor that
+/// has one.
 pub fn report(wardens: &Path, process: &Process, reason: &str) {
     let line = format!("{}\n", reason.replace('\n', " "));
     let ancestors =
         std::iter::successors(procfs::process(process.parent), |child| procfs::process(child.parent));
     for ancestor in ancestors.take(ANCESTORS_MAX) {
-        let Ok(mut inbox) = File::options().append(true).open(inbox_path(wardens, &ancestor)) else {
-            continue;
-        };
-        if let Err(error) = inbox.write_all(line.as_bytes()) {
+        if let Ok(mut inbox) = File::options().append(true).open(inbox_path(wardens, &ancestor))
+            && let Err(error) = inbox.write_all(line.as_bytes())
+        {
             tracing::warn!(%error, "cannot report the loss of process {} to its job", process.pid);
         }
     }
 }
 
-/// Removes the inboxes of processes that were killed.
+/// Removes the [`LossInbox`] files of processes that no longer exist.
 pub fn remove_stale(wardens: &Path) {
     let paths = fs::read_dir(wardens).into_iter().flatten().flatten().map(|entry| entry.path());
-    for path in paths.filter(|path| path.extension().is_some_and(|extension| extension == EXTENSION)) {
+    for path in paths.filter(|path| path.extension().is_some_and(|extension| extension == INBOX_EXTENSION)) {
         let owner = path.file_stem().and_then(|stem| stem.to_str()?.strip_prefix("job-")?.split('-').next());
         if owner.is_none_or(|pid| matches!(Path::new("/proc").join(pid).try_exists(), Ok(false))) {
             // On failure, the next cleanup tries again.
@@ -67,10 +67,10 @@ pub fn remove_stale(wardens: &Path) {
 }
 
 fn inbox_path(wardens: &Path, process: &Process) -> PathBuf {
-    wardens.join(format!("job-{}-{}.{EXTENSION}", process.pid, process.start_ticks))
+    wardens.join(format!("job-{}-{}.{INBOX_EXTENSION}", process.pid, process.start_ticks))
 }
 
-const EXTENSION: &str = "losses";
+const INBOX_EXTENSION: &str = "losses";
 
 /// Maximum number of ancestors visited between a process and its job's parent.
 const ANCESTORS_MAX: usize = 4096;

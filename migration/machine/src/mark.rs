@@ -4,22 +4,23 @@
 //! environment. A control group would take the program out of its login session, and most containers cannot create one.
 //! Any process can set any mark, so a mark counts only for processes of the run's user.
 
-use std::{fmt, io};
+use std::io;
 
+use derive_more::Display;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 
 use crate::procfs;
 
 /// Identifies a run by the PID and start time of its first process.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RunMark(u64);
 
 impl RunMark {
     /// Returns the mark of the run that starts with this process.
     #[must_use]
     pub fn new(pid: u32, start_ticks: u64) -> RunMark {
-        RunMark(BASE | (start_ticks << PID_BITS | u64::from(pid)) & (BASE - 1))
+        RunMark(MARK_BASE | (start_ticks << PID_BITS | u64::from(pid)) & (MARK_BASE - 1))
     }
 
     /// Reads the mark of a process, if it has one. `prlimit` would need `CAP_SYS_RESOURCE`.
@@ -28,7 +29,7 @@ impl RunMark {
         let limits = procfs::read_small_file(&format!("/proc/{pid}/limits"))?;
         let line = limits.lines().find_map(|line| line.strip_prefix("Max file locks"))?;
         let soft: u64 = line.split_whitespace().next()?.parse().ok()?;
-        (soft & !(BASE - 1) == BASE).then_some(RunMark(soft))
+        (soft & !(MARK_BASE - 1) == MARK_BASE).then_some(RunMark(soft))
     }
 
     /// Marks the calling process and its future descendants.
@@ -41,14 +42,8 @@ impl RunMark {
     }
 }
 
-impl fmt::Display for RunMark {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
 /// Base value of all marks, far above any limit that a user would set on purpose.
-const BASE: u64 = 1 << 62;
+const MARK_BASE: u64 = 1 << 62;
 
 /// Number of bits for the PID: `PID_MAX_LIMIT` is 2^22.
 const PID_BITS: u32 = 22;

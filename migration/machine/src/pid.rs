@@ -28,7 +28,7 @@ pub struct LocalPid(u32);
 
 /// An ID that may be passed to this node's kernel: a [`LocalPid`], or a plain number in code that never handles bodies.
 pub trait KernelPid: Copy + Ord + fmt::Display + FromStr {
-    /// Returns the ID with its proper type.
+    /// Converts the ID to a [`LocalPid`].
     fn local(self) -> LocalPid;
 }
 
@@ -39,7 +39,7 @@ impl HomePid {
         HomePid(number)
     }
 
-    /// Returns the number.
+    /// Returns the ID as a plain number.
     #[must_use]
     pub const fn get(self) -> u32 {
         self.0
@@ -59,7 +59,7 @@ impl LocalPid {
         LocalPid(number)
     }
 
-    /// Returns the number.
+    /// Returns the ID as a plain number.
     #[must_use]
     pub const fn get(self) -> u32 {
         self.0

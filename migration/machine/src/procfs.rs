@@ -37,9 +37,8 @@ use std::path::Path;
 /// # Errors
 /// Fails if the file cannot be read.
 pub fn read_text(path: impl AsRef<Path>) -> io::Result<String> {
-    let bytes = fs::read(path)?;
-    Ok(String::from_utf8(bytes)
-        .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()))
+    let text = String::from_utf8(fs::read(path)?);
+    Ok(text.unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()))
 }
 
 /// Reads a small kernel file with a single `read`, which costs a third of reading until EOF.

@@ -9,9 +9,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use thiserror::Error;
 use tokio::sync::oneshot;
 
-/// Per-user accounting of one resource. Clones share the same account.
+/// Per-user accounting of one resource. Clones share the same counters.
 #[derive(Clone, Debug)]
-pub struct Shares(Arc<Mutex<Account>>);
+pub struct Shares(Arc<Mutex<ResourceUsage>>);
 
 /// An amount of the resource that a user holds until this is dropped.
 #[derive(Debug)]
@@ -22,18 +22,18 @@ pub struct Claim {
     amount: u64,
 }
 
-/// The error for a claim that exceeds the user's share.
+/// The error for a request that would take a user beyond their limit of a shared resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("per-user limit exceeded: {held} in use, {allowed} allowed")]
 pub struct ShareExceeded {
     /// The amount that the user currently holds.
     pub held: u64,
-    /// The user's share, given what the other users currently hold.
+    /// The most that the user may hold, given what the other users currently hold.
     pub allowed: u64,
 }
 
 #[derive(Debug)]
-struct Account {
+struct ResourceUsage {
     free: u64,
     per_user: u64,
     /// The amount held by each user. Users who hold nothing have no entry.
@@ -43,32 +43,32 @@ struct Account {
 }
 
 impl Shares {
-    /// Creates an account of `total` units, of which no user gets more than `per_user`.
+    /// Creates a resource of `total` units, of which no user gets more than `per_user`.
     #[must_use]
     pub fn new(total: u64, per_user: u64) -> Shares {
-        let account = Account { free: total, per_user, held: HashMap::new(), waiting: HashMap::new() };
-        Shares(Arc::new(Mutex::new(account)))
+        let usage = ResourceUsage { free: total, per_user, held: HashMap::new(), waiting: HashMap::new() };
+        Shares(Arc::new(Mutex::new(usage)))
     }
 
-    /// Claims `amount` from a user's share.
+    /// Reserves `amount` units of the resource for a user, until the returned guard is dropped.
     ///
     /// # Errors
-    /// Fails if the amount exceeds the user's share.
+    /// Fails if the amount would take the user beyond their limit.
     pub fn claim(&self, uid: u32, amount: u64) -> Result<Claim, ShareExceeded> {
         let mut claim = Claim { shares: self.clone(), uid, amount: 0 };
         claim.grow(amount).map(|()| claim)
     }
 
-    /// Waits until one unit fits into the share of a user, and takes it. Each user's callers are served in order, and no
-    /// later claim overtakes them. Cancel-safe.
+    /// Waits until a user may hold one more unit of the resource, and reserves it. Each user's callers are served in
+    /// order, and no later request overtakes them. Cancel-safe.
     pub async fn wait(&self, uid: u32) -> Claim {
         let granted = {
-            let mut account = self.account();
-            if account.take(uid, 1).is_ok() {
-                return self.unit(uid);
+            let mut usage = self.lock_usage();
+            if usage.try_allocate(uid, 1).is_ok() {
+                return self.claim_for_allocated_unit(uid);
             }
             let (grant, granted) = oneshot::channel();
-            let queue = account.waiting.entry(uid).or_default();
+            let queue = usage.waiting.entry(uid).or_default();
             // Callers that give up must not pile up while nothing is released.
             if queue.len() == queue.capacity() {
                 queue.retain(|waiter| !waiter.is_closed());
@@ -79,32 +79,32 @@ impl Shares {
         granted.await.unwrap_or_else(|_| unreachable!("a waiter leaves its queue only with a claim"))
     }
 
-    /// Returns whether no user holds anything.
+    /// Returns whether no user holds any of the resource.
     #[must_use]
     pub fn is_unused(&self) -> bool {
-        self.account().held.is_empty()
+        self.lock_usage().held.is_empty()
     }
 
-    /// Creates the claim for a unit that was already taken from the account.
-    fn unit(&self, uid: u32) -> Claim {
+    /// Creates the claim for a unit that was already allocated to the user.
+    fn claim_for_allocated_unit(&self, uid: u32) -> Claim {
         Claim { shares: self.clone(), uid, amount: 1 }
     }
 
-    fn account(&self) -> MutexGuard<'_, Account> {
+    fn lock_usage(&self) -> MutexGuard<'_, ResourceUsage> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Claim {
-    /// Adds `amount` to this claim.
+    /// Reserves `amount` more units of the resource for the same user.
     ///
     /// # Errors
-    /// Fails, leaving the claim unchanged, if the amount exceeds the user's share.
+    /// Fails, leaving the claim unchanged, if the amount would take the user beyond their limit.
     pub fn grow(&mut self, amount: u64) -> Result<(), ShareExceeded> {
         if amount == 0 {
             return Ok(());
         }
-        self.shares.account().take(self.uid, amount)?;
+        self.shares.lock_usage().try_allocate(self.uid, amount)?;
         self.amount += amount;
         Ok(())
     }
@@ -112,31 +112,31 @@ impl Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        let mut account = self.shares.account();
-        account.release(self.uid, self.amount);
-        let served: Vec<_> = std::iter::from_fn(|| account.serve_waiter()).collect();
-        drop(account);
+        let mut usage = self.shares.lock_usage();
+        usage.release(self.uid, self.amount);
+        let served: Vec<_> = std::iter::from_fn(|| usage.serve_waiter()).collect();
+        drop(usage);
         for (uid, waiter) in served {
             // If the waiter has just given up, the claim is dropped here, which takes the lock.
-            let _ = waiter.send(self.shares.unit(uid));
+            let _ = waiter.send(self.shares.claim_for_allocated_unit(uid));
         }
     }
 }
 
-impl Account {
-    fn held(&self, uid: u32) -> u64 {
+impl ResourceUsage {
+    fn held_by_user(&self, uid: u32) -> u64 {
         self.held.get(&uid).copied().unwrap_or(0)
     }
 
-    fn allowed(&self, uid: u32) -> u64 {
-        let held = self.held(uid);
+    fn limit_of_user(&self, uid: u32) -> u64 {
+        let held = self.held_by_user(uid);
         let left_by_others = self.free + held;
         let reserved = if held == 0 { 0 } else { left_by_others / 3 };
         self.per_user.min(left_by_others - reserved)
     }
 
-    fn take(&mut self, uid: u32, amount: u64) -> Result<(), ShareExceeded> {
-        let (held, allowed) = (self.held(uid), self.allowed(uid));
+    fn try_allocate(&mut self, uid: u32, amount: u64) -> Result<(), ShareExceeded> {
+        let (held, allowed) = (self.held_by_user(uid), self.limit_of_user(uid));
         if amount > allowed.saturating_sub(held) {
             return Err(ShareExceeded { held, allowed });
         }
@@ -156,15 +156,15 @@ impl Account {
     fn serve_waiter(&mut self) -> Option<(u32, oneshot::Sender<Claim>)> {
         loop {
             let users = self.waiting.keys().copied();
-            let uid =
-                users.filter(|uid| self.held(*uid) < self.allowed(*uid)).min_by_key(|uid| self.held(*uid))?;
+            let below_limit = users.filter(|uid| self.held_by_user(*uid) < self.limit_of_user(*uid));
+            let uid = below_limit.min_by_key(|uid| self.held_by_user(*uid))?;
             let mut queue = self.waiting.remove(&uid)?;
             let waiter = queue.pop_front()?;
             if !queue.is_empty() {
                 self.waiting.insert(uid, queue);
             }
             if !waiter.is_closed() {
-                return self.take(uid, 1).ok().map(|()| (uid, waiter));
+                return self.try_allocate(uid, 1).ok().map(|()| (uid, waiter));
             }
         }
     }

@@ -49,30 +49,30 @@ impl SocketFileId {
 /// Returns all Unix sockets, or none on a kernel without `unix_diag`.
 #[must_use]
 pub fn unix_sockets() -> Vec<Socket> {
-    query_unix(None).unwrap_or_default()
+    query_unix(None, UNIX_SHOW_FLAGS, parse_unix).unwrap_or_default()
 }
 
 /// Returns the peer of a connected Unix socket.
 #[must_use]
 pub fn peer_of(socket: impl AsFd) -> Option<Socket> {
-    by_inode(by_inode(u32::try_from(rustix::fs::fstat(socket).ok()?.st_ino).ok()?)?.peer?)
+    let inode = u32::try_from(rustix::fs::fstat(socket).ok()?.st_ino).ok()?;
+    by_inode(by_inode(inode)?.peer?)
 }
 
 /// Returns the Unix socket with this inode.
 #[must_use]
 pub fn by_inode(inode: u32) -> Option<Socket> {
-    query_unix(Some(inode)).ok()?.pop()
+    query_unix(Some(inode), UNIX_SHOW_FLAGS, parse_unix).ok()?.pop()
 }
 
 /// Returns the `sun_path` of every bound Unix socket, in the form in which `recvmsg` reports a sender's address.
 #[must_use]
 pub fn bound_addresses() -> HashSet<Vec<u8>> {
-    let request = [AddressFamily::UNIX.as_raw().into(), u32::MAX, 0, UDIAG_SHOW_NAME, u32::MAX, u32::MAX];
     let name = |message: &[u8]| {
         let mut attributes = netlink_items(message.get(32..)?);
         Some(attributes.find(|attribute| u32_at(attribute, 0) >> 16 == UNIX_DIAG_NAME)?.get(4..)?.to_vec())
     };
-    query_sock_diag(&request, true, name).unwrap_or_default().into_iter().flatten().collect()
+    query_unix(None, UDIAG_SHOW_NAME, name).unwrap_or_default().into_iter().flatten().collect()
 }
 
 /// One end of a TCP connection.
@@ -142,26 +142,17 @@ pub fn fd_targets(pid: impl KernelPid) -> impl Iterator<Item = (i32, FdTarget)> 
     })
 }
 
-fn query_unix(inode: Option<u32>) -> io::Result<Vec<Socket>> {
+/// Queries the Unix socket with this inode, or all of them, for the attributes that the `show` flags select.
+fn query_unix<T>(inode: Option<u32>, show: u32, parse: impl Fn(&[u8]) -> T) -> io::Result<Vec<T>> {
     // Match sockets in any state and with any cookie.
-    let request = [
-        AddressFamily::UNIX.as_raw().into(),
-        u32::MAX,
-        inode.unwrap_or(0),
-        UNIX_SHOW_FLAGS,
-        u32::MAX,
-        u32::MAX,
-    ];
-    query_sock_diag(&request, inode.is_none(), parse_unix)
+    let request =
+        [AddressFamily::UNIX.as_raw().into(), u32::MAX, inode.unwrap_or(0), show, u32::MAX, u32::MAX];
+    query_sock_diag(&request, inode.is_none(), parse)
 }
 
 fn query_sock_diag<T>(request: &[u32], is_dump: bool, parse: impl Fn(&[u8]) -> T) -> io::Result<Vec<T>> {
-    let diag_socket = socket_with(
-        AddressFamily::NETLINK,
-        SocketType::DGRAM,
-        SocketFlags::CLOEXEC,
-        Some(netlink::SOCK_DIAG),
-    )?;
+    let (family, protocol) = (AddressFamily::NETLINK, Some(netlink::SOCK_DIAG));
+    let diag_socket = socket_with(family, SocketType::DGRAM, SocketFlags::CLOEXEC, protocol)?;
     let flags = if is_dump { NLM_F_REQUEST | NLM_F_DUMP } else { NLM_F_REQUEST };
     let header =
         [u32::try_from(16 + size_of_val(request)).unwrap_or(0), SOCK_DIAG_BY_FAMILY | flags << 16, 0, 0];
@@ -213,12 +204,8 @@ fn parse_tcp(message: &[u8], family: AddressFamily) -> Option<TcpSocketInfo> {
     let info =
         netlink_items(message.get(88..)?).find(|attribute| u32_at(attribute, 0) >> 16 == INET_DIAG_INFO)?;
     let received_bytes = u64::from_le_bytes(*info.get(4 + TCPI_BYTES_RECEIVED..)?.first_chunk()?);
-    Some(TcpSocketInfo {
-        inode: u32_at(message, 21),
-        local_addr: address(20, 24)?,
-        remote_addr: address(22, 40)?,
-        received_bytes,
-    })
+    let (local_addr, remote_addr) = (address(20, 24)?, address(22, 40)?);
+    Some(TcpSocketInfo { inode: u32_at(message, 21), local_addr, remote_addr, received_bytes })
 }
 
 /// Splits a buffer into netlink messages or attributes, both of which start with their length.

@@ -22,7 +22,7 @@ pub struct AdaptiveSpin {
 }
 
 impl Default for AdaptiveSpin {
-    /// Starts in the sleeping mode.
+    /// Creates a waiter that does not spin until it has seen short waits.
     fn default() -> AdaptiveSpin {
         AdaptiveSpin {
             mean_wait: WAIT_SAMPLE_MAX,

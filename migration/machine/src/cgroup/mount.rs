@@ -20,18 +20,12 @@ impl<'a> CgroupMount<'a> {
     #[must_use]
     pub fn parse(line: &'a str) -> Option<CgroupMount<'a>> {
         let (mount_fields, kind) = line.split_once(" - ")?;
-        let [root, mount_point] = mount_fields.split(' ').skip(3).take(2).collect::<Vec<_>>()[..] else {
-            return None;
-        };
+        let mut paths = mount_fields.split(' ').skip(3).map(Path::new);
+        let (root, mount_point) = (paths.next()?, paths.next()?);
         let [kind, _, options] = kind.split(' ').collect::<Vec<_>>()[..] else { return None };
         let is_version_2 = kind == "cgroup2";
         let is_cgroup = is_version_2 || kind == "cgroup";
-        is_cgroup.then_some(CgroupMount {
-            root: Path::new(root),
-            mount_point: Path::new(mount_point),
-            options,
-            is_version_2,
-        })
+        is_cgroup.then_some(CgroupMount { root, mount_point, options, is_version_2 })
     }
 
     /// Returns a process's cgroup path relative to the mount point, given the text of its `/proc/PID/cgroup`.

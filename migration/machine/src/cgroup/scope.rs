@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 ///
 /// # Errors
 /// When systemd cannot be reached, refuses, or does not do it in time.
-pub(super) fn enter() -> io::Result<()> {
+pub(super) fn enter_new_scope() -> io::Result<()> {
     // In another PID namespace, as on a node of `homing dev`, this PID would name another process to systemd.
     if fs::read_to_string("/proc/1/comm")?.trim_end() != "systemd" {
         return Ok(());
@@ -20,11 +20,11 @@ pub(super) fn enter() -> io::Result<()> {
     let name = format!("{}-{pid}-{}.scope", super::CGROUP_NAME, crate::clock::unix_ms());
     let groups = || fs::read_to_string("/proc/self/cgroup");
     let request = Command::new("busctl")
-        .args([&format!("--timeout={}", TIMEOUT.as_secs()), "call", "--"])
+        .args([&format!("--timeout={}", SYSTEMD_TIMEOUT.as_secs()), "call", "--"])
         .args(["org.freedesktop.systemd1", "/org/freedesktop/systemd1", "org.freedesktop.systemd1.Manager"])
         .args(["StartTransientUnit", "ssa(sv)a(sa(sv))", &name, "fail", "5"])
         .args(["PIDs", "au", "1", &pid.to_string()])
-        .args(["Slice", "s", slice(&groups()?)])
+        .args(["Slice", "s", parent_slice(&groups()?)])
         .args(["CollectMode", "s", "inactive-or-failed"])
         .args(["TasksMax", "t", &u64::MAX.to_string()])
         // A delegated scope survives an OOM kill. systemd 252 does not support `OOMPolicy` for scopes.
@@ -37,7 +37,7 @@ pub(super) fn enter() -> io::Result<()> {
         return Err(io::Error::other(String::from_utf8_lossy(&request.stderr).trim().to_owned()));
     }
     // The reply only queues a job. A child that started before the move would stay behind.
-    let deadline = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + SYSTEMD_TIMEOUT;
     while !groups()?.contains(&name) {
         if Instant::now() > deadline {
             return Err(io::ErrorKind::TimedOut.into());
@@ -47,8 +47,8 @@ pub(super) fn enter() -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the slice of the system's unit that a process is in, from its `/proc/PID/cgroup`.
-fn slice(groups: &str) -> &str {
+/// Returns the systemd slice that contains a process's system-level unit, given its `/proc/PID/cgroup`.
+fn parent_slice(groups: &str) -> &str {
     let path = [":name=systemd:/", "0::/"]
         .into_iter()
         .find_map(|prefix| groups.lines().find_map(|line| Some(line.split_once(prefix)?.1)));
@@ -57,7 +57,7 @@ fn slice(groups: &str) -> &str {
 }
 
 /// Timeout for systemd. A migration waits for the scope, so an unresponsive systemd must not use up its time.
-const TIMEOUT: Duration = Duration::from_secs(2);
+const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 #[cfg(test)]
@@ -72,7 +72,7 @@ mod tests {
             ("8:pids:/other.slice\n1:name=systemd:/a.slice/b.service\n0::/\n", "a.slice"),
             ("0::/agent.service\n", "-.slice"),
         ] {
-            assert_eq!(slice(groups), expected, "{groups}");
+            assert_eq!(parent_slice(groups), expected, "{groups}");
         }
     }
 }

@@ -4,7 +4,8 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 /// The UDP port range of a node's wardens.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{}-{}", _0.start(), _0.end())]
 pub struct UdpPortRange(pub RangeInclusive<u16>);
 
 /// A text that is not a [`UdpPortRange`].
@@ -23,11 +24,5 @@ impl FromStr for UdpPortRange {
             (!range.is_empty() && *range.start() > 0).then_some(UdpPortRange(range))
         });
         parsed.ok_or_else(|| InvalidPortRange { text: text.to_owned() })
-    }
-}
-
-impl std::fmt::Display for UdpPortRange {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}-{}", self.0.start(), self.0.end())
     }
 }

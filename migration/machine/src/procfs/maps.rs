@@ -48,7 +48,7 @@ impl MapLine {
 /// # Errors
 /// Fails if the file cannot be read or a line is malformed.
 pub fn maps(pid: impl KernelPid) -> io::Result<Vec<MapLine>> {
-    for _ in 0..READS_MAX {
+    for _ in 0..READ_ATTEMPTS_MAX {
         let maps = parse_maps(&read_text(format!("/proc/{pid}/maps"))?)?;
         if are_disjoint(&maps) {
             return Ok(maps);
@@ -120,9 +120,7 @@ pub fn parse_map_line(line: &str) -> Option<MapLine> {
     let mut words = line.splitn(6, ' ');
     let (start, end) = words.next()?.split_once('-')?;
     let letters = words.next()?.as_bytes();
-    let offset = words.next()?;
-    let device = words.next()?;
-    let inode = words.next()?;
+    let (offset, device, inode) = (words.next()?, words.next()?, words.next()?);
     let name = words.next().unwrap_or("").trim_start();
     let bit = |at: usize, letter: u8, value: i32| {
         if letters.get(at) == Some(&letter) { value.unsigned_abs() } else { 0 }
@@ -156,7 +154,7 @@ const SEGMENT_BIT: u64 = 1 << 40;
 
 /// Maximum attempts to read a consistent `maps` file. Even if a program does nothing but split and merge mappings,
 /// fewer than 1 % of reads are inconsistent.
-const READS_MAX: u32 = 20;
+const READ_ATTEMPTS_MAX: u32 = 20;
 
 #[cfg(test)]
 mod tests {

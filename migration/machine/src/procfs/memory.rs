@@ -31,7 +31,7 @@ pub struct ProcessMemory {
 }
 
 impl ProcessMemory {
-    /// Measures a process at home.
+    /// Reads the memory usage of a process that runs at its home node from `/proc/PID/smaps_rollup`.
     #[must_use]
     pub fn measure(pid: u32) -> Option<ProcessMemory> {
         let text = read_small_file(&format!("/proc/{pid}/smaps_rollup"))?;
@@ -56,9 +56,8 @@ fn pss_without_file_mappings(smaps: &str) -> u64 {
     for line in smaps.lines() {
         if let Some(bytes) = status_bytes(line, "Pss") {
             mapping_bytes = bytes;
-        } else if line
-            .strip_prefix("VmFlags:")
-            .is_some_and(|flags| !flags.split_whitespace().any(|flag| flag == "um"))
+        } else if let Some(flags) = line.strip_prefix("VmFlags:")
+            && !flags.split_whitespace().any(|flag| flag == "um")
         {
             total_bytes = total_bytes.saturating_add(mapping_bytes);
         }

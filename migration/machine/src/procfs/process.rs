@@ -76,13 +76,13 @@ impl Process {
     }
 }
 
-/// Reads a process. Returns `None` if there is no process with this PID.
+/// Reads a snapshot of a process from `/proc`. Returns `None` if there is no process with this PID.
 #[must_use]
 pub fn process(pid: impl KernelPid) -> Option<Process> {
     process_from_stat(pid, &stat(pid)?)
 }
 
-/// Reads a process, reusing the line that [`stat()`] returned for it.
+/// Reads a snapshot of a process from `/proc`, given the text of its `/proc/PID/stat`.
 #[must_use]
 pub fn process_from_stat(pid: impl KernelPid, stat: &str) -> Option<Process> {
     let status = read_text(format!("/proc/{pid}/status")).ok()?;
@@ -139,9 +139,7 @@ pub fn processes() -> Vec<Process> {
 pub fn threads<P: KernelPid>(pid: P) -> io::Result<Vec<P>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(format!("/proc/{pid}/task"))? {
-        if let Some(tid) = entry?.file_name().to_str().and_then(|name| name.parse().ok()) {
-            found.push(tid);
-        }
+        found.extend(entry?.file_name().to_str().and_then(|name| name.parse::<P>().ok()));
     }
     found.sort_unstable();
     Ok(found)

@@ -65,8 +65,7 @@ pub fn receive_bytes(socket: BorrowedFd<'_>, buffer: &mut [u8], uid: u32) -> io:
 pub fn peek_sender(socket: BorrowedFd<'_>) -> io::Result<Option<u32>> {
     // The credentials come first, and leave no room for more.
     let room = size_of::<libc::cmsghdr>() + size_of::<libc::ucred>();
-    receive_with_flags(socket, &mut [], true, room)
-        .map(|(received, _)| received.sender.map(|sender| sender.uid))
+    Ok(receive_with_flags(socket, &mut [], true, room)?.0.sender.map(|sender| sender.uid))
 }
 
 /// Receives one message, even a truncated one, and also returns its `msg_flags`.

@@ -114,8 +114,8 @@ fn poll_readable(fd: BorrowedFd<'_>, limit: Duration) -> Result<(), Errno> {
     let limit_ms = i32::try_from(limit.as_millis().max(1)).unwrap_or(i32::MAX);
     // SAFETY: one pollfd is passed with the count one.
     match check(unsafe { libc::poll(&raw mut entry, 1, limit_ms) }) {
-        Err(Errno(libc::EINTR)) | Ok(_) => Ok(()),
-        Err(error) => Err(error),
+        Err(Errno(libc::EINTR)) => Ok(()),
+        result => result.map(drop),
     }
 }
 

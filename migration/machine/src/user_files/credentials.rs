@@ -27,19 +27,15 @@ impl Credentials {
     /// When the process is gone.
     pub fn of_process(pid: impl KernelPid) -> io::Result<Credentials> {
         let status = procfs::read_text(format!("/proc/{pid}/status"))?;
-        let ids = |key: &str| -> Option<Vec<u32>> {
-            let line = status.lines().find_map(|line| line.strip_prefix(key))?;
-            line.split_whitespace().map(|id| id.parse().ok()).collect()
+        let ids = |key| -> Option<Vec<u32>> {
+            procfs::parse_status(&status, key)?.split_whitespace().map(|id| id.parse().ok()).collect()
         };
         // The file system ID follows the real, effective and saved ones.
-        let parse = || {
-            Some(Credentials {
-                uid: *ids("Uid:")?.get(3)?,
-                gid: *ids("Gid:")?.get(3)?,
-                groups: ids("Groups:")?,
-            })
-        };
-        parse().ok_or_else(|| io::ErrorKind::InvalidData.into())
+        let fs_id = |key| ids(key)?.get(3).copied();
+        match (fs_id("Uid"), fs_id("Gid"), ids("Groups")) {
+            (Some(uid), Some(gid), Some(groups)) => Ok(Credentials { uid, gid, groups }),
+            _ => Err(io::ErrorKind::InvalidData.into()),
+        }
     }
 
     /// Runs `work` with these effective IDs and without capabilities. Other threads are not affected.

@@ -31,7 +31,9 @@ pub(super) fn scan(pagemap: &File, start: u64, end: u64, query: Query<'_>) -> Re
         }
     }
     if let Some(uffd) = query.protect {
-        regions.iter().try_for_each(|run| uffd::protect(uffd, run.start, run.end - run.start, true))?;
+        for run in &regions {
+            uffd::protect(uffd, run.start, run.end - run.start, true)?;
+        }
     }
     Ok(regions)
 }
