@@ -456,7 +456,7 @@ fn fill_home_pages(pid: LocalPid, image: &ProcessImage, _memory: &File, uffd: st
         for addr in (vma.start..vma.end).step_by(4096) {
             let mut page = vec![0; 4096];
             if std::os::unix::fs::FileExt::read_exact_at(&source, &mut page, addr).is_ok() {
-                let _ = machine::sys::uffd::copy(uffd, addr, &page, true);
+                let _ = machine::sys::uffd::copy_pages(uffd, addr, &page, true);
             }
         }
     }

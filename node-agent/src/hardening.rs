@@ -1,6 +1,7 @@
 //! Process hardening for agents and wardens, which handle keys and the memory of programs.
 
 use machine::sys::{Errno, confine, spawn};
+use rustix::process::Resource;
 
 /// Closes all descriptors above standard error, so that nothing that this process starts inherits them. It must be called
 /// before the process opens any descriptor.
@@ -8,7 +9,7 @@ use machine::sys::{Errno, confine, spawn};
 /// # Errors
 /// The `errno` of the failed system call.
 pub(crate) fn close_inherited() -> Result<(), Errno> {
-    spawn::close_others(&[0, 1, 2])
+    spawn::close_fds_except(&[0, 1, 2])
 }
 
 /// Makes the agent non-dumpable, so that only root can read its memory and no core file is written. Nothing else is
@@ -28,5 +29,5 @@ pub(crate) fn harden_agent() -> Result<(), Errno> {
 pub(crate) fn harden_warden() -> Result<(), Errno> {
     confine::set_not_dumpable()?;
     confine::set_no_new_privs()?;
-    confine::set_limit((confine::CORE_BYTES, 0))
+    confine::set_limit((Resource::Core, 0))
 }

@@ -168,7 +168,7 @@ impl GuardState {
 
     fn allow_open(&self, request: &OpenRequest) {
         // This fails only if the process has exited, and then it needs no response.
-        let _ = fanotify::allow(self.group.as_fd(), request);
+        let _ = fanotify::allow_open(self.group.as_fd(), request);
     }
 }
 

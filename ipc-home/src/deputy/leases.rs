@@ -185,7 +185,7 @@ fn open_to_lease(inode: &PinnedFile) -> io::Result<Option<File>> {
 /// Returns whether a file is open for writing. The kernel reveals that only by refusing a lease, so one is taken and
 /// released at once.
 fn has_writers(file: File) -> bool {
-    let taken = lease::take(file.as_fd());
+    let taken = lease::take_read_lease(file.as_fd());
     lease::release(file.as_fd());
     taken == Err(Errno(libc::EAGAIN))
 }

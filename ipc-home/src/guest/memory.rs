@@ -148,7 +148,7 @@ impl Memory for MemoryView<'_> {
             // protection.
             for page in (start & !(PAGE - 1)..end).step_by(PAGE_BYTES) {
                 // This fails for an unregistered mapping, which has no protected pages anyway.
-                let _ = uffd::protect(self.process.uffd_events.uffd(), page, PAGE, false);
+                let _ = uffd::write_protect(self.process.uffd_events.uffd(), page, PAGE, false);
             }
         }
         self.process.files.memory.write_all_at(data, start).map_err(|_| self.record_fault(addr, data.len()))
@@ -161,7 +161,7 @@ impl Guest {
         while let Some(process) = self.bodies.processes.get_mut(&pid) {
             match process.uffd_events.next() {
                 Ok(Some(uffd::Event::Missing(addr))) => self.on_page_fault(pid, RemoteAddr::new(addr)),
-                Ok(Some(uffd::Event::Fork(raw))) => process.forked_uffd = Some(uffd::adopt(raw)),
+                Ok(Some(uffd::Event::Fork(raw))) => process.forked_uffd = Some(uffd::own_fork_event_fd(raw)),
                 // These events reach this point only with asynchronous write tracking, which never generates them.
                 Ok(Some(uffd::Event::Protected(_))) => {}
                 Ok(Some(uffd::Event::Other(kind))) => {
@@ -191,7 +191,7 @@ impl Guest {
                     if !lacks_page(&process.files.memory, addr) {
                         return false;
                     }
-                    copied = uffd::copy(process.uffd_events.uffd(), addr, page, true);
+                    copied = uffd::copy_pages(process.uffd_events.uffd(), addr, page, true);
                     copied.is_ok()
                 });
             if copied == Err(Errno(libc::EAGAIN)) {

@@ -34,7 +34,7 @@ pub(super) fn query_allowed_end(maps: Option<&File>, range: Range<u64>, access: 
     let maps = maps.filter(|_| kernel::tracks_writes())?;
     let mut at = range.start;
     while at < range.end {
-        match procmap::find(maps, at).ok()? {
+        match procmap::find_mapping(maps, at).ok()? {
             Some((mapping, protection)) if access.is_allowed_by(protection) => at = mapping.end,
             _ => return Some(at),
         }

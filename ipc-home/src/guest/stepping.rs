@@ -147,7 +147,7 @@ impl Stepping {
     /// Records an event of the stepped thread, and decides whether to step it further.
     fn next_action(&mut self, bodies: &Bodies, tid: HomePid, task: &Stopped, event: Event) -> StepAction {
         match event {
-            Event::Signal(libc::SIGTRAP) if task.signal_info().is_ok_and(|info| info.is_step()) => {}
+            Event::Signal(libc::SIGTRAP) if task.signal_info().is_ok_and(|info| info.is_step_trap()) => {}
             Event::Signal(libc::SIGSTOP) => return StepAction::Step(libc::SIGSTOP),
             // A fault or the program's own SIGTRAP is handled first.
             Event::Signal(_) => {

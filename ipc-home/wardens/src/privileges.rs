@@ -10,7 +10,7 @@ use machine::procfs::{self, Process};
 /// Describes the privileges that `process` has beyond those of `user`, for whom it is being migrated, if there are any.
 pub(super) fn extra_privileges(user: Option<u32>, process: &Process) -> Option<&'static str> {
     let is_other_user = user.is_some_and(|user| !process.belongs_to(user));
-    process.privilege().or(is_other_user.then_some("it runs with the privileges of another user"))
+    process.extra_privileges().or(is_other_user.then_some("it runs with the privileges of another user"))
 }
 
 /// Returns whether the user may read the memory of a running process, which may just have executed another program.

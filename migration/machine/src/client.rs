@@ -33,7 +33,7 @@ impl ClientStream {
         let socket = Untrusted::new(OwnedFd::from(stream.into_std()?));
         // Otherwise a peek skips an out-of-band byte, and the read after it discards that byte's descriptors.
         net::sockopt::set_socket_oobinline(&socket, true)?;
-        Ok((ClientStream(readiness::untrusted(socket, true)?), credentials?))
+        Ok((ClientStream(readiness::register_untrusted(socket, true)?), credentials?))
     }
 
     fn read(socket: &Untrusted, buffer: &mut [u8]) -> io::Result<usize> {

@@ -41,7 +41,7 @@ impl Drop for LossInbox {
 
 /// Reports that a process was lost with its guest, by appending `reason` to the [`LossInbox`] file of each ancestor that
 /// has one.
-pub fn report(wardens: &Path, process: &Process, reason: &str) {
+pub fn report_to_ancestors(wardens: &Path, process: &Process, reason: &str) {
     let line = format!("{}\n", reason.replace('\n', " "));
     let ancestors =
         std::iter::successors(procfs::process(process.parent), |child| procfs::process(child.parent));
@@ -88,9 +88,9 @@ mod tests {
         let [own, child] = [std::process::id(), sleeper.id()].map(|pid| procfs::process(pid).unwrap());
         let [ancestor_inbox, child_inbox] =
             [&own, &child].map(|process| LossInbox::create(wardens.path(), process).unwrap());
-        report(wardens.path(), &own, "not a descendant");
-        report(wardens.path(), &child, "lost with\nbravo");
-        report(wardens.path(), &child, "again");
+        report_to_ancestors(wardens.path(), &own, "not a descendant");
+        report_to_ancestors(wardens.path(), &child, "lost with\nbravo");
+        report_to_ancestors(wardens.path(), &child, "again");
         sleeper.kill().unwrap();
         sleeper.wait().unwrap();
         assert_eq!(

@@ -36,7 +36,7 @@ impl RunMark {
     ///
     /// # Errors
     /// If the hard limit is lower than the mark. Descendants are then found through their parents only.
-    pub fn apply(self) -> io::Result<()> {
+    pub fn mark_this_process(self) -> io::Result<()> {
         let limit = Rlimit { current: Some(self.0), ..getrlimit(Resource::Locks) };
         Ok(setrlimit(Resource::Locks, limit)?)
     }

@@ -56,12 +56,12 @@ pub fn unix_sockets() -> Vec<Socket> {
 #[must_use]
 pub fn peer_of(socket: impl AsFd) -> Option<Socket> {
     let inode = u32::try_from(rustix::fs::fstat(socket).ok()?.st_ino).ok()?;
-    by_inode(by_inode(inode)?.peer?)
+    unix_socket_by_inode(unix_socket_by_inode(inode)?.peer?)
 }
 
 /// Returns the Unix socket with this inode.
 #[must_use]
-pub fn by_inode(inode: u32) -> Option<Socket> {
+pub fn unix_socket_by_inode(inode: u32) -> Option<Socket> {
     query_unix(Some(inode), UNIX_SHOW_FLAGS, parse_unix).ok()?.pop()
 }
 

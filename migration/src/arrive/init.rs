@@ -162,7 +162,7 @@ fn choose_family_uid(map: &str) -> u32 {
 
 /// Main loop of the init process. Its exit status is ignored.
 fn run_init(socket: BorrowedFd<'_>) -> i32 {
-    if spawn::close_others(&[socket.as_raw_fd()]).is_err() {
+    if spawn::close_fds_except(&[socket.as_raw_fd()]).is_err() {
         return 1;
     }
     let mut held_fds = Vec::new();

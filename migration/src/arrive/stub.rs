@@ -296,7 +296,7 @@ fn open_uffd(remote: &mut Remote<'_>, pidfd: &OwnedFd) -> Result<OwnedFd, BuildE
     let flags = (libc::O_CLOEXEC | libc::O_NONBLOCK) as u64;
     let remote_fd = remote.call_checked("opening a userfaultfd", libc::SYS_userfaultfd, [flags])?;
     let fd = take_fd(remote, pidfd, remote_fd)?;
-    uffd::enable(fd.as_fd(), uffd::Purpose::Serving).map_err(BuildError::Descriptor)?;
+    uffd::enable_features(fd.as_fd(), uffd::Purpose::Serving).map_err(BuildError::Descriptor)?;
     Ok(fd)
 }
 

@@ -13,7 +13,9 @@ use machine::procfs::{self, MapLine};
 /// Returns whether the segment behind this mapping may migrate with the process.
 pub(crate) fn may_migrate(pid: LocalPid, map: &MapLine, memory: &File) -> bool {
     let table = procfs::read_text("/proc/sysvipc/shm").unwrap_or_default();
-    let Some((mode, bytes)) = map.segment().and_then(|id| find_segment(&table, id)) else { return false };
+    let Some((mode, bytes)) = map.sysv_segment_id().and_then(|id| find_segment(&table, id)) else {
+        return false;
+    };
     is_in_our_ipc_namespace(pid) && (mode & SHM_DEST != 0 || is_postgres_interlock(bytes, map.start, memory))
 }
 

@@ -186,7 +186,8 @@ struct SharedMappings {
 impl SharedMappings {
     fn for_process(pid: LocalPid) -> io::Result<SharedMappings> {
         let mut mappings = SharedMappings::default();
-        let is_comparable = |map: &MapLine| map.segment().is_none() || segments::is_in_our_ipc_namespace(pid);
+        let is_comparable =
+            |map: &MapLine| map.sysv_segment_id().is_none() || segments::is_in_our_ipc_namespace(pid);
         for map in procfs::maps(pid)?.into_iter().filter(is_comparable) {
             if let Some(memory) = shared::id_of_mapping(pid, &map) {
                 let path = format!("/proc/{pid}/map_files/{:x}-{:x}", map.start, map.end);

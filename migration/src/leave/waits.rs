@@ -228,7 +228,7 @@ fn waited_ns(pid: LocalPid, tid: LocalPid) -> Option<u64> {
     let since = exec_start_ns(&format!("/proc/{pid}/task/{tid}"))?;
     let stat = procfs::read_text(format!("/proc/{pid}/task/{tid}/stat")).ok()?;
     let cpu = procfs::parse_stat_field(&stat, CPU_FIELD)?;
-    let now = machine::sys::clock::on_cpu(cpu, || exec_start_ns("/proc/thread-self")).ok()??;
+    let now = machine::sys::clock::run_on_cpu(cpu, || exec_start_ns("/proc/thread-self")).ok()??;
     // The kernel resets `exec_start` to zero when it wakes a thread on another CPU.
     let is_still_asleep = procfs::state(&format!("{pid}/task/{tid}")).is_ok_and(|state| state == 'S');
     now.checked_sub(since).filter(|_| since != 0 && is_still_asleep)

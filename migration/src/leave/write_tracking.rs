@@ -34,7 +34,7 @@ pub fn start_write_tracking(
         let flags = libc::O_CLOEXEC | libc::O_NONBLOCK | uffd::USER_MODE_ONLY;
         inject_open(remote, pid, libc::SYS_userfaultfd, [flags as u64, 0, 0])
     })?;
-    let enabled = opened.filter(|fd| uffd::enable(fd.as_fd(), uffd::Purpose::Tracking).is_ok());
+    let enabled = opened.filter(|fd| uffd::enable_features(fd.as_fd(), uffd::Purpose::Tracking).is_ok());
     Ok(enabled.and_then(|fd| UffdEvents::new(fd).ok()))
 }
 

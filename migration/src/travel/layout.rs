@@ -75,7 +75,7 @@ pub fn read(pid: impl KernelPid, side: &Side) -> io::Result<(Layout, Vec<Mapping
             layout.special.push(SpecialVma { name: map.name, start: map.start, end: map.end });
             continue;
         }
-        if map.segment().is_some() && !segments::may_migrate(pid, &map, &memory) {
+        if map.sysv_segment_id().is_some() && !segments::may_migrate(pid, &map, &memory) {
             blockers.push(MappingObstacle::new(&map, ATTACHABLE_SEGMENT_REASON));
         }
         let vma = classify_mapping(pid, &map, &flags, side, &mut blockers);

@@ -144,7 +144,7 @@ pub fn write(memory: &File, missing: Option<&OwnedFd>, runs: &[PageRun], data: &
 
 fn install_missing(memory: &File, uffd: &OwnedFd, start: u64, data: &[u8]) -> io::Result<()> {
     for (at, page) in (start..).step_by(PAGE_BYTES).zip(data.chunks(PAGE_BYTES)) {
-        match uffd::copy(uffd.as_fd(), at, page, false) {
+        match uffd::copy_pages(uffd.as_fd(), at, page, false) {
             Ok(()) => {}
             Err(Errno(libc::EEXIST)) => memory.write_all_at(page, at)?,
             Err(errno) => return Err(errno.into()),

@@ -35,7 +35,7 @@ pub fn is_shared_memory_fd(pid: LocalPid, fd: u64) -> bool {
 }
 
 fn id_by_name(map: &MapLine) -> Option<u64> {
-    let is_unnamed = map.name == ANONYMOUS_MAPPING_NAME || map.segment().is_some();
+    let is_unnamed = map.name == ANONYMOUS_MAPPING_NAME || map.sysv_segment_id().is_some();
     let is_memory = map.shared && (is_unnamed || is_shared_memory_path(&map.name));
     let (major, minor) = map.device.split_once(':').filter(|_| is_memory)?;
     let [major, minor] = [major, minor].map(|number| u32::from_str_radix(number, 16).ok());

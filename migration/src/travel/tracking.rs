@@ -387,7 +387,7 @@ fn excluding_category(category: u64, query: Query<'_>) -> Query<'_> {
 /// Returns whether the mapping at `start` is registered with the userfaultfd. The check does not protect any page.
 fn is_registered(pagemap: &File, uffd: BorrowedFd<'_>, start: u64) -> bool {
     if !kernel::tracks_writes() {
-        return uffd::protect(uffd, start, PAGE, false).is_ok();
+        return uffd::write_protect(uffd, start, PAGE, false).is_ok();
     }
     // The query matches no page. It only tests whether the kernel accepts it.
     let mask = PRESENT | SWAPPED | FILE | ZERO;

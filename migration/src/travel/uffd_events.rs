@@ -123,7 +123,7 @@ fn handle_events(
         // Retry on EAGAIN, which means that a fork is in progress. After any other error the page is no longer
         // protected.
         waiting.retain(|page| {
-            uffd::protect(uffd.as_fd(), *page, PAGE, false).is_err_and(|errno| errno.0 == libc::EAGAIN)
+            uffd::write_protect(uffd.as_fd(), *page, PAGE, false).is_err_and(|errno| errno.0 == libc::EAGAIN)
         });
     }
 }
@@ -155,10 +155,10 @@ mod tests {
         let memory = uffd::map_unpopulated(usize::try_from(PAGES * PAGE).unwrap());
         let start = memory.as_ptr() as u64;
         let events = UffdEvents::new(uffd::open(libc::O_NONBLOCK).unwrap()).unwrap();
-        uffd::enable(events.uffd(), Purpose::Serving).unwrap();
+        uffd::enable_features(events.uffd(), Purpose::Serving).unwrap();
         uffd::register(events.uffd(), start, PAGES * PAGE, RegisterMode::MissingAndWrites).unwrap();
         for page in 0..PAGES {
-            uffd::copy(events.uffd(), start + page * PAGE, &[7; 4096], page != 3).unwrap();
+            uffd::copy_pages(events.uffd(), start + page * PAGE, &[7; 4096], page != 3).unwrap();
         }
         let pagemap = File::open("/proc/self/pagemap").unwrap();
         assert_eq!(written(&pagemap, start, None), [3]);

@@ -57,12 +57,15 @@ fn read_local_fields() -> io::Result<Vec<VvarField>> {
         return Ok(Vec::new());
     };
     let read_clocks = || {
-        CLOCK_QUERIES.iter().map(|(call, clock)| clock::query(*call, *clock)).collect::<Result<Vec<_>, _>>()
+        CLOCK_QUERIES
+            .iter()
+            .map(|(call, clock)| clock::query_clock(*call, *clock))
+            .collect::<Result<Vec<_>, _>>()
     };
     let mut page = [0; PAGE_BYTES];
     loop {
         let before = read_clocks()?;
-        procvm::read_own(map.start, &mut page)?;
+        procvm::read_own_memory(map.start, &mut page)?;
         // Equal readings mean that no kernel tick came in between, so the page matches them.
         if read_clocks()? == before {
             return Ok(find_fields(&page, &before));

@@ -39,7 +39,7 @@ pub(super) const START_MESSAGE: &[u8] = b"go";
 /// the process opens any descriptor.
 pub fn main(dir: &Path) -> ExitCode {
     // The process that started the parent may have leaked descriptors opened by root.
-    let closed = spawn::close_others(&[0, 1, 2]);
+    let closed = spawn::close_fds_except(&[0, 1, 2]);
     let Ok(parent) = io::stdin().as_fd().try_clone_to_owned() else { return ExitCode::NotStarted };
     let closed = closed
         .map_err(|error| Failure::new(ExitCode::NotStarted, "cannot close inherited descriptors", error));
@@ -78,7 +78,7 @@ fn prepare_process(dir: &Path, parent: &OwnedFd) -> Result<Launch, Failure> {
     }
     if let Some(own) = procfs::process(std::process::id()) {
         // Without the mark, descendants are still found below the job's parent.
-        let _ = RunMark::new(own.pid, own.start_ticks).apply();
+        let _ = RunMark::new(own.pid, own.start_ticks).mark_this_process();
     }
     let Owner { uid, gid, groups } = &launch.owner;
     confine::become_user(*uid, *gid, groups)

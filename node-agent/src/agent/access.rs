@@ -132,7 +132,7 @@ pub(crate) const TESTLOAD_COMM: &str = "testload";
 /// # Errors
 /// `NotAllowed` if the process runs as root or has more privileges than its user, unless `allow_root` is set.
 pub(super) fn check_unprivileged(process: &Process, node: &str, allow_root: bool) -> Result<(), Failure> {
-    let Some(privilege) = process.privilege().filter(|_| !allow_root) else { return Ok(()) };
+    let Some(privilege) = process.extra_privileges().filter(|_| !allow_root) else { return Ok(()) };
     let summary = format!("cannot move {} ({}) from {node}", process.pid, process.comm);
     let reason = format!("{privilege}, and a node that hosts it could abuse these privileges here");
     let hint = "run it as an unprivileged user, or start the agents with --allow-root";

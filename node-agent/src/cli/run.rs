@@ -24,7 +24,7 @@ pub(super) async fn register_run(common: &Common, args: &RunArgs) -> Result<(), 
         warn(common, &Failure::new(ExitCode::Done, what, why).next("list the managed processes: homing ps"));
     }
     // Without the mark, descendants are still found through their parents.
-    let _ = mark.map(RunMark::apply);
+    let _ = mark.map(RunMark::mark_this_process);
     let Some(profile) = args.confine else { return Ok(()) };
     match client.request(&Request::Confine(profile), |_, _| {}).await? {
         Response::Ack => Ok(()),

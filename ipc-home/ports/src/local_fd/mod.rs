@@ -81,7 +81,7 @@ impl LocalFd {
         }
         Ok(LocalFd {
             id: (unix::cached_stat(&descriptor)?.id.1, ipc_kind),
-            descriptor: readiness::shared(Arc::new(descriptor))?,
+            descriptor: readiness::register_shared(Arc::new(descriptor))?,
             ipc_kind,
             uid,
             is_passed,

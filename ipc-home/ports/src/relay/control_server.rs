@@ -84,7 +84,7 @@ async fn identify_client(relay: &Relay, caller: UCred, inode: u32) -> Option<Pee
         return Some(client);
     }
     let has_connection = move || {
-        let connection = FdTarget::Socket(sockets::by_inode(inode)?.peer?.into());
+        let connection = FdTarget::Socket(sockets::unix_socket_by_inode(inode)?.peer?.into());
         sockets::fd_targets(caller.pid()?.unsigned_abs()).find(|(_, open)| *open == connection)
     };
     spawn_blocking(has_connection).await.ok()?.map(|_| client)

@@ -135,7 +135,7 @@ async fn accept_loop(
     send_queue: &SendQueue,
     parent: &ConnContext,
 ) -> io::Result<()> {
-    let listener = readiness::untrusted(listener, false)?;
+    let listener = readiness::register_untrusted(listener, false)?;
     while send_queue.wait_for_space().await {
         while !unix::is_ready(&listener, PollFlags::IN) {
             listener.readable().await?.clear_ready();

@@ -241,7 +241,7 @@ impl Fifo {
 
     /// Waits until the FIFO has had a writer. Before that, a read would return EOF.
     async fn await_writer(&self, reader: Untrusted) -> io::Result<LocalFd> {
-        let reader = readiness::untrusted(reader, false)?;
+        let reader = readiness::register_untrusted(reader, false)?;
         drop(reader.readable().await?);
         LocalFd::new(reader.into_inner().into_inner(), IpcKind::PipeReader, self.uid)
     }

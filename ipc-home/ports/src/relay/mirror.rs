@@ -57,7 +57,7 @@ impl Mirror {
         let kind = port.kind.ok_or(io::ErrorKind::InvalidInput)?;
         let mirror = Rc::new(Mirror {
             relay: Rc::clone(relay),
-            socket: readiness::untrusted(Untrusted::new(socket), false)?,
+            socket: readiness::register_untrusted(Untrusted::new(socket), false)?,
             port: port.clone(),
             name: name.display().to_string(),
             home,

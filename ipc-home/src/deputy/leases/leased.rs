@@ -42,7 +42,7 @@ impl LeasedFiles {
     /// Leases a file for a family of this user.
     ///
     /// # Errors
-    /// Fails in the same cases as [`lease::take`].
+    /// Fails in the same cases as [`lease::take_read_lease`].
     pub(super) fn add(&mut self, user: u32, id: FileId, file: File) -> Result<(), Errno> {
         if self.guard.is_none() {
             match OpenGuard::start(user, BlockWriters(self.table.clone())) {
@@ -59,7 +59,7 @@ impl LeasedFiles {
             );
         }
         let mut table = lock(&self.table);
-        if let Err(errno) = lease::take(file.as_fd()) {
+        if let Err(errno) = lease::take_read_lease(file.as_fd()) {
             self.guard.iter().for_each(|guard| guard.unwatch(&file));
             self.guard.take_if(|_| table.is_empty());
             return Err(errno);
@@ -123,7 +123,9 @@ impl OpenRule for BlockWriters {
     fn should_block(&mut self, request: &OpenRequest) -> bool {
         let table = lock(&self.0);
         let Some(lease) = opened_file_id(request).and_then(|id| table.get(&id)) else { return false };
-        !lease.has_timed_out && lease::take(lease.file.as_fd()).is_err() && !is_traced_by_root(request.pid)
+        !lease.has_timed_out
+            && lease::take_read_lease(lease.file.as_fd()).is_err()
+            && !is_traced_by_root(request.pid)
     }
 
     fn notify_blocked(&mut self) {
@@ -145,7 +147,7 @@ fn is_traced_by_root(pid: LocalPid) -> bool {
 }
 
 fn opened_file_id(request: &OpenRequest) -> Option<FileId> {
-    request.file().metadata().ok().map(|file| file_id(&file))
+    request.file.metadata().ok().map(|file| file_id(&file))
 }
 
 #[cfg(test)]

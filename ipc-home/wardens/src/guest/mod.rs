@@ -126,7 +126,7 @@ impl GuestWarden {
         mut inbox: mpsc::UnboundedReceiver<Event>,
     ) -> Result<(), GuestError> {
         watch(self.waiter.descriptor(), move |fd| {
-            machine::sys::signal::drain(fd.as_fd());
+            machine::sys::signal::drain_signalfd(fd.as_fd());
             drop(events.send(Event::ChildSignal));
             Readiness::Drained
         })?;

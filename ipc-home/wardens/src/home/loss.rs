@@ -61,7 +61,7 @@ impl HomeWarden {
         // Processes that share memory can belong to several jobs.
         for process in lost.iter().filter(|process| lost.iter().all(|other| other.pid != process.parent)) {
             let text = format!("{text} (process {})", process.pid);
-            losses::report(self.identity.wardens_dir(), process, &text);
+            losses::report_to_ancestors(self.identity.wardens_dir(), process, &text);
         }
     }
 

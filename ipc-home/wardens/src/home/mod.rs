@@ -148,7 +148,7 @@ impl HomeWarden {
     async fn serve(&mut self) -> Result<(), HomeError> {
         let children = self.inbox.sender.clone();
         watch(self.family.waiter.descriptor(), move |fd| {
-            machine::sys::signal::drain(fd.as_fd());
+            machine::sys::signal::drain_signalfd(fd.as_fd());
             drop(children.send(Event::ChildStatus));
             Readiness::Drained
         })?;

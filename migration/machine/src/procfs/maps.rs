@@ -35,7 +35,7 @@ impl MapLine {
 
     /// Returns the ID of the System V segment, if this mapping is one.
     #[must_use]
-    pub fn segment(&self) -> Option<u64> {
+    pub fn sysv_segment_id(&self) -> Option<u64> {
         is_segment(&self.name).then_some(self.inode & !SEGMENT_BIT)
     }
 }

@@ -57,14 +57,14 @@ impl Process {
 
     /// Returns the resident memory that is not a file's page cache, in bytes.
     #[must_use]
-    pub fn own_bytes(&self) -> u64 {
+    pub fn non_file_bytes(&self) -> u64 {
         self.anon_bytes + self.shmem_bytes
     }
 
     /// Describes the privileges that the process has beyond its user's, if any: those of uid 0, or those granted by its
     /// executable.
     #[must_use]
-    pub fn privilege(&self) -> Option<&'static str> {
+    pub fn extra_privileges(&self) -> Option<&'static str> {
         let all_equal = |ids: [u32; 3]| ids == [ids[0]; 3];
         match self {
             _ if self.uids.contains(&0) => Some("it runs as uid 0"),

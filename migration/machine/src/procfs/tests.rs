@@ -13,7 +13,7 @@ fn a_hostile_name_does_not_shift_the_fields() {
     assert_eq!(process.parent, 1);
     assert_eq!((process.rss_bytes, process.uids), (12 * 1024, [1000, 1001, 1002]));
     assert!(!process.belongs_to(1000) && !process.zombie && !process.has_no_memory);
-    assert_eq!(process.privilege(), Some("it runs with the privileges of another user"));
+    assert_eq!(process.extra_privileges(), Some("it runs with the privileges of another user"));
     assert_eq!(parse_process(7, "7 (a", status), None);
 }
 

@@ -43,7 +43,7 @@ pub type RawTimespec = [u64; 2];
 ///
 /// # Errors
 /// The errno of the call, or EINVAL for any other call number.
-pub fn query(call: i64, clock: libc::clockid_t) -> Result<RawTimespec, Errno> {
+pub fn query_clock(call: i64, clock: libc::clockid_t) -> Result<RawTimespec, Errno> {
     let mut timespec = [0; 2];
     if ![libc::SYS_clock_gettime, libc::SYS_clock_getres].contains(&call) {
         return Err(Errno(libc::EINVAL));
@@ -58,7 +58,7 @@ pub fn query(call: i64, clock: libc::clockid_t) -> Result<RawTimespec, Errno> {
 ///
 /// # Errors
 /// The errno of sched_setaffinity(2) if the caller may not use that CPU.
-pub fn on_cpu<T>(cpu: usize, read: impl FnOnce() -> T) -> Result<T, Errno> {
+pub fn run_on_cpu<T>(cpu: usize, read: impl FnOnce() -> T) -> Result<T, Errno> {
     if cpu >= CpuSet::MAX_CPU {
         return Err(Errno(libc::EINVAL));
     }

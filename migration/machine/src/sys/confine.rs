@@ -7,25 +7,6 @@ use super::{Errno, check};
 /// A resource and the value to limit it to (setrlimit(2)).
 pub type Limit = (Resource, u64);
 
-/// Maximum size of a core file in bytes.
-pub const CORE_BYTES: Resource = Resource::Core;
-/// Maximum number of open file descriptors.
-pub const DESCRIPTORS: Resource = Resource::Nofile;
-/// Maximum locked memory in bytes.
-pub const LOCKED_BYTES: Resource = Resource::Memlock;
-/// Maximum stack size of the main thread in bytes.
-pub const STACK_BYTES: Resource = Resource::Stack;
-/// Maximum number of threads per user.
-pub const TASKS: Resource = Resource::Nproc;
-/// Maximum bytes in POSIX message queues per user.
-pub const QUEUE_BYTES: Resource = Resource::Msgqueue;
-/// Maximum size of a written file in bytes.
-pub const FILE_BYTES: Resource = Resource::Fsize;
-/// Maximum real-time priority.
-pub const REALTIME: Resource = Resource::Rtprio;
-/// Limit on lowering the nice value.
-pub const NICE: Resource = Resource::Nice;
-
 /// Lowers both the soft and the hard limit of one of this process's resources.
 ///
 /// # Errors

@@ -13,7 +13,7 @@ use super::{Errno, check};
 ///
 /// # Errors
 /// The errno of the failing system call.
-pub fn control_as(
+pub fn add_or_remove_as_fd(
     epoll: BorrowedFd<'_>,
     file: BorrowedFd<'_>,
     number: RawFd,

@@ -14,15 +14,7 @@ pub struct OpenRequest {
     /// PID of the opening process, or 0 if it is not visible in this PID namespace.
     pub pid: LocalPid,
     /// The file being opened. Its descriptor must stay open until the response is sent.
-    file: File,
-}
-
-impl OpenRequest {
-    /// Returns the file that the process is opening.
-    #[must_use]
-    pub fn file(&self) -> &File {
-        &self.file
-    }
+    pub file: File,
 }
 
 /// Creates a fanotify group. Closing it lets all blocked opens proceed.
@@ -80,7 +72,7 @@ pub fn next_request(group: BorrowedFd<'_>) -> Result<Option<OpenRequest>, Errno>
 ///
 /// # Errors
 /// The errno of write(2).
-pub fn allow(group: BorrowedFd<'_>, request: &OpenRequest) -> Result<(), Errno> {
+pub fn allow_open(group: BorrowedFd<'_>, request: &OpenRequest) -> Result<(), Errno> {
     let response = libc::fanotify_response { fd: request.file.as_raw_fd(), response: libc::FAN_ALLOW };
     let size = mem::size_of_val(&response);
     // SAFETY: the kernel reads the local, of this size.
@@ -114,7 +106,7 @@ mod tests {
             thread::yield_now();
         };
         assert_eq!((request.pid.get(), reader.is_finished()), (std::process::id(), false));
-        allow(group.as_fd(), &request).unwrap();
+        allow_open(group.as_fd(), &request).unwrap();
         assert!(reader.join().unwrap());
     }
 }

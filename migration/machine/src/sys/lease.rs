@@ -10,7 +10,7 @@ use super::{Errno, check};
 ///
 /// # Errors
 /// EAGAIN if the file is open for writing; other errors where leases are unsupported, as on network file systems.
-pub fn take(file: BorrowedFd<'_>) -> Result<(), Errno> {
+pub fn take_read_lease(file: BorrowedFd<'_>) -> Result<(), Errno> {
     // SAFETY: the command takes an integer and no pointer.
     check(unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_RDLCK) }).map(drop)
 }

@@ -13,6 +13,7 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 use thiserror::Error;
 
 use super::{Errno, check};
+use crate::pid::LocalPid;
 
 /// Moves the caller into new namespaces of the kinds in `flags`.
 ///
@@ -42,7 +43,7 @@ pub fn setns(fd: BorrowedFd<'_>, flags: Flags) -> Result<(), NamespaceError> {
 ///
 /// # Errors
 /// [`NamespaceError::Threaded`] with more than one thread, [`NamespaceError::Call`] when the kernel refuses.
-pub fn fork_child(child: impl FnOnce() -> i32) -> Result<ChildPid, NamespaceError> {
+pub fn fork_child(child: impl FnOnce() -> i32) -> Result<LocalPid, NamespaceError> {
     let threads = fs::read_dir("/proc/self/task").map_err(cannot("fork"))?.count();
     if threads != 1 {
         return Err(NamespaceError::Threaded { threads });
@@ -56,7 +57,7 @@ pub fn fork_child(child: impl FnOnce() -> i32) -> Result<ChildPid, NamespaceErro
             // SAFETY: _exit takes a plain integer and does not return.
             unsafe { libc::_exit(code) }
         }
-        pid => Ok(ChildPid(pid)),
+        pid => Ok(LocalPid::new(pid.cast_unsigned())),
     }
 }
 
@@ -64,18 +65,18 @@ pub fn fork_child(child: impl FnOnce() -> i32) -> Result<ChildPid, NamespaceErro
 ///
 /// # Errors
 /// [`NamespaceError::Call`]: the child was already reaped.
-pub fn wait_child(child: ChildPid) -> Result<ExitStatus, NamespaceError> {
-    wait_for_exit(child.0, 0).map(|(_, status)| status).map_err(cannot("wait for a child"))
+pub fn wait_child(child: LocalPid) -> Result<ExitStatus, NamespaceError> {
+    wait_for_exit(child.raw(), 0).map(|(_, status)| status).map_err(cannot("wait for a child"))
 }
 
 /// Reaps one exited child, if there is one. A process that adopts orphans calls this until it returns `None`.
 ///
 /// # Errors
 /// [`NamespaceError::Call`] for any error other than having no children.
-pub fn reap() -> Result<Option<(ChildPid, ExitStatus)>, NamespaceError> {
+pub fn reap() -> Result<Option<(LocalPid, ExitStatus)>, NamespaceError> {
     match wait_for_exit(-1, libc::WNOHANG) {
         Ok((0, _)) | Err(Errno(libc::ECHILD)) => Ok(None),
-        Ok((pid, status)) => Ok(Some((ChildPid(pid), status))),
+        Ok((pid, status)) => Ok(Some((LocalPid::new(pid.cast_unsigned()), status))),
         Err(errno) => Err(cannot("wait for a child")(errno)),
     }
 }
@@ -188,18 +189,6 @@ pub fn cover_root(root: &Path) -> Result<(), NamespaceError> {
     mount::mount_move(root, "/").map_err(cannot_mount(root, Path::new("/")))?;
     std::os::unix::fs::chroot(".").map_err(failed)?;
     std::env::set_current_dir("/").map_err(failed)
-}
-
-/// A child of this process that has not been waited for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ChildPid(libc::pid_t);
-
-impl ChildPid {
-    /// Returns the child's PID in this process's PID namespace.
-    #[must_use]
-    pub fn get(self) -> u32 {
-        self.0.unsigned_abs()
-    }
 }
 
 /// Kinds of namespaces, joined with `|`.

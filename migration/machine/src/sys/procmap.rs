@@ -12,7 +12,7 @@ use super::{Errno, check};
 ///
 /// # Errors
 /// The errno of the ioctl; ENOTTY before Linux 6.11.
-pub fn find(maps: &File, addr: u64) -> Result<Option<(Range<u64>, u32)>, Errno> {
+pub fn find_mapping(maps: &File, addr: u64) -> Result<Option<(Range<u64>, u32)>, Errno> {
     let mut query = ProcmapQuery { size: size_of::<ProcmapQuery>() as u64, addr, ..ProcmapQuery::default() };
     // SAFETY: the structure's `size` field is correct, and it points to no name buffers.
     match check(unsafe { libc::ioctl(maps.as_raw_fd(), PROCMAP_QUERY, &raw mut query) }) {
@@ -52,12 +52,12 @@ mod tests {
     fn writable_and_read_only_mappings_are_distinguished() {
         let maps = File::open("/proc/self/maps").unwrap();
         let (local, constant) = (1_u8, &b"constant"[0]);
-        let at = |byte: &u8| find(&maps, std::ptr::from_ref(byte) as u64);
+        let at = |byte: &u8| find_mapping(&maps, std::ptr::from_ref(byte) as u64);
         if at(&local) == Err(Errno(libc::ENOTTY)) {
             return;
         }
         assert_eq!(at(&local).unwrap().unwrap().1.cast_signed(), libc::PROT_READ | libc::PROT_WRITE);
         assert_eq!(at(constant).unwrap().unwrap().1.cast_signed() & libc::PROT_WRITE, 0);
-        assert_eq!(find(&maps, 0x1000), Ok(None));
+        assert_eq!(find_mapping(&maps, 0x1000), Ok(None));
     }
 }

@@ -12,7 +12,7 @@ use crate::remote_addr::RemoteAddr;
 ///
 /// # Errors
 /// The kernel's error; EFAULT if the address is not mapped.
-pub fn read_own(addr: u64, buffer: &mut [u8]) -> io::Result<()> {
+pub fn read_own_memory(addr: u64, buffer: &mut [u8]) -> io::Result<()> {
     if buffer.len() > libc::PIPE_BUF {
         return Err(io::ErrorKind::InvalidInput.into());
     }

@@ -120,7 +120,7 @@ impl SigInfo {
     /// call such as `rt_sigreturn`, the kernel uses the breakpoint code. A program's own `int3` has none of these
     /// codes.
     #[must_use]
-    pub fn is_step(&self) -> bool {
+    pub fn is_step_trap(&self) -> bool {
         let step_codes = [libc::TRAP_TRACE, libc::TRAP_BRKPT, libc::TRAP_HWBKPT];
         self.signo() == libc::SIGTRAP && step_codes.contains(&self.code())
     }

@@ -29,7 +29,7 @@ pub fn writable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
 ///
 /// # Errors
 /// Fails if the descriptor cannot be polled.
-pub fn untrusted(fd: Untrusted, writes: bool) -> io::Result<AsyncFd<Untrusted>> {
+pub fn register_untrusted(fd: Untrusted, writes: bool) -> io::Result<AsyncFd<Untrusted>> {
     let interest = if writes { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE };
     // SAFETY: an Untrusted keeps its descriptor open and the same for as long as the AsyncFd owns it.
     unsafe { AsyncFd::register_with_interest(fd, interest) }.map_err(Into::into)
@@ -39,7 +39,7 @@ pub fn untrusted(fd: Untrusted, writes: bool) -> io::Result<AsyncFd<Untrusted>> 
 ///
 /// # Errors
 /// When it cannot be polled.
-pub fn shared(fd: Arc<Untrusted>) -> io::Result<AsyncFd<Arc<Untrusted>>> {
+pub fn register_shared(fd: Arc<Untrusted>) -> io::Result<AsyncFd<Arc<Untrusted>>> {
     // SAFETY: the Arc keeps the descriptor open and the same for as long as the AsyncFd owns it.
     unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) }.map_err(Into::into)
 }

@@ -59,7 +59,7 @@ pub fn sigchld_fd() -> Result<OwnedFd, Errno> {
 }
 
 /// Empties a signalfd.
-pub fn drain(fd: BorrowedFd<'_>) {
+pub fn drain_signalfd(fd: BorrowedFd<'_>) {
     let mut records = [0u8; 4 * SIGNALFD_RECORD_BYTES];
     // A short read means that no more signals are pending.
     while rustix::io::read(fd, &mut records) == Ok(records.len()) {}

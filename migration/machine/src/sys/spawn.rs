@@ -114,7 +114,7 @@ fn exec_stub(executable: BorrowedFd<'_>) -> ! {
 ///
 /// # Errors
 /// Returns the errno of `close_range`.
-pub fn close_others(keep: &[RawFd]) -> Result<(), Errno> {
+pub fn close_fds_except(keep: &[RawFd]) -> Result<(), Errno> {
     let mut kept: Vec<u32> = keep.iter().map(|fd| fd.unsigned_abs()).collect();
     kept.sort_unstable();
     let mut from = 0;

@@ -64,7 +64,7 @@ pub fn map_unpopulated(bytes: usize) -> &'static mut [u8] {
 ///
 /// # Errors
 /// Returns the errno of the ioctl: EINVAL if the kernel lacks a feature.
-pub fn enable(fd: BorrowedFd<'_>, purpose: Purpose) -> Result<(), Errno> {
+pub fn enable_features(fd: BorrowedFd<'_>, purpose: Purpose) -> Result<(), Errno> {
     let forks = if purpose == Purpose::Serving { FEATURE_FORK } else { 0 };
     let tracking = if kernel::tracks_writes() { FEATURE_WP_ASYNC } else { 0 };
     request_features(fd, FEATURE_WP | forks | tracking)
@@ -96,7 +96,7 @@ pub fn unregister(fd: BorrowedFd<'_>, start: u64, len: u64) -> Result<(), Errno>
 /// # Errors
 /// Returns the errno of the ioctl: EEXIST if a page is already present, ENOENT if the range is no longer mapped, EAGAIN
 /// while a fork [event](next_event) is unread.
-pub fn copy(fd: BorrowedFd<'_>, addr: u64, data: &[u8], clean: bool) -> Result<(), Errno> {
+pub fn copy_pages(fd: BorrowedFd<'_>, addr: u64, data: &[u8], clean: bool) -> Result<(), Errno> {
     let mut done = 0;
     while done < data.len() {
         let rest = &data[done..];
@@ -121,7 +121,7 @@ pub fn copy(fd: BorrowedFd<'_>, addr: u64, data: &[u8], clean: bool) -> Result<(
 ///
 /// # Errors
 /// Returns the errno of the ioctl: ENOENT if the range is not within one registered mapping.
-pub fn protect(fd: BorrowedFd<'_>, start: u64, len: u64, protected: bool) -> Result<(), Errno> {
+pub fn write_protect(fd: BorrowedFd<'_>, start: u64, len: u64, protected: bool) -> Result<(), Errno> {
     ioctl(fd, UFFDIO_WRITEPROTECT, &mut [start, len, u64::from(protected)])
 }
 
@@ -156,7 +156,7 @@ pub fn next_event(fd: BorrowedFd<'_>) -> Result<Option<Event>, Errno> {
 }
 
 /// Takes ownership of the descriptor in a fork event.
-pub fn adopt(raw: RawFd) -> OwnedFd {
+pub fn own_fork_event_fd(raw: RawFd) -> OwnedFd {
     // SAFETY: the number comes from a fork event, by which the kernel has just installed it in this process.
     unsafe { OwnedFd::from_raw_fd(raw) }
 }

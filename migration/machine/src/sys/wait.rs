@@ -105,7 +105,7 @@ pub fn wait_task_until(tid: LocalPid, sigchld: BorrowedFd<'_>, deadline: Instant
             return Err(Errno(libc::ETIMEDOUT));
         }
         poll_readable(sigchld, remaining)?;
-        super::signal::drain(sigchld);
+        super::signal::drain_signalfd(sigchld);
     }
 }
 

@@ -9,10 +9,12 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::confine;
-use machine::sys::namespaces::{self, ChildPid, Flags};
+use machine::sys::namespaces::{self, Flags};
 use machine::sys::{Errno, fds, signal, spawn};
+use rustix::process::Resource;
 use rustix::process::setpriority_process;
 
 use super::status::{report_result, send_done, wait_for_done};
@@ -54,11 +56,11 @@ pub(super) fn set_up_family(
     let user_namespace = join_namespaces(creator)?;
     send_done(parent_end.as_fd())?;
     namespaces::wait_child(creator)?;
-    // Drop this now, so that it is not closed a second time after `close_others` below.
+    // Drop this now, so that it is not closed a second time after `close_fds_except` below.
     drop(parent_end);
     let own_fds = [warden.as_raw_fd(), user_namespace.as_raw_fd(), stub.as_raw_fd()];
     let shared = shared.descriptors();
-    spawn::close_others(&left_open.chain(own_fds).chain(shared).collect::<Vec<RawFd>>())
+    spawn::close_fds_except(&left_open.chain(own_fds).chain(shared).collect::<Vec<RawFd>>())
         .map_err(in_step("closing inherited descriptors"))?;
     spawn::dup_inheritable(user_namespace.as_raw_fd(), FAMILY_USERNS_FD)
         .map_err(in_step("keeping the user namespace open"))?;
@@ -123,12 +125,12 @@ fn create_namespaces(
 }
 
 fn close_all_except(sockets: [BorrowedFd<'_>; 2]) -> Result<(), InitError> {
-    spawn::close_others(&sockets.map(|socket| socket.as_raw_fd()))
+    spawn::close_fds_except(&sockets.map(|socket| socket.as_raw_fd()))
         .map_err(in_step("closing inherited descriptors"))
 }
 
 /// Enters all of the family's namespaces except the user namespace, and returns a descriptor for that one.
-fn join_namespaces(creator: ChildPid) -> Result<File, InitError> {
+fn join_namespaces(creator: LocalPid) -> Result<File, InitError> {
     let open = |name: &str| {
         File::open(format!("/proc/{}/ns/{name}", creator.get()))
             .map_err(in_step("opening the family's namespaces"))
@@ -199,18 +201,18 @@ pub(super) fn socket_pair() -> Result<(OwnedFd, OwnedFd), InitError> {
 /// Hard resource limits for every process of a family, on every node, even without cgroups. They guard against a
 /// misbehaving body; memory is limited separately by the guest ([`crate::arrive::cgroups`]).
 const HARD_LIMITS: [confine::Limit; 7] = [
-    (confine::CORE_BYTES, 0),
-    (confine::FILE_BYTES, 0),
-    (confine::QUEUE_BYTES, 0),
-    (confine::REALTIME, 0),
-    (confine::NICE, 0),
-    (confine::TASKS, TASKS_MAX),
+    (Resource::Core, 0),
+    (Resource::Fsize, 0),
+    (Resource::Msgqueue, 0),
+    (Resource::Rtprio, 0),
+    (Resource::Nice, 0),
+    (Resource::Nproc, TASKS_MAX),
     // Needed only briefly, to create a userfaultfd or a seccomp listener; a body holds no descriptors of its own.
-    (confine::DESCRIPTORS, 16),
+    (Resource::Nofile, 16),
 ];
 /// Default soft limits for bodies whose home does not send their own ([`crate::process::limits`]). With an unlimited
 /// stack, the kernel would place mappings in a different order.
-const SOFT_LIMITS: [confine::Limit; 2] = [(confine::LOCKED_BYTES, 8 << 20), (confine::STACK_BYTES, 1 << 30)];
+const SOFT_LIMITS: [confine::Limit; 2] = [(Resource::Memlock, 8 << 20), (Resource::Stack, 1 << 30)];
 /// Half of the maximum `oom_score_adj`, so that guest processes are killed before the node's own programs.
 const OOM_SCORE: &str = "500";
 /// The process title that `ps` shows.

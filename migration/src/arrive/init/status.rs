@@ -4,8 +4,9 @@ use std::os::fd::BorrowedFd;
 use std::os::unix::process::ExitStatusExt;
 
 use machine::exit::error_chain;
+use machine::pid::LocalPid;
 use machine::sys::fds;
-use machine::sys::namespaces::{self, ChildPid};
+use machine::sys::namespaces;
 
 use super::{InitError, in_step};
 
@@ -31,7 +32,7 @@ pub(super) fn report_result<T>(socket: BorrowedFd<'_>, result: Result<T, InitErr
 /// The error that the child reports, or its exit status if it exits without a report.
 pub(super) fn wait_for_done(
     socket: BorrowedFd<'_>,
-    child: ChildPid,
+    child: LocalPid,
     what: &'static str,
 ) -> Result<(), InitError> {
     let mut message = [0; REASON_BYTES_MAX];
@@ -42,7 +43,7 @@ pub(super) fn wait_for_done(
     }
 }
 
-fn describe_exit(child: ChildPid) -> String {
+fn describe_exit(child: LocalPid) -> String {
     match namespaces::wait_child(child) {
         Ok(status) => match status.signal() {
             Some(signal) => format!("the helper process was killed by signal {signal}"),

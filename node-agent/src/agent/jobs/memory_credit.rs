@@ -39,7 +39,7 @@ impl Agent {
             return self.measure_and_discount(forked, |pid| {
                 let child = procfs::process(pid)?;
                 let private_bytes =
-                    child.own_bytes().saturating_sub(ProcessMemory::measure(pid)?.shared_bytes);
+                    child.non_file_bytes().saturating_sub(ProcessMemory::measure(pid)?.shared_bytes);
                 Some(private_bytes.min(procfs::process(child.parent)?.anon_bytes))
             });
         }

@@ -91,7 +91,7 @@ fn measure_attempt_memory((away, limited): (AwayUsage, MemoryLimitedAttempt)) ->
     let mut at_home = tree::processes(&limited.started, Instant::now());
     at_home.retain(|process| !away.pids.contains(&process.pid));
     // Try resident sizes first: they are cheap to read and an upper bound.
-    let resident_bytes = at_home.iter().map(Process::own_bytes).sum();
+    let resident_bytes = at_home.iter().map(Process::non_file_bytes).sum();
     let mut total_bytes = away.total_bytes_with_home(resident_bytes);
     if total_bytes > limited.limit_bytes {
         let measured = at_home.iter().filter_map(|process| ProcessMemory::measure(process.pid));

@@ -108,8 +108,8 @@ fn proportional_bytes(programs: &Programs, process: &procfs::Process) -> Option<
     let parent = programs.managed.last_reading(process.parent);
     let is_fork = parent.is_some_and(|parent| parent.process.comm == process.comm);
     match programs.inspector.overcount_bytes(process.pid) {
-        None if is_fork && process.own_bytes() >= UNINSPECTED_FORK_BYTES_MAX => None,
-        overcount => Some(process.own_bytes().saturating_sub(overcount.unwrap_or(0))),
+        None if is_fork && process.non_file_bytes() >= UNINSPECTED_FORK_BYTES_MAX => None,
+        overcount => Some(process.non_file_bytes().saturating_sub(overcount.unwrap_or(0))),
     }
 }
 

@@ -118,11 +118,11 @@ impl Inspector {
         !self.sharing_unknown.contains(&pid)
     }
 
-    /// Returns by how much [`Process::own_bytes`] exceeds a process's proportional set size (PSS), once it has been
+    /// Returns by how much [`Process::non_file_bytes`] exceeds a process's proportional set size (PSS), once it has been
     /// inspected.
     pub(in crate::agent) fn overcount_bytes(&self, pid: u32) -> Option<u64> {
         let Inspection { process, memory, .. } = self.inspections.get(&pid)?;
-        Some(process.own_bytes().saturating_sub(memory.proportional_bytes))
+        Some(process.non_file_bytes().saturating_sub(memory.proportional_bytes))
     }
 
     /// Returns the groups of two or more processes that share memory, each with its oldest process first.

@@ -8,7 +8,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use ipc_home::channels::protocol::{ChannelId, Descriptor, Watch};
 use ipc_home::channels::queue::Capacity;
 use machine::sockets::FdTarget;
-use machine::sys::epoll::control_as;
+use machine::sys::epoll::add_or_remove_as_fd;
 use machine::sys::pidfd;
 use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::fs::{Mode, OFlags};
@@ -121,7 +121,7 @@ impl KernelObject {
         let process = self.pidfds.get(&watch.epoll.pid).ok_or(io::ErrorKind::NotFound)?.as_fd();
         let epoll = pidfd::get_fd(process, watch.epoll.fd);
         match epoll.and_then(|epoll| Ok((epoll, pidfd::get_fd(process, watch.fd)?))) {
-            Ok((epoll, file)) => Ok(control_as(epoll.as_fd(), file.as_fd(), watch.fd, entry)?),
+            Ok((epoll, file)) => Ok(add_or_remove_as_fd(epoll.as_fd(), file.as_fd(), watch.fd, entry)?),
             // The process has been killed.
             Err(errno) if matches!(errno.0, libc::ESRCH | libc::EBADF) => Ok(()),
             Err(errno) => Err(errno.into()),

@@ -82,7 +82,7 @@ impl Family {
         let events = self.events.clone();
         let Some(notifications) = self.shared_memory().blocked_open_notifier() else { return };
         let task = watch(notifications, move |notifications| {
-            machine::sys::signal::drain(notifications.as_fd());
+            machine::sys::signal::drain_signalfd(notifications.as_fd());
             drop(events.send(Event::SharedMemoryOpen));
             Readiness::Drained
         });

@@ -32,7 +32,7 @@ pub(super) fn scan(pagemap: &File, start: u64, end: u64, query: Query<'_>) -> Re
     }
     if let Some(uffd) = query.protect {
         for run in &regions {
-            uffd::protect(uffd, run.start, run.end - run.start, true)?;
+            uffd::write_protect(uffd, run.start, run.end - run.start, true)?;
         }
     }
     Ok(regions)
