@@ -153,7 +153,7 @@ impl Inspector {
 
 fn inspect(process: Process) -> Inspection {
     let pid = process.pid;
-    // `obstacles::measure` would compare the process with every other one of the node.
+    // `obstacles::find` would compare the process with every other one of the node.
     let first_obstacle = || obstacles::find_frozen(pid).ok()?.into_iter().next();
     let unsupported_mapping = || Some(layout::read(pid, &Side::Home).ok()?.1.first()?.to_string());
     // `Inspector::obstacle` reports a tracer, for as long as it is attached.
