@@ -191,7 +191,7 @@ pub(super) fn offer(family: usize) -> FromWarden {
     })
 }
 
-/// Builds an `Accept` whose key encodes the warden's incarnation, which identifies it in the simulation.
+/// Builds a `GuestWardenEndpoint` whose key encodes the warden's incarnation, which identifies it in the simulation.
 fn accept(incarnation: u64) -> GuestWardenEndpoint {
     let mut key = [0; 32];
     key[..8].copy_from_slice(&incarnation.to_le_bytes());

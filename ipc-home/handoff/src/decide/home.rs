@@ -115,7 +115,7 @@ impl Home {
             },
         };
         let actions = self.placement.step(event);
-        self.to_home_actions(actions)
+        self.translate_actions(actions)
     }
 
     /// Decides how to handle a call from a body. The returned actions must be performed before the call is executed.
@@ -124,7 +124,7 @@ impl Home {
             return (Verdict::Fence, Vec::new());
         }
         let (verdict, actions) = self.placement.on_call(Location::Guest(guest), epoch);
-        (verdict, self.to_home_actions(actions))
+        (verdict, self.translate_actions(actions))
     }
 
     fn start_move(&mut self, to: Location) -> Vec<HomeAction> {
@@ -133,12 +133,12 @@ impl Home {
             HomeAction::NotMoved(reason) => HomeAction::Refused(reason),
             other => other,
         };
-        self.to_home_actions(actions).into_iter().map(refused).collect()
+        self.translate_actions(actions).into_iter().map(refused).collect()
     }
 
     /// Converts placement actions into home actions. Dismissals come first, because they need no reply and a dismissed
     /// warden may hold resources that are needed elsewhere.
-    fn to_home_actions(&mut self, actions: Vec<placement::Action>) -> Vec<HomeAction> {
+    fn translate_actions(&mut self, actions: Vec<placement::Action>) -> Vec<HomeAction> {
         if actions.is_empty() {
             return Vec::new();
         }
