@@ -5,7 +5,7 @@ use std::time::Duration;
 use machine::sys::{Errno, clock};
 use serde::{Deserialize, Serialize};
 
-/// Two clocks at one instant, in nanoseconds.
+/// Readings of `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME` at one instant, in nanoseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Clocks {
     /// CLOCK_MONOTONIC.

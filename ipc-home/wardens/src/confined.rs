@@ -88,7 +88,7 @@ fn parse_policy(text: &[u8]) -> io::Result<ConfinementPolicy> {
 
 const FILE_EXTENSION: &str = "confined";
 
-/// `starttime` in proc(5)'s list for `stat`.
+/// Number of the `starttime` field in `/proc/PID/stat`, as in proc(5).
 const START_TICKS_FIELD: usize = 22;
 
 /// Maximum number of ancestors to search for a confined process.

@@ -27,7 +27,7 @@ use rustix::process::{Signal, getpid, kill_process};
 use crate::RunError;
 use crate::clocks::Clocks;
 
-/// Enables the fault that the environment specifies.
+/// Enables the fault injection that the `HOMING_FAIL` environment variable specifies, for tests.
 ///
 /// # Errors
 /// Fails if the specification is invalid, since a test would otherwise pass without testing anything.
@@ -75,7 +75,7 @@ pub(super) fn skew_clocks(clocks: Clocks) -> Clocks {
 enum Fault {
     /// The warden sends itself a signal at a failpoint.
     Signal {
-        /// The side and the step, as `HOMING_FAIL` names them.
+        /// Where the fault is injected: the warden (home or guest) and the migration step, as named in `HOMING_FAIL`.
         failpoint: String,
         /// The occurrence of the failpoint that triggers the signal, starting at 1.
         occurrence: usize,
@@ -113,7 +113,7 @@ fn parse_fault(text: &str) -> Option<Fault> {
     is_failpoint.then(|| Fault::Signal { failpoint: format!("{side}.{step}"), occurrence, signal })
 }
 
-/// Step names of earlier releases, mapped to the current ones.
+/// Names that earlier releases used for migration steps in `HOMING_FAIL`, mapped to the current names.
 const FORMER_STEP_NAMES: [(&str, &str); 13] = [
     ("context", "accept"),
     ("freeze", "stop"),
@@ -136,10 +136,10 @@ static FAULT: OnceLock<Fault> = OnceLock::new();
 /// Number of times that the failpoint has been reached.
 static FAILPOINT_HITS: AtomicUsize = AtomicUsize::new(0);
 
-/// Number of batches sent while corruption is enabled.
+/// Number of page batches sent since fault injection began to corrupt every Nth batch.
 static BATCHES_SENT: AtomicUsize = AtomicUsize::new(0);
 
-/// A prime multiplier that varies the position of the flipped bit.
+/// A prime multiplier that varies which bit fault injection flips in a batch of pages.
 const BIT_POSITION_MULTIPLIER: usize = 7919;
 
 pub(super) const FAULT_VARIABLE: &str = "HOMING_FAIL";

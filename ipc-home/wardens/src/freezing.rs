@@ -22,7 +22,7 @@ pub(crate) struct ThreadsState {
 /// The next step towards freezing a family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FreezeStep {
-    /// The family is not ready yet.
+    /// The family cannot be frozen yet, or some of its threads are still stopping.
     Wait,
     /// Tell all threads to stop.
     Freeze,
@@ -32,8 +32,8 @@ pub(crate) enum FreezeStep {
     Done,
 }
 
-/// Returns the next step for a stop request. `waited` is the time since the request, or since the threads were asked to
-/// stop.
+/// Returns the next step towards freezing a family. `waited` is the time since the freeze was requested, or since the
+/// threads were asked to stop.
 pub(crate) fn next_stop_step(family: ThreadsState, to_home: bool, waited: Duration) -> FreezeStep {
     let ThreadsState { is_frozen, is_freezing, is_busy, is_between_programs, split_calls } = family;
     let waits_for_split_call = match split_calls {
@@ -55,17 +55,18 @@ pub(crate) fn can_capture(has_exiting_process: bool, to_home: bool, are_calls_co
     !has_exiting_process && (!to_home || are_calls_complete)
 }
 
-/// Returns the extra time allowed for a step of a large family, whose processes and threads are handled one at a time.
+/// Returns the time added to the timeout of a migration step for a large family, whose processes and threads are
+/// handled one at a time.
 pub(crate) fn extra_time(processes: usize, threads: usize) -> Duration {
     let extra_count = |count: usize| u32::try_from(count.saturating_sub(1)).unwrap_or(u32::MAX);
     EXTRA_TIME_PER_PROCESS * extra_count(processes) + EXTRA_TIME_PER_THREAD * extra_count(threads)
 }
 
-/// Extra time per process, about fifty times what an idle machine needs.
+/// Time added to a migration step's timeout for each process, about fifty times what an idle machine needs.
 const EXTRA_TIME_PER_PROCESS: Duration = Duration::from_millis(100);
 const EXTRA_TIME_PER_THREAD: Duration = Duration::from_millis(10);
 
-/// Timeout from the first stopped thread to the last. A thread may have to wait for a page.
+/// Time within which all threads of a family must stop once freezing has begun. A thread may have to wait for a page.
 pub(crate) const FREEZE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a migration home waits for a large read or write that is forwarded in several pieces and may block.

@@ -28,7 +28,7 @@ pub(super) struct FetchReply {
     pub start: u64,
 }
 
-/// A message on the pages connection.
+/// A message on the connection that carries the memory of a transfer.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum MemoryMessage {
     /// Sets the mappings of a process for the pages that follow.
@@ -59,14 +59,14 @@ pub(super) enum MemoryMessage {
     Mark {
         /// ID of the memory transfer that the message belongs to.
         transfer: u64,
-        /// Sequence number of the mark, echoed in the reply.
+        /// Sequence number of this barrier, echoed in the acknowledgement.
         number: u64,
     },
-    /// The final mark: the transfer is complete unless some pages must be resent.
+    /// The last barrier of a transfer, which is then complete unless some pages must be resent.
     Complete {
         /// ID of the memory transfer that the message belongs to.
         transfer: u64,
-        /// Sequence number of the mark, echoed in the reply.
+        /// Sequence number of this barrier, echoed in the acknowledgement.
         number: u64,
     },
     /// A piece of a `Layout` that exceeds a frame.
@@ -99,7 +99,8 @@ pub(super) struct LayoutPlan {
     pub layout: Layout,
     /// Whether any memory received earlier for this process belongs to a previous program (before `execve`).
     pub is_new_program: bool,
-    /// Empty pages: those that were sent earlier, and one in each sparse block to keep it from becoming a huge page.
+    /// Pages that the receiver must discard: those that were sent earlier and are now empty, and one in each sparse
+    /// block to keep it from becoming a huge page.
     pub empty_pages: Vec<PageRun>,
     /// Whether the process is frozen, which makes this layout final.
     pub is_frozen: bool,
@@ -129,6 +130,6 @@ pub(super) struct MarkAck {
     pub number: u64,
     /// The reason why the transfer failed, if it did.
     pub failure: Option<Text>,
-    /// Pages that failed the digest check since the last mark and must be resent, by process.
+    /// Pages that failed the digest check since the last barrier and must be resent, by process.
     pub corrupted: Vec<(HomePid, Vec<PageRun>)>,
 }

@@ -111,14 +111,14 @@ pub(super) enum ToGuest {
         /// several pieces.
         to_home: bool,
     },
-    /// Capture the family, and send the memory that changed since `Copy` to the same receiver.
+    /// Capture the frozen family, and send the memory that changed since pre-copy to the receiver named in `Copy`.
     Take {
         /// The epoch of the family's current stay on this guest.
         epoch: Epoch,
         /// Transfer ID, included in every memory frame.
         transfer: u64,
     },
-    /// Resume the family, because the migration was aborted.
+    /// Resume the family on this guest, because its migration away was aborted.
     #[strum(serialize = "go on")]
     Resume {
         /// The epoch in which the aborted migration was requested.
@@ -250,7 +250,7 @@ pub(super) enum ToHome {
     },
     /// Name and count of each system call that this guest has refused so far.
     Refused(Vec<(String, u64)>),
-    /// A step failed. The effects of earlier steps remain.
+    /// A migration step failed at the guest. The effects of earlier steps remain.
     Failed {
         /// The request that failed.
         request: HandoffRequest,
@@ -273,9 +273,10 @@ pub(super) enum ToHome {
         /// Description of the call or feature that needs home.
         what: Text,
     },
-    /// The reply to `Release`: these objects have been freed.
+    /// The reply to `Release`: the IDs of the shared memory objects that the guest has freed.
     Released(Vec<u64>),
-    /// The reply to `ReadShared`, or `None` if this guest never had the object.
+    /// The reply to `ReadShared`: the next chunk of the shared memory object, or `None` if this guest never had the
+    /// object.
     Shared(Option<SharedChunk>),
     /// Requests a direct channel for a heavily used descriptor.
     #[strum(serialize = "request channel")]
@@ -285,7 +286,7 @@ pub(super) enum ToHome {
     DirectChannel(ChannelId, ChannelReport),
     /// One piece of a control message that is too large for a single frame.
     Part(Part),
-    /// The current step is still transferring memory.
+    /// The current migration step is still transferring memory, so home should not time it out.
     Progress,
 }
 

@@ -49,7 +49,8 @@ impl Reassembler {
     }
 }
 
-/// Size of a part. It always fits in a frame, although the decoder counts up to eight bytes for each encoded byte.
+/// Size of one piece of a message that is split over several frames. A piece always fits in a frame, although the
+/// decoder counts up to eight bytes against its size limit for each encoded byte.
 const PART_BYTES: usize = MESSAGE_BYTES_MAX / 8;
 
 #[cfg(test)]

@@ -46,7 +46,7 @@ pub(super) fn watch_with_backpressure(
 pub(super) enum Readiness {
     /// No data is left.
     Drained,
-    /// Data is left, but there is no space for it yet.
+    /// Data is left unread, because the reader has no buffer space for it yet.
     DataLeft,
     /// The descriptor will never be readable again.
     Closed,

@@ -27,7 +27,7 @@ pub(super) struct Outbox<T> {
 #[derive(Debug)]
 struct SendQueue<T> {
     frames: VecDeque<Frame<T>>,
-    /// The stream, unless it is still opening, is held by [`write_queued`], or has failed.
+    /// The sending half of the QUIC stream, unless it is still opening, is held by [`write_queued`], or has failed.
     idle_sender: Option<FrameSender>,
     has_failed: bool,
 }
@@ -77,7 +77,8 @@ impl<T: Serialize + 'static> Outbox<T> {
     }
 }
 
-/// Writes frames until the queue is empty, and then returns the stream to it. Dropping the stream finishes it.
+/// Writes queued frames until none is left, and then stores `sender` in the queue for later sends. Dropping `sender`
+/// finishes the stream.
 async fn write_queued<T: Serialize>(mut sender: FrameSender, queue: Rc<RefCell<SendQueue<T>>>) {
     let next_frame = || queue.borrow_mut().frames.pop_front();
     while let Some((message, tail, _charge)) = next_frame() {
@@ -89,7 +90,7 @@ async fn write_queued<T: Serialize>(mut sender: FrameSender, queue: Rc<RefCell<S
             }
             Err(error) => {
                 queue.replace(SendQueue { frames: VecDeque::new(), idle_sender: None, has_failed: true });
-                return tracing::debug!(%error, "stopped writing to a stream");
+                return tracing::debug!(%error, "stopped writing to the other warden");
             }
         }
     }
@@ -107,7 +108,7 @@ pub(super) fn spawn_reader<T: DeserializeOwned + 'static>(
     mut handle: impl FnMut(Option<Frame<T>>) + 'static,
 ) {
     tokio::task::spawn_local(async move {
-        let log = |error: &FrameError| tracing::debug!(%error, "stopped reading from a stream");
+        let log = |error: &FrameError| tracing::debug!(%error, "stopped reading from the other warden");
         while let Ok(Some(frame)) = next_frame(&mut receiver, &backlog).await.inspect_err(log) {
             handle(Some(frame));
         }

@@ -106,7 +106,7 @@ impl Drop for CgroupGuard {
     }
 }
 
-/// A move from the service's cgroup to a sibling.
+/// A planned move of this process from the cgroup of the agent's service to a sibling cgroup.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct CgroupMove {
     from: PathBuf,
@@ -166,7 +166,7 @@ const CGROUP_NAME: &str = "homing-outlives";
 /// Suffixes of the unit types whose cgroups systemd kills as a whole.
 const UNIT_SUFFIXES: [&str; 2] = [".service", ".scope"];
 
-/// Extension of the files that record cgroups.
+/// Extension of the files that list the cgroups created to outlive the agent, so that they can be removed later.
 const RECORD_EXTENSION: &str = "groups";
 
 const MOVE_ATTEMPTS_MAX: u32 = 5;

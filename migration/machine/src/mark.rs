@@ -17,7 +17,7 @@ use crate::procfs;
 pub struct RunMark(u64);
 
 impl RunMark {
-    /// Returns the mark of the run that starts with this process.
+    /// Returns the mark, a value stored in an unused resource limit, for the run that starts with this process.
     #[must_use]
     pub fn new(pid: u32, start_ticks: u64) -> RunMark {
         RunMark(MARK_BASE | (start_ticks << PID_BITS | u64::from(pid)) & (MARK_BASE - 1))
@@ -42,10 +42,10 @@ impl RunMark {
     }
 }
 
-/// Base value of all marks, far above any limit that a user would set on purpose.
+/// Base of the resource limit values that mark runs, far above any limit that a user would set on purpose.
 const MARK_BASE: u64 = 1 << 62;
 
-/// Number of bits for the PID: `PID_MAX_LIMIT` is 2^22.
+/// Number of bits that hold the PID in a run's mark: `PID_MAX_LIMIT` is 2^22.
 const PID_BITS: u32 = 22;
 
 #[cfg(test)]

@@ -45,7 +45,8 @@ impl HomePid {
         self.0
     }
 
-    /// Converts the ID on the home node, where both IDs are equal. Code that runs on a guest must not call this.
+    /// Converts this home PID to a local PID. Only valid on the home node, where both are equal: code that runs on a
+    /// guest must not call this.
     #[must_use]
     pub const fn at_home(self) -> LocalPid {
         LocalPid(self.0)
@@ -65,7 +66,8 @@ impl LocalPid {
         self.0
     }
 
-    /// Converts the ID on the home node, where both IDs are equal. Code that runs on a guest must not call this.
+    /// Converts this local PID to a home PID. Only valid on the home node, where both are equal: code that runs on a
+    /// guest must not call this.
     #[must_use]
     pub const fn at_home(self) -> HomePid {
         HomePid(self.0)

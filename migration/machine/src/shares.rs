@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 #[derive(Clone, Debug)]
 pub struct Shares(Arc<Mutex<ResourceUsage>>);
 
-/// An amount of the resource that a user holds until this is dropped.
+/// A user's reservation of some units of a resource with per-user limits. Dropping it releases them.
 #[derive(Debug)]
 #[must_use]
 pub struct Claim {
@@ -152,7 +152,7 @@ impl ResourceUsage {
         }
     }
 
-    /// Takes a unit for the oldest waiter of the user who holds the least, if one fits.
+    /// Allocates one unit of the resource to the oldest waiter of the user who holds the least, if the limits allow it.
     fn serve_waiter(&mut self) -> Option<(u32, oneshot::Sender<Claim>)> {
         loop {
             let users = self.waiting.keys().copied();

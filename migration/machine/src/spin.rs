@@ -15,7 +15,7 @@ pub struct AdaptiveSpin {
     mean_wait: Duration,
     /// Spinning is suspended until this time, because other processes need the CPU.
     suspended_until: Option<Instant>,
-    /// Duration of the next suspension.
+    /// How long spinning is suspended the next time that other processes need the CPU.
     backoff: Duration,
     /// Number of spin waits since the last suspension during which no other process wanted the CPU.
     uncontended_waits: u32,
@@ -95,7 +95,7 @@ const SPIN_MEAN_WAIT_MAX: Duration = Duration::from_micros(150);
 /// Maximum spin time for one event: a call and its reply between two machines on a LAN.
 const SPIN_TIME_MAX: Duration = Duration::from_micros(250);
 
-/// Cap on one wait in the moving average, so that a long pause counts only as this much.
+/// Cap on one sample in the moving average of event wait times, so that a long pause counts only as this much.
 const WAIT_SAMPLE_MAX: Duration = Duration::from_millis(1);
 
 /// A yield that takes longer than this means that unrelated work wants the CPU. Normally it returns at once, or after
@@ -108,7 +108,7 @@ const BACKOFF_MIN: Duration = Duration::from_millis(2);
 /// Maximum suspension of spinning.
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
-/// Number of uncontended waits after which the backoff is reset.
+/// Number of spin waits without CPU contention after which the suspension of spinning returns to its minimum length.
 const BACKOFF_RESET_WAITS: u32 = 200;
 
 #[cfg(test)]

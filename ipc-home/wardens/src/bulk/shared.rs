@@ -32,7 +32,7 @@ pub(super) struct SharedObject {
     file: File,
     range: Range<u64>,
     sent: PageDigests,
-    /// The layout that was last announced for the object.
+    /// The single-mapping layout with which this shared memory object was last announced to the receiver.
     layout: Option<Layout>,
 }
 
@@ -198,7 +198,7 @@ fn pseudo_layout(number: u64, bytes: u64) -> Layout {
     Layout { vmas: vec![vma], ..Layout::default() }
 }
 
-/// Size of one read, chosen so that the data stays in the CPU cache until it is hashed.
+/// Size of one read of a shared memory object, chosen so that the data stays in the CPU cache until it is hashed.
 const BLOCK_BYTES: usize = 256 << 10;
 const BLOCK: u64 = BLOCK_BYTES as u64;
 const BLOCK_PAGES: usize = BLOCK_BYTES / PAGE_BYTES;

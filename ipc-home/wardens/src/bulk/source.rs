@@ -24,7 +24,7 @@ pub(crate) struct Source {
     /// The process's userfaultfd events, for tracking dirty pages. Without them, nothing is sent until the process is
     /// frozen.
     pub uffd_events: Option<Arc<UffdEvents>>,
-    /// At a guest, the pages written in mappings that are backed by files at home.
+    /// At a guest, the record of which pages the process has written in mappings of files at home.
     pub write_history: SharedWriteHistory,
     /// Pages that hold homing's own code and are not sent.
     pub excluded_pages: Vec<u64>,
@@ -42,13 +42,13 @@ pub(crate) struct TransferStats {
     pub wire_bytes: u64,
     /// Number of pre-copy rounds while the program ran.
     pub rounds: u32,
-    /// Estimated time in milliseconds to send the memory left after the last round, if it can be estimated.
+    /// Estimated time in milliseconds to send the memory left after the last pre-copy round, if it can be estimated.
     pub rest_ms: u64,
     /// Bytes per second that the program dirtied during the rounds.
     pub dirty_rate: u64,
 }
 
-/// Statistics of the final pass over a frozen program, and the expected digest of the whole transfer.
+/// Statistics of the memory sent after the program was frozen, and the expected digest of the whole transfer.
 pub(crate) type FinalPass = (TransferStats, digest::Transfer);
 
 impl std::ops::AddAssign for TransferStats {

@@ -29,7 +29,7 @@ pub(super) struct IncomingTransfers {
     pub(super) corrupted_acks: HashMap<u64, u32>,
     /// The error of each failed transfer, for callers that wait for it.
     pub(super) failures: BTreeMap<u64, Arc<ReceiveError>>,
-    /// The list of mappings that is arriving in parts, and its transfer.
+    /// The ID of a transfer, and the pieces received so far of its `Layout` message that exceeds one frame.
     parts: (u64, Reassembler),
 }
 
@@ -39,7 +39,8 @@ impl IncomingTransfers {
         IncomingTransfers { lowest_accepted: first, ..IncomingTransfers::default() }
     }
 
-    /// Returns a whole frame: this one, or the one that this part completes.
+    /// Returns a memory message unchanged, unless it is a piece of a larger one. Pieces are collected, and the last one
+    /// yields the reassembled message.
     pub(super) fn assemble(&mut self, frame: MemoryMessage) -> Option<MemoryMessage> {
         let MemoryMessage::Part { transfer, part } = frame else { return Some(frame) };
         if transfer < self.lowest_accepted {

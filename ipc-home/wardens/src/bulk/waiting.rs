@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use super::{PendingReply, TransferError};
 
-/// Waits for a reply from the pages thread.
+/// Waits for a reply from the memory transfer thread.
 ///
 /// # Errors
 /// Returns the thread's error, or an error if the thread has exited.

@@ -13,7 +13,8 @@ use super::error::StepError;
 use super::family::FamilyStage;
 use crate::bulk::{MappingRequest, TransferError};
 
-/// The image that an incoming transfer's memory belongs to. `digest` is the expected digest of both.
+/// The captured state of a family or newly executed program whose memory is arriving at this guest. `digest` is the
+/// expected digest of the image and the memory together.
 pub(super) enum Arrival {
     Family { image: FamilyImage, epoch: Epoch, digest: Digest },
     Program { image: Box<ProcessImage>, transfer: u64, digest: Digest },
@@ -24,12 +25,12 @@ pub(super) enum Arrival {
 pub(super) struct Arrivals {
     /// Queued requests to set up mappings for incoming pages. The first may have to wait for an old body to exit.
     pub(super) mapping_requests: VecDeque<MappingRequest>,
-    /// The latest program transfers that home cancelled. Their remaining frames are ignored.
+    /// IDs of the latest transfers of newly executed programs that home cancelled. Their remaining frames are ignored.
     cancelled_transfers: VecDeque<u64>,
 }
 
 impl Arrivals {
-    /// Serves queued mapping requests in order, until one has to wait.
+    /// Creates the mappings that incoming pages need, serving the queued requests in order until one has to wait.
     pub(super) fn set_up_mappings(&mut self, stage: &mut FamilyStage) {
         while let Some(request) = self.mapping_requests.pop_front() {
             if self.cancelled_transfers.contains(&request.transfer) {

@@ -45,7 +45,8 @@ impl CallStreams {
         CallStreams { connection, backlog, events, fetch_stream: None, by_thread: HashMap::new() }
     }
 
-    /// Performs one I/O action that the bodies need, such as forwarding a call to home. They run in this epoch.
+    /// Performs one I/O action that the bodies need, such as forwarding a call to home. `epoch` is the family's current
+    /// epoch.
     pub(super) fn apply_effect(&mut self, effect: Effect, epoch: Epoch, home: &HomeLink) {
         match effect {
             Effect::Attach { pid, tid } => self.open_call_stream(pid, tid, epoch),

@@ -30,7 +30,8 @@ use crate::streams::{Frame, Outbox, spawn_reader};
 pub(super) enum ChannelEvent {
     TimerExpired,
     Connected(KeyHash, Box<PeerConnection>),
-    /// A frame from the connection with this number, or `None` when it closes.
+    /// A frame from another guest warden, with that warden's key hash and the connection's number. `None` means that
+    /// the connection has closed.
     Received(KeyHash, u64, Option<Frame<Vec<LinkMessage>>>),
 }
 
@@ -41,11 +42,12 @@ pub(super) struct PartnerLinks {
     identity: Rc<Identity>,
     events: EventSender,
     links: HashMap<KeyHash, Link>,
-    /// The number given to the latest connection.
+    /// The sequence number assigned to the latest connection with another guest warden.
     last_connection_number: u64,
     /// When the agent last queried the round trips over direct channels.
     last_stats_query: Option<Instant>,
-    /// The endpoint and its accept task. They exist only while there is a link.
+    /// The QUIC endpoint for direct channels and its accept task. They exist only while there is a link to another
+    /// guest warden.
     endpoint: Option<(Rc<WardenEndpoint>, JoinSet<()>)>,
     timer: JoinSet<()>,
     timer_expiry: Option<Instant>,
@@ -223,7 +225,8 @@ fn report_connected(events: &EventSender, key: KeyHash, connection: PeerConnecti
     drop(events.send(Event::DirectChannel(ChannelEvent::Connected(key, Box::new(connection)))));
 }
 
-/// Handles the calls that immediately follow one that a direct channel served, so that their writes share one frame.
+/// After a direct channel has served a system call, handles the calls that follow immediately, so that their writes
+/// share one network frame.
 pub(super) fn serve_call_burst(guest: &mut Guest) {
     let began = Instant::now();
     loop {
@@ -249,5 +252,5 @@ const CALL_BURST_MAX: Duration = Duration::from_micros(400);
 /// Idle timeout of a connection to another guest warden. Its direct channels fall back long before it expires.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Minimum number of UDP ports that direct channels may use, however small the range.
+/// Minimum number of UDP ports that direct channels may use, however small the wardens' UDP port range is.
 const UDP_PORTS_MIN: usize = 64;

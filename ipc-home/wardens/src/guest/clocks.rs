@@ -21,7 +21,7 @@ pub(super) struct OffsetEstimate {
     pending_query: Option<(u64, Clocks)>,
     queries: u64,
     fastest: Option<Exchange>,
-    /// Total duration of all exchanges.
+    /// Sum of the round-trip times of all queries for home's clocks, in nanoseconds.
     total_ns: i64,
 }
 
@@ -34,7 +34,7 @@ struct Exchange {
 }
 
 impl OffsetEstimate {
-    /// Records that a query is sent at `now`, and returns its ID.
+    /// Records that a query for home's clocks is sent at `now`, and returns the query's ID.
     pub(super) fn start_query(&mut self, now: Clocks) -> u64 {
         self.queries += 1;
         self.pending_query = Some((self.queries, now));

@@ -17,7 +17,7 @@ use crate::freezing::{self, FreezeStep, ThreadsState};
 use crate::messages::ToHome;
 use crate::parts;
 
-/// A step that home requested and that the family may not be ready for yet.
+/// A migration step that home has requested and that may have to wait until the family can be frozen or captured.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum PendingStep {
     /// Stop every thread.
@@ -29,7 +29,7 @@ pub(super) enum PendingStep {
 /// The state of the family's migration away from this guest.
 #[derive(Default)]
 pub(super) struct Departure {
-    /// The step that waits for the family, and when it was requested or when its freeze began.
+    /// The migration step that waits until the family can be frozen or captured, and when the wait or the freeze began.
     pending: Option<(PendingStep, Instant)>,
     /// The epoch, transfer ID and image of the frozen family while its memory is being sent.
     captured: Option<(Epoch, u64, FamilyImage)>,
@@ -49,7 +49,8 @@ impl Departure {
         self.pending.map(|(step, _)| step)
     }
 
-    /// Advances the pending step if the family is ready. Returns the request and its result if it has ended.
+    /// Freezes or captures the family, as home has requested, if that is possible now. Returns the request and its
+    /// result once the step has ended.
     pub(super) fn advance_pending_step(
         &mut self,
         stage: &mut FamilyStage,
@@ -80,7 +81,8 @@ impl Departure {
         }
     }
 
-    /// Captures the family once its open calls allow that. Returns whether it did.
+    /// Captures the frozen family unless it must still wait for forwarded calls or an exiting process. Returns whether
+    /// it did.
     fn try_capture(&mut self, family: &mut Family, epoch: Epoch, transfer: u64) -> Result<bool, StepError> {
         let (guest, to_home) = (&mut family.guest, family.is_leaving_for_home);
         if !guest.is_frozen() {
@@ -119,7 +121,8 @@ impl Departure {
         Ok(())
     }
 
-    /// Ends the step `Take` and returns it with its result, unless it was cancelled.
+    /// Finishes the capture step once the frozen family's remaining memory has been sent. Returns home's `Take` request
+    /// and its result, or `None` if it was cancelled.
     pub(super) fn on_final_pass_sent(
         &mut self,
         transfer: u64,

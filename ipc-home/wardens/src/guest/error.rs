@@ -71,7 +71,7 @@ pub(super) enum StepError {
     Build(#[from] BuildError),
     #[error("the home node cancelled the transfer of this program")]
     ProgramCancelled,
-    #[error("received registers for a family that was not prepared")]
+    #[error("received a family's image before home's request to prepare for that family")]
     NotPrepared,
     #[error("received registers for a process whose memory has not arrived")]
     NoMemory,

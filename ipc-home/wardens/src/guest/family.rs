@@ -74,7 +74,7 @@ pub(super) struct Family {
     pub(super) events: EventSender,
     pub(super) init: FamilyInit,
     pub(super) bulk: Bulk,
-    /// Counts the memory that `bulk` sends and receives.
+    /// Counts the bytes that the memory transfer thread sends and receives.
     pub(super) progress: Arc<Progress>,
     /// Offset of the family's clocks from this node's.
     pub(super) clocks: OffsetEstimate,
@@ -87,7 +87,7 @@ pub(super) struct Family {
     pub(super) waiter: Rc<Waiter>,
     /// Whether the family came from home rather than from another guest.
     pub(super) is_from_home: bool,
-    /// Whether the destination of the latest `Copy` request is home rather than another guest.
+    /// Whether the latest pre-copy that home requested goes to home rather than to another guest.
     pub(super) is_leaving_for_home: bool,
 }
 

@@ -32,7 +32,7 @@ use crate::streams::{Outbox, spawn_reader};
 pub(super) struct HomeLink {
     endpoint: Rc<WardenEndpoint>,
     pub(super) connection: Connection,
-    /// Exists once home has sent the lease.
+    /// The monitor that detects when home stops responding. It is `None` until home has sent the lease duration.
     pub(super) monitor: Option<LinkMonitor>,
     control: Outbox<ToHome>,
     /// Accounts for the memory held for messages from home and for the family's calls.
@@ -79,14 +79,16 @@ impl HomeLink {
         self.control.send(message, Bytes::new());
     }
 
-    /// Raises [`Event::LinkChecked`] from now on, while home is silent and when it responds again.
+    /// Starts monitoring the link to home. [`Event::LinkChecked`] is raised while home is silent and when it responds
+    /// again.
     pub(super) fn start_monitor(&mut self, lease: Duration, events: EventSender) {
         let report = move |_| drop(events.send(Event::LinkChecked));
         self.monitor =
             Some(LinkMonitor::watch(Rc::clone(&self.endpoint), self.connection.clone(), lease, report));
     }
 
-    /// Pings home, after rebinding this socket and that of the pages thread if this node's address has changed.
+    /// Pings home. If this node's address has changed, first rebinds this socket and that of the memory transfer
+    /// thread.
     pub(super) fn ping(&self, bulk: Option<&Bulk>) {
         if follow_address(&self.endpoint)
             && let Some(bulk) = bulk
@@ -96,7 +98,7 @@ impl HomeLink {
         self.send(ToHome::Ping);
     }
 
-    /// Adds an address to which home may have moved.
+    /// Adds an IP address at which to try reaching home, in case home's address has changed.
     pub(super) fn add_candidate_address(&self, ip: IpAddr) {
         self.endpoint.add_candidate_address(&self.connection, ip);
     }

@@ -60,7 +60,7 @@ impl Identity {
         if wire::encode(&cpu_time, &mut bytes).is_ok()
             && let Err(error) = write_atomically(&self.settings.control.with_extension(CPU_TIME_FILE), &bytes)
         {
-            tracing::debug!(%error, "cannot publish the CPU time");
+            tracing::debug!(%error, "cannot write the family's CPU time file");
         }
     }
 

@@ -84,7 +84,7 @@ enum Event {
     Copied(HandoffRequest, u64, Result<TransferStats, TransferError>),
     /// The final pass of this transfer has been sent, or has failed.
     FinalPassSent(u64, Result<FinalPass, TransferError>),
-    /// A step that home is waiting for has transferred more memory.
+    /// The memory transfer of a migration step that home is waiting for has advanced.
     Progress,
     /// Incoming pages cannot be written until these mappings have been set up.
     MappingRequest(MappingRequest),
@@ -111,7 +111,7 @@ struct GuestWarden {
     departure: Departure,
     arrivals: Arrivals,
     reports: ReportedCounts,
-    /// The state machine that decides what happens to the family here.
+    /// The handoff state machine, which decides when the family starts, pauses, resumes or is discarded on this guest.
     decisions: decide::Guest,
     /// The error of the migration step that has just failed, kept for the `Failed` reply to home.
     step_error: Option<StepError>,
@@ -307,5 +307,5 @@ impl GuestWarden {
     }
 }
 
-/// Polling interval while a pending step or pause is blocked.
+/// Interval between retries while the family cannot yet be frozen, captured or paused.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -43,7 +43,8 @@ pub(super) struct Preparation {
     home_vdso: Option<vdso::Image>,
     /// The permissions that home grants this family.
     terms: Terms,
-    /// The request that is waiting for home's clocks, with the measurements so far.
+    /// Home's request to prepare for the family while it waits for home's clock readings, with the offset measured so
+    /// far.
     pending: Option<(PrepareRequest, OffsetEstimate)>,
     /// The cgroups that limit the family's resources on this node.
     pub(super) cgroups: FamilyCgroups,
@@ -60,7 +61,7 @@ impl Preparation {
         self.terms = terms;
     }
 
-    /// Asks home for its clocks. The request waits for the reply.
+    /// Asks home for its clock readings, and keeps `request` pending until the reply arrives.
     pub(super) fn query_clocks(
         &mut self,
         request: PrepareRequest,
@@ -73,7 +74,8 @@ impl Preparation {
         Ok(())
     }
 
-    /// Queries home's clocks again, or finishes the request and returns it with its result.
+    /// Handles home's clock readings. Queries them again if more samples are needed; otherwise creates the empty family
+    /// and returns it as the result of home's `Prepare` request.
     pub(super) fn on_clocks_reply(
         &mut self,
         query_id: u64,

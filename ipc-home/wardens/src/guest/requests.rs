@@ -66,8 +66,8 @@ impl GuestWarden {
         }
     }
 
-    /// Feeds an event to the state machine and performs the resulting actions. `message` is the request that caused the
-    /// event, if any.
+    /// Feeds an event to the handoff state machine and performs the resulting actions. `message` is the request from
+    /// home that caused the event, if any.
     pub(super) fn decide(&mut self, event: GuestEvent, mut message: Option<ToGuest>) {
         for action in self.decisions.step(event) {
             match action {
@@ -185,7 +185,8 @@ impl GuestWarden {
         Ok(())
     }
 
-    /// Reports the result of a step to the state machine, with the step's digest if it has one.
+    /// Reports the result of a migration step to the handoff state machine, with the digest of the family's image and
+    /// memory if the step produced one.
     pub(super) fn finish_step(&mut self, request: HandoffRequest, result: Result<Option<Digest>, StepError>) {
         match result {
             Ok(digest) => self.decide(GuestEvent::Completed(request, digest), None),

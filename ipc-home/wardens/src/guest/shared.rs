@@ -22,12 +22,12 @@ impl Family {
         home.send(ToHome::Released(numbers));
     }
 
-    /// Sends home the next written range of a shared memory object.
+    /// Sends home the next range of a shared memory object that holds data, starting the search at offset `from`.
     pub(super) fn send_shared_chunk(&self, memory: u64, from: u64, home: &HomeLink) {
         match self.read_shared_chunk(memory, from) {
             Ok(chunk) => home.send(ToHome::Shared(chunk)),
             // Home reports the failure when its wait times out.
-            Err(error) => tracing::error!(%error, "cannot read shared memory"),
+            Err(error) => tracing::error!(%error, "cannot read shared memory to send it home"),
         }
     }
 

@@ -55,8 +55,9 @@ impl AutoRecall {
         }
     }
 
-    /// Records why the family must come home, unless a failed recall is still backing off. A fork does not replace a
-    /// call that only works at home, because that call must be reported to the user.
+    /// Records why the family must come home, unless a failed recall is still backing off. If the recorded cause is a
+    /// call that only works at home, a later fork does not overwrite it, because that call must be reported to the
+    /// user.
     fn record_cause(&mut self, cause: RecallCause, now: Instant) {
         let is_due = self.retry_schedule.is_none_or(|(due, _)| due <= now);
         if is_due && (self.cause.is_none() || matches!(cause, RecallCause::Need(_))) {

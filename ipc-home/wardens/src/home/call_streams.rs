@@ -37,7 +37,8 @@ pub(super) struct CallStreams {
     first_valid_sequence: HashMap<LocalPid, u64>,
     /// The latest job-control message for each thread whose stream is not open.
     deferred_to_body: HashMap<LocalPid, ToBody>,
-    /// Messages from threads that have no deputy yet, or from bodies that are not yet known to be valid.
+    /// Deferred messages from body threads that have no shadow thread yet, or whose body home has not yet accepted as
+    /// the valid one.
     pub(super) deferred_from_body: Vec<(StreamId, Frame<FromBody>)>,
     /// Processes that have exited at home and whose bodies the guest has not been asked to kill yet.
     pub(super) exited_pids: Vec<LocalPid>,
@@ -50,7 +51,7 @@ pub(super) struct CallStreams {
 pub(super) struct CallConditions {
     /// Whether a fork first brings the family home, so that its processes can then migrate separately.
     pub(super) splits_at_forks: bool,
-    /// Whether a thread without a deputy may still get one, through a migration or a new program.
+    /// Whether an unknown body thread may still get a shadow thread, through a migration or a newly executed program.
     pub(super) expects_new_threads: bool,
 }
 
@@ -115,7 +116,7 @@ impl CallStreams {
         }
     }
 
-    /// Drops the deferred messages in both directions.
+    /// Drops the messages to and from body threads that were held back for later delivery.
     pub(super) fn clear_deferred(&mut self) {
         self.deferred_to_body.clear();
         self.deferred_from_body.clear();

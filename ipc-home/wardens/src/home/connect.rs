@@ -128,7 +128,7 @@ async fn open_control_stream(
     let accepted = tokio::time::timeout(STEP_TIMEOUT, accept_reverse_connection(&endpoint, accept.key)).await;
     endpoint.disallow(accept.key);
     let connection = accepted.ok().flatten().ok_or(MoveError::NoReverseConnection)?;
-    first_connection.close(CODE_DONE, "replaced by the reverse connection");
+    first_connection.close(CODE_DONE, "replaced by the guest's own connection");
     let (sender, receiver) = connection.open(Channel::Control).await?;
     Ok((connection, sender, receiver))
 }
@@ -139,7 +139,7 @@ fn is_ptrace_unrestricted() -> bool {
     std::fs::read_to_string("/proc/sys/kernel/yama/ptrace_scope").map_or(true, |scope| scope.trim() == "0")
 }
 
-/// Accepts the reverse connection from the guest warden with this key.
+/// Accepts the connection that the guest warden with this key opens to home, as opposed to the one that home dials.
 async fn accept_reverse_connection(endpoint: &WardenEndpoint, key: KeyHash) -> Option<Connection> {
     while let Some(connection) = endpoint.accept().await {
         if *connection.peer() == Caller::Warden(key) {

@@ -49,7 +49,7 @@ fn remove_stale_files(wardens_dir: &Path) {
     }
 }
 
-/// Reads the last cooldown and its reason.
+/// Reads a process's latest migration cooldown and its reason from the cooldown file.
 fn read_cooldown(file: &Path) -> Option<(Cooldown, String)> {
     let text = fs::read_to_string(file).ok()?;
     let mut fields = text.splitn(3, ' ');
@@ -65,7 +65,7 @@ fn unix_time() -> Duration {
 /// Extension of a cooldown file, which holds the end time and the duration in seconds, and the reason.
 const COOLDOWN_EXTENSION: &str = "stay";
 
-/// `starttime` in proc(5)'s list for `stat`.
+/// Number of the `starttime` field in `/proc/PID/stat`, as in proc(5).
 const START_TIME_FIELD: usize = 22;
 
 #[cfg(test)]

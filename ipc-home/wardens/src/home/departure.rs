@@ -199,7 +199,8 @@ impl Departure {
     }
 }
 
-/// Checks the shared memory and its users, which are only final once all processes are frozen.
+/// Checks that the family's shared memory and the processes that map it can leave home. The set of those processes is
+/// only final once all of them are frozen.
 fn check_sharers(family: &Family) -> Result<(), MoveError> {
     if !family.sharers.shares_memory() {
         return Ok(());

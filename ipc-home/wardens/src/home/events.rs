@@ -206,7 +206,7 @@ impl HomeWarden {
         self.calls.on_call(stream, frame, conditions, &mut self.ownership, &mut self.family);
     }
 
-    /// Replays the messages that were deferred until their body was known to be valid.
+    /// Handles the messages from body threads that were held back until home accepted their body as the valid one.
     pub(super) fn replay_deferred(&mut self) {
         for (stream, frame) in std::mem::take(&mut self.calls.deferred_from_body) {
             self.on_call(stream, frame);

@@ -75,7 +75,8 @@ pub(super) struct Guests {
     last_incarnation: u64,
     /// The key hash by which agents identify each guest warden, including those still being connected to.
     keys: BTreeMap<Incarnation, KeyHash>,
-    /// The connected guest wardens. One that has died stays here until the consequences for the family are known.
+    /// The connected guest wardens. One that has died stays here until home has decided whether the family was lost
+    /// with it.
     pub(super) connected: BTreeMap<Incarnation, Guest>,
     /// Connections to dismissed guest wardens that may not have received the dismissal yet.
     closing_connections: Vec<Connection>,

@@ -43,7 +43,7 @@ impl Identity {
                 reasons.push("it belongs to another user".to_owned());
             }
             if confined::policy_of(self.wardens_dir(), pid.get())? != self.confinement()? {
-                reasons.push("it has different confinement settings".to_owned());
+                reasons.push("its confinement differs from the family's".to_owned());
             }
         }
         Ok(reasons)

@@ -76,7 +76,8 @@ impl Guests {
         }
     }
 
-    /// Tries an additional address for a node, at which the agent has just reached it.
+    /// Adds `ip` as an address at which to try reaching the guest wardens on `node`, because the agent has just reached
+    /// that node there.
     pub(super) fn on_node_address(&self, node: &str, ip: IpAddr) {
         for guest in self.iter().filter(|guest| guest.node == node) {
             self.endpoint.add_candidate_address(&guest.connection, ip);
@@ -115,7 +116,8 @@ impl HomeWarden {
     }
 }
 
-/// Timeout for a probe. It allows for a guest noticing an address change, and for retransmissions on a lossy link.
+/// Timeout for a guest warden to acknowledge a liveness probe. It allows for a guest noticing an address change, and
+/// for retransmissions on a lossy link.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Interval between checks for the probe's acknowledgement.

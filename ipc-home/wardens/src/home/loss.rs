@@ -47,8 +47,8 @@ impl HomeWarden {
         }
     }
 
-    /// Writes the reason to disk, for the process that waits for the program and for the agent, which may only start
-    /// later.
+    /// Writes to disk why the family was lost, for the process that waits for the program and for the agent, which may
+    /// only start later.
     fn record_loss(&self, loss: &Loss) {
         // Without deputies, it was the program at home that exited, so there is no loss to report.
         let Some(deputy) = &self.family.deputy else { return };

@@ -187,7 +187,8 @@ impl HomeWarden {
         self.current_guest().map(|guest| guest.incarnation)
     }
 
-    /// Returns the next task for an idle warden.
+    /// Returns what the warden should do next, such as a recall or an agent's request, or `None` if it should keep
+    /// waiting.
     fn next_task(&mut self) -> Option<NextTask> {
         schedule::choose_task(schedule::WardenState {
             has_new_programs: self.programs.has_waiting(),

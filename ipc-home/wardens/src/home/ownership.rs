@@ -13,10 +13,10 @@ use super::error::MoveError;
 use crate::failpoints;
 use crate::files::write_atomically;
 
-/// The placement state machine, with its pending actions and its epoch file.
+/// The state machine that tracks where the family runs, with its pending actions and the file that persists its epochs.
 pub(super) struct Ownership {
     pub(super) decisions: decide::Home,
-    /// Actions from the state machine that have not been performed yet.
+    /// Actions from the placement state machine that have not been performed yet.
     pub(super) pending_actions: VecDeque<HomeAction>,
     control_socket: PathBuf,
     /// The epoch of the last migration that was committed, as recorded in the epoch file.
@@ -43,7 +43,7 @@ impl Ownership {
         self.decisions.placement()
     }
 
-    /// Feeds an event to the state machine and queues the resulting actions.
+    /// Feeds an event to the placement state machine and queues the resulting actions.
     pub(super) fn decide(&mut self, event: HomeEvent) {
         let actions = self.decisions.step(event);
         self.pending_actions.extend(actions);

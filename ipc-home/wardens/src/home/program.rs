@@ -183,7 +183,8 @@ impl HomeWarden {
     }
 }
 
-/// Releases a process that has left the family to run natively.
+/// Detaches from a frozen process whose newly executed program stays at home, so that it runs natively outside the
+/// family.
 fn release_from_family(frozen: FrozenProcess) {
     for thread in &frozen.threads {
         let _ = thread.task.set_options(machine::sys::ptrace::OPTIONS);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use handoff::Incarnation;
 
-/// Counts of refused calls, by call name.
+/// Counts of the system calls that the family's guests have refused as unsupported, by call name.
 #[derive(Debug, Default)]
 pub(super) struct RefusedCalls {
     /// The counts of refused system calls from the family's earlier guest wardens.
@@ -45,10 +45,10 @@ fn add_count(counts: &mut BTreeMap<String, u64>, name: String, count: u64) {
     *sum = sum.saturating_add(count);
 }
 
-/// Maximum number of distinct names, more than any kernel has system calls.
+/// Maximum number of distinct names of refused system calls that are counted, more than any kernel has system calls.
 const CALL_NAMES_MAX: usize = 1024;
 
-/// Maximum length of a name, longer than that of any system call.
+/// Maximum length of a system call name that a guest reports, longer than any real one.
 const CALL_NAME_BYTES_MAX: usize = 64;
 
 #[cfg(test)]

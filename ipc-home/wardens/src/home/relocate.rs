@@ -36,15 +36,16 @@ pub(super) struct Move {
     pub(super) departure: Departure,
     /// The captured image of the family.
     pub(super) image: FamilyImage,
-    /// The request in progress and its recipient, if a reply is awaited.
+    /// The migration step whose reply is awaited, if any: the location that executes it, and the request.
     awaited_step: Option<(Location, HandoffRequest)>,
-    /// Number of calls with lasting side effects that were executed before the commit.
+    /// Number of forwarded system calls with lasting side effects that home had executed when this migration was
+    /// committed.
     side_effects_before: u64,
     /// The error of the failed step.
     error: Option<MoveError>,
     /// When the freezing of the family started.
     frozen_at: Option<Instant>,
-    /// When the family ran again.
+    /// When the family resumed running after it was frozen for this migration.
     resumed_at: Option<Instant>,
 }
 

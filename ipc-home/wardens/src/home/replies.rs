@@ -134,7 +134,8 @@ impl HomeWarden {
 /// The event that ends a wait for a guest warden's reply.
 enum WaitOutcome<T> {
     Reply(Result<T, MoveError>),
-    /// A process of the family has a new program, which must be sent first.
+    /// A process of the family has called `execve`, and its new program must be sent to the guest before the wait
+    /// continues.
     NewProgram,
 }
 

@@ -1,6 +1,6 @@
 //! Chooses the next task of an idle home warden.
 
-/// The warden state that determines the next task.
+/// The conditions from which a home warden chooses what to do next.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct WardenState {
     /// A process of the family has called `execve`, and its new program has not started yet.
@@ -19,7 +19,7 @@ pub(crate) struct WardenState {
     pub(crate) agents_have_left: bool,
 }
 
-/// The next task of a home warden.
+/// What a home warden does next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NextTask {
     /// Send newly executed programs to their family's guest.
@@ -34,7 +34,7 @@ pub(crate) enum NextTask {
     Exit,
 }
 
-/// Returns the most urgent task, or `None` to keep waiting.
+/// Returns the most urgent thing for a home warden to do, or `None` to keep waiting.
 pub(crate) fn choose_task(state: WardenState) -> Option<NextTask> {
     match () {
         // A process that has just called `execve` has its program at home, where it can continue even if the body is

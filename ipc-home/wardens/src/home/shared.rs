@@ -18,7 +18,7 @@ impl HomeWarden {
     pub(super) async fn fetch_surviving_shared_memory(&mut self, guest: Incarnation) {
         for (memory, bytes) in self.family.shared_memory().objects_outliving_family() {
             if let Err(error) = self.fetch_object(guest, memory, bytes).await {
-                let what = "some of the data that it wrote to shared memory could not be copied home";
+                let what = "some data that the program wrote to shared memory could not be copied home";
                 self.identity.write_report(LOST_FILE, &format!("{what}: {}", describe(error)));
             }
         }

@@ -94,7 +94,7 @@ pub(super) fn describe_exit(pid: LocalPid) -> Option<String> {
     })
 }
 
-/// `exit_code` in proc(5)'s list for `stat`.
+/// Number of the `exit_code` field in `/proc/PID/stat`, as in proc(5).
 const EXIT_STATUS_FIELD: usize = 52;
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use crate::describe;
 use crate::messages::{ToGuest, ToHome};
 
 impl HomeWarden {
-    /// Executes a step at home. Returns `None` if the step has no reply.
+    /// Executes a migration step at home. Returns `None` if the step has no reply.
     pub(super) async fn step_at_home(
         &mut self,
         request: HandoffRequest,
@@ -44,7 +44,7 @@ impl HomeWarden {
         Ok(success_reply(request))
     }
 
-    /// Executes a step at this guest warden. Returns `None` if the step has no reply.
+    /// Has this guest warden execute a migration step. Returns `None` if the step has no reply.
     pub(super) async fn step_at_guest(
         &mut self,
         guest: Incarnation,
@@ -292,5 +292,6 @@ fn success_reply(request: HandoffRequest) -> Option<HandoffReply> {
 /// machine are unreliable.
 const DOWNTIME_MAX: Duration = Duration::from_secs(5);
 
-/// The longest pause that is acceptable to keep a monotonic clock from stepping backwards.
+/// The longest time that a family is kept frozen for home's clocks to catch up, so that its monotonic clocks do not
+/// step backwards.
 const CLOCK_WAIT_MAX: Duration = Duration::from_secs(120);

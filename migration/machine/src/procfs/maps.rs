@@ -139,7 +139,8 @@ pub fn parse_map_line(line: &str) -> Option<MapLine> {
     })
 }
 
-/// Returns the value of [`MapLine::inode`] for the file with this inode number and name.
+/// Returns the value of [`MapLine::inode`] for a file: its inode number, with a marker bit added if `name` is that of a
+/// System V segment.
 pub fn listed_inode(inode: u64, name: &str) -> u64 {
     if is_segment(name) { inode | SEGMENT_BIT } else { inode }
 }

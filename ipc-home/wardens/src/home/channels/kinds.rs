@@ -20,8 +20,8 @@ use rustix::net::{
 use rustix::pipe::{fcntl_getpipe_size, fcntl_setpipe_size};
 use rustix::process::{Gid, Uid, getpid};
 
-/// Returns an end's inbound and outbound capacities, or `None` if it has state or options that a direct channel cannot
-/// emulate.
+/// Returns the inbound and outbound buffer capacities of one end of a pipe or socket, or `None` if it has state or
+/// options that a direct channel cannot emulate.
 pub(super) fn capacities(open: FdTarget, file: &OwnedFd, other: &OwnedFd) -> Option<(Capacity, Capacity)> {
     let both = match open {
         FdTarget::Pipe(_, false) => (Capacity::Pipe(fcntl_getpipe_size(file).ok()?), Capacity::None),
@@ -54,8 +54,8 @@ fn socket_capacity(socket: &OwnedFd) -> Option<Capacity> {
     }
 }
 
-/// Returns whether bytes could be restored into a socket of this size. That may need twice the buffer, and even root
-/// has limits in a container.
+/// Returns whether a direct channel's unread bytes could be written back to a socket with this send buffer size. That
+/// may need twice the buffer, and even root has limits in a container.
 fn can_restore(size: usize) -> bool {
     let Ok((trial, _peer)) = fds::socket_pair() else { return false };
     set_send_buffer(&trial, 2 * size).is_ok()
@@ -69,7 +69,7 @@ fn set_send_buffer(socket: impl AsFd, size: usize) -> Result<(), Errno> {
         .or_else(|_| set_socket_send_buffer_size(&socket, size / 2))
 }
 
-/// Returns the sender address that `recvmsg` reports on this end.
+/// Returns the sender address that `recvmsg` reports on this socket.
 pub(super) fn peer_address(file: &OwnedFd) -> Vec<u8> {
     let peer = getpeername(file).ok().flatten().and_then(|peer| SocketAddrUnix::try_from(peer).ok());
     let Some(peer) = peer else { return Vec::new() };
@@ -81,7 +81,8 @@ pub(super) fn peer_address(file: &OwnedFd) -> Vec<u8> {
     }
 }
 
-/// Drains the unread bytes, in the format of a channel queue. A pipe must be open in non-blocking mode.
+/// Reads all unread bytes from a pipe or socket, and returns them in the format of a direct channel's queue. A pipe
+/// must be open in non-blocking mode.
 pub(super) fn drain(from: &OwnedFd, capacity: Capacity) -> Vec<u8> {
     let mut buffer = vec![0; ioctl_fionread(from).map_or(0, |bytes| usize::try_from(bytes).unwrap_or(0))];
     let mut receive =
@@ -111,7 +112,7 @@ pub(super) fn drain(from: &OwnedFd, capacity: Capacity) -> Vec<u8> {
     all
 }
 
-/// Restores drained bytes by writing them to the other end.
+/// Puts bytes from [`drain`] back into a pipe or socket, by writing them to the end opposite the reader's.
 ///
 /// # Errors
 /// Returns the kernel's error, in which case some of the bytes are lost.

@@ -45,7 +45,8 @@ pub(super) enum ChannelEvent {
     FromPartner(ChannelId, Option<PartnerMessage>),
     ScanFinished(Box<ScanResult>),
     FallbackTriggered,
-    /// The third processes that wrote to an offloaded pipe have closed it, or the wait for them has timed out.
+    /// The wait for processes outside a direct channel that wrote to its pipe has ended: they have closed the pipe, or
+    /// the wait has timed out.
     OutsideWriters(ChannelId, OutsideWriters),
 }
 
@@ -56,7 +57,7 @@ pub(super) struct Offloads {
     last_id: ChannelId,
     ends: BTreeMap<ChannelId, OffloadedEnd>,
     requests: ChannelRequests,
-    /// Channels whose ends must be checked against the next scan of the descriptors in `/proc`.
+    /// Direct channels whose ends must be checked for other holders in the next scan of the descriptors in `/proc`.
     awaiting_scan: Vec<ChannelId>,
     is_scanning: bool,
     /// The epoll instance that reports which channels must fall back, because a process has exited or a third one has
@@ -76,8 +77,8 @@ struct OffloadedEnd {
     candidate: Option<OffloadCandidate>,
     object: Option<KernelObject>,
     served_calls: u64,
-    /// The state machine's pending actions. They stay queued, in order, while the fallback
-    /// [waits for other writers of the pipe](outsiders).
+    /// The pending actions of this end's offload state machine. They stay queued, in order, while the fallback [waits
+    /// for other writers of the pipe](outsiders).
     actions: VecDeque<OffloadAction>,
     outsiders: OutsideWriters,
 }
@@ -143,7 +144,7 @@ impl Offloads {
         self.scan_if_due();
     }
 
-    /// Handles a channel report from this guest warden.
+    /// Handles a guest warden's report about a direct channel.
     pub(super) fn on_report(
         &mut self,
         guest: Incarnation,
@@ -241,7 +242,7 @@ impl Offloads {
         let Some(object) = end.object.take() else { return };
         if let Err(error) = object.restore(bytes, watches, end.outsiders) {
             tracing::error!(%error, "cannot restore the unread data of a direct channel");
-            let what = "killed, because unread data could not be written back to a pipe or socket";
+            let what = "killed, because a direct channel's unread data could not be restored at home";
             self.identity.write_report(LOST_FILE, &format!("{what}: {error}"));
             object.kill_holders();
         }
@@ -249,7 +250,7 @@ impl Offloads {
 }
 
 impl HomeWarden {
-    /// Makes all channels fall back before a migration, and waits until they have.
+    /// Makes all direct channels fall back before a migration, and waits until they have.
     pub(super) async fn fall_back_all(&mut self) -> Result<(), MoveError> {
         self.offloads.fall_back_where(|_| true, &self.guests);
         let all_closed = |home: &mut HomeWarden| home.offloads.ends.is_empty().then_some(());

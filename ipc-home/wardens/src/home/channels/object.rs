@@ -23,7 +23,7 @@ pub(super) struct KernelObject {
     pub(super) candidate: OffloadCandidate,
     read_fd: OwnedFd,
     write_fd: OwnedFd,
-    /// Pidfds of the processes that hold either end.
+    /// Pidfds of the processes that hold either end of the pipe or socket pair, by PID.
     pidfds: BTreeMap<u32, OwnedFd>,
     /// An epoll instance that becomes readable when a process that holds either end exits or a third process writes
     /// to the pipe or socket.
@@ -68,13 +68,13 @@ impl KernelObject {
         fits.then_some(KernelObject { candidate, read_fd, write_fd, pidfds, _trigger_epoll: trigger })
     }
 
-    /// Removes these epoll watches and drains the unread bytes. Returns `None`, leaving everything unchanged, if that
-    /// fails.
+    /// Removes the programs' epoll `watches` on the pipe or socket, and takes its unread bytes. Returns `None`, leaving
+    /// everything unchanged, if that fails.
     pub(super) fn drain(&self, watches: &[Watch]) -> Option<Vec<u8>> {
         let removed = watches.iter().take_while(|watch| self.update_epoll_watch(watch, None).is_ok()).count();
         if removed < watches.len() {
             self.restore_watches(&watches[..removed])
-                .unwrap_or_else(|error| tracing::error!(%error, "cannot restore an epoll registration"));
+                .unwrap_or_else(|error| tracing::error!(%error, "cannot restore a program's epoll entry"));
             return None;
         }
         Some(kinds::drain(&self.read_fd, self.candidate.end.inbound))
@@ -99,7 +99,8 @@ impl KernelObject {
         self.restore_watches(watches)
     }
 
-    /// Returns whether the object holds readable bytes. It was drained, so a third process must have written them.
+    /// Returns whether the pipe or socket holds readable bytes. It was emptied when it was offloaded, so a process
+    /// outside the direct channel must have written them.
     pub(super) fn has_foreign_bytes(&self) -> bool {
         ioctl_fionread(&self.read_fd).is_ok_and(|bytes| bytes > 0)
             && !has_queued_fds(own_descriptor(&self.read_fd))
@@ -128,7 +129,7 @@ impl KernelObject {
         }
     }
 
-    /// Kills the processes that hold this end, because they would miss data.
+    /// Kills the processes that hold this end of the pipe or socket, because its unread data could not be written back.
     pub(super) fn kill_holders(&self) {
         for process in self.candidate.holders().filter_map(|holder| self.pidfds.get(&holder.pid)) {
             // The process may have exited already.

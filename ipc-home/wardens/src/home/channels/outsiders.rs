@@ -16,7 +16,8 @@ use super::scan::{DescriptorScan, OffloadCandidate, fd_target};
 use super::{ChannelEvent, OffloadedEnd, Offloads};
 use crate::home::events::Event;
 
-/// The progress of the wait for third processes that have written to an offloaded pipe to close it.
+/// The state of a fallback's wait for outside writers to close an offloaded pipe. Outside writers are processes that
+/// have opened the pipe but are not part of its direct channel.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::home) enum OutsideWriters {
     #[default]
@@ -78,7 +79,7 @@ async fn find_outside_writers(candidate: &OffloadCandidate) -> Option<Vec<Descri
     Some(holders)
 }
 
-/// Longest wait for third processes to close an offloaded pipe. It is less than the two seconds after which a guest
-/// considers a fallback stalled.
+/// Longest wait for processes outside a direct channel to close its pipe. It is less than the two seconds after which a
+/// guest considers a fallback stalled.
 const WRITERS_WAIT_MAX: Duration = Duration::from_secs(1);
 const WRITERS_POLL_INTERVAL: Duration = Duration::from_millis(5);

@@ -73,7 +73,8 @@ impl ChannelRequests {
         }
     }
 
-    /// Records that a closed channel served this many calls. Too few count as a failure.
+    /// Records how many calls a direct channel served before it closed. Too few count as a failure, which delays the
+    /// next offload of this pipe or socket.
     pub(super) fn record_usage(&mut self, open: FdTarget, calls: u64) {
         if calls < WORTHWHILE_CALLS_MIN {
             self.record_failure(open, None);

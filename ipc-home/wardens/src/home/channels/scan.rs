@@ -37,7 +37,7 @@ pub(super) struct OffloadCandidate {
 }
 
 impl OffloadCandidate {
-    /// Returns the family's descriptors for this end.
+    /// Returns the family's descriptors for this end of the pipe or socket.
     pub(super) fn holders(&self) -> impl Iterator<Item = &Descriptor> {
         self.end.holders.iter().map(|(holder, _)| holder)
     }
@@ -76,7 +76,8 @@ impl DescriptorScan {
         })
     }
 
-    /// Returns the end that a deputy's descriptor refers to, with its epoll watches, if it can be offloaded.
+    /// Returns the end of a pipe or socket that a deputy's descriptor refers to, with its epoll watches, if it can be
+    /// offloaded.
     pub(super) fn find_candidate(
         &self,
         descriptor: Descriptor,

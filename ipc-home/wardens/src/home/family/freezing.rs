@@ -69,5 +69,6 @@ pub(super) fn spawn_deadline_helper(waits: &[TimedWait]) {
     }
 }
 
-/// Below this size, sending all memory is faster than tracking it.
+/// Minimum private memory for which a process's writes are tracked for pre-copy. Below it, sending all memory while the
+/// process is frozen is faster.
 const TRACKED_BYTES_MIN: u64 = 4 * BYTES_MIN;

@@ -35,19 +35,19 @@ pub(super) struct Family {
     pub(super) identity: Rc<Identity>,
     pub(super) waiter: Rc<Waiter>,
     events: EventSender,
-    /// UID of the program's owner when it was offered for migration.
+    /// UID of the user who ran the program when it was offered for migration.
     owner_uid: Option<u32>,
     /// The deputies, while the family is away.
     pub(super) deputy: Option<Deputy>,
     pub(super) reserved_region: Option<ReservedRegion>,
-    /// The processes that leave home together with the first.
+    /// The processes that share memory with the family's first process, and therefore leave home with it.
     pub(super) sharers: Sharers,
     /// File leases on the program's mapped files, until the deputies take them over.
     leases: Leases,
     /// The family's shared memory, until the deputies take it over.
     shared: SharedMemory,
     open_watcher: Option<OpenWatcher>,
-    /// The CPU level that the migrated program is limited to, if it was started with one.
+    /// The CPU feature level that the migrated program is limited to, if it was started with one.
     cpu_level: Option<Level>,
     /// Size of the largest rseq(2) area among the family's threads when it left home.
     pub(super) rseq_bytes: u32,
@@ -129,7 +129,8 @@ impl Family {
         if is_exceeded { Err(MoveError::CpuLevelExceeded(level)) } else { Ok(()) }
     }
 
-    /// Returns a deputy without processes, which takes over the shared memory and the file leases.
+    /// Returns the state for the family's deputies, with no processes yet. It takes over the shared memory and the file
+    /// leases.
     pub(super) fn new_deputy(&mut self, reserved_region: ReservedRegion) -> Deputy {
         let (shared, leases) = (std::mem::take(&mut self.shared), std::mem::take(&mut self.leases));
         Deputy::new(reserved_region, Rc::clone(&self.waiter), shared, leases)

@@ -40,7 +40,8 @@ impl Refusal {
 }
 
 impl Family {
-    /// Describes the family for a migration that would begin this epoch.
+    /// Builds the offer that describes the family to a prospective guest. `epoch` is the epoch that the migration would
+    /// begin.
     pub(in crate::home) async fn make_offer(&mut self, epoch: Epoch) -> FromWarden {
         let deadline = Instant::now() + VFORK_TIMEOUT;
         let mut needs = self.inspect_needs().await;

@@ -11,7 +11,8 @@ use crate::home::error::MoveError;
 use crate::privileges::extra_privileges;
 
 impl Family {
-    /// Checks a frozen process, which can no longer change its state.
+    /// Checks that a frozen process may leave home. The result is final, because the process can no longer change its
+    /// privileges or other state.
     ///
     /// # Errors
     /// Returns the reason why the process must stay at home.
