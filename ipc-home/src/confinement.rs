@@ -51,7 +51,7 @@ impl Profile {
 
 /// The error for a name that no [`Profile`] has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("unknown profile; the profiles are {}", Profile::ALL.map(Profile::name).join(" and "))]
+#[error("unknown confinement profile; the profiles are {}", Profile::ALL.map(Profile::name).join(" and "))]
 pub struct UnknownProfile;
 
 impl FromStr for Profile {

@@ -8,7 +8,7 @@ use crate::{Digest, HandoffReply, HandoffRequest};
 /// The state of the family on this guest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum State {
-    /// No request has been executed yet.
+    /// The guest has not executed any migration request from home yet.
     #[default]
     Empty,
     /// The guest is ready to receive the family.
@@ -25,7 +25,7 @@ pub enum State {
     Ended,
 }
 
-/// The handoff state machine of one guest warden.
+/// The state machine with which one guest warden executes home's migration requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct GuestHandoff {
     state: State,

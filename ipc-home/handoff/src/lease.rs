@@ -35,8 +35,8 @@ impl Contact {
     }
 }
 
-/// Returns how long home waits before it considers a body lost. The guest's last acknowledged probe may be later than
-/// home's, and it must still have killed the body by then.
+/// Returns how long home waits for a silent guest before it considers the body lost. This exceeds the lease, because
+/// the guest's lease may have been renewed later than home's, and the guest must have killed the body by then.
 #[must_use]
 pub fn home_timeout(lease: Duration) -> Duration {
     lease + keep_alive(lease) * 2

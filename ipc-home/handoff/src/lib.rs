@@ -63,7 +63,7 @@ pub struct Incarnation(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Digest(pub u64);
 
-/// A request from home to a location.
+/// A request from home to a location, to execute one step of a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, IntoStaticStr)]
 #[strum(serialize_all = "lowercase")]
 pub enum HandoffRequest {
@@ -91,7 +91,7 @@ pub enum HandoffRequest {
     Discard(Epoch),
 }
 
-/// A reply from a location to home.
+/// A location's reply to a [`HandoffRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, IntoStaticStr)]
 #[strum(serialize_all = "lowercase")]
 pub enum HandoffReply {
@@ -108,7 +108,7 @@ pub enum HandoffReply {
     /// The family is running.
     #[strum(serialize = "runs")]
     Running(Epoch),
-    /// The request failed. Earlier requests remain in effect.
+    /// This request failed. The migration steps that the location completed earlier remain in effect.
     Failed(HandoffRequest),
 }
 

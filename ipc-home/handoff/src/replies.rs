@@ -2,7 +2,7 @@
 //!
 //! Caching one reply is enough, because a thread makes its next call only after it has received the previous reply.
 
-/// The status of an incoming call, which decides how to handle it.
+/// Whether home has already seen a forwarded system call, which decides whether to execute it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallStatus<'a, R> {
     /// The call has not been executed yet and should be.
@@ -15,7 +15,7 @@ pub enum CallStatus<'a, R> {
     Stale,
 }
 
-/// The cached last reply of one thread.
+/// Home's reply to the last forwarded system call of one thread, kept in case the body resends the call.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ReplyCache<R> {
     /// Sequence number of the latest call. Numbers start at 1 and continue across migrations.

@@ -17,7 +17,7 @@ use transport::text::Text;
 use crate::names::{HOME_LINK, Port, PortList, RelayContact};
 use crate::users::{PeerProcess, TrustRule, User};
 
-/// The first message on a control connection.
+/// The first message on a connection to the relay's control socket.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ControlRequest {
     /// Makes this the agent's long-lived connection, on which it sends [`ToRelay`] and receives [`FromRelay`] messages.

@@ -116,8 +116,8 @@ impl Worker {
         io::Error::new(io::ErrorKind::TimedOut, text)
     }
 
-    /// Connects `socket` to `file`, waiting while the server's backlog is full. The kernel has no event for free
-    /// backlog space, so the first connection in the server's queue polls.
+    /// Connects `socket` to the socket file `file`, waiting while the server's backlog is full. The kernel has no event
+    /// for free backlog space, so the connections to one server take turns, and only the first polls.
     pub(crate) async fn connect(&self, socket: &OwnedFd, file: &OwnedFd) -> io::Result<()> {
         let queue = self.connect_lock(unix::cached_stat(file)?.id);
         let _first = queue.lock().await;
@@ -187,7 +187,7 @@ fn recv_message<T: serde::de::DeserializeOwned>(socket: impl AsFd) -> io::Result
     let mut buffer = [0; MESSAGE_BYTES_MAX];
     let received = messages::receive(socket.as_fd(), &mut buffer, false)?;
     let message = wire::decode(&buffer[..received.bytes])
-        .map_err(|_| io::Error::other("the user's worker process has exited"))?;
+        .map_err(|_| io::Error::other("the user's homing-port process has exited"))?;
     Ok((message, received.descriptors.into_iter().map(Untrusted::into_inner).collect()))
 }
 

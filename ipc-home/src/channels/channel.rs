@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::protocol::{ChannelReport, Content, Descriptor, EndConfig, LinkMessage, Partner, Watch};
 use super::queue::{Capacity, Queue};
 
-/// The lifecycle phase of a channel end. Calls block in every phase unless noted otherwise.
+/// The lifecycle phase of one end of a direct channel. The program's calls on it block unless the phase says otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
     /// The guests are not connected yet, and calls are still forwarded to home.
@@ -14,11 +14,11 @@ pub(crate) enum Phase {
     Recalling,
     /// The guest waits for home to send the bytes that the kernel had buffered.
     Held,
-    /// This end has its content, but the other end does not yet.
+    /// This end has received the bytes that home's kernel had buffered, and waits until the other end has too.
     Filled,
-    /// Calls are served at this guest.
+    /// The guest serves the program's calls on this end, without involving home.
     Open,
-    /// The channel is falling back, and the remaining content has been sent home.
+    /// The channel is falling back, and this end's buffered data has been sent home.
     FallingBack,
     /// The fallback is taking so long that the other guest may be unreachable. The end polls as neither readable nor
     /// writable, so that a server can continue with its other clients.
@@ -34,10 +34,11 @@ pub(crate) struct DirectChannel {
     pub(crate) inbound: Queue,
     pub(crate) outbound: Queue,
     pub(crate) watches: Vec<Watch>,
-    /// Whether home has yet to send the watches, or to acknowledge their latest change.
+    /// Whether home has yet to send the epoll entries that watch this end, or to acknowledge their latest change.
     pub(crate) awaits_watches: bool,
     pub(super) calls: u64,
-    /// Estimated round trips that the program waits for: one per reply, plus one per full buffer of data.
+    /// Estimated number of network round trips that the program has waited for on this channel: one for each read after
+    /// a write, plus one for each full buffer of data.
     pub(super) round_trips: f64,
     awaits_reply: bool,
     /// Whether bytes written to this end arrived after the other end had fallen back.
@@ -45,7 +46,7 @@ pub(crate) struct DirectChannel {
     is_partner_open: bool,
     /// Buffer space freed by reads that have not been acknowledged to the writer yet.
     unacked_charge: usize,
-    /// The last observed phase and call count, and the time since which they are unchanged.
+    /// The phase and the number of served calls at the last timeout check, and the time since which both are unchanged.
     unchanged_since: Option<((Phase, u64), Instant)>,
 }
 
@@ -117,8 +118,8 @@ impl DirectChannel {
         self.round_trips += bytes as f64 / capacity.bytes_max() as f64;
     }
 
-    /// Returns a read acknowledgement for the writer. Unless the writer requested one, it is deferred while the
-    /// writer's queue is nearly empty anyway.
+    /// Returns the message that tells the writing end how much has been read. Unless the writer requested it, it is
+    /// deferred while the writer's queue is nearly empty anyway.
     pub(super) fn take_read_ack(&mut self, is_requested: bool) -> Option<LinkMessage> {
         let writer_may_block = self.unacked_charge + self.inbound.charge() >= NEARLY_EMPTY_BYTES;
         (self.unacked_charge > 0 && (is_requested || writer_may_block)).then(|| {
@@ -127,8 +128,8 @@ impl DirectChannel {
         })
     }
 
-    /// Returns whether the channel has made no progress for too long. An idle channel would only tie two families
-    /// together.
+    /// Returns whether the channel has stayed in one phase without serving a call for too long. An idle channel would
+    /// only make two families depend on each other.
     pub(super) fn is_overdue(&mut self, now: Instant) -> bool {
         let current = (self.phase, self.calls);
         self.unchanged_since.take_if(|(former, _)| *former != current);

@@ -41,7 +41,7 @@ pub(super) struct Link {
 }
 
 impl Link {
-    /// Creates a link. Ping numbers up to `pings` were used by earlier links.
+    /// Creates a link to another guest warden. `pings` is the last ping number that earlier links have used.
     pub(super) fn new(pings: u64) -> Link {
         Link { last_ping: pings, last_pong: pings, ping_after_writes: Some(pings), ..Link::default() }
     }
@@ -67,7 +67,7 @@ impl Link {
         if last.is_none_or(|(messages, tail)| messages.len() >= FRAME_MESSAGES || tail.len() >= FRAME_BYTES) {
             self.unsent.push_back(Default::default());
         }
-        self.unsent.back_mut().expect("a frame was just added")
+        self.unsent.back_mut().expect("an unsent frame must exist")
     }
 
     /// Returns whether no pong has arrived for `SILENCE_TIMEOUT`. A link without channels is not pinged, so it also
@@ -78,13 +78,15 @@ impl Link {
     }
 }
 
-/// A vector clock of how many messages each guest warden has received from home, limited to those that may have
-/// influenced the bytes received here. While it is unchanged, the family cannot know of any change at home.
+/// A vector clock that counts, for each guest warden, the messages that it has received from home. It travels with the
+/// data of direct channels. While it is unchanged, the family cannot have learned of any change at home, even through
+/// another family.
 #[derive(Debug, Default)]
 pub(super) struct HomeClock {
-    /// Incremented on every change.
+    /// Incremented whenever one of the clock's counts changes.
     pub(super) version: u64,
-    /// Each warden's count, with the version at which it last changed.
+    /// For each guest warden, the number of messages that it has received from home, and the `version` at which that
+    /// number last changed.
     counts: BTreeMap<KeyHash, (u64, u64)>,
 }
 

@@ -7,15 +7,16 @@ use super::queue::{Capacity, StreamChunk};
 /// An input to the offload state machine.
 #[derive(Debug)]
 pub enum OffloadEvent {
-    /// The end can be offloaded, and an offer was sent to the other home warden.
+    /// This end can be offloaded, and a direct channel has been proposed to the home warden of the other end.
     Offered(EndConfig),
-    /// The end is unchanged since the offer, and its unread bytes and epoll watches have been removed from the kernel.
+    /// The end is unchanged since the direct channel was proposed, and these unread bytes and epoll entries have been
+    /// taken out of home's kernel.
     Drained(Vec<u8>, Vec<Watch>),
     /// The end cannot be offloaded, or must not stay offloaded.
     FallBack,
     /// A report from the guest, or `None` if the guest is gone.
     Guest(Option<ChannelReport>),
-    /// A message from the other home warden, or `None` if it is gone or has declined.
+    /// A message from the home warden of the other end, or `None` if it has exited or has declined the direct channel.
     Partner(Option<PartnerMessage>),
 }
 
@@ -24,11 +25,11 @@ pub enum OffloadEvent {
 pub enum OffloadAction {
     /// Send this command to the guest.
     ToGuest(ChannelCommand),
-    /// Send this message to the other home warden.
+    /// Send this message to the home warden of the channel's other end.
     ToPartner(PartnerMessage),
     /// Recheck the end, and take its unread bytes out of the kernel if that [is still wanted](Offload::wants_draining).
     Drain,
-    /// Write these bytes and watches back to the kernel, and release the object.
+    /// Put these unread bytes and epoll entries back into home's kernel, and release the pipe or socket.
     Restore(Vec<u8>, Vec<Watch>),
     /// The offload is finished, and its state can be dropped.
     Forget,
@@ -56,12 +57,13 @@ pub struct Offload {
     has_listener: bool,
     /// Whether the guest has stopped forwarding calls on this end to home.
     is_held: bool,
-    /// The end's content: first as drained from the kernel, later as returned by the guest.
+    /// The end's buffered data and epoll entries: first as taken from home's kernel, later as returned by the guest.
     content: Option<Content>,
     has_guest_ended: bool,
     is_falling_back: bool,
     partner: Option<Partner>,
-    /// The capacities that the other home warden assumes this end has.
+    /// The inbound and outbound buffer sizes that the other end's home warden expects this end to have. A mismatch
+    /// makes the channel fall back.
     capacities: Option<[Capacity; 2]>,
     is_partner_held: bool,
     partner_drained: Option<StreamChunk>,
@@ -95,7 +97,7 @@ impl Offload {
         self.phase == Phase::AwaitingGuest
     }
 
-    /// Returns the other end, once its warden has sent an offer.
+    /// Returns the channel's other end, once that end's home warden has proposed the direct channel.
     #[must_use]
     pub fn partner(&self) -> Option<&Partner> {
         self.partner.as_ref()

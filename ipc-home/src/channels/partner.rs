@@ -101,5 +101,5 @@ fn socket_name(node: NodeId, pid: u32) -> String {
     format!("homing-ways-1-{pid}-{node}")
 }
 
-/// The hidden verb of the `homing` command that runs a relay.
+/// The hidden `homing` subcommand that runs a relay.
 pub const RELAY_VERB: &str = "relay";

@@ -82,13 +82,14 @@ pub enum ChannelCommand {
     Hold(EndConfig, Partner),
     /// Connect to the other end's guest, which listens on this UDP port.
     Dial(u16),
-    /// Start serving calls locally, with this initial content.
+    /// Start serving the program's calls on this end at the guest, with the data and epoll entries from home's kernel.
     Open(Content),
-    /// Stop serving calls, and send the remaining content home.
+    /// Stop serving calls on this end, and send its buffered data and epoll entries home.
     FallBack,
     /// The fallback is complete: forward calls to home again.
     FellBack,
-    /// Acknowledges that the guest's changed epoll entries arrived before home restored the old ones.
+    /// Home has received [`ChannelReport::Watches`] in time, and restores those epoll entries instead of the earlier
+    /// ones.
     WatchesAck,
 }
 
@@ -97,43 +98,45 @@ pub enum ChannelCommand {
 pub enum ChannelReport {
     /// The guest is listening for the other end's guest on this UDP port.
     Listening(u16),
-    /// No call on this end is pending at home, and no more will be sent.
+    /// No system call on this end is pending at home, and the guest forwards no more of them.
     Held,
-    /// The guest has stopped serving calls and returns the remaining content.
+    /// The guest has stopped serving calls on this end, and returns its buffered data for the fallback.
     Remainder {
-        /// The remaining content, or `None` if the guest never received `Open`.
+        /// The end's buffered data and epoll entries, or `None` if the guest never received `Open`.
         content: Option<Content>,
         /// Number of reads and writes that the guest served.
         calls: u64,
     },
-    /// Replaces the epoll entries sent with `Remainder`, unless home has already restored those.
+    /// The program has changed the epoll entries for this end during the fallback. These replace the ones sent with
+    /// `Remainder`, unless home has already restored those.
     Watches(Vec<Watch>),
 }
 
-/// A message between two home wardens, sent directly or through two relays. The format is frozen: no variant may gain
-/// fields.
+/// A message between the home wardens of a direct channel's two ends, sent directly or through two relays. The format
+/// is frozen: no variant may gain fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PartnerMessage {
-    /// The sender's end can be offloaded.
+    /// Proposes a direct channel: the sending warden's end of the pipe or connection can be offloaded to its guest.
     Offer {
         /// A descriptor of the receiver's end.
         receiver_descriptor: Descriptor,
         /// Inode of the receiver's end.
         inode: u64,
-        /// Capacities of the receiver's end, inbound first.
+        /// Buffer sizes of the receiving warden's end: inbound, then outbound.
         capacities: [Capacity; 2],
-        /// Location of the sender's end.
+        /// The channel ID and guest warden of the sending warden's end.
         sender_end: Partner,
     },
     /// The sender's guest is listening on this UDP port.
     Listening(u16),
     /// The sender's guest has stopped forwarding calls on its end.
     Held,
-    /// Bytes that the receiver's end had written and the sender's end has not read yet.
+    /// The unread bytes that the sending warden has taken out of home's kernel. The receiving warden's end wrote them.
     Drained(StreamChunk),
     /// The channel is falling back; these are the last bytes that the sender's end wrote.
     Remainder(StreamChunk),
-    /// The sender's end has all its unread data back, and the sender has closed its descriptors.
+    /// The fallback is complete at the sending warden: its end's unread data is back in the kernel, and it has closed
+    /// its own descriptors for that end.
     Restored,
 }
 
@@ -142,18 +145,18 @@ pub enum PartnerMessage {
 pub enum LinkMessage {
     /// The sender's end is ready to receive bytes.
     Opened(ChannelId),
-    /// This many bytes of the frame's tail were written to the channel.
+    /// The program wrote this many bytes to the channel. They are the next bytes of the frame's payload.
     Written(ChannelId, usize),
-    /// All bytes before this position have been read.
+    /// The program has read all bytes of the channel before this stream position.
     Read(ChannelId, u64),
-    /// Bytes arrived after the sender's end had fallen back. They are delivered only once the receiver's end falls back
-    /// too.
+    /// Written bytes reached the sending guest after its end had fallen back. They are delivered through home, once the
+    /// writer's end falls back too.
     Missed(ChannelId),
     /// Requests a `Pong`, to be sent after all pending `Read` messages.
     Ping(u64),
     /// Everything sent before the `Ping` with this number has arrived.
     Pong(u64),
-    /// A vector clock entry: the following bytes were written after this guest warden's count of messages from home had
-    /// reached this value.
+    /// An entry of the vector clock of messages from home: the data that follows was written after the guest warden
+    /// with this key had received this many of them.
     HomeCount(KeyHash, u64),
 }

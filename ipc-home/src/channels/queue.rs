@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-/// The type of a kernel object with its buffer size: `F_GETPIPE_SZ`, or the sender's `SO_SNDBUF`.
+/// The kind and buffer size in bytes of one direction of a pipe or socket: `F_GETPIPE_SZ`, or the sender's `SO_SNDBUF`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Capacity {
     /// The unused direction of a pipe.
@@ -18,8 +18,8 @@ pub enum Capacity {
 }
 
 impl Capacity {
-    /// Returns whether a direct channel supports this size. The remaining data of both directions must fit in one
-    /// message.
+    /// Returns whether a direct channel supports this buffer size. On fallback, the buffered data of both directions
+    /// must fit in one message to home.
     #[must_use]
     pub fn is_supported(self) -> bool {
         match self {
@@ -85,7 +85,7 @@ pub fn packets(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// The unread bytes of one direction. The writer and the reader each keep a copy.
+/// The unread bytes of one direction of a direct channel. The writer's and the reader's guest each keep a copy.
 #[derive(Debug)]
 pub struct Queue {
     pub(crate) capacity: Capacity,
@@ -183,7 +183,7 @@ impl Queue {
 
 const PACKET_PREFIX_BYTES: usize = 4;
 
-/// A nearly full stream socket accepts one more buffer, which is smaller than this.
+/// Upper bound on how far a stream socket can exceed its `SO_SNDBUF`: when nearly full, it accepts one more buffer.
 const STREAM_EXCESS_BYTES: usize = 40 << 10;
 
 /// The kernel's minimum overhead per packet. It charges at most twice the sum of this and the packet's length.

@@ -48,8 +48,8 @@ fn rewrite_self_paths(pid: LocalPid, path: &Path) -> PathBuf {
 pub(super) struct ResolvedPath {
     /// The resolved path. None of its directories is a symlink.
     pub(super) path: PathBuf,
-    /// Whether the file is regular or missing. A renamed symlink could resolve differently, and a directory can contain
-    /// symlinks.
+    /// Whether a confined program may rename the file: true if it is regular or missing. A renamed symlink could
+    /// resolve differently, and a directory can contain symlinks.
     pub(super) can_be_renamed: bool,
 }
 
@@ -122,7 +122,7 @@ pub(super) fn has_same_root(pid: LocalPid) -> io::Result<bool> {
         && fs::read_link(format!("/proc/{pid}/root"))? == Path::new("/"))
 }
 
-/// Returns a migration blocker for each `/proc/PID/mem` that the process has open. Through it, the process could modify
+/// Returns an obstacle for each `/proc/PID/mem` that a confined process has open. Through it, the process could modify
 /// homing's memory in the deputy.
 pub(super) fn open_mem_file_blockers(pid: LocalPid) -> io::Result<Vec<String>> {
     let mut reasons = Vec::new();

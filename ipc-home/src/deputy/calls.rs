@@ -12,16 +12,18 @@ use super::state::{Effect, Effects};
 use super::work::Work;
 use crate::protocol::{FileClass, ToBody};
 
-/// The queued work and the last reply of one thread.
+/// The queued work of one shadow thread, and its reply to the last forwarded system call.
 #[derive(Debug)]
 pub(super) struct ThreadCalls {
     pub(super) tid: LocalPid,
     pub(super) queue: VecDeque<Work>,
     /// The last reply, for a body thread that resends its call.
     replies: ReplyCache<(ToBody, Bytes)>,
-    /// Sequence number of a queued call that the body sent before it acknowledged a signal.
+    /// Sequence number of a queued call that raced with a forwarded signal: the body sent the call before it
+    /// acknowledged the signal.
     pub(super) racing_call_seq: Option<u64>,
-    /// The deadline of the call that the last migration has interrupted. It is cleared when the next call starts.
+    /// When the timeout of the system call that the last migration interrupted expires. Cleared when the next call
+    /// starts.
     pub(super) deadline: Option<Deadline>,
 }
 
@@ -51,8 +53,8 @@ impl ThreadCalls {
         false
     }
 
-    /// Appends work to the queue. Updates are coalesced and the queue is bounded, because a program can change its
-    /// signal actions faster than home applies them, and the guest is not trusted.
+    /// Appends work to the thread's queue. Updates of signal masks and actions are coalesced and the queue is bounded,
+    /// because a program can change them faster than home applies them, and the guest is not trusted.
     pub(super) fn enqueue(&mut self, work: Work) {
         let after_last_call = self.queue.iter().rposition(Work::is_call).map_or(0, |at| at + 1);
         let replaced = (after_last_call..self.queue.len()).find(|at| self.queue[*at].is_replaced_by(&work));
@@ -66,7 +68,7 @@ impl ThreadCalls {
         }
     }
 
-    /// Returns the sequence numbers of the queued calls that are answered when the family comes home: all except
+    /// Returns the sequence numbers of the queued calls that need a reply if the family is recalled: all except
     /// `munmap` and `clone`.
     pub(super) fn queued_call_seqs(&self) -> Vec<u64> {
         let calls = self.queue.iter().filter(|work| !matches!(work, Work::Unmap { .. } | Work::Clone { .. }));
@@ -125,8 +127,8 @@ impl ThreadCalls {
     }
 }
 
-/// Maximum length of a work queue. It has space for a call, all mask and action updates before and after it, and some
-/// exits.
+/// Maximum length of a shadow thread's work queue. It has space for one call, all updates of the signal mask and signal
+/// actions before and after it, and some exits.
 const QUEUED_WORK_MAX: usize = 256;
 
 #[cfg(test)]

@@ -19,7 +19,8 @@ use crate::syscall::row;
 use crate::syscall::vocabulary::Arg;
 
 impl Deputy {
-    /// Detects from a call's outputs whether it read a `/proc` counter file of a family process, and returns which one.
+    /// Detects from a call's output whether it read a `/proc` file with usage counters of a process of the family, and
+    /// returns which kind of file.
     pub(super) fn classify_counter_read(
         &self,
         reader: LocalPid,
@@ -51,8 +52,9 @@ pub(super) fn file_class(pid: LocalPid, fd: u64) -> FileClass {
     }
 }
 
-/// Returns whether a call fills its whole buffer at home and so may be one piece of an operation that must be atomic:
-/// an `O_APPEND` write, or a message on a Unix socket. Messages on other sockets are smaller than that buffer.
+/// Returns whether a call may be one piece of a larger operation that the guest has split but that must be atomic: an
+/// `O_APPEND` write, or a message on a Unix socket. Such a piece fills the whole call buffer at home. Messages on other
+/// sockets are smaller than that buffer.
 pub(super) fn may_be_part_of_atomic_record(pid: LocalPid, request: &Request) -> bool {
     let is_on_descriptor = || row(request.nr).is_some_and(|row| row.args.first() == Some(&Arg::Fd));
     let is_message_socket = || {

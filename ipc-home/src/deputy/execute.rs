@@ -28,7 +28,7 @@ pub(super) trait Executor {
     /// The reason why the thread cannot execute a call. That call gets no reply.
     type Error;
 
-    /// Returns the address of the [`SLOT_BYTES`] that will hold the buffers of the next call.
+    /// Returns the address of the memory, [`SLOT_BYTES`] long, that will hold the buffers of the next call.
     fn prepare_buffer(&mut self) -> Result<RemoteAddr, Self::Error>;
 
     /// Starts a call. Returns the number of the system call that runs, which differs for `restart_syscall`.
@@ -55,8 +55,8 @@ pub(super) struct AuthorizedCall {
     pub(super) attempt: Attempt,
     pub(super) deadline: Option<Deadline>,
     pub(super) placed: PlacedCall,
-    /// The request asked for a buffer at the program's own address (an [`Anchor`](crate::syscall::marshal::Anchor)), even
-    /// if confinement has since denied that.
+    /// Whether the guest asked for a buffer to be placed at the program's own address, so that the kernel can restart
+    /// the call (an [`Anchor`](crate::syscall::marshal::Anchor)). It stays set if confinement denies that.
     pub(super) had_anchor: bool,
 }
 
@@ -215,5 +215,5 @@ impl Deputy {
     }
 }
 
-/// The guest forwards a large read or write as several calls. One that transfers fewer bytes than this is never continued.
+/// Minimum size of a piece that is followed by another, when the guest splits a large read or write into several calls.
 const PARTIAL_CALL_MIN_BYTES: i64 = 128 * 1024;

@@ -22,18 +22,18 @@ use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
 use super::lock;
 
-/// How long a process of another user is blocked while waiting for the family to come home.
+/// How long another user's `open` of a watched file is blocked at most, while the family comes home.
 const OTHER_USERS_BLOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Decides which opens are blocked. It runs on the guard's thread and must not open a watched file.
+/// Decides which `open` calls an [`OpenGuard`] blocks. It runs on the guard's thread and must not open a watched file.
 pub(super) trait OpenRule: Send + 'static {
-    /// How long a process of the family's own user is blocked; `None` means no limit.
+    /// How long an `open` by a process of the family's own user is blocked at most; `None` means no limit.
     const OWNER_BLOCK_TIMEOUT: Option<Duration>;
 
     /// Returns whether this open must be blocked.
     fn should_block(&mut self, request: &OpenRequest) -> bool;
 
-    /// Notifies the warden that a process is now blocked.
+    /// Notifies the warden that a process is now blocked in `open` of a watched file.
     fn notify_blocked(&mut self);
 
     /// Called when a blocked open has reached its deadline, just before it is allowed.
@@ -59,13 +59,13 @@ struct GuardState {
 struct BlockedOpens {
     /// The blocked opens, with their deadlines.
     waiting: Vec<(OpenRequest, Option<Instant>)>,
-    /// Set once a deadline has passed. Other users are then no longer blocked, because each of their opens would be
-    /// delayed just as long.
+    /// Whether a blocked `open` has reached its deadline. Other users' opens are then no longer blocked, because each
+    /// would be delayed just as long.
     is_overdue: bool,
 }
 
 impl OpenGuard {
-    /// Starts a guard for a family of this user, with no files watched yet.
+    /// Starts the fanotify thread that blocks opens for a family of this user, with no files watched yet.
     ///
     /// # Errors
     /// Fails if the fanotify group or thread cannot be created: EPERM if this process is not root in the initial user
@@ -87,7 +87,7 @@ impl OpenGuard {
         Ok(OpenGuard { state, _shutdown: shutdown_writer })
     }
 
-    /// Applies the rule to every later `open` of this file.
+    /// Makes every later `open` of this file wait for the decision of the guard's [`OpenRule`].
     ///
     /// # Errors
     /// Returns the errno of `fanotify_mark`.
@@ -109,7 +109,8 @@ impl OpenGuard {
         }
     }
 
-    /// Returns whether a process is blocked or has timed out, either of which requires the family to come home.
+    /// Returns whether an `open` of a watched file is blocked or has timed out. Either requires the family to come
+    /// home.
     pub(super) fn has_waiters(&self) -> bool {
         let queue = lock(&self.state.queue);
         queue.is_overdue || !queue.waiting.is_empty()

@@ -29,14 +29,14 @@ use polled::PolledFiles;
 /// The device and inode numbers that identify a file.
 pub(super) type FileId = (u64, u64);
 
-/// The files that a family has mapped with `MAP_SHARED`. The warden gets SIGIO when [`Leases::needs_recall`] may have
-/// become true. Dropping this releases the leases.
+/// Detects writers of the files that a family has mapped with `MAP_SHARED`, by file leases (fcntl(2)) or by polling.
+/// The warden gets SIGIO when [`Leases::needs_recall`] may have become true. Dropping this releases the file leases.
 #[derive(Debug, Default)]
 pub struct Leases {
     leased: LeasedFiles,
     polled: PolledFiles,
-    /// The family may be able to write a file that has no lease, or whose lease is being broken and will expire. Its calls
-    /// must then be checked with [`Leases::is_writable_through`].
+    /// Whether the family's own calls could write to a mapped file undetected, because it has no file lease or its
+    /// lease is being broken. They must then be checked with [`Leases::is_writable_through`].
     pub(super) may_write_unnoticed: bool,
 }
 
@@ -76,7 +76,8 @@ impl Leases {
         !is_open_for_writing(pid, fd) && self.try_monitor_file(pid, PinnedFile::from_descriptor(pid, fd))
     }
 
-    /// Returns whether a writer is waiting for one of the files or has changed one, so that the family must come home.
+    /// Returns whether a writer is waiting to open one of the mapped files or has changed one, so that the family must
+    /// come home.
     #[must_use]
     pub fn needs_recall(&self) -> bool {
         self.leased.has_waiters() || self.polled.has_changed()
@@ -93,7 +94,7 @@ impl Leases {
         file.is_ok_and(|file| self.contains(file_id(&file))) && is_open_for_writing(pid, fd)
     }
 
-    /// Returns whether any file has a lease, which would block writers.
+    /// Returns whether the warden holds a file lease on any mapped file, which would block writers.
     #[must_use]
     pub fn has_leases(&self) -> bool {
         !self.leased.is_empty()

@@ -41,7 +41,7 @@ enum MmapPlan {
     Refuse,
 }
 
-/// The objects that the family has mapped and whose pages exist both at home and on the guest.
+/// The shared memory and the shared file mappings of a family, whose pages exist both at home and on the guest.
 #[derive(Debug)]
 pub(super) struct MappedObjects {
     pub(super) shared: SharedMemory,
@@ -122,8 +122,8 @@ impl Deputy {
         Ok(())
     }
 
-    /// Returns whether an `open` with `O_NONBLOCK` may have failed because of a warden's lease. When repeated at home,
-    /// it blocks instead.
+    /// Returns whether an `open` with `O_NONBLOCK` may have failed only because a warden holds a file lease on the
+    /// file. When the program repeats it at home, it blocks instead.
     pub(super) fn may_have_hit_lease(&self, pid: LocalPid, nr: u32, result: i64) -> bool {
         result == -i64::from(libc::EAGAIN) && descriptors::is_open_call(nr) && self.can_come_home(pid)
     }
@@ -161,7 +161,7 @@ pub(super) fn read_nonzero_pages(file: &File, bytes: u64) -> io::Result<Option<B
 pub(super) const MAP_SHARED: u64 = 1;
 pub(super) const MAP_ANONYMOUS: u64 = libc::MAP_ANONYMOUS as u64;
 
-/// Maximum number of pages that are sent in the reply to `mmap`.
+/// Maximum number of non-zero pages of shared memory that home sends to the guest in its reply to `mmap`.
 const CONTENT_PAGES_MAX: usize = 32;
 
 #[cfg(test)]

@@ -6,15 +6,15 @@
 
 use std::path::Path;
 
-/// The daemon that owns a cache file.
+/// The daemon that owns a memory-mapped cache of name service (NSS) lookups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NameCache {
     Sssd,
     Nscd,
 }
 
-/// The directories of the cache files. Distributions keep nscd's in different places, and caches that are not persistent
-/// are deleted files in `/run`.
+/// The directories of the name service cache files of sssd and nscd. Distributions keep nscd's in different places, and
+/// caches that are not persistent are deleted files in `/run`.
 const CACHE_DIRECTORIES: [(&str, NameCache); 6] = [
     ("/var/lib/sss/mc", NameCache::Sssd),
     ("/var/cache/nscd", NameCache::Nscd),
@@ -33,7 +33,8 @@ impl NameCache {
         Some(*kind)
     }
 
-    /// Marks a copy of the cache's first page as unusable. The rest is left unchanged, for any lookup in progress.
+    /// Changes a copy of the cache file's first page, so that the program's lookups treat the cache as unusable. The
+    /// rest is left unchanged, for any lookup in progress.
     pub(super) fn mark_header_unusable(self, header: &mut [u8]) {
         let (offset, bytes): (usize, &[u8]) = match self {
             // `status` of `struct sss_mc_header` is SSS_MC_HEADER_RECYCLED.

@@ -15,14 +15,15 @@ use crate::{Digest, GuestHandoff, HandoffReply, HandoffRequest, State};
 pub enum GuestEvent {
     /// Home sent a handoff request.
     Requested(HandoffRequest),
-    /// The guest warden completed a request. [`HandoffRequest::Take`] and [`HandoffRequest::Accept`] yield a digest.
+    /// The guest warden completed a migration step that home requested. [`HandoffRequest::Take`] and
+    /// [`HandoffRequest::Accept`] yield a digest of the family's state.
     Completed(HandoffRequest, Option<Digest>),
     /// The guest warden failed to complete a request.
     Failed(HandoffRequest),
     /// Home rejects calls of this epoch, because a newer one is current. A home warden signals this with
     /// [`HandoffRequest::Discard`] or by closing its connection.
     Fenced(Epoch),
-    /// Home has been silent for the first duration. The second is the lease.
+    /// Nothing has arrived from home for the first duration. The second duration is the length of the lease.
     Silent(Duration, Duration),
     /// A message from home has arrived.
     HomeResponded,
@@ -82,14 +83,14 @@ pub struct Guest {
 }
 
 impl Guest {
-    /// Returns the handoff state of the family at this guest.
+    /// Returns how far this guest has got in the migration protocol.
     #[must_use]
     pub fn handoff(&self) -> &GuestHandoff {
         &self.handoff
     }
 
-    /// Returns whether a migration controls the family's run state: it is not running here, or home has asked to stop
-    /// it.
+    /// Returns whether a migration decides when the family runs: either it is not running here, or home has asked to
+    /// stop it.
     #[must_use]
     pub fn is_moving(&self) -> bool {
         self.handoff.running_epoch().is_none()

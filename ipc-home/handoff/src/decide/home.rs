@@ -22,9 +22,9 @@ pub enum HomeEvent {
     Joined(Incarnation),
     /// A migration to this location was requested.
     MoveRequested(Location),
-    /// The requested epoch record has been written to disk.
+    /// The epoch of [`HomeAction::Record`] has been written to disk.
     Recorded,
-    /// The epoch record could not be written.
+    /// The epoch of [`HomeAction::Record`] could not be written to disk.
     NotRecorded,
     /// A location replied. Steps that home performs itself reply as [`Location::Home`].
     Replied(Location, HandoffReply),
@@ -81,7 +81,7 @@ impl Home {
         self.guests.contains(&guest)
     }
 
-    /// Returns whether this request still awaits its reply. If not, it has been superseded.
+    /// Returns whether home still waits for `location` to reply to `request`. If not, the request has been superseded.
     #[must_use]
     pub fn awaits(&self, location: Location, request: HandoffRequest) -> bool {
         self.placement.pending_request() == Some((location, request))
@@ -136,8 +136,8 @@ impl Home {
         self.translate_actions(actions).into_iter().map(refused).collect()
     }
 
-    /// Converts placement actions into home actions. Dismissals come first, because they need no reply and a dismissed
-    /// warden may hold resources that are needed elsewhere.
+    /// Converts the placement's actions into the home warden's. Guest wardens that are no longer needed are dismissed
+    /// first, because that needs no reply and they may hold resources that are needed elsewhere.
     fn translate_actions(&mut self, actions: Vec<placement::Action>) -> Vec<HomeAction> {
         if actions.is_empty() {
             return Vec::new();

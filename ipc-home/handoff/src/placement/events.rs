@@ -9,13 +9,13 @@ use crate::{HandoffReply, HandoffRequest, Location};
 pub enum Event {
     /// A migration to this location was requested.
     MoveRequested(Location),
-    /// The requested epoch record has been written to disk.
+    /// The epoch of [`Action::Record`] has been written to disk.
     Recorded,
-    /// The epoch record could not be written.
+    /// The epoch of [`Action::Record`] could not be written to disk.
     NotRecorded,
     /// A location replied. Steps that home performs itself reply as [`Location::Home`].
     Replied(Location, HandoffReply),
-    /// The current step timed out or was cancelled.
+    /// The current step of the migration timed out or was cancelled.
     TimedOut,
     /// The warden of this location has exited, and its bodies died with it.
     LocationGone(Location),
@@ -43,7 +43,7 @@ pub enum Reason {
     Busy,
     /// The family is already at the destination.
     AlreadyThere,
-    /// The epoch cannot be recorded.
+    /// The migration's new epoch could not be written to disk.
     NotRecorded,
     /// This location failed to carry out this request.
     Failed(Location, HandoffRequest),
@@ -55,7 +55,7 @@ pub enum Reason {
     Lost,
 }
 
-/// Home's decision about an incoming call.
+/// Home's decision about a system call that a body has forwarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Verdict {
     /// The call comes from the valid body and is executed.
@@ -71,7 +71,7 @@ pub enum Verdict {
 pub enum Phase {
     /// No migration is in progress.
     Settled,
-    /// The epoch record is being written to disk.
+    /// The migration's new epoch is being written to disk.
     Recording,
     /// The destination is preparing to receive the family.
     Preparing,

@@ -63,7 +63,7 @@ pub struct Placement {
     epoch: Epoch,
     /// The highest epoch that has been sent to any location.
     highest_issued: Epoch,
-    /// The highest epoch that the on-disk record covers.
+    /// The highest epoch that has been reserved on disk. No higher one may be sent to a location.
     highest_recorded: Epoch,
     state: State,
 }

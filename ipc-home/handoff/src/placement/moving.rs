@@ -128,7 +128,7 @@ impl Placement {
             }
         };
         let epoch = self.highest_issued.next();
-        assert!(epoch <= self.highest_recorded, "epoch {epoch} is not recorded: {self:?}");
+        assert!(epoch <= self.highest_recorded, "epoch {epoch} is not reserved on disk: {self:?}");
         self.highest_issued = epoch;
         (self.location, self.epoch) = (location, epoch);
         self.state = State::Resuming { former, reason };

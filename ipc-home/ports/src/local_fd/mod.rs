@@ -47,8 +47,8 @@ pub(crate) struct LocalFd {
     /// Size of the last read, if its final byte or message was only peeked at. That data stays in the socket, so that
     /// the program sees a connection reset if the relay crashes.
     peeked_bytes: Cell<Option<usize>>,
-    /// Largest read whose final byte or message is left in the socket. It is lowered when unread data has blocked the
-    /// program's writes.
+    /// Size in bytes of the largest read after which the relay leaves the final byte or message unread in the socket,
+    /// so that a relay crash resets the connection. It is lowered when unread data has blocked the program's writes.
     peek_limit: Cell<usize>,
     /// A message that was read together with the previous one and has not been returned yet.
     read_ahead: RefCell<Option<ReadOutcome>>,

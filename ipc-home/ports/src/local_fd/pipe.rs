@@ -77,7 +77,8 @@ impl LocalFd {
     }
 }
 
-/// Opens the pipe or the FIFO that a descriptor refers to, with `O_NONBLOCK`. It waits for the pipe's lock.
+/// Opens the pipe or FIFO behind a descriptor again, with `O_NONBLOCK`. This can block on the kernel's mutex of the
+/// pipe.
 pub(crate) fn open_pipe(file: &OwnedFd, access: OFlags) -> Result<OwnedFd, Errno> {
     rustix::fs::open(unix::proc_fd_path(file), access | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())
 }

@@ -142,8 +142,8 @@ impl LocalFd {
         self.leave_unread(count, true)
     }
 
-    /// Leaves the last byte or message of a read of `bytes` bytes in the socket if that is allowed, and consumes it
-    /// otherwise.
+    /// Finishes a read of `bytes` bytes whose last byte or message was only peeked at. If allowed, that stays in the
+    /// socket, so that a relay crash resets the connection. Otherwise it is consumed.
     fn leave_unread(&self, bytes: usize, may_leave: bool) -> io::Result<()> {
         self.peeked_bytes.set(Some(bytes));
         if may_leave && bytes <= self.peek_limit.get() { Ok(()) } else { self.consume_peeked() }
@@ -188,8 +188,8 @@ pub(super) const CHUNK_BYTES: usize = 128 << 10;
 /// connections get a turn.
 const FD_SEARCH_BYTES_MAX: usize = 4096;
 
-/// A read of up to this size may always stay in the socket: the sender can still write, even with the smallest
-/// `SO_SNDBUF`.
+/// The relay may always leave the end of a read of up to this size unread in the socket: the sender can still write,
+/// even with the smallest `SO_SNDBUF`.
 const HARMLESS_UNREAD_BYTES: usize = 128;
 
 /// A program that sends nothing for this long may be blocked by the data that the relay has left unread in its socket.

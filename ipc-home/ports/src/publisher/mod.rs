@@ -198,5 +198,5 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 const EMPTY_SCAN_INTERVAL: Duration = Duration::from_secs(30);
 const RESCAN_DELAY: Duration = Duration::from_millis(15);
 
-/// An exceeded limit is reported again only after it has been respected for this long.
+/// An exceeded limit on the number of ports is logged again only after the node has stayed within it for this long.
 const LIMIT_REPORT_COOLDOWN: Duration = Duration::from_secs(60);

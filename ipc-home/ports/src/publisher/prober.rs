@@ -43,8 +43,8 @@ struct UserSymlinks {
 }
 
 impl PortProber {
-    /// Returns the names below `node_dir` that are ports. Waits at most `symlink_timeout` for symlinks, or
-    /// [`STALL_TIMEOUT`] the first time, when there is no previous state.
+    /// Returns those of `names` below `node_dir` that are sockets or FIFOs. Waits at most `symlink_timeout` for
+    /// symlinks to resolve, or [`STALL_TIMEOUT`] in the first scan, when no targets are cached.
     pub(crate) fn probe_names(
         &mut self,
         node_dir: &Path,

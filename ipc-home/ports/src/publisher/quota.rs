@@ -16,7 +16,7 @@ pub(super) struct PortCandidate {
     pub(super) uid: u32,
     /// Whether the entry was in the previously published port list.
     pub(super) is_published: bool,
-    /// Inode number, used as the age: a tmpfs numbers its inodes in order of creation.
+    /// Inode number, which orders the candidates by age: a tmpfs numbers its inodes in order of creation.
     pub(super) inode: u64,
 }
 

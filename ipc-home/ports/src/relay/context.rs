@@ -25,7 +25,8 @@ pub(super) struct ConnContext {
     pub(super) worker: Rc<Worker>,
     /// UID of the local program. Blocking calls are charged to this user.
     pub(super) local_uid: u32,
-    /// The user as whom the remote program acts on passed descriptors, which may lead to any service of this node.
+    /// The local user whose credentials the relay uses for descriptors passed over this connection, since they may lead
+    /// to any service of this node.
     passed_fd_user: User,
     /// Counts this connection against the quota of the client's user.
     slot: ConnectionSlot,
@@ -55,14 +56,14 @@ pub(super) struct SharedResources {
     clients: RefCell<HashMap<u64, ClientEntry>>,
 }
 
-/// A port worker, the time of its last use, and its place in its user's quota of workers.
+/// A port worker, the time of its last use, and the claim that counts it against its user's quota of workers.
 type CachedWorker = (Rc<Worker>, Instant, Claim);
 
 /// A client and the byte counter of its connection.
 type ClientEntry = (PeerProcess, Rc<Cell<u64>>);
 
 impl Relay {
-    /// Takes one of the user's connection slots. If none is free, logs an event and waits.
+    /// Counts one more connection against the user's quota. If the quota is used up, logs an event and waits.
     pub(super) async fn await_slot(&self, uid: u32, pool: SlotPool) -> ConnectionSlot {
         match self.shared.slots.try_acquire(uid, pool) {
             Ok(slot) => return slot,
@@ -127,8 +128,8 @@ impl ConnContext {
         self.slot.uid
     }
 
-    /// Creates the context for a descriptor that is passed over this connection. It takes another slot of the same
-    /// user.
+    /// Creates the context for a descriptor that is passed over this connection. It counts as another connection in the
+    /// same user's quota.
     pub(super) fn for_passed_fd(&self) -> io::Result<ConnContext> {
         let slot = self.relay.shared.slots.try_acquire(self.slot.uid, self.slot.pool)?;
         let user = &self.passed_fd_user;

@@ -11,7 +11,7 @@ use crate::local_fd::CloseKind;
 #[derive(Debug, Default)]
 pub(super) struct DeliveryState {
     sent: u64,
-    /// Number of messages received. A reroute sets it to the number that the new peer has sent.
+    /// Number of messages received from the other relay. A reroute sets it to the number that the new peer has sent.
     received: u64,
     /// Number of messages received from the other relay but not yet written to the program.
     undelivered: u64,
@@ -27,7 +27,8 @@ pub(super) enum RouteAction {
     /// The other relay has accepted this side's reroute offer: send this message, then switch both directions to the
     /// new stream.
     OfferAccepted(Route),
-    /// Continue reading on the new stream of the oldest accepted reroute offer.
+    /// The other relay has stopped sending on the old stream: continue reading on the new stream of the oldest reroute
+    /// offer that this side has accepted.
     SwitchReceiver,
     /// The message repeats a reroute offer that was already accepted: ignore it.
     Ignore,
@@ -60,8 +61,8 @@ impl DeliveryState {
             .then_some(Frame::Close { received: self.received })
     }
 
-    /// Returns whether the other relay's close, after it had delivered `received` messages, is clean. It is a reset if
-    /// a message was still in flight, so that its sender learns of the loss.
+    /// Decides whether the other relay's close is clean or a reset, given that it delivered `received` messages to its
+    /// program. It is a reset if a message was still in flight, so that the sender learns of the loss.
     pub(super) fn on_peer_close(&self, received: u64) -> CloseKind {
         if received == self.sent { CloseKind::Clean } else { CloseKind::Reset }
     }

@@ -31,7 +31,8 @@ use crate::names::SocketKind;
 /// The progress of setting up a direct channel for one relayed connection.
 #[derive(Default)]
 pub(super) struct DirectChannelState {
-    /// True from the start of a direct channel until this relay has sent its last message about it.
+    /// Whether this relay takes part in a direct channel: true from the start of the setup until it has sent the other
+    /// relay its last message about the channel.
     is_active: watch::Sender<bool>,
     /// True from the start of a direct channel until the other relay has sent its last message about it.
     is_peer_active: Cell<bool>,
@@ -111,8 +112,8 @@ impl DirectChannelState {
 }
 
 impl Forwarder {
-    /// Passes a direct channel message on to the local warden and returns `None`. Returns any other item, once it may
-    /// be written to the program's socket.
+    /// Diverts an item about a direct channel to the local home warden, and returns `None`. Any other item from the
+    /// other relay is returned, as soon as it may be written to the program's socket.
     pub(super) async fn filter_channel_message(self: &Rc<Forwarder>, received: Incoming) -> Option<Incoming> {
         let direct_channel = &self.direct_channel;
         match received {

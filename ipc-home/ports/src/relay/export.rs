@@ -25,8 +25,8 @@ use crate::names::SocketKind;
 use crate::users::PeerProcess;
 use crate::{blocking, unix};
 
-/// Prepares the descriptors of one message for sending to another node. `counts_hops` is true if a relay, and not a
-/// program, may have written the message.
+/// Prepares the descriptors of one message for sending to another node. `counts_hops` is true if a relay may have
+/// written the message, so that the descriptors' hop counts must be incremented.
 pub(super) fn export_fds(
     fds: Vec<(FdType, Untrusted)>,
     parent: &ConnContext,

@@ -267,7 +267,8 @@ impl Fifo {
     }
 }
 
-/// Returns the only permission bit that other nodes use: owner read or owner write.
+/// Returns the permission bit for the one direction in which other nodes may use this FIFO: owner read if its name ends
+/// in `.out`, and otherwise owner write.
 fn remote_access_bit(name: &PortName) -> u32 {
     if is_read_remotely(name) { 0o400 } else { 0o200 }
 }

@@ -28,8 +28,8 @@ pub(super) struct Link {
     pub(super) has_direct_channels: Cell<bool>,
     /// Per-user quotas on the streams that this relay opens on the link.
     pub(super) stream_quota: Shares,
-    /// Streams of passed descriptors that arrived before the message that refers to them. The key is the number of the
-    /// stream of that message, and their own.
+    /// Streams of passed descriptors that arrived before the message that passes them, keyed by the number of the
+    /// message's stream and the number of the descriptor's stream.
     pending_fd_streams: RefCell<HashMap<(u64, u64), Stream>>,
     stream_arrived: Notify,
     /// Numbers of the streams that are no longer read. The streams of descriptors passed on them are dropped on

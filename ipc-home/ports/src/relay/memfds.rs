@@ -27,7 +27,7 @@ use crate::unix;
 pub(super) struct MemfdCopies {
     bytes: Shares,
     count: Shares,
-    /// How long a new copy waits for the user's earlier copies to be closed.
+    /// How long the creation of a memfd copy waits for quota, which is released when the user closes earlier copies.
     max_wait: Duration,
     watcher: OnceCell<OwnedFd>,
     /// The quota that each copy holds after it was delivered to a program, by inotify watch descriptor.

@@ -30,7 +30,7 @@ struct MirrorFiles<'a> {
     created: BTreeMap<PathBuf, (PortFile, Option<MirrorHandle>)>,
     /// Time of the last failed attempt to create each file.
     failed_at: HashMap<PathBuf, Instant>,
-    /// The port owners for whom a task is creating listening sockets.
+    /// UIDs of the port owners whose mirrors' listening sockets a background task is still creating.
     busy_owners: HashSet<u32>,
     tasks: JoinSet<(u32, PreparedListeners)>,
 }

@@ -19,7 +19,7 @@ pub(super) enum StreamHeader {
     Reroute(RerouteToken),
     /// Requests the name and usage of each of the receiver's ports.
     Usage,
-    /// Announces support for [`Frame::DirectChannel`]. A relay without it drops this stream.
+    /// Announces that the sending relay supports [`Frame::DirectChannel`]. An older relay drops this stream.
     HasDirectChannels,
     /// A program has opened the mirror of the receiver's FIFO. Sent only to a relay that does not support `OwnedFifo`.
     Fifo(PortName),
@@ -53,10 +53,10 @@ pub(super) enum Frame {
 /// meanwhile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Route {
-    /// Tells the two outer relays that their connection passes through a third node, which only forwards it.
+    /// Tells the relays at both ends of a connection that it passes through a third node, which only forwards it.
     Detour,
-    /// Asks the other outer relay to open a stream straight to `node` and continue the connection there. `sent` is the
-    /// number of messages that the offering relay has sent.
+    /// Asks the relay at the connection's other end to open a stream straight to `node` and continue there. `sent` is
+    /// the number of messages that the offering relay has sent.
     Offer { node: NodeId, token: RerouteToken, sent: u64 },
     /// The last frame on the old stream of a rerouted connection, sent first by the relay that accepts the offer and
     /// then by the one that made it.

@@ -89,8 +89,8 @@ impl SendQueue {
         self.shared.delivery.borrow_mut()
     }
 
-    /// Returns whether the send queue is over its hard limit, which happens only if the other relay requests replies
-    /// without reading them.
+    /// Returns whether the send queue is over its hard limit. That happens only if the other relay keeps sending frames
+    /// that need a reply, without reading the replies.
     pub(super) fn is_over_limit(&self) -> bool {
         self.shared.queued_bytes.get() > QUEUED_BYTES_MAX
     }

@@ -5,15 +5,15 @@ use std::io;
 use machine::accounts::user_name;
 use machine::shares::{Claim, ShareExceeded, Shares};
 
-/// The quota that a connection counts against. The directions are separate, because two nodes whose slots are all used
-/// by connections to each other would otherwise deadlock.
+/// The quota that a connection counts against. Each direction has its own, because two nodes whose quotas are filled by
+/// connections to each other would otherwise deadlock.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum SlotPool {
     /// Connections of local clients, and the descriptors passed over them.
     Outgoing,
     /// Connections of other nodes' clients, and the descriptors passed over them.
     Incoming,
-    /// Connections that a mirror has accepted and that wait for a slot in [`SlotPool::Outgoing`] or for a stream.
+    /// Connections that a mirror has accepted and that wait for room in [`SlotPool::Outgoing`] or for a QUIC stream.
     Queued,
 }
 
@@ -35,13 +35,12 @@ impl Default for ConnectionSlots {
 }
 
 impl ConnectionSlots {
-    /// Waits until the user's quota has room for one more connection, and takes that slot. Slots are granted in request
-    /// order.
+    /// Waits until the user's quota has room for one more connection, and reserves it. Callers are served in order.
     pub(super) async fn acquire(&self, uid: u32, pool: SlotPool) -> ConnectionSlot {
         ConnectionSlot { uid, pool, _claim: self.0[pool as usize].wait(uid).await }
     }
 
-    /// Takes a slot in the user's connection quota, or fails if none is free.
+    /// Reserves room for one connection in the user's quota, or fails if the quota is used up.
     pub(super) fn try_acquire(&self, uid: u32, pool: SlotPool) -> io::Result<ConnectionSlot> {
         let claim = self.0[pool as usize].claim(uid, 1).map_err(|ShareExceeded { held, .. }| {
             let what = if pool == SlotPool::Queued { "that wait for" } else { "and passed descriptors to" };

@@ -101,8 +101,9 @@ impl Channels {
         Probe { key, number: self.last_ping_number }
     }
 
-    /// Returns the pings to other guests that must be acknowledged before the family may send anything else. The link
-    /// `except` is skipped, because it preserves order by itself.
+    /// Returns the pings whose acknowledgement proves that all earlier writes to direct channels have arrived. The
+    /// family must wait for them before it sends anything else. The link to the warden `except` is skipped, because it
+    /// preserves order by itself.
     pub(crate) fn barrier(&mut self, except: Option<KeyHash>) -> Vec<Probe> {
         let others = self.links.iter().filter(|(key, _)| **key != self.key && Some(**key) != except);
         let unconfirmed = others.filter(|(key, link)| {
@@ -116,8 +117,8 @@ impl Channels {
             .collect()
     }
 
-    /// Returns whether every ping in `probes` is acknowledged, or is obsolete because its channels have stalled while
-    /// falling back through home.
+    /// Returns whether every ping in `probes` has been answered, or no longer matters because the channels to that
+    /// guest are stalled in their fallback.
     pub(crate) fn are_acknowledged(&self, probes: &[Probe]) -> bool {
         probes.iter().all(|Probe { key, number }| {
             let has_pong = self.links.get(key).is_none_or(|link| link.last_pong >= *number);
@@ -150,8 +151,8 @@ impl Channels {
         }
     }
 
-    /// Delivers messages on channels within the family. Returns whether a blocked call may have become ready since the
-    /// last check.
+    /// Delivers the pending messages of channels whose two ends are both in this family. Returns whether a blocked
+    /// system call may have become ready since the last check.
     pub(crate) fn take_readiness_change(&mut self) -> bool {
         self.send_read_acks(self.key, true);
         while let Some(link) = self.links.get_mut(&self.key)
@@ -168,7 +169,7 @@ impl Channels {
         self.moved_bytes >= FLUSH_BYTES
     }
 
-    /// Takes all pending outputs. Calling this less often batches more messages into each frame.
+    /// Takes the pending actions for the guest warden. Calling this less often batches more messages into each frame.
     pub fn take_outputs(&mut self) -> VecDeque<ChannelAction> {
         self.moved_bytes = 0;
         for channel in self.channels.values_mut() {
@@ -185,5 +186,6 @@ impl Channels {
     }
 }
 
-/// Half of a default pipe buffer, so that both ends stay busy.
+/// Number of bytes read or written after which the other end is notified immediately. It is half of a default pipe
+/// buffer, so that both ends stay busy.
 const FLUSH_BYTES: usize = 32 << 10;

@@ -40,11 +40,11 @@ pub struct Channels {
     by_descriptor: BTreeMap<Descriptor, ChannelId>,
     links: BTreeMap<KeyHash, Link>,
     last_ping_number: u64,
-    /// Bytes read or written since the outputs were last taken.
+    /// Bytes read or written on all channels since the warden last took the pending actions.
     moved_bytes: usize,
     home_clock: HomeClock,
     outputs: VecDeque<ChannelAction>,
-    /// Whether a blocked call may have become ready.
+    /// Whether a system call that is blocked on a channel may have become ready.
     has_changed: bool,
 }
 
@@ -196,7 +196,7 @@ impl Channels {
         (channel.watches, self.has_changed) = (watches, true);
     }
 
-    /// Records that the family has received information from home.
+    /// Counts a message from home in the vector clock, because the family may have learned of a change at home from it.
     pub(crate) fn on_home_message(&mut self) {
         self.has_changed = true;
         self.home_clock.update(self.key, self.home_clock.version + 1);

@@ -19,11 +19,13 @@ use super::{FileId, file_id, notify_warden};
 use crate::deputy::guard::{OpenGuard, OpenRule};
 use crate::deputy::lock;
 
-/// The files with a lease. Dropping this releases the leases and then unblocks the waiting processes.
+/// The mapped files on which the warden holds a read lease (fcntl(2)). Dropping this releases the leases and then
+/// unblocks the processes that wait to open the files.
 #[derive(Debug, Default)]
 pub(super) struct LeasedFiles {
     table: LeaseTable,
-    /// The fanotify guard; `None` while the table is empty, or if the kernel grants no fanotify group.
+    /// Blocks writers' opens of the leased files with fanotify; `None` while no file is leased, or if the kernel grants
+    /// no fanotify group.
     guard: Option<OpenGuard>,
 }
 
@@ -68,7 +70,8 @@ impl LeasedFiles {
         Ok(())
     }
 
-    /// Returns the open file, which can be read without being blocked by the guards of other families.
+    /// Returns the warden's descriptor of a leased file. Opening the file again could be blocked by another family's
+    /// warden.
     pub(super) fn file(&self, id: FileId) -> Option<Arc<File>> {
         lock(&self.table).get(&id).map(|lease| Arc::clone(&lease.file))
     }
@@ -112,7 +115,7 @@ impl Drop for LeasedFiles {
 struct BlockWriters(LeaseTable);
 
 impl OpenRule for BlockWriters {
-    /// The kernel's default for `lease-break-time`.
+    /// The kernel's default for `fs.lease-break-time`: as long as a file lease would block the writer.
     const OWNER_BLOCK_TIMEOUT: Option<Duration> = Some(Duration::from_secs(45));
 
     /// The fanotify event does not include the open mode. But the kernel has already counted a writer, so renewing the

@@ -19,7 +19,8 @@ use crate::deputy::lock;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The files that are polled. The thread starts with the first one, and ends when this is dropped.
+/// The mapped files that cannot be leased, and that a thread therefore polls for changes. The thread starts with the
+/// first file, and ends when this is dropped.
 #[derive(Debug, Default)]
 pub(super) struct PolledFiles(Option<Arc<PollTable>>);
 

@@ -21,8 +21,9 @@ impl DeputyMemory {
         self.anchor_pages.retain(|page| !range.contains(page));
     }
 
-    /// Copies the buffer that the kernel needs for resuming the call to its address in the program. If that is impossible,
-    /// it stays in the reserved region, and an interrupted call then restarts with its full timeout.
+    /// Copies the buffer that the kernel needs for restarting an interrupted call into the deputy, at the address that
+    /// it has in the program. If that is impossible, it stays in the reserved region, and an interrupted call then
+    /// restarts with its full timeout.
     pub(super) fn place_anchor(
         &mut self,
         tracer: &Tracer,
@@ -60,7 +61,7 @@ fn map_pages(tracer: &Tracer, task: Stopped, pages: &[u64]) -> TraceResult<Stopp
             Ok(_) | Err(Errno(libc::EEXIST)) => {}
             // The caller's write to the page will fail too, which it handles.
             Err(errno) => {
-                tracing::debug!(page, %errno, "cannot map an anchor page at the program's address")
+                tracing::debug!(page, %errno, "cannot map a call buffer at the program's address")
             }
         }
     }
@@ -69,7 +70,8 @@ fn map_pages(tracer: &Tracer, task: Stopped, pages: &[u64]) -> TraceResult<Stopp
     Ok(task)
 }
 
-/// Returns the pages that hold the anchored buffer, or `None` if they are outside user space or in the reserved region.
+/// Returns the pages for a call buffer that must be at the program's own address, or `None` if they are outside user
+/// space or in the reserved region.
 fn anchor_pages(anchor: Anchor, reserved_region: ReservedRegion) -> Option<impl Iterator<Item = u64>> {
     let reserved = reserved_region.range();
     let end = anchor.addr.checked_add(u64::from(anchor.len))?.get();

@@ -72,5 +72,5 @@ impl Deputy {
     }
 }
 
-/// Delay before a call whose deadline has passed is checked again, if its thread was not asleep.
+/// Delay before retrying to interrupt a call whose timeout has expired, if its thread was not asleep in the kernel.
 const DEADLINE_RECHECK_INTERVAL: Duration = Duration::from_millis(1);

@@ -56,7 +56,8 @@ impl Deputy {
         }
     }
 
-    /// Puts a thread back into the table from which it was removed for a state change, and starts its next work item.
+    /// Puts a thread back into `Deputy::threads`, from which it was taken for a state change, and starts its next work
+    /// item.
     pub(super) fn reinsert_thread(&mut self, thread: Thread) {
         let tid = thread.shadow.tid;
         self.threads.insert(tid, thread);
@@ -75,7 +76,7 @@ impl Deputy {
         }
     }
 
-    /// Starts the next queued work item of a parked thread.
+    /// Starts the next queued work item of a shadow thread that waits in a ptrace stop.
     pub(crate) fn start_next_work(&mut self, tid: LocalPid) {
         while let Some(thread) = self.threads.get_mut(&tid)
             && thread.shadow.is_parked()

@@ -14,7 +14,7 @@ use crate::deputy::state::Thread;
 use crate::deputy::{Deputy, TraceResult};
 use crate::syscall::at_home::{OnStop, on_stop};
 
-/// Progress of freeing one deputy's unused memory.
+/// Progress of freeing, in small steps, the memory that a deputy no longer needs because it has migrated with the body.
 #[derive(Debug)]
 pub(super) struct FreeingProgress {
     unused: UnusedMemory,
@@ -37,7 +37,7 @@ impl FreeingProgress {
         self.unused.overlaps(range)
     }
 
-    /// Schedules the next step, backing off if this one made no progress.
+    /// Schedules the next step of freeing memory, with a longer delay if this one freed nothing.
     fn schedule_next(&mut self, has_progressed: bool) {
         self.delay = if has_progressed { STEP_DELAY_MIN } else { (self.delay * 2).min(STEP_DELAY_MAX) };
         self.due = Instant::now() + self.delay;
@@ -106,7 +106,8 @@ impl Deputy {
         })
     }
 
-    /// Frees a small chunk of memory if the thread has just been parked, before it starts other work.
+    /// Frees a small chunk of the deputy's unused memory with a thread that has just entered its ptrace stop, before it
+    /// starts other work.
     pub(super) fn free_between_calls(&mut self, thread: &mut Thread) {
         if self.has_memory_to_free(thread.pid) && thread.shadow.is_parked() {
             // After a failure the thread is lost, and its next event is reported separately.
@@ -114,7 +115,8 @@ impl Deputy {
         }
     }
 
-    /// Frees all remaining memory with a parked thread, if something else is about to be mapped over a part of it.
+    /// Frees all of the deputy's unused memory now if it overlaps `range`, which is about to be mapped. The thread must
+    /// be in a ptrace stop.
     pub(in crate::deputy) fn free_if_overlapping(
         &mut self,
         thread: &mut Thread,
@@ -128,7 +130,7 @@ impl Deputy {
         Ok(())
     }
 
-    /// Frees memory with a parked thread for up to `budget`.
+    /// Frees the deputy's unused memory for up to `budget`, by injecting calls into a thread that is in a ptrace stop.
     fn free_for_budget(&mut self, thread: &mut Thread, budget: Duration) -> TraceResult {
         let Some(process) = self.processes.get_mut(&thread.pid) else { return Ok(()) };
         let (unused, task) = (&mut process.memory.freeing.unused, thread.shadow.take_parked()?);
@@ -171,13 +173,13 @@ fn can_interrupt_call(pid: LocalPid, tid: LocalPid, nr: u32) -> bool {
         && procfs::state(&format!("{pid}/task/{tid}")).is_ok_and(|state| state == 'S')
 }
 
-/// How long one step may free memory with an idle thread.
+/// Time limit for one step of freeing a deputy's unused memory with an idle thread.
 const IDLE_STEP_BUDGET: Duration = Duration::from_micros(1500);
 
-/// How long one step may free memory between two calls. Zero frees the minimum amount.
+/// Time limit for freeing a deputy's unused memory between two forwarded calls. Zero frees the minimum amount.
 const BETWEEN_CALLS_BUDGET: Duration = Duration::ZERO;
 
-/// How long one step may free memory after interrupting a call; usually enough for 256 MiB.
+/// Time limit for freeing a deputy's unused memory after interrupting a call; usually enough for 256 MiB.
 const FORCED_STEP_BUDGET: Duration = Duration::from_millis(25);
 
 /// Normal delay between two steps of freeing memory.

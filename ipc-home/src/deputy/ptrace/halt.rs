@@ -110,8 +110,8 @@ impl Deputy {
         Ok(None)
     }
 
-    /// Updates the job control state from a requested stop, which shows up as a group-stop while the process is stopped
-    /// and as SIGTRAP after SIGCONT.
+    /// Updates the job control state from the result of `PTRACE_INTERRUPT`, which is reported as a group-stop while the
+    /// process is stopped and as SIGTRAP after SIGCONT.
     pub(super) fn update_job_control(&mut self, thread: &mut Thread, stop: Event) {
         match stop {
             Event::Stop(libc::SIGTRAP) => thread.signals.on_continued(&mut self.effects),

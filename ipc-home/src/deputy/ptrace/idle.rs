@@ -11,8 +11,8 @@ use crate::deputy::Deputy;
 use crate::deputy::state::Thread;
 
 impl Deputy {
-    /// Does periodic work: makes long-parked threads idle, interrupts calls that have timed out and frees migrated memory.
-    /// Returns when to call it again.
+    /// Does periodic work: lets threads that have long waited in a ptrace stop sleep in pause(2), interrupts calls that
+    /// have timed out and frees migrated memory. Returns when to call it again.
     pub fn run_timers(&mut self, now: Instant) -> Option<Instant> {
         if self.is_recalled {
             return None;
@@ -34,7 +34,7 @@ impl Deputy {
 }
 
 impl Shadow {
-    /// Lets a parked thread sleep in pause(2), where it can receive signals.
+    /// Resumes a thread from its ptrace stop into pause(2), where it can receive signals.
     pub(super) fn make_idle(&mut self) {
         if let Ok(task) = self.take_parked() {
             self.state = self.start_pause(task);

@@ -89,8 +89,9 @@ impl Tracer {
         Ok(event)
     }
 
-    /// Returns whether a requested stop came between the `int3` after a call and its SIGTRAP. That trap must be
-    /// consumed before anything else runs in the thread, or it would be mistaken for the end of the next call.
+    /// Returns whether `PTRACE_INTERRUPT` stopped the thread after the `int3` that follows an injected call, but before
+    /// the resulting SIGTRAP was reported. That trap must be consumed before anything else runs in the thread, or it
+    /// would be mistaken for the end of the next call.
     fn has_trap_pending(&self, task: &Stopped, event: Event) -> bool {
         event == Event::Stop(libc::SIGTRAP)
             && task.registers().is_ok_and(|registers| self.is_at_call_end(&registers))
@@ -104,10 +105,11 @@ impl Tracer {
 /// The address space of one deputy.
 #[derive(Debug)]
 pub(crate) struct DeputyMemory {
-    /// `/proc/PID/mem`.
+    /// The deputy's open `/proc/PID/mem`, through which the warden accesses its memory.
     file: File,
     slots: Slots,
-    /// Pages that the deputy has mapped at the program's own addresses for anchors.
+    /// Pages that the deputy has mapped for call buffers that must be at the program's own addresses, so that the
+    /// kernel can restart the call.
     anchor_pages: BTreeSet<u64>,
     /// Memory that has migrated with the body and is still to be freed here.
     freeing: FreeingProgress,

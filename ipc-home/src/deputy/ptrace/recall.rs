@@ -38,14 +38,14 @@ impl Deputy {
         failure.map_or(Ok(()), Err)
     }
 
-    /// Describes the shadow threads that are not parked after a recall, because an operation timed out. They cannot be
-    /// released yet.
+    /// Describes the shadow threads that a recall could not bring into a ptrace stop, because an operation timed out.
+    /// They cannot be released yet.
     #[must_use]
     pub fn unstopped_threads(&self) -> Vec<String> {
         self.threads.values().filter(|thread| !thread.shadow.is_parked()).map(Thread::describe).collect()
     }
 
-    /// Hands the parked threads of a process over to the caller, the leader first.
+    /// Removes the stopped shadow threads of a recalled process and returns them, the thread group leader first.
     pub fn take_threads(&mut self, pid: LocalPid) -> Vec<ShadowThread> {
         let mut shadows = Vec::new();
         for (tid, thread) in self.threads.iter_mut().filter(|(_, thread)| thread.pid == pid) {
@@ -57,7 +57,7 @@ impl Deputy {
         shadows
     }
 
-    /// Parks a thread, ends its call, and replies to its queued calls that they must be restarted.
+    /// Stops a shadow thread for a recall, ends its call, and replies to its queued calls that they must be restarted.
     fn recall_thread(&mut self, thread: &mut Thread) -> TraceResult {
         let (tid, queued) = (thread.shadow.tid, thread.calls.queued_call_seqs());
         tracing::debug!(%tid, ?queued, state = thread.shadow.state_name(), "recalling a shadow thread");

@@ -27,7 +27,7 @@ pub(super) enum ShadowState {
     Idle(Running),
     /// Executing a call.
     Calling(Running, Call),
-    /// Executing exit(2). A stop that was requested earlier must not hold it up.
+    /// Executing exit(2). If a ptrace stop that was requested earlier arrives, the thread must be resumed.
     Exiting,
     /// Dead, dying or unresponsive. Its next event is reported separately.
     Lost,
@@ -47,7 +47,8 @@ pub(crate) struct Shadow {
     /// Cached registers that no call changes, such as the segment registers. Reading them only once saves a
     /// ptrace call for each forwarded call.
     base_registers: Option<Registers>,
-    /// The thread has made no call since the freeze, so the restart block of the interrupted call is still valid.
+    /// Whether the kernel's `restart_block` for the call that the migration interrupted is still valid, because the
+    /// thread has made no call since.
     has_restart_block: bool,
     /// The body was killed by a signal, and the deputy is being killed by the same one.
     pub(super) is_dying: bool,
@@ -101,13 +102,13 @@ impl Shadow {
         matches!(self.state, ShadowState::Exiting)
     }
 
-    /// Takes the state for a transition. The thread counts as lost until the next state is stored.
+    /// Moves the state out for a transition, and leaves [`ShadowState::Lost`] until the caller stores the next one.
     pub(super) fn take_state(&mut self) -> ShadowState {
         std::mem::replace(&mut self.state, ShadowState::Lost)
     }
 
-    /// Takes the ptrace handle of a parked thread, which counts as lost until its next state is stored. Fails in any other
-    /// state.
+    /// Takes the ptrace handle out of [`ShadowState::Parked`], and leaves [`ShadowState::Lost`] until the caller stores
+    /// the next state. Fails in any other state.
     pub(super) fn take_parked(&mut self) -> TraceResult<Stopped> {
         match self.take_state() {
             ShadowState::Parked(task) => Ok(task),

@@ -38,7 +38,8 @@ pub(super) struct Queue<T> {
     unacked: BTreeMap<ClientId, QueueEntry<T>>,
     /// Waiting receivers, each with the sender that it asks for, or an empty string for any sender.
     receivers: VecDeque<(ClientId, String)>,
-    /// Number of messages that use capacity: stored ones, and unacknowledged ones that came from the store.
+    /// Number of messages that count against the queue's message limit: those in `stored`, and those delivered from it
+    /// but not yet acknowledged.
     used_capacity: u64,
     bytes: u64,
     serial: u64,
@@ -48,7 +49,7 @@ pub(super) struct Queue<T> {
 struct QueueEntry<T> {
     message: QueuedMessage<T>,
     serial: u64,
-    /// The sender, while it is still waiting for its reply.
+    /// The client that sent the message, while it still waits for the reply to its `put`.
     sender: Option<ClientId>,
     /// Whether the sender cancelled while the message was unacknowledged. The cancellation takes effect if the message
     /// is requeued.
