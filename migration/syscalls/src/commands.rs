@@ -34,8 +34,8 @@ impl Commands {
         guessed.map_or((Class::ComesHome(self.unknown_errno), Arg::Val), |arg| (Class::Home, arg))
     }
 
-    /// Returns the resources that the command can affect. A command that is not in the table is assumed to affect
-    /// anything.
+    /// Returns the resources at home that the command in `args` can affect. A command that is not in the table is
+    /// assumed to affect anything.
     #[must_use]
     pub fn reach(&self, args: &[u64; 6]) -> Reach {
         self.find_command(args).and_then(|command| command.reach).unwrap_or(Reach::World)
@@ -108,8 +108,8 @@ static SEMCTL: Commands =
 static MSGCTL: Commands =
     Commands { command_arg: 1, unknown_errno: libc::EINVAL, table: ipc::MSGCTL, guess: guess_ipc_operand };
 
-/// Defines a command table from rows `code name class => reach, argument;`. Commands that are never forwarded omit the
-/// reach.
+/// Defines the command table of a multiplexed system call from rows `code name class => reach, argument;`. `reach`
+/// names the resources at home that the command can affect; commands that are never forwarded omit it.
 macro_rules! commands {
     ($table:ident: $($code:literal $name:ident $class:expr $(=> $reach:ident)?, $arg:expr;)*) => {
         pub(super) const $table: &[$crate::vocabulary::Command] = {
@@ -142,7 +142,7 @@ const fn check_command_table(table: &[Command]) {
         let Command { code, class, reach, .. } = table[at];
         assert!(
             can_be_forwarded(class) == reach.is_some(),
-            "a command must have a reach if and only if it can be forwarded"
+            "a command must list the resources it affects if and only if it can be forwarded"
         );
         assert!(at == 0 || table[at - 1].code < code, "commands are unsorted, or one is listed twice");
         at += 1;
@@ -168,8 +168,8 @@ fn guess_fcntl_operand(code: u32) -> Option<Arg> {
     (!matches!(code, 0..64 | 1024..1088)).then_some(Arg::Val)
 }
 
-/// Guesses the operand of an unknown `prctl` option in the same way. The second range covers options that spell an
-/// ASCII word.
+/// Guesses the operand of an unknown `prctl` option. One far from the known ranges is invalid, so its operand is
+/// unused. The second range covers options that spell an ASCII word.
 fn guess_prctl_operand(code: u32) -> Option<Arg> {
     (!matches!(code, 0..256 | 0x1000_0000..0x8000_0000)).then_some(Arg::Val)
 }

@@ -12,7 +12,7 @@ mod from_100;
 mod from_200;
 mod from_300;
 
-/// Numbers from this one up have no row. A newer libc gets `ENOSYS` for them and uses its own fallback.
+/// System call numbers from this one up are not in the table. A newer libc gets `ENOSYS` for them and falls back.
 pub const NR_END: u32 = 470;
 
 /// The half-open range of numbers that the kernel leaves unassigned on x86_64.
@@ -29,8 +29,9 @@ pub fn calls() -> impl Iterator<Item = &'static Row> {
     ROWS_BY_NUMBER.iter().copied().flatten()
 }
 
-/// Defines rows as `number name class => reach, wait, repeat, pieces, [arguments], resumes block;`. Calls that are not
-/// forwarded omit the part after `=>`, and calls without a restart block omit `resumes`.
+/// Defines rows of the system call table as `number name class => reach, wait, repeat, pieces, [arguments], resumes
+/// block;`. The four columns after `=>` are the fields of [`AtHome`]. Calls that are not forwarded omit the part after
+/// `=>`, and calls without a restart block omit `resumes`.
 macro_rules! rows {
     ($(
         $nr:literal $name:ident
@@ -96,7 +97,7 @@ const fn check_row(row: &Row) {
     assert!(row.args.len() <= ARG_COUNT, "a row has more than six arguments");
     assert!(
         can_be_forwarded(row.class) == row.at_home.is_some(),
-        "a row must have the columns after `=>` if and only if the call can be forwarded"
+        "a system call's row must have `AtHome` columns if and only if the call can be forwarded"
     );
     if !matches!(row.class, Class::Home | Class::Special(_)) {
         assert!(row.args.is_empty(), "a call that is never forwarded must not list arguments");
@@ -169,7 +170,7 @@ const fn check_length(row: &Row, len: Len) {
         | Len::MountId(i)
         | Len::BytesUnless(_, i, _) => check_count_arg(row, i),
         Len::Deref(i) => {
-            assert!(i < row.args.len(), "a length refers to an argument that the call does not have");
+            assert!(i < row.args.len(), "a buffer length refers to a missing system call argument");
             assert!(
                 matches!(row.args[i], Arg::InOut(Len::Bytes(4))),
                 "a value-result length must refer to a 4-byte `InOut` argument"
@@ -179,8 +180,8 @@ const fn check_length(row: &Row, len: Len) {
 }
 
 const fn check_count_arg(row: &Row, i: usize) {
-    assert!(i < row.args.len(), "a length refers to an argument that the call does not have");
-    assert!(matches!(row.args[i], Arg::Val), "a length refers to an argument that is not a `Val`");
+    assert!(i < row.args.len(), "a buffer length refers to a missing system call argument");
+    assert!(matches!(row.args[i], Arg::Val), "a buffer length refers to a non-numeric argument");
 }
 
 #[cfg(test)]

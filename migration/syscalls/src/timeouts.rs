@@ -13,14 +13,15 @@ use super::vocabulary::{Arg, Len, Row};
 /// [`RESTART_SYSCALL_NR`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestartBlock {
-    /// The thread sleeps in a kernel function (`wchan`) whose name contains this string.
+    /// The interrupted call is recognised by the kernel function in which its thread sleeps (`wchan`), whose name
+    /// contains this string.
     InWchan(&'static str),
-    /// The thread sleeps in any other function. The two such calls differ in whether their first argument is a number
-    /// or a pointer.
+    /// The thread's `wchan` matches no other call with a restart block. The two such calls are distinguished by whether
+    /// their first argument is a number or a pointer.
     OtherWchan,
-    /// Like `InWchan`. In addition, if the given bits of the given argument are 0, the timeout is relative and the call
-    /// may return early at any time. Such a call runs on the guest, so returning early is the only option when the
-    /// program migrates.
+    /// A call that may return early at any time, as a spurious wakeup, if its timeout is relative. The fields are a
+    /// part of its `wchan`, an argument index, and the bits of that argument that make the timeout absolute. Such a
+    /// call runs on the guest, so returning early is the only option when the program migrates.
     Abortable(&'static str, usize, u64),
 }
 
@@ -90,7 +91,7 @@ pub fn untracked_timeout_arg(nr: u64) -> Option<usize> {
     row_of(nr).filter(|row| row.restart_block.is_none()).and_then(millis_arg)
 }
 
-/// The location of a relative timeout that starts over if the call is restarted.
+/// Where a system call gets a relative timeout from, which starts over if the call is restarted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Timeout {
     /// A number of milliseconds. On expiry the call returns 0.

@@ -3,14 +3,14 @@
 use super::at_home::{AtHome, Reach};
 use super::timeouts::RestartBlock;
 
-/// Where a call runs.
+/// Where a system call runs while the program is away.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
     /// Runs natively on the guest. The seccomp filter allows it, so there is no overhead.
     Local,
     /// Runs in the shadow thread at home. Input buffers are copied there and output buffers are copied back.
     Home,
-    /// Needs a dedicated handler.
+    /// The system call needs a dedicated handler on the guest.
     Special(Special),
     /// Must be made by the program itself at home: the family migrates home and the call is restarted there. A program
     /// that is not allowed to come home gets this (positive) errno, and the refusal is counted.
@@ -26,9 +26,9 @@ pub enum Class {
 pub enum Special {
     /// Anonymous memory is mapped locally, and file pages come from home. The seccomp filter decides by the flags.
     Mmap,
-    /// Runs on the guest. The deputy also unmaps the files in the range.
+    /// `munmap`: runs on the guest. The deputy also unmaps the files in the range.
     Munmap,
-    /// Runs on the guest, but the warden must learn the new address of the pages.
+    /// `mremap`: runs on the guest, but the warden must learn the new address of the pages.
     Mremap,
     /// Creates a thread or process both on the guest and at home (`clone`, `clone3`, `fork`, `vfork`).
     Clone(CloneFlags),
@@ -40,9 +40,10 @@ pub enum Special {
     ExitGroup,
     /// Runs on the guest and is mirrored to the deputy, because home's kernel must know which signals have a handler.
     SigAction,
-    /// Runs at the guest and is mirrored to the shadow thread, so that home's kernel picks the right thread.
+    /// `rt_sigprocmask`: runs on the guest and is repeated in the shadow thread, so that home's kernel picks the right
+    /// thread for a signal.
     SigMask,
-    /// Runs at the guest. The mask that a handler returns to is mirrored, as if the program had set it.
+    /// `rt_sigreturn`: runs on the guest. The signal mask that it restores is also set in the shadow thread.
     SigReturn,
     /// Waits for a signal with a mask in force; the waiting happens at home (`rt_sigsuspend`, `pause`).
     SigSuspend,
@@ -71,8 +72,8 @@ pub enum Special {
     MemPolicy,
     /// Runs on the guest, except that shadow stack requests fail as on a kernel without that feature (`arch_prctl`).
     Arch,
-    /// Changes a thread setting that both kernels need. It runs on the guest and at home, and home's result is
-    /// returned.
+    /// A call that changes a thread setting which both kernels need. It runs on the guest and at home, and home's
+    /// result is returned.
     Mirror,
 }
 
@@ -111,7 +112,7 @@ pub enum Arg {
     Out(Len),
     /// A buffer that the kernel reads and may modify. Also used for outputs that the kernel may write only in part.
     InOut(Len),
-    /// Like `InOut`, but the kernel may write to the buffer even if the call fails.
+    /// A buffer that the kernel reads and may modify, even if the call fails.
     Always(Len),
     /// An iovec array that the kernel reads from. The given argument holds the number of entries.
     IovIn(usize),
@@ -140,7 +141,7 @@ pub enum Arg {
     Interfaces,
     /// A `struct ifreq` that points to an ethtool request.
     Ethtool,
-    /// Depends on the command in another argument: see the tables in `commands`.
+    /// An argument whose type depends on the command in another argument, as for `ioctl`: see the tables in `commands`.
     ByCommand,
 }
 
@@ -149,43 +150,45 @@ pub enum Arg {
 pub enum Len {
     /// A fixed number of bytes.
     Bytes(u32),
-    /// Argument `i` is a `size_t` byte count. For an output, the result is the number of bytes written.
+    /// The argument with this index is the buffer's length, as a `size_t`. For an output, the call returns the number
+    /// of bytes written.
     Arg(usize),
-    /// Argument `i` is an `int` count of items of the given size. For an output, the result is the number of items
-    /// written.
+    /// The argument with this index is an `int` count of items of the given size in bytes. For an output, the call
+    /// returns the number of items written.
     Items(usize, u32),
-    /// Argument `i` is an `int` byte count, but the kernel may read only a prefix of the buffer.
+    /// The argument with this index is the buffer's length, as an `int`, but the kernel may read only a prefix.
     UpTo(usize),
-    /// Argument `i` is the `unsigned int` size in bytes of a CPU set, which covers at most 8192 CPUs.
+    /// The argument with this index is the `unsigned int` size in bytes of a CPU set, which covers at most 8192 CPUs.
     CpuSet(usize),
-    /// Argument `i` is an `int` that counts bits, stored in 8-byte words (`fd_set`).
+    /// The argument with this index is an `int` that counts bits, stored in 8-byte words (`fd_set`).
     Bits(usize),
-    /// Argument `i` points to a `u32` that holds the buffer size before the call and the length of the value after it.
+    /// The argument with this index points to a `u32` that holds the buffer size before the call and the length of the
+    /// value after it.
     Deref(usize),
-    /// A `struct msgbuf`: a `long` followed by the number of bytes in argument `i`. The result does not count the
-    /// `long`.
+    /// A `struct msgbuf`: a `long` followed by as many bytes as the argument with this index says. The call's result
+    /// does not count the `long`.
     MsgBuf(usize),
     /// A `struct file_handle`: an 8-byte header followed by the number of bytes in its first `u32`.
     Handle,
     /// A `struct sched_attr`, whose first `u32` is its size.
     SchedAttr,
-    /// A mount ID: 4 bytes, or 8 if argument `i` contains `AT_HANDLE_MNT_ID_UNIQUE`.
+    /// A mount ID: 4 bytes, or 8 if the argument with this index contains `AT_HANDLE_MNT_ID_UNIQUE`.
     MountId(usize),
     /// `BytesUnless(n, i, value)`: `n` bytes, none if argument `i` is `value` (`epoll_ctl` ignores the event of a
     /// deletion).
     BytesUnless(u32, usize, u32),
 }
 
-/// One call: its number, name, class and arguments.
+/// A row of the system call table: one call's number, name, place of execution and argument types.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Row {
     /// The x86_64 system call number.
     pub nr: u32,
-    /// The kernel's name, without prefix.
+    /// The kernel's name of the system call, without the `sys_` prefix.
     pub name: &'static str,
     /// Where the call runs.
     pub class: Class,
-    /// Properties for execution at home; `None` if the call is never forwarded.
+    /// How the shadow thread executes the call at home; `None` if the call is never forwarded.
     pub at_home: Option<AtHome>,
     /// The argument types, in order; empty if the call is not forwarded.
     pub args: &'static [Arg],
@@ -204,7 +207,7 @@ pub struct Command {
     pub class: Class,
     /// Resources that the command can affect at home; `None` if it is never forwarded.
     pub reach: Option<Reach>,
-    /// Type of the operand.
+    /// Type of the argument that follows the command number.
     pub arg: Arg,
 }
 

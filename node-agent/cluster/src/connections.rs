@@ -19,7 +19,7 @@ pub(super) enum ConsensusMessage {
     /// A Raft message between servers; more follow on the same stream. A snapshot has its own stream: its state is in
     /// the tails of this frame and the following ones, and the receiver replies `SnapshotEnd` when it has all of it.
     Message(Box<Message>),
-    /// A chunk of a snapshot's state, in the tail.
+    /// A chunk of a Raft snapshot, carried in the raw bytes that follow the frame's header.
     SnapshotChunk,
     /// Marks the end of a snapshot, and also acknowledges it.
     SnapshotEnd,

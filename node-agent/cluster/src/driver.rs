@@ -199,7 +199,7 @@ impl RaftDriver {
         loop {
             // Close the log before reopening it.
             self.disk = None;
-            let text = format!("its log cannot be written: {reason}");
+            let text = format!("its Raft log cannot be written: {reason}");
             tracing::error!("this Raft server is paused until the problem is fixed: {text}");
             let stopped = Err(ProposeError::Stopped(text.clone()));
             self.fault.send_replace(Some(text));

@@ -52,7 +52,7 @@ async fn follow_any_server(state_sender: watch::Sender<Arc<State>>, connections:
         let current = state_sender.borrow().clone();
         for (_, connection) in connected_servers(&connections, &current, turn).into_iter().take(1) {
             if let Err(error) = follow_server(&connection, &state_sender).await {
-                tracing::debug!("lost the stream of committed entries: {error}");
+                tracing::debug!("lost the subscription to a Raft server's log: {error}");
             }
         }
         sleep(RETRY_DELAY).await;

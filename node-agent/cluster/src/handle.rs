@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use super::request::{Proposal, ProposalId};
 use super::state::{Command, Outcome, Refused, Reply, State};
 
-/// A handle for reading and changing the replicated state. Clones share one driver.
+/// A handle for reading and changing the replicated state. All clones send their proposals to the same Raft driver.
 #[derive(Clone, Debug)]
 pub struct Handle {
     proposals: mpsc::Sender<ProposalRequest>,
@@ -25,7 +25,7 @@ pub(super) struct ProposalRequest {
     pub(super) reply: oneshot::Sender<Result<Outcome, ProposeError>>,
 }
 
-/// The driver's ends of the channels of a [`Handle`].
+/// The Raft driver's side of a [`Handle`]: it receives proposals and publishes the replicated state.
 #[derive(Debug)]
 pub(super) struct DriverChannels {
     pub(super) proposals: mpsc::Receiver<ProposalRequest>,
@@ -59,7 +59,7 @@ pub(super) fn publish_state(sender: &watch::Sender<Arc<State>>, state: &State) {
 }
 
 fn driver_gone_error() -> ProposeError {
-    ProposeError::Stopped("it has no Raft log, or its agent is shutting down".into())
+    ProposeError::Stopped("the node has no Raft log, or its agent is shutting down".into())
 }
 
 impl Handle {
@@ -108,7 +108,7 @@ impl Handle {
         // Wait a little longer than the driver, which can report a more precise reason.
         match timeout(PROPOSE_TIMEOUT + Duration::from_secs(1), exchange).await {
             Ok(result) => Ok(result??),
-            Err(_) => Err(ProposeError::NoQuorum("this node is too busy".into())),
+            Err(_) => Err(ProposeError::NoQuorum("this node's Raft driver is too busy".into())),
         }
     }
 

@@ -175,5 +175,5 @@ const INCOMING_MESSAGES_MAX: usize = 1024;
 /// Capacity of the queue of outgoing Raft messages, before they are distributed to peers.
 const OUTGOING_MESSAGES_MAX: usize = 1024;
 
-/// Number of entries by which a following node may lag before it needs a full snapshot.
+/// Number of log entries by which a node that subscribes to this Raft server's log may lag before it needs a snapshot.
 const FOLLOWER_LAG_MAX: usize = 1024;

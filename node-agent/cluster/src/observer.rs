@@ -8,7 +8,7 @@ use super::raft::{CommittedEntry, RaftCore, RaftOutput};
 use super::request::{Proposal, ProposalId};
 use super::state::Outcome;
 
-/// The Raft history observed so far.
+/// Checks Raft's safety invariants against the leaders, entries and outcomes seen on all servers so far.
 #[derive(Debug, Default)]
 pub struct Observer {
     leaders: BTreeMap<u64, u64>,

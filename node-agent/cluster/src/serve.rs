@@ -143,7 +143,7 @@ impl ServerContext {
         if let Command::Membership(membership::Command::Remove { id }) = &command
             && !self.wait_until_deconfigured(*id, RETIRE_TIMEOUT).await
         {
-            return ConsensusMessage::NoQuorum("no other server has replaced it yet".into());
+            return ConsensusMessage::NoQuorum("the node to remove is still a Raft voter or learner".into());
         }
         match self.handle.propose_as(request, command).await {
             Ok(reply) => ConsensusMessage::Outcome(Ok(reply)),
@@ -207,7 +207,8 @@ pub(super) async fn receive_chunks(receiver: &mut FrameReceiver) -> Result<Vec<u
     }
 }
 
-/// Time to wait for a retiring server to be replaced. After that the requester retries the removal.
+/// Time to wait for a Raft server to leave the voter configuration before its node is removed. After that the requester
+/// retries the removal.
 const RETIRE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Interval at which a server checks whether a retiring server has left the Raft configuration.

@@ -54,7 +54,7 @@ pub enum Refused {
     #[error(transparent)]
     Queue(queue::Refused),
     /// The proposer is not a Raft server, and the command does not concern the proposer itself.
-    #[error("only a server may make this change; other nodes may only make changes that concern themselves")]
+    #[error("only a Raft server may make this change; other nodes may only change their own state")]
     NotAllowed,
     /// The command reached the log too late to determine whether an earlier copy of it was applied.
     #[error("the command was retried too late to determine whether it had already been applied")]

@@ -23,7 +23,7 @@ pub struct NodeResources {
     pub memory_used_bytes: u64,
     /// Whether the node accepts no guest processes, for example because its owner is using it.
     pub is_closed: bool,
-    /// Whether writing a job record to the node's disk has failed recently. The node is then not chosen as a home.
+    /// Whether writing a task record to the node's disk has failed recently. The node is then not chosen as a home.
     pub is_disk_failing: bool,
 }
 
@@ -83,7 +83,7 @@ impl NodeCapacity {
         self.accepts_tasks(spec) && self.resources.cores >= spec.cpus
     }
 
-    /// Returns whether tasks of this job that started on the node may stay there.
+    /// Returns whether tasks of this job that start on this node may also run here, instead of having to migrate away.
     fn may_keep_tasks(&self, spec: &Spec) -> bool {
         self.is_reachable && !self.is_drained && spec.allows_node(&self.name)
     }

@@ -36,7 +36,7 @@ impl Stream {
         }
     }
 
-    /// Returns the offset of the first byte that was not discarded.
+    /// Returns the offset in this output stream of the oldest byte that the disk quota has not discarded.
     fn first_kept_offset(self, dir: &Path) -> io::Result<u64> {
         match fs::read_link(self.file_path(dir, FIRST_KEPT_EXTENSION)) {
             Ok(number) => number.to_string_lossy().parse().map_err(io::Error::other),
@@ -172,10 +172,10 @@ fn file_numbers(dir: &Path, stream: Stream) -> Vec<u64> {
     numbers
 }
 
-/// Extension of the symlink that holds the first valid offset.
+/// File extension of the symlink whose target is the offset of an output stream's oldest byte that was not discarded.
 const FIRST_KEPT_EXTENSION: &str = "first";
 
-/// Size of one output file.
+/// Size of each of the numbered files in which a task's output stream is stored.
 pub const FILE_BYTES: u64 = 8 << 20;
 
 /// Number of output files kept for each stream of a task. With both streams that is 64 MiB for each task.

@@ -128,7 +128,7 @@ fn forwarded_signals() -> io::Result<mpsc::Receiver<Signal>> {
     Ok(receiver)
 }
 
-/// Writes the status, retrying indefinitely, because only this process knows it.
+/// Writes the attempt's final status to its task record, retrying indefinitely, because only this process knows it.
 async fn write_status_with_retry(record: &Record, lock: &RecordLock, status: &Status) {
     let mut pause = STATUS_RETRY_DELAY_MIN;
     while let Err(error) = record.write_status(lock, status) {
@@ -142,7 +142,7 @@ async fn write_status_with_retry(record: &Record, lock: &RecordLock, status: &St
     }
 }
 
-/// The hidden subcommand that runs a job's parent.
+/// The hidden subcommand that runs a job's parent: the process that starts and supervises one attempt.
 pub const PARENT_VERB: &str = "job-parent";
 
 /// The hidden subcommand that executes a job's program.

@@ -15,14 +15,14 @@ use crate::output::OutputSegment;
 use crate::record::Record;
 use crate::tree;
 
-/// Enforces the per-user disk quota for one directory of job records.
+/// Enforces the per-user disk quota for one directory of task records.
 #[derive(Debug)]
 pub struct Quota {
     dir: PathBuf,
-    /// Cached sizes of finished records, which never change.
+    /// Cached disk usage of the records of finished attempts, which never changes, by directory.
     finished: HashMap<PathBuf, RecordSize>,
     free_bytes: u64,
-    /// Growth of disk usage since the last scan.
+    /// Bytes by which disk usage has grown since the task records were last measured.
     growth_bytes: u64,
 }
 
@@ -32,7 +32,7 @@ struct RecordSize {
     modified: SystemTime,
 }
 
-/// The job records of one user, and the disk space that they use.
+/// The task records of one user, and the disk space that they use.
 #[derive(Debug, Default)]
 struct UserDiskUsage {
     bytes: u64,
@@ -40,14 +40,14 @@ struct UserDiskUsage {
     running: Vec<Record>,
 }
 
-/// A record or output file that can be removed to free space.
+/// A task record or output file that can be removed to free disk space.
 enum RemovableData {
     Record(Record, u64),
     Segment(OutputSegment),
 }
 
 impl Quota {
-    /// Creates the quota for the records in `dir`.
+    /// Creates the per-user disk quota for the task records in `dir`.
     #[must_use]
     pub fn new(dir: PathBuf) -> Quota {
         Quota { dir, finished: HashMap::new(), free_bytes: 0, growth_bytes: 0 }
@@ -165,7 +165,7 @@ pub const USER_QUOTA_BYTES_MIN: u64 = 100 << 20;
 /// It holds the records of the largest array, if its tasks write little.
 pub const USER_QUOTA_BYTES_MAX: u64 = 4 << 30;
 
-/// Number of times that the job records are measured while disk usage grows by one user's quota.
+/// How often the task records are measured: once each time that disk usage grows by a user's quota divided by this.
 const SCANS_PER_QUOTA: u64 = 16;
 
 #[cfg(test)]

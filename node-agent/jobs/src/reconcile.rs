@@ -53,11 +53,11 @@ pub struct AttemptReconciler {
 /// What is still running after an attempt of a task was reconciled with the job queue, and any error.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReconcileResult {
-    /// The program, if it is running.
+    /// The task's program, if it is running.
     pub program: Option<StartedProcess>,
-    /// The program, if it has exited and some of its descendants are still running.
+    /// The task's exited program, if some of its descendants are still running.
     pub leftovers: Option<StartedProcess>,
-    /// The reason why the action failed. It will be retried.
+    /// Why starting, stopping or reporting the attempt failed. It will be retried.
     pub error: Option<ReconcileError>,
 }
 
@@ -67,7 +67,7 @@ pub enum ReconcileError {
     /// The disk is full or failing. That affects other tasks too, so another node is a better home.
     #[error("its home node cannot {0}")]
     Disk(String),
-    /// An operation on this attempt failed for another reason.
+    /// An operation on the attempt's task record or parent process failed, but not because of the disk.
     #[error("its home node cannot {0}")]
     Record(String),
     /// The update was not committed by a Raft quorum.
@@ -75,7 +75,8 @@ pub enum ReconcileError {
     Cluster(String),
 }
 
-/// A job parent that this process has spawned. It outlives this process, but until then this process must reap it.
+/// The process that supervises an attempt, as a child of the agent. It can outlive the agent, which must reap it if it
+/// exits first.
 #[derive(Debug)]
 pub struct ParentProcess(Child);
 
@@ -90,9 +91,9 @@ impl ParentProcess {
 }
 
 impl AttemptReconciler {
-    /// Performs the actions that the attempt needs now.
+    /// Claims, starts or stops the attempt, or reports its result, as the job queue requires.
     ///
-    /// If it spawned a parent, it also returns that, and the caller must wait for it.
+    /// If it spawned the job's parent process, it also returns that, and the caller must wait for it.
     pub async fn run(self) -> (ReconcileResult, Option<ParentProcess>) {
         let (mut parent, mut leftovers) = (None, None);
         let result = match self.reconcile(&mut parent, &mut leftovers).await {
@@ -212,7 +213,7 @@ impl AttemptReconciler {
         Some(failure_to_attempt_end(&failure))
     }
 
-    /// Spawns the parent, which notifies the agent once it has started the program.
+    /// Spawns the job's parent process, which starts the program and then notifies the agent.
     fn start_parent(&self) -> io::Result<ParentProcess> {
         let log = File::create(self.record.dir().join(PARENT_LOG_FILE))?;
         let mut command = Process::new(&self.program);
@@ -221,7 +222,7 @@ impl AttemptReconciler {
         Ok(ParentProcess(command.spawn()?))
     }
 
-    /// Kills any remaining processes and records the result, for an attempt without a parent.
+    /// Kills any remaining processes and records the result, for an attempt that no parent process supervises.
     async fn record_end(&self, state: RecordState, end: AttemptEnd) -> Result<(), ReconcileError> {
         // If a parent holds the lock, it records the result itself.
         let RecordState::Unsupervised(started, lock) = state else { return Ok(()) };

@@ -33,7 +33,7 @@ mod started;
 
 pub use started::StartedProcess;
 
-/// The on-disk record directory of one attempt.
+/// A task record: the directory at a task's home that holds the state and output of one attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     dir: PathBuf,
@@ -58,16 +58,17 @@ impl Status {
     }
 }
 
-/// The state of an attempt according to its record.
+/// The state of an attempt according to its task record.
 #[derive(Debug)]
 pub enum RecordState {
-    /// The record does not exist.
+    /// The attempt has no task record on this node's disk.
     Absent,
     /// The attempt has ended.
     Ended(Status),
-    /// The parent is alive. `None` means that it is still starting the program.
+    /// The job's parent process is alive and supervises this program. `None` means that it is still starting it.
     Supervised(Option<StartedProcess>),
-    /// There is no parent, and none can start while this lock is held.
+    /// No parent process supervises the attempt, and none can start while this lock is held. Includes the program's
+    /// identity if one was started.
     Unsupervised(Option<StartedProcess>, RecordLock),
 }
 
@@ -86,7 +87,7 @@ impl RecordState {
     }
 }
 
-/// The record's lock. Only its holder may start the program or declare that it will never start.
+/// The lock of a task record. Only its holder may start the program or declare that it will never start.
 #[derive(Debug)]
 pub struct RecordLock(#[expect(dead_code, reason = "the file is held only for its lock")] File);
 
@@ -97,12 +98,12 @@ impl Record {
         Record { dir: jobs.join(format!("{task}.{attempt}")) }
     }
 
-    /// Returns the record in this directory.
+    /// Returns the task record that is stored in `dir`.
     pub(crate) fn from_dir(dir: PathBuf) -> Record {
         Record { dir }
     }
 
-    /// Returns the record's directory.
+    /// Returns the directory that holds the attempt's state and output.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
@@ -113,7 +114,7 @@ impl Record {
         self.dir.extension()?.to_str()?.parse().ok()
     }
 
-    /// Lists all records of a node, with their tasks.
+    /// Lists the task records in the node's `jobs` directory, each with its task.
     #[must_use]
     pub fn list(jobs: &Path) -> Vec<(TaskId, Record)> {
         let entries = fs::read_dir(jobs).into_iter().flatten().flatten();
@@ -161,7 +162,7 @@ impl Record {
         })
     }
 
-    /// Removes the record, including the output.
+    /// Removes the task record from disk, including the attempt's output.
     ///
     /// # Errors
     /// Fails if the files cannot be removed.
@@ -248,7 +249,7 @@ impl Record {
         self.write_json(STATUS_FILE, status)
     }
 
-    /// Notifies the parent that the program and all its descendants are being terminated.
+    /// Notifies the job's parent process that the program and all its descendants are being terminated.
     ///
     /// # Errors
     /// Fails if the file cannot be written.

@@ -98,7 +98,8 @@ fn is_in_user_namespace_of(sender_uid: u32, pid: u32) -> bool {
     uid_map != map("self") && uid_map.lines().any(maps_sender)
 }
 
-/// Maximum number of extra rounds, which bounds the time that a fork bomb can cost the agent.
+/// Maximum number of times that SIGKILL or SIGSTOP is repeated for a task's newly forked processes. It bounds the time
+/// that a fork bomb can cost the agent.
 const RESIGNAL_ROUNDS_MAX: usize = 4;
 
 #[cfg(test)]

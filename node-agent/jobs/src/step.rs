@@ -24,12 +24,12 @@ pub enum DesiredState {
     Cancelled,
 }
 
-/// The phase of an attempt according to its record.
+/// The phase of an attempt according to its task record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RecordPhase {
-    /// The record does not exist.
+    /// The attempt has no task record on this node's disk.
     Missing,
-    /// The record exists, but nothing was started.
+    /// The task record exists, but the program has not been started.
     Prepared,
     /// The job's parent is alive and is starting the program.
     Starting,

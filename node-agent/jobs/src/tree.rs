@@ -39,7 +39,7 @@ pub async fn terminate(started: &StartedProcess) {
     kill_after(started, GRACE_PERIOD).await;
 }
 
-/// Waits until the tree is empty, and kills any process that remains after `grace`.
+/// Waits until all processes of an attempt have exited, and kills any that remain after `grace`.
 pub async fn kill_after(started: &StartedProcess, grace: Duration) {
     let (kill_at, mut pause) = (Instant::now() + grace, EXIT_POLL_INTERVAL_MIN);
     while run_blocking(started, has_processes).await {
@@ -51,7 +51,7 @@ pub async fn kill_after(started: &StartedProcess, grace: Duration) {
     }
 }
 
-/// Sends a signal once to each process of the tree, with root's permissions.
+/// Sends a signal once to each process of an attempt, with root's permissions.
 pub async fn signal(started: &StartedProcess, signal: Signal) {
     let send = move |started: &StartedProcess| {
         if let Err(error) = signal_tree(started, &processes(started, Instant::now()), signal) {
@@ -61,8 +61,8 @@ pub async fn signal(started: &StartedProcess, signal: Signal) {
     run_blocking(started, send).await;
 }
 
-/// Signals `all`, which must be the whole tree. Groups are signalled with `killpg`, which misses no process that is being
-/// forked.
+/// Signals `all`, which must be every process of the attempt. Process groups are signalled with `killpg`, which misses
+/// no process that is being forked.
 pub(crate) fn signal_tree(started: &StartedProcess, all: &[Process], signal: Signal) -> Result<(), Errno> {
     let is_running = all.iter().any(|process| started.is_same_process(process));
     let subreaper = live_subreaper(started);

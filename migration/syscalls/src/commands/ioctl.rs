@@ -37,8 +37,8 @@ pub(super) fn has_reliable_encoding(code: u32) -> bool {
 const IOC_NONE: u32 = 0;
 const IOC_WRITE: u32 = 1;
 
-/// Devices with pointers inside their structures: btrfs, autofs, DRM, V4L, sound, USB, KVM, userfaultfd, NVMe,
-/// device mapper, SCSI, loop, watch queues, InfiniBand and vhost.
+/// The `ioctl` type bytes of devices with pointers inside their structures: btrfs, autofs, DRM, V4L, sound, USB, KVM,
+/// userfaultfd, NVMe, device mapper, SCSI, loop, watch queues, InfiniBand and vhost.
 const POINTER_FAMILIES: [u8; 15] =
     [0x94, 0x93, b'd', b'V', b'A', b'U', 0xae, 0xaa, b'N', 0xfd, 0x22, b'L', b'W', 0x1b, 0xaf];
 

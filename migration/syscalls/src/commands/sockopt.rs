@@ -5,7 +5,7 @@
 
 use crate::at_home::Reach;
 
-/// One option of a socket.
+/// A row of the socket option table: an option, and the resources at home that it can affect.
 #[derive(Debug)]
 struct SocketOption {
     level: u32,
@@ -13,8 +13,8 @@ struct SocketOption {
     reach: Reach,
 }
 
-/// Returns the resources that a call with these arguments can affect. An option that is not in the table is assumed to
-/// affect anything.
+/// Returns the resources at home that the socket option in `args` can affect. An option that is not in the table is
+/// assumed to affect anything.
 #[must_use]
 pub fn reach(args: &[u64; 6]) -> Reach {
     let wanted = (super::low_32_bits(args[1]), super::low_32_bits(args[2]));
@@ -29,7 +29,8 @@ pub fn has_pointers(args: &[u64; 6]) -> bool {
     OPTIONS.iter().any(|option| (option.level, option.code) == wanted && option.reach == Reach::World)
 }
 
-/// Defines the table from rows `level option name => reach;`.
+/// Defines the socket option table from rows `level option name => reach;`. `reach` names the resources at home that
+/// the option can affect.
 macro_rules! options {
     ($($level:literal $code:literal $name:ident => $reach:ident;)*) => {
         const OPTIONS: &[SocketOption] =

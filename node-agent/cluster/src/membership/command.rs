@@ -47,7 +47,7 @@ pub enum Command {
         /// IP address and UDP port.
         addr: SocketAddr,
     },
-    /// Permanently removes a node, voluntarily or by force.
+    /// Permanently removes a node from the cluster, because it leaves or is revoked.
     Remove {
         /// The node to remove.
         id: NodeId,
@@ -66,8 +66,8 @@ pub enum Command {
         /// The completed step.
         step: RotationStep,
     },
-    /// Demotes a Raft server. It stays in the cluster until the others no longer need its vote and is removed then,
-    /// because it could not hand over if it were cut off immediately.
+    /// Demotes a Raft server to a plain node before it is removed. It must stay connected until the other servers no
+    /// longer need its vote.
     Retire {
         /// The server to demote.
         id: NodeId,
@@ -86,7 +86,7 @@ pub enum Refused {
     /// Another node already has this name.
     #[error("the cluster has a node named {0} already")]
     NameTaken(String),
-    /// The node was removed, or its number collides with another node's.
+    /// The joining node's key belongs to a removed node, or the node number derived from it is already taken.
     #[error("this key belongs to a removed node, or its node number is taken; join again to get a new key")]
     KeyNotUsable,
     /// The join token is unknown.

@@ -6,15 +6,17 @@
 
 use super::{Bytes, ExecEnvironment, ResourceLimit, Spec};
 
-/// The device paths to which all tasks of an array may write their output. The index is stored, so entries are only
-/// appended.
+/// The device paths to which all tasks of an array may write their output. Jobs store an index into this list, so
+/// entries are only appended.
 pub const SHARED_DEVICES: [&str; 3] = ["/dev/null", "/dev/stdout", "/dev/stderr"];
 
-/// The unused rlimit numbers under which the devices for standard output and standard error are stored.
+/// Resource limit numbers that the kernel does not have. A job stores under them which of the [`SHARED_DEVICES`] its
+/// standard output and standard error go to.
 const DEVICE_RESOURCES: [u32; 2] = [(1 << 16) + 1, (1 << 16) + 2];
 
 impl Spec {
-    /// Moves the [`SHARED_DEVICES`] of an array out of its output paths, so that [`Spec::check`] accepts them.
+    /// Replaces each output path of a task array that is one of the [`SHARED_DEVICES`] with a pseudo resource limit,
+    /// because [`Spec::check`] rejects an output path that all tasks share.
     pub fn store_devices(&mut self) {
         if self.array.is_none() {
             return;
@@ -30,7 +32,8 @@ impl Spec {
         }
     }
 
-    /// Returns the paths for standard output and standard error, including stored devices.
+    /// Returns the job's paths for standard output and standard error, including those that [`Spec::store_devices`] has
+    /// encoded as resource limits.
     #[must_use]
     pub fn outputs(&self) -> [Option<Bytes>; 2] {
         let ExecEnvironment { stdout, stderr, limits, .. } = &self.setting;

@@ -59,7 +59,7 @@ pub struct Job {
     pub(super) tasks: BTreeMap<u32, Task>,
     /// Index of the first task that was never started, if any. Later tasks may have been cancelled individually.
     pub(super) next_unstarted: Option<u32>,
-    /// The common result and end time of all tasks that were never started.
+    /// The result and end time shared by all tasks that were cancelled together before their first attempt.
     pub(super) unstarted_end: Option<(AttemptEnd, u64)>,
     /// Indices of the tasks that wait for a retry.
     pub(super) retry_queue: BTreeSet<u32>,
@@ -260,7 +260,7 @@ impl TaskState {
         }
     }
 
-    /// Returns the one-word name of the state.
+    /// Returns the task's state as one word, for display.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {

@@ -38,7 +38,7 @@ pub struct Spec {
     pub time_limit_ms: Option<u64>,
     /// Number of times a failed task is retried.
     pub retries: u32,
-    /// Restart policy for lost tasks.
+    /// Whether a task is restarted after its home or its body was lost.
     pub restart: Restart,
     /// Working directory, environment, standard streams and limits.
     pub setting: ExecEnvironment,
@@ -123,8 +123,8 @@ pub struct ResourceLimit {
     pub hard: Option<u64>,
 }
 
-/// The resource number under which a task's memory limit is stored. `Spec` is replicated and stored, so it cannot gain a
-/// field, and every release skips resource numbers that the kernel does not have.
+/// The pseudo rlimit number under which a task's memory limit is stored. `Spec` is replicated and stored, so it cannot
+/// gain a field, and every release skips rlimit numbers that the kernel does not have.
 const TREE_MEMORY_RESOURCE: u32 = 1 << 16;
 
 impl Spec {

@@ -70,7 +70,7 @@ impl MemoryLog {
         self.start.0
     }
 
-    /// Returns the index of the last log entry, or the start index if no entry is stored.
+    /// Returns the index of the last log entry, or that of the last compacted entry if the log is empty.
     pub(super) fn last_stored_index(&self) -> u64 {
         self.entries.last().map_or(self.start.0, |entry| entry.index)
     }

@@ -20,7 +20,7 @@ pub(super) struct LeaderView {
     pub(super) alive: BTreeSet<u64>,
 }
 
-/// The leader's next reconfiguration step.
+/// The Raft leader's next change to the voter configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ConfigStep {
     /// Leave the current joint configuration.

@@ -194,7 +194,7 @@ struct WireUpdate {
     state: u8,
 }
 
-/// Appends an encoded part to `buffer`. Fails without writing if it does not fit.
+/// Appends an encoded SWIM header or membership update to `buffer`. Fails without writing if it does not fit.
 fn encode_part<T: Serialize>(part: &T, mut buffer: impl BufMut) -> Result<(), DatagramError> {
     let mut bytes = Vec::with_capacity(HEADER_BYTES);
     wire::encode_fixed(part, &mut bytes)?;
@@ -205,7 +205,7 @@ fn encode_part<T: Serialize>(part: &T, mut buffer: impl BufMut) -> Result<(), Da
     Ok(())
 }
 
-/// Decodes a part of `LENGTH` bytes from the front of `buffer`.
+/// Decodes a SWIM header or membership update of `LENGTH` bytes from the front of `buffer`.
 fn decode_part<const LENGTH: usize, T: DeserializeOwned>(mut buffer: impl Buf) -> Result<T, DatagramError> {
     let mut bytes = [0; LENGTH];
     buffer.try_copy_to_slice(&mut bytes).map_err(|_| DatagramError::BadLength)?;

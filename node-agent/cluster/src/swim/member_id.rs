@@ -32,9 +32,9 @@ impl MemberId {
 impl Identity for MemberId {
     type Addr = NodeNumber;
 
-    /// Returns the identity with which to rejoin after being declared dead, which cannot be refuted. Declaring a node
-    /// dead takes at least four seconds, so an incarnation that began as a timestamp in seconds stays below that of the
-    /// agent's next start.
+    /// Returns the next incarnation, with which this node rejoins after SWIM has declared it dead. An agent's first
+    /// incarnation is its start time in seconds. Declaring a node dead takes at least four seconds, so renewals never
+    /// overtake the incarnation of the agent's next start.
     fn renew(&self) -> Option<MemberId> {
         Some(self.next())
     }

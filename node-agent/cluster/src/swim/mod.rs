@@ -46,14 +46,14 @@ pub struct Swim {
     members: Vec<NodeNumber>,
     /// Datagrams, timers and notifications that `foca` has queued.
     runtime: AccumulatingRuntime<MemberId>,
-    /// Pending timers by virtual due time and sequence number.
+    /// Pending timers, by due time on the `virtual_time` clock and then by order of creation.
     alarms: BTreeMap<(Duration, u64), Alarm>,
     alarm_sequence: u64,
-    /// Virtual time. It follows the node's clock, but skips periods in which the node was paused.
+    /// The failure detector's clock. It follows the node's clock, but skips periods in which the node was paused.
     virtual_time: Duration,
     /// The node's monotonic clock at the latest event.
     last_real_time: Duration,
-    /// Virtual time at which the last datagram was received.
+    /// Value of `virtual_time` when the last SWIM datagram was received.
     last_received: Duration,
     /// Timers deferred until the next datagram arrives, because this node may itself be the one that is cut off.
     deferred_timers: Vec<Timer<MemberId>>,

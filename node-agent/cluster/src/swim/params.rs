@@ -51,7 +51,7 @@ const INDIRECT_PROBES: NonZeroUsize = NonZeroUsize::new(3).expect("3 is not zero
 const SUSPICION_TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(20));
 
 const PACKET_BYTES_MAX: NonZeroUsize =
-    NonZeroUsize::new(FOCA_PAYLOAD_BYTES).expect("datagram payload size is not zero");
+    NonZeroUsize::new(FOCA_PAYLOAD_BYTES).expect("a SWIM datagram has room for a payload");
 
 #[cfg(test)]
 mod tests {

@@ -11,12 +11,12 @@ use transport::NodeId;
 
 use super::{NodeCapacity, WaitReason};
 
-/// Identifies the jobs that have the same command line and working directory.
+/// A hash of a job's command line and working directory, which identifies jobs that run the same program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProgramKey(u64);
 
 impl ProgramKey {
-    /// Computes the program key of a job.
+    /// Hashes the command line and working directory of a job.
     #[must_use]
     pub fn from_spec(spec: &Spec) -> ProgramKey {
         let (ProgramSpec::Command(argv) | ProgramSpec::Lines(argv)) = &spec.program;
@@ -107,7 +107,7 @@ pub(super) enum CoreCharge {
     Node(usize),
     /// The cores count against the task's home, because no node had enough free cores.
     Overflow,
-    /// The task needs no cores or has no choice of node.
+    /// No node was chosen for the task's cores, because it needs none or has no choice of node.
     NoChoice,
 }
 

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::record::{Record, StartedProcess};
 use crate::tree::{self, GRACE_PERIOD};
 
-/// Watches the program and all its descendants.
+/// Watches a job's program and all its descendants, from the job's parent process.
 pub(super) struct Supervisor {
     started: StartedProcess,
     record: Record,
@@ -25,9 +25,9 @@ pub(super) struct Supervisor {
 
 /// The reason why the whole process tree must be terminated.
 enum StopReason {
-    /// The parent detected the reason itself: the time limit or a lost descendant.
+    /// The job's parent found that the time limit has passed or that a migrated process was lost.
     Detected(AttemptEnd),
-    /// The agent is terminating the tree, but may die before it finishes.
+    /// The agent has requested the stop. It terminates the processes itself, but may die before it finishes.
     Requested,
 }
 

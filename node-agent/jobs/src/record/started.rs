@@ -4,7 +4,7 @@ use machine::mark::RunMark;
 use machine::procfs;
 use serde::{Deserialize, Serialize};
 
-/// The identity of the process that runs the program.
+/// The identity of the process that runs a job's program, which stays unique when its PID is reused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartedProcess {
     /// Process ID.

@@ -25,7 +25,7 @@ impl Distance for UniformDistance {
 pub struct Peer {
     /// Node on which the peer runs.
     pub node: NodeNumber,
-    /// Messages per CPU-second.
+    /// Messages exchanged with this peer for each CPU-second that the process uses.
     pub messages_per_cpu_s: f64,
 }
 
@@ -65,7 +65,7 @@ impl Affinity<'_> {
             && self.calls_per_cpu_s * distance.rtt_s(node, self.home).max(RTT_MIN_S) > CALL_BOUND_WAIT_S
     }
 
-    /// Returns the nodes that are candidates regardless of gossip: home and the nodes of the peers.
+    /// Returns the process's home and the nodes of its peers, which are always considered as migration targets.
     pub fn nodes(&self) -> impl Iterator<Item = NodeNumber> + '_ {
         std::iter::once(self.home).chain(self.peers.iter().take(PEERS_MAX).map(|peer| peer.node))
     }
@@ -77,7 +77,7 @@ const RTT_MIN_S: f64 = 50e-6;
 /// Seconds of waiting per CPU-second above which a process counts as bound by forwarded calls.
 const CALL_BOUND_WAIT_S: f64 = 0.5;
 
-/// Maximum number of peers considered. The caller sorts the busiest first.
+/// Maximum number of a process's communication peers that the balancer considers. The caller sorts the busiest first.
 pub const PEERS_MAX: usize = 8;
 
 #[cfg(test)]

@@ -61,13 +61,14 @@ pub struct Estimate {
     pub there_s: f64,
     /// Time gained by the other processes on the source, minus the time lost by those on the target.
     pub others_s: f64,
-    /// Penalty for taking the target's last free cores.
+    /// Penalty for taking the target node's last free cores, in seconds, which is subtracted from the migration's
+    /// benefit.
     pub price_s: f64,
     /// Time for which the process is frozen.
     pub freeze_s: f64,
     /// Duration of the memory transfer.
     pub transfer_s: f64,
-    /// Net benefit, after the penalty and the freeze.
+    /// Net seconds that the migration saves, after subtracting `price_s` and `freeze_s`.
     pub benefit_s: f64,
     /// Cost of the migration.
     pub cost_s: f64,
@@ -102,9 +103,9 @@ pub struct Decision {
     pub target: LoadSummary,
     /// Load that the target itself reported.
     pub actual_target: LoadSummary,
-    /// The source's estimate.
+    /// The migration's benefit and cost, as estimated by the source node.
     pub source_estimate: Estimate,
-    /// The target's estimate.
+    /// The migration's benefit and cost, as estimated by the target node.
     pub target_estimate: Estimate,
 }
 

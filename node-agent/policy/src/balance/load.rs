@@ -29,11 +29,11 @@ impl AdmissionState {
     }
 }
 
-/// Error for a load figure that is out of range.
+/// Error for a node's core count, speed, CPU demand or memory size that is out of range.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[error("invalid {figure}: {value}")]
 pub struct InvalidLoad {
-    /// Name of the figure.
+    /// Name of the value that is out of range.
     pub figure: &'static str,
     /// The invalid value.
     pub value: f64,
@@ -73,7 +73,7 @@ impl NodeLoad {
         Ok(NodeLoad { node, admission, cores, speed, demand: 0.0, mem_total_mib, mem_used_mib: 0.0 })
     }
 
-    /// Returns a copy with the given load, which includes reservations.
+    /// Returns a copy with the given CPU demand and used memory, including what is reserved for incoming processes.
     ///
     /// # Errors
     /// Fails if a figure is not finite or is negative.
@@ -119,7 +119,7 @@ impl NodeLoad {
         self.speed
     }
 
-    /// Returns the CPU demand in cores, including reservations.
+    /// Returns the CPU demand in cores, including what is reserved for incoming processes.
     #[must_use]
     pub fn demand(&self) -> f64 {
         self.demand
@@ -148,7 +148,7 @@ impl NodeLoad {
         self.plus_load(0.0, mem_mib).memory_used_fraction()
     }
 
-    /// Returns the seconds that one CPU-second of reference work takes on this node.
+    /// Returns the seconds that this node, at its load, needs for work that takes one second on the reference CPU.
     #[must_use]
     pub fn slowdown(&self) -> f64 {
         (self.demand / self.cores).max(1.0) / (self.speed * swap_speed_factor(self.memory_used_fraction()))

@@ -26,12 +26,12 @@ pub enum AttemptEnd {
     },
     /// The user cancelled the task, or it could never start.
     Cancelled {
-        /// The user who cancelled it, or the dependency that failed.
+        /// Why the task was cancelled: the user who did it, or the dependency that failed.
         reason: String,
     },
     /// The result of the attempt is unknown.
     Lost {
-        /// Description of what happened to its home or guest.
+        /// Why the attempt was lost: what happened to its home or guest.
         reason: String,
     },
 }
