@@ -24,9 +24,9 @@ use transport::Capabilities;
 /// Describes the machine that is using a node's identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MachineIdentity {
-    /// The machine's current boot.
+    /// Identifies the machine's current boot and the agent's network namespace.
     pub machine: Machine,
-    /// Address at which its agent is reachable.
+    /// Address at which the agent on this machine is reachable.
     pub addr: SocketAddr,
     /// Hardware identifiers, which a clone does not share; `None` for a node of an older version.
     #[serde(default)]
@@ -43,11 +43,12 @@ pub(super) enum IdentityVerdict {
     Same,
     /// The same machine after a reboot.
     Restarted,
-    /// The node's previous machine does not reply, and this one, possibly different hardware, has taken its place.
+    /// The node's previous machine does not reply, and the new peer, possibly different hardware, has taken its place.
     Replacement,
     /// A clone of the machine that is currently running the node.
     Cloned,
-    /// The original machine; the one that is currently running the node is the clone.
+    /// The new peer is the original machine, and the machine that is currently running the node has a clone of its
+    /// disk.
     Original,
 }
 
@@ -107,7 +108,8 @@ impl MachineIdentity {
         }
     }
 
-    /// Fills in the fields that have not been reported yet from what is known about the same boot.
+    /// Fills in the fields that a peer has not reported yet from `known`, if that describes the same boot of its
+    /// machine.
     pub(super) fn fill_missing_from(self, known: Option<&MachineIdentity>) -> MachineIdentity {
         let Some(known) = known.filter(|known| known.machine == self.machine) else { return self };
         MachineIdentity {

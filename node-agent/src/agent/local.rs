@@ -27,7 +27,7 @@ mod client_process;
 
 use client_process::ClientProcess;
 
-/// Binds the socket and makes it accessible to every user. Permissions are checked per request.
+/// Binds the agent's Unix socket and makes it accessible to every user. Permissions are checked per request.
 ///
 /// # Errors
 /// Fails if another agent is listening there, or the socket file cannot be created.

@@ -8,7 +8,8 @@ use transport::text::Text;
 
 use super::report::bounds::truncate_event;
 
-/// The most recent events, each with the sequence number that this agent gave it.
+/// The cluster's most recent events, as `homing events` shows them, each with the sequence number that this agent gave
+/// it.
 #[derive(Debug, Default)]
 pub(super) struct EventLog {
     all_events: VecDeque<(u64, LoggedEvent)>,

@@ -87,7 +87,7 @@ pub struct Agent {
     moves: Moves,
     balancer: Balancer,
     jobs: Jobs,
-    /// `None` if the directory for ports could not be created.
+    /// The state for publishing this node's ports; `None` if the directory for ports could not be created.
     ports: Option<ports::Ports>,
     log: EventLog,
     /// Builds the reports that are sent to other nodes.
@@ -248,7 +248,7 @@ impl Agent {
                 // A peer that does not even acknowledge a report is dead or unreachable. Close the connection, so that
                 // it is redialled.
                 if peers::send_request(&connection, &request).await.is_err() {
-                    connection.close(CODE_DONE, "no reply to a status report");
+                    connection.close(CODE_DONE, "status report was not acknowledged");
                 }
             });
         }

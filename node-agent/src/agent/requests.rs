@@ -24,7 +24,8 @@ impl Agent {
         }
     }
 
-    /// Replies to a request, now or from a background task. If it returns an error, nothing has been sent.
+    /// Replies to a local client's request, now or from a background task. If it returns an error, no reply has been
+    /// sent.
     fn start_local_request(&mut self, caller: Caller, request: Request, reply: Reply) -> Result<(), Failure> {
         let response = match request {
             Request::Move(request) => {
@@ -151,7 +152,8 @@ impl Agent {
         Ok(())
     }
 
-    /// Runs a check of what would be lost if a node left the cluster.
+    /// Calls `check` with the state needed to determine which programs and jobs would be lost if a node left the
+    /// cluster.
     fn with_leave_check<T>(&self, check: impl FnOnce(&LeaveCheck<'_>) -> T) -> T {
         check(&LeaveCheck {
             node: &self.node,
@@ -167,7 +169,7 @@ impl Agent {
         let Some(pid) = caller.pid else {
             let reason = "your process is in a PID namespace that this agent cannot see, or is not the one that \
              opened the connection";
-            let hint = "start an agent in that namespace";
+            let hint = "start an agent in your PID namespace";
             return Err(Failure::new(ExitCode::NotStarted, summary, reason).next(hint));
         };
         let process = self.find_process(pid, caller)?;
@@ -177,7 +179,7 @@ impl Agent {
         Ok(Response::Registered { mark: Some(mark), unmanaged: limit.map(|limit| limit.to_string()) })
     }
 
-    /// Pins or unpins the run that contains a process.
+    /// Excludes the run that contains a process from load balancing, or includes it again.
     fn handle_pin_request(&mut self, caller: Caller, pid: u32, pinned: bool) -> Result<Response, Failure> {
         let process = self.find_process(pid, caller)?;
         let first = self.programs.first_process_of(&process);
@@ -199,7 +201,7 @@ impl Agent {
     }
 }
 
-/// Replies from a background task once `operation` has completed. Starting it cannot fail.
+/// Replies to a local client from a background task once `operation` has completed. Always returns `Ok`.
 fn reply_later(
     reply: Reply,
     operation: impl Future<Output = Result<Response, Failure>> + Send + 'static,

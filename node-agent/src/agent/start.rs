@@ -123,7 +123,7 @@ pub async fn serve(options: Options) -> Result<(), AgentError> {
         node.listen
     );
     if Delegation::current() == Delegation::Missing {
-        tracing::warn!("systemd may undo the limits of guests until {GUESTS_UNIT} runs; see `homing doctor`");
+        tracing::warn!("systemd may undo guest cgroup limits until {GUESTS_UNIT} runs; see `homing doctor`");
     }
     if let Err(error) = service::notify_ready() {
         tracing::warn!(%error, "cannot notify the service manager that the agent is ready");

@@ -204,7 +204,8 @@ impl WardenSupervisor {
         Err(error)
     }
 
-    /// Removes the files of a dead warden, unless any warden is starting. In that case the next poll does it.
+    /// Removes the files of a dead warden. Does nothing while any warden is starting; the agent's next poll of its
+    /// wardens then removes them.
     pub(super) fn remove_dead_warden_files(&self, socket: &Path) {
         if let Ok(_no_spawn_guard) = self.spawn_lock.try_write() {
             remove_stale_files(socket);

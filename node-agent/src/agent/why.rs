@@ -42,8 +42,8 @@ struct CandidateNode {
 }
 
 impl WhyQuery {
-    /// Collects what the agent itself knows about a process, including its estimated gain at other nodes. If `wanted`
-    /// is set, only that node is asked.
+    /// Collects what the agent itself knows about a process for `homing why`, including the estimated benefit of
+    /// migrating it to each node. If `wanted` is set, only that node is considered.
     pub(super) fn new(
         programs: &Programs,
         peers: &Peers,
@@ -91,7 +91,8 @@ impl WhyQuery {
     }
 }
 
-/// Queries the home warden, then all nodes concurrently.
+/// Answers `homing why`: asks the home warden whether the family can leave, then all nodes concurrently whether they
+/// would accept it.
 pub(super) async fn explain(supervisor: &WardenSupervisor, query: WhyQuery) -> Response {
     let WhyQuery { mut report, first, body_bytes, nodes, gains } = query;
     let all_limits: Vec<Limits> = nodes.iter().map(|node| node.limits).collect();
@@ -133,7 +134,7 @@ async fn fetch_refusals(connection: &Connection, offer: &Offer) -> Vec<Refusal> 
     peers::refusals_in(response).into_iter().take(REFUSALS_MAX).collect()
 }
 
-/// Maximum number of refusals that are shown per node.
+/// Maximum number of reasons that `homing why` shows for one node's refusal of a family.
 const REFUSALS_MAX: usize = 16;
 
 /// Asks the home warden for an offer and for the family's requirements on `nodes`. The inner error lists the reasons

@@ -50,8 +50,8 @@ fn format_report(report: &CaReport) -> String {
         text.push_str(&format!("CA {pin}, valid for another {}\n", format_time_until(*expires_unix_s)));
     }
     text.push_str(match report.signs_here {
-        true => "its key is here: this node creates join tokens and signs certificates\n",
-        false => "its key is on another node\n",
+        true => "the CA key is here: this node creates join tokens and signs certificates\n",
+        false => "the CA key is on another node\n",
     });
     if let Some(rotation) = &report.rotation {
         text.push_str(&format!("rotation in progress: {}\n", format_progress(rotation)));

@@ -218,7 +218,7 @@ async fn forward_notices(daemon: &mut DaemonClient, mut on_message: impl FnMut(S
 pub(super) fn stop_on_signals() -> Result<watch::Sender<bool>, Failure> {
     let (stop, _) = watch::channel(false);
     for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
-        let mut signals = signal(kind).or_fail("cannot wait for signals")?;
+        let mut signals = signal(kind).or_fail("cannot install signal handlers")?;
         let stop = stop.clone();
         tokio::spawn(async move {
             signals.recv().await;

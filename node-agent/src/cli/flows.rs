@@ -37,7 +37,8 @@ pub(super) async fn list_flows(common: &Common, is_json: bool) -> Result<(), Fai
 /// Computes transfer rates from the byte counters of consecutive samples.
 #[derive(Default)]
 pub(super) struct FlowMeter {
-    /// The byte count of each connection and the time of that sample, by home and by the inodes of its two ends.
+    /// The byte count of each connection and when it was sampled, keyed by the connection's home and the inodes of its
+    /// two ends.
     last_counters: HashMap<(String, [u64; 2]), (u64, Instant)>,
 }
 

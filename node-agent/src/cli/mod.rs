@@ -176,7 +176,7 @@ fn run_agent(common: &Common, args: AgentArgs) -> Result<(), Failure> {
             }
             _ => "run `homing doctor`",
         };
-        Failure::from_error(ExitCode::Failed, "the agent cannot serve", &error).next(next)
+        Failure::from_error(ExitCode::Failed, "the agent cannot run", &error).next(next)
     })
 }
 
@@ -230,8 +230,8 @@ fn block_on<F: Future>(future: F) -> Result<F::Output, Failure> {
     Ok(runtime.or_fail("cannot start the event loop")?.block_on(future))
 }
 
-/// Maximum number of threads for blocking disk I/O. An agent may have hundreds of records to read, but its cgroup may
-/// limit the number of threads, which the jobs need.
+/// Maximum number of threads for blocking disk I/O. An agent may have hundreds of task records to read, but its cgroup
+/// may limit the number of threads, which the jobs need.
 const DISK_THREADS_MAX: usize = 16;
 
 /// Connects to the agent of this node.

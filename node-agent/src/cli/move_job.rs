@@ -49,7 +49,8 @@ fn task_pids_by_cpu_usage(view: &View, tasks: &[(String, u32)]) -> Vec<u32> {
     processes.into_iter().map(|process| process.pid).collect()
 }
 
-/// Returns whether a process is at the target, after waiting for any migration that the balancer has started.
+/// Returns whether a process is on the destination node of `homing move`, after waiting for any migration that the load
+/// balancer has started.
 async fn is_at_target(client: &mut Client, pid: u32, args: &MoveArgs) -> Result<bool, Failure> {
     let started = Instant::now();
     loop {

@@ -165,7 +165,7 @@ const STEPS_PER_SLICE: u64 = 500_000;
 
 const CALIBRATION_SLICES: usize = 9;
 
-/// Sleep per iteration when no CPU load is requested.
+/// How long the test workload sleeps in each iteration if `--cpu` is not given.
 const IDLE_SLEEP: Duration = Duration::from_millis(5);
 
 #[cfg(test)]

@@ -40,5 +40,5 @@ pub(super) fn read_join_token(
     })
 }
 
-/// Limit on the input line; any printed `homing join` command is shorter.
+/// Maximum length of the line from which a join token is read. Any printed `homing join` command is shorter.
 const TOKEN_LINE_BYTES_MAX: u64 = 4096;

@@ -70,7 +70,8 @@ pub(super) fn show_dashboard(
         .map_err(|error| failed(&error))
 }
 
-/// Sends the dashboard a view or a connection error every second, until the dashboard or the process exits.
+/// Sends the dashboard a snapshot of the cluster, or a connection error, every second until the dashboard or the
+/// process exits.
 fn feed_views(common: &Common, stop: impl Future<Output = ()>, events: &mpsc::Sender<Event>) {
     let feeding = block_on(async {
         let mut stop = pin!(async {
@@ -162,7 +163,8 @@ fn move_request(pid: u32, to: Target) -> Request {
     Request::Move(MoveRequest { pid, to, dry_run: false, wait: true })
 }
 
-/// Sends a signal to a process by its PID at home, with the user's own permissions. `what` heads any failure.
+/// Sends a signal to a process by its PID at home, with the user's own permissions. `what` is the first line of any
+/// error.
 fn send_signal(pid: u32, number: i32, what: &str) -> Result<(), Failure> {
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
     match pid.zip(Signal::from_named_raw(number)) {

@@ -67,9 +67,9 @@ impl Jobs {
         }
     }
 
-    /// Records `job` as the first that waits for cores and reserves them for it, but only in alternate periods, which
-    /// are the same on all nodes. The cores might otherwise never become free, if they are held by a task that waits
-    /// for this very job.
+    /// Records `job` as the first in the queue that waits for cores, and reserves cores for it so that later jobs
+    /// cannot take them. The reservation applies only in every second period of `RESERVATION_PERIOD_MS`, on all nodes
+    /// at once: the cores may be held by a task that waits for a later job.
     fn reserve_for_first_waiting_job(&mut self, job: &Job, capacities: &mut [NodeCapacity]) {
         let has_reservation =
             (unix_ms().saturating_sub(job.at_unix_ms) / RESERVATION_PERIOD_MS).is_multiple_of(2);
@@ -123,5 +123,6 @@ fn node_resources(sample: &NodeSample) -> NodeResources {
 /// Length of the alternating periods in which cores are and are not reserved for the first waiting job.
 const RESERVATION_PERIOD_MS: u64 = 600_000;
 
-/// Maximum number of tasks claimed in one pass. The rest follow once these are committed.
+/// Maximum number of waiting tasks that this node claims from the queue at once. The rest follow once these claims are
+/// committed.
 const CLAIMS_PER_PASS_MAX: usize = 64;

@@ -8,10 +8,10 @@ use tokio::task::JoinError;
 
 use crate::mover::Refusal;
 
-/// Why a task's home did not carry out a request.
+/// Why a request to signal a task, read its output or kill its remaining processes has failed.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::agent) enum TaskError {
-    #[error("run this on the node where the job was submitted, or on a server")]
+    #[error("run this on the node where the job was submitted, or on a Raft server")]
     PeerNotAllowed,
     #[error("the job is unknown to its home node")]
     UnknownJob,
@@ -37,7 +37,7 @@ pub(in crate::agent) enum TaskError {
     Unreachable(#[from] Refusal),
     #[error("the node sent an unexpected reply")]
     UnexpectedReply,
-    /// The home's own error, as it was received.
+    /// The error with which the agent at the task's home replied.
     #[error("{0}")]
     FromPeer(PeerError),
 }

@@ -15,11 +15,11 @@ use crate::members::Member;
 /// How up to date this node's replicated state is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum StateFreshness {
-    /// The state may be older than it was before the agent started.
+    /// This node's copy of the replicated state may lack changes that it had before the agent restarted.
     MaybeStale,
-    /// No quorum is reachable, so no better state is available.
+    /// No Raft quorum is reachable, so this node's copy of the replicated state cannot be brought up to date.
     NoQuorum,
-    /// The state includes everything committed before the agent started.
+    /// This node's copy of the replicated state includes everything committed before the agent started.
     Current,
 }
 
@@ -42,5 +42,5 @@ pub(super) fn watch_freshness(handle: Handle, me: Member) -> watch::Receiver<Sta
     receiver
 }
 
-/// Delay between attempts, each of which also waits for its own timeout.
+/// Delay before retrying a failed Raft barrier, which waits until this node has applied all committed entries.
 const BARRIER_RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -68,7 +68,7 @@ impl Jobs {
         }
         let obstacles = capacity::reasons_job_cannot_run(&spec, &nodes);
         if !obstacles.is_empty() {
-            let failure = Failure::new(ExitCode::Refused, "cannot submit: no node could ever run it", "");
+            let failure = Failure::new(ExitCode::Refused, "cannot submit: no node can ever run the job", "");
             let hint = "request fewer resources, or add a node that has them";
             return Err(Failure { why: obstacles, ..failure }.next(hint));
         }
@@ -123,11 +123,11 @@ pub(super) fn queue_failure(summary: &str, error: &ProposeError) -> Failure {
         },
         ProposeError::Refused(cluster::Refused::NotAllowed) => (
             ExitCode::NotAllowed,
-            "run this on the node where the job was submitted, or on a server: homing raft status",
+            "run this on the node where the job was submitted, or on a Raft server: homing raft status",
         ),
         ProposeError::NoQuorum { .. } | ProposeError::Stopped(_) => (
             ExitCode::NoAgent,
-            "the command may still take effect when the servers are back: check homing jobs before \
+            "the command may still take effect when Raft has a quorum again: check homing jobs before \
              retrying",
         ),
         _ => (ExitCode::Failed, "see the agent's log"),

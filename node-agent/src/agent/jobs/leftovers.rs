@@ -76,7 +76,7 @@ impl Jobs {
                 return result;
             }
             let failure = Failure { why: failures, ..Failure::new(ExitCode::Failed, summary, "") };
-            Err(failure.next("run the cancel again on that node"))
+            Err(failure.next("run homing cancel again on that node"))
         }
     }
 

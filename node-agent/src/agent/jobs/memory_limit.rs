@@ -85,7 +85,7 @@ impl Jobs {
     }
 }
 
-/// Returns an attempt with the memory that it uses on all nodes, in bytes.
+/// Measures the memory that an attempt's processes use on all nodes. Returns the attempt and the total in bytes.
 fn measure_attempt_memory((away, limited): (AwayUsage, MemoryLimitedAttempt)) -> (MemoryLimitedAttempt, u64) {
     // Walk the process tree instead of using the managed processes, which a task could escape with `run --alone`.
     let mut at_home = tree::processes(&limited.started, Instant::now());
@@ -108,5 +108,5 @@ async fn kill_over_limit(record: Record, started: StartedProcess, end: AttemptEn
     tree::kill_after(&started, Duration::ZERO).await;
 }
 
-/// Measuring the tasks of one user takes at most 10 % of a core.
+/// Limits the memory measurements of one user's tasks to 1/N of a core's time.
 const CPU_BUDGET_DIVISOR: u32 = 10;

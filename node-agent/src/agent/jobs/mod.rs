@@ -64,7 +64,7 @@ pub(super) struct Jobs {
     me: Member,
     /// Handle for reading the replicated queue and proposing changes to it.
     handle: Handle,
-    /// Channel on which reconciliations report their result.
+    /// Channel on which background tasks send their results to the agent's event loop.
     events: mpsc::Sender<Event>,
     freshness: watch::Receiver<StateFreshness>,
     /// The tasks that this node runs or is about to claim.
@@ -89,8 +89,8 @@ pub(super) struct Context<'a> {
 /// State of a task whose home is this node.
 #[derive(Debug, Default)]
 struct LocalTask {
-    /// The attempt number and the state that the queue required when the task was last reconciled with it. Only a
-    /// change triggers an immediate new reconciliation.
+    /// The attempt number and the state that the job queue required when the task was last reconciled, that is, started
+    /// or stopped to match the queue. Only a change of these triggers an immediate new reconciliation.
     last_reconciled: Option<(u32, DesiredState)>,
     /// Whether a background task is bringing this task in line with the queue: claiming, starting, stopping or
     /// reporting it.
@@ -98,12 +98,12 @@ struct LocalTask {
     /// Whether the task's record or its entry in the queue has changed since they were last compared.
     needs_reconciling: bool,
     program: Option<StartedProcess>,
-    /// Error of the last reconciliation, which is retried later.
+    /// Error of the last try to bring this task in line with the job queue. It is retried later.
     error: Option<ReconcileError>,
 }
 
 impl LocalTask {
-    /// Returns whether a reconciliation is running, or has failed and will be retried.
+    /// Returns whether bringing this task in line with the job queue is in progress, or has failed and will be retried.
     fn is_busy_or_failed(&self) -> bool {
         self.is_reconciling || self.error.is_some()
     }
@@ -121,7 +121,7 @@ impl Jobs {
         self.local_tasks.values().any(|local| matches!(local.error, Some(ReconcileError::Disk(_))))
     }
 
-    /// Must be called within a tokio runtime.
+    /// Creates the manager of this node's jobs. Must be called within a tokio runtime.
     pub(super) fn new(options: &Options, handle: &Handle, me: &Member, events: mpsc::Sender<Event>) -> Jobs {
         Jobs {
             dir: options.dirs.jobs(),
@@ -144,7 +144,8 @@ impl Jobs {
         self.handle.state().borrow().clone()
     }
 
-    /// Reconciles the local tasks that have changed, and claims more tasks if there is capacity.
+    /// Starts, stops or reports this node's tasks so that they match the job queue, and claims more tasks if there is
+    /// capacity.
     pub(super) fn reconcile(&mut self, context: &Context<'_>) {
         let cluster_state = self.cluster_state();
         let assigned =
@@ -157,8 +158,8 @@ impl Jobs {
         self.claim_tasks(context, &cluster_state);
     }
 
-    /// Does the once-a-second work. Unchanged tasks are rechecked in turn, because a parent process may die without
-    /// notice.
+    /// Does the job manager's once-a-second work. A different share of the unchanged tasks is rechecked each time,
+    /// because the process that supervises a task may die without notice.
     pub(super) fn on_second(&mut self, context: &Context<'_>) {
         self.uptime_s += 1;
         let turn = self.uptime_s % RECHECK_INTERVAL_S;
@@ -206,8 +207,8 @@ impl Jobs {
         });
     }
 
-    /// Starts reconciling a task, unless nothing has changed or a reconciliation is running. If `desired` is `None`,
-    /// the task has yet to be claimed.
+    /// Starts bringing a task in line with its `desired` state in the job queue, unless nothing has changed or that is
+    /// already in progress. If `desired` is `None`, this node has yet to claim the task.
     fn reconcile_task(&mut self, job: &Arc<Job>, task: TaskId, attempt: u32, desired: Option<DesiredState>) {
         let local = self.local_tasks.entry(task).or_default();
         let current = Some((attempt, desired.unwrap_or(DesiredState::Running { is_pid_reported: false })));
@@ -243,7 +244,8 @@ impl Jobs {
         });
     }
 
-    /// Handles the result of a reconciliation. Returns the task's process if it has newly started.
+    /// Handles the result of bringing a task in line with the job queue. Returns the task's process if it has newly
+    /// started.
     pub(super) fn on_reconciled(
         &mut self,
         context: &Context<'_>,
@@ -266,7 +268,7 @@ impl Jobs {
         newly_started
     }
 
-    /// Handles the notification that a task's parent process has started its program or has exited.
+    /// Handles the notification that the process that supervises a task has started the task's program or has exited.
     pub(super) fn on_task_changed(&mut self, context: &Context<'_>, task: TaskId) {
         if let Some(local) = self.local_tasks.get_mut(&task) {
             local.needs_reconciling = true;

@@ -215,7 +215,8 @@ impl Jobs {
     }
 }
 
-/// Sends an `Output` request to a task's home. Returns the chunk and the number of bytes that were dropped.
+/// Sends an `Output` request to a task's home. Returns a chunk of the task's output and the number of output bytes that
+/// the home could not store.
 async fn read_remote_output(
     home: Result<Connection, Refusal>,
     request: &PeerRequest,

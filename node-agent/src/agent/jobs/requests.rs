@@ -41,14 +41,15 @@ impl Jobs {
             let summary = "cannot access the job queue";
             let reason = "no server has been reachable since this agent started";
             let failure = Failure::new(ExitCode::NoAgent, summary, reason);
-            return respond(&reply, Err(failure.next("retry when a server is back: homing raft status")));
+            return respond(&reply, Err(failure.next("retry once Raft has a quorum: homing raft status")));
         }
         if let Err(failure) = self.start_request(context, caller, request, reply.clone()) {
             respond(&reply, Err(failure));
         }
     }
 
-    /// Replies to a request, now or from a background task. If it returns an error, nothing has been sent.
+    /// Replies to a client's request about jobs, now or from a background task. If it returns an error, no reply has
+    /// been sent.
     fn start_request(
         &mut self,
         context: &Context<'_>,

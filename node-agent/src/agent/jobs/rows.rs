@@ -26,12 +26,12 @@ pub(super) struct RowBuilder<'a> {
     caller: Caller,
     cluster_state: Arc<ClusterState>,
     capacities: Vec<NodeCapacity>,
-    /// The usage reports that match the queue: from the task's home, for its latest attempt, and agreeing on whether it
-    /// has ended.
+    /// The reported resource usage of each task. A report is included only if it comes from the task's home, is for its
+    /// latest attempt, and agrees with the job queue on whether that attempt has ended.
     usage: BTreeMap<TaskId, &'a TaskUsage>,
 }
 
-/// What one row describes: a single task, or a whole job array.
+/// What one row of `homing jobs` describes: a single task, or a whole job array.
 #[derive(Clone, Copy)]
 struct RowSubject<'a> {
     job: &'a Job,
@@ -266,8 +266,8 @@ fn command_text(job: &Job, task_index: Option<u32>, in_full: bool) -> String {
     view::truncate_command(first.rsplit('/').next().unwrap_or(first))
 }
 
-/// Maximum number of nodes named in a row, so that a reply with all rows fits in a frame.
+/// Maximum number of nodes named in a row of `homing jobs`, so that a reply with all rows fits in one message.
 const NODES_NAMED_MAX: usize = 8;
 
-/// Maximum number of jobs named in a note.
+/// Maximum number of other jobs named in the note that explains why a job is waiting.
 const JOBS_NAMED_MAX: usize = 5;

@@ -26,7 +26,7 @@ pub(in crate::agent) struct JobUsage {
     /// For each job's run: its process count, and the CPU time, in clock ticks, of the orphans that the job's
     /// supervising process has reaped.
     reaped_by_run: HashMap<RunMark, (usize, u64)>,
-    /// The part of each job's run that is away from home.
+    /// For each job's run, the PIDs and memory of its processes that are away from home.
     pub(super) away_by_run: HashMap<RunMark, AwayUsage>,
     update_count: u32,
 }
@@ -113,14 +113,15 @@ fn proportional_bytes(programs: &Programs, process: &procfs::Process) -> Option<
     }
 }
 
-/// The part of a process tree that runs on guests.
+/// The PIDs and memory usage of those processes of a task that run on guests.
 #[derive(Clone, Debug, Default)]
 pub(super) struct AwayUsage {
     pub(super) pids: HashSet<u32>,
     bytes: u64,
-    /// Whether a guest has not reported its part yet.
+    /// Whether some guest has not yet reported the memory that the task uses there.
     is_incomplete: bool,
-    /// Memory that the processes that have come home would still share if they had never left.
+    /// Memory that the task's processes shared copy-on-write until a migration gave them private copies. It does not
+    /// count against the task's limit.
     copied_bytes: u64,
 }
 
@@ -151,7 +152,7 @@ impl AwayUsage {
         away
     }
 
-    /// Returns the memory of the whole tree, given that of its processes at home.
+    /// Returns the memory that all processes of the task use, given `home_bytes` for those at home.
     pub(super) fn total_bytes_with_home(&self, home_bytes: u64) -> u64 {
         home_bytes.saturating_add(self.bytes).saturating_sub(self.copied_bytes)
     }
@@ -182,7 +183,7 @@ fn assess_mobility(programs: &Programs, pids: &[u32], balancing_enabled: bool) -
     reason.map(Mobility::Immobile)
 }
 
-/// Returns the nodes on which a tree's processes run, those with the most CPU-bound processes first.
+/// Returns the nodes on which these processes run, those with the most CPU-bound processes first.
 fn busiest_nodes(programs: &Programs, peers: &Peers, pids: &[u32]) -> Vec<NodeNumber> {
     // Score per node: the number of CPU-bound processes, and whether the first process is there.
     let mut scores: BTreeMap<NodeId, (u32, bool)> = BTreeMap::new();

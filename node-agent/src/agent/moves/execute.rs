@@ -93,7 +93,8 @@ impl Agent {
         }
     }
 
-    /// Starts a move: either a manual one with a client's `reply` channel, or an automatic one with a `reason`.
+    /// Starts a migration. A manual one has a client's `reply` channel; an automatic one has the load balancer's
+    /// `reason`.
     pub(in crate::agent) fn start_move(
         &mut self,
         process: &Process,

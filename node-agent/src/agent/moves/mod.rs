@@ -38,15 +38,15 @@ struct ActiveMove {
 #[derive(Debug)]
 struct MoveOrigin {
     command: String,
-    /// The family's first process.
+    /// The first process of the migrating family, which identifies that family.
     first: ProcessId,
-    /// UID of the process at the time of the request.
+    /// UID of the process when its migration was requested.
     uid: u32,
     reply: Option<Reply>,
     wait: bool,
-    /// For an automatic move, the reason for it.
+    /// Why the load balancer started this migration; `None` for a manual one.
     reason: Option<String>,
-    /// For a manual move, whether the family was pinned before.
+    /// For a manual migration, whether the family was already pinned (excluded from load balancing) before it.
     was_pinned: Option<bool>,
 }
 

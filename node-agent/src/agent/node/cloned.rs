@@ -25,9 +25,9 @@ use crate::agent::{AgentError, Event, peers};
 pub(in crate::agent) enum CloneSuspicion {
     #[default]
     NotReported,
-    /// A peer has reported the original at this address, which has yet to be probed.
+    /// A peer has reported that this machine is a clone of one at this address, which has yet to be probed.
     Reported(SocketAddr),
-    /// A peer has reported the original machine at this address, but no probe has confirmed that.
+    /// A peer has reported that this machine is a clone of one at this address, but no probe has confirmed that.
     Unconfirmed(SocketAddr),
 }
 
@@ -54,7 +54,8 @@ impl Node {
         Some(addr)
     }
 
-    /// Fails if this machine may be a clone, because leaving under the shared identity would expel the original.
+    /// Fails if this machine's disk may be a clone of another node's. Both would share one identity, so leaving the
+    /// cluster from here would remove the original.
     pub(in crate::agent) fn check_not_clone(&self, summary: &str) -> Result<(), Failure> {
         let (CloneSuspicion::Reported(addr) | CloneSuspicion::Unconfirmed(addr)) = self.clone_suspicion
         else {
@@ -84,7 +85,8 @@ pub(in crate::agent) async fn check_former_address(
     }
 }
 
-/// Probes `addr` in the background, and sends [`Event::CloneConfirmed`] if the node is really running there.
+/// Probes `addr` in the background, and sends [`Event::CloneConfirmed`] if another machine runs there with this node's
+/// identity.
 pub(in crate::agent) fn probe_original(
     endpoint: &Arc<AgentEndpoint>,
     addr: SocketAddr,
@@ -99,8 +101,8 @@ pub(in crate::agent) fn probe_original(
     });
 }
 
-/// Serves a peer that connects with this node's own key, and so is a clone or the original of this machine's disk. It
-/// is only told which machine this is.
+/// Serves a peer that connects with this node's own key, which means that one machine's disk is a clone of the other's.
+/// The peer is sent only this machine's identification.
 pub(in crate::agent) fn serve_own_identity(
     connection: &Connection,
     me: NodeId,
@@ -128,7 +130,7 @@ async fn is_running_at(endpoint: &AgentEndpoint, addr: SocketAddr, me: &Hello) -
 pub(crate) const CLONE_FIX_HINT: &str =
     "to make this machine a separate node: homing leave --force, then join again";
 
-/// Timeout for probing the previous address; a running agent replies sooner.
+/// Timeout for checking whether another machine runs with this node's identity at a given address.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 const OWN_IDENTITY_SERVE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -133,7 +133,7 @@ impl Agent {
         self.on_hello(id, hello);
     }
 
-    /// Starts using the new peer's connection as the connection to that member.
+    /// Accepts a peer that has passed the check for cloned disks, and starts using its connection for that member.
     fn admit(&mut self, new_peer: UnverifiedPeer) {
         let (id, name, connection) = (new_peer.id, new_peer.name.clone(), new_peer.connection.clone());
         if !self.peers.admit(new_peer, &self.events) {

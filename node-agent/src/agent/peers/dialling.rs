@@ -31,7 +31,7 @@ impl From<EndpointError> for DialError {
     }
 }
 
-/// Closes a duplicate connection after its pending requests have had time to complete.
+/// Closes the redundant one of two connections to the same peer, after its pending requests have had time to complete.
 pub(super) fn close_duplicate(connection: Connection, duplicates: Arc<()>) {
     // Two references are not waiting duplicates: the one in `Peer` and this one.
     if Arc::strong_count(&duplicates) > CLOSING_DUPLICATES_MAX + 2 {
@@ -69,5 +69,5 @@ pub(in crate::agent) const DUPLICATE_CLOSE_REASON: &str = "there is another conn
 /// Maximum number of duplicate connections per peer that wait to be closed. Without it, a member could open any number.
 const CLOSING_DUPLICATES_MAX: usize = 4;
 
-/// Connection timeout for every candidate address but the last.
+/// Connection timeout for each of a node's addresses except the last one tried, which gets the full timeout.
 const CANDIDATE_ADDRESS_TIMEOUT: Duration = Duration::from_millis(1500);

@@ -186,7 +186,7 @@ impl Agent {
         self.with_jobs(Jobs::reconcile);
     }
 
-    /// Checks whether a member closed the connection because it considers this node a copy, and logs that.
+    /// Logs a warning if a member closed the connection because it considers this machine's disk a clone of another's.
     pub(super) fn check_clone_rejection(&mut self, from: NodeId, reason: &str) {
         let peer_name = self.peers.members.get(from).map_or("a node", |member| &member.name);
         let notice = self.node.on_clone_report(peer_name, reason);
@@ -225,7 +225,8 @@ impl Agent {
         self.log_event(EventLevel::Warning, EventSubject::node(&name), text);
     }
 
-    /// Returns the response to a `Hello` or `Capabilities` request of a peer that has not passed the identity check yet.
+    /// Returns the response to a `Hello` or `Capabilities` request of a peer that has not passed the check for cloned
+    /// disks yet.
     pub(in crate::agent) fn introduction_response(&self, request: &PeerRequest) -> PeerResponse {
         match request {
             PeerRequest::Capabilities => PeerResponse::Capabilities(self.own_capabilities()),

@@ -48,7 +48,8 @@ impl Peers {
         self.peer_state(peer, verdict)
     }
 
-    /// Returns whether a member is reporting to this node. If so, it is alive regardless of SWIM's verdict.
+    /// Returns whether a member has recently sent this node a status report. If so, it is alive regardless of SWIM's
+    /// verdict.
     pub(in crate::agent) fn is_reporting(&self, node: NodeNumber) -> bool {
         let mut members = self.members.iter().filter(|member| node_number(member.id) == node);
         members.any(|member| self.state_of(member.id) == NodeState::Ok)
@@ -85,10 +86,11 @@ fn derive_node_state(connected: bool, silence: Option<Duration>, verdict: Option
     }
 }
 
-/// Silence after which a node is suspect: three missed reports.
+/// Time without a status report after which a node is suspected to have failed: three missed reports.
 const SUSPECT_AFTER: Duration = Duration::from_secs(3);
 
-/// Silence after which a node counts as lost, unless SWIM still considers it alive or only suspect.
+/// Time without a status report after which a node counts as lost, unless SWIM still considers it alive or only
+/// suspect.
 const LOST_AFTER: Duration = Duration::from_secs(10);
 
 #[cfg(test)]

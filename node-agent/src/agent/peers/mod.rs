@@ -284,7 +284,8 @@ impl Peers {
     }
 }
 
-/// Returns up to [`REPORTS_PER_SECOND_MAX`] IDs that follow `last`, wrapping around.
+/// Returns the next nodes to send a status report to: up to [`REPORTS_PER_SECOND_MAX`] of `ids` that follow `last`,
+/// wrapping around.
 fn next_report_batch(ids: &[NodeId], last: Option<NodeId>) -> Vec<NodeId> {
     let (served, next) = ids.split_at(ids.partition_point(|id| Some(*id) <= last));
     next.iter().chain(served).take(REPORTS_PER_SECOND_MAX).copied().collect()
@@ -300,7 +301,7 @@ pub(super) const REMOVED_CLOSE_REASON: &str = "this node was removed from the cl
 /// as with two dozen.
 const REPORTS_PER_SECOND_MAX: usize = 24;
 
-/// How long the node with the greater ID waits, so that the other node dials first.
+/// How long the node with the greater ID waits before it connects to a peer, so that both do not connect at once.
 const DIAL_STAGGER: Duration = Duration::from_millis(300);
 
 /// Two connections between the same nodes that are made within this time count as a simultaneous dial.

@@ -24,7 +24,8 @@ pub(in crate::agent) struct UnverifiedPeer {
     pub(super) name: String,
     pub(super) connection: Connection,
     pub(super) dialled: bool,
-    /// Holds back the peer's requests until it is set to the connection's serial number.
+    /// Set to the connection's serial number once the peer is accepted as a member. The peer's requests wait until
+    /// then.
     admitted_serial: watch::Sender<Option<u64>>,
 }
 
@@ -34,9 +35,10 @@ pub(in crate::agent) struct IdentityCheck {
     pub(super) new_peer: UnverifiedPeer,
     /// The new peer's `Hello` and capabilities, or `None` if it did not reply.
     pub(super) introduction: Option<(Hello, Capabilities)>,
-    /// Another machine that still answers under the same identity, and the connection to it if it had to be dialled.
+    /// Another machine that still replies with the new peer's node identity, and the connection to it if one had to be
+    /// opened.
     pub(super) previous_machine: Option<(MachineIdentity, Option<Connection>)>,
-    /// Serial number of the connection that was active when the check started.
+    /// Serial number of the connection to this node ID that was in use when the check for a cloned disk started.
     pub(super) previous_serial: Option<u64>,
 }
 
@@ -56,8 +58,8 @@ impl UnverifiedPeer {
 }
 
 impl Peers {
-    /// Queues a new peer for an identity check. Returns it instead if it can be admitted immediately, because no
-    /// machine has used its identity before.
+    /// Queues a new peer for the check whether its disk is a clone. Returns it instead if it can be admitted
+    /// immediately, because no machine has used its identity before.
     pub(super) fn queue_identity_check(&mut self, new_peer: UnverifiedPeer) -> Option<UnverifiedPeer> {
         let id = new_peer.id;
         if self.members.machine_identity(id).is_none() && self.connection_serial(id).is_none() {
@@ -81,7 +83,7 @@ impl Peers {
         !self.unverified_peers.is_empty()
     }
 
-    /// Starts the identity checks of the queued new peers. `hello` introduces this node to them.
+    /// Starts checking whether the queued new peers run on cloned disks. `hello` introduces this node to them.
     pub(in crate::agent) fn start_identity_checks(
         &mut self,
         endpoint: &Arc<AgentEndpoint>,
@@ -122,7 +124,8 @@ impl Peers {
         }
     }
 
-    /// Admits a new peer as the member. Returns false if both sides dialled and the other connection is used.
+    /// Accepts a new peer's connection for the member that its certificate names. Returns false if both sides connected
+    /// at once and the other connection is used.
     pub(in crate::agent) fn admit(&mut self, new_peer: UnverifiedPeer, events: &mpsc::Sender<Event>) -> bool {
         let (serial, is_used) = self.add_connection(&new_peer);
         new_peer.admitted_serial.send_replace(Some(serial));
@@ -208,7 +211,7 @@ async fn probe_previous_address(
     timeout(PREVIOUS_MACHINE_TIMEOUT, probe).await.ok().flatten()
 }
 
-/// Maximum number of concurrent identity checks per node.
+/// Maximum number of connections with one node's certificate that are checked for a cloned disk at a time.
 const PENDING_CHECKS_MAX: usize = 4;
 
 /// Number of refused machines with cloned disks that are remembered, so that each is logged only once.
@@ -219,8 +222,8 @@ const REFUSED_CLONES_MAX: usize = 64;
 pub(in crate::agent) const CLONE_CLOSE_REASON_PREFIX: &str =
     "this is a copied disk: its node lives on another machine, at ";
 
-/// How long the machine that has used an identity so far has to reply. Agents report once a second, and the new peer's
-/// requests time out after five.
+/// When a new machine connects as a known node, how long that node's previous machine has to prove that it is still
+/// running. Agents report once a second, and the new peer's requests time out after five.
 const PREVIOUS_MACHINE_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// Age after which a new peer's `Hello` and capabilities are stale and are requested again.

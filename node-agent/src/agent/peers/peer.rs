@@ -17,7 +17,7 @@ pub(in crate::agent) struct Peer {
     /// Reference count of the duplicate connections to this peer that wait to be closed.
     pub(super) closing_duplicates: Arc<()>,
     pub(super) is_dialling: bool,
-    /// Number of connections under this identity whose identity check is pending.
+    /// Number of new connections with this peer's certificate that have yet to pass the check for a cloned disk.
     pub(in crate::agent) pending_identity_checks: usize,
     pub(super) redial: RedialTimer,
     pub(super) dial_error: Option<DialError>,
@@ -26,7 +26,7 @@ pub(in crate::agent) struct Peer {
     pub(in crate::agent) name: Option<String>,
     pub(in crate::agent) last_report_unix_ms: Option<u64>,
     pub(in crate::agent) machine: Option<Machine>,
-    /// Empty until the peer has sent its capabilities.
+    /// The features and limits that the peer advertises; empty until it has sent them.
     pub(in crate::agent) capabilities: Capabilities,
     pub(in crate::agent) report: Option<Report>,
     /// The last resource usage that the peer has reported, and when it arrived.
@@ -50,7 +50,7 @@ pub(super) struct ActiveConnection {
 #[derive(Debug)]
 pub(super) struct RedialTimer {
     pub(super) due: Instant,
-    /// Delay after the next failure.
+    /// Delay before reconnecting after the next failed connection attempt.
     pub(super) backoff: Duration,
 }
 

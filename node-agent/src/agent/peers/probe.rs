@@ -150,14 +150,14 @@ fn bind_warden_port(ip: IpAddr, ports: &UdpPortRange, nonce: u64) -> Option<UdpS
 /// Name of the capability that advertises support for the `Echo` request.
 pub(in crate::agent) const SUPPORTS_ECHO: &str = "sends back";
 
-/// Limits the number of echo sockets that are open at a time. Further requests get none.
+/// Limits how many UDP sockets are open at a time to echo peers' firewall probes. Further requests get none.
 static ECHO_SOCKET_PERMITS: Semaphore = Semaphore::const_new(32);
 
 const ECHO_LIFETIME: Duration = Duration::from_secs(5);
 const ECHO_TIMEOUT: Duration = Duration::from_millis(400);
 const ECHO_ATTEMPTS: usize = 5;
 
-/// Maximum number of datagrams that one echo socket reads.
+/// Maximum number of datagrams that a UDP socket opened for a peer's firewall probe reads.
 const ECHO_DATAGRAMS_MAX: usize = 64;
 
 /// Maximum number of UDP ports to try to bind. Most are free.

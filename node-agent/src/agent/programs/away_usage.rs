@@ -156,7 +156,7 @@ impl Programs {
     }
 }
 
-/// Measuring the guest processes of one home takes at most 2 % of a core.
+/// Limits the memory measurements of one home's guest processes to 1/N of a core's time.
 const CPU_BUDGET_DIVISOR: u32 = 50;
 
 const ACCOUNT_TTL: Duration = Duration::from_secs(60);

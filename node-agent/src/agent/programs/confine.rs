@@ -26,7 +26,7 @@ impl Programs {
         let home = home_directory(process.uids[0]);
         if profile == Profile::Files && contains_home_dir(&policy.directory, home.as_deref()) {
             let why = format!(
-                "{} holds files by which others start programs, such as shell startup files",
+                "{} contains files that unconfined programs execute, such as shell startup files",
                 policy.directory.display()
             );
             let next = "start the program in a directory of its own, below your home directory";

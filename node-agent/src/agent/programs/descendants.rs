@@ -29,9 +29,9 @@ pub(in crate::agent) struct ProcScanner {
 
 #[derive(Debug)]
 struct ProcEntry {
-    /// A new process gets a new inode in `/proc`, even if it reuses a PID.
+    /// Inode of `/proc/PID`. A new process gets a new one, even if it reuses a PID.
     inode: u64,
-    /// `None` once the process is known not to belong to any run.
+    /// The process's parent, start time and run mark; `None` once it is known not to belong to any run.
     ancestry: Option<Ancestry>,
 }
 
@@ -131,7 +131,7 @@ impl Programs {
         job.is_none_or(|job| job.spec.allows_node(node))
     }
 
-    /// Manages the descendants of runs that are not managed yet.
+    /// Scans `/proc` for new descendants of runs, and starts managing them.
     pub(in crate::agent) fn find_descendants(&mut self) {
         if self.runs.is_empty() {
             self.scanner = ProcScanner::default();
@@ -172,7 +172,8 @@ impl Programs {
         }
     }
 
-    /// Checks that `parent` is still the process that the run knows under this PID.
+    /// Returns whether PID `parent` is a managed process, or the supervisor of the run's job, that is still alive and
+    /// is not younger than `child`. This guards against PID reuse.
     fn is_parent(&self, parent: u32, child: &Process, run: &Run) -> bool {
         let subreaper =
             run.attempt.as_ref().and_then(|attempt| attempt.subreaper).filter(|(pid, _)| *pid == parent);

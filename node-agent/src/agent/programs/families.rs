@@ -73,8 +73,8 @@ impl Families {
         false
     }
 
-    /// Records a completed migration of a process of this node. The cached status is now stale, and a warden that was
-    /// started for the migration may not have reported yet.
+    /// Records a completed migration of a family whose home is this node. It replaces the stale cached status, since a
+    /// warden that was started for the migration may not have reported yet.
     pub(in crate::agent) fn record_migration(&mut self, socket: &Path, status: WardenStatus) {
         let cached = self.0.get_mut(socket).map(|family| &mut family.status);
         match cached {
@@ -92,7 +92,7 @@ impl Families {
         }
     }
 
-    /// Records that the family whose first process is `first` came home on its own.
+    /// Records that the family whose first process is `first` came home without a request from this agent.
     pub(in crate::agent) fn record_homecoming(&mut self, first: u32) {
         let families = self.with_home_warden_mut().filter(|family| family.status.process.pid == first);
         for Family { status, .. } in families {

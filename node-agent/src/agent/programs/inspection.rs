@@ -11,12 +11,13 @@ use transport::text::Text;
 
 use crate::agent::background::BackgroundMeasurement;
 
-/// The latest inspection results, and the inspections in progress.
+/// Inspects the processes at home in the background for obstacles to migration and for shared memory, and keeps the
+/// latest results.
 #[derive(Debug, Default)]
 pub(in crate::agent) struct Inspector {
     by_user: HashMap<u32, BackgroundMeasurement<Inspection>>,
     inspections: HashMap<u32, Inspection>,
-    /// Why the home warden refused the last migration. The warden checks more than an inspection does.
+    /// For each PID, why the home warden refused its last migration. The warden checks more than an inspection does.
     refusals: HashMap<u32, WardenRefusal>,
     /// Processes that may have started or stopped sharing memory since their last inspection.
     sharing_unknown: HashSet<u32>,
@@ -24,7 +25,7 @@ pub(in crate::agent) struct Inspector {
 
 #[derive(Debug)]
 struct Inspection {
-    /// The process as it was when the inspection was started.
+    /// Snapshot of the process from the start of this search for migration obstacles.
     process: Process,
     at: Instant,
     obstacle: Option<String>,
@@ -192,7 +193,7 @@ pub(in crate::agent) fn connected_components(processes: &[(u32, Vec<(u32, u64)>)
     groups.into_values().filter(|group| group.len() > 1).collect()
 }
 
-/// Process age at the first inspection. Most processes exit sooner and are never inspected.
+/// Age at which a process is first inspected for obstacles to migration. Most processes exit sooner.
 const FIRST_INSPECTION_AGE: Duration = Duration::from_secs(1);
 
 const REINSPECTION_INTERVAL: Duration = Duration::from_secs(5);
@@ -206,10 +207,11 @@ const SHARED_BYTES_MIN: u64 = 4 << 20;
 
 const INSPECTIONS_PER_BATCH_MAX: usize = 64;
 
-/// The inspections of one user take at most 1 % of a core.
+/// Limits the inspections of one user's processes for migration obstacles to 1/N of a core's time.
 const CPU_BUDGET_DIVISOR: u32 = 100;
 
-/// Urgent inspections, which the balancer is waiting for, take at most 5 % of a core per user.
+/// Limits the inspections of one user's processes to 1/N of a core's time while the load balancer is waiting for their
+/// results.
 const URGENT_CPU_BUDGET_DIVISOR: u32 = 20;
 
 #[cfg(test)]

@@ -53,7 +53,8 @@ pub(in crate::agent) struct ManagedProcess {
     /// Memory that the process shared with others until a migration made it a private copy.
     #[serde(default)]
     pub(in crate::agent) copied_bytes: u64,
-    /// Whether the process was found by a scan. The next agent would find it again, so it is not saved.
+    /// Whether the process was found by scanning `/proc` for descendants of runs. A restarted agent would find it
+    /// again, so it is not saved.
     #[serde(skip)]
     is_found_by_scan: bool,
     #[serde(skip)]
@@ -63,11 +64,11 @@ pub(in crate::agent) struct ManagedProcess {
 /// The result of the last read of a process's `/proc` entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::agent) struct ProcReading {
-    /// Contents of `/proc/PID/stat`. While they are unchanged, the rest is assumed to be unchanged too.
+    /// Contents of `/proc/PID/stat`. While they are unchanged, the process's other `/proc` files are not reread.
     stat: String,
     pub(in crate::agent) process: Process,
     pub(in crate::agent) read_at: Instant,
-    /// Number of polls since the process last changed.
+    /// Number of consecutive polls in which the process's `/proc` entry was unchanged.
     idle_polls: u32,
     /// Number of consecutive polls in which the process was running or runnable.
     pub(in crate::agent) busy_polls: u32,
@@ -118,8 +119,8 @@ impl ManagedProcesses {
         }
     }
 
-    /// Manages the first process of a job even if its user is at the limit, since the job's own limits depend on it. The
-    /// queue bounds their number.
+    /// Manages the first process of a job even if its user has reached the limit on managed processes, because the
+    /// job's limits are enforced only on managed ones. The job queue bounds their number.
     pub(in crate::agent) fn manage_job(&mut self, process: &Process, run: RunMark) {
         let entry = self.processes.entry(process.pid).or_default();
         if entry.start_ticks != process.start_ticks {
@@ -266,7 +267,7 @@ impl ManagedProcess {
         self.reading.as_ref().is_some_and(|reading| !reading.has_changed())
     }
 
-    /// Updates the reading of the process, and returns false if it has exited. Idle processes are read less often and
+    /// Rereads the process's `/proc` entry, and returns false if it has exited. Idle processes are read less often and
     /// less thoroughly, because there may be hundreds of them.
     fn poll(&mut self, pid: u32, poll_number: u32) -> bool {
         if let Some(reading) = self.reading.as_mut().filter(|reading| {

@@ -42,7 +42,7 @@ pub(super) struct Programs {
     pub(super) inspector: Inspector,
     pub(super) away_accounts: AwayAccounts,
     pub(super) guest_meter: GuestMeter,
-    /// Users whose limit on managed processes has been reported in an event.
+    /// Users for whom the event log already says that they have reached the limit on managed processes.
     users_at_limit: HashSet<u32>,
     /// The families that have a warden on this node.
     pub(super) families: Families,
@@ -67,7 +67,7 @@ impl Programs {
     }
 
     /// Polls the managed processes and drops the state of those that have exited. Returns the users who have just
-    /// reached their limit.
+    /// reached their limit on managed processes.
     pub(super) fn poll(&mut self) -> Vec<u32> {
         self.managed.poll();
         self.runs.remove_empty(self.managed.iter().filter_map(|(_, entry)| entry.run), Instant::now());
@@ -128,7 +128,7 @@ impl Programs {
         if let Some(family) = self.families.by_body_pid(pid) {
             let (home, first) = (&family.status.home_name, family.status.process.pid);
             let what = format!("cannot use process {pid} at {node_name}");
-            let why = format!("it is a body of {first} of {home}, that is, a guest process");
+            let why = format!("it is a guest process, in the family of process {first} of {home}");
             let next = format!("run the command at {home}, where its PID is {first}");
             return Err(Failure::new(ExitCode::NotFound, what, why).next(next));
         }

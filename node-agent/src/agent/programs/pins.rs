@@ -12,8 +12,8 @@ impl Programs {
         self.managed_members(first).into_iter().any(|pid| self.is_process_pinned(pid))
     }
 
-    /// Returns whether a managed process is pinned itself, through its run, or through an ancestor that was pinned before it
-    /// was started.
+    /// Returns whether a managed process is excluded from load balancing: by its own pin, by its run's, or by that of
+    /// an ancestor that was pinned before the process started.
     pub(in crate::agent) fn is_process_pinned(&self, pid: u32) -> bool {
         let Some(own) = self.managed.get(pid) else { return false };
         own.pinned
@@ -34,8 +34,8 @@ impl Programs {
         self.managed_members(first).into_iter().for_each(|pid| self.managed.pin(pid, pinned));
     }
 
-    /// Pins the run of a family, or the family itself if it is in no run. Unpinning clears every pin that applies to
-    /// this family.
+    /// Excludes the run of a family from load balancing, or only the family if it is in no run. If `pinned` is false,
+    /// clears every pin that applies to this family.
     pub(in crate::agent) fn pin_run(&mut self, first: &ProcessId, pinned: bool) {
         let run = self.run_of_family(first);
         if let Some(run) = run {
@@ -76,5 +76,6 @@ impl Programs {
     }
 }
 
-/// Limit for walking up the parent chain. Readings differ in age, so a reused PID could make the chain a cycle.
+/// Maximum number of ancestors that are checked for a pin. Parent PIDs are read at different times, so a reused PID
+/// could make the chain a cycle.
 const ANCESTORS_MAX: usize = 64;

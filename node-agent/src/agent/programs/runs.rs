@@ -30,7 +30,7 @@ pub(in crate::agent) struct Run {
     /// Whether only the first process is managed, not its descendants.
     pub(in crate::agent) is_alone: bool,
     pub(in crate::agent) is_pinned: bool,
-    /// The run in which this one was started.
+    /// The enclosing run, if this one was started by a process of another run.
     pub(in crate::agent) outer: Option<RunMark>,
     pub(in crate::agent) attempt: Option<Attempt>,
     /// Profile name and directory, if the run is confined.
@@ -108,7 +108,7 @@ impl Runs {
         if let Some(run) = self.runs.get_mut(&mark) {
             change(run);
             if let Err(error) = config::write_json(&run_file(&self.dir, mark), &(mark, run)) {
-                tracing::warn!("cannot save the run, so it will be lost on restart: {error}");
+                tracing::warn!("cannot save a run's settings, so an agent restart will lose them: {error}");
             }
         }
     }
@@ -123,7 +123,7 @@ impl Runs {
         std::iter::successors(first, outer).take(NESTING_MAX)
     }
 
-    /// Returns the job's run that contains this one, and its attempt.
+    /// Returns the mark and the attempt of the job's run that is or encloses the run `mark`, if there is one.
     pub(in crate::agent) fn attempt(&self, mark: RunMark) -> Option<(RunMark, &Attempt)> {
         self.enclosing_runs(mark).find_map(|(mark, run)| Some((mark, run.attempt.as_ref()?)))
     }
@@ -132,7 +132,7 @@ impl Runs {
         self.enclosing_runs(mark).any(|(_, run)| run.is_pinned)
     }
 
-    /// Pins a run, or unpins it together with the runs that enclose it.
+    /// Excludes a run from load balancing, or includes it again together with the runs that enclose it.
     pub(in crate::agent) fn pin(&mut self, mark: RunMark, is_pinned: bool) {
         let marks =
             self.enclosing_runs(mark).take(if is_pinned { 1 } else { NESTING_MAX }).map(|(mark, _)| mark);
@@ -180,8 +180,8 @@ fn run_file(dir: &Path, mark: RunMark) -> PathBuf {
 /// just ended.
 const PER_USER_MAX: usize = 2 * super::managed::PER_USER_MAX;
 
-/// How long an empty run is kept. A scan can miss a daemon that is forking at that moment, so a few more scans are
-/// allowed.
+/// How long a run without processes is remembered. A scan of `/proc` can miss a daemon that is forking at that moment,
+/// so a few more scans are allowed.
 const EMPTY_RUN_TTL: Duration = Duration::from_secs(3);
 
 /// Maximum nesting depth of runs. Any process can claim to belong to any run of its user, so the chain of enclosing

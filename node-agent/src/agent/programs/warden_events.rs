@@ -61,7 +61,8 @@ impl Agent {
         }
     }
 
-    /// Records the programs that came home on their own, overriding the last status of their wardens.
+    /// Records the families that came home without a request from this agent, overriding the last status of their
+    /// wardens.
     pub(in crate::agent) fn record_homecomings(&mut self) {
         for (pid, Homecoming { command, cause }) in self.programs.supervisor.take_homecomings() {
             let (members, from) = (self.programs.families.member_pids(pid), self.programs.current_node(pid));

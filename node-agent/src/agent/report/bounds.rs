@@ -9,7 +9,8 @@ use transport::text::{Text, truncate};
 use crate::agent::log::OWN_EVENTS_MAX;
 use crate::view::PROCESSES_MAX;
 
-/// Returns the request that sends a report. If a report is near several limits at once, it loses rows until it fits.
+/// Returns the request that sends a status report to a peer. Rows are dropped from the report until it fits in one
+/// message.
 pub(in crate::agent) fn report_request(report: Report) -> PeerRequest {
     let mut request = PeerRequest::Report(Box::new(truncate_report(report)));
     while may_be_too_long(&request) && !request.fits_size_limit() {
@@ -20,7 +21,8 @@ pub(in crate::agent) fn report_request(report: Report) -> PeerRequest {
     request
 }
 
-/// Returns false for a report that certainly fits, which saves encoding it twice.
+/// Returns whether a status report might exceed the message size limit. Ruling that out cheaply saves encoding it
+/// twice.
 fn may_be_too_long(request: &PeerRequest) -> bool {
     let PeerRequest::Report(report) = request else { return false };
     report.processes.len() + report.accounting.as_ref().map_or(0, |accounting| accounting.tasks.len())
@@ -104,7 +106,7 @@ const LABEL_BYTES_MAX: usize = 32;
 
 const REASON_BYTES_MAX: usize = 400;
 
-/// Number of processes and tasks that fit in a report even if all its other lists are full.
+/// Number of processes and tasks that fit in a status report's message even if all its other lists are full.
 const ROWS_THAT_ALWAYS_FIT: usize = 100;
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ mod sample;
 #[derive(Debug)]
 pub(super) struct Reporter {
     pub(super) sampler: Sampler,
-    /// The most recent report.
+    /// The most recent status report of this node.
     pub(super) report: Report,
     pub(super) load_history: Vec<f32>,
 }

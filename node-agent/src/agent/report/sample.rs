@@ -34,7 +34,7 @@ impl Sampler {
         Ok(Sampler { system, last_samples: HashMap::new(), round: 0 })
     }
 
-    /// Samples the whole node. Called once a second.
+    /// Measures the load and memory of the whole node. Called once a second.
     pub(in crate::agent) fn sample_node(&mut self) -> NodeSample {
         self.system.refresh_cpu_usage();
         self.system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
@@ -70,10 +70,11 @@ impl Sampler {
     }
 }
 
-/// Minimum interval between samples. Below it, a single clock tick would distort the result.
+/// Minimum interval between two CPU usage samples of a process. Below it, a single clock tick would distort the result.
 const SAMPLE_INTERVAL_MIN_S: f32 = 0.5;
 
-/// Number of node samples, a second apart, for which the CPU sample of a process is kept without being refreshed.
+/// Number of seconds, counted in calls of `sample_node`, for which a process's last CPU usage sample is kept without
+/// being refreshed.
 const SAMPLE_ROUNDS_KEPT: u64 = 3;
 
 #[cfg(test)]

@@ -29,7 +29,8 @@ impl WardenSupervisor {
         self.files_with_extension(LOST_FILE).filter_map(take).collect()
     }
 
-    /// Returns the CPU times that guest wardens have published, each with whether it is final. A final one is returned once.
+    /// Returns the CPU time of each guest family, as its warden has written it to a file, and whether it is final
+    /// because the family has left. A final time is returned only once.
     #[must_use]
     pub(in crate::agent) fn cpu_times(&self) -> Vec<(CpuTime, bool)> {
         let read = |path: PathBuf| {
@@ -44,8 +45,8 @@ impl WardenSupervisor {
         self.files_with_extension(CPU_TIME_FILE).filter_map(read).collect()
     }
 
-    /// Returns the PIDs that came home on their own since the last call. Each is returned once, even if no agent
-    /// was running at the time.
+    /// Returns the families that came home without a request from the agent since the last call, by PID. Each is
+    /// returned once, even if no agent was running at the time.
     #[must_use]
     pub(in crate::agent) fn take_homecomings(&self) -> Vec<(u32, Homecoming)> {
         let take = |path: PathBuf| {

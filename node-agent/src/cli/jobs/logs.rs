@@ -109,14 +109,15 @@ async fn show_attempt(
 
 /// One output stream of one attempt to run a task, with the current read position.
 struct OutputReader<'a> {
-    /// The task's numeric ID. Its name could be reused by another job before all output is shown.
+    /// The task's ID in numeric form. The job's name is not used, since another job could take it before all output is
+    /// shown.
     job: &'a str,
     stream: Stream,
     offset: u64,
     /// Offset at which to stop, even if there is more output.
     stop_offset: Option<u64>,
     is_done: bool,
-    /// Whether to print a notice if the output goes to a file.
+    /// Whether the user has yet to be told if the job's output goes to a file, where `homing logs` cannot show it.
     reports_file: bool,
     /// Whether to escape control characters: another user's job must not control the reader's terminal.
     is_escaped: bool,
@@ -166,7 +167,7 @@ impl<'a> OutputReader<'a> {
         }
         if chunk.offset > self.offset {
             let (gap, name) = (chunk.offset - self.offset, self.stream_name());
-            print_status(common, &format!("{gap} bytes of {name} were dropped: only the last are kept"));
+            print_status(common, &format!("{gap} bytes of {name} were dropped: only the end is kept"));
         }
         if is_finished && dropped_bytes > 0 {
             let why = "the disk of the job's home was full";

@@ -9,7 +9,7 @@ use cluster::queue::{Array, SHARED_DEVICES, TaskId};
 use jobs::launch;
 use machine::exit::{ExitCode, Failure};
 
-/// The paths for standard output and standard error; `None` for a stream that homing keeps.
+/// A job's files for standard output and standard error; `None` for a stream that homing stores for `homing logs`.
 type OutputPaths = [Option<PathBuf>; 2];
 
 /// Replaces paths that name the job's own standard streams with those streams' destinations. `dir` is the job's working
@@ -61,7 +61,8 @@ pub(super) fn check_distinct(dir: &Path, array: Array, outputs: &OutputPaths) ->
     Ok(())
 }
 
-/// Returns the usual name of a device or a standard stream, and any other path unchanged.
+/// Returns the canonical name of a device or a standard stream, such as `/dev/stdout` for `/dev/fd/1`, and any other
+/// path unchanged.
 fn normalize_device_path(dir: &Path, path: PathBuf) -> Result<PathBuf, Failure> {
     let whole = dir.join(&path);
     if let Some(device) = SHARED_DEVICES.iter().find(|device| whole == Path::new(device)) {
@@ -73,7 +74,7 @@ fn normalize_device_path(dir: &Path, path: PathBuf) -> Result<PathBuf, Failure> 
         Some(Some("1")) => Ok(STDOUT.into()),
         Some(Some("2")) => Ok(STDERR.into()),
         Some(_) => {
-            let why = format!("{} is a descriptor to which the job cannot write", path.display());
+            let why = format!("{} names a file descriptor that the job will not have", path.display());
             Err(Failure::new(ExitCode::Usage, "cannot submit", why).next("name a file or a FIFO"))
         }
     }

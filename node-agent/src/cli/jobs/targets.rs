@@ -26,7 +26,8 @@ pub(super) fn describe_job(row: &JobRow) -> String {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
     Reversible,
-    /// The effect is permanent. On a terminal, the user must confirm if a process has the same number.
+    /// The command cannot be undone. If the job's number is also the PID of a managed process, a user on a terminal
+    /// must confirm that the job is meant.
     Irreversible,
 }
 
@@ -66,7 +67,7 @@ async fn apply_to_job(
         Ok(other) => return Err(unexpected_reply(&other)),
         Err(failure) if failure.code == ExitCode::NotFound && effect == Effect::Irreversible => {
             let Some(process) = process_with_same_number(client, job).await? else { return Err(failure) };
-            let next = format!("that number is {process}; to signal it: homing kill --pid {job}");
+            let next = format!("{job} is the PID of {process}; to signal it: homing kill --pid {job}");
             return Err(failure.next(next));
         }
         Err(failure) => return Err(failure),

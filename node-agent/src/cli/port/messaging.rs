@@ -83,7 +83,7 @@ pub(super) fn recv(common: &Common, args: &RecvArgs) -> Result<(), Failure> {
         print_bytes(&body)?;
         if !args.peek {
             client::acknowledge(&queue).map_err(|error| {
-                port_failure(format!("{} may still hold the last message", args.port), &error)
+                port_failure(format!("{} may deliver the last message again", args.port), &error)
             })?;
         }
     }
@@ -110,8 +110,9 @@ fn connect_port(common: &Common, name: &str) -> Result<Port, Failure> {
         .map_err(|error| port_failure(format!("cannot reach {name}"), &error))
 }
 
-/// Makes sure that the status port `name` of a node exists, and returns the name. Relays serve these ports, but run
-/// only while the cluster has at least one port, so this creates a temporary one.
+/// Makes sure that the port `name`, one of those under `/node/` that report a node's status, exists, and returns the
+/// name. Relays serve these ports, but run only while the cluster has at least one port, so this creates a temporary
+/// one.
 fn ensure_status_port(common: &Common, name: String) -> Result<String, Failure> {
     let path = ports_root(common).join(&name);
     if !path.exists() {

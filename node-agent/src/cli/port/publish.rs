@@ -73,7 +73,7 @@ fn refuse_full_name(common: &Common, own_dir: &Path, name: &PortName) -> Result<
     let what = format!("cannot remove {name}");
     let next = match name.path().strip_prefix(own_dir) {
         Ok(short) => format!("homing port rm {}", short.display()),
-        Err(_) => "at its home, as its owner: homing port rm NAME".into(),
+        Err(_) => "run at the port's home, as its owner: homing port rm NAME".into(),
     };
     let why = match port.uid() == geteuid().as_raw() {
         true => "`port rm` takes a name relative to your port directory on this node".to_owned(),
