@@ -16,12 +16,12 @@ use crate::agent::identity::MachineIdentity;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
     by_id: BTreeMap<NodeId, Member>,
-    /// The machine that each member last identified itself as.
+    /// The identity of the machine that each member runs on, as the member last reported it.
     machine_identities: BTreeMap<NodeId, MachineIdentity>,
     /// Alternative addresses that each member reported itself or was seen at, newest last.
     alternative_addrs: BTreeMap<NodeId, Vec<SocketAddr>>,
-    /// Alternative addresses that other nodes reported. They are kept separately so that they cannot displace a
-    /// member's own.
+    /// Alternative addresses of each member that other nodes reported. They are kept separately so that they cannot
+    /// displace those that the member reported itself.
     third_party_addrs: BTreeMap<NodeId, Vec<SocketAddr>>,
 }
 
@@ -124,7 +124,7 @@ impl Members {
         has_changed
     }
 
-    /// Returns the machine that a member last identified itself as.
+    /// Returns the identity of the machine that a member runs on, as the member last reported it.
     pub(crate) fn machine_identity(&self, id: NodeId) -> Option<&MachineIdentity> {
         self.machine_identities.get(&id)
     }

@@ -134,7 +134,7 @@ fn report_to_obstacles(report: SelfTestReport) -> Obstacles {
     }
 }
 
-/// Returns the suggested fix for a failed step of the self-test that only some kernels and containers refuse.
+/// Returns the advice to show when the self-test fails at an operation that some kernels and containers forbid.
 fn suggest_fix() -> &'static str {
     // This file exists only in kernels with `CONFIG_CHECKPOINT_RESTORE`.
     if !Path::new("/proc/sys/kernel/ns_last_pid").exists() {

@@ -23,11 +23,12 @@ pub struct NodeSnapshot<'a> {
     pub last_seen_unix_ms: Option<u64>,
     /// CPU load, sampled once a second, newest last.
     pub load_history: Vec<f32>,
-    /// The node's latest report; `None` if it has not sent one.
+    /// The node's latest report of its load and processes; `None` if it has not sent one.
     pub report: Option<&'a Report>,
 }
 
-/// Merges the nodes' reports into a view. A process's location comes from its home, its resource usage from its guest.
+/// Merges the nodes' reports into the cluster view that `ps`, `nodes` and the dashboard show. A process's location
+/// comes from its home, its resource usage from its guest.
 #[must_use]
 pub fn build_view(
     cluster: &str,
@@ -151,16 +152,16 @@ fn node_row(node: &NodeSnapshot<'_>) -> Node {
     }
 }
 
-/// Maximum number of processes in a view.
+/// Maximum number of processes in the cluster view that `ps` and the dashboard show.
 pub const PROCESSES_MAX: usize = 1500;
 
-/// Maximum number of flows between nodes in a view.
+/// Maximum number of flows between nodes in the cluster view that the dashboard shows.
 const FLOWS_MAX: usize = 1000;
 
-/// Maximum number of migrations in a view.
+/// Maximum number of migrations in progress in the cluster view that the dashboard shows.
 const MOVES_MAX: usize = 500;
 
-/// Maximum length of a command line in a view, in characters.
+/// Maximum length of a command line in the cluster view that `ps` and the dashboard show, in characters.
 const COMMAND_CHARS_MAX: usize = 200;
 
 #[cfg(test)]

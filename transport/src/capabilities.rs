@@ -15,7 +15,7 @@ pub struct Capabilities(Vec<Capability>);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Capability {
     name: String,
-    /// The encoded value. The type for a given name must never change.
+    /// The capability's value, encoded with bincode. The type for a given name must never change.
     #[serde(with = "crate::wire::bytes")]
     value: Vec<u8>,
 }

@@ -49,7 +49,7 @@ pub struct JoinGrant {
     pub certificate_pem: String,
     /// The CA certificates that the cluster's nodes trust, in PEM.
     pub authorities_pem: String,
-    /// Addresses of other nodes, as the cluster stores them.
+    /// Network addresses of the cluster's other nodes, as text from the replicated state.
     pub peers: Vec<String>,
 }
 
@@ -95,7 +95,7 @@ pub enum JoinError {
 pub struct JoinOutcome {
     /// The new node's key and certificates.
     pub identity: NodeIdentity,
-    /// Addresses of other nodes, as the cluster stores them.
+    /// Network addresses of the cluster's other nodes, as text from the replicated state.
     pub peers: Vec<String>,
 }
 

@@ -42,7 +42,7 @@ pub fn truncate(text: &mut String, bytes_max: usize) {
     }
 }
 
-/// Shortens a list of reasons to its first entries, followed by a count of the omitted ones.
+/// Shortens a list of error explanations to its first entries, followed by a count of the omitted ones.
 #[must_use]
 pub fn truncate_reasons<T: Into<Text>>(reasons: Vec<T>) -> Vec<Text> {
     // A list that was already shortened must keep its final count entry.
@@ -57,16 +57,16 @@ pub fn serialize_truncated<S: Serializer>(text: &str, encoder: S) -> Result<S::O
     Text::from(text).serialize(encoder)
 }
 
-/// Serialises a list of reasons, shortened and sanitised. For use with `serialize_with`.
+/// Serialises a list of error explanations, shortened and sanitised. For use with `serialize_with`.
 pub fn serialize_truncated_list<S: Serializer>(reasons: &[String], encoder: S) -> Result<S::Ok, S::Error> {
     truncate_reasons(reasons.iter().map(String::as_str).collect()).serialize(encoder)
 }
 
-/// Maximum length of a [`Text`]. An agent's report contains 32 of them, which take a sixteenth of the message size
-/// limit.
+/// Maximum length of a [`Text`] in bytes. It is chosen so that the 32 texts in an agent's report take only a sixteenth
+/// of the message size limit.
 pub const TEXT_BYTES_MAX: usize = 2048;
 
-/// Maximum number of reasons kept in a list.
+/// Maximum number of error explanations that [`truncate_reasons`] keeps in a list.
 const REASONS_MAX: usize = 64;
 
 /// Marker appended to truncated text.

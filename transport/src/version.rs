@@ -32,7 +32,7 @@ pub const FAMILY_PROTOCOL_FLAG: &str = "homing-warden/3";
 /// The newest version of the protocol of direct channels, which connect guest wardens of different families.
 const DIRECT_CHANNEL_PROTOCOL: u16 = 2;
 
-/// The version from which agents exchange messages in the [extensible](crate::wire::extensible) encoding.
+/// The first version of the protocol between agents that uses the [extensible](crate::wire::extensible) encoding.
 pub const EXTENSIBLE_MESSAGES: u16 = 2;
 
 /// The protocol versions that an endpoint offers, newest first. A change that old peers would misread needs a new one.

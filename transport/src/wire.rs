@@ -24,8 +24,8 @@ use serde::de::{DeserializeOwned, DeserializeSeed};
 
 pub use bounds::{ITEMS_MAX, NESTING_MAX, STRING_BYTES_MAX};
 
-/// Maximum size of a message in bytes. It also applies with every integer counted at its in-memory size. Larger data is
-/// sent as the raw tail of a [frame](crate::frame).
+/// Maximum size of a message in bytes, both encoded and with every integer counted at its in-memory size. Larger data
+/// is sent as raw bytes after the header of a [frame](crate::frame).
 pub const MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 
 /// Maximum size in bytes of a value encoded with [`encode_long`].
@@ -202,8 +202,8 @@ const VARINT_CONFIG: Configuration<LittleEndian, Varint, Limit<MESSAGE_BYTES_MAX
 const FIXED_CONFIG: Configuration<LittleEndian, Fixint, Limit<MESSAGE_BYTES_MAX>> =
     VARINT_CONFIG.with_fixed_int_encoding();
 
-/// Configuration for long values. The limit is twice the encoded size, because the decoder counts a length as eight
-/// bytes.
+/// The bincode configuration of [`encode_long`], for large values such as snapshots. The limit is twice the maximum
+/// encoded size, because the decoder counts each length prefix as eight bytes.
 const LONG_CONFIG: Configuration<LittleEndian, Varint, Limit<{ 2 * LONG_BYTES_MAX }>> =
     config::standard().with_limit::<{ 2 * LONG_BYTES_MAX }>();
 

@@ -17,13 +17,14 @@ pub enum Event {
         /// New height.
         rows: u16,
     },
-    /// The agent sent a new view.
+    /// The agent sent a new snapshot of the cluster's nodes and processes.
     View(View),
-    /// An updated list of connections between programs, which takes longer to collect than a view.
+    /// An updated list of connections between programs. It arrives separately from [`Event::View`], because it takes
+    /// longer to collect.
     Conversations(Vec<Conversation>),
     /// A clock tick, with the time since the dashboard started.
     Tick(Duration),
-    /// The agent is unreachable for this reason; the next view clears the condition.
+    /// The agent is unreachable for this reason, until the next [`Event::View`] arrives.
     Disconnected(String),
     /// The caller has executed a request of the dashboard, with this outcome.
     RequestDone(Request, Outcome),

@@ -10,13 +10,13 @@ use crate::pace::FramePacer;
 use crate::screen::Screen;
 use crate::terminal::{Terminal, TerminalError};
 
-/// Timeout of one poll for keys, and therefore the longest delay of the caller's events.
+/// Timeout of one poll for keys, and therefore the longest that an event from the agent waits to be handled.
 const KEY_POLL_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Message shown when the caller has dropped its end of the event channel.
 const AGENT_CLOSED_MESSAGE: &str = "agent connection closed; restart the dashboard";
 
-/// Maximum number of keys handled between two redraws; the limit for keys and caller events together is twice this.
+/// Maximum number of key presses handled between two redraws. The limit for all events together is twice this.
 const KEY_BATCH_MAX: usize = 256;
 
 /// Interval between periodic redraws, which clear expired notices.

@@ -2,7 +2,7 @@
 
 use protocol::view::{Process, ProcessState};
 
-/// Returns a process with the given identity and location, and defaults for everything else.
+/// Returns a sample process entry with this PID, command, home and current node, and defaults for everything else.
 pub(crate) fn process(pid: u32, command: &str, home: &str, at: &str) -> Process {
     Process {
         pid,

@@ -60,7 +60,7 @@ pub struct WardenCommon {
 }
 
 impl WardenSide {
-    /// Converts the arguments to the types of the `wardens` crate.
+    /// Converts the command line of `homing warden` to the warden's role (home or guest) and its settings.
     pub(super) fn into_settings(self) -> (Side, Settings) {
         let (side, common) = match self {
             WardenSide::Home { pid, common } => (Side::Home { pid }, common),

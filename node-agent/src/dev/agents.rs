@@ -30,7 +30,7 @@ pub(super) fn agent_arguments(dirs: &Dirs, socket: &Path, cpus: Option<f64>) -> 
 #[derive(Debug)]
 pub(super) struct FirstAgent {
     log: PathBuf,
-    /// `None` once its exit has been reported.
+    /// The agent's process, or `None` once `take_exit_status` has returned its exit status.
     child: Option<Child>,
 }
 

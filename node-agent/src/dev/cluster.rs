@@ -158,7 +158,7 @@ impl Drop for RemoveFilesOnDrop {
     }
 }
 
-/// A failure to create the nodes.
+/// A failure to create the nodes of `homing dev`.
 #[derive(Debug, Error)]
 #[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum ClusterError {
@@ -170,7 +170,7 @@ pub enum ClusterError {
     Leftovers { root: PathBuf, source: io::Error },
     #[error("cannot create the cluster's certificates")]
     Identity(#[from] IdentityError),
-    #[error("cannot write the state of a node")]
+    #[error("cannot write the state directory of a dev node")]
     State(#[from] ConfigError),
     #[error("cannot write the initial Raft log")]
     Log(#[from] member::ParticipantError),

@@ -117,14 +117,14 @@ impl DaemonClient {
     }
 }
 
-/// Returns the failure for a daemon that has died.
+/// Builds the error to show when the daemon of `homing dev` has died. `what` names the operation that failed.
 #[must_use]
 pub fn daemon_died(what: &str) -> Failure {
     let why = "the process that keeps the nodes has exited, which also stopped the nodes";
     Failure::new(ExitCode::Failed, what, why).next("start `homing dev` again: it removes the leftovers")
 }
 
-/// Capacity of the queue of received messages. When it is full, the daemon's socket buffer fills.
+/// Capacity of the queue of messages from the daemon. When it is full, further ones wait in the socket.
 const QUEUED_MESSAGES_MAX: usize = 64;
 
 /// Timeout for stopping the nodes. It is longer than all of the daemon's own shutdown timeouts together.

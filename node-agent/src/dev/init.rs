@@ -116,7 +116,8 @@ async fn listen(port: u16) -> Result<TcpListener, Failure> {
     TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.or_fail(format!("cannot listen on 127.0.0.1:{port}"))
 }
 
-/// Starts the node's command and returns its PID. It is reaped like any other child.
+/// Starts the program that a dev node is to run, usually its agent, and returns its PID. It is reaped like any other
+/// child.
 fn start_command(command: &CommandSpec) -> io::Result<u32> {
     let log = File::options().create(true).append(true).open(&command.log)?;
     let (program, args) = command.args.split_first().ok_or(io::ErrorKind::InvalidInput)?;
@@ -139,10 +140,10 @@ fn shell_exit_code(status: ExitStatus) -> i32 {
     status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap_or(1)
 }
 
-/// Sends a report to the parent. Errors are ignored: they mean that the parent is gone, so standard input is about to
-/// close.
+/// Sends a status message to the process that started this dev node. Errors are ignored: they mean that this process is
+/// gone, so standard input is about to close.
 fn send_report(report: &Report) {
-    let line = serde_json::to_string(report).expect("a report has only strings and numbers") + "\n";
+    let line = serde_json::to_string(report).expect("a report always serialises to JSON") + "\n";
     let _ = io::stdout().write_all(line.as_bytes());
 }
 
@@ -152,4 +153,4 @@ fn exit_code_or_report(result: Result<ExitCode, Box<dyn Error>>) -> ExitCode {
     reported.unwrap_or(ExitCode::Failed)
 }
 
-const EVENT_LOOP_FAILED: &str = "cannot run the node's event loop";
+const EVENT_LOOP_FAILED: &str = "cannot run the event loop of the dev node's init process";

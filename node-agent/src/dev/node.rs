@@ -58,7 +58,7 @@ impl Node {
             other => return Err(NodeError::Protocol(other)),
         }
         switch.plug(node.init_pid, NODE_INTERFACE)?;
-        let stdin_pipe = node.child.stdin.as_mut().expect("the pipe is taken only by drop");
+        let stdin_pipe = node.child.stdin.as_mut().expect("stdin stays open until the node is dropped");
         // The line tells the node that its interface exists.
         stdin_pipe.write_all(b"\n").map_err(NodeError::Start)?;
         match node.expect_report()? {
@@ -74,7 +74,7 @@ impl Node {
         self.init_pid
     }
 
-    /// Returns the exit code of the node's command if it exits within `timeout`.
+    /// Returns the exit code of the program in [`NodeSpec::command`] if it exits within `timeout`.
     pub fn wait_for_command(&self, timeout: Duration) -> Option<i32> {
         match self.next_report(timeout) {
             Ok(Report::CommandEnded { code }) => Some(code),
@@ -107,7 +107,7 @@ impl Drop for Node {
 /// Encodes `spec` as the argument of the verb `node-init`.
 #[must_use]
 pub fn spec_argument(spec: &NodeSpec) -> String {
-    serde_json::to_string(spec).expect("a specification has only strings and numbers")
+    serde_json::to_string(spec).expect("a node specification always serialises to JSON")
 }
 
 /// A failure to start a node.
@@ -124,13 +124,14 @@ pub enum NodeError {
     Failed { reason: String },
     #[error("the node's first process exited without reporting an error")]
     Exited,
-    #[error("the node sent no report for {} s", START_TIMEOUT.as_secs())]
+    #[error("the node's init process sent no status for {} s", START_TIMEOUT.as_secs())]
     Timeout,
     #[error("unexpected report {0:?} from the node: it runs another version of homing")]
     Protocol(Report),
 }
 
-/// Reads reports on a separate thread, so that waiting for one can time out. The thread exits with the node.
+/// Reads the status messages of a node's init process on a separate thread, so that waiting for one can time out. The
+/// thread exits with the node.
 fn spawn_report_reader(output: ChildStdout) -> Receiver<Report> {
     let (sender, reports) = mpsc::channel();
     thread::spawn(move || {

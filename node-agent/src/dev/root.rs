@@ -53,15 +53,15 @@ pub fn populate(root: &Path) -> Result<(), RootError> {
     copy_tree(Path::new("/etc"), &root.join("etc"))
 }
 
-/// A failure to build the root file system.
+/// A failure to build the root file system of a dev node.
 #[derive(Debug, Error)]
 #[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum RootError {
-    #[error("cannot mount a part of the node's root")]
+    #[error("a mount failed while building the dev node's root file system")]
     Mount(#[from] NamespaceError),
-    #[error("cannot read {path} for the node's root")]
+    #[error("cannot read {path} to build the dev node's root file system")]
     Read { path: PathBuf, source: io::Error },
-    #[error("cannot write {path} in the node's root")]
+    #[error("cannot write {path} in the dev node's root file system")]
     Write { path: PathBuf, source: io::Error },
 }
 

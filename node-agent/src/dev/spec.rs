@@ -50,7 +50,7 @@ pub enum Isolation {
 pub struct RootSpec {
     /// An empty directory to use as the mount point.
     pub at: PathBuf,
-    /// Further directories of this machine, readable at the same path.
+    /// Directories of this machine, besides `/usr`, to bind-mount read-only at the same path in the new root.
     pub shared: Vec<PathBuf>,
 }
 
@@ -89,7 +89,7 @@ pub enum Report {
         /// The error message, including its causes.
         reason: String,
     },
-    /// The node's command has exited.
+    /// The program in [`NodeSpec::command`] has exited.
     CommandEnded {
         /// The status as a shell shows it: the exit code, or 128 plus the signal number.
         code: i32,
@@ -99,5 +99,5 @@ pub enum Report {
 /// The hidden verb of the `homing` command whose only argument is a [`NodeSpec`] in JSON.
 pub const NODE_INIT_VERB: &str = "node-init";
 
-/// Name of the interface that every node sees.
+/// Name of the network interface inside each dev node.
 pub const NODE_INTERFACE: &str = "eth0";

@@ -53,7 +53,7 @@ impl Switch {
     pub fn plug(&self, pid: u32, interface: &str) -> Result<(), SwitchError> {
         let (reply, outcome) = mpsc::channel();
         let plug = PlugRequest { pid, interface: interface.to_owned(), reply };
-        let plug_sender = self.plug_sender.as_ref().expect("the sender is taken only by drop");
+        let plug_sender = self.plug_sender.as_ref().expect("the sender exists until the switch is dropped");
         plug_sender.send(plug).expect("the switch thread runs as long as the switch exists");
         outcome.recv().expect("the switch thread replies to every request")
     }
@@ -73,9 +73,9 @@ impl Drop for Switch {
 #[derive(Debug, Error)]
 #[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum SwitchError {
-    #[error("cannot start the switch's thread")]
+    #[error("cannot start the thread that manages the dev nodes' network bridge")]
     Thread(#[source] io::Error),
-    #[error("cannot create the switch's network namespace")]
+    #[error("cannot create the network namespace for the dev nodes' bridge")]
     Namespace(#[source] NamespaceError),
     #[error("cannot open a netlink connection to configure interfaces")]
     Netlink(#[source] io::Error),
@@ -86,7 +86,7 @@ pub enum SwitchError {
 }
 
 impl SwitchError {
-    /// Returns whether the target namespace already has an interface of that name.
+    /// Returns whether creating an interface failed because its network namespace already has one of that name.
     #[must_use]
     pub fn is_name_taken(&self) -> bool {
         matches!(self, SwitchError::Plug { source: rtnetlink::Error::NetlinkError(message), .. }

@@ -8,7 +8,7 @@ use thiserror::Error;
 
 use super::switch::{Switch, SwitchError};
 
-/// An interface `hm<number>v1` in this process's network namespace, at the first address of a free network.
+/// This machine's connection to the bridge of the dev nodes: a veth interface `hm<N>v1` with the address 10.213.N.1.
 ///
 /// The name is claimed by creating the interface, which only one process can do. The interface is removed on drop.
 #[derive(Debug)]
@@ -48,7 +48,7 @@ impl Uplink {
         &self.interface
     }
 
-    /// Returns the address with host number `host` in this network. This machine itself is 1.
+    /// Returns the address in the dev nodes' /24 network whose last octet is `host`. This machine itself is 1.
     #[must_use]
     pub fn address(&self, host: u8) -> Address {
         Address { ip: Ipv4Addr::new(FIRST_OCTET, SECOND_OCTET, self.number, host), prefix: 24 }

@@ -9,7 +9,7 @@ pub(super) fn check_cgroups(delegation: &Delegation, controllers: &[&str]) -> Ch
     let mut detail = if missing.is_empty() {
         format!("guests are limited in {}", controllers.join(", "))
     } else {
-        format!("none for {}: guests have only per-process limits", missing.join(", "))
+        format!("no controller for {}: guest processes have only per-process limits", missing.join(", "))
     };
     let fix = match delegation {
         Delegation::Unit(_) if missing.is_empty() => {
@@ -17,7 +17,7 @@ pub(super) fn check_cgroups(delegation: &Delegation, controllers: &[&str]) -> Ch
         }
         Delegation::Unmanaged if missing.is_empty() => return Check::ok("cgroups", detail),
         Delegation::Missing => {
-            detail += &format!("; {GUESTS_UNIT} is not running, so systemd may undo their groups");
+            detail += &format!("; {GUESTS_UNIT} is not running, so systemd may reset guest cgroups");
             format!(
                 "install {GUESTS_UNIT} in /etc/systemd/system, then: systemctl enable --now homing-guests"
             )

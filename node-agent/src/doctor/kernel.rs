@@ -54,7 +54,7 @@ fn check_seccomp(actions: &str) -> Check {
     let is_missing = |wanted: &&str| !actions.split(' ').any(|action| action == *wanted);
     let missing: Vec<&str> = SECCOMP_ACTIONS.into_iter().filter(is_missing).collect();
     if missing.is_empty() {
-        return Check::ok("seccomp", "user notification and tracing are available");
+        return Check::ok("seccomp", "seccomp user notification and tracing are available");
     }
     let fix = "use a kernel with CONFIG_SECCOMP_FILTER; run a container with seccomp=unconfined";
     Check::fail("seccomp", format!("missing seccomp actions: {}", missing.join(", ")), fix)

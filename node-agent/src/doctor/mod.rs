@@ -21,7 +21,7 @@ pub struct Check {
     pub name: &'static str,
     /// Whether the check passed.
     pub state: State,
-    /// Description of what was observed.
+    /// What the check found on this machine, as text for the user.
     pub detail: String,
     /// The suggested fix, or `None` if none is needed or possible.
     pub fix: Option<String>,

@@ -100,7 +100,7 @@ pub fn connectivity_checks(report: &ConnectivityReport) -> Vec<Check> {
         Check::note("ways", format!("{names}: {reason}"), fix)
     } else {
         let open = names_where(|node| *node == Reachability::Open)
-            .map(|names| format!("agents and wardens get through to {names}"));
+            .map(|names| format!("agents and wardens can reach {names}"));
         let unknown = names_where(|node| *node == Reachability::Unknown)
             .map(|names| format!("{names} cannot be probed, because of an older homing version"));
         let parts = open.into_iter().chain(unknown).join("; ");

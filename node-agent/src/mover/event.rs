@@ -34,7 +34,7 @@ pub enum Event {
     ProcessExited,
     /// The target's agent has started a guest warden.
     GuestWardenStarted(GuestWardenEndpoint),
-    /// The target's agent has replied to a dry run, or has refused the family.
+    /// The target's agent has replied to a dry run, or has refused the family. Holds its reasons to refuse, if any.
     TargetReplied(Vec<Refusal>),
     /// Time has passed, so the mover must check its deadline.
     Tick,

@@ -8,7 +8,7 @@ use transport::version::{FAMILY_PROTOCOL, FAMILY_PROTOCOL_FLAG};
 
 use super::Refusal;
 
-/// The limits of a node's kernel and homing version.
+/// The properties of a node's kernel and homing version that restrict which families it can host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Limits {
     /// Guest processes and threads must have IDs below this value.
@@ -55,7 +55,7 @@ impl Limits {
         }
     }
 
-    /// Adds the limits to a node's capabilities.
+    /// Adds these limits to the capabilities that this node advertises to its peers.
     #[must_use]
     pub fn add_to_capabilities(self, capabilities: Capabilities) -> Capabilities {
         capabilities
@@ -64,7 +64,8 @@ impl Limits {
             .with(FAMILY_PROTOCOL_KEY, &self.family_protocol)
     }
 
-    /// Returns whether [`Limits::check`] needs the family's kernel requirements.
+    /// Returns whether the node's kernel restricts PIDs or the size of rseq areas. Only then does [`Limits::check`]
+    /// need to know a family's highest PID and rseq size.
     #[must_use]
     pub fn has_kernel_limits(self) -> bool {
         self.pid_max.is_some() || self.has_fixed_rseq

@@ -48,7 +48,8 @@ enum State {
 }
 
 impl Mover {
-    /// Starts a migration. `now` and all later times are measured from any fixed instant.
+    /// Starts a migration, and returns its mover and the first actions to perform. `now` and all later times are
+    /// measured from any fixed instant.
     #[must_use]
     pub fn start(command: MoveCommand, now: Duration) -> (Mover, Vec<Action>) {
         let state = State::FindingWarden;
@@ -169,7 +170,7 @@ impl Mover {
         vec![if self.command.dry_run { Action::Check { node, offer } } else { Action::Place { node, offer } }]
     }
 
-    /// Handles a reply of the target's agent that has not started a guest warden.
+    /// Handles a reply of the target's agent that carries no guest warden: a refusal, or the result of a dry run.
     fn on_target_reply(&mut self, plan: Plan, refusals: &[Refusal]) -> Vec<Action> {
         match refusals.first() {
             None if self.command.dry_run => self.finish(Outcome::Possible(plan)),

@@ -23,7 +23,7 @@ struct HandshakeSource {
 /// The decision about an incoming connection attempt.
 #[derive(Debug)]
 pub(super) enum Verdict {
-    /// Start the handshake and keep the slot until it finishes.
+    /// Start the handshake. It counts against the limits until this guard is dropped.
     Accept(HandshakeSlot),
     /// Send a QUIC Retry, so that the peer validates its address first.
     Retry,

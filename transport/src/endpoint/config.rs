@@ -28,7 +28,7 @@ pub struct Options {
     pub profile: Profile,
     /// The protocol versions to offer.
     pub versions: Versions,
-    /// Where the endpoint's tasks run.
+    /// The executor on which the endpoint's async tasks run.
     pub tasks: Executor,
     /// Timing for detecting a dead peer.
     pub liveness: Liveness,
@@ -62,8 +62,8 @@ pub(super) struct FlowLimits {
 }
 
 impl FlowLimits {
-    /// Limits between wardens: a stream for each of a family's 4,096 threads, one for page fetches, and a margin because
-    /// QUIC returns the credit of closed streams in batches. 8 MiB are enough for 1 GiB/s at 8 ms.
+    /// Flow-control limits between wardens: a stream for each of a family's 4,096 threads, one for page fetches, and a
+    /// margin because QUIC returns the credit of closed streams in batches. 8 MiB are enough for 1 GiB/s at 8 ms.
     pub(super) const WARDEN: FlowLimits =
         FlowLimits { streams: 5_120, stream_bytes: 8 * MIB, connection_bytes: 16 * MIB };
 
@@ -72,7 +72,7 @@ impl FlowLimits {
     const RELAY: FlowLimits =
         FlowLimits { streams: 4_000, stream_bytes: 512 * 1024, connection_bytes: u32::MAX };
 
-    /// Limits for requests from agents and from unauthenticated joining nodes.
+    /// Flow-control limits for connections from agents and from unauthenticated joining nodes.
     const AGENT: FlowLimits = FlowLimits { streams: 1_024, stream_bytes: MIB, connection_bytes: 4 * MIB };
 }
 

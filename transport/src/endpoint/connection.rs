@@ -67,7 +67,7 @@ pub enum Peer {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Closed {
     /// This side closed the connection.
-    #[error("closed by this side")]
+    #[error("connection closed by this side")]
     Locally,
     /// The peer closed the connection.
     #[error("closed by the peer: {reason} (code {code})")]
@@ -224,9 +224,9 @@ impl From<ConnectionError> for Closed {
     }
 }
 
-/// Waits for any stream to deliver its channel byte, and returns the stream's index and the byte (0 if the stream ended
-/// or timed out). Streams are not awaited in order, because flow control may block an earlier stream until later ones
-/// are read.
+/// Waits for any stream to deliver its first byte, which identifies its [`Channel`], and returns the stream's index and
+/// the byte (0 if the stream ended or timed out). Streams are not awaited in order, because flow control may block an
+/// earlier stream until later ones are read.
 async fn next_channel_byte(pending_streams: &mut VecDeque<PendingStream>) -> (usize, u8) {
     let Some(due) = pending_streams.front().map(|stream| stream.deadline) else { return pending().await };
     let ready = poll_fn(|context| {

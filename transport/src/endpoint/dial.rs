@@ -50,7 +50,7 @@ pub(super) fn negotiated_protocol(
     versions.parse_alpn(&data.protocol?)
 }
 
-/// Sends the welcome byte, which confirms to the client that it was accepted.
+/// Sends the byte that confirms to the client that this server has accepted its certificate.
 pub(super) async fn send_welcome(connection: &quinn::Connection) -> Result<(), ConnectionError> {
     let mut stream = connection.open_uni().await?;
     if stream.write_all(&[WELCOME_BYTE]).await.is_err() {

@@ -18,9 +18,9 @@ pub enum EndpointError {
     NoFreePort {
         /// The address that was to be bound.
         ip: IpAddr,
-        /// First port of the range.
+        /// First UDP port of the range that was tried.
         first: u16,
-        /// Last port of the range.
+        /// Last UDP port of the range that was tried.
         last: u16,
     },
     /// The socket could not be opened.
@@ -72,9 +72,9 @@ pub enum EndpointError {
     Version {
         /// The peer's address.
         addr: SocketAddr,
-        /// The versions that this side offered, newest first.
+        /// The protocol versions that this side offered, newest first.
         local_versions: Versions,
-        /// The versions that the peer reports.
+        /// The protocol versions that the peer supports, as text from its close reason.
         peer_versions: String,
     },
     /// The peer currently accepts no more connections.
@@ -82,7 +82,7 @@ pub enum EndpointError {
     Busy {
         /// The peer's address.
         addr: SocketAddr,
-        /// The reason that the peer gave.
+        /// The peer's explanation of why it accepts no connection.
         reason: String,
     },
     /// The connection failed during the handshake.
@@ -99,7 +99,7 @@ pub enum EndpointError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateProblem {
     /// The key in the certificate is not the one that the peer's agent announced, or belongs to another node.
-    #[error("a key that differs from the announced one")]
+    #[error("a key other than the one that its agent announced")]
     WrongKey,
     /// The certificate is not signed by the cluster's CA.
     #[error("a certificate of another cluster")]

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 /// A token bucket of join attempts per address: a burst of ten, then one per minute.
 #[derive(Debug, Default)]
 pub(super) struct JoinRateLimiter {
-    /// The time at which each address's bucket is full again. Every attempt postpones it by [`REFILL_INTERVAL`].
+    /// The time at which each address's token bucket is full again. Every join attempt postpones it by
+    /// [`REFILL_INTERVAL`].
     full_at_by_address: HashMap<IpAddr, Instant>,
 }
 

@@ -50,13 +50,13 @@ pub(super) struct LowDelayController {
 /// Measurements of one round trip.
 #[derive(Clone, Debug)]
 struct RoundStats {
-    /// Start of the round. It ends when a packet sent at or after this time is acknowledged.
+    /// Start of the measured round trip. It ends when a packet sent at or after this time is acknowledged.
     started_at: Instant,
-    /// Minimum RTT within the round.
+    /// Lowest RTT sample during this round trip.
     min_rtt: Duration,
-    /// Number of acknowledgements received.
+    /// Number of acknowledgements received during this round trip.
     ack_count: u32,
-    /// Whether the sender did not fill the window, in which case the round is no evidence for a larger one.
+    /// Whether the sender had too little data to fill the congestion window, which then must not grow.
     app_limited: bool,
 }
 
@@ -104,7 +104,7 @@ impl LowDelayController {
         self.round = RoundStats::new(now);
     }
 
-    /// Returns the queueing delay measured in the current round.
+    /// Returns the queueing delay in the current round trip: how far its lowest RTT exceeds the path's minimum.
     fn queue_delay(&self) -> Duration {
         self.round.min_rtt - self.base_rtt
     }

@@ -25,9 +25,9 @@ struct PeerPath {
     quic_addr: SocketAddr,
     /// The address to which datagrams for the peer are sent.
     current: SocketAddr,
-    /// Candidate addresses that are probed in addition to the current one, newest last.
+    /// Possible new addresses of the peer, newest last. They get a copy of each datagram until one is acknowledged.
     candidates: Vec<SocketAddr>,
-    /// Time at which the newest candidate was added.
+    /// Time at which the newest possible address of the peer was added to `candidates`.
     probing_since: Instant,
     /// Source address of the peer's last datagram.
     last_source: SocketAddr,

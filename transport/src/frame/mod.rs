@@ -27,10 +27,10 @@ pub type FrameReceiver = Reader<quinn::RecvStream>;
 /// Longest header of a frame, in bytes.
 pub const HEADER_BYTES_MAX: usize = MESSAGE_BYTES_MAX;
 
-/// Longest raw tail of a frame, in bytes: one batch of pages.
+/// Maximum size of a frame's tail, the raw bytes after its encoded header. It fits one batch of memory pages.
 pub const TAIL_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// Size of the two length fields that precede the header.
+/// Size of the two fields at the start of a frame, which give the lengths of its header and its raw tail.
 const LENGTHS_BYTES: usize = 8;
 
 /// An error from sending or receiving a frame. The stream is unusable afterwards, except after a sender's
@@ -43,14 +43,14 @@ pub enum FrameError {
     /// The peer declared a header longer than [`HEADER_BYTES_MAX`].
     #[error("frame header of {0} bytes, at most {HEADER_BYTES_MAX} are allowed")]
     HeaderTooLong(usize),
-    /// The actual or declared length of the tail exceeds [`TAIL_BYTES_MAX`].
+    /// The raw bytes after the frame's header exceed [`TAIL_BYTES_MAX`], or the peer declared that they do.
     #[error("frame tail of {0} bytes, at most {TAIL_BYTES_MAX} are allowed")]
     TailTooLong(usize),
     /// The stream could not be written: the peer stopped it or the connection is gone.
-    #[error("cannot write to the stream")]
+    #[error("cannot write a frame to the stream")]
     Write(#[source] io::Error),
     /// The stream could not be read: the peer reset it or the connection is gone.
-    #[error("cannot read from the stream")]
+    #[error("cannot read a frame from the stream")]
     Read(#[source] io::Error),
     /// The stream ended in the middle of a frame.
     #[error("stream ended inside a frame, {0} bytes into it")]

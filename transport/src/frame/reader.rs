@@ -22,7 +22,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         Reader { stream, buffer: BytesMut::new() }
     }
 
-    /// Returns the next message and its tail, or `None` at a clean end of stream.
+    /// Returns the next frame's decoded message and the raw bytes after it (its tail), or `None` at a clean end of
+    /// stream.
     ///
     /// # Errors
     /// See [`FrameError`]. After an error the stream is unusable.

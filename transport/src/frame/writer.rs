@@ -82,7 +82,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         self.buffer.resize(LENGTHS_BYTES, 0);
         encode(&mut self.buffer).map_err(FrameError::Message)?;
         let header_bytes = self.buffer.len() - LENGTHS_BYTES;
-        let header_length = u32::try_from(header_bytes).expect("the wire limit is far below 4 GiB");
+        let header_length = u32::try_from(header_bytes).expect("frame lengths are far below 4 GiB");
         self.buffer[..4].copy_from_slice(&header_length.to_le_bytes());
         self.buffer[4..LENGTHS_BYTES].copy_from_slice(&tail_length.to_le_bytes());
         Ok(())
@@ -98,7 +98,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
 
 /// Operations specific to QUIC streams.
 impl Writer<quinn::SendStream> {
-    /// Sends one frame whose tail is handed to the connection without a copy.
+    /// Sends one frame of `message` followed by the raw bytes `tail`, which are handed to QUIC without a copy.
     ///
     /// # Errors
     /// See [`FrameError`].
@@ -128,7 +128,7 @@ impl Writer<quinn::SendStream> {
     }
 }
 
-/// Frame tails up to this size are copied into the header's buffer, which saves a second write.
+/// A frame's raw bytes (its tail) up to this size are copied into the header's buffer, which saves a second write.
 const TAIL_COPIED_BYTES_MAX: usize = 16 * 1024;
 
 /// Buffer capacity that an idle sender keeps.

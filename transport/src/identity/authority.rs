@@ -120,7 +120,7 @@ impl CertificateAuthority {
         &self.certificate_pem
     }
 
-    /// Returns the pin that identifies this CA in a join token.
+    /// Returns the truncated hash of the CA certificate, which identifies this CA in a join token.
     #[must_use]
     pub fn pin(&self) -> CaPin {
         CaPin::from_certificate(&self.certificate)

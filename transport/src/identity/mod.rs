@@ -36,7 +36,7 @@ pub enum IdentityError {
     #[error("bad certificate signing request")]
     Request(#[source] rcgen::Error),
     /// An invalid node or cluster name.
-    #[error("bad name {0:?}: 1 to 63 letters, digits, '-', '_' or '.', the first a letter or digit")]
+    #[error("bad name {0:?}: use 1 to 63 letters, digits, '-', '_' or '.', the first a letter or digit")]
     Name(String),
     /// A certificate is malformed or is not a node certificate.
     #[error("invalid node certificate: {0}")]

@@ -148,7 +148,7 @@ impl NodeIdentity {
         &self.subject.name
     }
 
-    /// Returns the pin and the expiry time of each trusted CA.
+    /// Returns the truncated certificate hash and the expiry time of each trusted CA.
     #[must_use]
     pub fn trusted_cas(&self) -> Vec<(CaPin, SystemTime)> {
         self.trusted_cas.iter().map(|ca| (CaPin::from_certificate(ca), expiry_time(ca))).collect()

@@ -126,13 +126,13 @@ impl JoinToken {
         JoinToken { id: MEMBER_TOKEN_ID, pin, secret: [0; 16] }
     }
 
-    /// Returns whether this is the placeholder token of an existing member.
+    /// Returns whether this is the placeholder token with which a member asks to renew its expired certificate.
     #[must_use]
     pub fn is_for_member(&self) -> bool {
         self.id == MEMBER_TOKEN_ID
     }
 
-    /// Returns the pin of the CA that the joining node must find in the cluster.
+    /// Returns the truncated hash of the cluster's CA certificate, by which the joining node authenticates the cluster.
     #[must_use]
     pub fn pin(&self) -> CaPin {
         self.pin
@@ -177,7 +177,7 @@ fn random_bytes<const N: usize>() -> Result<[u8; N], TokenError> {
 /// Prefix of every token. The digit is the format version.
 const TOKEN_PREFIX: &str = "HM1";
 
-/// ID of the placeholder token for existing members. No issued token has it.
+/// ID of the placeholder token with which a member renews its expired certificate. No issued token has it.
 const MEMBER_TOKEN_ID: [u8; 4] = [0; 4];
 
 /// Maximum number of token records per cluster.

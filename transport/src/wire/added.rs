@@ -34,7 +34,8 @@ pub fn deserialize<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(
     }
 }
 
-/// Keeps an added field out of JSON too: `#[serde(skip_serializing_if = "transport::wire::added::not_in_json")]`.
+/// Returns whether to skip a field that older releases lack, so that it stays out of JSON as well as bincode. Use it as
+/// `#[serde(skip_serializing_if = "transport::wire::added::not_in_json")]`.
 #[must_use]
 pub fn not_in_json<T>(_: &T) -> bool {
     !extensible::is_in_use()

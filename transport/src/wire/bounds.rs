@@ -19,7 +19,8 @@ pub const STRING_BYTES_MAX: usize = 64 * 1024;
 /// Maximum number of items in a list. Longer byte arrays need a field that uses [`super::bytes`].
 pub const ITEMS_MAX: usize = 65_536;
 
-/// Wraps a serde deserializer, visitor, seed or accessor, and enforces the limits on everything that it decodes.
+/// Wraps a serde deserializer, visitor, seed or accessor, and limits the nesting depth and the string and list lengths
+/// of everything that it decodes.
 pub(super) struct Limited<T> {
     inner: T,
     depth: RemainingDepth,
@@ -29,13 +30,13 @@ pub(super) struct Limited<T> {
 #[derive(Clone, Copy)]
 struct RemainingDepth(u32);
 
-/// Returns the seed that decodes a whole message within the limits.
+/// Returns a serde `DeserializeSeed` that decodes a `T` within the limits on nesting depth and lengths.
 pub(super) fn limited_seed<T>() -> Limited<PhantomData<T>> {
     RemainingDepth(NESTING_MAX).wrap(PhantomData)
 }
 
 impl RemainingDepth {
-    /// Applies the limits to `inner`, at the current nesting level.
+    /// Wraps a serde deserializer or visitor so that it enforces the length limits and this remaining nesting depth.
     fn wrap<T>(self, inner: T) -> Limited<T> {
         Limited { inner, depth: self }
     }

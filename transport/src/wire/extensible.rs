@@ -48,7 +48,8 @@ pub(super) fn is_in_use() -> bool {
 }
 
 fn with_in_use_flag<T>(run: impl FnOnce() -> T) -> T {
-    /// Restores the flag even after a panic, because the thread may go on to run other tasks.
+    /// Guard that restores the previous value of `IS_IN_USE` even after a panic, because the thread may go on to run
+    /// other tasks.
     struct RestoreFlag(bool);
 
     impl Drop for RestoreFlag {
@@ -100,7 +101,7 @@ impl<'de> Visitor<'de> for SizeCounter {
     type Value = usize;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a value that is not an extension type")
+        f.write_str("any MessagePack value except an extension type")
     }
 
     count_as_one_byte! { visit_unit() visit_bool(bool) visit_i64(i64) visit_u64(u64) visit_f64(f64) }

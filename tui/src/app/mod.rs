@@ -21,7 +21,7 @@ use crate::theme::Theme;
 /// How long a message stays in the status line.
 const NOTICE_DURATION: Duration = Duration::from_secs(10);
 
-/// Refresh rates that the user can choose from, in views per second.
+/// Refresh rates that the user can choose from, in screen updates per second.
 const RATES_HZ: [f32; 5] = [0.2, 0.5, 1.0, 2.0, 4.0];
 
 /// Index into `RATES_HZ` of the initial rate, 2 Hz.
@@ -33,7 +33,7 @@ pub struct App {
     pub(crate) theme: Theme,
     pub(crate) utc_offset_s: i32,
     pub(crate) view: Option<View>,
-    /// The newest view received while the display is paused.
+    /// The newest cluster snapshot that the agent sent while the display is paused.
     pending_view: Option<View>,
     pub(crate) conversations: Vec<Conversation>,
     pub(crate) paused: bool,
@@ -98,29 +98,29 @@ pub fn update(app: &mut App, event: Event) -> Option<Request> {
 }
 
 impl App {
-    /// Creates a dashboard that has no view yet. Times are shown `utc_offset_s` seconds east of UTC.
+    /// Creates a dashboard that has no data from the agent yet. Times are shown `utc_offset_s` seconds east of UTC.
     #[must_use]
     pub fn new(theme: Theme, utc_offset_s: i32) -> App {
         let (lower_pane, rate_index) = (Pane::Events, INITIAL_RATE_INDEX);
         App { theme, utc_offset_s, lower_pane, rate_index, page_rows: 8, ..App::default() }
     }
 
-    /// Returns the nodes of the displayed view; none before the first view.
+    /// Returns the nodes of the displayed cluster snapshot; none until the agent has sent one.
     pub(crate) fn nodes(&self) -> &[Node] {
         self.view.as_ref().map_or(&[], |view| &view.nodes)
     }
 
-    /// Returns the traffic between nodes in the displayed view; none before the first view.
+    /// Returns the traffic between nodes in the displayed cluster snapshot; none until the agent has sent one.
     pub(crate) fn flows(&self) -> &[Flow] {
         self.view.as_ref().map_or(&[], |view| &view.flows)
     }
 
-    /// Returns the logged events of the displayed view, oldest first; none before the first view.
+    /// Returns the logged events of the displayed cluster snapshot, oldest first; none until the agent has sent one.
     pub(crate) fn events(&self) -> &[LoggedEvent] {
         self.view.as_ref().map_or(&[], |view| &view.events)
     }
 
-    /// Returns the maximum number of views to display per second.
+    /// Returns the refresh rate that the user chose, in screen updates per second.
     pub(crate) fn rate_hz(&self) -> f32 {
         RATES_HZ[self.rate_index]
     }

@@ -15,7 +15,7 @@ use crate::draw::text::{clamp_to_u16, format_byte_rate, format_count, put_text, 
 use crate::draw::{PaneFrame, details, draw_placeholder};
 use crate::theme::PLAIN;
 
-/// Widths of the matrix's sender column and of each receiver column.
+/// Widths of the sender column and of each receiver column in the matrix of traffic between nodes.
 const FROM_COLUMN_WIDTH: u16 = 9;
 const TO_COLUMN_WIDTH: u16 = 10;
 

@@ -51,7 +51,8 @@ fn draw_node_graph(buffer: &mut Buffer, strip: Rect, node: &Node, width: usize, 
     }
 }
 
-/// Returns each column's mean load as a fraction from 0 to 1, newest on the right.
+/// Averages the CPU load history over `seconds` samples for each column of a graph. Returns fractions from 0 to 1,
+/// newest on the right.
 fn column_means(history: &[f32], width: usize, seconds: usize) -> Vec<Option<f32>> {
     let newest_first = history.rchunks(seconds).take(width);
     let mean = |samples: &[f32]| samples.iter().sum::<f32>() / samples.len() as f32 / 100.0;

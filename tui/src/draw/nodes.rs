@@ -10,7 +10,7 @@ use crate::draw::text::{format_age, format_bytes, or_dash, percent_bar, sparklin
 use crate::draw::{PaneFrame, draw_placeholder};
 use crate::theme::PLAIN;
 
-/// Width of a usage bar in a wide pane and in a narrow one.
+/// Widths of a node's usage bars, in terminal columns: in a wide pane and in a narrow one.
 const WIDE_BAR_COLUMNS: u16 = 14;
 const NARROW_BAR_COLUMNS: u16 = 8;
 

@@ -16,7 +16,8 @@ const MARKER_WIDTH: u16 = 2;
 /// Space between the last column and the border.
 const RIGHT_MARGIN: u16 = 1;
 
-/// Columns with at least this rank are optional: they are dropped before the flexible column shrinks.
+/// Columns whose `drop_rank` is at least this are optional: a narrow table hides them before it shrinks its
+/// variable-width column.
 const OPTIONAL_RANK: u8 = 7;
 
 /// One column of a table.
@@ -127,7 +128,7 @@ fn column_widths(table: &[Column], rows: &[Vec<Cell>], available: u16) -> Vec<u1
     widths
 }
 
-/// Drops columns of at least `from_rank`, highest rank first, until the rest fit.
+/// Hides columns whose `drop_rank` is at least `from_rank`, highest first, until the rest fit in `available`.
 fn drop_columns(table: &[Column], widths: &mut [u16], available: u16, from_rank: u8) {
     while total_width(widths) > available {
         let shown =

@@ -84,7 +84,7 @@ fn is_number(text: &str) -> bool {
 
 const DURATION_MAX: Duration = Duration::from_secs(366 * 86_400);
 
-/// A memory size without a unit that is below this one was probably meant as MiB.
+/// A memory size below this many bytes that has no unit causes a warning, since the user probably meant MiB.
 const SMALLEST_PROGRAM_BYTES: u64 = 1 << 20;
 
 #[cfg(test)]

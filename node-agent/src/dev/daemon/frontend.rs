@@ -33,17 +33,19 @@ impl Frontend {
         Ok(Frontend { pid, requests, outgoing, writer_task })
     }
 
-    /// Receives the frontend's next request, or `None` once it has disconnected.
+    /// Receives the next request of the connected `homing dev` command, or `None` once it has disconnected.
     pub(super) async fn recv(&mut self) -> Option<ToDaemon> {
         self.requests.recv().await
     }
 
-    /// Queues a message for the frontend. It is dropped if the frontend is not reading or has disconnected.
+    /// Queues a message for the connected `homing dev` command. It is dropped if the command is not reading or has
+    /// disconnected.
     pub(super) fn send(&self, message: FromDaemon) {
         let _ = self.outgoing.try_send(message);
     }
 
-    /// Sends a last message to the frontend, waits until all messages are written, and closes the connection.
+    /// Sends a last message to the `homing dev` command, waits until all messages are written, and closes the
+    /// connection.
     pub(super) async fn send_and_close(self, message: FromDaemon) {
         self.send(message);
         drop(self.outgoing);

@@ -54,7 +54,7 @@ pub async fn run(paths: &DevPaths, count: u8, balance: bool) -> ExitCode {
     }
 }
 
-/// The running dev nodes, and the sources of the requests to stop them.
+/// The background process of `homing dev`: its running nodes, and the socket and signal that can stop them.
 struct Daemon {
     cluster: Cluster,
     listener: UnixListener,
@@ -72,7 +72,8 @@ impl Daemon {
         Ok(Daemon { cluster, listener, terminate })
     }
 
-    /// Serves frontends until a request to stop or SIGTERM arrives, then brings all processes home and stops the nodes.
+    /// Serves `homing dev` commands until a request to stop or SIGTERM arrives, then brings all processes home and
+    /// stops the nodes.
     async fn serve(mut self, paths: &DevPaths, frontend: Frontend) {
         let mut frontend = Some(frontend);
         let mut ticker = interval(Duration::from_secs(1));
@@ -117,7 +118,7 @@ fn send_notice(frontend: Option<&Frontend>, text: String) {
     frontend.inspect(|frontend| frontend.send(FromDaemon::Notice(text)));
 }
 
-/// Returns the connection to the frontend that started this daemon, which is its standard input.
+/// Returns the connection to the `homing dev` command that started this daemon, which is its standard input.
 fn stdin_connection() -> io::Result<UnixStream> {
     let socket = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     socket.set_nonblocking(true)?;
@@ -131,5 +132,5 @@ fn listen(socket: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-/// The hidden verb of the `homing` command that runs [`run`].
+/// The hidden subcommand of `homing` that runs the daemon of `homing dev`.
 pub const DEV_DAEMON_VERB: &str = "dev-keeper";

@@ -7,10 +7,10 @@ use std::ops::Range;
 
 use super::Summary;
 
-/// The work assigned to all workers, which are identified by their PIDs.
+/// The ranges of numbers that the demo's worker processes search for primes, and the output expected of them.
 #[derive(Debug, Default)]
 pub(super) struct Assignments {
-    /// Every number below this one has been assigned to a worker.
+    /// Every number below this one has been assigned to a worker to test whether it is prime.
     next_number: u64,
     workers: BTreeMap<u32, Worker>,
     results: u64,
@@ -23,7 +23,7 @@ struct Worker {
     primes: usize,
     largest_prime: u64,
     has_last_range: bool,
-    /// Lines that have yet to come through the pipe, in order.
+    /// Lines that this worker has yet to write to the workers' shared standard output, in order.
     expected_lines: VecDeque<String>,
 }
 
@@ -73,12 +73,12 @@ impl Assignments {
         true
     }
 
-    /// Returns whether a process is one of the workers.
+    /// Returns whether a process is one of the demo's workers.
     pub(super) fn has_worker(&self, pid: u32) -> bool {
         self.workers.contains_key(&pid)
     }
 
-    /// Returns the number of results that have come through the pipe.
+    /// Returns the number of results (one line per searched range) that the workers have written to standard output.
     pub(super) fn result_count(&self) -> u64 {
         self.results
     }
@@ -88,7 +88,7 @@ impl Assignments {
         self.last_lines.len()
     }
 
-    /// Returns the outcome, once all workers have finished.
+    /// Returns the demo's summary, once all workers have finished. `moves` is the number of completed migrations.
     pub(super) fn into_summary(mut self, moves: u32) -> Summary {
         self.last_lines.sort();
         let primes = self.workers.values().map(|worker| worker.primes).sum();
@@ -108,8 +108,8 @@ fn sieve(range: Range<u64>) -> Vec<u64> {
     range.zip(is_prime).filter_map(|(number, is_prime)| is_prime.then_some(number)).collect()
 }
 
-/// Numbers per range. A range takes tens of milliseconds of CPU time, so a worker makes too few system calls to be kept
-/// at home, and still stops promptly.
+/// Size of each range of numbers that a worker searches for primes. A range takes tens of milliseconds of CPU time, so
+/// a worker makes too few system calls for the balancer to keep it at home, and still stops promptly.
 const RANGE_LENGTH: u64 = 10_000;
 
 #[cfg(test)]

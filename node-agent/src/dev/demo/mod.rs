@@ -28,9 +28,9 @@ pub struct Summary {
     pub output: Vec<String>,
     /// Number of primes that the workers found.
     pub primes: usize,
-    /// The workers tested every number below this one.
+    /// The workers searched all numbers below this one for primes.
     pub below: u64,
-    /// Number of results. Each came through the pipe and through a TCP connection.
+    /// Number of ranges searched for primes. The result of each arrived both on standard output and over TCP.
     pub results: u64,
     /// Number of completed migrations.
     pub moves: u32,
@@ -72,7 +72,8 @@ fn worker_count(nodes: u8) -> usize {
     cores.max(2 * usize::from(nodes))
 }
 
-/// Reports the agent's events and the placement of the workers. It never returns, even if the agent does not reply.
+/// Prints the demo's progress through `report`: the agent's events and the node of each worker. It never returns, even
+/// if the agent does not reply.
 async fn report_progress(
     socket: &Path,
     assignments: &RefCell<Assignments>,

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use super::assignments::Assignments;
 use crate::dev::paths::DevPaths;
 
-/// The running script. Dropping it kills the script and its workers.
+/// The demo's running shell script, which starts the worker processes. Dropping it kills the script and its workers.
 #[derive(Debug)]
 pub(super) struct Script {
     child: Child,
@@ -45,7 +45,8 @@ impl Script {
         Ok(Script { child: command.spawn()?, listener, workers })
     }
 
-    /// Assigns ranges until `stop` becomes true, checks all output, and waits for the script to exit.
+    /// Gives the workers ranges of numbers to search for primes until `stop` becomes true, checks all output, and waits
+    /// for the script to exit.
     pub(super) async fn serve(
         mut self,
         assignments: &RefCell<Assignments>,
@@ -74,19 +75,19 @@ impl Drop for Script {
 
 #[derive(Debug, Error)]
 pub(super) enum ScriptError {
-    #[error("cannot start the script")]
+    #[error("cannot start the demo's shell script")]
     Start(#[source] io::Error),
-    #[error("a worker exited before its work was done")]
+    #[error("a worker process of the demo exited before its work was done")]
     WorkerExited,
-    #[error("the pipe or a connection of the workers is broken")]
+    #[error("I/O failed on the output pipe or a TCP connection of the demo's workers")]
     Broken(#[source] io::Error),
-    #[error("a worker did not respond for {} s", RESPONSE_TIMEOUT.as_secs())]
+    #[error("a worker of the demo did not respond for {} s", RESPONSE_TIMEOUT.as_secs())]
     Timeout,
-    #[error("expected `{expected}` on a TCP connection, received `{received}`")]
+    #[error("expected `{expected}` from a worker of the demo over TCP, received `{received}`")]
     WrongReply { expected: String, received: String },
-    #[error("unexpected line in the pipe: `{0}`")]
+    #[error("unexpected output line from the demo's workers: `{0}`")]
     WrongOutput(String),
-    #[error("the script ended with {0}")]
+    #[error("the demo's shell script ended with {0}")]
     Failed(ExitStatus),
 }
 
@@ -148,5 +149,6 @@ wait
 
 const WORKER_PROGRAM: &str = include_str!("primes.pl");
 
-/// Timeout for a worker's response. It is longer than one range plus one migration, even on an emulated machine.
+/// Timeout for a worker's response. It is longer than searching one range for primes plus one migration, even on an
+/// emulated machine.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
