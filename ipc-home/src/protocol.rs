@@ -79,8 +79,9 @@ pub enum FromBody {
     ProcessExit(i32),
     /// The body was killed by this signal at the guest (a fault).
     ProcessKilled(i32),
-    /// Ends a call that was in flight during a migration, because a signal is about to interrupt it. The call's
-    /// `Return` gives the outcome. This keeps the signal handler's own calls from being mistaken for the pending one.
+    /// Asks home to end a call that was in flight during a migration, because a signal is about to interrupt it. The
+    /// call's `Return` gives the outcome. This keeps the signal handler's own calls from being mistaken for the pending
+    /// one.
     FinishPending {
         /// Per-thread sequence number of the call.
         seq: u64,
@@ -136,7 +137,7 @@ pub enum Attempt {
     First,
     /// A retry of a call that a migration interrupted. Without the migration it would have kept running.
     Retry,
-    /// Like `Retry`, but the remaining timeout is in the shadow thread's restart block.
+    /// A retry of a call that a migration interrupted, whose remaining timeout is in the shadow thread's restart block.
     Resumed,
 }
 
@@ -149,7 +150,8 @@ pub enum ToBody {
         seq: u64,
         /// The kernel's raw result. It is a restart code (-512..-516) only if a `Signal` precedes it.
         result: i64,
-        /// Type of the call's file descriptor, which decides whether a split call continues.
+        /// Type of the call's file descriptor, which decides whether a large read or write continues with another
+        /// piece.
         file: FileClass,
     },
     /// A signal for which the program has a handler. It is resent until the guest acknowledges it.
@@ -168,8 +170,8 @@ pub enum ToBody {
         /// Sequence number of the call.
         seq: u64,
     },
-    /// This direct channel is falling back because of an event that the next message may reveal. Home's fallback
-    /// command uses another stream and may arrive later.
+    /// This direct channel is falling back, because of an event that the next message may reveal to the program. Home
+    /// sends this notice ahead of it, because its fallback command uses another stream and may arrive later.
     FallBack(ChannelId),
     /// The next message gives the process a new descriptor for this channel's pipe. The process must not use it until
     /// the channel has fallen back.
@@ -235,7 +237,8 @@ impl SharedMapping {
     }
 }
 
-/// Flag in the encoded offset of a [`SharedMapping`]. The bit is free because offsets are multiples of the page size.
+/// Flag in the encoded offset of a [`SharedMapping`] that may not be written. The bit is free because offsets are
+/// multiples of the page size.
 const READ_ONLY_BIT: u64 = 1;
 
 #[cfg(test)]

@@ -42,7 +42,7 @@ impl Deputy {
             alive.flat_map(|process| &process.threads).map(|thread| thread.tid.at_home()).collect();
         let shadows = self.threads.values().filter(|thread| !bodies.contains(&thread.shadow.tid));
         let bodies = bodies.iter().filter(|tid| !self.threads.contains_key(tid));
-        let unknown = bodies.map(|tid| format!("thread {tid}: unknown at home"));
+        let unknown = bodies.map(|tid| format!("thread {tid}: no shadow thread at home"));
         shadows.map(Thread::describe).chain(unknown).collect()
     }
 

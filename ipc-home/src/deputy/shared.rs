@@ -34,11 +34,11 @@ use openers::OpenBlocker;
 #[derive(Debug, Default)]
 pub struct SharedMemory {
     objects: HashMap<u64, MemoryObject>,
-    /// Blocks processes that open the named objects.
+    /// Blocks other processes at home that open the family's named shared memory, whose content there is stale.
     open_blocker: Option<OpenBlocker>,
-    /// Background thread that frees the content at home, which takes about 0.1 ms per MiB.
+    /// Background thread that frees home's stale copy of the shared memory, which takes about 0.1 ms per MiB.
     freeing: Option<JoinHandle<()>>,
-    /// The [`SharedMemory::accounted_bytes`] after the guest last released objects.
+    /// The value of [`SharedMemory::accounted_bytes`] after the last garbage collection of unused objects.
     bytes_after_sweep: u64,
 }
 
@@ -52,7 +52,7 @@ struct MemoryObject {
     bytes: u64,
     /// Whether a program can also have the object open as a file.
     is_file: bool,
-    /// Whether processes that open the object are blocked.
+    /// Whether fanotify blocks other processes that open this shared memory object.
     is_guarded: bool,
     /// The content when the object was first mapped on a guest. Every `mmap` reply includes it, because the first reply
     /// may be delayed or lost.
@@ -111,8 +111,8 @@ impl SharedMemory {
         Ok(())
     }
 
-    /// Classifies the mapping that a deputy has made for its body. The initial content is sent with every mapping, and
-    /// the guest applies it only once.
+    /// Determines whether a mapping that a deputy has made for its body is shared memory. The initial content of shared
+    /// memory is sent with every mapping, and the guest applies it only once.
     pub(super) fn classify_mapping(
         &mut self,
         pid: LocalPid,

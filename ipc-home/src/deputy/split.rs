@@ -54,8 +54,8 @@ impl ProcessAfterExec {
     }
 }
 
-/// Returns whether a `clone` would give its caller more than [`FORKED_WORKERS_MAX`] workers. `workers` returns the current
-/// count.
+/// Returns whether a `clone` would give its caller more than [`FORKED_WORKERS_MAX`] workers: living children that have
+/// not called `exec`. `workers` returns the current count.
 fn starts_worker_pool(flags: u64, workers: impl FnOnce() -> usize) -> bool {
     // A thread is no child, a child of `vfork` is about to exec, and `CLONE_PARENT` makes a sibling.
     let non_worker_flags = libc::CLONE_THREAD | libc::CLONE_VFORK | libc::CLONE_PARENT;

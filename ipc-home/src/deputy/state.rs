@@ -33,7 +33,7 @@ pub(super) struct Thread {
     pub(super) calls: ThreadCalls,
     pub(super) signals: ForwardedSignals,
     pub(super) shadow: Shadow,
-    /// PID and mapping list of a body, sent by the guest for the next call that completes.
+    /// The PID of a body and its `/proc/PID/maps` text, which the guest sends ahead of a call that may open that file.
     pub(super) body_mappings: Option<(LocalPid, Bytes)>,
 }
 

@@ -21,13 +21,15 @@ pub(crate) struct Call {
     pub first_arg: u64,
     /// The call's arguments and buffers as laid out in the shadow thread's memory, if it has buffers.
     pub placed: Option<PlacedCall>,
-    /// The buffer that is placed at the program's own address, if any, so that the call can be resumed at home.
+    /// The buffer, if any, that is copied to its original address in the program, so that the kernel can restart the
+    /// call after the family has come home.
     pub anchor: Option<Anchor>,
-    /// Whether the call is new, reissued or resumed.
+    /// Whether the call is new, reissued after a migration, or resumed from the kernel's restart block.
     pub attempt: Attempt,
     /// When the call started.
     pub started_at: Instant,
-    /// The original deadline, set once a restart has made the kernel's timeout later than the program's.
+    /// When the program's original timeout expires. It is set once a restart of the call has extended the kernel's
+    /// timeout.
     pub deadline: Option<Deadline>,
     /// Home has interrupted the call because its original `deadline` had passed.
     pub has_expired: bool,
@@ -57,7 +59,7 @@ impl Call {
     }
 }
 
-/// The fields that all work items with a reply have in common; see [`Call`].
+/// The identity of a queued [`Work`] item that is a system call and needs a reply; see [`Call`] for the fields.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct QueuedCall {
     pub(super) seq: u64,
@@ -95,7 +97,7 @@ impl Work {
         }
     }
 
-    /// Returns the call that this item stands for, if it needs a reply.
+    /// Returns the system call that this work item executes, or `None` if the body expects no reply to it.
     pub(super) fn call(&self) -> Option<QueuedCall> {
         let (seq, nr, first_arg, attempt) = match self {
             Work::Call { seq, request, attempt, .. } => (seq, request.nr, request.args[0], *attempt),
@@ -117,8 +119,8 @@ impl Work {
         }
     }
 
-    /// Returns whether this item needs a reply. Such items are rejected while the family comes home; the others mirror changes that
-    /// the body has already made.
+    /// Returns whether this work item is a system call that needs a reply. Such items are rejected while the family
+    /// comes home; the others mirror changes that the body has already made.
     pub(super) fn is_call(&self) -> bool {
         self.call().is_some()
     }

@@ -21,7 +21,7 @@ use super::trap::resume;
 use super::{Guest, low_i32};
 use crate::syscall::marshal::Memory;
 
-/// The CPU time of a family that no live process's account holds.
+/// CPU time accounting for a family on this guest, beyond what each live process records itself.
 #[derive(Debug, Default)]
 pub(super) struct Accounts {
     /// The accounts of bodies that have exited here, kept until their parent has waited for them at home.
@@ -172,7 +172,7 @@ impl Guest {
     }
 }
 
-/// Adds the CPU time from earlier nodes to the values that were captured on this one.
+/// Adds the CPU time that a process used on earlier nodes to the times captured for its migration from this one.
 pub(super) fn complete_account(bodies: &Bodies, pid: HomePid, captured: &mut CpuAccount) {
     let Some(BodyProcess { account, .. }) = bodies.processes.get(&pid) else { return };
     let threads = captured
@@ -193,7 +193,7 @@ fn add_usage(bodies: &Bodies, tid: HomePid, addr: RemoteAddr, (time, peak): (Cpu
     view.write(addr, &usage).ok()
 }
 
-/// `USER_HZ` is 100 on x86_64.
+/// Microseconds per clock tick: `USER_HZ` is 100 on x86_64.
 const MICROS_PER_TICK: u64 = 10_000;
 
 /// Fields of `/proc/PID/stat`, proc_pid_stat(5).

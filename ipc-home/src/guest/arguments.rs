@@ -36,7 +36,8 @@ pub(super) fn read_words<const N: usize>(memory: &impl Memory, pointer: u64) -> 
     Some(raw.map(u64::from_le_bytes))
 }
 
-/// Points argument `arg` of a request that the warden makes up to a buffer of `bytes`, which home returns on success.
+/// Adds an output buffer of `bytes` as argument `arg` to a system call that the warden itself sends home. Home returns
+/// its content on success.
 pub(super) fn with_output_buffer(request: Request, arg: u8, bytes: u32) -> Request {
     let (filled, when) = (OutputLength::Whole, OutputCondition::Success);
     let outputs = vec![Output { offset: 0, capacity: bytes, filled, when }];

@@ -79,7 +79,7 @@ impl Guest {
         self.bodies.set_state(tid, next);
     }
 
-    /// Answers a call whose class alone decides it, and offers any other to the handlers.
+    /// Answers a system call that the system call table alone decides, and passes any other to the handlers.
     fn dispatch(&mut self, task: Running, call: PendingCall) -> NextState {
         if self.crashes.by_pid.contains_key(&call.pid) {
             return call.wait_as(task, PendingKind::ComingHome);
@@ -120,7 +120,7 @@ impl Guest {
         }
     }
 
-    /// Offers a call that a handler holds to the handlers again.
+    /// Passes a system call that a handler has kept waiting to the handlers again.
     pub(super) fn offer_again(&mut self, tid: HomePid) {
         let Some(thread) = self.bodies.threads.get_mut(&tid) else { return };
         let next = match thread.take_state() {
@@ -231,8 +231,9 @@ impl Guest {
     }
 }
 
-/// Returns whether a signal has arrived while the call waited for a page or for its previous piece. Home already has
-/// the acknowledgment and would let the call block. Pieces of a regular file never block and must not be cut short.
+/// Returns whether a signal must interrupt a call before it is sent home, having arrived while the call waited for a
+/// page or between two pieces of a large read or write. Home considers that signal delivered and would let the call
+/// block. I/O on a regular file never blocks and must not be cut short.
 fn must_yield_to_signal(bodies: &Bodies, call: &PendingCall) -> bool {
     bodies.threads.get(&call.tid).is_some_and(Thread::is_woken_by_signal)
         && call.file != Some(FileClass::Regular)

@@ -64,8 +64,8 @@ impl Guest {
     }
 }
 
-/// Brings the family home for a call that is waiting in a seccomp notification. If `reason` is just the call's name,
-/// the responsible argument is added. A program that may not come home gets `errno`.
+/// Brings the family home for a system call that is waiting in a seccomp notification. If `reason` is just the call's
+/// name, the argument that requires home is added to it. A program that may not come home gets `errno`.
 pub(super) fn come_home_for_call(
     bodies: &mut Bodies,
     task: Running,

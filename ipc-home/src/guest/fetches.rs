@@ -18,8 +18,9 @@ pub(super) struct Fetch {
 }
 
 impl PendingFetches {
-    /// Records that a thread waits in this range. Returns false if a pending request already starts at the same
-    /// address. That request's reply wakes the thread, which faults again if its page is still missing.
+    /// Records that a thread waits for file pages in this range. Returns false if a pending request to home already
+    /// starts at the same address. That request's reply wakes the thread, which faults again if its page is still
+    /// missing.
     pub(super) fn record_wait(&mut self, range: Range<u64>) -> bool {
         if let Some(pending) = self.0.get_mut(&range.start) {
             pending.end = pending.end.max(range.end);

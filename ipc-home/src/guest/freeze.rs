@@ -26,7 +26,7 @@ use crate::syscall::timeouts;
 /// The progress of stopping all threads of a family, for a migration or to drop clean pages.
 #[derive(Debug, Default)]
 pub(super) struct Freeze {
-    /// Every thread that stops is kept stopped.
+    /// A freeze is in progress or complete, so every thread that stops is kept stopped.
     pub(super) is_active: bool,
     /// The family's image has been captured, so new signals belong to the next guest.
     pub(super) is_captured: bool,
@@ -267,8 +267,8 @@ fn interrupt(task: &Running) -> Result<(), TraceError> {
     }
 }
 
-/// Makes a thread that was to resume from its restart block at home reissue the call from here, with the timeout that
-/// remains at home.
+/// Handles a thread whose sleep was to continue at home through `restart_syscall`, but that stays on a guest: makes it
+/// reissue the original call, with the timeout that remains in its shadow thread.
 fn reissue_with_home_timeout(task: &Stopped) -> Result<Option<InterruptedCall>, TraceError> {
     let registers = task.registers()?;
     if registers.rax.cast_signed() != RESTART_BLOCK

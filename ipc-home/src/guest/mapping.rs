@@ -119,7 +119,7 @@ fn map_at_home(bodies: &mut Bodies, trap: Trap, map: PendingMap, args: [u64; 6])
 /// Unmaps the anonymous memory with which the body has reserved the addresses for a file mapping.
 pub(super) fn unmap_reservation(remote: &mut Remote<'_>, map: PendingMap) -> Result<u64, TraceError> {
     let args = [map.addr, map.length, 0, 0, 0, 0];
-    remote.call_checked("unmapping the reserved addresses", libc::SYS_munmap, args)
+    remote.call_checked("unmapping the placeholder for a file mapping", libc::SYS_munmap, args)
 }
 
 /// Handles home's reply to a request to map a file.

@@ -75,8 +75,8 @@ fn send_mask(bodies: &mut Bodies, tid: HomePid, mask: u64, extra_blocked: u64) -
     previous.is_none_or(|previous| previous & !current != 0)
 }
 
-/// Makes home forward the thread's pending signals, by sending a harmless call. It returns a restart code as long
-/// as a signal precedes it.
+/// Makes home forward the thread's pending signals, by sending it a system call without effect. Home answers that call
+/// with a restart code as long as it has a signal to forward first.
 pub(super) fn request_pending_signals(bodies: &mut Bodies, tid: HomePid) {
     bodies.send_call(tid, Request::plain(libc::SYS_getppid, [0; 6]), Bytes::new(), Attempt::First);
 }

@@ -80,7 +80,8 @@ use self::thread::Thread;
 use self::trap::resume;
 use crate::protocol::{FromBody, ToBody};
 
-/// All bodies of one family at this node. It connects the parts, each of which owns its state.
+/// The guest warden's state for all bodies of one family on this node. It dispatches their events to its fields, each
+/// of which owns its state.
 #[derive(Debug)]
 pub struct Guest {
     bodies: Bodies,
@@ -198,7 +199,7 @@ impl Guest {
         &self.bodies.processes
     }
 
-    /// Returns the home TID of every thread, by its outer TID.
+    /// Returns the home TID of every thread, by its TID in the warden's PID namespace.
     #[must_use]
     pub fn home_tids(&self) -> &HashMap<LocalPid, HomePid> {
         &self.bodies.tid_by_outer_tid

@@ -87,8 +87,8 @@ pub(super) fn request_call_outcome(bodies: &mut Bodies, tid: HomePid) {
     bodies.outbox.send(tid, FromBody::FinishPending { seq });
 }
 
-/// Puts a thread that stopped before the `syscall` instruction of a call that a migration interrupted back into the
-/// call. Only then can its registers take a result and show the call to the next guest.
+/// Sets the registers of a thread that is about to reissue a call that a migration interrupted, so that it appears to
+/// be inside that call again. Only then can its registers take a result and show the call to the next guest.
 pub(super) fn reenter_open_call(bodies: &Bodies, tid: HomePid, task: &Stopped) -> Result<(), TraceError> {
     let open_call = interrupted_call_of(bodies, tid, task);
     if let Some(call) = open_call.filter(|call| is_forwardable(classify(call.nr, &call.args))) {

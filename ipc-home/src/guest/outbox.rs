@@ -15,18 +15,18 @@ use crate::protocol::FromBody;
 /// A message for home, or a request to the guest warden.
 #[derive(Debug)]
 pub enum Effect {
-    /// Open a stream for this thread.
+    /// Open the QUIC stream that carries this thread's messages to home.
     Attach {
         /// PID of the thread's process.
         pid: HomePid,
-        /// The thread.
+        /// The body thread that needs the stream.
         tid: HomePid,
     },
     /// Send a message to the shadow thread with the same TID.
     Send {
         /// The sending body thread.
         tid: HomePid,
-        /// The message.
+        /// The message for home.
         message: FromBody,
         /// Raw payload that follows the message in the frame.
         tail: Bytes,
@@ -40,18 +40,18 @@ pub enum Effect {
     },
     /// Start reading the userfaultfd events of a process.
     Serve {
-        /// The process.
+        /// The process whose page faults are to be served.
         pid: HomePid,
-        /// The event source.
+        /// The reader of the process's userfaultfd.
         uffd_events: Arc<UffdEvents>,
     },
     /// Ask home for pages of a mapping.
     Fetch {
-        /// The process.
+        /// The process that lacks the pages.
         pid: HomePid,
-        /// First byte.
+        /// Address of the first page to fetch.
         start: u64,
-        /// The number of pages.
+        /// The number of pages to fetch.
         pages: u32,
     },
     /// Request a direct channel for this descriptor from home.
@@ -73,7 +73,8 @@ pub enum Effect {
     },
 }
 
-/// The effects that the warden has yet to carry out, and the counters that it reports.
+/// The queue of messages for home and requests that the guest warden has yet to handle, and its statistics on system
+/// calls.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     effects: VecDeque<Effect>,

@@ -35,14 +35,15 @@ pub(super) struct MemoryPressure {
     dropping: PageDrop,
 }
 
-/// Progress of dropping clean pages, with the PID whose page fetch triggered it.
+/// Progress of evicting the unmodified file pages that were fetched from home, with the PID whose page fetch triggered
+/// it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum PageDrop {
     #[default]
     No,
-    /// Dropping begins as soon as the family can be stopped.
+    /// Clean file pages will be dropped as soon as the family can be stopped.
     Due(HomePid),
-    /// The threads have until this deadline to stop.
+    /// The family's threads are being stopped so that clean file pages can be dropped, and have until this deadline.
     Stopping(HomePid, Instant),
 }
 

@@ -67,7 +67,8 @@ impl BodyProcess {
         self.files.pagemap.get_or_init(|| (guard_category() != 0).then(open).flatten()).as_ref()
     }
 
-    /// Returns the context for reading this body's memory layout.
+    /// Returns what is needed to interpret this body's memory layout, such as the mappings that are homing's or the
+    /// kernel's own.
     #[must_use]
     pub fn side(&self, reserved_region: ReservedRegion) -> Side {
         Side::Guest {
@@ -87,7 +88,7 @@ pub(super) struct MemoryFiles {
 }
 
 impl MemoryFiles {
-    /// Takes the open `mem` file. The others are opened on first use.
+    /// Wraps the open `/proc/PID/mem`. The `maps` and `pagemap` files are opened on first use.
     pub(super) fn new(memory: File) -> MemoryFiles {
         MemoryFiles { memory, maps: OnceCell::new(), pagemap: OnceCell::new() }
     }

@@ -28,7 +28,7 @@ pub struct ReadOnly {
     mapped: RangeSet<u64>,
     /// The ranges in which the seccomp filters of the process trap `mprotect`. A filter cannot be removed.
     traced: RangeSet<u64>,
-    /// Number of filters added after the first one.
+    /// Number of seccomp filters that were added after the process's initial one.
     filters: u32,
 }
 

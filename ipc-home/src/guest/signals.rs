@@ -119,7 +119,7 @@ impl Guest {
         let info = task.signal_info();
         if let Some(info) = info.as_ref().ok().filter(|info| info.is_fault()) {
             let rip = task.registers().map(|registers| registers.rip).unwrap_or_default();
-            tracing::debug!(?tid, number, "fault at instruction {rip:#x}, address {:#x}", info.address());
+            tracing::debug!(?tid, number, "body fault at RIP {rip:#x}, address {:#x}", info.address());
         }
         if let Ok(info) = info
             && let Some(original) = self.signals.take_original(&info)

@@ -37,7 +37,7 @@ pub(super) struct Clones {
     pub(super) early_stops: HashSet<LocalPid>,
     /// Processes whose deputy exited before home's reply to their clone arrived.
     pub(super) exited_early: HashSet<HomePid>,
-    /// The number of local clones so far, which selects the slot for the next one's `clone_args`.
+    /// The number of clones on this guest so far, which selects where in scratch memory the next one's `clone_args` go.
     count: u64,
 }
 
@@ -237,7 +237,8 @@ pub(super) fn on_first_stop(bodies: &mut Bodies, tid: HomePid, task: Stopped) ->
     resume(task, 0)
 }
 
-/// Returns the scratch range that holds the `clone_args` of clones that home has granted.
+/// Returns the range of the reserved region where the warden writes the `clone_args` for clones that home has already
+/// performed.
 fn clone_args_area(bodies: &Bodies) -> Range<u64> {
     let start = bodies.reserved_region.scratch() + CLONE_ARGS_OFFSET;
     start..start + CLONE_ARGS_SLOTS * CLONE_ARGS_SLOT_BYTES

@@ -72,7 +72,7 @@ pub(super) struct PendingCall {
     pub(super) is_restarted: bool,
     /// The call was in progress during a migration and has not been resent since, except to request its outcome.
     pub(super) is_unresolved: bool,
-    /// Result of the call if a signal arrives before it is sent.
+    /// The kernel restart code (`ERESTART*`) that the call returns if a signal arrives before it is sent home.
     pub(super) restart_code: i64,
     /// The timeout that remained when the call was interrupted.
     pub(super) remaining_timeout: RemainingTimeout,
@@ -145,7 +145,7 @@ pub(super) struct InFlight {
     pub(super) split: Option<Split>,
 }
 
-/// The event that a pending call is waiting for, and what happens afterwards.
+/// What a system call that is blocked in a seccomp notification is waiting for, and what happens afterwards.
 #[derive(Debug)]
 pub(super) enum PendingKind {
     /// The call is being offered to the handlers.
@@ -165,29 +165,30 @@ pub(super) enum PendingKind {
 /// The event that a thread in a ptrace stop is waiting for.
 #[derive(Debug)]
 pub(super) enum TrapWait {
-    /// Home mapping a file in the deputy.
+    /// Waits for home to map a file in the deputy.
     Map(PendingMap),
-    /// Home checking the descriptor of an `mmap` that failed locally with this result.
+    /// Waits for home to check the descriptor of an `mmap` that failed on the guest with this result.
     FailedMap(i64),
-    /// Home unmapping the last of these ranges. The others follow.
+    /// Waits for home to unmap the last of these ranges in the deputy. The others are unmapped afterwards.
     Unmap(Vec<Range<u64>>),
-    /// Home creating the thread or process, and then its pidfd if requested.
+    /// Waits for home to create the thread or process, and then its pidfd if requested.
     Clone(Box<PendingClone>),
-    /// Home removing a child whose local clone failed.
+    /// Waits for home to remove a child whose clone failed on the guest.
     FailedClone,
-    /// Home forwarding the pending signals that the thread's `rt_sigreturn` unblocks.
+    /// Waits for home to forward the pending signals that the thread's `rt_sigreturn` unblocks.
     SigReturn,
-    /// Home executing an `execve`. A reply means that it failed; on success this body is killed.
+    /// Waits for home to execute an `execve`. A reply means that it failed; on success this body is killed.
     Exec,
-    /// The fetch of this page, which holds strings of an `execve`.
+    /// Waits for this page, which holds strings of an `execve`, to be fetched from home.
     ExecStrings(RemoteAddr),
-    /// The outcome of a call that was in progress during a migration, before this signal is delivered.
+    /// Waits for the outcome of a call that a migration interrupted, and then delivers this signal.
     CallOutcome(i32),
-    /// Like `CallOutcome`, but first the fetch of this page, to which the call's outputs go.
+    /// Waits for this page, which receives the outputs of a call that a migration interrupted. It then gets the call's
+    /// outcome and delivers this signal.
     OutputPage(i32, RemoteAddr),
-    /// Home's `RLIMIT_CORE`, before this fatal signal is delivered.
+    /// Waits for home to report `RLIMIT_CORE`, and then delivers this fatal signal.
     CoreLimit(i32),
-    /// The migration home. The thread is rewound to before its call.
+    /// Waits for the family to migrate home. The thread is rewound to before its system call.
     ComingHome,
 }
 

@@ -16,7 +16,7 @@ use super::state::{NextState, ThreadState};
 /// The state of a thread that is being stepped out of the vDSO.
 #[derive(Debug)]
 pub(super) struct Stepping {
-    /// The original stop event.
+    /// The ptrace stop that found the thread in the vDSO. It is handled once the thread has left.
     event: Event,
     /// The signal that caused the stop, if any.
     signal: Option<SigInfo>,

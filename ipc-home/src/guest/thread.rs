@@ -46,13 +46,15 @@ pub(super) struct Thread {
 pub(super) struct ThreadSignals {
     /// The temporary signal mask of the call in progress.
     pub(super) mask_in_call: Option<u64>,
-    /// The temporary mask to apply for delivering a signal that arrived while it was in effect.
+    /// The temporary signal mask of a call such as `ppoll`, to apply again while delivering a signal that arrived
+    /// during that call.
     pub(super) delivery_mask: Option<u64>,
     /// The program's own mask, saved while the call's temporary mask is applied for a signal.
     pub(super) saved_mask: Option<u64>,
     /// A signal has woken the thread in the call that it is blocked in.
     pub(super) was_woken: bool,
-    /// A signal was queued while the thread appeared to be running. It may already have been in its next call.
+    /// A signal was queued while the thread appeared to be running, although it may already have entered its next
+    /// system call.
     pub(super) was_signalled: bool,
     /// The mask last sent to home. Until one is sent, home has the mask from the previous node.
     pub(super) sent_mask: Option<u64>,

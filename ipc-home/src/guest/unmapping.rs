@@ -42,7 +42,8 @@ pub(super) fn on_munmap(bodies: &mut Bodies, trap: Trap) -> NextState {
     on_parts_replaced(bodies, tid, task, replaced)
 }
 
-/// Returns the parts of a range that the deputy has mapped. It is empty if the kernel will reject the range.
+/// Returns the parts of an address range that the deputy has mapped too. It is empty if the kernel will reject the
+/// range.
 pub(super) fn parts_at_home(bodies: &Bodies, tid: HomePid, start: u64, length: u64) -> Vec<Range<u64>> {
     let end = start.checked_add(length).and_then(|end| end.checked_next_multiple_of(PAGE));
     let end = end.filter(|end| start.is_multiple_of(PAGE) && *end <= USER_ADDRESS_END);

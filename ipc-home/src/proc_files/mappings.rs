@@ -27,7 +27,7 @@ pub(crate) fn list_body_mappings(smaps: &str, hidden: &[Range<u64>], with_detail
     text
 }
 
-/// Merges the guest's list with the deputy's version of the same file into the text that the program reads.
+/// Merges the body's list of mappings with the deputy's `maps` or `smaps` into the text that the program reads.
 pub(crate) fn merge(body_text: &str, deputy_text: &str) -> String {
     let at_home = parse_mappings(deputy_text);
     let mut all: Vec<_> = at_home.iter().filter(|(map, _)| map.is_special()).cloned().collect();

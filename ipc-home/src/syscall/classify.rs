@@ -63,7 +63,8 @@ pub fn is_unfiltered(nr: u32, args: &[u64; 6]) -> bool {
     row(nr).is_some_and(|row| filter_rule(row.class).evaluate(args) == Trap::Allow)
 }
 
-/// Returns the argument kinds of a call from its table row, with the operand kind of its command filled in.
+/// Returns the argument kinds of a system call from the system call table. For a call such as `ioctl`, the kind of the
+/// operand depends on the command in `args`.
 ///
 /// Returns `None` if the number is not in the table.
 #[must_use]
@@ -180,5 +181,5 @@ const TIMER_ABSTIME: u32 = 1;
 const CPU_CLOCK_BIT: u32 = 2;
 /// `ARCH_SHSTK_ENABLE` and the other requests about shadow stacks, without their low byte.
 const ARCH_SHSTK: u32 = 0x5000;
-/// `RUSAGE_CHILDREN`, -1.
+/// The `getrusage` target `RUSAGE_CHILDREN` (-1), as the seccomp filter sees it.
 const RUSAGE_CHILDREN: u32 = u32::MAX;

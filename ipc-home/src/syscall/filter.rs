@@ -109,11 +109,10 @@ fn allowed_by_number(nr: u32) -> bool {
     rule_for(nr) == FilterRule::Number(Trap::Allow)
 }
 
-/// Returns the leaf value for the second search: the rule and, if the rule can trace, the call number to pass to the
-/// tracer.
+/// Returns the seccomp rule for a system call and, if the rule can trace, the call number to pass to the tracer.
 ///
-/// Numbers that the first search allows never reach the second. They are treated as `Notify` here to keep the runs
-/// long.
+/// The filter makes two binary searches on the number, and this is a leaf of the second. Numbers that the first search
+/// allows never reach it. They are treated as `Notify` here, so that more consecutive numbers share a leaf.
 fn second_stage_rule(nr: u32) -> (FilterRule, u32) {
     match rule_for(nr) {
         FilterRule::Number(Trap::Allow | Trap::Notify) => (FilterRule::Number(Trap::Notify), 0),

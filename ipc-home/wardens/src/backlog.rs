@@ -37,7 +37,7 @@ impl Backlog {
         })
     }
 
-    /// Sets the total limit to what a family with this many threads can legitimately use.
+    /// Sets the limit on the connection's backlog to what a family with this many threads can legitimately use.
     pub(super) fn set_limit(&self, threads: usize) {
         let bytes = threads.saturating_mul(THREAD_BYTES_MAX).saturating_add(FAMILY_BASE_BYTES);
         self.bytes_max.store(bytes, Ordering::Relaxed);
@@ -123,15 +123,15 @@ pub(super) struct BacklogCharge {
 }
 
 impl BacklogCharge {
-    /// Adds more bytes to the charge, such as the expected reply.
+    /// Counts more bytes towards the backlog, such as those of the expected reply.
     pub(super) fn add(&mut self, bytes: usize) {
         self.bytes += bytes;
         self.stream.bytes.fetch_add(bytes, Ordering::Relaxed);
         self.stream.total.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Ties the charge to a frame's tail, so that it lasts until the last clone of the tail is dropped. An empty tail
-    /// releases it immediately.
+    /// Keeps these bytes counted in the backlog until the last clone of `tail`, a frame's raw payload, is dropped. An
+    /// empty `tail` releases them immediately.
     pub(super) fn attach_to(self, tail: Bytes) -> Bytes {
         if tail.is_empty() { tail } else { Bytes::from_owner(ChargedTail { tail, _charge: self }) }
     }

@@ -7,12 +7,12 @@
 
 use machine::sys::wait::Event;
 
-/// The state that a thread was in when it stopped.
+/// The state that a shadow thread was in when it entered a ptrace stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PriorState {
-    /// Parked and ready for work. Events other than exec are ignored.
+    /// The shadow thread is held in a ptrace stop, ready to execute a call. Events other than exec are ignored.
     Parked,
-    /// Idle, waiting for signals.
+    /// The shadow thread sleeps in pause(2), so that it can receive signals.
     Idle {
         /// The thread has queued work.
         has_work: bool,
@@ -24,7 +24,7 @@ pub(super) enum PriorState {
     },
     /// Executing exit(2).
     Exiting,
-    /// The thread had not responded in time and has now stopped.
+    /// The shadow thread had not stopped in time when the warden waited for it, and has now stopped.
     Lost,
 }
 
@@ -40,7 +40,7 @@ pub(super) enum StopReason {
         /// The program has a handler for it, which runs in the body.
         is_caught: bool,
     },
-    /// The call has completed and the thread has reached the trap after it.
+    /// The shadow thread has completed its system call and reached the trap instruction that follows it.
     CallEnd,
     /// The process has called exec.
     Exec,
@@ -62,12 +62,12 @@ impl StopReason {
     }
 }
 
-/// The action to take after a stop.
+/// What the home warden does with a shadow thread after a ptrace stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Transition {
     /// Leave the thread as it is.
     Stay,
-    /// Park the thread, ready for work.
+    /// Keep the shadow thread in its ptrace stop, ready to execute a call.
     Park,
     /// Put the thread back into pause(2).
     GoIdle,

@@ -25,7 +25,8 @@ pub enum ProtectError {
          could then not get"
     )]
     Confined,
-    /// The family may only read the file, so it must not block the file's writers.
+    /// The shared memory is another user's file that is open for writing. The family may only read it, so it must not
+    /// block the writers.
     #[error("its shared memory is another user's file, which is open for writing")]
     WrittenByOthers,
     /// Setting up fanotify failed.
@@ -38,9 +39,10 @@ pub enum ProtectError {
 /// Blocks processes that open a family's named shared memory.
 #[derive(Debug)]
 pub(super) struct OpenBlocker {
-    /// The fanotify guard; `None` while no memory is guarded. The pipe stays open, because the warden polls it.
+    /// The fanotify group that blocks the opens; `None` while no memory needs it. The pipe stays open, because the
+    /// warden polls it.
     guard: Option<OpenGuard>,
-    /// Readable when a process has been blocked.
+    /// Read end of a pipe that becomes readable when a process is blocked in opening the shared memory.
     waiter_ready: OwnedFd,
     notify: PipeWriter,
 }
@@ -90,7 +92,7 @@ impl SharedMemory {
         Ok(())
     }
 
-    /// Releases the fanotify group if no guarded memory is left.
+    /// Releases the fanotify group if it no longer blocks the opening of any shared memory object.
     pub(super) fn release_unused_guard(&mut self) {
         if let Some(blocker) = &mut self.open_blocker
             && !self.objects.values().any(|memory| memory.is_guarded)
@@ -99,8 +101,8 @@ impl SharedMemory {
         }
     }
 
-    /// Returns a descriptor that becomes readable when a process opens guarded memory, or `None` if no memory was ever
-    /// guarded.
+    /// Returns a descriptor that becomes readable when a process is blocked in opening the family's shared memory, or
+    /// `None` if opens were never blocked.
     #[must_use]
     pub fn blocked_open_notifier(&self) -> Option<&OwnedFd> {
         self.open_blocker.as_ref().map(|blocker| &blocker.waiter_ready)
@@ -135,11 +137,12 @@ impl OpenBlocker {
     }
 }
 
-/// Blocks every open, and wakes the warden through this pipe.
+/// The fanotify policy that blocks every open of the shared memory, and wakes the warden through this pipe.
 struct BlockAll(PipeWriter);
 
 impl OpenRule for BlockAll {
-    /// No timeout, because the user's own programs would then read stale content.
+    /// Opens by the user's own programs are blocked without a timeout, because they would otherwise read stale shared
+    /// memory.
     const OWNER_BLOCK_TIMEOUT: Option<Duration> = None;
 
     fn should_block(&mut self, _: &OpenRequest) -> bool {

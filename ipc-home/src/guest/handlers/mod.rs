@@ -29,7 +29,8 @@ macro_rules! register {
         #[derive(Debug)]
         pub(super) struct Handlers {
             $($name: $handler,)*
-            /// Always last, because it prepares the channels for the forwarding of each call that it passes on.
+            /// The handler for direct channels. It is always last, because it prepares the channels for each call that
+            /// is then forwarded home.
             direct: direct::DirectCalls,
         }
 
@@ -86,12 +87,14 @@ pub(super) trait Handler {
         None
     }
 
-    /// Offers a call that is about to be sent home, with the `image` of its input buffers.
+    /// Lets the handler intercept a system call that is about to be sent home. `image` holds its marshalled input
+    /// buffers.
     fn before_forward(&mut self, bodies: &mut Bodies, call: &PendingCall, image: &[u8]) -> Option<Verdict> {
         None
     }
 
-    /// Offers home's reply for a waiting call: to the call itself, or to a request that its handler has sent.
+    /// Lets the handler process home's reply for a waiting thread: to its system call, or to a request that the handler
+    /// has sent.
     fn on_reply(&mut self, bodies: &mut Bodies, call: &mut PendingCall, reply: Reply<'_>) -> Option<Verdict> {
         None
     }
@@ -106,7 +109,7 @@ pub(super) trait Handler {
         None
     }
 
-    /// Reports an event of thread `tid`.
+    /// Notifies the handler of an event of thread `tid`.
     fn observe(&mut self, bodies: &mut Bodies, tid: HomePid, event: FamilyEvent<'_>) {}
 
     /// Returns whether the handler has no state left that a migration would lose. A migration waits for
@@ -123,7 +126,8 @@ pub(super) enum Verdict {
     Return(i64),
     /// The guest's kernel executes the call.
     RunLocally,
-    /// The thread keeps waiting. The handler has set the call's `kind` to `Held`.
+    /// The thread stays blocked in its system call until the handler completes it. The handler has set the call's
+    /// `kind` to `Held`.
     Wait,
     /// This page is fetched from home, and the call is then offered again.
     FetchPage(RemoteAddr),
@@ -150,6 +154,6 @@ pub(super) enum FamilyEvent<'a> {
     TaskChange(&'a FromBody),
     /// The thread has created a process with this PID.
     Forked { child: HomePid },
-    /// The thread has been removed from the table.
+    /// The thread has exited and has been removed from [`Bodies`].
     ThreadExited,
 }

@@ -1,6 +1,6 @@
 //! Classic BPF: the few instructions a seccomp filter needs, and a search tree over ranges of numbers.
 
-/// One instruction, laid out as `struct sock_filter`.
+/// One classic BPF instruction, laid out as `struct sock_filter`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct Instruction {
@@ -104,8 +104,8 @@ pub(super) fn resolve_exits(mut code: Vec<Instruction>) -> Vec<Instruction> {
     code
 }
 
-/// Generates a binary search for the run that contains the accumulator. Each run is given as its first number and the
-/// input for `leaf`. The last run is unbounded.
+/// Generates BPF code for a binary search for the range of numbers that contains the accumulator. Each range in `runs`
+/// is given as its first number and the input for `leaf`, which generates its code. The last range is unbounded.
 pub(super) fn range_search<T: Copy>(
     runs: &[(u32, T)],
     leaf: impl Fn(T) -> Vec<Instruction> + Copy,

@@ -12,7 +12,8 @@ use super::bpf::{
 };
 use super::{OFFSET_NR, SECCOMP_RET_ALLOW, SECCOMP_RET_TRACE, arg_low_half_offset};
 
-/// Builds an additional filter for a running body whose first filter does not cover these ranges.
+/// Builds an additional seccomp filter that traces `mprotect` on these read-only ranges, for a running body whose first
+/// filter does not cover them.
 #[must_use]
 pub fn read_only_filter(ranges: &[Range<u64>]) -> Vec<Instruction> {
     let mut code = vec![load(OFFSET_NR)];
@@ -47,7 +48,8 @@ pub(super) fn mprotect_rule(ranges: &[Range<u64>]) -> Vec<Instruction> {
     code
 }
 
-/// Loads an argument in 64 KiB units. A value beyond 47 bits does not fit, and is left to the warden.
+/// Returns BPF code that loads an address or length argument divided by 64 KiB. A value beyond 47 bits does not fit,
+/// and is left to the warden.
 fn load_arg_in_units(arg: usize) -> [Instruction; 8] {
     [
         load(arg_low_half_offset(arg) + 4),
@@ -68,7 +70,7 @@ fn address_unit(address: u64) -> u32 {
 const UNIT_BITS: u32 = 16;
 const USER_SPACE_UNITS: u32 = 1 << (47 - UNIT_BITS);
 
-/// With more ranges, every `mprotect(PROT_WRITE)` is traced.
+/// Maximum number of read-only ranges in a seccomp filter. With more, every `mprotect(PROT_WRITE)` is traced.
 const RANGES_MAX: usize = 256;
 
 /// The BPF scratch words that hold the first and last 64 KiB unit of the call's range.

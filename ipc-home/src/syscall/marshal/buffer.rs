@@ -210,7 +210,8 @@ impl<M: Memory> Gather<'_, M> {
     }
 }
 
-/// Size of the largest `poll` array that home keeps at the program's own address for restarts (512 descriptors).
+/// Size of the largest `poll` array (512 descriptors) that home copies to its original address in the program, where
+/// the kernel rereads it when it restarts the call.
 const ANCHOR_BYTES_MAX: usize = 4096;
 
 const TIMESPEC_BYTES: usize = 16;

@@ -129,7 +129,8 @@ impl<'p> ContainedCall<'p> {
         })
     }
 
-    /// Checks a `struct msghdr` for receiving, including its address, iovecs and control messages.
+    /// Returns whether a `struct msghdr` for receiving, with its address, iovecs and control messages, lies inside the
+    /// argument buffer.
     fn is_message_contained(&self, header: RemoteAddr) -> bool {
         let word = |at| self.read_u64(header.wrapping_add(at));
         let is_contained = |(addr, len)| addr == 0 || self.is_range_contained(RemoteAddr::new(addr), len);

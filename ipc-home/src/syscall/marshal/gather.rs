@@ -183,7 +183,7 @@ pub(super) struct Gather<'m, M> {
     pub(super) original_args: &'m [u64; 6],
     /// The arguments that home passes to its kernel.
     pub(super) args: [u64; 6],
-    /// Marks length arguments that were already handled together with their buffer.
+    /// For each argument, whether it is a length that was already marshalled together with its buffer.
     pub(super) is_arg_handled: [bool; 6],
     pub(super) split: Option<Split>,
 }

@@ -17,7 +17,8 @@ pub struct PlacedCall {
     /// Bytes to write at the start of the argument buffer.
     pub bytes: Vec<u8>,
     outputs: Vec<Output>,
-    /// The part of the argument buffer that must also appear at the program's own address.
+    /// The part of the argument buffer that must be copied to its original address in the program, for restarts of the
+    /// call.
     pub anchor: Option<Anchor>,
 }
 
@@ -28,7 +29,7 @@ pub enum BadRequest {
     #[error("system call {} ({}) may not be executed at home", .0, crate::syscall::name(*.0))]
     NotForwarded(u32),
     /// The call needs more space than the argument buffer has.
-    #[error("the call needs {wanted} bytes, but the argument buffer has only {slot}")]
+    #[error("the forwarded call needs {wanted} bytes, but the argument buffer has only {slot}")]
     SlotTooSmall {
         /// Bytes that the call needs.
         wanted: u32,
@@ -36,7 +37,7 @@ pub enum BadRequest {
         slot: u32,
     },
     /// The input bytes exceed the size that the request declared.
-    #[error("the call's input has {len} bytes, but the request declared only {declared}")]
+    #[error("the forwarded call's input has {len} bytes, but the request declared only {declared}")]
     ImageTooLong {
         /// Length of the input in bytes.
         len: usize,
@@ -44,17 +45,17 @@ pub enum BadRequest {
         declared: u32,
     },
     /// The request has this many pointers or outputs, which is more than any system call has.
-    #[error("the request has too many pointers or outputs ({0})")]
+    #[error("the forwarded call has too many pointers or output buffers ({0})")]
     TooMany(usize),
     /// The pointer with this index is stored outside the argument buffer or points outside it.
-    #[error("pointer {0} is stored or points outside the argument buffer")]
+    #[error("pointer {0} of the forwarded call lies or points outside its argument buffer")]
     FixupOutside(usize),
-    /// The range to mirror at the program's own address is not inside the argument buffer.
-    #[error("the range to mirror at the program's own address extends outside the argument buffer")]
+    /// The buffer that is to be copied to its original address in the program is not inside the argument buffer.
+    #[error("the buffer kept for restarting the forwarded call extends outside its argument buffer")]
     AnchorOutside,
     /// The output with this index, or its length, lies outside the argument buffer, or the outputs together are longer
     /// than it.
-    #[error("output {0} extends outside the argument buffer")]
+    #[error("output {0} of the forwarded call extends outside its argument buffer")]
     OutputOutside(usize),
 }
 

@@ -39,7 +39,8 @@ pub(super) fn is_invalid_address(addr: RemoteAddr) -> bool {
 }
 
 impl<M: Memory> Gather<'_, M> {
-    /// Replaces argument `i`, which could not be gathered, with an invalid address so that the call can proceed.
+    /// Replaces argument `i`, which could not be marshalled, with an invalid address, so that home's kernel decides
+    /// which error the call gets.
     pub(super) fn omit_argument(
         &mut self,
         i: usize,

@@ -8,7 +8,8 @@ use super::request::{Anchor, Fixup, Output, OutputCondition, OutputLength, Point
 use super::scatter::{Destination, Scatter};
 use super::vector::{self, Segment};
 
-/// A position in the argument buffer. Outputs follow the image, whose length is not known until gathering ends.
+/// A position in a system call's argument buffer. Outputs follow the inputs, whose length is not known until all
+/// arguments are marshalled.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum SlotPosition {
     Image(u32),
@@ -32,14 +33,16 @@ pub(super) struct Layout {
     output_bytes: u32,
     fixups: Vec<(PointerSite, SlotPosition)>,
     outputs: Vec<(SlotPosition, Output)>,
-    /// The part of the argument buffer that must also appear at the program's own address.
+    /// The part of the argument buffer that must be copied to its original address in the program, for restarts of the
+    /// call.
     pub(super) anchor: Option<(SlotPosition, Anchor)>,
     destinations: Vec<Destination>,
-    /// The errno to report in place of `EFAULT`, if an argument had to be omitted.
+    /// The errno to report in place of `EFAULT`, if an argument could not be marshalled and was replaced by an invalid
+    /// address.
     fault_errno: Option<i32>,
 }
 
-/// A snapshot of a layout's progress, for rolling back.
+/// The sizes of a [`Layout`] at one moment, for undoing an argument that could not be marshalled.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Checkpoint {
     image: usize,
@@ -69,7 +72,7 @@ impl Layout {
         self.anchor = checkpoint.anchor;
     }
 
-    /// Sets the errno that the program gets if home's kernel faults on an omitted argument.
+    /// Sets the errno that the program gets if home's kernel faults on the invalid address that replaces an argument.
     pub(super) fn set_fault_errno(&mut self, errno: i32) {
         self.fault_errno = self.fault_errno.or((errno != libc::EFAULT).then_some(errno));
     }

@@ -32,24 +32,24 @@ impl Request {
     }
 }
 
-/// A part of the argument buffer that is placed at the program's own address while the call runs, with argument `arg`
-/// set to that address. The kernel saves the address in the thread's restart block, and it must still be valid after
-/// the family has come home.
+/// A buffer that home copies to its original address in the program while the system call runs, with argument `arg` set
+/// to that address. The kernel saves the address in the thread's restart block, and it must still be valid after the
+/// family has come home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Anchor {
     /// Index of the argument, 0 to 5.
     pub arg: u8,
     /// Address of the buffer in the program.
     pub addr: RemoteAddr,
-    /// Offset of the buffer in the argument buffer.
+    /// Offset of this buffer's content in the shadow thread's argument buffer.
     pub offset: u32,
     /// Length of the buffer in bytes.
     pub len: u32,
 }
 
 impl Anchor {
-    /// Translates a range of the argument buffer to the program's address, if the range lies within the part that is
-    /// mirrored there.
+    /// Translates a range of the argument buffer to the corresponding address in the program, if the range lies within
+    /// this buffer.
     #[must_use]
     pub fn address_of(&self, offset: u32, len: usize) -> Option<RemoteAddr> {
         let end = u64::from(offset) + len as u64;
@@ -94,7 +94,7 @@ pub struct Output {
 pub enum OutputLength {
     /// The kernel fills the whole buffer.
     Whole,
-    /// The length is the call's result times `unit`, plus `plus`.
+    /// The output's length in bytes is the system call's result times `unit`, plus `plus`.
     Result {
         /// Bytes per item.
         unit: u32,
@@ -121,12 +121,14 @@ pub enum OutputCondition {
     Interrupted,
     /// The output is sent regardless of the system call's result.
     Always,
-    /// The output is sent if the result is greater than this index, meaning that this message of a batch was handled.
+    /// The output belongs to the message with this index of a `sendmmsg` or `recvmmsg`, and is sent if the result is
+    /// greater, meaning that the kernel handled that message.
     ResultAbove(u32),
 }
 
 impl OutputCondition {
-    /// Returns whether the condition is met by a raw result, which may be one of the kernel's restart codes.
+    /// Returns whether the output is sent back for this raw system call result, which may be one of the kernel's
+    /// restart codes.
     #[must_use]
     pub fn is_met(self, result: i64) -> bool {
         match self {

@@ -9,7 +9,8 @@ use super::vector::{Segment, slice, total};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Scatter {
     pub(super) destinations: Vec<Destination>,
-    /// The errno to report in place of `EFAULT`, if an argument had to be omitted.
+    /// The errno to report in place of `EFAULT`, if an argument could not be marshalled and was replaced by an invalid
+    /// address.
     pub(super) fault_errno: Option<i32>,
 }
 
@@ -20,12 +21,14 @@ pub(super) struct Destination {
     pub(super) when: OutputCondition,
     /// Whether the system call keeps its result if the program's memory cannot be written.
     pub(super) ignores_faults: bool,
-    /// Set if the output is a contiguous sequence of records, whose padding must be preserved.
+    /// Set if the output is a sequence of directory entries or control messages. The kernel does not write the padding
+    /// between them, so the program's bytes there must be kept.
     pub(super) records: Option<RecordKind>,
 }
 
 impl Destination {
-    /// Returns a copy of `data` whose padding holds the program's existing bytes.
+    /// Returns a copy of the output `data` in which the padding between records holds the program's existing bytes,
+    /// because the kernel would not write there.
     fn preserve_padding(&self, data: &[u8], memory: &impl Memory) -> Option<Vec<u8>> {
         let gaps = self.records?.padding_ranges(data);
         let (first, last) = (gaps.first()?.start, gaps.last()?.end);
@@ -43,10 +46,10 @@ impl Destination {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadReply {
     /// The reply ends in the middle of the output with this index.
-    #[error("the reply is truncated in output {0}")]
+    #[error("home's reply to a system call is truncated in output buffer {0}")]
     Short(usize),
     /// An output is longer than the program's buffer.
-    #[error("output {output} has {len} bytes, but the program's buffer has only {capacity}")]
+    #[error("output {output} of a system call has {len} bytes, but the program's buffer has only {capacity}")]
     TooLong {
         /// Index of the output in the request.
         output: usize,
@@ -56,7 +59,7 @@ pub enum BadReply {
         capacity: u64,
     },
     /// The reply has this many extra bytes after the last output.
-    #[error("the reply has {0} extra bytes after its last output")]
+    #[error("home's reply to a system call has {0} extra bytes after its last output buffer")]
     Trailing(usize),
 }
 

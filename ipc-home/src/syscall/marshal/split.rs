@@ -66,7 +66,8 @@ impl Split {
     }
 }
 
-/// Returns how a call may be split: the kind of transfer, and the index of its file offset argument.
+/// Returns how a large read or write may be forwarded in pieces: the kind of I/O, and the index of its file offset
+/// argument.
 pub(super) fn split_rule(nr: u32, args: &[u64; 6]) -> Option<(SplitKind, Option<usize>)> {
     match at_home(nr)?.pieces {
         SplitRule::Reads => Some((SplitKind::Read, None)),
@@ -82,7 +83,7 @@ pub(super) fn split_rule(nr: u32, args: &[u64; 6]) -> Option<(SplitKind, Option<
 }
 
 fn bytes_to_result(bytes: u64) -> i64 {
-    i64::try_from(bytes.min(TRANSFER_MAX)).expect("a transfer is smaller than 2 GiB")
+    i64::try_from(bytes.min(TRANSFER_MAX)).expect("a read or write is smaller than 2 GiB")
 }
 
 /// Maximum number of bytes that the kernel transfers in one call (its `MAX_RW_COUNT`).

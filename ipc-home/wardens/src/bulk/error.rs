@@ -56,7 +56,7 @@ pub(crate) enum TransferError {
     TooManyMappings { pid: HomePid, count: usize },
     #[error("the memory transfer was cancelled")]
     Cancelled,
-    /// The error is shared because it is also reported to the sender.
+    /// Receiving the memory failed on this node. The error is in an `Arc` because it is also reported to the sender.
     #[error(transparent)]
     Receive(Arc<ReceiveError>),
     /// The received memory differs from what was sent, so the family must not run with it.
@@ -75,7 +75,7 @@ pub(crate) enum ReceiveError {
     BatchTooLarge,
     #[error("cannot write memory pages of process {pid:?}")]
     WritePages { pid: HomePid, source: io::Error },
-    #[error("received a malformed memory message: its reassembled parts contain another part")]
+    #[error("received a malformed memory message: a fragmented message contains another fragment")]
     NestedPart,
     #[error("more than {0} batches of memory pages arrived corrupted")]
     TooManyCorrupted(usize),
@@ -83,7 +83,8 @@ pub(crate) enum ReceiveError {
     RepeatedlyCorrupted(u32),
 }
 
-/// Why the main thread could not serve a mapping request. Home and guest wardens each have their own error type.
+/// Why the warden's main thread could not create the memory mappings for incoming pages. Home and guest wardens each
+/// have their own error type.
 pub(crate) type MappingError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Why the receiver stops reading a page stream.

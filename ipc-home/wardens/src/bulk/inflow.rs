@@ -190,8 +190,8 @@ impl MemoryReceiver {
         Ok(acks.send(&MarkAck { number, failure, corrupted }, &[]).await?)
     }
 
-    /// Counts the consecutive acknowledgements that report corrupted batches. A batch that stays in consecutive reports
-    /// was corrupted every time it was sent.
+    /// Counts the consecutive acknowledgements of a transfer that report corrupted batches of pages. A batch that stays
+    /// in consecutive reports was corrupted every time it was sent.
     fn count_corrupted_acks(&self, transfer: u64, batches: usize) -> u32 {
         let mut state = self.state.borrow_mut();
         if batches == 0 {

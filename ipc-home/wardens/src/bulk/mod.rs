@@ -75,10 +75,10 @@ pub(super) struct Target {
     pub staged: Option<Vec<StagedRange>>,
 }
 
-/// An operation that the pages thread performs on its state. Commands run in the order in which they were sent.
+/// An operation for the thread that sends and receives memory pages. Commands run in the order in which they were sent.
 type Command = Box<dyn FnOnce(&mut PagesThread) + Send>;
 
-/// The future result of an operation of the pages thread.
+/// The future result of an operation of the thread that sends and receives memory pages.
 pub(super) type PendingReply<T> = oneshot::Receiver<Result<T, TransferError>>;
 
 /// The handle to the pages thread: the warden's second thread, which sends and receives memory pages.

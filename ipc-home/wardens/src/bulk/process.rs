@@ -75,7 +75,8 @@ impl PageSource for TrackedProcess {
         pages::read(self.host_pid, &self.memory, runs)
     }
 
-    /// The process may have executed a more privileged program in the meantime.
+    /// Returns whether the user may still read the process's memory. It may have executed a more privileged program in
+    /// the meantime.
     fn is_accessible(&self) -> bool {
         self.reader_uid.is_none_or(|user| may_read_memory(user, self.host_pid))
     }

@@ -10,7 +10,8 @@ use tokio::sync::{mpsc, oneshot};
 
 type MemoryAccess = Box<dyn FnOnce() + Send>;
 
-/// A handle that runs accesses to protected pages on the warden's main thread, which is the processes' ptrace tracer.
+/// A handle that runs accesses to pages such as `PROT_NONE` ones on the warden's main thread, which is the processes'
+/// ptrace tracer.
 #[derive(Clone, Debug)]
 pub(super) struct Tracer(mpsc::UnboundedSender<MemoryAccess>);
 
@@ -31,7 +32,8 @@ impl Tracer {
         (Tracer(sender), accesses)
     }
 
-    /// Runs an access on the tracing thread. It must not wait for a page fault, which that thread may have to serve.
+    /// Runs a read or write of a process's memory on the thread that traces it. It must not wait for a page fault,
+    /// which that thread may have to serve.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         access: impl FnOnce() -> io::Result<T> + Send + 'static,

@@ -46,7 +46,8 @@ enum Attempt {
 }
 
 impl MemorySender {
-    /// Opens a page stream on the connection. It shares the progress counters and the tracer of the receiving side.
+    /// Opens a stream for sending pages on the connection. The sender shares the progress counters and the tracer of
+    /// `inflow`, this warden's own receiver.
     pub(super) async fn open(
         connection: Connection,
         inflow: &MemoryReceiver,
@@ -310,7 +311,7 @@ fn empty_runs_max(layout: &Layout) -> usize {
     ((MESSAGE_BYTES_MAX - 4096).saturating_sub(used_bytes) / run_bytes).min(ITEMS_MAX - DISCARDED_RUNS_MAX)
 }
 
-/// Maximum number of memory holes to announce, since each costs the receiver a system call.
+/// Maximum number of empty address ranges that the receiver is told to discard, since each costs it a system call.
 const DISCARDED_RUNS_MAX: usize = 128;
 
 /// Maximum number of guard page runs to announce. Each costs the receiver a system call, and a program has a few per

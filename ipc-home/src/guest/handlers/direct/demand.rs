@@ -16,7 +16,8 @@ pub(super) struct ChannelDemand {
 }
 
 impl ChannelDemand {
-    /// Counts a forwarded call. Returns its descriptor when the count reaches the threshold, and each time it doubles.
+    /// Counts a forwarded read or write. Returns its descriptor, for which a direct channel should be requested, when
+    /// the count reaches [`CALLS_PER_SECOND_MIN`] and each time it doubles.
     pub(super) fn count_call(&mut self, call: &PendingCall) -> Option<Descriptor> {
         direction(call.nr)?;
         if self.window_end.is_none_or(|window_end| call.started_at >= window_end) {

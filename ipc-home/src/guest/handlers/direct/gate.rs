@@ -67,7 +67,8 @@ impl DirectCalls {
         }
     }
 
-    /// Releases the held messages of each thread whose channels have fallen back and whose probes are acknowledged.
+    /// Releases the held-back messages to home of each thread whose direct channels have fallen back and whose written
+    /// bytes are confirmed as delivered.
     pub(super) fn open_gates(&mut self, outbox: &mut Outbox) {
         let channels = &self.channels;
         let is_due = |_: &HomePid, gate: &mut Gate| {

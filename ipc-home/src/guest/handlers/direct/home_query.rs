@@ -34,7 +34,8 @@ impl PollEntry {
     }
 }
 
-/// A query in progress: a call that the guest warden has made the shadow thread execute.
+/// A `poll` or `epoll_wait` in progress that the guest warden has sent home, for those of a program's polled
+/// descriptors that are not direct channels.
 #[derive(Debug)]
 pub(super) struct HomeQuery {
     entries: Vec<PollEntry>,
@@ -59,18 +60,20 @@ pub(super) struct QueryReply {
 /// What a thread remembers between its polls of direct channels, mainly to query home less often.
 #[derive(Debug, Default)]
 pub(super) struct PollCache {
-    /// Entries that were not ready at home, with the activity counter at that time and the expiry of this result.
+    /// The cached "not ready" reply from home: the polled entries, the counter of activity at home at that time, and
+    /// when the reply expires.
     not_ready: Option<(Vec<PollEntry>, u64, Instant)>,
-    /// Something was ready at home recently, so home is queried on every call until this time.
+    /// A polled descriptor was ready at home recently, so until this time every poll asks home instead of the cache.
     busy_until: Option<Instant>,
-    /// Whether home gets the extra slot when an odd number of events is split between home and the channels.
+    /// Whether home's descriptors get the extra event when an odd `maxevents` is divided between them and the direct
+    /// channels. It alternates for fairness.
     is_homes_turn: bool,
     /// Descriptor of the last reported channel event, for round-robin order.
     pub(super) last_fd: i32,
 }
 
 impl QueryReply {
-    /// Returns the number of epoll events that the query has consumed at home, if any.
+    /// Returns the number of events that the warden's `epoll_wait` has consumed at home, if any.
     pub(super) fn consumed_events(&self) -> Option<i64> {
         (self.count > 0 && self.events.is_empty()).then_some((self.count as u64).cast_signed())
     }
@@ -87,8 +90,9 @@ impl Progress {
 }
 
 impl DirectCalls {
-    /// Returns the events of the polled descriptors that are at home, or the outcome for the call while it waits for
-    /// them. `should_return` is set if a channel `is_ready` or the timeout has expired.
+    /// Polls those of a program's descriptors that are at home. Returns their events, or the outcome for the program's
+    /// call while home has not replied. `should_return` is set if a direct channel `is_ready` or the timeout has
+    /// expired.
     pub(super) fn query_home(
         &mut self,
         bodies: &mut Bodies,
@@ -161,7 +165,8 @@ impl DirectCalls {
         }
     }
 
-    /// Handles home's reply for a call that waits for a channel.
+    /// Handles home's reply to the `poll` or `epoll_wait` that the warden sent for a thread that also polls direct
+    /// channels.
     pub(super) fn on_query_reply(
         &mut self,
         bodies: &Bodies,
@@ -205,8 +210,8 @@ fn poll_request(entries: &[PollEntry], blocks: bool) -> Request {
 /// Size of the length prefix of each output in a reply.
 const LENGTH_PREFIX_BYTES: usize = 4;
 
-/// A "not ready" reply is cached for this multiple of the query's round-trip time. The first event at home can be
-/// delayed by that much.
+/// Home's "not ready" reply to a poll is cached for this multiple of the poll's round-trip time. The first event at
+/// home can be delayed by that much.
 const CACHE_ROUND_TRIPS: u32 = 20;
 const CACHE_TIME_MAX: Duration = Duration::from_millis(10);
 

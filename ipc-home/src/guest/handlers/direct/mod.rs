@@ -44,7 +44,7 @@ pub(in crate::guest) struct DirectCalls {
     waiters: BTreeMap<HomePid, Option<Instant>>,
     /// The threads whose messages to home are held back, each with what it waits for.
     gates: BTreeMap<HomePid, gate::Gate>,
-    /// Threads whose forwarded calls home was asked to interrupt, so that they can continue on a channel.
+    /// Threads whose forwarded calls home was asked to interrupt, so that the calls can continue on a direct channel.
     recalled: BTreeSet<HomePid>,
     /// The cached poll results from home, by TID, for the threads that have polled a direct channel.
     poll_caches: HashMap<HomePid, PollCache>,
@@ -63,8 +63,8 @@ struct Progress {
     barrier: Option<Vec<Probe>>,
     /// Requests to peer wardens for the current free space of direct channels that appeared full.
     probes: Option<Vec<Probe>>,
-    /// The call has changed the epoll watches of a channel whose data flow is paused. It completes when home has
-    /// recorded the change, or runs at home if the change came too late.
+    /// The call is an `epoll_ctl` on a direct channel whose data flow is paused. It completes when home has recorded
+    /// the change, or runs at home if the change came too late.
     has_changed_watches: bool,
     query: Option<HomeQuery>,
     reply: Option<QueryReply>,
@@ -77,7 +77,7 @@ enum Outcome {
     Done(i64),
     /// The call blocks waiting for the peer program, at most until this time.
     Sleeps(Option<Instant>),
-    /// The call waits for a reply from a warden.
+    /// The call waits for a reply from the home warden or from the warden at the channel's other end.
     Pending,
     /// The call waits for this page to be fetched.
     Missing(RemoteAddr),
@@ -200,7 +200,8 @@ impl Handler for DirectCalls {
         }
     }
 
-    /// Channels cannot migrate. Home makes them fall back before it moves the family.
+    /// Returns whether no direct channel is left. They cannot migrate, so home makes them fall back before it moves the
+    /// family.
     fn is_drained(&self) -> bool {
         self.channels.is_empty() && self.gates.is_empty() && self.waiters.is_empty()
     }

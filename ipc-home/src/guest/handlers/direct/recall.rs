@@ -46,7 +46,7 @@ impl DirectCalls {
         }
     }
 
-    /// Returns how the call that home may be executing for this thread uses the channels.
+    /// Returns how the system call that home may be executing for this thread uses the family's direct channels.
     fn usage_at_home(&self, bodies: &Bodies, thread: &Thread, is_freezing: bool) -> Option<ChannelUse> {
         let (channels, process) = (&self.channels, bodies.processes.get(&thread.pid)?);
         let usage =
@@ -73,8 +73,8 @@ impl DirectCalls {
         }
     }
 
-    /// Returns whether home's result comes from the warden's own request to interrupt the call, for a direct channel
-    /// that is opening. The call must then be routed again instead of returning to the program.
+    /// Returns whether home interrupted a forwarded call only because the warden asked it to, for a direct channel that
+    /// is opening. The call must then be dispatched again instead of returning to the program.
     pub(super) fn must_reroute(&mut self, bodies: &Bodies, call: &mut PendingCall, result: i64) -> bool {
         if !self.recalled.remove(&call.tid) {
             return false;

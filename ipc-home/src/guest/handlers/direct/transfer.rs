@@ -71,8 +71,8 @@ impl Buffers {
         self.flags.is_some_and(|flags| flags & flag != 0)
     }
 
-    /// Splits `bytes` bytes after offset `skip` into pieces. Yields each piece's address in the body and its range
-    /// within those bytes.
+    /// Locates `bytes` bytes of the call's buffers, starting at offset `skip`. Yields the address of each contiguous
+    /// part in the body, and its range within those bytes.
     fn pieces(&self, skip: u64, bytes: usize) -> impl Iterator<Item = (RemoteAddr, std::ops::Range<usize>)> {
         vector::slice(&self.segments, skip, bytes as u64).into_iter().scan(0, |end, Segment { addr, len }| {
             let start = std::mem::replace(end, *end + to_usize(len));

@@ -118,8 +118,9 @@ pub(super) fn channels_of(
     matching.map(|(id, _)| id).collect()
 }
 
-/// Returns whether another program could observe this one's progress through the call. Reads are excluded, or a
-/// pipeline stage that reads a file would wait for each of its writes to be delivered.
+/// Returns whether another program could observe the effect of this system call, so that earlier writes to direct
+/// channels must be delivered first. Reads are excluded, or a pipeline stage that reads a file would wait for each of
+/// its writes to be delivered.
 pub(super) fn is_visible_to_others(nr: u32) -> bool {
     has_side_effects(nr.into()) && !matches!(i64::from(nr), libc::SYS_read | libc::SYS_readv)
 }
