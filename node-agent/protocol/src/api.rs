@@ -26,7 +26,7 @@ pub use report::{
     RotationReport, TokenInfo, WhyReport,
 };
 
-/// Version of this protocol. New fields and requests need no new version.
+/// Version of the protocol between the command line and its agent. New fields and requests need no new version.
 pub const VERSION: u32 = 6;
 
 /// The version handshake, which the command line and the agent each send as their first frame. Its encoding must
@@ -75,9 +75,11 @@ pub enum Request {
         /// Whether to include unmanaged processes.
         all: bool,
     },
-    /// Starts a run with the calling process, before it executes the user's program. Reply: `Registered`.
+    /// Registers the calling process as the start of a new run, before it executes the user's program. Reply:
+    /// `Registered`.
     Register {
-        /// Whether to manage only this process, not its descendants.
+        /// Whether only the calling process is managed (tracked by the agent, and eligible for load balancing), and not
+        /// its descendants.
         #[serde(default, with = "added")]
         alone: bool,
     },
@@ -85,7 +87,7 @@ pub enum Request {
     Move(MoveRequest),
     /// Asks where a process can migrate. Reply: `Why`.
     Why {
-        /// The pid at home.
+        /// PID at home of the process that is asked about.
         pid: u32,
         /// The only node to check, or `None` for all nodes.
         node: Option<String>,
@@ -122,7 +124,7 @@ pub enum Request {
     Leave,
     /// Pins the run of a process to its current node, or lets the load balancer migrate it again. Reply: `Pinned`.
     Pin {
-        /// The pid at home.
+        /// PID at home of a process in the run to pin or unpin.
         pid: u32,
         /// True to pin, false to unpin.
         pinned: bool,
@@ -177,7 +179,7 @@ impl Request {
 /// A request to migrate a process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveRequest {
-    /// The pid at home.
+    /// PID at home of the process to migrate.
     pub pid: u32,
     /// The destination of the migration.
     pub to: Target,
@@ -215,7 +217,8 @@ pub enum Response {
         /// Agents of earlier releases send none.
         #[serde(default, with = "added")]
         mark: Option<RunMark>,
-        /// Why the process is not managed, if it is not.
+        /// Why the agent does not manage the registered process, so that load balancing will not migrate it; `None` if
+        /// it does.
         #[serde(default, with = "added")]
         unmanaged: Option<String>,
     },
@@ -235,7 +238,7 @@ pub enum Response {
     },
     /// Reply to `Move`: the process is already at the destination, so nothing was done.
     AlreadyThere {
-        /// The name of the node.
+        /// Name of the node where the process already runs.
         at: String,
     },
     /// Reply to `Move` with `dry_run`: the migration would be possible.

@@ -48,7 +48,8 @@ pub struct RebalanceRequest {
     pub cause: Cause,
     /// Load of the node on which the family runs.
     pub source: LoadEntry,
-    /// Minimum benefit currently required, in seconds. For a new program it depends on the other targets instead.
+    /// Seconds that the migration must save at least. For a new program, the minimum is derived from the other targets
+    /// instead.
     pub benefit_min_s: f64,
     /// Candidate targets, best first, with their loads as known to the sender and the estimated benefit.
     pub targets: Vec<(LoadEntry, Estimate)>,
@@ -63,7 +64,8 @@ pub struct CapacityRequest {
     pub cause: Cause,
     /// Load of the node on which the family runs.
     pub source: LoadEntry,
-    /// Minimum benefit currently required, in seconds; for a new program, in seconds per CPU-second.
+    /// Time that the migration must save for the target to accept, in seconds; for a new program, in seconds per
+    /// CPU-second.
     pub benefit_min_s: f64,
     /// The nodes that the family has left, and how long ago.
     pub previous_nodes: Vec<(NodeNumber, Duration)>,
@@ -74,7 +76,8 @@ pub struct CapacityRequest {
 pub struct CapacityReply {
     /// The target's actual load, including the reservation just made.
     pub load: LoadEntry,
-    /// The target's own estimate if it has reserved capacity, or its reason for refusing.
+    /// The target's own estimate of the migration's benefit and cost if it has reserved capacity, or its reason for
+    /// refusing.
     pub result: Result<Estimate, Refusal>,
 }
 
@@ -87,20 +90,22 @@ impl FamilyUsage {
         figures.iter().all(|figure| figure.is_finite() && *figure >= 0.0)
     }
 
-    /// Returns the family's affinity to its home and its peers.
+    /// Returns the nodes that the family should run close to: its home, and those of the processes that it communicates
+    /// with.
     #[must_use]
     pub fn affinity(&self) -> Affinity<'_> {
         let home = node_number(self.process.home);
         Affinity { home, calls_per_cpu_s: self.calls_per_cpu_s, peers: &self.peers }
     }
 
-    /// Converts the usage to the input of the placement policy.
+    /// Converts the usage to the input of the policy that chooses a node for a new program.
     #[must_use]
     pub fn as_program(&self) -> Program<'_> {
         Program { demand: self.demand, mem_mib: self.mem_mib, affinity: self.affinity() }
     }
 
-    /// Converts the usage to the input of the migration policy.
+    /// Converts the usage to the input of the policy that migrates running processes. `number` is the caller's ID for
+    /// the process.
     #[must_use]
     pub fn as_process<'a>(
         &'a self,

@@ -75,7 +75,7 @@ pub enum ToWarden {
     Status,
     /// Notifies a home or guest warden that its peer warden was killed. The reply is `Status`.
     PeerGone {
-        /// Key of the killed warden, which distinguishes it from earlier and later peers.
+        /// Hash of the killed warden's public key, which distinguishes it from earlier and later peer wardens.
         key: KeyHash,
     },
     /// Notifies a home or guest warden that a node has restarted and lost everything that ran on it. The reply is
@@ -101,8 +101,8 @@ pub enum ToWarden {
     /// before a process forks its third worker (see [`RecallCause::Fork`]). The setting is off in a new warden and lasts as long as
     /// the warden does. Older wardens close the connection, and their families never split.
     Split(bool),
-    /// Asks a home warden, after `Prepare`, for the kernel requirements. The reply is `Requirements`. Older wardens
-    /// close the connection.
+    /// Asks a home warden, after `Prepare`, what the family requires of a guest's kernel. The reply is `Requirements`.
+    /// Older wardens close the connection.
     Requirements {
         /// Whether to find out the size of the rseq area, for which a process at home is stopped briefly.
         with_rseq: bool,
@@ -196,7 +196,7 @@ pub enum FromWarden {
 /// Statistics of one completed migration.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct MoveReport {
-    /// The epoch that the migration started.
+    /// The epoch of the family's stay at its new location.
     pub epoch: Epoch,
     /// The node the family is at now.
     pub at: String,
@@ -239,7 +239,8 @@ pub struct WardenStatus {
     pub calls: u64,
     /// Payload bytes of the forwarded calls, in both directions.
     pub call_bytes: u64,
-    /// Number of calls with lasting side effects since the last migration. Only home wardens count them.
+    /// Number of forwarded system calls with lasting side effects since the last migration. Only home wardens count
+    /// them.
     pub effects: u64,
     /// Name and count of each call that was refused with ENOSYS, as shown by `homing why`.
     pub refused_calls: Vec<(String, u64)>,
@@ -258,7 +259,8 @@ pub struct ProcessStatus {
     pub threads: u32,
 }
 
-/// The content of a guest warden's [`CPU_TIME_FILE`](machine::config::CPU_TIME_FILE).
+/// The CPU time that a family has used on a guest, as its guest warden writes it to
+/// [`CPU_TIME_FILE`](machine::config::CPU_TIME_FILE).
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct CpuTime {
     /// The family's first process.

@@ -23,9 +23,10 @@ use crate::legacy;
 /// How a message is encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encoding {
-    /// Bincode, as in the releases 8a4a5a0 and 162d9ef. It omits all [added](wire::added) fields.
+    /// Bincode, as used by the earlier releases built from commits 8a4a5a0 and 162d9ef. It omits the fields that were
+    /// [added](wire::added) since.
     Legacy,
-    /// The [`extensible`] encoding.
+    /// The [`extensible`] encoding: `MessagePack`, in which messages can gain fields.
     Current,
 }
 

@@ -76,7 +76,8 @@ pub(crate) fn convert_confine_reply(response: Response) -> Response {
     }
 }
 
-/// Returns the option of a request that an agent of a legacy release would silently ignore, if there is one.
+/// Returns the name of a command-line option in `request` that an agent of an earlier release would silently ignore, if
+/// there is one.
 pub(crate) fn unsupported_option(request: &Request) -> Option<&'static str> {
     let Request::Job(JobRequest::Submit { job, .. }) = request else { return None };
     job.memory_limit_bytes.is_some().then_some("--mem-limit")

@@ -79,8 +79,8 @@ pub enum PeerRequest {
     },
     /// Requests the receiver's capabilities. Reply: `Capabilities`, or none from a version that lacks this request.
     Capabilities,
-    /// Asks the receiver to open a warden UDP port briefly and echo the nonce on it. Reply: `Echo`. Sent only to nodes
-    /// that advertise this capability.
+    /// Tests whether the receiver's wardens are reachable: asks it to open a warden UDP port briefly and echo datagrams
+    /// that contain the nonce. Reply: `Echo`. Sent only to nodes that advertise this capability.
     Echo {
         /// Random value that identifies the probe datagrams.
         nonce: u64,
@@ -94,7 +94,7 @@ pub enum PeerRequest {
     /// Sent only to nodes that advertise this capability.
     OffloadedEnds,
     /// Terminates the processes that a job's finished tasks have left running on the receiver. Reply:
-    /// `LeftoversKilled`. Sent only to nodes that manage process trees.
+    /// `LeftoversKilled`. Sent only to nodes that advertise this capability.
     KillLeftovers {
         /// Job number.
         job: u64,
@@ -128,7 +128,7 @@ pub enum PeerResponse {
     Signalled(Result<(), PeerError>),
     /// Reply to the `Capabilities` request.
     Capabilities(Capabilities),
-    /// Reply to `Echo`: the echo socket, or `None` if no UDP port is free.
+    /// Reply to `Echo`: the UDP socket that was opened for the reachability test, or `None` if no UDP port is free.
     Echo(Option<Echo>),
     /// Reply to the `OpenEnds` request.
     OpenEnds(Vec<OpenEnd>),
@@ -234,7 +234,7 @@ pub struct NodeSample {
     pub mem_total_bytes: u64,
     /// Why the node accepts no guest processes, if it has been closed.
     pub closed: Option<Closed>,
-    /// Whether writing a job record to the node's disk has failed recently.
+    /// Whether writing a task record to the node's disk has failed recently.
     pub disk_fails: bool,
 }
 

@@ -160,7 +160,8 @@ pub struct Process {
     pub calls_per_s: f32,
     /// Payload bytes per second of the forwarded calls, in both directions.
     pub call_bytes_per_s: f32,
-    /// Number of forwarded calls with side effects since the last migration, which a re-execution would repeat.
+    /// Number of forwarded system calls with side effects since the last migration. Restarting the process from its
+    /// state at that migration would repeat them.
     pub effects: u64,
     /// Epoch of the current placement; 0 before the first migration.
     pub epoch: u64,
@@ -183,7 +184,8 @@ pub struct Lineage {
     pub parent: Option<u32>,
     /// The job or task that the process belongs to, such as `71` or `71_3`.
     pub job: Option<String>,
-    /// Why the process cannot migrate, if known. The text is empty in reports, because it can contain file names.
+    /// Why the process cannot migrate, if known. In status reports to other nodes the text is empty, because it can
+    /// contain file names.
     #[serde(rename = "hold")]
     pub obstacle: Option<String>,
     /// Whether the process is pinned or was moved manually, so that load balancing leaves it alone.

@@ -81,7 +81,7 @@ pub(super) fn find_process(
     if !process.uids.iter().all(|&owner| caller.may_migrate(owner)) {
         let reason = format!("it belongs to {}", user_name(process.uids[0]));
         return Err(Failure::new(ExitCode::NotAllowed, summary(), reason)
-            .next("ask its owner, root, or a member of the group `homing`"));
+            .next("ask the process's user, root, or a member of the group `homing`"));
     }
     let namespace = match procfs::network_namespace(pid) {
         Ok(namespace) => namespace,
@@ -99,7 +99,7 @@ pub(super) fn find_process(
             format!("ask the agent of {other}, with --socket or HOMING_SOCKET"),
         ),
         None => (
-            "it runs in another network namespace, perhaps in a container".into(),
+            "the process runs in another network namespace, perhaps in a container".into(),
             "start an agent in that namespace".into(),
         ),
     };
@@ -135,7 +135,7 @@ pub(super) fn check_unprivileged(process: &Process, node: &str, allow_root: bool
     let Some(privilege) = process.extra_privileges().filter(|_| !allow_root) else { return Ok(()) };
     let summary = format!("cannot move {} ({}) from {node}", process.pid, process.comm);
     let reason = format!("{privilege}, and a node that hosts it could abuse these privileges here");
-    let hint = "run it as an unprivileged user, or start the agents with --allow-root";
+    let hint = "run the program as an unprivileged user, or start the agents with --allow-root";
     Err(Failure::new(ExitCode::NotAllowed, summary, reason).next(hint))
 }
 

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use machine::clock::thread_cpu_time;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
-/// Measures one batch of items at a time, each of which yields a `T`. The owner polls for the results.
+/// Runs a slow measurement on another thread, for one batch of items at a time. Each item yields a `T`, and the caller
+/// polls for the results.
 ///
 /// Reading a process's mappings waits for a lock that the process can hold, so callers keep one instance per user.
 #[derive(Debug)]
@@ -33,7 +34,8 @@ impl<T: Send + 'static> BackgroundMeasurement<T> {
         results
     }
 
-    /// Returns whether another measurement keeps the total within `1/cpu_budget_divisor` of a core.
+    /// Returns whether the next batch may start: none is running, and enough time has passed to keep the measurements
+    /// within `1/cpu_budget_divisor` of a core.
     pub(super) fn is_ready(&self, cpu_budget_divisor: u32) -> bool {
         self.running.is_none() && self.last_started.elapsed() >= self.last_cpu_time * cpu_budget_divisor
     }

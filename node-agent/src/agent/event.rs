@@ -35,7 +35,7 @@ pub(super) enum Event {
     PeerConnected { connection: Connection, dialled: bool },
     /// A member could not be reached.
     PeerUnreachable { id: NodeId, error: DialError },
-    /// The connection with this serial number has closed.
+    /// The QUIC connection to a member has closed. `serial` distinguishes it from other connections to that member.
     PeerClosed { id: NodeId, serial: u64 },
     /// A member has replied to this node's `Hello`.
     PeerGreeted { id: NodeId, hello: Hello },
@@ -47,7 +47,8 @@ pub(super) enum Event {
     UnverifiedPeerRequest { request: PeerRequest, reply: oneshot::Sender<PeerResponse> },
     /// Another machine at this address is confirmed to be running this node, so this machine's disk is a clone.
     CloneConfirmed(SocketAddr),
-    /// A member connects from `from`, but is unreachable at its advertised address.
+    /// A member can connect to this node, from the IP address `from`, but this node cannot reach it at its advertised
+    /// address.
     OneWayReachable { id: NodeId, advertised: SocketAddr, from: IpAddr },
     /// A member has sent a request.
     PeerRequested { id: NodeId, request: PeerRequest, reply: oneshot::Sender<PeerResponse> },
@@ -59,7 +60,8 @@ pub(super) enum Event {
     ChannelTraffic { socket: PathBuf, round_trips_per_s: Vec<(String, f64)> },
     /// A warden process has exited.
     WardenExited { socket: PathBuf, pid: u32 },
-    /// Bytes that each of these processes shares with others, and that its migration will turn into private copies.
+    /// A measurement of shared memory has finished: for each PID, the bytes that the process shares with others and
+    /// that its migration would turn into private copies.
     SharedMemoryMeasured(Vec<(u32, u64)>),
     /// An event for the state machine of one migration.
     Move { move_id: u64, event: mover::Event },

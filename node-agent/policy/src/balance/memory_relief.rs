@@ -90,7 +90,8 @@ fn has_capacity(target: &NodeLoad, demand: f64, mem_mib: f64, tunables: &Tunable
         && after.demand() <= DEMAND_PER_CORE_MAX * after.cores()
 }
 
-/// Maximum demand per core on a target. It exceeds 1 because swapping is worse than waiting for a core.
+/// Maximum CPU demand per core on a node that takes a process evicted for memory. It exceeds 1 because swapping is
+/// worse than waiting for a core.
 const DEMAND_PER_CORE_MAX: f64 = 2.0;
 
 /// Swap-in rate above which a node is short of memory, in MiB/s.

@@ -21,7 +21,7 @@ pub struct Process<'a> {
     pub number: u64,
     /// CPU demand, in cores.
     pub demand: f64,
-    /// CPU-seconds used so far, at the reference speed.
+    /// CPU-seconds that the process has used so far, scaled to a CPU of speed 1.
     pub age_s: f64,
     /// Memory size, in MiB.
     pub mem_mib: f64,
@@ -51,21 +51,23 @@ pub struct Proposal {
 /// What the ranking of candidate migrations needs besides the local node and its processes.
 #[derive(Debug)]
 pub struct RankContext<'a, D> {
-    /// Loads of the other nodes with the most recent gossip entries.
+    /// Loads of the candidate targets: the other nodes whose gossip is most recent.
     pub window: &'a [NodeLoad],
-    /// Loads of the processes' homes and of their peers' nodes, whether or not they are in `window`.
+    /// Loads of the processes' homes and of the nodes that they communicate with. These are always candidate targets,
+    /// and may also be in `window`.
     pub affine_nodes: &'a [NodeLoad],
     /// Round-trip times between nodes.
     pub distance: &'a D,
     /// Current time.
     pub now: Duration,
-    /// Minimum benefit for a migration, in seconds, which is doubled while the cluster migrates too often.
+    /// Seconds that a migration must save at least. It is doubled while the cluster migrates too often.
     pub benefit_min_s: f64,
     /// Policy parameters.
     pub tunables: &'a Tunables,
 }
 
-/// Estimates the migration of `process` from `source`, whose load includes it, to `target`, whose load does not.
+/// Estimates the benefit and cost of migrating `process` from `source`, whose load includes it, to `target`, whose load
+/// does not.
 #[must_use]
 pub fn estimate(
     process: &Process<'_>,
@@ -226,7 +228,8 @@ pub fn admit(
     Ok(confirmed)
 }
 
-/// Returns the nodes that are always candidates for these processes: their homes and the nodes of their peers.
+/// Returns the nodes that are always candidate targets for these processes: their homes and the nodes of the processes
+/// that they communicate with.
 #[must_use]
 pub fn affine_node_numbers(processes: &[Process<'_>]) -> Vec<NodeNumber> {
     let nodes: BTreeSet<_> = processes.iter().flat_map(|process| process.affinity.nodes()).collect();

@@ -54,7 +54,7 @@ impl MigrationHistory {
         self.previous_nodes.iter().map(move |(node, at)| (*node, now.saturating_sub(*at)))
     }
 
-    /// Creates the history of a process that has just arrived, from the list that its home sent.
+    /// Creates the migration history of a process that has just arrived, from the nodes that it left and how long ago.
     #[must_use]
     pub fn on_arrival(
         previous_nodes: impl Iterator<Item = (NodeNumber, Duration)>,
@@ -109,7 +109,8 @@ fn push_bounded(list: &mut Vec<(NodeNumber, Duration)>, node: NodeNumber, now: D
 /// more within [`Tunables::no_return_period`].
 const PREVIOUS_NODES_MAX: usize = 16;
 
-/// Maximum number of refusing nodes remembered; more than are asked in one search.
+/// Maximum number of nodes that are remembered as having refused a process. It exceeds the number of nodes that are
+/// asked in one search for a target.
 const REFUSALS_MAX: usize = 64;
 
 /// Time after which a process that must leave retries a node that refused it.

@@ -17,7 +17,7 @@ use std::time::Duration;
 pub struct OwnerActivity {
     /// Time since the last input on a console or terminal, if there was any.
     pub idle: Option<Duration>,
-    /// CPU used by the processes of the configured users, in cores.
+    /// CPU used by the processes of the machine's owners, in cores.
     pub demand: f64,
     /// Whether the owner has asked for the machine with `homing reclaim`.
     pub reclaim: bool,

@@ -18,7 +18,8 @@ pub struct Candidate {
     pub calls_per_cpu_s: f64,
 }
 
-/// Returns whether the candidate's remaining work is a multiple of what its migration costs home.
+/// Returns whether the candidate's predicted remaining CPU time is several times the CPU time that its migration would
+/// cost home.
 ///
 /// `earlier_s` holds the CPU-seconds of earlier runs of the same program, and is empty if too few are known.
 #[must_use]

@@ -27,9 +27,9 @@ pub struct Program<'a> {
 pub struct PlacementOption {
     /// Load of the node as known here, without the program.
     pub node: NodeLoad,
-    /// Cost of running the program on that node.
+    /// Cost of running the program on `node`, in seconds per CPU-second of work.
     pub cost: f64,
-    /// Cost of running the program at home.
+    /// Cost of running the program at home, in seconds per CPU-second of work.
     pub home_cost: f64,
 }
 
@@ -105,8 +105,8 @@ pub fn admit(
     })
 }
 
-/// Returns the highest acceptable cost for a program that costs `home_cost` at home and must gain `benefit_min_s` by
-/// leaving.
+/// Returns the highest cost, in seconds per CPU-second, at which a target may accept a new program that costs
+/// `home_cost` at home and must save `benefit_min_s` by leaving.
 #[must_use]
 pub fn cost_max(home_cost: f64, benefit_min_s: f64) -> f64 {
     (HOME_COST_RATIO_MAX * home_cost).min(home_cost - benefit_min_s)
@@ -124,7 +124,8 @@ pub fn estimate(home_cost: f64, target_cost: f64) -> Estimate {
     }
 }
 
-/// Upper bound on the delay to other processes that counts, because the new program may exit at once.
+/// Cap on the delay to a node's other processes that is added to the cost of placing a new program there. It is capped
+/// because the new program may exit at once.
 const OTHERS_DELAY_MAX: f64 = 3.0;
 
 /// Weight of the delay to other processes, relative to the program's own time. Most new programs are short, but most of
@@ -132,13 +133,14 @@ const OTHERS_DELAY_MAX: f64 = 3.0;
 /// raises the mean slowdown, a lower one delays long programs.
 const OTHERS_DELAY_WEIGHT: f64 = 0.4;
 
-/// Cost per unit of memory usage above [`Tunables::memory_avoid_above`].
+/// Cost that is added to placing a program on a node, per unit by which the node's used fraction of memory would exceed
+/// [`Tunables::memory_avoid_above`].
 const MEMORY_PENALTY_WEIGHT: f64 = 50.0;
 
-/// Nodes whose cost is at most this multiple of the best cost count as tied.
+/// Nodes on which a new program costs at most this multiple of the lowest cost count as equally good.
 const TIE_RATIO: f64 = 1.01;
 
-/// A target accepts a program only if it costs at most this fraction of its cost at home.
+/// A target accepts a new program only if running it there costs at most this fraction of running it at home.
 const HOME_COST_RATIO_MAX: f64 = 0.97;
 
 #[cfg(test)]

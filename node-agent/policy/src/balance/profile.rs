@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// Resource usage of one finished run.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Run {
-    /// CPU-seconds used, at the reference speed.
+    /// CPU-seconds that the run used, scaled to a CPU of speed 1.
     pub cpu_s: f64,
     /// System calls that were or would have been forwarded home, per CPU-second.
     pub calls_per_cpu_s: f64,
@@ -104,22 +104,22 @@ fn lifetime_bucket(cpu_s: f64) -> usize {
 /// Minimum number of runs before a profile is used.
 const RUNS_MIN: u64 = 3;
 
-/// CPU-seconds after which a run's calls and memory are typical of its program.
+/// CPU-seconds that a run must have used for its call rate and memory size to count as typical of its program.
 const TYPICAL_RUN_MIN_CPU_S: f64 = 0.5;
 
 /// Number of recent runs kept per program; older runs do not affect the prediction.
 const RECENT_RUNS_MAX: usize = 20;
 
-/// Number of buckets in the run length histogram.
+/// Number of buckets in a profile's histogram of CPU-seconds per run.
 const LIFETIME_BUCKETS: usize = 24;
 
-/// Upper bound of the first histogram bucket, in CPU-seconds.
+/// Upper bound of the first bucket in a profile's histogram of CPU-seconds per run.
 const FIRST_BUCKET_END_S: f64 = 0.0625;
 
 /// Maximum number of profiles. The least recently run program is evicted first.
 pub const PROGRAMS_MAX: usize = 4096;
 
-/// Maximum key length, in bytes.
+/// Maximum length of the key that identifies a program's profile, in bytes.
 const KEY_BYTES_MAX: usize = 4096;
 
 #[cfg(test)]

@@ -39,15 +39,16 @@ pub fn speed_from_benchmark_time(time: Duration) -> f64 {
 /// Benchmark time on a CPU of speed 1, which is a 2.6 GHz server CPU from 2023.
 const REFERENCE_TIME: Duration = Duration::from_micros(700);
 
-/// Range to which measured speeds are clamped.
+/// Range to which a measured CPU speed, relative to the reference CPU, is clamped.
 pub const SPEED_RANGE: (f64, f64) = (0.05, 20.0);
 
-/// Rounding step for speeds, as the logarithm of the ratio between adjacent speeds.
+/// Rounding step for measured CPU speeds, as the natural logarithm of the ratio between adjacent speeds.
 const SPEED_LOG_STEP: f64 = 0.1;
 
 const BENCHMARK_STEPS: u32 = 100_000;
 
-/// Working set of 1 MiB: larger than the L1 cache, smaller than the last-level cache.
+/// Number of 64-bit words in the benchmark's working set. 1 MiB is larger than the L1 cache, and smaller than the
+/// last-level cache.
 const MEMORY_WORDS: u64 = 1 << 17;
 
 /// An odd multiplier with well-mixed bits: the golden ratio in 64 bits.

@@ -42,8 +42,8 @@ pub enum Refusal {
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Reservation {
     request: ReservationRequest,
-    /// Expiry time; `None` once the transfer has started, because the receiving warden then keeps the reservation
-    /// alive.
+    /// When the reservation expires; `None` once the memory transfer has started, because the receiving warden then
+    /// keeps the reservation alive.
     expires: Option<Duration>,
 }
 
@@ -104,8 +104,8 @@ impl Reservations {
         }
     }
 
-    /// Marks the transfer as started. Returns false if the reservation has expired, in which case the process must not
-    /// come.
+    /// Records that the memory transfer for a reservation has started, so that it no longer expires. Returns false if
+    /// it has already expired, in which case the process must not come.
     pub fn start_transfer(&mut self, key: ReservationKey, now: Duration) -> bool {
         let reservation =
             self.entries.iter_mut().find(|entry| entry.request.key == key && entry.is_valid(now));

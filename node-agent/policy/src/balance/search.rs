@@ -22,14 +22,15 @@ struct Candidate<T> {
     is_confirmed: bool,
 }
 
-/// The next node to ask, and the benefit that it must offer.
+/// The next node to ask to take a new program, and how much the program must gain there for the node to accept.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct TargetQuery<T> {
     /// The node to ask.
     pub node: T,
-    /// Home's estimate of the benefit on that node.
+    /// Home's estimate of what the new program gains by running on `node`.
     pub source_estimate: Estimate,
-    /// Minimum benefit according to the node's own figures, in seconds per CPU-second.
+    /// Gain over running at home, in seconds per CPU-second, below which the node must refuse the program. The node
+    /// computes the gain from its actual load.
     pub benefit_min_s: f64,
 }
 
@@ -58,7 +59,8 @@ impl<T> TargetSearch<T> {
         Some(TargetQuery { node, source_estimate, benefit_min_s })
     }
 
-    /// Records that a node refused, with the estimate at its actual load. No node is asked more than twice.
+    /// Records that a node refused the new program; `actual` is the estimate at the load that it reported. If it is
+    /// still better than home, it may be asked a second time, but never a third.
     pub fn record_refusal(&mut self, query: TargetQuery<T>, actual: Estimate) {
         let is_better_than_home = actual.there_s <= placement::cost_max(actual.here_s, 0.0);
         if query.benefit_min_s > 0.0 && is_better_than_home {

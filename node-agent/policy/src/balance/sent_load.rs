@@ -13,7 +13,8 @@ struct SentProcess {
     at: Duration,
 }
 
-/// The load that this node has recently sent to other nodes.
+/// The CPU demand and memory of the processes that this node has recently sent to other nodes, whose gossip may not
+/// include them yet.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct SentLoad {
     sent: Vec<SentProcess>,

@@ -13,15 +13,16 @@ pub struct Tunables {
     pub scarcity_penalty: f64,
     /// Weight of the delay that a process causes other processes, relative to its own time. Tuned by simulation.
     pub others_weight: f64,
-    /// Fixed part of the benefit that a migration must exceed, in seconds.
+    /// Fixed part of the time that a migration must save to be worthwhile, in seconds.
     pub benefit_min_s: f64,
-    /// Multiple of a migration's cost that is added to the required benefit.
+    /// Multiple of a migration's cost that is added to the time that it must save to be worthwhile.
     pub cost_factor: f64,
     /// Margin for load measurement error that is added to the required benefit, as a fraction of the time that the
     /// process and those it delays need on the source. Without it, overloaded nodes exchange processes forever. In the
     /// simulator, all values up to the default perform alike.
     pub load_error_margin: f64,
-    /// Fixed part of the freeze time, in seconds. The default of 50 ms is a generous bound on lab results.
+    /// Fixed part of the time for which a migration freezes the process, in seconds. The default of 50 ms is a generous
+    /// bound on lab results.
     pub freeze_s: f64,
     /// Fraction of the transfer time that counts as cost; the program keeps running during pre-copy.
     pub transfer_weight: f64,
@@ -41,11 +42,12 @@ pub struct Tunables {
     /// Number of other nodes that a balancing decision considers: those with the most recent gossip entries. Tuned by
     /// simulation.
     pub candidate_nodes_max: usize,
-    /// Maximum number of concurrent large migrations away from a small node. Tuned by simulation.
+    /// Limit on concurrent large migrations away from a node with few cores. A larger node may send as many as it may
+    /// receive. Tuned by simulation.
     pub out_slots: usize,
     /// Time after which an unused reservation expires.
     pub reservation_timeout: Duration,
-    /// Maximum number of requests to targets before a program starts at home or a process stays.
+    /// Maximum number of capacity requests to target nodes for one process. If all are refused, it stays where it is.
     pub max_attempts: usize,
     /// Time to start a program on another node, in seconds. Agents replace the default with their measurements.
     pub remote_start_s: f64,
@@ -67,7 +69,8 @@ pub struct Tunables {
     pub migration_failures_max: u8,
     /// Time for which a process is not migrated after repeated failures or a refusal.
     pub backoff: Duration,
-    /// Migrations per second and node above which all nodes require twice the benefit.
+    /// Migrations per second and node above which all nodes double the time that a migration must save, to damp
+    /// thrashing.
     pub churn_rate_max_per_s: f64,
     /// Window over which migrations are counted for `churn_rate_max_per_s`.
     pub churn_window: Duration,

@@ -29,7 +29,7 @@ pub struct LoadEntry {
     pub age_10ms: u16,
     /// Number of cores, in 64ths: a container may have a tenth of a core, and a machine a thousand.
     pub cores_x64: u16,
-    /// Speed of one core, in thousandths of the reference speed.
+    /// Speed of one core, in thousandths of the speed of the benchmark's reference CPU.
     pub speed_permille: u16,
     /// CPU demand including reservations, in sixteenths of a core.
     pub demand_x16: u16,

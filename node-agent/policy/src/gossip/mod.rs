@@ -90,7 +90,7 @@ impl Gossip {
         &self.table
     }
 
-    /// Returns `own` stamped with this node's number and incarnation and an age of zero.
+    /// Returns this node's load entry `own` with the node's number, its incarnation and an age of zero filled in.
     #[must_use]
     pub fn stamp_own_entry(&self, own: LoadEntry) -> LoadEntry {
         LoadEntry { node: self.me.0, incarnation: self.incarnation, age_10ms: 0, ..own }
@@ -171,7 +171,8 @@ impl Gossip {
         Some(Round { to, message })
     }
 
-    /// Fills the active view, and periodically replaces one peer so that no part of the cluster stays isolated.
+    /// Fills up the set of peers with which this node gossips, and periodically replaces one of them so that no part of
+    /// the cluster stays isolated.
     fn refresh_view(&mut self, now: Duration, members: &[NodeNumber]) {
         let others = members.len().saturating_sub(usize::from(members.contains(&self.me)));
         // If the view would omit only one peer, include all of them.
@@ -208,7 +209,8 @@ impl Gossip {
 /// Number of peers to which each gossip round is sent.
 const FAN_OUT: usize = 3;
 
-/// Number of peers with which a node gossips. If the cluster has just one more, the active view holds all of them.
+/// Maximum number of peers with which a node gossips. In a cluster with no more other nodes than this, it gossips with
+/// all of them.
 const ACTIVE_VIEW_SIZE: usize = 24;
 
 /// Interval at which one of the peers with which a node gossips is replaced.

@@ -113,7 +113,7 @@ fn to_millis(duration: Duration) -> i64 {
 /// Maximum number of entries in the table; the oldest are dropped first.
 pub const ENTRIES_MAX: usize = 256;
 
-/// Age after which an entry is discarded.
+/// Age after which a node's load entry is discarded.
 pub const AGE_MAX: Duration = Duration::from_secs(30);
 
 /// Maximum number of entries merged from one message.

@@ -62,7 +62,7 @@ pub enum JobRequest {
         /// The job or task, as the user names it.
         job: String,
     },
-    /// Sent by a job parent when its task on this node has started or exited. Reply: `Done`.
+    /// Sent by the process that supervises a task on this node, when the task has started or exited. Reply: `Done`.
     TaskChanged {
         /// The task whose state has changed.
         task: TaskId,
@@ -72,7 +72,8 @@ pub enum JobRequest {
 /// A job as a user describes it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewJob {
-    /// Ignored: the agent replaces it, and the limits in `spec`, with what the kernel reports about the client.
+    /// The user who submits the job. The client's value is ignored: the agent replaces it, and the limits in `spec`,
+    /// with what the kernel reports about the client.
     pub owner: Owner,
     /// The command to run and its settings.
     pub spec: Spec,
@@ -101,7 +102,7 @@ pub enum JobResponse {
     Rows {
         /// The rows, oldest first.
         rows: Vec<JobRow>,
-        /// Number of further rows that were omitted.
+        /// Number of further jobs or tasks that were omitted to keep the reply within [`ROWS_MAX`].
         more: u32,
     },
     /// One job or task.
@@ -148,7 +149,7 @@ pub struct JobRow {
     pub at: Option<String>,
     /// The PID at home, while the job is running.
     pub pid: Option<u32>,
-    /// The array specification, as the user wrote it.
+    /// The task indices of an array job, as the user wrote them.
     pub array: Option<String>,
     /// Number of waiting tasks.
     pub waiting: u32,
@@ -185,7 +186,7 @@ pub struct JobRow {
     /// The nodes on which the job's processes run, busiest first.
     #[serde(default, with = "added")]
     pub nodes: Vec<String>,
-    /// CPU time of the tasks that have processes, across nodes.
+    /// CPU time used by those of the job's tasks that still have processes, summed over all nodes, in milliseconds.
     #[serde(default, with = "added")]
     pub cpu_time_ms: Option<u64>,
     /// Memory that the job's processes use, summed over all nodes.

@@ -51,7 +51,7 @@ pub struct RotationReport {
     /// Whether all nodes already trust the new CA and are now getting certificates from it.
     #[serde(rename = "shows")]
     pub is_issuing_certificates: bool,
-    /// Nodes that have not completed the current step yet.
+    /// Names of the nodes that have not completed the current step of the CA rotation yet.
     pub waits_for: Vec<String>,
 }
 
@@ -70,7 +70,7 @@ pub struct Plan {
     pub threads: Option<u32>,
 }
 
-/// Where a process can migrate, and what prevents it elsewhere.
+/// The report of `homing why`: to which nodes a process can migrate, and what keeps it from the others.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct WhyReport {
     /// The pid at home.

@@ -10,9 +10,9 @@ use transport::ProcessId;
 pub struct Accounting {
     /// Usage of the tasks whose home is the sender and that still have processes.
     pub tasks: Vec<TaskUsage>,
-    /// The jobs whose tasks cannot leave the sender, each with the reason.
+    /// The jobs whose tasks cannot migrate away from the reporting node: each job's number, and the reason.
     pub immobile: Vec<(u64, String)>,
-    /// Usage of the receiver's families that run on the sender, or did until recently.
+    /// Usage of the families whose home receives this report, and that run on the reporting node or did until recently.
     pub guest_usage: Vec<GuestUsage>,
 }
 
@@ -40,10 +40,11 @@ pub struct TaskUsage {
 pub struct GuestUsage {
     /// The family's first process.
     pub family: ProcessId,
-    /// PID of the guest warden, which identifies the stay.
+    /// PID of the guest warden, which distinguishes this stay of the family on the guest from earlier ones.
     pub warden: u32,
     /// CPU time since the family arrived.
     pub cpu_ms: u64,
-    /// Memory in use; `None` until it has been measured, and once the stay is over.
+    /// Memory that the family uses on the guest; `None` until it has been measured, and once the family has left or
+    /// exited.
     pub memory_bytes: Option<u64>,
 }

@@ -58,7 +58,7 @@ pub enum Refusal {
     /// The node is unreachable.
     #[error("the node does not answer: {reason}")]
     Unreachable {
-        /// Description of the failed request.
+        /// Why the request to the node failed.
         reason: Text,
     },
     /// The node uses an incompatible protocol version.
@@ -76,8 +76,8 @@ pub enum Refusal {
     /// The node is closed to guest processes, by the cluster or by its owner.
     #[error("the node is closed to guest processes")]
     Closed,
-    /// A process or thread ID is too high for the node. Home derives this variant and the next from the node's
-    /// advertised limits; no node sends them.
+    /// A process or thread ID of the family is too high for the node's `kernel.pid_max`. Home derives this refusal and
+    /// `Rseq` from the node's advertised limits; no node sends them.
     #[error("the node's kernel.pid_max is {pid_max}, and the program has the process or thread ID {id}")]
     PidMax {
         /// The highest process or thread ID in the family.
@@ -85,7 +85,7 @@ pub enum Refusal {
         /// The node's `kernel.pid_max`.
         pid_max: u32,
     },
-    /// The node's kernel is older than the program's C library expects.
+    /// The node's kernel is too old for the size of the program's restartable sequences (rseq) area.
     #[error("the node's kernel supports only rseq areas of 32 bytes, and the program's has {bytes}")]
     Rseq {
         /// The size of the program's rseq area.

@@ -44,7 +44,7 @@ pub enum EventKind {
         from: String,
         /// The target node.
         to: String,
-        /// The epoch that the migration started.
+        /// The epoch of the process's stay on the target node.
         epoch: u64,
         /// How long the process was paused, in microseconds.
         pause_us: u64,

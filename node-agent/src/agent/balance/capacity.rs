@@ -134,7 +134,7 @@ const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 /// cgroup v1 reports a limit of at least this size when memory is unlimited.
 const NO_LIMIT_BYTES: u64 = 1 << 60;
 
-/// CPU time spent on measuring the speed.
+/// CPU time spent on the benchmark that measures this node's CPU speed.
 const CALIBRATION_TIME: Duration = Duration::from_millis(50);
 
 #[cfg(test)]

@@ -42,7 +42,8 @@ impl Context<'_> {
         }
     }
 
-    /// Returns whether a node is known to refuse the programs that leave this home now, because of its version.
+    /// Returns whether `node` is known to start wardens of another version than this build's, so that it would refuse a
+    /// program that leaves this home now.
     pub(super) fn runs_another_version(&self, node: NodeNumber) -> bool {
         self.runs_current_version(node) == Some(false)
     }

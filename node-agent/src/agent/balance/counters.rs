@@ -56,7 +56,7 @@ pub(super) struct Activity {
     pub(super) ran_s: f64,
     /// Cores that the family would have kept busy.
     pub(super) demand: f64,
-    /// Calls per second that would be forwarded.
+    /// Estimated system calls per second that would be forwarded home if the family were away.
     pub(super) calls_per_s: f64,
 }
 
@@ -164,13 +164,15 @@ const TIMESLICES_PER_CPU_S: f64 = 1000.0;
 /// A runnable thread counts as CPU-bound if it slept at most this often between two measurements.
 const CPU_BOUND_SLEEPS_MAX: u64 = 3;
 
-/// A thread still counts as CPU-bound if it sleeps one additional time for each this many nanoseconds of CPU time.
+/// For each this many nanoseconds that a thread has run, it may sleep once more than [`CPU_BOUND_SLEEPS_MAX`] and still
+/// count as CPU-bound.
 const BURST_NS_MIN: u64 = 2_000_000;
 
 /// Maximum number of threads per process that are measured individually.
 const MEASURED_THREADS_MAX: usize = 64;
 
-/// Flag on a PID that marks an entry for a whole process rather than a thread. No real PID has this bit.
+/// Bit that is set on a key of [`FamilyCounters::threads`] if the entry covers a whole process rather than one thread.
+/// No real PID has this bit.
 pub(super) const WHOLE_PROCESS_FLAG: u32 = 1 << 31;
 
 pub(super) const PAGES_PER_MIB: f64 = 256.0;

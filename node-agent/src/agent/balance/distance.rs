@@ -39,7 +39,8 @@ impl Distance for RoundTrips {
     }
 }
 
-/// Maximum factor by which a round-trip time grows per second, so that doubling takes at least a minute.
+/// Maximum factor by which the estimate of a round-trip time grows per second, so that a node that is briefly busy does
+/// not appear distant. Doubling takes at least a minute.
 const RTT_GROWTH_MAX: f64 = 1.01;
 
 #[cfg(test)]

@@ -110,8 +110,8 @@ fn set_guests_throttled(families: &Families, throttle: bool) {
     }
 }
 
-/// Returns up to `count` nodes to ask for capacity: `first`, followed by the nodes that accept guest processes, least
-/// loaded first. They are the fallback if the process may not run on `first`.
+/// Returns up to `count` nodes to ask to take an evicted process: the preferred node `first`, and then, as fallbacks,
+/// the nodes that accept guest processes, least loaded first.
 pub(super) fn eviction_targets<'a>(
     nodes: impl Iterator<Item = &'a NodeLoad>,
     first: Option<NodeNumber>,
@@ -129,7 +129,8 @@ fn family_number(usage: &FamilyUsage) -> u64 {
     u64::from(home) << 32 | u64::from(usage.process.pid)
 }
 
-/// Nice value of throttled threads, which get about 1/70 of a normal share. No guest process has this value otherwise.
+/// Nice value of guest processes while the machine's owner is using it, which gives them about 1/70 of a normal CPU
+/// share. No guest process has this value otherwise.
 const THROTTLED_NICE: i32 = 19;
 
 const DEFAULT_NICE: i32 = 0;

@@ -31,6 +31,8 @@ impl PersistentFlag {
         set.is_ok_and(|set| set.elapsed().unwrap_or_default() < age)
     }
 
+    /// Sets or clears the flag, by creating or removing its file.
+    ///
     /// # Errors
     /// Fails if the file cannot be created or removed; the flag is then unchanged.
     pub(in crate::agent) fn set(&mut self, set: bool) -> io::Result<()> {

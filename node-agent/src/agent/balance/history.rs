@@ -91,7 +91,7 @@ fn looks_like_a_file(argument: &[u8]) -> bool {
 /// Plausibility limit for the memory size that a guest reports, in MiB.
 const PLAUSIBLE_MEMORY_MAX_MIB: f64 = 1e8;
 
-/// Minimum interval between two writes of the file.
+/// Minimum interval between two writes of the profiles to disk.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 #[cfg(test)]

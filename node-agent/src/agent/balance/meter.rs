@@ -59,11 +59,13 @@ pub(super) struct MeteredFamily {
     pub(super) lifetime: Option<Duration>,
     /// Whether the family has been nearly idle lately, so that its counters need not be read.
     pub(super) is_idle: bool,
-    /// End of the family's last idle period, on the meter's clock. New activity is attributed to the time since then.
+    /// When the family was last known to be idle, relative to the agent's start. CPU time that it has used since its
+    /// counters were last read is attributed to the time after this.
     pub(super) idle_until: Option<Duration>,
 }
 
-/// Measures families. Keeps each family's previous sample, because all rates are differences between samples.
+/// Measures the CPU demand, call rate and memory of families. Keeps each family's previous sample, because all rates
+/// are differences between samples.
 #[derive(Debug, Default)]
 pub(super) struct Meter(BTreeMap<ProcessId, LastSample>);
 
@@ -77,13 +79,13 @@ struct LastSample {
     calls: u64,
     /// Whether an earlier measurement exists, from this node or the previous one, with which the next can be averaged.
     has_baseline: bool,
-    /// CPU demand that the previous node reported.
+    /// CPU demand of the family, in cores, as reported by the node from which it migrated here.
     reported_demand: f64,
     measurement: Measurement,
 }
 
 impl Meter {
-    /// Measures these families, and forgets all others.
+    /// Measures the resource usage of these families, and discards the measurements of all others.
     pub(super) fn measure(&mut self, now: Duration, families: &[MeteredFamily]) {
         for family in families {
             match self.0.get_mut(&family.process) {
@@ -94,7 +96,8 @@ impl Meter {
         self.0.retain(|_, sample| sample.sampled_at == now);
     }
 
-    /// Forgets a family that has left, so that it does not count until the next measurement.
+    /// Discards the measurement of a family that has left, so that it stops counting towards this node's load
+    /// immediately.
     pub(super) fn remove_family(&mut self, process: &ProcessId) {
         self.0.remove(process);
     }
@@ -206,7 +209,8 @@ const SAMPLE_INTERVAL_MIN_S: f64 = 0.001;
 /// Minimum lifetime, in seconds, before a process's counters are used to estimate its demand.
 const LIFETIME_MIN_S: f64 = 0.1;
 
-/// CPU-seconds after which a program has loaded its libraries and read its input.
+/// CPU-seconds after which a program is assumed to have finished starting up. Earlier samples are atypical, and are
+/// left out of its moving averages.
 const STARTUP_CPU_S: f64 = 0.1;
 
 /// Time after its arrival during which a guest process is assumed to demand at least what its previous node reported.
@@ -218,8 +222,8 @@ const SMOOTHING_TIME_S: f64 = 2.0;
 /// CPU-seconds that a family is assumed to have used before a user moved it here.
 const MANUAL_MOVE_AGE_S: f64 = 1.0;
 
-/// Longest time, in seconds, that one forwarded system call is assumed to spend on the network. Any longer wait would
-/// also occur at home.
+/// Longest time, in seconds, that a family is assumed to wait for the network in one forwarded system call, when its
+/// CPU demand is estimated. A longer wait is attributed to the call itself, which would also block at home.
 const CALL_WAIT_MAX_S: f64 = 0.01;
 
 /// Lower bound on CPU use when computing rates per CPU-second, which are meaningless below it.

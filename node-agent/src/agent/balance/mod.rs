@@ -126,9 +126,9 @@ pub(super) struct Balancer {
     own_load: OwnLoad,
     gate: AdmissionGate,
     next_poll: Duration,
-    /// Until this time polls are more frequent, because a run has just started.
+    /// Until this time the balancer checks for migrations more often, because a run has just started.
     fast_poll_until: Duration,
-    /// Time of the next poll or gossip round, whichever is earlier.
+    /// Time of the balancer's next check for migrations or its next gossip round, whichever is earlier.
     next_wakeup: Duration,
     tracked_families: BTreeMap<ProcessId, TrackedFamily>,
     /// Groups of local processes that share memory, keyed by the oldest one, which represents the group.
@@ -147,7 +147,7 @@ pub(super) struct Balancer {
     /// Whether guest processes get almost no CPU time because the machine's owner is using it; `None` until this agent
     /// has first set their priority.
     guests_throttled: Option<bool>,
-    /// Whether the end of the current eviction has been logged.
+    /// Whether the event log already says that the current eviction has left this node without guest processes.
     eviction_end_logged: bool,
     profiles: ProfileStore,
     round_trips: RoundTrips,
@@ -163,8 +163,8 @@ struct TrackedFamily {
     retry_after: Duration,
     /// Whether a migration of the family has been refused outright. Only the first refusal is logged.
     was_refused: bool,
-    /// Whether the wardens that made the family's last offer have this build's version. `None` until this agent has
-    /// seen an offer: wardens outlive upgrades.
+    /// Whether the family's wardens have this build's version, according to their last offer. They may be older,
+    /// because wardens keep running across upgrades. `None` until this agent has seen an offer.
     has_current_wardens: Option<bool>,
     /// Last known usage: as measured here, or as its guest reported in a rebalance request.
     last_usage: Option<FamilyUsage>,
@@ -188,7 +188,7 @@ struct ExpectedArrival {
     reported: Measurement,
     dirty_mib_s: f64,
     migration_history: MigrationHistory,
-    /// Time of the reservation, or of the start of the transfer.
+    /// When capacity was reserved for the family or, once its memory transfer has started, when that started.
     since: Duration,
     in_transfer: bool,
 }

@@ -19,7 +19,8 @@ use super::eviction::eviction_targets;
 use super::{Action, Balancer, Context};
 use crate::mover::limits::has_current_wardens;
 
-/// A rebalance request whose candidate targets are being asked for capacity.
+/// Home's search for a node to migrate a family to, in which it asks the candidate targets for capacity one after
+/// another.
 #[derive(Debug)]
 pub(in crate::agent) struct Negotiation {
     request: RebalanceRequest,
@@ -27,7 +28,7 @@ pub(in crate::agent) struct Negotiation {
     search: TargetSearch<LoadEntry>,
     /// The target that is currently being asked.
     pending_query: Option<TargetQuery<LoadEntry>>,
-    /// Channel on which the guest waits for the decision.
+    /// Channel for sending the chosen target to the guest that proposed the migration; `None` if this node proposed it.
     reply: Option<oneshot::Sender<PeerResponse>>,
 }
 
@@ -174,7 +175,7 @@ impl Balancer {
         }
     }
 
-    /// Ends a negotiation: the family migrates to `to`, or stays if that is `None`.
+    /// Ends the search for a target node: the family migrates to `to`, or stays if that is `None`.
     pub(in crate::agent) fn finish_negotiation(
         &mut self,
         negotiation: Negotiation,
@@ -215,8 +216,8 @@ fn may_be_same_version(wardens_are_current: Option<bool>, node_is_current: Optio
     wardens_are_current.zip(node_is_current).is_none_or(|(wardens, node)| wardens == node)
 }
 
-/// Removes the targets that are not allowed, and appends as many of the least loaded `spare_nodes` that are. A guest
-/// proposes only a few targets, and does not know which of them the family can use.
+/// Removes the targets that are not allowed, and replaces each with one of the least loaded `spare_nodes` that is. A
+/// guest proposes only a few targets, and does not know which of them the family can use.
 fn replace_unusable_targets(
     targets: &mut Vec<(LoadEntry, Estimate)>,
     spare_nodes: &[NodeLoad],

@@ -90,14 +90,15 @@ impl Balancer {
     }
 }
 
-/// Weight of the latest migration in the moving average of the costs.
+/// Weight of the latest migration in the moving averages of freeze time and throughput.
 const COST_SMOOTHING_WEIGHT: f64 = 0.2;
 
-/// Cap on the freeze time that is learned. A longer one is an outlier: counted in full, it would prevent all further
-/// migrations and so never be corrected.
+/// Cap on a migration's freeze time, in seconds, when it enters the moving average. A longer one is an outlier: counted
+/// in full, it would prevent all further migrations and so never be corrected.
 const FREEZE_MAX_S: f64 = 1.0;
 
-/// Range to which the throughput is clamped, because guests report the bytes sent.
+/// Range to which a migration's measured throughput is clamped, in MiB/s, because a guest may report a wrong number of
+/// bytes sent.
 const THROUGHPUT_RANGE_MIB_S: (f64, f64) = (1.0, 20_000.0);
 
 /// Minimum transfer size for measuring throughput; a smaller transfer ends before it reaches full speed.

@@ -63,8 +63,8 @@ impl OwnLoad {
         self.measured_at.is_none_or(|last| now.saturating_sub(last) >= MEASURE_INTERVAL)
     }
 
-    /// Takes a measurement. `demand` is the demand of the families here and `forwarded_call_cores` the cost of the
-    /// calls of those away, both in cores.
+    /// Measures this node's cores, memory and load. `demand` is the CPU demand of the families that run here, and
+    /// `forwarded_call_cores` the CPU spent on the forwarded calls of those that are away, both in cores.
     pub(super) fn measure(&mut self, now: Duration, demand: f64, forwarded_call_cores: f64) {
         self.forwarded_call_cores = forwarded_call_cores;
         if !self.shares_machine {
@@ -104,11 +104,12 @@ impl OwnLoad {
     }
 }
 
-/// Minimum time between two measurements, chosen so that every second poll measures.
+/// Minimum time between two measurements of this node's load, chosen so that the balancer measures in every second
+/// check for migrations.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(900);
 
-/// Weight of the latest sample in the moving average of the background demand. Each sample is instantaneous, and so
-/// noisy.
+/// Weight of the latest sample in the moving average of the CPU demand of unmanaged processes. Each sample is
+/// instantaneous, and so noisy.
 const BACKGROUND_SMOOTHING_WEIGHT: f64 = 0.2;
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use machine::procfs::{self, Process, TICKS_PER_S};
 use policy::balance::owner::OwnerActivity;
 
-/// Monitors the activity of a set of users.
+/// Monitors the terminal input and CPU use of the machine's owners.
 #[derive(Debug, Default)]
 pub(super) struct OwnerActivityMonitor {
     owners: Vec<u32>,
@@ -81,10 +81,11 @@ fn terminal_idle_time(owners: &[u32]) -> Option<Duration> {
     owned.filter_map(|file| now.duration_since(file.accessed().ok()?).ok()).min()
 }
 
-/// Maximum number of ancestors that are checked for an excluded process.
+/// Maximum number of a process's ancestors that are checked to decide whether it descends from a process that does not
+/// count as owner activity.
 const ANCESTORS_MAX: usize = 64;
 
-/// Interval between polls. Each scans all processes, at about 1 ms per 20 processes.
+/// Interval between two checks of the owners' activity. Each scans all processes, at about 1 ms per 20 processes.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 #[cfg(test)]

@@ -28,5 +28,5 @@ impl Balancer {
     }
 }
 
-/// Minimum CPU demand, in cores, for a process to be migrated away from home for load.
+/// Minimum CPU demand, in cores, for a process to be migrated away from home to balance CPU load.
 const CPU_DEMAND_MIN: f64 = 0.2;

@@ -51,7 +51,8 @@ impl Balancer {
         self.pending_actions.push(Action::RequestRebalance(Box::new(request)));
     }
 
-    /// Handles home's decision about a guest family.
+    /// Handles home's reply to a proposal to migrate a guest family away from this node. `to` is the chosen target, or
+    /// `None` if the family stays.
     pub(super) fn on_target_decided(&mut self, process: ProcessId, to: Option<NodeNumber>, now: Duration) {
         let Some(to) = to else { return self.cancel_departure(process, now) };
         if let Some(measurement) = self.meter.get(&process) {
@@ -121,7 +122,8 @@ impl Balancer {
         self.gossip.table().freshest(now, usize::MAX).iter().filter_map(|entry| entry.load().ok()).collect()
     }
 
-    /// Returns the loads of the other nodes that a decision considers, adjusted for comparison with this node.
+    /// Returns the loads of the candidate targets, which are the nodes with the most recent gossip, including the
+    /// families that this node has sent there since.
     pub(super) fn candidate_loads(&self, local_load: &NodeLoad, now: Duration) -> Vec<NodeLoad> {
         let entries = self.gossip.table().freshest(now, self.tunables.candidate_nodes_max);
         entries.iter().filter_map(|entry| self.adjusted_load(local_load, entry, now)).collect()
@@ -189,8 +191,9 @@ impl Balancer {
     }
 }
 
-/// Maximum number of rebalance requests in one pass.
+/// Maximum number of migrations that this node requests in one balancing pass.
 const REQUESTS_PER_PASS_MAX: usize = 64;
 
-/// Delay before a refused family is requested again, so that other families get their turn.
+/// Delay before this node again requests a migration for a family whose last request was refused, so that other
+/// families get their turn.
 const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(2);

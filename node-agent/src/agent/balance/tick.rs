@@ -148,5 +148,6 @@ fn communication_peers(
     peers
 }
 
-/// Maximum deviation of a poll from its schedule, as a fraction of the interval, so that nodes do not poll in step.
+/// Maximum random deviation of a balancing pass from its schedule, as a fraction of the interval, so that nodes do not
+/// balance at the same moment.
 const POLL_JITTER: f64 = 0.1;

@@ -31,13 +31,13 @@ impl LeaveCheck<'_> {
             let hint = format!("stop the agent and remove {}", self.node.dirs.state.display());
             ("it is the only node, so the cluster would cease to exist".to_owned(), hint)
         } else if guests > 0 {
-            let hint = "move them home first; list them with: homing ps".into();
+            let hint = "move the guest programs home first; list them with: homing ps".into();
             (format!("{guests} programs of other nodes run here"), hint)
         } else if away > 0 {
-            let hint = "bring them home first; list them with: homing ps".into();
+            let hint = "bring those programs home first; list them with: homing ps".into();
             (format!("{away} programs of this node run on other nodes"), hint)
         } else if tasks > 0 {
-            let hint = "wait for them, or cancel them: homing jobs".into();
+            let hint = "wait for the tasks, or cancel their jobs: homing jobs".into();
             (format!("{tasks} tasks of submitted jobs run here, and their results would be lost"), hint)
         } else if self.admitter.has_ca_key() && !self.has_ca_holder_besides(&self.node.me.name) {
             (ONLY_CA_HOLDER_MESSAGE.into(), self.copy_ca_hint())

@@ -39,7 +39,7 @@ pub(in crate::agent) async fn revoke(
     if !participant.wait_until_removed(id, HANDOVER_TIMEOUT).await {
         let reason = "it has retired as a server, but no other server has replaced it yet";
         return Err(Failure::new(ExitCode::NoAgent, summary, reason)
-            .next("check which servers are reachable, then retry: homing raft status"));
+            .next("check which Raft servers are reachable, then retry: homing raft status"));
     }
     remove_node(handle, id, &summary).await
 }
@@ -68,7 +68,8 @@ fn node_id_by_name(handle: &Handle, name: &str, summary: &str) -> Result<NodeId,
     found.ok_or_else(|| Failure::new(ExitCode::NotFound, summary, reason).next("homing nodes"))
 }
 
-/// Removes this node from the cluster. A server first hands over to another server.
+/// Removes this node from the cluster. If it is a Raft server, it first waits until another one can take over, and
+/// gives up that role.
 pub(in crate::agent) async fn leave(participant: &Participant, me: &Member) -> Result<Response, Failure> {
     let summary = "cannot leave the cluster";
     if !matches!(participant.status().await, Ok(Some(_))) {
@@ -97,8 +98,8 @@ pub(in crate::agent) async fn leave(participant: &Participant, me: &Member) -> R
     }
 }
 
-/// Waits until the cluster can continue without this server: if it is the leader, another server must have replicated a
-/// new commit.
+/// Waits until the cluster can continue without this Raft server: if it is the leader, another one must have replicated
+/// a newly committed entry.
 async fn wait_for_successor(participant: &Participant, me: &Member) {
     loop {
         let is_committed = participant.handle().propose(super::set_address_command(me)).await.is_ok();
@@ -139,19 +140,20 @@ fn proposal_failure(summary: &str, error: &ProposeError) -> Failure {
         }
         ProposeError::Refused(Refused::Membership(Why::UnknownNode)) => (ExitCode::NotFound, "homing nodes"),
         ProposeError::Refused(Refused::NotAllowed) => {
-            (ExitCode::NotAllowed, "run this on a server; list them with: homing raft status")
+            (ExitCode::NotAllowed, "run this on a Raft server; list them with: homing raft status")
         }
         ProposeError::Refused(_) | ProposeError::TooLarge => (ExitCode::Failed, ""),
         ProposeError::NoQuorum { .. } | ProposeError::Stopped(_) => {
-            (ExitCode::NoAgent, "check which servers are unreachable: homing nodes, homing raft status")
+            (ExitCode::NoAgent, "check which Raft servers are unreachable: homing nodes, homing raft status")
         }
     };
     let failure = Failure::from_error(code, summary, error);
     if hint.is_empty() { failure } else { failure.next(hint) }
 }
 
-/// Timeout for another server to catch up, and for the voter configuration to change.
+/// Timeout for each step of removing a Raft server: for another one to catch up with the log, and for the set of voters
+/// to change.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Time allowed for a commit to reach another server before checking its progress.
+/// Time allowed for a committed entry to reach another Raft server before its replication progress is checked.
 const REPLICATION_POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -107,8 +107,8 @@ impl Admitter {
         signer.current_ca(self.state().membership.rotation())
     }
 
-    /// Fails during a CA rotation until this node has its new certificate, because a token pins the CA that the joining
-    /// node must see here.
+    /// Fails during a CA rotation until this node has its certificate from the new CA. A join token contains the
+    /// fingerprint of a CA, which must be the issuer of the certificate that this node presents.
     fn check_certificate_is_current(&self, summary: &str) -> Result<(), Failure> {
         match self.state().membership.rotation() {
             Some(rotation)

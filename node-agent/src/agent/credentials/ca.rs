@@ -72,7 +72,8 @@ impl CaKeys {
         rotation.map_or_else(|| first.clone(), |rotation| rotation.trusted_pem(&first))
     }
 
-    /// Creates and saves a successor CA. Earlier candidates are kept, because their proposals may still be committed.
+    /// Creates and saves a new CA for a CA rotation. CAs created by earlier attempts are kept, because their Raft
+    /// proposals may still be committed.
     pub(in crate::agent) fn create_successor(
         &self,
         cluster: &str,

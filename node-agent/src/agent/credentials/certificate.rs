@@ -24,7 +24,7 @@ use crate::agent::{Event, is_recent};
 pub(super) struct RenewalState {
     /// When a new certificate was last requested.
     last_request: Option<Instant>,
-    /// Number of renewal requests made with the key alone, after the certificate expired.
+    /// Number of renewal requests since the certificate expired, in which the node authenticates with its key alone.
     key_only_attempts: u32,
     /// The last CA rotation step that this node confirmed to the cluster, and when.
     pub(in crate::agent) confirmed_step: Option<(RotationStep, Instant)>,
@@ -131,7 +131,7 @@ impl Credentials {
             }
             // The request was for a CA rotation, which waits for this node; the current certificate is not about to
             // expire.
-            Err(reason) => tracing::info!("no new certificate yet: {reason}"),
+            Err(reason) => tracing::info!("no certificate from the new CA yet: {reason}"),
         }
         None
     }
@@ -192,7 +192,7 @@ async fn renew_expired(identity: &NodeIdentity, addrs: Vec<SocketAddr>) -> Renew
     Err(reason)
 }
 
-/// Sends a signing request to each server in turn, until the one with the CA key signs it.
+/// Sends a certificate signing request to each Raft server in turn, until the one with the CA key signs it.
 async fn request_signature(servers: Vec<Connection>, request_der: Vec<u8>) -> Result<String, RenewalError> {
     let mut reason = RenewalError::NoServer;
     for server in servers {
@@ -206,10 +206,12 @@ async fn request_signature(servers: Vec<Connection>, request_der: Vec<u8>) -> Re
     Err(reason)
 }
 
-/// Time that a newly started agent gets to connect to a server before a renewal attempt counts as failed.
+/// Time that a newly started agent gets to connect to a Raft server before an attempt to renew its certificate counts
+/// as failed.
 const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
-/// Interval between renewal attempts. There are months before the certificate expires.
+/// Interval between attempts to renew this node's certificate. It can be long, because renewal starts months before the
+/// certificate expires.
 const RENEWAL_RETRY_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Initial retry interval after the certificate has expired. It is short, because the CA node may just be restarting

@@ -16,7 +16,7 @@ pub(in crate::agent) enum SigningError {
     NoCaKey,
     #[error("the cluster's CA key is not in {}", .0.display())]
     KeyMissing(PathBuf),
-    #[error("it does not belong to the cluster")]
+    #[error("the requesting node does not belong to the cluster")]
     NotMember,
     #[error("the request is for another key than the member's")]
     WrongKey,
@@ -27,13 +27,13 @@ pub(in crate::agent) enum SigningError {
 /// Why this node has not obtained a new certificate.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::agent) enum RenewalError {
-    #[error("no server is connected")]
+    #[error("this node is not connected to any Raft server")]
     NoServer,
-    #[error("no other member is known")]
+    #[error("this node knows no other member of the cluster")]
     NoMember,
-    #[error("a server sent an unexpected reply")]
+    #[error("a Raft server sent an unexpected reply to the certificate request")]
     UnexpectedReply,
-    /// The server's own error, as it was received.
+    /// The error with which a Raft server refused to sign the certificate.
     #[error("{0}")]
     FromPeer(PeerError),
     #[error(transparent)]

@@ -44,7 +44,8 @@ impl Credentials {
         }
     }
 
-    /// Trusts exactly these CAs from the next time the endpoint is updated.
+    /// Replaces the CAs that this node trusts. The QUIC endpoint uses them once
+    /// [`Credentials::install_pending_identity`] has run.
     ///
     /// Closes connections authenticated by any other CA, which would otherwise stay open indefinitely. Members
     /// reconnect.
@@ -112,11 +113,12 @@ impl Credentials {
 /// Interval between attempts to get a certificate from the new CA.
 const CERTIFICATE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Delay before retrying after the endpoint has rejected the new identity, for example because the clock is wrong.
+/// Delay before the trusted CAs are changed again after the QUIC endpoint has rejected a new certificate or list of
+/// CAs, for example because the clock is wrong.
 const TRUST_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Close reason for a connection with a certificate from a replaced CA. Peers compare this text, so it must not change.
 pub(in crate::agent) const REPLACED_CA_REASON: &str = "the certificate is one of a former authority";
 
-/// Interval between attempts to confirm a rotation step.
+/// Interval between attempts to record in the replicated state that this node has completed a step of the CA rotation.
 const CONFIRM_RETRY_INTERVAL: Duration = Duration::from_secs(5);
