@@ -8,11 +8,10 @@
 //! | [`RESERVED_REGIONS`] | homing's code and buffers ([`ReservedRegion`](crate::process::reserved_region::ReservedRegion)); deputy memory that is being freed gradually lies in the next free slot | in every process of a family |
 //! | [`STAGING_AREA_START`] and above | memory that comes home, until its final address is free; wherever the program has mapped nothing | in a deputy |
 
-/// Temporary address for the kernel's own mappings while they are relocated. It lies below the other areas in this
-/// module.
+/// Temporary address for `[vdso]` and `[vvar]` while they are relocated. It lies below the other areas in this module.
 pub(crate) const KERNEL_MAPPINGS_TEMP: u64 = 0x1000_0000_0000;
 
-/// Address of the scratch page, just below the first reserved region.
+/// Address of the page that holds the arguments of injected system calls, just below the first reserved region.
 pub(crate) const SCRATCH: u64 = 0x1233_0000_0000;
 
 /// The first candidate address for a reserved region, and the distance to the next ones. They lie below the addresses

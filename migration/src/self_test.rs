@@ -133,7 +133,7 @@ fn ignore_timeout<T>(result: Result<T, SelfTestError>) -> Result<(), SelfTestErr
     if timed_out { Ok(()) } else { Err(error) }
 }
 
-/// An arbitrary PID other than that of the family's init process.
+/// The PID of the stub process that the self-test builds: any value other than that of the family's init.
 const STUB_PID: HomePid = HomePid::new(2);
 
 #[cfg(test)]

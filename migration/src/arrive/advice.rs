@@ -8,7 +8,8 @@ use crate::process::batch::Batch;
 use crate::process::reserved_region::ReservedRegion;
 use crate::travel::image::{Advice, Layout, Vma};
 
-/// Sets or clears each kind of advice, with one call for each run of consecutive mappings that have the same value.
+/// Sets or clears each kind of `madvise` advice, with one call for each run of consecutive mappings that have the same
+/// value.
 pub(crate) fn restore_advice(batch: &mut Batch, layout: &Layout, reserved_region: ReservedRegion) {
     // A call may span unmapped addresses, but must not cover the kernel's or homing's own mappings.
     let foreign: Vec<u64> =

@@ -143,7 +143,8 @@ pub(crate) fn finish_thread(
 }
 
 impl Restorer<'_> {
-    /// Reads a clock with an injected call and stores the result where home's vDSO code expects it.
+    /// Reads a clock with an injected system call and stores the result in the body's `[vvar]`, where home's vDSO code
+    /// expects it.
     fn write_clock_value(&mut self, at: u64, datum: VvarField) -> Result<(), BuildError> {
         let Some((call, clock)) = datum.query() else { return Ok(()) };
         let scratch = self.reserved_region.scratch();

@@ -116,12 +116,12 @@ pub(crate) struct CgroupExit(Vec<ExitHandle>);
 struct ExitHandle {
     parent: File,
     name: String,
-    /// The file for moving processes out of the family's cgroup.
+    /// The membership file of the cgroup to which the process moves when it leaves the family's cgroup.
     original: File,
 }
 
 impl CgroupExit {
-    /// Returns the descriptors that must be kept open.
+    /// Returns the descriptors that must stay open so that the process can leave and remove the cgroups later.
     pub(crate) fn descriptors(&self) -> impl Iterator<Item = RawFd> {
         self.0.iter().flat_map(|handle| [handle.parent.as_raw_fd(), handle.original.as_raw_fd()])
     }
@@ -183,7 +183,7 @@ pub fn controllers() -> Vec<&'static str> {
     CONTROLLERS.into_iter().filter(is_available).collect()
 }
 
-/// Returns how many more bytes all guests together may use, if their unit has a `MemoryMax=`.
+/// Returns how many more bytes all guest processes together may use, if their systemd unit has a `MemoryMax=`.
 #[must_use]
 pub fn memory_left_bytes() -> Option<u64> {
     let delegation @ Delegation::Unit(_) = Delegation::current() else { return None };

@@ -10,7 +10,8 @@ use crate::process::tracee::TraceError;
 use crate::travel::image::Layout;
 use crate::travel::pages::{PAGE, PageRun};
 
-/// Prevents huge pages in the blocks in which these empty ranges begin.
+/// Keeps the kernel from allocating transparent huge pages for the 2 MiB blocks in which these unpopulated ranges
+/// begin.
 pub(crate) fn prevent_in_holes(
     remote: &mut Remote<'_>,
     layout: &Layout,
@@ -21,7 +22,7 @@ pub(crate) fn prevent_in_holes(
     prevent_at_pages(remote, &holes.iter().map(|hole| hole.start).filter(is_anonymous).collect::<Vec<_>>())
 }
 
-/// Prevents huge pages in the blocks of these pages of anonymous memory.
+/// Keeps the kernel from allocating transparent huge pages for the 2 MiB blocks that contain these anonymous pages.
 pub(crate) fn prevent_at_pages(remote: &mut Remote<'_>, pages: &[u64]) -> Result<(), TraceError> {
     if pages.is_empty() {
         return Ok(());

@@ -59,7 +59,7 @@ fn in_step<E: Into<io::Error>>(what: &'static str) -> impl FnOnce(E) -> InitErro
     move |error| InitError::Step { what, source: error.into() }
 }
 
-/// The warden's handle to a family's init and spawner.
+/// The guest warden's handle to a family's init (PID 1) and to its spawner, the helper that starts stub processes.
 #[derive(Debug)]
 pub struct FamilyInit {
     spawner: OwnedFd,
@@ -205,7 +205,7 @@ const FAMILY_UID_BASE: u64 = 0x7800_0000;
 const LOCAL_USERS_END: u64 = 1 << 20;
 /// The kernel's own limit (`PID_MAX_LIMIT`).
 const PIDS_MAX: u64 = 1 << 22;
-/// Number of IDs at the end of a small ID range from which family users are chosen.
+/// Number of IDs at the end of a container's small UID range from which the UIDs of families are chosen.
 const SMALL_RANGE_UIDS: u64 = 4096;
 const KEEP_FD_COMMAND: u8 = 1;
 

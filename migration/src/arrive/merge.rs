@@ -21,7 +21,7 @@ use crate::process::remote::{Remote, mremap_args};
 use crate::travel::image::{Backing, Layout, Vma};
 use crate::travel::pages;
 
-/// Checks every anonymous mapping of a stopped process, and recreates those that are split.
+/// Recreates each anonymous mapping of a stopped process that is one VMA in `layout` but several in the kernel.
 ///
 /// # Errors
 /// Fails if the process dies or runs out of memory.
@@ -67,12 +67,13 @@ fn recreate_mapping(remote: &mut Remote<'_>, pid: LocalPid, vma: &Vma) -> Result
         batch.push_optional(libc::SYS_prctl, restore);
     }
     let args = mremap_args(temp_address, vma.len(), vma.start);
-    batch.push_required("moving a merged mapping into place", libc::SYS_mremap, args);
+    batch.push_required("replacing a split mapping with its merged copy", libc::SYS_mremap, args);
     restore_attributes(&mut batch, vma);
     Ok(batch.run(remote)?)
 }
 
-/// Temporary address for the copy. It lies below the reserved regions, where programs map nothing.
+/// Temporary address at which a split mapping is rebuilt in one piece. It lies below the reserved regions, where
+/// programs map nothing.
 const TEMP_BASE: u64 = 0x1100_0000_0000;
 const TEMP_ALIGNMENT: u64 = 1 << 30;
 /// Number of pages copied per batch (1 MiB).

@@ -127,7 +127,7 @@ impl Restorer<'_> {
             self.remote.call_checked("setting the robust futex list", libc::SYS_set_robust_list, args)?;
         }
         let args = [thread.tid_address];
-        self.remote.call_checked("setting the thread id address", libc::SYS_set_tid_address, args)?;
+        self.remote.call_checked("setting clear_child_tid", libc::SYS_set_tid_address, args)?;
         let (pointer, flags, size) = thread.alternate_stack;
         self.write_scratch_words(&[pointer, u64::from(flags.unsigned_abs()), size])?;
         let args = [self.reserved_region.scratch(), 0];

@@ -31,7 +31,7 @@ struct SharedMemoryFile {
     file: File,
     /// The same file opened read-only, for read-only mappings.
     read_only: File,
-    /// The objects, indexed by slot. Released slots are reused.
+    /// The shared memory objects, indexed by their position in the file. Released positions are reused.
     objects: Mutex<Vec<Option<SharedObject>>>,
     /// Limit on the total size of all objects. It is needed because pages that arrive from another node are not charged
     /// to the family's cgroup.
@@ -178,8 +178,7 @@ pub(crate) const READABLE_FD: RawFd = 2;
 pub const MAPPED_NAME: &str = "/memfd:homing-shared (deleted)";
 const MEMFD_NAME: &str = "homing-shared";
 
-/// File space for each shared memory object (its slot): 1 TiB, so that an access past the end of an object stays within
-/// its slot.
+/// File space for each shared memory object: 1 TiB, so that an access past the end of an object cannot reach the next.
 const SLOT_BYTES: u64 = 1 << 40;
 /// Maximum number of shared memory objects of a family, which follows from the maximum file size.
 const SLOTS_MAX: u64 = 1 << 22;

@@ -51,9 +51,9 @@ pub enum BuildError {
     #[error("restoring the state of the migrated process")]
     Trace(#[from] TraceError),
     /// An operation on a descriptor of the new process failed.
-    #[error("fetching a descriptor of the new process")]
+    #[error("accessing a file descriptor of the process being restored")]
     Descriptor(#[source] Errno),
-    /// The kernel's own mappings differ from those at home.
+    /// This kernel's special mapping with the given name, such as `[vdso]`, differs from home's.
     #[error(
         "this node runs a different kernel than home, and home's version of homing does not send its \
          {0} mapping; install the same version on both"
@@ -270,9 +270,9 @@ pub(crate) fn map_reserved_region(
     let code = (libc::PROT_READ | libc::PROT_EXEC) as u64;
     let data = (libc::PROT_READ | libc::PROT_WRITE) as u64;
     let args = [reserved_region.code(), PAGE, code, fixed, u64::MAX, 0];
-    remote.call_checked("mapping the code page", libc::SYS_mmap, args)?;
+    remote.call_checked("mapping the reserved region's code", libc::SYS_mmap, args)?;
     let args = [reserved_region.scratch(), SCRATCH_BYTES, data, fixed, u64::MAX, 0];
-    remote.call_checked("mapping the scratch area", libc::SYS_mmap, args)?;
+    remote.call_checked("mapping memory for call arguments", libc::SYS_mmap, args)?;
     memory.write_all_at(&TRAP_CODE, reserved_region.code())?;
     Ok(())
 }
@@ -286,7 +286,7 @@ fn unmap_all(
     for map in procfs::maps(outer_pid)? {
         if !map.is_special() && !reserved_region.range().contains(&map.start) {
             let args = [map.start, map.end - map.start];
-            remote.call_checked("unmapping the stub's memory", libc::SYS_munmap, args)?;
+            remote.call_checked("emptying the stub process's memory", libc::SYS_munmap, args)?;
         }
     }
     Ok(())

@@ -54,7 +54,7 @@ pub fn apply_layout(
         let Some(vma) = step.add_to_batch(&mut batch) else { continue };
         if vma.backing == Backing::Home {
             let range = format!("{:x}-{:x}", vma.start, vma.end);
-            return Err(io::Error::other(format!("home has no file mapped at {range}")).into());
+            return Err(io::Error::other(format!("the deputy lacks the file mapping at {range}")).into());
         }
         new.push(vma);
     }

@@ -18,7 +18,8 @@ use crate::process::remote::Remote;
 use crate::process::tracee::{Stopped, Waiter};
 use crate::travel::image::{ProcessImage, SignalAction, ThreadImage};
 
-/// Makes a new program ignore SIGTRAP, as it would have inherited: its deputy's traps have reset the action.
+/// Makes a program that was just executed at home ignore SIGTRAP. It should have inherited that action, but the `int3`
+/// traps in its deputy have reset it.
 ///
 /// # Errors
 /// When the process dies.
@@ -33,7 +34,7 @@ pub fn ignore_sigtrap(task: Stopped, waiter: &Waiter) -> Result<Stopped, BuildEr
     let (Ok(area), Ok(())) =
         (RecoveryArea::find(pid), procvm::write(pid, RemoteAddr::new(at), &action.to_bytes()))
     else {
-        tracing::warn!(%pid, "the new program does not inherit an ignored SIGTRAP");
+        tracing::warn!(%pid, "cannot keep SIGTRAP ignored across execve; the new program gets the default");
         return Ok(task);
     };
     let mut remote = Remote::recoverable(waiter, task, &area)?;
@@ -71,8 +72,8 @@ pub(super) fn move_to_leader_queue(image: &mut ProcessImage) -> io::Result<()> {
     Ok(())
 }
 
-/// Dequeues a thread's real-time signals at home and appends them to those that it brings, so that they are requeued in
-/// order.
+/// Dequeues the real-time signals that are pending for a returning thread at home and appends them to the older ones in
+/// its image, so that all are requeued in order.
 pub(super) fn dequeue_newer_signals(
     restorer: &mut Restorer<'_>,
     thread: &mut ThreadImage,

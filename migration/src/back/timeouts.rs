@@ -20,10 +20,12 @@ use crate::process::deadline::{Deadline, is_interruption};
 use crate::process::tracee::{Running, TraceError, Waiter};
 use crate::travel::image::ProcessImage;
 
-/// The hidden subcommand that starts the helper process. Its arguments are [`TimedWait`]s.
+/// The hidden subcommand that starts the helper process which makes restarted system calls time out at their original
+/// deadlines. Its arguments are [`TimedWait`]s.
 pub const END_WAITS_VERB: &str = "end-waits";
 
-/// A thread whose restarted system call is tagged with a deadline.
+/// A thread whose restarted system call must time out at its original deadline, which is stored in the upper half of
+/// the call's number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimedWait {
     pid: LocalPid,
@@ -31,8 +33,8 @@ pub struct TimedWait {
     deadline: Deadline,
 }
 
-/// Tags the calls that the threads of a process are about to restart. Returns those that would time out noticeably
-/// late.
+/// Stores the original deadline in the number of each system call that the threads of a process are about to restart.
+/// Returns the calls that would time out noticeably late.
 pub fn tag_calls(image: &mut ProcessImage) -> Vec<TimedWait> {
     let (pid, threads) = (image.pid.at_home(), image.threads.iter_mut());
     threads
@@ -40,8 +42,9 @@ pub fn tag_calls(image: &mut ProcessImage) -> Vec<TimedWait> {
         .collect()
 }
 
-/// Tags the call that one thread is about to restart, and returns it if it would time out noticeably late. A call that
-/// has only just started is tagged too, or frequent migrations could postpone its timeout forever.
+/// Stores the original deadline in the number of the system call that a thread is about to restart, and returns the
+/// call if it would time out noticeably late. The deadline is stored even for a call that has only just started, or
+/// frequent migrations could postpone its timeout forever.
 pub(crate) fn tag_call(
     pid: LocalPid,
     tid: LocalPid,
@@ -73,8 +76,9 @@ pub fn enforce_deadlines(waits: &[TimedWait]) -> Result<(), Errno> {
 }
 
 impl TimedWait {
-    /// Returns whether the call may still be waiting. `sleeps` is the thread's sleep count when it was first seen in
-    /// the call. A thread that has run since then is left alone, because attaching would disturb its next call.
+    /// Makes the thread's system call time out if its deadline has passed, and returns whether it may still be waiting.
+    /// `sleeps` is the thread's count of voluntary context switches when it was first seen in the call. A thread that
+    /// has run since then is left alone, because attaching would disturb its next call.
     fn expire_if_due(&self, sleeps: &mut Option<u64>, waiter: &Waiter) -> bool {
         let TimedWait { pid, tid, deadline } = *self;
         let Some(count) = procfs::sleep_count(pid, tid) else { return false };
@@ -93,7 +97,7 @@ impl TimedWait {
             return true;
         }
         if let Err(error) = self.expire(waiter) {
-            tracing::debug!(%tid, %error, "cannot expire a restarted call at its deadline; it will time out late");
+            tracing::debug!(%tid, %error, "cannot end a restarted system call at its deadline; it times out late");
         }
         false
     }
@@ -137,8 +141,8 @@ impl FromStr for TimedWait {
     }
 }
 
-/// Calls that have waited less than this are not tagged and time out late by that much. This avoids starting a helper
-/// whenever an event loop comes home.
+/// A restarted system call that had waited less than this is not ended at its original deadline, and times out late by
+/// that much. This avoids starting a helper process whenever an event loop comes home.
 const TIME_WAITED_MIN: Duration = Duration::from_millis(250);
 
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(2);

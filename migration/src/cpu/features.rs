@@ -231,7 +231,7 @@ impl CpuidRegister {
     }
 }
 
-/// The best-known features, newest first.
+/// The best-known CPU features, newest first. A summary of features names these before any others.
 const WELL_KNOWN: [&str; 5] = ["amx_tile", "avx512f", "avx2", "avx", "fma"];
 
 /// Pairs of a base feature and the prefix of its extensions, which a summary omits if it names the base.

@@ -76,7 +76,7 @@ impl SignalFrame {
         })
     }
 
-    /// Returns the area converted for this CPU, or `None` if no suitable format fits in the frame.
+    /// Returns the frame's XSAVE area converted for this CPU, or `None` if no suitable format fits in the frame.
     fn converted(&self, local_area: &[u8]) -> Option<Vec<u8>> {
         // Up to AVX all CPUs use the same layout, and kernels accept areas smaller than their own.
         let common = registers::enabled_components(local_area) & (SSE | AVX);
@@ -130,10 +130,12 @@ const XSAVE_ALIGNMENT: usize = 64;
 /// Distance between `rsp` and `fpstate` in `struct sigcontext`.
 const RSP_BEFORE_POINTER: usize = 64;
 
-/// Maximum distance in words from the `fpstate` pointer to the area: the rest of the context, `siginfo` and padding.
+/// Maximum distance in words from a signal frame's `fpstate` pointer to its XSAVE area: the rest of the context,
+/// `siginfo` and padding.
 const CONTEXT_WORDS_MAX: usize = 64;
 
-/// Limits of the search: how much stack a handler may have used, and how deeply handlers may be nested.
+/// Limits of the search for signal frames: how much stack a signal handler may have used, and how deeply signal
+/// handlers may be nested.
 const STACK_BYTES_MAX: usize = 128 << 10;
 const NESTED_HANDLERS_MAX: usize = 8;
 

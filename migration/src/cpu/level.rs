@@ -104,7 +104,8 @@ const HWCAPS: &[u8] = b"glibc.cpu.hwcaps=";
 /// The library that a program dynamically linked with glibc has mapped.
 const GLIBC_PATH_SUFFIX: &str = "/libc.so.6";
 
-/// XSAVE stays enabled: without it, lazy binding would lose the vector arguments of a program that uses AVX anyway.
+/// The `GLIBC_TUNABLES` value that restricts glibc to x86-64-v2. XSAVE stays enabled: without it, lazy binding would
+/// lose the vector arguments of a program that uses AVX anyway.
 const V2_TUNABLES: &str = "glibc.cpu.hwcaps=-AVX,-AVX2,-FMA,-FMA4,-BMI1,-BMI2,-LZCNT,-MOVBE,-RTM,-XSAVEC,-AVX512F,\
     -AVX512CD,-AVX512BW,-AVX512DQ,-AVX512ER,-AVX512PF,-AVX512VL,-AVX_Fast_Unaligned_Load";
 const V3_TUNABLES: &str = "glibc.cpu.hwcaps=-FMA4,-RTM,-XSAVEC,-AVX512F,-AVX512CD,-AVX512BW,-AVX512DQ,-AVX512ER,\

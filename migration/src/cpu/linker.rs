@@ -13,8 +13,8 @@ use machine::procfs::{self, MapLine};
 
 use crate::process::memory::{open_memory, read_words};
 
-/// Makes a program's dynamic linker reserve enough stack for any CPU. Does nothing if the program has no such linker or
-/// the linker is not initialised yet.
+/// Makes a program's dynamic linker reserve enough stack to save the registers of any CPU during lazy binding. Does
+/// nothing if the program has no such linker or the linker is not initialised yet.
 ///
 /// # Errors
 /// Fails if the program's memory cannot be read or written.
@@ -32,7 +32,8 @@ fn read_size(memory: &File, size_address: u64) -> io::Result<u64> {
     read_words(memory, size_address).map(|[size]| size)
 }
 
-/// Finds the address of the variable that holds the save area's size, by decoding the linker's code that reads it.
+/// Finds the address of the dynamic linker's variable that holds the size of its XSAVE area, by decoding the code that
+/// reads it.
 fn find_size_variable(memory: &File, maps: &[MapLine]) -> io::Result<Option<u64>> {
     let is_code = |map: &&MapLine| map.protection & libc::PROT_EXEC.unsigned_abs() != 0;
     let name =
@@ -59,8 +60,8 @@ const LINKER_PREFIX: &str = "ld-";
 /// Maximum amount of linker code to search, about ten times its real size.
 const CODE_BYTES_MAX: usize = 2 << 20;
 
-/// Save area size that fits any CPU: the linker's own prefix (64), an area up to AVX-512 in Intel's layout, which is
-/// the longest (2688), and the APX registers (128).
+/// A size for the dynamic linker's register save area that fits any CPU: the linker's own prefix (64), an XSAVE area up
+/// to AVX-512 in Intel's layout, which is the longest (2688), and the APX registers (128).
 const SAVE_AREA_BYTES: u64 = 2880;
 
 #[cfg(test)]

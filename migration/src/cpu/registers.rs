@@ -101,14 +101,14 @@ pub(crate) fn without_xsave(mut registers: Vec<u8>) -> Vec<u8> {
     registers
 }
 
-/// Creates a zeroed area with the given size and component masks.
+/// Creates a zeroed XSAVE area with the given size and component masks.
 pub(super) fn new_area(bytes: usize, enabled: u64, in_use: u64) -> Vec<u8> {
     let mut area = vec![0; bytes.max(SSE_BYTES)];
     set_masks(&mut area, enabled, in_use);
     area
 }
 
-/// Stores the masks of enabled and in-use components in an area.
+/// Stores the masks of enabled and in-use components in an XSAVE area.
 pub(super) fn set_masks(area: &mut [u8], enabled: u64, in_use: u64) {
     for (offset, bits) in [(ENABLED_OFFSET, enabled), (IN_USE_OFFSET, in_use)] {
         area[offset..offset + 8].copy_from_slice(&bits.to_le_bytes());
@@ -122,7 +122,8 @@ struct XsaveArea<'a> {
     enabled: u64,
     /// Components that the thread may have changed (XSTATE_BV).
     in_use: u64,
-    /// The offset column of [`COMPONENTS`] that applies: the one whose last component ends where the area ends.
+    /// Which vendor's offsets in [`COMPONENTS`] apply (0 for Intel, 1 for AMD): those whose last component ends where
+    /// the XSAVE area ends.
     column: Option<usize>,
 }
 
@@ -181,7 +182,7 @@ pub(super) const APX: u64 = 1 << 19;
 /// All components that Linux enables for user programs.
 pub(super) const USER_COMPONENTS: u64 = SSE | AVX | AVX_512 | PKRU | AMX | APX;
 
-/// Size of an area that contains only [`SSE`].
+/// Size of an XSAVE area that contains only the x87 and SSE state.
 const SSE_BYTES: usize = 576;
 
 const AVX_512_NAME: &str = "AVX-512 registers";
@@ -193,7 +194,7 @@ const NO_OFFSET: usize = 1 << 20;
 /// Initial value of the PKRU register, which allows only protection key 0 (the kernel's `init_pkru`).
 const INITIAL_PKRU: [u8; 4] = 0x5555_5554_u32.to_le_bytes();
 
-/// Offset at which the kernel stores the mask of enabled components in an area.
+/// Offset at which the kernel stores the mask of enabled components (XCR0) in an XSAVE area.
 const ENABLED_OFFSET: usize = 464;
 
 /// Offset of the mask of components that are not in their initial state (XSTATE_BV).

@@ -20,8 +20,8 @@ pub(crate) fn includes_tiles(components: u64) -> bool {
     components & 1 << TILE_DATA_COMPONENT != 0
 }
 
-/// Requests the permission if this machine has AMX. A thread with data in the tile registers is refused on a CPU
-/// without them anyway.
+/// Adds the `arch_prctl` call that lets a process use the AMX tile registers, if this machine has AMX. A thread with
+/// data in those registers is refused on a CPU without them anyway.
 pub(crate) fn request_permission(batch: &mut Batch) {
     if includes_tiles(xcr0::enabled_components()) {
         let args = [REQUEST_PERMISSION, TILE_DATA_COMPONENT];
@@ -29,7 +29,7 @@ pub(crate) fn request_permission(batch: &mut Batch) {
     }
 }
 
-/// `XFEATURE_XTILEDATA`.
+/// Number of the XSAVE component that holds the AMX tile registers: `XFEATURE_XTILEDATA`.
 const TILE_DATA_COMPONENT: u64 = 18;
 
 /// `ARCH_GET_XCOMP_PERM` and `ARCH_REQ_XCOMP_PERM`.

@@ -41,13 +41,14 @@ pub enum CaptureError {
 /// How system calls are injected into the process that is captured.
 #[derive(Clone, Copy, Debug)]
 pub enum Injection<'a> {
-    /// For a program at home before its move, which must keep running if the warden dies during a call.
+    /// Calls are injected through code that restores the thread if the warden dies during one. Used for a program at
+    /// home before its migration, which must keep running in that case.
     Recoverable(&'a RecoveryArea),
-    /// For a body, which has homing's `syscall; int3` code and a scratch page.
+    /// Calls are injected through the `syscall; int3` code in the reserved region. Used for a body.
     Trap {
         /// Address of the `syscall; int3` code in the body.
         code: u64,
-        /// Address of the scratch page.
+        /// Address of the page that holds the arguments and results of injected calls.
         scratch: u64,
         /// The home TID of each of the body's threads.
         home_tids: &'a HashMap<LocalPid, HomePid>,
@@ -183,7 +184,7 @@ impl StateReader<'_> {
         captured: &mut ThreadImage,
     ) -> Result<(), CaptureError> {
         let args = [libc::PR_GET_TID_ADDRESS as u64, self.scratch];
-        remote.call_checked("reading the thread id address", libc::SYS_prctl, args)?;
+        remote.call_checked("reading the clear_child_tid address", libc::SYS_prctl, args)?;
         captured.tid_address = u64::from_le_bytes(self.read_scratch()?);
         let args = [0, self.scratch];
         remote.call_checked("reading the alternate signal stack", libc::SYS_sigaltstack, args)?;

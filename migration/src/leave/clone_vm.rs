@@ -17,7 +17,8 @@ pub(super) fn find_sibling(pid: LocalPid) -> io::Result<Option<LocalPid>> {
     Ok(find_lasting_sibling(pid, all_pids()?))
 }
 
-/// Searches only the children of `pid`, which is fast enough to do while the process is frozen.
+/// Searches only the children of `pid` for a process that shares its address space (`CLONE_VM`), which is fast enough
+/// to do while the process is frozen.
 pub(super) fn find_child_sibling(pid: LocalPid) -> Option<LocalPid> {
     find_lasting_sibling(pid, procfs::children(pid))
 }

@@ -158,9 +158,9 @@ impl Restorer<'_> {
             self.remote.call_checked("unregistering rseq", libc::SYS_rseq, args)?;
         }
         if thread.robust.0 != 0 {
-            self.remote.call_checked("clearing the robust list", libc::SYS_set_robust_list, [0, 24])?;
+            self.remote.call_checked("clearing the robust futex list", libc::SYS_set_robust_list, [0, 24])?;
         }
-        self.remote.call_checked("clearing the thread id address", libc::SYS_set_tid_address, [0; 6])?;
+        self.remote.call_checked("resetting clear_child_tid", libc::SYS_set_tid_address, [0; 6])?;
         self.remote.clear_stack_pointer();
         self.write_scratch_words(&[0, libc::SS_DISABLE as u64, 0])?;
         let args = [self.reserved_region.scratch()];

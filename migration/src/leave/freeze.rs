@@ -113,8 +113,8 @@ impl FrozenProcess {
         Err(FreezeError::ThreadChurn(pid))
     }
 
-    /// Lets `inject` make system calls in the leader thread, and then restores that thread. If `inject` fails, the thread
-    /// is left to its recovery code.
+    /// Lets `inject` make system calls in the leader thread, and then restores that thread. If `inject` fails, the code
+    /// in `area` restores the thread's registers when it resumes.
     pub(super) fn inject_in_leader<T>(
         &mut self,
         area: &RecoveryArea,
@@ -269,7 +269,8 @@ fn seize_with_retries(pid: LocalPid, tid: LocalPid) -> Result<Running, TraceErro
     Running::seize(tid, 0)
 }
 
-/// Restarts a call that returned early only because of the freeze, tagged with its deadline if it has one.
+/// Restarts a system call that returned early only because of the freeze. Its deadline, if it has one, is stored in the
+/// upper half of the call's number.
 fn hide_interruption(pid: LocalPid, task: &Stopped, waits: &Waits) -> Result<Option<TimedWait>, TraceError> {
     let (tid, registers) = (task.tid(), task.registers()?);
     let mut restartable = restart_spurious_eintr(registers);
@@ -290,7 +291,8 @@ const THREAD_LIST_PASSES_MAX: usize = 100;
 /// `num_threads` in proc(5)'s list for `stat`.
 const THREADS_FIELD: usize = 20;
 
-/// Maximum number of times that a thread is resumed and stopped again, each of which takes a few microseconds.
+/// Maximum number of times that a freeze resumes and stops a thread again to reach a point at which it can be captured.
+/// Each takes a few microseconds.
 const EXTRA_STOPS_MAX: usize = 20;
 
 /// How long to wait for a signal-delivery stop. A thread that has a CPU gets there within microseconds.

@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt;
 use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
 
-/// Returns whether the segment behind this mapping may migrate with the process.
+/// Returns whether the System V shared memory segment behind this mapping may migrate with the process.
 pub(crate) fn may_migrate(pid: LocalPid, map: &MapLine, memory: &File) -> bool {
     let table = procfs::read_text("/proc/sysvipc/shm").unwrap_or_default();
     let Some((mode, bytes)) = map.sysv_segment_id().and_then(|id| find_segment(&table, id)) else {

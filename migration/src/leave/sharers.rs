@@ -202,7 +202,7 @@ impl SharedMappings {
         Ok(mappings)
     }
 
-    /// Returns whether one side maps an object that the other side maps shared.
+    /// Returns whether either set of mappings includes a memory object that the other maps with `MAP_SHARED`.
     fn shares_with(&self, other: &SharedMappings) -> bool {
         let sees = |one: &SharedMappings, other: &SharedMappings| {
             let mut all = one.shared.keys().chain(&one.private);

@@ -46,7 +46,7 @@ pub fn has_running_timer(
     Ok(is_running?)
 }
 
-/// Returns whether either timer is running, reading them through scratch memory.
+/// Returns whether `ITIMER_VIRTUAL` or `ITIMER_PROF` is running. The injected `getitimer` calls write to `scratch`.
 pub(super) fn is_any_running(
     remote: &mut Remote<'_>,
     memory: &File,

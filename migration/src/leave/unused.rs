@@ -21,7 +21,7 @@ use crate::travel::layout::free_range_excluding;
 #[derive(Debug)]
 pub struct UnusedMemory {
     pending: Vec<Range<u64>>,
-    /// The remaining free address range to which memory can be moved.
+    /// The remaining free address range to which the deputy's unused mappings are moved until they are unmapped.
     free_space: Range<u64>,
     /// Bytes to free per call. It adapts: small for populated memory, large for a mere reservation.
     chunk_bytes: u64,
@@ -124,13 +124,15 @@ fn unmap(remote: &mut Remote<'_>, range: &Range<u64>) -> Result<(), TraceError> 
     Ok(())
 }
 
-/// Minimum size of a range that is moved aside. Smaller ones take at most half a millisecond to unmap.
+/// Minimum size of an unused range that is moved to another address and unmapped later. Smaller ones take at most half
+/// a millisecond to unmap.
 const MOVE_ASIDE_BYTES_MIN: u64 = 6 << 20;
 
-/// Minimum chunk size, which takes 0.1 ms to free if it is populated.
+/// Minimum number of bytes that one `munmap` frees, which takes 0.1 ms if they are populated.
 const CHUNK_BYTES_MIN: u64 = 1 << 20;
 
-/// Maximum chunk size, meant for reservations. It takes 6 ms to free if it is populated after all.
+/// Maximum number of bytes that one `munmap` frees, meant for unpopulated ranges. It takes 6 ms if they are populated
+/// after all.
 const CHUNK_BYTES_MAX: u64 = 64 << 20;
 
 /// The chunk size doubles if freeing a chunk took less than this, and halves otherwise.

@@ -30,7 +30,7 @@ struct ThreadWait {
     rip: u64,
     /// Upper bound for the time at which the call times out.
     deadline: Option<Deadline>,
-    /// The thread's sleep count when the deadline was measured.
+    /// The thread's count of voluntary context switches when the deadline was measured.
     sleep_count: Option<u64>,
     /// Whether the call was restarted with its full timeout, so that the kernel would end it after the deadline.
     has_late_timeout: bool,
@@ -96,7 +96,8 @@ impl Waits {
     }
 }
 
-/// Returns the registers of a thread in the tagged call `nr`, as they would be without the tag.
+/// Returns the registers of a thread in system call `nr`, as they would be if no deadline were stored in the upper half
+/// of the call's number.
 fn without_tag(registers: Registers, nr: u64) -> Registers {
     if registers.rax == registers.orig_rax {
         // The kernel has set the call up for its restart already.
@@ -161,7 +162,8 @@ pub(super) fn make_restart_portable(
     }
 }
 
-/// Returns the remaining timeout of a call whose progress is known only from the measured waiting time.
+/// Returns the remaining timeout of an interrupted system call for which the kernel keeps none, computed from how long
+/// the thread was measured to have waited.
 fn measured_remaining_timeout(
     registers: &Registers,
     tid: LocalPid,

@@ -34,8 +34,8 @@ impl Batch {
         self.0.push(InjectedCall { what: None, nr, args: pad_args(args) });
     }
 
-    /// Executes the calls in a thread whose call site is in the reserved region. For all but the smallest batches, no
-    /// program code may be running in that address space.
+    /// Injects the system calls into a thread, using the `syscall` instruction in the reserved region. For all but the
+    /// smallest batches, no program code may be running in that address space.
     pub(crate) fn run(self, remote: &mut Remote<'_>) -> Result<(), TraceError> {
         self.run_with(remote, |_| ())
     }
@@ -71,7 +71,7 @@ fn run_in_loop(
         io::ErrorKind::NotFound | io::ErrorKind::WriteZero | io::ErrorKind::UnexpectedEof => {
             TraceError::Died(tid)
         }
-        _ => TraceError::Kernel { what: "transferring a batch of injected calls", tid, errno: error.into() },
+        _ => TraceError::Kernel { what: "copying injected calls or their results", tid, errno: error.into() },
     };
     let memory = open_memory(tid).map_err(failed)?;
     let words = calls.iter().flat_map(|call| [call.nr.cast_unsigned()].into_iter().chain(call.args));
@@ -104,16 +104,16 @@ const LOOP_CODE: [u8; 43] = [
     0xeb, 0xc7,             // jmp to the int3 of the call site
 ];
 
-/// Offsets from the start of the reserved region. The loop is in the code page. The records follow the first scratch
-/// page, which stays free for data that the arguments point to.
+/// Offsets of [`LOOP_CODE`] and of its call records from the start of the reserved region. The code is in the first
+/// page. The records follow the first scratch page, which stays free for data that the arguments point to.
 const LOOP_OFFSET: u64 = 16;
 const RECORDS_OFFSET: u64 = 0x2000;
 
 /// Words per record: the call number and six arguments.
 const RECORD_WORDS: usize = 7;
 
-/// Minimum batch size for the loop; fewer calls are just as fast one by one.
+/// Minimum number of system calls for which [`LOOP_CODE`] is used; fewer are just as fast injected one by one.
 const LOOP_CALLS_MIN: usize = 3;
 
-/// Maximum calls per run of the loop; their records fill seven pages.
+/// Maximum number of system calls per run of [`LOOP_CODE`]; their records fill seven pages.
 const LOOP_CALLS_MAX: usize = 512;

@@ -29,8 +29,8 @@ use crate::vdso;
 /// The address of a `syscall` instruction for injected calls, and how control returns to the tracer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallSite {
-    /// A `syscall` at this address; the tracer stops the thread at syscall exit. Used for the recovery area, and for
-    /// program text that must not be changed.
+    /// A lone `syscall` instruction at this address; the tracer stops the thread at syscall exit. Used in a
+    /// [`RecoveryArea`], and for program text that must not be changed.
     Stepped(u64),
     /// `syscall; int3` at this address.
     Trap(u64),
@@ -39,10 +39,11 @@ pub enum CallSite {
 /// Machine code for `syscall; int3`, the content of a [`CallSite::Trap`].
 pub const TRAP_CODE: [u8; 3] = [0x0f, 0x05, 0xcc];
 
-/// Offset of `rip` from the start of the trap code after a call has finished.
+/// Offset of `rip` from the start of the `syscall; int3` code after an injected call has finished.
 pub const TRAP_BYTES: u64 = TRAP_CODE.len() as u64;
 
-/// The area of a process that holds the `syscall` instruction and the recovery code.
+/// Spare bytes in a process's text that hold a `syscall` instruction for injected calls, followed by the *recovery
+/// code*, which restores the thread's registers and signal mask if the tracer dies.
 ///
 /// Writing the area turns its page into a private copy, which remains until a migration discards it, because restoring
 /// the file's own page would need code in another page. An area left by an earlier migration attempt, even one whose
@@ -51,7 +52,7 @@ pub const TRAP_BYTES: u64 = TRAP_CODE.len() as u64;
 pub struct RecoveryArea {
     memory: File,
     addr: u64,
-    /// Pages of earlier recovery areas.
+    /// Pages into which earlier migration attempts have written recovery code.
     earlier_areas: Vec<u64>,
 }
 
@@ -128,7 +129,8 @@ impl RecoveryArea {
             .chain(self.earlier_areas.iter().copied().filter(move |page| *page != own_page))
     }
 
-    /// Returns the address of the recovery code. A thread that resumes there continues with the state passed to `arm`.
+    /// Returns the address of the code that restores a thread after an injected call. A thread that resumes there
+    /// continues with the state passed to [`RecoveryArea::arm`].
     #[must_use]
     pub fn recovery_address(&self) -> u64 {
         self.addr + SYSCALL.len() as u64
@@ -180,12 +182,12 @@ impl RecoveryArea {
     }
 }
 
-/// The content of the end of a text page.
+/// What the end of a text page contains, which decides whether a [`RecoveryArea`] can be placed there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AreaState {
     /// The end of the page is all zeros, and the page has never been written.
     Fresh,
-    /// A private copy with the file's content: an earlier area that was erased.
+    /// The page is a private copy with the file's content: homing has written code there and erased it again.
     Erased,
     /// A private copy that differs from the file only by recovery code, left by a warden that was killed.
     Armed,

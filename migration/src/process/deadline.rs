@@ -124,5 +124,5 @@ fn now_ms() -> u64 {
 
 const LOW_32_BITS: u64 = 0xffff_ffff;
 
-/// Longest supported timeout: 24 days, half of what a tag can represent.
+/// Longest supported timeout: 24 days, half of the milliseconds that fit in the upper 32 bits of a system call number.
 const TIMEOUT_MS_MAX: u64 = LOW_32_BITS / 2;

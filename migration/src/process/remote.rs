@@ -35,7 +35,7 @@ pub struct Remote<'w> {
 }
 
 impl<'w> Remote<'w> {
-    /// Takes over a thread of a process that must keep running if the tracer dies.
+    /// Prepares to inject system calls into a thread of a process that must keep running if the tracer dies.
     ///
     /// # Errors
     /// Fails if the thread dies.
@@ -47,7 +47,8 @@ impl<'w> Remote<'w> {
         Remote::take_over(waiter, task, area.call_site(), Some(area))
     }
 
-    /// Takes over a thread of a process that dies with its tracer: a deputy, or a body that is being built.
+    /// Prepares to inject system calls through the `syscall; int3` code at `syscall_at`, into a thread of a process
+    /// that dies with its tracer: a deputy, or a body that is being built.
     ///
     /// # Errors
     /// Fails if the thread dies.
@@ -70,7 +71,7 @@ impl<'w> Remote<'w> {
         (memory, syscall_at): (&File, u64),
     ) -> Result<Remote<'w>, TraceError> {
         memory.write_all_at(&TRAP_CODE, syscall_at).map_err(|error| TraceError::Kernel {
-            what: "writing homing's trap code",
+            what: "writing the code for injected system calls",
             tid: task.tid(),
             errno: error.into(),
         })?;
@@ -78,7 +79,7 @@ impl<'w> Remote<'w> {
         Ok(Remote { is_seccomp_suspended: true, ..Remote::trapping(waiter, task, syscall_at)? })
     }
 
-    /// Takes over a thread, using a `syscall` instruction in its own program text.
+    /// Prepares to inject system calls into a thread through a `syscall` instruction in its own program text.
     ///
     /// # Errors
     /// Fails if the thread dies.
@@ -160,7 +161,8 @@ impl<'w> Remote<'w> {
         at
     }
 
-    /// Runs code at `rip` that takes the bounds of its data in `rbx` and `rbp` and ends at the call site's trap.
+    /// Runs injected code at `rip` until it reaches the `int3` that ends injected system calls. The code gets the start
+    /// and end of `data` in `rbx` and `rbp`.
     pub(crate) fn run_code(&mut self, rip: u64, data: Range<u64>) -> Result<(), TraceError> {
         let task = self.task.take().ok_or(TraceError::Died(UNKNOWN_TID))?;
         let Range { start: rbx, end: rbp } = data;
@@ -199,7 +201,8 @@ impl<'w> Remote<'w> {
         Ok(task)
     }
 
-    /// Returns the thread as the last call left it, for a caller that sets its registers and signal mask itself.
+    /// Ends the injection and returns the thread without restoring its registers and signal mask, for a caller that
+    /// sets them itself.
     ///
     /// # Errors
     /// Fails if the thread was lost during an earlier call.

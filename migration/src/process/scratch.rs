@@ -14,7 +14,8 @@ use crate::process::remote::Remote;
 use crate::process::tracee::TraceError;
 use crate::travel::pages::{PAGE, PAGE_BYTES};
 
-/// Maps the scratch page, or reuses one that was left behind, and returns its address.
+/// Maps the scratch page, which holds the arguments of injected system calls, and returns its address. One that a
+/// killed warden left behind is reused.
 ///
 /// # Errors
 /// Fails if the thread dies or the kernel is out of memory.
@@ -52,13 +53,14 @@ pub(crate) fn is_left_behind(map: &MapLine, memory: &File) -> bool {
     map.start == ADDRESS && map.end == ADDRESS + PAGE && map.inode == 0 && is_scratch_page(memory)
 }
 
-/// Returns whether the page has the marker, or is all zeros because its warden was killed before marking it.
+/// Returns whether the page at the scratch address is homing's: it ends with [`MARKER`], or is all zeros because its
+/// warden was killed before writing that.
 fn is_scratch_page(memory: &File) -> bool {
     let mut found = [0; PAGE_BYTES];
     memory.read_exact_at(&mut found, ADDRESS).is_ok()
         && (found.ends_with(&MARKER) || found == [0; PAGE_BYTES])
 }
 
-/// Offset of the marker, past everything that injected calls write.
+/// Offset in the scratch page of the bytes that identify it as homing's, past everything that injected calls write.
 const MARKER_OFFSET: u64 = PAGE - MARKER.len() as u64;
 const MARKER: [u8; 16] = *b"homing's scratch";

@@ -333,7 +333,8 @@ impl Waiter {
         }
     }
 
-    /// Returns whether an exit or exec event of this task is saved.
+    /// Returns whether an exit or exec event of this task was received and waits to be returned by
+    /// [`Waiter::poll_any`].
     #[must_use]
     pub fn has_saved_event(&self, tid: LocalPid) -> bool {
         self.saved_events.borrow().iter().any(|(saved, _)| *saved == tid)

@@ -2,13 +2,13 @@
 
 use std::io;
 
-/// Compresses the batches of one process, and backs off when the data is incompressible.
+/// Compresses the page batches of one process, and backs off when the data is incompressible.
 #[derive(Debug, Default)]
 pub struct Compressor {
     buffer: Vec<u8>,
-    /// Number of batches to skip after an incompressible one.
+    /// Number of page batches to send uncompressed after an incompressible one.
     backoff: u32,
-    /// Number of batches still to be skipped.
+    /// Number of further page batches to send without trying to compress them.
     skips_left: u32,
 }
 

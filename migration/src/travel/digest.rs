@@ -39,7 +39,8 @@ impl Transfer {
             (self.0.rotate_left(11) ^ digest).wrapping_add(HASH_MULTIPLIER).wrapping_mul(HASH_MULTIPLIER);
     }
 
-    /// Adds the mappings that a process needs before more of its pages can be installed.
+    /// Adds to the digest a message that updates the mappings of a process, which precedes the pages for those
+    /// mappings.
     ///
     /// # Errors
     /// Fails if the mappings cannot be encoded.

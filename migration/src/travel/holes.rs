@@ -5,7 +5,8 @@ use rangemap::RangeSet;
 use crate::travel::image::Vma;
 use crate::travel::pages::PageRun;
 
-/// Appends one empty page for each 2 MiB block that `content` fills only partly and that has no pages in `sent`.
+/// Appends to `holes` one unpopulated page of each 2 MiB block that `content` fills only partly and that has no pages
+/// in `sent`. The receiver keeps those blocks from becoming huge pages.
 pub(super) fn find_holes(holes: &mut Vec<PageRun>, vma: &Vma, content: &RangeSet<u64>, sent: &RangeSet<u64>) {
     let block_of = |address: u64| address & !(HUGE_PAGE_BYTES - 1);
     // Only the first and the last block of a range can be partly filled.

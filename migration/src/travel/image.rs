@@ -120,7 +120,7 @@ impl TryFrom<UncheckedLayout> for Layout {
 
 /// Error for a memory range or layout from a peer that no process could have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid memory range or layout")]
+#[error("a peer sent an invalid address range or memory layout")]
 pub struct InvalidMemoryRange;
 
 /// Checks that a range consists of one or more whole pages in user space. Arithmetic on a range that passes cannot
@@ -334,7 +334,8 @@ pub struct ThreadImage {
     pub calls: u64,
     /// Remaining timeout of the interrupted call.
     pub remaining_timeout: RemainingTimeout,
-    /// Bytes already transferred by the interrupted call, if it is split into several pieces.
+    /// Bytes that the thread's interrupted read or write has already transferred, if it is forwarded as several smaller
+    /// calls.
     pub bytes_transferred: u64,
     /// Number of signals that home has forwarded to this thread.
     pub signals: u64,

@@ -41,8 +41,8 @@ pub struct Changes {
     pub send: Vec<PageRun>,
     /// Pages that were sent earlier and have since been discarded by the process.
     pub discarded: Vec<PageRun>,
-    /// One empty page of each 2 MiB block that now gets its first pages but is not filled. The block must not become a
-    /// huge page.
+    /// One unpopulated page of each 2 MiB block that now gets its first pages but is not filled. The receiver keeps
+    /// those blocks from becoming huge pages.
     pub holes: Vec<PageRun>,
     /// Guard pages that the program has installed. Filled in only when the process is frozen.
     pub guards: Vec<PageRun>,
@@ -66,7 +66,8 @@ struct WriteHistory {
     remapped: RangeSet<u64>,
     /// Ranges with file mappings that a call in progress replaces with anonymous memory.
     files_being_replaced: RangeSet<u64>,
-    /// Ranges in which anonymous memory has replaced file mappings since the transfer last registered memory.
+    /// Ranges in which anonymous memory has replaced file mappings since memory was last registered with the
+    /// userfaultfd for write tracking.
     replaced_files: RangeSet<u64>,
 }
 
@@ -92,7 +93,8 @@ impl SharedWriteHistory {
         }
     }
 
-    /// Records that the call announced by `begin_overmapping` has returned.
+    /// Records that the `mmap` announced by [`SharedWriteHistory::begin_overmapping`] has returned, so anonymous memory
+    /// may now have replaced the file mappings in `range`.
     pub fn end_overmapping(&self, range: Range<u64>) {
         if !range.is_empty() {
             let mut history = self.lock();

@@ -17,7 +17,7 @@ use std::ops::Range;
 
 use super::image::Image;
 
-/// Home's vDSO, patched to forward calls to this kernel.
+/// A copy of home's vDSO whose functions are patched to jump to those of this kernel's vDSO.
 #[derive(Debug)]
 pub(super) struct Bridge {
     pub(super) code: Vec<u8>,
@@ -61,8 +61,8 @@ impl Bridge {
 const GATE: [u8; 12] = [0x48, 0x83, 0xec, 8, 0x41, 0xff, 0xd3, 0x48, 0x83, 0xc4, 8, 0xc3];
 const GATE_RETURN_OFFSET: usize = 7;
 
-/// Encodes `mov r11, to; jmp gate` for placement at offset `from`. The ABI neither passes arguments in `r11` nor
-/// preserves it.
+/// Encodes `mov r11, to; jmp gate` for offset `from` in the patched vDSO; `gate` is the offset of the trampoline that
+/// calls `r11`. The ABI neither passes arguments in `r11` nor preserves it.
 fn encode_jump(to: u64, from: usize, gate: usize) -> Vec<u8> {
     const BYTES: usize = 15;
     let distance = u32::try_from(gate.wrapping_sub(from + BYTES)).unwrap_or_default().to_le_bytes();
@@ -94,7 +94,8 @@ fn encode_syscall(name: &str) -> Vec<u8> {
 const REJECT_STATE_QUERY: [u8; 13] =
     [0x49, 0x83, 0xf8, 0xff, 0x75, 7, 0x48, 0xc7, 0xc0, 0xea, 0xff, 0xff, 0xff];
 
-/// This function is never forwarded, because it keeps kernel-specific state in the program's memory.
+/// The vDSO function that is never redirected to this kernel's vDSO, because it keeps kernel-specific state in the
+/// program's memory.
 const GETRANDOM: &str = "getrandom";
 
 #[cfg(test)]

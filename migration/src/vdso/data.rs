@@ -14,16 +14,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::travel::pages::PAGE_BYTES;
 
-/// The position of a value in `[vvar]` that a system call also returns.
+/// The position in `[vvar]` of a clock value that a system call also returns, so that a guest can fill it in for home's
+/// vDSO code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VvarField {
-    /// Index in [`CLOCK_QUERIES`].
+    /// Index in [`CLOCK_QUERIES`] of the system call and clock that yield the value.
     query: u8,
     /// Byte offset in `[vvar]`.
     offset: u16,
 }
 
-/// The system call and clock for each kind of value. The index is sent to peers, so only append to this list.
+/// The system call and clock that yield each kind of `[vvar]` value. The index is sent to peers, so only append to this
+/// list.
 const CLOCK_QUERIES: [(i64, libc::clockid_t); 3] = [
     (libc::SYS_clock_gettime, libc::CLOCK_REALTIME_COARSE),
     (libc::SYS_clock_gettime, libc::CLOCK_MONOTONIC_COARSE),
@@ -43,8 +45,8 @@ impl VvarField {
     }
 }
 
-/// Returns the fields of this machine's kernel. The list is empty if it has no such data or hides it from a time
-/// namespace.
+/// Returns the positions of the clock values in this kernel's `[vvar]`. The list is empty if it has no such data or
+/// hides it from a time namespace.
 pub(super) fn local_fields() -> Vec<VvarField> {
     read_local_fields().unwrap_or_else(|error| {
         tracing::debug!("cannot read the vDSO data page: {error}");
@@ -93,7 +95,7 @@ fn find_fields(page: &[u8], readings: &[RawTimespec]) -> Vec<VvarField> {
 /// Name of the mapping in `/proc/PID/maps`.
 pub(super) const NAME: &str = "[vvar]";
 
-/// Maximum number of fields, several times what any kernel has.
+/// Maximum number of clock values located in `[vvar]`, several times what any kernel has.
 pub(super) const FIELDS_MAX: usize = 32;
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use super::NAME;
 use super::data::{self, FIELDS_MAX, VvarField};
 use crate::numbers::read_u64;
 
-/// The bytes of a vDSO (empty if the kernel has none), and the positions of some of its data.
+/// The bytes of a vDSO (empty if the kernel has none), and the positions of the clock values that it reads in `[vvar]`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
     code: Vec<u8>,

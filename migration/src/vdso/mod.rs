@@ -46,7 +46,7 @@ pub struct Vdso {
     program_range: Range<u64>,
     /// The address range of this kernel's vDSO, if it differs from home's.
     bridge_target: Option<Range<u64>>,
-    /// The address in the bridge to which this kernel's vDSO returns.
+    /// The address in home's patched vDSO to which the functions of this kernel's vDSO return.
     return_address: Option<u64>,
     /// Home's original bytes of each patched function entry point, by address.
     original_entries: Vec<(u64, Vec<u8>)>,
@@ -101,8 +101,8 @@ impl Vdso {
         (!self.program_range.is_empty()).then_some(self.program_range.start + at as u64)
     }
 
-    /// Returns whether a thread with these registers is executing vDSO code. Without a bridge, a thread in a system
-    /// call does not count, because it only returns the call's result.
+    /// Returns whether a thread with these registers is executing vDSO code. If the vDSO is not patched, a thread in a
+    /// system call does not count, because it only returns the call's result.
     #[must_use]
     pub fn contains_thread(&self, registers: &Registers) -> bool {
         let rip = registers.rip;
@@ -146,7 +146,8 @@ impl Vdso {
         if is_read { &self.data } else { &[] }
     }
 
-    /// Returns whether a thread that fails to leave the vDSO may be migrated anyway, which is true without a bridge.
+    /// Returns whether the process uses this kernel's vDSO directly and not through a patched copy of home's. Only then
+    /// may a thread that fails to leave the vDSO be migrated anyway.
     #[must_use]
     pub fn is_unbridged(&self) -> bool {
         self.bridge_target.is_none()

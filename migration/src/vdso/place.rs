@@ -16,8 +16,8 @@ use crate::process::reserved_region::ReservedRegion;
 use crate::travel::image::SpecialVma;
 
 /// Moves this kernel's special mappings to home's addresses if both kernels are the same build. Otherwise moves them
-/// into the reserved region and installs a bridge to them. `home_image` is `None` if home did not send its vDSO; then only
-/// the sizes are compared.
+/// into the reserved region and installs a copy of home's vDSO that is patched to jump there. `home_image` is `None` if
+/// home did not send its vDSO; then only the sizes are compared.
 ///
 /// # Errors
 /// Fails if the process dies, or if home runs a different kernel and did not send its vDSO.

@@ -33,7 +33,8 @@ pub enum Reach {
     Signal(usize),
     /// The call affects the process whose PID is in this argument; 0 means the program itself.
     Process(usize),
-    /// What the call affects is given by the command's row in its command table.
+    /// What the call affects depends on its command argument, as for `ioctl`, `fcntl` and `prctl`; the table of that
+    /// call's commands has a row for each.
     PerCommand,
     /// What the call affects is given by the socket option's row in the option table.
     PerOption,
@@ -86,7 +87,8 @@ pub enum Blocking {
 }
 
 impl Blocking {
-    /// Returns the effect of a stop on the blocked call, or `None` if the call never blocks.
+    /// Returns what happens to the blocked call when its thread is stopped and resumed, or `None` if the call never
+    /// blocks.
     #[must_use]
     pub const fn on_stop(self) -> Option<OnStop> {
         match self {
@@ -144,7 +146,7 @@ pub fn at_home(nr: u32) -> Option<AtHome> {
     row(nr)?.at_home
 }
 
-/// Returns the effect of a stop on system call `nr` while it is blocked.
+/// Returns what happens to system call `nr` when its thread is stopped and resumed while the call is blocked.
 #[must_use]
 pub fn on_stop(nr: u32) -> Option<OnStop> {
     at_home(nr)?.wait.on_stop()

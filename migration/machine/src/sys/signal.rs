@@ -117,7 +117,7 @@ pub fn queue(pid: LocalPid, tid: Option<LocalPid>, signal: i32, value: i32) -> R
     check(result).map(drop)
 }
 
-/// Lets the kernel reap children by itself.
+/// Ignores SIGCHLD, so that the kernel reaps this process's children by itself.
 ///
 /// # Errors
 /// The errno of signal(2).

@@ -13,10 +13,10 @@ use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, 
 use super::{Errno, check};
 use crate::pid::HomePid;
 
-/// Address of the stub's only page, chosen so that no ordinary program is linked there.
+/// Address of a stub process's only page, chosen so that no ordinary program is linked there.
 pub const STUB_PAGE: u64 = 0x1_5a00_0000;
 
-/// Size of the stub's mapping.
+/// Size of the only mapping of the stub executable.
 pub const STUB_BYTES: u64 = 4096;
 
 /// Creates the one-page stub executable, whose code loops in pause(2) forever.

@@ -8,7 +8,7 @@ use super::{Errno, check, check_new_fd, kernel};
 /// The purpose of a userfaultfd, which determines the features to enable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// Tracking writes.
+    /// The userfaultfd only tracks which pages are written.
     Tracking,
     /// Tracking writes and serving missing pages, with an event for each fork.
     Serving,

@@ -19,7 +19,7 @@ use rustix::net::sockopt::socket_type;
 
 use super::{Errno, check, pidfd};
 
-/// A descriptor that is closed in the background when this is dropped.
+/// A descriptor whose close(2) a user can make block. Dropping it therefore closes it on a background thread.
 #[derive(Debug)]
 pub struct Untrusted {
     /// The wrapped descriptor. It is `None` only during `into_inner` and `drop`.
@@ -35,7 +35,7 @@ impl Untrusted {
         Untrusted { descriptor: Some(descriptor), closes_synchronously: false, user: None }
     }
 
-    /// Wraps a descriptor that is closed like any other, for code that handles both kinds.
+    /// Wraps a descriptor whose close cannot block, for code that handles both kinds. It is closed synchronously.
     #[must_use]
     pub fn trusted(descriptor: OwnedFd) -> Untrusted {
         Untrusted { descriptor: Some(descriptor), closes_synchronously: true, user: None }
@@ -191,12 +191,12 @@ fn spawn_closer_thread(work: impl FnOnce() + Send + 'static) -> std::io::Result<
     thread::Builder::new().name("close".into()).stack_size(CLOSER_STACK_BYTES).spawn(work).map(drop)
 }
 
-/// Timeout for the helper thread to copy the sockets. Unsharing the table closes copies of other descriptors, which may
-/// block.
+/// Timeout for a helper thread to get its own copies of the sockets that are being closed. Unsharing its descriptor
+/// table closes copies of other descriptors, which may block.
 const COPY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Limit on closing threads per user. The threads belong to root, so the rlimits of the user who blocks them do not
-/// apply.
+/// Maximum number of threads that close one user's files in the background. The threads belong to root, so the rlimits
+/// of the user who blocks them do not apply.
 const FILE_THREADS_MAX: usize = 1024;
 
 /// The number of threads closing one user's files at which no more descriptors are received from that user. It is far

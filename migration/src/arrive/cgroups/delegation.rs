@@ -23,17 +23,18 @@ use super::hierarchy::{Hierarchy, delegated_hierarchy};
 /// The part of this machine's control groups that homing may write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Delegation {
-    /// The unit for guests is active. Holds the text of `/proc/PID/cgroup` with which its process was started.
+    /// The systemd unit for guest processes is active and has a delegated cgroup subtree. Holds the text of
+    /// `/proc/PID/cgroup` with which the unit's process was started.
     Unit(String),
-    /// systemd manages the groups and has delegated none. homing creates groups near its own all the same, because guests
-    /// without limits would be worse than groups that systemd may undo.
+    /// systemd manages the cgroups and has delegated none. homing creates cgroups near its own all the same, because
+    /// guest processes without limits would be worse than cgroups that systemd may undo.
     Missing,
     /// There is no systemd, so homing creates groups near its own.
     Unmanaged,
 }
 
 impl Delegation {
-    /// Detects the delegation state of this machine.
+    /// Detects whether systemd has delegated a cgroup subtree to homing on this machine.
     #[must_use]
     pub fn current() -> Delegation {
         match fs::read_to_string(DELEGATION_FILE) {
@@ -67,11 +68,12 @@ pub fn accept_delegation() -> io::Result<()> {
     fs::rename(draft, DELEGATION_FILE)
 }
 
-/// The unit whose subtree holds the guests.
+/// The systemd unit whose cgroup subtree holds the guest processes.
 pub const GUESTS_UNIT: &str = "homing-guests.service";
 
-/// The subgroup for processes of the unit that belong to no family.
+/// The child cgroup for those processes of [`GUESTS_UNIT`] that belong to no family.
 pub(super) const IDLE_SUBGROUP: &str = "idle";
 
-/// File that records the subtree. It is in the unit's `RuntimeDirectory=`, which systemd removes when the unit stops.
+/// File that records the cgroup subtree delegated to [`GUESTS_UNIT`]. It is in the unit's `RuntimeDirectory=`, which
+/// systemd removes when the unit stops.
 const DELEGATION_FILE: &str = "/run/homing-guests/cgroup";

@@ -8,7 +8,7 @@ use rustix::fs::{Access, access};
 
 use super::delegation::{Delegation, GUESTS_UNIT, IDLE_SUBGROUP};
 
-/// A cgroup hierarchy with at least one relevant controller.
+/// A mounted cgroup hierarchy that has at least one of the memory, pids and cpu controllers.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Hierarchy {
     /// The cgroup under which family cgroups are created.
@@ -24,14 +24,15 @@ pub(super) fn hierarchies() -> Vec<Hierarchy> {
     hierarchies_with(&Delegation::current())
 }
 
-/// Returns the hierarchies that this process could use with this delegation.
+/// Returns the cgroup hierarchies that this process could use, given what systemd has delegated.
 pub(super) fn hierarchies_with(delegation: &Delegation) -> Vec<Hierarchy> {
     let (mounts, own) = (read_or_empty("/proc/self/mountinfo"), read_or_empty("/proc/self/cgroup"));
     let usable = |hierarchy: &Hierarchy| access(&hierarchy.parent, Access::WRITE_OK).is_ok();
     mounts.lines().filter_map(|line| choose_hierarchy(line, &own, delegation)).filter(usable).collect()
 }
 
-/// Chooses where families get their groups in one mounted tree, for a process in the groups `own`.
+/// Chooses the parent of the family cgroups in the hierarchy of the `mountinfo` line `mount`. `own` is the text of this
+/// process's `/proc/PID/cgroup`.
 fn choose_hierarchy(mount: &str, own: &str, delegation: &Delegation) -> Option<Hierarchy> {
     match delegation {
         Delegation::Unit(groups) => delegated_hierarchy(mount, groups),
@@ -39,7 +40,8 @@ fn choose_hierarchy(mount: &str, own: &str, delegation: &Delegation) -> Option<H
     }
 }
 
-/// Returns the subtree of the unit for guests, whose process was started in `groups`.
+/// Returns the cgroup subtree that systemd has delegated for guest processes. `groups` is the text of
+/// `/proc/PID/cgroup` with which the unit's process was started.
 pub(super) fn delegated_hierarchy(mount: &str, groups: &str) -> Option<Hierarchy> {
     let MountedCgroup { path: parent, controllers, .. } = find_own_cgroup(mount, groups)?;
     let controllers = controllers.unwrap_or_else(|| v2_controllers(&parent));

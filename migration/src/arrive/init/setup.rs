@@ -23,8 +23,8 @@ use crate::arrive::cgroups::TASKS_MAX;
 use crate::arrive::confinement::FAMILY_USERNS_FD;
 use crate::arrive::sharing::{READABLE_FD, SharedMemory, WRITABLE_FD};
 
-/// Sets up the namespaces and runs the spawner in a child of the warden, until the warden exits. Inherited descriptors
-/// are closed, except those in `left_open`.
+/// Runs in a child of the warden: sets up the family's namespaces and then starts stub processes on request, until the
+/// warden exits. Inherited descriptors are closed, except those in `left_open`.
 pub(super) fn set_up_family(
     offsets: ClockOffsets,
     (user, nice): (u32, i32),
@@ -63,9 +63,9 @@ pub(super) fn set_up_family(
     spawn::close_fds_except(&left_open.chain(own_fds).chain(shared).collect::<Vec<RawFd>>())
         .map_err(in_step("closing inherited descriptors"))?;
     spawn::dup_inheritable(user_namespace.as_raw_fd(), FAMILY_USERNS_FD)
-        .map_err(in_step("keeping the user namespace open"))?;
+        .map_err(in_step("passing the user namespace descriptor to stub processes"))?;
     for (descriptor, number) in shared.into_iter().zip([WRITABLE_FD, READABLE_FD]) {
-        spawn::dup_inheritable(descriptor, number).map_err(in_step("keeping the shared memory open"))?;
+        spawn::dup_inheritable(descriptor, number).map_err(in_step("passing shared memory to stubs"))?;
     }
     // Let the kernel reap the children; their exit statuses are not needed.
     signal::ignore_children().map_err(in_step("ignoring SIGCHLD"))?;
@@ -93,7 +93,8 @@ fn set_process_title() -> io::Result<()> {
     File::options().write(true).open("/proc/self/mem")?.write_all_at(&line, start)
 }
 
-/// Runs the creator process: creates the namespaces and their init, and stays alive until the spawner has joined them.
+/// Runs in a short-lived helper process: creates the family's namespaces and their init, and stays alive until its
+/// parent, which will spawn the stub processes, has joined them.
 fn create_namespaces(
     offsets: ClockOffsets,
     user: u32,
@@ -185,7 +186,8 @@ fn write_clock_offsets(offsets: ClockOffsets) -> io::Result<()> {
     fs::write("/proc/self/timens_offsets", text)
 }
 
-/// Waits for the spawner's go-ahead. Fails if the spawner has exited.
+/// Waits for the parent process, which will spawn the stub processes, to send the byte that lets namespace setup
+/// continue. Fails if it has exited.
 fn wait_for_spawner(spawner: BorrowedFd<'_>) -> Result<(), InitError> {
     let step = || in_step("waiting for the parent process");
     match fds::receive(spawner, &mut [0]).map_err(step())? {
@@ -217,7 +219,7 @@ const SOFT_LIMITS: [confine::Limit; 2] = [(Resource::Memlock, 8 << 20), (Resourc
 const OOM_SCORE: &str = "500";
 /// The process title that `ps` shows.
 const PROCESS_TITLE: &[u8] = b"homing-family";
-/// Fields of `/proc/PID/stat`, proc_pid_stat(5).
+/// Numbers of the `arg_start` and `arg_end` fields in `/proc/PID/stat`; see proc_pid_stat(5).
 const ARG_START: usize = 48;
 const ARG_END: usize = 49;
 const NS_PER_S: i64 = 1_000_000_000;

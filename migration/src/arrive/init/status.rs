@@ -10,7 +10,7 @@ use machine::sys::namespaces;
 
 use super::{InitError, in_step};
 
-/// Reports that the current step has succeeded.
+/// Reports to the parent process that the current step of setting up a family's namespaces has succeeded.
 ///
 /// # Errors
 /// Fails if the other process has closed the socket.
@@ -63,7 +63,7 @@ fn error_text(error: &InitError) -> String {
     text
 }
 
-/// The success message. No error text starts with this byte.
+/// The byte with which a helper process reports that a setup step has succeeded. No error text starts with it.
 const DONE: u8 = 1;
 
 const REASON_BYTES_MAX: usize = 1024;

@@ -19,8 +19,9 @@ struct ThreadPosition {
     rsp: u64,
 }
 
-/// Returns the areas that no thread of a frozen process may still need. Areas can form a chain: if two wardens in a row
-/// were killed before a thread ran at all, it passes through the second warden's area into the first one's.
+/// Returns the recovery areas whose code no thread of a frozen process may still execute. Areas can form a chain: if
+/// two wardens in a row were killed before a thread ran at all, it passes through the second warden's area into the
+/// first one's.
 pub(super) fn unused_areas(
     armed: Vec<RecoveryArea>,
     frozen: &FrozenProcess,

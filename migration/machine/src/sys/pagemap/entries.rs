@@ -8,8 +8,8 @@ use std::sync::OnceLock;
 use super::{FILE, PRESENT, Query, Region, SWAPPED, WRITTEN, ZERO};
 use crate::sys::{Errno, uffd};
 
-/// Scans the range by reading its entries. Written pages are found first and write-protected afterwards, so a write in
-/// between affects only pages that are reported anyway.
+/// Emulates `PAGEMAP_SCAN` by reading the range's entries in `/proc/PID/pagemap`. Written pages are found first and
+/// write-protected afterwards, so a write in between affects only pages that are reported anyway.
 pub(super) fn scan(pagemap: &File, start: u64, end: u64, query: Query<'_>) -> Result<Vec<Region>, Errno> {
     let supported = WRITTEN | FILE | PRESENT | SWAPPED | ZERO;
     if (query.mask | query.any_of | query.returned) & !supported != 0 {
@@ -81,7 +81,7 @@ fn probe_zero_frame() -> Option<u64> {
 const PAGE: u64 = 4096;
 const PAGE_BYTES: usize = 4096;
 const ENTRY_BYTES: usize = 8;
-/// Number of entries per read, which covers 256 MiB of memory.
+/// Number of pagemap entries per read, which covers 256 MiB of memory.
 const ENTRIES_PER_READ: usize = 1 << 16;
 const FRAME_MASK: u64 = (1 << 55) - 1;
 

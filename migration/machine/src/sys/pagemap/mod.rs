@@ -44,7 +44,7 @@ pub fn without_guards(query: Query<'_>) -> Query<'_> {
     Query { inverted: query.inverted | guard, mask: query.mask | guard, ..query }
 }
 
-/// A run of pages with equal categories.
+/// A range of consecutive pages for which a pagemap scan reports the same categories (`PAGE_IS_*` bits).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct Region {
