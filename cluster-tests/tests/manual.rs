@@ -9,7 +9,7 @@ use cluster::queue::{ARRAY_TASKS_MAX, BYTES_MAX, BYTES_PER_UID_MAX, QUEUED_PER_U
 use ipc_home::syscall::table::calls;
 use ipc_home::syscall::vocabulary::{Class, Row};
 use jobs::quota::{USER_QUOTA_BYTES_MAX, USER_QUOTA_BYTES_MIN};
-use machine::config::{AGENT_PORT, WARDEN_PORTS};
+use machine::config::{AGENT_PORT, WARDEN_UDP_PORTS};
 use node_agent::mover::place::{FAMILIES_MAX, THREADS_MAX};
 
 const README: &str = include_str!("../../README.md");
@@ -74,7 +74,7 @@ fn the_documented_limits_match_the_code() {
             USER_QUOTA_BYTES_MIN >> 20,
             USER_QUOTA_BYTES_MAX >> 30
         ),
-        format!("| UDP ports: agent, wardens and relay | {AGENT_PORT}, {WARDEN_PORTS} |"),
+        format!("| UDP ports: agent, wardens and relay | {AGENT_PORT}, {WARDEN_UDP_PORTS} |"),
     ] {
         assert!(
             LIMITS_PAGES.iter().any(|page| page.contains(&row)),

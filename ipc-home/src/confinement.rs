@@ -2,7 +2,7 @@
 //!
 //! Root on a guest can make a body's deputy execute any call, with all privileges of its user at home. A profile
 //! narrows that: home checks each call before executing it, using copies of the arguments that no other process can
-//! change (see [`ContainedCall`]), and denies anything beyond the profile. A program that is running at home is not
+//! change (see [`BoundsCheckedCall`]), and denies anything beyond the profile. A program that is running at home is not
 //! restricted.
 //!
 //! Memory that returns from a guest may have been tampered with, and would run unrestricted at home. A confined family
@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::syscall::at_home::{LastSymlink, OpenFlags, Reach};
 use crate::syscall::commands::{self, sockopt};
-use crate::syscall::marshal::{ContainedCall, PlacedCall};
+use crate::syscall::marshal::{BoundsCheckedCall, RelocatedCall};
 use crate::syscall::table::row;
 use crate::syscall::vocabulary::{Arg, Row};
 
@@ -68,7 +68,7 @@ pub struct ConfinementPolicy {
     /// The confinement profile.
     pub profile: Profile,
     /// The directory in which the program was started.
-    pub directory: PathBuf,
+    pub start_dir: PathBuf,
 }
 
 impl fmt::Display for ConfinementPolicy {
@@ -76,7 +76,7 @@ impl fmt::Display for ConfinementPolicy {
         match self.profile {
             Profile::Compute => write!(f, "compute: the descriptors it has open"),
             Profile::Files => {
-                write!(f, "files: the descriptors it has open, and files below {}", self.directory.display())
+                write!(f, "files: the descriptors it has open, and files below {}", self.start_dir.display())
             }
         }
     }
@@ -87,8 +87,8 @@ impl ConfinementPolicy {
     ///
     /// # Errors
     /// Fails if the process has exited.
-    pub fn migration_blockers(&self, pid: LocalPid) -> io::Result<Vec<String>> {
-        let mut blockers = paths::open_mem_file_blockers(pid)?;
+    pub fn obstacles(&self, pid: LocalPid) -> io::Result<Vec<String>> {
+        let mut blockers = paths::proc_mem_obstacles(pid)?;
         if self.profile == Profile::Files && !paths::has_same_root(pid)? {
             let reason =
                 "it is confined to files, but its root directory or mount namespace differs from the agent's";
@@ -126,10 +126,10 @@ impl Confinement {
         &mut self,
         (pid, slot): (LocalPid, std::ops::Range<RemoteAddr>),
         nr: u32,
-        placed: &mut PlacedCall,
+        placed: &mut RelocatedCall,
         is_family: impl Fn(LocalPid) -> bool,
     ) -> Result<(), i32> {
-        let mut call = ContainedCall::check(nr, placed, slot).ok_or(libc::EFAULT)?;
+        let mut call = BoundsCheckedCall::check(nr, placed, slot).ok_or(libc::EFAULT)?;
         let verdict =
             row(nr).map_or(Err(libc::EPERM), |row| self.policy.check_call(pid, row, &mut call, is_family));
         if let Err(libc::EPERM | libc::EACCES) = verdict {
@@ -150,7 +150,7 @@ impl ConfinementPolicy {
         &self,
         pid: LocalPid,
         row: &Row,
-        call: &mut ContainedCall<'_>,
+        call: &mut BoundsCheckedCall<'_>,
         is_family: impl Fn(LocalPid) -> bool,
     ) -> Result<(), i32> {
         let (args, reach) = (*call.args(), row.at_home.ok_or(libc::EPERM)?.reach);
@@ -160,16 +160,15 @@ impl ConfinementPolicy {
             |i: usize| i32::try_from(number(i)).is_ok_and(|id| id > 0) && is_family(LocalPid::new(number(i)));
         let allows_paths = self.profile == Profile::Files;
         let is_allowed = match reach {
-            Reach::Open => true,
-            Reach::Peer(i) => !call.has_destination(row, i),
+            Reach::OwnState => true,
+            Reach::SocketPeer(i) => !call.has_dest_address(row, i),
             Reach::Signal(i) => is_own(i),
             Reach::Process(i) => number(i) == 0 || is_own(i),
-            Reach::PerCommand => {
-                commands::command_table_of(row).is_some_and(|commands| commands.reach(&args) == Reach::Open)
-            }
-            Reach::PerOption => sockopt::reach(&args) == Reach::Open,
-            Reach::Network | Reach::World => false,
-            Reach::Inspect(_) if path_args(row).all(|i| call.text(i) == Some(b"")) => true,
+            Reach::PerCommand => commands::command_table_of(row)
+                .is_some_and(|commands| commands.reach(&args) == Reach::OwnState),
+            Reach::PerOption => sockopt::reach(&args) == Reach::OwnState,
+            Reach::Network | Reach::Anything => false,
+            Reach::Inspect(_) if path_args(row).all(|i| call.string_arg(i) == Some(b"")) => true,
             Reach::Inspect(_) | Reach::File(_) | Reach::Change(_) | Reach::Rename if !allows_paths => false,
             Reach::Inspect(last) => {
                 return self.resolve_paths(pid, row, call, (follows_symlink(last, &args), PathAccess::Read));
@@ -181,7 +180,7 @@ impl ConfinementPolicy {
             Reach::File(OpenFlags::Creat) => {
                 return self.resolve_paths(pid, row, call, (true, PathAccess::Write));
             }
-            Reach::File(OpenFlags::As(i)) => {
+            Reach::File(OpenFlags::InArg(i)) => {
                 let has = |flag: i32| number(i) & flag.unsigned_abs() != 0;
                 let writes = has(libc::O_ACCMODE | libc::O_CREAT | libc::O_TRUNC);
                 let purpose = if writes { PathAccess::Write } else { PathAccess::Read };
@@ -203,11 +202,11 @@ impl ConfinementPolicy {
         &self,
         pid: LocalPid,
         row: &Row,
-        call: &mut ContainedCall<'_>,
+        call: &mut BoundsCheckedCall<'_>,
         (follows, purpose): (bool, PathAccess),
     ) -> Result<(), i32> {
         for i in path_args(row) {
-            let text = call.text(i).ok_or(libc::EFAULT)?;
+            let text = call.string_arg(i).ok_or(libc::EFAULT)?;
             if text.is_empty() {
                 continue;
             }
@@ -228,7 +227,7 @@ impl ConfinementPolicy {
             if is_link_to_device || is_unsafe_rename || !self.permits_path(&resolved, purpose) {
                 return Err(libc::EACCES);
             }
-            if !call.set_text(i, resolved.as_os_str().as_encoded_bytes()) {
+            if !call.set_string_arg(i, resolved.as_os_str().as_encoded_bytes()) {
                 return Err(libc::ENAMETOOLONG);
             }
         }
@@ -236,7 +235,7 @@ impl ConfinementPolicy {
     }
 
     fn permits_path(&self, resolved: &Path, purpose: PathAccess) -> bool {
-        resolved.starts_with(&self.directory)
+        resolved.starts_with(&self.start_dir)
             || is_harmless_device(resolved)
             || purpose == PathAccess::Read
                 && READABLE_SYSTEM_PATHS.iter().any(|directory| resolved.starts_with(directory))

@@ -42,7 +42,7 @@ pub enum FromBody {
         /// The marshalled system call.
         request: Request,
         /// Whether this is the first attempt or a retry after a migration.
-        attempt: Attempt,
+        attempt: CallAttempt,
     },
     /// Maps a file at the address that the body has already reserved.
     MapFile {
@@ -132,7 +132,7 @@ impl FromBody {
 
 /// Whether a call is new or is being reissued after a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Attempt {
+pub enum CallAttempt {
     /// A new call by the program.
     First,
     /// A retry of a call that a migration interrupted. Without the migration it would have kept running.
@@ -197,13 +197,13 @@ pub enum FileClass {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SharedMapping {
     /// ID of the shared memory object (see [`migration::travel::shared`]).
-    pub memory: u64,
+    pub object_id: u64,
     /// Offset of the mapping within the object.
     pub offset: u64,
     /// Whether the mapping is writable or `mprotect` can make it so.
     pub may_write: bool,
     /// Size of the shared memory object in bytes.
-    pub bytes: u64,
+    pub object_bytes: u64,
     /// Pages that were written before the object was shared, keyed by offset.
     pub content: BTreeMap<u64, Vec<u8>>,
 }
@@ -213,7 +213,7 @@ impl SharedMapping {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let offset = if self.may_write { self.offset } else { self.offset | READ_ONLY_BIT };
-        let mut tail = [self.memory, offset, self.bytes].map(u64::to_le_bytes).concat();
+        let mut tail = [self.object_id, offset, self.object_bytes].map(u64::to_le_bytes).concat();
         for (at, page) in &self.content {
             tail.extend(at.to_le_bytes());
             tail.extend(page);
@@ -233,7 +233,13 @@ impl SharedMapping {
         });
         let content: BTreeMap<u64, Vec<u8>> = pages.collect::<Option<_>>()?;
         let is_inside = content.keys().all(|at| at.is_multiple_of(PAGE) && *at < bytes);
-        is_inside.then_some(SharedMapping { memory, offset, may_write, bytes, content })
+        is_inside.then_some(SharedMapping {
+            object_id: memory,
+            offset,
+            may_write,
+            object_bytes: bytes,
+            content,
+        })
     }
 }
 
@@ -248,10 +254,10 @@ mod tests {
     #[test]
     fn shared_mapping_round_trips_and_malformed_input_is_rejected() {
         let mut part = SharedMapping {
-            memory: 7,
+            object_id: 7,
             offset: 4096,
             may_write: true,
-            bytes: 1 << 40,
+            object_bytes: 1 << 40,
             content: BTreeMap::new(),
         };
         assert_eq!(SharedMapping::decode(&part.encode()), Some(part.clone()));
@@ -259,7 +265,7 @@ mod tests {
         part.content.insert(8192, vec![3; PAGE_BYTES]);
         assert_eq!(SharedMapping::decode(&part.encode()), Some(part.clone()));
         assert_eq!((SharedMapping::decode(&[]), SharedMapping::decode(&part.encode()[1..])), (None, None));
-        part.bytes = 8192;
+        part.object_bytes = 8192;
         assert_eq!(
             SharedMapping::decode(&part.encode()),
             None,

@@ -21,8 +21,8 @@ pub use features::summarize_features;
 pub(crate) use frames::resume_addresses;
 pub use level::{Level, TUNABLES};
 pub use registers::UnsupportedRegisters;
-use registers::convert_area;
-pub(crate) use registers::without_xsave;
+use registers::convert_xsave_area;
+pub(crate) use registers::xsave_from_fxsave;
 
 /// A set of CPU features: either those that a body requires or those that a node offers.
 ///
@@ -43,7 +43,11 @@ impl CpuFeatures {
     #[must_use]
     pub fn detect() -> CpuFeatures {
         let xfeatures = xcr0::enabled_components();
-        CpuFeatures { flags: features::usable_features(xfeatures), xsave_bytes: area_bytes(), xfeatures }
+        CpuFeatures {
+            flags: features::usable_features(xfeatures),
+            xsave_bytes: xsave_area_bytes(),
+            xfeatures,
+        }
     }
 
     /// Removes the features that this kernel does not list in `/proc/cpuinfo`.
@@ -63,7 +67,7 @@ impl CpuFeatures {
 
     /// Returns the XSAVE state components in `needs` that this set lacks, as XCR0 bits.
     #[must_use]
-    pub fn missing_components(&self, needs: &CpuFeatures) -> u64 {
+    pub fn missing_xfeatures(&self, needs: &CpuFeatures) -> u64 {
         needs.xfeatures & registers::USER_COMPONENTS & !self.xfeatures
     }
 }
@@ -74,7 +78,7 @@ impl CpuFeatures {
 /// Fails if the thread dies or has data in registers that this CPU lacks.
 pub(crate) fn restore_xstate(task: &Stopped, thread: &ThreadImage, memory: &File) -> Result<(), BuildError> {
     let local_area = task.xstate()?;
-    let converted = convert_area(&thread.xstate, &local_area)?;
+    let converted = convert_xsave_area(&thread.xstate, &local_area)?;
     if converted != thread.xstate {
         frames::convert_signal_frames(memory, thread.registers.rsp, &local_area)?;
     }
@@ -83,7 +87,7 @@ pub(crate) fn restore_xstate(task: &Stopped, thread: &ThreadImage, memory: &File
 
 /// Formats the names of the state components that are set in an XCR0 mask.
 #[must_use]
-pub fn state_names(components: u64) -> String {
+pub fn xfeature_names(components: u64) -> String {
     registers::component_names(components).join(", ")
 }
 
@@ -92,19 +96,19 @@ pub fn state_names(components: u64) -> String {
 /// # Errors
 /// Fails if a thread has data in registers that this CPU lacks.
 pub fn check_registers(family: &FamilyImage) -> Result<(), UnsupportedRegisters> {
-    let local_area = registers::new_area(area_bytes() as usize, xcr0::enabled_components(), 0);
-    family.threads().try_for_each(|thread| convert_area(&thread.xstate, &local_area).map(drop))
+    let local_area = registers::new_xsave_area(xsave_area_bytes() as usize, xcr0::enabled_components(), 0);
+    family.threads().try_for_each(|thread| convert_xsave_area(&thread.xstate, &local_area).map(drop))
 }
 
 /// Returns the size of an XSAVE area with all components that are enabled on this machine.
-fn area_bytes() -> u32 {
+fn xsave_area_bytes() -> u32 {
     let has_leaf = __cpuid(0).eax >= XSAVE_LEAF;
     let bytes = if has_leaf { __cpuid_count(XSAVE_LEAF, 0).ebx } else { 0 };
-    bytes.max(AREA_BYTES_MIN)
+    bytes.max(XSAVE_BYTES_MIN)
 }
 
 /// The `cpuid` leaf that describes XSAVE state components.
 const XSAVE_LEAF: u32 = 0xd;
 
 /// Size of the smallest XSAVE area, with only the registers that every CPU has.
-const AREA_BYTES_MIN: u32 = 576;
+const XSAVE_BYTES_MIN: u32 = 576;

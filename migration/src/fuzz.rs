@@ -14,7 +14,7 @@ use crate::cpu::CpuFeatures;
 use crate::leave::unused::UnusedMemory;
 use crate::process::reserved_region::ReservedRegion;
 use crate::travel::image::{FamilyImage, Layout, ProcessImage, SignalAction, ThreadImage, Vma};
-use crate::travel::layout::{self, Side};
+use crate::travel::layout::{self, ProcessSite};
 use crate::travel::pages::{self, PageRun};
 use crate::travel::{compression, digest};
 
@@ -37,7 +37,7 @@ fn decode_and_use<T: Serialize + DeserializeOwned + Debug + 'static>(
 }
 
 fn own_layout() -> Layout {
-    layout::read(std::process::id(), &Side::Home).unwrap().0
+    layout::read(std::process::id(), &ProcessSite::Home).unwrap().0
 }
 
 fn exercise_layout(layout: &Layout, existing: &[Vma]) {
@@ -77,7 +77,7 @@ fn process_images() {
         let thread = ThreadImage {
             tid: HomePid::new(7),
             xstate: vec![0; 64],
-            pending: vec![vec![1; 128]],
+            pending_signals: vec![vec![1; 128]],
             ..Default::default()
         };
         let process = ProcessImage {
@@ -105,7 +105,7 @@ fn process_images() {
             reserved_region.slot(crate::process::reserved_region::SLOTS_MAX - 1).get()
                 < reserved_region.range().end
         );
-        assert!(reserved_region.code() < reserved_region.scratch());
+        assert!(reserved_region.code_address() < reserved_region.scratch_address());
     };
     target!("images").valid_inputs(valid).length_max(MESSAGE_BYTES_MAX).run(choice([
         decode_and_use::<FamilyImage>(|_| {}),

@@ -23,7 +23,7 @@ impl PinnedFile {
     /// # Errors
     /// The kernel's error; `NotFound` if the descriptor is closed.
     pub fn from_descriptor(pid: LocalPid, fd: u64) -> io::Result<PinnedFile> {
-        PinnedFile::from_link(&format!("/proc/{pid}/fd/{fd}"))
+        PinnedFile::from_proc_link(&format!("/proc/{pid}/fd/{fd}"))
     }
 
     /// Pins the file behind the mapping that has exactly this range.
@@ -31,10 +31,10 @@ impl PinnedFile {
     /// # Errors
     /// The kernel's error; `NotFound` if there is no such mapping.
     pub fn from_mapping(pid: LocalPid, Range { start, end }: Range<u64>) -> io::Result<PinnedFile> {
-        PinnedFile::from_link(&format!("/proc/{pid}/map_files/{start:x}-{end:x}"))
+        PinnedFile::from_proc_link(&format!("/proc/{pid}/map_files/{start:x}-{end:x}"))
     }
 
-    fn from_link(link: &str) -> io::Result<PinnedFile> {
+    fn from_proc_link(link: &str) -> io::Result<PinnedFile> {
         File::options().read(true).custom_flags(libc::O_PATH).open(link).map(PinnedFile)
     }
 
@@ -49,7 +49,7 @@ impl PinnedFile {
     /// Returns whether this is a regular file on tmpfs, which also backs anonymous shared memory, memfds and System V
     /// segments.
     #[must_use]
-    pub fn is_in_memory(&self) -> bool {
+    pub fn is_on_tmpfs(&self) -> bool {
         fstatfs(&self.0).is_ok_and(|system| system.f_type == libc::TMPFS_MAGIC)
             && self.metadata().is_ok_and(|file| file.is_file())
     }
@@ -57,7 +57,7 @@ impl PinnedFile {
     /// Returns whether the file is on NFS or SMB. These refuse a file lease (`F_SETLEASE`) with EAGAIN whenever the
     /// server has not delegated the file, whether or not it has writers.
     #[must_use]
-    pub fn is_on_file_server(&self) -> bool {
+    pub fn is_on_network_fs(&self) -> bool {
         const CIFS_MAGIC: i64 = 0xff53_4d42;
         const SMB2_MAGIC: i64 = 0xfe53_4d42;
         fstatfs(&self.0)
@@ -69,7 +69,7 @@ impl PinnedFile {
     /// # Errors
     /// Fails if the `/proc` link cannot be read.
     pub fn name(&self) -> io::Result<String> {
-        Ok(self.link().read_link()?.to_string_lossy().into_owned())
+        Ok(self.proc_fd_path().read_link()?.to_string_lossy().into_owned())
     }
 
     /// Opens the file for reading, and optionally for writing, with the credentials of this process.
@@ -77,10 +77,10 @@ impl PinnedFile {
     /// # Errors
     /// Fails if open(2) fails.
     pub fn open(&self, writable: bool) -> io::Result<File> {
-        File::options().read(true).write(writable).open(self.link())
+        File::options().read(true).write(writable).open(self.proc_fd_path())
     }
 
-    fn link(&self) -> PathBuf {
+    fn proc_fd_path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
     }
 }
@@ -95,11 +95,11 @@ mod tests {
 
     #[test]
     fn only_regular_files_of_tmpfs_are_in_memory() {
-        assert!(pin(&tempfile::tempfile_in("/dev/shm").unwrap()).is_in_memory());
+        assert!(pin(&tempfile::tempfile_in("/dev/shm").unwrap()).is_on_tmpfs());
         // The first is on a device with major number 0, like tmpfs; the second is on a file system with tmpfs's magic
         // number.
         for other in ["/proc/self/stat", "/dev/null"] {
-            assert!(!pin(&File::open(other).unwrap()).is_in_memory(), "{other}");
+            assert!(!pin(&File::open(other).unwrap()).is_on_tmpfs(), "{other}");
         }
     }
 }

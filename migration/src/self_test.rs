@@ -22,7 +22,7 @@ use crate::process::call_site::RecoveryArea;
 use crate::process::reserved_region::ReservedRegion;
 use crate::process::tracee::{TraceError, Waiter};
 use crate::travel::image::{Layout, ProcessImage};
-use crate::travel::layout::{self, Side};
+use crate::travel::layout::{self, ProcessSite};
 
 /// The results of the self-test, with the reasons for failures.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub struct SelfTestReport {
     /// Whether a body can be built here.
     pub restore_result: Result<(), SelfTestError>,
     /// The kernel does not let even a tracer write to read-only pages (`proc_mem.force_override=never`).
-    pub is_text_protected: bool,
+    pub is_code_unwritable: bool,
 }
 
 /// The step of the self-test that failed.
@@ -40,7 +40,7 @@ pub struct SelfTestReport {
 #[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum SelfTestError {
     #[error("cannot write to the code of a traced program")]
-    ProtectedText(#[source] io::Error),
+    UnwritableCode(#[source] io::Error),
     #[error("the test process has no free address range for the reserved region")]
     AddressSpaceFull,
     #[error(transparent)]
@@ -67,15 +67,19 @@ pub fn run_self_test(groups: &FamilyCgroups, filter: &[FilterInstruction]) -> Se
         Ok(waiter) => waiter,
         Err(error) => {
             let (capture_result, restore_result) = (Err(error.into()), Err(error.into()));
-            return SelfTestReport { capture_result, restore_result, is_text_protected: false };
+            return SelfTestReport { capture_result, restore_result, is_code_unwritable: false };
         }
     };
     let captured = capture_stub(&waiter);
     let restore_result = family
         .map_err(SelfTestError::Init)
         .and_then(|family| ignore_timeout(build_body(&family, captured.as_ref().ok(), filter, &waiter)));
-    let is_text_protected = matches!(captured, Err(SelfTestError::ProtectedText(_)));
-    SelfTestReport { capture_result: ignore_timeout(captured), restore_result, is_text_protected }
+    let is_text_protected = matches!(captured, Err(SelfTestError::UnwritableCode(_)));
+    SelfTestReport {
+        capture_result: ignore_timeout(captured),
+        restore_result,
+        is_code_unwritable: is_text_protected,
+    }
 }
 
 /// Starts the stub program, freezes it and captures its image.
@@ -95,8 +99,8 @@ fn capture_stub(waiter: &Waiter) -> Result<ProcessImage, SelfTestError> {
 
 fn capture_frozen(frozen: &mut FrozenProcess, waiter: &Waiter) -> Result<ProcessImage, SelfTestError> {
     let area = RecoveryArea::find_unused(frozen)?;
-    area.erase().map_err(SelfTestError::ProtectedText)?;
-    let layout = layout::read(frozen.pid, &Side::Home)?.0;
+    area.erase().map_err(SelfTestError::UnwritableCode)?;
+    let layout = layout::read(frozen.pid, &ProcessSite::Home)?.0;
     Ok(capture(frozen, layout, Injection::Recoverable(&area), waiter)?)
 }
 
@@ -120,7 +124,7 @@ fn build_body(
     let stub = Stub::build(family, waiter, pid, layout, reserved_region, None)?;
     if let Some(image) = image {
         // The body is killed together with its family.
-        Body::complete(stub, image, filter, family, waiter)?;
+        Body::from_stub(stub, image, filter, family, waiter)?;
     }
     Ok(())
 }
@@ -145,12 +149,12 @@ mod tests {
 
     #[test]
     fn a_timeout_on_a_busy_machine_is_not_a_failure() {
-        let late = FreezeError::Thread(
+        let late = FreezeError::StopThread(
             LocalPid::new(7),
             TraceError::TimedOut(LocalPid::new(7), Duration::from_secs(2)),
         );
         ignore_timeout::<()>(Err(late.into())).unwrap();
-        let gone = FreezeError::Thread(LocalPid::new(7), TraceError::Died(LocalPid::new(7)));
+        let gone = FreezeError::StopThread(LocalPid::new(7), TraceError::Died(LocalPid::new(7)));
         assert!(
             error_chain(&ignore_timeout::<()>(Err(gone.into())).unwrap_err()).ends_with(": task 7 has died")
         );

@@ -28,9 +28,9 @@ use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::Waiter;
 use migration::self_test::SelfTestReport;
 use migration::travel::image::ProcessImage;
-use migration::travel::layout::{self, Side};
+use migration::travel::layout::{self, ProcessSite};
 use migration::travel::pages::{self, DirtyCriterion};
-use migration::travel::tracking::{DirtyTracker, Phase, SharedWriteHistory};
+use migration::travel::tracking::{DirtyTracker, ScanPhase, SharedWriteHistory};
 
 /// A seccomp filter that fails every call with EPERM, to show that injected calls do not depend on what the filter
 /// allows.
@@ -59,7 +59,7 @@ fn copy_pages(
     let pagemap = File::open(format!("/proc/{from}/pagemap")).expect("cannot open the pagemap");
     let mut tracker =
         DirtyTracker::new(pagemap, criterion, None, SharedWriteHistory::default(), skip.collect());
-    let changes = tracker.scan(&image.layout, Phase::Frozen).expect("cannot scan the pagemap");
+    let changes = tracker.scan(&image.layout, ScanPhase::Frozen).expect("cannot scan the pagemap");
     for batch in pages::batches(&changes.send, 256) {
         let data = pages::read(from, &open_memory(from), &batch).expect("cannot read the pages");
         pages::write(to, uffd, &batch, &data).expect("cannot write the pages");
@@ -159,7 +159,8 @@ fn namespace_failure() {
     let child = namespaces::fork_child(|| {
         namespaces::unshare(Flags::MOUNT).expect("cannot unshare the mount namespace (needs root)");
         namespaces::make_mounts_private().expect("cannot make the mounts private");
-        namespaces::bind(Path::new("/"), directory.path()).expect("cannot bind-mount the root directory");
+        namespaces::bind_mount(Path::new("/"), directory.path())
+            .expect("cannot bind-mount the root directory");
         std::os::unix::fs::chroot(directory.path()).expect("cannot chroot");
         std::env::set_current_dir("/").expect("cannot change to the new root");
         let reason = FamilyInit::start(ClockOffsets::default(), &FamilyCgroups::default(), 0)
@@ -174,7 +175,7 @@ fn namespace_failure() {
 }
 
 fn self_test() {
-    let SelfTestReport { capture_result, restore_result, is_text_protected } =
+    let SelfTestReport { capture_result, restore_result, is_code_unwritable: is_text_protected } =
         migration::self_test::run_self_test(&FamilyCgroups::default(), &REFUSE_ALL);
     capture_result.and(restore_result).expect("the self-test failed");
     assert!(!is_text_protected);
@@ -285,7 +286,7 @@ fn freeze_and_capture(pid: LocalPid, waiter: &Waiter) -> (FrozenProcess, Recover
             Err(error) => panic!("no space for the recovery area: {error}"),
         }
     };
-    let (layout, blockers) = layout::read(pid, &Side::Home).expect("cannot read the layout");
+    let (layout, blockers) = layout::read(pid, &ProcessSite::Home).expect("cannot read the layout");
     assert_eq!(blockers, []);
     let image = capture(&mut frozen, layout, Injection::Recoverable(&area), waiter)
         .expect("cannot capture the image");
@@ -382,17 +383,18 @@ fn round_trip(shell: &Child) {
     let reserved_region = ReservedRegion::find(&image.layout).expect("no space for the reserved region");
     let stub = Stub::build(&family, &waiter, image.pid, image.layout.clone(), reserved_region, None)
         .expect("cannot build the stub process");
-    copy_pages(pid, &stub.memory, Some(&stub.uffd), &image, DirtyCriterion::Copied, area.pages());
+    copy_pages(pid, &stub.memory, Some(&stub.uffd), &image, DirtyCriterion::CopyOnWrite, area.pages());
     let memory = stub.memory.try_clone().expect("cannot duplicate the descriptor");
-    let body = Body::complete(stub, &image, &REFUSE_ALL, &family, &waiter).expect("cannot complete the body");
-    fill_home_pages(pid, &image, &memory, body.process.reports.uffd());
+    let body =
+        Body::from_stub(stub, &image, &REFUSE_ALL, &family, &waiter).expect("cannot complete the body");
+    fill_home_pages(pid, &image, &memory, body.process.uffd_events.uffd());
     let running: Vec<_> = body
         .threads
         .into_iter()
         .map(|thread| thread.task.resume(Resume::Cont, 0).expect("cannot resume the thread"))
         .collect();
     println!("migration out took {:?}", started.elapsed());
-    confined::check(body.process.outer_pid, family.user());
+    confined::check(body.process.outer_pid, family.uid());
     let (shadows, _) = deputize(frozen, &image, &area, reserved_region, &waiter)
         .expect("cannot turn the process into a deputy");
     let rss = procfs::status_value(&pid.to_string(), "VmRSS").expect("cannot read VmRSS");
@@ -408,17 +410,22 @@ fn round_trip(shell: &Child) {
     let mut threads = Vec::new();
     for task in running {
         task.interrupt().expect("cannot interrupt the thread");
-        threads
-            .push(FrozenThread { task: waiter.next(task).expect("the thread did not stop").0, signal: None });
+        threads.push(FrozenThread {
+            task: waiter.wait_for_stop(task).expect("the thread did not stop").0,
+            signal: None,
+        });
     }
     let outer = body.process.outer_pid;
-    let mut frozen = FrozenProcess { pid: outer, threads, waits: Waits::default() };
-    let (special, shared) = (image.layout.special.clone(), family.shared().clone());
-    let side = Side::Guest { reserved: reserved_region.range(), special, shared };
+    let mut frozen = FrozenProcess { pid: outer, threads, blocked_calls: Waits::default() };
+    let (special, shared) = (image.layout.special_vmas.clone(), family.shared().clone());
+    let side = ProcessSite::Guest { reserved: reserved_region.range(), special, shared };
     let (layout, _) = layout::read(outer, &side).expect("cannot read the layout");
     let home_tids = &[(outer, image.pid)].into();
-    let access =
-        Injection::Trap { code: reserved_region.code(), scratch: reserved_region.scratch(), home_tids };
+    let access = Injection::TrapCode {
+        code: reserved_region.code_address(),
+        scratch: reserved_region.scratch_address(),
+        home_tids,
+    };
     let image = capture(&mut frozen, layout, access, &waiter).expect("cannot capture the image");
 
     let mut shadows = shadows;
@@ -438,8 +445,8 @@ fn round_trip(shell: &Child) {
         &open_memory(pid),
         None,
         &image,
-        DirtyCriterion::Written,
-        [reserved_region.code()].into_iter(),
+        DirtyCriterion::WrittenSinceFetch,
+        [reserved_region.code_address()].into_iter(),
     );
     return_home::restore_and_detach(image, shadows, reserved_region, &waiter)
         .expect("cannot resume the process at home");
@@ -452,7 +459,9 @@ fn round_trip(shell: &Child) {
 /// Copies all file mappings in full, in place of the guest warden's on-demand fetching.
 fn fill_home_pages(pid: LocalPid, image: &ProcessImage, _memory: &File, uffd: std::os::fd::BorrowedFd<'_>) {
     let source = open_memory(pid);
-    for vma in image.layout.vmas.iter().filter(|vma| vma.backing == migration::travel::image::Backing::Home) {
+    for vma in
+        image.layout.vmas.iter().filter(|vma| vma.backing == migration::travel::image::Backing::HomeFile)
+    {
         for addr in (vma.start..vma.end).step_by(4096) {
             let mut page = vec![0; 4096];
             if std::os::unix::fs::FileExt::read_exact_at(&source, &mut page, addr).is_ok() {

@@ -14,9 +14,9 @@ use migration::leave::write_tracking;
 use migration::process::call_site::RecoveryArea;
 use migration::process::tracee::Waiter;
 use migration::travel::image::{Backing, Vma};
-use migration::travel::layout::{self, Side};
+use migration::travel::layout::{self, ProcessSite};
 use migration::travel::pages::DirtyCriterion;
-use migration::travel::tracking::{DirtyTracker, Phase, SharedWriteHistory};
+use migration::travel::tracking::{DirtyTracker, ScanPhase, SharedWriteHistory};
 
 /// Runs the tests on the main thread only, because SIGCHLD must be blocked in every thread.
 fn main() {
@@ -39,10 +39,10 @@ fn with_older_kernel_emulation() {
 fn with_untrackable_mapping() {
     let mut python = spawn_with_shared_read_only_mapping();
     let pid = LocalPid::new(python.id());
-    let mut tracking = track(pid, DirtyCriterion::Copied, SharedWriteHistory::default());
+    let mut tracking = track(pid, DirtyCriterion::CopyOnWrite, SharedWriteHistory::default());
     let mut scan = || {
-        let (layout, _) = layout::read(pid, &Side::HomeTracked).expect("cannot read the layout");
-        let changes = tracking.scan(&layout, Phase::Running).expect("cannot scan for dirty pages");
+        let (layout, _) = layout::read(pid, &ProcessSite::HomeTracked).expect("cannot read the layout");
+        let changes = tracking.scan(&layout, ScanPhase::Running).expect("cannot scan for dirty pages");
         tracking.mark_sent(&changes.send);
         changes.bytes()
     };
@@ -56,20 +56,20 @@ fn with_untrackable_mapping() {
 fn with_stale_layout() {
     let mut python = spawn_with_shared_read_only_mapping();
     let (pid, history) = (LocalPid::new(python.id()), SharedWriteHistory::default());
-    let mut tracking = track(pid, DirtyCriterion::Written, history.clone());
-    let (mut layout, _) = layout::read(pid, &Side::HomeTracked).expect("cannot read the layout");
-    let is_heap = |vma: &Vma| vma.backing == Backing::Zero && vma.end - vma.start >= HEAP_BYTES;
+    let mut tracking = track(pid, DirtyCriterion::WrittenSinceFetch, history.clone());
+    let (mut layout, _) = layout::read(pid, &ProcessSite::HomeTracked).expect("cannot read the layout");
+    let is_heap = |vma: &Vma| vma.backing == Backing::Anonymous && vma.end - vma.start >= HEAP_BYTES;
     let index = layout.vmas.iter().position(is_heap).expect("no heap");
     let heap = layout.vmas[index].clone();
     let (file_start, file_end) = (heap.start + 4096, heap.start + 8192);
-    let file = Vma { start: file_start, end: file_end, backing: Backing::Home, ..heap.clone() };
+    let file = Vma { start: file_start, end: file_end, backing: Backing::HomeFile, ..heap.clone() };
     let parts = [Vma { end: file_start, ..heap.clone() }, file, Vma { start: file_end, ..heap.clone() }];
     layout.vmas.splice(index..=index, parts);
 
-    history.begin_overmapping(heap.start..heap.end);
-    history.end_overmapping(heap.start..heap.end);
-    tracking.scan(&layout, Phase::Running).expect("cannot scan for dirty pages");
-    let (layout, _) = layout::read(pid, &Side::HomeTracked).expect("cannot read the layout");
+    history.begin_file_replacement(heap.start..heap.end);
+    history.end_file_replacement(heap.start..heap.end);
+    tracking.scan(&layout, ScanPhase::Running).expect("cannot scan for dirty pages");
+    let (layout, _) = layout::read(pid, &ProcessSite::HomeTracked).expect("cannot read the layout");
     python.kill().and_then(|()| python.wait()).expect("cannot kill and reap python");
     assert!(layout.vmas.contains(&heap), "the heap was split, so mremap would fail");
 }

@@ -5,11 +5,11 @@ mod common;
 use std::process::Command;
 
 use machine::pid::LocalPid;
-use machine::sys::ptrace::{OPTIONS, Resume};
+use machine::sys::ptrace::{BASE_OPTIONS, Resume};
 use machine::sys::signal;
 use machine::sys::wait::Event;
 use migration::process::call_site::RecoveryArea;
-use migration::process::remote::Remote;
+use migration::process::remote::Injector;
 use migration::process::tracee::{Running, TraceError, Waiter};
 
 /// Runs the tests on the main thread only, because SIGCHLD must be blocked in every thread.
@@ -25,10 +25,10 @@ const TESTS: [(&str, fn()); 2] = [
 fn exit_during_wait() {
     let waiter = Waiter::new().expect("cannot create the waiter");
     let mut sleeper = Command::new("sleep").arg("60").spawn().expect("cannot start sleep");
-    let task = Running::seize(LocalPid::new(sleeper.id()), OPTIONS).expect("cannot attach to the child");
+    let task = Running::seize(LocalPid::new(sleeper.id()), BASE_OPTIONS).expect("cannot attach to the child");
     sleeper.kill().expect("cannot kill the child");
     let tid = task.tid();
-    assert_eq!(waiter.next(task), Err(TraceError::Died(tid)));
+    assert_eq!(waiter.wait_for_stop(task), Err(TraceError::Died(tid)));
     assert!(waiter.may_have_missed_events());
     assert_eq!(waiter.poll_any(), Ok(Some((tid, Event::Killed(libc::SIGKILL)))));
     assert_eq!(waiter.poll_any(), Ok(None));
@@ -49,12 +49,12 @@ fn stop_during_injected_calls() {
     while !sleeps() {
         std::thread::yield_now();
     }
-    let task = Running::seize(tid, OPTIONS).expect("cannot attach to the child");
+    let task = Running::seize(tid, BASE_OPTIONS).expect("cannot attach to the child");
     task.interrupt().expect("cannot interrupt the child");
-    let (task, event) = waiter.next(task).expect("the child did not stop");
+    let (task, event) = waiter.wait_for_stop(task).expect("the child did not stop");
     assert_eq!(event, Event::Stop(libc::SIGTRAP));
     let area = RecoveryArea::find(tid).expect("no space for the recovery area");
-    let mut remote = Remote::recoverable(&waiter, task, &area).expect("cannot prepare call injection");
+    let mut remote = Injector::with_recovery(&waiter, task, &area).expect("cannot prepare call injection");
     signal::tkill(tid, libc::SIGSTOP).expect("cannot send SIGSTOP");
     for _ in 0..3 {
         assert_eq!(remote.call(libc::SYS_getpid, [0; 6]), Ok(Ok(u64::from(tid.get()))));
@@ -64,9 +64,9 @@ fn stop_during_injected_calls() {
         .expect("cannot restore the thread")
         .resume(Resume::Cont, 0)
         .expect("cannot resume the thread");
-    let (task, event) = waiter.next(task).expect("the child did not stop");
+    let (task, event) = waiter.wait_for_stop(task).expect("the child did not stop");
     assert_eq!((task.tid(), event), (tid, Event::Signal(libc::SIGSTOP)));
     sleeper.kill().expect("cannot kill the child");
-    assert_eq!(waiter.next(Running::attached(tid)), Err(TraceError::Died(tid)));
+    assert_eq!(waiter.wait_for_stop(Running::attached(tid)), Err(TraceError::Died(tid)));
     assert!(sleeper.wait().is_err());
 }

@@ -3,26 +3,26 @@
 
 use std::time::Duration;
 
-use cluster::queue::{ExecEnvironment, Home, Owner, ResourceLimit, Spec, TaskId};
+use cluster::queue::{ExecEnvironment, Home, JobOwner, JobSpec, ResourceLimit, TaskId};
 use fuzzing::messages::{encoded, extensible_inputs, extensible_messages, messages, valid_inputs};
 use fuzzing::{Decoder, Outcome, choice, choice_input, codec, target};
 use machine::exit::{ExitCode, Failure};
 use policy::balance::decision::Estimate;
-use policy::balance::{Cause, NodeNumber, Peer};
+use policy::balance::{Cause, MessagePeer, NodeNumber};
 use policy::gossip::{self, LoadEntry, Message};
 use protocol::api::jobs::{JobRequest, NewJob};
 use protocol::api::{
-    CaReport, Greeting, MoveRequest, Reason, Request, Response, RotationReport, Target, WhyReport,
+    CaReport, Greeting, MoveRequest, RefusalReason, Request, Response, RotationReport, Target, WhyReport,
 };
 use protocol::balance::{CapacityReply, CapacityRequest, FamilyUsage, RebalanceRequest};
+use protocol::control::{CameHomeRecord, RecallCause};
 use protocol::control::{
     FromWarden, GuestWardenEndpoint, MoveReport, Needs, Offer, ProcessStatus, ToWarden, WardenRole,
     WardenStatus,
 };
-use protocol::control::{Homecoming, RecallCause};
 use protocol::exchange::Message as _;
 use protocol::peer::{
-    Accounting, BodySample, GuestUsage, Hello, Machine, NodeSample, PeerRequest, PeerResponse, Report,
+    Accounting, BodySample, GuestUsage, Hello, Machine, NodeLoadSample, PeerRequest, PeerResponse, Report,
     TaskUsage,
 };
 use protocol::view::{self as model, EventLevel, FlowKind, LoggedEvent, NodeState, ProcessRef, ProcessState};
@@ -48,16 +48,16 @@ fn offer() -> Offer {
 }
 
 fn new_job() -> NewJob {
-    let spec = Spec {
+    let spec = JobSpec {
         array: "0-99%8".parse().ok(),
         setting: ExecEnvironment {
             limits: vec![ResourceLimit { resource: 7, soft: Some(1024), hard: None }],
             env: vec![(b"MODE".to_vec(), b"fast".to_vec())],
             ..ExecEnvironment::in_dir(b"/tmp".to_vec())
         },
-        ..Spec::new(vec![b"sim".to_vec()], b"/tmp".to_vec(), Home::Node("alpha".into()))
+        ..JobSpec::new(vec![b"sim".to_vec()], b"/tmp".to_vec(), Home::Node("alpha".into()))
     };
-    let owner = Owner { uid: 1000, gid: 1000, groups: vec![44] };
+    let owner = JobOwner { uid: 1000, gid: 1000, groups: vec![44] };
     NewJob {
         owner,
         spec,
@@ -142,12 +142,12 @@ fn report() -> Report {
     };
     Report {
         incarnation: 1,
-        sample: NodeSample {
+        sample: NodeLoadSample {
             cpu_percent: 5.0,
             cpus: 2,
             mem_used_bytes: 1,
             mem_total_bytes: 2,
-            closed: Some(model::Closed::Drained),
+            closed: Some(model::ClosedReason::Drained),
             disk_fails: true,
         },
         processes: vec![row],
@@ -170,7 +170,7 @@ fn load() -> LoadEntry {
 }
 
 fn family_load() -> FamilyUsage {
-    let peers = vec![Peer { node: NodeNumber(7), messages_per_cpu_s: 1.0 }];
+    let peers = vec![MessagePeer { node: NodeNumber(7), messages_per_cpu_s: 1.0 }];
     FamilyUsage {
         process: process(),
         demand: 1.0,
@@ -361,7 +361,7 @@ fn messages_of_users_and_answers_to_them() {
             command: "sim".into(),
             home: "alpha".into(),
             at: "alpha".into(),
-            holds: vec![Reason { text: "shared memory".into(), fix: None }],
+            holds: vec![RefusalReason { text: "shared memory".into(), fix: None }],
             pinned: false,
             nodes: Vec::new(),
             confined: Some("compute".into()),
@@ -372,7 +372,7 @@ fn messages_of_users_and_answers_to_them() {
             Response::Progress { round: 1, bytes_sent: 2 },
             Response::Moved { from: "alpha".into(), report: MoveReport::default() },
             Response::Why(why),
-            Response::Failed(Failure::new(ExitCode::Failed, "cannot", "because").next("try")),
+            Response::Failed(Failure::new(ExitCode::Failed, "cannot", "because").with_advice("try")),
             Response::CaStatus(CaReport {
                 authorities: vec![("5f3c".into(), 7), ("91aa".into(), 8)],
                 signs_here: true,
@@ -454,7 +454,7 @@ fn messages_between_agent_and_warden() {
             extensible_inputs(
                 6,
                 "homecoming",
-                &[Homecoming { command: "sim".into(), cause: RecallCause::Fork(77) }],
+                &[CameHomeRecord { command: "sim".into(), cause: RecallCause::Fork(77) }],
             ),
         ]
         .concat()
@@ -466,7 +466,7 @@ fn messages_between_agent_and_warden() {
         messages::<GuestWardenEndpoint>(),
         extensible_messages::<ToWarden>(),
         extensible_messages::<FromWarden>(),
-        extensible_messages::<Homecoming>(),
+        extensible_messages::<CameHomeRecord>(),
     ]));
 }
 
@@ -484,6 +484,6 @@ fn lists_of_members() {
     target!("members").valid_inputs(valid).dictionary(words).run(|input| {
         // Classify the error, because its text quotes the input.
         let rows = serde_json::from_slice(input).map_err(|error| error.classify());
-        Outcome::from_result(&rows.map(|rows| Members::from_rows(rows).iter().count().min(3)))
+        Outcome::from_result(&rows.map(|rows| Members::from_stored(rows).iter().count().min(3)))
     });
 }

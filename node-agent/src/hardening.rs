@@ -8,7 +8,7 @@ use rustix::process::Resource;
 ///
 /// # Errors
 /// The `errno` of the failed system call.
-pub(crate) fn close_inherited() -> Result<(), Errno> {
+pub(crate) fn close_inherited_fds() -> Result<(), Errno> {
     spawn::close_fds_except(&[0, 1, 2])
 }
 

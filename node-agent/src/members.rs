@@ -22,7 +22,7 @@ pub struct Members {
     alternative_addrs: BTreeMap<NodeId, Vec<SocketAddr>>,
     /// Alternative addresses of each member that other nodes reported. They are kept separately so that they cannot
     /// displace those that the member reported itself.
-    third_party_addrs: BTreeMap<NodeId, Vec<SocketAddr>>,
+    peer_reported_addrs: BTreeMap<NodeId, Vec<SocketAddr>>,
 }
 
 impl Members {
@@ -31,10 +31,10 @@ impl Members {
     /// # Errors
     /// If the file exists but cannot be read or parsed.
     pub fn load(path: &Path) -> Result<Members, ConfigError> {
-        Ok(Members::from_rows(config::read_json(path)?.unwrap_or_default()))
+        Ok(Members::from_stored(config::read_json(path)?.unwrap_or_default()))
     }
 
-    pub(crate) fn from_rows(rows: Vec<Row>) -> Members {
+    pub(crate) fn from_stored(rows: Vec<StoredMember>) -> Members {
         let mut members = Members::default();
         for row in rows.into_iter().take(MEMBERS_MAX) {
             let Ok(id) = row.id.parse() else { continue };
@@ -50,7 +50,7 @@ impl Members {
     /// # Errors
     /// If the file cannot be written.
     pub fn save(&self, path: &Path) -> Result<(), ConfigError> {
-        let row = |member: &Member| Row {
+        let row = |member: &Member| StoredMember {
             id: member.id.to_hex(),
             name: member.name.clone(),
             addr: member.addr,
@@ -78,7 +78,7 @@ impl Members {
     pub fn remove(&mut self, id: NodeId) -> bool {
         self.machine_identities.remove(&id);
         self.alternative_addrs.remove(&id);
-        self.third_party_addrs.remove(&id);
+        self.peer_reported_addrs.remove(&id);
         self.by_id.remove(&id).is_some()
     }
 
@@ -90,9 +90,9 @@ impl Members {
     }
 
     /// Records an alternative address that another node reported, which may be stale or forged.
-    pub fn add_third_party_addr(&mut self, id: NodeId, addr: SocketAddr) {
+    pub fn add_peer_reported_addr(&mut self, id: NodeId, addr: SocketAddr) {
         if self.by_id.get(&id).is_some_and(|member| member.addr != addr) {
-            push_addr(self.third_party_addrs.entry(id).or_default(), addr);
+            push_addr(self.peer_reported_addrs.entry(id).or_default(), addr);
         }
     }
 
@@ -100,7 +100,7 @@ impl Members {
     /// reported, each newest first.
     fn iter_alternative_addrs(&self, id: NodeId) -> impl DoubleEndedIterator<Item = SocketAddr> {
         let own = self.alternative_addrs.get(&id).map_or(&[][..], Vec::as_slice);
-        let third_party = self.third_party_addrs.get(&id).map_or(&[][..], Vec::as_slice);
+        let third_party = self.peer_reported_addrs.get(&id).map_or(&[][..], Vec::as_slice);
         let third_party = third_party.iter().rev().filter(move |addr| !own.contains(addr));
         own.iter().rev().chain(third_party).copied()
     }
@@ -130,7 +130,7 @@ impl Members {
     }
 
     /// Sets a member's name to the one in its certificate.
-    pub fn set_certified_name(&mut self, id: NodeId, name: &str) {
+    pub fn set_name_from_certificate(&mut self, id: NodeId, name: &str) {
         if let Some(member) = self.by_id.get_mut(&id) {
             name.clone_into(&mut member.name);
         }
@@ -165,7 +165,7 @@ fn push_addr(addrs: &mut Vec<SocketAddr>, addr: SocketAddr) {
 
 /// A member as it is stored in the member list file.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Row {
+pub(crate) struct StoredMember {
     id: String,
     name: String,
     addr: SocketAddr,
@@ -217,7 +217,7 @@ mod tests {
         let mut members = Members::default();
         members.upsert(member(1, 1));
         members.add_alternative_addr(id, addr(2));
-        (10..30).for_each(|port| members.add_third_party_addr(id, addr(port)));
+        (10..30).for_each(|port| members.add_peer_reported_addr(id, addr(port)));
         let addrs = members.dial_addrs(id);
         assert_eq!(addrs[..3], [addr(1), addr(2), addr(29)]);
         assert_eq!(addrs.len(), 2 + ALTERNATIVE_ADDRS_MAX);

@@ -9,13 +9,13 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use ipc_home::syscall::filter::filter;
+use ipc_home::syscall::filter::seccomp_filter;
 use machine::exit::Failure;
 use machine::exit::error_chain;
 use migration::arrive::body::FilterInstruction;
 use migration::arrive::cgroups::FamilyCgroups;
 use migration::self_test::{self, SelfTestError, SelfTestReport};
-use protocol::api::Reason;
+use protocol::api::RefusalReason;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use transport::NodeId;
@@ -29,10 +29,10 @@ use crate::hardening;
 pub struct Obstacles {
     /// Why programs cannot migrate away from this machine, if they cannot.
     #[serde(rename = "leaving")]
-    pub outgoing: Option<Reason>,
+    pub outgoing: Option<RefusalReason>,
     /// Why bodies cannot be restored on this machine, if they cannot.
     #[serde(rename = "coming")]
-    pub incoming: Option<Reason>,
+    pub incoming: Option<RefusalReason>,
 }
 
 /// The agent's latest self-test result. Until there is one, no obstacles are assumed.
@@ -48,10 +48,10 @@ impl SelfTestStatus {
 
     /// Runs the migration self-test in the `homing` binary at `program`, and repeats it as long as it finds obstacles,
     /// since they may get fixed.
-    pub async fn run_until_clear(&self, program: &Path) {
+    pub async fn repeat_until_passed(&self, program: &Path) {
         while let Some(result) = run_self_test(self_test_command(program).into()).await {
             if self.0.send_replace(result.clone()) != result {
-                for Reason { text, .. } in result.outgoing.iter().chain(&result.incoming) {
+                for RefusalReason { text, .. } in result.outgoing.iter().chain(&result.incoming) {
                     tracing::warn!("{text}");
                 }
             }
@@ -73,7 +73,7 @@ async fn run_self_test(mut command: tokio::process::Command) -> Option<Obstacles
 
 fn self_test_command(program: &Path) -> Command {
     let mut command = Command::new(program);
-    command.arg(TRIAL_VERB).current_dir("/").stdin(Stdio::null()).stderr(Stdio::null());
+    command.arg(SELF_TEST_VERB).current_dir("/").stdin(Stdio::null()).stderr(Stdio::null());
     command
 }
 
@@ -92,7 +92,7 @@ pub fn doctor_checks(program: &Path) -> Vec<Check> {
     };
     let check = |name, obstacle, ok_detail| match obstacle {
         None => Check::ok(name, ok_detail),
-        Some(Reason { text, fix }) => Check::fail(name, text, fix.unwrap_or_default()),
+        Some(RefusalReason { text, fix }) => Check::fail(name, text, fix.unwrap_or_default()),
     };
     vec![
         check("leaving", outgoing, "programs can migrate away from this machine"),
@@ -106,10 +106,10 @@ pub fn doctor_checks(program: &Path) -> Vec<Check> {
 /// If this process cannot apply a warden's hardening.
 pub fn main() -> Result<(), Failure> {
     // Run at the lowest priority, so as not to slow down the node's programs.
-    let _ = rustix::process::setpriority_process(None, LOWEST_PRIORITY);
+    let _ = rustix::process::setpriority_process(None, NICE_MAX);
     hardening::harden_warden().or_fail("cannot run the migration self-test")?;
     let groups = FamilyCgroups::for_family(NodeId([0; 32]), CGROUP_MEMORY_BYTES, 0);
-    let filter = filter().into_iter();
+    let filter = seccomp_filter().into_iter();
     let filter: Vec<_> = filter
         .map(|step| FilterInstruction { code: step.code, jt: step.jt, jf: step.jf, k: step.k })
         .collect();
@@ -120,13 +120,13 @@ pub fn main() -> Result<(), Failure> {
 
 /// Converts the self-test's results into reasons with fixes, for the user.
 fn report_to_obstacles(report: SelfTestReport) -> Obstacles {
-    let hardened = report.is_text_protected.then(|| Reason {
+    let hardened = report.is_code_unwritable.then(|| RefusalReason {
         text: "the kernel forbids writing to the code of other processes, which migration requires".into(),
         fix: Some("boot with proc_mem.force_override=ptrace".into()),
     });
     let reason = |result: Result<(), SelfTestError>, what: &str| {
         let text = format!("{what}: {}", error_chain(&result.err()?));
-        Some(Reason { text, fix: Some(suggest_fix().into()) })
+        Some(RefusalReason { text, fix: Some(suggest_fix().into()) })
     };
     Obstacles {
         outgoing: hardened.clone().or(reason(report.capture_result, "programs cannot leave this machine")),
@@ -147,7 +147,7 @@ fn suggest_fix() -> &'static str {
 }
 
 /// The hidden verb that runs the self-test.
-pub const TRIAL_VERB: &str = "trial";
+pub const SELF_TEST_VERB: &str = "trial";
 
 /// Timeout for the self-test, which takes a tenth of a second on an idle machine.
 const SELF_TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -159,7 +159,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(30);
 const CGROUP_MEMORY_BYTES: u64 = 64 << 20;
 
 /// The lowest scheduling priority, as a nice value.
-const LOWEST_PRIORITY: i32 = 19;
+const NICE_MAX: i32 = 19;
 
 #[cfg(test)]
 mod tests {
@@ -168,16 +168,16 @@ mod tests {
     #[test]
     fn each_failure_is_reported_with_a_fix() {
         let passed =
-            || SelfTestReport { capture_result: Ok(()), restore_result: Ok(()), is_text_protected: false };
+            || SelfTestReport { capture_result: Ok(()), restore_result: Ok(()), is_code_unwritable: false };
         assert_eq!(report_to_obstacles(passed()), Obstacles::default());
-        let hardened = report_to_obstacles(SelfTestReport { is_text_protected: true, ..passed() });
+        let hardened = report_to_obstacles(SelfTestReport { is_code_unwritable: true, ..passed() });
         assert!(hardened.incoming.unwrap().fix.unwrap().ends_with("force_override=ptrace"));
         let result = report_to_obstacles(SelfTestReport {
             restore_result: Err(std::io::Error::other("cannot make /proc the root").into()),
             ..passed()
         });
         assert_eq!(result.outgoing, None);
-        let Reason { text, fix } = result.incoming.unwrap();
+        let RefusalReason { text, fix } = result.incoming.unwrap();
         assert_eq!(text, "this machine cannot restore guest processes: cannot make /proc the root");
         assert!(fix.is_some());
     }

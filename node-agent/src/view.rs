@@ -90,7 +90,7 @@ pub fn sum_flows(flows: impl IntoIterator<Item = Flow>) -> Vec<Flow> {
 
 /// Drops processes from the end of the view, and then the oldest load samples, until it fits into one message.
 #[must_use]
-pub fn fit_to_message(mut view: View) -> View {
+pub fn shrink_to_fit_message(mut view: View) -> View {
     while !Response::View(Box::new(view.clone())).fits_size_limit() {
         if !view.processes.is_empty() {
             view.processes.truncate(view.processes.len() * 3 / 4);
@@ -166,7 +166,7 @@ const COMMAND_CHARS_MAX: usize = 200;
 
 #[cfg(test)]
 mod tests {
-    use protocol::peer::NodeSample;
+    use protocol::peer::NodeLoadSample;
     use protocol::view::FlowKind;
     use transport::{ProcessId, wire};
 
@@ -195,12 +195,12 @@ mod tests {
     }
 
     fn report(processes: Vec<Process>, bodies: Vec<BodySample>) -> Report {
-        let sample = NodeSample {
+        let sample = NodeLoadSample {
             cpu_percent: 50.0,
             cpus: 2,
             mem_used_bytes: 1,
             mem_total_bytes: 2,
-            ..NodeSample::default()
+            ..NodeLoadSample::default()
         };
         Report {
             incarnation: 1,
@@ -281,7 +281,7 @@ mod tests {
                 NodeSnapshot { load_history, ..snapshot(id, "alpha", NodeState::Ok, Some(&full_report)) }
             })
             .collect();
-        let view = fit_to_message(build_view("lab", 5, &nodes, vec![]));
+        let view = shrink_to_fit_message(build_view("lab", 5, &nodes, vec![]));
         assert!(view.processes.len() > PROCESSES_MAX / 4);
         wire::check_round_trip(&view).unwrap();
     }

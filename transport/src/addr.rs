@@ -73,14 +73,14 @@ impl Epoch {
 /// Error for a string that is not a valid node ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected 64 hexadecimal digits")]
-pub struct NotHex;
+pub struct InvalidNodeId;
 
 /// Parses exactly 64 hexadecimal digits.
 impl FromStr for NodeId {
-    type Err = NotHex;
+    type Err = InvalidNodeId;
 
-    fn from_str(text: &str) -> Result<NodeId, NotHex> {
-        from_hex(text).map(NodeId).ok_or(NotHex)
+    fn from_str(text: &str) -> Result<NodeId, InvalidNodeId> {
+        from_hex(text).map(NodeId).ok_or(InvalidNodeId)
     }
 }
 
@@ -114,7 +114,7 @@ mod tests {
     #[test]
     fn invalid_hex_is_rejected() {
         for text in ["", "12345678", &"g".repeat(64), &"0".repeat(65), &"é".repeat(32)] {
-            assert_eq!(text.parse::<NodeId>(), Err(NotHex), "{text}");
+            assert_eq!(text.parse::<NodeId>(), Err(InvalidNodeId), "{text}");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Stream types. The first byte of a stream identifies its channel.
 
 /// The purpose of a stream, identified by its first byte. A stream that starts with zero or an unknown byte is reset
-/// with [`CODE_UNKNOWN_CHANNEL`](crate::endpoint::CODE_UNKNOWN_CHANNEL); the connection stays open.
+/// with [`RESET_UNKNOWN_CHANNEL`](crate::endpoint::RESET_UNKNOWN_CHANNEL); the connection stays open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::Display, strum::FromRepr)]
 #[strum(serialize_all = "lowercase")]
 #[repr(u8)]

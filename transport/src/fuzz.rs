@@ -14,7 +14,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, ReadBuf};
 
-use crate::addr::{NotHex, from_hex};
+use crate::addr::{InvalidNodeId, from_hex};
 use crate::channel::Channel;
 use crate::frame::{FrameError, HEADER_BYTES_MAX, Reader, TAIL_BYTES_MAX, Writer};
 use crate::identity::{
@@ -154,9 +154,9 @@ fn token_and_id_strings() {
         ]
     };
     let offer: Decoder = Box::new(|input| {
-        let negotiated = Versions::with_newest(2).parse_alpn(input);
+        let negotiated = Versions::as_of_version(2).parse_alpn(input);
         if let Some((protocol, _)) = negotiated {
-            assert!(Versions::with_newest(2).alpn_ids(&[protocol]).iter().any(|offer| offer == input));
+            assert!(Versions::as_of_version(2).alpn_ids(&[protocol]).iter().any(|offer| offer == input));
         }
         Outcome::from_result(&negotiated.ok_or("not offered"))
     });
@@ -167,12 +167,12 @@ fn token_and_id_strings() {
         choice([
             text(str::parse::<JoinToken>, JoinToken::to_string),
             text(str::parse::<NodeId>, |id| id.to_hex()),
-            text(|hex| from_hex(hex).map(KeyHash).ok_or(NotHex), KeyHash::to_string),
+            text(|hex| from_hex(hex).map(KeyHash).ok_or(InvalidNodeId), KeyHash::to_string),
             offer,
             channel,
         ]),
     );
-    assert_eq!(Versions::with_newest(2).parse_alpn(b"homing/2"), Some((Protocol::Agent, 2)));
+    assert_eq!(Versions::as_of_version(2).parse_alpn(b"homing/2"), Some((Protocol::Agent, 2)));
 }
 
 #[test]
@@ -196,7 +196,7 @@ fn untrusted_certificates() {
 
 #[test]
 fn untrusted_signing_requests() {
-    let valid = || vec![("request", NodeIdentity::generate_key_and_request().unwrap().1)];
+    let valid = || vec![("request", NodeIdentity::generate_key_and_csr().unwrap().1)];
     let authority = authority();
     let now = SystemTime::now();
     target!("signing-requests").valid_inputs(valid).run(|request| {

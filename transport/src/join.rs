@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::channel::Channel;
-use crate::endpoint::{CODE_DONE, Connection, EndpointError, close_endpoint, dial_to_join};
+use crate::endpoint::{CLOSE_NORMAL, Connection, EndpointError, close_endpoint, dial_to_join};
 use crate::frame::FrameError;
 use crate::identity::{CaPin, IdentityError, JoinToken, NodeIdentity, TokenError};
 
@@ -105,11 +105,11 @@ pub struct JoinOutcome {
 /// See [`JoinError`]. Only after [`JoinError::Frame`] and [`JoinError::NoReply`] is it unknown whether the token was
 /// used.
 pub async fn join(addr: SocketAddr, token: &JoinToken, name: &str) -> Result<JoinOutcome, JoinError> {
-    let (key, request_der) = NodeIdentity::generate_key_and_request()?;
-    let dialled = dial_to_join(addr, token.pin()).await?;
+    let (key, request_der) = NodeIdentity::generate_key_and_csr()?;
+    let dialled = dial_to_join(addr, token.ca_pin()).await?;
     let request = JoinRequest { token: token.clone(), name: name.to_owned(), request_der };
     let JoinGrant { certificate_pem, authorities_pem, peers } = request_grant(dialled, &request).await?;
-    Ok(JoinOutcome { identity: key.complete(certificate_pem, &authorities_pem)?, peers })
+    Ok(JoinOutcome { identity: key.into_identity(certificate_pem, &authorities_pem)?, peers })
 }
 
 /// Asks the node at `addr` for a new certificate. This is for a member whose certificate has expired, so that no node
@@ -123,13 +123,13 @@ pub async fn renew_expired_certificate(
     addr: SocketAddr,
     member: &NodeIdentity,
 ) -> Result<JoinGrant, JoinError> {
-    let request_der = member.renewal_request()?;
+    let request_der = member.renewal_csr()?;
     let mut last_error = JoinError::NoReply;
     // Try the newest CA first: after a rotation it may be the only one that the cluster still has.
     for (pin, _) in member.trusted_cas().into_iter().rev() {
         match dial_to_join(addr, pin).await {
             Ok(dialled) => {
-                let (token, name) = (JoinToken::for_member(pin), member.name().to_owned());
+                let (token, name) = (JoinToken::for_renewal(pin), member.name().to_owned());
                 return request_grant(dialled, &JoinRequest { token, name, request_der }).await;
             }
             Err(error) => last_error = error.into(),
@@ -175,7 +175,7 @@ pub async fn serve_request(
         Ok(reply)
     };
     let result = timeout(JOIN_TIMEOUT, exchange).await;
-    connection.close(CODE_DONE, "join request finished");
+    connection.close(CLOSE_NORMAL, "join request finished");
     result.map_err(|_| JoinError::NoReply)?
 }
 

@@ -23,17 +23,17 @@ pub(crate) enum Protocol {
 
 /// The version of the protocol between the wardens of one family. Any change to their messages needs a new one. There is
 /// no fallback: a family keeps its wardens through an upgrade, and migrates only between wardens of one version.
-pub const FAMILY_PROTOCOL: u16 = 3;
+pub const FAMILY_PROTOCOL_VERSION: u16 = 3;
 
-/// [`FAMILY_PROTOCOL`] as a pseudo CPU feature, which a home warden adds to the features that a migrating family needs.
+/// [`FAMILY_PROTOCOL_VERSION`] as a pseudo CPU feature, which a home warden adds to the features that a migrating family needs.
 /// The migration offer has no field for the version, and must pass unchanged through agents of any release.
-pub const FAMILY_PROTOCOL_FLAG: &str = "homing-warden/3";
+pub const PROTOCOL_PSEUDO_CPU_FLAG: &str = "homing-warden/3";
 
 /// The newest version of the protocol of direct channels, which connect guest wardens of different families.
-const DIRECT_CHANNEL_PROTOCOL: u16 = 2;
+const DIRECT_CHANNEL_VERSION: u16 = 2;
 
 /// The first version of the protocol between agents that uses the [extensible](crate::wire::extensible) encoding.
-pub const EXTENSIBLE_MESSAGES: u16 = 2;
+pub const FIRST_EXTENSIBLE_VERSION: u16 = 2;
 
 /// The protocol versions that an endpoint offers, newest first. A change that old peers would misread needs a new one.
 #[derive(Clone, Debug, derive_more::Display, PartialEq, Eq)]
@@ -51,25 +51,25 @@ impl Versions {
     /// Returns every version of the protocol between agents.
     #[must_use]
     pub fn for_agents() -> Versions {
-        Versions((1..=EXTENSIBLE_MESSAGES).rev().collect())
+        Versions((1..=FIRST_EXTENSIBLE_VERSION).rev().collect())
     }
 
     /// Returns the only version that the wardens of one family accept from each other.
     #[must_use]
     pub fn for_family() -> Versions {
-        Versions(vec![FAMILY_PROTOCOL])
+        Versions(vec![FAMILY_PROTOCOL_VERSION])
     }
 
     /// Returns the versions for direct channels, whose two ends may belong to wardens of different releases.
     #[must_use]
     pub fn for_direct_channels() -> Versions {
-        Versions::with_newest(DIRECT_CHANNEL_PROTOCOL)
+        Versions::as_of_version(DIRECT_CHANNEL_VERSION)
     }
 
     /// Returns the versions that a build with `newest` as its newest version would offer. Tests use it to simulate
     /// older or newer nodes.
     #[must_use]
-    pub fn with_newest(newest: u16) -> Versions {
+    pub fn as_of_version(newest: u16) -> Versions {
         Versions([newest, newest.saturating_sub(1)].into_iter().filter(|version| *version > 0).collect())
     }
 
@@ -106,23 +106,26 @@ mod tests {
     fn at_most_two_versions_newest_first() {
         assert!(Versions::default().0.len() <= 2);
         assert!(Versions::default().0.is_sorted_by(|newer, older| newer > older));
-        assert_eq!(Versions::with_newest(3).to_string(), "3, 2");
+        assert_eq!(Versions::as_of_version(3).to_string(), "3, 2");
         assert_eq!(Versions::for_agents().to_string(), "2, 1");
-        assert_eq!(Versions::with_newest(1), Versions::default());
+        assert_eq!(Versions::as_of_version(1), Versions::default());
     }
 
     #[test]
     fn the_alpn_ids_are_stable() {
         let versions = Versions::default();
         assert_eq!(versions.alpn_ids(&[Protocol::Agent]), [b"homing/1".to_vec(), b"homing-version".to_vec()]);
-        assert_eq!(Versions::for_family().alpn_ids(&[Protocol::Warden])[0], FAMILY_PROTOCOL_FLAG.as_bytes());
+        assert_eq!(
+            Versions::for_family().alpn_ids(&[Protocol::Warden])[0],
+            PROTOCOL_PSEUDO_CPU_FLAG.as_bytes()
+        );
         assert_eq!(versions.alpn_ids(&[Protocol::Warden, Protocol::Join])[0], b"homing-warden/1");
         assert_eq!(versions.alpn_ids(&[Protocol::Warden, Protocol::Join])[1], b"homing-join/1");
     }
 
     #[test]
     fn only_offered_alpn_ids_are_accepted() {
-        let versions = Versions::with_newest(2);
+        let versions = Versions::as_of_version(2);
         assert_eq!(versions.parse_alpn(b"homing/2"), Some((Protocol::Agent, 2)));
         assert_eq!(versions.parse_alpn(b"homing-join/1"), Some((Protocol::Join, 1)));
         for other in [&b"homing/3"[..], b"homing-version", b"homing", b""] {

@@ -28,15 +28,15 @@ pub use bounds::{ITEMS_MAX, NESTING_MAX, STRING_BYTES_MAX};
 /// is sent as raw bytes after the header of a [frame](crate::frame).
 pub const MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 
-/// Maximum size in bytes of a value encoded with [`encode_long`].
-pub const LONG_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Maximum size in bytes of a value encoded with [`encode_large`].
+pub const LARGE_VALUE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// An error from encoding or decoding a message.
 #[derive(Debug, thiserror::Error)]
 pub enum WireError {
-    /// A message exceeds [`MESSAGE_BYTES_MAX`], or a long value exceeds [`LONG_BYTES_MAX`].
+    /// A message exceeds [`MESSAGE_BYTES_MAX`], or a long value exceeds [`LARGE_VALUE_BYTES_MAX`].
     #[error(
-        "data too large: the limit is {MESSAGE_BYTES_MAX} bytes for a message and {LONG_BYTES_MAX} for \
+        "data too large: the limit is {MESSAGE_BYTES_MAX} bytes for a message and {LARGE_VALUE_BYTES_MAX} for \
      other values"
     )]
     TooLong,
@@ -65,9 +65,9 @@ pub fn encode<T: Serialize + ?Sized>(message: &T, bytes: &mut Vec<u8>) -> Result
     let start = bytes.len();
     encode_with(message, bytes, MESSAGE_BYTES_MAX, VARINT_CONFIG)?;
     // The decoder counts integers at their in-memory size. Only a long message can exceed the limit that way.
-    if (bytes.len() - start) * NUMBER_BYTES_MAX > MESSAGE_BYTES_MAX {
+    if (bytes.len() - start) * INTEGER_BYTES_MAX > MESSAGE_BYTES_MAX {
         let mut size = SizeWriter::default();
-        bincode::serde::encode_into_writer(message, &mut size, FIXED_CONFIG).map_err(WireError::Encode)?;
+        bincode::serde::encode_into_writer(message, &mut size, FIXINT_CONFIG).map_err(WireError::Encode)?;
         if size.bytes_written > MESSAGE_BYTES_MAX {
             bytes.truncate(start);
             return Err(WireError::TooLong);
@@ -81,16 +81,16 @@ pub fn encode<T: Serialize + ?Sized>(message: &T, bytes: &mut Vec<u8>) -> Result
 ///
 /// # Errors
 /// See [`encode`].
-pub fn encode_fixed<T: Serialize + ?Sized>(message: &T, bytes: &mut Vec<u8>) -> Result<(), WireError> {
-    encode_with(message, bytes, MESSAGE_BYTES_MAX, FIXED_CONFIG)
+pub fn encode_fixint<T: Serialize + ?Sized>(message: &T, bytes: &mut Vec<u8>) -> Result<(), WireError> {
+    encode_with(message, bytes, MESSAGE_BYTES_MAX, FIXINT_CONFIG)
 }
 
-/// Like [`encode`], but for large values such as a state snapshot, up to [`LONG_BYTES_MAX`].
+/// Like [`encode`], but for large values such as a state snapshot, up to [`LARGE_VALUE_BYTES_MAX`].
 ///
 /// # Errors
 /// See [`encode`].
-pub fn encode_long<T: Serialize + ?Sized>(value: &T, bytes: &mut Vec<u8>) -> Result<(), WireError> {
-    encode_with(value, bytes, LONG_BYTES_MAX, VARINT_CONFIG)
+pub fn encode_large<T: Serialize + ?Sized>(value: &T, bytes: &mut Vec<u8>) -> Result<(), WireError> {
+    encode_with(value, bytes, LARGE_VALUE_BYTES_MAX, VARINT_CONFIG)
 }
 
 fn encode_with<T: Serialize + ?Sized>(
@@ -100,7 +100,7 @@ fn encode_with<T: Serialize + ?Sized>(
     config: impl Config,
 ) -> Result<(), WireError> {
     let start = bytes.len();
-    let writer = BoundedWriter { bytes, end: start.saturating_add(bytes_max) };
+    let writer = BoundedWriter { bytes, len_max: start.saturating_add(bytes_max) };
     bincode::serde::encode_into_writer(message, writer, config).map_err(|error| {
         bytes.truncate(start);
         if matches!(error, EncodeError::UnexpectedEnd) {
@@ -122,28 +122,28 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
     decode_with(bounds::limited_seed(), bytes, MESSAGE_BYTES_MAX, VARINT_CONFIG)
 }
 
-/// Decodes a message written by [`encode_fixed`], which must take up all of `bytes`.
+/// Decodes a message written by [`encode_fixint`], which must take up all of `bytes`.
 ///
 /// # Errors
 /// See [`decode`].
-pub fn decode_fixed<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
-    decode_with(bounds::limited_seed(), bytes, MESSAGE_BYTES_MAX, FIXED_CONFIG)
+pub fn decode_fixint<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
+    decode_with(bounds::limited_seed(), bytes, MESSAGE_BYTES_MAX, FIXINT_CONFIG)
 }
 
-/// Decodes a value written by [`encode_long`].
+/// Decodes a value written by [`encode_large`].
 ///
 /// # Errors
 /// See [`decode`].
-pub fn decode_long<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
-    decode_with(PhantomData, bytes, LONG_BYTES_MAX, LONG_CONFIG)
+pub fn decode_large<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
+    decode_with(PhantomData, bytes, LARGE_VALUE_BYTES_MAX, LARGE_VALUE_CONFIG)
 }
 
-/// Decodes a message that [`encode_long`] wrote, with the bounds of [`decode`] on its strings, lists and nesting.
+/// Decodes a message that [`encode_large`] wrote, with the bounds of [`decode`] on its strings, lists and nesting.
 ///
 /// # Errors
 /// See [`decode`].
-pub fn decode_long_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
-    decode_with(bounds::limited_seed(), bytes, LONG_BYTES_MAX, LONG_CONFIG)
+pub fn decode_large_bounded<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
+    decode_with(bounds::limited_seed(), bytes, LARGE_VALUE_BYTES_MAX, LARGE_VALUE_CONFIG)
 }
 
 /// Decodes one value that takes up all of `bytes`, of which there may be at most `bytes_max`.
@@ -177,12 +177,12 @@ pub fn check_round_trip<T: Serialize + DeserializeOwned>(message: &T) -> Result<
 /// A writer that fails with [`EncodeError::UnexpectedEnd`] at the size limit, before it allocates more.
 struct BoundedWriter<'a> {
     bytes: &'a mut Vec<u8>,
-    end: usize,
+    len_max: usize,
 }
 
 impl Writer for BoundedWriter<'_> {
     fn write(&mut self, piece: &[u8]) -> Result<(), EncodeError> {
-        if piece.len() > self.end - self.bytes.len() {
+        if piece.len() > self.len_max - self.bytes.len() {
             return Err(EncodeError::UnexpectedEnd);
         }
         self.bytes.extend_from_slice(piece);
@@ -191,7 +191,7 @@ impl Writer for BoundedWriter<'_> {
 }
 
 /// Maximum in-memory size of an integer, which can take as little as one byte on the wire.
-const NUMBER_BYTES_MAX: usize = 8;
+const INTEGER_BYTES_MAX: usize = 8;
 
 /// The bincode configuration of messages. Its limit makes a hostile length prefix an error before anything is
 /// allocated for it.
@@ -199,13 +199,13 @@ const VARINT_CONFIG: Configuration<LittleEndian, Varint, Limit<MESSAGE_BYTES_MAX
     config::standard().with_limit::<MESSAGE_BYTES_MAX>();
 
 /// Like `VARINT_CONFIG`, but with fixed-width integers.
-const FIXED_CONFIG: Configuration<LittleEndian, Fixint, Limit<MESSAGE_BYTES_MAX>> =
+const FIXINT_CONFIG: Configuration<LittleEndian, Fixint, Limit<MESSAGE_BYTES_MAX>> =
     VARINT_CONFIG.with_fixed_int_encoding();
 
-/// The bincode configuration of [`encode_long`], for large values such as snapshots. The limit is twice the maximum
+/// The bincode configuration of [`encode_large`], for large values such as snapshots. The limit is twice the maximum
 /// encoded size, because the decoder counts each length prefix as eight bytes.
-const LONG_CONFIG: Configuration<LittleEndian, Varint, Limit<{ 2 * LONG_BYTES_MAX }>> =
-    config::standard().with_limit::<{ 2 * LONG_BYTES_MAX }>();
+const LARGE_VALUE_CONFIG: Configuration<LittleEndian, Varint, Limit<{ 2 * LARGE_VALUE_BYTES_MAX }>> =
+    config::standard().with_limit::<{ 2 * LARGE_VALUE_BYTES_MAX }>();
 
 #[cfg(test)]
 mod tests {
@@ -294,12 +294,12 @@ mod tests {
     #[test]
     fn fixed_encoding_uses_full_width_integers() {
         let mut bytes = Vec::new();
-        encode_fixed(&(7_u32, 1_u16, [1_u8, 2]), &mut bytes).unwrap();
+        encode_fixint(&(7_u32, 1_u16, [1_u8, 2]), &mut bytes).unwrap();
         assert_eq!(bytes, [7, 0, 0, 0, 1, 0, 1, 2]);
-        assert_eq!(decode_fixed::<(u32, u16, [u8; 2])>(&bytes).unwrap(), (7, 1, [1, 2]));
-        assert!(matches!(decode_fixed::<u32>(&bytes), Err(WireError::TrailingBytes(4))));
+        assert_eq!(decode_fixint::<(u32, u16, [u8; 2])>(&bytes).unwrap(), (7, 1, [1, 2]));
+        assert!(matches!(decode_fixint::<u32>(&bytes), Err(WireError::TrailingBytes(4))));
         let one_tebibyte = [0, 0, 0, 0, 0, 1, 0, 0, 7];
-        assert!(matches!(decode_fixed::<Vec<u8>>(&one_tebibyte), Err(WireError::Decode(_))));
+        assert!(matches!(decode_fixint::<Vec<u8>>(&one_tebibyte), Err(WireError::Decode(_))));
     }
 
     #[test]
@@ -340,10 +340,13 @@ mod tests {
     #[test]
     fn long_values_may_exceed_the_message_limit() {
         let (long, mut bytes) = (vec![7u8; 2 * MESSAGE_BYTES_MAX], Vec::new());
-        encode_long(&long, &mut bytes).unwrap();
-        assert!(decode_long::<Vec<u8>>(&bytes).unwrap() == long);
+        encode_large(&long, &mut bytes).unwrap();
+        assert!(decode_large::<Vec<u8>>(&bytes).unwrap() == long);
         assert!(matches!(decode::<Vec<u8>>(&bytes), Err(WireError::TooLong)));
-        assert!(matches!(encode_long(&vec![0u8; LONG_BYTES_MAX], &mut bytes), Err(WireError::TooLong)));
+        assert!(matches!(
+            encode_large(&vec![0u8; LARGE_VALUE_BYTES_MAX], &mut bytes),
+            Err(WireError::TooLong)
+        ));
     }
 
     proptest! {

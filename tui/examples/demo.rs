@@ -34,7 +34,7 @@ fn main() -> Result<(), TerminalError> {
     thread::spawn(move || run_source(&events, &request_rx, is_static, stop_after));
     let app = App::new(Theme::from_environment(), 0);
     // Sending fails once the source thread has exited; the dashboard already reports that.
-    run(Terminal::enter()?, app, &received, |request| {
+    run(Terminal::enter_raw_mode()?, app, &received, |request| {
         assert!(words != ["panics"], "deliberate panic on request: {request}");
         drop(requests.send(request));
     })

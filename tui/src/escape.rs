@@ -11,7 +11,7 @@ pub fn line(text: &str) -> String {
 /// Makes untrusted text safe to print, by replacing each control or invisible character, except newlines and tabs,
 /// with `?`.
 #[must_use]
-pub fn lines(text: &str) -> String {
+pub fn multi_line(text: &str) -> String {
     escape(text, |character, escaped| {
         escaped.push(if matches!(character, '\n' | '\t') { character } else { '?' })
     })
@@ -58,7 +58,7 @@ mod tests {
     fn only_multi_line_escaping_keeps_newlines_and_tabs() {
         let text = "é\x1b[2J\u{9b}\u{202e}\r\n\t日本";
         assert_eq!(line(text), "é?[2J?????日本");
-        assert_eq!(lines(text), "é?[2J???\n\t日本");
+        assert_eq!(multi_line(text), "é?[2J???\n\t日本");
     }
 
     #[test]

@@ -29,7 +29,7 @@ pub enum Event {
     /// The caller has executed a request of the dashboard, with this outcome.
     RequestDone(Request, Outcome),
     /// The caller wants the dashboard to exit, for example after SIGTERM.
-    Stop,
+    Exit,
 }
 
 /// How a request has ended, with the text to show to the user.

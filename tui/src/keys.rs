@@ -1,12 +1,12 @@
 //! The key table: one row per action. The keys, the help page and the hint line all derive from it.
 
-use crate::app::{Pane, Step};
+use crate::app::{CursorStep, Pane};
 use crate::event::Key;
 
 /// The action of a key while no dialog is open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    MoveSelection(Step),
+    MoveSelection(CursorStep),
     PageUp,
     PageDown,
     NextPane,
@@ -16,7 +16,7 @@ pub(crate) enum Action {
     ShowDetails,
     MoveProcess,
     BringProcessHome,
-    ExplainProcess,
+    ExplainMigration,
     SignalProcess,
     EditFilter,
     NextSortColumn,
@@ -49,12 +49,12 @@ pub(crate) fn action_for_key(key: Key) -> Option<Action> {
 
 /// All key bindings, in the order of the help page.
 pub(crate) const KEY_BINDINGS: &[KeyBinding] = &[
-    bind(&[Key::Up, Key::Char('k')], Action::MoveSelection(Step::By(-1)), "one row up", ""),
-    bind(&[Key::Down, Key::Char('j')], Action::MoveSelection(Step::By(1)), "one row down", ""),
+    bind(&[Key::Up, Key::Char('k')], Action::MoveSelection(CursorStep::Rows(-1)), "one row up", ""),
+    bind(&[Key::Down, Key::Char('j')], Action::MoveSelection(CursorStep::Rows(1)), "one row down", ""),
     bind(&[Key::PageUp], Action::PageUp, "one page up", ""),
     bind(&[Key::PageDown], Action::PageDown, "one page down", ""),
-    bind(&[Key::Home, Key::Char('g')], Action::MoveSelection(Step::First), "first row", ""),
-    bind(&[Key::End, Key::Char('G')], Action::MoveSelection(Step::Last), "last row", ""),
+    bind(&[Key::Home, Key::Char('g')], Action::MoveSelection(CursorStep::First), "first row", ""),
+    bind(&[Key::End, Key::Char('G')], Action::MoveSelection(CursorStep::Last), "last row", ""),
     bind(&[Key::Tab], Action::NextPane, "next pane", "pane"),
     bind(&[Key::BackTab], Action::PreviousPane, "previous pane", ""),
     bind(&[Key::Char('1')], Action::Focus(Pane::Nodes), "focus nodes; press again to zoom", ""),
@@ -65,7 +65,7 @@ pub(crate) const KEY_BINDINGS: &[KeyBinding] = &[
     bind(&[Key::Enter], Action::ShowDetails, "details of the node or process", ""),
     bind(&[Key::Char('m')], Action::MoveProcess, "move the process to another node", "move"),
     bind(&[Key::Char('h')], Action::BringProcessHome, "bring the process home", "home"),
-    bind(&[Key::Char('w')], Action::ExplainProcess, "explain where the process can move", "why"),
+    bind(&[Key::Char('w')], Action::ExplainMigration, "explain where the process can move", "why"),
     bind(&[Key::Char('x')], Action::SignalProcess, "send the process a signal (asks first)", "signal"),
     bind(&[Key::Char('/')], Action::EditFilter, "filter: user=ana at=n2 state=away, or a word", "filter"),
     bind(&[Key::Char('s')], Action::NextSortColumn, "sort by the next column", "sort"),

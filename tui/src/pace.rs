@@ -6,7 +6,7 @@ use std::time::Duration;
 pub(crate) const RESIZE_DEBOUNCE: Duration = Duration::from_millis(50);
 
 /// Minimum interval between redraws caused by keys, so that a held key does not flood the terminal.
-const KEY_FRAME_INTERVAL: Duration = Duration::from_millis(33);
+const INPUT_REDRAW_INTERVAL_MIN: Duration = Duration::from_millis(33);
 
 /// Schedules redraws. The caller supplies all times, measured from the start of the dashboard.
 #[derive(Debug, Default)]
@@ -19,13 +19,13 @@ pub(crate) struct FramePacer {
 
 impl FramePacer {
     /// Schedules a redraw for a change that the user did not cause, at no more than `rate_hz` frames per second.
-    pub(crate) fn on_change(&mut self, now: Duration, rate_hz: f32) {
+    pub(crate) fn on_data_change(&mut self, now: Duration, rate_hz: f32) {
         self.schedule_frame(now, Duration::from_secs_f32(1.0 / rate_hz));
     }
 
     /// Schedules a prompt redraw after user input.
     pub(crate) fn on_input(&mut self, now: Duration) {
-        self.schedule_frame(now, KEY_FRAME_INTERVAL);
+        self.schedule_frame(now, INPUT_REDRAW_INTERVAL_MIN);
     }
 
     /// Schedules a redraw after the terminal was resized.
@@ -64,11 +64,11 @@ mod tests {
     fn views_are_drawn_at_the_rate_and_keys_at_once() {
         let mut pace = FramePacer::default();
         assert_eq!(pace.time_until_frame(ms(0)), None);
-        pace.on_change(ms(0), 2.0);
+        pace.on_data_change(ms(0), 2.0);
         assert_eq!(pace.time_until_frame(ms(0)), Some(ms(0)), "the first frame must not be delayed");
         pace.on_drawn(ms(0));
         assert_eq!(pace.time_until_frame(ms(0)), None);
-        pace.on_change(ms(100), 2.0);
+        pace.on_data_change(ms(100), 2.0);
         assert_eq!(pace.time_until_frame(ms(100)), Some(ms(400)));
         pace.on_input(ms(110));
         assert_eq!(pace.time_until_frame(ms(110)), Some(ms(0)));

@@ -17,7 +17,7 @@ const KEY_POLL_TIMEOUT: Duration = Duration::from_millis(50);
 const AGENT_CLOSED_MESSAGE: &str = "agent connection closed; restart the dashboard";
 
 /// Maximum number of key presses handled between two redraws. The limit for all events together is twice this.
-const KEY_BATCH_MAX: usize = 256;
+const KEYS_PER_REDRAW_MAX: usize = 256;
 
 /// Interval between periodic redraws, which clear expired notices.
 const REDRAW_INTERVAL: Duration = Duration::from_secs(1);
@@ -48,7 +48,7 @@ pub fn run(
         let now = start.elapsed();
         if now >= next_tick {
             next_tick = now + REDRAW_INTERVAL;
-            pace.on_change(now, app.rate_hz());
+            pace.on_data_change(now, app.refresh_rate_hz());
         }
         if pace.time_until_frame(now) == Some(Duration::ZERO) {
             let (columns, rows) = terminal.size()?;
@@ -59,13 +59,13 @@ pub fn run(
         }
         let mut batch = Vec::new();
         let mut timeout = pace.time_until_frame(now).unwrap_or(KEY_POLL_TIMEOUT).min(KEY_POLL_TIMEOUT);
-        while batch.len() < KEY_BATCH_MAX
+        while batch.len() < KEYS_PER_REDRAW_MAX
             && let Some(event) = terminal.next_event(timeout)?
         {
             timeout = Duration::ZERO;
             batch.push(event);
         }
-        while batch.len() < 2 * KEY_BATCH_MAX && !source_closed {
+        while batch.len() < 2 * KEYS_PER_REDRAW_MAX && !source_closed {
             match events.try_recv() {
                 Ok(event) => batch.push(event),
                 Err(TryRecvError::Empty) => break,
@@ -79,7 +79,7 @@ pub fn run(
         update(&mut app, Event::Tick(now));
         for event in batch {
             match event {
-                Event::View(_) => pace.on_change(now, app.rate_hz()),
+                Event::View(_) => pace.on_data_change(now, app.refresh_rate_hz()),
                 Event::Resize { .. } => pace.on_resize(now),
                 _ => pace.on_input(now),
             }

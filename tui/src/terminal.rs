@@ -37,7 +37,7 @@ pub enum TerminalError {
     NotATerminal,
     /// The terminal could not be put into raw mode.
     #[error("could not put the terminal into raw mode; is it a full-featured terminal? (TERM is {term:?})")]
-    Enter {
+    EnterRawMode {
         /// The value of `TERM`.
         term: String,
         /// The underlying I/O error.
@@ -58,7 +58,7 @@ impl Terminal {
     /// # Errors
     ///
     /// Returns [`TerminalError::NotATerminal`] or [`TerminalError::Enter`], and leaves the terminal unchanged.
-    pub fn enter() -> Result<Terminal, TerminalError> {
+    pub fn enter_raw_mode() -> Result<Terminal, TerminalError> {
         if !io::stdout().is_terminal() {
             return Err(TerminalError::NotATerminal);
         }
@@ -68,7 +68,7 @@ impl Terminal {
         let terminal = Terminal(());
         let term = std::env::var("TERM").unwrap_or_default();
         let entered = enable_raw_mode().and_then(|()| execute!(io::stdout(), EnterAlternateScreen, Hide));
-        entered.map_err(|source| TerminalError::Enter { term, source })?;
+        entered.map_err(|source| TerminalError::EnterRawMode { term, source })?;
         Ok(terminal)
     }
 
@@ -109,8 +109,8 @@ fn restore_terminal() {
 /// Installs a panic hook so that panic messages appear on the normal screen. If the dashboard's own thread panics, the
 /// terminal is restored first; if another thread does, the message is deferred until the dashboard exits.
 fn restore_on_panic() {
-    static HOOK: Once = Once::new();
-    HOOK.call_once(|| {
+    static INSTALL_PANIC_HOOK: Once = Once::new();
+    INSTALL_PANIC_HOOK.call_once(|| {
         let print_message = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
             let owner = *lock(&OWNER_THREAD);

@@ -37,7 +37,7 @@ impl Theme {
     }
 
     /// Style of a pane's border.
-    pub(crate) fn border(self, focused: bool) -> Style {
+    pub(crate) fn border_style(self, focused: bool) -> Style {
         if focused { self.coloured(Color::Cyan) } else { PLAIN }
     }
 
@@ -47,7 +47,7 @@ impl Theme {
     }
 
     /// Style of graphs.
-    pub(crate) fn graph(self) -> Style {
+    pub(crate) fn graph_style(self) -> Style {
         self.coloured(Color::Blue)
     }
 

@@ -181,7 +181,7 @@ fn an_invalid_filter_is_explained_and_escape_clears_the_filter() {
 fn stop_quits_even_in_a_dialog() {
     let mut app = app_with_view(busy_view());
     press(&mut app, "x");
-    assert_eq!(update(&mut app, Event::Stop), Some(Request::Quit));
+    assert_eq!(update(&mut app, Event::Exit), Some(Request::Quit));
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use cluster::queue::{Home, Owner, Spec};
+use cluster::queue::{Home, JobOwner, JobSpec};
 use cluster_tests::support::cpu_time;
 use protocol::api::client::Client;
 use protocol::api::jobs::{JobRequest, JobResponse, NewJob};
@@ -93,8 +93,8 @@ impl User {
             return Err("the agent returned no request ID".into());
         };
         let command = vec![b"/bin/sleep".to_vec(), b"100000".to_vec()];
-        let spec = Spec { cpus, ..Spec::new(command, b"/".to_vec(), Home::Any) };
-        let owner = Owner { uid: 0, gid: 0, groups: vec![] };
+        let spec = JobSpec { cpus, ..JobSpec::new(command, b"/".to_vec(), Home::Any) };
+        let owner = JobOwner { uid: 0, gid: 0, groups: vec![] };
         let job = Box::new(NewJob {
             owner,
             spec,

@@ -43,7 +43,7 @@ pub fn measure(nodes: usize, intervals: u32, loss_rate: f64, seed: u64) -> Gossi
         let now = step * number;
         for node in std::mem::take(&mut due[number as usize]) {
             let round = all[node].tick(now, own_load, &members);
-            let next = all[node].next_round().map_or(0, |next| next.as_nanos().div_ceil(step.as_nanos()));
+            let next = all[node].next_round_at().map_or(0, |next| next.as_nanos().div_ceil(step.as_nanos()));
             let next = usize::try_from(next).unwrap_or(usize::MAX).max(number as usize + 1);
             if let Some(due) = due.get_mut(next) {
                 due.push(node);

@@ -1,10 +1,10 @@
 //! The state of a simulated node and of a simulated job.
 
-use policy::balance::brake::ChurnBrake;
+use policy::balance::brake::MigrationDamper;
 use policy::balance::migration_history::MigrationHistory;
 use policy::balance::reservations::Reservations;
-use policy::balance::sent_load::SentLoad;
-use policy::balance::{Cause, NodeLoad, NodeNumber, Peer};
+use policy::balance::sent_load::RecentlySentLoad;
+use policy::balance::{Cause, MessagePeer, NodeLoad, NodeNumber};
 use policy::gossip::Gossip;
 
 use super::workload::NodeSpec;
@@ -40,7 +40,7 @@ pub struct Job {
     /// Wall-clock seconds per CPU second, including waits.
     pub slowdown: f64,
     /// The job that this one communicates with, while that one runs.
-    pub peers: Vec<Peer>,
+    pub peers: Vec<MessagePeer>,
     /// Migration history.
     pub journey: MigrationHistory,
     /// Reason for the current migration.
@@ -75,9 +75,9 @@ pub struct Machine {
     /// Capacity that the node has reserved for incoming jobs.
     pub reservations: Reservations,
     /// Jobs that the node recently sent to other nodes.
-    pub sends: SentLoad,
+    pub sends: RecentlySentLoad,
     /// Rate limiter for the node's migrations.
-    pub rate_limiter: ChurnBrake,
+    pub rate_limiter: MigrationDamper,
     /// Gossip state, with the loads received from other nodes.
     pub gossip: Option<Gossip>,
 }
@@ -102,8 +102,8 @@ impl Machine {
             outgoing_moves: 0,
             overcommit_s: 0.0,
             reservations: Reservations::default(),
-            sends: SentLoad::default(),
-            rate_limiter: ChurnBrake::default(),
+            sends: RecentlySentLoad::default(),
+            rate_limiter: MigrationDamper::default(),
             gossip,
         }
     }

@@ -14,7 +14,8 @@ use super::world::World;
 
 /// Runs one load-balancing pass over the processes of `node`.
 pub(super) fn balance(world: &mut World<'_>, node: usize) {
-    if world.machines[node].jobs.is_empty() || world.machines[node].outgoing_moves >= world.tunables.out_slots
+    if world.machines[node].jobs.is_empty()
+        || world.machines[node].outgoing_moves >= world.tunables.small_node_outgoing_max
     {
         return;
     }
@@ -38,14 +39,14 @@ fn migrate_by_benefit(world: &mut World<'_>, node: usize) {
     let (mut proposals, evictions) = {
         let processes: Vec<Process<'_>> =
             world.machines[node].jobs.iter().map(|job| process(world, *job)).collect();
-        let tied_loads: Vec<NodeLoad> = migration::affine_node_numbers(&processes)
+        let tied_loads: Vec<NodeLoad> = migration::home_and_peer_nodes(&processes)
             .into_iter()
             .filter(|tied| tied.0 as usize != node)
             .map(|tied| actual_load(world, tied.0 as usize))
             .collect();
         let surroundings = RankContext {
-            window: &window,
-            affine_nodes: &tied_loads,
+            recent_loads: &window,
+            home_and_peer_loads: &tied_loads,
             distance: &distance,
             now,
             benefit_min_s,
@@ -64,7 +65,9 @@ fn migrate_by_benefit(world: &mut World<'_>, node: usize) {
             // The job has just started migrating to a better-ranked target.
             continue;
         }
-        if world.machines[node].outgoing_moves >= tunables.out_slots || refused == tunables.max_attempts {
+        if world.machines[node].outgoing_moves >= tunables.small_node_outgoing_max
+            || refused == tunables.target_queries_max
+        {
             return;
         }
         if !propose_move(world, node, job, &here, &proposal, &distance, benefit_min_s) {
@@ -122,9 +125,9 @@ fn process<'w>(world: &'w World<'_>, job: usize) -> Process<'w> {
         moved || matches!(peer.stage, Stage::Copying(_) | Stage::Frozen(_))
     });
     Process {
-        number: job as u64,
+        id: job as u64,
         demand: 1.0,
-        age_s: state.age_s,
+        cpu_age_s: state.age_s,
         mem_mib: spec.mem_mib,
         dirty_mib_s: FROZEN_FRACTION * world.tunables.bandwidth_mib_s,
         affinity: world.ties(job),
@@ -167,8 +170,8 @@ fn migrate_by_age(world: &mut World<'_>, node: usize) {
     let Some(candidate) = best else { return };
     for job in jobs {
         let (mem_mib, age_s) = (world.workload.jobs[job].mem_mib, world.jobs[job].age_s);
-        let cost_s =
-            world.tunables.freeze_s + (1.15 + FROZEN_FRACTION) * mem_mib / world.tunables.bandwidth_mib_s;
+        let cost_s = world.tunables.base_freeze_s
+            + (1.15 + FROZEN_FRACTION) * mem_mib / world.tunables.bandwidth_mib_s;
         if fits(candidate, mem_mib) && baseline::old_enough(age_s, cost_s, &here, candidate) {
             let to = candidate.node.0 as usize;
             offer(world, node, job, to, |actual| baseline::old_enough(age_s, cost_s, &here, actual));

@@ -13,7 +13,7 @@ impl World<'_> {
         let (from, now) = (self.jobs[job].node, self.now());
         let key = (node_number(from), job as u64);
         assert!(
-            self.machines[to].reservations.start_transfer(key, now),
+            self.machines[to].reservations.mark_transfer_started(key, now),
             "the reservation that was just made must still be valid"
         );
         self.account(to);

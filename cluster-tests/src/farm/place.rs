@@ -35,7 +35,7 @@ pub(super) fn place(world: &mut World<'_>, job: usize) {
 /// Returns the node's actual load, including its reservations.
 pub(super) fn actual_load(world: &World<'_>, node: usize) -> NodeLoad {
     let machine = &world.machines[node];
-    machine.reservations.load(&machine.measured_load(), world.now())
+    machine.reservations.add_to_load(&machine.measured_load(), world.now())
 }
 
 /// Returns the freshest loads of other nodes that `node` knows, corrected for the jobs that it has sent them since.
@@ -66,10 +66,10 @@ fn place_by_stretch(world: &mut World<'_>, job: usize) -> usize {
     let with_estimate = |offer: &PlacementOption| {
         (offer.node.node.0 as usize, placement::estimate(offer.home_cost, offer.cost))
     };
-    let mut search = TargetSearch::new(offers.iter().map(with_estimate), tunables.max_attempts);
+    let mut search = TargetSearch::new(offers.iter().map(with_estimate), tunables.target_queries_max);
     while let Some(question) = search.next_query() {
-        let TargetQuery { node: to, source_estimate, benefit_min_s } = question;
-        let cost_max = placement::cost_max(source_estimate.here_s, benefit_min_s);
+        let TargetQuery { node: to, home_estimate: source_estimate, benefit_min_s } = question;
+        let cost_max = placement::acceptable_cost_max(source_estimate.here_s, benefit_min_s);
         let claim = claim(world, home, job, mem_mib);
         let target = &mut world.machines[to];
         let measured = target.measured_load();
@@ -100,7 +100,7 @@ fn place_by_cost(world: &mut World<'_>, job: usize, cost_model: CostModel, hands
         }
     }
     offers.sort_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
-    for (claimed, _, to) in offers.into_iter().take(world.tunables.max_attempts) {
+    for (claimed, _, to) in offers.into_iter().take(world.tunables.target_queries_max) {
         let claim = claim(world, home, job, ASSUMED_MEM_MIB);
         if !handshake {
             let now = world.now();
@@ -135,7 +135,7 @@ pub(super) fn record_reply(
     reply: Result<(), Refusal>,
 ) -> bool {
     let (now, target_number) = (world.now(), node_number(to));
-    let moves_30s = world.machines[to].rate_limiter.recent_count(now, &world.tunables);
+    let moves_30s = world.machines[to].rate_limiter.recent_migrations(now, &world.tunables);
     let entry = LoadEntry { incarnation: 1, moves_30s, ..LoadEntry::from_load(&actual_load(world, to)) };
     let machine = &mut world.machines[from];
     if let Some(gossip) = &mut machine.gossip {

@@ -95,7 +95,7 @@ impl Policy {
         match self {
             Policy::EMosix | Policy::HarcholBalter => Tunables {
                 balance_interval: Duration::from_secs(1),
-                min_residency: Duration::from_secs(10),
+                min_stay: Duration::from_secs(10),
                 ..defaults
             },
             _ => defaults,

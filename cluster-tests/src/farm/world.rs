@@ -259,14 +259,14 @@ impl<'a> World<'a> {
     fn gossip(&mut self, node: usize) {
         let now = self.now();
         let machine = &mut self.machines[node];
-        let moves_30s = machine.rate_limiter.recent_count(now, &self.tunables);
+        let moves_30s = machine.rate_limiter.recent_migrations(now, &self.tunables);
         let own_load = LoadEntry {
             moves_30s,
-            ..LoadEntry::from_load(&machine.reservations.load(&machine.measured_load(), now))
+            ..LoadEntry::from_load(&machine.reservations.add_to_load(&machine.measured_load(), now))
         };
         let Some(gossip) = &mut machine.gossip else { return };
         let round = gossip.tick(now, own_load, &self.members);
-        let next_s = gossip.next_round().map_or(self.now_s + 1.0, |next| next.as_secs_f64());
+        let next_s = gossip.next_round_at().map_or(self.now_s + 1.0, |next| next.as_secs_f64());
         self.schedule(next_s.max(self.now_s), Event::Gossip { node });
         if let Some(Round { to, message }) = round {
             for peer in to {

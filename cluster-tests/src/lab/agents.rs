@@ -5,7 +5,7 @@ use std::fs;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use machine::config::CAME_HOME_FILE;
+use machine::config::CAME_HOME_EXTENSION;
 
 use super::exec::{Program, ProgramOutput, User};
 use super::{Lab, LabError, LabNode, process};
@@ -168,7 +168,7 @@ impl LabNode {
     #[must_use]
     pub fn has_pending_home_returns(&self) -> bool {
         !self.home_wardens().is_empty()
-            || self.run(&["ls", WARDENS_DIR]).is_ok_and(|files| files.text().contains(CAME_HOME_FILE))
+            || self.run(&["ls", WARDENS_DIR]).is_ok_and(|files| files.text().contains(CAME_HOME_EXTENSION))
     }
 
     /// Allows programs that came home by themselves to migrate again immediately; returns false if there are none.

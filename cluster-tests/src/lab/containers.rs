@@ -8,7 +8,7 @@ use std::io;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use node_agent::dev::node::spec_argument;
+use node_agent::dev::node::spec_to_json;
 use node_agent::dev::root;
 use node_agent::dev::spec::{NODE_INIT_VERB, NodeSpec};
 
@@ -26,7 +26,7 @@ impl Image {
     pub(super) fn build(directory: &Path) -> Result<Image, LabError> {
         let files = directory.join("image");
         fs::create_dir(&files).map_err(LabError::Directory)?;
-        root::populate(&files)?;
+        root::populate_root(&files)?;
         let name = format!("homing-lab-{}", std::process::id());
         let mut tar = Command::new("tar");
         tar.arg("-C").arg(&files).args(["-c", "."]).stdout(Stdio::piped());
@@ -85,10 +85,10 @@ impl Container {
             command.args(["--cap-add", capability]);
         }
         command.args(["--security-opt", "seccomp=unconfined"]);
-        for shared in [root::PROGRAMS, &self.programs] {
+        for shared in [root::PROGRAMS_DIR, &self.programs] {
             command.args(["-v", &format!("{shared}:{shared}:ro")]);
         }
-        command.arg(&self.image).arg(homing).args([NODE_INIT_VERB, &spec_argument(spec)]);
+        command.arg(&self.image).arg(homing).args([NODE_INIT_VERB, &spec_to_json(spec)]);
         command
     }
 

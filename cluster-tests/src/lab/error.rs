@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use node_agent::dev::node::NodeError;
-use node_agent::dev::root::RootError;
+use node_agent::dev::root::RootFsError;
 use node_agent::dev::switch::SwitchError;
 use node_agent::dev::uplink::UplinkError;
 use thiserror::Error;
@@ -25,7 +25,7 @@ pub enum LabError {
     #[error("cannot start node {name}")]
     Node { name: String, source: Box<NodeError> },
     #[error("cannot populate the container image")]
-    Root(#[from] RootError),
+    Root(#[from] RootFsError),
     #[error("docker {verb} failed: {reason}")]
     Docker { verb: String, reason: String },
     #[error(

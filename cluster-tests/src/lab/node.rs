@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use machine::interface::Address;
 use node_agent::dev::node::Node;
-use node_agent::dev::spec::{FileSpec, Isolation, NodeSpec, RootSpec};
+use node_agent::dev::spec::{FileSpec, Isolation, NodeSpec, RootFsSpec};
 use node_agent::dev::switch::Switch;
 
 use super::containers::{Container, Image};
@@ -72,7 +72,8 @@ impl LabNode {
             Backend::Containers => {
                 let container = image.expect("a lab with containers has an image").container(&name);
                 let command = container.start_command(&spec, &homing()?);
-                let node = Node::start_with(command, |_| container.init_pid(), switch).map_err(failed)?;
+                let node =
+                    Node::start_with_command(command, |_| container.init_pid(), switch).map_err(failed)?;
                 (node, ExecMethod::Container(container))
             }
             Backend::Machines(machine) => {
@@ -224,10 +225,10 @@ impl LabNode {
     }
 }
 
-fn private_root(at: PathBuf) -> Result<RootSpec, LabError> {
+fn private_root(at: PathBuf) -> Result<RootFsSpec, LabError> {
     // The directory exists already if the node has been started before.
     fs::create_dir_all(&at).map_err(LabError::Directory)?;
-    Ok(RootSpec { at, shared: vec![programs_dir()?] })
+    Ok(RootFsSpec { at, shared: vec![programs_dir()?] })
 }
 
 /// Returns the files that distinguish a node from all others.

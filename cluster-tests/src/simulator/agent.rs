@@ -118,7 +118,7 @@ impl Agent {
             let Some((mover, family)) = self.movers.get(&ticket) else { return };
             let family = *family;
             match action {
-                Action::FindWarden => self.step(ctx, ticket, Event::WardenFound),
+                Action::ConnectHomeWarden => self.step(ctx, ticket, Event::HomeWardenConnected),
                 Action::SendToWarden(message) => {
                     let point = FailPoint::AgentDiesAfterMove;
                     let is_move = matches!(message, protocol::control::ToWarden::Move { .. });
@@ -127,10 +127,10 @@ impl Agent {
                         ctx.effects.push(Effect::Die);
                     }
                 }
-                Action::Place { node, .. } => {
+                Action::StartGuestWarden { node, .. } => {
                     ctx.send(Address::Agent(node_index(&node)), SimMessage::Place { ticket, family });
                 }
-                Action::Check { .. } | Action::Progress { .. } => {}
+                Action::CheckAdmission { .. } | Action::ReportProgress { .. } => {}
                 Action::Finish(outcome) => {
                     let request = mover.command().clone();
                     self.movers.remove(&ticket);
@@ -153,7 +153,7 @@ impl Agent {
                 ctx.checker
                     .report_violation(|| format!("request {request:?} failed without a reason: {failure}"));
             }
-            Outcome::Moved(_) | Outcome::Possible(_) | Outcome::Failed(_) => {}
+            Outcome::Moved(_) | Outcome::DryRunPassed(_) | Outcome::Failed(_) => {}
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use handoff::placement::Verdict;
+use handoff::placement::CallVerdict;
 use handoff::replies::CallStatus;
 use handoff::{Incarnation, Location};
 
@@ -24,12 +24,12 @@ impl Home {
         let (verdict, actions) = self.warden.on_call(Incarnation(from), call.epoch);
         self.execute_actions(ctx, actions);
         match verdict {
-            Verdict::Fence if !ctx.has_bug(Bug::NobodyIsFenced) => {
+            CallVerdict::Fence if !ctx.has_bug(Bug::NobodyIsFenced) => {
                 return ctx.send(Address::Guest(from), SimMessage::Fenced(call.epoch));
             }
             // Drop the call; the body will resend it.
-            Verdict::Defer if !ctx.has_bug(Bug::TakenBackAfterCalls) => return,
-            Verdict::Execute | Verdict::Defer | Verdict::Fence => {}
+            CallVerdict::Defer if !ctx.has_bug(Bug::TakenBackAfterCalls) => return,
+            CallVerdict::Execute | CallVerdict::Defer | CallVerdict::Fence => {}
         }
         let Call { thread, seq, .. } = call;
         let reply_slot = if ctx.has_bug(Bug::RepliesAreShared) { 0 } else { thread };
@@ -60,7 +60,7 @@ impl Home {
         let reply = ctx.checker.execute(self.family, &call);
         let reply_slot = if ctx.has_bug(Bug::RepliesAreShared) { 0 } else { thread };
         self.replies[reply_slot].store(seq, reply);
-        match (self.warden.placement().reply_target(), &mut self.original) {
+        match (self.warden.placement().call_reply_target(), &mut self.original) {
             (_, OriginalProcess::Running(body)) => {
                 let before = body.threads[thread];
                 if body.threads[thread].apply_reply(seq, reply) {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use handoff::decide::{self, GuestAction, GuestEvent};
-use handoff::lease::{self, Contact};
+use handoff::lease::{self, LinkHealth};
 use handoff::{Digest, HandoffReply, HandoffRequest, State};
 
 use super::body::{Body, Reply};
@@ -24,7 +24,7 @@ pub(super) struct Guest {
     pub(super) incarnation: u64,
     pub(super) node: usize,
     pub(super) family: usize,
-    pub(super) warden: decide::Guest,
+    pub(super) warden: decide::GuestMachine,
     pub(super) body: Body,
     pub(super) exit: Option<GuestExit>,
     /// Simulation time of the last reply from home.
@@ -43,12 +43,12 @@ pub(super) struct Guest {
 impl Guest {
     pub(super) fn new(ctx: &mut SimContext, incarnation: u64, node: usize, family: usize) -> Guest {
         let now = ctx.clock();
-        ctx.set_timer(lease::check_interval(Contact::Alive, ctx.lease), Timer::LeaseCheck);
+        ctx.set_timer(lease::link_check_interval(LinkHealth::Alive, ctx.lease), Timer::LeaseCheck);
         Guest {
             incarnation,
             node,
             family,
-            warden: decide::Guest::default(),
+            warden: decide::GuestMachine::default(),
             body: Body::default(),
             exit: None,
             last_reply_time: ctx.now,
@@ -84,7 +84,7 @@ impl Guest {
             SimMessage::Return { thread, seq, reply } => self.apply_reply(ctx, thread, seq, reply),
             SimMessage::Fenced(epoch) => self.step(ctx, GuestEvent::Fenced(epoch)),
             SimMessage::Ping => ctx.send(Address::Home(self.family), SimMessage::Pong),
-            SimMessage::NoSuchActor(_) => self.step(ctx, GuestEvent::Orphaned),
+            SimMessage::NoSuchActor(_) => self.step(ctx, GuestEvent::HomeWardenExited),
             _ => {}
         }
     }
@@ -136,7 +136,7 @@ impl Guest {
                     let image = matches!(handoff_reply, HandoffReply::Taken(..)).then(|| self.body.clone());
                     ctx.send(Address::Home(self.family), SimMessage::HandoffReply(handoff_reply, image));
                 }
-                GuestAction::Ping => ctx.send(Address::Home(self.family), SimMessage::Ping),
+                GuestAction::PingHome => ctx.send(Address::Home(self.family), SimMessage::Ping),
                 GuestAction::Unpause if ctx.has_bug(Bug::HoldIsForever) => {}
                 GuestAction::Unpause => {
                     self.held = false;
@@ -156,7 +156,7 @@ impl Guest {
             self.warden.step(GuestEvent::Paused);
         }
         if ctx.has_bug(Bug::StartOnAccepted)
-            && let State::Accepted(epoch, _) = self.warden.handoff().state()
+            && let State::Restored(epoch, _) = self.warden.handoff().state()
         {
             self.step(ctx, GuestEvent::Requested(HandoffRequest::Start(epoch)));
         }
@@ -191,7 +191,7 @@ impl Guest {
     fn complete_request(&mut self, ctx: &mut SimContext, request: HandoffRequest) {
         self.pending_request = None;
         if ctx.should_fail(FailPoint::DriverFails) {
-            return self.step(ctx, GuestEvent::Failed(request));
+            return self.step(ctx, GuestEvent::RequestFailed(request));
         }
         let result = match request {
             HandoffRequest::Stop(_) => {
@@ -205,7 +205,7 @@ impl Guest {
             HandoffRequest::Accept(_, expected) => Some(self.restore_body(ctx, expected)),
             _ => None,
         };
-        self.step(ctx, GuestEvent::Completed(request, result));
+        self.step(ctx, GuestEvent::RequestCompleted(request, result));
         if ctx.should_fail(FailPoint::GuestDiesAfter(HandoffStep::from_request(request))) {
             ctx.effects.push(Effect::Die);
         }
@@ -288,10 +288,10 @@ impl Guest {
         let (now, lease) = (ctx.clock(), ctx.lease);
         let effective_lease = if ctx.has_bug(Bug::LeaseIsTooLong) { lease / 2 * 3 } else { lease };
         let silence = now.duration_since(self.last_reply_clock);
-        self.step(ctx, GuestEvent::Silent(silence, effective_lease));
+        self.step(ctx, GuestEvent::HomeSilent(silence, effective_lease));
         if self.exit.is_none() {
             ctx.set_timer(
-                lease::check_interval(Contact::from_silence(silence, effective_lease), lease),
+                lease::link_check_interval(LinkHealth::from_silence(silence, effective_lease), lease),
                 Timer::LeaseCheck,
             );
         }

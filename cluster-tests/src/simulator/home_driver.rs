@@ -130,11 +130,14 @@ impl Home {
                 if is_written && !ctx.has_bug(Bug::EpochIsNotRecorded) {
                     self.persisted_epoch = self.persisted_epoch.max(epoch);
                 }
-                self.decide(ctx, if is_written { HomeEvent::Recorded } else { HomeEvent::NotRecorded });
+                self.decide(
+                    ctx,
+                    if is_written { HomeEvent::EpochRecorded } else { HomeEvent::EpochNotRecorded },
+                );
             }
             Timer::StepTimeout(step) if step == self.step => {
                 if let Some((location, request)) = self.warden.placement().pending_request() {
-                    self.decide(ctx, HomeEvent::Failed(location, request));
+                    self.decide(ctx, HomeEvent::RequestFailed(location, request));
                 }
             }
             Timer::Retry(step) if step == self.step => {
@@ -179,7 +182,7 @@ impl Home {
     pub(super) fn execute_actions(&mut self, ctx: &mut SimContext, actions: Vec<HomeAction>) {
         for action in actions {
             match action {
-                HomeAction::Record(epoch) => {
+                HomeAction::RecordEpoch(epoch) => {
                     let is_slow = ctx.should_fail(FailPoint::RecordIsSlow);
                     let time = if is_slow {
                         ctx.random_duration_ms(4_000, 9_000)
@@ -190,7 +193,7 @@ impl Home {
                     ctx.set_timer(time, Timer::Recorded(epoch, is_written));
                 }
                 HomeAction::Send(location, request) => self.dispatch_request(ctx, location, request),
-                HomeAction::Dismiss(Incarnation(incarnation), epoch) => {
+                HomeAction::DismissGuest(Incarnation(incarnation), epoch) => {
                     self.dismiss(ctx, incarnation, epoch);
                 }
                 HomeAction::Moved => {
@@ -206,9 +209,9 @@ impl Home {
                     let reason = format!("{reason:?}").into();
                     self.finish_request(ctx, FromWarden::Failed { reason, still_runs: true });
                 }
-                HomeAction::Lost(_) => self.on_family_lost(ctx),
+                HomeAction::FamilyLost(_) => self.on_family_lost(ctx),
                 // The requester has already been sent the refusal.
-                HomeAction::Refused(_) => {}
+                HomeAction::MoveRefused(_) => {}
             }
         }
     }

@@ -32,7 +32,7 @@ impl World {
             let is_silent = loss.silence >= microseconds(LEASE) * 9 / 10;
             let is_justified = match guests[&lost].exit {
                 None => is_silent,
-                Some(end) => end != GuestExit::Decided(decide::ExitReason::Discarded),
+                Some(end) => end != GuestExit::Decided(decide::ExitReason::DiscardedByHome),
             };
             if !is_justified {
                 ctx.checker.report_violation(|| {
@@ -84,7 +84,7 @@ impl World {
             let guest = &guests[&incarnation];
             let was_current =
                 location == Location::Guest(Incarnation(incarnation)) && job == JobState::Running;
-            if guest.exit == Some(GuestExit::Decided(decide::ExitReason::Discarded))
+            if guest.exit == Some(GuestExit::Decided(decide::ExitReason::DiscardedByHome))
                 && was_current
                 && !is_lost
             {

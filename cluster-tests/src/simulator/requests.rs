@@ -37,7 +37,7 @@ impl Home {
                 let incarnation = agent::incarnation(accept);
                 self.peers
                     .insert(incarnation, Peer { last_seen_clock: ctx.clock(), last_seen_time: ctx.now });
-                self.decide(ctx, HomeEvent::Joined(Incarnation(incarnation)));
+                self.decide(ctx, HomeEvent::GuestJoined(Incarnation(incarnation)));
                 Location::Guest(Incarnation(incarnation))
             }
             ToWarden::Status
@@ -53,7 +53,7 @@ impl Home {
         }
         let actions = self.warden.step(HomeEvent::MoveRequested(to));
         let refused = actions.iter().find_map(|action| match action {
-            HomeAction::Refused(reason) => Some(format!("{reason:?}").into()),
+            HomeAction::MoveRefused(reason) => Some(format!("{reason:?}").into()),
             _ => None,
         });
         match refused {

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use cluster::membership::{Node, Role, raft_id};
-use cluster::observer::Observer;
+use cluster::observer::RaftSafetyChecker;
 use cluster::raft::{RaftCore, TICK_MS, bootstrap_batch};
-use cluster::raft_types::{Batch, Disk, Message, StoredLog};
+use cluster::raft_types::{LogWriter, Message, StoredLog, WriteBatch};
 use cluster::{Command, Proposal, ProposalId, State};
 use transport::NodeId;
 
@@ -15,7 +15,7 @@ use super::context::{SimContext, Time};
 /// The Raft servers of all nodes, and their clients.
 pub(super) struct Servers {
     servers: Vec<Server>,
-    observer: Observer,
+    observer: RaftSafetyChecker,
     /// Pending client requests. Each is retried, no earlier than the given time, until its outcome is seen.
     waiting: BTreeMap<ProposalId, (Command, Time)>,
     commands: u128,
@@ -32,8 +32,8 @@ struct Server {
 /// An in-memory disk.
 struct MemoryDisk(StoredLog);
 
-impl Disk for MemoryDisk {
-    fn write(&mut self, batch: &Batch) -> std::io::Result<()> {
+impl LogWriter for MemoryDisk {
+    fn write(&mut self, batch: &WriteBatch) -> std::io::Result<()> {
         self.0.apply_batch(batch);
         Ok(())
     }
@@ -63,7 +63,7 @@ impl Servers {
         saved.apply_batch(&batch);
         let server = || Server { core: None, disk: MemoryDisk(saved.clone()), generation: 0, starts: 0 };
         let servers = (0..nodes).map(|_| server()).collect();
-        Servers { servers, observer: Observer::default(), waiting: BTreeMap::new(), commands: 0 }
+        Servers { servers, observer: RaftSafetyChecker::default(), waiting: BTreeMap::new(), commands: 0 }
     }
 
     /// Returns the replicated state as this node has applied it.
@@ -79,7 +79,7 @@ impl Servers {
     /// Submits a client command, which is retried at arbitrary servers until it has an outcome.
     pub(super) fn submit(&mut self, command: Command) -> ProposalId {
         self.commands += 1;
-        let request = ProposalId::from_number(self.commands, self.observer.applied());
+        let request = ProposalId::from_number(self.commands, self.observer.highest_applied_index());
         self.waiting.insert(request, (command, 0));
         request
     }
@@ -133,7 +133,7 @@ impl Servers {
         let pace = election_ticks..election_ticks + 1;
         match RaftCore::open(raft_id(node_id(node)), &server.disk.0, pace) {
             Ok(core) => {
-                self.observer.on_start(raft_id(node_id(node)), &core);
+                self.observer.on_server_start(raft_id(node_id(node)), &core);
                 server.core = Some(core);
             }
             Err(error) => ctx

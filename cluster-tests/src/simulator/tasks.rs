@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster::queue::{self, AttemptEnd, Home, Owner, Restart, Spec, Submission, TaskId};
+use cluster::queue::{self, AttemptEnd, Home, JobOwner, JobSpec, Restart, Submission, TaskId};
 use cluster::{self, Command, ProposalId, Reply};
 use jobs::step::{AttemptAction, DesiredState, RecordPhase, next_action};
 
@@ -54,13 +54,13 @@ impl Cluster {
     /// Submits a job, which is either an array or a single task.
     pub(super) fn submit(&mut self, ctx: &mut SimContext) {
         let is_array = ctx.random.with_permille(300);
-        let spec = Spec {
+        let spec = JobSpec {
             array: is_array.then(|| "0-2%2".parse().ok()).flatten(),
             retries: u32::from(ctx.random.with_permille(300)),
             restart: if ctx.random.with_permille(500) { Restart::Always } else { Restart::Never },
-            ..Spec::new(vec![b"x".to_vec()], b"/".to_vec(), Home::Any)
+            ..JobSpec::new(vec![b"x".to_vec()], b"/".to_vec(), Home::Any)
         };
-        let owner = Owner { uid: 1000, gid: 1000, groups: vec![] };
+        let owner = JobOwner { uid: 1000, gid: 1000, groups: vec![] };
         let submission = Submission { owner, origin: node_id(0), spec, at_unix_ms: ctx.now / 1000 };
         let request = self.propose(queue::Command::Submit(Box::new(submission)));
         self.submitted.push(request);
@@ -78,7 +78,7 @@ impl Cluster {
         let tasks = &mut self.node_tasks[node];
         (tasks.pending, tasks.parents) = (BTreeMap::new(), Vec::new());
         for recorded in tasks.disk.values_mut().filter(|recorded| **recorded == RecordPhase::Running) {
-            *recorded = RecordPhase::Orphaned;
+            *recorded = RecordPhase::ParentDied;
         }
     }
 
@@ -192,7 +192,7 @@ impl Cluster {
         for job in state.queue.jobs() {
             for (index, task) in job.stored_tasks() {
                 let id = TaskId { job: job.id, index };
-                self.compare_end(ctx, (id, task.attempt), task.state.end())?;
+                self.compare_end(ctx, (id, task.attempt), task.state.result())?;
                 if let Some(skipped) = (0..task.attempt).find(|it| !self.families.contains_key(&(id, *it))) {
                     return Err(format!("attempt {skipped} of {id} was never started"));
                 }
@@ -286,7 +286,7 @@ impl World {
             .filter(|(_, recorded)| **recorded == RecordPhase::Running);
         for (attempt, recorded) in runs {
             *recorded = match self.ctx.checker.job_state(cluster.families[attempt]) {
-                JobState::Running if self.ctx.should_fail(FailPoint::ParentDies) => RecordPhase::Orphaned,
+                JobState::Running if self.ctx.should_fail(FailPoint::ParentDies) => RecordPhase::ParentDied,
                 JobState::Running => RecordPhase::Running,
                 JobState::Exited => RecordPhase::Ended(AttemptEnd::Exit(0)),
                 JobState::Killed => RecordPhase::Ended(AttemptEnd::Signal(9)),

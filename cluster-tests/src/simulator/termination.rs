@@ -1,7 +1,7 @@
 //! Handles the termination of guest wardens, of families and of the home warden itself.
 
 use handoff::decide::{self, HomeEvent};
-use handoff::lease::{home_timeout, keep_alive};
+use handoff::lease::{body_lost_timeout, keep_alive};
 use handoff::replies::ReplyCache;
 use handoff::{HandoffRequest, Incarnation, Location};
 use protocol::control::FromWarden;
@@ -39,13 +39,13 @@ impl Home {
         };
         self.loss = Some(Loss { location, silence });
         if let Location::Guest(gone) = location {
-            self.decide(ctx, HomeEvent::Gone(gone));
+            self.decide(ctx, HomeEvent::GuestGone(gone));
         }
     }
 
     pub(super) fn heartbeat(&mut self, ctx: &mut SimContext) {
         let (now, lease) = (ctx.clock(), ctx.lease);
-        let silent = |peer: &Peer| now.duration_since(peer.last_seen_clock) >= home_timeout(lease);
+        let silent = |peer: &Peer| now.duration_since(peer.last_seen_clock) >= body_lost_timeout(lease);
         let lost: Vec<u64> =
             self.peers.iter().filter(|(_, peer)| silent(peer)).map(|(incarnation, _)| *incarnation).collect();
         for incarnation in lost {
@@ -85,7 +85,7 @@ impl Home {
         self.original = OriginalProcess::Exited;
         self.run_id += 1;
         self.calls_in_progress.fill(None);
-        let epoch = self.warden.placement().highest_issued();
+        let epoch = self.warden.placement().issued_epoch_max();
         for incarnation in self.peers.keys().copied().collect::<Vec<_>>() {
             self.dismiss(ctx, incarnation, epoch);
         }

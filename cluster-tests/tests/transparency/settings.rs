@@ -135,7 +135,9 @@ pub(crate) fn moves_after_a_stop() {
         wait_for("the program to stop", || is_suspended(parent));
         resume(running.outer_pid());
         resume(parent);
-        wait_for("the parent to wait again", || machine::procfs::state(&parent.to_string()).unwrap() == 'S');
+        wait_for("the parent to wait again", || {
+            machine::procfs::state_letter(&parent.to_string()).unwrap() == 'S'
+        });
         migrate(&lab, running.pid(), to);
     });
     assert!(code == 0 && output.contains("poll 0, semaphore -110, late 0"), "{code}: {output}");

@@ -14,15 +14,15 @@ pub enum State {
     /// The guest is ready to receive the family.
     Prepared(Epoch),
     /// The family is fully restored but has not run here yet.
-    Accepted(Epoch, Digest),
+    Restored(Epoch, Digest),
     /// The family is running, and its system calls carry this epoch.
     Running(Epoch),
     /// The family is frozen.
     Stopped(Epoch),
     /// The family is frozen, and its complete state has been sent.
-    Taken(Epoch, Digest),
+    Captured(Epoch, Digest),
     /// The family has been discarded here. This state is final.
-    Ended,
+    Discarded,
 }
 
 /// The state machine with which one guest warden executes home's migration requests.
@@ -59,16 +59,16 @@ impl GuestHandoff {
     #[must_use]
     pub fn epoch(&self) -> Option<Epoch> {
         match self.state {
-            State::Empty | State::Ended => None,
+            State::Empty | State::Discarded => None,
             State::Prepared(epoch) | State::Running(epoch) | State::Stopped(epoch) => Some(epoch),
-            State::Accepted(epoch, _) | State::Taken(epoch, _) => Some(epoch),
+            State::Restored(epoch, _) | State::Captured(epoch, _) => Some(epoch),
         }
     }
 
     /// Returns whether the family is running or has run here.
     #[must_use]
     pub fn has_run(&self) -> bool {
-        matches!(self.state, State::Running(_) | State::Stopped(_) | State::Taken(..))
+        matches!(self.state, State::Running(_) | State::Stopped(_) | State::Captured(..))
     }
 
     /// Executes a request from home, or repeats the reply if the request has been executed already.
@@ -88,15 +88,15 @@ impl GuestHandoff {
             (HandoffRequest::Accept(..), State::Prepared(_))
             | (HandoffRequest::Copy(_) | HandoffRequest::Stop(_), State::Running(_))
             | (HandoffRequest::Take(_), State::Stopped(_)) => self.start_request(request),
-            (HandoffRequest::Start(epoch), State::Accepted(..)) => self.start_running(request, epoch),
+            (HandoffRequest::Start(epoch), State::Restored(..)) => self.start_running(request, epoch),
             (HandoffRequest::Prepare(epoch), State::Prepared(_)) => reply_with(HandoffReply::Prepared(epoch)),
-            (HandoffRequest::Stop(epoch), State::Stopped(_) | State::Taken(..)) => {
+            (HandoffRequest::Stop(epoch), State::Stopped(_) | State::Captured(..)) => {
                 reply_with(HandoffReply::Stopped(epoch))
             }
-            (HandoffRequest::Take(_), State::Taken(epoch, digest)) => {
+            (HandoffRequest::Take(_), State::Captured(epoch, digest)) => {
                 reply_with(HandoffReply::Taken(epoch, digest))
             }
-            (HandoffRequest::Accept(..), State::Accepted(epoch, digest)) => {
+            (HandoffRequest::Accept(..), State::Restored(epoch, digest)) => {
                 reply_with(HandoffReply::Accepted(epoch, digest))
             }
             (HandoffRequest::Start(_) | HandoffRequest::Resume { .. }, State::Running(epoch)) => {
@@ -145,11 +145,11 @@ impl GuestHandoff {
                 reply_with(HandoffReply::Stopped(epoch))
             }
             (HandoffRequest::Take(epoch), Some(digest)) => {
-                self.state = State::Taken(epoch, digest);
+                self.state = State::Captured(epoch, digest);
                 reply_with(HandoffReply::Taken(epoch, digest))
             }
             (HandoffRequest::Accept(epoch, expected), Some(digest)) if digest == expected => {
-                self.state = State::Accepted(epoch, digest);
+                self.state = State::Restored(epoch, digest);
                 reply_with(HandoffReply::Accepted(epoch, digest))
             }
             // The digest is missing or differs from what was sent, so the family must not run.
@@ -165,11 +165,11 @@ impl GuestHandoff {
 
     /// Discards the family on this guest and has the warden exit.
     pub(crate) fn terminate(&mut self) -> Vec<GuestAction> {
-        if self.state == State::Ended {
+        if self.state == State::Discarded {
             return Vec::new();
         }
-        *self = GuestHandoff { state: State::Ended, in_progress: None };
-        vec![GuestAction::Exit(ExitReason::Discarded)]
+        *self = GuestHandoff { state: State::Discarded, in_progress: None };
+        vec![GuestAction::Exit(ExitReason::DiscardedByHome)]
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// The state of the link to the peer warden, by how long it has been silent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Contact {
+pub enum LinkHealth {
     /// The peer has responded recently.
     Alive,
     /// The peer has been silent for one keep-alive interval, so the peer should be probed.
@@ -21,16 +21,16 @@ pub enum Contact {
     Expired,
 }
 
-impl Contact {
+impl LinkHealth {
     /// Returns the link state when the last acknowledged probe was sent `silence` ago.
     #[must_use]
-    pub fn from_silence(silence: Duration, lease: Duration) -> Contact {
+    pub fn from_silence(silence: Duration, lease: Duration) -> LinkHealth {
         match silence {
-            _ if silence >= lease => Contact::Expired,
-            _ if silence >= lease / 10 * PAUSE_AFTER_TENTHS => Contact::Lost,
-            _ if silence >= keep_alive(lease) * 2 => Contact::Suspect,
-            _ if silence >= keep_alive(lease) => Contact::Quiet,
-            _ => Contact::Alive,
+            _ if silence >= lease => LinkHealth::Expired,
+            _ if silence >= lease / 10 * PAUSE_AT_LEASE_TENTHS => LinkHealth::Lost,
+            _ if silence >= keep_alive(lease) * 2 => LinkHealth::Suspect,
+            _ if silence >= keep_alive(lease) => LinkHealth::Quiet,
+            _ => LinkHealth::Alive,
         }
     }
 }
@@ -38,7 +38,7 @@ impl Contact {
 /// Returns how long home waits for a silent guest before it considers the body lost. This exceeds the lease, because
 /// the guest's lease may have been renewed later than home's, and the guest must have killed the body by then.
 #[must_use]
-pub fn home_timeout(lease: Duration) -> Duration {
+pub fn body_lost_timeout(lease: Duration) -> Duration {
     lease + keep_alive(lease) * 2
 }
 
@@ -46,18 +46,18 @@ pub fn home_timeout(lease: Duration) -> Duration {
 /// Nothing is lost, since home resumes it at its source. The timeout allows for replies that take seconds on a link
 /// saturated by the memory transfer.
 #[must_use]
-pub fn is_abandoned(has_run: bool, silence: Duration) -> bool {
-    !has_run && silence >= NOT_STARTED_TIMEOUT
+pub fn has_start_timed_out(has_run: bool, silence: Duration) -> bool {
+    !has_run && silence >= FAMILY_START_TIMEOUT
 }
 
 /// Returns the interval until the link to the peer warden is checked again. It is shorter than the keep-alive
 /// interval, or timely replies would seem late.
 #[must_use]
-pub fn check_interval(contact: Contact, lease: Duration) -> Duration {
+pub fn link_check_interval(contact: LinkHealth, lease: Duration) -> Duration {
     let usual = keep_alive(lease) / 2;
     match contact {
-        Contact::Alive | Contact::Quiet => usual,
-        Contact::Suspect | Contact::Lost | Contact::Expired => PROBE_INTERVAL.min(usual),
+        LinkHealth::Alive | LinkHealth::Quiet => usual,
+        LinkHealth::Suspect | LinkHealth::Lost | LinkHealth::Expired => PROBE_INTERVAL.min(usual),
     }
 }
 
@@ -68,10 +68,10 @@ pub fn keep_alive(lease: Duration) -> Duration {
 }
 
 /// The fraction of the lease, in tenths, after which the family is paused.
-const PAUSE_AFTER_TENTHS: u32 = 8;
+const PAUSE_AT_LEASE_TENTHS: u32 = 8;
 
 /// How long a guest waits for a silent home if the family has not run there yet.
-const NOT_STARTED_TIMEOUT: Duration = Duration::from_secs(10);
+const FAMILY_START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval between probes to a silent home. Probes are small, and wait for QUIC's own timers only if the congestion
 /// window was full when the link failed.
@@ -89,16 +89,16 @@ mod tests {
         for seconds in [5, 10, 120, 7200] {
             let lease = Duration::from_secs(seconds);
             // Silence is measured from before the probe was sent, so only the last check can be late.
-            let latest = lease / 10 * PAUSE_AFTER_TENTHS + check_interval(Contact::Suspect, lease);
+            let latest = lease / 10 * PAUSE_AT_LEASE_TENTHS + link_check_interval(LinkHealth::Suspect, lease);
             assert!(latest * 10 / 9 < lease, "{latest:?} of {lease:?}");
         }
     }
 
     #[test]
     fn contact_is_lost_at_four_fifths_of_the_lease() {
-        let after = |ms| Contact::from_silence(Duration::from_millis(ms), Duration::from_secs(10));
+        let after = |ms| LinkHealth::from_silence(Duration::from_millis(ms), Duration::from_secs(10));
         let seen = [0, 999, 1000, 1999, 2000, 7999, 8000, 9999, 10_000].map(after);
-        use Contact::{Alive, Expired, Lost, Quiet, Suspect};
+        use LinkHealth::{Alive, Expired, Lost, Quiet, Suspect};
         assert_eq!(seen, [Alive, Alive, Quiet, Quiet, Suspect, Suspect, Lost, Lost, Expired]);
     }
 
@@ -109,17 +109,21 @@ mod tests {
             let lease = Duration::from_secs(seconds);
             // Both sides probe after one keep-alive interval of silence and check twice as often, which bounds how much
             // older home's last acknowledged probe is than the guest's.
-            let skew = keep_alive(lease) + check_interval(Contact::Quiet, lease);
-            let guest_ends = lease + check_interval(Contact::Lost, lease);
-            assert!(home_timeout(lease) >= guest_ends + skew - keep_alive(lease) / 2, "{seconds} s");
-            let guest_pauses = lease / 10 * PAUSE_AFTER_TENTHS + check_interval(Contact::Suspect, lease);
-            assert!(home_timeout(lease) > skew + guest_pauses * 10 / 9, "{seconds} s");
+            let skew = keep_alive(lease) + link_check_interval(LinkHealth::Quiet, lease);
+            let guest_ends = lease + link_check_interval(LinkHealth::Lost, lease);
+            assert!(body_lost_timeout(lease) >= guest_ends + skew - keep_alive(lease) / 2, "{seconds} s");
+            let guest_pauses =
+                lease / 10 * PAUSE_AT_LEASE_TENTHS + link_check_interval(LinkHealth::Suspect, lease);
+            assert!(body_lost_timeout(lease) > skew + guest_pauses * 10 / 9, "{seconds} s");
         }
     }
 
     #[test]
     fn saturated_link_does_not_abandon_a_family_early() {
-        assert!(!is_abandoned(false, Duration::from_secs(9)) && is_abandoned(false, Duration::from_secs(10)));
-        assert!(!is_abandoned(true, Duration::from_secs(60)));
+        assert!(
+            !has_start_timed_out(false, Duration::from_secs(9))
+                && has_start_timed_out(false, Duration::from_secs(10))
+        );
+        assert!(!has_start_timed_out(true, Duration::from_secs(60)));
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use machine::accounts::user_name;
 use machine::shares::Shares;
-use machine::sys::untrusted::{CONGESTED_THREADS, congested_since};
+use machine::sys::untrusted::{BACKLOG_THREADS_MIN, close_backlog_since};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::sleep;
 
@@ -16,9 +16,9 @@ pub(crate) async fn spawn_for_user<T: Send + 'static>(
     uid: u32,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {
-    static THREADS: LazyLock<Shares> =
-        LazyLock::new(|| Shares::new(THREADS_MAX as u64, THREADS_PER_USER_MAX));
-    let claim = THREADS.wait(uid).await;
+    static THREAD_QUOTA: LazyLock<Shares> =
+        LazyLock::new(|| Shares::new(BLOCKING_THREADS_MAX as u64, THREADS_PER_USER_MAX));
+    let claim = THREAD_QUOTA.wait(uid).await;
     spawn_blocking(move || {
         let _claim = claim;
         work()
@@ -37,10 +37,10 @@ pub(crate) async fn run_for_user<T: Send + 'static>(
 /// Waits until the relay may receive more descriptors from the user `uid`. Closing a received descriptor can block and
 /// occupies a thread, so only a limited number of closes may be pending. Fails after a timeout.
 pub(crate) async fn wait_for_pending_closes(uid: u32) -> io::Result<()> {
-    while let Some(since) = congested_since(uid) {
+    while let Some(since) = close_backlog_since(uid) {
         if since.elapsed() >= PENDING_CLOSES_TIMEOUT {
             let why =
-                format!("{} has sent {CONGESTED_THREADS} or more files whose close blocks", user_name(uid));
+                format!("{} has sent {BACKLOG_THREADS_MIN} or more files whose close blocks", user_name(uid));
             return Err(io::Error::other(why));
         }
         sleep(PENDING_CLOSES_POLL_INTERVAL).await;
@@ -49,7 +49,7 @@ pub(crate) async fn wait_for_pending_closes(uid: u32) -> io::Result<()> {
 }
 
 /// Maximum number of threads in blocking system calls, for all users together. Tokio's blocking pool must be larger.
-pub(crate) const THREADS_MAX: usize = 512;
+pub(crate) const BLOCKING_THREADS_MAX: usize = 512;
 const THREADS_PER_USER_MAX: u64 = 64;
 
 const PENDING_CLOSES_TIMEOUT: Duration = Duration::from_secs(5);

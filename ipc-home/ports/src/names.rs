@@ -21,7 +21,7 @@ pub struct PortList {
 impl PortList {
     /// Returns whether the list has a port for which relays must run. The status ports below `node/`, which the relays
     /// serve themselves, do not count.
-    pub(crate) fn needs_relays(&self) -> bool {
+    pub(crate) fn has_relayed_ports(&self) -> bool {
         self.ports.iter().any(|port| !port.name.path().starts_with(NODE_INFO_DIR))
     }
 }
@@ -51,7 +51,7 @@ pub struct Port {
     /// Permission bits, plus `S_IFIFO` for a FIFO, which has no `kind`.
     pub mode: u32,
     /// Whether connections are waiting in the listen backlog.
-    pub is_busy: bool,
+    pub has_backlog: bool,
 }
 
 impl Port {
@@ -118,7 +118,7 @@ impl PortName {
 /// The error for a string that is not a valid [`PortName`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "a port name must be a relative path of at most {COMPONENTS_MAX} components and {PATH_BYTES_MAX} bytes, \
+    "a port name must be a relative path of at most {PATH_DEPTH_MAX} components and {PATH_BYTES_MAX} bytes, \
      without `.` or `..`"
 )]
 pub struct InvalidPortName;
@@ -128,7 +128,7 @@ impl TryFrom<String> for PortName {
 
     fn try_from(text: String) -> Result<PortName, InvalidPortName> {
         let is_file_name = |part: &str| !["", ".", ".."].contains(&part) && !part.contains(char::is_control);
-        let is_short = text.len() <= PATH_BYTES_MAX && text.split('/').count() <= COMPONENTS_MAX;
+        let is_short = text.len() <= PATH_BYTES_MAX && text.split('/').count() <= PATH_DEPTH_MAX;
         if is_short && text.split('/').all(is_file_name) { Ok(PortName(text)) } else { Err(InvalidPortName) }
     }
 }
@@ -137,10 +137,10 @@ impl TryFrom<String> for PortName {
 pub const HOME_LINK: &str = "home";
 
 /// Name of the directory in the ports root that has, for each port name, a symlink to one of its servers.
-pub const ANY_DIR: &str = "any";
+pub const ANY_SERVER_DIR: &str = "any";
 
 /// Name of the directory in the ports root that has, for each port name, a directory of symlinks to all its servers.
-pub const ALL_DIR: &str = "all";
+pub const ALL_SERVERS_DIR: &str = "all";
 
 /// Name of the subdirectory of a node's directory whose ports report information about that node.
 pub const NODE_INFO_DIR: &str = "node";
@@ -151,7 +151,7 @@ pub const PATH_BYTES_MAX: usize = 107;
 /// Maximum number of ports of one node.
 pub(crate) const PORTS_MAX: usize = 4096;
 
-const COMPONENTS_MAX: usize = 4;
+const PATH_DEPTH_MAX: usize = 4;
 
 #[cfg(test)]
 mod tests {

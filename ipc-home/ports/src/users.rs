@@ -75,7 +75,7 @@ impl PeerProcess {
 }
 
 /// Users on whose behalf one node, or every node, may connect. The syntax is `[NODE:]USERS`, where `USERS` is a name, a
-/// uid, `FIRST-LAST` or `people`.
+/// uid, `FIRST-LAST_PROC_SCAN` or `people`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrustRule {
     node: Option<String>,

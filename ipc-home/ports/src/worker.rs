@@ -12,7 +12,7 @@ use std::process::Stdio;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use machine::sys::untrusted::Untrusted;
+use machine::sys::untrusted::UntrustedFd;
 use machine::sys::{confine, messages, readiness};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::retry_on_intr;
@@ -62,13 +62,13 @@ impl Worker {
         send_message(&socket, user, &[])?;
         // Use /proc/self/exe, because the binary on disk may have been replaced by another version.
         let mut command = Command::new("/proc/self/exe");
-        command.arg0("homing").arg(WORKER_VERB).env_clear().stdin(child_socket).stdout(Stdio::null());
+        command.arg0("homing").arg(WORKER_SUBCOMMAND).env_clear().stdin(child_socket).stdout(Stdio::null());
         let child = command.kill_on_drop(true).spawn()?;
         let pid =
             child.id().and_then(|pid| Pid::from_raw(pid.cast_signed())).ok_or(io::ErrorKind::NotFound)?;
         Ok(Worker {
             credentials: UCred { pid, uid: Uid::from_raw(user.uid), gid: Gid::from_raw(user.gid) },
-            socket: readiness::readable(socket)?,
+            socket: readiness::register_readable(socket)?,
             request_count: Mutex::new(0),
             connect_locks: RefCell::default(),
             _child: child,
@@ -188,11 +188,11 @@ fn recv_message<T: serde::de::DeserializeOwned>(socket: impl AsFd) -> io::Result
     let received = messages::receive(socket.as_fd(), &mut buffer, false)?;
     let message = wire::decode(&buffer[..received.bytes])
         .map_err(|_| io::Error::other("the user's homing-port process has exited"))?;
-    Ok((message, received.descriptors.into_iter().map(Untrusted::into_inner).collect()))
+    Ok((message, received.descriptors.into_iter().map(UntrustedFd::into_inner).collect()))
 }
 
 /// The hidden `homing` subcommand that runs [`main`].
-pub const WORKER_VERB: &str = "port-worker";
+pub const WORKER_SUBCOMMAND: &str = "port-worker";
 
 const MESSAGE_BYTES_MAX: usize = 8 << 10;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);

@@ -2,84 +2,84 @@
 
 use std::time::{Duration, Instant};
 
-use super::protocol::{ChannelReport, Content, Descriptor, EndConfig, LinkMessage, Partner, Watch};
+use super::protocol::{ChannelReport, Descriptor, EndConfig, EndContent, EpollWatch, LinkMessage, OtherEnd};
 use super::queue::{Capacity, Queue};
 
 /// The lifecycle phase of one end of a direct channel. The program's calls on it block unless the phase says otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
     /// The guests are not connected yet, and calls are still forwarded to home.
-    Linking,
+    Connecting,
     /// The guest is interrupting the calls on this end that are still pending at home.
-    Recalling,
+    InterruptingCalls,
     /// The guest waits for home to send the bytes that the kernel had buffered.
-    Held,
+    AwaitingContent,
     /// This end has received the bytes that home's kernel had buffered, and waits until the other end has too.
-    Filled,
+    AwaitingPartner,
     /// The guest serves the program's calls on this end, without involving home.
     Open,
     /// The channel is falling back, and this end's buffered data has been sent home.
     FallingBack,
     /// The fallback is taking so long that the other guest may be unreachable. The end polls as neither readable nor
     /// writable, so that a server can continue with its other clients.
-    Stalled,
+    FallbackStalled,
 }
 
 /// One end of a direct channel, as its guest warden serves it.
 #[derive(Debug)]
 pub(crate) struct DirectChannel {
     pub(crate) end: EndConfig,
-    pub(crate) partner: Partner,
+    pub(crate) other_end: OtherEnd,
     pub(crate) phase: Phase,
     pub(crate) inbound: Queue,
     pub(crate) outbound: Queue,
-    pub(crate) watches: Vec<Watch>,
+    pub(crate) epoll_watches: Vec<EpollWatch>,
     /// Whether home has yet to send the epoll entries that watch this end, or to acknowledge their latest change.
-    pub(crate) awaits_watches: bool,
-    pub(super) calls: u64,
+    pub(crate) awaits_epoll_sync: bool,
+    pub(super) served_calls: u64,
     /// Estimated number of network round trips that the program has waited for on this channel: one for each read after
     /// a write, plus one for each full buffer of data.
     pub(super) round_trips: f64,
-    awaits_reply: bool,
+    wrote_since_read: bool,
     /// Whether bytes written to this end arrived after the other end had fallen back.
     pub(super) has_undelivered_writes: bool,
-    is_partner_open: bool,
+    is_other_end_open: bool,
     /// Buffer space freed by reads that have not been acknowledged to the writer yet.
-    unacked_charge: usize,
+    unacked_read_space: usize,
     /// The phase and the number of served calls at the last timeout check, and the time since which both are unchanged.
     unchanged_since: Option<((Phase, u64), Instant)>,
 }
 
 impl DirectChannel {
-    pub(super) fn new(end: EndConfig, partner: Partner) -> DirectChannel {
+    pub(super) fn new(end: EndConfig, partner: OtherEnd) -> DirectChannel {
         DirectChannel {
             inbound: Queue::new(end.inbound),
             outbound: Queue::new(end.outbound),
             end,
-            partner,
-            phase: Phase::Linking,
-            watches: Vec::new(),
-            awaits_watches: true,
-            calls: 0,
+            other_end: partner,
+            phase: Phase::Connecting,
+            epoll_watches: Vec::new(),
+            awaits_epoll_sync: true,
+            served_calls: 0,
             round_trips: 0.0,
-            awaits_reply: false,
+            wrote_since_read: false,
             has_undelivered_writes: false,
-            is_partner_open: false,
-            unacked_charge: 0,
+            is_other_end_open: false,
+            unacked_read_space: 0,
             unchanged_since: None,
         }
     }
 
-    pub(super) fn load_content(&mut self, content: Content) {
+    pub(super) fn load_content(&mut self, content: EndContent) {
         self.inbound.push(&content.inbound.bytes);
         self.outbound.push(&content.outbound.bytes);
-        (self.watches, self.awaits_watches) = (content.watches, false);
-        self.phase = if self.is_partner_open { Phase::Open } else { Phase::Filled };
+        (self.epoll_watches, self.awaits_epoll_sync) = (content.watches, false);
+        self.phase = if self.is_other_end_open { Phase::Open } else { Phase::AwaitingPartner };
     }
 
-    pub(super) fn on_partner_opened(&mut self) {
-        self.is_partner_open = true;
-        if self.phase == Phase::Filled {
+    pub(super) fn on_other_end_opened(&mut self) {
+        self.is_other_end_open = true;
+        if self.phase == Phase::AwaitingPartner {
             self.phase = Phase::Open;
         }
     }
@@ -89,49 +89,50 @@ impl DirectChannel {
         if self.phase >= Phase::FallingBack {
             return None;
         }
-        let content = (self.phase >= Phase::Filled).then(|| Content {
+        let content = (self.phase >= Phase::AwaitingPartner).then(|| EndContent {
             inbound: self.inbound.to_chunk(),
             outbound: self.outbound.to_chunk(),
-            watches: self.watches.clone(),
+            watches: self.epoll_watches.clone(),
         });
         self.phase = Phase::FallingBack;
-        Some(ChannelReport::Remainder { content, calls: self.calls })
+        Some(ChannelReport::Remainder { content, calls: self.served_calls })
     }
 
     /// Keeps a copy of written bytes until the reader acknowledges them.
     pub(super) fn record_write(&mut self, bytes: &[u8]) {
         self.outbound.push(bytes);
-        self.awaits_reply = true;
+        self.wrote_since_read = true;
         self.record_transfer(bytes.len(), self.end.outbound);
     }
 
     pub(super) fn consume(&mut self, bytes: usize) {
-        let before = self.inbound.charge();
+        let before = self.inbound.kernel_buffer_cost();
         self.inbound.consume(bytes);
-        self.unacked_charge += before - self.inbound.charge();
-        self.round_trips += f64::from(std::mem::take(&mut self.awaits_reply));
+        self.unacked_read_space += before - self.inbound.kernel_buffer_cost();
+        self.round_trips += f64::from(std::mem::take(&mut self.wrote_since_read));
         self.record_transfer(bytes, self.end.inbound);
     }
 
     fn record_transfer(&mut self, bytes: usize, capacity: Capacity) {
-        self.calls += 1;
+        self.served_calls += 1;
         self.round_trips += bytes as f64 / capacity.bytes_max() as f64;
     }
 
     /// Returns the message that tells the writing end how much has been read. Unless the writer requested it, it is
     /// deferred while the writer's queue is nearly empty anyway.
     pub(super) fn take_read_ack(&mut self, is_requested: bool) -> Option<LinkMessage> {
-        let writer_may_block = self.unacked_charge + self.inbound.charge() >= NEARLY_EMPTY_BYTES;
-        (self.unacked_charge > 0 && (is_requested || writer_may_block)).then(|| {
-            self.unacked_charge = 0;
-            LinkMessage::Read(self.partner.channel, self.inbound.position)
+        let writer_may_block =
+            self.unacked_read_space + self.inbound.kernel_buffer_cost() >= NEARLY_EMPTY_BYTES;
+        (self.unacked_read_space > 0 && (is_requested || writer_may_block)).then(|| {
+            self.unacked_read_space = 0;
+            LinkMessage::Read(self.other_end.channel, self.inbound.position)
         })
     }
 
     /// Returns whether the channel has stayed in one phase without serving a call for too long. An idle channel would
     /// only make two families depend on each other.
-    pub(super) fn is_overdue(&mut self, now: Instant) -> bool {
-        let current = (self.phase, self.calls);
+    pub(super) fn has_timed_out(&mut self, now: Instant) -> bool {
+        let current = (self.phase, self.served_calls);
         self.unchanged_since.take_if(|(former, _)| *former != current);
         let (_, since) = self.unchanged_since.get_or_insert((current, now));
         now - *since >= if self.phase == Phase::Open { IDLE_TIMEOUT } else { PHASE_TIMEOUT }

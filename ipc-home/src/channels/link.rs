@@ -10,7 +10,7 @@ use super::protocol::{ChannelId, LinkMessage};
 /// A ping to another guest. Once it is acknowledged, all earlier writes have arrived there and all earlier reads there
 /// are known here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Probe {
+pub struct PendingPing {
     pub(super) key: KeyHash,
     pub(super) number: u64,
 }
@@ -34,8 +34,8 @@ pub(super) struct Link {
     pub(super) last_pong: u64,
     /// Number of the first ping after the last write, or `None` if it has not been sent yet.
     pub(super) ping_after_writes: Option<u64>,
-    /// Version of the [`HomeClock`] that was last sent to the peer.
-    sent_version: u64,
+    /// Version of the [`HomeVectorClock`] that was last sent to the peer.
+    sent_clock_version: u64,
     /// Number of the last pong, and the time since which no newer one has arrived.
     silent_since: Option<(u64, Instant)>,
 }
@@ -50,9 +50,9 @@ impl Link {
         self.current_frame().0.push(message);
     }
 
-    pub(super) fn write(&mut self, channel: ChannelId, bytes: &[u8], home_clock: &HomeClock) {
-        let sent_version = std::mem::replace(&mut self.sent_version, home_clock.version);
-        let changed = home_clock.counts.iter().filter(|(_, (_, version))| *version > sent_version);
+    pub(super) fn write(&mut self, channel: ChannelId, bytes: &[u8], home_clock: &HomeVectorClock) {
+        let sent_version = std::mem::replace(&mut self.sent_clock_version, home_clock.version);
+        let changed = home_clock.message_counts.iter().filter(|(_, (_, version))| *version > sent_version);
         for (key, (count, _)) in changed {
             self.send(LinkMessage::HomeCount(*key, *count));
         }
@@ -82,24 +82,24 @@ impl Link {
 /// data of direct channels. While it is unchanged, the family cannot have learned of any change at home, even through
 /// another family.
 #[derive(Debug, Default)]
-pub(super) struct HomeClock {
+pub(super) struct HomeVectorClock {
     /// Incremented whenever one of the clock's counts changes.
     pub(super) version: u64,
     /// For each guest warden, the number of messages that it has received from home, and the `version` at which that
     /// number last changed.
-    counts: BTreeMap<KeyHash, (u64, u64)>,
+    message_counts: BTreeMap<KeyHash, (u64, u64)>,
 }
 
-impl HomeClock {
+impl HomeVectorClock {
     pub(super) fn update(&mut self, key: KeyHash, count: u64) {
-        if self.counts.get(&key).is_some_and(|(current, _)| *current >= count) {
+        if self.message_counts.get(&key).is_some_and(|(current, _)| *current >= count) {
             return;
         }
         self.version += 1;
-        self.counts.insert(key, (count, self.version));
-        if self.counts.len() > WARDENS_MAX {
-            let oldest = self.counts.values().map(|(_, version)| *version).min();
-            self.counts.retain(|_, (_, version)| Some(*version) != oldest);
+        self.message_counts.insert(key, (count, self.version));
+        if self.message_counts.len() > CLOCK_ENTRIES_MAX {
+            let oldest = self.message_counts.values().map(|(_, version)| *version).min();
+            self.message_counts.retain(|_, (_, version)| Some(*version) != oldest);
         }
     }
 }
@@ -108,7 +108,7 @@ impl HomeClock {
 const FRAME_MESSAGES: usize = 1024;
 const FRAME_BYTES: usize = 256 << 10;
 
-const WARDENS_MAX: usize = 256;
+const CLOCK_ENTRIES_MAX: usize = 256;
 
 /// A link that is silent for this long is dropped and its channels fall back, since home may still reach both guests.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -21,7 +21,7 @@
 //! 2. A writer keeps its bytes until they are read, so falling back needs no link between the guests.
 //! 3. A channel never reports end of file or an error. It falls back first, and home's kernel reports them.
 //! 4. No other output of a family becomes visible before its earlier channel writes have arrived, and no writer sees a
-//!    full queue before its reader has been queried ([`Probe`]).
+//!    full queue before its reader has been queried ([`PendingPing`]).
 
 mod channel;
 mod link;
@@ -34,6 +34,6 @@ mod table;
 mod tests;
 
 pub(crate) use channel::{DirectChannel, Phase};
-pub use link::Probe;
+pub use link::PendingPing;
 pub use offload::{Offload, OffloadAction, OffloadEvent};
 pub use table::{ChannelAction, Channels};

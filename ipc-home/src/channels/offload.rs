@@ -1,7 +1,9 @@
 //! The home warden's state machine for offloading one end of a pipe or socket, from the offer until the unread data is
 //! back in the kernel object.
 
-use super::protocol::{ChannelCommand, ChannelReport, Content, EndConfig, Partner, PartnerMessage, Watch};
+use super::protocol::{
+    ChannelCommand, ChannelReport, EndConfig, EndContent, EpollWatch, OtherEnd, PartnerMessage,
+};
 use super::queue::{Capacity, StreamChunk};
 
 /// An input to the offload state machine.
@@ -11,13 +13,13 @@ pub enum OffloadEvent {
     Offered(EndConfig),
     /// The end is unchanged since the direct channel was proposed, and these unread bytes and epoll entries have been
     /// taken out of home's kernel.
-    Drained(Vec<u8>, Vec<Watch>),
+    Drained(Vec<u8>, Vec<EpollWatch>),
     /// The end cannot be offloaded, or must not stay offloaded.
     FallBack,
     /// A report from the guest, or `None` if the guest is gone.
-    Guest(Option<ChannelReport>),
+    FromGuest(Option<ChannelReport>),
     /// A message from the home warden of the other end, or `None` if it has exited or has declined the direct channel.
-    Partner(Option<PartnerMessage>),
+    FromOtherHome(Option<PartnerMessage>),
 }
 
 /// An action that the offload state machine asks the home warden to perform.
@@ -26,11 +28,11 @@ pub enum OffloadAction {
     /// Send this command to the guest.
     ToGuest(ChannelCommand),
     /// Send this message to the home warden of the channel's other end.
-    ToPartner(PartnerMessage),
+    ToOtherHome(PartnerMessage),
     /// Recheck the end, and take its unread bytes out of the kernel if that [is still wanted](Offload::wants_draining).
     Drain,
     /// Put these unread bytes and epoll entries back into home's kernel, and release the pipe or socket.
-    Restore(Vec<u8>, Vec<Watch>),
+    Restore(Vec<u8>, Vec<EpollWatch>),
     /// The offload is finished, and its state can be dropped.
     Forget,
 }
@@ -39,7 +41,7 @@ pub enum OffloadAction {
 enum Phase {
     #[default]
     Offering,
-    Holding,
+    StoppingCalls,
     Draining,
     Open,
     AwaitingGuest,
@@ -54,29 +56,29 @@ pub struct Offload {
     phase: Phase,
     end: Option<EndConfig>,
     /// Whether one of the guests has reported its listening UDP port.
-    has_listener: bool,
+    is_guest_listening: bool,
     /// Whether the guest has stopped forwarding calls on this end to home.
-    is_held: bool,
+    are_calls_held: bool,
     /// The end's buffered data and epoll entries: first as taken from home's kernel, later as returned by the guest.
-    content: Option<Content>,
-    has_guest_ended: bool,
+    content: Option<EndContent>,
+    has_guest_finished: bool,
     is_falling_back: bool,
-    partner: Option<Partner>,
+    other_end: Option<OtherEnd>,
     /// The inbound and outbound buffer sizes that the other end's home warden expects this end to have. A mismatch
     /// makes the channel fall back.
-    capacities: Option<[Capacity; 2]>,
+    expected_capacities: Option<[Capacity; 2]>,
     is_partner_held: bool,
-    partner_drained: Option<StreamChunk>,
-    partner_remainder: Option<StreamChunk>,
-    has_partner_restored: bool,
+    other_end_drained: Option<StreamChunk>,
+    other_end_remainder: Option<StreamChunk>,
+    is_other_end_restored: bool,
 }
 
 impl Offload {
     /// Handles one event and returns the actions to perform.
     pub fn step(&mut self, event: OffloadEvent) -> Vec<OffloadAction> {
         let mut actions = Vec::from_iter(self.apply_event(event));
-        self.is_falling_back |= self.has_guest_ended || self.partner_remainder.is_some();
-        if let (Some(end), Some(assumed)) = (&self.end, self.capacities) {
+        self.is_falling_back |= self.has_guest_finished || self.other_end_remainder.is_some();
+        if let (Some(end), Some(assumed)) = (&self.end, self.expected_capacities) {
             self.is_falling_back |= [end.inbound, end.outbound] != assumed;
         }
         while let Some(next) = self.advance_phase(&mut actions) {
@@ -87,20 +89,20 @@ impl Offload {
 
     /// Returns whether the end's unread bytes should now be taken out of home's kernel.
     #[must_use]
-    pub fn wants_draining(&self) -> bool {
+    pub fn should_drain(&self) -> bool {
         self.phase == Phase::Draining && self.content.is_none()
     }
 
     /// Returns whether the guest has been asked to fall back but may still be serving calls.
     #[must_use]
-    pub fn awaits_guest(&self) -> bool {
+    pub fn awaits_guest_fallback(&self) -> bool {
         self.phase == Phase::AwaitingGuest
     }
 
     /// Returns the channel's other end, once that end's home warden has proposed the direct channel.
     #[must_use]
-    pub fn partner(&self) -> Option<&Partner> {
-        self.partner.as_ref()
+    pub fn other_end(&self) -> Option<&OtherEnd> {
+        self.other_end.as_ref()
     }
 
     fn apply_event(&mut self, event: OffloadEvent) -> Option<OffloadAction> {
@@ -110,24 +112,25 @@ impl Offload {
             OffloadEvent::Drained(bytes, watches) => {
                 let inbound = StreamChunk { position: 0, bytes };
                 self.content =
-                    Some(Content { inbound: inbound.clone(), outbound: StreamChunk::default(), watches });
-                return Some(OffloadAction::ToPartner(PartnerMessage::Drained(inbound)));
+                    Some(EndContent { inbound: inbound.clone(), outbound: StreamChunk::default(), watches });
+                return Some(OffloadAction::ToOtherHome(PartnerMessage::Drained(inbound)));
             }
             OffloadEvent::FallBack => self.is_falling_back = true,
-            OffloadEvent::Guest(Some(ChannelReport::Held)) => {
-                let is_new = self.phase == Phase::Holding && !std::mem::replace(&mut self.is_held, true);
-                return is_new.then_some(OffloadAction::ToPartner(PartnerMessage::Held));
+            OffloadEvent::FromGuest(Some(ChannelReport::Held)) => {
+                let is_new =
+                    self.phase == Phase::StoppingCalls && !std::mem::replace(&mut self.are_calls_held, true);
+                return is_new.then_some(OffloadAction::ToOtherHome(PartnerMessage::Held));
             }
-            OffloadEvent::Guest(Some(ChannelReport::Listening(port))) => {
-                let is_new = !std::mem::replace(&mut self.has_listener, true);
-                return is_new.then_some(OffloadAction::ToPartner(PartnerMessage::Listening(port)));
+            OffloadEvent::FromGuest(Some(ChannelReport::Listening(port))) => {
+                let is_new = !std::mem::replace(&mut self.is_guest_listening, true);
+                return is_new.then_some(OffloadAction::ToOtherHome(PartnerMessage::Listening(port)));
             }
-            OffloadEvent::Guest(Some(ChannelReport::Watches(watches))) => {
+            OffloadEvent::FromGuest(Some(ChannelReport::Watches(watches))) => {
                 self.content.as_mut().filter(|_| self.phase == Phase::AwaitingPartner)?.watches = watches;
                 return Some(OffloadAction::ToGuest(ChannelCommand::WatchesAck));
             }
-            OffloadEvent::Guest(last) => {
-                self.has_guest_ended = true;
+            OffloadEvent::FromGuest(last) => {
+                self.has_guest_finished = true;
                 match last {
                     Some(ChannelReport::Remainder { content: Some(content), .. }) if is_offloaded => {
                         self.content = Some(content)
@@ -137,21 +140,21 @@ impl Offload {
                     _ => {}
                 }
             }
-            OffloadEvent::Partner(message) => match message.unwrap_or(PartnerMessage::Restored) {
+            OffloadEvent::FromOtherHome(message) => match message.unwrap_or(PartnerMessage::Restored) {
                 PartnerMessage::Offer { sender_end, capacities, .. } => {
-                    self.partner.get_or_insert(sender_end);
-                    self.capacities.get_or_insert(capacities);
+                    self.other_end.get_or_insert(sender_end);
+                    self.expected_capacities.get_or_insert(capacities);
                 }
                 PartnerMessage::Listening(port) => {
-                    let is_new = !std::mem::replace(&mut self.has_listener, true);
+                    let is_new = !std::mem::replace(&mut self.is_guest_listening, true);
                     return is_new.then_some(OffloadAction::ToGuest(ChannelCommand::Dial(port)));
                 }
                 PartnerMessage::Held => self.is_partner_held = true,
-                PartnerMessage::Drained(data) => self.partner_drained = Some(data),
-                PartnerMessage::Remainder(data) => self.partner_remainder = Some(data),
+                PartnerMessage::Drained(data) => self.other_end_drained = Some(data),
+                PartnerMessage::Remainder(data) => self.other_end_remainder = Some(data),
                 PartnerMessage::Restored => {
-                    self.partner_remainder.get_or_insert_default();
-                    self.has_partner_restored = true;
+                    self.other_end_remainder.get_or_insert_default();
+                    self.is_other_end_restored = true;
                 }
             },
         }
@@ -161,35 +164,37 @@ impl Offload {
     fn advance_phase(&mut self, actions: &mut Vec<OffloadAction>) -> Option<Phase> {
         let (action, next) = match self.phase {
             Phase::Offering if self.is_falling_back => (OffloadAction::Forget, Phase::Finished),
-            Phase::Holding | Phase::Draining | Phase::Open if self.is_falling_back => {
+            Phase::StoppingCalls | Phase::Draining | Phase::Open if self.is_falling_back => {
                 // A guest that never received the content has nothing to return, and may be unreachable, so do not wait
                 // for it.
-                self.has_guest_ended |= self.phase != Phase::Open;
+                self.has_guest_finished |= self.phase != Phase::Open;
                 (OffloadAction::ToGuest(ChannelCommand::FallBack), Phase::AwaitingGuest)
             }
             Phase::Offering => {
-                let hold = ChannelCommand::Hold(self.end.clone()?, self.partner.clone()?);
-                (OffloadAction::ToGuest(hold), Phase::Holding)
+                let hold = ChannelCommand::Hold(self.end.clone()?, self.other_end.clone()?);
+                (OffloadAction::ToGuest(hold), Phase::StoppingCalls)
             }
-            Phase::Holding if self.is_held && self.is_partner_held => (OffloadAction::Drain, Phase::Draining),
+            Phase::StoppingCalls if self.are_calls_held && self.is_partner_held => {
+                (OffloadAction::Drain, Phase::Draining)
+            }
             Phase::Draining => {
                 let drained = self.content.clone()?;
-                let content = Content { outbound: self.partner_drained.take()?, ..drained };
+                let content = EndContent { outbound: self.other_end_drained.take()?, ..drained };
                 (OffloadAction::ToGuest(ChannelCommand::Open(content)), Phase::Open)
             }
-            Phase::AwaitingGuest if self.has_guest_ended => {
+            Phase::AwaitingGuest if self.has_guest_finished => {
                 let written = self.content.as_mut().map(|content| std::mem::take(&mut content.outbound));
                 let remainder = PartnerMessage::Remainder(written.unwrap_or_default());
-                (OffloadAction::ToPartner(remainder), Phase::AwaitingPartner)
+                (OffloadAction::ToOtherHome(remainder), Phase::AwaitingPartner)
             }
             Phase::AwaitingPartner => {
-                let (written, capacity) = (self.partner_remainder.as_ref()?, self.end.as_ref()?.inbound);
+                let (written, capacity) = (self.other_end_remainder.as_ref()?, self.end.as_ref()?.inbound);
                 self.content.iter_mut().for_each(|content| content.inbound.extend(written, capacity));
-                let Content { inbound, watches, .. } = self.content.take().unwrap_or_default();
+                let EndContent { inbound, watches, .. } = self.content.take().unwrap_or_default();
                 actions.push(OffloadAction::Restore(inbound.bytes, watches));
-                (OffloadAction::ToPartner(PartnerMessage::Restored), Phase::Restored)
+                (OffloadAction::ToOtherHome(PartnerMessage::Restored), Phase::Restored)
             }
-            Phase::Restored if self.has_partner_restored => {
+            Phase::Restored if self.is_other_end_restored => {
                 actions.push(OffloadAction::ToGuest(ChannelCommand::FellBack));
                 (OffloadAction::Forget, Phase::Finished)
             }

@@ -8,7 +8,7 @@ use std::os::unix::net::SocketAddr;
 
 use machine::procfs;
 use machine::sys::sockopt::refuse_descriptors;
-use machine::sys::untrusted::Untrusted;
+use machine::sys::untrusted::UntrustedFd;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
@@ -20,7 +20,7 @@ use super::protocol::PartnerMessage;
 
 /// Returns the PID of the process that traces `pid`. For a deputy, this is its home warden.
 #[must_use]
-pub fn tracer(pid: u32) -> Option<u32> {
+pub fn tracer_pid(pid: u32) -> Option<u32> {
     procfs::status_value(&pid.to_string(), "TracerPid").ok()?.parse().ok().filter(|tracer| *tracer != 0)
 }
 
@@ -28,7 +28,7 @@ pub fn tracer(pid: u32) -> Option<u32> {
 #[must_use]
 pub fn is_relay(pid: u32) -> bool {
     procfs::read_text(format!("/proc/{pid}/cmdline"))
-        .is_ok_and(|line| line.split('\0').nth(1) == Some(RELAY_VERB))
+        .is_ok_and(|line| line.split('\0').nth(1) == Some(RELAY_SUBCOMMAND))
 }
 
 /// Listens for other wardens, and passes each connection with the peer's PID to `on_connection`.
@@ -93,7 +93,7 @@ fn authenticate(stream: UnixStream) -> Option<(UnixStream, u32)> {
     if let Some(pid) = peer.and_then(|peer| u32::try_from(peer.pid()?).ok()) {
         return Some((stream, pid));
     }
-    drop(Untrusted::new(stream.into_std().ok()?.into()));
+    drop(UntrustedFd::new(stream.into_std().ok()?.into()));
     None
 }
 
@@ -102,4 +102,4 @@ fn socket_name(node: NodeId, pid: u32) -> String {
 }
 
 /// The hidden `homing` subcommand that runs a relay.
-pub const RELAY_VERB: &str = "relay";
+pub const RELAY_SUBCOMMAND: &str = "relay";

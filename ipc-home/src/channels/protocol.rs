@@ -39,7 +39,7 @@ pub struct EndConfig {
 
 /// Identifies the other end of a channel and its guest warden.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Partner {
+pub struct OtherEnd {
     /// Channel ID of the other end.
     pub channel: ChannelId,
     /// Key hash of the other end's guest warden.
@@ -52,7 +52,7 @@ pub struct Partner {
 
 /// An entry of an epoll instance. The guest maintains it while the channel is open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Watch {
+pub struct EpollWatch {
     /// The epoll instance.
     pub epoll: Descriptor,
     /// The watched descriptor, in the same process.
@@ -66,24 +66,24 @@ pub struct Watch {
 /// The buffered data and epoll watches of one end. They are taken from home's kernel on offload and returned on
 /// fallback.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Content {
+pub struct EndContent {
     /// Bytes that this end has not read yet.
     pub inbound: StreamChunk,
     /// Bytes that this end has written and the other end may not have read.
     pub outbound: StreamChunk,
     /// The epoll entries that watch this end.
-    pub watches: Vec<Watch>,
+    pub watches: Vec<EpollWatch>,
 }
 
 /// A channel command from a home warden to its guest warden.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChannelCommand {
     /// Connect to the other end's guest, then stop forwarding calls on this end to home.
-    Hold(EndConfig, Partner),
+    Hold(EndConfig, OtherEnd),
     /// Connect to the other end's guest, which listens on this UDP port.
     Dial(u16),
     /// Start serving the program's calls on this end at the guest, with the data and epoll entries from home's kernel.
-    Open(Content),
+    Open(EndContent),
     /// Stop serving calls on this end, and send its buffered data and epoll entries home.
     FallBack,
     /// The fallback is complete: forward calls to home again.
@@ -103,13 +103,13 @@ pub enum ChannelReport {
     /// The guest has stopped serving calls on this end, and returns its buffered data for the fallback.
     Remainder {
         /// The end's buffered data and epoll entries, or `None` if the guest never received `Open`.
-        content: Option<Content>,
+        content: Option<EndContent>,
         /// Number of reads and writes that the guest served.
         calls: u64,
     },
     /// The program has changed the epoll entries for this end during the fallback. These replace the ones sent with
     /// `Remainder`, unless home has already restored those.
-    Watches(Vec<Watch>),
+    Watches(Vec<EpollWatch>),
 }
 
 /// A message between the home wardens of a direct channel's two ends, sent directly or through two relays. The format
@@ -125,7 +125,7 @@ pub enum PartnerMessage {
         /// Buffer sizes of the receiving warden's end: inbound, then outbound.
         capacities: [Capacity; 2],
         /// The channel ID and guest warden of the sending warden's end.
-        sender_end: Partner,
+        sender_end: OtherEnd,
     },
     /// The sender's guest is listening on this UDP port.
     Listening(u16),

@@ -32,9 +32,9 @@ impl Capacity {
 
     /// Returns a lower bound on the buffer space that the kernel would charge for these queued bytes.
     #[must_use]
-    pub fn charge(self, bytes: &[u8]) -> usize {
-        let count = if let Capacity::Packets(_) = self { packets(bytes).count() } else { 0 };
-        bytes.len() + count * PACKET_CHARGE_BYTES
+    pub fn kernel_buffer_cost(self, bytes: &[u8]) -> usize {
+        let count = if let Capacity::Packets(_) = self { split_packets(bytes).count() } else { 0 };
+        bytes.len() + count * PACKET_OVERHEAD_BYTES
     }
 
     /// Returns the maximum number of bytes that a queue can hold.
@@ -43,7 +43,7 @@ impl Capacity {
         match self {
             Capacity::None => 0,
             Capacity::Pipe(size) => size,
-            Capacity::Stream(size) => size + STREAM_EXCESS_BYTES,
+            Capacity::Stream(size) => size + SNDBUF_OVERSHOOT_BYTES,
             Capacity::Packets(size) => 2 * size,
         }
     }
@@ -64,19 +64,22 @@ impl StreamChunk {
     pub(super) fn extend(&mut self, later: &StreamChunk, capacity: Capacity) {
         let overlap = self.position.saturating_add(self.bytes.len() as u64).checked_sub(later.position);
         let new = overlap.and_then(|overlap| later.bytes.get(usize::try_from(overlap).ok()?..));
-        let fits = |new: &&[u8]| capacity.charge(&self.bytes) + capacity.charge(new) <= capacity.bytes_max();
+        let fits = |new: &&[u8]| {
+            capacity.kernel_buffer_cost(&self.bytes) + capacity.kernel_buffer_cost(new)
+                <= capacity.bytes_max()
+        };
         self.bytes.extend_from_slice(new.filter(fits).unwrap_or_default());
     }
 }
 
 /// Encodes a packet for a queue by prefixing its length.
 #[must_use]
-pub fn packet(bytes: &[u8]) -> Vec<u8> {
+pub fn encode_packet(bytes: &[u8]) -> Vec<u8> {
     [&u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_le_bytes(), bytes].concat()
 }
 
 /// Iterates over the complete length-prefixed packets at the start of `bytes`.
-pub fn packets(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub fn split_packets(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let (length, rest) = bytes.split_first_chunk()?;
         let packet;
@@ -119,7 +122,7 @@ impl Queue {
     pub fn push(&mut self, bytes: &[u8]) {
         if let Capacity::Packets(_) = self.capacity {
             let mut end = self.position + self.unread().len() as u64;
-            for packet in packets(bytes) {
+            for packet in split_packets(bytes) {
                 end += (PACKET_PREFIX_BYTES + packet.len()) as u64;
                 self.packet_ends.push_back(end);
             }
@@ -133,7 +136,7 @@ impl Queue {
     /// Returns the data available to one read: the next packet, or all bytes.
     pub(crate) fn front(&self) -> Option<&[u8]> {
         match self.capacity {
-            Capacity::Packets(_) => packets(self.unread()).next(),
+            Capacity::Packets(_) => split_packets(self.unread()).next(),
             _ => Some(self.unread()).filter(|bytes| !bytes.is_empty()),
         }
     }
@@ -154,19 +157,19 @@ impl Queue {
 
     /// Returns a lower bound on the buffer space that the kernel would charge, so that a program that never blocks at
     /// home does not block here.
-    pub(super) fn charge(&self) -> usize {
-        self.unread().len() + self.packet_ends.len() * PACKET_CHARGE_BYTES
+    pub(super) fn kernel_buffer_cost(&self) -> usize {
+        self.unread().len() + self.packet_ends.len() * PACKET_OVERHEAD_BYTES
     }
 
     /// Returns how many of `wanted` bytes a write can queue without blocking.
     #[must_use]
-    pub fn accepted_len(&self, wanted: usize) -> usize {
-        let free = self.capacity.bytes_max().saturating_sub(self.charge());
+    pub fn writable_len(&self, wanted: usize) -> usize {
+        let free = self.capacity.bytes_max().saturating_sub(self.kernel_buffer_cost());
         match self.capacity {
-            Capacity::Packets(size) if self.charge() < size => wanted,
+            Capacity::Packets(size) if self.kernel_buffer_cost() < size => wanted,
             Capacity::Packets(_) => 0,
             Capacity::Pipe(_) if free < wanted.min(libc::PIPE_BUF) => 0,
-            Capacity::Stream(size) if self.charge() >= size => 0,
+            Capacity::Stream(size) if self.kernel_buffer_cost() >= size => 0,
             _ => wanted.min(free),
         }
     }
@@ -175,8 +178,8 @@ impl Queue {
     pub(crate) fn is_writable(&self) -> bool {
         match self.capacity {
             Capacity::None => false,
-            Capacity::Pipe(size) => self.charge() + libc::PIPE_BUF <= size,
-            Capacity::Stream(size) | Capacity::Packets(size) => self.charge() <= size / 4,
+            Capacity::Pipe(size) => self.kernel_buffer_cost() + libc::PIPE_BUF <= size,
+            Capacity::Stream(size) | Capacity::Packets(size) => self.kernel_buffer_cost() <= size / 4,
         }
     }
 }
@@ -184,7 +187,7 @@ impl Queue {
 const PACKET_PREFIX_BYTES: usize = 4;
 
 /// Upper bound on how far a stream socket can exceed its `SO_SNDBUF`: when nearly full, it accepts one more buffer.
-const STREAM_EXCESS_BYTES: usize = 40 << 10;
+const SNDBUF_OVERSHOOT_BYTES: usize = 40 << 10;
 
 /// The kernel's minimum overhead per packet. It charges at most twice the sum of this and the packet's length.
-const PACKET_CHARGE_BYTES: usize = 572;
+const PACKET_OVERHEAD_BYTES: usize = 572;

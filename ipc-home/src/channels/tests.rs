@@ -9,10 +9,10 @@ use proptest::test_runner::{RngAlgorithm, TestRng};
 use transport::KeyHash;
 
 use super::protocol::{
-    ChannelCommand, ChannelId, ChannelReport, Descriptor, EndConfig, LinkMessage, Partner, PartnerMessage,
+    ChannelCommand, ChannelId, ChannelReport, Descriptor, EndConfig, LinkMessage, OtherEnd, PartnerMessage,
 };
 use super::queue::Capacity;
-use super::{ChannelAction, Channels, Offload, OffloadAction, OffloadEvent, Phase, Probe};
+use super::{ChannelAction, Channels, Offload, OffloadAction, OffloadEvent, PendingPing, Phase};
 
 /// A program with its two wardens, and the messages in flight to them.
 struct Side {
@@ -27,7 +27,7 @@ struct Side {
     written: usize,
     read: usize,
     /// Pending barrier probes, with the number of bytes written when the barrier was set.
-    barrier: Option<(Vec<Probe>, usize)>,
+    barrier: Option<(Vec<PendingPing>, usize)>,
     /// Number of bytes that the other side may know have been written.
     announced: usize,
     is_dead: bool,
@@ -70,7 +70,7 @@ impl World {
         }
         (self.channel, self.is_cut) = (self.channel + 1, false);
         for (side_index, key) in KEYS.into_iter().enumerate() {
-            let sender_end = Partner { channel: self.channel, key, ip: [0; 4].into(), node: "".into() };
+            let sender_end = OtherEnd { channel: self.channel, key, ip: [0; 4].into(), node: "".into() };
             let end = EndConfig {
                 holders: vec![(FD, true)],
                 epolls: Vec::new(),
@@ -97,7 +97,7 @@ impl World {
         for action in own.offloads.get_mut(&channel).map(|offload| offload.step(event)).unwrap_or_default() {
             match action {
                 OffloadAction::ToGuest(command) => own.commands.push_back((channel, command)),
-                OffloadAction::ToPartner(message) => {
+                OffloadAction::ToOtherHome(message) => {
                     other.partner_messages.push_back((channel, Some(message)))
                 }
                 OffloadAction::Drain => {}
@@ -115,23 +115,26 @@ impl World {
         let [own, other] = self.sides.get_disjoint_mut([side_index, 1 - side_index]).unwrap();
         match kind {
             0 => own.reports.pop_front().map(|(channel, report)| {
-                self.step_offload(side_index, channel, OffloadEvent::Guest(report))
+                self.step_offload(side_index, channel, OffloadEvent::FromGuest(report))
             })?,
             1 => own.partner_messages.pop_front().map(|(channel, message)| {
-                self.step_offload(side_index, channel, OffloadEvent::Partner(message))
+                self.step_offload(side_index, channel, OffloadEvent::FromOtherHome(message))
             })?,
-            2 if own.offloads.get(&self.channel)?.wants_draining() => {
+            2 if own.offloads.get(&self.channel)?.should_drain() => {
                 let drained = OffloadEvent::Drained(own.kernel.drain(..).collect(), Vec::new());
                 self.step_offload(side_index, self.channel, drained);
             }
             _ if own.is_dead => {}
-            3 => own.commands.pop_front().map(|(channel, command)| own.channels.command(channel, command))?,
+            3 => own
+                .commands
+                .pop_front()
+                .map(|(channel, command)| own.channels.on_command(channel, command))?,
             4 => own
                 .frames
                 .pop_front()
                 .map(|(messages, tail)| own.channels.on_frame(KEYS[1 - side_index], &messages, &tail))?,
-            5 => own.channels.on_calls_recalled(self.channel),
-            _ => own.channels.take_outputs().into_iter().for_each(|output| match output {
+            5 => own.channels.on_calls_interrupted(self.channel),
+            _ => own.channels.take_actions().into_iter().for_each(|output| match output {
                 ChannelAction::Report(channel, report) => own.reports.push_back((channel, Some(report))),
                 ChannelAction::Listen(channel, _) => {
                     own.reports.push_back((channel, Some(ChannelReport::Listening(0))))
@@ -158,7 +161,7 @@ impl World {
         match own
             .channels
             .find(FD)
-            .map(|(id, channel)| (id, channel.phase, channel.outbound.accepted_len(wanted)))
+            .map(|(id, channel)| (id, channel.phase, channel.outbound.writable_len(wanted)))
         {
             None => other.kernel.extend(next(wanted.min(CAPACITY.bytes_max() - other.kernel.len()))),
             Some((id, Phase::Open, taken)) => own.channels.write(id, next(taken).collect()),
@@ -193,10 +196,10 @@ impl World {
     /// The program informs the other side, out of band, how much it has written.
     fn announce(&mut self, side_index: usize) {
         let own = &mut self.sides[side_index];
-        own.barrier.get_or_insert_with(|| (own.channels.barrier(None), own.written));
-        let is_stalled = own.channels.iter().any(|(_, channel)| channel.phase == Phase::Stalled);
+        own.barrier.get_or_insert_with(|| (own.channels.write_barrier(None), own.written));
+        let is_stalled = own.channels.iter().any(|(_, channel)| channel.phase == Phase::FallbackStalled);
         if let Some((_, written)) =
-            own.barrier.take_if(|(probes, _)| own.channels.are_acknowledged(probes) && !is_stalled)
+            own.barrier.take_if(|(probes, _)| own.channels.are_pings_acked(probes) && !is_stalled)
         {
             own.announced = written;
         }
@@ -292,8 +295,8 @@ fn a_family_has_at_most_128_ends() {
             outbound: CAPACITY,
             sender: Vec::new(),
         };
-        let partner = Partner { channel: id, key: KEYS[1], ip: [0; 4].into(), node: "".into() };
-        channels.command(id, ChannelCommand::Hold(end, partner));
+        let partner = OtherEnd { channel: id, key: KEYS[1], ip: [0; 4].into(), node: "".into() };
+        channels.on_command(id, ChannelCommand::Hold(end, partner));
         assert_eq!(channels.get(id).is_some(), id <= 128, "{id}");
     }
 }

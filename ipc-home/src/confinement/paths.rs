@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
 use machine::pid::LocalPid;
-use machine::user_files::{Credentials, Handle};
+use machine::user_files::{Credentials, PathFd};
 
 /// Returns the absolute form of a path that a process gives relative to descriptor `from` or its working directory.
 pub(super) fn absolute_path(pid: LocalPid, from: i32, path: &[u8]) -> Result<PathBuf, i32> {
@@ -60,7 +60,7 @@ pub(super) fn resolve_as_process(
     follows: bool,
 ) -> Result<ResolvedPath, i32> {
     let resolved = Credentials::of_process(pid).and_then(|user| {
-        let named_path = expand_own_link(pid, named_path, follows)?;
+        let named_path = expand_magic_link(pid, named_path, follows)?;
         resolve_as_user(&user, &named_path, follows).map_err(|error| {
             // Magic links in `/proc` are refused with the same error as a loop.
             let is_loop = |error: &io::Error| error.raw_os_error() == Some(libc::ELOOP);
@@ -73,9 +73,10 @@ pub(super) fn resolve_as_process(
 }
 
 fn resolve_as_user(user: &Credentials, named_path: &Path, follows: bool) -> io::Result<ResolvedPath> {
-    let root = Handle::open_trusted(Path::new("/"))?;
-    let describe =
-        |file: Handle| Ok(ResolvedPath { path: file.location()?, can_be_renamed: file.metadata().is_file() });
+    let root = PathFd::open_trusted(Path::new("/"))?;
+    let describe = |file: PathFd| {
+        Ok(ResolvedPath { path: file.real_path()?, can_be_renamed: file.metadata().is_file() })
+    };
     let Some((parent, name)) = named_path.parent().zip(named_path.file_name().map(Path::new)) else {
         return describe(root.resolve_as(user, named_path)?);
     };
@@ -89,11 +90,11 @@ fn resolve_as_user(user: &Credentials, named_path: &Path, follows: bool) -> io::
         Err(error) if error.kind() == io::ErrorKind::NotFound => true,
         Err(error) => return Err(error),
     };
-    Ok(ResolvedPath { path: directory.location()?.join(name), can_be_renamed })
+    Ok(ResolvedPath { path: directory.real_path()?.join(name), can_be_renamed })
 }
 
-/// Replaces one of the process's own magic links, such as `/proc/PID/fd/1`, by its content, since [`Handle`] follows none.
-fn expand_own_link(pid: LocalPid, named_path: &Path, follows: bool) -> io::Result<PathBuf> {
+/// Replaces one of the process's own magic links, such as `/proc/PID/fd/1`, by its content, since [`PathFd`] follows none.
+fn expand_magic_link(pid: LocalPid, named_path: &Path, follows: bool) -> io::Result<PathBuf> {
     let own = PathBuf::from(format!("/proc/{pid}"));
     let is_link = |path: &&Path| {
         let Ok(name) = path.strip_prefix(&own) else { return false };
@@ -124,7 +125,7 @@ pub(super) fn has_same_root(pid: LocalPid) -> io::Result<bool> {
 
 /// Returns an obstacle for each `/proc/PID/mem` that a confined process has open. Through it, the process could modify
 /// homing's memory in the deputy.
-pub(super) fn open_mem_file_blockers(pid: LocalPid) -> io::Result<Vec<String>> {
+pub(super) fn proc_mem_obstacles(pid: LocalPid) -> io::Result<Vec<String>> {
     let mut reasons = Vec::new();
     for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
         // The descriptor was closed in the meantime.

@@ -5,13 +5,13 @@ use machine::pid::LocalPid;
 use machine::remote_addr::RemoteAddr;
 
 use super::*;
-use crate::syscall::marshal::{Fixup, PointerSite, Request, SLOT_BYTES, place};
+use crate::syscall::marshal::{Fixup, PointerSite, Request, SLOT_BYTES, relocate};
 use crate::syscall::table::NR_END;
 
 const SLOT: RemoteAddr = RemoteAddr::new(0x5500_0000_0000);
 
 fn policy(profile: Profile, directory: &Path) -> ConfinementPolicy {
-    ConfinementPolicy { profile, directory: directory.to_owned() }
+    ConfinementPolicy { profile, start_dir: directory.to_owned() }
 }
 
 /// Checks a call with `path` in each of its path arguments, and returns the call as home would execute it.
@@ -20,7 +20,7 @@ fn check_call(
     nr: u32,
     mut args: [u64; 6],
     path: &Path,
-) -> Result<PlacedCall, i32> {
+) -> Result<RelocatedCall, i32> {
     let text = [path.as_os_str().as_encoded_bytes(), b"\0"].concat();
     let mut fixups = Vec::new();
     for i in row(nr).into_iter().flat_map(path_args) {
@@ -28,8 +28,8 @@ fn check_call(
         fixups.push(Fixup { place: PointerSite::Arg(u8::try_from(i).unwrap()), target: 0 });
     }
     let slot_bytes = u32::try_from(text.len()).unwrap();
-    let request = Request { nr, args, fixups, slot_bytes, outputs: vec![], anchor: None };
-    let mut placed = place(request, &text, SLOT, SLOT_BYTES).map_err(|_| libc::ENOSYS)?;
+    let request = Request { nr, args, fixups, slot_bytes, outputs: vec![], mirrored_buffer: None };
+    let mut placed = relocate(request, &text, SLOT, SLOT_BYTES).map_err(|_| libc::ENOSYS)?;
     let slot = SLOT..SLOT + u64::from(SLOT_BYTES);
     Confinement::new(allowed.clone())
         .authorize((LocalPid::own(), slot), nr, &mut placed, |id| id.get() == FAMILY_PID)?;
@@ -43,7 +43,7 @@ fn check_all_calls(
     profile: Profile,
     directory: &Path,
     path: &Path,
-) -> Vec<(&'static str, Result<PlacedCall, i32>)> {
+) -> Vec<(&'static str, Result<RelocatedCall, i32>)> {
     let bounds = policy(profile, directory);
     let result = (0..NR_END).map(|nr| (crate::syscall::name(nr), check_call(&bounds, nr, [0; 6], path)));
     result.filter(|(_, result)| *result != Err(libc::ENOSYS)).collect()
@@ -130,11 +130,11 @@ fn paths_are_checked_after_resolving_links() {
         let args = [0, flags.unsigned_abs().into(), 0, 0, 0, 0];
         let placed = check_call(&bounds, 2, args, path)?;
         let mut call = placed.clone();
-        let call = ContainedCall::check(2, &mut call, SLOT..SLOT + u64::from(SLOT_BYTES)).unwrap();
-        Ok(PathBuf::from(String::from_utf8(call.text(0).unwrap().to_vec()).unwrap()))
+        let call = BoundsCheckedCall::check(2, &mut call, SLOT..SLOT + u64::from(SLOT_BYTES)).unwrap();
+        Ok(PathBuf::from(String::from_utf8(call.string_arg(0).unwrap().to_vec()).unwrap()))
     };
-    assert_eq!(open(&own.join("link"), libc::O_RDWR), Ok(bounds.directory.join("file")));
-    assert_eq!(open(&own.join("new"), libc::O_CREAT | libc::O_WRONLY), Ok(bounds.directory.join("new")));
+    assert_eq!(open(&own.join("link"), libc::O_RDWR), Ok(bounds.start_dir.join("file")));
+    assert_eq!(open(&own.join("new"), libc::O_CREAT | libc::O_WRONLY), Ok(bounds.start_dir.join("new")));
     assert_eq!(open(&own.join("none/new"), libc::O_RDONLY), Err(libc::ENOENT));
     assert_eq!(open(&other.join("none/new"), libc::O_RDONLY), Err(libc::EACCES));
     assert_eq!(open(&own.join("dangling"), libc::O_CREAT | libc::O_WRONLY), Err(libc::ENOENT));
@@ -206,10 +206,16 @@ fn some_commands_are_allowed() {
 #[test]
 fn denied_calls_are_counted() {
     let mut confinement = Confinement::new(policy(Profile::Compute, Path::new("/nowhere")));
-    let request =
-        |nr| Request { nr, args: [0; 6], fixups: vec![], slot_bytes: 0, outputs: vec![], anchor: None };
+    let request = |nr| Request {
+        nr,
+        args: [0; 6],
+        fixups: vec![],
+        slot_bytes: 0,
+        outputs: vec![],
+        mirrored_buffer: None,
+    };
     for nr in [41, 41, 0] {
-        let mut placed = place(request(nr), &[], SLOT, SLOT_BYTES).unwrap();
+        let mut placed = relocate(request(nr), &[], SLOT, SLOT_BYTES).unwrap();
         let _ = confinement.authorize((LocalPid::new(1), SLOT..SLOT + 4096), nr, &mut placed, |_| false);
     }
     assert_eq!(confinement.denied_calls().collect::<Vec<_>>(), [("socket", 2)]);

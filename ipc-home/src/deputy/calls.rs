@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use handoff::replies::{CallStatus, ReplyCache};
 use machine::pid::LocalPid;
-use machine::sys::ptrace::RESTART_ALWAYS;
+use machine::sys::ptrace::ERESTARTNOINTR;
 use migration::process::deadline::Deadline;
 
 use super::state::{Effect, Effects};
@@ -21,7 +21,7 @@ pub(super) struct ThreadCalls {
     replies: ReplyCache<(ToBody, Bytes)>,
     /// Sequence number of a queued call that raced with a forwarded signal: the body sent the call before it
     /// acknowledged the signal.
-    pub(super) racing_call_seq: Option<u64>,
+    pub(super) signal_race_seq: Option<u64>,
     /// When the timeout of the system call that the last migration interrupted expires. Cleared when the next call
     /// starts.
     pub(super) deadline: Option<Deadline>,
@@ -33,7 +33,7 @@ impl ThreadCalls {
             tid,
             queue: VecDeque::new(),
             replies: ReplyCache::default(),
-            racing_call_seq: None,
+            signal_race_seq: None,
             deadline: None,
         }
     }
@@ -72,21 +72,21 @@ impl ThreadCalls {
     /// `munmap` and `clone`.
     pub(super) fn queued_call_seqs(&self) -> Vec<u64> {
         let calls = self.queue.iter().filter(|work| !matches!(work, Work::Unmap { .. } | Work::Clone { .. }));
-        calls.filter_map(Work::call).map(|call| call.seq).collect()
+        calls.filter_map(Work::as_call).map(|call| call.seq).collect()
     }
 
     pub(super) fn is_queued(&self, seq: u64) -> bool {
-        self.queue.iter().filter_map(Work::call).any(|call| call.seq == seq)
+        self.queue.iter().filter_map(Work::as_call).any(|call| call.seq == seq)
     }
 
     /// Records that the last queued call, if any, was sent before the body received a forwarded signal.
-    pub(super) fn mark_last_call_as_racing(&mut self) {
-        self.racing_call_seq = self.queue.iter().rev().find_map(Work::call).map(|call| call.seq);
+    pub(super) fn note_signal_race(&mut self) {
+        self.signal_race_seq = self.queue.iter().rev().find_map(Work::as_call).map(|call| call.seq);
     }
 
     /// Removes a call from the queue and replies that it must be restarted.
     pub(super) fn cancel(&mut self, effects: &mut Effects, seq: u64) {
-        self.queue.retain(|work| work.call().is_none_or(|call| call.seq != seq));
+        self.queue.retain(|work| work.as_call().is_none_or(|call| call.seq != seq));
         self.reply_restart(effects, seq);
     }
 
@@ -111,7 +111,7 @@ impl ThreadCalls {
     /// recall is cancelled, the body may resend the call with the same sequence number before this reply arrives. It then
     /// gets this cached reply instead of an execution, because it will act on the reply and issue the call again.
     pub(super) fn reply_restart(&mut self, effects: &mut Effects, seq: u64) {
-        self.reply_result(effects, seq, RESTART_ALWAYS);
+        self.reply_result(effects, seq, ERESTARTNOINTR);
     }
 
     /// Replies that the call must be made by the program itself at home. The thread waits until the family has come

@@ -7,9 +7,9 @@ use migration::travel::pages::PAGE;
 
 use super::Deputy;
 use super::mapped::{MAP_ANONYMOUS, MAP_SHARED};
-use super::work::MMAP;
+use super::work::MMAP_NR;
 use crate::confinement::{Confinement, ConfinementPolicy};
-use crate::syscall::marshal::PlacedCall;
+use crate::syscall::marshal::RelocatedCall;
 
 impl Deputy {
     /// Confines the family from now on, for as long as it is away.
@@ -34,12 +34,12 @@ impl Deputy {
         (pid, tid): (LocalPid, LocalPid),
         buffer: RemoteAddr,
         nr: u32,
-        placed: &mut PlacedCall,
+        placed: &mut RelocatedCall,
     ) -> Result<(), i32> {
         let Some(confinement) = &mut self.confinement else { return Ok(()) };
         // A buffer at an address of the guest's choice (an anchor) would let the guest overwrite the deputy's memory. It is also
         // useless, because a confined family never comes home.
-        placed.anchor = None;
+        placed.mirrored_buffer = None;
         let is_family = |id| id == tid || self.processes.contains_key(&id) || self.threads.contains_key(&id);
         confinement.authorize((pid, buffer..buffer + SLOT_BYTES), nr, placed, is_family)
     }
@@ -56,7 +56,7 @@ impl Deputy {
         let is_allowed =
             is_outside_reserved && is_file_or_shared && flags & (MAP_FIXED | MAP_GROWSDOWN) == MAP_FIXED;
         if !is_allowed {
-            confinement.count_denied(MMAP);
+            confinement.count_denied(MMAP_NR);
         }
         is_allowed
     }

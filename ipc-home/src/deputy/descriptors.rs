@@ -13,15 +13,15 @@ use super::{Deputy, passed_fds};
 use crate::channels::protocol::Descriptor;
 use crate::proc_files::{self, counters::CounterFile};
 use crate::protocol::FileClass;
-use crate::syscall::at_home::{SplitRule, at_home};
-use crate::syscall::marshal::{PAYLOAD_BYTES, PlacedCall, Request};
+use crate::syscall::at_home::{SplitRule, call_properties};
+use crate::syscall::marshal::{PAYLOAD_BYTES, RelocatedCall, Request};
 use crate::syscall::row;
 use crate::syscall::vocabulary::Arg;
 
 impl Deputy {
     /// Detects from a call's output whether it read a `/proc` file with usage counters of a process of the family, and
     /// returns which kind of file.
-    pub(super) fn classify_counter_read(
+    pub(super) fn classify_proc_stats_read(
         &self,
         reader: LocalPid,
         call: &Call,
@@ -30,9 +30,9 @@ impl Deputy {
         let reads = matches!(call.nr.into(), libc::SYS_read | libc::SYS_pread64);
         let counters = CounterFile::detect(outputs.get(size_of::<u32>()..).filter(|_| reads)?)?;
         let path = descriptor_path(reader, call.first_arg)?;
-        let (pid, name) = proc_files::parse_path(&path, reader.at_home())?;
+        let (pid, name) = proc_files::parse_path(&path, reader.to_home_pid_at_home())?;
         let is_thread_stat = counters == CounterFile::Stat && path.contains("/task/");
-        (name == counters.name() && !is_thread_stat && self.processes.contains_key(&pid.at_home()))
+        (name == counters.name() && !is_thread_stat && self.processes.contains_key(&pid.to_local_at_home()))
             .then_some(FileClass::Counters(pid, counters))
     }
 }
@@ -55,7 +55,7 @@ pub(super) fn file_class(pid: LocalPid, fd: u64) -> FileClass {
 /// Returns whether a call may be one piece of a larger operation that the guest has split but that must be atomic: an
 /// `O_APPEND` write, or a message on a Unix socket. Such a piece fills the whole call buffer at home. Messages on other
 /// sockets are smaller than that buffer.
-pub(super) fn may_be_part_of_atomic_record(pid: LocalPid, request: &Request) -> bool {
+pub(super) fn may_split_atomic_io(pid: LocalPid, request: &Request) -> bool {
     let is_on_descriptor = || row(request.nr).is_some_and(|row| row.args.first() == Some(&Arg::Fd));
     let is_message_socket = || {
         let mut protocol = [0; 16];
@@ -65,8 +65,8 @@ pub(super) fn may_be_part_of_atomic_record(pid: LocalPid, request: &Request) -> 
         length.is_ok_and(|length| protocol[..length] == *b"UNIX\0")
     };
     let writes = || {
-        at_home(request.nr)
-            .is_some_and(|call| matches!(call.pieces, SplitRule::Writes | SplitRule::WritesAt(_)))
+        call_properties(request.nr)
+            .is_some_and(|call| matches!(call.split_rule, SplitRule::Writes | SplitRule::WritesAt(_)))
     };
     let appends =
         || writes() && open_flags(pid, request.args[0]).is_some_and(|flags| flags & libc::O_APPEND != 0);
@@ -86,7 +86,7 @@ pub(super) fn is_open_call(nr: u32) -> bool {
 
 /// Returns the descriptors whose file content a call can read, change or pass to another process. The call's buffers
 /// are at address `slot`.
-pub(super) fn descriptors_used_for_content(nr: u32, placed: &PlacedCall, slot: RemoteAddr) -> Vec<u64> {
+pub(super) fn fds_with_content_access(nr: u32, placed: &RelocatedCall, slot: RemoteAddr) -> Vec<u64> {
     if ignores_file_content(nr, &placed.args) {
         return Vec::new();
     }

@@ -10,17 +10,17 @@ use machine::sys::Errno;
 use migration::process::deadline::Deadline;
 
 use super::calls::ThreadCalls;
-use super::descriptors::{file_class, may_be_part_of_atomic_record, opened_descriptor};
+use super::descriptors::{file_class, may_split_atomic_io, opened_descriptor};
 use super::mapped::MappingKind;
 use super::ptrace::deputy_clone_flags;
 use super::restart::restart_code_for_signal;
 use super::state::{Effect, Process, Thread};
-use super::work::{CLONE, Call, QueuedCall, Work};
+use super::work::{CLONE_NR, Call, QueuedCall, Work};
 use super::{Deputy, TraceResult};
-use crate::protocol::{Attempt, FileClass, ToBody};
+use crate::protocol::{CallAttempt, FileClass, ToBody};
 use crate::syscall::at_home::has_side_effects;
 use crate::syscall::commands::ioctl_name;
-use crate::syscall::marshal::{PlacedCall, Request, SLOT_BYTES, place};
+use crate::syscall::marshal::{RelocatedCall, Request, SLOT_BYTES, relocate};
 
 /// A way to execute the calls of one thread at home, one at a time. No method waits for a call to end: its result is
 /// reported later, to [`Deputy::finish_call`].
@@ -52,12 +52,12 @@ pub(super) trait Executor {
 pub(super) struct AuthorizedCall {
     pub(super) seq: u64,
     pub(super) nr: u32,
-    pub(super) attempt: Attempt,
+    pub(super) attempt: CallAttempt,
     pub(super) deadline: Option<Deadline>,
-    pub(super) placed: PlacedCall,
+    pub(super) placed: RelocatedCall,
     /// Whether the guest asked for a buffer to be placed at the program's own address, so that the kernel can restart
-    /// the call (an [`Anchor`](crate::syscall::marshal::Anchor)). It stays set if confinement denies that.
-    pub(super) had_anchor: bool,
+    /// the call (an [`MirroredBuffer`](crate::syscall::marshal::MirroredBuffer)). It stays set if confinement denies that.
+    pub(super) wanted_original_address: bool,
 }
 
 impl Deputy {
@@ -65,8 +65,8 @@ impl Deputy {
     /// stopped responding.
     pub(super) fn start_work(&mut self, thread: &mut Thread, work: Work) -> TraceResult {
         let (pid, tid) = (thread.pid, thread.calls.tid);
-        if let Some(QueuedCall { seq, nr, first_arg, attempt }) = work.call()
-            && thread.has_raced_with_signal(seq)
+        if let Some(QueuedCall { seq, nr, first_arg, attempt }) = work.as_call()
+            && thread.call_raced_with_signal(seq)
         {
             // The body made this call before it received a signal that is in flight to it. The handler must run first.
             let result = restart_code_for_signal(nr, attempt, || file_class(pid, first_arg));
@@ -82,10 +82,10 @@ impl Deputy {
         }
         let Thread { calls, shadow, .. } = thread;
         match work {
-            Work::SignalMask(mask) => shadow.set_mask(mask)?,
+            Work::SignalMask(mask) => shadow.set_signal_mask(mask)?,
             Work::SignalAction(signal, action) => self.mirror_signal_action(thread, signal, action)?,
             Work::Call { seq, request, inputs, attempt } => {
-                if self.can_come_home(pid) && may_be_part_of_atomic_record(pid, &request) {
+                if self.can_come_home(pid) && may_split_atomic_io(pid, &request) {
                     calls.reply_come_home(&mut self.effects, seq);
                 } else if ioctl_name(request.nr, &request.args) == Some("PROCMAP_QUERY") {
                     self.serve_procmap_query(thread, seq, request.args[0])?;
@@ -94,7 +94,7 @@ impl Deputy {
                 }
             }
             Work::Exec { seq, request, inputs } => {
-                self.start_call(pid, calls, shadow, (request, &inputs), (seq, Attempt::First))?;
+                self.start_call(pid, calls, shadow, (request, &inputs), (seq, CallAttempt::First))?;
             }
             Work::MapFile { seq, args } if self.authorize_mmap(&args) => self.map_file(thread, seq, args)?,
             Work::MapFile { seq, .. } => calls.reply_error(&mut self.effects, seq, libc::EPERM),
@@ -109,11 +109,11 @@ impl Deputy {
             }
             Work::Clone { seq, flags, .. } if self.must_fork_at_home(pid, flags) => {
                 calls.reply_come_home(&mut self.effects, seq);
-                self.effects.push_back(Effect::Fork { pid });
+                self.effects.push_back(Effect::RecallForFork { pid });
             }
             Work::Clone { seq, flags, exit_signal } => {
                 let args = [deputy_clone_flags(flags) | u64::from(exit_signal), 0, 0, 0, 0, 0];
-                self.run_in_shadow(thread, args, Call::without_buffers(seq, CLONE, flags))?;
+                self.run_in_shadow(thread, args, Call::without_buffers(seq, CLONE_NR, flags))?;
             }
             Work::Exit { nr, status } => shadow.exit(nr, status)?,
             Work::ProcessKilled(signal) => self.kill_with_signal(thread, signal)?,
@@ -128,11 +128,11 @@ impl Deputy {
         calls: &mut ThreadCalls,
         executor: &mut E,
         (request, inputs): (Request, &[u8]),
-        (seq, attempt): (u64, Attempt),
+        (seq, attempt): (u64, CallAttempt),
     ) -> Result<(), E::Error> {
         let base = executor.prepare_buffer()?;
         let nr = request.nr;
-        let mut placed = match place(request, inputs, base, SLOT_BYTES) {
+        let mut placed = match relocate(request, inputs, base, SLOT_BYTES) {
             Ok(placed) => placed,
             Err(refusal) => {
                 tracing::warn!(tid = %calls.tid, %refusal, "rejected a malformed call from the guest");
@@ -140,18 +140,18 @@ impl Deputy {
                 return Ok(());
             }
         };
-        let had_anchor = placed.anchor.is_some();
+        let had_anchor = placed.mirrored_buffer.is_some();
         if let Err(errno) = self.authorize((pid, calls.tid), base, nr, &mut placed) {
             calls.reply_error(&mut self.effects, seq, errno);
             return Ok(());
         }
-        if self.mappings.conflicts_with_call(pid, nr, &placed, base, self.can_come_home(pid)) {
+        if self.mappings.call_touches_mapping(pid, nr, &placed, base, self.can_come_home(pid)) {
             calls.reply_come_home(&mut self.effects, seq);
             return Ok(());
         }
         let deadline =
-            calls.deadline.filter(|deadline| attempt != Attempt::First && deadline.nr == u64::from(nr));
-        let call = AuthorizedCall { seq, nr, attempt, deadline, placed, had_anchor };
+            calls.deadline.filter(|deadline| attempt != CallAttempt::First && deadline.nr == u64::from(nr));
+        let call = AuthorizedCall { seq, nr, attempt, deadline, placed, wanted_original_address: had_anchor };
         let executed = executor.start(call, self.processes.get_mut(&pid))?;
         self.on_call_started(calls, executed);
         Ok(())
@@ -184,14 +184,14 @@ impl Deputy {
         if call.removes_shared_mapping {
             self.release_unmapped_files();
         }
-        if self.may_have_hit_lease(pid, call.nr, result) {
+        if self.may_be_lease_conflict(pid, call.nr, result) {
             return calls.reply_come_home(&mut self.effects, seq);
         }
         let has_mapped = call.creates_shared_mapping && result >= 0;
         if has_mapped {
-            self.effects.push_back(Effect::Mapped { pid });
+            self.effects.push_back(Effect::FileMapped { pid });
         }
-        self.effects.extend(opened_descriptor(pid, call.nr, result).map(|new| Effect::Opened(tid, new)));
+        self.effects.extend(opened_descriptor(pid, call.nr, result).map(|new| Effect::FileOpened(tid, new)));
         let read = |offset, part: &mut [u8]| executor.read_output(&call, offset, part);
         let collected =
             call.placed.as_ref().map_or(Ok(Vec::new()), |placed| placed.collect_outputs(result, read));
@@ -203,12 +203,10 @@ impl Deputy {
         };
         let (file, tail) = match mapped {
             MappingKind::Shared(mapping) => (FileClass::Other, mapping.encode()),
-            MappingKind::NeedsHome => return calls.reply_come_home(&mut self.effects, seq),
-            MappingKind::File if result >= PARTIAL_CALL_MIN_BYTES => {
-                (file_class(pid, call.first_arg), outputs)
-            }
+            MappingKind::UnusableOnGuest => return calls.reply_come_home(&mut self.effects, seq),
+            MappingKind::File if result >= SPLIT_IO_MIN_BYTES => (file_class(pid, call.first_arg), outputs),
             MappingKind::File => {
-                (self.classify_counter_read(pid, &call, &outputs).unwrap_or_default(), outputs)
+                (self.classify_proc_stats_read(pid, &call, &outputs).unwrap_or_default(), outputs)
             }
         };
         calls.reply(&mut self.effects, seq, ToBody::Return { seq, result, file }, tail.into());
@@ -216,4 +214,4 @@ impl Deputy {
 }
 
 /// Minimum size of a piece that is followed by another, when the guest splits a large read or write into several calls.
-const PARTIAL_CALL_MIN_BYTES: i64 = 128 * 1024;
+const SPLIT_IO_MIN_BYTES: i64 = 128 * 1024;

@@ -12,8 +12,8 @@ use migration::pinned::PinnedFile;
 use migration::travel::pages::PageRun;
 use migration::travel::shared;
 
-use super::leases::{Leases, file_id};
-use super::name_caches::NameCache;
+use super::leases::{FileLeases, file_id};
+use super::name_caches::NssCache;
 
 /// Maximum number of attempts to read pages while the deputy's mappings keep changing.
 const READ_ATTEMPTS_MAX: u32 = 100;
@@ -23,7 +23,7 @@ const READ_ATTEMPTS_MAX: u32 = 100;
 /// # Errors
 /// Fails if the deputy has no file mapped there or the file cannot be read. Returns `PermissionDenied` if this process
 /// does not trace `pid`, because a guest must not read the mappings of other processes at home.
-pub fn read_mapped_pages(pid: LocalPid, pages: PageRun, leases: &Leases) -> io::Result<Vec<u8>> {
+pub fn read_mapped_pages(pid: LocalPid, pages: PageRun, leases: &FileLeases) -> io::Result<Vec<u8>> {
     let tracer = procfs::status_value(&pid.to_string(), "TracerPid")?;
     if !Path::new("/proc/self/task").join(tracer).exists() {
         return Err(io::ErrorKind::PermissionDenied.into());
@@ -35,7 +35,7 @@ pub fn read_mapped_pages(pid: LocalPid, pages: PageRun, leases: &Leases) -> io::
     attempts.find(is_final).unwrap_or_else(|| Err(io::ErrorKind::NotFound.into()))
 }
 
-fn try_read_pages(pid: LocalPid, pages: PageRun, leases: &Leases) -> io::Result<Vec<u8>> {
+fn try_read_pages(pid: LocalPid, pages: PageRun, leases: &FileLeases) -> io::Result<Vec<u8>> {
     let (start, end) = (pages.start, pages.end());
     let mut data = vec![0; pages.bytes()];
     for map in procfs::maps(pid)?.iter().filter(|map| map.inode != 0) {
@@ -57,7 +57,7 @@ fn try_read_pages(pid: LocalPid, pages: PageRun, leases: &Leases) -> io::Result<
             }
             Err(error) => return Err(error),
         }
-        if let Some(cache) = NameCache::from_path(&map.name).filter(|_| map.shared && offset == 0) {
+        if let Some(cache) = NssCache::from_path(&map.name).filter(|_| map.shared && offset == 0) {
             cache.mark_header_unusable(part);
         }
     }
@@ -90,9 +90,9 @@ mod tests {
             std::thread::yield_now();
         };
         let first = PageRun { start: program.start, pages: 1 };
-        let untraced_result = read_mapped_pages(pid, first, &Leases::default());
+        let untraced_result = read_mapped_pages(pid, first, &FileLeases::default());
         let _traced = Running::seize(pid, 0).unwrap();
-        let traced_result = read_mapped_pages(pid, first, &Leases::default());
+        let traced_result = read_mapped_pages(pid, first, &FileLeases::default());
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!(untraced_result.unwrap_err().kind(), io::ErrorKind::PermissionDenied);

@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 use machine::accounts::user_name;
 use machine::pid::LocalPid;
-use machine::procfs::user_of;
-use machine::sys::fanotify::{self, OpenRequest};
+use machine::procfs::real_uid;
+use machine::sys::fanotify::{self, BlockedOpen};
 use machine::user_files::Credentials;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::getegid;
@@ -25,54 +25,54 @@ use super::lock;
 /// How long another user's `open` of a watched file is blocked at most, while the family comes home.
 const OTHER_USERS_BLOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Decides which `open` calls an [`OpenGuard`] blocks. It runs on the guard's thread and must not open a watched file.
-pub(super) trait OpenRule: Send + 'static {
+/// Decides which `open` calls an [`FileOpenGuard`] blocks. It runs on the guard's thread and must not open a watched file.
+pub(super) trait BlockOpenRule: Send + 'static {
     /// How long an `open` by a process of the family's own user is blocked at most; `None` means no limit.
-    const OWNER_BLOCK_TIMEOUT: Option<Duration>;
+    const SAME_USER_BLOCK_TIMEOUT: Option<Duration>;
 
     /// Returns whether this open must be blocked.
-    fn should_block(&mut self, request: &OpenRequest) -> bool;
+    fn should_block(&mut self, request: &BlockedOpen) -> bool;
 
     /// Notifies the warden that a process is now blocked in `open` of a watched file.
     fn notify_blocked(&mut self);
 
     /// Called when a blocked open has reached its deadline, just before it is allowed.
-    fn on_timeout(&mut self, _request: &OpenRequest) {}
+    fn on_timeout(&mut self, _request: &BlockedOpen) {}
 }
 
 /// A fanotify group and its thread, which block opens of the watched files. Dropping it unblocks all processes.
 #[derive(Debug)]
-pub(super) struct OpenGuard {
+pub(super) struct FileOpenGuard {
     state: Arc<GuardState>,
     /// Closing this pipe stops the thread.
     _shutdown: PipeWriter,
 }
 
-/// The part of an [`OpenGuard`] that its thread shares.
+/// The part of an [`FileOpenGuard`] that its thread shares.
 #[derive(Debug)]
 struct GuardState {
-    group: OwnedFd,
+    fanotify: OwnedFd,
     queue: Mutex<BlockedOpens>,
 }
 
 #[derive(Debug, Default)]
 struct BlockedOpens {
     /// The blocked opens, with their deadlines.
-    waiting: Vec<(OpenRequest, Option<Instant>)>,
+    waiting: Vec<(BlockedOpen, Option<Instant>)>,
     /// Whether a blocked `open` has reached its deadline. Other users' opens are then no longer blocked, because each
     /// would be delayed just as long.
-    is_overdue: bool,
+    has_timed_out: bool,
 }
 
-impl OpenGuard {
+impl FileOpenGuard {
     /// Starts the fanotify thread that blocks opens for a family of this user, with no files watched yet.
     ///
     /// # Errors
     /// Fails if the fanotify group or thread cannot be created: EPERM if this process is not root in the initial user
     /// namespace.
-    pub(super) fn start(user: u32, rule: impl OpenRule) -> io::Result<OpenGuard> {
+    pub(super) fn start(user: u32, rule: impl BlockOpenRule) -> io::Result<FileOpenGuard> {
         let (shutdown, shutdown_writer) = pipe()?;
-        let group = create_group_as_user(user).map_err(|error| match error.raw_os_error() {
+        let group = fanotify_init_as_user(user).map_err(|error| match error.raw_os_error() {
             // The kernel has the same error for a full descriptor table.
             Some(libc::EMFILE) if shutdown.try_clone().is_ok() => io::Error::other(format!(
                 "{} has as many fanotify groups as fs.fanotify.max_user_groups allows",
@@ -80,29 +80,29 @@ impl OpenGuard {
             )),
             _ => error,
         })?;
-        let state = Arc::new(GuardState { group, queue: Mutex::default() });
+        let state = Arc::new(GuardState { fanotify: group, queue: Mutex::default() });
         let thread_state = Arc::clone(&state);
         let serve = move || thread_state.handle_events(&shutdown, user, rule);
         thread::Builder::new().name("openings".to_owned()).spawn(serve)?;
-        Ok(OpenGuard { state, _shutdown: shutdown_writer })
+        Ok(FileOpenGuard { state, _shutdown: shutdown_writer })
     }
 
-    /// Makes every later `open` of this file wait for the decision of the guard's [`OpenRule`].
+    /// Makes every later `open` of this file wait for the decision of the guard's [`BlockOpenRule`].
     ///
     /// # Errors
     /// Returns the errno of `fanotify_mark`.
     pub(super) fn watch(&self, file: &File) -> io::Result<()> {
-        Ok(fanotify::watch(self.state.group.as_fd(), file.as_fd())?)
+        Ok(fanotify::block_opens(self.state.fanotify.as_fd(), file.as_fd())?)
     }
 
     /// Stops watching a file.
     pub(super) fn unwatch(&self, file: &File) {
         // It fails only for a file that is not watched.
-        let _ = fanotify::unwatch(self.state.group.as_fd(), file.as_fd());
+        let _ = fanotify::stop_blocking_opens(self.state.fanotify.as_fd(), file.as_fd());
     }
 
     /// Allows the blocked opens for which `may_continue` returns true.
-    pub(super) fn allow_blocked_opens(&self, may_continue: impl Fn(&OpenRequest) -> bool) {
+    pub(super) fn allow_blocked_opens(&self, may_continue: impl Fn(&BlockedOpen) -> bool) {
         let mut queue = lock(&self.state.queue);
         for (request, _) in queue.waiting.extract_if(.., |(request, _)| may_continue(request)) {
             self.state.allow_open(&request);
@@ -113,47 +113,48 @@ impl OpenGuard {
     /// home.
     pub(super) fn has_waiters(&self) -> bool {
         let queue = lock(&self.state.queue);
-        queue.is_overdue || !queue.waiting.is_empty()
+        queue.has_timed_out || !queue.waiting.is_empty()
     }
 }
 
 impl GuardState {
-    fn handle_events(&self, shutdown: &PipeReader, user: u32, mut rule: impl OpenRule) {
+    fn handle_events(&self, shutdown: &PipeReader, user: u32, mut rule: impl BlockOpenRule) {
         loop {
             let timeout =
                 self.allow_overdue_opens(&mut rule).and_then(|timeout| Timespec::try_from(timeout).ok());
-            let mut polled = [PollFd::new(&self.group, PollFlags::IN), PollFd::new(shutdown, PollFlags::IN)];
+            let mut polled =
+                [PollFd::new(&self.fanotify, PollFlags::IN), PollFd::new(shutdown, PollFlags::IN)];
             let failed =
                 poll(&mut polled, timeout.as_ref()).is_err_and(|error| error != rustix::io::Errno::INTR);
             if failed || !polled[1].revents().is_empty() {
                 return;
             }
             // Handle one event per iteration, so that a flood of events cannot delay a deadline.
-            if let Ok(Some(request)) = fanotify::next_request(self.group.as_fd()) {
+            if let Ok(Some(request)) = fanotify::next_blocked_open(self.fanotify.as_fd()) {
                 self.on_open(request, user, &mut rule);
             }
         }
     }
 
-    fn on_open<R: OpenRule>(&self, request: OpenRequest, user: u32, rule: &mut R) {
+    fn on_open<R: BlockOpenRule>(&self, request: BlockedOpen, user: u32, rule: &mut R) {
         if request.pid == LocalPid::own() || !rule.should_block(&request) {
             return self.allow_open(&request);
         }
-        let is_own = user_of(request.pid).is_ok_and(|opener| opener == user);
+        let is_own = real_uid(request.pid).is_ok_and(|opener| opener == user);
         let mut queue = lock(&self.queue);
-        let others_wait = if queue.is_overdue { Duration::ZERO } else { OTHER_USERS_BLOCK_TIMEOUT };
-        let wait = if is_own { R::OWNER_BLOCK_TIMEOUT } else { Some(others_wait) };
+        let others_wait = if queue.has_timed_out { Duration::ZERO } else { OTHER_USERS_BLOCK_TIMEOUT };
+        let wait = if is_own { R::SAME_USER_BLOCK_TIMEOUT } else { Some(others_wait) };
         queue.waiting.push((request, wait.map(|wait| Instant::now() + wait)));
         drop(queue);
         rule.notify_blocked();
     }
 
     /// Allows the opens whose deadline has passed, and returns the time until the next deadline.
-    fn allow_overdue_opens(&self, rule: &mut impl OpenRule) -> Option<Duration> {
+    fn allow_overdue_opens(&self, rule: &mut impl BlockOpenRule) -> Option<Duration> {
         let (mut queue, now) = (lock(&self.queue), Instant::now());
         let overdue: Vec<_> =
             queue.waiting.extract_if(.., |(_, deadline)| deadline.is_some_and(|due| due <= now)).collect();
-        if !overdue.is_empty() && !std::mem::replace(&mut queue.is_overdue, true) {
+        if !overdue.is_empty() && !std::mem::replace(&mut queue.has_timed_out, true) {
             tracing::warn!(
                 "the family did not come home in time; other users' opens of its files are no longer blocked"
             );
@@ -167,15 +168,15 @@ impl GuardState {
         next.map(|due| due - now)
     }
 
-    fn allow_open(&self, request: &OpenRequest) {
+    fn allow_open(&self, request: &BlockedOpen) {
         // This fails only if the process has exited, and then it needs no response.
-        let _ = fanotify::allow_open(self.group.as_fd(), request);
+        let _ = fanotify::allow_open(self.fanotify.as_fd(), request);
     }
 }
 
 /// Creates a fanotify group that counts, with its marks, against the limits of `user` instead of root's. The kernel
 /// charges the effective user, and requires only CAP_SYS_ADMIN.
-fn create_group_as_user(user: u32) -> io::Result<OwnedFd> {
+fn fanotify_init_as_user(user: u32) -> io::Result<OwnedFd> {
     Credentials { uid: user, gid: getegid().as_raw(), groups: Vec::new() }.run_as(|| {
         let mut sets = capabilities(None)?;
         sets.effective |= sets.permitted & CapabilitySet::SYS_ADMIN;
@@ -193,10 +194,10 @@ mod tests {
 
     struct BlockAll(mpsc::Sender<()>);
 
-    impl OpenRule for BlockAll {
-        const OWNER_BLOCK_TIMEOUT: Option<Duration> = None;
+    impl BlockOpenRule for BlockAll {
+        const SAME_USER_BLOCK_TIMEOUT: Option<Duration> = None;
 
-        fn should_block(&mut self, _: &OpenRequest) -> bool {
+        fn should_block(&mut self, _: &BlockedOpen) -> bool {
             true
         }
 
@@ -208,7 +209,7 @@ mod tests {
     #[test]
     fn other_processes_are_blocked_but_this_one_is_not() {
         let (notify, notified) = mpsc::channel();
-        let Ok(guard) = OpenGuard::start(0, BlockAll(notify)) else {
+        let Ok(guard) = FileOpenGuard::start(0, BlockAll(notify)) else {
             return println!("skipped: this test needs root in the initial user namespace");
         };
         let file = tempfile::NamedTempFile::new_in("/dev/shm").unwrap();
@@ -225,12 +226,12 @@ mod tests {
     #[test]
     fn a_user_without_a_free_group_affects_no_other_user() {
         let (greedy, other) = (4_200_001, 4_200_002);
-        let start = |user| OpenGuard::start(user, BlockAll(mpsc::channel().0));
+        let start = |user| FileOpenGuard::start(user, BlockAll(mpsc::channel().0));
         if start(0).is_err() {
             return println!("this needs root of the machine");
         }
         let limit = std::fs::read_to_string("/proc/sys/fs/fanotify/max_user_groups").unwrap();
-        let _guards: Vec<OpenGuard> =
+        let _guards: Vec<FileOpenGuard> =
             (0..limit.trim().parse().unwrap()).map(|_: u32| start(greedy).unwrap()).collect();
         let refusal = start(greedy).unwrap_err().to_string();
         assert!(refusal.starts_with("4200001 has as many fanotify groups"), "{refusal}");

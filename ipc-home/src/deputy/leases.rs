@@ -15,14 +15,14 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::sync::Arc;
 
 use machine::pid::LocalPid;
-use machine::procfs::{self, MapLine, user_of};
+use machine::procfs::{self, MapLine, real_uid};
 use machine::sys::{Errno, lease, signal};
 use migration::pinned::PinnedFile;
 use migration::travel::layout::is_jvm_perf_data;
 use migration::travel::shared;
 
 use super::descriptors::is_open_for_writing;
-use super::name_caches::NameCache;
+use super::name_caches::NssCache;
 use leased::LeasedFiles;
 use polled::PolledFiles;
 
@@ -30,14 +30,14 @@ use polled::PolledFiles;
 pub(super) type FileId = (u64, u64);
 
 /// Detects writers of the files that a family has mapped with `MAP_SHARED`, by file leases (fcntl(2)) or by polling.
-/// The warden gets SIGIO when [`Leases::needs_recall`] may have become true. Dropping this releases the file leases.
+/// The warden gets SIGIO when [`FileLeases::needs_recall`] may have become true. Dropping this releases the file leases.
 #[derive(Debug, Default)]
-pub struct Leases {
+pub struct FileLeases {
     leased: LeasedFiles,
     polled: PolledFiles,
     /// Whether the family's own calls could write to a mapped file undetected, because it has no file lease or its
-    /// lease is being broken. They must then be checked with [`Leases::is_writable_through`].
-    pub(super) may_write_unnoticed: bool,
+    /// lease is being broken. They must then be checked with [`FileLeases::fd_writes_mapped_file`].
+    pub(super) must_check_writes: bool,
 }
 
 /// The error for a shared file mapping whose file could change undetected.
@@ -47,7 +47,7 @@ pub struct OpenForWriting {
     path: String,
 }
 
-impl Leases {
+impl FileLeases {
     /// Returns the name of a file that the process has mapped shared and that is open for writing, if there is one.
     ///
     /// # Errors
@@ -85,11 +85,11 @@ impl Leases {
 
     /// Records that the kernel is breaking a file lease for a writer. The writer may proceed while the family is still away.
     pub fn on_lease_break(&mut self) {
-        self.may_write_unnoticed = true;
+        self.must_check_writes = true;
     }
 
     /// Returns whether this descriptor can write to one of the monitored files.
-    pub(super) fn is_writable_through(&self, pid: LocalPid, fd: u64) -> bool {
+    pub(super) fn fd_writes_mapped_file(&self, pid: LocalPid, fd: u64) -> bool {
         let file = fs::metadata(format!("/proc/{pid}/fd/{fd}"));
         file.is_ok_and(|file| self.contains(file_id(&file))) && is_open_for_writing(pid, fd)
     }
@@ -137,7 +137,7 @@ impl Leases {
         if !has_content || self.contains(id) {
             return Ok(());
         }
-        let user = user_of(pid)?;
+        let user = real_uid(pid)?;
         let is_written = match open_to_lease(&inode)? {
             Some(file) if may_lease(user, &metadata) => match self.leased.add(user, id, file) {
                 Ok(()) => return Ok(()),
@@ -149,7 +149,7 @@ impl Leases {
             return Err(io::Error::from_raw_os_error(libc::EAGAIN));
         }
         // The group bits are also the upper limit (mask) of an ACL.
-        self.may_write_unnoticed |=
+        self.must_check_writes |=
             may_lease(user, &metadata) || metadata.mode() & (libc::S_IWGRP | libc::S_IWOTH) != 0;
         self.polled.add(inode, &metadata)
     }
@@ -166,7 +166,7 @@ pub(super) fn file_id(file: &Metadata) -> FileId {
 
 /// Returns the shared file mappings of a process that must stay coherent with their files.
 fn shared_file_mappings(pid: LocalPid) -> io::Result<impl Iterator<Item = MapLine>> {
-    let is_exempt = |name: &str| is_jvm_perf_data(name) || NameCache::from_path(name).is_some();
+    let is_exempt = |name: &str| is_jvm_perf_data(name) || NssCache::from_path(name).is_some();
     let is_file = move |map: &MapLine| map.inode != 0 && shared::id_of_mapping(pid, map).is_none();
     Ok(procfs::maps(pid)?.into_iter().filter(move |map| map.shared && is_file(map) && !is_exempt(&map.name)))
 }
@@ -174,7 +174,7 @@ fn shared_file_mappings(pid: LocalPid) -> io::Result<impl Iterator<Item = MapLin
 /// Opens a file for leasing. Returns `None` if a lease is impossible or would not reveal writers, as on a network file
 /// system.
 fn open_to_lease(inode: &PinnedFile) -> io::Result<Option<File>> {
-    if !inode.metadata()?.is_file() || inode.is_on_file_server() {
+    if !inode.metadata()?.is_file() || inode.is_on_network_fs() {
         return Ok(None);
     }
     match inode.open(false) {

@@ -11,12 +11,12 @@ use migration::travel::layout::is_jvm_perf_data;
 use migration::travel::pages::{PAGE, PAGE_BYTES};
 use migration::travel::shared;
 
-use super::name_caches::NameCache;
+use super::name_caches::NssCache;
 use super::state::Thread;
-use super::work::{Call, MMAP};
-use super::{Deputy, Leases, SharedMemory, TraceResult, descriptors};
+use super::work::{Call, MMAP_NR};
+use super::{Deputy, FileLeases, SharedMemory, TraceResult, descriptors};
 use crate::protocol::SharedMapping;
-use crate::syscall::marshal::PlacedCall;
+use crate::syscall::marshal::RelocatedCall;
 
 /// The kind of object that a migrated process has mapped.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub(super) enum MappingKind {
     Shared(SharedMapping),
     /// Shared memory that processes outside the family also use, or that has too much content to send. The family must
     /// come home.
-    NeedsHome,
+    UnusableOnGuest,
 }
 
 /// How an `mmap` of a body is served.
@@ -45,7 +45,7 @@ enum MmapPlan {
 #[derive(Debug)]
 pub(super) struct MappedObjects {
     pub(super) shared: SharedMemory,
-    pub(super) leases: Leases,
+    pub(super) leases: FileLeases,
 }
 
 impl MappedObjects {
@@ -60,15 +60,16 @@ impl MappedObjects {
         let fd = fd & u64::from(u32::MAX);
         if flags & MAP_SHARED == 0 {
             // The current content of the family's shared memory is at the guest.
-            let is_stale =
-                !is_confined && self.shared.has_files() && self.shared.is_behind_descriptor(pid, fd);
+            let is_stale = !is_confined
+                && self.shared.has_openable_objects()
+                && self.shared.is_behind_descriptor(pid, fd);
             return if is_stale { MmapPlan::ComeHome } else { MmapPlan::MapInDeputy };
         }
         let name = PinnedFile::from_descriptor(pid, fd).and_then(|file| file.name()).unwrap_or_default();
-        if NameCache::from_path(&name).is_some() {
+        if NssCache::from_path(&name).is_some() {
             return MmapPlan::Refuse;
         }
-        let is_memory = shared::is_shared_memory_fd(pid, fd) && !self.leases.is_writable_through(pid, fd);
+        let is_memory = shared::is_shared_memory_fd(pid, fd) && !self.leases.fd_writes_mapped_file(pid, fd);
         if is_memory || is_jvm_perf_data(&name) || self.leases.monitor_descriptor(pid, fd) {
             return MmapPlan::MapInDeputy;
         }
@@ -85,22 +86,22 @@ impl MappedObjects {
 
     /// Returns whether a call would access shared memory whose content is on the guest, or change a file of which the
     /// guest has copies.
-    pub(super) fn conflicts_with_call(
+    pub(super) fn call_touches_mapping(
         &self,
         pid: LocalPid,
         nr: u32,
-        placed: &PlacedCall,
+        placed: &RelocatedCall,
         slot: RemoteAddr,
         can_come_home: bool,
     ) -> bool {
-        let checks_memory = self.shared.has_files();
-        let checks_files = self.leases.may_write_unnoticed && can_come_home;
+        let checks_memory = self.shared.has_openable_objects();
+        let checks_files = self.leases.must_check_writes && can_come_home;
         let conflicts = |fd| {
             checks_memory && self.shared.is_behind_descriptor(pid, fd)
-                || checks_files && self.leases.is_writable_through(pid, fd)
+                || checks_files && self.leases.fd_writes_mapped_file(pid, fd)
         };
         (checks_memory || checks_files)
-            && descriptors::descriptors_used_for_content(nr, placed, slot).into_iter().any(conflicts)
+            && descriptors::fds_with_content_access(nr, placed, slot).into_iter().any(conflicts)
     }
 }
 
@@ -114,7 +115,7 @@ impl Deputy {
             MmapPlan::MapInDeputy => {
                 let [address, length, _, flags, fd, _] = args;
                 self.free_if_overlapping(thread, &(address..address.saturating_add(length)))?;
-                let mut call = Call::without_buffers(seq, MMAP, fd);
+                let mut call = Call::without_buffers(seq, MMAP_NR, fd);
                 call.creates_shared_mapping = flags & MAP_SHARED != 0;
                 return self.run_in_shadow(thread, args, call);
             }
@@ -124,7 +125,7 @@ impl Deputy {
 
     /// Returns whether an `open` with `O_NONBLOCK` may have failed only because a warden holds a file lease on the
     /// file. When the program repeats it at home, it blocks instead.
-    pub(super) fn may_have_hit_lease(&self, pid: LocalPid, nr: u32, result: i64) -> bool {
+    pub(super) fn may_be_lease_conflict(&self, pid: LocalPid, nr: u32, result: i64) -> bool {
         result == -i64::from(libc::EAGAIN) && descriptors::is_open_call(nr) && self.can_come_home(pid)
     }
 
@@ -136,19 +137,19 @@ impl Deputy {
         let mapped = shared.classify_mapping(pid, address.cast_unsigned(), &family, leases, is_confined);
         mapped.unwrap_or_else(|error| {
             tracing::warn!(%pid, %error, "cannot use this shared memory on a guest; the family must come home");
-            MappingKind::NeedsHome
+            MappingKind::UnusableOnGuest
         })
     }
 }
 
-/// Returns the non-zero pages of a file by offset, or `None` if there are more than [`CONTENT_PAGES_MAX`].
+/// Returns the non-zero pages of a file by offset, or `None` if there are more than [`MMAP_REPLY_PAGES_MAX`].
 pub(super) fn read_nonzero_pages(file: &File, bytes: u64) -> io::Result<Option<BTreeMap<u64, Vec<u8>>>> {
     let mut content = BTreeMap::new();
     for at in shared::data_ranges(file, 0..bytes)?.into_iter().flat_map(|part| part.step_by(PAGE_BYTES)) {
         let mut page = vec![0; PAGE_BYTES];
         shared::read(file, at, &mut page)?;
         if page.iter().any(|byte| *byte != 0) {
-            if content.len() == CONTENT_PAGES_MAX {
+            if content.len() == MMAP_REPLY_PAGES_MAX {
                 return Ok(None);
             }
             content.insert(at / PAGE * PAGE, page);
@@ -162,7 +163,7 @@ pub(super) const MAP_SHARED: u64 = 1;
 pub(super) const MAP_ANONYMOUS: u64 = libc::MAP_ANONYMOUS as u64;
 
 /// Maximum number of non-zero pages of shared memory that home sends to the guest in its reply to `mmap`.
-const CONTENT_PAGES_MAX: usize = 32;
+const MMAP_REPLY_PAGES_MAX: usize = 32;
 
 #[cfg(test)]
 mod tests {
@@ -178,7 +179,7 @@ mod tests {
         file.write_all_at(b"x", 8 * PAGE + 5).unwrap();
         let found = read_nonzero_pages(&file, 1 << 20).unwrap().unwrap();
         assert_eq!((found.len(), found[&(8 * PAGE)][5]), (1, b'x'));
-        file.write_all_at(&[1; (CONTENT_PAGES_MAX + 1) * PAGE_BYTES], 0).unwrap();
+        file.write_all_at(&[1; (MMAP_REPLY_PAGES_MAX + 1) * PAGE_BYTES], 0).unwrap();
         assert_eq!(read_nonzero_pages(&file, 1 << 20).unwrap(), None);
     }
 }

@@ -28,8 +28,8 @@ mod state;
 mod unmapped;
 mod work;
 
-pub use leases::{Leases, OpenForWriting};
-pub use ptrace::IDLE_AFTER;
+pub use leases::{FileLeases, OpenForWriting};
+pub use ptrace::PARKED_TO_IDLE_DELAY;
 pub use shared::{ProtectError, SharedMemory};
 pub use signals::SignalQueueFull;
 pub use state::Effect;
@@ -66,7 +66,7 @@ pub struct Deputy {
     processes: BTreeMap<LocalPid, Process>,
     threads: HashMap<LocalPid, Thread>,
     /// New tasks whose first stop was reported before their parent's clone event.
-    early_stops: HashSet<LocalPid>,
+    stopped_before_clone_event: HashSet<LocalPid>,
     effects: Effects,
     /// Number of calls executed so far.
     executed_calls: u64,
@@ -80,7 +80,7 @@ pub struct Deputy {
     held_signals: HashMap<LocalPid, Vec<Vec<u8>>>,
     mappings: MappedObjects,
     /// Whether a fork that starts a pool of worker processes brings the family home first.
-    is_recalled_at_forks: bool,
+    recalls_on_pool_fork: bool,
 }
 
 impl Deputy {
@@ -90,20 +90,20 @@ impl Deputy {
         reserved_region: ReservedRegion,
         waiter: Rc<Waiter>,
         shared: SharedMemory,
-        leases: Leases,
+        leases: FileLeases,
     ) -> Deputy {
         Deputy {
             tracer: Tracer { reserved_region, waiter },
             mappings: MappedObjects { shared, leases },
             processes: BTreeMap::new(),
             threads: HashMap::new(),
-            early_stops: HashSet::new(),
+            stopped_before_clone_event: HashSet::new(),
             effects: VecDeque::new(),
             executed_calls: 0,
             side_effect_calls: 0,
             confinement: None,
             is_recalled: false,
-            is_recalled_at_forks: false,
+            recalls_on_pool_fork: false,
             held_signals: HashMap::new(),
         }
     }
@@ -117,13 +117,13 @@ impl Deputy {
         image: &ProcessImage,
         (shadows, unused): (Vec<ShadowThread>, UnusedMemory),
     ) -> io::Result<()> {
-        let pid = image.pid.at_home();
+        let pid = image.pid.to_local_at_home();
         let actions = image.actions.iter().copied().collect();
         let memory = DeputyMemory::open(pid, u32::try_from(shadows.len()).unwrap_or(u32::MAX), unused)?;
         self.processes.insert(pid, Process { memory, actions, is_vfork_child: false });
         for (slot, ShadowThread { tid, task }) in (0..).zip(shadows) {
-            let thread_image = image.threads.iter().find(|thread| thread.tid == tid.at_home());
-            let mask = thread_image.map_or(0, |thread_image| thread_image.mask);
+            let thread_image = image.threads.iter().find(|thread| thread.tid == tid.to_home_pid_at_home());
+            let mask = thread_image.map_or(0, |thread_image| thread_image.signal_mask);
             let shadow = Shadow::from_frozen(self.tracer.clone(), task, slot, mask);
             let mut thread = Thread::new(pid, shadow);
             thread.calls.deadline = thread_image.and_then(|thread_image| thread_image.deadline);
@@ -162,7 +162,7 @@ impl Deputy {
     }
 
     /// Returns the file leases (fcntl(2)) on the files that the family has mapped.
-    pub fn leases(&mut self) -> &mut Leases {
+    pub fn leases(&mut self) -> &mut FileLeases {
         &mut self.mappings.leases
     }
 
@@ -231,7 +231,7 @@ impl Deputy {
         let work = match body_message {
             FromBody::Attach { .. } => return,
             FromBody::Mappings(pid) => {
-                thread.body_mappings = Some((pid.at_home(), tail));
+                thread.body_mappings = Some((pid.to_local_at_home(), tail));
                 return;
             }
             FromBody::SignalAck(number) => return thread.acknowledge_signals(number),

@@ -2,10 +2,10 @@
 
 use machine::remote_addr::RemoteAddr;
 
-use crate::syscall::marshal::PlacedCall;
+use crate::syscall::marshal::RelocatedCall;
 
 /// Returns the descriptors that a call is about to pass. Its buffers are placed at address `slot`.
-pub(super) fn descriptors_passed_by(nr: u32, placed: &PlacedCall, slot: RemoteAddr) -> Vec<u32> {
+pub(super) fn descriptors_passed_by(nr: u32, placed: &RelocatedCall, slot: RemoteAddr) -> Vec<u32> {
     let headers = match i64::from(nr) {
         libc::SYS_sendmsg => 1,
         libc::SYS_sendmmsg => placed.args[2] & u64::from(u32::MAX),
@@ -13,7 +13,7 @@ pub(super) fn descriptors_passed_by(nr: u32, placed: &PlacedCall, slot: RemoteAd
     };
     // The guest chooses the address of the headers.
     let header = |index| RemoteAddr::new(placed.args[1]).checked_add(index * MMSGHDR_BYTES);
-    let control_of = |index| control_messages(header(index)?, &placed.bytes, slot);
+    let control_of = |index| control_messages(header(index)?, &placed.input, slot);
     (0..headers).map_while(control_of).flat_map(parse_scm_rights).collect()
 }
 
@@ -22,7 +22,7 @@ pub(super) fn descriptors_passed_by(nr: u32, placed: &PlacedCall, slot: RemoteAd
 fn control_messages(header: RemoteAddr, buffers: &[u8], slot: RemoteAddr) -> Option<&[u8]> {
     let bytes_from = |address: RemoteAddr| buffers.get(usize::try_from(address.offset_from(slot)?).ok()?..);
     let word = |at| Some(u64::from_le_bytes(*bytes_from(header.checked_add(at)?)?.first_chunk()?));
-    let (address, length) = (word(CONTROL_OFFSET)?, usize::try_from(word(CONTROL_LENGTH_OFFSET)?).ok()?);
+    let (address, length) = (word(MSG_CONTROL_OFFSET)?, usize::try_from(word(MSG_CONTROLLEN_OFFSET)?).ok()?);
     if length == 0 { Some(&[]) } else { bytes_from(RemoteAddr::new(address))?.get(..length) }
 }
 
@@ -45,8 +45,8 @@ fn parse_scm_rights(mut control: &[u8]) -> Vec<u32> {
 /// Size of `struct mmsghdr`.
 const MMSGHDR_BYTES: u64 = 64;
 /// Offsets of `msg_control` and `msg_controllen` in `struct msghdr`.
-const CONTROL_OFFSET: u64 = 32;
-const CONTROL_LENGTH_OFFSET: u64 = 40;
+const MSG_CONTROL_OFFSET: u64 = 32;
+const MSG_CONTROLLEN_OFFSET: u64 = 40;
 /// Size of `struct cmsghdr`.
 const CMSGHDR_BYTES: usize = 16;
 

@@ -37,9 +37,9 @@ impl Deputy {
     #[must_use]
     pub fn unmatched_threads(&self, family: &FamilyImage) -> Vec<String> {
         // Skip processes that were just killed at home, which the image may still contain.
-        let alive = family.processes.iter().filter(|process| self.is_alive(process.pid.at_home()));
+        let alive = family.processes.iter().filter(|process| self.is_alive(process.pid.to_local_at_home()));
         let bodies: HashSet<LocalPid> =
-            alive.flat_map(|process| &process.threads).map(|thread| thread.tid.at_home()).collect();
+            alive.flat_map(|process| &process.threads).map(|thread| thread.tid.to_local_at_home()).collect();
         let shadows = self.threads.values().filter(|thread| !bodies.contains(&thread.shadow.tid));
         let bodies = bodies.iter().filter(|tid| !self.threads.contains_key(tid));
         let unknown = bodies.map(|tid| format!("thread {tid}: no shadow thread at home"));
@@ -49,8 +49,8 @@ impl Deputy {
     /// Drops the forwarded signals that the captured image shows the body to have received.
     pub fn acknowledge_signals(&mut self, family: &FamilyImage) {
         for thread_image in family.processes.iter().flat_map(|process| &process.threads) {
-            if let Some(thread) = self.threads.get_mut(&thread_image.tid.at_home()) {
-                thread.signals.acknowledge(thread_image.signals);
+            if let Some(thread) = self.threads.get_mut(&thread_image.tid.to_local_at_home()) {
+                thread.signals.acknowledge(thread_image.signals_forwarded);
             }
         }
     }
@@ -60,25 +60,25 @@ impl Deputy {
     pub fn sync_signal_state(&mut self, family: &FamilyImage) {
         let mut updated = Vec::new();
         for process in &family.processes {
-            let pid = process.pid.at_home();
+            let pid = process.pid.to_local_at_home();
             let Some(deputy) = self.processes.get(&pid) else { continue };
             let mut wanted = process.actions.clone();
             self.add_ignored_sigtrap(pid, &mut wanted);
-            let changed = action_updates(&deputy.actions, &wanted.into_iter().collect());
+            let changed = signal_action_updates(&deputy.actions, &wanted.into_iter().collect());
             if let Some(leader) = self.threads.get_mut(&pid).filter(|_| !changed.is_empty()) {
                 changed.into_iter().for_each(|work| leader.calls.enqueue(work));
                 updated.push(process.pid);
             }
             for thread_image in &process.threads {
-                if let Some(thread) = self.threads.get_mut(&thread_image.tid.at_home())
-                    && thread.shadow.mask != thread_image.mask
+                if let Some(thread) = self.threads.get_mut(&thread_image.tid.to_local_at_home())
+                    && thread.shadow.signal_mask != thread_image.signal_mask
                 {
-                    thread.calls.enqueue(Work::SignalMask(thread_image.mask));
+                    thread.calls.enqueue(Work::SignalMask(thread_image.signal_mask));
                     updated.push(thread_image.tid);
                 }
             }
         }
-        updated.into_iter().for_each(|tid| self.wake_thread(tid.at_home()));
+        updated.into_iter().for_each(|tid| self.wake_thread(tid.to_local_at_home()));
     }
 
     /// Resends the unacknowledged signals to every body thread, for a family that resumes on the same guest.
@@ -88,7 +88,7 @@ impl Deputy {
 }
 
 /// Returns the work items that change a deputy's `current` signal actions to the `wanted` ones of a captured image.
-fn action_updates(current: &SignalActions, wanted: &SignalActions) -> Vec<Work> {
+fn signal_action_updates(current: &SignalActions, wanted: &SignalActions) -> Vec<Work> {
     // The image omits default actions, and only home knows how children are reaped.
     let handled = current.iter().filter(|(_, action)| action.handler != 0);
     let signals: BTreeSet<i32> = handled.chain(wanted).map(|(signal, _)| *signal).collect();

@@ -25,7 +25,7 @@ use migration::travel::image::{Backing, Layout, Vma};
 use migration::travel::pages::PAGE;
 use migration::travel::shared;
 
-use super::leases::{FileId, Leases, file_id};
+use super::leases::{FileId, FileLeases, file_id};
 use super::mapped::{MappingKind, read_nonzero_pages};
 use crate::protocol::SharedMapping;
 use openers::OpenBlocker;
@@ -37,9 +37,9 @@ pub struct SharedMemory {
     /// Blocks other processes at home that open the family's named shared memory, whose content there is stale.
     open_blocker: Option<OpenBlocker>,
     /// Background thread that frees home's stale copy of the shared memory, which takes about 0.1 ms per MiB.
-    freeing: Option<JoinHandle<()>>,
+    freeing_thread: Option<JoinHandle<()>>,
     /// The value of [`SharedMemory::accounted_bytes`] after the last garbage collection of unused objects.
-    bytes_after_sweep: u64,
+    bytes_after_gc: u64,
 }
 
 /// One shared memory object of the family, as the home warden has opened it.
@@ -53,7 +53,7 @@ struct MemoryObject {
     /// Whether a program can also have the object open as a file.
     is_file: bool,
     /// Whether fanotify blocks other processes that open this shared memory object.
-    is_guarded: bool,
+    blocks_opens: bool,
     /// The content when the object was first mapped on a guest. Every `mmap` reply includes it, because the first reply
     /// may be delayed or lost.
     initial_content: BTreeMap<u64, Vec<u8>>,
@@ -62,15 +62,15 @@ struct MemoryObject {
 impl SharedMemory {
     /// Returns whether any shared memory object is a POSIX object or a memfd, which a program can also have open as a file.
     #[must_use]
-    pub fn has_files(&self) -> bool {
+    pub fn has_openable_objects(&self) -> bool {
         self.objects.values().any(|memory| memory.is_file)
     }
 
-    /// Opens the shared memory that a frozen process has mapped. Call [`SharedMemory::protect_all`] afterwards.
+    /// Opens the shared memory that a frozen process has mapped. Call [`SharedMemory::protect_named_objects`] afterwards.
     ///
     /// # Errors
     /// Fails if an object cannot be opened or the mappings have changed.
-    pub fn open_mapped(&mut self, pid: LocalPid, layout: &Layout) -> io::Result<()> {
+    pub fn open_mapped_objects(&mut self, pid: LocalPid, layout: &Layout) -> io::Result<()> {
         let is_shared = |vma: &&Vma| matches!(vma.backing, Backing::Shared { .. });
         let mut vmas = layout.vmas.iter().filter(is_shared).peekable();
         let maps = if vmas.peek().is_some() { procfs::maps(pid)? } else { Vec::new() };
@@ -84,7 +84,7 @@ impl SharedMemory {
             let map = map.ok_or_else(|| {
                 io::Error::other("its shared memory mappings changed during the move; try again")
             })?;
-            self.open_object(memory, pid, map, writes && procfs::may_write_through(pid, map)?)?;
+            self.open_object(memory, pid, map, writes && procfs::may_write_file_via(pid, map)?)?;
         }
         Ok(())
     }
@@ -106,7 +106,7 @@ impl SharedMemory {
         }
         let (bytes, is_file) = (file.metadata()?.len(), shared::is_openable_as_file(map));
         let initial_content = BTreeMap::new();
-        let memory = MemoryObject { file, is_writable, bytes, is_file, is_guarded: false, initial_content };
+        let memory = MemoryObject { file, is_writable, bytes, is_file, blocks_opens: false, initial_content };
         self.objects.insert(id, memory);
         Ok(())
     }
@@ -118,13 +118,13 @@ impl SharedMemory {
         pid: LocalPid,
         address: u64,
         family: &[LocalPid],
-        leases: &mut Leases,
+        leases: &mut FileLeases,
         is_confined: bool,
     ) -> io::Result<MappingKind> {
         let map = procfs::maps(pid)?.into_iter().find(|map| map.start == address);
         let Some(map) = map else { return Ok(MappingKind::File) };
         let Some(memory) = shared::id_of_mapping(pid, &map) else { return Ok(MappingKind::File) };
-        let may_write = procfs::may_write_through(pid, &map)?;
+        let may_write = procfs::may_write_file_via(pid, &map)?;
         let is_known = self.objects.contains_key(&memory);
         self.open_object(memory, pid, &map, may_write)?;
         if let Err(reason) = self.protect_object(memory, pid, leases, is_confined) {
@@ -133,19 +133,25 @@ impl SharedMemory {
             }
             return Err(io::Error::other(reason));
         }
-        let Some(object) = self.objects.get_mut(&memory) else { return Ok(MappingKind::NeedsHome) };
+        let Some(object) = self.objects.get_mut(&memory) else { return Ok(MappingKind::UnusableOnGuest) };
         if !is_known && object.is_file {
             let content = read_nonzero_pages(&object.file, object.bytes)?;
             let Some(content) = content.filter(|_| !sharers::is_used_by_others(memory, family)) else {
                 // An object that no process can write is treated as a file, whose pages are fetched on demand.
                 let is_read_only = !may_write && leases.contains(file_id(&object.file.metadata()?));
                 self.objects.remove(&memory);
-                return Ok(if is_read_only { MappingKind::File } else { MappingKind::NeedsHome });
+                return Ok(if is_read_only { MappingKind::File } else { MappingKind::UnusableOnGuest });
             };
             object.initial_content = content;
         }
         let (bytes, content) = (object.bytes, object.initial_content.clone());
-        Ok(MappingKind::Shared(SharedMapping { memory, offset: map.offset, may_write, bytes, content }))
+        Ok(MappingKind::Shared(SharedMapping {
+            object_id: memory,
+            offset: map.offset,
+            may_write,
+            object_bytes: bytes,
+            content,
+        }))
     }
 
     /// Returns the device and inode numbers of the objects that can also be open as files.
@@ -164,7 +170,7 @@ impl SharedMemory {
     #[must_use]
     pub fn is_open_in(&self, pid: LocalPid) -> bool {
         let ids = self.objects.iter().filter(|(_, memory)| memory.is_file).map(|(id, _)| *id);
-        sharers::has_open(pid, &ids.collect())
+        sharers::has_any_open(pid, &ids.collect())
     }
 
     /// Frees home's copy of the shared memory, which is stale while the family is away. Objects that other processes can
@@ -173,12 +179,12 @@ impl SharedMemory {
         let writable = self.objects.values().filter(|memory| memory.is_writable && memory.bytes > PAGE);
         let private = writable.filter(|memory| !memory.has_name() && memory.initial_content.is_empty());
         let files: io::Result<Vec<File>> = private.map(|memory| memory.file.try_clone()).collect();
-        self.wait_for_freeing();
+        self.join_freeing_thread();
         match files {
             Ok(files) if files.is_empty() => {}
             Ok(files) => {
                 let free = move || files.iter().for_each(|file| drop(shared::punch_hole(file, WHOLE_FILE)));
-                self.freeing = thread::Builder::new().name("shared".to_owned()).spawn(free).ok();
+                self.freeing_thread = thread::Builder::new().name("shared".to_owned()).spawn(free).ok();
             }
             Err(error) => tracing::warn!(%error, "cannot free the shared memory at home; it stays allocated"),
         }
@@ -196,7 +202,7 @@ impl SharedMemory {
         is_fresh: bool,
         discarded: &[Range<u64>],
     ) -> io::Result<Option<File>> {
-        self.wait_for_freeing();
+        self.join_freeing_thread();
         let unknown = || io::Error::other("the guest sent a shared memory object that home does not know");
         let MemoryObject { file, is_writable: true, .. } = self.objects.get(&id).ok_or_else(unknown)? else {
             return Ok(None);
@@ -219,9 +225,9 @@ impl SharedMemory {
         }
     }
 
-    fn wait_for_freeing(&mut self) {
+    fn join_freeing_thread(&mut self) {
         // Content must not be restored into an object that is still being freed.
-        self.freeing.take().map(JoinHandle::join);
+        self.freeing_thread.take().map(JoinHandle::join);
     }
 }
 

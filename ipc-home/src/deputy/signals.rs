@@ -61,7 +61,7 @@ impl ForwardedSignals {
     }
 
     /// Records that job control has stopped the process, and notifies the body. Returns false if it was already stopped.
-    pub(super) fn on_stopped(&mut self, effects: &mut Effects) -> bool {
+    pub(super) fn on_job_stopped(&mut self, effects: &mut Effects) -> bool {
         let is_new = !mem::replace(&mut self.is_job_stopped, true);
         if is_new {
             self.send(effects, ToBody::Stop);
@@ -70,7 +70,7 @@ impl ForwardedSignals {
     }
 
     /// Records that the process is no longer stopped by job control, and notifies the body.
-    pub(super) fn on_continued(&mut self, effects: &mut Effects) {
+    pub(super) fn on_job_continued(&mut self, effects: &mut Effects) {
         if mem::take(&mut self.is_job_stopped) {
             self.send(effects, ToBody::Continue);
         }
@@ -94,7 +94,7 @@ impl Deputy {
 
     /// Returns whether this process's program ignores SIGTRAP. The deputy's action in the kernel does not reflect that.
     #[must_use]
-    pub fn ignores_trap(&self, pid: LocalPid) -> bool {
+    pub fn ignores_sigtrap(&self, pid: LocalPid) -> bool {
         self.signal_action(pid, libc::SIGTRAP).is_ignored()
     }
 
@@ -123,7 +123,7 @@ impl Deputy {
         let unacknowledged =
             self.threads.values().flat_map(|thread| &thread.signals.unacked).map(|(_, info)| info);
         let captured = family.processes.iter().flat_map(|process| {
-            process.threads.iter().flat_map(|thread| &thread.pending).chain(&process.pending)
+            process.threads.iter().flat_map(|thread| &thread.pending_signals).chain(&process.pending_signals)
         });
         let all = captured.chain(unacknowledged).chain(self.held_signals.values().flatten());
         let count = all.filter(|info| real_time_set([*info]) != 0).count();
@@ -138,23 +138,23 @@ impl Deputy {
     pub fn move_signals_to_image(&mut self, image: &mut ProcessImage) {
         // Drop the SIGSTOP and SIGCONT with which a guest warden mirrors home's job control. Their sender is 0, because
         // a body cannot see the warden.
-        let is_from_warden = |info: &SigInfo| info.code() == libc::SI_USER && info.sender() == 0;
+        let is_from_warden = |info: &SigInfo| info.code() == libc::SI_USER && info.sender_pid() == 0;
         let is_mirrored =
             |info: SigInfo| matches!(info.signo(), libc::SIGSTOP | libc::SIGCONT) && is_from_warden(&info);
-        image.pending.retain(|info| SigInfo::from_bytes(info).is_some_and(|info| !is_mirrored(info)));
-        self.add_ignored_sigtrap(image.pid.at_home(), &mut image.actions);
+        image.pending_signals.retain(|info| SigInfo::from_bytes(info).is_some_and(|info| !is_mirrored(info)));
+        self.add_ignored_sigtrap(image.pid.to_local_at_home(), &mut image.actions);
         let is_single_threaded = image.threads.len() == 1;
         for thread in &mut image.threads {
-            let tid = thread.tid.at_home();
+            let tid = thread.tid.to_local_at_home();
             let unacked = self.threads.get_mut(&tid).map(|shadow| mem::take(&mut shadow.signals.unacked));
             let held = self.held_signals.remove(&tid).unwrap_or_default();
             for info in unacked.into_iter().flatten().map(|(_, info)| info).chain(held) {
                 // Use the same queue that a guest would have chosen.
                 let is_for_process = SigInfo::from_bytes(&info).is_some_and(|info| info.is_for_process());
                 let queue = if is_single_threaded && is_for_process {
-                    &mut image.pending
+                    &mut image.pending_signals
                 } else {
-                    &mut thread.pending
+                    &mut thread.pending_signals
                 };
                 queue.push(info);
             }

@@ -11,7 +11,7 @@ use super::Deputy;
 impl Deputy {
     /// Sets whether a fork that starts a pool of workers brings the family home.
     pub fn set_recall_at_forks(&mut self, is_enabled: bool) {
-        self.is_recalled_at_forks = is_enabled;
+        self.recalls_on_pool_fork = is_enabled;
     }
 
     /// Returns whether a process that has just called `exec` may leave its family and stay at home, so that the balancer
@@ -20,8 +20,9 @@ impl Deputy {
     pub fn may_stay_home_after_exec(&self, pid: LocalPid) -> bool {
         let exec = ProcessAfterExec {
             is_confined: self.is_confined(),
-            has_relatives: self.pids().any(|other| other != pid && self.is_alive(other)),
-            has_shared_memory_open: self.mappings.shared.has_files() && self.mappings.shared.is_open_in(pid),
+            has_other_processes: self.pids().any(|other| other != pid && self.is_alive(other)),
+            has_shared_memory_open: self.mappings.shared.has_openable_objects()
+                && self.mappings.shared.is_open_in(pid),
         };
         exec.stays_at_home()
     }
@@ -32,9 +33,9 @@ impl Deputy {
             |child: &LocalPid| self.processes.get(child).is_some_and(|process| process.is_vfork_child);
         let workers = || {
             let children = procfs::children(pid).into_iter().filter(|child| !is_vforked(child));
-            children.filter(|child| procfs::is_forked_worker(*child)).take(FORKED_WORKERS_MAX).count()
+            children.filter(|child| procfs::is_forked_without_exec(*child)).take(FORKED_WORKERS_MAX).count()
         };
-        self.is_recalled_at_forks && self.can_come_home(pid) && starts_worker_pool(flags, workers)
+        self.recalls_on_pool_fork && self.can_come_home(pid) && starts_worker_pool(flags, workers)
     }
 }
 
@@ -43,14 +44,14 @@ impl Deputy {
 struct ProcessAfterExec {
     is_confined: bool,
     /// The family has another live process.
-    has_relatives: bool,
+    has_other_processes: bool,
     /// The process has inherited a descriptor of shared memory whose content is on the guest.
     has_shared_memory_open: bool,
 }
 
 impl ProcessAfterExec {
     fn stays_at_home(self) -> bool {
-        self.has_relatives && !self.is_confined && !self.has_shared_memory_open
+        self.has_other_processes && !self.is_confined && !self.has_shared_memory_open
     }
 }
 
@@ -76,9 +77,9 @@ mod tests {
     #[test]
     fn a_new_program_stays_at_home_unless_it_is_alone_or_tied_to_its_family() {
         let exec =
-            ProcessAfterExec { is_confined: false, has_relatives: true, has_shared_memory_open: false };
+            ProcessAfterExec { is_confined: false, has_other_processes: true, has_shared_memory_open: false };
         assert!(exec.stays_at_home());
-        assert!(!ProcessAfterExec { has_relatives: false, ..exec }.stays_at_home());
+        assert!(!ProcessAfterExec { has_other_processes: false, ..exec }.stays_at_home());
         assert!(!ProcessAfterExec { is_confined: true, ..exec }.stays_at_home());
         assert!(!ProcessAfterExec { has_shared_memory_open: true, ..exec }.stays_at_home());
     }
@@ -111,7 +112,7 @@ cat.communicate(); os.wait(); os.wait()";
             python.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         BufReader::new(parent.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap();
         let children = procfs::children(parent.id()).into_iter();
-        let workers: Vec<bool> = children.map(procfs::is_forked_worker).collect();
+        let workers: Vec<bool> = children.map(procfs::is_forked_without_exec).collect();
         drop(parent.stdin.take());
         assert!(parent.wait().unwrap().success());
         assert_eq!(workers, [true, false, false]);

@@ -68,13 +68,13 @@ impl Thread {
     /// that and must not start, because nothing would interrupt it for those signals.
     pub(super) fn acknowledge_signals(&mut self, number: u64) {
         if self.signals.acknowledge(number) {
-            self.calls.mark_last_call_as_racing();
+            self.calls.note_signal_race();
         }
     }
 
     /// Returns whether the body made this call before it received a signal that home had already forwarded.
-    pub(super) fn has_raced_with_signal(&self, seq: u64) -> bool {
-        self.calls.racing_call_seq == Some(seq) || !self.signals.unacked.is_empty()
+    pub(super) fn call_raced_with_signal(&self, seq: u64) -> bool {
+        self.calls.signal_race_seq == Some(seq) || !self.signals.unacked.is_empty()
     }
 
     /// Describes the thread and its state, for logs and error messages.
@@ -99,17 +99,17 @@ pub enum Effect {
         tail: Bytes,
     },
     /// A process has mapped a file.
-    Mapped {
+    FileMapped {
         /// The process that has called `mmap`.
         pid: LocalPid,
     },
     /// A process is blocked before a fork until the warden has brought the family home.
-    Fork {
+    RecallForFork {
         /// The process that is about to fork.
         pid: LocalPid,
     },
     /// This thread has opened a file. The reply to its call follows.
-    Opened(LocalPid, Descriptor),
+    FileOpened(LocalPid, Descriptor),
     /// A thread has a new program image; nothing of it has run yet.
     Exec {
         /// The PID of the process, which is now also the TID of its only thread.

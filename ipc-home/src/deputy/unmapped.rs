@@ -13,7 +13,7 @@ use super::execute::Executor;
 use super::leases::{FileId, file_id};
 use super::ptrace::CLONE_THREAD;
 use super::state::Thread;
-use super::work::{CLONE, Call, MUNMAP};
+use super::work::{CLONE_NR, Call, MUNMAP_NR};
 use super::{Deputy, TraceResult};
 
 impl Deputy {
@@ -27,9 +27,9 @@ impl Deputy {
             return Ok(());
         }
         if let Some(process) = self.processes.get_mut(&thread.pid) {
-            process.memory.forget_anchor_pages(&range);
+            process.memory.forget_restart_pages(&range);
         }
-        let mut call = Call::without_buffers(seq, MUNMAP, range.start);
+        let mut call = Call::without_buffers(seq, MUNMAP_NR, range.start);
         call.removes_shared_mapping =
             !self.mappings.leases.is_empty() && has_shared_mapping(thread.pid, &range);
         self.run_in_shadow(thread, [range.start, range.end - range.start, 0, 0, 0, 0], call)
@@ -54,7 +54,7 @@ impl Deputy {
                     files.extend(file.and_then(|file| file.metadata()).map(|file| file_id(&file)));
                 }
                 // A child that is still being created may have inherited any mapping.
-                Some(call) if call.nr == CLONE && call.first_arg & CLONE_THREAD == 0 => {
+                Some(call) if call.nr == CLONE_NR && call.first_arg & CLONE_THREAD == 0 => {
                     return Err(io::ErrorKind::WouldBlock.into());
                 }
                 _ => {}

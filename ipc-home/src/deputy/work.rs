@@ -7,8 +7,8 @@ use bytes::Bytes;
 use migration::process::deadline::Deadline;
 use migration::travel::image::SignalAction;
 
-use crate::protocol::Attempt;
-use crate::syscall::marshal::{Anchor, PlacedCall, Request};
+use crate::protocol::CallAttempt;
+use crate::syscall::marshal::{MirroredBuffer, RelocatedCall, Request};
 
 /// A system call in progress.
 #[derive(Debug)]
@@ -20,19 +20,19 @@ pub(crate) struct Call {
     /// First argument, usually a descriptor.
     pub first_arg: u64,
     /// The call's arguments and buffers as laid out in the shadow thread's memory, if it has buffers.
-    pub placed: Option<PlacedCall>,
+    pub placed: Option<RelocatedCall>,
     /// The buffer, if any, that is copied to its original address in the program, so that the kernel can restart the
     /// call after the family has come home.
-    pub anchor: Option<Anchor>,
+    pub mirrored_buffer: Option<MirroredBuffer>,
     /// Whether the call is new, reissued after a migration, or resumed from the kernel's restart block.
-    pub attempt: Attempt,
+    pub attempt: CallAttempt,
     /// When the call started.
     pub started_at: Instant,
     /// When the program's original timeout expires. It is set once a restart of the call has extended the kernel's
     /// timeout.
     pub deadline: Option<Deadline>,
     /// Home has interrupted the call because its original `deadline` had passed.
-    pub has_expired: bool,
+    pub is_past_deadline: bool,
     /// The call is an `mmap` with `MAP_SHARED`.
     pub creates_shared_mapping: bool,
     /// The call removes a shared mapping.
@@ -42,17 +42,17 @@ pub(crate) struct Call {
 impl Call {
     /// Creates a call without buffers that starts now.
     pub(super) fn without_buffers(seq: u64, nr: u32, first_arg: u64) -> Call {
-        let (attempt, started_at) = (Attempt::First, Instant::now());
+        let (attempt, started_at) = (CallAttempt::First, Instant::now());
         Call {
             seq,
             nr,
             first_arg,
             placed: None,
-            anchor: None,
+            mirrored_buffer: None,
             attempt,
             started_at,
             deadline: None,
-            has_expired: false,
+            is_past_deadline: false,
             creates_shared_mapping: false,
             removes_shared_mapping: false,
         }
@@ -65,14 +65,14 @@ pub(super) struct QueuedCall {
     pub(super) seq: u64,
     pub(super) nr: u32,
     pub(super) first_arg: u64,
-    pub(super) attempt: Attempt,
+    pub(super) attempt: CallAttempt,
 }
 
 /// A work item for a shadow thread. `inputs` are the marshalled input buffers of a call. The `nr` of an exit is that of
 /// `exit` or `exit_group`.
 #[derive(Debug)]
 pub(super) enum Work {
-    Call { seq: u64, request: Request, inputs: Bytes, attempt: Attempt },
+    Call { seq: u64, request: Request, inputs: Bytes, attempt: CallAttempt },
     MapFile { seq: u64, args: [u64; 6] },
     Unmap { seq: u64, range: Range<u64> },
     Clone { seq: u64, flags: u64, exit_signal: u32 },
@@ -98,13 +98,13 @@ impl Work {
     }
 
     /// Returns the system call that this work item executes, or `None` if the body expects no reply to it.
-    pub(super) fn call(&self) -> Option<QueuedCall> {
+    pub(super) fn as_call(&self) -> Option<QueuedCall> {
         let (seq, nr, first_arg, attempt) = match self {
             Work::Call { seq, request, attempt, .. } => (seq, request.nr, request.args[0], *attempt),
-            Work::Exec { seq, request, .. } => (seq, request.nr, request.args[0], Attempt::First),
-            Work::MapFile { seq, args } => (seq, MMAP, args[0], Attempt::First),
-            Work::Unmap { seq, range } => (seq, MUNMAP, range.start, Attempt::First),
-            Work::Clone { seq, flags, .. } => (seq, CLONE, *flags, Attempt::First),
+            Work::Exec { seq, request, .. } => (seq, request.nr, request.args[0], CallAttempt::First),
+            Work::MapFile { seq, args } => (seq, MMAP_NR, args[0], CallAttempt::First),
+            Work::Unmap { seq, range } => (seq, MUNMAP_NR, range.start, CallAttempt::First),
+            Work::Clone { seq, flags, .. } => (seq, CLONE_NR, *flags, CallAttempt::First),
             _ => return None,
         };
         Some(QueuedCall { seq: *seq, nr, first_arg, attempt })
@@ -122,11 +122,11 @@ impl Work {
     /// Returns whether this work item is a system call that needs a reply. Such items are rejected while the family
     /// comes home; the others mirror changes that the body has already made.
     pub(super) fn is_call(&self) -> bool {
-        self.call().is_some()
+        self.as_call().is_some()
     }
 }
 
 /// The x86-64 numbers of the system calls that have work items of their own, as the `u32` that the protocol uses.
-pub(super) const MMAP: u32 = 9;
-pub(super) const MUNMAP: u32 = 11;
-pub(super) const CLONE: u32 = 56;
+pub(super) const MMAP_NR: u32 = 9;
+pub(super) const MUNMAP_NR: u32 = 11;
+pub(super) const CLONE_NR: u32 = 56;

@@ -23,13 +23,13 @@ use crate::syscall::marshal::Memory;
 
 /// CPU time accounting for a family on this guest, beyond what each live process records itself.
 #[derive(Debug, Default)]
-pub(super) struct Accounts {
+pub(super) struct CpuAccounts {
     /// The accounts of bodies that have exited here, kept until their parent has waited for them at home.
-    pub(super) closed: HashMap<HomePid, CpuAccount>,
+    pub(super) unreaped: HashMap<HomePid, CpuAccount>,
     /// The last readings of the live bodies' CPU clocks, by local PID.
     clock_readings: HashMap<LocalPid, Duration>,
     /// The CPU time that exited bodies used here. The kernel keeps no sum, because their parent never waits for them.
-    exited_time: Duration,
+    exited_cpu_time: Duration,
 }
 
 impl BodyProcess {
@@ -38,13 +38,13 @@ impl BodyProcess {
         // For another process the kernel gives the total exactly, but the user/system split only in ticks.
         let total = clock::cpu_time_ns(self.outer_pid).map_or(0, |ns| ns.unsigned_abs() / 1000);
         let system = procfs::stat_field(self.outer_pid, STIME_FIELD).unwrap_or(0) * MICROS_PER_TICK;
-        self.account.away + CpuUsage { user: total.saturating_sub(system), system }
+        self.cpu_account.away + CpuUsage { user: total.saturating_sub(system), system }
     }
 
     /// Returns the user and system time used on guests by the process and by its children, as monotonic tick counts in
     /// `struct tms` order.
-    pub(super) fn ticks_away(&self) -> [u64; 4] {
-        let CpuAccount { away, children, .. } = self.account;
+    pub(super) fn cpu_ticks_away(&self) -> [u64; 4] {
+        let CpuAccount { away, children, .. } = self.cpu_account;
         let mut ticks =
             [away.user, away.system, children.user, children.system].map(|micros| micros / MICROS_PER_TICK);
         let local_stat = procfs::stat_numbers(self.outer_pid).unwrap_or_default();
@@ -56,9 +56,9 @@ impl BodyProcess {
     }
 }
 
-impl Accounts {
+impl CpuAccounts {
     /// Reads the CPU clock of a body. It must be read once more just before the body exits.
-    fn read_clock(&mut self, outer_pid: LocalPid) {
+    fn read_cpu_clock(&mut self, outer_pid: LocalPid) {
         if let Ok(ns) = clock::cpu_time_ns(outer_pid) {
             self.clock_readings.insert(outer_pid, Duration::from_nanos(ns.unsigned_abs()));
         }
@@ -66,29 +66,29 @@ impl Accounts {
 
     /// Adds the last reading of an exited body's CPU clock to the family's total.
     pub(super) fn add_exited_body(&mut self, outer_pid: LocalPid) {
-        self.exited_time += self.clock_readings.remove(&outer_pid).unwrap_or_default();
+        self.exited_cpu_time += self.clock_readings.remove(&outer_pid).unwrap_or_default();
     }
 
     /// Creates the CPU time account of an arriving process. After an exec it continues the account of the previous
     /// program.
     pub(super) fn open_account(&mut self, image: &ProcessImage) -> CpuAccount {
-        let Some(former) = self.closed.remove(&image.pid) else { return image.account.clone() };
+        let Some(former) = self.unreaped.remove(&image.pid) else { return image.cpu_account.clone() };
         CpuAccount { threads: vec![(image.pid, former.at_home + former.away)], ..former }
     }
 
     /// Saves the CPU time and peak memory of a body that is about to exit, for the parent's `wait` or for the next
     /// program after an exec.
-    pub(super) fn close_account(&mut self, bodies: &Bodies, pid: HomePid) {
+    pub(super) fn save_final_usage(&mut self, bodies: &Bodies, pid: HomePid) {
         let Some(process) = bodies.processes.get(&pid).filter(|process| !process.is_exiting) else { return };
-        self.read_clock(process.outer_pid);
-        if self.closed.len() >= CLOSED_ACCOUNTS_MAX {
+        self.read_cpu_clock(process.outer_pid);
+        if self.unreaped.len() >= UNREAPED_ACCOUNTS_MAX {
             // The parents evidently never wait for these children.
-            self.closed.clear();
+            self.unreaped.clear();
         }
-        let before = process.account.peaks;
-        let peaks = PeakRss { own: before.own.max(procfs::peak_kib(process.outer_pid)), ..before };
+        let before = process.cpu_account.peaks;
+        let peaks = PeakRss { own: before.own.max(procfs::peak_rss_kib(process.outer_pid)), ..before };
         let away = process.cpu_time_away();
-        self.closed.insert(pid, CpuAccount { away, threads: Vec::new(), peaks, ..process.account });
+        self.unreaped.insert(pid, CpuAccount { away, threads: Vec::new(), peaks, ..process.cpu_account });
     }
 
     /// Adds the CPU time used on guests to the result of a call that home has executed, if the call reports CPU time.
@@ -114,13 +114,13 @@ impl Accounts {
                 add_usage(bodies, tid, RemoteAddr::new(args[4]), usage)
             }
             libc::SYS_getrusage if result == 0 => {
-                let usage = (process.account.children, process.account.peaks.children);
+                let usage = (process.cpu_account.children, process.cpu_account.peaks.children);
                 add_usage(bodies, tid, RemoteAddr::new(args[1]), usage)
             }
             libc::SYS_times if result >= 0 => {
                 let (view, addr, mut raw) = (MemoryView::new(process), RemoteAddr::new(args[0]), [0; 32]);
                 view.read(addr, &mut raw).ok()?;
-                for (word, more) in raw.as_chunks_mut().0.iter_mut().zip(process.ticks_away()) {
+                for (word, more) in raw.as_chunks_mut().0.iter_mut().zip(process.cpu_ticks_away()) {
                     *word = u64::from_le_bytes(*word).wrapping_add(more).to_le_bytes();
                 }
                 view.write(addr, &raw).ok()
@@ -136,8 +136,8 @@ impl Accounts {
         tid: HomePid,
         child: HomePid,
     ) -> Option<(CpuUsage, u64)> {
-        let CpuAccount { away, children, peaks, .. } = self.closed.remove(&child)?;
-        let account = &mut bodies.process_of_mut(tid)?.account;
+        let CpuAccount { away, children, peaks, .. } = self.unreaped.remove(&child)?;
+        let account = &mut bodies.process_of_mut(tid)?.cpu_account;
         let peak = peaks.own.max(peaks.children);
         account.children = account.children + away + children;
         account.peaks.children = account.peaks.children.max(peak);
@@ -148,8 +148,11 @@ impl Accounts {
 impl Guest {
     /// Returns the CPU time of all bodies that the family has had here.
     pub fn cpu_time(&mut self) -> Duration {
-        self.bodies.processes.values().for_each(|process| self.accounts.read_clock(process.outer_pid));
-        self.accounts.exited_time + self.accounts.clock_readings.values().sum::<Duration>()
+        self.bodies
+            .processes
+            .values()
+            .for_each(|process| self.cpu_accounts.read_cpu_clock(process.outer_pid));
+        self.cpu_accounts.exited_cpu_time + self.cpu_accounts.clock_readings.values().sum::<Duration>()
     }
 
     /// Handles the completion of a local `getrusage` for the process or thread, by adding the time used on earlier
@@ -163,9 +166,14 @@ impl Guest {
         if registers.rax == 0 {
             let before = match low_i32(registers.rdi) {
                 libc::RUSAGE_THREAD => self.bodies.threads.get(&tid).ok_or(ThreadLost)?.earlier_cpu_time,
-                _ => process.account.at_home + process.account.away,
+                _ => process.cpu_account.at_home + process.cpu_account.away,
             };
-            add_usage(&self.bodies, tid, RemoteAddr::new(registers.rsi), (before, process.account.peaks.own));
+            add_usage(
+                &self.bodies,
+                tid,
+                RemoteAddr::new(registers.rsi),
+                (before, process.cpu_account.peaks.own),
+            );
         }
         // A freeze does not wait for threads in this state, so this thread must stop by itself.
         if self.freeze.is_active { Ok(ThreadState::Running(task.resume_to_stop()?)) } else { resume(task, 0) }
@@ -173,8 +181,8 @@ impl Guest {
 }
 
 /// Adds the CPU time that a process used on earlier nodes to the times captured for its migration from this one.
-pub(super) fn complete_account(bodies: &Bodies, pid: HomePid, captured: &mut CpuAccount) {
-    let Some(BodyProcess { account, .. }) = bodies.processes.get(&pid) else { return };
+pub(super) fn add_earlier_cpu_time(bodies: &Bodies, pid: HomePid, captured: &mut CpuAccount) {
+    let Some(BodyProcess { cpu_account: account, .. }) = bodies.processes.get(&pid) else { return };
     let threads = captured
         .threads
         .iter()
@@ -188,7 +196,7 @@ pub(super) fn complete_account(bodies: &Bodies, pid: HomePid, captured: &mut Cpu
 fn add_usage(bodies: &Bodies, tid: HomePid, addr: RemoteAddr, (time, peak): (CpuUsage, u64)) -> Option<()> {
     let (view, mut raw) = (bodies.memory_of(tid)?, [0; 40]);
     view.read(addr, &mut raw).ok()?;
-    let mut usage = (CpuUsage::from_usage(raw.first_chunk()?) + time).to_usage();
+    let mut usage = (CpuUsage::from_rusage(raw.first_chunk()?) + time).to_rusage();
     usage.extend(u64::from_le_bytes(*raw.last_chunk()?).max(peak).to_le_bytes());
     view.write(addr, &usage).ok()
 }
@@ -204,4 +212,4 @@ const STIME_FIELD: usize = 15;
 const SI_PID_OFFSET: u64 = 16;
 
 /// Maximum number of saved accounts of children that have not been waited for.
-const CLOSED_ACCOUNTS_MAX: usize = 4096;
+const UNREAPED_ACCOUNTS_MAX: usize = 4096;

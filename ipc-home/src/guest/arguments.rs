@@ -10,8 +10,8 @@ use crate::syscall::vocabulary::Arg;
 /// Returns the arguments with the remaining timeout substituted, if the timeout is a millisecond argument.
 pub(super) fn with_remaining_timeout(nr: u32, args: [u64; 6], remaining: RemainingTimeout) -> [u64; 6] {
     let mut adjusted = args;
-    if let RemainingTimeout::Left(ns) = remaining
-        && let Some(timeout) = row(nr).and_then(|row| row.args.iter().position(|arg| *arg == Arg::Millis))
+    if let RemainingTimeout::Nanos(ns) = remaining
+        && let Some(timeout) = row(nr).and_then(|row| row.args.iter().position(|arg| *arg == Arg::TimeoutMs))
     {
         adjusted[timeout] = ns.div_ceil(NS_PER_MS);
     }
@@ -19,10 +19,10 @@ pub(super) fn with_remaining_timeout(nr: u32, args: [u64; 6], remaining: Remaini
 }
 
 /// Returns the temporary signal mask that a call such as `ppoll` applies while it runs.
-pub(super) fn mask_argument(nr: u32, args: &[u64; 6], memory: &impl Memory) -> Option<u64> {
+pub(super) fn signal_mask_argument(nr: u32, args: &[u64; 6], memory: &impl Memory) -> Option<u64> {
     let word = |addr: u64| if addr == 0 { None } else { read_words::<1>(memory, addr).map(|[word]| word) };
     let pointer = |(arg, addr): (&Arg, &u64)| match arg {
-        Arg::Mask => Some(*addr),
+        Arg::SignalMask => Some(*addr),
         Arg::SigsetPair => word(*addr),
         _ => None,
     };
@@ -39,8 +39,8 @@ pub(super) fn read_words<const N: usize>(memory: &impl Memory, pointer: u64) -> 
 /// Adds an output buffer of `bytes` as argument `arg` to a system call that the warden itself sends home. Home returns
 /// its content on success.
 pub(super) fn with_output_buffer(request: Request, arg: u8, bytes: u32) -> Request {
-    let (filled, when) = (OutputLength::Whole, OutputCondition::Success);
-    let outputs = vec![Output { offset: 0, capacity: bytes, filled, when }];
+    let (length, when) = (OutputLength::Whole, OutputCondition::Success);
+    let outputs = vec![Output { offset: 0, capacity: bytes, length, when }];
     let fixups = vec![Fixup { place: PointerSite::Arg(arg), target: 0 }];
     Request { fixups, slot_bytes: bytes, outputs, ..request }
 }

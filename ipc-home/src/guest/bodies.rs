@@ -9,19 +9,19 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use machine::pid::{HomePid, LocalPid};
 use machine::procfs;
-use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_BLOCK, RESTART_WITHOUT_HANDLER};
+use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, RESTART_BLOCK};
 use machine::sys::seccomp::{self, NotificationReply};
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{Running, Waiter};
 
-use super::come_home::Terms;
+use super::come_home::FamilyPermissions;
 use super::memory::MemoryView;
 use super::outbox::Outbox;
 use super::process::BodyProcess;
 use super::replies::is_restart;
 use super::state::{NextState, PendingCall, ThreadLost, ThreadState, TrapWait};
 use super::thread::Thread;
-use crate::protocol::{Attempt, FromBody};
+use crate::protocol::{CallAttempt, FromBody};
 use crate::syscall::marshal::Request;
 
 /// The processes and threads of a family, with the means to control them and to reach their deputies. This is the
@@ -33,10 +33,10 @@ pub(super) struct Bodies {
     /// The threads by their TID at home.
     pub(super) threads: HashMap<HomePid, Thread>,
     /// Maps a TID in the warden's PID namespace to the TID at home.
-    pub(super) tid_by_outer_tid: HashMap<LocalPid, HomePid>,
+    pub(super) home_tids: HashMap<LocalPid, HomePid>,
     pub(super) reserved_region: ReservedRegion,
     pub(super) waiter: Rc<Waiter>,
-    pub(super) terms: Terms,
+    pub(super) permissions: FamilyPermissions,
     pub(super) outbox: Outbox,
 }
 
@@ -97,7 +97,7 @@ impl Bodies {
     /// Returns whether this thread may bring the family home. A `vfork` child may not, because its parent is blocked
     /// until the exec and could not migrate.
     pub(super) fn can_come_home(&self, tid: HomePid) -> bool {
-        self.terms.allows_coming_home
+        self.permissions.allows_coming_home
             && self.process_of(tid).is_some_and(|process| !process.shares_parent_memory)
     }
 
@@ -109,8 +109,8 @@ impl Bodies {
     }
 
     /// Sends a call to the thread's shadow thread.
-    pub(super) fn send_call(&mut self, tid: HomePid, request: Request, image: Bytes, attempt: Attempt) {
-        self.outbox.calls += 1;
+    pub(super) fn send_call(&mut self, tid: HomePid, request: Request, image: Bytes, attempt: CallAttempt) {
+        self.outbox.forwarded_calls += 1;
         let Ok(seq) = self.next_seq(tid) else { return };
         self.outbox.send_with_tail(tid, FromBody::Call { seq, request, attempt }, image);
     }
@@ -124,15 +124,15 @@ impl Bodies {
         reply: NotificationReply,
     ) -> NextState {
         let reply = match reply {
-            NotificationReply::Return(RESTART_BLOCK) => NotificationReply::Return(RESTART_WITHOUT_HANDLER),
+            NotificationReply::Return(RESTART_BLOCK) => NotificationReply::Return(ERESTARTNOHAND),
             other => other,
         };
         let thread = self.threads.get_mut(&call.tid).ok_or(ThreadLost)?;
         let restarts = matches!(reply, NotificationReply::Return(result) if is_restart(result));
         // A call that home never started does not count as interrupted.
-        thread.interrupted_at_home = restarts && reply != NotificationReply::Return(RESTART_ALWAYS);
+        thread.interrupted_at_home = restarts && reply != NotificationReply::Return(ERESTARTNOINTR);
         let interrupts = restarts || thread.signals.delivery_mask.is_some();
-        let is_awake = std::mem::take(&mut thread.signals.was_woken) || interrupts;
+        let is_awake = std::mem::take(&mut thread.signals.was_woken_in_call) || interrupts;
         if interrupts {
             task.interrupt()?;
         }
@@ -155,11 +155,11 @@ impl Bodies {
 /// Kernels before 6.12.53 and 6.17.3 lose a response that arrives in between, and the call would be executed twice.
 pub(super) fn wait_until_asleep(outer_tid: LocalPid) {
     let started_at = Instant::now();
-    while procfs::is_runnable(outer_tid) && started_at.elapsed() < SLEEP_TIMEOUT {
+    while procfs::is_runnable(outer_tid) && started_at.elapsed() < FALL_ASLEEP_TIMEOUT {
         thread::yield_now();
     }
 }
 
 /// Timeout for a thread that a signal woke in a seccomp notification to sleep again. It takes only microseconds if
 /// a CPU is free.
-const SLEEP_TIMEOUT: Duration = Duration::from_secs(1);
+const FALL_ASLEEP_TIMEOUT: Duration = Duration::from_secs(1);

@@ -4,40 +4,40 @@
 use std::time::Instant;
 
 use machine::pid::HomePid;
-use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_WITHOUT_HANDLER, Registers};
+use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, Registers};
 use machine::sys::seccomp::{Notification, NotificationReply};
 use migration::process::tracee::{Running, Stopped, TraceError};
 use migration::travel::image::RemainingTimeout;
 
 use super::Guest;
-use super::arguments::{mask_argument, with_remaining_timeout};
+use super::arguments::{signal_mask_argument, with_remaining_timeout};
 use super::bodies::Bodies;
-use super::come_home::{come_home_for_call, come_home_for_trap, home_requirement};
-use super::handlers::{Verdict, read_clock_in_vdso};
-use super::masks::{has_deliverable_signal, has_pending_signal};
+use super::come_home::{come_home_for_call, come_home_for_trap, reason_to_come_home};
+use super::handlers::{Verdict, answer_vdso_clock_call};
+use super::masks::{has_pending_signal, has_unblocked_signal};
 use super::memory::request_page;
 use super::open_calls::request_call_outcome;
-use super::replies::{Reply, is_interrupted};
-use super::state::{NextState, PendingCall, PendingKind, ThreadLost, ThreadState, TrapWait};
+use super::replies::{Reply, is_call_interrupted};
+use super::state::{CallWait, NextState, PendingCall, ThreadLost, ThreadState, TrapWait};
 use super::thread::Thread;
 use super::trap::Trap;
-use crate::protocol::{Attempt, FileClass, FromBody};
-use crate::syscall::classify::{classify, is_unfiltered};
+use crate::protocol::{CallAttempt, FileClass, FromBody};
+use crate::syscall::classify::{classify, is_allowed_by_seccomp};
 use crate::syscall::marshal::{GatheredCall, gather, gather_classified};
 use crate::syscall::vocabulary::{Class, Special};
 use crate::syscall::{name, timeouts};
 
 impl Guest {
     /// Handles the seccomp notification for a body thread's system call.
-    pub fn on_notification(&mut self, notification: Notification) {
-        let Some(&tid) = self.bodies.tid_by_outer_tid.get(&notification.tid) else {
+    pub fn on_seccomp_notification(&mut self, notification: Notification) {
+        let Some(&tid) = self.bodies.home_tids.get(&notification.tid) else {
             tracing::error!(tid = %notification.tid, "seccomp notification from an unknown thread");
             return;
         };
         let Notification { id, nr, args, .. } = notification;
         let Some(thread) = self.bodies.threads.get_mut(&tid) else { return };
-        if matches!(thread.state, ThreadState::Stepping(..)) && i64::from(nr) == libc::SYS_clock_gettime {
-            return read_clock_in_vdso(&self.bodies, tid, notification);
+        if matches!(thread.state, ThreadState::LeavingVdso(..)) && i64::from(nr) == libc::SYS_clock_gettime {
+            return answer_vdso_clock_call(&self.bodies, tid, notification);
         }
         let ThreadState::Running(task) = thread.take_state() else {
             tracing::error!(?tid, nr, "seccomp notification from a thread that is not in the running state");
@@ -46,7 +46,7 @@ impl Guest {
         thread.signals.mask_in_call = None;
         thread.interrupted_at_home = false;
         let must_restart = self.freeze.is_active
-            || std::mem::take(&mut thread.signals.was_signalled) && has_deliverable_signal(thread.outer_tid);
+            || std::mem::take(&mut thread.signals.was_signalled) && has_unblocked_signal(thread.outer_tid);
         let mut call = PendingCall {
             pid: thread.pid,
             tid,
@@ -54,24 +54,24 @@ impl Guest {
             nr,
             args,
             class: classify(nr, &args),
-            kind: PendingKind::New,
+            kind: CallWait::Dispatching,
             started_at: Instant::now(),
             file: None,
             is_restarted: false,
-            is_unresolved: false,
-            restart_code: RESTART_ALWAYS,
-            remaining_timeout: RemainingTimeout::Whole,
+            is_outcome_unknown: false,
+            restart_code: ERESTARTNOINTR,
+            remaining_timeout: RemainingTimeout::Original,
             transferred: 0,
         };
         if must_restart {
             // Either the thread is being frozen, and the call is reissued wherever the family resumes, or a handler
             // must run first: home already has the acknowledgment of that signal and would not interrupt the call for
             // it.
-            let next = self.bodies.return_from_call(task, &call, RESTART_ALWAYS);
+            let next = self.bodies.return_from_call(task, &call, ERESTARTNOINTR);
             return self.bodies.set_state(tid, next);
         }
         if let Some(earlier) = thread.interrupted_call.take_if(|call| call.nr == nr && call.args == args) {
-            (call.is_restarted, call.is_unresolved) = (earlier.has_started, earlier.is_unresolved);
+            (call.is_restarted, call.is_outcome_unknown) = (earlier.has_started, earlier.is_outcome_unknown);
             (call.remaining_timeout, call.transferred) = (earlier.remaining_timeout, earlier.transferred);
             call.restart_code = earlier.restart_code;
         }
@@ -82,13 +82,13 @@ impl Guest {
     /// Answers a system call that the system call table alone decides, and passes any other to the handlers.
     fn dispatch(&mut self, task: Running, call: PendingCall) -> NextState {
         if self.crashes.by_pid.contains_key(&call.pid) {
-            return call.wait_as(task, PendingKind::ComingHome);
+            return call.keep_waiting(task, CallWait::ComingHome);
         }
         let verdict = match call.class {
             Class::Refuse(errno) => Verdict::Return(-i64::from(errno)),
             Class::ComesHome(errno) => Verdict::ComeHome(name(call.nr), errno),
             Class::Local => Verdict::RunLocally,
-            Class::Home | Class::Special(_) => Verdict::Offer,
+            Class::Home | Class::Special(_) => Verdict::Redispatch,
         };
         self.apply_verdict(task, call, verdict)
     }
@@ -102,7 +102,7 @@ impl Guest {
     ) -> NextState {
         let bodies = &mut self.bodies;
         match verdict {
-            Verdict::Offer => {
+            Verdict::Redispatch => {
                 match self.handlers.first_verdict(|handler| handler.on_call(bodies, &mut call)) {
                     Some(verdict) => self.apply_verdict(task, call, verdict),
                     None => self.forward(task, call),
@@ -113,7 +113,7 @@ impl Guest {
             Verdict::Wait => Ok(ThreadState::Waiting(task, call)),
             Verdict::FetchPage(page) => {
                 request_page(bodies, call.pid, page);
-                call.wait_as(task, PendingKind::AwaitingPage(page))
+                call.keep_waiting(task, CallWait::AwaitingPage(page))
             }
             Verdict::ComeHome(reason, errno) => come_home_for_call(bodies, task, call, (reason, errno)),
             Verdict::ThreadLost => Err(ThreadLost),
@@ -121,10 +121,10 @@ impl Guest {
     }
 
     /// Passes a system call that a handler has kept waiting to the handlers again.
-    pub(super) fn offer_again(&mut self, tid: HomePid) {
+    pub(super) fn redispatch_held_call(&mut self, tid: HomePid) {
         let Some(thread) = self.bodies.threads.get_mut(&tid) else { return };
         let next = match thread.take_state() {
-            ThreadState::Waiting(task, call) => self.apply_verdict(task, call, Verdict::Offer),
+            ThreadState::Waiting(task, call) => self.apply_verdict(task, call, Verdict::Redispatch),
             other => Ok(other),
         };
         self.bodies.set_state(tid, next);
@@ -137,18 +137,18 @@ impl Guest {
         let args = with_remaining_timeout(call.nr, call.args, call.remaining_timeout);
         let gathered = gather_classified(call.class, call.nr, &args, call.transferred, &view);
         let missing = view.missing_page();
-        let mask = mask_argument(call.nr, &call.args, &view);
+        let mask = signal_mask_argument(call.nr, &call.args, &view);
         if mask.is_some_and(|mask| has_pending_signal(bodies, tid, mask)) {
-            if let (true, Ok(GatheredCall { scatter, split, .. })) = (call.is_unresolved, gathered) {
+            if let (true, Ok(GatheredCall { scatter, split, .. })) = (call.is_outcome_unknown, gathered) {
                 // Home may already have a result for the call, which takes precedence over the signal.
                 request_call_outcome(bodies, tid);
-                return call.wait_as(task, PendingKind::Forwarded { scatter, split });
+                return call.keep_waiting(task, CallWait::Forwarded { scatter, split });
             }
             // This call's mask unblocks a signal that is already pending here, which home does not know about.
             bodies.thread_mut(tid)?.signals.delivery_mask = mask;
-            return bodies.return_from_call(task, &call, RESTART_WITHOUT_HANDLER);
+            return bodies.return_from_call(task, &call, ERESTARTNOHAND);
         }
-        let GatheredCall { request, image, scatter, split, inexact } = match gathered {
+        let GatheredCall { request, input: image, scatter, split, deviation: inexact } = match gathered {
             Ok(plan) => plan,
             Err(_) if let Some(page) = missing => {
                 return self.apply_verdict(task, call, Verdict::FetchPage(page));
@@ -159,20 +159,20 @@ impl Guest {
             }
             Err(error) => return bodies.return_from_call(task, &call, -i64::from(error.errno())),
         };
-        if bodies.terms.allows_coming_home
-            && let Some(requirement) = home_requirement(call.nr, &image)
+        if bodies.permissions.allows_coming_home
+            && let Some(requirement) = reason_to_come_home(call.nr, &image)
         {
             return come_home_for_call(bodies, task, call, requirement);
         }
         if let Some(inexact) = inexact.filter(|_| call.transferred == 0 && bodies.can_come_home(tid)) {
             bodies.outbox.request_come_home(inexact.describe(call.nr, &call.args));
-            return call.wait_as(task, PendingKind::ComingHome);
+            return call.keep_waiting(task, CallWait::ComingHome);
         }
-        let forwarded = PendingKind::Forwarded { scatter, split };
+        let forwarded = CallWait::Forwarded { scatter, split };
         if mask.is_none() && must_yield_to_signal(bodies, &call) {
-            if call.is_unresolved {
+            if call.is_outcome_unknown {
                 request_call_outcome(bodies, tid);
-                return call.wait_as(task, forwarded);
+                return call.keep_waiting(task, forwarded);
             }
             let reply = Reply::without_outputs(call.restart_code);
             return self.complete_call(task, PendingCall { kind: forwarded, ..call }, reply);
@@ -181,27 +181,30 @@ impl Guest {
         if let Some(verdict) = verdict {
             return self.apply_verdict(task, call, verdict);
         }
-        let kind =
-            if call.class == Class::Special(Special::Mirror) { PendingKind::Mirrored } else { forwarded };
+        let kind = if call.class == Class::Special(Special::OnGuestAndHome) {
+            CallWait::HomeThenLocal
+        } else {
+            forwarded
+        };
         bodies.thread_mut(tid)?.signals.mask_in_call = mask;
-        let can_resume_at_home =
-            request.anchor.is_some() || !timeouts::restart_block_has_pointer(call.nr.into(), &call.args);
+        let can_resume_at_home = request.mirrored_buffer.is_some()
+            || !timeouts::restart_block_has_pointer(call.nr.into(), &call.args);
         let attempt = match call.remaining_timeout {
-            RemainingTimeout::AtHome if can_resume_at_home => Attempt::Resumed,
-            _ if call.is_restarted => Attempt::Retry,
-            _ => Attempt::First,
+            RemainingTimeout::InRestartBlock if can_resume_at_home => CallAttempt::Resumed,
+            _ if call.is_restarted => CallAttempt::Retry,
+            _ => CallAttempt::First,
         };
         bodies.send_call(tid, request, image.into(), attempt);
-        Ok(ThreadState::Waiting(task, PendingCall { kind, is_unresolved: false, ..call }))
+        Ok(ThreadState::Waiting(task, PendingCall { kind, is_outcome_unknown: false, ..call }))
     }
 
     /// Retries the call of a thread that was waiting for a page from home.
     pub(super) fn retry_call(&mut self, tid: HomePid) -> NextState {
         match self.bodies.thread_mut(tid)?.take_state() {
             ThreadState::Waiting(task, call) => self.dispatch(task, call),
-            ThreadState::Trapped(task, TrapWait::ExecStrings(_)) => self.forward_exec(Trap::new(tid, task)?),
+            ThreadState::Trapped(task, TrapWait::ExecArgsPage(_)) => self.forward_exec(Trap::new(tid, task)?),
             ThreadState::Trapped(task, TrapWait::OutputPage(signal, _)) => {
-                self.resolve_then_deliver(tid, task, signal)
+                self.settle_call_then_signal(tid, task, signal)
             }
             other => Ok(other),
         }
@@ -215,13 +218,17 @@ impl Guest {
         match (gather(nr, &trap.registers.arguments(), &view), view.missing_page()) {
             (Ok(plan), _) => {
                 let seq = self.bodies.next_seq(tid)?;
-                self.send_task_change(tid, FromBody::Exec { seq, request: plan.request }, plan.image.into());
+                self.send_lifecycle_message(
+                    tid,
+                    FromBody::Exec { seq, request: plan.request },
+                    plan.input.into(),
+                );
                 trap.wait_for(TrapWait::Exec)
             }
             (Err(_), Some(page)) => {
                 let pid = self.bodies.pid_of(tid).ok_or(ThreadLost)?;
                 request_page(&mut self.bodies, pid, page);
-                trap.wait_for(TrapWait::ExecStrings(page))
+                trap.wait_for(TrapWait::ExecArgsPage(page))
             }
             (Err(error), None) if error.is_forwarding_limit() => {
                 come_home_for_trap(&mut self.bodies, trap, (name(nr), error.errno()))
@@ -237,18 +244,19 @@ impl Guest {
 fn must_yield_to_signal(bodies: &Bodies, call: &PendingCall) -> bool {
     bodies.threads.get(&call.tid).is_some_and(Thread::is_woken_by_signal)
         && call.file != Some(FileClass::Regular)
-        && call.class != Class::Special(Special::Mirror)
+        && call.class != Class::Special(Special::OnGuestAndHome)
 }
 
 /// Forces a restart of a call that a signal interrupted before its notification was read, regardless of
 /// `SA_RESTART`. Nothing was executed, and calls that never block must not fail with EINTR.
 pub(super) fn restart_unread_call(bodies: &Bodies, tid: HomePid, task: &Stopped) -> Result<(), TraceError> {
     let registers = task.registers()?;
-    if is_interrupted(&registers)
+    if is_call_interrupted(&registers)
         && bodies.threads.get(&tid).is_some_and(|thread| !thread.interrupted_at_home)
-        && u32::try_from(registers.orig_rax).is_ok_and(|nr| !is_unfiltered(nr, &registers.arguments()))
+        && u32::try_from(registers.orig_rax)
+            .is_ok_and(|nr| !is_allowed_by_seccomp(nr, &registers.arguments()))
     {
-        task.set_registers(&Registers { rax: RESTART_ALWAYS.cast_unsigned(), ..registers })?;
+        task.set_registers(&Registers { rax: ERESTARTNOINTR.cast_unsigned(), ..registers })?;
     }
     Ok(())
 }

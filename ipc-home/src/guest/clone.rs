@@ -22,14 +22,14 @@ pub(super) fn decode_clone(
         CloneFlags::Fixed(flags) => {
             [flags.unsigned_abs().into(), 0, 0, 0, libc::SIGCHLD.unsigned_abs().into(), 0, 0, 0]
         }
-        CloneFlags::Argument => {
+        CloneFlags::InFirstArg => {
             let (flags, exit_signal) = (first & !EXIT_SIGNAL_BITS, first & EXIT_SIGNAL_BITS);
-            let (stack, stack_size) = stack_below(second);
+            let (stack, stack_size) = stack_base_and_size(second);
             // clone(2) uses the same argument for the parent TID and the pidfd.
             [flags, third, fourth, third, exit_signal, stack, stack_size, fifth]
         }
-        CloneFlags::Structure if second < CLONE_ARGS_BYTES_MIN => return Err(libc::EINVAL),
-        CloneFlags::Structure => read_words(memory, first).ok_or(libc::EFAULT)?,
+        CloneFlags::InCloneArgs if second < CLONE_ARGS_BYTES_MIN => return Err(libc::EINVAL),
+        CloneFlags::InCloneArgs => read_words(memory, first).ok_or(libc::EFAULT)?,
     };
     let pidfd = (flags & CLONE_PIDFD != 0).then_some(RemoteAddr::new(pidfd));
     if flags & (NAMESPACE_FLAGS | CLONE_INTO_CGROUP) != 0 || is_thread(flags) && pidfd.is_some() {
@@ -44,7 +44,7 @@ pub(super) fn decode_clone(
 
 /// Converts the top of a stack, which clone(2) takes, to the base and size that clone3(2) takes. clone3 rejects a base
 /// of 0 with a size, so a top of 1 cannot be expressed and fails with EINVAL.
-fn stack_below(top: u64) -> (u64, u64) {
+fn stack_base_and_size(top: u64) -> (u64, u64) {
     let size = if top == 0 { 0 } else { (top - 1).clamp(1, NOMINAL_STACK_BYTES) };
     (top - size, size)
 }
@@ -76,7 +76,7 @@ mod tests {
 
     #[test]
     fn a_stack_top_near_zero_does_not_underflow() {
-        assert_eq!([0, 1, 2, 16, 17].map(stack_below), [(0, 0), (0, 1), (1, 1), (1, 15), (1, 16)]);
-        assert_eq!(stack_below(0x7000), (0x6ff0, 16));
+        assert_eq!([0, 1, 2, 16, 17].map(stack_base_and_size), [(0, 0), (0, 1), (1, 1), (1, 15), (1, 16)]);
+        assert_eq!(stack_base_and_size(0x7000), (0x6ff0, 16));
     }
 }

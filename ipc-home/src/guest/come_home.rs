@@ -3,15 +3,15 @@
 //! resume here and the call requests it again.
 
 use machine::pid::HomePid;
-use machine::sys::ptrace::RESTART_ALWAYS;
-use migration::process::remote::Remote;
+use machine::sys::ptrace::ERESTARTNOINTR;
+use migration::process::remote::Injector;
 use migration::process::tracee::{Running, Stopped};
 
 use super::Guest;
 use super::bodies::Bodies;
 use super::mapping::unmap_reservation;
 use super::replies::Reply;
-use super::state::{NO_CHILD, NextState, PendingCall, PendingKind, PendingMap, ThreadState, TrapWait};
+use super::state::{CallWait, NO_CHILD, NextState, PendingCall, PendingMmap, ThreadState, TrapWait};
 use super::trap::Trap;
 use crate::syscall::at_home::{self, Reach};
 use crate::syscall::marshal::SplitKind;
@@ -19,7 +19,7 @@ use crate::syscall::{describe, name};
 
 /// The permissions that home grants a family.
 #[derive(Clone, Copy, Debug, Default, serde::Serialize, serde::Deserialize)]
-pub struct Terms {
+pub struct FamilyPermissions {
     /// Home takes the family back on request.
     pub allows_coming_home: bool,
     /// Home lets a program access the memory of other processes of its user.
@@ -28,7 +28,7 @@ pub struct Terms {
 
 /// Why a system call needs the program to be at home, as `homing why` shows it, and the errno with which the call fails
 /// if the program may not come home.
-pub(super) type Requirement = (&'static str, i32);
+pub(super) type ReasonAndErrno = (&'static str, i32);
 
 impl Guest {
     /// Handles home's reply that only the program itself can make this call.
@@ -38,7 +38,7 @@ impl Guest {
         let next = match thread.take_state() {
             ThreadState::Waiting(task, call) => {
                 let reason = match call.kind {
-                    PendingKind::Forwarded { split: Some(split), .. }
+                    CallWait::Forwarded { split: Some(split), .. }
                         if matches!(split.kind, SplitKind::Write | SplitKind::Send) =>
                     {
                         "a write of more than 256 KiB that must stay whole"
@@ -52,12 +52,12 @@ impl Guest {
             }
             // Home recalls the family by itself in this case, so no request is needed.
             ThreadState::Trapped(task, TrapWait::Clone(pending_clone)) if pending_clone.tid == NO_CHILD => {
-                wait_for_home(Trap { tid, task, registers: pending_clone.registers })
+                hold_until_home(Trap { tid, task, registers: pending_clone.registers })
             }
             // The thread is frozen. Restart the call wherever it resumes.
             other => {
                 thread.state = other;
-                return self.on_reply(tid, seq, Reply::without_outputs(RESTART_ALWAYS));
+                return self.on_reply(tid, seq, Reply::without_outputs(ERESTARTNOINTR));
             }
         };
         self.bodies.set_state(tid, next);
@@ -70,23 +70,27 @@ pub(super) fn come_home_for_call(
     bodies: &mut Bodies,
     task: Running,
     call: PendingCall,
-    (reason, errno): Requirement,
+    (reason, errno): ReasonAndErrno,
 ) -> NextState {
     if reason == name(call.nr) && bodies.can_come_home(call.tid) {
         bodies.outbox.request_come_home(describe(call.nr, &call.args));
     }
     if try_come_home(bodies, call.tid, reason) {
-        return call.wait_as(task, PendingKind::ComingHome);
+        return call.keep_waiting(task, CallWait::ComingHome);
     }
     bodies.return_from_call(task, &call, -i64::from(errno))
 }
 
 /// Brings the family home for a call that ptrace has stopped. A program that may not come home gets `errno`.
-pub(super) fn come_home_for_trap(bodies: &mut Bodies, trap: Trap, (reason, errno): Requirement) -> NextState {
+pub(super) fn come_home_for_trap(
+    bodies: &mut Bodies,
+    trap: Trap,
+    (reason, errno): ReasonAndErrno,
+) -> NextState {
     if !try_come_home(bodies, trap.tid, reason) {
         return trap.skip_call(-i64::from(errno));
     }
-    wait_for_home(trap)
+    hold_until_home(trap)
 }
 
 /// Unmaps the addresses reserved for a mapping, if any, and brings the family home so that the program makes the
@@ -95,11 +99,12 @@ pub(super) fn come_home_for_mmap(
     bodies: &mut Bodies,
     tid: HomePid,
     mut task: Stopped,
-    map: PendingMap,
-    requirement: Requirement,
+    map: PendingMmap,
+    requirement: ReasonAndErrno,
 ) -> NextState {
     if map.is_reserved {
-        let mut remote = Remote::trapping(&bodies.waiter, task, bodies.reserved_region.code())?;
+        let mut remote =
+            Injector::with_trap_code(&bodies.waiter, task, bodies.reserved_region.code_address())?;
         unmap_reservation(&mut remote, map)?;
         task = remote.restore()?;
     }
@@ -109,7 +114,7 @@ pub(super) fn come_home_for_mmap(
 /// Asks home to take the family back. Returns false, and counts the refusal, if this thread may not bring it home.
 pub(super) fn try_come_home(bodies: &mut Bodies, tid: HomePid, reason: &'static str) -> bool {
     if !bodies.can_come_home(tid) {
-        *bodies.outbox.refused.entry(reason).or_default() += 1;
+        *bodies.outbox.refused_calls.entry(reason).or_default() += 1;
         return false;
     }
     bodies.outbox.request_come_home(reason.to_owned());
@@ -117,30 +122,30 @@ pub(super) fn try_come_home(bodies: &mut Bodies, tid: HomePid, reason: &'static 
 }
 
 /// Rewinds a thread in a seccomp stop and holds it until the family is home.
-pub(super) fn wait_for_home(trap: Trap) -> NextState {
+pub(super) fn hold_until_home(trap: Trap) -> NextState {
     Ok(ThreadState::Trapped(trap.rewind_to_syscall()?, TrapWait::ComingHome))
 }
 
 /// Returns why a call that could be forwarded must still be made by the program itself, and the errno if it may not
 /// come home.
-pub(super) fn home_requirement(nr: u32, image: &[u8]) -> Option<Requirement> {
+pub(super) fn reason_to_come_home(nr: u32, image: &[u8]) -> Option<ReasonAndErrno> {
     if opens_proc_mem(nr, image) {
         return Some(("/proc/self/mem", libc::ENOENT));
     }
-    has_notify_cookie(nr, image).then_some(("mq_notify", libc::ENOSYS))
+    is_mq_notify_thread(nr, image).then_some(("mq_notify", libc::ENOSYS))
 }
 
 /// Returns whether a call may open `/proc/PID/mem`, by any path. Writes to that file must reach the memory that the
 /// program runs in. For confined programs, home itself denies the open.
 fn opens_proc_mem(nr: u32, image: &[u8]) -> bool {
-    let is_open = || at_home::at_home(nr).is_some_and(|call| matches!(call.reach, Reach::File(_)));
+    let is_open = || at_home::call_properties(nr).is_some_and(|call| matches!(call.reach, Reach::File(_)));
     let is_mem_path = |path: &[u8]| path == b"mem" || path.ends_with(b"/mem") && path != b"/dev/mem";
     image.len() >= 3 && is_open() && image.split(|byte| *byte == 0).any(is_mem_path)
 }
 
 /// Returns whether this is an `mq_notify` with `SIGEV_THREAD`, whose event points to a cookie that the kernel reads
 /// from the program's memory.
-fn has_notify_cookie(nr: u32, image: &[u8]) -> bool {
+fn is_mq_notify_thread(nr: u32, image: &[u8]) -> bool {
     let notify = image.get(12..16).and_then(|word| word.try_into().ok()).map(i32::from_le_bytes);
     i64::from(nr) == libc::SYS_mq_notify && notify == Some(libc::SIGEV_THREAD)
 }

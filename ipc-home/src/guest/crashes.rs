@@ -11,7 +11,7 @@ use bytes::Bytes;
 use machine::pid::HomePid;
 use machine::procfs;
 use machine::sys::ptrace::SigInfo;
-use machine::sys::signal::{self, DUMPED_AT_HOME, bit, is_in};
+use machine::sys::signal::{self, CORE_DUMP_SIGNALS, bit, is_in};
 use migration::process::tracee::Stopped;
 use migration::travel::image::ThreadImage;
 
@@ -21,7 +21,7 @@ use super::bodies::Bodies;
 use super::replies::{Reply, is_restart};
 use super::state::{NextState, ThreadState, TrapWait};
 use super::trap::{Trap, resume};
-use crate::protocol::{Attempt, FromBody};
+use crate::protocol::{CallAttempt, FromBody};
 use crate::syscall::marshal::Request;
 
 /// A fatal signal that has not been delivered yet.
@@ -48,8 +48,8 @@ impl Crashes {
     pub(super) fn add_fatal_signal(&self, pid: HomePid, thread_image: &mut ThreadImage) {
         if let Some(Crash { info, .. }) = self.by_pid.get(&pid).filter(|crash| crash.tid == thread_image.tid)
         {
-            thread_image.pending.insert(0, info.0.to_vec());
-            thread_image.mask &= !bit(info.signo());
+            thread_image.pending_signals.insert(0, info.0.to_vec());
+            thread_image.signal_mask &= !bit(info.signo());
         }
     }
 }
@@ -73,7 +73,7 @@ impl Guest {
     }
 
     /// Handles home's reply to `getrlimit`, in which the soft limit follows the 4-byte output length.
-    pub(super) fn on_core_limit(&mut self, trap: Trap, number: i32, reply: Reply<'_>) -> NextState {
+    pub(super) fn on_core_limit_reply(&mut self, trap: Trap, number: i32, reply: Reply<'_>) -> NextState {
         if is_restart(reply.result) {
             return request_core_limit(&mut self.bodies, trap.tid, trap.task, number);
         }
@@ -86,7 +86,7 @@ impl Guest {
 
     fn deliver_fatal_signal(&mut self, tid: HomePid, task: Stopped, number: i32) -> NextState {
         if let Some(pid) = self.bodies.pid_of(tid) {
-            self.accounts.close_account(&self.bodies, pid);
+            self.cpu_accounts.save_final_usage(&self.bodies, pid);
         }
         resume(task, number)
     }
@@ -95,7 +95,7 @@ impl Guest {
     /// another attempt.
     pub(super) fn kill_crashed(&mut self) {
         for (pid, Crash { tid, info }) in self.crashes.by_pid.clone() {
-            self.accounts.close_account(&self.bodies, pid);
+            self.cpu_accounts.save_final_usage(&self.bodies, pid);
             let Some(process) = self.bodies.processes.get_mut(&pid).filter(|process| !process.is_exiting)
             else {
                 continue;
@@ -103,21 +103,21 @@ impl Guest {
             process.is_exiting = true;
             // This fails only if the body is already dead.
             let _ = signal::kill(process.outer_pid, libc::SIGKILL);
-            self.send_task_change(tid, FromBody::ProcessKilled(info.signo()), Bytes::new());
+            self.send_lifecycle_message(tid, FromBody::ProcessKilled(info.signo()), Bytes::new());
         }
     }
 }
 
 /// Returns whether the signal that a thread has stopped for will dump core.
 pub(super) fn dumps_core(task: &Stopped, number: i32) -> bool {
-    is_in(DUMPED_AT_HOME, number)
+    is_in(CORE_DUMP_SIGNALS, number)
         && procfs::signals(task.tid()).is_ok_and(|signals| !is_in(signals.caught | signals.ignored, number))
 }
 
 /// Asks home for the program's `RLIMIT_CORE`, and keeps the thread stopped before the fatal `signal` until the reply.
 fn request_core_limit(bodies: &mut Bodies, tid: HomePid, task: Stopped, signal: i32) -> NextState {
-    let request = Request::plain(libc::SYS_getrlimit, [libc::RLIMIT_CORE.into(), 0, 0, 0, 0, 0]);
-    bodies.send_call(tid, with_output_buffer(request, 1, RLIMIT_BYTES), Bytes::new(), Attempt::First);
+    let request = Request::without_pointers(libc::SYS_getrlimit, [libc::RLIMIT_CORE.into(), 0, 0, 0, 0, 0]);
+    bodies.send_call(tid, with_output_buffer(request, 1, RLIMIT_BYTES), Bytes::new(), CallAttempt::First);
     Ok(ThreadState::Trapped(task, TrapWait::CoreLimit(signal)))
 }
 

@@ -7,13 +7,13 @@ use machine::sys::wait::Event;
 use migration::process::tracee::Stopped;
 
 use super::calls::restart_unread_call;
-use super::come_home::{come_home_for_trap, try_come_home, wait_for_home};
+use super::come_home::{come_home_for_trap, hold_until_home, try_come_home};
 use super::handlers::FamilyEvent;
 use super::ignored_sigtrap::correct_old_sigtrap_action;
 use super::mapping::{on_local_mmap_exit, on_mmap, run_local_mmap};
 use super::outbox::Effect;
 use super::read_only::on_mprotect;
-use super::signals::{on_handler_entry, on_interrupt_stop, on_sigreturn};
+use super::signals::{on_interrupt_stop, on_signal_handler_entry, on_sigreturn};
 use super::spawn::on_first_stop;
 use super::state::{NextState, ThreadState};
 use super::trap::{Trap, resume};
@@ -25,30 +25,30 @@ use crate::syscall::vocabulary::{Class, Special};
 
 impl Guest {
     /// Handles a wait event of a task that the warden traces.
-    pub fn wait_event(&mut self, outer_tid: LocalPid, event: Event) {
+    pub fn on_wait_event(&mut self, outer_tid: LocalPid, event: Event) {
         if event.is_terminated() {
             return self.on_task_exit(outer_tid, event);
         }
-        let Some(&tid) = self.bodies.tid_by_outer_tid.get(&outer_tid) else {
+        let Some(&tid) = self.bodies.home_tids.get(&outer_tid) else {
             self.clones.early_stops.insert(outer_tid);
             return;
         };
         let Some(thread) = self.bodies.threads.get_mut(&tid) else { return };
         let next = match thread.take_state() {
             ThreadState::Running(task) => self.on_stop_while_running(tid, task.stopped(), event),
-            ThreadState::Stepping(task, stepping) => {
+            ThreadState::LeavingVdso(task, stepping) => {
                 self.on_step_event(tid, task.stopped(), event, *stepping)
             }
             // The stop that was requested together with a response arrives while that response is still in flight.
             ThreadState::Waiting(task, _) => self.on_stop(tid, task.stopped(), event),
-            ThreadState::Mapping(task, args) if event != Event::Syscall => {
+            ThreadState::InMmap(task, args) if event != Event::Syscall => {
                 run_local_mmap(task.stopped(), args)
             }
-            ThreadState::Mapping(task, args) => {
+            ThreadState::InMmap(task, args) => {
                 on_local_mmap_exit(&mut self.bodies, tid, task.stopped(), args)
             }
             ThreadState::InGetrusage(task) => self.on_getrusage_exit(tid, task.stopped(), event),
-            ThreadState::EnteringHandler(task, mask) => on_handler_entry(task.stopped(), mask),
+            ThreadState::EnteringHandler(task, mask) => on_signal_handler_entry(task.stopped(), mask),
             ThreadState::New(task) => on_first_stop(&mut self.bodies, tid, task.stopped()),
             other => Ok(other),
         };
@@ -81,7 +81,7 @@ impl Guest {
     fn on_seccomp_stop(&mut self, trap: Trap) -> NextState {
         let (bodies, tid, exit_status) = (&mut self.bodies, trap.tid, low_i32(trap.registers.rdi));
         if self.crashes.has_crashed(bodies, tid) {
-            return wait_for_home(trap);
+            return hold_until_home(trap);
         }
         let row = u32::try_from(trap.registers.orig_rax).ok().and_then(row);
         let special = match row.map(|row| (row.name, row.class)) {
@@ -102,17 +102,17 @@ impl Guest {
                 // be rebuilt elsewhere.
                 let is_leader_of_others = bodies.pid_of(tid) == Some(tid) && bodies.thread_count(tid) > 1;
                 if is_leader_of_others && try_come_home(bodies, tid, "the end of its first thread") {
-                    return wait_for_home(trap);
+                    return hold_until_home(trap);
                 }
-                self.send_task_change(tid, FromBody::ThreadExit(exit_status), Bytes::new());
+                self.send_lifecycle_message(tid, FromBody::ThreadExit(exit_status), Bytes::new());
                 trap.resume()
             }
             Special::ExitGroup => {
                 if let Some(pid) = bodies.pid_of(tid) {
-                    self.accounts.close_account(bodies, pid);
+                    self.cpu_accounts.save_final_usage(bodies, pid);
                     bodies.processes.entry(pid).and_modify(|process| process.is_exiting = true);
                 }
-                self.send_task_change(tid, FromBody::ProcessExit(exit_status), Bytes::new());
+                self.send_lifecycle_message(tid, FromBody::ProcessExit(exit_status), Bytes::new());
                 trap.resume()
             }
             _ => trap.resume(),
@@ -121,8 +121,8 @@ impl Guest {
 
     fn on_task_exit(&mut self, outer_tid: LocalPid, event: Event) {
         self.clones.early_stops.remove(&outer_tid);
-        self.accounts.add_exited_body(outer_tid);
-        let Some(tid) = self.bodies.tid_by_outer_tid.remove(&outer_tid) else { return };
+        self.cpu_accounts.add_exited_body(outer_tid);
+        let Some(tid) = self.bodies.home_tids.remove(&outer_tid) else { return };
         tracing::debug!(?tid, ?event, "a body thread exited");
         let Some(pid) = self.bodies.pid_of(tid) else { return };
         let Some(process) = self.bodies.processes.get(&pid) else { return };
@@ -132,7 +132,7 @@ impl Guest {
         if let Event::Killed(number) = event
             && !process.is_exiting
         {
-            self.send_task_change(tid, FromBody::ProcessKilled(number), Bytes::new());
+            self.send_lifecycle_message(tid, FromBody::ProcessKilled(number), Bytes::new());
         }
         self.bodies.processes.remove(&pid);
         self.crashes.by_pid.remove(&pid);
@@ -142,7 +142,7 @@ impl Guest {
         for thread in self.bodies.threads.values_mut() {
             thread.vfork_child.take_if(|child| *child == pid);
         }
-        self.bodies.tid_by_outer_tid.retain(|_, tid| self.bodies.threads.contains_key(tid));
+        self.bodies.home_tids.retain(|_, tid| self.bodies.threads.contains_key(tid));
         self.bodies.outbox.push(Effect::ProcessExited { pid });
     }
 

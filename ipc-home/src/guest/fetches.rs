@@ -6,27 +6,27 @@ use std::ops::Range;
 /// The requests to home for file pages that have no reply yet, by start address, which is the only identifier in a
 /// reply.
 #[derive(Debug, Default)]
-pub(super) struct PendingFetches(BTreeMap<u64, Fetch>);
+pub(super) struct PendingPageFetches(BTreeMap<u64, PageFetch>);
 
 /// One request to home for file pages that has no reply yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Fetch {
+pub(super) struct PageFetch {
     /// End of the range in which threads may be waiting for the reply. It can extend past the requested pages.
     pub(super) end: u64,
     /// The range was remapped after the request, so the reply may contain pages of the previous mapping.
     pub(super) is_outdated: bool,
 }
 
-impl PendingFetches {
+impl PendingPageFetches {
     /// Records that a thread waits for file pages in this range. Returns false if a pending request to home already
     /// starts at the same address. That request's reply wakes the thread, which faults again if its page is still
     /// missing.
-    pub(super) fn record_wait(&mut self, range: Range<u64>) -> bool {
+    pub(super) fn record_waiting_range(&mut self, range: Range<u64>) -> bool {
         if let Some(pending) = self.0.get_mut(&range.start) {
             pending.end = pending.end.max(range.end);
             return false;
         }
-        self.0.insert(range.start, Fetch { end: range.end, is_outdated: false });
+        self.0.insert(range.start, PageFetch { end: range.end, is_outdated: false });
         true
     }
 
@@ -43,7 +43,7 @@ impl PendingFetches {
     }
 
     /// Removes and returns the request that a reply belongs to.
-    pub(super) fn take_request(&mut self, start: u64) -> Option<Fetch> {
+    pub(super) fn take_request(&mut self, start: u64) -> Option<PageFetch> {
         self.0.remove(&start)
     }
 }
@@ -54,13 +54,16 @@ mod tests {
 
     #[test]
     fn a_fault_in_a_new_mapping_does_not_revive_the_request_of_the_old_one() {
-        let mut fetches = PendingFetches::default();
-        assert!(fetches.record_wait(0x1_0000..0x1_4000) && fetches.record_wait(0x2_0000..0x3_0000));
+        let mut fetches = PendingPageFetches::default();
+        assert!(
+            fetches.record_waiting_range(0x1_0000..0x1_4000)
+                && fetches.record_waiting_range(0x2_0000..0x3_0000)
+        );
         assert!(fetches.overlaps(&(0x1_3000..0x1_5000)) && !fetches.overlaps(&(0x1_4000..0x2_0000)));
         fetches.mark_outdated(0x1_0000..0x2_0000);
-        assert!(!fetches.record_wait(0x1_0000..0x2_0000));
-        assert_eq!(fetches.take_request(0x1_0000), Some(Fetch { end: 0x2_0000, is_outdated: true }));
-        assert_eq!(fetches.take_request(0x2_0000), Some(Fetch { end: 0x3_0000, is_outdated: false }));
-        assert!(fetches.record_wait(0x1_0000..0x2_0000));
+        assert!(!fetches.record_waiting_range(0x1_0000..0x2_0000));
+        assert_eq!(fetches.take_request(0x1_0000), Some(PageFetch { end: 0x2_0000, is_outdated: true }));
+        assert_eq!(fetches.take_request(0x2_0000), Some(PageFetch { end: 0x3_0000, is_outdated: false }));
+        assert!(fetches.record_waiting_range(0x1_0000..0x2_0000));
     }
 }

@@ -3,7 +3,7 @@
 use std::os::fd::AsFd;
 
 use machine::pid::HomePid;
-use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers};
+use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, RESTART_BLOCK, Registers};
 use machine::sys::seccomp::{self, NotificationReply};
 use machine::sys::wait::Event;
 use migration::leave::freeze::{FrozenProcess, FrozenThread};
@@ -12,12 +12,12 @@ use migration::process::tracee::{Running, Stopped, TraceError};
 use migration::travel::image::{ProcessImage, RemainingTimeout, ThreadImage};
 
 use super::Guest;
-use super::accounts::complete_account;
+use super::accounts::add_earlier_cpu_time;
 use super::bodies::wait_until_asleep;
 use super::ignored_sigtrap::add_ignored_sigtrap;
-use super::open_calls::reenter_open_call;
+use super::open_calls::reenter_interrupted_call;
 use super::replies::Reply;
-use super::state::{InFlight, InterruptedCall, NextState, PendingCall, PendingKind, ThreadState, TrapWait};
+use super::state::{CallWait, InFlightCall, InterruptedCall, NextState, PendingCall, ThreadState, TrapWait};
 use super::thread::Thread;
 use super::trap::Trap;
 use crate::protocol::FileClass;
@@ -38,7 +38,7 @@ impl Guest {
     /// Returns whether a thread is in an operation that must finish before a freeze: a clone, an exec, a mapping, a
     /// call that a handler holds, or the entry to a signal handler. It is also true while a direct channel is open.
     #[must_use]
-    pub fn is_busy(&self) -> bool {
+    pub fn must_delay_freeze(&self) -> bool {
         if !self.handlers.are_drained() {
             return true;
         }
@@ -50,11 +50,11 @@ impl Guest {
                 || match &thread.state {
                     ThreadState::Trapped(_, TrapWait::ComingHome) => false,
                     ThreadState::Trapped(..)
-                    | ThreadState::Mapping(..)
+                    | ThreadState::InMmap(..)
                     | ThreadState::EnteringHandler(..)
                     | ThreadState::New(_) => true,
                     ThreadState::Waiting(_, call) => {
-                        !matches!(call.kind, PendingKind::Forwarded { .. } | PendingKind::ComingHome)
+                        !matches!(call.kind, CallWait::Forwarded { .. } | CallWait::ComingHome)
                     }
                     _ => false,
                 }
@@ -64,14 +64,14 @@ impl Guest {
     /// Returns whether any thread is in a read or write that is forwarded in pieces. Such a call can be interrupted at
     /// any point, but a program that migrates home then sees a short count, so it is better to let the call finish.
     #[must_use]
-    pub fn split_calls(&self) -> SplitCalls {
+    pub fn piecewise_io(&self) -> PiecewiseIo {
         let calls = self.bodies.threads.values().filter_map(|thread| {
             let ThreadState::Waiting(_, call) = &thread.state else { return None };
-            matches!(call.kind, PendingKind::Forwarded { split: Some(_), .. }).then_some(call.file)
+            matches!(call.kind, CallWait::Forwarded { split: Some(_), .. }).then_some(call.file)
         });
-        calls.fold(SplitCalls::None, |all, file| match file {
-            Some(FileClass::Regular) => SplitCalls::WillFinish,
-            _ if all == SplitCalls::None => SplitCalls::MayBlock,
+        calls.fold(PiecewiseIo::None, |all, file| match file {
+            Some(FileClass::Regular) => PiecewiseIo::WillFinish,
+            _ if all == PiecewiseIo::None => PiecewiseIo::MayBlock,
             _ => all,
         })
     }
@@ -96,21 +96,21 @@ impl Guest {
                 }
                 ThreadState::Waiting(task, call) => {
                     interrupt(&task)?;
-                    if let PendingKind::Forwarded { scatter, split } = call.kind {
-                        thread.in_flight = Some(InFlight { scatter, split });
+                    if let CallWait::Forwarded { scatter, split } = call.kind {
+                        thread.in_flight_call = Some(InFlightCall { scatter, split });
                         let PendingCall { nr, args, transferred, .. } = call;
                         thread.interrupted_call = Some(InterruptedCall {
                             nr,
                             args,
-                            remaining_timeout: RemainingTimeout::Whole,
+                            remaining_timeout: RemainingTimeout::Original,
                             transferred,
                             has_started: true,
-                            is_unresolved: true,
-                            restart_code: RESTART_ALWAYS,
+                            is_outcome_unknown: true,
+                            restart_code: ERESTARTNOINTR,
                         });
                     }
                     if let Some(process) = self.bodies.processes.get(&thread.pid) {
-                        let restart = NotificationReply::Return(RESTART_ALWAYS);
+                        let restart = NotificationReply::Return(ERESTARTNOINTR);
                         wait_until_asleep(task.tid());
                         // ENOENT means that the thread was killed. Its exit is reported separately.
                         let _ = seccomp::reply(process.listener.as_fd(), call.notification_id, restart);
@@ -143,13 +143,13 @@ impl Guest {
         let mut signal = None;
         if let Event::Signal(_) = event {
             let info = task.signal_info()?;
-            signal = Some(self.signals.take_original(&info).unwrap_or(info));
+            signal = Some(self.signals.take_original_siginfo(&info).unwrap_or(info));
         }
         if event == Event::Seccomp {
             task = Trap::new(tid, task)?.rewind_to_syscall()?;
         } else {
             // Not at a seccomp stop, where the kernel would execute the call that the registers specify.
-            reenter_open_call(&self.bodies, tid, &task)?;
+            reenter_interrupted_call(&self.bodies, tid, &task)?;
         }
         let thread = self.bodies.thread_mut(tid)?;
         thread.signals.undelivered = signal.or(thread.signals.undelivered);
@@ -163,7 +163,7 @@ impl Guest {
     /// Returns the TID and sequence number of each call that home has yet to reply to, for logs.
     #[must_use]
     pub fn calls_in_flight(&self) -> Vec<(HomePid, u64)> {
-        let threads = self.bodies.threads.iter().filter(|(_, thread)| thread.in_flight.is_some());
+        let threads = self.bodies.threads.iter().filter(|(_, thread)| thread.in_flight_call.is_some());
         threads.map(|(tid, thread)| (*tid, thread.seq)).collect()
     }
 
@@ -176,7 +176,7 @@ impl Guest {
     }
 
     /// Hands the threads of a frozen process over to the caller, for capturing.
-    pub fn take_threads(&mut self, pid: HomePid) -> Option<FrozenProcess> {
+    pub fn take_frozen_threads(&mut self, pid: HomePid) -> Option<FrozenProcess> {
         let outer_pid = self.bodies.processes.get(&pid)?.outer_pid;
         let mut threads = Vec::new();
         let mut tids = self.bodies.tids_of(pid);
@@ -187,13 +187,13 @@ impl Guest {
                 threads.push(FrozenThread { task, signal: thread.signals.undelivered.take() });
             }
         }
-        Some(FrozenProcess { pid: outer_pid, threads, waits: Waits::default() })
+        Some(FrozenProcess { pid: outer_pid, threads, blocked_calls: Waits::default() })
     }
 
-    /// Takes back the threads that [`Guest::take_threads`] handed out.
-    pub fn return_threads(&mut self, frozen: FrozenProcess) {
+    /// Takes back the threads that [`Guest::take_frozen_threads`] handed out.
+    pub fn put_back_threads(&mut self, frozen: FrozenProcess) {
         for FrozenThread { task, signal } in frozen.threads {
-            let Some(tid) = self.bodies.tid_by_outer_tid.get(&task.tid()) else { continue };
+            let Some(tid) = self.bodies.home_tids.get(&task.tid()) else { continue };
             if let Some(thread) = self.bodies.threads.get_mut(tid) {
                 thread.state = ThreadState::Frozen(task);
                 thread.signals.undelivered = signal;
@@ -207,8 +207,8 @@ impl Guest {
         self.freeze.is_captured = true;
 
         add_ignored_sigtrap(&self.bodies, image);
-        self.signals.restore_original_siginfo(&mut image.pending);
-        complete_account(&self.bodies, image.pid, &mut image.account);
+        self.signals.restore_original_siginfo(&mut image.pending_signals);
+        add_earlier_cpu_time(&self.bodies, image.pid, &mut image.cpu_account);
         image.threads.iter_mut().for_each(|thread_image| self.complete_thread_image(thread_image));
     }
 
@@ -216,9 +216,9 @@ impl Guest {
     /// sequence number.
     fn complete_thread_image(&self, thread_image: &mut ThreadImage) {
         let Some(thread) = self.bodies.threads.get(&thread_image.tid) else { return };
-        thread_image.calls = thread.seq - u64::from(thread.in_flight.is_some());
-        thread_image.signals = thread.signals.last_number;
-        self.signals.restore_original_siginfo(&mut thread_image.pending);
+        thread_image.last_call_seq = thread.seq - u64::from(thread.in_flight_call.is_some());
+        thread_image.signals_forwarded = thread.signals.last_signal_seq;
+        self.signals.restore_original_siginfo(&mut thread_image.pending_signals);
         self.crashes.add_fatal_signal(thread.pid, thread_image);
         if let Some(interrupted) = thread.interrupted_call {
             (thread_image.remaining_timeout, thread_image.bytes_transferred) =
@@ -232,7 +232,7 @@ impl Guest {
         self.freeze.is_active = false;
         self.pressure.on_thaw();
         let was_captured = std::mem::take(&mut self.freeze.is_captured);
-        self.bodies.outbox.has_requested_home = false;
+        self.bodies.outbox.has_requested_recall = false;
         self.kill_crashed();
         for thread in self.bodies.threads.values_mut() {
             if was_captured {
@@ -240,7 +240,7 @@ impl Guest {
                 (thread.signals.sent_mask, thread.signals.blocked_at_home) = (None, 0);
             }
             thread.early_reply = None;
-            if thread.in_flight.take().is_some() {
+            if thread.in_flight_call.take().is_some() {
                 thread.seq -= 1;
             }
             // If the thread has died, its exit is reported separately.
@@ -255,7 +255,7 @@ impl Guest {
             self.on_signal(tid, number, &info);
         }
         // Resume into another stop, so that the kernel reports again which threads are stopped by job control.
-        self.start_with(|task| Ok(ThreadState::Running(task.resume_to_stop()?)));
+        self.resume_all_with(|task| Ok(ThreadState::Running(task.resume_to_stop()?)));
     }
 }
 
@@ -276,14 +276,14 @@ fn reissue_with_home_timeout(task: &Stopped) -> Result<Option<InterruptedCall>, 
     {
         return Ok(None);
     }
-    let restart_registers = Registers { rax: RESTART_WITHOUT_HANDLER.cast_unsigned(), ..registers };
+    let restart_registers = Registers { rax: ERESTARTNOHAND.cast_unsigned(), ..registers };
     task.set_registers(&restart_registers)?;
-    Ok(InterruptedCall::from_registers(&restart_registers, RemainingTimeout::AtHome, 0))
+    Ok(InterruptedCall::from_registers(&restart_registers, RemainingTimeout::InRestartBlock, 0))
 }
 
 /// Whether any reads or writes that are too large for one message, and so are forwarded in pieces, are in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SplitCalls {
+pub enum PiecewiseIo {
     /// No call is being forwarded in pieces.
     None,
     /// A call is being forwarded in pieces, and it may block on a peer indefinitely.

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use machine::pid::HomePid;
 use machine::sys::ptrace::{Registers, Resume};
 use machine::sys::uffd::{self, RegisterMode};
-use migration::process::remote::Remote;
+use migration::process::remote::Injector;
 use migration::process::tracee::{Stopped, TraceError};
 use migration::travel::image::{Advice, Backing, Vma};
 use migration::travel::layout;
@@ -18,22 +18,22 @@ use migration::travel::pages::PAGE;
 
 use super::Guest;
 use super::bodies::Bodies;
-use super::come_home::{Requirement, come_home_for_mmap, come_home_for_trap};
+use super::come_home::{ReasonAndErrno, come_home_for_mmap, come_home_for_trap};
 use super::process::overlaps;
 use super::read_only::record_file_mapping;
 use super::replies::Reply;
-use super::state::{NextState, PendingMap, ThreadLost, ThreadState, TrapWait};
+use super::state::{NextState, PendingMmap, ThreadLost, ThreadState, TrapWait};
 use super::trap::Trap;
-use super::unmapping::{on_parts_replaced, parts_at_home};
+use super::unmapping::{on_home_ranges_replaced, ranges_mapped_at_home};
 use crate::protocol::{FromBody, SharedMapping};
 
 impl Guest {
     /// Returns the IDs of the shared memory objects that any process has mapped, or `None` while that is uncertain.
     #[must_use]
-    pub fn mapped_memory(&self) -> Option<HashSet<u64>> {
+    pub fn mapped_shared_objects(&self) -> Option<HashSet<u64>> {
         let mut mapped = HashSet::new();
         for process in self.bodies.processes.values() {
-            mapped.extend(process.shared.mapped_in(process.outer_pid).ok()?);
+            mapped.extend(process.shared.objects_mapped_by(process.outer_pid).ok()?);
         }
         // A child that is being created may have a mapping that its parent has since removed.
         (!self.bodies.has_clone_in_progress()).then_some(mapped)
@@ -49,17 +49,17 @@ pub(super) fn on_mmap(bodies: &mut Bodies, trap: Trap) -> NextState {
         return come_home_for_trap(bodies, trap, requirement);
     }
     if is_private_memory(flags) {
-        if parts_at_home(bodies, trap.tid, addr, length).is_empty() {
+        if ranges_mapped_at_home(bodies, trap.tid, addr, length).is_empty() {
             return trap.resume();
         }
         if let Some(process) = bodies.process_of(trap.tid) {
-            process.write_history.begin_overmapping(addr..addr + length.next_multiple_of(PAGE));
+            process.write_history.begin_file_replacement(addr..addr + length.next_multiple_of(PAGE));
         }
         return run_local_mmap(trap.task, args);
     }
     if flags & MAP_FIXED != 0 && flags & MAP_FIXED_NOREPLACE != MAP_FIXED_NOREPLACE {
         // The existing mapping must survive if home refuses, so map at home first.
-        return map_at_home(bodies, trap, PendingMap { addr, length, is_reserved: false }, args);
+        return map_at_home(bodies, trap, PendingMmap { addr, length, is_reserved: false }, args);
     }
     // Let the local kernel choose the address.
     let anonymous_flags = flags & !MAP_TYPE | MAP_PRIVATE | MAP_ANONYMOUS;
@@ -69,7 +69,7 @@ pub(super) fn on_mmap(bodies: &mut Bodies, trap: Trap) -> NextState {
 
 /// Resumes a thread until its `mmap` returns from the guest's kernel. `args` are the program's original arguments.
 pub(super) fn run_local_mmap(task: Stopped, args: [u64; 6]) -> NextState {
-    Ok(ThreadState::Mapping(task.resume(Resume::Syscall, 0)?, args))
+    Ok(ThreadState::InMmap(task.resume(Resume::Syscall, 0)?, args))
 }
 
 /// Handles the completion of the local `mmap`, which has chosen an address or failed.
@@ -83,7 +83,7 @@ pub(super) fn on_local_mmap_exit(
     let [addr, length, _, flags, fd, offset] = args;
     if let Some(process) = bodies.process_of(tid).filter(|_| is_private_memory(flags)) {
         // The range is valid, because it had parts at home.
-        process.write_history.end_overmapping(addr..addr + length.next_multiple_of(PAGE));
+        process.write_history.end_file_replacement(addr..addr + length.next_multiple_of(PAGE));
     }
     // Restore the argument registers, so that the program does not see the changes.
     trap.task.set_registers(&Registers { r10: flags, r8: fd, r9: offset, ..trap.registers })?;
@@ -99,15 +99,15 @@ pub(super) fn on_local_mmap_exit(
             trap.wait_for(TrapWait::FailedMap(failure))
         }
         _ if is_private_memory(flags) => {
-            let parts = parts_at_home(bodies, tid, addr, length);
-            on_parts_replaced(bodies, tid, trap.task, parts)
+            let parts = ranges_mapped_at_home(bodies, tid, addr, length);
+            on_home_ranges_replaced(bodies, tid, trap.task, parts)
         }
-        _ => map_at_home(bodies, trap, PendingMap { addr, length, is_reserved: true }, args),
+        _ => map_at_home(bodies, trap, PendingMmap { addr, length, is_reserved: true }, args),
     }
 }
 
 /// Asks home to map the file in the deputy, at the address of `map`, and keeps the thread stopped until the reply.
-fn map_at_home(bodies: &mut Bodies, trap: Trap, map: PendingMap, args: [u64; 6]) -> NextState {
+fn map_at_home(bodies: &mut Bodies, trap: Trap, map: PendingMmap, args: [u64; 6]) -> NextState {
     let [_, _, protection, flags, fd, offset] = args;
     let flags = flags & !MAP_FIXED_NOREPLACE & !MAP_POPULATE | MAP_FIXED;
     let args = [map.addr, map.length, protection, flags, fd, offset];
@@ -117,15 +117,15 @@ fn map_at_home(bodies: &mut Bodies, trap: Trap, map: PendingMap, args: [u64; 6])
 }
 
 /// Unmaps the anonymous memory with which the body has reserved the addresses for a file mapping.
-pub(super) fn unmap_reservation(remote: &mut Remote<'_>, map: PendingMap) -> Result<u64, TraceError> {
+pub(super) fn unmap_reservation(remote: &mut Injector<'_>, map: PendingMmap) -> Result<u64, TraceError> {
     let args = [map.addr, map.length, 0, 0, 0, 0];
     remote.call_checked("unmapping the placeholder for a file mapping", libc::SYS_munmap, args)
 }
 
 /// Handles home's reply to a request to map a file.
-pub(super) fn on_map_reply(bodies: &mut Bodies, trap: Trap, map: PendingMap, reply: Reply<'_>) -> NextState {
+pub(super) fn on_map_reply(bodies: &mut Bodies, trap: Trap, map: PendingMmap, reply: Reply<'_>) -> NextState {
     // Home has refused a length that overflows.
-    let map = PendingMap { length: map.length.checked_next_multiple_of(PAGE).unwrap_or(map.length), ..map };
+    let map = PendingMmap { length: map.length.checked_next_multiple_of(PAGE).unwrap_or(map.length), ..map };
     let is_refused = (-4095..0).contains(&reply.result);
     if let Some(shared) = SharedMapping::decode(reply.tail).filter(|_| !is_refused) {
         return map_shared_memory(bodies, Trap::new(trap.tid, trap.task)?, map, shared);
@@ -133,9 +133,9 @@ pub(super) fn on_map_reply(bodies: &mut Bodies, trap: Trap, map: PendingMap, rep
     if is_refused && !map.is_reserved {
         return trap.skip_call(reply.result);
     }
-    let (Trap { tid, task, registers }, PendingMap { addr, length, is_reserved }) = (trap, map);
+    let (Trap { tid, task, registers }, PendingMmap { addr, length, is_reserved }) = (trap, map);
     let waiter = Rc::clone(&bodies.waiter);
-    let mut remote = Remote::trapping(&waiter, task, bodies.reserved_region.code())?;
+    let mut remote = Injector::with_trap_code(&waiter, task, bodies.reserved_region.code_address())?;
     if is_refused {
         unmap_reservation(&mut remote, map)?;
         return Trap { tid, task: remote.restore()?, registers }.skip_call(reply.result);
@@ -145,7 +145,7 @@ pub(super) fn on_map_reply(bodies: &mut Bodies, trap: Trap, map: PendingMap, rep
         remote.call_checked("mapping memory for a file", libc::SYS_mmap, args)?;
     }
     let is_read_only = registers.r10 & MAP_SHARED != 0 && registers.rdx & PROT_WRITE == 0;
-    let is_registered = register_for_fetching(bodies, tid, addr, length)
+    let is_registered = register_with_uffd(bodies, tid, addr, length)
         && record_file_mapping(bodies, tid, &mut remote, addr..addr + length, is_read_only);
     // A migration may just have read this range of the body, which leaves zero pages that would hide the file's
     // content.
@@ -159,9 +159,9 @@ pub(super) fn on_map_reply(bodies: &mut Bodies, trap: Trap, map: PendingMap, rep
 }
 
 /// Maps the family's local copy of a shared memory object that home has just mapped.
-fn map_shared_memory(bodies: &mut Bodies, trap: Trap, map: PendingMap, shared: SharedMapping) -> NextState {
+fn map_shared_memory(bodies: &mut Bodies, trap: Trap, map: PendingMmap, shared: SharedMapping) -> NextState {
     let Trap { tid, task, registers } = trap;
-    let SharedMapping { memory, offset, may_write, bytes, content } = shared;
+    let SharedMapping { object_id: memory, offset, may_write, object_bytes: bytes, content } = shared;
     let shared_memory = bodies.process_of(tid).ok_or(ThreadLost)?.shared.clone();
     let protection = u32::try_from(registers.rdx & 7).unwrap_or(0);
     let backing = Backing::Shared { memory, offset, writes: may_write };
@@ -177,7 +177,7 @@ fn map_shared_memory(bodies: &mut Bodies, trap: Trap, map: PendingMap, shared: S
         let requirement = ("more shared memory than its guest allows", libc::ENOMEM);
         return come_home_for_mmap(bodies, tid, task, map, requirement);
     }
-    let mut remote = Remote::trapping(&bodies.waiter, task, bodies.reserved_region.code())?;
+    let mut remote = Injector::with_trap_code(&bodies.waiter, task, bodies.reserved_region.code_address())?;
     shared_memory.map(&mut remote, &vma)?;
     let trap = Trap { tid, task: remote.restore()?, registers };
     if let Some(process) = bodies.process_of_mut(tid) {
@@ -195,17 +195,17 @@ pub(super) fn is_mapped_at_home(bodies: &mut Bodies, tid: HomePid, start: u64, l
         return false;
     }
     // The cached ranges may be out of date, so read the current layout.
-    if let Ok((layout, _)) = layout::read(process.outer_pid, &process.side(reserved_region)) {
+    if let Ok((layout, _)) = layout::read(process.outer_pid, &process.layout_context(reserved_region)) {
         process.mappings.set_ranges(&layout.vmas);
     }
     process.mappings.all_ranges().any(|mapped| overlaps(mapped, &range))
 }
 
 /// Registers a range with the userfaultfd, so that its missing pages are fetched from home.
-fn register_for_fetching(bodies: &mut Bodies, tid: HomePid, addr: u64, length: u64) -> bool {
+fn register_with_uffd(bodies: &mut Bodies, tid: HomePid, addr: u64, length: u64) -> bool {
     let Some(pid) = bodies.pid_of(tid) else { return false };
     let Some(process) = bodies.processes.get_mut(&pid) else { return false };
-    process.mappings.from_home.push(addr..addr + length);
+    process.mappings.file_ranges.push(addr..addr + length);
     process.mappings.fetches.mark_outdated(addr..addr + length);
     let registered = uffd::register(process.uffd_events.uffd(), addr, length, RegisterMode::MissingAndWrites);
     if let Err(errno) = &registered {
@@ -221,7 +221,7 @@ fn is_private_memory(flags: u64) -> bool {
 
 /// Checks for a mapping that a body must not create on a guest. Returns its description for `homing why`, and the errno
 /// if the program may not come home.
-fn unsupported_mapping(flags: u64) -> Option<Requirement> {
+fn unsupported_mapping(flags: u64) -> Option<ReasonAndErrno> {
     if flags & (MAP_ANONYMOUS | MAP_HUGETLB) != MAP_ANONYMOUS | MAP_HUGETLB {
         None
     } else if flags & MAP_SHARED != 0 {

@@ -11,14 +11,14 @@ use machine::procfs::{self, SignalSets};
 use machine::sys::signal::{IGNORED_BY_DEFAULT, REAL_TIME, bit, is_in};
 
 use super::bodies::Bodies;
-use crate::protocol::{Attempt, FromBody};
+use crate::protocol::{CallAttempt, FromBody};
 use crate::syscall::marshal::Request;
 
 /// Records that a signal from home was queued here, and blocks it at home if the real-time backlog is too long.
 pub(super) fn on_signal_queued(bodies: &mut Bodies, tid: HomePid, number: i32) {
     let Some(thread) = bodies.threads.get_mut(&tid).filter(|_| is_in(REAL_TIME, number)) else { return };
-    thread.signals.backlog += 1;
-    if thread.signals.backlog >= SIGNAL_BACKLOG_MAX {
+    thread.signals.pending_realtime += 1;
+    if thread.signals.pending_realtime >= SIGNAL_BACKLOG_MAX {
         let mask = thread.signals.sent_mask.unwrap_or_else(|| signal_sets(thread.outer_tid).blocked);
         let extra_blocked = thread.signals.blocked_at_home | bit(number);
         send_mask(bodies, tid, mask, extra_blocked);
@@ -28,7 +28,7 @@ pub(super) fn on_signal_queued(bodies: &mut Bodies, tid: HomePid, number: i32) {
 /// Records that a queued signal has been delivered.
 pub(super) fn on_signal_delivered(bodies: &mut Bodies, tid: HomePid, number: i32) {
     if let Some(thread) = bodies.threads.get_mut(&tid).filter(|_| is_in(REAL_TIME, number)) {
-        thread.signals.backlog = thread.signals.backlog.saturating_sub(1);
+        thread.signals.pending_realtime = thread.signals.pending_realtime.saturating_sub(1);
     }
 }
 
@@ -66,7 +66,7 @@ fn send_mask(bodies: &mut Bodies, tid: HomePid, mask: u64, extra_blocked: u64) -
     let previous = thread.signals.sent_mask.map(|sent| sent | thread.signals.blocked_at_home);
     let current = mask | extra_blocked;
     if thread.signals.blocked_at_home & !extra_blocked != 0 {
-        thread.signals.backlog = 0;
+        thread.signals.pending_realtime = 0;
     }
     (thread.signals.sent_mask, thread.signals.blocked_at_home) = (Some(mask), extra_blocked);
     if previous != Some(current) {
@@ -78,7 +78,12 @@ fn send_mask(bodies: &mut Bodies, tid: HomePid, mask: u64, extra_blocked: u64) -
 /// Makes home forward the thread's pending signals, by sending it a system call without effect. Home answers that call
 /// with a restart code as long as it has a signal to forward first.
 pub(super) fn request_pending_signals(bodies: &mut Bodies, tid: HomePid) {
-    bodies.send_call(tid, Request::plain(libc::SYS_getppid, [0; 6]), Bytes::new(), Attempt::First);
+    bodies.send_call(
+        tid,
+        Request::without_pointers(libc::SYS_getppid, [0; 6]),
+        Bytes::new(),
+        CallAttempt::First,
+    );
 }
 
 /// Returns whether the thread has a locally pending signal that `mask` does not block.
@@ -87,7 +92,7 @@ pub(super) fn has_pending_signal(bodies: &Bodies, tid: HomePid, mask: u64) -> bo
 }
 
 /// Returns whether the thread has a pending signal that it does not block.
-pub(super) fn has_deliverable_signal(outer_tid: LocalPid) -> bool {
+pub(super) fn has_unblocked_signal(outer_tid: LocalPid) -> bool {
     signal_sets(outer_tid).has_deliverable()
 }
 

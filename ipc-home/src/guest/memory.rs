@@ -16,7 +16,7 @@ use super::bodies::Bodies;
 use super::outbox::Effect;
 use super::process::{BodyProcess, overlaps};
 use super::protection::{self, Access};
-use super::state::{PendingCall, PendingKind, ThreadState, TrapWait};
+use super::state::{CallWait, PendingCall, ThreadState, TrapWait};
 use crate::syscall::marshal::{Fault, Memory};
 
 /// An accessor for a body's memory that records the first page that must be fetched.
@@ -53,13 +53,13 @@ impl<'a> MemoryView<'a> {
     }
 
     fn is_from_home(&self, start: u64, end: u64) -> bool {
-        self.process.mappings.from_home.iter().any(|range| overlaps(range, &(start..end)))
+        self.process.mappings.file_ranges.iter().any(|range| overlaps(range, &(start..end)))
     }
 
     /// Returns the end of the longest prefix of `range` that the program's mappings permit this access to.
-    fn allowed_end(&self, range: Range<u64>, access: Access) -> u64 {
-        protection::query_allowed_end(self.maps, range.clone(), access)
-            .or_else(|| protection::scan_allowed_end(self.process.outer_pid, range.clone(), access))
+    fn accessible_end(&self, range: Range<u64>, access: Access) -> u64 {
+        protection::query_accessible_end(self.maps, range.clone(), access)
+            .or_else(|| protection::scan_accessible_end(self.process.outer_pid, range.clone(), access))
             .unwrap_or(range.end)
     }
 
@@ -68,9 +68,9 @@ impl<'a> MemoryView<'a> {
     /// first byte is readable.
     fn writable_end(&self, start: u64, end: u64) -> u64 {
         if self.is_from_home(start, end) {
-            return self.allowed_end(start..end, Access::Write);
+            return self.accessible_end(start..end, Access::Write);
         }
-        protection::query_allowed_end(self.maps, start..end, Access::Write)
+        protection::query_accessible_end(self.maps, start..end, Access::Write)
             .unwrap_or_else(|| if self.read(RemoteAddr::new(start), &mut [0]).is_ok() { end } else { start })
     }
 
@@ -90,7 +90,7 @@ impl<'a> MemoryView<'a> {
     fn record_fault(&self, addr: RemoteAddr, len: usize) -> Fault {
         if let Some(page) = self.first_absent_page(addr.get(), addr.get().saturating_add(len as u64))
             && self.is_from_home(page, page.saturating_add(PAGE))
-            && protection::first_guard(self.pagemap, page..page + PAGE).is_none()
+            && protection::first_guard_page(self.pagemap, page..page + PAGE).is_none()
         {
             self.missing_page.set(Some(RemoteAddr::new(page)));
         }
@@ -105,7 +105,7 @@ impl Memory for MemoryView<'_> {
         if !self.is_from_home(start, end) && procvm::read(self.process.outer_pid, addr, buf).is_ok() {
             return Ok(());
         }
-        if self.allowed_end(start..end, Access::Read) < end {
+        if self.accessible_end(start..end, Access::Read) < end {
             return Err(Fault { addr });
         }
         // /proc/PID/mem fails with EIO on a missing page, whereas process_vm_readv would block until this warden
@@ -117,7 +117,8 @@ impl Memory for MemoryView<'_> {
         let start = addr.get();
         let Some(end) = start.checked_add(len) else { return Ok(0) };
         let end = self.writable_end(start, end).min(end);
-        let end = protection::first_guard(self.pagemap, start..end).map_or(end, |guard| guard.max(start));
+        let end =
+            protection::first_guard_page(self.pagemap, start..end).map_or(end, |guard| guard.max(start));
         // The reply is written without waiting for pages, so all of them must be present beforehand.
         if self.is_from_home(start, end)
             && let Some(page) = self.first_absent_page(start, end)
@@ -137,13 +138,13 @@ impl Memory for MemoryView<'_> {
         if !self.is_from_home(start, end) {
             return procvm::write(self.process.outer_pid, addr, data).map_err(|_| Fault { addr });
         }
-        let allowed = self.allowed_end(start..end, Access::Write);
+        let allowed = self.accessible_end(start..end, Access::Write);
         if allowed < end {
             // As the kernel does, write up to the first byte that faults.
             let part = &data[..usize::try_from(allowed - start).map_err(|_| Fault { addr })?];
             return self.write(addr, part).and(Err(Fault { addr }));
         }
-        if !kernel::tracks_writes() {
+        if !kernel::has_async_write_tracking() {
             // A write through /proc/PID/mem fails on a write-protected page instead of waiting, so remove the
             // protection.
             for page in (start & !(PAGE - 1)..end).step_by(PAGE_BYTES) {
@@ -160,10 +161,10 @@ impl Guest {
     pub fn handle_uffd_events(&mut self, pid: HomePid) {
         while let Some(process) = self.bodies.processes.get_mut(&pid) {
             match process.uffd_events.next() {
-                Ok(Some(uffd::Event::Missing(addr))) => self.on_page_fault(pid, RemoteAddr::new(addr)),
-                Ok(Some(uffd::Event::Fork(raw))) => process.forked_uffd = Some(uffd::own_fork_event_fd(raw)),
+                Ok(Some(uffd::Event::MissingPage(addr))) => self.on_page_fault(pid, RemoteAddr::new(addr)),
+                Ok(Some(uffd::Event::Fork(raw))) => process.child_uffd = Some(uffd::own_fork_event_fd(raw)),
                 // These events reach this point only with asynchronous write tracking, which never generates them.
-                Ok(Some(uffd::Event::Protected(_))) => {}
+                Ok(Some(uffd::Event::WriteFault(_))) => {}
                 Ok(Some(uffd::Event::Other(kind))) => {
                     tracing::warn!(?pid, kind, "unexpected userfaultfd event")
                 }
@@ -214,8 +215,8 @@ impl Guest {
     /// Retries the calls of a process that wait for a page in this range.
     fn retry_calls_in_range(&mut self, pid: HomePid, range: Range<u64>) {
         let awaited_page = |state: &ThreadState| match state {
-            ThreadState::Waiting(_, PendingCall { kind: PendingKind::AwaitingPage(page), .. })
-            | ThreadState::Trapped(_, TrapWait::ExecStrings(page) | TrapWait::OutputPage(_, page)) => {
+            ThreadState::Waiting(_, PendingCall { kind: CallWait::AwaitingPage(page), .. })
+            | ThreadState::Trapped(_, TrapWait::ExecArgsPage(page) | TrapWait::OutputPage(_, page)) => {
                 Some(page.get())
             }
             _ => None,
@@ -233,7 +234,7 @@ impl Guest {
 pub(super) fn request_page(bodies: &mut Bodies, pid: HomePid, addr: RemoteAddr) {
     let Some(process) = bodies.processes.get_mut(&pid) else { return };
     let page = addr.get() & !(PAGE - 1);
-    let Some(range) = process.mappings.from_home.iter().find(|range| range.contains(&page)) else {
+    let Some(range) = process.mappings.file_ranges.iter().find(|range| range.contains(&page)) else {
         // Another thread has replaced the mapping since the fault.
         let _ = uffd::wake(process.uffd_events.uffd(), page, PAGE);
         return;
@@ -242,11 +243,11 @@ pub(super) fn request_page(bodies: &mut Bodies, pid: HomePid, addr: RemoteAddr) 
     // pages.
     let start = (page & !(FAULT_AROUND_BYTES - 1)).max(range.start);
     let end = ((page & !(FAULT_AROUND_BYTES - 1)) + FAULT_AROUND_BYTES).min(range.end);
-    if !process.mappings.fetches.record_wait(start..end) {
+    if !process.mappings.fetches.record_waiting_range(start..end) {
         return;
     }
     let pages = u32::try_from((end - start) / PAGE).unwrap_or(1);
-    bodies.outbox.push(Effect::Fetch { pid, start, pages });
+    bodies.outbox.push(Effect::FetchPages { pid, start, pages });
 }
 
 /// Returns whether the kernel would report this page as missing, or has nothing mapped there.

@@ -42,11 +42,11 @@ mod thread;
 mod trap;
 mod unmapping;
 
-pub use come_home::Terms;
-pub use freeze::SplitCalls;
+pub use come_home::FamilyPermissions;
+pub use freeze::PiecewiseIo;
 pub use outbox::Effect;
 pub use process::BodyProcess;
-pub use read_only::ReadOnly;
+pub use read_only::ReadOnlyMappings;
 
 use std::collections::{BTreeMap, HashMap};
 use std::os::fd::AsFd;
@@ -63,7 +63,7 @@ use migration::travel::image::{ProcessImage, ThreadImage};
 use migration::travel::tracking::SharedWriteHistory;
 use transport::KeyHash;
 
-use self::accounts::Accounts;
+use self::accounts::CpuAccounts;
 use self::bodies::Bodies;
 use self::crashes::Crashes;
 use self::freeze::Freeze;
@@ -74,7 +74,7 @@ use self::pressure::MemoryPressure;
 use self::process::{HomeMappings, MemoryFiles};
 use self::replies::Reply;
 use self::signals::QueuedSignals;
-use self::spawn::Clones;
+use self::spawn::CloneTracker;
 use self::state::{InterruptedCall, NextState, ThreadState};
 use self::thread::Thread;
 use self::trap::resume;
@@ -89,31 +89,36 @@ pub struct Guest {
     freeze: Freeze,
     signals: QueuedSignals,
     crashes: Crashes,
-    clones: Clones,
-    accounts: Accounts,
+    clones: CloneTracker,
+    cpu_accounts: CpuAccounts,
     pressure: MemoryPressure,
 }
 
 impl Guest {
     /// Creates a family with no processes yet. `key` identifies this warden.
     #[must_use]
-    pub fn new(reserved_region: ReservedRegion, waiter: Rc<Waiter>, terms: Terms, key: KeyHash) -> Guest {
+    pub fn new(
+        reserved_region: ReservedRegion,
+        waiter: Rc<Waiter>,
+        terms: FamilyPermissions,
+        key: KeyHash,
+    ) -> Guest {
         Guest {
             bodies: Bodies {
                 processes: BTreeMap::new(),
                 threads: HashMap::new(),
-                tid_by_outer_tid: HashMap::new(),
+                home_tids: HashMap::new(),
                 reserved_region,
                 waiter,
-                terms,
+                permissions: terms,
                 outbox: Outbox::default(),
             },
             handlers: Handlers::new(key),
             freeze: Freeze::default(),
             signals: QueuedSignals::default(),
             crashes: Crashes::default(),
-            clones: Clones::default(),
-            accounts: Accounts::default(),
+            clones: CloneTracker::default(),
+            cpu_accounts: CpuAccounts::default(),
             pressure: MemoryPressure::default(),
         }
     }
@@ -123,60 +128,61 @@ impl Guest {
         self.bodies.outbox.pop()
     }
 
-    /// Adds a process that a migration has restored on this guest. It stays stopped until [`Guest::start`].
-    pub fn adopt(&mut self, body: Body, image: &ProcessImage) {
+    /// Adds a process that a migration has restored on this guest. It stays stopped until [`Guest::resume_all`].
+    pub fn add_restored_body(&mut self, body: Body, image: &ProcessImage) {
         let pid = body.process.pid;
-        let mut mappings = HomeMappings { read_only: ReadOnly::of(image), ..HomeMappings::default() };
+        let mut mappings =
+            HomeMappings { read_only: ReadOnlyMappings::from_image(image), ..HomeMappings::default() };
         mappings.set_ranges(&image.layout.vmas);
-        let mut account = self.accounts.open_account(image);
+        let mut account = self.cpu_accounts.open_account(image);
         let cpu_times: HashMap<_, _> = account.threads.drain(..).collect();
         let process = BodyProcess {
             outer_pid: body.process.outer_pid,
             pidfd: Rc::new(body.process.pidfd),
             files: MemoryFiles::new(body.process.memory),
             mappings,
-            uffd_events: Arc::new(body.process.reports),
+            uffd_events: Arc::new(body.process.uffd_events),
             vdso: body.process.vdso,
-            special: image.layout.special.clone(),
+            special_vmas: image.layout.special_vmas.clone(),
             shared: body.process.shared,
             listener: Rc::new(body.listener),
             ignored_sigtrap: ignored_sigtrap_action(image),
             shares_parent_memory: false,
-            account,
+            cpu_account: account,
             write_history: SharedWriteHistory::default(),
-            forked_uffd: None,
+            child_uffd: None,
             is_exiting: false,
         };
-        self.bodies.outbox.push(Effect::Listen { pid, listener: Rc::clone(&process.listener) });
-        self.bodies.outbox.push(Effect::Serve { pid, uffd_events: Arc::clone(&process.uffd_events) });
+        self.bodies.outbox.push(Effect::WatchSeccomp { pid, listener: Rc::clone(&process.listener) });
+        self.bodies.outbox.push(Effect::WatchUffd { pid, uffd_events: Arc::clone(&process.uffd_events) });
         self.bodies.processes.insert(pid, process);
         for thread in body.threads {
             let tid = thread.tid;
             let outer_tid = thread.task.tid();
-            self.bodies.tid_by_outer_tid.insert(outer_tid, tid);
-            self.bodies.outbox.push(Effect::Attach { pid, tid });
+            self.bodies.home_tids.insert(outer_tid, tid);
+            self.bodies.outbox.push(Effect::OpenStream { pid, tid });
             let mut adopted = Thread::new(pid, outer_tid, ThreadState::Frozen(thread.task));
             adopted.earlier_cpu_time = cpu_times.get(&tid).copied().unwrap_or_default();
             if let Some(saved) = image.threads.iter().find(|saved| saved.tid == tid) {
                 let ThreadImage { registers, remaining_timeout, bytes_transferred, .. } = saved;
-                adopted.seq = saved.calls;
-                adopted.interrupted_at_home = replies::is_interrupted(registers);
+                adopted.seq = saved.last_call_seq;
+                adopted.interrupted_at_home = replies::is_call_interrupted(registers);
                 adopted.interrupted_call =
                     InterruptedCall::from_registers(registers, *remaining_timeout, *bytes_transferred);
-                adopted.signals.last_number = saved.signals;
-                adopted.signals.backlog = saved.pending.len() + image.pending.len();
+                adopted.signals.last_signal_seq = saved.signals_forwarded;
+                adopted.signals.pending_realtime = saved.pending_signals.len() + image.pending_signals.len();
             }
             self.bodies.threads.insert(tid, adopted);
         }
     }
 
     /// Resumes every stopped thread.
-    pub fn start(&mut self) {
-        self.start_with(|task| resume(task, 0));
+    pub fn resume_all(&mut self) {
+        self.resume_all_with(|task| resume(task, 0));
     }
 
     /// Resumes each frozen thread with `resume`, except one that has a signal to deliver first.
-    fn start_with(&mut self, resume: impl Fn(Stopped) -> NextState) {
+    fn resume_all_with(&mut self, resume: impl Fn(Stopped) -> NextState) {
         let tids: Vec<HomePid> = self.bodies.threads.keys().copied().collect();
         for tid in tids {
             let Some(thread) = self.bodies.threads.get_mut(&tid) else { continue };
@@ -185,7 +191,7 @@ impl Guest {
                 Some(info) => {
                     // The thread may be in a different stop by now, which does not carry the signal's information.
                     let _ = task.set_signal_info(&info);
-                    self.resolve_then_deliver(tid, task, info.signo())
+                    self.settle_call_then_signal(tid, task, info.signo())
                 }
                 None => resume(task),
             };
@@ -202,12 +208,12 @@ impl Guest {
     /// Returns the home TID of every thread, by its TID in the warden's PID namespace.
     #[must_use]
     pub fn home_tids(&self) -> &HashMap<LocalPid, HomePid> {
-        &self.bodies.tid_by_outer_tid
+        &self.bodies.home_tids
     }
 
     /// Returns the number of threads of all processes.
     #[must_use]
-    pub fn threads(&self) -> usize {
+    pub fn total_threads(&self) -> usize {
         self.bodies.threads.len()
     }
 
@@ -219,19 +225,19 @@ impl Guest {
 
     /// Returns, by name, the number of calls that failed because they needed home and the program could not come home.
     #[must_use]
-    pub fn refused(&self) -> &BTreeMap<&'static str, u64> {
-        &self.bodies.outbox.refused
+    pub fn refused_calls(&self) -> &BTreeMap<&'static str, u64> {
+        &self.bodies.outbox.refused_calls
     }
 
     /// Returns the number of forwarded calls and their payload bytes in both directions.
     #[must_use]
-    pub fn traffic(&self) -> (u64, u64) {
-        (self.bodies.outbox.calls, self.bodies.outbox.call_bytes)
+    pub fn calls_and_bytes(&self) -> (u64, u64) {
+        (self.bodies.outbox.forwarded_calls, self.bodies.outbox.forwarded_bytes)
     }
 
     /// Kills a body, because its deputy has exited or has called exec.
     pub fn kill_process(&mut self, pid: HomePid) {
-        self.accounts.close_account(&self.bodies, pid);
+        self.cpu_accounts.save_final_usage(&self.bodies, pid);
         if let Some(process) = self.bodies.processes.get_mut(&pid) {
             process.is_exiting = true;
             // This fails only if the body is already dead.
@@ -249,10 +255,10 @@ impl Guest {
     }
 
     /// Handles a message from a shadow thread.
-    pub fn home_message(&mut self, tid: HomePid, home_message: ToBody, tail: &Bytes) {
+    pub fn on_home_message(&mut self, tid: HomePid, home_message: ToBody, tail: &Bytes) {
         let Some(thread) = self.bodies.threads.get(&tid) else { return };
         let outer_pid = self.bodies.processes.get(&thread.pid).map(|process| process.outer_pid);
-        self.handlers.observe(&mut self.bodies, tid, FamilyEvent::Received(&home_message));
+        self.handlers.observe(&mut self.bodies, tid, FamilyEvent::MessageFromHome(&home_message));
         match home_message {
             ToBody::Return { seq, result, file } => self.on_reply(tid, seq, Reply { result, file, tail }),
             ToBody::ComeHome { seq } => self.on_come_home_reply(tid, seq),
@@ -265,8 +271,8 @@ impl Guest {
     }
 
     /// Sends a message that creates, replaces or ends a thread or process. The handlers see it first.
-    fn send_task_change(&mut self, tid: HomePid, message: FromBody, tail: Bytes) {
-        self.handlers.observe(&mut self.bodies, tid, FamilyEvent::TaskChange(&message));
+    fn send_lifecycle_message(&mut self, tid: HomePid, message: FromBody, tail: Bytes) {
+        self.handlers.observe(&mut self.bodies, tid, FamilyEvent::LifecycleMessage(&message));
         self.bodies.outbox.send_with_tail(tid, message, tail);
     }
 }

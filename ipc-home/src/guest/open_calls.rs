@@ -5,15 +5,15 @@
 use machine::pid::HomePid;
 use machine::procfs;
 use machine::remote_addr::RemoteAddr;
-use machine::sys::ptrace::{NO_CALL, RESTART_ALWAYS, Registers};
+use machine::sys::ptrace::{ERESTARTNOINTR, NO_CALL, Registers};
 use migration::process::tracee::{Stopped, TraceError};
 
 use super::Guest;
 use super::bodies::Bodies;
 use super::masks::is_signal_ignored;
 use super::memory::request_page;
-use super::state::{InFlight, InterruptedCall, NextState, ThreadState, TrapWait};
-use super::trap::{SYSCALL_BYTES, resume};
+use super::state::{InFlightCall, InterruptedCall, NextState, ThreadState, TrapWait};
+use super::trap::{SYSCALL_INSN_BYTES, resume};
 use crate::protocol::FromBody;
 use crate::syscall::classify::{classify, is_forwardable};
 use crate::syscall::marshal::{GatheredCall, Memory, gather_piece};
@@ -28,8 +28,8 @@ enum AwaitedOutcome {
 impl Guest {
     /// Gets the outcome of the thread's call that a migration interrupted, if any, and then delivers the signal.
     /// Otherwise the signal handler's first call would reuse that call's sequence number and get its reply.
-    pub(super) fn resolve_then_deliver(&mut self, tid: HomePid, task: Stopped, number: i32) -> NextState {
-        reenter_open_call(&self.bodies, tid, &task)?;
+    pub(super) fn settle_call_then_signal(&mut self, tid: HomePid, task: Stopped, number: i32) -> NextState {
+        reenter_interrupted_call(&self.bodies, tid, &task)?;
         let open_call = interrupted_call_of(&self.bodies, tid, &task);
         // Without a handler the call goes on at home. Ending it would restart its timeout.
         if open_call.is_some()
@@ -43,20 +43,20 @@ impl Guest {
             Some(AwaitedOutcome::Page(page)) => {
                 Ok(ThreadState::Trapped(task, TrapWait::OutputPage(number, page)))
             }
-            None => self.enter_handler(tid, task, number),
+            None => self.enter_signal_handler(tid, task, number),
         }
     }
 
     /// Gets the outcomes of all calls that earlier migrations interrupted, in a family that is frozen to go home, where
     /// its threads would otherwise execute them a second time. A thread may not have run at all since the last
     /// migration. Returns true once home has replied to all of them and to the calls in flight at this freeze.
-    pub fn resolve_open_calls(&mut self) -> bool {
-        let open = self.bodies.threads.iter().filter(|(_, thread)| thread.in_flight.is_none());
+    pub fn resolve_interrupted_calls(&mut self) -> bool {
+        let open = self.bodies.threads.iter().filter(|(_, thread)| thread.in_flight_call.is_none());
         let open = open.filter_map(|(&tid, thread)| {
             let ThreadState::Frozen(task) = &thread.state else { return None };
-            Some((tid, interrupted_call_of(&self.bodies, tid, task).filter(|call| call.is_unresolved)?))
+            Some((tid, interrupted_call_of(&self.bodies, tid, task).filter(|call| call.is_outcome_unknown)?))
         });
-        let mut all_resolved = self.bodies.threads.values().all(|thread| thread.in_flight.is_none());
+        let mut all_resolved = self.bodies.threads.values().all(|thread| thread.in_flight_call.is_none());
         for (tid, interrupted) in open.collect::<Vec<_>>() {
             all_resolved &= resolve_call(&mut self.bodies, tid, interrupted).is_none();
         }
@@ -76,7 +76,7 @@ fn resolve_call(bodies: &mut Bodies, tid: HomePid, call: InterruptedCall) -> Opt
         request_page(bodies, pid, missing?);
         return missing.map(AwaitedOutcome::Page);
     };
-    thread.in_flight = Some(InFlight { scatter, split });
+    thread.in_flight_call = Some(InFlightCall { scatter, split });
     request_call_outcome(bodies, tid);
     Some(AwaitedOutcome::Reply)
 }
@@ -89,12 +89,16 @@ pub(super) fn request_call_outcome(bodies: &mut Bodies, tid: HomePid) {
 
 /// Sets the registers of a thread that is about to reissue a call that a migration interrupted, so that it appears to
 /// be inside that call again. Only then can its registers take a result and show the call to the next guest.
-pub(super) fn reenter_open_call(bodies: &Bodies, tid: HomePid, task: &Stopped) -> Result<(), TraceError> {
+pub(super) fn reenter_interrupted_call(
+    bodies: &Bodies,
+    tid: HomePid,
+    task: &Stopped,
+) -> Result<(), TraceError> {
     let open_call = interrupted_call_of(bodies, tid, task);
     if let Some(call) = open_call.filter(|call| is_forwardable(classify(call.nr, &call.args))) {
         let registers = task.registers()?;
         if registers.orig_rax == NO_CALL {
-            let (rax, rip) = (RESTART_ALWAYS.cast_unsigned(), registers.rip + SYSCALL_BYTES);
+            let (rax, rip) = (ERESTARTNOINTR.cast_unsigned(), registers.rip + SYSCALL_INSN_BYTES);
             task.set_registers(&Registers { rax, orig_rax: call.nr.into(), rip, ..registers })?;
         }
     }
@@ -107,7 +111,7 @@ fn interrupted_call_of(bodies: &Bodies, tid: HomePid, task: &Stopped) -> Option<
     let interrupted = bodies.threads.get(&tid)?.interrupted_call?;
     let registers = task.registers().ok()?;
     let nr = u64::from(interrupted.nr);
-    let was_in_call = registers.orig_rax == nr && registers.rax.cast_signed() == RESTART_ALWAYS;
+    let was_in_call = registers.orig_rax == nr && registers.rax.cast_signed() == ERESTARTNOINTR;
     // The kernel rewound the thread to its `syscall` instruction, and the signal arrived there.
     let is_before_call =
         registers.orig_rax == NO_CALL && registers.rax == nr && is_at_syscall(bodies, tid, registers.rip);

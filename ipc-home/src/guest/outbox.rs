@@ -16,7 +16,7 @@ use crate::protocol::FromBody;
 #[derive(Debug)]
 pub enum Effect {
     /// Open the QUIC stream that carries this thread's messages to home.
-    Attach {
+    OpenStream {
         /// PID of the thread's process.
         pid: HomePid,
         /// The body thread that needs the stream.
@@ -32,21 +32,21 @@ pub enum Effect {
         tail: Bytes,
     },
     /// Start reading seccomp notifications from this listener.
-    Listen {
+    WatchSeccomp {
         /// The process that the listener was created for. Its descendants use it too.
         pid: HomePid,
         /// The seccomp listener.
         listener: Rc<OwnedFd>,
     },
     /// Start reading the userfaultfd events of a process.
-    Serve {
+    WatchUffd {
         /// The process whose page faults are to be served.
         pid: HomePid,
         /// The reader of the process's userfaultfd.
         uffd_events: Arc<UffdEvents>,
     },
     /// Ask home for pages of a mapping.
-    Fetch {
+    FetchPages {
         /// The process that lacks the pages.
         pid: HomePid,
         /// Address of the first page to fetch.
@@ -81,13 +81,13 @@ pub(super) struct Outbox {
     /// The effects of threads whose messages are held back, by TID.
     held: BTreeMap<HomePid, Vec<Effect>>,
     /// The number of calls forwarded home.
-    pub(super) calls: u64,
+    pub(super) forwarded_calls: u64,
     /// The payload bytes of the forwarded calls and their replies.
-    pub(super) call_bytes: u64,
+    pub(super) forwarded_bytes: u64,
     /// The number of calls that failed because the program could not come home, by reason.
-    pub(super) refused: BTreeMap<&'static str, u64>,
+    pub(super) refused_calls: BTreeMap<&'static str, u64>,
     /// A request to come home has been sent since the family last started running.
-    pub(super) has_requested_home: bool,
+    pub(super) has_requested_recall: bool,
 }
 
 impl Outbox {
@@ -102,13 +102,13 @@ impl Outbox {
 
     /// Queues a message for the thread's shadow thread, with a raw payload that follows it in the frame.
     pub(super) fn send_with_tail(&mut self, tid: HomePid, message: FromBody, tail: Bytes) {
-        self.call_bytes += tail.len() as u64;
+        self.forwarded_bytes += tail.len() as u64;
         self.push(Effect::Send { tid, message, tail });
     }
 
     /// Sends the request to come home, unless one was already sent. Only the first reason is reported.
     pub(super) fn request_come_home(&mut self, reason: String) {
-        if !std::mem::replace(&mut self.has_requested_home, true) {
+        if !std::mem::replace(&mut self.has_requested_recall, true) {
             self.push(Effect::ComeHome { reason });
         }
     }
@@ -127,7 +127,7 @@ impl Outbox {
     pub(super) fn pop(&mut self) -> Option<Effect> {
         loop {
             let effect = self.effects.pop_front()?;
-            let (Effect::Attach { tid, .. } | Effect::Send { tid, .. } | Effect::ThreadExited { tid }) =
+            let (Effect::OpenStream { tid, .. } | Effect::Send { tid, .. } | Effect::ThreadExited { tid }) =
                 effect
             else {
                 return Some(effect);

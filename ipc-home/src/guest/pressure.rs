@@ -24,34 +24,34 @@ use super::thread::Thread;
 pub(super) struct MemoryPressure {
     /// The family's memory limit in bytes.
     limit: Option<u64>,
-    fetched: u64,
+    fetched_bytes: u64,
     /// The number of fetched bytes at which the memory use is checked again.
-    next_check: u64,
+    next_check_bytes: u64,
     /// The family has requested to come home because of memory pressure.
     wants_home: bool,
     /// Page faults (PID and address) that are deferred until the family is home, because serving them would exhaust
     /// memory before the migration completes.
     deferred_faults: Vec<(HomePid, RemoteAddr)>,
-    dropping: PageDrop,
+    page_drop: CleanPageDrop,
 }
 
 /// Progress of evicting the unmodified file pages that were fetched from home, with the PID whose page fetch triggered
 /// it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum PageDrop {
+enum CleanPageDrop {
     #[default]
-    No,
+    NotDue,
     /// Clean file pages will be dropped as soon as the family can be stopped.
     Due(HomePid),
     /// The family's threads are being stopped so that clean file pages can be dropped, and have until this deadline.
-    Stopping(HomePid, Instant),
+    StoppingThreads(HomePid, Instant),
 }
 
 impl MemoryPressure {
     /// Records that the frozen family has resumed. The next check of its memory decides whether clean file pages must
     /// still be dropped.
     pub(super) fn on_thaw(&mut self) {
-        self.dropping = PageDrop::No;
+        self.page_drop = CleanPageDrop::NotDue;
     }
 
     fn come_home_for_memory(&mut self, bodies: &mut Bodies, pid: HomePid) {
@@ -65,51 +65,59 @@ impl Guest {
     /// Sets how much memory the family may have here.
     pub fn limit_memory(&mut self, bytes: u64) {
         self.pressure =
-            MemoryPressure { limit: Some(bytes), next_check: bytes / 8, ..MemoryPressure::default() };
+            MemoryPressure { limit: Some(bytes), next_check_bytes: bytes / 8, ..MemoryPressure::default() };
     }
 
     /// Counts pages fetched from home. Once they total an eighth of the memory limit, clean pages are dropped when
     /// usage reaches three quarters of the limit.
     pub(super) fn count_fetched_bytes(&mut self, pid: HomePid, bytes: u64) {
-        self.pressure.fetched += bytes;
-        let MemoryPressure { limit: Some(limit), fetched, next_check, .. } = self.pressure else { return };
+        self.pressure.fetched_bytes += bytes;
+        let MemoryPressure {
+            limit: Some(limit), fetched_bytes: fetched, next_check_bytes: next_check, ..
+        } = self.pressure
+        else {
+            return;
+        };
         if fetched < next_check {
             return;
         }
-        self.pressure.next_check = fetched + limit / 64;
+        self.pressure.next_check_bytes = fetched + limit / 64;
         let resident = family_resident_bytes(&self.bodies);
         if resident < limit / 4 * 3 || self.is_dropping_pages() {
             return;
         }
         // A family cannot be stopped while it has a direct channel, or during an mmap or a fork.
-        let is_late = self.pressure.dropping != PageDrop::No && resident >= limit / 8 * 7;
-        if is_late || !self.handlers.are_drained() || self.bodies.outbox.has_requested_home {
+        let is_late = self.pressure.page_drop != CleanPageDrop::NotDue && resident >= limit / 8 * 7;
+        if is_late || !self.handlers.are_drained() || self.bodies.outbox.has_requested_recall {
             self.pressure.come_home_for_memory(&mut self.bodies, pid);
         }
-        self.pressure.dropping = PageDrop::Due(pid);
+        self.pressure.page_drop = CleanPageDrop::Due(pid);
     }
 
     /// Returns whether the family is being stopped to drop its clean pages. It resumes automatically afterwards.
     #[must_use]
     pub fn is_dropping_pages(&self) -> bool {
-        matches!(self.pressure.dropping, PageDrop::Stopping(..))
+        matches!(self.pressure.page_drop, CleanPageDrop::StoppingThreads(..))
     }
 
     /// Takes the next step towards dropping clean pages, if one is due. Must be called after each event.
     ///
     /// All threads are stopped for it, since a page that is written between the scan and the drop would be lost.
     pub fn drop_clean_pages(&mut self) {
-        if let PageDrop::Due(pid) = self.pressure.dropping
-            && !(self.freeze.is_active || self.bodies.outbox.has_requested_home || self.is_busy())
+        if let CleanPageDrop::Due(pid) = self.pressure.page_drop
+            && !(self.freeze.is_active || self.bodies.outbox.has_requested_recall || self.must_delay_freeze())
         {
-            self.pressure.dropping = PageDrop::Stopping(pid, Instant::now() + STOP_TIMEOUT);
+            self.pressure.page_drop = CleanPageDrop::StoppingThreads(pid, Instant::now() + STOP_TIMEOUT);
             if let Err(error) = self.freeze(false) {
                 tracing::warn!(%error, "cannot stop the family to drop clean pages");
                 return self.thaw();
             }
         }
         let MemoryPressure {
-            limit: Some(limit), dropping: PageDrop::Stopping(pid, deadline), fetched, ..
+            limit: Some(limit),
+            page_drop: CleanPageDrop::StoppingThreads(pid, deadline),
+            fetched_bytes: fetched,
+            ..
         } = self.pressure
         else {
             return;
@@ -118,16 +126,16 @@ impl Guest {
             if Instant::now() >= deadline {
                 tracing::warn!("cannot drop clean pages: a thread did not stop within {STOP_TIMEOUT:?}");
                 self.thaw();
-                self.pressure.next_check = fetched + limit / 8;
+                self.pressure.next_check_bytes = fetched + limit / 8;
                 self.pressure.come_home_for_memory(&mut self.bodies, pid);
             }
             return;
         }
         let pids: Vec<HomePid> = self.bodies.processes.keys().copied().collect();
-        pids.into_iter().for_each(|pid| drop_pages_of(&mut self.bodies, pid));
+        pids.into_iter().for_each(|pid| drop_clean_pages_of(&mut self.bodies, pid));
         let resident = family_resident_bytes(&self.bodies);
         self.thaw();
-        self.pressure.next_check =
+        self.pressure.next_check_bytes =
             fetched + (limit.saturating_sub(resident) / 2).clamp(limit / 64, limit / 8);
         // With so little free memory, the family would fetch the same pages repeatedly.
         if resident >= limit / 8 * 5 {
@@ -145,7 +153,7 @@ impl Guest {
     }
 
     /// Serves the page faults that were deferred under memory pressure, if they would now block the migration home.
-    pub fn serve_held_faults(&mut self) {
+    pub fn serve_deferred_faults(&mut self) {
         if !self.pressure.deferred_faults.is_empty() && !self.defers_faults() {
             std::mem::take(&mut self.pressure.deferred_faults)
                 .into_iter()
@@ -157,19 +165,20 @@ impl Guest {
     /// operation, because a thread that faults inside the kernel can neither stop nor finish its call without its page.
     fn defers_faults(&self) -> bool {
         self.pressure.wants_home
-            && self.bodies.outbox.has_requested_home
+            && self.bodies.outbox.has_requested_recall
             && !self.freeze.is_active
-            && !self.is_busy()
+            && !self.must_delay_freeze()
     }
 }
 
 /// Drops the clean file pages of a process whose threads are frozen.
-fn drop_pages_of(bodies: &mut Bodies, pid: HomePid) {
+fn drop_clean_pages_of(bodies: &mut Bodies, pid: HomePid) {
     let Some(process) = bodies.processes.get(&pid) else { return };
     let is_stopped =
         |thread: &&mut Thread| thread.pid == pid && matches!(thread.state, ThreadState::Frozen(_));
     let Some(thread) = bodies.threads.values_mut().find(is_stopped) else { return };
-    let (side, code) = (process.side(bodies.reserved_region), bodies.reserved_region.code());
+    let (side, code) =
+        (process.layout_context(bodies.reserved_region), bodies.reserved_region.code_address());
     // The exit of a process is reported separately.
     let Ok(pages) = clean::find_clean_pages(process.outer_pid, &side, &process.write_history) else { return };
     let Some(task) = thread.take_frozen_task() else { return };

@@ -12,14 +12,14 @@ use machine::sys::pagemap::guard_category;
 use migration::arrive::sharing::SharedMemory;
 use migration::process::reserved_region::ReservedRegion;
 use migration::travel::image::{Backing, SignalAction, SpecialVma, Vma};
-use migration::travel::layout::Side;
+use migration::travel::layout::ProcessSite;
 use migration::travel::tracking::SharedWriteHistory;
 use migration::travel::uffd_events::UffdEvents;
 use migration::travel::usage::CpuAccount;
 use migration::vdso::Vdso;
 
-use super::fetches::PendingFetches;
-use super::read_only::ReadOnly;
+use super::fetches::PendingPageFetches;
+use super::read_only::ReadOnlyMappings;
 
 /// The guest's state for one process of the family.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub struct BodyProcess {
     /// Location of the vDSO, inside which threads must not be frozen.
     pub vdso: Vdso,
     /// The kernel's own mappings, such as the vDSO, as they are at home.
-    pub special: Vec<SpecialVma>,
+    pub special_vmas: Vec<SpecialVma>,
     /// The family's shared memory on this guest.
     pub shared: SharedMemory,
     /// The seccomp listener on which the process's calls are received and answered.
@@ -45,11 +45,11 @@ pub struct BodyProcess {
     /// The process shares its parent's address space, as after `vfork`.
     pub shares_parent_memory: bool,
     /// CPU time that the local kernel does not count for the process. Per-thread times are stored with the threads.
-    pub(super) account: CpuAccount,
+    pub(super) cpu_account: CpuAccount,
     /// The pages of file mappings that have been written, for dirty page tracking.
     pub write_history: SharedWriteHistory,
     /// The child's userfaultfd, kept between the userfaultfd fork event and the ptrace fork event.
-    pub(super) forked_uffd: Option<OwnedFd>,
+    pub(super) child_uffd: Option<OwnedFd>,
     /// The process's exit is expected, so it is not reported to home.
     pub(super) is_exiting: bool,
 }
@@ -70,10 +70,10 @@ impl BodyProcess {
     /// Returns what is needed to interpret this body's memory layout, such as the mappings that are homing's or the
     /// kernel's own.
     #[must_use]
-    pub fn side(&self, reserved_region: ReservedRegion) -> Side {
-        Side::Guest {
+    pub fn layout_context(&self, reserved_region: ReservedRegion) -> ProcessSite {
+        ProcessSite::Guest {
             reserved: reserved_region.range(),
-            special: self.special.clone(),
+            special: self.special_vmas.clone(),
             shared: self.shared.clone(),
         }
     }
@@ -99,42 +99,42 @@ impl MemoryFiles {
 pub(super) struct HomeMappings {
     /// Ranges whose missing pages are fetched from home. Some may be stale, after an `mremap` over them or if home does
     /// not mirror unmapping.
-    pub(super) from_home: Vec<Range<u64>>,
+    pub(super) file_ranges: Vec<Range<u64>>,
     /// Ranges of shared memory. Some may have been unmapped since.
     pub(super) shared_ranges: Vec<Range<u64>>,
     /// File mappings that must not become writable.
-    pub(super) read_only: ReadOnly,
+    pub(super) read_only: ReadOnlyMappings,
     /// Page requests that are pending at home.
-    pub(super) fetches: PendingFetches,
+    pub(super) fetches: PendingPageFetches,
 }
 
 impl HomeMappings {
     /// Replaces the recorded ranges of file mappings and shared memory with those of a current layout.
     pub(super) fn set_ranges(&mut self, vmas: &[Vma]) {
-        let home = vmas.iter().filter(|vma| vma.backing == Backing::Home);
-        self.from_home = home.map(|vma| vma.start..vma.end).collect();
+        let home = vmas.iter().filter(|vma| vma.backing == Backing::HomeFile);
+        self.file_ranges = home.map(|vma| vma.start..vma.end).collect();
         let shared = vmas.iter().filter(|vma| matches!(vma.backing, Backing::Shared { .. }));
         self.shared_ranges = shared.map(|vma| vma.start..vma.end).collect();
     }
 
     /// Returns the ranges of all file mappings and shared memory that the deputy has too.
     pub(super) fn all_ranges(&self) -> impl Iterator<Item = &Range<u64>> {
-        self.from_home.iter().chain(&self.shared_ranges)
+        self.file_ranges.iter().chain(&self.shared_ranges)
     }
 
     /// Returns the mappings that a child inherits.
-    pub(super) fn forked(&self) -> HomeMappings {
+    pub(super) fn for_child(&self) -> HomeMappings {
         HomeMappings {
-            from_home: self.from_home.clone(),
+            file_ranges: self.file_ranges.clone(),
             shared_ranges: self.shared_ranges.clone(),
             read_only: self.read_only.clone(),
-            fetches: PendingFetches::default(),
+            fetches: PendingPageFetches::default(),
         }
     }
 
     /// Records that home no longer has a mapping in this range.
     pub(super) fn remove_range(&mut self, unmapped: &Range<u64>) {
-        for ranges in [&mut self.from_home, &mut self.shared_ranges] {
+        for ranges in [&mut self.file_ranges, &mut self.shared_ranges] {
             let overlapping: Vec<_> = ranges.extract_if(.., |range| overlaps(range, unmapped)).collect();
             let remainders = overlapping
                 .into_iter()

@@ -30,8 +30,8 @@ impl Access {
 
 /// Returns the end of the longest prefix of `range` that allows the access, or `None` if the kernel lacks
 /// `PROCMAP_QUERY` (Linux 6.11).
-pub(super) fn query_allowed_end(maps: Option<&File>, range: Range<u64>, access: Access) -> Option<u64> {
-    let maps = maps.filter(|_| kernel::tracks_writes())?;
+pub(super) fn query_accessible_end(maps: Option<&File>, range: Range<u64>, access: Access) -> Option<u64> {
+    let maps = maps.filter(|_| kernel::has_async_write_tracking())?;
     let mut at = range.start;
     while at < range.end {
         match procmap::find_mapping(maps, at).ok()? {
@@ -42,8 +42,8 @@ pub(super) fn query_allowed_end(maps: Option<&File>, range: Range<u64>, access: 
     Some(range.end)
 }
 
-/// Like [`query_allowed_end`], but parses `/proc/PID/maps`, which works on any kernel and is much slower.
-pub(super) fn scan_allowed_end(pid: LocalPid, range: Range<u64>, access: Access) -> Option<u64> {
+/// Like [`query_accessible_end`], but parses `/proc/PID/maps`, which works on any kernel and is much slower.
+pub(super) fn scan_accessible_end(pid: LocalPid, range: Range<u64>, access: Access) -> Option<u64> {
     let lines = BufReader::new(File::open(format!("/proc/{pid}/maps")).ok()?).split(b'\n');
     let mut at = range.start;
     for line in lines {
@@ -63,7 +63,7 @@ pub(super) fn scan_allowed_end(pid: LocalPid, range: Range<u64>, access: Access)
 }
 
 /// Returns the first page in `range` that faults because of `MADV_GUARD_INSTALL`, which its mapping does not show.
-pub(super) fn first_guard(pagemap: Option<&File>, range: Range<u64>) -> Option<u64> {
+pub(super) fn first_guard_page(pagemap: Option<&File>, range: Range<u64>) -> Option<u64> {
     let pagemap = pagemap.filter(|_| !range.is_empty())?;
-    pagemap::first_guard(pagemap, range.start & !(PAGE - 1), range.end.checked_next_multiple_of(PAGE)?)
+    pagemap::first_guard_page(pagemap, range.start & !(PAGE - 1), range.end.checked_next_multiple_of(PAGE)?)
 }

@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt;
 
 use machine::pid::HomePid;
 use machine::sys::seccomp;
-use migration::process::remote::Remote;
+use migration::process::remote::Injector;
 use migration::travel::image::{Backing, ProcessImage};
 use migration::travel::pages::PAGE;
 use rangemap::RangeSet;
@@ -19,34 +19,34 @@ use super::come_home::come_home_for_trap;
 use super::mapping::is_mapped_at_home;
 use super::state::{NextState, ThreadLost};
 use super::trap::Trap;
-use crate::syscall::filter::{Instruction, filter_for, read_only_filter};
+use crate::syscall::filter::{Instruction, filter_with_read_only, read_only_filter};
 
 /// The shared file mappings of one process that `mprotect` must not make writable.
 #[derive(Clone, Debug, Default)]
-pub struct ReadOnly {
+pub struct ReadOnlyMappings {
     /// The mapped ranges. Some may since have been replaced by anonymous memory.
     mapped: RangeSet<u64>,
     /// The ranges in which the seccomp filters of the process trap `mprotect`. A filter cannot be removed.
-    traced: RangeSet<u64>,
+    mprotect_trapped: RangeSet<u64>,
     /// Number of seccomp filters that were added after the process's initial one.
-    filters: u32,
+    added_filters: u32,
 }
 
-impl ReadOnly {
+impl ReadOnlyMappings {
     /// Returns the read-only mappings of an arriving process.
     #[must_use]
-    pub fn of(image: &ProcessImage) -> ReadOnly {
-        let files = image.layout.vmas.iter().filter(|vma| vma.backing == Backing::Home);
+    pub fn from_image(image: &ProcessImage) -> ReadOnlyMappings {
+        let files = image.layout.vmas.iter().filter(|vma| vma.backing == Backing::HomeFile);
         let files: RangeSet<u64> = files.map(|vma| vma.start..vma.end).collect();
-        let listed = image.restrictions.read_only.iter().filter(|range| !range.is_empty());
+        let listed = image.restrictions.read_only_ranges.iter().filter(|range| !range.is_empty());
         let mapped: RangeSet<u64> = files.intersection(&listed.cloned().collect()).collect();
-        ReadOnly { traced: mapped.clone(), mapped, filters: 0 }
+        ReadOnlyMappings { mprotect_trapped: mapped.clone(), mapped, added_filters: 0 }
     }
 
     /// Returns the initial seccomp filter of the process.
     #[must_use]
-    pub fn filter(&self) -> Vec<Instruction> {
-        filter_for(&self.traced.iter().cloned().collect::<Vec<_>>())
+    pub fn seccomp_filter(&self) -> Vec<Instruction> {
+        filter_with_read_only(&self.mprotect_trapped.iter().cloned().collect::<Vec<_>>())
     }
 
     /// Records that another mapping has replaced whatever was in `range`.
@@ -62,11 +62,11 @@ impl ReadOnly {
 pub(super) fn record_file_mapping(
     bodies: &mut Bodies,
     tid: HomePid,
-    remote: &mut Remote<'_>,
+    remote: &mut Injector<'_>,
     range: Range<u64>,
     is_read_only: bool,
 ) -> bool {
-    let (is_forking, scratch) = (bodies.is_forking(tid), bodies.reserved_region.scratch());
+    let (is_forking, scratch) = (bodies.is_forking(tid), bodies.reserved_region.scratch_address());
     let Some(process) = bodies.process_of_mut(tid) else { return false };
     let known = &mut process.mappings.read_only;
     if !is_read_only {
@@ -74,21 +74,21 @@ pub(super) fn record_file_mapping(
         return true;
     }
     known.mapped.insert(range.clone());
-    if known.traced.gaps(&range).next().is_none() {
+    if known.mprotect_trapped.gaps(&range).next().is_none() {
         return true;
     }
-    let traced = if known.filters < FILTERS_MAX { range } else { 0..u64::MAX };
+    let traced = if known.added_filters < SECCOMP_FILTERS_MAX { range } else { 0..u64::MAX };
     let code = read_only_filter(std::slice::from_ref(&traced));
     // `struct sock_fprog`, followed by its instructions.
     let mut program = [code.len() as u64, scratch + 16].map(u64::to_le_bytes).concat();
     program.extend(code.into_iter().flat_map(Instruction::to_bytes));
-    let args = [seccomp::SET_MODE_FILTER, seccomp::ALL_THREADS_FLAGS.into(), scratch, 0, 0, 0];
+    let args = [seccomp::SET_MODE_FILTER, seccomp::TSYNC_FLAGS.into(), scratch, 0, 0, 0];
     let is_added = process.files.memory.write_all_at(&program, scratch).is_ok()
         && matches!(remote.call(libc::SYS_seccomp, args), Ok(Ok(_)));
-    known.filters += u32::from(is_added);
+    known.added_filters += u32::from(is_added);
     // A child that the kernel has already created lacks this filter, and has yet to inherit the range sets.
     if is_added && !is_forking {
-        known.traced.insert(traced);
+        known.mprotect_trapped.insert(traced);
     }
     is_added
 }
@@ -110,4 +110,4 @@ pub(super) fn on_mprotect(bodies: &mut Bodies, trap: Trap) -> NextState {
 
 /// Limit on the seccomp filters added for read-only mappings, each of which slows every trapped call a little. The
 /// next filter covers all addresses.
-const FILTERS_MAX: u32 = 32;
+const SECCOMP_FILTERS_MAX: u32 = 32;

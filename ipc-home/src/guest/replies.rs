@@ -1,9 +1,7 @@
 //! Delivers home's replies to the threads that wait for them, in whatever state those threads are by now.
 
 use machine::pid::HomePid;
-use machine::sys::ptrace::{
-    NO_CALL, RESTART_ALWAYS, RESTART_BLOCK, RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER, Registers,
-};
+use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, ERESTARTSYS, NO_CALL, RESTART_BLOCK, Registers};
 use machine::sys::seccomp::NotificationReply;
 use migration::process::tracee::{Running, Stopped};
 use migration::travel::image::RemainingTimeout;
@@ -12,14 +10,14 @@ use super::handlers::FamilyEvent;
 use super::mapping::on_map_reply;
 use super::masks::request_pending_signals;
 use super::state::{
-    InFlight, InterruptedCall, NO_CHILD, NextState, PendingCall, PendingKind, ThreadLost, ThreadState,
+    CallWait, InFlightCall, InterruptedCall, NO_CHILD, NextState, PendingCall, ThreadLost, ThreadState,
     TrapWait,
 };
 use super::trap::{Trap, resume};
 use super::unmapping::unmap_at_home;
 use super::{Guest, low_u32};
 use crate::protocol::FileClass;
-use crate::syscall::marshal::{NextStep, Scatter, Split};
+use crate::syscall::marshal::{NextStep, OutputDestinations, SplitIo};
 use crate::syscall::timeouts;
 
 /// Home's reply to a forwarded system call or to another request of a thread.
@@ -43,7 +41,7 @@ impl Reply<'_> {
 impl Guest {
     /// Handles home's reply to call `seq` of a thread.
     pub(super) fn on_reply(&mut self, tid: HomePid, seq: u64, reply: Reply<'_>) {
-        self.bodies.outbox.call_bytes += reply.tail.len() as u64;
+        self.bodies.outbox.forwarded_bytes += reply.tail.len() as u64;
         if self.bodies.threads.get(&tid).is_none_or(|thread| thread.seq != seq) {
             return tracing::debug!(?tid, seq, "ignoring a reply with a stale sequence number");
         }
@@ -58,17 +56,17 @@ impl Guest {
             ThreadState::Waiting(task, call) => self.complete_call(task, call, reply),
             ThreadState::Trapped(task, TrapWait::CallOutcome(signal)) => {
                 // Home does not know that a call which it has not started was blocked before the migration.
-                let interrupted = thread.interrupted_call.filter(|_| reply.result == RESTART_ALWAYS);
+                let interrupted = thread.interrupted_call.filter(|_| reply.result == ERESTARTNOINTR);
                 let result = interrupted.map_or(reply.result, |call| call.restart_code);
                 self.complete_frozen_call(tid, &task, true, Reply { result, ..reply })?;
-                self.enter_handler(tid, task, signal)
+                self.enter_signal_handler(tid, task, signal)
             }
             ThreadState::Trapped(task, awaited) => self.complete_trap(Trap::new(tid, task)?, awaited, reply),
             ThreadState::Frozen(task) => {
                 self.complete_frozen_call(tid, &task, self.freeze.is_going_home, reply)?;
                 Ok(ThreadState::Frozen(task))
             }
-            ThreadState::Running(task) if thread.in_flight.is_some() => {
+            ThreadState::Running(task) if thread.in_flight_call.is_some() => {
                 thread.early_reply = Some((reply.result, reply.file, reply.tail.to_vec()));
                 Ok(ThreadState::Running(task))
             }
@@ -91,29 +89,29 @@ impl Guest {
         }
         let Reply { result, file, .. } = reply;
         let (scatter, split) = match &call.kind {
-            PendingKind::Forwarded { scatter, split } => (scatter, *split),
-            PendingKind::Mirrored if result >= 0 => {
+            CallWait::Forwarded { scatter, split } => (scatter, *split),
+            CallWait::HomeThenLocal if result >= 0 => {
                 return bodies.respond(task, &call, NotificationReply::Continue);
             }
-            PendingKind::Mirrored => return bodies.return_from_call(task, &call, result),
-            PendingKind::New
-            | PendingKind::AwaitingPage(_)
-            | PendingKind::ComingHome
-            | PendingKind::Held(_) => {
+            CallWait::HomeThenLocal => return bodies.return_from_call(task, &call, result),
+            CallWait::Dispatching
+            | CallWait::AwaitingPage(_)
+            | CallWait::ComingHome
+            | CallWait::HeldByHandler(_) => {
                 return Ok(ThreadState::Waiting(task, call));
             }
         };
-        if call.is_unresolved && is_interruption(result) {
-            let restart_code = if result == RESTART_ALWAYS { call.restart_code } else { result };
-            return self.forward(task, PendingCall { is_unresolved: false, restart_code, ..call });
+        if call.is_outcome_unknown && is_interruption(result) {
+            let restart_code = if result == ERESTARTNOINTR { call.restart_code } else { result };
+            return self.forward(task, PendingCall { is_outcome_unknown: false, restart_code, ..call });
         }
         // Home has skipped this piece for a signal. Natively the handler would run after the whole transfer.
-        if call.file == Some(FileClass::Regular) && result == RESTART_ALWAYS {
+        if call.file == Some(FileClass::Regular) && result == ERESTARTNOINTR {
             return self.forward(task, call);
         }
         let result = self.write_outputs(call.tid, scatter, (call.nr, &call.args), reply)?;
-        match next_piece(split, result, file) {
-            NextStep::Piece(transferred) => {
+        match step_after_reply(split, result, file) {
+            NextStep::ContinueAt(transferred) => {
                 self.forward(task, PendingCall { transferred, file: Some(file), ..call })
             }
             NextStep::Done(result) => {
@@ -125,15 +123,15 @@ impl Guest {
 
     /// Applies the local effects of a call that home has completed: resource limits and CPU accounting.
     fn on_call_completed(&mut self, tid: HomePid, nr: u32, args: &[u64; 6], result: i64) {
-        self.handlers.observe(&mut self.bodies, tid, FamilyEvent::Completed { nr, args, result });
-        self.accounts.adjust_forwarded_usage(&mut self.bodies, tid, nr, args, result);
+        self.handlers.observe(&mut self.bodies, tid, FamilyEvent::CallCompleted { nr, args, result });
+        self.cpu_accounts.adjust_forwarded_usage(&mut self.bodies, tid, nr, args, result);
     }
 
     /// Writes the outputs of a forwarded call into the body's memory, and returns the result for the program.
     fn write_outputs(
         &mut self,
         tid: HomePid,
-        scatter: &Scatter,
+        scatter: &OutputDestinations,
         call: (u32, &[u64; 6]),
         reply: Reply<'_>,
     ) -> Result<i64, ThreadLost> {
@@ -160,29 +158,29 @@ impl Guest {
         reply: Reply<'_>,
     ) -> Result<(), ThreadLost> {
         let thread = self.bodies.thread_mut(tid)?;
-        let Some(InFlight { scatter, split }) = thread.in_flight.take() else { return Ok(()) };
+        let Some(InFlightCall { scatter, split }) = thread.in_flight_call.take() else { return Ok(()) };
         thread.interrupted_call = None;
         let before = task.registers()?;
         let (nr, args) = (low_u32(before.orig_rax), before.arguments());
         let result = self.write_outputs(tid, &scatter, (nr, &args), reply)?;
-        let (result, moved) = match next_piece(split, result, reply.file) {
+        let (result, moved) = match step_after_reply(split, result, reply.file) {
             NextStep::Done(result) => (result, 0),
             // Return a partial count, as when a signal interrupts the call.
-            NextStep::Piece(moved) if end_split_call => (moved.cast_signed(), 0),
-            NextStep::Piece(moved) => (RESTART_ALWAYS, moved),
+            NextStep::ContinueAt(moved) if end_split_call => (moved.cast_signed(), 0),
+            NextStep::ContinueAt(moved) => (ERESTARTNOINTR, moved),
         };
         self.on_call_completed(tid, nr, &args, result);
         let result = match result {
             // The remaining sleep time is kept in the shadow thread's restart block, which is usable only at home.
-            RESTART_BLOCK if !self.freeze.is_going_home => RESTART_WITHOUT_HANDLER,
-            RESTART_BLOCK if !timeouts::has_restart_block_at_home(before.orig_rax) => RESTART_ALWAYS,
+            RESTART_BLOCK if !self.freeze.is_going_home => ERESTARTNOHAND,
+            RESTART_BLOCK if !timeouts::has_restart_block_at_home(before.orig_rax) => ERESTARTNOINTR,
             other => other,
         };
         let orig_rax = if is_restart(result) { before.orig_rax } else { NO_CALL };
         let after = Registers { rax: result.cast_unsigned(), orig_rax, ..before };
-        let interrupted = InterruptedCall::from_registers(&after, RemainingTimeout::Whole, moved);
+        let interrupted = InterruptedCall::from_registers(&after, RemainingTimeout::Original, moved);
         self.bodies.thread_mut(tid)?.interrupted_call =
-            interrupted.map(|call| InterruptedCall { is_unresolved: moved > 0, ..call });
+            interrupted.map(|call| InterruptedCall { is_outcome_unknown: moved > 0, ..call });
         Ok(task.set_registers(&after)?)
     }
 
@@ -200,11 +198,11 @@ impl Guest {
             return resume(trap.rewind_to_syscall()?, 0);
         }
         match awaited {
-            TrapWait::Exec | TrapWait::ExecStrings(_) => trap.skip_call(result),
+            TrapWait::Exec | TrapWait::ExecArgsPage(_) => trap.skip_call(result),
             TrapWait::CallOutcome(signal) | TrapWait::OutputPage(signal, _) => {
-                self.enter_handler(tid, trap.task, signal)
+                self.enter_signal_handler(tid, trap.task, signal)
             }
-            TrapWait::CoreLimit(signal) => self.on_core_limit(trap, signal, reply),
+            TrapWait::CoreLimit(signal) => self.on_core_limit_reply(trap, signal, reply),
             TrapWait::ComingHome => trap.wait_for(awaited),
             TrapWait::SigReturn if is_restart(result) => {
                 request_pending_signals(bodies, tid);
@@ -225,7 +223,7 @@ impl Guest {
 }
 
 /// Returns whether a forwarded call is done after this result, or is sent in pieces and continues with another.
-fn next_piece(split: Option<Split>, result: i64, file: FileClass) -> NextStep {
+fn step_after_reply(split: Option<SplitIo>, result: i64, file: FileClass) -> NextStep {
     split.map_or(NextStep::Done(result), |split| split.next_step(result, file))
 }
 
@@ -235,8 +233,8 @@ pub(super) fn is_interruption(result: i64) -> bool {
 }
 
 /// Returns whether the thread's call fails with EINTR if a handler without SA_RESTART runs next.
-pub(super) fn is_interrupted(registers: &Registers) -> bool {
-    registers.rax.cast_signed() == RESTART_IF_WANTED
+pub(super) fn is_call_interrupted(registers: &Registers) -> bool {
+    registers.rax.cast_signed() == ERESTARTSYS
 }
 
 /// Returns whether `result` is one of the kernel's internal restart codes (`ERESTART*`).

@@ -25,7 +25,7 @@ use crate::protocol::FromBody;
 #[derive(Debug, Default)]
 pub(super) struct QueuedSignals {
     /// The `siginfo_t` from home, by the cookie that the signal was queued with here.
-    originals: HashMap<i32, SigInfo>,
+    siginfo_by_cookie: HashMap<i32, SigInfo>,
     last_cookie: i32,
     /// Signals that arrived after the family was captured: TID, sequence number and `siginfo_t`.
     pub(super) after_capture: Vec<(HomePid, u64, Vec<u8>)>,
@@ -37,10 +37,10 @@ impl QueuedSignals {
         let Some(info) = SigInfo::from_bytes(raw) else { return false };
         let Some(thread) = bodies.threads.get_mut(&tid) else { return false };
         let Some(process) = bodies.processes.get(&thread.pid) else { return false };
-        let last_number = thread.signals.last_number;
+        let last_number = thread.signals.last_signal_seq;
         tracing::debug!(?tid, number, last_number, "received a signal from home");
-        thread.signals.last_number = last_number.max(number);
-        bodies.outbox.send(tid, FromBody::SignalAck(thread.signals.last_number));
+        thread.signals.last_signal_seq = last_number.max(number);
+        bodies.outbox.send(tid, FromBody::SignalAck(thread.signals.last_signal_seq));
         if number <= last_number {
             return false;
         }
@@ -50,7 +50,7 @@ impl QueuedSignals {
             let is_unblocked = |mask: &u64| !signal::is_in(*mask, info.signo());
             thread.signals.delivery_mask =
                 thread.signals.mask_in_call.filter(is_unblocked).or(thread.signals.delivery_mask);
-            thread.signals.was_woken = true;
+            thread.signals.was_woken_in_call = true;
         } else {
             thread.signals.was_signalled = true;
         }
@@ -60,7 +60,7 @@ impl QueuedSignals {
         let target_thread = (!info.is_for_process() || bodies.thread_count(pid) > 1).then_some(outer_tid);
         // The kernel would drop a repeated standard signal, and its entry in `originals` would stay forever.
         let is_repeated = !signal::is_in(signal::REAL_TIME, info.signo())
-            && !self.originals.is_empty()
+            && !self.siginfo_by_cookie.is_empty()
             && procfs::signals(outer_tid).is_ok_and(|sets| {
                 let pending =
                     if target_thread.is_some() { sets.thread_pending } else { sets.process_pending };
@@ -70,7 +70,7 @@ impl QueuedSignals {
         if !is_repeated
             && signal::queue(process.outer_pid, target_thread, info.signo(), self.last_cookie).is_ok()
         {
-            self.originals.insert(self.last_cookie, info);
+            self.siginfo_by_cookie.insert(self.last_cookie, info);
             on_signal_queued(bodies, tid, info.signo());
         }
         true
@@ -79,15 +79,15 @@ impl QueuedSignals {
     /// Returns the original `siginfo_t` from home if the warden queued this signal. Such signals have sender 0, because
     /// the warden is outside the bodies' PID namespace.
     fn original_of(&self, queued: &SigInfo) -> Option<SigInfo> {
-        let is_ours = queued.code() == libc::SI_QUEUE && queued.sender() == 0;
-        let from_home = is_ours.then(|| self.originals.get(&queued.value())).flatten()?;
+        let is_ours = queued.code() == libc::SI_QUEUE && queued.sender_pid() == 0;
+        let from_home = is_ours.then(|| self.siginfo_by_cookie.get(&queued.value())).flatten()?;
         (from_home.signo() == queued.signo()).then_some(*from_home)
     }
 
     /// Removes and returns the original `siginfo_t` of a signal that has left the kernel's queue.
-    pub(super) fn take_original(&mut self, queued: &SigInfo) -> Option<SigInfo> {
+    pub(super) fn take_original_siginfo(&mut self, queued: &SigInfo) -> Option<SigInfo> {
         self.original_of(queued)?;
-        self.originals.remove(&queued.value())
+        self.siginfo_by_cookie.remove(&queued.value())
     }
 
     /// Replaces queued signals with the original `siginfo_t` from home. The lookup table is kept, because the migration
@@ -119,19 +119,19 @@ impl Guest {
         let info = task.signal_info();
         if let Some(info) = info.as_ref().ok().filter(|info| info.is_fault()) {
             let rip = task.registers().map(|registers| registers.rip).unwrap_or_default();
-            tracing::debug!(?tid, number, "body fault at RIP {rip:#x}, address {:#x}", info.address());
+            tracing::debug!(?tid, number, "body fault at RIP {rip:#x}, address {:#x}", info.fault_address());
         }
         if let Ok(info) = info
-            && let Some(original) = self.signals.take_original(&info)
+            && let Some(original) = self.signals.take_original_siginfo(&info)
         {
             task.set_signal_info(&original)?;
         }
         on_signal_delivered(&mut self.bodies, tid, number);
-        self.resolve_then_deliver(tid, task, number)
+        self.settle_call_then_signal(tid, task, number)
     }
 
     /// Resumes a thread from its signal-delivery-stop, so that the kernel delivers the signal.
-    pub(super) fn enter_handler(&mut self, tid: HomePid, task: Stopped, number: i32) -> NextState {
+    pub(super) fn enter_signal_handler(&mut self, tid: HomePid, task: Stopped, number: i32) -> NextState {
         if dumps_core(&task, number) {
             return self.on_fatal_signal(tid, task, number);
         }
@@ -153,7 +153,7 @@ impl Guest {
         }
         let ends_temporary_mask = is_signal_ignored(&local, number) && !local.has_deliverable();
         if let Some(program_mask) = thread.signals.saved_mask.take_if(|_| ends_temporary_mask) {
-            task.set_mask(program_mask)?;
+            task.set_signal_mask(program_mask)?;
             return resume(task, 0);
         }
         resume(task, number)
@@ -165,16 +165,16 @@ impl Guest {
 pub(super) fn on_interrupt_stop(bodies: &mut Bodies, tid: HomePid, task: Stopped) -> NextState {
     let thread = bodies.thread_mut(tid)?;
     if let Some(temporary) = thread.signals.delivery_mask.take() {
-        thread.signals.saved_mask.get_or_insert(task.mask()?);
-        task.set_mask(temporary)?;
+        thread.signals.saved_mask.get_or_insert(task.signal_mask()?);
+        task.set_signal_mask(temporary)?;
     }
     resume(task, 0)
 }
 
 /// Handles the stop at a handler's first instruction, by writing the mask to restore into the signal frame.
-pub(super) fn on_handler_entry(task: Stopped, mask: u64) -> NextState {
+pub(super) fn on_signal_handler_entry(task: Stopped, mask: u64) -> NextState {
     if let Ok(registers) = task.registers() {
-        let mask_address = RemoteAddr::new(registers.rsp).wrapping_add(FRAME_MASK_OFFSET);
+        let mask_address = RemoteAddr::new(registers.rsp).wrapping_add(UC_SIGMASK_OFFSET);
         if procvm::write(task.tid(), mask_address, &mask.to_le_bytes()).is_err() {
             tracing::warn!(tid = %task.tid(), "cannot write the signal mask into the signal frame");
         }
@@ -186,7 +186,7 @@ pub(super) fn on_handler_entry(task: Stopped, mask: u64) -> NextState {
 pub(super) fn on_sigreturn(bodies: &mut Bodies, trap: Trap) -> NextState {
     let view = bodies.memory_of(trap.tid).ok_or(ThreadLost)?;
     // The return address has already been popped off the stack.
-    let mask_address = trap.registers.rsp.wrapping_add(FRAME_MASK_OFFSET - 8);
+    let mask_address = trap.registers.rsp.wrapping_add(UC_SIGMASK_OFFSET - 8);
     // A frame that the kernel wrote cannot be on a missing page, so a read error can be ignored.
     let Some([mask]) = read_words::<1>(&view, mask_address) else { return trap.resume() };
     // Home may have held signals back, for example if a migration happened during the handler. They must be delivered
@@ -203,4 +203,4 @@ const SIGNALS_AFTER_CAPTURE_MAX: usize = 4096;
 
 /// Offset of `uc_sigmask` in `struct rt_sigframe`, after the return address, flags, link, stack and `struct
 /// sigcontext_64`.
-const FRAME_MASK_OFFSET: u64 = 8 + 40 + 256;
+const UC_SIGMASK_OFFSET: u64 = 8 + 40 + 256;

@@ -26,13 +26,13 @@ use super::state::{NO_CHILD, NextState, PendingClone, ThreadLost, ThreadState, T
 use super::thread::Thread;
 use super::trap::{Trap, resume};
 use super::{Guest, low_u32};
-use crate::protocol::{Attempt, FromBody};
+use crate::protocol::{CallAttempt, FromBody};
 use crate::syscall::marshal::{Memory, Request};
 use crate::syscall::vocabulary::CloneFlags;
 
 /// The state that clones in progress need beyond that of their threads.
 #[derive(Debug, Default)]
-pub(super) struct Clones {
+pub(super) struct CloneTracker {
     /// New tasks whose first stop was reported before their parent's clone event.
     pub(super) early_stops: HashSet<LocalPid>,
     /// Processes whose deputy exited before home's reply to their clone arrived.
@@ -64,7 +64,7 @@ impl Guest {
             }
         }
         self.clones.count += 1;
-        let at = clone_args_area(bodies).start + self.clones.count % CLONE_ARGS_SLOTS * CLONE_ARGS_SLOT_BYTES;
+        let at = clone_args_area(bodies).start + self.clones.count % CLONE_ARGS_SLOTS * CLONE_ARGS_STRIDE;
         let PendingClone { child_tid, parent_tid, stack, stack_size, tls, .. } = clone;
         let flags = clone.flags | if is_thread(clone.flags) { 0 } else { CLONE_PARENT };
         // `struct clone_args`, followed by its `set_tid` array of one ID.
@@ -101,7 +101,7 @@ impl Guest {
         };
         // The two processes would have to share an address space at home too, which deputies cannot do.
         let shares_memory = clone.flags & (CLONE_VM | CLONE_VFORK) == CLONE_VM && !is_thread(clone.flags);
-        if bodies.terms.allows_coming_home && shares_memory {
+        if bodies.permissions.allows_coming_home && shares_memory {
             return come_home_for_trap(bodies, trap, ("clone with CLONE_VM", libc::ENOSYS));
         }
         let seq = bodies.next_seq(tid)?;
@@ -109,7 +109,11 @@ impl Guest {
             // No clone is in progress, so these entries are stale, and their PIDs may have been reused.
             self.clones.exited_early.clear();
         }
-        self.send_task_change(tid, FromBody::Spawn { seq, flags: clone.flags, exit_signal }, Bytes::new());
+        self.send_lifecycle_message(
+            tid,
+            FromBody::Spawn { seq, flags: clone.flags, exit_signal },
+            Bytes::new(),
+        );
         trap.wait_for(TrapWait::Clone(Box::new(clone)))
     }
 
@@ -128,20 +132,25 @@ impl Guest {
             "cannot create a thread or process on this guest: task limit reached or out of memory"
         );
         if is_thread(clone.flags) {
-            self.end_shadow_task(pid, child, FromBody::ThreadExit(0));
+            self.end_shadow_thread(pid, child, FromBody::ThreadExit(0));
             return trap.resume();
         }
-        self.end_shadow_task(child, child, FromBody::ProcessExit(0));
+        self.end_shadow_thread(child, child, FromBody::ProcessExit(0));
         // Reap the child, so that the program never sees it. A SIGCHLD handler may be faster and find an unknown child.
         let args = [child.get().into(), 0, libc::__WALL.unsigned_abs().into(), 0, 0, 0];
-        call_at_home(&mut self.bodies, trap, Request::plain(libc::SYS_wait4, args), TrapWait::FailedClone)
+        call_at_home(
+            &mut self.bodies,
+            trap,
+            Request::without_pointers(libc::SYS_wait4, args),
+            TrapWait::FailedClone,
+        )
     }
 
     /// Ends a thread or process that exists at home but not on this guest. The exit `message` is the only one on its
     /// stream.
-    fn end_shadow_task(&mut self, pid: HomePid, tid: HomePid, message: FromBody) {
-        self.bodies.outbox.push(Effect::Attach { pid, tid });
-        self.send_task_change(tid, message, Bytes::new());
+    fn end_shadow_thread(&mut self, pid: HomePid, tid: HomePid, message: FromBody) {
+        self.bodies.outbox.push(Effect::OpenStream { pid, tid });
+        self.send_lifecycle_message(tid, message, Bytes::new());
         self.bodies.outbox.push(Effect::ThreadExited { tid });
     }
 
@@ -157,15 +166,15 @@ impl Guest {
         let child_pid = if is_thread(clone.flags) { pid } else { clone.tid };
         if child_pid != pid {
             // Drop the account of an earlier process with this PID that was never waited for.
-            self.accounts.closed.remove(&child_pid);
+            self.cpu_accounts.unreaped.remove(&child_pid);
             self.handlers.observe(&mut self.bodies, tid, FamilyEvent::Forked { child: child_pid });
             self.add_child_process(pid, child_pid, outer_tid, clone.flags);
         }
         let mut child = Thread::new(child_pid, outer_tid, ThreadState::New(Running::attached(outer_tid)));
         child.clone_arg_registers = Some((rdi, rsi));
         self.bodies.threads.insert(clone.tid, child);
-        self.bodies.tid_by_outer_tid.insert(outer_tid, clone.tid);
-        self.bodies.outbox.push(Effect::Attach { pid: child_pid, tid: clone.tid });
+        self.bodies.home_tids.insert(outer_tid, clone.tid);
+        self.bodies.outbox.push(Effect::OpenStream { pid: child_pid, tid: clone.tid });
         if self.clones.early_stops.remove(&outer_tid) {
             let next = on_first_stop(&mut self.bodies, clone.tid, Running::attached(outer_tid).stopped());
             self.bodies.set_state(clone.tid, next);
@@ -178,7 +187,7 @@ impl Guest {
         self.handle_uffd_events(parent);
         let Some(process) = self.bodies.processes.get_mut(&parent) else { return };
         let own_memory = flags & CLONE_VM == 0;
-        let uffd_events = match process.forked_uffd.take().filter(|_| own_memory).map(UffdEvents::new) {
+        let uffd_events = match process.child_uffd.take().filter(|_| own_memory).map(UffdEvents::new) {
             Some(Ok(uffd_events)) => Arc::new(uffd_events),
             Some(Err(error)) => {
                 return tracing::error!(?pid, %error, "cannot handle the page faults of a new process");
@@ -193,21 +202,21 @@ impl Guest {
             outer_pid,
             pidfd: Rc::new(pidfd),
             files: MemoryFiles::new(memory),
-            mappings: process.mappings.forked(),
+            mappings: process.mappings.for_child(),
             uffd_events: Arc::clone(&uffd_events),
             vdso: process.vdso.clone(),
-            special: process.special.clone(),
+            special_vmas: process.special_vmas.clone(),
             shared: process.shared.clone(),
             listener: Rc::clone(&process.listener),
             ignored_sigtrap: process.ignored_sigtrap,
             shares_parent_memory: !own_memory,
-            account: CpuAccount::default(),
-            write_history: if own_memory { history.forked() } else { history.clone() },
-            forked_uffd: None,
+            cpu_account: CpuAccount::default(),
+            write_history: if own_memory { history.clone_for_child() } else { history.clone() },
+            child_uffd: None,
             is_exiting: false,
         };
         if own_memory {
-            self.bodies.outbox.push(Effect::Serve { pid, uffd_events });
+            self.bodies.outbox.push(Effect::WatchUffd { pid, uffd_events });
         }
         self.bodies.processes.insert(pid, child);
         if self.clones.exited_early.remove(&pid) {
@@ -218,14 +227,14 @@ impl Guest {
 
 /// Requests a pidfd for the child that home has created.
 fn request_pidfd(bodies: &mut Bodies, trap: Trap, clone: PendingClone) -> NextState {
-    let request = Request::plain(libc::SYS_pidfd_open, [clone.tid.get().into(), 0, 0, 0, 0, 0]);
+    let request = Request::without_pointers(libc::SYS_pidfd_open, [clone.tid.get().into(), 0, 0, 0, 0, 0]);
     call_at_home(bodies, trap, request, TrapWait::Clone(Box::new(clone)))
 }
 
 /// Has the shadow thread execute a system call that a clone needs, and keeps the thread stopped until the reply.
 fn call_at_home(bodies: &mut Bodies, trap: Trap, request: Request, awaited: TrapWait) -> NextState {
     let seq = bodies.next_seq(trap.tid)?;
-    bodies.outbox.send(trap.tid, FromBody::Call { seq, request, attempt: Attempt::First });
+    bodies.outbox.send(trap.tid, FromBody::Call { seq, request, attempt: CallAttempt::First });
     trap.wait_for(awaited)
 }
 
@@ -240,12 +249,12 @@ pub(super) fn on_first_stop(bodies: &mut Bodies, tid: HomePid, task: Stopped) ->
 /// Returns the range of the reserved region where the warden writes the `clone_args` for clones that home has already
 /// performed.
 fn clone_args_area(bodies: &Bodies) -> Range<u64> {
-    let start = bodies.reserved_region.scratch() + CLONE_ARGS_OFFSET;
-    start..start + CLONE_ARGS_SLOTS * CLONE_ARGS_SLOT_BYTES
+    let start = bodies.reserved_region.scratch_address() + CLONE_ARGS_OFFSET;
+    start..start + CLONE_ARGS_SLOTS * CLONE_ARGS_STRIDE
 }
 
 /// Offset of the clone arguments in the scratch memory, after the part that is used to build a body.
 const CLONE_ARGS_OFFSET: u64 = 0x8000;
-const CLONE_ARGS_SLOT_BYTES: u64 = 128;
+const CLONE_ARGS_STRIDE: u64 = 128;
 const CLONE_ARGS_SLOTS: u64 = 128;
 const CLONE_ARGS_BYTES: u64 = 88;

@@ -7,14 +7,14 @@ use std::time::Instant;
 
 use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
-use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers};
+use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, RESTART_BLOCK, Registers};
 use migration::process::tracee::{Running, Stopped, TraceError};
 use migration::travel::image::RemainingTimeout;
 
 use super::replies::is_restart;
-use super::stepping::Stepping;
+use super::stepping::VdsoStepping;
 use crate::protocol::FileClass;
-use crate::syscall::marshal::{Scatter, Split};
+use crate::syscall::marshal::{OutputDestinations, SplitIo};
 use crate::syscall::vocabulary::Class;
 
 /// The state of a body thread.
@@ -27,13 +27,13 @@ pub(super) enum ThreadState {
     /// In a ptrace stop, waiting for home.
     Trapped(Stopped, TrapWait),
     /// Running a local `mmap` that reserves addresses for a file mapping or replaces one, until the call returns.
-    Mapping(Running, [u64; 6]),
+    InMmap(Running, [u64; 6]),
     /// Running a local `getrusage`, until the call returns.
     InGetrusage(Running),
     /// Entering a signal handler whose frame must get this mask.
     EnteringHandler(Running, u64),
     /// Being single-stepped out of the vDSO.
-    Stepping(Running, Box<Stepping>),
+    LeavingVdso(Running, Box<VdsoStepping>),
     /// Newly created; its first stop has not been reported yet.
     New(Running),
     /// Stopped for a migration, or restored and not started yet.
@@ -64,14 +64,14 @@ pub(super) struct PendingCall {
     pub(super) nr: u32,
     pub(super) args: [u64; 6],
     pub(super) class: Class,
-    pub(super) kind: PendingKind,
+    pub(super) kind: CallWait,
     pub(super) started_at: Instant,
     /// The type of the call's file descriptor, known once home has replied to one piece of a large read or write.
     pub(super) file: Option<FileClass>,
     /// A migration interrupted the call, and this is its restart.
     pub(super) is_restarted: bool,
     /// The call was in progress during a migration and has not been resent since, except to request its outcome.
-    pub(super) is_unresolved: bool,
+    pub(super) is_outcome_unknown: bool,
     /// The kernel restart code (`ERESTART*`) that the call returns if a signal arrives before it is sent home.
     pub(super) restart_code: i64,
     /// The timeout that remained when the call was interrupted.
@@ -82,24 +82,24 @@ pub(super) struct PendingCall {
 
 impl PendingCall {
     /// Keeps the call's thread blocked in its notification until the event that `kind` names.
-    pub(super) fn wait_as(self, task: Running, kind: PendingKind) -> NextState {
+    pub(super) fn keep_waiting(self, task: Running, kind: CallWait) -> NextState {
         Ok(ThreadState::Waiting(task, PendingCall { kind, ..self }))
     }
 
     /// Returns whether a handler holds the call with a state of type `T`.
     pub(super) fn is_held_with<T: Any>(&self) -> bool {
-        matches!(&self.kind, PendingKind::Held(state) if (&**state as &dyn Any).is::<T>())
+        matches!(&self.kind, CallWait::HeldByHandler(state) if (&**state as &dyn Any).is::<T>())
     }
 
     /// Returns the state with which a handler holds the call, if it is of type `T`.
     pub(super) fn held_state<T: Any>(&mut self) -> Option<&mut T> {
-        let PendingKind::Held(state) = &mut self.kind else { return None };
+        let CallWait::HeldByHandler(state) = &mut self.kind else { return None };
         (&mut **state as &mut dyn Any).downcast_mut()
     }
 }
 
 /// A handler's state for one waiting call. It is dropped with the call, and its type identifies the handler.
-pub(super) trait HeldState: Any + Debug {}
+pub(super) trait HeldCallState: Any + Debug {}
 
 /// A call that a migration has interrupted, with its progress.
 #[derive(Clone, Copy, Debug)]
@@ -111,7 +111,7 @@ pub(super) struct InterruptedCall {
     /// The call may have blocked, so a signal interrupts it. A call that had not started yet is treated as new.
     pub(super) has_started: bool,
     /// Home may have executed all or part of the call, which the registers do not show.
-    pub(super) is_unresolved: bool,
+    pub(super) is_outcome_unknown: bool,
     /// The restart code that the call was interrupted with, which decides whether a signal handler ends it.
     pub(super) restart_code: i64,
 }
@@ -125,39 +125,39 @@ impl InterruptedCall {
     ) -> Option<InterruptedCall> {
         let nr = u32::try_from(registers.orig_rax).ok()?;
         let result = registers.rax.cast_signed();
-        let has_started = result != RESTART_ALWAYS || transferred > 0;
+        let has_started = result != ERESTARTNOINTR || transferred > 0;
         is_restart(result).then(|| InterruptedCall {
             nr,
             args: registers.arguments(),
             remaining_timeout,
             transferred,
             has_started,
-            is_unresolved: true,
-            restart_code: if result == RESTART_BLOCK { RESTART_WITHOUT_HANDLER } else { result },
+            is_outcome_unknown: true,
+            restart_code: if result == RESTART_BLOCK { ERESTARTNOHAND } else { result },
         })
     }
 }
 
 /// The output buffers of a forwarded call whose thread was frozen, and its progress if it is sent in pieces.
 #[derive(Debug)]
-pub(super) struct InFlight {
-    pub(super) scatter: Scatter,
-    pub(super) split: Option<Split>,
+pub(super) struct InFlightCall {
+    pub(super) scatter: OutputDestinations,
+    pub(super) split: Option<SplitIo>,
 }
 
 /// What a system call that is blocked in a seccomp notification is waiting for, and what happens afterwards.
 #[derive(Debug)]
-pub(super) enum PendingKind {
+pub(super) enum CallWait {
     /// The call is being offered to the handlers.
-    New,
+    Dispatching,
     /// This page must be fetched before the arguments can be read.
     AwaitingPage(RemoteAddr),
     /// Home executes the call. Its outputs are then written to the body and the result is returned.
-    Forwarded { scatter: Scatter, split: Option<Split> },
+    Forwarded { scatter: OutputDestinations, split: Option<SplitIo> },
     /// Home executes the call first. If it succeeds, the guest's kernel executes it too.
-    Mirrored,
+    HomeThenLocal,
     /// A handler keeps the call waiting, with this state of its own.
-    Held(Box<dyn HeldState>),
+    HeldByHandler(Box<dyn HeldCallState>),
     /// No reply will come. The call is restarted once the family is home.
     ComingHome,
 }
@@ -166,7 +166,7 @@ pub(super) enum PendingKind {
 #[derive(Debug)]
 pub(super) enum TrapWait {
     /// Waits for home to map a file in the deputy.
-    Map(PendingMap),
+    Map(PendingMmap),
     /// Waits for home to check the descriptor of an `mmap` that failed on the guest with this result.
     FailedMap(i64),
     /// Waits for home to unmap the last of these ranges in the deputy. The others are unmapped afterwards.
@@ -180,7 +180,7 @@ pub(super) enum TrapWait {
     /// Waits for home to execute an `execve`. A reply means that it failed; on success this body is killed.
     Exec,
     /// Waits for this page, which holds strings of an `execve`, to be fetched from home.
-    ExecStrings(RemoteAddr),
+    ExecArgsPage(RemoteAddr),
     /// Waits for the outcome of a call that a migration interrupted, and then delivers this signal.
     CallOutcome(i32),
     /// Waits for this page, which receives the outputs of a call that a migration interrupted. It then gets the call's
@@ -194,7 +194,7 @@ pub(super) enum TrapWait {
 
 /// A file mapping that home has been asked to create in the deputy.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct PendingMap {
+pub(super) struct PendingMmap {
     pub(super) addr: u64,
     pub(super) length: u64,
     /// The local `mmap` has already reserved the addresses, so the thread is stopped after its call, not before it.

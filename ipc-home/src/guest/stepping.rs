@@ -15,17 +15,17 @@ use super::state::{NextState, ThreadState};
 
 /// The state of a thread that is being stepped out of the vDSO.
 #[derive(Debug)]
-pub(super) struct Stepping {
+pub(super) struct VdsoStepping {
     /// The ptrace stop that found the thread in the vDSO. It is handled once the thread has left.
     event: Event,
     /// The signal that caused the stop, if any.
     signal: Option<SigInfo>,
     /// The thread's own signal mask, to be restored afterwards.
-    mask: u64,
+    saved_signal_mask: u64,
     started_at: Instant,
     steps: u32,
     /// Job control has stopped the thread.
-    was_stopped: bool,
+    was_job_stopped: bool,
     /// A breakpoint is set at the address where the thread leaves the vDSO.
     has_breakpoint: bool,
 }
@@ -47,20 +47,27 @@ impl Guest {
             return self.on_stop(tid, task, event);
         }
         let signal = if let Event::Signal(_) = event { Some(task.signal_info()?) } else { None };
-        let mask = task.mask()?;
-        task.set_mask(!FAULT_SIGNALS)?;
+        let mask = task.signal_mask()?;
+        task.set_signal_mask(!FAULT_SIGNALS)?;
         // For a job control stop, the kernel is made to report it again afterwards.
         let (event, was_stopped) = match event {
             Event::Stop(number) => (Event::Stop(libc::SIGTRAP), number != libc::SIGTRAP),
             other => (other, false),
         };
         let started_at = Instant::now();
-        let mut stepping =
-            Stepping { event, signal, mask, started_at, steps: 0, was_stopped, has_breakpoint: false };
+        let mut stepping = VdsoStepping {
+            event,
+            signal,
+            saved_signal_mask: mask,
+            started_at,
+            steps: 0,
+            was_job_stopped: was_stopped,
+            has_breakpoint: false,
+        };
         let running = resume_stepping(&self.bodies, tid, task, &mut stepping, 0)?;
-        match self.bodies.waiter.spin_for_event(&running, STEP_WAIT)? {
+        match self.bodies.waiter.spin_for_event(&running, SINGLE_STEP_WAIT)? {
             Some(event) => self.on_step_event(tid, running.stopped(), event, stepping),
-            None => Ok(ThreadState::Stepping(running, Box::new(stepping))),
+            None => Ok(ThreadState::LeavingVdso(running, Box::new(stepping))),
         }
     }
 
@@ -71,7 +78,7 @@ impl Guest {
         tid: HomePid,
         mut task: Stopped,
         mut event: Event,
-        mut stepping: Stepping,
+        mut stepping: VdsoStepping,
     ) -> NextState {
         loop {
             let signal = match stepping.next_action(&self.bodies, tid, &task, event) {
@@ -79,8 +86,8 @@ impl Guest {
                 StepAction::Finish(deferred) => return self.finish_stepping(tid, task, stepping, deferred),
             };
             let running = resume_stepping(&self.bodies, tid, task, &mut stepping, signal)?;
-            let Some(next_event) = self.bodies.waiter.spin_for_event(&running, STEP_WAIT)? else {
-                return Ok(ThreadState::Stepping(running, Box::new(stepping)));
+            let Some(next_event) = self.bodies.waiter.spin_for_event(&running, SINGLE_STEP_WAIT)? else {
+                return Ok(ThreadState::LeavingVdso(running, Box::new(stepping)));
             };
             (task, event) = (running.stopped(), next_event);
         }
@@ -91,7 +98,7 @@ impl Guest {
         &mut self,
         tid: HomePid,
         task: Stopped,
-        stepping: Stepping,
+        stepping: VdsoStepping,
         deferred_signal: Option<SigInfo>,
     ) -> NextState {
         if stepping.has_breakpoint {
@@ -100,7 +107,7 @@ impl Guest {
         if let Some(info) = &stepping.signal {
             task.set_signal_info(info)?;
         }
-        task.set_mask(stepping.mask)?;
+        task.set_signal_mask(stepping.saved_signal_mask)?;
         let outer_tid = task.tid();
         if let Some(info) = deferred_signal {
             let process = self.bodies.process_of(tid).map_or(outer_tid, |process| process.outer_pid);
@@ -111,7 +118,7 @@ impl Guest {
                 signal::tkill(outer_tid, info.signo())
             };
         }
-        if stepping.was_stopped && !self.freeze.is_active {
+        if stepping.was_job_stopped && !self.freeze.is_active {
             // Make the kernel report again whether the thread is stopped by job control.
             let _ = ptrace::interrupt(outer_tid);
         }
@@ -131,7 +138,7 @@ fn resume_stepping(
     bodies: &Bodies,
     tid: HomePid,
     task: Stopped,
-    stepping: &mut Stepping,
+    stepping: &mut VdsoStepping,
     signal: i32,
 ) -> Result<Running, TraceError> {
     let registers = task.registers()?;
@@ -143,7 +150,7 @@ fn resume_stepping(
     task.resume(if stepping.has_breakpoint { Resume::Cont } else { Resume::Step }, signal)
 }
 
-impl Stepping {
+impl VdsoStepping {
     /// Records an event of the stepped thread, and decides whether to step it further.
     fn next_action(&mut self, bodies: &Bodies, tid: HomePid, task: &Stopped, event: Event) -> StepAction {
         match event {
@@ -157,15 +164,15 @@ impl Stepping {
             // The step may already be done, with its trap queued. The trap is then reported next, and nothing more is
             // executed.
             Event::Stop(number) => {
-                self.was_stopped |= number != libc::SIGTRAP;
+                self.was_job_stopped |= number != libc::SIGTRAP;
                 return StepAction::Step(0);
             }
             _ => return StepAction::Step(0),
         }
         self.steps += 1;
-        let may_stay = bodies.process_of(tid).is_none_or(|process| process.vdso.is_unbridged());
+        let may_stay = bodies.process_of(tid).is_none_or(|process| process.vdso.is_unpatched());
         let has_timed_out =
-            may_stay && self.steps >= STEPS_MIN && self.started_at.elapsed() >= STEPPING_TIMEOUT;
+            may_stay && self.steps >= STEPS_BEFORE_TIMEOUT && self.started_at.elapsed() >= STEPPING_TIMEOUT;
         let is_finished = has_timed_out || !is_in_vdso(bodies, tid, task);
         if is_finished { StepAction::Finish(None) } else { StepAction::Step(0) }
     }
@@ -181,8 +188,8 @@ enum StepAction {
 
 /// Stepping is abandoned after both this many steps and [`STEPPING_TIMEOUT`], because the vDSO's `getrandom` runs in
 /// proportion to its request. Reading a clock takes fewer than 100 steps.
-const STEPS_MIN: u32 = 500;
+const STEPS_BEFORE_TIMEOUT: u32 = 500;
 const STEPPING_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// How long to wait synchronously for one step. A step takes only microseconds if a CPU is free.
-const STEP_WAIT: Duration = Duration::from_micros(200);
+const SINGLE_STEP_WAIT: Duration = Duration::from_micros(200);

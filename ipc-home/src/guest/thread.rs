@@ -6,8 +6,8 @@ use machine::sys::ptrace::SigInfo;
 use migration::process::tracee::Stopped;
 use migration::travel::usage::CpuUsage;
 
-use super::masks::has_deliverable_signal;
-use super::state::{InFlight, InterruptedCall, PendingClone, ThreadState};
+use super::masks::has_unblocked_signal;
+use super::state::{InFlightCall, InterruptedCall, PendingClone, ThreadState};
 use crate::protocol::FileClass;
 
 /// A thread of a body.
@@ -31,8 +31,8 @@ pub(super) struct Thread {
     /// A signal interrupted the thread's call at home, and the thread has not handled that yet.
     pub(super) interrupted_at_home: bool,
     /// The forwarded call during which the thread was frozen.
-    pub(super) in_flight: Option<InFlight>,
-    /// Home's reply to the `in_flight` call, if it arrived before the thread had stopped.
+    pub(super) in_flight_call: Option<InFlightCall>,
+    /// Home's reply to the `in_flight_call` call, if it arrived before the thread had stopped.
     pub(super) early_reply: Option<(i64, FileClass, Vec<u8>)>,
     /// The call that the thread will restart after a migration.
     pub(super) interrupted_call: Option<InterruptedCall>,
@@ -52,7 +52,7 @@ pub(super) struct ThreadSignals {
     /// The program's own mask, saved while the call's temporary mask is applied for a signal.
     pub(super) saved_mask: Option<u64>,
     /// A signal has woken the thread in the call that it is blocked in.
-    pub(super) was_woken: bool,
+    pub(super) was_woken_in_call: bool,
     /// A signal was queued while the thread appeared to be running, although it may already have entered its next
     /// system call.
     pub(super) was_signalled: bool,
@@ -61,9 +61,9 @@ pub(super) struct ThreadSignals {
     /// Additional signals that are blocked at home because too many of them are pending here.
     pub(super) blocked_at_home: u64,
     /// Approximate number of real-time signals pending for the thread.
-    pub(super) backlog: usize,
+    pub(super) pending_realtime: usize,
     /// Sequence number of the last signal received from home.
-    pub(super) last_number: u64,
+    pub(super) last_signal_seq: u64,
     /// The signal that was about to be delivered when the thread was frozen.
     pub(super) undelivered: Option<SigInfo>,
     /// Address at which the thread's `rt_sigaction` stores the old action of an ignored SIGTRAP.
@@ -83,7 +83,7 @@ impl Thread {
             earlier_cpu_time: CpuUsage::default(),
             vfork_child: None,
             interrupted_at_home: false,
-            in_flight: None,
+            in_flight_call: None,
             early_reply: None,
             interrupted_call: None,
             clone_arg_registers: None,
@@ -106,6 +106,6 @@ impl Thread {
 
     /// Returns whether a signal arrived during the thread's call and can be delivered now.
     pub(super) fn is_woken_by_signal(&self) -> bool {
-        self.signals.was_woken && has_deliverable_signal(self.outer_tid)
+        self.signals.was_woken_in_call && has_unblocked_signal(self.outer_tid)
     }
 }

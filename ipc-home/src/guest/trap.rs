@@ -40,7 +40,7 @@ impl Trap {
     /// Rewinds the thread to its `syscall` instruction, so that it repeats the call when it resumes.
     pub(super) fn rewind_to_syscall(self) -> Result<Stopped, TraceError> {
         let Trap { task, registers, .. } = self;
-        let rip = registers.rip - SYSCALL_BYTES;
+        let rip = registers.rip - SYSCALL_INSN_BYTES;
         task.set_registers(&Registers { rip, rax: registers.orig_rax, orig_rax: NO_CALL, ..registers })?;
         Ok(task)
     }
@@ -52,4 +52,4 @@ pub(super) fn resume(task: Stopped, signal: i32) -> NextState {
 }
 
 /// Length of the `syscall` instruction.
-pub(super) const SYSCALL_BYTES: u64 = 2;
+pub(super) const SYSCALL_INSN_BYTES: u64 = 2;

@@ -6,7 +6,7 @@
 use std::ops::Range;
 
 use machine::pid::HomePid;
-use migration::process::remote::Remote;
+use migration::process::remote::Injector;
 use migration::process::tracee::Stopped;
 use migration::travel::pages::PAGE;
 use rangemap::RangeSet;
@@ -19,7 +19,7 @@ use crate::protocol::FromBody;
 /// Handles a thread stopped before `munmap`. The call is restarted once home has unmapped its parts of the range.
 pub(super) fn on_munmap(bodies: &mut Bodies, trap: Trap) -> NextState {
     let (tid, start, length) = (trap.tid, trap.registers.rdi, trap.registers.rsi);
-    let parts = parts_at_home(bodies, tid, start, length);
+    let parts = ranges_mapped_at_home(bodies, tid, start, length);
     let is_forking = bodies.is_forking(tid);
     let thread = bodies.thread_mut(tid)?;
     if thread.unmapped_at_home.take() == Some((start, length)) || parts.is_empty() {
@@ -30,21 +30,27 @@ pub(super) fn on_munmap(bodies: &mut Bodies, trap: Trap) -> NextState {
     thread.unmapped_at_home = is_forking.then_some((start, length));
     // Replace the parts with inaccessible memory. A part that the kernel rejects, at the limit on mappings, is omitted
     // and stays mapped in the deputy until the family comes home.
-    let mut remote = Remote::trapping(&bodies.waiter, trap.task, bodies.reserved_region.code())?;
+    let mut remote =
+        Injector::with_trap_code(&bodies.waiter, trap.task, bodies.reserved_region.code_address())?;
     let mut replaced = Vec::new();
     for part in parts {
-        let args = [part.start, part.end - part.start, 0, RESERVATION_FLAGS, u64::MAX, 0];
+        let args = [part.start, part.end - part.start, 0, PLACEHOLDER_MMAP_FLAGS, u64::MAX, 0];
         if remote.call(libc::SYS_mmap, args)?.is_ok() {
             replaced.push(part);
         }
     }
     let task = Trap { task: remote.restore()?, ..trap }.rewind_to_syscall()?;
-    on_parts_replaced(bodies, tid, task, replaced)
+    on_home_ranges_replaced(bodies, tid, task, replaced)
 }
 
 /// Returns the parts of an address range that the deputy has mapped too. It is empty if the kernel will reject the
 /// range.
-pub(super) fn parts_at_home(bodies: &Bodies, tid: HomePid, start: u64, length: u64) -> Vec<Range<u64>> {
+pub(super) fn ranges_mapped_at_home(
+    bodies: &Bodies,
+    tid: HomePid,
+    start: u64,
+    length: u64,
+) -> Vec<Range<u64>> {
     let end = start.checked_add(length).and_then(|end| end.checked_next_multiple_of(PAGE));
     let end = end.filter(|end| start.is_multiple_of(PAGE) && *end <= USER_ADDRESS_END);
     let (Some(process), Some(end)) = (bodies.process_of(tid), end) else { return Vec::new() };
@@ -54,7 +60,7 @@ pub(super) fn parts_at_home(bodies: &Bodies, tid: HomePid, start: u64, length: u
 
 /// Handles ranges of the deputy's mappings that the body has replaced with anonymous memory. The thread resumes
 /// when home has unmapped them.
-pub(super) fn on_parts_replaced(
+pub(super) fn on_home_ranges_replaced(
     bodies: &mut Bodies,
     tid: HomePid,
     task: Stopped,
@@ -81,7 +87,7 @@ pub(super) fn unmap_at_home(
     Ok(ThreadState::Trapped(task, TrapWait::Unmap(parts)))
 }
 
-const RESERVATION_FLAGS: u64 =
+const PLACEHOLDER_MMAP_FLAGS: u64 =
     (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED | libc::MAP_NORESERVE) as u64;
 /// End of the address space that a program can map.
 const USER_ADDRESS_END: u64 = 0x7fff_ffff_f000;

@@ -50,10 +50,10 @@ impl CounterFile {
                 let (head, fields) = deputy_text.rsplit_once(") ")?;
                 let mut fields: Vec<String> = fields.split(' ').map(str::to_owned).collect();
                 let body_fields: Vec<&str> = body_text.rsplit_once(") ")?.1.split(' ').collect();
-                for (field, extra_ticks) in fields.iter_mut().skip(UTIME_FIELD).zip(ticks) {
+                for (field, extra_ticks) in fields.iter_mut().skip(UTIME_INDEX).zip(ticks) {
                     *field = field.parse::<u64>().ok()?.saturating_add(extra_ticks).to_string();
                 }
-                for at in [VSIZE_FIELD, RSS_FIELD] {
+                for at in [VSIZE_INDEX, RSS_INDEX] {
                     (*body_fields.get(at)?).clone_into(fields.get_mut(at)?);
                 }
                 Some(format!("{head}) {}", fields.join(" ")))
@@ -70,9 +70,9 @@ fn body_memory_line<'a>(line: &str, body_text: &'a str) -> Option<&'a str> {
 }
 
 /// Indexes of `stat` fields, counted from the first field after the command name.
-const UTIME_FIELD: usize = 11;
-const VSIZE_FIELD: usize = 20;
-const RSS_FIELD: usize = 21;
+const UTIME_INDEX: usize = 11;
+const VSIZE_INDEX: usize = 20;
+const RSS_INDEX: usize = 21;
 
 #[cfg(test)]
 mod tests {

@@ -5,22 +5,22 @@ use std::fmt::Write;
 use std::ops::Range;
 
 use machine::procfs::{self, MapLine};
-use migration::arrive::sharing::MAPPED_NAME;
+use migration::arrive::sharing::PROC_MAPS_NAME;
 
 /// The `/proc/PID` files that list mappings.
-pub(crate) const FILE_NAMES: [&str; 3] = ["maps", "smaps", "smaps_rollup"];
+pub(crate) const MAPS_FILE_NAMES: [&str; 3] = ["maps", "smaps", "smaps_rollup"];
 
 /// Builds the list that a guest sends home from the body's `smaps`. It omits mappings that are not the program's, and
 /// marks those that also exist at home.
 pub(crate) fn list_body_mappings(smaps: &str, hidden: &[Range<u64>], with_details: bool) -> String {
     let mut text = String::new();
     for (mut map, details) in parse_mappings(smaps) {
-        if map.is_special() || hidden.iter().any(|range| range.contains(&map.start)) {
+        if map.is_vdso_related() || hidden.iter().any(|range| range.contains(&map.start)) {
             continue;
         }
         let flags = details.iter().find_map(|line| line.strip_prefix("VmFlags:")).unwrap_or_default();
-        if map.name == MAPPED_NAME || flags.split(' ').any(|flag| flag == "um") {
-            HOME_PLACEHOLDER.clone_into(&mut map.name);
+        if map.name == PROC_MAPS_NAME || flags.split(' ').any(|flag| flag == "um") {
+            NAME_PLACEHOLDER.clone_into(&mut map.name);
         }
         append_mapping(&mut text, &map, if with_details { &details } else { &[] });
     }
@@ -30,9 +30,9 @@ pub(crate) fn list_body_mappings(smaps: &str, hidden: &[Range<u64>], with_detail
 /// Merges the body's list of mappings with the deputy's `maps` or `smaps` into the text that the program reads.
 pub(crate) fn merge(body_text: &str, deputy_text: &str) -> String {
     let at_home = parse_mappings(deputy_text);
-    let mut all: Vec<_> = at_home.iter().filter(|(map, _)| map.is_special()).cloned().collect();
+    let mut all: Vec<_> = at_home.iter().filter(|(map, _)| map.is_vdso_related()).cloned().collect();
     for (map, details) in parse_mappings(body_text) {
-        if map.name != HOME_PLACEHOLDER {
+        if map.name != NAME_PLACEHOLDER {
             all.push((map, details));
             continue;
         }
@@ -81,7 +81,7 @@ fn append_mapping(text: &mut String, map: &MapLine, details: &[&str]) {
 }
 
 /// Placeholder for a mapping name that only home knows.
-const HOME_PLACEHOLDER: &str = "[home]";
+const NAME_PLACEHOLDER: &str = "[home]";
 
 #[cfg(test)]
 mod tests {

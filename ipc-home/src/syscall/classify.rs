@@ -16,19 +16,19 @@ pub fn classify(nr: u32, args: &[u64; 6]) -> Class {
     if let Some(commands) = commands::command_table_of(row) {
         return commands.class_and_operand(args).0;
     }
-    if let Some(errno) = home_only::errno(nr, args) {
+    if let Some(errno) = home_only::errno_if_home_only(nr, args) {
         return Class::ComesHome(errno);
     }
     let trap = || filter_rule(row.class).evaluate(args);
     match row.class {
-        Class::Special(Special::Sleep | Special::Rusage) if trap() == Trap::Notify => Class::Home,
+        Class::Special(Special::Sleep | Special::Rusage) if trap() == SeccompAction::Notify => Class::Home,
         Class::Special(Special::Sleep | Special::Rusage) => Class::Local,
-        Class::Special(Special::Clock | Special::Arch) if trap() == Trap::Allow => Class::Local,
-        Class::Special(Special::MemPolicy) if is_local_policy(args) => Class::Local,
+        Class::Special(Special::Clock | Special::ArchPrctl) if trap() == SeccompAction::Allow => Class::Local,
+        Class::Special(Special::MemPolicy) if is_local_numa_policy(args) => Class::Local,
         Class::Special(Special::MemPolicy) => Class::ComesHome(libc::ENOSYS),
         // A thread with a shadow stack could never leave its guest. Coming home instead would recall every program that
         // starts away, where glibc asks for one by default; after this error it runs without.
-        Class::Special(Special::Arch) => Class::Refuse(libc::EINVAL),
+        Class::Special(Special::ArchPrctl) => Class::Refuse(libc::EINVAL),
         class => class,
     }
 }
@@ -43,14 +43,18 @@ pub fn is_forwardable(class: Class) -> bool {
         Class::Local | Class::ComesHome(_) | Class::Refuse(_) => false,
         Class::Special(special) => matches!(
             special,
-            Special::Exec | Special::Exit | Special::ExitGroup | Special::SigSuspend | Special::Mirror
+            Special::Exec
+                | Special::Exit
+                | Special::ExitGroup
+                | Special::SigSuspend
+                | Special::OnGuestAndHome
         ),
     }
 }
 
 /// Returns whether an `mbind` requests only the default or local NUMA node and moves no pages. Such a call means the
 /// same on every machine.
-fn is_local_policy(&[_, _, mode, nodes, _, flags]: &[u64; 6]) -> bool {
+fn is_local_numa_policy(&[_, _, mode, nodes, _, flags]: &[u64; 6]) -> bool {
     let int = |arg: u64| i32::try_from(arg & u64::from(u32::MAX));
     matches!(int(mode), Ok(libc::MPOL_DEFAULT | libc::MPOL_PREFERRED | libc::MPOL_LOCAL))
         && nodes == 0
@@ -59,8 +63,8 @@ fn is_local_policy(&[_, _, mode, nodes, _, flags]: &[u64; 6]) -> bool {
 
 /// Returns whether the seccomp filter lets this call run without involving the warden.
 #[must_use]
-pub fn is_unfiltered(nr: u32, args: &[u64; 6]) -> bool {
-    row(nr).is_some_and(|row| filter_rule(row.class).evaluate(args) == Trap::Allow)
+pub fn is_allowed_by_seccomp(nr: u32, args: &[u64; 6]) -> bool {
+    row(nr).is_some_and(|row| filter_rule(row.class).evaluate(args) == SeccompAction::Allow)
 }
 
 /// Returns the argument kinds of a system call from the system call table. For a call such as `ioctl`, the kind of the
@@ -80,7 +84,7 @@ pub fn argument_kinds(nr: u32, args: &[u64; 6]) -> Option<[Arg; 6]> {
 
 /// The action that the seccomp filter takes for a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Trap {
+pub enum SeccompAction {
     /// Lets the call run at the guest.
     Allow,
     /// Passes the call to the guest warden's seccomp listener.
@@ -93,9 +97,9 @@ pub enum Trap {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FilterRule {
     /// The seccomp action depends only on the system call's number.
-    Number(Trap),
+    Always(SeccompAction),
     /// The seccomp action depends on whether the masked low 32 bits of an argument equal a value.
-    Bits {
+    ByArgBits {
         /// Index of the argument.
         arg: usize,
         /// Mask of the bits to compare.
@@ -103,19 +107,19 @@ pub enum FilterRule {
         /// Expected value of the masked bits.
         value: u32,
         /// The seccomp action if the bits match.
-        equal: Trap,
+        equal: SeccompAction,
         /// The seccomp action if the bits do not match.
-        other: Trap,
+        other: SeccompAction,
     },
 }
 
 impl FilterRule {
     /// Returns the seccomp action for a call with these arguments.
     #[must_use]
-    pub fn evaluate(self, args: &[u64; 6]) -> Trap {
+    pub fn evaluate(self, args: &[u64; 6]) -> SeccompAction {
         match self {
-            FilterRule::Number(trap) => trap,
-            FilterRule::Bits { arg, mask, value, equal, other } => {
+            FilterRule::Always(trap) => trap,
+            FilterRule::ByArgBits { arg, mask, value, equal, other } => {
                 if args[arg] & u64::from(mask) == u64::from(value) { equal } else { other }
             }
         }
@@ -127,34 +131,34 @@ impl FilterRule {
 /// Calls that bring the program home also use `Notify`, because the thread has to wait for the migration.
 #[must_use]
 pub fn filter_rule(class: Class) -> FilterRule {
-    use Trap::{Allow, Notify, Trace};
+    use SeccompAction::{Allow, Notify, Trace};
     let special = match class {
-        Class::Local => return FilterRule::Number(Allow),
-        Class::Home | Class::ComesHome(_) | Class::Refuse(_) => return FilterRule::Number(Notify),
+        Class::Local => return FilterRule::Always(Allow),
+        Class::Home | Class::ComesHome(_) | Class::Refuse(_) => return FilterRule::Always(Notify),
         Class::Special(special) => special,
     };
     match special {
         // Shared memory and huge pages would tie the body to its guest. A fixed address may replace a file.
         Special::Mmap => {
             let mask = MAP_ANONYMOUS | MAP_SHARED | MAP_HUGETLB | MAP_FIXED;
-            FilterRule::Bits { arg: 3, mask, value: MAP_ANONYMOUS, equal: Allow, other: Trace }
+            FilterRule::ByArgBits { arg: 3, mask, value: MAP_ANONYMOUS, equal: Allow, other: Trace }
         }
         Special::Sleep => {
             let (mask, value) = (TIMER_ABSTIME, TIMER_ABSTIME);
-            FilterRule::Bits { arg: 1, mask, value, equal: Allow, other: Notify }
+            FilterRule::ByArgBits { arg: 1, mask, value, equal: Allow, other: Notify }
         }
         Special::Rusage => {
-            FilterRule::Bits { arg: 0, mask: !0, value: RUSAGE_CHILDREN, equal: Notify, other: Trace }
+            FilterRule::ByArgBits { arg: 0, mask: !0, value: RUSAGE_CHILDREN, equal: Notify, other: Trace }
         }
-        Special::Arch => {
-            FilterRule::Bits { arg: 0, mask: !0xff, value: ARCH_SHSTK, equal: Notify, other: Allow }
+        Special::ArchPrctl => {
+            FilterRule::ByArgBits { arg: 0, mask: !0xff, value: ARCH_SHSTK_BASE, equal: Notify, other: Allow }
         }
-        Special::Munmap => FilterRule::Number(Trace),
+        Special::Munmap => FilterRule::Always(Trace),
         Special::Clock => {
-            FilterRule::Bits { arg: 0, mask: CPU_CLOCK_BIT, value: 0, equal: Allow, other: Notify }
+            FilterRule::ByArgBits { arg: 0, mask: CPU_CLOCK_BIT, value: 0, equal: Allow, other: Notify }
         }
         Special::Clone(_) | Special::Exec | Special::Exit | Special::ExitGroup | Special::SigReturn => {
-            FilterRule::Number(Trace)
+            FilterRule::Always(Trace)
         }
         Special::Mremap
         | Special::ProcessVm
@@ -166,9 +170,9 @@ pub fn filter_rule(class: Class) -> FilterRule {
         | Special::Prctl
         | Special::Ioctl
         | Special::Fcntl
-        | Special::SemControl
-        | Special::MsgControl
-        | Special::Mirror => FilterRule::Number(Notify),
+        | Special::Semctl
+        | Special::Msgctl
+        | Special::OnGuestAndHome => FilterRule::Always(Notify),
     }
 }
 
@@ -180,6 +184,6 @@ const TIMER_ABSTIME: u32 = 1;
 /// This bit is set in the ID of every CPU-time clock. Other clocks with this bit are read through the vDSO.
 const CPU_CLOCK_BIT: u32 = 2;
 /// `ARCH_SHSTK_ENABLE` and the other requests about shadow stacks, without their low byte.
-const ARCH_SHSTK: u32 = 0x5000;
+const ARCH_SHSTK_BASE: u32 = 0x5000;
 /// The `getrusage` target `RUSAGE_CHILDREN` (-1), as the seccomp filter sees it.
 const RUSAGE_CHILDREN: u32 = u32::MAX;

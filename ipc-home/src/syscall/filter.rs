@@ -14,9 +14,9 @@ use std::ops::Range;
 use libc::{
     SECCOMP_RET_ALLOW, SECCOMP_RET_DATA, SECCOMP_RET_ERRNO, SECCOMP_RET_KILL_PROCESS, SECCOMP_RET_TRACE,
 };
-use machine::sys::seccomp::ALL_THREADS_FLAGS;
+use machine::sys::seccomp::TSYNC_FLAGS;
 
-use super::classify::{FilterRule, Trap, filter_rule};
+use super::classify::{FilterRule, SeccompAction, filter_rule};
 use super::table::{NR_END, row};
 use super::vocabulary::Class;
 
@@ -25,8 +25,8 @@ mod read_only;
 
 pub use bpf::Instruction;
 use bpf::{
-    EXIT_TREE, and_mask, load, range_search, resolve_exits, return_value, skip_if_below, skip_if_equal,
-    skip_unless_equal,
+    JUMP_PAST_SEARCH, and_mask, load, patch_exit_jumps, range_search, return_value, skip_if_below,
+    skip_if_equal, skip_unless_equal,
 };
 pub use read_only::read_only_filter;
 
@@ -34,20 +34,20 @@ pub use read_only::read_only_filter;
 ///
 /// A trace action carries the call's number as its data.
 #[must_use]
-pub fn filter() -> Vec<Instruction> {
-    filter_for(&[])
+pub fn seccomp_filter() -> Vec<Instruction> {
+    filter_with_read_only(&[])
 }
 
 /// Builds the filter for a body that must not make these ranges writable.
 #[must_use]
-pub fn filter_for(read_only: &[Range<u64>]) -> Vec<Instruction> {
+pub fn filter_with_read_only(read_only: &[Range<u64>]) -> Vec<Instruction> {
     let mut code = arch_check().to_vec();
     code.extend(read_only::mprotect_rule(read_only));
     let first = range_search(&equal_value_runs(allowed_by_number), |allowed| {
-        if allowed { vec![return_value(SECCOMP_RET_ALLOW)] } else { vec![EXIT_TREE] }
+        if allowed { vec![return_value(SECCOMP_RET_ALLOW)] } else { vec![JUMP_PAST_SEARCH] }
     });
-    code.extend(resolve_exits(first));
-    code.extend(range_search(&equal_value_runs(second_stage_rule), |(rule, nr)| compile_rule(rule, nr)));
+    code.extend(patch_exit_jumps(first));
+    code.extend(range_search(&equal_value_runs(rule_and_trace_data), |(rule, nr)| compile_rule(rule, nr)));
     code
 }
 
@@ -68,19 +68,19 @@ fn arch_check() -> [Instruction; 8] {
 
 fn compile_rule(rule: FilterRule, nr: u32) -> Vec<Instruction> {
     match rule {
-        FilterRule::Number(trap) => vec![return_action(trap, nr)],
-        FilterRule::Bits { arg, mask, value, equal, other } => {
+        FilterRule::Always(trap) => vec![return_action(trap, nr)],
+        FilterRule::ByArgBits { arg, mask, value, equal, other } => {
             let [equal, other] = [equal, other].map(|trap| return_action(trap, nr));
             vec![load(arg_low_half_offset(arg)), and_mask(mask), skip_unless_equal(value, 1), equal, other]
         }
     }
 }
 
-fn return_action(trap: Trap, nr: u32) -> Instruction {
+fn return_action(trap: SeccompAction, nr: u32) -> Instruction {
     return_value(match trap {
-        Trap::Allow => SECCOMP_RET_ALLOW,
-        Trap::Notify => SECCOMP_RET_USER_NOTIF,
-        Trap::Trace => SECCOMP_RET_TRACE | nr & SECCOMP_RET_DATA,
+        SeccompAction::Allow => SECCOMP_RET_ALLOW,
+        SeccompAction::Notify => SECCOMP_RET_USER_NOTIF,
+        SeccompAction::Trace => SECCOMP_RET_TRACE | nr & SECCOMP_RET_DATA,
     })
 }
 
@@ -99,23 +99,31 @@ fn equal_value_runs<T: PartialEq>(value: impl Fn(u32) -> T) -> Vec<(u32, T)> {
 fn rule_for(nr: u32) -> FilterRule {
     if i64::from(nr) == libc::SYS_seccomp {
         // The warden adds filters by injected calls, during which it cannot answer a notification.
-        let value = ALL_THREADS_FLAGS;
-        return FilterRule::Bits { arg: 1, mask: u32::MAX, value, equal: Trap::Trace, other: Trap::Notify };
+        let value = TSYNC_FLAGS;
+        return FilterRule::ByArgBits {
+            arg: 1,
+            mask: u32::MAX,
+            value,
+            equal: SeccompAction::Trace,
+            other: SeccompAction::Notify,
+        };
     }
     filter_rule(row(nr).map_or(Class::Refuse(libc::ENOSYS), |row| row.class))
 }
 
 fn allowed_by_number(nr: u32) -> bool {
-    rule_for(nr) == FilterRule::Number(Trap::Allow)
+    rule_for(nr) == FilterRule::Always(SeccompAction::Allow)
 }
 
 /// Returns the seccomp rule for a system call and, if the rule can trace, the call number to pass to the tracer.
 ///
 /// The filter makes two binary searches on the number, and this is a leaf of the second. Numbers that the first search
 /// allows never reach it. They are treated as `Notify` here, so that more consecutive numbers share a leaf.
-fn second_stage_rule(nr: u32) -> (FilterRule, u32) {
+fn rule_and_trace_data(nr: u32) -> (FilterRule, u32) {
     match rule_for(nr) {
-        FilterRule::Number(Trap::Allow | Trap::Notify) => (FilterRule::Number(Trap::Notify), 0),
+        FilterRule::Always(SeccompAction::Allow | SeccompAction::Notify) => {
+            (FilterRule::Always(SeccompAction::Notify), 0)
+        }
         rule => (rule, nr),
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! [`gather`] reads everything that a call needs up front, so no buffer costs a second round trip. It lays the bytes
 //! out as they will appear in the *slot*, the shadow thread's argument buffer in the reserved region, and lists the
-//! pointers to adjust (*fixups*). [`place`] validates the request and fills the slot. After the call has run,
-//! [`PlacedCall::collect_outputs`] extracts what the kernel wrote, and [`Scatter::write_outputs`] copies it into the
+//! pointers to adjust (*fixups*). [`relocate`] validates the request and fills the slot. After the call has run,
+//! [`RelocatedCall::collect_outputs`] extracts what the kernel wrote, and [`OutputDestinations::write_outputs`] copies it into the
 //! program's buffers.
 //!
 //! ```text
@@ -35,14 +35,14 @@ mod text;
 mod value;
 pub(crate) mod vector;
 
-pub use contained::ContainedCall;
+pub use contained::BoundsCheckedCall;
 pub(crate) use gather::gather_classified;
-pub use gather::{GatherError, GatheredCall, Inexact, gather, gather_piece};
-pub use home::{BadRequest, PlacedCall, place};
+pub use gather::{Deviation, GatherError, GatheredCall, gather, gather_piece};
+pub use home::{BadRequest, RelocatedCall, relocate};
 pub use memory::{Fault, Memory};
-pub use request::{Anchor, Fixup, Output, OutputCondition, OutputLength, PointerSite, Request};
-pub use scatter::{BadReply, Scatter};
-pub use split::{NextStep, Split, SplitKind};
+pub use request::{Fixup, MirroredBuffer, Output, OutputCondition, OutputLength, PointerSite, Request};
+pub use scatter::{BadReply, OutputDestinations};
+pub use split::{NextStep, SplitIo, SplitKind};
 
 /// Maximum payload of one call or one piece of a split call, such as the buffer of a `read` or all buffers of a
 /// `recvmmsg`.
@@ -50,10 +50,10 @@ pub const PAYLOAD_BYTES: u32 = 256 * 1024;
 
 /// Space in the argument buffer for everything except the payload: paths, addresses, control messages and length
 /// fields.
-pub const HEADER_BYTES: u32 = 128 * 1024;
+pub const NON_PAYLOAD_BYTES: u32 = 128 * 1024;
 
 /// Size of the argument buffer that each shadow thread has in the deputy's reserved region.
-pub const SLOT_BYTES: u32 = PAYLOAD_BYTES + HEADER_BYTES;
+pub const SLOT_BYTES: u32 = PAYLOAD_BYTES + NON_PAYLOAD_BYTES;
 
 #[cfg(test)]
 mod tests;

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use tokio::sync::Notify;
-use transport::endpoint::{CODE_DONE, Connection};
+use transport::endpoint::{CLOSE_NORMAL, Connection};
 
 /// Counts the bytes of received but unprocessed frames, and of unsent frames, on all streams of one connection.
 #[derive(Debug)]
@@ -38,13 +38,13 @@ impl Backlog {
     }
 
     /// Sets the limit on the connection's backlog to what a family with this many threads can legitimately use.
-    pub(super) fn set_limit(&self, threads: usize) {
-        let bytes = threads.saturating_mul(THREAD_BYTES_MAX).saturating_add(FAMILY_BASE_BYTES);
+    pub(super) fn set_limit_for_threads(&self, threads: usize) {
+        let bytes = threads.saturating_mul(BYTES_PER_THREAD).saturating_add(FAMILY_BASE_BYTES);
         self.bytes_max.store(bytes, Ordering::Relaxed);
     }
 
     /// Creates the backlog counter for another stream.
-    pub(super) fn stream(self: &Arc<Backlog>) -> Arc<StreamBacklog> {
+    pub(super) fn add_stream(self: &Arc<Backlog>) -> Arc<StreamBacklog> {
         Arc::new(StreamBacklog {
             total: Arc::clone(self),
             bytes: AtomicUsize::new(0),
@@ -109,7 +109,7 @@ impl StreamBacklog {
                 bytes_max,
                 "closing the connection: the peer has more data in flight than its family's limit"
             );
-            connection.close(CODE_DONE, OVERFLOW_CLOSE_REASON);
+            connection.close(CLOSE_NORMAL, OVERFLOW_CLOSE_REASON);
         }
         None
     }
@@ -133,7 +133,7 @@ impl BacklogCharge {
     /// Keeps these bytes counted in the backlog until the last clone of `tail`, a frame's raw payload, is dropped. An
     /// empty `tail` releases them immediately.
     pub(super) fn attach_to(self, tail: Bytes) -> Bytes {
-        if tail.is_empty() { tail } else { Bytes::from_owner(ChargedTail { tail, _charge: self }) }
+        if tail.is_empty() { tail } else { Bytes::from_owner(ChargedPayload { tail, _charge: self }) }
     }
 }
 
@@ -152,12 +152,12 @@ impl Drop for BacklogCharge {
     }
 }
 
-struct ChargedTail {
+struct ChargedPayload {
     tail: Bytes,
     _charge: BacklogCharge,
 }
 
-impl AsRef<[u8]> for ChargedTail {
+impl AsRef<[u8]> for ChargedPayload {
     fn as_ref(&self) -> &[u8] {
         &self.tail
     }
@@ -171,7 +171,7 @@ const OVERFLOW_CLOSE_REASON: &str = "too much data in flight for this process fa
 const STREAM_BYTES_MAX: usize = 1024 * 1024;
 
 /// Backlog bytes allowed per thread, for its call, the reply and unacknowledged signals.
-const THREAD_BYTES_MAX: usize = 2 * STREAM_BYTES_MAX;
+const BYTES_PER_THREAD: usize = 2 * STREAM_BYTES_MAX;
 
 /// Backlog bytes allowed for a family regardless of its thread count, for process images and the final messages of
 /// exited threads.
@@ -195,7 +195,7 @@ mod tests {
     #[tokio::test]
     async fn reading_resumes_when_the_backlog_shrinks() {
         let total = Backlog::new(None);
-        let (full, other) = (total.stream(), total.stream());
+        let (full, other) = (total.add_stream(), total.add_stream());
         let small = full.charge_incoming(1).unwrap();
         let large = full.charge_incoming(STREAM_BYTES_MAX).unwrap().attach_to(Bytes::from_static(b"tail"));
         assert!(!has_space(&full).await && has_space(&other).await && total.has_space());
@@ -214,13 +214,13 @@ mod tests {
     #[test]
     fn total_limit_scales_with_the_thread_count() {
         let total = Backlog::new(None);
-        let stream = total.stream();
-        total.set_limit(3);
-        let bytes_max = FAMILY_BASE_BYTES + 3 * THREAD_BYTES_MAX;
+        let stream = total.add_stream();
+        total.set_limit_for_threads(3);
+        let bytes_max = FAMILY_BASE_BYTES + 3 * BYTES_PER_THREAD;
         let held = stream.charge_incoming(bytes_max - 2 * FRAME_OVERHEAD_BYTES).unwrap();
         assert!(stream.charge_incoming(0).is_some());
         assert!(stream.charge_incoming(1).is_none() && !total.has_space());
-        total.set_limit(4);
+        total.set_limit_for_threads(4);
         assert!(stream.charge_incoming(1).is_some());
         drop(held);
         assert!(total.has_space());

@@ -21,7 +21,7 @@ impl Clocks {
     }
 
     /// Returns the largest amount by which either clock is ahead of its counterpart in `other`.
-    pub(super) fn lead_over(self, other: Clocks) -> Duration {
+    pub(super) fn max_lead_over(self, other: Clocks) -> Duration {
         let monotonic_ns = self.monotonic_ns.saturating_sub(other.monotonic_ns);
         let lead_ns = monotonic_ns.max(self.boottime_ns.saturating_sub(other.boottime_ns));
         Duration::from_nanos(u64::try_from(lead_ns).unwrap_or(0))

@@ -14,8 +14,8 @@ use machine::procfs;
 ///
 /// # Errors
 /// Fails if the file cannot be written. The program must not be started in that case.
-pub fn save(wardens_dir: &Path, pid: u32, policy: &ConfinementPolicy) -> io::Result<()> {
-    let text = [policy.profile.name().as_bytes(), b"\n", policy.directory.as_os_str().as_bytes()].concat();
+pub fn save_policy(wardens_dir: &Path, pid: u32, policy: &ConfinementPolicy) -> io::Result<()> {
+    let text = [policy.profile.name().as_bytes(), b"\n", policy.start_dir.as_os_str().as_bytes()].concat();
     fs::write(policy_path(wardens_dir, pid)?, text)
 }
 
@@ -41,7 +41,7 @@ pub fn policy_of(wardens_dir: &Path, pid: u32) -> io::Result<Option<ConfinementP
 
 /// Returns whether any process is confined.
 #[must_use]
-pub fn any_exist(wardens_dir: &Path) -> bool {
+pub fn any_policy_exists(wardens_dir: &Path) -> bool {
     policy_files(wardens_dir).next().is_some()
 }
 
@@ -83,7 +83,7 @@ fn parse_policy(text: &[u8]) -> io::Result<ConfinementPolicy> {
     let (Some(profile), Some(directory)) = (profile, directory) else {
         return Err(io::Error::other("the process's confinement file is corrupt"));
     };
-    Ok(ConfinementPolicy { profile, directory: OsStr::from_bytes(directory).into() })
+    Ok(ConfinementPolicy { profile, start_dir: OsStr::from_bytes(directory).into() })
 }
 
 const FILE_EXTENSION: &str = "confined";
@@ -106,11 +106,11 @@ mod tests {
         let own_pid = std::process::id();
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         assert_eq!(policy_of(wardens_dir.path(), child.id()).unwrap(), None);
-        let files = ConfinementPolicy { profile: Profile::Files, directory: "/home/ana/a b\n".into() };
-        save(wardens_dir.path(), own_pid, &files).unwrap();
+        let files = ConfinementPolicy { profile: Profile::Files, start_dir: "/home/ana/a b\n".into() };
+        save_policy(wardens_dir.path(), own_pid, &files).unwrap();
         assert_eq!(policy_of(wardens_dir.path(), child.id()).unwrap(), Some(files));
-        let compute = ConfinementPolicy { profile: Profile::Compute, directory: "/".into() };
-        save(wardens_dir.path(), child.id(), &compute).unwrap();
+        let compute = ConfinementPolicy { profile: Profile::Compute, start_dir: "/".into() };
+        save_policy(wardens_dir.path(), child.id(), &compute).unwrap();
         let child_policy = policy_of(wardens_dir.path(), child.id());
         child.kill().unwrap();
         child.wait().unwrap();

@@ -43,7 +43,7 @@ pub(super) fn listen(
         loop {
             let Ok((stream, _)) = listener.accept().await else {
                 // Most likely out of file descriptors, which is temporary.
-                tokio::time::sleep(ACCEPT_RETRY).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             };
             let (on_request, on_connection) = (on_request.clone(), on_connection.clone());
@@ -68,4 +68,4 @@ pub(super) fn listen(
 }
 
 /// Delay before retrying after `accept` has failed.
-const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);

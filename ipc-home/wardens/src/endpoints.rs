@@ -14,11 +14,11 @@ use crate::describe;
 #[must_use]
 pub(super) fn call_connection_options(lease: Duration) -> Options {
     let liveness = Liveness { keep_alive: keep_alive(lease), idle_timeout: lease };
-    Options { tasks: Executor::Local, liveness, versions: Versions::for_family(), ..Options::default() }
+    Options { executor: Executor::Local, liveness, versions: Versions::for_family(), ..Options::default() }
 }
 
 /// Rebinds the endpoint if this node's address has changed. Returns whether it did.
-pub(super) fn follow_address(endpoint: &WardenEndpoint) -> bool {
+pub(super) fn rebind_if_ip_changed(endpoint: &WardenEndpoint) -> bool {
     let moved = endpoint.handle_address_change();
     match &moved {
         Ok(true) => tracing::warn!("this node's IP address has changed"),

@@ -43,7 +43,7 @@ pub(super) fn enable_from_env() -> Result<(), RunError> {
 }
 
 /// Kills or stops this process if this is the configured failpoint.
-pub(super) fn hit(side: &str, step: &str) {
+pub(super) fn trigger_if_set(side: &str, step: &str) {
     if let Some(Fault::Signal { failpoint, occurrence, signal }) = FAULT.get()
         && failpoint.split_once('.') == Some((side, step))
         && FAILPOINT_HITS.fetch_add(1, Ordering::Relaxed) + 1 == *occurrence
@@ -55,9 +55,9 @@ pub(super) fn hit(side: &str, step: &str) {
 
 /// Flips one bit in a batch of pages if that batch is due to be corrupted.
 pub(super) fn corrupt_batch(batch: &mut [u8]) {
-    if let Some(Fault::CorruptBatches(every)) = FAULT.get() {
+    if let Some(Fault::CorruptEveryNthBatch(every)) = FAULT.get() {
         let number = BATCHES_SENT.fetch_add(1, Ordering::Relaxed) + 1;
-        let at = number.wrapping_mul(BIT_POSITION_MULTIPLIER) % batch.len().max(1);
+        let at = number.wrapping_mul(FLIPPED_BIT_STRIDE) % batch.len().max(1);
         if let Some(byte) = batch.get_mut(at).filter(|_| number.is_multiple_of(*every)) {
             *byte ^= 1 << (number % 8);
         }
@@ -82,7 +82,7 @@ enum Fault {
         signal: Signal,
     },
     /// Corrupt every Nth batch of pages.
-    CorruptBatches(usize),
+    CorruptEveryNthBatch(usize),
     /// Home reports a monotonic clock that is ahead by this many seconds.
     ClocksAhead(u16),
     /// Behave as on a kernel older than Linux 6.7.
@@ -91,7 +91,7 @@ enum Fault {
 
 fn parse_fault(text: &str) -> Option<Fault> {
     if let Some(every) = text.strip_prefix("pages:damage ") {
-        return every.parse().ok().filter(|every| *every > 0).map(Fault::CorruptBatches);
+        return every.parse().ok().filter(|every| *every > 0).map(Fault::CorruptEveryNthBatch);
     }
     if let Some(seconds) = text.strip_prefix("clocks:ahead ") {
         return seconds.parse().ok().map(Fault::ClocksAhead);
@@ -140,7 +140,7 @@ static FAILPOINT_HITS: AtomicUsize = AtomicUsize::new(0);
 static BATCHES_SENT: AtomicUsize = AtomicUsize::new(0);
 
 /// A prime multiplier that varies which bit fault injection flips in a batch of pages.
-const BIT_POSITION_MULTIPLIER: usize = 7919;
+const FLIPPED_BIT_STRIDE: usize = 7919;
 
 pub(super) const FAULT_VARIABLE: &str = "HOMING_FAIL";
 
@@ -158,7 +158,7 @@ mod tests {
         assert_eq!(parse_fault("home.accepted:kill"), Some(at("home.accepted", 1, Signal::KILL)));
         assert_eq!(parse_fault("guest.send rest:kill"), Some(at("guest.take", 1, Signal::KILL)));
         assert_eq!(parse_fault("home.to copy:stop 2"), Some(at("home.to copy", 2, Signal::STOP)));
-        assert_eq!(parse_fault("pages:damage 50"), Some(Fault::CorruptBatches(50)));
+        assert_eq!(parse_fault("pages:damage 50"), Some(Fault::CorruptEveryNthBatch(50)));
         assert_eq!(parse_fault("kernel:old"), Some(Fault::OldKernel));
         let bad = [
             "",

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ipc_home::guest::SplitCalls;
+use ipc_home::guest::PiecewiseIo;
 
 /// The state of a family's threads.
 #[derive(Clone, Copy, Debug)]
@@ -12,11 +12,11 @@ pub(crate) struct ThreadsState {
     /// The threads have been asked to stop.
     pub(crate) is_freezing: bool,
     /// A thread is in a call that cannot be continued on another node, such as fork.
-    pub(crate) is_busy: bool,
+    pub(crate) is_in_unmovable_call: bool,
     /// A process has called `execve`, and its new program has not fully arrived yet.
-    pub(crate) is_between_programs: bool,
+    pub(crate) is_mid_exec: bool,
     /// Whether large reads or writes that are forwarded in several pieces are in progress, and whether they may block.
-    pub(crate) split_calls: SplitCalls,
+    pub(crate) split_calls: PiecewiseIo,
 }
 
 /// The next step towards freezing a family.
@@ -35,11 +35,17 @@ pub(crate) enum FreezeStep {
 /// Returns the next step towards freezing a family. `waited` is the time since the freeze was requested, or since the
 /// threads were asked to stop.
 pub(crate) fn next_stop_step(family: ThreadsState, to_home: bool, waited: Duration) -> FreezeStep {
-    let ThreadsState { is_frozen, is_freezing, is_busy, is_between_programs, split_calls } = family;
+    let ThreadsState {
+        is_frozen,
+        is_freezing,
+        is_in_unmovable_call: is_busy,
+        is_mid_exec: is_between_programs,
+        split_calls,
+    } = family;
     let waits_for_split_call = match split_calls {
-        SplitCalls::None => false,
-        SplitCalls::WillFinish => to_home,
-        SplitCalls::MayBlock => to_home && waited < SPLIT_CALL_TIMEOUT,
+        PiecewiseIo::None => false,
+        PiecewiseIo::WillFinish => to_home,
+        PiecewiseIo::MayBlock => to_home && waited < SPLIT_CALL_TIMEOUT,
     };
     match () {
         () if is_frozen => FreezeStep::Done,
@@ -79,9 +85,9 @@ mod tests {
     const RUNNING: ThreadsState = ThreadsState {
         is_frozen: false,
         is_freezing: false,
-        is_busy: false,
-        is_between_programs: false,
-        split_calls: SplitCalls::None,
+        is_in_unmovable_call: false,
+        is_mid_exec: false,
+        split_calls: PiecewiseIo::None,
     };
     const NOW: Duration = Duration::ZERO;
 
@@ -89,11 +95,11 @@ mod tests {
     fn threads_are_frozen_once_the_family_is_ready() {
         assert_eq!(next_stop_step(RUNNING, true, NOW), FreezeStep::Freeze);
         assert_eq!(
-            next_stop_step(ThreadsState { is_busy: true, ..RUNNING }, false, FREEZE_TIMEOUT),
+            next_stop_step(ThreadsState { is_in_unmovable_call: true, ..RUNNING }, false, FREEZE_TIMEOUT),
             FreezeStep::Wait
         );
         assert_eq!(
-            next_stop_step(ThreadsState { is_between_programs: true, ..RUNNING }, false, NOW),
+            next_stop_step(ThreadsState { is_mid_exec: true, ..RUNNING }, false, NOW),
             FreezeStep::Wait
         );
         let freezing = ThreadsState { is_freezing: true, ..RUNNING };
@@ -108,7 +114,7 @@ mod tests {
     #[test]
     fn split_call_finishes_before_a_move_home_if_possible() {
         let sends = |split_calls| ThreadsState { split_calls, ..RUNNING };
-        for split_calls in [SplitCalls::WillFinish, SplitCalls::MayBlock] {
+        for split_calls in [PiecewiseIo::WillFinish, PiecewiseIo::MayBlock] {
             assert_eq!(
                 next_stop_step(sends(split_calls), false, NOW),
                 FreezeStep::Freeze,
@@ -116,8 +122,14 @@ mod tests {
             );
             assert_eq!(next_stop_step(sends(split_calls), true, NOW), FreezeStep::Wait);
         }
-        assert_eq!(next_stop_step(sends(SplitCalls::WillFinish), true, SPLIT_CALL_TIMEOUT), FreezeStep::Wait);
-        assert_eq!(next_stop_step(sends(SplitCalls::MayBlock), true, SPLIT_CALL_TIMEOUT), FreezeStep::Freeze);
+        assert_eq!(
+            next_stop_step(sends(PiecewiseIo::WillFinish), true, SPLIT_CALL_TIMEOUT),
+            FreezeStep::Wait
+        );
+        assert_eq!(
+            next_stop_step(sends(PiecewiseIo::MayBlock), true, SPLIT_CALL_TIMEOUT),
+            FreezeStep::Freeze
+        );
     }
 
     #[test]

@@ -6,7 +6,7 @@ use fuzzing::messages::{messages, valid_inputs};
 use fuzzing::{choice, target};
 use handoff::{Digest, HandoffRequest};
 use ipc_home::channels::protocol::{
-    ChannelCommand, ChannelReport, Content, Descriptor, EndConfig, LinkMessage, Partner, PartnerMessage,
+    ChannelCommand, ChannelReport, Descriptor, EndConfig, EndContent, LinkMessage, OtherEnd, PartnerMessage,
 };
 use ipc_home::channels::queue::{Capacity, StreamChunk};
 use machine::pid::HomePid;
@@ -25,7 +25,7 @@ fn family() -> FamilyImage {
     let thread = ThreadImage {
         tid: HomePid::new(77),
         xstate: vec![0; 64],
-        pending: vec![vec![1; 128]],
+        pending_signals: vec![vec![1; 128]],
         ..Default::default()
     };
     let process = ProcessImage {
@@ -42,7 +42,7 @@ fn fuzz_direct_channel_messages() {
     let valid = || {
         let (key, descriptor, capacity) =
             (KeyHash([1; 32]), Descriptor { pid: 7, fd: 3 }, Capacity::Stream(212_992));
-        let partner = Partner { channel: 1, key, ip: [10, 0, 0, 2].into(), node: "bravo".into() };
+        let partner = OtherEnd { channel: 1, key, ip: [10, 0, 0, 2].into(), node: "bravo".into() };
         let end = EndConfig {
             holders: vec![(descriptor, true)],
             epolls: vec![descriptor],
@@ -51,7 +51,7 @@ fn fuzz_direct_channel_messages() {
             sender: vec![1, 0],
         };
         let chunk = StreamChunk { position: 9, bytes: vec![1, 2, 3] };
-        let content = Content { inbound: chunk.clone(), ..Content::default() };
+        let content = EndContent { inbound: chunk.clone(), ..EndContent::default() };
         [
             valid_inputs(
                 0,
@@ -95,7 +95,7 @@ fn fuzz_migration_messages() {
         let lease = Duration::from_secs(120);
         let (epoch, digest) = (Epoch(2), Digest(7));
         let pages = ([10, 0, 0, 2], 7750).into();
-        let sent = TransferStats { raw_bytes: 3, wire_bytes: 2, rounds: 1, rest_ms: 4, dirty_rate: 5 };
+        let sent = TransferStats { raw_bytes: 3, wire_bytes: 2, rounds: 1, remainder_ms: 4, dirty_rate: 5 };
         let to_guest = [
             ToGuest::Prepare {
                 epoch,
@@ -132,7 +132,7 @@ fn fuzz_migration_messages() {
         let placed = MarkAck {
             number: 1,
             failure: Some("no".into()),
-            corrupted: vec![(HomePid::new(77), vec![pages])],
+            corrupted_pages: vec![(HomePid::new(77), vec![pages])],
         };
         [
             valid_inputs(0, "to-guest", &to_guest),

@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 use transport::endpoint::{Connection, WardenEndpoint};
 
-use handoff::lease::{self, Contact};
+use handoff::lease::{self, LinkHealth};
 
 /// Handle to the task that periodically checks the link to the other warden.
 #[derive(Clone, Debug)]
@@ -27,29 +27,29 @@ impl LinkMonitor {
         endpoint: Rc<WardenEndpoint>,
         connection: Connection,
         lease: Duration,
-        report: impl Fn(Contact) + 'static,
+        report: impl Fn(LinkHealth) + 'static,
     ) -> LinkMonitor {
         let link =
             LinkMonitor { last_acked: Rc::new(Cell::new(Instant::now())), recheck: Rc::default(), lease };
         let LinkMonitor { last_acked, recheck, .. } = link.clone();
         tokio::task::spawn_local(async move {
-            let (mut previous, mut was_suspect) = (Contact::Alive, false);
+            let (mut previous, mut was_suspect) = (LinkHealth::Alive, false);
             let closed = connection.closed();
             tokio::pin!(closed);
             loop {
                 tokio::select! {
                     _ = &mut closed => return,
-                    () = sleep(lease::check_interval(previous, lease)) => {}
+                    () = sleep(lease::link_check_interval(previous, lease)) => {}
                     () = recheck.notified() => {}
                 }
                 // A new network path has no acknowledgement yet, so keep the previous time.
-                let last = endpoint.check_acks(&connection).unwrap_or(last_acked.get());
+                let last = endpoint.poll_last_acked_send_time(&connection).unwrap_or(last_acked.get());
                 last_acked.set(last.max(last_acked.get()));
-                let contact = Contact::from_silence(last_acked.get().elapsed(), lease);
-                if contact != Contact::Alive || was_suspect {
+                let contact = LinkHealth::from_silence(last_acked.get().elapsed(), lease);
+                if contact != LinkHealth::Alive || was_suspect {
                     report(contact);
                 }
-                was_suspect = contact >= Contact::Suspect || was_suspect && contact != Contact::Alive;
+                was_suspect = contact >= LinkHealth::Suspect || was_suspect && contact != LinkHealth::Alive;
                 previous = contact;
             }
         });
@@ -62,7 +62,7 @@ impl LinkMonitor {
     }
 
     /// Returns the time since the last acknowledged probe was sent.
-    pub(super) fn silence(&self) -> Duration {
+    pub(super) fn silence_duration(&self) -> Duration {
         self.last_acked.get().elapsed()
     }
 }

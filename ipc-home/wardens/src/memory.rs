@@ -109,7 +109,7 @@ pub(super) struct LayoutPlan {
 impl LayoutPlan {
     /// Returns the ID and size of the shared memory object, if this layout announces one.
     #[must_use]
-    pub(super) fn shared_memory(&self) -> Option<(u64, u64)> {
+    pub(super) fn announced_shared_object(&self) -> Option<(u64, u64)> {
         match self.layout.vmas[..] {
             [Vma { start: 0, end, backing: Backing::Shared { memory, offset: 0, .. }, .. }] => {
                 Some((memory, end))
@@ -121,7 +121,7 @@ impl LayoutPlan {
 
 /// In a PID field, values from this one up identify shared memory objects, numbered in transfer order. The kernel never
 /// assigns a PID this large.
-pub(super) const FIRST_SHARED_ID: u32 = 1 << 30;
+pub(super) const FIRST_SHARED_OBJECT_ID: u32 = 1 << 30;
 
 /// The receiver's acknowledgement that it has applied all memory messages before a `Mark` or `Complete` barrier.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -131,5 +131,5 @@ pub(super) struct MarkAck {
     /// The reason why the transfer failed, if it did.
     pub failure: Option<Text>,
     /// Pages that failed the digest check since the last barrier and must be resent, by process.
-    pub corrupted: Vec<(HomePid, Vec<PageRun>)>,
+    pub corrupted_pages: Vec<(HomePid, Vec<PageRun>)>,
 }

@@ -41,7 +41,7 @@ use std::time::Duration;
 
 use handoff::{Digest, HandoffRequest};
 use ipc_home::channels::protocol::{ChannelCommand, ChannelId, ChannelReport, Descriptor};
-use ipc_home::guest::Terms;
+use ipc_home::guest::FamilyPermissions;
 use machine::pid::HomePid;
 use migration::process::reserved_region::ReservedRegion;
 use migration::travel::image::{FamilyImage, ProcessImage, Restrictions};
@@ -163,7 +163,7 @@ pub(super) enum ToGuest {
         /// Home's version of homing, for the log.
         version: Text,
         /// The permissions that home grants the family.
-        terms: Terms,
+        terms: FamilyPermissions,
         /// The vDSO of home's kernel, which the family's programs expect.
         vdso: vdso::Image,
     },

@@ -4,7 +4,7 @@
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use transport::wire::{self, LONG_BYTES_MAX, MESSAGE_BYTES_MAX, WireError};
+use transport::wire::{self, LARGE_VALUE_BYTES_MAX, MESSAGE_BYTES_MAX, WireError};
 
 /// A piece of an encoded message.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -18,12 +18,12 @@ pub(super) struct Part {
 ///
 /// # Errors
 /// If the message is too large.
-pub(super) fn split<T: Serialize + DeserializeOwned>(
+pub(super) fn split_into_frames<T: Serialize + DeserializeOwned>(
     message: T,
     wrap: impl Fn(Part) -> T,
 ) -> Result<Vec<T>, WireError> {
     let mut bytes = Vec::new();
-    wire::encode_long(&message, &mut bytes)?;
+    wire::encode_large(&message, &mut bytes)?;
     if bytes.len() <= PART_BYTES {
         return Ok(vec![message]);
     }
@@ -41,10 +41,10 @@ impl Reassembler {
     /// step that waits for it times out.
     pub(super) fn add<T: DeserializeOwned>(&mut self, part: &Part) -> Option<T> {
         // One byte above the limit is enough for the decoder to refuse the message.
-        let remaining = LONG_BYTES_MAX + 1 - self.0.len();
+        let remaining = LARGE_VALUE_BYTES_MAX + 1 - self.0.len();
         self.0.extend_from_slice(&part.bytes[..part.bytes.len().min(remaining)]);
         let bytes = part.is_last.then(|| std::mem::take(&mut self.0))?;
-        let message = wire::decode_long_message(&bytes);
+        let message = wire::decode_large_bounded(&bytes);
         message.inspect_err(|error| tracing::error!(%error, "cannot decode a multi-part message")).ok()
     }
 }
@@ -76,7 +76,7 @@ mod tests {
             restrictions: Vec::new(),
             transfer: 3,
         };
-        split(accept, ToGuest::Part)
+        split_into_frames(accept, ToGuest::Part)
     }
 
     #[test]
@@ -94,9 +94,9 @@ mod tests {
     #[test]
     fn endless_parts_take_bounded_memory() {
         let mut reassembler = Reassembler::default();
-        let part = Part { bytes: vec![0; LONG_BYTES_MAX / 2], is_last: false };
+        let part = Part { bytes: vec![0; LARGE_VALUE_BYTES_MAX / 2], is_last: false };
         assert!((0..4).all(|_| reassembler.add::<ToGuest>(&part).is_none()));
-        assert_eq!(reassembler.0.len(), LONG_BYTES_MAX + 1);
+        assert_eq!(reassembler.0.len(), LARGE_VALUE_BYTES_MAX + 1);
         assert!(reassembler.add::<ToGuest>(&Part { bytes: Vec::new(), is_last: true }).is_none());
         assert!(reassembler.0.is_empty());
     }

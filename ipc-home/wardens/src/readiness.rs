@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 /// Fails if the descriptor cannot be duplicated or registered.
 pub(super) fn watch(
     descriptor: &OwnedFd,
-    ready: impl FnMut(&OwnedFd) -> Readiness + 'static,
+    ready: impl FnMut(&OwnedFd) -> DrainState + 'static,
 ) -> io::Result<JoinHandle<()>> {
     watch_with_backpressure(descriptor, async || {}, ready)
 }
@@ -26,16 +26,16 @@ pub(super) fn watch(
 pub(super) fn watch_with_backpressure(
     descriptor: &OwnedFd,
     wait_for_space: impl AsyncFn() + 'static,
-    mut ready: impl FnMut(&OwnedFd) -> Readiness + 'static,
+    mut ready: impl FnMut(&OwnedFd) -> DrainState + 'static,
 ) -> io::Result<JoinHandle<()>> {
-    let watched = machine::sys::readiness::readable(descriptor.try_clone()?)?;
+    let watched = machine::sys::readiness::register_readable(descriptor.try_clone()?)?;
     Ok(tokio::task::spawn_local(async move {
         while let Ok(mut guard) = watched.readable().await {
             wait_for_space().await;
             match ready(guard.get_inner()) {
-                Readiness::Drained => guard.clear_ready(),
-                Readiness::DataLeft => {}
-                Readiness::Closed => return,
+                DrainState::Drained => guard.clear_ready(),
+                DrainState::DataLeft => {}
+                DrainState::Closed => return,
             }
         }
     }))
@@ -43,7 +43,7 @@ pub(super) fn watch_with_backpressure(
 
 /// The state of a descriptor after it has been read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Readiness {
+pub(super) enum DrainState {
     /// No data is left.
     Drained,
     /// Data is left unread, because the reader has no buffer space for it yet.

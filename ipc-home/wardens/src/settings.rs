@@ -23,11 +23,11 @@ pub enum Side {
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// Path of the control socket that the agent connects to, in `wardens` below the run directory.
-    pub control: PathBuf,
+    pub control_socket: PathBuf,
     /// IP address to bind the warden's UDP socket to.
     pub ip: IpAddr,
     /// UDP ports that the warden may use.
-    pub ports: RangeInclusive<u16>,
+    pub udp_ports: RangeInclusive<u16>,
     /// This node's name.
     pub node_name: String,
     /// This node's ID.
@@ -37,5 +37,5 @@ pub struct Settings {
     /// How long this node's families survive while their guest is unreachable.
     pub lease: Duration,
     /// Memory limit for a family from another home, in bytes.
-    pub family_memory: u64,
+    pub family_memory_limit: u64,
 }

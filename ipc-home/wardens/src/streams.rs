@@ -38,7 +38,7 @@ impl<T: Serialize + 'static> Outbox<T> {
     }
 
     /// Returns an outbox that queues frames until `open` yields the stream.
-    pub(super) fn opening(
+    pub(super) fn with_pending_stream(
         backlog: Arc<StreamBacklog>,
         open: impl Future<Output = Option<FrameSender>> + 'static,
     ) -> Outbox<T> {
@@ -85,7 +85,7 @@ async fn write_queued<T: Serialize>(mut sender: FrameSender, queue: Rc<RefCell<S
         match sender.send_bytes(&message, tail).await {
             Ok(()) => {}
             // No part of the message was sent, so the stream stays usable. The side that expects the message times out.
-            Err(error @ FrameError::Message(_)) => {
+            Err(error @ FrameError::HeaderEncoding(_)) => {
                 tracing::error!(error = describe(error), "cannot encode a message for the other warden")
             }
             Err(error) => {
@@ -145,11 +145,11 @@ mod tests {
     async fn connected_pair() -> ([WardenEndpoint; 2], Connection, Connection) {
         let warden = || {
             let (key, options) =
-                (WardenKey::generate().unwrap(), Options { tasks: Executor::Local, ..Options::default() });
+                (WardenKey::generate().unwrap(), Options { executor: Executor::Local, ..Options::default() });
             WardenEndpoint::bind(&key, Ipv4Addr::LOCALHOST.into(), 0..=0, options).unwrap()
         };
         let (peer, own) = (warden(), warden());
-        own.allow(peer.key_hash());
+        own.allow_peer(peer.key_hash());
         let (peer_conn, local_conn) =
             tokio::join!(peer.connect(own.local_addr(), own.key_hash()), own.accept());
         let (peer_conn, local_conn) = (peer_conn.unwrap(), local_conn.unwrap());
@@ -166,7 +166,9 @@ mod tests {
         tokio::task::spawn_local(async move {
             while let Some((_, _sender, receiver)) = connection.accept().await {
                 let buffered = Rc::clone(&all);
-                spawn_reader(receiver, backlog.stream(), move |frame| buffered.borrow_mut().extend(frame));
+                spawn_reader(receiver, backlog.add_stream(), move |frame| {
+                    buffered.borrow_mut().extend(frame)
+                });
             }
         });
         buffered
@@ -214,7 +216,7 @@ mod tests {
         let scenario = async {
             let (_endpoints, peer_conn, local_conn) = connected_pair().await;
             let backlog = Backlog::for_connection(&local_conn);
-            backlog.set_limit(1);
+            backlog.set_limit_for_threads(1);
             let buffered = buffer_all_frames(local_conn.clone(), backlog);
             // Each stream stays within the limit for one thread.
             for _ in 0..200 {
@@ -236,8 +238,8 @@ mod tests {
             for is_open in [true, false] {
                 let (sender, _receiver) = local_conn.open(Channel::Calls).await.unwrap();
                 let outbox = match is_open {
-                    true => Outbox::new(sender, backlog.stream()),
-                    false => Outbox::opening(backlog.stream(), async { Some(sender) }),
+                    true => Outbox::new(sender, backlog.add_stream()),
+                    false => Outbox::with_pending_stream(backlog.add_stream(), async { Some(sender) }),
                 };
                 let frames = 10 * FRAMES;
                 (0..frames).for_each(|number| outbox.send(number, Bytes::from_static(&[7; FRAME_BYTES])));

@@ -12,8 +12,8 @@ use crate::sys::accounts::login_groups;
 #[must_use]
 pub fn user_name(uid: u32) -> String {
     // Cache the names, because this is called for every process and job.
-    static CACHE: Mutex<Option<(Instant, HashMap<u32, String>)>> = Mutex::new(None);
-    let mut cache = CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    static NAME_CACHE: Mutex<Option<(Instant, HashMap<u32, String>)>> = Mutex::new(None);
+    let mut cache = NAME_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
     let fresh = cache.take().filter(|(read_at, _)| read_at.elapsed() < PASSWD_CACHE_TTL);
     let (_, names) = cache.insert(fresh.unwrap_or_else(|| (Instant::now(), user_names())));
     names.get(&uid).cloned().unwrap_or_else(|| uid.to_string())
@@ -47,14 +47,14 @@ pub fn home_directory(uid: u32) -> Option<PathBuf> {
 /// Returns whether a user belongs to a local group, as the primary or a supplementary group.
 #[must_use]
 pub fn is_in_group(uid: u32, group: &str) -> bool {
-    is_member(uid, group, &read_passwd(), &read_group())
+    is_member(uid, group, &read_passwd(), &read_group_file())
 }
 
 /// Filters `gids` to the groups that a user may have on this machine. A locally known group is allowed only to its
 /// members, because some groups, such as `disk`, are equivalent to root.
 #[must_use]
 pub fn allowed_groups(uid: u32, gids: &[u32]) -> Vec<u32> {
-    let (passwd, groups) = (read_passwd(), read_group());
+    let (passwd, groups) = (read_passwd(), read_group_file());
     gids.iter().copied().filter(|gid| is_group_allowed(uid, *gid, &passwd, &groups)).collect()
 }
 
@@ -62,8 +62,8 @@ pub fn allowed_groups(uid: u32, gids: &[u32]) -> Vec<u32> {
 /// may wait for a directory server, so an event loop must not call it.
 #[must_use]
 pub fn groups_of(uid: u32) -> Vec<u32> {
-    static CACHE: Mutex<BTreeMap<u32, (Instant, Vec<u32>)>> = Mutex::new(BTreeMap::new());
-    let cache = || CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    static GROUP_CACHE: Mutex<BTreeMap<u32, (Instant, Vec<u32>)>> = Mutex::new(BTreeMap::new());
+    let cache = || GROUP_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
     cache().retain(|_, (read_at, _)| read_at.elapsed() < PASSWD_CACHE_TTL);
     if let Some((_, groups)) = cache().get(&uid) {
         return groups.clone();
@@ -93,7 +93,7 @@ fn read_passwd() -> String {
     fs::read_to_string("/etc/passwd").unwrap_or_default()
 }
 
-fn read_group() -> String {
+fn read_group_file() -> String {
     fs::read_to_string("/etc/group").unwrap_or_default()
 }
 

@@ -18,11 +18,11 @@ pub enum AddressError {
     #[error("{0} is a loopback address: other machines could not reach this node")]
     Loopback(IpAddr),
     #[error("cannot bind UDP {addr}: {source}")]
-    Port { addr: SocketAddr, source: io::Error },
+    BindPort { addr: SocketAddr, source: io::Error },
     #[error("this machine has no address that other nodes could reach")]
-    None,
+    NoReachableAddress,
     #[error("cannot resolve the host name {name}: {source}")]
-    Name { name: String, source: io::Error },
+    ResolveHost { name: String, source: io::Error },
 }
 
 impl AddressError {
@@ -34,11 +34,11 @@ impl AddressError {
                 "pass one of this machine's addresses to --listen; if peers reach it at a different \
                  address, use --announce"
             }
-            AddressError::Port { .. } => "choose another UDP port with --listen IP:PORT",
-            AddressError::None => {
+            AddressError::BindPort { .. } => "choose another UDP port with --listen IP:PORT",
+            AddressError::NoReachableAddress => {
                 "connect this machine to the cluster's network, or pass its address with --listen IP"
             }
-            AddressError::Name { .. } => "use the machine's IP address instead",
+            AddressError::ResolveHost { .. } => "use the machine's IP address instead",
         }
     }
 }
@@ -74,7 +74,7 @@ pub fn check_listen(listen: SocketAddr, peer_ip: Option<IpAddr>) -> Result<(), A
         Err(error) if error.kind() == ErrorKind::AddrNotAvailable => {
             Err(AddressError::NotLocal { ip: listen.ip(), has: external_addresses() })
         }
-        Err(source) => Err(AddressError::Port { addr: listen, source }),
+        Err(source) => Err(AddressError::BindPort { addr: listen, source }),
     }
 }
 
@@ -93,7 +93,7 @@ fn check_advertised(advertised: SocketAddr, peer_ip: Option<IpAddr>) -> Result<(
 /// [`AddressError::None`].
 pub fn best_local_address(peer_ip: Option<IpAddr>) -> Result<IpAddr, AddressError> {
     let found = peer_ip.into_iter().chain(ROUTE_PROBE_ADDRESSES).find_map(source_address_for);
-    found.or_else(|| external_addresses().first().copied()).ok_or(AddressError::None)
+    found.or_else(|| external_addresses().first().copied()).ok_or(AddressError::NoReachableAddress)
 }
 
 /// Returns all addresses of this machine that other machines may be able to reach.
@@ -148,7 +148,7 @@ impl NodeAddresses {
     /// If the user chose no address, switches to the IP family of `other`. Between dual-stack nodes, programs can
     /// migrate only if both nodes advertise the same family.
     #[must_use]
-    pub fn match_ip_family(self, other: Option<SocketAddr>) -> NodeAddresses {
+    pub fn adopt_ip_family_of(self, other: Option<SocketAddr>) -> NodeAddresses {
         let peer_ip = other.map(|other| other.ip()).filter(|ip| ip.is_ipv4() != self.listen.is_ipv4());
         match peer_ip.and_then(self::source_address_for) {
             Some(ip) if self.is_automatic && !ip.is_loopback() => {
@@ -224,9 +224,9 @@ impl HostPort {
     /// Resolves the host with the system resolver.
     ///
     /// # Errors
-    /// [`AddressError::Name`].
+    /// [`AddressError::ResolveHost`].
     pub fn resolve(&self) -> Result<Vec<SocketAddr>, AddressError> {
-        let failed = |source| AddressError::Name { name: self.host.clone(), source };
+        let failed = |source| AddressError::ResolveHost { name: self.host.clone(), source };
         let found: Vec<SocketAddr> =
             (self.host.as_str(), self.port).to_socket_addrs().map_err(failed)?.collect();
         if found.is_empty() { Err(failed(ErrorKind::NotFound.into())) } else { Ok(found) }

@@ -58,8 +58,8 @@ pub fn leave_agent_cgroup(records: &Path) -> CgroupGuard {
     let joined_cgroups: Vec<JoinedCgroup> = moves.iter().filter_map(CgroupMove::perform_or_warn).collect();
     if !joined_cgroups.is_empty() {
         let paths: String =
-            joined_cgroups.iter().map(|joined| format!("{}\n", joined.group.display())).collect();
-        let record = records.join(format!("{}.{RECORD_EXTENSION}", std::process::id()));
+            joined_cgroups.iter().map(|joined| format!("{}\n", joined.path.display())).collect();
+        let record = records.join(format!("{}.{CGROUP_RECORD_EXTENSION}", std::process::id()));
         // Append, because an earlier process with this PID may have recorded another cgroup.
         let written = File::options().create(true).append(true).open(&record);
         if let Err(error) = written.and_then(|mut file| file.write_all(paths.as_bytes())) {
@@ -72,7 +72,7 @@ pub fn leave_agent_cgroup(records: &Path) -> CgroupGuard {
 /// Removes the empty ones among the cgroups that [`leave_agent_cgroup`] has recorded in the directory `records`.
 pub fn remove_empty(records: &Path) {
     let files = fs::read_dir(records).into_iter().flatten().flatten().map(|entry| entry.path());
-    for record in files.filter(|path| path.extension().is_some_and(|kind| kind == RECORD_EXTENSION)) {
+    for record in files.filter(|path| path.extension().is_some_and(|kind| kind == CGROUP_RECORD_EXTENSION)) {
         let paths = fs::read_to_string(&record).unwrap_or_default();
         // The kernel refuses to remove a cgroup that contains a process.
         let is_gone =
@@ -92,14 +92,14 @@ pub struct CgroupGuard(Vec<JoinedCgroup>);
 
 #[derive(Debug)]
 struct JoinedCgroup {
-    group: PathBuf,
+    path: PathBuf,
     /// The open process list of the original cgroup, used to move back.
-    original_procs: File,
+    original_procs_file: File,
 }
 
 impl Drop for CgroupGuard {
     fn drop(&mut self) {
-        for JoinedCgroup { group, original_procs } in &mut self.0 {
+        for JoinedCgroup { path: group, original_procs_file: original_procs } in &mut self.0 {
             // A cgroup that has other processes, or cannot be left, remains for the agent to clean up.
             let _ = original_procs.write_all(b"0").and_then(|()| fs::remove_dir(group));
         }
@@ -134,7 +134,7 @@ impl CgroupMove {
         let depth = own.iter().position(is_unit).or_else(|| own.len().checked_sub(1))?;
         let parent = tree.mount_point.join(own[..depth].iter().collect::<PathBuf>());
         let from = tree.mount_point.join(own.iter().collect::<PathBuf>());
-        Some(CgroupMove { from, to: parent.join(CGROUP_NAME) })
+        Some(CgroupMove { from, to: parent.join(SURVIVOR_CGROUP_NAME) })
     }
 
     /// Moves this process into the new cgroup, and logs a warning if that fails.
@@ -152,7 +152,7 @@ impl CgroupMove {
         let original_procs = File::options().write(true).open(membership_file(&self.from))?;
         fs::create_dir_all(&self.to)?;
         fs::write(membership_file(&self.to), "0")?;
-        Ok(JoinedCgroup { group: self.to.clone(), original_procs })
+        Ok(JoinedCgroup { path: self.to.clone(), original_procs_file: original_procs })
     }
 }
 
@@ -161,13 +161,13 @@ pub const KILL_MODE_VARIABLE: &str = "HOMING_KILL_MODE";
 
 const KILL_MODE_AGENT_ONLY: &str = "process";
 
-const CGROUP_NAME: &str = "homing-outlives";
+const SURVIVOR_CGROUP_NAME: &str = "homing-outlives";
 
 /// Suffixes of the unit types whose cgroups systemd kills as a whole.
 const UNIT_SUFFIXES: [&str; 2] = [".service", ".scope"];
 
 /// Extension of the files that list the cgroups created to outlive the agent, so that they can be removed later.
-const RECORD_EXTENSION: &str = "groups";
+const CGROUP_RECORD_EXTENSION: &str = "groups";
 
 const MOVE_ATTEMPTS_MAX: u32 = 5;
 

@@ -15,12 +15,12 @@ use tokio::net::UnixListener;
 use tokio::net::unix::UCred;
 
 use crate::sys::readiness;
-use crate::sys::untrusted::Untrusted;
+use crate::sys::untrusted::UntrustedFd;
 
 /// The server's end of a client connection. A shared reference can read and write; a read fails if descriptors were
 /// passed.
 #[derive(Debug)]
-pub struct ClientStream(AsyncFd<Untrusted>);
+pub struct ClientStream(AsyncFd<UntrustedFd>);
 
 impl ClientStream {
     /// Waits for the next client, and returns it with its credentials.
@@ -30,13 +30,13 @@ impl ClientStream {
     pub async fn accept(listener: &UnixListener) -> io::Result<(ClientStream, UCred)> {
         let (stream, _) = listener.accept().await?;
         let credentials = stream.peer_cred();
-        let socket = Untrusted::new(OwnedFd::from(stream.into_std()?));
+        let socket = UntrustedFd::new(OwnedFd::from(stream.into_std()?));
         // Otherwise a peek skips an out-of-band byte, and the read after it discards that byte's descriptors.
         net::sockopt::set_socket_oobinline(&socket, true)?;
         Ok((ClientStream(readiness::register_untrusted(socket, true)?), credentials?))
     }
 
-    fn read(socket: &Untrusted, buffer: &mut [u8]) -> io::Result<usize> {
+    fn read(socket: &UntrustedFd, buffer: &mut [u8]) -> io::Result<usize> {
         let (empty_control, flags) = (&mut RecvAncillaryBuffer::default(), RecvFlags::PEEK);
         let peeked = net::recvmsg(socket, &mut [IoSliceMut::new(buffer)], empty_control, flags)?;
         if peeked.flags.contains(ReturnFlags::CTRUNC) {

@@ -18,76 +18,76 @@ pub use ports::{InvalidPortRange, UdpPortRange};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dirs {
     /// Persistent state that survives a reboot: certificates, members, tokens.
-    pub state: PathBuf,
+    pub state_dir: PathBuf,
     /// Runtime files that do not survive a reboot: sockets and logs.
-    pub run: PathBuf,
+    pub run_dir: PathBuf,
 }
 
 impl Dirs {
     /// Returns the path of the socket on which the agent serves the CLI.
     #[must_use]
     pub fn agent_socket(&self) -> PathBuf {
-        self.run.join("agent.sock")
+        self.run_dir.join("agent.sock")
     }
 
     /// Returns the directory of the wardens' sockets, where a restarted agent finds them.
     #[must_use]
-    pub fn wardens(&self) -> PathBuf {
-        self.run.join("wardens")
+    pub fn wardens_dir(&self) -> PathBuf {
+        self.run_dir.join("wardens")
     }
 
     /// Returns the ports root, which holds the ports of all nodes.
     #[must_use]
-    pub fn ports(&self) -> PathBuf {
-        self.run.join("port")
+    pub fn ports_root(&self) -> PathBuf {
+        self.run_dir.join("port")
     }
 
     /// Returns the path of the file that identifies this node.
     #[must_use]
     pub fn node_file(&self) -> PathBuf {
-        self.state.join("node.json")
+        self.state_dir.join("node.json")
     }
 
     /// Returns the directory with this node's certificate and key.
     #[must_use]
-    pub fn identity(&self) -> PathBuf {
-        self.state.join("identity")
+    pub fn identity_dir(&self) -> PathBuf {
+        self.state_dir.join("identity")
     }
 
     /// Returns the directory of the cluster's CA, which exists only on the node that created the cluster.
     #[must_use]
     pub fn ca_dir(&self) -> PathBuf {
-        self.state.join("authority")
+        self.state_dir.join("authority")
     }
 
     /// Returns the path of the file that lists the other members.
     #[must_use]
     pub fn members_file(&self) -> PathBuf {
-        self.state.join("members.json")
+        self.state_dir.join("members.json")
     }
 
     /// Returns the path of the Raft log database, which only Raft servers have.
     #[must_use]
-    pub fn cluster_log(&self) -> PathBuf {
-        self.state.join("cluster.redb")
+    pub fn raft_log_file(&self) -> PathBuf {
+        self.state_dir.join("cluster.redb")
     }
 
     /// Returns the directory with the records of submitted jobs whose home is this node.
     #[must_use]
-    pub fn jobs(&self) -> PathBuf {
-        self.state.join("jobs")
+    pub fn jobs_dir(&self) -> PathBuf {
+        self.state_dir.join("jobs")
     }
 
     /// Returns the path of a flag file, which exists while the named condition applies to the node.
     #[must_use]
     pub fn flag_file(&self, name: &str) -> PathBuf {
-        self.state.join(name)
+        self.state_dir.join(name)
     }
 
     /// Returns the path of the file with the recorded resource usage of earlier program runs.
     #[must_use]
-    pub fn profiles(&self) -> PathBuf {
-        self.state.join("profiles.json")
+    pub fn profiles_file(&self) -> PathBuf {
+        self.state_dir.join("profiles.json")
     }
 
     /// Creates the run directories. All users can reach the agent's socket, but only root the wardens' sockets.
@@ -95,8 +95,8 @@ impl Dirs {
     /// # Errors
     /// Fails if a directory cannot be created.
     pub fn create_run_dirs(&self) -> Result<(), ConfigError> {
-        create_dir(&self.run, 0o755)?;
-        create_dir(&self.wardens(), 0o700)
+        create_dir(&self.run_dir, 0o755)?;
+        create_dir(&self.wardens_dir(), 0o700)
     }
 
     /// Removes all files that make this machine a cluster node, starting with the node file.
@@ -104,9 +104,9 @@ impl Dirs {
     /// # Errors
     /// Fails if a file or directory cannot be removed.
     pub fn remove_node_files(&self) -> Result<(), ConfigError> {
-        let files = [self.node_file(), self.members_file(), self.cluster_log()];
+        let files = [self.node_file(), self.members_file(), self.raft_log_file()];
         let removed = files.into_iter().map(|path| (fs::remove_file(&path), path));
-        let dirs = [self.identity(), self.ca_dir()];
+        let dirs = [self.identity_dir(), self.ca_dir()];
         for (result, path) in removed.chain(dirs.into_iter().map(|path| (fs::remove_dir_all(&path), path))) {
             if let Err(source) = result
                 && source.kind() != io::ErrorKind::NotFound
@@ -122,8 +122,8 @@ impl Dirs {
     /// # Errors
     /// Fails if the directory cannot be created.
     pub fn create_state_dirs(&self) -> Result<(), ConfigError> {
-        create_dir(&self.state, 0o700)?;
-        create_dir(&self.jobs(), 0o700)
+        create_dir(&self.state_dir, 0o700)?;
+        create_dir(&self.jobs_dir(), 0o700)
     }
 }
 
@@ -266,28 +266,28 @@ pub fn home_warden_file(wardens: &Path, pid: u32, start_ticks: u64, kind: &str) 
 
 /// Extension of the file beside a home warden's socket that records why its family was lost. It is written before the
 /// processes exit and stays until they are reaped; then the agent reports the loss and removes it.
-pub const LOST_FILE: &str = "lost";
+pub const LOST_EXTENSION: &str = "lost";
 
-/// Extension that replaces [`LOST_FILE`] once the agent has reported that the family was lost.
-pub const KNOWN_LOST_FILE: &str = "known-lost";
+/// Extension that replaces [`LOST_EXTENSION`] once the agent has reported that the family was lost.
+pub const LOSS_REPORTED_EXTENSION: &str = "known-lost";
 
 /// Extension of the file beside a home warden's socket that names a program that came home by itself, with the reason
 /// on the next line. It exists until the agent has reported it.
-pub const CAME_HOME_FILE: &str = "came-home";
+pub const CAME_HOME_EXTENSION: &str = "came-home";
 
 /// Extension of the file beside a guest warden's socket that records that the warden exited because home stopped
 /// responding.
-pub const HOME_UNREACHABLE_FILE: &str = "unheard";
+pub const HOME_UNREACHABLE_EXTENSION: &str = "unheard";
 
 /// Extension of the file beside a guest warden's socket that holds its family's CPU time. It outlives the warden until
 /// an agent has read it.
 pub const CPU_TIME_FILE: &str = "cpu-time";
 
 /// Default lease of a family that is away, in seconds.
-pub const LEASE_S: u32 = 120;
+pub const DEFAULT_LEASE_S: u32 = 120;
 
 /// Default UDP port range of the wardens.
-pub const WARDEN_PORTS: &str = "7750-8749";
+pub const WARDEN_UDP_PORTS: &str = "7750-8749";
 
 /// Maximum length of a node name: that of a host name label.
 const NODE_NAME_BYTES_MAX: usize = 63;

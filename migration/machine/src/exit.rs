@@ -72,7 +72,7 @@ impl Failure {
 
     /// Adds advice on what to do next.
     #[must_use]
-    pub fn next(mut self, next: impl Into<String>) -> Failure {
+    pub fn with_advice(mut self, next: impl Into<String>) -> Failure {
         self.next = Some(next.into());
         self
     }
@@ -134,8 +134,8 @@ mod tests {
 
     #[test]
     fn a_failure_prints_its_reasons_and_advice() {
-        let one =
-            Failure::new(ExitCode::NotFound, "cannot move 7", "alpha has no process 7").next("homing ps");
+        let one = Failure::new(ExitCode::NotFound, "cannot move 7", "alpha has no process 7")
+            .with_advice("homing ps");
         assert_eq!(one.to_string(), "cannot move 7: alpha has no process 7\n  next: homing ps");
         let two = Failure { why: vec!["a".into(), "b".into()], ..one };
         assert_eq!(two.to_string(), "cannot move 7\n  - a\n  - b\n  next: homing ps");

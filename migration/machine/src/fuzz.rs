@@ -74,7 +74,7 @@ fn proc_files() {
     let maps: Decoder = Box::new(move |input| {
         let maps = procfs::parse_maps(&text(input)).map_err(|error| error.to_string());
         Outcome::from_result(
-            &maps.map(|maps| maps.iter().map(procfs::MapLine::is_special).collect::<Vec<_>>()),
+            &maps.map(|maps| maps.iter().map(procfs::MapLine::is_vdso_related).collect::<Vec<_>>()),
         )
     });
     let flags: Decoder = Box::new(move |input| {

@@ -12,17 +12,17 @@ use crate::procfs::{self, Process};
 
 /// A file that receives loss reports about the descendants of one process. It is removed on drop.
 #[derive(Debug)]
-pub struct LossInbox(PathBuf);
+pub struct LossReportFile(PathBuf);
 
-impl LossInbox {
+impl LossReportFile {
     /// Creates the file in which lost descendants of `process` are reported.
     ///
     /// # Errors
     /// If the file cannot be created.
-    pub fn create(wardens: &Path, process: &Process) -> io::Result<LossInbox> {
-        let path = inbox_path(wardens, process);
+    pub fn create(wardens: &Path, process: &Process) -> io::Result<LossReportFile> {
+        let path = report_file_path(wardens, process);
         File::create(&path)?;
-        Ok(LossInbox(path))
+        Ok(LossReportFile(path))
     }
 
     /// Returns why the first descendant was lost with its guest, if any was.
@@ -32,21 +32,21 @@ impl LossInbox {
     }
 }
 
-impl Drop for LossInbox {
+impl Drop for LossReportFile {
     fn drop(&mut self) {
         // If this fails, `remove_stale` removes the file later.
         let _ = fs::remove_file(&self.0);
     }
 }
 
-/// Reports that a process was lost with its guest, by appending `reason` to the [`LossInbox`] file of each ancestor that
+/// Reports that a process was lost with its guest, by appending `reason` to the [`LossReportFile`] file of each ancestor that
 /// has one.
 pub fn report_to_ancestors(wardens: &Path, process: &Process, reason: &str) {
     let line = format!("{}\n", reason.replace('\n', " "));
     let ancestors =
         std::iter::successors(procfs::process(process.parent), |child| procfs::process(child.parent));
     for ancestor in ancestors.take(ANCESTORS_MAX) {
-        if let Ok(mut inbox) = File::options().append(true).open(inbox_path(wardens, &ancestor))
+        if let Ok(mut inbox) = File::options().append(true).open(report_file_path(wardens, &ancestor))
             && let Err(error) = inbox.write_all(line.as_bytes())
         {
             tracing::warn!(%error, "cannot report the loss of process {} to its job", process.pid);
@@ -54,10 +54,12 @@ pub fn report_to_ancestors(wardens: &Path, process: &Process, reason: &str) {
     }
 }
 
-/// Removes the [`LossInbox`] files of processes that no longer exist.
+/// Removes the [`LossReportFile`] files of processes that no longer exist.
 pub fn remove_stale(wardens: &Path) {
     let paths = fs::read_dir(wardens).into_iter().flatten().flatten().map(|entry| entry.path());
-    for path in paths.filter(|path| path.extension().is_some_and(|extension| extension == INBOX_EXTENSION)) {
+    for path in
+        paths.filter(|path| path.extension().is_some_and(|extension| extension == REPORT_FILE_EXTENSION))
+    {
         let owner = path.file_stem().and_then(|stem| stem.to_str()?.strip_prefix("job-")?.split('-').next());
         if owner.is_none_or(|pid| matches!(Path::new("/proc").join(pid).try_exists(), Ok(false))) {
             // On failure, the next cleanup tries again.
@@ -66,11 +68,11 @@ pub fn remove_stale(wardens: &Path) {
     }
 }
 
-fn inbox_path(wardens: &Path, process: &Process) -> PathBuf {
-    wardens.join(format!("job-{}-{}.{INBOX_EXTENSION}", process.pid, process.start_ticks))
+fn report_file_path(wardens: &Path, process: &Process) -> PathBuf {
+    wardens.join(format!("job-{}-{}.{REPORT_FILE_EXTENSION}", process.pid, process.start_ticks))
 }
 
-const INBOX_EXTENSION: &str = "losses";
+const REPORT_FILE_EXTENSION: &str = "losses";
 
 /// Maximum number of ancestors visited between a process and its job's parent.
 const ANCESTORS_MAX: usize = 4096;
@@ -87,7 +89,7 @@ mod tests {
         let mut sleeper = Command::new("sleep").arg("60").spawn().unwrap();
         let [own, child] = [std::process::id(), sleeper.id()].map(|pid| procfs::process(pid).unwrap());
         let [ancestor_inbox, child_inbox] =
-            [&own, &child].map(|process| LossInbox::create(wardens.path(), process).unwrap());
+            [&own, &child].map(|process| LossReportFile::create(wardens.path(), process).unwrap());
         report_to_ancestors(wardens.path(), &own, "not a descendant");
         report_to_ancestors(wardens.path(), &child, "lost with\nbravo");
         report_to_ancestors(wardens.path(), &child, "again");

@@ -48,7 +48,7 @@ impl HomePid {
     /// Converts this home PID to a local PID. Only valid on the home node, where both are equal: code that runs on a
     /// guest must not call this.
     #[must_use]
-    pub const fn at_home(self) -> LocalPid {
+    pub const fn to_local_at_home(self) -> LocalPid {
         LocalPid(self.0)
     }
 }
@@ -69,7 +69,7 @@ impl LocalPid {
     /// Converts this local PID to a home PID. Only valid on the home node, where both are equal: code that runs on a
     /// guest must not call this.
     #[must_use]
-    pub const fn at_home(self) -> HomePid {
+    pub const fn to_home_pid_at_home(self) -> HomePid {
         HomePid(self.0)
     }
 

@@ -9,10 +9,10 @@ mod status;
 #[cfg(test)]
 mod tests;
 
-pub use maps::{MapLine, listed_inode, maps, maps_with_flags, may_write_through, parse_map_line};
+pub use maps::{MapLine, listed_inode, maps, maps_with_flags, may_write_file_via, parse_map_line};
 #[cfg(test)]
 pub(crate) use maps::{parse_maps, parse_smaps};
-pub use memory::{ProcessMemory, memory_bytes, memory_free_bytes};
+pub use memory::{ProcessMemory, available_memory_bytes, memory_bytes};
 #[cfg(test)]
 pub(crate) use process::parse_process;
 pub use process::{
@@ -23,10 +23,12 @@ pub use signals::{SignalSets, signals};
 #[cfg(test)]
 pub(crate) use stat::parse_stat;
 pub use stat::{
-    TICKS_PER_S, age, is_alive, is_forked_worker, is_runnable, now_ticks, parent_and_start, parse_stat_field,
-    stat, stat_field, stat_numbers,
+    TICKS_PER_S, age, is_alive, is_forked_without_exec, is_runnable, now_ticks, parent_and_start,
+    parse_stat_field, stat, stat_field, stat_numbers,
 };
-pub use status::{parse_status, peak_kib, sleep_count, state, status_bytes, status_value, user_of};
+pub use status::{
+    parse_status, peak_rss_kib, real_uid, state_letter, status_bytes, status_value, voluntary_switches,
+};
 
 use std::fs::{self, File};
 use std::io::{self, Read};

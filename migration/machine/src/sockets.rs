@@ -15,11 +15,11 @@ use rustix::net::{
 
 /// A Unix socket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Socket {
+pub struct UnixSocketInfo {
     /// Inode number, as shown by `fstat` and `/proc/PID/fd`.
     pub inode: u32,
     /// Inode of the peer socket, once the connection is accepted.
-    pub peer: Option<u32>,
+    pub peer_inode: Option<u32>,
     /// The file that this socket, or the listener that accepted it, is bound to.
     pub file: Option<SocketFileId>,
     /// For a listening socket, the number of connections that wait to be accepted.
@@ -48,20 +48,20 @@ impl SocketFileId {
 
 /// Returns all Unix sockets, or none on a kernel without `unix_diag`.
 #[must_use]
-pub fn unix_sockets() -> Vec<Socket> {
+pub fn unix_sockets() -> Vec<UnixSocketInfo> {
     query_unix(None, UNIX_SHOW_FLAGS, parse_unix).unwrap_or_default()
 }
 
 /// Returns the peer of a connected Unix socket.
 #[must_use]
-pub fn peer_of(socket: impl AsFd) -> Option<Socket> {
+pub fn peer_of(socket: impl AsFd) -> Option<UnixSocketInfo> {
     let inode = u32::try_from(rustix::fs::fstat(socket).ok()?.st_ino).ok()?;
-    unix_socket_by_inode(unix_socket_by_inode(inode)?.peer?)
+    unix_socket_by_inode(unix_socket_by_inode(inode)?.peer_inode?)
 }
 
 /// Returns the Unix socket with this inode.
 #[must_use]
-pub fn unix_socket_by_inode(inode: u32) -> Option<Socket> {
+pub fn unix_socket_by_inode(inode: u32) -> Option<UnixSocketInfo> {
     query_unix(Some(inode), UNIX_SHOW_FLAGS, parse_unix).ok()?.pop()
 }
 
@@ -172,14 +172,14 @@ fn query_sock_diag<T>(request: &[u32], is_dump: bool, parse: impl Fn(&[u8]) -> T
 }
 
 /// Parses an `nlmsghdr` followed by a `unix_diag_msg` and attributes.
-fn parse_unix(message: &[u8]) -> Socket {
+fn parse_unix(message: &[u8]) -> UnixSocketInfo {
     let listens = message.get(18) == Some(&TCP_LISTEN);
-    let mut socket = Socket { inode: u32_at(message, 5), ..Socket::default() };
+    let mut socket = UnixSocketInfo { inode: u32_at(message, 5), ..UnixSocketInfo::default() };
     for attribute in netlink_items(message.get(32..).unwrap_or_default()) {
         let value = |index: usize| u32_at(attribute, 1 + index);
         match u32_at(attribute, 0) >> 16 {
             UNIX_DIAG_VFS => socket.file = Some(SocketFileId { inode: value(0).into(), device: value(1) }),
-            UNIX_DIAG_PEER => socket.peer = Some(value(0)).filter(|peer| *peer != 0),
+            UNIX_DIAG_PEER => socket.peer_inode = Some(value(0)).filter(|peer| *peer != 0),
             UNIX_DIAG_RQLEN if listens => socket.backlog = Some(value(0)),
             UNIX_DIAG_MEMINFO => {
                 socket.is_congested = value(SK_MEMINFO_WMEM_ALLOC) >= value(SK_MEMINFO_SNDBUF) / 4
@@ -203,7 +203,7 @@ fn parse_tcp(message: &[u8], family: AddressFamily) -> Option<TcpSocketInfo> {
     };
     let info =
         netlink_items(message.get(88..)?).find(|attribute| u32_at(attribute, 0) >> 16 == INET_DIAG_INFO)?;
-    let received_bytes = u64::from_le_bytes(*info.get(4 + TCPI_BYTES_RECEIVED..)?.first_chunk()?);
+    let received_bytes = u64::from_le_bytes(*info.get(4 + TCPI_BYTES_RECEIVED_OFFSET..)?.first_chunk()?);
     let (local_addr, remote_addr) = (address(20, 24)?, address(22, 40)?);
     Some(TcpSocketInfo { inode: u32_at(message, 21), local_addr, remote_addr, received_bytes })
 }
@@ -230,7 +230,7 @@ const NLM_F_DUMP: u32 = 0x300;
 const SOCK_DIAG_BY_FAMILY: u32 = 20;
 const IPPROTO_TCP: u32 = 6;
 const INET_DIAG_INFO: u32 = 2;
-const TCPI_BYTES_RECEIVED: usize = 128;
+const TCPI_BYTES_RECEIVED_OFFSET: usize = 128;
 const TCP_ESTABLISHED: u8 = 1;
 const TCP_LISTEN: u8 = 10;
 const UDIAG_SHOW_NAME: u32 = 1;

@@ -1,11 +1,11 @@
 //! Safe access by root to paths that a user controls.
 //!
 //! A user can replace any part of such a path between two system calls, for example a directory by a symbolic link. So a
-//! path is resolved once, to a [`Handle`], and every check and every use goes through that descriptor. There are two ways
+//! path is resolved once, to a [`PathFd`], and every check and every use goes through that descriptor. There are two ways
 //! to get one:
 //!
-//! - [`Handle::open_beneath`] stays below a directory and follows no link;
-//! - [`Handle::resolve_as`] follows links, with the permissions of a user.
+//! - [`PathFd::open_beneath`] stays below a directory and follows no link;
+//! - [`PathFd::resolve_as`] follows links, with the permissions of a user.
 //!
 //! [`Credentials::run_as`] runs any other file operation with those permissions.
 
@@ -25,18 +25,18 @@ pub use credentials::Credentials;
 /// An `O_PATH` descriptor. It keeps referring to the same file whatever happens to its name, and opening it has no side
 /// effects on a FIFO or device.
 #[derive(Debug)]
-pub struct Handle {
+pub struct PathFd {
     file: File,
     metadata: Metadata,
 }
 
-impl Handle {
+impl PathFd {
     /// Opens a path that only root can change.
     ///
     /// # Errors
     /// Returns the errors of open(2).
-    pub fn open_trusted(path: &Path) -> io::Result<Handle> {
-        Handle::open(CWD, path, OFlags::empty(), ResolveFlags::empty())
+    pub fn open_trusted(path: &Path) -> io::Result<PathFd> {
+        PathFd::open(CWD, path, OFlags::empty(), ResolveFlags::empty())
     }
 
     /// Opens a path below this directory. If its last component is a link, the handle refers to the link itself.
@@ -44,8 +44,8 @@ impl Handle {
     /// # Errors
     /// Returns the errors of openat2(2): ELOOP if a directory component is a symlink, EXDEV if the path leaves this
     /// directory.
-    pub fn open_beneath(&self, path: &Path) -> io::Result<Handle> {
-        Handle::open(self.as_fd(), path, OFlags::NOFOLLOW, ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS)
+    pub fn open_beneath(&self, path: &Path) -> io::Result<PathFd> {
+        PathFd::open(self.as_fd(), path, OFlags::NOFOLLOW, ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS)
     }
 
     /// Opens an absolute path, or one relative to this directory, as `user` would.
@@ -54,8 +54,8 @@ impl Handle {
     ///
     /// # Errors
     /// Returns the errors of openat2(2) and of [`Credentials::run_as`].
-    pub fn resolve_as(&self, user: &Credentials, path: &Path) -> io::Result<Handle> {
-        user.run_as(|| Handle::open(self.as_fd(), path, OFlags::empty(), ResolveFlags::NO_MAGICLINKS))
+    pub fn resolve_as(&self, user: &Credentials, path: &Path) -> io::Result<PathFd> {
+        user.run_as(|| PathFd::open(self.as_fd(), path, OFlags::empty(), ResolveFlags::NO_MAGICLINKS))
     }
 
     /// Returns the file's attributes at the time when it was opened.
@@ -66,7 +66,7 @@ impl Handle {
 
     /// Returns whether both refer to the same inode.
     #[must_use]
-    pub fn is_same_file(&self, other: &Handle) -> bool {
+    pub fn is_same_file(&self, other: &PathFd) -> bool {
         (self.metadata.dev(), self.metadata.ino()) == (other.metadata.dev(), other.metadata.ino())
     }
 
@@ -78,18 +78,18 @@ impl Handle {
         Ok(std::ffi::OsString::from_vec(readlinkat(self, "", Vec::new())?.into_bytes()).into())
     }
 
-    /// Lists this directory. Open its entries with [`Handle::open_beneath`], not by their paths.
+    /// Lists this directory. Open its entries with [`PathFd::open_beneath`], not by their paths.
     ///
     /// # Errors
     /// Returns the errors of opendir(3).
     pub fn entries(&self) -> io::Result<ReadDir> {
-        fs::read_dir(self.path())
+        fs::read_dir(self.proc_fd_path())
     }
 
     /// Returns a `/proc/self/fd` path to this file, for calls that take no descriptor. It is valid for the lifetime of
     /// the handle.
     #[must_use]
-    pub fn path(&self) -> PathBuf {
+    pub fn proc_fd_path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.file.as_raw_fd()).into()
     }
 
@@ -97,25 +97,25 @@ impl Handle {
     ///
     /// # Errors
     /// When readlink(2) fails.
-    pub fn location(&self) -> io::Result<PathBuf> {
-        self.path().read_link()
+    pub fn real_path(&self) -> io::Result<PathBuf> {
+        self.proc_fd_path().read_link()
     }
 
-    fn open(from: BorrowedFd<'_>, path: &Path, flags: OFlags, resolve: ResolveFlags) -> io::Result<Handle> {
+    fn open(from: BorrowedFd<'_>, path: &Path, flags: OFlags, resolve: ResolveFlags) -> io::Result<PathFd> {
         let flags = flags | OFlags::PATH | OFlags::CLOEXEC;
         let file = File::from(openat2(from, path, flags, Mode::empty(), resolve)?);
-        Ok(Handle { metadata: file.metadata()?, file })
+        Ok(PathFd { metadata: file.metadata()?, file })
     }
 }
 
-impl AsFd for Handle {
+impl AsFd for PathFd {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.file.as_fd()
     }
 }
 
-impl From<Handle> for OwnedFd {
-    fn from(handle: Handle) -> OwnedFd {
+impl From<PathFd> for OwnedFd {
+    fn from(handle: PathFd) -> OwnedFd {
         handle.file.into()
     }
 }
@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     /// Creates a directory that contains `private/file`, and `link`, which points to `private`.
-    fn tree() -> (tempfile::TempDir, Handle) {
+    fn tree() -> (tempfile::TempDir, PathFd) {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
         fs::create_dir(path.join("private")).unwrap();
@@ -139,11 +139,11 @@ mod tests {
         fs::set_permissions(path, Permissions::from_mode(0o755)).unwrap();
         fs::set_permissions(path.join("private"), Permissions::from_mode(0o750)).unwrap();
         symlink("private", path.join("link")).unwrap();
-        let top = Handle::open_trusted(path).unwrap();
+        let top = PathFd::open_trusted(path).unwrap();
         (directory, top)
     }
 
-    fn errno(result: io::Result<Handle>) -> Option<Errno> {
+    fn errno(result: io::Result<PathFd>) -> Option<Errno> {
         Errno::from_io_error(&result.err()?)
     }
 
@@ -168,7 +168,7 @@ mod tests {
         let member = Credentials { groups: vec![getegid().as_raw()], ..stranger.clone() };
         assert_eq!(errno(top.resolve_as(&stranger, "link/file".as_ref())), Some(Errno::ACCESS));
         assert!(top.resolve_as(&member, "link/file".as_ref()).unwrap().is_same_file(&file));
-        assert_eq!(errno(top.resolve_as(&stranger, &file.path())), Some(Errno::LOOP));
+        assert_eq!(errno(top.resolve_as(&stranger, &file.proc_fd_path())), Some(Errno::LOOP));
         assert_eq!(current_ids(), before);
     }
 }

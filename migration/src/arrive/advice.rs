@@ -3,17 +3,17 @@
 //! New mappings get their advice when they are created. But the program may have changed the advice since then: during
 //! the pre-copy or, for file mappings that a deputy keeps, at any time while it was away.
 
-use crate::arrive::mappings::apply_advice;
+use crate::arrive::mappings::apply_madvise;
 use crate::process::batch::Batch;
 use crate::process::reserved_region::ReservedRegion;
 use crate::travel::image::{Advice, Layout, Vma};
 
 /// Sets or clears each kind of `madvise` advice, with one call for each run of consecutive mappings that have the same
 /// value.
-pub(crate) fn restore_advice(batch: &mut Batch, layout: &Layout, reserved_region: ReservedRegion) {
+pub(crate) fn restore_madvise(batch: &mut Batch, layout: &Layout, reserved_region: ReservedRegion) {
     // A call may span unmapped addresses, but must not cover the kernel's or homing's own mappings.
     let foreign: Vec<u64> =
-        layout.special.iter().map(|vma| vma.start).chain([reserved_region.range().start]).collect();
+        layout.special_vmas.iter().map(|vma| vma.start).chain([reserved_region.range().start]).collect();
     let are_neighbours = |one: &Vma, next: &Vma| !foreign.iter().any(|at| (one.end..next.start).contains(at));
     for kind in ADVICE_KINDS {
         let is_same_run =
@@ -27,7 +27,7 @@ pub(crate) fn restore_advice(batch: &mut Batch, layout: &Layout, reserved_region
     // Huge page advice cannot be cleared, so it is only set.
     let has_huge_page_advice = |vma: &Vma| vma.advice.huge || vma.advice.no_huge;
     for vma in layout.vmas.iter().filter(|vma| vma.is_file_backed() && has_huge_page_advice(vma)) {
-        apply_advice(batch, vma);
+        apply_madvise(batch, vma);
     }
 }
 

@@ -14,7 +14,7 @@ use crate::arrive::sharing::SharedMemory;
 use crate::arrive::stub::{BuildError, Stub, take_fd};
 use crate::cpu;
 use crate::process::memory::{read_words, write_words};
-use crate::process::remote::Remote;
+use crate::process::remote::Injector;
 use crate::process::tracee::{Running, Stopped, Waiter};
 use crate::travel::image::{ProcessImage, ThreadImage};
 use crate::travel::uffd_events::UffdEvents;
@@ -66,7 +66,7 @@ pub struct RestoredProcess {
     /// The open `/proc/PID/mem` of the process.
     pub memory: fs::File,
     /// Source of userfaultfd events: missing pages, forks and writes.
-    pub reports: UffdEvents,
+    pub uffd_events: UffdEvents,
     /// Location of this kernel's vDSO code in the process.
     pub vdso: Vdso,
     /// The shared memory of the process's family.
@@ -79,7 +79,7 @@ impl Body {
     ///
     /// # Errors
     /// Fails if any restore step fails.
-    pub fn complete(
+    pub fn from_stub(
         stub: Stub,
         image: &ProcessImage,
         filter: &[FilterInstruction],
@@ -87,18 +87,18 @@ impl Body {
         waiter: &Waiter,
     ) -> Result<Body, BuildError> {
         let Stub { pid, outer_pid, pidfd, memory, uffd, reserved_region, leader, vdso, shared, .. } = stub;
-        let remote = Remote::without_seccomp(waiter, leader, (&memory, reserved_region.code()))?;
+        let remote = Injector::without_seccomp(waiter, leader, (&memory, reserved_region.code_address()))?;
         let mut restorer = Restorer { remote, memory, reserved_region };
         restorer.restore_process(image, 0)?;
         let listener = restorer.install_filter(filter, &pidfd)?;
-        init.keep(listener.as_fd()).map_err(BuildError::Descriptor)?;
+        init.hold_fd_open(listener.as_fd()).map_err(BuildError::FdOperation)?;
         // This is only a scheduler hint, which older kernels do not support.
-        let _ = seccomp::wake_on_this_cpu(listener.as_fd());
+        let _ = seccomp::enable_sync_wakeup(listener.as_fd());
         for thread in image.threads.iter().skip(1) {
             restorer.spawn_thread(thread.tid)?;
         }
         let Restorer { remote, mut memory, .. } = restorer;
-        let mut leader = Some(remote.release()?);
+        let mut leader = Some(remote.into_thread()?);
         let local_tids = if image.threads.len() > 1 { local_tids(outer_pid)? } else { HashMap::new() };
         let mut threads = Vec::new();
         for thread in &image.threads {
@@ -106,17 +106,17 @@ impl Body {
                 leader.take().ok_or(BuildError::MissingThread(pid))?
             } else {
                 let outer_tid = local_tids.get(&thread.tid).ok_or(BuildError::MissingThread(thread.tid))?;
-                waiter.next(Running::attached(*outer_tid))?.0
+                waiter.wait_for_stop(Running::attached(*outer_tid))?.0
             };
-            let remote = Remote::without_seccomp(waiter, task, (&memory, reserved_region.code()))?;
+            let remote = Injector::without_seccomp(waiter, task, (&memory, reserved_region.code_address()))?;
             let mut restorer = Restorer { remote, memory, reserved_region };
             restorer.restore_thread(pid, thread)?;
-            if !vdso.is_unbridged() {
+            if !vdso.is_unpatched() {
                 let mut code_addresses = cpu::resume_addresses(&restorer.memory, thread.registers.rsp);
                 code_addresses.push(thread.registers.rip);
                 vdso.restore_interrupted_entries(&restorer.memory, &code_addresses)?;
-                for (at, datum) in vdso.fields_needed_by(&code_addresses) {
-                    restorer.write_clock_value(*at, *datum)?;
+                for (at, datum) in vdso.vvar_fields_for(&code_addresses) {
+                    restorer.write_vvar_field(*at, *datum)?;
                 }
             }
             let task;
@@ -124,7 +124,7 @@ impl Body {
             threads.push(BodyThread { tid: thread.tid, task });
         }
         let reports = UffdEvents::new(uffd)?;
-        let process = RestoredProcess { pid, outer_pid, pidfd, memory, reports, vdso, shared };
+        let process = RestoredProcess { pid, outer_pid, pidfd, memory, uffd_events: reports, vdso, shared };
         Ok(Body { process, listener, threads })
     }
 }
@@ -135,9 +135,9 @@ pub(crate) fn finish_thread(
     thread: &ThreadImage,
 ) -> Result<(Stopped, fs::File), BuildError> {
     let Restorer { remote, memory, .. } = restorer;
-    let task = remote.release()?;
+    let task = remote.into_thread()?;
     cpu::restore_xstate(&task, thread, &memory)?;
-    task.set_mask(thread.mask)?;
+    task.set_signal_mask(thread.signal_mask)?;
     task.set_registers(&thread.registers)?;
     Ok((task, memory))
 }
@@ -145,9 +145,9 @@ pub(crate) fn finish_thread(
 impl Restorer<'_> {
     /// Reads a clock with an injected system call and stores the result in the body's `[vvar]`, where home's vDSO code
     /// expects it.
-    fn write_clock_value(&mut self, at: u64, datum: VvarField) -> Result<(), BuildError> {
-        let Some((call, clock)) = datum.query() else { return Ok(()) };
-        let scratch = self.reserved_region.scratch();
+    fn write_vvar_field(&mut self, at: u64, datum: VvarField) -> Result<(), BuildError> {
+        let Some((call, clock)) = datum.clock_query() else { return Ok(()) };
+        let scratch = self.reserved_region.scratch_address();
         let args = [u64::from(clock.unsigned_abs()), scratch, 0, 0, 0, 0];
         self.remote.call_checked("reading the clock", call, args)?;
         Ok(write_words(&self.memory, at, &read_words::<2>(&self.memory, scratch)?)?)
@@ -159,17 +159,17 @@ impl Restorer<'_> {
         filter: &[FilterInstruction],
         pidfd: &OwnedFd,
     ) -> Result<OwnedFd, BuildError> {
-        let scratch = self.reserved_region.scratch();
+        let scratch = self.reserved_region.scratch_address();
         let code: Vec<u8> = filter.iter().flat_map(|step| step.to_bytes()).collect();
-        self.write_scratch_words(&[filter.len() as u64, scratch + FILTER_OFFSET])?;
-        self.write_scratch(FILTER_OFFSET, &code)?;
+        self.write_scratch_words(&[filter.len() as u64, scratch + FILTER_SCRATCH_OFFSET])?;
+        self.write_scratch(FILTER_SCRATCH_OFFSET, &code)?;
         let args = [seccomp::SET_MODE_FILTER, seccomp::LISTENER_FLAGS, scratch];
         let remote_fd = self.remote.call_checked("installing the seccomp filter", libc::SYS_seccomp, args)?;
         take_fd(&mut self.remote, pidfd, remote_fd)
     }
 
     fn spawn_thread(&mut self, tid: HomePid) -> Result<(), BuildError> {
-        let scratch = self.reserved_region.scratch();
+        let scratch = self.reserved_region.scratch_address();
         let flags = libc::CLONE_VM
             | libc::CLONE_FS
             | libc::CLONE_FILES
@@ -214,6 +214,6 @@ fn local_tids(outer_pid: LocalPid) -> Result<HashMap<HomePid, LocalPid>, BuildEr
     Ok(tids)
 }
 
-const FILTER_OFFSET: u64 = 64;
+const FILTER_SCRATCH_OFFSET: u64 = 64;
 const CLONE_ARGS_BYTES: u64 = 88;
 const TID_IN_USE_RETRIES: u32 = 10_000;

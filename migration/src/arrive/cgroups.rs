@@ -28,7 +28,7 @@ use transport::NodeId;
 
 pub use delegation::{Delegation, GUESTS_UNIT, accept_delegation};
 pub use hierarchy::CONTROLLERS;
-use hierarchy::{Hierarchy, groups_of, hierarchies, hierarchies_with};
+use hierarchy::{Hierarchy, cgroups_of, hierarchies, hierarchies_with};
 use machine::cgroup::membership_file;
 
 /// The cgroups of one family: one in each hierarchy that has a relevant controller.
@@ -72,13 +72,13 @@ impl FamilyCgroups {
     #[must_use]
     pub fn oom_kills(&self) -> u64 {
         let dirs = self.hierarchies.iter().map(|hierarchy| hierarchy.parent.join(&self.name));
-        let files = dirs.flat_map(|dir| MEMORY_EVENTS.map(|file| dir.join(file)));
+        let files = dirs.flat_map(|dir| OOM_EVENT_FILES.map(|file| dir.join(file)));
         files.filter_map(|file| parse_oom_kills(&fs::read_to_string(file).ok()?)).sum()
     }
 
     /// Creates the cgroups and moves this process, and so all its future children, into them. Where that fails, the
     /// family runs without those limits.
-    pub(crate) fn enter(&self) -> CgroupExit {
+    pub(crate) fn enter(&self) -> CgroupCleanup {
         remove_stale();
         let handles = self.hierarchies.iter().filter_map(|hierarchy| {
             // Retry, because a concurrent cleanup may remove the new cgroup as stale.
@@ -87,20 +87,23 @@ impl FamilyCgroups {
             let dir = hierarchy.parent.display();
             handle.inspect_err(|error| tracing::warn!(%dir, %error, "cannot create a cgroup for the family; its limits do not apply")).ok()
         });
-        CgroupExit(handles.collect())
+        CgroupCleanup(handles.collect())
     }
 
-    fn enter_hierarchy(&self, Hierarchy { parent, own: original, .. }: &Hierarchy) -> io::Result<ExitHandle> {
+    fn enter_hierarchy(
+        &self,
+        Hierarchy { parent, exit_cgroup: original, .. }: &Hierarchy,
+    ) -> io::Result<CleanupHandle> {
         let dir = parent.join(&self.name);
         fs::create_dir_all(&dir)?;
         enable_controllers(parent);
         for (file, value) in &self.limits {
             write_if_exists(&dir.join(file), value)?;
         }
-        let handle = ExitHandle {
+        let handle = CleanupHandle {
             parent: File::open(parent)?,
             name: self.name.clone(),
-            original: File::options().write(true).open(membership_file(original))?,
+            original_procs: File::options().write(true).open(membership_file(original))?,
         };
         fs::write(membership_file(&dir), "0")?;
         Ok(handle)
@@ -109,27 +112,27 @@ impl FamilyCgroups {
 
 /// Open handles with which a process can leave and remove a family's cgroups after it has lost access to their paths.
 #[derive(Debug)]
-pub(crate) struct CgroupExit(Vec<ExitHandle>);
+pub(crate) struct CgroupCleanup(Vec<CleanupHandle>);
 
 /// Open files with which a process can leave and remove the family's cgroup in one hierarchy.
 #[derive(Debug)]
-struct ExitHandle {
+struct CleanupHandle {
     parent: File,
     name: String,
     /// The membership file of the cgroup to which the process moves when it leaves the family's cgroup.
-    original: File,
+    original_procs: File,
 }
 
-impl CgroupExit {
+impl CgroupCleanup {
     /// Returns the descriptors that must stay open so that the process can leave and remove the cgroups later.
     pub(crate) fn descriptors(&self) -> impl Iterator<Item = RawFd> {
-        self.0.iter().flat_map(|handle| [handle.parent.as_raw_fd(), handle.original.as_raw_fd()])
+        self.0.iter().flat_map(|handle| [handle.parent.as_raw_fd(), handle.original_procs.as_raw_fd()])
     }
 
     /// Leaves the cgroups, and removes them as soon as the family's last process has exited.
     pub(crate) fn leave(self) {
         let deadline = Instant::now() + REMOVE_TIMEOUT;
-        for ExitHandle { parent, name, mut original } in self.0 {
+        for CleanupHandle { parent, name, original_procs: mut original } in self.0 {
             // If leaving fails, the cgroup remains until the next family cleans it up.
             let _ = original.write_all(b"0");
             while unlinkat(&parent, &name, AtFlags::REMOVEDIR) == Err(Errno::BUSY)
@@ -145,7 +148,7 @@ impl CgroupExit {
 pub fn remove_stale() {
     // Wardens of versions that ignore systemd create their groups as if there were none.
     let all =
-        [Delegation::current(), Delegation::Unmanaged].into_iter().flat_map(|one| hierarchies_with(&one));
+        [Delegation::current(), Delegation::NoSystemd].into_iter().flat_map(|one| hierarchies_with(&one));
     let parents: BTreeSet<PathBuf> = all.map(|hierarchy| hierarchy.parent).collect();
     let groups = parents.into_iter().flat_map(fs::read_dir).flatten().flatten().map(|entry| entry.path());
     // The kernel refuses to remove cgroups that still contain a process.
@@ -161,8 +164,8 @@ pub fn remove_stale() {
 /// # Errors
 /// Fails if a cgroup file cannot be written.
 pub fn throttle_cpu(bodies: impl Iterator<Item = u32>, throttled: bool) -> io::Result<()> {
-    let [quota_v2, quota_v1] = if throttled { THROTTLED_QUOTA } else { UNLIMITED_QUOTA };
-    let families: BTreeSet<PathBuf> = bodies.flat_map(family_groups).collect();
+    let [quota_v2, quota_v1] = if throttled { THROTTLED_CPU_QUOTA } else { UNLIMITED_CPU_QUOTA };
+    let families: BTreeSet<PathBuf> = bodies.flat_map(family_cgroups).collect();
     families.into_iter().try_for_each(|group| {
         write_if_exists(&group.join("cpu.max"), quota_v2)?;
         write_if_exists(&group.join("cpu.cfs_quota_us"), quota_v1)
@@ -170,8 +173,8 @@ pub fn throttle_cpu(bodies: impl Iterator<Item = u32>, throttled: bool) -> io::R
 }
 
 /// Returns the cgroups of the family that a body belongs to.
-fn family_groups(body: u32) -> impl Iterator<Item = PathBuf> {
-    let groups = groups_of(body).into_iter();
+fn family_cgroups(body: u32) -> impl Iterator<Item = PathBuf> {
+    let groups = cgroups_of(body).into_iter();
     groups.filter_map(|group| group.ancestors().find(|dir| is_family_cgroup(dir)).map(Path::to_owned))
 }
 
@@ -219,20 +222,20 @@ fn write_if_exists(file: &Path, value: &str) -> io::Result<()> {
     if file.exists() { fs::write(file, value) } else { Ok(()) }
 }
 
-/// Parses the OOM kill count from one of the [`MEMORY_EVENTS`] files.
+/// Parses the OOM kill count from one of the [`OOM_EVENT_FILES`] files.
 fn parse_oom_kills(events: &str) -> Option<u64> {
     events.lines().find_map(|line| line.strip_prefix("oom_kill ")?.trim().parse().ok())
 }
 
 /// CPU quota of 5 % of one core for cgroup v2 and v1, in microseconds per default period of 100 ms.
-const THROTTLED_QUOTA: [&str; 2] = ["5000 100000", "5000"];
-const UNLIMITED_QUOTA: [&str; 2] = ["max 100000", "-1"];
+const THROTTLED_CPU_QUOTA: [&str; 2] = ["5000 100000", "5000"];
+const UNLIMITED_CPU_QUOTA: [&str; 2] = ["max 100000", "-1"];
 
 /// Maximum number of tasks in a family, the same as `RLIMIT_NPROC` of the family's user.
 pub(crate) const TASKS_MAX: u64 = 4096 + 256;
 const FAMILY_CGROUP_PREFIX: &str = "homing-guest-";
 /// The files that contain the OOM kill count, in cgroup v1 and v2.
-const MEMORY_EVENTS: [&str; 2] = ["memory.oom_control", "memory.events"];
+const OOM_EVENT_FILES: [&str; 2] = ["memory.oom_control", "memory.events"];
 const ENTER_ATTEMPTS_MAX: u32 = 5;
 /// How long to wait for the kernel to kill a family's last processes.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(10);

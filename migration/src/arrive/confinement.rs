@@ -11,7 +11,7 @@ use std::os::unix::fs::FileExt;
 use machine::sys::Errno;
 
 use crate::arrive::stub::BuildError;
-use crate::process::remote::Remote;
+use crate::process::remote::Injector;
 use crate::process::reserved_region::ReservedRegion;
 
 /// The descriptor number under which a stub process inherits the family's user namespace.
@@ -22,7 +22,7 @@ pub(crate) const FAMILY_USERNS_FD: RawFd = 0;
 /// # Errors
 /// Fails if the kernel refuses a step or the process dies.
 pub(crate) fn drop_privileges(
-    remote: &mut Remote<'_>,
+    remote: &mut Injector<'_>,
     (memory, reserved_region): (&File, ReservedRegion),
     user: u32,
 ) -> Result<(), BuildError> {
@@ -41,15 +41,16 @@ pub(crate) fn drop_privileges(
             Ok(_) => {}
             // This kernel has no further capabilities.
             Err(Errno(libc::EINVAL)) => break,
-            Err(errno) => return Err(BuildError::Descriptor(errno)),
+            Err(errno) => return Err(BuildError::FdOperation(errno)),
         }
     }
     // `struct __user_cap_header_struct`, followed by two data structs (effective, permitted, inheritable): one for
     // capabilities 0 to 31 and one for the rest.
     let high: u32 = 1 << (CAP_CHECKPOINT_RESTORE - 32);
     let words = [CAPABILITY_VERSION, 0, 0, 0, 0, high, high, 0];
-    memory.write_all_at(&words.map(u32::to_le_bytes).concat(), reserved_region.scratch())?;
-    let args = [reserved_region.scratch(), reserved_region.scratch() + CAPABILITY_HEADER_BYTES];
+    memory.write_all_at(&words.map(u32::to_le_bytes).concat(), reserved_region.scratch_address())?;
+    let args =
+        [reserved_region.scratch_address(), reserved_region.scratch_address() + CAPABILITY_HEADER_BYTES];
     remote.call_checked("dropping capabilities", libc::SYS_capset, args)?;
     // This must follow the change of user, which resets the dumpable flag.
     let args = [libc::PR_SET_DUMPABLE as u64, 0];

@@ -5,7 +5,7 @@
 //! `MADV_NOHUGEPAGE`, which cannot be undone, this leaves no mark on the mapping, and blocks that arrive whole become huge pages.
 
 use crate::process::batch::Batch;
-use crate::process::remote::Remote;
+use crate::process::remote::Injector;
 use crate::process::tracee::TraceError;
 use crate::travel::image::Layout;
 use crate::travel::pages::{PAGE, PageRun};
@@ -13,7 +13,7 @@ use crate::travel::pages::{PAGE, PageRun};
 /// Keeps the kernel from allocating transparent huge pages for the 2 MiB blocks in which these unpopulated ranges
 /// begin.
 pub(crate) fn prevent_in_holes(
-    remote: &mut Remote<'_>,
+    remote: &mut Injector<'_>,
     layout: &Layout,
     holes: &[PageRun],
 ) -> Result<(), TraceError> {
@@ -23,7 +23,7 @@ pub(crate) fn prevent_in_holes(
 }
 
 /// Keeps the kernel from allocating transparent huge pages for the 2 MiB blocks that contain these anonymous pages.
-pub(crate) fn prevent_at_pages(remote: &mut Remote<'_>, pages: &[u64]) -> Result<(), TraceError> {
+pub(crate) fn prevent_at_pages(remote: &mut Injector<'_>, pages: &[u64]) -> Result<(), TraceError> {
     if pages.is_empty() {
         return Ok(());
     }
@@ -37,7 +37,7 @@ pub(crate) fn prevent_at_pages(remote: &mut Remote<'_>, pages: &[u64]) -> Result
 }
 
 /// Switches huge pages off for a process. Returns the arguments of the `prctl` that restores its setting.
-pub(crate) fn disable_for_process(remote: &mut Remote<'_>) -> Result<Option<[u64; 6]>, TraceError> {
+pub(crate) fn disable_for_process(remote: &mut Injector<'_>) -> Result<Option<[u64; 6]>, TraceError> {
     let (get, set) = (libc::PR_GET_THP_DISABLE as u64, libc::PR_SET_THP_DISABLE as u64);
     let Ok(setting) = remote.call(libc::SYS_prctl, [get, 0, 0, 0, 0, 0])? else { return Ok(None) };
     let switched = remote.call(libc::SYS_prctl, [set, 1, 0, 0, 0, 0])?;

@@ -40,7 +40,7 @@ pub struct ClockOffsets {
 pub enum InitError {
     /// A setup step failed in this process.
     #[error("{what}")]
-    Step {
+    SetupStep {
         /// Description of the step.
         what: &'static str,
         /// The operating system's error.
@@ -55,16 +55,16 @@ pub enum InitError {
 }
 
 /// Returns a function that converts the error of the setup step `what` into an [`InitError`].
-fn in_step<E: Into<io::Error>>(what: &'static str) -> impl FnOnce(E) -> InitError {
-    move |error| InitError::Step { what, source: error.into() }
+fn step_error<E: Into<io::Error>>(what: &'static str) -> impl FnOnce(E) -> InitError {
+    move |error| InitError::SetupStep { what, source: error.into() }
 }
 
 /// The guest warden's handle to a family's init (PID 1) and to its spawner, the helper that starts stub processes.
 #[derive(Debug)]
 pub struct FamilyInit {
-    spawner: OwnedFd,
-    init: OwnedFd,
-    user: u32,
+    spawner_socket: OwnedFd,
+    init_socket: OwnedFd,
+    uid: u32,
     shared: SharedMemory,
 }
 
@@ -85,8 +85,8 @@ impl FamilyInit {
     ) -> Result<FamilyInit, InitError> {
         let map = std::fs::read_to_string("/proc/self/uid_map");
         let shared = SharedMemory::with_limit(shared_bytes_max)
-            .map_err(in_step("creating the family's shared memory"))?;
-        let user = choose_family_uid(&map.map_err(in_step("reading /proc/self/uid_map"))?);
+            .map_err(step_error("creating the family's shared memory"))?;
+        let user = choose_family_uid(&map.map_err(step_error("reading /proc/self/uid_map"))?);
         let ((spawner, spawner_end), (init, init_end)) = (setup::socket_pair()?, setup::socket_pair()?);
         let spawner_pid = namespaces::fork_child(|| {
             let cgroup_exit = groups.enter();
@@ -102,18 +102,18 @@ impl FamilyInit {
             status
         })?;
         drop((spawner_end, init_end));
-        status::wait_for_done(spawner.as_fd(), spawner_pid, "creating the family's namespaces")?;
-        Ok(FamilyInit { spawner, init, user, shared })
+        status::wait_for_success(spawner.as_fd(), spawner_pid, "creating the family's namespaces")?;
+        Ok(FamilyInit { spawner_socket: spawner, init_socket: init, uid: user, shared })
     }
 
     /// Starts a stub process with the given PID and returns its pidfd. The stub still has all privileges of the caller.
     ///
     /// # Errors
     /// The kernel's error: EEXIST while the PID is in use, EPIPE if the init has exited.
-    pub fn spawn(&self, pid: HomePid) -> Result<OwnedFd, Errno> {
-        fds::send(self.spawner.as_fd(), &pid.get().to_le_bytes(), None)?;
+    pub fn spawn_stub(&self, pid: HomePid) -> Result<OwnedFd, Errno> {
+        fds::send(self.spawner_socket.as_fd(), &pid.get().to_le_bytes(), None)?;
         let mut reply = [0; 4];
-        match fds::receive(self.spawner.as_fd(), &mut reply)? {
+        match fds::receive(self.spawner_socket.as_fd(), &mut reply)? {
             (4, Some(pidfd)) => Ok(pidfd),
             (4, None) => Err(Errno(i32::from_le_bytes(reply))),
             _ => Err(Errno(libc::EPIPE)),
@@ -124,8 +124,8 @@ impl FamilyInit {
     ///
     /// # Errors
     /// Fails if the descriptor cannot be sent.
-    pub fn keep(&self, fd: BorrowedFd<'_>) -> Result<(), Errno> {
-        fds::send(self.init.as_fd(), &[KEEP_FD_COMMAND], Some(fd))
+    pub fn hold_fd_open(&self, fd: BorrowedFd<'_>) -> Result<(), Errno> {
+        fds::send(self.init_socket.as_fd(), &[HOLD_FD_COMMAND], Some(fd))
     }
 
     /// Returns the family's shared memory.
@@ -136,8 +136,8 @@ impl FamilyInit {
 
     /// Returns the user ID, which is also the group ID, of the family's processes.
     #[must_use]
-    pub fn user(&self) -> u32 {
-        self.user
+    pub fn uid(&self) -> u32 {
+        self.uid
     }
 }
 
@@ -151,8 +151,8 @@ fn choose_family_uid(map: &str) -> u32 {
     });
     let warden_pid = u64::from(std::process::id());
     let user = match last.max_by_key(|(_, end)| *end) {
-        Some((first, end)) if end < first.max(LOCAL_USERS_END) + PIDS_MAX => {
-            end.saturating_sub(1 + warden_pid % SMALL_RANGE_UIDS).max(first + 1)
+        Some((first, end)) if end < first.max(LOCAL_UIDS_END) + PIDS_MAX => {
+            end.saturating_sub(1 + warden_pid % CONTAINER_UID_COUNT).max(first + 1)
         }
         Some((first, end)) => FAMILY_UID_BASE.clamp(first, end - PIDS_MAX) + warden_pid,
         None => FAMILY_UID_BASE + warden_pid,
@@ -174,7 +174,7 @@ fn run_init(socket: BorrowedFd<'_>) -> i32 {
             _ => break,
         }
     }
-    signal::kill_all_others();
+    signal::kill_pid_namespace();
     0
 }
 
@@ -202,12 +202,12 @@ fn run_spawner(socket: BorrowedFd<'_>, stub: BorrowedFd<'_>) {
 /// container ranges, and all family IDs stay below systemd's foreign range and 2^31.
 const FAMILY_UID_BASE: u64 = 0x7800_0000;
 /// Distributions give local accounts IDs below this value.
-const LOCAL_USERS_END: u64 = 1 << 20;
+const LOCAL_UIDS_END: u64 = 1 << 20;
 /// The kernel's own limit (`PID_MAX_LIMIT`).
 const PIDS_MAX: u64 = 1 << 22;
 /// Number of IDs at the end of a container's small UID range from which the UIDs of families are chosen.
-const SMALL_RANGE_UIDS: u64 = 4096;
-const KEEP_FD_COMMAND: u8 = 1;
+const CONTAINER_UID_COUNT: u64 = 4096;
+const HOLD_FD_COMMAND: u8 = 1;
 
 #[cfg(test)]
 mod tests {

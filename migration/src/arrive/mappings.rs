@@ -6,7 +6,7 @@ use machine::sys::pagemap;
 
 use crate::arrive::huge_pages;
 use crate::process::batch::Batch;
-use crate::process::remote::Remote;
+use crate::process::remote::Injector;
 use crate::process::tracee::TraceError;
 use crate::travel::image::{Advice, Backing, Layout, Vma};
 use crate::travel::pages::PageRun;
@@ -23,7 +23,7 @@ pub(crate) fn map_anonymous(batch: &mut Batch, vma: &Vma) {
     let protection = u64::from(vma.protection);
     let args = [vma.start, vma.len(), protection, flags as u64, u64::MAX, 0];
     batch.push_required("mapping memory", libc::SYS_mmap, args);
-    apply_advice(batch, vma);
+    apply_madvise(batch, vma);
 }
 
 /// Returns a writable mapping at a temporary address, in which the content of `vma` is collected before `mremap` moves it
@@ -31,7 +31,7 @@ pub(crate) fn map_anonymous(batch: &mut Batch, vma: &Vma) {
 /// address reservations get `MAP_NORESERVE`.
 pub(crate) fn temporary_mapping(vma: &Vma, Range { start, end }: Range<u64>) -> Vma {
     let is_reservation =
-        vma.protection & libc::PROT_WRITE.unsigned_abs() == 0 && vma.len() >= RESERVATION_BYTES_MIN;
+        vma.protection & libc::PROT_WRITE.unsigned_abs() == 0 && vma.len() >= NORESERVE_BYTES_MIN;
     let advice = Advice { no_reserve: vma.advice.no_reserve || is_reservation, ..Advice::default() };
     let protection = (libc::PROT_READ | libc::PROT_WRITE).unsigned_abs();
     Vma { start, end, protection, advice, backing: vma.backing }
@@ -41,11 +41,11 @@ pub(crate) fn temporary_mapping(vma: &Vma, Range { start, end }: Range<u64>) -> 
 pub(crate) fn restore_attributes(batch: &mut Batch, vma: &Vma) {
     let args = [vma.start, vma.len(), vma.protection.into()];
     batch.push_required("setting memory protection", libc::SYS_mprotect, args);
-    apply_advice(batch, vma);
+    apply_madvise(batch, vma);
 }
 
 /// Reapplies the `madvise` advice that the program has given.
-pub(crate) fn apply_advice(batch: &mut Batch, vma: &Vma) {
+pub(crate) fn apply_madvise(batch: &mut Batch, vma: &Vma) {
     let Advice { dont_fork, wipe_on_fork, dont_dump, huge, no_huge, no_reserve: _, locked: _, hints: _ } =
         vma.advice;
     let wanted = [
@@ -63,7 +63,7 @@ pub(crate) fn apply_advice(batch: &mut Batch, vma: &Vma) {
 
 /// Locks the mappings that were locked, as far as this node's limits allow. Call this last, because locked pages cannot
 /// be dropped. It faults no pages in, because some may have to be fetched from home.
-pub(crate) fn restore_locks(batch: &mut Batch, layout: &Layout) {
+pub(crate) fn restore_mlocks(batch: &mut Batch, layout: &Layout) {
     for vma in layout.vmas.iter().filter(|vma| vma.advice.locked) {
         batch.push_optional(libc::SYS_mlock2, [vma.start, vma.len(), libc::MLOCK_ONFAULT.into()]);
     }
@@ -72,7 +72,7 @@ pub(crate) fn restore_locks(batch: &mut Batch, layout: &Layout) {
 /// Discards pages, as if they had never been written, and prevents huge pages from populating them again. This also works
 /// in a deputy whose new mappings are locked by `mlockall`.
 pub(crate) fn discard_pages(
-    remote: &mut Remote<'_>,
+    remote: &mut Injector<'_>,
     layout: &Layout,
     runs: &[PageRun],
 ) -> Result<(), TraceError> {
@@ -87,27 +87,27 @@ pub(crate) fn discard_pages(
 
 /// Reinstalls guard pages, but only if this kernel's pagemap can report them; otherwise the program could not migrate
 /// again. The program also runs without them.
-pub(crate) fn install_guards(remote: &mut Remote<'_>, layout: &Layout) -> Result<(), TraceError> {
+pub(crate) fn install_guard_pages(remote: &mut Injector<'_>, layout: &Layout) -> Result<(), TraceError> {
     if pagemap::guard_category() == 0 {
         return Ok(());
     }
     let mut batch = Batch::default();
     for run in &layout.guards {
-        batch.push_optional(libc::SYS_madvise, [run.start, run.bytes() as u64, GUARD_INSTALL]);
+        batch.push_optional(libc::SYS_madvise, [run.start, run.bytes() as u64, MADV_GUARD_INSTALL]);
     }
     batch.run(remote)
 }
 
 /// Removes the guard pages of a mapping that a deputy has kept, since the body may have removed them. `MADV_DONTNEED` does not.
-pub(crate) fn remove_guards(batch: &mut Batch, range: Range<u64>) {
+pub(crate) fn remove_guard_pages(batch: &mut Batch, range: Range<u64>) {
     if pagemap::guard_category() != 0 {
-        batch.push_optional(libc::SYS_madvise, [range.start, range.end - range.start, GUARD_REMOVE]);
+        batch.push_optional(libc::SYS_madvise, [range.start, range.end - range.start, MADV_GUARD_REMOVE]);
     }
 }
 
 /// `MADV_GUARD_INSTALL` and `MADV_GUARD_REMOVE` (Linux 6.13), which the libc crate does not have yet.
-const GUARD_INSTALL: u64 = 102;
-const GUARD_REMOVE: u64 = 103;
+const MADV_GUARD_INSTALL: u64 = 102;
+const MADV_GUARD_REMOVE: u64 = 103;
 
 /// Minimum size at which a non-writable mapping counts as an address reservation. Any machine can map less than this.
-const RESERVATION_BYTES_MIN: u64 = 1 << 30;
+const NORESERVE_BYTES_MIN: u64 = 1 << 30;

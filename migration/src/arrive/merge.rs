@@ -17,7 +17,7 @@ use crate::arrive::mappings::{map_anonymous, restore_attributes, temporary_mappi
 use crate::arrive::stub::BuildError;
 use crate::process::batch::Batch;
 use crate::process::memory::open_memory;
-use crate::process::remote::{Remote, mremap_args};
+use crate::process::remote::{Injector, mremap_args};
 use crate::travel::image::{Backing, Layout, Vma};
 use crate::travel::pages;
 
@@ -26,29 +26,29 @@ use crate::travel::pages;
 /// # Errors
 /// Fails if the process dies or runs out of memory.
 pub(crate) fn merge_split_mappings(
-    remote: &mut Remote<'_>,
+    remote: &mut Injector<'_>,
     pid: LocalPid,
     layout: &Layout,
 ) -> Result<(), BuildError> {
     let starts: Vec<u64> = procfs::maps(pid)?.into_iter().map(|map| map.start).collect();
     let is_split = |vma: &&Vma| {
         let next = starts.get(starts.partition_point(|start| *start <= vma.start));
-        vma.backing == Backing::Zero && next.is_some_and(|start| *start < vma.end)
+        vma.backing == Backing::Anonymous && next.is_some_and(|start| *start < vma.end)
     };
     layout.vmas.iter().filter(is_split).try_for_each(|vma| recreate_mapping(remote, pid, vma))
 }
 
-fn recreate_mapping(remote: &mut Remote<'_>, pid: LocalPid, vma: &Vma) -> Result<(), BuildError> {
-    let temp_address = TEMP_BASE + vma.start % TEMP_ALIGNMENT;
+fn recreate_mapping(remote: &mut Injector<'_>, pid: LocalPid, vma: &Vma) -> Result<(), BuildError> {
+    let temp_address = TEMP_MAPPING_BASE + vma.start % TEMP_ALIGNMENT;
     let mut map_batch = Batch::default();
     map_anonymous(&mut map_batch, &temporary_mapping(vma, temp_address..temp_address + vma.len()));
     map_batch.run(remote)?;
     let memory = open_memory(pid)?;
     let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
-    let content = pagemap::without_guards(pages::populated_except(ZERO));
+    let content = pagemap::without_guard_pages(pages::populated_except(ZERO));
     let mut runs = Vec::new();
     let regions = pagemap::scan(&pagemap, vma.start, vma.end, content);
-    for region in regions.map_err(BuildError::Descriptor)? {
+    for region in regions.map_err(BuildError::FdOperation)? {
         pages::append_range(&mut runs, region.start, region.end);
     }
     let is_sparse = runs.iter().map(|run| run.bytes() as u64).sum::<u64>() < vma.len() / 2;
@@ -74,7 +74,7 @@ fn recreate_mapping(remote: &mut Remote<'_>, pid: LocalPid, vma: &Vma) -> Result
 
 /// Temporary address at which a split mapping is rebuilt in one piece. It lies below the reserved regions, where
 /// programs map nothing.
-const TEMP_BASE: u64 = 0x1100_0000_0000;
+const TEMP_MAPPING_BASE: u64 = 0x1100_0000_0000;
 const TEMP_ALIGNMENT: u64 = 1 << 30;
 /// Number of pages copied per batch (1 MiB).
 const BATCH_PAGES: u32 = 256;

@@ -9,7 +9,7 @@ enum MappingKind {
     /// Private anonymous memory.
     Private,
     /// A file mapping at home, or the userfaultfd-backed mapping that replaces it at a guest.
-    FromHome,
+    HomeFile,
     /// Shared memory: the object's number, and the address that its offset 0 would have.
     Shared { memory: u64, base: u64, writes: bool },
 }
@@ -17,8 +17,8 @@ enum MappingKind {
 impl From<&Vma> for MappingKind {
     fn from(vma: &Vma) -> MappingKind {
         match vma.backing {
-            Backing::Zero | Backing::Stack => MappingKind::Private,
-            Backing::Home => MappingKind::FromHome,
+            Backing::Anonymous | Backing::Stack => MappingKind::Private,
+            Backing::HomeFile => MappingKind::HomeFile,
             Backing::Shared { memory, offset, writes } => {
                 MappingKind::Shared { memory, base: vma.start.wrapping_sub(offset), writes }
             }
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     fn existing(start: u64, end: u64, protection: u32, from_home: bool) -> Vma {
-        vma(start, end, protection, if from_home { Backing::Home } else { Backing::Zero })
+        vma(start, end, protection, if from_home { Backing::HomeFile } else { Backing::Anonymous })
     }
 
     fn vma(start: u64, end: u64, protection: u32, backing: Backing) -> Vma {
@@ -111,17 +111,19 @@ mod tests {
 
     #[test]
     fn file_mappings_survive_where_the_body_still_has_them() {
-        let steps =
-            plan_layout_steps(&[existing(0x1000, 0x5000, 1, true)], &[vma(0x2000, 0x4000, 1, Backing::Home)]);
+        let steps = plan_layout_steps(
+            &[existing(0x1000, 0x5000, 1, true)],
+            &[vma(0x2000, 0x4000, 1, Backing::HomeFile)],
+        );
         assert_eq!(steps, [LayoutStep::Unmap(0x1000, 0x2000), LayoutStep::Unmap(0x4000, 0x5000)]);
     }
 
     #[test]
     fn changed_protection_follows_and_other_memory_is_replaced() {
-        let heap = vma(0x7000, 0xa000, 3, Backing::Zero);
+        let heap = vma(0x7000, 0xa000, 3, Backing::Anonymous);
         let steps = plan_layout_steps(
             &[existing(0x1000, 0x2000, 1, true), existing(0x7000, 0x8000, 1, true)],
-            &[vma(0x1000, 0x2000, 5, Backing::Home), heap.clone()],
+            &[vma(0x1000, 0x2000, 5, Backing::HomeFile), heap.clone()],
         );
         assert_eq!(
             steps,
@@ -150,12 +152,12 @@ mod tests {
 
     #[test]
     fn one_mapping_may_become_several_and_several_one() {
-        let split = [vma(0x1000, 0x2000, 3, Backing::Zero), vma(0x2000, 0x3000, 0, Backing::Zero)];
+        let split = [vma(0x1000, 0x2000, 3, Backing::Anonymous), vma(0x2000, 0x3000, 0, Backing::Anonymous)];
         assert_eq!(
             plan_layout_steps(&[existing(0x1000, 0x3000, 3, false)], &split),
             [LayoutStep::Protect(0x2000, 0x3000, 0)]
         );
-        let joined = [vma(0x1000, 0x3000, 3, Backing::Zero)];
+        let joined = [vma(0x1000, 0x3000, 3, Backing::Anonymous)];
         assert_eq!(plan_layout_steps(&split, &joined), [LayoutStep::Protect(0x2000, 0x3000, 3)]);
     }
 
@@ -176,8 +178,8 @@ mod tests {
                     let start = cursor + random(4);
                     let end = start + 1 + random(8);
                     let shared = Backing::Shared { memory: random(2), offset: start + 100, writes: true };
-                    let backing =
-                        [Backing::Home, Backing::Zero, shared][usize::try_from(random(3)).unwrap_or(0)];
+                    let backing = [Backing::HomeFile, Backing::Anonymous, shared]
+                        [usize::try_from(random(3)).unwrap_or(0)];
                     vmas.push(vma(start, end, u32::try_from(random(3)).unwrap_or(0), backing));
                     cursor = end;
                 }

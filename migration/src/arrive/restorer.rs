@@ -11,7 +11,7 @@ use crate::arrive::{advice, mappings};
 use crate::cpu::tiles;
 use crate::process::batch::Batch;
 use crate::process::memory::write_words;
-use crate::process::remote::Remote;
+use crate::process::remote::Injector;
 use crate::process::reserved_region::ReservedRegion;
 use crate::travel::image::{MmFields, ProcessImage, SignalAction, ThreadImage};
 
@@ -19,7 +19,7 @@ use crate::travel::image::{MmFields, ProcessImage, SignalAction, ThreadImage};
 #[derive(Debug)]
 pub struct Restorer<'w> {
     /// The thread that makes the injected calls.
-    pub remote: Remote<'w>,
+    pub remote: Injector<'w>,
     /// The open `/proc/PID/mem` of the process.
     pub memory: fs::File,
     /// The reserved region that contains the scratch memory.
@@ -30,27 +30,27 @@ impl Restorer<'_> {
     /// Restores the process-wide state; call it on the thread group leader. The actions of the signals in `kept` are
     /// not changed.
     pub(crate) fn restore_process(&mut self, image: &ProcessImage, kept: u64) -> Result<(), BuildError> {
-        self.restore_mm_and_name(&image.mm, &image.command)?;
+        self.restore_mm_and_name(&image.mm_fields, &image.command)?;
         let mut batch = Batch::default();
         self.restore_signal_actions(&mut batch, &image.actions, kept)?;
         // Registrations belong to the address space, which is new.
         for command in MEMBARRIER_REGISTRATIONS {
-            if image.membarrier & command != 0 {
+            if image.membarrier_registrations & command != 0 {
                 batch.push_required("registering a membarrier", libc::SYS_membarrier, [command.into()]);
             }
         }
-        if image.may_use_tiles {
-            tiles::request_permission(&mut batch);
+        if image.may_use_amx {
+            tiles::request_amx_permission(&mut batch);
         }
-        advice::restore_advice(&mut batch, &image.layout, self.reserved_region);
-        mappings::restore_locks(&mut batch, &image.layout);
+        advice::restore_madvise(&mut batch, &image.layout, self.reserved_region);
+        mappings::restore_mlocks(&mut batch, &image.layout);
         batch.run(&mut self.remote)?;
-        self.queue_signals(libc::SYS_rt_sigqueueinfo, &[image.pid.get().into()], &image.pending)
+        self.queue_signals(libc::SYS_rt_sigqueueinfo, &[image.pid.get().into()], &image.pending_signals)
     }
 
     /// Restores the program break, and the addresses and command name that `/proc` and `ps` show.
     fn restore_mm_and_name(&mut self, mm: &MmFields, command: &str) -> Result<(), BuildError> {
-        let auxv_at = self.reserved_region.scratch() + AUXV_OFFSET;
+        let auxv_at = self.reserved_region.scratch_address() + AUXV_SCRATCH_OFFSET;
         let fields = [
             mm.start_code,
             mm.end_code,
@@ -67,12 +67,12 @@ impl Restorer<'_> {
             mm.auxv.len() as u64 | NO_EXE_FD,
         ];
         self.write_scratch_words(&fields)?;
-        self.write_scratch(AUXV_OFFSET, &mm.auxv)?;
-        let scratch = self.reserved_region.scratch();
+        self.write_scratch(AUXV_SCRATCH_OFFSET, &mm.auxv)?;
+        let scratch = self.reserved_region.scratch_address();
         let args = [PR_SET_MM, PR_SET_MM_MAP, scratch, MM_MAP_BYTES];
         self.remote.call_checked("restoring the memory map fields (PR_SET_MM_MAP)", libc::SYS_prctl, args)?;
         let mut name = command.as_bytes().to_vec();
-        name.truncate(COMMAND_BYTES_MAX);
+        name.truncate(COMM_BYTES_MAX);
         name.push(0);
         self.write_scratch(0, &name)?;
         let args = [libc::PR_SET_NAME as u64, scratch];
@@ -90,7 +90,7 @@ impl Restorer<'_> {
         let mut encoded = Vec::new();
         let kept = kept | bit(libc::SIGKILL) | bit(libc::SIGSTOP);
         for signal in (1..=64).filter(|signal| kept & bit(*signal) == 0) {
-            let action_at = self.reserved_region.scratch() + encoded.len() as u64;
+            let action_at = self.reserved_region.scratch_address() + encoded.len() as u64;
             let args = [signal.unsigned_abs().into(), action_at, 0, 8];
             batch.push_required("setting a signal action", libc::SYS_rt_sigaction, args);
             let action = actions.iter().find(|(number, _)| *number == signal);
@@ -108,7 +108,7 @@ impl Restorer<'_> {
             let mut args = [0; 6];
             args[..target_ids.len()].copy_from_slice(target_ids);
             args[target_ids.len()] = number.into();
-            args[target_ids.len() + 1] = self.reserved_region.scratch();
+            args[target_ids.len() + 1] = self.reserved_region.scratch_address();
             self.remote.call_checked("requeueing a pending signal", nr, args)?;
         }
         Ok(())
@@ -121,34 +121,34 @@ impl Restorer<'_> {
             let args = [rseq.pointer, u64::from(rseq.size), 0, u64::from(rseq.signature)];
             self.remote.call_checked("registering rseq", libc::SYS_rseq, args)?;
         }
-        let (head, length) = thread.robust;
+        let (head, length) = thread.robust_list;
         if head != 0 {
             let args = [head, length];
             self.remote.call_checked("setting the robust futex list", libc::SYS_set_robust_list, args)?;
         }
-        let args = [thread.tid_address];
+        let args = [thread.clear_child_tid];
         self.remote.call_checked("setting clear_child_tid", libc::SYS_set_tid_address, args)?;
         let (pointer, flags, size) = thread.alternate_stack;
         self.write_scratch_words(&[pointer, u64::from(flags.unsigned_abs()), size])?;
-        let args = [self.reserved_region.scratch(), 0];
+        let args = [self.reserved_region.scratch_address(), 0];
         self.remote.call_checked("setting the alternate signal stack", libc::SYS_sigaltstack, args)?;
         let target_ids = [pid, thread.tid].map(|id| id.get().into());
-        self.queue_signals(libc::SYS_rt_tgsigqueueinfo, &target_ids, &thread.pending)
+        self.queue_signals(libc::SYS_rt_tgsigqueueinfo, &target_ids, &thread.pending_signals)
     }
 
     /// Writes 64-bit words to the start of the scratch area, as the argument of an injected call.
     pub(crate) fn write_scratch_words(&self, words: &[u64]) -> Result<(), BuildError> {
-        Ok(write_words(&self.memory, self.reserved_region.scratch(), words)?)
+        Ok(write_words(&self.memory, self.reserved_region.scratch_address(), words)?)
     }
 
     /// Writes bytes at `offset` in the scratch area, as the argument of an injected call.
     pub(crate) fn write_scratch(&self, offset: u64, data: &[u8]) -> Result<(), BuildError> {
-        Ok(self.memory.write_all_at(data, self.reserved_region.scratch() + offset)?)
+        Ok(self.memory.write_all_at(data, self.reserved_region.scratch_address() + offset)?)
     }
 }
 
-const AUXV_OFFSET: u64 = 512;
-const COMMAND_BYTES_MAX: usize = 15;
+const AUXV_SCRATCH_OFFSET: u64 = 512;
+const COMM_BYTES_MAX: usize = 15;
 const PR_SET_MM: u64 = 35;
 const PR_SET_MM_MAP: u64 = 14;
 /// `sizeof(struct prctl_mm_map)`.

@@ -15,9 +15,9 @@ use machine::procfs;
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
 
-use crate::arrive::mappings::apply_advice;
+use crate::arrive::mappings::apply_madvise;
 use crate::process::batch::Batch;
-use crate::process::remote::Remote;
+use crate::process::remote::Injector;
 use crate::process::tracee::TraceError;
 use crate::travel::image::{Backing, Vma};
 use crate::travel::shared;
@@ -40,7 +40,7 @@ struct SharedMemoryFile {
 
 #[derive(Clone, Copy, Debug)]
 struct SharedObject {
-    number: u64,
+    id: u64,
     bytes: u64,
 }
 
@@ -57,12 +57,12 @@ impl SharedMemory {
             error => Err(error),
         });
         let file = File::from(memfd?);
-        file.set_len(SLOT_BYTES * SLOTS_MAX)?;
+        file.set_len(OBJECT_STRIDE_BYTES * OBJECTS_MAX)?;
         let read_only = File::open(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
         Ok(SharedMemory(Arc::new(SharedMemoryFile { file, read_only, objects: Mutex::default(), bytes_max })))
     }
 
-    /// Returns the descriptors that every process of the family inherits as [`WRITABLE_FD`] and [`READABLE_FD`].
+    /// Returns the descriptors that every process of the family inherits as [`WRITABLE_FD`] and [`READ_ONLY_FD`].
     pub(crate) fn descriptors(&self) -> [RawFd; 2] {
         [self.0.file.as_raw_fd(), self.0.read_only.as_raw_fd()]
     }
@@ -79,20 +79,20 @@ impl SharedMemory {
     /// Fails if the family's shared memory limit would be exceeded.
     pub fn allocate(&self, number: u64, bytes: u64) -> io::Result<Range<u64>> {
         let mut objects = self.lock();
-        let others =
-            objects.iter().flatten().filter(|memory| memory.number != number).map(|memory| memory.bytes);
-        let exceeds_limit = others.fold(bytes, u64::saturating_add) > self.0.bytes_max.min(SLOT_BYTES);
-        let slot = slot_of(&objects, number)
+        let others = objects.iter().flatten().filter(|memory| memory.id != number).map(|memory| memory.bytes);
+        let exceeds_limit =
+            others.fold(bytes, u64::saturating_add) > self.0.bytes_max.min(OBJECT_STRIDE_BYTES);
+        let slot = object_index(&objects, number)
             .or_else(|| objects.iter().position(Option::is_none))
             .unwrap_or(objects.len());
-        if exceeds_limit || slot as u64 >= SLOTS_MAX {
+        if exceeds_limit || slot as u64 >= OBJECTS_MAX {
             return Err(io::Error::other("its shared memory exceeds this node's limit for one family"));
         }
         match objects.get_mut(slot) {
-            Some(part) => *part = Some(SharedObject { number, bytes }),
-            None => objects.push(Some(SharedObject { number, bytes })),
+            Some(part) => *part = Some(SharedObject { id: number, bytes }),
+            None => objects.push(Some(SharedObject { id: number, bytes })),
         }
-        let start = slot as u64 * SLOT_BYTES;
+        let start = slot as u64 * OBJECT_STRIDE_BYTES;
         Ok(start..start + bytes)
     }
 
@@ -100,47 +100,48 @@ impl SharedMemory {
     #[must_use]
     pub fn range_of(&self, number: u64) -> Option<Range<u64>> {
         let objects = self.lock();
-        let slot = slot_of(&objects, number)?;
-        let start = slot as u64 * SLOT_BYTES;
+        let slot = object_index(&objects, number)?;
+        let start = slot as u64 * OBJECT_STRIDE_BYTES;
         Some(start..start + objects[slot]?.bytes)
     }
 
     /// Returns the numbers of all allocated shared memory objects, mapped or not.
     #[must_use]
-    pub fn numbers(&self) -> Vec<u64> {
-        self.lock().iter().flatten().map(|memory| memory.number).collect()
+    pub fn object_ids(&self) -> Vec<u64> {
+        self.lock().iter().flatten().map(|memory| memory.id).collect()
     }
 
     /// Frees a shared memory object that no process will use again. Returns false if it is not allocated or cannot be freed.
     #[must_use]
     pub fn release(&self, number: u64) -> bool {
         let mut objects = self.lock();
-        let Some(slot) = slot_of(&objects, number) else { return false };
-        let start = slot as u64 * SLOT_BYTES;
-        shared::punch_hole(self.file(), start..start + SLOT_BYTES).is_ok() && objects[slot].take().is_some()
+        let Some(slot) = object_index(&objects, number) else { return false };
+        let start = slot as u64 * OBJECT_STRIDE_BYTES;
+        shared::punch_hole(self.file(), start..start + OBJECT_STRIDE_BYTES).is_ok()
+            && objects[slot].take().is_some()
     }
 
     /// Returns the numbers of the shared memory objects that a process has mapped.
     ///
     /// # Errors
     /// Fails if the process has exited.
-    pub fn mapped_in(&self, outer_pid: LocalPid) -> io::Result<Vec<u64>> {
-        let maps = procfs::maps(outer_pid)?.into_iter().filter(|map| map.name == MAPPED_NAME);
+    pub fn objects_mapped_by(&self, outer_pid: LocalPid) -> io::Result<Vec<u64>> {
+        let maps = procfs::maps(outer_pid)?.into_iter().filter(|map| map.name == PROC_MAPS_NAME);
         Ok(maps.filter_map(|map| Some(self.object_at(map.offset)?.0)).collect())
     }
 
     /// Translates a file offset into an object number and an offset within that object.
     #[must_use]
     pub fn object_at(&self, offset: u64) -> Option<(u64, u64)> {
-        let part = usize::try_from(offset / SLOT_BYTES).ok()?;
-        Some((self.lock().get(part)?.as_ref()?.number, offset % SLOT_BYTES))
+        let part = usize::try_from(offset / OBJECT_STRIDE_BYTES).ok()?;
+        Some((self.lock().get(part)?.as_ref()?.id, offset % OBJECT_STRIDE_BYTES))
     }
 
     /// Maps part of a shared memory object into a process, replacing any existing mapping.
     ///
     /// # Errors
     /// Fails if the process dies or the kernel refuses the mapping.
-    pub fn map(&self, remote: &mut Remote<'_>, vma: &Vma) -> Result<(), TraceError> {
+    pub fn map(&self, remote: &mut Injector<'_>, vma: &Vma) -> Result<(), TraceError> {
         let mut batch = Batch::default();
         self.add_mapping(&mut batch, vma, true);
         batch.run(remote)
@@ -154,11 +155,11 @@ impl SharedMemory {
         let fixed_flag = if replaces { libc::MAP_FIXED } else { libc::MAP_FIXED_NOREPLACE };
         let reserve = if vma.advice.no_reserve { libc::MAP_NORESERVE } else { 0 };
         let flags = (libc::MAP_SHARED | fixed_flag | reserve) as u64;
-        let descriptor = if writes { WRITABLE_FD } else { READABLE_FD };
+        let descriptor = if writes { WRITABLE_FD } else { READ_ONLY_FD };
         let file = u64::from(descriptor.unsigned_abs());
         let args = [vma.start, vma.len(), vma.protection.into(), flags, file, start.saturating_add(offset)];
         batch.push_required("mapping shared memory", libc::SYS_mmap, args);
-        apply_advice(batch, vma);
+        apply_madvise(batch, vma);
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Option<SharedObject>>> {
@@ -166,22 +167,22 @@ impl SharedMemory {
     }
 }
 
-fn slot_of(objects: &[Option<SharedObject>], number: u64) -> Option<usize> {
-    objects.iter().position(|part| part.is_some_and(|memory| memory.number == number))
+fn object_index(objects: &[Option<SharedObject>], number: u64) -> Option<usize> {
+    objects.iter().position(|part| part.is_some_and(|memory| memory.id == number))
 }
 
 /// The descriptor numbers under which a family's processes inherit the shared memory file.
 pub(crate) const WRITABLE_FD: RawFd = 1;
-pub(crate) const READABLE_FD: RawFd = 2;
+pub(crate) const READ_ONLY_FD: RawFd = 2;
 
 /// The name of the shared memory file in `/proc/PID/maps`.
-pub const MAPPED_NAME: &str = "/memfd:homing-shared (deleted)";
+pub const PROC_MAPS_NAME: &str = "/memfd:homing-shared (deleted)";
 const MEMFD_NAME: &str = "homing-shared";
 
 /// File space for each shared memory object: 1 TiB, so that an access past the end of an object cannot reach the next.
-const SLOT_BYTES: u64 = 1 << 40;
+const OBJECT_STRIDE_BYTES: u64 = 1 << 40;
 /// Maximum number of shared memory objects of a family, which follows from the maximum file size.
-const SLOTS_MAX: u64 = 1 << 22;
+const OBJECTS_MAX: u64 = 1 << 22;
 
 #[cfg(test)]
 mod tests {
@@ -191,12 +192,15 @@ mod tests {
     fn each_object_gets_a_slot_and_the_total_is_limited() {
         let shared = SharedMemory::with_limit(64 << 10).unwrap();
         assert_eq!(shared.allocate(7, 32 << 10).unwrap(), 0..32 << 10);
-        assert_eq!(shared.allocate(9, 32 << 10).unwrap().start, SLOT_BYTES);
+        assert_eq!(shared.allocate(9, 32 << 10).unwrap().start, OBJECT_STRIDE_BYTES);
         assert!(shared.allocate(8, 4096).is_err());
-        assert_eq!(shared.allocate(9, 16 << 10).unwrap(), SLOT_BYTES..SLOT_BYTES + (16 << 10));
-        assert_eq!(shared.allocate(8, 4096).unwrap().start, 2 * SLOT_BYTES);
-        assert_eq!(shared.object_at(SLOT_BYTES + 8192), Some((9, 8192)));
-        assert_eq!((shared.object_at(3 * SLOT_BYTES), shared.range_of(5)), (None, None));
+        assert_eq!(
+            shared.allocate(9, 16 << 10).unwrap(),
+            OBJECT_STRIDE_BYTES..OBJECT_STRIDE_BYTES + (16 << 10)
+        );
+        assert_eq!(shared.allocate(8, 4096).unwrap().start, 2 * OBJECT_STRIDE_BYTES);
+        assert_eq!(shared.object_at(OBJECT_STRIDE_BYTES + 8192), Some((9, 8192)));
+        assert_eq!((shared.object_at(3 * OBJECT_STRIDE_BYTES), shared.range_of(5)), (None, None));
         assert_eq!(shared.range_of(7), Some(0..32 << 10));
     }
 }

@@ -7,13 +7,13 @@ use std::os::unix::fs::FileExt;
 
 use machine::pid::{HomePid, LocalPid};
 use machine::procfs;
-use machine::sys::ptrace::{EXIT_KILL, NO_CALL, OPTIONS, Registers};
+use machine::sys::ptrace::{BASE_OPTIONS, EXIT_KILL, NO_CALL, Registers};
 use machine::sys::wait::Event;
 use machine::sys::{Errno, pidfd, spawn, uffd};
 
 use crate::arrive::confinement::drop_privileges;
 use crate::arrive::init::FamilyInit;
-use crate::arrive::mappings::{apply_advice, discard_pages, install_guards, map_anonymous};
+use crate::arrive::mappings::{apply_madvise, discard_pages, install_guard_pages, map_anonymous};
 use crate::arrive::merge;
 use crate::arrive::relayout::plan_layout_steps;
 use crate::arrive::sharing::SharedMemory;
@@ -22,7 +22,7 @@ use crate::leave::freeze::FrozenThread;
 use crate::process::batch::Batch;
 use crate::process::call_site::TRAP_CODE;
 use crate::process::memory::open_memory;
-use crate::process::remote::Remote;
+use crate::process::remote::Injector;
 use crate::process::reserved_region::{ReservedRegion, SCRATCH_BYTES};
 use crate::process::tracee::{Running, Stopped, TraceError, Waiter};
 use crate::travel::image::{Backing, Layout, SpecialVma, Vma};
@@ -52,13 +52,13 @@ pub enum BuildError {
     Trace(#[from] TraceError),
     /// An operation on a descriptor of the new process failed.
     #[error("accessing a file descriptor of the process being restored")]
-    Descriptor(#[source] Errno),
+    FdOperation(#[source] Errno),
     /// This kernel's special mapping with the given name, such as `[vdso]`, differs from home's.
     #[error(
         "this node runs a different kernel than home, and home's version of homing does not send its \
          {0} mapping; install the same version on both"
     )]
-    KernelMapping(String),
+    KernelMismatch(String),
     /// The program uses registers that this CPU lacks.
     #[error(transparent)]
     Cpu(#[from] UnsupportedRegisters),
@@ -100,27 +100,33 @@ impl Stub {
         reserved_region: ReservedRegion,
         home: Option<&vdso::Image>,
     ) -> Result<Stub, BuildError> {
-        let pidfd = init.spawn(pid).map_err(|errno| BuildError::Spawn { pid, errno })?;
+        let pidfd = init.spawn_stub(pid).map_err(|errno| BuildError::Spawn { pid, errno })?;
         let outer_pid = pid_of_pidfd(&pidfd)?;
-        let task = Running::seize(outer_pid, OPTIONS | EXIT_KILL)?;
+        let task = Running::seize(outer_pid, BASE_OPTIONS | EXIT_KILL)?;
         task.interrupt()?;
         let mut task = wait_for_interrupt_stop(waiter, task)?.task;
         let memory = open_memory(outer_pid)?;
         task = bootstrap_reserved_region(waiter, task, &memory, reserved_region)?;
-        let mut remote = Remote::trapping(waiter, task, reserved_region.code())?;
+        let mut remote = Injector::with_trap_code(waiter, task, reserved_region.code_address())?;
         unmap_all(&mut remote, outer_pid, reserved_region)?;
-        let vdso =
-            place_kernel_mappings(&mut remote, outer_pid, &memory, reserved_region, &layout.special, home)?;
+        let vdso = place_kernel_mappings(
+            &mut remote,
+            outer_pid,
+            &memory,
+            reserved_region,
+            &layout.special_vmas,
+            home,
+        )?;
         let mut batch = Batch::default();
         layout.vmas.iter().for_each(|vma| map_vma(&mut batch, vma, init.shared()));
         batch.run(&mut remote)?;
         let uffd = open_uffd(&mut remote, &pidfd)?;
-        drop_privileges(&mut remote, (&memory, reserved_region), init.user())?;
+        drop_privileges(&mut remote, (&memory, reserved_region), init.uid())?;
         register_file_mappings(&uffd, &layout.vmas)?;
-        init.keep(uffd.as_fd()).map_err(BuildError::Descriptor)?;
+        init.hold_fd_open(uffd.as_fd()).map_err(BuildError::FdOperation)?;
         // A process that was created during the last round gets its layout only once, so install its guard pages now.
-        install_guards(&mut remote, &layout)?;
-        let leader = remote.release()?;
+        install_guard_pages(&mut remote, &layout)?;
+        let leader = remote.into_thread()?;
         let shared = init.shared().clone();
         Ok(Stub { pid, outer_pid, pidfd, memory, uffd, layout, vdso, reserved_region, shared, leader })
     }
@@ -137,7 +143,7 @@ impl Stub {
         discarded: &[PageRun],
         is_final: bool,
     ) -> Result<Stub, BuildError> {
-        let mut remote = Remote::trapping(waiter, self.leader, self.reserved_region.code())?;
+        let mut remote = Injector::with_trap_code(waiter, self.leader, self.reserved_region.code_address())?;
         let (mut batch, mut new) = (Batch::default(), Vec::new());
         for step in plan_layout_steps(&self.layout.vmas, &layout.vmas) {
             let Some(vma) = step.add_to_batch(&mut batch) else { continue };
@@ -147,16 +153,16 @@ impl Stub {
         let before = &self.layout.vmas;
         let is_unchanged =
             |vma: &Vma| before.get(before.partition_point(|old| old.start < vma.start)) == Some(vma);
-        layout.vmas.iter().filter(|vma| !is_unchanged(vma)).for_each(|vma| apply_advice(&mut batch, vma));
+        layout.vmas.iter().filter(|vma| !is_unchanged(vma)).for_each(|vma| apply_madvise(&mut batch, vma));
         batch.run(&mut remote)?;
         discard_pages(&mut remote, &layout, discarded)?;
         register_file_mappings(&self.uffd, &new)?;
         if is_final {
             merge::merge_split_mappings(&mut remote, self.outer_pid, &layout)?;
-            install_guards(&mut remote, &layout)?;
+            install_guard_pages(&mut remote, &layout)?;
         }
         self.layout = layout;
-        self.leader = remote.release()?;
+        self.leader = remote.into_thread()?;
         Ok(self)
     }
 
@@ -166,9 +172,10 @@ impl Stub {
     /// Fails if the process dies.
     pub fn keep_pages_unpopulated(mut self, waiter: &Waiter, holes: &[PageRun]) -> Result<Stub, BuildError> {
         if !holes.is_empty() {
-            let mut remote = Remote::trapping(waiter, self.leader, self.reserved_region.code())?;
+            let mut remote =
+                Injector::with_trap_code(waiter, self.leader, self.reserved_region.code_address())?;
             discard_pages(&mut remote, &self.layout, holes)?;
-            self.leader = remote.release()?;
+            self.leader = remote.into_thread()?;
         }
         Ok(self)
     }
@@ -184,12 +191,12 @@ impl Stub {
         home: Option<&vdso::Image>,
     ) -> Result<Stub, BuildError> {
         let Stub { outer_pid, reserved_region, .. } = self;
-        let mut remote = Remote::trapping(waiter, self.leader, reserved_region.code())?;
+        let mut remote = Injector::with_trap_code(waiter, self.leader, reserved_region.code_address())?;
         unmap_all(&mut remote, outer_pid, reserved_region)?;
         self.vdso =
             place_kernel_mappings(&mut remote, outer_pid, &self.memory, reserved_region, special, home)?;
-        self.layout = Layout { special: special.to_vec(), ..Layout::default() };
-        self.leader = remote.release()?;
+        self.layout = Layout { special_vmas: special.to_vec(), ..Layout::default() };
+        self.leader = remote.into_thread()?;
         Ok(self)
     }
 
@@ -204,15 +211,15 @@ impl Stub {
 fn map_vma(batch: &mut Batch, vma: &Vma, shared: &SharedMemory) {
     match vma.backing {
         Backing::Shared { .. } => shared.add_mapping(batch, vma, false),
-        Backing::Zero | Backing::Stack | Backing::Home => map_anonymous(batch, vma),
+        Backing::Anonymous | Backing::Stack | Backing::HomeFile => map_anonymous(batch, vma),
     }
 }
 
 /// Registers those of `vmas` whose missing pages are fetched from home with the userfaultfd.
 fn register_file_mappings(uffd: &OwnedFd, vmas: &[Vma]) -> Result<(), BuildError> {
-    for vma in vmas.iter().filter(|vma| vma.backing == Backing::Home) {
+    for vma in vmas.iter().filter(|vma| vma.backing == Backing::HomeFile) {
         uffd::register(uffd.as_fd(), vma.start, vma.len(), uffd::RegisterMode::MissingAndWrites)
-            .map_err(BuildError::Descriptor)?;
+            .map_err(BuildError::FdOperation)?;
     }
     Ok(())
 }
@@ -232,7 +239,7 @@ fn pid_of_pidfd(pidfd: &OwnedFd) -> io::Result<LocalPid> {
 /// Fails if the task dies.
 pub fn wait_for_interrupt_stop(waiter: &Waiter, mut task: Running) -> Result<FrozenThread, TraceError> {
     loop {
-        match waiter.next(task)? {
+        match waiter.wait_for_stop(task)? {
             (task, Event::Stop(_)) => return Ok(FrozenThread { task, signal: None }),
             (task, Event::Signal(_)) => return Ok(FrozenThread { signal: Some(task.signal_info()?), task }),
             (other_stop, _) => task = other_stop.resume_to_stop()?,
@@ -247,14 +254,14 @@ fn bootstrap_reserved_region(
     memory: &File,
     reserved_region: ReservedRegion,
 ) -> Result<Stopped, BuildError> {
-    let bootstrap_code = spawn::STUB_PAGE + spawn::STUB_BYTES / 2;
+    let bootstrap_code = spawn::STUB_ADDRESS + spawn::STUB_BYTES / 2;
     memory.write_all_at(&TRAP_CODE, bootstrap_code)?;
     // The stub is blocked in pause(2). Clear the call number, or the kernel would restart the call with the injected
     // registers.
     task.set_registers(&Registers { orig_rax: NO_CALL, ..task.registers()? })?;
-    let mut remote = Remote::trapping(waiter, task, bootstrap_code)?;
+    let mut remote = Injector::with_trap_code(waiter, task, bootstrap_code)?;
     map_reserved_region(&mut remote, memory, reserved_region)?;
-    Ok(remote.release()?)
+    Ok(remote.into_thread()?)
 }
 
 /// Maps homing's code page and scratch area in a process and writes the code.
@@ -262,29 +269,29 @@ fn bootstrap_reserved_region(
 /// # Errors
 /// Fails if the address range is in use or the process dies.
 pub(crate) fn map_reserved_region(
-    remote: &mut Remote<'_>,
+    remote: &mut Injector<'_>,
     memory: &File,
     reserved_region: ReservedRegion,
 ) -> Result<(), BuildError> {
     let fixed = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE) as u64;
     let code = (libc::PROT_READ | libc::PROT_EXEC) as u64;
     let data = (libc::PROT_READ | libc::PROT_WRITE) as u64;
-    let args = [reserved_region.code(), PAGE, code, fixed, u64::MAX, 0];
+    let args = [reserved_region.code_address(), PAGE, code, fixed, u64::MAX, 0];
     remote.call_checked("mapping the reserved region's code", libc::SYS_mmap, args)?;
-    let args = [reserved_region.scratch(), SCRATCH_BYTES, data, fixed, u64::MAX, 0];
+    let args = [reserved_region.scratch_address(), SCRATCH_BYTES, data, fixed, u64::MAX, 0];
     remote.call_checked("mapping memory for call arguments", libc::SYS_mmap, args)?;
-    memory.write_all_at(&TRAP_CODE, reserved_region.code())?;
+    memory.write_all_at(&TRAP_CODE, reserved_region.code_address())?;
     Ok(())
 }
 
 /// Unmaps everything except the reserved region and the kernel's own mappings.
 fn unmap_all(
-    remote: &mut Remote<'_>,
+    remote: &mut Injector<'_>,
     outer_pid: LocalPid,
     reserved_region: ReservedRegion,
 ) -> Result<(), BuildError> {
     for map in procfs::maps(outer_pid)? {
-        if !map.is_special() && !reserved_region.range().contains(&map.start) {
+        if !map.is_vdso_related() && !reserved_region.range().contains(&map.start) {
             let args = [map.start, map.end - map.start];
             remote.call_checked("emptying the stub process's memory", libc::SYS_munmap, args)?;
         }
@@ -292,22 +299,22 @@ fn unmap_all(
     Ok(())
 }
 
-fn open_uffd(remote: &mut Remote<'_>, pidfd: &OwnedFd) -> Result<OwnedFd, BuildError> {
+fn open_uffd(remote: &mut Injector<'_>, pidfd: &OwnedFd) -> Result<OwnedFd, BuildError> {
     let flags = (libc::O_CLOEXEC | libc::O_NONBLOCK) as u64;
     let remote_fd = remote.call_checked("opening a userfaultfd", libc::SYS_userfaultfd, [flags])?;
     let fd = take_fd(remote, pidfd, remote_fd)?;
-    uffd::enable_features(fd.as_fd(), uffd::Purpose::Serving).map_err(BuildError::Descriptor)?;
+    uffd::enable_features(fd.as_fd(), uffd::Purpose::ServePages).map_err(BuildError::FdOperation)?;
     Ok(fd)
 }
 
 /// Moves a descriptor out of the traced process: duplicates it into this process and closes it there.
 pub(crate) fn take_fd(
-    remote: &mut Remote<'_>,
+    remote: &mut Injector<'_>,
     pidfd: &OwnedFd,
     remote_fd: u64,
 ) -> Result<OwnedFd, BuildError> {
-    let raw = RawFd::try_from(remote_fd).map_err(|_| BuildError::Descriptor(Errno(libc::EBADF)))?;
-    let fd = pidfd::get_fd(pidfd.as_fd(), raw).map_err(BuildError::Descriptor)?;
+    let raw = RawFd::try_from(remote_fd).map_err(|_| BuildError::FdOperation(Errno(libc::EBADF)))?;
+    let fd = pidfd::get_fd(pidfd.as_fd(), raw).map_err(BuildError::FdOperation)?;
     remote.call_checked("closing a descriptor", libc::SYS_close, [remote_fd])?;
     Ok(fd)
 }

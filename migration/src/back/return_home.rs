@@ -12,10 +12,10 @@ use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
 use machine::remote_addr::RemoteAddr;
 use machine::sys::procvm;
-use machine::sys::ptrace::OPTIONS;
+use machine::sys::ptrace::BASE_OPTIONS;
 
 use crate::arrive::body::finish_thread;
-use crate::arrive::mappings::{discard_pages, install_guards, remove_guards};
+use crate::arrive::mappings::{discard_pages, install_guard_pages, remove_guard_pages};
 use crate::arrive::merge;
 use crate::arrive::relayout::plan_layout_steps;
 use crate::arrive::restorer::Restorer;
@@ -24,9 +24,9 @@ use crate::back::signals;
 use crate::back::staging::Staging;
 use crate::leave::deputize::ShadowThread;
 use crate::process::batch::Batch;
-use crate::process::call_site::SYSCALL;
+use crate::process::call_site::SYSCALL_OPCODE;
 use crate::process::memory::open_memory;
-use crate::process::remote::Remote;
+use crate::process::remote::Injector;
 use crate::process::reserved_region::ReservedRegion;
 use crate::process::tracee::{Stopped, TraceError, Waiter};
 use crate::travel::image::{Advice, Backing, Layout, ProcessImage, Vma};
@@ -47,12 +47,12 @@ pub fn apply_layout(
     waiter: &Waiter,
 ) -> Result<Stopped, BuildError> {
     staging.check_conflicts(layout)?;
-    let mut remote = Remote::trapping(waiter, leader, reserved_region.code())?;
+    let mut remote = Injector::with_trap_code(waiter, leader, reserved_region.code_address())?;
     let (mut batch, mut new) = (Batch::default(), Vec::new());
     let existing = keep_only_file_mappings(pid, &mut batch, reserved_region, staging)?;
     for step in plan_layout_steps(&existing, &mappings_at_home(layout)) {
         let Some(vma) = step.add_to_batch(&mut batch) else { continue };
-        if vma.backing == Backing::Home {
+        if vma.backing == Backing::HomeFile {
             let range = format!("{:x}-{:x}", vma.start, vma.end);
             return Err(io::Error::other(format!("the deputy lacks the file mapping at {range}")).into());
         }
@@ -63,14 +63,16 @@ pub fn apply_layout(
     staging.clear(&mut remote)?;
     discard_pages(&mut remote, layout, discarded)?;
     merge::merge_split_mappings(&mut remote, pid, layout)?;
-    install_guards(&mut remote, layout)?;
-    Ok(remote.release()?)
+    install_guard_pages(&mut remote, layout)?;
+    Ok(remote.into_thread()?)
 }
 
 /// Converts the layout to its form at home, where shared memory counts as a file mapping that the deputy has kept.
 fn mappings_at_home(layout: &Layout) -> Vec<Vma> {
-    let at_home =
-        |vma: &Vma| Vma { backing: if vma.is_shared() { Backing::Home } else { vma.backing }, ..vma.clone() };
+    let at_home = |vma: &Vma| Vma {
+        backing: if vma.is_shared() { Backing::HomeFile } else { vma.backing },
+        ..vma.clone()
+    };
     layout.vmas.iter().map(at_home).collect()
 }
 
@@ -85,7 +87,7 @@ fn keep_only_file_mappings(
     let mut existing = Vec::new();
     for map in procfs::maps(pid)? {
         let MapLine { start, end, protection, inode, .. } = map;
-        if map.is_special() || reserved_region.range().contains(&start) || staging.contains(start) {
+        if map.is_vdso_related() || reserved_region.range().contains(&start) || staging.contains(start) {
             continue;
         }
         if inode == 0 {
@@ -95,8 +97,8 @@ fn keep_only_file_mappings(
         // Discard the private copies that forwarded calls made by writing to program memory at home. A locked mapping
         // keeps them.
         batch.push_optional(libc::SYS_madvise, [start, end - start, libc::MADV_DONTNEED as u64]);
-        remove_guards(batch, start..end);
-        existing.push(Vma { start, end, protection, backing: Backing::Home, advice: Advice::default() });
+        remove_guard_pages(batch, start..end);
+        existing.push(Vma { start, end, protection, backing: Backing::HomeFile, advice: Advice::default() });
     }
     Ok(existing)
 }
@@ -112,13 +114,13 @@ pub fn restore_and_detach(
     reserved_region: ReservedRegion,
     waiter: &Waiter,
 ) -> Result<(), BuildError> {
-    let pid = image.pid.at_home();
-    signals::move_to_leader_queue(&mut image)?;
+    let pid = image.pid.to_local_at_home();
+    signals::move_signals_to_leader(&mut image)?;
     let indices: HashMap<LocalPid, usize> =
-        image.threads.iter().map(|thread| thread.tid.at_home()).zip(0..).collect();
+        image.threads.iter().map(|thread| thread.tid.to_local_at_home()).zip(0..).collect();
     let mut restored = Vec::new();
     for ShadowThread { tid, task } in shadows {
-        let remote = Remote::trapping(waiter, task, reserved_region.code())?;
+        let remote = Injector::with_trap_code(waiter, task, reserved_region.code_address())?;
         let mut restorer = Restorer { remote, memory: open_memory(pid)?, reserved_region };
         if tid == pid {
             restorer.restore_process(&image, signals::signals_with_unchanged_action(&image)?)?;
@@ -135,7 +137,7 @@ pub fn restore_and_detach(
     }
     // Clear `PTRACE_O_EXITKILL` on all threads first: a thread killed by another one cannot be detached, and must not
     // get a SIGKILL when this process exits.
-    restored.iter().try_for_each(|task| task.set_options(OPTIONS))?;
+    restored.iter().try_for_each(|task| task.set_options(BASE_OPTIONS))?;
     // A fatal signal kills the other threads only once its target thread has dequeued it. Until then they must not run,
     // or one could exit with 0.
     let crashing = signals::crashing_thread(&image);
@@ -163,19 +165,19 @@ fn unmap_reserved_region(
     reserved_region: ReservedRegion,
     waiter: &Waiter,
 ) -> Result<Stopped, BuildError> {
-    let (pid, range) = (image.pid.at_home(), reserved_region.range());
+    let (pid, range) = (image.pid.to_local_at_home(), reserved_region.range());
     let missing = || io::Error::other("cannot find a syscall instruction in the program");
     let at = match Vdso::read(pid)?.syscall_address() {
         Some(at) => at,
-        None => syscall_in_text(pid, &range)?.ok_or_else(missing)?,
+        None => find_syscall_instruction(pid, &range)?.ok_or_else(missing)?,
     };
-    // The registers may request a system call restart; `Remote::restore` puts them back exactly.
-    let mut remote = Remote::stepping(waiter, leader, at)?;
+    // The registers may request a system call restart; `Injector::restore` puts them back exactly.
+    let mut remote = Injector::with_bare_syscall(waiter, leader, at)?;
     // Every earlier injected call ends in a trap, which resets an ignored SIGTRAP to its default action.
     if let Some((_, action)) = image.actions.iter().find(|(signal, _)| *signal == libc::SIGTRAP) {
-        procvm::write(pid, RemoteAddr::new(reserved_region.scratch()), &action.to_bytes())
+        procvm::write(pid, RemoteAddr::new(reserved_region.scratch_address()), &action.to_bytes())
             .map_err(io::Error::from)?;
-        let args = [libc::SIGTRAP as u64, reserved_region.scratch(), 0, 8];
+        let args = [libc::SIGTRAP as u64, reserved_region.scratch_address(), 0, 8];
         remote.call_checked("setting the action of SIGTRAP", libc::SYS_rt_sigaction, args)?;
     }
     let args = [range.start, range.end - range.start];
@@ -184,17 +186,17 @@ fn unmap_reserved_region(
 }
 
 /// Finds a `syscall` instruction in the program's own code, for kernels without a vDSO.
-fn syscall_in_text(pid: LocalPid, reserved: &Range<u64>) -> io::Result<Option<u64>> {
+fn find_syscall_instruction(pid: LocalPid, reserved: &Range<u64>) -> io::Result<Option<u64>> {
     let memory = File::open(format!("/proc/{pid}/mem"))?;
     let is_text = |map: &MapLine| {
         let executable = map.protection & libc::PROT_EXEC.unsigned_abs() != 0;
-        executable && !map.is_special() && !reserved.contains(&map.start)
+        executable && !map.is_vdso_related() && !reserved.contains(&map.start)
     };
     for map in procfs::maps(pid)?.into_iter().filter(is_text) {
         let mut page = [0; PAGE_BYTES];
         for start in (map.start..map.end).step_by(PAGE_BYTES) {
             memory.read_exact_at(&mut page, start)?;
-            if let Some(at) = page.windows(SYSCALL.len()).position(|bytes| bytes == SYSCALL) {
+            if let Some(at) = page.windows(SYSCALL_OPCODE.len()).position(|bytes| bytes == SYSCALL_OPCODE) {
                 return Ok(Some(start + at as u64));
             }
         }
@@ -212,9 +214,9 @@ mod tests {
 
     #[test]
     fn a_syscall_instruction_is_found_in_program_text() {
-        let at = syscall_in_text(LocalPid::own(), &(0..0)).unwrap().unwrap();
+        let at = find_syscall_instruction(LocalPid::own(), &(0..0)).unwrap().unwrap();
         let mut found = [0; 2];
         File::open("/proc/self/mem").unwrap().read_exact_at(&mut found, at).unwrap();
-        assert_eq!(found, SYSCALL);
+        assert_eq!(found, SYSCALL_OPCODE);
     }
 }

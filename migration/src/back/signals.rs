@@ -9,12 +9,12 @@ use machine::procfs;
 use machine::remote_addr::RemoteAddr;
 use machine::sys::procvm;
 use machine::sys::ptrace::{self, Queue, SigInfo};
-use machine::sys::signal::{DUMPED_AT_HOME, IGNORED_BY_DEFAULT, REAL_TIME, bit, is_in};
+use machine::sys::signal::{CORE_DUMP_SIGNALS, IGNORED_BY_DEFAULT, REAL_TIME, bit, is_in};
 
 use crate::arrive::restorer::Restorer;
 use crate::arrive::stub::BuildError;
 use crate::process::call_site::RecoveryArea;
-use crate::process::remote::Remote;
+use crate::process::remote::Injector;
 use crate::process::tracee::{Stopped, Waiter};
 use crate::travel::image::{ProcessImage, SignalAction, ThreadImage};
 
@@ -37,7 +37,7 @@ pub fn ignore_sigtrap(task: Stopped, waiter: &Waiter) -> Result<Stopped, BuildEr
         tracing::warn!(%pid, "cannot keep SIGTRAP ignored across execve; the new program gets the default");
         return Ok(task);
     };
-    let mut remote = Remote::recoverable(waiter, task, &area)?;
+    let mut remote = Injector::with_recovery(waiter, task, &area)?;
     remote.call_checked("ignoring SIGTRAP", libc::SYS_rt_sigaction, [libc::SIGTRAP as u64, at, 0, 8])?;
     Ok(remote.restore()?)
 }
@@ -51,23 +51,25 @@ pub fn has_queue_space(pid: LocalPid, count: usize) -> io::Result<bool> {
     let queue = procfs::status_value(&pid.to_string(), "SigQ")?;
     let numbers = queue.split_once('/').and_then(|(used, limit)| used.parse().ok().zip(limit.parse().ok()));
     let (used, limit): (usize, usize) = numbers.ok_or(io::ErrorKind::InvalidData)?;
-    Ok(used + count <= limit - limit / HEADROOM_DIVISOR)
+    Ok(used + count <= limit - limit / QUEUE_HEADROOM_DIVISOR)
 }
 
 /// Moves process-wide real-time signals to the leader thread's queue if they could be overtaken at home, either by a
 /// signal that is already pending or by their sender's next one.
-pub(super) fn move_to_leader_queue(image: &mut ProcessImage) -> io::Result<()> {
-    if real_time_set(&image.pending) == 0 {
+pub(super) fn move_signals_to_leader(image: &mut ProcessImage) -> io::Result<()> {
+    if real_time_set(&image.pending_signals) == 0 {
         return Ok(());
     }
     let pid = image.pid;
     let is_foreign = |raw: &&Vec<u8>| {
-        SigInfo::from_bytes(raw).is_some_and(|info| info.sender() != pid.get().cast_signed())
+        SigInfo::from_bytes(raw).is_some_and(|info| info.sender_pid() != pid.get().cast_signed())
     };
-    let contested =
-        procfs::signals(pid.at_home())?.pending() | real_time_set(image.pending.iter().filter(is_foreign));
+    let contested = procfs::signals(pid.to_local_at_home())?.pending()
+        | real_time_set(image.pending_signals.iter().filter(is_foreign));
     if let Some(first) = image.threads.iter_mut().find(|thread| thread.tid == pid) {
-        first.pending.extend(image.pending.extract_if(.., |raw| real_time_set([&*raw]) & contested != 0));
+        first
+            .pending_signals
+            .extend(image.pending_signals.extract_if(.., |raw| real_time_set([&*raw]) & contested != 0));
     }
     Ok(())
 }
@@ -78,19 +80,19 @@ pub(super) fn dequeue_newer_signals(
     restorer: &mut Restorer<'_>,
     thread: &mut ThreadImage,
 ) -> Result<(), BuildError> {
-    let brought = real_time_set(&thread.pending);
+    let brought = real_time_set(&thread.pending_signals);
     if brought == 0 {
         return Ok(());
     }
-    let waiting =
-        ptrace::pending_signals(thread.tid.at_home(), Queue::Thread, usize::MAX).map_err(io::Error::from)?;
+    let waiting = ptrace::pending_signals(thread.tid.to_local_at_home(), Queue::Thread, usize::MAX)
+        .map_err(io::Error::from)?;
     for info in waiting.into_iter().filter(|info| brought & bit(info.signo()) != 0) {
         // The arguments of `rt_sigtimedwait`: the signal set and a zero timeout.
         restorer.write_scratch_words(&[bit(info.signo()), 0, 0])?;
-        let set = restorer.reserved_region.scratch();
+        let set = restorer.reserved_region.scratch_address();
         let args = [set, 0, set + 8, 8];
         restorer.remote.call_checked("dequeueing a pending signal", libc::SYS_rt_sigtimedwait, args)?;
-        thread.pending.push(info.0.to_vec());
+        thread.pending_signals.push(info.0.to_vec());
     }
     Ok(())
 }
@@ -98,7 +100,7 @@ pub(super) fn dequeue_newer_signals(
 /// Returns the signals whose action is already right in the deputy and must not be set again, because that would
 /// discard pending ones.
 pub(super) fn signals_with_unchanged_action(image: &ProcessImage) -> io::Result<u64> {
-    let deputy = procfs::signals(image.pid.at_home())?;
+    let deputy = procfs::signals(image.pid.to_local_at_home())?;
     let mut kept = IGNORED_BY_DEFAULT & !deputy.caught & !deputy.ignored;
     for (number, action) in image.actions.iter().filter(|(number, _)| is_in(u64::MAX, *number)) {
         kept &= !bit(*number);
@@ -116,10 +118,13 @@ pub(super) fn crashing_thread(image: &ProcessImage) -> Option<LocalPid> {
     let is_default =
         |number: i32| image.actions.iter().all(|(signal, action)| *signal != number || action.handler == 0);
     let crashes = |thread: &&ThreadImage| {
-        let first = thread.pending.first().and_then(|raw| SigInfo::from_bytes(raw)).map(|info| info.signo());
-        first.is_some_and(|number| is_in(DUMPED_AT_HOME & !thread.mask, number) && is_default(number))
+        let first =
+            thread.pending_signals.first().and_then(|raw| SigInfo::from_bytes(raw)).map(|info| info.signo());
+        first.is_some_and(|number| {
+            is_in(CORE_DUMP_SIGNALS & !thread.signal_mask, number) && is_default(number)
+        })
     };
-    image.threads.iter().find(crashes).map(|thread| thread.tid.at_home())
+    image.threads.iter().find(crashes).map(|thread| thread.tid.to_local_at_home())
 }
 
 /// Returns the set of real-time signal numbers among these signals.
@@ -129,4 +134,4 @@ pub fn real_time_set<'a>(signals: impl IntoIterator<Item = &'a Vec<u8>>) -> u64 
 }
 
 /// One part in this many of `RLIMIT_SIGPENDING` is kept free as headroom.
-const HEADROOM_DIVISOR: usize = 8;
+const QUEUE_HEADROOM_DIVISOR: usize = 8;

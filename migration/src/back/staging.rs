@@ -20,7 +20,7 @@ use crate::arrive::huge_pages;
 use crate::arrive::mappings::{map_anonymous, restore_attributes, temporary_mapping};
 use crate::arrive::stub::BuildError;
 use crate::process::batch::Batch;
-use crate::process::remote::{Remote, mremap_args};
+use crate::process::remote::{Injector, mremap_args};
 use crate::process::tracee::TraceError;
 use crate::travel::image::{Backing, Layout, Vma};
 use crate::travel::pages::{PAGE, PageRun};
@@ -29,7 +29,7 @@ use crate::travel::pages::{PAGE, PageRun};
 #[derive(Debug, Default)]
 pub struct Staging {
     /// The distance from each final address range to the temporary address that holds its memory.
-    staged: RangeMap<u64, i64>,
+    offsets: RangeMap<u64, i64>,
     /// The temporary address ranges that are in use.
     occupied: RangeSet<u64>,
 }
@@ -54,7 +54,7 @@ impl Staging {
             end: part.end,
             staged_at: part.start.wrapping_add_signed(*distance),
         };
-        self.staged.iter().map(to_range).collect()
+        self.offsets.iter().map(to_range).collect()
     }
 
     /// Creates mappings at temporary addresses for the layout's anonymous memory that has none yet. The pages of `holes`
@@ -64,14 +64,14 @@ impl Staging {
     /// Fails if the deputy dies or the program has mapped something in the staging area.
     pub fn extend(
         &mut self,
-        remote: &mut Remote<'_>,
+        remote: &mut Injector<'_>,
         layout: &Layout,
         holes: &[PageRun],
     ) -> Result<(), BuildError> {
         self.check_conflicts(layout)?;
-        let anonymous = layout.vmas.iter().filter(|vma| vma.backing == Backing::Zero);
-        self.map_missing_parts(remote, layout, anonymous)?;
-        let staged = |hole: &PageRun| Some(hole.start.wrapping_add_signed(*self.staged.get(&hole.start)?));
+        let anonymous = layout.vmas.iter().filter(|vma| vma.backing == Backing::Anonymous);
+        self.map_unstaged_parts(remote, layout, anonymous)?;
+        let staged = |hole: &PageRun| Some(hole.start.wrapping_add_signed(*self.offsets.get(&hole.start)?));
         Ok(huge_pages::prevent_at_pages(remote, &holes.iter().filter_map(staged).collect::<Vec<_>>())?)
     }
 
@@ -84,7 +84,7 @@ impl Staging {
             ));
         }
         // Staged pages cannot become part of a stack, and would be lost.
-        let is_staged = |vma: &Vma| self.staged.overlaps(&(vma.start..vma.end));
+        let is_staged = |vma: &Vma| self.offsets.overlaps(&(vma.start..vma.end));
         if layout.vmas.iter().any(|vma| vma.backing == Backing::Stack && is_staged(vma)) {
             return Err(io::Error::other(
                 "a stack of the program has grown over memory that was already copied home",
@@ -94,15 +94,15 @@ impl Staging {
     }
 
     /// Creates staging mappings for the parts of `vmas` that have none yet.
-    fn map_missing_parts<'v>(
+    fn map_unstaged_parts<'v>(
         &mut self,
-        remote: &mut Remote<'_>,
+        remote: &mut Injector<'_>,
         layout: &Layout,
         vmas: impl Iterator<Item = &'v Vma>,
     ) -> Result<(), TraceError> {
         let (mut batch, mut parts) = (Batch::default(), Vec::new());
         for vma in vmas {
-            let gaps: Vec<_> = self.staged.gaps(&(vma.start..vma.end)).collect();
+            let gaps: Vec<_> = self.offsets.gaps(&(vma.start..vma.end)).collect();
             for part in gaps {
                 let Some(staging_range) = self.reserve_staging_range(&part, layout) else { continue };
                 // This is exactly one call per part, since a staging mapping has no advice.
@@ -115,7 +115,7 @@ impl Staging {
         let mut parts = parts.into_iter();
         batch.run_with(remote, |is_mapped| {
             if let Some((part, staging_range)) = parts.next().filter(|_| !is_mapped) {
-                self.staged.remove(part);
+                self.offsets.remove(part);
                 self.occupied.remove(staging_range);
             }
         })
@@ -123,7 +123,7 @@ impl Staging {
 
     /// Chooses and records the temporary address for a range, next to that of an adjacent range if possible.
     fn reserve_staging_range(&mut self, part: &Range<u64>, layout: &Layout) -> Option<Range<u64>> {
-        let neighbours = [part.start.wrapping_sub(1), part.end].map(|at| self.staged.get(&at).copied());
+        let neighbours = [part.start.wrapping_sub(1), part.end].map(|at| self.offsets.get(&at).copied());
         let mut distances = neighbours.into_iter().flatten().chain(staging_offsets());
         let (distance, staging_range) = distances.find_map(|distance| {
             let range = part.start.checked_add_signed(distance)?..part.end.checked_add_signed(distance)?;
@@ -131,7 +131,7 @@ impl Staging {
             let is_free = is_in_area && !self.occupied.overlaps(&range) && !is_near_mapping(&range, layout);
             is_free.then_some((distance, range))
         })?;
-        self.staged.insert(part.clone(), distance);
+        self.offsets.insert(part.clone(), distance);
         self.occupied.insert(staging_range.clone());
         Some(staging_range)
     }
@@ -143,27 +143,27 @@ impl Staging {
     /// Fails if the deputy dies.
     pub(crate) fn move_into_place(
         &mut self,
-        remote: &mut Remote<'_>,
+        remote: &mut Injector<'_>,
         layout: &Layout,
         vmas: &[Vma],
     ) -> Result<(), TraceError> {
         let is_staged =
-            |vma: &&Vma| vma.backing == Backing::Zero && self.staged.overlaps(&(vma.start..vma.end));
+            |vma: &&Vma| vma.backing == Backing::Anonymous && self.offsets.overlaps(&(vma.start..vma.end));
         let (staged, new): (Vec<&Vma>, Vec<&Vma>) = vmas.iter().partition(is_staged);
-        self.map_missing_parts(remote, layout, staged.iter().copied())?;
+        self.map_unstaged_parts(remote, layout, staged.iter().copied())?;
         let (mut moves, mut other_calls) = (Batch::default(), Batch::default());
         new.into_iter().for_each(|vma| map_anonymous(&mut other_calls, vma));
         let mut moved = Vec::new();
         for vma in staged {
             let range = vma.start..vma.end;
             // A mapping that consists of several parts is merged afterwards.
-            for (part, distance) in self.staged.overlapping(&range) {
+            for (part, distance) in self.offsets.overlapping(&range) {
                 let part = vma.part(part.start.max(vma.start), part.end.min(vma.end));
                 let staged_at = part.start.wrapping_add_signed(*distance);
                 moves.push_optional(libc::SYS_mremap, mremap_args(staged_at, part.len(), part.start));
                 moved.push((staged_at, part));
             }
-            for gap in self.staged.gaps(&range) {
+            for gap in self.offsets.gaps(&range) {
                 map_anonymous(&mut other_calls, &temporary_mapping(vma, gap));
             }
             restore_attributes(&mut other_calls, vma);
@@ -173,16 +173,16 @@ impl Staging {
         for ((staged_at, part), has_moved) in moved.into_iter().zip(results) {
             // `mremap` fails if the kernel did not merge parts that were staged at different times.
             if !has_moved {
-                Staging::move_by_parts(remote, staged_at, &part)?;
+                Staging::mremap_in_parts(remote, staged_at, &part)?;
             }
-            self.staged.remove(part.start..part.end);
+            self.offsets.remove(part.start..part.end);
             self.occupied.remove(staged_at..staged_at + part.len());
         }
         other_calls.run(remote)
     }
 
     /// Moves a range by halving it until `mremap` succeeds, in the worst case page by page.
-    fn move_by_parts(remote: &mut Remote<'_>, staged_at: u64, vma: &Vma) -> Result<(), TraceError> {
+    fn mremap_in_parts(remote: &mut Injector<'_>, staged_at: u64, vma: &Vma) -> Result<(), TraceError> {
         let mut parts = vec![(0, vma.len())];
         while let Some((offset, size)) = parts.pop() {
             let args = mremap_args(staged_at + offset, size, vma.start + offset);
@@ -204,7 +204,7 @@ impl Staging {
     ///
     /// # Errors
     /// Fails if the deputy dies.
-    pub fn clear(&mut self, remote: &mut Remote<'_>) -> Result<(), TraceError> {
+    pub fn clear(&mut self, remote: &mut Injector<'_>) -> Result<(), TraceError> {
         for StagedRange { start, end, staged_at } in self.ranges() {
             remote.call_checked("unmapping temporary memory", libc::SYS_munmap, [staged_at, end - start])?;
         }
@@ -223,7 +223,7 @@ impl Staging {
 fn is_near_mapping(staging_range: &Range<u64>, layout: &Layout) -> bool {
     let (start, end) = (staging_range.start - GROWTH_MARGIN_BYTES, staging_range.end + GROWTH_MARGIN_BYTES);
     layout.vmas_in(start..end).next().is_some()
-        || layout.special.iter().any(|vma| start < vma.end && vma.start < end)
+        || layout.special_vmas.iter().any(|vma| start < vma.end && vma.start < end)
 }
 
 /// Distance kept from the program's mappings, so that they can grow while memory is copied.
@@ -238,7 +238,7 @@ mod tests {
             start: *start,
             end: start + (1 << 30),
             protection: 3,
-            backing: Backing::Zero,
+            backing: Backing::Anonymous,
             advice: Default::default(),
         };
         Layout { vmas: starts.iter().map(vma).collect(), ..Layout::default() }

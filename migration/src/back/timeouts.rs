@@ -11,7 +11,7 @@ use std::{fmt, thread};
 use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::Errno;
-use machine::sys::ptrace::{NO_CALL, RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER, Registers};
+use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTSYS, NO_CALL, Registers};
 use machine::sys::wait::Event;
 
 use crate::leave::waits::BlockedCall;
@@ -22,7 +22,7 @@ use crate::travel::image::ProcessImage;
 
 /// The hidden subcommand that starts the helper process which makes restarted system calls time out at their original
 /// deadlines. Its arguments are [`TimedWait`]s.
-pub const END_WAITS_VERB: &str = "end-waits";
+pub const END_WAITS_SUBCOMMAND: &str = "end-waits";
 
 /// A thread whose restarted system call must time out at its original deadline, which is stored in the upper half of
 /// the call's number.
@@ -35,30 +35,32 @@ pub struct TimedWait {
 
 /// Stores the original deadline in the number of each system call that the threads of a process are about to restart.
 /// Returns the calls that would time out noticeably late.
-pub fn tag_calls(image: &mut ProcessImage) -> Vec<TimedWait> {
-    let (pid, threads) = (image.pid.at_home(), image.threads.iter_mut());
+pub fn tag_with_deadlines(image: &mut ProcessImage) -> Vec<TimedWait> {
+    let (pid, threads) = (image.pid.to_local_at_home(), image.threads.iter_mut());
     threads
-        .filter_map(|thread| tag_call(pid, thread.tid.at_home(), thread.deadline?, &mut thread.registers))
+        .filter_map(|thread| {
+            tag_with_deadline(pid, thread.tid.to_local_at_home(), thread.deadline?, &mut thread.registers)
+        })
         .collect()
 }
 
 /// Stores the original deadline in the number of the system call that a thread is about to restart, and returns the
 /// call if it would time out noticeably late. The deadline is stored even for a call that has only just started, or
 /// frequent migrations could postpone its timeout forever.
-pub(crate) fn tag_call(
+pub(crate) fn tag_with_deadline(
     pid: LocalPid,
     tid: LocalPid,
     deadline: Deadline,
     registers: &mut Registers,
 ) -> Option<TimedWait> {
     // With any other code, the call has not started or the kernel keeps its deadline.
-    let will_restart = [RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER].contains(&registers.rax.cast_signed());
+    let will_restart = [ERESTARTSYS, ERESTARTNOHAND].contains(&registers.rax.cast_signed());
     if !will_restart || registers.orig_rax != deadline.nr {
         return None;
     }
-    registers.orig_rax = deadline.tag();
+    registers.orig_rax = deadline.tagged_nr();
     let waited = Duration::from_millis(deadline.timeout_ms).saturating_sub(deadline.left());
-    (waited >= TIME_WAITED_MIN).then_some(TimedWait { pid, tid, deadline })
+    (waited >= TAGGED_WAIT_MIN).then_some(TimedWait { pid, tid, deadline })
 }
 
 /// Blocks until every call has returned, interrupting those that reach their deadline.
@@ -81,8 +83,8 @@ impl TimedWait {
     /// has run since then is left alone, because attaching would disturb its next call.
     fn expire_if_due(&self, sleeps: &mut Option<u64>, waiter: &Waiter) -> bool {
         let TimedWait { pid, tid, deadline } = *self;
-        let Some(count) = procfs::sleep_count(pid, tid) else { return false };
-        let Ok(state) = procfs::state(&format!("{pid}/task/{tid}")) else { return false };
+        let Some(count) = procfs::voluntary_switches(pid, tid) else { return false };
+        let Ok(state) = procfs::state_letter(&format!("{pid}/task/{tid}")) else { return false };
         if sleeps.is_none() && matches!(state, 'R' | 'D') {
             // The thread is still entering the call, or is running user code. After one more full timeout the call has
             // certainly returned.
@@ -105,10 +107,10 @@ impl TimedWait {
     fn expire(&self, waiter: &Waiter) -> Result<(), TraceError> {
         let task = Running::seize(self.tid, 0)?;
         task.interrupt()?;
-        let (task, event) = waiter.next(task)?;
+        let (task, event) = waiter.wait_for_stop(task)?;
         let registers = task.registers()?;
-        if registers.orig_rax == self.deadline.tag() && is_interruption(registers.rax.cast_signed()) {
-            let rax = self.deadline.result.cast_unsigned();
+        if registers.orig_rax == self.deadline.tagged_nr() && is_interruption(registers.rax.cast_signed()) {
+            let rax = self.deadline.timeout_result.cast_unsigned();
             task.set_registers(&Registers { rax, orig_rax: NO_CALL, ..registers })?;
         } else {
             task.set_registers(&restart_spurious_eintr(registers))?;
@@ -119,7 +121,7 @@ impl TimedWait {
 
 impl fmt::Display for TimedWait {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Deadline { nr, at_ms, timeout_ms, result } = self.deadline;
+        let Deadline { nr, at_ms, timeout_ms, timeout_result: result } = self.deadline;
         write!(f, "{}:{}:{nr}:{at_ms}:{timeout_ms}:{result}", self.pid, self.tid)
     }
 }
@@ -135,7 +137,7 @@ impl FromStr for TimedWait {
             nr: next().parse()?,
             at_ms: next().parse()?,
             timeout_ms: next().parse()?,
-            result: next().parse()?,
+            timeout_result: next().parse()?,
         };
         Ok(TimedWait { pid, tid, deadline })
     }
@@ -143,7 +145,7 @@ impl FromStr for TimedWait {
 
 /// A restarted system call that had waited less than this is not ended at its original deadline, and times out late by
 /// that much. This avoids starting a helper process whenever an event loop comes home.
-const TIME_WAITED_MIN: Duration = Duration::from_millis(250);
+const TAGGED_WAIT_MIN: Duration = Duration::from_millis(250);
 
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(2);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);

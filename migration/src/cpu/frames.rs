@@ -11,7 +11,7 @@ use std::os::unix::fs::FileExt;
 
 use crate::numbers::read_u64;
 
-use super::registers::{self, AVX, SSE, convert_area};
+use super::registers::{self, AVX, SSE, convert_xsave_area};
 use crate::travel::pages::PAGE;
 
 /// Converts the signal frames on the stack at `rsp` to this CPU's format. `local_area` is any XSAVE area of this CPU.
@@ -21,8 +21,8 @@ use crate::travel::pages::PAGE;
 pub(crate) fn convert_signal_frames(memory: &File, mut rsp: u64, local_area: &[u8]) -> io::Result<()> {
     for _ in 0..NESTED_HANDLERS_MAX {
         let Some(frame) = SignalFrame::find(memory, rsp) else { break };
-        if let Some(converted) = frame.converted(local_area) {
-            memory.write_all_at(&converted, frame.address)?;
+        if let Some(converted) = frame.converted_xsave(local_area) {
+            memory.write_all_at(&converted, frame.xsave_address)?;
         }
         // The interrupted code may itself be a handler, possibly on another stack.
         rsp = frame.interrupted_rsp;
@@ -39,9 +39,9 @@ pub(crate) fn resume_addresses(memory: &File, rsp: u64) -> Vec<u64> {
 
 /// A signal frame on a stack, with its XSAVE area.
 struct SignalFrame {
-    address: u64,
+    xsave_address: u64,
     /// The XSAVE area in the form that `ptrace` returns.
-    area: Vec<u8>,
+    xsave_area: Vec<u8>,
     interrupted_rsp: u64,
     interrupted_rip: u64,
 }
@@ -49,7 +49,7 @@ struct SignalFrame {
 impl SignalFrame {
     /// Finds the first signal frame at or above `rsp`.
     fn find(memory: &File, rsp: u64) -> Option<SignalFrame> {
-        let (start, mut stack) = (rsp.next_multiple_of(8), vec![0; STACK_BYTES_MAX]);
+        let (start, mut stack) = (rsp.next_multiple_of(8), vec![0; STACK_SCAN_BYTES_MAX]);
         let mut read = 0;
         // Read page by page until the stack ends.
         while read < stack.len() {
@@ -65,24 +65,25 @@ impl SignalFrame {
         stack.truncate(read);
         let first = usize::try_from(start.next_multiple_of(XSAVE_ALIGNMENT as u64) - start).unwrap_or(0);
         (first..stack.len()).step_by(XSAVE_ALIGNMENT).find_map(|place| {
-            let (address, area) = (start + place as u64, parse_area(&stack[place..])?);
+            let (address, area) = (start + place as u64, parse_xsave_area(&stack[place..])?);
             // The `sigcontext` of the interrupted code lies below the area and points to it.
-            let before = (1..=CONTEXT_WORDS_MAX).filter_map(|words| place.checked_sub(8 * words));
+            let before = (1..=FPSTATE_GAP_WORDS_MAX).filter_map(|words| place.checked_sub(8 * words));
             let pointer = before.into_iter().find(|place| read_u64(&stack, *place) == Some(address))?;
-            let interrupted_rsp = read_u64(&stack, pointer.checked_sub(RSP_BEFORE_POINTER)?)?;
+            let interrupted_rsp = read_u64(&stack, pointer.checked_sub(RSP_TO_FPSTATE_BYTES)?)?;
             // `rip` follows `rsp` in the `sigcontext`.
-            let interrupted_rip = read_u64(&stack, pointer.checked_sub(RSP_BEFORE_POINTER)? + 8)?;
-            Some(SignalFrame { address, area, interrupted_rsp, interrupted_rip })
+            let interrupted_rip = read_u64(&stack, pointer.checked_sub(RSP_TO_FPSTATE_BYTES)? + 8)?;
+            Some(SignalFrame { xsave_address: address, xsave_area: area, interrupted_rsp, interrupted_rip })
         })
     }
 
     /// Returns the frame's XSAVE area converted for this CPU, or `None` if no suitable format fits in the frame.
-    fn converted(&self, local_area: &[u8]) -> Option<Vec<u8>> {
+    fn converted_xsave(&self, local_area: &[u8]) -> Option<Vec<u8>> {
         // Up to AVX all CPUs use the same layout, and kernels accept areas smaller than their own.
         let common = registers::enabled_components(local_area) & (SSE | AVX);
-        let small = registers::new_area(if common & AVX == 0 { 0 } else { AVX_BYTES }, common, 0);
-        let formats = [&small, local_area].into_iter().filter(|format| format.len() <= self.area.len());
-        let mut frame = formats.filter_map(|format| convert_area(&self.area, format).ok()).next()?;
+        let small = registers::new_xsave_area(if common & AVX == 0 { 0 } else { AVX_XSAVE_BYTES }, common, 0);
+        let formats = [&small, local_area].into_iter().filter(|format| format.len() <= self.xsave_area.len());
+        let mut frame =
+            formats.filter_map(|format| convert_xsave_area(&self.xsave_area, format).ok()).next()?;
         let (bytes, enabled) = (u32::try_from(frame.len()).ok()?, registers::enabled_components(&frame));
         let sw_bytes = [join_halves(FP_XSTATE_MAGIC1, bytes + 4), enabled, bytes.into()];
         for (place, word) in (SW_BYTES_OFFSET..).step_by(8).zip(sw_bytes) {
@@ -95,19 +96,19 @@ impl SignalFrame {
 
 /// Parses the XSAVE area at the start of `stack`, if the kernel's two magic numbers enclose one (`struct
 /// _fpx_sw_bytes`).
-fn parse_area(stack: &[u8]) -> Option<Vec<u8>> {
+fn parse_xsave_area(stack: &[u8]) -> Option<Vec<u8>> {
     let word = |index: usize| read_u64(stack, SW_BYTES_OFFSET + 8 * index);
     let (first, enabled, bytes) = (word(0)?, word(1)?, word(2)?);
     let bytes = usize::try_from(bytes & u64::from(u32::MAX)).ok()?;
     let mark = stack.get(bytes..)?.first_chunk().map(|mark| u32::from_le_bytes(*mark));
     if first & u64::from(u32::MAX) != u64::from(FP_XSTATE_MAGIC1)
         || mark != Some(FP_XSTATE_MAGIC2)
-        || bytes <= IN_USE_OFFSET
+        || bytes <= XSTATE_BV_OFFSET
     {
         return None;
     }
     let mut area = stack[..bytes].to_vec();
-    registers::set_masks(&mut area, enabled, read_u64(stack, IN_USE_OFFSET)?);
+    registers::set_component_masks(&mut area, enabled, read_u64(stack, XSTATE_BV_OFFSET)?);
     Some(area)
 }
 
@@ -121,22 +122,22 @@ const FP_XSTATE_MAGIC1: u32 = 0x4650_5853;
 /// The kernel's marker that follows an XSAVE area in a signal frame.
 const FP_XSTATE_MAGIC2: u32 = 0x4650_5845;
 const SW_BYTES_OFFSET: usize = 464;
-const IN_USE_OFFSET: usize = 512;
-const AVX_BYTES: usize = 832;
+const XSTATE_BV_OFFSET: usize = 512;
+const AVX_XSAVE_BYTES: usize = 832;
 
 /// Alignment of an XSAVE area.
 const XSAVE_ALIGNMENT: usize = 64;
 
 /// Distance between `rsp` and `fpstate` in `struct sigcontext`.
-const RSP_BEFORE_POINTER: usize = 64;
+const RSP_TO_FPSTATE_BYTES: usize = 64;
 
 /// Maximum distance in words from a signal frame's `fpstate` pointer to its XSAVE area: the rest of the context,
 /// `siginfo` and padding.
-const CONTEXT_WORDS_MAX: usize = 64;
+const FPSTATE_GAP_WORDS_MAX: usize = 64;
 
 /// Limits of the search for signal frames: how much stack a signal handler may have used, and how deeply signal
 /// handlers may be nested.
-const STACK_BYTES_MAX: usize = 128 << 10;
+const STACK_SCAN_BYTES_MAX: usize = 128 << 10;
 const NESTED_HANDLERS_MAX: usize = 8;
 
 #[cfg(test)]
@@ -170,18 +171,18 @@ mod tests {
     #[test]
     fn interrupted_code_keeps_its_registers_on_every_cpu() {
         let sent = patched(
-            patched(registers::new_area(2696, 0x2e7, 0x206), 576, b"avx"),
+            patched(registers::new_xsave_area(2696, 0x2e7, 0x206), 576, b"avx"),
             2688,
             &0x5555_5554_u32.to_le_bytes(),
         );
-        for local_area in [registers::new_area(2440, 0x207, 0), registers::new_area(832, 7, 0)] {
+        for local_area in [registers::new_xsave_area(2440, 0x207, 0), registers::new_xsave_area(832, 7, 0)] {
             let (memory, places) = stack(&sent);
             assert_eq!(resume_addresses(&memory, 0x2003), places.map(|at| at + 1));
             convert_signal_frames(&memory, 0x2003, &local_area).unwrap();
             for at in places {
                 let mut found = vec![0; 4096];
                 memory.read_exact_at(&mut found, at).unwrap();
-                let area = parse_area(&found).unwrap();
+                let area = parse_xsave_area(&found).unwrap();
                 assert_eq!(
                     (area.len(), registers::enabled_components(&area), registers::components_in_use(&area)),
                     (832, 7, 6)
@@ -193,17 +194,17 @@ mod tests {
 
     #[test]
     fn avx512_state_is_relocated_or_left_unchanged() {
-        let sent = patched(registers::new_area(2696, 0x2e7, 0x40), 1152, b"upper");
+        let sent = patched(registers::new_xsave_area(2696, 0x2e7, 0x40), 1152, b"upper");
         for (local_area, bytes, at) in [
-            (registers::new_area(2440, 0x2e7, 0), 2440, 896),
+            (registers::new_xsave_area(2440, 0x2e7, 0), 2440, 896),
             // This CPU lacks the registers, so the area is left unchanged.
-            (registers::new_area(832, 7, 0), 2696, 1152),
+            (registers::new_xsave_area(832, 7, 0), 2696, 1152),
         ] {
             let (memory, [place, _]) = stack(&sent);
             convert_signal_frames(&memory, 0x2440 - 0x200, &local_area).unwrap();
             let mut found = vec![0; 4096];
             memory.read_exact_at(&mut found, place).unwrap();
-            let area = parse_area(&found).unwrap();
+            let area = parse_xsave_area(&found).unwrap();
             assert_eq!((area.len(), &area[at..at + 5]), (bytes, &b"upper"[..]));
         }
     }

@@ -36,7 +36,7 @@ impl Level {
 
     /// Returns the value of [`TUNABLES`] that restricts glibc 2.33 and later to this level.
     #[must_use]
-    pub fn tunables(self) -> &'static str {
+    pub fn glibc_tunables(self) -> &'static str {
         match self {
             Level::V2 => V2_TUNABLES,
             Level::V3 => V3_TUNABLES,
@@ -59,16 +59,16 @@ impl Level {
     pub fn restrict(self, cpu: CpuFeatures) -> CpuFeatures {
         let CpuFeatures { mut flags, xsave_bytes, xfeatures } = cpu;
         flags.retain(|flag| self.includes(flag));
-        let level_bytes = if self == Level::V2 { SSE_BYTES } else { AVX_BYTES };
-        let (xsave_bytes, xfeatures) = (xsave_bytes.min(level_bytes), xfeatures & self.components());
+        let level_bytes = if self == Level::V2 { SSE_XSAVE_BYTES } else { AVX_XSAVE_BYTES };
+        let (xsave_bytes, xfeatures) = (xsave_bytes.min(level_bytes), xfeatures & self.xfeatures());
         CpuFeatures { flags, xsave_bytes, xfeatures }
     }
 
     /// Returns whether a thread currently uses registers above this level. `area` is its XSAVE area.
     #[must_use]
-    pub fn is_exceeded(self, area: &[u8]) -> bool {
+    pub fn is_exceeded_by(self, area: &[u8]) -> bool {
         // Ignore protection keys, which are always in use on CPUs that have them.
-        registers::components_in_use(area) & !(self.components() | PKRU) != 0
+        registers::components_in_use(area) & !(self.xfeatures() | PKRU) != 0
     }
 
     /// Returns whether this level includes a feature, named as in `/proc/cpuinfo`.
@@ -78,7 +78,7 @@ impl Level {
     }
 
     /// Returns the state components of this level as XCR0 bits.
-    fn components(self) -> u64 {
+    fn xfeatures(self) -> u64 {
         if self == Level::V2 { SSE } else { SSE | AVX }
     }
 
@@ -91,15 +91,15 @@ impl Level {
         let others = variables.take_while(|variable| variable.starts_with(b"glibc."));
         let words = std::iter::once(first).chain(others).flat_map(|part| part.split(|byte| *byte == b':'));
         // The last setting takes effect.
-        let setting = words.filter(|word| word.starts_with(HWCAPS)).last()?;
-        Level::ALL.into_iter().find(|level| level.tunables().as_bytes() == setting)
+        let setting = words.filter(|word| word.starts_with(HWCAPS_PREFIX)).last()?;
+        Level::ALL.into_iter().find(|level| level.glibc_tunables().as_bytes() == setting)
     }
 }
 
 /// The environment variable that glibc reads when a program starts.
 pub const TUNABLES: &str = "GLIBC_TUNABLES";
 
-const HWCAPS: &[u8] = b"glibc.cpu.hwcaps=";
+const HWCAPS_PREFIX: &[u8] = b"glibc.cpu.hwcaps=";
 
 /// The library that a program dynamically linked with glibc has mapped.
 const GLIBC_PATH_SUFFIX: &str = "/libc.so.6";
@@ -119,8 +119,8 @@ const V2_FLAGS: [&str; 17] = [
 const V3_FLAGS: [&str; 8] = ["avx", "avx2", "bmi1", "bmi2", "f16c", "fma", "abm", "movbe"];
 
 // Sizes of the XSAVE area for the two levels.
-const SSE_BYTES: u32 = 576;
-const AVX_BYTES: u32 = 832;
+const SSE_XSAVE_BYTES: u32 = 576;
+const AVX_XSAVE_BYTES: u32 = 832;
 
 #[cfg(test)]
 mod tests {
@@ -131,7 +131,7 @@ mod tests {
     #[test]
     fn a_program_has_the_level_that_it_was_started_with() {
         for level in Level::ALL {
-            let tunables = format!("glibc.malloc.check=1:{}", level.tunables());
+            let tunables = format!("glibc.malloc.check=1:{}", level.glibc_tunables());
             let mut child = Command::new("sleep").arg("60").env(TUNABLES, tunables).spawn().unwrap();
             let mut found = Level::for_process(LocalPid::new(child.id()));
             // Wait until the child has executed the program and mapped its C library.
@@ -143,7 +143,7 @@ mod tests {
             assert_eq!(found.unwrap(), Some(level));
         }
         assert_eq!(Level::for_process(LocalPid::own()).unwrap(), None);
-        let overruled = format!("{TUNABLES}={}:glibc.cpu.hwcaps=-AVX\0", Level::V2.tunables());
+        let overruled = format!("{TUNABLES}={}:glibc.cpu.hwcaps=-AVX\0", Level::V2.glibc_tunables());
         assert_eq!(Level::from_environment(overruled.as_bytes()), None);
     }
 
@@ -161,18 +161,19 @@ mod tests {
     #[test]
     fn registers_above_the_level_are_detected() {
         let area = |bytes, enabled, in_use, changed: usize| {
-            let mut area = registers::new_area(bytes, enabled, in_use);
+            let mut area = registers::new_xsave_area(bytes, enabled, in_use);
             area[changed] = 1;
             area
         };
         assert!(
-            !Level::V2.is_exceeded(&area(832, 7, 3, 200)) && Level::V2.is_exceeded(&area(832, 7, 7, 600))
+            !Level::V2.is_exceeded_by(&area(832, 7, 3, 200))
+                && Level::V2.is_exceeded_by(&area(832, 7, 7, 600))
         );
         assert!(
-            !Level::V2.is_exceeded(&area(832, 7, 7, 200)),
+            !Level::V2.is_exceeded_by(&area(832, 7, 7, 200)),
             "an emulated CPU marks all components as in use"
         );
-        assert!(!Level::V3.is_exceeded(&area(2688, 0xe7, 0xe7, 600)));
-        assert!(Level::V3.is_exceeded(&area(2688, 0xe7, 0x47, 1200)));
+        assert!(!Level::V3.is_exceeded_by(&area(2688, 0xe7, 0xe7, 600)));
+        assert!(Level::V3.is_exceeded_by(&area(2688, 0xe7, 0x47, 1200)));
     }
 }

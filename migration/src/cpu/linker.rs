@@ -18,28 +18,28 @@ use crate::process::memory::{open_memory, read_words};
 ///
 /// # Errors
 /// Fails if the program's memory cannot be read or written.
-pub fn enlarge_save_area(pid: LocalPid) -> io::Result<()> {
+pub fn enlarge_xsave_area(pid: LocalPid) -> io::Result<()> {
     let memory = open_memory(pid)?;
-    let Some(size_address) = find_size_variable(&memory, &procfs::maps(pid)?)? else { return Ok(()) };
-    let size = read_size(&memory, size_address)?;
-    if (1..SAVE_AREA_BYTES).contains(&size) {
-        memory.write_all_at(&SAVE_AREA_BYTES.to_le_bytes(), size_address)?;
+    let Some(size_address) = find_xsave_size_address(&memory, &procfs::maps(pid)?)? else { return Ok(()) };
+    let size = read_xsave_size(&memory, size_address)?;
+    if (1..XSAVE_AREA_BYTES).contains(&size) {
+        memory.write_all_at(&XSAVE_AREA_BYTES.to_le_bytes(), size_address)?;
     }
     Ok(())
 }
 
-fn read_size(memory: &File, size_address: u64) -> io::Result<u64> {
+fn read_xsave_size(memory: &File, size_address: u64) -> io::Result<u64> {
     read_words(memory, size_address).map(|[size]| size)
 }
 
 /// Finds the address of the dynamic linker's variable that holds the size of its XSAVE area, by decoding the code that
 /// reads it.
-fn find_size_variable(memory: &File, maps: &[MapLine]) -> io::Result<Option<u64>> {
+fn find_xsave_size_address(memory: &File, maps: &[MapLine]) -> io::Result<Option<u64>> {
     let is_code = |map: &&MapLine| map.protection & libc::PROT_EXEC.unsigned_abs() != 0;
     let name =
         |map: &MapLine| map.name.rsplit('/').next().is_some_and(|name| name.starts_with(LINKER_PREFIX));
     for map in maps.iter().filter(is_code).filter(|map| name(map)) {
-        let mut code = vec![0; usize::try_from(map.end - map.start).unwrap_or(0).min(CODE_BYTES_MAX)];
+        let mut code = vec![0; usize::try_from(map.end - map.start).unwrap_or(0).min(CODE_SCAN_BYTES_MAX)];
         memory.read_exact_at(&mut code, map.start)?;
         let found = code.windows(RESOLVER_PROLOGUE.len()).position(|window| window == RESOLVER_PROLOGUE);
         let Some(operand_offset) = found.map(|at| at + RESOLVER_PROLOGUE.len()) else { continue };
@@ -58,11 +58,11 @@ const RESOLVER_PROLOGUE: [u8; 11] = [0x53, 0x48, 0x89, 0xe3, 0x48, 0x83, 0xe4, 0
 const LINKER_PREFIX: &str = "ld-";
 
 /// Maximum amount of linker code to search, about ten times its real size.
-const CODE_BYTES_MAX: usize = 2 << 20;
+const CODE_SCAN_BYTES_MAX: usize = 2 << 20;
 
 /// A size for the dynamic linker's register save area that fits any CPU: the linker's own prefix (64), an XSAVE area up
 /// to AVX-512 in Intel's layout, which is the longest (2688), and the APX registers (128).
-const SAVE_AREA_BYTES: u64 = 2880;
+const XSAVE_AREA_BYTES: u64 = 2880;
 
 #[cfg(test)]
 mod tests {
@@ -76,10 +76,10 @@ mod tests {
         // Wait until the child has executed the program and the linker has queried the CPU.
         let size_address = loop {
             let found = procfs::maps(child.id())
-                .and_then(|maps| find_size_variable(&memory_of(LocalPid::new(child.id())), &maps));
+                .and_then(|maps| find_xsave_size_address(&memory_of(LocalPid::new(child.id())), &maps));
             match found {
                 Ok(Some(size_address))
-                    if read_size(&memory_of(LocalPid::new(child.id())), size_address)
+                    if read_xsave_size(&memory_of(LocalPid::new(child.id())), size_address)
                         .is_ok_and(|size| size > 0) =>
                 {
                     break size_address;
@@ -87,10 +87,13 @@ mod tests {
                 _ => assert_eq!(child.try_wait().unwrap(), None),
             }
         };
-        let before = read_size(&memory_of(LocalPid::new(child.id())), size_address).unwrap();
-        assert!((640..SAVE_AREA_BYTES).contains(&before) && before.is_multiple_of(64), "{before}");
-        enlarge_save_area(LocalPid::new(child.id())).unwrap();
-        assert_eq!(read_size(&memory_of(LocalPid::new(child.id())), size_address).unwrap(), SAVE_AREA_BYTES);
+        let before = read_xsave_size(&memory_of(LocalPid::new(child.id())), size_address).unwrap();
+        assert!((640..XSAVE_AREA_BYTES).contains(&before) && before.is_multiple_of(64), "{before}");
+        enlarge_xsave_area(LocalPid::new(child.id())).unwrap();
+        assert_eq!(
+            read_xsave_size(&memory_of(LocalPid::new(child.id())), size_address).unwrap(),
+            XSAVE_AREA_BYTES
+        );
         drop(child.stdin.take());
         assert!(child.wait().unwrap().success());
     }

@@ -16,24 +16,24 @@ use crate::numbers::read_u64;
 pub struct UnsupportedRegisters(&'static str);
 
 /// An XSAVE state component, identified by its bit in XCR0.
-struct Component {
+struct XsaveComponent {
     bit: u64,
     name: &'static str,
     bytes: usize,
     /// Offset of the component on Intel CPUs and on AMD CPUs.
-    offsets: [usize; 2],
+    vendor_offsets: [usize; 2],
 }
 
 /// The optional components that can follow the x87 and SSE state.
-const COMPONENTS: [Component; 8] = [
-    Component { bit: AVX, name: "AVX registers", bytes: 256, offsets: [576, 576] },
-    Component { bit: 1 << 5, name: AVX_512_NAME, bytes: 64, offsets: [1088, 832] },
-    Component { bit: 1 << 6, name: AVX_512_NAME, bytes: 512, offsets: [1152, 896] },
-    Component { bit: 1 << 7, name: AVX_512_NAME, bytes: 1024, offsets: [1664, 1408] },
-    Component { bit: PKRU, name: "memory protection keys", bytes: 8, offsets: [2688, 2432] },
-    Component { bit: 1 << 17, name: AMX_NAME, bytes: 64, offsets: [2752, NO_OFFSET] },
-    Component { bit: 1 << 18, name: AMX_NAME, bytes: 8192, offsets: [2816, NO_OFFSET] },
-    Component { bit: APX, name: "APX registers", bytes: 128, offsets: [960, NO_OFFSET] },
+const COMPONENTS: [XsaveComponent; 8] = [
+    XsaveComponent { bit: AVX, name: "AVX registers", bytes: 256, vendor_offsets: [576, 576] },
+    XsaveComponent { bit: 1 << 5, name: AVX_512_NAME, bytes: 64, vendor_offsets: [1088, 832] },
+    XsaveComponent { bit: 1 << 6, name: AVX_512_NAME, bytes: 512, vendor_offsets: [1152, 896] },
+    XsaveComponent { bit: 1 << 7, name: AVX_512_NAME, bytes: 1024, vendor_offsets: [1664, 1408] },
+    XsaveComponent { bit: PKRU, name: "memory protection keys", bytes: 8, vendor_offsets: [2688, 2432] },
+    XsaveComponent { bit: 1 << 17, name: AMX_NAME, bytes: 64, vendor_offsets: [2752, NO_OFFSET] },
+    XsaveComponent { bit: 1 << 18, name: AMX_NAME, bytes: 8192, vendor_offsets: [2816, NO_OFFSET] },
+    XsaveComponent { bit: APX, name: "APX registers", bytes: 128, vendor_offsets: [960, NO_OFFSET] },
 ];
 
 /// Converts an XSAVE area from another CPU to this CPU's format. `local_area` is any area of this CPU, and supplies the
@@ -41,7 +41,7 @@ const COMPONENTS: [Component; 8] = [
 ///
 /// # Errors
 /// Fails if the area uses registers that this CPU lacks.
-pub(crate) fn convert_area(area: &[u8], local_area: &[u8]) -> Result<Vec<u8>, UnsupportedRegisters> {
+pub(crate) fn convert_xsave_area(area: &[u8], local_area: &[u8]) -> Result<Vec<u8>, UnsupportedRegisters> {
     let (source, target) = (XsaveArea::parse(area), XsaveArea::parse(local_area));
     if (area.len(), source.enabled) == (local_area.len(), target.enabled) {
         return Ok(area.to_vec());
@@ -50,7 +50,7 @@ pub(crate) fn convert_area(area: &[u8], local_area: &[u8]) -> Result<Vec<u8>, Un
         return Err(UnsupportedRegisters("registers of an unknown type"));
     }
     let mut converted = local_area.to_vec();
-    for (to, from) in converted.iter_mut().zip(&area[..area.len().min(ENABLED_OFFSET)]) {
+    for (to, from) in converted.iter_mut().zip(&area[..area.len().min(XCR0_OFFSET)]) {
         *to = *from;
     }
     let mut in_use = source.in_use & SSE | target.in_use & !SSE;
@@ -67,7 +67,7 @@ pub(crate) fn convert_area(area: &[u8], local_area: &[u8]) -> Result<Vec<u8>, Un
             (Some(_), None) => return Err(UnsupportedRegisters(component.name)),
         }
     }
-    set_masks(&mut converted, target.enabled, in_use);
+    set_component_masks(&mut converted, target.enabled, in_use);
     Ok(converted)
 }
 
@@ -94,23 +94,23 @@ pub(super) fn component_names(bits: u64) -> Vec<&'static str> {
 
 /// Builds an XSAVE area from the FXSAVE registers of a CPU without XSAVE, which form the first part of an area.
 #[must_use]
-pub(crate) fn without_xsave(mut registers: Vec<u8>) -> Vec<u8> {
-    registers.truncate(ENABLED_OFFSET);
-    registers.resize(SSE_BYTES, 0);
-    set_masks(&mut registers, SSE, SSE);
+pub(crate) fn xsave_from_fxsave(mut registers: Vec<u8>) -> Vec<u8> {
+    registers.truncate(XCR0_OFFSET);
+    registers.resize(SSE_XSAVE_BYTES, 0);
+    set_component_masks(&mut registers, SSE, SSE);
     registers
 }
 
 /// Creates a zeroed XSAVE area with the given size and component masks.
-pub(super) fn new_area(bytes: usize, enabled: u64, in_use: u64) -> Vec<u8> {
-    let mut area = vec![0; bytes.max(SSE_BYTES)];
-    set_masks(&mut area, enabled, in_use);
+pub(super) fn new_xsave_area(bytes: usize, enabled: u64, in_use: u64) -> Vec<u8> {
+    let mut area = vec![0; bytes.max(SSE_XSAVE_BYTES)];
+    set_component_masks(&mut area, enabled, in_use);
     area
 }
 
 /// Stores the masks of enabled and in-use components in an XSAVE area.
-pub(super) fn set_masks(area: &mut [u8], enabled: u64, in_use: u64) {
-    for (offset, bits) in [(ENABLED_OFFSET, enabled), (IN_USE_OFFSET, in_use)] {
+pub(super) fn set_component_masks(area: &mut [u8], enabled: u64, in_use: u64) {
+    for (offset, bits) in [(XCR0_OFFSET, enabled), (XSTATE_BV_OFFSET, in_use)] {
         area[offset..offset + 8].copy_from_slice(&bits.to_le_bytes());
     }
 }
@@ -124,30 +124,31 @@ struct XsaveArea<'a> {
     in_use: u64,
     /// Which vendor's offsets in [`COMPONENTS`] apply (0 for Intel, 1 for AMD): those whose last component ends where
     /// the XSAVE area ends.
-    column: Option<usize>,
+    vendor_index: Option<usize>,
 }
 
 impl XsaveArea<'_> {
     fn parse(bytes: &[u8]) -> XsaveArea<'_> {
         let word = |offset| read_u64(bytes, offset).unwrap_or(0);
-        let (enabled, in_use) = (word(ENABLED_OFFSET), word(IN_USE_OFFSET));
+        let (enabled, in_use) = (word(XCR0_OFFSET), word(XSTATE_BV_OFFSET));
         let present = || COMPONENTS.iter().filter(|component| enabled & component.bit != 0);
-        let end =
-            |column: usize| present().map(|component| component.offsets[column] + component.bytes).max();
-        let column = (0..2).find(|column| end(*column).unwrap_or(SSE_BYTES) == bytes.len());
-        XsaveArea { bytes, enabled, in_use, column }
+        let end = |column: usize| {
+            present().map(|component| component.vendor_offsets[column] + component.bytes).max()
+        };
+        let column = (0..2).find(|column| end(*column).unwrap_or(SSE_XSAVE_BYTES) == bytes.len());
+        XsaveArea { bytes, enabled, in_use, vendor_index: column }
     }
 
     /// Returns the byte range of a component, if it is enabled and its offset is known.
-    fn range_of(&self, component: &Component) -> Option<Range<usize>> {
+    fn range_of(&self, component: &XsaveComponent) -> Option<Range<usize>> {
         if self.enabled & component.bit == 0 {
             return None;
         }
-        let start = match self.column {
-            Some(column) => component.offsets[column],
+        let start = match self.vendor_index {
+            Some(column) => component.vendor_offsets[column],
             // Two components can be found even in an unknown format: AVX is always at the same offset, and the
             // protection keys are last unless a newer component is enabled.
-            None if component.bit == AVX => component.offsets[0],
+            None if component.bit == AVX => component.vendor_offsets[0],
             None if component.bit == PKRU && self.enabled < PKRU << 1 => {
                 self.bytes.len().checked_sub(component.bytes)?
             }
@@ -158,7 +159,7 @@ impl XsaveArea<'_> {
     }
 
     /// Returns the bytes of a component, or `None` if it is in its initial state of all zeros.
-    fn content(&self, component: &Component) -> Option<&[u8]> {
+    fn content(&self, component: &XsaveComponent) -> Option<&[u8]> {
         let content = &self.bytes[self.range_of(component).filter(|_| self.in_use & component.bit != 0)?];
         content.iter().any(|byte| *byte != 0).then_some(content)
     }
@@ -183,7 +184,7 @@ pub(super) const APX: u64 = 1 << 19;
 pub(super) const USER_COMPONENTS: u64 = SSE | AVX | AVX_512 | PKRU | AMX | APX;
 
 /// Size of an XSAVE area that contains only the x87 and SSE state.
-const SSE_BYTES: usize = 576;
+const SSE_XSAVE_BYTES: usize = 576;
 
 const AVX_512_NAME: &str = "AVX-512 registers";
 const AMX_NAME: &str = "AMX registers";
@@ -195,10 +196,10 @@ const NO_OFFSET: usize = 1 << 20;
 const INITIAL_PKRU: [u8; 4] = 0x5555_5554_u32.to_le_bytes();
 
 /// Offset at which the kernel stores the mask of enabled components (XCR0) in an XSAVE area.
-const ENABLED_OFFSET: usize = 464;
+const XCR0_OFFSET: usize = 464;
 
 /// Offset of the mask of components that are not in their initial state (XSTATE_BV).
-const IN_USE_OFFSET: usize = 512;
+const XSTATE_BV_OFFSET: usize = 512;
 
 #[cfg(test)]
 mod tests {
@@ -222,7 +223,7 @@ mod tests {
 
     /// Creates the area of a new thread on a CPU with the given format.
     fn fresh((bytes, enabled): (usize, u64)) -> Vec<u8> {
-        let fresh = new_area(bytes, enabled, enabled & PKRU);
+        let fresh = new_xsave_area(bytes, enabled, enabled & PKRU);
         if enabled & PKRU == 0 { fresh } else { patched(fresh, bytes - 8, &INITIAL_PKRU) }
     }
 
@@ -232,10 +233,10 @@ mod tests {
             // The SSE registers hold data; the AVX registers were used but are zero again.
             let sent = patched(fresh(from), 160, b"sixteen bytes...");
             let in_use = (from.1 & (PKRU | AVX)) | 2;
-            let sent = patched(sent, IN_USE_OFFSET, &in_use.to_le_bytes());
+            let sent = patched(sent, XSTATE_BV_OFFSET, &in_use.to_le_bytes());
             for to in ALL_FORMATS {
                 let local_area = fresh(to);
-                let converted = convert_area(&sent, &local_area).unwrap();
+                let converted = convert_xsave_area(&sent, &local_area).unwrap();
                 assert_eq!((converted.len(), XsaveArea::parse(&converted).enabled), to);
                 assert_eq!(
                     (&converted[160..176], in_use_mask(&converted) & SSE),
@@ -254,10 +255,10 @@ mod tests {
 
     #[test]
     fn components_move_to_the_offsets_of_the_target_cpu() {
-        let sent = patched(new_area(INTEL.0, INTEL.1, 0x2e7), 576, b"avx");
+        let sent = patched(new_xsave_area(INTEL.0, INTEL.1, 0x2e7), 576, b"avx");
         let sent = patched(patched(patched(sent, 1088, b"masks"), 1152, b"upper"), 1664, b"more");
         let sent = patched(sent, 2688, b"keys");
-        let on_amd = convert_area(&sent, &fresh(AMD)).unwrap();
+        let on_amd = convert_xsave_area(&sent, &fresh(AMD)).unwrap();
         assert_eq!(
             (&on_amd[576..579], &on_amd[832..837], &on_amd[896..901]),
             (&b"avx"[..], &b"masks"[..], &b"upper"[..])
@@ -266,36 +267,36 @@ mod tests {
             (&on_amd[1408..1412], &on_amd[2432..2436], in_use_mask(&on_amd)),
             (&b"more"[..], &b"keys"[..], 0x2e7)
         );
-        assert_eq!(convert_area(&on_amd, &fresh(INTEL)).unwrap(), sent);
+        assert_eq!(convert_xsave_area(&on_amd, &fresh(INTEL)).unwrap(), sent);
     }
 
     #[test]
     fn registers_that_the_target_lacks_are_refused() {
-        let refused = |sent: &[u8], to| convert_area(sent, &fresh(to)).unwrap_err().to_string();
-        let large = patched(new_area(INTEL.0, INTEL.1, 0x40), 1152, b"upper");
+        let refused = |sent: &[u8], to| convert_xsave_area(sent, &fresh(to)).unwrap_err().to_string();
+        let large = patched(new_xsave_area(INTEL.0, INTEL.1, 0x40), 1152, b"upper");
         assert!(refused(&large, AMD_WITHOUT_AVX_512).contains("AVX-512"), "{}", refused(&large, HASWELL));
-        let avx = patched(new_area(HASWELL.0, HASWELL.1, 4), 700, b"avx");
+        let avx = patched(new_xsave_area(HASWELL.0, HASWELL.1, 4), 700, b"avx");
         assert!(refused(&avx, OLD).contains("AVX registers"));
-        let keys = patched(new_area(AMD.0, AMD.1, PKRU), 2432, b"keys");
+        let keys = patched(new_xsave_area(AMD.0, AMD.1, PKRU), 2432, b"keys");
         assert!(refused(&keys, HASWELL).contains("keys"));
         // A future component that is unknown today, and an invalid area.
-        for unknown in [new_area(INTEL.0 + 64, INTEL.1 | 1 << 20, 1 << 20), new_area(832, 0, 4)] {
+        for unknown in [new_xsave_area(INTEL.0 + 64, INTEL.1 | 1 << 20, 1 << 20), new_xsave_area(832, 0, 4)] {
             assert!(refused(&unknown, HASWELL).contains("unknown type"));
         }
     }
 
     #[test]
     fn avx_and_pkru_are_found_in_an_unknown_format() {
-        let sent = patched(patched(new_area(840, 0x207, 0x204), 576, b"avx"), 832, &INITIAL_PKRU);
-        let converted = convert_area(&sent, &fresh(INTEL)).unwrap();
+        let sent = patched(patched(new_xsave_area(840, 0x207, 0x204), 576, b"avx"), 832, &INITIAL_PKRU);
+        let converted = convert_xsave_area(&sent, &fresh(INTEL)).unwrap();
         assert_eq!((&converted[576..579], &converted[2688..2692]), (&b"avx"[..], &INITIAL_PKRU[..]));
     }
 
     #[test]
     fn fxsave_registers_convert_to_an_xsave_area() {
         let registers = patched(vec![0; 512], 160, b"sse");
-        let area = without_xsave(registers);
+        let area = xsave_from_fxsave(registers);
         assert_eq!((area.len(), in_use_mask(&area), XsaveArea::parse(&area).enabled), (576, SSE, SSE));
-        assert_eq!(&convert_area(&area, &fresh(INTEL)).unwrap()[160..163], b"sse");
+        assert_eq!(&convert_xsave_area(&area, &fresh(INTEL)).unwrap()[160..163], b"sse");
     }
 }

@@ -11,20 +11,20 @@ use crate::process::batch::Batch;
 
 /// Returns the `arch_prctl` arguments that write the permitted components to `address`, or `None` if this machine has
 /// no AMX.
-pub(crate) fn permission_query(address: u64) -> Option<[u64; 6]> {
-    includes_tiles(xcr0::enabled_components()).then_some([GET_PERMISSION, address, 0, 0, 0, 0])
+pub(crate) fn amx_permission_args(address: u64) -> Option<[u64; 6]> {
+    includes_amx(xcr0::enabled_components()).then_some([ARCH_GET_XCOMP_PERM, address, 0, 0, 0, 0])
 }
 
 /// Returns whether a set of XSAVE components includes the tile registers.
-pub(crate) fn includes_tiles(components: u64) -> bool {
+pub(crate) fn includes_amx(components: u64) -> bool {
     components & 1 << TILE_DATA_COMPONENT != 0
 }
 
 /// Adds the `arch_prctl` call that lets a process use the AMX tile registers, if this machine has AMX. A thread with
 /// data in those registers is refused on a CPU without them anyway.
-pub(crate) fn request_permission(batch: &mut Batch) {
-    if includes_tiles(xcr0::enabled_components()) {
-        let args = [REQUEST_PERMISSION, TILE_DATA_COMPONENT];
+pub(crate) fn request_amx_permission(batch: &mut Batch) {
+    if includes_amx(xcr0::enabled_components()) {
+        let args = [ARCH_REQ_XCOMP_PERM, TILE_DATA_COMPONENT];
         batch.push_required("requesting permission to use the AMX registers", libc::SYS_arch_prctl, args);
     }
 }
@@ -33,5 +33,5 @@ pub(crate) fn request_permission(batch: &mut Batch) {
 const TILE_DATA_COMPONENT: u64 = 18;
 
 /// `ARCH_GET_XCOMP_PERM` and `ARCH_REQ_XCOMP_PERM`.
-const GET_PERMISSION: u64 = 0x1022;
-const REQUEST_PERMISSION: u64 = 0x1023;
+const ARCH_GET_XCOMP_PERM: u64 = 0x1022;
+const ARCH_REQ_XCOMP_PERM: u64 = 0x1023;

@@ -15,7 +15,7 @@ use crate::leave::timers;
 use crate::leave::waits::make_restart_portable;
 use crate::process::call_site::RecoveryArea;
 use crate::process::memory::{open_memory, read_words};
-use crate::process::remote::Remote;
+use crate::process::remote::Injector;
 use crate::process::scratch;
 use crate::process::tracee::{Stopped, TraceError, Waiter};
 use crate::travel::image::{Layout, MmFields, ProcessImage, SignalAction, ThreadImage};
@@ -26,13 +26,13 @@ use crate::travel::usage::CpuUsage;
 pub enum CaptureError {
     /// Reading a file under `/proc` failed.
     #[error("reading /proc/{0}")]
-    Proc(LocalPid, #[source] io::Error),
+    Procfs(LocalPid, #[source] io::Error),
     /// Reading registers or signals, or an injected call, failed.
     #[error("capturing the registers and signals of a thread")]
     Trace(#[from] TraceError),
     /// The process has a CPU-time interval timer, which only home could keep accurate.
     #[error("it has a timer that counts its CPU time (setitimer)")]
-    CpuTimer,
+    CpuTimerRunning,
     /// More signals are pending than an image can hold.
     #[error("it has more than {PENDING_SIGNALS_MAX} pending signals; try again when it has handled them")]
     TooManySignals,
@@ -45,7 +45,7 @@ pub enum Injection<'a> {
     /// home before its migration, which must keep running in that case.
     Recoverable(&'a RecoveryArea),
     /// Calls are injected through the `syscall; int3` code in the reserved region. Used for a body.
-    Trap {
+    TrapCode {
         /// Address of the `syscall; int3` code in the body.
         code: u64,
         /// Address of the page that holds the arguments and results of injected calls.
@@ -59,8 +59,8 @@ impl Injection<'_> {
     /// Returns the ID under which a thread or process appears in the image.
     fn home_pid(self, local: LocalPid) -> Result<HomePid, TraceError> {
         match self {
-            Injection::Recoverable(_) => Ok(local.at_home()),
-            Injection::Trap { home_tids, .. } => {
+            Injection::Recoverable(_) => Ok(local.to_home_pid_at_home()),
+            Injection::TrapCode { home_tids, .. } => {
                 home_tids.get(&local).copied().ok_or(TraceError::Died(local))
             }
         }
@@ -78,14 +78,14 @@ pub fn capture(
     waiter: &Waiter,
 ) -> Result<ProcessImage, CaptureError> {
     let pid = frozen.pid;
-    let proc = |error| CaptureError::Proc(pid, error);
+    let proc = |error| CaptureError::Procfs(pid, error);
     let memory = open_memory(pid).map_err(proc)?;
     let signals = procfs::signals(pid).map_err(proc)?;
     let mut image = ProcessImage {
         pid: injection.home_pid(pid)?,
         command: procfs::command(pid).map_err(proc)?,
         layout,
-        mm: read_mm_fields(pid).map_err(proc)?,
+        mm_fields: read_mm_fields(pid).map_err(proc)?,
         ..ProcessImage::default()
     };
     let mut reader = StateReader { pid, has_timer: false, scratch: 0, memory: &memory, image: &mut image };
@@ -94,7 +94,7 @@ pub fn capture(
     // threads are still in `frozen` if there are too many.
     let mut pending = Vec::new();
     if !at_home {
-        reader.image.pending = read_pending_signals(pid, Queue::Process)?;
+        reader.image.pending_signals = read_pending_signals(pid, Queue::Process)?;
         for thread in &frozen.threads {
             pending.push(read_pending_signals(thread.task.tid(), Queue::Thread)?);
         }
@@ -103,27 +103,30 @@ pub fn capture(
     let last = threads.len().saturating_sub(1);
     for (index, FrozenThread { task, signal }) in threads.into_iter().enumerate() {
         let mut captured = capture_thread(&task, injection.home_pid(task.tid())?, signal.as_ref(), &memory)?;
-        captured.pending.extend(pending.get_mut(index).map(std::mem::take).unwrap_or_default());
-        captured.remaining_timeout =
-            make_restart_portable(&mut captured.registers, task.tid(), at_home.then_some(&frozen.waits));
-        captured.deadline = frozen.waits.deadline(task.tid());
+        captured.pending_signals.extend(pending.get_mut(index).map(std::mem::take).unwrap_or_default());
+        captured.remaining_timeout = make_restart_portable(
+            &mut captured.registers,
+            task.tid(),
+            at_home.then_some(&frozen.blocked_calls),
+        );
+        captured.deadline = frozen.blocked_calls.deadline(task.tid());
         let mut remote = match injection {
-            Injection::Recoverable(area) => Remote::recoverable(waiter, task, area)?,
-            Injection::Trap { code, scratch, .. } => {
+            Injection::Recoverable(area) => Injector::with_recovery(waiter, task, area)?,
+            Injection::TrapCode { code, scratch, .. } => {
                 reader.scratch = scratch;
-                Remote::without_seccomp(waiter, task, (&memory, code))?
+                Injector::without_seccomp(waiter, task, (&memory, code))?
             }
         };
         if index == 0 {
             reader.read_process_state(&mut remote, signals.caught | signals.ignored)?;
             let cpu_time = reader.read_cpu_time(&mut remote, libc::RUSAGE_SELF)?;
-            let account = &mut reader.image.account;
+            let account = &mut reader.image.cpu_account;
             *(if at_home { &mut account.at_home } else { &mut account.away }) = cpu_time;
-            account.peaks.own = procfs::peak_kib(pid);
+            account.peaks.own = procfs::peak_rss_kib(pid);
         }
         reader.read_thread_state(&mut remote, &mut captured)?;
         let cpu_time = reader.read_cpu_time(&mut remote, libc::RUSAGE_THREAD)?;
-        reader.image.account.threads.push((captured.tid, cpu_time));
+        reader.image.cpu_account.threads.push((captured.tid, cpu_time));
         if index == last && at_home {
             scratch::unmap(&mut remote, reader.scratch)?;
         }
@@ -131,13 +134,13 @@ pub fn capture(
         reader.image.threads.push(captured);
     }
     if reader.has_timer {
-        return Err(CaptureError::CpuTimer);
+        return Err(CaptureError::CpuTimerRunning);
     }
     for (index, thread) in frozen.threads.iter().enumerate() {
         // A signal without a handler is left to home's kernel, which applies it to the deputy. It does not travel with the
         // image.
         if at_home && thread.signal.is_some_and(|info| !image.has_handler(info.signo())) {
-            image.threads[index].pending.clear();
+            image.threads[index].pending_signals.clear();
         }
     }
     Ok(image)
@@ -155,18 +158,18 @@ struct StateReader<'a> {
 
 impl StateReader<'_> {
     /// Reads the process-wide state, including the actions of the signals in the set `signals`.
-    fn read_process_state(&mut self, remote: &mut Remote<'_>, signals: u64) -> Result<(), CaptureError> {
+    fn read_process_state(&mut self, remote: &mut Injector<'_>, signals: u64) -> Result<(), CaptureError> {
         if self.scratch == 0 {
             self.scratch = scratch::map(remote, self.memory)?;
         }
         self.has_timer = timers::is_any_running(remote, self.memory, self.scratch)?;
-        if let Some(args) = tiles::permission_query(self.scratch) {
+        if let Some(args) = tiles::amx_permission_args(self.scratch) {
             remote.call_checked("reading the permitted XSAVE components", libc::SYS_arch_prctl, args)?;
-            self.image.may_use_tiles = tiles::includes_tiles(u64::from_le_bytes(self.read_scratch()?));
+            self.image.may_use_amx = tiles::includes_amx(u64::from_le_bytes(self.read_scratch()?));
         }
-        self.image.mm.brk = remote.call_checked("reading the program break", libc::SYS_brk, [0; 6])?;
+        self.image.mm_fields.brk = remote.call_checked("reading the program break", libc::SYS_brk, [0; 6])?;
         // Before Linux 6.3 the registrations cannot be read. Assume all of them, which is harmless.
-        self.image.membarrier = remote
+        self.image.membarrier_registrations = remote
             .call(libc::SYS_membarrier, [MEMBARRIER_GET_REGISTRATIONS, 0, 0])?
             .map_or(u32::MAX, |bits| u32::try_from(bits).unwrap_or(0));
         for signal in (1..=SIGNAL_COUNT).filter(|signal| signals & 1 << (signal - 1) != 0) {
@@ -180,31 +183,31 @@ impl StateReader<'_> {
 
     fn read_thread_state(
         &self,
-        remote: &mut Remote<'_>,
+        remote: &mut Injector<'_>,
         captured: &mut ThreadImage,
     ) -> Result<(), CaptureError> {
         let args = [libc::PR_GET_TID_ADDRESS as u64, self.scratch];
         remote.call_checked("reading the clear_child_tid address", libc::SYS_prctl, args)?;
-        captured.tid_address = u64::from_le_bytes(self.read_scratch()?);
+        captured.clear_child_tid = u64::from_le_bytes(self.read_scratch()?);
         let args = [0, self.scratch];
         remote.call_checked("reading the alternate signal stack", libc::SYS_sigaltstack, args)?;
         let [pointer, flags, size] =
-            read_words(self.memory, self.scratch).map_err(|error| CaptureError::Proc(self.pid, error))?;
+            read_words(self.memory, self.scratch).map_err(|error| CaptureError::Procfs(self.pid, error))?;
         // SS_ONSTACK (1) only reports which stack the thread is on; it is not part of the setting.
         captured.alternate_stack = (pointer, (flags & !1 & 0xffff_ffff) as i32, size);
         Ok(())
     }
 
-    fn read_cpu_time(&self, remote: &mut Remote<'_>, who: i32) -> Result<CpuUsage, CaptureError> {
+    fn read_cpu_time(&self, remote: &mut Injector<'_>, who: i32) -> Result<CpuUsage, CaptureError> {
         let args = [who.unsigned_abs().into(), self.scratch];
         remote.call_checked("reading the CPU time", libc::SYS_getrusage, args)?;
-        Ok(CpuUsage::from_usage(&self.read_scratch()?))
+        Ok(CpuUsage::from_rusage(&self.read_scratch()?))
     }
 
     fn read_scratch<const N: usize>(&self) -> Result<[u8; N], CaptureError> {
         let mut bytes = [0; N];
         let read = self.memory.read_exact_at(&mut bytes, self.scratch);
-        read.map(|()| bytes).map_err(|error| CaptureError::Proc(self.pid, error))
+        read.map(|()| bytes).map_err(|error| CaptureError::Procfs(self.pid, error))
     }
 }
 
@@ -223,10 +226,10 @@ fn capture_thread(
         tid: home_tid,
         registers,
         xstate: task.xstate()?,
-        mask: task.mask()?,
+        signal_mask: task.signal_mask()?,
         rseq,
-        robust: ptrace::robust_list(tid).unwrap_or_default(),
-        pending,
+        robust_list: ptrace::robust_list(tid).unwrap_or_default(),
+        pending_signals: pending,
         ..ThreadImage::default()
     })
 }
@@ -291,7 +294,7 @@ mod tests {
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         let task = Running::seize(LocalPid::new(child.id()), 0).unwrap();
         task.interrupt().unwrap();
-        let _stopped = waiter.next(task).unwrap();
+        let _stopped = waiter.wait_for_stop(task).unwrap();
         let queue_more = |count| {
             (0..count).for_each(|_| signal::kill(child.id(), libc::SIGRTMIN()).unwrap());
             read_pending_signals(LocalPid::new(child.id()), Queue::Process).map(|signals| signals.len())

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 
 use machine::pid::LocalPid;
-use machine::sys::ptrace::{EXIT_KILL, OPTIONS};
+use machine::sys::ptrace::{BASE_OPTIONS, EXIT_KILL};
 use machine::sys::signal;
 
 use crate::arrive::restorer::Restorer;
@@ -16,7 +16,7 @@ use crate::leave::unused::UnusedMemory;
 use crate::process::batch::Batch;
 use crate::process::call_site::RecoveryArea;
 use crate::process::memory::open_memory;
-use crate::process::remote::Remote;
+use crate::process::remote::Injector;
 use crate::process::reserved_region::{ReservedRegion, SLOT_BYTES};
 use crate::process::tracee::{Stopped, TraceError, Waiter};
 use crate::travel::image::{ProcessImage, SignalAction, ThreadImage};
@@ -45,40 +45,40 @@ pub fn deputize(
 ) -> Result<(Vec<ShadowThread>, UnusedMemory), BuildError> {
     let pid = frozen.pid;
     let images: HashMap<LocalPid, _> =
-        image.threads.iter().map(|captured| (captured.tid.at_home(), captured)).collect();
+        image.threads.iter().map(|captured| (captured.tid.to_local_at_home(), captured)).collect();
     let mut shadows = Vec::new();
     let mut uncaught = Vec::new();
     for (index, thread) in frozen.threads.into_iter().enumerate() {
         let mut task = thread.task;
         let signal = thread.signal.map(|info| info.signo()).filter(|signal| !image.has_handler(*signal));
         uncaught.extend(signal.map(|signal| (task.tid(), signal)));
-        task.set_options(OPTIONS | EXIT_KILL)?;
+        task.set_options(BASE_OPTIONS | EXIT_KILL)?;
         if index == 0 {
-            let mut remote = Remote::recoverable(waiter, task, area)?;
+            let mut remote = Injector::with_recovery(waiter, task, area)?;
             map_reserved_region(&mut remote, &open_memory(pid)?, reserved_region)?;
-            task = remote.release()?;
+            task = remote.into_thread()?;
         }
         let tid = task.tid();
-        let remote = Remote::trapping(waiter, task, reserved_region.code())?;
+        let remote = Injector::with_trap_code(waiter, task, reserved_region.code_address())?;
         let mut restorer = Restorer { remote, memory: open_memory(pid)?, reserved_region };
         let captured = images.get(&tid).ok_or(TraceError::Died(tid))?;
-        restorer.unregister_addresses(captured)?;
+        restorer.unregister_thread_areas(captured)?;
         map_slot(&mut restorer.remote, reserved_region, u32::try_from(index).unwrap_or(u32::MAX))?;
         if index == 0 {
             restorer.reset_handlers(image)?;
         }
-        let task = restorer.remote.release()?;
-        task.set_mask(captured.mask)?;
+        let task = restorer.remote.into_thread()?;
+        task.set_signal_mask(captured.signal_mask)?;
         shadows.push(ShadowThread { tid, task });
     }
     let mut unused = UnusedMemory::for_layout(&image.layout, reserved_region);
     if !shadows.is_empty() {
         let ShadowThread { tid, task } = shadows.remove(0);
-        let mask = task.mask()?;
-        let mut remote = Remote::trapping(waiter, task, reserved_region.code())?;
+        let mask = task.signal_mask()?;
+        let mut remote = Injector::with_trap_code(waiter, task, reserved_region.code_address())?;
         release_memory(&mut remote, image, area, &mut unused)?;
-        let task = remote.release()?;
-        task.set_mask(mask)?;
+        let task = remote.into_thread()?;
+        task.set_signal_mask(mask)?;
         shadows.insert(0, ShadowThread { tid, task });
     }
     for (tid, signal) in uncaught {
@@ -93,7 +93,7 @@ pub fn deputize(
 /// # Errors
 /// Fails if the thread dies.
 pub fn map_slot(
-    remote: &mut Remote<'_>,
+    remote: &mut Injector<'_>,
     reserved_region: ReservedRegion,
     index: u32,
 ) -> Result<(), TraceError> {
@@ -110,21 +110,21 @@ pub fn map_slot(
 /// Releases private memory and the private copies of file pages. File mappings stay, and so do the pages with the
 /// command line, for `ps`.
 fn release_memory(
-    remote: &mut Remote<'_>,
+    remote: &mut Injector<'_>,
     image: &ProcessImage,
     area: &RecoveryArea,
     unused: &mut UnusedMemory,
 ) -> Result<(), TraceError> {
-    let arguments = image.mm.arg_start & !(PAGE - 1);
+    let arguments = image.mm_fields.arg_start & !(PAGE - 1);
     let mut batch = Batch::default();
     for vma in &image.layout.vmas {
         if vma.is_file_backed() {
             // A locked mapping refuses the advice and keeps its copies, which only costs memory.
             batch.push_optional(libc::SYS_madvise, [vma.start, vma.len(), libc::MADV_DONTNEED as u64]);
-        } else if image.mm.arg_start == 0 || !(vma.start..vma.end).contains(&arguments) {
-            unused.move_aside(remote, &mut batch, vma.start..vma.end)?;
+        } else if image.mm_fields.arg_start == 0 || !(vma.start..vma.end).contains(&arguments) {
+            unused.defer_unmap(remote, &mut batch, vma.start..vma.end)?;
         } else if vma.start < arguments {
-            unused.move_aside(remote, &mut batch, vma.start..arguments)?;
+            unused.defer_unmap(remote, &mut batch, vma.start..arguments)?;
         }
     }
     for page in area.pages() {
@@ -141,7 +141,7 @@ fn release_memory(
 #[must_use]
 pub fn deputy_action(number: i32, action: SignalAction) -> SignalAction {
     let handler = match action.handler {
-        handler @ (0 | IGNORE_HANDLER) => handler,
+        handler @ (0 | SIG_IGN_HANDLER) => handler,
         _ if signal::is_in(signal::IGNORED_BY_DEFAULT, number) => DUMMY_HANDLER,
         _ => 0,
     };
@@ -151,19 +151,19 @@ pub fn deputy_action(number: i32, action: SignalAction) -> SignalAction {
 impl Restorer<'_> {
     /// Unregisters the addresses that the kernel writes to, because their memory is about to be unmapped. With rseq
     /// still registered, the thread would get SIGSEGV at its next return to user mode.
-    fn unregister_addresses(&mut self, thread: &ThreadImage) -> Result<(), BuildError> {
+    fn unregister_thread_areas(&mut self, thread: &ThreadImage) -> Result<(), BuildError> {
         let rseq = thread.rseq;
         if rseq.pointer != 0 {
             let args = [rseq.pointer, u64::from(rseq.size), RSEQ_UNREGISTER, u64::from(rseq.signature)];
             self.remote.call_checked("unregistering rseq", libc::SYS_rseq, args)?;
         }
-        if thread.robust.0 != 0 {
+        if thread.robust_list.0 != 0 {
             self.remote.call_checked("clearing the robust futex list", libc::SYS_set_robust_list, [0, 24])?;
         }
         self.remote.call_checked("resetting clear_child_tid", libc::SYS_set_tid_address, [0; 6])?;
         self.remote.clear_stack_pointer();
         self.write_scratch_words(&[0, libc::SS_DISABLE as u64, 0])?;
-        let args = [self.reserved_region.scratch()];
+        let args = [self.reserved_region.scratch_address()];
         self.remote.call_checked("disabling the alternate signal stack", libc::SYS_sigaltstack, args)?;
         Ok(())
     }
@@ -182,13 +182,13 @@ impl Restorer<'_> {
     /// Fails if the process dies.
     pub fn set_action(&mut self, signal: i32, action: SignalAction) -> Result<(), BuildError> {
         self.write_scratch(0, &action.to_bytes())?;
-        let args = [u64::from(signal.unsigned_abs()), self.reserved_region.scratch(), 0, 8];
+        let args = [u64::from(signal.unsigned_abs()), self.reserved_region.scratch_address(), 0, 8];
         self.remote.call_checked("setting a signal action", libc::SYS_rt_sigaction, args)?;
         Ok(())
     }
 }
 
 const RSEQ_UNREGISTER: u64 = 1;
-const IGNORE_HANDLER: u64 = 1;
+const SIG_IGN_HANDLER: u64 = 1;
 const DUMMY_HANDLER: u64 = 2;
 const CHILD_REAPING_FLAGS: u64 = (libc::SA_NOCLDSTOP | libc::SA_NOCLDWAIT) as u64;

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use machine::pid::LocalPid;
 use machine::procfs;
-use machine::sys::ptrace::{OPTIONS, Resume, SigInfo};
+use machine::sys::ptrace::{BASE_OPTIONS, Resume, SigInfo};
 use machine::sys::wait::Event;
 
-use crate::back::timeouts::{TimedWait, tag_call};
+use crate::back::timeouts::{TimedWait, tag_with_deadline};
 use crate::leave::waits::Waits;
 use crate::process::call_site::{RecoveryArea, restart_spurious_eintr};
-use crate::process::remote::Remote;
+use crate::process::remote::Injector;
 use crate::process::tracee::{Running, Stopped, TraceError, Waiter};
 use crate::vdso::Vdso;
 
@@ -21,10 +21,10 @@ use crate::vdso::Vdso;
 pub enum FreezeError {
     /// The process has exited, or its thread list cannot be read.
     #[error("reading the threads of process {0}")]
-    Threads(LocalPid, #[source] io::Error),
+    ListThreads(LocalPid, #[source] io::Error),
     /// The process is stopped by job control.
     #[error("process {0} is stopped by signal {1}; continue it first (kill -CONT {0})")]
-    JobStopped(LocalPid, i32),
+    JobControlStop(LocalPid, i32),
     /// Threads appear faster than they can be stopped.
     #[error("process {0} creates threads faster than they can be stopped")]
     ThreadChurn(LocalPid),
@@ -32,7 +32,7 @@ pub enum FreezeError {
     #[error(
         "a thread of process {0} cannot be stopped; it is traced by a debugger, waits for a vfork child or sleeps in the kernel"
     )]
-    Thread(LocalPid, #[source] TraceError),
+    StopThread(LocalPid, #[source] TraceError),
 }
 
 /// A thread that was stopped by the freeze.
@@ -52,7 +52,7 @@ pub struct FrozenProcess {
     /// All threads: the leader first, then by thread ID.
     pub threads: Vec<FrozenThread>,
     /// The blocking calls that the threads were in just before the freeze, where their registers do not show this.
-    pub waits: Waits,
+    pub blocked_calls: Waits,
 }
 
 impl FrozenProcess {
@@ -62,11 +62,11 @@ impl FrozenProcess {
     /// Fails if a thread cannot be stopped; all others are then resumed.
     pub fn new(pid: LocalPid, waiter: &Waiter) -> Result<FrozenProcess, FreezeError> {
         let waits = Waits::read(pid);
-        let mut frozen = FrozenProcess { pid, threads: Vec::new(), waits };
+        let mut frozen = FrozenProcess { pid, threads: Vec::new(), blocked_calls: waits };
         let stopped = frozen.stop_all_threads(waiter);
         for thread in &frozen.threads {
             // A thread that has died fails the next step.
-            let _ = frozen.waits.confirm_deadline(pid, &thread.task);
+            let _ = frozen.blocked_calls.confirm_deadline(pid, &thread.task);
         }
         if let Err(error) = stopped {
             frozen.thaw();
@@ -78,18 +78,18 @@ impl FrozenProcess {
     /// Detaches from every thread, delivering the signal that was pending delivery. Fault signals are not resent,
     /// because the instruction raises them again.
     pub fn thaw(self) {
-        drop(self.thaw_with_waits());
+        drop(self.thaw_with_deadlines());
     }
 
     /// Resumes the process like [`FrozenProcess::thaw`]. The kernel restarts some timeouts from zero, so this returns
     /// the calls that will time out noticeably late unless the caller [ends them on time](crate::back::timeouts).
     /// Either way, the next freeze finds their original deadlines.
     #[must_use]
-    pub fn thaw_with_waits(self) -> Vec<TimedWait> {
+    pub fn thaw_with_deadlines(self) -> Vec<TimedWait> {
         let mut waits = Vec::new();
         for FrozenThread { task, signal } in self.threads {
             // Errors are ignored: a thread that has died need not be detached.
-            waits.extend(hide_interruption(self.pid, &task, &self.waits).unwrap_or_default());
+            waits.extend(restart_interrupted_call(self.pid, &task, &self.blocked_calls).unwrap_or_default());
             let _ = task.detach(signal.filter(|info| !info.is_fault()).map_or(0, |info| info.signo()));
         }
         waits
@@ -119,13 +119,13 @@ impl FrozenProcess {
         &mut self,
         area: &RecoveryArea,
         waiter: &Waiter,
-        inject: impl FnOnce(&mut Remote<'_>) -> Result<T, TraceError>,
+        inject: impl FnOnce(&mut Injector<'_>) -> Result<T, TraceError>,
     ) -> Result<T, TraceError> {
         if self.threads.is_empty() {
             return Err(TraceError::Died(self.pid));
         }
         let FrozenThread { task, signal } = self.threads.remove(0);
-        let mut remote = Remote::recoverable(waiter, task, area)?;
+        let mut remote = Injector::with_recovery(waiter, task, area)?;
         let result = inject(&mut remote)?;
         self.threads.insert(0, FrozenThread { task: remote.restore()?, signal });
         Ok(result)
@@ -135,7 +135,7 @@ impl FrozenProcess {
         let pid = self.pid;
         let mut seized = Vec::new();
         let stopped: HashSet<LocalPid> = self.threads.iter().map(|thread| thread.task.tid()).collect();
-        for tid in procfs::threads(pid).map_err(|error| FreezeError::Threads(pid, error))? {
+        for tid in procfs::threads(pid).map_err(|error| FreezeError::ListThreads(pid, error))? {
             if stopped.contains(&tid) {
                 continue;
             }
@@ -148,7 +148,7 @@ impl FrozenProcess {
                 Err(_) if tid != pid && has_exited(pid, tid) => {}
                 Err(error) => {
                     self.wait_for_stops(seized, waiter);
-                    return Err(FreezeError::Thread(pid, error));
+                    return Err(FreezeError::StopThread(pid, error));
                 }
             }
         }
@@ -168,12 +168,12 @@ impl FrozenProcess {
                     if let Event::Stop(signal) = event
                         && signal != libc::SIGTRAP
                     {
-                        failure = Some(FreezeError::JobStopped(self.pid, signal));
+                        failure = Some(FreezeError::JobControlStop(self.pid, signal));
                     }
                     self.threads.push(FrozenThread { task, signal });
                 }
                 Err(TraceError::Died(_)) => {}
-                Err(error) => failure = Some(FreezeError::Thread(self.pid, error)),
+                Err(error) => failure = Some(FreezeError::StopThread(self.pid, error)),
             }
         }
         failure
@@ -188,14 +188,14 @@ fn wait_for_stop(
     vdso: Option<&Vdso>,
     waiter: &Waiter,
 ) -> Result<(Stopped, Event), TraceError> {
-    let (mut task, mut event) = waiter.next(task)?;
+    let (mut task, mut event) = waiter.wait_for_stop(task)?;
     if event == Event::Stop(libc::SIGTRAP) {
         (task, event) = run_to_pending_signal(task, caught, waiter)?;
     }
     if let (Some(vdso), Event::Stop(libc::SIGTRAP)) = (vdso, event) {
         (task, event) = run_out_of_vdso(task, vdso, waiter)?;
     }
-    task.set_options(OPTIONS)?;
+    task.set_options(BASE_OPTIONS)?;
     Ok((task, event))
 }
 
@@ -206,18 +206,18 @@ fn run_to_pending_signal(
     caught: u64,
     waiter: &Waiter,
 ) -> Result<(Stopped, Event), TraceError> {
-    for _ in 0..EXTRA_STOPS_MAX {
-        let awaited = caught & !task.mask()?;
-        if awaited == 0 || !task.has_pending(awaited)? {
+    for _ in 0..RESTOP_ATTEMPTS_MAX {
+        let awaited = caught & !task.signal_mask()?;
+        if awaited == 0 || !task.has_pending_signal(awaited)? {
             break;
         }
         let running = task.resume(Resume::Cont, 0)?;
-        if let Some(event) = waiter.spin_for_event(&running, DELIVERY_TIMEOUT)? {
+        if let Some(event) = waiter.spin_for_event(&running, SIGNAL_STOP_TIMEOUT)? {
             return Ok((running.stopped(), event));
         }
         // Another thread has taken the signal, or the CPU is busy.
         running.interrupt()?;
-        let (stopped, event) = waiter.next(running)?;
+        let (stopped, event) = waiter.wait_for_stop(running)?;
         if event != Event::Stop(libc::SIGTRAP) {
             return Ok((stopped, event));
         }
@@ -230,13 +230,13 @@ fn run_to_pending_signal(
 /// fork in that time. A thread that does little but read clocks is finally taken where it is, which is safe except at
 /// two instructions; see [`crate::vdso`].
 fn run_out_of_vdso(mut task: Stopped, vdso: &Vdso, waiter: &Waiter) -> Result<(Stopped, Event), TraceError> {
-    for _ in 0..EXTRA_STOPS_MAX {
+    for _ in 0..RESTOP_ATTEMPTS_MAX {
         if !vdso.contains_thread(&task.registers()?) {
             break;
         }
         let running = task.resume(Resume::Cont, 0)?;
         running.interrupt()?;
-        let (stopped, event) = waiter.next(running)?;
+        let (stopped, event) = waiter.wait_for_stop(running)?;
         if event != Event::Stop(libc::SIGTRAP) {
             return Ok((stopped, event));
         }
@@ -247,7 +247,7 @@ fn run_out_of_vdso(mut task: Stopped, vdso: &Vdso, waiter: &Waiter) -> Result<(S
 
 /// Returns whether the process has more than `stopped_count` threads, not counting those that have exited.
 fn has_more_threads(pid: LocalPid, stopped_count: usize) -> bool {
-    let count = procfs::stat_field(pid, THREADS_FIELD).unwrap_or(0);
+    let count = procfs::stat_field(pid, STAT_THREADS_FIELD).unwrap_or(0);
     let more = usize::try_from(count).unwrap_or(usize::MAX).saturating_sub(stopped_count);
     let ended = || procfs::threads(pid).unwrap_or_default().into_iter().filter(|tid| has_exited(pid, *tid));
     more > 0 && more > ended().count()
@@ -255,7 +255,7 @@ fn has_more_threads(pid: LocalPid, stopped_count: usize) -> bool {
 
 /// Returns whether a thread is a zombie or no longer exists.
 fn has_exited(pid: LocalPid, tid: LocalPid) -> bool {
-    procfs::state(&format!("{pid}/task/{tid}")).map_or(true, |state| matches!(state, 'Z' | 'X'))
+    procfs::state_letter(&format!("{pid}/task/{tid}")).map_or(true, |state| matches!(state, 'Z' | 'X'))
 }
 
 /// Attaches to a thread. `homing end-waits` may be tracing it for a moment.
@@ -271,11 +271,16 @@ fn seize_with_retries(pid: LocalPid, tid: LocalPid) -> Result<Running, TraceErro
 
 /// Restarts a system call that returned early only because of the freeze. Its deadline, if it has one, is stored in the
 /// upper half of the call's number.
-fn hide_interruption(pid: LocalPid, task: &Stopped, waits: &Waits) -> Result<Option<TimedWait>, TraceError> {
+fn restart_interrupted_call(
+    pid: LocalPid,
+    task: &Stopped,
+    waits: &Waits,
+) -> Result<Option<TimedWait>, TraceError> {
     let (tid, registers) = (task.tid(), task.registers()?);
     let mut restartable = restart_spurious_eintr(registers);
     waits.restart_poll(tid, &mut restartable);
-    let wait = waits.deadline(tid).and_then(|deadline| tag_call(pid, tid, deadline, &mut restartable));
+    let wait =
+        waits.deadline(tid).and_then(|deadline| tag_with_deadline(pid, tid, deadline, &mut restartable));
     if restartable != registers {
         task.set_registers(&restartable)?;
     }
@@ -289,14 +294,14 @@ const SEIZE_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 const THREAD_LIST_PASSES_MAX: usize = 100;
 
 /// `num_threads` in proc(5)'s list for `stat`.
-const THREADS_FIELD: usize = 20;
+const STAT_THREADS_FIELD: usize = 20;
 
 /// Maximum number of times that a freeze resumes and stops a thread again to reach a point at which it can be captured.
 /// Each takes a few microseconds.
-const EXTRA_STOPS_MAX: usize = 20;
+const RESTOP_ATTEMPTS_MAX: usize = 20;
 
 /// How long to wait for a signal-delivery stop. A thread that has a CPU gets there within microseconds.
-const DELIVERY_TIMEOUT: Duration = Duration::from_millis(5);
+const SIGNAL_STOP_TIMEOUT: Duration = Duration::from_millis(5);
 
 #[cfg(test)]
 mod tests {
@@ -315,7 +320,7 @@ mod tests {
         }
         let task = Running::seize(LocalPid::new(child.id()), 0).unwrap();
         task.interrupt().unwrap();
-        let (task, event) = waiter.next(task).unwrap();
+        let (task, event) = waiter.wait_for_stop(task).unwrap();
         assert_eq!(event, Event::Stop(libc::SIGTRAP));
         (child, task)
     }

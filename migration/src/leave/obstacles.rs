@@ -28,7 +28,7 @@ pub fn find(pid: LocalPid) -> io::Result<Vec<String>> {
             tracer.parse::<LocalPid>().ok().and_then(|pid| procfs::command(pid).ok()).unwrap_or_default();
         reasons.push(format!("it is traced by process {tracer} ({name}); detach that tracer first"));
     }
-    if procfs::state(&task)? == 'T' {
+    if procfs::state_letter(&task)? == 'T' {
         reasons.push(format!("it is stopped; continue it first: kill -CONT {pid}"));
     }
     reasons.extend(self_imposed_obstacles(pid)?);
@@ -49,7 +49,7 @@ pub fn find(pid: LocalPid) -> io::Result<Vec<String>> {
 ///
 /// # Errors
 /// See [`find`].
-pub fn find_frozen(pid: impl KernelPid) -> io::Result<Vec<String>> {
+pub fn find_while_frozen(pid: impl KernelPid) -> io::Result<Vec<String>> {
     let pid = pid.local();
     let mut reasons = self_imposed_obstacles(pid)?;
     reasons.extend(clone_vm::find_child_sibling(pid).map(clone_vm_reason));
@@ -87,7 +87,7 @@ fn self_imposed_obstacles(pid: LocalPid) -> io::Result<Vec<String>> {
     if has_cpu_time_limit(pid)? {
         reasons.push("its CPU time is limited (ulimit -t); start it without the limit".to_owned());
     }
-    if procfs::state(&format!("{task}/task/{task}"))? == 'Z' {
+    if procfs::state_letter(&format!("{task}/task/{task}"))? == 'Z' {
         reasons.push("its main thread has ended while other threads still run".to_owned());
     }
     let count = threads.len();
@@ -180,8 +180,8 @@ fn waits_for_vfork(pid: LocalPid, tid: LocalPid) -> bool {
     let Some(Class::Special(Special::Clone(flags))) = row.map(|row| row.class) else { return false };
     let flags = match flags {
         CloneFlags::Fixed(flags) => flags.unsigned_abs().into(),
-        CloneFlags::Argument => call.args[0],
-        CloneFlags::Structure => {
+        CloneFlags::InFirstArg => call.args[0],
+        CloneFlags::InCloneArgs => {
             let memory = File::open(format!("/proc/{pid}/mem"));
             memory.and_then(|memory| read_words(&memory, call.args[0])).map_or(0, |[flags]| flags)
         }

@@ -29,9 +29,9 @@ pub(crate) fn is_in_our_ipc_namespace(pid: LocalPid) -> bool {
 /// freed.
 fn is_postgres_interlock(bytes: u64, address: u64, memory: &File) -> bool {
     let mut magic = [0; 4];
-    bytes <= INTERLOCK_BYTES_MAX
+    bytes <= POSTGRES_HEADER_BYTES_MAX
         && memory.read_exact_at(&mut magic, address).is_ok()
-        && u32::from_le_bytes(magic) == INTERLOCK_MAGIC
+        && u32::from_le_bytes(magic) == POSTGRES_MAGIC
 }
 
 /// Looks up the mode and size of a segment in the text of `/proc/sysvipc/shm`.
@@ -47,8 +47,8 @@ fn find_segment(table: &str, id: u64) -> Option<(u32, u64)> {
 const SHM_DEST: u32 = 0o1000;
 
 /// PostgreSQL's `PGShmemMagic`, and an upper bound for the size of its `PGShmemHeader`.
-const INTERLOCK_MAGIC: u32 = 679_834_894;
-const INTERLOCK_BYTES_MAX: u64 = 128;
+const POSTGRES_MAGIC: u32 = 679_834_894;
+const POSTGRES_HEADER_BYTES_MAX: u64 = 128;
 
 #[cfg(test)]
 mod tests {

@@ -15,25 +15,25 @@ use crate::travel::shared;
 
 /// A group of processes that share memory and so migrate together.
 #[derive(Debug, Default)]
-pub struct Sharers {
+pub struct SharingGroup {
     /// PIDs of the group, starting with the process whose move was requested.
     pub pids: Vec<LocalPid>,
     mappings: SharedMappings,
     /// Shared memory objects that other processes could obtain, because they have a name or are open somewhere.
-    files: BTreeSet<u64>,
+    openable_ids: BTreeSet<u64>,
     /// Processes outside the group that have one of the objects open.
-    outsiders: Vec<LocalPid>,
+    outside_holders: Vec<LocalPid>,
     /// All processes on this node at the time of the last search.
     searched_pids: BTreeSet<LocalPid>,
 }
 
-impl Sharers {
+impl SharingGroup {
     /// Finds all processes that share memory with this one, directly or transitively.
     ///
     /// # Errors
     /// Fails if the process has exited and its mappings cannot be read.
-    pub fn for_process(pid: LocalPid) -> io::Result<Sharers> {
-        let mut sharers = Sharers { pids: vec![pid], ..Sharers::default() };
+    pub fn for_process(pid: LocalPid) -> io::Result<SharingGroup> {
+        let mut sharers = SharingGroup { pids: vec![pid], ..SharingGroup::default() };
         sharers.search_processes(SharedMappings::for_process(pid)?)?;
         Ok(sharers)
     }
@@ -41,7 +41,7 @@ impl Sharers {
     /// Returns whether the group has any shared memory, even if only one process maps it.
     #[must_use]
     pub fn shares_memory(&self) -> bool {
-        !self.mappings.shared.is_empty()
+        !self.mappings.mapped_shared.is_empty()
     }
 
     /// Adds the processes that have joined the group since the last search, and returns whether there were any. Call it
@@ -62,7 +62,7 @@ impl Sharers {
     fn search_processes(&mut self, current: SharedMappings) -> io::Result<bool> {
         // Memory that cannot be opened spreads only by fork, so a process that lacked it at the last search still lacks
         // it.
-        let may_have_spread = !self.files.is_empty() || !current.is_subset_of(&self.mappings);
+        let may_have_spread = !self.openable_ids.is_empty() || !current.is_subset_of(&self.mappings);
         let (previously_searched, member_count) = (std::mem::take(&mut self.searched_pids), self.pids.len());
         self.mappings = current;
         if self.shares_memory() {
@@ -93,42 +93,42 @@ impl Sharers {
 
     /// Determines which of the shared objects other processes can open or have open.
     fn find_openable_objects(&mut self) {
-        let SharedMappings { shared, openable, .. } = &self.mappings;
+        let SharedMappings { mapped_shared: shared, openable_ids: openable, .. } = &self.mappings;
         if openable.is_empty() {
-            (self.files, self.outsiders) = Default::default();
+            (self.openable_ids, self.outside_holders) = Default::default();
             return;
         }
         let has_name = |memory: &u64| {
             let file = shared.get(memory).and_then(|memory| fs::metadata(memory).ok());
             file.is_some_and(|file| file.nlink() > 0)
         };
-        self.files = openable.iter().copied().filter(has_name).collect();
+        self.openable_ids = openable.iter().copied().filter(has_name).collect();
         // Skip this process: the warden opens the objects for the migration.
         let others = self.searched_pids.iter().filter(|pid| **pid != LocalPid::own());
-        let open: Vec<LocalPid> = others.copied().filter(|pid| has_open(*pid, openable)).collect();
+        let open: Vec<LocalPid> = others.copied().filter(|pid| has_any_open(*pid, openable)).collect();
         if !open.is_empty() {
-            self.files.extend(openable);
+            self.openable_ids.extend(openable);
         }
-        self.outsiders =
+        self.outside_holders =
             open.into_iter().filter(|pid| !self.pids.contains(pid) && !is_exiting(*pid)).collect();
     }
 
     /// Returns the reasons, if any, why the shared memory itself cannot migrate.
     #[must_use]
     pub fn obstacles(&self) -> Vec<String> {
-        let SharedMappings { shared, private, .. } = &self.mappings;
+        let SharedMappings { mapped_shared: shared, mapped_private: private, .. } = &self.mappings;
         let mut reasons = Vec::new();
         if private.iter().any(|memory| shared.contains_key(memory)) {
             reasons.push("one process has a private mapping of memory that others share".to_owned());
         }
-        for memory in self.files.iter().filter_map(|memory| shared.get(memory)) {
+        for memory in self.openable_ids.iter().filter_map(|memory| shared.get(memory)) {
             // An object that has disappeared by now is noticed when the processes are frozen.
             let seals = File::open(memory).ok().and_then(|file| fcntl_get_seals(file).ok());
             if seals.is_some_and(|seals| seals.intersects(SealFlags::WRITE | SealFlags::FUTURE_WRITE)) {
                 reasons.push("its shared memory is sealed (F_SEAL_WRITE)".to_owned());
             }
         }
-        reasons.extend(self.outsiders.iter().map(|outsider| {
+        reasons.extend(self.outside_holders.iter().map(|outsider| {
             let name = procfs::command(*outsider).unwrap_or_default();
             format!("process {outsider} ({name}) has its shared memory open as a file")
         }));
@@ -138,8 +138,8 @@ impl Sharers {
     /// Returns the number of bytes allocated to the shared memory.
     #[must_use]
     pub fn shared_bytes(&self) -> u64 {
-        let sizes = self.mappings.shared.values().filter_map(|memory| fs::metadata(memory).ok());
-        sizes.map(|file| file.blocks() * BLOCK_BYTES).sum()
+        let sizes = self.mappings.mapped_shared.values().filter_map(|memory| fs::metadata(memory).ok());
+        sizes.map(|file| file.blocks() * STAT_BLOCK_BYTES).sum()
     }
 }
 
@@ -147,9 +147,9 @@ impl Sharers {
 ///
 /// # Errors
 /// If its mappings cannot be read.
-pub fn memory_ids(pid: impl KernelPid) -> io::Result<Vec<u64>> {
+pub fn shared_memory_ids(pid: impl KernelPid) -> io::Result<Vec<u64>> {
     let pid = pid.local();
-    Ok(SharedMappings::for_process(pid)?.shared.into_keys().collect())
+    Ok(SharedMappings::for_process(pid)?.mapped_shared.into_keys().collect())
 }
 
 /// Returns whether a process has exited, or is exiting and has already released its memory.
@@ -167,20 +167,20 @@ pub fn is_used_by_others(memory: u64, members: &[LocalPid]) -> bool {
     let mut others = others.filter(|pid| !members.contains(pid) && *pid != LocalPid::own());
     let has_mapped = |pid| {
         SharedMappings::for_process(pid)
-            .is_ok_and(|it| it.shared.contains_key(&memory) || it.private.contains(&memory))
+            .is_ok_and(|it| it.mapped_shared.contains_key(&memory) || it.mapped_private.contains(&memory))
     };
-    others.any(|pid| has_mapped(pid) || has_open(pid, &BTreeSet::from([memory])))
+    others.any(|pid| has_mapped(pid) || has_any_open(pid, &BTreeSet::from([memory])))
 }
 
 /// The shareable memory objects that one or more processes have mapped.
 #[derive(Debug, Default)]
 struct SharedMappings {
     /// Objects mapped shared, by ID, each with a path through which it can be opened.
-    shared: BTreeMap<u64, PathBuf>,
+    mapped_shared: BTreeMap<u64, PathBuf>,
     /// Those of the shared objects that a process can have open as a file.
-    openable: BTreeSet<u64>,
+    openable_ids: BTreeSet<u64>,
     /// Objects mapped privately, so that other processes do not see the writes.
-    private: BTreeSet<u64>,
+    mapped_private: BTreeSet<u64>,
 }
 
 impl SharedMappings {
@@ -191,12 +191,12 @@ impl SharedMappings {
         for map in procfs::maps(pid)?.into_iter().filter(is_comparable) {
             if let Some(memory) = shared::id_of_mapping(pid, &map) {
                 let path = format!("/proc/{pid}/map_files/{:x}-{:x}", map.start, map.end);
-                mappings.shared.insert(memory, path.into());
+                mappings.mapped_shared.insert(memory, path.into());
                 if shared::is_openable_as_file(&map) {
-                    mappings.openable.insert(memory);
+                    mappings.openable_ids.insert(memory);
                 }
             } else if let Some(memory) = shared::id_of_mapping(pid, &MapLine { shared: true, ..map }) {
-                mappings.private.insert(memory);
+                mappings.mapped_private.insert(memory);
             }
         }
         Ok(mappings)
@@ -205,27 +205,27 @@ impl SharedMappings {
     /// Returns whether either set of mappings includes a memory object that the other maps with `MAP_SHARED`.
     fn shares_with(&self, other: &SharedMappings) -> bool {
         let sees = |one: &SharedMappings, other: &SharedMappings| {
-            let mut all = one.shared.keys().chain(&one.private);
-            all.any(|memory| other.shared.contains_key(memory))
+            let mut all = one.mapped_shared.keys().chain(&one.mapped_private);
+            all.any(|memory| other.mapped_shared.contains_key(memory))
         };
         sees(self, other) || sees(other, self)
     }
 
     fn is_subset_of(&self, other: &SharedMappings) -> bool {
-        self.shared.keys().all(|memory| other.shared.contains_key(memory))
-            && self.private.is_subset(&other.private)
+        self.mapped_shared.keys().all(|memory| other.mapped_shared.contains_key(memory))
+            && self.mapped_private.is_subset(&other.mapped_private)
     }
 
     fn merge(&mut self, mut other: SharedMappings) {
-        self.shared.append(&mut other.shared);
-        self.openable.append(&mut other.openable);
-        self.private.append(&mut other.private);
+        self.mapped_shared.append(&mut other.mapped_shared);
+        self.openable_ids.append(&mut other.openable_ids);
+        self.mapped_private.append(&mut other.mapped_private);
     }
 }
 
 /// Returns whether a process has one of these shared objects open as a file.
 #[must_use]
-pub fn has_open(pid: LocalPid, memories: &BTreeSet<u64>) -> bool {
+pub fn has_any_open(pid: LocalPid, memories: &BTreeSet<u64>) -> bool {
     open_memory_ids(pid).any(|number| memories.contains(&number))
 }
 
@@ -245,7 +245,7 @@ pub(super) fn all_pids() -> io::Result<BTreeSet<LocalPid>> {
 }
 
 /// Unit of `st_blocks`.
-const BLOCK_BYTES: u64 = 512;
+const STAT_BLOCK_BYTES: u64 = 512;
 
 #[cfg(test)]
 mod tests;

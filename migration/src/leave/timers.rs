@@ -10,7 +10,7 @@ use crate::leave::capture::CaptureError;
 use crate::leave::freeze::FrozenProcess;
 use crate::process::call_site::RecoveryArea;
 use crate::process::memory::{open_memory, read_words};
-use crate::process::remote::Remote;
+use crate::process::remote::Injector;
 use crate::process::scratch;
 use crate::process::tracee::{TraceError, Waiter};
 
@@ -18,7 +18,7 @@ use crate::process::tracee::{TraceError, Waiter};
 ///
 /// Go and interactive shells catch every fatal signal, even SIGXFSZ, so their handlers suggest nothing.
 #[must_use]
-pub fn is_likely_in_use(pid: LocalPid) -> bool {
+pub fn may_use_cpu_timer(pid: LocalPid) -> bool {
     let caught = procfs::signals(pid).unwrap_or_default().caught;
     let timer_signals = bit(libc::SIGPROF) | bit(libc::SIGVTALRM);
     let catch_all = timer_signals | bit(libc::SIGXFSZ);
@@ -35,7 +35,7 @@ pub fn has_running_timer(
     waiter: &Waiter,
 ) -> Result<bool, CaptureError> {
     let pid = frozen.pid;
-    let memory = open_memory(pid).map_err(|error| CaptureError::Proc(pid, error))?;
+    let memory = open_memory(pid).map_err(|error| CaptureError::Procfs(pid, error))?;
     // The thread is restored even if a call fails.
     let is_running = frozen.inject_in_leader(area, waiter, |remote| {
         Ok(scratch::map(remote, &memory).and_then(|scratch| {
@@ -48,7 +48,7 @@ pub fn has_running_timer(
 
 /// Returns whether `ITIMER_VIRTUAL` or `ITIMER_PROF` is running. The injected `getitimer` calls write to `scratch`.
 pub(super) fn is_any_running(
-    remote: &mut Remote<'_>,
+    remote: &mut Injector<'_>,
     memory: &File,
     scratch: u64,
 ) -> Result<bool, TraceError> {

@@ -11,7 +11,7 @@ use machine::sys::Errno;
 
 use crate::addresses::STAGING_AREA_START;
 use crate::process::batch::Batch;
-use crate::process::remote::{Remote, mremap_args};
+use crate::process::remote::{Injector, mremap_args};
 use crate::process::reserved_region::ReservedRegion;
 use crate::process::tracee::TraceError;
 use crate::travel::image::Layout;
@@ -20,7 +20,7 @@ use crate::travel::layout::free_range_excluding;
 /// The memory of one deputy that still has to be freed.
 #[derive(Debug)]
 pub struct UnusedMemory {
-    pending: Vec<Range<u64>>,
+    to_free: Vec<Range<u64>>,
     /// The remaining free address range to which the deputy's unused mappings are moved until they are unmapped.
     free_space: Range<u64>,
     /// Bytes to free per call. It adapts: small for populated memory, large for a mere reservation.
@@ -29,7 +29,7 @@ pub struct UnusedMemory {
 
 impl Default for UnusedMemory {
     fn default() -> UnusedMemory {
-        UnusedMemory { pending: Vec::new(), free_space: 0..0, chunk_bytes: CHUNK_BYTES_MIN }
+        UnusedMemory { to_free: Vec::new(), free_space: 0..0, chunk_bytes: CHUNK_BYTES_MIN }
     }
 }
 
@@ -47,14 +47,14 @@ impl UnusedMemory {
 
     /// Moves a range aside to be freed later. A small range is unmapped with the batch instead, and one that cannot be
     /// moved is unmapped immediately.
-    pub(crate) fn move_aside(
+    pub(crate) fn defer_unmap(
         &mut self,
-        remote: &mut Remote<'_>,
+        remote: &mut Injector<'_>,
         batch: &mut Batch,
         from: Range<u64>,
     ) -> Result<(), TraceError> {
         let size = from.end - from.start;
-        if size < MOVE_ASIDE_BYTES_MIN || self.free_space.end - self.free_space.start < size {
+        if size < DEFERRED_BYTES_MIN || self.free_space.end - self.free_space.start < size {
             batch.push_optional(libc::SYS_munmap, [from.start, size]);
             return Ok(());
         }
@@ -68,33 +68,33 @@ impl UnusedMemory {
             return unmap(remote, &moved_range);
         }
         self.free_space.start = moved_range.end;
-        self.pending.push(moved_range);
+        self.to_free.push(moved_range);
         Ok(())
     }
 
     /// Returns whether all of the deputy's unused memory has been freed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.pending.is_empty()
+        self.to_free.is_empty()
     }
 
     /// Returns whether any memory that is not yet freed overlaps this range.
     #[must_use]
     pub fn overlaps(&self, range: &Range<u64>) -> bool {
-        self.pending.iter().any(|moved_range| moved_range.start < range.end && range.start < moved_range.end)
+        self.to_free.iter().any(|moved_range| moved_range.start < range.end && range.start < moved_range.end)
     }
 
     /// Frees memory until `budget` is used up or none is left. At least one chunk is always freed.
     ///
     /// # Errors
     /// Fails if the deputy dies.
-    pub fn free(&mut self, remote: &mut Remote<'_>, budget: Duration) -> Result<(), TraceError> {
+    pub fn free(&mut self, remote: &mut Injector<'_>, budget: Duration) -> Result<(), TraceError> {
         let started_at = Instant::now();
         loop {
-            let Some(moved_range) = self.pending.last_mut() else { return Ok(()) };
+            let Some(moved_range) = self.to_free.last_mut() else { return Ok(()) };
             let (chunk, chunk_started_at) = (split_off_end(moved_range, self.chunk_bytes), Instant::now());
             if moved_range.is_empty() {
-                self.pending.pop();
+                self.to_free.pop();
             }
             unmap(remote, &chunk)?;
             let is_quick = chunk_started_at.elapsed() < CHUNK_TIME_TARGET;
@@ -116,7 +116,7 @@ fn split_off_end(moved_range: &mut Range<u64>, bytes: u64) -> Range<u64> {
 }
 
 /// Unmaps a range. A failure only leaks the memory until the process comes home or exits.
-fn unmap(remote: &mut Remote<'_>, range: &Range<u64>) -> Result<(), TraceError> {
+fn unmap(remote: &mut Injector<'_>, range: &Range<u64>) -> Result<(), TraceError> {
     let unmapped = remote.call(libc::SYS_munmap, [range.start, range.end - range.start])?;
     if let Err(Errno(errno)) = unmapped {
         tracing::warn!(errno, ?range, "cannot free a deputy's unused memory");
@@ -126,7 +126,7 @@ fn unmap(remote: &mut Remote<'_>, range: &Range<u64>) -> Result<(), TraceError> 
 
 /// Minimum size of an unused range that is moved to another address and unmapped later. Smaller ones take at most half
 /// a millisecond to unmap.
-const MOVE_ASIDE_BYTES_MIN: u64 = 6 << 20;
+const DEFERRED_BYTES_MIN: u64 = 6 << 20;
 
 /// Minimum number of bytes that one `munmap` frees, which takes 0.1 ms if they are populated.
 const CHUNK_BYTES_MIN: u64 = 1 << 20;
@@ -148,7 +148,7 @@ mod tests {
             start: range.start,
             end: range.end,
             protection: 3,
-            backing: Backing::Zero,
+            backing: Backing::Anonymous,
             advice: Default::default(),
         };
         Layout { vmas: vmas.iter().map(vma).collect(), ..Layout::default() }
@@ -184,7 +184,7 @@ mod tests {
     #[test]
     fn overlap_with_pending_memory_is_detected() {
         let unused =
-            UnusedMemory { pending: vec![0x1000..0x2000, 0x8000..0x9000], ..UnusedMemory::default() };
+            UnusedMemory { to_free: vec![0x1000..0x2000, 0x8000..0x9000], ..UnusedMemory::default() };
         assert!(unused.overlaps(&(0x1fff..0x3000)) && unused.overlaps(&(0..0xffff)));
         assert!(!unused.overlaps(&(0x2000..0x8000)));
     }

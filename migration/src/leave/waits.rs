@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use machine::pid::LocalPid;
 use machine::procfs;
-use machine::sys::ptrace::{NO_CALL, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers};
+use machine::sys::ptrace::{ERESTARTNOHAND, NO_CALL, RESTART_BLOCK, Registers};
 use syscalls::at_home::may_fail_with_eintr_on_stop;
 use syscalls::timeouts::{self, RESTART_SYSCALL_NR, identify_restarted_call};
 
@@ -61,18 +61,19 @@ impl Waits {
         let (tid, registers) = (task.tid(), task.registers()?);
         let is_waiting = deadline::is_interruption(registers.rax.cast_signed());
         if let Some(nr) = deadline::untagged_call_number(&registers) {
-            let plain = without_tag(registers, nr);
+            let plain = without_deadline_tag(registers, nr);
             let tag = registers.orig_rax - nr + if nr == RESTART_SYSCALL_NR { POLL } else { nr };
             let wait = self.0.entry(tid).or_default();
             wait.has_late_timeout = nr != RESTART_SYSCALL_NR;
-            wait.deadline =
-                Deadline::from_tag(pid, &Registers { orig_rax: tag, ..registers }).filter(|_| is_waiting);
+            wait.deadline = Deadline::from_tagged_nr(pid, &Registers { orig_rax: tag, ..registers })
+                .filter(|_| is_waiting);
             return task.set_registers(&plain);
         }
         if let Some(wait) = self.0.get_mut(&tid) {
             // The thread has not run if the ptrace stop is its only sleep since the measurement.
-            let has_not_run =
-                || procfs::sleep_count(pid, tid) == wait.sleep_count.map(|sleep_count| sleep_count + 1);
+            let has_not_run = || {
+                procfs::voluntary_switches(pid, tid) == wait.sleep_count.map(|sleep_count| sleep_count + 1)
+            };
             wait.deadline =
                 wait.deadline.filter(|it| is_waiting && it.nr == registers.orig_rax && has_not_run());
         }
@@ -87,25 +88,23 @@ impl Waits {
         if registers.rax.cast_signed() != RESTART_BLOCK || registers.orig_rax != POLL || deadline.nr != POLL {
             return;
         }
-        registers.rax = RESTART_WITHOUT_HANDLER.cast_unsigned();
+        registers.rax = ERESTARTNOHAND.cast_unsigned();
         if !has_late_timeout {
             // The restart block has the right deadline, but a deputy cannot use that block for a long array, so a later
             // departure needs the tag. The kernel's own restart would drop it, so name `restart_syscall` directly.
-            registers.orig_rax = Deadline { nr: RESTART_SYSCALL_NR, ..*deadline }.tag();
+            registers.orig_rax = Deadline { nr: RESTART_SYSCALL_NR, ..*deadline }.tagged_nr();
         }
     }
 }
 
 /// Returns the registers of a thread in system call `nr`, as they would be if no deadline were stored in the upper half
 /// of the call's number.
-fn without_tag(registers: Registers, nr: u64) -> Registers {
+fn without_deadline_tag(registers: Registers, nr: u64) -> Registers {
     if registers.rax == registers.orig_rax {
         // The kernel has set the call up for its restart already.
         return Registers { rax: nr, orig_rax: nr, ..registers };
     }
-    if nr == RESTART_SYSCALL_NR
-        && [RESTART_BLOCK, RESTART_WITHOUT_HANDLER].contains(&registers.rax.cast_signed())
-    {
+    if nr == RESTART_SYSCALL_NR && [RESTART_BLOCK, ERESTARTNOHAND].contains(&registers.rax.cast_signed()) {
         return Registers { rax: RESTART_BLOCK.cast_unsigned(), orig_rax: POLL, ..registers };
     }
     Registers { orig_rax: nr, ..registers }
@@ -121,12 +120,12 @@ pub(super) fn make_restart_portable(
     waits: Option<&Waits>,
 ) -> RemainingTimeout {
     if registers.orig_rax == NO_CALL {
-        return RemainingTimeout::Whole;
+        return RemainingTimeout::Original;
     }
     let original_of = |number| match (number, waits) {
         (RESTART_SYSCALL_NR, Some(waits)) => waits.original_nr(tid, registers.rip),
         // The other calls with a restart block are forwarded, so a guest's kernel never restarts them.
-        (RESTART_SYSCALL_NR, None) => Some(FUTEX),
+        (RESTART_SYSCALL_NR, None) => Some(SYS_FUTEX),
         _ => Some(number),
     };
     match (registers.rax.cast_signed(), original_of(registers.orig_rax)) {
@@ -134,31 +133,31 @@ pub(super) fn make_restart_portable(
         (RESTART_BLOCK, Some(nr)) if timeouts::may_return_early(nr, &registers.arguments()) => {
             registers.rax = 0;
             registers.orig_rax = NO_CALL;
-            RemainingTimeout::Whole
+            RemainingTimeout::Original
         }
         // Such calls never run at a guest: the restart block is in the thread at home, where the call is continued.
         (RESTART_BLOCK, Some(nr)) if timeouts::has_restart_block_at_home(nr) && waits.is_none() => {
-            RemainingTimeout::Whole
+            RemainingTimeout::Original
         }
         (RESTART_BLOCK, Some(nr)) => {
             // As with a restart block, a handler that runs first ends the call with EINTR.
-            registers.rax = RESTART_WITHOUT_HANDLER.cast_unsigned();
+            registers.rax = ERESTARTNOHAND.cast_unsigned();
             registers.orig_rax = nr;
             let is_kept_at_home = timeouts::has_restart_block_at_home(nr);
-            if is_kept_at_home { RemainingTimeout::AtHome } else { RemainingTimeout::Whole }
+            if is_kept_at_home { RemainingTimeout::InRestartBlock } else { RemainingTimeout::Original }
         }
         // The original call is unknown, so the program can only be given EINTR.
         (RESTART_BLOCK, None) => {
             registers.rax = EINTR.cast_unsigned();
             registers.orig_rax = NO_CALL;
-            RemainingTimeout::Whole
+            RemainingTimeout::Original
         }
         (EINTR, _) if may_fail_with_eintr_on_stop(registers.orig_rax) => {
             // Restart the call, unless a signal handler runs first; then it still fails with EINTR.
-            registers.rax = RESTART_WITHOUT_HANDLER.cast_unsigned();
+            registers.rax = ERESTARTNOHAND.cast_unsigned();
             measured_remaining_timeout(registers, tid, waits)
         }
-        _ => RemainingTimeout::Whole,
+        _ => RemainingTimeout::Original,
     }
 }
 
@@ -170,10 +169,10 @@ fn measured_remaining_timeout(
     waits: Option<&Waits>,
 ) -> RemainingTimeout {
     match waits.and_then(|waits| waits.deadline(tid)) {
-        Some(deadline) if timeouts::untracked_timeout_arg(registers.orig_rax).is_some() => {
-            RemainingTimeout::Left(u64::try_from(deadline.left().as_nanos()).unwrap_or(u64::MAX))
+        Some(deadline) if timeouts::unsaved_timeout_arg_index(registers.orig_rax).is_some() => {
+            RemainingTimeout::Nanos(u64::try_from(deadline.left().as_nanos()).unwrap_or(u64::MAX))
         }
-        _ => RemainingTimeout::Whole,
+        _ => RemainingTimeout::Original,
     }
 }
 
@@ -186,7 +185,7 @@ fn inspect_thread(pid: LocalPid, tid: LocalPid) -> Option<ThreadWait> {
     }
     let mut sleep_count = None;
     let deadline = Deadline::for_call(pid, (call.nr, &call.args), || {
-        sleep_count = procfs::sleep_count(pid, tid);
+        sleep_count = procfs::voluntary_switches(pid, tid);
         waited_ns(pid, tid).map(Duration::from_nanos)
     })?;
     Some(ThreadWait { rip: call.rip, deadline: Some(deadline), sleep_count, ..ThreadWait::default() })
@@ -229,10 +228,10 @@ impl BlockedCall {
 fn waited_ns(pid: LocalPid, tid: LocalPid) -> Option<u64> {
     let since = exec_start_ns(&format!("/proc/{pid}/task/{tid}"))?;
     let stat = procfs::read_text(format!("/proc/{pid}/task/{tid}/stat")).ok()?;
-    let cpu = procfs::parse_stat_field(&stat, CPU_FIELD)?;
+    let cpu = procfs::parse_stat_field(&stat, STAT_CPU_FIELD)?;
     let now = machine::sys::clock::run_on_cpu(cpu, || exec_start_ns("/proc/thread-self")).ok()??;
     // The kernel resets `exec_start` to zero when it wakes a thread on another CPU.
-    let is_still_asleep = procfs::state(&format!("{pid}/task/{tid}")).is_ok_and(|state| state == 'S');
+    let is_still_asleep = procfs::state_letter(&format!("{pid}/task/{tid}")).is_ok_and(|state| state == 'S');
     now.checked_sub(since).filter(|_| since != 0 && is_still_asleep)
 }
 
@@ -245,10 +244,10 @@ fn exec_start_ns(task: &str) -> Option<u64> {
 }
 
 /// Number of the `processor` field in `/proc/PID/stat`; see proc(5).
-const CPU_FIELD: usize = 39;
+const STAT_CPU_FIELD: usize = 39;
 
 const EINTR: i64 = -4;
-const FUTEX: u64 = libc::SYS_futex.cast_unsigned();
+const SYS_FUTEX: u64 = libc::SYS_futex.cast_unsigned();
 const POLL: u64 = libc::SYS_poll.cast_unsigned();
 
 #[cfg(test)]

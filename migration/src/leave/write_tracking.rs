@@ -9,7 +9,7 @@ use machine::sys::{Errno, fds, kernel, pidfd, uffd};
 use crate::leave::freeze::FrozenProcess;
 use crate::process::call_site::RecoveryArea;
 use crate::process::memory::{open_memory, read_words, write_words};
-use crate::process::remote::Remote;
+use crate::process::remote::Injector;
 use crate::process::scratch;
 use crate::process::tracee::{TraceError, Waiter};
 use crate::travel::uffd_events::UffdEvents;
@@ -27,20 +27,20 @@ pub fn start_write_tracking(
 ) -> Result<Option<UffdEvents>, TraceError> {
     let pid = frozen.pid;
     let opened = frozen.inject_in_leader(area, waiter, |remote| {
-        if !kernel::tracks_writes() {
-            return open_by_device(remote, pid);
+        if !kernel::has_async_write_tracking() {
+            return open_uffd_by_device(remote, pid);
         }
         // A user-mode-only userfaultfd needs no privileges, and still tracks writes by the kernel.
         let flags = libc::O_CLOEXEC | libc::O_NONBLOCK | uffd::USER_MODE_ONLY;
         inject_open(remote, pid, libc::SYS_userfaultfd, [flags as u64, 0, 0])
     })?;
-    let enabled = opened.filter(|fd| uffd::enable_features(fd.as_fd(), uffd::Purpose::Tracking).is_ok());
+    let enabled = opened.filter(|fd| uffd::enable_features(fd.as_fd(), uffd::Purpose::TrackWrites).is_ok());
     Ok(enabled.and_then(|fd| UffdEvents::new(fd).ok()))
 }
 
 /// Injects a call that returns a descriptor, and moves that descriptor from the program into this process.
 fn inject_open(
-    remote: &mut Remote<'_>,
+    remote: &mut Injector<'_>,
     pid: LocalPid,
     nr: i64,
     args: [u64; 3],
@@ -58,7 +58,7 @@ fn duplicate_fd(pid: LocalPid, number: u64) -> Result<OwnedFd, Errno> {
 /// Opens the userfaultfd through `/dev/userfaultfd` (Linux 6.1), whose descriptor is passed to the program temporarily.
 /// Where writes are reported as faults, kernel-mode faults must be handled too, or a `read` into the program's memory
 /// would fail; and only root may request that.
-fn open_by_device(remote: &mut Remote<'_>, pid: LocalPid) -> Result<Option<OwnedFd>, TraceError> {
+fn open_uffd_by_device(remote: &mut Injector<'_>, pid: LocalPid) -> Result<Option<OwnedFd>, TraceError> {
     let Ok(device) = File::options().read(true).write(true).open(USERFAULTFD_DEVICE) else { return Ok(None) };
     let Ok(memory) = open_memory(pid) else { return Ok(None) };
     let scratch_at = scratch::map(remote, &memory)?;
@@ -75,7 +75,7 @@ fn open_by_device(remote: &mut Remote<'_>, pid: LocalPid) -> Result<Option<Owned
 
 /// Passes a descriptor to the program over a socket pair created in it. Returns the descriptor's number in the program.
 fn pass_descriptor(
-    remote: &mut Remote<'_>,
+    remote: &mut Injector<'_>,
     pid: LocalPid,
     (memory, scratch_at): (&File, u64),
     file: &File,
@@ -87,7 +87,7 @@ fn pass_descriptor(
     let sent =
         duplicate_fd(pid, sending_fd).and_then(|socket| fds::send(socket.as_fd(), &[0], Some(file.as_fd())));
     // A `struct msghdr` for one data byte and one passed descriptor.
-    let message = [0, 0, scratch_at + IOVEC_OFFSET, 1, scratch_at + CONTROL_OFFSET, CONTROL_BYTES, 0];
+    let message = [0, 0, scratch_at + IOVEC_OFFSET, 1, scratch_at + CMSG_OFFSET, CMSG_BYTES, 0];
     let vector = [scratch_at + DATA_OFFSET, 1];
     let written = write_words(memory, scratch_at, &message)
         .and_then(|()| write_words(memory, scratch_at + IOVEC_OFFSET, &vector));
@@ -97,9 +97,9 @@ fn pass_descriptor(
         let got = remote.call(libc::SYS_recvmsg, [receiving_fd, scratch_at, flags])?;
         // A program at its descriptor limit receives only the data byte.
         if got.is_ok()
-            && let Ok([length]) = read_words(memory, scratch_at + CONTROL_LENGTH_OFFSET)
-            && let Ok([data]) = read_words(memory, scratch_at + CONTROL_OFFSET + CONTROL_HEADER_BYTES)
-            && length > CONTROL_HEADER_BYTES
+            && let Ok([length]) = read_words(memory, scratch_at + MSG_CONTROLLEN_OFFSET)
+            && let Ok([data]) = read_words(memory, scratch_at + CMSG_OFFSET + CMSG_HEADER_BYTES)
+            && length > CMSG_HEADER_BYTES
         {
             number = Some(data & 0xffff_ffff);
         }
@@ -115,10 +115,10 @@ const USERFAULTFD_DEVICE: &str = "/dev/userfaultfd";
 const USERFAULTFD_IOC_NEW: u64 = 0xaa00;
 
 // Offsets in the scratch page: `msg_controllen` within the 56-byte `struct msghdr`, and the buffers that follow it.
-const CONTROL_LENGTH_OFFSET: u64 = 40;
+const MSG_CONTROLLEN_OFFSET: u64 = 40;
 const IOVEC_OFFSET: u64 = 64;
 const DATA_OFFSET: u64 = 80;
-const CONTROL_OFFSET: u64 = 96;
+const CMSG_OFFSET: u64 = 96;
 /// `CMSG_SPACE` for one descriptor, and the size of the `cmsghdr` that precedes it.
-const CONTROL_BYTES: u64 = 24;
-const CONTROL_HEADER_BYTES: u64 = 16;
+const CMSG_BYTES: u64 = 24;
+const CMSG_HEADER_BYTES: u64 = 16;

@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt;
 use machine::sys::Errno;
 
 use crate::process::memory::open_memory;
-use crate::process::remote::{Remote, pad_args, syscall_result};
+use crate::process::remote::{Injector, pad_args, syscall_result};
 use crate::process::tracee::TraceError;
 
 /// A list of calls to inject, whose arguments do not depend on each other's results.
@@ -18,7 +18,7 @@ pub(crate) struct Batch(Vec<InjectedCall>);
 #[derive(Debug)]
 struct InjectedCall {
     /// Description for the error message if the call must succeed; `None` if it may fail.
-    what: Option<&'static str>,
+    error_context: Option<&'static str>,
     nr: i64,
     args: [u64; 6],
 }
@@ -26,24 +26,24 @@ struct InjectedCall {
 impl Batch {
     /// Adds a call that must succeed. Later calls are executed even if it fails.
     pub(crate) fn push_required<const N: usize>(&mut self, what: &'static str, nr: i64, args: [u64; N]) {
-        self.0.push(InjectedCall { what: Some(what), nr, args: pad_args(args) });
+        self.0.push(InjectedCall { error_context: Some(what), nr, args: pad_args(args) });
     }
 
     /// Adds a system call whose failure does not fail the batch.
     pub(crate) fn push_optional<const N: usize>(&mut self, nr: i64, args: [u64; N]) {
-        self.0.push(InjectedCall { what: None, nr, args: pad_args(args) });
+        self.0.push(InjectedCall { error_context: None, nr, args: pad_args(args) });
     }
 
     /// Injects the system calls into a thread, using the `syscall` instruction in the reserved region. For all but the
     /// smallest batches, no program code may be running in that address space.
-    pub(crate) fn run(self, remote: &mut Remote<'_>) -> Result<(), TraceError> {
+    pub(crate) fn run(self, remote: &mut Injector<'_>) -> Result<(), TraceError> {
         self.run_with(remote, |_| ())
     }
 
     /// Like [`Batch::run`], but also reports to `on_result`, in order, whether each call succeeded.
     pub(crate) fn run_with(
         self,
-        remote: &mut Remote<'_>,
+        remote: &mut Injector<'_>,
         mut on_result: impl FnMut(bool),
     ) -> Result<(), TraceError> {
         let (tid, mut failure) = (remote.tid(), None);
@@ -54,7 +54,7 @@ impl Batch {
             };
             for (call, result) in calls.iter().zip(results?) {
                 on_result(result.is_ok());
-                failure = failure.or(call.what.zip(result.err()));
+                failure = failure.or(call.error_context.zip(result.err()));
             }
         }
         failure.map_or(Ok(()), |(what, errno)| Err(TraceError::Kernel { what, tid, errno }))
@@ -63,7 +63,7 @@ impl Batch {
 
 /// Executes these calls with a single ptrace stop, and returns their results.
 fn run_in_loop(
-    remote: &mut Remote<'_>,
+    remote: &mut Injector<'_>,
     calls: &[InjectedCall],
 ) -> Result<Vec<Result<u64, Errno>>, TraceError> {
     let tid = remote.tid();
@@ -76,13 +76,13 @@ fn run_in_loop(
     let memory = open_memory(tid).map_err(failed)?;
     let words = calls.iter().flat_map(|call| [call.nr.cast_unsigned()].into_iter().chain(call.args));
     let mut records: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
-    let code = remote.call_site_address() + LOOP_OFFSET;
-    let records_address = remote.call_site_address() + RECORDS_OFFSET;
+    let code = remote.call_site_address() + LOOP_CODE_OFFSET;
+    let records_address = remote.call_site_address() + CALL_RECORDS_OFFSET;
     memory.write_all_at(&LOOP_CODE, code).map_err(failed)?;
     memory.write_all_at(&records, records_address).map_err(failed)?;
     remote.run_code(code, records_address..records_address + records.len() as u64)?;
     memory.read_exact_at(&mut records, records_address).map_err(failed)?;
-    let results = records.as_chunks::<8>().0.iter().step_by(RECORD_WORDS);
+    let results = records.as_chunks::<8>().0.iter().step_by(CALL_RECORD_WORDS);
     Ok(results.map(|word| syscall_result(i64::from_le_bytes(*word))).collect())
 }
 
@@ -106,11 +106,11 @@ const LOOP_CODE: [u8; 43] = [
 
 /// Offsets of [`LOOP_CODE`] and of its call records from the start of the reserved region. The code is in the first
 /// page. The records follow the first scratch page, which stays free for data that the arguments point to.
-const LOOP_OFFSET: u64 = 16;
-const RECORDS_OFFSET: u64 = 0x2000;
+const LOOP_CODE_OFFSET: u64 = 16;
+const CALL_RECORDS_OFFSET: u64 = 0x2000;
 
 /// Words per record: the call number and six arguments.
-const RECORD_WORDS: usize = 7;
+const CALL_RECORD_WORDS: usize = 7;
 
 /// Minimum number of system calls for which [`LOOP_CODE`] is used; fewer are just as fast injected one by one.
 const LOOP_CALLS_MIN: usize = 3;

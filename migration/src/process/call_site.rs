@@ -16,7 +16,7 @@ use std::os::unix::fs::FileExt;
 use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
 use machine::sys::pagemap;
-use machine::sys::ptrace::{NO_CALL, RESTART_WITHOUT_HANDLER, Registers};
+use machine::sys::ptrace::{ERESTARTNOHAND, NO_CALL, Registers};
 use syscalls::at_home::may_fail_with_eintr_on_stop;
 use syscalls::timeouts::RESTART_SYSCALL_NR;
 
@@ -31,12 +31,12 @@ use crate::vdso;
 pub enum CallSite {
     /// A lone `syscall` instruction at this address; the tracer stops the thread at syscall exit. Used in a
     /// [`RecoveryArea`], and for program text that must not be changed.
-    Stepped(u64),
+    BareSyscall(u64),
     /// `syscall; int3` at this address.
-    Trap(u64),
+    SyscallThenTrap(u64),
 }
 
-/// Machine code for `syscall; int3`, the content of a [`CallSite::Trap`].
+/// Machine code for `syscall; int3`, the content of a [`CallSite::SyscallThenTrap`].
 pub const TRAP_CODE: [u8; 3] = [0x0f, 0x05, 0xcc];
 
 /// Offset of `rip` from the start of the `syscall; int3` code after an injected call has finished.
@@ -53,7 +53,7 @@ pub struct RecoveryArea {
     memory: File,
     addr: u64,
     /// Pages into which earlier migration attempts have written recovery code.
-    earlier_areas: Vec<u64>,
+    earlier_pages: Vec<u64>,
 }
 
 impl RecoveryArea {
@@ -91,12 +91,12 @@ impl RecoveryArea {
                 continue;
             }
             let memory = open_memory(pid)?;
-            let area = RecoveryArea { memory, addr: map.end - AREA_BYTES, earlier_areas: Vec::new() };
+            let area = RecoveryArea { memory, addr: map.end - AREA_BYTES, earlier_pages: Vec::new() };
             let copied = is_private_copy(&pages, area.page())?;
             match area.classify_content(pid, &map, copied) {
-                Ok(AreaState::Erased) => earlier_areas.push(area),
-                Ok(AreaState::Armed) => armed.push(area),
-                Ok(AreaState::Fresh) if fresh.is_none() => fresh = Some(area),
+                Ok(PageTailState::Erased) => earlier_areas.push(area),
+                Ok(PageTailState::HasRecoveryCode) => armed.push(area),
+                Ok(PageTailState::Untouched) if fresh.is_none() => fresh = Some(area),
                 // The page holds something else or cannot be read.
                 Ok(_) | Err(_) => {}
             }
@@ -106,13 +106,13 @@ impl RecoveryArea {
         let best = earlier_areas.into_iter().next().or(fresh);
         let reason = "no executable page of the program has 512 unused bytes for homing's recovery code";
         let best = best.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, reason))?;
-        Ok(RecoveryArea { earlier_areas: pages, ..best })
+        Ok(RecoveryArea { earlier_pages: pages, ..best })
     }
 
     /// Returns the `syscall` instruction in this area, at which calls are injected.
     #[must_use]
     pub fn call_site(&self) -> CallSite {
-        CallSite::Stepped(self.addr)
+        CallSite::BareSyscall(self.addr)
     }
 
     /// Returns the address of the page that contains the area. That page need not be migrated.
@@ -126,21 +126,21 @@ impl RecoveryArea {
     pub fn pages(&self) -> impl Iterator<Item = u64> {
         let own_page = self.page();
         std::iter::once(own_page)
-            .chain(self.earlier_areas.iter().copied().filter(move |page| *page != own_page))
+            .chain(self.earlier_pages.iter().copied().filter(move |page| *page != own_page))
     }
 
     /// Returns the address of the code that restores a thread after an injected call. A thread that resumes there
-    /// continues with the state passed to [`RecoveryArea::arm`].
+    /// continues with the state passed to [`RecoveryArea::write_code`].
     #[must_use]
     pub fn recovery_address(&self) -> u64 {
-        self.addr + SYSCALL.len() as u64
+        self.addr + SYSCALL_OPCODE.len() as u64
     }
 
     /// Writes the recovery code that restores these registers and this signal mask.
     ///
     /// # Errors
     /// Fails if the process has exited.
-    pub fn arm(&self, registers: &Registers, mask: u64) -> io::Result<()> {
+    pub fn write_code(&self, registers: &Registers, mask: u64) -> io::Result<()> {
         self.memory.write_all_at(&recovery_code(&registers_for_restart(registers), mask), self.addr)
     }
 
@@ -152,13 +152,13 @@ impl RecoveryArea {
         self.memory.write_all_at(&[0; AREA_LENGTH], self.addr)
     }
 
-    fn classify_content(&self, pid: LocalPid, map: &MapLine, copied: bool) -> io::Result<AreaState> {
+    fn classify_content(&self, pid: LocalPid, map: &MapLine, copied: bool) -> io::Result<PageTailState> {
         let mut in_memory = [0; PAGE_BYTES];
         self.memory.read_exact_at(&mut in_memory, self.page())?;
         let (text, area) = in_memory.split_at(PAGE_BYTES - AREA_LENGTH);
         let zeros = area.iter().all(|byte| *byte == 0);
         if !copied {
-            return Ok(if zeros { AreaState::Fresh } else { AreaState::Foreign });
+            return Ok(if zeros { PageTailState::Untouched } else { PageTailState::OtherContent });
         }
         let mut original = [0; PAGE_BYTES];
         if map.name == vdso::NAME {
@@ -168,31 +168,33 @@ impl RecoveryArea {
             shared::read(&file, map.offset + (self.page() - map.start), &mut original)?;
         }
         let (original_text, original_area) = original[..].split_at(PAGE_BYTES - AREA_LENGTH);
-        let armed = area.starts_with(&recovery_code(&Registers::default(), 0)[..MASK_OFFSET]);
+        let armed = area.starts_with(&recovery_code(&Registers::default(), 0)[..SIGNAL_MASK_OFFSET]);
         Ok(match () {
-            () if text != original_text || original_area.iter().any(|byte| *byte != 0) => AreaState::Foreign,
-            () if zeros => AreaState::Erased,
-            () if armed => AreaState::Armed,
-            () => AreaState::Foreign,
+            () if text != original_text || original_area.iter().any(|byte| *byte != 0) => {
+                PageTailState::OtherContent
+            }
+            () if zeros => PageTailState::Erased,
+            () if armed => PageTailState::HasRecoveryCode,
+            () => PageTailState::OtherContent,
         })
     }
 
     fn code_range(&self) -> Range<u64> {
-        self.addr..self.addr + MASK_OFFSET as u64
+        self.addr..self.addr + SIGNAL_MASK_OFFSET as u64
     }
 }
 
 /// What the end of a text page contains, which decides whether a [`RecoveryArea`] can be placed there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum AreaState {
+enum PageTailState {
     /// The end of the page is all zeros, and the page has never been written.
-    Fresh,
+    Untouched,
     /// The page is a private copy with the file's content: homing has written code there and erased it again.
     Erased,
     /// A private copy that differs from the file only by recovery code, left by a warden that was killed.
-    Armed,
+    HasRecoveryCode,
     /// Any other content, which must not be overwritten.
-    Foreign,
+    OtherContent,
 }
 
 fn is_private_copy(pagemap: &File, page: u64) -> io::Result<bool> {
@@ -213,7 +215,7 @@ fn registers_for_restart(registers: &Registers) -> Registers {
         _ => return resumed,
     };
     resumed.rax = restart_nr;
-    resumed.rip -= SYSCALL.len() as u64;
+    resumed.rip -= SYSCALL_OPCODE.len() as u64;
     resumed.orig_rax = NO_CALL;
     resumed
 }
@@ -223,7 +225,7 @@ fn registers_for_restart(registers: &Registers) -> Registers {
 #[must_use]
 pub fn restart_spurious_eintr(registers: Registers) -> Registers {
     if registers.rax.cast_signed() == EINTR_RESULT && may_fail_with_eintr_on_stop(registers.orig_rax) {
-        return Registers { rax: RESTART_WITHOUT_HANDLER.cast_unsigned(), ..registers };
+        return Registers { rax: ERESTARTNOHAND.cast_unsigned(), ..registers };
     }
     registers
 }
@@ -235,23 +237,23 @@ fn recovery_code(registers: &Registers, mask: u64) -> Vec<u8> {
     let numbers = (0..16u8).filter(|number| *number != 4);
     let low = [r.rax, r.rcx, r.rdx, r.rbx, r.rbp, r.rsi, r.rdi];
     let high = [r.r8, r.r9, r.r10, r.r11, r.r12, r.r13, r.r14, r.r15];
-    let mut code = SYSCALL.to_vec();
+    let mut code = SYSCALL_OPCODE.to_vec();
     code.extend_from_slice(&[0xb8, 14, 0, 0, 0]); // mov eax, rt_sigprocmask
     code.extend_from_slice(&[0xbf, 2, 0, 0, 0]); // mov edi, SIG_SETMASK
-    push_rip_relative(&mut code, &[0x48, 0x8d, 0x35], MASK_OFFSET); // lea rsi, [mask]
+    push_rip_relative(&mut code, &[0x48, 0x8d, 0x35], SIGNAL_MASK_OFFSET); // lea rsi, [mask]
     code.extend_from_slice(&[0x31, 0xd2]); // xor edx, edx
     code.extend_from_slice(&[0x41, 0xba, 8, 0, 0, 0]); // mov r10d, 8
-    code.extend_from_slice(&SYSCALL);
+    code.extend_from_slice(&SYSCALL_OPCODE);
     for (at, number) in numbers.enumerate() {
         let prefix = if number < 8 { 0x48 } else { 0x4c };
         let opcode = [prefix, 0x8b, 0x05 | (number & 7) << 3]; // mov reg, [value]
         push_rip_relative(&mut code, &opcode, SAVED_REGISTERS_OFFSET + at * 8);
     }
-    push_rip_relative(&mut code, &[0x48, 0x8d, 0x25], FLAGS_OFFSET); // lea rsp, [flags]
+    push_rip_relative(&mut code, &[0x48, 0x8d, 0x25], RFLAGS_OFFSET); // lea rsp, [flags]
     code.push(0x9d); // popfq
-    push_rip_relative(&mut code, &[0x48, 0x8b, 0x25], STACK_OFFSET); // mov rsp, [stack]
-    push_rip_relative(&mut code, &[0xff, 0x25], RESUME_OFFSET); // jmp [resume]
-    code.resize(MASK_OFFSET, 0);
+    push_rip_relative(&mut code, &[0x48, 0x8b, 0x25], RSP_OFFSET); // mov rsp, [stack]
+    push_rip_relative(&mut code, &[0xff, 0x25], RIP_OFFSET); // jmp [resume]
+    code.resize(SIGNAL_MASK_OFFSET, 0);
     let data = [mask, r.eflags, r.rsp, r.rip].into_iter().chain(low).chain(high);
     code.extend(data.flat_map(u64::to_le_bytes));
     code
@@ -265,15 +267,15 @@ fn push_rip_relative(code: &mut Vec<u8>, opcode: &[u8], target: usize) {
 }
 
 /// Machine code of the `syscall` instruction.
-pub(crate) const SYSCALL: [u8; 2] = [0x0f, 0x05];
+pub(crate) const SYSCALL_OPCODE: [u8; 2] = [0x0f, 0x05];
 const EINTR_RESULT: i64 = -(libc::EINTR as i64);
 const AREA_BYTES: u64 = AREA_LENGTH as u64;
 const AREA_LENGTH: usize = 512;
-const MASK_OFFSET: usize = 256;
-const FLAGS_OFFSET: usize = MASK_OFFSET + 8;
-const STACK_OFFSET: usize = FLAGS_OFFSET + 8;
-const RESUME_OFFSET: usize = STACK_OFFSET + 8;
-const SAVED_REGISTERS_OFFSET: usize = RESUME_OFFSET + 8;
+const SIGNAL_MASK_OFFSET: usize = 256;
+const RFLAGS_OFFSET: usize = SIGNAL_MASK_OFFSET + 8;
+const RSP_OFFSET: usize = RFLAGS_OFFSET + 8;
+const RIP_OFFSET: usize = RSP_OFFSET + 8;
+const SAVED_REGISTERS_OFFSET: usize = RIP_OFFSET + 8;
 
 #[cfg(test)]
 mod tests {
@@ -284,7 +286,7 @@ mod tests {
         let code = recovery_code(&Registers::default(), 0);
         assert_eq!(code.len(), SAVED_REGISTERS_OFFSET + 15 * 8);
         assert!(code.len() as u64 <= AREA_BYTES);
-        assert_eq!(code[MASK_OFFSET - 1], 0, "the code must end before the mask");
+        assert_eq!(code[SIGNAL_MASK_OFFSET - 1], 0, "the code must end before the mask");
     }
 
     #[test]

@@ -14,7 +14,7 @@ use rustix::termios::{LocalModes, SpecialCodeIndex, tcgetattr};
 use syscalls::timeouts::{self, Timeout};
 
 use machine::pid::LocalPid;
-use machine::sys::ptrace::{NO_CALL, RESTART_BLOCK, RESTART_IF_WANTED, Registers};
+use machine::sys::ptrace::{ERESTARTSYS, NO_CALL, RESTART_BLOCK, Registers};
 use machine::sys::{clock, pidfd};
 
 use crate::process::memory::read_words;
@@ -29,7 +29,7 @@ pub struct Deadline {
     /// The length of the timeout in milliseconds.
     pub timeout_ms: u64,
     /// The raw result of the call when it times out.
-    pub result: i64,
+    pub timeout_result: i64,
 }
 
 impl Deadline {
@@ -45,7 +45,12 @@ impl Deadline {
         let timeout_ms =
             u64::try_from(timeout.as_nanos().div_ceil(1_000_000)).ok().filter(|ms| *ms <= TIMEOUT_MS_MAX)?;
         let waited_ms = u64::try_from(waited()?.as_millis()).ok()?;
-        Some(Deadline { nr, at_ms: now_ms() + 1 + timeout_ms.saturating_sub(waited_ms), timeout_ms, result })
+        Some(Deadline {
+            nr,
+            at_ms: now_ms() + 1 + timeout_ms.saturating_sub(waited_ms),
+            timeout_ms,
+            timeout_result: result,
+        })
     }
 
     /// Returns the time until the deadline, or zero once it has passed.
@@ -58,13 +63,13 @@ impl Deadline {
     /// Linux 5.14) and preserves them across restarts. The result overwrites the tag, so it distinguishes this call
     /// from all later ones.
     #[must_use]
-    pub fn tag(&self) -> u64 {
+    pub fn tagged_nr(&self) -> u64 {
         self.at_ms << 32 | self.nr
     }
 
-    /// Recovers the deadline of a stopped thread's call, if its number is a [`Deadline::tag`].
+    /// Recovers the deadline of a stopped thread's call, if its number is a [`Deadline::tagged_nr`].
     #[must_use]
-    pub fn from_tag(pid: LocalPid, registers: &Registers) -> Option<Deadline> {
+    pub fn from_tagged_nr(pid: LocalPid, registers: &Registers) -> Option<Deadline> {
         let nr = untagged_call_number(registers)?;
         let full_timeout = Deadline::for_call(pid, (nr, &registers.arguments()), || Some(Duration::ZERO))?;
         let waited_ms = full_timeout.at_ms.wrapping_sub(registers.orig_rax >> 32) & LOW_32_BITS;
@@ -72,7 +77,7 @@ impl Deadline {
     }
 }
 
-/// Returns the plain number of a stopped thread's call, if that number is a [`Deadline::tag`].
+/// Returns the plain number of a stopped thread's call, if that number is a [`Deadline::tagged_nr`].
 #[must_use]
 pub(crate) fn untagged_call_number(registers: &Registers) -> Option<u64> {
     (registers.orig_rax != NO_CALL && registers.orig_rax > LOW_32_BITS)
@@ -82,7 +87,7 @@ pub(crate) fn untagged_call_number(registers: &Registers) -> Option<u64> {
 /// Returns whether a raw result means that the call was interrupted before it had any effect.
 #[must_use]
 pub fn is_interruption(result: i64) -> bool {
-    result == -i64::from(libc::EINTR) || (RESTART_BLOCK..=RESTART_IF_WANTED).contains(&result)
+    result == -i64::from(libc::EINTR) || (RESTART_BLOCK..=ERESTARTSYS).contains(&result)
 }
 
 /// Returns the timeout of a system call, and the result that the call returns when it times out.
@@ -93,8 +98,8 @@ fn call_timeout(pid: LocalPid, nr: u64, args: &[u64; 6]) -> Option<(Duration, i6
             let [seconds, nanos] = read_words(&File::open(format!("/proc/{pid}/mem")).ok()?, addr).ok()?;
             Some((Duration::from_secs(seconds).checked_add(Duration::from_nanos(nanos))?, result))
         }
-        Timeout::Input(fd) => descriptor_timeout(pid, fd, sockopt::Timeout::Recv),
-        Timeout::Output(fd) => descriptor_timeout(pid, fd, sockopt::Timeout::Send),
+        Timeout::ReceiveOnFd(fd) => descriptor_timeout(pid, fd, sockopt::Timeout::Recv),
+        Timeout::SendOnFd(fd) => descriptor_timeout(pid, fd, sockopt::Timeout::Send),
     }
 }
 

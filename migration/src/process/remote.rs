@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 
 use machine::pid::LocalPid;
 use machine::sys::Errno;
-use machine::sys::ptrace::{EXIT_KILL, NO_CALL, OPTIONS, Registers, Resume, SUSPEND_FILTER};
+use machine::sys::ptrace::{BASE_OPTIONS, EXIT_KILL, NO_CALL, Registers, Resume, SUSPEND_SECCOMP};
 use machine::sys::signal::{self, bit};
 use machine::sys::wait::Event;
 
@@ -18,9 +18,9 @@ use crate::process::tracee::{Stopped, TraceError, Waiter};
 /// All signals are blocked and stay queued in the meantime, except SIGSTOP, which cannot be blocked, and SIGTRAP, which
 /// ends a call. Those two are resent when the thread is released; otherwise a process that waits for the stop would
 /// hang. Only non-blocking calls may be injected, because the tracing thread waits for them. Drop this without
-/// [`Remote::restore`] only if the thread will never run its own code again.
+/// [`Injector::restore`] only if the thread will never run its own code again.
 #[derive(Debug)]
-pub struct Remote<'w> {
+pub struct Injector<'w> {
     waiter: &'w Waiter,
     task: Option<Stopped>,
     call_site: CallSite,
@@ -29,22 +29,22 @@ pub struct Remote<'w> {
     /// Whether the thread's seccomp filter is suspended until it is released.
     is_seccomp_suspended: bool,
     registers: Registers,
-    mask: u64,
+    saved_signal_mask: u64,
     /// Signals that were intercepted during injection and must be resent; bit n-1 stands for signal n.
     deferred_signals: u64,
 }
 
-impl<'w> Remote<'w> {
+impl<'w> Injector<'w> {
     /// Prepares to inject system calls into a thread of a process that must keep running if the tracer dies.
     ///
     /// # Errors
     /// Fails if the thread dies.
-    pub fn recoverable(
+    pub fn with_recovery(
         waiter: &'w Waiter,
         task: Stopped,
         area: &RecoveryArea,
-    ) -> Result<Remote<'w>, TraceError> {
-        Remote::take_over(waiter, task, area.call_site(), Some(area))
+    ) -> Result<Injector<'w>, TraceError> {
+        Injector::take_over(waiter, task, area.call_site(), Some(area))
     }
 
     /// Prepares to inject system calls through the `syscall; int3` code at `syscall_at`, into a thread of a process
@@ -52,8 +52,12 @@ impl<'w> Remote<'w> {
     ///
     /// # Errors
     /// Fails if the thread dies.
-    pub fn trapping(waiter: &'w Waiter, task: Stopped, syscall_at: u64) -> Result<Remote<'w>, TraceError> {
-        Remote::take_over(waiter, task, CallSite::Trap(syscall_at), None)
+    pub fn with_trap_code(
+        waiter: &'w Waiter,
+        task: Stopped,
+        syscall_at: u64,
+    ) -> Result<Injector<'w>, TraceError> {
+        Injector::take_over(waiter, task, CallSite::SyscallThenTrap(syscall_at), None)
     }
 
     /// Takes over a thread of a body and suspends the seccomp filter for that thread (`PTRACE_O_SUSPEND_SECCOMP`) until
@@ -69,22 +73,26 @@ impl<'w> Remote<'w> {
         waiter: &'w Waiter,
         task: Stopped,
         (memory, syscall_at): (&File, u64),
-    ) -> Result<Remote<'w>, TraceError> {
+    ) -> Result<Injector<'w>, TraceError> {
         memory.write_all_at(&TRAP_CODE, syscall_at).map_err(|error| TraceError::Kernel {
             what: "writing the code for injected system calls",
             tid: task.tid(),
             errno: error.into(),
         })?;
-        task.set_options(OPTIONS | EXIT_KILL | SUSPEND_FILTER)?;
-        Ok(Remote { is_seccomp_suspended: true, ..Remote::trapping(waiter, task, syscall_at)? })
+        task.set_options(BASE_OPTIONS | EXIT_KILL | SUSPEND_SECCOMP)?;
+        Ok(Injector { is_seccomp_suspended: true, ..Injector::with_trap_code(waiter, task, syscall_at)? })
     }
 
     /// Prepares to inject system calls into a thread through a `syscall` instruction in its own program text.
     ///
     /// # Errors
     /// Fails if the thread dies.
-    pub fn stepping(waiter: &'w Waiter, task: Stopped, syscall_at: u64) -> Result<Remote<'w>, TraceError> {
-        Remote::take_over(waiter, task, CallSite::Stepped(syscall_at), None)
+    pub fn with_bare_syscall(
+        waiter: &'w Waiter,
+        task: Stopped,
+        syscall_at: u64,
+    ) -> Result<Injector<'w>, TraceError> {
+        Injector::take_over(waiter, task, CallSite::BareSyscall(syscall_at), None)
     }
 
     fn take_over(
@@ -92,26 +100,29 @@ impl<'w> Remote<'w> {
         task: Stopped,
         call_site: CallSite,
         area: Option<&RecoveryArea>,
-    ) -> Result<Remote<'w>, TraceError> {
+    ) -> Result<Injector<'w>, TraceError> {
         let registers = task.registers()?;
-        let mask = task.mask()?;
+        let mask = task.signal_mask()?;
         if let Some(area) = area {
-            area.arm(&registers, mask).map_err(|_| TraceError::Died(task.tid()))?;
+            area.write_code(&registers, mask).map_err(|_| TraceError::Died(task.tid()))?;
             // From here on the thread restores itself if it is resumed, so it is safe to block all signals.
             task.set_registers(&Registers { rip: area.recovery_address(), orig_rax: NO_CALL, ..registers })?;
         }
         // If SIGTRAP is blocked when a trap occurs, the kernel resets the program's handler for it.
-        let blocked =
-            if let CallSite::Trap(_) = call_site { ALL_SIGNALS & !bit(libc::SIGTRAP) } else { ALL_SIGNALS };
-        task.set_mask(blocked)?;
-        Ok(Remote {
+        let blocked = if let CallSite::SyscallThenTrap(_) = call_site {
+            ALL_SIGNALS & !bit(libc::SIGTRAP)
+        } else {
+            ALL_SIGNALS
+        };
+        task.set_signal_mask(blocked)?;
+        Ok(Injector {
             waiter,
             task: Some(task),
             call_site,
             recovery_address: area.map(RecoveryArea::recovery_address),
             is_seccomp_suspended: false,
             registers,
-            mask,
+            saved_signal_mask: mask,
             deferred_signals: 0,
         })
     }
@@ -144,11 +155,13 @@ impl<'w> Remote<'w> {
         let entered = Registers { rax, rdi, rsi, rdx, r10, r8, r9, rip, orig_rax: NO_CALL, ..self.registers };
         task.set_registers(&entered)?;
         let task = match self.call_site {
-            CallSite::Stepped(_) => {
+            CallSite::BareSyscall(_) => {
                 let task = self.resume_until(task, Resume::Syscall, Event::Syscall)?;
                 self.resume_until(task, Resume::Syscall, Event::Syscall)?
             }
-            CallSite::Trap(_) => self.resume_until(task, Resume::Cont, Event::Signal(libc::SIGTRAP))?,
+            CallSite::SyscallThenTrap(_) => {
+                self.resume_until(task, Resume::Cont, Event::Signal(libc::SIGTRAP))?
+            }
         };
         let result = task.registers()?.rax.cast_signed();
         self.task = Some(task);
@@ -157,7 +170,7 @@ impl<'w> Remote<'w> {
 
     /// Returns the address of the `syscall` instruction used for injected calls.
     pub(crate) fn call_site_address(&self) -> u64 {
-        let (CallSite::Stepped(at) | CallSite::Trap(at)) = self.call_site;
+        let (CallSite::BareSyscall(at) | CallSite::SyscallThenTrap(at)) = self.call_site;
         at
     }
 
@@ -194,8 +207,8 @@ impl<'w> Remote<'w> {
         if let Some(rip) = self.recovery_address {
             task.set_registers(&Registers { rip, orig_rax: NO_CALL, ..self.registers })?;
         }
-        self.reenable_filter(&task)?;
-        task.set_mask(self.mask)?;
+        self.reenable_seccomp(&task)?;
+        task.set_signal_mask(self.saved_signal_mask)?;
         task.set_registers(&self.registers)?;
         self.resend_deferred_signals(&task);
         Ok(task)
@@ -206,15 +219,15 @@ impl<'w> Remote<'w> {
     ///
     /// # Errors
     /// Fails if the thread was lost during an earlier call.
-    pub fn release(mut self) -> Result<Stopped, TraceError> {
+    pub fn into_thread(mut self) -> Result<Stopped, TraceError> {
         let task = self.task.take().ok_or(TraceError::Died(UNKNOWN_TID))?;
-        self.reenable_filter(&task)?;
+        self.reenable_seccomp(&task)?;
         self.resend_deferred_signals(&task);
         Ok(task)
     }
 
-    fn reenable_filter(&self, task: &Stopped) -> Result<(), TraceError> {
-        if self.is_seccomp_suspended { task.set_options(OPTIONS | EXIT_KILL) } else { Ok(()) }
+    fn reenable_seccomp(&self, task: &Stopped) -> Result<(), TraceError> {
+        if self.is_seccomp_suspended { task.set_options(BASE_OPTIONS | EXIT_KILL) } else { Ok(()) }
     }
 
     fn resend_deferred_signals(&self, task: &Stopped) {
@@ -229,10 +242,12 @@ impl<'w> Remote<'w> {
     fn resume_until(&mut self, task: Stopped, how: Resume, wanted: Event) -> Result<Stopped, TraceError> {
         let mut task = task.resume(how, 0)?;
         for _ in 0..UNRELATED_STOPS_MAX {
-            let (stopped, event) = self.waiter.next(task)?;
+            let (stopped, event) = self.waiter.wait_for_stop(task)?;
             // The trap may be left over from an earlier call, if it was still pending when the thread was stopped.
             let is_ours = match self.call_site {
-                CallSite::Trap(start) if event == wanted => stopped.registers()?.rip == start + TRAP_BYTES,
+                CallSite::SyscallThenTrap(start) if event == wanted => {
+                    stopped.registers()?.rip == start + TRAP_BYTES
+                }
                 _ => true,
             };
             if event == wanted && is_ours {

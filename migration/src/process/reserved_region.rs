@@ -33,7 +33,7 @@ impl TryFrom<UncheckedRegion> for ReservedRegion {
     type Error = InvalidMemoryRange;
 
     fn try_from(UncheckedRegion { base }: UncheckedRegion) -> Result<ReservedRegion, InvalidMemoryRange> {
-        check_range(base, base.saturating_add(RANGE_BYTES)).map(|()| ReservedRegion { base })
+        check_range(base, base.saturating_add(REGION_BYTES)).map(|()| ReservedRegion { base })
     }
 }
 
@@ -41,18 +41,18 @@ impl ReservedRegion {
     /// Finds free addresses between the mappings of a process. Returns `None` if its address space is full.
     #[must_use]
     pub fn find(layout: &Layout) -> Option<ReservedRegion> {
-        layout::free_range(layout, RANGE_BYTES).map(|base| ReservedRegion { base })
+        layout::free_range(layout, REGION_BYTES).map(|base| ReservedRegion { base })
     }
 
     /// Returns the address of the page that contains [`crate::process::call_site::TRAP_CODE`].
     #[must_use]
-    pub fn code(self) -> u64 {
+    pub fn code_address(self) -> u64 {
         self.base
     }
 
     /// Returns the address of the scratch area for the arguments of injected calls.
     #[must_use]
-    pub fn scratch(self) -> u64 {
+    pub fn scratch_address(self) -> u64 {
         self.base + PAGE
     }
 
@@ -64,14 +64,14 @@ impl ReservedRegion {
 
     /// Returns where a body keeps the guest's own vDSO if it differs from home's. This reuses the slots, which a body
     /// does not need.
-    pub(crate) fn guest_vdso(self) -> u64 {
+    pub(crate) fn guest_vdso_address(self) -> u64 {
         self.slot(0).get()
     }
 
     /// Returns the address range of the whole region.
     #[must_use]
     pub fn range(self) -> Range<u64> {
-        self.base..self.base + RANGE_BYTES
+        self.base..self.base + REGION_BYTES
     }
 }
 
@@ -85,4 +85,4 @@ pub const SLOT_BYTES: u64 = 384 * 1024;
 pub const SLOTS_MAX: u32 = 4096;
 
 const SLOTS_OFFSET: u64 = 0x10000;
-const RANGE_BYTES: u64 = SLOTS_OFFSET + SLOTS_MAX as u64 * SLOT_BYTES;
+const REGION_BYTES: u64 = SLOTS_OFFSET + SLOTS_MAX as u64 * SLOT_BYTES;

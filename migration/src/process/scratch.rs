@@ -9,8 +9,8 @@ use std::os::unix::fs::FileExt;
 use machine::procfs::MapLine;
 use machine::sys::Errno;
 
-use crate::addresses::SCRATCH as ADDRESS;
-use crate::process::remote::Remote;
+use crate::addresses::SCRATCH_ADDRESS as ADDRESS;
+use crate::process::remote::Injector;
 use crate::process::tracee::TraceError;
 use crate::travel::pages::{PAGE, PAGE_BYTES};
 
@@ -19,7 +19,7 @@ use crate::travel::pages::{PAGE, PAGE_BYTES};
 ///
 /// # Errors
 /// Fails if the thread dies or the kernel is out of memory.
-pub(crate) fn map(remote: &mut Remote<'_>, memory: &File) -> Result<u64, TraceError> {
+pub(crate) fn map(remote: &mut Injector<'_>, memory: &File) -> Result<u64, TraceError> {
     let protection = (libc::PROT_READ | libc::PROT_WRITE) as u64;
     let anonymous = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
     let fixed = (anonymous | libc::MAP_FIXED_NOREPLACE) as u64;
@@ -35,7 +35,7 @@ pub(crate) fn map(remote: &mut Remote<'_>, memory: &File) -> Result<u64, TraceEr
     }
 }
 
-fn write_marker(memory: &File, addr: u64, remote: &Remote<'_>) -> Result<u64, TraceError> {
+fn write_marker(memory: &File, addr: u64, remote: &Injector<'_>) -> Result<u64, TraceError> {
     memory.write_all_at(&MARKER, addr + MARKER_OFFSET).map_err(|_| TraceError::Died(remote.tid()))?;
     Ok(addr)
 }
@@ -44,12 +44,12 @@ fn write_marker(memory: &File, addr: u64, remote: &Remote<'_>) -> Result<u64, Tr
 ///
 /// # Errors
 /// Fails if the thread dies.
-pub(crate) fn unmap(remote: &mut Remote<'_>, addr: u64) -> Result<(), TraceError> {
+pub(crate) fn unmap(remote: &mut Injector<'_>, addr: u64) -> Result<(), TraceError> {
     remote.call_checked("unmapping scratch memory", libc::SYS_munmap, [addr, PAGE]).map(drop)
 }
 
 /// Returns whether this mapping is a scratch page that a killed warden left behind.
-pub(crate) fn is_left_behind(map: &MapLine, memory: &File) -> bool {
+pub(crate) fn is_leftover_scratch(map: &MapLine, memory: &File) -> bool {
     map.start == ADDRESS && map.end == ADDRESS + PAGE && map.inode == 0 && is_scratch_page(memory)
 }
 

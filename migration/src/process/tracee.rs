@@ -132,7 +132,7 @@ impl Stopped {
     /// Fails if the task has died.
     pub fn xstate(&self) -> Result<Vec<u8>, TraceError> {
         let area = match ptrace::xstate(self.0) {
-            Err(NO_XSAVE) => ptrace::fxstate(self.0).map(cpu::without_xsave),
+            Err(NO_XSAVE_ERRNO) => ptrace::fxstate(self.0).map(cpu::xsave_from_fxsave),
             area => area,
         };
         area.map_err(trace_error("reading vector registers", self.0))
@@ -144,7 +144,7 @@ impl Stopped {
     /// Fails if the task has died or this CPU lacks a state component.
     pub fn set_xstate(&self, area: &[u8]) -> Result<(), TraceError> {
         let set = match ptrace::set_xstate(self.0, area) {
-            Err(NO_XSAVE) => ptrace::set_fxstate(self.0, area),
+            Err(NO_XSAVE_ERRNO) => ptrace::set_fxstate(self.0, area),
             set => set,
         };
         set.map_err(trace_error("setting vector registers", self.0))
@@ -154,7 +154,7 @@ impl Stopped {
     ///
     /// # Errors
     /// Fails if the task has died.
-    pub fn mask(&self) -> Result<u64, TraceError> {
+    pub fn signal_mask(&self) -> Result<u64, TraceError> {
         ptrace::signal_mask(self.0).map_err(trace_error("reading the signal mask", self.0))
     }
 
@@ -162,7 +162,7 @@ impl Stopped {
     ///
     /// # Errors
     /// Fails if the task has died.
-    pub fn set_mask(&self, mask: u64) -> Result<(), TraceError> {
+    pub fn set_signal_mask(&self, mask: u64) -> Result<(), TraceError> {
         ptrace::set_signal_mask(self.0, mask).map_err(trace_error("setting the signal mask", self.0))
     }
 
@@ -170,7 +170,7 @@ impl Stopped {
     ///
     /// # Errors
     /// Fails if the task has died.
-    pub fn has_pending(&self, signals: u64) -> Result<bool, TraceError> {
+    pub fn has_pending_signal(&self, signals: u64) -> Result<bool, TraceError> {
         let failed = trace_error("reading pending signals", self.0);
         for queue in [Queue::Thread, Queue::Process] {
             // Both queues are almost always empty, and ptrace shows that faster than `/proc`.
@@ -292,25 +292,25 @@ impl Waiter {
         found
     }
 
-    /// Waits up to [`STEP_TIMEOUT`] for the next event of a running task.
+    /// Waits up to [`STOP_TIMEOUT`] for the next event of a running task.
     ///
     /// # Errors
     /// Fails if the task dies or the timeout expires.
-    pub fn next(&self, task: Running) -> Result<(Stopped, Event), TraceError> {
+    pub fn wait_for_stop(&self, task: Running) -> Result<(Stopped, Event), TraceError> {
         let event = self.wait_event(&task)?;
         Ok((task.stopped(), event))
     }
 
-    /// Like [`Waiter::next`], but borrows the task, so that the caller can still use it after a failure.
+    /// Like [`Waiter::wait_for_stop`], but borrows the task, so that the caller can still use it after a failure.
     ///
     /// # Errors
     /// Fails if the task dies or the timeout expires.
     pub fn wait_event(&self, task: &Running) -> Result<Event, TraceError> {
         let tid = task.tid();
         self.has_missed_sigchld.set(true);
-        match wait::wait_task_until(tid, self.sigchld.as_fd(), Instant::now() + STEP_TIMEOUT) {
+        match wait::wait_task_until(tid, self.sigchld.as_fd(), Instant::now() + STOP_TIMEOUT) {
             Ok(event) if event.is_terminated() => Err(self.save_event(tid, event)),
-            Err(Errno(libc::ETIMEDOUT)) => Err(TraceError::TimedOut(tid, STEP_TIMEOUT)),
+            Err(Errno(libc::ETIMEDOUT)) => Err(TraceError::TimedOut(tid, STOP_TIMEOUT)),
             result => result.map_err(trace_error("waiting", tid)),
         }
     }
@@ -348,7 +348,7 @@ impl Waiter {
 }
 
 /// The error that the kernel returns for XSAVE requests on a CPU without XSAVE.
-const NO_XSAVE: Errno = Errno(libc::ENODEV);
+const NO_XSAVE_ERRNO: Errno = Errno(libc::ENODEV);
 
 /// Timeout for one ptrace step. A busy machine needs milliseconds, but a task in uninterruptible sleep may never stop.
-pub const STEP_TIMEOUT: Duration = Duration::from_secs(2);
+pub const STOP_TIMEOUT: Duration = Duration::from_secs(2);

@@ -11,10 +11,10 @@ use machine::sys::ptrace;
 
 use crate::leave::capture::abort_rseq_section;
 use crate::process::batch::Batch;
-use crate::process::remote::Remote;
+use crate::process::remote::Injector;
 use crate::process::tracee::{Stopped, TraceError, Waiter};
 use crate::travel::image::Backing;
-use crate::travel::layout::{self, Side};
+use crate::travel::layout::{self, ProcessSite};
 use crate::travel::tracking::SharedWriteHistory;
 
 /// Returns the pages that a body has fetched from home and not written, except locked ones. All its threads must be stopped.
@@ -23,13 +23,13 @@ use crate::travel::tracking::SharedWriteHistory;
 /// When the process is gone.
 pub fn find_clean_pages(
     outer: LocalPid,
-    side: &Side,
+    side: &ProcessSite,
     written: &SharedWriteHistory,
 ) -> io::Result<Vec<Range<u64>>> {
     let pagemap = File::open(format!("/proc/{outer}/pagemap"))?;
     let (layout, _) = layout::read(outer, side)?;
     let mut clean = Vec::new();
-    for vma in layout.vmas.iter().filter(|vma| vma.backing == Backing::Home && !vma.advice.locked) {
+    for vma in layout.vmas.iter().filter(|vma| vma.backing == Backing::HomeFile && !vma.advice.locked) {
         clean.extend(written.clean_ranges(&pagemap, vma.start..vma.end)?);
     }
     Ok(clean)
@@ -54,7 +54,7 @@ pub fn discard_clean_pages(
     for Range { start, end } in clean {
         batch.push_optional(libc::SYS_madvise, [*start, end - start, libc::MADV_DONTNEED as u64]);
     }
-    let mut remote = Remote::trapping(waiter, task, code)?;
+    let mut remote = Injector::with_trap_code(waiter, task, code)?;
     batch.run(&mut remote)?;
     remote.restore()
 }

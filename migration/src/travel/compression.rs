@@ -7,7 +7,7 @@ use std::io;
 pub struct Compressor {
     buffer: Vec<u8>,
     /// Number of page batches to send uncompressed after an incompressible one.
-    backoff: u32,
+    skip_batches: u32,
     /// Number of further page batches to send without trying to compress them.
     skips_left: u32,
 }
@@ -27,12 +27,12 @@ impl Compressor {
         let compressed = lz4_flex::block::compress_into(&data, &mut self.buffer);
         match (compressed, u32::try_from(data.len())) {
             (Ok(compressed), Ok(size)) if compressed * 10 <= data.len() * 9 => {
-                self.backoff = 0;
+                self.skip_batches = 0;
                 (self.buffer[..compressed].to_vec(), size)
             }
             _ => {
-                self.backoff = (2 * self.backoff + 1).min(BACKOFF_MAX);
-                self.skips_left = self.backoff;
+                self.skip_batches = (2 * self.skip_batches + 1).min(SKIP_BATCHES_MAX);
+                self.skips_left = self.skip_batches;
                 (data, 0)
             }
         }
@@ -53,7 +53,7 @@ pub fn decompress(compressed: &[u8], uncompressed_bytes: u32, bytes_max: usize) 
 }
 
 /// Maximum number of batches skipped between two attempts to compress.
-const BACKOFF_MAX: u32 = 15;
+const SKIP_BATCHES_MAX: u32 = 15;
 
 #[cfg(test)]
 mod tests {
@@ -84,7 +84,7 @@ mod tests {
             |compressor: &mut Compressor, data: &[u8]| compressor.compress(data.to_vec()).1 == 0;
         assert!((0..100).all(|_| is_uncompressed(&mut compressor, &noise)));
         let skipped_after_noise = (0..100).take_while(|_| is_uncompressed(&mut compressor, &uniform)).count();
-        assert!(skipped_after_noise <= BACKOFF_MAX as usize, "{skipped_after_noise}");
+        assert!(skipped_after_noise <= SKIP_BATCHES_MAX as usize, "{skipped_after_noise}");
         assert!((0..100).all(|_| !is_uncompressed(&mut compressor, &uniform)));
     }
 }

@@ -44,7 +44,7 @@ impl Transfer {
     ///
     /// # Errors
     /// Fails if the mappings cannot be encoded.
-    pub fn mapping_update<T: Serialize>(
+    pub fn add_mapping_update<T: Serialize>(
         &mut self,
         pid: HomePid,
         mapping_update: &T,
@@ -65,7 +65,7 @@ impl Transfer {
 
 fn hash_encoded<T: Serialize>(seed: u64, message: &T) -> Result<u64, WireError> {
     let mut bytes = Vec::new();
-    wire::encode_long(message, &mut bytes)?;
+    wire::encode_large(message, &mut bytes)?;
     Ok(XxHash3_64::oneshot_with_seed(seed, &bytes))
 }
 

@@ -31,7 +31,7 @@ mod tests {
     #[test]
     fn only_new_partly_filled_blocks_get_a_hole() {
         let at = |block: u64, page: u64| block * HUGE_PAGE_BYTES + page * PAGE;
-        let (backing, advice) = (Backing::Zero, Default::default());
+        let (backing, advice) = (Backing::Anonymous, Default::default());
         let vma = Vma { start: at(1, 0), end: at(9, 0), protection: 3, backing, advice };
         let content = [at(1, 0)..at(3, 1), at(3, 5)..at(3, 6), at(5, 7)..at(5, 8), at(7, 0)..at(7, 1)];
         let mut holes = Vec::new();

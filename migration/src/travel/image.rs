@@ -35,19 +35,19 @@ pub struct ProcessImage {
     /// Memory layout.
     pub layout: Layout,
     /// Addresses of the code, data, heap, stack and arguments, as stored in the kernel's `mm_struct`.
-    pub mm: MmFields,
+    pub mm_fields: MmFields,
     /// Signals whose action is not the default one.
     pub actions: Vec<(i32, SignalAction)>,
     /// Signals pending for the whole process, each a `siginfo_t`.
-    pub pending: Vec<Vec<u8>>,
+    pub pending_signals: Vec<Vec<u8>>,
     /// The membarrier(2) commands that the process has registered for, as a bit mask.
-    pub membarrier: u32,
+    pub membarrier_registrations: u32,
     /// The threads, starting with the thread group leader.
     pub threads: Vec<ThreadImage>,
     /// CPU time and peak memory usage so far.
-    pub account: CpuAccount,
+    pub cpu_account: CpuAccount,
     /// Whether the process may use the AMX tile registers, a permission that it must request with arch_prctl(2).
-    pub may_use_tiles: bool,
+    pub may_use_amx: bool,
     /// The limits that a guest enforces on the process. They are not encoded with the image, because home adds them after
     /// the source has computed the image's digest.
     #[serde(skip)]
@@ -60,7 +60,7 @@ pub struct Restrictions {
     /// Resource limits on the process's memory, or `None` if the process has just exited.
     pub limits: Option<Limits>,
     /// The process's shared mappings that are not writable.
-    pub read_only: Vec<Range<u64>>,
+    pub read_only_ranges: Vec<Range<u64>>,
 }
 
 impl ProcessImage {
@@ -78,7 +78,7 @@ pub struct Layout {
     /// The program's own mappings, sorted by address and not overlapping.
     pub vmas: Vec<Vma>,
     /// The kernel's special mappings, with the addresses at which they must be placed.
-    pub special: Vec<SpecialVma>,
+    pub special_vmas: Vec<SpecialVma>,
     /// Guard pages that the program has installed (`MADV_GUARD_INSTALL`). Filled in only when the process is frozen.
     pub guards: Vec<PageRun>,
 }
@@ -100,7 +100,7 @@ impl Layout {
 #[derive(Deserialize)]
 struct UncheckedLayout {
     vmas: Vec<Vma>,
-    special: Vec<SpecialVma>,
+    special_vmas: Vec<SpecialVma>,
     guards: Vec<PageRun>,
 }
 
@@ -108,9 +108,10 @@ impl TryFrom<UncheckedLayout> for Layout {
     type Error = InvalidMemoryRange;
 
     fn try_from(unchecked: UncheckedLayout) -> Result<Layout, InvalidMemoryRange> {
-        let layout = Layout { vmas: unchecked.vmas, special: unchecked.special, guards: unchecked.guards };
+        let layout =
+            Layout { vmas: unchecked.vmas, special_vmas: unchecked.special_vmas, guards: unchecked.guards };
         layout.vmas.iter().try_for_each(|vma| check_range(vma.start, vma.end))?;
-        layout.special.iter().try_for_each(|vma| check_range(vma.start, vma.end))?;
+        layout.special_vmas.iter().try_for_each(|vma| check_range(vma.start, vma.end))?;
         let are_disjoint = layout.vmas.is_sorted_by(|before, after| before.end <= after.start);
         let is_inside = |run: &PageRun| layout.vma_at(run.start).is_some_and(|vma| run.end() <= vma.end);
         let is_valid = are_disjoint && layout.guards.iter().all(is_inside);
@@ -127,7 +128,7 @@ pub struct InvalidMemoryRange;
 /// overflow.
 pub(crate) fn check_range(start: u64, end: u64) -> Result<(), InvalidMemoryRange> {
     let is_aligned = start.is_multiple_of(PAGE) && end.is_multiple_of(PAGE);
-    if is_aligned && start < end && end <= ADDRESS_END { Ok(()) } else { Err(InvalidMemoryRange) }
+    if is_aligned && start < end && end <= USER_ADDRESS_END { Ok(()) } else { Err(InvalidMemoryRange) }
 }
 
 /// One memory mapping (virtual memory area) of a process.
@@ -165,7 +166,7 @@ impl Vma {
 
     /// Returns whether a file or shared memory backs this mapping. A deputy keeps such mappings.
     pub(crate) fn is_file_backed(&self) -> bool {
-        self.backing == Backing::Home || self.is_shared()
+        self.backing == Backing::HomeFile || self.is_shared()
     }
 
     /// Returns the part of this mapping from `start` to `end`.
@@ -185,11 +186,11 @@ impl Vma {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Backing {
     /// Anonymous, zero-filled memory.
-    Zero,
+    Anonymous,
     /// Anonymous, zero-filled memory that grows downwards.
     Stack,
     /// A file that home has mapped at the same addresses: the page is fetched from there.
-    Home,
+    HomeFile,
     /// Shared memory ([`crate::travel::shared`]).
     Shared {
         /// ID of the shared memory object.
@@ -319,26 +320,26 @@ pub struct ThreadImage {
     #[serde(with = "transport::wire::bytes")]
     pub xstate: Vec<u8>,
     /// Blocked signals.
-    pub mask: u64,
+    pub signal_mask: u64,
     /// Registration for restartable sequences (rseq).
     pub rseq: RseqArea,
     /// Robust futex list: head and length.
-    pub robust: (u64, u64),
+    pub robust_list: (u64, u64),
     /// Address that the kernel clears and futex-wakes when the thread exits (set_tid_address(2)).
-    pub tid_address: u64,
+    pub clear_child_tid: u64,
     /// Alternate signal stack (`stack_t`): pointer, flags, size.
     pub alternate_stack: (u64, i32, u64),
     /// Signals pending for this thread, each a `siginfo_t`.
-    pub pending: Vec<Vec<u8>>,
+    pub pending_signals: Vec<Vec<u8>>,
     /// Sequence number of the thread's last completed forwarded call; 0 before the first migration.
-    pub calls: u64,
+    pub last_call_seq: u64,
     /// Remaining timeout of the interrupted call.
     pub remaining_timeout: RemainingTimeout,
     /// Bytes that the thread's interrupted read or write has already transferred, if it is forwarded as several smaller
     /// calls.
     pub bytes_transferred: u64,
     /// Number of signals that home has forwarded to this thread.
-    pub signals: u64,
+    pub signals_forwarded: u64,
     /// Deadline of the interrupted call. It is known only at home and is not serialized.
     #[serde(skip)]
     pub deadline: Option<Deadline>,
@@ -349,15 +350,15 @@ pub struct ThreadImage {
 pub enum RemainingTimeout {
     /// The original timeout applies: none of it has elapsed, it is absolute, or the call has none.
     #[default]
-    Whole,
+    Original,
     /// Home's kernel keeps the remaining time in the original thread's restart block, for `restart_syscall`.
-    AtHome,
+    InRestartBlock,
     /// Remaining time in nanoseconds.
-    Left(u64),
+    Nanos(u64),
 }
 
 /// Upper bound of user-space addresses (with five-level page tables).
-const ADDRESS_END: u64 = 1 << 56;
+const USER_ADDRESS_END: u64 = 1 << 56;
 
 #[cfg(test)]
 mod tests {
@@ -370,12 +371,12 @@ mod tests {
             start,
             end,
             protection: 3,
-            backing: Backing::Zero,
+            backing: Backing::Anonymous,
             advice: Advice::default(),
         };
         let mut bytes = Vec::new();
         let layout =
-            Layout { vmas: ranges.iter().map(vma).collect(), special: Vec::new(), guards: Vec::new() };
+            Layout { vmas: ranges.iter().map(vma).collect(), special_vmas: Vec::new(), guards: Vec::new() };
         wire::encode(&layout, &mut bytes).expect("the layout should encode");
         wire::decode::<Layout>(&bytes).is_ok()
     }
@@ -383,7 +384,7 @@ mod tests {
     #[test]
     fn invalid_mappings_from_a_peer_are_rejected() {
         assert!(decodes(&[]) && decodes(&[(0x1000, 0x3000), (0x3000, 0x4000)]));
-        let end = ADDRESS_END;
+        let end = USER_ADDRESS_END;
         for bad in
             [(0x2000, 0x1000), (0x1000, 0x1000), (0x1000, 0x1800), (0x1800, 0x3000), (0x1000, end + PAGE)]
         {

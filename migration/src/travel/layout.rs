@@ -7,7 +7,7 @@ use std::ops::Range;
 use machine::pid::{KernelPid, LocalPid};
 use machine::procfs::{self, MapLine};
 
-use crate::addresses::{RESERVED_REGION_STEP, RESERVED_REGIONS};
+use crate::addresses::{FIRST_RESERVED_REGION, RESERVED_REGION_STEP};
 use crate::arrive::sharing::{self, SharedMemory};
 use crate::leave::{obstacles, segments};
 use crate::process::scratch;
@@ -35,7 +35,7 @@ impl MappingObstacle {
 /// Where a process is being inspected. File mappings are real at home; on a guest they are anonymous memory registered
 /// with a userfaultfd.
 #[derive(Clone, Debug)]
-pub enum Side {
+pub enum ProcessSite {
     /// An unmodified process at home.
     Home,
     /// A process at home whose writes homing is tracking.
@@ -55,15 +55,15 @@ pub enum Side {
 ///
 /// # Errors
 /// Fails if `/proc/PID` cannot be read.
-pub fn read(pid: impl KernelPid, side: &Side) -> io::Result<(Layout, Vec<MappingObstacle>)> {
+pub fn read(pid: impl KernelPid, side: &ProcessSite) -> io::Result<(Layout, Vec<MappingObstacle>)> {
     let pid = pid.local();
     let memory = File::open(format!("/proc/{pid}/mem"))?;
     let mut layout = Layout::default();
     let mut blockers = Vec::new();
     for (map, flags) in procfs::maps_with_flags(pid)? {
         let belongs_to_homing = match side {
-            Side::Home | Side::HomeTracked => scratch::is_left_behind(&map, &memory),
-            Side::Guest { reserved, special, .. } => {
+            ProcessSite::Home | ProcessSite::HomeTracked => scratch::is_leftover_scratch(&map, &memory),
+            ProcessSite::Guest { reserved, special, .. } => {
                 reserved.contains(&map.start)
                     || special.iter().any(|vma| (vma.start..vma.end).contains(&map.start))
             }
@@ -71,8 +71,8 @@ pub fn read(pid: impl KernelPid, side: &Side) -> io::Result<(Layout, Vec<Mapping
         if belongs_to_homing || map.name == "[vsyscall]" {
             continue;
         }
-        if map.is_special() {
-            layout.special.push(SpecialVma { name: map.name, start: map.start, end: map.end });
+        if map.is_vdso_related() {
+            layout.special_vmas.push(SpecialVma { name: map.name, start: map.start, end: map.end });
             continue;
         }
         if map.sysv_segment_id().is_some() && !segments::may_migrate(pid, &map, &memory) {
@@ -88,8 +88,8 @@ pub fn read(pid: impl KernelPid, side: &Side) -> io::Result<(Layout, Vec<Mapping
         blockers
             .push(MappingObstacle { mapping: "its memory".to_owned(), reason: FOREIGN_USERFAULTFD_REASON });
     }
-    if let Side::Guest { special, .. } = side {
-        layout.special.clone_from(special);
+    if let ProcessSite::Guest { special, .. } = side {
+        layout.special_vmas.clone_from(special);
     } else if layout.vmas.len() > MAPPINGS_MAX {
         let mapping = format!("{} mappings", layout.vmas.len());
         blockers.push(MappingObstacle { mapping, reason: "at most 30,000 mappings can be moved" });
@@ -101,15 +101,19 @@ fn classify_mapping(
     pid: LocalPid,
     map: &MapLine,
     flags: &[String],
-    side: &Side,
+    side: &ProcessSite,
     blockers: &mut Vec<MappingObstacle>,
 ) -> Vma {
     let has = |flag: &str| flags.iter().any(|found| found == flag);
     let mut add_blocker = |reason| blockers.push(MappingObstacle::new(map, reason));
     let memory = match side {
-        Side::Home | Side::HomeTracked => shared::id_of_mapping(pid, map).map(|memory| (memory, map.offset)),
-        Side::Guest { shared, .. } if map.name == sharing::MAPPED_NAME => shared.object_at(map.offset),
-        Side::Guest { .. } => None,
+        ProcessSite::Home | ProcessSite::HomeTracked => {
+            shared::id_of_mapping(pid, map).map(|memory| (memory, map.offset))
+        }
+        ProcessSite::Guest { shared, .. } if map.name == sharing::PROC_MAPS_NAME => {
+            shared.object_at(map.offset)
+        }
+        ProcessSite::Guest { .. } => None,
     };
     if has("ht") {
         add_blocker("huge pages from a hugetlb pool");
@@ -121,21 +125,23 @@ fn classify_mapping(
         add_blocker("a shadow stack");
     } else if has("sl") {
         add_blocker("sealed with mseal, so it could not be restored at home");
-    } else if has("um") && !matches!(side, Side::Guest { .. }) || has("uw") && matches!(side, Side::Home) {
+    } else if has("um") && !matches!(side, ProcessSite::Guest { .. })
+        || has("uw") && matches!(side, ProcessSite::Home)
+    {
         add_blocker(OWN_USERFAULTFD_REASON);
     }
     let from_home = match side {
-        Side::Home | Side::HomeTracked => map.inode != 0,
-        Side::Guest { .. } => has("um"),
+        ProcessSite::Home | ProcessSite::HomeTracked => map.inode != 0,
+        ProcessSite::Guest { .. } => has("um"),
     };
     let backing = if let Some((memory, offset)) = memory {
         Backing::Shared { memory, offset, writes: has("sh") }
     } else if from_home {
-        Backing::Home
+        Backing::HomeFile
     } else if has("gd") {
         Backing::Stack
     } else {
-        Backing::Zero
+        Backing::Anonymous
     };
     let advice = Advice {
         dont_fork: has("dc"),
@@ -178,12 +184,12 @@ pub fn free_range(layout: &Layout, bytes: u64) -> Option<u64> {
 /// Like [`free_range`], but also avoids `taken`, a range that is not part of the layout.
 #[must_use]
 pub(crate) fn free_range_excluding(layout: &Layout, taken: &Range<u64>, bytes: u64) -> Option<u64> {
-    (0..CANDIDATE_ADDRESSES).map(|n| RESERVED_REGIONS + n * RESERVED_REGION_STEP).find(|start| {
+    (0..ADDRESS_CANDIDATES_MAX).map(|n| FIRST_RESERVED_REGION + n * RESERVED_REGION_STEP).find(|start| {
         let end = start + bytes;
         let is_free = |from: u64, to: u64| to <= *start || end <= from;
         is_free(taken.start, taken.end)
             && layout.vmas.iter().all(|vma| is_free(vma.start, vma.end))
-            && layout.special.iter().all(|vma| is_free(vma.start, vma.end))
+            && layout.special_vmas.iter().all(|vma| is_free(vma.start, vma.end))
     })
 }
 
@@ -195,7 +201,7 @@ const FOREIGN_USERFAULTFD_REASON: &str =
 /// Maximum number of mappings of a process that leaves home.
 const MAPPINGS_MAX: usize = 30_000;
 
-const CANDIDATE_ADDRESSES: u64 = 256;
+const ADDRESS_CANDIDATES_MAX: u64 = 256;
 
 #[cfg(test)]
 mod tests {
@@ -214,8 +220,8 @@ mod tests {
         };
         let flags = ["sh".to_owned()];
         let mut blockers = Vec::new();
-        let vma = classify_mapping(LocalPid::new(0), &map, &flags, &Side::Home, &mut blockers);
-        assert!(matches!(vma.backing, Backing::Home | Backing::Shared { .. }));
+        let vma = classify_mapping(LocalPid::new(0), &map, &flags, &ProcessSite::Home, &mut blockers);
+        assert!(matches!(vma.backing, Backing::HomeFile | Backing::Shared { .. }));
         blockers
     }
 

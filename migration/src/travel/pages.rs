@@ -63,15 +63,15 @@ impl PageRun {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DirtyCriterion {
     /// At home: the page is a private (copy-on-write) copy.
-    Copied,
+    CopyOnWrite,
     /// On a guest: the page has been written since it was fetched.
-    Written,
+    WrittenSinceFetch,
 }
 
 /// Returns the pagemap query for pages that are present or swapped out, except those in `category`.
 pub(crate) fn populated_except(category: u64) -> Query<'static> {
     let any_of = pagemap::PRESENT | pagemap::SWAPPED;
-    Query { inverted: category, mask: category, any_of, ..Query::default() }
+    Query { inverted: category, all_of: category, any_of, ..Query::default() }
 }
 
 /// Splits runs into batches of at most `pages_max` pages. The batches are produced lazily, because a run may have
@@ -136,13 +136,13 @@ pub fn write(memory: &File, missing: Option<&OwnedFd>, runs: &[PageRun], data: &
         if memory.write_all_at(part, run.start).is_err() {
             // A missing page in a userfaultfd range cannot be written directly. It must be installed with UFFDIO_COPY.
             let Some(uffd) = missing else { return Err(io::Error::from_raw_os_error(libc::EFAULT)) };
-            install_missing(memory, uffd, run.start, part)?;
+            install_missing_pages(memory, uffd, run.start, part)?;
         }
     }
     if remaining.is_empty() { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) }
 }
 
-fn install_missing(memory: &File, uffd: &OwnedFd, start: u64, data: &[u8]) -> io::Result<()> {
+fn install_missing_pages(memory: &File, uffd: &OwnedFd, start: u64, data: &[u8]) -> io::Result<()> {
     for (at, page) in (start..).step_by(PAGE_BYTES).zip(data.chunks(PAGE_BYTES)) {
         match uffd::copy_pages(uffd.as_fd(), at, page, false) {
             Ok(()) => {}

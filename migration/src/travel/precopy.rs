@@ -11,9 +11,9 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
     /// A scan found this many bytes that are out of date at the receiver.
-    Scanned(u64),
+    ScannedDirty(u64),
     /// A round installed this many bytes at the receiver, in this time.
-    Delivered(u64, Duration),
+    RoundDelivered(u64, Duration),
 }
 
 /// The next step of the pre-copy.
@@ -32,7 +32,7 @@ pub enum Action {
 pub struct Precopy {
     rounds: u32,
     /// Smallest number of dirty bytes that any scan has found.
-    min_dirty: Option<u64>,
+    min_dirty_bytes: Option<u64>,
     /// Number of consecutive scans that barely improved on the minimum. One is tolerated, because garbage collectors
     /// dirty memory in bursts.
     stalled_scans: u32,
@@ -70,15 +70,16 @@ impl Precopy {
     /// Handles an event and returns the next step.
     pub fn step(&mut self, event: Event) -> Action {
         match event {
-            Event::Scanned(bytes) => {
+            Event::ScannedDirty(bytes) => {
                 self.dirty_bytes = bytes;
                 if let (1, Some((_, changed))) = (self.rounds, &mut self.first_round) {
                     *changed = bytes;
                 }
                 let shrinks =
-                    self.min_dirty.is_none_or(|min| bytes.saturating_mul(5) < min.saturating_mul(4));
+                    self.min_dirty_bytes.is_none_or(|min| bytes.saturating_mul(5) < min.saturating_mul(4));
                 self.stalled_scans = if shrinks { 0 } else { self.stalled_scans + 1 };
-                self.min_dirty = Some(self.min_dirty.map_or(bytes, |min_dirty| min_dirty.min(bytes)));
+                self.min_dirty_bytes =
+                    Some(self.min_dirty_bytes.map_or(bytes, |min_dirty| min_dirty.min(bytes)));
                 if self.should_send_round(bytes) {
                     self.rounds += 1;
                     Action::Send
@@ -86,7 +87,7 @@ impl Precopy {
                     Action::Freeze
                 }
             }
-            Event::Delivered(bytes, time) => {
+            Event::RoundDelivered(bytes, time) => {
                 let micros = u64::try_from(time.as_micros()).unwrap_or(u64::MAX).max(1);
                 self.bytes_per_second = Some(bytes.saturating_mul(1_000_000) / micros);
                 self.first_round.get_or_insert((time, 0));
@@ -99,12 +100,15 @@ impl Precopy {
         let quick = self
             .bytes_per_second
             .is_some_and(|rate| u128::from(bytes) * 1000 <= u128::from(rate) * DOWNTIME_TARGET.as_millis());
-        bytes > BYTES_MIN && !quick && self.stalled_scans < STALLED_SCANS_MAX && self.rounds < ROUNDS_MAX
+        bytes > ROUND_BYTES_MIN
+            && !quick
+            && self.stalled_scans < STALLED_SCANS_MAX
+            && self.rounds < ROUNDS_MAX
     }
 }
 
 /// Below this many dirty bytes, sending them while frozen causes no noticeable downtime.
-pub const BYTES_MIN: u64 = 256 * 1024;
+pub const ROUND_BYTES_MIN: u64 = 256 * 1024;
 
 /// Target time for sending the remaining pages while frozen, at the rate of the previous round.
 const DOWNTIME_TARGET: Duration = Duration::from_millis(4);
@@ -123,9 +127,9 @@ mod tests {
     fn run(heap: u64, dirty: u64, working_set: u64, bandwidth: u64) -> (u32, u64) {
         let mut precopy = Precopy::default();
         let mut dirty_bytes = heap;
-        while precopy.step(Event::Scanned(dirty_bytes)) == Action::Send {
+        while precopy.step(Event::ScannedDirty(dirty_bytes)) == Action::Send {
             let time = Duration::from_micros(dirty_bytes * 1_000_000 / bandwidth);
-            assert_eq!(precopy.step(Event::Delivered(dirty_bytes, time)), Action::Scan);
+            assert_eq!(precopy.step(Event::RoundDelivered(dirty_bytes, time)), Action::Scan);
             dirty_bytes = (dirty
                 * u64::try_from(time.as_micros()).expect("the duration should fit in a u64")
                 / 1_000_000)
@@ -143,7 +147,7 @@ mod tests {
 
     #[test]
     fn a_small_program_is_not_worth_a_round() {
-        assert_eq!(run(BYTES_MIN, 0, 0, 400 * MIB), (0, BYTES_MIN));
+        assert_eq!(run(ROUND_BYTES_MIN, 0, 0, 400 * MIB), (0, ROUND_BYTES_MIN));
     }
 
     #[test]
@@ -163,14 +167,14 @@ mod tests {
     #[test]
     fn remaining_time_uses_the_last_round_and_dirty_rate_the_first() {
         let mut precopy = Precopy::default();
-        precopy.step(Event::Scanned(8 * MIB));
+        precopy.step(Event::ScannedDirty(8 * MIB));
         assert_eq!(precopy.remaining_time(), Duration::ZERO);
-        precopy.step(Event::Delivered(8 * MIB, Duration::from_secs(8)));
+        precopy.step(Event::RoundDelivered(8 * MIB, Duration::from_secs(8)));
         assert_eq!(Precopy::default().dirty_rate(), 0);
-        precopy.step(Event::Scanned(5 * MIB));
+        precopy.step(Event::ScannedDirty(5 * MIB));
         assert_eq!(precopy.remaining_time(), Duration::from_secs(5));
-        precopy.step(Event::Delivered(5 * MIB, Duration::from_millis(1)));
-        precopy.step(Event::Scanned(4 * MIB));
+        precopy.step(Event::RoundDelivered(5 * MIB, Duration::from_millis(1)));
+        precopy.step(Event::ScannedDirty(4 * MIB));
         assert_eq!(precopy.dirty_rate(), 5 * MIB / 8);
     }
 
@@ -178,10 +182,10 @@ mod tests {
     fn a_fluctuating_dirty_rate_does_not_delay_the_freeze() {
         let mut precopy = Precopy::default();
         for dirty_bytes in [100 * MIB, 60 * MIB, 80 * MIB] {
-            assert_eq!(precopy.step(Event::Scanned(dirty_bytes)), Action::Send);
-            precopy.step(Event::Delivered(dirty_bytes, Duration::from_secs(1)));
+            assert_eq!(precopy.step(Event::ScannedDirty(dirty_bytes)), Action::Send);
+            precopy.step(Event::RoundDelivered(dirty_bytes, Duration::from_secs(1)));
         }
-        assert_eq!(precopy.step(Event::Scanned(55 * MIB)), Action::Freeze);
+        assert_eq!(precopy.step(Event::ScannedDirty(55 * MIB)), Action::Freeze);
     }
 
     #[test]
@@ -189,10 +193,10 @@ mod tests {
         let mut precopy = Precopy::default();
         let mut dirty_bytes = u64::MAX;
         for _ in 0..=ROUNDS_MAX {
-            if precopy.step(Event::Scanned(dirty_bytes)) == Action::Freeze {
+            if precopy.step(Event::ScannedDirty(dirty_bytes)) == Action::Freeze {
                 return;
             }
-            precopy.step(Event::Delivered(dirty_bytes, Duration::ZERO));
+            precopy.step(Event::RoundDelivered(dirty_bytes, Duration::ZERO));
             dirty_bytes = dirty_bytes / 4 * 3;
         }
         panic!("more than {ROUNDS_MAX} rounds");

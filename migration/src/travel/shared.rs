@@ -23,7 +23,7 @@ use crate::pinned::PinnedFile;
 #[must_use]
 pub fn id_of_mapping(pid: LocalPid, map: &MapLine) -> Option<u64> {
     let is_in_memory =
-        || PinnedFile::from_mapping(pid, map.start..map.end).map_or(true, |file| file.is_in_memory());
+        || PinnedFile::from_mapping(pid, map.start..map.end).map_or(true, |file| file.is_on_tmpfs());
     id_by_name(map).filter(|_| is_in_memory())
 }
 
@@ -31,7 +31,7 @@ pub fn id_of_mapping(pid: LocalPid, map: &MapLine) -> Option<u64> {
 #[must_use]
 pub fn is_shared_memory_fd(pid: LocalPid, fd: u64) -> bool {
     let file = PinnedFile::from_descriptor(pid, fd);
-    file.is_ok_and(|file| file.name().is_ok_and(|name| is_shared_memory_path(&name)) && file.is_in_memory())
+    file.is_ok_and(|file| file.name().is_ok_and(|name| is_shared_memory_path(&name)) && file.is_on_tmpfs())
 }
 
 fn id_by_name(map: &MapLine) -> Option<u64> {
@@ -63,11 +63,11 @@ pub fn is_openable_as_file(map: &MapLine) -> bool {
 /// Returns whether `name` is the path of a POSIX shared memory object or a memfd.
 #[must_use]
 pub fn is_shared_memory_path(name: &str) -> bool {
-    name.starts_with(POSIX_PREFIX) || name.starts_with(MEMFD_PREFIX) && name.ends_with(DELETED_SUFFIX)
+    name.starts_with(POSIX_SHM_PREFIX) || name.starts_with(MEMFD_PREFIX) && name.ends_with(DELETED_SUFFIX)
 }
 
 /// Opens the shared memory object with ID `memory` through a mapping of it. The caller is root, so it must set `writes`
-/// only if [`procfs::may_write_through`] allows it.
+/// only if [`procfs::may_write_file_via`] allows it.
 ///
 /// # Errors
 /// Fails if a system call fails, or if the process has unmapped the object or mapped something else there.
@@ -75,7 +75,7 @@ pub fn open(pid: LocalPid, mapping: Range<u64>, memory: u64, writes: bool) -> io
     let file = PinnedFile::from_mapping(pid, mapping)?;
     let metadata = file.metadata()?;
     let inode = procfs::listed_inode(metadata.ino(), &file.name()?);
-    if !file.is_in_memory() || make_id(major(metadata.dev()), minor(metadata.dev()), inode) != Some(memory) {
+    if !file.is_on_tmpfs() || make_id(major(metadata.dev()), minor(metadata.dev()), inode) != Some(memory) {
         return Err(io::Error::other("a shared memory mapping was replaced by another mapping"));
     }
     file.open(writes)
@@ -143,7 +143,7 @@ pub fn read(file: &File, start: u64, data: &mut [u8]) -> io::Result<()> {
 const ANONYMOUS_MAPPING_NAME: &str = "/dev/zero (deleted)";
 const MEMFD_PREFIX: &str = "/memfd:";
 /// Path prefix of objects created by `shm_open` and `sem_open`.
-const POSIX_PREFIX: &str = "/dev/shm/";
+const POSIX_SHM_PREFIX: &str = "/dev/shm/";
 const DELETED_SUFFIX: &str = " (deleted)";
 const INODE_BITS: u32 = 48;
 

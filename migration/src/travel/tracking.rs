@@ -12,7 +12,7 @@ use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use machine::sys::pagemap::{
-    self, FILE, PRESENT, Query, Region, SWAPPED, WRITTEN, ZERO, guard_category, without_guards,
+    self, FILE, PRESENT, Query, Region, SWAPPED, WRITTEN, ZERO, guard_category, without_guard_pages,
 };
 use machine::sys::uffd::{self, RegisterMode};
 use machine::sys::{Errno, kernel};
@@ -26,7 +26,7 @@ use crate::travel::uffd_events::UffdEvents;
 
 /// Whether the process is running, which determines what a round may send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Phase {
+pub enum ScanPhase {
     /// The process is running, and only its anonymous memory is scanned. Private copies of file pages are few, and the
     /// pagemap of a file mapping is ambiguous while the program maps, drops and fetches pages.
     Running,
@@ -36,7 +36,7 @@ pub enum Phase {
 
 /// The result of a scan: the pages that the receiver must add, update or drop.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Changes {
+pub struct PageChanges {
     /// Pages that the receiver lacks, or of which it has an outdated version.
     pub send: Vec<PageRun>,
     /// Pages that were sent earlier and have since been discarded by the process.
@@ -48,7 +48,7 @@ pub struct Changes {
     pub guards: Vec<PageRun>,
 }
 
-impl Changes {
+impl PageChanges {
     /// Returns the number of bytes to send.
     #[must_use]
     pub fn bytes(&self) -> u64 {
@@ -87,15 +87,15 @@ impl SharedWriteHistory {
     }
 
     /// Records that anonymous memory is about to be mapped over `range`, which has file mappings.
-    pub fn begin_overmapping(&self, range: Range<u64>) {
+    pub fn begin_file_replacement(&self, range: Range<u64>) {
         if !range.is_empty() {
             self.lock().files_being_replaced.insert(range);
         }
     }
 
-    /// Records that the `mmap` announced by [`SharedWriteHistory::begin_overmapping`] has returned, so anonymous memory
+    /// Records that the `mmap` announced by [`SharedWriteHistory::begin_file_replacement`] has returned, so anonymous memory
     /// may now have replaced the file mappings in `range`.
-    pub fn end_overmapping(&self, range: Range<u64>) {
+    pub fn end_file_replacement(&self, range: Range<u64>) {
         if !range.is_empty() {
             let mut history = self.lock();
             history.files_being_replaced.remove(range.clone());
@@ -121,14 +121,14 @@ impl SharedWriteHistory {
     pub(crate) fn clean_ranges(&self, pagemap: &File, range: Range<u64>) -> Result<Vec<Range<u64>>, Errno> {
         // A scan that protects written pages records them under this lock.
         let written = self.lock();
-        let protected = excluding_category(WRITTEN, Query { mask: PRESENT, ..Query::default() });
+        let protected = excluding_category(WRITTEN, Query { all_of: PRESENT, ..Query::default() });
         let regions = pagemap::scan(pagemap, range.start, range.end, protected)?;
         Ok(regions.iter().flat_map(|region| gaps_in(&written.pages, &(region.start..region.end))).collect())
     }
 
     /// Returns a copy of the history for a forked child.
     #[must_use]
-    pub fn forked(&self) -> SharedWriteHistory {
+    pub fn clone_for_child(&self) -> SharedWriteHistory {
         let pages = self.lock().pages.clone();
         SharedWriteHistory(Arc::new(Mutex::new(WriteHistory { pages, ..WriteHistory::default() })))
     }
@@ -147,11 +147,11 @@ pub struct DirtyTracker {
     /// freeze.
     uffd_events: Option<Arc<UffdEvents>>,
     excluded_pages: Vec<u64>,
-    written: SharedWriteHistory,
+    write_history: SharedWriteHistory,
     /// The layout that the receiver currently has.
     layout: Layout,
     /// Pages of which the receiver has some version.
-    at_receiver: RangeSet<u64>,
+    sent_pages: RangeSet<u64>,
     /// Pages that were up to date at the receiver at the last scan and are not known to have been written since.
     up_to_date: RangeSet<u64>,
 }
@@ -173,9 +173,9 @@ impl DirtyTracker {
             criterion,
             uffd_events,
             excluded_pages,
-            written,
+            write_history: written,
             layout: Layout::default(),
-            at_receiver: RangeSet::new(),
+            sent_pages: RangeSet::new(),
             up_to_date: RangeSet::new(),
         }
     }
@@ -184,39 +184,39 @@ impl DirtyTracker {
     ///
     /// # Errors
     /// Returns the errno of the pagemap scan if the process has exited.
-    pub fn scan(&mut self, layout: &Layout, phase: Phase) -> Result<Changes, Errno> {
-        for range in std::mem::take(&mut self.written.lock().remapped) {
+    pub fn scan(&mut self, layout: &Layout, phase: ScanPhase) -> Result<PageChanges, Errno> {
+        for range in std::mem::take(&mut self.write_history.lock().remapped) {
             self.up_to_date.remove(range);
         }
         self.update_layout(layout);
-        if phase == Phase::Running {
+        if phase == ScanPhase::Running {
             self.register_all(layout);
         }
-        let mut changes = Changes::default();
-        if phase == Phase::Frozen {
-            changes.guards = self.guards_in_files(layout)?;
+        let mut changes = PageChanges::default();
+        if phase == ScanPhase::Frozen {
+            changes.guards = self.guard_pages_in_files(layout)?;
         }
         for vma in layout.vmas.iter().filter(|vma| !vma.is_shared()) {
-            if phase == Phase::Running && vma.backing != Backing::Zero {
+            if phase == ScanPhase::Running && vma.backing != Backing::Anonymous {
                 continue;
             }
             let is_tracked = self.collect_writes(vma);
             if !is_tracked {
                 self.up_to_date.remove(vma.start..vma.end);
-                if phase != Phase::Frozen {
+                if phase != ScanPhase::Frozen {
                     continue;
                 }
             }
             let (mut content, guards) = self.pages_to_send(vma)?;
             append_runs(&mut changes.send, content.iter().flat_map(|part| gaps_in(&self.up_to_date, part)));
-            if vma.backing != Backing::Home {
-                find_holes(&mut changes.holes, vma, &content, &self.at_receiver);
+            if vma.backing != Backing::HomeFile {
+                find_holes(&mut changes.holes, vma, &content, &self.sent_pages);
             }
-            if phase == Phase::Frozen {
+            if phase == ScanPhase::Frozen {
                 // Guard pages lose their content anyway, so they need not be listed as discarded.
                 content.extend(guards.iter().cloned());
                 append_runs(&mut changes.guards, guards);
-                let sent = self.at_receiver.overlapping(vma.start..vma.end);
+                let sent = self.sent_pages.overlapping(vma.start..vma.end);
                 let sent = sent.map(|part| part.start.max(vma.start)..part.end.min(vma.end));
                 append_runs(&mut changes.discarded, sent.flat_map(|part| gaps_in(&content, &part)));
             }
@@ -227,7 +227,7 @@ impl DirtyTracker {
     /// Records that these pages were read after the last scan and sent to the receiver.
     pub fn mark_sent(&mut self, runs: &[PageRun]) {
         for run in runs {
-            self.at_receiver.insert(run.start..run.end());
+            self.sent_pages.insert(run.start..run.end());
             self.up_to_date.insert(run.start..run.end());
         }
     }
@@ -269,15 +269,16 @@ impl DirtyTracker {
         // stop reporting their missing pages, which would then read as zeros. At home, such a kernel forbids writes to
         // a protected page from another process, and homing's injected code is in a private copy of a file page.
         let mut start = 0;
-        let mut skipped: Vec<_> = layout.special.iter().map(|special| (special.start, special.end)).collect();
+        let mut skipped: Vec<_> =
+            layout.special_vmas.iter().map(|special| (special.start, special.end)).collect();
         skipped.extend(layout.vmas.iter().filter(|vma| vma.is_shared()).map(|vma| (vma.start, vma.end)));
-        if self.criterion == DirtyCriterion::Written || !kernel::tracks_writes() {
-            let files = layout.vmas.iter().filter(|vma| vma.backing == Backing::Home);
+        if self.criterion == DirtyCriterion::WrittenSinceFetch || !kernel::has_async_write_tracking() {
+            let files = layout.vmas.iter().filter(|vma| vma.backing == Backing::HomeFile);
             skipped.extend(files.map(|vma| (vma.start, vma.end)));
         }
         skipped.push((USER_SPACE_END, USER_SPACE_END));
         // Registered memory accepts pages from home, so hold the lock: see `SharedWriteHistory::install_page`.
-        let mut written = self.written.lock();
+        let mut written = self.write_history.lock();
         // If the layout is older than such a mapping, registering around the files that it shows would split it.
         let replaced = std::mem::take(&mut written.replaced_files);
         for range in replaced.iter().chain(written.files_being_replaced.iter()) {
@@ -297,15 +298,15 @@ impl DirtyTracker {
     /// Marks written pages as stale and write-protects them again. Returns false if the mapping is not registered.
     fn collect_writes(&mut self, vma: &Vma) -> bool {
         let Some(uffd) = self.uffd_events.as_deref().map(UffdEvents::uffd) else { return false };
-        let protect = Query { protect: Some(uffd), ..self.written_pages_query(vma) };
+        let protect = Query { write_protect: Some(uffd), ..self.written_pages_query(vma) };
         // Hold the lock: a child forked between the scan and the history update would inherit neither record of the
         // write.
-        let mut history = self.written.lock();
+        let mut history = self.write_history.lock();
         let Ok(written) = pagemap::scan(&self.pagemap, vma.start, vma.end, protect) else { return false };
         for Region { start, end, .. } in written {
             self.up_to_date.remove(start..end);
             // Record the write whatever the backing was, because a file may be mapped there by now.
-            if self.criterion == DirtyCriterion::Written {
+            if self.criterion == DirtyCriterion::WrittenSinceFetch {
                 history.pages.insert(start..end);
             }
         }
@@ -315,21 +316,21 @@ impl DirtyTracker {
     /// Returns the pages of a mapping whose content the receiver cannot get elsewhere, and the mapping's guard pages.
     fn pages_to_send(&mut self, vma: &Vma) -> Result<(RangeSet<u64>, Vec<Range<u64>>), Errno> {
         let scan = |query| pagemap::scan(&self.pagemap, vma.start, vma.end, query);
-        let in_memory = without_guards(Query { any_of: PRESENT | SWAPPED, ..Query::default() });
+        let in_memory = without_guard_pages(Query { any_of: PRESENT | SWAPPED, ..Query::default() });
         let mut content = RangeSet::new();
         let mut guards = Vec::new();
         match (vma.backing, self.criterion) {
-            (Backing::Home, DirtyCriterion::Written) => {
-                let dirty = scan(Query { mask: in_memory.mask | WRITTEN, ..in_memory })?;
+            (Backing::HomeFile, DirtyCriterion::WrittenSinceFetch) => {
+                let dirty = scan(Query { all_of: in_memory.all_of | WRITTEN, ..in_memory })?;
                 content.extend(dirty.iter().map(|region| region.start..region.end));
-                let history = self.written.lock();
+                let history = self.write_history.lock();
                 for region in scan(in_memory)? {
                     for part in history.pages.overlapping(region.start..region.end) {
                         content.insert(part.start.max(region.start)..part.end.min(region.end));
                     }
                 }
             }
-            (Backing::Home, DirtyCriterion::Copied) => {
+            (Backing::HomeFile, DirtyCriterion::CopyOnWrite) => {
                 let copied = excluding_category(FILE, in_memory);
                 for region in scan(Query { returned: SWAPPED, ..copied })? {
                     content.insert(region.start..region.end);
@@ -341,7 +342,7 @@ impl DirtyTracker {
                 }
             }
             (Backing::Shared { .. }, _) => {}
-            (Backing::Zero | Backing::Stack, _) => {
+            (Backing::Anonymous | Backing::Stack, _) => {
                 for region in scan(Query { returned: guard_category(), ..populated_except(ZERO) })? {
                     match region.categories {
                         0 => content.insert(region.start..region.end),
@@ -358,7 +359,7 @@ impl DirtyTracker {
 
     /// Returns the guard pages in file and shared memory mappings. Those in anonymous memory are found by the content
     /// scan.
-    fn guards_in_files(&self, layout: &Layout) -> Result<Vec<PageRun>, Errno> {
+    fn guard_pages_in_files(&self, layout: &Layout) -> Result<Vec<PageRun>, Errno> {
         let mut guards = Vec::new();
         if guard_category() == 0 {
             return Ok(guards);
@@ -373,27 +374,27 @@ impl DirtyTracker {
 
     fn written_pages_query(&self, vma: &Vma) -> Query<'static> {
         let excluded = match (vma.backing, self.criterion) {
-            (Backing::Home, DirtyCriterion::Copied) => FILE,
-            (Backing::Home, DirtyCriterion::Written) => 0,
-            (Backing::Zero | Backing::Stack | Backing::Shared { .. }, _) => ZERO,
+            (Backing::HomeFile, DirtyCriterion::CopyOnWrite) => FILE,
+            (Backing::HomeFile, DirtyCriterion::WrittenSinceFetch) => 0,
+            (Backing::Anonymous | Backing::Stack | Backing::Shared { .. }, _) => ZERO,
         };
-        without_guards(Query { mask: WRITTEN | excluded, ..populated_except(excluded) })
+        without_guard_pages(Query { all_of: WRITTEN | excluded, ..populated_except(excluded) })
     }
 }
 
 /// Returns `query` restricted to pages that are not in `category`.
 fn excluding_category(category: u64, query: Query<'_>) -> Query<'_> {
-    Query { inverted: query.inverted | category, mask: query.mask | category, ..query }
+    Query { inverted: query.inverted | category, all_of: query.all_of | category, ..query }
 }
 
 /// Returns whether the mapping at `start` is registered with the userfaultfd. The check does not protect any page.
 fn is_registered(pagemap: &File, uffd: BorrowedFd<'_>, start: u64) -> bool {
-    if !kernel::tracks_writes() {
+    if !kernel::has_async_write_tracking() {
         return uffd::write_protect(uffd, start, PAGE, false).is_ok();
     }
     // The query matches no page. It only tests whether the kernel accepts it.
     let mask = PRESENT | SWAPPED | FILE | ZERO;
-    let probe = Query { mask, protect: Some(uffd), ..Query::default() };
+    let probe = Query { all_of: mask, write_protect: Some(uffd), ..Query::default() };
     pagemap::scan(pagemap, start, start + PAGE, probe).is_ok()
 }
 

@@ -41,7 +41,8 @@ impl UffdEvents {
     /// Fails if a pipe or the thread cannot be created.
     pub fn new(uffd: OwnedFd) -> std::io::Result<UffdEvents> {
         let uffd = Arc::new(uffd);
-        let fault_thread = if kernel::tracks_writes() { None } else { Some(WriteFaultThread::spawn(&uffd)?) };
+        let fault_thread =
+            if kernel::has_async_write_tracking() { None } else { Some(WriteFaultThread::spawn(&uffd)?) };
         Ok(UffdEvents { uffd, fault_thread })
     }
 
@@ -53,7 +54,7 @@ impl UffdEvents {
 
     /// Returns a descriptor that is readable when [`UffdEvents::next`] has an event.
     #[must_use]
-    pub fn readiness(&self) -> BorrowedFd<'_> {
+    pub fn poll_fd(&self) -> BorrowedFd<'_> {
         self.fault_thread.as_ref().map_or(self.uffd.as_fd(), |fault_thread| fault_thread.ready.as_fd())
     }
 
@@ -110,7 +111,7 @@ fn handle_events(
         let mut queued = lock(queue);
         while let Ok(Some(event)) = uffd::next_event(uffd.as_fd()) {
             match event {
-                Event::Protected(addr) => waiting.push(addr & !(PAGE - 1)),
+                Event::WriteFault(addr) => waiting.push(addr & !(PAGE - 1)),
                 other => {
                     queued.push_back(other);
                     if notify.write_all(&[0]).is_err() {
@@ -142,7 +143,7 @@ mod tests {
 
     /// Returns the indexes of the pages that were written since they were installed or last protected.
     fn written(pagemap: &File, start: u64, protect: Option<BorrowedFd<'_>>) -> Vec<u64> {
-        let query = Query { mask: PRESENT | WRITTEN, protect, ..Query::default() };
+        let query = Query { all_of: PRESENT | WRITTEN, write_protect: protect, ..Query::default() };
         let found = pagemap::scan(pagemap, start, start + PAGES * PAGE, query).unwrap();
         found
             .iter()
@@ -155,7 +156,7 @@ mod tests {
         let memory = uffd::map_unpopulated(usize::try_from(PAGES * PAGE).unwrap());
         let start = memory.as_ptr() as u64;
         let events = UffdEvents::new(uffd::open(libc::O_NONBLOCK).unwrap()).unwrap();
-        uffd::enable_features(events.uffd(), Purpose::Serving).unwrap();
+        uffd::enable_features(events.uffd(), Purpose::ServePages).unwrap();
         uffd::register(events.uffd(), start, PAGES * PAGE, RegisterMode::MissingAndWrites).unwrap();
         for page in 0..PAGES {
             uffd::copy_pages(events.uffd(), start + page * PAGE, &[7; 4096], page != 3).unwrap();

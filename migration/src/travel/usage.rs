@@ -41,7 +41,7 @@ pub struct CpuUsage {
 impl CpuUsage {
     /// Decodes `ru_utime` and `ru_stime` from the start of a `struct rusage`.
     #[must_use]
-    pub fn from_usage(raw: &[u8; 32]) -> CpuUsage {
+    pub fn from_rusage(raw: &[u8; 32]) -> CpuUsage {
         let word = |at: usize| u64::from_le_bytes(raw.as_chunks().0[at]);
         let micros = |at| word(at).saturating_mul(MICROS_PER_SECOND).saturating_add(word(at + 1));
         CpuUsage { user: micros(0), system: micros(2) }
@@ -49,7 +49,7 @@ impl CpuUsage {
 
     /// Encodes the times as `ru_utime` and `ru_stime`.
     #[must_use]
-    pub fn to_usage(self) -> Vec<u8> {
+    pub fn to_rusage(self) -> Vec<u8> {
         let CpuUsage { user, system } = self;
         let timevals = [user, system].map(|micros| [micros / MICROS_PER_SECOND, micros % MICROS_PER_SECOND]);
         timevals.into_iter().flatten().flat_map(u64::to_le_bytes).collect()

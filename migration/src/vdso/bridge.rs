@@ -19,7 +19,7 @@ use super::image::Image;
 
 /// A copy of home's vDSO whose functions are patched to jump to those of this kernel's vDSO.
 #[derive(Debug)]
-pub(super) struct Bridge {
+pub(super) struct PatchedVdso {
     pub(super) code: Vec<u8>,
     /// Offset in the patched vDSO to which this kernel's vDSO functions return.
     pub(super) return_offset: Option<usize>,
@@ -27,17 +27,19 @@ pub(super) struct Bridge {
     pub(super) entries: Vec<Range<usize>>,
 }
 
-impl Bridge {
+impl PatchedVdso {
     /// Patches `home` to forward to `own`, this kernel's vDSO, which is mapped at `own_at`.
     #[must_use]
-    pub(super) fn new(home: &Image, own: &Image, own_at: u64) -> Bridge {
+    pub(super) fn new(home: &Image, own: &Image, own_at: u64) -> PatchedVdso {
         let functions = own.functions();
         let mut code = home.bytes().to_vec();
         // On all known kernels there is zero padding between the code and the end of the page.
-        let gate =
-            code.len().checked_sub(GATE.len()).filter(|gate| code[*gate..].iter().all(|byte| *byte == 0));
+        let gate = code
+            .len()
+            .checked_sub(TRAMPOLINE.len())
+            .filter(|gate| code[*gate..].iter().all(|byte| *byte == 0));
         if let Some(gate) = gate {
-            code[gate..].copy_from_slice(&GATE);
+            code[gate..].copy_from_slice(&TRAMPOLINE);
         }
         let mut entries = Vec::new();
         for (name, code_range) in home.functions() {
@@ -53,19 +55,19 @@ impl Bridge {
                 entries.push(entry_range);
             }
         }
-        Bridge { code, return_offset: gate.map(|gate| gate + GATE_RETURN_OFFSET), entries }
+        PatchedVdso { code, return_offset: gate.map(|gate| gate + TRAMPOLINE_RETURN_OFFSET), entries }
     }
 }
 
 /// Calls the address in `r11` with a correctly aligned stack: `sub rsp, 8; call r11; add rsp, 8; ret`.
-const GATE: [u8; 12] = [0x48, 0x83, 0xec, 8, 0x41, 0xff, 0xd3, 0x48, 0x83, 0xc4, 8, 0xc3];
-const GATE_RETURN_OFFSET: usize = 7;
+const TRAMPOLINE: [u8; 12] = [0x48, 0x83, 0xec, 8, 0x41, 0xff, 0xd3, 0x48, 0x83, 0xc4, 8, 0xc3];
+const TRAMPOLINE_RETURN_OFFSET: usize = 7;
 
 /// Encodes `mov r11, to; jmp gate` for offset `from` in the patched vDSO; `gate` is the offset of the trampoline that
 /// calls `r11`. The ABI neither passes arguments in `r11` nor preserves it.
 fn encode_jump(to: u64, from: usize, gate: usize) -> Vec<u8> {
-    const BYTES: usize = 15;
-    let distance = u32::try_from(gate.wrapping_sub(from + BYTES)).unwrap_or_default().to_le_bytes();
+    const JUMP_BYTES: usize = 15;
+    let distance = u32::try_from(gate.wrapping_sub(from + JUMP_BYTES)).unwrap_or_default().to_le_bytes();
     [&[0x49, 0xbb][..], &to.to_le_bytes(), &[0xe9], &distance].concat()
 }
 
@@ -84,14 +86,14 @@ fn encode_syscall(name: &str) -> Vec<u8> {
         }
     };
     let number = u32::try_from(number).unwrap_or(u32::MAX).to_le_bytes();
-    let check: &[u8] = if name == GETRANDOM { &REJECT_STATE_QUERY } else { &[] };
+    let check: &[u8] = if name == GETRANDOM { &REJECT_GETRANDOM_QUERY } else { &[] };
     [&[0xb8][..], &number, &[0x0f, 0x05], check, &[0xc3]].concat() // mov eax, number; syscall; ...; ret
 }
 
 /// `cmp r8, -1; jne +7; mov rax, -EINVAL`. A fifth argument of ~0 asks the vDSO's `getrandom` how to allocate its
 /// state. The system call would return 0 and fill in nothing, whereas an error makes the C library stop using the vDSO
 /// for it.
-const REJECT_STATE_QUERY: [u8; 13] =
+const REJECT_GETRANDOM_QUERY: [u8; 13] =
     [0x49, 0x83, 0xf8, 0xff, 0x75, 7, 0x48, 0xc7, 0xc0, 0xea, 0xff, 0xff, 0xff];
 
 /// The vDSO function that is never redirected to this kernel's vDSO, because it keeps kernel-specific state in the
@@ -105,17 +107,17 @@ mod tests {
     #[test]
     fn each_function_is_forwarded_or_makes_the_system_call() {
         let own = Image::local();
-        let bridge = Bridge::new(own, own, 0x7000_0000_0000);
+        let bridge = PatchedVdso::new(own, own, 0x7000_0000_0000);
         let functions = own.functions();
         let clock = functions["clock_gettime"].clone();
         let target = 0x7000_0000_0000 + clock.start as u64;
         assert_eq!(&bridge.code[clock.start + 2..clock.start + 10], target.to_le_bytes());
         let distance = u32::from_le_bytes(*bridge.code[clock.start + 11..].first_chunk().unwrap());
         let gate = clock.start + 15 + distance as usize;
-        assert_eq!(&bridge.code[gate..gate + GATE.len()], GATE);
-        assert_eq!(bridge.return_offset, Some(gate + GATE_RETURN_OFFSET));
+        assert_eq!(&bridge.code[gate..gate + TRAMPOLINE.len()], TRAMPOLINE);
+        assert_eq!(bridge.return_offset, Some(gate + TRAMPOLINE_RETURN_OFFSET));
         assert_eq!((bridge.code.len(), bridge.entries.len()), (own.bytes().len(), functions.len()));
-        let without_local_vdso = Bridge::new(own, &Image::default(), 0).code;
+        let without_local_vdso = PatchedVdso::new(own, &Image::default(), 0).code;
         assert!(
             without_local_vdso[functions["time"].clone()]
                 .starts_with(&[0xb8, 201, 0, 0, 0, 0x0f, 0x05, 0xc3])

@@ -19,7 +19,7 @@ use crate::travel::pages::PAGE_BYTES;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VvarField {
     /// Index in [`CLOCK_QUERIES`] of the system call and clock that yield the value.
-    query: u8,
+    query_index: u8,
     /// Byte offset in `[vvar]`.
     offset: u16,
 }
@@ -34,8 +34,8 @@ const CLOCK_QUERIES: [(i64, libc::clockid_t); 3] = [
 
 impl VvarField {
     /// Returns the system call and clock that yield this value, or `None` if the kind is invalid.
-    pub(crate) fn query(self) -> Option<(i64, libc::clockid_t)> {
-        CLOCK_QUERIES.get(usize::from(self.query)).copied()
+    pub(crate) fn clock_query(self) -> Option<(i64, libc::clockid_t)> {
+        CLOCK_QUERIES.get(usize::from(self.query_index)).copied()
     }
 
     /// Returns the offset, or `None` if the value does not fit in the first page of `[vvar]`.
@@ -55,7 +55,7 @@ pub(super) fn local_fields() -> Vec<VvarField> {
 }
 
 fn read_local_fields() -> io::Result<Vec<VvarField>> {
-    let Some(map) = procfs::maps(std::process::id())?.into_iter().find(|map| map.name == NAME) else {
+    let Some(map) = procfs::maps(std::process::id())?.into_iter().find(|map| map.name == VVAR_NAME) else {
         return Ok(Vec::new());
     };
     let read_clocks = || {
@@ -85,7 +85,8 @@ fn find_fields(page: &[u8], readings: &[RawTimespec]) -> Vec<VvarField> {
         let length = if is_seconds { 1 } else { reading.len() };
         let matches =
             words.windows(reading.len()).enumerate().filter(|(_, pair)| pair[..length] == reading[..length]);
-        let field_at = |(at, _): (usize, _)| Some(VvarField { query, offset: u16::try_from(at * 8).ok()? });
+        let field_at =
+            |(at, _): (usize, _)| Some(VvarField { query_index: query, offset: u16::try_from(at * 8).ok()? });
         found.extend(matches.filter_map(field_at));
     }
     found.truncate(FIELDS_MAX);
@@ -93,7 +94,7 @@ fn find_fields(page: &[u8], readings: &[RawTimespec]) -> Vec<VvarField> {
 }
 
 /// Name of the mapping in `/proc/PID/maps`.
-pub(super) const NAME: &str = "[vvar]";
+pub(super) const VVAR_NAME: &str = "[vvar]";
 
 /// Maximum number of clock values located in `[vvar]`, several times what any kernel has.
 pub(super) const FIELDS_MAX: usize = 32;
@@ -106,15 +107,15 @@ mod tests {
     fn all_clock_values_are_found_in_the_local_vvar() {
         let found = local_fields();
         for query in 0..3 {
-            assert!(found.iter().any(|field| field.query == query), "{query}: {found:?}");
+            assert!(found.iter().any(|field| field.query_index == query), "{query}: {found:?}");
         }
         assert!(found.len() < 10, "{found:?}");
-        assert!(found.iter().all(|field| field.checked_offset().is_some() && field.query().is_some()));
+        assert!(found.iter().all(|field| field.checked_offset().is_some() && field.clock_query().is_some()));
     }
 
     #[test]
     fn invalid_fields_from_a_peer_are_rejected() {
-        let out_of_range = VvarField { query: 3, offset: 4081 };
-        assert_eq!((out_of_range.query(), out_of_range.checked_offset()), (None, None));
+        let out_of_range = VvarField { query_index: 3, offset: 4081 };
+        assert_eq!((out_of_range.clock_query(), out_of_range.checked_offset()), (None, None));
     }
 }

@@ -19,21 +19,21 @@ use crate::numbers::read_u64;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
     code: Vec<u8>,
-    data: Vec<VvarField>,
+    vvar_fields: Vec<VvarField>,
 }
 
 impl Image {
     /// Returns this machine's vDSO, which is the same in all of its processes.
     #[must_use]
     pub fn local() -> &'static Image {
-        static OWN: LazyLock<Image> = LazyLock::new(|| read_local_vdso().unwrap_or_default());
-        &OWN
+        static LOCAL_VDSO: LazyLock<Image> = LazyLock::new(|| read_local_vdso().unwrap_or_default());
+        &LOCAL_VDSO
     }
 
     /// Returns whether an image from a peer is neither empty nor too large for a vDSO.
     #[must_use]
     pub fn is_usable(&self) -> bool {
-        (1..=VDSO_BYTES_MAX).contains(&self.code.len()) && self.data.len() <= FIELDS_MAX
+        (1..=VDSO_BYTES_MAX).contains(&self.code.len()) && self.vvar_fields.len() <= FIELDS_MAX
     }
 
     /// Returns the bytes of the vDSO.
@@ -44,8 +44,8 @@ impl Image {
 
     /// Returns the `[vvar]` fields that the vDSO reads with no fallback to the kernel.
     #[must_use]
-    pub fn data(&self) -> &[VvarField] {
-        &self.data
+    pub fn vvar_fields(&self) -> &[VvarField] {
+        &self.vvar_fields
     }
 
     /// Returns whether both images come from the same kernel build. Their bytes may still differ, because a kernel
@@ -59,7 +59,7 @@ impl Image {
     }
 
     fn build_id(&self) -> Option<&[u8]> {
-        let mut notes = self.code.get(self.segment(PT_NOTE)?)?;
+        let mut notes = self.code.get(self.elf_segment(PT_NOTE)?)?;
         while notes.len() >= NOTE_HEADER_BYTES {
             let name_end = NOTE_HEADER_BYTES + read_u32(notes, 0)?.next_multiple_of(4);
             let content = notes.get(name_end..name_end.checked_add(read_u32(notes, 4)?)?)?;
@@ -78,7 +78,7 @@ impl Image {
     }
 
     fn read_functions(&self) -> Option<BTreeMap<&str, Range<usize>>> {
-        let table = self.code.get(self.segment(PT_DYNAMIC)?)?;
+        let table = self.code.get(self.elf_segment(PT_DYNAMIC)?)?;
         let dynamic = |tag: u64| {
             let entry = table.chunks_exact(16).find(|entry| read_u64(entry, 0) == Some(tag))?;
             usize::try_from(read_u64(entry, 8)?).ok()
@@ -100,7 +100,7 @@ impl Image {
         Some(functions)
     }
 
-    fn segment(&self, kind: usize) -> Option<Range<usize>> {
+    fn elf_segment(&self, kind: usize) -> Option<Range<usize>> {
         let first = usize::try_from(read_u64(&self.code, 32)?).ok()?;
         let count = usize::from(u16::from_le_bytes(*self.code.get(56..)?.first_chunk()?));
         let headers = self.code.get(first..)?.chunks_exact(PROGRAM_HEADER_BYTES).take(count);
@@ -117,7 +117,7 @@ fn read_local_vdso() -> io::Result<Image> {
     };
     let mut code = vec![0; usize::try_from(map.end - map.start).unwrap_or(0)];
     File::open("/proc/self/mem")?.read_exact_at(&mut code, map.start)?;
-    Ok(Image { code, data: data::local_fields() })
+    Ok(Image { code, vvar_fields: data::local_fields() })
 }
 
 /// Reads a little-endian 32-bit number at offset `at`.
@@ -158,16 +158,16 @@ mod tests {
     fn malformed_images_from_a_peer_do_not_panic() {
         let own = Image::local().bytes();
         for length in 0..own.len() {
-            let part = Image { code: own[..length].to_vec(), data: Vec::new() };
+            let part = Image { code: own[..length].to_vec(), vvar_fields: Vec::new() };
             let _ = (part.functions().len(), part.build_id());
         }
         for at in 0..0x800 {
             let mut changed = own.to_vec();
             changed[at] ^= 0xff;
-            let changed = Image { code: changed, data: Vec::new() };
+            let changed = Image { code: changed, vvar_fields: Vec::new() };
             let _ = (changed.functions().len(), changed.build_id());
         }
-        assert!(!Image { code: vec![0; VDSO_BYTES_MAX + 1], data: Vec::new() }.is_usable());
+        assert!(!Image { code: vec![0; VDSO_BYTES_MAX + 1], vvar_fields: Vec::new() }.is_usable());
         assert!(!Image::default().is_usable(), "an empty image means a kernel without a vDSO");
     }
 }

@@ -30,10 +30,10 @@ use machine::pid::LocalPid;
 use machine::sys::ptrace::Registers;
 
 use crate::numbers::read_u64;
-use crate::process::call_site::SYSCALL;
+use crate::process::call_site::SYSCALL_OPCODE;
 use crate::travel::image::SpecialVma;
 use crate::travel::pages::PAGE_BYTES;
-use bridge::Bridge;
+use bridge::PatchedVdso;
 
 pub use data::VvarField;
 pub use image::Image;
@@ -45,13 +45,13 @@ pub struct Vdso {
     /// The address range at which the program expects the vDSO.
     program_range: Range<u64>,
     /// The address range of this kernel's vDSO, if it differs from home's.
-    bridge_target: Option<Range<u64>>,
+    local_vdso_range: Option<Range<u64>>,
     /// The address in home's patched vDSO to which the functions of this kernel's vDSO return.
-    return_address: Option<u64>,
+    trampoline_return: Option<u64>,
     /// Home's original bytes of each patched function entry point, by address.
     original_entries: Vec<(u64, Vec<u8>)>,
     /// The `[vvar]` fields that home's code reads, by address.
-    data: Vec<(u64, VvarField)>,
+    vvar_fields: Vec<(u64, VvarField)>,
 }
 
 impl Vdso {
@@ -73,17 +73,18 @@ impl Vdso {
 
     /// Describes a body whose home runs a different kernel. The program expects home's vDSO at `start` and its data at
     /// `data`. `own` is the range of this kernel's vDSO, or empty if it has none.
-    fn bridged((start, data): (u64, u64), home: &Image, bridge: Bridge, own: Range<u64>) -> Vdso {
+    fn patched((start, data): (u64, u64), home: &Image, bridge: PatchedVdso, own: Range<u64>) -> Vdso {
         let at = |offset: usize| start + offset as u64;
         let original_entries =
             bridge.entries.into_iter().map(|offset| (at(offset.start), home.bytes()[offset].to_vec()));
-        let fields = home.data().iter().filter_map(|field| Some((data + field.checked_offset()?, *field)));
+        let fields =
+            home.vvar_fields().iter().filter_map(|field| Some((data + field.checked_offset()?, *field)));
         Vdso {
             program_range: start..at(home.bytes().len()),
-            bridge_target: Some(own),
-            return_address: bridge.return_offset.map(at),
+            local_vdso_range: Some(own),
+            trampoline_return: bridge.return_offset.map(at),
             original_entries: original_entries.collect(),
-            data: fields.collect(),
+            vvar_fields: fields.collect(),
         }
     }
 
@@ -97,7 +98,8 @@ impl Vdso {
     /// Returns the address of a `syscall` instruction in the vDSO.
     #[must_use]
     pub fn syscall_address(&self) -> Option<u64> {
-        let at = Image::local().bytes().windows(SYSCALL.len()).position(|bytes| bytes == SYSCALL)?;
+        let at =
+            Image::local().bytes().windows(SYSCALL_OPCODE.len()).position(|bytes| bytes == SYSCALL_OPCODE)?;
         (!self.program_range.is_empty()).then_some(self.program_range.start + at as u64)
     }
 
@@ -106,7 +108,7 @@ impl Vdso {
     #[must_use]
     pub fn contains_thread(&self, registers: &Registers) -> bool {
         let rip = registers.rip;
-        if let Some(own) = &self.bridge_target {
+        if let Some(own) = &self.local_vdso_range {
             return self.program_range.contains(&rip) || own.contains(&rip);
         }
         let in_call = registers.orig_rax.cast_signed() >= 0;
@@ -114,14 +116,14 @@ impl Vdso {
             return false;
         }
         let at = usize::try_from(rip - self.program_range.start).unwrap_or(0);
-        !Image::local().bytes()[at..].starts_with(&SYSCALL)
+        !Image::local().bytes()[at..].starts_with(&SYSCALL_OPCODE)
     }
 
     /// Returns the address at which a thread with these registers will leave this kernel's vDSO, if that is certain.
     #[must_use]
     pub fn return_address(&self, registers: &Registers) -> Option<u64> {
-        let is_in_target = self.bridge_target.as_ref().is_some_and(|own| own.contains(&registers.rip));
-        self.return_address.filter(|_| is_in_target)
+        let is_in_target = self.local_vdso_range.as_ref().is_some_and(|own| own.contains(&registers.rip));
+        self.trampoline_return.filter(|_| is_in_target)
     }
 
     /// Restores home's original code in each function whose patched entry contains an interrupted thread, so that the
@@ -140,17 +142,17 @@ impl Vdso {
     }
 
     /// Returns the `[vvar]` fields that need valid values because a thread was interrupted in home's vDSO code.
-    pub(crate) fn fields_needed_by(&self, interrupted: &[u64]) -> &[(u64, VvarField)] {
+    pub(crate) fn vvar_fields_for(&self, interrupted: &[u64]) -> &[(u64, VvarField)] {
         let is_read =
-            self.bridge_target.is_some() && interrupted.iter().any(|rip| self.program_range.contains(rip));
-        if is_read { &self.data } else { &[] }
+            self.local_vdso_range.is_some() && interrupted.iter().any(|rip| self.program_range.contains(rip));
+        if is_read { &self.vvar_fields } else { &[] }
     }
 
     /// Returns whether the process uses this kernel's vDSO directly and not through a patched copy of home's. Only then
     /// may a thread that fails to leave the vDSO be migrated anyway.
     #[must_use]
-    pub fn is_unbridged(&self) -> bool {
-        self.bridge_target.is_none()
+    pub fn is_unpatched(&self) -> bool {
+        self.local_vdso_range.is_none()
     }
 }
 
@@ -210,8 +212,8 @@ mod tests {
     fn a_thread_in_a_bridge_counts_as_inside_even_in_a_system_call() {
         let home = Image::local();
         let end = 0x50_0000 + home.bytes().len() as u64;
-        let bridge = Bridge::new(home, home, 0x90_0000);
-        let bridged = Vdso::bridged((0x50_0000, 0), home, bridge, 0x90_0000..0x90_2000);
+        let bridge = PatchedVdso::new(home, home, 0x90_0000);
+        let bridged = Vdso::patched((0x50_0000, 0), home, bridge, 0x90_0000..0x90_2000);
         let at = |rip, orig_rax| Registers { rip, orig_rax, ..Registers::default() };
         for (registers, is_inside, has_return_address) in [
             (at(0x50_0000, NO_CALL), true, false),
@@ -228,10 +230,10 @@ mod tests {
     #[test]
     fn an_interrupted_entry_point_gets_its_original_code_back() {
         let home = Image::local();
-        let bridge = Bridge::new(home, home, 0x90_0000);
+        let bridge = PatchedVdso::new(home, home, 0x90_0000);
         let memory = tempfile::tempfile().unwrap();
         memory.write_all_at(&bridge.code, 0x1000).unwrap();
-        let bridged = Vdso::bridged((0x1000, 0), home, bridge, 0x90_0000..0x90_2000);
+        let bridged = Vdso::patched((0x1000, 0), home, bridge, 0x90_0000..0x90_2000);
         let functions = home.functions();
         let [clock, time] = ["clock_gettime", "time"].map(|name| functions[name].clone());
         let has_original_entry = |range: Range<usize>| {

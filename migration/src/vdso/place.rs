@@ -6,12 +6,12 @@ use std::os::unix::fs::FileExt;
 use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
 
-use super::bridge::Bridge;
-use super::data::NAME as DATA_NAME;
+use super::bridge::PatchedVdso;
+use super::data::VVAR_NAME as DATA_NAME;
 use super::{Image, NAME, Vdso};
-use crate::addresses::KERNEL_MAPPINGS_TEMP;
+use crate::addresses::VDSO_TEMP_ADDRESS;
 use crate::arrive::stub::BuildError;
-use crate::process::remote::{Remote, mremap_args};
+use crate::process::remote::{Injector, mremap_args};
 use crate::process::reserved_region::ReservedRegion;
 use crate::travel::image::SpecialVma;
 
@@ -22,7 +22,7 @@ use crate::travel::image::SpecialVma;
 /// # Errors
 /// Fails if the process dies, or if home runs a different kernel and did not send its vDSO.
 pub(crate) fn place_kernel_mappings(
-    remote: &mut Remote<'_>,
+    remote: &mut Injector<'_>,
     outer_pid: LocalPid,
     memory: &File,
     reserved_region: ReservedRegion,
@@ -30,7 +30,7 @@ pub(crate) fn place_kernel_mappings(
     home_image: Option<&Image>,
 ) -> Result<Vdso, BuildError> {
     let mut local_maps = procfs::maps(outer_pid)?;
-    local_maps.retain(|map| map.is_special() && map.name != VSYSCALL);
+    local_maps.retain(|map| map.is_vdso_related() && map.name != VSYSCALL);
     let size = |vma: &SpecialVma| vma.end - vma.start;
     let local_match = |vma: &SpecialVma| {
         local_maps.iter().find(|map| map.name == vma.name && map.end - map.start == size(vma))
@@ -44,44 +44,44 @@ pub(crate) fn place_kernel_mappings(
     }
     let own = move_to_reserved_region(remote, reserved_region, &local_maps)?;
     let Some(home_vdso) = special.iter().find(|vma| vma.name == NAME) else {
-        return Ok(Vdso { bridge_target: Some(own), ..Vdso::default() });
+        return Ok(Vdso { local_vdso_range: Some(own), ..Vdso::default() });
     };
     let home_image = home_image.filter(|home_image| home_image.bytes().len() as u64 == size(home_vdso));
     let home_image = home_image
-        .ok_or_else(|| BuildError::KernelMapping(unmatched.map_or(NAME, |vma| &vma.name).to_owned()))?;
+        .ok_or_else(|| BuildError::KernelMismatch(unmatched.map_or(NAME, |vma| &vma.name).to_owned()))?;
     for vma in special {
         let readable = if vma.name == NAME { libc::PROT_READ | libc::PROT_EXEC } else { libc::PROT_READ };
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE;
         let args = [vma.start, size(vma), readable as u64, flags as u64, u64::MAX, 0];
         remote.call_checked("mapping home's vdso", libc::SYS_mmap, args)?;
     }
-    let bridge = Bridge::new(home_image, Image::local(), own.start);
+    let bridge = PatchedVdso::new(home_image, Image::local(), own.start);
     memory.write_all_at(&bridge.code, home_vdso.start)?;
     // Without a `[vvar]` mapping the data address is never used.
     let data = special.iter().find(|vma| vma.name == DATA_NAME);
-    Ok(Vdso::bridged((home_vdso.start, data.map_or(0, |vma| vma.start)), home_image, bridge, own))
+    Ok(Vdso::patched((home_vdso.start, data.map_or(0, |vma| vma.start)), home_image, bridge, own))
 }
 
 /// Moves this kernel's special mappings into the reserved region and returns the range of the vDSO. Their relative
 /// positions are kept, because the vDSO addresses its data relative to its code.
 fn move_to_reserved_region(
-    remote: &mut Remote<'_>,
+    remote: &mut Injector<'_>,
     reserved_region: ReservedRegion,
     local_maps: &[MapLine],
 ) -> Result<std::ops::Range<u64>, BuildError> {
     let first = local_maps.iter().map(|map| map.start).min().unwrap_or(0);
-    let new_address = |map: &MapLine| reserved_region.guest_vdso() + (map.start - first);
+    let new_address = |map: &MapLine| reserved_region.guest_vdso_address() + (map.start - first);
     move_mappings(remote, local_maps.iter().map(|map| (map, new_address(map))).collect())?;
     let code = local_maps.iter().find(|map| map.name == NAME);
     Ok(code.map_or(0..0, |map| new_address(map)..new_address(map) + (map.end - map.start)))
 }
 
 /// Moves mappings via a temporary free range, because the old and new addresses may overlap.
-fn move_mappings(remote: &mut Remote<'_>, moves: Vec<(&MapLine, u64)>) -> Result<(), BuildError> {
+fn move_mappings(remote: &mut Injector<'_>, moves: Vec<(&MapLine, u64)>) -> Result<(), BuildError> {
     if moves.iter().all(|(map, to)| map.start == *to) {
         return Ok(());
     }
-    let mut parked = KERNEL_MAPPINGS_TEMP;
+    let mut parked = VDSO_TEMP_ADDRESS;
     let mut waiting = Vec::new();
     for (map, to) in moves {
         let bytes = map.end - map.start;

@@ -6,15 +6,15 @@ use super::table::row;
 
 /// The properties of one forwarded system call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AtHome {
+pub struct CallProperties {
     /// Resources that the call can affect, for confinement.
     pub reach: Reach,
     /// Whether the call can block.
-    pub wait: Blocking,
+    pub blocking: Blocking,
     /// Whether the call is safe to repeat.
     pub repeat: Repeat,
     /// How the call is split if its data does not fit in the thread's argument buffer at home.
-    pub pieces: SplitRule,
+    pub split_rule: SplitRule,
 }
 
 /// The resources outside the program that a call can affect. It determines whether a confined program may make the
@@ -22,10 +22,10 @@ pub struct AtHome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reach {
     /// The call affects only the program's own state and its open descriptors.
-    Open,
+    OwnState,
     /// The call reaches the peer of an open socket, or any address if this argument supplies one, either directly or in
     /// message headers.
-    Peer(usize),
+    SocketPeer(usize),
     /// The call creates a socket, which can reach anything. It is denied with `EACCES`, which programs handle as "no
     /// network access".
     Network,
@@ -50,7 +50,7 @@ pub enum Reach {
     ///
     /// Calls that create links belong here: a path is checked by what it resolves to, so the program must not be able
     /// to redirect it afterwards.
-    World,
+    Anything,
 }
 
 /// How a symbolic link in the last path component is treated.
@@ -68,7 +68,7 @@ pub enum LastSymlink {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenFlags {
     /// The `O_*` flags are in this argument.
-    As(usize),
+    InArg(usize),
     /// The flags of creat(2): create or truncate, for writing.
     Creat,
 }
@@ -79,28 +79,30 @@ pub enum Blocking {
     /// The call never blocks.
     Never,
     /// The call fails with `EINTR`, regardless of `SA_RESTART`.
-    Fails(OnStop),
+    Fails(StopEffect),
     /// The call is restarted if the handler was installed with `SA_RESTART`.
-    Restarts(OnStop),
+    Restarts(StopEffect),
     /// Like `Restarts`, but the call never blocks on a regular file.
-    ByFile(OnStop),
+    UnlessRegularFile(StopEffect),
 }
 
 impl Blocking {
     /// Returns what happens to the blocked call when its thread is stopped and resumed, or `None` if the call never
     /// blocks.
     #[must_use]
-    pub const fn on_stop(self) -> Option<OnStop> {
+    pub const fn stop_effect(self) -> Option<StopEffect> {
         match self {
             Blocking::Never => None,
-            Blocking::Fails(stop) | Blocking::Restarts(stop) | Blocking::ByFile(stop) => Some(stop),
+            Blocking::Fails(stop) | Blocking::Restarts(stop) | Blocking::UnlessRegularFile(stop) => {
+                Some(stop)
+            }
         }
     }
 }
 
 /// The behaviour of a blocked call when its thread is stopped and resumed without a signal being delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OnStop {
+pub enum StopEffect {
     /// The kernel restarts the call transparently.
     Resumes,
     /// The call may fail with `EINTR` without having had any effect. This applies to `epoll_wait` and to the calls that
@@ -116,7 +118,7 @@ pub enum OnStop {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Repeat {
     /// The call only reads state or waits, and has no side effects.
-    Again,
+    Repeatable,
     /// The call may change or consume state outside the program's memory. Use this value when in doubt.
     Once,
 }
@@ -142,27 +144,27 @@ pub enum SplitRule {
 
 /// Returns the properties of system call `nr`, or `None` if it is never forwarded.
 #[must_use]
-pub fn at_home(nr: u32) -> Option<AtHome> {
+pub fn call_properties(nr: u32) -> Option<CallProperties> {
     row(nr)?.at_home
 }
 
 /// Returns what happens to system call `nr` when its thread is stopped and resumed while the call is blocked.
 #[must_use]
-pub fn on_stop(nr: u32) -> Option<OnStop> {
-    at_home(nr)?.wait.on_stop()
+pub fn stop_effect(nr: u32) -> Option<StopEffect> {
+    call_properties(nr)?.blocking.stop_effect()
 }
 
 /// Returns whether freezing and thawing a thread can make this call return `EINTR` to the program.
 #[must_use]
 pub fn may_fail_with_eintr_on_stop(nr: u64) -> bool {
     // The kernel ignores the upper half of the number.
-    matches!(on_stop(low_32_bits(nr)), Some(OnStop::Eintr | OnStop::Partial))
+    matches!(stop_effect(low_32_bits(nr)), Some(StopEffect::Eintr | StopEffect::Partial))
 }
 
 /// Returns whether a call that home executes has side effects, so that it must not be repeated.
 #[must_use]
 pub fn has_side_effects(nr: i64) -> bool {
-    let is_repeatable = |nr| at_home(nr).is_some_and(|call| call.repeat == Repeat::Again);
+    let is_repeatable = |nr| call_properties(nr).is_some_and(|call| call.repeat == Repeat::Repeatable);
     !matches!(nr, libc::SYS_restart_syscall | libc::SYS_munmap) && !u32::try_from(nr).is_ok_and(is_repeatable)
 }
 

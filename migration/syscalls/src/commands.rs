@@ -20,7 +20,7 @@ pub struct Commands {
     unknown_errno: i32,
     table: &'static [Command],
     /// Returns the operand type of a command that is not in the table, if the command can be forwarded anyway.
-    guess: fn(u32) -> Option<Arg>,
+    guess_operand: fn(u32) -> Option<Arg>,
 }
 
 impl Commands {
@@ -30,7 +30,7 @@ impl Commands {
         if let Some(command) = self.find_command(args) {
             return (command.class, command.arg);
         }
-        let guessed = (self.guess)(low_32_bits(args[self.command_arg]));
+        let guessed = (self.guess_operand)(low_32_bits(args[self.command_arg]));
         guessed.map_or((Class::ComesHome(self.unknown_errno), Arg::Val), |arg| (Class::Home, arg))
     }
 
@@ -38,12 +38,12 @@ impl Commands {
     /// assumed to affect anything.
     #[must_use]
     pub fn reach(&self, args: &[u64; 6]) -> Reach {
-        self.find_command(args).and_then(|command| command.reach).unwrap_or(Reach::World)
+        self.find_command(args).and_then(|command| command.reach).unwrap_or(Reach::Anything)
     }
 
     /// Returns the kernel's name of the command, or its number if it is not in the table.
     #[must_use]
-    pub fn name(&self, args: &[u64; 6]) -> String {
+    pub fn command_name(&self, args: &[u64; 6]) -> String {
         self.find_command(args).map_or_else(
             || format!("command {:#x}", low_32_bits(args[self.command_arg])),
             |row| row.name.to_owned(),
@@ -64,8 +64,8 @@ pub fn command_table_of(row: &Row) -> Option<&'static Commands> {
         Class::Special(Special::Ioctl) => Some(&IOCTL),
         Class::Special(Special::Fcntl) => Some(&FCNTL),
         Class::Special(Special::Prctl) => Some(&PRCTL),
-        Class::Special(Special::SemControl) => Some(&SEMCTL),
-        Class::Special(Special::MsgControl) => Some(&MSGCTL),
+        Class::Special(Special::Semctl) => Some(&SEMCTL),
+        Class::Special(Special::Msgctl) => Some(&MSGCTL),
         _ => None,
     }
 }
@@ -76,7 +76,7 @@ pub fn command_table_of(row: &Row) -> Option<&'static Commands> {
 pub fn is_operand_guessed(nr: u32, args: &[u64; 6]) -> bool {
     i64::from(nr) == libc::SYS_ioctl
         && IOCTL.find_command(args).is_none()
-        && !ioctl::has_reliable_encoding(low_32_bits(args[IOCTL.command_arg]))
+        && !ioctl::number_describes_operand(low_32_bits(args[IOCTL.command_arg]))
 }
 
 /// Returns the name of this `ioctl` command, or `None` for other calls and for commands that are not in the table.
@@ -89,24 +89,32 @@ static IOCTL: Commands = Commands {
     command_arg: 1,
     unknown_errno: libc::ENOTTY,
     table: ioctl::COMMANDS,
-    guess: ioctl::decode_operand,
+    guess_operand: ioctl::decode_operand,
 };
 static FCNTL: Commands = Commands {
     command_arg: 1,
     unknown_errno: libc::EINVAL,
     table: fcntl::COMMANDS,
-    guess: guess_fcntl_operand,
+    guess_operand: guess_fcntl_operand,
 };
 static PRCTL: Commands = Commands {
     command_arg: 0,
     unknown_errno: libc::EINVAL,
     table: prctl::COMMANDS,
-    guess: guess_prctl_operand,
+    guess_operand: guess_prctl_operand,
 };
-static SEMCTL: Commands =
-    Commands { command_arg: 2, unknown_errno: libc::EINVAL, table: ipc::SEMCTL, guess: guess_ipc_operand };
-static MSGCTL: Commands =
-    Commands { command_arg: 1, unknown_errno: libc::EINVAL, table: ipc::MSGCTL, guess: guess_ipc_operand };
+static SEMCTL: Commands = Commands {
+    command_arg: 2,
+    unknown_errno: libc::EINVAL,
+    table: ipc::SEMCTL,
+    guess_operand: guess_ipc_operand,
+};
+static MSGCTL: Commands = Commands {
+    command_arg: 1,
+    unknown_errno: libc::EINVAL,
+    table: ipc::MSGCTL,
+    guess_operand: guess_ipc_operand,
+};
 
 /// Defines the command table of a multiplexed system call from rows `code name class => reach, argument;`. `reach`
 /// names the resources at home that the command can affect; commands that are never forwarded omit it.

@@ -12,7 +12,7 @@ pub fn describe(nr: u32, args: &[u64; 6]) -> String {
 
 fn describe_argument(nr: u32, args: &[u64; 6]) -> Option<String> {
     if let Some(commands) = row(nr).and_then(commands::command_table_of) {
-        return Some(commands.name(args));
+        return Some(commands.command_name(args));
     }
     let int = |i: usize| args[i] & u64::from(u32::MAX);
     match i64::from(nr) {

@@ -6,8 +6,8 @@ use super::commands::{low_32_bits, sockopt};
 /// If the arguments require the program to be at home, returns the errno for a program that is not allowed to come
 /// home.
 #[must_use]
-pub fn errno(nr: u32, args: &[u64; 6]) -> Option<i32> {
-    if i64::from(nr) == libc::SYS_setsockopt && sockopt::has_pointers(args) {
+pub fn errno_if_home_only(nr: u32, args: &[u64; 6]) -> Option<i32> {
+    if i64::from(nr) == libc::SYS_setsockopt && sockopt::value_has_pointers(args) {
         return Some(libc::ENOPROTOOPT);
     }
     find_home_only_argument(nr, args).map(|(_, errno)| errno)
@@ -51,19 +51,20 @@ mod tests {
 
     #[test]
     fn only_matching_arguments_require_home() {
-        assert_eq!(errno(46, &[3, 4, MSG_ZEROCOPY | 1, 0, 0, 0]), Some(libc::ENOBUFS));
-        assert_eq!(errno(46, &[3, 4, 1, 0, 0, 0]), None);
-        assert_eq!(errno(46, &[3, 4, u64::MAX, 0, 0, 0]), None);
-        let [reads, sets] = [0, 0x7000].map(|new| errno(302, &[0, 0, new, 0x7000, 0, 0]));
+        assert_eq!(errno_if_home_only(46, &[3, 4, MSG_ZEROCOPY | 1, 0, 0, 0]), Some(libc::ENOBUFS));
+        assert_eq!(errno_if_home_only(46, &[3, 4, 1, 0, 0, 0]), None);
+        assert_eq!(errno_if_home_only(46, &[3, 4, u64::MAX, 0, 0, 0]), None);
+        let [reads, sets] = [0, 0x7000].map(|new| errno_if_home_only(302, &[0, 0, new, 0x7000, 0, 0]));
         assert_eq!((reads, sets), (None, Some(libc::EPERM)));
-        let filters = |option| errno(54, &[3, 1, option, 0x7000, 16, 0]).is_some();
+        let filters = |option| errno_if_home_only(54, &[3, 1, option, 0x7000, 16, 0]).is_some();
         assert!(filters(26) && filters(51) && !filters(13) && !filters(4242));
     }
 
     #[test]
     fn only_the_intended_calls_have_home_only_arguments() {
         let samples = [[0; 6], [2, 0, MSG_ZEROCOPY, MSG_ZEROCOPY, 1, 0], [3, 1, 26, 0, 0, 0]];
-        let matching = calls().filter(|row| samples.iter().any(|args| errno(row.nr, args).is_some()));
+        let matching =
+            calls().filter(|row| samples.iter().any(|args| errno_if_home_only(row.nr, args).is_some()));
         let names: Vec<_> = matching.map(|row| row.name).collect();
         assert_eq!(
             names.join(" "),

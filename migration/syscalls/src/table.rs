@@ -4,7 +4,7 @@
 //! derived from it. A row that is missing, duplicated or out of order, or that refers to a nonexistent argument, causes
 //! a compile error with a specific message.
 
-use super::at_home::{AtHome, OnStop, Reach};
+use super::at_home::{CallProperties, Reach, StopEffect};
 use super::vocabulary::{ARG_COUNT, Arg, Class, Len, Row, Special};
 
 mod from_0;
@@ -16,7 +16,7 @@ mod from_300;
 pub const NR_END: u32 = 470;
 
 /// The half-open range of numbers that the kernel leaves unassigned on x86_64.
-pub const NR_GAP: (u32, u32) = (337, 424);
+pub const UNASSIGNED_NRS: (u32, u32) = (337, 424);
 
 /// Returns the row of system call `nr`, or `None` if the number is in the gap or past the end of the table.
 #[must_use]
@@ -29,8 +29,8 @@ pub fn calls() -> impl Iterator<Item = &'static Row> {
     ROWS_BY_NUMBER.iter().copied().flatten()
 }
 
-/// Defines rows of the system call table as `number name class => reach, wait, repeat, pieces, [arguments], resumes
-/// block;`. The four columns after `=>` are the fields of [`AtHome`]. Calls that are not forwarded omit the part after
+/// Defines rows of the system call table as `number name class => reach, blocking, repeat, split rule, [arguments], resumes
+/// block;`. The four columns after `=>` are the fields of [`CallProperties`]. Calls that are not forwarded omit the part after
 /// `=>`, and calls without a restart block omit `resumes`.
 macro_rules! rows {
     ($(
@@ -41,7 +41,7 @@ macro_rules! rows {
         pub(super) const ROWS: &[$crate::vocabulary::Row] = {
             #[allow(unused_imports, reason = "not every part of the table uses every variant")]
             use $crate::{
-                at_home::{AtHome, OpenFlags::*, LastSymlink::*, OnStop::*, SplitRule::*, Reach::*, Repeat::*, Blocking::*},
+                at_home::{CallProperties, OpenFlags::*, LastSymlink::*, StopEffect::*, SplitRule::*, Reach::*, Repeat::*, Blocking::*},
                 timeouts::RestartBlock::{self, *},
                 vocabulary::{Arg::*, Class::*, CloneFlags::*, Len::*, Special::*},
             };
@@ -52,8 +52,8 @@ macro_rules! rows {
                 name: stringify!($name),
                 class: $class,
                 at_home: {
-                    let columns: &[AtHome] =
-                        &[$(AtHome { reach: $reach, wait: $wait, repeat: $repeat, pieces: $pieces })?];
+                    let columns: &[CallProperties] =
+                        &[$(CallProperties { reach: $reach, blocking: $wait, repeat: $repeat, split_rule: $pieces })?];
                     columns.first().copied()
                 },
                 args: &[$($($home_arg,)*)? $($($arg,)*)?],
@@ -84,7 +84,7 @@ const fn index_rows(parts: &[&'static [Row]]) -> [Option<&'static Row>; NR_END a
             assert!(row.nr >= next, "rows are not sorted by number, or a number is repeated or in NR_GAP");
             assert!(row.nr == next, "a system call number outside NR_GAP has no row");
             index[row.nr as usize] = Some(row);
-            next = if row.nr + 1 == NR_GAP.0 { NR_GAP.1 } else { row.nr + 1 };
+            next = if row.nr + 1 == UNASSIGNED_NRS.0 { UNASSIGNED_NRS.1 } else { row.nr + 1 };
             at += 1;
         }
         part += 1;
@@ -97,7 +97,7 @@ const fn check_row(row: &Row) {
     assert!(row.args.len() <= ARG_COUNT, "a row has more than six arguments");
     assert!(
         can_be_forwarded(row.class) == row.at_home.is_some(),
-        "a system call's row must have `AtHome` columns if and only if the call can be forwarded"
+        "a system call's row must have `CallProperties` columns if and only if the call can be forwarded"
     );
     if !matches!(row.class, Class::Home | Class::Special(_)) {
         assert!(row.args.is_empty(), "a call that is never forwarded must not list arguments");
@@ -105,20 +105,22 @@ const fn check_row(row: &Row) {
     if let Class::ComesHome(errno) | Class::Refuse(errno) = row.class {
         assert!(errno > 0, "an errno in the table must be positive");
     }
-    if let Some(AtHome { reach: Reach::Peer(i), .. }) = row.at_home {
+    if let Some(CallProperties { reach: Reach::SocketPeer(i), .. }) = row.at_home {
         assert!(i < row.args.len(), "`Peer` refers to an argument that the call does not have");
     }
     let mut at = 0;
     while at < row.args.len() {
         match row.args[at] {
-            Arg::In(len) | Arg::Out(len) | Arg::InOut(len) | Arg::Always(len) => check_length(row, len),
+            Arg::In(len) | Arg::Out(len) | Arg::InOut(len) | Arg::InOutEvenOnError(len) => {
+                check_length(row, len)
+            }
             Arg::IovIn(count) | Arg::IovOut(count) | Arg::MsgsIn(count) | Arg::MsgsOut(count) => {
-                check_count_arg(row, count);
+                check_length_arg(row, count);
             }
             Arg::ByCommand => {
                 assert!(matches!(row.class, Class::Special(_)), "`ByCommand` needs a `Special` call")
             }
-            Arg::Remaining | Arg::Millis => assert!(
+            Arg::TimeLeft | Arg::TimeoutMs => assert!(
                 resumes_after_stop(row) == row.restart_block.is_some(),
                 "a call with a timeout must have a restart block if and only if it resumes after a stop"
             ),
@@ -130,7 +132,7 @@ const fn check_row(row: &Row) {
 
 const fn resumes_after_stop(row: &Row) -> bool {
     match row.at_home {
-        Some(call) => matches!(call.wait.on_stop(), Some(OnStop::Resumes)),
+        Some(call) => matches!(call.blocking.stop_effect(), Some(StopEffect::Resumes)),
         None => false,
     }
 }
@@ -149,27 +151,27 @@ pub(super) const fn can_be_forwarded(class: Class) -> bool {
                 | Special::Prctl
                 | Special::Ioctl
                 | Special::Fcntl
-                | Special::SemControl
-                | Special::MsgControl
+                | Special::Semctl
+                | Special::Msgctl
                 | Special::Sleep
                 | Special::Rusage
-                | Special::Mirror
+                | Special::OnGuestAndHome
         ),
     }
 }
 
 const fn check_length(row: &Row, len: Len) {
     match len {
-        Len::Bytes(_) | Len::Handle | Len::SchedAttr => {}
+        Len::Bytes(_) | Len::FileHandle | Len::SchedAttr => {}
         Len::Arg(i)
         | Len::Items(i, _)
-        | Len::UpTo(i)
+        | Len::AtMostArg(i)
         | Len::CpuSet(i)
-        | Len::Bits(i)
+        | Len::FdSetBits(i)
         | Len::MsgBuf(i)
         | Len::MountId(i)
-        | Len::BytesUnless(_, i, _) => check_count_arg(row, i),
-        Len::Deref(i) => {
+        | Len::BytesUnlessArgIs(_, i, _) => check_length_arg(row, i),
+        Len::PointedToBy(i) => {
             assert!(i < row.args.len(), "a buffer length refers to a missing system call argument");
             assert!(
                 matches!(row.args[i], Arg::InOut(Len::Bytes(4))),
@@ -179,7 +181,7 @@ const fn check_length(row: &Row, len: Len) {
     }
 }
 
-const fn check_count_arg(row: &Row, i: usize) {
+const fn check_length_arg(row: &Row, i: usize) {
     assert!(i < row.args.len(), "a buffer length refers to a missing system call argument");
     assert!(matches!(row.args[i], Arg::Val), "a buffer length refers to a non-numeric argument");
 }

@@ -15,14 +15,14 @@ use super::vocabulary::{Arg, Len, Row};
 pub enum RestartBlock {
     /// The interrupted call is recognised by the kernel function in which its thread sleeps (`wchan`), whose name
     /// contains this string.
-    InWchan(&'static str),
+    WchanContains(&'static str),
     /// The thread's `wchan` matches no other call with a restart block. The two such calls are distinguished by whether
     /// their first argument is a number or a pointer.
     OtherWchan,
     /// A call that may return early at any time, as a spurious wakeup, if its timeout is relative. The fields are a
     /// part of its `wchan`, an argument index, and the bits of that argument that make the timeout absolute. Such a
     /// call runs on the guest, so returning early is the only option when the program migrates.
-    Abortable(&'static str, usize, u64),
+    MayReturnEarly(&'static str, usize, u64),
 }
 
 /// The number of `restart_syscall`.
@@ -35,7 +35,9 @@ pub fn identify_restarted_call(wchan: &str, first_arg: u64) -> Option<u64> {
         return None;
     }
     let matches_wchan = |row: &&Row| match row.restart_block {
-        Some(RestartBlock::InWchan(part) | RestartBlock::Abortable(part, ..)) => wchan.contains(part),
+        Some(RestartBlock::WchanContains(part) | RestartBlock::MayReturnEarly(part, ..)) => {
+            wchan.contains(part)
+        }
         Some(RestartBlock::OtherWchan) | None => false,
     };
     let matches_first_arg =
@@ -64,7 +66,7 @@ pub fn restart_needs_memory(nr: u64) -> bool {
 pub fn restart_block_has_pointer(nr: u64, args: &[u64; 6]) -> bool {
     let is_pointer = |(arg, value): (&Arg, &u64)| match arg {
         Arg::InOut(Len::Items(count, _)) => args[*count] != 0,
-        Arg::Remaining => *value != 0,
+        Arg::TimeLeft => *value != 0,
         _ => false,
     };
     row_with_restart_block_at_home(nr).is_none_or(|row| row.args.iter().zip(args).any(is_pointer))
@@ -74,21 +76,21 @@ pub fn restart_block_has_pointer(nr: u64, args: &[u64; 6]) -> bool {
 /// again.
 #[must_use]
 pub fn may_return_early(nr: u64, args: &[u64; 6]) -> bool {
-    matches!(row_of(nr).and_then(|row| row.restart_block), Some(RestartBlock::Abortable(_, arg, bits)) if args[arg] & bits == 0)
+    matches!(row_of(nr).and_then(|row| row.restart_block), Some(RestartBlock::MayReturnEarly(_, arg, bits)) if args[arg] & bits == 0)
 }
 
 /// Returns the call's timeout in milliseconds, or `None` if it is infinite or specified in another form.
 #[must_use]
 pub fn timeout_ms(nr: u64, args: &[u64; 6]) -> Option<u64> {
-    let low = args[millis_arg(row_of(nr)?)?] & u64::from(u32::MAX);
+    let low = args[timeout_ms_arg_index(row_of(nr)?)?] & u64::from(u32::MAX);
     // A negative `int` means no timeout.
     (low <= i32::MAX as u64).then_some(low)
 }
 
 /// Returns the index of the millisecond timeout argument of a call whose remaining time the kernel does not keep.
 #[must_use]
-pub fn untracked_timeout_arg(nr: u64) -> Option<usize> {
-    row_of(nr).filter(|row| row.restart_block.is_none()).and_then(millis_arg)
+pub fn unsaved_timeout_arg_index(nr: u64) -> Option<usize> {
+    row_of(nr).filter(|row| row.restart_block.is_none()).and_then(timeout_ms_arg_index)
 }
 
 /// Where a system call gets a relative timeout from, which starts over if the call is restarted.
@@ -99,9 +101,9 @@ pub enum Timeout {
     /// The address of a `struct timespec`, and the raw result of the call on expiry.
     Timespec(u64, i64),
     /// A descriptor that may have a receive timeout: `SO_RCVTIMEO` of a socket, or `VTIME` of a terminal.
-    Input(u64),
+    ReceiveOnFd(u64),
     /// A descriptor that may have a send timeout: `SO_SNDTIMEO` of a socket.
-    Output(u64),
+    SendOnFd(u64),
 }
 
 /// Returns the timeout of this call, unless it is absolute or the kernel writes back the remaining time.
@@ -115,9 +117,9 @@ pub fn relative_timeout(nr: u64, args: &[u64; 6]) -> Option<Timeout> {
         "rt_sigtimedwait" => timespec(2, libc::EAGAIN),
         "semtimedop" => timespec(3, libc::EAGAIN),
         "read" | "readv" | "recvfrom" | "recvmsg" | "recvmmsg" | "accept" | "accept4" => {
-            Some(Timeout::Input(fd))
+            Some(Timeout::ReceiveOnFd(fd))
         }
-        "write" | "writev" | "sendto" | "sendmsg" | "sendmmsg" => Some(Timeout::Output(fd)),
+        "write" | "writev" | "sendto" | "sendmsg" | "sendmmsg" => Some(Timeout::SendOnFd(fd)),
         _ => timeout_ms(nr, args).map(Timeout::Millis),
     }
 }
@@ -126,8 +128,8 @@ fn row_with_restart_block_at_home(nr: u64) -> Option<&'static Row> {
     row_of(nr).filter(|row| row.restart_block.is_some() && row.at_home.is_some())
 }
 
-fn millis_arg(row: &Row) -> Option<usize> {
-    row.args.iter().position(|arg| *arg == Arg::Millis)
+fn timeout_ms_arg_index(row: &Row) -> Option<usize> {
+    row.args.iter().position(|arg| *arg == Arg::TimeoutMs)
 }
 
 fn row_of(nr: u64) -> Option<&'static Row> {

@@ -1,6 +1,6 @@
 //! The types used in the system call table: where a call runs, and what its arguments point to.
 
-use super::at_home::{AtHome, Reach};
+use super::at_home::{CallProperties, Reach};
 use super::timeouts::RestartBlock;
 
 /// Where a system call runs while the program is away.
@@ -54,9 +54,9 @@ pub enum Special {
     /// `fcntl`: runs at home, as described by its command table.
     Fcntl,
     /// `semctl`: runs at home, as described by its command table.
-    SemControl,
+    Semctl,
     /// `msgctl`: runs at home, as described by its command table.
-    MsgControl,
+    Msgctl,
     /// A relative sleep runs at home, where its restart block survives a migration. An absolute sleep is local.
     Sleep,
     /// `getrusage`: the program's own usage comes from the guest, where it runs; its children's from home, where they
@@ -71,10 +71,10 @@ pub enum Special {
     /// `mbind`: runs on the guest if it specifies no NUMA node, because NUMA node numbers refer to home.
     MemPolicy,
     /// Runs on the guest, except that shadow stack requests fail as on a kernel without that feature (`arch_prctl`).
-    Arch,
+    ArchPrctl,
     /// A call that changes a thread setting which both kernels need. It runs on the guest and at home, and home's
     /// result is returned.
-    Mirror,
+    OnGuestAndHome,
 }
 
 /// Where a call that creates a thread or process gets its `CLONE_*` flags from.
@@ -83,9 +83,9 @@ pub enum CloneFlags {
     /// The call always uses these flags.
     Fixed(i32),
     /// The flags are in the first argument, together with the child's exit signal.
-    Argument,
+    InFirstArg,
     /// The flags are the first field of the `struct clone_args` that the first argument points to.
-    Structure,
+    InCloneArgs,
 }
 
 /// The type of a system call argument.
@@ -102,7 +102,7 @@ pub enum Arg {
     /// A NUL-terminated string other than a path. One longer than `PATH_MAX` fails with `EINVAL`.
     Text,
     /// A string that is truncated to this many bytes, as by `PR_SET_NAME`.
-    Truncated(u32),
+    TruncatedText(u32),
     /// A null-terminated array of pointers to strings (`argv`, `envp`).
     Strings,
     /// Bytes that the kernel reads.
@@ -113,7 +113,7 @@ pub enum Arg {
     /// A buffer that the kernel reads and may modify. Also used for outputs that the kernel may write only in part.
     InOut(Len),
     /// A buffer that the kernel reads and may modify, even if the call fails.
-    Always(Len),
+    InOutEvenOnError(Len),
     /// An iovec array that the kernel reads from. The given argument holds the number of entries.
     IovIn(usize),
     /// An iovec array that the kernel writes to. The given argument holds the number of entries.
@@ -130,15 +130,15 @@ pub enum Arg {
     /// ignores a fault when writing it back.
     Timeout,
     /// The 16 bytes that receive the time left when a sleep was interrupted.
-    Remaining,
+    TimeLeft,
     /// A timeout in milliseconds, as an `int`. A negative value means no timeout.
-    Millis,
+    TimeoutMs,
     /// The signal mask that applies for the duration of the call.
-    Mask,
+    SignalMask,
     /// The sixth argument of `pselect6`: a pointer to (pointer to a signal set, its size).
     SigsetPair,
     /// A `struct ifconf`, which points to the array that receives the addresses of the network interfaces.
-    Interfaces,
+    Ifconf,
     /// A `struct ifreq` that points to an ethtool request.
     Ethtool,
     /// An argument whose type depends on the command in another argument, as for `ioctl`: see the tables in `commands`.
@@ -157,26 +157,26 @@ pub enum Len {
     /// returns the number of items written.
     Items(usize, u32),
     /// The argument with this index is the buffer's length, as an `int`, but the kernel may read only a prefix.
-    UpTo(usize),
+    AtMostArg(usize),
     /// The argument with this index is the `unsigned int` size in bytes of a CPU set, which covers at most 8192 CPUs.
     CpuSet(usize),
     /// The argument with this index is an `int` that counts bits, stored in 8-byte words (`fd_set`).
-    Bits(usize),
+    FdSetBits(usize),
     /// The argument with this index points to a `u32` that holds the buffer size before the call and the length of the
     /// value after it.
-    Deref(usize),
+    PointedToBy(usize),
     /// A `struct msgbuf`: a `long` followed by as many bytes as the argument with this index says. The call's result
     /// does not count the `long`.
     MsgBuf(usize),
     /// A `struct file_handle`: an 8-byte header followed by the number of bytes in its first `u32`.
-    Handle,
+    FileHandle,
     /// A `struct sched_attr`, whose first `u32` is its size.
     SchedAttr,
     /// A mount ID: 4 bytes, or 8 if the argument with this index contains `AT_HANDLE_MNT_ID_UNIQUE`.
     MountId(usize),
-    /// `BytesUnless(n, i, value)`: `n` bytes, none if argument `i` is `value` (`epoll_ctl` ignores the event of a
+    /// `BytesUnlessArgIs(n, i, value)`: `n` bytes, none if argument `i` is `value` (`epoll_ctl` ignores the event of a
     /// deletion).
-    BytesUnless(u32, usize, u32),
+    BytesUnlessArgIs(u32, usize, u32),
 }
 
 /// A row of the system call table: one call's number, name, place of execution and argument types.
@@ -189,7 +189,7 @@ pub struct Row {
     /// Where the call runs.
     pub class: Class,
     /// How the shadow thread executes the call at home; `None` if the call is never forwarded.
-    pub at_home: Option<AtHome>,
+    pub at_home: Option<CallProperties>,
     /// The argument types, in order; empty if the call is not forwarded.
     pub args: &'static [Arg],
     /// How to identify the call's restart block, if the kernel keeps one for the remaining timeout.

@@ -16,11 +16,11 @@ use super::handle::{
     self, COMMAND_BYTES_MAX, DriverChannels, PROPOSE_TIMEOUT, ProposalRequest, ProposeError,
 };
 use super::member::open_log;
-use super::raft::{CommittedEntry, FatalError, RaftCore, RaftOutput, Status, TICK_MS};
+use super::raft::{CommittedEntry, FatalError, RaftCore, RaftOutput, ServerStatus, TICK_MS};
 use super::raft_types::Message;
 use super::request::{Proposal, ProposalId};
 use super::state::Outcome;
-use super::storage::Storage;
+use super::storage::LogStorage;
 
 /// An input from the network to the Raft server.
 #[derive(Debug)]
@@ -32,24 +32,24 @@ pub(super) enum RaftInput {
     /// The result of sending a snapshot to another server.
     SnapshotSent { to: u64, delivered: bool },
     /// A request for the Raft status.
-    Status(oneshot::Sender<Status>),
+    Status(oneshot::Sender<ServerStatus>),
 }
 
 /// Runs a [`RaftCore`]: feeds it ticks, messages and proposals, and distributes its output.
 pub(super) struct RaftDriver {
-    pub(super) core: RaftCore,
+    pub(super) raft: RaftCore,
     /// The log storage; `None` after a failed write, while its content is unknown.
-    pub(super) disk: Option<Storage>,
+    pub(super) storage: Option<LogStorage>,
     /// Path of the Raft log, which is reopened after each disk failure.
     pub(super) log_path: PathBuf,
     pub(super) channels: DriverChannels,
     pub(super) inputs: mpsc::Receiver<RaftInput>,
     /// Messages for other servers. They are dropped when the channel is full, which Raft tolerates.
-    pub(super) messages: mpsc::Sender<Message>,
+    pub(super) outgoing: mpsc::Sender<Message>,
     /// All committed entries in order, for nodes that follow the log. A receiver that lags too far must start over.
     pub(super) committed: broadcast::Sender<Arc<CommittedEntry>>,
     /// The reason why this server has stopped participating in Raft, if it has.
-    pub(super) fault: watch::Sender<Option<String>>,
+    pub(super) stop_reason: watch::Sender<Option<String>>,
     /// Proposals that were submitted to Raft and are not yet committed.
     pub(super) pending: BTreeMap<ProposalId, PendingProposal>,
 }
@@ -82,7 +82,7 @@ impl RaftDriver {
     /// Runs the Raft server on its own thread until it is no longer needed or fails permanently.
     pub(super) fn spawn(self) -> std::io::Result<()> {
         let thread_main = move || {
-            let fault = self.fault.clone();
+            let fault = self.stop_reason.clone();
             let result = match tokio::runtime::Builder::new_current_thread().enable_time().build() {
                 Ok(runtime) => catch_unwind(AssertUnwindSafe(|| runtime.block_on(self.run())))
                     .unwrap_or_else(|panic| Err(FatalError::Panic(panic_message(&*panic)))),
@@ -99,13 +99,13 @@ impl RaftDriver {
     async fn run(mut self) -> Result<(), FatalError> {
         let mut ticks = interval(Duration::from_millis(TICK_MS));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        self.process_ready().await?;
-        self.core.campaign_if_sole_voter();
-        self.process_ready().await?;
+        self.process_raft_output().await?;
+        self.raft.campaign_if_sole_voter();
+        self.process_raft_output().await?;
         loop {
             let next = self.pending.values().map(|pending| pending.retry_at.min(pending.deadline)).min();
             tokio::select! {
-                _ = ticks.tick() => self.core.tick(),
+                _ = ticks.tick() => self.raft.tick(),
                 input = self.inputs.recv() => match input {
                     None => return Ok(()),
                     Some(input) => self.handle_input(input),
@@ -114,32 +114,32 @@ impl RaftDriver {
                 () = sleep_until(next.unwrap_or_else(Instant::now)), if next.is_some() => self.retry_proposals(),
             }
             // Batch other pending inputs into the same disk write.
-            for _ in 0..INPUTS_PER_WRITE_MAX {
+            for _ in 0..INPUTS_PER_LOG_WRITE_MAX {
                 let Ok(input) = self.inputs.try_recv() else { break };
                 self.handle_input(input);
             }
-            for _ in 0..INPUTS_PER_WRITE_MAX {
+            for _ in 0..INPUTS_PER_LOG_WRITE_MAX {
                 let Ok(incoming) = self.channels.proposals.try_recv() else { break };
                 self.propose(incoming);
             }
-            self.process_ready().await?;
+            self.process_raft_output().await?;
         }
     }
 
     fn handle_input(&mut self, input: RaftInput) {
         match input {
-            RaftInput::Message(message) => self.core.step(&message),
-            RaftInput::Unreachable(to) => self.core.report_unreachable(to),
-            RaftInput::SnapshotSent { to, delivered } => self.core.report_snapshot_sent(to, delivered),
+            RaftInput::Message(message) => self.raft.step(&message),
+            RaftInput::Unreachable(to) => self.raft.report_unreachable(to),
+            RaftInput::SnapshotSent { to, delivered } => self.raft.report_snapshot_sent(to, delivered),
             // The requester may have stopped waiting.
-            RaftInput::Status(reply) => drop(reply.send(self.core.status())),
+            RaftInput::Status(reply) => drop(reply.send(self.raft.status())),
         }
     }
 
     /// Submits a proposal to Raft, unless it is already applied or too large. The reply is sent once it is committed.
     fn propose(&mut self, ProposalRequest { proposal, reply }: ProposalRequest) {
         let request = proposal.request;
-        if let Some(outcome) = self.core.state().outcome(&request) {
+        if let Some(outcome) = self.raft.state().outcome(&request) {
             let _ = reply.send(Ok(outcome));
             return;
         }
@@ -153,7 +153,7 @@ impl RaftDriver {
             return;
         }
         let now = Instant::now();
-        self.core.propose(encoded.clone());
+        self.raft.propose(encoded.clone());
         let fresh = PendingProposal { encoded, replies: Vec::new(), retry_at: now, deadline: now };
         let pending = self.pending.entry(request).or_insert(fresh);
         (pending.retry_at, pending.deadline) = (now + REPROPOSE_AFTER, now + PROPOSE_TIMEOUT);
@@ -170,13 +170,13 @@ impl RaftDriver {
         for pending in self.pending.values_mut().filter(|pending| pending.retry_at <= now) {
             pending.retry_at = now + REPROPOSE_AFTER;
             pending.replies.retain(|reply| !reply.is_closed());
-            self.core.propose(pending.encoded.clone());
+            self.raft.propose(pending.encoded.clone());
         }
     }
 
     /// Explains to the user why a proposal has timed out, from how many voters have responded recently.
     fn describe_missing_quorum(&self) -> String {
-        let status = self.core.status();
+        let status = self.raft.status();
         let voters = status.conf.voters.len();
         let alive = status.conf.voters.iter().filter(|id| status.alive.contains(id)).count();
         match status.leader {
@@ -186,23 +186,23 @@ impl RaftDriver {
     }
 
     /// Processes Raft's pending output. If the disk cannot be written, waits until it can.
-    async fn process_ready(&mut self) -> Result<(), FatalError> {
+    async fn process_raft_output(&mut self) -> Result<(), FatalError> {
         match self.persist_and_publish() {
-            Err(FatalError::Disk(reason)) => self.wait_for_disk(reason).await,
+            Err(FatalError::Disk(reason)) => self.wait_until_log_writable(reason).await,
             result => result,
         }
     }
 
     /// Sends no Raft messages and rejects proposals until the log is writable again. The effect of a failed write is
     /// unknown, so the log is reopened as after a crash.
-    async fn wait_for_disk(&mut self, mut reason: String) -> Result<(), FatalError> {
+    async fn wait_until_log_writable(&mut self, mut reason: String) -> Result<(), FatalError> {
         loop {
             // Close the log before reopening it.
-            self.disk = None;
+            self.storage = None;
             let text = format!("its Raft log cannot be written: {reason}");
             tracing::error!("this Raft server is paused until the problem is fixed: {text}");
-            let stopped = Err(ProposeError::Stopped(text.clone()));
-            self.fault.send_replace(Some(text));
+            let stopped = Err(ProposeError::RaftStopped(text.clone()));
+            self.stop_reason.send_replace(Some(text));
             for pending in std::mem::take(&mut self.pending).into_values() {
                 pending.reply_to_proposers(&stopped);
             }
@@ -222,36 +222,37 @@ impl RaftDriver {
             }
         }
         tracing::info!("the Raft log can be written again");
-        self.fault.send_replace(None);
+        self.stop_reason.send_replace(None);
         Ok(())
     }
 
     /// Restarts Raft from the log on disk after a failed write. Any error in opening the log counts as a disk failure.
     fn reopen_log(&mut self) -> Result<(), FatalError> {
-        let opened = open_log(self.core.id(), &self.log_path);
+        let opened = open_log(self.raft.id(), &self.log_path);
         let (core, disk) = opened.map_err(|error| FatalError::Disk(error.to_string()))?;
-        (self.core, self.disk) = (core, Some(disk));
+        (self.raft, self.storage) = (core, Some(disk));
         self.persist_and_publish()
     }
 
     /// Writes new entries to disk, sends Raft's messages, and publishes the newly committed entries and their outcomes.
     fn persist_and_publish(&mut self) -> Result<(), FatalError> {
-        let disk = self.disk.as_mut().ok_or_else(|| FatalError::Disk("the Raft log is not open".into()))?;
-        let before = self.core.state().applied();
-        let RaftOutput { messages, committed, snapshot_installed } = self.core.process_ready(disk)?;
+        let disk =
+            self.storage.as_mut().ok_or_else(|| FatalError::Disk("the Raft log is not open".into()))?;
+        let before = self.raft.state().applied();
+        let RaftOutput { messages, committed, snapshot_installed } = self.raft.process_ready(disk)?;
         for message in messages {
             let (to, is_snapshot) = (message.to, message.snapshot.is_some());
-            if self.messages.try_send(message).is_err() && is_snapshot {
-                self.core.report_snapshot_sent(to, false);
+            if self.outgoing.try_send(message).is_err() && is_snapshot {
+                self.raft.report_snapshot_sent(to, false);
             }
         }
-        if self.core.state().applied() == before {
+        if self.raft.state().applied() == before {
             return Ok(());
         }
-        handle::publish_state(&self.channels.state, self.core.state());
+        handle::publish_state(&self.channels.state, self.raft.state());
         if snapshot_installed {
             for request in self.pending.keys().copied().collect::<Vec<_>>() {
-                if let Some(outcome) = self.core.state().outcome(&request) {
+                if let Some(outcome) = self.raft.state().outcome(&request) {
                     self.send_outcome(&request, outcome);
                 }
             }
@@ -281,4 +282,4 @@ const REPROPOSE_AFTER: Duration = Duration::from_millis(500);
 const DISK_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Maximum number of further Raft messages, and of proposals, that are batched into one write of the log.
-const INPUTS_PER_WRITE_MAX: usize = 256;
+const INPUTS_PER_LOG_WRITE_MAX: usize = 256;

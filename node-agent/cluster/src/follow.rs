@@ -55,7 +55,7 @@ async fn follow_any_server(state_sender: watch::Sender<Arc<State>>, connections:
                 tracing::debug!("lost the subscription to a Raft server's log: {error}");
             }
         }
-        sleep(RETRY_DELAY).await;
+        sleep(SERVER_RETRY_DELAY).await;
     }
 }
 
@@ -77,7 +77,7 @@ async fn follow_server(
             ConsensusMessage::Entry(index, proposal) if index == state.applied() + 1 => match proposal {
                 // The outcome matters only to the proposer.
                 Some(proposal) => drop(state.apply(index, *proposal)),
-                None => state.skip_to(index),
+                None => state.set_applied_index(index),
             },
             _ => return Ok(()),
         }
@@ -104,7 +104,7 @@ pub(super) async fn forward_proposal(
                 sender.finish();
                 receiver.recv::<ConsensusMessage>().await
             };
-            match timeout(remaining.min(SERVER_TIMEOUT), exchange).await {
+            match timeout(remaining.min(PROPOSAL_REPLY_TIMEOUT), exchange).await {
                 Ok(Ok(Some((ConsensusMessage::Outcome(outcome), _)))) => return Ok(outcome),
                 Ok(Ok(Some((ConsensusMessage::NoQuorum(why), _)))) => reason = why,
                 Ok(Ok(_)) => {}
@@ -112,16 +112,16 @@ pub(super) async fn forward_proposal(
                 Err(_) => reason = format!("server {id} did not reply"),
             }
         }
-        if Instant::now() + RETRY_DELAY > deadline {
+        if Instant::now() + SERVER_RETRY_DELAY > deadline {
             break;
         }
-        sleep(RETRY_DELAY).await;
+        sleep(SERVER_RETRY_DELAY).await;
     }
     Err(ProposeError::NoQuorum(reason))
 }
 
 /// Delay before a node that is not a Raft server retries a failed log subscription or proposal.
-const RETRY_DELAY: Duration = Duration::from_millis(200);
+const SERVER_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Time to wait for one server before sending the proposal to another.
-const SERVER_TIMEOUT: Duration = Duration::from_secs(3);
+const PROPOSAL_REPLY_TIMEOUT: Duration = Duration::from_secs(3);

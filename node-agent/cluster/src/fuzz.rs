@@ -3,21 +3,21 @@
 use fuzzing::messages::messages;
 use fuzzing::{codec, target};
 use transport::NodeId;
-use transport::wire::{self, LONG_BYTES_MAX, MESSAGE_BYTES_MAX};
+use transport::wire::{self, LARGE_VALUE_BYTES_MAX, MESSAGE_BYTES_MAX};
 
 use super::connections::ConsensusMessage;
 use super::membership::{self, Node, Role, RotationStep};
 use super::raft_types::{Entry, EntryKind, Message, Snapshot, VoterConfig};
 use super::{Command, Proposal, ProposalId, State, drain};
-use crate::queue::{self, AttemptEnd, Home, Owner, Spec, Submission, TaskId};
+use crate::queue::{self, AttemptEnd, Home, JobOwner, JobSpec, Submission, TaskId};
 
 const NODES: [NodeId; 2] = [NodeId([1; 32]), NodeId([2; 32])];
 
 /// Returns typical commands of a small cluster, in an order in which each has an effect.
 fn commands() -> Vec<Command> {
-    let owner = Owner { uid: 1000, gid: 1000, groups: vec![] };
-    let spec = Spec::new(vec![b"sim".to_vec()], b"/".to_vec(), Home::Any);
-    let spec = Spec { array: "0-9%2".parse().ok(), ..spec };
+    let owner = JobOwner { uid: 1000, gid: 1000, groups: vec![] };
+    let spec = JobSpec::new(vec![b"sim".to_vec()], b"/".to_vec(), Home::Any);
+    let spec = JobSpec { array: "0-9%2".parse().ok(), ..spec };
     let submission = Submission { owner, origin: NODES[0], spec, at_unix_ms: 1 };
     let (task, node) = (TaskId { job: 1, index: 0 }, NODES[0]);
     let queue = [
@@ -56,9 +56,9 @@ fn apply_hostile(hostile: Proposal) {
         }
     }
     let mut encoded = Vec::new();
-    wire::encode_long(&state, &mut encoded).unwrap();
+    wire::encode_large(&state, &mut encoded).unwrap();
     assert!(
-        wire::decode_long::<State>(&encoded).unwrap() == state,
+        wire::decode_large::<State>(&encoded).unwrap() == state,
         "the state changed in a snapshot round trip"
     );
 }
@@ -117,7 +117,7 @@ fn consensus_messages_survive_fuzzing() {
 fn state_snapshots_survive_fuzzing() {
     let encoded = |state: &State| {
         let mut bytes = Vec::new();
-        wire::encode_long(state, &mut bytes).map(|()| bytes)
+        wire::encode_large(state, &mut bytes).map(|()| bytes)
     };
     let valid = || {
         let mut state = initial_state();
@@ -130,8 +130,8 @@ fn state_snapshots_survive_fuzzing() {
     };
     // A string's claimed length is allocated before it is read, and the state is encoded and decoded once more.
     let target = target!("states").valid_inputs(valid).length_max(64 << 10).allocated_max(ALLOCATED_MAX);
-    target.run(codec(wire::decode_long::<State>, encoded));
+    target.run(codec(wire::decode_large::<State>, encoded));
 }
 
 /// Allocation limit: three states of the maximum size.
-const ALLOCATED_MAX: u64 = 3 * LONG_BYTES_MAX as u64;
+const ALLOCATED_MAX: u64 = 3 * LARGE_VALUE_BYTES_MAX as u64;

@@ -12,7 +12,7 @@ use super::state::{Command, Outcome, Refused, Reply, State};
 
 /// A handle for reading and changing the replicated state. All clones send their proposals to the same Raft driver.
 #[derive(Clone, Debug)]
-pub struct Handle {
+pub struct ClusterHandle {
     proposals: mpsc::Sender<ProposalRequest>,
     state: watch::Receiver<Arc<State>>,
 }
@@ -25,7 +25,7 @@ pub(super) struct ProposalRequest {
     pub(super) reply: oneshot::Sender<Result<Outcome, ProposeError>>,
 }
 
-/// The Raft driver's side of a [`Handle`]: it receives proposals and publishes the replicated state.
+/// The Raft driver's side of a [`ClusterHandle`]: it receives proposals and publishes the replicated state.
 #[derive(Debug)]
 pub(super) struct DriverChannels {
     pub(super) proposals: mpsc::Receiver<ProposalRequest>,
@@ -47,10 +47,10 @@ pub enum ProposeError {
     TooLarge,
     /// This node no longer participates in consensus.
     #[error("this node does not participate in Raft consensus: {0}")]
-    Stopped(String),
+    RaftStopped(String),
 }
 
-/// Makes `state` visible through every [`Handle`], unless they already see a later one. A reopened log, or the server
+/// Makes `state` visible through every [`ClusterHandle`], unless they already see a later one. A reopened log, or the server
 /// that this node follows, may be behind what this node has published.
 pub(super) fn publish_state(sender: &watch::Sender<Arc<State>>, state: &State) {
     if state.applied() >= sender.borrow().applied() {
@@ -59,14 +59,17 @@ pub(super) fn publish_state(sender: &watch::Sender<Arc<State>>, state: &State) {
 }
 
 fn driver_gone_error() -> ProposeError {
-    ProposeError::Stopped("the node has no Raft log, or its agent is shutting down".into())
+    ProposeError::RaftStopped("the node has no Raft log, or its agent is shutting down".into())
 }
 
-impl Handle {
-    pub(super) fn new(state: State) -> (Handle, DriverChannels) {
+impl ClusterHandle {
+    pub(super) fn new(state: State) -> (ClusterHandle, DriverChannels) {
         let (proposals, proposal_receiver) = mpsc::channel(PROPOSAL_QUEUE_CAPACITY);
         let (state_sender, state) = watch::channel(Arc::new(state));
-        (Handle { proposals, state }, DriverChannels { proposals: proposal_receiver, state: state_sender })
+        (
+            ClusterHandle { proposals, state },
+            DriverChannels { proposals: proposal_receiver, state: state_sender },
+        )
     }
 
     /// Proposes a command and waits until it is committed and applied, though not necessarily on this node.
@@ -74,16 +77,16 @@ impl Handle {
     /// # Errors
     /// See [`ProposeError`].
     pub async fn propose(&self, command: Command) -> Result<Reply, ProposeError> {
-        let request = self.new_request_id().await?;
-        self.propose_as(request, command).await
+        let request = self.new_proposal_id().await?;
+        self.propose_with_id(request, command).await
     }
 
     /// Creates an idempotency key for a command that may have to be proposed more than once. Waits until this node has
     /// the replicated state.
     ///
     /// # Errors
-    /// [`ProposeError::NoQuorum`] and [`ProposeError::Stopped`].
-    pub async fn new_request_id(&self) -> Result<ProposalId, ProposeError> {
+    /// [`ProposeError::NoQuorum`] and [`ProposeError::RaftStopped`].
+    pub async fn new_proposal_id(&self) -> Result<ProposalId, ProposeError> {
         let mut state = self.state();
         let initialized = state.wait_for(|state| state.applied() > 0);
         let Ok(state) = timeout(PROPOSE_TIMEOUT, initialized).await else {
@@ -98,7 +101,11 @@ impl Handle {
     ///
     /// # Errors
     /// See [`ProposeError`].
-    pub async fn propose_as(&self, request: ProposalId, command: Command) -> Result<Reply, ProposeError> {
+    pub async fn propose_with_id(
+        &self,
+        request: ProposalId,
+        command: Command,
+    ) -> Result<Reply, ProposeError> {
         let (reply, outcome) = oneshot::channel();
         let proposal_request = ProposalRequest { proposal: Proposal { request, command }, reply };
         let exchange = async {
@@ -112,7 +119,7 @@ impl Handle {
         }
     }
 
-    /// Like [`Handle::propose_as`], and also waits until this node has applied the command, so that later local reads
+    /// Like [`ClusterHandle::propose_with_id`], and also waits until this node has applied the command, so that later local reads
     /// see it.
     ///
     /// # Errors
@@ -122,7 +129,7 @@ impl Handle {
         request: ProposalId,
         command: Command,
     ) -> Result<Reply, ProposeError> {
-        let result = self.propose_as(request, command).await;
+        let result = self.propose_with_id(request, command).await;
         let is_committed = match &result {
             Ok(_) => true,
             Err(ProposeError::Refused(refused)) => {

@@ -1,16 +1,16 @@
-//! An in-memory driver without a Raft log, for tests of code that uses a [`Handle`].
+//! An in-memory driver without a Raft log, for tests of code that uses a [`ClusterHandle`].
 
 use std::sync::Arc;
 
-use super::handle::{DriverChannels, Handle};
+use super::handle::{ClusterHandle, DriverChannels};
 use super::state::State;
 
 /// Returns a handle to a state that exists only in this process. Must be called within a tokio runtime.
 #[must_use]
-pub fn spawn(mut state: State) -> Handle {
+pub fn spawn(mut state: State) -> ClusterHandle {
     // Advance the index, because a state with no applied entry counts as not yet known.
-    state.skip_to(state.applied() + 1);
-    let (handle, DriverChannels { mut proposals, state: state_sender }) = Handle::new(state);
+    state.set_applied_index(state.applied() + 1);
+    let (handle, DriverChannels { mut proposals, state: state_sender }) = ClusterHandle::new(state);
     tokio::spawn(async move {
         while let Some(pending) = proposals.recv().await {
             let mut state = State::clone(&state_sender.borrow());
@@ -36,10 +36,10 @@ mod tests {
         let handle = spawn(State::default());
         let node = NodeId([1; 32]);
         let drain = Drain { since_unix_s: 1, deadline_unix_s: None };
-        let request = handle.new_request_id().await.unwrap();
+        let request = handle.new_proposal_id().await.unwrap();
         for _ in 0..2 {
             let command = Command::Drain(DrainCommand::Start { node, drain: drain.clone() });
-            assert_eq!(handle.clone().propose_as(request, command).await, Ok(Reply::Done));
+            assert_eq!(handle.clone().propose_with_id(request, command).await, Ok(Reply::Done));
         }
         handle.propose(Command::Drain(DrainCommand::Stop { node: NodeId([2; 32]) })).await.unwrap();
         assert_eq!(handle.state().borrow().drains.get(node), Some(&drain));

@@ -7,7 +7,7 @@
 //!
 //! [`State`] is a pure function of the committed log: it uses no clock, randomness or files, and any timestamp is part
 //! of the command. A command is proposed with a [`ProposalId`] key, and is applied at most once however often it is
-//! repeated. Readers use [`Handle::state`], which needs no other node. Without a quorum of voters nothing new is
+//! repeated. Readers use [`ClusterHandle::state`], which needs no other node. Without a quorum of voters nothing new is
 //! committed, but the committed state stays readable.
 #![forbid(unsafe_code)]
 
@@ -31,7 +31,7 @@ pub mod storage;
 pub mod swim;
 
 pub use connections::PeerConnections;
-pub use handle::{Handle, ProposeError};
+pub use handle::{ClusterHandle, ProposeError};
 pub use member::Participant;
 pub use raft::CAUGHT_UP_LAG_MAX;
 pub use request::{Proposal, ProposalId};

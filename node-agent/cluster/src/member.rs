@@ -10,53 +10,56 @@ use transport::frame::{FrameReceiver, FrameSender};
 
 use super::connections::PeerConnections;
 use super::driver::RaftDriver;
-use super::handle::{Handle, ProposeError};
+use super::handle::{ClusterHandle, ProposeError};
 use super::membership::raft_id;
-use super::raft::{ELECTION_TICKS, FatalError, RaftCore, Status, bootstrap_batch};
-use super::raft_types::{Batch, StoredHardState};
+use super::raft::{ELECTION_TICKS, FatalError, RaftCore, ServerStatus, bootstrap_batch};
+use super::raft_types::{StoredHardState, WriteBatch};
 use super::request::{Proposal, ProposalId};
 use super::serve::{self, ServerContext};
 use super::state::{Command, Reply, State};
-use super::storage::{Storage, StorageError};
+use super::storage::{LogStorage, StorageError};
 use super::{follow, send};
 
 /// This node's participation in consensus. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct Participant {
-    handle: Handle,
+    handle: ClusterHandle,
     connections: PeerConnections,
     /// The channels to the Raft driver; `None` unless this node runs a Raft server.
     server: Option<ServerContext>,
     /// The reason why this server has stopped, permanently or until its disk is writable again.
-    fault: watch::Receiver<Option<String>>,
+    stop_reason: watch::Receiver<Option<String>>,
 }
 
 /// The reason why a server's Raft log cannot be opened.
 #[derive(Debug, thiserror::Error)]
-pub enum ParticipantError {
+pub enum OpenLogError {
     /// The log file cannot be accessed.
     #[error(transparent)]
     Storage(#[from] StorageError),
     /// The content of the log is unusable.
     #[error(transparent)]
-    Broken(#[from] FatalError),
+    Unusable(#[from] FatalError),
 }
 
 /// Creates the Raft log of a cluster's first server, with the initial state.
 ///
 /// # Errors
-/// See [`ParticipantError`].
-pub fn bootstrap_log(log: &Path, id: NodeId, state: &State) -> Result<(), ParticipantError> {
-    Storage::create(log, &bootstrap_batch(raft_id(id), state)?)?;
+/// See [`OpenLogError`].
+pub fn bootstrap_log(log: &Path, id: NodeId, state: &State) -> Result<(), OpenLogError> {
+    LogStorage::create(log, &bootstrap_batch(raft_id(id), state)?)?;
     Ok(())
 }
 
 /// Creates the empty Raft log of a joining server.
 ///
 /// # Errors
-/// See [`ParticipantError`].
-pub fn create_empty_log(log: &Path) -> Result<(), ParticipantError> {
-    Storage::create(log, &Batch { hard_state: Some(StoredHardState::default()), ..Batch::default() })?;
+/// See [`OpenLogError`].
+pub fn create_empty_log(log: &Path) -> Result<(), OpenLogError> {
+    LogStorage::create(
+        log,
+        &WriteBatch { hard_state: Some(StoredHardState::default()), ..WriteBatch::default() },
+    )?;
     Ok(())
 }
 
@@ -68,47 +71,48 @@ impl Participant {
     #[must_use]
     pub fn start(id: NodeId, log: Option<&Path>) -> Participant {
         let Some(log) = log else {
-            let (handle, channels) = Handle::new(State::default());
+            let (handle, channels) = ClusterHandle::new(State::default());
             let connections = PeerConnections::default();
             tokio::spawn(follow::run(channels, connections.clone()));
-            return Participant { handle, connections, server: None, fault: watch::channel(None).1 };
+            return Participant { handle, connections, server: None, stop_reason: watch::channel(None).1 };
         };
         Participant::start_server(id, log).unwrap_or_else(|error| {
             tracing::error!("this Raft server cannot start: {error}");
-            let (handle, _) = Handle::new(State::default());
+            let (handle, _) = ClusterHandle::new(State::default());
             let fault = watch::channel(Some(error.to_string())).1;
-            Participant { handle, connections: PeerConnections::default(), server: None, fault }
+            Participant { handle, connections: PeerConnections::default(), server: None, stop_reason: fault }
         })
     }
 
-    fn start_server(id: NodeId, log: &Path) -> Result<Participant, ParticipantError> {
+    fn start_server(id: NodeId, log: &Path) -> Result<Participant, OpenLogError> {
         let (core, disk) = open_log(raft_id(id), log)?;
-        let (handle, channels) = Handle::new(core.state().clone());
+        let (handle, channels) = ClusterHandle::new(core.state().clone());
         let (inputs, input_receiver) = mpsc::channel(INCOMING_MESSAGES_MAX);
         let (messages, message_receiver) = mpsc::channel(OUTGOING_MESSAGES_MAX);
-        let (committed, _) = broadcast::channel(FOLLOWER_LAG_MAX);
+        let (committed, _) = broadcast::channel(SUBSCRIBER_LAG_ENTRIES_MAX);
         let (fault_sender, fault) = watch::channel(None);
         let connections = PeerConnections::default();
         tokio::spawn(send::dispatch_messages(message_receiver, connections.clone(), inputs.clone()));
         let driver = RaftDriver {
-            core,
-            disk: Some(disk),
+            raft: core,
+            storage: Some(disk),
             log_path: log.to_owned(),
             channels,
             inputs: input_receiver,
-            messages,
+            outgoing: messages,
             committed: committed.clone(),
-            fault: fault_sender,
+            stop_reason: fault_sender,
             pending: BTreeMap::new(),
         };
         driver.spawn().map_err(|error| FatalError::Disk(error.to_string()))?;
-        let server = ServerContext { handle: handle.clone(), inputs, committed };
-        Ok(Participant { handle, connections, server: Some(server), fault })
+        let server =
+            ServerContext { handle: handle.clone(), driver_inputs: inputs, committed_entries: committed };
+        Ok(Participant { handle, connections, server: Some(server), stop_reason: fault })
     }
 
     /// Returns the handle for proposing commands and reading the state.
     #[must_use]
-    pub fn handle(&self) -> &Handle {
+    pub fn handle(&self) -> &ClusterHandle {
         &self.handle
     }
 
@@ -126,19 +130,19 @@ impl Participant {
     /// Returns why this Raft server takes no part in consensus, such as an unwritable log, or `None` if it does.
     #[must_use]
     pub fn stop_reason(&self) -> Option<String> {
-        self.fault.borrow().clone()
+        self.stop_reason.borrow().clone()
     }
 
     /// Returns the Raft status, or `None` on a node that is not a server.
     ///
     /// # Errors
-    /// Returns [`ProposeError::Stopped`] if this server no longer participates.
-    pub async fn status(&self) -> Result<Option<Status>, ProposeError> {
+    /// Returns [`ProposeError::RaftStopped`] if this server no longer participates.
+    pub async fn status(&self) -> Result<Option<ServerStatus>, ProposeError> {
         if let Some(fault) = self.stop_reason() {
-            return Err(ProposeError::Stopped(fault));
+            return Err(ProposeError::RaftStopped(fault));
         }
         let Some(server) = &self.server else { return Ok(None) };
-        let stopped = || ProposeError::Stopped("see the agent's log".into());
+        let stopped = || ProposeError::RaftStopped("see the agent's log".into());
         server.status().await.map(Some).ok_or_else(stopped)
     }
 
@@ -146,14 +150,14 @@ impl Participant {
     /// server cannot observe this and returns true.
     pub async fn wait_until_removed(&self, id: NodeId, limit: Duration) -> bool {
         let Some(server) = &self.server else { return true };
-        server.wait_until_deconfigured(id, limit).await
+        server.wait_until_out_of_config(id, limit).await
     }
 
     /// Proposes a command through other servers, because this one may have left the Raft configuration.
     ///
     /// # Errors
     /// See [`ProposeError`].
-    pub async fn propose_elsewhere(
+    pub async fn propose_via_other_servers(
         &self,
         request: ProposalId,
         command: Command,
@@ -164,8 +168,8 @@ impl Participant {
 }
 
 /// Opens the Raft log at `path` and resumes the server with this Raft ID from it.
-pub(super) fn open_log(raft_id: u64, path: &Path) -> Result<(RaftCore, Storage), ParticipantError> {
-    let (disk, saved) = Storage::open(path)?;
+pub(super) fn open_log(raft_id: u64, path: &Path) -> Result<(RaftCore, LogStorage), OpenLogError> {
+    let (disk, saved) = LogStorage::open(path)?;
     Ok((RaftCore::open(raft_id, &saved, ELECTION_TICKS)?, disk))
 }
 
@@ -176,4 +180,4 @@ const INCOMING_MESSAGES_MAX: usize = 1024;
 const OUTGOING_MESSAGES_MAX: usize = 1024;
 
 /// Number of log entries by which a node that subscribes to this Raft server's log may lag before it needs a snapshot.
-const FOLLOWER_LAG_MAX: usize = 1024;
+const SUBSCRIBER_LAG_ENTRIES_MAX: usize = 1024;

@@ -9,7 +9,7 @@ use transport::NodeId;
 use transport::identity::TokenRecord;
 
 use crate::MEMBERS_MAX;
-pub use rotation::{Rotation, RotationStep};
+pub use rotation::{CaRotation, RotationStep};
 
 /// A node's role in the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,7 +50,7 @@ pub struct Membership {
     /// new key.
     removed: BTreeSet<NodeId>,
     /// The latest CA rotation; `None` if the first CA has never been replaced.
-    rotation: Option<Rotation>,
+    rotation: Option<CaRotation>,
 }
 
 impl Membership {
@@ -74,7 +74,7 @@ impl Membership {
 
     /// Returns the latest rotation of the cluster's CA.
     #[must_use]
-    pub fn rotation(&self) -> Option<&Rotation> {
+    pub fn ca_rotation(&self) -> Option<&CaRotation> {
         self.rotation.as_ref()
     }
 
@@ -101,13 +101,13 @@ impl Membership {
                 Ok(())
             }
             Command::Remove { id } => self.remove_node(id),
-            Command::Retire { id } => self.retire_server(id),
-            Command::Rotate { authority_pem } => self.start_rotation(authority_pem),
+            Command::Retire { id } => self.demote_server(id),
+            Command::Rotate { authority_pem } => self.start_ca_rotation(authority_pem),
             Command::ConfirmRotationStep { id, number, step } => {
                 if let Some(rotation) = &mut self.rotation {
-                    rotation.confirm(id, number, step);
+                    rotation.confirm_step(id, number, step);
                 }
-                self.advance_rotation();
+                self.advance_ca_rotation();
                 Ok(())
             }
         }
@@ -160,7 +160,7 @@ impl Membership {
     }
 
     /// Demotes a Raft server to a plain node. The leader then removes it from the Raft configuration.
-    fn retire_server(&mut self, id: NodeId) -> Result<(), Refused> {
+    fn demote_server(&mut self, id: NodeId) -> Result<(), Refused> {
         self.check_not_last_server(id)?;
         self.nodes.get_mut(&id).ok_or(Refused::UnknownNode)?.role = Role::Node;
         Ok(())
@@ -176,22 +176,22 @@ impl Membership {
         }
         self.nodes.remove(&id);
         self.removed.insert(id);
-        self.advance_rotation();
+        self.advance_ca_rotation();
         Ok(())
     }
 
-    fn start_rotation(&mut self, authority_pem: String) -> Result<(), Refused> {
+    fn start_ca_rotation(&mut self, authority_pem: String) -> Result<(), Refused> {
         if self.rotation.as_ref().is_some_and(|rotation| !rotation.is_complete()) {
             return Err(Refused::Rotating);
         }
-        self.rotation = Some(Rotation::start(self.rotation.take(), authority_pem));
+        self.rotation = Some(CaRotation::start(self.rotation.take(), authority_pem));
         Ok(())
     }
 
     /// Moves the CA rotation to its next step if every node has confirmed the current one.
-    fn advance_rotation(&mut self) {
+    fn advance_ca_rotation(&mut self) {
         let Some(rotation) = &mut self.rotation else { return };
-        if rotation.advance(self.nodes.keys()) && rotation.step == RotationStep::PresentNew {
+        if rotation.advance_if_confirmed(self.nodes.keys()) && rotation.step == RotationStep::PresentNew {
             // Drop unused tokens: they name the old CA, whose certificates no node will present any more.
             self.tokens.retain(|_, token| token.record.used);
         }

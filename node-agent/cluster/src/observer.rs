@@ -10,12 +10,12 @@ use super::state::Outcome;
 
 /// Checks Raft's safety invariants against the leaders, entries and outcomes seen on all servers so far.
 #[derive(Debug, Default)]
-pub struct Observer {
-    leaders: BTreeMap<u64, u64>,
-    history: BTreeMap<u64, Option<Proposal>>,
+pub struct RaftSafetyChecker {
+    leader_by_term: BTreeMap<u64, u64>,
+    proposal_by_index: BTreeMap<u64, Option<Proposal>>,
     outcomes: BTreeMap<ProposalId, Outcome>,
     /// The applied index of each server.
-    applied: BTreeMap<u64, u64>,
+    applied_by_server: BTreeMap<u64, u64>,
 }
 
 /// A violated safety invariant of Raft.
@@ -25,7 +25,7 @@ pub enum Violation {
     #[error("servers {first} and {second} are both leader in term {term}")]
     TwoLeaders { first: u64, second: u64, term: u64 },
     #[error("the applied index of server {id} went back from {from} to {to}")]
-    AppliedWentBack { id: u64, from: u64, to: u64 },
+    AppliedIndexDecreased { id: u64, from: u64, to: u64 },
     #[error("server {id} applied {applied:?} but reported {reported:?}")]
     WrongEntries { id: u64, applied: RangeInclusive<u64>, reported: Vec<CommittedEntry> },
     #[error("server {id} has a conflicting entry {index}: {proposal:?} instead of {previous:?}")]
@@ -34,7 +34,7 @@ pub enum Violation {
     ConflictingOutcome { id: u64, request: ProposalId, outcome: Outcome, previous: Outcome },
 }
 
-impl Observer {
+impl RaftSafetyChecker {
     /// Returns the outcome of each committed request.
     #[must_use]
     pub fn outcomes(&self) -> &BTreeMap<ProposalId, Outcome> {
@@ -43,13 +43,13 @@ impl Observer {
 
     /// Returns the highest index that any server has applied.
     #[must_use]
-    pub fn applied(&self) -> u64 {
-        self.applied.values().copied().max().unwrap_or(0)
+    pub fn highest_applied_index(&self) -> u64 {
+        self.applied_by_server.values().copied().max().unwrap_or(0)
     }
 
     /// Registers a server that has started from the state on its disk.
-    pub fn on_start(&mut self, id: u64, core: &RaftCore) {
-        self.applied.insert(id, core.state().applied());
+    pub fn on_server_start(&mut self, id: u64, core: &RaftCore) {
+        self.applied_by_server.insert(id, core.state().applied());
     }
 
     /// Checks a server's output against the invariants.
@@ -59,14 +59,14 @@ impl Observer {
     pub fn check_output(&mut self, id: u64, core: &RaftCore, out: &RaftOutput) -> Result<(), Box<Violation>> {
         let term = core.status().term;
         if core.is_leader()
-            && let other = *self.leaders.entry(term).or_insert(id)
+            && let other = *self.leader_by_term.entry(term).or_insert(id)
             && other != id
         {
             return Err(Violation::TwoLeaders { first: other, second: id, term }.into());
         }
-        let (applied_now, previous) = (core.state().applied(), self.applied.entry(id).or_default());
+        let (applied_now, previous) = (core.state().applied(), self.applied_by_server.entry(id).or_default());
         if applied_now < *previous {
-            return Err(Violation::AppliedWentBack { id, from: *previous, to: applied_now }.into());
+            return Err(Violation::AppliedIndexDecreased { id, from: *previous, to: applied_now }.into());
         }
         if out.snapshot_installed {
             *previous = applied_now.saturating_sub(out.committed.len() as u64);
@@ -83,7 +83,7 @@ impl Observer {
 
     fn check_entry(&mut self, id: u64, entry: &CommittedEntry) -> Result<(), Box<Violation>> {
         let CommittedEntry { index, proposal, outcome } = entry;
-        let previous = self.history.entry(*index).or_insert_with(|| proposal.clone());
+        let previous = self.proposal_by_index.entry(*index).or_insert_with(|| proposal.clone());
         if previous != proposal {
             let (index, proposal, previous) = (*index, proposal.clone(), previous.clone());
             return Err(Violation::ConflictingEntry { id, index, proposal, previous }.into());

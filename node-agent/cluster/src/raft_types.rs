@@ -114,11 +114,11 @@ pub struct Message {
 
 /// One disk transaction. It must be durable before any message that depends on it is sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Batch {
+pub struct WriteBatch {
     /// New snapshot, which replaces the stored one.
     pub snapshot: Option<Snapshot>,
     /// Index and term after which the log now starts; earlier entries are deleted.
-    pub start: Option<(u64, u64)>,
+    pub compact_through: Option<(u64, u64)>,
     /// Whether all stored entries are deleted first.
     pub clear_log: bool,
     /// Entries to append. They replace stored entries with the same or a later index.
@@ -133,7 +133,7 @@ pub struct StoredLog {
     /// Latest snapshot; `None` on a server that has just joined.
     pub snapshot: Option<Snapshot>,
     /// Index and term of the entry that precedes the first stored entry.
-    pub start: (u64, u64),
+    pub compacted_index_and_term: (u64, u64),
     /// Log entries, in order and without gaps.
     pub entries: Vec<Entry>,
     /// Latest hard state.
@@ -142,15 +142,15 @@ pub struct StoredLog {
 
 impl StoredLog {
     /// Applies a batch to this in-memory copy of the log, with the same result as writing it to disk.
-    pub fn apply_batch(&mut self, batch: &Batch) {
+    pub fn apply_batch(&mut self, batch: &WriteBatch) {
         if batch.clear_log {
             self.entries.clear();
         }
         if let Some(snapshot) = &batch.snapshot {
             self.snapshot = Some(snapshot.clone());
         }
-        if let Some(start) = batch.start {
-            self.start = start;
+        if let Some(start) = batch.compact_through {
+            self.compacted_index_and_term = start;
             self.entries.retain(|entry| entry.index > start.0);
         }
         if let Some(first) = batch.append.first() {
@@ -164,10 +164,10 @@ impl StoredLog {
 }
 
 /// Durable storage for the Raft log.
-pub trait Disk {
+pub trait LogWriter {
     /// Writes a batch atomically, and returns once it would survive a power failure.
     ///
     /// # Errors
     /// After a failed write the server must stop, because acknowledged data may be lost.
-    fn write(&mut self, batch: &Batch) -> std::io::Result<()>;
+    fn write(&mut self, batch: &WriteBatch) -> std::io::Result<()>;
 }

@@ -54,7 +54,7 @@ impl ProposalId {
 pub(super) struct RecentOutcomes {
     outcomes: BTreeMap<ProposalId, Outcome>,
     /// Proposal IDs with the index at which each was applied, oldest first.
-    order: VecDeque<(u64, ProposalId)>,
+    ids_in_log_order: VecDeque<(u64, ProposalId)>,
 }
 
 impl RecentOutcomes {
@@ -65,10 +65,12 @@ impl RecentOutcomes {
 
     /// Records the outcome of the proposal in log entry `index`, and drops those that have left the window.
     pub(super) fn insert(&mut self, index: u64, request: ProposalId, outcome: Outcome) {
-        while let Some((_, old)) = self.order.pop_front_if(|(applied, _)| *applied + DEDUP_WINDOW < index) {
+        while let Some((_, old)) =
+            self.ids_in_log_order.pop_front_if(|(applied, _)| *applied + DEDUP_WINDOW < index)
+        {
             self.outcomes.remove(&old);
         }
-        self.order.push_back((index, request));
+        self.ids_in_log_order.push_back((index, request));
         self.outcomes.insert(request, outcome);
     }
 }

@@ -82,7 +82,7 @@ async fn send_snapshot(connection: &Connection, mut message: Message) -> Result<
     sender.finish();
     match receiver.recv::<ConsensusMessage>().await? {
         Some((ConsensusMessage::SnapshotEnd, _)) => Ok(()),
-        _ => Err(FrameError::Torn),
+        _ => Err(FrameError::EarlierFrameTorn),
     }
 }
 

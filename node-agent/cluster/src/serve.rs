@@ -6,15 +6,15 @@ use std::time::Duration;
 use tokio::sync::{broadcast, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 use transport::NodeId;
-use transport::endpoint::CODE_DONE;
+use transport::endpoint::CLOSE_NORMAL;
 use transport::frame::{FrameError, FrameReceiver, FrameSender};
-use transport::wire::{self, LONG_BYTES_MAX};
+use transport::wire::{self, LARGE_VALUE_BYTES_MAX};
 
 use super::connections::ConsensusMessage;
 use super::driver::RaftInput;
-use super::handle::{Handle, ProposeError};
+use super::handle::{ClusterHandle, ProposeError};
 use super::membership::{self, Role, raft_id};
-use super::raft::{CommittedEntry, Status};
+use super::raft::{CommittedEntry, ServerStatus};
 use super::raft_types::Message;
 use super::request::Proposal;
 use super::send::send_chunks;
@@ -23,9 +23,9 @@ use super::state::{Command, Refused, State};
 /// A Raft server's channels to its driver, with which it serves the streams of other nodes.
 #[derive(Clone, Debug)]
 pub(super) struct ServerContext {
-    pub(super) handle: Handle,
-    pub(super) inputs: mpsc::Sender<RaftInput>,
-    pub(super) committed: broadcast::Sender<Arc<CommittedEntry>>,
+    pub(super) handle: ClusterHandle,
+    pub(super) driver_inputs: mpsc::Sender<RaftInput>,
+    pub(super) committed_entries: broadcast::Sender<Arc<CommittedEntry>>,
 }
 
 /// How a Raft server closes a stream that it has served.
@@ -45,7 +45,7 @@ pub(super) async fn serve(
 ) {
     let Ok(Ok(Some((first, _)))) = timeout(FIRST_FRAME_TIMEOUT, receiver.recv::<ConsensusMessage>()).await
     else {
-        return sender.reset(CODE_DONE);
+        return sender.reset(CLOSE_NORMAL);
     };
     let Some(server) = server else {
         // The client then tries another node.
@@ -64,7 +64,7 @@ pub(super) async fn serve(
         _ => Ok(StreamEnd::Reset),
     };
     match end {
-        Ok(StreamEnd::Reset) => sender.reset(CODE_DONE),
+        Ok(StreamEnd::Reset) => sender.reset(CLOSE_NORMAL),
         // Errors are ignored: the peer reopens a broken stream if it still needs it.
         Ok(StreamEnd::Finish) | Err(_) => sender.finish(),
     }
@@ -76,23 +76,23 @@ impl ServerContext {
     }
 
     /// Returns this server's Raft status, or `None` if its Raft driver is not running.
-    pub(super) async fn status(&self) -> Option<Status> {
+    pub(super) async fn status(&self) -> Option<ServerStatus> {
         let (reply, status) = oneshot::channel();
-        self.inputs.send(RaftInput::Status(reply)).await.ok()?;
+        self.driver_inputs.send(RaftInput::Status(reply)).await.ok()?;
         status.await.ok()
     }
 
     /// Returns whether this server would learn of new commits: its log is writable and it is in contact with a leader.
     async fn has_leader_contact(&self) -> bool {
-        let status = timeout(STATUS_TIMEOUT, self.status()).await;
+        let status = timeout(RAFT_STATUS_TIMEOUT, self.status()).await;
         status.ok().flatten().is_some_and(|status| status.alive.contains(&status.leader))
     }
 
     /// Waits until node `id` is no longer in the Raft configuration. Returns false on timeout.
-    pub(super) async fn wait_until_deconfigured(&self, id: NodeId, limit: Duration) -> bool {
+    pub(super) async fn wait_until_out_of_config(&self, id: NodeId, limit: Duration) -> bool {
         let deconfigured = async {
             while self.status().await.is_none_or(|status| status.conf.contains(raft_id(id))) {
-                sleep(RETIRE_POLL_INTERVAL).await;
+                sleep(CONFIG_REMOVAL_POLL_INTERVAL).await;
             }
         };
         timeout(limit, deconfigured).await.is_ok()
@@ -122,7 +122,7 @@ impl ServerContext {
             if let Some(snapshot) = &mut message.snapshot {
                 snapshot.state = receive_chunks(receiver).await?;
             }
-            if self.inputs.send(RaftInput::Message(Box::new(message))).await.is_err() {
+            if self.driver_inputs.send(RaftInput::Message(Box::new(message))).await.is_err() {
                 return Ok(StreamEnd::Reset);
             }
             if is_snapshot {
@@ -141,33 +141,33 @@ impl ServerContext {
             return ConsensusMessage::Outcome(Err(Refused::NotAllowed));
         }
         if let Command::Membership(membership::Command::Remove { id }) = &command
-            && !self.wait_until_deconfigured(*id, RETIRE_TIMEOUT).await
+            && !self.wait_until_out_of_config(*id, CONFIG_REMOVAL_TIMEOUT).await
         {
             return ConsensusMessage::NoQuorum("the node to remove is still a Raft voter or learner".into());
         }
-        match self.handle.propose_as(request, command).await {
+        match self.handle.propose_with_id(request, command).await {
             Ok(reply) => ConsensusMessage::Outcome(Ok(reply)),
             Err(ProposeError::Refused(refused)) => ConsensusMessage::Outcome(Err(refused)),
             Err(ProposeError::NoQuorum(reason)) => ConsensusMessage::NoQuorum(reason),
-            Err(ProposeError::TooLarge | ProposeError::Stopped(_)) => ConsensusMessage::NotServer,
+            Err(ProposeError::TooLarge | ProposeError::RaftStopped(_)) => ConsensusMessage::NotServer,
         }
     }
 
     /// Sends the whole replicated state to a subscriber, and then each newly committed entry.
     async fn stream_commits(&self, from: NodeId, sender: &mut FrameSender) -> Result<StreamEnd, FrameError> {
         'resend_state: loop {
-            let mut committed = self.committed.subscribe();
+            let mut committed = self.committed_entries.subscribe();
             let state = self.state();
             if state.membership.removed().contains(&from) {
                 return Ok(StreamEnd::Reset);
             }
             let mut bytes = Vec::new();
-            wire::encode_long(&*state, &mut bytes).map_err(FrameError::Message)?;
+            wire::encode_large(&*state, &mut bytes).map_err(FrameError::HeaderEncoding)?;
             let mut sent_index = state.applied();
             sender.send(&ConsensusMessage::State(sent_index), &[]).await?;
             send_chunks(sender, &bytes).await?;
             loop {
-                let Ok(next) = timeout(LEADER_CHECK_INTERVAL, committed.recv()).await else {
+                let Ok(next) = timeout(LEADER_CONTACT_CHECK_INTERVAL, committed.recv()).await else {
                     if !self.has_leader_contact().await {
                         // Close the stream, so that the subscriber tries another server, which may be more up to date.
                         return Ok(StreamEnd::Finish);
@@ -198,27 +198,29 @@ pub(super) async fn receive_chunks(receiver: &mut FrameReceiver) -> Result<Vec<u
     let mut all = Vec::new();
     loop {
         match receiver.recv::<ConsensusMessage>().await? {
-            Some((ConsensusMessage::SnapshotChunk, tail)) if all.len() + tail.len() <= LONG_BYTES_MAX => {
+            Some((ConsensusMessage::SnapshotChunk, tail))
+                if all.len() + tail.len() <= LARGE_VALUE_BYTES_MAX =>
+            {
                 all.extend_from_slice(&tail)
             }
             Some((ConsensusMessage::SnapshotEnd, _)) => return Ok(all),
-            _ => return Err(FrameError::Torn),
+            _ => return Err(FrameError::EarlierFrameTorn),
         }
     }
 }
 
 /// Time to wait for a Raft server to leave the voter configuration before its node is removed. After that the requester
 /// retries the removal.
-const RETIRE_TIMEOUT: Duration = Duration::from_secs(2);
+const CONFIG_REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Interval at which a server checks whether a retiring server has left the Raft configuration.
-const RETIRE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const CONFIG_REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Time without a new commit after which a server checks that it is still in contact with a leader.
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const LEADER_CONTACT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Timeout for a status request to the Raft driver; a healthy driver replies sooner.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+const RAFT_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for the first frame on a new stream, which states the stream's purpose.
 const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(5);

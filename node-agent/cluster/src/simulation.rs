@@ -1,7 +1,7 @@
 //! Deterministic simulation of a Raft cluster for tests, single-threaded and in virtual time.
 //!
 //! Messages are lost, delayed, reordered and duplicated; servers crash at any message and restart from their disks;
-//! disk writes fail with or without taking effect; the network is partitioned. An [`Observer`] checks all output of the
+//! disk writes fail with or without taking effect; the network is partitioned. An [`RaftSafetyChecker`] checks all output of the
 //! servers. Clients retry each command, at any server, until they see its outcome.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,9 +10,9 @@ use transport::NodeId;
 use transport::identity::TokenRecord;
 
 use super::membership::{self, Node, Role, Token};
-use super::observer::Observer;
+use super::observer::RaftSafetyChecker;
 use super::raft::{RaftCore, TICK_MS, bootstrap_batch};
-use super::raft_types::{Batch, Disk, Message, StoredLog};
+use super::raft_types::{LogWriter, Message, StoredLog, WriteBatch};
 use super::request::{Proposal, ProposalId};
 use super::state::{Command, State};
 
@@ -26,7 +26,7 @@ pub(super) struct Simulation {
     pub(super) faults: Faults,
     /// Servers that are partitioned from the rest.
     pub(super) partitioned: BTreeSet<u64>,
-    pub(super) observer: Observer,
+    pub(super) observer: RaftSafetyChecker,
     pending: BTreeMap<ProposalId, (Command, u64)>,
     commands: u128,
     pub(super) snapshots: u64,
@@ -57,8 +57,8 @@ pub(super) struct SimulatedDisk {
     pub(super) write_failure_per_mille: u64,
 }
 
-impl Disk for SimulatedDisk {
-    fn write(&mut self, batch: &Batch) -> std::io::Result<()> {
+impl LogWriter for SimulatedDisk {
+    fn write(&mut self, batch: &WriteBatch) -> std::io::Result<()> {
         if self.random.with_probability(self.write_failure_per_mille) {
             // A failed write may or may not have reached the disk.
             if self.random.with_probability(500) {
@@ -117,7 +117,7 @@ impl Simulation {
             sent: 0,
             faults: Faults::default(),
             partitioned: BTreeSet::new(),
-            observer: Observer::default(),
+            observer: RaftSafetyChecker::default(),
             pending: BTreeMap::new(),
             commands: 0,
             snapshots: 0,
@@ -185,7 +185,7 @@ impl Simulation {
 
     pub(super) fn propose_command(&mut self, propose_command: Command) -> ProposalId {
         self.commands += 1;
-        let request = ProposalId::from_number(self.commands, self.observer.applied());
+        let request = ProposalId::from_number(self.commands, self.observer.highest_applied_index());
         self.pending.insert(request, (propose_command, self.now_ms));
         request
     }
@@ -198,7 +198,7 @@ impl Simulation {
         // Use a different fixed timeout for each start. The raft crate's own randomness would make runs irreproducible.
         let election_ticks = 10 + usize::try_from((id * 7 + server.starts * 3) % 10).unwrap();
         let core = RaftCore::open(id, &server.disk.saved, election_ticks..election_ticks + 1).unwrap();
-        self.observer.on_start(id, &core);
+        self.observer.on_server_start(id, &core);
         server.core = Some(core);
         server.next_tick_ms = now + jitter;
         self.flush(id);

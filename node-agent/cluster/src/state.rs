@@ -88,7 +88,7 @@ impl State {
     /// # Errors
     /// Returns the reason if the command is rejected; the state is then unchanged.
     pub fn apply(&mut self, index: u64, Proposal { request, command }: Proposal) -> Outcome {
-        self.skip_to(index);
+        self.set_applied_index(index);
         if let Some(outcome) = self.outcome(&request) {
             return outcome;
         }
@@ -101,7 +101,7 @@ impl State {
     }
 
     /// Marks a log entry that contains no command as applied.
-    pub fn skip_to(&mut self, index: u64) {
+    pub fn set_applied_index(&mut self, index: u64) {
         assert!(index > self.applied, "entry {index} applied out of order, after entry {}", self.applied);
         self.applied = index;
     }

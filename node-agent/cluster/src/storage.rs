@@ -11,11 +11,11 @@ use rustix::fs::{Advice, fadvise};
 use serde::Serialize;
 use transport::wire;
 
-use super::raft_types::{Batch, Disk, Entry, StoredLog};
+use super::raft_types::{Entry, LogWriter, StoredLog, WriteBatch};
 
 /// A server's on-disk Raft log.
 #[derive(Debug)]
-pub struct Storage {
+pub struct LogStorage {
     database: Database,
 }
 
@@ -45,17 +45,17 @@ pub enum StorageError {
     },
 }
 
-impl Storage {
+impl LogStorage {
     /// Creates the log of a new server and writes the batch `first` to it.
     ///
     /// # Errors
     /// [`StorageError::Exists`] if the file exists, [`StorageError::Unusable`] if it cannot be written.
-    pub fn create(path: &Path, first: &Batch) -> Result<Storage, StorageError> {
+    pub fn create(path: &Path, first: &WriteBatch) -> Result<LogStorage, StorageError> {
         if path.exists() {
             return Err(StorageError::Exists { path: path.to_owned() });
         }
         let database = Database::create(path).map_err(|error| unusable_error(path, error))?;
-        let mut storage = Storage { database };
+        let mut storage = LogStorage { database };
         storage.write_batch(first).map_err(|error| unusable_error(path, error))?;
         Ok(storage)
     }
@@ -65,17 +65,17 @@ impl Storage {
     /// # Errors
     /// [`StorageError::Missing`] if the file does not exist, [`StorageError::Unusable`] if it cannot be read or is
     /// corrupt.
-    pub fn open(path: &Path) -> Result<(Storage, StoredLog), StorageError> {
+    pub fn open(path: &Path) -> Result<(LogStorage, StoredLog), StorageError> {
         if !path.exists() {
             return Err(StorageError::Missing { path: path.to_owned() });
         }
         // redb can panic on a corrupt file, because it uses some values before validating them.
-        panic::catch_unwind(|| Storage::open_and_verify(path))
+        panic::catch_unwind(|| LogStorage::open_and_verify(path))
             .unwrap_or_else(|_| Err(CORRUPT_LOG_MESSAGE.into()))
             .map_err(|error| unusable_error(path, error))
     }
 
-    fn open_and_verify(path: &Path) -> Result<(Storage, StoredLog), Box<dyn Error>> {
+    fn open_and_verify(path: &Path) -> Result<(LogStorage, StoredLog), Box<dyn Error>> {
         drop_page_cache(path)?;
         // Opening rolls back a write torn by a crash. That is safe: the write was never acknowledged.
         let mut database = Database::open(path)?;
@@ -83,7 +83,7 @@ impl Storage {
         if !database.check_integrity()? {
             return Err(CORRUPT_LOG_MESSAGE.into());
         }
-        let storage = Storage { database };
+        let storage = LogStorage { database };
         let saved = storage.read_log()?;
         Ok((storage, saved))
     }
@@ -96,11 +96,11 @@ impl Storage {
         if let Some(bytes) = meta.get(HARD_STATE_KEY)? {
             saved.hard_state = wire::decode(bytes.value()).map_err(corrupt)?;
         }
-        if let Some(bytes) = meta.get(START_KEY)? {
-            saved.start = wire::decode(bytes.value()).map_err(corrupt)?;
+        if let Some(bytes) = meta.get(LOG_START_KEY)? {
+            saved.compacted_index_and_term = wire::decode(bytes.value()).map_err(corrupt)?;
         }
         if let Some(bytes) = meta.get(SNAPSHOT_KEY)? {
-            saved.snapshot = Some(wire::decode_long(bytes.value()).map_err(corrupt)?);
+            saved.snapshot = Some(wire::decode_large(bytes.value()).map_err(corrupt)?);
         }
         for row in transaction.open_table(LOG_TABLE)?.iter()? {
             let (_, bytes) = row?;
@@ -109,7 +109,7 @@ impl Storage {
         Ok(saved)
     }
 
-    fn write_batch(&mut self, batch: &Batch) -> Result<(), redb::Error> {
+    fn write_batch(&mut self, batch: &WriteBatch) -> Result<(), redb::Error> {
         let mut transaction = self.database.begin_write()?;
         // Without two-phase commit, a corrupt page in the last batch looks like a torn write after a crash, and that
         // batch would be silently discarded although it was acknowledged.
@@ -123,11 +123,11 @@ impl Storage {
             }
             if let Some(snapshot) = &batch.snapshot {
                 let mut bytes = Vec::new();
-                wire::encode_long(snapshot, &mut bytes).map_err(io::Error::other)?;
+                wire::encode_large(snapshot, &mut bytes).map_err(io::Error::other)?;
                 meta.insert(SNAPSHOT_KEY, bytes.as_slice())?;
             }
-            if let Some(start) = batch.start {
-                meta.insert(START_KEY, encode_row(&start)?.as_slice())?;
+            if let Some(start) = batch.compact_through {
+                meta.insert(LOG_START_KEY, encode_row(&start)?.as_slice())?;
                 log.retain_in(..=start.0, |_, _| false)?;
             }
             if let Some(first) = batch.append.first() {
@@ -145,8 +145,8 @@ impl Storage {
     }
 }
 
-impl Disk for Storage {
-    fn write(&mut self, batch: &Batch) -> io::Result<()> {
+impl LogWriter for LogStorage {
+    fn write(&mut self, batch: &WriteBatch) -> io::Result<()> {
         self.write_batch(batch).map_err(io::Error::other)
     }
 }
@@ -178,7 +178,7 @@ const LOG_TABLE: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 /// The hard state, the start of the log and the snapshot, each under its key.
 const META_TABLE: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 const HARD_STATE_KEY: &str = "hard";
-const START_KEY: &str = "start";
+const LOG_START_KEY: &str = "start";
 const SNAPSHOT_KEY: &str = "snapshot";
 
 #[cfg(test)]

@@ -2,14 +2,14 @@
 
 use std::cmp::Reverse;
 
-use cluster::queue::{Home, Spec};
+use cluster::queue::{Home, JobSpec};
 use machine::units::format_mib;
 use transport::NodeId;
 
 mod cores;
 mod wait_reason;
 
-pub use cores::{ProgramKey, charge_running};
+pub use cores::{CommandHash, subtract_running_tasks};
 pub use wait_reason::WaitReason;
 
 /// A node's resources, as last reported.
@@ -22,7 +22,7 @@ pub struct NodeResources {
     /// Memory in use, in bytes.
     pub memory_used_bytes: u64,
     /// Whether the node accepts no guest processes, for example because its owner is using it.
-    pub is_closed: bool,
+    pub refuses_guests: bool,
     /// Whether writing a task record to the node's disk has failed recently. The node is then not chosen as a home.
     pub is_disk_failing: bool,
 }
@@ -47,9 +47,9 @@ pub struct NodeCapacity {
     /// Number of tasks whose home is this node.
     pub tasks: usize,
     /// Programs whose running tasks have turned out to be unable to migrate away from this node.
-    pub immobile: Vec<ProgramKey>,
+    pub immobile_programs: Vec<CommandHash>,
     /// Cores reserved by the running tasks that cannot migrate away from this node.
-    pub immobile_cores: i64,
+    pub immobile_task_cores: i64,
 }
 
 impl NodeCapacity {
@@ -66,25 +66,25 @@ impl NodeCapacity {
             cores_free: i64::from(resources.cores),
             memory_reserved_bytes: 0,
             tasks: 0,
-            immobile: Vec::new(),
-            immobile_cores: 0,
+            immobile_programs: Vec::new(),
+            immobile_task_cores: 0,
         }
     }
 
     /// Returns whether the node currently accepts new tasks of this job.
-    fn accepts_tasks(&self, spec: &Spec) -> bool {
+    fn accepts_tasks(&self, spec: &JobSpec) -> bool {
         let is_open =
-            !self.resources.is_closed || matches!(&spec.home, Home::Node(name) if *name == self.name);
-        is_open && self.may_keep_tasks(spec)
+            !self.resources.refuses_guests || matches!(&spec.home, Home::Node(name) if *name == self.name);
+        is_open && self.lets_tasks_stay(spec)
     }
 
     /// Returns whether the task would fit on this node if no other task were running.
-    fn could_run_when_idle(&self, spec: &Spec) -> bool {
+    fn could_run_when_idle(&self, spec: &JobSpec) -> bool {
         self.accepts_tasks(spec) && self.resources.cores >= spec.cpus
     }
 
     /// Returns whether tasks of this job that start on this node may also run here, instead of having to migrate away.
-    fn may_keep_tasks(&self, spec: &Spec) -> bool {
+    fn lets_tasks_stay(&self, spec: &JobSpec) -> bool {
         self.is_reachable && !self.is_drained && spec.allows_node(&self.name)
     }
 
@@ -97,7 +97,7 @@ impl NodeCapacity {
 /// Returns the default home of a job: the submitting node, because the job's files are there, unless that node is
 /// excluded or too small for the job.
 #[must_use]
-pub fn default_home(spec: &Spec, origin: &NodeCapacity) -> Home {
+pub fn default_home(spec: &JobSpec, origin: &NodeCapacity) -> Home {
     if spec.allows_node(&origin.name) && unmet_requirements(spec, origin).is_empty() {
         Home::Node(origin.name.clone())
     } else {
@@ -113,21 +113,21 @@ pub fn default_home(spec: &Spec, origin: &NodeCapacity) -> Home {
 ///
 /// # Errors
 /// Returns the reason why the task has to wait.
-pub fn reserve_for_task(spec: &Spec, nodes: &mut [NodeCapacity]) -> Result<NodeId, WaitReason> {
+pub fn reserve_for_task(spec: &JobSpec, nodes: &mut [NodeCapacity]) -> Result<NodeId, WaitReason> {
     let home = find_home(spec, nodes)?;
-    cores::charge_task(home, spec, nodes);
+    cores::subtract_task(home, spec, nodes);
     Ok(home)
 }
 
 /// Returns whether a task that cannot be placed is only waiting for cores that other tasks use.
 #[must_use]
-pub fn waits_for_cores(spec: &Spec, nodes: &[NodeCapacity]) -> bool {
-    choose_home(spec, nodes).is_ok() && nodes.iter().any(|node| node.could_run_when_idle(spec))
+pub fn waits_for_cores(spec: &JobSpec, nodes: &[NodeCapacity]) -> bool {
+    choose_home_ignoring_cores(spec, nodes).is_ok() && nodes.iter().any(|node| node.could_run_when_idle(spec))
 }
 
 /// Holds back the free cores that a waiting task could use. Otherwise later, smaller tasks would take each core as soon
 /// as it is free.
-pub fn hold_back_cores(spec: &Spec, nodes: &mut [NodeCapacity]) {
+pub fn hold_cores_for_waiting_task(spec: &JobSpec, nodes: &mut [NodeCapacity]) {
     let usable = nodes.iter_mut().filter(|node| node.could_run_when_idle(spec));
     usable.for_each(|node| node.cores_free = node.cores_free.min(0));
 }
@@ -136,8 +136,8 @@ pub fn hold_back_cores(spec: &Spec, nodes: &mut [NodeCapacity]) {
 ///
 /// # Errors
 /// Returns the reason why the task has to wait.
-pub fn find_home(spec: &Spec, nodes: &[NodeCapacity]) -> Result<NodeId, WaitReason> {
-    let home = choose_home(spec, nodes)?;
+pub fn find_home(spec: &JobSpec, nodes: &[NodeCapacity]) -> Result<NodeId, WaitReason> {
+    let home = choose_home_ignoring_cores(spec, nodes)?;
     cores::check_free_cores(spec, nodes)?;
     Ok(home)
 }
@@ -145,12 +145,12 @@ pub fn find_home(spec: &Spec, nodes: &[NodeCapacity]) -> Result<NodeId, WaitReas
 /// Returns, for each node, why it could never run the task. The result is empty if some node could, or if a node's
 /// resources are unknown.
 #[must_use]
-pub fn reasons_job_cannot_run(spec: &Spec, nodes: &[NodeCapacity]) -> Vec<String> {
+pub fn reasons_job_cannot_run(spec: &JobSpec, nodes: &[NodeCapacity]) -> Vec<String> {
     let mut all = Vec::new();
     for node in nodes {
         let reasons = unmet_requirements(spec, node);
         if reasons.is_empty() {
-            return home_obstacle(spec, nodes).into_iter().collect();
+            return home_memory_shortfall(spec, nodes).into_iter().collect();
         }
         all.push(format!("{}: {}", node.name, reasons.join(", ")));
     }
@@ -158,7 +158,7 @@ pub fn reasons_job_cannot_run(spec: &Spec, nodes: &[NodeCapacity]) -> Vec<String
 }
 
 /// Chooses the home of a task by every criterion except the free cores of the cluster.
-fn choose_home(spec: &Spec, nodes: &[NodeCapacity]) -> Result<NodeId, WaitReason> {
+fn choose_home_ignoring_cores(spec: &JobSpec, nodes: &[NodeCapacity]) -> Result<NodeId, WaitReason> {
     let Home::Node(name) = &spec.home else { return choose_any_home(spec, nodes) };
     let home = name.clone();
     let Some(node) = nodes.iter().find(|node| node.name == home) else {
@@ -170,19 +170,19 @@ fn choose_home(spec: &Spec, nodes: &[NodeCapacity]) -> Result<NodeId, WaitReason
     } else if node.is_drained {
         Err(WaitReason::HomeDrained(home))
     } else if node.tasks >= TASKS_PER_HOME_MAX {
-        Err(WaitReason::HomeFull { home, tasks: node.tasks })
+        Err(WaitReason::HomeAtTaskLimit { home, tasks: node.tasks })
     } else if node.resources.is_disk_failing {
         Err(WaitReason::HomeDiskFailing(home))
     } else if free_bytes < needed_bytes {
-        Err(WaitReason::HomeMemory { home, free_bytes, needed_bytes })
+        Err(WaitReason::HomeLacksMemory { home, free_bytes, needed_bytes })
     } else {
-        node.check_immobile_tasks(spec).map(|()| node.id)
+        node.check_cores_left_by_immobile(spec).map(|()| node.id)
     }
 }
 
 /// Chooses the home of a task that was submitted with `--home any`: the suitable node with the most free cores. The error
 /// names the requirement that ruled out the last node.
-fn choose_any_home(spec: &Spec, nodes: &[NodeCapacity]) -> Result<NodeId, WaitReason> {
+fn choose_any_home(spec: &JobSpec, nodes: &[NodeCapacity]) -> Result<NodeId, WaitReason> {
     let mut suitable: Vec<&NodeCapacity> = nodes.iter().collect();
     let mut require = |is_met: &dyn Fn(&NodeCapacity) -> bool, reason| {
         suitable.retain(|node| is_met(node));
@@ -193,21 +193,21 @@ fn choose_any_home(spec: &Spec, nodes: &[NodeCapacity]) -> Result<NodeId, WaitRe
     require(&|node| node.resources.cores >= spec.cpus, WaitReason::NoNodeWithCores(spec.cpus))?;
     require(&|node| node.memory_free_bytes() >= needed_bytes, WaitReason::NoNodeWithMemory(needed_bytes))?;
     require(&|node| !node.resources.is_disk_failing, WaitReason::AllDisksFailing)?;
-    suitable.retain(|node| node.check_immobile_tasks(spec).is_ok());
+    suitable.retain(|node| node.check_cores_left_by_immobile(spec).is_ok());
     // Do not rank by free memory: every node sees different values, and all must choose the same home.
     let best = suitable.iter().max_by_key(|node| (node.cores_free, Reverse(node.id)));
-    best.map(|node| node.id).ok_or(WaitReason::AllBusyWithImmobile)
+    best.map(|node| node.id).ok_or(WaitReason::AllFullOfImmobileTasks)
 }
 
 /// Returns a message if the home that the job names has too little memory, because a task starts there.
-fn home_obstacle(spec: &Spec, nodes: &[NodeCapacity]) -> Option<String> {
+fn home_memory_shortfall(spec: &JobSpec, nodes: &[NodeCapacity]) -> Option<String> {
     let Home::Node(name) = &spec.home else { return None };
     let home = nodes.iter().find(|node| node.name == *name)?;
     Some(format!("{name}, its home: {}", memory_shortfall(spec, home)?))
 }
 
 /// Returns the reasons why `node` could not run a task of the job even if it were idle.
-fn unmet_requirements(spec: &Spec, node: &NodeCapacity) -> Vec<String> {
+fn unmet_requirements(spec: &JobSpec, node: &NodeCapacity) -> Vec<String> {
     let excluded = (!spec.allows_node(&node.name)).then(|| "the job excludes this node".to_owned());
     let cores = node.resources.cores;
     let too_few = (cores > 0 && cores < spec.cpus).then(|| format!("{cores} cores, it needs {}", spec.cpus));
@@ -215,7 +215,7 @@ fn unmet_requirements(spec: &Spec, node: &NodeCapacity) -> Vec<String> {
 }
 
 /// Returns a message if `node` has reported its resources and has less memory in total than one task needs.
-fn memory_shortfall(spec: &Spec, node: &NodeCapacity) -> Option<String> {
+fn memory_shortfall(spec: &JobSpec, node: &NodeCapacity) -> Option<String> {
     let NodeResources { cores, memory_bytes, .. } = node.resources;
     (cores > 0 && memory_bytes < spec.memory_bytes).then(|| {
         format!("{} of memory, it needs {}", format_mib(memory_bytes), format_mib(spec.memory_bytes))

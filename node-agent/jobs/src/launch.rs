@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use cluster::queue::{AttemptEnd, Bytes, ExecEnvironment, Job, Owner, ProgramSpec, TaskId};
+use cluster::queue::{AttemptEnd, Bytes, ExecEnvironment, Job, JobOwner, ProgramSpec, TaskId};
 use machine::exit::{ExitCode, Failure};
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +16,7 @@ pub struct Launch {
     /// Submission time of the job, which distinguishes it from a job with the same number in another cluster.
     pub submitted_unix_ms: u64,
     /// The user that the program runs as.
-    pub owner: Owner,
+    pub owner: JobOwner,
     /// The program and its arguments.
     pub command: Vec<Bytes>,
     /// Working directory, environment, standard streams and limits.
@@ -42,14 +42,14 @@ impl Launch {
             }
         };
         let mut setting = spec.setting.clone();
-        [setting.stdout, setting.stderr] = spec.outputs();
+        [setting.stdout, setting.stderr] = spec.output_paths();
         let env = &mut setting.env;
-        env.push((JOB_VARIABLE.into(), job.id.to_string().into()));
-        env.push((ATTEMPT_VARIABLE.into(), attempt.to_string().into()));
+        env.push((JOB_ID_ENV.into(), job.id.to_string().into()));
+        env.push((ATTEMPT_ENV.into(), attempt.to_string().into()));
         // `make -j0` fails and `xargs -P0` has no limit, so a task that reserves no core gets 1.
-        env.push((CPUS_VARIABLE.into(), spec.cpus.max(1).to_string().into()));
+        env.push((CPUS_ENV.into(), spec.cpus.max(1).to_string().into()));
         if spec.array.is_some() {
-            env.push((INDEX_VARIABLE.into(), index.to_string().into()));
+            env.push((TASK_INDEX_ENV.into(), index.to_string().into()));
         }
         for path in [&mut setting.stdin, &mut setting.stdout, &mut setting.stderr].into_iter().flatten() {
             *path = expand_placeholders(path, task);
@@ -75,7 +75,7 @@ pub(crate) fn failure_to_attempt_end(failure: &Failure) -> AttemptEnd {
         _ => ExitCode::NotStarted as u8,
     };
     let reason = format!("{}: {}", failure.what, failure.why.join("; "));
-    AttemptEnd::NotStarted { code, reason: reason.chars().take(REASON_CHARS_MAX).collect() }
+    AttemptEnd::NotStarted { code, reason: reason.chars().take(FAILURE_CHARS_MAX).collect() }
 }
 
 /// Returns whether a file name with placeholders expands to a different name for each task of an array.
@@ -101,19 +101,19 @@ pub fn expand_placeholders(path: &[u8], task: TaskId) -> Bytes {
 }
 
 /// Environment variable that holds the job number.
-const JOB_VARIABLE: &str = "HOMING_JOB";
+const JOB_ID_ENV: &str = "HOMING_JOB";
 
 /// Environment variable that holds the task's array index.
-const INDEX_VARIABLE: &str = "HOMING_TASK";
+const TASK_INDEX_ENV: &str = "HOMING_TASK";
 
 /// Environment variable that holds the attempt number, counted from 0.
-const ATTEMPT_VARIABLE: &str = "HOMING_ATTEMPT";
+const ATTEMPT_ENV: &str = "HOMING_ATTEMPT";
 
 /// Environment variable that holds the number of reserved cores.
-const CPUS_VARIABLE: &str = "HOMING_CPUS";
+const CPUS_ENV: &str = "HOMING_CPUS";
 
 /// Maximum length of a recorded failure reason, in characters.
-const REASON_CHARS_MAX: usize = 1000;
+const FAILURE_CHARS_MAX: usize = 1000;
 
 #[cfg(test)]
 mod tests {

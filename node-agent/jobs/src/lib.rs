@@ -9,7 +9,7 @@
 #![forbid(unsafe_code)]
 
 use cluster::queue::Command;
-use cluster::{Command as ClusterCommand, Handle, ProposeError};
+use cluster::{ClusterHandle, Command as ClusterCommand, ProposeError};
 
 pub mod capacity;
 pub mod launch;
@@ -29,8 +29,8 @@ pub mod tree;
 /// Proposes a queue command and waits until this node has applied it.
 ///
 /// # Errors
-/// Returns the errors of [`Handle::propose_and_wait_applied`].
-pub async fn propose(handle: &Handle, command: Command) -> Result<(), ProposeError> {
-    let request = handle.new_request_id().await?;
+/// Returns the errors of [`ClusterHandle::propose_and_wait_applied`].
+pub async fn propose(handle: &ClusterHandle, command: Command) -> Result<(), ProposeError> {
+    let request = handle.new_proposal_id().await?;
     handle.propose_and_wait_applied(request, ClusterCommand::Queue(command)).await.map(drop)
 }

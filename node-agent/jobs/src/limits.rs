@@ -17,7 +17,7 @@ fn parse_limits(text: &str) -> Vec<ResourceLimit> {
         "unlimited" => Some(None),
         digits => digits.parse().ok().map(Some),
     };
-    let named = (0..).zip(RESOURCES).filter_map(|(resource, (_, name))| {
+    let named = (0..).zip(RLIMIT_NAMES).filter_map(|(resource, (_, name))| {
         let line = text.lines().find_map(|line| line.strip_prefix(name))?;
         let mut words = line.split_whitespace();
         Some(ResourceLimit { resource, soft: value(words.next())?, hard: value(words.next())? })
@@ -28,7 +28,7 @@ fn parse_limits(text: &str) -> Vec<ResourceLimit> {
 /// Sets a limit, clamped to this process's hard limit if necessary: the owner's limit may exceed what this machine
 /// allows.
 pub(super) fn set_limit(limit: &ResourceLimit) -> io::Result<()> {
-    let Some((resource, _)) = RESOURCES.get(limit.resource as usize) else { return Ok(()) };
+    let Some((resource, _)) = RLIMIT_NAMES.get(limit.resource as usize) else { return Ok(()) };
     match rustix::process::setrlimit(*resource, Rlimit { current: limit.soft, maximum: limit.hard }) {
         Err(rustix::io::Errno::PERM) => {
             let hard_limit = rustix::process::getrlimit(*resource).maximum;
@@ -41,7 +41,7 @@ pub(super) fn set_limit(limit: &ResourceLimit) -> io::Result<()> {
 }
 
 /// The setrlimit(2) resources in the order of their kernel numbers, with their names in `/proc/PID/limits`.
-const RESOURCES: [(Resource, &str); 16] = [
+const RLIMIT_NAMES: [(Resource, &str); 16] = [
     (Resource::Cpu, "Max cpu time"),
     (Resource::Fsize, "Max file size"),
     (Resource::Data, "Max data size"),
@@ -67,8 +67,8 @@ mod tests {
     #[test]
     fn parsed_limits_match_getrlimit() {
         let own = read_process_limits(std::process::id());
-        assert_eq!(own.len(), RESOURCES.len(), "{own:?}");
-        for (limit, (resource, name)) in own.iter().zip(RESOURCES) {
+        assert_eq!(own.len(), RLIMIT_NAMES.len(), "{own:?}");
+        for (limit, (resource, name)) in own.iter().zip(RLIMIT_NAMES) {
             let actual = rustix::process::getrlimit(resource);
             assert_eq!((limit.soft, limit.hard), (actual.current, actual.maximum), "{name}");
         }

@@ -38,7 +38,7 @@ impl Stream {
 
     /// Returns the offset in this output stream of the oldest byte that the disk quota has not discarded.
     fn first_kept_offset(self, dir: &Path) -> io::Result<u64> {
-        match fs::read_link(self.file_path(dir, FIRST_KEPT_EXTENSION)) {
+        match fs::read_link(self.file_path(dir, FIRST_OFFSET_LINK_EXTENSION)) {
             Ok(number) => number.to_string_lossy().parse().map_err(io::Error::other),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
             Err(error) => Err(error),
@@ -67,7 +67,7 @@ impl OutputWriter {
     pub(crate) fn write(&mut self, mut bytes: &[u8]) -> u64 {
         let mut dropped_bytes = 0;
         while !bytes.is_empty() {
-            let space = FILE_BYTES - self.end_offset % FILE_BYTES;
+            let space = SEGMENT_BYTES - self.end_offset % SEGMENT_BYTES;
             let (head, rest) = bytes.split_at(bytes.len().min(usize::try_from(space).unwrap_or(usize::MAX)));
             match self.append_to_current_file(head) {
                 Ok(()) => self.end_offset += head.len() as u64,
@@ -83,9 +83,9 @@ impl OutputWriter {
     }
 
     fn append_to_current_file(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let (number, file_offset) = (self.end_offset / FILE_BYTES, self.end_offset % FILE_BYTES);
+        let (number, file_offset) = (self.end_offset / SEGMENT_BYTES, self.end_offset % SEGMENT_BYTES);
         if file_offset == 0 {
-            if let Some(old) = number.checked_sub(FILES_KEPT) {
+            if let Some(old) = number.checked_sub(SEGMENTS_KEPT) {
                 // The file may already have been removed.
                 let _ = fs::remove_file(self.stream.file_path(&self.dir, old));
             }
@@ -110,10 +110,10 @@ impl OutputWriter {
 /// Returns whether the disk is down to the reserve that the node itself needs, for example for the Raft log.
 fn is_disk_nearly_full(file: &File) -> io::Result<bool> {
     let disk = rustix::fs::fstatvfs(file)?;
-    Ok(disk.f_bavail < reserved_blocks(disk.f_blocks, disk.f_frsize))
+    Ok(disk.f_bavail < blocks_to_leave_free(disk.f_blocks, disk.f_frsize))
 }
 
-fn reserved_blocks(blocks: u64, block_bytes: u64) -> u64 {
+fn blocks_to_leave_free(blocks: u64, block_bytes: u64) -> u64 {
     (blocks / DISK_RESERVE_DIVISOR).min(DISK_RESERVE_BYTES_MAX / block_bytes.max(1))
 }
 
@@ -145,25 +145,25 @@ pub fn read(dir: &Path, stream: Stream, offset: u64) -> io::Result<OutputChunk> 
 }
 
 fn read_files(dir: &Path, stream: Stream, offset: u64) -> io::Result<OutputChunk> {
-    let wanted = offset / FILE_BYTES;
-    let numbers = file_numbers(dir, stream);
+    let wanted = offset / SEGMENT_BYTES;
+    let numbers = segment_numbers(dir, stream);
     let Some(number) = numbers.iter().copied().find(|number| *number >= wanted) else {
         let end = match numbers.last() {
             None => 0,
-            Some(last) => last * FILE_BYTES + stream.file_path(dir, *last).metadata()?.len(),
+            Some(last) => last * SEGMENT_BYTES + stream.file_path(dir, *last).metadata()?.len(),
         };
         return Ok(OutputChunk { offset: offset.min(end), bytes: Vec::new() });
     };
-    let start = if number == wanted { offset } else { number * FILE_BYTES };
+    let start = if number == wanted { offset } else { number * SEGMENT_BYTES };
     let mut file = File::open(stream.file_path(dir, number))?;
-    file.seek(SeekFrom::Start(start % FILE_BYTES))?;
+    file.seek(SeekFrom::Start(start % SEGMENT_BYTES))?;
     let mut bytes = Vec::new();
     file.take(CHUNK_BYTES_MAX).read_to_end(&mut bytes)?;
     Ok(OutputChunk { offset: start, bytes })
 }
 
 /// Returns the sorted numbers of a stream's existing files.
-fn file_numbers(dir: &Path, stream: Stream) -> Vec<u64> {
+fn segment_numbers(dir: &Path, stream: Stream) -> Vec<u64> {
     let first = stream.file_path(dir, 0);
     let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     let files = entries.filter(|path| path.file_stem() == first.file_stem());
@@ -173,13 +173,13 @@ fn file_numbers(dir: &Path, stream: Stream) -> Vec<u64> {
 }
 
 /// File extension of the symlink whose target is the offset of an output stream's oldest byte that was not discarded.
-const FIRST_KEPT_EXTENSION: &str = "first";
+const FIRST_OFFSET_LINK_EXTENSION: &str = "first";
 
 /// Size of each of the numbered files in which a task's output stream is stored.
-pub const FILE_BYTES: u64 = 8 << 20;
+pub const SEGMENT_BYTES: u64 = 8 << 20;
 
 /// Number of output files kept for each stream of a task. With both streams that is 64 MiB for each task.
-pub const FILES_KEPT: u64 = 4;
+pub const SEGMENTS_KEPT: u64 = 4;
 
 /// Job output leaves one in this many disk blocks free, up to [`DISK_RESERVE_BYTES_MAX`].
 const DISK_RESERVE_DIVISOR: u64 = 20;
@@ -241,7 +241,7 @@ mod tests {
         let mut writer = OutputWriter::new(dir.path(), Stream::Out);
         let mut end = 0;
         // Discard in the middle of a file, at its end, and across two files.
-        for length in [100_001, FILE_BYTES - 100_005, FILE_BYTES + 50_000] {
+        for length in [100_001, SEGMENT_BYTES - 100_005, SEGMENT_BYTES + 50_000] {
             writer.write(&vec![b'x'; usize::try_from(length).unwrap()]);
             end += length;
             let freed: u64 =
@@ -259,14 +259,14 @@ mod tests {
     fn the_oldest_file_is_removed_and_readers_see_the_gap() {
         let dir = tempfile::tempdir().unwrap();
         let mut writer = OutputWriter::new(dir.path(), Stream::Out);
-        let block = vec![b'x'; usize::try_from(FILE_BYTES).unwrap() / 2 + 1];
-        (0..2 * (FILES_KEPT + 2)).for_each(|_| _ = writer.write(&block));
+        let block = vec![b'x'; usize::try_from(SEGMENT_BYTES).unwrap() / 2 + 1];
+        (0..2 * (SEGMENTS_KEPT + 2)).for_each(|_| _ = writer.write(&block));
         let kept: u64 =
             fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().metadata().unwrap().len()).sum();
-        assert!(kept <= FILES_KEPT * FILE_BYTES, "{kept}");
+        assert!(kept <= SEGMENTS_KEPT * SEGMENT_BYTES, "{kept}");
         let (first, all) = read_all(dir.path(), 0);
-        assert!(first > 0 && first.is_multiple_of(FILE_BYTES));
-        assert_eq!(first + all.len() as u64, 2 * (FILES_KEPT + 2) * block.len() as u64);
+        assert!(first > 0 && first.is_multiple_of(SEGMENT_BYTES));
+        assert_eq!(first + all.len() as u64, 2 * (SEGMENTS_KEPT + 2) * block.len() as u64);
     }
 
     #[test]
@@ -282,6 +282,6 @@ mod tests {
 
     #[test]
     fn output_leaves_a_twentieth_of_the_disk_or_512_mib_free() {
-        assert_eq!([10_220, 10_240, 10_260].map(|mib| reserved_blocks(mib, 1 << 20)), [511, 512, 512]);
+        assert_eq!([10_220, 10_240, 10_260].map(|mib| blocks_to_leave_free(mib, 1 << 20)), [511, 512, 512]);
     }
 }

@@ -15,7 +15,7 @@ use cluster::queue::TaskId;
 use futures::future::join_all;
 use machine::cgroup;
 use machine::exit::{ExitCode, Failure};
-use machine::losses::LossInbox;
+use machine::losses::LossReportFile;
 use machine::procfs;
 use rustix::fs::Mode;
 use rustix::process::Signal;
@@ -26,7 +26,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 use crate::output::OutputWriter;
-use crate::record::{Record, RecordLock, Status};
+use crate::record::{FinalStatus, RecordLock, TaskRecord};
 use spawn::{RunningProgram, start_program};
 use supervise::Supervisor;
 
@@ -46,39 +46,39 @@ pub fn main(dir: &Path, notify: impl AsyncFn(&Path, TaskId)) -> Result<(), Failu
         Failure::new(ExitCode::Failed, format!("cannot supervise the job in {}", dir.display()), error)
     };
     rustix::process::umask(Mode::from_raw_mode(0o077));
-    let record = Record::from_dir(dir.to_owned());
+    let record = TaskRecord::from_dir(dir.to_owned());
     let Some(lock) = record.lock().map_err(failed)? else { return Ok(()) };
     if record.read_started_process().map_err(failed)?.is_some() || record.status().map_err(failed)?.is_some()
     {
         return Ok(());
     }
-    let _cgroup_guard = cgroup::leave_agent_cgroup(&record.launch().map_err(failed)?.wardens);
+    let _cgroup_guard = cgroup::leave_agent_cgroup(&record.read_launch().map_err(failed)?.wardens);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
     runtime.block_on(run_attempt(&record, &lock, notify)).map_err(failed)
 }
 
 async fn run_attempt(
-    record: &Record,
+    record: &TaskRecord,
     lock: &RecordLock,
     notify: impl AsyncFn(&Path, TaskId),
 ) -> io::Result<()> {
-    let launch = record.launch()?;
+    let launch = record.read_launch()?;
     let notify_agent = async || {
         let _ = timeout(NOTIFY_AGENT_TIMEOUT, notify(&launch.agent, launch.task)).await;
     };
     let signals = forwarded_signals()?;
     // Access the record through a descriptor: once it is removed, a job of another cluster may reuse its name.
     let dir = File::open(record.dir())?;
-    let pinned_record = Record::from_dir(format!("/proc/self/fd/{}", dir.as_raw_fd()).into());
+    let pinned_record = TaskRecord::from_dir(format!("/proc/self/fd/{}", dir.as_raw_fd()).into());
     let parent = procfs::process(std::process::id()).ok_or(io::ErrorKind::NotFound)?;
-    let losses = LossInbox::create(&launch.wardens, &parent)?;
+    let losses = LossReportFile::create(&launch.wardens, &parent)?;
     rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
     let exits = signal(SignalKind::child())?;
     let program = start_program(record, lock, &launch, &parent).await?;
     let RunningProgram { started, outputs, deadline } = match program {
         Ok(program) => program,
         Err(end) => {
-            write_status_with_retry(&pinned_record, lock, &Status::from_end(end)).await;
+            write_status_with_retry(&pinned_record, lock, &FinalStatus::from_end(end)).await;
             notify_agent().await;
             return Ok(());
         }
@@ -95,7 +95,7 @@ async fn run_attempt(
     // The program's output is already in the pipes, but leftover processes may keep them open for a long time.
     let is_drained = timeout(OUTPUT_DRAIN_TIMEOUT, &mut copies).await.is_ok();
     let (dropped_bytes, has_leftovers) = (dropped.load(Ordering::Relaxed), supervisor.has_processes());
-    write_status_with_retry(&pinned_record, lock, &Status { end, dropped_bytes, has_leftovers }).await;
+    write_status_with_retry(&pinned_record, lock, &FinalStatus { end, dropped_bytes, has_leftovers }).await;
     notify_agent().await;
     supervisor.wait_for_descendants().await;
     if !is_drained {
@@ -129,8 +129,8 @@ fn forwarded_signals() -> io::Result<mpsc::Receiver<Signal>> {
 }
 
 /// Writes the attempt's final status to its task record, retrying indefinitely, because only this process knows it.
-async fn write_status_with_retry(record: &Record, lock: &RecordLock, status: &Status) {
-    let mut pause = STATUS_RETRY_DELAY_MIN;
+async fn write_status_with_retry(record: &TaskRecord, lock: &RecordLock, status: &FinalStatus) {
+    let mut pause = STATUS_WRITE_RETRY_MIN;
     while let Err(error) = record.write_status(lock, status) {
         tracing::error!("{}: cannot write the job's status, will retry: {error}", record.dir().display());
         // The record was removed with the job, or with the whole cluster.
@@ -138,24 +138,24 @@ async fn write_status_with_retry(record: &Record, lock: &RecordLock, status: &St
             return;
         }
         sleep(pause).await;
-        pause = (pause * 2).min(STATUS_RETRY_DELAY_MAX);
+        pause = (pause * 2).min(STATUS_WRITE_RETRY_MAX);
     }
 }
 
 /// The hidden subcommand that runs a job's parent: the process that starts and supervises one attempt.
-pub const PARENT_VERB: &str = "job-parent";
+pub const PARENT_SUBCOMMAND: &str = "job-parent";
 
 /// The hidden subcommand that executes a job's program.
-pub const PROGRAM_VERB: &str = "job-program";
+pub const PROGRAM_SUBCOMMAND: &str = "job-program";
 
 /// Time allowed for draining the output pipes after the program has exited.
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 const NOTIFY_AGENT_TIMEOUT: Duration = Duration::from_secs(1);
 
-const STATUS_RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
+const STATUS_WRITE_RETRY_MIN: Duration = Duration::from_millis(100);
 
-const STATUS_RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
+const STATUS_WRITE_RETRY_MAX: Duration = Duration::from_secs(5);
 
 const OUTPUT_BUFFER_BYTES: usize = 64 << 10;
 

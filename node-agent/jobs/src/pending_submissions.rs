@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use cluster::queue::{Queue, QueueUsage, Submission, respects_reserve};
+use cluster::queue::{Queue, QueueUsage, Submission, leaves_reserves_free};
 
 /// The job submissions from this node that the Raft servers have not committed yet.
 ///
@@ -16,41 +16,41 @@ pub struct PendingSubmissions(Arc<Mutex<HashMap<u64, (u32, QueueUsage)>>>);
 #[derive(Debug)]
 pub struct PendingSubmissionGuard {
     pending: PendingSubmissions,
-    number: u64,
+    key: u64,
 }
 
 impl PendingSubmissions {
     /// Claims the capacity that a submission needs. Returns `None` if too little would be left for other users.
-    pub fn claim(&self, queue: &Queue, submission: &Submission) -> Option<PendingSubmissionGuard> {
+    pub fn reserve_capacity(&self, queue: &Queue, submission: &Submission) -> Option<PendingSubmissionGuard> {
         let (uid, usage) = (submission.owner.uid, submission.usage());
         let mut claims = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let of_user = claims.values().filter(|(owner, _)| *owner == uid);
         let own = of_user.fold(usage, |sum, (_, claimed)| sum + *claimed);
         let all = claims.values().fold(usage, |sum, (_, claimed)| sum + *claimed);
-        if !respects_reserve(uid, queue.usage_of_user(uid) + own, queue.total_usage() + all) {
+        if !leaves_reserves_free(uid, queue.usage_of_user(uid) + own, queue.total_usage() + all) {
             return None;
         }
         let number = (0..).find(|number| !claims.contains_key(number))?;
         claims.insert(number, (uid, usage));
-        Some(PendingSubmissionGuard { pending: self.clone(), number })
+        Some(PendingSubmissionGuard { pending: self.clone(), key: number })
     }
 }
 
 impl Drop for PendingSubmissionGuard {
     fn drop(&mut self) {
-        self.pending.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.number);
+        self.pending.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.key);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use cluster::queue::{BYTES_MAX, Command, Home, Owner, Refused, Spec};
+    use cluster::queue::{BYTES_MAX, Command, Home, JobOwner, JobSpec, Refused};
     use transport::NodeId;
 
     fn submission(uid: u32, bytes: usize) -> Submission {
-        let owner = Owner { uid, gid: uid, groups: vec![] };
-        let spec = Spec::new(vec![b"x".repeat(bytes)], b"/".to_vec(), Home::Any);
+        let owner = JobOwner { uid, gid: uid, groups: vec![] };
+        let spec = JobSpec::new(vec![b"x".repeat(bytes)], b"/".to_vec(), Home::Any);
         Submission { owner, origin: NodeId([1; 32]), spec, at_unix_ms: 1 }
     }
 
@@ -60,7 +60,7 @@ mod tests {
         pending: &PendingSubmissions,
         submission: Submission,
     ) -> Result<(), Option<Refused>> {
-        let _claim = pending.claim(queue, &submission).ok_or(None)?;
+        let _claim = pending.reserve_capacity(queue, &submission).ok_or(None)?;
         queue.apply(Command::Submit(Box::new(submission))).map(drop).map_err(Some)
     }
 
@@ -85,10 +85,10 @@ mod tests {
     fn pending_submissions_count_toward_the_limit() {
         let (queue, pending) = (Queue::default(), PendingSubmissions::default());
         let claims: Vec<PendingSubmissionGuard> =
-            (0..1000).map_while(|_| pending.claim(&queue, &submission(1, 250_000))).collect();
+            (0..1000).map_while(|_| pending.reserve_capacity(&queue, &submission(1, 250_000))).collect();
         assert!(claims.len() < 1000);
-        assert!(pending.claim(&queue, &submission(2, 250_000)).is_some());
+        assert!(pending.reserve_capacity(&queue, &submission(2, 250_000)).is_some());
         drop(claims);
-        assert!(pending.claim(&queue, &submission(1, 250_000)).is_some());
+        assert!(pending.reserve_capacity(&queue, &submission(1, 250_000)).is_some());
     }
 }

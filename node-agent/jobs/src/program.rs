@@ -11,7 +11,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use cluster::queue::{AttemptEnd, Owner};
+use cluster::queue::{AttemptEnd, JobOwner};
 use machine::exit::{ExitCode, Failure};
 use machine::mark::RunMark;
 use machine::procfs;
@@ -21,16 +21,16 @@ use transport::wire;
 
 use crate::launch::{Launch, failure_to_attempt_end};
 use crate::limits;
-use crate::record::Record;
+use crate::record::TaskRecord;
 use crate::start::exec_failure;
 
 mod streams;
 
 /// Message from the job's parent that carries the standard output descriptor.
-pub(super) const STDOUT_MESSAGE: &[u8] = b"out";
+pub(super) const STDOUT_FD_MESSAGE: &[u8] = b"out";
 
 /// Message from the job's parent that carries the standard error descriptor.
-pub(super) const STDERR_MESSAGE: &[u8] = b"err";
+pub(super) const STDERR_FD_MESSAGE: &[u8] = b"err";
 
 /// Message from the job's parent that allows the program to start.
 pub(super) const START_MESSAGE: &[u8] = b"go";
@@ -66,8 +66,8 @@ pub(super) fn decode_failure_report(bytes: &[u8]) -> AttemptEnd {
 /// Sets up the session, limits, credentials, working directory and standard streams for the job's owner.
 fn prepare_process(dir: &Path, parent: &OwnedFd) -> Result<Launch, Failure> {
     // Read the record while still root, because only root may access it.
-    let record = Record::from_dir(dir.to_owned());
-    let launch = record.launch().map_err(setup_failure("cannot read the job's launch file"))?;
+    let record = TaskRecord::from_dir(dir.to_owned());
+    let launch = record.read_launch().map_err(setup_failure("cannot read the job's launch file"))?;
     let (out, err) = wait_for_start_message(parent)
         .map_err(setup_failure("cannot receive the start message from the job's parent"))?;
     rustix::process::setsid().map_err(setup_failure("cannot create a session"))?;
@@ -80,7 +80,7 @@ fn prepare_process(dir: &Path, parent: &OwnedFd) -> Result<Launch, Failure> {
         // Without the mark, descendants are still found below the job's parent.
         let _ = RunMark::new(own.pid, own.start_ticks).mark_this_process();
     }
-    let Owner { uid, gid, groups } = &launch.owner;
+    let JobOwner { uid, gid, groups } = &launch.owner;
     confine::become_user(*uid, *gid, groups)
         .map_err(setup_failure(format!("cannot become uid {uid}, gid {gid}")))?;
     // From here on the process has only the owner's permissions.
@@ -103,8 +103,8 @@ fn wait_for_start_message(parent: &OwnedFd) -> io::Result<(OwnedFd, OwnedFd)> {
         let (length, fd) = fds::receive(parent.as_fd(), &mut message)?;
         match &message[..length] {
             [] => return Err(io::ErrorKind::UnexpectedEof.into()),
-            STDOUT_MESSAGE => out = fd,
-            STDERR_MESSAGE => err = fd,
+            STDOUT_FD_MESSAGE => out = fd,
+            STDERR_FD_MESSAGE => err = fd,
             START_MESSAGE => return out.zip(err).ok_or(io::ErrorKind::InvalidData.into()),
             _ => return Err(io::ErrorKind::InvalidData.into()),
         }

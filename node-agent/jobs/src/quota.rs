@@ -12,18 +12,18 @@ use std::{fs, io, mem};
 use cluster::queue::Queue;
 
 use crate::output::OutputSegment;
-use crate::record::Record;
+use crate::record::TaskRecord;
 use crate::tree;
 
 /// Enforces the per-user disk quota for one directory of task records.
 #[derive(Debug)]
-pub struct Quota {
-    dir: PathBuf,
+pub struct DiskQuota {
+    records_dir: PathBuf,
     /// Cached disk usage of the records of finished attempts, which never changes, by directory.
-    finished: HashMap<PathBuf, RecordSize>,
+    finished_sizes: HashMap<PathBuf, RecordSize>,
     free_bytes: u64,
     /// Bytes by which disk usage has grown since the task records were last measured.
-    growth_bytes: u64,
+    growth_since_scan_bytes: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -36,21 +36,26 @@ struct RecordSize {
 #[derive(Debug, Default)]
 struct UserDiskUsage {
     bytes: u64,
-    finished: Vec<(Record, RecordSize)>,
-    running: Vec<Record>,
+    finished_records: Vec<(TaskRecord, RecordSize)>,
+    running_records: Vec<TaskRecord>,
 }
 
 /// A task record or output file that can be removed to free disk space.
 enum RemovableData {
-    Record(Record, u64),
+    Record(TaskRecord, u64),
     Segment(OutputSegment),
 }
 
-impl Quota {
+impl DiskQuota {
     /// Creates the per-user disk quota for the task records in `dir`.
     #[must_use]
-    pub fn new(dir: PathBuf) -> Quota {
-        Quota { dir, finished: HashMap::new(), free_bytes: 0, growth_bytes: 0 }
+    pub fn new(dir: PathBuf) -> DiskQuota {
+        DiskQuota {
+            records_dir: dir,
+            finished_sizes: HashMap::new(),
+            free_bytes: 0,
+            growth_since_scan_bytes: 0,
+        }
     }
 
     /// Removes old job records and output until every user is within the disk quota.
@@ -58,14 +63,15 @@ impl Quota {
     /// Unless `must_scan` is set, it reads the records only if disk usage has grown noticeably, so it is cheap to call
     /// often. It blocks on disk I/O.
     pub fn enforce(&mut self, queue: &Queue, must_scan: bool) {
-        let Ok(disk) = rustix::fs::statvfs(&self.dir) else { return };
+        let Ok(disk) = rustix::fs::statvfs(&self.records_dir) else { return };
         let quota_bytes = user_quota_bytes(disk.f_blocks.saturating_mul(disk.f_frsize));
         let free_bytes = disk.f_bfree.saturating_mul(disk.f_frsize);
-        self.growth_bytes += mem::replace(&mut self.free_bytes, free_bytes).saturating_sub(free_bytes);
-        if !must_scan && self.growth_bytes < quota_bytes / SCANS_PER_QUOTA {
+        self.growth_since_scan_bytes +=
+            mem::replace(&mut self.free_bytes, free_bytes).saturating_sub(free_bytes);
+        if !must_scan && self.growth_since_scan_bytes < quota_bytes / SCANS_PER_QUOTA_OF_GROWTH {
             return;
         }
-        self.growth_bytes = 0;
+        self.growth_since_scan_bytes = 0;
         let users = self.usage_by_user(queue);
         for (uid, usage) in users.into_iter().filter(|(_, usage)| usage.bytes > quota_bytes) {
             let mib = quota_bytes >> 20;
@@ -79,11 +85,11 @@ impl Quota {
 
     fn usage_by_user(&mut self, queue: &Queue) -> HashMap<u32, UserDiskUsage> {
         let mut users: HashMap<u32, UserDiskUsage> = HashMap::new();
-        let cache = mem::take(&mut self.finished);
-        for (task, record) in Record::list(&self.dir) {
+        let cache = mem::take(&mut self.finished_sizes);
+        for (task, record) in TaskRecord::list(&self.records_dir) {
             let (Some(job), Some(attempt)) = (queue.job(task.job), record.attempt()) else { continue };
             // Keep the record until the queue has committed the result, which exists nowhere else before that.
-            let is_over = job.end_of(task.index).is_some()
+            let is_over = job.task_result(task.index).is_some()
                 || job.stored_task(task.index).is_some_and(|task| attempt < task.attempt);
             let cached = cache.get(record.dir()).copied();
             let is_finished = cached.is_some() || (is_over && has_no_process(&record));
@@ -91,10 +97,10 @@ impl Quota {
             let usage = users.entry(job.owner.uid).or_default();
             usage.bytes += size.bytes;
             if is_finished {
-                self.finished.insert(record.dir().to_owned(), size);
-                usage.finished.push((record, size));
+                self.finished_sizes.insert(record.dir().to_owned(), size);
+                usage.finished_records.push((record, size));
             } else {
-                usage.running.push(record);
+                usage.running_records.push(record);
             }
         }
         users
@@ -105,10 +111,10 @@ impl UserDiskUsage {
     /// Removes the oldest data until at most `quota_bytes` are left. Returns the number of bytes freed.
     fn reduce_to(self, quota_bytes: u64) -> u64 {
         let mut victims = Vec::new();
-        for (record, size) in self.finished {
+        for (record, size) in self.finished_records {
             victims.push((size.modified, RemovableData::Record(record, size.bytes)));
         }
-        for segment in self.running.iter().flat_map(|record| OutputSegment::list(record.dir())) {
+        for segment in self.running_records.iter().flat_map(|record| OutputSegment::list(record.dir())) {
             victims.push((segment.modified, RemovableData::Segment(segment)));
         }
         // The sort is stable, so the files of a stream stay in order if their times are equal.
@@ -135,7 +141,7 @@ impl UserDiskUsage {
 
 /// Returns whether no process of an attempt is running. Descendants that outlive the program still write output, and
 /// `cancel` finds them through the record.
-fn has_no_process(record: &Record) -> bool {
+fn has_no_process(record: &TaskRecord) -> bool {
     let has_leftovers = || {
         record.status().ok().flatten().is_some_and(|status| status.has_leftovers)
             && matches!(record.read_started_process(), Ok(Some(started)) if tree::has_processes(&started))
@@ -166,7 +172,7 @@ pub const USER_QUOTA_BYTES_MIN: u64 = 100 << 20;
 pub const USER_QUOTA_BYTES_MAX: u64 = 4 << 30;
 
 /// How often the task records are measured: once each time that disk usage grows by a user's quota divided by this.
-const SCANS_PER_QUOTA: u64 = 16;
+const SCANS_PER_QUOTA_OF_GROWTH: u64 = 16;
 
 #[cfg(test)]
 mod tests {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::queue::{AttemptEnd, Command, Job, TaskId};
-use cluster::{Handle, ProposeError, Refused};
+use cluster::{ClusterHandle, ProposeError, Refused};
 use machine::accounts::allowed_groups;
 use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure, error_chain};
@@ -18,8 +18,8 @@ use tokio::time::sleep;
 use transport::NodeId;
 
 use crate::launch::{Launch, failure_to_attempt_end};
-use crate::parent::PARENT_VERB;
-use crate::record::{Record, RecordState, StartedProcess, Status};
+use crate::parent::PARENT_SUBCOMMAND;
+use crate::record::{FinalStatus, RecordState, StartedProcess, TaskRecord};
 use crate::step::{AttemptAction, DesiredState, next_action};
 use crate::{propose, tree};
 
@@ -35,17 +35,17 @@ pub struct AttemptReconciler {
     /// The state that the queue wants; `None` if this node has yet to claim the task.
     pub desired: Option<DesiredState>,
     /// The attempt's on-disk record.
-    pub record: Record,
+    pub record: TaskRecord,
     /// This node's ID.
     pub node: NodeId,
     /// Path of the `homing` binary.
-    pub program: PathBuf,
+    pub homing_binary: PathBuf,
     /// Path of the agent's socket.
-    pub socket: PathBuf,
+    pub agent_socket: PathBuf,
     /// The wardens' runtime directory, through which they tell the job's parent that a migrated process was lost.
-    pub wardens: PathBuf,
+    pub wardens_dir: PathBuf,
     /// Handle to the replicated state, which holds the queue.
-    pub handle: Handle,
+    pub cluster: ClusterHandle,
     /// Whether the job was submitted at another node, whose users must not gain root here.
     pub is_remote_submission: bool,
 }
@@ -54,9 +54,9 @@ pub struct AttemptReconciler {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReconcileResult {
     /// The task's program, if it is running.
-    pub program: Option<StartedProcess>,
+    pub running_program: Option<StartedProcess>,
     /// The task's exited program, if some of its descendants are still running.
-    pub leftovers: Option<StartedProcess>,
+    pub program_with_orphans: Option<StartedProcess>,
     /// Why starting, stopping or reporting the attempt failed. It will be retried.
     pub error: Option<ReconcileError>,
 }
@@ -72,15 +72,15 @@ pub enum ReconcileError {
     Record(String),
     /// The update was not committed by a Raft quorum.
     #[error("cannot update the cluster's queue: {0}")]
-    Cluster(String),
+    NotCommitted(String),
 }
 
 /// The process that supervises an attempt, as a child of the agent. It can outlive the agent, which must reap it if it
 /// exits first.
 #[derive(Debug)]
-pub struct ParentProcess(Child);
+pub struct JobParent(Child);
 
-impl ParentProcess {
+impl JobParent {
     /// Waits for the parent to exit, after which the task must be reconciled again.
     pub async fn wait(mut self) {
         if !self.0.wait().await.is_ok_and(|status| status.success()) {
@@ -94,11 +94,15 @@ impl AttemptReconciler {
     /// Claims, starts or stops the attempt, or reports its result, as the job queue requires.
     ///
     /// If it spawned the job's parent process, it also returns that, and the caller must wait for it.
-    pub async fn run(self) -> (ReconcileResult, Option<ParentProcess>) {
+    pub async fn run(self) -> (ReconcileResult, Option<JobParent>) {
         let (mut parent, mut leftovers) = (None, None);
         let result = match self.reconcile(&mut parent, &mut leftovers).await {
-            Ok(program) => ReconcileResult { program, leftovers, error: None },
-            Err(error) => ReconcileResult { program: None, leftovers, error: Some(error) },
+            Ok(program) => {
+                ReconcileResult { running_program: program, program_with_orphans: leftovers, error: None }
+            }
+            Err(error) => {
+                ReconcileResult { running_program: None, program_with_orphans: leftovers, error: Some(error) }
+            }
         };
         (result, parent)
     }
@@ -107,7 +111,7 @@ impl AttemptReconciler {
     /// one, and `leftovers` if descendants of an exited program keep running.
     async fn reconcile(
         &self,
-        parent: &mut Option<ParentProcess>,
+        parent: &mut Option<JobParent>,
         leftovers: &mut Option<StartedProcess>,
     ) -> Result<Option<StartedProcess>, ReconcileError> {
         let desired = match self.desired {
@@ -117,9 +121,9 @@ impl AttemptReconciler {
         };
         let (task, attempt, node) = (self.task, self.attempt, self.node);
         loop {
-            let state = self.access_record("read its record", Record::inspect).await?;
+            let state = self.access_record("read its record", TaskRecord::inspect).await?;
             let program = match &state {
-                RecordState::Supervised(started) => started.clone(),
+                RecordState::ParentAlive(started) => started.clone(),
                 _ => None,
             };
             match (next_action(desired, state.phase()), program) {
@@ -132,7 +136,7 @@ impl AttemptReconciler {
                         *parent = Some(started);
                         return Ok(None);
                     };
-                    let state = self.access_record("read its record", Record::inspect).await?;
+                    let state = self.access_record("read its record", TaskRecord::inspect).await?;
                     self.record_end(state, end).await?;
                 }
                 (AttemptAction::ReportStart, Some(started)) => {
@@ -168,8 +172,9 @@ impl AttemptReconciler {
         state: &RecordState,
         desired: DesiredState,
     ) -> Result<Option<StartedProcess>, ReconcileError> {
-        let RecordState::Ended(Status { end, has_leftovers: true, .. }) = state else { return Ok(None) };
-        let Some(started) = self.access_record("read its record", Record::read_started_process).await? else {
+        let RecordState::Ended(FinalStatus { end, has_leftovers: true, .. }) = state else { return Ok(None) };
+        let Some(started) = self.access_record("read its record", TaskRecord::read_started_process).await?
+        else {
             return Ok(None);
         };
         let will_retry =
@@ -182,7 +187,7 @@ impl AttemptReconciler {
     }
 
     fn is_cancelled(&self) -> bool {
-        let state = self.handle.state().borrow().clone();
+        let state = self.cluster.state().borrow().clone();
         let task = state.queue.job(self.task.job).and_then(|job| job.stored_task(self.task.index));
         task.is_some_and(|task| task.cancel.is_some())
     }
@@ -191,7 +196,8 @@ impl AttemptReconciler {
     /// another node has it.
     async fn claim_task(&self) -> Result<bool, ReconcileError> {
         let (task, attempt, node) = (self.task, self.attempt, self.node);
-        let mut launch = Launch::for_attempt(&self.job, task.index, attempt, &self.socket, &self.wardens);
+        let mut launch =
+            Launch::for_attempt(&self.job, task.index, attempt, &self.agent_socket, &self.wardens_dir);
         if self.is_remote_submission {
             launch.owner.groups = allowed_groups(launch.owner.uid, &launch.owner.groups);
         }
@@ -214,22 +220,22 @@ impl AttemptReconciler {
     }
 
     /// Spawns the job's parent process, which starts the program and then notifies the agent.
-    fn start_parent(&self) -> io::Result<ParentProcess> {
+    fn start_parent(&self) -> io::Result<JobParent> {
         let log = File::create(self.record.dir().join(PARENT_LOG_FILE))?;
-        let mut command = Process::new(&self.program);
-        command.arg(PARENT_VERB).arg(self.record.dir()).current_dir("/");
+        let mut command = Process::new(&self.homing_binary);
+        command.arg(PARENT_SUBCOMMAND).arg(self.record.dir()).current_dir("/");
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-        Ok(ParentProcess(command.spawn()?))
+        Ok(JobParent(command.spawn()?))
     }
 
     /// Kills any remaining processes and records the result, for an attempt that no parent process supervises.
     async fn record_end(&self, state: RecordState, end: AttemptEnd) -> Result<(), ReconcileError> {
         // If a parent holds the lock, it records the result itself.
-        let RecordState::Unsupervised(started, lock) = state else { return Ok(()) };
+        let RecordState::NoParent(started, lock) = state else { return Ok(()) };
         if let Some(started) = &started {
             tree::kill_after(started, Duration::ZERO).await;
         }
-        let status = Status::from_end(end);
+        let status = FinalStatus::from_end(end);
         self.access_record("record its result", move |record| record.write_status(&lock, &status)).await
     }
 
@@ -237,7 +243,7 @@ impl AttemptReconciler {
     async fn access_record<T: Send + 'static>(
         &self,
         what: &str,
-        work: impl FnOnce(&Record) -> io::Result<T> + Send + 'static,
+        work: impl FnOnce(&TaskRecord) -> io::Result<T> + Send + 'static,
     ) -> Result<T, ReconcileError> {
         let record = self.record.clone();
         let result = tokio::task::spawn_blocking(move || work(&record)).await.map_err(io::Error::other);
@@ -246,19 +252,19 @@ impl AttemptReconciler {
 
     /// Proposes a command to the queue. Returns false if the queue refuses it.
     async fn propose_update(&self, command: Command) -> Result<bool, ReconcileError> {
-        match propose(&self.handle, command).await {
+        match propose(&self.cluster, command).await {
             Ok(()) => Ok(true),
             Err(ProposeError::Refused(Refused::Queue(refused))) => {
                 tracing::debug!("job {}: {refused}", self.task);
                 Ok(false)
             }
-            Err(error) => Err(ReconcileError::Cluster(error_chain(&error))),
+            Err(error) => Err(ReconcileError::NotCommitted(error_chain(&error))),
         }
     }
 }
 
 /// Terminates the process tree of an attempt. The parent completes this if the caller dies in the meantime.
-pub async fn stop_attempt(record: &Record, started: &StartedProcess) {
+pub async fn stop_attempt(record: &TaskRecord, started: &StartedProcess) {
     if let Err(error) = record.request_stop() {
         tracing::warn!(%error, "{}: cannot notify the job's parent", record.dir().display());
     }

@@ -35,13 +35,13 @@ pub use started::StartedProcess;
 
 /// A task record: the directory at a task's home that holds the state and output of one attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Record {
+pub struct TaskRecord {
     dir: PathBuf,
 }
 
 /// The final status of an attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Status {
+pub struct FinalStatus {
     /// The exit code, signal or other result.
     pub end: AttemptEnd,
     /// Number of output bytes that could not be stored.
@@ -51,10 +51,10 @@ pub struct Status {
     pub has_leftovers: bool,
 }
 
-impl Status {
+impl FinalStatus {
     /// Returns the status of an attempt that dropped no output and left no process.
-    pub(crate) fn from_end(end: AttemptEnd) -> Status {
-        Status { end, dropped_bytes: 0, has_leftovers: false }
+    pub(crate) fn from_end(end: AttemptEnd) -> FinalStatus {
+        FinalStatus { end, dropped_bytes: 0, has_leftovers: false }
     }
 }
 
@@ -64,12 +64,12 @@ pub enum RecordState {
     /// The attempt has no task record on this node's disk.
     Absent,
     /// The attempt has ended.
-    Ended(Status),
+    Ended(FinalStatus),
     /// The job's parent process is alive and supervises this program. `None` means that it is still starting it.
-    Supervised(Option<StartedProcess>),
+    ParentAlive(Option<StartedProcess>),
     /// No parent process supervises the attempt, and none can start while this lock is held. Includes the program's
     /// identity if one was started.
-    Unsupervised(Option<StartedProcess>, RecordLock),
+    NoParent(Option<StartedProcess>, RecordLock),
 }
 
 impl RecordState {
@@ -79,10 +79,10 @@ impl RecordState {
         match self {
             RecordState::Absent => RecordPhase::Missing,
             RecordState::Ended(status) => RecordPhase::Ended(status.end.clone()),
-            RecordState::Supervised(None) => RecordPhase::Starting,
-            RecordState::Supervised(Some(_)) => RecordPhase::Running,
-            RecordState::Unsupervised(None, _) => RecordPhase::Prepared,
-            RecordState::Unsupervised(Some(_), _) => RecordPhase::Orphaned,
+            RecordState::ParentAlive(None) => RecordPhase::Starting,
+            RecordState::ParentAlive(Some(_)) => RecordPhase::Running,
+            RecordState::NoParent(None, _) => RecordPhase::Prepared,
+            RecordState::NoParent(Some(_), _) => RecordPhase::ParentDied,
         }
     }
 }
@@ -91,16 +91,16 @@ impl RecordState {
 #[derive(Debug)]
 pub struct RecordLock(#[expect(dead_code, reason = "the file is held only for its lock")] File);
 
-impl Record {
+impl TaskRecord {
     /// Returns the record of an attempt, which may not exist on disk.
     #[must_use]
-    pub fn for_attempt(jobs: &Path, task: TaskId, attempt: u32) -> Record {
-        Record { dir: jobs.join(format!("{task}.{attempt}")) }
+    pub fn for_attempt(jobs: &Path, task: TaskId, attempt: u32) -> TaskRecord {
+        TaskRecord { dir: jobs.join(format!("{task}.{attempt}")) }
     }
 
     /// Returns the task record that is stored in `dir`.
-    pub(crate) fn from_dir(dir: PathBuf) -> Record {
-        Record { dir }
+    pub(crate) fn from_dir(dir: PathBuf) -> TaskRecord {
+        TaskRecord { dir }
     }
 
     /// Returns the directory that holds the attempt's state and output.
@@ -116,12 +116,12 @@ impl Record {
 
     /// Lists the task records in the node's `jobs` directory, each with its task.
     #[must_use]
-    pub fn list(jobs: &Path) -> Vec<(TaskId, Record)> {
+    pub fn list(jobs: &Path) -> Vec<(TaskId, TaskRecord)> {
         let entries = fs::read_dir(jobs).into_iter().flatten().flatten();
         let records = entries.filter_map(|entry| {
             let name = entry.file_name();
             let (task, _) = name.to_str()?.split_once('.')?;
-            Some((task.parse().ok()?, Record::from_dir(entry.path())))
+            Some((task.parse().ok()?, TaskRecord::from_dir(entry.path())))
         });
         records.collect()
     }
@@ -132,7 +132,7 @@ impl Record {
     /// # Errors
     /// Fails if the record cannot be written.
     pub(crate) fn create(&self, launch: &Launch) -> io::Result<()> {
-        match self.launch() {
+        match self.read_launch() {
             Ok(existing) if existing.submitted_unix_ms == launch.submitted_unix_ms => return Ok(()),
             // After an I/O error the record may exist and its program may be running, so do not replace it.
             Err(error) if error.raw_os_error().is_some() && error.kind() != io::ErrorKind::NotFound => {
@@ -148,7 +148,7 @@ impl Record {
             wire::encode(launch, &mut bytes).map_err(io::Error::other)?;
             write_new_file(&new.join(LAUNCH_FILE), &bytes)?;
             write_new_file(&new.join(LOCK_FILE), &[])?;
-            for name in [PROGRAM_FILE, STATUS_FILE] {
+            for name in [STARTED_PROCESS_FILE, STATUS_FILE] {
                 write_new_file(&new.join(name).with_extension(TEMP_EXTENSION), &[b' '; PREALLOCATED_BYTES])?;
             }
             sync_dir(&new)?;
@@ -187,12 +187,12 @@ impl Record {
             return Ok(RecordState::Ended(status));
         }
         let Some(lock) = self.lock()? else {
-            return Ok(RecordState::Supervised(self.read_started_process()?));
+            return Ok(RecordState::ParentAlive(self.read_started_process()?));
         };
         // The parent may have exited since the first check.
         match self.status()? {
             Some(status) => Ok(RecordState::Ended(status)),
-            None => Ok(RecordState::Unsupervised(self.read_started_process()?, lock)),
+            None => Ok(RecordState::NoParent(self.read_started_process()?, lock)),
         }
     }
 
@@ -213,7 +213,7 @@ impl Record {
     ///
     /// # Errors
     /// Fails if the file is unreadable or corrupt.
-    pub(crate) fn launch(&self) -> io::Result<Launch> {
+    pub(crate) fn read_launch(&self) -> io::Result<Launch> {
         wire::decode(&fs::read(self.dir.join(LAUNCH_FILE))?).map_err(io::Error::other)
     }
 
@@ -222,14 +222,14 @@ impl Record {
     /// # Errors
     /// Fails if the file is unreadable or corrupt.
     pub fn read_started_process(&self) -> io::Result<Option<StartedProcess>> {
-        self.read_json(PROGRAM_FILE)
+        self.read_json(STARTED_PROCESS_FILE)
     }
 
     /// Reads the final status, if the attempt has ended.
     ///
     /// # Errors
     /// Fails if the file is unreadable or corrupt.
-    pub fn status(&self) -> io::Result<Option<Status>> {
+    pub fn status(&self) -> io::Result<Option<FinalStatus>> {
         self.read_json(STATUS_FILE)
     }
 
@@ -238,14 +238,14 @@ impl Record {
     /// # Errors
     /// Fails if the file cannot be written.
     pub(crate) fn write_started(&self, _lock: &RecordLock, started: &StartedProcess) -> io::Result<()> {
-        self.write_json(PROGRAM_FILE, started)
+        self.write_json(STARTED_PROCESS_FILE, started)
     }
 
     /// Records the final status.
     ///
     /// # Errors
     /// Fails if the file cannot be written.
-    pub(crate) fn write_status(&self, _lock: &RecordLock, status: &Status) -> io::Result<()> {
+    pub(crate) fn write_status(&self, _lock: &RecordLock, status: &FinalStatus) -> io::Result<()> {
         self.write_json(STATUS_FILE, status)
     }
 
@@ -257,7 +257,7 @@ impl Record {
         File::options().create(true).append(true).open(self.dir.join(STOP_REQUEST_FILE)).map(drop)
     }
 
-    /// Like [`Record::request_stop`], and makes the parent record `end` instead of the program's status.
+    /// Like [`TaskRecord::request_stop`], and makes the parent record `end` instead of the program's status.
     ///
     /// # Errors
     /// Fails if the file cannot be written.
@@ -265,7 +265,7 @@ impl Record {
         self.write_json(STOP_REQUEST_FILE, end)
     }
 
-    /// Returns the attempt result that the agent passed to [`Record::request_stop_with_result`], if any.
+    /// Returns the attempt result that the agent passed to [`TaskRecord::request_stop_with_result`], if any.
     pub(crate) fn requested_attempt_end(&self) -> Option<AttemptEnd> {
         self.read_json(STOP_REQUEST_FILE).ok().flatten()
     }
@@ -318,7 +318,7 @@ const LAUNCH_FILE: &str = "launch";
 
 const LOCK_FILE: &str = "lock";
 
-const PROGRAM_FILE: &str = "program";
+const STARTED_PROCESS_FILE: &str = "program";
 
 const STATUS_FILE: &str = "status";
 

@@ -12,7 +12,7 @@ use machine::procfs::Process;
 use machine::sys::Errno;
 use rustix::process::Signal;
 
-use crate::parent::PROGRAM_VERB;
+use crate::parent::PROGRAM_SUBCOMMAND;
 use crate::record::StartedProcess;
 use crate::tree;
 
@@ -21,7 +21,7 @@ use crate::tree;
 #[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum SignalError {
     #[error("all remaining processes of the job belong to other users")]
-    OtherUsers,
+    OwnedByOtherUsers,
     #[error(transparent)]
     Kernel(#[from] Errno),
 }
@@ -49,7 +49,7 @@ pub fn send(
     } else {
         found.retain(is_allowed);
         if found.is_empty() {
-            return Err(SignalError::OtherUsers);
+            return Err(SignalError::OwnedByOtherUsers);
         }
         found.iter().try_for_each(|process| tree::signal_process(process, signal))?;
     }
@@ -82,7 +82,7 @@ fn is_about_to_exec(pid: u32) -> bool {
     let file = |pid: &str| fs::metadata(format!("/proc/{pid}/exe")).map(|file| (file.dev(), file.ino())).ok();
     let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let verb = line.split(|byte| *byte == 0).nth(1);
-    verb == Some(PROGRAM_VERB.as_bytes())
+    verb == Some(PROGRAM_SUBCOMMAND.as_bytes())
         && file("self").is_some_and(|own| file(&pid.to_string()) == Some(own))
 }
 

@@ -20,7 +20,7 @@ pub fn exec_program(command: &[OsString], level: Option<Level>) -> Failure {
         if !tunables.is_empty() {
             tunables.push(":");
         }
-        tunables.push(level.tunables());
+        tunables.push(level.glibc_tunables());
         command.env(TUNABLES, tunables);
     }
     exec_failure(program, &command.args(arguments).exec())
@@ -32,8 +32,9 @@ pub(crate) fn exec_failure(program: &OsStr, error: &io::Error) -> Failure {
     match error.kind() {
         io::ErrorKind::NotFound => {
             Failure::new(ExitCode::CommandNotFound, what, "no such program, or its interpreter is missing")
-                .next("check the name and PATH")
+                .with_advice("check the name and PATH")
         }
-        _ => Failure::new(ExitCode::NotExecutable, what, error).next("check that the file is executable"),
+        _ => Failure::new(ExitCode::NotExecutable, what, error)
+            .with_advice("check that the file is executable"),
     }
 }

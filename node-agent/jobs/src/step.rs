@@ -36,7 +36,7 @@ pub enum RecordPhase {
     /// The job's parent and the program are alive.
     Running,
     /// The job's parent started the program and has died.
-    Orphaned,
+    ParentDied,
     /// The attempt has ended.
     Ended(AttemptEnd),
 }
@@ -80,7 +80,7 @@ pub fn next_action(desired: DesiredState, phase: RecordPhase) -> AttemptAction {
         (_, RecordPhase::Missing) => {
             AttemptAction::ReportEnd(lost("its record is gone from its home node's disk"))
         }
-        (_, RecordPhase::Orphaned) => AttemptAction::RecordEnd(lost(
+        (_, RecordPhase::ParentDied) => AttemptAction::RecordEnd(lost(
             "the exit status is unknown: its home node was restarted, or the job's parent process was killed",
         )),
         (DesiredState::Cancelled, RecordPhase::Prepared) => {

@@ -33,10 +33,10 @@ pub fn processes(started: &StartedProcess, since: Instant) -> Vec<Process> {
     tree_pids(started, since).into_iter().filter_map(procfs::process).filter(is_alive).collect()
 }
 
-/// Sends SIGTERM to the whole tree and SIGKILL after [`GRACE_PERIOD`]. Returns when no process is left.
+/// Sends SIGTERM to the whole tree and SIGKILL after [`SIGTERM_GRACE_PERIOD`]. Returns when no process is left.
 pub async fn terminate(started: &StartedProcess) {
-    signal(started, Signal::TERM).await;
-    kill_after(started, GRACE_PERIOD).await;
+    signal_as_root(started, Signal::TERM).await;
+    kill_after(started, SIGTERM_GRACE_PERIOD).await;
 }
 
 /// Waits until all processes of an attempt have exited, and kills any that remain after `grace`.
@@ -44,7 +44,7 @@ pub async fn kill_after(started: &StartedProcess, grace: Duration) {
     let (kill_at, mut pause) = (Instant::now() + grace, EXIT_POLL_INTERVAL_MIN);
     while run_blocking(started, has_processes).await {
         if Instant::now() >= kill_at {
-            signal(started, Signal::KILL).await;
+            signal_as_root(started, Signal::KILL).await;
         }
         sleep(pause).await;
         pause = (pause * 2).min(EXIT_POLL_INTERVAL_MAX);
@@ -52,7 +52,7 @@ pub async fn kill_after(started: &StartedProcess, grace: Duration) {
 }
 
 /// Sends a signal once to each process of an attempt, with root's permissions.
-pub async fn signal(started: &StartedProcess, signal: Signal) {
+pub async fn signal_as_root(started: &StartedProcess, signal: Signal) {
     let send = move |started: &StartedProcess| {
         if let Err(error) = signal_tree(started, &processes(started, Instant::now()), signal) {
             tracing::warn!(%error, "cannot signal all descendants of process {}", started.pid);
@@ -134,8 +134,8 @@ fn tree_pids(started: &StartedProcess, since: Instant) -> Vec<u32> {
 /// Lists the node's live processes. Reuses the last scan of `/proc` unless it started before `since`, so that signalling
 /// all tasks of an array scans only once.
 fn all_processes(since: Instant) -> Arc<[Process]> {
-    static LAST: Mutex<Option<(Instant, Arc<[Process]>)>> = Mutex::new(None);
-    let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
+    static LAST_PROC_SCAN: Mutex<Option<(Instant, Arc<[Process]>)>> = Mutex::new(None);
+    let mut last = LAST_PROC_SCAN.lock().unwrap_or_else(PoisonError::into_inner);
     last.take_if(|(at, _)| *at < since);
     let scan = || (Instant::now(), procfs::processes().into_iter().filter(is_alive).collect());
     Arc::clone(&last.get_or_insert_with(scan).1)
@@ -149,7 +149,7 @@ fn find_tree_among(started: &StartedProcess, subreaper: Option<u32>, all: &[Proc
             || subreaper == Some(process.parent)
             || subreaper.is_none()
                 && started.owner == Some(process.uids[0])
-                && RunMark::read(process.pid) == Some(started.mark())
+                && RunMark::read(process.pid) == Some(started.run_mark())
     };
     let roots: BTreeSet<(u64, u32)> =
         all.iter().filter(belongs).map(|process| (process.start_ticks, process.pid)).collect();
@@ -160,7 +160,7 @@ fn find_tree_among(started: &StartedProcess, subreaper: Option<u32>, all: &[Proc
 }
 
 /// Time between SIGTERM and SIGKILL.
-pub const GRACE_PERIOD: Duration = Duration::from_secs(10);
+pub const SIGTERM_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 const EXIT_POLL_INTERVAL_MIN: Duration = Duration::from_millis(5);
 

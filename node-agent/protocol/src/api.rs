@@ -22,8 +22,8 @@ pub mod jobs;
 mod report;
 
 pub use report::{
-    CaReport, Connection, ConnectivityReport, Gain, NodeVerdict, Plan, RaftReport, Reachability, Reason,
-    RotationReport, TokenInfo, WhyReport,
+    CaReport, Connection, ConnectivityReport, Gain, NodeEligibility, Plan, RaftReport, Reachability,
+    RefusalReason, RotationReport, TokenInfo, WhyReport,
 };
 
 /// Version of the protocol between the command line and its agent. New fields and requests need no new version.
@@ -168,7 +168,7 @@ impl Request {
     /// Returns the function that translates this request's replies to or from the form that an earlier release uses. It
     /// is applied before sending and after receiving, and changes nothing in the current encoding.
     #[must_use]
-    pub fn reply_conversion(&self, encoding: Encoding) -> fn(Response) -> Response {
+    pub fn legacy_reply_converter(&self, encoding: Encoding) -> fn(Response) -> Response {
         match (self, encoding) {
             (Request::Confine(_), Encoding::Legacy) => legacy::convert_confine_reply,
             _ => std::convert::identity,

@@ -15,7 +15,7 @@ use policy::balance::migration::Process;
 use policy::balance::migration_history::MigrationHistory;
 use policy::balance::placement::Program;
 use policy::balance::reservations::Refusal;
-use policy::balance::{Affinity, Cause, NodeNumber, Peer};
+use policy::balance::{Affinity, Cause, MessagePeer, NodeNumber};
 use policy::gossip::LoadEntry;
 use serde::{Deserialize, Serialize};
 use transport::ProcessId;
@@ -36,7 +36,7 @@ pub struct FamilyUsage {
     /// Calls that are forwarded home, or would be, per CPU-second.
     pub calls_per_cpu_s: f64,
     /// The processes with which the family exchanges messages.
-    pub peers: Vec<Peer>,
+    pub peers: Vec<MessagePeer>,
 }
 
 /// A request to a family's home to migrate the family to a better node.
@@ -100,23 +100,23 @@ impl FamilyUsage {
 
     /// Converts the usage to the input of the policy that chooses a node for a new program.
     #[must_use]
-    pub fn as_program(&self) -> Program<'_> {
+    pub fn as_placement_input(&self) -> Program<'_> {
         Program { demand: self.demand, mem_mib: self.mem_mib, affinity: self.affinity() }
     }
 
     /// Converts the usage to the input of the policy that migrates running processes. `number` is the caller's ID for
     /// the process.
     #[must_use]
-    pub fn as_process<'a>(
+    pub fn as_migration_input<'a>(
         &'a self,
         number: u64,
         history: &'a MigrationHistory,
         movable: bool,
     ) -> Process<'a> {
         Process {
-            number,
+            id: number,
             demand: self.demand,
-            age_s: self.age_s,
+            cpu_age_s: self.age_s,
             mem_mib: self.mem_mib,
             dirty_mib_s: self.dirty_mib_s,
             affinity: self.affinity(),

@@ -111,7 +111,7 @@ pub enum ToWarden {
 
 /// A family's requirements on the guest's kernel, in addition to its [`Needs`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Requirements {
+pub struct KernelRequirements {
     /// The highest process or thread ID in the family. Bodies keep their IDs at the guest.
     pub highest_id: u32,
     /// Size of the area that the threads registered for restartable sequences (rseq), or 0 if there is none or it is
@@ -138,26 +138,26 @@ impl fmt::Display for RecallCause {
     }
 }
 
-/// The content of a home warden's [`CAME_HOME_FILE`](machine::config::CAME_HOME_FILE): a program has come home by itself.
+/// The content of a home warden's [`CAME_HOME_EXTENSION`](machine::config::CAME_HOME_EXTENSION): a program has come home by itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Homecoming {
+pub struct CameHomeRecord {
     /// Command name, without arguments.
     pub command: String,
     /// Why the program had to come home.
     pub cause: RecallCause,
 }
 
-impl Homecoming {
-    /// Encodes this record as the content of a [`CAME_HOME_FILE`](machine::config::CAME_HOME_FILE).
+impl CameHomeRecord {
+    /// Encodes this record as the content of a [`CAME_HOME_EXTENSION`](machine::config::CAME_HOME_EXTENSION).
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         extensible::encode(self).expect("a command name and a `Text` are far below the size limit")
     }
 
-    /// Parses a [`CAME_HOME_FILE`](machine::config::CAME_HOME_FILE) that a warden of any version has written.
+    /// Parses a [`CAME_HOME_EXTENSION`](machine::config::CAME_HOME_EXTENSION) that a warden of any version has written.
     #[must_use]
-    pub fn decode(bytes: &[u8]) -> Option<Homecoming> {
-        extensible::decode(bytes).ok().or_else(|| legacy::parse_homecoming(bytes))
+    pub fn decode(bytes: &[u8]) -> Option<CameHomeRecord> {
+        extensible::decode(bytes).ok().or_else(|| legacy::parse_came_home_file(bytes))
     }
 }
 
@@ -190,7 +190,7 @@ pub enum FromWarden {
     /// the last reply.
     Partners(Vec<(String, f64)>),
     /// Reply to `Requirements`.
-    Requirements(Requirements),
+    Requirements(KernelRequirements),
 }
 
 /// Statistics of one completed migration.
@@ -262,7 +262,7 @@ pub struct ProcessStatus {
 /// The CPU time that a family has used on a guest, as its guest warden writes it to
 /// [`CPU_TIME_FILE`](machine::config::CPU_TIME_FILE).
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct CpuTime {
+pub struct GuestCpuTime {
     /// The family's first process.
     pub family: ProcessId,
     /// PID of the guest warden.

@@ -14,7 +14,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncWrite};
 use transport::frame::{FrameError, Reader, Writer};
-use transport::version::EXTENSIBLE_MESSAGES;
+use transport::version::FIRST_EXTENSIBLE_VERSION;
 use transport::wire::{self, WireError, extensible};
 
 use crate::control::ToWarden;
@@ -34,7 +34,7 @@ impl Encoding {
     /// Returns the encoding for a connection to another agent that has negotiated this version.
     #[must_use]
     pub fn for_peer(version: u16) -> Encoding {
-        if version >= EXTENSIBLE_MESSAGES { Encoding::Current } else { Encoding::Legacy }
+        if version >= FIRST_EXTENSIBLE_VERSION { Encoding::Current } else { Encoding::Legacy }
     }
 }
 
@@ -73,9 +73,11 @@ pub async fn send(
     encoding: Encoding,
 ) -> Result<(), FrameError> {
     match encoding {
-        Encoding::Legacy => writer.send_raw(&message.to_legacy().map_err(FrameError::Message)?, &[]).await,
+        Encoding::Legacy => {
+            writer.send_raw(&message.to_legacy().map_err(FrameError::HeaderEncoding)?, &[]).await
+        }
         Encoding::Current => {
-            writer.send_raw(&[], &extensible::encode(message).map_err(FrameError::Message)?).await
+            writer.send_raw(&[], &extensible::encode(message).map_err(FrameError::HeaderEncoding)?).await
         }
     }
 }
@@ -88,23 +90,23 @@ pub async fn send_to_warden(
     writer: &mut Writer<impl AsyncWrite + Unpin>,
     request: &ToWarden,
 ) -> Result<(), FrameError> {
-    writer.send(request, &extensible::encode(request).map_err(FrameError::Message)?).await
+    writer.send(request, &extensible::encode(request).map_err(FrameError::HeaderEncoding)?).await
 }
 
 /// Returns the next reply, or `None` at a clean end of stream. Cancel-safe.
 ///
 /// # Errors
-/// [`FrameError::Unsupported`] if the other side does not know the request, or any other [`FrameError`].
+/// [`FrameError::UnsupportedRequest`] if the other side does not know the request, or any other [`FrameError`].
 pub async fn recv_reply<T: Message>(
     reader: &mut Reader<impl AsyncRead + Unpin>,
 ) -> Result<Option<T>, FrameError> {
     let Some((legacy, current)) = reader.recv_raw().await? else { return Ok(None) };
     let reply = match (legacy.is_empty(), current.is_empty()) {
-        (true, true) => return Err(FrameError::Unsupported),
+        (true, true) => return Err(FrameError::UnsupportedRequest),
         (false, true) => T::from_legacy(&legacy),
         (_, false) => extensible::decode(&current),
     };
-    reply.map(Some).map_err(FrameError::Message)
+    reply.map(Some).map_err(FrameError::HeaderEncoding)
 }
 
 /// Returns the next request and the encoding for its replies, or `None` if the connection is to be closed. A request of a

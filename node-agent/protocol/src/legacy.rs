@@ -10,7 +10,7 @@ use transport::wire::{self, WireError};
 
 use crate::api::jobs::JobRequest;
 use crate::api::{Request, Response};
-use crate::control::{FromWarden, Homecoming, RecallCause, ToWarden};
+use crate::control::{CameHomeRecord, FromWarden, RecallCause, ToWarden};
 use crate::exchange::Message;
 use crate::peer::{PeerRequest, PeerResponse};
 use crate::view::{Confinement, EventKind, LoggedEvent, ProcessRef};
@@ -44,7 +44,7 @@ impl Message for Response {
 
     fn from_legacy(bytes: &[u8]) -> Result<Response, WireError> {
         let (mut response, confined): (Response, Vec<(ProcessRef, Confinement)>) = match bytes.first() {
-            Some(&VIEW_INDEX) => wire::decode(bytes)?,
+            Some(&VIEW_VARIANT_INDEX) => wire::decode(bytes)?,
             _ => (wire::decode(bytes)?, Vec::new()),
         };
         match &mut response {
@@ -92,10 +92,10 @@ fn infer_event_kind(event: &mut LoggedEvent) {
 }
 
 /// Parses the file that a legacy warden writes after an automatic migration home: the command, then the reason.
-pub(crate) fn parse_homecoming(bytes: &[u8]) -> Option<Homecoming> {
+pub(crate) fn parse_came_home_file(bytes: &[u8]) -> Option<CameHomeRecord> {
     let (command, reason) = str::from_utf8(bytes).ok()?.split_once('\n')?;
-    Some(Homecoming { command: command.into(), cause: RecallCause::Need(reason.into()) })
+    Some(CameHomeRecord { command: command.into(), cause: RecallCause::Need(reason.into()) })
 }
 
 /// The variant index of [`Response::View`], which is the first byte of its encoding.
-const VIEW_INDEX: u8 = 0;
+const VIEW_VARIANT_INDEX: u8 = 0;

@@ -13,7 +13,7 @@ use transport::{Capabilities, KeyHash, NodeId, ProcessId};
 
 use crate::balance::{CapacityReply, CapacityRequest, RebalanceRequest};
 use crate::control::{GuestWardenEndpoint, Offer};
-use crate::view::{Closed, Flow, LoggedEvent, MoveInProgress, Process};
+use crate::view::{ClosedReason, Flow, LoggedEvent, MoveInProgress, Process};
 
 mod accounting;
 mod ends;
@@ -129,7 +129,7 @@ pub enum PeerResponse {
     /// Reply to the `Capabilities` request.
     Capabilities(Capabilities),
     /// Reply to `Echo`: the UDP socket that was opened for the reachability test, or `None` if no UDP port is free.
-    Echo(Option<Echo>),
+    Echo(Option<EchoSocket>),
     /// Reply to the `OpenEnds` request.
     OpenEnds(Vec<OpenEnd>),
     /// Reply to `OffloadedEnds`: the inode numbers of the pipes and sockets that use direct channels.
@@ -164,7 +164,7 @@ pub struct Member {
 
 /// A UDP socket that another agent has opened briefly, so that the requester can test whether its wardens are reachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Echo {
+pub struct EchoSocket {
     /// Address of the socket, which echoes datagrams that contain the request's nonce.
     pub echo_addr: SocketAddr,
     /// The requesting agent's address, as the other agent sees it.
@@ -205,7 +205,7 @@ pub struct Report {
     /// Start time of the agent, in milliseconds since 1970-01-01 UTC. Event numbers restart with each incarnation.
     pub incarnation: u64,
     /// Load of the node as a whole.
-    pub sample: NodeSample,
+    pub sample: NodeLoadSample,
     /// The managed processes whose home is this node, with command names only: full command lines are never sent.
     pub processes: Vec<Process>,
     /// The bodies that the node hosts for other homes.
@@ -223,7 +223,7 @@ pub struct Report {
 
 /// A node's load.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct NodeSample {
+pub struct NodeLoadSample {
     /// Utilization of all CPUs, from 0 to 100.
     pub cpu_percent: f32,
     /// Number of CPUs.
@@ -233,7 +233,7 @@ pub struct NodeSample {
     /// Total memory.
     pub mem_total_bytes: u64,
     /// Why the node accepts no guest processes, if it has been closed.
-    pub closed: Option<Closed>,
+    pub closed: Option<ClosedReason>,
     /// Whether writing a task record to the node's disk has failed recently.
     pub disk_fails: bool,
 }

@@ -67,7 +67,7 @@ pub struct Node {
     /// Reachability of the node.
     pub state: NodeState,
     /// Why load balancing sends no guest processes to this node, if it has been closed.
-    pub closed: Option<Closed>,
+    pub closed: Option<ClosedReason>,
     /// CPU usage across all cores, 0 to 100; `None` if unknown.
     pub cpu_percent: Option<f32>,
     /// Number of CPUs.
@@ -103,7 +103,7 @@ impl Node {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, IntoStaticStr)]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
-pub enum Closed {
+pub enum ClosedReason {
     /// The node is being kept empty (`homing drain`).
     Drained,
     /// The node's owner has evicted all guest processes to use the machine themselves (`homing reclaim`).

@@ -4,11 +4,11 @@
 use std::fs;
 
 use protocol::api::{Request, Response};
-use protocol::control::{FromWarden, Homecoming, RecallCause, ToWarden};
+use protocol::control::{CameHomeRecord, FromWarden, RecallCause, ToWarden};
 use protocol::exchange::{self, Encoding, Message};
-use protocol::peer::{NodeSample, PeerRequest, PeerResponse};
+use protocol::peer::{NodeLoadSample, PeerRequest, PeerResponse};
 use protocol::view::{
-    Closed, Confinement, EventKind, EventLevel, Lineage, LoggedEvent, Process, ProcessState, View,
+    ClosedReason, Confinement, EventKind, EventLevel, Lineage, LoggedEvent, Process, ProcessState, View,
 };
 use protocol::{api, control, peer, view};
 use serde::de::DeserializeOwned;
@@ -109,15 +109,15 @@ fn a_status_can_gain_a_field() {
         cpus: u32,
         mem_used_bytes: u64,
         mem_total_bytes: u64,
-        closed: Option<Closed>,
+        closed: Option<ClosedReason>,
         disk_fails: bool,
         #[serde(default, with = "added")]
         gpus: Vec<(String, u64)>,
     }
-    let older = NodeSample { cpus: 8, disk_fails: true, ..NodeSample::default() };
+    let older = NodeLoadSample { cpus: 8, disk_fails: true, ..NodeLoadSample::default() };
     let newer = |gpus| NewerSample { cpus: 8, disk_fails: true, gpus, ..NewerSample::default() };
     let from_newer = extensible::encode(&(newer(vec![("a100".into(), 40)]), "next")).unwrap();
-    assert_eq!(extensible::decode::<(NodeSample, String)>(&from_newer).unwrap(), (older, "next".into()));
+    assert_eq!(extensible::decode::<(NodeLoadSample, String)>(&from_newer).unwrap(), (older, "next".into()));
     let from_older = extensible::encode(&(older, "next")).unwrap();
     assert_eq!(
         extensible::decode::<(NewerSample, String)>(&from_older).unwrap(),
@@ -147,7 +147,10 @@ async fn an_unknown_request_gets_a_reply_and_the_connection_stays_usable() {
     exchange::send(&mut client, &Request::Leave, Encoding::Current).await.unwrap();
     let received = exchange::recv_request(&mut Reader::new(requests), &mut Writer::new(replies)).await;
     assert_eq!(received, Some((Request::Leave, Encoding::Current)));
-    assert!(matches!(exchange::recv_reply::<Response>(&mut from_server).await, Err(FrameError::Unsupported)));
+    assert!(matches!(
+        exchange::recv_reply::<Response>(&mut from_server).await,
+        Err(FrameError::UnsupportedRequest)
+    ));
 }
 
 #[test]
@@ -176,16 +179,16 @@ fn json_lists_confinement_and_lineage_beside_the_processes_and_omits_the_kind_of
 
 #[test]
 fn a_return_home_is_read_from_wardens_of_any_version() {
-    let homecoming = |cause| Homecoming { command: "sim".into(), cause };
+    let homecoming = |cause| CameHomeRecord { command: "sim".into(), cause };
     let fork = homecoming(RecallCause::Fork(4711));
-    assert_eq!(Homecoming::decode(&fork.encode()), Some(fork));
-    assert_eq!(Homecoming::decode(b"sim\nshmget"), Some(homecoming(RecallCause::Need("shmget".into()))));
+    assert_eq!(CameHomeRecord::decode(&fork.encode()), Some(fork));
+    assert_eq!(CameHomeRecord::decode(b"sim\nshmget"), Some(homecoming(RecallCause::Need("shmget".into()))));
 }
 
 #[test]
 fn earlier_releases_acknowledge_confinement_with_registered() {
     let convert =
-        Request::Confine(ipc_home::confinement::Profile::Compute).reply_conversion(Encoding::Legacy);
+        Request::Confine(ipc_home::confinement::Profile::Compute).legacy_reply_converter(Encoding::Legacy);
     let registered = [1];
     assert_eq!(convert(Response::Ack).to_legacy().unwrap(), registered);
     assert!(matches!(convert(Response::from_legacy(&registered).unwrap()), Response::Ack));

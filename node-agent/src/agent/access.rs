@@ -26,7 +26,7 @@ impl Caller {
         // Group lookup reads files, which is too slow for every row of a listing, so do it only if it affects the
         // result.
         let group_matters =
-            action.is_allowed(CallerRole::GroupMember) != action.is_allowed(CallerRole::Other);
+            action.is_allowed(CallerRole::HomingGroupMember) != action.is_allowed(CallerRole::UnrelatedUser);
         action.is_allowed(CallerRole::for_user(self.uid, owner, || {
             group_matters && is_in_group(self.uid, HOMING_GROUP)
         }))
@@ -48,7 +48,7 @@ impl Caller {
             return Ok(());
         }
         let reason = format!("only root may do this, and you are uid {}", self.uid);
-        Err(Failure::new(ExitCode::NotAllowed, summary, reason).next("use sudo"))
+        Err(Failure::new(ExitCode::NotAllowed, summary, reason).with_advice("use sudo"))
     }
 }
 
@@ -68,7 +68,7 @@ pub(super) fn find_process(
     let summary = || format!("cannot use process {pid} at {node}");
     let missing = || {
         Failure::new(ExitCode::NotFound, summary(), format!("{node} has no process {pid}"))
-            .next("list the processes: homing ps --all")
+            .with_advice("list the processes: homing ps --all")
     };
     let process = procfs::process(pid).filter(|process| !process.zombie).ok_or_else(missing)?;
     if process.has_no_memory && procfs::has_exited(pid) {
@@ -81,7 +81,7 @@ pub(super) fn find_process(
     if !process.uids.iter().all(|&owner| caller.may_migrate(owner)) {
         let reason = format!("it belongs to {}", user_name(process.uids[0]));
         return Err(Failure::new(ExitCode::NotAllowed, summary(), reason)
-            .next("ask the process's user, root, or a member of the group `homing`"));
+            .with_advice("ask the process's user, root, or a member of the group `homing`"));
     }
     let namespace = match procfs::network_namespace(pid) {
         Ok(namespace) => namespace,
@@ -103,7 +103,7 @@ pub(super) fn find_process(
             "start an agent in that namespace".into(),
         ),
     };
-    Err(Failure::new(ExitCode::NotFound, summary(), reason).next(hint))
+    Err(Failure::new(ExitCode::NotFound, summary(), reason).with_advice(hint))
 }
 
 /// Refuses to migrate agents and wardens, which perform the migrations. `homing testload` is exempt, because it is
@@ -136,7 +136,7 @@ pub(super) fn check_unprivileged(process: &Process, node: &str, allow_root: bool
     let summary = format!("cannot move {} ({}) from {node}", process.pid, process.comm);
     let reason = format!("{privilege}, and a node that hosts it could abuse these privileges here");
     let hint = "run the program as an unprivileged user, or start the agents with --allow-root";
-    Err(Failure::new(ExitCode::NotAllowed, summary, reason).next(hint))
+    Err(Failure::new(ExitCode::NotAllowed, summary, reason).with_advice(hint))
 }
 
 #[cfg(test)]

@@ -11,23 +11,27 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 /// Reading a process's mappings waits for a lock that the process can hold, so callers keep one instance per user.
 #[derive(Debug)]
 pub(super) struct BackgroundMeasurement<T> {
-    running: Option<oneshot::Receiver<(Vec<T>, Duration)>>,
+    pending_results: Option<oneshot::Receiver<(Vec<T>, Duration)>>,
     last_started: Instant,
     last_cpu_time: Duration,
 }
 
 impl<T> Default for BackgroundMeasurement<T> {
     fn default() -> BackgroundMeasurement<T> {
-        BackgroundMeasurement { running: None, last_started: Instant::now(), last_cpu_time: Duration::ZERO }
+        BackgroundMeasurement {
+            pending_results: None,
+            last_started: Instant::now(),
+            last_cpu_time: Duration::ZERO,
+        }
     }
 }
 
 impl<T: Send + 'static> BackgroundMeasurement<T> {
     /// Returns the results of the running batch once it is complete, and nothing until then.
     pub(super) fn take_results(&mut self) -> Vec<T> {
-        let received = self.running.as_mut().map(oneshot::Receiver::try_recv);
+        let received = self.pending_results.as_mut().map(oneshot::Receiver::try_recv);
         if !matches!(received, Some(Err(TryRecvError::Empty))) {
-            self.running = None;
+            self.pending_results = None;
         }
         let Some(Ok((results, cpu_time))) = received else { return Vec::new() };
         self.last_cpu_time = cpu_time;
@@ -36,14 +40,15 @@ impl<T: Send + 'static> BackgroundMeasurement<T> {
 
     /// Returns whether the next batch may start: none is running, and enough time has passed to keep the measurements
     /// within `1/cpu_budget_divisor` of a core.
-    pub(super) fn is_ready(&self, cpu_budget_divisor: u32) -> bool {
-        self.running.is_none() && self.last_started.elapsed() >= self.last_cpu_time * cpu_budget_divisor
+    pub(super) fn may_start(&self, cpu_budget_divisor: u32) -> bool {
+        self.pending_results.is_none()
+            && self.last_started.elapsed() >= self.last_cpu_time * cpu_budget_divisor
     }
 
     /// Starts applying `measure` to each item of `batch`, on another thread.
     pub(super) fn start<I: Send + 'static>(&mut self, batch: Vec<I>, measure: fn(I) -> T) {
         let (sender, receiver) = oneshot::channel();
-        (self.running, self.last_started) = (Some(receiver), Instant::now());
+        (self.pending_results, self.last_started) = (Some(receiver), Instant::now());
         tokio::task::spawn_blocking(move || {
             let before = thread_cpu_time();
             let result = batch.into_iter().map(measure).collect();

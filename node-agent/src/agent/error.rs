@@ -14,7 +14,7 @@ use transport::identity::IdentityError;
 pub enum AgentError {
     /// The machine has not joined a cluster.
     #[error("this machine is in no cluster: {} contains no node state", state.display())]
-    NoNode {
+    NotInCluster {
         /// The state directory.
         state: PathBuf,
     },
@@ -32,7 +32,7 @@ pub enum AgentError {
     },
     /// The local socket cannot be opened.
     #[error("cannot open {}", socket.display())]
-    Socket {
+    LocalSocket {
         /// Path of the socket.
         socket: PathBuf,
         /// The underlying I/O error.
@@ -48,7 +48,7 @@ pub enum AgentError {
     },
     /// The UDP port cannot be opened.
     #[error("cannot listen on UDP {addr}")]
-    Listen {
+    UdpListen {
         /// The IP address and UDP port.
         addr: SocketAddr,
         /// The error from binding the endpoint.
@@ -56,11 +56,11 @@ pub enum AgentError {
     },
     /// Signal handlers cannot be installed.
     #[error("cannot install signal handlers")]
-    Signals(#[source] io::Error),
+    SignalHandlers(#[source] io::Error),
     /// This process's network namespace cannot be read from `/proc`.
     #[error("cannot read /proc/self/ns/net")]
-    Machine(#[source] io::Error),
+    ReadNamespace(#[source] io::Error),
     /// The machine's load cannot be read from `/proc`.
     #[error("cannot read the load of this machine")]
-    Sampler(#[source] sysinfo::Error),
+    ReadLoad(#[source] sysinfo::Error),
 }

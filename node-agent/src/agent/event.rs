@@ -18,7 +18,7 @@ use super::balance::BalancerMessage;
 use super::credentials::certificate::RenewalResult;
 use super::jobs::ReconcileResult;
 use super::peers::DialError;
-use super::peers::newcomers::IdentityCheck;
+use super::peers::newcomers::IdentityCheckResult;
 use super::supervisor::WardenError;
 use crate::mover;
 
@@ -26,9 +26,9 @@ use crate::mover;
 #[derive(Debug)]
 pub(super) enum Event {
     /// The once-a-second timer has fired.
-    SecondTick,
+    EverySecond,
     /// A deadline has passed: for a move, for redialling a peer, or for the balancer's next poll.
-    Deadline,
+    DeadlinePassed,
     /// A local client has sent a request.
     ClientRequest { caller: Caller, request: Request, reply: Reply },
     /// A member has connected; `dialled` is true if this node initiated the connection.
@@ -36,17 +36,17 @@ pub(super) enum Event {
     /// A member could not be reached.
     PeerUnreachable { id: NodeId, error: DialError },
     /// The QUIC connection to a member has closed. `serial` distinguishes it from other connections to that member.
-    PeerClosed { id: NodeId, serial: u64 },
+    PeerDisconnected { id: NodeId, serial: u64 },
     /// A member has replied to this node's `Hello`.
     PeerGreeted { id: NodeId, hello: Hello },
     /// A member has reported its capabilities.
     PeerCapabilities { id: NodeId, capabilities: Capabilities },
     /// The check whether a newly connected peer runs on a cloned disk has finished.
-    IdentityChecked(Box<IdentityCheck>),
+    CloneCheckFinished(Box<IdentityCheckResult>),
     /// A request from a peer that has not passed the check for cloned disks yet.
     UnverifiedPeerRequest { request: PeerRequest, reply: oneshot::Sender<PeerResponse> },
     /// Another machine at this address is confirmed to be running this node, so this machine's disk is a clone.
-    CloneConfirmed(SocketAddr),
+    ClonedDiskConfirmed(SocketAddr),
     /// A member can connect to this node, from the IP address `from`, but this node cannot reach it at its advertised
     /// address.
     OneWayReachable { id: NodeId, advertised: SocketAddr, from: IpAddr },
@@ -57,20 +57,20 @@ pub(super) enum Event {
     /// The result of a status request to a warden.
     WardenStatusReceived { socket: PathBuf, status: Result<WardenStatus, WardenError> },
     /// A guest warden has reported the traffic on its direct channels.
-    ChannelTraffic { socket: PathBuf, round_trips_per_s: Vec<(String, f64)> },
+    DirectChannelTraffic { socket: PathBuf, round_trips_per_s: Vec<(String, f64)> },
     /// A warden process has exited.
     WardenExited { socket: PathBuf, pid: u32 },
     /// A measurement of shared memory has finished: for each PID, the bytes that the process shares with others and
     /// that its migration would turn into private copies.
     SharedMemoryMeasured(Vec<(u32, u64)>),
     /// An event for the state machine of one migration.
-    Move { move_id: u64, event: mover::Event },
+    Mover { move_id: u64, event: mover::Event },
     /// A message for the load balancer.
     Balance(BalancerMessage),
     /// A SWIM failure detector datagram from a member.
     SwimDatagram(Datagram),
     /// The replicated state has changed.
-    StateChanged,
+    ClusterStateChanged,
     /// The result of a request for a new certificate.
     CertificateResult(RenewalResult),
     /// A background task has compared one of this node's tasks with the job queue, and has started, stopped or reported
@@ -79,7 +79,7 @@ pub(super) enum Event {
     /// A task of this node has started or ended.
     TaskChanged { task: TaskId },
     /// The agent must shut down.
-    Stop,
+    Shutdown,
 }
 
 impl Event {

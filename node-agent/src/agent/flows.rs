@@ -31,7 +31,7 @@ impl Agent {
     pub(super) fn connections(&self) -> impl Future<Output = Vec<Connection>> + use<> {
         let extract = |response| if let PeerResponse::OpenEnds(ends) = response { Some(ends) } else { None };
         let homes =
-            self.collect_from_nodes((REPORTS_OPEN_ENDS, PeerRequest::OpenEnds), extract, self.open_ends());
+            self.collect_from_nodes((CAPABILITY_OPEN_ENDS, PeerRequest::OpenEnds), extract, self.open_ends());
         async move { pair_ends(&homes.await) }
     }
 
@@ -51,7 +51,7 @@ impl Agent {
     pub(super) fn all_offloaded_ends(&self) -> impl Future<Output = Vec<(String, Vec<u64>)>> + use<> {
         let extract =
             |response| if let PeerResponse::OffloadedEnds(inodes) = response { Some(inodes) } else { None };
-        let request = (REPORTS_OFFLOADED_ENDS, PeerRequest::OffloadedEnds);
+        let request = (CAPABILITY_OFFLOADED_ENDS, PeerRequest::OffloadedEnds);
         self.collect_from_nodes(request, extract, self.offloaded_ends())
     }
 
@@ -84,7 +84,7 @@ fn scan_open_ends(mut pids: BTreeSet<u32>) -> Vec<OpenEnd> {
         return Vec::new();
     }
     let unix = sockets::unix_sockets().into_iter().filter_map(|socket| {
-        Some((socket.inode.into(), (EndId::Unix { local: socket.inode, remote: socket.peer? }, None)))
+        Some((socket.inode.into(), (EndId::Unix { local: socket.inode, remote: socket.peer_inode? }, None)))
     });
     let tcp = sockets::established_tcp().into_iter().map(|socket| {
         let end = EndId::Tcp { local: socket.local_addr, remote: socket.remote_addr };
@@ -155,11 +155,11 @@ fn pair_ends(homes: &[(String, Vec<OpenEnd>)]) -> Vec<Connection> {
 }
 
 /// Name of the capability with which a node advertises that it can list the pipe and socket ends of its processes.
-pub(super) const REPORTS_OPEN_ENDS: &str = "tells ends";
+pub(super) const CAPABILITY_OPEN_ENDS: &str = "tells ends";
 
 /// Name of the capability with which a node advertises that it can list the pipe and socket ends that it has offloaded
 /// to direct channels.
-pub(super) const REPORTS_OFFLOADED_ENDS: &str = "tells lent ends";
+pub(super) const CAPABILITY_OFFLOADED_ENDS: &str = "tells lent ends";
 
 // These limits keep a reply within one message.
 const OPEN_ENDS_MAX: usize = 5000;

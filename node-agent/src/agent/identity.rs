@@ -42,14 +42,14 @@ pub(super) enum IdentityVerdict {
     /// The same machine and boot as before, or a node that was not known.
     Same,
     /// The same machine after a reboot.
-    Restarted,
+    Rebooted,
     /// The node's previous machine does not reply, and the new peer, possibly different hardware, has taken its place.
     Replacement,
     /// A clone of the machine that is currently running the node.
     Cloned,
     /// The new peer is the original machine, and the machine that is currently running the node has a clone of its
     /// disk.
-    Original,
+    OriginalOfClone,
 }
 
 /// Classifies a newly connected peer, given the node's `known` machine and any other machine that is `running` with its
@@ -65,12 +65,12 @@ pub(super) fn classify_new_peer(
         return if running.since_unix_ms.is_none_or(came_later) {
             IdentityVerdict::Cloned
         } else {
-            IdentityVerdict::Original
+            IdentityVerdict::OriginalOfClone
         };
     }
     match known {
         Some(known) if known.machine == new_peer.machine => IdentityVerdict::Same,
-        Some(known) if is_same_machine(known, new_peer) => IdentityVerdict::Restarted,
+        Some(known) if is_same_machine(known, new_peer) => IdentityVerdict::Rebooted,
         Some(_) => IdentityVerdict::Replacement,
         None => IdentityVerdict::Same,
     }
@@ -104,7 +104,7 @@ impl MachineIdentity {
             machine,
             addr,
             hardware: capabilities.get(HARDWARE_KEY),
-            since_unix_ms: capabilities.get(START_TIME_KEY),
+            since_unix_ms: capabilities.get(FIRST_START_KEY),
         }
     }
 
@@ -125,7 +125,7 @@ impl MachineIdentity {
             capabilities = capabilities.with(HARDWARE_KEY, hardware);
         }
         if let Some(since) = &self.since_unix_ms {
-            capabilities = capabilities.with(START_TIME_KEY, since);
+            capabilities = capabilities.with(FIRST_START_KEY, since);
         }
         capabilities
     }
@@ -167,7 +167,7 @@ fn hardware_ids() -> Option<String> {
 
 /// Names under which a node advertises its hardware identifiers and its start time among its capabilities.
 const HARDWARE_KEY: &str = "hardware";
-const START_TIME_KEY: &str = "there since, unix ms";
+const FIRST_START_KEY: &str = "there since, unix ms";
 
 #[cfg(test)]
 mod tests {
@@ -193,20 +193,20 @@ mod tests {
             ("agent restart", Some(&known), None, known.clone(), IdentityVerdict::Same),
             ("both sides dialled at once", Some(&known), Some(&known), known.clone(), IdentityVerdict::Same),
             ("a new address", Some(&known), None, machine_identity("a", "A", 9, 100), IdentityVerdict::Same),
-            ("a reboot", Some(&known), None, machine_identity("b", "A", 1, 200), IdentityVerdict::Restarted),
+            ("a reboot", Some(&known), None, machine_identity("b", "A", 1, 200), IdentityVerdict::Rebooted),
             (
                 "a reboot with a new address",
                 Some(&known),
                 None,
                 machine_identity("b", "A", 9, 200),
-                IdentityVerdict::Restarted,
+                IdentityVerdict::Rebooted,
             ),
             (
                 "a reboot of an older version",
                 Some(&old),
                 None,
                 machine_identity("b", "", 1, 0),
-                IdentityVerdict::Restarted,
+                IdentityVerdict::Rebooted,
             ),
             (
                 "an older version at a new address",
@@ -220,7 +220,7 @@ mod tests {
                 Some(&old),
                 None,
                 machine_identity("b", "A", 1, 200),
-                IdentityVerdict::Restarted,
+                IdentityVerdict::Rebooted,
             ),
             (
                 "a clone whose original is off",
@@ -276,7 +276,7 @@ mod tests {
                 Some(&known),
                 Some(&known),
                 machine_identity("b", "B", 9, 50),
-                IdentityVerdict::Original,
+                IdentityVerdict::OriginalOfClone,
             ),
         ];
         for (description, known, running, new_peer, verdict) in cases {
@@ -307,7 +307,7 @@ mod tests {
     fn all_nodes_reject_the_same_clone() {
         let (first, second) = (machine_identity("a", "A", 1, 100), machine_identity("b", "B", 2, 200));
         assert_eq!(classify_new_peer(&second, Some(&first), Some(&first)), IdentityVerdict::Cloned);
-        assert_eq!(classify_new_peer(&first, Some(&second), Some(&second)), IdentityVerdict::Original);
+        assert_eq!(classify_new_peer(&first, Some(&second), Some(&second)), IdentityVerdict::OriginalOfClone);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use cluster::queue::Owner;
+use cluster::queue::JobOwner;
 use machine::client::ClientStream;
 use machine::exit::{ExitCode, Failure};
 use machine::shares::{Claim, Shares};
@@ -40,7 +40,7 @@ pub(super) async fn bind(socket: &Path) -> Result<UnixListener, AgentError> {
         }
         sleep(PREVIOUS_AGENT_POLL_INTERVAL).await;
     }
-    let failed = |source| AgentError::Socket { socket: socket.to_owned(), source };
+    let failed = |source| AgentError::LocalSocket { socket: socket.to_owned(), source };
     match fs::remove_file(socket) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(failed(error)),
         _ => {}
@@ -53,14 +53,14 @@ pub(super) async fn bind(socket: &Path) -> Result<UnixListener, AgentError> {
 
 /// Accepts and serves clients until the agent exits.
 pub(super) async fn serve(listener: UnixListener, events: mpsc::Sender<Event>) {
-    let client_limits = ClientLimits::default();
+    let client_limits = ClientQuotas::default();
     loop {
         let Ok((stream, credentials)) = ClientStream::accept(&listener).await else {
             // Most likely out of file descriptors, which resolves when a client disconnects.
             sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
-        let Ok(owner) = peer_owner(&stream, &credentials) else { continue };
+        let Ok(owner) = client_credentials(&stream, &credentials) else { continue };
         let client = ClientProcess::from_stream(&stream, credentials.pid());
         if let Some(claim) = client_limits.claim(owner.uid) {
             let events = events.clone();
@@ -76,7 +76,7 @@ pub(super) async fn serve(listener: UnixListener, events: mpsc::Sender<Event>) {
 async fn serve_client(
     stream: ClientStream,
     client: ClientProcess,
-    owner: Owner,
+    owner: JobOwner,
     events: mpsc::Sender<Event>,
 ) {
     let (mut reader, mut writer) = (Reader::new(&stream), Writer::new(&stream));
@@ -89,14 +89,14 @@ async fn serve_client(
         return;
     }
     while let Some((mut request, encoding)) = exchange::recv_request(&mut reader, &mut writer).await {
-        let (reply, mut responses) = mpsc::channel(RESPONSES_MAX);
+        let (reply, mut responses) = mpsc::channel(QUEUED_RESPONSES_MAX);
         let refusal = match &mut request {
             Request::Job(JobRequest::Submit { job, .. }) => {
                 apply_submitter_credentials(job, &client, &owner).err()
             }
             _ => None,
         };
-        let convert = request.reply_conversion(encoding);
+        let convert = request.legacy_reply_converter(encoding);
         let caller = Caller { uid: owner.uid, pid: client.pid() };
         let is_sent = match refusal {
             Some(failure) => reply.send(Response::Failed(failure)).await.is_ok(),
@@ -125,7 +125,7 @@ async fn serve_client(
 fn apply_submitter_credentials(
     job: &mut NewJob,
     client: &ClientProcess,
-    owner: &Owner,
+    owner: &JobOwner,
 ) -> Result<(), Failure> {
     job.owner = owner.clone();
     job.spec.setting.limits = match client.limits() {
@@ -135,33 +135,33 @@ fn apply_submitter_credentials(
             let reason = "the process that connected has exited, or is in a PID namespace that this agent cannot \
              see, so its resource limits are unknown";
             let failure = Failure::new(ExitCode::NotAllowed, "cannot submit", reason);
-            return Err(failure.next("run homing submit directly from a shell on the node"));
+            return Err(failure.with_advice("run homing submit directly from a shell on the node"));
         }
     };
     Ok(())
 }
 
 /// Returns the client's user and groups, under which its jobs run.
-fn peer_owner(stream: &ClientStream, credentials: &UCred) -> Result<Owner, Errno> {
+fn client_credentials(stream: &ClientStream, credentials: &UCred) -> Result<JobOwner, Errno> {
     let groups = peer::groups(stream.as_fd())?;
-    Ok(Owner { uid: credentials.uid(), gid: credentials.gid(), groups })
+    Ok(JobOwner { uid: credentials.uid(), gid: credentials.gid(), groups })
 }
 
 /// Limits the number of clients per user and in total, so that no user can exhaust the descriptors, even with many
 /// UIDs.
-struct ClientLimits {
+struct ClientQuotas {
     root: Shares,
     non_root: Shares,
 }
 
-impl Default for ClientLimits {
-    fn default() -> ClientLimits {
+impl Default for ClientQuotas {
+    fn default() -> ClientQuotas {
         let shares = || Shares::new(CLIENTS_MAX, CLIENTS_PER_UID_MAX);
-        ClientLimits { root: shares(), non_root: shares() }
+        ClientQuotas { root: shares(), non_root: shares() }
     }
 }
 
-impl ClientLimits {
+impl ClientQuotas {
     fn claim(&self, uid: u32) -> Option<Claim> {
         if uid == 0 { &self.root } else { &self.non_root }.claim(uid, 1).ok()
     }
@@ -180,7 +180,7 @@ const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of responses queued for a slow client.
-const RESPONSES_MAX: usize = 64;
+const QUEUED_RESPONSES_MAX: usize = 64;
 
 const CLIENTS_PER_UID_MAX: u64 = 16;
 
@@ -244,7 +244,7 @@ mod tests {
 
     #[test]
     fn clients_per_user_are_limited() {
-        let client_limits = ClientLimits::default();
+        let client_limits = ClientQuotas::default();
         let claims: Vec<_> = (0..CLIENTS_PER_UID_MAX).map(|_| client_limits.claim(7).unwrap()).collect();
         assert!(client_limits.claim(7).is_none());
         assert!(client_limits.claim(8).is_some());
@@ -255,7 +255,7 @@ mod tests {
     /// With a user namespace, one user controls 65,536 UIDs.
     #[test]
     fn total_clients_are_limited_and_root_is_separate() {
-        let client_limits = ClientLimits::default();
+        let client_limits = ClientQuotas::default();
         let claims: Vec<_> = (1..10_000).filter_map(|uid| client_limits.claim(uid)).collect();
         assert_eq!(claims.len() as u64, CLIENTS_MAX);
         assert!(client_limits.claim(0).is_some());

@@ -17,7 +17,7 @@ pub(super) struct EventLog {
     last_sequence: u64,
     last_own_sequence: u64,
     /// For each node: its incarnation, and the sequence number of the last event merged from it.
-    merged_up_to: BTreeMap<NodeId, (u64, u64)>,
+    last_merged_by_node: BTreeMap<NodeId, (u64, u64)>,
 }
 
 impl EventLog {
@@ -34,19 +34,19 @@ impl EventLog {
         let event = truncate_event(LoggedEvent { at_unix_ms, level, process, node, text, kind });
         tracing::info!(target: "event", "{}", event.text);
         self.last_own_sequence += 1;
-        push_bounded(&mut self.own_events, OWN_EVENTS_MAX, (self.last_own_sequence, event.clone()));
+        push_bounded(&mut self.own_events, REPORTED_EVENTS_MAX, (self.last_own_sequence, event.clone()));
         self.append(event);
     }
 
     /// Merges another node's latest events, skipping those already merged.
     pub(super) fn merge(&mut self, from: NodeId, incarnation: u64, events: &[(u64, LoggedEvent)]) {
-        let (known_incarnation, last) = self.merged_up_to.get(&from).copied().unwrap_or_default();
+        let (known_incarnation, last) = self.last_merged_by_node.get(&from).copied().unwrap_or_default();
         let last = if incarnation == known_incarnation { last } else { 0 };
-        for (_, event) in events.iter().filter(|(sequence, _)| *sequence > last).take(OWN_EVENTS_MAX) {
+        for (_, event) in events.iter().filter(|(sequence, _)| *sequence > last).take(REPORTED_EVENTS_MAX) {
             self.append(truncate_event(event.clone()));
         }
         let newest = events.last().map_or(last, |(sequence, _)| (*sequence).max(last));
-        self.merged_up_to.insert(from, (incarnation, newest));
+        self.last_merged_by_node.insert(from, (incarnation, newest));
     }
 
     /// Returns this node's latest events, for its report.
@@ -116,7 +116,7 @@ fn push_bounded<T>(queue: &mut VecDeque<T>, limit: usize, item: T) {
 const EVENTS_MAX: usize = 1000;
 
 /// Maximum number of its own events that an agent repeats in each report.
-pub(super) const OWN_EVENTS_MAX: usize = 32;
+pub(super) const REPORTED_EVENTS_MAX: usize = 32;
 
 #[cfg(test)]
 mod tests {
@@ -167,6 +167,6 @@ mod tests {
         (0..EVENTS_MAX + 5).for_each(|sequence| record(&mut log, &sequence.to_string()));
         assert_eq!(log.latest(usize::MAX).len(), EVENTS_MAX);
         assert_eq!(log.latest(1)[0].text, (EVENTS_MAX + 4).to_string());
-        assert_eq!(log.own_events().len(), OWN_EVENTS_MAX);
+        assert_eq!(log.own_events().len(), REPORTED_EVENTS_MAX);
     }
 }

@@ -17,7 +17,7 @@ use protocol::peer::Report;
 use protocol::view::{EventKind, EventLevel, Lineage};
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
-use transport::endpoint::{AgentEndpoint, CODE_DONE};
+use transport::endpoint::{AgentEndpoint, CLOSE_NORMAL};
 use transport::text::Text;
 use wardens::confined;
 
@@ -34,7 +34,7 @@ use node::cloned::probe_original;
 use peers::{Peers, push_load_sample};
 use programs::Programs;
 use report::Reporter;
-use report::bounds::report_request;
+use report::bounds::bounded_report_request;
 
 mod access;
 mod accounting;
@@ -92,7 +92,7 @@ pub struct Agent {
     log: EventLog,
     /// Builds the reports that are sent to other nodes.
     reporter: Reporter,
-    started: Instant,
+    started_at: Instant,
     /// Sender with which background tasks report back to the event loop.
     events: mpsc::Sender<Event>,
 }
@@ -107,26 +107,26 @@ impl Agent {
         seconds.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let due = [self.balancer.next_tick_due(), self.peers.next_swim_tick()].into_iter();
-            let due = due.chain(self.moves.next_deadline()).map(|due| self.started + due);
-            let deadline = due.chain(self.peers.next_dial()).min().unwrap_or_else(Instant::now);
+            let due = due.chain(self.moves.next_deadline()).map(|due| self.started_at + due);
+            let deadline = due.chain(self.peers.next_dial_at()).min().unwrap_or_else(Instant::now);
             let event = tokio::select! {
-                event = queue.recv() => event.unwrap_or(Event::Stop),
-                _ = seconds.tick() => Event::SecondTick,
-                () = sleep_until(deadline.into()) => Event::Deadline,
+                event = queue.recv() => event.unwrap_or(Event::Shutdown),
+                _ = seconds.tick() => Event::EverySecond,
+                () = sleep_until(deadline.into()) => Event::DeadlinePassed,
             };
             match event {
-                Event::Stop => return Ok(()),
-                Event::CloneConfirmed(addr) => {
+                Event::Shutdown => return Ok(()),
+                Event::ClonedDiskConfirmed(addr) => {
                     return Err(AgentError::ClonedDisk { name: self.node.me.name.clone(), addr });
                 }
                 event => self.handle(event),
             }
             if self.peers.has_queued_identity_checks() {
-                let hello = self.hello();
+                let hello = self.own_hello();
                 self.peers.start_identity_checks(endpoint, &hello, &self.events);
             }
             if let Some(addr) = self.node.take_address_to_probe() {
-                probe_original(endpoint, addr, self.hello(), self.events.clone());
+                probe_original(endpoint, addr, self.own_hello(), self.events.clone());
             }
             let notice = self.credentials.install_pending_identity(endpoint);
             self.log_notices(notice);
@@ -137,14 +137,14 @@ impl Agent {
     /// Handles one event. This is the only place where the agent's state changes.
     fn handle(&mut self, event: Event) {
         match event {
-            Event::SecondTick => self.on_second(),
-            Event::Deadline => {
+            Event::EverySecond => self.on_second(),
+            Event::DeadlinePassed => {
                 self.tick_moves();
-                if self.balancer.is_poll_due(self.started.elapsed()) {
+                if self.balancer.is_poll_due(self.started_at.elapsed()) {
                     self.programs.scan_and_inspect();
                 }
                 self.with_balancer(Balancer::tick);
-                let dead = self.peers.step_swim(swim::Event::Tick { now: self.started.elapsed() });
+                let dead = self.peers.step_swim(swim::Event::Tick { now: self.started_at.elapsed() });
                 self.forget_node_loads(dead);
             }
             Event::ClientRequest { caller, request, reply } => {
@@ -153,21 +153,21 @@ impl Agent {
             }
             Event::PeerConnected { connection, dialled } => self.on_peer_connected(&connection, dialled),
             Event::PeerUnreachable { id, error } => self.on_peer_unreachable(id, error),
-            Event::PeerClosed { id, serial } => self.on_connection_closed(id, serial),
+            Event::PeerDisconnected { id, serial } => self.on_connection_closed(id, serial),
             Event::PeerGreeted { id, hello } => self.on_hello(id, hello),
             Event::PeerCapabilities { id, capabilities } => self.on_capabilities(id, capabilities),
             Event::OneWayReachable { id, advertised, from } => self.on_one_way_link(id, advertised, from),
-            Event::IdentityChecked(check) => self.on_identity_checked(*check),
+            Event::CloneCheckFinished(check) => self.on_identity_checked(*check),
             Event::UnverifiedPeerRequest { request, reply } => {
                 // Sending fails only if the peer has disconnected and no longer waits for the reply.
-                let _ = reply.send(self.introduction_response(&request));
+                let _ = reply.send(self.answer_unverified_peer(&request));
             }
             Event::PeerRequested { id, request, reply } => self.on_peer_request(id, request, reply),
             Event::JoinHandled { name, is_renewal, from, refusal } => {
                 self.on_join_handled(&name, is_renewal, from, refusal);
             }
-            Event::ChannelTraffic { socket, round_trips_per_s } => {
-                self.programs.families.set_channel_partners(&socket, round_trips_per_s)
+            Event::DirectChannelTraffic { socket, round_trips_per_s } => {
+                self.programs.families.set_direct_channel_nodes(&socket, round_trips_per_s)
             }
             Event::WardenStatusReceived { socket, status } => self.on_warden_status(&socket, status),
             Event::WardenExited { socket, pid } => self.on_warden_exited(&socket, pid),
@@ -176,16 +176,16 @@ impl Agent {
                     self.programs.managed.record_copied_bytes(pid, bytes);
                 }
             }
-            Event::Move { move_id, event } => self.on_mover_event(move_id, event),
+            Event::Mover { move_id, event } => self.on_mover_event(move_id, event),
             Event::Balance(message) => {
                 self.with_balancer(|balancer, context| balancer.handle_message(context, message))
             }
             Event::SwimDatagram(datagram) => {
                 let dead =
-                    self.peers.step_swim(swim::Event::Received { now: self.started.elapsed(), datagram });
+                    self.peers.step_swim(swim::Event::Received { now: self.started_at.elapsed(), datagram });
                 self.forget_node_loads(dead);
             }
-            Event::StateChanged => self.on_state_committed(),
+            Event::ClusterStateChanged => self.on_state_committed(),
             Event::CertificateResult(result) => {
                 let notice = self.credentials.on_certificate_result(result);
                 self.log_notices(notice);
@@ -194,13 +194,13 @@ impl Agent {
             Event::TaskChanged { task } => {
                 self.with_jobs(|jobs, context| jobs.on_task_changed(context, task))
             }
-            Event::Stop | Event::CloneConfirmed(_) => {}
+            Event::Shutdown | Event::ClonedDiskConfirmed(_) => {}
         }
     }
 
     fn on_second(&mut self) {
         for uid in self.programs.poll() {
-            let (user, limit) = (user_name(uid), programs::managed::PER_USER_MAX);
+            let (user, limit) = (user_name(uid), programs::managed::PROCESSES_PER_USER_MAX);
             let text = format!(
                 "no more processes of {user} can be managed (at most {limit} per user): further ones stay at home"
             );
@@ -213,11 +213,11 @@ impl Agent {
             self.save_members();
         }
         self.credentials.renew_if_due(&self.peers, &self.consensus.state());
-        self.follow_rotation();
+        self.follow_ca_rotation();
         let raft_notice = self.consensus.poll_raft_health(&self.node.me.name);
         self.log_notices(raft_notice);
         self.with_balancer(Balancer::persist_drain);
-        confined::remove_stale(&self.programs.supervisor.dir);
+        confined::remove_stale(&self.programs.supervisor.sockets_dir);
         self.poll_wardens();
         self.send_split_permissions();
         self.update_ports();
@@ -225,7 +225,7 @@ impl Agent {
         let (disk_fails, events) = (self.is_disk_failing(), self.log.own_events());
         let mut report =
             self.reporter.build_report(&mut self.programs, &self.moves, closed, disk_fails, events);
-        self.balancer.limit_to_own_capacity(&mut report.sample);
+        self.balancer.apply_capacity_limits(&mut report.sample);
         push_load_sample(&mut self.reporter.load_history, report.sample.cpu_percent);
         self.reporter.report = report;
         self.with_jobs(Jobs::on_second);
@@ -239,27 +239,27 @@ impl Agent {
             process.lineage =
                 Some(self.lineage(process.pid)).filter(|lineage| *lineage != Lineage::default());
         }
-        let accounting = self.own_accounting();
+        let accounting = self.own_usage_report();
         for (id, connection) in self.peers.next_report_recipients() {
             let mut accounting = accounting.clone();
             accounting.guest_usage.retain(|stay| stay.family.home == id);
-            let request = report_request(Report { accounting: Some(accounting), ..report.clone() });
+            let request = bounded_report_request(Report { accounting: Some(accounting), ..report.clone() });
             tokio::spawn(async move {
                 // A peer that does not even acknowledge a report is dead or unreachable. Close the connection, so that
                 // it is redialled.
                 if peers::send_request(&connection, &request).await.is_err() {
-                    connection.close(CODE_DONE, "status report was not acknowledged");
+                    connection.close(CLOSE_NORMAL, "status report was not acknowledged");
                 }
             });
         }
     }
 
     /// Performs the steps of a CA rotation that have been committed.
-    fn follow_rotation(&mut self) {
+    fn follow_ca_rotation(&mut self) {
         // Wait until the state is current: a stale one may describe an earlier rotation.
         if self.jobs.is_cluster_state_current() {
             let (cluster_state, handle) = (self.consensus.state(), self.consensus.participant.handle());
-            self.credentials.follow_rotation(&self.peers, &cluster_state, handle);
+            self.credentials.follow_ca_rotation(&self.peers, &cluster_state, handle);
         }
     }
 
@@ -280,7 +280,7 @@ impl Agent {
 
     /// Finds a process of this node that the caller may migrate.
     fn find_process(&self, pid: u32, caller: Caller) -> Result<Process, Failure> {
-        let name = |namespace| self.peers.name_by_namespace(&self.node.machine.boot_id, namespace);
+        let name = |namespace| self.peers.node_name_by_netns(&self.node.machine.boot_id, namespace);
         self.programs.find_process(pid, caller, name)
     }
 

@@ -13,7 +13,7 @@ use super::permissions::Action;
 use crate::view::{self, NodeSnapshot, PROCESSES_MAX};
 
 impl Agent {
-    pub(super) fn view(&mut self, caller: Caller, all: bool) -> View {
+    pub(super) fn build_view(&mut self, caller: Caller, all: bool) -> View {
         let closed = self.with_balancer(|balancer, context| balancer.closed_reason(context));
         let report = self.reporter.updated_report(&mut self.programs, &self.moves, closed);
         let own = NodeSnapshot {
@@ -44,7 +44,7 @@ impl Agent {
             let managed =
                 self.programs.managed.get(process.pid).filter(|_| process.home == self.node.me.name);
             let Some(managed) = managed else { return true };
-            if caller.is_allowed(Action::ReadCommand, managed.uid) {
+            if caller.is_allowed(Action::ReadCommandLine, managed.uid) {
                 process.command = view::truncate_command(&managed.command_line);
             }
             caller.is_allowed(Action::List, managed.uid)
@@ -52,9 +52,9 @@ impl Agent {
         self.programs.add_confinement(&mut view);
         self.add_lineage(&mut view, caller);
         if all {
-            self.add_unmanaged(&mut view, caller);
+            self.add_unmanaged_processes(&mut view, caller);
         }
-        view::fit_to_message(view)
+        view::shrink_to_fit_message(view)
     }
 
     /// Returns the parent, job, migration obstacle and pin of a process of this node.
@@ -77,7 +77,7 @@ impl Agent {
             if managed.is_some() {
                 process.lineage = Some(self.lineage(process.pid));
             }
-            if !managed.is_some_and(|managed| caller.is_allowed(Action::ReadCommand, managed.uid))
+            if !managed.is_some_and(|managed| caller.is_allowed(Action::ReadCommandLine, managed.uid))
                 && let Some(Lineage { obstacle: Some(obstacle), .. }) = &mut process.lineage
             {
                 *obstacle =
@@ -87,7 +87,7 @@ impl Agent {
     }
 
     /// Adds the processes of this node that are not managed but that the caller could migrate.
-    fn add_unmanaged(&self, view: &mut View, caller: Caller) {
+    fn add_unmanaged_processes(&self, view: &mut View, caller: Caller) {
         let own_namespace = procfs::network_namespace(0).ok();
         let mut allowed = BTreeMap::new();
         let free_rows = PROCESSES_MAX.saturating_sub(view.processes.len());
@@ -101,7 +101,7 @@ impl Agent {
         });
         view.processes.extend(others.take(free_rows).map(|process| Process {
             pid: process.pid,
-            command: match caller.is_allowed(Action::ReadCommand, process.uids[0]) {
+            command: match caller.is_allowed(Action::ReadCommandLine, process.uids[0]) {
                 true => view::truncate_command(&procfs::command_line(&process)),
                 false => process.comm.clone(),
             },

@@ -7,12 +7,12 @@
 pub(super) enum CallerRole {
     Owner,
     /// The caller is an unrelated user.
-    Other,
+    UnrelatedUser,
     /// The caller is in the group [`HOMING_GROUP`], and the owner is another user but not root.
-    GroupMember,
+    HomingGroupMember,
     Root,
     /// The caller is another node, authenticated by its certificate.
-    Node,
+    PeerNode,
 }
 
 impl CallerRole {
@@ -23,8 +23,8 @@ impl CallerRole {
             _ if uid == owner => CallerRole::Owner,
             // Migrating a program exposes its memory to root on another machine, so only root may migrate root's
             // programs.
-            _ if owner != 0 && is_member() => CallerRole::GroupMember,
-            _ => CallerRole::Other,
+            _ if owner != 0 && is_member() => CallerRole::HomingGroupMember,
+            _ => CallerRole::UnrelatedUser,
         }
     }
 }
@@ -37,18 +37,18 @@ pub(super) enum Action {
     /// See that a process exists, with its name, load and location.
     List,
     /// Read the arguments of a process, which can contain secrets.
-    ReadCommand,
+    ReadCommandLine,
     /// Create, list and revoke tokens, and remove nodes.
     Administer,
 }
 
 impl Action {
     pub(super) fn is_allowed(self, role: CallerRole) -> bool {
-        use CallerRole::{GroupMember, Node, Other, Owner, Root};
+        use CallerRole::{HomingGroupMember, Owner, PeerNode, Root, UnrelatedUser};
         match self {
-            Action::Migrate => matches!(role, Owner | GroupMember | Root),
-            Action::List => matches!(role, Owner | Other | GroupMember | Root | Node),
-            Action::ReadCommand => matches!(role, Owner | Root),
+            Action::Migrate => matches!(role, Owner | HomingGroupMember | Root),
+            Action::List => matches!(role, Owner | UnrelatedUser | HomingGroupMember | Root | PeerNode),
+            Action::ReadCommandLine => matches!(role, Owner | Root),
             Action::Administer => matches!(role, Root),
         }
     }

@@ -17,7 +17,7 @@ use transport::endpoint::Connection;
 use transport::text::Text;
 
 use super::peers::{self, Peer};
-use super::warden_tasks::wardens_ip;
+use super::warden_tasks::peer_warden_ip;
 use super::{Agent, Options};
 
 #[derive(Debug)]
@@ -26,14 +26,14 @@ pub(super) struct Ports {
     local_ports: watch::Receiver<Option<PortList>>,
     notices: mpsc::Receiver<Text>,
     /// For each node, the serial number of the connection on which it is being sent the list of this node's ports.
-    publishing_on: HashMap<NodeId, u64>,
+    subscriber_connections: HashMap<NodeId, u64>,
 }
 
 impl Agent {
     /// Starts the task that watches this node's ports and keeps its relay running. If that fails, the agent runs
     /// without ports.
     pub(super) fn open_ports(&mut self, options: &Options) {
-        let (root, me) = (options.dirs.ports(), &self.node.me);
+        let (root, me) = (options.dirs.ports_root(), &self.node.me);
         let publisher = match PortPublisher::new(root.clone(), &me.name) {
             Ok(publisher) => publisher,
             Err(error) => {
@@ -43,19 +43,19 @@ impl Agent {
         };
         let settings = Settings {
             root,
-            records: options.dirs.wardens(),
+            state_dir: options.dirs.wardens_dir(),
             node_id: me.id,
             node_name: me.name.clone(),
             ip: self.programs.supervisor.bind_ip(),
-            udp_ports: options.ports.0.clone(),
+            udp_ports: options.udp_ports.0.clone(),
             lease: Duration::from_secs(options.lease_s.into()),
         };
-        let (program, log) = (options.program.clone(), options.dirs.wardens().join("relay.log"));
+        let (program, log) = (options.homing_exe.clone(), options.dirs.wardens_dir().join("relay.log"));
         let ((port_list_sender, local_ports), (notice_sender, notices)) =
             (watch::channel(None), mpsc::channel(QUEUED_WARNINGS_MAX));
-        let config = RelayConfig { program, log, settings, trust: options.port_users.clone() };
+        let config = RelayConfig { program, log, settings, trust: options.trusted_port_users.clone() };
         tokio::spawn(publisher.clone().run(config, port_list_sender, notice_sender));
-        self.ports = Some(Ports { publisher, local_ports, notices, publishing_on: HashMap::new() });
+        self.ports = Some(Ports { publisher, local_ports, notices, subscriber_connections: HashMap::new() });
         self.update_ports();
     }
 
@@ -66,17 +66,18 @@ impl Agent {
             let link =
                 peer.and_then(Peer::active_connection).filter(|_| peers.state_of(member.id) == NodeState::Ok);
             let distance = link.map(|link| link.rtt().as_millis().max(1).ilog(4));
-            let ip = wardens_ip(peer, Some(advertised_ip)).unwrap_or(advertised_ip);
+            let ip = peer_warden_ip(peer, Some(advertised_ip)).unwrap_or(advertised_ip);
             Member { id: member.id, name: member.name.clone(), ip, distance }
         });
         let own = Member { id: me.id, name: me.name.clone(), ip: me.addr.ip(), distance: Some(0) };
         ports.publisher.set_members(others.chain([own]).collect());
         for (id, connection) in peers.connections() {
-            if let Some(serial) =
-                peers.connection_serial(id).filter(|serial| ports.publishing_on.get(&id) != Some(serial))
-                && peers.supports(id, HAS_PORTS)
+            if let Some(serial) = peers
+                .connection_serial(id)
+                .filter(|serial| ports.subscriber_connections.get(&id) != Some(serial))
+                && peers.supports(id, PORTS_CAPABILITY)
             {
-                ports.publishing_on.insert(id, serial);
+                ports.subscriber_connections.insert(id, serial);
                 tokio::spawn(publish_port_list(connection.clone(), ports.local_ports.clone()));
             }
         }
@@ -106,7 +107,7 @@ async fn publish_port_list(connection: Connection, mut port_list: watch::Receive
 }
 
 /// Name of the capability with which a node advertises that it accepts the lists of other nodes' ports.
-pub(super) const HAS_PORTS: &str = "has ports";
+pub(super) const PORTS_CAPABILITY: &str = "has ports";
 
 const QUEUED_WARNINGS_MAX: usize = 16;
 const PUBLISH_RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -17,16 +17,21 @@ impl Agent {
     pub(super) fn handle_local_request(&mut self, caller: Caller, request: Request, reply: Reply) {
         // The request may name a process that started after the last scan.
         if let Request::View { .. } | Request::Move(_) | Request::Why { .. } | Request::Pin { .. } = request {
-            self.programs.find_descendants();
+            self.programs.manage_new_descendants();
         }
-        if let Err(failure) = self.start_local_request(caller, request, reply.clone()) {
+        if let Err(failure) = self.try_handle_local_request(caller, request, reply.clone()) {
             send_response(&reply, Response::Failed(failure));
         }
     }
 
     /// Replies to a local client's request, now or from a background task. If it returns an error, no reply has been
     /// sent.
-    fn start_local_request(&mut self, caller: Caller, request: Request, reply: Reply) -> Result<(), Failure> {
+    fn try_handle_local_request(
+        &mut self,
+        caller: Caller,
+        request: Request,
+        reply: Reply,
+    ) -> Result<(), Failure> {
         let response = match request {
             Request::Move(request) => {
                 self.handle_move_request(caller, &request, reply);
@@ -45,7 +50,7 @@ impl Agent {
                 let supervisor = Arc::clone(&self.programs.supervisor);
                 return reply_later(reply, async move { Ok(why::explain(&supervisor, query).await) });
             }
-            Request::View { all } => Response::View(Box::new(self.view(caller, all))),
+            Request::View { all } => Response::View(Box::new(self.build_view(caller, all))),
             Request::Register { alone } => self.register_run(caller, alone)?,
             Request::Confine(profile) => {
                 let process = self.find_process(caller.pid.unwrap_or_default(), caller)?;
@@ -75,7 +80,7 @@ impl Agent {
                 if name == self.node.me.name {
                     let summary = format!("cannot revoke {name} at {name}");
                     let failure = Failure::new(ExitCode::Refused, summary, "a node cannot revoke itself");
-                    return Err(failure.next("homing leave"));
+                    return Err(failure.with_advice("homing leave"));
                 }
                 self.with_leave_check(|check| check.check_revoke(&name, now))?;
                 let id = self.peers.members.by_name(&name).map(|member| member.id);
@@ -146,7 +151,7 @@ impl Agent {
             // Let the client receive the reply before the agent exits.
             reply.closed().await;
             if has_left {
-                Event::Stop.send_to(&events).await;
+                Event::Shutdown.send_to(&events).await;
             }
         });
         Ok(())
@@ -170,10 +175,10 @@ impl Agent {
             let reason = "your process is in a PID namespace that this agent cannot see, or is not the one that \
              opened the connection";
             let hint = "start an agent in your PID namespace";
-            return Err(Failure::new(ExitCode::NotStarted, summary, reason).next(hint));
+            return Err(Failure::new(ExitCode::NotStarted, summary, reason).with_advice(hint));
         };
         let process = self.find_process(pid, caller)?;
-        self.balancer.start_fast_polling(self.started.elapsed());
+        self.balancer.start_fast_polling(self.started_at.elapsed());
         let started = self.programs.start_run(&process, is_alone);
         let (mark, limit) = started.map_err(|error| Failure::new(ExitCode::NotStarted, summary, error))?;
         Ok(Response::Registered { mark: Some(mark), unmanaged: limit.map(|limit| limit.to_string()) })
@@ -193,7 +198,7 @@ impl Agent {
             let summary =
                 format!("cannot {} {pid} at {}", if pinned { "pin" } else { "unpin" }, self.node.me.name);
             let hint = "it is not managed, so it does not migrate automatically; try again when other processes have exited";
-            return Err(Failure::new(ExitCode::Refused, summary, limit).next(hint));
+            return Err(Failure::new(ExitCode::Refused, summary, limit).with_advice(hint));
         }
         self.programs.pin_run(&first, pinned);
         self.send_split_permissions();

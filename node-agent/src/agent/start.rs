@@ -38,7 +38,7 @@ use super::report::Reporter;
 use super::supervisor::WardenSupervisor;
 use super::{Agent, AgentError, Event, local};
 use crate::members::{Member, Members};
-use crate::mover::place::Reserve;
+use crate::mover::place::GuestRestrictions;
 use crate::self_test::SelfTestStatus;
 use crate::service;
 
@@ -50,25 +50,25 @@ pub struct Options {
     /// Path of the Unix socket for the command line.
     pub socket: PathBuf,
     /// New listen address, which is saved for later starts.
-    pub listen: Option<SocketAddr>,
+    pub listen_addr: Option<SocketAddr>,
     /// New advertised address, if it differs from the listen address. It is saved for later starts.
-    pub announce: Option<SocketAddr>,
+    pub advertised_addr: Option<SocketAddr>,
     /// UDP port range for the wardens.
-    pub ports: UdpPortRange,
+    pub udp_ports: UdpPortRange,
     /// Whether processes of uid 0 may migrate from and to this node.
     pub allow_root: bool,
     /// The users on whose behalf other nodes may connect to this node's ports.
-    pub port_users: Vec<TrustRule>,
+    pub trusted_port_users: Vec<TrustRule>,
     /// Lease duration for this node's processes that are away, in seconds.
     pub lease_s: u32,
     /// Resources that are not offered to guest processes.
-    pub reserve: Reserve,
+    pub withheld_resources: GuestRestrictions,
     /// Load-balancing settings.
     pub balancing: BalancingOptions,
     /// The protocol versions that the agent supports with other agents.
-    pub versions: Versions,
+    pub protocol_versions: Versions,
     /// Path of the `homing` binary, which is used to start wardens.
-    pub program: PathBuf,
+    pub homing_exe: PathBuf,
 }
 
 /// Serves this node until SIGTERM or SIGINT.
@@ -77,42 +77,42 @@ pub struct Options {
 /// If the node is in no cluster, another agent already serves it, or a socket cannot be opened.
 pub async fn serve(options: Options) -> Result<(), AgentError> {
     let mut node: NodeFile = read_json(&options.dirs.node_file())?
-        .ok_or_else(|| AgentError::NoNode { state: options.dirs.state.clone() })?;
-    let identity = NodeIdentity::load(&options.dirs.identity())?;
+        .ok_or_else(|| AgentError::NotInCluster { state: options.dirs.state_dir.clone() })?;
+    let identity = NodeIdentity::load(&options.dirs.identity_dir())?;
     options.dirs.create_run_dirs()?;
     // A node that an earlier version created has no directory for job records yet.
     options.dirs.create_state_dirs()?;
     raise_descriptor_limit();
     let saved_node = node.clone();
     let peer_ip = Members::load(&options.dirs.members_file())?.iter().next().map(|member| member.addr.ip());
-    addresses::update_config(&mut node, options.listen, options.announce, peer_ip);
-    let bind = |addr| AgentEndpoint::bind(&identity, addr, options.versions.clone());
+    addresses::update_saved_addrs(&mut node, options.listen_addr, options.advertised_addr, peer_ip);
+    let bind = |addr| AgentEndpoint::bind(&identity, addr, options.protocol_versions.clone());
     let (socket, endpoint) = addresses::bind_listeners(&node, &options.socket, bind).await?;
     let endpoint = Arc::new(endpoint);
 
-    let (events, queue) = mpsc::channel(EVENTS_MAX);
+    let (events, queue) = mpsc::channel(QUEUED_EVENTS_MAX);
     let participant =
-        Participant::start(identity.id(), node.server.then(|| options.dirs.cluster_log()).as_deref());
+        Participant::start(identity.id(), node.server.then(|| options.dirs.raft_log_file()).as_deref());
     let mut agent =
         build_agent(&options, (&node, endpoint.local_addr().ip()), &identity, participant, events.clone())?;
     if node != saved_node {
-        check_former_address(&endpoint, saved_node.advertised(), &agent.hello()).await?;
+        check_former_address(&endpoint, saved_node.advertised(), &agent.own_hello()).await?;
         write_json(&options.dirs.node_file(), &node)?;
     }
     agent.open_ports(&options);
     let supervisor = Arc::clone(&agent.programs.supervisor);
-    tokio::spawn(async move { supervisor.self_test.run_until_clear(&supervisor.program).await });
+    tokio::spawn(async move { supervisor.self_test.repeat_until_passed(&supervisor.homing_exe).await });
     tokio::spawn(consensus::watch_state(agent.consensus.participant.handle().state(), events.clone()));
     tokio::spawn(local::serve(socket, events.clone()));
     tokio::spawn(accept_peers(Arc::clone(&endpoint), events.clone()));
     let admitter = agent.credentials.admitter.clone();
     tokio::spawn(admission::serve_joins(Arc::clone(&endpoint), admitter, events.clone()));
     for kind in [SignalKind::terminate(), SignalKind::interrupt()] {
-        let mut stop = signal(kind).map_err(AgentError::Signals)?;
+        let mut stop = signal(kind).map_err(AgentError::SignalHandlers)?;
         let events = events.clone();
         tokio::spawn(async move {
             stop.recv().await;
-            events.send(Event::Stop).await
+            events.send(Event::Shutdown).await
         });
     }
     tracing::info!(
@@ -122,7 +122,7 @@ pub async fn serve(options: Options) -> Result<(), AgentError> {
         options.socket.display(),
         node.listen
     );
-    if Delegation::current() == Delegation::Missing {
+    if Delegation::current() == Delegation::NotDelegated {
         tracing::warn!("systemd may undo guest cgroup limits until {GUESTS_UNIT} runs; see `homing doctor`");
     }
     if let Err(error) = service::notify_ready() {
@@ -146,21 +146,21 @@ pub(super) fn build_agent(
     let dirs = options.dirs.clone();
     let me = Member { id: identity.id(), name: node.name.clone(), addr: node.advertised() };
     let supervisor = WardenSupervisor {
-        program: options.program.clone(),
-        dir: dirs.wardens(),
-        ip: std::sync::RwLock::new(node.listen.ip()),
+        homing_exe: options.homing_exe.clone(),
+        sockets_dir: dirs.wardens_dir(),
+        advertised_ip: std::sync::RwLock::new(node.listen.ip()),
         wildcard_ip: node.everywhere.then_some(bound),
         external_ip: node.announce.map(|announce_addr| announce_addr.ip()),
-        ports: options.ports.clone(),
-        udp_port_quota: super::supervisor::UdpPortQuota::new(&options.ports),
+        udp_ports: options.udp_ports.clone(),
+        udp_port_quota: super::supervisor::UdpPortQuota::new(&options.udp_ports),
         node_name: node.name.clone(),
         node_id: me.id,
         allow_root: options.allow_root,
         lease_s: options.lease_s,
-        reserve: options.reserve.clone(),
-        family_memory_bytes: options.reserve.family_memory_limit(procfs::memory_bytes()),
+        withheld_resources: options.withheld_resources.clone(),
+        family_memory_limit: options.withheld_resources.family_memory_limit(procfs::memory_bytes()),
         self_test: SelfTestStatus::default(),
-        home_start_locks: Default::default(),
+        home_warden_locks: Default::default(),
         spawn_lock: RwLock::new(()),
     };
     let members = Members::load(&dirs.members_file())?;
@@ -169,22 +169,22 @@ pub(super) fn build_agent(
     let incarnation = u32::try_from(started_unix_ms / 1000).unwrap_or(u32::MAX);
     let start = MemberId { node: node_number(me.id), incarnation };
     let swim = Swim::new(start, Duration::ZERO, unix_ms() ^ u64::from(start.node.0) << 32);
-    let machine = Machine::current().map_err(AgentError::Machine)?;
+    let machine = Machine::current().map_err(AgentError::ReadNamespace)?;
     let machine_identity =
-        MachineIdentity::load_local(&machine, me.addr, &dirs.run.join("presence.json"), started_unix_ms)?;
+        MachineIdentity::load_local(&machine, me.addr, &dirs.run_dir.join("presence.json"), started_unix_ms)?;
     let admitter = Admitter::load(&dirs, &node.cluster, me.clone(), participant.handle().clone())?;
     Ok(Agent {
-        credentials: Credentials::new(identity, admitter, &me, dirs.identity(), events.clone()),
+        credentials: Credentials::new(identity, admitter, &me, dirs.identity_dir(), events.clone()),
         consensus: Consensus::new(participant),
         peers: Peers::new(&me, members, swim),
-        programs: Programs::load(supervisor, &dirs.run)?,
+        programs: Programs::load(supervisor, &dirs.run_dir)?,
         balancer: Balancer::new(me.id, options.balancing.clone(), &dirs),
         moves: Moves::default(),
         jobs,
         ports: None,
         log: EventLog::default(),
-        reporter: Reporter::new(started_unix_ms).map_err(AgentError::Sampler)?,
-        started: Instant::now(),
+        reporter: Reporter::new(started_unix_ms).map_err(AgentError::ReadLoad)?,
+        started_at: Instant::now(),
         node: Node {
             cluster: node.cluster.clone(),
             machine,
@@ -202,7 +202,7 @@ pub(super) fn build_agent(
 /// a warden five for each process of its family.
 fn raise_descriptor_limit() {
     let limit = getrlimit(Resource::Nofile);
-    let wanted = limit.maximum.map_or(DESCRIPTOR_LIMIT, |hard_limit| hard_limit.min(DESCRIPTOR_LIMIT));
+    let wanted = limit.maximum.map_or(WANTED_NOFILE_LIMIT, |hard_limit| hard_limit.min(WANTED_NOFILE_LIMIT));
     if limit.current.is_some_and(|current| current < wanted)
         && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), ..limit })
     {
@@ -221,7 +221,7 @@ async fn accept_peers(endpoint: Arc<AgentEndpoint>, events: mpsc::Sender<Event>)
 }
 
 /// Wanted limit on open files, which is enough for the largest allowed family.
-const DESCRIPTOR_LIMIT: u64 = 20_000;
+const WANTED_NOFILE_LIMIT: u64 = 20_000;
 
 /// Capacity of the agent's event queue. Senders wait while it is full.
-pub(super) const EVENTS_MAX: usize = 1024;
+pub(super) const QUEUED_EVENTS_MAX: usize = 1024;

@@ -12,7 +12,7 @@ use std::sync::PoisonError;
 use std::time::Duration;
 
 use machine::address;
-use machine::config::{HOME_UNREACHABLE_FILE, UdpPortRange, home_warden_file};
+use machine::config::{HOME_UNREACHABLE_EXTENSION, UdpPortRange, home_warden_file};
 use machine::procfs;
 use machine::shares::Claim;
 use protocol::control::{GuestWardenEndpoint, Offer};
@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use transport::frame::{Reader, Writer};
 use transport::{NodeId, ProcessId};
 
-use crate::mover::place::Reserve;
+use crate::mover::place::GuestRestrictions;
 use crate::self_test::SelfTestStatus;
 use client::connect_if_alive;
 
@@ -31,7 +31,8 @@ mod udp_ports;
 mod warden_files;
 
 pub(super) use client::{
-    WardenConnection, WardenError, fetch_partners, fetch_requirements, fetch_status, is_listening, notify,
+    WardenConnection, WardenError, fetch_direct_channel_nodes, fetch_requirements, fetch_status,
+    is_listening, notify,
 };
 pub(super) use udp_ports::{NoUdpPorts, UdpPortQuota};
 
@@ -39,17 +40,17 @@ pub(super) use udp_ports::{NoUdpPorts, UdpPortQuota};
 #[derive(Debug)]
 pub(super) struct WardenSupervisor {
     /// Path of the `homing` binary.
-    pub(super) program: PathBuf,
+    pub(super) homing_exe: PathBuf,
     /// Directory of the wardens' control sockets.
-    pub(super) dir: PathBuf,
+    pub(super) sockets_dir: PathBuf,
     /// The IP address that is advertised to peers.
-    pub(super) ip: std::sync::RwLock<IpAddr>,
+    pub(super) advertised_ip: std::sync::RwLock<IpAddr>,
     /// Wildcard address to which wardens bind their UDP sockets, if no address was configured.
     pub(super) wildcard_ip: Option<IpAddr>,
     /// External address at which peers reach the wardens, if it differs from the local one.
     pub(super) external_ip: Option<IpAddr>,
     /// Range of UDP ports for wardens.
-    pub(super) ports: UdpPortRange,
+    pub(super) udp_ports: UdpPortRange,
     /// Limits how many of the wardens' UDP ports each user's families may occupy.
     pub(super) udp_port_quota: UdpPortQuota,
     pub(super) node_name: String,
@@ -59,13 +60,13 @@ pub(super) struct WardenSupervisor {
     /// Lease duration for this home's families while they are away, in seconds.
     pub(super) lease_s: u32,
     /// Resources that this node withholds from guest processes.
-    pub(super) reserve: Reserve,
+    pub(super) withheld_resources: GuestRestrictions,
     /// Maximum memory that one guest family may use on this node, in bytes.
-    pub(super) family_memory_bytes: u64,
+    pub(super) family_memory_limit: u64,
     /// Known reasons why processes cannot migrate to or from this machine.
     pub(super) self_test: SelfTestStatus,
     /// Locks, selected by PID, that are held while a home warden starts, so that no process gets two competing wardens.
-    pub(super) home_start_locks: [Mutex<()>; 32],
+    pub(super) home_warden_locks: [Mutex<()>; 32],
     /// Read-locked while any warden starts, so that a cleanup cannot mistake its new socket for a dead warden's.
     pub(super) spawn_lock: RwLock<()>,
 }
@@ -73,38 +74,38 @@ pub(super) struct WardenSupervisor {
 impl WardenSupervisor {
     /// Returns the address to which newly started wardens bind their UDP sockets.
     pub(super) fn bind_ip(&self) -> IpAddr {
-        self.wildcard_ip.unwrap_or_else(|| self.ip())
+        self.wildcard_ip.unwrap_or_else(|| self.advertised_ip())
     }
 
     /// Returns the address at which a peer with address `peer` can reach this node's wardens.
     pub(super) fn ip_for_peer(&self, peer: Option<IpAddr>) -> IpAddr {
         let routed_ip = || peer.filter(|_| self.wildcard_ip.is_some()).and_then(address::source_address_for);
         // With an external address, the router is assumed to forward the UDP ports unchanged.
-        self.external_ip.or_else(routed_ip).unwrap_or_else(|| self.ip())
+        self.external_ip.or_else(routed_ip).unwrap_or_else(|| self.advertised_ip())
     }
 
-    fn ip(&self) -> IpAddr {
-        *self.ip.read().unwrap_or_else(PoisonError::into_inner)
+    fn advertised_ip(&self) -> IpAddr {
+        *self.advertised_ip.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sets the address that is advertised to peers.
-    pub(super) fn set_ip(&self, ip: IpAddr) {
-        *self.ip.write().unwrap_or_else(PoisonError::into_inner) = ip;
+    pub(super) fn set_advertised_ip(&self, ip: IpAddr) {
+        *self.advertised_ip.write().unwrap_or_else(PoisonError::into_inner) = ip;
     }
 
     /// Returns the socket path of a process's home warden. The start time guards against PID reuse.
     #[must_use]
     pub(super) fn home_socket(&self, pid: u32, start_ticks: u64) -> PathBuf {
-        home_warden_file(&self.dir, pid, start_ticks, "sock")
+        home_warden_file(&self.sockets_dir, pid, start_ticks, "sock")
     }
 
     /// Returns an unused socket path for a guest warden. The epoch separates a family's next stay from its previous
     /// one, and the attempt number separates a retry from a warden that is still waiting for a failed attempt.
-    fn guest_socket(&self, process: ProcessId, epoch: u64) -> PathBuf {
+    fn guest_warden_socket(&self, process: ProcessId, epoch: u64) -> PathBuf {
         let ProcessId { home, pid, start_ticks } = process;
         let name = format!("guest-{home}-{pid}-{start_ticks}-{epoch}");
-        let sockets =
-            (1..=GUEST_WARDENS_PER_EPOCH_MAX).map(|attempt| self.dir.join(format!("{name}.{attempt}.sock")));
+        let sockets = (1..=GUEST_WARDENS_PER_EPOCH_MAX)
+            .map(|attempt| self.sockets_dir.join(format!("{name}.{attempt}.sock")));
         let is_free = |socket: &PathBuf| {
             remove_stale_files(socket);
             !socket.exists()
@@ -122,7 +123,7 @@ impl WardenSupervisor {
         start_ticks: u64,
         deadline: Instant,
     ) -> Result<WardenConnection, WardenError> {
-        let _start_guard = self.home_start_locks[pid as usize % self.home_start_locks.len()].lock().await;
+        let _start_guard = self.home_warden_locks[pid as usize % self.home_warden_locks.len()].lock().await;
         let _spawn_guard = self.spawn_lock.read().await;
         let socket = self.home_socket(pid, start_ticks);
         if let Some(connection) = connect_if_alive(&socket, deadline).await? {
@@ -146,7 +147,7 @@ impl WardenSupervisor {
                 }
                 Err(error) => break error,
             }
-            let exit_status = child.try_wait().map_err(WardenError::Start)?;
+            let exit_status = child.try_wait().map_err(WardenError::Spawn)?;
             if exit_status.is_some_and(|status| status.success()) && Instant::now() < deadline {
                 // A status query connected to the new socket first and disconnected, so the warden considered itself
                 // idle and exited. Start it again.
@@ -177,13 +178,13 @@ impl WardenSupervisor {
     ) -> Result<(GuestWardenEndpoint, u32, PathBuf), WardenError> {
         let _spawn_guard = self.spawn_lock.read().await;
         let ports = self.udp_port_quota.claim(offer.needs.uid)?;
-        let socket = self.guest_socket(offer.process, offer.epoch.0);
+        let socket = self.guest_warden_socket(offer.process, offer.epoch.0);
         let mut command = self.warden_command("guest", &socket)?;
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = spawn_warden(command).await?;
         let (Some(stdin), Some(stdout), Some(pid)) = (child.stdin.take(), child.stdout.take(), child.id())
         else {
-            return Err(WardenError::Start(io::Error::other("the warden's stdin and stdout are not piped")));
+            return Err(WardenError::Spawn(io::Error::other("the warden's stdin and stdout are not piped")));
         };
         let exchange = async {
             Writer::new(stdin).send(offer, &[]).await.map_err(WardenError::Transport)?;
@@ -233,18 +234,19 @@ impl WardenSupervisor {
 
     /// Returns the files with this extension in the wardens' directory.
     fn files_with_extension(&self, wanted_extension: &'static str) -> impl Iterator<Item = PathBuf> {
-        let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten().map(|entry| entry.path());
+        let entries =
+            fs::read_dir(&self.sockets_dir).into_iter().flatten().flatten().map(|entry| entry.path());
         entries.filter(move |path| path.extension().is_some_and(|extension| extension == wanted_extension))
     }
 
     fn warden_command(&self, role: &str, socket: &Path) -> Result<Command, WardenError> {
-        let log = File::create(log_file(socket)).map_err(WardenError::Start)?;
-        let mut command = Command::new(&self.program);
+        let log = File::create(log_file(socket)).map_err(WardenError::Spawn)?;
+        let mut command = Command::new(&self.homing_exe);
         command.args(["warden", role, "--control"]).arg(socket);
-        command.args(["--ip", &self.bind_ip().to_string(), "--ports", &self.ports.to_string()]);
+        command.args(["--ip", &self.bind_ip().to_string(), "--ports", &self.udp_ports.to_string()]);
         command.args(["--node-name", &self.node_name, "--node-id", &self.node_id.to_hex()]);
         command.args(["--lease", &self.lease_s.to_string()]);
-        command.args(["--family-memory", &self.family_memory_bytes.to_string()]);
+        command.args(["--family-memory", &self.family_memory_limit.to_string()]);
         if self.allow_root {
             command.arg("--allow-root");
         }
@@ -257,7 +259,7 @@ impl WardenSupervisor {
 /// overloaded node.
 async fn spawn_warden(mut command: Command) -> Result<Child, WardenError> {
     let spawned = tokio::task::spawn_blocking(move || command.spawn()).await;
-    spawned.map_err(io::Error::other).and_then(|child| child).map_err(WardenError::Start)
+    spawned.map_err(io::Error::other).and_then(|child| child).map_err(WardenError::Spawn)
 }
 
 /// Removes the socket, log and other files of a warden, unless it is still listening.
@@ -268,7 +270,7 @@ fn remove_stale_files(socket: &Path) {
     // The files may already be gone. Any that remain are removed with the next warden of this name.
     let _ = fs::remove_file(socket);
     let _ = fs::remove_file(log_file(socket));
-    let _ = fs::remove_file(socket.with_extension(HOME_UNREACHABLE_FILE));
+    let _ = fs::remove_file(socket.with_extension(HOME_UNREACHABLE_EXTENSION));
 }
 
 fn log_file(socket: &Path) -> PathBuf {

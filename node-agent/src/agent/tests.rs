@@ -22,11 +22,11 @@ use transport::version::Versions;
 use transport::{Epoch, KeyHash, NodeId, ProcessId};
 
 use super::access::Caller;
-use super::start::{EVENTS_MAX, build_agent};
+use super::start::{QUEUED_EVENTS_MAX, build_agent};
 use super::*;
 use crate::members::{Member, Members};
 use crate::mover::Refusal;
-use crate::mover::place::Reserve;
+use crate::mover::place::GuestRestrictions;
 
 mod balance;
 mod hostile;
@@ -56,7 +56,7 @@ fn node_at(listen: SocketAddr) -> NodeFile {
 /// Returns the agent of alpha, which knows of bravo but cannot reach it.
 fn alpha() -> TestAgent {
     let dir = tempfile::tempdir().unwrap();
-    let dirs = Dirs { state: dir.path().join("state"), run: dir.path().join("run") };
+    let dirs = Dirs { state_dir: dir.path().join("state"), run_dir: dir.path().join("run") };
     dirs.create_run_dirs().unwrap();
     dirs.create_state_dirs().unwrap();
     let listen = ([127, 0, 0, 1], 7749).into();
@@ -67,27 +67,27 @@ fn alpha() -> TestAgent {
     let ca = CertificateAuthority::create("lab", SystemTime::now()).unwrap();
     let identity = ca.issue("alpha", SystemTime::now()).unwrap();
     let options = Options {
-        reserve: Reserve::default(),
-        versions: Versions::for_agents(),
+        withheld_resources: GuestRestrictions::default(),
+        protocol_versions: Versions::for_agents(),
         balancing: BalancingOptions {
             enabled: true,
             cores: Some(4.0),
-            speed: Some(1.0),
+            cpu_speed: Some(1.0),
             shares_machine: false,
-            owners: Vec::new(),
+            owner_uids: Vec::new(),
         },
         socket: dirs.agent_socket(),
-        listen: None,
-        announce: None,
+        listen_addr: None,
+        advertised_addr: None,
         dirs,
-        ports: "7750-7760".parse().unwrap(),
+        udp_ports: "7750-7760".parse().unwrap(),
         allow_root: true,
-        lease_s: machine::config::LEASE_S,
-        port_users: Vec::new(),
-        program: "/bin/false".into(),
+        lease_s: machine::config::DEFAULT_LEASE_S,
+        trusted_port_users: Vec::new(),
+        homing_exe: "/bin/false".into(),
     };
     let node = node_at(listen);
-    let (events, queue) = mpsc::channel(EVENTS_MAX);
+    let (events, queue) = mpsc::channel(QUEUED_EVENTS_MAX);
     let agent = build_agent(
         &options,
         (&node, node.listen.ip()),
@@ -214,7 +214,7 @@ impl TestAgent {
 
 fn needs() -> Needs {
     let cpu = CpuFeatures {
-        flags: vec![transport::version::FAMILY_PROTOCOL_FLAG.into()],
+        flags: vec![transport::version::PROTOCOL_PSEUDO_CPU_FLAG.into()],
         ..CpuFeatures::default()
     };
     Needs { memory_bytes: 1 << 20, processes: 1, threads: 1, uid: 0, nice: 0, cpu }

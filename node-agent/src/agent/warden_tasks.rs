@@ -14,22 +14,22 @@ use transport::{Epoch, ProcessId};
 use super::Event;
 use super::peers::Peer;
 use super::supervisor::{WardenError, WardenSupervisor};
-use crate::mover::{self, PREPARE_TIMEOUT, Refusal};
+use crate::mover::{self, INSPECTION_TIMEOUT, Refusal};
 
 /// Passes commands and replies between the state machine of one migration and the home warden, starting the warden if
 /// necessary.
-pub(super) async fn relay_home_warden(
+pub(super) async fn drive_home_warden(
     supervisor: Arc<WardenSupervisor>,
     ProcessId { pid, start_ticks, .. }: ProcessId,
     mut commands: mpsc::Receiver<ToWarden>,
     move_id: u64,
     events: mpsc::Sender<Event>,
 ) {
-    let notify_mover = async |event| Event::Move { move_id, event }.send_to(&events).await;
-    let deadline = Instant::now() + PREPARE_TIMEOUT;
+    let notify_mover = async |event| Event::Mover { move_id, event }.send_to(&events).await;
+    let deadline = Instant::now() + INSPECTION_TIMEOUT;
     let relay = async {
         let mut connection = supervisor.connect_home_warden(pid, start_ticks, deadline).await?;
-        notify_mover(mover::Event::WardenFound).await;
+        notify_mover(mover::Event::HomeWardenConnected).await;
         // An idle warden whose family is at home exits, possibly just as we connect. In that case reconnect once.
         let mut first_command: Option<ToWarden> = None;
         let mut may_be_exiting = true;
@@ -64,7 +64,7 @@ pub(super) async fn relay_home_warden(
 
 /// Returns the IP address of a node's wardens. This is the address from which its agent connected, unless that is of
 /// another address family than `advertised`, the address that the node advertises.
-pub(super) fn wardens_ip(home: Option<&Peer>, advertised: Option<IpAddr>) -> Option<IpAddr> {
+pub(super) fn peer_warden_ip(home: Option<&Peer>, advertised: Option<IpAddr>) -> Option<IpAddr> {
     let observed = home.and_then(Peer::active_connection).map(|connection| connection.remote_address().ip());
     observed
         .filter(|observed| advertised.is_none_or(|advertised| advertised.is_ipv4() == observed.is_ipv4()))

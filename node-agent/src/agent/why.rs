@@ -3,8 +3,8 @@
 use futures::future::join_all;
 use machine::exit::{ExitCode, Failure, error_chain};
 use machine::procfs::{self, Process};
-use protocol::api::{Gain, NodeVerdict, Reachability, Reason, Response, WhyReport};
-use protocol::control::{FromWarden, Offer, Requirements, ToWarden};
+use protocol::api::{Gain, NodeEligibility, Reachability, RefusalReason, Response, WhyReport};
+use protocol::control::{FromWarden, KernelRequirements, Offer, ToWarden};
 use protocol::peer::PeerRequest;
 use tokio::join;
 use tokio::time::{Instant, timeout_at};
@@ -18,17 +18,17 @@ use super::peers::probe::{self, probe_node};
 use super::peers::{self, Peers};
 use super::programs::Programs;
 use super::supervisor::{WardenError, WardenSupervisor};
-use crate::mover::limits::Limits;
-use crate::mover::{PREPARE_TIMEOUT, Refusal};
+use crate::mover::limits::NodeLimits;
+use crate::mover::{INSPECTION_TIMEOUT, Refusal};
 
 #[derive(Debug)]
 pub(super) struct WhyQuery {
     report: WhyReport,
-    first: ProcessId,
+    first_process: ProcessId,
     /// Memory of the family at its guest, or 0 at home.
     body_bytes: u64,
     nodes: Vec<CandidateNode>,
-    gains: Vec<(String, Gain)>,
+    gain_by_node: Vec<(String, Gain)>,
 }
 
 /// A node that is asked whether it would accept the program.
@@ -38,7 +38,7 @@ struct CandidateNode {
     name: String,
     connection: Result<Connection, Refusal>,
     supports_echo: bool,
-    limits: Limits,
+    limits: NodeLimits,
 }
 
 impl WhyQuery {
@@ -58,16 +58,17 @@ impl WhyQuery {
             id: member.id,
             name: member.name.clone(),
             connection: peers.connection(member.id),
-            supports_echo: peers.supports(member.id, probe::SUPPORTS_ECHO),
+            supports_echo: peers.supports(member.id, probe::ECHO_CAPABILITY),
             limits: limits::cached_limits(peers, member.id),
         });
         let nodes = nodes.collect();
         let checks = [
-            access::check_not_homing(process, &supervisor.program, &home),
+            access::check_not_homing(process, &supervisor.homing_exe, &home),
             access::check_unprivileged(process, &home, supervisor.allow_root),
         ];
-        let reason = |failure: Failure| Reason { text: failure.why.join("; "), fix: failure.next };
-        let mut obstacles: Vec<Reason> = checks.into_iter().filter_map(Result::err).map(reason).collect();
+        let reason = |failure: Failure| RefusalReason { text: failure.why.join("; "), fix: failure.next };
+        let mut obstacles: Vec<RefusalReason> =
+            checks.into_iter().filter_map(Result::err).map(reason).collect();
         obstacles.extend(supervisor.self_test.get().outgoing.filter(|_| at == home));
         let family = programs.families.by_home_pid(pid);
         let mut report = WhyReport {
@@ -84,22 +85,30 @@ impl WhyQuery {
         if report.at != report.home && wanted.is_none_or(|id| id == supervisor.node_id) {
             // A process can always return home unless it is confined.
             let reasons = programs.check_may_return_home(process).err().map(reason).into_iter().collect();
-            report.nodes.push(NodeVerdict { node: report.home.clone(), reasons, gain: None });
+            report.nodes.push(NodeEligibility { node: report.home.clone(), reasons, gain: None });
         }
-        let body_bytes = programs.body_bytes(pid, peers);
-        WhyQuery { report, first: programs.first_process_of(process), body_bytes, nodes, gains }
+        let body_bytes = programs.family_rss_bytes(pid, peers);
+        WhyQuery {
+            report,
+            first_process: programs.first_process_of(process),
+            body_bytes,
+            nodes,
+            gain_by_node: gains,
+        }
     }
 }
 
 /// Answers `homing why`: asks the home warden whether the family can leave, then all nodes concurrently whether they
 /// would accept it.
 pub(super) async fn explain(supervisor: &WardenSupervisor, query: WhyQuery) -> Response {
-    let WhyQuery { mut report, first, body_bytes, nodes, gains } = query;
-    let all_limits: Vec<Limits> = nodes.iter().map(|node| node.limits).collect();
+    let WhyQuery { mut report, first_process: first, body_bytes, nodes, gain_by_node: gains } = query;
+    let all_limits: Vec<NodeLimits> = nodes.iter().map(|node| node.limits).collect();
     let (mut offer, requirements) = match fetch_offer(supervisor, first, &all_limits).await {
         Ok(Ok(prepared)) => prepared,
         Ok(Err(reasons)) => {
-            report.holds.extend(reasons.into_iter().map(|text| Reason { text: text.into(), fix: None }));
+            report
+                .holds
+                .extend(reasons.into_iter().map(|text| RefusalReason { text: text.into(), fix: None }));
             return Response::Why(report);
         }
         Err(error) => return inspection_failure(&report, &error_chain(&error)),
@@ -112,13 +121,13 @@ pub(super) async fn explain(supervisor: &WardenSupervisor, query: WhyQuery) -> R
                 let probe = probe_node(supervisor, node.id, (connection, node.supports_echo));
                 let (refusals, (reachability, _)) = join!(fetch_refusals(connection, &offer), probe);
                 let blocked = (reachability == Reachability::WardenPortsBlocked)
-                    .then(|| probe::blocked_ports_reason(&supervisor.ports));
+                    .then(|| probe::blocked_ports_reason(&supervisor.udp_ports));
                 let limit_refusals =
-                    limits::check_family(connection, node.limits, &offer.needs, requirements).await;
+                    limits::hosting_refusals(connection, node.limits, &offer.needs, requirements).await;
                 refusals.iter().chain(&limit_refusals).map(Refusal::reason).chain(blocked).collect()
             }
         };
-        NodeVerdict { node: node.name, reasons, gain: None }
+        NodeEligibility { node: node.name, reasons, gain: None }
     });
     report.nodes.extend(join_all(verdicts).await);
     for node in &mut report.nodes {
@@ -131,20 +140,20 @@ pub(super) async fn explain(supervisor: &WardenSupervisor, query: WhyQuery) -> R
 async fn fetch_refusals(connection: &Connection, offer: &Offer) -> Vec<Refusal> {
     let response = peers::send_request(connection, &PeerRequest::Check(Box::new(offer.clone()))).await;
     // Bound the list: a well-behaved node never sends more.
-    peers::refusals_in(response).into_iter().take(REFUSALS_MAX).collect()
+    peers::offer_refusals(response).into_iter().take(REFUSALS_PER_NODE_MAX).collect()
 }
 
 /// Maximum number of reasons that `homing why` shows for one node's refusal of a family.
-const REFUSALS_MAX: usize = 16;
+const REFUSALS_PER_NODE_MAX: usize = 16;
 
 /// Asks the home warden for an offer and for the family's requirements on `nodes`. The inner error lists the reasons
 /// why the family cannot leave.
 async fn fetch_offer(
     supervisor: &WardenSupervisor,
     ProcessId { pid, start_ticks, .. }: ProcessId,
-    nodes: &[Limits],
-) -> Result<Result<(Offer, Requirements), Vec<Text>>, WardenError> {
-    let mut deadline = Instant::now() + PREPARE_TIMEOUT;
+    nodes: &[NodeLimits],
+) -> Result<Result<(Offer, KernelRequirements), Vec<Text>>, WardenError> {
+    let mut deadline = Instant::now() + INSPECTION_TIMEOUT;
     let request = async {
         let mut connection = supervisor.connect_home_warden(pid, start_ticks, deadline).await?;
         connection.send(&ToWarden::Prepare).await.map(|()| connection)
@@ -152,7 +161,7 @@ async fn fetch_offer(
     let mut connection = timeout_at(deadline, request).await.map_err(|_| WardenError::Timeout)??;
     let offer = loop {
         match timeout_at(deadline, connection.recv()).await.map_err(|_| WardenError::Timeout)?? {
-            FromWarden::Progress { .. } => deadline = Instant::now() + PREPARE_TIMEOUT,
+            FromWarden::Progress { .. } => deadline = Instant::now() + INSPECTION_TIMEOUT,
             FromWarden::Offer(offer) => break offer,
             FromWarden::Refused(reasons) => return Ok(Err(reasons)),
             FromWarden::Failed { reason, .. } => return Err(WardenError::Exited(reason.into())),
@@ -169,5 +178,5 @@ fn inspection_failure(report: &WhyReport, reason: &str) -> Response {
         return Response::Failed(Failure::new(ExitCode::NotFound, what, "the process has ended"));
     }
     let why = format!("its home warden is not available: {reason}");
-    Response::Failed(Failure::new(ExitCode::Failed, what, why).next("homing doctor"))
+    Response::Failed(Failure::new(ExitCode::Failed, what, why).with_advice("homing doctor"))
 }

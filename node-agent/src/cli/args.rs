@@ -7,17 +7,17 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use machine::config::{self, Dirs};
-use ports::relay::RELAY_VERB;
-use ports::worker::WORKER_VERB;
+use ports::relay::RELAY_SUBCOMMAND;
+use ports::worker::WORKER_SUBCOMMAND;
 
 use super::jobs::args::{JobListArgs, JobsArgs, KillArgs, LogsArgs, SubmitArgs};
 use super::port::args::PortVerb;
-use super::values::{self, Memory};
+use super::values::{self, MemorySize};
 use super::warden_args::WardenSide;
 use crate::dev::daemon::DEV_DAEMON_VERB;
 use crate::dev::spec::NODE_INIT_VERB;
-use crate::self_test::TRIAL_VERB;
-use jobs::parent::{PARENT_VERB, PROGRAM_VERB};
+use crate::self_test::SELF_TEST_VERB;
+use jobs::parent::{PARENT_SUBCOMMAND, PROGRAM_SUBCOMMAND};
 
 mod cluster;
 mod nodes;
@@ -33,7 +33,7 @@ pub use programs::{MoveArgs, PinArgs, PsArgs, RunArgs, TestloadArgs, WhyArgs};
 pub struct Cli {
     /// Options that apply to every verb.
     #[command(flatten)]
-    pub common: Common,
+    pub common: CommonArgs,
     /// The verb to run.
     #[command(subcommand)]
     pub verb: Verb,
@@ -41,7 +41,7 @@ pub struct Cli {
 
 /// Options that apply to every verb.
 #[derive(Clone, Debug, Args)]
-pub struct Common {
+pub struct CommonArgs {
     /// Path of the agent's socket [default: agent.sock in the run directory]
     #[arg(long, global = true, env = "HOMING_SOCKET", value_name = "PATH")]
     pub socket: Option<PathBuf>,
@@ -65,11 +65,11 @@ pub struct Common {
     pub color: Color,
 }
 
-impl Common {
+impl CommonArgs {
     /// Returns the node's state and run directories.
     #[must_use]
     pub fn dirs(&self) -> Dirs {
-        Dirs { state: self.state_dir.clone(), run: self.run_dir.clone() }
+        Dirs { state_dir: self.state_dir.clone(), run_dir: self.run_dir.clone() }
     }
 
     /// Returns the path of the agent's socket.
@@ -111,7 +111,7 @@ pub enum Verb {
     /// List managed processes
     Ps(PsArgs),
     /// List the cluster's nodes
-    Nodes(ReadArgs),
+    Nodes(JsonFlag),
     /// Migrate a running process to another node, or back home
     #[command(alias = "migrate")]
     Move(MoveArgs),
@@ -148,7 +148,7 @@ pub enum Verb {
     Best {
         /// Memory that the program needs, such as 512M or 2G
         #[arg(long, value_name = "SIZE")]
-        mem: Option<Memory>,
+        mem: Option<MemorySize>,
     },
     /// Show where a process can migrate, the expected gain, and any obstacles
     Why(WhyArgs),
@@ -179,11 +179,11 @@ pub enum Verb {
     /// Cancel jobs: waiting tasks never start, and running ones are terminated
     Cancel(JobListArgs),
     /// Check that this machine meets the requirements, and suggest fixes
-    Doctor(ReadArgs),
+    Doctor(JsonFlag),
     /// Show a live dashboard of nodes, processes and traffic
     Top,
     /// List pipes and connections between programs, and whether they cross nodes
-    Flows(ReadArgs),
+    Flows(JsonFlag),
     /// Start a trial cluster on this one machine
     Dev(DevArgs),
     /// Print the event log: what happened, and why
@@ -216,34 +216,34 @@ pub enum Verb {
     #[command(hide = true, subcommand)]
     Warden(WardenSide),
     /// Connect programs to the ports of other nodes; started by an agent
-    #[command(hide = true, name = RELAY_VERB)]
+    #[command(hide = true, name = RELAY_SUBCOMMAND)]
     Relay {
         /// The relay's settings, as JSON
         settings: String,
     },
     /// Connect and listen on behalf of one user; started by the relay
-    #[command(hide = true, name = WORKER_VERB)]
+    #[command(hide = true, name = WORKER_SUBCOMMAND)]
     PortWorker,
     /// Test whether programs can migrate from and to this machine; started by an agent
-    #[command(hide = true, name = TRIAL_VERB)]
+    #[command(hide = true, name = SELF_TEST_VERB)]
     Trial,
     /// Hold the control group for guests; started by homing-guests.service
     #[command(hide = true)]
     GuestCgroup,
     /// Enforce the timeouts of calls that were pending when a program came home; started by a warden
-    #[command(hide = true, name = migration::back::timeouts::END_WAITS_VERB)]
+    #[command(hide = true, name = migration::back::timeouts::END_WAITS_SUBCOMMAND)]
     EndWaits {
         /// The pending timed calls, one per thread
         waits: Vec<migration::back::timeouts::TimedWait>,
     },
     /// Supervise one attempt of a job; started by an agent
-    #[command(hide = true, name = PARENT_VERB)]
+    #[command(hide = true, name = PARENT_SUBCOMMAND)]
     JobParent {
         /// Path of the attempt's record
         record: PathBuf,
     },
     /// Execute the program of a job; started by the job parent
-    #[command(hide = true, name = PROGRAM_VERB)]
+    #[command(hide = true, name = PROGRAM_SUBCOMMAND)]
     JobProgram {
         /// Path of the attempt's record
         record: PathBuf,
@@ -268,7 +268,7 @@ pub enum Verb {
 
 /// Options of a read-only verb.
 #[derive(Debug, Args)]
-pub struct ReadArgs {
+pub struct JsonFlag {
     /// Print JSON
     #[arg(long)]
     pub json: bool,

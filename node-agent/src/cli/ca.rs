@@ -7,44 +7,44 @@ use protocol::api::client::unexpected_reply;
 use protocol::api::{CaReport, Request, Response, RotationReport};
 use serde_json::json;
 
-use super::args::Common;
+use super::args::CommonArgs;
 use super::table::format_time_until;
-use super::{print, print_json, print_status, request_agent, request_and_confirm};
+use super::{print, print_json, print_status, request_agent, request_and_print};
 
-pub(super) async fn show_ca(common: &Common, json: bool) -> Result<(), Failure> {
-    let report = fetch_report(common).await?;
-    if json { print_json(&json!({ "v": 1, "ca": report })) } else { print(&format_report(&report)) }
+pub(super) async fn show_ca(common: &CommonArgs, json: bool) -> Result<(), Failure> {
+    let report = fetch_ca_report(common).await?;
+    if json { print_json(&json!({ "v": 1, "ca": report })) } else { print(&format_ca_report(&report)) }
 }
 
-pub(super) async fn rotate_ca(common: &Common, no_wait: bool) -> Result<(), Failure> {
+pub(super) async fn rotate_ca(common: &CommonArgs, no_wait: bool) -> Result<(), Failure> {
     let message =
         "CA rotation started; unused join tokens become invalid as soon as every node trusts the new CA";
-    request_and_confirm(common, &Request::RotateCa, message).await?;
+    request_and_print(common, &Request::RotateCa, message).await?;
     if no_wait {
         return Ok(());
     }
     let mut last_progress = String::new();
-    while let Some(rotation) = fetch_report(common).await?.rotation {
+    while let Some(rotation) = fetch_ca_report(common).await?.rotation {
         let progress = format_progress(&rotation);
         if progress != last_progress {
             print_status(common, &progress);
             last_progress = progress;
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(ROTATION_POLL_INTERVAL).await;
     }
     let message = "done: every node has a certificate from the new CA and no longer trusts the old one";
     print_status(common, message);
     Ok(())
 }
 
-async fn fetch_report(common: &Common) -> Result<CaReport, Failure> {
+async fn fetch_ca_report(common: &CommonArgs) -> Result<CaReport, Failure> {
     match request_agent(common, &Request::CaStatus).await? {
         Response::CaStatus(report) => Ok(report),
         other => Err(unexpected_reply(&other)),
     }
 }
 
-fn format_report(report: &CaReport) -> String {
+fn format_ca_report(report: &CaReport) -> String {
     let mut text = String::new();
     for (pin, expires_unix_s) in &report.authorities {
         text.push_str(&format!("CA {pin}, valid for another {}\n", format_time_until(*expires_unix_s)));
@@ -72,7 +72,7 @@ fn format_progress(rotation: &RotationReport) -> String {
     format!("waiting for {names} {step}; if a node is permanently lost, run: homing node revoke NAME")
 }
 
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const ROTATION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[cfg(test)]
 mod tests {
@@ -86,13 +86,13 @@ mod tests {
             waits_for: vec!["bravo".into(), "charlie".into()],
         };
         let mut report = CaReport { authorities, signs_here: true, rotation: Some(rotation) };
-        let output = format_report(&report);
+        let output = format_ca_report(&report);
         assert!(output.starts_with("CA 5f3c, valid for another 0"), "{output}");
         assert!(
             output.contains("waiting for bravo, charlie to present a certificate from the new CA"),
             "{output}"
         );
         report.rotation = None;
-        assert_eq!(format_report(&report).lines().count(), 3);
+        assert_eq!(format_ca_report(&report).lines().count(), 3);
     }
 }

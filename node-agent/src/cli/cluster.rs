@@ -16,7 +16,7 @@ use transport::endpoint::{CertificateProblem, EndpointError};
 use transport::identity::{CertificateAuthority, JoinToken, TokenStore};
 use transport::join::{JoinError, JoinOutcome, JoinRefusal};
 
-use super::args::{Common, InitArgs, JoinArgs, NodeVerb, TokenRole, TokenVerb};
+use super::args::{CommonArgs, InitArgs, JoinArgs, NodeVerb, TokenRole, TokenVerb};
 use super::table::{self, Align, Column, format_duration, format_time_until};
 use super::{
     connect, doctor, print, print_json, print_status, read_node_file, request_agent, token, use_colour,
@@ -26,7 +26,7 @@ use crate::doctor::run_checks;
 use crate::failure::OrFail;
 use crate::members::Members;
 
-pub(super) fn init_cluster(common: &Common, args: InitArgs) -> Result<(), Failure> {
+pub(super) fn init_cluster(common: &CommonArgs, args: InitArgs) -> Result<(), Failure> {
     let what = "cannot create a cluster";
     require_no_membership(common, what)?;
     let name = own_node_name(args.name, what)?;
@@ -39,13 +39,13 @@ pub(super) fn init_cluster(common: &Common, args: InitArgs) -> Result<(), Failur
     let identity = ca.issue(&name, now).or_fail(what)?;
     dirs.create_state_dirs().or_fail(what)?;
     ca.save(&dirs.ca_dir()).or_fail(what)?;
-    identity.save(&dirs.identity()).or_fail(what)?;
+    identity.save(&dirs.identity_dir()).or_fail(what)?;
     let mut tokens = TokenStore::default();
     let token = tokens.create(ca.pin(), args.ttl, now).or_fail(what)?;
     let me = Node { name: name.clone(), addr: Some(advertised), role: Role::Server };
     let tokens = tokens.records().map(|record| Token { record: record.clone(), role: Role::Node }).collect();
     let state = State::bootstrap(vec![(identity.id(), me)], tokens);
-    member::bootstrap_log(&dirs.cluster_log(), identity.id(), &state).or_fail(what)?;
+    member::bootstrap_log(&dirs.raft_log_file(), identity.id(), &state).or_fail(what)?;
     let created = format!("created cluster {}; this node: {name} ({advertised})", args.cluster);
     // Write this file last, since it marks the machine as a node.
     write_json(&dirs.node_file(), &addresses.to_node_file(args.cluster, name, true)).or_fail(what)?;
@@ -60,11 +60,11 @@ pub(super) fn init_cluster(common: &Common, args: InitArgs) -> Result<(), Failur
     print(&format!("homing join {advertised} {token}\n"))
 }
 
-pub(super) async fn join_cluster(common: &Common, args: JoinArgs) -> Result<(), Failure> {
+pub(super) async fn join_cluster(common: &CommonArgs, args: JoinArgs) -> Result<(), Failure> {
     let what = format!("cannot join the cluster at {}", args.addr);
     require_no_membership(common, &what)?;
     let token = token::read_join_token(args.token, args.token_file.as_deref(), &what)?;
-    let token: JoinToken = token.parse().or_fail(&what).map_err(|failure| failure.next(TOKEN_HINT))?;
+    let token: JoinToken = token.parse().or_fail(&what).map_err(|failure| failure.with_advice(TOKEN_HINT))?;
     // Do all local checks before the single-use token is spent.
     let name = own_node_name(args.name, &what)?;
     let addrs = args.addr.resolve().map_err(|error| address_failure(&what, &error))?;
@@ -76,19 +76,19 @@ pub(super) async fn join_cluster(common: &Common, args: JoinArgs) -> Result<(), 
     let (joined, addr) =
         join_at_any_address(&addrs, &token, &name).await.map_err(|error| join_failure(&what, &error))?;
     let join_info = JoinInfo::parse(&joined.peers);
-    let addresses = addresses.match_ip_family(join_info.members.first().map(|member| member.addr));
+    let addresses = addresses.adopt_ip_family_of(join_info.members.first().map(|member| member.addr));
     let advertised = addresses.advertised();
-    joined.identity.save(&dirs.identity()).or_fail(&what)?;
+    joined.identity.save(&dirs.identity_dir()).or_fail(&what)?;
     let mut members = Members::default();
     // The node that replied lists itself first.
     let host = join_info.members.first().map(|member| member.id);
     let nodes = 1 + join_info.members.into_iter().filter(|member| members.upsert(member.clone())).count();
     host.into_iter().for_each(|id| members.add_alternative_addr(id, addr));
     members.save(&dirs.members_file()).or_fail(&what)?;
-    if join_info.server {
-        member::create_empty_log(&dirs.cluster_log()).or_fail(&what)?;
+    if join_info.is_raft_server {
+        member::create_empty_log(&dirs.raft_log_file()).or_fail(&what)?;
     }
-    let node = addresses.to_node_file(join_info.cluster, name, join_info.server);
+    let node = addresses.to_node_file(join_info.cluster, name, join_info.is_raft_server);
     write_json(&dirs.node_file(), &node).or_fail(&what)?;
 
     print_status(common, &format!("joined {} as {} ({advertised}); {nodes} nodes", node.cluster, node.name));
@@ -98,7 +98,7 @@ pub(super) async fn join_cluster(common: &Common, args: JoinArgs) -> Result<(), 
     Ok(())
 }
 
-pub(super) async fn leave_cluster(common: &Common, force: bool) -> Result<(), Failure> {
+pub(super) async fn leave_cluster(common: &CommonArgs, force: bool) -> Result<(), Failure> {
     let what = "cannot leave the cluster";
     let Some(NodeFile { name, cluster, .. }) = read_node_file(common)? else {
         return Err(Failure::new(ExitCode::NotFound, what, "this machine is in no cluster"));
@@ -106,7 +106,7 @@ pub(super) async fn leave_cluster(common: &Common, force: bool) -> Result<(), Fa
     if force {
         if connect(common).await.is_ok() {
             let failure = Failure::new(ExitCode::Refused, what, "its agent is still running");
-            return Err(failure.next("stop the agent first"));
+            return Err(failure.with_advice("stop the agent first"));
         }
         common.dirs().remove_node_files().or_fail(what)?;
         let next =
@@ -119,7 +119,7 @@ pub(super) async fn leave_cluster(common: &Common, force: bool) -> Result<(), Fa
     Ok(())
 }
 
-pub(super) async fn run_token_verb(common: &Common, verb: TokenVerb) -> Result<(), Failure> {
+pub(super) async fn run_token_verb(common: &CommonArgs, verb: TokenVerb) -> Result<(), Failure> {
     match verb {
         TokenVerb::Create { ttl, role } => {
             let request = Request::TokenCreate { ttl, server: role == TokenRole::Server };
@@ -143,19 +143,19 @@ pub(super) async fn run_token_verb(common: &Common, verb: TokenVerb) -> Result<(
     }
 }
 
-pub(super) async fn run_node_verb(common: &Common, verb: NodeVerb) -> Result<(), Failure> {
+pub(super) async fn run_node_verb(common: &CommonArgs, verb: NodeVerb) -> Result<(), Failure> {
     let NodeVerb::Revoke { name, now } = verb;
     request_revocation(common, &Request::NodeRevoke { name, now }).await
 }
 
-async fn request_revocation(common: &Common, request: &Request) -> Result<(), Failure> {
+async fn request_revocation(common: &CommonArgs, request: &Request) -> Result<(), Failure> {
     match request_agent(common, request).await? {
         Response::Revoked => Ok(()),
         other => Err(unexpected_reply(&other)),
     }
 }
 
-pub(super) async fn show_raft_status(common: &Common, json: bool) -> Result<(), Failure> {
+pub(super) async fn show_raft_status(common: &CommonArgs, json: bool) -> Result<(), Failure> {
     match request_agent(common, &Request::RaftStatus).await? {
         Response::RaftStatus(report) if json => print_json(&json!({ "v": 1, "raft": report })),
         Response::RaftStatus(report) => print(&raft_table(&report, use_colour(common.color))),
@@ -183,27 +183,29 @@ fn raft_table(report: &RaftReport, colourful: bool) -> table::RenderedTable {
 }
 
 /// Fails if this machine is already a node or has a node's keys. Otherwise, removes any other files of a former node.
-fn require_no_membership(common: &Common, what: &str) -> Result<(), Failure> {
+fn require_no_membership(common: &CommonArgs, what: &str) -> Result<(), Failure> {
     let dirs = common.dirs();
-    let state = dirs.state.display();
+    let state = dirs.state_dir.display();
     if let Some(node) = read_node_file(common)? {
         let why = format!("this machine is already node {} of cluster {}", node.name, node.cluster);
         let next = format!("use that cluster, or remove {state} to start over");
-        return Err(Failure::new(ExitCode::Failed, what, why).next(next));
+        return Err(Failure::new(ExitCode::Failed, what, why).with_advice(next));
     }
     // Never overwrite an existing CA key or Raft log without an explicit deletion.
-    if let Some(leftover) = [dirs.ca_dir(), dirs.cluster_log()].into_iter().find(|path| path.exists()) {
+    if let Some(leftover) = [dirs.ca_dir(), dirs.raft_log_file()].into_iter().find(|path| path.exists()) {
         let leftover = leftover.display();
         let why = format!("{leftover} exists, left by another cluster or by an unfinished `homing init`");
         let next = format!("if it is not needed any more: rm -r {state}");
-        return Err(Failure::new(ExitCode::Failed, what, why).next(next));
+        return Err(Failure::new(ExitCode::Failed, what, why).with_advice(next));
     }
     dirs.remove_node_files().or_fail(what)
 }
 
 fn own_node_name(given: Option<String>, what: &str) -> Result<String, Failure> {
     let name = given.map_or_else(default_node_name, Ok);
-    name.map_err(|why| Failure::new(ExitCode::Failed, what, why).next("choose another name with --name"))
+    name.map_err(|why| {
+        Failure::new(ExitCode::Failed, what, why).with_advice("choose another name with --name")
+    })
 }
 
 /// Tries to join at each address in turn, since not all addresses of a host name may be reachable. Also returns the
@@ -225,7 +227,7 @@ async fn join_at_any_address(
 
 /// Converts an error about a network address into a failure with advice. `what` names the operation that failed.
 pub(super) fn address_failure(what: &str, error: &AddressError) -> Failure {
-    Failure::from_error(ExitCode::Failed, what, error).next(error.advice())
+    Failure::from_error(ExitCode::Failed, what, error).with_advice(error.advice())
 }
 
 fn join_failure(what: &str, error: &JoinError) -> Failure {
@@ -259,7 +261,7 @@ fn join_failure(what: &str, error: &JoinError) -> Failure {
             (ExitCode::Failed, "check the agent's log on that node")
         }
     };
-    Failure::from_error(code, what, error).next(next)
+    Failure::from_error(code, what, error).with_advice(next)
 }
 
 const TOKEN_COLUMNS: &[Column] = &[("TOKEN", Align::Left), ("HOLDS FOR", Align::Right)];

@@ -13,56 +13,62 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::args::{Common, DevArgs};
+use super::args::{CommonArgs, DevArgs};
 use super::show::event_line;
 use super::table::{format_count, format_time_of_day};
 use super::{OrFail, block_on, print, top};
 use crate::dev::daemon::protocol::FromDaemon;
-use crate::dev::daemon_client::{DaemonClient, daemon_died};
+use crate::dev::daemon_client::{DaemonClient, daemon_died_failure};
 use crate::dev::demo::{self, Summary};
 use crate::dev::paths::{DevPaths, node_name};
 
-pub(super) fn run_dev_cluster(common: &Common, args: &DevArgs) -> Result<(), Failure> {
+pub(super) fn run_dev_cluster(common: &CommonArgs, args: &DevArgs) -> Result<(), Failure> {
     if !rustix::process::geteuid().is_root() {
         let why = "creating namespaces and network interfaces requires root";
-        return Err(Failure::new(ExitCode::NotAllowed, CREATE_FAILED, why).next("sudo homing dev"));
+        return Err(
+            Failure::new(ExitCode::NotAllowed, CREATE_NODES_ERROR, why).with_advice("sudo homing dev")
+        );
     }
     if args.demo && args.nodes < 2 {
         let why = "a single node has no destination to migrate to";
-        return Err(Failure::new(ExitCode::Usage, "cannot run the demo", why).next("use --nodes 2 or more"));
+        return Err(
+            Failure::new(ExitCode::Usage, "cannot run the demo", why).with_advice("use --nodes 2 or more")
+        );
     }
     let program = std::env::current_exe().or_fail("cannot find the homing program")?;
     // The local UTC offset can be read only while the process is single-threaded.
     let offset = UtcOffset::current_local_offset().unwrap_or(UtcOffset::UTC);
-    block_on(DevSession { common, args, paths: dev_paths(common), program, offset }.run())?
+    block_on(
+        DevSession { common, args, paths: dev_paths(common), homing_exe: program, utc_offset: offset }.run(),
+    )?
 }
 
 /// Returns the paths of the dev cluster that these options select.
-pub(super) fn dev_paths(common: &Common) -> DevPaths {
+pub(super) fn dev_paths(common: &CommonArgs) -> DevPaths {
     let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    DevPaths { run: absolute(&common.run_dir), socket: absolute(&common.agent_socket()) }
+    DevPaths { run_dir: absolute(&common.run_dir), first_agent_socket: absolute(&common.agent_socket()) }
 }
 
 /// One invocation of `homing dev`.
 struct DevSession<'a> {
-    common: &'a Common,
+    common: &'a CommonArgs,
     args: &'a DevArgs,
     paths: DevPaths,
-    program: PathBuf,
-    offset: UtcOffset,
+    homing_exe: PathBuf,
+    utc_offset: UtcOffset,
 }
 
 impl DevSession<'_> {
     async fn run(&self) -> Result<(), Failure> {
         let stop = stop_on_signals()?;
-        self.clean_up_previous().await?;
+        self.clean_up_killed_session().await?;
         let started = Instant::now();
         let balance = self.args.balance || self.args.demo;
-        let mut daemon = DaemonClient::start(&self.program, &self.paths, self.args.nodes, balance)?;
+        let mut daemon = DaemonClient::start(&self.homing_exe, &self.paths, self.args.nodes, balance)?;
         match daemon.recv().await {
             Some(FromDaemon::Ready) => print(&self.welcome_text(started.elapsed()))?,
             Some(FromDaemon::Failed(failure)) => return Err(failure),
-            _ => return Err(daemon_died(CREATE_FAILED)),
+            _ => return Err(daemon_died_failure(CREATE_NODES_ERROR)),
         }
         if let Some(limit) = self.args.limit.or(self.args.demo.then_some(demo::DEFAULT_DURATION)) {
             let stop = stop.clone();
@@ -78,7 +84,7 @@ impl DevSession<'_> {
                 // The dashboard owns the screen, so print these messages after it has closed.
                 true => deferred.push(message),
                 false => self.log(&message),
-            }) => return Err(daemon_died("the dev nodes have stopped unexpectedly")),
+            }) => return Err(daemon_died_failure("the dev nodes have stopped unexpectedly")),
         };
         deferred.iter().for_each(|message| self.log(message));
         let stopped = daemon.stop(|message| self.log(message)).await;
@@ -91,17 +97,18 @@ impl DevSession<'_> {
 
     /// Cleans up after a `homing dev` that was killed. Fails if an agent that `homing dev` did not start is using the
     /// socket.
-    async fn clean_up_previous(&self) -> Result<(), Failure> {
+    async fn clean_up_killed_session(&self) -> Result<(), Failure> {
         if let Some(daemon) = DaemonClient::take_over(&self.paths).await? {
             self.log(
                 "a previous `homing dev` was killed; bringing its processes home and stopping its nodes",
             );
             return daemon.stop(|message| self.log(message)).await;
         }
-        if !self.paths.root().exists() && Client::connect(&self.paths.socket).await.is_ok() {
-            let why = format!("an agent is already running at {}", self.paths.socket.display());
+        if !self.paths.cluster_dir().exists() && Client::connect(&self.paths.first_agent_socket).await.is_ok()
+        {
+            let why = format!("an agent is already running at {}", self.paths.first_agent_socket.display());
             let next = "use that cluster, stop its agent, or choose another directory with --run-dir";
-            return Err(Failure::new(ExitCode::Failed, CREATE_FAILED, why).next(next));
+            return Err(Failure::new(ExitCode::Failed, CREATE_NODES_ERROR, why).with_advice(next));
         }
         Ok(())
     }
@@ -121,7 +128,7 @@ impl DevSession<'_> {
         };
         let demo = async {
             let result =
-                demo::run(&self.program, &self.paths, self.args.nodes, stop.subscribe(), report).await;
+                demo::run(&self.homing_exe, &self.paths, self.args.nodes, stop.subscribe(), report).await;
             stop.send_replace(true);
             result
         };
@@ -135,7 +142,7 @@ impl DevSession<'_> {
     }
 
     async fn show_dashboard(&self, stop: &watch::Sender<bool>) -> Result<(), Failure> {
-        let (common, offset, mut stopped) = (self.common.clone(), self.offset, stop.subscribe());
+        let (common, offset, mut stopped) = (self.common.clone(), self.utc_offset, stop.subscribe());
         let task = tokio::task::spawn_blocking(move || {
             top::show_dashboard(&common, offset, async move {
                 // A dropped sender also means stop.
@@ -148,7 +155,7 @@ impl DevSession<'_> {
     }
 
     fn print_summary(&self, summary: &Summary) {
-        let Summary { output, primes, below, results, moves } = summary;
+        let Summary { output, primes, searched_below: below, results, moves } = summary;
         self.log("the workers have finished with this output:");
         // As in `log`, a closed standard output does not make the demo fail.
         let _ = print(&format!("{}\n", output.join("\n")));
@@ -164,11 +171,11 @@ impl DevSession<'_> {
         let mut after = 0;
         loop {
             // Keep going if the agent was killed: the daemon reports that, and migrated programs continue to run.
-            if let Ok(mut client) = Client::connect(&self.paths.socket).await {
+            if let Ok(mut client) = Client::connect(&self.paths.first_agent_socket).await {
                 match client.request(&Request::Events { after }, |_, _| {}).await {
                     Ok(Response::Events { events, next }) => {
                         after = next;
-                        events.iter().try_for_each(|event| print(&event_line(event, self.offset)))?;
+                        events.iter().try_for_each(|event| print(&event_line(event, self.utc_offset)))?;
                     }
                     Ok(other) => return Err(unexpected_reply(&other)),
                     Err(failure) => tracing::debug!("{failure}"),
@@ -184,9 +191,9 @@ impl DevSession<'_> {
     fn welcome_text(&self, took: Duration) -> String {
         let others: String = (2..=self.args.nodes).map(|number| format!(", {}", node_name(number))).collect();
         let homing = std::env::args().next().unwrap_or_else(|| "homing".into());
-        let socket = match self.paths.socket == Path::new(RUN_DIR).join("agent.sock") {
+        let socket = match self.paths.first_agent_socket == Path::new(RUN_DIR).join("agent.sock") {
             true => String::new(),
-            false => format!(" --socket {}", self.paths.socket.display()),
+            false => format!(" --socket {}", self.paths.first_agent_socket.display()),
         };
         format!(
             "{} nodes ready in {:.2} s: n1 (this machine){others}; from another terminal:\n\x20 {homing}{socket} run -- \
@@ -201,7 +208,7 @@ impl DevSession<'_> {
 
     fn log(&self, message: &str) {
         // Ignore a closed standard output: the nodes must still be shut down.
-        let time = format_time_of_day(OffsetDateTime::now_utc(), self.offset);
+        let time = format_time_of_day(OffsetDateTime::now_utc(), self.utc_offset);
         let _ = print(&format!("{time}  {message}\n"));
     }
 }
@@ -228,5 +235,5 @@ pub(super) fn stop_on_signals() -> Result<watch::Sender<bool>, Failure> {
     Ok(stop)
 }
 
-const CREATE_FAILED: &str = "cannot create nodes on this machine";
+const CREATE_NODES_ERROR: &str = "cannot create nodes on this machine";
 const EVENT_POLL_INTERVAL: Duration = Duration::from_millis(250);

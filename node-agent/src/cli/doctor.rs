@@ -3,20 +3,20 @@
 use std::time::Duration;
 
 use itertools::Itertools;
-use machine::config::{AGENT_PORT, WARDEN_PORTS};
+use machine::config::{AGENT_PORT, WARDEN_UDP_PORTS};
 use machine::exit::{ExitCode, Failure};
 use protocol::api::{ConnectivityReport, Request, Response};
 use tokio::time::timeout;
 
-use super::args::Common;
+use super::args::CommonArgs;
 use super::table::{self, Align, Column};
 use super::{block_on, connect, print, print_json, print_status, read_node_file, use_colour};
-use crate::doctor::{Check, Installation, State, connectivity_checks, run_checks};
+use crate::doctor::{Check, CheckStatus, Installation, connectivity_checks, run_checks};
 use crate::self_test;
 
-pub(super) fn run_doctor(common: &Common, json: bool) -> Result<(), Failure> {
+pub(super) fn run_doctor(common: &CommonArgs, json: bool) -> Result<(), Failure> {
     let mut installation = find_installation(common)?;
-    let connectivity = if installation.agent_runs { fetch_connectivity(common)? } else { None };
+    let connectivity = if installation.is_agent_running { fetch_connectivity(common)? } else { None };
     // No file records the agent's `--ports`.
     if let Some(ports) = connectivity.as_ref().and_then(|report| report.ports.parse().ok()) {
         installation.ports = ports;
@@ -38,7 +38,7 @@ pub(super) fn run_doctor(common: &Common, json: bool) -> Result<(), Failure> {
         print_status(common, &format_summary(&checks));
     }
     let failing =
-        checks.iter().filter(|check| check.state == State::Fail).map(describe_failure).collect_vec();
+        checks.iter().filter(|check| check.state == CheckStatus::Fail).map(describe_failure).collect_vec();
     if failing.is_empty() {
         return Ok(());
     }
@@ -48,24 +48,24 @@ pub(super) fn run_doctor(common: &Common, json: bool) -> Result<(), Failure> {
 
 /// Asks the agent to probe the connectivity to the other nodes. Returns `None` if the agent does not reply, as
 /// happens if its version lacks this request.
-fn fetch_connectivity(common: &Common) -> Result<Option<ConnectivityReport>, Failure> {
+fn fetch_connectivity(common: &CommonArgs) -> Result<Option<ConnectivityReport>, Failure> {
     block_on(async {
         let mut client = connect(common).await.ok()?;
-        let response = timeout(PROBE_TIMEOUT, client.request(&Request::Connectivity, |_, _| {})).await;
+        let response = timeout(CONNECTIVITY_TIMEOUT, client.request(&Request::Connectivity, |_, _| {})).await;
         if let Ok(Ok(Response::Connectivity(report))) = response { Some(report) } else { None }
     })
 }
 
 /// Counts the checks by their outcome, in a line such as `checks: 19 ok, 1 to note`.
 pub(super) fn format_summary(checks: &[Check]) -> String {
-    let count = |state: State| checks.iter().filter(|check| check.state == state).count();
-    let parts = [(State::Ok, "ok"), (State::Note, "to note"), (State::Fail, "failing")];
+    let count = |state: CheckStatus| checks.iter().filter(|check| check.state == state).count();
+    let parts = [(CheckStatus::Ok, "ok"), (CheckStatus::Note, "to note"), (CheckStatus::Fail, "failing")];
     let parts = parts.into_iter().map(|(state, label)| (count(state), label)).filter(|(count, _)| *count > 0);
     format!("checks: {}", parts.map(|(count, label)| format!("{count} {label}")).join(", "))
 }
 
 /// Returns the directories and addresses of this machine's node, or the defaults if it is not a node yet.
-pub(super) fn find_installation(common: &Common) -> Result<Installation, Failure> {
+pub(super) fn find_installation(common: &CommonArgs) -> Result<Installation, Failure> {
     let node = match read_node_file(common) {
         // Only root can read the node file, and the checks report that.
         Err(_) if !rustix::process::geteuid().is_root() => None,
@@ -76,8 +76,8 @@ pub(super) fn find_installation(common: &Common) -> Result<Installation, Failure
         dirs: common.dirs(),
         ip: node.as_ref().map(|node| node.listen.ip()),
         agent_port: node.as_ref().map_or(AGENT_PORT, |node| node.listen.port()),
-        ports: WARDEN_PORTS.parse().expect("the default UDP port range is valid"),
-        agent_runs,
+        ports: WARDEN_UDP_PORTS.parse().expect("the default UDP port range is valid"),
+        is_agent_running: agent_runs,
     })
 }
 
@@ -87,6 +87,6 @@ fn describe_failure(check: &Check) -> String {
 }
 
 /// Timeout for the connectivity probe. An agent that lacks this request never replies.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+const CONNECTIVITY_TIMEOUT: Duration = Duration::from_secs(10);
 
 const CHECK_COLUMNS: &[Column] = &[("CHECK", Align::Left), ("STATE", Align::Left), ("SEEN", Align::Left)];

@@ -5,16 +5,16 @@ use std::time::{Duration, Instant};
 use machine::exit::{ExitCode, Failure};
 use protocol::api::client::unexpected_reply;
 use protocol::api::{MoveRequest, Request, Response, Target};
-use protocol::view::{Closed, NodeState, Process, View};
+use protocol::view::{ClosedReason, NodeState, Process, View};
 
-use super::args::Common;
-use super::values::Memory;
-use super::{connect, fetch_view, print, print_status, request_agent, request_and_confirm, show};
+use super::args::CommonArgs;
+use super::values::MemorySize;
+use super::{connect, fetch_view, print, print_status, request_agent, request_and_print, show};
 
-pub(super) async fn drain_node(common: &Common, name: &str, no_wait: bool) -> Result<(), Failure> {
+pub(super) async fn drain_node(common: &CommonArgs, name: &str, no_wait: bool) -> Result<(), Failure> {
     let effect = "it accepts no new guest processes, and the current ones are leaving";
     let request = Request::Drain { node: name.to_owned(), drains: true };
-    request_and_confirm(common, &request, &format!("{name} is draining: {effect}")).await?;
+    request_and_print(common, &request, &format!("{name} is draining: {effect}")).await?;
     if no_wait {
         return Ok(());
     }
@@ -26,7 +26,7 @@ pub(super) async fn drain_node(common: &Common, name: &str, no_wait: bool) -> Re
             let what = format!("cannot determine whether {name} is empty");
             return Err(Failure::new(ExitCode::NotFound, what, "the node has left the cluster"));
         };
-        let is_drained = (node.state == NodeState::Ok).then_some(node.closed == Some(Closed::Drained));
+        let is_drained = (node.state == NodeState::Ok).then_some(node.closed == Some(ClosedReason::Drained));
         // A node that is not reporting cannot confirm the drain, so rely on the reports of the homes alone.
         let is_confirmed = is_drained.unwrap_or(node.state != NodeState::Suspect);
         was_drained |= is_drained == Some(true);
@@ -40,39 +40,41 @@ pub(super) async fn drain_node(common: &Common, name: &str, no_wait: bool) -> Re
             drained_message(&view, name).lines().for_each(|line| print_status(common, line));
             return Ok(());
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
     }
 }
 
-pub(super) async fn undrain_node(common: &Common, node: &str) -> Result<(), Failure> {
+pub(super) async fn undrain_node(common: &CommonArgs, node: &str) -> Result<(), Failure> {
     let request = Request::Drain { node: node.to_owned(), drains: false };
-    request_and_confirm(common, &request, &format!("{node} accepts programs again")).await
+    request_and_print(common, &request, &format!("{node} accepts programs again")).await
 }
 
-pub(super) async fn evict_guests(common: &Common) -> Result<(), Failure> {
+pub(super) async fn evict_guests(common: &CommonArgs) -> Result<(), Failure> {
     let message = "evicting the guest processes; they get almost no CPU time until they have left";
-    request_and_confirm(common, &Request::Reclaim, message).await
+    request_and_print(common, &Request::Reclaim, message).await
 }
 
-pub(super) async fn set_guests_blocked(common: &Common, blocks: bool) -> Result<(), Failure> {
+pub(super) async fn set_guests_blocked(common: &CommonArgs, blocks: bool) -> Result<(), Failure> {
     let accepts =
         if blocks { "no new guest processes; the current ones stay" } else { "guest processes again" };
-    request_and_confirm(common, &Request::Block { blocks }, &format!("this node accepts {accepts}")).await
+    request_and_print(common, &Request::Block { blocks }, &format!("this node accepts {accepts}")).await
 }
 
-pub(super) async fn print_best_node(common: &Common, memory: Option<Memory>) -> Result<(), Failure> {
-    let memory_bytes = memory.map(|memory| memory.in_bytes(common));
+pub(super) async fn print_best_node(common: &CommonArgs, memory: Option<MemorySize>) -> Result<(), Failure> {
+    let memory_bytes = memory.map(|memory| memory.bytes_with_warning(common));
     let response = request_agent(common, &Request::BestNodes { memory_bytes }).await?;
     let Response::BestNodes { nodes } = response else { return Err(unexpected_reply(&response)) };
     let Some(node) = nodes.first() else {
         let why = "no node has capacity for the program";
-        return Err(Failure::new(ExitCode::Refused, "cannot recommend a node", why).next("homing nodes"));
+        return Err(
+            Failure::new(ExitCode::Refused, "cannot recommend a node", why).with_advice("homing nodes")
+        );
     };
     print(&format!("{node}\n"))
 }
 
 /// Migrates this node's processes home one at a time, and reports the first failure only after trying them all.
-pub(super) async fn bring_all_home(common: &Common) -> Result<(), Failure> {
+pub(super) async fn bring_all_home(common: &CommonArgs) -> Result<(), Failure> {
     let mut client = connect(common).await?;
     let view = show::request_view(&mut client, false).await?;
     let mut result = Ok(());
@@ -116,7 +118,7 @@ fn drained_message(view: &View, node: &str) -> String {
     format!("{node} has no guest processes left; these programs have their home there and end with it:{list}")
 }
 
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns how old a node's status report in the view can be, given that each node sends it to 24 others per second. A
 /// restarted agent has also found its wardens within this time.

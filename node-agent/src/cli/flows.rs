@@ -12,11 +12,11 @@ use protocol::api::{Connection, Request, Response};
 use protocol::view::{Conversation, ConversationEnd, Process};
 use serde_json::json;
 
-use super::args::Common;
+use super::args::CommonArgs;
 use super::table::{self, Align, Column, format_bytes};
 use super::{connect, print, print_json, show, use_colour};
 
-pub(super) async fn list_flows(common: &Common, is_json: bool) -> Result<(), Failure> {
+pub(super) async fn list_flows(common: &CommonArgs, is_json: bool) -> Result<(), Failure> {
     let mut meter = FlowMeter::default();
     meter.sample(common).await?;
     tokio::time::sleep(SAMPLE_INTERVAL).await;
@@ -39,13 +39,13 @@ pub(super) async fn list_flows(common: &Common, is_json: bool) -> Result<(), Fai
 pub(super) struct FlowMeter {
     /// The byte count of each connection and when it was sampled, keyed by the connection's home and the inodes of its
     /// two ends.
-    last_counters: HashMap<(String, [u64; 2]), (u64, Instant)>,
+    last_byte_counts: HashMap<(String, [u64; 2]), (u64, Instant)>,
 }
 
 impl FlowMeter {
     /// Returns the current data flows between programs, sorted by rate, highest first, and then by whether they cross
     /// nodes.
-    pub(super) async fn sample(&mut self, common: &Common) -> Result<Vec<Conversation>, Failure> {
+    pub(super) async fn sample(&mut self, common: &CommonArgs) -> Result<Vec<Conversation>, Failure> {
         let mut agent = connect(common).await?;
         let processes = show::request_view(&mut agent, false).await?.processes;
         let response = agent.request(&Request::Connections, |_, _| {}).await?;
@@ -53,7 +53,7 @@ impl FlowMeter {
             return Err(unexpected_reply(&response));
         };
         // An error means that the relay has just exited, so there are no port connections.
-        let ports = control::list(&common.dirs().ports()).await.unwrap_or_default();
+        let ports = control::list(&common.dirs().ports_root()).await.unwrap_or_default();
         for port in ports.into_iter().filter_map(port_connections).flatten() {
             connections
                 .retain(|other| other.to.home != port.to.home || !other.inodes.contains(&port.inodes[0]));
@@ -64,7 +64,7 @@ impl FlowMeter {
             Ok(Response::OffloadedEnds(offloaded)) => offloaded,
             _ => Vec::new(),
         };
-        let mut flows = self.sum_connections(connections, &processes, &offloaded);
+        let mut flows = self.group_into_flows(connections, &processes, &offloaded);
         let away = processes.iter().filter(|process| process.at != process.home);
         flows.extend(away.filter(|process| process.calls_per_s > 0.0).map(forwarded_calls_flow));
         let rate = |conversation: &Conversation| conversation.bytes_per_s.unwrap_or(0.0);
@@ -76,13 +76,13 @@ impl FlowMeter {
 
     /// Sums the connections between the same two programs into one flow each. `offloaded` lists, for each home, the
     /// inodes of its direct channels.
-    fn sum_connections(
+    fn group_into_flows(
         &mut self,
         connections: Vec<Connection>,
         processes: &[Process],
         offloaded: &[(String, Vec<u64>)],
     ) -> Vec<Conversation> {
-        let (before, now) = (std::mem::take(&mut self.last_counters), Instant::now());
+        let (before, now) = (std::mem::take(&mut self.last_byte_counts), Instant::now());
         let mut flows = BTreeMap::new();
         for Connection { mut from, mut to, by, inodes, bytes } in connections {
             for end in [&mut from, &mut to] {
@@ -95,7 +95,7 @@ impl FlowMeter {
             let rate = bytes.zip(before.get(&key)).map(|(bytes, (previous_bytes, at))| {
                 bytes.saturating_sub(*previous_bytes) as f32 / (now - *at).as_secs_f32()
             });
-            self.last_counters.extend(bytes.map(|bytes| (key, (bytes, now))));
+            self.last_byte_counts.extend(bytes.map(|bytes| (key, (bytes, now))));
             let crosses_nodes =
                 from.at != to.at || !is_direct && (from.home != from.at || to.home != from.at);
             let flow_key = (from.clone(), to.clone(), by.clone(), is_direct);

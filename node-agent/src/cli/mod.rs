@@ -19,9 +19,9 @@ use wardens::Side;
 use crate::agent::{self, AgentError};
 use crate::dev::{daemon, init};
 use crate::failure::OrFail;
-use crate::mover::place::Reserve;
+use crate::mover::place::GuestRestrictions;
 use crate::{hardening, self_test, service};
-use args::{AgentArgs, CaVerb, Cli, Common, RaftVerb, Verb};
+use args::{AgentArgs, CaVerb, Cli, CommonArgs, RaftVerb, Verb};
 use output::{print, print_json, print_status, print_table, start_logging, use_colour};
 use table::format_duration;
 use warden_args::WardenSide;
@@ -62,7 +62,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> process::ExitCode {
 
 /// Runs a verb and returns the exit status. That is a number because it may be a job's, which `ExitCode` cannot
 /// represent.
-fn dispatch_verb(common: &Common, verb: Verb) -> Result<u8, Failure> {
+fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
     let result = match verb {
         Verb::Init(args) => cluster::init_cluster(common, args),
         Verb::Join(args) => run_verb(common, cluster::join_cluster(common, args)),
@@ -112,8 +112,8 @@ fn dispatch_verb(common: &Common, verb: Verb) -> Result<u8, Failure> {
         Verb::Ca(CaVerb::Show(args)) => run_verb(common, ca::show_ca(common, args.json)),
         Verb::Ca(CaVerb::Rotate { no_wait }) => run_verb(common, ca::rotate_ca(common, no_wait)),
         Verb::Raft(RaftVerb::Status(args)) => run_verb(common, cluster::show_raft_status(common, args.json)),
-        Verb::Port(verb) => port::port(common, verb),
-        Verb::Relay { settings } => port::relay(&settings),
+        Verb::Port(verb) => port::run_port_verb(common, verb),
+        Verb::Relay { settings } => port::run_relay(&settings),
         Verb::PortWorker => ports::worker::main().or_fail("the relay's port worker failed"),
         Verb::Warden(side) => run_warden(side),
         Verb::EndWaits { waits } => migration::back::timeouts::enforce_deadlines(&waits)
@@ -130,8 +130,8 @@ fn dispatch_verb(common: &Common, verb: Verb) -> Result<u8, Failure> {
     result.map(|()| ExitCode::Done as u8)
 }
 
-fn run_agent(common: &Common, args: AgentArgs) -> Result<(), Failure> {
-    hardening::close_inherited().or_fail("the agent cannot close inherited descriptors")?;
+fn run_agent(common: &CommonArgs, args: AgentArgs) -> Result<(), Failure> {
+    hardening::close_inherited_fds().or_fail("the agent cannot close inherited descriptors")?;
     start_logging(common.verbose, common.quiet);
     priority::raise();
     hardening::harden_agent().or_fail("the agent cannot protect its memory by becoming non-dumpable")?;
@@ -146,37 +146,37 @@ fn run_agent(common: &Common, args: AgentArgs) -> Result<(), Failure> {
     let options = agent::Options {
         dirs: common.dirs(),
         socket: common.agent_socket(),
-        listen: args.listen,
-        announce: args.announce,
-        ports: args.ports,
+        listen_addr: args.listen,
+        advertised_addr: args.announce,
+        udp_ports: args.ports,
         allow_root: args.allow_root,
-        port_users: args.port_users,
+        trusted_port_users: args.port_users,
         lease_s: args.lease,
-        reserve: Reserve {
-            cpu_flags: args.without_cpu,
-            guest_memory_bytes: args.guest_memory.map(|memory| memory.in_bytes(common)),
+        withheld_resources: GuestRestrictions {
+            hidden_cpu_flags: args.without_cpu,
+            memory_limit_bytes: args.guest_memory.map(|memory| memory.bytes_with_warning(common)),
         },
         balancing: agent::BalancingOptions {
             enabled: !args.no_balance,
             cores: args.cpus,
-            speed: args.speed,
+            cpu_speed: args.speed,
             shares_machine: args.part,
-            owners: args.owner,
+            owner_uids: args.owner,
         },
-        versions: args.speak_version.map_or_else(Versions::for_agents, Versions::with_newest),
-        program,
+        protocol_versions: args.speak_version.map_or_else(Versions::for_agents, Versions::as_of_version),
+        homing_exe: program,
     };
     block_on(agent::serve(options))?.map_err(|error| {
         let next = match &error {
-            AgentError::NoNode { .. } => "create a cluster with `homing init`, or join one with `homing join`",
+            AgentError::NotInCluster { .. } => "create a cluster with `homing init`, or join one with `homing join`",
             AgentError::AlreadyRunning { .. } => "use the running agent, or stop it first",
             AgentError::ClonedDisk { .. } => agent::CLONE_FIX_HINT,
-            AgentError::Listen { .. } => {
+            AgentError::UdpListen { .. } => {
                 "check what is using the UDP port: homing doctor. If this machine's address has changed: homing agent --listen IP"
             }
             _ => "run `homing doctor`",
         };
-        Failure::from_error(ExitCode::Failed, "the agent cannot run", &error).next(next)
+        Failure::from_error(ExitCode::Failed, "the agent cannot run", &error).with_advice(next)
     })
 }
 
@@ -190,25 +190,26 @@ fn run_warden(side: WardenSide) -> Result<(), Failure> {
     start_logging(false, true);
     rustix::process::setsid().or_fail(&what)?;
     hardening::harden_warden().or_fail(&what)?;
-    let _cgroup_guard = cgroup::leave_agent_cgroup(settings.control.parent().unwrap_or(Path::new("/")));
+    let _cgroup_guard =
+        cgroup::leave_agent_cgroup(settings.control_socket.parent().unwrap_or(Path::new("/")));
     wardens::run(side, settings).or_fail(what)
 }
 
 /// Runs a verb until it completes or `--timeout` expires.
-fn run_verb<T>(common: &Common, verb: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+fn run_verb<T>(common: &CommonArgs, verb: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     block_on(async {
         let Some(limit) = common.timeout else { return verb.await };
         tokio::time::timeout(limit, verb).await.unwrap_or_else(|_| {
             let why = format!("--timeout of {} has expired", format_duration(limit));
             let failure = Failure::new(ExitCode::UnderWay, "the operation is still under way", why);
-            Err(failure.next("the operation may continue; check with: homing ps, homing events"))
+            Err(failure.with_advice("the operation may continue; check with: homing ps, homing events"))
         })
     })?
 }
 
 /// Runs a verb that prints something: once, or with an `interval` repeatedly until `--timeout` expires.
 fn run_or_repeat_verb(
-    common: &Common,
+    common: &CommonArgs,
     interval: Option<Duration>,
     mut verb: impl AsyncFnMut() -> Result<(), Failure>,
 ) -> Result<(), Failure> {
@@ -226,26 +227,30 @@ fn run_or_repeat_verb(
 /// Runs a future to completion on a new single-threaded runtime.
 fn block_on<F: Future>(future: F) -> Result<F::Output, Failure> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = runtime.enable_all().max_blocking_threads(DISK_THREADS_MAX).build();
+    let runtime = runtime.enable_all().max_blocking_threads(BLOCKING_THREADS_MAX).build();
     Ok(runtime.or_fail("cannot start the event loop")?.block_on(future))
 }
 
 /// Maximum number of threads for blocking disk I/O. An agent may have hundreds of task records to read, but its cgroup
 /// may limit the number of threads, which the jobs need.
-const DISK_THREADS_MAX: usize = 16;
+const BLOCKING_THREADS_MAX: usize = 16;
 
 /// Connects to the agent of this node.
-async fn connect(common: &Common) -> Result<Client, Failure> {
+async fn connect(common: &CommonArgs) -> Result<Client, Failure> {
     Client::connect(&common.agent_socket()).await
 }
 
 /// Sends one request to the agent, on a new connection.
-async fn request_agent(common: &Common, request: &Request) -> Result<Response, Failure> {
+async fn request_agent(common: &CommonArgs, request: &Request) -> Result<Response, Failure> {
     connect(common).await?.request(request, |_, _| {}).await
 }
 
 /// Sends a request whose only valid reply is `Ack`, and then prints `confirmation` for the user.
-async fn request_and_confirm(common: &Common, request: &Request, confirmation: &str) -> Result<(), Failure> {
+async fn request_and_print(
+    common: &CommonArgs,
+    request: &Request,
+    confirmation: &str,
+) -> Result<(), Failure> {
     let response = request_agent(common, request).await?;
     let Response::Ack = response else { return Err(unexpected_reply(&response)) };
     print_status(common, confirmation);
@@ -253,12 +258,12 @@ async fn request_and_confirm(common: &Common, request: &Request, confirmation: &
 }
 
 /// Fetches the nodes and managed processes of the cluster, on a new connection.
-async fn fetch_view(common: &Common) -> Result<View, Failure> {
+async fn fetch_view(common: &CommonArgs) -> Result<View, Failure> {
     show::request_view(&mut connect(common).await?, false).await
 }
 
 /// Reads the node's configuration file. Returns `None` if this machine is not a node.
-fn read_node_file(common: &Common) -> Result<Option<NodeFile>, Failure> {
+fn read_node_file(common: &CommonArgs) -> Result<Option<NodeFile>, Failure> {
     read_json(&common.dirs().node_file()).or_fail("cannot read this node's configuration")
 }
 

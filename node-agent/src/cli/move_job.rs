@@ -9,12 +9,12 @@ use protocol::api::{MoveRequest, Request, Target};
 use protocol::view::{Process, ProcessState, View};
 use tokio::time::sleep;
 
-use super::args::{Common, MoveArgs};
+use super::args::{CommonArgs, MoveArgs};
 use super::movement::migrate_one;
 use super::{connect, jobs, show, values};
 
 /// Migrates as many of the job's processes as possible, and returns the first failure.
-pub(super) async fn migrate_job(common: &Common, args: &MoveArgs) -> Result<(), Failure> {
+pub(super) async fn migrate_job(common: &CommonArgs, args: &MoveArgs) -> Result<(), Failure> {
     let mut client = connect(common).await?;
     let Ok(job) = values::parse_job(&args.what);
     let tasks = jobs::running_tasks_with_home_here(common, &mut client, &job).await?;
@@ -26,7 +26,7 @@ pub(super) async fn migrate_job(common: &Common, args: &MoveArgs) -> Result<(), 
             handled.insert(pid);
             // Request the migration even for a descendant that is already at the target, because that pins it.
             let is_there = is_at_target(&mut client, pid, args).await? && pass > 1;
-            let common = Common { quiet: common.quiet || is_there, ..common.clone() };
+            let common = CommonArgs { quiet: common.quiet || is_there, ..common.clone() };
             let moved = migrate_one(&common, &mut client, pid, args).await;
             if moved.is_err() && !is_there && (pass == 1 || !has_ended(&mut client, pid).await) {
                 result = result.and(moved);

@@ -5,28 +5,28 @@ use std::time::Duration;
 
 use machine::exit::{ExitCode, Failure};
 use protocol::api::client::{Client, unexpected_reply};
-use protocol::api::{Gain, MoveRequest, Plan, Reason, Request, Response, Target, WhyReport};
+use protocol::api::{Gain, MoveRequest, Plan, RefusalReason, Request, Response, Target, WhyReport};
 use protocol::control::MoveReport;
 use tui::escape;
 
-use super::args::{Common, MoveArgs, WhyArgs};
+use super::args::{CommonArgs, MoveArgs, WhyArgs};
 use super::table::{format_bytes, format_count, format_duration};
 use super::{OrFail, connect, move_job, print, print_json, print_status, request_agent};
 
-pub(super) async fn migrate(common: &Common, args: &MoveArgs) -> Result<(), Failure> {
+pub(super) async fn migrate(common: &CommonArgs, args: &MoveArgs) -> Result<(), Failure> {
     if args.job {
         return move_job::migrate_job(common, args).await;
     }
     let pid = args.what.parse().map_err(|_| {
         let what = format!("cannot move {}", args.what);
         let failure = Failure::new(ExitCode::Usage, what, "the argument is not a PID");
-        failure.next("find the PID with `homing ps`, or use -j for a submitted job")
+        failure.with_advice("find the PID with `homing ps`, or use -j for a submitted job")
     })?;
     migrate_one(common, &mut connect(common).await?, pid, args).await
 }
 
 pub(super) async fn migrate_one(
-    common: &Common,
+    common: &CommonArgs,
     client: &mut Client,
     pid: u32,
     args: &MoveArgs,
@@ -57,7 +57,7 @@ pub(super) async fn migrate_one(
     Ok(())
 }
 
-pub(super) async fn set_pinned(common: &Common, pid: u32, pinned: bool) -> Result<(), Failure> {
+pub(super) async fn set_pinned(common: &CommonArgs, pid: u32, pinned: bool) -> Result<(), Failure> {
     let response = request_agent(common, &Request::Pin { pid, pinned }).await?;
     let Response::Pinned { at } = response else { return Err(unexpected_reply(&response)) };
     match pinned {
@@ -67,7 +67,7 @@ pub(super) async fn set_pinned(common: &Common, pid: u32, pinned: bool) -> Resul
     Ok(())
 }
 
-pub(super) async fn explain_placement(common: &Common, args: &WhyArgs) -> Result<(), Failure> {
+pub(super) async fn explain_placement(common: &CommonArgs, args: &WhyArgs) -> Result<(), Failure> {
     let request = Request::Why { pid: args.pid, node: args.node.clone() };
     match request_agent(common, &request).await? {
         Response::Why(report) if args.json => {
@@ -114,7 +114,7 @@ pub(super) fn format_why_report(report: &WhyReport) -> String {
     text
 }
 
-fn reason_line(reason: &Reason) -> String {
+fn reason_line(reason: &RefusalReason) -> String {
     let text = escape::line(&reason.text);
     reason.fix.as_ref().map(|fix| format!("{text}; fix: {}", escape::line(fix))).unwrap_or(text)
 }
@@ -143,7 +143,7 @@ mod tests {
     use transport::Epoch;
 
     use super::*;
-    use protocol::api::NodeVerdict;
+    use protocol::api::NodeEligibility;
 
     #[test]
     fn move_report_is_one_line() {
@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn why_names_node_reason_and_fix() {
-        let reason = |text: &str, fix: &str| Reason { text: text.into(), fix: Some(fix.into()) };
+        let reason = |text: &str, fix: &str| RefusalReason { text: text.into(), fix: Some(fix.into()) };
         let gain = Gain { saves_s: -1.25, needed_s: 0.55 };
         let mut report = WhyReport {
             pid: 71,
@@ -171,8 +171,8 @@ mod tests {
             holds: vec![],
             pinned: true,
             nodes: vec![
-                NodeVerdict { node: "bravo".into(), reasons: vec![], gain: Some(gain) },
-                NodeVerdict {
+                NodeEligibility { node: "bravo".into(), reasons: vec![], gain: Some(gain) },
+                NodeEligibility {
                     node: "charlie".into(),
                     reasons: vec![reason("too little memory", "free some")],
                     gain: None,

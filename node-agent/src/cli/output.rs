@@ -14,7 +14,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 use tui::escape;
 
 use super::OrFail;
-use super::args::{Color, Common};
+use super::args::{Color, CommonArgs};
 
 /// Text that [`print()`] can write to a terminal safely, because its control characters are escaped.
 pub(super) trait Printable {
@@ -25,7 +25,7 @@ pub(super) trait Printable {
 /// Newlines in a string are printed as they are, so any part of it that a user controls needs [`escape::line`] first.
 impl Printable for String {
     fn escaped(&self) -> String {
-        escape::lines(self)
+        escape::multi_line(self)
     }
 }
 
@@ -42,7 +42,11 @@ pub(super) fn print_bytes(bytes: &[u8]) -> Result<(), Failure> {
 }
 
 /// Prints a table. With `--watch`, it replaces the previous one on the screen.
-pub(super) fn print_table(common: &Common, is_watched: bool, table: &impl Printable) -> Result<(), Failure> {
+pub(super) fn print_table(
+    common: &CommonArgs,
+    is_watched: bool,
+    table: &impl Printable,
+) -> Result<(), Failure> {
     if is_watched && use_colour(common.color) {
         // Move the cursor to the top left and clear the screen.
         print_bytes(b"\x1b[H\x1b[J")?;
@@ -56,7 +60,7 @@ pub(super) fn print_json(value: &impl serde::Serialize) -> Result<(), Failure> {
 }
 
 /// Prints one line to standard error, unless `--quiet` is given.
-pub(super) fn print_status(common: &Common, line: &str) {
+pub(super) fn print_status(common: &CommonArgs, line: &str) {
     if !common.quiet {
         // There is no way to report a failure to write to standard error.
         let _ = writeln!(std::io::stderr(), "{}", escape::line(line));
@@ -64,7 +68,7 @@ pub(super) fn print_status(common: &Common, line: &str) {
 }
 
 /// Prints a failure that does not end the command, unless `--quiet` is given.
-pub(super) fn warn(common: &Common, failure: &Failure) {
+pub(super) fn warn(common: &CommonArgs, failure: &Failure) {
     if !common.quiet {
         print_failure(failure);
     }
@@ -107,7 +111,7 @@ pub(super) fn start_logging(verbose: bool, quiet: bool) {
     let env_filter = std::env::var("HOMING_LOG").ok().and_then(|text| text.parse::<Targets>().ok());
     let filter = env_filter.or_else(|| level.parse().ok()).unwrap_or_default();
     let lines = tracing_subscriber::fmt::layer()
-        .fmt_fields(EscapedFields)
+        .fmt_fields(EscapingLogFormatter)
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal())
         .with_target(false)
@@ -117,9 +121,9 @@ pub(super) fn start_logging(verbose: bool, quiet: bool) {
 }
 
 /// Formats the message and the fields of a log entry as one escaped line.
-struct EscapedFields;
+struct EscapingLogFormatter;
 
-impl<'writer> FormatFields<'writer> for EscapedFields {
+impl<'writer> FormatFields<'writer> for EscapingLogFormatter {
     fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> fmt::Result {
         let mut text = String::new();
         DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;

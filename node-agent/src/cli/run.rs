@@ -10,18 +10,21 @@ use protocol::api::client::{Client, unexpected_reply};
 use protocol::api::jobs::JobRequest;
 use protocol::api::{Request, Response};
 
-use super::args::{Common, RunArgs};
+use super::args::{CommonArgs, RunArgs};
 use super::output::warn;
 
 /// Registers this process with the agent, which then manages it and its descendants, and confines it if `--confine` is
 /// given.
-pub(super) async fn register_run(common: &Common, args: &RunArgs) -> Result<(), Failure> {
+pub(super) async fn register_run(common: &CommonArgs, args: &RunArgs) -> Result<(), Failure> {
     let mut client = super::connect(common).await?;
     let response = client.request(&Request::Register { alone: args.alone }, |_, _| {}).await?;
     let Response::Registered { mark, unmanaged } = response else { return Err(unexpected_reply(&response)) };
     if let Some(why) = unmanaged {
         let what = "the program starts, but its processes will not be load-balanced";
-        warn(common, &Failure::new(ExitCode::Done, what, why).next("list the managed processes: homing ps"));
+        warn(
+            common,
+            &Failure::new(ExitCode::Done, what, why).with_advice("list the managed processes: homing ps"),
+        );
     }
     // Without the mark, descendants are still found through their parents.
     let _ = mark.map(RunMark::mark_this_process);

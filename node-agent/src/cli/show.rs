@@ -12,7 +12,7 @@ use protocol::view::{
 use time::{OffsetDateTime, UtcOffset};
 use tui::escape;
 
-use super::args::{Common, PsArgs};
+use super::args::{CommonArgs, PsArgs};
 use super::process_tree::in_tree_order;
 use super::table::{self, Align, Column, format_bytes, format_count, format_duration, format_time_of_day};
 use super::{
@@ -20,7 +20,7 @@ use super::{
     use_colour,
 };
 
-pub(super) fn list_processes(common: &Common, args: &PsArgs) -> Result<(), Failure> {
+pub(super) fn list_processes(common: &CommonArgs, args: &PsArgs) -> Result<(), Failure> {
     run_or_repeat_verb(common, args.watch.then_some(WATCH_INTERVAL), async || {
         let view = request_view(&mut connect(common).await?, args.all).await?;
         if args.json {
@@ -32,7 +32,7 @@ pub(super) fn list_processes(common: &Common, args: &PsArgs) -> Result<(), Failu
     })
 }
 
-pub(super) async fn list_nodes(common: &Common, json: bool) -> Result<(), Failure> {
+pub(super) async fn list_nodes(common: &CommonArgs, json: bool) -> Result<(), Failure> {
     let view = fetch_view(common).await?;
     if json {
         return print_json(&view.as_json());
@@ -40,7 +40,7 @@ pub(super) async fn list_nodes(common: &Common, json: bool) -> Result<(), Failur
     print(&table::render(NODE_COLUMNS, view.nodes.iter().map(node_row), use_colour(common.color)))
 }
 
-pub(super) fn print_events(common: &Common, follow: bool, json: bool) -> Result<(), Failure> {
+pub(super) fn print_events(common: &CommonArgs, follow: bool, json: bool) -> Result<(), Failure> {
     let mut after = 0;
     run_or_repeat_verb(common, follow.then_some(FOLLOW_INTERVAL), async || {
         let response = request_agent(common, &Request::Events { after }).await?;

@@ -23,11 +23,11 @@ pub(super) fn run_testload(args: &TestloadArgs) -> Result<(), Failure> {
     let name = std::ffi::CString::new(TESTLOAD_COMM).unwrap_or_default();
     set_name(&name).or_fail("the test workload cannot set its process name")?;
     let mut memory = TestMemory::new(args.mem);
-    let mut block = vec![1; BLOCK_BYTES];
+    let mut block = vec![1; IO_BLOCK_BYTES];
     let file = create_scratch_file(&block).or_fail("the test workload cannot create its scratch file")?;
     let (started, mut changed, mut read, mut written) = (Instant::now(), 0, 0, 0);
     // The kernel restarts a process's CPU time at each node, so count the work here.
-    let (slice, mut computed) = (measure_slice_time(), Duration::ZERO);
+    let (slice, mut computed) = (measure_work_unit(), Duration::ZERO);
     loop {
         let elapsed = started.elapsed();
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
@@ -38,18 +38,18 @@ pub(super) fn run_testload(args: &TestloadArgs) -> Result<(), Failure> {
         }
         while written < due(args.write) {
             file.write_all_at(&block, 0).or_fail("the test workload cannot write to its scratch file")?;
-            written += BLOCK_BYTES as u64;
+            written += IO_BLOCK_BYTES as u64;
         }
         while read < due(args.read) {
             file.read_exact_at(&mut block, 0)
                 .or_fail("the test workload cannot read from its scratch file")?;
-            read += BLOCK_BYTES as u64;
+            read += IO_BLOCK_BYTES as u64;
         }
         if args.cpu.is_some_and(|cpu| computed >= cpu) || args.limit.is_some_and(|limit| elapsed >= limit) {
             break;
         }
         if args.cpu.is_some() {
-            burn_cpu_slice();
+            do_cpu_work_unit();
             computed += slice;
         } else {
             sleep(IDLE_SLEEP);
@@ -72,7 +72,7 @@ pub(super) fn run_testload(args: &TestloadArgs) -> Result<(), Failure> {
 struct TestMemory {
     words: Vec<u64>,
     /// How often each page has been changed.
-    changes: Vec<u32>,
+    page_write_counts: Vec<u32>,
     next_page_to_dirty: usize,
     next_page_to_check: usize,
 }
@@ -81,15 +81,15 @@ impl TestMemory {
     fn new(bytes: u64) -> TestMemory {
         let pages = usize::try_from(bytes).unwrap_or(usize::MAX).div_ceil(PAGE_BYTES);
         let words = (0..pages).flat_map(|page| [page_pattern(page, 0); WORDS_PER_PAGE]).collect();
-        TestMemory { words, changes: vec![0; pages], next_page_to_dirty: 0, next_page_to_check: 0 }
+        TestMemory { words, page_write_counts: vec![0; pages], next_page_to_dirty: 0, next_page_to_check: 0 }
     }
 
     fn page_count(&self) -> usize {
-        self.changes.len()
+        self.page_write_counts.len()
     }
 
     fn check_page(&self, page: usize) -> Result<(), Failure> {
-        let expected = page_pattern(page, self.changes[page]);
+        let expected = page_pattern(page, self.page_write_counts[page]);
         if self.words[page * WORDS_PER_PAGE..][..WORDS_PER_PAGE].iter().all(|word| *word == expected) {
             return Ok(());
         }
@@ -103,8 +103,9 @@ impl TestMemory {
             return Ok(());
         }
         self.check_page(page)?;
-        self.changes[page] = self.changes[page].wrapping_add(1);
-        self.words[page * WORDS_PER_PAGE..][..WORDS_PER_PAGE].fill(page_pattern(page, self.changes[page]));
+        self.page_write_counts[page] = self.page_write_counts[page].wrapping_add(1);
+        self.words[page * WORDS_PER_PAGE..][..WORDS_PER_PAGE]
+            .fill(page_pattern(page, self.page_write_counts[page]));
         self.next_page_to_dirty = (page + 1) % self.page_count();
         Ok(())
     }
@@ -131,23 +132,23 @@ fn create_scratch_file(content: &[u8]) -> io::Result<File> {
     Ok(file)
 }
 
-/// Measures the CPU time that one call of [`burn_cpu_slice`] takes on this machine.
-fn measure_slice_time() -> Duration {
+/// Measures the CPU time that one call of [`do_cpu_work_unit`] takes on this machine.
+fn measure_work_unit() -> Duration {
     let slice = |_| {
         let before = thread_cpu_time();
-        burn_cpu_slice();
+        do_cpu_work_unit();
         thread_cpu_time().saturating_sub(before)
     };
     // Use the median: other processes disturb some samples, and a migration invalidates one.
-    let mut slices: Vec<Duration> = (0..CALIBRATION_SLICES).map(slice).collect();
+    let mut slices: Vec<Duration> = (0..CPU_CALIBRATION_SAMPLES).map(slice).collect();
     slices.sort_unstable();
     slices[slices.len() / 2].max(Duration::from_micros(1))
 }
 
 /// Burns about a millisecond of CPU time.
-fn burn_cpu_slice() {
+fn do_cpu_work_unit() {
     let mut value = 1_u64;
-    for step in 0..STEPS_PER_SLICE {
+    for step in 0..STEPS_PER_WORK_UNIT {
         value = black_box(value.rotate_left(7) ^ step).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     }
     black_box(value);
@@ -158,12 +159,12 @@ const WORDS_PER_PAGE: usize = PAGE_BYTES / size_of::<u64>();
 const PAGES_PER_CHECK: usize = 16;
 
 /// Bytes that the test workload reads or writes in one system call.
-const BLOCK_BYTES: usize = 64 << 10;
+const IO_BLOCK_BYTES: usize = 64 << 10;
 
 /// Number of arithmetic steps that the test workload does between two reads of the clock.
-const STEPS_PER_SLICE: u64 = 500_000;
+const STEPS_PER_WORK_UNIT: u64 = 500_000;
 
-const CALIBRATION_SLICES: usize = 9;
+const CPU_CALIBRATION_SAMPLES: usize = 9;
 
 /// How long the test workload sleeps in each iteration if `--cpu` is not given.
 const IDLE_SLEEP: Duration = Duration::from_millis(5);
@@ -178,7 +179,7 @@ mod tests {
         for _ in 0..25 {
             memory.dirty_next_page().unwrap();
         }
-        assert_eq!((memory.changes[0], memory.changes[9]), (3, 2));
+        assert_eq!((memory.page_write_counts[0], memory.page_write_counts[9]), (3, 2));
         memory.check_next_pages().unwrap();
         memory.words[7 * WORDS_PER_PAGE + 3] ^= 1;
         assert!(memory.check_next_pages().unwrap_err().why[0].starts_with("page 7 of 10 "));

@@ -36,7 +36,7 @@ pub(super) fn read_join_token(
         .map_err(|error| Failure::new(ExitCode::Failed, what, format!("cannot read {from}: {error}")))?;
     // The input may be the whole printed `homing join` command, which ends with the token.
     line.split_whitespace().last().map(str::to_owned).ok_or_else(|| {
-        Failure::new(ExitCode::Usage, what, format!("{from} contains no token")).next(TOKEN_HINT)
+        Failure::new(ExitCode::Usage, what, format!("{from} contains no token")).with_advice(TOKEN_HINT)
     })
 }
 

@@ -15,13 +15,13 @@ use tokio::time::{interval, sleep, timeout};
 use tui::terminal::Terminal;
 use tui::{App, Event, Outcome, Request as DashboardCommand, Theme};
 
-use super::args::{Color, Common};
+use super::args::{Color, CommonArgs};
 use super::flows::FlowMeter;
 use super::movement::format_why_report;
 use super::show::request_view;
 use super::{OrFail, block_on, connect, fetch_view, request_agent};
 
-pub(super) fn run_top(common: &Common) -> Result<(), Failure> {
+pub(super) fn run_top(common: &CommonArgs) -> Result<(), Failure> {
     // The local UTC offset can be read only while the process is single-threaded.
     let offset = UtcOffset::current_local_offset().unwrap_or(UtcOffset::UTC);
     show_dashboard(common, offset, async {
@@ -34,7 +34,7 @@ pub(super) fn run_top(common: &Common) -> Result<(), Failure> {
 
 /// Shows the dashboard until the user quits or `stop` completes.
 pub(super) fn show_dashboard(
-    common: &Common,
+    common: &CommonArgs,
     offset: UtcOffset,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Failure> {
@@ -54,9 +54,9 @@ pub(super) fn show_dashboard(
     };
     let failed = |error: &dyn std::error::Error| {
         Failure::from_error(ExitCode::Failed, "cannot show the dashboard", error)
-            .next("run it in a terminal, or use `homing ps` and `homing nodes`, which need none")
+            .with_advice("run it in a terminal, or use `homing ps` and `homing nodes`, which need none")
     };
-    let terminal = Terminal::enter().map_err(|error| failed(&error))?;
+    let terminal = Terminal::enter_raw_mode().map_err(|error| failed(&error))?;
     let on_command = |command: DashboardCommand| {
         let (common, events, node) = (common.clone(), events.clone(), node.clone());
         std::thread::spawn(move || {
@@ -72,7 +72,7 @@ pub(super) fn show_dashboard(
 
 /// Sends the dashboard a snapshot of the cluster, or a connection error, every second until the dashboard or the
 /// process exits.
-fn feed_views(common: &Common, stop: impl Future<Output = ()>, events: &mpsc::Sender<Event>) {
+fn feed_views(common: &CommonArgs, stop: impl Future<Output = ()>, events: &mpsc::Sender<Event>) {
     let feeding = block_on(async {
         let mut stop = pin!(async {
             tokio::select! {
@@ -80,14 +80,14 @@ fn feed_views(common: &Common, stop: impl Future<Output = ()>, events: &mpsc::Se
                 () = feed_flows(common, events) => {}
             }
         });
-        let mut ticker = interval(VIEW_INTERVAL);
+        let mut ticker = interval(VIEW_REFRESH_INTERVAL);
         let mut client = None;
         loop {
             tokio::select! {
                 _ = ticker.tick() => {}
-                () = &mut stop => return drop(events.send(Event::Stop)),
+                () = &mut stop => return drop(events.send(Event::Exit)),
             }
-            let fetched = timeout(VIEW_TIMEOUT, async {
+            let fetched = timeout(VIEW_FETCH_TIMEOUT, async {
                 let connected = match client.take() {
                     Some(connected) => connected,
                     None => connect(common).await?,
@@ -113,7 +113,7 @@ fn feed_views(common: &Common, stop: impl Future<Output = ()>, events: &mpsc::Se
 
 /// Periodically sends the dashboard the data flows between programs, until it exits. Forwarded system calls are
 /// omitted, since the dashboard shows them separately.
-async fn feed_flows(common: &Common, events: &mpsc::Sender<Event>) {
+async fn feed_flows(common: &CommonArgs, events: &mpsc::Sender<Event>) {
     let mut meter = FlowMeter::default();
     loop {
         // Ignore errors: the view feed already reports an unresponsive agent.
@@ -122,12 +122,12 @@ async fn feed_flows(common: &Common, events: &mpsc::Sender<Event>) {
         if events.send(Event::Conversations(conversations)).is_err() {
             return;
         }
-        sleep(FLOWS_INTERVAL).await;
+        sleep(FLOW_REFRESH_INTERVAL).await;
     }
 }
 
 /// Executes a command that the user has given in the dashboard on `node`. Returns the text to show as its result.
-fn execute_command(common: &Common, node: &str, command: &DashboardCommand) -> Result<String, Failure> {
+fn execute_command(common: &CommonArgs, node: &str, command: &DashboardCommand) -> Result<String, Failure> {
     let what = format!("cannot execute the command: {command}");
     let local_pid = |process: &ProcessRef| {
         if process.home == node {
@@ -135,7 +135,7 @@ fn execute_command(common: &Common, node: &str, command: &DashboardCommand) -> R
         }
         let why = format!("its home is {}, but this node is {node}", process.home);
         Err(Failure::new(ExitCode::NotFound, &what, why)
-            .next(format!("run `homing top` at {}", process.home)))
+            .with_advice(format!("run `homing top` at {}", process.home)))
     };
     let request = match command {
         DashboardCommand::Move { process, node } => {
@@ -173,9 +173,9 @@ fn send_signal(pid: u32, number: i32, what: &str) -> Result<(), Failure> {
     }
 }
 
-const VIEW_INTERVAL: Duration = Duration::from_secs(1);
+const VIEW_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Refresh interval of the dashboard's data flows. Each refresh makes the homes read their programs' descriptors.
-const FLOWS_INTERVAL: Duration = Duration::from_secs(5);
+const FLOW_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
-const VIEW_TIMEOUT: Duration = Duration::from_secs(3);
+const VIEW_FETCH_TIMEOUT: Duration = Duration::from_secs(3);

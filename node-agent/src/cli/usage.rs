@@ -42,7 +42,7 @@ fn escaped_error(args: &[OsString]) -> String {
             text = text.replace(&format!("{value}{quote}"), &format!("{}{quote}", escape::line(value)));
         }
     }
-    escape::lines(&text)
+    escape::multi_line(&text)
 }
 
 /// Returns the first argument that is neither a flag nor the value of a global flag.

@@ -10,7 +10,7 @@ use migration::cpu::Level;
 
 mod amounts;
 
-pub(super) use amounts::{Memory, parse_duration, size};
+pub(super) use amounts::{MemorySize, parse_byte_size, parse_duration};
 
 /// Why a value on the command line or in a job file is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -21,9 +21,9 @@ pub enum ValueError {
     #[error(
         "other nodes cannot reach `{0}`; give a specific address of this machine and a non-zero UDP port"
     )]
-    UnspecificAddress(String),
+    UnreachableAddress(String),
     #[error("`{0}` is not a number between {min} and {max}", min = CPU_NUMBER_RANGE.start(), max = CPU_NUMBER_RANGE.end())]
-    Amount(String),
+    CpuNumber(String),
     #[error(
         "`{0}` is not a valid time; use a form such as 500ms, 30s, 10m, 1h30m or 1:30:00, up to one year"
     )]
@@ -33,15 +33,15 @@ pub enum ValueError {
     #[error("`{0}` is not a user on this machine")]
     User(String),
     #[error("the supported levels are {}", Level::ALL.map(Level::name).join(" and "))]
-    Level,
+    CpuLevel,
     #[error("`{0}` is not a valid signal; use a name or number such as TERM, KILL, STOP, CONT, USR1 or 15")]
     Signal(String),
     #[error("`{0}` is not a valid job; a signal must come first")]
     MisplacedSignal(String),
     #[error("no job was given")]
-    NoJob,
+    MissingJob,
     #[error("a mode must be three octal digits, such as 660")]
-    Mode,
+    FileMode,
     #[error("a string must not contain a NUL byte")]
     NulByte,
 }
@@ -51,7 +51,7 @@ pub(super) fn parse_listen_address(text: &str) -> Result<SocketAddr, ValueError>
     let addr = text.parse().or_else(|_| text.parse::<IpAddr>().map(|ip| (ip, config::AGENT_PORT).into()));
     let addr: SocketAddr = addr.map_err(|_| ValueError::Address(text.to_owned()))?;
     if addr.ip().is_unspecified() || addr.port() == 0 {
-        return Err(ValueError::UnspecificAddress(text.to_owned()));
+        return Err(ValueError::UnreachableAddress(text.to_owned()));
     }
     Ok(addr)
 }
@@ -72,7 +72,7 @@ pub(super) fn parse_valid_node(text: &str) -> Result<String, NodeNameError> {
 /// Parses a CPU count or a CPU speed, with or without decimals.
 pub(super) fn parse_cpu_number(text: &str) -> Result<f64, ValueError> {
     let number = text.parse().ok().filter(|number| CPU_NUMBER_RANGE.contains(number));
-    number.ok_or_else(|| ValueError::Amount(text.to_owned()))
+    number.ok_or_else(|| ValueError::CpuNumber(text.to_owned()))
 }
 
 /// Parses a job number or name.
@@ -98,7 +98,7 @@ const CPU_NUMBER_RANGE: RangeInclusive<f64> = 0.01..=10_000.0;
 /// Parses an x86-64 microarchitecture level, such as `x86-64-v3` or `v3`.
 pub(super) fn parse_cpu_level(text: &str) -> Result<Level, ValueError> {
     let name = format!("x86-64-{}", text.trim_start_matches("x86-64-"));
-    Level::ALL.into_iter().find(|level| level.name() == name).ok_or(ValueError::Level)
+    Level::ALL.into_iter().find(|level| level.name() == name).ok_or(ValueError::CpuLevel)
 }
 
 #[cfg(test)]

@@ -19,20 +19,20 @@ pub enum WardenSide {
         pid: u32,
         /// Options that both kinds of warden take.
         #[command(flatten)]
-        common: WardenCommon,
+        common: CommonWardenArgs,
     },
     /// Run a guest warden, which traces the bodies. It reads an `Offer` frame from standard input, writes its endpoint
     /// in a frame to standard output, and then serves its control socket
     Guest {
         /// Options that both kinds of warden take.
         #[command(flatten)]
-        common: WardenCommon,
+        common: CommonWardenArgs,
     },
 }
 
 /// The settings that an agent passes to either kind of warden.
 #[derive(Clone, Debug, Args)]
-pub struct WardenCommon {
+pub struct CommonWardenArgs {
     /// Path of the control socket for the agent, in `wardens` below the run directory
     #[arg(long, value_name = "PATH")]
     pub control: PathBuf,
@@ -40,7 +40,7 @@ pub struct WardenCommon {
     #[arg(long)]
     pub ip: IpAddr,
     /// UDP port range that the warden may use
-    #[arg(long, value_name = "A-B", default_value = config::WARDEN_PORTS)]
+    #[arg(long, value_name = "A-B", default_value = config::WARDEN_UDP_PORTS)]
     pub ports: UdpPortRange,
     /// This node's name
     #[arg(long)]
@@ -52,7 +52,7 @@ pub struct WardenCommon {
     #[arg(long)]
     pub allow_root: bool,
     /// Lease duration for this node's families, in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = config::LEASE_S)]
+    #[arg(long, value_name = "SECONDS", default_value_t = config::DEFAULT_LEASE_S)]
     pub lease: u32,
     /// Memory limit for one guest family on this node
     #[arg(long, value_name = "BYTES", default_value_t = u64::MAX)]
@@ -66,10 +66,22 @@ impl WardenSide {
             WardenSide::Home { pid, common } => (Side::Home { pid }, common),
             WardenSide::Guest { common } => (Side::Guest, common),
         };
-        let WardenCommon { control, ip, ports, node_name, node_id, allow_root, lease, family_memory } =
+        let CommonWardenArgs { control, ip, ports, node_name, node_id, allow_root, lease, family_memory } =
             common;
         let (ports, lease) = (ports.0, Duration::from_secs(lease.into()));
-        (side, Settings { control, ip, ports, node_name, node_id, allow_root, lease, family_memory })
+        (
+            side,
+            Settings {
+                control_socket: control,
+                ip,
+                udp_ports: ports,
+                node_name,
+                node_id,
+                allow_root,
+                lease,
+                family_memory_limit: family_memory,
+            },
+        )
     }
 }
 

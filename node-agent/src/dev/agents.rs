@@ -17,7 +17,7 @@ use super::paths::{DevPaths, FIRST_NODE};
 /// With load balancing, `cpus` is the node's share of the machine's CPUs.
 pub(super) fn agent_arguments(dirs: &Dirs, socket: &Path, cpus: Option<f64>) -> Vec<String> {
     let [run, state, socket] =
-        [&dirs.run, &dirs.state, socket].map(|path| path.to_string_lossy().into_owned());
+        [&dirs.run_dir, &dirs.state_dir, socket].map(|path| path.to_string_lossy().into_owned());
     let flags = ["agent", "--allow-root", "--run-dir", &run, "--state-dir", &state, "--socket", &socket];
     let balance_flags = match cpus {
         Some(cpus) => ["--part", "--speed", "1", "--cpus", &cpus.to_string()].map(str::to_owned).to_vec(),
@@ -29,19 +29,19 @@ pub(super) fn agent_arguments(dirs: &Dirs, socket: &Path, cpus: Option<f64>) -> 
 /// The agent of the first node, which runs in this machine's own namespaces.
 #[derive(Debug)]
 pub(super) struct FirstAgent {
-    log: PathBuf,
+    log_path: PathBuf,
     /// The agent's process, or `None` once `take_exit_status` has returned its exit status.
     child: Option<Child>,
 }
 
 impl FirstAgent {
     pub(super) fn start(program: &Path, paths: &DevPaths, cpus: Option<f64>) -> io::Result<FirstAgent> {
-        let arguments = agent_arguments(&paths.node(FIRST_NODE), &paths.socket, cpus);
+        let arguments = agent_arguments(&paths.node(FIRST_NODE), &paths.first_agent_socket, cpus);
         let log = paths.agent_log(FIRST_NODE);
         let output = File::options().create(true).append(true).open(&log)?;
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(output);
-        Ok(FirstAgent { child: Some(command.current_dir("/").spawn()?), log })
+        Ok(FirstAgent { child: Some(command.current_dir("/").spawn()?), log_path: log })
     }
 
     /// Returns the agent's exit status if it has exited. The status is returned only once.
@@ -53,7 +53,7 @@ impl FirstAgent {
 
     /// Returns the last non-empty line of the agent's log.
     pub(super) fn last_log_line(&self) -> String {
-        let log = fs::read_to_string(&self.log).unwrap_or_default();
+        let log = fs::read_to_string(&self.log_path).unwrap_or_default();
         let last = log.lines().rev().find(|line| !line.trim().is_empty());
         last.unwrap_or("its log is empty").trim().to_owned()
     }

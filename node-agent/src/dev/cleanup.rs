@@ -22,21 +22,23 @@ use super::paths::{DevPaths, FIRST_NODE};
 ///
 /// The other nodes and their processes exited with the daemon, when its pipes closed.
 pub(super) fn remove_leftovers(paths: &DevPaths) -> io::Result<()> {
-    let root = paths.root();
+    let root = paths.cluster_dir();
     if !root.exists() {
         return Ok(());
     }
     cgroups::remove_stale();
     let first = paths.node(FIRST_NODE);
-    stop_wardens(&first.wardens(), Duration::ZERO);
-    if let Some(agent) = listener_pid(&paths.socket).filter(|&pid| has_argument(pid, &first.state)) {
+    terminate_wardens(&first.wardens_dir(), Duration::ZERO);
+    if let Some(agent) =
+        listener_pid(&paths.first_agent_socket).filter(|&pid| cmdline_contains(pid, &first.state_dir))
+    {
         terminate(agent);
     }
     remove_relay_and_files(paths)
 }
 
 /// Terminates the wardens that still listen in a node's directory, after giving them `grace` to exit on their own.
-pub(super) fn stop_wardens(directory: &Path, grace: Duration) {
+pub(super) fn terminate_wardens(directory: &Path, grace: Duration) {
     let listening =
         || warden_sockets(directory).iter().filter_map(|socket| listener_pid(socket)).collect_vec();
     wait_until(grace, || listening().is_empty());
@@ -49,21 +51,23 @@ pub(super) fn remove_relay_and_files(paths: &DevPaths) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     };
-    let first_ports = paths.node(FIRST_NODE).ports();
+    let first_ports = paths.node(FIRST_NODE).ports_root();
     listener_pid(&ports::control::socket_path(&first_ports)).into_iter().for_each(terminate);
     // The mounts of the other nodes disappear with their namespaces.
     ports::publisher::unmount_all(&first_ports);
-    if paths.ports().is_symlink() {
-        fs::remove_file(paths.ports())?;
+    if paths.ports_symlink().is_symlink() {
+        fs::remove_file(paths.ports_symlink())?;
     }
-    let nodes = fs::read_dir(paths.root()).into_iter().flatten().flatten();
-    nodes.for_each(|node| cgroup::remove_empty(&paths.node(&node.file_name().to_string_lossy()).wardens()));
-    ignore_not_found(fs::remove_dir_all(paths.root()))?;
-    if listener_pid(&paths.socket).is_none() {
-        ignore_not_found(fs::remove_file(&paths.socket))?;
+    let nodes = fs::read_dir(paths.cluster_dir()).into_iter().flatten().flatten();
+    nodes.for_each(|node| {
+        cgroup::remove_empty(&paths.node(&node.file_name().to_string_lossy()).wardens_dir())
+    });
+    ignore_not_found(fs::remove_dir_all(paths.cluster_dir()))?;
+    if listener_pid(&paths.first_agent_socket).is_none() {
+        ignore_not_found(fs::remove_file(&paths.first_agent_socket))?;
     }
     // This fails harmlessly if other programs keep files there.
-    let _ = fs::remove_dir(&paths.run);
+    let _ = fs::remove_dir(&paths.run_dir);
     Ok(())
 }
 
@@ -79,7 +83,7 @@ pub(super) fn warden_sockets(directory: &Path) -> Vec<PathBuf> {
 }
 
 /// Returns whether a process was started with this path as an argument.
-fn has_argument(pid: u32, path: &Path) -> bool {
+fn cmdline_contains(pid: u32, path: &Path) -> bool {
     let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     line.split(|&byte| byte == 0).any(|argument| argument == path.as_os_str().as_encoded_bytes())
 }

@@ -32,11 +32,11 @@ use crate::members::{Member, Members};
 pub struct Cluster {
     // Fields are listed in the order in which they must be dropped.
     first_agent: FirstAgent,
-    others: Vec<(String, Node)>,
+    other_nodes: Vec<(String, Node)>,
     _uplink: Uplink,
     _switch: Switch,
     files: RemoveFilesOnDrop,
-    _lock: File,
+    _run_dir_lock: File,
 }
 
 impl Cluster {
@@ -47,13 +47,13 @@ impl Cluster {
     /// [`ClusterError`]. Everything that was created is removed again.
     pub fn start(program: &Path, paths: &DevPaths, count: u8, balance: bool) -> Result<Self, ClusterError> {
         let cpus = balance.then(|| cpu_count() / f64::from(count.max(1)));
-        let lock = lock_run_dir(&paths.run)?;
+        let lock = lock_run_dir(&paths.run_dir)?;
         cleanup::remove_leftovers(paths)
-            .map_err(|source| ClusterError::Leftovers { root: paths.root(), source })?;
+            .map_err(|source| ClusterError::RemoveLeftovers { root: paths.cluster_dir(), source })?;
         let files = RemoveFilesOnDrop(paths.clone());
-        make_dir(&paths.root())?;
+        make_dir(&paths.cluster_dir())?;
         // This fails harmlessly if an earlier agent on this machine left its own ports directory there.
-        let _ = std::os::unix::fs::symlink(paths.node(FIRST_NODE).ports(), paths.ports());
+        let _ = std::os::unix::fs::symlink(paths.node(FIRST_NODE).ports_root(), paths.ports_symlink());
         let switch = Switch::new()?;
         let uplink = Uplink::new(&switch)?;
         (1..=count).try_for_each(|number| make_node_dir(paths, &node_name(number)))?;
@@ -69,14 +69,14 @@ impl Cluster {
                 isolation: Isolation::Namespaces { clock_ahead_s: 0 },
                 address: uplink.address(number),
                 root: None,
-                binds: run_dir_binds(paths, &name)?,
+                binds: run_dir_bind_mounts(paths, &name)?,
                 files: Vec::new(),
                 name_port: None,
                 command: Some(CommandSpec { args, env, log: paths.agent_log(&name) }),
             };
             match Node::start(program, &spec, &switch) {
                 Ok(node) => Ok((name, node)),
-                Err(error) => Err(ClusterError::Node { name, source: Box::new(error) }),
+                Err(error) => Err(ClusterError::CreateNode { name, source: Box::new(error) }),
             }
         };
         let others = thread::scope(|scope| {
@@ -84,8 +84,15 @@ impl Cluster {
             let nodes = starts.into_iter().map(|start| start.join().expect("starting a node does not panic"));
             nodes.collect::<Result<Vec<_>, _>>()
         })?;
-        let first_agent = FirstAgent::start(program, paths, cpus).map_err(ClusterError::Agent)?;
-        Ok(Cluster { first_agent, others, _uplink: uplink, _switch: switch, files, _lock: lock })
+        let first_agent = FirstAgent::start(program, paths, cpus).map_err(ClusterError::StartAgent)?;
+        Ok(Cluster {
+            first_agent,
+            other_nodes: others,
+            _uplink: uplink,
+            _switch: switch,
+            files,
+            _run_dir_lock: lock,
+        })
     }
 
     /// Waits until every agent is connected to every other one, as reported by both ends of each connection.
@@ -99,11 +106,11 @@ impl Cluster {
                 return Err(ClusterError::AgentExited { last_log_line: self.first_agent.last_log_line() });
             }
             let up = self.count_connected_nodes().await;
-            if up > self.others.len() {
+            if up > self.other_nodes.len() {
                 return Ok(());
             }
             if Instant::now() > deadline {
-                return Err(ClusterError::Timeout { up, count: self.others.len() + 1 });
+                return Err(ClusterError::Timeout { up, count: self.other_nodes.len() + 1 });
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -113,12 +120,12 @@ impl Cluster {
     /// the connections, so the view of one end is not enough.
     async fn count_connected_nodes(&self) -> usize {
         let paths = &self.files.0;
-        let others = self.others.iter().map(|(name, _)| paths.node(name).agent_socket());
+        let others = self.other_nodes.iter().map(|(name, _)| paths.node(name).agent_socket());
         let mut connected = 0;
-        for socket in others.chain([paths.socket.clone()]) {
+        for socket in others.chain([paths.first_agent_socket.clone()]) {
             if let Some(Response::View(view)) = query_agent(&socket, Request::View { all: false }).await {
                 let up = view.nodes.iter().filter(|node| node.state == NodeState::Ok).count();
-                connected += usize::from(up > self.others.len());
+                connected += usize::from(up > self.other_nodes.len());
             }
         }
         connected
@@ -127,7 +134,7 @@ impl Cluster {
     /// Returns a message for each agent that has exited since the last call.
     pub fn take_agent_exit_messages(&mut self) -> Vec<String> {
         let first = self.first_agent.take_exit_status().map(|status| exit_message(FIRST_NODE, status));
-        let others = self.others.iter().filter_map(|(name, node)| {
+        let others = self.other_nodes.iter().filter_map(|(name, node)| {
             node.wait_for_command(Duration::ZERO).map(|code| exit_message(name, format_args!("code {code}")))
         });
         first.into_iter().chain(others).collect()
@@ -137,8 +144,8 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         // This also terminates wardens whose families are away. Those of processes at home exit on their own.
-        cleanup::stop_wardens(&self.files.0.node(FIRST_NODE).wardens(), WARDEN_EXIT_GRACE);
-        let others = std::mem::take(&mut self.others);
+        cleanup::terminate_wardens(&self.files.0.node(FIRST_NODE).wardens_dir(), WARDEN_EXIT_GRACE);
+        let others = std::mem::take(&mut self.other_nodes);
         thread::scope(|scope| {
             for node in others {
                 scope.spawn(move || drop(node));
@@ -153,7 +160,7 @@ struct RemoveFilesOnDrop(DevPaths);
 impl Drop for RemoveFilesOnDrop {
     fn drop(&mut self) {
         if let Err(error) = cleanup::remove_relay_and_files(&self.0) {
-            tracing::warn!(%error, "cannot remove {}; the next `homing dev` will try again", self.0.root().display());
+            tracing::warn!(%error, "cannot remove {}; the next `homing dev` will try again", self.0.cluster_dir().display());
         }
     }
 }
@@ -163,25 +170,25 @@ impl Drop for RemoveFilesOnDrop {
 #[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum ClusterError {
     #[error("another `homing dev` is starting or stopping in {run}")]
-    Locked { run: PathBuf },
+    RunDirLocked { run: PathBuf },
     #[error("cannot create {path}")]
-    Directory { path: PathBuf, source: io::Error },
+    CreateDir { path: PathBuf, source: io::Error },
     #[error("cannot remove what a previous `homing dev` left in {root}")]
-    Leftovers { root: PathBuf, source: io::Error },
+    RemoveLeftovers { root: PathBuf, source: io::Error },
     #[error("cannot create the cluster's certificates")]
     Identity(#[from] IdentityError),
     #[error("cannot write the state directory of a dev node")]
-    State(#[from] ConfigError),
+    WriteStateDir(#[from] ConfigError),
     #[error("cannot write the initial Raft log")]
-    Log(#[from] member::ParticipantError),
+    WriteRaftLog(#[from] member::OpenLogError),
     #[error("cannot create the nodes' network")]
     Switch(#[from] SwitchError),
     #[error("cannot connect this machine to the nodes' network")]
     Uplink(#[from] UplinkError),
     #[error("cannot create node {name}")]
-    Node { name: String, source: Box<NodeError> },
+    CreateNode { name: String, source: Box<NodeError> },
     #[error("cannot start the agent of n1")]
-    Agent(#[source] io::Error),
+    StartAgent(#[source] io::Error),
     #[error("the agent of n1 has exited: {last_log_line}")]
     AgentExited { last_log_line: String },
     #[error("only {up} of {count} nodes were connected to all others after {} s", READY_TIMEOUT.as_secs())]
@@ -195,12 +202,12 @@ fn cpu_count() -> f64 {
 
 /// Locks the run directory until the returned file is closed, so that each directory has only one cluster.
 fn lock_run_dir(run: &Path) -> Result<File, ClusterError> {
-    let failed = |source| ClusterError::Directory { path: run.to_owned(), source };
+    let failed = |source| ClusterError::CreateDir { path: run.to_owned(), source };
     make_dir(run)?;
     let directory = File::open(run).map_err(failed)?;
     match directory.try_lock() {
         Ok(()) => Ok(directory),
-        Err(TryLockError::WouldBlock) => Err(ClusterError::Locked { run: run.to_owned() }),
+        Err(TryLockError::WouldBlock) => Err(ClusterError::RunDirLocked { run: run.to_owned() }),
         Err(TryLockError::Error(source)) => Err(failed(source)),
     }
 }
@@ -226,9 +233,9 @@ fn write_state_dirs(paths: &DevPaths, uplink: &Uplink, count: u8) -> Result<(), 
         let dirs = paths.node(&node.name);
         dirs.create_state_dirs()?;
         if node.server {
-            member::bootstrap_log(&dirs.cluster_log(), identity.id(), &initial_state)?;
+            member::bootstrap_log(&dirs.raft_log_file(), identity.id(), &initial_state)?;
         }
-        identity.save(&dirs.identity())?;
+        identity.save(&dirs.identity_dir())?;
         let mut members = Members::default();
         for (other, file) in nodes.iter().filter(|(other, _)| other.id() != identity.id()) {
             members.upsert(Member { id: other.id(), name: file.name.clone(), addr: file.listen });
@@ -242,20 +249,20 @@ fn write_state_dirs(paths: &DevPaths, uplink: &Uplink, count: u8) -> Result<(), 
 /// Creates the directory of a dev node and its agent's log. Every user must be able to traverse the directory to reach
 /// the ports, so the log itself is readable only by root.
 fn make_node_dir(paths: &DevPaths, name: &str) -> Result<(), ClusterError> {
-    make_dir(&paths.root().join(name))?;
+    make_dir(&paths.cluster_dir().join(name))?;
     let log = paths.agent_log(name);
     let made = File::options().create(true).append(true).mode(0o600).open(&log);
-    made.map(drop).map_err(|source| ClusterError::Directory { path: log, source })
+    made.map(drop).map_err(|source| ClusterError::CreateDir { path: log, source })
 }
 
 /// Returns the bind mounts that put a node's run directory at the usual path, so that programs there find that node's agent and
 /// ports. The directories of all nodes stay visible below it.
-fn run_dir_binds(paths: &DevPaths, name: &str) -> Result<Vec<(PathBuf, PathBuf)>, ClusterError> {
-    let run = paths.node(name).run;
-    let nodes = DevPaths { run: run.clone(), ..paths.clone() }.root();
+fn run_dir_bind_mounts(paths: &DevPaths, name: &str) -> Result<Vec<(PathBuf, PathBuf)>, ClusterError> {
+    let run = paths.node(name).run_dir;
+    let nodes = DevPaths { run_dir: run.clone(), ..paths.clone() }.cluster_dir();
     make_dir(&run)?;
     make_dir(&nodes)?;
-    Ok(vec![(paths.root(), nodes), (run, paths.run.clone())])
+    Ok(vec![(paths.cluster_dir(), nodes), (run, paths.run_dir.clone())])
 }
 
 /// Creates a directory that every user can enter, regardless of the umask. An existing one keeps its mode.
@@ -265,7 +272,7 @@ fn make_dir(path: &Path) -> Result<(), ClusterError> {
     }
     let made =
         fs::create_dir_all(path).and_then(|()| fs::set_permissions(path, Permissions::from_mode(0o755)));
-    made.map_err(|source| ClusterError::Directory { path: path.to_owned(), source })
+    made.map_err(|source| ClusterError::CreateDir { path: path.to_owned(), source })
 }
 
 fn exit_message(name: &str, status: impl std::fmt::Display) -> String {

@@ -41,7 +41,12 @@ impl DaemonClient {
         let mut command = Command::new(program);
         command.args([DEV_DAEMON_VERB, "--nodes", &count.to_string()]);
         command.args(balance.then_some("--balance"));
-        command.arg("--run-dir").arg(&paths.run).arg("--socket").arg(&paths.socket).current_dir("/");
+        command
+            .arg("--run-dir")
+            .arg(&paths.run_dir)
+            .arg("--socket")
+            .arg(&paths.first_agent_socket)
+            .current_dir("/");
         command.stdin(OwnedFd::from(daemon_end)).stdout(Stdio::null()).stderr(Stdio::null());
         let child = command.spawn().or_fail(what)?;
         let stream = UnixStream::from_std(frontend_end).or_fail(what)?;
@@ -61,7 +66,7 @@ impl DaemonClient {
             Ok(Some(FromDaemon::InUse { pid })) => {
                 let why = format!("`homing dev` is already running, as process {pid}");
                 let next = format!("use its nodes (homing nodes), or stop it first (kill {pid})");
-                Err(Failure::new(ExitCode::Failed, what, why).next(next))
+                Err(Failure::new(ExitCode::Failed, what, why).with_advice(next))
             }
             // The daemon was shutting down and has now exited.
             Ok(_) => Ok(None),
@@ -69,7 +74,7 @@ impl DaemonClient {
                 let supervisor = "the supervisor process of a previous `homing dev`";
                 let why = format!("{supervisor} has not replied for {} s", STOP_TIMEOUT.as_secs());
                 let next = "find that process with `ps -C homing`, and kill it";
-                Err(Failure::new(ExitCode::Failed, what, why).next(next))
+                Err(Failure::new(ExitCode::Failed, what, why).with_advice(next))
             }
         }
     }
@@ -94,14 +99,14 @@ impl DaemonClient {
                     Some(FromDaemon::Notice(text)) => on_message(&text),
                     Some(FromDaemon::Stopped) => return Ok(()),
                     Some(_) => {}
-                    None => return Err(daemon_died(what)),
+                    None => return Err(daemon_died_failure(what)),
                 }
             }
         };
         let stopped = timeout(STOP_TIMEOUT, stopping).await.unwrap_or_else(|_| {
             let why = format!("the nodes are still running after {} s", STOP_TIMEOUT.as_secs());
             Err(Failure::new(ExitCode::UnderWay, what, why)
-                .next("they may still stop; the next `homing dev` checks"))
+                .with_advice("they may still stop; the next `homing dev` checks"))
         });
         if let Some(mut child) = self.child.filter(|_| stopped.is_ok()) {
             // The daemon exits right after its last message, so this does not block.
@@ -119,9 +124,10 @@ impl DaemonClient {
 
 /// Builds the error to show when the daemon of `homing dev` has died. `what` names the operation that failed.
 #[must_use]
-pub fn daemon_died(what: &str) -> Failure {
+pub fn daemon_died_failure(what: &str) -> Failure {
     let why = "the process that keeps the nodes has exited, which also stopped the nodes";
-    Failure::new(ExitCode::Failed, what, why).next("start `homing dev` again: it removes the leftovers")
+    Failure::new(ExitCode::Failed, what, why)
+        .with_advice("start `homing dev` again: it removes the leftovers")
 }
 
 /// Capacity of the queue of messages from the daemon. When it is full, further ones wait in the socket.

@@ -23,15 +23,15 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::root;
-use super::spec::{CommandSpec, Isolation, NODE_INTERFACE, NodeSpec, Report};
+use super::spec::{CommandSpec, InitReport, Isolation, NODE_INTERFACE, NodeSpec};
 use crate::failure::OrFail;
 
-/// Runs the verb `node-init` with `spec` as its argument. Errors are sent to the parent process as [`Report::Failed`].
+/// Runs the verb `node-init` with `spec` as its argument. Errors are sent to the parent process as [`InitReport::Failed`].
 ///
 /// Must be called before the process has a second thread.
 #[must_use]
 pub fn main(spec: &str) -> ExitCode {
-    exit_code_or_report(start_node(spec))
+    exit_code_reporting_error(start_node(spec))
 }
 
 fn start_node(spec: &str) -> Result<ExitCode, Box<dyn Error>> {
@@ -40,7 +40,7 @@ fn start_node(spec: &str) -> Result<ExitCode, Box<dyn Error>> {
     if let Isolation::Namespaces { clock_ahead_s } = spec.isolation {
         return run_namespace_holder(&spec, clock_ahead_s);
     }
-    send_report(&Report::Created { init: std::process::id() });
+    send_report(&InitReport::Created { init: std::process::id() });
     run_init(&spec)
 }
 
@@ -51,9 +51,9 @@ fn run_namespace_holder(spec: &NodeSpec, clock_ahead_s: i64) -> Result<ExitCode,
     namespaces::set_clock_offsets(clock_ahead_s, clock_ahead_s)?;
     let child = namespaces::fork_child(|| {
         let result = namespaces::die_with_parent().map_err(Box::from).and_then(|()| run_init(spec));
-        exit_code_or_report(result) as i32
+        exit_code_reporting_error(result) as i32
     })?;
-    send_report(&Report::Created { init: child.get() });
+    send_report(&InitReport::Created { init: child.get() });
     let status = namespaces::wait_child(child)?;
     Ok(if status.success() { ExitCode::Done } else { ExitCode::Failed })
 }
@@ -76,7 +76,7 @@ fn set_up_node(spec: &NodeSpec) -> Result<(), Box<dyn Error>> {
             Some(root) => root::build_and_enter_root(root)?,
             None => namespaces::mount("proc", Path::new("/proc"), "")?,
         }
-        spec.binds.iter().try_for_each(|(from, at)| namespaces::bind(from, at))?;
+        spec.binds.iter().try_for_each(|(from, at)| namespaces::bind_mount(from, at))?;
         namespaces::sethostname(&spec.name)?;
     }
     for file in &spec.files {
@@ -96,19 +96,19 @@ async fn serve(spec: &NodeSpec) -> Result<(), Box<dyn Error>> {
     };
     let start = |command| start_command(command).or_fail(format!("cannot start {}", command.args.join(" ")));
     let command = spec.command.as_ref().map(start).transpose()?;
-    send_report(&Report::Ready);
+    send_report(&InitReport::Ready);
     let mut ignored = [0; 16];
     loop {
         tokio::select! {
             read = parent_pipe.read(&mut ignored) => if !matches!(read, Ok(1..)) { return Ok(()) },
             _ = children.recv() => reap_children(command)?,
             // Ignore errors: the client may have disconnected.
-            Some(mut client) = accept_name_client(name_listener.as_ref()) => drop(client.write_all(spec.name.as_bytes()).await),
+            Some(mut client) = accept_node_name_query(name_listener.as_ref()) => drop(client.write_all(spec.name.as_bytes()).await),
         }
     }
 }
 
-async fn accept_name_client(name_listener: Option<&TcpListener>) -> Option<TcpStream> {
+async fn accept_node_name_query(name_listener: Option<&TcpListener>) -> Option<TcpStream> {
     name_listener?.accept().await.ok().map(|(client, _)| client)
 }
 
@@ -128,9 +128,9 @@ fn start_command(command: &CommandSpec) -> io::Result<u32> {
 
 /// Reaps all children that have exited, and reports the exit code of the one whose PID is `command`.
 fn reap_children(command: Option<u32>) -> Result<(), NamespaceError> {
-    while let Some((pid, status)) = namespaces::reap()? {
+    while let Some((pid, status)) = namespaces::reap_child()? {
         if Some(pid.get()) == command {
-            send_report(&Report::CommandEnded { code: shell_exit_code(status) });
+            send_report(&InitReport::CommandEnded { code: shell_exit_code(status) });
         }
     }
     Ok(())
@@ -142,14 +142,15 @@ fn shell_exit_code(status: ExitStatus) -> i32 {
 
 /// Sends a status message to the process that started this dev node. Errors are ignored: they mean that this process is
 /// gone, so standard input is about to close.
-fn send_report(report: &Report) {
+fn send_report(report: &InitReport) {
     let line = serde_json::to_string(report).expect("a report always serialises to JSON") + "\n";
     let _ = io::stdout().write_all(line.as_bytes());
 }
 
 /// Returns the exit code of a result. An error is reported to the parent process first.
-fn exit_code_or_report(result: Result<ExitCode, Box<dyn Error>>) -> ExitCode {
-    let reported = result.inspect_err(|error| send_report(&Report::Failed { reason: error_chain(&**error) }));
+fn exit_code_reporting_error(result: Result<ExitCode, Box<dyn Error>>) -> ExitCode {
+    let reported =
+        result.inspect_err(|error| send_report(&InitReport::Failed { reason: error_chain(&**error) }));
     reported.unwrap_or(ExitCode::Failed)
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use thiserror::Error;
 
-use super::spec::{NODE_INIT_VERB, NODE_INTERFACE, NodeSpec, Report};
+use super::spec::{InitReport, NODE_INIT_VERB, NODE_INTERFACE, NodeSpec};
 use super::switch::{Switch, SwitchError};
 
 /// A running node. Dropping it kills all of its processes and waits until they are gone.
@@ -19,7 +19,7 @@ use super::switch::{Switch, SwitchError};
 #[derive(Debug)]
 pub struct Node {
     child: Child,
-    reports: Mutex<Receiver<Report>>,
+    reports: Mutex<Receiver<InitReport>>,
     init_pid: u32,
 }
 
@@ -32,8 +32,8 @@ impl Node {
     /// [`NodeError`]. Nothing of the node is left behind.
     pub fn start(homing: &Path, spec: &NodeSpec, switch: &Switch) -> Result<Node, NodeError> {
         let mut command = Command::new(homing);
-        command.args([NODE_INIT_VERB, &spec_argument(spec)]);
-        Node::start_with(command, Ok, switch)
+        command.args([NODE_INIT_VERB, &spec_to_json(spec)]);
+        Node::start_with_command(command, Ok, switch)
     }
 
     /// Creates a node with `command`, which must run `node-init` directly or indirectly and pass its standard input and
@@ -43,7 +43,7 @@ impl Node {
     ///
     /// # Errors
     /// [`NodeError`]. Nothing of the node is left behind.
-    pub fn start_with(
+    pub fn start_with_command(
         mut command: Command,
         locate: impl FnOnce(u32) -> io::Result<u32>,
         switch: &Switch,
@@ -53,17 +53,17 @@ impl Node {
         let stdout = child.stdout.take().expect("standard output was configured as a pipe");
         let reports = Mutex::new(spawn_report_reader(stdout));
         let mut node = Node { child, reports, init_pid: 0 };
-        match node.expect_report()? {
-            Report::Created { init } => node.init_pid = locate(init).map_err(NodeError::Locate)?,
-            other => return Err(NodeError::Protocol(other)),
+        match node.recv_startup_report()? {
+            InitReport::Created { init } => node.init_pid = locate(init).map_err(NodeError::FindInitPid)?,
+            other => return Err(NodeError::UnexpectedReport(other)),
         }
-        switch.plug(node.init_pid, NODE_INTERFACE)?;
+        switch.connect_namespace(node.init_pid, NODE_INTERFACE)?;
         let stdin_pipe = node.child.stdin.as_mut().expect("stdin stays open until the node is dropped");
         // The line tells the node that its interface exists.
         stdin_pipe.write_all(b"\n").map_err(NodeError::Start)?;
-        match node.expect_report()? {
-            Report::Ready => Ok(node),
-            other => Err(NodeError::Protocol(other)),
+        match node.recv_startup_report()? {
+            InitReport::Ready => Ok(node),
+            other => Err(NodeError::UnexpectedReport(other)),
         }
     }
 
@@ -77,18 +77,18 @@ impl Node {
     /// Returns the exit code of the program in [`NodeSpec::command`] if it exits within `timeout`.
     pub fn wait_for_command(&self, timeout: Duration) -> Option<i32> {
         match self.next_report(timeout) {
-            Ok(Report::CommandEnded { code }) => Some(code),
+            Ok(InitReport::CommandEnded { code }) => Some(code),
             _ => None,
         }
     }
 
-    fn next_report(&self, timeout: Duration) -> Result<Report, RecvTimeoutError> {
+    fn next_report(&self, timeout: Duration) -> Result<InitReport, RecvTimeoutError> {
         self.reports.lock().expect("waiting for a report does not panic").recv_timeout(timeout)
     }
 
-    fn expect_report(&self) -> Result<Report, NodeError> {
+    fn recv_startup_report(&self) -> Result<InitReport, NodeError> {
         match self.next_report(START_TIMEOUT) {
-            Ok(Report::Failed { reason }) => Err(NodeError::Failed { reason }),
+            Ok(InitReport::Failed { reason }) => Err(NodeError::Failed { reason }),
             Ok(report) => Ok(report),
             Err(RecvTimeoutError::Timeout) => Err(NodeError::Timeout),
             Err(RecvTimeoutError::Disconnected) => Err(NodeError::Exited),
@@ -106,7 +106,7 @@ impl Drop for Node {
 
 /// Encodes `spec` as the argument of the verb `node-init`.
 #[must_use]
-pub fn spec_argument(spec: &NodeSpec) -> String {
+pub fn spec_to_json(spec: &NodeSpec) -> String {
     serde_json::to_string(spec).expect("a node specification always serialises to JSON")
 }
 
@@ -117,7 +117,7 @@ pub enum NodeError {
     #[error("cannot start the node's first process")]
     Start(#[source] io::Error),
     #[error("cannot find the node's init process")]
-    Locate(#[source] io::Error),
+    FindInitPid(#[source] io::Error),
     #[error("cannot connect the node to the network")]
     Switch(#[from] SwitchError),
     #[error("the node could not be created: {reason}")]
@@ -127,12 +127,12 @@ pub enum NodeError {
     #[error("the node's init process sent no status for {} s", START_TIMEOUT.as_secs())]
     Timeout,
     #[error("unexpected report {0:?} from the node: it runs another version of homing")]
-    Protocol(Report),
+    UnexpectedReport(InitReport),
 }
 
 /// Reads the status messages of a node's init process on a separate thread, so that waiting for one can time out. The
 /// thread exits with the node.
-fn spawn_report_reader(output: ChildStdout) -> Receiver<Report> {
+fn spawn_report_reader(output: ChildStdout) -> Receiver<InitReport> {
     let (sender, reports) = mpsc::channel();
     thread::spawn(move || {
         let lines = BufReader::new(output).lines().map_while(Result::ok);

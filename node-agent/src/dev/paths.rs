@@ -8,42 +8,42 @@ use machine::config::Dirs;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DevPaths {
     /// The run directory, as given by `--run-dir`.
-    pub run: PathBuf,
+    pub run_dir: PathBuf,
     /// The socket of the first node's agent, which every verb uses by default.
-    pub socket: PathBuf,
+    pub first_agent_socket: PathBuf,
 }
 
 impl DevPaths {
     /// Returns the directory that contains all files of the dev cluster except the first agent's socket. It is
     /// removed with the cluster.
     #[must_use]
-    pub fn root(&self) -> PathBuf {
-        self.run.join("dev")
+    pub fn cluster_dir(&self) -> PathBuf {
+        self.run_dir.join("dev")
     }
 
     /// Returns the path of the symlink to the first node's ports, at the location where programs expect them.
     #[must_use]
-    pub fn ports(&self) -> PathBuf {
-        Dirs { state: PathBuf::new(), run: self.run.clone() }.ports()
+    pub fn ports_symlink(&self) -> PathBuf {
+        Dirs { state_dir: PathBuf::new(), run_dir: self.run_dir.clone() }.ports_root()
     }
 
     /// Returns the path of the daemon's socket.
     #[must_use]
     pub fn daemon_socket(&self) -> PathBuf {
-        self.root().join("keeper.sock")
+        self.cluster_dir().join("keeper.sock")
     }
 
     /// Returns the state and run directories of a node.
     #[must_use]
     pub fn node(&self, name: &str) -> Dirs {
-        let node = self.root().join(name);
-        Dirs { state: node.join("state"), run: node.join("run") }
+        let node = self.cluster_dir().join(name);
+        Dirs { state_dir: node.join("state"), run_dir: node.join("run") }
     }
 
     /// Returns the path of the log of a node's agent.
     #[must_use]
     pub fn agent_log(&self, name: &str) -> PathBuf {
-        self.root().join(name).join("agent.log")
+        self.cluster_dir().join(name).join("agent.log")
     }
 }
 

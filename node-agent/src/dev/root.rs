@@ -8,23 +8,23 @@ use std::path::{Path, PathBuf};
 use machine::sys::namespaces::{self, NamespaceError};
 use thiserror::Error;
 
-use super::spec::RootSpec;
+use super::spec::RootFsSpec;
 
 /// Builds the root file system that `spec` describes and makes it the root of this mount namespace.
 ///
 /// # Errors
-/// [`RootError`]. The mount namespace is then partly set up and unusable.
-pub fn build_and_enter_root(spec: &RootSpec) -> Result<(), RootError> {
+/// [`RootFsError`]. The mount namespace is then partly set up and unusable.
+pub fn build_and_enter_root(spec: &RootFsSpec) -> Result<(), RootFsError> {
     let root = &spec.at;
     namespaces::mount("tmpfs", root, "mode=755")?;
-    populate(root)?;
-    bind_read_only(Path::new(PROGRAMS), root)?;
+    populate_root(root)?;
+    bind_read_only(Path::new(PROGRAMS_DIR), root)?;
     spec.shared.iter().try_for_each(|directory| bind_read_only(directory, root))?;
     create_devices(root)?;
     let cgroups = Path::new("/sys/fs/cgroup");
     namespaces::mount("sysfs", &root.join("sys"), "")?;
     if cgroups.exists() {
-        namespaces::bind(cgroups, &path_below_root(root, cgroups))?;
+        namespaces::bind_mount(cgroups, &path_below_root(root, cgroups))?;
     }
     let old_root = root.join("former");
     make_dir(&old_root, 0o700)?;
@@ -32,15 +32,15 @@ pub fn build_and_enter_root(spec: &RootSpec) -> Result<(), RootError> {
     namespaces::mount("proc", Path::new("/proc"), "")?;
     let old_root = Path::new("/former");
     namespaces::umount(old_root)?;
-    fs::remove_dir(old_root).map_err(|source| RootError::Write { path: old_root.to_owned(), source })
+    fs::remove_dir(old_root).map_err(|source| RootFsError::Write { path: old_root.to_owned(), source })
 }
 
-/// Fills the empty directory `root` with the standard directories, the symlinks into [`PROGRAMS`] and a copy of `/etc`.
+/// Fills the empty directory `root` with the standard directories, the symlinks into [`PROGRAMS_DIR`] and a copy of `/etc`.
 /// Container images are built the same way.
 ///
 /// # Errors
-/// [`RootError`] if a file cannot be read or written.
-pub fn populate(root: &Path) -> Result<(), RootError> {
+/// [`RootFsError`] if a file cannot be read or written.
+pub fn populate_root(root: &Path) -> Result<(), RootFsError> {
     for (directory, mode) in STANDARD_DIRECTORIES {
         make_dir(&root.join(directory), *mode)?;
     }
@@ -56,7 +56,7 @@ pub fn populate(root: &Path) -> Result<(), RootError> {
 /// A failure to build the root file system of a dev node.
 #[derive(Debug, Error)]
 #[allow(missing_docs, reason = "the error messages document the variants")]
-pub enum RootError {
+pub enum RootFsError {
     #[error("a mount failed while building the dev node's root file system")]
     Mount(#[from] NamespaceError),
     #[error("cannot read {path} to build the dev node's root file system")]
@@ -66,21 +66,21 @@ pub enum RootError {
 }
 
 /// Bind-mounts a directory of this machine read-only at the same path below `root`.
-fn bind_read_only(directory: &Path, root: &Path) -> Result<(), RootError> {
+fn bind_read_only(directory: &Path, root: &Path) -> Result<(), RootFsError> {
     let at = path_below_root(root, directory);
-    fs::create_dir_all(&at).map_err(|source| RootError::Write { path: at.clone(), source })?;
-    namespaces::bind(directory, &at)?;
+    fs::create_dir_all(&at).map_err(|source| RootFsError::Write { path: at.clone(), source })?;
+    namespaces::bind_mount(directory, &at)?;
     Ok(namespaces::make_read_only(&at)?)
 }
 
 /// Creates the devices that any container has, with private terminals, shared memory and message queues.
-fn create_devices(root: &Path) -> Result<(), RootError> {
+fn create_devices(root: &Path) -> Result<(), RootFsError> {
     let dev = root.join("dev");
     namespaces::mount("tmpfs", &dev, "mode=755")?;
     for name in ["null", "zero", "full", "random", "urandom", "tty"] {
         let at = dev.join(name);
-        File::create(&at).map_err(|source| RootError::Write { path: at.clone(), source })?;
-        namespaces::bind(&Path::new("/dev").join(name), &at)?;
+        File::create(&at).map_err(|source| RootFsError::Write { path: at.clone(), source })?;
+        namespaces::bind_mount(&Path::new("/dev").join(name), &at)?;
     }
     for (name, target) in [
         ("fd", "/proc/self/fd"),
@@ -103,8 +103,8 @@ fn create_devices(root: &Path) -> Result<(), RootError> {
     Ok(())
 }
 
-fn copy_tree(from: &Path, to: &Path) -> Result<(), RootError> {
-    let unreadable = |source| RootError::Read { path: from.to_owned(), source };
+fn copy_tree(from: &Path, to: &Path) -> Result<(), RootFsError> {
+    let unreadable = |source| RootFsError::Read { path: from.to_owned(), source };
     for entry in fs::read_dir(from).map_err(unreadable)? {
         let entry = entry.map_err(unreadable)?;
         let (path, kind) = (entry.path(), entry.file_type().map_err(unreadable)?);
@@ -116,21 +116,21 @@ fn copy_tree(from: &Path, to: &Path) -> Result<(), RootError> {
         } else if kind.is_symlink() {
             create_symlink(&fs::read_link(&path).map_err(unreadable)?, &at)?;
         } else if kind.is_file() {
-            fs::copy(&path, &at).map_err(|source| RootError::Write { path: at, source })?;
+            fs::copy(&path, &at).map_err(|source| RootFsError::Write { path: at, source })?;
         }
     }
     Ok(())
 }
 
-fn make_dir(path: &Path, mode: u32) -> Result<(), RootError> {
-    let failed = |source| RootError::Write { path: path.to_owned(), source };
+fn make_dir(path: &Path, mode: u32) -> Result<(), RootFsError> {
+    let failed = |source| RootFsError::Write { path: path.to_owned(), source };
     fs::create_dir_all(path).map_err(failed)?;
     // Set the mode separately, because the umask applies to the mode of mkdir.
     fs::set_permissions(path, Permissions::from_mode(mode)).map_err(failed)
 }
 
-fn create_symlink(target: &Path, at: &Path) -> Result<(), RootError> {
-    symlink(target, at).map_err(|source| RootError::Write { path: at.to_owned(), source })
+fn create_symlink(target: &Path, at: &Path) -> Result<(), RootFsError> {
+    symlink(target, at).map_err(|source| RootFsError::Write { path: at.to_owned(), source })
 }
 
 fn path_below_root(root: &Path, path: &Path) -> PathBuf {
@@ -138,7 +138,7 @@ fn path_below_root(root: &Path, path: &Path) -> PathBuf {
 }
 
 /// The directory with this machine's programs and libraries.
-pub const PROGRAMS: &str = "/usr";
+pub const PROGRAMS_DIR: &str = "/usr";
 
 const STANDARD_DIRECTORIES: &[(&str, u32)] = &[
     ("usr", 0o755),

@@ -1,7 +1,7 @@
 //! The protocol between a node's first process and the parent that started it.
 //!
-//! The parent passes the [`NodeSpec`] on the command line. The node writes one JSON line per [`Report`] to its standard
-//! output. After [`Report::Created`] it waits for a line on its standard input, which means that its network interface
+//! The parent passes the [`NodeSpec`] on the command line. The node writes one JSON line per [`InitReport`] to its standard
+//! output. After [`InitReport::Created`] it waits for a line on its standard input, which means that its network interface
 //! exists. When standard input closes, the node exits with all of its processes.
 
 use std::path::PathBuf;
@@ -20,7 +20,7 @@ pub struct NodeSpec {
     /// The address of the node's interface [`NODE_INTERFACE`].
     pub address: Address,
     /// A private root file system. Without one, the node sees this machine's files through its own mount namespace.
-    pub root: Option<RootSpec>,
+    pub root: Option<RootFsSpec>,
     /// Directories to bind-mount, in this order, each from the first path to the second. Only for [`Isolation::Namespaces`].
     #[serde(default)]
     pub binds: Vec<(PathBuf, PathBuf)>,
@@ -47,7 +47,7 @@ pub enum Isolation {
 
 /// A root file system in memory, with this machine's programs and a copy of its `/etc`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RootSpec {
+pub struct RootFsSpec {
     /// An empty directory to use as the mount point.
     pub at: PathBuf,
     /// Directories of this machine, besides `/usr`, to bind-mount read-only at the same path in the new root.
@@ -76,7 +76,7 @@ pub struct CommandSpec {
 
 /// A status message from the first process of a dev node to the process that started it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Report {
+pub enum InitReport {
     /// The node's namespaces exist.
     Created {
         /// PID of the node's init process, as seen by the reporting process.

@@ -17,7 +17,7 @@ use tokio::runtime::Runtime;
 /// The network bridge that connects the dev nodes, and the thread that owns it.
 #[derive(Debug)]
 pub struct Switch {
-    plug_sender: Option<mpsc::Sender<PlugRequest>>,
+    veth_requests: Option<mpsc::Sender<VethRequest>>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -38,9 +38,9 @@ impl Switch {
             Err(error) => drop(result_sender.send(Err(error))),
         };
         let thread =
-            thread::Builder::new().name("switch".into()).spawn(serve).map_err(SwitchError::Thread)?;
+            thread::Builder::new().name("switch".into()).spawn(serve).map_err(SwitchError::SpawnThread)?;
         outcome.recv().expect("the switch thread replies before it exits")?;
-        Ok(Switch { plug_sender: Some(plug_sender), thread: Some(thread) })
+        Ok(Switch { veth_requests: Some(plug_sender), thread: Some(thread) })
     }
 
     /// Creates an interface with this name in the network namespace of process `pid`, connected to the bridge by a veth
@@ -49,11 +49,11 @@ impl Switch {
     /// The veth pair disappears with the namespace of either end.
     ///
     /// # Errors
-    /// [`SwitchError::Plug`]. [`SwitchError::is_name_taken`] returns whether the name is already in use there.
-    pub fn plug(&self, pid: u32, interface: &str) -> Result<(), SwitchError> {
+    /// [`SwitchError::CreateVeth`]. [`SwitchError::is_interface_name_taken`] returns whether the name is already in use there.
+    pub fn connect_namespace(&self, pid: u32, interface: &str) -> Result<(), SwitchError> {
         let (reply, outcome) = mpsc::channel();
-        let plug = PlugRequest { pid, interface: interface.to_owned(), reply };
-        let plug_sender = self.plug_sender.as_ref().expect("the sender exists until the switch is dropped");
+        let plug = VethRequest { pid, interface: interface.to_owned(), reply };
+        let plug_sender = self.veth_requests.as_ref().expect("the sender exists until the switch is dropped");
         plug_sender.send(plug).expect("the switch thread runs as long as the switch exists");
         outcome.recv().expect("the switch thread replies to every request")
     }
@@ -61,7 +61,7 @@ impl Switch {
 
 impl Drop for Switch {
     fn drop(&mut self) {
-        drop(self.plug_sender.take());
+        drop(self.veth_requests.take());
         if let Some(thread) = self.thread.take() {
             // A panic in the thread has already been printed, and there is nothing else to clean up.
             let _ = thread.join();
@@ -74,28 +74,28 @@ impl Drop for Switch {
 #[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum SwitchError {
     #[error("cannot start the thread that manages the dev nodes' network bridge")]
-    Thread(#[source] io::Error),
+    SpawnThread(#[source] io::Error),
     #[error("cannot create the network namespace for the dev nodes' bridge")]
     Namespace(#[source] NamespaceError),
     #[error("cannot open a netlink connection to configure interfaces")]
     Netlink(#[source] io::Error),
     #[error("cannot create a bridge; the kernel needs the `bridge` module")]
-    Bridge(#[source] rtnetlink::Error),
+    CreateBridge(#[source] rtnetlink::Error),
     #[error("cannot create interface {interface} for process {pid}; the kernel needs the `veth` module")]
-    Plug { pid: u32, interface: String, source: rtnetlink::Error },
+    CreateVeth { pid: u32, interface: String, source: rtnetlink::Error },
 }
 
 impl SwitchError {
     /// Returns whether creating an interface failed because its network namespace already has one of that name.
     #[must_use]
-    pub fn is_name_taken(&self) -> bool {
-        matches!(self, SwitchError::Plug { source: rtnetlink::Error::NetlinkError(message), .. }
+    pub fn is_interface_name_taken(&self) -> bool {
+        matches!(self, SwitchError::CreateVeth { source: rtnetlink::Error::NetlinkError(message), .. }
             if message.to_io().kind() == io::ErrorKind::AlreadyExists)
     }
 }
 
 /// A request to the switch's thread to connect the network namespace of a process to the bridge.
-struct PlugRequest {
+struct VethRequest {
     pid: u32,
     interface: String,
     reply: mpsc::Sender<Result<(), SwitchError>>,
@@ -104,8 +104,8 @@ struct PlugRequest {
 /// The bridge and its netlink handle. Used only on the switch's thread, inside its namespace.
 struct Bridge {
     runtime: Runtime,
-    handle: Handle,
-    index: u32,
+    netlink: Handle,
+    ifindex: u32,
 }
 
 impl Bridge {
@@ -117,31 +117,31 @@ impl Bridge {
             let (connection, handle, _) = new_connection().map_err(SwitchError::Netlink)?;
             tokio::spawn(connection);
             let add_bridge = handle.link().add(LinkBridge::new(BRIDGE_NAME).build());
-            add_bridge.execute().await.map_err(SwitchError::Bridge)?;
+            add_bridge.execute().await.map_err(SwitchError::CreateBridge)?;
             let mut links = handle.link().get().match_name(BRIDGE_NAME.to_owned()).execute();
-            let bridge = links.try_next().await.map_err(SwitchError::Bridge)?;
-            let bridge = bridge.ok_or(SwitchError::Bridge(rtnetlink::Error::RequestFailed))?;
+            let bridge = links.try_next().await.map_err(SwitchError::CreateBridge)?;
+            let bridge = bridge.ok_or(SwitchError::CreateBridge(rtnetlink::Error::RequestFailed))?;
             drop(links);
             Ok((handle, bridge.header.index))
         })?;
-        Ok(Bridge { runtime, handle, index })
+        Ok(Bridge { runtime, netlink: handle, ifindex: index })
     }
 
     /// Connects a process to the bridge with a new veth pair, whose end at the bridge is named after `number`.
-    fn add_veth_pair(&self, number: u32, PlugRequest { pid, interface, reply }: PlugRequest) {
+    fn add_veth_pair(&self, number: u32, VethRequest { pid, interface, reply }: VethRequest) {
         let node_end =
             LinkMessageBuilder::<LinkUnspec>::new().name(interface.clone()).setns_by_pid(pid).build();
         let bridge_end = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
             .name(format!("port{number}"))
-            .controller(self.index)
+            .controller(self.ifindex)
             // Use the largest MTU here, so that only the node's own end limits the frame size.
             .mtu(MTU_BYTES)
             .up()
             .set_info_data(InfoData::Veth(InfoVeth::Peer(node_end)))
             .build();
-        let result = self.runtime.block_on(self.handle.link().add(bridge_end).execute());
+        let result = self.runtime.block_on(self.netlink.link().add(bridge_end).execute());
         // The requester may have given up; the veth pair then disappears with its namespace.
-        let _ = reply.send(result.map_err(|source| SwitchError::Plug { pid, interface, source }));
+        let _ = reply.send(result.map_err(|source| SwitchError::CreateVeth { pid, interface, source }));
     }
 }
 

@@ -14,7 +14,7 @@ use super::switch::{Switch, SwitchError};
 #[derive(Debug)]
 pub struct Uplink {
     interface: String,
-    number: u8,
+    third_octet: u8,
 }
 
 impl Uplink {
@@ -25,17 +25,19 @@ impl Uplink {
     pub fn new(switch: &Switch) -> Result<Uplink, UplinkError> {
         let taken = interface::addresses()?;
         let is_free = |number: &u8| {
-            !taken.iter().any(|ip| ip.octets().starts_with(&[FIRST_OCTET, SECOND_OCTET, *number]))
+            !taken
+                .iter()
+                .any(|ip| ip.octets().starts_with(&[SUBNET_FIRST_OCTET, SUBNET_SECOND_OCTET, *number]))
         };
         for number in (0..=u8::MAX).filter(is_free) {
             let interface = format!("hm{number}v1");
-            match switch.plug(process::id(), &interface) {
+            match switch.connect_namespace(process::id(), &interface) {
                 Ok(()) => {
-                    let uplink = Uplink { interface, number };
+                    let uplink = Uplink { interface, third_octet: number };
                     interface::configure(&uplink.interface, Some(uplink.address(1)))?;
                     return Ok(uplink);
                 }
-                Err(error) if error.is_name_taken() => {}
+                Err(error) if error.is_interface_name_taken() => {}
                 Err(error) => return Err(error.into()),
             }
         }
@@ -51,7 +53,10 @@ impl Uplink {
     /// Returns the address in the dev nodes' /24 network whose last octet is `host`. This machine itself is 1.
     #[must_use]
     pub fn address(&self, host: u8) -> Address {
-        Address { ip: Ipv4Addr::new(FIRST_OCTET, SECOND_OCTET, self.number, host), prefix: 24 }
+        Address {
+            ip: Ipv4Addr::new(SUBNET_FIRST_OCTET, SUBNET_SECOND_OCTET, self.third_octet, host),
+            prefix: 24,
+        }
     }
 }
 
@@ -77,5 +82,5 @@ pub enum UplinkError {
     NoFreeNetwork,
 }
 
-const FIRST_OCTET: u8 = 10;
-const SECOND_OCTET: u8 = 213;
+const SUBNET_FIRST_OCTET: u8 = 10;
+const SUBNET_SECOND_OCTET: u8 = 213;

@@ -15,8 +15,8 @@ pub(super) fn check_cgroups(delegation: &Delegation, controllers: &[&str]) -> Ch
         Delegation::Unit(_) if missing.is_empty() => {
             return Check::ok("cgroups", format!("{detail}, below {GUESTS_UNIT}"));
         }
-        Delegation::Unmanaged if missing.is_empty() => return Check::ok("cgroups", detail),
-        Delegation::Missing => {
+        Delegation::NoSystemd if missing.is_empty() => return Check::ok("cgroups", detail),
+        Delegation::NotDelegated => {
             detail += &format!("; {GUESTS_UNIT} is not running, so systemd may reset guest cgroups");
             format!(
                 "install {GUESTS_UNIT} in /etc/systemd/system, then: systemctl enable --now homing-guests"
@@ -25,7 +25,7 @@ pub(super) fn check_cgroups(delegation: &Delegation, controllers: &[&str]) -> Ch
         Delegation::Unit(_) => {
             format!("run as root; check Delegate= of {GUESTS_UNIT}, and cgroup_disable= in /proc/cmdline")
         }
-        Delegation::Unmanaged => {
+        Delegation::NoSystemd => {
             "mount /sys/fs/cgroup writable, which most containers do not have; with cgroup v2, \
             start the agent below a group that has these controllers and no processes"
                 .into()
@@ -36,22 +36,22 @@ pub(super) fn check_cgroups(delegation: &Delegation, controllers: &[&str]) -> Ch
 
 #[cfg(test)]
 mod tests {
-    use super::super::State;
+    use super::super::CheckStatus;
     use super::*;
 
     #[test]
     fn the_fix_depends_on_who_manages_the_groups() {
         let unit = Delegation::Unit(String::new());
-        assert_eq!(check_cgroups(&Delegation::Unmanaged, &CONTROLLERS).state, State::Ok);
-        assert_eq!(check_cgroups(&Delegation::Missing, &CONTROLLERS).state, State::Note);
+        assert_eq!(check_cgroups(&Delegation::NoSystemd, &CONTROLLERS).state, CheckStatus::Ok);
+        assert_eq!(check_cgroups(&Delegation::NotDelegated, &CONTROLLERS).state, CheckStatus::Note);
         assert!(check_cgroups(&unit, &CONTROLLERS).detail.ends_with("below homing-guests.service"));
         for (delegation, fix) in [
             (unit, "Delegate="),
-            (Delegation::Missing, "systemctl enable --now homing-guests"),
-            (Delegation::Unmanaged, "mount /sys/fs/cgroup writable"),
+            (Delegation::NotDelegated, "systemctl enable --now homing-guests"),
+            (Delegation::NoSystemd, "mount /sys/fs/cgroup writable"),
         ] {
             let check = check_cgroups(&delegation, &["pids"]);
-            assert!(check.state == State::Note && check.detail.contains("memory, cpu"), "{check:?}");
+            assert!(check.state == CheckStatus::Note && check.detail.contains("memory, cpu"), "{check:?}");
             assert!(check.fix.unwrap().contains(fix), "{delegation:?}");
         }
     }

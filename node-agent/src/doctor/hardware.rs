@@ -13,12 +13,12 @@ use super::{Check, read_trimmed};
 pub(super) fn checks(dirs: &Dirs) -> Vec<Check> {
     vec![
         check_cpu_features(),
-        check_memory(procfs::memory_free_bytes()),
+        check_memory(procfs::available_memory_bytes()),
         check_clock_source(&read_trimmed("/sys/devices/system/clocksource/clocksource0/current_clocksource")),
         check_cgroups(&Delegation::current(), &controllers()),
-        check_directory("run directory", &dirs.run),
-        check_directory("state directory", &dirs.state),
-        check_directory("/dev/shm", Path::new("/dev/shm")),
+        check_dir_writable("run directory", &dirs.run_dir),
+        check_dir_writable("state directory", &dirs.state_dir),
+        check_dir_writable("/dev/shm", Path::new("/dev/shm")),
     ]
 }
 
@@ -47,7 +47,7 @@ fn check_clock_source(source: &str) -> Check {
 }
 
 /// Checks that the directory is writable or, if it does not exist, its nearest existing ancestor.
-fn check_directory(name: &'static str, path: &Path) -> Check {
+fn check_dir_writable(name: &'static str, path: &Path) -> Check {
     let existing = path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(Path::new("/"));
     let fix = "run as root, or choose other directories with --run-dir and --state-dir";
     match access(existing, Access::WRITE_OK | Access::EXEC_OK) {
@@ -60,17 +60,17 @@ const MEMORY_MIN_BYTES: u64 = 256 << 20;
 
 #[cfg(test)]
 mod tests {
-    use super::super::State;
+    use super::super::CheckStatus;
     use super::*;
 
     #[test]
     fn hardware_shortcomings_are_reported() {
-        assert_eq!(check_memory(MEMORY_MIN_BYTES).state, State::Ok);
-        assert_eq!(check_memory(0).state, State::Note);
-        assert_eq!(check_clock_source("hpet").state, State::Note);
-        assert_eq!(check_clock_source("tsc").state, State::Ok);
+        assert_eq!(check_memory(MEMORY_MIN_BYTES).state, CheckStatus::Ok);
+        assert_eq!(check_memory(0).state, CheckStatus::Note);
+        assert_eq!(check_clock_source("hpet").state, CheckStatus::Note);
+        assert_eq!(check_clock_source("tsc").state, CheckStatus::Ok);
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(check_directory("run directory", &dir.path().join("a/b")).state, State::Ok);
-        assert_eq!(check_directory("run directory", Path::new("/dev/null/x")).state, State::Fail);
+        assert_eq!(check_dir_writable("run directory", &dir.path().join("a/b")).state, CheckStatus::Ok);
+        assert_eq!(check_dir_writable("run directory", Path::new("/dev/null/x")).state, CheckStatus::Fail);
     }
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use machine::procfs::parse_status;
 
 use super::{Check, read_trimmed};
-use crate::mover::limits::Limits;
+use crate::mover::limits::NodeLimits;
 
 pub(super) fn checks() -> Vec<Check> {
     let status = read_trimmed("/proc/self/status");
@@ -18,7 +18,7 @@ pub(super) fn checks() -> Vec<Check> {
         check_user_namespaces(&read_trimmed("/proc/sys/user/max_user_namespaces")),
         check_capabilities(&status),
         check_ptrace_scope(&read_trimmed("/proc/sys/kernel/yama/ptrace_scope")),
-        check_pid_max(Limits::local()),
+        check_pid_max(NodeLimits::local()),
     ]
 }
 
@@ -32,7 +32,7 @@ fn check_kernel_release(release: &str) -> Check {
     if version >= KERNEL_MIN {
         let mut detail =
             format!("{release}: during pre-copy, a program blocks on its first write to each page");
-        if Limits::for_kernel(release, "").has_fixed_rseq {
+        if NodeLimits::for_kernel(release, "").has_fixed_rseq_size {
             detail
                 .push_str("; programs with a large rseq area (glibc 2.41 on Linux 7.0) cannot migrate here");
         }
@@ -52,7 +52,7 @@ fn check_userfaultfd(sysctl: &str) -> Check {
 
 fn check_seccomp(actions: &str) -> Check {
     let is_missing = |wanted: &&str| !actions.split(' ').any(|action| action == *wanted);
-    let missing: Vec<&str> = SECCOMP_ACTIONS.into_iter().filter(is_missing).collect();
+    let missing: Vec<&str> = REQUIRED_SECCOMP_ACTIONS.into_iter().filter(is_missing).collect();
     if missing.is_empty() {
         return Check::ok("seccomp", "seccomp user notification and tracing are available");
     }
@@ -118,7 +118,7 @@ fn check_ptrace_scope(scope: &str) -> Check {
     }
 }
 
-fn check_pid_max(limits: Limits) -> Check {
+fn check_pid_max(limits: NodeLimits) -> Check {
     let Some(max) = limits.pid_max else { return Check::ok("pid_max", "guest processes can have any PID") };
     let detail =
         format!("{max}: a migrated process keeps its PID, so programs with a higher one cannot migrate here");
@@ -132,7 +132,7 @@ const KERNEL_WITH_WRITE_TRACKING: (u32, u32) = (6, 7);
 /// which is essential, exists since 5.19.
 const KERNEL_MIN: (u32, u32) = (6, 1);
 
-const SECCOMP_ACTIONS: [&str; 5] = ["user_notif", "trace", "errno", "kill_process", "allow"];
+const REQUIRED_SECCOMP_ACTIONS: [&str; 5] = ["user_notif", "trace", "errno", "kill_process", "allow"];
 
 const NAMESPACES: [&str; 8] = ["pid", "time", "net", "user", "mnt", "ipc", "uts", "cgroup"];
 
@@ -151,18 +151,18 @@ const CAP_SYS_NICE: u32 = 23;
 
 #[cfg(test)]
 mod tests {
-    use super::super::State;
+    use super::super::CheckStatus;
     use super::*;
 
     #[test]
     fn old_kernels_are_slower_or_fail() {
         for (text, state) in [
-            ("6.7.0", State::Ok),
-            ("6.18.44-fc-v669", State::Ok),
-            ("7.0.0-rc1", State::Ok),
-            ("6.1.0-18-amd64", State::Note),
-            ("5.15.0", State::Fail),
-            ("", State::Fail),
+            ("6.7.0", CheckStatus::Ok),
+            ("6.18.44-fc-v669", CheckStatus::Ok),
+            ("7.0.0-rc1", CheckStatus::Ok),
+            ("6.1.0-18-amd64", CheckStatus::Note),
+            ("5.15.0", CheckStatus::Fail),
+            ("", CheckStatus::Fail),
         ] {
             assert_eq!(check_kernel_release(text).state, state, "{text}");
         }
@@ -172,21 +172,21 @@ mod tests {
     fn each_missing_feature_is_named() {
         assert_eq!(
             check_seccomp("kill_process kill_thread trap errno user_notif trace log allow").state,
-            State::Ok
+            CheckStatus::Ok
         );
         assert!(check_seccomp("kill_process errno trace allow").detail.contains("user_notif"));
         assert!(check_namespaces(|name| name != "time").detail.contains("time"));
         assert!(check_capabilities("CapEff:\t0000000000000000").detail.contains("CAP_SYS_PTRACE"));
-        assert_eq!(check_capabilities("CapEff:\t000001ffffffffff").state, State::Ok);
-        assert_eq!(check_capabilities("CapEff:\t000001ffff7fffff").state, State::Note);
-        assert_eq!(check_own_seccomp_filter("Seccomp:\t0\nSeccomp_filters:\t0").state, State::Ok);
-        assert_eq!(check_own_seccomp_filter("Seccomp:\t2\nSeccomp_filters:\t1").state, State::Fail);
-        assert_eq!(check_ptrace_scope("3").state, State::Fail);
-        assert_eq!(check_ptrace_scope("1").state, State::Ok);
-        assert_eq!(check_user_namespaces("0").state, State::Fail);
-        assert_eq!(check_userfaultfd("").state, State::Fail);
-        assert_eq!(check_pid_max(Limits::for_kernel("6.12.0", "32768")).state, State::Note);
-        assert_eq!(check_pid_max(Limits::for_kernel("6.12.0", "4194304")).state, State::Ok);
+        assert_eq!(check_capabilities("CapEff:\t000001ffffffffff").state, CheckStatus::Ok);
+        assert_eq!(check_capabilities("CapEff:\t000001ffff7fffff").state, CheckStatus::Note);
+        assert_eq!(check_own_seccomp_filter("Seccomp:\t0\nSeccomp_filters:\t0").state, CheckStatus::Ok);
+        assert_eq!(check_own_seccomp_filter("Seccomp:\t2\nSeccomp_filters:\t1").state, CheckStatus::Fail);
+        assert_eq!(check_ptrace_scope("3").state, CheckStatus::Fail);
+        assert_eq!(check_ptrace_scope("1").state, CheckStatus::Ok);
+        assert_eq!(check_user_namespaces("0").state, CheckStatus::Fail);
+        assert_eq!(check_userfaultfd("").state, CheckStatus::Fail);
+        assert_eq!(check_pid_max(NodeLimits::for_kernel("6.12.0", "32768")).state, CheckStatus::Note);
+        assert_eq!(check_pid_max(NodeLimits::for_kernel("6.12.0", "4194304")).state, CheckStatus::Ok);
         assert!(
             check_kernel_release("6.1.0").detail.contains("rseq")
                 && !check_kernel_release("6.3.0").detail.contains("rseq")

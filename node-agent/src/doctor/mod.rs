@@ -20,7 +20,7 @@ pub struct Check {
     /// Name of the check.
     pub name: &'static str,
     /// Whether the check passed.
-    pub state: State,
+    pub state: CheckStatus,
     /// What the check found on this machine, as text for the user.
     pub detail: String,
     /// The suggested fix, or `None` if none is needed or possible.
@@ -31,7 +31,7 @@ pub struct Check {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, strum::Display)]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
-pub enum State {
+pub enum CheckStatus {
     /// The requirement is met.
     Ok,
     /// Migration works, but with a limitation worth knowing.
@@ -53,7 +53,7 @@ pub struct Installation {
     /// The wardens' UDP ports.
     pub ports: UdpPortRange,
     /// Whether the node's agent is running, in which case its UDP port is expected to be in use.
-    pub agent_runs: bool,
+    pub is_agent_running: bool,
 }
 
 /// Checks this machine's kernel, hardware and network, without contacting other nodes.
@@ -64,15 +64,15 @@ pub fn run_checks(installation: &Installation) -> Vec<Check> {
 
 impl Check {
     pub(crate) fn ok(name: &'static str, detail: impl Into<String>) -> Check {
-        Check { name, state: State::Ok, detail: detail.into(), fix: None }
+        Check { name, state: CheckStatus::Ok, detail: detail.into(), fix: None }
     }
 
     fn note(name: &'static str, detail: impl Into<String>, fix: impl Into<String>) -> Check {
-        Check { name, state: State::Note, detail: detail.into(), fix: Some(fix.into()) }
+        Check { name, state: CheckStatus::Note, detail: detail.into(), fix: Some(fix.into()) }
     }
 
     pub(crate) fn fail(name: &'static str, detail: impl Into<String>, fix: impl Into<String>) -> Check {
-        Check { name, state: State::Fail, detail: detail.into(), fix: Some(fix.into()) }
+        Check { name, state: CheckStatus::Fail, detail: detail.into(), fix: Some(fix.into()) }
     }
 }
 
@@ -88,14 +88,14 @@ mod tests {
     #[test]
     fn every_check_that_is_not_ok_names_a_fix() {
         let dir = tempfile::tempdir().unwrap();
-        let dirs = Dirs { state: dir.path().join("state"), run: dir.path().join("run") };
+        let dirs = Dirs { state_dir: dir.path().join("state"), run_dir: dir.path().join("run") };
         let ports = "40000-40009".parse().unwrap();
-        let installation = Installation { dirs, ip: None, agent_port: 40010, ports, agent_runs: false };
+        let installation = Installation { dirs, ip: None, agent_port: 40010, ports, is_agent_running: false };
         let checks = run_checks(&installation);
         assert!(checks.len() >= 15, "{}", checks.len());
         for check in &checks {
             assert!(!check.detail.is_empty(), "{check:?}");
-            assert_eq!(check.state == State::Ok, check.fix.is_none(), "{check:?}");
+            assert_eq!(check.state == CheckStatus::Ok, check.fix.is_none(), "{check:?}");
         }
         let mut names: Vec<_> = checks.iter().map(|check| check.name).collect();
         names.dedup();

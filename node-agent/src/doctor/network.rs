@@ -14,9 +14,9 @@ pub(super) fn checks(installation: &Installation) -> Vec<Check> {
     let buffer_limit = |name| read_trimmed(&format!("/proc/sys/net/core/{name}"));
     vec![
         check_interfaces(&interface_mtus()),
-        check_agent_port(ip, installation.agent_port, installation.agent_runs),
+        check_agent_port(ip, installation.agent_port, installation.is_agent_running),
         check_warden_ports(ip, &installation.ports),
-        check_buffers(&buffer_limit("rmem_max"), &buffer_limit("wmem_max")),
+        check_socket_buffers(&buffer_limit("rmem_max"), &buffer_limit("wmem_max")),
     ]
 }
 
@@ -50,7 +50,7 @@ fn check_agent_port(ip: IpAddr, port: u16, agent_runs: bool) -> Check {
 }
 
 fn check_warden_ports(ip: IpAddr, ports: &UdpPortRange) -> Check {
-    let tried: Vec<u16> = ports.0.clone().take(PORTS_TRIED_MAX).collect();
+    let tried: Vec<u16> = ports.0.clone().take(UDP_PORTS_PROBED_MAX).collect();
     let free = tried.iter().filter(|&&port| UdpSocket::bind((ip, port)).is_ok()).count();
     let detail = format!("{free} of the first {} of UDP {ports} are free", tried.len());
     if free > 0 {
@@ -109,38 +109,39 @@ pub fn connectivity_checks(report: &ConnectivityReport) -> Vec<Check> {
     vec![address, connectivity]
 }
 
-fn check_buffers(rmem_max: &str, wmem_max: &str) -> Check {
+fn check_socket_buffers(rmem_max: &str, wmem_max: &str) -> Check {
     let least = [rmem_max, wmem_max].iter().map(|text| text.parse().unwrap_or(0u64)).min().unwrap_or(0);
     let detail = format!("up to {} KiB", least >> 10);
-    if least >= BUFFER_BYTES {
+    if least >= SOCKET_BUFFER_BYTES {
         return Check::ok("socket buffers", detail);
     }
-    let fix = format!("sysctl -w net.core.rmem_max={BUFFER_BYTES} net.core.wmem_max={BUFFER_BYTES}");
+    let fix =
+        format!("sysctl -w net.core.rmem_max={SOCKET_BUFFER_BYTES} net.core.wmem_max={SOCKET_BUFFER_BYTES}");
     Check::note("socket buffers", format!("{detail}: migrations are slower"), fix)
 }
 
 /// The minimum link MTU of IPv6, which also fits QUIC's minimum packet size with some margin.
 const MTU_MIN: u32 = 1280;
 
-const PORTS_TRIED_MAX: usize = 50;
+const UDP_PORTS_PROBED_MAX: usize = 50;
 
 /// Socket buffer size that bulk transfers need for full speed.
-const BUFFER_BYTES: u64 = 4 << 20;
+const SOCKET_BUFFER_BYTES: u64 = 4 << 20;
 
 #[cfg(test)]
 mod tests {
-    use super::super::State;
+    use super::super::CheckStatus;
     use super::*;
 
     #[test]
     fn a_held_port_fails_unless_the_agent_holds_it() {
         let holder = UdpSocket::bind(("127.0.0.1", 0)).unwrap();
         let addr = holder.local_addr().unwrap();
-        assert_eq!(check_agent_port(addr.ip(), addr.port(), false).state, State::Fail);
-        assert_eq!(check_agent_port(addr.ip(), addr.port(), true).state, State::Ok);
+        assert_eq!(check_agent_port(addr.ip(), addr.port(), false).state, CheckStatus::Fail);
+        assert_eq!(check_agent_port(addr.ip(), addr.port(), true).state, CheckStatus::Ok);
         assert_eq!(
             check_warden_ports(addr.ip(), &UdpPortRange(addr.port()..=addr.port())).state,
-            State::Fail
+            CheckStatus::Fail
         );
     }
 
@@ -159,18 +160,18 @@ mod tests {
             connectivity_checks(report).iter().map(|check| check.state).collect::<Vec<_>>()
         };
         let open = ("bravo", Reachability::Open);
-        assert_eq!(states(&report(&[], None)), [State::Ok, State::Ok]);
+        assert_eq!(states(&report(&[], None)), [CheckStatus::Ok, CheckStatus::Ok]);
         assert_eq!(
             states(&report(&[open.clone(), ("old", Reachability::Unknown)], None)),
-            [State::Ok, State::Ok]
+            [CheckStatus::Ok, CheckStatus::Ok]
         );
         let blocked = report(&[open.clone(), ("charlie", Reachability::WardenPortsBlocked)], None);
-        assert_eq!(states(&blocked), [State::Ok, State::Fail]);
+        assert_eq!(states(&blocked), [CheckStatus::Ok, CheckStatus::Fail]);
         let check = &connectivity_checks(&blocked)[1];
         assert!(check.detail.contains("charlie") && !check.detail.contains("bravo"), "{check:?}");
         assert!(check.fix.as_ref().is_some_and(|fix| fix.contains("7750-8749")), "{check:?}");
         let routed = report(&[open], Some(("bravo".into(), [203, 0, 113, 9].into())));
-        assert_eq!(states(&routed), [State::Note, State::Ok]);
+        assert_eq!(states(&routed), [CheckStatus::Note, CheckStatus::Ok]);
         assert!(
             connectivity_checks(&routed)[0]
                 .fix
@@ -181,9 +182,9 @@ mod tests {
 
     #[test]
     fn small_mtus_and_buffers_are_reported() {
-        assert_eq!(check_interfaces(&[("eth0".into(), 1500)]).state, State::Ok);
-        assert_eq!(check_interfaces(&[("eth0".into(), 1500), ("tun0".into(), 576)]).state, State::Note);
-        assert_eq!(check_buffers("212992", "4194304").state, State::Note);
-        assert_eq!(check_buffers("4194304", "4194304").state, State::Ok);
+        assert_eq!(check_interfaces(&[("eth0".into(), 1500)]).state, CheckStatus::Ok);
+        assert_eq!(check_interfaces(&[("eth0".into(), 1500), ("tun0".into(), 576)]).state, CheckStatus::Note);
+        assert_eq!(check_socket_buffers("212992", "4194304").state, CheckStatus::Note);
+        assert_eq!(check_socket_buffers("4194304", "4194304").state, CheckStatus::Ok);
     }
 }

@@ -25,7 +25,7 @@ pub struct MoveCommand {
 #[derive(Clone, Debug)]
 pub enum Event {
     /// The home warden of the process is connected.
-    WardenFound,
+    HomeWardenConnected,
     /// The home warden has sent a message.
     WardenMessage(FromWarden),
     /// The warden could not be started or reached, or its socket closed.
@@ -44,25 +44,25 @@ pub enum Event {
 #[derive(Clone, Debug)]
 pub enum Action {
     /// Start the home warden, or connect to the one that already manages the process.
-    FindWarden,
+    ConnectHomeWarden,
     /// Send this message to the home warden.
     SendToWarden(ToWarden),
     /// Ask the agent of `node` to start a guest warden.
-    Place {
+    StartGuestWarden {
         /// Name of the target node.
         node: String,
         /// Description of the family that the target is to host.
         offer: Box<Offer>,
     },
     /// Ask the agent of `node` whether it would accept the family.
-    Check {
+    CheckAdmission {
         /// Name of the target node.
         node: String,
         /// Description of the family that the target would host.
         offer: Box<Offer>,
     },
     /// Report progress to the waiting client.
-    Progress {
+    ReportProgress {
         /// Pre-copy round, from 1; 0 before the first.
         round: u32,
         /// Bytes sent so far.
@@ -78,7 +78,7 @@ pub enum Outcome {
     /// The body now runs at the destination.
     Moved(MoveReport),
     /// The dry run found that the migration is possible.
-    Possible(Plan),
+    DryRunPassed(Plan),
     /// The migration failed or was refused. Unless the failure says otherwise, the program continues where it was.
     Failed(Failure),
 }

@@ -2,34 +2,34 @@
 //! compares them with the family's requirements.
 
 use machine::procfs;
-use protocol::control::{Needs, Requirements};
+use protocol::control::{KernelRequirements, Needs};
 use transport::Capabilities;
-use transport::version::{FAMILY_PROTOCOL, FAMILY_PROTOCOL_FLAG};
+use transport::version::{FAMILY_PROTOCOL_VERSION, PROTOCOL_PSEUDO_CPU_FLAG};
 
 use super::Refusal;
 
 /// The properties of a node's kernel and homing version that restrict which families it can host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Limits {
+pub struct NodeLimits {
     /// Guest processes and threads must have IDs below this value.
     pub pid_max: Option<u32>,
     /// Whether the kernel accepts only rseq areas of the original 32 bytes, as before Linux 6.3.
-    pub has_fixed_rseq: bool,
+    pub has_fixed_rseq_size: bool,
     /// The version of the protocol that the node's wardens speak. The first releases do not advertise it.
-    pub family_protocol: Option<u16>,
+    pub warden_protocol_version: Option<u16>,
 }
 
-impl Limits {
+impl NodeLimits {
     /// Returns the limits of this node.
     #[must_use]
-    pub fn local() -> Limits {
+    pub fn local() -> NodeLimits {
         let read = |name| procfs::read_text(format!("/proc/sys/kernel/{name}")).unwrap_or_default();
-        Limits::for_kernel(&read("osrelease"), &read("pid_max"))
+        NodeLimits::for_kernel(&read("osrelease"), &read("pid_max"))
     }
 
     /// Returns the limits of a node with this kernel release and `kernel.pid_max`.
     #[must_use]
-    pub fn for_kernel(release: &str, pid_max: &str) -> Limits {
+    pub fn for_kernel(release: &str, pid_max: &str) -> NodeLimits {
         let mut numbers =
             release.split(|c: char| !c.is_ascii_digit()).map_while(|part| part.parse::<u32>().ok());
         let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
@@ -38,20 +38,20 @@ impl Limits {
             .parse()
             .ok()
             .filter(|max| version < PID_MAX_PER_NAMESPACE_SINCE && *max < PID_MAX_LIMIT);
-        Limits {
+        NodeLimits {
             pid_max,
-            has_fixed_rseq: version < EXTENSIBLE_RSEQ_SINCE,
-            family_protocol: Some(FAMILY_PROTOCOL),
+            has_fixed_rseq_size: version < EXTENSIBLE_RSEQ_SINCE,
+            warden_protocol_version: Some(FAMILY_PROTOCOL_VERSION),
         }
     }
 
     /// Reads the limits that another node has advertised in its capabilities.
     #[must_use]
-    pub fn from_capabilities(capabilities: &Capabilities) -> Limits {
-        Limits {
-            pid_max: capabilities.get(PID_MAX_KEY).flatten(),
-            has_fixed_rseq: capabilities.get(FIXED_RSEQ_KEY) == Some(true),
-            family_protocol: capabilities.get(FAMILY_PROTOCOL_KEY).flatten(),
+    pub fn from_capabilities(capabilities: &Capabilities) -> NodeLimits {
+        NodeLimits {
+            pid_max: capabilities.get(PID_MAX_CAPABILITY).flatten(),
+            has_fixed_rseq_size: capabilities.get(FIXED_RSEQ_CAPABILITY) == Some(true),
+            warden_protocol_version: capabilities.get(PROTOCOL_CAPABILITY).flatten(),
         }
     }
 
@@ -59,30 +59,34 @@ impl Limits {
     #[must_use]
     pub fn add_to_capabilities(self, capabilities: Capabilities) -> Capabilities {
         capabilities
-            .with(PID_MAX_KEY, &self.pid_max)
-            .with(FIXED_RSEQ_KEY, &self.has_fixed_rseq)
-            .with(FAMILY_PROTOCOL_KEY, &self.family_protocol)
+            .with(PID_MAX_CAPABILITY, &self.pid_max)
+            .with(FIXED_RSEQ_CAPABILITY, &self.has_fixed_rseq_size)
+            .with(PROTOCOL_CAPABILITY, &self.warden_protocol_version)
     }
 
-    /// Returns whether the node's kernel restricts PIDs or the size of rseq areas. Only then does [`Limits::check`]
+    /// Returns whether the node's kernel restricts PIDs or the size of rseq areas. Only then does [`NodeLimits::check`]
     /// need to know a family's highest PID and rseq size.
     #[must_use]
     pub fn has_kernel_limits(self) -> bool {
-        self.pid_max.is_some() || self.has_fixed_rseq
+        self.pid_max.is_some() || self.has_fixed_rseq_size
     }
 
     /// Returns the reasons why the node cannot host a family.
     #[must_use]
-    pub fn check(self, needs: &Needs, Requirements { highest_id, rseq_bytes }: Requirements) -> Vec<Refusal> {
+    pub fn check(
+        self,
+        needs: &Needs,
+        KernelRequirements { highest_id, rseq_bytes }: KernelRequirements,
+    ) -> Vec<Refusal> {
         let mut refusals = Vec::new();
         if let Some(pid_max) = self.pid_max.filter(|pid_max| highest_id >= *pid_max) {
             refusals.push(Refusal::PidMax { id: highest_id, pid_max });
         }
-        if self.has_fixed_rseq && rseq_bytes > ORIGINAL_RSEQ_BYTES {
+        if self.has_fixed_rseq_size && rseq_bytes > ORIGINAL_RSEQ_BYTES {
             refusals.push(Refusal::Rseq { bytes: rseq_bytes });
         }
         // A node that advertises its protocol checks the offer itself.
-        if self.family_protocol.is_none() && has_current_wardens(needs) {
+        if self.warden_protocol_version.is_none() && uses_our_warden_protocol(needs) {
             let reason = "it runs an older version of homing than the program's wardens".into();
             refusals.insert(0, Refusal::Version { reason });
         }
@@ -92,13 +96,13 @@ impl Limits {
 
 /// Returns whether the home warden that made an offer can work with a guest warden of this build.
 #[must_use]
-pub fn has_current_wardens(needs: &Needs) -> bool {
-    needs.cpu.flags.iter().any(|flag| flag == FAMILY_PROTOCOL_FLAG)
+pub fn uses_our_warden_protocol(needs: &Needs) -> bool {
+    needs.cpu.flags.iter().any(|flag| flag == PROTOCOL_PSEUDO_CPU_FLAG)
 }
 
 /// Returns whether a C library on this kernel may register a larger rseq area than the original one.
 #[must_use]
-pub fn has_large_rseq() -> bool {
+pub fn kernel_has_large_rseq() -> bool {
     let auxv = std::fs::read("/proc/self/auxv").unwrap_or_default();
     let words: Vec<u64> = auxv.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)).collect();
     let mut entries = words.as_chunks().0.iter();
@@ -106,9 +110,9 @@ pub fn has_large_rseq() -> bool {
 }
 
 // The names under which a node advertises its limits in its capabilities.
-const PID_MAX_KEY: &str = "pid-max";
-const FIXED_RSEQ_KEY: &str = "fixed-rseq";
-const FAMILY_PROTOCOL_KEY: &str = "family-protocol";
+const PID_MAX_CAPABILITY: &str = "pid-max";
+const FIXED_RSEQ_CAPABILITY: &str = "fixed-rseq";
+const PROTOCOL_CAPABILITY: &str = "family-protocol";
 
 /// The highest possible `kernel.pid_max`. Since Linux 6.14, each new PID namespace has this limit, regardless of the
 /// machine's.
@@ -126,17 +130,17 @@ mod tests {
 
     use super::*;
 
-    fn check(limits: Limits, threads: u32, highest_id: u32, rseq_bytes: u32) -> Vec<Refusal> {
-        let cpu = CpuFeatures { flags: vec![FAMILY_PROTOCOL_FLAG.into()], ..CpuFeatures::default() };
+    fn check(limits: NodeLimits, threads: u32, highest_id: u32, rseq_bytes: u32) -> Vec<Refusal> {
+        let cpu = CpuFeatures { flags: vec![PROTOCOL_PSEUDO_CPU_FLAG.into()], ..CpuFeatures::default() };
         let needs = Needs { memory_bytes: 0, processes: 1, threads, uid: 1000, nice: 0, cpu };
-        limits.check(&needs, Requirements { highest_id, rseq_bytes })
+        limits.check(&needs, KernelRequirements { highest_id, rseq_bytes })
     }
 
     #[test]
     fn each_limit_refuses_exactly_at_its_boundary() {
         let node = |release, pid_max| {
-            Limits::from_capabilities(
-                &Limits::for_kernel(release, pid_max).add_to_capabilities(Capabilities::default()),
+            NodeLimits::from_capabilities(
+                &NodeLimits::for_kernel(release, pid_max).add_to_capabilities(Capabilities::default()),
             )
         };
         let old = node("6.1.0-18-amd64", "32768\n");
@@ -152,7 +156,7 @@ mod tests {
 
     #[test]
     fn an_older_node_accepts_only_older_wardens() {
-        let older = Limits::from_capabilities(&Capabilities::default());
+        let older = NodeLimits::from_capabilities(&Capabilities::default());
         assert!(matches!(check(older, 1, 100_002, 33)[..], [Refusal::Version { .. }]));
         let needs = Needs {
             memory_bytes: 0,
@@ -162,6 +166,6 @@ mod tests {
             nice: 0,
             cpu: CpuFeatures::default(),
         };
-        assert_eq!(older.check(&needs, Requirements { highest_id: 100_002, rseq_bytes: 33 }), []);
+        assert_eq!(older.check(&needs, KernelRequirements { highest_id: 100_002, rseq_bytes: 33 }), []);
     }
 }

@@ -36,11 +36,11 @@ pub struct Mover {
 #[derive(Debug)]
 enum State {
     /// The home warden is being started.
-    FindingWarden,
+    ConnectingHomeWarden,
     /// The home warden is inspecting the process.
-    Preparing,
+    InspectingProcess,
     /// The target's agent is checking the offer.
-    Placing { plan: Plan },
+    AwaitingTarget { plan: Plan },
     /// The two wardens are performing the migration.
     Moving,
     /// The outcome has been reported.
@@ -52,9 +52,9 @@ impl Mover {
     /// measured from any fixed instant.
     #[must_use]
     pub fn start(command: MoveCommand, now: Duration) -> (Mover, Vec<Action>) {
-        let state = State::FindingWarden;
-        let mover = Mover { command, state, deadline: now + PREPARE_TIMEOUT, is_refused_by_target: false };
-        (mover, vec![Action::FindWarden])
+        let state = State::ConnectingHomeWarden;
+        let mover = Mover { command, state, deadline: now + INSPECTION_TIMEOUT, is_refused_by_target: false };
+        (mover, vec![Action::ConnectHomeWarden])
     }
 
     /// Returns the command that the mover is executing.
@@ -104,15 +104,15 @@ impl Mover {
                 let reason = format!("process {pid} has ended");
                 self.fail(ExitCode::NotFound, [reason], "list all processes: homing ps --all")
             }
-            (State::FindingWarden, Event::WardenFound) if to == home => self.start_recall(now),
-            (State::FindingWarden, Event::WardenFound) => {
-                self.state = State::Preparing;
+            (State::ConnectingHomeWarden, Event::HomeWardenConnected) if to == home => self.start_recall(now),
+            (State::ConnectingHomeWarden, Event::HomeWardenConnected) => {
+                self.state = State::InspectingProcess;
                 vec![Action::SendToWarden(ToWarden::Prepare)]
             }
-            (State::Placing { .. }, Event::GuestWardenStarted(accept)) => {
+            (State::AwaitingTarget { .. }, Event::GuestWardenStarted(accept)) => {
                 self.start_moving(now, ToWarden::Move { node: to.clone(), accept })
             }
-            (State::Placing { plan }, Event::TargetReplied(refusals)) => {
+            (State::AwaitingTarget { plan }, Event::TargetReplied(refusals)) => {
                 self.on_target_reply(plan.clone(), &refusals)
             }
             // Ignore early ticks, and late or duplicate events, which belong to a step that has finished.
@@ -122,17 +122,17 @@ impl Mover {
 
     fn on_warden_message(&mut self, now: Duration, message: FromWarden) -> Vec<Action> {
         match (&self.state, message) {
-            (State::Preparing, FromWarden::Progress { .. }) => {
-                self.deadline = now + PREPARE_TIMEOUT;
+            (State::InspectingProcess, FromWarden::Progress { .. }) => {
+                self.deadline = now + INSPECTION_TIMEOUT;
                 Vec::new()
             }
-            (State::Preparing, FromWarden::Offer(offer)) => self.on_offer(now, offer),
-            (State::Preparing | State::Moving, FromWarden::Refused(reasons)) => {
+            (State::InspectingProcess, FromWarden::Offer(offer)) => self.on_offer(now, offer),
+            (State::InspectingProcess | State::Moving, FromWarden::Refused(reasons)) => {
                 self.fail(ExitCode::Refused, reasons, &format!("homing why {}", self.command.pid))
             }
             (State::Moving, FromWarden::Progress { round, bytes }) => {
                 self.deadline = now + PROGRESS_TIMEOUT;
-                vec![Action::Progress { round, bytes_sent: bytes }]
+                vec![Action::ReportProgress { round, bytes_sent: bytes }]
             }
             (State::Moving, FromWarden::Moved(report)) => self.finish(Outcome::Moved(report)),
             (_, FromWarden::Failed { reason, still_runs }) => self.on_warden_failure(&reason, still_runs),
@@ -144,7 +144,7 @@ impl Mover {
         if self.command.dry_run {
             let (from, to) = (self.command.from.clone(), self.command.to.clone());
             let plan = Plan { from, to, memory_bytes: None, processes: None, threads: None };
-            return self.finish(Outcome::Possible(plan));
+            return self.finish(Outcome::DryRunPassed(plan));
         }
         self.start_moving(now, ToWarden::Recall)
     }
@@ -164,29 +164,33 @@ impl Mover {
             processes: Some(offer.needs.processes),
             threads: Some(offer.needs.threads),
         };
-        self.state = State::Placing { plan };
-        self.deadline = now + PLACE_TIMEOUT;
+        self.state = State::AwaitingTarget { plan };
+        self.deadline = now + TARGET_REPLY_TIMEOUT;
         let (node, offer) = (self.command.to.clone(), Box::new(offer));
-        vec![if self.command.dry_run { Action::Check { node, offer } } else { Action::Place { node, offer } }]
+        vec![if self.command.dry_run {
+            Action::CheckAdmission { node, offer }
+        } else {
+            Action::StartGuestWarden { node, offer }
+        }]
     }
 
     /// Handles a reply of the target's agent that carries no guest warden: a refusal, or the result of a dry run.
     fn on_target_reply(&mut self, plan: Plan, refusals: &[Refusal]) -> Vec<Action> {
         match refusals.first() {
-            None if self.command.dry_run => self.finish(Outcome::Possible(plan)),
+            None if self.command.dry_run => self.finish(Outcome::DryRunPassed(plan)),
             None => self.fail(ExitCode::Failed, ["the target node replied without starting a warden"], ""),
             Some(first) => {
                 self.is_refused_by_target = true;
                 let reasons = refusals.iter().map(|refusal| format!("{}: {refusal}", plan.to));
-                self.fail(first.code(), reasons, &first.reason().fix.unwrap_or_default())
+                self.fail(first.exit_code(), reasons, &first.reason().fix.unwrap_or_default())
             }
         }
     }
 
     fn on_warden_failure(&mut self, reason: &str, still_runs: bool) -> Vec<Action> {
         let phase = match self.state {
-            State::FindingWarden | State::Preparing => "while inspecting the process",
-            State::Placing { .. } => "while waiting for the target",
+            State::ConnectingHomeWarden | State::InspectingProcess => "while inspecting the process",
+            State::AwaitingTarget { .. } => "while waiting for the target",
             State::Moving | State::Finished => "during the move",
         };
         let reason = format!("{phase}: {reason}");
@@ -201,13 +205,13 @@ impl Mover {
         let home = &self.command.home;
         let (code, reason) = match self.state {
             State::Finished => return Vec::new(),
-            State::FindingWarden | State::Preparing => {
-                let limit = PREPARE_TIMEOUT.as_secs();
+            State::ConnectingHomeWarden | State::InspectingProcess => {
+                let limit = INSPECTION_TIMEOUT.as_secs();
                 (ExitCode::Failed, format!("its home warden at {home} did not reply within {limit} s"))
             }
-            State::Placing { .. } => {
+            State::AwaitingTarget { .. } => {
                 self.is_refused_by_target = true;
-                let limit = PLACE_TIMEOUT.as_secs();
+                let limit = TARGET_REPLY_TIMEOUT.as_secs();
                 (ExitCode::Refused, format!("{} did not answer within {limit} s", self.command.to))
             }
             State::Moving => {
@@ -239,10 +243,10 @@ impl Mover {
 }
 
 /// Timeout for starting the home warden and for its inspection of the process. Each progress report restarts it.
-pub const PREPARE_TIMEOUT: Duration = Duration::from_secs(5);
+pub const INSPECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for the target's reply, which includes starting its guest warden.
-pub const PLACE_TIMEOUT: Duration = Duration::from_secs(5);
+pub const TARGET_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the warden may stay silent during a migration before the mover stops waiting. The migration itself is not
 /// cancelled.

@@ -12,30 +12,30 @@ pub struct Capacity {
     /// Available memory, in bytes.
     pub memory_free_bytes: u64,
     /// Number of guest families that the node already hosts.
-    pub families: usize,
+    pub hosted_families: usize,
     /// Whether the node accepts processes of uid 0.
     pub allow_root: bool,
 }
 
 /// The resources that a node withholds from guest processes, as configured for its agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Reserve {
+pub struct GuestRestrictions {
     /// CPU features that the node does not offer, named as in `/proc/cpuinfo`.
-    pub cpu_flags: Vec<String>,
+    pub hidden_cpu_flags: Vec<String>,
     /// Total memory that guest processes may use, in bytes. `None` allows all free memory.
-    pub guest_memory_bytes: Option<u64>,
+    pub memory_limit_bytes: Option<u64>,
 }
 
-impl Reserve {
+impl GuestRestrictions {
     /// Returns the part of `total` that is available to one more family, given that guest processes already use
     /// `guests_bytes`.
     #[must_use]
     pub fn capacity_for_guests(&self, mut total: Capacity, guests_bytes: u64) -> Capacity {
-        total.cpu.flags.retain(|flag| !self.cpu_flags.contains(flag));
-        if let Some(limit_bytes) = self.guest_memory_bytes {
+        total.cpu.flags.retain(|flag| !self.hidden_cpu_flags.contains(flag));
+        if let Some(limit_bytes) = self.memory_limit_bytes {
             let left_bytes = limit_bytes.saturating_sub(guests_bytes);
             // The overhead of hosting a family does not count against the limit for guest processes.
-            let offered_bytes = left_bytes.saturating_add(MEMORY_SPARE_BYTES);
+            let offered_bytes = left_bytes.saturating_add(MEMORY_HEADROOM_BYTES);
             total.memory_free_bytes = total.memory_free_bytes.min(offered_bytes);
         }
         total
@@ -45,7 +45,7 @@ impl Reserve {
     /// processes, or 90 % of the machine so that its own programs keep some.
     #[must_use]
     pub fn family_memory_limit(&self, machine_bytes: u64) -> u64 {
-        let configured = self.guest_memory_bytes.map(|bytes| bytes.saturating_add(MEMORY_SPARE_BYTES));
+        let configured = self.memory_limit_bytes.map(|bytes| bytes.saturating_add(MEMORY_HEADROOM_BYTES));
         configured.unwrap_or(machine_bytes / 10 * 9)
     }
 }
@@ -58,17 +58,17 @@ pub fn check_admission(needs: &Needs, capacity: &Capacity) -> Vec<Refusal> {
         refusals.push(Refusal::Root);
     }
     let missing = capacity.cpu.missing_features(&needs.cpu);
-    let components = capacity.cpu.missing_components(&needs.cpu);
+    let components = capacity.cpu.missing_xfeatures(&needs.cpu);
     if !missing.is_empty() {
         refusals.push(Refusal::CpuFlags { missing });
     } else if components != 0 {
         refusals.push(Refusal::CpuState { components });
     }
-    let needs_bytes = needs.memory_bytes.saturating_add(MEMORY_SPARE_BYTES);
+    let needs_bytes = needs.memory_bytes.saturating_add(MEMORY_HEADROOM_BYTES);
     if capacity.memory_free_bytes < needs_bytes {
         refusals.push(Refusal::Memory { needs_bytes, free_bytes: capacity.memory_free_bytes });
     }
-    if capacity.families >= FAMILIES_MAX {
+    if capacity.hosted_families >= FAMILIES_MAX {
         refusals.push(Refusal::Families);
     }
     if needs.threads > THREADS_MAX {
@@ -78,7 +78,7 @@ pub fn check_admission(needs: &Needs, capacity: &Capacity) -> Vec<Refusal> {
 }
 
 /// Memory that must be free besides the family's own: for its warden, its page tables and the node itself.
-pub const MEMORY_SPARE_BYTES: u64 = 64 << 20;
+pub const MEMORY_HEADROOM_BYTES: u64 = 64 << 20;
 
 #[cfg(test)]
 mod tests;

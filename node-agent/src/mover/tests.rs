@@ -47,7 +47,7 @@ fn drive(recall_command: MoveCommand, events: Vec<Event>) -> Vec<String> {
 
 fn describe(action: &Action) -> String {
     match action {
-        Action::FindWarden => "find".into(),
+        Action::ConnectHomeWarden => "find".into(),
         Action::SendToWarden(ToWarden::Prepare) => "prepare".into(),
         Action::SendToWarden(ToWarden::Move { node, .. }) => format!("move {node}"),
         Action::SendToWarden(ToWarden::Recall) => "recall".into(),
@@ -57,11 +57,11 @@ fn describe(action: &Action) -> String {
         Action::SendToWarden(ToWarden::Requirements { .. }) => "requirements".into(),
         Action::SendToWarden(ToWarden::PeerGone { .. } | ToWarden::NodeGone { .. }) => "gone".into(),
         Action::SendToWarden(ToWarden::NodeAt { .. }) => "at".into(),
-        Action::Place { node, .. } => format!("place {node}"),
-        Action::Check { node, .. } => format!("check {node}"),
-        Action::Progress { round, bytes_sent } => format!("round {round} {bytes_sent}"),
+        Action::StartGuestWarden { node, .. } => format!("place {node}"),
+        Action::CheckAdmission { node, .. } => format!("check {node}"),
+        Action::ReportProgress { round, bytes_sent } => format!("round {round} {bytes_sent}"),
         Action::Finish(Outcome::Moved(report)) => format!("moved {}", report.at),
-        Action::Finish(Outcome::Possible(plan)) => format!("possible {} to {}", plan.from, plan.to),
+        Action::Finish(Outcome::DryRunPassed(plan)) => format!("possible {} to {}", plan.from, plan.to),
         Action::Finish(Outcome::Failed(failure)) => format!("{:?}: {}", failure.code, failure.why.join("; ")),
     }
 }
@@ -72,7 +72,7 @@ fn move_prepares_both_sides_and_then_starts_the_transfer() {
     let actions = drive(
         recall_command("bravo", false),
         vec![
-            Event::WardenFound,
+            Event::HomeWardenConnected,
             from_warden(FromWarden::Offer(offer())),
             Event::GuestWardenStarted(accept()),
             from_warden(FromWarden::Progress { round: 1, bytes: 9 }),
@@ -86,14 +86,19 @@ fn move_prepares_both_sides_and_then_starts_the_transfer() {
 fn recall_involves_no_other_agent() {
     let report = MoveReport { at: "alpha".into(), ..MoveReport::default() };
     let order = MoveCommand { from: "bravo".into(), ..recall_command("alpha", false) };
-    let actions = drive(order, vec![Event::WardenFound, from_warden(FromWarden::Moved(report))]);
+    let actions = drive(order, vec![Event::HomeWardenConnected, from_warden(FromWarden::Moved(report))]);
     assert_eq!(actions, ["find", "recall", "moved alpha"]);
 }
 
 #[test]
 fn a_dry_run_changes_nothing() {
-    let events =
-        || vec![Event::WardenFound, from_warden(FromWarden::Offer(offer())), Event::TargetReplied(vec![])];
+    let events = || {
+        vec![
+            Event::HomeWardenConnected,
+            from_warden(FromWarden::Offer(offer())),
+            Event::TargetReplied(vec![]),
+        ]
+    };
     let actions = drive(recall_command("bravo", true), events());
     assert_eq!(actions, ["find", "prepare", "check bravo", "possible alpha to bravo"]);
     let home = MoveCommand { from: "bravo".into(), ..recall_command("alpha", true) };
@@ -105,7 +110,7 @@ fn warden_refusal_lists_every_reason() {
     let reasons = vec!["a shared map".into(), "a device".into()];
     let actions = drive(
         recall_command("bravo", false),
-        vec![Event::WardenFound, from_warden(FromWarden::Refused(reasons))],
+        vec![Event::HomeWardenConnected, from_warden(FromWarden::Refused(reasons))],
     );
     assert_eq!(actions.last().unwrap(), "Refused: a shared map; a device");
 }
@@ -127,7 +132,7 @@ fn each_refusal_of_the_target_has_its_exit_code() {
     ] {
         for dry_run in [false, true] {
             let events = vec![
-                Event::WardenFound,
+                Event::HomeWardenConnected,
                 from_warden(FromWarden::Offer(offer())),
                 Event::TargetReplied(vec![refusal.clone()]),
             ];
@@ -139,8 +144,11 @@ fn each_refusal_of_the_target_has_its_exit_code() {
 #[test]
 fn a_lost_warden_ends_the_move_in_any_state() {
     let lost = || Event::WardenLost("gone".into());
-    let steps =
-        [Event::WardenFound, from_warden(FromWarden::Offer(offer())), Event::GuestWardenStarted(accept())];
+    let steps = [
+        Event::HomeWardenConnected,
+        from_warden(FromWarden::Offer(offer())),
+        Event::GuestWardenStarted(accept()),
+    ];
     for done in 0..=steps.len() {
         let mut events = steps[..done].to_vec();
         events.extend([lost(), lost(), Event::Tick]);
@@ -152,8 +160,11 @@ fn a_lost_warden_ends_the_move_in_any_state() {
 
 #[test]
 fn timeout_fires_exactly_at_the_deadline() {
-    let steps =
-        [Event::WardenFound, from_warden(FromWarden::Offer(offer())), Event::GuestWardenStarted(accept())];
+    let steps = [
+        Event::HomeWardenConnected,
+        from_warden(FromWarden::Offer(offer())),
+        Event::GuestWardenStarted(accept()),
+    ];
     for (done, code) in
         [ExitCode::Failed, ExitCode::Failed, ExitCode::Refused, ExitCode::UnderWay].into_iter().enumerate()
     {
@@ -172,9 +183,11 @@ fn timeout_fires_exactly_at_the_deadline() {
 #[test]
 fn progress_extends_the_deadline() {
     let (mut mover, _) = Mover::start(recall_command("bravo", false), T0);
-    for event in
-        [Event::WardenFound, from_warden(FromWarden::Offer(offer())), Event::GuestWardenStarted(accept())]
-    {
+    for event in [
+        Event::HomeWardenConnected,
+        from_warden(FromWarden::Offer(offer())),
+        Event::GuestWardenStarted(accept()),
+    ] {
         mover.step(T0, event);
     }
     let before = mover.deadline();
@@ -188,8 +201,8 @@ fn late_and_duplicate_events_are_ignored() {
         recall_command("bravo", false),
         vec![
             Event::GuestWardenStarted(accept()),
-            Event::WardenFound,
-            Event::WardenFound,
+            Event::HomeWardenConnected,
+            Event::HomeWardenConnected,
             from_warden(FromWarden::Offer(offer())),
             from_warden(FromWarden::Offer(offer())),
             Event::GuestWardenStarted(accept()),
@@ -205,13 +218,13 @@ fn late_and_duplicate_events_are_ignored() {
 #[test]
 fn a_warden_that_fails_early_names_the_phase() {
     let failed = || from_warden(FromWarden::Failed { reason: "no memory".into(), still_runs: true });
-    let actions = drive(recall_command("bravo", false), vec![Event::WardenFound, failed()]);
+    let actions = drive(recall_command("bravo", false), vec![Event::HomeWardenConnected, failed()]);
     assert_eq!(
         actions.last().unwrap(),
         "Failed: while inspecting the process: no memory; the program continues at alpha"
     );
     let events = vec![
-        Event::WardenFound,
+        Event::HomeWardenConnected,
         from_warden(FromWarden::Offer(offer())),
         Event::GuestWardenStarted(accept()),
         failed(),
@@ -224,6 +237,6 @@ fn a_warden_that_fails_early_names_the_phase() {
 fn exited_program_is_not_reported_as_continuing() {
     let ended =
         from_warden(FromWarden::Failed { reason: "process 7 ended (exit 0)".into(), still_runs: false });
-    let actions = drive(recall_command("bravo", false), vec![Event::WardenFound, ended]);
+    let actions = drive(recall_command("bravo", false), vec![Event::HomeWardenConnected, ended]);
     assert_eq!(actions.last().unwrap(), "Failed: while inspecting the process: process 7 ended (exit 0)");
 }

@@ -22,29 +22,31 @@ struct HandshakeSource {
 
 /// The decision about an incoming connection attempt.
 #[derive(Debug)]
-pub(super) enum Verdict {
+pub(super) enum HandshakeVerdict {
     /// Start the handshake. It counts against the limits until this guard is dropped.
-    Accept(HandshakeSlot),
+    Accept(HandshakePermit),
     /// Send a QUIC Retry, so that the peer validates its address first.
-    Retry,
+    SendQuicRetry,
     /// Refuse the connection.
     Refuse,
 }
 
 /// Counts one handshake against the limits until it is dropped.
 #[derive(Debug)]
-pub(super) struct HandshakeSlot {
+pub(super) struct HandshakePermit {
     limiter: HandshakeLimiter,
     source: HandshakeSource,
 }
 
 impl HandshakeLimiter {
     /// Decides whether to admit a handshake from `address`, depending on whether that address is validated.
-    pub(super) fn reserve_slot(&self, address: IpAddr, is_validated: bool) -> Verdict {
+    pub(super) fn try_admit(&self, address: IpAddr, is_validated: bool) -> HandshakeVerdict {
         let mut pending = self.lock();
         let (total_max, per_address_max, verdict_if_full) = match is_validated {
-            true => (VALIDATED_HANDSHAKES_MAX, VALIDATED_PER_ADDRESS_MAX, Verdict::Refuse),
-            false => (UNVALIDATED_HANDSHAKES_MAX, UNVALIDATED_PER_ADDRESS_MAX, Verdict::Retry),
+            true => (VALIDATED_HANDSHAKES_MAX, VALIDATED_PER_ADDRESS_MAX, HandshakeVerdict::Refuse),
+            false => {
+                (UNVALIDATED_HANDSHAKES_MAX, UNVALIDATED_PER_ADDRESS_MAX, HandshakeVerdict::SendQuicRetry)
+            }
         };
         let source = HandshakeSource { address, is_validated };
         let total = pending.iter().filter(|other| other.is_validated == is_validated).count();
@@ -52,7 +54,7 @@ impl HandshakeLimiter {
             return verdict_if_full;
         }
         pending.push(source);
-        Verdict::Accept(HandshakeSlot { limiter: self.clone(), source })
+        HandshakeVerdict::Accept(HandshakePermit { limiter: self.clone(), source })
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<HandshakeSource>> {
@@ -60,7 +62,7 @@ impl HandshakeLimiter {
     }
 }
 
-impl Drop for HandshakeSlot {
+impl Drop for HandshakePermit {
     fn drop(&mut self) {
         let mut pending = self.limiter.lock();
         if let Some(index) = pending.iter().position(|source| *source == self.source) {
@@ -90,42 +92,42 @@ mod tests {
         IpAddr::from(u128::try_from(last).unwrap().to_be_bytes())
     }
 
-    fn count_accepted(verdicts: &[Verdict]) -> usize {
-        verdicts.iter().filter(|verdict| matches!(verdict, Verdict::Accept(_))).count()
+    fn count_accepted(verdicts: &[HandshakeVerdict]) -> usize {
+        verdicts.iter().filter(|verdict| matches!(verdict, HandshakeVerdict::Accept(_))).count()
     }
 
     #[test]
     fn slots_are_limited_per_address() {
         let limiter = HandshakeLimiter::default();
-        let mut slots: Vec<_> = (0..100).map(|_| limiter.reserve_slot(address(1), true)).collect();
+        let mut slots: Vec<_> = (0..100).map(|_| limiter.try_admit(address(1), true)).collect();
         assert_eq!(count_accepted(&slots), VALIDATED_PER_ADDRESS_MAX);
-        assert!(matches!(slots.last(), Some(Verdict::Refuse)));
-        assert!(matches!(limiter.reserve_slot(address(2), true), Verdict::Accept(_)));
+        assert!(matches!(slots.last(), Some(HandshakeVerdict::Refuse)));
+        assert!(matches!(limiter.try_admit(address(2), true), HandshakeVerdict::Accept(_)));
         slots.remove(0);
-        assert!(matches!(limiter.reserve_slot(address(1), true), Verdict::Accept(_)));
+        assert!(matches!(limiter.try_admit(address(1), true), HandshakeVerdict::Accept(_)));
     }
 
     /// Simulates an attacker who spoofs the address of a cluster member.
     #[test]
     fn spoofed_packets_do_not_lock_out_the_real_address_owner() {
         let limiter = HandshakeLimiter::default();
-        let forged: Vec<_> = (0..1000).map(|_| limiter.reserve_slot(address(1), false)).collect();
+        let forged: Vec<_> = (0..1000).map(|_| limiter.try_admit(address(1), false)).collect();
         assert_eq!(count_accepted(&forged), UNVALIDATED_PER_ADDRESS_MAX);
         // The real peer is not refused but asked to validate its address, and then gets a slot.
-        assert!(matches!(forged.last(), Some(Verdict::Retry)));
-        assert!(matches!(limiter.reserve_slot(address(1), true), Verdict::Accept(_)));
+        assert!(matches!(forged.last(), Some(HandshakeVerdict::SendQuicRetry)));
+        assert!(matches!(limiter.try_admit(address(1), true), HandshakeVerdict::Accept(_)));
     }
 
     #[test]
     fn spoofed_addresses_cannot_take_all_slots() {
         let limiter = HandshakeLimiter::default();
-        let forged: Vec<_> = (0..1000).map(|n| limiter.reserve_slot(address(n), false)).collect();
+        let forged: Vec<_> = (0..1000).map(|n| limiter.try_admit(address(n), false)).collect();
         assert_eq!(count_accepted(&forged), UNVALIDATED_HANDSHAKES_MAX);
-        assert!(matches!(forged.last(), Some(Verdict::Retry)));
+        assert!(matches!(forged.last(), Some(HandshakeVerdict::SendQuicRetry)));
 
-        let validated: Vec<_> = (0..1000).map(|n| limiter.reserve_slot(address(n), true)).collect();
+        let validated: Vec<_> = (0..1000).map(|n| limiter.try_admit(address(n), true)).collect();
         assert_eq!(count_accepted(&validated), VALIDATED_HANDSHAKES_MAX);
-        assert!(matches!(validated.last(), Some(Verdict::Refuse)));
+        assert!(matches!(validated.last(), Some(HandshakeVerdict::Refuse)));
 
         drop((forged, validated));
         assert!(limiter.lock().is_empty());

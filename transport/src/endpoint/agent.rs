@@ -16,7 +16,9 @@ use super::join_limit::JoinRateLimiter;
 use super::listener::{ACCEPT_BACKLOG, IdentifiedPeer, IdentifyPeer, Refusal, spawn_listener};
 use super::tasks::Executor;
 use super::tls::{self, NodeVerifier, TrustAnchor};
-use super::{CODE_BUSY, CODE_UNIDENTIFIED, CODE_VERSION, EndpointError, close_endpoint, socket};
+use super::{
+    CLOSE_BUSY, CLOSE_NO_CERTIFICATE, CLOSE_VERSION_MISMATCH, EndpointError, close_endpoint, socket,
+};
 use crate::addr::NodeId;
 use crate::identity::{CaPin, NodeCertificate, NodeIdentity};
 use crate::version::{Protocol, Versions};
@@ -27,14 +29,14 @@ use crate::version::{Protocol, Versions};
 pub struct AgentEndpoint {
     endpoint: Endpoint,
     /// Client endpoint for the other address family (IPv4 or IPv6), used if the main socket supports only one.
-    other_ip_version: OnceLock<Endpoint>,
+    other_ip_version_endpoint: OnceLock<Endpoint>,
     local_addr: SocketAddr,
     identity: RwLock<NodeIdentity>,
     versions: Versions,
     /// Incoming connections from cluster members that wait for [`AgentEndpoint::accept`].
-    accepted: Mutex<mpsc::Receiver<Connection>>,
+    accept_queue: Mutex<mpsc::Receiver<Connection>>,
     join_queue: JoinQueue,
-    _listener: JoinSet<()>,
+    _accept_task: JoinSet<()>,
 }
 
 /// The queue for connections from joining nodes. Joins are refused unless a [`JoinListener`] exists.
@@ -43,7 +45,7 @@ type JoinQueue = Arc<StdMutex<Option<mpsc::Sender<Connection>>>>;
 /// Accepts connections from joining nodes. After it is dropped, they are refused.
 #[derive(Debug)]
 pub struct JoinListener {
-    accepted: mpsc::Receiver<Connection>,
+    accept_queue: mpsc::Receiver<Connection>,
 }
 
 impl AgentEndpoint {
@@ -60,15 +62,15 @@ impl AgentEndpoint {
         let endpoint = bind_endpoint(addr, Some(server_config(identity, &versions)?))?;
         let (nodes, accepted) = mpsc::channel(ACCEPT_BACKLOG);
         let join_queue = JoinQueue::default();
-        let identify = peer_identifier(versions.clone(), nodes, join_queue.clone());
+        let identify = identify_peer_callback(versions.clone(), nodes, join_queue.clone());
         Ok(AgentEndpoint {
-            _listener: spawn_listener(endpoint.clone(), Executor::AnyThread, identify),
+            _accept_task: spawn_listener(endpoint.clone(), Executor::AnyThread, identify),
             local_addr: endpoint.local_addr().unwrap_or(addr),
             endpoint,
-            other_ip_version: OnceLock::new(),
+            other_ip_version_endpoint: OnceLock::new(),
             identity: RwLock::new(identity.clone()),
             versions,
-            accepted: Mutex::new(accepted),
+            accept_queue: Mutex::new(accepted),
             join_queue,
         })
     }
@@ -104,11 +106,11 @@ impl AgentEndpoint {
         if is_dual_stack || local_ip.is_ipv4() == addr.is_ipv4() {
             return Ok(&self.endpoint);
         }
-        if let Some(other) = self.other_ip_version.get() {
+        if let Some(other) = self.other_ip_version_endpoint.get() {
             return Ok(other);
         }
         let created = client_endpoint(addr)?;
-        Ok(self.other_ip_version.get_or_init(|| created))
+        Ok(self.other_ip_version_endpoint.get_or_init(|| created))
     }
 
     /// Replaces the node certificate and the trusted CAs for new connections. Existing connections stay open.
@@ -117,7 +119,7 @@ impl AgentEndpoint {
     /// [`EndpointError::Key`] if the certificate is not currently valid or is not signed by any of the CAs. Nothing is
     /// changed in that case.
     pub fn set_identity(&self, identity: &NodeIdentity) -> Result<(), EndpointError> {
-        tls::check_signed(&identity.certificate, &identity.trusted_cas, UnixTime::now())?;
+        tls::check_signed_by_ca(&identity.certificate, &identity.trusted_cas, UnixTime::now())?;
         self.endpoint.set_server_config(Some(server_config(identity, &self.versions)?));
         *self.identity.write().unwrap_or_else(PoisonError::into_inner) = identity.clone();
         Ok(())
@@ -125,20 +127,20 @@ impl AgentEndpoint {
 
     /// Returns the next incoming connection from a node, or `None` once the endpoint is closed. Cancel-safe.
     pub async fn accept(&self) -> Option<Connection> {
-        self.accepted.lock().await.recv().await
+        self.accept_queue.lock().await.recv().await
     }
 
     /// Starts accepting joining nodes until the returned listener is dropped. It replaces any earlier listener.
     pub fn listen_for_joins(&self) -> JoinListener {
         let (queue, accepted) = mpsc::channel(JOIN_BACKLOG);
         *self.join_queue.lock().unwrap_or_else(PoisonError::into_inner) = Some(queue);
-        JoinListener { accepted }
+        JoinListener { accept_queue: accepted }
     }
 
     /// Closes all connections and waits up to a second for the peers to be notified.
     pub async fn close(&self) {
         close_endpoint(&self.endpoint).await;
-        if let Some(other) = self.other_ip_version.get() {
+        if let Some(other) = self.other_ip_version_endpoint.get() {
             close_endpoint(other).await;
         }
     }
@@ -147,7 +149,7 @@ impl AgentEndpoint {
 impl JoinListener {
     /// Returns the next, still unauthenticated, joining node, or `None` once the endpoint is dropped. Cancel-safe.
     pub async fn accept(&mut self) -> Option<Connection> {
-        self.accepted.recv().await
+        self.accept_queue.recv().await
     }
 }
 
@@ -201,7 +203,7 @@ fn identify_node(connection: &quinn::Connection) -> Option<Peer> {
 }
 
 /// Returns the callback that sends cluster members to the queue `nodes` and joining nodes to the queue `joins`.
-fn peer_identifier(
+fn identify_peer_callback(
     versions: Versions,
     nodes: mpsc::Sender<Connection>,
     joins: JoinQueue,
@@ -209,20 +211,20 @@ fn peer_identifier(
     let limiter = StdMutex::new(JoinRateLimiter::default());
     Arc::new(move |connection| match negotiated_protocol(connection, &versions) {
         Some((Protocol::Agent, version)) => match identify_node(connection) {
-            Some(peer) => Ok(IdentifiedPeer { peer, version, queue: nodes.clone() }),
-            None => Err(Refusal(CODE_UNIDENTIFIED, "no node certificate was presented".into())),
+            Some(peer) => Ok(IdentifiedPeer { peer, version, accept_queue: nodes.clone() }),
+            None => Err(Refusal(CLOSE_NO_CERTIFICATE, "no node certificate was presented".into())),
         },
         Some((Protocol::Join, version)) => {
-            let busy = |reason: &str| Refusal(CODE_BUSY, reason.into());
+            let busy = |reason: &str| Refusal(CLOSE_BUSY, reason.into());
             let ip = connection.remote_address().ip();
             if !limiter.lock().unwrap_or_else(PoisonError::into_inner).allow_attempt(ip, Instant::now()) {
                 return Err(busy("too many join attempts from this address"));
             }
             let queue = joins.lock().unwrap_or_else(PoisonError::into_inner).clone();
             let queue = queue.ok_or_else(|| busy("this node does not accept join requests"))?;
-            Ok(IdentifiedPeer { peer: Peer::Joiner, version, queue })
+            Ok(IdentifiedPeer { peer: Peer::Joiner, version, accept_queue: queue })
         }
-        Some((Protocol::Warden, _)) | None => Err(Refusal(CODE_VERSION, versions.to_string())),
+        Some((Protocol::Warden, _)) | None => Err(Refusal(CLOSE_VERSION_MISMATCH, versions.to_string())),
     })
 }
 

@@ -11,7 +11,7 @@ use crate::version::Versions;
 
 /// The kind of traffic that an endpoint is tuned for. It affects only what this side sends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Profile {
+pub enum TrafficProfile {
     /// Tuned for system calls, signals and control messages: minimal queueing.
     #[default]
     Latency,
@@ -25,11 +25,11 @@ pub enum Profile {
 #[derive(Clone, Debug, Default)]
 pub struct Options {
     /// The kind of traffic to tune for.
-    pub profile: Profile,
+    pub profile: TrafficProfile,
     /// The protocol versions to offer.
     pub versions: Versions,
     /// The executor on which the endpoint's async tasks run.
-    pub tasks: Executor,
+    pub executor: Executor,
     /// Timing for detecting a dead peer.
     pub liveness: Liveness,
 }
@@ -52,28 +52,29 @@ impl Default for Liveness {
 /// Flow-control limits for the peer. The number of connections times the window bounds the memory that peers can make
 /// this side use.
 #[derive(Clone, Copy)]
-pub(super) struct FlowLimits {
+pub(super) struct FlowControlLimits {
     /// Maximum number of concurrent streams.
-    streams: u32,
+    streams_max: u32,
     /// Maximum unread bytes per stream.
     stream_bytes: u32,
     /// Maximum unread bytes per connection. Above `u32::MAX`, quinn would disable its pacer.
     pub(super) connection_bytes: u32,
 }
 
-impl FlowLimits {
+impl FlowControlLimits {
     /// Flow-control limits between wardens: a stream for each of a family's 4,096 threads, one for page fetches, and a
     /// margin because QUIC returns the credit of closed streams in batches. 8 MiB are enough for 1 GiB/s at 8 ms.
-    pub(super) const WARDEN: FlowLimits =
-        FlowLimits { streams: 5_120, stream_bytes: 8 * MIB, connection_bytes: 16 * MIB };
+    pub(super) const WARDEN: FlowControlLimits =
+        FlowControlLimits { streams_max: 5_120, stream_bytes: 8 * MIB, connection_bytes: 16 * MIB };
 
     /// Limits between relays. The connection window covers full stream windows in both directions, so unread streams
     /// cannot block others.
-    const RELAY: FlowLimits =
-        FlowLimits { streams: 4_000, stream_bytes: 512 * 1024, connection_bytes: u32::MAX };
+    const RELAY: FlowControlLimits =
+        FlowControlLimits { streams_max: 4_000, stream_bytes: 512 * 1024, connection_bytes: u32::MAX };
 
     /// Flow-control limits for connections from agents and from unauthenticated joining nodes.
-    const AGENT: FlowLimits = FlowLimits { streams: 1_024, stream_bytes: MIB, connection_bytes: 4 * MIB };
+    const AGENT: FlowControlLimits =
+        FlowControlLimits { streams_max: 1_024, stream_bytes: MIB, connection_bytes: 4 * MIB };
 }
 
 /// Returns the UDP-level endpoint configuration.
@@ -85,22 +86,26 @@ pub(super) fn endpoint_config() -> EndpointConfig {
 
 /// Returns the QUIC settings of an agent's connections, including those of joining nodes.
 pub(super) fn agent_transport() -> Arc<TransportConfig> {
-    transport_config(Profile::Latency, FlowLimits::AGENT, Liveness::default())
+    transport_config(TrafficProfile::Latency, FlowControlLimits::AGENT, Liveness::default())
 }
 
 /// Returns the QUIC settings of a warden's or relay's connections.
 pub(super) fn warden_transport(options: &Options) -> Arc<TransportConfig> {
     let limits = match options.profile {
-        Profile::Latency | Profile::Bulk => FlowLimits::WARDEN,
-        Profile::Relay => FlowLimits::RELAY,
+        TrafficProfile::Latency | TrafficProfile::Bulk => FlowControlLimits::WARDEN,
+        TrafficProfile::Relay => FlowControlLimits::RELAY,
     };
     transport_config(options.profile, limits, options.liveness)
 }
 
-fn transport_config(profile: Profile, limits: FlowLimits, liveness: Liveness) -> Arc<TransportConfig> {
+fn transport_config(
+    profile: TrafficProfile,
+    limits: FlowControlLimits,
+    liveness: Liveness,
+) -> Arc<TransportConfig> {
     let (queue_target, ack_threshold) = match profile {
-        Profile::Latency => (LATENCY_QUEUE_TARGET, 1),
-        Profile::Bulk | Profile::Relay => (BULK_QUEUE_TARGET, BULK_ACK_THRESHOLD),
+        TrafficProfile::Latency => (LATENCY_QUEUE_DELAY_TARGET, 1),
+        TrafficProfile::Bulk | TrafficProfile::Relay => (BULK_QUEUE_DELAY_TARGET, BULK_ACK_THRESHOLD),
     };
     let mut mtu = MtuDiscoveryConfig::default();
     mtu.upper_bound(MTU_BYTES_MAX);
@@ -110,7 +115,7 @@ fn transport_config(profile: Profile, limits: FlowLimits, liveness: Liveness) ->
 
     let mut config = TransportConfig::default();
     config
-        .max_concurrent_bidi_streams(limits.streams.into())
+        .max_concurrent_bidi_streams(limits.streams_max.into())
         .max_concurrent_uni_streams(VarInt::from_u32(1))
         .stream_receive_window(limits.stream_bytes.into())
         .receive_window(limits.connection_bytes.into())
@@ -119,7 +124,7 @@ fn transport_config(profile: Profile, limits: FlowLimits, liveness: Liveness) ->
         .keep_alive_interval(Some(liveness.keep_alive))
         .max_idle_timeout(Some(idle))
         .mtu_discovery_config(Some(mtu))
-        .congestion_controller_factory(Arc::new(LowDelayConfig { target: queue_target }))
+        .congestion_controller_factory(Arc::new(LowDelayConfig { target_queue_delay: queue_target }))
         .ack_frequency_config(Some(acks));
     Arc::new(config)
 }
@@ -141,11 +146,11 @@ const INITIAL_RTT: Duration = Duration::from_millis(100);
 const ACK_DELAY_MAX: Duration = Duration::from_millis(5);
 
 /// Target queueing delay for system calls, where low latency matters more than the last tenth of the bandwidth.
-const LATENCY_QUEUE_TARGET: Duration = Duration::from_millis(1);
+const LATENCY_QUEUE_DELAY_TARGET: Duration = Duration::from_millis(1);
 
 /// Target queueing delay for bulk data. It fills 99 % of a 1 Gbit/s link with a 50 ms buffer and delays other traffic
 /// by 3 to 5 ms, where Cubic delays it by 37 ms.
-const BULK_QUEUE_TARGET: Duration = Duration::from_millis(3);
+const BULK_QUEUE_DELAY_TARGET: Duration = Duration::from_millis(3);
 
 /// Number of packets that a bulk receiver may leave unacknowledged.
 const BULK_ACK_THRESHOLD: u32 = 10;

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::low_delay::LowDelayController;
 use super::roaming::canonical_addr;
-use super::{CODE_UNKNOWN_CHANNEL, tls};
+use super::{RESET_UNKNOWN_CHANNEL, tls};
 use crate::addr::{KeyHash, NodeId};
 use crate::channel::Channel;
 use crate::frame::{FrameError, FrameReceiver, FrameSender};
@@ -34,11 +34,11 @@ struct SharedState {
     version: u16,
     /// Incoming streams whose first byte, which identifies the [`Channel`], has not arrived yet. They are stored here so
     /// that `accept` is cancel-safe.
-    pending_streams: Mutex<VecDeque<PendingStream>>,
+    unidentified_streams: Mutex<VecDeque<UnidentifiedStream>>,
 }
 
 #[derive(Debug)]
-struct PendingStream {
+struct UnidentifiedStream {
     sender: SendStream,
     receiver: RecvStream,
     deadline: Instant,
@@ -71,7 +71,7 @@ pub enum Closed {
     Locally,
     /// The peer closed the connection.
     #[error("closed by the peer: {reason} (code {code})")]
-    Peer {
+    ByPeer {
         /// Close code sent by the peer.
         code: u64,
         /// Close reason sent by the peer.
@@ -89,7 +89,7 @@ impl Connection {
     pub(super) fn new(quic: quinn::Connection, peer: Peer, version: u16) -> Connection {
         Connection {
             quic,
-            shared: Arc::new(SharedState { peer, version, pending_streams: Mutex::default() }),
+            shared: Arc::new(SharedState { peer, version, unidentified_streams: Mutex::default() }),
         }
     }
 
@@ -106,26 +106,26 @@ impl Connection {
     }
 
     /// Returns the next stream that the peer opened, or `None` once the connection is closed. A stream for an unknown
-    /// channel is reset with [`CODE_UNKNOWN_CHANNEL`] and skipped. Cancel-safe.
+    /// channel is reset with [`RESET_UNKNOWN_CHANNEL`] and skipped. Cancel-safe.
     pub async fn accept(&self) -> Option<(Channel, FrameSender, FrameReceiver)> {
-        let mut pending_streams = self.shared.pending_streams.lock().await;
+        let mut pending_streams = self.shared.unidentified_streams.lock().await;
         loop {
             let (index, byte) = tokio::select! {
                 biased;
-                ready = next_channel_byte(&mut pending_streams) => ready,
+                ready = next_stream_type_byte(&mut pending_streams) => ready,
                 opened = self.quic.accept_bi() => {
-                    let ((sender, receiver), deadline) = (opened.ok()?, Instant::now() + CHANNEL_BYTE_TIMEOUT);
-                    pending_streams.push_back(PendingStream { sender, receiver, deadline });
+                    let ((sender, receiver), deadline) = (opened.ok()?, Instant::now() + STREAM_TYPE_TIMEOUT);
+                    pending_streams.push_back(UnidentifiedStream { sender, receiver, deadline });
                     continue;
                 }
             };
-            let PendingStream { mut sender, mut receiver, .. } = pending_streams.remove(index)?;
+            let UnidentifiedStream { mut sender, mut receiver, .. } = pending_streams.remove(index)?;
             if let Some(channel) = Channel::from_repr(byte) {
                 return Some((channel, FrameSender::new(sender), FrameReceiver::new(receiver)));
             }
             // These calls fail only if the stream is already closed, which is the goal.
-            let _ = sender.reset(CODE_UNKNOWN_CHANNEL.into());
-            let _ = receiver.stop(CODE_UNKNOWN_CHANNEL.into());
+            let _ = sender.reset(RESET_UNKNOWN_CHANNEL.into());
+            let _ = receiver.stop(RESET_UNKNOWN_CHANNEL.into());
         }
     }
 
@@ -149,7 +149,7 @@ impl Connection {
 
     /// Returns whether the peer presented a certificate issued by the given node CA (a PEM certificate).
     #[must_use]
-    pub fn is_issued_by(&self, authority_pem: &str) -> bool {
+    pub fn is_peer_certified_by(&self, authority_pem: &str) -> bool {
         let presented =
             tls::peer_certificate(&self.quic).and_then(|presented| NodeCertificate::parse(&presented).ok());
         presented.is_some_and(|certificate| certificate.is_issued_by(authority_pem))
@@ -215,7 +215,7 @@ impl From<ConnectionError> for Closed {
         match error {
             ConnectionError::LocallyClosed => Closed::Locally,
             ConnectionError::TimedOut => Closed::TimedOut,
-            ConnectionError::ApplicationClosed(close) => Closed::Peer {
+            ConnectionError::ApplicationClosed(close) => Closed::ByPeer {
                 code: close.error_code.into_inner(),
                 reason: String::from_utf8_lossy(&close.reason).into_owned(),
             },
@@ -227,7 +227,7 @@ impl From<ConnectionError> for Closed {
 /// Waits for any stream to deliver its first byte, which identifies its [`Channel`], and returns the stream's index and
 /// the byte (0 if the stream ended or timed out). Streams are not awaited in order, because flow control may block an
 /// earlier stream until later ones are read.
-async fn next_channel_byte(pending_streams: &mut VecDeque<PendingStream>) -> (usize, u8) {
+async fn next_stream_type_byte(pending_streams: &mut VecDeque<UnidentifiedStream>) -> (usize, u8) {
     let Some(due) = pending_streams.front().map(|stream| stream.deadline) else { return pending().await };
     let ready = poll_fn(|context| {
         for (index, stream) in pending_streams.iter_mut().enumerate() {
@@ -242,4 +242,4 @@ async fn next_channel_byte(pending_streams: &mut VecDeque<PendingStream>) -> (us
 }
 
 /// An incoming stream is reset if its first byte, which identifies the [`Channel`], does not arrive within this time.
-const CHANNEL_BYTE_TIMEOUT: Duration = Duration::from_secs(5);
+const STREAM_TYPE_TIMEOUT: Duration = Duration::from_secs(5);

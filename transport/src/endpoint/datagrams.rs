@@ -48,12 +48,12 @@ impl DatagramSocket {
 
     /// Returns a poller with which one connection waits until this socket is writable.
     pub(super) fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Box::pin(WritablePoller { socket: self, waiting: None })
+        Box::pin(WritablePoller { socket: self, writable_future: None })
     }
 
     /// Sends a batch of datagrams without blocking.
     pub(super) fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let (long, short) = split_short_tail(transmit);
+        let (long, short) = split_short_last_datagram(transmit);
         let send = |part: &Transmit<'_>| self.state.send(self.socket.get_ref().into(), part);
         let sent = send(&long).and_then(|()| short.as_ref().map_or(Ok(()), send));
         if sent.as_ref().is_err_and(is_would_block) {
@@ -91,7 +91,7 @@ impl DatagramSocket {
 ///
 /// If the interface's MTU has become too small for the long datagrams, the kernel drops the whole batch. QUIC would see
 /// that short datagrams are lost too, conclude that size is not the cause, and never lower its MTU.
-fn split_short_tail<'a>(transmit: &Transmit<'a>) -> (Transmit<'a>, Option<Transmit<'a>>) {
+fn split_short_last_datagram<'a>(transmit: &Transmit<'a>) -> (Transmit<'a>, Option<Transmit<'a>>) {
     let Transmit { destination, ecn, contents, segment_size, src_ip } = *transmit;
     let part =
         |contents: &'a [u8], segment_size| Transmit { destination, ecn, contents, segment_size, src_ip };
@@ -114,19 +114,19 @@ const MTU_BYTES_MIN: usize = 1200;
 struct WritablePoller {
     socket: Arc<DatagramSocket>,
     #[debug(skip)]
-    waiting: Option<Pin<Box<dyn Future<Output = io::Result<()>> + Send + Sync>>>,
+    writable_future: Option<Pin<Box<dyn Future<Output = io::Result<()>> + Send + Sync>>>,
 }
 
 impl UdpPoller for WritablePoller {
     fn poll_writable(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.waiting.is_none() && !self.socket.is_send_buffer_full.load(Ordering::Relaxed) {
+        if self.writable_future.is_none() && !self.socket.is_send_buffer_full.load(Ordering::Relaxed) {
             return Poll::Ready(Ok(()));
         }
         let socket = Arc::clone(&self.socket);
         let waiting =
-            self.waiting.get_or_insert_with(|| Box::pin(async move { socket.wait_writable().await }));
+            self.writable_future.get_or_insert_with(|| Box::pin(async move { socket.wait_writable().await }));
         let ready = ready!(waiting.as_mut().poll(cx));
-        self.waiting = None;
+        self.writable_future = None;
         Poll::Ready(ready)
     }
 }
@@ -182,7 +182,7 @@ mod tests {
             (300, None, ((300, None), None)),
         ] {
             let transmit = batch(&bytes[..length], segment);
-            let (long, short) = split_short_tail(&transmit);
+            let (long, short) = split_short_last_datagram(&transmit);
             let seen = ((long.contents.len(), long.segment_size), short.map(|short| short.contents.len()));
             assert_eq!(seen, expected, "{length} bytes in segments of {segment:?}");
         }

@@ -7,7 +7,7 @@ use quinn::{ConnectionError, TransportErrorCode};
 use rustls::AlertDescription;
 
 use super::dial::DIAL_TIMEOUT;
-use super::{CODE_BUSY, CODE_UNIDENTIFIED, CODE_VERSION};
+use super::{CLOSE_BUSY, CLOSE_NO_CERTIFICATE, CLOSE_VERSION_MISMATCH};
 use crate::version::Versions;
 
 /// An error from opening an endpoint or connecting to a peer.
@@ -33,7 +33,7 @@ pub enum EndpointError {
     },
     /// TLS rejected the local key or certificate.
     #[error("cannot use this key and certificate for TLS")]
-    Key(#[from] rustls::Error),
+    TlsCredentials(#[from] rustls::Error),
     /// This endpoint cannot connect to the address.
     #[error("cannot connect to {addr}")]
     Dial {
@@ -87,7 +87,7 @@ pub enum EndpointError {
     },
     /// The connection failed during the handshake.
     #[error("connection to {addr} lost during the handshake")]
-    Lost {
+    LostInHandshake {
         /// The peer's address.
         addr: SocketAddr,
         /// The QUIC library's error.
@@ -122,7 +122,7 @@ impl EndpointError {
             ConnectionError::TimedOut => Self::NoReply { addr },
             ConnectionError::TransportError(local) => match certificate_problem(local.code, &local.reason) {
                 Some(problem) => Self::WrongPeer { addr, problem },
-                None => Self::Lost { addr, source: error },
+                None => Self::LostInHandshake { addr, source: error },
             },
             ConnectionError::ConnectionClosed(close) => {
                 match certificate_problem(close.error_code, &String::from_utf8_lossy(&close.reason)) {
@@ -130,28 +130,29 @@ impl EndpointError {
                     None if close.error_code == TransportErrorCode::CONNECTION_REFUSED => {
                         Self::Busy { addr, reason: "too many concurrent handshakes".into() }
                     }
-                    None => Self::Lost { addr, source: error },
+                    None => Self::LostInHandshake { addr, source: error },
                 }
             }
             ConnectionError::ApplicationClosed(close) => {
                 let reason = String::from_utf8_lossy(&close.reason).into_owned();
                 match u32::try_from(close.error_code.into_inner()) {
-                    Ok(CODE_VERSION) => {
+                    Ok(CLOSE_VERSION_MISMATCH) => {
                         Self::Version { addr, local_versions: versions.clone(), peer_versions: reason }
                     }
-                    Ok(CODE_UNIDENTIFIED) => Self::Refused { addr, problem: CertificateProblem::Missing },
-                    Ok(CODE_BUSY) => Self::Busy { addr, reason },
-                    _ => Self::Lost { addr, source: error },
+                    Ok(CLOSE_NO_CERTIFICATE) => Self::Refused { addr, problem: CertificateProblem::Missing },
+                    Ok(CLOSE_BUSY) => Self::Busy { addr, reason },
+                    _ => Self::LostInHandshake { addr, source: error },
                 }
             }
-            _ => Self::Lost { addr, source: error },
+            _ => Self::LostInHandshake { addr, source: error },
         }
     }
 }
 
 /// Maps a TLS alert to a certificate problem. Returns `None` if the alert is not about a certificate.
 fn certificate_problem(code: TransportErrorCode, reason: &str) -> Option<CertificateProblem> {
-    let alert = u64::from(code).checked_sub(CRYPTO_CODES_START).and_then(|alert| u8::try_from(alert).ok())?;
+    let alert =
+        u64::from(code).checked_sub(TLS_ALERT_CODE_BASE).and_then(|alert| u8::try_from(alert).ok())?;
     match AlertDescription::from(alert) {
         AlertDescription::AccessDenied => Some(CertificateProblem::WrongKey),
         AlertDescription::UnknownCA => Some(CertificateProblem::UnknownCa),
@@ -167,4 +168,4 @@ fn certificate_problem(code: TransportErrorCode, reason: &str) -> Option<Certifi
 }
 
 /// QUIC reports TLS alert `n` as code `0x100 + n` (RFC 9001, 4.8).
-const CRYPTO_CODES_START: u64 = 0x100;
+const TLS_ALERT_CODE_BASE: u64 = 0x100;

@@ -9,16 +9,16 @@ use std::time::{Duration, Instant};
 pub(super) struct JoinRateLimiter {
     /// The time at which each address's token bucket is full again. Every join attempt postpones it by
     /// [`REFILL_INTERVAL`].
-    full_at_by_address: HashMap<IpAddr, Instant>,
+    bucket_full_at: HashMap<IpAddr, Instant>,
 }
 
 impl JoinRateLimiter {
     /// Returns whether `address` may attempt to join now, and if so counts the attempt.
     pub(super) fn allow_attempt(&mut self, address: IpAddr, now: Instant) -> bool {
-        let (buckets, address) = (&mut self.full_at_by_address, rate_limit_key(address));
-        if buckets.len() >= ADDRESSES_MAX && !buckets.contains_key(&address) {
+        let (buckets, address) = (&mut self.bucket_full_at, rate_limit_key(address));
+        if buckets.len() >= TRACKED_ADDRESSES_MAX && !buckets.contains_key(&address) {
             buckets.retain(|_, full_at| *full_at > now);
-            if buckets.len() >= ADDRESSES_MAX {
+            if buckets.len() >= TRACKED_ADDRESSES_MAX {
                 return false;
             }
         }
@@ -47,7 +47,7 @@ const BURST_ATTEMPTS: u32 = 10;
 const REFILL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum number of tracked addresses. At this limit, new addresses are refused until some buckets have refilled.
-const ADDRESSES_MAX: usize = 4_096;
+const TRACKED_ADDRESSES_MAX: usize = 4_096;
 
 #[cfg(test)]
 mod tests {
@@ -82,8 +82,8 @@ mod tests {
     fn tracked_addresses_are_bounded_and_expire() {
         let (mut limit, now) = (JoinRateLimiter::default(), Instant::now());
         let admitted = (0..10_000).filter(|n| limit.allow_attempt(address(*n), now)).count();
-        assert_eq!(admitted, ADDRESSES_MAX);
+        assert_eq!(admitted, TRACKED_ADDRESSES_MAX);
         assert!(limit.allow_attempt(address(20_000), now + REFILL_INTERVAL));
-        assert_eq!(limit.full_at_by_address.len(), 1);
+        assert_eq!(limit.bucket_full_at.len(), 1);
     }
 }

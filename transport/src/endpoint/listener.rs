@@ -9,10 +9,10 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::debug;
 
-use super::admission::{HandshakeLimiter, HandshakeSlot, Verdict};
+use super::admission::{HandshakeLimiter, HandshakePermit, HandshakeVerdict};
 use super::connection::{Connection, Peer};
 use super::tasks::Executor;
-use super::{CODE_BUSY, dial};
+use super::{CLOSE_BUSY, dial};
 
 /// A callback that identifies the peer after the handshake, or refuses it.
 pub(super) type IdentifyPeer = dyn Fn(&quinn::Connection) -> Result<IdentifiedPeer, Refusal> + Send + Sync;
@@ -21,7 +21,7 @@ pub(super) type IdentifyPeer = dyn Fn(&quinn::Connection) -> Result<IdentifiedPe
 pub(super) struct IdentifiedPeer {
     pub(super) peer: Peer,
     pub(super) version: u16,
-    pub(super) queue: mpsc::Sender<Connection>,
+    pub(super) accept_queue: mpsc::Sender<Connection>,
 }
 
 /// The close code and reason for a peer that is refused after the handshake.
@@ -48,20 +48,20 @@ async fn accept_connections(endpoint: Endpoint, tasks: Executor, identify: Arc<I
             Some(_) = handshakes.join_next() => continue,
         };
         let Some(incoming) = incoming else { return };
-        match limiter.reserve_slot(incoming.remote_address().ip(), incoming.remote_address_validated()) {
-            Verdict::Accept(slot) => {
+        match limiter.try_admit(incoming.remote_address().ip(), incoming.remote_address_validated()) {
+            HandshakeVerdict::Accept(slot) => {
                 tasks.spawn_in(&mut handshakes, run_handshake(incoming, slot, Arc::clone(&identify)));
             }
-            Verdict::Retry => {
+            HandshakeVerdict::SendQuicRetry => {
                 // `retry` fails only for an address that is already validated, and this one is not.
                 let _ = incoming.retry();
             }
-            Verdict::Refuse => incoming.refuse(),
+            HandshakeVerdict::Refuse => incoming.refuse(),
         }
     }
 }
 
-async fn run_handshake(incoming: Incoming, slot: HandshakeSlot, identify: Arc<IdentifyPeer>) {
+async fn run_handshake(incoming: Incoming, slot: HandshakePermit, identify: Arc<IdentifyPeer>) {
     let addr = incoming.remote_address();
     match timeout(HANDSHAKE_TIMEOUT, accept_or_refuse(incoming, &*identify)).await {
         Ok(Ok(())) => {}
@@ -75,12 +75,12 @@ async fn accept_or_refuse(incoming: Incoming, identify: &IdentifyPeer) -> Result
     let connection = incoming.accept()?.await?;
     let refuse = |code: u32, reason: &str| connection.close(code.into(), reason.as_bytes());
     match identify(&connection) {
-        Ok(IdentifiedPeer { peer, version, queue }) => match queue.reserve().await {
+        Ok(IdentifiedPeer { peer, version, accept_queue: queue }) => match queue.reserve().await {
             Ok(permit) => {
-                dial::send_welcome(&connection).await?;
+                dial::send_accept_byte(&connection).await?;
                 permit.send(Connection::new(connection, peer, version));
             }
-            Err(_) => refuse(CODE_BUSY, "this endpoint does not accept connections of this kind"),
+            Err(_) => refuse(CLOSE_BUSY, "this endpoint does not accept connections of this kind"),
         },
         Err(Refusal(code, reason)) => {
             debug!(addr = %connection.remote_address(), reason, "refused an incoming connection");

@@ -19,12 +19,12 @@ use quinn_proto::RttEstimator;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LowDelayConfig {
     /// The target queueing delay.
-    pub(super) target: Duration,
+    pub(super) target_queue_delay: Duration,
 }
 
 impl ControllerFactory for LowDelayConfig {
     fn build(self: Arc<Self>, now: Instant, _mtu_bytes: u16) -> Box<dyn Controller> {
-        Box::new(LowDelayController::new(self.target, now))
+        Box::new(LowDelayController::new(self.target_queue_delay, now))
     }
 }
 
@@ -32,14 +32,14 @@ impl ControllerFactory for LowDelayConfig {
 #[derive(Clone, Debug)]
 pub(super) struct LowDelayController {
     /// The queueing delay that the controller aims for.
-    target: Duration,
+    target_queue_delay: Duration,
     /// Congestion window: the number of bytes that may be in flight.
     window: u64,
     /// Whether the window still doubles every round trip. Slow start ends at the first sign of a queue.
     is_slow_start: bool,
     /// Minimum RTT of the path.
     base_rtt: Duration,
-    round: RoundStats,
+    round: RoundTripStats,
     /// Start of the last recovery. Losses of packets sent earlier do not shrink the window again.
     recovery_start: Instant,
     /// Send time of the newest packet that the peer has acknowledged on this path. Packets received from the peer later
@@ -49,7 +49,7 @@ pub(super) struct LowDelayController {
 
 /// Measurements of one round trip.
 #[derive(Clone, Debug)]
-struct RoundStats {
+struct RoundTripStats {
     /// Start of the measured round trip. It ends when a packet sent at or after this time is acknowledged.
     started_at: Instant,
     /// Lowest RTT sample during this round trip.
@@ -63,11 +63,11 @@ struct RoundStats {
 impl LowDelayController {
     fn new(target: Duration, now: Instant) -> LowDelayController {
         LowDelayController {
-            target,
+            target_queue_delay: target,
             window: WINDOW_BYTES_MIN,
             is_slow_start: true,
             base_rtt: Duration::MAX,
-            round: RoundStats::new(now),
+            round: RoundTripStats::new(now),
             recovery_start: now,
             last_acked_send_time: None,
         }
@@ -84,24 +84,26 @@ impl LowDelayController {
         }
         self.round.ack_count += 1;
         // In slow start the window doubles, so an overshoot must be detected before the round ends.
-        let overshoots =
-            self.is_slow_start && self.round.ack_count >= SLOW_START_ACKS && self.queue_delay() > self.target;
+        let overshoots = self.is_slow_start
+            && self.round.ack_count >= SLOW_START_ACKS
+            && self.queue_delay() > self.target_queue_delay;
         if sent >= self.round.started_at || overshoots {
-            self.end_round(now);
+            self.end_round_trip(now);
         }
     }
 
-    fn end_round(&mut self, now: Instant) {
+    fn end_round_trip(&mut self, now: Instant) {
         let queue_delay = self.queue_delay();
         let may_grow = !self.round.app_limited && !self.is_slow_start;
-        if queue_delay > self.target {
+        if queue_delay > self.target_queue_delay {
             self.is_slow_start = false;
         }
-        let ratio = (self.base_rtt + self.target).as_secs_f64() / (self.base_rtt + queue_delay).as_secs_f64();
+        let ratio = (self.base_rtt + self.target_queue_delay).as_secs_f64()
+            / (self.base_rtt + queue_delay).as_secs_f64();
         if ratio < 1.0 || may_grow {
-            self.scale_window(ratio.clamp(SHRINK_PER_ROUND, GROWTH_PER_ROUND));
+            self.scale_window(ratio.clamp(WINDOW_SHRINK_FACTOR, WINDOW_GROWTH_MAX));
         }
-        self.round = RoundStats::new(now);
+        self.round = RoundTripStats::new(now);
     }
 
     /// Returns the queueing delay in the current round trip: how far its lowest RTT exceeds the path's minimum.
@@ -120,9 +122,9 @@ impl LowDelayController {
     }
 }
 
-impl RoundStats {
-    fn new(now: Instant) -> RoundStats {
-        RoundStats { started_at: now, min_rtt: Duration::MAX, ack_count: 0, app_limited: false }
+impl RoundTripStats {
+    fn new(now: Instant) -> RoundTripStats {
+        RoundTripStats { started_at: now, min_rtt: Duration::MAX, ack_count: 0, app_limited: false }
     }
 }
 
@@ -135,7 +137,7 @@ impl Controller for LowDelayController {
         if persistent {
             self.window = WINDOW_BYTES_MIN;
         } else if sent > self.recovery_start {
-            self.scale_window(LOSS_REDUCTION);
+            self.scale_window(WINDOW_FACTOR_ON_LOSS);
         } else {
             return;
         }
@@ -174,13 +176,13 @@ const WINDOW_BYTES_MAX: u64 = 16 * 1024 * 1024;
 const SLOW_START_ACKS: u32 = 8;
 
 /// Largest factor by which the congestion window grows in one round trip.
-const GROWTH_PER_ROUND: f64 = 1.25;
+const WINDOW_GROWTH_MAX: f64 = 1.25;
 
 /// Smallest factor by which queueing delay scales the congestion window in one round trip.
-const SHRINK_PER_ROUND: f64 = 0.7;
+const WINDOW_SHRINK_FACTOR: f64 = 0.7;
 
 /// Factor by which the congestion window shrinks after a packet loss.
-const LOSS_REDUCTION: f64 = 0.7;
+const WINDOW_FACTOR_ON_LOSS: f64 = 0.7;
 
 #[cfg(test)]
 mod tests {

@@ -27,7 +27,7 @@ mod tls;
 mod warden;
 
 pub use agent::{AgentEndpoint, JoinListener};
-pub use config::{Liveness, Options, Profile};
+pub use config::{Liveness, Options, TrafficProfile};
 pub use connection::{Closed, Connection, Peer};
 pub use error::{CertificateProblem, EndpointError};
 pub use tasks::Executor;
@@ -36,23 +36,23 @@ pub use warden::WardenEndpoint;
 pub(crate) use agent::dial_to_join;
 
 /// QUIC close code for a normal shutdown.
-pub const CODE_DONE: u32 = 0;
+pub const CLOSE_NORMAL: u32 = 0;
 
 /// QUIC reset code for a stream whose first byte is not a known channel.
-pub const CODE_UNKNOWN_CHANNEL: u32 = 1;
+pub const RESET_UNKNOWN_CHANNEL: u32 = 1;
 
 /// QUIC close code: the two sides have no version in common. The reason lists the refusing side's versions.
-pub const CODE_VERSION: u32 = 2;
+pub const CLOSE_VERSION_MISMATCH: u32 = 2;
 
 /// QUIC close code: the peer presented no node certificate.
-pub const CODE_UNIDENTIFIED: u32 = 3;
+pub const CLOSE_NO_CERTIFICATE: u32 = 3;
 
 /// QUIC close code: the endpoint does not accept this connection at the moment.
-pub const CODE_BUSY: u32 = 4;
+pub const CLOSE_BUSY: u32 = 4;
 
 /// Closes an endpoint and waits a limited time until its peers are notified.
 pub(crate) async fn close_endpoint(endpoint: &quinn::Endpoint) {
-    endpoint.close(CODE_DONE.into(), b"endpoint closed");
+    endpoint.close(CLOSE_NORMAL.into(), b"endpoint closed");
     // The timeout covers dead peers, which never reply.
     let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
 }

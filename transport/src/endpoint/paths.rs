@@ -71,7 +71,7 @@ impl PeerPaths {
 
     /// Returns whether a datagram from this address can go to QUIC unchanged: either no peer may change its address, or
     /// the one that may is still at its original address.
-    pub(super) fn is_untranslated(&self, from: SocketAddr) -> bool {
+    pub(super) fn needs_no_translation(&self, from: SocketAddr) -> bool {
         self.0.iter().all(|path| !path.may_roam || path.last_source == from && path.quic_addr == from)
     }
 
@@ -101,7 +101,7 @@ impl PeerPath {
         if candidate == self.current || self.candidates.contains(&candidate) {
             return;
         }
-        if self.candidates.len() >= CANDIDATES_MAX {
+        if self.candidates.len() >= CANDIDATE_ADDRS_MAX {
             self.candidates.remove(0);
         }
         self.candidates.push(candidate);
@@ -110,7 +110,7 @@ impl PeerPath {
 }
 
 /// Maximum number of candidate addresses per peer. Each one costs a copy of every outgoing datagram.
-const CANDIDATES_MAX: usize = 3;
+const CANDIDATE_ADDRS_MAX: usize = 3;
 
 #[cfg(test)]
 mod tests {
@@ -132,7 +132,7 @@ mod tests {
     fn a_roaming_peer_switches_to_the_address_it_replies_from() {
         let (mut paths, start) = (PeerPaths::default(), Instant::now());
         paths.allow_roaming(PEER, host_addr(1), start);
-        assert!(paths.is_untranslated(host_addr(1)) && !paths.is_untranslated(host_addr(2)));
+        assert!(paths.needs_no_translation(host_addr(1)) && !paths.needs_no_translation(host_addr(2)));
         assert_eq!(
             paths.on_datagram(host_addr(2), after(start, 10)),
             host_addr(1),
@@ -149,11 +149,11 @@ mod tests {
         paths.on_ack(PEER, after(start, 20));
         assert_eq!(paths.destinations(host_addr(1)), (host_addr(2), vec![]));
         // The peer returns to its original address.
-        assert!(!paths.is_untranslated(host_addr(1)));
+        assert!(!paths.needs_no_translation(host_addr(1)));
         assert_eq!(paths.on_datagram(host_addr(1), after(start, 30)), host_addr(1));
         paths.on_ack(PEER, after(start, 40));
         assert_eq!(paths.destinations(host_addr(1)), (host_addr(1), vec![]));
-        assert!(paths.is_untranslated(host_addr(1)));
+        assert!(paths.needs_no_translation(host_addr(1)));
     }
 
     #[test]
@@ -169,7 +169,7 @@ mod tests {
         paths.on_ack(PEER, after(start, 10));
         assert_eq!(paths.destinations(host_addr(1)), (host_addr(1), vec![]));
         // If no peer may roam, datagrams from unknown addresses are passed to QUIC unchanged.
-        assert!(paths.is_untranslated(host_addr(2)));
+        assert!(paths.needs_no_translation(host_addr(2)));
         assert_eq!(paths.on_datagram(host_addr(2), start), host_addr(2));
     }
 

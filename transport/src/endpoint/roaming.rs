@@ -43,7 +43,7 @@ impl RoamingState {
     }
 
     /// Returns whether a datagram's header shows that it belongs to an established connection of this endpoint.
-    fn is_for_connection(&self, datagram: &[u8]) -> bool {
+    fn has_our_connection_id(&self, datagram: &[u8]) -> bool {
         let ids = self.connection_id_generator();
         let id = datagram.get(1..=ids.cid_len()).map(ConnectionId::new);
         // Long-header packets belong to handshakes, and replies to them go to their source address.
@@ -93,7 +93,7 @@ impl RoamingSocket {
     }
 
     /// Returns the local IP address that peers know, if there is one.
-    pub(super) fn known_source_ip(&self) -> io::Result<Option<IpAddr>> {
+    pub(super) fn ip_known_to_peers(&self) -> io::Result<Option<IpAddr>> {
         let bound = self.local_addr()?.ip();
         let reply_source =
             self.reply_source_ip.get().filter(|_| !self.kernel_chooses_source.load(Ordering::Relaxed));
@@ -107,7 +107,7 @@ impl RoamingSocket {
 
     /// Converts an address to the form that this socket and QUIC use: a dual-stack socket needs IPv4-mapped IPv6
     /// addresses.
-    fn to_socket_family(&self, addr: SocketAddr) -> SocketAddr {
+    fn to_address_family(&self, addr: SocketAddr) -> SocketAddr {
         match (addr.ip(), self.is_ipv6) {
             (IpAddr::V4(ip), true) => SocketAddr::new(ip.to_ipv6_mapped().into(), addr.port()),
             _ => addr,
@@ -132,7 +132,7 @@ impl AsyncUdpSocket for RoamingSocket {
         }
         let src_ip = transmit.src_ip.filter(|_| !self.kernel_chooses_source.load(Ordering::Relaxed));
         let send = |destination| {
-            let destination = self.to_socket_family(destination);
+            let destination = self.to_address_family(destination);
             self.datagrams.try_send(&Transmit { destination, ecn, contents, segment_size, src_ip })
         };
         let (current, candidates) = self.state.paths().destinations(canonical_addr(transmit.destination));
@@ -153,8 +153,8 @@ impl AsyncUdpSocket for RoamingSocket {
         let mut paths = self.state.paths();
         for (meta, buffer) in metas.iter_mut().zip(buffers).take(received) {
             let from = canonical_addr(meta.addr);
-            if !paths.is_untranslated(from) && self.state.is_for_connection(buffer) {
-                meta.addr = self.to_socket_family(paths.on_datagram(from, Instant::now()));
+            if !paths.needs_no_translation(from) && self.state.has_our_connection_id(buffer) {
+                meta.addr = self.to_address_family(paths.on_datagram(from, Instant::now()));
             }
         }
         Poll::Ready(Ok(received))

@@ -15,7 +15,7 @@ use super::dial::{dial, negotiated_protocol};
 use super::listener::{ACCEPT_BACKLOG, IdentifiedPeer, IdentifyPeer, Refusal, spawn_listener};
 use super::roaming::{RoamingSocket, RoamingState};
 use super::tls::{self, PinnedKeys};
-use super::{CODE_UNIDENTIFIED, CODE_VERSION, EndpointError, close_endpoint, socket};
+use super::{CLOSE_NO_CERTIFICATE, CLOSE_VERSION_MISMATCH, EndpointError, close_endpoint, socket};
 use crate::addr::KeyHash;
 use crate::identity::WardenKey;
 use crate::version::{Protocol, Versions};
@@ -32,8 +32,8 @@ pub struct WardenEndpoint {
     key: WardenKey,
     allowed_keys: Arc<PinnedKeys>,
     options: Options,
-    accepted: Mutex<mpsc::Receiver<Connection>>,
-    _listener: JoinSet<()>,
+    accept_queue: Mutex<mpsc::Receiver<Connection>>,
+    _accept_task: JoinSet<()>,
 }
 
 impl WardenEndpoint {
@@ -65,14 +65,14 @@ impl WardenEndpoint {
         let mut settings = endpoint_config();
         let id_source = roaming_state.clone();
         settings.cid_generator(move || Box::new(id_source.connection_id_generator()));
-        let (quic_socket, runtime) = (Arc::clone(&socket), Arc::new(options.tasks));
+        let (quic_socket, runtime) = (Arc::clone(&socket), Arc::new(options.executor));
         let endpoint = Endpoint::new_with_abstract_socket(settings, Some(server), quic_socket, runtime);
         let endpoint = endpoint.map_err(bind_error)?;
 
         let (queue, accepted) = mpsc::channel(ACCEPT_BACKLOG);
-        let identify = peer_identifier(options.versions.clone(), queue);
+        let identify = identify_peer_callback(options.versions.clone(), queue);
         Ok(WardenEndpoint {
-            _listener: spawn_listener(endpoint.clone(), options.tasks, identify),
+            _accept_task: spawn_listener(endpoint.clone(), options.executor, identify),
             endpoint,
             local_addr: addr,
             socket: StdMutex::new(socket),
@@ -80,7 +80,7 @@ impl WardenEndpoint {
             key: key.clone(),
             allowed_keys,
             options,
-            accepted: Mutex::new(accepted),
+            accept_queue: Mutex::new(accepted),
         })
     }
 
@@ -99,7 +99,7 @@ impl WardenEndpoint {
     pub fn handle_address_change(&self) -> Result<bool, EndpointError> {
         let socket = Arc::clone(&self.socket.lock().unwrap_or_else(PoisonError::into_inner));
         let bind_error = |source| EndpointError::Bind { addr: self.local_addr, source };
-        if socket.known_source_ip().map_err(bind_error)?.is_none_or(socket::is_local_address) {
+        if socket.ip_known_to_peers().map_err(bind_error)?.is_none_or(socket::is_local_address) {
             return Ok(false);
         }
         if socket.is_wildcard().map_err(bind_error)? {
@@ -141,7 +141,7 @@ impl WardenEndpoint {
     /// Returns the send time of the newest packet that the peer has acknowledged, or `None` if there is none since
     /// either side changed its address. Call this periodically: it also makes the endpoint settle on the address that
     /// works.
-    pub fn check_acks(&self, connection: &Connection) -> Option<Instant> {
+    pub fn poll_last_acked_send_time(&self, connection: &Connection) -> Option<Instant> {
         let sent = connection.last_acked_send_time()?;
         if let Peer::Warden(key) = *connection.peer() {
             self.roaming_state.paths().on_ack(key, sent);
@@ -156,12 +156,12 @@ impl WardenEndpoint {
     }
 
     /// Starts accepting connections from the warden with this key.
-    pub fn allow(&self, key: KeyHash) {
+    pub fn allow_peer(&self, key: KeyHash) {
         self.allowed_keys.allow(key);
     }
 
     /// Stops accepting connections from the warden with this key. Its existing connections stay open.
-    pub fn disallow(&self, key: KeyHash) {
+    pub fn disallow_peer(&self, key: KeyHash) {
         self.allowed_keys.disallow(key);
     }
 
@@ -179,7 +179,7 @@ impl WardenEndpoint {
 
     /// Returns the next incoming connection from an allowed warden, or `None` once the endpoint is closed. Cancel-safe.
     pub async fn accept(&self) -> Option<Connection> {
-        self.accepted.lock().await.recv().await
+        self.accept_queue.lock().await.recv().await
     }
 
     /// Closes all connections and waits up to a second for the peers to be notified.
@@ -189,13 +189,13 @@ impl WardenEndpoint {
 }
 
 /// Returns the callback that identifies an incoming peer by its key hash and sends its connection to `queue`.
-fn peer_identifier(versions: Versions, queue: mpsc::Sender<Connection>) -> Arc<IdentifyPeer> {
+fn identify_peer_callback(versions: Versions, queue: mpsc::Sender<Connection>) -> Arc<IdentifyPeer> {
     Arc::new(move |connection| {
         let (_, version) = negotiated_protocol(connection, &versions)
-            .ok_or_else(|| Refusal(CODE_VERSION, versions.to_string()))?;
+            .ok_or_else(|| Refusal(CLOSE_VERSION_MISMATCH, versions.to_string()))?;
         let certificate = tls::peer_certificate(connection)
-            .ok_or_else(|| Refusal(CODE_UNIDENTIFIED, "no client certificate was presented".into()))?;
+            .ok_or_else(|| Refusal(CLOSE_NO_CERTIFICATE, "no client certificate was presented".into()))?;
         let peer = Peer::Warden(KeyHash::from_certificate(&certificate));
-        Ok(IdentifiedPeer { peer, version, queue: queue.clone() })
+        Ok(IdentifiedPeer { peer, version, accept_queue: queue.clone() })
     })
 }

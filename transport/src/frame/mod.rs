@@ -31,15 +31,15 @@ pub const HEADER_BYTES_MAX: usize = MESSAGE_BYTES_MAX;
 pub const TAIL_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// Size of the two fields at the start of a frame, which give the lengths of its header and its raw tail.
-const LENGTHS_BYTES: usize = 8;
+const LENGTH_PREFIX_BYTES: usize = 8;
 
 /// An error from sending or receiving a frame. The stream is unusable afterwards, except after a sender's
-/// [`FrameError::Message`] or [`FrameError::TailTooLong`], where nothing was sent.
+/// [`FrameError::HeaderEncoding`] or [`FrameError::TailTooLong`], where nothing was sent.
 #[derive(Debug, thiserror::Error)]
 pub enum FrameError {
     /// The header could not be encoded or decoded.
     #[error("cannot encode or decode the frame header")]
-    Message(#[source] WireError),
+    HeaderEncoding(#[source] WireError),
     /// The peer declared a header longer than [`HEADER_BYTES_MAX`].
     #[error("frame header of {0} bytes, at most {HEADER_BYTES_MAX} are allowed")]
     HeaderTooLong(usize),
@@ -57,10 +57,10 @@ pub enum FrameError {
     Truncated(usize),
     /// The peer has replied that it does not know the request.
     #[error("the request is not supported by the peer's version of homing")]
-    Unsupported,
+    UnsupportedRequest,
     /// An earlier `send` was cancelled or failed halfway, so the peer could not find the start of this frame.
     #[error("stream is unusable: an earlier frame was only partly sent")]
-    Torn,
+    EarlierFrameTorn,
 }
 
 #[cfg(test)]

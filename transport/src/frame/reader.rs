@@ -4,7 +4,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-use super::{FrameError, HEADER_BYTES_MAX, LENGTHS_BYTES, TAIL_BYTES_MAX};
+use super::{FrameError, HEADER_BYTES_MAX, LENGTH_PREFIX_BYTES, TAIL_BYTES_MAX};
 use crate::wire;
 
 /// Receives frames from any byte stream.
@@ -31,7 +31,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         let Some((header, tail)) = self.recv_raw().await? else {
             return Ok(None);
         };
-        let message = wire::decode(&header).map_err(FrameError::Message)?;
+        let message = wire::decode(&header).map_err(FrameError::HeaderEncoding)?;
         Ok(Some((message, tail)))
     }
 
@@ -41,7 +41,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     /// # Errors
     /// See [`Reader::recv`].
     pub async fn peek_frame_len(&mut self) -> Result<Option<usize>, FrameError> {
-        Ok(self.peek_lengths().await?.map(|(header, tail)| LENGTHS_BYTES + header + tail))
+        Ok(self.peek_lengths().await?.map(|(header, tail)| LENGTH_PREFIX_BYTES + header + tail))
     }
 
     /// Like [`Reader::recv`], but returns the header without decoding it.
@@ -50,11 +50,11 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     /// See [`Reader::recv`].
     pub async fn recv_raw(&mut self) -> Result<Option<(Bytes, Bytes)>, FrameError> {
         let Some((header, tail)) = self.peek_lengths().await? else { return Ok(None) };
-        let needed = LENGTHS_BYTES + header + tail;
+        let needed = LENGTH_PREFIX_BYTES + header + tail;
         while self.buffer.len() < needed {
             self.read_more(needed).await?;
         }
-        self.buffer.advance(LENGTHS_BYTES);
+        self.buffer.advance(LENGTH_PREFIX_BYTES);
         let header = self.buffer.split_to(header).freeze();
         Ok(Some((header, self.buffer.split_to(tail).freeze())))
     }
@@ -62,8 +62,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     /// Returns the header and tail lengths of the next frame after checking their limits, or `None` at a clean end of
     /// stream.
     async fn peek_lengths(&mut self) -> Result<Option<(usize, usize)>, FrameError> {
-        while self.buffer.len() < LENGTHS_BYTES {
-            if !self.read_more(LENGTHS_BYTES).await? {
+        while self.buffer.len() < LENGTH_PREFIX_BYTES {
+            if !self.read_more(LENGTH_PREFIX_BYTES).await? {
                 return Ok(None);
             }
         }

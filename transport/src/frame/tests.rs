@@ -120,7 +120,7 @@ async fn a_send_after_a_dropped_send_is_refused() {
         _ = writer.send(&message, &tail) => panic!("the send should have blocked: the pipe holds only 64 KiB"),
         () = std::future::ready(()) => {}
     }
-    assert!(matches!(writer.send(&note(), b"").await, Err(FrameError::Torn)));
+    assert!(matches!(writer.send(&note(), b"").await, Err(FrameError::EarlierFrameTorn)));
 }
 
 #[tokio::test]
@@ -129,7 +129,10 @@ async fn size_limits_apply_to_sender_and_receiver() {
     let long = vec![0; TAIL_BYTES_MAX + 1];
     assert!(matches!(writer.send(&note(), &long).await, Err(FrameError::TailTooLong(n)) if n == long.len()));
     let oversized = Note("x".repeat(HEADER_BYTES_MAX));
-    assert!(matches!(writer.send(&oversized, b"").await, Err(FrameError::Message(WireError::TooLong))));
+    assert!(matches!(
+        writer.send(&oversized, b"").await,
+        Err(FrameError::HeaderEncoding(WireError::TooLong))
+    ));
 
     writer.send(&note(), b"ok").await.unwrap();
     assert_eq!(reader.recv::<Note>().await.unwrap().unwrap().1, &b"ok"[..]);

@@ -4,13 +4,13 @@ use bytes::Bytes;
 use serde::Serialize;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 
-use super::{FrameError, HEADER_BYTES_MAX, LENGTHS_BYTES, TAIL_BYTES_MAX};
+use super::{FrameError, HEADER_BYTES_MAX, LENGTH_PREFIX_BYTES, TAIL_BYTES_MAX};
 use crate::wire::{self, WireError};
 
 /// Sends frames on any byte stream.
 ///
 /// A `send` is not cancel-safe: dropping it may leave half a frame on the stream, and every later `send` then fails
-/// with [`FrameError::Torn`].
+/// with [`FrameError::EarlierFrameTorn`].
 #[derive(Debug)]
 pub struct Writer<W> {
     stream: W,
@@ -41,7 +41,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
     /// See [`FrameError`].
     pub async fn send_raw(&mut self, header: &[u8], tail: &[u8]) -> Result<(), FrameError> {
         if header.len() > HEADER_BYTES_MAX {
-            return Err(FrameError::Message(WireError::TooLong));
+            return Err(FrameError::HeaderEncoding(WireError::TooLong));
         }
         let copy = |buffer: &mut Vec<u8>| {
             buffer.extend_from_slice(header);
@@ -74,17 +74,17 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         tail_bytes: usize,
     ) -> Result<(), FrameError> {
         if self.is_mid_frame {
-            return Err(FrameError::Torn);
+            return Err(FrameError::EarlierFrameTorn);
         }
         let tail_length = u32::try_from(tail_bytes).ok().filter(|_| tail_bytes <= TAIL_BYTES_MAX);
         let tail_length = tail_length.ok_or(FrameError::TailTooLong(tail_bytes))?;
         self.buffer.clear();
-        self.buffer.resize(LENGTHS_BYTES, 0);
-        encode(&mut self.buffer).map_err(FrameError::Message)?;
-        let header_bytes = self.buffer.len() - LENGTHS_BYTES;
+        self.buffer.resize(LENGTH_PREFIX_BYTES, 0);
+        encode(&mut self.buffer).map_err(FrameError::HeaderEncoding)?;
+        let header_bytes = self.buffer.len() - LENGTH_PREFIX_BYTES;
         let header_length = u32::try_from(header_bytes).expect("frame lengths are far below 4 GiB");
         self.buffer[..4].copy_from_slice(&header_length.to_le_bytes());
-        self.buffer[4..LENGTHS_BYTES].copy_from_slice(&tail_length.to_le_bytes());
+        self.buffer[4..LENGTH_PREFIX_BYTES].copy_from_slice(&tail_length.to_le_bytes());
         Ok(())
     }
 
@@ -92,7 +92,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
     /// stream.
     fn finish_frame(&mut self) {
         self.is_mid_frame = false;
-        self.buffer.shrink_to(BUFFER_KEPT_BYTES);
+        self.buffer.shrink_to(IDLE_BUFFER_BYTES);
     }
 }
 
@@ -132,4 +132,4 @@ impl Writer<quinn::SendStream> {
 const TAIL_COPIED_BYTES_MAX: usize = 16 * 1024;
 
 /// Buffer capacity that an idle sender keeps.
-const BUFFER_KEPT_BYTES: usize = 64 * 1024;
+const IDLE_BUFFER_BYTES: usize = 64 * 1024;

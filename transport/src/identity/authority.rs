@@ -40,7 +40,7 @@ impl CertificateAuthority {
     /// Creates the CA of a new cluster.
     ///
     /// # Errors
-    /// [`IdentityError::Name`], [`IdentityError::Generate`] and [`IdentityError::Certificate`].
+    /// [`IdentityError::Name`], [`IdentityError::GenerateKey`] and [`IdentityError::CreateCertificate`].
     pub fn create(cluster_name: &str, now: SystemTime) -> Result<CertificateAuthority, IdentityError> {
         check_name(cluster_name)?;
         let key = generate_key()?;
@@ -71,8 +71,8 @@ impl CertificateAuthority {
     /// # Errors
     /// [`IdentityError::Write`].
     pub fn save(&self, dir: &Path) -> Result<(), IdentityError> {
-        file::write(dir, CA_KEY_FILE, &self.key.serialize_pem(), FileMode::Owner)?;
-        file::write(dir, CA_CERTIFICATE_FILE, &self.certificate_pem, FileMode::Everyone)
+        file::write(dir, CA_KEY_FILE, &self.key.serialize_pem(), FileMode::OwnerOnly)?;
+        file::write(dir, CA_CERTIFICATE_FILE, &self.certificate_pem, FileMode::WorldReadable)
     }
 
     /// Deletes the CA's private key and then its certificate from `dir`.
@@ -90,12 +90,13 @@ impl CertificateAuthority {
     /// Everything else in the request is ignored. The caller must ensure that no other node has the name.
     ///
     /// # Errors
-    /// [`IdentityError::Name`], [`IdentityError::Request`] and [`IdentityError::Certificate`].
+    /// [`IdentityError::Name`], [`IdentityError::BadSigningRequest`] and [`IdentityError::CreateCertificate`].
     pub fn sign(&self, request_der: &[u8], name: &str, now: SystemTime) -> Result<String, IdentityError> {
         check_name(name)?;
         let request = CertificateSigningRequestDer::from(request_der);
-        let request = CertificateSigningRequestParams::from_der(&request).map_err(IdentityError::Request)?;
-        let mut params = certificate_params(name, now, NODE_VALIDITY);
+        let request =
+            CertificateSigningRequestParams::from_der(&request).map_err(IdentityError::BadSigningRequest)?;
+        let mut params = certificate_params(name, now, NODE_CERTIFICATE_VALIDITY);
         params.subject_alt_names = CertificateParams::new([name.to_owned()])?.subject_alt_names;
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -108,10 +109,10 @@ impl CertificateAuthority {
     /// Creates a node identity directly, without joining. Used for the first node of a cluster.
     ///
     /// # Errors
-    /// The errors of [`CertificateAuthority::sign`], and [`IdentityError::Generate`].
+    /// The errors of [`CertificateAuthority::sign`], and [`IdentityError::GenerateKey`].
     pub fn issue(&self, name: &str, now: SystemTime) -> Result<NodeIdentity, IdentityError> {
-        let (key, request) = NodeIdentity::generate_key_and_request()?;
-        key.complete(self.sign(&request, name, now)?, &self.certificate_pem)
+        let (key, request) = NodeIdentity::generate_key_and_csr()?;
+        key.into_identity(self.sign(&request, name, now)?, &self.certificate_pem)
     }
 
     /// Returns the CA certificate in PEM. It is not secret.
@@ -146,7 +147,7 @@ const CA_VALIDITY: Duration = Duration::from_hours(10 * 365 * 24);
 /// Validity period of a node certificate. It need not be short, because a removed node is refused by name whatever
 /// certificate it presents. It must be long, because a cluster that stays powered off until most certificates have
 /// expired cannot commit new ones.
-const NODE_VALIDITY: Duration = Duration::from_hours(360 * 24);
+const NODE_CERTIFICATE_VALIDITY: Duration = Duration::from_hours(360 * 24);
 
 /// How far a node's clock may lag behind the clock of the signing node.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(3600);

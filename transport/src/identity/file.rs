@@ -15,9 +15,9 @@ use super::IdentityError;
 #[derive(Clone, Copy)]
 pub(super) enum FileMode {
     /// Readable only by the owner; used for private keys.
-    Owner = 0o600,
+    OwnerOnly = 0o600,
     /// World-readable; used for certificates.
-    Everyone = 0o644,
+    WorldReadable = 0o644,
 }
 
 /// Atomically writes `dir/name`, creating `dir` if it is missing. A crash leaves either the old or the new file.

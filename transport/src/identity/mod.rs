@@ -28,22 +28,22 @@ pub(crate) type Credentials = (Vec<CertificateDer<'static>>, PrivateKeyDer<'stat
 pub enum IdentityError {
     /// Key generation failed.
     #[error("cannot generate a key pair")]
-    Generate(#[source] rcgen::Error),
+    GenerateKey(#[source] rcgen::Error),
     /// Creating a certificate failed.
     #[error("cannot create the certificate")]
-    Certificate(#[from] rcgen::Error),
+    CreateCertificate(#[from] rcgen::Error),
     /// A signing request is malformed or is not signed with its own key.
     #[error("bad certificate signing request")]
-    Request(#[source] rcgen::Error),
+    BadSigningRequest(#[source] rcgen::Error),
     /// An invalid node or cluster name.
     #[error("bad name {0:?}: use 1 to 63 letters, digits, '-', '_' or '.', the first a letter or digit")]
-    Name(String),
+    InvalidName(String),
     /// A certificate is malformed or is not a node certificate.
     #[error("invalid node certificate: {0}")]
     NotNodeCertificate(&'static str),
     /// The certificate does not match the private key.
     #[error("the certificate does not match the private key")]
-    Mismatch,
+    KeyMismatch,
     /// A file could not be read.
     #[error("cannot read {}", path.display())]
     Read {
@@ -83,7 +83,7 @@ pub enum IdentityError {
 
 /// Generates an Ed25519 key. All keys use Ed25519: it is small and fast to generate, and signing needs no randomness.
 fn generate_key() -> Result<KeyPair, IdentityError> {
-    KeyPair::generate_for(&PKCS_ED25519).map_err(IdentityError::Generate)
+    KeyPair::generate_for(&PKCS_ED25519).map_err(IdentityError::GenerateKey)
 }
 
 /// Checks that a node or cluster name is safe to use in a certificate, on a command line and in a table.
@@ -94,7 +94,7 @@ fn check_name(name: &str) -> Result<(), IdentityError> {
         Ok(())
     } else {
         // Truncate the name: it may come from an untrusted peer and ends up in a message.
-        Err(IdentityError::Name(name.chars().take(NAME_BYTES_MAX).collect()))
+        Err(IdentityError::InvalidName(name.chars().take(NAME_BYTES_MAX).collect()))
     }
 }
 

@@ -39,7 +39,7 @@ impl NodeIdentity {
         let trusted_cas = trusted_cas.ok_or(IdentityError::NotNodeCertificate("no CA certificate found"))?;
         let subject = NodeCertificate::parse(&certificate)?;
         if subject.id != NodeId::from_public_key(&key.subject_public_key_info()) {
-            return Err(IdentityError::Mismatch);
+            return Err(IdentityError::KeyMismatch);
         }
         let trusted_cas_pem = cas_pem.to_owned();
         Ok(NodeIdentity { subject, certificate_pem, certificate, trusted_cas_pem, trusted_cas, key })
@@ -49,8 +49,8 @@ impl NodeIdentity {
     /// [`CertificateAuthority::sign`](super::CertificateAuthority::sign).
     ///
     /// # Errors
-    /// [`IdentityError::Generate`] and [`IdentityError::Certificate`].
-    pub fn generate_key_and_request() -> Result<(JoinerKey, Vec<u8>), IdentityError> {
+    /// [`IdentityError::GenerateKey`] and [`IdentityError::CreateCertificate`].
+    pub fn generate_key_and_csr() -> Result<(JoinerKey, Vec<u8>), IdentityError> {
         let key = generate_key()?;
         let request = signing_request(&key)?;
         Ok((JoinerKey(key), request))
@@ -59,8 +59,8 @@ impl NodeIdentity {
     /// Creates a signing request (DER) to renew the certificate for this node's key.
     ///
     /// # Errors
-    /// [`IdentityError::Certificate`].
-    pub fn renewal_request(&self) -> Result<Vec<u8>, IdentityError> {
+    /// [`IdentityError::CreateCertificate`].
+    pub fn renewal_csr(&self) -> Result<Vec<u8>, IdentityError> {
         signing_request(&self.key)
     }
 
@@ -69,7 +69,7 @@ impl NodeIdentity {
     ///
     /// # Errors
     /// [`IdentityError::NotNodeCertificate`], also if the certificate cannot be parsed, and
-    /// [`IdentityError::Mismatch`].
+    /// [`IdentityError::KeyMismatch`].
     pub fn with_certificate(&self, certificate_pem: String) -> Result<NodeIdentity, IdentityError> {
         NodeIdentity::new(Arc::clone(&self.key), certificate_pem, &self.trusted_cas_pem)
     }
@@ -119,7 +119,7 @@ impl NodeIdentity {
     ///
     /// # Errors
     /// [`IdentityError::Read`], [`IdentityError::InsecureKeyFile`], [`IdentityError::NoKey`],
-    /// [`IdentityError::NoCertificate`], [`IdentityError::NotNodeCertificate`] and [`IdentityError::Mismatch`].
+    /// [`IdentityError::NoCertificate`], [`IdentityError::NotNodeCertificate`] and [`IdentityError::KeyMismatch`].
     pub fn load(dir: &Path) -> Result<NodeIdentity, IdentityError> {
         let (certificate_pem, _) = file::read_certificate(dir, NODE_CERTIFICATE_FILE)?;
         let (trusted_cas_pem, _) = file::read_certificate(dir, CA_CERTIFICATE_FILE)?;
@@ -131,9 +131,9 @@ impl NodeIdentity {
     /// # Errors
     /// [`IdentityError::Write`].
     pub fn save(&self, dir: &Path) -> Result<(), IdentityError> {
-        file::write(dir, NODE_KEY_FILE, &self.key.serialize_pem(), FileMode::Owner)?;
-        file::write(dir, CA_CERTIFICATE_FILE, &self.trusted_cas_pem, FileMode::Everyone)?;
-        file::write(dir, NODE_CERTIFICATE_FILE, &self.certificate_pem, FileMode::Everyone)
+        file::write(dir, NODE_KEY_FILE, &self.key.serialize_pem(), FileMode::OwnerOnly)?;
+        file::write(dir, CA_CERTIFICATE_FILE, &self.trusted_cas_pem, FileMode::WorldReadable)?;
+        file::write(dir, NODE_CERTIFICATE_FILE, &self.certificate_pem, FileMode::WorldReadable)
     }
 
     /// Returns the node's ID, which is derived from its public key.
@@ -166,8 +166,12 @@ impl JoinerKey {
     /// Builds the node identity from this key and the certificate that the CA has signed.
     ///
     /// # Errors
-    /// [`IdentityError::NotNodeCertificate`], also if a certificate cannot be parsed, and [`IdentityError::Mismatch`].
-    pub fn complete(self, certificate_pem: String, cas_pem: &str) -> Result<NodeIdentity, IdentityError> {
+    /// [`IdentityError::NotNodeCertificate`], also if a certificate cannot be parsed, and [`IdentityError::KeyMismatch`].
+    pub fn into_identity(
+        self,
+        certificate_pem: String,
+        cas_pem: &str,
+    ) -> Result<NodeIdentity, IdentityError> {
         NodeIdentity::new(Arc::new(self.0), certificate_pem, cas_pem)
     }
 }

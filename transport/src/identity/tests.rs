@@ -34,9 +34,9 @@ fn store_with_token() -> (TokenStore, JoinToken, SystemTime) {
 #[test]
 fn a_joining_node_gets_the_name_in_its_certificate() {
     let authority = authority();
-    let (key, request) = NodeIdentity::generate_key_and_request().unwrap();
+    let (key, request) = NodeIdentity::generate_key_and_csr().unwrap();
     let certificate = authority.sign(&request, "n2", SystemTime::now()).unwrap();
-    let node = key.complete(certificate, authority.certificate_pem()).unwrap();
+    let node = key.into_identity(certificate, authority.certificate_pem()).unwrap();
     assert_eq!((node.name(), node.trusted_cas()[0].0), ("n2", authority.pin()));
     assert_ne!(node.id(), authority.issue("n2", SystemTime::now()).unwrap().id());
 }
@@ -44,28 +44,34 @@ fn a_joining_node_gets_the_name_in_its_certificate() {
 #[test]
 fn a_certificate_for_another_key_is_refused() {
     let authority = authority();
-    let (_, request) = NodeIdentity::generate_key_and_request().unwrap();
-    let (other, _) = NodeIdentity::generate_key_and_request().unwrap();
+    let (_, request) = NodeIdentity::generate_key_and_csr().unwrap();
+    let (other, _) = NodeIdentity::generate_key_and_csr().unwrap();
     let certificate = authority.sign(&request, "n2", SystemTime::now()).unwrap();
-    let mixed = other.complete(certificate, authority.certificate_pem());
-    assert!(matches!(mixed, Err(IdentityError::Mismatch)));
+    let mixed = other.into_identity(certificate, authority.certificate_pem());
+    assert!(matches!(mixed, Err(IdentityError::KeyMismatch)));
 }
 
 #[test]
 fn a_damaged_request_is_refused() {
-    let (_, mut request) = NodeIdentity::generate_key_and_request().unwrap();
+    let (_, mut request) = NodeIdentity::generate_key_and_csr().unwrap();
     // The last byte belongs to the signature, which proves that the joiner owns the key.
     *request.last_mut().unwrap() ^= 1;
-    assert!(matches!(authority().sign(&request, "n2", SystemTime::now()), Err(IdentityError::Request(_))));
-    assert!(matches!(authority().sign(b"", "n2", SystemTime::now()), Err(IdentityError::Request(_))));
+    assert!(matches!(
+        authority().sign(&request, "n2", SystemTime::now()),
+        Err(IdentityError::BadSigningRequest(_))
+    ));
+    assert!(matches!(
+        authority().sign(b"", "n2", SystemTime::now()),
+        Err(IdentityError::BadSigningRequest(_))
+    ));
 }
 
 #[test]
 fn a_bad_name_is_refused() {
-    let (_, request) = NodeIdentity::generate_key_and_request().unwrap();
+    let (_, request) = NodeIdentity::generate_key_and_csr().unwrap();
     for name in ["", "-n", ".", "a b", "n\u{1b}[2J", "ü", &"n".repeat(64)] {
         let refused = authority().sign(&request, name, SystemTime::now());
-        assert!(matches!(refused, Err(IdentityError::Name(_))), "{name:?}");
+        assert!(matches!(refused, Err(IdentityError::InvalidName(_))), "{name:?}");
     }
     for name in ["n1", "Node_7", "a.b-c", &"n".repeat(63)] {
         authority().sign(&request, name, SystemTime::now()).unwrap();

@@ -90,7 +90,7 @@ impl TokenStore {
             return Err(TokenError::TooMany);
         }
         let mut token = JoinToken { id: random_bytes()?, pin, secret: random_bytes()? };
-        while self.records.contains_key(&token.id) || token.is_for_member() {
+        while self.records.contains_key(&token.id) || token.is_for_renewal() {
             token.id = random_bytes()?;
         }
         let mut tag = [0; 32];
@@ -122,19 +122,19 @@ impl JoinToken {
     /// Returns the placeholder token that a member presents when its certificate has expired. It grants nothing: the
     /// node's key identifies it, and the cluster checks that it is still a member.
     #[must_use]
-    pub fn for_member(pin: CaPin) -> JoinToken {
-        JoinToken { id: MEMBER_TOKEN_ID, pin, secret: [0; 16] }
+    pub fn for_renewal(pin: CaPin) -> JoinToken {
+        JoinToken { id: RENEWAL_TOKEN_ID, pin, secret: [0; 16] }
     }
 
     /// Returns whether this is the placeholder token with which a member asks to renew its expired certificate.
     #[must_use]
-    pub fn is_for_member(&self) -> bool {
-        self.id == MEMBER_TOKEN_ID
+    pub fn is_for_renewal(&self) -> bool {
+        self.id == RENEWAL_TOKEN_ID
     }
 
     /// Returns the truncated hash of the cluster's CA certificate, by which the joining node authenticates the cluster.
     #[must_use]
-    pub fn pin(&self) -> CaPin {
+    pub fn ca_pin(&self) -> CaPin {
         self.pin
     }
 
@@ -178,7 +178,7 @@ fn random_bytes<const N: usize>() -> Result<[u8; N], TokenError> {
 const TOKEN_PREFIX: &str = "HM1";
 
 /// ID of the placeholder token with which a member renews its expired certificate. No issued token has it.
-const MEMBER_TOKEN_ID: [u8; 4] = [0; 4];
+const RENEWAL_TOKEN_ID: [u8; 4] = [0; 4];
 
 /// Maximum number of token records per cluster.
 const TOKENS_MAX: usize = 1024;

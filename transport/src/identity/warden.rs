@@ -20,7 +20,7 @@ impl WardenKey {
     /// Generates a key and its certificate.
     ///
     /// # Errors
-    /// [`IdentityError::Generate`] and [`IdentityError::Certificate`].
+    /// [`IdentityError::GenerateKey`] and [`IdentityError::CreateCertificate`].
     pub fn generate() -> Result<WardenKey, IdentityError> {
         let key = generate_key()?;
         let certificate = CertificateParams::default().self_signed(&key)?;

@@ -214,7 +214,7 @@ async fn the_token_secret_is_sent_only_to_the_pinned_cluster() {
 
 #[tokio::test]
 async fn a_version_mismatch_error_lists_both_sides_versions() {
-    let mut first_node = FirstNode::with_versions(Versions::with_newest(3));
+    let mut first_node = FirstNode::with_versions(Versions::as_of_version(3));
     let token = first_node.token();
     let text = match join(first_node.addr(), &token, "n2").await {
         Err(JoinError::Endpoint(error)) => error.to_string(),
@@ -274,5 +274,5 @@ async fn a_joining_node_that_sends_no_request_is_dropped() {
     }))
     .await;
     assert!(matches!(served, Err(JoinError::NoReply)));
-    assert!(matches!(with_timeout(silent.closed()).await, Closed::Peer { .. }));
+    assert!(matches!(with_timeout(silent.closed()).await, Closed::ByPeer { .. }));
 }

@@ -13,7 +13,7 @@ use super::extensible;
 /// # Errors
 /// Any error of the serializer.
 pub fn serialize<T: Serialize, S: Serializer>(value: &T, encoder: S) -> Result<S::Ok, S::Error> {
-    if extensible::is_in_use() || encoder.is_human_readable() {
+    if extensible::is_in_msgpack() || encoder.is_human_readable() {
         value.serialize(encoder)
     } else {
         encoder.serialize_unit()
@@ -27,7 +27,7 @@ pub fn serialize<T: Serialize, S: Serializer>(value: &T, encoder: S) -> Result<S
 pub fn deserialize<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(
     decoder: D,
 ) -> Result<T, D::Error> {
-    if extensible::is_in_use() || decoder.is_human_readable() {
+    if extensible::is_in_msgpack() || decoder.is_human_readable() {
         T::deserialize(decoder)
     } else {
         Ok(T::default())
@@ -38,7 +38,7 @@ pub fn deserialize<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(
 /// `#[serde(skip_serializing_if = "transport::wire::added::not_in_json")]`.
 #[must_use]
 pub fn not_in_json<T>(_: &T) -> bool {
-    !extensible::is_in_use()
+    !extensible::is_in_msgpack()
 }
 
 /// Like [`added`](self), for an enum that may gain variants: a reader that does not know the variant gets the default.
@@ -66,7 +66,7 @@ pub mod or_default {
     pub fn deserialize<'de, T: DeserializeOwned + Default, D: Deserializer<'de>>(
         decoder: D,
     ) -> Result<T, D::Error> {
-        if !extensible::is_in_use() {
+        if !extensible::is_in_msgpack() {
             return Ok(T::default());
         }
         Ok(extensible::decode(&bytes::deserialize(decoder)?).unwrap_or_default())

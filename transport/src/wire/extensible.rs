@@ -11,15 +11,15 @@ use std::io::Cursor;
 use serde::Serialize;
 use serde::de::{DeserializeOwned, DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 
-use super::{MESSAGE_BYTES_MAX, NESTING_MAX, NUMBER_BYTES_MAX, WireError, bounds};
+use super::{INTEGER_BYTES_MAX, MESSAGE_BYTES_MAX, NESTING_MAX, WireError, bounds};
 
 /// Encodes a message as `MessagePack`.
 ///
 /// # Errors
 /// [`WireError::TooLong`] and [`WireError::EncodeExtensible`].
 pub fn encode<T: Serialize + ?Sized>(message: &T) -> Result<Vec<u8>, WireError> {
-    let bytes = with_in_use_flag(|| rmp_serde::to_vec(message)).map_err(WireError::EncodeExtensible)?;
-    if bytes.len() * (NUMBER_BYTES_MAX + 1) > MESSAGE_BYTES_MAX {
+    let bytes = with_msgpack_flag(|| rmp_serde::to_vec(message)).map_err(WireError::EncodeExtensible)?;
+    if bytes.len() * (INTEGER_BYTES_MAX + 1) > MESSAGE_BYTES_MAX {
         check_size_and_depth(&bytes)?;
     }
     Ok(bytes)
@@ -32,33 +32,33 @@ pub fn encode<T: Serialize + ?Sized>(message: &T) -> Result<Vec<u8>, WireError> 
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
     check_size_and_depth(bytes)?;
     let mut decoder = rmp_serde::Deserializer::from_read_ref(bytes);
-    with_in_use_flag(|| bounds::limited_seed::<T>().deserialize(&mut decoder))
+    with_msgpack_flag(|| bounds::limited_seed::<T>().deserialize(&mut decoder))
         .map_err(WireError::DecodeExtensible)
 }
 
 thread_local! {
     /// Whether this thread is encoding or decoding `MessagePack`. Serde gives a field no way to ask which format encodes
     /// it, and [`added`](super::added) fields must know.
-    static IS_IN_USE: Cell<bool> = const { Cell::new(false) };
+    static IS_IN_MSGPACK: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Returns whether this thread is inside [`encode`] or [`decode`].
-pub(super) fn is_in_use() -> bool {
-    IS_IN_USE.get()
+pub(super) fn is_in_msgpack() -> bool {
+    IS_IN_MSGPACK.get()
 }
 
-fn with_in_use_flag<T>(run: impl FnOnce() -> T) -> T {
-    /// Guard that restores the previous value of `IS_IN_USE` even after a panic, because the thread may go on to run
+fn with_msgpack_flag<T>(run: impl FnOnce() -> T) -> T {
+    /// Guard that restores the previous value of `IS_IN_MSGPACK` even after a panic, because the thread may go on to run
     /// other tasks.
-    struct RestoreFlag(bool);
+    struct MsgpackFlagGuard(bool);
 
-    impl Drop for RestoreFlag {
+    impl Drop for MsgpackFlagGuard {
         fn drop(&mut self) {
-            IS_IN_USE.set(self.0);
+            IS_IN_MSGPACK.set(self.0);
         }
     }
 
-    let _restore = RestoreFlag(IS_IN_USE.replace(true));
+    let _restore = MsgpackFlagGuard(IS_IN_MSGPACK.replace(true));
     run()
 }
 
@@ -70,7 +70,7 @@ fn check_size_and_depth(bytes: &[u8]) -> Result<(), WireError> {
     }
     let mut decoder = rmp_serde::Deserializer::new(Cursor::new(bytes));
     decoder.set_max_depth(DEPTH_MAX);
-    let size = SizeCounter.deserialize(&mut decoder).map_err(WireError::DecodeExtensible)?;
+    let size = DecodedSizeVisitor.deserialize(&mut decoder).map_err(WireError::DecodeExtensible)?;
     match bytes.len() - usize::try_from(decoder.position()).unwrap_or(bytes.len()) {
         0 if size > MESSAGE_BYTES_MAX => Err(WireError::TooLong),
         0 => Ok(()),
@@ -79,9 +79,9 @@ fn check_size_and_depth(bytes: &[u8]) -> Result<(), WireError> {
 }
 
 /// Visits any `MessagePack` value and returns the size that counts against [`MESSAGE_BYTES_MAX`].
-struct SizeCounter;
+struct DecodedSizeVisitor;
 
-impl<'de> DeserializeSeed<'de> for SizeCounter {
+impl<'de> DeserializeSeed<'de> for DecodedSizeVisitor {
     type Value = usize;
 
     fn deserialize<D: Deserializer<'de>>(self, decoder: D) -> Result<usize, D::Error> {
@@ -97,7 +97,7 @@ macro_rules! count_as_one_byte {
     };
 }
 
-impl<'de> Visitor<'de> for SizeCounter {
+impl<'de> Visitor<'de> for DecodedSizeVisitor {
     type Value = usize;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -111,20 +111,20 @@ impl<'de> Visitor<'de> for SizeCounter {
     }
 
     fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<usize, E> {
-        Ok(NUMBER_BYTES_MAX + bytes.len())
+        Ok(INTEGER_BYTES_MAX + bytes.len())
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<usize, A::Error> {
-        let mut size = NUMBER_BYTES_MAX;
-        while let Some(item) = items.next_element_seed(SizeCounter)? {
+        let mut size = INTEGER_BYTES_MAX;
+        while let Some(item) = items.next_element_seed(DecodedSizeVisitor)? {
             size += item;
         }
         Ok(size)
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<usize, A::Error> {
-        let mut size = NUMBER_BYTES_MAX;
-        while let Some((key, value)) = entries.next_entry_seed(SizeCounter, SizeCounter)? {
+        let mut size = INTEGER_BYTES_MAX;
+        while let Some((key, value)) = entries.next_entry_seed(DecodedSizeVisitor, DecodedSizeVisitor)? {
             size += key + value;
         }
         Ok(size)

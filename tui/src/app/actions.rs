@@ -6,7 +6,7 @@ use strum::VariantArray;
 use crate::app::dialog::{Dialog, DialogOutcome};
 use crate::app::filter::Filter;
 use crate::app::sort::SortKey;
-use crate::app::{App, Pane, RATES_HZ, Step};
+use crate::app::{App, CursorStep, Pane, REFRESH_RATES_HZ};
 use crate::event::{Key, Request};
 use crate::keys::{Action, action_for_key};
 use crate::theme::Theme;
@@ -16,10 +16,10 @@ impl App {
     pub(super) fn handle_key(&mut self, key: Key) -> Option<Request> {
         let Some(dialog) = self.dialog.take() else { return self.run_action(action_for_key(key)?) };
         match dialog.handle_key(key, self.now) {
-            DialogOutcome::Open(dialog) => self.dialog = Some(dialog),
+            DialogOutcome::StaysOpen(dialog) => self.dialog = Some(dialog),
             DialogOutcome::Closed => {}
-            DialogOutcome::Submit(request) => return Some(self.announce_request(request)),
-            DialogOutcome::Filter(text) => match Filter::parse(&text) {
+            DialogOutcome::Submit(request) => return Some(self.show_request_notice(request)),
+            DialogOutcome::SetFilter(text) => match Filter::parse(&text) {
                 Ok(filter) => {
                     self.filter = filter;
                     self.process_cursor.remember_position(&self.process_ids());
@@ -33,8 +33,8 @@ impl App {
     fn run_action(&mut self, action: Action) -> Option<Request> {
         match action {
             Action::MoveSelection(step) => self.move_selection(step),
-            Action::PageUp => self.move_selection(Step::By(-self.page_rows)),
-            Action::PageDown => self.move_selection(Step::By(self.page_rows)),
+            Action::PageUp => self.move_selection(CursorStep::Rows(-self.rows_per_page)),
+            Action::PageDown => self.move_selection(CursorStep::Rows(self.rows_per_page)),
             Action::NextPane => self.focus(next_in_cycle(Pane::VARIANTS.iter(), self.focused_pane)),
             Action::PreviousPane => self.focus(next_in_cycle(Pane::VARIANTS.iter().rev(), self.focused_pane)),
             Action::Focus(pane) if pane == self.focused_pane => self.zoomed = !self.zoomed,
@@ -43,8 +43,8 @@ impl App {
             Action::LeaveZoomOrClearFilter => self.filter = Filter::default(),
             Action::ShowDetails => self.dialog = Some(Dialog::Details { scroll: 0 }),
             Action::MoveProcess => self.open_node_menu(),
-            Action::BringProcessHome => return self.request_home(),
-            Action::ExplainProcess => return self.request_why(),
+            Action::BringProcessHome => return self.request_recall(),
+            Action::ExplainMigration => return self.request_explanation(),
             Action::SignalProcess => {
                 let process = self.require_selected_process()?;
                 self.dialog = Some(Dialog::PickSignal { process, selected: 0 });
@@ -53,7 +53,7 @@ impl App {
             Action::NextSortColumn => self.sort.by = next_in_cycle(SortKey::VARIANTS.iter(), self.sort.by),
             Action::ReverseSort => self.sort.reversed = !self.sort.reversed,
             Action::TogglePause => self.toggle_pause(),
-            Action::RefreshFaster => self.rate_index = (self.rate_index + 1).min(RATES_HZ.len() - 1),
+            Action::RefreshFaster => self.rate_index = (self.rate_index + 1).min(REFRESH_RATES_HZ.len() - 1),
             Action::RefreshSlower => self.rate_index = self.rate_index.saturating_sub(1),
             Action::NextTheme => {
                 self.theme = next_in_cycle(Theme::VARIANTS.iter(), self.theme);
@@ -65,7 +65,7 @@ impl App {
         None
     }
 
-    fn move_selection(&mut self, step: Step) {
+    fn move_selection(&mut self, step: CursorStep) {
         match self.focused_pane {
             Pane::Nodes => self.node_cursor.move_selection(&self.node_names(), step),
             Pane::Processes => self.process_cursor.move_selection(&self.process_ids(), step),
@@ -83,7 +83,7 @@ impl App {
 
     fn toggle_pause(&mut self) {
         self.paused = !self.paused;
-        if let Some(view) = self.pending_view.take() {
+        if let Some(view) = self.view_while_paused.take() {
             self.show_view(view);
         }
     }
@@ -111,22 +111,22 @@ impl App {
         }
     }
 
-    fn request_home(&mut self) -> Option<Request> {
+    fn request_recall(&mut self) -> Option<Request> {
         let process = self.require_selected_process()?;
         if self.selected_process().is_some_and(|selected| selected.state == ProcessState::Home) {
             self.show_notice(format!("{} is already at its home node {}", process.pid, process.home));
             return None;
         }
-        Some(self.announce_request(Request::Home { process }))
+        Some(self.show_request_notice(Request::Home { process }))
     }
 
-    fn request_why(&mut self) -> Option<Request> {
+    fn request_explanation(&mut self) -> Option<Request> {
         let process = self.require_selected_process()?;
-        self.dialog = Some(Dialog::Why { process: process.clone(), reply: None, scroll: 0 });
+        self.dialog = Some(Dialog::ExplainMigration { process: process.clone(), reply: None, scroll: 0 });
         Some(Request::Why { process })
     }
 
-    fn announce_request(&mut self, request: Request) -> Request {
+    fn show_request_notice(&mut self, request: Request) -> Request {
         self.show_notice(format!("requested: {request}"));
         request
     }

@@ -10,21 +10,21 @@ pub(crate) struct Cursor<K> {
 
 /// A movement of the selection or scroll position in a list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum CursorStep {
     /// Down by this many rows, or up if negative.
-    By(isize),
+    Rows(isize),
     First,
     Last,
 }
 
-impl Step {
+impl CursorStep {
     /// Returns the index that this step leads to from `index`, in a list of `rows` rows.
     pub(crate) fn target_index(self, index: usize, rows: usize) -> usize {
         let last = rows.saturating_sub(1);
         match self {
-            Step::By(distance) => index.saturating_add_signed(distance).min(last),
-            Step::First => 0,
-            Step::Last => last,
+            CursorStep::Rows(distance) => index.saturating_add_signed(distance).min(last),
+            CursorStep::First => 0,
+            CursorStep::Last => last,
         }
     }
 }
@@ -44,7 +44,7 @@ impl<K: Clone + PartialEq> Cursor<K> {
     }
 
     /// Moves the selection within `rows`.
-    pub(crate) fn move_selection(&mut self, rows: &[K], step: Step) {
+    pub(crate) fn move_selection(&mut self, rows: &[K], step: CursorStep) {
         let Some(index) = self.selected_index(rows) else { return };
         self.index = step.target_index(index, rows.len());
         self.selected_key = rows.get(self.index).cloned();
@@ -52,7 +52,7 @@ impl<K: Clone + PartialEq> Cursor<K> {
 
     /// Records the current index of the selected row, so that a neighbour is selected if the row disappears.
     pub(crate) fn remember_position(&mut self, rows: &[K]) {
-        self.move_selection(rows, Step::By(0));
+        self.move_selection(rows, CursorStep::Rows(0));
     }
 }
 
@@ -64,7 +64,7 @@ mod tests {
     fn the_selection_follows_its_row_and_stays_near_when_the_row_is_removed() {
         let mut cursor = Cursor::default();
         assert_eq!(cursor.selected_index(&[] as &[char]), None);
-        cursor.move_selection(&['a', 'b', 'c'], Step::By(1));
+        cursor.move_selection(&['a', 'b', 'c'], CursorStep::Rows(1));
         assert_eq!(cursor.selected_index(&['a', 'b', 'c']), Some(1));
         assert_eq!(
             cursor.selected_index(&['b', 'c', 'a']),
@@ -83,14 +83,14 @@ mod tests {
     fn steps_stop_at_both_ends() {
         let rows = ['a', 'b', 'c'];
         for (step, expected) in [
-            (Step::By(10), 2),
-            (Step::By(-10), 0),
-            (Step::Last, 2),
-            (Step::First, 0),
-            (Step::By(isize::MIN), 0),
+            (CursorStep::Rows(10), 2),
+            (CursorStep::Rows(-10), 0),
+            (CursorStep::Last, 2),
+            (CursorStep::First, 0),
+            (CursorStep::Rows(isize::MIN), 0),
         ] {
             let mut cursor = Cursor::default();
-            cursor.move_selection(&rows, Step::By(1));
+            cursor.move_selection(&rows, CursorStep::Rows(1));
             cursor.move_selection(&rows, step);
             assert_eq!(cursor.selected_index(&rows), Some(expected), "{step:?}");
         }

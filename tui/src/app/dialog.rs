@@ -9,7 +9,7 @@ use strum::VariantArray;
 use crate::event::{Key, Request, Signal};
 
 /// How long a new confirmation dialog ignores keys, because the user typed them before seeing it.
-pub(crate) const TYPE_AHEAD_WINDOW: Duration = Duration::from_millis(300);
+pub(crate) const CONFIRM_IGNORES_KEYS_FOR: Duration = Duration::from_millis(300);
 
 /// Maximum length of a filter, in characters.
 const FILTER_CHARACTERS_MAX: usize = 200;
@@ -33,20 +33,20 @@ pub(crate) enum Dialog {
     /// Input field for the process filter.
     Filter { text: String },
     /// The agent's explanation of where the process can migrate; `reply` is `None` until it arrives.
-    Why { process: ProcessRef, reply: Option<String>, scroll: usize },
+    ExplainMigration { process: ProcessRef, reply: Option<String>, scroll: usize },
 }
 
 /// Result of passing a key to a dialog.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum DialogOutcome {
     /// The dialog stays open, or is replaced by this one.
-    Open(Dialog),
+    StaysOpen(Dialog),
     /// The dialog closed without effect.
     Closed,
     /// The dialog closed and produced this request.
     Submit(Request),
     /// The dialog closed and set the process filter to this text.
-    Filter(String),
+    SetFilter(String),
 }
 
 impl Dialog {
@@ -54,17 +54,20 @@ impl Dialog {
     pub(crate) fn handle_key(mut self, key: Key, now: Duration) -> DialogOutcome {
         match (&mut self, key) {
             (_, Key::Esc | Key::Interrupt) => return DialogOutcome::Closed,
-            (Dialog::Help { scroll } | Dialog::Details { scroll } | Dialog::Why { scroll, .. }, _) => {
-                match key {
-                    Key::Up | Key::Char('k') => *scroll = scroll.saturating_sub(1),
-                    Key::Down | Key::Char('j') => *scroll = scroll.saturating_add(1),
-                    Key::PageUp => *scroll = scroll.saturating_sub(SCROLL_PAGE_ROWS),
-                    Key::PageDown | Key::Char(' ') => *scroll = scroll.saturating_add(SCROLL_PAGE_ROWS),
-                    Key::Home | Key::Char('g') => *scroll = 0,
-                    Key::Enter | Key::Char('q' | '?' | 'w') => return DialogOutcome::Closed,
-                    _ => {}
-                }
-            }
+            (
+                Dialog::Help { scroll }
+                | Dialog::Details { scroll }
+                | Dialog::ExplainMigration { scroll, .. },
+                _,
+            ) => match key {
+                Key::Up | Key::Char('k') => *scroll = scroll.saturating_sub(1),
+                Key::Down | Key::Char('j') => *scroll = scroll.saturating_add(1),
+                Key::PageUp => *scroll = scroll.saturating_sub(SCROLL_PAGE_ROWS),
+                Key::PageDown | Key::Char(' ') => *scroll = scroll.saturating_add(SCROLL_PAGE_ROWS),
+                Key::Home | Key::Char('g') => *scroll = 0,
+                Key::Enter | Key::Char('q' | '?' | 'w') => return DialogOutcome::Closed,
+                _ => {}
+            },
             (Dialog::PickNode { .. } | Dialog::PickSignal { .. }, Key::Char('q')) => {
                 return DialogOutcome::Closed;
             }
@@ -79,7 +82,8 @@ impl Dialog {
                 self = Dialog::Confirm { request, yes: false, opened: now };
             }
             (Dialog::PickSignal { selected, .. }, _) => move_in_menu(key, selected, Signal::VARIANTS.len()),
-            (Dialog::Confirm { opened, .. }, _) if now.saturating_sub(*opened) < TYPE_AHEAD_WINDOW => {}
+            (Dialog::Confirm { opened, .. }, _) if now.saturating_sub(*opened) < CONFIRM_IGNORES_KEYS_FOR => {
+            }
             (Dialog::Confirm { request, yes, .. }, _) => match key {
                 Key::Char('y') => return DialogOutcome::Submit(request.clone()),
                 Key::Enter if *yes => return DialogOutcome::Submit(request.clone()),
@@ -88,13 +92,13 @@ impl Dialog {
                 _ => {}
             },
             (Dialog::Filter { text }, _) => match key {
-                Key::Enter => return DialogOutcome::Filter(text.clone()),
+                Key::Enter => return DialogOutcome::SetFilter(text.clone()),
                 Key::Backspace => _ = text.pop(),
                 Key::Char(character) if text.chars().count() < FILTER_CHARACTERS_MAX => text.push(character),
                 _ => {}
             },
         }
-        DialogOutcome::Open(self)
+        DialogOutcome::StaysOpen(self)
     }
 }
 
@@ -130,8 +134,8 @@ mod tests {
 
     #[test]
     fn a_confirmation_defaults_to_no_and_ignores_type_ahead() {
-        let late = TYPE_AHEAD_WINDOW;
-        let early = TYPE_AHEAD_WINDOW - Duration::from_millis(1);
+        let late = CONFIRM_IGNORES_KEYS_FOR;
+        let early = CONFIRM_IGNORES_KEYS_FOR - Duration::from_millis(1);
         let open = |yes| Dialog::Confirm { request: kill(), yes, opened: Duration::ZERO };
         for (key, yes, now, expected) in [
             (Key::Enter, false, late, DialogOutcome::Closed),
@@ -139,9 +143,9 @@ mod tests {
             (Key::Char('y'), false, late, DialogOutcome::Submit(kill())),
             (Key::Char('n'), true, late, DialogOutcome::Closed),
             (Key::Esc, true, late, DialogOutcome::Closed),
-            (Key::Tab, false, late, DialogOutcome::Open(open(true))),
-            (Key::Char('y'), false, early, DialogOutcome::Open(open(false))),
-            (Key::Enter, true, early, DialogOutcome::Open(open(true))),
+            (Key::Tab, false, late, DialogOutcome::StaysOpen(open(true))),
+            (Key::Char('y'), false, early, DialogOutcome::StaysOpen(open(false))),
+            (Key::Enter, true, early, DialogOutcome::StaysOpen(open(true))),
             (Key::Esc, true, early, DialogOutcome::Closed),
         ] {
             assert_eq!(open(yes).handle_key(key, now), expected, "{key} at {now:?}, yes {yes}");
@@ -152,7 +156,7 @@ mod tests {
     fn letters_pick_a_node_and_enter_moves() {
         let dialog =
             Dialog::PickNode { process: process(), nodes: vec!["n2".into(), "n3".into()], selected: 0 };
-        let DialogOutcome::Open(dialog) = dialog.handle_key(Key::Char('b'), Duration::ZERO) else {
+        let DialogOutcome::StaysOpen(dialog) = dialog.handle_key(Key::Char('b'), Duration::ZERO) else {
             panic!("a letter must select a row without closing the dialog")
         };
         let expected = Request::Move { process: process(), node: "n3".into() };
@@ -165,19 +169,19 @@ mod tests {
         let outcome = dialog.handle_key(Key::Enter, Duration::from_secs(5));
         let request = Request::Signal { process: process(), signal: Signal::Term };
         let expected = Dialog::Confirm { request, yes: false, opened: Duration::from_secs(5) };
-        assert_eq!(outcome, DialogOutcome::Open(expected));
+        assert_eq!(outcome, DialogOutcome::StaysOpen(expected));
     }
 
     #[test]
     fn filter_input_is_limited_in_length() {
         let mut dialog = Dialog::Filter { text: String::new() };
         for _ in 0..FILTER_CHARACTERS_MAX + 5 {
-            let DialogOutcome::Open(next) = dialog.handle_key(Key::Char('ä'), Duration::ZERO) else {
+            let DialogOutcome::StaysOpen(next) = dialog.handle_key(Key::Char('ä'), Duration::ZERO) else {
                 panic!("typing must keep the dialog open")
             };
             dialog = next;
         }
-        let DialogOutcome::Filter(text) = dialog.handle_key(Key::Enter, Duration::ZERO) else {
+        let DialogOutcome::SetFilter(text) = dialog.handle_key(Key::Enter, Duration::ZERO) else {
             panic!("Enter must apply the filter")
         };
         assert_eq!(text.chars().count(), FILTER_CHARACTERS_MAX);

@@ -11,7 +11,7 @@ use std::time::Duration;
 use protocol::view::{Conversation, Flow, LoggedEvent, Node, Process, ProcessRef, VIEW_VERSION, View};
 
 use crate::app::cursor::Cursor;
-pub(crate) use crate::app::cursor::Step;
+pub(crate) use crate::app::cursor::CursorStep;
 use crate::app::dialog::Dialog;
 use crate::app::filter::Filter;
 use crate::app::sort::SortOrder;
@@ -22,10 +22,10 @@ use crate::theme::Theme;
 const NOTICE_DURATION: Duration = Duration::from_secs(10);
 
 /// Refresh rates that the user can choose from, in screen updates per second.
-const RATES_HZ: [f32; 5] = [0.2, 0.5, 1.0, 2.0, 4.0];
+const REFRESH_RATES_HZ: [f32; 5] = [0.2, 0.5, 1.0, 2.0, 4.0];
 
-/// Index into `RATES_HZ` of the initial rate, 2 Hz.
-const INITIAL_RATE_INDEX: usize = 3;
+/// Index into `REFRESH_RATES_HZ` of the initial rate, 2 Hz.
+const INITIAL_REFRESH_INDEX: usize = 3;
 
 /// The dashboard's whole state; only [`update`] changes it.
 #[derive(Debug, Default)]
@@ -34,7 +34,7 @@ pub struct App {
     pub(crate) utc_offset_s: i32,
     pub(crate) view: Option<View>,
     /// The newest cluster snapshot that the agent sent while the display is paused.
-    pending_view: Option<View>,
+    view_while_paused: Option<View>,
     pub(crate) conversations: Vec<Conversation>,
     pub(crate) paused: bool,
     /// Why the agent is unreachable, if it is.
@@ -52,10 +52,10 @@ pub struct App {
     /// Scroll offsets of the flows and events panes, in rows; events count from the newest.
     pub(crate) flow_scroll: usize,
     pub(crate) event_scroll: usize,
-    /// Index of the chosen refresh rate in `RATES_HZ`.
+    /// Index of the chosen refresh rate in `REFRESH_RATES_HZ`.
     rate_index: usize,
     /// Number of rows that PageUp and PageDown move the selection by.
-    page_rows: isize,
+    rows_per_page: isize,
     /// Time of the latest tick, measured from the start of the dashboard.
     now: Duration,
 }
@@ -82,8 +82,8 @@ pub(crate) struct Notice {
 pub fn update(app: &mut App, event: Event) -> Option<Request> {
     match event {
         Event::Key(key) => return app.handle_key(key),
-        Event::Stop => return Some(Request::Quit),
-        Event::Resize { rows, .. } => app.page_rows = isize::from((rows / 3).max(1).cast_signed()),
+        Event::Exit => return Some(Request::Quit),
+        Event::Resize { rows, .. } => app.rows_per_page = isize::from((rows / 3).max(1).cast_signed()),
         Event::View(view) => app.receive_view(view),
         Event::Conversations(_) if app.paused => {}
         Event::Conversations(conversations) => app.conversations = conversations,
@@ -101,8 +101,8 @@ impl App {
     /// Creates a dashboard that has no data from the agent yet. Times are shown `utc_offset_s` seconds east of UTC.
     #[must_use]
     pub fn new(theme: Theme, utc_offset_s: i32) -> App {
-        let (lower_pane, rate_index) = (Pane::Events, INITIAL_RATE_INDEX);
-        App { theme, utc_offset_s, lower_pane, rate_index, page_rows: 8, ..App::default() }
+        let (lower_pane, rate_index) = (Pane::Events, INITIAL_REFRESH_INDEX);
+        App { theme, utc_offset_s, lower_pane, rate_index, rows_per_page: 8, ..App::default() }
     }
 
     /// Returns the nodes of the displayed cluster snapshot; none until the agent has sent one.
@@ -121,8 +121,8 @@ impl App {
     }
 
     /// Returns the refresh rate that the user chose, in screen updates per second.
-    pub(crate) fn rate_hz(&self) -> f32 {
-        RATES_HZ[self.rate_index]
+    pub(crate) fn refresh_rate_hz(&self) -> f32 {
+        REFRESH_RATES_HZ[self.rate_index]
     }
 
     /// Returns the processes that match the filter, in the chosen sort order.
@@ -172,7 +172,7 @@ impl App {
         }
         self.agent_error = None;
         if self.paused {
-            self.pending_view = Some(view);
+            self.view_while_paused = Some(view);
         } else {
             self.show_view(view);
         }
@@ -194,7 +194,7 @@ impl App {
     }
 
     fn show_outcome(&mut self, request: &Request, outcome: Outcome) {
-        if let (Request::Why { process: requested }, Some(Dialog::Why { process, reply, .. })) =
+        if let (Request::Why { process: requested }, Some(Dialog::ExplainMigration { process, reply, .. })) =
             (request, self.dialog.as_mut())
             && requested == process
         {

@@ -5,7 +5,9 @@ use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 
 use crate::app::{App, Pane};
-use crate::draw::text::{format_byte_rate, format_bytes, format_count, format_pause, format_time, or_dash};
+use crate::draw::text::{
+    format_byte_rate, format_bytes, format_count, format_downtime, format_time, or_dash,
+};
 use crate::draw::{PaneFrame, draw_paragraphs, draw_placeholder, events, nodes, processes};
 
 /// Draws the details pane for the selected process.
@@ -14,7 +16,7 @@ pub(super) fn draw_pane(buffer: &mut Buffer, area: Rect, app: &App) {
         Some(process) => format!("Detail: {} {}", process.pid, process.command),
         None => "Detail".to_owned(),
     };
-    let frame = PaneFrame { title: &title, note: "Enter shows all", focused: false, bordered: true };
+    let frame = PaneFrame { title: &title, footer: "Enter shows all", focused: false, bordered: true };
     let inner = frame.draw(buffer, area, app);
     let (Some(view), Some(process)) = (&app.view, app.selected_process()) else {
         return draw_placeholder(buffer, inner, app, "no process is selected");
@@ -48,7 +50,7 @@ pub(super) fn summary_line(process: &Process) -> String {
 fn describe_process(process: &Process, view: &View, app: &App) -> Vec<String> {
     let Process { pid, user, home, epoch, threads, effects, .. } = process;
     let moved = match process.last_pause_us {
-        Some(us) => format!("moves {}, last pause {}", process.moves, format_pause(us)),
+        Some(us) => format!("moves {}, last pause {}", process.moves, format_downtime(us)),
         None => "never moved".to_owned(),
     };
     let cpu = process.cpu_percent.map_or("-".to_owned(), |percent| format!("{percent:.0} %"));

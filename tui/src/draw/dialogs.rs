@@ -17,7 +17,7 @@ use crate::keys::{KEY_BINDINGS, KeyBinding};
 use crate::theme::{PLAIN, SELECTED};
 
 /// Maximum width of a text dialog, for readability.
-const TEXT_COLUMNS_MAX: u16 = 100;
+const TEXT_DIALOG_WIDTH_MAX: u16 = 100;
 
 /// Draws the dialog in the middle of the screen.
 pub(super) fn draw_dialog(buffer: &mut Buffer, app: &App, dialog: &Dialog) {
@@ -27,7 +27,7 @@ pub(super) fn draw_dialog(buffer: &mut Buffer, app: &App, dialog: &Dialog) {
             let (title, lines) = details::describe_selection(app);
             draw_text_dialog(buffer, app, &title, &lines, *scroll);
         }
-        Dialog::Why { process, reply, scroll } => {
+        Dialog::ExplainMigration { process, reply, scroll } => {
             let line = reply.as_deref().unwrap_or("querying the nodes...");
             let title = format!("Why {}", process_title(app, process));
             draw_text_dialog(buffer, app, &title, &[line.to_owned()], *scroll);
@@ -47,7 +47,7 @@ pub(super) fn draw_dialog(buffer: &mut Buffer, app: &App, dialog: &Dialog) {
 }
 
 fn draw_text_dialog(buffer: &mut Buffer, app: &App, title: &str, paragraphs: &[String], scroll: usize) {
-    let width = buffer.area.width.saturating_sub(6).clamp(1, TEXT_COLUMNS_MAX);
+    let width = buffer.area.width.saturating_sub(6).clamp(1, TEXT_DIALOG_WIDTH_MAX);
     let lines = paragraphs.iter().flat_map(|paragraph| wrap(paragraph, usize::from(width))).collect_vec();
     let longest = lines.iter().map(|line| display_width(line)).max().unwrap_or(0);
     let fits = lines.len() + 2 <= usize::from(buffer.area.height);
@@ -111,7 +111,7 @@ fn draw_popup(buffer: &mut Buffer, app: &App, title: &str, note: &str, width: us
     let y = buffer.area.y + (buffer.area.height - height) / 2;
     let area = Rect { x, y, width, height };
     Clear.render(area, buffer);
-    let inner = PaneFrame { title, note, focused: true, bordered: true }.draw(buffer, area, app);
+    let inner = PaneFrame { title, footer: note, focused: true, bordered: true }.draw(buffer, area, app);
     Rect { x: inner.x + 1, width: inner.width.saturating_sub(2), ..inner }.intersection(buffer.area)
 }
 

@@ -19,7 +19,7 @@ const EVENT_LINES_MAX: usize = 3;
 pub(super) fn draw_pane(buffer: &mut Buffer, area: Rect, app: &App, bordered: bool) {
     let note = if app.event_scroll > 0 { format!("{} newer above", app.event_scroll) } else { String::new() };
     let focused = app.focused_pane == Pane::Events;
-    let frame = PaneFrame { title: "4 Events", note: &note, focused, bordered };
+    let frame = PaneFrame { title: "4 Events", footer: &note, focused, bordered };
     let mut rest = frame.draw(buffer, area, app);
     if app.events().is_empty() {
         return draw_placeholder(buffer, rest, app, "no events yet");

@@ -27,7 +27,7 @@ const FLOW_COLUMNS: &[Column] = &[
     Column::fixed("BYTES/s", 7, 0).align_right(),
 ];
 
-const PROGRAM_COLUMNS: &[Column] = &[
+const CONVERSATION_COLUMNS: &[Column] = &[
     Column::up_to("PROGRAM", 28, 0),
     Column::up_to("TALKS TO", 28, 0),
     Column::up_to("BY", 24, 1),
@@ -37,7 +37,7 @@ const PROGRAM_COLUMNS: &[Column] = &[
 /// Draws the flows pane.
 pub(super) fn draw_pane(buffer: &mut Buffer, area: Rect, app: &App, bordered: bool) {
     let focused = app.focused_pane == Pane::Flows;
-    let frame = PaneFrame { title: "3 Flows", note: "calls and bytes per second", focused, bordered };
+    let frame = PaneFrame { title: "3 Flows", footer: "calls and bytes per second", focused, bordered };
     let inner = frame.draw(buffer, area, app);
     let max_lines = if app.flows().is_empty() { inner.height } else { inner.height / 2 };
     let lines = clamp_to_u16(app.conversations.len() + 1).min(max_lines);
@@ -62,14 +62,14 @@ fn draw_conversations(buffer: &mut Buffer, area: Rect, app: &App) {
         texts.map(|text| (text, style)).to_vec()
     };
     let rows: Vec<Vec<Cell>> = app.conversations.iter().map(row).collect();
-    draw_table(buffer, area, PROGRAM_COLUMNS, &rows, None, false, app.theme);
+    draw_table(buffer, area, CONVERSATION_COLUMNS, &rows, None, false, app.theme);
 }
 
 fn draw_node_flows(buffer: &mut Buffer, inner: Rect, app: &App, focused: bool) {
     let Some(view) = app.view.as_ref().filter(|view| !view.flows.is_empty()) else {
         return draw_placeholder(buffer, inner, app, "no traffic between nodes");
     };
-    let names = endpoint_names(view);
+    let names = nodes_with_flows(view);
     let size = clamp_to_u16(names.len());
     let matrix_lines = size.saturating_mul(2).saturating_add(1);
     let matrix_fits = inner.width >= FROM_COLUMN_WIDTH.saturating_add(size.saturating_mul(TO_COLUMN_WIDTH))
@@ -77,7 +77,7 @@ fn draw_node_flows(buffer: &mut Buffer, inner: Rect, app: &App, focused: bool) {
     if matrix_fits {
         let (upper, lower) = split_top(inner, matrix_lines);
         draw_matrix(buffer, upper, app, view, &names);
-        draw_top_callers(buffer, lower, app, view);
+        draw_top_syscall_senders(buffer, lower, app, view);
     } else {
         draw_flow_list(buffer, inner, app, focused);
     }
@@ -134,7 +134,7 @@ fn draw_matrix(buffer: &mut Buffer, area: Rect, app: &App, view: &View, names: &
 }
 
 /// Draws the processes that forward the most system calls.
-fn draw_top_callers(buffer: &mut Buffer, area: Rect, app: &App, view: &View) {
+fn draw_top_syscall_senders(buffer: &mut Buffer, area: Rect, app: &App, view: &View) {
     let (title, body) = split_top(split_left(area, 1).1, 2);
     let mut callers: Vec<_> = view.processes.iter().filter(|process| process.calls_per_s >= 1.0).collect();
     if callers.is_empty() || body.is_empty() {
@@ -151,7 +151,7 @@ fn draw_top_callers(buffer: &mut Buffer, area: Rect, app: &App, view: &View) {
 }
 
 /// Returns the nodes that send or receive any flow, in the order of the nodes pane, with unknown nodes last.
-fn endpoint_names(view: &View) -> Vec<&str> {
+fn nodes_with_flows(view: &View) -> Vec<&str> {
     let mut endpoints: BTreeSet<&str> =
         view.flows.iter().flat_map(|flow| [flow.from.as_str(), flow.to.as_str()]).collect();
     let mut names: Vec<&str> =

@@ -51,7 +51,7 @@ pub(super) fn draw_key_hints(buffer: &mut Buffer, area: Rect, app: &App) {
 /// Draws the status line: the latest message to the user, or else a summary of the selected process, with the
 /// refresh rate on the right.
 pub(super) fn draw_status_line(buffer: &mut Buffer, area: Rect, app: &App) {
-    let text_area = put_text_right(buffer, area, &format!(" {} Hz ", app.rate_hz()), PLAIN);
+    let text_area = put_text_right(buffer, area, &format!(" {} Hz ", app.refresh_rate_hz()), PLAIN);
     if let Some(notice) = &app.notice {
         let (sign, style) = if notice.is_error { ("! ", app.theme.alarm()) } else { ("", PLAIN) };
         put_text(buffer, text_area, &format!(" {sign}{}", notice.text), style);

@@ -10,7 +10,7 @@ pub(super) enum ScreenPart {
     /// A pane that can have the keyboard focus.
     Pane(Pane),
     /// One-line summary of the flows.
-    FlowLine,
+    FlowSummaryLine,
     /// Graphs of the nodes' load.
     Load,
     /// Migrations in progress.
@@ -25,14 +25,14 @@ pub(super) struct Layout {
     pub(super) header: Rect,
     pub(super) parts: Vec<(ScreenPart, Rect)>,
     /// The line of key hints; empty on small terminals.
-    pub(super) hints: Rect,
+    pub(super) key_hints: Rect,
     pub(super) status: Rect,
     /// Whether panes have borders; false on terminals too small for them.
     pub(super) bordered: bool,
 }
 
 /// Lines of a pane besides its data rows: two for the border and one for the column titles.
-const FRAME_LINES: u16 = 3;
+const PANE_OVERHEAD_LINES: u16 = 3;
 
 /// Divides `area` into parts. The focused pane is always visible. `lower` selects flows or events if only one of them
 /// fits; `zoomed` gives the focused pane all the space.
@@ -52,24 +52,24 @@ pub(super) fn compute_layout(area: Rect, focused: Pane, lower: Pane, zoomed: boo
     };
     let visible = parts.iter().any(|(part, rect)| *part == ScreenPart::Pane(focused) && !rect.is_empty());
     let parts = if visible { parts } else { vec![(ScreenPart::Pane(focused), body)] };
-    Layout { header, parts, hints, status, bordered }
+    Layout { header, parts, key_hints: hints, status, bordered }
 }
 
 fn stacked_layout(body: Rect, lower: Pane, nodes: u16) -> Vec<(ScreenPart, Rect)> {
-    let (node_area, rest) = split_top(body, (nodes + FRAME_LINES).clamp(4, (body.height / 3).max(4)));
+    let (node_area, rest) = split_top(body, (nodes + PANE_OVERHEAD_LINES).clamp(4, (body.height / 3).max(4)));
     let roomy = rest.height >= 12;
     let (rest, lower_area) = split_bottom(rest, if roomy { (rest.height / 3).clamp(5, 14) } else { 0 });
     let (processes, flow_line) = split_bottom(rest, u16::from(roomy));
     vec![
         (ScreenPart::Pane(Pane::Nodes), node_area),
         (ScreenPart::Pane(Pane::Processes), processes),
-        (ScreenPart::FlowLine, flow_line),
+        (ScreenPart::FlowSummaryLine, flow_line),
         (ScreenPart::Pane(lower), lower_area),
     ]
 }
 
 fn side_by_side_layout(body: Rect, nodes: u16) -> Vec<(ScreenPart, Rect)> {
-    let (upper, rest) = split_top(body, (nodes + FRAME_LINES).clamp(6, (body.height / 3).max(6)));
+    let (upper, rest) = split_top(body, (nodes + PANE_OVERHEAD_LINES).clamp(6, (body.height / 3).max(6)));
     let (processes, lower) = split_bottom(rest, (rest.height / 3).clamp(6, 16));
     let (node_area, load) = split_left(upper, (body.width * 7 / 10).max(72));
     let (events, flows) = split_left(lower, body.width * 11 / 20);
@@ -84,7 +84,7 @@ fn side_by_side_layout(body: Rect, nodes: u16) -> Vec<(ScreenPart, Rect)> {
 
 fn full_layout(body: Rect, nodes: u16) -> Vec<(ScreenPart, Rect)> {
     let (rest, details) = split_bottom(body, 6);
-    let (upper, rest) = split_top(rest, (nodes + FRAME_LINES).clamp(9, (body.height / 3).max(9)));
+    let (upper, rest) = split_top(rest, (nodes + PANE_OVERHEAD_LINES).clamp(9, (body.height / 3).max(9)));
     let (middle, lower) = split_bottom(rest, (rest.height / 3).clamp(9, 16));
     let (node_area, load) = split_left(upper, body.width * 9 / 16);
     let (processes, flows) = split_left(middle, body.width * 13 / 20);
@@ -134,7 +134,7 @@ mod tests {
         assert_eq!(parts(59, 24, p), [processes]);
         assert_eq!(parts(80, 14, p), [processes]);
         assert_eq!(parts(60, 15, p), [nodes, processes]);
-        assert_eq!(parts(80, 24, p), [nodes, processes, ScreenPart::FlowLine, events]);
+        assert_eq!(parts(80, 24, p), [nodes, processes, ScreenPart::FlowSummaryLine, events]);
         assert_eq!(parts(80, 16, Pane::Events), [events], "the focused pane must never be hidden");
         assert_eq!(parts(100, 30, p), [nodes, ScreenPart::Load, processes, events, flows]);
         assert_eq!(parts(160, 39, p), parts(100, 30, p));
@@ -152,7 +152,7 @@ mod tests {
                     let area = Rect::new(0, 0, width, height);
                     let layout = compute_layout(area, Pane::Nodes, Pane::Flows, false, nodes);
                     let mut all: Vec<Rect> = layout.parts.iter().map(|(_, rect)| *rect).collect();
-                    all.extend([layout.header, layout.hints, layout.status]);
+                    all.extend([layout.header, layout.key_hints, layout.status]);
                     for (index, rect) in all.iter().enumerate() {
                         assert_eq!(area.union(*rect), area, "{width}x{height}");
                         for other in &all[..index] {

@@ -21,7 +21,7 @@ pub(super) fn draw_pane(buffer: &mut Buffer, area: Rect, app: &App) {
     let seconds_per_column = longest.div_ceil(width).max(1);
     let span = u64::try_from(seconds_per_column * width).unwrap_or(0) * 1_000;
     let title = format!("CPU load, last {}", format_age(span));
-    let frame = PaneFrame { title: &title, note: "", focused: false, bordered: true };
+    let frame = PaneFrame { title: &title, footer: "", focused: false, bordered: true };
     let inner = frame.draw(buffer, area, app);
     if nodes.is_empty() {
         return draw_placeholder(buffer, inner, app, "no known nodes");
@@ -36,7 +36,7 @@ pub(super) fn draw_pane(buffer: &mut Buffer, area: Rect, app: &App) {
 fn draw_node_graph(buffer: &mut Buffer, strip: Rect, node: &Node, width: usize, seconds: usize, app: &App) {
     let name = Rect { x: strip.x + 1, y: strip.bottom() - 1, width: NAME_COLUMN_WIDTH - 2, height: 1 };
     put_text(buffer, name.intersection(strip), &node.name, PLAIN);
-    let columns = column_means(&node.load_history, width, seconds);
+    let columns = mean_load_per_column(&node.load_history, width, seconds);
     let graph = Rect { x: strip.x.saturating_add(NAME_COLUMN_WIDTH), ..strip }.intersection(strip);
     for (row, line) in graph.rows().enumerate() {
         // Number of the graph's rows below this one.
@@ -47,13 +47,13 @@ fn draw_node_graph(buffer: &mut Buffer, strip: Rect, node: &Node, width: usize, 
             }
             _ => ' ',
         };
-        put_text(buffer, line, &columns.iter().map(draw).collect::<String>(), app.theme.graph());
+        put_text(buffer, line, &columns.iter().map(draw).collect::<String>(), app.theme.graph_style());
     }
 }
 
 /// Averages the CPU load history over `seconds` samples for each column of a graph. Returns fractions from 0 to 1,
 /// newest on the right.
-fn column_means(history: &[f32], width: usize, seconds: usize) -> Vec<Option<f32>> {
+fn mean_load_per_column(history: &[f32], width: usize, seconds: usize) -> Vec<Option<f32>> {
     let newest_first = history.rchunks(seconds).take(width);
     let mean = |samples: &[f32]| samples.iter().sum::<f32>() / samples.len() as f32 / 100.0;
     let mut columns: Vec<Option<f32>> = newest_first.map(|samples| Some(mean(samples))).collect();
@@ -68,8 +68,8 @@ mod tests {
 
     #[test]
     fn columns_are_means_with_the_newest_last() {
-        assert_eq!(column_means(&[0.0, 50.0, 100.0], 4, 1), [None, Some(0.0), Some(0.5), Some(1.0)]);
-        assert_eq!(column_means(&[10.0, 50.0, 100.0], 2, 2), [Some(0.1), Some(0.75)]);
-        assert_eq!(column_means(&[], 2, 1), [None, None]);
+        assert_eq!(mean_load_per_column(&[0.0, 50.0, 100.0], 4, 1), [None, Some(0.0), Some(0.5), Some(1.0)]);
+        assert_eq!(mean_load_per_column(&[10.0, 50.0, 100.0], 2, 2), [Some(0.1), Some(0.75)]);
+        assert_eq!(mean_load_per_column(&[], 2, 1), [None, None]);
     }
 }

@@ -33,13 +33,13 @@ pub fn draw_dashboard(app: &App, buffer: &mut Buffer) {
             ScreenPart::Pane(Pane::Processes) => processes::draw_pane(buffer, area, app, layout.bordered),
             ScreenPart::Pane(Pane::Flows) => flows::draw_pane(buffer, area, app, layout.bordered),
             ScreenPart::Pane(Pane::Events) => events::draw_pane(buffer, area, app, layout.bordered),
-            ScreenPart::FlowLine => flows::draw_summary_line(buffer, area, app),
+            ScreenPart::FlowSummaryLine => flows::draw_summary_line(buffer, area, app),
             ScreenPart::Load => load::draw_pane(buffer, area, app),
             ScreenPart::Moves => moves::draw_pane(buffer, area, app),
             ScreenPart::Details => details::draw_pane(buffer, area, app),
         }
     }
-    header::draw_key_hints(buffer, layout.hints, app);
+    header::draw_key_hints(buffer, layout.key_hints, app);
     header::draw_status_line(buffer, layout.status, app);
     if let Some(dialog) = &app.dialog {
         dialogs::draw_dialog(buffer, app, dialog);
@@ -49,7 +49,7 @@ pub fn draw_dashboard(app: &App, buffer: &mut Buffer) {
 /// A pane's border, with a title at the top and a note at the bottom. `draw` returns the area inside it.
 struct PaneFrame<'a> {
     title: &'a str,
-    note: &'a str,
+    footer: &'a str,
     /// Whether the pane has the keyboard focus.
     focused: bool,
     /// Whether to draw a border; without one, the title takes one line.
@@ -68,14 +68,14 @@ impl PaneFrame<'_> {
             put_text(buffer, line, &title, title_style);
             return inner;
         }
-        let block = Block::bordered().border_style(app.theme.border(self.focused));
+        let block = Block::bordered().border_style(app.theme.border_style(self.focused));
         let inner = block.inner(area);
         block.render(area, buffer);
         let (_, line) = split_left(Rect { width: area.width.saturating_sub(1), ..area }, 2);
         put_text(buffer, line, &title, title_style);
         let last = Rect { y: area.bottom() - 1, height: 1, ..line };
-        if !self.note.is_empty() && display_width(self.note) + 2 < usize::from(last.width) {
-            put_text_right(buffer, last, &format!(" {} ", self.note), PLAIN);
+        if !self.footer.is_empty() && display_width(self.footer) + 2 < usize::from(last.width) {
+            put_text_right(buffer, last, &format!(" {} ", self.footer), PLAIN);
         }
         inner
     }

@@ -13,7 +13,7 @@ const BAR_WIDTH: usize = 16;
 
 /// Draws the migrations pane.
 pub(super) fn draw_pane(buffer: &mut Buffer, area: Rect, app: &App) {
-    let frame = PaneFrame { title: "Moves in progress", note: "", focused: false, bordered: true };
+    let frame = PaneFrame { title: "Moves in progress", footer: "", focused: false, bordered: true };
     let inner = frame.draw(buffer, area, app);
     let Some(view) = app.view.as_ref().filter(|view| !view.moves.is_empty()) else {
         return draw_placeholder(buffer, inner, app, "no moves in progress; m moves the selected process");

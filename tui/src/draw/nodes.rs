@@ -11,24 +11,24 @@ use crate::draw::{PaneFrame, draw_placeholder};
 use crate::theme::PLAIN;
 
 /// Widths of a node's usage bars, in terminal columns: in a wide pane and in a narrow one.
-const WIDE_BAR_COLUMNS: u16 = 14;
-const NARROW_BAR_COLUMNS: u16 = 8;
+const WIDE_USAGE_BAR_WIDTH: u16 = 14;
+const NARROW_USAGE_BAR_WIDTH: u16 = 8;
 
 /// Number of samples in a row's sparkline.
 const SPARKLINE_SAMPLES: usize = 8;
 
 /// Usage percentage from which a bar is drawn in the alarm style.
-const ALARM_PERCENT: f32 = 90.0;
+const USAGE_ALARM_PERCENT: f32 = 90.0;
 
 /// Draws the nodes pane.
 pub(super) fn draw_pane(buffer: &mut Buffer, area: Rect, app: &App, bordered: bool) {
     let focused = app.focused_pane == Pane::Nodes;
-    let frame = PaneFrame { title: "1 Nodes", note: "", focused, bordered };
+    let frame = PaneFrame { title: "1 Nodes", footer: "", focused, bordered };
     let inner = frame.draw(buffer, area, app);
     let Some(view) = app.view.as_ref().filter(|view| !view.nodes.is_empty()) else {
         return draw_placeholder(buffer, inner, app, "no known nodes");
     };
-    let bar = if inner.width >= 88 { WIDE_BAR_COLUMNS } else { NARROW_BAR_COLUMNS };
+    let bar = if inner.width >= 88 { WIDE_USAGE_BAR_WIDTH } else { NARROW_USAGE_BAR_WIDTH };
     // A bar is followed by its percentage.
     let bar_column = bar + 5;
     let columns = [
@@ -76,7 +76,7 @@ fn node_row(node: &Node, view: &View, bar_width: usize, app: &App) -> Vec<Cell> 
     let usage_cell = |percent: Option<f32>| match percent.filter(|percent| percent.is_finite()) {
         None => ("-".to_owned(), PLAIN),
         Some(percent) => {
-            let style = if percent >= ALARM_PERCENT { theme.alarm() } else { PLAIN };
+            let style = if percent >= USAGE_ALARM_PERCENT { theme.alarm() } else { PLAIN };
             (format!("{} {percent:>3.0}%", percent_bar(percent, bar_width)), style)
         }
     };
@@ -90,6 +90,6 @@ fn node_row(node: &Node, view: &View, bar_width: usize, app: &App) -> Vec<Cell> 
         (node.guests.to_string(), PLAIN),
         (node.away.to_string(), PLAIN),
         (rtt, PLAIN),
-        (sparkline(&node.load_history, SPARKLINE_SAMPLES), theme.graph()),
+        (sparkline(&node.load_history, SPARKLINE_SAMPLES), theme.graph_style()),
     ]
 }

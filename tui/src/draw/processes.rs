@@ -6,7 +6,7 @@ use ratatui::layout::Rect;
 
 use crate::app::{App, Pane};
 use crate::draw::table::{Cell, Column, draw_table};
-use crate::draw::text::{format_byte_rate, format_bytes, format_count, format_pause, or_dash};
+use crate::draw::text::{format_byte_rate, format_bytes, format_count, format_downtime, or_dash};
 use crate::draw::{PaneFrame, draw_placeholder};
 use crate::theme::PLAIN;
 
@@ -38,7 +38,7 @@ pub(super) fn draw_pane(buffer: &mut Buffer, area: Rect, app: &App, bordered: bo
         title.push_str(&format!("  filter:{}", app.filter.text));
     }
     let note = format!("{} of {all}", processes.len());
-    let frame = PaneFrame { title: &title, note: &note, focused, bordered };
+    let frame = PaneFrame { title: &title, footer: &note, focused, bordered };
     let inner = frame.draw(buffer, area, app);
     match &app.view {
         Some(view) if !processes.is_empty() => {
@@ -87,7 +87,7 @@ fn process_row(process: &Process, view: &View, app: &App) -> Vec<Cell> {
         optional_cell(process.cpu_percent.map(|percent| format!("{percent:.0}"))),
         optional_cell(process.rss_bytes.map(format_bytes)),
         optional_cell(forwards.then(|| format_count(process.calls_per_s))),
-        optional_cell(process.last_pause_us.map(format_pause)),
+        optional_cell(process.last_pause_us.map(format_downtime)),
         (process.moves.to_string(), PLAIN),
         (process.threads.to_string(), PLAIN),
         optional_cell(forwards.then(|| format_byte_rate(process.call_bytes_per_s))),

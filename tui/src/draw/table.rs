@@ -18,7 +18,7 @@ const RIGHT_MARGIN: u16 = 1;
 
 /// Columns whose `drop_rank` is at least this are optional: a narrow table hides them before it shrinks its
 /// variable-width column.
-const OPTIONAL_RANK: u8 = 7;
+const OPTIONAL_HIDE_RANK_MIN: u8 = 7;
 
 /// One column of a table.
 pub(super) struct Column {
@@ -26,7 +26,7 @@ pub(super) struct Column {
     width: Width,
     align_right: bool,
     /// Decides which columns are hidden in a narrow table: the highest rank first, and rank 0 never.
-    drop_rank: u8,
+    hide_rank: u8,
 }
 
 /// Sizing rule of a column.
@@ -46,18 +46,18 @@ pub(super) type Cell = (String, Style);
 impl Column {
     /// Creates a column that is always `width` wide.
     pub(super) const fn fixed(title: &'static str, width: u16, drop_rank: u8) -> Column {
-        Column { title, width: Width::Fixed(width), align_right: false, drop_rank }
+        Column { title, width: Width::Fixed(width), align_right: false, hide_rank: drop_rank }
     }
 
     /// Creates a column as wide as its longest cell, up to `max_width`.
     pub(super) const fn up_to(title: &'static str, max_width: u16, drop_rank: u8) -> Column {
-        Column { title, width: Width::UpTo(max_width), align_right: false, drop_rank }
+        Column { title, width: Width::UpTo(max_width), align_right: false, hide_rank: drop_rank }
     }
 
     /// Creates a column that takes all remaining space and is never dropped. It is at least `min_width` wide, and
     /// optional columns are dropped to give it `preferred`.
     pub(super) const fn flexible(title: &'static str, min_width: u16, preferred: u16) -> Column {
-        Column { title, width: Width::Flexible(min_width, preferred), align_right: false, drop_rank: 0 }
+        Column { title, width: Width::Flexible(min_width, preferred), align_right: false, hide_rank: 0 }
     }
 
     /// Right-aligns the column's cells, as suits numbers.
@@ -117,23 +117,23 @@ fn draw_row(buffer: &mut Buffer, line: Rect, columns: &[Column], widths: &[u16],
 /// Returns the width of each column, 0 for a hidden one.
 fn column_widths(table: &[Column], rows: &[Vec<Cell>], available: u16) -> Vec<u16> {
     let mut widths: Vec<u16> = (0..table.len()).map(|index| preferred_width(table, rows, index)).collect();
-    drop_columns(table, &mut widths, available, OPTIONAL_RANK);
+    hide_columns(table, &mut widths, available, OPTIONAL_HIDE_RANK_MIN);
     let rest = table.iter().position(|column| matches!(column.width, Width::Flexible(..)));
     if let Some((rest, Width::Flexible(min_width, _))) = rest.map(|rest| (rest, table[rest].width)) {
         widths[rest] = min_width;
-        drop_columns(table, &mut widths, available, 1);
+        hide_columns(table, &mut widths, available, 1);
         widths[rest] += available.saturating_sub(total_width(&widths));
     }
-    drop_columns(table, &mut widths, available, 1);
+    hide_columns(table, &mut widths, available, 1);
     widths
 }
 
 /// Hides columns whose `drop_rank` is at least `from_rank`, highest first, until the rest fit in `available`.
-fn drop_columns(table: &[Column], widths: &mut [u16], available: u16, from_rank: u8) {
+fn hide_columns(table: &[Column], widths: &mut [u16], available: u16, from_rank: u8) {
     while total_width(widths) > available {
         let shown =
-            (0..table.len()).filter(|&index| widths[index] > 0 && table[index].drop_rank >= from_rank);
-        let Some(least_important) = shown.max_by_key(|&index| table[index].drop_rank) else { break };
+            (0..table.len()).filter(|&index| widths[index] > 0 && table[index].hide_rank >= from_rank);
+        let Some(least_important) = shown.max_by_key(|&index| table[index].hide_rank) else { break };
         widths[least_important] = 0;
     }
 }
@@ -164,7 +164,7 @@ mod tests {
         Column::flexible("COMMAND", 6, 10),
         Column::up_to("AT", 8, 2),
         Column::fixed("RSS", 4, 1),
-        Column::fixed("EPOCH", 5, OPTIONAL_RANK),
+        Column::fixed("EPOCH", 5, OPTIONAL_HIDE_RANK_MIN),
     ];
 
     fn rows() -> Vec<Vec<Cell>> {

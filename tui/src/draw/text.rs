@@ -82,21 +82,21 @@ pub(super) fn wrap(text: &str, width: usize) -> Vec<String> {
 
 /// Formats a byte count in at most four characters: `812`, `1.2K`, `690M`, `2.1G`.
 pub(super) fn format_bytes(amount: u64) -> String {
-    format_scaled(amount as f64, 1024.0, &["", "K", "M", "G", "T", "P", "E"])
+    format_with_unit(amount as f64, 1024.0, &["", "K", "M", "G", "T", "P", "E"])
 }
 
 /// Formats a rate in at most four characters: `18`, `2.1k`, `91k`.
 pub(super) fn format_count(amount: f32) -> String {
-    format_scaled(f64::from(amount), 1000.0, &["", "k", "M", "G", "T"])
+    format_with_unit(f64::from(amount), 1000.0, &["", "k", "M", "G", "T"])
 }
 
 /// Formats bytes per second like [`format_bytes`].
 pub(super) fn format_byte_rate(amount: f32) -> String {
-    format_scaled(f64::from(amount), 1024.0, &["", "K", "M", "G", "T"])
+    format_with_unit(f64::from(amount), 1024.0, &["", "K", "M", "G", "T"])
 }
 
 /// Formats the downtime of a migration, given in microseconds: `850us`, `11ms`, `1.2s`.
-pub(super) fn format_pause(microseconds: u64) -> String {
+pub(super) fn format_downtime(microseconds: u64) -> String {
     match microseconds {
         0..1_000 => format!("{microseconds}us"),
         1_000..10_000 => format!("{:.1}ms", microseconds as f64 / 1e3),
@@ -138,12 +138,12 @@ pub(super) fn sparkline(samples: &[f32], width: usize) -> String {
 
 /// Returns the block character for a fill fraction from 0 to 1. It is never blank, so that a sample of zero is visible.
 pub(super) fn block_char(fraction: f32) -> char {
-    const LEVELS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
+    const BLOCK_CHARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
     let limits = [0.125, 0.25, 0.375, 0.5, 0.625, 0.75, 0.875];
-    LEVELS[limits.iter().take_while(|&&limit| fraction > limit).count()]
+    BLOCK_CHARS[limits.iter().take_while(|&&limit| fraction > limit).count()]
 }
 
-fn format_scaled(amount: f64, step: f64, units: &[&str]) -> String {
+fn format_with_unit(amount: f64, step: f64, units: &[&str]) -> String {
     let mut value = if amount.is_finite() { amount.max(0.0) } else { 0.0 };
     let mut unit = 0;
     // A value that would round to 1000 takes the next unit, to stay within four characters.
@@ -189,7 +189,12 @@ mod tests {
     #[test]
     fn times_are_short() {
         assert_eq!(
-            [format_pause(850), format_pause(1_250), format_pause(11_400), format_pause(1_200_000)],
+            [
+                format_downtime(850),
+                format_downtime(1_250),
+                format_downtime(11_400),
+                format_downtime(1_200_000)
+            ],
             ["850us", "1.2ms", "11ms", "1.2s"]
         );
         assert_eq!(

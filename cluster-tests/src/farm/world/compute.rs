@@ -1,6 +1,6 @@
 //! Accounts for the progress that the jobs on a node make between two events.
 
-use policy::balance::Peer;
+use policy::balance::MessagePeer;
 
 use super::super::machine::Stage;
 use super::{Event, WORK_EPSILON_S, World, node_number};
@@ -30,7 +30,7 @@ impl<'a> World<'a> {
         if let Some((peer, messages_per_cpu_s)) = self.workload.jobs[job].peer {
             for (one, other) in [(job, peer), (peer, job)] {
                 let node = node_number(self.jobs[other].node);
-                let seen = runs(self.jobs[other].stage).then_some(Peer { node, messages_per_cpu_s });
+                let seen = runs(self.jobs[other].stage).then_some(MessagePeer { node, messages_per_cpu_s });
                 self.jobs[one].peers = seen.into_iter().collect();
             }
             if runs(self.jobs[peer].stage) {

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use node_agent::dev::node::spec_argument;
+use node_agent::dev::node::spec_to_json;
 use node_agent::dev::root;
 use node_agent::dev::spec::NodeSpec;
 
@@ -21,12 +21,12 @@ pub(super) fn pack(kernel: &Path, spec: &NodeSpec, directory: &Path) -> Result<P
         fs::remove_dir_all(&files).map_err(LabError::Directory)?;
     }
     fs::create_dir_all(&boot).map_err(LabError::Directory)?;
-    root::populate(&files)?;
+    root::populate_root(&files)?;
     let write = || -> io::Result<()> {
         fs::write(files.join("init"), include_str!("start.sh"))?;
         fs::set_permissions(files.join("init"), Permissions::from_mode(0o755))?;
         fs::copy(BUSYBOX, boot.join("busybox"))?;
-        fs::write(boot.join("node"), spec_argument(spec))?;
+        fs::write(boot.join("node"), spec_to_json(spec))?;
         fs::write(boot.join("modules"), modules_list())?;
         for module in MODULES.map(|module| format!("{module}.ko")) {
             // A module that has no file is built into the kernel.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use transport::Epoch;
 
-use crate::lease::{Contact, is_abandoned};
+use crate::lease::{LinkHealth, has_start_timed_out};
 use crate::{Digest, GuestHandoff, HandoffReply, HandoffRequest, State};
 
 /// An input to the guest warden's state machine.
@@ -17,20 +17,20 @@ pub enum GuestEvent {
     Requested(HandoffRequest),
     /// The guest warden completed a migration step that home requested. [`HandoffRequest::Take`] and
     /// [`HandoffRequest::Accept`] yield a digest of the family's state.
-    Completed(HandoffRequest, Option<Digest>),
+    RequestCompleted(HandoffRequest, Option<Digest>),
     /// The guest warden failed to complete a request.
-    Failed(HandoffRequest),
+    RequestFailed(HandoffRequest),
     /// Home rejects calls of this epoch, because a newer one is current. A home warden signals this with
     /// [`HandoffRequest::Discard`] or by closing its connection.
     Fenced(Epoch),
     /// Nothing has arrived from home for the first duration. The second duration is the length of the lease.
-    Silent(Duration, Duration),
+    HomeSilent(Duration, Duration),
     /// A message from home has arrived.
     HomeResponded,
     /// Every thread has stopped, as requested by [`GuestAction::Pause`].
     Paused,
     /// The home warden has exited.
-    Orphaned,
+    HomeWardenExited,
 }
 
 /// An action for the guest warden to perform. Actions are performed in the order returned.
@@ -41,7 +41,7 @@ pub enum GuestAction {
     /// Send this reply to home.
     Reply(HandoffReply),
     /// Ping home to check whether it is reachable.
-    Ping,
+    PingHome,
     /// Pause the family as soon as possible, then report [`Paused`](GuestEvent::Paused).
     Pause,
     /// Resume the paused family, because home is reachable again.
@@ -54,13 +54,13 @@ pub enum GuestAction {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ExitReason {
     /// Home has discarded or fenced this copy of the family, because the family runs elsewhere.
-    Discarded,
+    DiscardedByHome,
     /// Home has not responded for the whole lease.
     LeaseExpired,
     /// Home is unreachable and the family has never run here, so it continues at its source.
-    Abandoned,
+    StartTimedOut,
     /// The home warden has exited.
-    Orphaned,
+    HomeWardenExited,
 }
 
 /// Whether a family is paused because home is unreachable.
@@ -77,12 +77,12 @@ enum PauseState {
 
 /// The state machine of one guest warden.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Guest {
+pub struct GuestMachine {
     handoff: GuestHandoff,
     pause_state: PauseState,
 }
 
-impl Guest {
+impl GuestMachine {
     /// Returns how far this guest has got in the migration protocol.
     #[must_use]
     pub fn handoff(&self) -> &GuestHandoff {
@@ -110,60 +110,60 @@ impl Guest {
             // Do not unpause a family that is about to be discarded.
             GuestEvent::Requested(request @ HandoffRequest::Discard(_)) => self.handoff.on_request(request),
             GuestEvent::Requested(request) => {
-                let mut actions = self.on_contact(Contact::Alive);
+                let mut actions = self.on_link_health(LinkHealth::Alive);
                 actions.extend(self.handoff.on_request(request));
                 actions
             }
             // The result of a request that was cancelled.
-            GuestEvent::Completed(request, _) | GuestEvent::Failed(request)
+            GuestEvent::RequestCompleted(request, _) | GuestEvent::RequestFailed(request)
                 if in_progress != Some(request) =>
             {
                 Vec::new()
             }
-            GuestEvent::Completed(request, digest) => self.handoff.on_completed(request, digest),
-            GuestEvent::Failed(request) => self.handoff.on_failed(request),
+            GuestEvent::RequestCompleted(request, digest) => self.handoff.on_completed(request, digest),
+            GuestEvent::RequestFailed(request) => self.handoff.on_failed(request),
             GuestEvent::Fenced(epoch) if self.handoff.running_epoch() == Some(epoch) => {
                 self.handoff.terminate()
             }
             GuestEvent::Fenced(_) => Vec::new(),
-            GuestEvent::HomeResponded => self.on_contact(Contact::Alive),
-            GuestEvent::Silent(silence, lease) => self.on_silence(silence, lease),
+            GuestEvent::HomeResponded => self.on_link_health(LinkHealth::Alive),
+            GuestEvent::HomeSilent(silence, lease) => self.on_silence(silence, lease),
             GuestEvent::Paused => {
                 if self.is_pause_due() {
                     self.pause_state = PauseState::Paused;
                 }
                 Vec::new()
             }
-            GuestEvent::Orphaned => vec![GuestAction::Exit(ExitReason::Orphaned)],
+            GuestEvent::HomeWardenExited => vec![GuestAction::Exit(ExitReason::HomeWardenExited)],
         }
     }
 
     fn on_silence(&mut self, silence: Duration, lease: Duration) -> Vec<GuestAction> {
-        if self.handoff.state() == State::Ended {
+        if self.handoff.state() == State::Discarded {
             return Vec::new();
         }
-        let contact = Contact::from_silence(silence, lease);
-        if contact == Contact::Expired {
+        let contact = LinkHealth::from_silence(silence, lease);
+        if contact == LinkHealth::Expired {
             return vec![GuestAction::Exit(ExitReason::LeaseExpired)];
         }
-        if is_abandoned(self.handoff.has_run(), silence) {
-            return vec![GuestAction::Exit(ExitReason::Abandoned)];
+        if has_start_timed_out(self.handoff.has_run(), silence) {
+            return vec![GuestAction::Exit(ExitReason::StartTimedOut)];
         }
-        let mut actions = self.on_contact(contact);
-        if contact != Contact::Alive {
-            actions.push(GuestAction::Ping);
+        let mut actions = self.on_link_health(contact);
+        if contact != LinkHealth::Alive {
+            actions.push(GuestAction::PingHome);
         }
         actions
     }
 
     /// Pauses the family when contact with home is lost, and unpauses it when home responds again.
-    fn on_contact(&mut self, contact: Contact) -> Vec<GuestAction> {
+    fn on_link_health(&mut self, contact: LinkHealth) -> Vec<GuestAction> {
         let (next, actions) = match (contact, self.pause_state) {
-            (Contact::Lost | Contact::Expired, PauseState::None) => {
+            (LinkHealth::Lost | LinkHealth::Expired, PauseState::None) => {
                 (PauseState::Due, vec![GuestAction::Pause])
             }
-            (Contact::Alive, PauseState::Paused) => (PauseState::None, vec![GuestAction::Unpause]),
-            (Contact::Alive, _) => (PauseState::None, Vec::new()),
+            (LinkHealth::Alive, PauseState::Paused) => (PauseState::None, vec![GuestAction::Unpause]),
+            (LinkHealth::Alive, _) => (PauseState::None, Vec::new()),
             (_, state) => (state, Vec::new()),
         };
         self.pause_state = next;

@@ -12,45 +12,45 @@ use std::collections::BTreeSet;
 
 use transport::Epoch;
 
-use crate::placement::{self, Placement, Reason, Verdict};
+use crate::placement::{self, CallVerdict, Placement, Reason};
 use crate::{HandoffReply, HandoffRequest, Incarnation, Location};
 
 /// An input to the home warden's state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum HomeEvent {
     /// This guest warden is now active, and the family may migrate to it.
-    Joined(Incarnation),
+    GuestJoined(Incarnation),
     /// A migration to this location was requested.
     MoveRequested(Location),
-    /// The epoch of [`HomeAction::Record`] has been written to disk.
-    Recorded,
-    /// The epoch of [`HomeAction::Record`] could not be written to disk.
-    NotRecorded,
+    /// The epoch of [`HomeAction::RecordEpoch`] has been written to disk.
+    EpochRecorded,
+    /// The epoch of [`HomeAction::RecordEpoch`] could not be written to disk.
+    EpochNotRecorded,
     /// A location replied. Steps that home performs itself reply as [`Location::Home`].
     Replied(Location, HandoffReply),
     /// A location failed to carry out this request, or did not reply in time.
-    Failed(Location, HandoffRequest),
+    RequestFailed(Location, HandoffRequest),
     /// A guest warden has exited, and its bodies died with it.
-    Gone(Incarnation),
+    GuestGone(Incarnation),
 }
 
 /// An action for the home warden to perform. Actions are performed in the order returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum HomeAction {
     /// Record on disk that all epochs up to this one may be in use.
-    Record(Epoch),
+    RecordEpoch(Epoch),
     /// Send a request to a location. Every request except [`HandoffRequest::Discard`] gets a reply.
     Send(Location, HandoffRequest),
     /// Deactivate this guest warden, and have it discard any bodies of this epoch or an earlier one.
-    Dismiss(Incarnation, Epoch),
+    DismissGuest(Incarnation, Epoch),
     /// Reject the latest migration request. A migration that is already in progress is not affected.
-    Refused(Reason),
+    MoveRefused(Reason),
     /// The migration succeeded.
     Moved,
     /// The migration failed, and the family continues at its source.
     NotMoved(Reason),
     /// The body is lost, so every process of the family must exit.
-    Lost(Reason),
+    FamilyLost(Reason),
 }
 
 /// The state machine of one home warden.
@@ -90,23 +90,23 @@ impl Home {
     /// Handles one event and returns the actions to perform, in order.
     pub fn step(&mut self, event: HomeEvent) -> Vec<HomeAction> {
         let event = match event {
-            HomeEvent::Joined(guest) => {
+            HomeEvent::GuestJoined(guest) => {
                 self.guests.insert(guest);
                 return Vec::new();
             }
             HomeEvent::MoveRequested(to) => return self.start_move(to),
-            HomeEvent::Gone(guest) if !self.guests.remove(&guest) => return Vec::new(),
-            HomeEvent::Gone(guest) => placement::Event::LocationGone(Location::Guest(guest)),
-            HomeEvent::Recorded => placement::Event::Recorded,
-            HomeEvent::NotRecorded => placement::Event::NotRecorded,
+            HomeEvent::GuestGone(guest) if !self.guests.remove(&guest) => return Vec::new(),
+            HomeEvent::GuestGone(guest) => placement::Event::LocationGone(Location::Guest(guest)),
+            HomeEvent::EpochRecorded => placement::Event::EpochRecorded,
+            HomeEvent::EpochNotRecorded => placement::Event::EpochNotRecorded,
             HomeEvent::Replied(Location::Guest(guest), _) if !self.is_active(guest) => return Vec::new(),
             HomeEvent::Replied(location, reply) => placement::Event::Replied(location, reply),
-            HomeEvent::Failed(location, request) => match request {
+            HomeEvent::RequestFailed(location, request) => match request {
                 // The request may or may not have arrived, and there is no alternative step, so treat it as a timeout.
                 HandoffRequest::Start(_) | HandoffRequest::Resume { .. }
                     if self.awaits(location, request) =>
                 {
-                    placement::Event::TimedOut
+                    placement::Event::StepTimedOut
                 }
                 HandoffRequest::Start(_) | HandoffRequest::Resume { .. } => return Vec::new(),
                 // The process at home could not become a deputy, so it cannot execute its body's calls.
@@ -119,9 +119,9 @@ impl Home {
     }
 
     /// Decides how to handle a call from a body. The returned actions must be performed before the call is executed.
-    pub fn on_call(&mut self, guest: Incarnation, epoch: Epoch) -> (Verdict, Vec<HomeAction>) {
+    pub fn on_call(&mut self, guest: Incarnation, epoch: Epoch) -> (CallVerdict, Vec<HomeAction>) {
         if !self.is_active(guest) {
-            return (Verdict::Fence, Vec::new());
+            return (CallVerdict::Fence, Vec::new());
         }
         let (verdict, actions) = self.placement.on_call(Location::Guest(guest), epoch);
         (verdict, self.translate_actions(actions))
@@ -130,7 +130,7 @@ impl Home {
     fn start_move(&mut self, to: Location) -> Vec<HomeAction> {
         let actions = self.placement.step(placement::Event::MoveRequested(to));
         let refused = |action| match action {
-            HomeAction::NotMoved(reason) => HomeAction::Refused(reason),
+            HomeAction::NotMoved(reason) => HomeAction::MoveRefused(reason),
             other => other,
         };
         self.translate_actions(actions).into_iter().map(refused).collect()
@@ -142,26 +142,26 @@ impl Home {
         if actions.is_empty() {
             return Vec::new();
         }
-        let mut translated = self.dismiss_unneeded();
+        let mut translated = self.dismiss_unused_guests();
         translated.extend(actions.into_iter().filter_map(|action| match action {
             placement::Action::Send(Location::Guest(_), HandoffRequest::Discard(_)) => None,
             placement::Action::Send(location, request) => Some(HomeAction::Send(location, request)),
-            placement::Action::Record(epoch) => Some(HomeAction::Record(epoch)),
+            placement::Action::RecordEpoch(epoch) => Some(HomeAction::RecordEpoch(epoch)),
             placement::Action::Moved => Some(HomeAction::Moved),
             placement::Action::NotMoved(reason) => Some(HomeAction::NotMoved(reason)),
-            placement::Action::Lost(reason) => Some(HomeAction::Lost(reason)),
+            placement::Action::FamilyLost(reason) => Some(HomeAction::FamilyLost(reason)),
         }));
         translated
     }
 
     /// Dismisses every guest warden that is not the current location, the destination or a rollback source. The
     /// dismissal uses the highest epoch issued, so it covers anything they hold.
-    fn dismiss_unneeded(&mut self) -> Vec<HomeAction> {
+    fn dismiss_unused_guests(&mut self) -> Vec<HomeAction> {
         let placement = &self.placement;
         let needed = [Some(placement.location()), Some(placement.body_location()), placement.destination()];
         let is_unneeded = |guest: &Incarnation| !needed.contains(&Some(Location::Guest(*guest)));
         let unneeded = self.guests.extract_if(.., is_unneeded);
-        unneeded.map(|guest| HomeAction::Dismiss(guest, placement.highest_issued())).collect()
+        unneeded.map(|guest| HomeAction::DismissGuest(guest, placement.issued_epoch_max())).collect()
     }
 }
 

@@ -6,5 +6,5 @@
 mod guest;
 mod home;
 
-pub use guest::{ExitReason, Guest, GuestAction, GuestEvent};
+pub use guest::{ExitReason, GuestAction, GuestEvent, GuestMachine};
 pub use home::{Home, HomeAction, HomeEvent};

@@ -9,14 +9,14 @@ use crate::{HandoffReply, HandoffRequest, Location};
 pub enum Event {
     /// A migration to this location was requested.
     MoveRequested(Location),
-    /// The epoch of [`Action::Record`] has been written to disk.
-    Recorded,
-    /// The epoch of [`Action::Record`] could not be written to disk.
-    NotRecorded,
+    /// The epoch of [`Action::RecordEpoch`] has been written to disk.
+    EpochRecorded,
+    /// The epoch of [`Action::RecordEpoch`] could not be written to disk.
+    EpochNotRecorded,
     /// A location replied. Steps that home performs itself reply as [`Location::Home`].
     Replied(Location, HandoffReply),
     /// The current step of the migration timed out or was cancelled.
-    TimedOut,
+    StepTimedOut,
     /// The warden of this location has exited, and its bodies died with it.
     LocationGone(Location),
 }
@@ -24,8 +24,8 @@ pub enum Event {
 /// An action that the placement state machine asks its driver to perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Action {
-    /// Record on disk that all epochs up to this one may be in use, then report [`Event::Recorded`].
-    Record(Epoch),
+    /// Record on disk that all epochs up to this one may be in use, then report [`Event::EpochRecorded`].
+    RecordEpoch(Epoch),
     /// Send a request to a location. The latest request is repeated until it gets a reply or is superseded.
     Send(Location, HandoffRequest),
     /// The migration succeeded.
@@ -33,18 +33,18 @@ pub enum Action {
     /// The migration failed, and the family continues at its source.
     NotMoved(Reason),
     /// The family is lost, and its job terminates with this [`Reason`].
-    Lost(Reason),
+    FamilyLost(Reason),
 }
 
 /// The reason why a migration failed or a family was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Reason {
     /// Another migration is in progress.
-    Busy,
+    AlreadyMoving,
     /// The family is already at the destination.
     AlreadyThere,
     /// The migration's new epoch could not be written to disk.
-    NotRecorded,
+    EpochNotRecorded,
     /// This location failed to carry out this request.
     Failed(Location, HandoffRequest),
     /// This request timed out.
@@ -52,12 +52,12 @@ pub enum Reason {
     /// The warden of this location has exited.
     LocationGone(Location),
     /// The family had already been lost.
-    Lost,
+    AlreadyLost,
 }
 
 /// Home's decision about a system call that a body has forwarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Verdict {
+pub enum CallVerdict {
     /// The call comes from the valid body and is executed.
     Execute,
     /// Hold the call, and decide again once the family runs at the destination or resumes at the source.
@@ -72,7 +72,7 @@ pub enum Phase {
     /// No migration is in progress.
     Settled,
     /// The migration's new epoch is being written to disk.
-    Recording,
+    RecordingEpoch,
     /// The destination is preparing to receive the family.
     Preparing,
     /// Memory is sent while the family runs.
@@ -80,13 +80,13 @@ pub enum Phase {
     /// The family's threads are being stopped.
     Stopping,
     /// The remaining memory and the registers are being sent.
-    Taking,
+    Capturing,
     /// The destination is assembling the bodies.
-    Accepting,
+    Restoring,
     /// The migration is committed, and the destination is starting the family.
     Starting,
     /// Like `Starting`, but the source is gone, so rollback is impossible.
-    Irreversible,
+    StartingWithoutSource,
     /// The migration was aborted, and the family is resuming at its source.
     Resuming,
     /// The family has been lost.

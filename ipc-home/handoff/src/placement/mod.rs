@@ -18,11 +18,11 @@
 //!
 //! | phase | the family | on failure |
 //! |---|---|---|
-//! | `Recording`, `Preparing` | runs undisturbed | nothing to undo; the destination is discarded |
+//! | `RecordingEpoch`, `Preparing` | runs undisturbed | nothing to undo; the destination is discarded |
 //! | `Copying` | runs | the source resumes in a new epoch, and the destination is discarded |
-//! | `Stopping`, `Taking`, `Accepting` | is frozen | the same |
+//! | `Stopping`, `Capturing`, `Restoring` | is frozen | the same |
 //! | `Starting` | is about to run at the destination | the same, since no call of the new epoch was executed |
-//! | `Irreversible`: the source is gone | the same | the start request is repeated until the family runs or is lost |
+//! | `StartingWithoutSource`: the source is gone | the same | the start request is repeated until the family runs or is lost |
 //!
 //! # Why home decides, using epochs
 //!
@@ -50,7 +50,7 @@
 mod events;
 mod moving;
 
-pub use events::{Action, Event, Phase, Reason, Verdict};
+pub use events::{Action, CallVerdict, Event, Phase, Reason};
 
 use transport::Epoch;
 
@@ -62,9 +62,9 @@ pub struct Placement {
     location: Location,
     epoch: Epoch,
     /// The highest epoch that has been sent to any location.
-    highest_issued: Epoch,
+    issued_epoch_max: Epoch,
     /// The highest epoch that has been reserved on disk. No higher one may be sent to a location.
-    highest_recorded: Epoch,
+    recorded_epoch_max: Epoch,
     state: State,
 }
 
@@ -91,12 +91,12 @@ struct Move {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Step {
-    Recording,
+    RecordingEpoch,
     Preparing,
     Copying,
     Stopping,
-    Taking,
-    Accepting(Digest),
+    Capturing,
+    Restoring(Digest),
     /// The migration is committed. The source keeps its copy until the family has started at the destination.
     Starting {
         from: Option<Location>,
@@ -112,8 +112,8 @@ impl Placement {
         Placement {
             location: Location::Home,
             epoch: recorded,
-            highest_issued: recorded,
-            highest_recorded: recorded,
+            issued_epoch_max: recorded,
+            recorded_epoch_max: recorded,
             state: State::Settled,
         }
     }
@@ -153,7 +153,8 @@ impl Placement {
     pub fn runs_at(&self) -> Option<Location> {
         match self.state {
             State::Moving(Move {
-                step: Step::Taking | Step::Accepting(_) | Step::Starting { .. }, ..
+                step: Step::Capturing | Step::Restoring(_) | Step::Starting { .. },
+                ..
             }) => None,
             _ => Some(self.location),
         }
@@ -163,11 +164,11 @@ impl Placement {
     /// is none, and the destination retries the calls. On a migration home the source keeps receiving them, so that
     /// pending calls complete first.
     #[must_use]
-    pub fn reply_target(&self) -> Option<Location> {
+    pub fn call_reply_target(&self) -> Option<Location> {
         match self.state {
-            State::Moving(Move { to: Location::Home, step: Step::Taking | Step::Accepting(_), .. }) => {
-                Some(self.location)
-            }
+            State::Moving(Move {
+                to: Location::Home, step: Step::Capturing | Step::Restoring(_), ..
+            }) => Some(self.location),
             _ => self.runs_at(),
         }
     }
@@ -200,14 +201,14 @@ impl Placement {
             State::Moving(Move { step, .. }) => step,
         };
         match step {
-            Step::Recording => Phase::Recording,
+            Step::RecordingEpoch => Phase::RecordingEpoch,
             Step::Preparing => Phase::Preparing,
             Step::Copying => Phase::Copying,
             Step::Stopping => Phase::Stopping,
-            Step::Taking => Phase::Taking,
-            Step::Accepting(_) => Phase::Accepting,
+            Step::Capturing => Phase::Capturing,
+            Step::Restoring(_) => Phase::Restoring,
             Step::Starting { from: Some(_), .. } => Phase::Starting,
-            Step::Starting { from: None, .. } => Phase::Irreversible,
+            Step::Starting { from: None, .. } => Phase::StartingWithoutSource,
         }
     }
 
@@ -219,16 +220,16 @@ impl Placement {
 
     /// Returns the highest epoch that has been sent to any location.
     #[must_use]
-    pub fn highest_issued(&self) -> Epoch {
-        self.highest_issued
+    pub fn issued_epoch_max(&self) -> Epoch {
+        self.issued_epoch_max
     }
 
     /// Handles one event and returns the actions to perform, in order.
     pub fn step(&mut self, event: Event) -> Vec<Action> {
         match (event, self.state) {
-            (Event::MoveRequested(_), State::Lost) => vec![Action::NotMoved(Reason::Lost)],
+            (Event::MoveRequested(_), State::Lost) => vec![Action::NotMoved(Reason::AlreadyLost)],
             (Event::MoveRequested(to), State::Settled) => self.start_move(to),
-            (Event::MoveRequested(_), _) => vec![Action::NotMoved(Reason::Busy)],
+            (Event::MoveRequested(_), _) => vec![Action::NotMoved(Reason::AlreadyMoving)],
             (_, State::Lost) => Vec::new(),
             (Event::LocationGone(location), _) => self.on_location_gone(location),
             (_, State::Settled) => Vec::new(),
@@ -236,9 +237,9 @@ impl Placement {
             (Event::Replied(location, HandoffReply::Running(epoch)), State::Resuming { reason, .. })
                 if location == self.location && epoch == self.epoch =>
             {
-                self.settle(Action::NotMoved(reason))
+                self.finish_move(Action::NotMoved(reason))
             }
-            (Event::TimedOut, State::Resuming { former, .. }) => {
+            (Event::StepTimedOut, State::Resuming { former, .. }) => {
                 vec![Action::Send(self.location, HandoffRequest::Resume { former, epoch: self.epoch })]
             }
             (_, State::Resuming { .. }) => Vec::new(),
@@ -251,32 +252,34 @@ impl Placement {
     /// A location is one incarnation of one warden, so any call from the current location comes from the valid body.
     /// That includes calls from an earlier epoch, made before an aborted migration. No location can know a later epoch
     /// than home.
-    pub fn on_call(&mut self, location: Location, epoch: Epoch) -> (Verdict, Vec<Action>) {
+    pub fn on_call(&mut self, location: Location, epoch: Epoch) -> (CallVerdict, Vec<Action>) {
         if let State::Moving(Move { to, step, .. }) = self.state {
             let is_undecided = matches!(step, Step::Starting { from, .. } if from == Some(location));
             if is_undecided || location == to {
-                return (Verdict::Defer, Vec::new());
+                return (CallVerdict::Defer, Vec::new());
             }
         }
         if location != self.location || epoch > self.epoch || self.state == State::Lost {
-            return (Verdict::Fence, Vec::new());
+            return (CallVerdict::Fence, Vec::new());
         }
         let actions = match self.state {
-            State::Resuming { reason, .. } if epoch == self.epoch => self.settle(Action::NotMoved(reason)),
+            State::Resuming { reason, .. } if epoch == self.epoch => {
+                self.finish_move(Action::NotMoved(reason))
+            }
             _ => Vec::new(),
         };
-        (Verdict::Execute, actions)
+        (CallVerdict::Execute, actions)
     }
 
     /// Ends the migration in progress with this outcome.
-    fn settle(&mut self, outcome: Action) -> Vec<Action> {
+    fn finish_move(&mut self, outcome: Action) -> Vec<Action> {
         self.state = State::Settled;
         vec![outcome]
     }
 
     fn mark_lost(&mut self, reason: Reason) -> Vec<Action> {
         self.state = State::Lost;
-        vec![Action::Lost(reason)]
+        vec![Action::FamilyLost(reason)]
     }
 }
 

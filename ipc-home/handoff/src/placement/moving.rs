@@ -8,29 +8,29 @@ impl Placement {
         if to == self.location {
             return vec![Action::NotMoved(Reason::AlreadyThere)];
         }
-        let new_epoch = self.highest_issued.next();
-        self.state = State::Moving(Move { to, new_epoch, step: Step::Recording });
+        let new_epoch = self.issued_epoch_max.next();
+        self.state = State::Moving(Move { to, new_epoch, step: Step::RecordingEpoch });
         // Reserve one epoch for the migration and one for a rollback.
-        vec![Action::Record(new_epoch.next())]
+        vec![Action::RecordEpoch(new_epoch.next())]
     }
 
     /// Handles an event during a migration.
     pub(super) fn on_move_event(&mut self, event: Event, moving: Move) -> Vec<Action> {
         match (event, self.step_request(moving)) {
-            (Event::Recorded, _) if moving.step == Step::Recording => {
-                self.highest_recorded = moving.new_epoch.next();
-                self.highest_issued = moving.new_epoch;
+            (Event::EpochRecorded, _) if moving.step == Step::RecordingEpoch => {
+                self.recorded_epoch_max = moving.new_epoch.next();
+                self.issued_epoch_max = moving.new_epoch;
                 self.enter_step(moving, Step::Preparing)
             }
-            (Event::NotRecorded | Event::TimedOut, _) if moving.step == Step::Recording => {
-                self.roll_back(moving, Reason::NotRecorded)
+            (Event::EpochNotRecorded | Event::StepTimedOut, _) if moving.step == Step::RecordingEpoch => {
+                self.roll_back(moving, Reason::EpochNotRecorded)
             }
             (Event::Replied(location, reply), Some((recipient, request)))
                 if location == recipient && request.is_answered_by(reply) =>
             {
                 self.on_step_reply(moving, location, reply)
             }
-            (Event::TimedOut, Some((_, request))) => self.roll_back(moving, Reason::TimedOut(request)),
+            (Event::StepTimedOut, Some((_, request))) => self.roll_back(moving, Reason::TimedOut(request)),
             // Ignore late and duplicate replies.
             _ => Vec::new(),
         }
@@ -42,23 +42,23 @@ impl Placement {
             (_, HandoffReply::Failed(request)) => self.roll_back(moving, Reason::Failed(location, request)),
             (Step::Preparing, _) => self.enter_step(moving, Step::Copying),
             (Step::Copying, _) => self.enter_step(moving, Step::Stopping),
-            (Step::Stopping, _) => self.enter_step(moving, Step::Taking),
-            (Step::Taking, HandoffReply::Taken(_, digest)) => {
-                self.enter_step(moving, Step::Accepting(digest))
+            (Step::Stopping, _) => self.enter_step(moving, Step::Capturing),
+            (Step::Capturing, HandoffReply::Taken(_, digest)) => {
+                self.enter_step(moving, Step::Restoring(digest))
             }
-            (Step::Accepting(_), _) => {
+            (Step::Restoring(_), _) => {
                 let starting = Step::Starting { from: Some(self.location), former: self.epoch };
                 // This is the commit point.
                 (self.location, self.epoch) = (moving.to, moving.new_epoch);
                 self.enter_step(moving, starting)
             }
             (Step::Starting { from, former }, _) => {
-                let mut actions = self.settle(Action::Moved);
+                let mut actions = self.finish_move(Action::Moved);
                 // Discard the old copy before anything else is done for the family at home.
                 actions.splice(0..0, from.map(|from| Action::Send(from, HandoffRequest::Discard(former))));
                 actions
             }
-            (Step::Recording | Step::Taking, _) => Vec::new(),
+            (Step::RecordingEpoch | Step::Capturing, _) => Vec::new(),
         }
     }
 
@@ -98,12 +98,12 @@ impl Placement {
         Move { to, new_epoch, step }: Move,
     ) -> Option<(Location, HandoffRequest)> {
         Some(match step {
-            Step::Recording => return None,
+            Step::RecordingEpoch => return None,
             Step::Preparing => (to, HandoffRequest::Prepare(new_epoch)),
             Step::Copying => (self.location, HandoffRequest::Copy(self.epoch)),
             Step::Stopping => (self.location, HandoffRequest::Stop(self.epoch)),
-            Step::Taking => (self.location, HandoffRequest::Take(self.epoch)),
-            Step::Accepting(digest) => (to, HandoffRequest::Accept(new_epoch, digest)),
+            Step::Capturing => (self.location, HandoffRequest::Take(self.epoch)),
+            Step::Restoring(digest) => (to, HandoffRequest::Accept(new_epoch, digest)),
             Step::Starting { .. } => (to, HandoffRequest::Start(new_epoch)),
         })
     }
@@ -113,13 +113,15 @@ impl Placement {
         let Move { to, new_epoch, step } = moving;
         let discard_destination = Action::Send(to, HandoffRequest::Discard(new_epoch));
         let (location, former) = match step {
-            Step::Recording => return self.settle(Action::NotMoved(reason)),
+            Step::RecordingEpoch => return self.finish_move(Action::NotMoved(reason)),
             Step::Preparing => {
                 self.state = State::Settled;
                 return vec![Action::NotMoved(reason), discard_destination];
             }
             // Without a resume request, a source that is copying would keep copying.
-            Step::Copying | Step::Stopping | Step::Taking | Step::Accepting(_) => (self.location, self.epoch),
+            Step::Copying | Step::Stopping | Step::Capturing | Step::Restoring(_) => {
+                (self.location, self.epoch)
+            }
             // No call of the new epoch has been executed, because the first one would have completed this step.
             Step::Starting { from: Some(from), former } => (from, former),
             // Rollback is impossible, so repeat the start request until the family runs or the destination is gone.
@@ -127,9 +129,9 @@ impl Placement {
                 return vec![Action::Send(to, HandoffRequest::Start(new_epoch))];
             }
         };
-        let epoch = self.highest_issued.next();
-        assert!(epoch <= self.highest_recorded, "epoch {epoch} is not reserved on disk: {self:?}");
-        self.highest_issued = epoch;
+        let epoch = self.issued_epoch_max.next();
+        assert!(epoch <= self.recorded_epoch_max, "epoch {epoch} is not reserved on disk: {self:?}");
+        self.issued_epoch_max = epoch;
         (self.location, self.epoch) = (location, epoch);
         self.state = State::Resuming { former, reason };
         vec![Action::Send(location, HandoffRequest::Resume { former, epoch }), discard_destination]

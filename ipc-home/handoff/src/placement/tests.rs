@@ -18,14 +18,14 @@ fn move_until(
         for action in actions {
             all.push(action);
             match action {
-                Action::Record(_) => next.extend(placement.step(Event::Recorded)),
+                Action::RecordEpoch(_) => next.extend(placement.step(Event::EpochRecorded)),
                 Action::Send(_, request) if until.is_some_and(|is_match| is_match(&request)) => return all,
                 Action::Send(location, request) => {
                     if let Some(reply) = reply_to(request) {
                         next.extend(placement.step(Event::Replied(location, reply)));
                     }
                 }
-                Action::Moved | Action::NotMoved(_) | Action::Lost(_) => {}
+                Action::Moved | Action::NotMoved(_) | Action::FamilyLost(_) => {}
             }
         }
         actions = next;
@@ -46,8 +46,9 @@ fn migrates_to_two_guests_and_back_home() {
 
 #[test]
 fn replies_have_no_target_while_frozen_between_guests() {
-    let at =
-        |placement: &Placement| (placement.body_location(), placement.runs_at(), placement.reply_target());
+    let at = |placement: &Placement| {
+        (placement.body_location(), placement.runs_at(), placement.call_reply_target())
+    };
     let mut placement = Placement::at_home(Epoch(0));
     move_until(&mut placement, B, None);
     for (to, listener) in [(C, None), (Location::Home, Some(B))] {
@@ -67,15 +68,15 @@ fn replies_have_no_target_while_frozen_between_guests() {
 #[test]
 fn epoch_is_recorded_first_and_covers_a_rollback() {
     let mut placement = Placement::at_home(Epoch(4));
-    assert_eq!(placement.step(Event::MoveRequested(B)), [Action::Record(Epoch(6))]);
-    assert_eq!(placement.step(Event::Recorded), [Action::Send(B, HandoffRequest::Prepare(Epoch(5)))]);
+    assert_eq!(placement.step(Event::MoveRequested(B)), [Action::RecordEpoch(Epoch(6))]);
+    assert_eq!(placement.step(Event::EpochRecorded), [Action::Send(B, HandoffRequest::Prepare(Epoch(5)))]);
 }
 
 #[test]
 fn nothing_is_sent_if_recording_fails() {
     let mut placement = Placement::at_home(Epoch(0));
     placement.step(Event::MoveRequested(B));
-    assert_eq!(placement.step(Event::NotRecorded), [Action::NotMoved(Reason::NotRecorded)]);
+    assert_eq!(placement.step(Event::EpochNotRecorded), [Action::NotMoved(Reason::EpochNotRecorded)]);
     assert!(placement.is_settled());
 }
 
@@ -85,7 +86,7 @@ fn timeout_while_preparing_needs_no_rollback() {
     move_until(&mut placement, B, Some(|request| matches!(request, HandoffRequest::Prepare(_))));
     let timed_out = Reason::TimedOut(HandoffRequest::Prepare(Epoch(1)));
     assert_eq!(
-        placement.step(Event::TimedOut),
+        placement.step(Event::StepTimedOut),
         [Action::NotMoved(timed_out), Action::Send(B, HandoffRequest::Discard(Epoch(1)))]
     );
     assert_eq!(move_until(&mut placement, B, None).last(), Some(&Action::Moved));
@@ -96,18 +97,18 @@ fn stopped_source_resumes_in_a_new_epoch() {
     let mut placement = Placement::at_home(Epoch(0));
     move_until(&mut placement, B, None);
     move_until(&mut placement, C, Some(|request| matches!(request, HandoffRequest::Stop(_))));
-    let actions = placement.step(Event::TimedOut);
+    let actions = placement.step(Event::StepTimedOut);
     let resume = HandoffRequest::Resume { former: Epoch(1), epoch: Epoch(3) };
     assert_eq!(actions, [Action::Send(B, resume), Action::Send(C, HandoffRequest::Discard(Epoch(2)))]);
     // A call made before the stop comes from the valid body, but does not prove that the body has resumed.
-    assert_eq!(placement.on_call(B, Epoch(1)), (Verdict::Execute, Vec::new()));
-    assert_eq!(placement.on_call(B, Epoch(4)).0, Verdict::Fence);
+    assert_eq!(placement.on_call(B, Epoch(1)), (CallVerdict::Execute, Vec::new()));
+    assert_eq!(placement.on_call(B, Epoch(4)).0, CallVerdict::Fence);
     let timed_out = Reason::TimedOut(HandoffRequest::Stop(Epoch(1)));
     assert_eq!(
         placement.step(Event::Replied(B, HandoffReply::Running(Epoch(3)))),
         [Action::NotMoved(timed_out)]
     );
-    assert_eq!(placement.on_call(B, Epoch(3)).0, Verdict::Execute);
+    assert_eq!(placement.on_call(B, Epoch(3)).0, CallVerdict::Execute);
 }
 
 #[test]
@@ -129,14 +130,14 @@ fn rollback_after_commit_is_possible_only_before_the_family_runs() {
     run_until_start(&mut idle);
     let resume = HandoffRequest::Resume { former: Epoch(1), epoch: Epoch(3) };
     assert_eq!(idle.step(Event::LocationGone(C))[0], Action::Send(B, resume));
-    assert_eq!(idle.on_call(C, Epoch(2)).0, Verdict::Fence);
+    assert_eq!(idle.on_call(C, Epoch(2)).0, CallVerdict::Fence);
 
     let mut active = Placement::at_home(Epoch(0));
     run_until_start(&mut active);
     for location in [B, C] {
         assert_eq!(
             active.on_call(location, Epoch(1)),
-            (Verdict::Defer, Vec::new()),
+            (CallVerdict::Defer, Vec::new()),
             "calls must wait until it is known which body is valid"
         );
     }
@@ -144,9 +145,9 @@ fn rollback_after_commit_is_possible_only_before_the_family_runs() {
     assert_eq!(actions, [Action::Send(B, HandoffRequest::Discard(Epoch(1))), Action::Moved]);
     assert_eq!(
         [B, C].map(|location| active.on_call(location, Epoch(1)).0),
-        [Verdict::Fence, Verdict::Execute]
+        [CallVerdict::Fence, CallVerdict::Execute]
     );
-    assert_eq!(active.step(Event::LocationGone(C)), [Action::Lost(Reason::LocationGone(C))]);
+    assert_eq!(active.step(Event::LocationGone(C)), [Action::FamilyLost(Reason::LocationGone(C))]);
 }
 
 #[test]
@@ -155,7 +156,7 @@ fn start_is_retried_when_the_source_is_gone() {
     move_until(&mut placement, B, None);
     move_until(&mut placement, C, Some(|request| matches!(request, HandoffRequest::Start(_))));
     assert_eq!(placement.step(Event::LocationGone(B)), []);
-    assert_eq!(placement.step(Event::TimedOut), [Action::Send(C, HandoffRequest::Start(Epoch(2)))]);
+    assert_eq!(placement.step(Event::StepTimedOut), [Action::Send(C, HandoffRequest::Start(Epoch(2)))]);
     assert_eq!(placement.step(Event::Replied(C, HandoffReply::Running(Epoch(2)))), [Action::Moved]);
 }
 
@@ -167,8 +168,8 @@ fn rejected_move_requests_change_nothing() {
         [Action::NotMoved(Reason::AlreadyThere)]
     );
     placement.step(Event::MoveRequested(B));
-    assert_eq!(placement.step(Event::MoveRequested(C)), [Action::NotMoved(Reason::Busy)]);
-    placement.step(Event::Recorded);
+    assert_eq!(placement.step(Event::MoveRequested(C)), [Action::NotMoved(Reason::AlreadyMoving)]);
+    placement.step(Event::EpochRecorded);
     assert_eq!(placement.step(Event::LocationGone(C)), []);
     assert!(matches!(placement.step(Event::LocationGone(B))[0], Action::NotMoved(Reason::LocationGone(_))));
 }
@@ -177,7 +178,7 @@ fn rejected_move_requests_change_nothing() {
 fn a_lost_family_stays_lost() {
     let mut placement = Placement::at_home(Epoch(0));
     move_until(&mut placement, B, None);
-    assert_eq!(placement.step(Event::LocationGone(B)), [Action::Lost(Reason::LocationGone(B))]);
-    assert_eq!(placement.on_call(B, Epoch(1)).0, Verdict::Fence);
-    assert_eq!(placement.step(Event::MoveRequested(C)), [Action::NotMoved(Reason::Lost)]);
+    assert_eq!(placement.step(Event::LocationGone(B)), [Action::FamilyLost(Reason::LocationGone(B))]);
+    assert_eq!(placement.on_call(B, Epoch(1)).0, CallVerdict::Fence);
+    assert_eq!(placement.step(Event::MoveRequested(C)), [Action::NotMoved(Reason::AlreadyLost)]);
 }

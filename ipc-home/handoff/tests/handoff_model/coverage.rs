@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 use handoff::decide::{GuestEvent, HomeEvent};
-use handoff::placement::{Phase, Verdict};
+use handoff::placement::{CallVerdict, Phase};
 use handoff::{HandoffReply, HandoffRequest, Location, State};
 
 /// The names of a state and an event.
@@ -14,7 +14,7 @@ pub(crate) type StateEventPair = (&'static str, &'static str);
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum HomeInput {
     Event(HomeEvent),
-    Call(Verdict),
+    Call(CallVerdict),
 }
 
 thread_local! {
@@ -37,14 +37,14 @@ pub(crate) fn record_guest_event(state: State, event: GuestEvent) {
 fn phase_name(phase: Phase) -> &'static str {
     match phase {
         Phase::Settled => "Settled",
-        Phase::Recording => "Recording",
+        Phase::RecordingEpoch => "Recording",
         Phase::Preparing => "Preparing",
         Phase::Copying => "Copying",
         Phase::Stopping => "Stopping",
-        Phase::Taking => "Taking",
-        Phase::Accepting => "Accepting",
+        Phase::Capturing => "Taking",
+        Phase::Restoring => "Accepting",
         Phase::Starting => "Starting",
-        Phase::Irreversible => "Bound",
+        Phase::StartingWithoutSource => "Bound",
         Phase::Resuming => "Resuming",
         Phase::Lost => "Lost",
     }
@@ -68,11 +68,11 @@ fn input_name(input: HomeInput) -> &'static str {
     match input {
         HomeInput::Event(HomeEvent::MoveRequested(Location::Home)) => "order home",
         HomeInput::Event(HomeEvent::MoveRequested(Location::Guest(_))) => "order away",
-        HomeInput::Event(HomeEvent::Recorded) => "recorded",
-        HomeInput::Event(HomeEvent::NotRecorded) => "not recorded",
+        HomeInput::Event(HomeEvent::EpochRecorded) => "recorded",
+        HomeInput::Event(HomeEvent::EpochNotRecorded) => "not recorded",
         // This event alone changes no state.
-        HomeInput::Event(HomeEvent::Joined(_)) => "joined",
-        HomeInput::Event(HomeEvent::Gone(_)) => "gone",
+        HomeInput::Event(HomeEvent::GuestJoined(_)) => "joined",
+        HomeInput::Event(HomeEvent::GuestGone(_)) => "gone",
         HomeInput::Event(HomeEvent::Replied(_, reply)) => match reply {
             HandoffReply::Prepared(_) => "Prepared",
             HandoffReply::Copied(_) => "Copied",
@@ -82,10 +82,10 @@ fn input_name(input: HomeInput) -> &'static str {
             HandoffReply::Running(_) => "Runs",
             HandoffReply::Failed(_) => "Failed",
         },
-        HomeInput::Event(HomeEvent::Failed(..)) => "Failed",
-        HomeInput::Call(Verdict::Execute) => "call that counts",
-        HomeInput::Call(Verdict::Defer) => "call that may count",
-        HomeInput::Call(Verdict::Fence) => "call of another body",
+        HomeInput::Event(HomeEvent::RequestFailed(..)) => "Failed",
+        HomeInput::Call(CallVerdict::Execute) => "call that counts",
+        HomeInput::Call(CallVerdict::Defer) => "call that may count",
+        HomeInput::Call(CallVerdict::Fence) => "call of another body",
     }
 }
 
@@ -111,11 +111,11 @@ fn state_name(state: State) -> &'static str {
     match state {
         State::Empty => "Empty",
         State::Prepared(_) => "Prepared",
-        State::Accepted(..) => "Accepted",
+        State::Restored(..) => "Accepted",
         State::Running(_) => "Runs",
         State::Stopped(_) => "Stopped",
-        State::Taken(..) => "Taken",
-        State::Ended => "Ended",
+        State::Captured(..) => "Taken",
+        State::Discarded => "Ended",
     }
 }
 
@@ -124,7 +124,9 @@ pub(crate) const STATES: [&str; 7] = ["Empty", "Prepared", "Accepted", "Runs", "
 fn event_name(event: GuestEvent) -> &'static str {
     let [requested, completed, failed] = match event {
         GuestEvent::Fenced(_) => return "fenced",
-        GuestEvent::Requested(request) | GuestEvent::Completed(request, _) | GuestEvent::Failed(request) => {
+        GuestEvent::Requested(request)
+        | GuestEvent::RequestCompleted(request, _)
+        | GuestEvent::RequestFailed(request) => {
             EVENTS[match request {
                 HandoffRequest::Prepare(_) => 0,
                 HandoffRequest::Copy(_) => 1,
@@ -137,13 +139,16 @@ fn event_name(event: GuestEvent) -> &'static str {
             }]
         }
         // The model has no clock and no link timeouts.
-        GuestEvent::Silent(..) | GuestEvent::HomeResponded | GuestEvent::Paused | GuestEvent::Orphaned => {
+        GuestEvent::HomeSilent(..)
+        | GuestEvent::HomeResponded
+        | GuestEvent::Paused
+        | GuestEvent::HomeWardenExited => {
             return "time";
         }
     };
     match event {
         GuestEvent::Requested(_) => requested,
-        GuestEvent::Completed(..) => completed,
+        GuestEvent::RequestCompleted(..) => completed,
         _ => failed,
     }
 }

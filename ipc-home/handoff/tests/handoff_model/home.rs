@@ -1,7 +1,7 @@
 //! The effect of each step at home, with the invariants checked along the way.
 
 use handoff::decide::{self, HomeAction, HomeEvent};
-use handoff::placement::Verdict;
+use handoff::placement::CallVerdict;
 use handoff::replies::CallStatus;
 use handoff::{HandoffReply, HandoffRequest, Incarnation, Location};
 use transport::Epoch;
@@ -24,23 +24,25 @@ impl World {
     fn run_home_actions(&mut self, actions: Vec<HomeAction>) {
         for action in actions {
             match action {
-                HomeAction::Record(epoch) if self.remaining.failures.is_some() => {
+                HomeAction::RecordEpoch(epoch) if self.remaining.failures.is_some() => {
                     self.recording = Some(epoch);
                 }
-                HomeAction::Record(epoch) => {
+                HomeAction::RecordEpoch(epoch) => {
                     self.recorded = epoch;
-                    self.handle_home_event(HomeEvent::Recorded);
+                    self.handle_home_event(HomeEvent::EpochRecorded);
                 }
                 HomeAction::Send(Location::Guest(to), request) => {
                     self.retain_postcopy_memory(to, request);
                     self.send_request(to, request);
                 }
                 HomeAction::Send(Location::Home, request) => self.start_home_request(request),
-                HomeAction::Dismiss(guest, epoch) => self.send_request(guest, HandoffRequest::Discard(epoch)),
+                HomeAction::DismissGuest(guest, epoch) => {
+                    self.send_request(guest, HandoffRequest::Discard(epoch))
+                }
                 HomeAction::Moved
-                | HomeAction::Refused(_)
+                | HomeAction::MoveRefused(_)
                 | HomeAction::NotMoved(_)
-                | HomeAction::Lost(_) => {}
+                | HomeAction::FamilyLost(_) => {}
             }
         }
     }
@@ -90,10 +92,10 @@ impl World {
         let Some(epoch) = self.recording.take() else { return };
         if is_written {
             self.recorded = epoch;
-            self.handle_home_event(HomeEvent::Recorded);
+            self.handle_home_event(HomeEvent::EpochRecorded);
         } else {
             self.remaining.failures = self.remaining.failures.map(|failures| failures - 1);
-            self.handle_home_event(HomeEvent::NotRecorded);
+            self.handle_home_event(HomeEvent::EpochNotRecorded);
         }
     }
 
@@ -175,13 +177,13 @@ impl World {
         coverage::record_home_input(phase, coverage::HomeInput::Call(verdict));
         self.run_home_actions(actions);
         match self.weakening.map_or(verdict, |weakening| weakening.weaken_verdict(verdict)) {
-            Verdict::Fence => {
+            CallVerdict::Fence => {
                 self.send(Packet::Fenced(from, epoch));
                 return Ok(());
             }
             // The network will deliver the call again.
-            Verdict::Defer => return Ok(()),
-            Verdict::Execute => {}
+            CallVerdict::Defer => return Ok(()),
+            CallVerdict::Execute => {}
         }
         self.execute(from, thread, caller)
     }

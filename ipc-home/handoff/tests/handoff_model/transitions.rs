@@ -14,21 +14,21 @@ impl World {
             Step::Migrate(to) => {
                 if let Location::Guest(guest) = to {
                     self.wardens.push(Warden {
-                        guest: decide::Guest::default(),
+                        guest: decide::GuestMachine::default(),
                         body: BodyState::default(),
                         is_alive: true,
                         pending_request: None,
                         missing_memory: None,
                         uses_postcopy: false,
                     });
-                    self.home.step(HomeEvent::Joined(guest));
+                    self.home.step(HomeEvent::GuestJoined(guest));
                 }
                 self.handle_home_event(HomeEvent::MoveRequested(to));
             }
             Step::CompetingMigrate(to) => self.handle_home_event(HomeEvent::MoveRequested(to)),
             Step::Timeout => {
                 if let Some((location, request)) = self.home.placement().pending_request() {
-                    self.handle_home_event(HomeEvent::Failed(location, request));
+                    self.handle_home_event(HomeEvent::RequestFailed(location, request));
                 }
             }
             Step::CallAtHome(thread, choice) => return self.call_at_home(thread, choice),
@@ -51,7 +51,7 @@ impl World {
                     self.remaining.false_suspicions -= 1;
                     self.is_fault_free = false;
                 }
-                self.handle_home_event(HomeEvent::Gone(incarnation));
+                self.handle_home_event(HomeEvent::GuestGone(incarnation));
             }
             Step::Deliver(packet) => return self.deliver(packet),
             Step::DeliverCorrupted(to, epoch, digest) => {
@@ -136,7 +136,7 @@ impl World {
                     GuestAction::Reply(reply) => self.send(Packet::Reply(incarnation, reply)),
                     GuestAction::Exit(_) => self.warden(incarnation).pending_request = None,
                     // The model has no clock.
-                    GuestAction::Ping | GuestAction::Pause | GuestAction::Unpause => {}
+                    GuestAction::PingHome | GuestAction::Pause | GuestAction::Unpause => {}
                 }
             }
         }
@@ -160,7 +160,10 @@ impl World {
             warden.pending_request = Some(request);
             return None;
         }
-        Some(GuestEvent::Completed(request, self.execute_guest_request(incarnation, request, is_corrupted)))
+        Some(GuestEvent::RequestCompleted(
+            request,
+            self.execute_guest_request(incarnation, request, is_corrupted),
+        ))
     }
 
     fn execute_guest_request(
@@ -200,10 +203,10 @@ impl World {
     fn finish_guest_request(&mut self, incarnation: Incarnation, succeeded: bool) {
         let Some(request) = self.warden(incarnation).pending_request.take() else { return };
         let event = if succeeded {
-            GuestEvent::Completed(request, self.execute_guest_request(incarnation, request, false))
+            GuestEvent::RequestCompleted(request, self.execute_guest_request(incarnation, request, false))
         } else {
             self.remaining.failures = self.remaining.failures.map(|failures| failures - 1);
-            GuestEvent::Failed(request)
+            GuestEvent::RequestFailed(request)
         };
         self.handle_guest_event(incarnation, event, false);
     }
@@ -215,7 +218,7 @@ impl World {
             // A frozen body makes calls only under a weakening that omits the freeze.
             handoff::State::Running(epoch)
             | handoff::State::Stopped(epoch)
-            | handoff::State::Taken(epoch, _) => epoch,
+            | handoff::State::Captured(epoch, _) => epoch,
             _ => return,
         };
         let caller = body.threads[usize::from(thread)];

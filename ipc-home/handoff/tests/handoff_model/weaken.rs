@@ -2,7 +2,7 @@
 //! but the model around them behaves as if the rule did not exist. The rule numbers refer to [`handoff::placement`].
 
 use handoff::decide::GuestEvent;
-use handoff::placement::Verdict;
+use handoff::placement::CallVerdict;
 use handoff::{HandoffRequest, State};
 
 use crate::world::Warden;
@@ -47,11 +47,10 @@ pub(crate) enum Weakening {
 }
 
 impl Weakening {
-    pub(crate) fn weaken_verdict(self, verdict: Verdict) -> Verdict {
+    pub(crate) fn weaken_verdict(self, verdict: CallVerdict) -> CallVerdict {
         match (self, verdict) {
-            (Weakening::NoFencing, Verdict::Fence) | (Weakening::RollbackAfterCalls, Verdict::Defer) => {
-                Verdict::Execute
-            }
+            (Weakening::NoFencing, CallVerdict::Fence)
+            | (Weakening::RollbackAfterCalls, CallVerdict::Defer) => CallVerdict::Execute,
             _ => verdict,
         }
     }

@@ -61,7 +61,7 @@ pub(crate) enum OriginalProcess {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Warden {
-    pub(crate) guest: decide::Guest,
+    pub(crate) guest: decide::GuestMachine,
     pub(crate) body: BodyState,
     pub(crate) is_alive: bool,
     /// The request that the warden's driver is executing, if operations take time.
@@ -171,7 +171,7 @@ impl World {
     }
 
     fn is_thread_running(&self, warden: &Warden, thread: u8) -> bool {
-        let is_frozen = matches!(warden.guest.handoff().state(), State::Stopped(_) | State::Taken(..));
+        let is_frozen = matches!(warden.guest.handoff().state(), State::Stopped(_) | State::Captured(..));
         let keeps_running = match self.weakening {
             Some(Weakening::SourceKeepsRunning) => true,
             Some(Weakening::OneThreadKeepsRunning) => thread > 0,
@@ -191,7 +191,7 @@ impl World {
                 wardens.any(|(incarnation, warden)| {
                     incarnation == *to
                         && warden.is_alive
-                        && (warden.guest.handoff().state() != State::Ended
+                        && (warden.guest.handoff().state() != State::Discarded
                             || self.delivers_ignored_messages())
                         && !self.waits_for_memory(warden, packet)
                 })
@@ -222,7 +222,7 @@ impl World {
 
     fn steps_at_home(&self, steps: &mut Vec<Step>) {
         if self.home.placement().is_settled()
-            && self.home.placement().highest_issued().0 < self.remaining.epochs
+            && self.home.placement().issued_epoch_max().0 < self.remaining.epochs
         {
             let next = Incarnation(self.wardens.len() as u64 + 1);
             steps.extend([Step::Migrate(Location::Guest(next)), Step::Migrate(Location::Home)]);
@@ -256,7 +256,7 @@ impl World {
     }
 
     fn steps_at_guest(&self, incarnation: Incarnation, warden: &Warden, steps: &mut Vec<Step>) {
-        let is_active = warden.guest.handoff().state() != State::Ended;
+        let is_active = warden.guest.handoff().state() != State::Discarded;
         if !warden.is_alive {
             steps.push(Step::DeclareDead(incarnation));
             if self.has_weakening(Weakening::BodyOutlivesWarden)

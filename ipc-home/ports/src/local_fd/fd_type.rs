@@ -4,7 +4,7 @@ use std::os::fd::OwnedFd;
 use std::{fs, io};
 
 use homing_port::{BODY_BYTES_MAX, SEALS};
-use machine::sys::untrusted::Untrusted;
+use machine::sys::untrusted::UntrustedFd;
 use rustix::fs::{AtFlags, FileType, OFlags, StatxFlags, fcntl_get_seals, fcntl_getfl, statx};
 use rustix::net::sockopt::{socket_acceptconn, socket_domain, socket_type};
 use rustix::net::{AddressFamily, getpeername};
@@ -38,7 +38,7 @@ pub(crate) enum IpcKind {
 }
 
 /// Determines the type of each passed descriptor. The error names the first one that cannot be passed to another node.
-pub(crate) fn classify_fds(descriptors: Vec<Untrusted>) -> io::Result<Vec<(FdType, Untrusted)>> {
+pub(crate) fn classify_fds(descriptors: Vec<UntrustedFd>) -> io::Result<Vec<(FdType, UntrustedFd)>> {
     let refuse = |descriptor: &OwnedFd| {
         // Hide file paths, because every user can read the event log.
         let link = fs::read_link(unix::proc_fd_path(descriptor)).ok().filter(|link| link.is_relative());
@@ -48,7 +48,7 @@ pub(crate) fn classify_fds(descriptors: Vec<Untrusted>) -> io::Result<Vec<(FdTyp
              sealed memfds of up to 1 GiB can be passed between nodes"
         ))
     };
-    let with_type = |fd: Untrusted| Ok((classify(&fd).ok_or_else(|| refuse(&fd))?, fd));
+    let with_type = |fd: UntrustedFd| Ok((classify(&fd).ok_or_else(|| refuse(&fd))?, fd));
     descriptors.into_iter().map(with_type).collect()
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use machine::sys::messages::set_peek_offset;
 use machine::sys::readiness;
-use machine::sys::untrusted::Untrusted;
+use machine::sys::untrusted::UntrustedFd;
 use rustix::io::Errno;
 use rustix::net::sockopt::set_socket_passcred;
 use rustix::net::{Shutdown, UCred};
@@ -35,12 +35,12 @@ pub(crate) type LocalFdId = (u64, IpcKind);
 pub(crate) struct LocalFd {
     /// The socket or pipe. It is registered for readability only; otherwise every read by the program would wake the
     /// relay.
-    descriptor: AsyncFd<Arc<Untrusted>>,
+    descriptor: AsyncFd<Arc<UntrustedFd>>,
     ipc_kind: IpcKind,
     /// UID of the local program. Blocking calls are charged to this user.
     uid: u32,
     /// Whether a program passed this descriptor with `SCM_RIGHTS`, and so may have kept a copy.
-    is_passed: bool,
+    is_from_program: bool,
     /// A pipe read whose result has not been consumed yet.
     pending_read: Mutex<Option<JoinHandle<Result<Bytes, Errno>>>>,
     pub(crate) id: LocalFdId,
@@ -49,7 +49,7 @@ pub(crate) struct LocalFd {
     peeked_bytes: Cell<Option<usize>>,
     /// Size in bytes of the largest read after which the relay leaves the final byte or message unread in the socket,
     /// so that a relay crash resets the connection. It is lowered when unread data has blocked the program's writes.
-    peek_limit: Cell<usize>,
+    leave_unread_max: Cell<usize>,
     /// A message that was read together with the previous one and has not been returned yet.
     read_ahead: RefCell<Option<ReadOutcome>>,
     /// Whether `ECONNRESET` was seen. The kernel reports it only once, to the first call.
@@ -68,12 +68,12 @@ impl LocalFd {
     /// Wraps a descriptor. A pipe must have `O_NONBLOCK`; a socket need not. `uid` is the user of the program at the
     /// other end.
     pub(crate) fn new(descriptor: OwnedFd, ipc_kind: IpcKind, uid: u32) -> io::Result<LocalFd> {
-        LocalFd::wrap(Untrusted::new(descriptor), ipc_kind, uid, false)
+        LocalFd::wrap(UntrustedFd::new(descriptor), ipc_kind, uid, false)
     }
 
     /// Like [`LocalFd::new`]. `is_passed` says whether a program passed `fd` to the relay and may have kept a copy.
-    pub(crate) fn wrap(fd: Untrusted, ipc_kind: IpcKind, uid: u32, is_passed: bool) -> io::Result<LocalFd> {
-        let descriptor = fd.charge(uid);
+    pub(crate) fn wrap(fd: UntrustedFd, ipc_kind: IpcKind, uid: u32, is_passed: bool) -> io::Result<LocalFd> {
+        let descriptor = fd.charge_to_user(uid);
         if let IpcKind::Socket(kind) = ipc_kind {
             set_peek_offset(descriptor.as_fd(), 0)?;
             // Only the presence of credentials distinguishes an empty message from EOF.
@@ -84,10 +84,10 @@ impl LocalFd {
             descriptor: readiness::register_shared(Arc::new(descriptor))?,
             ipc_kind,
             uid,
-            is_passed,
+            is_from_program: is_passed,
             pending_read: Mutex::new(None),
             peeked_bytes: Cell::new(None),
-            peek_limit: Cell::new(usize::MAX),
+            leave_unread_max: Cell::new(usize::MAX),
             read_ahead: RefCell::new(None),
             was_reset: Cell::new(false),
         })
@@ -97,7 +97,7 @@ impl LocalFd {
     pub(crate) async fn write(
         &self,
         mut bytes: &[u8],
-        mut fds: Vec<Untrusted>,
+        mut fds: Vec<UntrustedFd>,
         sender: Option<UCred>,
     ) -> io::Result<bool> {
         let mut watch = None;
@@ -110,7 +110,7 @@ impl LocalFd {
                 Ok(count) if count == bytes.len() => return Ok(true),
                 Ok(count) => (bytes, fds) = (&bytes[count..], Vec::new()),
                 Err(Errno::AGAIN) => match &watch {
-                    None => watch = Some(self.register_writable()?),
+                    None => watch = Some(self.watch_writability()?),
                     Some(watch) => watch.writable().await?.clear_ready(),
                 },
                 Err(Errno::CONNRESET) => self.was_reset.set(true),
@@ -137,7 +137,7 @@ impl LocalFd {
 
     /// Waits until the program closes its side of the socket or pipe. The result is a reset if it left data unread.
     pub(crate) async fn wait_closed(&self) -> io::Result<CloseKind> {
-        let watch = self.register_writable()?;
+        let watch = self.watch_writability()?;
         while !self.is_closed() {
             watch.writable().await?.clear_ready();
         }
@@ -145,8 +145,8 @@ impl LocalFd {
         Ok(if has_error || self.was_reset.get() { CloseKind::Reset } else { CloseKind::Clean })
     }
 
-    fn register_writable(&self) -> io::Result<AsyncFd<OwnedFd>> {
-        readiness::writable(self.descriptor.get_ref().try_clone()?)
+    fn watch_writability(&self) -> io::Result<AsyncFd<OwnedFd>> {
+        readiness::register_writable(self.descriptor.get_ref().try_clone()?)
     }
 }
 

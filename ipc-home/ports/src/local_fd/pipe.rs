@@ -9,7 +9,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use machine::sys::untrusted::Untrusted;
+use machine::sys::untrusted::UntrustedFd;
 use rustix::buffer::spare_capacity;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
@@ -62,7 +62,7 @@ impl LocalFd {
     pub(crate) async fn close(self) -> io::Result<()> {
         let (pipe, uid) = (Arc::clone(self.descriptor.get_ref()), self.uid);
         drop(self);
-        let close = move || drop(Arc::into_inner(pipe).map(Untrusted::into_inner));
+        let close = move || drop(Arc::into_inner(pipe).map(UntrustedFd::into_inner));
         Ok(blocking::spawn_for_user(uid, close).await.await?)
     }
 
@@ -72,7 +72,7 @@ impl LocalFd {
     where
         W: FnOnce(&OwnedFd) -> Result<T, Errno>,
     {
-        let (pipe, is_passed) = (Arc::clone(self.descriptor.get_ref()), self.is_passed);
+        let (pipe, is_passed) = (Arc::clone(self.descriptor.get_ref()), self.is_from_program);
         move || if is_passed { work(&open_pipe(&pipe, access)?) } else { work(&pipe) }
     }
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use machine::sockets;
 use machine::sys::messages::{ReceivedMessage, receive, receive_bytes, set_peek_offset};
-use machine::sys::untrusted::Untrusted;
+use machine::sys::untrusted::UntrustedFd;
 use rustix::net::{RecvFlags, recv};
 use tokio::time::timeout;
 use transport::frame::TAIL_BYTES_MAX;
@@ -24,7 +24,7 @@ use crate::names::SocketKind;
 
 /// The result of reading from a program's socket or pipe.
 pub(crate) enum ReadOutcome {
-    Message(Bytes, Vec<(FdType, Untrusted)>),
+    Message(Bytes, Vec<(FdType, UntrustedFd)>),
     /// End of file: the program will send nothing more.
     Eof,
 }
@@ -42,7 +42,7 @@ impl LocalFd {
             {
                 // A single unread byte keeps its whole buffer charged to the sender, which may be blocked until that is
                 // freed.
-                self.peek_limit.set((bytes / 2).max(HARMLESS_UNREAD_BYTES));
+                self.leave_unread_max.set((bytes / 2).max(HARMLESS_UNREAD_BYTES));
                 self.consume_peeked()?;
             }
             self.descriptor.readable().await?.clear_ready();
@@ -92,7 +92,7 @@ impl LocalFd {
         let fds = classify_fds(peeked.descriptors)?;
         self.consume_peeked()?;
         // Never leave a message with descriptors unread: that would keep them open.
-        self.leave_unread(peeked.bytes, kind == SocketKind::Seqpacket && fds.is_empty())?;
+        self.leave_or_consume_last(peeked.bytes, kind == SocketKind::Seqpacket && fds.is_empty())?;
         Ok(ReadOutcome::Message(Bytes::copy_from_slice(&buffer[..peeked.bytes]), fds))
     }
 
@@ -114,7 +114,7 @@ impl LocalFd {
         self.consume_peeked()?;
         let searched = count.min(FD_SEARCH_BYTES_MAX);
         for at in 0..searched {
-            let received = receive(self.descriptor.as_fd(), &mut [0], false)?.charge(self.uid);
+            let received = receive(self.descriptor.as_fd(), &mut [0], false)?.charge_to_user(self.uid);
             let fds = classify_fds(received.descriptors)?;
             if !fds.is_empty() {
                 self.consume_all_but_last(count - at - 1, buffer)?;
@@ -139,21 +139,21 @@ impl LocalFd {
             let consumed = NonZero::new(self.consume(&mut buffer[..remaining])?);
             remaining -= consumed.ok_or(io::ErrorKind::UnexpectedEof)?.get();
         }
-        self.leave_unread(count, true)
+        self.leave_or_consume_last(count, true)
     }
 
     /// Finishes a read of `bytes` bytes whose last byte or message was only peeked at. If allowed, that stays in the
     /// socket, so that a relay crash resets the connection. Otherwise it is consumed.
-    fn leave_unread(&self, bytes: usize, may_leave: bool) -> io::Result<()> {
+    fn leave_or_consume_last(&self, bytes: usize, may_leave: bool) -> io::Result<()> {
         self.peeked_bytes.set(Some(bytes));
-        if may_leave && bytes <= self.peek_limit.get() { Ok(()) } else { self.consume_peeked() }
+        if may_leave && bytes <= self.leave_unread_max.get() { Ok(()) } else { self.consume_peeked() }
     }
 
     fn peek(&self, buffer: &mut [u8]) -> io::Result<ReceivedMessage> {
         loop {
             match receive(self.descriptor.as_fd(), buffer, true) {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionReset => self.was_reset.set(true),
-                peeked => return peeked.map(|peeked| peeked.charge(self.uid)),
+                peeked => return peeked.map(|peeked| peeked.charge_to_user(self.uid)),
             }
         }
     }

@@ -25,7 +25,7 @@ pub(super) fn user_dir(uid: u32) -> PathBuf {
 pub(super) fn create_node_dir(root: &Path, node: &str) -> io::Result<()> {
     let (home, previous) = (root.join(node), root.join(HOME_LINK).read_link().ok());
     create_public_dir(&home)?;
-    mounts::mount_all([home.clone()], mounts::NODE_TMPFS_OPTIONS);
+    mounts::mount_tmpfs_on_each([home.clone()], mounts::NODE_TMPFS_OPTIONS);
     if previous.as_deref() != Some(Path::new(node)) {
         // The link points elsewhere if this machine had another name. The relay removes the old directory.
         previous.iter().for_each(|previous| mounts::unmount(&root.join(previous)));

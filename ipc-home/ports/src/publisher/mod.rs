@@ -91,13 +91,13 @@ impl PortPublisher {
     ) {
         let node_dir = self.root.join(&config.settings.node_name);
         let watcher = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).map_err(io::Error::from);
-        let watcher = watcher.and_then(readiness::readable).ok().map(Arc::new);
+        let watcher = watcher.and_then(readiness::register_readable).ok().map(Arc::new);
         // Scan before publishing anything: an empty port list from a restarted agent would remove ports and break
         // connections.
         self.scan(node_dir.clone(), watcher.clone()).await;
         let (own_list, cluster) = (self.own_list.subscribe(), self.cluster.subscribe());
         let supervisor =
-            Supervisor { publisher: &self, config, port_lists, notices: &notices, own_list, cluster };
+            Supervisor { publisher: &self, config, port_lists, warnings: &notices, own_list, cluster };
         tokio::join!(self.scan_loop(node_dir, watcher, &notices), supervisor.run());
     }
 
@@ -149,7 +149,7 @@ impl PortPublisher {
                 let _ = watcher.async_io(Interest::READABLE, read).await;
             };
             let max_pause =
-                if self.own_list.borrow().ports.is_empty() { EMPTY_SCAN_INTERVAL } else { SCAN_INTERVAL };
+                if self.own_list.borrow().ports.is_empty() { NO_PORTS_SCAN_INTERVAL } else { SCAN_INTERVAL };
             let has_changed = timeout(pause.min(max_pause), change).await.is_ok();
             pause = if has_changed { RESCAN_DELAY } else { (pause * 4).min(max_pause) };
             let started = Instant::now();
@@ -195,7 +195,7 @@ impl PortPublisher {
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between scans while this node has no port.
-const EMPTY_SCAN_INTERVAL: Duration = Duration::from_secs(30);
+const NO_PORTS_SCAN_INTERVAL: Duration = Duration::from_secs(30);
 const RESCAN_DELAY: Duration = Duration::from_millis(15);
 
 /// An exceeded limit on the number of ports is logged again only after the node has stayed within it for this long.

@@ -17,7 +17,7 @@ pub(super) fn mount_user_tmpfs(node_dir: &Path, directories: impl IntoIterator<I
     let is_user_owned =
         |path: &PathBuf| path.symlink_metadata().is_ok_and(|file| file.is_dir() && file.uid() != 0);
     let unmounted = directories.into_iter().filter(is_user_owned).filter(|path| !is_mount_point(path));
-    mount_all(unmounted.take(USER_MOUNTS_MAX.saturating_sub(mounted)), USER_TMPFS_OPTIONS);
+    mount_tmpfs_on_each(unmounted.take(USER_MOUNTS_MAX.saturating_sub(mounted)), USER_TMPFS_OPTIONS);
 }
 
 /// Unmounts everything that an agent has mounted below the ports root `root`, so that it can be removed.
@@ -35,7 +35,7 @@ pub(super) fn unmount(node_dir: &Path) {
 }
 
 /// Mounts a tmpfs with these size limits on each directory. Ports work without the mounts, so a failure is only logged.
-pub(super) fn mount_all(directories: impl IntoIterator<Item = PathBuf>, limits: &str) {
+pub(super) fn mount_tmpfs_on_each(directories: impl IntoIterator<Item = PathBuf>, limits: &str) {
     if let Err(error) = directories.into_iter().try_for_each(|path| mount(&path, limits)) {
         tracing::warn!(%error, "cannot mount a tmpfs; the size of the port directories is not limited");
     }

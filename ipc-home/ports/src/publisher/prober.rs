@@ -11,7 +11,7 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use machine::user_files::Handle;
+use machine::user_files::PathFd;
 
 use super::tree::PortTree;
 use crate::names::{PortName, SocketKind};
@@ -37,14 +37,14 @@ pub(crate) struct PortProber {
 #[derive(Debug, Default)]
 struct UserSymlinks {
     /// The targets of the user's symlinks, as the last finished thread resolved them.
-    resolved: HashMap<PortName, ProbedFile>,
+    targets: HashMap<PortName, ProbedFile>,
     /// The result channel and start time of the thread that is resolving the user's symlinks, if one is running.
     resolver: Option<(Receiver<HashMap<PortName, ProbedFile>>, Instant)>,
 }
 
 impl PortProber {
     /// Returns those of `names` below `node_dir` that are sockets or FIFOs. Waits at most `symlink_timeout` for
-    /// symlinks to resolve, or [`STALL_TIMEOUT`] in the first scan, when no targets are cached.
+    /// symlinks to resolve, or [`SYMLINK_STALL_TIMEOUT`] in the first scan, when no targets are cached.
     pub(crate) fn probe_names(
         &mut self,
         node_dir: &Path,
@@ -56,7 +56,7 @@ impl PortProber {
         for name in names {
             if let Some(resolved) = probe_file(|| tree.open_port_nofollow(&name)) {
                 ports.insert(name, resolved);
-            } else if let Some(uid) = symlink_user(&tree, &name) {
+            } else if let Some(uid) = symlink_quota_uid(&tree, &name) {
                 links.entry(uid).or_default().push(name);
             }
         }
@@ -65,13 +65,13 @@ impl PortProber {
         let start = |uid: &u32| self.users.entry(*uid).or_default().spawn_resolver(node_dir, &links[uid]);
         let started: Vec<u32> = links.keys().copied().filter(start).collect();
         let has_scanned = std::mem::replace(&mut self.has_scanned, true);
-        let deadline = Instant::now() + if has_scanned { symlink_timeout } else { STALL_TIMEOUT };
+        let deadline = Instant::now() + if has_scanned { symlink_timeout } else { SYMLINK_STALL_TIMEOUT };
         for (uid, names) in links {
             let user = self.users.entry(uid).or_default();
             if started.contains(&uid) {
                 user.join_resolver(deadline);
             }
-            let with_result = |name: PortName| user.resolved.get(&name).cloned().map(|file| (name, file));
+            let with_result = |name: PortName| user.targets.get(&name).cloned().map(|file| (name, file));
             ports.extend(names.into_iter().filter_map(with_result));
         }
         ports
@@ -80,7 +80,7 @@ impl PortProber {
     /// Returns the users who have a symlink whose resolution has stalled.
     pub(super) fn stalled_users(&self) -> impl Iterator<Item = u32> {
         let running = self.users.iter().filter_map(|(uid, user)| Some((*uid, user.resolver.as_ref()?.1)));
-        running.filter(|(_, started_at)| started_at.elapsed() >= STALL_TIMEOUT).map(|(uid, _)| uid)
+        running.filter(|(_, started_at)| started_at.elapsed() >= SYMLINK_STALL_TIMEOUT).map(|(uid, _)| uid)
     }
 }
 
@@ -102,7 +102,7 @@ impl UserSymlinks {
     fn join_resolver(&mut self, deadline: Instant) {
         let Some((result, _)) = &self.resolver else { return };
         match result.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
-            Ok(resolved) => (self.resolved, self.resolver) = (resolved, None),
+            Ok(resolved) => (self.targets, self.resolver) = (resolved, None),
             Err(RecvTimeoutError::Disconnected) => self.resolver = None,
             Err(RecvTimeoutError::Timeout) => {}
         }
@@ -111,7 +111,7 @@ impl UserSymlinks {
 
 /// Returns the user whom a symlink is charged to: the owner of its top-level directory or, if that is root, of the
 /// symlink. Returns `None` for other file types.
-fn symlink_user(tree: &PortTree, name: &PortName) -> Option<u32> {
+fn symlink_quota_uid(tree: &PortTree, name: &PortName) -> Option<u32> {
     let link = tree.metadata(name).filter(Metadata::is_symlink)?;
     Some(Some(tree.metadata(&name.first_component())?.uid()).filter(|uid| *uid != 0).unwrap_or(link.uid()))
 }
@@ -122,11 +122,11 @@ fn follow_symlinks(node_dir: &Path, names: Vec<PortName>) -> HashMap<PortName, P
     names.into_iter().filter_map(resolve).collect()
 }
 
-fn probe_file(mut open: impl FnMut() -> Option<Handle>) -> Option<ProbedFile> {
+fn probe_file(mut open: impl FnMut() -> Option<PathFd>) -> Option<ProbedFile> {
     let mut file = open()?;
-    let mut kind = unix::probe_socket_kind(&file.path());
+    let mut kind = unix::probe_socket_kind(&file.proc_fd_path());
     // A server that has just renamed a new socket over its old one is not dead.
-    for _ in 0..REPROBES_MAX {
+    for _ in 0..PROBE_RETRIES_MAX {
         if kind.is_some() {
             break;
         }
@@ -134,13 +134,13 @@ fn probe_file(mut open: impl FnMut() -> Option<Handle>) -> Option<ProbedFile> {
         if current.is_same_file(&file) {
             break;
         }
-        (kind, file) = (unix::probe_socket_kind(&current.path()), current);
+        (kind, file) = (unix::probe_socket_kind(&current.proc_fd_path()), current);
     }
     Some(ProbedFile { kind, file: file.metadata().clone() })
 }
 
 /// Maximum number of times that a socket is probed again because its file was replaced meanwhile.
-const REPROBES_MAX: usize = 3;
+const PROBE_RETRIES_MAX: usize = 3;
 
 /// A symlink that takes this long to resolve is reported as leading to a file system that hangs.
-const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+const SYMLINK_STALL_TIMEOUT: Duration = Duration::from_secs(2);

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use machine::accounts::user_name;
 
-use super::tree::{FILES_MAX, PortTree};
+use super::tree::{PortTree, WALK_FILES_MAX};
 use crate::names::{PORTS_MAX, PortName};
 
 /// A directory entry that may become a port.
@@ -26,7 +26,7 @@ pub(super) struct PortCandidate {
 pub enum LimitExceeded {
     #[error("the limit of {DIRECTORY_PORTS_MAX} ports in {0}/ is reached")]
     PortsInDirectory(PortName),
-    #[error("the limit of {FILES_MAX} files in {0}/ is reached")]
+    #[error("the limit of {WALK_FILES_MAX} files in {0}/ is reached")]
     FilesInDirectory(PortName),
     #[error(
         "the node's limit of {PORTS_MAX} ports is reached, and {} is one of the users with the most ports",

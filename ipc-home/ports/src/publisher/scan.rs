@@ -40,11 +40,11 @@ pub(super) fn scan_ports(
 
     let names = candidates.into_iter().map(|candidate| candidate.name).collect();
     let files = prober.probe_names(node_dir, names, SYMLINK_TIMEOUT);
-    let busy_files = LazyCell::new(files_with_backlog);
+    let busy_files = LazyCell::new(sockets_with_backlog);
     let to_port = |(name, ProbedFile { kind, file })| {
         let is_busy = busy_files.contains(&sockets::SocketFileId::new(file.dev(), file.ino()));
         let mode = file.mode() & (0o777 | libc::S_IFIFO);
-        Port { name, kind, inode: file.ino(), uid: file.uid(), gid: file.gid(), mode, is_busy }
+        Port { name, kind, inode: file.ino(), uid: file.uid(), gid: file.gid(), mode, has_backlog: is_busy }
     };
     let ports: Vec<Port> = files.into_iter().map(to_port).collect();
     exceeded_limits.extend(prober.stalled_users().map(LimitExceeded::SymlinkTimeout));
@@ -88,7 +88,7 @@ fn find_candidates(
 }
 
 /// Returns the socket files of this node's listeners that have connections waiting in their backlog.
-fn files_with_backlog() -> Vec<sockets::SocketFileId> {
+fn sockets_with_backlog() -> Vec<sockets::SocketFileId> {
     let busy = sockets::unix_sockets().into_iter().filter(|socket| socket.backlog > Some(0));
     busy.filter_map(|socket| socket.file).collect()
 }
@@ -102,7 +102,7 @@ fn update_pid_symlinks<'a>(
     ports: &[Port],
 ) {
     let mut missing: BTreeMap<u32, &Port> =
-        ports.iter().filter_map(|port| Some((mailbox_pid(port)?, port))).collect();
+        ports.iter().filter_map(|port| Some((pid_of_process_port(port)?, port))).collect();
     for name in top_level {
         let (Some(pid), path) = (parse_pid_name(name), node_dir.join(name.path())) else { continue };
         let Some(link) = tree.metadata(name).filter(fs::Metadata::is_symlink) else { continue };
@@ -128,7 +128,7 @@ fn update_pid_symlinks<'a>(
 
 /// Returns the PID if this port is a process's mailbox: a socket named `USER/PID`, where the process belongs to the
 /// user.
-fn mailbox_pid(port: &Port) -> Option<u32> {
+fn pid_of_process_port(port: &Port) -> Option<u32> {
     let pid = parse_pid_name(&port.name).filter(|_| port.uid != 0 && !port.is_fifo())?;
     let is_mailbox = port.name.path() == user_dir(port.uid).join(pid.to_string())
         && procfs::process(pid).is_some_and(|process| process.belongs_to(port.uid));

@@ -16,7 +16,7 @@ use transport::text::Text;
 use super::{PortPublisher, RelayConfig};
 use crate::control::{self, ControlConnection, ControlRequest, FromRelay, ToRelay};
 use crate::names::PortList;
-use crate::relay::{RELAY_VERB, Settings};
+use crate::relay::{RELAY_SUBCOMMAND, Settings};
 
 /// The agent's task that keeps the relay running and sends it the cluster's members and port lists.
 pub(super) struct Supervisor<'a> {
@@ -24,7 +24,7 @@ pub(super) struct Supervisor<'a> {
     pub(super) config: RelayConfig,
     /// This node's port list as the agent sends it to the other nodes.
     pub(super) port_lists: watch::Sender<Option<PortList>>,
-    pub(super) notices: &'a mpsc::Sender<Text>,
+    pub(super) warnings: &'a mpsc::Sender<Text>,
     pub(super) own_list: watch::Receiver<PortList>,
     pub(super) cluster: watch::Receiver<super::ClusterPorts>,
 }
@@ -39,7 +39,7 @@ impl Supervisor<'_> {
                 self.log_event(text.as_str().into());
             }
             last_error = text;
-            sleep(RETRY_DELAY).await;
+            sleep(RELAY_RETRY_DELAY).await;
         }
     }
 
@@ -56,8 +56,8 @@ impl Supervisor<'_> {
         }
         self.publisher.update_port_list(|port_list| port_list.relay = None);
         // A leftover socket means that a relay was killed. Start a new one to remove its files.
-        while !self.publish().needs_relays()
-            && !self.cluster.borrow().port_lists.values().any(|port_list| port_list.needs_relays())
+        while !self.publish_ports().has_relayed_ports()
+            && !self.cluster.borrow().port_lists.values().any(|port_list| port_list.has_relayed_ports())
             && !control::socket_path(root).exists()
         {
             self.wait_for_change().await;
@@ -70,7 +70,11 @@ impl Supervisor<'_> {
         let RelayConfig { program, log, settings, .. } = &self.config;
         let settings = serde_json::to_string::<Settings>(settings)?;
         let mut command = Command::new(program);
-        command.args([RELAY_VERB, &settings]).current_dir("/").stdin(Stdio::null()).stdout(Stdio::piped());
+        command
+            .args([RELAY_SUBCOMMAND, &settings])
+            .current_dir("/")
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped());
         let mut child = command.stderr(File::create(log)?).spawn()?;
         let mut child_stdout = child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
         tokio::spawn(async move { child.wait().await });
@@ -100,7 +104,7 @@ impl Supervisor<'_> {
                 let ids = cluster.members.iter().map(|member| member.id).collect();
                 writer.send(&ToRelay::Members(ids), &[]).await?;
             }
-            self.publish();
+            self.publish_ports();
             tokio::select! {
                 () = self.wait_for_change() => {}
                 received = reader.recv() => match received? {
@@ -112,7 +116,7 @@ impl Supervisor<'_> {
     }
 
     /// Publishes this node's port list to the other nodes if it has changed, and returns it.
-    fn publish(&self) -> PortList {
+    fn publish_ports(&self) -> PortList {
         let own_list = self.own_list.borrow().clone();
         self.port_lists.send_if_modified(|published| {
             let previous = published.replace(own_list.clone());
@@ -131,11 +135,11 @@ impl Supervisor<'_> {
 
     fn log_event(&self, text: Text) {
         // If the channel is full, drop the notice: the first ones of a flood are enough.
-        let _ = self.notices.try_send(text);
+        let _ = self.warnings.try_send(text);
     }
 }
 
-const RETRY_DELAY: Duration = Duration::from_secs(2);
+const RELAY_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Delay before restarting the relay, so that one that always exits immediately cannot hog a CPU.
 const RESTART_DELAY: Duration = Duration::from_millis(100);

@@ -9,7 +9,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
 use machine::accounts::groups_of;
-use machine::user_files::{Credentials, Handle};
+use machine::user_files::{Credentials, PathFd};
 use rustix::fs::inotify::{self, WatchFlags};
 
 use crate::names::PortName;
@@ -17,7 +17,7 @@ use crate::users::User;
 
 /// An open handle to this node's ports directory.
 pub(super) struct PortTree {
-    node_dir: Handle,
+    node_dir: PathFd,
     /// Cached credentials of the owners of the symlinks followed so far, by uid and gid.
     link_owners: HashMap<(u32, u32), Credentials>,
 }
@@ -26,19 +26,19 @@ pub(super) struct PortTree {
 #[derive(Default)]
 pub(super) struct DirectoryWalk {
     pub(super) entries: BTreeMap<PortName, Metadata>,
-    /// Whether the walk stopped early, because there are more than [`FILES_MAX`] files of any kind.
+    /// Whether the walk stopped early, because there are more than [`WALK_FILES_MAX`] files of any kind.
     pub(super) is_truncated: bool,
     file_count: usize,
 }
 
 impl PortTree {
     pub(super) fn open(node_dir: &Path) -> io::Result<PortTree> {
-        Ok(PortTree { node_dir: Handle::open_trusted(node_dir)?, link_owners: HashMap::new() })
+        Ok(PortTree { node_dir: PathFd::open_trusted(node_dir)?, link_owners: HashMap::new() })
     }
 
     /// Opens the socket or FIFO that a name refers to. A symlink is followed only to a socket that the link's owner can
     /// reach and owns; root's links may point to any socket. It waits for the file system that a link leads to.
-    pub(super) fn open_port(&mut self, name: &PortName) -> Option<Handle> {
+    pub(super) fn open_port(&mut self, name: &PortName) -> Option<PathFd> {
         let entry = self.node_dir.open_beneath(name.path()).ok()?;
         let (kind, uid, gid) = (entry.metadata().file_type(), entry.metadata().uid(), entry.metadata().gid());
         if !kind.is_symlink() {
@@ -54,7 +54,7 @@ impl PortTree {
     }
 
     /// Opens the port with this name. A symlink does not count as a port.
-    pub(super) fn open_port_nofollow(&self, name: &PortName) -> Option<Handle> {
+    pub(super) fn open_port_nofollow(&self, name: &PortName) -> Option<PathFd> {
         let entry = self.node_dir.open_beneath(name.path()).ok()?;
         let kind = entry.metadata().file_type();
         (kind.is_socket() || kind.is_fifo()).then_some(entry)
@@ -87,7 +87,7 @@ impl PortTree {
         }
         for child in list_names(&file, Some(&name), watcher) {
             walk.file_count += 1;
-            walk.is_truncated = walk.file_count > FILES_MAX;
+            walk.is_truncated = walk.file_count > WALK_FILES_MAX;
             match child {
                 _ if walk.is_truncated => return,
                 Some(child) => self.walk_into(child, watcher, walk),
@@ -104,14 +104,14 @@ pub(super) fn may_be_port(file: &Metadata) -> bool {
 
 /// Lists a directory. Yields `None` for each file whose path is not a valid port name.
 fn list_names<'a>(
-    directory: &Handle,
+    directory: &PathFd,
     parent: Option<&'a PortName>,
     watcher: Option<&OwnedFd>,
 ) -> impl Iterator<Item = Option<PortName>> + use<'a> {
     if let Some(watcher) = watcher {
         let changes = WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE | WatchFlags::ATTRIB;
         // Without the watch, the next periodic scan finds the change.
-        let _ = inotify::add_watch(watcher, directory.path(), changes);
+        let _ = inotify::add_watch(watcher, directory.proc_fd_path(), changes);
     }
     directory.entries().into_iter().flatten().flatten().map(move |entry| {
         let path = parent.map_or(Path::new(""), PortName::path).join(entry.file_name());
@@ -120,4 +120,4 @@ fn list_names<'a>(
 }
 
 /// Maximum number of files of any kind that are read below one user or service directory.
-pub(super) const FILES_MAX: usize = 2048;
+pub(super) const WALK_FILES_MAX: usize = 2048;

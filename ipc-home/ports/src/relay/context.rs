@@ -12,7 +12,7 @@ use machine::accounts::user_name;
 use machine::shares::{Claim, ShareExceeded, Shares};
 
 use super::Relay;
-use super::slots::{ConnectionSlot, ConnectionSlots, SlotPool};
+use super::slots::{ConnectionPermit, ConnectionQuotas, QuotaKind};
 use crate::control::Client;
 use crate::users::{PeerProcess, User};
 use crate::worker::Worker;
@@ -29,10 +29,10 @@ pub(super) struct ConnContext {
     /// to any service of this node.
     passed_fd_user: User,
     /// Counts this connection against the quota of the client's user.
-    slot: ConnectionSlot,
+    permit: ConnectionPermit,
     /// Inode of the socket that is connected to the server. It is the key under which `homing port who` finds the
     /// remote client.
-    inode: Option<u64>,
+    socket_inode: Option<u64>,
     /// Bytes transferred in both directions.
     bytes: Rc<Cell<u64>>,
 }
@@ -48,9 +48,9 @@ pub(super) struct PortTraffic {
 
 /// The quotas, workers and counters that all connections share.
 pub(super) struct SharedResources {
-    pub(super) slots: ConnectionSlots,
+    pub(super) quotas: ConnectionQuotas,
     workers: RefCell<HashMap<User, CachedWorker>>,
-    worker_shares: Shares,
+    worker_quota: Shares,
     traffic: RefCell<HashMap<String, Rc<PortTraffic>>>,
     /// Remote clients, by the inode of the socket that represents each at its server.
     clients: RefCell<HashMap<u64, ClientEntry>>,
@@ -64,20 +64,20 @@ type ClientEntry = (PeerProcess, Rc<Cell<u64>>);
 
 impl Relay {
     /// Counts one more connection against the user's quota. If the quota is used up, logs an event and waits.
-    pub(super) async fn await_slot(&self, uid: u32, pool: SlotPool) -> ConnectionSlot {
-        match self.shared.slots.try_acquire(uid, pool) {
+    pub(super) async fn await_permit(&self, uid: u32, pool: QuotaKind) -> ConnectionPermit {
+        match self.shared.quotas.try_acquire(uid, pool) {
             Ok(slot) => return slot,
             Err(full) => self.log_event(format!("new connections to ports are delayed: {full}")),
         }
-        self.shared.slots.acquire(uid, pool).await
+        self.shared.quotas.acquire(uid, pool).await
     }
 
     /// Creates the context for a client on `node` that connects to the local `port`. Fails unless that node is trusted to
     /// act for the client's user.
-    pub(super) fn incoming_context(
+    pub(super) fn incoming_conn_context(
         self: &Rc<Relay>,
         port: &str,
-        slot: ConnectionSlot,
+        slot: ConnectionPermit,
         node: &str,
         client: &User,
     ) -> io::Result<ConnContext> {
@@ -90,50 +90,59 @@ impl Relay {
             )));
         }
         let user = client.with_local_groups();
-        self.new_context(port, slot, &user.clone(), user)
+        self.new_conn_context(port, slot, &user.clone(), user)
     }
 
     /// Creates the context for a local client of the remote `port` (`HOME/NAME`), which belongs to `owner`.
-    pub(super) fn outgoing_context(
+    pub(super) fn outgoing_conn_context(
         self: &Rc<Relay>,
         port: &str,
-        slot: ConnectionSlot,
+        slot: ConnectionPermit,
         owner: &User,
     ) -> io::Result<ConnContext> {
         let home = port.split('/').next().unwrap_or_default();
         let passed_fd_user = if self.trusts(home, owner.uid) { owner.clone() } else { User::NOBODY };
-        self.new_context(port, slot, owner, passed_fd_user)
+        self.new_conn_context(port, slot, owner, passed_fd_user)
     }
 
     fn trusts(&self, node: &str, uid: u32) -> bool {
         self.trust_rules.borrow().iter().any(|trust| trust.allows(node, uid))
     }
 
-    fn new_context(
+    fn new_conn_context(
         self: &Rc<Relay>,
         port: &str,
-        slot: ConnectionSlot,
+        slot: ConnectionPermit,
         worker_user: &User,
         passed_fd_user: User,
     ) -> io::Result<ConnContext> {
         let (worker, traffic) = (self.shared.worker(worker_user)?, self.shared.traffic(port.to_owned()));
         let (relay, local_uid, bytes) = (Rc::clone(self), slot.uid, Rc::default());
-        Ok(ConnContext { relay, traffic, worker, local_uid, passed_fd_user, slot, inode: None, bytes })
+        Ok(ConnContext {
+            relay,
+            traffic,
+            worker,
+            local_uid,
+            passed_fd_user,
+            permit: slot,
+            socket_inode: None,
+            bytes,
+        })
     }
 }
 
 impl ConnContext {
     /// Returns the client's user ID.
     pub(super) fn client_uid(&self) -> u32 {
-        self.slot.uid
+        self.permit.uid
     }
 
     /// Creates the context for a descriptor that is passed over this connection. It counts as another connection in the
     /// same user's quota.
     pub(super) fn for_passed_fd(&self) -> io::Result<ConnContext> {
-        let slot = self.relay.shared.slots.try_acquire(self.slot.uid, self.slot.pool)?;
+        let slot = self.relay.shared.quotas.try_acquire(self.permit.uid, self.permit.quota)?;
         let user = &self.passed_fd_user;
-        let mut context = self.relay.new_context(&self.traffic.name, slot, user, user.clone())?;
+        let mut context = self.relay.new_conn_context(&self.traffic.name, slot, user, user.clone())?;
         context.local_uid = self.local_uid;
         Ok(context)
     }
@@ -149,15 +158,15 @@ impl ConnContext {
         let inode = rustix::fs::fstat(socket)?.st_ino;
         let client = PeerProcess { node: node.into(), user: self.passed_fd_user.clone(), ..peer };
         self.relay.shared.clients.borrow_mut().insert(inode, (client, Rc::clone(&self.bytes)));
-        self.inode = Some(inode);
+        self.socket_inode = Some(inode);
         Ok(())
     }
 
     /// Counts one message of `bytes` bytes in the traffic statistics of the connection and its port.
     pub(super) fn record_message(&self, bytes: usize) {
-        if bytes <= SPIN_MESSAGE_BYTES_MAX {
+        if bytes <= BUSY_POLL_MESSAGE_BYTES {
             // The receiver is dropped only when the relay exits.
-            let _ = self.relay.spin_trigger.send(());
+            let _ = self.relay.busy_poll_trigger.send(());
         }
         self.bytes.update(|before| before + bytes as u64);
         self.traffic.messages.update(|messages| messages + 1);
@@ -171,7 +180,7 @@ impl ConnContext {
 impl Drop for ConnContext {
     fn drop(&mut self) {
         let shared = &self.relay.shared;
-        self.inode.and_then(|inode| shared.clients.borrow_mut().remove(&inode));
+        self.socket_inode.and_then(|inode| shared.clients.borrow_mut().remove(&inode));
     }
 }
 
@@ -179,7 +188,7 @@ impl Default for SharedResources {
     fn default() -> SharedResources {
         let (slots, workers, traffic, clients) = Default::default();
         let worker_shares = Shares::new(WORKERS_MAX, WORKERS_PER_USER_MAX);
-        SharedResources { slots, workers, worker_shares, traffic, clients }
+        SharedResources { quotas: slots, workers, worker_quota: worker_shares, traffic, clients }
     }
 }
 
@@ -196,7 +205,7 @@ impl SharedResources {
         };
         let (claim, worker) = match workers.remove(user).filter(|(worker, ..)| !worker.has_exited()) {
             Some((worker, _, claim)) => (claim, worker),
-            None => (self.worker_shares.claim(user.uid, 1).map_err(too_many)?, Worker::start(user)?.into()),
+            None => (self.worker_quota.claim(user.uid, 1).map_err(too_many)?, Worker::start(user)?.into()),
         };
         workers.insert(user.clone(), (Rc::clone(&worker), Instant::now(), claim));
         Ok(worker)
@@ -228,12 +237,12 @@ impl SharedResources {
             traffic.messages_per_s.set(traffic.messages.take());
             Rc::strong_count(traffic) > 1 || traffic.messages_per_s.get() > 0
         });
-        !self.slots.is_unused()
+        !self.quotas.is_unused()
     }
 }
 
 /// Messages of up to this size make the relay busy-poll for the next one.
-const SPIN_MESSAGE_BYTES_MAX: usize = 4096;
+const BUSY_POLL_MESSAGE_BYTES: usize = 4096;
 const WORKERS_MAX: u64 = 512;
 
 /// Maximum number of port workers of one user, who needs one for each combination of groups.

@@ -49,7 +49,7 @@ async fn handle_request(relay: &Rc<Relay>, caller: UCred, stream: &ClientStream)
                 return Ok(());
             }
             relay.trust_rules.replace(trust);
-            let mut notices = relay.notice_receiver.lock().await;
+            let mut notices = relay.warning_receiver.lock().await;
             let contact =
                 RelayContact { udp_port: relay.endpoint.local_addr().port(), key: relay.endpoint.key_hash() };
             writer.send(&FromRelay::Contact(contact), &[]).await?;
@@ -84,7 +84,7 @@ async fn identify_client(relay: &Relay, caller: UCred, inode: u32) -> Option<Pee
         return Some(client);
     }
     let has_connection = move || {
-        let connection = FdTarget::Socket(sockets::unix_socket_by_inode(inode)?.peer?.into());
+        let connection = FdTarget::Socket(sockets::unix_socket_by_inode(inode)?.peer_inode?.into());
         sockets::fd_targets(caller.pid()?.unsigned_abs()).find(|(_, open)| *open == connection)
     };
     spawn_blocking(has_connection).await.ok()?.map(|_| client)
@@ -99,7 +99,7 @@ async fn list_ports(relay: &Rc<Relay>, uid: u32) -> Vec<PortRow> {
             move |port: Port| PortRow { home: member.name.clone(), usage: usage.remove(&port.name), port };
         port_list.ports.into_iter().map(row)
     };
-    let queries = homes.into_iter().filter(|(_, port_list)| port_list.needs_relays()).map(rows_of_home);
+    let queries = homes.into_iter().filter(|(_, port_list)| port_list.has_relayed_ports()).map(rows_of_home);
     join_all(queries).await.into_iter().flatten().collect()
 }
 

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use machine::accounts::user_name;
 use machine::sockets;
 use machine::sys::messages::{ReceivedMessage, peek_sender, receive};
-use machine::sys::untrusted::{Untrusted, congested_since, is_any_congested};
+use machine::sys::untrusted::{UntrustedFd, close_backlog_since, has_close_backlog};
 use rustix::io::Errno;
 use rustix::net::sockopt::set_socket_send_buffer_size_force;
 use rustix::net::{RecvFlags, SocketAddrUnix, recv};
@@ -27,7 +27,7 @@ use super::context::ConnContext;
 use super::mirror::Mirror;
 use super::relay_conn::{Incoming, RelayConnection};
 use super::send_queue::SendQueue;
-use super::slots::SlotPool;
+use super::slots::QuotaKind;
 use super::{export, import};
 use crate::local_fd::{CloseKind, classify_fds, with_message_buffer};
 use crate::names::SocketKind;
@@ -58,14 +58,14 @@ struct DatagramSessions(HashMap<DatagramSender, Weak<DatagramSession>>);
 pub(super) async fn serve(mirror: &Rc<Mirror>) {
     // Replies count against this one buffer until their clients read them. Without the privilege, the default size
     // stays.
-    let _ = set_socket_send_buffer_size_force(&mirror.socket, UNREAD_REPLY_BYTES);
+    let _ = set_socket_send_buffer_size_force(&mirror.socket, REPLY_BUFFER_BYTES);
     let mut sessions = DatagramSessions::default();
     loop {
-        let sent = match timeout(IDLE_TIMEOUT, next_datagram(&mirror.socket)).await {
+        let sent = match timeout(SESSION_IDLE_TIMEOUT, next_datagram(&mirror.socket)).await {
             Ok(Ok((bytes, received))) => sessions.send(mirror, bytes, received).await,
             Ok(Err(error)) => Err(error),
             Err(_) => {
-                sessions.close_matching(|_, used_at| used_at.elapsed() >= IDLE_TIMEOUT);
+                sessions.close_matching(|_, used_at| used_at.elapsed() >= SESSION_IDLE_TIMEOUT);
                 Ok(())
             }
         };
@@ -77,10 +77,10 @@ pub(super) async fn serve(mirror: &Rc<Mirror>) {
 
 /// Receives the next datagram. If too many descriptors from its sender are still blocked in `close`, the datagram is
 /// discarded without receiving its descriptors.
-async fn next_datagram(socket: &AsyncFd<Untrusted>) -> io::Result<(Bytes, ReceivedMessage)> {
-    let read = |socket: &Untrusted| {
-        if is_any_congested()
-            && let Some(uid) = peek_sender(socket.as_fd())?.filter(|uid| congested_since(*uid).is_some())
+async fn next_datagram(socket: &AsyncFd<UntrustedFd>) -> io::Result<(Bytes, ReceivedMessage)> {
+    let read = |socket: &UntrustedFd| {
+        if has_close_backlog()
+            && let Some(uid) = peek_sender(socket.as_fd())?.filter(|uid| close_backlog_since(*uid).is_some())
         {
             return Ok(Err(uid));
         }
@@ -96,7 +96,7 @@ async fn next_datagram(socket: &AsyncFd<Untrusted>) -> io::Result<(Bytes, Receiv
         };
         if let Err(error) = blocking::wait_for_pending_closes(uid).await {
             // Dropping the last reference to a file can block too.
-            let socket = Untrusted::new(socket.get_ref().try_clone()?).charge(uid);
+            let socket = UntrustedFd::new(socket.get_ref().try_clone()?).charge_to_user(uid);
             blocking::run_for_user(uid, move || Ok(recv(&socket, &mut [0], RecvFlags::DONTWAIT)?)).await?;
             return Err(error);
         }
@@ -131,7 +131,7 @@ impl DatagramSessions {
     ) -> io::Result<Rc<DatagramSession>> {
         self.evict_sessions(mirror, sender.user.uid).await;
         let client = PeerProcess::new(&mirror.relay.settings.node_name, pid, sender.user.clone());
-        let slot = mirror.relay.shared.slots.try_acquire(sender.user.uid, SlotPool::Outgoing)?;
+        let slot = mirror.relay.shared.quotas.try_acquire(sender.user.uid, QuotaKind::Outgoing)?;
         let (relay_conn, context) =
             mirror.connect_to_home(slot, client, SocketKind::Datagram, !sender.address.is_empty()).await?;
         // Like a passed descriptor, a reply address may lead to any service on this node.
@@ -154,14 +154,14 @@ impl DatagramSessions {
         let is_own = |sender: &DatagramSender| sender.user.uid == uid;
         self.close_matching(|_, _| false);
         let count = self.last_use_times(uid).count();
-        if count >= CLEANUP_THRESHOLD && count.is_multiple_of(CLEANUP_EVERY_SESSIONS) {
+        if count >= CLEANUP_MIN_SESSIONS && count.is_multiple_of(CLEANUP_EVERY_SESSIONS) {
             let bound = spawn_blocking(sockets::bound_addresses).await.unwrap_or_default();
             let is_gone =
                 |sender: &DatagramSender| !sender.address.is_empty() && !bound.contains(&sender.address);
             // A sender in another network namespace is not listed, so the most recent ones are kept in any case.
             let mut uses: Vec<Instant> = self.last_use_times(uid).collect();
             uses.sort_unstable();
-            let recent = uses.into_iter().nth_back(CLEANUP_THRESHOLD - CLEANUP_EVERY_SESSIONS - 1);
+            let recent = uses.into_iter().nth_back(CLEANUP_MIN_SESSIONS - CLEANUP_EVERY_SESSIONS - 1);
             self.close_matching(|sender, used_at| {
                 is_own(sender) && is_gone(sender) && Some(used_at) < recent
             });
@@ -244,13 +244,13 @@ async fn resolve_reply_address(
 const SESSIONS_MAX: usize = 1024;
 
 /// Once a user has this many datagram sessions at a port, those whose sender sockets are closed get removed.
-const CLEANUP_THRESHOLD: usize = 256;
+const CLEANUP_MIN_SESSIONS: usize = 256;
 
 /// Number of new sessions between cleanups, which are expensive because they list all sockets of the node.
 const CLEANUP_EVERY_SESSIONS: usize = 64;
 
 /// Send buffer size for unread replies. The default buffer holds fewer than 300 short replies.
-const UNREAD_REPLY_BYTES: usize = 4 << 20;
+const REPLY_BUFFER_BYTES: usize = 4 << 20;
 
-const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 const SEND_RETRY_DELAY: Duration = Duration::from_millis(2);

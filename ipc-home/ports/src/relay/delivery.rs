@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use transport::NodeId;
 
-use super::protocol::{Frame, RerouteToken, Route};
+use super::protocol::{Frame, RerouteMessage, RerouteToken};
 use crate::local_fd::CloseKind;
 
 #[derive(Debug, Default)]
@@ -16,24 +16,24 @@ pub(super) struct DeliveryState {
     /// Number of messages received from the other relay but not yet written to the program.
     undelivered: u64,
     /// Token of this side's unanswered offer to reroute the connection.
-    offered_token: Option<RerouteToken>,
+    offered_reroute: Option<RerouteToken>,
     /// Tokens of the reroute offers that this side has accepted, and whose senders still use the old stream.
-    accepted_tokens: VecDeque<RerouteToken>,
+    accepted_reroutes: VecDeque<RerouteToken>,
 }
 
-/// What a relay must do after it has received a [`Route`] message.
+/// What a relay must do after it has received a [`RerouteMessage`] message.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum RouteAction {
+pub(super) enum RerouteAction {
     /// The other relay has accepted this side's reroute offer: send this message, then switch both directions to the
     /// new stream.
-    OfferAccepted(Route),
+    OfferAccepted(RerouteMessage),
     /// The other relay has stopped sending on the old stream: continue reading on the new stream of the oldest reroute
     /// offer that this side has accepted.
-    SwitchReceiver,
+    ReadNewStream,
     /// The message repeats a reroute offer that was already accepted: ignore it.
     Ignore,
     /// The message does not complete a reroute: return it to the caller that reads the connection.
-    PassThrough,
+    ReturnToCaller,
 }
 
 impl DeliveryState {
@@ -50,7 +50,7 @@ impl DeliveryState {
         self.undelivered -= 1;
     }
 
-    pub(super) fn is_first_undelivered(&self) -> bool {
+    pub(super) fn has_one_undelivered(&self) -> bool {
         self.undelivered == 1
     }
 
@@ -69,33 +69,43 @@ impl DeliveryState {
 
     /// Returns an offer to reroute the connection straight to `node`, which is this node. An unanswered offer is
     /// repeated with the same token, because the other relay may just be slow.
-    pub(super) fn offer_reroute(&mut self, node: NodeId, new_token: impl FnOnce() -> RerouteToken) -> Route {
-        Route::Offer { node, token: *self.offered_token.get_or_insert_with(new_token), sent: self.sent }
+    pub(super) fn offer_reroute(
+        &mut self,
+        node: NodeId,
+        new_token: impl FnOnce() -> RerouteToken,
+    ) -> RerouteMessage {
+        RerouteMessage::Offer {
+            node,
+            token: *self.offered_reroute.get_or_insert_with(new_token),
+            sent: self.sent,
+        }
     }
 
     /// Accepts the reroute offer that was just received. Returns the last message for the old stream.
-    pub(super) fn accept_reroute(&mut self, token: RerouteToken, sent: u64) -> Route {
+    pub(super) fn accept_reroute(&mut self, token: RerouteToken, sent: u64) -> RerouteMessage {
         self.received = sent;
-        self.accepted_tokens.push_back(token);
-        Route::Switched { token, sent: self.sent }
+        self.accepted_reroutes.push_back(token);
+        RerouteMessage::Switched { token, sent: self.sent }
     }
 
-    pub(super) fn is_reply_to_own_offer(&self, route: Route) -> bool {
-        matches!(route, Route::Switched { token, .. } if self.offered_token == Some(token))
+    pub(super) fn is_reply_to_own_offer(&self, route: RerouteMessage) -> bool {
+        matches!(route, RerouteMessage::Switched { token, .. } if self.offered_reroute == Some(token))
     }
 
-    pub(super) fn on_route(&mut self, route: Route) -> RouteAction {
+    pub(super) fn on_reroute_message(&mut self, route: RerouteMessage) -> RerouteAction {
         match route {
-            Route::Switched { token, sent } if self.is_reply_to_own_offer(route) => {
-                (self.offered_token, self.received) = (None, sent);
-                RouteAction::OfferAccepted(Route::Switched { token, sent: self.sent })
+            RerouteMessage::Switched { token, sent } if self.is_reply_to_own_offer(route) => {
+                (self.offered_reroute, self.received) = (None, sent);
+                RerouteAction::OfferAccepted(RerouteMessage::Switched { token, sent: self.sent })
             }
-            Route::Switched { token, .. } if self.accepted_tokens.front() == Some(&token) => {
-                self.accepted_tokens.pop_front();
-                RouteAction::SwitchReceiver
+            RerouteMessage::Switched { token, .. } if self.accepted_reroutes.front() == Some(&token) => {
+                self.accepted_reroutes.pop_front();
+                RerouteAction::ReadNewStream
             }
-            Route::Offer { token, .. } if self.accepted_tokens.contains(&token) => RouteAction::Ignore,
-            _ => RouteAction::PassThrough,
+            RerouteMessage::Offer { token, .. } if self.accepted_reroutes.contains(&token) => {
+                RerouteAction::Ignore
+            }
+            _ => RerouteAction::ReturnToCaller,
         }
     }
 }
@@ -137,16 +147,16 @@ mod tests {
         transfer_one(&mut former_peer, &mut leader);
         let offer = leader.offer_reroute(NodeId([1; 32]), || [1; 16]);
         let repeated_offer = leader.offer_reroute(NodeId([1; 32]), || [2; 16]);
-        assert_eq!(former_peer.on_route(offer), RouteAction::PassThrough);
-        let Route::Offer { token, sent, .. } = offer else { panic!("{offer:?}") };
+        assert_eq!(former_peer.on_reroute_message(offer), RerouteAction::ReturnToCaller);
+        let RerouteMessage::Offer { token, sent, .. } = offer else { panic!("{offer:?}") };
         let moved = follower.accept_reroute(token, sent);
-        assert_eq!(follower.on_route(repeated_offer), RouteAction::Ignore);
+        assert_eq!(follower.on_reroute_message(repeated_offer), RerouteAction::Ignore);
         transfer_one(&mut leader, &mut follower);
         assert_eq!(close_kind(&follower, &leader), CloseKind::Clean);
-        let RouteAction::OfferAccepted(reply) = leader.on_route(moved) else {
+        let RerouteAction::OfferAccepted(reply) = leader.on_reroute_message(moved) else {
             panic!("the offer was not accepted")
         };
-        assert_eq!(follower.on_route(reply), RouteAction::SwitchReceiver);
+        assert_eq!(follower.on_reroute_message(reply), RerouteAction::ReadNewStream);
         transfer_one(&mut follower, &mut leader);
         assert_eq!(close_kind(&leader, &follower), CloseKind::Clean);
     }

@@ -15,7 +15,7 @@ use ipc_home::channels::partner;
 use ipc_home::channels::protocol::{Descriptor, PartnerMessage};
 use machine::procfs;
 use machine::sockets::{self, FdTarget};
-use machine::sys::untrusted::congested_since;
+use machine::sys::untrusted::close_backlog_since;
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{spawn_blocking, spawn_local};
@@ -35,12 +35,12 @@ pub(super) struct DirectChannelState {
     /// relay its last message about the channel.
     is_active: watch::Sender<bool>,
     /// True from the start of a direct channel until the other relay has sent its last message about it.
-    is_peer_active: Cell<bool>,
+    is_active_at_peer: Cell<bool>,
     to_warden: RefCell<Option<mpsc::Sender<PartnerMessage>>>,
     /// Whether the local warden has reported that its program has stopped using the socket.
-    has_sent_held: Cell<bool>,
+    is_local_end_held: Cell<bool>,
     /// Whether the remote warden has reported that its program has stopped using the socket.
-    has_received_held: Cell<bool>,
+    is_remote_end_held: Cell<bool>,
 }
 
 /// The connection to the local home warden.
@@ -84,7 +84,7 @@ pub(super) fn listen(relay: &Rc<Relay>) -> io::Result<()> {
                 |kind| relay.forwarders.borrow().get(&(inode, IpcKind::Socket(kind)))?.upgrade();
             let forwarder = [SocketKind::Stream, SocketKind::Seqpacket].into_iter().find_map(find_forwarder);
             let Some(forwarder) = forwarder else { return };
-            if forwarder.direct_channel.is_idle() && forwarder.is_exclusive() {
+            if forwarder.direct_channel.is_idle() && forwarder.is_sole_socket_user() {
                 forwarder.send_queue.send_control(Frame::DirectChannel(Some(offer)));
                 forwarder.start_direct_channel(Some(warden));
             }
@@ -94,13 +94,13 @@ pub(super) fn listen(relay: &Rc<Relay>) -> io::Result<()> {
 
 impl DirectChannelState {
     fn is_idle(&self) -> bool {
-        !*self.is_active.borrow() && !self.is_peer_active.get()
+        !*self.is_active.borrow() && !self.is_active_at_peer.get()
     }
 
     /// If the local warden has taken the socket for a direct channel, waits until that channel has ended, so that the
     /// program's later data and EOF follow the channel's messages.
     pub(super) async fn wait_until_may_send(&self) {
-        if self.has_sent_held.get() {
+        if self.is_local_end_held.get() {
             self.wait_until_inactive().await;
         }
     }
@@ -114,7 +114,7 @@ impl DirectChannelState {
 impl Forwarder {
     /// Diverts an item about a direct channel to the local home warden, and returns `None`. Any other item from the
     /// other relay is returned, as soon as it may be written to the program's socket.
-    pub(super) async fn filter_channel_message(self: &Rc<Forwarder>, received: Incoming) -> Option<Incoming> {
+    pub(super) async fn divert_channel_message(self: &Rc<Forwarder>, received: Incoming) -> Option<Incoming> {
         let direct_channel = &self.direct_channel;
         match received {
             Incoming::Control(Frame::DirectChannel(Some(message))) => {
@@ -122,18 +122,18 @@ impl Forwarder {
                     self.start_direct_channel(None);
                 }
                 let to_warden = direct_channel.to_warden.borrow().clone()?;
-                direct_channel.has_received_held.update(|has| has || message == PartnerMessage::Held);
+                direct_channel.is_remote_end_held.update(|has| has || message == PartnerMessage::Held);
                 // A warden never sends more messages than the queue holds.
                 let _ = to_warden.try_send(message);
                 None
             }
             Incoming::Control(Frame::DirectChannel(None)) => {
-                direct_channel.is_peer_active.set(false);
+                direct_channel.is_active_at_peer.set(false);
                 direct_channel.to_warden.take();
                 None
             }
             Incoming::Control(Frame::Route(_)) => Some(received),
-            _ if direct_channel.has_received_held.get() || matches!(received, Incoming::Closed(_)) => {
+            _ if direct_channel.is_remote_end_held.get() || matches!(received, Incoming::Closed(_)) => {
                 direct_channel.to_warden.take();
                 direct_channel.wait_until_inactive().await;
                 Some(received)
@@ -143,7 +143,7 @@ impl Forwarder {
     }
 
     /// Returns whether this forwarder is the only user of its socket and its relay connection.
-    fn is_exclusive(&self) -> bool {
+    fn is_sole_socket_user(&self) -> bool {
         !self.is_spliced.get() && Rc::strong_count(&self.local_fd) == 1
     }
 
@@ -151,7 +151,7 @@ impl Forwarder {
         let (forwarder, (to_warden, from_peer)) = (Rc::clone(self), mpsc::channel(WARDEN_QUEUE_CAPACITY));
         self.direct_channel.to_warden.replace(Some(to_warden));
         self.direct_channel.is_active.send_replace(true);
-        self.direct_channel.is_peer_active.set(true);
+        self.direct_channel.is_active_at_peer.set(true);
         spawn_local(async move {
             let warden = if warden.is_some() { warden } else { forwarder.connect_to_warden().await };
             if let Some(warden) = warden {
@@ -160,19 +160,19 @@ impl Forwarder {
             let direct_channel = &forwarder.direct_channel;
             forwarder.send_queue.send_control(Frame::DirectChannel(None));
             direct_channel.to_warden.take();
-            direct_channel.has_sent_held.set(false);
-            direct_channel.has_received_held.set(false);
+            direct_channel.is_local_end_held.set(false);
+            direct_channel.is_remote_end_held.set(false);
             direct_channel.is_active.send_replace(false);
         });
     }
 
     /// Connects to the home warden of this forwarder's program, if that program is away.
     async fn connect_to_warden(&self) -> Option<WardenConnection> {
-        let inode = self.local_fd.peer_inode().filter(|_| self.is_exclusive())?;
-        let _guard = self.context.relay.scan_lock.lock().await;
+        let inode = self.local_fd.peer_inode().filter(|_| self.is_sole_socket_user())?;
+        let _guard = self.context.relay.prober.lock().await;
         let find = move || {
             procfs::processes().into_iter().find_map(|process| {
-                let warden = partner::tracer(process.pid)?;
+                let warden = partner::tracer_pid(process.pid)?;
                 let (fd, _) =
                     sockets::fd_targets(process.pid).find(|(_, open)| *open == FdTarget::Socket(inode))?;
                 Some((warden, Descriptor { pid: process.pid, fd }))
@@ -189,7 +189,11 @@ impl Forwarder {
         mut warden: WardenConnection,
         mut from_peer: mpsc::Receiver<PartnerMessage>,
     ) {
-        let DirectChannelState { has_sent_held, has_received_held, .. } = &self.direct_channel;
+        let DirectChannelState {
+            is_local_end_held: has_sent_held,
+            is_remote_end_held: has_received_held,
+            ..
+        } = &self.direct_channel;
         loop {
             let should_continue = tokio::select! {
                 message = warden.incoming.recv() => match message.flatten() {
@@ -206,7 +210,7 @@ impl Forwarder {
                 },
                 message = from_peer.recv() => message.map(|message| warden.send(message)).is_some(),
                 // Give up if delivery is blocked: the relay connection may hold more data than the socket accepts.
-                () = sleep(DELIVERY_TIMEOUT), if has_sent_held.get() && !has_received_held.get() => self.splice_target.try_lock().is_ok(),
+                () = sleep(BLOCKED_WRITE_TIMEOUT), if has_sent_held.get() && !has_received_held.get() => self.onward_queue.try_lock().is_ok(),
             };
             if !should_continue {
                 break;
@@ -220,7 +224,7 @@ impl Forwarder {
     fn flush_program_data(&self) -> bool {
         let send = || {
             while let Some(read) = self.local_fd.try_read()? {
-                if !self.send_read(read, &self.send_queue, self.role.is_passed)?
+                if !self.enqueue_read_outcome(read, &self.send_queue, self.role.is_passed_fd)?
                     || self.send_queue.is_over_limit()
                 {
                     return Ok(false);
@@ -228,8 +232,8 @@ impl Forwarder {
             }
             Ok(true)
         };
-        self.is_exclusive()
-            && congested_since(self.context.local_uid).is_none()
+        self.is_sole_socket_user()
+            && close_backlog_since(self.context.local_uid).is_none()
             && send().unwrap_or_else(|error| {
                 self.context.report_reset(&error);
                 self.send_queue.close(CloseKind::Reset);
@@ -242,4 +246,4 @@ impl Forwarder {
 const WARDEN_QUEUE_CAPACITY: usize = 8;
 
 /// How long a blocked write to the program may delay a direct channel before its setup is abandoned.
-const DELIVERY_TIMEOUT: Duration = Duration::from_millis(5);
+const BLOCKED_WRITE_TIMEOUT: Duration = Duration::from_millis(5);

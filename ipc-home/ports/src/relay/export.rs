@@ -8,7 +8,7 @@ use std::rc::{Rc, Weak};
 use bytes::Bytes;
 use machine::sockets;
 use machine::sys::readiness;
-use machine::sys::untrusted::Untrusted;
+use machine::sys::untrusted::UntrustedFd;
 use rustix::event::PollFlags;
 use rustix::net::{SocketFlags, accept_with};
 
@@ -28,11 +28,11 @@ use crate::{blocking, unix};
 /// Prepares the descriptors of one message for sending to another node. `counts_hops` is true if a relay may have
 /// written the message, so that the descriptors' hop counts must be incremented.
 pub(super) fn export_fds(
-    fds: Vec<(FdType, Untrusted)>,
+    fds: Vec<(FdType, UntrustedFd)>,
     parent: &ConnContext,
     counts_hops: bool,
 ) -> io::Result<Vec<OutgoingFd>> {
-    let export_one = |(fd_type, descriptor): (FdType, Untrusted)| -> io::Result<OutgoingFd> {
+    let export_one = |(fd_type, descriptor): (FdType, UntrustedFd)| -> io::Result<OutgoingFd> {
         let context = parent.for_passed_fd()?;
         let start: Box<dyn FnOnce(RelayConnection)> = match fd_type {
             FdType::SocketOrPipe(ipc_kind) => {
@@ -49,7 +49,7 @@ pub(super) fn export_fds(
 }
 
 fn export_local_fd(
-    descriptor: Untrusted,
+    descriptor: UntrustedFd,
     ipc_kind: IpcKind,
     context: ConnContext,
     counts_hops: bool,
@@ -67,8 +67,8 @@ fn export_local_fd(
         .map_or_else(|| LocalFd::wrap(descriptor, ipc_kind, context.local_uid, true).map(Rc::new), Ok)?;
     context.relay.passed_fds.borrow_mut().insert(id, Rc::downgrade(&passed_fd));
     let own_forwarder = opposite.and_then(|id| context.relay.forwarders.borrow().get(&id)?.upgrade());
-    let own_forwarder = own_forwarder.filter(|forwarder| is_first && !forwarder.role.is_passed);
-    let ForwarderRole { offers_reroute, hops, .. } =
+    let own_forwarder = own_forwarder.filter(|forwarder| is_first && !forwarder.role.is_passed_fd);
+    let ForwarderRole { offers_reroute, fd_hops: hops, .. } =
         own_forwarder.as_ref().map_or(ForwarderRole::SERVER, |forwarder| forwarder.role);
     let hops = if counts_hops { increment_hops(hops)? } else { 0 };
     let description = PassedFd { fd_type: FdType::SocketOrPipe(ipc_kind), offers_reroute, hops };
@@ -78,7 +78,9 @@ fn export_local_fd(
         Some(forwarder) => {
             drop(spawn_local(splice::splice_connections(forwarder, passed_fd, relay_conn, context)))
         }
-        None => Forwarder::start(passed_fd, relay_conn, context, ForwarderRole::passed(!offers_reroute)),
+        None => {
+            Forwarder::start(passed_fd, relay_conn, context, ForwarderRole::for_passed_fd(!offers_reroute))
+        }
     };
     Ok((description, uid, Box::new(start)))
 }
@@ -87,11 +89,11 @@ fn export_local_fd(
 /// through each other would circulate forever.
 pub(super) fn increment_hops(hops: u8) -> io::Result<u8> {
     let why =
-        || format!("a descriptor was forwarded between nodes {HOPS_MAX} times without reaching a program");
-    (hops < HOPS_MAX).then(|| hops + 1).ok_or_else(|| io::Error::other(why()))
+        || format!("a descriptor was forwarded between nodes {FD_HOPS_MAX} times without reaching a program");
+    (hops < FD_HOPS_MAX).then(|| hops + 1).ok_or_else(|| io::Error::other(why()))
 }
 
-async fn export_memfd(memfd: Untrusted, mut relay_conn: RelayConnection, context: ConnContext) {
+async fn export_memfd(memfd: UntrustedFd, mut relay_conn: RelayConnection, context: ConnContext) {
     if let Err(error) = send_memfd_content(&memfd, &relay_conn).await {
         return context.report_reset(&error);
     }
@@ -103,7 +105,7 @@ async fn export_memfd(memfd: Untrusted, mut relay_conn: RelayConnection, context
 async fn send_memfd_content(memfd: &OwnedFd, relay_conn: &RelayConnection) -> io::Result<()> {
     let mut offset = 0;
     while relay_conn.send_queue.wait_for_space().await {
-        let mut chunk = vec![0; CHUNK_BYTES];
+        let mut chunk = vec![0; MEMFD_CHUNK_BYTES];
         let count @ 1.. = rustix::io::pread(memfd, &mut chunk[..], offset)? else { break };
         chunk.truncate(count);
         relay_conn.send_queue.send(chunk.into(), Vec::new());
@@ -115,7 +117,7 @@ async fn send_memfd_content(memfd: &OwnedFd, relay_conn: &RelayConnection) -> io
 
 /// Accepts connections on behalf of the remote holder of the listener, until that process closes it.
 async fn export_listener(
-    listener: Untrusted,
+    listener: UntrustedFd,
     kind: SocketKind,
     mut relay_conn: RelayConnection,
     context: ConnContext,
@@ -130,7 +132,7 @@ async fn export_listener(
 }
 
 async fn accept_loop(
-    listener: Untrusted,
+    listener: UntrustedFd,
     kind: SocketKind,
     send_queue: &SendQueue,
     parent: &ConnContext,
@@ -141,8 +143,8 @@ async fn accept_loop(
             listener.readable().await?.clear_ready();
         }
         // Accept on a blocking thread: a program that has kept a copy controls whether the listener blocks.
-        let copy = Untrusted::new(listener.get_ref().try_clone()?);
-        let accept = move || Ok(Untrusted::new(accept_with(copy, SocketFlags::CLOEXEC)?));
+        let copy = UntrustedFd::new(listener.get_ref().try_clone()?);
+        let accept = move || Ok(UntrustedFd::new(accept_with(copy, SocketFlags::CLOEXEC)?));
         let connection = match blocking::run_for_user(parent.local_uid, accept).await {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
             accepted => accepted?,
@@ -160,5 +162,5 @@ async fn accept_loop(
     Ok(())
 }
 
-const HOPS_MAX: u8 = 64;
-const CHUNK_BYTES: usize = 256 << 10;
+const FD_HOPS_MAX: u8 = 64;
+const MEMFD_CHUNK_BYTES: usize = 256 << 10;

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use machine::sys::readiness;
-use machine::sys::untrusted::Untrusted;
-use machine::user_files::{Credentials, Handle};
+use machine::sys::untrusted::UntrustedFd;
+use machine::user_files::{Credentials, PathFd};
 use rustix::fs::{CWD, Mode, OFlags, fstat, mkfifoat};
 use rustix::io::Errno;
 use tokio::sync::oneshot;
@@ -25,7 +25,7 @@ use transport::NodeId;
 use super::link::{RecvHalf, Stream};
 use super::mirror::MirrorHandle;
 use super::protocol::{Frame, StreamHeader};
-use super::slots::SlotPool;
+use super::slots::QuotaKind;
 use super::{Relay, home};
 use crate::local_fd::{IpcKind, LocalFd, ReadOutcome, open_pipe};
 use crate::names::{Port, PortName};
@@ -72,7 +72,7 @@ struct FifoMirror {
 
 impl FifoMirror {
     fn create_fifo(&self) -> io::Result<Fifo> {
-        let (root, allowed) = (&self.relay.settings.root, remote_access_bit(&self.port.name));
+        let (root, allowed) = (&self.relay.settings.root, remote_permission_bit(&self.port.name));
         let temp_path = root.join(".fifo");
         // The temporary file exists only after an earlier failure.
         let _ = fs::remove_file(&temp_path);
@@ -146,8 +146,8 @@ pub(super) async fn serve_at_home(relay: &Rc<Relay>, name: &PortName, uid: Optio
         let is_requested = |port: &Port| port.is_fifo() && uid.is_none_or(|uid| uid == port.uid);
         let listed = home::await_published_port(relay, name, is_requested).await?;
         let owner = User::new(listed.uid, listed.gid);
-        let slot = relay.await_slot(owner.uid, SlotPool::Incoming).await;
-        let _context = relay.incoming_context(&port, slot, &stream.1.link.node.name, &owner)?;
+        let slot = relay.await_permit(owner.uid, QuotaKind::Incoming).await;
+        let _context = relay.incoming_conn_context(&port, slot, &stream.1.link.node.name, &owner)?;
         let file = find_local_fifo(relay, name, &owner.with_local_groups().into())?;
         if !is_read_remotely(name) {
             return copy_stream_to_fifo(&file, &mut stream).await;
@@ -170,13 +170,13 @@ pub(super) async fn serve_at_home(relay: &Rc<Relay>, name: &PortName, uid: Optio
 
 /// Finds a local FIFO without following symlinks, and checks that `owner` owns it and may open it.
 fn find_local_fifo(relay: &Relay, name: &PortName, owner: &Credentials) -> io::Result<Fifo> {
-    let node_dir = Handle::open_trusted(&relay.settings.node_dir())?;
+    let node_dir = PathFd::open_trusted(&relay.settings.node_dir())?;
     let file = owner.run_as(|| node_dir.open_beneath(name.path()))?;
     let metadata = file.metadata();
     if !metadata.file_type().is_fifo() || metadata.uid() != owner.uid {
         return Err(io::Error::other("the FIFO was replaced by another file"));
     }
-    if metadata.mode() & remote_access_bit(name) == 0 {
+    if metadata.mode() & remote_permission_bit(name) == 0 {
         return Err(Errno::ACCESS.into());
     }
     Ok(Fifo { file: Arc::new(file.into()), uid: owner.uid })
@@ -240,7 +240,7 @@ impl Fifo {
     }
 
     /// Waits until the FIFO has had a writer. Before that, a read would return EOF.
-    async fn await_writer(&self, reader: Untrusted) -> io::Result<LocalFd> {
+    async fn await_writer(&self, reader: UntrustedFd) -> io::Result<LocalFd> {
         let reader = readiness::register_untrusted(reader, false)?;
         drop(reader.readable().await?);
         LocalFd::new(reader.into_inner().into_inner(), IpcKind::PipeReader, self.uid)
@@ -261,15 +261,18 @@ impl Fifo {
         }
     }
 
-    async fn open(&self, access: OFlags) -> io::Result<Untrusted> {
+    async fn open(&self, access: OFlags) -> io::Result<UntrustedFd> {
         let (file, uid) = (Arc::clone(&self.file), self.uid);
-        blocking::run_for_user(uid, move || Ok(Untrusted::new(open_pipe(&file, access)?).charge(uid))).await
+        blocking::run_for_user(uid, move || {
+            Ok(UntrustedFd::new(open_pipe(&file, access)?).charge_to_user(uid))
+        })
+        .await
     }
 }
 
 /// Returns the permission bit for the one direction in which other nodes may use this FIFO: owner read if its name ends
 /// in `.out`, and otherwise owner write.
-fn remote_access_bit(name: &PortName) -> u32 {
+fn remote_permission_bit(name: &PortName) -> u32 {
     if is_read_remotely(name) { 0o400 } else { 0o200 }
 }
 

@@ -26,7 +26,7 @@ pub(super) struct Forwarder {
     pub(super) state: watch::Sender<ForwarderState>,
     /// If the program has passed its socket or pipe to another node, the relay connection to that node, to which
     /// incoming data now goes. Locked while a message is delivered.
-    pub(super) splice_target: Mutex<Option<SendQueue>>,
+    pub(super) onward_queue: Mutex<Option<SendQueue>>,
     /// Whether the program has passed its socket or pipe to another node, so that the relay forwards between two relay
     /// connections. A close by the program then no longer closes the relay connection.
     pub(super) is_spliced: Cell<bool>,
@@ -40,19 +40,19 @@ pub(super) struct ForwarderRole {
     /// sides does.
     pub(super) offers_reroute: bool,
     /// How many relays have forwarded the passed descriptor that this forwarder serves.
-    pub(super) hops: u8,
+    pub(super) fd_hops: u8,
     /// Whether a program passed the socket or pipe to the relay and may have kept a copy. Otherwise the relay created
     /// it.
-    pub(super) is_passed: bool,
+    pub(super) is_passed_fd: bool,
 }
 
 impl ForwarderRole {
     pub(super) const CLIENT: ForwarderRole =
-        ForwarderRole { offers_reroute: true, hops: 0, is_passed: false };
+        ForwarderRole { offers_reroute: true, fd_hops: 0, is_passed_fd: false };
     pub(super) const SERVER: ForwarderRole = ForwarderRole { offers_reroute: false, ..ForwarderRole::CLIENT };
 
-    pub(super) fn passed(offers_reroute: bool) -> ForwarderRole {
-        ForwarderRole { offers_reroute, hops: 0, is_passed: true }
+    pub(super) fn for_passed_fd(offers_reroute: bool) -> ForwarderRole {
+        ForwarderRole { offers_reroute, fd_hops: 0, is_passed_fd: true }
     }
 }
 
@@ -78,7 +78,7 @@ impl Forwarder {
             context,
             role,
             state: watch::Sender::new(ForwarderState::Open),
-            splice_target: Mutex::new(None),
+            onward_queue: Mutex::new(None),
             is_spliced: Cell::new(false),
             direct_channel: DirectChannelState::default(),
         });
@@ -101,7 +101,7 @@ impl Forwarder {
             if let Err(error) = result {
                 forwarder.context.report_reset(&error);
                 forwarder.send_queue.close(CloseKind::Reset);
-                if let Some(splice_target) = &*forwarder.splice_target.lock().await {
+                if let Some(splice_target) = &*forwarder.onward_queue.lock().await {
                     splice_target.close(CloseKind::Reset);
                 }
             }
@@ -113,7 +113,7 @@ impl Forwarder {
         while !reached_eof && self.send_queue.wait_for_space().await {
             let read = self.local_fd.read().await?;
             self.direct_channel.wait_until_may_send().await;
-            reached_eof = !self.send_read(read, &self.send_queue, self.role.is_passed)?;
+            reached_eof = !self.enqueue_read_outcome(read, &self.send_queue, self.role.is_passed_fd)?;
         }
         if !reached_eof {
             self.local_fd.shutdown(Shutdown::Read);
@@ -134,7 +134,12 @@ impl Forwarder {
 
     /// Queues on `to` what was read from the program; returns false at EOF. `counts_hops` is true if a relay may have
     /// written the message, so that the hop counts of its descriptors must be incremented.
-    pub(super) fn send_read(&self, read: ReadOutcome, to: &SendQueue, counts_hops: bool) -> io::Result<bool> {
+    pub(super) fn enqueue_read_outcome(
+        &self,
+        read: ReadOutcome,
+        to: &SendQueue,
+        counts_hops: bool,
+    ) -> io::Result<bool> {
         let ReadOutcome::Message(bytes, fds) = read else { return Ok(false) };
         self.context.record_message(bytes.len());
         to.send(bytes, export::export_fds(fds, &self.context, counts_hops)?);
@@ -143,8 +148,8 @@ impl Forwarder {
 
     async fn forward_inbound(self: &Rc<Forwarder>, mut relay_conn: RelayConnection) -> io::Result<()> {
         loop {
-            let Some(received) = self.filter_channel_message(relay_conn.recv().await).await else { continue };
-            let splice_target = self.splice_target.lock().await;
+            let Some(received) = self.divert_channel_message(relay_conn.recv().await).await else { continue };
+            let splice_target = self.onward_queue.lock().await;
             let allows_reroute = *self.state.borrow() == ForwarderState::Closed;
             let flow = match &*splice_target {
                 Some(to) => {
@@ -187,7 +192,7 @@ impl Forwarder {
                     self.context.record_message(bytes.len());
                 } else if self.local_fd.is_closed() {
                     return Ok(ControlFlow::Break(None));
-                } else if self.send_queue.delivery().is_first_undelivered() {
+                } else if self.send_queue.delivery().has_one_undelivered() {
                     self.send_queue.send_control(Frame::StopReading);
                 }
             }

@@ -4,7 +4,7 @@ use fuzzing::messages::{messages, valid_inputs};
 use fuzzing::{choice, target};
 use transport::NodeId;
 
-use super::protocol::{Frame, PassedFd, Route, StreamHeader};
+use super::protocol::{Frame, PassedFd, RerouteMessage, StreamHeader};
 use crate::control::ControlRequest;
 use crate::local_fd::FdType;
 use crate::names::{Port, PortList, PortName, SocketKind};
@@ -16,7 +16,7 @@ fn port_message_decoders_survive_fuzzing() {
         let (name, kind) = (PortName::try_from("ana/cache".to_owned()).unwrap(), SocketKind::Stream);
         let client = PeerProcess { node: "bravo".into(), pid: 7, program: "curl".into(), user: User::NOBODY };
         let passed_fd = PassedFd { fd_type: FdType::Accepted(client.clone()), offers_reroute: true, hops: 1 };
-        let offer = Route::Offer { node: NodeId([1; 32]), token: [2; 16], sent: 3 };
+        let offer = RerouteMessage::Offer { node: NodeId([1; 32]), token: [2; 16], sent: 3 };
         let port = Port {
             name: name.clone(),
             kind: Some(kind),
@@ -24,7 +24,7 @@ fn port_message_decoders_survive_fuzzing() {
             uid: 1000,
             gid: 1000,
             mode: 0o600,
-            is_busy: false,
+            has_backlog: false,
         };
         [
             valid_inputs(0, "opening", &[StreamHeader::Connect { name, kind, client, has_address: false }]),

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use machine::procfs;
 use machine::sockets::{self, FdTarget};
-use machine::sys::untrusted::Untrusted;
+use machine::sys::untrusted::UntrustedFd;
 use rustix::net::SocketAddrUnix;
 use tokio::task::spawn_blocking;
 
@@ -20,7 +20,7 @@ use super::forwarder::{Forwarder, ForwarderRole};
 use super::link::Stream;
 use super::protocol::StreamHeader;
 use super::relay_conn::RelayConnection;
-use super::slots::SlotPool;
+use super::slots::QuotaKind;
 use super::{Relay, fifos, poll_until_some};
 use crate::control::{Client, PortUsage};
 use crate::local_fd::{IpcKind, LocalFd};
@@ -36,10 +36,10 @@ pub(super) async fn handle_stream(relay: Rc<Relay>, header: StreamHeader, mut st
                 (RelayConnection::new(stream), format!("{}/{name}", relay.settings.node_name));
             let connected = async {
                 // Wait for a slot and do not refuse, because the client may already have sent its data and exited.
-                let slot = relay.await_slot(client.user.uid, SlotPool::Incoming).await;
+                let slot = relay.await_permit(client.user.uid, QuotaKind::Incoming).await;
                 let mut context =
-                    relay.incoming_context(&port, slot, relay_conn.peer_name(), &client.user)?;
-                let socket = Untrusted::new(unix::socket(kind)?);
+                    relay.incoming_conn_context(&port, slot, relay_conn.peer_name(), &client.user)?;
+                let socket = UntrustedFd::new(unix::socket(kind)?);
                 if has_address {
                     // Autobind, so that the server has an address to reply to.
                     rustix::net::bind(&socket, &SocketAddrUnix::new_unnamed())?;
@@ -102,14 +102,14 @@ pub(super) async fn await_published_port(
     matches: impl Fn(&Port) -> bool,
 ) -> io::Result<Port> {
     let find = async || relay.nodes.port(relay.settings.node_id, name).filter(&matches);
-    let port = poll_until_some(PUBLISH_POLL_INTERVAL, PUBLISH_TIMEOUT, find).await;
+    let port = poll_until_some(PORT_LIST_POLL_INTERVAL, PORT_LIST_TIMEOUT, find).await;
     port.ok_or_else(|| io::Error::other("the socket or FIFO is not among the ports that its home publishes"))
 }
 
 /// Collects the usage of all local ports. This reads the descriptors of every process, so it runs only on request and
 /// never concurrently.
 pub(super) async fn collect_usage(relay: &Relay) -> HashMap<PortName, PortUsage> {
-    let mut prober = Arc::clone(&relay.scan_lock).lock_owned().await;
+    let mut prober = Arc::clone(&relay.prober).lock_owned().await;
     let node = relay.settings.node_name.clone();
     let rate = |name: &PortName| relay.shared.traffic(format!("{node}/{name}")).messages_per_s.get();
     let names = relay.nodes.port_names(relay.settings.node_id);
@@ -131,7 +131,7 @@ pub(super) async fn collect_usage(relay: &Relay) -> HashMap<PortName, PortUsage>
             let server = listener.and_then(|socket| holder(socket.inode));
             let mut inodes: Vec<_> = port_sockets.iter().map(|socket| Some(socket.inode)).collect();
             inodes.sort_unstable();
-            let clients = sockets.iter().filter(|socket| inodes.binary_search(&socket.peer).is_ok());
+            let clients = sockets.iter().filter(|socket| inodes.binary_search(&socket.peer_inode).is_ok());
             let clients = clients.filter_map(|socket| client(socket.inode)).collect();
             Some((name, PortUsage { server, clients, messages_per_s }))
         };
@@ -157,5 +157,5 @@ fn socket_holders(node: &str) -> HashMap<u64, PeerProcess> {
 }
 
 const SYMLINK_TIMEOUT: Duration = Duration::from_millis(500);
-const PUBLISH_TIMEOUT: Duration = Duration::from_secs(2);
-const PUBLISH_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const PORT_LIST_TIMEOUT: Duration = Duration::from_secs(2);
+const PORT_LIST_POLL_INTERVAL: Duration = Duration::from_millis(10);

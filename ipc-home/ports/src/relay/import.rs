@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use machine::sys::untrusted::Untrusted;
+use machine::sys::untrusted::UntrustedFd;
 use rustix::fs::{Mode, fchown};
 use rustix::io::ioctl_fionbio;
 use rustix::pipe::{PipeFlags, pipe_with};
@@ -19,7 +19,7 @@ use super::context::ConnContext;
 use super::forwarder::{Forwarder, ForwarderRole};
 use super::protocol::PassedFd;
 use super::relay_conn::{Incoming, RelayConnection};
-use super::slots::SlotPool;
+use super::slots::QuotaKind;
 use crate::local_fd::{CloseKind, FdType, IpcKind, LocalFd};
 use crate::names::SocketKind;
 use crate::unix;
@@ -28,24 +28,24 @@ use crate::worker::WorkerRequest;
 pub(super) async fn import_fds(
     fds: Vec<(PassedFd, RelayConnection)>,
     parent: &ConnContext,
-) -> io::Result<Vec<Untrusted>> {
+) -> io::Result<Vec<UntrustedFd>> {
     let mut descriptors = Vec::new();
     for (PassedFd { fd_type, offers_reroute, hops }, relay_conn) in fds {
         let context = parent.for_passed_fd()?;
         descriptors.push(match fd_type {
             FdType::SocketOrPipe(ipc_kind) => {
                 let (relay_fd, program_fd) = create_fd_pair(ipc_kind, &context).await?;
-                let role = ForwarderRole { offers_reroute, hops, is_passed: false };
+                let role = ForwarderRole { offers_reroute, fd_hops: hops, is_passed_fd: false };
                 Forwarder::start(Rc::new(relay_fd), relay_conn, context, role);
                 match ipc_kind {
-                    IpcKind::Socket(_) => Untrusted::trusted(program_fd),
+                    IpcKind::Socket(_) => UntrustedFd::trusted(program_fd),
                     // The receiver can lock the pipe before the relay has closed its copy.
-                    _ => Untrusted::new(program_fd).charge(parent.local_uid),
+                    _ => UntrustedFd::new(program_fd).charge_to_user(parent.local_uid),
                 }
             }
-            FdType::Listener(kind) => Untrusted::trusted(import_listener(kind, relay_conn, context).await?),
+            FdType::Listener(kind) => UntrustedFd::trusted(import_listener(kind, relay_conn, context).await?),
             FdType::Memfd { position } => {
-                Untrusted::trusted(import_memfd(position, relay_conn, &context).await?)
+                UntrustedFd::trusted(import_memfd(position, relay_conn, &context).await?)
             }
             FdType::Accepted(_) => return Err(io::ErrorKind::InvalidData.into()),
         });
@@ -105,13 +105,13 @@ async fn import_listener(
     rustix::fs::chmod(unix::proc_fd_path(&file), Mode::from_raw_mode(0o666))?;
     let [] = context.worker.call(WorkerRequest::Listen, &[&listener]).await?;
     ioctl_fionbio(&listener, false)?;
-    spawn_local(async move { replay_connections(relay_conn, kind, &file, &context).await });
+    spawn_local(async move { connect_for_each_accept(relay_conn, kind, &file, &context).await });
     Ok(listener)
 }
 
 /// Connects to the imported listener `file` once for each connection that the original listener accepts on the other
 /// node.
-async fn replay_connections(
+async fn connect_for_each_accept(
     mut relay_conn: RelayConnection,
     kind: SocketKind,
     file: &OwnedFd,
@@ -119,7 +119,7 @@ async fn replay_connections(
 ) {
     let mut closed = pin!(async {
         while unix::probe_socket_kind(&unix::proc_fd_path(file)).is_some() {
-            sleep(PROBE_INTERVAL).await
+            sleep(CLOSE_POLL_INTERVAL).await
         }
     });
     loop {
@@ -136,10 +136,10 @@ async fn replay_connections(
         let Some((PassedFd { fd_type: FdType::Accepted(client), .. }, relay_conn)) = accepted else { return };
         let connected = async {
             let (relay, node) = (&parent.relay, relay_conn.peer_name());
-            let slot = relay.shared.slots.try_acquire(client.user.uid, SlotPool::Incoming)?;
-            let mut context = relay.incoming_context(&parent.traffic.name, slot, node, &client.user)?;
+            let slot = relay.shared.quotas.try_acquire(client.user.uid, QuotaKind::Incoming)?;
+            let mut context = relay.incoming_conn_context(&parent.traffic.name, slot, node, &client.user)?;
             context.local_uid = parent.local_uid;
-            let socket = Untrusted::new(unix::socket(kind)?);
+            let socket = UntrustedFd::new(unix::socket(kind)?);
             context.register_client(&socket, client, node)?;
             context.worker.connect(&socket, file).await?;
             let end = LocalFd::new(socket.into_inner(), IpcKind::Socket(kind), context.local_uid)?;
@@ -151,4 +151,4 @@ async fn replay_connections(
 }
 
 /// Interval for checking whether the program has closed an imported listener, because no event reports that.
-const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(500);

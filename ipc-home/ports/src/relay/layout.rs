@@ -7,7 +7,7 @@ use machine::config::parse_node_name;
 use transport::NodeId;
 
 use super::nodes::Node;
-use crate::names::{ALL_DIR, ANY_DIR, Port};
+use crate::names::{ALL_SERVERS_DIR, ANY_SERVER_DIR, Port};
 
 /// A file that the relay creates for a port: a mirror with the home of its port, or a symlink below `any/` or `all/`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub(super) fn wanted_files<'a>(
     for Node { member, port_list, is_lost, .. } in nodes {
         let is_own = member.id == own_id;
         if parse_node_name(&member.name).is_err()
-            || [ANY_DIR, ALL_DIR].contains(&&*member.name)
+            || [ANY_SERVER_DIR, ALL_SERVERS_DIR].contains(&&*member.name)
             || member.name == own_name && !is_own
         {
             continue;
@@ -39,22 +39,23 @@ pub(super) fn wanted_files<'a>(
             if !is_own && port.is_fifo() && !is_lost {
                 files.insert(path.clone(), PortFile::Fifo(member.id, port.clone()));
             } else if !is_own {
-                let mirror = Port { kind, is_busy: false, ..port.clone() };
+                let mirror = Port { kind, has_backlog: false, ..port.clone() };
                 files.insert(path.clone(), PortFile::Socket(member.id, mirror));
             }
             if kind.is_some() {
-                let link = Path::new(ALL_DIR).join(port.name.path()).join(&member.name);
+                let link = Path::new(ALL_SERVERS_DIR).join(port.name.path()).join(&member.name);
                 files.insert(link, PortFile::Symlink(path.clone()));
                 // Ties are broken differently on each node, which spreads the load.
                 let tie_breaker = member.id.0[0] ^ own_id.0[0];
-                let rank = (member.distance.is_none(), port.is_busy, !is_own, member.distance, tie_breaker);
+                let rank =
+                    (member.distance.is_none(), port.has_backlog, !is_own, member.distance, tie_breaker);
                 servers.push((rank, &port.name, path));
             }
         }
     }
     servers.sort();
     for (_, name, path) in servers {
-        files.entry(Path::new(ANY_DIR).join(name.path())).or_insert(PortFile::Symlink(path));
+        files.entry(Path::new(ANY_SERVER_DIR).join(name.path())).or_insert(PortFile::Symlink(path));
     }
     let mut last_kept = PathBuf::from(own_name);
     files.retain(|path, _| {
@@ -78,7 +79,7 @@ mod tests {
         let mut node = Node::new(Member { id, name: name.into(), ip: [10, 0, 0, number].into(), distance });
         let (name, kind) = (port.to_owned().try_into().unwrap(), Some(SocketKind::Stream));
         node.port_list.ports =
-            vec![Port { name, kind, inode: 1, uid: 0, gid: 0, mode: 0o777, is_busy: false }];
+            vec![Port { name, kind, inode: 1, uid: 0, gid: 0, mode: 0o777, has_backlog: false }];
         node
     }
 
@@ -93,7 +94,7 @@ mod tests {
             layout_at_n1(nodes)[Path::new("any/db")] == PortFile::Symlink(path.into())
         };
         assert!(is_any(&nodes, "n1/db"));
-        nodes[0].port_list.ports[0].is_busy = true;
+        nodes[0].port_list.ports[0].has_backlog = true;
         assert!(is_any(&nodes, "n2/db"));
         nodes[1].port_list.ports[0].kind = None;
         assert!(is_any(&nodes, "n3/db"));

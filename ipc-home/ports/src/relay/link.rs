@@ -25,7 +25,7 @@ pub(super) struct Link {
     /// The peer node, as it was known when the link was established.
     pub(super) node: Member,
     next_stream_number: Cell<u64>,
-    pub(super) has_direct_channels: Cell<bool>,
+    pub(super) allows_direct_channels: Cell<bool>,
     /// Per-user quotas on the streams that this relay opens on the link.
     pub(super) stream_quota: Shares,
     /// Streams of passed descriptors that arrived before the message that passes them, keyed by the number of the
@@ -60,7 +60,7 @@ impl Link {
             connection,
             node,
             next_stream_number: Cell::new(u64::from(was_dialled) << 63),
-            has_direct_channels: Cell::new(false),
+            allows_direct_channels: Cell::new(false),
             stream_quota: Shares::new(STREAMS_MAX, STREAMS_MAX),
             pending_fd_streams: RefCell::default(),
             stream_arrived: Notify::new(),
@@ -86,7 +86,8 @@ impl Link {
     ) -> io::Result<Stream> {
         let slot = Rc::new(claim);
         let full = |_| io::Error::other(format!("too many connections to the ports of {}", self.node.name));
-        let opened = timeout(STREAM_TIMEOUT, self.connection.open(Channel::Ports)).await.map_err(full)?;
+        let opened =
+            timeout(STREAM_OPEN_TIMEOUT, self.connection.open(Channel::Ports)).await.map_err(full)?;
         let (mut sender, receiver) = opened.map_err(io::Error::other)?;
         let number = self.next_stream_number.replace(self.next_stream_number.get() + 1);
         sender.send(&(number, header), &[]).await.map_err(io::Error::other)?;
@@ -104,7 +105,7 @@ impl Link {
                     return;
                 };
                 let stream = link.wrap_stream(number, sender, receiver, None);
-                link.has_direct_channels
+                link.allows_direct_channels
                     .update(|supported| supported || matches!(header, StreamHeader::HasDirectChannels));
                 let StreamHeader::PassedFd { parent } = header else { return on_stream(header, stream) };
                 if !link.closed_streams.borrow().contains(&parent) && link.connection.close_reason().is_none()
@@ -134,7 +135,7 @@ impl SendHalf {
     /// Opens a stream for a passed descriptor, and returns it with the number by which the next message refers to it.
     /// It waits while the user's stream quota is used up, which throttles a sender whose receiver is behind.
     pub(super) async fn open_fd_stream(&self, uid: u32) -> io::Result<(u64, Stream)> {
-        let claim = timeout(STREAM_TIMEOUT, self.link.stream_quota.wait(uid)).await?;
+        let claim = timeout(STREAM_OPEN_TIMEOUT, self.link.stream_quota.wait(uid)).await?;
         let stream = self.link.open_reserved(claim, StreamHeader::PassedFd { parent: self.number }).await?;
         Ok((stream.0.number, stream))
     }
@@ -168,4 +169,4 @@ impl Drop for RecvHalf {
 const STREAMS_MAX: u64 = 3500;
 
 /// Maximum time to wait for a free stream on a link.
-const STREAM_TIMEOUT: Duration = Duration::from_secs(10);
+const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(10);

@@ -25,13 +25,13 @@ use crate::unix;
 
 /// Per-user quotas on the number and size of the local copies of memfds that other nodes have passed.
 pub(super) struct MemfdCopies {
-    bytes: Shares,
-    count: Shares,
+    byte_quota: Shares,
+    count_quota: Shares,
     /// How long the creation of a memfd copy waits for quota, which is released when the user closes earlier copies.
     max_wait: Duration,
-    watcher: OnceCell<OwnedFd>,
+    inotify: OnceCell<OwnedFd>,
     /// The quota that each copy holds after it was delivered to a program, by inotify watch descriptor.
-    delivered: RefCell<HashMap<i32, [Claim; 2]>>,
+    claims_by_watch: RefCell<HashMap<i32, [Claim; 2]>>,
 }
 
 /// A memfd copy that is still being written.
@@ -40,40 +40,46 @@ pub(super) struct PartialMemfd<'a> {
     uid: u32,
     file: File,
     length: u64,
-    bytes: Claim,
-    slot: Claim,
+    byte_claim: Claim,
+    count_claim: Claim,
 }
 
 impl Default for MemfdCopies {
     fn default() -> MemfdCopies {
         let per_user = (procfs::memory_bytes() / 4).max(BODY_BYTES_MAX);
-        MemfdCopies::new(Shares::new(2 * per_user, per_user), CLAIM_TIMEOUT)
+        MemfdCopies::new(Shares::new(2 * per_user, per_user), QUOTA_TIMEOUT)
     }
 }
 
 impl MemfdCopies {
     fn new(bytes: Shares, max_wait: Duration) -> MemfdCopies {
         let count = Shares::new(COPIES_MAX, COPIES_PER_USER_MAX);
-        MemfdCopies { bytes, count, max_wait, watcher: OnceCell::new(), delivered: RefCell::default() }
+        MemfdCopies {
+            byte_quota: bytes,
+            count_quota: count,
+            max_wait,
+            inotify: OnceCell::new(),
+            claims_by_watch: RefCell::default(),
+        }
     }
 
     pub(super) async fn create(&self, uid: u32) -> io::Result<PartialMemfd<'_>> {
-        let slot = self.claim_with_retry(|| self.count.claim(uid, 1)).await;
+        let slot = self.claim_with_retry(|| self.count_quota.claim(uid, 1)).await;
         let slot = slot.map_err(|ShareExceeded { held, .. }| {
             let user = user_name(uid);
             io::Error::other(format!("{user} has {held} memfds from other nodes here; {QUOTA_ADVICE}"))
         })?;
         let file = memfd_create("homing-port", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?.into();
-        let bytes = self.bytes.claim(uid, 0).map_err(io::Error::other)?;
-        Ok(PartialMemfd { memfds: self, uid, file, length: 0, bytes, slot })
+        let bytes = self.byte_quota.claim(uid, 0).map_err(io::Error::other)?;
+        Ok(PartialMemfd { memfds: self, uid, file, length: 0, byte_claim: bytes, count_claim: slot })
     }
 
     /// Releases the quota of the memfd copies that programs have closed.
     pub(super) fn release_closed(&self) {
-        let Some(watcher) = self.watcher.get() else { return };
+        let Some(watcher) = self.inotify.get() else { return };
         let mut buffer = [MaybeUninit::uninit(); 1024];
         let (mut events, mut delivered) =
-            (inotify::Reader::new(watcher, &mut buffer), self.delivered.borrow_mut());
+            (inotify::Reader::new(watcher, &mut buffer), self.claims_by_watch.borrow_mut());
         while let Ok(event) = events.next() {
             delivered.remove(&event.wd());
         }
@@ -89,18 +95,18 @@ impl MemfdCopies {
         loop {
             self.release_closed();
             match claim() {
-                Err(_) if started.elapsed() < self.max_wait => sleep(RETRY_DELAY).await,
+                Err(_) if started.elapsed() < self.max_wait => sleep(QUOTA_RETRY_DELAY).await,
                 result => return result,
             }
         }
     }
 
     fn watch_for_close(&self, memfd: &OwnedFd) -> io::Result<i32> {
-        let watcher = match self.watcher.get() {
+        let watcher = match self.inotify.get() {
             Some(watcher) => watcher,
             None => {
                 let watcher = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
-                self.watcher.get_or_init(|| watcher)
+                self.inotify.get_or_init(|| watcher)
             }
         };
         Ok(inotify::add_watch(watcher, unix::proc_fd_path(memfd), WatchFlags::DELETE_SELF)?)
@@ -139,12 +145,12 @@ impl PartialMemfd<'_> {
             let advice = "raise the limits in sysctl fs.inotify";
             io::Error::other(format!("cannot watch the copy of a memfd: {error}; {advice}"))
         })?;
-        self.memfds.delivered.borrow_mut().insert(watch, [self.bytes, self.slot]);
+        self.memfds.claims_by_watch.borrow_mut().insert(watch, [self.byte_claim, self.count_claim]);
         Ok(memfd)
     }
 
     async fn charge_bytes(&mut self, amount: u64) -> io::Result<()> {
-        let grown = self.memfds.claim_with_retry(|| self.bytes.grow(amount)).await;
+        let grown = self.memfds.claim_with_retry(|| self.byte_claim.grow(amount)).await;
         grown.map_err(|ShareExceeded { allowed, .. }| {
             let (user, allowed) = (user_name(self.uid), format_mib(allowed));
             io::Error::other(format!(
@@ -162,8 +168,8 @@ static ZEROS: [u8; 4096] = [0; 4096];
 const COPIES_MAX: u64 = 8000;
 const COPIES_PER_USER_MAX: u64 = 2000;
 
-const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY_DELAY: Duration = Duration::from_millis(10);
+const QUOTA_TIMEOUT: Duration = Duration::from_secs(10);
+const QUOTA_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 #[cfg(test)]
 mod tests {
@@ -207,24 +213,24 @@ mod tests {
         drop(held);
         copy(&memfds, 7, &[&[1]]).await.unwrap();
         memfds.release_closed();
-        assert!(memfds.bytes.is_unused() && memfds.count.is_unused());
+        assert!(memfds.byte_quota.is_unused() && memfds.count_quota.is_unused());
     }
 
     #[tokio::test]
     async fn a_user_has_at_most_2000_copies_and_all_users_8000() {
         let memfds = with_two_pages_per_user();
-        let _earlier = memfds.count.claim(7, 1999).unwrap();
+        let _earlier = memfds.count_quota.claim(7, 1999).unwrap();
         let _last = memfds.create(7).await.unwrap();
         assert!(memfds.create(7).await.is_err());
-        let _others =
-            [(8, 2000), (9, 2000), (10, 1999)].map(|(uid, count)| memfds.count.claim(uid, count).unwrap());
+        let _others = [(8, 2000), (9, 2000), (10, 1999)]
+            .map(|(uid, count)| memfds.count_quota.claim(uid, count).unwrap());
         let _last = memfds.create(11).await.unwrap();
         assert!(memfds.create(12).await.is_err());
     }
 
     #[test]
     fn the_copies_of_a_user_take_a_quarter_of_the_memory_and_those_of_all_users_half() {
-        let (bytes, quarter) = (MemfdCopies::default().bytes, (procfs::memory_bytes() / 4).max(1 << 30));
+        let (bytes, quarter) = (MemfdCopies::default().byte_quota, (procfs::memory_bytes() / 4).max(1 << 30));
         assert!(bytes.claim(7, quarter + 1).is_err());
         let _claims = [7, 8].map(|uid| bytes.claim(uid, quarter).unwrap());
         assert!(bytes.claim(9, 1).is_err());

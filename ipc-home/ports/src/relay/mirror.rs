@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use machine::sys::readiness;
-use machine::sys::untrusted::Untrusted;
+use machine::sys::untrusted::UntrustedFd;
 use rustix::net::{SocketFlags, accept_with};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -22,7 +22,7 @@ use super::context::ConnContext;
 use super::forwarder::{Forwarder, ForwarderRole};
 use super::protocol::StreamHeader;
 use super::relay_conn::RelayConnection;
-use super::slots::{ConnectionSlot, SlotPool};
+use super::slots::{ConnectionPermit, QuotaKind};
 use super::{Relay, datagrams};
 use crate::local_fd::{IpcKind, LocalFd};
 use crate::names::{Port, SocketKind};
@@ -32,7 +32,7 @@ use crate::worker::Worker;
 /// A local socket that represents a port of another node.
 pub(super) struct Mirror {
     pub(super) relay: Rc<Relay>,
-    pub(super) socket: AsyncFd<Untrusted>,
+    pub(super) socket: AsyncFd<UntrustedFd>,
     pub(super) port: Port,
     /// Full port name, `HOME/NAME`.
     pub(super) name: String,
@@ -57,7 +57,7 @@ impl Mirror {
         let kind = port.kind.ok_or(io::ErrorKind::InvalidInput)?;
         let mirror = Rc::new(Mirror {
             relay: Rc::clone(relay),
-            socket: readiness::register_untrusted(Untrusted::new(socket), false)?,
+            socket: readiness::register_untrusted(UntrustedFd::new(socket), false)?,
             port: port.clone(),
             name: name.display().to_string(),
             home,
@@ -87,7 +87,7 @@ impl Mirror {
             let accepted = self.socket.async_io(Interest::READABLE, |socket| {
                 // Once the backlog is empty no client is being held up, so reset the stall times.
                 let accepted = accept_with(socket, SocketFlags::CLOEXEC).inspect_err(|_| stalls.clear());
-                Ok(Untrusted::new(accepted?))
+                Ok(UntrustedFd::new(accepted?))
             });
             match accepted.await {
                 Ok(connection) => {
@@ -109,22 +109,22 @@ impl Mirror {
     /// `stalls` records for how long each user has kept the mirror from accepting since its backlog was last empty.
     async fn enqueue_client(
         self: &Rc<Mirror>,
-        connection: Untrusted,
+        connection: UntrustedFd,
         kind: SocketKind,
         stalls: &mut HashMap<u32, Duration>,
     ) -> io::Result<()> {
         let client = PeerProcess::from_socket_peer(&connection, &self.relay.settings.node_name)?;
-        let (uid, slots) = (client.user.uid, &self.relay.shared.slots);
-        let mut acquired = slots.try_acquire(uid, SlotPool::Queued);
-        let mut waiting = pin!(slots.acquire(uid, SlotPool::Queued));
+        let (uid, slots) = (client.user.uid, &self.relay.shared.quotas);
+        let mut acquired = slots.try_acquire(uid, QuotaKind::Queued);
+        let mut waiting = pin!(slots.acquire(uid, QuotaKind::Queued));
         while acquired.is_err() {
             let stalled = stalls.entry(uid).or_default();
-            if *stalled >= STALL_MAX && self.could_serve_others() {
+            if *stalled >= ACCEPT_STALL_MAX && self.can_serve_other_users() {
                 break;
             }
             let since = Instant::now();
             acquired = timeout(STALL_CHECK_INTERVAL, &mut waiting).await.or(acquired);
-            if self.could_serve_others() {
+            if self.can_serve_other_users() {
                 *stalled += since.elapsed();
             }
         }
@@ -139,20 +139,20 @@ impl Mirror {
 
     /// Returns whether users other than the owner may connect to the port, and would be served immediately if the
     /// mirror accepted them.
-    fn could_serve_others(&self) -> bool {
+    fn can_serve_other_users(&self) -> bool {
         self.relay.nodes.is_reachable(self.home)
             && (self.relay.nodes.port(self.home, &self.port.name))
-                .is_some_and(|port| port.mode & 0o022 != 0 && !port.is_busy)
+                .is_some_and(|port| port.mode & 0o022 != 0 && !port.has_backlog)
     }
 
     async fn forward_client(
         &self,
-        connection: Untrusted,
+        connection: UntrustedFd,
         kind: SocketKind,
         client: PeerProcess,
-        queued: ConnectionSlot,
+        queued: ConnectionPermit,
     ) -> io::Result<()> {
-        let slot = self.relay.await_slot(client.user.uid, SlotPool::Outgoing).await;
+        let slot = self.relay.await_permit(client.user.uid, QuotaKind::Outgoing).await;
         let (relay_conn, context) = self.connect_to_home(slot, client, kind, false).await?;
         drop(queued);
         let end = LocalFd::new(connection.into_inner(), IpcKind::Socket(kind), context.local_uid)?;
@@ -163,12 +163,12 @@ impl Mirror {
     /// Opens a relay connection to the port's home for a local client.
     pub(super) async fn connect_to_home(
         &self,
-        slot: ConnectionSlot,
+        slot: ConnectionPermit,
         client: PeerProcess,
         kind: SocketKind,
         has_address: bool,
     ) -> io::Result<(RelayConnection, ConnContext)> {
-        let context = self.relay.outgoing_context(&self.name, slot, &self.owner)?;
+        let context = self.relay.outgoing_conn_context(&self.name, slot, &self.owner)?;
         let header = StreamHeader::Connect { name: self.port.name.clone(), kind, client, has_address };
         let link = self.relay.await_link(self.home).await?;
         let claim = match kind {
@@ -184,5 +184,5 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Total time for which a user whose connection quota is used up may keep a mirror from accepting other users'
 /// connections.
-const STALL_MAX: Duration = Duration::from_secs(10);
+const ACCEPT_STALL_MAX: Duration = Duration::from_secs(10);
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);

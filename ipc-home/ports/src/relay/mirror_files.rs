@@ -31,8 +31,8 @@ struct MirrorFiles<'a> {
     /// Time of the last failed attempt to create each file.
     failed_at: HashMap<PathBuf, Instant>,
     /// UIDs of the port owners whose mirrors' listening sockets a background task is still creating.
-    busy_owners: HashSet<u32>,
-    tasks: JoinSet<(u32, PreparedListeners)>,
+    pending_owner_uids: HashSet<u32>,
+    listener_tasks: JoinSet<(u32, PreparedListeners)>,
 }
 
 /// Listening sockets that wait to be renamed to their final path, each with the port that it was created for.
@@ -51,19 +51,20 @@ struct TempPath(PathBuf);
 /// Creates and removes mirrors and symlinks whenever the cluster's ports change.
 pub(super) async fn sync_loop(relay: &Rc<Relay>) {
     let (created, failed_at, busy_owners, tasks) = Default::default();
-    let mut files = MirrorFiles { relay, created, failed_at, busy_owners, tasks };
+    let mut files =
+        MirrorFiles { relay, created, failed_at, pending_owner_uids: busy_owners, listener_tasks: tasks };
     let mut finished = None;
     loop {
-        let others = std::iter::from_fn(|| files.tasks.try_join_next());
+        let others = std::iter::from_fn(|| files.listener_tasks.try_join_next());
         let mut prepared = PreparedListeners::new();
         for task in finished.into_iter().chain(others) {
             let (uid, listeners) = Result::expect(task, "the task that prepares listeners must not panic");
-            files.busy_owners.remove(&uid);
+            files.pending_owner_uids.remove(&uid);
             prepared.extend(listeners);
         }
         files.sync_files(prepared);
         finished = tokio::select! {
-            Some(task) = files.tasks.join_next() => Some(task),
+            Some(task) = files.listener_tasks.join_next() => Some(task),
             () = relay.nodes.changed.notified() => None,
             () = sleep(RETRY_DELAY), if !files.failed_at.is_empty() => None,
         };
@@ -135,9 +136,9 @@ impl MirrorFiles<'_> {
             }
         }
         for (uid, ports) in to_prepare {
-            if self.busy_owners.insert(uid) {
+            if self.pending_owner_uids.insert(uid) {
                 let relay = Rc::clone(self.relay);
-                self.tasks.spawn_local(async move { (uid, prepare_listeners(&relay, ports).await) });
+                self.listener_tasks.spawn_local(async move { (uid, prepare_listeners(&relay, ports).await) });
             }
         }
     }

@@ -30,7 +30,7 @@ use tokio::sync::{Mutex, Notify, mpsc, oneshot};
 use tokio::task::{LocalSet, spawn_local};
 use tokio::time::{sleep, timeout};
 use transport::NodeId;
-use transport::endpoint::{Executor, Liveness, Options, Profile, WardenEndpoint};
+use transport::endpoint::{Executor, Liveness, Options, TrafficProfile, WardenEndpoint};
 use transport::identity::WardenKey;
 use transport::text::Text;
 
@@ -41,7 +41,7 @@ use crate::users::TrustRule;
 use crate::{blocking, control};
 use forwarder::Forwarder;
 
-pub use ipc_home::channels::partner::RELAY_VERB;
+pub use ipc_home::channels::partner::RELAY_SUBCOMMAND;
 
 mod context;
 mod control_server;
@@ -74,7 +74,7 @@ pub struct Settings {
     /// The ports root, which has a directory for each node.
     pub root: PathBuf,
     /// Directory for the relay's lock file, and for the file that names the cgroup that the relay has moved to.
-    pub records: PathBuf,
+    pub state_dir: PathBuf,
     /// This node's ID.
     pub node_id: NodeId,
     /// This node's name.
@@ -111,18 +111,18 @@ struct Relay {
     /// opens.
     reroute_offers: RefCell<HashMap<protocol::RerouteToken, oneshot::Sender<link::Stream>>>,
     /// Lock that serializes the scans of all processes' descriptors. It also guards the cache of resolved symlinks.
-    scan_lock: Arc<Mutex<PortProber>>,
+    prober: Arc<Mutex<PortProber>>,
     /// Signalled when this machine has left its cluster and has a new node ID, which stops the relay.
     node_id_changed: Notify,
     /// Recently sent notices with their times, used to suppress duplicates.
-    recent_notices: RefCell<HashMap<String, Instant>>,
+    recent_warnings: RefCell<HashMap<String, Instant>>,
     /// Signalled for each short message to keep the relay busy-polling, since the next one may arrive faster than a
     /// thread wakes up.
-    spin_trigger: mpsc::UnboundedSender<()>,
+    busy_poll_trigger: mpsc::UnboundedSender<()>,
     /// Warnings for the event log, which are sent to the agent.
-    notices: mpsc::Sender<Text>,
+    warnings: mpsc::Sender<Text>,
     /// The queue of warnings for the event log. It is locked while an agent is connected.
-    notice_receiver: Mutex<mpsc::Receiver<Text>>,
+    warning_receiver: Mutex<mpsc::Receiver<Text>>,
 }
 
 /// Runs the relay until it is no longer needed or receives SIGTERM. Writes a line to standard output when it is ready.
@@ -130,10 +130,10 @@ struct Relay {
 /// # Errors
 /// Fails if another relay is running or a socket cannot be opened.
 pub fn main(settings: &Settings) -> io::Result<()> {
-    let lock = File::create(settings.records.join("relay.lock"))?;
+    let lock = File::create(settings.state_dir.join("relay.lock"))?;
     lock.try_lock().map_err(|_| io::Error::other("another relay is already running"))?;
     let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = runtime.enable_all().max_blocking_threads(2 * blocking::THREADS_MAX).build()?;
+    let runtime = runtime.enable_all().max_blocking_threads(2 * blocking::BLOCKING_THREADS_MAX).build()?;
     remove_files(settings)?;
     let tasks = LocalSet::new();
     // As a separate task, `serve` is polled only when it is woken itself, not for every message.
@@ -145,7 +145,8 @@ pub fn main(settings: &Settings) -> io::Result<()> {
 
 async fn serve(settings: Settings) -> io::Result<()> {
     let liveness = Liveness { keep_alive: KEEP_ALIVE.min(settings.lease / 4), idle_timeout: settings.lease };
-    let options = Options { profile: Profile::Relay, tasks: Executor::Local, liveness, ..Options::default() };
+    let options =
+        Options { profile: TrafficProfile::Relay, executor: Executor::Local, liveness, ..Options::default() };
     let key = WardenKey::generate().map_err(io::Error::other)?;
     let endpoint = WardenEndpoint::bind(&key, settings.ip, settings.udp_ports.clone(), options);
     let endpoint = endpoint.map_err(|error| io::Error::other(error_chain(&error)))?;
@@ -153,11 +154,11 @@ async fn serve(settings: Settings) -> io::Result<()> {
     let listener = UnixListener::bind(control::socket_path(&settings.root))?;
     refuse_descriptors(listener.as_fd());
     fs::set_permissions(control::socket_path(&settings.root), Permissions::from_mode(0o666))?;
-    let (notices, notice_receiver) = mpsc::channel(NOTICES_MAX);
+    let (notices, notice_receiver) = mpsc::channel(QUEUED_WARNINGS_MAX);
     let (spinner, mut messages) = mpsc::unbounded_channel();
     spawn_local(async move {
         let mut spinner = AdaptiveSpin::default();
-        while spinner.next(&mut messages).await.is_some() {}
+        while spinner.next_event(&mut messages).await.is_some() {}
     });
     let relay = Rc::new(Relay {
         settings,
@@ -169,12 +170,12 @@ async fn serve(settings: Settings) -> io::Result<()> {
         forwarders: RefCell::default(),
         passed_fds: RefCell::default(),
         reroute_offers: RefCell::default(),
-        scan_lock: Arc::default(),
+        prober: Arc::default(),
         node_id_changed: Notify::new(),
-        recent_notices: RefCell::default(),
-        spin_trigger: spinner,
-        notices,
-        notice_receiver: Mutex::new(notice_receiver),
+        recent_warnings: RefCell::default(),
+        busy_poll_trigger: spinner,
+        warnings: notices,
+        warning_receiver: Mutex::new(notice_receiver),
     });
     if let Err(error) = node_ports::serve(&relay, &relay.settings.node_dir().join(NODE_INFO_DIR)) {
         relay.log_event(format!("cannot serve the ports below {NODE_INFO_DIR}/: {error}"));
@@ -204,11 +205,11 @@ impl Relay {
             self.forwarders.borrow_mut().retain(|_, forwarder| forwarder.strong_count() > 0);
             self.passed_fds.borrow_mut().retain(|_, end| end.strong_count() > 0);
             self.reroute_offers.borrow_mut().retain(|_, offer| !offer.is_closed());
-            self.recent_notices.borrow_mut().retain(|_, at| at.elapsed() < NOTICE_DEDUP_WINDOW);
+            self.recent_warnings.borrow_mut().retain(|_, at| at.elapsed() < WARNING_DEDUP_WINDOW);
             if let Err(error) = self.endpoint.handle_address_change() {
                 self.log_event(format!("the relay has lost its IP address: {}", error_chain(&error)));
             }
-            if self.notice_receiver.try_lock().is_err() {
+            if self.warning_receiver.try_lock().is_err() {
                 attached_at = Instant::now();
             }
             let has_ports =
@@ -226,10 +227,10 @@ impl Relay {
 
     /// Sends a warning to the event log, unless the same text was sent recently.
     fn log_event(&self, text: String) {
-        let mut recent_notices = self.recent_notices.borrow_mut();
-        if recent_notices.len() < NOTICES_MAX
+        let mut recent_notices = self.recent_warnings.borrow_mut();
+        if recent_notices.len() < QUEUED_WARNINGS_MAX
             && !recent_notices.contains_key(&text)
-            && self.notices.try_send(text.as_str().into()).is_ok()
+            && self.warnings.try_send(text.as_str().into()).is_ok()
         {
             recent_notices.insert(text, Instant::now());
         }
@@ -268,5 +269,5 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Keep-alive interval, which bounds the delay until the next packet after a network outage.
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
 
-const NOTICES_MAX: usize = 16;
-const NOTICE_DEDUP_WINDOW: Duration = Duration::from_secs(60);
+const QUEUED_WARNINGS_MAX: usize = 16;
+const WARNING_DEDUP_WINDOW: Duration = Duration::from_secs(60);

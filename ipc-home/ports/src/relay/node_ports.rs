@@ -12,7 +12,7 @@ use machine::accounts::user_name;
 use machine::clock::unix_ms;
 use machine::procfs;
 use machine::shares::{ShareExceeded, Shares};
-use machine::sys::untrusted::Untrusted;
+use machine::sys::untrusted::UntrustedFd;
 use nix::sys::socket::{getsockopt, sockopt};
 use rustix::fs::Mode;
 use serde_json::{Value, json};
@@ -22,7 +22,7 @@ use tokio::task::spawn_local;
 use super::Relay;
 use crate::publisher::directory;
 
-type ReportFn = fn() -> Value;
+type StatusReportFn = fn() -> Value;
 
 /// Serves the node information ports in `directory` for the lifetime of this process.
 pub(super) fn serve(relay: &Rc<Relay>, directory: &Path) -> io::Result<()> {
@@ -35,13 +35,13 @@ pub(super) fn serve(relay: &Rc<Relay>, directory: &Path) -> io::Result<()> {
             relay.log_event(format!("a connection to a status port below node/ was reset: {why}"));
         }
     });
-    for (name, report) in REPORTS {
+    for (name, report) in STATUS_PORTS {
         let (listener, slots, refusals) =
             (Listener::at(&directory.join(name))?, slots.clone(), refusals.clone());
         rustix::fs::chmod(directory.join(name), Mode::from_raw_mode(0o666))?;
         std::thread::Builder::new().spawn(move || {
             loop {
-                let Ok(client) = listener.accept().map(|client| Untrusted::new(client.0)) else {
+                let Ok(client) = listener.accept().map(|client| UntrustedFd::new(client.0)) else {
                     std::thread::sleep(ACCEPT_RETRY_DELAY);
                     continue;
                 };
@@ -63,7 +63,7 @@ pub(super) fn serve(relay: &Rc<Relay>, directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn serve_client(client: Port, report: ReportFn) -> io::Result<()> {
+fn serve_client(client: Port, report: StatusReportFn) -> io::Result<()> {
     client.set_timeout(Some(IDLE_TIMEOUT))?;
     // The request's content is irrelevant, so its body and any passed descriptors are discarded.
     while rustix::io::read(&client, &mut [0])? > 0 {
@@ -87,12 +87,12 @@ fn device_report() -> Value {
 }
 
 /// The name of each port below `HOME/node/`, and the function that computes its reply.
-const REPORTS: [(&str, ReportFn); 4] = [
+const STATUS_PORTS: [(&str, StatusReportFn); 4] = [
     ("time", || json!({ "unix_ms": unix_ms() })),
     ("process", process_report),
     (
         "memory",
-        || json!({ "total_bytes": procfs::memory_bytes(), "free_bytes": procfs::memory_free_bytes() }),
+        || json!({ "total_bytes": procfs::memory_bytes(), "free_bytes": procfs::available_memory_bytes() }),
     ),
     ("device", device_report),
 ];

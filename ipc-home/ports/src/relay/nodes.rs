@@ -11,7 +11,7 @@ use machine::shares::Claim;
 use tokio::sync::{Mutex, Notify};
 use tokio::task::spawn_local;
 use tokio::time::timeout;
-use transport::endpoint::{CODE_DONE, Connection, Peer};
+use transport::endpoint::{CLOSE_NORMAL, Connection, Peer};
 use transport::{KeyHash, NodeId};
 
 use super::link::{Link, Stream};
@@ -77,7 +77,7 @@ impl Nodes {
                 self.changed.notify_one();
             }
         }
-        nodes.values().any(|node| node.port_list.needs_relays())
+        nodes.values().any(|node| node.port_list.has_relayed_ports())
     }
 }
 
@@ -98,7 +98,7 @@ impl Relay {
                 if let Some(port_list) = port_list.filter(|_| !is_duplicate_key) {
                     if node.relay_key() != key {
                         self.disconnect(node);
-                        key.into_iter().for_each(|key| self.endpoint.allow(key));
+                        key.into_iter().for_each(|key| self.endpoint.allow_peer(key));
                     }
                     node.port_list = port_list;
                 }
@@ -109,10 +109,10 @@ impl Relay {
 
     /// Closes the links to a node's relay, which resets its connections immediately and not after the lease.
     fn disconnect(&self, node: &Node) {
-        node.relay_key().into_iter().for_each(|key| self.endpoint.disallow(key));
+        node.relay_key().into_iter().for_each(|key| self.endpoint.disallow_peer(key));
         node.links
             .iter()
-            .for_each(|link| link.connection.close(CODE_DONE, "the relay has exited or was replaced"));
+            .for_each(|link| link.connection.close(CLOSE_NORMAL, "the relay has exited or was replaced"));
     }
 
     pub(super) async fn accept_links(self: &Rc<Relay>) {

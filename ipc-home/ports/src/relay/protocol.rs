@@ -42,7 +42,7 @@ pub(super) enum Frame {
     Close {
         received: u64,
     },
-    Route(Route),
+    Route(RerouteMessage),
     /// A direct channel message from the home warden on the sending node. `None` means that no more follow.
     DirectChannel(Option<PartnerMessage>),
 }
@@ -52,7 +52,7 @@ pub(super) enum Frame {
 /// the old path, in order with their data, so this works for any number of hops and even if a socket is passed on again
 /// meanwhile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Route {
+pub(super) enum RerouteMessage {
     /// Tells the relays at both ends of a connection that it passes through a third node, which only forwards it.
     Detour,
     /// Asks the relay at the connection's other end to open a stream straight to `node` and continue there. `sent` is

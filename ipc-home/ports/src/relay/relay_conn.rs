@@ -11,9 +11,9 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::context::ConnContext;
-use super::delivery::RouteAction;
+use super::delivery::RerouteAction;
 use super::link::{RecvHalf, Stream};
-use super::protocol::{Frame, PassedFd, RerouteToken, Route, StreamHeader};
+use super::protocol::{Frame, PassedFd, RerouteMessage, RerouteToken, StreamHeader};
 use super::send_queue::SendQueue;
 use crate::local_fd::CloseKind;
 
@@ -23,9 +23,9 @@ pub(super) struct RelayConnection {
     recv_stream: RecvHalf,
     /// While this side's reroute offer is unanswered: the channel on which the new stream arrives, and how long to wait
     /// for it.
-    pending_offer: Option<(oneshot::Receiver<Stream>, Duration)>,
+    reroute_offer: Option<(oneshot::Receiver<Stream>, Duration)>,
     /// The new streams of the reroute offers that this side has accepted but does not read yet.
-    accepted_streams: VecDeque<RecvHalf>,
+    reroute_streams: VecDeque<RecvHalf>,
 }
 
 /// An item received on a relay connection.
@@ -39,7 +39,7 @@ pub(super) enum Incoming {
 impl RelayConnection {
     pub(super) fn new((sending, recv_stream): Stream) -> RelayConnection {
         let send_queue = SendQueue::new(sending);
-        RelayConnection { send_queue, recv_stream, pending_offer: None, accepted_streams: VecDeque::new() }
+        RelayConnection { send_queue, recv_stream, reroute_offer: None, reroute_streams: VecDeque::new() }
     }
 
     /// Returns the name of the other relay's node.
@@ -79,20 +79,20 @@ impl RelayConnection {
             // Wait for the new stream first: computing the reply's message count and switching streams must be one
             // atomic step.
             let is_own_offer = self.send_queue.delivery().is_reply_to_own_offer(route);
-            let new_stream = match self.pending_offer.take_if(|_| is_own_offer) {
+            let new_stream = match self.reroute_offer.take_if(|_| is_own_offer) {
                 Some((stream, max_wait)) => Some(timeout(max_wait, stream).await.ok()?.ok()?),
                 None => None,
             };
-            let action = self.send_queue.delivery().on_route(route);
+            let action = self.send_queue.delivery().on_reroute_message(route);
             match action {
-                RouteAction::OfferAccepted(last) => {
+                RerouteAction::OfferAccepted(last) => {
                     let (sending, recv_stream) = new_stream?;
                     self.send_queue.switch_stream(last, sending);
                     self.recv_stream = recv_stream;
                 }
-                RouteAction::SwitchReceiver => self.recv_stream = self.accepted_streams.pop_front()?,
-                RouteAction::Ignore => {}
-                RouteAction::PassThrough => return Some(Incoming::Control(Frame::Route(route))),
+                RerouteAction::ReadNewStream => self.recv_stream = self.reroute_streams.pop_front()?,
+                RerouteAction::Ignore => {}
+                RerouteAction::ReturnToCaller => return Some(Incoming::Control(Frame::Route(route))),
             }
         }
         None
@@ -100,10 +100,15 @@ impl RelayConnection {
 
     /// Makes or accepts an offer to move the connection to a stream that bypasses nodes that only forward it. Nothing
     /// changes if that fails.
-    pub(super) async fn reroute(&mut self, context: &ConnContext, route: Route, offers_reroute: bool) {
+    pub(super) async fn reroute(
+        &mut self,
+        context: &ConnContext,
+        route: RerouteMessage,
+        offers_reroute: bool,
+    ) {
         let relay = &context.relay;
         match route {
-            Route::Detour if offers_reroute => {
+            RerouteMessage::Detour if offers_reroute => {
                 let mut token = RerouteToken::default();
                 if getrandom(&mut token, GetRandomFlags::empty()).is_err() {
                     return;
@@ -111,20 +116,20 @@ impl RelayConnection {
                 let offer = self.send_queue.delivery().offer_reroute(relay.settings.node_id, || {
                     let (sender, receiver) = oneshot::channel();
                     relay.reroute_offers.borrow_mut().insert(token, sender);
-                    self.pending_offer = Some((receiver, relay.settings.lease));
+                    self.reroute_offer = Some((receiver, relay.settings.lease));
                     token
                 });
                 self.send_queue.send_control(Frame::Route(offer));
             }
-            Route::Offer { node, token, sent }
-                if !offers_reroute && self.accepted_streams.len() < ACCEPTED_OFFERS_MAX =>
+            RerouteMessage::Offer { node, token, sent }
+                if !offers_reroute && self.reroute_streams.len() < PENDING_REROUTES_MAX =>
             {
                 if let Ok((sending, recv_stream)) =
                     relay.open_stream(node, context.client_uid(), StreamHeader::Reroute(token)).await
                 {
                     let last = self.send_queue.delivery().accept_reroute(token, sent);
                     self.send_queue.switch_stream(last, sending);
-                    self.accepted_streams.push_back(recv_stream);
+                    self.reroute_streams.push_back(recv_stream);
                 }
             }
             _ => {}
@@ -132,4 +137,4 @@ impl RelayConnection {
     }
 }
 
-const ACCEPTED_OFFERS_MAX: usize = 16;
+const PENDING_REROUTES_MAX: usize = 16;

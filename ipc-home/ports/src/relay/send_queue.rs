@@ -13,7 +13,7 @@ use tokio::task::spawn_local;
 
 use super::delivery::DeliveryState;
 use super::link::SendHalf;
-use super::protocol::{Frame, PassedFd, Route};
+use super::protocol::{Frame, PassedFd, RerouteMessage};
 use super::relay_conn::RelayConnection;
 use crate::local_fd::CloseKind;
 
@@ -33,7 +33,7 @@ pub(super) type OutgoingFd = (PassedFd, u32, Box<dyn FnOnce(RelayConnection)>);
 struct QueueState {
     delivery: RefCell<DeliveryState>,
     queued_bytes: Cell<usize>,
-    written: Notify,
+    item_written: Notify,
 }
 
 enum QueuedItem {
@@ -51,7 +51,7 @@ impl SendQueue {
             if let Err(error) = write_loop(stream, items, &shared).await {
                 tracing::debug!(%error, "cannot write to a relay connection");
             }
-            shared.written.notify_waiters();
+            shared.item_written.notify_waiters();
         });
         send_queue
     }
@@ -59,7 +59,7 @@ impl SendQueue {
     /// Waits until the queue has space for a message. Returns false if the connection is closed.
     pub(super) async fn wait_for_space(&self) -> bool {
         while self.shared.queued_bytes.get() >= QUEUED_BYTES_SOFT_LIMIT && !self.queue.is_closed() {
-            self.shared.written.notified().await;
+            self.shared.item_written.notified().await;
         }
         !self.queue.is_closed()
     }
@@ -74,7 +74,7 @@ impl SendQueue {
     }
 
     /// Sends `last` as the final frame on the old stream, then switches to `stream`.
-    pub(super) fn switch_stream(&self, last: Route, stream: SendHalf) {
+    pub(super) fn switch_stream(&self, last: RerouteMessage, stream: SendHalf) {
         self.send_control(Frame::Route(last));
         self.push(QueuedItem::SwitchStream(stream));
     }
@@ -96,14 +96,14 @@ impl SendQueue {
     }
 
     fn push(&self, item: QueuedItem) {
-        self.shared.queued_bytes.update(|bytes| bytes + item.charged_bytes());
+        self.shared.queued_bytes.update(|bytes| bytes + item.accounted_bytes());
         // A message lost here is detected through the other relay's message count.
         let _ = self.queue.send(item);
     }
 }
 
 impl QueuedItem {
-    fn charged_bytes(&self) -> usize {
+    fn accounted_bytes(&self) -> usize {
         match self {
             QueuedItem::Message(bytes, fds) => bytes.len() + ITEM_OVERHEAD_BYTES * (1 + fds.len()),
             _ => ITEM_OVERHEAD_BYTES,
@@ -117,7 +117,7 @@ async fn write_loop(
     shared: &QueueState,
 ) -> io::Result<()> {
     while let Some(item) = items.recv().await {
-        let charged_bytes = item.charged_bytes();
+        let charged_bytes = item.accounted_bytes();
         match item {
             QueuedItem::Message(bytes, outgoing_fds) => {
                 let mut fds = Vec::new();
@@ -129,13 +129,13 @@ async fn write_loop(
                 stream.frames.send_bytes(&Frame::Message(fds), bytes).await.map_err(io::Error::other)?;
             }
             // The peer does not support direct channels, so drop the frame; the offer is never answered.
-            QueuedItem::Control(Frame::DirectChannel(_)) if !stream.link.has_direct_channels.get() => {}
+            QueuedItem::Control(Frame::DirectChannel(_)) if !stream.link.allows_direct_channels.get() => {}
             QueuedItem::Control(frame) => stream.frames.send(&frame, &[]).await.map_err(io::Error::other)?,
             QueuedItem::SwitchStream(next) => stream = next,
             QueuedItem::CloseStream => break,
         }
         shared.queued_bytes.update(|bytes| bytes - charged_bytes);
-        shared.written.notify_waiters();
+        shared.item_written.notify_waiters();
     }
     Ok(())
 }

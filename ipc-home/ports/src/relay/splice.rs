@@ -15,7 +15,7 @@ use tokio::task::spawn_local;
 use super::context::ConnContext;
 use super::export::increment_hops;
 use super::forwarder::{Forwarder, ForwarderRole, ForwarderState};
-use super::protocol::{Frame, PassedFd, Route};
+use super::protocol::{Frame, PassedFd, RerouteMessage};
 use super::relay_conn::{Incoming, RelayConnection};
 use super::send_queue::{OutgoingFd, SendQueue};
 use crate::local_fd::{CloseKind, LocalFd};
@@ -31,7 +31,7 @@ pub(super) async fn splice_connections(
     match redirect_input(&forwarder, &passed_fd, &relay_conn.send_queue).await {
         Ok(true) => drop(passed_fd),
         Ok(false) => {
-            let role = ForwarderRole::passed(!forwarder.role.offers_reroute);
+            let role = ForwarderRole::for_passed_fd(!forwarder.role.offers_reroute);
             return Forwarder::start(passed_fd, relay_conn, context, role);
         }
         Err(error) => {
@@ -45,7 +45,7 @@ pub(super) async fn splice_connections(
     drop(forwarder);
     let on_last_close = async {
         if state.clone().wait_for(|state| *state != ForwarderState::Open).await.is_ok() {
-            announce_detour([&back, &onward]);
+            request_reroute([&back, &onward]);
         }
     };
     let forwarding = forward_all(relay_conn, &back, &context, || *state.borrow() != ForwarderState::Open);
@@ -56,14 +56,14 @@ pub(super) async fn splice_connections(
 /// Makes the forwarder send its incoming data to `onward` and no longer to the program, after forwarding the unread
 /// data of both directions. Returns false if the forwarder has closed in the meantime.
 async fn redirect_input(forwarder: &Forwarder, passed_fd: &LocalFd, onward: &SendQueue) -> io::Result<bool> {
-    let mut lock = pin!(forwarder.splice_target.lock());
+    let mut lock = pin!(forwarder.onward_queue.lock());
     // Keep reading while waiting for the lock: a delivery in progress may be blocked on the very socket that was passed.
     let mut splice_target = loop {
         tokio::select! {
             biased;
             splice_target = &mut lock => break splice_target,
             read = async { onward.wait_for_space().await; passed_fd.read().await } => {
-                if !forwarder.send_read(read?, onward, true)? {
+                if !forwarder.enqueue_read_outcome(read?, onward, true)? {
                     break lock.await;
                 }
             }
@@ -87,7 +87,7 @@ async fn drain(forwarder: &Forwarder, from: &LocalFd, to: &SendQueue, counts_hop
     while to.wait_for_space().await
         && let Some(read) = from.read_now().await?
     {
-        if !forwarder.send_read(read, to, counts_hops)? {
+        if !forwarder.enqueue_read_outcome(read, to, counts_hops)? {
             return Ok(true);
         }
     }
@@ -154,7 +154,7 @@ fn forward_fd(passed_fd: PassedFd, inbound: RelayConnection, parent: &ConnContex
     let start = move |outbound: RelayConnection| {
         spawn_local(async move {
             let (back, onward) = (inbound.send_queue.clone(), outbound.send_queue.clone());
-            announce_detour([&back, &onward]);
+            request_reroute([&back, &onward]);
             let pump = async |from, to: SendQueue| to.close(forward_all(from, &to, &context, || true).await);
             tokio::join!(pump(inbound, onward), pump(outbound, back));
         });
@@ -164,6 +164,6 @@ fn forward_fd(passed_fd: PassedFd, inbound: RelayConnection, parent: &ConnContex
 }
 
 /// Tells the relays on both sides that this node only forwards their connection, so that they reroute it.
-fn announce_detour(send_queues: [&SendQueue; 2]) {
-    send_queues.iter().for_each(|send_queue| send_queue.send_control(Frame::Route(Route::Detour)));
+fn request_reroute(send_queues: [&SendQueue; 2]) {
+    send_queues.iter().for_each(|send_queue| send_queue.send_control(Frame::Route(RerouteMessage::Detour)));
 }

@@ -28,7 +28,7 @@ pub async fn proxy_port_to_tcp(port: UnixListener, server: SocketAddr) {
 pub async fn proxy_tcp_to_port(listener: TcpListener, port: PathBuf) {
     accept_loop(async || {
         let ((client, _), port) = (listener.accept().await?, port.clone());
-        set_socket_linger(&client, LINGER_RESET)?;
+        set_socket_linger(&client, LINGER_FOR_RESET)?;
         Ok(async move { proxy(UnixStream::connect(port).await?, client).await })
     })
     .await;
@@ -49,7 +49,7 @@ async fn accept_loop<F: Future<Output = io::Result<()>> + 'static>(accept: impl 
 
 async fn proxy(unix: UnixStream, mut tcp: TcpStream) -> io::Result<()> {
     // Zero linger resets the TCP connection on close, even if this process is killed.
-    set_socket_linger(&tcp, LINGER_RESET)?;
+    set_socket_linger(&tcp, LINGER_FOR_RESET)?;
     tcp.set_nodelay(true)?;
     let uid = unix.peer_cred()?.uid();
     let end = LocalFd::new(unix.into_std()?.into(), IpcKind::Socket(SocketKind::Stream), uid)?;
@@ -85,6 +85,6 @@ async fn proxy(unix: UnixStream, mut tcp: TcpStream) -> io::Result<()> {
 }
 
 /// The `SO_LINGER` value that makes closing a TCP socket reset its connection.
-const LINGER_RESET: Option<Duration> = Some(Duration::ZERO);
+const LINGER_FOR_RESET: Option<Duration> = Some(Duration::ZERO);
 const CHUNK_BYTES: usize = 64 << 10;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);

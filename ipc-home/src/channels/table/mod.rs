@@ -7,11 +7,11 @@ use std::time::Instant;
 use transport::KeyHash;
 
 use super::channel::{DirectChannel, Phase};
-use super::link::{HomeClock, Link, LinkState};
+use super::link::{HomeVectorClock, Link, LinkState};
 use super::protocol::{
-    ChannelCommand, ChannelId, ChannelReport, Descriptor, EndConfig, LinkMessage, Partner, Watch,
+    ChannelCommand, ChannelId, ChannelReport, Descriptor, EndConfig, EpollWatch, LinkMessage, OtherEnd,
 };
-use super::queue::{Capacity, packet};
+use super::queue::{Capacity, encode_packet};
 
 mod links;
 
@@ -35,17 +35,17 @@ pub enum ChannelAction {
 #[derive(Debug)]
 pub struct Channels {
     /// This warden's own key. Channels within the family use a link from the warden to itself.
-    key: KeyHash,
+    own_warden_key: KeyHash,
     channels: BTreeMap<ChannelId, DirectChannel>,
     by_descriptor: BTreeMap<Descriptor, ChannelId>,
     links: BTreeMap<KeyHash, Link>,
     last_ping_number: u64,
     /// Bytes read or written on all channels since the warden last took the pending actions.
-    moved_bytes: usize,
-    home_clock: HomeClock,
-    outputs: VecDeque<ChannelAction>,
+    bytes_since_flush: usize,
+    home_clock: HomeVectorClock,
+    actions: VecDeque<ChannelAction>,
     /// Whether a system call that is blocked on a channel may have become ready.
-    has_changed: bool,
+    readiness_changed: bool,
 }
 
 impl Channels {
@@ -53,36 +53,36 @@ impl Channels {
     #[must_use]
     pub fn new(key: KeyHash) -> Channels {
         Channels {
-            key,
+            own_warden_key: key,
             channels: BTreeMap::new(),
             by_descriptor: BTreeMap::new(),
             links: BTreeMap::new(),
             last_ping_number: 0,
-            moved_bytes: 0,
-            home_clock: HomeClock::default(),
-            outputs: VecDeque::new(),
-            has_changed: false,
+            bytes_since_flush: 0,
+            home_clock: HomeVectorClock::default(),
+            actions: VecDeque::new(),
+            readiness_changed: false,
         }
     }
 
     /// Handles a command from home.
-    pub fn command(&mut self, id: ChannelId, command: ChannelCommand) {
-        self.has_changed = true;
+    pub fn on_command(&mut self, id: ChannelId, command: ChannelCommand) {
+        self.readiness_changed = true;
         match command {
             ChannelCommand::Hold(end, partner) => self.add_channel(id, end, partner),
             ChannelCommand::Open(content) => {
-                let Some(channel) = self.channel_in_phase(id, Phase::Held) else { return };
+                let Some(channel) = self.channel_in_phase(id, Phase::AwaitingContent) else { return };
                 channel.load_content(content);
-                let Partner { key, channel: partner_id, .. } = channel.partner;
+                let OtherEnd { key, channel: partner_id, .. } = channel.other_end;
                 self.links.entry(key).and_modify(|link| link.send(LinkMessage::Opened(partner_id)));
             }
             ChannelCommand::Dial(port) => {
-                let Some(channel) = self.channel_in_phase(id, Phase::Linking) else { return };
-                let Partner { key, ip, .. } = channel.partner;
-                self.outputs.push_back(ChannelAction::Dial(key, (ip, port).into()));
+                let Some(channel) = self.channel_in_phase(id, Phase::Connecting) else { return };
+                let OtherEnd { key, ip, .. } = channel.other_end;
+                self.actions.push_back(ChannelAction::Dial(key, (ip, port).into()));
             }
             ChannelCommand::WatchesAck => {
-                self.channels.get_mut(&id).into_iter().for_each(|channel| channel.awaits_watches = false)
+                self.channels.get_mut(&id).into_iter().for_each(|channel| channel.awaits_epoll_sync = false)
             }
             ChannelCommand::FallBack => self.fall_back(id),
             ChannelCommand::FellBack => {
@@ -97,21 +97,21 @@ impl Channels {
     }
 
     /// Adds a channel end that home wants to offload, or declines it with an empty report.
-    fn add_channel(&mut self, id: ChannelId, end: EndConfig, partner: Partner) {
+    fn add_channel(&mut self, id: ChannelId, end: EndConfig, partner: OtherEnd) {
         let is_taken = end.holders.iter().any(|(descriptor, _)| self.by_descriptor.contains_key(descriptor));
         let is_supported = end.inbound.is_supported() && end.outbound.is_supported();
-        if is_taken || self.channels.len() >= Channels::MAX || !is_supported {
+        if is_taken || self.channels.len() >= Channels::CHANNELS_MAX || !is_supported {
             let declined = ChannelReport::Remainder { content: None, calls: 0 };
-            return self.outputs.push_back(ChannelAction::Report(id, declined));
+            return self.actions.push_back(ChannelAction::Report(id, declined));
         }
         let key = partner.key;
         let link = self.links.entry(key).or_insert_with(|| Link::new(self.last_ping_number));
-        let link_state = if key == self.key { LinkState::Connected } else { link.state };
+        let link_state = if key == self.own_warden_key { LinkState::Connected } else { link.state };
         self.by_descriptor.extend(end.holders.iter().map(|(descriptor, _)| (*descriptor, id)));
         self.channels.insert(id, DirectChannel::new(end, partner));
         match link_state {
             LinkState::Connecting => {
-                self.outputs.extend((key < self.key).then_some(ChannelAction::Listen(id, key)))
+                self.actions.extend((key < self.own_warden_key).then_some(ChannelAction::Listen(id, key)))
             }
             LinkState::Connected => self.on_connected(key),
             LinkState::Lost => self.fall_back(id),
@@ -119,43 +119,44 @@ impl Channels {
     }
 
     /// Notes that no call on this channel is pending at home any more, and reports `Held`.
-    pub(crate) fn on_calls_recalled(&mut self, id: ChannelId) {
-        if let Some(channel) = self.channel_in_phase(id, Phase::Recalling) {
-            channel.phase = Phase::Held;
-            self.outputs.push_back(ChannelAction::Report(id, ChannelReport::Held));
+    pub(crate) fn on_calls_interrupted(&mut self, id: ChannelId) {
+        if let Some(channel) = self.channel_in_phase(id, Phase::InterruptingCalls) {
+            channel.phase = Phase::AwaitingContent;
+            self.actions.push_back(ChannelAction::Report(id, ChannelReport::Held));
         }
     }
 
     pub(crate) fn fall_back(&mut self, id: ChannelId) {
         if let Some(remainder) = self.channels.get_mut(&id).and_then(DirectChannel::fall_back) {
-            self.outputs.push_back(ChannelAction::Report(id, remainder));
+            self.actions.push_back(ChannelAction::Report(id, remainder));
         }
     }
 
     /// Writes bytes to a channel. The caller has checked that the queue accepts them.
     pub(crate) fn write(&mut self, id: ChannelId, bytes: Vec<u8>) {
         let Some(channel) = self.channels.get_mut(&id) else { return };
-        let bytes = if let Capacity::Packets(_) = channel.end.outbound { packet(&bytes) } else { bytes };
+        let bytes =
+            if let Capacity::Packets(_) = channel.end.outbound { encode_packet(&bytes) } else { bytes };
         channel.record_write(&bytes);
-        self.moved_bytes += bytes.len();
-        let Some(link) = self.links.get_mut(&channel.partner.key) else { return };
-        link.write(channel.partner.channel, &bytes, &self.home_clock);
+        self.bytes_since_flush += bytes.len();
+        let Some(link) = self.links.get_mut(&channel.other_end.key) else { return };
+        link.write(channel.other_end.channel, &bytes, &self.home_clock);
     }
 
     /// Removes the `bytes` that a read returned.
     pub(crate) fn consume(&mut self, id: ChannelId, bytes: usize) {
         self.channels.entry(id).and_modify(|channel| channel.consume(bytes));
-        self.moved_bytes += bytes;
+        self.bytes_since_flush += bytes;
     }
 
     /// Handles timeouts. Call it a few times per second unless the table [is idle](Channels::is_idle).
     pub(crate) fn tick(&mut self, now: Instant) {
-        self.has_changed = true;
+        self.readiness_changed = true;
         for (id, channel) in &mut self.channels {
-            if channel.is_overdue(now) {
+            if channel.has_timed_out(now) {
                 match channel.fall_back() {
-                    Some(remainder) => self.outputs.push_back(ChannelAction::Report(*id, remainder)),
-                    None => channel.phase = Phase::Stalled,
+                    Some(remainder) => self.actions.push_back(ChannelAction::Report(*id, remainder)),
+                    None => channel.phase = Phase::FallbackStalled,
                 }
             }
         }
@@ -172,14 +173,14 @@ impl Channels {
 
     /// Iterates over the channels whose calls are no longer forwarded to home.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (ChannelId, &DirectChannel)> {
-        let linked = self.channels.iter().filter(|(_, channel)| channel.phase != Phase::Linking);
+        let linked = self.channels.iter().filter(|(_, channel)| channel.phase != Phase::Connecting);
         linked.map(|(id, channel)| (*id, channel))
     }
 
     /// Returns the channel for this descriptor, if its calls are no longer forwarded to home.
     pub(crate) fn find(&self, descriptor: Descriptor) -> Option<(ChannelId, &DirectChannel)> {
         let id = *self.by_descriptor.get(&descriptor)?;
-        self.get(id).filter(|channel| channel.phase != Phase::Linking).map(|channel| (id, channel))
+        self.get(id).filter(|channel| channel.phase != Phase::Connecting).map(|channel| (id, channel))
     }
 
     pub(crate) fn get(&self, id: ChannelId) -> Option<&DirectChannel> {
@@ -187,19 +188,19 @@ impl Channels {
     }
 
     /// Replaces the epoll watches of an open or stalled channel.
-    pub(crate) fn set_watches(&mut self, id: ChannelId, watches: Vec<Watch>) {
+    pub(crate) fn set_epoll_watches(&mut self, id: ChannelId, watches: Vec<EpollWatch>) {
         let Some(channel) = self.channels.get_mut(&id) else { return };
-        channel.awaits_watches = channel.phase == Phase::Stalled;
-        if channel.awaits_watches {
-            self.outputs.push_back(ChannelAction::Report(id, ChannelReport::Watches(watches.clone())));
+        channel.awaits_epoll_sync = channel.phase == Phase::FallbackStalled;
+        if channel.awaits_epoll_sync {
+            self.actions.push_back(ChannelAction::Report(id, ChannelReport::Watches(watches.clone())));
         }
-        (channel.watches, self.has_changed) = (watches, true);
+        (channel.epoll_watches, self.readiness_changed) = (watches, true);
     }
 
     /// Counts a message from home in the vector clock, because the family may have learned of a change at home from it.
     pub(crate) fn on_home_message(&mut self) {
-        self.has_changed = true;
-        self.home_clock.update(self.key, self.home_clock.version + 1);
+        self.readiness_changed = true;
+        self.home_clock.update(self.own_warden_key, self.home_clock.version + 1);
     }
 
     /// Returns a number that stays the same as long as the family cannot know of any change at home.
@@ -210,11 +211,12 @@ impl Channels {
     /// Returns, for each channel to another family, the other guest's name and the estimated round trips since the last
     /// call.
     pub fn take_round_trips(&mut self) -> impl Iterator<Item = (String, f64)> {
-        let outward = self.channels.values_mut().filter(|channel| channel.partner.key != self.key);
-        outward.map(|channel| (channel.partner.node.to_string(), std::mem::take(&mut channel.round_trips)))
+        let outward =
+            self.channels.values_mut().filter(|channel| channel.other_end.key != self.own_warden_key);
+        outward.map(|channel| (channel.other_end.node.to_string(), std::mem::take(&mut channel.round_trips)))
     }
 
     /// Maximum number of channels per family. Each uses up to 2 MiB in the guest warden and five descriptors in the
     /// home warden.
-    pub const MAX: usize = 128;
+    pub const CHANNELS_MAX: usize = 128;
 }

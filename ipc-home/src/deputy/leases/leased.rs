@@ -2,7 +2,7 @@
 //! sends SIGIO to the warden.
 //!
 //! With a lease alone, an `open` with `O_NONBLOCK`, as in truncate(1) and touch(1), would fail with EAGAIN. An
-//! [`OpenGuard`] therefore blocks writers before they reach the lease.
+//! [`FileOpenGuard`] therefore blocks writers before they reach the lease.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -11,12 +11,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use machine::pid::LocalPid;
-use machine::procfs::{self, user_of};
-use machine::sys::fanotify::OpenRequest;
+use machine::procfs::{self, real_uid};
+use machine::sys::fanotify::BlockedOpen;
 use machine::sys::{Errno, lease};
 
 use super::{FileId, file_id, notify_warden};
-use crate::deputy::guard::{OpenGuard, OpenRule};
+use crate::deputy::guard::{BlockOpenRule, FileOpenGuard};
 use crate::deputy::lock;
 
 /// The mapped files on which the warden holds a read lease (fcntl(2)). Dropping this releases the leases and then
@@ -26,7 +26,7 @@ pub(super) struct LeasedFiles {
     table: LeaseTable,
     /// Blocks writers' opens of the leased files with fanotify; `None` while no file is leased, or if the kernel grants
     /// no fanotify group.
-    guard: Option<OpenGuard>,
+    guard: Option<FileOpenGuard>,
 }
 
 /// The leases by file. Never hold the lock while opening a file or locking the guard's queue, because the guard's
@@ -47,7 +47,7 @@ impl LeasedFiles {
     /// Fails in the same cases as [`lease::take_read_lease`].
     pub(super) fn add(&mut self, user: u32, id: FileId, file: File) -> Result<(), Errno> {
         if self.guard.is_none() {
-            match OpenGuard::start(user, BlockWriters(self.table.clone())) {
+            match FileOpenGuard::start(user, BlockWritersRule(self.table.clone())) {
                 Ok(guard) => self.guard = Some(guard),
                 Err(error) if self.is_empty() => {
                     tracing::warn!(%error, "cannot watch leased files with fanotify")
@@ -99,7 +99,7 @@ impl LeasedFiles {
 
     /// Returns whether a process is or was blocked while opening a leased file for writing.
     pub(super) fn has_waiters(&self) -> bool {
-        self.guard.as_ref().is_some_and(OpenGuard::has_waiters)
+        self.guard.as_ref().is_some_and(FileOpenGuard::has_waiters)
             || lock(&self.table).values().any(|lease| !lease::is_intact(lease.file.as_fd()))
     }
 }
@@ -112,18 +112,18 @@ impl Drop for LeasedFiles {
 }
 
 /// Blocks the processes that open a leased file for writing.
-struct BlockWriters(LeaseTable);
+struct BlockWritersRule(LeaseTable);
 
-impl OpenRule for BlockWriters {
+impl BlockOpenRule for BlockWritersRule {
     /// The kernel's default for `fs.lease-break-time`: as long as a file lease would block the writer.
-    const OWNER_BLOCK_TIMEOUT: Option<Duration> = Some(Duration::from_secs(45));
+    const SAME_USER_BLOCK_TIMEOUT: Option<Duration> = Some(Duration::from_secs(45));
 
     /// The fanotify event does not include the open mode. But the kernel has already counted a writer, so renewing the
     /// lease fails. A reader that arrives while a writer is waiting is treated as a writer too.
     ///
     /// Deputies of any family are let through to block on the lease. A recall can interrupt them there but not in
     /// fanotify, where two families that open each other's files would deadlock.
-    fn should_block(&mut self, request: &OpenRequest) -> bool {
+    fn should_block(&mut self, request: &BlockedOpen) -> bool {
         let table = lock(&self.0);
         let Some(lease) = opened_file_id(request).and_then(|id| table.get(&id)) else { return false };
         !lease.has_timed_out
@@ -135,7 +135,7 @@ impl OpenRule for BlockWriters {
         notify_warden();
     }
 
-    fn on_timeout(&mut self, request: &OpenRequest) {
+    fn on_timeout(&mut self, request: &BlockedOpen) {
         let mut table = lock(&self.0);
         if let Some(lease) = opened_file_id(request).and_then(|id| table.get_mut(&id)) {
             lease::release(lease.file.as_fd());
@@ -146,10 +146,10 @@ impl OpenRule for BlockWriters {
 
 fn is_traced_by_root(pid: LocalPid) -> bool {
     let Ok(tracer) = procfs::status_value(&pid.to_string(), "TracerPid") else { return false };
-    tracer.parse::<LocalPid>().is_ok_and(|tracer| user_of(tracer).is_ok_and(|user| user == 0))
+    tracer.parse::<LocalPid>().is_ok_and(|tracer| real_uid(tracer).is_ok_and(|user| user == 0))
 }
 
-fn opened_file_id(request: &OpenRequest) -> Option<FileId> {
+fn opened_file_id(request: &BlockedOpen) -> Option<FileId> {
     request.file.metadata().ok().map(|file| file_id(&file))
 }
 

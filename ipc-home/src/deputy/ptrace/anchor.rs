@@ -13,35 +13,37 @@ use migration::travel::pages::{PAGE, PAGE_BYTES};
 
 use super::{DeputyMemory, Tracer};
 use crate::deputy::TraceResult;
-use crate::syscall::marshal::{Anchor, PlacedCall};
+use crate::syscall::marshal::{MirroredBuffer, RelocatedCall};
 
 impl DeputyMemory {
     /// Records that the deputy is about to unmap a range, including any pages that it had mapped there for call buffers.
-    pub(crate) fn forget_anchor_pages(&mut self, range: &Range<u64>) {
-        self.anchor_pages.retain(|page| !range.contains(page));
+    pub(crate) fn forget_restart_pages(&mut self, range: &Range<u64>) {
+        self.restart_buffer_pages.retain(|page| !range.contains(page));
     }
 
     /// Copies the buffer that the kernel needs for restarting an interrupted call into the deputy, at the address that
     /// it has in the program. If that is impossible, it stays in the reserved region, and an interrupted call then
     /// restarts with its full timeout.
-    pub(super) fn place_anchor(
+    pub(super) fn place_restart_buffer(
         &mut self,
         tracer: &Tracer,
         task: Stopped,
-        placed: &mut PlacedCall,
-    ) -> TraceResult<(Stopped, Option<Anchor>)> {
-        let Some(anchor) = placed.anchor else { return Ok((task, None)) };
-        let Some(range) = anchor_pages(anchor, tracer.reserved_region) else { return Ok((task, None)) };
-        let new_pages: Vec<u64> = range.filter(|page| !self.anchor_pages.contains(page)).collect();
+        placed: &mut RelocatedCall,
+    ) -> TraceResult<(Stopped, Option<MirroredBuffer>)> {
+        let Some(anchor) = placed.mirrored_buffer else { return Ok((task, None)) };
+        let Some(range) = restart_buffer_pages(anchor, tracer.reserved_region) else {
+            return Ok((task, None));
+        };
+        let new_pages: Vec<u64> = range.filter(|page| !self.restart_buffer_pages.contains(page)).collect();
         let is_being_freed = new_pages.iter().any(|page| self.freeing.overlaps(&(*page..*page + PAGE)));
-        if is_being_freed || self.anchor_pages.len() + new_pages.len() > ANCHOR_PAGES_MAX {
+        if is_being_freed || self.restart_buffer_pages.len() + new_pages.len() > RESTART_PAGES_MAX {
             return Ok((task, None));
         }
         let task = if new_pages.is_empty() { task } else { map_pages(tracer, task, &new_pages)? };
-        self.anchor_pages.extend(new_pages);
+        self.restart_buffer_pages.extend(new_pages);
         let (start, end) = (anchor.offset as usize, (anchor.offset + anchor.len) as usize);
         // An output buffer lies past the end of the input bytes, so it has no initial content.
-        let content = placed.bytes.get(start..end).map_or_else(|| vec![0; end - start], <[u8]>::to_vec);
+        let content = placed.input.get(start..end).map_or_else(|| vec![0; end - start], <[u8]>::to_vec);
         if procvm::write(task.tid(), anchor.addr, &content).is_err() {
             return Ok((task, None));
         }
@@ -52,8 +54,8 @@ impl DeputyMemory {
 
 /// Maps the given pages in the deputy. Pages that are already mapped are used as they are.
 fn map_pages(tracer: &Tracer, task: Stopped, pages: &[u64]) -> TraceResult<Stopped> {
-    let mask = task.mask()?;
-    let mut remote = tracer.remote(task)?;
+    let mask = task.signal_mask()?;
+    let mut remote = tracer.syscall_injector(task)?;
     let flags = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE) as u64;
     let protection = (libc::PROT_READ | libc::PROT_WRITE) as u64;
     for page in pages {
@@ -65,14 +67,17 @@ fn map_pages(tracer: &Tracer, task: Stopped, pages: &[u64]) -> TraceResult<Stopp
             }
         }
     }
-    let task = remote.release()?;
-    task.set_mask(mask)?;
+    let task = remote.into_thread()?;
+    task.set_signal_mask(mask)?;
     Ok(task)
 }
 
 /// Returns the pages for a call buffer that must be at the program's own address, or `None` if they are outside user
 /// space or in the reserved region.
-fn anchor_pages(anchor: Anchor, reserved_region: ReservedRegion) -> Option<impl Iterator<Item = u64>> {
+fn restart_buffer_pages(
+    anchor: MirroredBuffer,
+    reserved_region: ReservedRegion,
+) -> Option<impl Iterator<Item = u64>> {
     let reserved = reserved_region.range();
     let end = anchor.addr.checked_add(u64::from(anchor.len))?.get();
     let pages = (anchor.addr.get() & !(PAGE - 1))..end.checked_next_multiple_of(PAGE)?;
@@ -82,6 +87,6 @@ fn anchor_pages(anchor: Anchor, reserved_region: ReservedRegion) -> Option<impl 
 }
 
 /// Maximum number of pages that a deputy maps at the program's own addresses for call buffers, which keeps it small.
-const ANCHOR_PAGES_MAX: usize = 64;
+const RESTART_PAGES_MAX: usize = 64;
 /// End of the address space that a program can map.
 const USER_SPACE_END: u64 = 0x7fff_ffff_f000;

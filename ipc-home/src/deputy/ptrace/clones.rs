@@ -17,7 +17,8 @@ impl Deputy {
         let is_process = fs::metadata(format!("/proc/{}/task/{tid}", parent.pid)).is_err();
         let pid = if is_process { tid } else { parent.pid };
         let state = ShadowState::Idle(Running::attached(tid));
-        let shadow = Shadow::new(self.tracer.clone(), tid, parent.shadow.slot, parent.shadow.mask, state);
+        let shadow =
+            Shadow::new(self.tracer.clone(), tid, parent.shadow.slot, parent.shadow.signal_mask, state);
         let mut child = Thread::new(pid, shadow);
         if is_process {
             let Some(process) = self.processes.get(&parent.pid) else { return };
@@ -30,7 +31,7 @@ impl Deputy {
             child.shadow.slot = process.memory.slots.allocate().unwrap_or(u32::MAX);
             child.shadow.is_slot_mapped = false;
         }
-        if self.early_stops.remove(&tid) {
+        if self.stopped_before_clone_event.remove(&tid) {
             child.shadow.state = ShadowState::Parked(Running::attached(tid).stopped());
         }
         self.threads.insert(tid, child);

@@ -20,7 +20,7 @@ impl Call {
     pub(super) fn with_remaining_timeout(&self, registers: Registers) -> Registers {
         let (nr, mut args) = (self.nr.into(), registers.arguments());
         let (Some(timeout), Some(total_ms)) =
-            (timeouts::untracked_timeout_arg(nr), timeouts::timeout_ms(nr, &args))
+            (timeouts::unsaved_timeout_arg_index(nr), timeouts::timeout_ms(nr, &args))
         else {
             return registers;
         };
@@ -40,8 +40,8 @@ impl Call {
     /// Returns the call's timeout result if it was interrupted because its deadline passed, and otherwise `result`.
     pub(super) fn result_or_timeout(&self, result: i64) -> i64 {
         self.deadline
-            .filter(|_| self.has_expired && is_interruption(result))
-            .map_or(result, |deadline| deadline.result)
+            .filter(|_| self.is_past_deadline && is_interruption(result))
+            .map_or(result, |deadline| deadline.timeout_result)
     }
 }
 
@@ -56,7 +56,7 @@ impl Deputy {
             if !remaining.is_zero() || procfs::is_runnable(task.tid()) {
                 return Some(now + remaining.max(DEADLINE_RECHECK_INTERVAL));
             }
-            call.has_expired = true;
+            call.is_past_deadline = true;
             shadow.is_aborting_call = task.interrupt().is_ok();
             None
         });
@@ -66,8 +66,10 @@ impl Deputy {
     /// Stores the deadlines of interrupted calls in the image of a process that is coming home.
     pub fn copy_deadlines_to(&self, image: &mut ProcessImage) {
         for thread_image in &mut image.threads {
-            thread_image.deadline =
-                self.threads.get(&thread_image.tid.at_home()).and_then(|thread| thread.calls.deadline);
+            thread_image.deadline = self
+                .threads
+                .get(&thread_image.tid.to_local_at_home())
+                .and_then(|thread| thread.calls.deadline);
         }
     }
 }

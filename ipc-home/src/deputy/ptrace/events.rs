@@ -23,7 +23,7 @@ impl Deputy {
         }
         let Some(mut thread) = self.threads.remove(&tid) else {
             if matches!(event, Event::Stop(_)) {
-                self.early_stops.insert(tid);
+                self.stopped_before_clone_event.insert(tid);
             }
             return;
         };
@@ -32,7 +32,7 @@ impl Deputy {
             ShadowState::Calling(task, call) => self.on_stop(&mut thread, task.stopped(), Some(call), event),
             ShadowState::Parked(_) => self.on_unexpected_stop(&mut thread, PriorState::Parked, event),
             ShadowState::Exiting => self.on_unexpected_stop(&mut thread, PriorState::Exiting, event),
-            ShadowState::Lost => self.on_unexpected_stop(&mut thread, PriorState::Lost, event),
+            ShadowState::Lost => self.on_unexpected_stop(&mut thread, PriorState::Unresponsive, event),
         };
         self.free_between_calls(&mut thread);
         self.reinsert_thread(thread);
@@ -44,7 +44,7 @@ impl Deputy {
         let task = Running::attached(tid).stopped();
         match transition(state, StopReason::from_event(event)) {
             Transition::HandleExec => self.on_exec(thread, task),
-            Transition::Stay => ShadowState::Parked(task),
+            Transition::LeaveAsIs => ShadowState::Parked(task),
             Transition::Resume => {
                 task.resume(Resume::Cont, 0).map_or(ShadowState::Lost, |_| ShadowState::Exiting)
             }
@@ -108,38 +108,38 @@ impl Deputy {
             thread.shadow.is_aborting_call && !self.tracer.has_trap_pending(&task, event);
         let state = match &call {
             None => PriorState::Idle { has_work: !thread.calls.queue.is_empty() },
-            Some(_) => PriorState::Calling { is_aborting: thread.shadow.is_aborting_call },
+            Some(_) => PriorState::InCall { is_aborting: thread.shadow.is_aborting_call },
         };
         // Read the registers only once. If the call has completed, they contain its result.
         let final_registers = match event {
             Event::Signal(libc::SIGTRAP) if call.is_some() => {
-                task.registers().ok().filter(|registers| self.tracer.is_at_call_end(registers))
+                task.registers().ok().filter(|registers| self.tracer.is_at_trap_after_call(registers))
             }
             _ => None,
         };
         let (observed, signal) = match event {
-            _ if final_registers.is_some() => (StopReason::CallEnd, 0),
+            _ if final_registers.is_some() => (StopReason::CallCompleted, 0),
             Event::Signal(signal) => match self.on_signal(thread, &task, signal) {
                 SignalDelivery::Forwarded => (StopReason::Signal { is_caught: true }, 0),
-                SignalDelivery::Kernel(signal) => (StopReason::Signal { is_caught: false }, signal),
+                SignalDelivery::DefaultAction(signal) => (StopReason::Signal { is_caught: false }, signal),
             },
             event => (StopReason::from_event(event), 0),
         };
         let next = transition(state, observed);
-        if observed == StopReason::Stop {
-            thread.signals.on_continued(&mut self.effects);
+        if observed == StopReason::InterruptOrContinue {
+            thread.signals.on_job_continued(&mut self.effects);
         }
         match (next, call) {
             (Transition::HandleExec, _) => self.on_exec(thread, task),
-            (Transition::Listen, call) => self.enter_group_stop(thread, task, call),
-            (Transition::EndCall, Some(call)) => self.complete_call(thread, task, call, final_registers),
+            (Transition::StayInGroupStop, call) => self.enter_group_stop(thread, task, call),
+            (Transition::CompleteCall, Some(call)) => self.complete_call(thread, task, call, final_registers),
             (_, Some(call)) => self.resume_call(thread, task, call, (event, signal)),
             // Any stop consumes a pending PTRACE_INTERRUPT, so a thread that resumes with work queued is interrupted
             // again.
             (Transition::Resume, None) => resume_idle(thread, task, signal),
             (Transition::GoIdle, None) => {
                 thread.shadow.is_wake_requested = false;
-                thread.shadow.start_pause(task)
+                thread.shadow.enter_pause_syscall(task)
             }
             (_, None) => thread.shadow.park(task),
         }
@@ -178,7 +178,7 @@ impl Deputy {
         let Some(registers) = registers.or_else(|| task.registers().ok()) else { return ShadowState::Lost };
         thread.shadow.is_aborting_call = false;
         // Stopped before its first instruction: nothing was executed, so the body must issue it again.
-        let not_started = registers.rip == self.tracer.reserved_region.code();
+        let not_started = registers.rip == self.tracer.reserved_region.code_address();
         let result = if not_started {
             restart_code_for_signal(call.nr, call.attempt, || file_class(thread.pid, call.first_arg))
         } else {

@@ -27,7 +27,7 @@ impl Deputy {
     /// Handles the exit of a shadow thread.
     pub(super) fn on_task_exit(&mut self, tid: LocalPid, event: Event) {
         tracing::debug!(%tid, ?event, "a shadow thread exited");
-        self.early_stops.remove(&tid);
+        self.stopped_before_clone_event.remove(&tid);
         // The kernel reports the leader's exit last, so that event marks the exit of the process.
         let is_process = self.processes.remove(&tid).is_some();
         let has_exited = |id: &LocalPid, thread: &mut Thread| *id == tid || is_process && thread.pid == tid;
@@ -59,14 +59,14 @@ impl Deputy {
         let (tid, task) = (thread.shadow.tid, thread.shadow.take_parked()?);
         thread.shadow.is_dying = true;
         let process = self.processes.get_mut(&thread.pid).ok_or(TraceError::Died(tid))?;
-        let memory = process.memory.file.try_clone().map_err(|_| TraceError::Died(tid))?;
-        let remote = self.tracer.remote(task)?;
+        let memory = process.memory.proc_mem.try_clone().map_err(|_| TraceError::Died(tid))?;
+        let remote = self.tracer.syscall_injector(task)?;
         let mut restorer = Restorer { remote, memory, reserved_region: self.tracer.reserved_region };
         let _ = restorer.set_action(number, SignalAction::default());
         let no_core = [libc::PR_SET_DUMPABLE as u64, 0, 0, 0, 0, 0];
         let _ = restorer.remote.call(libc::SYS_prctl, no_core)?;
-        let task = restorer.remote.release()?;
-        task.set_mask(0)?;
+        let task = restorer.remote.into_thread()?;
+        task.set_signal_mask(0)?;
         self.tracer.prepare_syscall(&task, libc::SYS_pause, [0; 6])?;
         let running = task.resume(Resume::Cont, 0)?;
         // Forget the handler, so that the signal-delivery-stop is treated as a default action and home's kernel kills

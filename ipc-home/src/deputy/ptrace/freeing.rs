@@ -8,28 +8,33 @@ use machine::procfs;
 use migration::leave::unused::UnusedMemory;
 use migration::process::tracee::{Stopped, TraceError};
 
-use super::halt::with_saved_state;
+use super::halt::with_registers_saved;
 use super::{ShadowState, Tracer};
 use crate::deputy::state::Thread;
 use crate::deputy::{Deputy, TraceResult};
-use crate::syscall::at_home::{OnStop, on_stop};
+use crate::syscall::at_home::{StopEffect, stop_effect};
 
 /// Progress of freeing, in small steps, the memory that a deputy no longer needs because it has migrated with the body.
 #[derive(Debug)]
-pub(super) struct FreeingProgress {
+pub(super) struct MemoryFreeing {
     unused: UnusedMemory,
     /// When the process became a deputy.
     started_at: Instant,
     /// When the next chunk of memory is to be freed.
-    due: Instant,
+    next_step_at: Instant,
     /// Current delay between freeing two chunks.
-    delay: Duration,
+    step_delay: Duration,
 }
 
-impl FreeingProgress {
-    pub(super) fn new(unused: UnusedMemory) -> FreeingProgress {
+impl MemoryFreeing {
+    pub(super) fn new(unused: UnusedMemory) -> MemoryFreeing {
         let now = Instant::now();
-        FreeingProgress { unused, started_at: now, due: now + STEP_DELAY_MIN, delay: STEP_DELAY_MIN }
+        MemoryFreeing {
+            unused,
+            started_at: now,
+            next_step_at: now + FREE_DELAY_MIN,
+            step_delay: FREE_DELAY_MIN,
+        }
     }
 
     /// Returns whether part of `range` has not been freed yet.
@@ -39,8 +44,9 @@ impl FreeingProgress {
 
     /// Schedules the next step of freeing memory, with a longer delay if this one freed nothing.
     fn schedule_next(&mut self, has_progressed: bool) {
-        self.delay = if has_progressed { STEP_DELAY_MIN } else { (self.delay * 2).min(STEP_DELAY_MAX) };
-        self.due = Instant::now() + self.delay;
+        self.step_delay =
+            if has_progressed { FREE_DELAY_MIN } else { (self.step_delay * 2).min(FREE_DELAY_MAX) };
+        self.next_step_at = Instant::now() + self.step_delay;
     }
 }
 
@@ -50,27 +56,27 @@ impl Deputy {
     /// Uses an idle thread if there is one. If all threads stay in calls, the body is blocked too, so a call that can
     /// be restarted transparently is interrupted. That restarts its timeout.
     pub(super) fn free_due_memory(&mut self, now: Instant) -> Option<Instant> {
-        let (pid, &FreeingProgress { due, started_at, .. }) = self.next_to_free()?;
+        let (pid, &MemoryFreeing { next_step_at: due, started_at, .. }) = self.next_to_free()?;
         if now < due {
             return Some(due);
         }
         let has_progressed = match self.thread_for_freeing(pid) {
-            Some((tid, true)) => self.free_using_thread(pid, tid, IDLE_STEP_BUDGET),
+            Some((tid, true)) => self.stop_and_free_memory(pid, tid, IDLE_FREE_BUDGET),
             Some((tid, false)) if now - started_at > INTERRUPT_CALL_AFTER => {
-                self.free_using_thread(pid, tid, FORCED_STEP_BUDGET)
+                self.stop_and_free_memory(pid, tid, INTERRUPTED_FREE_BUDGET)
             }
             _ => false,
         };
         if let Some(process) = self.processes.get_mut(&pid) {
             process.memory.freeing.schedule_next(has_progressed);
         }
-        self.next_to_free().map(|(_, freeing)| freeing.due)
+        self.next_to_free().map(|(_, freeing)| freeing.next_step_at)
     }
 
     /// Returns the process whose next step of freeing memory is due first.
-    fn next_to_free(&self) -> Option<(LocalPid, &FreeingProgress)> {
+    fn next_to_free(&self) -> Option<(LocalPid, &MemoryFreeing)> {
         let all = self.processes.iter().map(|(pid, process)| (*pid, &process.memory.freeing));
-        all.filter(|(_, freeing)| !freeing.unused.is_empty()).min_by_key(|(_, freeing)| freeing.due)
+        all.filter(|(_, freeing)| !freeing.unused.is_empty()).min_by_key(|(_, freeing)| freeing.next_step_at)
     }
 
     /// Chooses a thread to free memory with, and returns its TID and whether it is idle.
@@ -88,7 +94,7 @@ impl Deputy {
     }
 
     /// Stops a thread and frees memory with it for up to `budget`. Returns whether that was possible.
-    fn free_using_thread(&mut self, pid: LocalPid, tid: LocalPid, budget: Duration) -> bool {
+    fn stop_and_free_memory(&mut self, pid: LocalPid, tid: LocalPid, budget: Duration) -> bool {
         // The record stays in the process, because a queued `mmap` may start before and after the step, and checks it.
         let free = |deputy: &mut Deputy, task| match deputy.processes.get_mut(&pid) {
             Some(process) => {
@@ -96,7 +102,7 @@ impl Deputy {
             }
             None => Ok(task),
         };
-        let freed = self.stop_and_take(tid).and_then(|halted| match halted {
+        let freed = self.stop_and_take_thread(tid).and_then(|halted| match halted {
             Some(halted) => self.with_stopped_thread(halted, free).map(|()| true),
             None => Ok(false),
         });
@@ -111,7 +117,7 @@ impl Deputy {
     pub(super) fn free_between_calls(&mut self, thread: &mut Thread) {
         if self.has_memory_to_free(thread.pid) && thread.shadow.is_parked() {
             // After a failure the thread is lost, and its next event is reported separately.
-            let _ = self.free_for_budget(thread, BETWEEN_CALLS_BUDGET);
+            let _ = self.free_memory_for(thread, BETWEEN_CALLS_FREE_BUDGET);
         }
     }
 
@@ -124,18 +130,18 @@ impl Deputy {
     ) -> TraceResult {
         if self.processes.get(&thread.pid).is_some_and(|process| process.memory.freeing.overlaps(range)) {
             while self.has_memory_to_free(thread.pid) {
-                self.free_for_budget(thread, FORCED_STEP_BUDGET)?;
+                self.free_memory_for(thread, INTERRUPTED_FREE_BUDGET)?;
             }
         }
         Ok(())
     }
 
     /// Frees the deputy's unused memory for up to `budget`, by injecting calls into a thread that is in a ptrace stop.
-    fn free_for_budget(&mut self, thread: &mut Thread, budget: Duration) -> TraceResult {
+    fn free_memory_for(&mut self, thread: &mut Thread, budget: Duration) -> TraceResult {
         let Some(process) = self.processes.get_mut(&thread.pid) else { return Ok(()) };
         let (unused, task) = (&mut process.memory.freeing.unused, thread.shadow.take_parked()?);
         let free = |task| inject_freeing_calls(unused, &self.tracer, task, budget);
-        let (task, done) = with_saved_state(&self.tracer.waiter, task, free);
+        let (task, done) = with_registers_saved(&self.tracer.waiter, task, free);
         done?;
         thread.shadow.state = ShadowState::Parked(task.ok_or(TraceError::Died(thread.shadow.tid))?);
         Ok(())
@@ -149,7 +155,7 @@ impl Deputy {
     /// Records that all of this deputy's memory except file mappings has been unmapped.
     pub fn mark_memory_unmapped(&mut self, pid: LocalPid) {
         if let Some(process) = self.processes.get_mut(&pid) {
-            process.memory.freeing = FreeingProgress::new(UnusedMemory::default());
+            process.memory.freeing = MemoryFreeing::new(UnusedMemory::default());
         }
     }
 }
@@ -161,32 +167,32 @@ fn inject_freeing_calls(
     task: Stopped,
     budget: Duration,
 ) -> TraceResult<Stopped> {
-    let mut remote = tracer.remote(task)?;
+    let mut remote = tracer.syscall_injector(task)?;
     unused.free(&mut remote, budget)?;
-    remote.release()
+    remote.into_thread()
 }
 
 /// Returns whether a thread's call can be interrupted at once and restarted without the program noticing. A thread that
 /// waits for disk I/O would not stop until that completes.
 fn can_interrupt_call(pid: LocalPid, tid: LocalPid, nr: u32) -> bool {
-    matches!(on_stop(nr), Some(OnStop::Resumes | OnStop::Eintr))
-        && procfs::state(&format!("{pid}/task/{tid}")).is_ok_and(|state| state == 'S')
+    matches!(stop_effect(nr), Some(StopEffect::Resumes | StopEffect::Eintr))
+        && procfs::state_letter(&format!("{pid}/task/{tid}")).is_ok_and(|state| state == 'S')
 }
 
 /// Time limit for one step of freeing a deputy's unused memory with an idle thread.
-const IDLE_STEP_BUDGET: Duration = Duration::from_micros(1500);
+const IDLE_FREE_BUDGET: Duration = Duration::from_micros(1500);
 
 /// Time limit for freeing a deputy's unused memory between two forwarded calls. Zero frees the minimum amount.
-const BETWEEN_CALLS_BUDGET: Duration = Duration::ZERO;
+const BETWEEN_CALLS_FREE_BUDGET: Duration = Duration::ZERO;
 
 /// Time limit for freeing a deputy's unused memory after interrupting a call; usually enough for 256 MiB.
-const FORCED_STEP_BUDGET: Duration = Duration::from_millis(25);
+const INTERRUPTED_FREE_BUDGET: Duration = Duration::from_millis(25);
 
 /// Normal delay between two steps of freeing memory.
-const STEP_DELAY_MIN: Duration = Duration::from_millis(4);
+const FREE_DELAY_MIN: Duration = Duration::from_millis(4);
 
 /// Maximum delay between attempts to free memory that make no progress.
-const STEP_DELAY_MAX: Duration = Duration::from_secs(1);
+const FREE_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// How long all threads may stay in calls before one is interrupted to free memory.
 const INTERRUPT_CALL_AFTER: Duration = Duration::from_millis(40);

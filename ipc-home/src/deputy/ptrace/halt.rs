@@ -20,7 +20,7 @@ impl Deputy {
     ///
     /// # Errors
     /// Returns `Died` if no thread of the process can be stopped, or else the error from `work`.
-    pub fn with_thread<E: From<TraceError>>(
+    pub fn with_any_thread_stopped<E: From<TraceError>>(
         &mut self,
         pid: LocalPid,
         work: impl FnOnce(Stopped) -> Result<Stopped, E>,
@@ -28,8 +28,8 @@ impl Deputy {
         // A thread may be busy with another event, such as a signal. That event is handled, and the next round tries
         // again.
         for _ in 0..STOP_ATTEMPTS_MAX {
-            for tid in self.stop_candidates(pid) {
-                let Some(halted) = self.stop_and_take(tid)? else { continue };
+            for tid in self.threads_by_stop_cost(pid) {
+                let Some(halted) = self.stop_and_take_thread(tid)? else { continue };
                 return self.with_stopped_thread(halted, |_, task| work(task));
             }
         }
@@ -38,21 +38,21 @@ impl Deputy {
     }
 
     /// Returns the threads of a process that are not exiting, those that are cheapest to stop first.
-    fn stop_candidates(&self, pid: LocalPid) -> Vec<LocalPid> {
+    fn threads_by_stop_cost(&self, pid: LocalPid) -> Vec<LocalPid> {
         let rank = |thread: &Thread| Some((stop_cost(&thread.shadow.state)?, thread.shadow.tid));
         let mut candidates: Vec<(u8, LocalPid)> = self.threads_of(pid).filter_map(rank).collect();
         candidates.sort_unstable();
         candidates.into_iter().map(|(_, tid)| tid).collect()
     }
 
-    /// Runs `work` on a thread that [`Deputy::stop_and_take`] has returned, and then lets it continue with its queued work.
+    /// Runs `work` on a thread that [`Deputy::stop_and_take_thread`] has returned, and then lets it continue with its queued work.
     pub(super) fn with_stopped_thread<E: From<TraceError>>(
         &mut self,
         (mut thread, task, call): HaltedThread,
         work: impl FnOnce(&mut Deputy, Stopped) -> Result<Stopped, E>,
     ) -> Result<(), E> {
         let (tid, waiter) = (task.tid(), self.tracer.waiter.clone());
-        let (task, done) = with_saved_state(&waiter, task, |task| work(self, task));
+        let (task, done) = with_registers_saved(&waiter, task, |task| work(self, task));
         if thread.signals.is_job_stopped || (thread.shadow.is_aborting_call && call.is_some()) {
             // Injection ended the thread's previous stop, so make the kernel report it again. This fails only if the
             // thread is dead.
@@ -75,7 +75,7 @@ impl Deputy {
     ///
     /// # Errors
     /// Fails if the thread does not stop in time. Retrying is pointless, and the warden is blocked while it waits.
-    pub(super) fn stop_and_take(&mut self, tid: LocalPid) -> TraceResult<Option<HaltedThread>> {
+    pub(super) fn stop_and_take_thread(&mut self, tid: LocalPid) -> TraceResult<Option<HaltedThread>> {
         let Some(mut thread) = self.threads.remove(&tid) else { return Ok(None) };
         let halted = self.stop_thread(&mut thread);
         if let Ok(Some((task, call))) = halted {
@@ -114,7 +114,7 @@ impl Deputy {
     /// process is stopped and as SIGTRAP after SIGCONT.
     pub(super) fn update_job_control(&mut self, thread: &mut Thread, stop: Event) {
         match stop {
-            Event::Stop(libc::SIGTRAP) => thread.signals.on_continued(&mut self.effects),
+            Event::Stop(libc::SIGTRAP) => thread.signals.on_job_continued(&mut self.effects),
             Event::Stop(_) => self.on_job_control_stop(thread),
             _ => {}
         }
@@ -134,13 +134,14 @@ fn stop_cost(state: &ShadowState) -> Option<u8> {
 /// Runs `work` on a thread and then restores its registers and signal mask, so that the kernel restarts the interrupted
 /// call. It also does so if `work` fails, unless the thread has died or did not return; its next stop is then handled
 /// as a normal event.
-pub(super) fn with_saved_state<E: From<TraceError>>(
+pub(super) fn with_registers_saved<E: From<TraceError>>(
     waiter: &Waiter,
     task: Stopped,
     work: impl FnOnce(Stopped) -> Result<Stopped, E>,
 ) -> (Option<Stopped>, Result<(), E>) {
     let tid = task.tid();
-    let (registers, mask) = match task.registers().and_then(|registers| Ok((registers, task.mask()?))) {
+    let (registers, mask) = match task.registers().and_then(|registers| Ok((registers, task.signal_mask()?)))
+    {
         Ok(before) => before,
         Err(error) => return (None, Err(error.into())),
     };
@@ -150,7 +151,8 @@ pub(super) fn with_saved_state<E: From<TraceError>>(
         Err(error) if waiter.has_saved_event(tid) => return (None, Err(error)),
         Err(error) => (Running::attached(tid).stopped(), Err(error)),
     };
-    let restored = task.set_mask(mask).and_then(|()| task.set_registers(&restart_spurious_eintr(registers)));
+    let restored =
+        task.set_signal_mask(mask).and_then(|()| task.set_registers(&restart_spurious_eintr(registers)));
     match restored {
         Ok(()) => (Some(task), done),
         Err(error) => (None, done.and(Err(error.into()))),

@@ -22,7 +22,7 @@ impl Deputy {
             if !shadow.is_parked() || !signals.has_capacity() {
                 continue;
             }
-            let due = shadow.parked_at + IDLE_AFTER;
+            let due = shadow.parked_at + PARKED_TO_IDLE_DELAY;
             if due <= now {
                 shadow.make_idle();
             } else {
@@ -37,15 +37,15 @@ impl Shadow {
     /// Resumes a thread from its ptrace stop into pause(2), where it can receive signals.
     pub(super) fn make_idle(&mut self) {
         if let Ok(task) = self.take_parked() {
-            self.state = self.start_pause(task);
+            self.state = self.enter_pause_syscall(task);
         }
     }
 
     /// Resumes a stopped thread into pause(2) with its body's signal mask, and returns its new state.
-    pub(super) fn start_pause(&self, task: Stopped) -> ShadowState {
+    pub(super) fn enter_pause_syscall(&self, task: Stopped) -> ShadowState {
         let started = self.tracer.prepare_syscall(&task, libc::SYS_pause, [0; 6]);
         started
-            .and_then(|()| task.set_mask(self.mask))
+            .and_then(|()| task.set_signal_mask(self.signal_mask))
             .and_then(|()| task.resume(Resume::Cont, 0))
             .map_or(ShadowState::Lost, ShadowState::Idle)
     }
@@ -60,4 +60,4 @@ pub(super) fn resume_idle(thread: &mut Thread, task: Stopped, signal: i32) -> Sh
 
 /// How long a shadow thread without work stays in its ptrace stop before it sleeps in pause(2). From the stop it starts
 /// its next call about 11 µs faster, but it receives no signals there.
-pub const IDLE_AFTER: Duration = Duration::from_millis(2);
+pub const PARKED_TO_IDLE_DELAY: Duration = Duration::from_millis(2);

@@ -8,7 +8,7 @@ use machine::pid::LocalPid;
 use machine::procfs;
 use machine::remote_addr::RemoteAddr;
 use machine::sys::{pidfd, procvm};
-use migration::process::remote::Remote;
+use migration::process::remote::Injector;
 use migration::process::tracee::{Stopped, TraceError};
 use rustix::fs::fcntl_get_seals;
 
@@ -34,10 +34,10 @@ impl Deputy {
             return Ok(task);
         };
         let Some(text) = self.merged_maps_text(thread.pid, fd, pid, &guest_list) else { return Ok(task) };
-        let name = self.tracer.reserved_region.scratch();
-        procvm::write(task.tid(), RemoteAddr::new(name), format!("{MAPS_COPY_PREFIX}{pid}\0").as_bytes())
+        let name = self.tracer.reserved_region.scratch_address();
+        procvm::write(task.tid(), RemoteAddr::new(name), format!("{MAPS_MEMFD_PREFIX}{pid}\0").as_bytes())
             .map_err(|_| TraceError::Died(task.tid()))?;
-        let mut remote = self.tracer.remote(task)?;
+        let mut remote = self.tracer.syscall_injector(task)?;
         // If no descriptor is available, the program sees the deputy's mappings.
         if let Ok(copy) = remote.call(libc::SYS_memfd_create, [name, libc::MFD_CLOEXEC.into(), 0, 0, 0, 0])? {
             if write_to_memfd(thread.pid, copy, &text).is_some() {
@@ -61,11 +61,11 @@ impl Deputy {
             thread.calls.reply_error(&mut self.effects, seq, libc::ENOTTY);
             return Ok(());
         }
-        if let Some(pid) = descriptor_path(thread.pid, fd).as_deref().and_then(pid_of_maps_copy) {
-            let path = self.tracer.reserved_region.scratch();
+        if let Some(pid) = descriptor_path(thread.pid, fd).as_deref().and_then(pid_of_maps_memfd) {
+            let path = self.tracer.reserved_region.scratch_address();
             procvm::write(tid, RemoteAddr::new(path), format!("/proc/{pid}/maps\0").as_bytes())
                 .map_err(|_| TraceError::Died(tid))?;
-            let mut remote = self.tracer.remote(thread.shadow.take_parked()?)?;
+            let mut remote = self.tracer.syscall_injector(thread.shadow.take_parked()?)?;
             let flags = (libc::O_RDONLY | libc::O_CLOEXEC | libc::O_NONBLOCK) as u64;
             if let Ok(original) = remote.call(libc::SYS_open, [path, flags, 0, 0, 0, 0])? {
                 let position =
@@ -88,9 +88,9 @@ impl Deputy {
         guest_list: &[u8],
     ) -> Option<String> {
         let path = descriptor_path(reader, fd)?;
-        let (file_pid, name) = proc_files::parse_path(&path, reader.at_home())?;
-        let is_family_file = file_pid.at_home() == pid && self.processes.contains_key(&pid);
-        if !is_family_file || !mappings::FILE_NAMES.contains(&name) || self.is_confined() {
+        let (file_pid, name) = proc_files::parse_path(&path, reader.to_home_pid_at_home())?;
+        let is_family_file = file_pid.to_local_at_home() == pid && self.processes.contains_key(&pid);
+        if !is_family_file || !mappings::MAPS_FILE_NAMES.contains(&name) || self.is_confined() {
             return None;
         }
         let deputy_list = procfs::read_text(format!("/proc/{pid}/{name}")).ok()?;
@@ -99,15 +99,15 @@ impl Deputy {
 }
 
 /// Makes `fd` a duplicate of `replacement`, and keeps its close-on-exec flag.
-fn replace_descriptor(remote: &mut Remote<'_>, fd: u64, replacement: u64) -> TraceResult {
+fn replace_descriptor(remote: &mut Injector<'_>, fd: u64, replacement: u64) -> TraceResult {
     let is_cloexec = remote.call(libc::SYS_fcntl, [fd, libc::F_GETFD as u64, 0, 0, 0, 0])? != Ok(0);
     let flags = if is_cloexec { libc::O_CLOEXEC as u64 } else { 0 };
     remote.call(libc::SYS_dup3, [replacement, fd, flags, 0, 0, 0]).map(drop)
 }
 
 /// Returns the PID whose mappings are in the memfd with this path, if it is such a copy.
-fn pid_of_maps_copy(path: &str) -> Option<LocalPid> {
-    path.strip_prefix("/memfd:")?.strip_prefix(MAPS_COPY_PREFIX)?.strip_suffix(" (deleted)")?.parse().ok()
+fn pid_of_maps_memfd(path: &str) -> Option<LocalPid> {
+    path.strip_prefix("/memfd:")?.strip_prefix(MAPS_MEMFD_PREFIX)?.strip_suffix(" (deleted)")?.parse().ok()
 }
 
 /// Writes `text` to the deputy's memfd. It uses the deputy's own open file, so the write has no extra privileges even
@@ -121,4 +121,4 @@ fn write_to_memfd(pid: LocalPid, fd: u64, text: &str) -> Option<()> {
 }
 
 /// Name prefix of a memfd that holds a list of mappings. The PID follows it.
-const MAPS_COPY_PREFIX: &str = "maps-of-";
+const MAPS_MEMFD_PREFIX: &str = "maps-of-";

@@ -30,7 +30,7 @@ mod slots;
 mod transitions;
 
 pub(super) use clones::{CLONE_THREAD, deputy_clone_flags};
-pub use idle::IDLE_AFTER;
+pub use idle::PARKED_TO_IDLE_DELAY;
 pub(super) use shadow::Shadow;
 
 use std::collections::BTreeSet;
@@ -43,12 +43,12 @@ use machine::sys::ptrace::{NO_CALL, Registers, Resume};
 use machine::sys::wait::Event;
 use migration::leave::unused::UnusedMemory;
 use migration::process::call_site::TRAP_BYTES;
-use migration::process::remote::Remote;
+use migration::process::remote::Injector;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{Running, Stopped, Waiter};
 
 use super::TraceResult;
-use freeing::FreeingProgress;
+use freeing::MemoryFreeing;
 use shadow::ShadowState;
 use slots::Slots;
 
@@ -61,8 +61,8 @@ pub(crate) struct Tracer {
 
 impl Tracer {
     /// Prepares a stopped thread for injected calls, each of which blocks the warden until it returns.
-    fn remote(&self, task: Stopped) -> TraceResult<Remote<'_>> {
-        Remote::trapping(&self.waiter, task, self.reserved_region.code())
+    fn syscall_injector(&self, task: Stopped) -> TraceResult<Injector<'_>> {
+        Injector::with_trap_code(&self.waiter, task, self.reserved_region.code_address())
     }
 
     /// Sets the registers so that the thread executes system call `nr` when it is resumed.
@@ -73,7 +73,7 @@ impl Tracer {
     /// Returns the registers with which a thread executes system call `nr`. Those that the call does not use are from `base`.
     fn syscall_registers(&self, base: &Registers, nr: i64, args: [u64; 6]) -> Registers {
         let [rdi, rsi, rdx, r10, r8, r9] = args;
-        let (rax, rip) = (nr.cast_unsigned(), self.reserved_region.code());
+        let (rax, rip) = (nr.cast_unsigned(), self.reserved_region.code_address());
         Registers { rax, rdi, rsi, rdx, r10, r8, r9, rip, orig_rax: NO_CALL, ..*base }
     }
 
@@ -94,11 +94,11 @@ impl Tracer {
     /// would be mistaken for the end of the next call.
     fn has_trap_pending(&self, task: &Stopped, event: Event) -> bool {
         event == Event::Stop(libc::SIGTRAP)
-            && task.registers().is_ok_and(|registers| self.is_at_call_end(&registers))
+            && task.registers().is_ok_and(|registers| self.is_at_trap_after_call(&registers))
     }
 
-    fn is_at_call_end(&self, registers: &Registers) -> bool {
-        registers.rip == self.reserved_region.code() + TRAP_BYTES
+    fn is_at_trap_after_call(&self, registers: &Registers) -> bool {
+        registers.rip == self.reserved_region.code_address() + TRAP_BYTES
     }
 }
 
@@ -106,23 +106,23 @@ impl Tracer {
 #[derive(Debug)]
 pub(crate) struct DeputyMemory {
     /// The deputy's open `/proc/PID/mem`, through which the warden accesses its memory.
-    file: File,
+    proc_mem: File,
     slots: Slots,
     /// Pages that the deputy has mapped for call buffers that must be at the program's own addresses, so that the
     /// kernel can restart the call.
-    anchor_pages: BTreeSet<u64>,
+    restart_buffer_pages: BTreeSet<u64>,
     /// Memory that has migrated with the body and is still to be freed here.
-    freeing: FreeingProgress,
+    freeing: MemoryFreeing,
 }
 
 impl DeputyMemory {
     /// Opens the memory of a process that has just become a deputy with this many threads.
     pub(super) fn open(pid: LocalPid, threads: u32, unused: UnusedMemory) -> io::Result<DeputyMemory> {
         Ok(DeputyMemory {
-            file: OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem"))?,
-            slots: Slots::with_used(threads),
-            anchor_pages: BTreeSet::new(),
-            freeing: FreeingProgress::new(unused),
+            proc_mem: OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem"))?,
+            slots: Slots::with_allocated(threads),
+            restart_buffer_pages: BTreeSet::new(),
+            freeing: MemoryFreeing::new(unused),
         })
     }
 
@@ -131,7 +131,7 @@ impl DeputyMemory {
         // The child did not inherit any of the memory that its parent has yet to free.
         let mut memory = DeputyMemory::open(child, 0, UnusedMemory::default())?;
         memory.slots = self.slots.after_fork(parent_slot);
-        memory.anchor_pages.clone_from(&self.anchor_pages);
+        memory.restart_buffer_pages.clone_from(&self.restart_buffer_pages);
         Ok(memory)
     }
 }

@@ -1,7 +1,7 @@
 //! Stops a family's shadow threads when it comes home, so that they can become the program's threads again.
 
 use machine::pid::LocalPid;
-use machine::sys::ptrace::{RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers};
+use machine::sys::ptrace::{ERESTARTNOHAND, RESTART_BLOCK, Registers};
 use machine::sys::wait::Event;
 use migration::leave::deputize::ShadowThread;
 use migration::process::tracee::{Stopped, TraceError};
@@ -11,7 +11,7 @@ use crate::deputy::state::Thread;
 use crate::deputy::work::Call;
 use crate::deputy::{Deputy, TraceResult};
 use crate::syscall::at_home::may_fail_with_eintr_on_stop;
-use crate::syscall::marshal::PlacedCall;
+use crate::syscall::marshal::RelocatedCall;
 use crate::syscall::timeouts::{restart_block_has_pointer, restart_needs_memory};
 
 impl Deputy {
@@ -71,7 +71,7 @@ impl Deputy {
             thread.shadow.state = if let Some(call) = call {
                 self.end_call_for_recall(thread, task, call, event)
             } else {
-                self.hold_if_signal(&task, event);
+                self.hold_signal_if_any(&task, event);
                 thread.shadow.park(task)
             };
         }
@@ -88,8 +88,8 @@ impl Deputy {
     ) -> ShadowState {
         if event != Event::Signal(libc::SIGTRAP) {
             call.record_deadline(thread.pid);
-            thread.calls.deadline = call.deadline.filter(|_| !call.has_expired);
-            self.hold_if_signal(&task, event);
+            thread.calls.deadline = call.deadline.filter(|_| !call.is_past_deadline);
+            self.hold_signal_if_any(&task, event);
             if make_restartable_at_home(&task, &call).is_err() {
                 return ShadowState::Lost;
             }
@@ -99,7 +99,7 @@ impl Deputy {
 
     /// If the thread stopped for delivery of a signal, holds the signal for the program at home, whether or not it has
     /// a handler.
-    fn hold_if_signal(&mut self, task: &Stopped, event: Event) {
+    fn hold_signal_if_any(&mut self, task: &Stopped, event: Event) {
         if matches!(event, Event::Signal(_))
             && let Ok(info) = task.signal_info()
         {
@@ -111,17 +111,17 @@ impl Deputy {
 /// Adjusts the result of an interrupted call so that the program can restart it itself at home.
 fn make_restartable_at_home(task: &Stopped, call: &Call) -> TraceResult {
     let registers = task.registers()?;
-    let points_to_slot = |placed: &PlacedCall| {
-        call.anchor.is_none() && restart_block_has_pointer(call.nr.into(), &placed.args)
+    let points_to_slot = |placed: &RelocatedCall| {
+        call.mirrored_buffer.is_none() && restart_block_has_pointer(call.nr.into(), &placed.args)
     };
     let restart_code = match registers.rax.cast_signed() {
         // Only the recall interrupted the call. If a signal is delivered after all, it still fails with EINTR.
-        EINTR_RESULT if may_fail_with_eintr_on_stop(u64::from(call.nr)) => RESTART_WITHOUT_HANDLER,
+        EINTR_RESULT if may_fail_with_eintr_on_stop(u64::from(call.nr)) => ERESTARTNOHAND,
         // The restart block points to a call buffer that is about to be unmapped.
         RESTART_BLOCK
             if restart_needs_memory(call.nr.into()) && call.placed.as_ref().is_some_and(points_to_slot) =>
         {
-            RESTART_WITHOUT_HANDLER
+            ERESTARTNOHAND
         }
         _ => return Ok(()),
     };

@@ -15,7 +15,7 @@ use crate::deputy::TraceResult;
 use crate::deputy::execute::{AuthorizedCall, Executor};
 use crate::deputy::state::Process;
 use crate::deputy::work::Call;
-use crate::protocol::Attempt;
+use crate::protocol::CallAttempt;
 
 /// The state of a shadow thread.
 #[derive(Debug)]
@@ -43,7 +43,7 @@ pub(crate) struct Shadow {
     pub(super) slot: u32,
     pub(super) is_slot_mapped: bool,
     /// The body thread's signal mask.
-    pub(crate) mask: u64,
+    pub(crate) signal_mask: u64,
     /// Cached registers that no call changes, such as the segment registers. Reading them only once saves a
     /// ptrace call for each forwarded call.
     base_registers: Option<Registers>,
@@ -67,7 +67,7 @@ impl Shadow {
             state,
             slot,
             is_slot_mapped: true,
-            mask,
+            signal_mask: mask,
             base_registers: None,
             has_restart_block: false,
             is_dying: false,
@@ -146,10 +146,10 @@ impl Shadow {
     }
 
     /// Gives a parked thread the signal mask of its body thread.
-    pub(crate) fn set_mask(&mut self, mask: u64) -> TraceResult {
+    pub(crate) fn set_signal_mask(&mut self, mask: u64) -> TraceResult {
         let task = self.take_parked()?;
-        task.set_mask(mask)?;
-        (self.mask, self.state) = (mask, ShadowState::Parked(task));
+        task.set_signal_mask(mask)?;
+        (self.signal_mask, self.state) = (mask, ShadowState::Parked(task));
         Ok(())
     }
 
@@ -181,31 +181,32 @@ impl Executor for Shadow {
     fn prepare_buffer(&mut self) -> TraceResult<RemoteAddr> {
         if !self.is_slot_mapped {
             let task = self.take_parked()?;
-            let mask = task.mask()?;
-            let mut remote = self.tracer.remote(task)?;
+            let mask = task.signal_mask()?;
+            let mut remote = self.tracer.syscall_injector(task)?;
             map_slot(&mut remote, self.tracer.reserved_region, self.slot)?;
-            let task = remote.release()?;
-            task.set_mask(mask)?;
+            let task = remote.into_thread()?;
+            task.set_signal_mask(mask)?;
             (self.is_slot_mapped, self.state) = (true, ShadowState::Parked(task));
         }
         Ok(self.slot_address())
     }
 
     fn start(&mut self, call: AuthorizedCall, process: Option<&mut Process>) -> TraceResult<i64> {
-        let AuthorizedCall { seq, nr, attempt, deadline, mut placed, had_anchor } = call;
+        let AuthorizedCall { seq, nr, attempt, deadline, mut placed, wanted_original_address: had_anchor } =
+            call;
         let task = self.take_parked()?;
-        procvm::write(self.tid, self.slot_address(), &placed.bytes)
+        procvm::write(self.tid, self.slot_address(), &placed.input)
             .map_err(|_| TraceError::Died(self.tid))?;
         let (task, anchor) = match process {
-            Some(process) => process.memory.place_anchor(&self.tracer, task, &mut placed)?,
+            Some(process) => process.memory.place_restart_buffer(&self.tracer, task, &mut placed)?,
             None => (task, None),
         };
         let args = placed.args;
         let uses_restart_block =
-            attempt == Attempt::Resumed && self.has_restart_block && anchor.is_some() == had_anchor;
+            attempt == CallAttempt::Resumed && self.has_restart_block && anchor.is_some() == had_anchor;
         let executed = if uses_restart_block { libc::SYS_restart_syscall } else { i64::from(nr) };
         let call = Call::without_buffers(seq, nr, args[0]);
-        let call = Call { placed: Some(placed), anchor, attempt, deadline, ..call };
+        let call = Call { placed: Some(placed), mirrored_buffer: anchor, attempt, deadline, ..call };
         self.resume_into_call(task, executed, args, call)?;
         Ok(executed)
     }
@@ -228,7 +229,7 @@ impl Executor for Shadow {
     }
 
     fn read_output(&self, call: &Call, offset: u32, output: &mut [u8]) -> Result<(), Errno> {
-        let anchored = call.anchor.and_then(|anchor| anchor.address_of(offset, output.len()));
+        let anchored = call.mirrored_buffer.and_then(|anchor| anchor.program_address(offset, output.len()));
         procvm::read(self.tid, anchored.unwrap_or(self.slot_address() + u64::from(offset)), output)
     }
 }

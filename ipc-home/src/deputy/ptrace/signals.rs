@@ -2,8 +2,8 @@
 
 use machine::pid::LocalPid;
 use machine::procfs;
-use machine::sys::ptrace::{RESTART_WITHOUT_HANDLER, Resume};
-use machine::sys::signal::{DUMPED_AT_HOME, IGNORED_BY_DEFAULT, is_in};
+use machine::sys::ptrace::{ERESTARTNOHAND, Resume};
+use machine::sys::signal::{CORE_DUMP_SIGNALS, IGNORED_BY_DEFAULT, is_in};
 use migration::arrive::restorer::Restorer;
 use migration::leave::deputize::deputy_action;
 use migration::process::tracee::{Stopped, TraceError};
@@ -21,7 +21,7 @@ pub(super) enum SignalDelivery {
     /// The signal was forwarded to the body.
     Forwarded,
     /// Home's kernel applies the default action of this signal; 0 suppresses the signal.
-    Kernel(i32),
+    DefaultAction(i32),
 }
 
 impl Deputy {
@@ -30,7 +30,7 @@ impl Deputy {
         let action = self.signal_action(thread.pid, signal);
         // The trap after each call resets an ignored SIGTRAP to its default action, so emulate SIG_IGN here.
         if signal == libc::SIGTRAP && action.is_ignored() {
-            return SignalDelivery::Kernel(0);
+            return SignalDelivery::DefaultAction(0);
         }
         // A core dump of the deputy would lack the program's memory. Forward the signal, so that the body comes home
         // with it pending.
@@ -38,9 +38,9 @@ impl Deputy {
         let is_forwarded = action.is_caught() || may_dump_core && would_dump_core(thread.pid, signal);
         if !is_forwarded {
             // A child may have inherited the placeholder for a handler that its parent has just removed.
-            return SignalDelivery::Kernel(if is_in(IGNORED_BY_DEFAULT, signal) { 0 } else { signal });
+            return SignalDelivery::DefaultAction(if is_in(IGNORED_BY_DEFAULT, signal) { 0 } else { signal });
         }
-        let Ok(info) = task.signal_info() else { return SignalDelivery::Kernel(signal) };
+        let Ok(info) = task.signal_info() else { return SignalDelivery::DefaultAction(signal) };
         thread.signals.forward(&mut self.effects, info.0.to_vec());
         SignalDelivery::Forwarded
     }
@@ -53,9 +53,9 @@ impl Deputy {
         let Ok(registers) = task.registers() else { return };
         let got_eintr =
             registers.rax.cast_signed() == EINTR_RESULT && may_fail_with_eintr_on_stop(u64::from(call.nr));
-        if ignored && got_eintr && registers.rip != self.tracer.reserved_region.code() {
+        if ignored && got_eintr && registers.rip != self.tracer.reserved_region.code_address() {
             let mut restarted = call.with_remaining_timeout(registers);
-            restarted.rax = RESTART_WITHOUT_HANDLER.cast_unsigned();
+            restarted.rax = ERESTARTNOHAND.cast_unsigned();
             // If the thread has died, its exit is reported separately.
             let _ = task.set_registers(&restarted);
         }
@@ -76,15 +76,15 @@ impl Deputy {
             return Ok(());
         }
         let task = thread.shadow.take_parked()?;
-        let memory = process.memory.file.try_clone().map_err(|_| TraceError::Died(task.tid()))?;
-        let mask = task.mask()?;
-        let remote = self.tracer.remote(task)?;
+        let memory = process.memory.proc_mem.try_clone().map_err(|_| TraceError::Died(task.tid()))?;
+        let mask = task.signal_mask()?;
+        let remote = self.tracer.syscall_injector(task)?;
         let mut restorer = Restorer { remote, memory, reserved_region: self.tracer.reserved_region };
         if restorer.set_action(signal, mirrored).is_err() {
             tracing::debug!(signal, "cannot mirror a signal action to the deputy");
         }
-        let task = restorer.remote.release()?;
-        task.set_mask(mask)?;
+        let task = restorer.remote.into_thread()?;
+        task.set_signal_mask(mask)?;
         thread.shadow.state = ShadowState::Parked(task);
         Ok(())
     }
@@ -107,7 +107,7 @@ impl Deputy {
     /// Notifies the body of a job control stop, and makes the parked threads of the process join the group-stop.
     pub(super) fn on_job_control_stop(&mut self, thread: &mut Thread) {
         // During a recall the threads must stay parked. The group-stop completes when they are detached.
-        if thread.signals.on_stopped(&mut self.effects) && !self.is_recalled {
+        if thread.signals.on_job_stopped(&mut self.effects) && !self.is_recalled {
             let siblings = self.threads.values_mut().filter(|other| other.pid == thread.pid);
             siblings.filter(|other| other.shadow.is_parked()).for_each(|other| other.shadow.make_idle());
         }
@@ -121,5 +121,5 @@ fn would_dump_core(pid: LocalPid, signal: i32) -> bool {
         let line = limits.lines().find_map(|line| line.strip_prefix("Max core file size"))?;
         line.split_whitespace().next().map(str::to_owned)
     };
-    is_in(DUMPED_AT_HOME, signal) && soft_limit().is_some_and(|limit| limit != "0")
+    is_in(CORE_DUMP_SIGNALS, signal) && soft_limit().is_some_and(|limit| limit != "0")
 }

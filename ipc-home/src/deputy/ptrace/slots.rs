@@ -10,27 +10,30 @@ use migration::process::reserved_region::SLOTS_MAX;
 #[derive(Debug)]
 pub(super) struct Slots {
     /// The lowest slot that has never been allocated.
-    next: u32,
+    next_unused: u32,
     /// The free slots below `next`.
     free: BTreeSet<u32>,
 }
 
 impl Slots {
     /// Creates an allocator in which the first `count` slots are in use.
-    pub(super) fn with_used(count: u32) -> Slots {
-        Slots { next: count, free: BTreeSet::new() }
+    pub(super) fn with_allocated(count: u32) -> Slots {
+        Slots { next_unused: count, free: BTreeSet::new() }
     }
 
     /// Returns the allocator for a forked child, whose only thread keeps the slot `own` of its parent thread.
     pub(super) fn after_fork(&self, own: u32) -> Slots {
-        Slots { next: self.next, free: (0..self.next).filter(|&slot| slot != own).collect() }
+        Slots {
+            next_unused: self.next_unused,
+            free: (0..self.next_unused).filter(|&slot| slot != own).collect(),
+        }
     }
 
     /// Allocates the lowest free slot, whose buffer is the most likely to be mapped already.
     pub(super) fn allocate(&mut self) -> Option<u32> {
-        if self.free.is_empty() && self.next < SLOTS_MAX {
-            self.free.insert(self.next);
-            self.next += 1;
+        if self.free.is_empty() && self.next_unused < SLOTS_MAX {
+            self.free.insert(self.next_unused);
+            self.next_unused += 1;
         }
         self.free.pop_first()
     }
@@ -42,7 +45,7 @@ impl Slots {
 
     /// Returns whether no slot is left for another thread.
     pub(super) fn are_all_in_use(&self) -> bool {
-        self.next >= SLOTS_MAX && self.free.is_empty()
+        self.next_unused >= SLOTS_MAX && self.free.is_empty()
     }
 }
 
@@ -52,7 +55,7 @@ mod tests {
 
     #[test]
     fn a_slot_is_reused_after_its_thread_exits() {
-        let mut slots = Slots::with_used(2);
+        let mut slots = Slots::with_allocated(2);
         assert_eq!(slots.allocate(), Some(2));
         slots.release(1);
         assert_eq!([slots.allocate(), slots.allocate()], [Some(1), Some(3)]);
@@ -60,7 +63,7 @@ mod tests {
 
     #[test]
     fn sequential_threads_never_run_out_of_slots() {
-        let mut slots = Slots::with_used(1);
+        let mut slots = Slots::with_allocated(1);
         for _ in 0..3 * SLOTS_MAX {
             let slot = slots.allocate().unwrap();
             assert_eq!(slot, 1);
@@ -70,13 +73,13 @@ mod tests {
 
     #[test]
     fn a_forked_child_keeps_only_its_parents_slot() {
-        let mut child = Slots::with_used(3).after_fork(1);
+        let mut child = Slots::with_allocated(3).after_fork(1);
         assert_eq!([child.allocate(), child.allocate(), child.allocate()], [Some(0), Some(2), Some(3)]);
     }
 
     #[test]
     fn slots_are_limited_by_the_reserved_region() {
-        let mut slots = Slots::with_used(SLOTS_MAX - 1);
+        let mut slots = Slots::with_allocated(SLOTS_MAX - 1);
         assert!(!slots.are_all_in_use());
         assert_eq!(slots.allocate(), Some(SLOTS_MAX - 1));
         assert!(slots.are_all_in_use());

@@ -18,30 +18,30 @@ pub(super) enum PriorState {
         has_work: bool,
     },
     /// Executing a call for its body.
-    Calling {
+    InCall {
         /// The call must be aborted, because a signal handler is about to run in the body.
         is_aborting: bool,
     },
     /// Executing exit(2).
     Exiting,
     /// The shadow thread had not stopped in time when the warden waited for it, and has now stopped.
-    Lost,
+    Unresponsive,
 }
 
 /// The reason for a ptrace stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StopReason {
     /// The stop was requested with PTRACE_INTERRUPT, or the process was continued by job control.
-    Stop,
+    InterruptOrContinue,
     /// Job control has stopped the process.
-    JobStop,
+    GroupStop,
     /// A signal is about to be delivered.
     Signal {
         /// The program has a handler for it, which runs in the body.
         is_caught: bool,
     },
     /// The shadow thread has completed its system call and reached the trap instruction that follows it.
-    CallEnd,
+    CallCompleted,
     /// The process has called exec.
     Exec,
     /// An event that needs no action, such as the creation of another thread.
@@ -53,8 +53,8 @@ impl StopReason {
     /// otherwise.
     pub(super) fn from_event(event: Event) -> StopReason {
         match event {
-            Event::Stop(libc::SIGTRAP) => StopReason::Stop,
-            Event::Stop(_) => StopReason::JobStop,
+            Event::Stop(libc::SIGTRAP) => StopReason::InterruptOrContinue,
+            Event::Stop(_) => StopReason::GroupStop,
             Event::Signal(_) => StopReason::Signal { is_caught: false },
             Event::Exec => StopReason::Exec,
             _ => StopReason::Other,
@@ -66,17 +66,17 @@ impl StopReason {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Transition {
     /// Leave the thread as it is.
-    Stay,
+    LeaveAsIs,
     /// Keep the shadow thread in its ptrace stop, ready to execute a call.
     Park,
     /// Put the thread back into pause(2).
     GoIdle,
     /// Keep the thread in the group-stop until SIGCONT (PTRACE_LISTEN).
-    Listen,
+    StayInGroupStop,
     /// Resume the thread, and let the kernel deliver any signal normally.
     Resume,
     /// Complete the call with the result in the registers.
-    EndCall,
+    CompleteCall,
     /// Report the exec, so that the new program can migrate to its family.
     HandleExec,
 }
@@ -85,16 +85,18 @@ pub(super) enum Transition {
 pub(super) fn transition(state: PriorState, reason: StopReason) -> Transition {
     match (state, reason) {
         (_, StopReason::Exec) => Transition::HandleExec,
-        (PriorState::Parked, _) => Transition::Stay,
-        (PriorState::Lost, _) => Transition::Park,
+        (PriorState::Parked, _) => Transition::LeaveAsIs,
+        (PriorState::Unresponsive, _) => Transition::Park,
         (PriorState::Exiting, _) => Transition::Resume,
-        (_, StopReason::JobStop) => Transition::Listen,
-        (PriorState::Idle { has_work: true }, StopReason::Stop) => Transition::Park,
-        (PriorState::Idle { has_work: false }, StopReason::Stop) => Transition::GoIdle,
+        (_, StopReason::GroupStop) => Transition::StayInGroupStop,
+        (PriorState::Idle { has_work: true }, StopReason::InterruptOrContinue) => Transition::Park,
+        (PriorState::Idle { has_work: false }, StopReason::InterruptOrContinue) => Transition::GoIdle,
         (PriorState::Idle { .. }, StopReason::Signal { is_caught: true }) => Transition::Park,
-        (PriorState::Calling { is_aborting: true }, StopReason::Stop) => Transition::EndCall,
-        (PriorState::Calling { .. }, StopReason::CallEnd | StopReason::Signal { is_caught: true }) => {
-            Transition::EndCall
+        (PriorState::InCall { is_aborting: true }, StopReason::InterruptOrContinue) => {
+            Transition::CompleteCall
+        }
+        (PriorState::InCall { .. }, StopReason::CallCompleted | StopReason::Signal { is_caught: true }) => {
+            Transition::CompleteCall
         }
         _ => Transition::Resume,
     }
@@ -105,33 +107,39 @@ mod tests {
     use super::*;
 
     const IDLE: PriorState = PriorState::Idle { has_work: false };
-    const CALLING: PriorState = PriorState::Calling { is_aborting: false };
+    const CALLING: PriorState = PriorState::InCall { is_aborting: false };
     const CAUGHT: StopReason = StopReason::Signal { is_caught: true };
     const UNCAUGHT: StopReason = StopReason::Signal { is_caught: false };
 
     #[test]
     fn every_state_and_stop_reason_has_a_transition() {
         let seen = [
-            StopReason::Stop,
-            StopReason::JobStop,
+            StopReason::InterruptOrContinue,
+            StopReason::GroupStop,
             CAUGHT,
             UNCAUGHT,
-            StopReason::CallEnd,
+            StopReason::CallCompleted,
             StopReason::Exec,
             StopReason::Other,
         ];
-        use Transition::{EndCall, GoIdle, HandleExec, Listen, Park, Resume, Stay};
+        use Transition::{CompleteCall, GoIdle, HandleExec, LeaveAsIs, Park, Resume, StayInGroupStop};
         for (state, expect) in [
-            (PriorState::Parked, [Stay, Stay, Stay, Stay, Stay, HandleExec, Stay]),
-            (IDLE, [GoIdle, Listen, Park, Resume, Resume, HandleExec, Resume]),
-            (PriorState::Idle { has_work: true }, [Park, Listen, Park, Resume, Resume, HandleExec, Resume]),
-            (CALLING, [Resume, Listen, EndCall, Resume, EndCall, HandleExec, Resume]),
             (
-                PriorState::Calling { is_aborting: true },
-                [EndCall, Listen, EndCall, Resume, EndCall, HandleExec, Resume],
+                PriorState::Parked,
+                [LeaveAsIs, LeaveAsIs, LeaveAsIs, LeaveAsIs, LeaveAsIs, HandleExec, LeaveAsIs],
+            ),
+            (IDLE, [GoIdle, StayInGroupStop, Park, Resume, Resume, HandleExec, Resume]),
+            (
+                PriorState::Idle { has_work: true },
+                [Park, StayInGroupStop, Park, Resume, Resume, HandleExec, Resume],
+            ),
+            (CALLING, [Resume, StayInGroupStop, CompleteCall, Resume, CompleteCall, HandleExec, Resume]),
+            (
+                PriorState::InCall { is_aborting: true },
+                [CompleteCall, StayInGroupStop, CompleteCall, Resume, CompleteCall, HandleExec, Resume],
             ),
             (PriorState::Exiting, [Resume, Resume, Resume, Resume, Resume, HandleExec, Resume]),
-            (PriorState::Lost, [Park, Park, Park, Park, Park, HandleExec, Park]),
+            (PriorState::Unresponsive, [Park, Park, Park, Park, Park, HandleExec, Park]),
         ] {
             assert_eq!(seen.map(|seen| transition(state, seen)), expect, "{state:?}");
         }
@@ -139,8 +147,8 @@ mod tests {
 
     #[test]
     fn wait_events_map_to_stop_reasons() {
-        assert_eq!(StopReason::from_event(Event::Stop(libc::SIGTRAP)), StopReason::Stop);
-        assert_eq!(StopReason::from_event(Event::Stop(libc::SIGTSTP)), StopReason::JobStop);
+        assert_eq!(StopReason::from_event(Event::Stop(libc::SIGTRAP)), StopReason::InterruptOrContinue);
+        assert_eq!(StopReason::from_event(Event::Stop(libc::SIGTSTP)), StopReason::GroupStop);
         assert_eq!(StopReason::from_event(Event::Signal(libc::SIGUSR1)), UNCAUGHT);
         assert_eq!([Event::Clone, Event::Fork].map(StopReason::from_event), [StopReason::Other; 2]);
     }

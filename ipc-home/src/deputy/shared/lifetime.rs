@@ -15,13 +15,13 @@ impl SharedMemory {
     /// cost of another collection is amortized.
     #[must_use]
     pub fn needs_garbage_collection(&self) -> bool {
-        self.accounted_bytes() > self.bytes_after_sweep.saturating_mul(2).saturating_add(SWEEP_MIN_BYTES)
+        self.accounted_bytes() > self.bytes_after_gc.saturating_mul(2).saturating_add(GC_GROWTH_BYTES_MIN)
     }
 
     /// Returns the IDs of the objects that are kept alive only by mappings: they have no name and no open descriptor.
     #[must_use]
     pub fn objects_kept_only_by_mappings(&self, family: &[LocalPid]) -> Vec<u64> {
-        let searched = if self.has_files() { family } else { &[] };
+        let searched = if self.has_openable_objects() { family } else { &[] };
         let open: Vec<u64> = searched.iter().flat_map(|pid| sharers::open_memory_ids(*pid)).collect();
         let all = self.objects.iter().filter(|(id, memory)| !memory.has_name() && !open.contains(id));
         all.map(|(id, _)| *id).collect()
@@ -30,8 +30,8 @@ impl SharedMemory {
     /// Closes the shared memory objects that the guest has released.
     pub fn close_objects(&mut self, ids: &[u64]) {
         ids.iter().for_each(|id| drop(self.objects.remove(id)));
-        self.release_unused_guard();
-        self.bytes_after_sweep = self.accounted_bytes();
+        self.release_unused_fanotify();
+        self.bytes_after_gc = self.accounted_bytes();
     }
 
     /// Returns the ID and size of each object that the family can write and that other processes can still read after
@@ -45,9 +45,9 @@ impl SharedMemory {
         all.map(|(id, memory)| (*id, memory.bytes)).collect()
     }
 
-    /// Returns the total size in bytes. Small objects count as [`OBJECT_MIN_BYTES`], because each uses a descriptor.
+    /// Returns the total size in bytes. Small objects count as [`ACCOUNTED_BYTES_MIN`], because each uses a descriptor.
     pub(super) fn accounted_bytes(&self) -> u64 {
-        self.objects.values().map(|memory| memory.bytes.max(OBJECT_MIN_BYTES)).fold(0, u64::saturating_add)
+        self.objects.values().map(|memory| memory.bytes.max(ACCOUNTED_BYTES_MIN)).fold(0, u64::saturating_add)
     }
 }
 
@@ -58,6 +58,6 @@ impl MemoryObject {
 }
 
 /// Shared memory that grows by less than this is not garbage collected.
-const SWEEP_MIN_BYTES: u64 = 256 << 20;
+const GC_GROWTH_BYTES_MIN: u64 = 256 << 20;
 /// The least that one shared memory object counts towards the next garbage collection.
-const OBJECT_MIN_BYTES: u64 = 8 << 20;
+const ACCOUNTED_BYTES_MIN: u64 = 8 << 20;

@@ -6,14 +6,14 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::Duration;
 
 use machine::pid::LocalPid;
-use machine::procfs::user_of;
-use machine::sys::fanotify::OpenRequest;
+use machine::procfs::real_uid;
+use machine::sys::fanotify::BlockedOpen;
 use migration::pinned::PinnedFile;
 use rustix::io::ioctl_fionbio;
 
 use super::SharedMemory;
-use crate::deputy::Leases;
-use crate::deputy::guard::{OpenGuard, OpenRule};
+use crate::deputy::FileLeases;
+use crate::deputy::guard::{BlockOpenRule, FileOpenGuard};
 use crate::deputy::leases::may_lease;
 
 /// The reason why named shared memory cannot migrate to a guest.
@@ -33,7 +33,7 @@ pub enum ProtectError {
     #[error(
         "its shared memory has a name, and processes that open it cannot be blocked while it is away: {0}"
     )]
-    Kernel(#[from] io::Error),
+    Fanotify(#[from] io::Error),
 }
 
 /// Blocks processes that open a family's named shared memory.
@@ -41,10 +41,10 @@ pub enum ProtectError {
 pub(super) struct OpenBlocker {
     /// The fanotify group that blocks the opens; `None` while no memory needs it. The pipe stays open, because the
     /// warden polls it.
-    guard: Option<OpenGuard>,
+    guard: Option<FileOpenGuard>,
     /// Read end of a pipe that becomes readable when a process is blocked in opening the shared memory.
-    waiter_ready: OwnedFd,
-    notify: PipeWriter,
+    wake_reader: OwnedFd,
+    wake_writer: PipeWriter,
 }
 
 impl SharedMemory {
@@ -53,10 +53,10 @@ impl SharedMemory {
     ///
     /// # Errors
     /// Fails if an object cannot be protected. The family must not migrate then.
-    pub fn protect_all(
+    pub fn protect_named_objects(
         &mut self,
         pid: LocalPid,
-        leases: &mut Leases,
+        leases: &mut FileLeases,
         is_confined: bool,
     ) -> Result<(), ProtectError> {
         let ids: Vec<u64> = self.objects.keys().copied().collect();
@@ -69,7 +69,7 @@ impl SharedMemory {
         &mut self,
         id: u64,
         pid: LocalPid,
-        leases: &mut Leases,
+        leases: &mut FileLeases,
         is_confined: bool,
     ) -> Result<(), ProtectError> {
         let Some(memory) = self.objects.get_mut(&id).filter(|memory| memory.has_name()) else {
@@ -77,25 +77,25 @@ impl SharedMemory {
         };
         let pin_file =
             || PinnedFile::from_descriptor(LocalPid::own(), memory.file.as_raw_fd().unsigned_abs().into());
-        if memory.is_guarded || !memory.is_writable && leases.try_monitor_file(pid, pin_file()) {
+        if memory.blocks_opens || !memory.is_writable && leases.try_monitor_file(pid, pin_file()) {
             return Ok(());
         }
-        let user = user_of(pid)?;
+        let user = real_uid(pid)?;
         if is_confined {
             return Err(ProtectError::Confined);
         } else if !memory.is_writable && !may_lease(user, &memory.file.metadata()?) {
             return Err(ProtectError::WrittenByOthers);
         }
         let blocker = self.open_blocker.take().map_or_else(OpenBlocker::new, Ok)?;
-        self.open_blocker.insert(blocker).watch(user, &memory.file)?;
-        memory.is_guarded = true;
+        self.open_blocker.insert(blocker).block_opens(user, &memory.file)?;
+        memory.blocks_opens = true;
         Ok(())
     }
 
     /// Releases the fanotify group if it no longer blocks the opening of any shared memory object.
-    pub(super) fn release_unused_guard(&mut self) {
+    pub(super) fn release_unused_fanotify(&mut self) {
         if let Some(blocker) = &mut self.open_blocker
-            && !self.objects.values().any(|memory| memory.is_guarded)
+            && !self.objects.values().any(|memory| memory.blocks_opens)
         {
             blocker.guard = None;
         }
@@ -105,12 +105,12 @@ impl SharedMemory {
     /// `None` if opens were never blocked.
     #[must_use]
     pub fn blocked_open_notifier(&self) -> Option<&OwnedFd> {
-        self.open_blocker.as_ref().map(|blocker| &blocker.waiter_ready)
+        self.open_blocker.as_ref().map(|blocker| &blocker.wake_reader)
     }
 
     /// Unblocks the family's own processes, and returns whether another process is waiting for the family to come home.
     #[must_use]
-    pub fn needs_recall(&self, family: &[LocalPid]) -> bool {
+    pub fn has_outside_opener(&self, family: &[LocalPid]) -> bool {
         self.open_blocker.as_ref().and_then(|blocker| blocker.guard.as_ref()).is_some_and(|guard| {
             guard.allow_blocked_opens(|request| family.contains(&request.pid));
             guard.has_waiters()
@@ -123,14 +123,14 @@ impl OpenBlocker {
         let (waiter_ready, notify) = pipe()?;
         ioctl_fionbio(&waiter_ready, true)?;
         ioctl_fionbio(&notify, true)?;
-        Ok(OpenBlocker { guard: None, waiter_ready: waiter_ready.into(), notify })
+        Ok(OpenBlocker { guard: None, wake_reader: waiter_ready.into(), wake_writer: notify })
     }
 
-    fn watch(&mut self, user: u32, file: &File) -> io::Result<()> {
+    fn block_opens(&mut self, user: u32, file: &File) -> io::Result<()> {
         if let Some(guard) = &self.guard {
             return guard.watch(file);
         }
-        let guard = OpenGuard::start(user, BlockAll(self.notify.try_clone()?))?;
+        let guard = FileOpenGuard::start(user, BlockAllOpens(self.wake_writer.try_clone()?))?;
         guard.watch(file)?;
         self.guard = Some(guard);
         Ok(())
@@ -138,14 +138,14 @@ impl OpenBlocker {
 }
 
 /// The fanotify policy that blocks every open of the shared memory, and wakes the warden through this pipe.
-struct BlockAll(PipeWriter);
+struct BlockAllOpens(PipeWriter);
 
-impl OpenRule for BlockAll {
+impl BlockOpenRule for BlockAllOpens {
     /// Opens by the user's own programs are blocked without a timeout, because they would otherwise read stale shared
     /// memory.
-    const OWNER_BLOCK_TIMEOUT: Option<Duration> = None;
+    const SAME_USER_BLOCK_TIMEOUT: Option<Duration> = None;
 
-    fn should_block(&mut self, _: &OpenRequest) -> bool {
+    fn should_block(&mut self, _: &BlockedOpen) -> bool {
         true
     }
 

@@ -10,7 +10,7 @@ mod process_vm;
 mod remap;
 mod signal_calls;
 
-pub(super) use clocks::read_clock_in_vdso;
+pub(super) use clocks::answer_vdso_clock_call;
 
 use bytes::Bytes;
 use machine::pid::HomePid;
@@ -31,12 +31,12 @@ macro_rules! register {
             $($name: $handler,)*
             /// The handler for direct channels. It is always last, because it prepares the channels for each call that
             /// is then forwarded home.
-            direct: direct::DirectCalls,
+            direct: direct::DirectChannelHandler,
         }
 
         impl Handlers {
             pub(super) fn new(key: KeyHash) -> Handlers {
-                Handlers { $($name: Default::default(),)* direct: direct::DirectCalls::new(key) }
+                Handlers { $($name: Default::default(),)* direct: direct::DirectChannelHandler::new(key) }
             }
 
             /// Returns the handlers in the order in which they are offered a call.
@@ -45,19 +45,19 @@ macro_rules! register {
             }
 
             pub(super) fn are_drained(&self) -> bool {
-                $(self.$name.is_drained() &&)* self.direct.is_drained()
+                $(self.$name.is_ready_to_migrate() &&)* self.direct.is_ready_to_migrate()
             }
         }
     };
 }
 
 register! {
-    clocks: clocks::Clocks,
-    signal_calls: signal_calls::SignalCalls,
+    clocks: clocks::CpuClockHandler,
+    signal_calls: signal_calls::SignalCallHandler,
     limits: limits::MemoryLimits,
-    process_vm: process_vm::ProcessVm,
-    remap: remap::Remap,
-    proc_files: proc_files::ProcFiles,
+    process_vm: process_vm::ProcessVmHandler,
+    remap: remap::MremapHandler,
+    proc_files: proc_files::ProcFilesHandler,
 }
 
 impl Handlers {
@@ -114,7 +114,7 @@ pub(super) trait Handler {
 
     /// Returns whether the handler has no state left that a migration would lose. A migration waits for
     /// this, and for all held calls, before it freezes the family.
-    fn is_drained(&self) -> bool {
+    fn is_ready_to_migrate(&self) -> bool {
         true
     }
 }
@@ -134,7 +134,7 @@ pub(super) enum Verdict {
     /// The family comes home for this reason. If it may not, the call fails with this errno.
     ComeHome(&'static str, i32),
     /// The call is offered to all handlers, starting with the first.
-    Offer,
+    Redispatch,
     /// The thread has died. Its exit is reported separately.
     ThreadLost,
 }
@@ -143,15 +143,15 @@ pub(super) enum Verdict {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum FamilyEvent<'a> {
     /// This message has arrived from home and has not been checked or handled yet.
-    Received(&'a ToBody),
+    MessageFromHome(&'a ToBody),
     /// The reply to the thread's current call is about to be handled.
     ReplyArrived,
     /// A new signal from home has been queued.
     SignalArrived,
     /// A forwarded call has completed, and its outputs are in the program's memory.
-    Completed { nr: u32, args: &'a [u64; 6], result: i64 },
+    CallCompleted { nr: u32, args: &'a [u64; 6], result: i64 },
     /// This message, which creates, replaces or ends a thread or process, is about to be sent home.
-    TaskChange(&'a FromBody),
+    LifecycleMessage(&'a FromBody),
     /// The thread has created a process with this PID.
     Forked { child: HomePid },
     /// The thread has exited and has been removed from [`Bodies`].

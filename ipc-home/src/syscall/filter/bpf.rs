@@ -90,14 +90,14 @@ pub(super) const fn and_mask(mask: u32) -> Instruction {
     Instruction { code: AND_K, jt: 0, jf: 0, k: mask }
 }
 
-/// Placeholder for a leaf of [`range_search`]. [`resolve_exits`] turns it into a jump past the whole tree.
-pub(super) const EXIT_TREE: Instruction = skip(u32::MAX);
+/// Placeholder for a leaf of [`range_search`]. [`patch_exit_jumps`] turns it into a jump past the whole tree.
+pub(super) const JUMP_PAST_SEARCH: Instruction = skip(u32::MAX);
 
-/// Patches every [`EXIT_TREE`] to jump to the first instruction after `code`.
-pub(super) fn resolve_exits(mut code: Vec<Instruction>) -> Vec<Instruction> {
+/// Patches every [`JUMP_PAST_SEARCH`] to jump to the first instruction after `code`.
+pub(super) fn patch_exit_jumps(mut code: Vec<Instruction>) -> Vec<Instruction> {
     let end = instruction_count(&code);
     for (at, instruction) in (0..).zip(&mut code) {
-        if *instruction == EXIT_TREE {
+        if *instruction == JUMP_PAST_SEARCH {
             *instruction = skip(end - at - 1);
         }
     }

@@ -6,9 +6,9 @@
 use std::ops::Range;
 
 use super::bpf::{
-    ADD_X, EXIT_TREE, Instruction, OR_X, TO_X, and_mask, load, load_scratch, resolve_exits, return_value,
-    shift_left, shift_right, skip_if_below, skip_if_equal, skip_unless_below, skip_unless_equal,
-    store_scratch,
+    ADD_X, Instruction, JUMP_PAST_SEARCH, OR_X, TO_X, and_mask, load, load_scratch, patch_exit_jumps,
+    return_value, shift_left, shift_right, skip_if_below, skip_if_equal, skip_unless_below,
+    skip_unless_equal, store_scratch,
 };
 use super::{OFFSET_NR, SECCOMP_RET_ALLOW, SECCOMP_RET_TRACE, arg_low_half_offset};
 
@@ -28,55 +28,60 @@ pub(super) fn mprotect_rule(ranges: &[Range<u64>]) -> Vec<Instruction> {
     if ranges.is_empty() {
         return Vec::new();
     }
-    let mut code = vec![skip_if_equal(MPROTECT_NR, 1), EXIT_TREE];
-    code.extend([load(arg_low_half_offset(2)), and_mask(PROT_WRITE), skip_unless_equal(0, 1), EXIT_TREE]);
-    code.extend(load_arg_in_units(0));
-    code.push(store_scratch(FIRST_UNIT_WORD));
-    code.extend(load_arg_in_units(1));
-    code.extend([TO_X, load_scratch(FIRST_UNIT_WORD), ADD_X, store_scratch(LAST_UNIT_WORD)]);
+    let mut code = vec![skip_if_equal(MPROTECT_NR, 1), JUMP_PAST_SEARCH];
+    code.extend([
+        load(arg_low_half_offset(2)),
+        and_mask(PROT_WRITE),
+        skip_unless_equal(0, 1),
+        JUMP_PAST_SEARCH,
+    ]);
+    code.extend(load_arg_in_64k_blocks(0));
+    code.push(store_scratch(SCRATCH_FIRST_BLOCK));
+    code.extend(load_arg_in_64k_blocks(1));
+    code.extend([TO_X, load_scratch(SCRATCH_FIRST_BLOCK), ADD_X, store_scratch(SCRATCH_LAST_BLOCK)]);
     let everywhere = 0..u64::MAX;
     let ranges = if ranges.len() > RANGES_MAX { std::slice::from_ref(&everywhere) } else { ranges };
     for Range { start, end } in ranges {
         // Address and length were both rounded down, so the call may reach one unit beyond their sum.
         let (below, above) =
-            (address_unit(*start).saturating_sub(1), address_unit(end.saturating_sub(1)) + 1);
-        code.extend([load_scratch(FIRST_UNIT_WORD), skip_unless_below(above, 3)]);
-        code.extend([load_scratch(LAST_UNIT_WORD), skip_if_below(below, 1), TRACE]);
+            (block_of_address(*start).saturating_sub(1), block_of_address(end.saturating_sub(1)) + 1);
+        code.extend([load_scratch(SCRATCH_FIRST_BLOCK), skip_unless_below(above, 3)]);
+        code.extend([load_scratch(SCRATCH_LAST_BLOCK), skip_if_below(below, 1), TRACE_MPROTECT]);
     }
-    let mut code = resolve_exits(code);
+    let mut code = patch_exit_jumps(code);
     code.push(load(OFFSET_NR));
     code
 }
 
 /// Returns BPF code that loads an address or length argument divided by 64 KiB. A value beyond 47 bits does not fit,
 /// and is left to the warden.
-fn load_arg_in_units(arg: usize) -> [Instruction; 8] {
+fn load_arg_in_64k_blocks(arg: usize) -> [Instruction; 8] {
     [
         load(arg_low_half_offset(arg) + 4),
-        skip_if_below(USER_SPACE_UNITS >> (32 - UNIT_BITS), 1),
-        TRACE,
-        shift_left(32 - UNIT_BITS),
+        skip_if_below(USER_SPACE_BLOCKS >> (32 - BLOCK_SHIFT), 1),
+        TRACE_MPROTECT,
+        shift_left(32 - BLOCK_SHIFT),
         TO_X,
         load(arg_low_half_offset(arg)),
-        shift_right(UNIT_BITS),
+        shift_right(BLOCK_SHIFT),
         OR_X,
     ]
 }
 
-fn address_unit(address: u64) -> u32 {
-    u32::try_from(address >> UNIT_BITS).map_or(USER_SPACE_UNITS, |unit| unit.min(USER_SPACE_UNITS))
+fn block_of_address(address: u64) -> u32 {
+    u32::try_from(address >> BLOCK_SHIFT).map_or(USER_SPACE_BLOCKS, |unit| unit.min(USER_SPACE_BLOCKS))
 }
 
-const UNIT_BITS: u32 = 16;
-const USER_SPACE_UNITS: u32 = 1 << (47 - UNIT_BITS);
+const BLOCK_SHIFT: u32 = 16;
+const USER_SPACE_BLOCKS: u32 = 1 << (47 - BLOCK_SHIFT);
 
 /// Maximum number of read-only ranges in a seccomp filter. With more, every `mprotect(PROT_WRITE)` is traced.
 const RANGES_MAX: usize = 256;
 
 /// The BPF scratch words that hold the first and last 64 KiB unit of the call's range.
-const FIRST_UNIT_WORD: u32 = 0;
-const LAST_UNIT_WORD: u32 = 1;
+const SCRATCH_FIRST_BLOCK: u32 = 0;
+const SCRATCH_LAST_BLOCK: u32 = 1;
 
 const MPROTECT_NR: u32 = 10;
 const PROT_WRITE: u32 = libc::PROT_WRITE.unsigned_abs();
-const TRACE: Instruction = return_value(SECCOMP_RET_TRACE | MPROTECT_NR);
+const TRACE_MPROTECT: Instruction = return_value(SECCOMP_RET_TRACE | MPROTECT_NR);

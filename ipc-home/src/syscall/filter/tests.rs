@@ -58,9 +58,9 @@ fn run(code: &[Instruction], call: &Call) -> (u32, bool) {
 fn expected(nr: u32, args: &[u64; 6]) -> u32 {
     let class = row(nr).map_or(Class::Refuse(libc::ENOSYS), |row| row.class);
     match filter_rule(class).evaluate(args) {
-        Trap::Allow => SECCOMP_RET_ALLOW,
-        Trap::Notify => SECCOMP_RET_USER_NOTIF,
-        Trap::Trace => SECCOMP_RET_TRACE | nr,
+        SeccompAction::Allow => SECCOMP_RET_ALLOW,
+        SeccompAction::Notify => SECCOMP_RET_USER_NOTIF,
+        SeccompAction::Trace => SECCOMP_RET_TRACE | nr,
     }
 }
 
@@ -75,7 +75,7 @@ const ARGUMENTS: [[u64; 6]; 6] = [
 
 #[test]
 fn every_number_gets_the_action_of_its_row() {
-    let code = filter();
+    let code = seccomp_filter();
     assert!(code.len() < 1024, "{} instructions", code.len());
     for nr in (0..NR_END + 20).chain([1000, 0xffff, X32_BIT - 1]) {
         for args in ARGUMENTS {
@@ -87,7 +87,7 @@ fn every_number_gets_the_action_of_its_row() {
 
 #[test]
 fn calls_allowed_by_number_read_nothing_else() {
-    let code = filter();
+    let code = seccomp_filter();
     for row in calls() {
         let (action, reads_args) = run(&code, &call(row.nr, [0; 6]));
         assert_eq!(row.class == Class::Local, action == SECCOMP_RET_ALLOW && !reads_args, "{}", row.name);
@@ -96,7 +96,7 @@ fn calls_allowed_by_number_read_nothing_else() {
 
 #[test]
 fn four_calls_depend_on_arguments() {
-    let code = filter();
+    let code = seccomp_filter();
     let action = |nr, args| run(&code, &call(nr, args)).0;
     let anonymous = [0, 4096, 3, 0x22, u64::MAX, 0];
     let shared_anonymous = [0, 4096, 3, 0x21, u64::MAX, 0];
@@ -124,7 +124,7 @@ fn four_calls_depend_on_arguments() {
 
 #[test]
 fn arch_prctl_is_refused_only_for_shadow_stacks() {
-    let code = filter();
+    let code = seccomp_filter();
     let outcome = |option| {
         let args = [option, 1, 0, 0, 0, 0];
         (run(&code, &call(158, args)).0, classify(158, &args))
@@ -141,7 +141,7 @@ fn arch_prctl_is_refused_only_for_shadow_stacks() {
 
 #[test]
 fn classify_agrees_with_the_filter() {
-    let code = filter();
+    let code = seccomp_filter();
     for row in calls() {
         for args in ARGUMENTS {
             let (action, _) = run(&code, &call(row.nr, args));
@@ -168,7 +168,7 @@ fn classify_agrees_with_the_filter() {
 
 #[test]
 fn foreign_architecture_and_x32_calls_kill_the_process() {
-    let code = filter();
+    let code = seccomp_filter();
     for nr in [0, 11, 59, 202] {
         assert_eq!(run(&code, &Call { nr, arch: 0x4000_0003, args: [0; 6] }).0, SECCOMP_RET_KILL_PROCESS);
         assert_eq!(run(&code, &call(nr | X32_BIT, [0; 6])).0, SECCOMP_RET_KILL_PROCESS);
@@ -178,7 +178,7 @@ fn foreign_architecture_and_x32_calls_kill_the_process() {
 
 #[test]
 fn few_calls_run_at_the_guest() {
-    let code = filter();
+    let code = seccomp_filter();
     let by_number = |row: &&Row| run(&code, &call(row.nr, [0; 6])) == (SECCOMP_RET_ALLOW, false);
     let names: Vec<_> = calls().filter(by_number).map(|row| row.name).collect();
     assert!(names.len() <= LOCAL_MAX, "{} calls: {names:?}", names.len());
@@ -187,7 +187,7 @@ fn few_calls_run_at_the_guest() {
 #[test]
 fn mprotect_is_traced_only_near_read_only_ranges() {
     let ranges = [0x1_0000..0x1_1000, 0x7f12_ffff_f000..0x7f13_0002_1000];
-    for code in [filter_for(&ranges), read_only_filter(&ranges)] {
+    for code in [filter_with_read_only(&ranges), read_only_filter(&ranges)] {
         let action =
             |start, length, protection| run(&code, &call(10, [start, length, protection, 0, 0, 0])).0;
         for range in &ranges {
@@ -210,7 +210,7 @@ fn mprotect_is_traced_only_near_read_only_ranges() {
 fn read_only_ranges_change_no_other_call() {
     let many: Vec<_> = (1..10_000).map(|at| at << 20..(at << 20) + 4096).collect();
     for count in [1, 256, many.len()] {
-        let code = filter_for(&many[..count]);
+        let code = filter_with_read_only(&many[..count]);
         assert!(code.len() < 4000, "{} instructions", code.len());
         for (nr, args) in (0..NR_END).filter(|nr| *nr != 10).flat_map(|nr| ARGUMENTS.map(|args| (nr, args))) {
             assert_eq!(run(&code, &call(nr, args)).0, expected(nr, &args), "number {nr}");

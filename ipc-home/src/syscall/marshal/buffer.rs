@@ -3,21 +3,21 @@
 use machine::remote_addr::RemoteAddr;
 
 use super::PAYLOAD_BYTES;
-use super::gather::{Gather, GatherError};
+use super::gather::{ArgGatherer, GatherError};
 use super::inaccessible::{
     PayloadAccess, invalid_address, is_beyond_user_space, read_accessible, vectored_call,
 };
 use super::layout::{SlotPosition, narrow_len};
-use super::length::{LONG_BYTES, PieceRange};
+use super::length::{LONG_BYTES, SplitRange};
 use super::memory::{Fault, Memory, read_bytes, read_pointer, read_u64};
 use super::padding::RecordKind;
-use super::request::{Anchor, OutputCondition, OutputLength, PointerSite, RESULT_IN_BYTES};
+use super::request::{LENGTH_IS_RESULT, MirroredBuffer, OutputCondition, OutputLength, PointerSite};
 use super::vector::{self, Segment};
-use crate::syscall::at_home::{Repeat, at_home};
+use crate::syscall::at_home::{Repeat, call_properties};
 use crate::syscall::timeouts;
 use crate::syscall::vocabulary::Len;
 
-impl<M: Memory> Gather<'_, M> {
+impl<M: Memory> ArgGatherer<'_, M> {
     /// Marshals a buffer that the kernel reads.
     pub(super) fn gather_input(&mut self, i: usize, addr: RemoteAddr, len: Len) -> Result<(), GatherError> {
         let from = self.accessed_range(i, len)?;
@@ -27,18 +27,18 @@ impl<M: Memory> Gather<'_, M> {
             Len::Arg(count) if self.exceeds_user_space(addr, count) => {
                 self.args[i] = invalid_address(addr, self.original_args[count])
             }
-            Len::Arg(count) if self.forward_partial(i, count, payload, part)? => {}
+            Len::Arg(count) if self.forward_accessible_prefix(i, count, payload, part)? => {}
             Len::Arg(count) if part.inaccessible.is_some() => {
-                let part = self.unsplit_if_partial(part);
+                let part = self.stop_split_at_fault(part);
                 self.args[count] = part.accessible_len + part.inaccessible.map_or(0, |broken| broken.len);
                 self.args[i] = invalid_address(addr, 1);
             }
-            Len::UpTo(count) | Len::CpuSet(count) if usable > 0 => {
+            Len::AtMostArg(count) | Len::CpuSet(count) if usable > 0 => {
                 self.args[count] = usable;
-                self.point_arg(i, payload);
+                self.point_arg_at(i, payload);
             }
             _ if part.inaccessible.is_some() => self.args[i] = invalid_address(addr, 1),
-            _ => self.point_arg(i, payload),
+            _ => self.point_arg_at(i, payload),
         }
         Ok(())
     }
@@ -52,10 +52,10 @@ impl<M: Memory> Gather<'_, M> {
             }
             Len::Arg(count) => {
                 let requested = self.original_args[count];
-                let truncated = PieceRange { skip: 0, len: requested.min(u64::from(PAYLOAD_BYTES)) };
-                let piece = self.start_piece(requested).unwrap_or(truncated);
+                let truncated = SplitRange { offset: 0, len: requested.min(u64::from(PAYLOAD_BYTES)) };
+                let piece = self.select_split_range(requested).unwrap_or(truncated);
                 self.args[count] = piece.len;
-                (Segment { addr: addr.wrapping_add(piece.skip), len: piece.len }, RESULT_IN_BYTES)
+                (Segment { addr: addr.wrapping_add(piece.offset), len: piece.len }, LENGTH_IS_RESULT)
             }
             Len::Items(count, size) => {
                 let wanted = self.count_arg(count)?;
@@ -65,22 +65,22 @@ impl<M: Memory> Gather<'_, M> {
                 let fitting = wanted.min(u64::from(PAYLOAD_BYTES / size));
                 self.args[count] = fitting;
                 let len = fitting * u64::from(size);
-                (Segment { addr, len }, OutputLength::Result { unit: size, plus: 0 })
+                (Segment { addr, len }, OutputLength::FromResult { unit: size, plus: 0 })
             }
             Len::MsgBuf(count) => {
                 let text_len = i64::try_from(self.original_args[count]).map_err(|_| GatherError::Invalid)?;
                 let fitting = text_len.unsigned_abs().min(u64::from(PAYLOAD_BYTES - LONG_BYTES));
                 self.args[count] = fitting;
                 let len = u64::from(LONG_BYTES) + fitting;
-                (Segment { addr, len }, OutputLength::Result { unit: 1, plus: LONG_BYTES })
+                (Segment { addr, len }, OutputLength::FromResult { unit: 1, plus: LONG_BYTES })
             }
             _ => (self.accessed_range(i, len)?, OutputLength::Whole),
         };
         let writable = self.writable_len(&[to])?;
         // A partial write is visible even if the call fails, which is acceptable only for calls without other side
         // effects.
-        let needs_all =
-            filled == OutputLength::Whole && at_home(self.nr).is_none_or(|call| call.repeat == Repeat::Once);
+        let needs_all = filled == OutputLength::Whole
+            && call_properties(self.nr).is_none_or(|call| call.repeat == Repeat::Once);
         if to.len > 0 && (writable == 0 || needs_all && writable < to.len) {
             self.args[i] = invalid_address(addr, 1);
             return Ok(());
@@ -91,17 +91,17 @@ impl<M: Memory> Gather<'_, M> {
             && part.inaccessible.is_some()
         {
             let position = self.reserve_payload(vec![to], writable)?;
-            return self.forward_partial(i, count, position, part).map(drop);
+            return self.forward_accessible_prefix(i, count, position, part).map(drop);
         }
         let nr = i64::from(self.nr);
         let (position, destination) =
             self.reserve_receive_buffer(vec![to], filled, OutputCondition::Success)?;
-        destination.records = match nr {
+        destination.record_kind = match nr {
             libc::SYS_getdents => Some(RecordKind::Dirent),
             libc::SYS_getdents64 => Some(RecordKind::Dirent64),
             _ => None,
         };
-        self.point_arg(i, position);
+        self.point_arg_at(i, position);
         Ok(())
     }
 
@@ -114,7 +114,7 @@ impl<M: Memory> Gather<'_, M> {
         when: OutputCondition,
     ) -> Result<(), GatherError> {
         let mut bytes: usize = narrow_len(self.accessed_range(i, len)?.len)?;
-        if let Len::Bits(count) = len {
+        if let Len::FdSetBits(count) = len {
             // The kernel reads only as many bits as the process's descriptor table has entries, which may be far fewer.
             let usable = read_accessible(self.memory, addr, &mut vec![0; bytes])?;
             if usable < bytes.min(WORD_BYTES) {
@@ -136,16 +136,16 @@ impl<M: Memory> Gather<'_, M> {
         let nr = self.nr.into();
         let has_timeout =
             timeouts::restart_needs_memory(nr) && timeouts::timeout_ms(nr, self.original_args).is_some();
-        if has_timeout && bytes > 0 && bytes <= ANCHOR_BYTES_MAX {
-            self.set_anchor(i, addr, SlotPosition::Image(offset), bytes);
+        if has_timeout && bytes > 0 && bytes <= MIRRORED_BYTES_MAX {
+            self.set_mirrored_buffer(i, addr, SlotPosition::Input(offset), bytes);
         }
         Ok(())
     }
 
     /// Makes the buffer at `position` also appear at the program's own address while the system call runs at home.
-    fn set_anchor(&mut self, i: usize, addr: RemoteAddr, position: SlotPosition, len: usize) {
+    fn set_mirrored_buffer(&mut self, i: usize, addr: RemoteAddr, position: SlotPosition, len: usize) {
         if let (Ok(arg), Ok(len)) = (u8::try_from(i), u32::try_from(len)) {
-            self.layout.anchor = Some((position, Anchor { arg, addr, offset: 0, len }));
+            self.layout.mirrored_buffer = Some((position, MirroredBuffer { arg, addr, offset: 0, len }));
         }
     }
 
@@ -166,8 +166,8 @@ impl<M: Memory> Gather<'_, M> {
             return Ok(());
         }
         let position = self.layout.reserve_output(to, OutputLength::Whole, OutputCondition::Interrupted)?.0;
-        self.point_arg(i, position);
-        self.set_anchor(i, addr, position, TIMESPEC_BYTES);
+        self.point_arg_at(i, position);
+        self.set_mirrored_buffer(i, addr, position, TIMESPEC_BYTES);
         Ok(())
     }
 
@@ -180,8 +180,8 @@ impl<M: Memory> Gather<'_, M> {
         sends: bool,
     ) -> Result<(), GatherError> {
         let segments = vector::read(self.memory, addr, self.original_args[count] & u64::from(u32::MAX))?;
-        let piece = self.start_piece(vector::total(&segments)).ok_or(GatherError::NotForwarded)?;
-        let part = vector::slice(&segments, piece.skip, piece.len);
+        let piece = self.select_split_range(vector::total(&segments)).ok_or(GatherError::NotForwarded)?;
+        let part = vector::slice(&segments, piece.offset, piece.len);
         let (payload, usable) = if sends {
             self.append_segments(&part)?
         } else {
@@ -189,22 +189,22 @@ impl<M: Memory> Gather<'_, M> {
             (self.reserve_payload(part.clone(), writable)?, writable)
         };
         let lengths: Vec<_> = part.iter().map(|segment| segment.len).collect();
-        let part = self.unsplit_if_partial(PayloadAccess::from_segments(&part, usable));
+        let part = self.stop_split_at_fault(PayloadAccess::from_segments(&part, usable));
         let (entries, number) = self.append_iovecs(payload, &lengths, part)?;
         self.args[count] = if self.original_args[count] == 0 { 0 } else { number };
-        self.point_arg(i, entries);
+        self.point_arg_at(i, entries);
         Ok(())
     }
 
     /// Marshals the last argument of `pselect6`: a pointer to a signal set, and the set's size.
-    pub(super) fn gather_sigset_pair(&mut self, i: usize, addr: RemoteAddr) -> Result<(), GatherError> {
+    pub(super) fn gather_pselect_sigmask(&mut self, i: usize, addr: RemoteAddr) -> Result<(), GatherError> {
         let (set, size) = (read_pointer(self.memory, addr)?, read_u64(self.memory, addr.wrapping_add(8))?);
         let mut pair = [0; 16];
         pair[8..].copy_from_slice(&size.to_le_bytes());
         let cell = self.append_arg(i, &pair)?;
         if !set.is_null() {
             let offset = self.layout.append_input(&read_bytes(self.memory, set, SIGSET_BYTES)?)?;
-            self.layout.add_fixup(PointerSite::Cell(cell), SlotPosition::Image(offset));
+            self.layout.add_fixup(PointerSite::InputOffset(cell), SlotPosition::Input(offset));
         }
         Ok(())
     }
@@ -212,7 +212,7 @@ impl<M: Memory> Gather<'_, M> {
 
 /// Size of the largest `poll` array (512 descriptors) that home copies to its original address in the program, where
 /// the kernel rereads it when it restarts the call.
-const ANCHOR_BYTES_MAX: usize = 4096;
+const MIRRORED_BYTES_MAX: usize = 4096;
 
 const TIMESPEC_BYTES: usize = 16;
 const SIGSET_BYTES: usize = 8;

@@ -9,26 +9,30 @@ use std::ops::Range;
 
 use machine::remote_addr::RemoteAddr;
 
-use super::home::PlacedCall;
-use super::inaccessible::is_invalid_address;
+use super::home::RelocatedCall;
+use super::inaccessible::is_faulting_substitute;
 use super::vector::IOVECS_MAX;
 use crate::syscall::classify::argument_kinds;
 use crate::syscall::vocabulary::{Arg, Len, Row};
 
 /// A call whose pointers have been verified to stay inside its argument buffer.
 #[derive(Debug)]
-pub struct ContainedCall<'p> {
-    placed: &'p mut PlacedCall,
+pub struct BoundsCheckedCall<'p> {
+    placed: &'p mut RelocatedCall,
     slot: Range<RemoteAddr>,
 }
 
-impl<'p> ContainedCall<'p> {
+impl<'p> BoundsCheckedCall<'p> {
     /// Checks every pointer of a call. Returns `None` if one points outside the argument buffer.
     #[must_use]
-    pub fn check(nr: u32, placed: &'p mut PlacedCall, slot: Range<RemoteAddr>) -> Option<ContainedCall<'p>> {
+    pub fn check(
+        nr: u32,
+        placed: &'p mut RelocatedCall,
+        slot: Range<RemoteAddr>,
+    ) -> Option<BoundsCheckedCall<'p>> {
         let kinds = argument_kinds(nr, &placed.args)?;
-        let contained = ContainedCall { placed, slot };
-        let all = kinds.into_iter().enumerate().all(|(i, kind)| contained.is_argument_contained(i, kind));
+        let contained = BoundsCheckedCall { placed, slot };
+        let all = kinds.into_iter().enumerate().all(|(i, kind)| contained.is_argument_in_slot(i, kind));
         all.then_some(contained)
     }
 
@@ -40,20 +44,20 @@ impl<'p> ContainedCall<'p> {
 
     /// Returns the string that argument `i` points to, or `None` if the pointer is null or the string is unterminated.
     #[must_use]
-    pub fn text(&self, i: usize) -> Option<&[u8]> {
+    pub fn string_arg(&self, i: usize) -> Option<&[u8]> {
         CStr::from_bytes_until_nul(self.input_at(self.pointer_arg(i))?).ok().map(CStr::to_bytes)
     }
 
     /// Points argument `i` to a new string. Returns false if the string does not fit in the argument buffer.
-    pub fn set_text(&mut self, i: usize, text: &[u8]) -> bool {
+    pub fn set_string_arg(&mut self, i: usize, text: &[u8]) -> bool {
         let start = self.placed.used_bytes();
         let end = start + text.len() + 1;
         if end as u64 > self.slot.end - self.slot.start {
             return false;
         }
-        self.placed.bytes.resize(start, 0);
-        self.placed.bytes.extend_from_slice(text);
-        self.placed.bytes.push(0);
+        self.placed.input.resize(start, 0);
+        self.placed.input.extend_from_slice(text);
+        self.placed.input.push(0);
         self.placed.args[i] = (self.slot.start + start as u64).get();
         true
     }
@@ -61,7 +65,7 @@ impl<'p> ContainedCall<'p> {
     /// Returns whether a send call specifies a destination address in argument `i`. Without one, it sends to the
     /// socket's peer.
     #[must_use]
-    pub fn has_destination(&self, row: &Row, i: usize) -> bool {
+    pub fn has_dest_address(&self, row: &Row, i: usize) -> bool {
         let args = &self.placed.args;
         let messages = match row.args[i] {
             Arg::MsgIn => 1,
@@ -76,37 +80,36 @@ impl<'p> ContainedCall<'p> {
         RemoteAddr::new(self.placed.args[i])
     }
 
-    fn is_argument_contained(&self, i: usize, kind: Arg) -> bool {
+    fn is_argument_in_slot(&self, i: usize, kind: Arg) -> bool {
         let args = &self.placed.args;
         let (addr, count) = (self.pointer_arg(i), |i: usize| args[i] & u64::from(u32::MAX));
-        if addr.is_null() || is_invalid_address(addr) {
+        if addr.is_null() || is_faulting_substitute(addr) {
             return true;
         }
         match kind {
-            Arg::Val | Arg::Fd | Arg::Millis | Arg::ByCommand => true,
+            Arg::Val | Arg::Fd | Arg::TimeoutMs | Arg::ByCommand => true,
             // Memory that the kernel only reads is harmless anywhere, as long as no check relies on its content.
             Arg::Path
             | Arg::Text
-            | Arg::Truncated(_)
+            | Arg::TruncatedText(_)
             | Arg::Strings
             | Arg::In(_)
             | Arg::IovIn(_)
-            | Arg::Mask
-            | Arg::SigsetPair => self.is_range_contained(addr, 0),
-            Arg::Out(len) | Arg::InOut(len) | Arg::Always(len) => {
-                self.max_output_len(addr, len).is_some_and(|len| self.is_range_contained(addr, len))
+            | Arg::SignalMask
+            | Arg::SigsetPair => self.is_range_in_slot(addr, 0),
+            Arg::Out(len) | Arg::InOut(len) | Arg::InOutEvenOnError(len) => {
+                self.max_output_len(addr, len).is_some_and(|len| self.is_range_in_slot(addr, len))
             }
             // No confined program may make these calls, so the pointers inside are not followed.
-            Arg::Interfaces | Arg::Ethtool => false,
-            Arg::Timeout | Arg::Remaining => self.is_range_contained(addr, TIMESPEC_BYTES),
-            Arg::IovOut(entries) => self.is_vector_contained(addr, args[entries]),
-            Arg::MsgIn => self.is_range_contained(addr, MSGHDR_BYTES),
-            Arg::MsgsIn(messages) => self.is_range_contained(addr, count(messages) * MMSGHDR_BYTES),
-            Arg::MsgOut => self.is_message_contained(addr),
+            Arg::Ifconf | Arg::Ethtool => false,
+            Arg::Timeout | Arg::TimeLeft => self.is_range_in_slot(addr, TIMESPEC_BYTES),
+            Arg::IovOut(entries) => self.are_iovecs_in_slot(addr, args[entries]),
+            Arg::MsgIn => self.is_range_in_slot(addr, MSGHDR_BYTES),
+            Arg::MsgsIn(messages) => self.is_range_in_slot(addr, count(messages) * MMSGHDR_BYTES),
+            Arg::MsgOut => self.is_msghdr_in_slot(addr),
             Arg::MsgsOut(messages) => {
-                self.is_range_contained(addr, count(messages) * MMSGHDR_BYTES)
-                    && (0..count(messages))
-                        .all(|index| self.is_message_contained(addr + index * MMSGHDR_BYTES))
+                self.is_range_in_slot(addr, count(messages) * MMSGHDR_BYTES)
+                    && (0..count(messages)).all(|index| self.is_msghdr_in_slot(addr + index * MMSGHDR_BYTES))
             }
         }
     }
@@ -116,50 +119,50 @@ impl<'p> ContainedCall<'p> {
         let args = &self.placed.args;
         let low = |i: usize| args[i] & u64::from(u32::MAX);
         Some(match len {
-            Len::Bytes(bytes) | Len::BytesUnless(bytes, ..) => bytes.into(),
+            Len::Bytes(bytes) | Len::BytesUnlessArgIs(bytes, ..) => bytes.into(),
             Len::Arg(i) => args[i],
             Len::Items(i, size) => low(i) * u64::from(size),
-            Len::UpTo(i) | Len::CpuSet(i) => low(i),
-            Len::Bits(i) => low(i).div_ceil(64) * 8,
-            Len::Deref(i) => self.read_u32(self.pointer_arg(i))?,
+            Len::AtMostArg(i) | Len::CpuSet(i) => low(i),
+            Len::FdSetBits(i) => low(i).div_ceil(64) * 8,
+            Len::PointedToBy(i) => self.read_u32(self.pointer_arg(i))?,
             Len::MsgBuf(i) => args[i].saturating_add(LONG_BYTES),
             Len::SchedAttr => self.read_u32(addr)?,
             Len::MountId(i) => 4 << (args[i] & 1),
-            Len::Handle => self.read_u32(addr)? + LONG_BYTES,
+            Len::FileHandle => self.read_u32(addr)? + LONG_BYTES,
         })
     }
 
     /// Returns whether a `struct msghdr` for receiving, with its address, iovecs and control messages, lies inside the
     /// argument buffer.
-    fn is_message_contained(&self, header: RemoteAddr) -> bool {
+    fn is_msghdr_in_slot(&self, header: RemoteAddr) -> bool {
         let word = |at| self.read_u64(header.wrapping_add(at));
-        let is_contained = |(addr, len)| addr == 0 || self.is_range_contained(RemoteAddr::new(addr), len);
+        let is_contained = |(addr, len)| addr == 0 || self.is_range_in_slot(RemoteAddr::new(addr), len);
         let Some((iovecs, count)) = word(16).zip(word(24)) else { return false };
-        self.is_range_contained(header, MSGHDR_BYTES)
+        self.is_range_in_slot(header, MSGHDR_BYTES)
             && word(0).zip(self.read_u32(header.wrapping_add(8))).is_some_and(is_contained)
             && word(32).zip(word(40)).is_some_and(is_contained)
-            && self.is_vector_contained(RemoteAddr::new(iovecs), count)
+            && self.are_iovecs_in_slot(RemoteAddr::new(iovecs), count)
     }
 
-    fn is_vector_contained(&self, addr: RemoteAddr, count: u64) -> bool {
+    fn are_iovecs_in_slot(&self, addr: RemoteAddr, count: u64) -> bool {
         let entry = |index: u64| {
             let at = addr.wrapping_add(index * IOVEC_BYTES);
             self.read_u64(at)
                 .zip(self.read_u64(at.wrapping_add(8)))
-                .is_some_and(|(addr, len)| self.is_range_contained(RemoteAddr::new(addr), len))
+                .is_some_and(|(addr, len)| self.is_range_in_slot(RemoteAddr::new(addr), len))
         };
         count <= IOVECS_MAX && (0..count).all(entry)
     }
 
-    fn is_range_contained(&self, addr: RemoteAddr, len: u64) -> bool {
-        is_invalid_address(addr)
+    fn is_range_in_slot(&self, addr: RemoteAddr, len: u64) -> bool {
+        is_faulting_substitute(addr)
             || self.slot.start <= addr && addr.checked_add(len).is_some_and(|end| end <= self.slot.end)
     }
 
     /// Returns the argument buffer's input bytes starting at `addr`.
     fn input_at(&self, addr: RemoteAddr) -> Option<&[u8]> {
         let offset = usize::try_from(addr.offset_from(self.slot.start)?).ok()?;
-        self.placed.bytes.get(offset..)
+        self.placed.input.get(offset..)
     }
 
     fn read_u64(&self, addr: RemoteAddr) -> Option<u64> {

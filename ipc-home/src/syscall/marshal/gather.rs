@@ -2,12 +2,12 @@
 
 use machine::remote_addr::RemoteAddr;
 
-use super::layout::{Layout, SlotPosition};
-use super::memory::{Fault, Memory, TrackedMemory};
+use super::layout::{SlotLayout, SlotPosition};
+use super::memory::{Fault, Memory, PartialAccessDetector};
 use super::request::{OutputCondition, PointerSite, Request};
-use super::scatter::Scatter;
-use super::split::Split;
-use super::text::PATH_BYTES;
+use super::scatter::OutputDestinations;
+use super::split::SplitIo;
+use super::text::PATH_BYTES_MAX;
 use crate::syscall::classify::{argument_kinds, classify, is_forwardable};
 use crate::syscall::commands::is_operand_guessed;
 use crate::syscall::vocabulary::{Arg, Class, Len};
@@ -19,37 +19,37 @@ pub struct GatheredCall {
     /// The request to send home.
     pub request: Request,
     /// The input bytes, sent as the frame's tail.
-    pub image: Vec<u8>,
+    pub input: Vec<u8>,
     /// Destinations of the outputs in the body's memory.
-    pub scatter: Scatter,
+    pub scatter: OutputDestinations,
     /// Set if the system call has too much data for one request, so that this request is one piece of it.
-    pub split: Option<Split>,
+    pub split: Option<SplitIo>,
     /// Set if the result may differ from that of a native call. The request is then the closest approximation possible
     /// away from home.
-    pub inexact: Option<Inexact>,
+    pub deviation: Option<Deviation>,
 }
 
 /// Why a forwarded system call may behave differently from a native one. Arguments count from 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Inexact {
+pub enum Deviation {
     /// The argument with this index does not fit in the argument buffer.
     TooLarge(usize),
     /// Only part of this argument's memory is accessible, and only the kernel knows how much of it the call would use.
     PartlyAccessible(usize),
     /// The size and direction of an `ioctl` operand are guessed from the command number.
-    Guessed,
+    GuessedIoctlOperand,
 }
 
-impl Inexact {
+impl Deviation {
     /// Returns a user-facing description of the call and the argument.
     #[must_use]
     pub fn describe(self, nr: u32, args: &[u64; 6]) -> String {
         match self {
-            Inexact::TooLarge(i) => format!("{} with too much data in argument {}", name(nr), i + 1),
-            Inexact::PartlyAccessible(i) => {
+            Deviation::TooLarge(i) => format!("{} with too much data in argument {}", name(nr), i + 1),
+            Deviation::PartlyAccessible(i) => {
                 format!("{} with a partly inaccessible buffer in argument {}", name(nr), i + 1)
             }
-            Inexact::Guessed => describe(nr, args),
+            Deviation::GuessedIoctlOperand => describe(nr, args),
         }
     }
 }
@@ -77,7 +77,7 @@ pub enum GatherError {
     TooLarge,
     /// An array has more items than fit in the argument buffer. With default limits the kernel would reject it too.
     #[error("an array argument has too many items to forward to the home node")]
-    TooMany,
+    TooManyItems,
     /// A count or length that the kernel would reject too.
     #[error("a count or length argument is out of range")]
     Invalid,
@@ -101,7 +101,7 @@ impl GatherError {
             GatherError::MessageTooLong => libc::EMSGSIZE,
             GatherError::ControlTooLong => libc::ENOBUFS,
             GatherError::TooLarge => libc::E2BIG,
-            GatherError::TooMany | GatherError::Invalid => libc::EINVAL,
+            GatherError::TooManyItems | GatherError::Invalid => libc::EINVAL,
         }
     }
 }
@@ -143,76 +143,77 @@ pub(crate) fn gather_classified(
         _ => {}
     }
     let kinds = argument_kinds(nr, args).ok_or(GatherError::NotForwarded)?;
-    let memory = TrackedMemory { memory, had_partial_access: false.into(), is_output: false.into() };
-    let mut gather = Gather {
+    let memory =
+        PartialAccessDetector { memory, had_partial_access: false.into(), is_output_arg: false.into() };
+    let mut gather = ArgGatherer {
         nr,
         transferred_bytes: from,
         memory: &memory,
-        layout: Layout::default(),
+        layout: SlotLayout::default(),
         original_args: args,
         args: *args,
         is_arg_handled: [false; 6],
         split: None,
     };
-    let mut inexact = is_operand_guessed(nr, args).then_some(Inexact::Guessed);
+    let mut inexact = is_operand_guessed(nr, args).then_some(Deviation::GuessedIoctlOperand);
     for (i, kind) in kinds.into_iter().enumerate() {
-        memory.is_output.set(matches!(kind, Arg::Out(len) if !matches!(len, Len::Deref(_))));
+        memory.is_output_arg.set(matches!(kind, Arg::Out(len) if !matches!(len, Len::PointedToBy(_))));
         let checkpoint = gather.layout.checkpoint();
         let before = (gather.args, gather.is_arg_handled, gather.split);
         if let Err(error) = gather.gather_argument(i, kind) {
-            inexact = inexact.or(error.is_forwarding_limit().then_some(Inexact::TooLarge(i)));
+            inexact = inexact.or(error.is_forwarding_limit().then_some(Deviation::TooLarge(i)));
             gather.layout.roll_back(checkpoint);
             (gather.args, gather.is_arg_handled, gather.split) = before;
-            gather.omit_argument(i, class, error)?;
+            gather.make_argument_fault(i, class, error)?;
         }
-        inexact = inexact.or(memory.had_partial_access.get().then_some(Inexact::PartlyAccessible(i)));
+        inexact = inexact.or(memory.had_partial_access.get().then_some(Deviation::PartlyAccessible(i)));
     }
     let (request, image, scatter) = gather.layout.into_request(gather.nr, gather.args)?;
-    Ok(GatheredCall { request, image, scatter, split: gather.split, inexact })
+    Ok(GatheredCall { request, input: image, scatter, split: gather.split, deviation: inexact })
 }
 
 /// The state of marshalling one system call's arguments into a request for home.
-pub(super) struct Gather<'m, M> {
+pub(super) struct ArgGatherer<'m, M> {
     /// Number of the system call that home will execute.
     pub(super) nr: u32,
     /// Bytes that earlier pieces of a split call have transferred.
     pub(super) transferred_bytes: u64,
     pub(super) memory: &'m M,
-    pub(super) layout: Layout,
+    pub(super) layout: SlotLayout,
     /// The arguments that the program passed.
     pub(super) original_args: &'m [u64; 6],
     /// The arguments that home passes to its kernel.
     pub(super) args: [u64; 6],
     /// For each argument, whether it is a length that was already marshalled together with its buffer.
     pub(super) is_arg_handled: [bool; 6],
-    pub(super) split: Option<Split>,
+    pub(super) split: Option<SplitIo>,
 }
 
-impl<M: Memory> Gather<'_, M> {
+impl<M: Memory> ArgGatherer<'_, M> {
     fn gather_argument(&mut self, i: usize, kind: Arg) -> Result<(), GatherError> {
         let addr = self.pointer_arg(i);
         match kind {
-            Arg::Val | Arg::Fd | Arg::Millis | Arg::ByCommand => Ok(()),
+            Arg::Val | Arg::Fd | Arg::TimeoutMs | Arg::ByCommand => Ok(()),
             _ if self.is_arg_handled[i] => Ok(()),
-            Arg::Out(Len::Deref(len_arg)) => self.gather_value_result(i, len_arg, false),
-            Arg::InOut(Len::Deref(len_arg)) => self.gather_value_result(i, len_arg, true),
+            Arg::Out(Len::PointedToBy(len_arg)) => self.gather_value_result(i, len_arg, false),
+            Arg::InOut(Len::PointedToBy(len_arg)) => self.gather_value_result(i, len_arg, true),
             _ if addr.is_null() => Ok(()),
-            Arg::Path | Arg::Text => self.gather_string(i, addr, PATH_BYTES),
-            Arg::Truncated(len) => self.gather_string(i, addr, len as usize),
+            Arg::Path | Arg::Text => self.gather_string(i, addr, PATH_BYTES_MAX),
+            Arg::TruncatedText(len) => self.gather_string(i, addr, len as usize),
             Arg::Strings => self.gather_string_array(i, addr),
             Arg::In(len) => self.gather_input(i, addr, len),
-            Arg::Mask => self.gather_input(i, addr, Len::Bytes(8)),
+            Arg::SignalMask => self.gather_input(i, addr, Len::Bytes(8)),
             Arg::Out(len) => self.gather_output(i, addr, len),
             // The kernel writes the remaining timeout back only if it received a message.
             Arg::InOut(len) if i64::from(self.nr) == libc::SYS_recvmmsg => {
                 self.gather_in_out(i, addr, len, OutputCondition::ResultAbove(0))
             }
             Arg::InOut(len) => self.gather_in_out(i, addr, len, OutputCondition::Success),
-            Arg::Always(len) => self.gather_in_out(i, addr, len, OutputCondition::Always),
+            Arg::InOutEvenOnError(len) => self.gather_in_out(i, addr, len, OutputCondition::Always),
             Arg::Timeout => self.gather_timeout(i, addr),
-            Arg::Remaining => self.reserve_remaining_time(i, addr),
-            Arg::SigsetPair => self.gather_sigset_pair(i, addr),
-            Arg::Interfaces => self.gather_ifconf(i, addr),
+            Arg::TimeLeft => self.reserve_remaining_time(i, addr),
+            Arg::SigsetPair => self.gather_pselect_sigmask(i, addr),
+            Arg::Ifconf => self.gather_ifconf(i, addr),
             Arg::Ethtool => self.gather_ethtool(i, addr),
             Arg::IovIn(count) => self.gather_iovecs(i, addr, count, true),
             Arg::IovOut(count) => self.gather_iovecs(i, addr, count, false),
@@ -226,12 +227,12 @@ impl<M: Memory> Gather<'_, M> {
     /// Appends `bytes` to the request's input, points argument `i` to them, and returns their offset.
     pub(super) fn append_arg(&mut self, i: usize, bytes: &[u8]) -> Result<u32, GatherError> {
         let offset = self.layout.append_input(bytes)?;
-        self.point_arg(i, SlotPosition::Image(offset));
+        self.point_arg_at(i, SlotPosition::Input(offset));
         Ok(offset)
     }
 
     /// Points argument `i` to a position in the argument buffer.
-    pub(super) fn point_arg(&mut self, i: usize, position: SlotPosition) {
+    pub(super) fn point_arg_at(&mut self, i: usize, position: SlotPosition) {
         self.args[i] = 0;
         let arg = u8::try_from(i).expect("a system call has at most six arguments");
         self.layout.add_fixup(PointerSite::Arg(arg), position);

@@ -6,20 +6,20 @@
 
 use machine::remote_addr::RemoteAddr;
 
-use super::request::{Anchor, FIXUPS_MAX, OUTPUTS_MAX, Output, OutputLength, PointerSite, Request};
+use super::request::{FIXUPS_MAX, MirroredBuffer, OUTPUTS_MAX, Output, OutputLength, PointerSite, Request};
 use crate::syscall::classify::{classify, is_forwardable};
 
 /// A validated system call request whose pointers refer to the deputy's memory, ready to execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PlacedCall {
+pub struct RelocatedCall {
     /// The arguments of the call.
     pub args: [u64; 6],
     /// Bytes to write at the start of the argument buffer.
-    pub bytes: Vec<u8>,
+    pub input: Vec<u8>,
     outputs: Vec<Output>,
     /// The part of the argument buffer that must be copied to its original address in the program, for restarts of the
     /// call.
-    pub anchor: Option<Anchor>,
+    pub mirrored_buffer: Option<MirroredBuffer>,
 }
 
 /// The reason why home refuses to execute a request.
@@ -38,7 +38,7 @@ pub enum BadRequest {
     },
     /// The input bytes exceed the size that the request declared.
     #[error("the forwarded call's input has {len} bytes, but the request declared only {declared}")]
-    ImageTooLong {
+    InputTooLong {
         /// Length of the input in bytes.
         len: usize,
         /// Bytes declared for inputs and outputs.
@@ -46,17 +46,17 @@ pub enum BadRequest {
     },
     /// The request has this many pointers or outputs, which is more than any system call has.
     #[error("the forwarded call has too many pointers or output buffers ({0})")]
-    TooMany(usize),
+    TooManyEntries(usize),
     /// The pointer with this index is stored outside the argument buffer or points outside it.
     #[error("pointer {0} of the forwarded call lies or points outside its argument buffer")]
-    FixupOutside(usize),
+    FixupOutsideSlot(usize),
     /// The buffer that is to be copied to its original address in the program is not inside the argument buffer.
     #[error("the buffer kept for restarting the forwarded call extends outside its argument buffer")]
-    AnchorOutside,
+    MirroredOutsideSlot,
     /// The output with this index, or its length, lies outside the argument buffer, or the outputs together are longer
     /// than it.
     #[error("output {0} of the forwarded call extends outside its argument buffer")]
-    OutputOutside(usize),
+    OutputOutsideSlot(usize),
 }
 
 /// Validates a request and relocates its pointers for an argument buffer of `slot_len` bytes at `slot_base` in the
@@ -64,13 +64,13 @@ pub enum BadRequest {
 ///
 /// # Errors
 /// Returns [`BadRequest`], without side effects, if no correct guest could have sent the request.
-pub fn place(
+pub fn relocate(
     request: Request,
     image: &[u8],
     slot_base: RemoteAddr,
     slot_len: u32,
-) -> Result<PlacedCall, BadRequest> {
-    let Request { nr, mut args, fixups, slot_bytes, outputs, anchor } = request;
+) -> Result<RelocatedCall, BadRequest> {
+    let Request { nr, mut args, fixups, slot_bytes, outputs, mirrored_buffer: anchor } = request;
     if !is_forwardable(classify(nr, &args)) {
         return Err(BadRequest::NotForwarded(nr));
     }
@@ -78,41 +78,41 @@ pub fn place(
         return Err(BadRequest::SlotTooSmall { wanted: slot_bytes, slot: slot_len });
     }
     if image.len() > slot_bytes as usize {
-        return Err(BadRequest::ImageTooLong { len: image.len(), declared: slot_bytes });
+        return Err(BadRequest::InputTooLong { len: image.len(), declared: slot_bytes });
     }
     if fixups.len() > FIXUPS_MAX || outputs.len() > OUTPUTS_MAX {
-        return Err(BadRequest::TooMany(fixups.len().max(outputs.len())));
+        return Err(BadRequest::TooManyEntries(fixups.len().max(outputs.len())));
     }
     let mut bytes = image.to_vec();
     for (index, fixup) in fixups.iter().enumerate() {
-        let outside = BadRequest::FixupOutside(index);
+        let outside = BadRequest::FixupOutsideSlot(index);
         if fixup.target > slot_bytes {
             return Err(outside);
         }
         let pointer = (slot_base + u64::from(fixup.target)).get();
         match fixup.place {
             PointerSite::Arg(arg) => *args.get_mut(usize::from(arg)).ok_or(outside)? = pointer,
-            PointerSite::Cell(offset) => {
+            PointerSite::InputOffset(offset) => {
                 let cell = bytes.get_mut(offset as usize..).and_then(|tail| tail.first_chunk_mut());
                 *cell.ok_or(outside)? = pointer.to_le_bytes();
             }
         }
     }
     check_outputs(&outputs, slot_bytes)?;
-    let is_outside = |Anchor { arg, offset, len, .. }| {
+    let is_outside = |MirroredBuffer { arg, offset, len, .. }| {
         usize::from(arg) >= args.len() || !ends_within(offset, len, slot_bytes)
     };
     if anchor.is_some_and(is_outside) {
-        return Err(BadRequest::AnchorOutside);
+        return Err(BadRequest::MirroredOutsideSlot);
     }
-    Ok(PlacedCall { args, bytes, outputs, anchor })
+    Ok(RelocatedCall { args, input: bytes, outputs, mirrored_buffer: anchor })
 }
 
-impl PlacedCall {
+impl RelocatedCall {
     /// Returns how many bytes of the argument buffer the call uses.
     pub(super) fn used_bytes(&self) -> usize {
         let ends = self.outputs.iter().map(|output| (output.offset + output.capacity) as usize);
-        ends.fold(self.bytes.len(), usize::max)
+        ends.fold(self.input.len(), usize::max)
     }
 
     /// Reads the outputs of a finished call from the argument buffer. Each output that applies is encoded as a `u32`
@@ -130,10 +130,10 @@ impl PlacedCall {
     ) -> Result<Vec<u8>, E> {
         let mut reply = Vec::new();
         for output in self.outputs.iter().filter(|output| output.when.is_met(result)) {
-            let filled = match output.filled {
+            let filled = match output.length {
                 OutputLength::Whole => output.capacity,
-                OutputLength::Result { unit, plus } => length_from_result(result, unit, plus),
-                OutputLength::Cell { offset } => {
+                OutputLength::FromResult { unit, plus } => length_from_result(result, unit, plus),
+                OutputLength::LengthField { offset } => {
                     let mut cell = [0; 4];
                     read(offset, &mut cell)?;
                     u32::from_le_bytes(cell)
@@ -154,13 +154,13 @@ impl PlacedCall {
 fn check_outputs(outputs: &[Output], slot_bytes: u32) -> Result<(), BadRequest> {
     let mut sum = 0u32;
     for (index, output) in outputs.iter().enumerate() {
-        let cell_inside = match output.filled {
-            OutputLength::Cell { offset } => ends_within(offset, 4, slot_bytes),
-            OutputLength::Whole | OutputLength::Result { .. } => true,
+        let cell_inside = match output.length {
+            OutputLength::LengthField { offset } => ends_within(offset, 4, slot_bytes),
+            OutputLength::Whole | OutputLength::FromResult { .. } => true,
         };
         sum = sum.saturating_add(output.capacity);
         if !ends_within(output.offset, output.capacity, slot_bytes) || !cell_inside || sum > slot_bytes {
-            return Err(BadRequest::OutputOutside(index));
+            return Err(BadRequest::OutputOutsideSlot(index));
         }
     }
     Ok(())

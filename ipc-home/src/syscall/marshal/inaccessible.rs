@@ -7,13 +7,13 @@
 
 use machine::remote_addr::RemoteAddr;
 
-use super::gather::{Gather, GatherError};
+use super::gather::{ArgGatherer, GatherError};
 use super::layout::SlotPosition;
 use super::memory::{Fault, Memory};
-use super::request::{OutputCondition, OutputLength, RESULT_IN_BYTES};
+use super::request::{LENGTH_IS_RESULT, OutputCondition, OutputLength};
 use super::split;
 use super::vector::{self, Segment};
-use crate::syscall::at_home::{SplitRule, at_home};
+use crate::syscall::at_home::{SplitRule, call_properties};
 use crate::syscall::vocabulary::{Class, Special};
 
 /// Returns the invalid address to pass at home in place of an inaccessible range.
@@ -34,14 +34,14 @@ pub(super) fn is_beyond_user_space(addr: RemoteAddr, len: u64) -> bool {
 }
 
 /// Returns whether `addr` is one of the substitutes from `invalid_address`, which no process can map.
-pub(super) fn is_invalid_address(addr: RemoteAddr) -> bool {
+pub(super) fn is_faulting_substitute(addr: RemoteAddr) -> bool {
     [NON_USER_ADDR, UNMAPPED_ADDR].contains(&addr.get())
 }
 
-impl<M: Memory> Gather<'_, M> {
+impl<M: Memory> ArgGatherer<'_, M> {
     /// Replaces argument `i`, which could not be marshalled, with an invalid address, so that home's kernel decides
     /// which error the call gets.
-    pub(super) fn omit_argument(
+    pub(super) fn make_argument_fault(
         &mut self,
         i: usize,
         class: Class,
@@ -63,11 +63,11 @@ impl<M: Memory> Gather<'_, M> {
     /// Returns whether the kernel will reject a transfer because its buffer extends beyond user space.
     pub(super) fn exceeds_user_space(&self, addr: RemoteAddr, count: usize) -> bool {
         let requested = self.original_args[count];
-        match at_home(self.nr).map(|call| call.pieces) {
+        match call_properties(self.nr).map(|call| call.split_rule) {
             None | Some(SplitRule::Whole) => false,
             // For socket calls the kernel caps the length before it checks the range.
             Some(SplitRule::Sends | SplitRule::Receives) => {
-                is_beyond_user_space(addr, requested.min(split::TRANSFER_MAX))
+                is_beyond_user_space(addr, requested.min(split::MAX_RW_COUNT))
             }
             Some(_) => is_beyond_user_space(addr, requested),
         }
@@ -75,10 +75,10 @@ impl<M: Memory> Gather<'_, M> {
 
     /// Makes this request the last piece of a large read or write if its buffer is partly inaccessible, because the
     /// kernel must see its full length.
-    pub(super) fn unsplit_if_partial(&mut self, mut part: PayloadAccess) -> PayloadAccess {
+    pub(super) fn stop_split_at_fault(&mut self, mut part: PayloadAccess) -> PayloadAccess {
         if let (Some(split), Some(inaccessible)) = (&mut self.split, &mut part.inaccessible) {
-            let remainder = split.total - split.from - split.piece;
-            split.piece += remainder;
+            let remainder = split.total_bytes - split.done_bytes - split.piece_bytes;
+            split.piece_bytes += remainder;
             inaccessible.len += remainder;
         }
         part
@@ -92,7 +92,7 @@ impl<M: Memory> Gather<'_, M> {
         usable: u64,
     ) -> Result<SlotPosition, GatherError> {
         if usable == vector::total(&to) {
-            return Ok(self.layout.reserve_output(to, RESULT_IN_BYTES, OutputCondition::Success)?.0);
+            return Ok(self.layout.reserve_output(to, LENGTH_IS_RESULT, OutputCondition::Success)?.0);
         }
         let to = vector::slice(&to, 0, usable);
         let (position, readable) = self.append_segments(&to)?;
@@ -107,7 +107,7 @@ impl<M: Memory> Gather<'_, M> {
     /// Forwards a payload of which only a prefix is accessible, by switching to the vectored form of the call. Only
     /// iovecs can describe both parts to the kernel, which then transfers the prefix. Returns false if the call has no
     /// vectored form or the payload is not partial.
-    pub(super) fn forward_partial(
+    pub(super) fn forward_accessible_prefix(
         &mut self,
         i: usize,
         count: usize,
@@ -116,11 +116,11 @@ impl<M: Memory> Gather<'_, M> {
     ) -> Result<bool, GatherError> {
         let is_partial = part.accessible_len > 0 && part.inaccessible.is_some();
         let Some(vectored) = vectored_call(self.nr).filter(|_| is_partial) else { return Ok(false) };
-        let part = self.unsplit_if_partial(part);
+        let part = self.stop_split_at_fault(part);
         let (entries, number) = self.append_iovecs(payload, &[part.accessible_len], part)?;
         self.nr = u32::try_from(vectored).map_err(|_| GatherError::NotForwarded)?;
         self.args[count] = number;
-        self.point_arg(i, entries);
+        self.point_arg_at(i, entries);
         Ok(true)
     }
 }

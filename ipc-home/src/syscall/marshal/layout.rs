@@ -4,72 +4,72 @@ use machine::remote_addr::RemoteAddr;
 
 use super::SLOT_BYTES;
 use super::gather::GatherError;
-use super::request::{Anchor, Fixup, Output, OutputCondition, OutputLength, PointerSite, Request};
-use super::scatter::{Destination, Scatter};
+use super::request::{Fixup, MirroredBuffer, Output, OutputCondition, OutputLength, PointerSite, Request};
+use super::scatter::{Destination, OutputDestinations};
 use super::vector::{self, Segment};
 
 /// A position in a system call's argument buffer. Outputs follow the inputs, whose length is not known until all
 /// arguments are marshalled.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum SlotPosition {
-    Image(u32),
-    AfterImage(u32),
+    Input(u32),
+    AfterInput(u32),
 }
 
 impl SlotPosition {
     /// Returns the position `bytes` further on.
     pub(super) fn advanced_by(self, bytes: u32) -> SlotPosition {
         match self {
-            SlotPosition::Image(offset) => SlotPosition::Image(offset + bytes),
-            SlotPosition::AfterImage(offset) => SlotPosition::AfterImage(offset + bytes),
+            SlotPosition::Input(offset) => SlotPosition::Input(offset + bytes),
+            SlotPosition::AfterInput(offset) => SlotPosition::AfterInput(offset + bytes),
         }
     }
 }
 
 /// The inputs, outputs and pointers of a system call's argument buffer, collected argument by argument.
 #[derive(Debug, Default)]
-pub(super) struct Layout {
-    image: Vec<u8>,
+pub(super) struct SlotLayout {
+    input: Vec<u8>,
     output_bytes: u32,
     fixups: Vec<(PointerSite, SlotPosition)>,
     outputs: Vec<(SlotPosition, Output)>,
     /// The part of the argument buffer that must be copied to its original address in the program, for restarts of the
     /// call.
-    pub(super) anchor: Option<(SlotPosition, Anchor)>,
+    pub(super) mirrored_buffer: Option<(SlotPosition, MirroredBuffer)>,
     destinations: Vec<Destination>,
     /// The errno to report in place of `EFAULT`, if an argument could not be marshalled and was replaced by an invalid
     /// address.
     fault_errno: Option<i32>,
 }
 
-/// The sizes of a [`Layout`] at one moment, for undoing an argument that could not be marshalled.
+/// The sizes of a [`SlotLayout`] at one moment, for undoing an argument that could not be marshalled.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Checkpoint {
-    image: usize,
+    input_bytes: usize,
     output_bytes: u32,
-    fixups: usize,
-    outputs: usize,
-    anchor: Option<(SlotPosition, Anchor)>,
+    fixup_count: usize,
+    output_count: usize,
+    mirrored_buffer: Option<(SlotPosition, MirroredBuffer)>,
 }
 
-impl Layout {
+impl SlotLayout {
     pub(super) fn checkpoint(&self) -> Checkpoint {
         Checkpoint {
-            image: self.image.len(),
+            input_bytes: self.input.len(),
             output_bytes: self.output_bytes,
-            fixups: self.fixups.len(),
-            outputs: self.outputs.len(),
-            anchor: self.anchor,
+            fixup_count: self.fixups.len(),
+            output_count: self.outputs.len(),
+            mirrored_buffer: self.mirrored_buffer,
         }
     }
 
     pub(super) fn roll_back(&mut self, checkpoint: Checkpoint) {
-        self.image.truncate(checkpoint.image);
+        self.input.truncate(checkpoint.input_bytes);
         self.output_bytes = checkpoint.output_bytes;
-        self.fixups.truncate(checkpoint.fixups);
-        self.outputs.truncate(checkpoint.outputs);
-        self.destinations.truncate(checkpoint.outputs);
-        self.anchor = checkpoint.anchor;
+        self.fixups.truncate(checkpoint.fixup_count);
+        self.outputs.truncate(checkpoint.output_count);
+        self.destinations.truncate(checkpoint.output_count);
+        self.mirrored_buffer = checkpoint.mirrored_buffer;
     }
 
     /// Sets the errno that the program gets if home's kernel faults on the invalid address that replaces an argument.
@@ -80,22 +80,22 @@ impl Layout {
     /// Appends input bytes and returns their offset.
     pub(super) fn append_input(&mut self, bytes: &[u8]) -> Result<u32, GatherError> {
         self.check_space(bytes.len())?;
-        let offset = narrow_len(self.image.len())?;
-        self.image.extend_from_slice(bytes);
-        self.image.resize(self.image.len().next_multiple_of(ALIGN_BYTES as usize), 0);
+        let offset = narrow_len(self.input.len())?;
+        self.input.extend_from_slice(bytes);
+        self.input.resize(self.input.len().next_multiple_of(ALIGN_BYTES as usize), 0);
         Ok(offset)
     }
 
     /// Overwrites bytes that were appended earlier.
     pub(super) fn overwrite_input(&mut self, offset: u32, bytes: &[u8]) {
         let start = offset as usize;
-        self.image[start..start + bytes.len()].copy_from_slice(bytes);
+        self.input[start..start + bytes.len()].copy_from_slice(bytes);
     }
 
     /// Reserves output space that only the kernel writes.
     pub(super) fn reserve_space(&mut self, len: u32) -> Result<SlotPosition, GatherError> {
         self.check_space(len as usize)?;
-        let position = SlotPosition::AfterImage(self.output_bytes);
+        let position = SlotPosition::AfterInput(self.output_bytes);
         self.output_bytes += len.next_multiple_of(ALIGN_BYTES);
         Ok(position)
     }
@@ -114,8 +114,13 @@ impl Layout {
         when: OutputCondition,
     ) -> &mut Destination {
         let capacity = u32::try_from(vector::total(&to)).expect("an output is smaller than 4 GiB");
-        self.outputs.push((position, Output { offset: 0, capacity, filled, when }));
-        self.destinations.push_mut(Destination { to, when, ignores_faults: false, records: None })
+        self.outputs.push((position, Output { offset: 0, capacity, length: filled, when }));
+        self.destinations.push_mut(Destination {
+            segments: to,
+            when,
+            ignores_faults: false,
+            record_kind: None,
+        })
     }
 
     /// Declares that the `len` input bytes at `offset`, which the kernel may change, are copied back to `addr`.
@@ -126,7 +131,7 @@ impl Layout {
         len: u64,
         when: OutputCondition,
     ) -> &mut Destination {
-        self.add_output(SlotPosition::Image(offset), vec![Segment { addr, len }], OutputLength::Whole, when)
+        self.add_output(SlotPosition::Input(offset), vec![Segment { addr, len }], OutputLength::Whole, when)
     }
 
     /// Reserves space for an output that only the kernel writes, and that is copied back to the segments `to`.
@@ -145,28 +150,34 @@ impl Layout {
         self,
         nr: u32,
         args: [u64; 6],
-    ) -> Result<(Request, Vec<u8>, Scatter), GatherError> {
+    ) -> Result<(Request, Vec<u8>, OutputDestinations), GatherError> {
         let outputs_start = self.first_output_offset()?;
         let resolve = |position| match position {
-            SlotPosition::Image(offset) => offset,
-            SlotPosition::AfterImage(offset) => outputs_start + offset,
+            SlotPosition::Input(offset) => offset,
+            SlotPosition::AfterInput(offset) => outputs_start + offset,
         };
         let fixups = self.fixups.iter().map(|&(place, at)| Fixup { place, target: resolve(at) }).collect();
         let outputs =
             self.outputs.iter().map(|&(at, output)| Output { offset: resolve(at), ..output }).collect();
         let slot_bytes = outputs_start + self.output_bytes;
-        let anchor = self.anchor.map(|(at, anchor)| Anchor { offset: resolve(at), ..anchor });
-        let request = Request { nr, args, fixups, slot_bytes, outputs, anchor };
-        Ok((request, self.image, Scatter { destinations: self.destinations, fault_errno: self.fault_errno }))
+        let anchor =
+            self.mirrored_buffer.map(|(at, anchor)| MirroredBuffer { offset: resolve(at), ..anchor });
+        let request = Request { nr, args, fixups, slot_bytes, outputs, mirrored_buffer: anchor };
+        Ok((
+            request,
+            self.input,
+            OutputDestinations { destinations: self.destinations, fault_errno: self.fault_errno },
+        ))
     }
 
     /// Returns the offset of the first output. It gets the same page offset as the program's buffer, because `O_DIRECT`
     /// reads depend on the alignment.
     fn first_output_offset(&self) -> Result<u32, GatherError> {
-        let image: u32 = narrow_len(self.image.len())?;
-        if let Some((SlotPosition::AfterImage(0), output)) = self.outputs.first()
+        let image: u32 = narrow_len(self.input.len())?;
+        if let Some((SlotPosition::AfterInput(0), output)) = self.outputs.first()
             && output.capacity >= SECTOR_BYTES
-            && let Some(buffer) = self.destinations.first().and_then(|destination| destination.to.first())
+            && let Some(buffer) =
+                self.destinations.first().and_then(|destination| destination.segments.first())
         {
             let skew = u32::try_from(buffer.addr.offset_in(SECTOR_BYTES.into())).unwrap_or(0);
             let aligned = image.next_multiple_of(SECTOR_BYTES) + skew;
@@ -176,7 +187,7 @@ impl Layout {
     }
 
     fn check_space(&self, len: usize) -> Result<(), GatherError> {
-        let used = self.image.len() + self.output_bytes as usize;
+        let used = self.input.len() + self.output_bytes as usize;
         let rounded = len.checked_next_multiple_of(ALIGN_BYTES as usize).ok_or(GatherError::TooLarge)?;
         let fits = used.checked_add(rounded).is_some_and(|total| total <= SLOT_BYTES as usize);
         if fits { Ok(()) } else { Err(GatherError::TooLarge) }

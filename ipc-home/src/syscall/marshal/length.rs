@@ -1,32 +1,33 @@
 //! Computes the length of a buffer, and the part of it that one piece of a split call transfers.
 
 use super::PAYLOAD_BYTES;
-use super::gather::{Gather, GatherError};
+use super::gather::{ArgGatherer, GatherError};
 use super::memory::{Memory, read_u32};
-use super::split::{self, Split};
+use super::split::{self, SplitIo};
 use super::vector::Segment;
 use crate::syscall::commands::low_32_bits;
 use crate::syscall::vocabulary::Len;
 
-impl<M: Memory> Gather<'_, M> {
+impl<M: Memory> ArgGatherer<'_, M> {
     /// Returns the part of the buffer in argument `i` that the kernel accesses in this request.
     pub(super) fn accessed_range(&mut self, i: usize, len: Len) -> Result<Segment, GatherError> {
         let addr = self.pointer_arg(i);
         let bytes = match len {
             Len::Arg(count) => {
                 let requested = self.original_args[count];
-                let piece = self.start_piece(requested).unwrap_or(PieceRange { skip: 0, len: requested });
+                let piece =
+                    self.select_split_range(requested).unwrap_or(SplitRange { offset: 0, len: requested });
                 if piece.len > u64::from(PAYLOAD_BYTES) {
                     return Err(GatherError::TooLarge);
                 }
                 self.args[count] = piece.len;
-                return Ok(Segment { addr: addr.wrapping_add(piece.skip), len: piece.len });
+                return Ok(Segment { addr: addr.wrapping_add(piece.offset), len: piece.len });
             }
             Len::Items(count, size) => self.count_arg(count)? * u64::from(size),
-            Len::UpTo(count) => self.count_arg(count)?.min(PAYLOAD_BYTES.into()),
+            Len::AtMostArg(count) => self.count_arg(count)?.min(PAYLOAD_BYTES.into()),
             Len::CpuSet(count) => (self.original_args[count] & u64::from(u32::MAX)).min(CPUS_MAX / 8),
-            Len::Bits(count) => {
-                let bits = self.count_arg(count)?.min(FDS_MAX);
+            Len::FdSetBits(count) => {
+                let bits = self.count_arg(count)?.min(SELECT_FDS_MAX);
                 self.args[count] = bits;
                 bits.div_ceil(64) * 8
             }
@@ -34,17 +35,17 @@ impl<M: Memory> Gather<'_, M> {
                 let text_len = i64::try_from(self.original_args[count]).map_err(|_| GatherError::Invalid)?;
                 u64::from(LONG_BYTES) + text_len.unsigned_abs()
             }
-            Len::Handle => (LONG_BYTES + read_u32(self.memory, addr)?.min(HANDLE_BYTES_MAX)).into(),
+            Len::FileHandle => (LONG_BYTES + read_u32(self.memory, addr)?.min(FILE_HANDLE_BYTES_MAX)).into(),
             Len::SchedAttr => {
-                read_u32(self.memory, addr)?.clamp(SCHED_ATTR_BYTES.0, SCHED_ATTR_BYTES.1).into()
+                read_u32(self.memory, addr)?.clamp(SCHED_ATTR_SIZE_RANGE.0, SCHED_ATTR_SIZE_RANGE.1).into()
             }
             Len::MountId(flags) => 4 << (self.original_args[flags] & 1),
-            Len::BytesUnless(_, arg, value) if low_32_bits(self.original_args[arg]) == value => 0,
-            Len::Bytes(bytes) | Len::BytesUnless(bytes, ..) => bytes.into(),
-            Len::Deref(_) => return Err(GatherError::NotForwarded),
+            Len::BytesUnlessArgIs(_, arg, value) if low_32_bits(self.original_args[arg]) == value => 0,
+            Len::Bytes(bytes) | Len::BytesUnlessArgIs(bytes, ..) => bytes.into(),
+            Len::PointedToBy(_) => return Err(GatherError::NotForwarded),
         };
         if bytes > PAYLOAD_BYTES.into() {
-            Err(GatherError::TooMany)
+            Err(GatherError::TooManyItems)
         } else {
             Ok(Segment { addr, len: bytes })
         }
@@ -52,26 +53,26 @@ impl<M: Memory> Gather<'_, M> {
 
     /// Returns the part of the `requested` bytes that this request transfers, and adjusts the file offset argument to
     /// it. Returns `None` if the system call cannot be split into pieces.
-    pub(super) fn start_piece(&mut self, requested: u64) -> Option<PieceRange> {
+    pub(super) fn select_split_range(&mut self, requested: u64) -> Option<SplitRange> {
         let (kind, offset_arg) = split::split_rule(self.nr, self.original_args)?;
-        let total = requested.min(split::TRANSFER_MAX);
+        let total = requested.min(split::MAX_RW_COUNT);
         let from = self.transferred_bytes.min(total);
         let piece = (total - from).min(u64::from(PAYLOAD_BYTES));
         if piece < total {
-            self.split = Some(Split { total, from, piece, kind });
+            self.split = Some(SplitIo { total_bytes: total, done_bytes: from, piece_bytes: piece, kind });
         }
         // With the offset -1, `preadv2` uses the file's own offset, which advances automatically.
         if let Some(arg) = offset_arg.filter(|arg| self.original_args[*arg] != u64::MAX) {
             self.args[arg] = self.original_args[arg].wrapping_add(from);
         }
-        Some(PieceRange { skip: from, len: piece })
+        Some(SplitRange { offset: from, len: piece })
     }
 }
 
 /// The part of a buffer that one piece of a large read or write transfers.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct PieceRange {
-    pub(super) skip: u64,
+pub(super) struct SplitRange {
+    pub(super) offset: u64,
     pub(super) len: u64,
 }
 
@@ -79,12 +80,12 @@ pub(super) struct PieceRange {
 const CPUS_MAX: u64 = 8192;
 
 /// Maximum size of the opaque part of a file handle (the kernel's `MAX_HANDLE_SZ`).
-const HANDLE_BYTES_MAX: u32 = 128;
+const FILE_HANDLE_BYTES_MAX: u32 = 128;
 
 /// Minimum and maximum number of bytes that the kernel reads from a `struct sched_attr`.
-const SCHED_ATTR_BYTES: (u32, u32) = (48, 4096);
+const SCHED_ATTR_SIZE_RANGE: (u32, u32) = (48, 4096);
 
 /// The largest `nfds` for which the three sets of a `select` fit in an argument buffer.
-const FDS_MAX: u64 = 512 * 1024;
+const SELECT_FDS_MAX: u64 = 512 * 1024;
 
 pub(super) const LONG_BYTES: u32 = 8;

@@ -40,24 +40,24 @@ pub struct Fault {
 
 /// A wrapper around the body's memory that records whether an access started in readable memory but could not be
 /// completed.
-pub(super) struct TrackedMemory<'m, M> {
+pub(super) struct PartialAccessDetector<'m, M> {
     pub(super) memory: &'m M,
     pub(super) had_partial_access: Cell<bool>,
     /// Whether the kernel only writes the current argument. Read-only memory then counts as inaccessible.
-    pub(super) is_output: Cell<bool>,
+    pub(super) is_output_arg: Cell<bool>,
 }
 
-impl<M: Memory> TrackedMemory<'_, M> {
-    fn note_short_access(&self, addr: RemoteAddr) {
+impl<M: Memory> PartialAccessDetector<'_, M> {
+    fn note_partial_access(&self, addr: RemoteAddr) {
         if self.memory.read(addr, &mut [0]).is_ok() {
             self.had_partial_access.set(true);
         }
     }
 }
 
-impl<M: Memory> Memory for TrackedMemory<'_, M> {
+impl<M: Memory> Memory for PartialAccessDetector<'_, M> {
     fn read(&self, addr: RemoteAddr, buf: &mut [u8]) -> Result<(), Fault> {
-        self.memory.read(addr, buf).inspect_err(|_| self.note_short_access(addr))
+        self.memory.read(addr, buf).inspect_err(|_| self.note_partial_access(addr))
     }
 
     fn write(&self, addr: RemoteAddr, data: &[u8]) -> Result<(), Fault> {
@@ -66,8 +66,8 @@ impl<M: Memory> Memory for TrackedMemory<'_, M> {
 
     fn writable_len(&self, addr: RemoteAddr, len: u64) -> Result<u64, Fault> {
         let writable = self.memory.writable_len(addr, len)?;
-        if writable < len && (writable > 0 || !self.is_output.get()) {
-            self.note_short_access(addr);
+        if writable < len && (writable > 0 || !self.is_output_arg.get()) {
+            self.note_partial_access(addr);
         }
         Ok(writable)
     }

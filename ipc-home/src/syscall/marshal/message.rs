@@ -5,36 +5,37 @@
 use machine::remote_addr::RemoteAddr;
 
 use super::PAYLOAD_BYTES;
-use super::gather::{Gather, GatherError};
+use super::gather::{ArgGatherer, GatherError};
 use super::inaccessible::{PayloadAccess, invalid_address};
 use super::layout::SlotPosition;
 use super::memory::{Memory, read_bytes};
 use super::padding::RecordKind;
-use super::request::{OutputCondition, OutputLength, PointerSite, RESULT_IN_BYTES};
+use super::request::{LENGTH_IS_RESULT, OutputCondition, OutputLength, PointerSite};
 use super::vector::{self, Segment};
 
-impl<M: Memory> Gather<'_, M> {
+impl<M: Memory> ArgGatherer<'_, M> {
     /// Marshals the message of a `sendmsg`.
     pub(super) fn gather_sendmsg(&mut self, i: usize, addr: RemoteAddr) -> Result<(), GatherError> {
-        let mut message = Message::read(self.memory, addr)?;
+        let mut message = Msghdr::read(self.memory, addr)?;
         if self.transferred_bytes > 0 {
             // Control messages were sent with the first piece. Repeating them would pass descriptors twice.
             message.control = Segment { addr: RemoteAddr::new(0), len: 0 };
         }
-        let piece = self.start_piece(vector::total(&message.payload)).ok_or(GatherError::NotForwarded)?;
-        message.payload = vector::slice(&message.payload, piece.skip, piece.len);
+        let piece =
+            self.select_split_range(vector::total(&message.payload)).ok_or(GatherError::NotForwarded)?;
+        message.payload = vector::slice(&message.payload, piece.offset, piece.len);
         let header = self.append_arg(i, &[0; MSGHDR_BYTES])?;
         self.lay_out_send(header, &message)
     }
 
     /// Marshals the message of a `recvmsg`.
     pub(super) fn gather_recvmsg(&mut self, i: usize, addr: RemoteAddr) -> Result<(), GatherError> {
-        let message = Message::read(self.memory, addr)?;
-        if self.original_args[FLAGS_ARG] & MSG_WAITALL != 0 && message.exceeds_payload_limit() {
+        let message = Msghdr::read(self.memory, addr)?;
+        if self.original_args[RECVMSG_FLAGS_ARG] & MSG_WAITALL != 0 && message.exceeds_payload_limit() {
             return Err(GatherError::NotForwarded);
         }
         let header = self.append_arg(i, &[0; MSGHDR_BYTES])?;
-        self.lay_out_receive(header, &message, RESULT_IN_BYTES, OutputCondition::Success)
+        self.lay_out_receive(header, &message, LENGTH_IS_RESULT, OutputCondition::Success)
     }
 
     /// Marshals as many messages of a `sendmmsg` or `recvmmsg` as fit in the argument buffer. This is allowed because
@@ -46,8 +47,8 @@ impl<M: Memory> Gather<'_, M> {
         count: usize,
         sends: bool,
     ) -> Result<(), GatherError> {
-        let messages = self.read_fitting_messages(addr, count)?;
-        if sends && messages.first().is_some_and(Message::exceeds_payload_limit) {
+        let messages = self.read_messages_that_fit(addr, count)?;
+        if sends && messages.first().is_some_and(Msghdr::exceeds_payload_limit) {
             return Err(GatherError::MessageTooLong);
         }
         let array = self.layout.append_input(&vec![0; messages.len() * MMSGHDR_BYTES as usize])?;
@@ -57,23 +58,23 @@ impl<M: Memory> Gather<'_, M> {
             if sends {
                 self.lay_out_send(header, message)?;
             } else {
-                self.lay_out_receive(header, message, OutputLength::Cell { offset: msg_len }, when)?;
+                self.lay_out_receive(header, message, OutputLength::LengthField { offset: msg_len }, when)?;
             }
             self.layout.copy_back(msg_len, message.addr.wrapping_add(MSG_LEN_OFFSET.into()), 4, when);
         }
         self.args[count] = messages.len() as u64;
-        self.point_arg(i, SlotPosition::Image(array));
+        self.point_arg_at(i, SlotPosition::Input(array));
         Ok(())
     }
 
     /// Reads as many leading messages of an array as fit in one argument buffer, but at least one.
-    fn read_fitting_messages(&self, addr: RemoteAddr, count: usize) -> Result<Vec<Message>, GatherError> {
+    fn read_messages_that_fit(&self, addr: RemoteAddr, count: usize) -> Result<Vec<Msghdr>, GatherError> {
         let mut messages = Vec::new();
         let mut bytes = 0u64;
         let wanted = self.original_args[count] & u64::from(u32::MAX);
         for index in 0..wanted.min(vector::IOVECS_MAX) {
             let header = addr.wrapping_add(index * u64::from(MMSGHDR_BYTES));
-            let message = match Message::read(self.memory, header) {
+            let message = match Msghdr::read(self.memory, header) {
                 Ok(message) => message,
                 // Like the kernel, handle the messages before the bad one. The program retries the rest.
                 Err(_) if index > 0 && !self.memory.is_waiting_for_page() => break,
@@ -89,25 +90,25 @@ impl<M: Memory> Gather<'_, M> {
     }
 
     /// Appends the buffers of a message to send, and fills in its `struct msghdr` at offset `header`.
-    fn lay_out_send(&mut self, header: u32, message: &Message) -> Result<(), GatherError> {
+    fn lay_out_send(&mut self, header: u32, message: &Msghdr) -> Result<(), GatherError> {
         if message.control.len > CONTROL_BYTES_MAX {
             return Err(GatherError::ControlTooLong);
         }
         for (part, offset) in [(message.name, 0), (message.control, CONTROL_OFFSET)] {
             if !part.addr.is_null() {
                 let (position, usable) = self.append_segments(&[part])?;
-                self.point_header_field(header + offset, part, (usable == part.len).then_some(position));
+                self.set_msghdr_pointer(header + offset, part, (usable == part.len).then_some(position));
             }
         }
         let (payload, usable) = self.append_segments(&message.payload)?;
-        self.finish_header(header, message, payload, PayloadAccess::from_segments(&message.payload, usable))
+        self.finish_msghdr(header, message, payload, PayloadAccess::from_segments(&message.payload, usable))
     }
 
     /// Reserves the buffers of a message to receive, and fills in its `struct msghdr` at offset `header`.
     fn lay_out_receive(
         &mut self,
         header: u32,
-        message: &Message,
+        message: &Msghdr,
         filled: OutputLength,
         when: OutputCondition,
     ) -> Result<(), GatherError> {
@@ -119,12 +120,12 @@ impl<M: Memory> Gather<'_, M> {
             }
             let mut position = None;
             if part.len == 0 || self.writable_len(&[part])? > 0 {
-                let filled = OutputLength::Cell { offset: header + len_offset };
+                let filled = OutputLength::LengthField { offset: header + len_offset };
                 let (reserved, destination) = self.layout.reserve_output(vec![part], filled, when)?;
-                destination.records = (offset == CONTROL_OFFSET).then_some(RecordKind::Control);
+                destination.record_kind = (offset == CONTROL_OFFSET).then_some(RecordKind::Cmsg);
                 position = Some(reserved);
             }
-            self.point_header_field(header + offset, part, position);
+            self.set_msghdr_pointer(header + offset, part, position);
         }
         let segments = vector::slice(&message.payload, 0, PAYLOAD_BYTES.into());
         let part = PayloadAccess::from_segments(&segments, self.writable_len(&segments)?);
@@ -136,28 +137,28 @@ impl<M: Memory> Gather<'_, M> {
         for (offset, bytes) in [(NAME_LEN_OFFSET, 4), (CONTROL_LEN_OFFSET, 12)] {
             self.layout.copy_back(header + offset, message.addr.wrapping_add(offset.into()), bytes, when);
         }
-        self.finish_header(header, &Message { control, payload: Vec::new(), ..*message }, payload, part)
+        self.finish_msghdr(header, &Msghdr { control, payload: Vec::new(), ..*message }, payload, part)
     }
 
     /// Points a field of a `struct msghdr` to its buffer, or to an invalid address if the program's buffer is
     /// inaccessible.
-    fn point_header_field(&mut self, field: u32, part: Segment, position: Option<SlotPosition>) {
+    fn set_msghdr_pointer(&mut self, field: u32, part: Segment, position: Option<SlotPosition>) {
         match position {
-            Some(position) => self.layout.add_fixup(PointerSite::Cell(field), position),
+            Some(position) => self.layout.add_fixup(PointerSite::InputOffset(field), position),
             None => self.layout.overwrite_input(field, &invalid_address(part.addr, part.len).to_le_bytes()),
         }
     }
 
     /// Sets the iovec array, the lengths and the flags of the `struct msghdr` at offset `header`.
-    fn finish_header(
+    fn finish_msghdr(
         &mut self,
         header: u32,
-        message: &Message,
+        message: &Msghdr,
         payload: SlotPosition,
         part: PayloadAccess,
     ) -> Result<(), GatherError> {
         let (entries, number) = self.append_iovecs(payload, &[part.accessible_len], part)?;
-        self.layout.add_fixup(PointerSite::Cell(header + IOV_OFFSET), entries);
+        self.layout.add_fixup(PointerSite::InputOffset(header + IOV_OFFSET), entries);
         let mut set = |at: u32, value: u64| self.layout.overwrite_input(header + at, &value.to_le_bytes());
         set(NAME_LEN_OFFSET, message.name.len);
         set(IOV_LEN_OFFSET, number);
@@ -168,7 +169,7 @@ impl<M: Memory> Gather<'_, M> {
 }
 
 /// A `struct msghdr` as the program passed it, with the kernel's limits applied.
-struct Message {
+struct Msghdr {
     /// Address of the header in the program's memory.
     addr: RemoteAddr,
     name: Segment,
@@ -177,8 +178,8 @@ struct Message {
     flags: u32,
 }
 
-impl Message {
-    fn read(memory: &impl Memory, addr: RemoteAddr) -> Result<Message, GatherError> {
+impl Msghdr {
+    fn read(memory: &impl Memory, addr: RemoteAddr) -> Result<Msghdr, GatherError> {
         let bytes = read_bytes(memory, addr, MSGHDR_BYTES)?;
         let word = |at: u32| bytes[at as usize..].first_chunk().map_or(0, |word| u64::from_le_bytes(*word));
         let pointer = |at| RemoteAddr::new(word(at));
@@ -191,7 +192,7 @@ impl Message {
         if count > vector::IOVECS_MAX {
             return Err(GatherError::Refused(libc::EMSGSIZE));
         }
-        Ok(Message {
+        Ok(Msghdr {
             addr,
             name: Segment { addr: pointer(0), len: name_len.min(SOCKADDR_BYTES_MAX) },
             control: Segment { addr: pointer(CONTROL_OFFSET), len: word(CONTROL_LEN_OFFSET) },
@@ -231,5 +232,5 @@ const CONTROL_BYTES_MAX: u64 = 64 * 1024;
 const OVERHEAD_BYTES: u64 = 256;
 
 /// Index of the flags argument of `recvmsg`.
-const FLAGS_ARG: usize = 2;
+const RECVMSG_FLAGS_ARG: usize = 2;
 const MSG_WAITALL: u64 = 0x100;

@@ -11,7 +11,7 @@ pub(super) enum RecordKind {
     /// `struct linux_dirent64`.
     Dirent64,
     /// `struct cmsghdr`.
-    Control,
+    Cmsg,
 }
 
 impl RecordKind {
@@ -33,13 +33,13 @@ impl RecordKind {
     /// Parses the first record. Returns the end of its content, the end of its padding, and the start of the next
     /// record.
     fn parse_record(self, data: &[u8]) -> Option<(usize, usize, usize)> {
-        if self == RecordKind::Control {
+        if self == RecordKind::Cmsg {
             let len = usize::try_from(u64::from_le_bytes(*data.first_chunk()?)).ok()?;
             let next = len.checked_next_multiple_of(WORD_BYTES)?;
             return Some((len, next, next));
         }
         let (name, trailer_len) =
-            if self == RecordKind::Dirent64 { (NAME64_OFFSET, 0) } else { (NAME_OFFSET, 1) };
+            if self == RecordKind::Dirent64 { (NAME64_OFFSET, 0) } else { (DIRENT_NAME_OFFSET, 1) };
         let next = usize::from(u16::from_le_bytes(*data.get(RECLEN_OFFSET..)?.first_chunk()?));
         let length = data.get(name..next)?.iter().position(|byte| *byte == 0)?;
         Some((name + length + 1, next - trailer_len, next))
@@ -50,7 +50,7 @@ const WORD_BYTES: usize = 8;
 
 // Field offsets in `linux_dirent` and `linux_dirent64`.
 const RECLEN_OFFSET: usize = 16;
-const NAME_OFFSET: usize = 18;
+const DIRENT_NAME_OFFSET: usize = 18;
 const NAME64_OFFSET: usize = 19;
 
 #[cfg(test)]
@@ -71,23 +71,20 @@ mod tests {
             [entry(NAME64_OFFSET, "a", 24), entry(NAME64_OFFSET, "abcd", 24), entry(NAME64_OFFSET, "b", 32)]
                 .concat();
         assert_eq!(RecordKind::Dirent64.padding_ranges(&entries), [21..24, 48 + 21..80]);
-        let old = [entry(NAME_OFFSET, "a", 24), entry(NAME_OFFSET, "ab", 24)].concat();
+        let old = [entry(DIRENT_NAME_OFFSET, "a", 24), entry(DIRENT_NAME_OFFSET, "ab", 24)].concat();
         assert_eq!(RecordKind::Dirent.padding_ranges(&old), [20..23, 45..47]);
     }
 
     #[test]
     fn control_messages_are_word_aligned() {
         let message = |len: u64| [len.to_le_bytes(), [0; 8], [1; 8]].concat();
-        assert_eq!(
-            RecordKind::Control.padding_ranges(&[message(20), message(17)].concat()),
-            [20..24, 41..48]
-        );
+        assert_eq!(RecordKind::Cmsg.padding_ranges(&[message(20), message(17)].concat()), [20..24, 41..48]);
     }
 
     #[test]
     fn malformed_records_have_no_gaps() {
         assert_eq!(RecordKind::Dirent64.padding_ranges(&[0; 64]), []);
-        assert_eq!(RecordKind::Control.padding_ranges(&[0; 64]), []);
-        assert_eq!(RecordKind::Control.padding_ranges(&[0xff; 64]), []);
+        assert_eq!(RecordKind::Cmsg.padding_ranges(&[0; 64]), []);
+        assert_eq!(RecordKind::Cmsg.padding_ranges(&[0xff; 64]), []);
     }
 }

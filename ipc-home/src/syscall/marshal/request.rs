@@ -20,15 +20,15 @@ pub struct Request {
     /// The outputs to send back, in order.
     pub outputs: Vec<Output>,
     /// A buffer that the kernel may access again when it restarts the interrupted call.
-    pub anchor: Option<Anchor>,
+    pub mirrored_buffer: Option<MirroredBuffer>,
 }
 
 impl Request {
     /// Creates a request for a call without pointer arguments.
     #[must_use]
-    pub fn plain(nr: i64, args: [u64; 6]) -> Request {
+    pub fn without_pointers(nr: i64, args: [u64; 6]) -> Request {
         let nr = u32::try_from(nr).unwrap_or(u32::MAX);
-        Request { nr, args, fixups: Vec::new(), slot_bytes: 0, outputs: Vec::new(), anchor: None }
+        Request { nr, args, fixups: Vec::new(), slot_bytes: 0, outputs: Vec::new(), mirrored_buffer: None }
     }
 }
 
@@ -36,7 +36,7 @@ impl Request {
 /// to that address. The kernel saves the address in the thread's restart block, and it must still be valid after the
 /// family has come home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Anchor {
+pub struct MirroredBuffer {
     /// Index of the argument, 0 to 5.
     pub arg: u8,
     /// Address of the buffer in the program.
@@ -47,11 +47,11 @@ pub struct Anchor {
     pub len: u32,
 }
 
-impl Anchor {
+impl MirroredBuffer {
     /// Translates a range of the argument buffer to the corresponding address in the program, if the range lies within
     /// this buffer.
     #[must_use]
-    pub fn address_of(&self, offset: u32, len: usize) -> Option<RemoteAddr> {
+    pub fn program_address(&self, offset: u32, len: usize) -> Option<RemoteAddr> {
         let end = u64::from(offset) + len as u64;
         let inside = self.offset <= offset && end <= u64::from(self.offset) + u64::from(self.len);
         inside.then(|| self.addr + u64::from(offset - self.offset))
@@ -73,7 +73,7 @@ pub enum PointerSite {
     /// The pointer is the system call argument with this index, 0 to 5.
     Arg(u8),
     /// The pointer is the eight bytes at this offset of the request's input.
-    Cell(u32),
+    InputOffset(u32),
 }
 
 /// A part of the argument buffer that is sent back to the program.
@@ -84,7 +84,7 @@ pub struct Output {
     /// Size of the program's buffer in bytes.
     pub capacity: u32,
     /// How to determine the number of bytes that the kernel wrote.
-    pub filled: OutputLength,
+    pub length: OutputLength,
     /// The condition under which the output is sent.
     pub when: OutputCondition,
 }
@@ -95,21 +95,21 @@ pub enum OutputLength {
     /// The kernel fills the whole buffer.
     Whole,
     /// The output's length in bytes is the system call's result times `unit`, plus `plus`.
-    Result {
+    FromResult {
         /// Bytes per item.
         unit: u32,
         /// Extra bytes that the result does not include.
         plus: u32,
     },
     /// The length is the `u32` that the kernel stores in the argument buffer.
-    Cell {
+    LengthField {
         /// Offset of the length field in the argument buffer.
         offset: u32,
     },
 }
 
 /// The length of an output whose system call returns the number of bytes that it wrote.
-pub(super) const RESULT_IN_BYTES: OutputLength = OutputLength::Result { unit: 1, plus: 0 };
+pub(super) const LENGTH_IS_RESULT: OutputLength = OutputLength::FromResult { unit: 1, plus: 0 };
 
 /// The results of a system call for which home sends an output buffer back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

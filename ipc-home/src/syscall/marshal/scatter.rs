@@ -7,7 +7,7 @@ use super::vector::{Segment, slice, total};
 
 /// The destinations of a request's outputs in the body's memory. This stays at the guest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Scatter {
+pub struct OutputDestinations {
     pub(super) destinations: Vec<Destination>,
     /// The errno to report in place of `EFAULT`, if an argument could not be marshalled and was replaced by an invalid
     /// address.
@@ -17,23 +17,23 @@ pub struct Scatter {
 /// The ranges of the body's memory that receive one output buffer of a system call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Destination {
-    pub(super) to: Vec<Segment>,
+    pub(super) segments: Vec<Segment>,
     pub(super) when: OutputCondition,
     /// Whether the system call keeps its result if the program's memory cannot be written.
     pub(super) ignores_faults: bool,
     /// Set if the output is a sequence of directory entries or control messages. The kernel does not write the padding
     /// between them, so the program's bytes there must be kept.
-    pub(super) records: Option<RecordKind>,
+    pub(super) record_kind: Option<RecordKind>,
 }
 
 impl Destination {
     /// Returns a copy of the output `data` in which the padding between records holds the program's existing bytes,
     /// because the kernel would not write there.
     fn preserve_padding(&self, data: &[u8], memory: &impl Memory) -> Option<Vec<u8>> {
-        let gaps = self.records?.padding_ranges(data);
+        let gaps = self.record_kind?.padding_ranges(data);
         let (first, last) = (gaps.first()?.start, gaps.last()?.end);
         let mut existing = vec![0; last - first];
-        memory.read(self.to.first()?.addr.checked_add(first as u64)?, &mut existing).ok()?;
+        memory.read(self.segments.first()?.addr.checked_add(first as u64)?, &mut existing).ok()?;
         let mut filled = data.to_vec();
         for gap in gaps {
             filled[gap.clone()].copy_from_slice(&existing[gap.start - first..gap.end - first]);
@@ -47,7 +47,7 @@ impl Destination {
 pub enum BadReply {
     /// The reply ends in the middle of the output with this index.
     #[error("home's reply to a system call is truncated in output buffer {0}")]
-    Short(usize),
+    Truncated(usize),
     /// An output is longer than the program's buffer.
     #[error("output {output} of a system call has {len} bytes, but the program's buffer has only {capacity}")]
     TooLong {
@@ -60,10 +60,10 @@ pub enum BadReply {
     },
     /// The reply has this many extra bytes after the last output.
     #[error("home's reply to a system call has {0} extra bytes after its last output buffer")]
-    Trailing(usize),
+    TrailingBytes(usize),
 }
 
-impl Scatter {
+impl OutputDestinations {
     /// Writes a reply's outputs and returns the result for the program: home's result, or `-EFAULT` if a buffer was not
     /// writable.
     ///
@@ -81,14 +81,14 @@ impl Scatter {
         for (output, destination) in
             self.destinations.iter().enumerate().filter(|(_, destination)| destination.when.is_met(result))
         {
-            let short = BadReply::Short(output);
+            let short = BadReply::Truncated(output);
             let (len, after_len) = rest.split_first_chunk().ok_or(short)?;
             rest = after_len;
-            let (len, capacity) = (u64::from(u32::from_le_bytes(*len)), total(&destination.to));
+            let (len, capacity) = (u64::from(u32::from_le_bytes(*len)), total(&destination.segments));
             if len > capacity {
                 return Err(BadReply::TooLong { output, len, capacity });
             }
-            for segment in slice(&destination.to, 0, len) {
+            for segment in slice(&destination.segments, 0, len) {
                 let count = usize::try_from(segment.len).map_err(|_| short)?;
                 let data = rest.split_off(..count).ok_or(short)?;
                 let filled = destination.preserve_padding(data, memory);
@@ -101,13 +101,13 @@ impl Scatter {
             }
         }
         if !rest.is_empty() {
-            return Err(BadReply::Trailing(rest.len()));
+            return Err(BadReply::TrailingBytes(rest.len()));
         }
-        Ok(if faulted && !is_restart(result) { -i64::from(libc::EFAULT) } else { result })
+        Ok(if faulted && !is_plain_restart_code(result) { -i64::from(libc::EFAULT) } else { result })
     }
 }
 
 /// Returns whether `result` is a kernel code for restarting a call unchanged, rather than with its remaining time.
-fn is_restart(result: i64) -> bool {
+fn is_plain_restart_code(result: i64) -> bool {
     (-514..=-512).contains(&result)
 }

@@ -4,17 +4,17 @@
 //! `write` returns early only after a signal or an error.
 
 use crate::protocol::FileClass;
-use crate::syscall::at_home::{SplitRule, at_home};
+use crate::syscall::at_home::{SplitRule, call_properties};
 
 /// The progress of a read or write that is too large for one request and is forwarded in pieces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Split {
+pub struct SplitIo {
     /// Bytes that the program asked for.
-    pub total: u64,
+    pub total_bytes: u64,
     /// Bytes that earlier pieces transferred.
-    pub from: u64,
+    pub done_bytes: u64,
     /// Size of this piece in bytes.
-    pub piece: u64,
+    pub piece_bytes: u64,
     /// Whether the system call reads, writes, sends or receives.
     pub kind: SplitKind,
 }
@@ -38,10 +38,10 @@ pub enum NextStep {
     /// The call is finished, with this result.
     Done(i64),
     /// The call continues with the piece that starts at this byte offset.
-    Piece(u64),
+    ContinueAt(u64),
 }
 
-impl Split {
+impl SplitIo {
     /// Returns whether a large read or write is finished or continues, given the raw result of its current piece.
     ///
     /// A read continues only if the next piece cannot block, because a native read would have returned the available
@@ -50,16 +50,20 @@ impl Split {
     pub fn next_step(&self, result: i64, file: FileClass) -> NextStep {
         let Ok(moved) = u64::try_from(result) else {
             // As in the kernel, a partial transfer is reported instead of the error that ended it.
-            return NextStep::Done(if self.from == 0 { result } else { bytes_to_result(self.from) });
+            return NextStep::Done(if self.done_bytes == 0 {
+                result
+            } else {
+                bytes_to_result(self.done_bytes)
+            });
         };
-        let done = self.from.saturating_add(moved);
+        let done = self.done_bytes.saturating_add(moved);
         let may_continue = match self.kind {
             SplitKind::Read => file == FileClass::Regular,
             SplitKind::Write => true,
             SplitKind::Send | SplitKind::ReceiveAll => file == FileClass::Stream,
         };
-        if may_continue && moved == self.piece && done < self.total {
-            NextStep::Piece(done)
+        if may_continue && moved == self.piece_bytes && done < self.total_bytes {
+            NextStep::ContinueAt(done)
         } else {
             NextStep::Done(bytes_to_result(done))
         }
@@ -69,7 +73,7 @@ impl Split {
 /// Returns how a large read or write may be forwarded in pieces: the kind of I/O, and the index of its file offset
 /// argument.
 pub(super) fn split_rule(nr: u32, args: &[u64; 6]) -> Option<(SplitKind, Option<usize>)> {
-    match at_home(nr)?.pieces {
+    match call_properties(nr)?.split_rule {
         SplitRule::Reads => Some((SplitKind::Read, None)),
         SplitRule::ReadsAt(i) => Some((SplitKind::Read, Some(i))),
         SplitRule::Writes => Some((SplitKind::Write, None)),
@@ -83,11 +87,11 @@ pub(super) fn split_rule(nr: u32, args: &[u64; 6]) -> Option<(SplitKind, Option<
 }
 
 fn bytes_to_result(bytes: u64) -> i64 {
-    i64::try_from(bytes.min(TRANSFER_MAX)).expect("a read or write is smaller than 2 GiB")
+    i64::try_from(bytes.min(MAX_RW_COUNT)).expect("a read or write is smaller than 2 GiB")
 }
 
 /// Maximum number of bytes that the kernel transfers in one call (its `MAX_RW_COUNT`).
-pub(super) const TRANSFER_MAX: u64 = 0x7fff_f000;
+pub(super) const MAX_RW_COUNT: u64 = 0x7fff_f000;
 
 const MSG_PEEK: u64 = 0x2;
 const MSG_WAITALL: u64 = 0x100;

@@ -118,9 +118,9 @@ fn forward(nr: i64, args: [u64; 6], body: &Body, kernel: impl FnOnce([u64; 6], &
 }
 
 fn run(plan: GatheredCall, body: &Body, kernel: impl FnOnce([u64; 6], &mut Slot) -> i64) -> i64 {
-    let placed = place(plan.request, &plan.image, RemoteAddr::new(SLOT_BASE), SLOT_BYTES).unwrap();
+    let placed = relocate(plan.request, &plan.input, RemoteAddr::new(SLOT_BASE), SLOT_BYTES).unwrap();
     let mut slot = Slot { bytes: vec![STALE; SLOT_BYTES as usize] };
-    slot.write(SLOT_BASE, &placed.bytes);
+    slot.write(SLOT_BASE, &placed.input);
     let result = kernel(placed.args, &mut slot);
     let read = |offset: u32, buf: &mut [u8]| {
         buf.copy_from_slice(slot.read(SLOT_BASE + u64::from(offset), buf.len()));

@@ -3,12 +3,12 @@
 use machine::remote_addr::RemoteAddr;
 
 use super::SLOT_BYTES;
-use super::gather::{Gather, GatherError};
+use super::gather::{ArgGatherer, GatherError};
 use super::layout::SlotPosition;
 use super::memory::{Memory, read_bytes, read_pointer, read_string};
 use super::request::{FIXUPS_MAX, PointerSite};
 
-impl<M: Memory> Gather<'_, M> {
+impl<M: Memory> ArgGatherer<'_, M> {
     /// Marshals a string of which the kernel reads at most `max_len` bytes.
     pub(super) fn gather_string(
         &mut self,
@@ -34,7 +34,8 @@ impl<M: Memory> Gather<'_, M> {
             if pointer.is_null() {
                 break;
             }
-            let mut text = read_string(self.memory, pointer, STRING_BYTES)?.ok_or(GatherError::TooLarge)?;
+            let mut text =
+                read_string(self.memory, pointer, EXEC_ARG_BYTES_MAX)?.ok_or(GatherError::TooLarge)?;
             text.push(0);
             bytes += text.len();
             strings.push(text);
@@ -45,15 +46,15 @@ impl<M: Memory> Gather<'_, M> {
         let array = self.layout.append_input(&vec![0; 8 * (strings.len() + 1)])?;
         for (cell, text) in (array..).step_by(8).zip(&strings) {
             let offset = self.layout.append_input(text)?;
-            self.layout.add_fixup(PointerSite::Cell(cell), SlotPosition::Image(offset));
+            self.layout.add_fixup(PointerSite::InputOffset(cell), SlotPosition::Input(offset));
         }
-        self.point_arg(i, SlotPosition::Image(array));
+        self.point_arg_at(i, SlotPosition::Input(array));
         Ok(())
     }
 }
 
 /// Maximum size of a path including its NUL (the kernel's `PATH_MAX`).
-pub(super) const PATH_BYTES: usize = 4096;
+pub(super) const PATH_BYTES_MAX: usize = 4096;
 
 /// Maximum size of one `argv` or `envp` string (the kernel's `MAX_ARG_STRLEN`).
-const STRING_BYTES: usize = 128 * 1024;
+const EXEC_ARG_BYTES_MAX: usize = 128 * 1024;

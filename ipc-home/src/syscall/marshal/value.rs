@@ -1,12 +1,12 @@
 //! Marshals value-result arguments: buffers whose length is passed by pointer, such as a socket address.
 
-use super::gather::{Gather, GatherError};
+use super::gather::{ArgGatherer, GatherError};
 use super::inaccessible::invalid_address;
 use super::memory::{Memory, read_u32};
 use super::request::{OutputCondition, OutputLength};
 use super::vector::Segment;
 
-impl<M: Memory> Gather<'_, M> {
+impl<M: Memory> ArgGatherer<'_, M> {
     /// Marshals a buffer whose length field holds its capacity before the call and the value's length afterwards.
     ///
     /// The length field is read once and capped to fit the argument buffer, so home's kernel never sees a larger
@@ -30,7 +30,7 @@ impl<M: Memory> Gather<'_, M> {
             }
         };
         let is_negative = capacity > i32::MAX.unsigned_abs();
-        let room = if is_negative { 0 } else { capacity.min(VALUE_BYTES_MAX) };
+        let room = if is_negative { 0 } else { capacity.min(VALUE_RESULT_BYTES_MAX) };
         let mut passed_len = if is_negative { capacity } else { room };
         let mut to = Segment { addr, len: room.into() };
         let mut value = None;
@@ -55,12 +55,17 @@ impl<M: Memory> Gather<'_, M> {
             self.args[i] = invalid_address(addr, 1);
             return Ok(());
         };
-        self.point_arg(i, position);
-        self.layout.add_output(position, vec![to], OutputLength::Cell { offset }, OutputCondition::Success);
+        self.point_arg_at(i, position);
+        self.layout.add_output(
+            position,
+            vec![to],
+            OutputLength::LengthField { offset },
+            OutputCondition::Success,
+        );
         Ok(())
     }
 }
 
 /// Maximum size of a value-result buffer. Socket addresses need 128 bytes, and the largest socket options a few
 /// kilobytes.
-const VALUE_BYTES_MAX: u32 = 64 * 1024;
+const VALUE_RESULT_BYTES_MAX: u32 = 64 * 1024;

@@ -6,7 +6,7 @@
 
 use machine::remote_addr::RemoteAddr;
 
-use super::gather::{Gather, GatherError};
+use super::gather::{ArgGatherer, GatherError};
 use super::inaccessible::{PayloadAccess, invalid_address, is_beyond_user_space, read_accessible};
 use super::layout::{SlotPosition, narrow_len};
 use super::memory::{Fault, Memory, read_bytes};
@@ -64,7 +64,7 @@ pub(crate) fn slice(segments: &[Segment], mut skip: u64, mut take: u64) -> Vec<S
     part
 }
 
-impl<M: Memory> Gather<'_, M> {
+impl<M: Memory> ArgGatherer<'_, M> {
     /// Appends the content of `segments` to the request's input, up to the first unreadable byte. Returns its position
     /// and the number of bytes copied.
     pub(super) fn append_segments(
@@ -85,7 +85,7 @@ impl<M: Memory> Gather<'_, M> {
                 break;
             }
         }
-        Ok((SlotPosition::Image(self.layout.append_input(&bytes[..done])?), done as u64))
+        Ok((SlotPosition::Input(self.layout.append_input(&bytes[..done])?), done as u64))
     }
 
     /// Returns how many bytes of the segments are writable, up to the first that is not.
@@ -147,9 +147,9 @@ impl<M: Memory> Gather<'_, M> {
         let bytes: Vec<u8> = entries.as_flattened().iter().flat_map(|word| word.to_le_bytes()).collect();
         let offset = self.layout.append_input(&bytes)?;
         for (cell, start) in (offset..).step_by(IOVEC_BYTES).zip(starts) {
-            self.layout.add_fixup(PointerSite::Cell(cell), payload.advanced_by(narrow_len(start)?));
+            self.layout.add_fixup(PointerSite::InputOffset(cell), payload.advanced_by(narrow_len(start)?));
         }
-        Ok((SlotPosition::Image(offset), entries.len() as u64))
+        Ok((SlotPosition::Input(offset), entries.len() as u64))
     }
 }
 

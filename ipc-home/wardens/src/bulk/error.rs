@@ -76,9 +76,9 @@ pub(crate) enum ReceiveError {
     #[error("cannot write memory pages of process {pid:?}")]
     WritePages { pid: HomePid, source: io::Error },
     #[error("received a malformed memory message: a fragmented message contains another fragment")]
-    NestedPart,
+    NestedMessagePart,
     #[error("more than {0} batches of memory pages arrived corrupted")]
-    TooManyCorrupted(usize),
+    TooManyCorruptBatches(usize),
     #[error("memory pages arrived corrupted {0} times in a row")]
     RepeatedlyCorrupted(u32),
 }

@@ -18,21 +18,21 @@ pub(super) struct PageStream {
     sender: FrameSender,
     acks: FrameReceiver,
     /// Whether the program is frozen. While it runs, it may change its pages, and a slow transfer causes no downtime.
-    pub(super) is_frozen: bool,
-    last_mark: u64,
+    pub(super) is_program_frozen: bool,
+    last_barrier: u64,
 }
 
 impl PageStream {
     pub(super) async fn open(connection: Connection) -> Result<PageStream, TransferError> {
         let (sender, acks) = connection.open(Channel::Pages).await?;
-        Ok(PageStream { connection, sender, acks, is_frozen: true, last_mark: 0 })
+        Ok(PageStream { connection, sender, acks, is_program_frozen: true, last_barrier: 0 })
     }
 
     /// Sends a barrier message that the receiver acknowledges once it has written all earlier pages.
-    pub(super) async fn send_mark(&mut self, transfer: u64) -> Result<(), TransferError> {
-        self.last_mark += 1;
-        let number = self.last_mark;
-        let mark = match self.is_frozen {
+    pub(super) async fn send_barrier(&mut self, transfer: u64) -> Result<(), TransferError> {
+        self.last_barrier += 1;
+        let number = self.last_barrier;
+        let mark = match self.is_program_frozen {
             true => MemoryMessage::Complete { transfer, number },
             false => MemoryMessage::Mark { transfer, number },
         };
@@ -43,23 +43,23 @@ impl PageStream {
     pub(super) async fn wait_for_ack(&mut self) -> Result<Vec<(HomePid, Vec<PageRun>)>, TransferError> {
         loop {
             let (bytes_sent, ack) =
-                (progress_counter(&self.connection, self.is_frozen), self.acks.recv::<MarkAck>());
+                (progress_counter(&self.connection, self.is_program_frozen), self.acks.recv::<MarkAck>());
             let ack = timeout_unless_progressing(ACK_TIMEOUT, PROGRESS_BYTES_MIN, bytes_sent, ack).await;
             let ack = ack.ok_or(TransferError::AckTimeout(ACK_TIMEOUT))?;
             let (ack, _) = ack.ok().flatten().ok_or(TransferError::ReceiverDisconnected)?;
             if let Some(reason) = ack.failure {
                 return Err(TransferError::ReportedByReceiver(reason));
             }
-            if ack.number == self.last_mark {
-                let is_valid = ack.corrupted.iter().all(|(_, runs)| is_valid_batch(runs));
-                return is_valid.then_some(ack.corrupted).ok_or(TransferError::InvalidAck);
+            if ack.number == self.last_barrier {
+                let is_valid = ack.corrupted_pages.iter().all(|(_, runs)| is_valid_batch(runs));
+                return is_valid.then_some(ack.corrupted_pages).ok_or(TransferError::InvalidAck);
             }
         }
     }
 
     pub(super) async fn send(&mut self, frame: &MemoryMessage, tail: Bytes) -> Result<(), TransferError> {
         let (bytes_sent, sent) =
-            (progress_counter(&self.connection, self.is_frozen), self.sender.send_bytes(frame, tail));
+            (progress_counter(&self.connection, self.is_program_frozen), self.sender.send_bytes(frame, tail));
         let sent = timeout_unless_progressing(FRAME_TIMEOUT, PROGRESS_BYTES_MIN, bytes_sent, sent).await;
         Ok(sent.ok_or(TransferError::SendTimeout(FRAME_TIMEOUT))??)
     }

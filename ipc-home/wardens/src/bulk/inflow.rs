@@ -23,26 +23,26 @@ use super::error::{ReceiveError, StreamError};
 use super::place::{decompress_tail, write_pages};
 use super::protected::Tracer;
 use super::transfers::IncomingTransfers;
-use super::{MappingRequest, Progress, TransferError, is_valid_batch};
+use super::{MappingRequest, TransferError, TransferProgress, is_valid_batch};
 use crate::describe;
 use crate::memory::{MarkAck, MemoryMessage};
 
 /// Receives memory pages from other wardens and writes them to their processes. Holds all incoming transfers.
 pub(super) struct MemoryReceiver {
     mapping_requests: mpsc::UnboundedSender<MappingRequest>,
-    pub(super) progress: Arc<Progress>,
+    pub(super) progress: Arc<TransferProgress>,
     pub(super) tracer: Tracer,
     state: RefCell<IncomingTransfers>,
     /// Notified when a connection arrives, and when a transfer completes or fails.
-    changed: Notify,
+    state_changed: Notify,
     /// The latest incoming connection from each peer.
-    incoming: RefCell<HashMap<KeyHash, Connection>>,
+    connections: RefCell<HashMap<KeyHash, Connection>>,
 }
 
 impl MemoryReceiver {
     pub(super) fn new(
         mapping_requests: mpsc::UnboundedSender<MappingRequest>,
-        progress: Arc<Progress>,
+        progress: Arc<TransferProgress>,
         tracer: Tracer,
     ) -> MemoryReceiver {
         MemoryReceiver {
@@ -50,8 +50,8 @@ impl MemoryReceiver {
             progress,
             tracer,
             state: RefCell::default(),
-            changed: Notify::new(),
-            incoming: RefCell::default(),
+            state_changed: Notify::new(),
+            connections: RefCell::default(),
         }
     }
 
@@ -63,8 +63,8 @@ impl MemoryReceiver {
     pub(super) async fn incoming_connection(&self, key: KeyHash) -> Result<Connection, TransferError> {
         let dialled = async {
             loop {
-                let waiting = self.changed.notified();
-                let existing = self.incoming.borrow().get(&key).cloned();
+                let waiting = self.state_changed.notified();
+                let existing = self.connections.borrow().get(&key).cloned();
                 if let Some(connection) = existing.filter(|connection| connection.close_reason().is_none()) {
                     return connection;
                 }
@@ -77,7 +77,7 @@ impl MemoryReceiver {
     /// Waits until a transfer is complete, and returns its digest.
     pub(super) async fn wait_complete(&self, transfer: u64) -> Result<digest::Transfer, TransferError> {
         loop {
-            let waiting = self.changed.notified();
+            let waiting = self.state_changed.notified();
             if let Some(result) = self.state.borrow_mut().take_result(transfer) {
                 return result;
             }
@@ -91,18 +91,18 @@ impl MemoryReceiver {
         tail: &Bytes,
         acks: &mut FrameSender,
     ) -> Result<(), StreamError> {
-        let Some(frame) = self.state.borrow_mut().assemble(frame) else { return Ok(()) };
+        let Some(frame) = self.state.borrow_mut().reassemble(frame) else { return Ok(()) };
         let transfer = frame.transfer();
-        if transfer < self.state.borrow().lowest_accepted {
+        if transfer < self.state.borrow().lowest_accepted_id {
             return Ok(());
         }
-        if self.state.borrow().open_count() > OPEN_TRANSFERS_MAX {
+        if self.state.borrow().open_entry_count() > OPEN_TRANSFERS_MAX {
             return Err(StreamError::TooManyTransfers(OPEN_TRANSFERS_MAX));
         }
         match frame {
             MemoryMessage::Layout { .. } | MemoryMessage::Batch { .. } if self.has_failed(transfer) => {}
             MemoryMessage::Layout { pid, plan, .. } => {
-                self.update_digest(transfer, |running_digest| running_digest.mapping_update(pid, &plan))?;
+                self.update_digest(transfer, |running_digest| running_digest.add_mapping_update(pid, &plan))?;
                 let (done, reply) = oneshot::channel();
                 let requested = self.mapping_requests.send(MappingRequest { transfer, pid, plan, done });
                 requested.map_err(|_| StreamError::ShuttingDown)?;
@@ -124,17 +124,17 @@ impl MemoryReceiver {
                     self.record_corrupted_batch(transfer, pid, runs);
                     return Ok(());
                 };
-                self.progress.add(data.len());
+                self.progress.add_bytes(data.len());
                 if let Err(source) = self.write_batch(pid, runs, data).await {
                     self.fail_transfer(transfer, ReceiveError::WritePages { pid, source });
                 }
             }
-            MemoryMessage::Part { .. } => self.fail_transfer(transfer, ReceiveError::NestedPart),
+            MemoryMessage::Part { .. } => self.fail_transfer(transfer, ReceiveError::NestedMessagePart),
             MemoryMessage::Mark { number, .. } => self.acknowledge(transfer, number, acks).await?,
             MemoryMessage::Complete { number, .. } => {
-                if !self.state.borrow().corrupted.contains_key(&transfer) {
-                    self.state.borrow_mut().complete.insert(transfer);
-                    self.changed.notify_waiters();
+                if !self.state.borrow().corrupted_batches.contains_key(&transfer) {
+                    self.state.borrow_mut().completed_ids.insert(transfer);
+                    self.state_changed.notify_waiters();
                 }
                 self.acknowledge(transfer, number, acks).await?;
             }
@@ -164,12 +164,12 @@ impl MemoryReceiver {
 
     fn record_corrupted_batch(&self, transfer: u64, pid: HomePid, runs: Vec<PageRun>) {
         let mut state = self.state.borrow_mut();
-        let corrupted = state.corrupted.entry(transfer).or_default();
+        let corrupted = state.corrupted_batches.entry(transfer).or_default();
         corrupted.push((pid, runs));
         let is_too_much = corrupted.len() > CORRUPTED_BATCHES_MAX;
         drop(state);
         if is_too_much {
-            self.fail_transfer(transfer, ReceiveError::TooManyCorrupted(CORRUPTED_BATCHES_MAX));
+            self.fail_transfer(transfer, ReceiveError::TooManyCorruptBatches(CORRUPTED_BATCHES_MAX));
         }
     }
 
@@ -180,26 +180,26 @@ impl MemoryReceiver {
         number: u64,
         acks: &mut FrameSender,
     ) -> Result<(), StreamError> {
-        let corrupted = self.state.borrow_mut().corrupted.remove(&transfer).unwrap_or_default();
-        let times = self.count_corrupted_acks(transfer, corrupted.len());
-        if times >= CORRUPTED_ACKS_MAX {
+        let corrupted = self.state.borrow_mut().corrupted_batches.remove(&transfer).unwrap_or_default();
+        let times = self.count_corruption_reports(transfer, corrupted.len());
+        if times >= CORRUPTION_REPORTS_MAX {
             self.fail_transfer(transfer, ReceiveError::RepeatedlyCorrupted(times));
         }
         let failure = self.state.borrow().failures.get(&transfer).map(|error| describe(error).into());
         let corrupted = if failure.is_some() { Vec::new() } else { corrupted };
-        Ok(acks.send(&MarkAck { number, failure, corrupted }, &[]).await?)
+        Ok(acks.send(&MarkAck { number, failure, corrupted_pages: corrupted }, &[]).await?)
     }
 
     /// Counts the consecutive acknowledgements of a transfer that report corrupted batches of pages. A batch that stays
     /// in consecutive reports was corrupted every time it was sent.
-    fn count_corrupted_acks(&self, transfer: u64, batches: usize) -> u32 {
+    fn count_corruption_reports(&self, transfer: u64, batches: usize) -> u32 {
         let mut state = self.state.borrow_mut();
         if batches == 0 {
-            state.corrupted_acks.remove(&transfer);
+            state.corruption_streaks.remove(&transfer);
             return 0;
         }
         tracing::warn!(transfer, batches, "memory pages arrived corrupted");
-        let times = state.corrupted_acks.entry(transfer).or_default();
+        let times = state.corruption_streaks.entry(transfer).or_default();
         *times += 1;
         *times
     }
@@ -212,12 +212,12 @@ impl MemoryReceiver {
             first.insert(Arc::new(error));
         }
         let mut state = self.state.borrow_mut();
-        state.remove_open_state(transfer);
+        state.remove_finished(transfer);
         if state.failures.len() > FAILED_TRANSFERS_MAX {
             state.failures.pop_first();
         }
         drop(state);
-        self.changed.notify_waiters();
+        self.state_changed.notify_waiters();
     }
 }
 
@@ -225,8 +225,8 @@ impl MemoryReceiver {
 pub(super) async fn accept_connections(endpoint: Rc<WardenEndpoint>, inflow: Rc<MemoryReceiver>) {
     while let Some(connection) = endpoint.accept().await {
         if let Peer::Warden(key) = *connection.peer() {
-            inflow.incoming.borrow_mut().insert(key, connection.clone());
-            inflow.changed.notify_waiters();
+            inflow.connections.borrow_mut().insert(key, connection.clone());
+            inflow.state_changed.notify_waiters();
         }
         tokio::task::spawn_local(receive_streams(connection, Rc::clone(&inflow)));
     }
@@ -265,7 +265,7 @@ const INCOMING_CONNECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A transfer fails once a batch has arrived corrupted this many times. Something is broken then, and the program
 /// should stay where it is.
-const CORRUPTED_ACKS_MAX: u32 = 3;
+const CORRUPTION_REPORTS_MAX: u32 = 3;
 
 /// Maximum number of corrupted batches between two acknowledgements. One that lists them all stays far below the
 /// frame size limit.
@@ -287,7 +287,7 @@ mod tests {
     #[test]
     fn failed_and_superseded_transfers_do_not_count_as_open() {
         let inflow = MemoryReceiver::new(mpsc::unbounded_channel().0, Arc::default(), Tracer::channel().0);
-        let open = || inflow.state.borrow().open_count();
+        let open = || inflow.state.borrow().open_entry_count();
         (0..10).for_each(|transfer| inflow.record_corrupted_batch(transfer, HomePid::new(7), Vec::new()));
         (5..20).for_each(|transfer| inflow.fail_transfer(transfer, ReceiveError::NotNeeded));
         assert_eq!(open(), 5);

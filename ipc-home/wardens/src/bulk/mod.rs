@@ -34,20 +34,20 @@ use migration::travel::pages::PageRun;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{LocalSet, spawn_local};
 use transport::KeyHash;
-use transport::endpoint::{Options, Profile, WardenEndpoint};
+use transport::endpoint::{Options, TrafficProfile, WardenEndpoint};
 use transport::identity::WardenKey;
 
 use error::ReceiveError;
 pub(super) use error::{MappingError, TransferError};
 use inflow::{MemoryReceiver, accept_connections};
 use outflow::{ReplySender, SendJob, SendTask};
-pub(super) use progress::Progress;
+pub(super) use progress::TransferProgress;
 use protected::Tracer;
-pub(super) use source::{FinalPass, Source, TransferStats};
+pub(super) use source::{FinalPassSummary, Source, TransferStats};
 pub(super) use waiting::{await_reply, timeout_unless_progressing};
 
 use super::memory::LayoutPlan;
-use crate::endpoints::{call_connection_options, follow_address};
+use crate::endpoints::{call_connection_options, rebind_if_ip_changed};
 
 /// A request to set up the mappings that a process needs before more of its pages can be written. Only the main thread
 /// may change mappings.
@@ -83,12 +83,12 @@ pub(super) type PendingReply<T> = oneshot::Receiver<Result<T, TransferError>>;
 
 /// The handle to the pages thread: the warden's second thread, which sends and receives memory pages.
 #[derive(Debug)]
-pub(super) struct Bulk {
+pub(super) struct PagesThreadHandle {
     commands: mpsc::UnboundedSender<Command>,
     addr: SocketAddr,
 }
 
-impl Bulk {
+impl PagesThreadHandle {
     /// Starts the thread and binds its socket. The main thread must serve the mapping requests from the returned
     /// receiver.
     ///
@@ -99,8 +99,8 @@ impl Bulk {
         ip: IpAddr,
         ports: RangeInclusive<u16>,
         lease: Duration,
-        progress: Arc<Progress>,
-    ) -> io::Result<(Bulk, mpsc::UnboundedReceiver<MappingRequest>)> {
+        progress: Arc<TransferProgress>,
+    ) -> io::Result<(PagesThreadHandle, mpsc::UnboundedReceiver<MappingRequest>)> {
         let (commands, mut inbox) = mpsc::unbounded_channel::<Command>();
         let (request_sender, mapping_requests) = mpsc::unbounded_channel();
         let (addr_sender, addr) = std::sync::mpsc::channel();
@@ -111,7 +111,7 @@ impl Bulk {
             LocalSet::new().block_on(&runtime, async move {
                 // The family may call `execve` at any time in its life, and the new program's memory also uses this
                 // endpoint.
-                let options = Options { profile: Profile::Bulk, ..call_connection_options(lease) };
+                let options = Options { profile: TrafficProfile::Bulk, ..call_connection_options(lease) };
                 let endpoint = match WardenEndpoint::bind(&key, ip, ports, options) {
                     Ok(endpoint) => Rc::new(endpoint),
                     Err(error) => return drop(addr_sender.send(Err(io::Error::other(error.to_string())))),
@@ -119,7 +119,7 @@ impl Bulk {
                 let _ = addr_sender.send(Ok(endpoint.local_addr()));
                 let inflow = Rc::new(MemoryReceiver::new(request_sender, progress, tracer));
                 spawn_local(accept_connections(Rc::clone(&endpoint), Rc::clone(&inflow)));
-                let mut thread = PagesThread { send_task: None, inflow, endpoint };
+                let mut thread = PagesThread { send_task: None, receiver: inflow, endpoint };
                 while let Some(command) = inbox.recv().await {
                     command(&mut thread);
                 }
@@ -127,7 +127,7 @@ impl Bulk {
         })?;
         let addr =
             addr.recv().map_err(|_| io::Error::other("the memory transfer thread did not start"))??;
-        Ok((Bulk { commands, addr }, mapping_requests))
+        Ok((PagesThreadHandle { commands, addr }, mapping_requests))
     }
 
     /// Returns the address at which pages are received.
@@ -137,8 +137,8 @@ impl Bulk {
     }
 
     /// Rebinds the socket if this node's address has changed.
-    pub(super) fn follow_address(&self) {
-        self.send_command(|thread| _ = follow_address(&thread.endpoint));
+    pub(super) fn rebind_if_ip_changed(&self) {
+        self.send_command(|thread| _ = rebind_if_ip_changed(&thread.endpoint));
     }
 
     /// Connects to the receiver of the pages.
@@ -152,22 +152,22 @@ impl Bulk {
         transfer: u64,
         sources: Vec<Source>,
     ) -> PendingReply<TransferStats> {
-        self.request(move |thread, done| thread.submit(SendJob::Rounds { transfer, sources, done }))
+        self.request(move |thread, done| thread.submit(SendJob::PrecopyRounds { transfer, sources, done }))
     }
 
     /// Sends the final mappings and all remaining pages of frozen processes. Returns the statistics of this last step
     /// and the digest of the whole transfer.
-    pub(super) fn send_final(
+    pub(super) fn send_final_round(
         &self,
         transfer: u64,
         sources: Vec<(Source, Layout)>,
-    ) -> PendingReply<FinalPass> {
-        self.request(move |thread, done| thread.submit(SendJob::Final { transfer, sources, done }))
+    ) -> PendingReply<FinalPassSummary> {
+        self.request(move |thread, done| thread.submit(SendJob::FinalRound { transfer, sources, done }))
     }
 
     /// Stops tracking dirty pages but keeps the connection.
-    pub(super) fn stop_tracking(&self) {
-        self.send_command(|thread| thread.submit(SendJob::StopTracking));
+    pub(super) fn stop_dirty_tracking(&self) {
+        self.send_command(|thread| thread.submit(SendJob::StopDirtyTracking));
     }
 
     /// Stops sending and drops the outgoing connection.
@@ -177,25 +177,25 @@ impl Bulk {
 
     /// Ignores all incoming transfers with an ID lower than this one.
     pub(super) fn ignore_transfers_before(&self, transfer: u64) {
-        self.send_command(move |thread| thread.inflow.ignore_transfers_before(transfer));
+        self.send_command(move |thread| thread.receiver.ignore_transfers_before(transfer));
     }
 
     /// Fails this incoming transfer, and ignores the rest of its pages.
     pub(super) fn cancel_incoming(&self, transfer: u64) {
-        self.send_command(move |thread| thread.inflow.fail_transfer(transfer, ReceiveError::NotNeeded));
+        self.send_command(move |thread| thread.receiver.fail_transfer(transfer, ReceiveError::NotNeeded));
     }
 
     /// Resolves to the transfer's digest once all its pages have been written.
     pub(super) fn wait_complete(&self, transfer: u64) -> PendingReply<digest::Transfer> {
         self.request(move |thread, done| {
-            let inflow = Rc::clone(&thread.inflow);
+            let inflow = Rc::clone(&thread.receiver);
             spawn_local(async move { drop(done.send(inflow.wait_complete(transfer).await)) });
         })
     }
 
     /// Accepts connections for memory transfers from the warden with this key.
     pub(super) fn allow_peer(&self, key: KeyHash) {
-        self.send_command(move |thread| thread.endpoint.allow(key));
+        self.send_command(move |thread| thread.endpoint.allow_peer(key));
     }
 
     /// Runs a command on the pages thread, and returns the receiver for its reply.
@@ -218,18 +218,18 @@ impl Bulk {
 struct PagesThread {
     /// The task that sends memory to the current receiver, if one has been dialled.
     send_task: Option<SendTask>,
-    inflow: Rc<MemoryReceiver>,
+    receiver: Rc<MemoryReceiver>,
     endpoint: Rc<WardenEndpoint>,
 }
 
 impl PagesThread {
     /// Connects to a new receiver. Anything not yet delivered to the previous one is discarded.
     fn dial(&mut self, to: SocketAddr, key: KeyHash, done: ReplySender<()>) {
-        follow_address(&self.endpoint);
+        rebind_if_ip_changed(&self.endpoint);
         // Drop the old sender first. Dropping it later would reset the priority boost of the new one.
         self.send_task = None;
         self.send_task =
-            Some(SendTask::start(Rc::clone(&self.endpoint), Rc::clone(&self.inflow), to, key, done));
+            Some(SendTask::start(Rc::clone(&self.endpoint), Rc::clone(&self.receiver), to, key, done));
     }
 
     /// Queues a job for the current receiver, or fails it if there is none.
@@ -242,7 +242,7 @@ impl PagesThread {
 }
 
 /// Placeholder address by which home requests that memory be sent over the connection that home itself opened.
-pub(super) const DIALLED_BY_HOME: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+pub(super) const USE_HOME_CONNECTION: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 /// Returns whether these page ranges together are within the size limit of one batch.
 fn is_valid_batch(runs: &[PageRun]) -> bool {

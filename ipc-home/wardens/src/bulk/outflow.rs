@@ -12,7 +12,7 @@ use transport::endpoint::WardenEndpoint;
 
 use super::inflow::{MemoryReceiver, receive_streams};
 use super::recipient::MemorySender;
-use super::{DIALLED_BY_HOME, FinalPass, Source, TransferError, TransferStats};
+use super::{FinalPassSummary, Source, TransferError, TransferStats, USE_HOME_CONNECTION};
 use crate::describe;
 
 /// Delivers the result of an operation of the pages thread to the main thread.
@@ -20,18 +20,18 @@ pub(super) type ReplySender<T> = oneshot::Sender<Result<T, TransferError>>;
 
 /// An operation that sends memory to the current receiver. Jobs run in the order in which they were submitted.
 pub(super) enum SendJob {
-    Rounds { transfer: u64, sources: Vec<Source>, done: ReplySender<TransferStats> },
-    Final { transfer: u64, sources: Vec<(Source, Layout)>, done: ReplySender<FinalPass> },
-    StopTracking,
+    PrecopyRounds { transfer: u64, sources: Vec<Source>, done: ReplySender<TransferStats> },
+    FinalRound { transfer: u64, sources: Vec<(Source, Layout)>, done: ReplySender<FinalPassSummary> },
+    StopDirtyTracking,
 }
 
 impl SendJob {
     /// Reports the error to the job's submitter without running the job.
     pub(super) fn fail(self, error: TransferError) {
         match self {
-            SendJob::Rounds { done, .. } => drop(done.send(Err(error))),
-            SendJob::Final { done, .. } => drop(done.send(Err(error))),
-            SendJob::StopTracking => {}
+            SendJob::PrecopyRounds { done, .. } => drop(done.send(Err(error))),
+            SendJob::FinalRound { done, .. } => drop(done.send(Err(error))),
+            SendJob::StopDirtyTracking => {}
         }
     }
 }
@@ -56,7 +56,7 @@ impl SendTask {
         let mut task = JoinSet::new();
         task.spawn_local(async move {
             let connection = match to {
-                DIALLED_BY_HOME => inflow.incoming_connection(key).await,
+                USE_HOME_CONNECTION => inflow.incoming_connection(key).await,
                 to => endpoint.connect(to, key).await.map_err(TransferError::Connect),
             };
             let sender = async { MemorySender::open(connection?, &inflow).await };
@@ -70,11 +70,11 @@ impl SendTask {
             receive_task.spawn_local(receive_streams(sender.frames.connection.clone(), inflow));
             while let Some(job) = inbox.recv().await {
                 match job {
-                    SendJob::Rounds { transfer, sources, done } => {
+                    SendJob::PrecopyRounds { transfer, sources, done } => {
                         let _ = done.send(sender.send_rounds(transfer, sources).await);
                     }
-                    SendJob::Final { transfer, sources, done } => {
-                        let sent = sender.send_final(transfer, sources).await;
+                    SendJob::FinalRound { transfer, sources, done } => {
+                        let sent = sender.send_final_round(transfer, sources).await;
                         let is_sent = sent.is_ok();
                         // The caller need not wait for the acknowledgement, because the receiver does not start the
                         // family until the memory is complete.
@@ -83,7 +83,7 @@ impl SendTask {
                             tracing::warn!(reason = %describe(error), "the final memory pages were not delivered");
                         }
                     }
-                    SendJob::StopTracking => sender.stop_tracking(),
+                    SendJob::StopDirtyTracking => sender.stop_dirty_tracking(),
                 }
             }
         });

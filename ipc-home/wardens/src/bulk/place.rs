@@ -19,7 +19,7 @@ use super::{PAGES_PER_BATCH, Target};
 pub(super) fn write_pages(pid: HomePid, target: &Target, runs: &[PageRun], data: &[u8]) -> io::Result<()> {
     match &target.staged {
         None if target.uffd.is_none() => {
-            truncated::write_pages_within_files(pid.at_home(), &target.memory, runs, data)
+            truncated::write_pages_within_files(pid.to_local_at_home(), &target.memory, runs, data)
         }
         None => pages::write(&target.memory, target.uffd.as_ref(), runs, data),
         Some(staged_ranges) => {

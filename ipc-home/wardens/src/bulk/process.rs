@@ -7,7 +7,7 @@ use machine::pid::LocalPid;
 use migration::travel::image::Layout;
 use migration::travel::layout;
 use migration::travel::pages::{self, PageRun};
-use migration::travel::tracking::{Changes, DirtyTracker, Phase};
+use migration::travel::tracking::{DirtyTracker, PageChanges, ScanPhase};
 
 use super::protected::Tracer;
 use super::{Source, TransferError};
@@ -42,7 +42,9 @@ pub(super) struct TrackedProcess {
 
 impl TrackedProcess {
     pub(super) fn new(source: Source) -> Result<TrackedProcess, TransferError> {
-        let Source { pid, host_pid, dirty_criterion, uffd_events, write_history, reader_uid, .. } = source;
+        let Source {
+            pid, local_pid: host_pid, dirty_criterion, uffd_events, write_history, reader_uid, ..
+        } = source;
         let open = |name: &str| {
             let path = format!("/proc/{host_pid}/{name}");
             File::open(&path).map_err(|source| TransferError::OpenMemory { pid, path, source })
@@ -60,12 +62,12 @@ impl TrackedProcess {
     }
 
     /// Returns the process's mappings and the pages that changed since the last scan.
-    pub(super) fn scan(&mut self, side: &layout::Side) -> io::Result<(Layout, Changes)> {
+    pub(super) fn scan_changes(&mut self, side: &layout::ProcessSite) -> io::Result<(Layout, PageChanges)> {
         let (layout, _) = layout::read(self.host_pid, side)?;
         if !self.is_accessible() {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        let changes = self.tracking.scan(&layout, Phase::Running)?;
+        let changes = self.tracking.scan(&layout, ScanPhase::Running)?;
         Ok((layout, changes))
     }
 }

@@ -4,12 +4,12 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 /// Transfer progress, updated by the pages thread and read by the warden's main thread.
 #[derive(Debug, Default)]
-pub(crate) struct Progress {
+pub(crate) struct TransferProgress {
     round: AtomicU32,
     bytes: AtomicU64,
 }
 
-impl Progress {
+impl TransferProgress {
     /// Resets the counters for a new transfer.
     pub(crate) fn reset(&self) {
         self.round.store(0, Ordering::Relaxed);
@@ -21,12 +21,12 @@ impl Progress {
     }
 
     /// Adds to the number of page bytes sent or received.
-    pub(super) fn add(&self, bytes: usize) {
+    pub(super) fn add_bytes(&self, bytes: usize) {
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
     /// Returns the current round (starting at 1) and the bytes transferred so far.
-    pub(crate) fn get(&self) -> (u32, u64) {
+    pub(crate) fn round_and_bytes(&self) -> (u32, u64) {
         (self.round.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed))
     }
 }

@@ -11,7 +11,7 @@ use migration::travel::digest;
 use migration::travel::image::Layout;
 use migration::travel::pages::{self, PageRun};
 use migration::travel::precopy::{Action, Event, Precopy};
-use migration::travel::tracking::{Changes, Phase};
+use migration::travel::tracking::{PageChanges, ScanPhase};
 use transport::endpoint::Connection;
 use transport::wire::{ITEMS_MAX, MESSAGE_BYTES_MAX};
 
@@ -20,14 +20,14 @@ use super::inflow::MemoryReceiver;
 use super::process::{PageSource, TrackedProcess};
 use super::protected::Tracer;
 use super::shared::SharedMemory;
-use super::{FinalPass, PAGES_PER_BATCH, Progress, Source, TransferError, TransferStats};
+use super::{FinalPassSummary, PAGES_PER_BATCH, Source, TransferError, TransferProgress, TransferStats};
 use crate::memory::{LayoutPlan, MemoryMessage};
 use crate::{failpoints, parts};
 
 /// Sends memory to one receiver, and records which mappings and pages that receiver already has.
 pub(super) struct MemorySender {
     pub(super) frames: PageStream,
-    progress: Arc<Progress>,
+    progress: Arc<TransferProgress>,
     tracer: Tracer,
     /// ID of the current transfer.
     transfer: u64,
@@ -40,7 +40,7 @@ pub(super) struct MemorySender {
 
 /// Whether pages are sent for the first time, or again because they arrived corrupted.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Attempt {
+enum SendAttempt {
     First,
     Resend,
 }
@@ -65,7 +65,7 @@ impl MemorySender {
     }
 
     /// Stops tracking changes to the processes and their shared memory.
-    pub(super) fn stop_tracking(&mut self) {
+    pub(super) fn stop_dirty_tracking(&mut self) {
         self.processes.clear();
         self.shared = SharedMemory::default();
     }
@@ -73,7 +73,7 @@ impl MemorySender {
     fn page_source(&mut self, pid: HomePid) -> Option<&mut dyn PageSource> {
         match self.processes.get_mut(&pid) {
             Some(process) => Some(process),
-            None => self.shared.get(pid).map(|memory| memory as &mut dyn PageSource),
+            None => self.shared.by_wire_id(pid).map(|memory| memory as &mut dyn PageSource),
         }
     }
 
@@ -84,7 +84,7 @@ impl MemorySender {
         sources: Vec<Source>,
     ) -> Result<TransferStats, TransferError> {
         self.start_transfer(transfer);
-        self.frames.is_frozen = false;
+        self.frames.is_program_frozen = false;
         let sides: Vec<_> = sources.iter().map(|source| (source.pid, source.side.clone())).collect();
         for source in sources {
             let pid = source.pid;
@@ -100,74 +100,74 @@ impl MemorySender {
                 let Some(process) = self.processes.get_mut(pid) else { continue };
                 // The process may exit during the scan. The final pass, with the family frozen, determines which
                 // processes remain.
-                let Ok((layout, changes)) = process.scan(side) else { continue };
+                let Ok((layout, changes)) = process.scan_changes(side) else { continue };
                 // Shared memory that the process has since unmapped cannot be opened, and the receiver could not map
                 // it, so skip this layout.
                 if self.shared.discover_objects(process.host_pid, side, &layout).is_ok() {
                     scanned.push((*pid, layout, changes));
                 }
             }
-            let mut dirty = self.scan_shared().await?;
+            let mut dirty = self.scan_shared_memory().await?;
             for (pid, layout, mut changes) in scanned {
-                changes.holes.truncate(empty_runs_max(&layout));
+                changes.holes.truncate(empty_page_runs_max(&layout));
                 self.send_layout_if_changed(pid, layout, std::mem::take(&mut changes.holes)).await?;
                 dirty.push((pid, changes));
             }
             let bytes = dirty.iter().map(|(_, changes)| changes.bytes()).sum();
-            if precopy.step(Event::Scanned(bytes)) != Action::Send {
+            if precopy.step(Event::ScannedDirty(bytes)) != Action::Send {
                 break;
             }
             self.progress.next_round();
             let started = Instant::now();
             for (pid, changes) in &dirty {
-                sent += self.send_pages(*pid, &changes.send, Attempt::First).await?;
+                sent += self.send_pages(*pid, &changes.send, SendAttempt::First).await?;
             }
             sent += self.flush().await?;
-            precopy.step(Event::Delivered(bytes, started.elapsed()));
+            precopy.step(Event::RoundDelivered(bytes, started.elapsed()));
         }
         // Make sure that everything announced has been applied before the family is frozen.
         sent += self.flush().await?;
         (sent.rounds, sent.dirty_rate) = (precopy.rounds(), precopy.dirty_rate());
-        sent.rest_ms = u64::try_from(precopy.remaining_time().as_millis()).unwrap_or(u64::MAX);
+        sent.remainder_ms = u64::try_from(precopy.remaining_time().as_millis()).unwrap_or(u64::MAX);
         Ok(sent)
     }
 
     /// Sends the remaining memory of frozen processes.
-    pub(super) async fn send_final(
+    pub(super) async fn send_final_round(
         &mut self,
         transfer: u64,
         sources: Vec<(Source, Layout)>,
-    ) -> Result<FinalPass, TransferError> {
+    ) -> Result<FinalPassSummary, TransferError> {
         self.start_transfer(transfer);
-        self.frames.is_frozen = true;
+        self.frames.is_program_frozen = true;
         let mut sent = TransferStats::default();
         for (source, layout) in &sources {
-            let opened = self.shared.discover_objects(source.host_pid, &source.side, layout);
+            let opened = self.shared.discover_objects(source.local_pid, &source.side, layout);
             opened.map_err(|error| TransferError::OpenSharedMemory { pid: source.pid, source: error })?;
         }
-        for (memory, changes) in self.scan_shared().await? {
-            sent += self.send_pages(memory, &changes.send, Attempt::First).await?;
+        for (memory, changes) in self.scan_shared_memory().await? {
+            sent += self.send_pages(memory, &changes.send, SendAttempt::First).await?;
         }
         for (source, mut layout) in sources {
             let pid = source.pid;
             // The process may have a new body by now, after an `execve`.
-            if self.processes.get(&pid).is_none_or(|tracked| tracked.host_pid != source.host_pid) {
+            if self.processes.get(&pid).is_none_or(|tracked| tracked.host_pid != source.local_pid) {
                 self.processes.insert(pid, TrackedProcess::new(source)?);
             }
             let Some(process) = self.processes.get_mut(&pid) else { continue };
-            let scanned = process.tracking.scan(&layout, Phase::Frozen);
+            let scanned = process.tracking.scan(&layout, ScanPhase::Frozen);
             let mut changes = scanned.map_err(|source| TransferError::ScanPages { pid, source })?;
             // Each hole costs the receiver a system call, while a zero page costs only a little space, so send excess
             // holes as pages.
             changes.send.extend(changes.discarded.split_off(changes.discarded.len().min(DISCARDED_RUNS_MAX)));
             let mut empty_pages = std::mem::take(&mut changes.discarded);
-            changes.guards.truncate(GUARD_RUNS_MAX);
+            changes.guards.truncate(GUARD_PAGE_RANGES_MAX);
             layout.guards = std::mem::take(&mut changes.guards);
-            empty_pages.extend(changes.holes.iter().take(empty_runs_max(&layout)));
+            empty_pages.extend(changes.holes.iter().take(empty_page_runs_max(&layout)));
             self.send_layout_if_changed(pid, layout, empty_pages).await?;
-            sent += self.send_pages(pid, &changes.send, Attempt::First).await?;
+            sent += self.send_pages(pid, &changes.send, SendAttempt::First).await?;
         }
-        self.frames.send_mark(self.transfer).await?;
+        self.frames.send_barrier(self.transfer).await?;
         Ok((sent, self.running_digest))
     }
 
@@ -176,17 +176,18 @@ impl MemorySender {
         if self.transfer != transfer {
             self.transfer = transfer;
             self.running_digest = digest::Transfer::default();
-            self.stop_tracking();
+            self.stop_dirty_tracking();
         }
     }
 
     /// Scans shared memory for changes and announces its layout, which the receiver needs before it can map it.
-    async fn scan_shared(&mut self) -> Result<Vec<(HomePid, Changes)>, TransferError> {
+    async fn scan_shared_memory(&mut self) -> Result<Vec<(HomePid, PageChanges)>, TransferError> {
         let mut dirty = Vec::new();
         for number in self.shared.wire_ids() {
-            let Some(memory) = self.shared.get(number) else { continue };
-            let (plan, changes) =
-                memory.scan(self.frames.is_frozen).map_err(TransferError::ReadSharedMemory)?;
+            let Some(memory) = self.shared.by_wire_id(number) else { continue };
+            let (plan, changes) = memory
+                .scan_changes(self.frames.is_program_frozen)
+                .map_err(TransferError::ReadSharedMemory)?;
             if let Some(plan) = plan {
                 self.send_layout(number, plan).await?;
             }
@@ -202,7 +203,7 @@ impl MemorySender {
         layout: Layout,
         empty_pages: Vec<PageRun>,
     ) -> Result<(), TransferError> {
-        let is_frozen = self.frames.is_frozen;
+        let is_frozen = self.frames.is_program_frozen;
         let Some(process) = self.processes.get_mut(&pid) else { return Ok(()) };
         if !is_frozen && empty_pages.is_empty() && process.layout.as_ref() == Some(&layout) {
             return Ok(());
@@ -213,14 +214,14 @@ impl MemorySender {
     }
 
     async fn send_layout(&mut self, pid: HomePid, plan: LayoutPlan) -> Result<(), TransferError> {
-        self.running_digest.mapping_update(pid, &plan)?;
+        self.running_digest.add_mapping_update(pid, &plan)?;
         let (transfer, count) = (self.transfer, plan.layout.vmas.len());
         let too_many = || TransferError::TooManyMappings { pid, count };
         if count > ITEMS_MAX {
             return Err(too_many());
         }
         let message = MemoryMessage::Layout { transfer, pid, plan };
-        let frames = parts::split(message, |part| MemoryMessage::Part { transfer, part });
+        let frames = parts::split_into_frames(message, |part| MemoryMessage::Part { transfer, part });
         for frame in frames.map_err(|_| too_many())? {
             self.frames.send(&frame, Bytes::new()).await?;
         }
@@ -232,10 +233,10 @@ impl MemorySender {
         &mut self,
         pid: HomePid,
         changed: &[PageRun],
-        attempt: Attempt,
+        attempt: SendAttempt,
     ) -> Result<TransferStats, TransferError> {
-        let (transfer, is_resend) = (self.transfer, attempt == Attempt::Resend);
-        let is_frozen = self.frames.is_frozen;
+        let (transfer, is_resend) = (self.transfer, attempt == SendAttempt::Resend);
+        let is_frozen = self.frames.is_program_frozen;
         let mut sent = TransferStats::default();
         for runs in pages::batches(changed, PAGES_PER_BATCH) {
             let Some(page_source) = self.page_source(pid) else { return Ok(sent) };
@@ -257,7 +258,7 @@ impl MemorySender {
             }
             page_source.mark_sent(&runs, &data);
             sent.raw_bytes += data.len() as u64;
-            self.progress.add(data.len());
+            self.progress.add_bytes(data.len());
             let digest = digest::batch(pid, &runs, &data);
             if !is_resend {
                 self.running_digest.add_batch(digest);
@@ -273,7 +274,7 @@ impl MemorySender {
 
     /// Waits until the receiver has written everything sent so far.
     async fn flush(&mut self) -> Result<TransferStats, TransferError> {
-        self.frames.send_mark(self.transfer).await?;
+        self.frames.send_barrier(self.transfer).await?;
         self.resend_corrupted().await
     }
 
@@ -290,23 +291,23 @@ impl MemorySender {
                 if let Some(page_source) = self.page_source(pid) {
                     page_source.mark_corrupted(&runs);
                 }
-                sent += self.send_pages(pid, &runs, Attempt::Resend).await?;
+                sent += self.send_pages(pid, &runs, SendAttempt::Resend).await?;
             }
-            self.frames.send_mark(self.transfer).await?;
+            self.frames.send_barrier(self.transfer).await?;
         }
     }
 }
 
 /// Returns how many ranges of empty pages fit into one message beside a layout. Sparse blocks of memory whose empty
 /// pages are not announced may become huge pages at the destination.
-fn empty_runs_max(layout: &Layout) -> usize {
+fn empty_page_runs_max(layout: &Layout) -> usize {
     // After `mlockall` new mappings at home are locked, too, and locked pages cannot be dropped.
     if layout.vmas.iter().any(|vma| vma.advice.locked) {
         return 0;
     }
     // Upper bounds on the decoded size of one mapping and of one run.
     let (vma_bytes, run_bytes) = (51, 12);
-    let used_bytes = (layout.vmas.len() + layout.special.len()) * vma_bytes
+    let used_bytes = (layout.vmas.len() + layout.special_vmas.len()) * vma_bytes
         + (layout.guards.len() + DISCARDED_RUNS_MAX) * run_bytes;
     ((MESSAGE_BYTES_MAX - 4096).saturating_sub(used_bytes) / run_bytes).min(ITEMS_MAX - DISCARDED_RUNS_MAX)
 }
@@ -316,4 +317,4 @@ const DISCARDED_RUNS_MAX: usize = 128;
 
 /// Maximum number of guard page runs to announce. Each costs the receiver a system call, and a program has a few per
 /// thread. Any beyond the limit become zero pages at the destination.
-const GUARD_RUNS_MAX: usize = 8192;
+const GUARD_PAGE_RANGES_MAX: usize = 8192;

@@ -12,14 +12,14 @@ use std::ops::Range;
 use machine::pid::{HomePid, LocalPid};
 use migration::travel::digest;
 use migration::travel::image::{Advice, Backing, Layout, Vma};
-use migration::travel::layout::Side;
+use migration::travel::layout::ProcessSite;
 use migration::travel::pages::{self, PAGE, PAGE_BYTES, PageRun};
 use migration::travel::shared;
-use migration::travel::tracking::Changes;
+use migration::travel::tracking::PageChanges;
 use rangemap::RangeSet;
 
 use super::process::PageSource;
-use crate::memory::{FIRST_SHARED_ID, LayoutPlan};
+use crate::memory::{FIRST_SHARED_OBJECT_ID, LayoutPlan};
 
 /// The shared memory objects of one transfer, in order of discovery.
 #[derive(Default)]
@@ -45,11 +45,11 @@ impl SharedMemory {
     pub(super) fn discover_objects(
         &mut self,
         host_pid: LocalPid,
-        side: &Side,
+        side: &ProcessSite,
         layout: &Layout,
     ) -> io::Result<()> {
-        if let Side::Guest { shared, .. } = side {
-            for number in shared.numbers() {
+        if let ProcessSite::Guest { shared, .. } = side {
+            for number in shared.object_ids() {
                 if let Some(range) = shared.range_of(number).filter(|_| !self.contains(number)) {
                     self.add(number, shared.file().try_clone()?, range);
                 }
@@ -77,13 +77,13 @@ impl SharedMemory {
     }
 
     /// Returns the object with this wire ID, the number that stands in for a PID in memory messages.
-    pub(super) fn get(&mut self, wire_id: HomePid) -> Option<&mut SharedObject> {
-        self.0.get_mut(usize::try_from(wire_id.get().checked_sub(FIRST_SHARED_ID)?).ok()?)
+    pub(super) fn by_wire_id(&mut self, wire_id: HomePid) -> Option<&mut SharedObject> {
+        self.0.get_mut(usize::try_from(wire_id.get().checked_sub(FIRST_SHARED_OBJECT_ID)?).ok()?)
     }
 
     /// Returns the numbers that identify the shared memory objects in the PID field of memory messages.
     pub(super) fn wire_ids(&self) -> impl Iterator<Item = HomePid> + use<> {
-        (FIRST_SHARED_ID..).take(self.0.len()).map(HomePid::new)
+        (FIRST_SHARED_OBJECT_ID..).take(self.0.len()).map(HomePid::new)
     }
 }
 
@@ -92,13 +92,13 @@ impl SharedObject {
     ///
     /// # Errors
     /// Fails if the object's file cannot be read.
-    pub(super) fn scan(&mut self, is_frozen: bool) -> io::Result<(Option<LayoutPlan>, Changes)> {
+    pub(super) fn scan_changes(&mut self, is_frozen: bool) -> io::Result<(Option<LayoutPlan>, PageChanges)> {
         let Range { start: base, end } = self.range;
         let bytes = (end - base).next_multiple_of(PAGE);
         let written = shared::data_ranges(&self.file, self.range.clone())?;
         let written = written.iter().map(|part| part.start - base..(part.end - base).next_multiple_of(PAGE));
         let written: RangeSet<u64> = written.collect();
-        let mut changes = Changes::default();
+        let mut changes = PageChanges::default();
         for part in written.gaps(&(0..bytes)) {
             self.sent
                 .clear_range(part, |page| pages::append_range(&mut changes.discarded, page, page + PAGE));
@@ -118,7 +118,7 @@ impl SharedObject {
                 at = end;
             }
         }
-        let layout = pseudo_layout(self.number, bytes);
+        let layout = announcement_layout(self.number, bytes);
         let needs_update =
             is_frozen || self.layout.as_ref() != Some(&layout) || !changes.discarded.is_empty();
         let is_new_program = self.layout.is_none();
@@ -192,7 +192,7 @@ impl PageSource for SharedObject {
 }
 
 /// Returns the layout that announces a shared memory object: a pseudo-process with a single mapping at address zero.
-fn pseudo_layout(number: u64, bytes: u64) -> Layout {
+fn announcement_layout(number: u64, bytes: u64) -> Layout {
     let backing = Backing::Shared { memory: number, offset: 0, writes: true };
     let vma = Vma { start: 0, end: bytes.max(PAGE), protection: 0, backing, advice: Advice::default() };
     Layout { vmas: vec![vma], ..Layout::default() }
@@ -216,16 +216,16 @@ mod tests {
         file.write_all_at(&[1; 2 * PAGE_BYTES], 2 * PAGE).unwrap();
         let mut memory =
             SharedObject { number: 7, file, range: 0..8 * PAGE, sent: PageDigests::default(), layout: None };
-        let (plan, changes) = memory.scan(false).unwrap();
-        assert_eq!(plan.as_ref().and_then(LayoutPlan::shared_memory), Some((7, 8 * PAGE)));
+        let (plan, changes) = memory.scan_changes(false).unwrap();
+        assert_eq!(plan.as_ref().and_then(LayoutPlan::announced_shared_object), Some((7, 8 * PAGE)));
         assert_eq!(changes.send, [PageRun { start: 2 * PAGE, pages: 2 }]);
         let data = memory.read(&changes.send).unwrap();
         memory.mark_sent(&changes.send, &data);
-        let (plan, changes) = memory.scan(false).unwrap();
-        assert_eq!((plan, changes), (None, Changes::default()));
+        let (plan, changes) = memory.scan_changes(false).unwrap();
+        assert_eq!((plan, changes), (None, PageChanges::default()));
         memory.file.write_all_at(&[2], 3 * PAGE + 9).unwrap();
         shared::punch_hole(&memory.file, 2 * PAGE..3 * PAGE).unwrap();
-        let (plan, changes) = memory.scan(true).unwrap();
+        let (plan, changes) = memory.scan_changes(true).unwrap();
         assert_eq!(changes.send, [PageRun { start: 3 * PAGE, pages: 1 }]);
         assert_eq!(plan.unwrap().empty_pages, [PageRun { start: 2 * PAGE, pages: 1 }]);
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use machine::pid::{HomePid, LocalPid};
 use migration::travel::digest;
-use migration::travel::layout::Side;
+use migration::travel::layout::ProcessSite;
 use migration::travel::pages::DirtyCriterion;
 use migration::travel::tracking::SharedWriteHistory;
 use migration::travel::uffd_events::UffdEvents;
@@ -16,9 +16,9 @@ pub(crate) struct Source {
     /// PID of the process at home.
     pub pid: HomePid,
     /// PID of the process in this node's PID namespace.
-    pub host_pid: LocalPid,
+    pub local_pid: LocalPid,
     /// Whether the process is at home or at a guest, which determines how its mappings are read.
-    pub side: Side,
+    pub side: ProcessSite,
     /// How to detect modified pages in a mapping that is backed by a file at home.
     pub dirty_criterion: DirtyCriterion,
     /// The process's userfaultfd events, for tracking dirty pages. Without them, nothing is sent until the process is
@@ -43,13 +43,13 @@ pub(crate) struct TransferStats {
     /// Number of pre-copy rounds while the program ran.
     pub rounds: u32,
     /// Estimated time in milliseconds to send the memory left after the last pre-copy round, if it can be estimated.
-    pub rest_ms: u64,
+    pub remainder_ms: u64,
     /// Bytes per second that the program dirtied during the rounds.
     pub dirty_rate: u64,
 }
 
 /// Statistics of the memory sent after the program was frozen, and the expected digest of the whole transfer.
-pub(crate) type FinalPass = (TransferStats, digest::Transfer);
+pub(crate) type FinalPassSummary = (TransferStats, digest::Transfer);
 
 impl std::ops::AddAssign for TransferStats {
     fn add_assign(&mut self, more: TransferStats) {
@@ -57,7 +57,7 @@ impl std::ops::AddAssign for TransferStats {
         self.raw_bytes = self.raw_bytes.saturating_add(more.raw_bytes);
         self.wire_bytes = self.wire_bytes.saturating_add(more.wire_bytes);
         self.rounds = self.rounds.saturating_add(more.rounds);
-        self.rest_ms = self.rest_ms.max(more.rest_ms);
+        self.remainder_ms = self.remainder_ms.max(more.remainder_ms);
         self.dirty_rate = self.dirty_rate.max(more.dirty_rate);
     }
 }

@@ -16,65 +16,68 @@ use crate::parts::Reassembler;
 #[derive(Default)]
 pub(super) struct IncomingTransfers {
     /// Lowest transfer ID that is still accepted.
-    pub(super) lowest_accepted: u64,
+    pub(super) lowest_accepted_id: u64,
     /// Destination of each process's pages, or `None` if the process has exited.
     pub(super) targets: HashMap<HomePid, Option<Arc<Target>>>,
     /// Running digest of each transfer in progress.
     pub(super) digests: HashMap<u64, digest::Transfer>,
     /// The transfers whose pages have all been written.
-    pub(super) complete: HashSet<u64>,
+    pub(super) completed_ids: HashSet<u64>,
     /// Per transfer, the batches (PID and pages) that failed their digest check since the last acknowledgement.
-    pub(super) corrupted: HashMap<u64, Vec<(HomePid, Vec<PageRun>)>>,
+    pub(super) corrupted_batches: HashMap<u64, Vec<(HomePid, Vec<PageRun>)>>,
     /// Per transfer, the number of consecutive acknowledgements that reported corrupted batches.
-    pub(super) corrupted_acks: HashMap<u64, u32>,
+    pub(super) corruption_streaks: HashMap<u64, u32>,
     /// The error of each failed transfer, for callers that wait for it.
     pub(super) failures: BTreeMap<u64, Arc<ReceiveError>>,
     /// The ID of a transfer, and the pieces received so far of its `Layout` message that exceeds one frame.
-    parts: (u64, Reassembler),
+    partial_layout: (u64, Reassembler),
 }
 
 impl IncomingTransfers {
     /// Creates an empty state that ignores transfers before `first`.
     pub(super) fn starting_at(first: u64) -> IncomingTransfers {
-        IncomingTransfers { lowest_accepted: first, ..IncomingTransfers::default() }
+        IncomingTransfers { lowest_accepted_id: first, ..IncomingTransfers::default() }
     }
 
     /// Returns a memory message unchanged, unless it is a piece of a larger one. Pieces are collected, and the last one
     /// yields the reassembled message.
-    pub(super) fn assemble(&mut self, frame: MemoryMessage) -> Option<MemoryMessage> {
+    pub(super) fn reassemble(&mut self, frame: MemoryMessage) -> Option<MemoryMessage> {
         let MemoryMessage::Part { transfer, part } = frame else { return Some(frame) };
-        if transfer < self.lowest_accepted {
+        if transfer < self.lowest_accepted_id {
             return None;
         }
-        if self.parts.0 != transfer {
-            self.parts = (transfer, Reassembler::default());
+        if self.partial_layout.0 != transfer {
+            self.partial_layout = (transfer, Reassembler::default());
         }
-        self.parts.1.add(&part)
+        self.partial_layout.1.add(&part)
     }
 
     /// Returns the digest or the error of a transfer that has ended, or `None` while it is in progress.
     pub(super) fn take_result(&mut self, transfer: u64) -> Option<Result<digest::Transfer, TransferError>> {
         let result = match self.failures.get(&transfer) {
             Some(failure) => Err(TransferError::Receive(Arc::clone(failure))),
-            None if transfer < self.lowest_accepted => return Some(Err(TransferError::Cancelled)),
-            None if !self.complete.contains(&transfer) => return None,
+            None if transfer < self.lowest_accepted_id => return Some(Err(TransferError::Cancelled)),
+            None if !self.completed_ids.contains(&transfer) => return None,
             None => Ok(self.digests.get(&transfer).copied().unwrap_or_default()),
         };
-        self.remove_open_state(transfer);
+        self.remove_finished(transfer);
         Some(result)
     }
 
     /// Drops the state of a finished transfer. A failure stays recorded, because more of its frames may arrive.
-    pub(super) fn remove_open_state(&mut self, transfer: u64) {
+    pub(super) fn remove_finished(&mut self, transfer: u64) {
         self.digests.remove(&transfer);
-        self.complete.remove(&transfer);
-        self.corrupted.remove(&transfer);
-        self.corrupted_acks.remove(&transfer);
+        self.completed_ids.remove(&transfer);
+        self.corrupted_batches.remove(&transfer);
+        self.corruption_streaks.remove(&transfer);
     }
 
     /// Returns the number of entries kept for open transfers. It must be limited, because the sender chooses the
     /// transfer IDs.
-    pub(super) fn open_count(&self) -> usize {
-        self.digests.len() + self.complete.len() + self.corrupted.len() + self.corrupted_acks.len()
+    pub(super) fn open_entry_count(&self) -> usize {
+        self.digests.len()
+            + self.completed_ids.len()
+            + self.corrupted_batches.len()
+            + self.corruption_streaks.len()
     }
 }

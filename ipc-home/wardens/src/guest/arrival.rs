@@ -15,7 +15,7 @@ use crate::bulk::{MappingRequest, TransferError};
 
 /// The captured state of a family or newly executed program whose memory is arriving at this guest. `digest` is the
 /// expected digest of the image and the memory together.
-pub(super) enum Arrival {
+pub(super) enum ArrivingImage {
     Family { image: FamilyImage, epoch: Epoch, digest: Digest },
     Program { image: Box<ProcessImage>, transfer: u64, digest: Digest },
 }
@@ -31,20 +31,20 @@ pub(super) struct Arrivals {
 
 impl Arrivals {
     /// Creates the mappings that incoming pages need, serving the queued requests in order until one has to wait.
-    pub(super) fn set_up_mappings(&mut self, stage: &mut FamilyStage) {
+    pub(super) fn serve_mapping_requests(&mut self, stage: &mut FamilyStage) {
         while let Some(request) = self.mapping_requests.pop_front() {
             if self.cancelled_transfers.contains(&request.transfer) {
-                let _ = request.done.send(Err(StepError::ProgramCancelled.into()));
+                let _ = request.done.send(Err(StepError::ProgramTransferCancelled.into()));
                 continue;
             }
             let Some(family) = stage.family() else { return };
-            let target = match request.plan.shared_memory() {
+            let target = match request.plan.announced_shared_object() {
                 Some((memory, bytes)) => {
                     family.allocate_shared(memory, bytes, &request.plan).map_err(StepError::Io)
                 }
-                None if family.guest.processes().contains_key(&request.pid) => {
+                None if family.supervisor.processes().contains_key(&request.pid) => {
                     // The process has called `execve`. Its old body must exit first, which arrives as an event.
-                    family.guest.kill_process(request.pid);
+                    family.supervisor.kill_process(request.pid);
                     return self.mapping_requests.push_front(request);
                 }
                 None => family.prepare_stub(request.pid, request.plan),
@@ -60,13 +60,13 @@ impl Arrivals {
         let Some(family) = stage.family() else { return };
         if let Some(transfer) = transfer {
             // Its memory may still be in flight, and its mappings must not be created.
-            family.bulk.cancel_incoming(transfer);
+            family.transfer_thread.cancel_incoming(transfer);
             self.cancelled_transfers.push_back(transfer);
             if self.cancelled_transfers.len() > CANCELLED_TRANSFERS_MAX {
                 self.cancelled_transfers.pop_front();
             }
         }
-        family.guest.kill_process(pid);
+        family.supervisor.kill_process(pid);
         if let Some(stub) = family.stubs.remove(&pid) {
             stub.kill();
         }

@@ -23,7 +23,7 @@ use super::{Event, EventSender};
 use crate::backlog::Backlog;
 use crate::memory::{FetchReply, FetchRequest};
 use crate::messages::ToHome;
-use crate::readiness::{InputState, Readiness, poll_input, watch, watch_with_backpressure};
+use crate::readiness::{DrainState, InputState, poll_input, watch, watch_with_backpressure};
 use crate::streams::{Outbox, spawn_reader};
 
 /// The streams to home that the bodies use: one for the calls of each thread, and one to fetch pages.
@@ -47,9 +47,9 @@ impl CallStreams {
 
     /// Performs one I/O action that the bodies need, such as forwarding a call to home. `epoch` is the family's current
     /// epoch.
-    pub(super) fn apply_effect(&mut self, effect: Effect, epoch: Epoch, home: &HomeLink) {
+    pub(super) fn perform_body_io(&mut self, effect: Effect, epoch: Epoch, home: &HomeLink) {
         match effect {
-            Effect::Attach { pid, tid } => self.open_call_stream(pid, tid, epoch),
+            Effect::OpenStream { pid, tid } => self.open_call_stream(pid, tid, epoch),
             Effect::Send { tid, message, tail } => {
                 if let Some(stream) = self.by_thread.get(&tid)
                     && let Some(outbox) = &*stream.borrow()
@@ -57,9 +57,9 @@ impl CallStreams {
                     outbox.send(message, tail);
                 }
             }
-            Effect::Listen { listener, .. } => self.watch_calls(listener),
-            Effect::Serve { pid, uffd_events } => self.watch_faults(pid, &uffd_events),
-            Effect::Fetch { pid, start, pages } => {
+            Effect::WatchSeccomp { listener, .. } => self.watch_trapped_calls(listener),
+            Effect::WatchUffd { pid, uffd_events } => self.watch_faults(pid, &uffd_events),
+            Effect::FetchPages { pid, start, pages } => {
                 if let Some(stream) = &self.fetch_stream {
                     stream.send(FetchRequest { pid, pages: PageRun { start, pages } }, Bytes::new());
                 }
@@ -75,10 +75,10 @@ impl CallStreams {
     }
 
     fn open_call_stream(&mut self, pid: HomePid, tid: HomePid, epoch: Epoch) {
-        let (stream, backlog) = (CallStream::default(), self.backlog.stream());
+        let (stream, backlog) = (CallStream::default(), self.backlog.add_stream());
         let (connection, events, reader_stream) =
             (self.connection.clone(), self.events.clone(), Rc::clone(&stream));
-        let outbox = Outbox::opening(Arc::clone(&backlog), async move {
+        let outbox = Outbox::with_pending_stream(Arc::clone(&backlog), async move {
             let (sender, receiver) = connection.open(Channel::Calls).await.ok()?;
             spawn_reader::<ToBody>(receiver, backlog, move |frame| {
                 if let Some(frame) = frame
@@ -94,7 +94,7 @@ impl CallStreams {
         self.by_thread.insert(tid, stream);
     }
 
-    fn watch_calls(&self, listener: Rc<OwnedFd>) {
+    fn watch_trapped_calls(&self, listener: Rc<OwnedFd>) {
         let (events, backlog) = (self.events.clone(), Arc::clone(&self.backlog));
         // Backpressure: a notification that has not been received stays in the kernel, and its thread stays blocked.
         let awaited_backlog = Arc::clone(&backlog);
@@ -105,13 +105,13 @@ impl CallStreams {
                     InputState::Readable => match seccomp::receive(listener.as_fd()) {
                         Ok(Some(notification)) => drop(events.send(Event::TrappedCall(notification))),
                         Ok(None) => {}
-                        Err(_) => return Readiness::Closed,
+                        Err(_) => return DrainState::Closed,
                     },
-                    InputState::Closed => return Readiness::Closed,
-                    InputState::Empty => return Readiness::Drained,
+                    InputState::Closed => return DrainState::Closed,
+                    InputState::Empty => return DrainState::Drained,
                 }
             }
-            Readiness::DataLeft
+            DrainState::DataLeft
         });
         if let Err(error) = watched {
             tracing::error!(%error, "cannot watch the seccomp listener for system calls");
@@ -120,12 +120,12 @@ impl CallStreams {
 
     fn watch_faults(&self, pid: HomePid, uffd_events: &UffdEvents) {
         let events = self.events.clone();
-        let watched = uffd_events.readiness().try_clone_to_owned().and_then(|readiness| {
+        let watched = uffd_events.poll_fd().try_clone_to_owned().and_then(|readiness| {
             watch(&readiness, move |readiness| {
                 drop(events.send(Event::PageFault(pid)));
                 match poll_input(readiness.as_fd(), 0) {
-                    InputState::Closed => Readiness::Closed,
-                    InputState::Readable | InputState::Empty => Readiness::Drained,
+                    InputState::Closed => DrainState::Closed,
+                    InputState::Readable | InputState::Empty => DrainState::Drained,
                 }
             })
         });
@@ -137,7 +137,7 @@ impl CallStreams {
     /// Opens the stream on which page faults fetch the pages of mappings that home holds.
     pub(super) async fn open_fetch_stream(&mut self) -> Result<(), FrameError> {
         let (sender, receiver) = self.connection.open(Channel::Pages).await?;
-        let (events, backlog) = (self.events.clone(), self.backlog.stream());
+        let (events, backlog) = (self.events.clone(), self.backlog.add_stream());
         spawn_reader::<FetchReply>(receiver, Arc::clone(&backlog), move |frame| {
             if let Some(frame) = frame {
                 drop(events.send(Event::PagesFetched(frame)));

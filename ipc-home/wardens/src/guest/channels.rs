@@ -14,12 +14,14 @@ use tokio::task::{JoinSet, spawn_local};
 use tokio::time::sleep_until;
 use transport::KeyHash;
 use transport::channel::Channel;
-use transport::endpoint::{CODE_DONE, Connection, EndpointError, Options, Peer, Profile, WardenEndpoint};
+use transport::endpoint::{
+    CLOSE_NORMAL, Connection, EndpointError, Options, Peer, TrafficProfile, WardenEndpoint,
+};
 use transport::frame::{FrameReceiver, FrameSender};
 use transport::version::Versions;
 
 use super::home_link::HomeLink;
-use super::identity::Identity;
+use super::identity::WardenContext;
 use super::{Event, EventSender};
 use crate::backlog::Backlog;
 use crate::endpoints::call_connection_options;
@@ -38,8 +40,8 @@ pub(super) enum ChannelEvent {
 type PeerConnection = (Connection, FrameSender, FrameReceiver);
 
 /// Connections to the guest wardens at the other ends of direct channels.
-pub(super) struct PartnerLinks {
-    identity: Rc<Identity>,
+pub(super) struct PeerGuestLinks {
+    context: Rc<WardenContext>,
     events: EventSender,
     links: HashMap<KeyHash, Link>,
     /// The sequence number assigned to the latest connection with another guest warden.
@@ -59,10 +61,10 @@ enum Link {
     Established { number: u64, connection: Connection, outbox: Outbox<Vec<LinkMessage>> },
 }
 
-impl PartnerLinks {
-    pub(super) fn new(identity: Rc<Identity>, events: EventSender) -> PartnerLinks {
-        PartnerLinks {
-            identity,
+impl PeerGuestLinks {
+    pub(super) fn new(identity: Rc<WardenContext>, events: EventSender) -> PeerGuestLinks {
+        PeerGuestLinks {
+            context: identity,
             events,
             links: HashMap::new(),
             last_connection_number: 0,
@@ -105,13 +107,13 @@ impl PartnerLinks {
     }
 
     /// Performs all pending actions of the direct channels and rearms their timer.
-    pub(super) fn perform_outputs(&mut self, guest: &mut Guest, home: &HomeLink) {
+    pub(super) fn perform_channel_actions(&mut self, guest: &mut Guest, home: &HomeLink) {
         let due = guest.poll_channels(Instant::now());
-        guest.take_last_listener();
-        for output in guest.channels().take_outputs() {
+        guest.take_seccomp_listener();
+        for output in guest.channels().take_actions() {
             match output {
                 ChannelAction::Report(channel, report) => home.send(ToHome::DirectChannel(channel, report)),
-                ChannelAction::Listen(channel, key) => self.listen_for(channel, key, home),
+                ChannelAction::Listen(channel, key) => self.expect_peer(channel, key, home),
                 ChannelAction::Dial(key, addr) => self.dial(key, addr),
                 ChannelAction::Send(key, messages, tail) => {
                     if let Some(Link::Established { outbox, .. }) = self.links.get(&key) {
@@ -136,12 +138,12 @@ impl PartnerLinks {
     /// because the call endpoint treats any new address as home's.
     fn channel_endpoint(&mut self) -> Option<Rc<WardenEndpoint>> {
         if self.endpoint.is_none() {
-            let Identity { settings, key, .. } = &*self.identity;
+            let WardenContext { settings, key, .. } = &*self.context;
             let versions = Versions::for_direct_channels();
             let options =
-                Options { profile: Profile::Bulk, versions, ..call_connection_options(IDLE_TIMEOUT) };
+                Options { profile: TrafficProfile::Bulk, versions, ..call_connection_options(IDLE_TIMEOUT) };
             // These UDP ports count towards no user's quota, so they are limited to the last fifth of a large range.
-            let (all, last) = (&settings.ports, *settings.ports.end());
+            let (all, last) = (&settings.udp_ports, *settings.udp_ports.end());
             let first = all.clone().nth_back((all.len() / 5).max(UDP_PORTS_MIN) - 1).unwrap_or(*all.start());
             let bound = WardenEndpoint::bind(key, settings.ip, first..=last, options);
             let log =
@@ -153,9 +155,9 @@ impl PartnerLinks {
         self.endpoint.as_ref().map(|(endpoint, _)| Rc::clone(endpoint))
     }
 
-    fn listen_for(&mut self, channel: ChannelId, key: KeyHash, home: &HomeLink) {
+    fn expect_peer(&mut self, channel: ChannelId, key: KeyHash, home: &HomeLink) {
         let Some(endpoint) = self.channel_endpoint() else { return };
-        endpoint.allow(key);
+        endpoint.allow_peer(key);
         self.links.entry(key).or_insert(Link::Connecting { _dialling: JoinSet::new() });
         home.send(ToHome::DirectChannel(channel, ChannelReport::Listening(endpoint.local_addr().port())));
     }
@@ -178,9 +180,9 @@ impl PartnerLinks {
 
     fn disconnect(&mut self, key: KeyHash) {
         if let Some(Link::Established { connection, .. }) = self.links.remove(&key) {
-            connection.close(CODE_DONE, "no direct channel uses this connection any more");
+            connection.close(CLOSE_NORMAL, "no direct channel uses this connection any more");
         }
-        self.endpoint.iter().for_each(|(endpoint, _)| endpoint.disallow(key));
+        self.endpoint.iter().for_each(|(endpoint, _)| endpoint.disallow_peer(key));
         self.endpoint.take_if(|_| self.links.is_empty());
     }
 
@@ -191,18 +193,18 @@ impl PartnerLinks {
         guest: Option<&mut Guest>,
     ) {
         let Some(link @ Link::Connecting { .. }) = self.links.get_mut(&key) else {
-            return connection.close(CODE_DONE, "no direct channel is waiting for this connection");
+            return connection.close(CLOSE_NORMAL, "no direct channel is waiting for this connection");
         };
         self.last_connection_number += 1;
         let (number, events, backlog) =
             (self.last_connection_number, self.events.clone(), Backlog::for_connection(&connection));
-        backlog.set_limit(Channels::MAX);
+        backlog.set_limit_for_threads(Channels::CHANNELS_MAX);
         // Use separate backlogs for the two directions, or two peers that write heavily to each other would both stop
         // reading.
-        spawn_reader(receiver, backlog.stream(), move |frame| {
+        spawn_reader(receiver, backlog.add_stream(), move |frame| {
             drop(events.send(Event::DirectChannel(ChannelEvent::Received(key, number, frame))))
         });
-        *link = Link::Established { number, connection, outbox: Outbox::new(sender, backlog.stream()) };
+        *link = Link::Established { number, connection, outbox: Outbox::new(sender, backlog.add_stream()) };
         guest.into_iter().for_each(|guest| guest.channels().on_connected(key));
     }
 }
@@ -233,21 +235,21 @@ pub(super) fn serve_call_burst(guest: &mut Guest) {
         let now = Instant::now();
         guest.poll_channels(now);
         let answered = guest
-            .take_last_listener()
-            .filter(|_| now - began < CALL_BURST_MAX && !guest.channels().needs_flush());
+            .take_seccomp_listener()
+            .filter(|_| now - began < CALL_BURST_TIME_MAX && !guest.channels().needs_flush());
         let has_call =
-            |listener: &Rc<OwnedFd>| poll_input(listener.as_fd(), NEXT_CALL_WAIT_NS) == InputState::Readable;
+            |listener: &Rc<OwnedFd>| poll_input(listener.as_fd(), BURST_CALL_WAIT_NS) == InputState::Readable;
         let Some(listener) = answered.filter(has_call) else { return };
         let Ok(Some(call)) = seccomp::receive(listener.as_fd()) else { return };
-        guest.on_notification(call);
+        guest.on_seccomp_notification(call);
     }
 }
 
 /// How long to wait for a program's next system call after a direct channel has served one.
-const NEXT_CALL_WAIT_NS: i64 = 10_000;
+const BURST_CALL_WAIT_NS: i64 = 10_000;
 
 /// How long consecutive calls on direct channels may be served without handling any other event.
-const CALL_BURST_MAX: Duration = Duration::from_micros(400);
+const CALL_BURST_TIME_MAX: Duration = Duration::from_micros(400);
 
 /// Idle timeout of a connection to another guest warden. Its direct channels fall back long before it expires.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);

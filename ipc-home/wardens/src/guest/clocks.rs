@@ -19,26 +19,26 @@ use crate::clocks::Clocks;
 #[derive(Debug, Default)]
 pub(super) struct OffsetEstimate {
     pending_query: Option<(u64, Clocks)>,
-    queries: u64,
-    fastest: Option<Exchange>,
+    query_count: u64,
+    fastest_sample: Option<ClockSample>,
     /// Sum of the round-trip times of all queries for home's clocks, in nanoseconds.
-    total_ns: i64,
+    total_round_trip_ns: i64,
 }
 
 /// The result of one query for home's clocks and its reply.
 #[derive(Clone, Copy, Debug)]
-struct Exchange {
+struct ClockSample {
     round_trip_ns: i64,
     /// How far home's clocks are ahead of this node's.
-    ahead: ClockOffsets,
+    home_lead: ClockOffsets,
 }
 
 impl OffsetEstimate {
     /// Records that a query for home's clocks is sent at `now`, and returns the query's ID.
     pub(super) fn start_query(&mut self, now: Clocks) -> u64 {
-        self.queries += 1;
-        self.pending_query = Some((self.queries, now));
-        self.queries
+        self.query_count += 1;
+        self.pending_query = Some((self.query_count, now));
+        self.query_count
     }
 
     /// Processes home's reply to a query, received at `now`. Returns whether another query is worthwhile.
@@ -47,21 +47,22 @@ impl OffsetEstimate {
             return false;
         };
         let round_trip_ns = now.monotonic_ns - sent_at.monotonic_ns;
-        if self.fastest.is_none_or(|fastest| round_trip_ns < fastest.round_trip_ns) {
+        if self.fastest_sample.is_none_or(|fastest| round_trip_ns < fastest.round_trip_ns) {
             let middle = |sent_at: i64, now: i64| sent_at + (now - sent_at) / 2;
             let ahead = ClockOffsets {
                 monotonic_ns: home.monotonic_ns - middle(sent_at.monotonic_ns, now.monotonic_ns),
                 boottime_ns: home.boottime_ns - middle(sent_at.boottime_ns, now.boottime_ns),
             };
-            self.fastest = Some(Exchange { round_trip_ns, ahead });
+            self.fastest_sample = Some(ClockSample { round_trip_ns, home_lead: ahead });
         }
-        self.total_ns += round_trip_ns;
-        self.queries < EXCHANGES_MIN || self.queries < EXCHANGES_MAX && self.total_ns < TOTAL_NS_MAX
+        self.total_round_trip_ns += round_trip_ns;
+        self.query_count < CLOCK_QUERIES_MIN
+            || self.query_count < CLOCK_QUERIES_MAX && self.total_round_trip_ns < QUERY_BUDGET_NS
     }
 
     /// Converts a reading of this node's clocks into the family's clocks.
-    pub(super) fn family_clocks(&self, now: Clocks) -> Option<Clocks> {
-        let ahead = self.fastest?.ahead;
+    pub(super) fn to_family_clocks(&self, now: Clocks) -> Option<Clocks> {
+        let ahead = self.fastest_sample?.home_lead;
         Some(Clocks {
             monotonic_ns: now.monotonic_ns.saturating_add(ahead.monotonic_ns),
             boottime_ns: now.boottime_ns.saturating_add(ahead.boottime_ns),
@@ -71,12 +72,12 @@ impl OffsetEstimate {
     /// Returns the offsets for a new time namespace, relative to the machine's clocks. They include this process's own
     /// namespace offsets.
     pub(super) fn time_namespace_offsets(&self) -> Option<ClockOffsets> {
-        let Exchange { ahead, round_trip_ns } = self.fastest?;
+        let ClockSample { home_lead: ahead, round_trip_ns } = self.fastest_sample?;
         let round_trip = Duration::from_nanos(u64::try_from(round_trip_ns).unwrap_or(0));
         tracing::debug!(
             ?ahead,
             ?round_trip,
-            exchanges = self.queries,
+            exchanges = self.query_count,
             "measured the offset of the home node's clocks"
         );
         Some(ClockOffsets {
@@ -99,12 +100,12 @@ fn namespace_offset_ns(clock: &str) -> i64 {
 }
 
 /// Minimum number of queries for home's clocks, so that at least one is likely to be undelayed.
-const EXCHANGES_MIN: u64 = 4;
+const CLOCK_QUERIES_MIN: u64 = 4;
 
-const EXCHANGES_MAX: u64 = 16;
+const CLOCK_QUERIES_MAX: u64 = 16;
 
 /// Time budget for the clock queries, so that they do not dominate a migration over a high-latency link.
-const TOTAL_NS_MAX: i64 = 20_000_000;
+const QUERY_BUDGET_NS: i64 = 20_000_000;
 
 #[cfg(test)]
 mod tests {
@@ -123,7 +124,7 @@ mod tests {
     }
 
     fn ahead_ns(estimate: &OffsetEstimate) -> i64 {
-        let ahead = estimate.fastest.expect("at least one exchange must have completed").ahead;
+        let ahead = estimate.fastest_sample.expect("at least one exchange must have completed").home_lead;
         assert_eq!(ahead.monotonic_ns, ahead.boottime_ns);
         ahead.monotonic_ns
     }
@@ -152,10 +153,10 @@ mod tests {
         let exchanges = |one_way_ns| {
             let (mut estimate, mut now_ns) = (OffsetEstimate::default(), 0);
             while exchange(&mut estimate, &mut now_ns, one_way_ns, one_way_ns) {}
-            estimate.queries
+            estimate.query_count
         };
-        assert_eq!(exchanges(100_000), EXCHANGES_MAX);
-        assert_eq!(exchanges(50_000_000), EXCHANGES_MIN);
+        assert_eq!(exchanges(100_000), CLOCK_QUERIES_MAX);
+        assert_eq!(exchanges(50_000_000), CLOCK_QUERIES_MIN);
     }
 
     #[test]
@@ -164,7 +165,7 @@ mod tests {
         let mut estimate = OffsetEstimate::default();
         let query_id = estimate.start_query(clocks);
         assert!(!estimate.on_reply(query_id + 1, clocks, clocks));
-        assert!(estimate.fastest.is_none());
+        assert!(estimate.fastest_sample.is_none());
         assert!(estimate.on_reply(query_id, clocks, clocks));
     }
 }

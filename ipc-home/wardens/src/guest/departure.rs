@@ -12,7 +12,7 @@ use transport::{Epoch, KeyHash};
 use super::Event;
 use super::error::StepError;
 use super::family::{Family, FamilyStage};
-use crate::bulk::{FinalPass, TransferError, TransferStats, await_reply};
+use crate::bulk::{FinalPassSummary, TransferError, TransferStats, await_reply};
 use crate::freezing::{self, FreezeStep, ThreadsState};
 use crate::messages::ToHome;
 use crate::parts;
@@ -21,32 +21,32 @@ use crate::parts;
 #[derive(Clone, Copy, Debug)]
 pub(super) enum PendingStep {
     /// Stop every thread.
-    Stop { epoch: Epoch, to_home: bool },
+    Freeze { epoch: Epoch, to_home: bool },
     /// Capture the stopped family, and send its remaining state to the destination.
-    Take { epoch: Epoch, transfer: u64 },
+    Capture { epoch: Epoch, transfer: u64 },
 }
 
 /// The state of the family's migration away from this guest.
 #[derive(Default)]
 pub(super) struct Departure {
     /// The migration step that waits until the family can be frozen or captured, and when the wait or the freeze began.
-    pending: Option<(PendingStep, Instant)>,
+    pending_step: Option<(PendingStep, Instant)>,
     /// The epoch, transfer ID and image of the frozen family while its memory is being sent.
-    captured: Option<(Epoch, u64, FamilyImage)>,
-    /// The ID and statistics of the last pre-copy, for the reply `Copied`.
+    captured_image: Option<(Epoch, u64, FamilyImage)>,
+    /// The ID and statistics of the last pre-copy, for the reply `PrecopyFinished`.
     pub(super) last_precopy: (u64, TransferStats),
     /// The frames of the reply `Taken`, which carries the captured family. They are kept because home may ask
     /// for the reply again.
-    pub(super) taken_frames: Vec<ToHome>,
+    pub(super) capture_reply_frames: Vec<ToHome>,
 }
 
 impl Departure {
     pub(super) fn set_pending_step(&mut self, step: PendingStep) {
-        self.pending = Some((step, Instant::now()));
+        self.pending_step = Some((step, Instant::now()));
     }
 
     pub(super) fn pending_step(&self) -> Option<PendingStep> {
-        self.pending.map(|(step, _)| step)
+        self.pending_step.map(|(step, _)| step)
     }
 
     /// Freezes or captures the family, as home has requested, if that is possible now. Returns the request and its
@@ -56,24 +56,24 @@ impl Departure {
         stage: &mut FamilyStage,
         has_mapping_requests: bool,
     ) -> Option<(HandoffRequest, Result<(), StepError>)> {
-        let (step, since) = self.pending.as_mut()?;
+        let (step, since) = self.pending_step.as_mut()?;
         match *step {
-            PendingStep::Stop { epoch, to_home } => {
+            PendingStep::Freeze { epoch, to_home } => {
                 let stopped = stage
                     .active_family()
                     .and_then(|family| family.try_freeze(to_home, has_mapping_requests, since));
                 match stopped {
                     Ok(false) => return None,
-                    Ok(true) => self.pending = None,
+                    Ok(true) => self.pending_step = None,
                     Err(_) => self.cancel(stage),
                 }
                 Some((HandoffRequest::Stop(epoch), stopped.map(drop)))
             }
-            PendingStep::Take { epoch, transfer } => {
+            PendingStep::Capture { epoch, transfer } => {
                 let taken =
                     stage.active_family().and_then(|family| self.try_capture(family, epoch, transfer));
                 if !matches!(taken, Ok(false)) {
-                    self.pending = None;
+                    self.pending_step = None;
                 }
                 // After a success the memory is being sent, and the step ends with that.
                 taken.err().map(|error| (HandoffRequest::Take(epoch), Err(error)))
@@ -84,12 +84,13 @@ impl Departure {
     /// Captures the frozen family unless it must still wait for forwarded calls or an exiting process. Returns whether
     /// it did.
     fn try_capture(&mut self, family: &mut Family, epoch: Epoch, transfer: u64) -> Result<bool, StepError> {
-        let (guest, to_home) = (&mut family.guest, family.is_leaving_for_home);
+        let (guest, to_home) = (&mut family.supervisor, family.is_leaving_for_home);
         if !guest.is_frozen() {
             return Err(StepError::NotFrozen);
         }
         let has_exiting_process = guest.has_exiting_process();
-        if !freezing::can_capture(has_exiting_process, to_home, to_home && guest.resolve_open_calls()) {
+        if !freezing::can_capture(has_exiting_process, to_home, to_home && guest.resolve_interrupted_calls())
+        {
             tracing::debug!(calls = ?guest.calls_in_flight(), "waiting for the home node to complete pending calls");
             return Ok(false);
         }
@@ -99,24 +100,24 @@ impl Departure {
     /// Captures the family and starts sending its remaining memory. It does not wait for the transfer, because the
     /// receiver may be gone and home may then ask the family to resume.
     fn capture(&mut self, family: &mut Family, epoch: Epoch, transfer: u64) -> Result<(), StepError> {
-        if family.guest.processes().is_empty() && !family.init.shared().numbers().is_empty() {
+        if family.supervisor.processes().is_empty() && !family.init.shared().object_ids().is_empty() {
             // Home fetches the shared memory that outlives the family separately.
             return Err(StepError::AllExited);
         }
         let mut memory = Vec::new();
         for source in family.memory_sources() {
-            let (layout, _) = layout::read(source.host_pid, &source.side)?;
+            let (layout, _) = layout::read(source.local_pid, &source.side)?;
             memory.push((source, layout));
         }
         let layouts: Vec<(HomePid, Layout)> =
             memory.iter().map(|(source, layout)| (source.pid, layout.clone())).collect();
-        let final_pass = family.bulk.send_final(transfer, memory);
+        let final_pass = family.transfer_thread.send_final_round(transfer, memory);
         // The pages thread reads memory while this one reads registers.
         let mut image = FamilyImage::default();
         for (pid, layout) in layouts {
             image.processes.push(family.capture_body(pid, layout)?);
         }
-        self.captured = Some((epoch, transfer, image));
+        self.captured_image = Some((epoch, transfer, image));
         family.watch_transfer(final_pass, move |sent| Event::FinalPassSent(transfer, sent));
         Ok(())
     }
@@ -126,13 +127,14 @@ impl Departure {
     pub(super) fn on_final_pass_sent(
         &mut self,
         transfer: u64,
-        final_pass: Result<FinalPass, TransferError>,
+        final_pass: Result<FinalPassSummary, TransferError>,
     ) -> Option<(HandoffRequest, Result<Digest, StepError>)> {
-        let (epoch, _, family) = self.captured.take_if(|(_, sending, _)| *sending == transfer)?;
+        let (epoch, _, family) = self.captured_image.take_if(|(_, sending, _)| *sending == transfer)?;
         let result = final_pass.map_err(StepError::Transfer).and_then(|(sent, memory_digest)| {
             let digest = Digest(memory_digest.finish_with(&family)?);
             let reply = ToHome::Taken { epoch, digest, family, sent };
-            self.taken_frames = parts::split(reply, ToHome::Part).map_err(StepError::TooLarge)?;
+            self.capture_reply_frames =
+                parts::split_into_frames(reply, ToHome::Part).map_err(StepError::ImageTooLarge)?;
             Ok(digest)
         });
         Some((HandoffRequest::Take(epoch), result))
@@ -140,18 +142,18 @@ impl Departure {
 
     /// Cancels any outgoing migration and resumes the family here.
     pub(super) fn cancel(&mut self, stage: &mut FamilyStage) {
-        self.pending = None;
-        self.captured = None;
-        self.taken_frames = Vec::new();
+        self.pending_step = None;
+        self.captured_image = None;
+        self.capture_reply_frames = Vec::new();
         if let Ok(family) = stage.active_family() {
-            family.bulk.stop_sending();
-            family.guest.thaw();
+            family.transfer_thread.stop_sending();
+            family.supervisor.thaw();
         }
     }
 }
 
 impl Family {
-    /// Connects to the destination and, with `rounds`, sends memory while the family runs. Raises [`Event::Copied`].
+    /// Connects to the destination and, with `rounds`, sends memory while the family runs. Raises [`Event::PrecopyFinished`].
     pub(super) fn start_precopy(
         &self,
         epoch: Epoch,
@@ -159,14 +161,14 @@ impl Family {
         transfer: u64,
         rounds: bool,
     ) {
-        let dialled = self.bulk.dial(pages, key);
+        let dialled = self.transfer_thread.dial(pages, key);
         let copied = rounds.then(|| {
-            let (mut sources, processes) = (self.memory_sources(), self.guest.processes());
+            let (mut sources, processes) = (self.memory_sources(), self.supervisor.processes());
             // Two trackers on the same address space would clear each other's dirty bits.
             sources.retain(|source| {
                 processes.get(&source.pid).is_some_and(|process| !process.shares_parent_memory)
             });
-            self.bulk.send_precopy_rounds(transfer, sources)
+            self.transfer_thread.send_precopy_rounds(transfer, sources)
         });
         let events = self.events.clone();
         tokio::task::spawn_local(async move {
@@ -177,7 +179,7 @@ impl Family {
                     None => Ok(TransferStats::default()),
                 }
             };
-            drop(events.send(Event::Copied(HandoffRequest::Copy(epoch), transfer, sent.await)));
+            drop(events.send(Event::PrecopyFinished(HandoffRequest::Copy(epoch), transfer, sent.await)));
         });
     }
 
@@ -189,29 +191,30 @@ impl Family {
         has_mapping_requests: bool,
         since: &mut Instant,
     ) -> Result<bool, StepError> {
-        let guest = &self.guest;
+        let guest = &self.supervisor;
         if guest.is_dropping_pages() {
             return Ok(false);
         }
         let threads_state = ThreadsState {
             is_frozen: guest.is_frozen(),
             is_freezing: guest.is_freezing(),
-            is_busy: guest.is_busy(),
+            is_in_unmovable_call: guest.must_delay_freeze(),
             // During an `execve` the process has neither its old body nor its new one.
-            is_between_programs: !self.stubs.is_empty() || has_mapping_requests,
-            split_calls: guest.split_calls(),
+            is_mid_exec: !self.stubs.is_empty() || has_mapping_requests,
+            split_calls: guest.piecewise_io(),
         };
         let mut waited = since.elapsed();
         if threads_state.is_freezing {
-            waited = waited.saturating_sub(freezing::extra_time(guest.processes().len(), guest.threads()));
+            waited =
+                waited.saturating_sub(freezing::extra_time(guest.processes().len(), guest.total_threads()));
         }
         match freezing::next_stop_step(threads_state, to_home, waited) {
             FreezeStep::Wait => Ok(false),
-            FreezeStep::Done => self.check_mappings().map(|()| true),
+            FreezeStep::Done => self.check_mappings_movable().map(|()| true),
             FreezeStep::TimedOut => Err(StepError::FreezeTimeout),
             FreezeStep::Freeze => {
                 *since = Instant::now();
-                self.guest.freeze(to_home)?;
+                self.supervisor.freeze(to_home)?;
                 Ok(false)
             }
         }

@@ -43,7 +43,7 @@ pub(crate) enum GuestError {
     #[error("the lease expired: the home node has not responded")]
     LeaseExpired,
     #[error("the home node is unreachable, and the family had not started on this guest yet")]
-    Abandoned,
+    HomeLostBeforeStart,
     #[error("the connection to the home warden was closed")]
     ConnectionClosed,
     #[error("the home warden was killed")]
@@ -62,19 +62,19 @@ pub(super) enum StepError {
     #[error(transparent)]
     Transfer(#[from] TransferError),
     #[error(transparent)]
-    Digest(#[from] WireError),
+    EncodeForDigest(#[from] WireError),
     #[error("the home node did not report its clocks")]
-    NoClocks,
+    NoHomeClocks,
     #[error(transparent)]
     StartInit(#[from] InitError),
     #[error(transparent)]
     Build(#[from] BuildError),
     #[error("the home node cancelled the transfer of this program")]
-    ProgramCancelled,
+    ProgramTransferCancelled,
     #[error("received a family's image before home's request to prepare for that family")]
     NotPrepared,
     #[error("received registers for a process whose memory has not arrived")]
-    NoMemory,
+    MemoryNotReceived,
     #[error("cannot free unused shared memory")]
     FreeSharedMemory,
     #[error(transparent)]
@@ -84,7 +84,7 @@ pub(super) enum StepError {
     #[error("a thread did not stop within {FREEZE_TIMEOUT:?}")]
     FreezeTimeout,
     #[error("process {pid:?}: {obstacle}")]
-    Mapping { pid: HomePid, obstacle: MappingObstacle },
+    UnmovableMapping { pid: HomePid, obstacle: MappingObstacle },
     #[error("cannot capture the family because it is not frozen")]
     NotFrozen,
     #[error("all processes of the family have exited")]
@@ -94,5 +94,5 @@ pub(super) enum StepError {
     #[error(transparent)]
     Capture(#[from] CaptureError),
     #[error("the family is too large to be moved ({0})")]
-    TooLarge(WireError),
+    ImageTooLarge(WireError),
 }

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ipc_home::guest::{Guest, ReadOnly};
+use ipc_home::guest::{Guest, ReadOnlyMappings};
 use machine::pid::HomePid;
 use migration::arrive::body::{Body, FilterInstruction};
 use migration::arrive::init::FamilyInit;
@@ -21,7 +21,7 @@ use migration::vdso;
 use super::EventSender;
 use super::clocks::OffsetEstimate;
 use super::error::StepError;
-use crate::bulk::{Bulk, Progress, Source, Target};
+use crate::bulk::{PagesThreadHandle, Source, Target, TransferProgress};
 use crate::memory::LayoutPlan;
 
 /// The lifecycle stage of the family at this guest.
@@ -49,8 +49,8 @@ impl FamilyStage {
     }
 
     /// Returns the supervisor of the bodies, once they are complete.
-    pub(super) fn guest(&mut self) -> Option<&mut Guest> {
-        self.active_family().ok().map(|family| &mut family.guest)
+    pub(super) fn supervisor(&mut self) -> Option<&mut Guest> {
+        self.active_family().ok().map(|family| &mut family.supervisor)
     }
 
     /// Turns the stub processes into frozen bodies. A failure drops the family.
@@ -63,7 +63,7 @@ impl FamilyStage {
         }
         // Discard the stubs of processes that exited after their memory transfer began.
         family.stubs.drain().for_each(|(_, stub)| stub.kill());
-        family.free_unmapped_copies(image)?;
+        family.free_stale_shared_copies(image)?;
         *self = FamilyStage::Active(family);
         Ok(())
     }
@@ -73,15 +73,15 @@ impl FamilyStage {
 pub(super) struct Family {
     pub(super) events: EventSender,
     pub(super) init: FamilyInit,
-    pub(super) bulk: Bulk,
+    pub(super) transfer_thread: PagesThreadHandle,
     /// Counts the bytes that the memory transfer thread sends and receives.
-    pub(super) progress: Arc<Progress>,
+    pub(super) transfer_progress: Arc<TransferProgress>,
     /// Offset of the family's clocks from this node's.
-    pub(super) clocks: OffsetEstimate,
+    pub(super) clock_offset: OffsetEstimate,
     pub(super) reserved_region: ReservedRegion,
     /// Home's vDSO, which the family's programs expect, if it is usable.
     pub(super) home_vdso: Option<vdso::Image>,
-    pub(super) guest: Guest,
+    pub(super) supervisor: Guest,
     /// Stub processes that have not become bodies yet, by PID.
     pub(super) stubs: HashMap<HomePid, Stub>,
     pub(super) waiter: Rc<Waiter>,
@@ -100,7 +100,8 @@ impl Family {
             None => Stub::build(&self.init, waiter, pid, layout, self.reserved_region, vdso)?
                 .keep_pages_unpopulated(waiter, &empty_pages)?,
             Some(stub) => {
-                let stub = if is_new_program { stub.reset(waiter, &layout.special, vdso)? } else { stub };
+                let stub =
+                    if is_new_program { stub.reset(waiter, &layout.special_vmas, vdso)? } else { stub };
                 stub.apply_layout(waiter, layout, &empty_pages, is_frozen)?
             }
         };
@@ -112,28 +113,28 @@ impl Family {
     pub(super) fn start_program(&mut self, image: &ProcessImage) -> Result<(), StepError> {
         self.complete_body(image)?;
         // A frozen family is resumed as a whole later.
-        if !self.guest.is_freezing() {
-            self.guest.start();
+        if !self.supervisor.is_freezing() {
+            self.supervisor.resume_all();
         }
         Ok(())
     }
 
     /// Turns a stub process whose memory is complete into a body.
     fn complete_body(&mut self, image: &ProcessImage) -> Result<(), StepError> {
-        let stub = self.stubs.remove(&image.pid).ok_or(StepError::NoMemory)?;
-        self.guest.set_limits(image.pid, stub.outer_pid, image.restrictions.limits);
-        let body = Body::complete(stub, image, &seccomp_filter_of(image), &self.init, &self.waiter)?;
-        self.guest.adopt(body, image);
+        let stub = self.stubs.remove(&image.pid).ok_or(StepError::MemoryNotReceived)?;
+        self.supervisor.set_limits(image.pid, stub.outer_pid, image.restrictions.limits);
+        let body = Body::from_stub(stub, image, &seccomp_filter_of(image), &self.init, &self.waiter)?;
+        self.supervisor.add_restored_body(body, image);
         Ok(())
     }
 
     /// Returns what is needed to read and send the memory of each process.
     pub(super) fn memory_sources(&self) -> Vec<Source> {
-        let sources = self.guest.processes().iter().map(|(pid, process)| Source {
+        let sources = self.supervisor.processes().iter().map(|(pid, process)| Source {
             pid: *pid,
-            host_pid: process.outer_pid,
-            side: process.side(self.reserved_region),
-            dirty_criterion: DirtyCriterion::Written,
+            local_pid: process.outer_pid,
+            side: process.layout_context(self.reserved_region),
+            dirty_criterion: DirtyCriterion::WrittenSinceFetch,
             uffd_events: Some(Arc::clone(&process.uffd_events)),
             write_history: process.write_history.clone(),
             excluded_pages: Vec::new(),
@@ -143,15 +144,15 @@ impl Family {
     }
 
     /// Fails if the frozen family has created a mapping that cannot be migrated.
-    pub(super) fn check_mappings(&self) -> Result<(), StepError> {
-        for (pid, process) in self.guest.processes() {
-            let read = layout::read(process.outer_pid, &process.side(self.reserved_region));
+    pub(super) fn check_mappings_movable(&self) -> Result<(), StepError> {
+        for (pid, process) in self.supervisor.processes() {
+            let read = layout::read(process.outer_pid, &process.layout_context(self.reserved_region));
             if read.is_err() && sharers::is_exiting(process.outer_pid) {
                 continue;
             }
             let (_, obstacles) = read?;
             if let Some(obstacle) = obstacles.into_iter().next() {
-                return Err(StepError::Mapping { pid: *pid, obstacle });
+                return Err(StepError::UnmovableMapping { pid: *pid, obstacle });
             }
         }
         Ok(())
@@ -159,23 +160,23 @@ impl Family {
 
     /// Captures the registers and the other state of one frozen process.
     pub(super) fn capture_body(&mut self, pid: HomePid, layout: Layout) -> Result<ProcessImage, StepError> {
-        let mut frozen = self.guest.take_threads(pid).ok_or(StepError::NoThreads)?;
-        let access = Injection::Trap {
-            code: self.reserved_region.code(),
-            scratch: self.reserved_region.scratch(),
-            home_tids: self.guest.home_tids(),
+        let mut frozen = self.supervisor.take_frozen_threads(pid).ok_or(StepError::NoThreads)?;
+        let access = Injection::TrapCode {
+            code: self.reserved_region.code_address(),
+            scratch: self.reserved_region.scratch_address(),
+            home_tids: self.supervisor.home_tids(),
         };
         let image = capture(&mut frozen, layout, access, &self.waiter);
-        self.guest.return_threads(frozen);
+        self.supervisor.put_back_threads(frozen);
         let mut image = image?;
-        self.guest.complete_image(&mut image);
+        self.supervisor.complete_image(&mut image);
         Ok(image)
     }
 }
 
 fn seccomp_filter_of(image: &ProcessImage) -> Vec<FilterInstruction> {
-    ReadOnly::of(image)
-        .filter()
+    ReadOnlyMappings::from_image(image)
+        .seccomp_filter()
         .into_iter()
         .map(|step| FilterInstruction { code: step.code, jt: step.jt, jf: step.jf, k: step.k })
         .collect()

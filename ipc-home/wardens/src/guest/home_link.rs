@@ -22,8 +22,8 @@ use transport::endpoint::{Connection, WardenEndpoint};
 
 use super::{Event, EventSender};
 use crate::backlog::Backlog;
-use crate::bulk::Bulk;
-use crate::endpoints::follow_address;
+use crate::bulk::PagesThreadHandle;
+use crate::endpoints::rebind_if_ip_changed;
 use crate::link::LinkMonitor;
 use crate::messages::{ToGuest, ToHome};
 use crate::parts::Reassembler;
@@ -34,7 +34,7 @@ pub(super) struct HomeLink {
     pub(super) connection: Connection,
     /// The monitor that detects when home stops responding. It is `None` until home has sent the lease duration.
     pub(super) monitor: Option<LinkMonitor>,
-    control: Outbox<ToHome>,
+    control_outbox: Outbox<ToHome>,
     /// Accounts for the memory held for messages from home and for the family's calls.
     pub(super) backlog: Arc<Backlog>,
 }
@@ -54,7 +54,7 @@ impl HomeLink {
         endpoint.allow_peer_roaming(&connection);
         let (Channel::Control, sender, receiver) = connection.accept().await? else { return None };
         let backlog = Backlog::for_connection(&connection);
-        let control_backlog = backlog.stream();
+        let control_backlog = backlog.add_stream();
         let mut reassembler = Reassembler::default();
         spawn_reader(receiver, Arc::clone(&control_backlog), move |frame| {
             let message = match frame {
@@ -70,30 +70,30 @@ impl HomeLink {
             endpoint,
             connection,
             monitor: None,
-            control: Outbox::new(sender, control_backlog),
+            control_outbox: Outbox::new(sender, control_backlog),
             backlog,
         })
     }
 
     pub(super) fn send(&self, message: ToHome) {
-        self.control.send(message, Bytes::new());
+        self.control_outbox.send(message, Bytes::new());
     }
 
-    /// Starts monitoring the link to home. [`Event::LinkChecked`] is raised while home is silent and when it responds
+    /// Starts monitoring the link to home. [`Event::LinkStateChecked`] is raised while home is silent and when it responds
     /// again.
     pub(super) fn start_monitor(&mut self, lease: Duration, events: EventSender) {
-        let report = move |_| drop(events.send(Event::LinkChecked));
+        let report = move |_| drop(events.send(Event::LinkStateChecked));
         self.monitor =
             Some(LinkMonitor::watch(Rc::clone(&self.endpoint), self.connection.clone(), lease, report));
     }
 
     /// Pings home. If this node's address has changed, first rebinds this socket and that of the memory transfer
     /// thread.
-    pub(super) fn ping(&self, bulk: Option<&Bulk>) {
-        if follow_address(&self.endpoint)
+    pub(super) fn ping(&self, bulk: Option<&PagesThreadHandle>) {
+        if rebind_if_ip_changed(&self.endpoint)
             && let Some(bulk) = bulk
         {
-            bulk.follow_address();
+            bulk.rebind_if_ip_changed();
         }
         self.send(ToHome::Ping);
     }

@@ -3,24 +3,24 @@
 use std::sync::Arc;
 
 use ipc_home::guest::Guest;
-use machine::config::{CPU_TIME_FILE, HOME_UNREACHABLE_FILE};
+use machine::config::{CPU_TIME_FILE, HOME_UNREACHABLE_EXTENSION};
 use transport::identity::WardenKey;
 use transport::{Epoch, wire};
 
 use super::reports::refused_calls;
-use crate::control::{CpuTime, Offer, ProcessStatus, WardenRole, WardenStatus};
+use crate::control::{GuestCpuTime, Offer, ProcessStatus, WardenRole, WardenStatus};
 use crate::files::write_atomically;
 use crate::settings::Settings;
 
 /// The guest warden's settings, key and family, which are fixed for its whole life.
-pub(super) struct Identity {
+pub(super) struct WardenContext {
     pub(super) settings: Settings,
     /// Home's offer, which names the family and its home warden.
     pub(super) offer: Offer,
     pub(super) key: Arc<WardenKey>,
 }
 
-impl Identity {
+impl WardenContext {
     pub(super) fn status(&self, epoch: Epoch, moving: bool, guest: Option<&mut Guest>) -> WardenStatus {
         let mut status = WardenStatus {
             pid: std::process::id(),
@@ -38,7 +38,7 @@ impl Identity {
             refused_calls: Vec::new(),
         };
         if let Some(guest) = guest {
-            (status.calls, status.call_bytes) = guest.traffic();
+            (status.calls, status.call_bytes) = guest.calls_and_bytes();
             status.refused_calls = refused_calls(guest);
             let processes = guest.processes().iter().map(|(pid, process)| ProcessStatus {
                 pid: pid.get(),
@@ -55,10 +55,11 @@ impl Identity {
     pub(super) fn publish_cpu_time(&self, guest: Option<&mut Guest>) {
         let Some(time) = guest.map(Guest::cpu_time) else { return };
         let cpu_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let cpu_time = CpuTime { family: self.offer.process, warden: std::process::id(), cpu_ms };
+        let cpu_time = GuestCpuTime { family: self.offer.process, warden: std::process::id(), cpu_ms };
         let mut bytes = Vec::new();
         if wire::encode(&cpu_time, &mut bytes).is_ok()
-            && let Err(error) = write_atomically(&self.settings.control.with_extension(CPU_TIME_FILE), &bytes)
+            && let Err(error) =
+                write_atomically(&self.settings.control_socket.with_extension(CPU_TIME_FILE), &bytes)
         {
             tracing::debug!(%error, "cannot write the family's CPU time file");
         }
@@ -67,7 +68,7 @@ impl Identity {
     /// Writes a marker file that tells the agent that the lease expired. Otherwise the leftover socket would look like a
     /// killed warden.
     pub(super) fn publish_lease_expiry(&self) {
-        let marker = self.settings.control.with_extension(HOME_UNREACHABLE_FILE);
+        let marker = self.settings.control_socket.with_extension(HOME_UNREACHABLE_EXTENSION);
         if let Err(error) = std::fs::write(&marker, "") {
             tracing::warn!(
                 path = %marker.display(),

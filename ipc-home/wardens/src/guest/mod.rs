@@ -1,7 +1,7 @@
 //! The guest warden, which supervises the bodies of one family on this node.
 //!
 //! [`GuestWarden`] only connects parts that own their state. A family passes through them in this order:
-//! [`Preparation`] creates it, [`Arrivals`] builds its processes, [`CallStreams`] and [`PartnerLinks`] carry its calls, and
+//! [`Preparation`] creates it, [`Arrivals`] builds its processes, [`CallStreams`] and [`PeerGuestLinks`] carry its calls, and
 //! [`Departure`] freezes it and sends it on. [`requests`] routes home's messages to these parts.
 //!
 //! Each turn of the event loop calls them in this order:
@@ -9,7 +9,7 @@
 //! 1. [`ReportedCounts`] sends the counts of refused calls, if they are due.
 //! 2. One [`Event`] goes to the part that it concerns. The warden exits here if it must.
 //! 3. [`Arrivals`] serves the mapping requests that can be served now.
-//! 4. [`PartnerLinks`] and then [`CallStreams`] carry out what the bodies have asked for.
+//! 4. [`PeerGuestLinks`] and then [`CallStreams`] carry out what the bodies have asked for.
 //! 5. The family is paused if home has been unreachable for too long.
 //! 6. [`Departure`] advances the pending handoff step.
 //! 7. Step 4 is repeated, because freezing produces messages for home.
@@ -48,30 +48,30 @@ use tokio::sync::mpsc;
 use transport::Epoch;
 use transport::endpoint::Closed;
 
-use self::arrival::{Arrival, Arrivals};
+use self::arrival::{Arrivals, ArrivingImage};
 use self::call_streams::CallStreams;
-use self::channels::{ChannelEvent, PartnerLinks};
+use self::channels::{ChannelEvent, PeerGuestLinks};
 use self::departure::Departure;
 use self::error::{GuestError, StepError};
 use self::family::FamilyStage;
 use self::home_link::HomeLink;
-use self::identity::Identity;
+use self::identity::WardenContext;
 use self::preparation::Preparation;
 use self::reports::ReportedCounts;
 use crate::backlog::BacklogCharge;
-use crate::bulk::{FinalPass, MappingRequest, TransferError, TransferStats};
+use crate::bulk::{FinalPassSummary, MappingRequest, TransferError, TransferStats};
 use crate::control::{FromWarden, ToWarden};
 use crate::control_socket::AgentRequest;
 use crate::describe;
 use crate::memory::FetchReply;
 use crate::messages::{ToGuest, ToHome};
-use crate::readiness::{Readiness, watch};
+use crate::readiness::{DrainState, watch};
 use crate::streams::Frame;
 
 /// An input to the guest warden's event loop.
 enum Event {
     /// A traced process may have a new wait status.
-    ChildSignal,
+    Sigchld,
     TrappedCall(seccomp::Notification),
     /// The userfaultfd of the process with this PID is readable.
     PageFault(HomePid),
@@ -81,18 +81,18 @@ enum Event {
     CallMessage(HomePid, Frame<ToBody>),
     PagesFetched(Frame<FetchReply>),
     /// The pre-copy rounds of this transfer have finished, or have failed.
-    Copied(HandoffRequest, u64, Result<TransferStats, TransferError>),
+    PrecopyFinished(HandoffRequest, u64, Result<TransferStats, TransferError>),
     /// The final pass of this transfer has been sent, or has failed.
-    FinalPassSent(u64, Result<FinalPass, TransferError>),
+    FinalPassSent(u64, Result<FinalPassSummary, TransferError>),
     /// The memory transfer of a migration step that home is waiting for has advanced.
-    Progress,
+    TransferProgress,
     /// Incoming pages cannot be written until these mappings have been set up.
     MappingRequest(MappingRequest),
     /// All memory of a family or of a new program has arrived, or its transfer has failed.
-    MemoryReceived(Arrival, Result<Transfer, TransferError>),
+    MemoryReceived(ArrivingImage, Result<Transfer, TransferError>),
     AgentRequest(AgentRequest),
     /// The link to home has gone silent or has recovered.
-    LinkChecked,
+    LinkStateChecked,
     DirectChannel(ChannelEvent),
 }
 
@@ -101,18 +101,18 @@ type EventSender = mpsc::UnboundedSender<Event>;
 /// Supervises the bodies of one family on this node. The fields are dropped in this order: the family must be
 /// gone before `preparation` releases its cgroups.
 struct GuestWarden {
-    identity: Rc<Identity>,
+    context: Rc<WardenContext>,
     waiter: Rc<Waiter>,
     home: HomeLink,
     call_streams: CallStreams,
     stage: FamilyStage,
     preparation: Preparation,
-    partner_links: PartnerLinks,
+    peer_guest_links: PeerGuestLinks,
     departure: Departure,
     arrivals: Arrivals,
-    reports: ReportedCounts,
+    reported_counts: ReportedCounts,
     /// The handoff state machine, which decides when the family starts, pauses, resumes or is discarded on this guest.
-    decisions: decide::Guest,
+    state_machine: decide::GuestMachine,
     /// The error of the migration step that has just failed, kept for the `Failed` reply to home.
     step_error: Option<StepError>,
     /// Set when the warden must exit.
@@ -127,56 +127,56 @@ impl GuestWarden {
     ) -> Result<(), GuestError> {
         watch(self.waiter.descriptor(), move |fd| {
             machine::sys::signal::drain_signalfd(fd.as_fd());
-            drop(events.send(Event::ChildSignal));
-            Readiness::Drained
+            drop(events.send(Event::Sigchld));
+            DrainState::Drained
         })?;
         let mut spinner = AdaptiveSpin::default();
         loop {
             // Poll, because a pending step may be blocked by something that produces no event.
             let must_poll = self.departure.pending_step().is_some()
-                || self.decisions.is_pause_due()
-                || self.stage.guest().is_some_and(|guest| guest.is_dropping_pages());
-            let wait_max = match self.stage.guest() {
-                _ if must_poll => Some(POLL_INTERVAL),
-                guest => guest.and_then(|guest| self.reports.send_refused_calls(guest, &self.home)),
+                || self.state_machine.is_pause_due()
+                || self.stage.supervisor().is_some_and(|guest| guest.is_dropping_pages());
+            let wait_max = match self.stage.supervisor() {
+                _ if must_poll => Some(BLOCKED_POLL_INTERVAL),
+                guest => guest.and_then(|guest| self.reported_counts.send_refused_calls(guest, &self.home)),
             };
             let event = match wait_max {
-                _ if self.waiter.may_have_missed_events() => Some(Event::ChildSignal),
-                None => spinner.next(&mut inbox).await,
+                _ if self.waiter.may_have_missed_events() => Some(Event::Sigchld),
+                None => spinner.next_event(&mut inbox).await,
                 Some(limit) => {
-                    tokio::time::timeout(limit, inbox.recv()).await.unwrap_or(Some(Event::ChildSignal))
+                    tokio::time::timeout(limit, inbox.recv()).await.unwrap_or(Some(Event::Sigchld))
                 }
             };
             let Some(event) = event else { return Ok(()) };
             self.handle_event(event).await?;
             match self.exit_reason {
                 None => {}
-                Some(ExitReason::Discarded) => return Ok(()),
+                Some(ExitReason::DiscardedByHome) => return Ok(()),
                 Some(ExitReason::LeaseExpired) => return Err(GuestError::LeaseExpired),
-                Some(ExitReason::Abandoned) => return Err(GuestError::Abandoned),
-                Some(ExitReason::Orphaned) => return Err(GuestError::ConnectionClosed),
+                Some(ExitReason::StartTimedOut) => return Err(GuestError::HomeLostBeforeStart),
+                Some(ExitReason::HomeWardenExited) => return Err(GuestError::ConnectionClosed),
             }
-            self.arrivals.set_up_mappings(&mut self.stage);
-            self.apply_effects();
-            self.pause_if_due();
+            self.arrivals.serve_mapping_requests(&mut self.stage);
+            self.perform_body_io();
+            self.pause_if_home_silent();
             // A freeze may find all threads already stopped, so check again right after starting it.
-            if matches!(self.departure.pending_step(), Some(departure::PendingStep::Stop { .. })) {
+            if matches!(self.departure.pending_step(), Some(departure::PendingStep::Freeze { .. })) {
                 self.advance_departure();
             }
             self.advance_departure();
-            self.apply_effects();
+            self.perform_body_io();
         }
     }
 
     async fn handle_event(&mut self, event: Event) -> Result<(), GuestError> {
-        match (event, self.stage.guest()) {
+        match (event, self.stage.supervisor()) {
             (Event::TrappedCall(notification), Some(guest)) => {
-                guest.on_notification(notification);
+                guest.on_seccomp_notification(notification);
                 channels::serve_call_burst(guest);
             }
             (Event::PageFault(pid), Some(guest)) => guest.handle_uffd_events(pid),
             (Event::CallMessage(tid, (message, tail, _charge)), Some(guest)) => {
-                guest.home_message(tid, message, &tail);
+                guest.on_home_message(tid, message, &tail);
             }
             (Event::PagesFetched((FetchReply { pid, start }, data, _charge)), Some(guest)) => {
                 guest.on_pages_fetched(pid, start, &data);
@@ -185,14 +185,14 @@ impl GuestWarden {
                 Event::TrappedCall(_) | Event::PageFault(_) | Event::CallMessage(..) | Event::PagesFetched(_),
                 None,
             ) => {}
-            (Event::DirectChannel(event), guest) => self.partner_links.on_event(event, guest),
-            (Event::ChildSignal, _) => self.poll_wait_statuses(),
-            (Event::LinkChecked, _) => {
+            (Event::DirectChannel(event), guest) => self.peer_guest_links.on_event(event, guest),
+            (Event::Sigchld, _) => self.poll_wait_statuses(),
+            (Event::LinkStateChecked, _) => {
                 if let Some(link) = &self.home.monitor {
-                    self.decide(GuestEvent::Silent(link.silence(), link.lease), None);
+                    self.feed_handoff(GuestEvent::HomeSilent(link.silence_duration(), link.lease), None);
                 }
             }
-            (Event::Copied(request, transfer, sent), _) => {
+            (Event::PrecopyFinished(request, transfer, sent), _) => {
                 let result = sent.map(|stats| self.departure.last_precopy = (transfer, stats));
                 self.finish_step(request, result.map(|()| None).map_err(StepError::Transfer));
             }
@@ -201,28 +201,28 @@ impl GuestWarden {
                     self.finish_step(request, result.map(Some));
                 }
             }
-            (Event::Progress, _) => self.home.send(ToHome::Progress),
+            (Event::TransferProgress, _) => self.home.send(ToHome::Progress),
             (Event::MappingRequest(request), _) => self.arrivals.mapping_requests.push_back(request),
             (Event::MemoryReceived(arrival, memory), _) => self.on_memory_received(arrival, memory).await,
             (Event::AgentRequest(request), _) => self.serve_agent(&request)?,
             (Event::Control(None), _) if self.home.connection.close_reason() == Some(Closed::TimedOut) => {
                 return Err(GuestError::LeaseExpired);
             }
-            (Event::Control(None), _) => self.decide(GuestEvent::Orphaned, None),
+            (Event::Control(None), _) => self.feed_handoff(GuestEvent::HomeWardenExited, None),
             (Event::Control(Some((message, _charge))), _) => self.on_control_message(message),
         }
         Ok(())
     }
 
     /// Carries out what the bodies have asked for: traffic on direct channels, page handling, and messages to home.
-    fn apply_effects(&mut self) {
+    fn perform_body_io(&mut self) {
         let epoch = self.epoch();
-        let Some(guest) = self.stage.guest() else { return };
-        self.partner_links.perform_outputs(guest, &self.home);
+        let Some(guest) = self.stage.supervisor() else { return };
+        self.peer_guest_links.perform_channel_actions(guest, &self.home);
         guest.drop_clean_pages();
-        guest.serve_held_faults();
+        guest.serve_deferred_faults();
         while let Some(effect) = guest.next_effect() {
-            self.call_streams.apply_effect(effect, epoch, &self.home);
+            self.call_streams.perform_body_io(effect, epoch, &self.home);
         }
     }
 
@@ -231,10 +231,10 @@ impl GuestWarden {
             match self.waiter.poll_any() {
                 Ok(Some((host_pid, event))) => {
                     if event == wait::Event::Killed(libc::SIGKILL) {
-                        self.reports.send_oom_kills(&self.preparation.cgroups, &self.home);
+                        self.reported_counts.send_oom_kills(&self.preparation.cgroups, &self.home);
                     }
-                    if let Some(guest) = self.stage.guest() {
-                        guest.wait_event(host_pid, event);
+                    if let Some(guest) = self.stage.supervisor() {
+                        guest.on_wait_event(host_pid, event);
                     }
                 }
                 Ok(None) => return,
@@ -244,13 +244,13 @@ impl GuestWarden {
     }
 
     /// Pauses the family if home is unreachable and the family can be frozen now.
-    fn pause_if_due(&mut self) {
-        let Some(guest) = self.stage.guest() else { return };
-        if !self.decisions.is_pause_due() || guest.is_freezing() || guest.is_busy() {
+    fn pause_if_home_silent(&mut self) {
+        let Some(guest) = self.stage.supervisor() else { return };
+        if !self.state_machine.is_pause_due() || guest.is_freezing() || guest.must_delay_freeze() {
             return;
         }
         match guest.freeze(false) {
-            Ok(()) => self.decide(GuestEvent::Paused, None),
+            Ok(()) => self.feed_handoff(GuestEvent::Paused, None),
             Err(error) => {
                 tracing::warn!(reason = %describe(error), "cannot pause the family");
                 self.departure.cancel(&mut self.stage);
@@ -258,7 +258,7 @@ impl GuestWarden {
         }
     }
 
-    /// Advances the pending `Stop` or `Take` step of a migration away from here, and reports its result if it ends.
+    /// Advances the pending `Freeze` or `Take` step of a migration away from here, and reports its result if it ends.
     fn advance_departure(&mut self) {
         let has_mapping_requests = !self.arrivals.mapping_requests.is_empty();
         if let Some((request, result)) =
@@ -270,10 +270,10 @@ impl GuestWarden {
 
     /// Replies to the agent. Fails if the agent reports that home is gone, so that the family must be killed.
     fn serve_agent(&mut self, AgentRequest { request, replies }: &AgentRequest) -> Result<(), GuestError> {
-        let offer = &self.identity.offer;
+        let offer = &self.context.offer;
         match request {
             ToWarden::NodeAt { node, ip } if *node == offer.home_name => self.home.add_candidate_address(*ip),
-            ToWarden::Status => self.identity.publish_cpu_time(self.stage.guest()),
+            ToWarden::Status => self.context.publish_cpu_time(self.stage.supervisor()),
             _ => {}
         }
         let reply = match request {
@@ -281,11 +281,11 @@ impl GuestWarden {
             | ToWarden::Status
             | ToWarden::PeerGone { .. }
             | ToWarden::NodeGone { .. } => {
-                let (epoch, is_moving) = (self.epoch(), self.decisions.is_moving());
-                FromWarden::Status(self.identity.status(epoch, is_moving, self.stage.guest()))
+                let (epoch, is_moving) = (self.epoch(), self.state_machine.is_moving());
+                FromWarden::Status(self.context.status(epoch, is_moving, self.stage.supervisor()))
             }
             ToWarden::Partners => {
-                FromWarden::Partners(self.partner_links.round_trips_per_s(self.stage.guest()))
+                FromWarden::Partners(self.peer_guest_links.round_trips_per_s(self.stage.supervisor()))
             }
             _ => FromWarden::Failed {
                 reason: "only a home warden can migrate a family".into(),
@@ -303,9 +303,9 @@ impl GuestWarden {
 
     /// Returns the epoch of the family at this guest.
     fn epoch(&self) -> Epoch {
-        self.decisions.handoff().epoch().unwrap_or(Epoch(0))
+        self.state_machine.handoff().epoch().unwrap_or(Epoch(0))
     }
 }
 
 /// Interval between retries while the family cannot yet be frozen, captured or paused.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const BLOCKED_POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use handoff::HandoffRequest;
-use ipc_home::guest::{Guest, Terms};
+use ipc_home::guest::{FamilyPermissions, Guest};
 use migration::arrive::cgroups::{self, FamilyCgroups};
 use migration::arrive::init::FamilyInit;
 use migration::process::reserved_region::ReservedRegion;
@@ -19,9 +19,9 @@ use super::clocks::OffsetEstimate;
 use super::error::StepError;
 use super::family::Family;
 use super::home_link::HomeLink;
-use super::identity::Identity;
+use super::identity::WardenContext;
 use super::{Event, EventSender};
-use crate::bulk::Bulk;
+use crate::bulk::PagesThreadHandle;
 use crate::clocks::Clocks;
 use crate::messages::ToHome;
 
@@ -30,35 +30,43 @@ pub(super) struct PrepareRequest {
     pub(super) epoch: Epoch,
     pub(super) reserved_region: ReservedRegion,
     pub(super) transfer: u64,
-    pub(super) pages_from: Option<KeyHash>,
+    pub(super) sender_key: Option<KeyHash>,
     pub(super) lease: Duration,
 }
 
 /// Collects what is needed to create an empty family on this guest, and then creates it.
 pub(super) struct Preparation {
-    identity: Rc<Identity>,
+    context: Rc<WardenContext>,
     waiter: Rc<Waiter>,
     events: EventSender,
     /// Home's vDSO, which the family's programs expect, if it is usable.
     home_vdso: Option<vdso::Image>,
     /// The permissions that home grants this family.
-    terms: Terms,
+    permissions: FamilyPermissions,
     /// Home's request to prepare for the family while it waits for home's clock readings, with the offset measured so
     /// far.
-    pending: Option<(PrepareRequest, OffsetEstimate)>,
+    pending_request: Option<(PrepareRequest, OffsetEstimate)>,
     /// The cgroups that limit the family's resources on this node.
     pub(super) cgroups: FamilyCgroups,
 }
 
 impl Preparation {
-    pub(super) fn new(identity: Rc<Identity>, waiter: Rc<Waiter>, events: EventSender) -> Preparation {
+    pub(super) fn new(identity: Rc<WardenContext>, waiter: Rc<Waiter>, events: EventSender) -> Preparation {
         let (terms, cgroups) = Default::default();
-        Preparation { identity, waiter, events, home_vdso: None, terms, pending: None, cgroups }
+        Preparation {
+            context: identity,
+            waiter,
+            events,
+            home_vdso: None,
+            permissions: terms,
+            pending_request: None,
+            cgroups,
+        }
     }
 
-    pub(super) fn on_hello(&mut self, terms: Terms, vdso: vdso::Image) {
+    pub(super) fn on_hello(&mut self, terms: FamilyPermissions, vdso: vdso::Image) {
         self.home_vdso = Some(vdso).filter(vdso::Image::is_usable);
-        self.terms = terms;
+        self.permissions = terms;
     }
 
     /// Asks home for its clock readings, and keeps `request` pending until the reply arrives.
@@ -69,7 +77,7 @@ impl Preparation {
         home: &HomeLink,
     ) -> Result<(), StepError> {
         let query_id = estimate.start_query(Clocks::now().map_err(io::Error::from)?);
-        self.pending = Some((request, estimate));
+        self.pending_request = Some((request, estimate));
         home.send(ToHome::AskClocks(query_id));
         Ok(())
     }
@@ -82,7 +90,7 @@ impl Preparation {
         home_clocks: Clocks,
         home: &mut HomeLink,
     ) -> Option<(HandoffRequest, Result<Family, StepError>)> {
-        let (request, mut estimate) = self.pending.take()?;
+        let (request, mut estimate) = self.pending_request.take()?;
         let step = HandoffRequest::Prepare(request.epoch);
         let result = match Clocks::now().map(|now| estimate.on_reply(query_id, home_clocks, now)) {
             Ok(true) => Err(self.query_clocks(request, estimate, home).err()?),
@@ -98,16 +106,22 @@ impl Preparation {
         clocks: OffsetEstimate,
         home: &mut HomeLink,
     ) -> Result<Family, StepError> {
-        let PrepareRequest { reserved_region, transfer, pages_from, lease, epoch: _ } = *request;
-        let Identity { settings, offer, key } = &*self.identity;
-        let offsets = clocks.time_namespace_offsets().ok_or(StepError::NoClocks)?;
+        let PrepareRequest { reserved_region, transfer, sender_key: pages_from, lease, epoch: _ } = *request;
+        let WardenContext { settings, offer, key } = &*self.context;
+        let offsets = clocks.time_namespace_offsets().ok_or(StepError::NoHomeClocks)?;
         // Create the namespaces first. That requires a single-threaded process, and the pages thread would be a second
         // thread.
-        self.cgroups = FamilyCgroups::for_family(settings.node_id, settings.family_memory, offer.needs.nice);
-        let init = FamilyInit::start(offsets, &self.cgroups, settings.family_memory)?;
+        self.cgroups =
+            FamilyCgroups::for_family(settings.node_id, settings.family_memory_limit, offer.needs.nice);
+        let init = FamilyInit::start(offsets, &self.cgroups, settings.family_memory_limit)?;
         let progress = Arc::default();
-        let (bulk, mut mapping_requests) =
-            Bulk::start(Arc::clone(key), settings.ip, settings.ports.clone(), lease, Arc::clone(&progress))?;
+        let (bulk, mut mapping_requests) = PagesThreadHandle::start(
+            Arc::clone(key),
+            settings.ip,
+            settings.udp_ports.clone(),
+            lease,
+            Arc::clone(&progress),
+        )?;
         let events = self.events.clone();
         tokio::task::spawn_local(async move {
             while let Some(mapping_request) = mapping_requests.recv().await {
@@ -118,17 +132,18 @@ impl Preparation {
         bulk.allow_peer(pages_from.unwrap_or(offer.home_key));
         bulk.allow_peer(offer.home_key);
         home.start_monitor(lease, self.events.clone());
-        let mut guest = Guest::new(reserved_region, Rc::clone(&self.waiter), self.terms, key.hash());
-        guest.limit_memory(settings.family_memory.min(cgroups::memory_left_bytes().unwrap_or(u64::MAX)));
+        let mut guest = Guest::new(reserved_region, Rc::clone(&self.waiter), self.permissions, key.hash());
+        guest
+            .limit_memory(settings.family_memory_limit.min(cgroups::memory_left_bytes().unwrap_or(u64::MAX)));
         Ok(Family {
             events: self.events.clone(),
             init,
-            bulk,
-            progress,
-            clocks,
+            transfer_thread: bulk,
+            transfer_progress: progress,
+            clock_offset: clocks,
             reserved_region,
             home_vdso: self.home_vdso.clone(),
-            guest,
+            supervisor: guest,
             stubs: HashMap::new(),
             waiter: Rc::clone(&self.waiter),
             is_from_home: pages_from.is_none(),

@@ -13,20 +13,22 @@ use crate::bulk::{PendingReply, TransferError, await_reply};
 
 impl Family {
     /// Waits in the background for a memory transfer, and raises the event that `to_event` makes of its result. Until
-    /// then it raises [`Event::Progress`] for each interval in which the transfer has advanced.
+    /// then it raises [`Event::TransferProgress`] for each interval in which the transfer has advanced.
     pub(super) fn watch_transfer<T: 'static>(
         &self,
         reply: PendingReply<T>,
         to_event: impl FnOnce(Result<T, TransferError>) -> Event + 'static,
     ) {
-        let (progress, events) = (Arc::clone(&self.progress), self.events.clone());
+        let (progress, events) = (Arc::clone(&self.transfer_progress), self.events.clone());
         tokio::task::spawn_local(async move {
             let mut transfer = pin!(await_reply(reply));
             loop {
-                let before = progress.get();
+                let before = progress.round_and_bytes();
                 match timeout(PROGRESS_REPORT_INTERVAL, &mut transfer).await {
                     Ok(result) => return drop(events.send(to_event(result))),
-                    Err(_) if progress.get() != before => drop(events.send(Event::Progress)),
+                    Err(_) if progress.round_and_bytes() != before => {
+                        drop(events.send(Event::TransferProgress))
+                    }
                     Err(_) => {}
                 }
             }

@@ -19,7 +19,7 @@ pub(super) struct ReportedCounts {
 impl ReportedCounts {
     /// Reports refused calls, rate-limited. Returns the time until the next report if one is pending.
     pub(super) fn send_refused_calls(&mut self, guest: &Guest, home: &HomeLink) -> Option<Duration> {
-        let total = guest.refused().values().sum();
+        let total = guest.refused_calls().values().sum();
         if total == self.refused_calls {
             return None;
         }
@@ -45,7 +45,7 @@ impl ReportedCounts {
 
 /// Returns the name and count of each system call that has been refused.
 pub(super) fn refused_calls(guest: &Guest) -> Vec<(String, u64)> {
-    guest.refused().iter().map(|(name, count)| ((*name).to_owned(), *count)).collect()
+    guest.refused_calls().iter().map(|(name, count)| ((*name).to_owned(), *count)).collect()
 }
 
 /// Minimum interval between reports of refused calls.

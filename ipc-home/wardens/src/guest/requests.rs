@@ -7,7 +7,7 @@ use machine::priority;
 use migration::travel::digest::Transfer;
 use migration::travel::image::FamilyImage;
 
-use super::arrival::{Arrival, combined_digest};
+use super::arrival::{ArrivingImage, combined_digest};
 use super::clocks::OffsetEstimate;
 use super::departure::PendingStep;
 use super::error::StepError;
@@ -24,9 +24,9 @@ use crate::messages::{ToGuest, ToHome};
 impl GuestWarden {
     pub(super) fn on_control_message(&mut self, message: ToGuest) {
         tracing::debug!(step = message.name(), "received a control message from the home warden");
-        failpoints::hit("guest", message.name());
-        if let Some(request) = message.request() {
-            return self.decide(GuestEvent::Requested(request), Some(message));
+        failpoints::trigger_if_set("guest", message.name());
+        if let Some(request) = message.handoff_request() {
+            return self.feed_handoff(GuestEvent::Requested(request), Some(message));
         }
         match message {
             ToGuest::Hello { version, terms, vdso } => {
@@ -34,13 +34,13 @@ impl GuestWarden {
                 self.preparation.on_hello(terms, vdso);
             }
             ToGuest::DirectChannel(channel, command) => {
-                if let Some(guest) = self.stage.guest() {
-                    guest.channels().command(channel, command);
+                if let Some(guest) = self.stage.supervisor() {
+                    guest.channels().on_command(channel, command);
                 }
             }
             ToGuest::Release(numbers) => {
                 if let Ok(family) = self.stage.active_family() {
-                    family.release_shared(numbers, &self.home);
+                    family.release_shared_objects(numbers, &self.home);
                 }
             }
             ToGuest::ReadShared { memory, from } => {
@@ -55,7 +55,7 @@ impl GuestWarden {
                 self.finish_step(request, result.map(|()| None));
             }
             ToGuest::NewProgram { image, transfer, digest } => {
-                self.await_memory(Arrival::Program { image, transfer, digest }, transfer);
+                self.await_memory(ArrivingImage::Program { image, transfer, digest }, transfer);
             }
             ToGuest::KillBody { pid, transfer } => self.arrivals.kill_body(&mut self.stage, pid, transfer),
             // Home may send this even though it receives nothing from here, so only its acknowledgements prove that the
@@ -68,8 +68,8 @@ impl GuestWarden {
 
     /// Feeds an event to the handoff state machine and performs the resulting actions. `message` is the request from
     /// home that caused the event, if any.
-    pub(super) fn decide(&mut self, event: GuestEvent, mut message: Option<ToGuest>) {
-        for action in self.decisions.step(event) {
+    pub(super) fn feed_handoff(&mut self, event: GuestEvent, mut message: Option<ToGuest>) {
+        for action in self.state_machine.step(event) {
             match action {
                 GuestAction::Execute(request) => {
                     if let Some(message) = message.take()
@@ -79,13 +79,15 @@ impl GuestWarden {
                     }
                 }
                 GuestAction::Reply(reply) => self.send_reply(reply),
-                GuestAction::Ping => self.home.ping(self.stage.family().map(|family| &family.bulk)),
+                GuestAction::PingHome => {
+                    self.home.ping(self.stage.family().map(|family| &family.transfer_thread))
+                }
                 GuestAction::Pause => {
                     tracing::warn!("the home node is unreachable; pausing the family until it responds");
                 }
                 GuestAction::Unpause => {
                     tracing::info!("the home node is reachable again; resuming the family");
-                    if let Some(guest) = self.stage.guest() {
+                    if let Some(guest) = self.stage.supervisor() {
                         guest.thaw();
                     }
                 }
@@ -97,37 +99,38 @@ impl GuestWarden {
     fn start_step(&mut self, message: ToGuest) -> Result<(), StepError> {
         match message {
             ToGuest::Prepare { epoch, reserved_region, transfer, pages_from, lease } => {
-                let request = PrepareRequest { epoch, reserved_region, transfer, pages_from, lease };
+                let request =
+                    PrepareRequest { epoch, reserved_region, transfer, sender_key: pages_from, lease };
                 self.preparation.query_clocks(request, OffsetEstimate::default(), &self.home)?;
             }
             ToGuest::Accept { epoch, digest, family: mut image, restrictions, transfer } => {
                 for (process, restrictions) in image.processes.iter_mut().zip(restrictions) {
                     process.restrictions = restrictions;
                 }
-                self.await_memory(Arrival::Family { image, epoch, digest }, transfer);
+                self.await_memory(ArrivingImage::Family { image, epoch, digest }, transfer);
             }
             ToGuest::Start { .. } => {
                 priority::reset();
-                if let Some(guest) = self.stage.guest() {
-                    guest.start();
+                if let Some(guest) = self.stage.supervisor() {
+                    guest.resume_all();
                 }
             }
             ToGuest::Copy { epoch, pages, key, transfer, rounds } => {
                 let family = self.stage.active_family()?;
-                family.is_leaving_for_home = key == self.identity.offer.home_key;
+                family.is_leaving_for_home = key == self.context.offer.home_key;
                 family.start_precopy(epoch, (pages, key), transfer, rounds);
             }
             ToGuest::Stop { epoch, to_home } => {
                 priority::raise();
-                self.departure.set_pending_step(PendingStep::Stop { epoch, to_home });
+                self.departure.set_pending_step(PendingStep::Freeze { epoch, to_home });
             }
             ToGuest::Take { epoch, transfer } => {
-                self.departure.set_pending_step(PendingStep::Take { epoch, transfer })
+                self.departure.set_pending_step(PendingStep::Capture { epoch, transfer })
             }
             ToGuest::Resume { .. } => {
                 priority::reset();
                 if let Some(step) = self.departure.pending_step() {
-                    let thread_states = self.stage.guest().map(|guest| guest.thread_states());
+                    let thread_states = self.stage.supervisor().map(|guest| guest.thread_states());
                     tracing::warn!(
                         ?step,
                         ?thread_states,
@@ -143,20 +146,20 @@ impl GuestWarden {
     }
 
     /// Raises [`Event::MemoryReceived`] once all memory of a transfer has arrived.
-    fn await_memory(&mut self, arrival: Arrival, transfer: u64) {
+    fn await_memory(&mut self, arrival: ArrivingImage, transfer: u64) {
         let Some(family) = self.stage.family() else { return };
-        let received = family.bulk.wait_complete(transfer);
+        let received = family.transfer_thread.wait_complete(transfer);
         family.watch_transfer(received, |memory| Event::MemoryReceived(arrival, memory));
     }
 
     /// Builds the bodies of a family or of a new program, unless their digest differs from the source's.
     pub(super) async fn on_memory_received(
         &mut self,
-        arrival: Arrival,
+        arrival: ArrivingImage,
         memory: Result<Transfer, TransferError>,
     ) {
         match arrival {
-            Arrival::Family { image, epoch, digest: expected } => {
+            ArrivingImage::Family { image, epoch, digest: expected } => {
                 let result = match combined_digest(memory, &image) {
                     Ok(digest) if digest == expected => self.activate_family(&image).await.map(|()| digest),
                     // The state machine rejects a digest that does not match.
@@ -164,7 +167,7 @@ impl GuestWarden {
                 };
                 self.finish_step(HandoffRequest::Accept(epoch, expected), result.map(Some));
             }
-            Arrival::Program { image, transfer, digest: expected } => {
+            ArrivingImage::Program { image, transfer, digest: expected } => {
                 let result = combined_digest(memory, &image).and_then(|digest| match digest == expected {
                     true => self.stage.active_family()?.start_program(&image),
                     false => Err(TransferError::DigestMismatch.into()),
@@ -181,7 +184,7 @@ impl GuestWarden {
     async fn activate_family(&mut self, image: &FamilyImage) -> Result<(), StepError> {
         self.stage.complete_bodies(image)?;
         self.call_streams.open_fetch_stream().await?;
-        self.apply_effects();
+        self.perform_body_io();
         Ok(())
     }
 
@@ -189,13 +192,13 @@ impl GuestWarden {
     /// memory if the step produced one.
     pub(super) fn finish_step(&mut self, request: HandoffRequest, result: Result<Option<Digest>, StepError>) {
         match result {
-            Ok(digest) => self.decide(GuestEvent::Completed(request, digest), None),
+            Ok(digest) => self.feed_handoff(GuestEvent::RequestCompleted(request, digest), None),
             Err(error) => {
                 tracing::error!(?request, reason = %describe(&error), "a migration step failed");
-                if self.decisions.handoff().in_progress() == Some(request) {
+                if self.state_machine.handoff().in_progress() == Some(request) {
                     self.step_error = Some(error);
                 }
-                self.decide(GuestEvent::Failed(request), None);
+                self.feed_handoff(GuestEvent::RequestFailed(request), None);
             }
         }
     }
@@ -204,7 +207,7 @@ impl GuestWarden {
         let message = match reply {
             HandoffReply::Prepared(epoch) => {
                 let Some(family) = self.stage.family() else { return };
-                let pages = reachable_address(&self.home.connection, family.bulk.addr());
+                let pages = reachable_address(&self.home.connection, family.transfer_thread.addr());
                 ToHome::Prepared { epoch, pages }
             }
             HandoffReply::Copied(epoch) => {
@@ -213,11 +216,16 @@ impl GuestWarden {
             }
             HandoffReply::Stopped(epoch) => {
                 let family = self.stage.active_family().ok();
-                let clocks = family.and_then(|family| family.clocks.family_clocks(Clocks::now().ok()?));
+                let clocks =
+                    family.and_then(|family| family.clock_offset.to_family_clocks(Clocks::now().ok()?));
                 ToHome::Stopped { epoch, clocks }
             }
             HandoffReply::Taken(..) => {
-                return self.departure.taken_frames.iter().for_each(|frame| self.home.send(frame.clone()));
+                return self
+                    .departure
+                    .capture_reply_frames
+                    .iter()
+                    .for_each(|frame| self.home.send(frame.clone()));
             }
             HandoffReply::Accepted(epoch, digest) => ToHome::Accepted { epoch, digest },
             HandoffReply::Running(epoch) => ToHome::Runs { epoch },

@@ -16,8 +16,8 @@ use crate::messages::{SharedChunk, ToHome};
 
 impl Family {
     /// Frees those of the given shared memory objects that no process has mapped, and reports them to home.
-    pub(super) fn release_shared(&self, mut numbers: Vec<u64>, home: &HomeLink) {
-        let Some(mapped) = self.guest.mapped_memory() else { return };
+    pub(super) fn release_shared_objects(&self, mut numbers: Vec<u64>, home: &HomeLink) {
+        let Some(mapped) = self.supervisor.mapped_shared_objects() else { return };
         numbers.retain(|number| !mapped.contains(number) && self.init.shared().release(*number));
         home.send(ToHome::Released(numbers));
     }
@@ -46,14 +46,14 @@ impl Family {
 
     /// Frees shared memory objects that were unmapped after their transfer from home began, and that therefore stayed
     /// at home. Home would not take this copy back, and a process that maps the object again must not see it.
-    pub(super) fn free_unmapped_copies(&self, image: &FamilyImage) -> Result<(), StepError> {
+    pub(super) fn free_stale_shared_copies(&self, image: &FamilyImage) -> Result<(), StepError> {
         let vmas = || image.processes.iter().flat_map(|process| &process.layout.vmas);
         let is_mapped = |number| {
             vmas().any(|vma| matches!(vma.backing, Backing::Shared { memory, .. } if memory == number))
         };
         let store = self.init.shared();
         let mut unmapped =
-            store.numbers().into_iter().filter(|number| self.is_from_home && !is_mapped(*number));
+            store.object_ids().into_iter().filter(|number| self.is_from_home && !is_mapped(*number));
         unmapped.all(|number| store.release(number)).then_some(()).ok_or(StepError::FreeSharedMemory)
     }
 
@@ -62,11 +62,11 @@ impl Family {
         let Some(range) = store.range_of(memory) else { return Ok(None) };
         let written = shared::next_data_offset(store.file(), range.start.saturating_add(from))?;
         let start = written.unwrap_or(range.end).min(range.end);
-        let mut content = vec![0; usize::try_from(range.end - start).unwrap_or(0).min(CHUNK_BYTES)];
+        let mut content = vec![0; usize::try_from(range.end - start).unwrap_or(0).min(SHARED_CHUNK_BYTES)];
         shared::read(store.file(), start, &mut content)?;
         Ok(Some(SharedChunk { start: start - range.start, content }))
     }
 }
 
 /// Maximum size of one chunk of shared memory that is sent home: half the message size limit.
-const CHUNK_BYTES: usize = 512 << 10;
+const SHARED_CHUNK_BYTES: usize = 512 << 10;

@@ -15,8 +15,8 @@ use transport::frame::{Reader, Writer};
 use transport::identity::WardenKey;
 
 use super::{
-    Arrivals, CallStreams, Departure, Event, FamilyStage, GuestError, GuestWarden, HomeLink, Identity,
-    PartnerLinks, Preparation, ReportedCounts,
+    Arrivals, CallStreams, Departure, Event, FamilyStage, GuestError, GuestWarden, HomeLink, PeerGuestLinks,
+    Preparation, ReportedCounts, WardenContext,
 };
 use crate::control::{GuestWardenEndpoint, Offer};
 use crate::control_socket::listen;
@@ -32,41 +32,45 @@ pub(crate) async fn run(settings: &Settings) -> Result<(), GuestError> {
     let offer = read_offer().await?;
     let key = Arc::new(WardenKey::generate()?);
     // Home's lease applies, regardless of the lease that this node uses for its own families.
-    let (ports, options) = (settings.ports.clone(), call_connection_options(LEASE_MAX));
+    let (ports, options) = (settings.udp_ports.clone(), call_connection_options(LEASE_MAX));
     let endpoint = Rc::new(WardenEndpoint::bind(&key, settings.ip, ports, options)?);
-    endpoint.allow(offer.home_key);
+    endpoint.allow_peer(offer.home_key);
     let (events, inbox) = mpsc::unbounded_channel();
     let agent_events = events.clone();
-    listen(&settings.control, move |request| drop(agent_events.send(Event::AgentRequest(request))), |_| {})
-        .map_err(|source| GuestError::Listen { path: settings.control.clone(), source })?;
+    listen(
+        &settings.control_socket,
+        move |request| drop(agent_events.send(Event::AgentRequest(request))),
+        |_| {},
+    )
+    .map_err(|source| GuestError::Listen { path: settings.control_socket.clone(), source })?;
     accept_offer(GuestWardenEndpoint { addr: endpoint.local_addr(), key: key.hash() }).await?;
     let home =
         timeout(CONNECT_TIMEOUT, HomeLink::establish(Rc::clone(&endpoint), offer.home_key, events.clone()));
     let home = home.await.ok().flatten().ok_or(GuestError::ConnectTimeout)?;
-    let identity = Rc::new(Identity { settings: settings.clone(), offer, key });
+    let identity = Rc::new(WardenContext { settings: settings.clone(), offer, key });
     let mut warden = GuestWarden {
         call_streams: CallStreams::new(&home, events.clone()),
         stage: FamilyStage::Empty,
         preparation: Preparation::new(Rc::clone(&identity), Rc::clone(&waiter), events.clone()),
-        partner_links: PartnerLinks::new(Rc::clone(&identity), events.clone()),
+        peer_guest_links: PeerGuestLinks::new(Rc::clone(&identity), events.clone()),
         departure: Departure::default(),
         arrivals: Arrivals::default(),
-        reports: ReportedCounts::default(),
-        decisions: decide::Guest::default(),
+        reported_counts: ReportedCounts::default(),
+        state_machine: decide::GuestMachine::default(),
         step_error: None,
         exit_reason: None,
-        identity,
+        context: identity,
         waiter,
         home,
     };
 
     let result = warden.serve(events, inbox).await;
-    warden.identity.publish_cpu_time(warden.stage.guest());
+    warden.context.publish_cpu_time(warden.stage.supervisor());
     if matches!(result, Err(GuestError::LeaseExpired)) {
         // Home is unreachable from here, but this node's agent may still reach home's agent.
-        warden.identity.publish_lease_expiry();
+        warden.context.publish_lease_expiry();
     } else {
-        let _ = std::fs::remove_file(&settings.control);
+        let _ = std::fs::remove_file(&settings.control_socket);
     }
     // Kill the bodies first, then close the connection so that home learns of it immediately.
     drop(warden);

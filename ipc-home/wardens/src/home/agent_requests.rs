@@ -46,7 +46,7 @@ impl HomeWarden {
                 if self.current_move.is_none() {
                     return self.agents.queued_requests.push_back(agent_request);
                 }
-                self.failure_reply(MoveError::Busy)
+                self.failure_reply(MoveError::MoveInProgress)
             }
             request => self.apply_agent_update(request),
         };
@@ -60,7 +60,7 @@ impl HomeWarden {
             ToWarden::PeerGone { key } => self.guests.on_guest_killed(*key),
             ToWarden::NodeGone { node } => self.guests.on_node_restarted(node),
             ToWarden::NodeAt { node, ip } => self.guests.on_node_address(node, *ip),
-            ToWarden::Split(may_split) => self.family.may_split = *may_split,
+            ToWarden::Split(may_split) => self.family.splits_new_processes = *may_split,
             ToWarden::Status
             | ToWarden::Partners
             | ToWarden::Prepare
@@ -74,16 +74,16 @@ impl HomeWarden {
     /// Serves the oldest of the agents' queued requests, and sends the reply.
     pub(super) async fn serve_next_request(&mut self) {
         let Some(AgentRequest { request, replies }) = self.agents.queued_requests.pop_front() else { return };
-        let (is_home, epoch) = (!self.ownership.is_away(), self.ownership.placement().epoch());
+        let (is_home, epoch) = (!self.handoff_state.is_away(), self.handoff_state.placement().epoch());
         let reply = match request {
             // The family came home by itself while the request was in flight.
-            ToWarden::Recall if is_home && self.auto_recall.was_return_automatic(&self.identity, epoch) => {
+            ToWarden::Recall if is_home && self.auto_recall.was_return_automatic(&self.context, epoch) => {
                 let nothing_sent = TransferStats::default();
                 FromWarden::Moved(self.move_report(None, Instant::now(), Duration::ZERO, nothing_sent))
             }
             ToWarden::Recall if is_home => self.failure_reply(MoveError::AlreadyHome),
             ToWarden::Recall if self.family.deputy.as_ref().is_some_and(Deputy::is_confined) => {
-                FromWarden::Refused(vec![describe(MoveError::Confined).into()])
+                FromWarden::Refused(vec![describe(MoveError::ConfinedCannotReturn).into()])
             }
             ToWarden::Prepare | ToWarden::Recall if let Some(reason) = self.probe_current_guest().await => {
                 FromWarden::Refused(vec![reason.into()])
@@ -92,10 +92,10 @@ impl HomeWarden {
             ToWarden::Move { node, accept } => self.serve_move(Some((&node, accept)), &replies).await,
             ToWarden::Prepare => {
                 let _reporter = self.transfers.report_progress(&replies);
-                self.family.make_offer(self.ownership.placement().highest_issued().next()).await
+                self.family.make_offer(self.handoff_state.placement().issued_epoch_max().next()).await
             }
             ToWarden::Requirements { with_rseq } => {
-                FromWarden::Requirements(self.family.requirements(with_rseq))
+                FromWarden::Requirements(self.family.kernel_requirements(with_rseq))
             }
             update => self.apply_agent_update(&update),
         };

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use machine::config::CAME_HOME_FILE;
+use machine::config::CAME_HOME_EXTENSION;
 use machine::pid::LocalPid;
 use machine::procfs;
 use tokio::time::{Instant, sleep_until};
@@ -11,9 +11,9 @@ use transport::Epoch;
 
 use super::events::Event;
 use super::family::Family;
-use super::identity::Identity;
+use super::identity::WardenContext;
 use super::{HomeWarden, cooldown};
-use crate::control::{Homecoming, RecallCause};
+use crate::control::{CameHomeRecord, RecallCause};
 use crate::describe;
 use crate::files::write_atomically;
 
@@ -21,9 +21,9 @@ use crate::files::write_atomically;
 #[derive(Debug, Default)]
 pub(super) struct AutoRecall {
     /// Why the family must come home, if a recall is pending. A thread may be blocked until it has.
-    cause: Option<RecallCause>,
+    pending_cause: Option<RecallCause>,
     /// The epoch that began with the last automatic recall.
-    last_return_epoch: Option<Epoch>,
+    last_recall_epoch: Option<Epoch>,
     /// Whether an automatic recall is in progress.
     pub(super) is_in_progress: bool,
     /// After a failed recall, the time of the next attempt and the current backoff.
@@ -33,7 +33,7 @@ pub(super) struct AutoRecall {
 impl AutoRecall {
     /// Returns whether a recall is pending.
     pub(super) fn is_pending(&self) -> bool {
-        self.cause.is_some()
+        self.pending_cause.is_some()
     }
 
     /// Returns whether the last recall attempt failed.
@@ -42,8 +42,8 @@ impl AutoRecall {
     }
 
     /// Returns whether the migration home that began this epoch was automatic rather than requested by an agent.
-    pub(super) fn was_return_automatic(&self, identity: &Identity, epoch: Epoch) -> bool {
-        self.last_return_epoch == Some(epoch)
+    pub(super) fn was_return_automatic(&self, identity: &WardenContext, epoch: Epoch) -> bool {
+        self.last_recall_epoch == Some(epoch)
             || cooldown::describe_remaining(identity.wardens_dir(), identity.pid).is_some()
     }
 
@@ -60,8 +60,8 @@ impl AutoRecall {
     /// user.
     fn record_cause(&mut self, cause: RecallCause, now: Instant) {
         let is_due = self.retry_schedule.is_none_or(|(due, _)| due <= now);
-        if is_due && (self.cause.is_none() || matches!(cause, RecallCause::Need(_))) {
-            self.cause = Some(cause);
+        if is_due && (self.pending_cause.is_none() || matches!(cause, RecallCause::Need(_))) {
+            self.pending_cause = Some(cause);
         }
     }
 
@@ -76,12 +76,12 @@ impl AutoRecall {
 impl HomeWarden {
     /// Performs the pending recall, so that the blocked thread can make its call at home.
     pub(super) async fn perform_recall(&mut self) {
-        let Some(cause) = self.auto_recall.cause.take() else { return };
+        let Some(cause) = self.auto_recall.pending_cause.take() else { return };
         let (what, cooldown_pid) = match &cause {
-            RecallCause::Need(what) => (what.to_string(), self.identity.pid),
+            RecallCause::Need(what) => (what.to_string(), self.context.pid),
             RecallCause::Fork(parent) => (cause.to_string(), LocalPid::new(*parent)),
         };
-        if self.ownership.is_away() {
+        if self.handoff_state.is_away() {
             self.auto_recall.is_in_progress = true;
             let returned = self.migrate_family(None).await;
             self.auto_recall.is_in_progress = false;
@@ -96,12 +96,12 @@ impl HomeWarden {
                 return;
             }
         }
-        let last_return_epoch = Some(self.ownership.placement().epoch());
-        self.auto_recall = AutoRecall { last_return_epoch, ..AutoRecall::default() };
-        let command = procfs::command(self.identity.pid).unwrap_or_default();
-        let report = self.identity.settings.control.with_extension(CAME_HOME_FILE);
-        let written = write_atomically(&report, Homecoming { command, cause }.encode())
-            .and_then(|()| cooldown::start(self.identity.wardens_dir(), cooldown_pid, &what));
+        let last_return_epoch = Some(self.handoff_state.placement().epoch());
+        self.auto_recall = AutoRecall { last_recall_epoch: last_return_epoch, ..AutoRecall::default() };
+        let command = procfs::command(self.context.pid).unwrap_or_default();
+        let report = self.context.settings.control_socket.with_extension(CAME_HOME_EXTENSION);
+        let written = write_atomically(&report, CameHomeRecord { command, cause }.encode())
+            .and_then(|()| cooldown::start(self.context.wardens_dir(), cooldown_pid, &what));
         if let Err(error) = written {
             tracing::warn!(%error, "cannot record why the program came home");
         }
@@ -122,7 +122,7 @@ mod tests {
         for causes in [[need.clone(), RecallCause::Fork(7)], [RecallCause::Fork(7), need.clone()]] {
             let mut recall = AutoRecall::default();
             causes.into_iter().for_each(|cause| recall.record_cause(cause, now));
-            assert_eq!(recall.cause.as_ref(), Some(&need));
+            assert_eq!(recall.pending_cause.as_ref(), Some(&need));
         }
     }
 }

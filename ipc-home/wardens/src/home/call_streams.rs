@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use handoff::placement::Verdict;
+use handoff::placement::CallVerdict;
 use handoff::{Incarnation, Location};
 use ipc_home::protocol::{FromBody, ToBody};
 use machine::pid::LocalPid;
@@ -13,7 +13,7 @@ use transport::Epoch;
 
 use super::family::Family;
 use super::guests::{Guest, Guests};
-use super::ownership::Ownership;
+use super::ownership::HandoffState;
 use crate::messages::ToGuest;
 use crate::streams::{Frame, Outbox};
 
@@ -32,9 +32,9 @@ pub(super) struct StreamId {
 #[derive(Default)]
 pub(super) struct CallStreams {
     /// The most recently assigned stream number. The tasks that accept streams share it.
-    pub(super) last_sequence: Rc<Cell<u64>>,
+    pub(super) last_stream_number: Rc<Cell<u64>>,
     /// For each process that has called `execve`, the first stream number that can belong to its current program.
-    first_valid_sequence: HashMap<LocalPid, u64>,
+    first_valid_stream: HashMap<LocalPid, u64>,
     /// The latest job-control message for each thread whose stream is not open.
     deferred_to_body: HashMap<LocalPid, ToBody>,
     /// Deferred messages from body threads that have no shadow thread yet, or whose body home has not yet accepted as
@@ -50,7 +50,7 @@ pub(super) struct CallStreams {
 #[derive(Clone, Copy)]
 pub(super) struct CallConditions {
     /// Whether a fork first brings the family home, so that its processes can then migrate separately.
-    pub(super) splits_at_forks: bool,
+    pub(super) recalls_on_fork: bool,
     /// Whether an unknown body thread may still get a shadow thread, through a migration or a newly executed program.
     pub(super) expects_new_threads: bool,
 }
@@ -58,23 +58,23 @@ pub(super) struct CallConditions {
 impl CallStreams {
     /// Returns whether a stream belongs to a program that has since been replaced by `execve`.
     fn is_stale(&self, stream: StreamId) -> bool {
-        self.first_valid_sequence.get(&stream.tid).is_some_and(|first| stream.sequence < *first)
+        self.first_valid_stream.get(&stream.tid).is_some_and(|first| stream.sequence < *first)
     }
 
     /// Marks a process's existing streams as stale, because it has executed a new program.
     pub(super) fn mark_streams_stale(&mut self, pid: LocalPid) {
-        self.first_valid_sequence.insert(pid, self.last_sequence.get() + 1);
+        self.first_valid_stream.insert(pid, self.last_stream_number.get() + 1);
     }
 
     /// Clears all state once the family runs natively at home again.
     pub(super) fn clear(&mut self) {
         self.exited_pids.clear();
-        self.first_valid_sequence.clear();
+        self.first_valid_stream.clear();
         self.clear_deferred();
     }
 
     /// Returns whether messages on this stream are accepted.
-    fn accepts_stream(&self, stream: StreamId, ownership: &Ownership) -> bool {
+    fn accepts_stream(&self, stream: StreamId, ownership: &HandoffState) -> bool {
         if !ownership.is_active_guest(stream.guest) {
             tracing::warn!(?stream.guest, "ignoring a message from a dismissed guest warden");
             return false;
@@ -93,7 +93,7 @@ impl CallStreams {
         stream: StreamId,
         frame: Frame<FromBody>,
         conditions: CallConditions,
-        ownership: &mut Ownership,
+        ownership: &mut HandoffState,
         family: &mut Family,
     ) {
         if !self.accepts_stream(stream, ownership) {
@@ -101,18 +101,18 @@ impl CallStreams {
         }
         let StreamId { guest, tid, epoch, .. } = stream;
         match (ownership.check_call(guest, epoch), &mut family.deputy) {
-            (Verdict::Fence, _) => {
+            (CallVerdict::Fence, _) => {
                 tracing::warn!(?guest, %tid, %epoch, "rejected a system call from a stale body")
             }
-            (Verdict::Execute, Some(deputy)) if deputy.has_thread(tid) => {
+            (CallVerdict::Execute, Some(deputy)) if deputy.has_thread(tid) => {
                 // The frame counts towards the backlog until the deputy has finished with it.
                 let (message, tail, charge) = frame;
-                deputy.set_recall_at_forks(conditions.splits_at_forks);
+                deputy.set_recall_at_forks(conditions.recalls_on_fork);
                 deputy.on_body_message(tid, message, charge.attach_to(tail));
             }
             // Drop the final messages of a thread that has exited.
-            (Verdict::Execute, Some(_)) if !conditions.expects_new_threads => {}
-            (Verdict::Execute | Verdict::Defer, _) => self.deferred_from_body.push((stream, frame)),
+            (CallVerdict::Execute, Some(_)) if !conditions.expects_new_threads => {}
+            (CallVerdict::Execute | CallVerdict::Defer, _) => self.deferred_from_body.push((stream, frame)),
         }
     }
 
@@ -128,7 +128,7 @@ impl CallStreams {
         stream: StreamId,
         outbox: Outbox<ToBody>,
         guests: &mut Guests,
-        ownership: &Ownership,
+        ownership: &HandoffState,
         family: &mut Family,
     ) {
         if !self.accepts_stream(stream, ownership) {
@@ -136,7 +136,7 @@ impl CallStreams {
         }
         let Some(guest) = guests.get_mut(stream.guest) else { return };
         guest.call_streams.insert(stream.tid, outbox);
-        if ownership.placement().reply_target() == Some(Location::Guest(stream.guest)) {
+        if ownership.placement().call_reply_target() == Some(Location::Guest(stream.guest)) {
             self.resend_to_thread(guest, stream.tid, family);
         }
     }
@@ -183,20 +183,20 @@ impl CallStreams {
     pub(super) fn kill_exited_bodies(&mut self, running_at: Option<&Guest>) {
         if let Some(guest) = running_at {
             for pid in self.exited_pids.drain(..) {
-                guest.send(ToGuest::KillBody { pid: pid.at_home(), transfer: None });
+                guest.send(ToGuest::KillBody { pid: pid.to_home_pid_at_home(), transfer: None });
             }
         }
     }
 
     /// Closes a thread's stream and drops its deferred message.
     pub(super) fn close_stream(&mut self, tid: LocalPid, guests: &mut Guests) {
-        guests.close_stream(tid);
+        guests.close_call_stream(tid);
         self.deferred_to_body.remove(&tid);
     }
 
     pub(super) fn on_thread_exit(&mut self, tid: LocalPid, guests: &mut Guests) {
         self.close_stream(tid, guests);
-        self.first_valid_sequence.remove(&tid);
+        self.first_valid_stream.remove(&tid);
     }
 }
 
@@ -207,7 +207,7 @@ mod tests {
     #[test]
     fn streams_opened_before_exec_are_stale() {
         let mut streams = CallStreams::default();
-        let counter = Rc::clone(&streams.last_sequence);
+        let counter = Rc::clone(&streams.last_stream_number);
         let open = |tid| {
             counter.set(counter.get() + 1);
             StreamId { guest: Incarnation(1), tid, epoch: Epoch(1), sequence: counter.get() }

@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use handoff::decide::HomeEvent;
 use handoff::{Incarnation, Location};
-use ipc_home::guest::Terms;
+use ipc_home::guest::FamilyPermissions;
 use ipc_home::protocol::FromBody;
 use transport::KeyHash;
 use transport::channel::Channel;
-use transport::endpoint::{CODE_DONE, Connection, Peer as Caller, WardenEndpoint};
+use transport::endpoint::{CLOSE_NORMAL, Connection, Peer as Caller, WardenEndpoint};
 use transport::frame::{FrameReceiver, FrameSender};
 
 use super::HomeWarden;
@@ -37,20 +37,21 @@ impl HomeWarden {
         accept: GuestWardenEndpoint,
     ) -> Result<Location, MoveError> {
         let incarnation = self.guests.assign_incarnation(accept.key);
-        self.ownership.decide(HomeEvent::Joined(incarnation));
+        self.handoff_state.decide(HomeEvent::GuestJoined(incarnation));
 
         let is_gone = move |home: &mut HomeWarden| {
-            (!home.ownership.is_active_guest(incarnation) || home.ownership.placement().is_lost())
+            (!home.handoff_state.is_active_guest(incarnation) || home.handoff_state.placement().is_lost())
                 .then(|| Err(MoveError::GuestGone))
         };
         let connected =
             self.run_until(open_control_stream(Rc::clone(&self.guests.endpoint), accept), is_gone).await;
-        let connected = connected.inspect_err(|_| self.ownership.decide(HomeEvent::Gone(incarnation)))?;
-        let terms = Terms {
+        let connected =
+            connected.inspect_err(|_| self.handoff_state.decide(HomeEvent::GuestGone(incarnation)))?;
+        let terms = FamilyPermissions {
             allows_coming_home: self.family.may_come_home(),
             allows_process_vm: is_ptrace_unrestricted(),
         };
-        let last_sequence = Rc::clone(&self.calls.last_sequence);
+        let last_sequence = Rc::clone(&self.calls.last_stream_number);
         self.guests.add_connected(incarnation, (node, accept.key), connected, terms, last_sequence);
         Ok(Location::Guest(incarnation))
     }
@@ -63,11 +64,11 @@ impl Guests {
         incarnation: Incarnation,
         (node, key): (&str, KeyHash),
         (connection, sender, receiver): (Connection, FrameSender, FrameReceiver),
-        terms: Terms,
+        terms: FamilyPermissions,
         last_sequence: Rc<Cell<u64>>,
     ) {
         let (events, backlog) = (self.events.clone(), Backlog::for_connection(&connection));
-        let control = backlog.stream();
+        let control = backlog.add_stream();
         let mut assembly = Reassembler::default();
         spawn_reader(receiver, Arc::clone(&control), move |frame| {
             let message = match frame {
@@ -88,9 +89,15 @@ impl Guests {
                     Channel::Calls => {
                         let sequence = last_sequence.get() + 1;
                         last_sequence.set(sequence);
-                        serve_calls(incarnation, sequence, stream, stream_backlog.stream(), events.clone());
+                        serve_calls(
+                            incarnation,
+                            sequence,
+                            stream,
+                            stream_backlog.add_stream(),
+                            events.clone(),
+                        );
                     }
-                    Channel::Pages => serve_fetches(stream, stream_backlog.stream(), events.clone()),
+                    Channel::Pages => serve_page_fetches(stream, stream_backlog.add_stream(), events.clone()),
                     Channel::Agent | Channel::Control | Channel::Cluster | Channel::Ports => {}
                 }
             }
@@ -100,14 +107,14 @@ impl Guests {
         let guest = Guest {
             incarnation,
             node: node.to_owned(),
-            key,
+            key_hash: key,
             progress_reports: 0,
             clocks_at_freeze: None,
             link: LinkMonitor::watch(Rc::clone(&self.endpoint), connection.clone(), self.lease, on_contact),
             connection,
-            control: Outbox::new(sender, control),
+            control_outbox: Outbox::new(sender, control),
             backlog,
-            memory_address: None,
+            transfer_address: None,
             call_streams: HashMap::new(),
         };
         let (version, vdso) = (env!("CARGO_PKG_VERSION").into(), migration::vdso::Image::local().clone());
@@ -121,14 +128,14 @@ async fn open_control_stream(
     endpoint: Rc<WardenEndpoint>,
     accept: GuestWardenEndpoint,
 ) -> Result<(Connection, FrameSender, FrameReceiver), MoveError> {
-    endpoint.allow(accept.key);
+    endpoint.allow_peer(accept.key);
     let first_connection = endpoint.connect(accept.addr, accept.key).await?;
     // Have the guest connect back, because QUIC lets only the client change its address. The guest follows
     // changes of home's address.
     let accepted = tokio::time::timeout(STEP_TIMEOUT, accept_reverse_connection(&endpoint, accept.key)).await;
-    endpoint.disallow(accept.key);
+    endpoint.disallow_peer(accept.key);
     let connection = accepted.ok().flatten().ok_or(MoveError::NoReverseConnection)?;
-    first_connection.close(CODE_DONE, "replaced by the guest's own connection");
+    first_connection.close(CLOSE_NORMAL, "replaced by the guest's own connection");
     let (sender, receiver) = connection.open(Channel::Control).await?;
     Ok((connection, sender, receiver))
 }
@@ -146,7 +153,7 @@ async fn accept_reverse_connection(endpoint: &WardenEndpoint, key: KeyHash) -> O
             return Some(connection);
         }
         // This connection belongs to an abandoned attempt.
-        connection.close(CODE_DONE, "this migration attempt was abandoned");
+        connection.close(CLOSE_NORMAL, "this migration attempt was abandoned");
     }
     None
 }
@@ -164,7 +171,7 @@ fn serve_calls(
     spawn_reader::<FromBody>(receiver, backlog, move |frame| match frame {
         Some((FromBody::Attach { tid, epoch, .. }, ..)) => {
             if let Some(outbox) = outbox.take() {
-                let id = *stream_id.insert(StreamId { guest, tid: tid.at_home(), epoch, sequence });
+                let id = *stream_id.insert(StreamId { guest, tid: tid.to_local_at_home(), epoch, sequence });
                 drop(events.send(Event::StreamOpened(id, outbox)));
             }
         }
@@ -175,7 +182,7 @@ fn serve_calls(
 }
 
 /// Turns a guest's requests for pages of mapped files into events.
-fn serve_fetches(
+fn serve_page_fetches(
     (sender, receiver): (FrameSender, FrameReceiver),
     backlog: Arc<StreamBacklog>,
     events: EventSender,

@@ -9,28 +9,28 @@ use migration::cpu::linker;
 use migration::leave::capture::{Injection, capture};
 use migration::leave::deputize::deputize;
 use migration::leave::freeze::FrozenProcess;
-use migration::leave::sharers::Sharers;
+use migration::leave::sharers::SharingGroup;
 use migration::process::call_site::RecoveryArea;
 use migration::process::reserved_region::ReservedRegion;
 use migration::travel::image::{FamilyImage, Layout, ProcessImage};
-use migration::travel::layout::{self, Side};
+use migration::travel::layout::{self, ProcessSite};
 use migration::travel::pages::DirtyCriterion;
 use migration::travel::tracking::SharedWriteHistory;
 use migration::travel::uffd_events::UffdEvents;
 use tokio::sync::oneshot;
 
-use super::claims::{self, Claims};
+use super::claims::{self, MigrationLocks};
 use super::error::MoveError;
 use super::family::{Family, thaw};
 use super::transfers::Transfers;
-use crate::bulk::{FinalPass, Source, TransferError};
+use crate::bulk::{FinalPassSummary, Source, TransferError};
 use crate::describe;
 
 /// The state of a migration whose source is home.
 #[derive(Default)]
 pub(super) struct Departure {
     processes: Vec<DepartingProcess>,
-    claims: Claims,
+    migration_locks: MigrationLocks,
     /// The restrictions that will apply to the program's calls at home, if it is confined.
     confinement: Option<ConfinementPolicy>,
 }
@@ -39,7 +39,7 @@ pub(super) struct Departure {
 struct DepartingProcess {
     pid: LocalPid,
     /// Space in the process for the code that homing injects, once it has been found.
-    area: Option<RecoveryArea>,
+    recovery_area: Option<RecoveryArea>,
     frozen: Option<FrozenProcess>,
     image: Option<ProcessImage>,
 }
@@ -47,37 +47,38 @@ struct DepartingProcess {
 impl Departure {
     /// Locks the processes against migration by another warden, and chooses the address range that homing reserves in
     /// every process of the family.
-    pub(super) fn claim_and_reserve(&mut self, family: &mut Family) -> Result<(), MoveError> {
-        family.sharers = Sharers::for_process(family.identity.pid)?;
-        self.claims = claims::claim_all(&family.sharers.pids)?;
+    pub(super) fn lock_and_reserve_region(&mut self, family: &mut Family) -> Result<(), MoveError> {
+        family.memory_sharers = SharingGroup::for_process(family.context.pid)?;
+        self.migration_locks = claims::lock_all(&family.memory_sharers.pids)?;
         let mut occupied = Layout::default();
-        for pid in &family.sharers.pids {
-            let layout = read_movable_layout(*pid, &Side::Home);
-            if layout.is_err() && family.identity.is_exiting_sharer(*pid) {
+        for pid in &family.memory_sharers.pids {
+            let layout = read_movable_layout(*pid, &ProcessSite::Home);
+            if layout.is_err() && family.context.is_exiting_sharer(*pid) {
                 continue;
             }
             let mut layout = layout?;
             occupied.vmas.append(&mut layout.vmas);
-            occupied.special.append(&mut layout.special);
+            occupied.special_vmas.append(&mut layout.special_vmas);
         }
-        family.reserved_region = Some(ReservedRegion::find(&occupied).ok_or(MoveError::NoFreeRange)?);
+        family.reserved_region =
+            Some(ReservedRegion::find(&occupied).ok_or(MoveError::NoSpaceForReservedRegion)?);
         Ok(())
     }
 
     /// Starts tracking the writes of the running processes, and returns them as sources for pre-copy.
-    pub(super) async fn start_tracking(&mut self, family: &Family) -> Result<Vec<Source>, MoveError> {
+    pub(super) async fn start_write_tracking(&mut self, family: &Family) -> Result<Vec<Source>, MoveError> {
         let mut sources = Vec::new();
-        for pid in family.sharers.pids.clone() {
+        for pid in family.memory_sharers.pids.clone() {
             // Yield, because this thread also serves the connections.
             tokio::task::yield_now().await;
             let tracked = family.track_writes(pid);
-            if tracked.is_err() && family.identity.is_exiting_sharer(pid) {
+            if tracked.is_err() && family.context.is_exiting_sharer(pid) {
                 continue;
             }
             let (tracker, area) = tracked?.map_or((None, None), |(reports, area)| (reports, Some(area)));
             let source = memory_source(pid, area.as_ref(), tracker);
             sources.push(Source { reader_uid: family.reader_uid(), ..source });
-            self.processes.push(DepartingProcess { pid, area, frozen: None, image: None });
+            self.processes.push(DepartingProcess { pid, recovery_area: area, frozen: None, image: None });
         }
         Ok(sources)
     }
@@ -92,26 +93,31 @@ impl Departure {
     fn freeze_all(&mut self, family: &mut Family) -> Result<(), MoveError> {
         let processes = &mut self.processes;
         loop {
-            for pid in &family.sharers.pids {
+            for pid in &family.memory_sharers.pids {
                 let index = processes.iter().position(|process| process.pid == *pid);
                 if index.is_some_and(|index| processes[index].frozen.is_some()) {
                     continue;
                 }
-                let area = index.and_then(|index| processes.remove(index).area);
+                let area = index.and_then(|index| processes.remove(index).recovery_area);
                 match family.freeze_process(*pid, area) {
                     Ok((frozen, area)) => {
                         let (frozen, area) = (Some(frozen), Some(area));
-                        processes.push(DepartingProcess { pid: *pid, frozen, area, image: None });
+                        processes.push(DepartingProcess {
+                            pid: *pid,
+                            frozen,
+                            recovery_area: area,
+                            image: None,
+                        });
                     }
-                    Err(_) if family.identity.is_exiting_sharer(*pid) => {}
-                    Err(error) => return Err(family.identity.attribute_error(*pid, error)),
+                    Err(_) if family.context.is_exiting_sharer(*pid) => {}
+                    Err(error) => return Err(family.context.name_process_in_error(*pid, error)),
                 }
             }
-            if !family.sharers.add_new_members()? {
+            if !family.memory_sharers.add_new_members()? {
                 // The family's first process must come first in the list.
-                processes.sort_by_key(|process| (process.pid != family.identity.pid, process.pid));
-                family.sharers.pids = processes.iter().map(|process| process.pid).collect();
-                return check_sharers(family);
+                processes.sort_by_key(|process| (process.pid != family.context.pid, process.pid));
+                family.memory_sharers.pids = processes.iter().map(|process| process.pid).collect();
+                return check_shared_memory_users(family);
             }
         }
     }
@@ -122,33 +128,33 @@ impl Departure {
         family: &mut Family,
         transfers: &mut Transfers,
         transfer: u64,
-    ) -> Result<oneshot::Receiver<Result<FinalPass, TransferError>>, MoveError> {
+    ) -> Result<oneshot::Receiver<Result<FinalPassSummary, TransferError>>, MoveError> {
         family.lease_mapped_files()?;
         let reserved = family.reserved_region.ok_or(MoveError::NoReservedRegion)?.range();
         let mut memory = Vec::new();
-        for DepartingProcess { pid, area, .. } in &self.processes {
-            let layout = read_movable_layout(*pid, &Side::HomeTracked)?;
+        for DepartingProcess { pid, recovery_area: area, .. } in &self.processes {
+            let layout = read_movable_layout(*pid, &ProcessSite::HomeTracked)?;
             if layout.vmas.iter().any(|vma| vma.start < reserved.end && reserved.start < vma.end) {
-                return Err(MoveError::ReservedRegionMapped);
+                return Err(MoveError::ReservedRegionOccupied);
             }
-            linker::enlarge_save_area(*pid)?;
-            family.shared_memory().open_mapped(*pid, &layout)?;
+            linker::enlarge_xsave_area(*pid)?;
+            family.shared_memory().open_mapped_objects(*pid, &layout)?;
             memory.push((memory_source(*pid, area.as_ref(), None), layout));
         }
-        family.protect_shared()?;
+        family.block_shm_opens()?;
         let layouts: Vec<Layout> = memory.iter().map(|(_, layout)| layout.clone()).collect();
 
         // The pages thread reads memory while this one reads registers.
-        let final_pass = transfers.ensure_thread()?.send_final(transfer, memory);
+        let final_pass = transfers.ensure_thread()?.send_final_round(transfer, memory);
         family.record_cpu_level()?;
         for (process, layout) in self.processes.iter_mut().zip(layouts) {
-            let stopped = process.frozen.as_mut().zip(process.area.as_ref());
+            let stopped = process.frozen.as_mut().zip(process.recovery_area.as_ref());
             let (frozen, area) = stopped.ok_or(MoveError::NotFrozen)?;
             let image = capture(frozen, layout, Injection::Recoverable(area), &family.waiter)?;
             family.check_cpu_level(&image)?;
             process.image = Some(image);
         }
-        self.confinement = family.identity.confinement()?;
+        self.confinement = family.context.confinement()?;
         Ok(final_pass)
     }
 
@@ -159,7 +165,7 @@ impl Departure {
 
     /// Resumes frozen processes and removes the injected code.
     pub(super) fn thaw(&mut self) {
-        for DepartingProcess { frozen, area, .. } in std::mem::take(&mut self.processes) {
+        for DepartingProcess { frozen, recovery_area: area, .. } in std::mem::take(&mut self.processes) {
             if let (Some(frozen), Some(area)) = (frozen, area) {
                 // The page stays a private copy until a later migration drops it.
                 let _ = area.erase();
@@ -172,7 +178,7 @@ impl Departure {
     /// bodies' calls. If that fails, they are killed.
     pub(super) fn become_deputies(&mut self, family: &mut Family) -> Result<(), MoveError> {
         let pids: Vec<LocalPid> = self.processes.iter().map(|process| process.pid).collect();
-        self.deputize(family).inspect_err(|reason| {
+        self.try_become_deputies(family).inspect_err(|reason| {
             let reason = describe(reason);
             tracing::error!(reason, "cannot turn the process at home into a deputy; terminating its family");
             for pid in pids {
@@ -182,11 +188,11 @@ impl Departure {
         })
     }
 
-    fn deputize(&mut self, family: &mut Family) -> Result<(), MoveError> {
+    fn try_become_deputies(&mut self, family: &mut Family) -> Result<(), MoveError> {
         let processes = std::mem::take(&mut self.processes);
         let reserved_region = family.reserved_region.ok_or(MoveError::NoReservedRegion)?;
         let mut deputy = family.new_deputy(reserved_region);
-        for DepartingProcess { frozen, image, area, .. } in processes {
+        for DepartingProcess { frozen, image, recovery_area: area, .. } in processes {
             let ((frozen, image), area) = frozen.zip(image).zip(area).ok_or(MoveError::NotCaptured)?;
             let shadows = deputize(frozen, &image, &area, reserved_region, &family.waiter)?;
             deputy.adopt_process(&image, shadows)?;
@@ -201,19 +207,20 @@ impl Departure {
 
 /// Checks that the family's shared memory and the processes that map it can leave home. The set of those processes is
 /// only final once all of them are frozen.
-fn check_sharers(family: &Family) -> Result<(), MoveError> {
-    if !family.sharers.shares_memory() {
+fn check_shared_memory_users(family: &Family) -> Result<(), MoveError> {
+    if !family.memory_sharers.shares_memory() {
         return Ok(());
     }
-    let mut reasons = family.sharers.obstacles();
-    for pid in &family.sharers.pids {
-        let differences = family.identity.mismatches_with_first(*pid)?;
-        reasons.extend(differences.iter().map(|reason| family.identity.attribute_obstacle(*pid, reason)));
+    let mut reasons = family.memory_sharers.obstacles();
+    for pid in &family.memory_sharers.pids {
+        let differences = family.context.obstacles_to_joining(*pid)?;
+        reasons
+            .extend(differences.iter().map(|reason| family.context.name_process_in_obstacle(*pid, reason)));
     }
     reasons.into_iter().next().map_or(Ok(()), |reason| Err(MoveError::Obstacle(reason)))
 }
 
-pub(super) fn read_movable_layout(pid: LocalPid, side: &Side) -> Result<Layout, MoveError> {
+pub(super) fn read_movable_layout(pid: LocalPid, side: &ProcessSite) -> Result<Layout, MoveError> {
     let (layout, obstacles) = layout::read(pid, side)?;
     obstacles.into_iter().next().map_or(Ok(layout), |obstacle| Err(MoveError::UnmovableMapping(obstacle)))
 }
@@ -225,10 +232,10 @@ pub(super) fn memory_source(
     reports: Option<UffdEvents>,
 ) -> Source {
     Source {
-        pid: pid.at_home(),
-        host_pid: pid,
-        side: Side::HomeTracked,
-        dirty_criterion: DirtyCriterion::Copied,
+        pid: pid.to_home_pid_at_home(),
+        local_pid: pid,
+        side: ProcessSite::HomeTracked,
+        dirty_criterion: DirtyCriterion::CopyOnWrite,
         uffd_events: reports.map(Arc::new),
         write_history: SharedWriteHistory::default(),
         excluded_pages: area.map_or_else(Vec::new, |area| area.pages().collect()),

@@ -19,7 +19,7 @@ use transport::identity::IdentityError;
 use transport::text::Text;
 use transport::wire::WireError;
 
-use super::claims::AlreadyClaimed;
+use super::claims::AlreadyMigrating;
 use super::loss::Loss;
 use super::replies::{COPY_TIMEOUT, STEP_TIMEOUT};
 use crate::bulk::TransferError;
@@ -32,11 +32,11 @@ pub(crate) enum HomeError {
     #[error("cannot listen on {}", .path.display())]
     Listen { path: PathBuf, source: io::Error },
     #[error(transparent)]
-    Lost(Loss),
+    FamilyLost(Loss),
     #[error("{0}; some processes did not exit in time")]
     ExitTimeout(Loss),
     #[error(transparent)]
-    Key(#[from] IdentityError),
+    GenerateKey(#[from] IdentityError),
     #[error(transparent)]
     Endpoint(#[from] EndpointError),
     #[error(transparent)]
@@ -49,15 +49,15 @@ pub(crate) enum HomeError {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum MoveError {
     #[error("busy: moving")]
-    Busy,
+    MoveInProgress,
     #[error("the family is already on that node")]
     AlreadyThere,
     #[error("the family is already at home")]
     AlreadyHome,
     #[error("the family has been lost with its guest")]
-    Lost,
+    FamilyLost,
     #[error("it is confined, and code returning from the guest would run unconfined on the home node")]
-    Confined,
+    ConfinedCannotReturn,
     #[error("a step of the migration has failed")]
     StepFailed,
 
@@ -78,9 +78,9 @@ pub(super) enum MoveError {
     #[error("it was started for {}, but is currently using CPU features beyond that level", .0.name())]
     CpuLevelExceeded(Level),
     #[error("no free address range for homing's reserved region")]
-    NoFreeRange,
+    NoSpaceForReservedRegion,
     #[error("the program has just mapped memory in homing's reserved address range; try again")]
-    ReservedRegionMapped,
+    ReservedRegionOccupied,
     #[error("the new program has a mapping in homing's reserved address range")]
     ProgramInReservedRegion,
     #[error("another process has just opened the program's shared memory; try again")]
@@ -88,7 +88,7 @@ pub(super) enum MoveError {
     #[error("{0}")]
     ProtectSharedMemory(ProtectError),
     #[error(transparent)]
-    Claimed(#[from] AlreadyClaimed),
+    AlreadyMigrating(#[from] AlreadyMigrating),
     #[error(transparent)]
     OpenForWriting(#[from] OpenForWriting),
 
@@ -103,7 +103,7 @@ pub(super) enum MoveError {
     #[error("the guest warden did not answer within {}s", .0.as_secs())]
     NoAnswer(Duration),
     #[error("the guest warden replied for a different memory transfer")]
-    WrongTransfer,
+    WrongTransferId,
     #[error("the guest warden did not send the family's image")]
     NoImage,
     #[error("the family is too large for {node} ({error})")]
@@ -121,7 +121,7 @@ pub(super) enum MoveError {
         "data in transit between it and a program at {0} could not be returned to the home node; try again \
          when both nodes respond"
     )]
-    FallbackTimeout(Text),
+    ChannelFallbackTimeout(Text),
     #[error("the guest and the home node disagree about which threads exist: {}", .0.join(", "))]
     ThreadMismatch(Vec<String>),
     #[error(transparent)]
@@ -137,15 +137,15 @@ pub(super) enum MoveError {
     #[error("some threads at home did not stop in time: {}", .0.join(", "))]
     ThreadsNotStopped(Vec<String>),
     #[error(transparent)]
-    SignalQueue(#[from] SignalQueueFull),
+    SignalQueueFull(#[from] SignalQueueFull),
     #[error(transparent)]
-    Registers(#[from] UnsupportedRegisters),
+    UnsupportedRegisters(#[from] UnsupportedRegisters),
     #[error(transparent)]
     Freeze(#[from] FreezeError),
     #[error(transparent)]
     Capture(#[from] CaptureError),
     #[error(transparent)]
-    Build(#[from] BuildError),
+    BuildBody(#[from] BuildError),
     #[error(transparent)]
     Trace(#[from] TraceError),
     #[error(transparent)]

@@ -2,7 +2,7 @@
 
 use std::pin::{Pin, pin};
 
-use ipc_home::deputy::IDLE_AFTER;
+use ipc_home::deputy::PARKED_TO_IDLE_DELAY;
 use machine::spin::AdaptiveSpin;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -19,14 +19,14 @@ pub(super) struct Inbox {
     pub(super) sender: EventSender,
     pub(super) receiver: mpsc::UnboundedReceiver<Event>,
     /// Timer for the next check for idle shadow threads.
-    idle_timer: Option<Pin<Box<Sleep>>>,
+    shadow_idle_timer: Option<Pin<Box<Sleep>>>,
     spinner: AdaptiveSpin,
 }
 
 impl Inbox {
     pub(super) fn new() -> Inbox {
         let (sender, receiver) = mpsc::unbounded_channel();
-        Inbox { sender, receiver, idle_timer: None, spinner: AdaptiveSpin::default() }
+        Inbox { sender, receiver, shadow_idle_timer: None, spinner: AdaptiveSpin::default() }
     }
 }
 
@@ -87,29 +87,29 @@ impl HomeWarden {
     async fn next_event(&mut self) -> Option<Event> {
         loop {
             if self.family.waiter.may_have_missed_events() {
-                return Some(Event::ChildStatus);
+                return Some(Event::WaitStatusReady);
             }
             // Reuse the timer instead of creating one per event, because a new earliest timer wakes the runtime. If the
             // thread that it was set for is busy again when it fires, the next timer is set then. A timer that is too
             // far away is replaced, so that a newly parked thread does not wait for it.
             let now = std::time::Instant::now();
-            let idle_timer = self.inbox.idle_timer.as_ref();
-            if idle_timer.is_none_or(|timer| timer.deadline().into_std() > now + IDLE_AFTER) {
+            let idle_timer = self.inbox.shadow_idle_timer.as_ref();
+            if idle_timer.is_none_or(|timer| timer.deadline().into_std() > now + PARKED_TO_IDLE_DELAY) {
                 let idle = self.family.deputy.as_mut().and_then(|deputy| deputy.run_timers(now));
-                self.inbox.idle_timer = idle.map(|due| Box::pin(sleep_until(due.into())));
+                self.inbox.shadow_idle_timer = idle.map(|due| Box::pin(sleep_until(due.into())));
                 // A thread that was interrupted to go idle may have completed its call.
-                self.apply_effects();
+                self.apply_deputy_effects();
                 if self.family.waiter.may_have_missed_events() {
                     continue;
                 }
             }
-            let Some(idle_timer) = &mut self.inbox.idle_timer else {
-                return self.inbox.spinner.next(&mut self.inbox.receiver).await;
+            let Some(idle_timer) = &mut self.inbox.shadow_idle_timer else {
+                return self.inbox.spinner.next_event(&mut self.inbox.receiver).await;
             };
             tokio::select! {
                 biased;
-                () = idle_timer => self.inbox.idle_timer = None,
-                event = self.inbox.spinner.next(&mut self.inbox.receiver) => return event,
+                () = idle_timer => self.inbox.shadow_idle_timer = None,
+                event = self.inbox.spinner.next_event(&mut self.inbox.receiver) => return event,
             }
         }
     }

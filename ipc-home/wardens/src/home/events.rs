@@ -5,7 +5,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use handoff::Incarnation;
 use handoff::decide::HomeEvent;
-use handoff::lease::Contact;
+use handoff::lease::LinkHealth;
 use ipc_home::deputy::{Deputy, Effect, files};
 use ipc_home::protocol::{FromBody, ToBody};
 use machine::pid::LocalPid;
@@ -25,7 +25,7 @@ use crate::streams::{Frame, Outbox};
 
 pub(super) enum Event {
     /// A traced thread has a wait status to collect.
-    ChildStatus,
+    WaitStatusReady,
     /// A body thread has opened its call stream.
     StreamOpened(StreamId, Outbox<ToBody>),
     FromBody(StreamId, Frame<FromBody>),
@@ -34,13 +34,13 @@ pub(super) enum Event {
     /// A control message from a guest warden, or `None` when its stream closes.
     Control(Incarnation, Option<(ToHome, BacklogCharge)>),
     /// The link state of a guest warden.
-    LinkState(Incarnation, Contact),
+    LinkState(Incarnation, LinkHealth),
     AgentRequest(AgentRequest),
     AgentConnection(AgentConnection),
     /// The memory transfer thread needs these mappings in a deputy before it can write the pages that migrate home.
     MappingRequest(MappingRequest),
     /// A process wants to write a mapped file that the warden holds a file lease on.
-    LeaseBreak,
+    FileLeaseBreak,
     /// A process is opening the family's named shared memory.
     SharedMemoryOpen,
     /// Time to retry a recall with this cause, after the last attempt failed.
@@ -52,22 +52,26 @@ impl HomeWarden {
     /// Handles one event without waiting.
     pub(super) fn handle(&mut self, event: Event) {
         match event {
-            Event::ChildStatus => self.family.reap(),
+            Event::WaitStatusReady => self.family.collect_wait_statuses(),
             Event::AgentConnection(change) => self.agents.on_connection(change),
-            Event::StreamOpened(stream, outbox) => {
-                self.calls.attach_stream(stream, outbox, &mut self.guests, &self.ownership, &mut self.family)
-            }
+            Event::StreamOpened(stream, outbox) => self.calls.attach_stream(
+                stream,
+                outbox,
+                &mut self.guests,
+                &self.handoff_state,
+                &mut self.family,
+            ),
             Event::FromBody(stream, frame) => {
                 self.calls.forwarded_bytes += frame.1.len() as u64;
                 self.on_call(stream, frame);
             }
             Event::FetchFilePages(FetchRequest { pid, pages }, replies, _charge) => {
                 let start = pages.start;
-                match files::read_mapped_pages(pid.at_home(), pages, self.family.leases()) {
+                match files::read_mapped_pages(pid.to_local_at_home(), pages, self.family.file_leases()) {
                     Ok(data) => replies.send(FetchReply { pid, start }, data.into()),
                     Err(error) => {
                         tracing::error!(?pid, start, %error, "cannot read a page of a mapped file");
-                        self.family.on_unreadable_page(pid.at_home(), &mut self.auto_recall);
+                        self.family.on_unreadable_page(pid.to_local_at_home(), &mut self.auto_recall);
                     }
                 }
             }
@@ -75,32 +79,40 @@ impl HomeWarden {
             Event::Control(guest, Some((message, _charge))) => self.on_guest_message(guest, message),
             Event::Control(incarnation, None) => {
                 self.offloads.on_guest_gone(incarnation, &self.guests);
-                self.ownership.decide(HomeEvent::Gone(incarnation));
+                self.handoff_state.decide(HomeEvent::GuestGone(incarnation));
             }
             Event::DirectChannel(event) => {
-                self.offloads.on_event(event, self.offload_target(), &self.guests, &self.programs)
+                self.offloads.on_event(event, self.guest_for_offloads(), &self.guests, &self.programs)
             }
             Event::LinkState(guest, contact) => {
                 let is_transferring = self.current_move.is_some() || self.programs.is_sending();
-                self.guests.on_contact(guest, contact, &self.transfers, &self.ownership, is_transferring);
+                self.guests.on_link_state(
+                    guest,
+                    contact,
+                    &self.transfers,
+                    &self.handoff_state,
+                    is_transferring,
+                );
             }
             Event::MappingRequest(request) => {
-                let is_coming_home = self.ownership.is_coming_home();
+                let is_coming_home = self.handoff_state.is_coming_home();
                 self.staging.set_up_mappings(request, is_coming_home, &mut self.family, &self.programs);
             }
-            Event::LeaseBreak => self.family.on_lease_break(self.stays_at_home(), &mut self.auto_recall),
-            Event::SharedMemoryOpen => {
-                self.family.on_shared_open(self.ownership.is_away(), &mut self.auto_recall)
+            Event::FileLeaseBreak => {
+                self.family.on_file_lease_break(self.is_settled_at_home(), &mut self.auto_recall)
             }
-            Event::RetryRecall(cause) if self.ownership.is_away() => {
+            Event::SharedMemoryOpen => {
+                self.family.on_shm_open(self.handoff_state.is_away(), &mut self.auto_recall)
+            }
+            Event::RetryRecall(cause) if self.handoff_state.is_away() => {
                 self.auto_recall.request(cause, &self.family)
             }
             // The family has already come home for another reason.
             Event::RetryRecall(_) => {}
             Event::AgentRequest(agent_request) => self.on_agent_request(agent_request),
         }
-        self.apply_effects();
-        self.limit_backlogs();
+        self.apply_deputy_effects();
+        self.rescale_backlog_limits();
     }
 
     /// Handles a control message from a guest warden. Requests are served at once, and replies are queued for the step
@@ -118,11 +130,11 @@ impl HomeWarden {
             ToHome::RequestChannel(descriptor) => {
                 let pid = LocalPid::new(descriptor.pid);
                 if self.family.deputy.as_ref().is_some_and(|deputy| deputy.is_alive(pid)) {
-                    self.offloads.on_request(descriptor, self.offload_target());
+                    self.offloads.on_request(descriptor, self.guest_for_offloads());
                 }
             }
             ToHome::DirectChannel(channel, report) => {
-                self.offloads.on_report(incarnation, channel, report, &self.guests)
+                self.offloads.on_guest_report(incarnation, channel, report, &self.guests)
             }
 
             ToHome::Progress => {
@@ -134,7 +146,7 @@ impl HomeWarden {
             // Ignore the error if the guest warden has been dismissed.
             ToHome::Ping => drop(self.guests.send(incarnation, ToGuest::Pong)),
             ToHome::AskClocks(query_id) => {
-                failpoints::hit("home", "ask clocks");
+                failpoints::trigger_if_set("home", "ask clocks");
                 match Clocks::now() {
                     // Ignore the error if the guest warden has been dismissed.
                     Ok(clocks) => {
@@ -146,19 +158,19 @@ impl HomeWarden {
             }
             reply => {
                 let is_awaited =
-                    self.ownership.is_active_guest(incarnation) && self.programs.may_await(&reply);
+                    self.handoff_state.is_active_guest(incarnation) && self.programs.may_expect_reply(&reply);
                 self.guests.replies.push(incarnation, reply, is_awaited);
             }
         }
     }
 
     /// Sends the replies and handles the events, such as `execve` or an exit, that the deputies have queued.
-    pub(super) fn apply_effects(&mut self) {
+    pub(super) fn apply_deputy_effects(&mut self) {
         while let Some(effect) = self.family.deputy.as_mut().and_then(Deputy::next_effect) {
             match effect {
                 Effect::Send { tid, message, tail } => {
                     self.calls.forwarded_bytes += tail.len() as u64;
-                    let target = self.guests.reply_target(&self.ownership);
+                    let target = self.guests.call_reply_target(&self.handoff_state);
                     for channel in self.offloads.poll_fallbacks(&self.guests) {
                         self.calls.send_to_thread(target, tid, ToBody::FallBack(channel), Bytes::new());
                     }
@@ -170,28 +182,30 @@ impl HomeWarden {
                     self.staging.remove_process(pid);
                     self.calls.mark_streams_stale(pid);
                     self.programs.add(pid, task);
-                    self.family.release_leases();
+                    self.family.release_file_leases();
                 }
-                Effect::Opened(tid, descriptor) => {
-                    let target = self.guests.reply_target(&self.ownership);
+                Effect::FileOpened(tid, descriptor) => {
+                    let target = self.guests.call_reply_target(&self.handoff_state);
                     for channel in self.offloads.fall_back_for_descriptor(descriptor, &self.guests) {
                         self.calls.send_to_thread(target, tid, ToBody::Reopened(channel), Bytes::new());
                     }
                 }
-                Effect::Mapped { pid } => {
-                    self.family.watch_shared_opens();
+                Effect::FileMapped { pid } => {
+                    self.family.watch_shm_opens();
                     if self.current_move.is_none() && self.family.shared_memory().needs_garbage_collection() {
-                        self.family.release_unreachable_shared(self.guests.current(&self.ownership));
+                        self.family.release_unopenable_shm(self.guests.holding_family(&self.handoff_state));
                     }
-                    self.family.lease_new_files(pid, self.stays_at_home(), &mut self.auto_recall);
+                    self.family.lease_new_files(pid, self.is_settled_at_home(), &mut self.auto_recall);
                 }
-                Effect::Fork { pid } => self.auto_recall.request(RecallCause::Fork(pid.get()), &self.family),
+                Effect::RecallForFork { pid } => {
+                    self.auto_recall.request(RecallCause::Fork(pid.get()), &self.family)
+                }
                 Effect::ThreadExited { tid } => self.calls.on_thread_exit(tid, &mut self.guests),
                 Effect::ProcessExited { pid } => {
                     self.staging.remove_process(pid);
-                    self.family.release_leases();
+                    self.family.release_file_leases();
                     self.calls.exited_pids.push(pid);
-                    self.calls.kill_exited_bodies(self.guests.running_family(&self.ownership));
+                    self.calls.kill_exited_bodies(self.guests.where_family_runs(&self.handoff_state));
                 }
             }
         }
@@ -200,40 +214,40 @@ impl HomeWarden {
     fn on_call(&mut self, stream: StreamId, frame: Frame<FromBody>) {
         let conditions = CallConditions {
             // After a failed recall a fork no longer waits for one, since it also works at the guest.
-            splits_at_forks: self.family.may_split && !self.auto_recall.has_failed(),
+            recalls_on_fork: self.family.splits_new_processes && !self.auto_recall.has_failed(),
             expects_new_threads: self.programs.is_sending() || self.current_move.is_some(),
         };
-        self.calls.on_call(stream, frame, conditions, &mut self.ownership, &mut self.family);
+        self.calls.on_call(stream, frame, conditions, &mut self.handoff_state, &mut self.family);
     }
 
     /// Handles the messages from body threads that were held back until home accepted their body as the valid one.
-    pub(super) fn replay_deferred(&mut self) {
+    pub(super) fn replay_deferred_calls(&mut self) {
         for (stream, frame) in std::mem::take(&mut self.calls.deferred_from_body) {
             self.on_call(stream, frame);
         }
-        self.family.reap();
-        self.apply_effects();
+        self.family.collect_wait_statuses();
+        self.apply_deputy_effects();
     }
 
     /// Scales the memory that each guest warden's queued messages may take to the family's thread count.
-    fn limit_backlogs(&self) {
+    fn rescale_backlog_limits(&self) {
         let threads = match (&self.family.deputy, &self.current_move) {
             (Some(deputy), _) => deputy.thread_count(),
             (None, Some(moving)) => moving.image.processes.iter().map(|process| process.threads.len()).sum(),
             (None, None) => return,
         };
-        self.guests.iter().for_each(|guest| guest.backlog.set_limit(threads));
+        self.guests.iter().for_each(|guest| guest.backlog.set_limit_for_threads(threads));
     }
 
     /// Returns whether the family is at home and no migration is in progress.
-    fn stays_at_home(&self) -> bool {
-        !self.ownership.is_away() && self.current_move.is_none()
+    fn is_settled_at_home(&self) -> bool {
+        !self.handoff_state.is_away() && self.current_move.is_none()
     }
 
     /// Returns the guest to which the family's pipes and sockets may be offloaded now. Confined families are excluded,
     /// because home must see all their calls.
-    fn offload_target(&self) -> Option<Incarnation> {
-        let is_settled = self.current_move.is_none() && !self.ownership.placement().is_lost();
+    fn guest_for_offloads(&self) -> Option<Incarnation> {
+        let is_settled = self.current_move.is_none() && !self.handoff_state.placement().is_lost();
         self.current_incarnation().filter(|_| is_settled && self.family.may_come_home())
     }
 }

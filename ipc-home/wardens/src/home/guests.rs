@@ -17,7 +17,7 @@ use transport::{Epoch, KeyHash};
 use super::error::MoveError;
 use super::event_loop::EventSender;
 use super::events::Event;
-use super::ownership::Ownership;
+use super::ownership::HandoffState;
 use super::refused::RefusedCalls;
 use super::replies::{ReplyQueue, STEP_TIMEOUT};
 use crate::backlog::Backlog;
@@ -33,18 +33,18 @@ pub(super) struct Guest {
     pub(super) incarnation: Incarnation,
     pub(super) node: String,
     /// Hash of the key that authenticates the guest warden.
-    pub(super) key: KeyHash,
+    pub(super) key_hash: KeyHash,
     pub(super) connection: Connection,
     /// Number of progress reports received from the guest warden.
     pub(super) progress_reports: u64,
     /// The family's clocks when it last stopped at this guest.
     pub(super) clocks_at_freeze: Option<Clocks>,
     pub(super) link: LinkMonitor,
-    pub(super) control: Outbox<ToGuest>,
+    pub(super) control_outbox: Outbox<ToGuest>,
     /// Accounts for the memory that home holds for this guest warden's messages.
     pub(super) backlog: Arc<Backlog>,
     /// Address at which the guest warden receives memory, once it is listening.
-    pub(super) memory_address: Option<SocketAddr>,
+    pub(super) transfer_address: Option<SocketAddr>,
     /// Call streams to the body threads, by thread ID.
     pub(super) call_streams: HashMap<LocalPid, Outbox<ToBody>>,
 }
@@ -52,7 +52,7 @@ pub(super) struct Guest {
 impl Guest {
     /// Sends a control message to this guest warden.
     pub(super) fn send(&self, message: ToGuest) {
-        self.control.send(message, Bytes::new());
+        self.control_outbox.send(message, Bytes::new());
     }
 
     /// Sends a message that may exceed a frame.
@@ -60,7 +60,7 @@ impl Guest {
     /// # Errors
     /// Fails if the message is too large.
     pub(super) fn send_large(&self, message: ToGuest) -> Result<(), MoveError> {
-        let frames = parts::split(message, ToGuest::Part)
+        let frames = parts::split_into_frames(message, ToGuest::Part)
             .map_err(|error| MoveError::TooLarge { node: self.node.clone(), error })?;
         frames.into_iter().for_each(|frame| self.send(frame));
         Ok(())
@@ -83,7 +83,7 @@ pub(super) struct Guests {
     /// The last guest warden whose death the agent reported.
     pub(super) reported_dead: Option<Incarnation>,
     /// The last guest warden that timed out.
-    pub(super) timed_out: Option<Incarnation>,
+    pub(super) last_timed_out: Option<Incarnation>,
     pub(super) replies: ReplyQueue,
     pub(super) refused_calls: RefusedCalls,
 }
@@ -99,7 +99,7 @@ impl Guests {
             connected: BTreeMap::new(),
             closing_connections: Vec::new(),
             reported_dead: None,
-            timed_out: None,
+            last_timed_out: None,
             replies: ReplyQueue::default(),
             refused_calls: RefusedCalls::default(),
         }
@@ -130,18 +130,18 @@ impl Guests {
     }
 
     /// Returns the guest warden that has the body, or `None` if the family is at home.
-    pub(super) fn current(&self, ownership: &Ownership) -> Option<&Guest> {
+    pub(super) fn holding_family(&self, ownership: &HandoffState) -> Option<&Guest> {
         self.at_location(Some(ownership.placement().body_location()))
     }
 
     /// Returns the guest warden at which the family runs, or `None` if it is frozen or at home.
-    pub(super) fn running_family(&self, ownership: &Ownership) -> Option<&Guest> {
+    pub(super) fn where_family_runs(&self, ownership: &HandoffState) -> Option<&Guest> {
         self.at_location(ownership.placement().runs_at())
     }
 
     /// Returns the guest warden that receives the replies to system calls.
-    pub(super) fn reply_target(&self, ownership: &Ownership) -> Option<&Guest> {
-        self.at_location(ownership.placement().reply_target())
+    pub(super) fn call_reply_target(&self, ownership: &HandoffState) -> Option<&Guest> {
+        self.at_location(ownership.placement().call_reply_target())
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Guest> {
@@ -158,7 +158,7 @@ impl Guests {
     }
 
     /// Closes the streams to a thread that has exited or called `execve`.
-    pub(super) fn close_stream(&mut self, tid: LocalPid) {
+    pub(super) fn close_call_stream(&mut self, tid: LocalPid) {
         self.connected.values_mut().for_each(|guest| drop(guest.call_streams.remove(&tid)));
     }
 

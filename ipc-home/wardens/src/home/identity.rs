@@ -16,18 +16,18 @@ use crate::files::write_atomically;
 use crate::settings::Settings;
 use crate::{confined, describe};
 
-pub(super) struct Identity {
+pub(super) struct WardenContext {
     /// PID of the family's first process.
     pub(super) pid: LocalPid,
-    pub(super) process: ProcessId,
+    pub(super) first_process: ProcessId,
     pub(super) settings: Settings,
     pub(super) key: Arc<WardenKey>,
 }
 
-impl Identity {
+impl WardenContext {
     /// Returns the directory with the files of this node's wardens.
     pub(super) fn wardens_dir(&self) -> &Path {
-        self.settings.control.parent().unwrap_or(Path::new("/"))
+        self.settings.control_socket.parent().unwrap_or(Path::new("/"))
     }
 
     /// Returns the restrictions that the program was started with, if it is confined.
@@ -36,10 +36,10 @@ impl Identity {
     }
 
     /// Returns the reasons why a process cannot be in the same family as the first process.
-    pub(super) fn mismatches_with_first(&self, pid: LocalPid) -> io::Result<Vec<String>> {
+    pub(super) fn obstacles_to_joining(&self, pid: LocalPid) -> io::Result<Vec<String>> {
         let mut reasons = Vec::new();
         if pid != self.pid {
-            if procfs::user_of(pid)? != procfs::user_of(self.pid)? {
+            if procfs::real_uid(pid)? != procfs::real_uid(self.pid)? {
                 reasons.push("it belongs to another user".to_owned());
             }
             if confined::policy_of(self.wardens_dir(), pid.get())? != self.confinement()? {
@@ -50,7 +50,7 @@ impl Identity {
     }
 
     /// Adds the name of the process that cannot migrate to an error, unless it is the family's first process.
-    pub(super) fn attribute_error(&self, pid: LocalPid, error: MoveError) -> MoveError {
+    pub(super) fn name_process_in_error(&self, pid: LocalPid, error: MoveError) -> MoveError {
         if pid == self.pid {
             return error;
         }
@@ -59,8 +59,8 @@ impl Identity {
     }
 
     /// Adds the name of a process to the reason why it cannot migrate, unless it is the family's first process.
-    pub(super) fn attribute_obstacle(&self, pid: LocalPid, reason: &str) -> String {
-        describe(self.attribute_error(pid, MoveError::Obstacle(reason.to_owned())))
+    pub(super) fn name_process_in_obstacle(&self, pid: LocalPid, reason: &str) -> String {
+        describe(self.name_process_in_error(pid, MoveError::Obstacle(reason.to_owned())))
     }
 
     /// Returns whether a process that shares memory with the family's first is exiting. The others then migrate without
@@ -70,8 +70,8 @@ impl Identity {
     }
 
     /// Writes a report for the agent next to the control socket. `kind` is the extension of the file.
-    pub(super) fn write_report(&self, kind: &str, text: &str) {
-        let notice_path = self.settings.control.with_extension(kind);
+    pub(super) fn write_report_file(&self, kind: &str, text: &str) {
+        let notice_path = self.settings.control_socket.with_extension(kind);
         if let Err(error) = write_atomically(&notice_path, text) {
             let path = notice_path.display();
             tracing::warn!(%path, %error, "cannot write the report on why this family was terminated");

@@ -11,16 +11,16 @@ impl HomeWarden {
     /// Pre-copies memory while the processes run.
     pub(super) async fn precopy_from_home(&mut self) -> Result<(), MoveError> {
         let moving = self.current_move()?;
-        let (pages, transfer) = (moving.memory_address.ok_or(MoveError::NotPrepared)?, moving.transfer);
-        let next = self.guests.at_location(self.ownership.placement().destination());
+        let (pages, transfer) = (moving.receiver_address.ok_or(MoveError::NotPrepared)?, moving.transfer);
+        let next = self.guests.at_location(self.handoff_state.placement().destination());
         let next = next.ok_or(MoveError::NoDestination)?;
-        let dialled = self.transfers.ensure_thread()?.dial(next.reachable_address(pages), next.key);
+        let dialled = self.transfers.ensure_thread()?.dial(next.reachable_address(pages), next.key_hash);
         self.wait_for_transfer(dialled).await?;
         let moving = self.current_move.as_mut().ok_or(MoveError::NoMigration)?;
-        let sources = moving.departure.start_tracking(&self.family).await?;
+        let sources = moving.departure.start_write_tracking(&self.family).await?;
         let copied = self.transfers.ensure_thread()?.send_precopy_rounds(transfer, sources);
         let sent = timeout(COPY_TIMEOUT, self.wait_for_transfer(copied)).await;
-        self.current_move()?.sent += sent.map_err(|_| MoveError::CopyTimeout)??;
+        self.current_move()?.transfer_stats += sent.map_err(|_| MoveError::CopyTimeout)??;
         self.check_downtime()
     }
 
@@ -32,7 +32,7 @@ impl HomeWarden {
         self.family.rseq_bytes = moving.image.threads().map(|thread| thread.rseq.size).max().unwrap_or(0);
         let (sent, memory_digest) = self.wait_for_transfer(captured?).await?;
         let moving = self.current_move()?;
-        moving.sent += sent;
+        moving.transfer_stats += sent;
         memory_digest.finish_with(&moving.image).map(Digest).map_err(MoveError::from)
     }
 
@@ -58,16 +58,16 @@ impl HomeWarden {
         if let Err(error) = moving.departure.become_deputies(&mut self.family) {
             // The bodies cannot continue without deputies.
             if let Some(incarnation) = self.current_incarnation() {
-                self.guests.dismiss(incarnation, self.ownership.placement().highest_issued());
+                self.guests.dismiss(incarnation, self.handoff_state.placement().issued_epoch_max());
             }
             return Err(error);
         }
         self.family.shared_memory().free_stale_content();
         // A process may already be blocked opening the shared memory.
-        self.family.on_shared_open(self.ownership.is_away(), &mut self.auto_recall);
+        self.family.on_shm_open(self.handoff_state.is_away(), &mut self.auto_recall);
         // Stop tracking only now: the kernel drops tracking at once for memory that was moved aside, but needs 14 ms
         // per 256 MiB otherwise.
-        self.transfers.ensure_thread()?.stop_tracking();
+        self.transfers.ensure_thread()?.stop_dirty_tracking();
         Ok(())
     }
 }

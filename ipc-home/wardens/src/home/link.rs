@@ -5,15 +5,15 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use handoff::Incarnation;
-use handoff::lease::{Contact, home_timeout};
+use handoff::lease::{LinkHealth, body_lost_timeout};
 use machine::exit::JOB_LOST_STATUS;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::HomeWarden;
 use super::guests::{Guest, Guests};
-use super::ownership::Ownership;
+use super::ownership::HandoffState;
 use super::transfers::Transfers;
-use crate::endpoints::follow_address;
+use crate::endpoints::rebind_if_ip_changed;
 use crate::messages::ToGuest;
 
 impl Guest {
@@ -26,53 +26,53 @@ impl Guest {
     }
 
     /// Returns the address at which home reaches this guest warden's memory transfer thread, once that is listening.
-    pub(super) fn reachable_memory_address(&self) -> Option<SocketAddr> {
-        self.memory_address.map(|bound| self.reachable_address(bound))
+    pub(super) fn reachable_transfer_address(&self) -> Option<SocketAddr> {
+        self.transfer_address.map(|bound| self.reachable_address(bound))
     }
 }
 
 impl Guests {
     /// Handles a change in the link state of this guest warden.
-    pub(super) fn on_contact(
+    pub(super) fn on_link_state(
         &mut self,
         incarnation: Incarnation,
-        contact: Contact,
+        contact: LinkHealth,
         transfers: &Transfers,
-        ownership: &Ownership,
+        ownership: &HandoffState,
         is_transferring: bool,
     ) {
-        if contact != Contact::Alive {
-            self.follow_address(transfers);
+        if contact != LinkHealth::Alive {
+            self.rebind_if_ip_changed(transfers);
             // The message has no content, but forces an acknowledgement. Ignore the error for a dismissed guest warden.
             let _ = self.send(incarnation, ToGuest::Pong);
         } else if !is_transferring {
-            self.reconnect_memory(incarnation, transfers, ownership);
+            self.reconnect_transfers(incarnation, transfers, ownership);
         }
-        let silence = self.get(incarnation).map_or(Duration::ZERO, |guest| guest.link.silence());
-        if silence >= home_timeout(self.lease) {
+        let silence = self.get(incarnation).map_or(Duration::ZERO, |guest| guest.link.silence_duration());
+        if silence >= body_lost_timeout(self.lease) {
             tracing::warn!(?incarnation, ?silence, "giving up on an unresponsive guest warden");
-            self.timed_out = Some(incarnation);
+            self.last_timed_out = Some(incarnation);
             self.declare_gone(incarnation);
         }
     }
 
-    fn follow_address(&self, transfers: &Transfers) {
-        if follow_address(&self.endpoint)
+    fn rebind_if_ip_changed(&self, transfers: &Transfers) {
+        if rebind_if_ip_changed(&self.endpoint)
             && let Some(bulk) = &transfers.thread
         {
-            bulk.follow_address();
+            bulk.rebind_if_ip_changed();
         }
     }
 
     /// Reopens the memory connection to a guest that is reachable again, possibly at a new address, so that new
     /// programs can follow the family.
-    fn reconnect_memory(&self, incarnation: Incarnation, transfers: &Transfers, ownership: &Ownership) {
-        if let (Some(bulk), Some(guest)) = (&transfers.thread, self.current(ownership))
+    fn reconnect_transfers(&self, incarnation: Incarnation, transfers: &Transfers, ownership: &HandoffState) {
+        if let (Some(bulk), Some(guest)) = (&transfers.thread, self.holding_family(ownership))
             && guest.incarnation == incarnation
-            && let Some(address) = guest.reachable_memory_address()
+            && let Some(address) = guest.reachable_transfer_address()
         {
             // A failure is reported when the connection is next used.
-            drop(bulk.dial(address, guest.key));
+            drop(bulk.dial(address, guest.key_hash));
         }
     }
 
@@ -91,21 +91,25 @@ impl HomeWarden {
         let guest = self.current_guest()?;
         let incarnation = guest.incarnation;
         let (node, connection) = (guest.node.clone(), guest.connection.clone());
-        self.guests.follow_address(&self.transfers);
+        self.guests.rebind_if_ip_changed(&self.transfers);
         let (probed_at, endpoint) = (Instant::now(), Rc::clone(&self.guests.endpoint));
         self.guests.send(incarnation, ToGuest::Pong).ok()?;
         let answered = async {
-            while endpoint.check_acks(&connection).is_none_or(|sent| sent < probed_at.into_std()) {
+            while endpoint
+                .poll_last_acked_send_time(&connection)
+                .is_none_or(|sent| sent < probed_at.into_std())
+            {
                 sleep(PROBE_POLL_INTERVAL).await;
             }
         };
         let is_reachable = async { timeout(PROBE_TIMEOUT, answered).await.is_ok() };
-        let is_gone = |home: &mut HomeWarden| (!home.ownership.is_active_guest(incarnation)).then_some(false);
+        let is_gone =
+            |home: &mut HomeWarden| (!home.handoff_state.is_active_guest(incarnation)).then_some(false);
         if self.run_until(is_reachable, is_gone).await {
             return None;
         }
-        let silence = self.guests.get(incarnation)?.link.silence();
-        let remaining = self.identity.settings.lease.saturating_sub(silence);
+        let silence = self.guests.get(incarnation)?.link.silence_duration();
+        let remaining = self.context.settings.lease.saturating_sub(silence);
         Some(format!(
             "its warden at {node} has not answered for {} s; unless it responds within {} s, the \
              program exits with status {JOB_LOST_STATUS} (check that the machines can reach each other on \

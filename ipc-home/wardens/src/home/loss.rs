@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ipc_home::deputy::Deputy;
-use machine::config::{KNOWN_LOST_FILE, LOST_FILE};
+use machine::config::{LOSS_REPORTED_EXTENSION, LOST_EXTENSION};
 use machine::exit::JOB_LOST_STATUS;
 use machine::{losses, procfs};
 use transport::endpoint::Closed;
@@ -18,11 +18,11 @@ pub(crate) enum Loss {
     #[error(
         "lost with {node} after {} calls forwarded to the home node: no sign of life from {node} for {} s, so its \
          lease has expired and the process is killed there",
-        with_separators(*.calls),
+        with_thousands_separators(*.calls),
         .lease.as_secs()
     )]
     LeaseExpired { node: String, calls: u64, lease: Duration },
-    #[error("lost with {node} after {} calls forwarded to the home node: {GUEST_EXITED}", with_separators(*.calls))]
+    #[error("lost with {node} after {} calls forwarded to the home node: {GUEST_EXITED}", with_thousands_separators(*.calls))]
     GuestExited { node: String, calls: u64 },
     #[error("{GUEST_EXITED}")]
     GuestDismissed,
@@ -35,14 +35,14 @@ impl HomeWarden {
     pub(super) async fn terminate_family(&mut self) -> HomeError {
         let loss = self.diagnose_loss();
         self.record_loss(&loss);
-        let Some(deputy) = &mut self.family.deputy else { return HomeError::Lost(loss) };
+        let Some(deputy) = &mut self.family.deputy else { return HomeError::FamilyLost(loss) };
         deputy.exit_all(JOB_LOST_STATUS);
         let deadline = tokio::time::Instant::now() + DEPUTY_EXIT_TIMEOUT;
         // Wait for them, because they would be killed instead if the warden exited first.
         let all_exited =
             |home: &mut HomeWarden| home.family.deputy.as_ref().is_none_or(Deputy::is_empty).then_some(());
         match self.run_until_deadline(deadline, all_exited).await {
-            Some(()) => HomeError::Lost(loss),
+            Some(()) => HomeError::FamilyLost(loss),
             None => HomeError::ExitTimeout(loss),
         }
     }
@@ -53,15 +53,15 @@ impl HomeWarden {
         // Without deputies, it was the program at home that exited, so there is no loss to report.
         let Some(deputy) = &self.family.deputy else { return };
         let is_known = self.current_incarnation().is_some_and(|id| Some(id) == self.guests.reported_dead);
-        let kind = if is_known { KNOWN_LOST_FILE } else { LOST_FILE };
+        let kind = if is_known { LOSS_REPORTED_EXTENSION } else { LOST_EXTENSION };
         let text = format!("{loss}; the process has ended with status {JOB_LOST_STATUS}");
-        self.identity.write_report(kind, &text);
+        self.context.write_report_file(kind, &text);
         let lost = deputy.pids().filter_map(procfs::process);
         let lost: Vec<_> = lost.filter(|process| !process.zombie).collect();
         // Processes that share memory can belong to several jobs.
         for process in lost.iter().filter(|process| lost.iter().all(|other| other.pid != process.parent)) {
             let text = format!("{text} (process {})", process.pid);
-            losses::report_to_ancestors(self.identity.wardens_dir(), process, &text);
+            losses::report_to_ancestors(self.context.wardens_dir(), process, &text);
         }
     }
 
@@ -71,7 +71,7 @@ impl HomeWarden {
             let text = format!(
                 "out of memory on {node}, whose kernel has killed one of the program's processes (signal 9)"
             );
-            self.identity.write_report(LOST_FILE, &text);
+            self.context.write_report_file(LOST_EXTENSION, &text);
         }
     }
 
@@ -79,10 +79,10 @@ impl HomeWarden {
         let Some(guest) = self.current_guest() else { return Loss::GuestDismissed };
         let (node, calls) =
             (guest.node.clone(), self.family.deputy.as_ref().map_or(0, Deputy::executed_calls));
-        if self.guests.timed_out == Some(guest.incarnation)
+        if self.guests.last_timed_out == Some(guest.incarnation)
             || guest.connection.close_reason() == Some(Closed::TimedOut)
         {
-            Loss::LeaseExpired { node, calls, lease: self.identity.settings.lease }
+            Loss::LeaseExpired { node, calls, lease: self.context.settings.lease }
         } else {
             Loss::GuestExited { node, calls }
         }
@@ -90,7 +90,7 @@ impl HomeWarden {
 }
 
 /// Formats a number with thousands separators, such as 381,204.
-fn with_separators(count: u64) -> String {
+fn with_thousands_separators(count: u64) -> String {
     let mut text = count.to_string();
     for at in (1..text.len().saturating_sub(2)).rev().step_by(3) {
         text.insert(at, ',');
@@ -103,13 +103,13 @@ const DEPUTY_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {
-    use super::with_separators;
+    use super::with_thousands_separators;
 
     #[test]
     fn digits_are_grouped_in_threes() {
         for (number, text) in [(0, "0"), (12, "12"), (999, "999"), (1000, "1,000"), (381_204, "381,204")] {
-            assert_eq!(with_separators(number), text);
+            assert_eq!(with_thousands_separators(number), text);
         }
-        assert_eq!(with_separators(u64::MAX), "18,446,744,073,709,551,615");
+        assert_eq!(with_thousands_separators(u64::MAX), "18,446,744,073,709,551,615");
     }
 }

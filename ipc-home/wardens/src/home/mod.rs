@@ -5,13 +5,13 @@
 //!
 //! # Calling order
 //!
-//! 1. `serve` runs one task at a time, in the order of [`schedule::choose_task`]: it sends new programs, ends a lost
+//! 1. `serve` runs one task at a time, in the order of [`schedule::choose_action`]: it sends new programs, ends a lost
 //!    family, recalls the family, or serves an agent's request.
 //! 2. A task waits in `run_until`, the only event loop. Any state may have changed when that returns.
 //! 3. `handle` passes each event to its part without waiting. It then calls `apply_effects`, which must follow everything
-//!    that drives the deputies, and `limit_backlogs`.
-//! 4. An event that affects the placement goes to [`Ownership::decide`], which only queues actions. `run_move` performs
-//!    them in order, and calls `replay_deferred` once it is known which body is valid.
+//!    that drives the deputies, and `rescale_backlog_limits`.
+//! 4. An event that affects the placement goes to [`HandoffState::decide`], which only queues actions. `run_move` performs
+//!    them in order, and calls `replay_deferred_calls` once it is known which body is valid.
 
 mod agent_requests;
 mod auto_recall;
@@ -69,27 +69,27 @@ use self::event_loop::Inbox;
 use self::events::Event;
 use self::family::Family;
 use self::guests::{Guest, Guests};
-use self::identity::Identity;
-use self::ownership::Ownership;
+use self::identity::WardenContext;
+use self::ownership::HandoffState;
 use self::program::PendingPrograms;
 use self::relocate::Move;
-use self::schedule::NextTask;
-use self::staging::IncomingMemoryAreas;
+use self::schedule::NextAction;
+use self::staging::StagingMappings;
 use self::transfers::Transfers;
 use crate::control_socket::listen;
 use crate::endpoints::call_connection_options;
-use crate::readiness::{Readiness, watch};
+use crate::readiness::{DrainState, watch};
 use crate::settings::Settings;
 
 struct HomeWarden {
-    identity: Rc<Identity>,
+    context: Rc<WardenContext>,
     inbox: Inbox,
-    ownership: Ownership,
+    handoff_state: HandoffState,
     guests: Guests,
     family: Family,
     current_move: Option<Move>,
     transfers: Transfers,
-    staging: IncomingMemoryAreas,
+    staging: StagingMappings,
     calls: CallStreams,
     programs: PendingPrograms,
     auto_recall: AutoRecall,
@@ -105,41 +105,41 @@ pub(super) async fn run(pid: LocalPid, settings: &Settings) -> Result<(), HomeEr
     let waiter = Rc::new(Waiter::new()?);
     let start_ticks = procfs::stat_field(pid, 22)?;
     // The socket's name includes the start time of the intended process, which detects PID reuse.
-    let wardens_dir = settings.control.parent().unwrap_or(Path::new("/"));
-    if settings.control != home_warden_file(wardens_dir, pid.get(), start_ticks, "sock") {
+    let wardens_dir = settings.control_socket.parent().unwrap_or(Path::new("/"));
+    if settings.control_socket != home_warden_file(wardens_dir, pid.get(), start_ticks, "sock") {
         return Err(HomeError::PidReused(pid));
     }
     let key = Arc::new(WardenKey::generate()?);
-    let (ports, options) = (settings.ports.clone(), call_connection_options(settings.lease));
+    let (ports, options) = (settings.udp_ports.clone(), call_connection_options(settings.lease));
     let endpoint = WardenEndpoint::bind(&key, settings.ip, ports, options)?;
     let inbox = Inbox::new();
     let events = inbox.sender.clone();
     let (request_events, connection_events) = (events.clone(), events.clone());
     listen(
-        &settings.control,
+        &settings.control_socket,
         move |agent_request| drop(request_events.send(Event::AgentRequest(agent_request))),
         move |change| drop(connection_events.send(Event::AgentConnection(change))),
     )
-    .map_err(|source| HomeError::Listen { path: settings.control.clone(), source })?;
+    .map_err(|source| HomeError::Listen { path: settings.control_socket.clone(), source })?;
     let process = ProcessId { home: settings.node_id, pid: pid.get(), start_ticks };
-    let identity = Rc::new(Identity { pid, process, settings: settings.clone(), key });
+    let identity = Rc::new(WardenContext { pid, first_process: process, settings: settings.clone(), key });
     let mut warden = HomeWarden {
         inbox,
-        ownership: Ownership::load(&settings.control),
+        handoff_state: HandoffState::load(&settings.control_socket),
         guests: Guests::new(endpoint, settings.lease, events.clone()),
         family: Family::new(Rc::clone(&identity), waiter, events.clone()),
         current_move: None,
         transfers: Transfers::new(Rc::clone(&identity), events.clone()),
-        staging: IncomingMemoryAreas::default(),
+        staging: StagingMappings::default(),
         calls: CallStreams::default(),
         programs: PendingPrograms::default(),
         auto_recall: AutoRecall::default(),
         agents: Agents::default(),
         offloads: Offloads::new(Rc::clone(&identity), events),
-        identity,
+        context: identity,
     };
     let ended = warden.serve().await;
-    let _ = std::fs::remove_file(&settings.control);
+    let _ = std::fs::remove_file(&settings.control_socket);
     warden.guests.close().await;
     ended
 }
@@ -149,28 +149,28 @@ impl HomeWarden {
         let children = self.inbox.sender.clone();
         watch(self.family.waiter.descriptor(), move |fd| {
             machine::sys::signal::drain_signalfd(fd.as_fd());
-            drop(children.send(Event::ChildStatus));
-            Readiness::Drained
+            drop(children.send(Event::WaitStatusReady));
+            DrainState::Drained
         })?;
-        self.family.watch_lease_breaks()?;
+        self.family.watch_file_lease_breaks()?;
         if let Err(error) = self.offloads.listen() {
             tracing::warn!(%error, "cannot set up direct channels; this family's pipes and sockets will go through home");
         }
         loop {
-            match self.run_until(pending(), HomeWarden::next_task).await {
-                NextTask::SendPrograms => self.send_programs().await,
-                NextTask::ComeHome => self.perform_recall().await,
-                NextTask::EndFamily => {
+            match self.run_until(pending(), HomeWarden::next_action).await {
+                NextAction::SendNewPrograms => self.send_new_programs().await,
+                NextAction::Recall => self.perform_recall().await,
+                NextAction::TerminateFamily => {
                     let error = self.terminate_family().await;
                     self.shut_down_channels().await;
                     return Err(error);
                 }
-                NextTask::ServeRequest => self.serve_next_request().await,
-                NextTask::Exit => {
+                NextAction::ServeRequest => self.serve_next_request().await,
+                NextAction::Exit => {
                     self.shut_down_channels().await;
                     if let Some(incarnation) = self.current_incarnation() {
                         self.fetch_surviving_shared_memory(incarnation).await;
-                        self.guests.dismiss(incarnation, self.ownership.placement().highest_issued());
+                        self.guests.dismiss(incarnation, self.handoff_state.placement().issued_epoch_max());
                     }
                     return Ok(());
                 }
@@ -180,7 +180,7 @@ impl HomeWarden {
 
     /// Returns the guest warden that has the body, or `None` if the family is at home.
     fn current_guest(&self) -> Option<&Guest> {
-        self.guests.current(&self.ownership)
+        self.guests.holding_family(&self.handoff_state)
     }
 
     fn current_incarnation(&self) -> Option<Incarnation> {
@@ -189,16 +189,16 @@ impl HomeWarden {
 
     /// Returns what the warden should do next, such as a recall or an agent's request, or `None` if it should keep
     /// waiting.
-    fn next_task(&mut self) -> Option<NextTask> {
-        schedule::choose_task(schedule::WardenState {
-            has_new_programs: self.programs.has_waiting(),
-            is_lost: self.ownership.placement().is_lost(),
+    fn next_action(&mut self) -> Option<NextAction> {
+        schedule::choose_action(schedule::WardenState {
+            has_pending_exec: self.programs.has_waiting(),
+            is_lost: self.handoff_state.placement().is_lost(),
             needs_recall: self.auto_recall.is_pending(),
-            has_requests: !self.agents.queued_requests.is_empty(),
+            has_agent_requests: !self.agents.queued_requests.is_empty(),
             is_away: self.current_guest().is_some(),
-            has_ended: self.family.deputy.as_ref().is_some_and(Deputy::is_empty),
+            has_family_exited: self.family.deputy.as_ref().is_some_and(Deputy::is_empty),
             // An agent that has just connected may still be in the inbox, uncounted.
-            agents_have_left: self.agents.have_all_disconnected() && self.inbox.receiver.is_empty(),
+            agents_disconnected: self.agents.have_all_disconnected() && self.inbox.receiver.is_empty(),
         })
     }
 }

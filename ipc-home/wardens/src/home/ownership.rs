@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use handoff::decide::{HomeAction, HomeEvent};
-use handoff::placement::{Placement, Verdict};
+use handoff::placement::{CallVerdict, Placement};
 use handoff::{Incarnation, Location, decide};
 use transport::Epoch;
 
@@ -14,8 +14,8 @@ use crate::failpoints;
 use crate::files::write_atomically;
 
 /// The state machine that tracks where the family runs, with its pending actions and the file that persists its epochs.
-pub(super) struct Ownership {
-    pub(super) decisions: decide::Home,
+pub(super) struct HandoffState {
+    pub(super) state_machine: decide::Home,
     /// Actions from the placement state machine that have not been performed yet.
     pub(super) pending_actions: VecDeque<HomeAction>,
     control_socket: PathBuf,
@@ -25,10 +25,10 @@ pub(super) struct Ownership {
     highest_epoch: Epoch,
 }
 
-impl Ownership {
+impl HandoffState {
     /// Creates the placement of a family at home. Its epochs follow those that an earlier warden of this process has
     /// recorded on disk.
-    pub(super) fn load(control_socket: &Path) -> Ownership {
+    pub(super) fn load(control_socket: &Path) -> HandoffState {
         let text =
             std::fs::read_to_string(control_socket.with_extension(EPOCH_FILE_EXTENSION)).unwrap_or_default();
         let mut epochs = text.split_whitespace().map(|word| Epoch(word.parse().unwrap_or(0)));
@@ -36,16 +36,22 @@ impl Ownership {
         let highest_epoch = epochs.next().unwrap_or_default();
         let (decisions, control_socket) = (decide::Home::new(highest_epoch), control_socket.to_owned());
         let pending_actions = VecDeque::new();
-        Ownership { decisions, pending_actions, control_socket, committed_epoch, highest_epoch }
+        HandoffState {
+            state_machine: decisions,
+            pending_actions,
+            control_socket,
+            committed_epoch,
+            highest_epoch,
+        }
     }
 
     pub(super) fn placement(&self) -> &Placement {
-        self.decisions.placement()
+        self.state_machine.placement()
     }
 
     /// Feeds an event to the placement state machine and queues the resulting actions.
     pub(super) fn decide(&mut self, event: HomeEvent) {
-        let actions = self.decisions.step(event);
+        let actions = self.state_machine.step(event);
         self.pending_actions.extend(actions);
     }
 
@@ -60,21 +66,21 @@ impl Ownership {
 
     /// Returns whether this guest warden is active, so that its messages are accepted.
     pub(super) fn is_active_guest(&self, incarnation: Incarnation) -> bool {
-        self.decisions.is_active(incarnation)
+        self.state_machine.is_active(incarnation)
     }
 
     /// Decides whether a call that a body has made in this epoch may be executed.
-    pub(super) fn check_call(&mut self, guest: Incarnation, epoch: Epoch) -> Verdict {
-        let (verdict, actions) = self.decisions.on_call(guest, epoch);
+    pub(super) fn check_call(&mut self, guest: Incarnation, epoch: Epoch) -> CallVerdict {
+        let (verdict, actions) = self.state_machine.on_call(guest, epoch);
         self.pending_actions.extend(actions);
         verdict
     }
 
     /// Records that every epoch up to this one may be in use, so that a later warden does not grant them again.
-    pub(super) fn record_epochs(&mut self, up_to: Epoch) -> Result<(), MoveError> {
+    pub(super) fn reserve_epochs(&mut self, up_to: Epoch) -> Result<(), MoveError> {
         self.write_epoch_file(self.committed_epoch, up_to)
             .map_err(|source| MoveError::EpochFile { control_socket: self.control_socket.clone(), source })?;
-        failpoints::hit("home", "recorded");
+        failpoints::trigger_if_set("home", "recorded");
         Ok(())
     }
 

@@ -15,7 +15,7 @@ use migration::process::call_site::RecoveryArea;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::Stopped;
 use migration::travel::image::ProcessImage;
-use migration::travel::layout::Side;
+use migration::travel::layout::ProcessSite;
 
 use super::HomeWarden;
 use super::departure::{memory_source, read_movable_layout};
@@ -30,7 +30,7 @@ use crate::messages::{ToGuest, ToHome};
 pub(super) struct PendingPrograms {
     waiting: VecDeque<(LocalPid, Stopped)>,
     /// PID of the program being sent to the guest, and its transfer ID once sending has begun.
-    starting: Option<(LocalPid, Option<u64>)>,
+    being_sent: Option<(LocalPid, Option<u64>)>,
 }
 
 impl PendingPrograms {
@@ -43,21 +43,21 @@ impl PendingPrograms {
     }
 
     pub(super) fn is_sending(&self) -> bool {
-        self.starting.is_some()
+        self.being_sent.is_some()
     }
 
     /// Returns whether this process has a new program that has not started yet.
     pub(super) fn contains(&self, pid: LocalPid) -> bool {
-        self.starting.is_some_and(|(starting, _)| starting == pid)
+        self.being_sent.is_some_and(|(starting, _)| starting == pid)
             || self.waiting.iter().any(|(waiting, _)| *waiting == pid)
     }
 
     /// Returns whether home may be waiting for this reply from a guest warden. A reply about a newly executed program
     /// must match the one being sent.
-    pub(super) fn may_await(&self, reply: &ToHome) -> bool {
+    pub(super) fn may_expect_reply(&self, reply: &ToHome) -> bool {
         match reply {
             ToHome::ProgramRuns { transfer } | ToHome::ProgramFailed { transfer, .. } => {
-                self.starting.is_some_and(|(_, starting)| starting == Some(*transfer))
+                self.being_sent.is_some_and(|(_, starting)| starting == Some(*transfer))
             }
             _ => true,
         }
@@ -74,11 +74,11 @@ enum StartLocation {
 impl HomeWarden {
     /// Sends pending new programs to the family's guest. A program stays at home if it cannot be sent, or if the agent
     /// wants new programs to leave the family so that they can migrate separately.
-    pub(super) async fn send_programs(&mut self) {
+    pub(super) async fn send_new_programs(&mut self) {
         while let Some((pid, task)) = self.programs.waiting.pop_front() {
-            self.programs.starting = Some((pid, None));
-            let sent = self.send_program(pid, task).await;
-            let transfer = self.programs.starting.take().and_then(|(_, transfer)| transfer);
+            self.programs.being_sent = Some((pid, None));
+            let sent = self.send_new_program(pid, task).await;
+            let transfer = self.programs.being_sent.take().and_then(|(_, transfer)| transfer);
             match sent {
                 Ok(StartLocation::AtGuest) => continue,
                 Ok(StartLocation::AtHome) => {
@@ -96,16 +96,16 @@ impl HomeWarden {
                     }
                 }
             }
-            if let Some(guest) = self.guests.running_family(&self.ownership) {
-                guest.send(ToGuest::KillBody { pid: pid.at_home(), transfer });
+            if let Some(guest) = self.guests.where_family_runs(&self.handoff_state) {
+                guest.send(ToGuest::KillBody { pid: pid.to_home_pid_at_home(), transfer });
             }
         }
     }
 
-    async fn send_program(&mut self, pid: LocalPid, task: Stopped) -> Result<StartLocation, MoveError> {
+    async fn send_new_program(&mut self, pid: LocalPid, task: Stopped) -> Result<StartLocation, MoveError> {
         let moving = self.current_move.is_some();
         tracing::debug!(%pid, moving, "a process of the family executed a new program");
-        let ignores_trap = self.family.deputy.as_ref().is_some_and(|deputy| deputy.ignores_trap(pid));
+        let ignores_trap = self.family.deputy.as_ref().is_some_and(|deputy| deputy.ignores_sigtrap(pid));
         if let Some(deputy) = &mut self.family.deputy {
             deputy.remove_process(pid);
         }
@@ -113,13 +113,13 @@ impl HomeWarden {
         if ignores_trap {
             thread.task = signals::ignore_sigtrap(thread.task, &self.family.waiter)?;
         }
-        let mut frozen = FrozenProcess { pid, threads: vec![thread], waits: Waits::default() };
+        let mut frozen = FrozenProcess { pid, threads: vec![thread], blocked_calls: Waits::default() };
         let Some(reserved_region) = self.family.reserved_region else {
             frozen.thaw();
             return Err(MoveError::AlreadyHome);
         };
         // The first process identifies the family and this warden, so it cannot split off.
-        let may_split = self.family.may_split && pid != self.identity.pid;
+        let may_split = self.family.splits_new_processes && pid != self.context.pid;
         if may_split && self.family.deputy.as_ref().is_some_and(|deputy| deputy.may_stay_home_after_exec(pid))
         {
             release_from_family(frozen);
@@ -141,7 +141,7 @@ impl HomeWarden {
             // The body already runs at the guest, so the process here must not continue. It may have exited already.
             let _ = signal::kill(pid, libc::SIGKILL);
         }
-        self.replay_deferred();
+        self.replay_deferred_calls();
         deputized.map(|()| StartLocation::AtGuest)
     }
 
@@ -152,23 +152,24 @@ impl HomeWarden {
         reserved_region: ReservedRegion,
     ) -> Result<(ProcessImage, RecoveryArea), MoveError> {
         let pid = frozen.pid;
-        self.family.check_frozen(frozen)?;
-        let layout = read_movable_layout(pid, &Side::Home)?;
+        self.family.check_frozen_can_leave(frozen)?;
+        let layout = read_movable_layout(pid, &ProcessSite::Home)?;
         let reserved = reserved_region.range();
         if layout.vmas.iter().any(|vma| vma.start < reserved.end && reserved.start < vma.end) {
             return Err(MoveError::ProgramInReservedRegion);
         }
         let area = RecoveryArea::find(pid)?;
         let transfer = self.transfers.next_id();
-        self.programs.starting = Some((pid, Some(transfer)));
+        self.programs.being_sent = Some((pid, Some(transfer)));
         let memory = vec![(memory_source(pid, Some(&area), None), layout.clone())];
-        let final_pass = self.transfers.ensure_thread()?.send_final(transfer, memory);
+        let final_pass = self.transfers.ensure_thread()?.send_final_round(transfer, memory);
         let mut image = capture(frozen, layout, Injection::Recoverable(&area), &self.family.waiter)?;
         // The guest continues the account of the previous program.
-        image.account = Default::default();
-        let guest = self.guests.running_family(&self.ownership).ok_or(MoveError::NotAtGuest)?.incarnation;
+        image.cpu_account = Default::default();
+        let guest =
+            self.guests.where_family_runs(&self.handoff_state).ok_or(MoveError::NotAtGuest)?.incarnation;
         let (_, memory_digest) = self.wait_for_transfer(final_pass).await?;
-        self.transfers.ensure_thread()?.stop_tracking();
+        self.transfers.ensure_thread()?.stop_dirty_tracking();
         let digest = memory_digest.finish_with(&image).map(Digest)?;
         self.guests.send(guest, ToGuest::NewProgram { image: Box::new(image.clone()), transfer, digest })?;
         self.wait_for_message(guest, STEP_TIMEOUT, move |message| match message {
@@ -187,7 +188,7 @@ impl HomeWarden {
 /// family.
 fn release_from_family(frozen: FrozenProcess) {
     for thread in &frozen.threads {
-        let _ = thread.task.set_options(machine::sys::ptrace::OPTIONS);
+        let _ = thread.task.set_options(machine::sys::ptrace::BASE_OPTIONS);
     }
     frozen.thaw();
 }

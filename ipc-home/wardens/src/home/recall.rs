@@ -10,8 +10,8 @@ use migration::travel::image::FamilyImage;
 use super::HomeWarden;
 use super::error::MoveError;
 use super::replies::STEP_TIMEOUT;
-use super::staging::IncomingMemoryAreas;
-use crate::bulk::{DIALLED_BY_HOME, TransferError, timeout_unless_progressing};
+use super::staging::StagingMappings;
+use crate::bulk::{TransferError, USE_HOME_CONNECTION, timeout_unless_progressing};
 use crate::describe;
 use crate::endpoints::reachable_address;
 use crate::messages::ToGuest;
@@ -21,7 +21,7 @@ impl HomeWarden {
     pub(super) async fn prepare_to_receive_memory(&mut self) -> Result<(), MoveError> {
         let transfer = self.current_move()?.transfer;
         let current_guest = self.current_guest().ok_or(MoveError::AlreadyHome)?;
-        let (guest, guest_address) = (current_guest.key, current_guest.reachable_memory_address());
+        let (guest, guest_address) = (current_guest.key_hash, current_guest.reachable_transfer_address());
         let connection = current_guest.connection.clone();
         let bulk = self.transfers.ensure_thread()?;
         bulk.allow_peer(guest);
@@ -30,14 +30,14 @@ impl HomeWarden {
         if let Some(guest_address) = guest_address {
             let dialled = bulk.dial(guest_address, guest);
             match self.wait_for_transfer(dialled).await {
-                Ok(()) => pages = DIALLED_BY_HOME,
+                Ok(()) => pages = USE_HOME_CONNECTION,
                 Err(reason) => tracing::info!(
                     reason = describe(&reason),
                     "cannot connect to the guest to fetch memory; the guest must connect to home instead"
                 ),
             }
         }
-        self.current_move()?.memory_address = Some(pages);
+        self.current_move()?.receiver_address = Some(pages);
         Ok(())
     }
 
@@ -45,10 +45,10 @@ impl HomeWarden {
     pub(super) fn suspend_deputies(&mut self, guest: Incarnation) -> Result<(), MoveError> {
         self.family.deputy.as_mut().ok_or(MoveError::NoDeputies)?.recall()?;
         // Processes that have died in the meantime must not be restored at home.
-        self.family.reap();
-        self.apply_effects();
+        self.family.collect_wait_statuses();
+        self.apply_deputy_effects();
         for pid in std::mem::take(&mut self.calls.exited_pids) {
-            self.guests.send(guest, ToGuest::KillBody { pid: pid.at_home(), transfer: None })?;
+            self.guests.send(guest, ToGuest::KillBody { pid: pid.to_home_pid_at_home(), transfer: None })?;
         }
         Ok(())
     }
@@ -61,14 +61,15 @@ impl HomeWarden {
         let received = self.transfers.ensure_thread()?.wait_complete(transfer);
         // Use a timeout, because nothing else detects a broken memory connection while the guest warden is alive.
         let (progress, received) = (Arc::clone(&self.transfers.progress), self.wait_for_transfer(received));
-        let received = timeout_unless_progressing(STEP_TIMEOUT, 1, || progress.get().1, received).await;
+        let received =
+            timeout_unless_progressing(STEP_TIMEOUT, 1, || progress.round_and_bytes().1, received).await;
         let memory_digest = received.ok_or(MoveError::NoMemoryArrived)??;
         if memory_digest.finish_with(&family).map(Digest)? != expected_digest {
             return Err(TransferError::DigestMismatch.into());
         }
         cpu::check_registers(&family)?;
         self.check_deputies(&family).await?;
-        if self.wait_for_clocks().await? {
+        if self.wait_for_clock_catch_up().await? {
             // Signals may have arrived meanwhile.
             self.check_deputies(&family).await?;
         }
@@ -89,7 +90,7 @@ impl HomeWarden {
         self.family.finish_homecoming();
         // Otherwise the next warden would see this one as an outsider that has the shared memory open.
         self.transfers.close_incoming();
-        self.staging = IncomingMemoryAreas::default();
+        self.staging = StagingMappings::default();
         self.calls.clear();
     }
 
@@ -99,6 +100,6 @@ impl HomeWarden {
             deputy.cancel_recall();
         }
         self.staging.free_all(&mut self.family, &self.transfers);
-        self.apply_effects();
+        self.apply_deputy_effects();
     }
 }

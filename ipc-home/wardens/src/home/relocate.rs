@@ -29,9 +29,9 @@ pub(super) struct Move {
     /// Transfer ID, included in every memory frame.
     pub(super) transfer: u64,
     /// Address of the memory receiver.
-    pub(super) memory_address: Option<SocketAddr>,
+    pub(super) receiver_address: Option<SocketAddr>,
     /// Statistics of the memory sent so far.
-    pub(super) sent: TransferStats,
+    pub(super) transfer_stats: TransferStats,
     /// The processes that are leaving home, if home is the source.
     pub(super) departure: Departure,
     /// The captured image of the family.
@@ -40,7 +40,7 @@ pub(super) struct Move {
     awaited_step: Option<(Location, HandoffRequest)>,
     /// Number of forwarded system calls with lasting side effects that home had executed when this migration was
     /// committed.
-    side_effects_before: u64,
+    side_effects_at_commit: u64,
     /// The error of the failed step.
     error: Option<MoveError>,
     /// When the freezing of the family started.
@@ -57,15 +57,15 @@ impl HomeWarden {
     ) -> Result<MoveReport, MoveError> {
         let _priority_boost = PriorityBoost::start();
         let (started, transfer) = (Instant::now(), self.transfers.next_id());
-        let (is_from_guest, is_to_home) = (self.ownership.is_away(), to.is_none());
+        let (is_from_guest, is_to_home) = (self.handoff_state.is_away(), to.is_none());
         self.current_move = Some(Move { is_from_guest, is_to_home, transfer, ..Move::default() });
         let moved = self.connect_and_migrate(to).await;
         // Any other guest warden that was not dismissed has died.
         self.guests.retain_only(self.current_incarnation());
         let done = self.current_move.take();
-        self.replay_deferred();
+        self.replay_deferred_calls();
         moved?;
-        let Move { frozen_at, resumed_at, sent, .. } = done.ok_or(MoveError::NoMigration)?;
+        let Move { frozen_at, resumed_at, transfer_stats: sent, .. } = done.ok_or(MoveError::NoMigration)?;
         let pause = resumed_at.unwrap_or(started) - frozen_at.unwrap_or(started);
         Ok(self.move_report(to.map(|(node, _)| node), started, pause, sent))
     }
@@ -77,7 +77,7 @@ impl HomeWarden {
         self.fall_back_all().await?;
         let location = match to {
             // Every migration home passes this check, whatever requested it.
-            None if !self.family.may_come_home() => return Err(MoveError::Confined),
+            None if !self.family.may_come_home() => return Err(MoveError::ConfinedCannotReturn),
             None => Location::Home,
             Some((node, accept)) => self.dial_guest(node, accept).await?,
         };
@@ -85,39 +85,41 @@ impl HomeWarden {
     }
 
     async fn run_move(&mut self, to: Location) -> Result<(), MoveError> {
-        self.ownership.decide(HomeEvent::MoveRequested(to));
+        self.handoff_state.decide(HomeEvent::MoveRequested(to));
         let mut outcome = None;
         loop {
-            let Some(action) = self.ownership.pending_actions.pop_front() else {
+            let Some(action) = self.handoff_state.pending_actions.pop_front() else {
                 if let Some(outcome) = outcome.take() {
                     return outcome;
                 }
                 // The last message was not a valid reply to the pending request.
                 let (location, request) =
-                    self.ownership.placement().pending_request().ok_or(MoveError::NoMigration)?;
-                self.ownership.decide(HomeEvent::Failed(location, request));
+                    self.handoff_state.placement().pending_request().ok_or(MoveError::NoMigration)?;
+                self.handoff_state.decide(HomeEvent::RequestFailed(location, request));
                 continue;
             };
             match action {
-                HomeAction::Record(epoch) => {
-                    let event = match self.ownership.record_epochs(epoch) {
-                        Ok(()) => HomeEvent::Recorded,
+                HomeAction::RecordEpoch(epoch) => {
+                    let event = match self.handoff_state.reserve_epochs(epoch) {
+                        Ok(()) => HomeEvent::EpochRecorded,
                         Err(error) => {
                             self.current_move()?.error = Some(error);
-                            HomeEvent::NotRecorded
+                            HomeEvent::EpochNotRecorded
                         }
                     };
-                    self.ownership.decide(event);
+                    self.handoff_state.decide(event);
                 }
                 HomeAction::Send(location, request) => self.execute_step(location, request).await?,
-                HomeAction::Dismiss(guest, epoch) => {
+                HomeAction::DismissGuest(guest, epoch) => {
                     self.guests.dismiss(guest, epoch);
-                    if !self.ownership.is_away() && self.family.deputy.is_none() {
+                    if !self.handoff_state.is_away() && self.family.deputy.is_none() {
                         self.clear_migration_state();
                     }
                 }
                 HomeAction::Moved => outcome = Some(self.finish_move().await),
-                HomeAction::Refused(reason) | HomeAction::NotMoved(reason) | HomeAction::Lost(reason) => {
+                HomeAction::MoveRefused(reason)
+                | HomeAction::NotMoved(reason)
+                | HomeAction::FamilyLost(reason) => {
                     let earlier = outcome.and_then(Result::err);
                     outcome = Some(Err(self.current_move()?.take_error(reason, earlier)));
                 }
@@ -129,11 +131,11 @@ impl HomeWarden {
     /// the step's outcome to that state machine.
     async fn execute_step(&mut self, location: Location, request: HandoffRequest) -> Result<(), MoveError> {
         let is_awaited = !matches!(request, HandoffRequest::Discard(_));
-        if is_awaited && !self.ownership.decisions.awaits(location, request) {
+        if is_awaited && !self.handoff_state.state_machine.awaits(location, request) {
             return Ok(());
         }
         tracing::debug!(?location, ?request, "starting a migration step");
-        failpoints::hit("home", &format!("to {}", request.name()));
+        failpoints::trigger_if_set("home", &format!("to {}", request.name()));
         self.current_move()?.awaited_step = is_awaited.then_some((location, request));
         match request {
             HandoffRequest::Stop(_) => self.current_move()?.frozen_at = Some(Instant::now()),
@@ -151,17 +153,17 @@ impl HomeWarden {
                 if let HandoffReply::Running(_) = reply {
                     self.current_move()?.resumed_at = Some(Instant::now());
                 }
-                self.ownership.decide(HomeEvent::Replied(location, reply));
+                self.handoff_state.decide(HomeEvent::Replied(location, reply));
             }
             // The request was superseded, and the superseding event determines the outcome.
-            Err(error) if is_awaited && !self.ownership.decisions.awaits(location, request) => {
+            Err(error) if is_awaited && !self.handoff_state.state_machine.awaits(location, request) => {
                 let reason = describe(&error);
                 tracing::debug!(?location, ?request, reason, "the migration step was superseded");
             }
             Err(error) => {
                 tracing::info!(?location, ?request, reason = describe(&error), "a migration step failed");
                 self.current_move()?.error = Some(error);
-                self.ownership.decide(HomeEvent::Failed(location, request));
+                self.handoff_state.decide(HomeEvent::RequestFailed(location, request));
             }
         }
         Ok(())
@@ -172,31 +174,33 @@ impl HomeWarden {
     pub(super) fn is_cancelled(&self) -> bool {
         let step = self.current_move.as_ref().and_then(|moving| moving.awaited_step);
         let step = step.filter(|_| !self.programs.is_sending());
-        self.ownership.placement().is_lost()
-            || step.is_some_and(|(location, request)| !self.ownership.decisions.awaits(location, request))
+        self.handoff_state.placement().is_lost()
+            || step.is_some_and(|(location, request)| {
+                !self.handoff_state.state_machine.awaits(location, request)
+            })
     }
 
     /// Records that the migration is committed, before `Start` is sent to the destination.
     fn record_commit(&mut self, epoch: Epoch) -> Result<(), MoveError> {
-        if let Err(error) = self.ownership.record_commit(epoch) {
+        if let Err(error) = self.handoff_state.record_commit(epoch) {
             // The epoch is already reserved on disk, so the failure only misleads readers of the file.
             tracing::warn!(error = describe(error), "cannot write the committed epoch to the epoch file");
         }
         let executed = self.family.deputy.as_ref().map_or(0, Deputy::side_effect_calls);
-        self.current_move()?.side_effects_before = executed;
-        failpoints::hit("home", "committed");
+        self.current_move()?.side_effects_at_commit = executed;
+        failpoints::trigger_if_set("home", "committed");
         Ok(())
     }
 
     /// Completes a migration once the family runs at the destination and the source has been released.
     async fn finish_move(&mut self) -> Result<(), MoveError> {
-        let Move { is_from_guest, side_effects_before, .. } = *self.current_move()?;
-        self.family.side_effects_before = side_effects_before;
+        let Move { is_from_guest, side_effects_at_commit: side_effects_before, .. } = *self.current_move()?;
+        self.family.side_effects_at_last_move = side_effects_before;
         let Some(guest) = self.current_guest() else {
             self.finish_homecoming();
             return Ok(());
         };
-        let (key, pages) = (guest.key, guest.reachable_memory_address());
+        let (key, pages) = (guest.key_hash, guest.reachable_transfer_address());
         self.on_running_at_guest();
         // Connect for sending new programs. After a migration from home, that connection already exists.
         if is_from_guest && let Some(pages) = pages {
@@ -222,9 +226,9 @@ impl Move {
     /// Returns the error for a migration that has failed. `earlier` is the error that a previous call returned, if any.
     fn take_error(&mut self, reason: Reason, earlier: Option<MoveError>) -> MoveError {
         match reason {
-            Reason::Busy => MoveError::Busy,
+            Reason::AlreadyMoving => MoveError::MoveInProgress,
             Reason::AlreadyThere => MoveError::AlreadyThere,
-            Reason::Lost => MoveError::Lost,
+            Reason::AlreadyLost => MoveError::FamilyLost,
             Reason::LocationGone(_) => MoveError::GuestGone,
             _ => self.error.take().or(earlier).unwrap_or(MoveError::StepFailed),
         }

@@ -20,7 +20,7 @@ impl ReplyQueue {
     /// Queues a reply if home may be waiting for it.
     pub(super) fn push(&mut self, incarnation: Incarnation, reply: ToHome, is_awaited: bool) {
         let name = reply.name();
-        failpoints::hit("home", name);
+        failpoints::trigger_if_set("home", name);
         if matches!(reply, ToHome::Taken { .. }) {
             // Keep only the latest image. Each can be 64 MiB, and older ones are obsolete.
             self.0.retain(|(guest, queued)| *guest != incarnation || !matches!(queued, ToHome::Taken { .. }));
@@ -46,7 +46,7 @@ impl ReplyQueue {
 
     /// Drops this guest warden's replies to migration steps, but not those about new programs.
     pub(super) fn drop_step_replies(&mut self, incarnation: Incarnation) {
-        self.0.retain(|(guest, message)| *guest != incarnation || message.reply().is_none());
+        self.0.retain(|(guest, message)| *guest != incarnation || message.handoff_reply().is_none());
     }
 
     pub(super) fn drop_all_from(&mut self, incarnation: Incarnation) {
@@ -64,7 +64,7 @@ impl HomeWarden {
         let is_copy = matches!(request, HandoffRequest::Copy(_));
         let limit = if is_copy { COPY_TIMEOUT } else { self.step_timeout() };
         let match_reply = |message: &ToHome| match message {
-            _ if !request.is_answered_by(message.reply()?) => None,
+            _ if !request.is_answered_by(message.handoff_reply()?) => None,
             ToHome::Failed { reason, .. } => Some(Err(MoveError::GuestFailed(reason.clone()))),
             _ => Some(Ok(message.clone())),
         };
@@ -83,7 +83,10 @@ impl HomeWarden {
 
     /// Returns a value that changes while memory is transferred to or from this guest.
     fn transfer_progress(&self, incarnation: Incarnation) -> (u64, Option<u64>) {
-        (self.transfers.progress.get().1, self.guests.get(incarnation).map(|guest| guest.progress_reports))
+        (
+            self.transfers.progress.round_and_bytes().1,
+            self.guests.get(incarnation).map(|guest| guest.progress_reports),
+        )
     }
 
     /// Waits for a matching message from a guest warden. The timeout restarts whenever memory is transferred, up to
@@ -101,7 +104,7 @@ impl HomeWarden {
                 if let Some(result) = home.guests.replies.take_matching(incarnation, &matcher) {
                     return Some(WaitOutcome::Reply(result));
                 }
-                if home.is_cancelled() || !home.ownership.is_active_guest(incarnation) {
+                if home.is_cancelled() || !home.handoff_state.is_active_guest(incarnation) {
                     return Some(WaitOutcome::Reply(Err(MoveError::GuestGone)));
                 }
                 // A guest that was asked to stop first waits for the programs that its family is starting, so send
@@ -112,7 +115,7 @@ impl HomeWarden {
             let next_poll = deadline.min(Instant::now() + PROGRESS_POLL_INTERVAL);
             match self.run_until_deadline(next_poll, check).await {
                 Some(WaitOutcome::Reply(reply)) => return reply,
-                Some(WaitOutcome::NewProgram) => Box::pin(self.send_programs()).await,
+                Some(WaitOutcome::NewProgram) => Box::pin(self.send_new_programs()).await,
                 None if self.transfer_progress(incarnation) != progress => {
                     progress = self.transfer_progress(incarnation);
                     deadline = (Instant::now() + limit).min(began + COPY_TIMEOUT);

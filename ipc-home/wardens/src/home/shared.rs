@@ -3,7 +3,7 @@
 use std::os::unix::fs::FileExt;
 
 use handoff::Incarnation;
-use machine::config::LOST_FILE;
+use machine::config::LOST_EXTENSION;
 use migration::travel::shared;
 
 use super::HomeWarden;
@@ -19,10 +19,10 @@ impl HomeWarden {
         for (memory, bytes) in self.family.shared_memory().objects_outliving_family() {
             if let Err(error) = self.fetch_object(guest, memory, bytes).await {
                 let what = "some data that the program wrote to shared memory could not be copied home";
-                self.identity.write_report(LOST_FILE, &format!("{what}: {}", describe(error)));
+                self.context.write_report_file(LOST_EXTENSION, &format!("{what}: {}", describe(error)));
             }
         }
-        self.family.close_shared();
+        self.family.close_shared_memory();
     }
 
     async fn fetch_object(&mut self, guest: Incarnation, memory: u64, bytes: u64) -> Result<(), MoveError> {

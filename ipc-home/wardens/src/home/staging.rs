@@ -7,7 +7,7 @@ use machine::pid::LocalPid;
 use migration::arrive::stub::BuildError;
 use migration::back::return_home;
 use migration::back::staging::Staging;
-use migration::process::remote::Remote;
+use migration::process::remote::Injector;
 use migration::process::tracee::TraceError;
 
 use super::error::MoveError;
@@ -21,9 +21,9 @@ use crate::memory::LayoutPlan;
 /// The temporary mappings of each deputy, by PID, that receive memory during a migration home while the body
 /// still runs.
 #[derive(Default)]
-pub(super) struct IncomingMemoryAreas(HashMap<LocalPid, Staging>);
+pub(super) struct StagingMappings(HashMap<LocalPid, Staging>);
 
-impl IncomingMemoryAreas {
+impl StagingMappings {
     /// Sets up the mappings that a deputy needs for incoming memory: temporary ones while the body runs, and the
     /// body's own mappings once it is frozen.
     pub(super) fn set_up_mappings(
@@ -36,14 +36,14 @@ impl IncomingMemoryAreas {
         let target = if !is_coming_home {
             // The request belongs to an aborted migration, and the deputies are executing calls again.
             Err(MoveError::NotComingHome)
-        } else if let Some((memory, _)) = plan.shared_memory() {
+        } else if let Some((memory, _)) = plan.announced_shared_object() {
             let empty_pages: Vec<_> = plan.empty_pages.iter().map(|run| run.start..run.end()).collect();
             let file = family.shared_memory().prepare_restore(memory, plan.is_new_program, &empty_pages);
             file.map(|file| file.map(|memory| Target { memory, uffd: None, staged: None }))
                 .map_err(Into::into)
         } else {
-            let pid = pid.at_home();
-            let prepared = self.prepare_target(pid, &plan, family);
+            let pid = pid.to_local_at_home();
+            let prepared = self.prepare_page_target(pid, &plan, family);
             if plan.is_frozen
                 && let Some(deputy) = &mut family.deputy
             {
@@ -62,7 +62,7 @@ impl IncomingMemoryAreas {
         let _ = done.send(target.map_err(Into::into));
     }
 
-    fn prepare_target(
+    fn prepare_page_target(
         &mut self,
         pid: LocalPid,
         plan: &LayoutPlan,
@@ -72,16 +72,16 @@ impl IncomingMemoryAreas {
         let reserved_region = family.reserved_region.ok_or(MoveError::AlreadyHome)?;
         let (staging, waiter) = (self.0.entry(pid).or_default(), &family.waiter);
         let deputy = family.deputy.as_mut().ok_or(MoveError::NoDeputies)?;
-        deputy.with_thread::<BuildError>(pid, |task| {
-            let mut remote = Remote::trapping(waiter, task, reserved_region.code())?;
+        deputy.with_any_thread_stopped::<BuildError>(pid, |task| {
+            let mut remote = Injector::with_trap_code(waiter, task, reserved_region.code_address())?;
             if *is_new_program {
                 staging.clear(&mut remote)?;
             }
             if !is_frozen {
                 staging.extend(&mut remote, layout, empty_pages)?;
-                return Ok(remote.release()?);
+                return Ok(remote.into_thread()?);
             }
-            let task = remote.release()?;
+            let task = remote.into_thread()?;
             return_home::apply_layout(pid, task, (layout, empty_pages), reserved_region, staging, waiter)
         })?;
         let staged = (!is_frozen).then(|| staging.ranges());
@@ -101,10 +101,11 @@ impl IncomingMemoryAreas {
         family.shared_memory().free_stale_content();
         for (pid, mut staging) in std::mem::take(&mut self.0) {
             let Some(deputy) = &mut family.deputy else { return };
-            let cleared = deputy.with_thread::<TraceError>(pid, |task| {
-                let mut remote = Remote::trapping(&family.waiter, task, reserved_region.code())?;
+            let cleared = deputy.with_any_thread_stopped::<TraceError>(pid, |task| {
+                let mut remote =
+                    Injector::with_trap_code(&family.waiter, task, reserved_region.code_address())?;
                 staging.clear(&mut remote)?;
-                remote.release()
+                remote.into_thread()
             });
             if let Err(error) = cleared {
                 tracing::warn!(%pid, %error, "cannot free the memory of an aborted migration; it stays \
@@ -116,6 +117,6 @@ impl IncomingMemoryAreas {
 
 /// Returns whether a process of the family has exited. One that is in the middle of `execve` has not.
 fn has_exited(pid: LocalPid, family: &mut Family, programs: &PendingPrograms) -> bool {
-    family.reap();
+    family.collect_wait_statuses();
     !programs.contains(pid) && family.deputy.as_ref().is_some_and(|deputy| !deputy.is_alive(pid))
 }

@@ -17,25 +17,25 @@ impl HomeWarden {
     pub(super) fn failure_reply(&self, error: MoveError) -> FromWarden {
         let pid = self.family.representative_pid();
         // If the body is lost, the deputies at home are about to exit.
-        let still_runs = describe_exit(pid).is_none() && !self.ownership.placement().is_lost();
+        let still_runs = describe_exit(pid).is_none() && !self.handoff_state.placement().is_lost();
         FromWarden::Failed { still_runs, reason: explain_failure(pid, describe(error)).into() }
     }
 
     pub(super) fn status(&self) -> WardenStatus {
-        let home_name = &self.identity.settings.node_name;
+        let home_name = &self.context.settings.node_name;
         WardenStatus {
             pid: std::process::id(),
-            key: self.identity.key.hash(),
+            key: self.context.key.hash(),
             role: WardenRole::Home,
-            process: self.identity.process,
+            process: self.context.first_process,
             home_name: home_name.clone(),
             at: self.current_guest().map_or(home_name, |guest| &guest.node).clone(),
-            epoch: self.ownership.placement().epoch(),
+            epoch: self.handoff_state.placement().epoch(),
             moving: self.current_move.is_some(),
             processes: self.family.pids().into_iter().map(process_status).collect(),
             calls: self.family.deputy.as_ref().map_or(0, Deputy::executed_calls),
             call_bytes: self.calls.forwarded_bytes,
-            effects: self.family.side_effect_count(),
+            effects: self.family.side_effects_since_move(),
             refused_calls: self.refused_calls(),
         }
     }
@@ -58,8 +58,8 @@ impl HomeWarden {
     ) -> MoveReport {
         let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         MoveReport {
-            epoch: self.ownership.placement().epoch(),
-            at: guest.unwrap_or(&self.identity.settings.node_name).to_owned(),
+            epoch: self.handoff_state.placement().epoch(),
+            at: guest.unwrap_or(&self.context.settings.node_name).to_owned(),
             bytes_sent: sent.wire_bytes,
             bytes_resident: sent.raw_bytes,
             rounds: sent.rounds,
@@ -83,7 +83,7 @@ pub(super) fn explain_failure(pid: LocalPid, reason: String) -> String {
 
 /// Describes how a process exited, or returns `None` if it is still alive.
 pub(super) fn describe_exit(pid: LocalPid) -> Option<String> {
-    let Ok(state) = procfs::state(&pid.to_string()) else { return Some("ended".to_owned()) };
+    let Ok(state) = procfs::state_letter(&pid.to_string()) else { return Some("ended".to_owned()) };
     if !matches!(state, 'Z' | 'X') {
         return None;
     }

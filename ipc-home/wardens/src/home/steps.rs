@@ -34,7 +34,7 @@ impl HomeWarden {
             HandoffRequest::Accept(_, digest) => self.accept_at_home(digest).await?,
             HandoffRequest::Start(_) => {
                 let image = std::mem::take(&mut self.current_move()?.image);
-                self.family.restore_all(image)?;
+                self.family.restore_processes(image)?;
             }
             HandoffRequest::Resume { .. } => self.resume_at_home(),
             // After an aborted migration home there is nothing to discard, and the deputies continue.
@@ -55,7 +55,7 @@ impl HomeWarden {
         match request {
             HandoffRequest::Prepare(epoch) => self.prepare_guest(guest, epoch).await?,
             HandoffRequest::Copy(epoch) => self.precopy_from_guest(guest, epoch).await?,
-            HandoffRequest::Stop(epoch) => self.stop_at_guest(guest, epoch).await?,
+            HandoffRequest::Stop(epoch) => self.freeze_at_guest(guest, epoch).await?,
             HandoffRequest::Take(epoch) => {
                 let digest = self.capture_at_guest(guest, epoch).await?;
                 return Ok(Some(HandoffReply::Taken(epoch, digest)));
@@ -76,14 +76,14 @@ impl HomeWarden {
     async fn prepare_guest(&mut self, guest: Incarnation, epoch: Epoch) -> Result<(), MoveError> {
         if self.family.deputy.is_none() {
             let moving = self.current_move.as_mut().ok_or(MoveError::NoMigration)?;
-            moving.departure.claim_and_reserve(&mut self.family)?;
+            moving.departure.lock_and_reserve_region(&mut self.family)?;
         }
         let prepare = ToGuest::Prepare {
             epoch,
             reserved_region: self.family.reserved_region.ok_or(MoveError::NoReservedRegion)?,
             transfer: self.current_move()?.transfer,
-            pages_from: self.current_guest().map(|guest| guest.key),
-            lease: self.identity.settings.lease,
+            pages_from: self.current_guest().map(|guest| guest.key_hash),
+            lease: self.context.settings.lease,
         };
         self.guests.send(guest, prepare)?;
         let reply = self.wait_for_reply(guest, HandoffRequest::Prepare(epoch)).await?;
@@ -91,18 +91,18 @@ impl HomeWarden {
             let next = self.guests.get_mut(guest).ok_or(MoveError::GuestGone)?;
             // Give other guests the address at which home reaches it, since it may be behind NAT.
             let pages = next.reachable_address(pages);
-            next.memory_address = Some(pages);
-            self.current_move()?.memory_address = Some(pages);
+            next.transfer_address = Some(pages);
+            self.current_move()?.receiver_address = Some(pages);
         }
         Ok(())
     }
 
     /// Asks the guest to pre-copy memory while the family runs there.
     async fn precopy_from_guest(&mut self, guest: Incarnation, epoch: Epoch) -> Result<(), MoveError> {
-        self.family.release_unreachable_shared(self.guests.current(&self.ownership));
-        let copied = self.request_copy(guest, epoch, true).await;
+        self.family.release_unopenable_shm(self.guests.holding_family(&self.handoff_state));
+        let copied = self.request_precopy(guest, epoch, true).await;
         let Err(error) = copied else { return self.check_downtime() };
-        if !self.ownership.is_coming_home() || !self.ownership.is_active_guest(guest) {
+        if !self.handoff_state.is_coming_home() || !self.handoff_state.is_active_guest(guest) {
             return Err(error);
         }
         // Pre-copy fails if no thread can create staging mappings, as under a job-control stop. Send everything after
@@ -111,12 +111,12 @@ impl HomeWarden {
         tracing::info!(reason, "pre-copy to home failed; all memory will be sent after the family is frozen");
         self.current_move()?.transfer = self.transfers.next_id();
         self.prepare_to_receive_memory().await?;
-        self.request_copy(guest, epoch, false).await
+        self.request_precopy(guest, epoch, false).await
     }
 
     /// Checks that the remaining memory can be sent within an acceptable downtime.
     pub(super) fn check_downtime(&mut self) -> Result<(), MoveError> {
-        let downtime = Duration::from_millis(self.current_move()?.sent.rest_ms);
+        let downtime = Duration::from_millis(self.current_move()?.transfer_stats.remainder_ms);
         // A family that needs home migrates however long that takes.
         if downtime <= DOWNTIME_MAX || self.auto_recall.is_in_progress {
             return Ok(());
@@ -124,29 +124,29 @@ impl HomeWarden {
         Err(MoveError::DowntimeTooLong(downtime))
     }
 
-    async fn request_copy(
+    async fn request_precopy(
         &mut self,
         guest: Incarnation,
         epoch: Epoch,
         rounds: bool,
     ) -> Result<(), MoveError> {
-        let next = self.guests.at_location(self.ownership.placement().destination());
-        let key = next.map_or_else(|| self.identity.key.hash(), |next| next.key);
+        let next = self.guests.at_location(self.handoff_state.placement().destination());
+        let key = next.map_or_else(|| self.context.key.hash(), |next| next.key_hash);
         let moving = self.current_move()?;
-        let (pages, transfer) = (moving.memory_address.ok_or(MoveError::NotPrepared)?, moving.transfer);
+        let (pages, transfer) = (moving.receiver_address.ok_or(MoveError::NotPrepared)?, moving.transfer);
         self.guests.send(guest, ToGuest::Copy { epoch, pages, key, transfer, rounds })?;
         match self.wait_for_reply(guest, HandoffRequest::Copy(epoch)).await? {
             ToHome::Copied { transfer: copied, sent, .. } if copied == transfer => {
-                self.current_move()?.sent += sent;
+                self.current_move()?.transfer_stats += sent;
                 Ok(())
             }
             // A late reply to the first attempt, which was wrongly considered failed.
-            _ => Err(MoveError::WrongTransfer),
+            _ => Err(MoveError::WrongTransferId),
         }
     }
 
-    async fn stop_at_guest(&mut self, guest: Incarnation, epoch: Epoch) -> Result<(), MoveError> {
-        let to_home = self.ownership.is_coming_home();
+    async fn freeze_at_guest(&mut self, guest: Incarnation, epoch: Epoch) -> Result<(), MoveError> {
+        let to_home = self.handoff_state.is_coming_home();
         self.guests.send(guest, ToGuest::Stop { epoch, to_home })?;
         let reply = self.wait_for_reply(guest, HandoffRequest::Stop(epoch)).await?;
         if let (ToHome::Stopped { clocks, .. }, Some(source)) = (reply, self.guests.get_mut(guest)) {
@@ -157,14 +157,14 @@ impl HomeWarden {
 
     /// Asks the guest to send the remaining memory and the family's image. Returns their digest.
     async fn capture_at_guest(&mut self, guest: Incarnation, epoch: Epoch) -> Result<Digest, MoveError> {
-        if self.ownership.is_coming_home() {
+        if self.handoff_state.is_coming_home() {
             self.suspend_deputies(guest)?;
         }
         let transfer = self.current_move()?.transfer;
         self.guests.send(guest, ToGuest::Take { epoch, transfer })?;
         let reply = self.wait_for_reply(guest, HandoffRequest::Take(epoch)).await?;
         let ToHome::Taken { digest, family, sent, .. } = reply else { return Err(MoveError::NoImage) };
-        let stays_away = !self.ownership.is_coming_home();
+        let stays_away = !self.handoff_state.is_coming_home();
         if stays_away {
             family.processes.iter().try_for_each(|image| self.family.check_cpu_level(image))?;
         }
@@ -175,7 +175,7 @@ impl HomeWarden {
             }
         }
         let moving = self.current_move()?;
-        moving.sent += sent;
+        moving.transfer_stats += sent;
         moving.image = family;
         Ok(digest)
     }
@@ -185,12 +185,12 @@ impl HomeWarden {
     ///
     /// Home's clocks fall behind the guest's through drift, and while home is suspended. This is the last thing
     /// before the commit, so that a move which fails does not wait. Returns whether it has waited.
-    pub(super) async fn wait_for_clocks(&mut self) -> Result<bool, MoveError> {
+    pub(super) async fn wait_for_clock_catch_up(&mut self) -> Result<bool, MoveError> {
         let source = self.current_incarnation();
         let clocks_at_freeze = source.and_then(|guest| self.guests.get_mut(guest)?.clocks_at_freeze.take());
         let Some(clocks_at_freeze) = clocks_at_freeze else { return Ok(false) };
-        let lead = clocks_at_freeze.lead_over(Clocks::now()?);
-        if lead > CLOCK_WAIT_MAX {
+        let lead = clocks_at_freeze.max_lead_over(Clocks::now()?);
+        if lead > CLOCK_CATCH_UP_MAX {
             tracing::warn!(
                 ?lead,
                 "the home node's clocks are behind the program's; its monotonic clocks will jump \
@@ -219,14 +219,14 @@ impl HomeWarden {
         let (family, transfer) = (moving.image.clone(), moving.transfer);
         self.wait_for_matching_threads(&family).await?;
         let restrictions = family.processes.iter().map(|process| Restrictions {
-            limits: Limits::read(process.pid.at_home()).ok(),
-            read_only: layout::read_only_ranges(process.pid.at_home()),
+            limits: Limits::read(process.pid.to_local_at_home()).ok(),
+            read_only_ranges: layout::read_only_ranges(process.pid.to_local_at_home()),
         });
         let restrictions = restrictions.collect();
         let accept = ToGuest::Accept { epoch, digest, family, restrictions, transfer };
         self.guests.get(guest).ok_or(MoveError::GuestGone)?.send_large(accept)?;
         self.wait_for_reply(guest, HandoffRequest::Accept(epoch, digest)).await?;
-        self.wait_for_clocks().await?;
+        self.wait_for_clock_catch_up().await?;
         Ok(())
     }
 
@@ -249,11 +249,11 @@ impl HomeWarden {
     /// Delivers the calls, signals and process exits that were deferred during the migration, now that the family runs
     /// at a guest again.
     pub(super) fn on_running_at_guest(&mut self) {
-        self.calls.kill_exited_bodies(self.guests.running_family(&self.ownership));
-        if let Some(target) = self.guests.reply_target(&self.ownership) {
+        self.calls.kill_exited_bodies(self.guests.where_family_runs(&self.handoff_state));
+        if let Some(target) = self.guests.call_reply_target(&self.handoff_state) {
             self.calls.resend_to_all(target, &mut self.family);
         }
-        self.replay_deferred();
+        self.replay_deferred_calls();
     }
 
     /// Waits until home has the same threads as the image. Exit messages sent before the freeze may still be in flight.
@@ -294,4 +294,4 @@ const DOWNTIME_MAX: Duration = Duration::from_secs(5);
 
 /// The longest time that a family is kept frozen for home's clocks to catch up, so that its monotonic clocks do not
 /// step backwards.
-const CLOCK_WAIT_MAX: Duration = Duration::from_secs(120);
+const CLOCK_CATCH_UP_MAX: Duration = Duration::from_secs(120);

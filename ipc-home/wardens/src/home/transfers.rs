@@ -11,26 +11,26 @@ use tokio::time::sleep;
 
 use super::event_loop::EventSender;
 use super::events::Event;
-use super::identity::Identity;
-use crate::bulk::{Bulk, Progress};
+use super::identity::WardenContext;
+use crate::bulk::{PagesThreadHandle, TransferProgress};
 use crate::control::FromWarden;
 
 pub(super) struct Transfers {
-    identity: Rc<Identity>,
+    context: Rc<WardenContext>,
     events: EventSender,
     /// The memory transfer thread, once a transfer has needed it.
-    pub(super) thread: Option<Bulk>,
-    pub(super) progress: Arc<Progress>,
+    pub(super) thread: Option<PagesThreadHandle>,
+    pub(super) progress: Arc<TransferProgress>,
     last_id: u64,
 }
 
 impl Transfers {
-    pub(super) fn new(identity: Rc<Identity>, events: EventSender) -> Transfers {
-        Transfers { identity, events, thread: None, progress: Arc::default(), last_id: 0 }
+    pub(super) fn new(identity: Rc<WardenContext>, events: EventSender) -> Transfers {
+        Transfers { context: identity, events, thread: None, progress: Arc::default(), last_id: 0 }
     }
 
     /// Returns the memory transfer thread, and starts it if necessary.
-    pub(super) fn ensure_thread(&mut self) -> io::Result<&Bulk> {
+    pub(super) fn ensure_thread(&mut self) -> io::Result<&PagesThreadHandle> {
         let bulk = match self.thread.take() {
             Some(bulk) => bulk,
             None => self.start_thread()?,
@@ -38,11 +38,11 @@ impl Transfers {
         Ok(self.thread.insert(bulk))
     }
 
-    fn start_thread(&self) -> io::Result<Bulk> {
-        let Identity { key, settings, .. } = &*self.identity;
+    fn start_thread(&self) -> io::Result<PagesThreadHandle> {
+        let WardenContext { key, settings, .. } = &*self.context;
         let (key, progress) = (Arc::clone(key), Arc::clone(&self.progress));
         let (bulk, mut mapping_requests) =
-            Bulk::start(key, settings.ip, settings.ports.clone(), settings.lease, progress)?;
+            PagesThreadHandle::start(key, settings.ip, settings.udp_ports.clone(), settings.lease, progress)?;
         let events = self.events.clone();
         tokio::task::spawn_local(async move {
             while let Some(mapping_request) = mapping_requests.recv().await {
@@ -73,7 +73,7 @@ impl Transfers {
         reporter.spawn_local(async move {
             loop {
                 sleep(PROGRESS_INTERVAL).await;
-                let (round, bytes) = progress.get();
+                let (round, bytes) = progress.round_and_bytes();
                 // Ignore the error if the agent has disconnected.
                 let _ = replies.send(FromWarden::Progress { round, bytes });
             }

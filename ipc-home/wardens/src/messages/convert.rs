@@ -7,7 +7,7 @@ use super::{ToGuest, ToHome};
 impl ToGuest {
     /// Returns the handoff request that this message carries, if any.
     #[must_use]
-    pub(crate) fn request(&self) -> Option<HandoffRequest> {
+    pub(crate) fn handoff_request(&self) -> Option<HandoffRequest> {
         match *self {
             ToGuest::Prepare { epoch, .. } => Some(HandoffRequest::Prepare(epoch)),
             ToGuest::Accept { epoch, digest, .. } => Some(HandoffRequest::Accept(epoch, digest)),
@@ -37,7 +37,7 @@ impl ToHome {
 
     /// Returns the handoff reply that this message carries, if any.
     #[must_use]
-    pub(crate) fn reply(&self) -> Option<HandoffReply> {
+    pub(crate) fn handoff_reply(&self) -> Option<HandoffReply> {
         match *self {
             ToHome::Prepared { epoch, .. } => Some(HandoffReply::Prepared(epoch)),
             ToHome::Accepted { epoch, digest } => Some(HandoffReply::Accepted(epoch, digest)),

@@ -38,7 +38,7 @@ fn an_address_is_checked_before_it_is_advertised() {
 #[test]
 fn hint_detects_a_port_parsed_as_part_of_an_ipv6_address() {
     let local_ips = ["10.0.0.1", "fd00:9::1"].map(|ip| ip.parse().unwrap());
-    let hint = |ip: &str| hint(ip.parse().unwrap(), &local_ips);
+    let hint = |ip: &str| local_address_hint(ip.parse().unwrap(), &local_ips);
     assert_eq!(hint("fd00:9::1:7749"), "; if 7749 is meant as the port, write [fd00:9::1]:7749");
     assert_eq!(hint("10.0.0.2"), "; it has 10.0.0.1, fd00:9::1");
 }

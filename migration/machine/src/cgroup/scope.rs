@@ -17,7 +17,7 @@ pub(super) fn enter_new_scope() -> io::Result<()> {
     }
     let pid = std::process::id();
     // The scope of an earlier process with this PID may still hold its descendants.
-    let name = format!("{}-{pid}-{}.scope", super::CGROUP_NAME, crate::clock::unix_ms());
+    let name = format!("{}-{pid}-{}.scope", super::SURVIVOR_CGROUP_NAME, crate::clock::unix_ms());
     let groups = || fs::read_to_string("/proc/self/cgroup");
     let request = Command::new("busctl")
         .args([&format!("--timeout={}", SYSTEMD_TIMEOUT.as_secs()), "call", "--"])

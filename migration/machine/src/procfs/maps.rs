@@ -29,14 +29,14 @@ pub struct MapLine {
 impl MapLine {
     /// Returns true for the kernel's own mappings, which the kernel creates afresh in every process.
     #[must_use]
-    pub fn is_special(&self) -> bool {
+    pub fn is_vdso_related(&self) -> bool {
         matches!(self.name.as_str(), "[vdso]" | "[vvar]" | "[vvar_vclock]" | "[vsyscall]")
     }
 
     /// Returns the ID of the System V segment, if this mapping is one.
     #[must_use]
     pub fn sysv_segment_id(&self) -> Option<u64> {
-        is_segment(&self.name).then_some(self.inode & !SEGMENT_BIT)
+        is_sysv_segment(&self.name).then_some(self.inode & !SYSV_INODE_BIT)
     }
 }
 
@@ -98,7 +98,7 @@ pub(crate) fn parse_smaps(text: &str) -> io::Result<Vec<(MapLine, Vec<String>)>>
 ///
 /// # Errors
 /// Fails if `/proc/PID/smaps` cannot be read.
-pub fn may_write_through(pid: impl KernelPid, map: &MapLine) -> io::Result<bool> {
+pub fn may_write_file_via(pid: impl KernelPid, map: &MapLine) -> io::Result<bool> {
     if !map.shared || map.protection & libc::PROT_WRITE.unsigned_abs() != 0 {
         return Ok(map.shared);
     }
@@ -142,16 +142,16 @@ pub fn parse_map_line(line: &str) -> Option<MapLine> {
 /// Returns the value of [`MapLine::inode`] for a file: its inode number, with a marker bit added if `name` is that of a
 /// System V segment.
 pub fn listed_inode(inode: u64, name: &str) -> u64 {
-    if is_segment(name) { inode | SEGMENT_BIT } else { inode }
+    if is_sysv_segment(name) { inode | SYSV_INODE_BIT } else { inode }
 }
 
-fn is_segment(name: &str) -> bool {
+fn is_sysv_segment(name: &str) -> bool {
     name.starts_with("/SYSV") && name.ends_with(" (deleted)")
 }
 
 /// Marker bit for System V segments. The kernel shows a segment's ID in place of the inode, and that ID may be 0 or
 /// equal to a real inode.
-const SEGMENT_BIT: u64 = 1 << 40;
+const SYSV_INODE_BIT: u64 = 1 << 40;
 
 /// Maximum attempts to read a consistent `maps` file. Even if a program does nothing but split and merge mappings,
 /// fewer than 1 % of reads are inconsistent.

@@ -13,7 +13,7 @@ pub fn memory_bytes() -> u64 {
 
 /// Returns the memory that is available without swapping, in bytes.
 #[must_use]
-pub fn memory_free_bytes() -> u64 {
+pub fn available_memory_bytes() -> u64 {
     meminfo_bytes("MemAvailable")
 }
 

@@ -4,7 +4,8 @@ use std::os::unix::fs::MetadataExt;
 use std::{fs, io};
 
 use super::stat::{
-    CSTIME, CUTIME, NUM_THREADS, PGRP, PPID, START_TIME, STIME, UTIME, is_kernel_thread, is_zombie,
+    CSTIME_FIELD, CUTIME_FIELD, NUM_THREADS_FIELD, PGRP_FIELD, PPID_FIELD, START_TIME_FIELD, STIME_FIELD,
+    UTIME_FIELD, is_kernel_thread, is_zombie,
 };
 use super::{parse_stat_field, parse_status, read_text, stat, status_bytes};
 use crate::pid::KernelPid;
@@ -99,17 +100,17 @@ pub(crate) fn parse_process(pid: u32, stat: &str, status: &str) -> Option<Proces
     let zombie = is_zombie(stat);
     Some(Process {
         pid,
-        parent: parse_stat_field(stat, PPID)?,
-        group: parse_stat_field(stat, PGRP)?,
+        parent: parse_stat_field(stat, PPID_FIELD)?,
+        group: parse_stat_field(stat, PGRP_FIELD)?,
         comm: stat.get(stat.find('(')? + 1..stat.rfind(')')?)?.to_owned(),
         uids: ids("Uid")?,
         gids: ids("Gid")?,
         has_capabilities: parse_status(status, "CapPrm")
             .is_none_or(|set| set.bytes().any(|digit| digit != b'0')),
-        cpu_ticks: ticks(UTIME)?.saturating_add(ticks(STIME)?),
-        children_cpu_ticks: ticks(CUTIME)?.saturating_add(ticks(CSTIME)?),
-        threads: parse_stat_field(stat, NUM_THREADS)?,
-        start_ticks: ticks(START_TIME)?,
+        cpu_ticks: ticks(UTIME_FIELD)?.saturating_add(ticks(STIME_FIELD)?),
+        children_cpu_ticks: ticks(CUTIME_FIELD)?.saturating_add(ticks(CSTIME_FIELD)?),
+        threads: parse_stat_field(stat, NUM_THREADS_FIELD)?,
+        start_ticks: ticks(START_TIME_FIELD)?,
         rss_bytes: bytes("VmRSS"),
         anon_bytes: bytes("RssAnon"),
         shmem_bytes: bytes("RssShmem"),

@@ -17,7 +17,7 @@ pub fn stat(pid: impl KernelPid) -> Option<String> {
 /// Returns field `number` of a `stat` line. `number` must be at least 3.
 #[must_use]
 pub fn parse_stat_field<T: FromStr>(stat: &str, number: usize) -> Option<T> {
-    fields_after_name(stat)?.nth(number - STATE)?.parse().ok()
+    fields_after_name(stat)?.nth(number - STATE_FIELD)?.parse().ok()
 }
 
 fn fields_after_name(stat: &str) -> Option<SplitWhitespace<'_>> {
@@ -50,36 +50,37 @@ pub fn stat_field(pid: impl KernelPid, number: usize) -> io::Result<u64> {
 /// Returns whether a thread is running or runnable (state `R`).
 #[must_use]
 pub fn is_runnable(tid: impl KernelPid) -> bool {
-    stat(tid).is_some_and(|stat| parse_stat_field(&stat, STATE) == Some('R'))
+    stat(tid).is_some_and(|stat| parse_stat_field(&stat, STATE_FIELD) == Some('R'))
 }
 
 /// Returns whether the process with this PID and start time is alive. Cheaper than [`process`](super::process()).
 #[must_use]
 pub fn is_alive(pid: impl KernelPid, start_ticks: u64) -> bool {
-    stat(pid)
-        .is_some_and(|stat| !is_zombie(&stat) && parse_stat_field(&stat, START_TIME) == Some(start_ticks))
+    stat(pid).is_some_and(|stat| {
+        !is_zombie(&stat) && parse_stat_field(&stat, START_TIME_FIELD) == Some(start_ticks)
+    })
 }
 
 pub(super) fn is_zombie(stat: &str) -> bool {
-    matches!(parse_stat_field(stat, STATE), Some('Z' | 'X'))
+    matches!(parse_stat_field(stat, STATE_FIELD), Some('Z' | 'X'))
 }
 
 /// Returns the parent and the start time of a process. Cheaper than [`process`](super::process()).
 #[must_use]
 pub fn parent_and_start<P: KernelPid>(pid: P) -> Option<(P, u64)> {
     let stat = stat(pid)?;
-    Some((parse_stat_field(&stat, PPID)?, parse_stat_field(&stat, START_TIME)?))
+    Some((parse_stat_field(&stat, PPID_FIELD)?, parse_stat_field(&stat, START_TIME_FIELD)?))
 }
 
 /// Returns whether a process is alive and has not called `exec` since its `fork`. A deputy forks and execs when its
 /// body does, so this works for processes at home and away alike.
 #[must_use]
-pub fn is_forked_worker(pid: impl KernelPid) -> bool {
-    stat_field(pid, FLAGS).is_ok_and(|flags| flags & (PF_FORKNOEXEC | PF_EXITING) == PF_FORKNOEXEC)
+pub fn is_forked_without_exec(pid: impl KernelPid) -> bool {
+    stat_field(pid, FLAGS_FIELD).is_ok_and(|flags| flags & (PF_FORKNOEXEC | PF_EXITING) == PF_FORKNOEXEC)
 }
 
 pub(super) fn is_kernel_thread(pid: impl KernelPid) -> bool {
-    stat_field(pid, FLAGS).is_ok_and(|flags| flags & PF_KTHREAD != 0)
+    stat_field(pid, FLAGS_FIELD).is_ok_and(|flags| flags & PF_KTHREAD != 0)
 }
 
 /// Returns the age of a process, given its start time in clock ticks since boot.
@@ -98,18 +99,18 @@ pub fn now_ticks() -> u64 {
 /// Clock ticks per second in every `/proc` file, fixed for x86_64.
 pub const TICKS_PER_S: u64 = 100;
 
-const STATE: usize = 3;
-pub(super) const PPID: usize = 4;
-pub(super) const PGRP: usize = 5;
-const FLAGS: usize = 9;
-pub(super) const UTIME: usize = 14;
-pub(super) const STIME: usize = 15;
-pub(super) const CUTIME: usize = 16;
-pub(super) const CSTIME: usize = 17;
-pub(super) const NUM_THREADS: usize = 20;
-pub(super) const START_TIME: usize = 22;
+const STATE_FIELD: usize = 3;
+pub(super) const PPID_FIELD: usize = 4;
+pub(super) const PGRP_FIELD: usize = 5;
+const FLAGS_FIELD: usize = 9;
+pub(super) const UTIME_FIELD: usize = 14;
+pub(super) const STIME_FIELD: usize = 15;
+pub(super) const CUTIME_FIELD: usize = 16;
+pub(super) const CSTIME_FIELD: usize = 17;
+pub(super) const NUM_THREADS_FIELD: usize = 20;
+pub(super) const START_TIME_FIELD: usize = 22;
 
-// Bits of the `FLAGS` field, from linux/sched.h.
+// Bits of the `FLAGS_FIELD` field, from linux/sched.h.
 const PF_EXITING: u64 = 0x04;
 const PF_FORKNOEXEC: u64 = 0x40;
 const PF_KTHREAD: u64 = 0x0020_0000;

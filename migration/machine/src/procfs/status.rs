@@ -31,7 +31,7 @@ pub fn status_value(task: &str, key: &str) -> io::Result<String> {
 ///
 /// # Errors
 /// See [`status_value`].
-pub fn state(task: &str) -> io::Result<char> {
+pub fn state_letter(task: &str) -> io::Result<char> {
     status_value(task, "State")?.chars().next().ok_or_else(malformed)
 }
 
@@ -39,20 +39,20 @@ pub fn state(task: &str) -> io::Result<char> {
 ///
 /// # Errors
 /// When the process is gone.
-pub fn user_of(pid: impl KernelPid) -> io::Result<u32> {
+pub fn real_uid(pid: impl KernelPid) -> io::Result<u32> {
     let uids = status_value(&pid.to_string(), "Uid")?;
     uids.split_whitespace().next().and_then(|uid| uid.parse().ok()).ok_or_else(malformed)
 }
 
 /// Returns the peak resident set size of a process in KiB, or 0 once it has released its memory.
 #[must_use]
-pub fn peak_kib(pid: impl KernelPid) -> u64 {
+pub fn peak_rss_kib(pid: impl KernelPid) -> u64 {
     let value = status_value(&pid.to_string(), "VmHWM").unwrap_or_default();
     value.trim_end_matches(" kB").parse().unwrap_or(0)
 }
 
 /// Returns how often a thread has slept or stopped (its voluntary context switches).
 #[must_use]
-pub fn sleep_count(pid: impl KernelPid, tid: impl KernelPid) -> Option<u64> {
+pub fn voluntary_switches(pid: impl KernelPid, tid: impl KernelPid) -> Option<u64> {
     status_value(&format!("{pid}/task/{tid}"), "voluntary_ctxt_switches").ok()?.parse().ok()
 }

@@ -54,7 +54,7 @@ fn the_own_process_is_found_and_an_invalid_pid_is_not() {
 
 #[test]
 fn machine_information_is_read() {
-    assert!(memory_free_bytes() > 0 && !boot_id().is_empty());
+    assert!(available_memory_bytes() > 0 && !boot_id().is_empty());
     assert_eq!(user_name(0), "root");
     assert_eq!(user_name(3_999_999_999), "3999999999");
 }
@@ -75,7 +75,7 @@ fn a_name_need_not_be_utf_8() {
         std::thread::yield_now();
     }
     let results =
-        (command(pid), stat_field(pid, 22), state(&pid.to_string()), maps(pid), maps_with_flags(pid));
+        (command(pid), stat_field(pid, 22), state_letter(&pid.to_string()), maps(pid), maps_with_flags(pid));
     child.kill().expect("cannot kill the child");
     child.wait().expect("cannot reap the child");
     assert_eq!(results.0.expect("cannot read the command name"), "\u{fffd}) S \u{fffd}");

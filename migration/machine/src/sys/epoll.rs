@@ -13,7 +13,7 @@ use super::{Errno, check};
 ///
 /// # Errors
 /// The errno of the failing system call.
-pub fn add_or_remove_as_fd(
+pub fn edit_entry_for_fd_number(
     epoll: BorrowedFd<'_>,
     file: BorrowedFd<'_>,
     number: RawFd,

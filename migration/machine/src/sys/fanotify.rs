@@ -10,7 +10,7 @@ use crate::pid::LocalPid;
 
 /// A blocked attempt to open a watched file.
 #[derive(Debug)]
-pub struct OpenRequest {
+pub struct BlockedOpen {
     /// PID of the opening process, or 0 if it is not visible in this PID namespace.
     pub pid: LocalPid,
     /// The file being opened. Its descriptor must stay open until the response is sent.
@@ -31,15 +31,15 @@ pub fn create_group() -> Result<OwnedFd, Errno> {
 ///
 /// # Errors
 /// The errno of fanotify_mark(2).
-pub fn watch(group: BorrowedFd<'_>, file: BorrowedFd<'_>) -> Result<(), Errno> {
+pub fn block_opens(group: BorrowedFd<'_>, file: BorrowedFd<'_>) -> Result<(), Errno> {
     change_mark(group, libc::FAN_MARK_ADD, file)
 }
 
-/// Stops blocking the opens of a file that was passed to [`watch`].
+/// Stops blocking the opens of a file that was passed to [`block_opens`].
 ///
 /// # Errors
 /// The errno of fanotify_mark(2); ENOENT if the file is not watched.
-pub fn unwatch(group: BorrowedFd<'_>, file: BorrowedFd<'_>) -> Result<(), Errno> {
+pub fn stop_blocking_opens(group: BorrowedFd<'_>, file: BorrowedFd<'_>) -> Result<(), Errno> {
     change_mark(group, libc::FAN_MARK_REMOVE, file)
 }
 
@@ -53,7 +53,7 @@ fn change_mark(group: BorrowedFd<'_>, action: u32, file: BorrowedFd<'_>) -> Resu
 ///
 /// # Errors
 /// The errno of read(2).
-pub fn next_request(group: BorrowedFd<'_>) -> Result<Option<OpenRequest>, Errno> {
+pub fn next_blocked_open(group: BorrowedFd<'_>) -> Result<Option<BlockedOpen>, Errno> {
     // SAFETY: the structure is plain data.
     let mut event: libc::fanotify_event_metadata = unsafe { mem::zeroed() };
     let size = mem::size_of_val(&event);
@@ -65,14 +65,14 @@ pub fn next_request(group: BorrowedFd<'_>) -> Result<Option<OpenRequest>, Errno>
     }
     // SAFETY: the kernel has just installed this descriptor for this process.
     let file = unsafe { File::from_raw_fd(event.fd) };
-    Ok(Some(OpenRequest { pid: LocalPid::new(event.pid.unsigned_abs()), file }))
+    Ok(Some(BlockedOpen { pid: LocalPid::new(event.pid.unsigned_abs()), file }))
 }
 
 /// Allows a blocked open to proceed.
 ///
 /// # Errors
 /// The errno of write(2).
-pub fn allow_open(group: BorrowedFd<'_>, request: &OpenRequest) -> Result<(), Errno> {
+pub fn allow_open(group: BorrowedFd<'_>, request: &BlockedOpen) -> Result<(), Errno> {
     let response = libc::fanotify_response { fd: request.file.as_raw_fd(), response: libc::FAN_ALLOW };
     let size = mem::size_of_val(&response);
     // SAFETY: the kernel reads the local, of this size.
@@ -95,12 +95,12 @@ mod tests {
             return println!("skipped: fanotify needs root in the initial user namespace");
         };
         let file = tempfile::NamedTempFile::new().unwrap();
-        watch(group.as_fd(), file.as_file().as_fd()).unwrap();
-        assert!(next_request(group.as_fd()).unwrap().is_none());
+        block_opens(group.as_fd(), file.as_file().as_fd()).unwrap();
+        assert!(next_blocked_open(group.as_fd()).unwrap().is_none());
         let path = file.path().to_owned();
         let reader = thread::spawn(move || File::open(path).is_ok());
         let request = loop {
-            if let Some(request) = next_request(group.as_fd()).unwrap() {
+            if let Some(request) = next_blocked_open(group.as_fd()).unwrap() {
                 break request;
             }
             thread::yield_now();

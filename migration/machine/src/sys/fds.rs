@@ -24,7 +24,7 @@ pub fn socket_pair() -> Result<(OwnedFd, OwnedFd), Errno> {
 /// # Errors
 /// The errno of sendmsg(2).
 pub fn send(socket: BorrowedFd<'_>, data: &[u8], fd: Option<BorrowedFd<'_>>) -> Result<(), Errno> {
-    let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
+    let mut space = [MaybeUninit::uninit(); CMSG_BUFFER_BYTES];
     let mut control = SendAncillaryBuffer::new(&mut space);
     if fd.is_some() && !control.push(SendAncillaryMessage::ScmRights(fd.as_slice())) {
         return Err(Errno(libc::ENOBUFS));
@@ -38,7 +38,7 @@ pub fn send(socket: BorrowedFd<'_>, data: &[u8], fd: Option<BorrowedFd<'_>>) -> 
 /// # Errors
 /// The errno of recvmsg(2).
 pub fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> Result<(usize, Option<OwnedFd>), Errno> {
-    let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
+    let mut space = [MaybeUninit::uninit(); CMSG_BUFFER_BYTES];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let received =
         net::recvmsg(socket, &mut [IoSliceMut::new(buffer)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
@@ -50,4 +50,4 @@ pub fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> Result<(usize, Opti
 }
 
 /// Size of a control buffer for one descriptor.
-const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(1));
+const CMSG_BUFFER_BYTES: usize = rustix::cmsg_space!(ScmRights(1));

@@ -9,9 +9,9 @@ use super::uffd;
 /// Returns whether the kernel tracks writes asynchronously (`PAGEMAP_SCAN` and `UFFD_FEATURE_WP_ASYNC`, Linux 6.7). An
 /// older kernel reports the first write to each protected page as a fault, and the program blocks until it is resolved.
 #[must_use]
-pub fn tracks_writes() -> bool {
-    static IS_SUPPORTED: OnceLock<bool> = OnceLock::new();
-    !SIMULATES_OLD_KERNEL.load(Ordering::Relaxed) && *IS_SUPPORTED.get_or_init(probe_async_tracking)
+pub fn has_async_write_tracking() -> bool {
+    static HAS_ASYNC_TRACKING: OnceLock<bool> = OnceLock::new();
+    !SIMULATES_OLD_KERNEL.load(Ordering::Relaxed) && *HAS_ASYNC_TRACKING.get_or_init(probe_async_tracking)
 }
 
 /// Makes this process behave as on an older kernel from now on, so that tests can cover the fallback on a newer one.

@@ -7,7 +7,7 @@ use std::mem;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
 use super::sockopt;
-use super::untrusted::Untrusted;
+use super::untrusted::UntrustedFd;
 
 /// The result of one `recvmsg` call.
 #[derive(Debug)]
@@ -15,7 +15,7 @@ pub struct ReceivedMessage {
     /// Number of bytes written to the buffer.
     pub bytes: usize,
     /// The passed descriptors, close-on-exec.
-    pub descriptors: Vec<Untrusted>,
+    pub descriptors: Vec<UntrustedFd>,
     /// The sender's credentials, if the socket has `SO_PASSCRED`.
     pub sender: Option<libc::ucred>,
     /// The `sun_path` of the sending socket; empty if that is not bound.
@@ -26,8 +26,8 @@ impl ReceivedMessage {
     /// [Attributes](Untrusted::charge) the received descriptors to a user, so that closing them can delay only that
     /// user's other closes.
     #[must_use]
-    pub fn charge(self, uid: u32) -> ReceivedMessage {
-        let descriptors = self.descriptors.into_iter().map(|fd| fd.charge(uid)).collect();
+    pub fn charge_to_user(self, uid: u32) -> ReceivedMessage {
+        let descriptors = self.descriptors.into_iter().map(|fd| fd.charge_to_user(uid)).collect();
         ReceivedMessage { descriptors, ..self }
     }
 }
@@ -40,7 +40,7 @@ impl ReceivedMessage {
 pub fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8], peek: bool) -> io::Result<ReceivedMessage> {
     let (mut received, flags) = receive_with_flags(socket, buffer, peek, CONTROL_BYTES)?;
     if let Some(sender) = received.sender {
-        received = received.charge(sender.uid);
+        received = received.charge_to_user(sender.uid);
     }
     match (received, flags) {
         (_, flags) if flags & libc::MSG_TRUNC != 0 => Err(io::Error::from_raw_os_error(libc::EMSGSIZE)),
@@ -55,7 +55,8 @@ pub fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8], peek: bool) -> io::Res
 /// # Errors
 /// The errno of recvmsg(2).
 pub fn receive_bytes(socket: BorrowedFd<'_>, buffer: &mut [u8], uid: u32) -> io::Result<usize> {
-    receive_with_flags(socket, buffer, false, CONTROL_BYTES).map(|(received, _)| received.charge(uid).bytes)
+    receive_with_flags(socket, buffer, false, CONTROL_BYTES)
+        .map(|(received, _)| received.charge_to_user(uid).bytes)
 }
 
 /// Returns the user who has sent the next message to a socket with `SO_PASSCRED`, without receiving its descriptors.
@@ -76,14 +77,14 @@ fn receive_with_flags(
     control_bytes: usize,
 ) -> io::Result<(ReceivedMessage, libc::c_int)> {
     let mut control = [0u64; CONTROL_BYTES / 8];
-    let mut address = [0u8; ADDRESS_BYTES as usize];
+    let mut address = [0u8; SOCKADDR_BYTES as usize];
     let mut slice = IoSliceMut::new(buffer);
     // SAFETY: a plain C structure, for which all zeroes mean that nothing is given.
     let mut message: libc::msghdr = unsafe { mem::zeroed() };
     (message.msg_iov, message.msg_iovlen) = ((&raw mut slice).cast(), 1);
     (message.msg_control, message.msg_controllen) =
         (control.as_mut_ptr().cast(), control_bytes.min(CONTROL_BYTES));
-    (message.msg_name, message.msg_namelen) = (address.as_mut_ptr().cast(), ADDRESS_BYTES);
+    (message.msg_name, message.msg_namelen) = (address.as_mut_ptr().cast(), SOCKADDR_BYTES);
     let flags = libc::MSG_DONTWAIT | libc::MSG_CMSG_CLOEXEC | if peek { libc::MSG_PEEK } else { 0 };
     // SAFETY: every pointer in the header is to a local of the length beside it.
     let count = unsafe { libc::recvmsg(socket.as_raw_fd(), &raw mut message, flags) };
@@ -103,7 +104,7 @@ fn receive_with_flags(
                 numbers.filter(|number| *number >= 0).map(|number| OwnedFd::from_raw_fd(number));
             match (header.cmsg_level, header.cmsg_type) {
                 (libc::SOL_SOCKET, libc::SCM_RIGHTS) => {
-                    received.descriptors.extend(descriptors.map(Untrusted::new))
+                    received.descriptors.extend(descriptors.map(UntrustedFd::new))
                 }
                 // The socket's previous owner may have enabled `SO_PASSPIDFD`; close those descriptors.
                 (libc::SOL_SOCKET, SCM_PIDFD) => descriptors.for_each(drop),
@@ -131,7 +132,7 @@ pub fn set_peek_offset(socket: BorrowedFd<'_>, offset: i32) -> io::Result<()> {
 const CONTROL_BYTES: usize = 1536;
 
 /// Size of a `sockaddr_un` plus the NUL that the kernel appends to a path of maximum length.
-const ADDRESS_BYTES: libc::socklen_t = 111;
+const SOCKADDR_BYTES: libc::socklen_t = 111;
 
 /// Control message type for a pidfd, from linux/socket.h.
 const SCM_PIDFD: libc::c_int = 4;

@@ -21,20 +21,20 @@ use crate::pid::LocalPid;
 /// on the calling thread, so a thread of its own can hold a network namespace.
 ///
 /// # Errors
-/// [`NamespaceError::Call`], for lack of CAP_SYS_ADMIN in most cases.
+/// [`NamespaceError::Syscall`], for lack of CAP_SYS_ADMIN in most cases.
 pub fn unshare(flags: Flags) -> Result<(), NamespaceError> {
     // SAFETY: unshare takes no pointers; it changes the caller's own context only.
     let result = check(unsafe { libc::unshare(flags.0) });
-    result.map(drop).map_err(cannot("create new namespaces; this needs root (CAP_SYS_ADMIN)"))
+    result.map(drop).map_err(call_error("create new namespaces; this needs root (CAP_SYS_ADMIN)"))
 }
 
 /// Enters the namespaces in `flags` that `fd` refers to, which is a file in `/proc/PID/ns` or a pidfd.
 ///
 /// # Errors
-/// [`NamespaceError::Call`].
+/// [`NamespaceError::Syscall`].
 pub fn setns(fd: BorrowedFd<'_>, flags: Flags) -> Result<(), NamespaceError> {
     // SAFETY: the descriptor is open for the whole call; no pointers.
-    check(unsafe { libc::setns(fd.as_raw_fd(), flags.0) }).map(drop).map_err(cannot("enter a namespace"))
+    check(unsafe { libc::setns(fd.as_raw_fd(), flags.0) }).map(drop).map_err(call_error("enter a namespace"))
 }
 
 /// Forks; the child runs `child` and exits with its result, without running exit handlers or destructors.
@@ -42,16 +42,16 @@ pub fn setns(fd: BorrowedFd<'_>, flags: Flags) -> Result<(), NamespaceError> {
 /// Use it only in a single-threaded process; otherwise the child could inherit a lock that is never released.
 ///
 /// # Errors
-/// [`NamespaceError::Threaded`] with more than one thread, [`NamespaceError::Call`] when the kernel refuses.
+/// [`NamespaceError::ForkWithThreads`] with more than one thread, [`NamespaceError::Syscall`] when the kernel refuses.
 pub fn fork_child(child: impl FnOnce() -> i32) -> Result<LocalPid, NamespaceError> {
-    let threads = fs::read_dir("/proc/self/task").map_err(cannot("fork"))?.count();
+    let threads = fs::read_dir("/proc/self/task").map_err(call_error("fork"))?.count();
     if threads != 1 {
-        return Err(NamespaceError::Threaded { threads });
+        return Err(NamespaceError::ForkWithThreads { threads });
     }
     // SAFETY: the process has one thread (checked above), so no lock of the allocator or of libc is held by anybody
     // else and the child may run any code.
     match unsafe { libc::fork() } {
-        -1 => Err(cannot("fork")(Errno::last())),
+        -1 => Err(call_error("fork")(Errno::last())),
         0 => {
             let code = child();
             // SAFETY: _exit takes a plain integer and does not return.
@@ -64,37 +64,37 @@ pub fn fork_child(child: impl FnOnce() -> i32) -> Result<LocalPid, NamespaceErro
 /// Waits for a child made by [`fork_child`].
 ///
 /// # Errors
-/// [`NamespaceError::Call`]: the child was already reaped.
+/// [`NamespaceError::Syscall`]: the child was already reaped.
 pub fn wait_child(child: LocalPid) -> Result<ExitStatus, NamespaceError> {
-    wait_for_exit(child.raw(), 0).map(|(_, status)| status).map_err(cannot("wait for a child"))
+    wait_for_exit(child.raw(), 0).map(|(_, status)| status).map_err(call_error("wait for a child"))
 }
 
 /// Reaps one exited child, if there is one. A process that adopts orphans calls this until it returns `None`.
 ///
 /// # Errors
-/// [`NamespaceError::Call`] for any error other than having no children.
-pub fn reap() -> Result<Option<(LocalPid, ExitStatus)>, NamespaceError> {
+/// [`NamespaceError::Syscall`] for any error other than having no children.
+pub fn reap_child() -> Result<Option<(LocalPid, ExitStatus)>, NamespaceError> {
     match wait_for_exit(-1, libc::WNOHANG) {
         Ok((0, _)) | Err(Errno(libc::ECHILD)) => Ok(None),
         Ok((pid, status)) => Ok(Some((LocalPid::new(pid.cast_unsigned()), status))),
-        Err(errno) => Err(cannot("wait for a child")(errno)),
+        Err(errno) => Err(call_error("wait for a child")(errno)),
     }
 }
 
 /// Requests SIGKILL for this process when the thread that created it exits (`PR_SET_PDEATHSIG`).
 ///
 /// # Errors
-/// [`NamespaceError::Call`].
+/// [`NamespaceError::Syscall`].
 pub fn die_with_parent() -> Result<(), NamespaceError> {
-    set_parent_process_death_signal(Some(Signal::KILL)).map_err(cannot("set the parent-death signal"))
+    set_parent_process_death_signal(Some(Signal::KILL)).map_err(call_error("set the parent-death signal"))
 }
 
 /// Sets the host name of this UTS namespace.
 ///
 /// # Errors
-/// [`NamespaceError::Call`].
+/// [`NamespaceError::Syscall`].
 pub fn sethostname(name: &str) -> Result<(), NamespaceError> {
-    rustix::system::sethostname(name.as_bytes()).map_err(cannot("set the host name"))
+    rustix::system::sethostname(name.as_bytes()).map_err(call_error("set the host name"))
 }
 
 /// Sets the clock offsets, in seconds, of the time namespace in which the next child will start.
@@ -102,11 +102,11 @@ pub fn sethostname(name: &str) -> Result<(), NamespaceError> {
 /// To be called after [`unshare`] with [`Flags::TIME`] and before the first child.
 ///
 /// # Errors
-/// [`NamespaceError::Call`], with EACCES once the namespace contains a process.
+/// [`NamespaceError::Syscall`], with EACCES once the namespace contains a process.
 pub fn set_clock_offsets(monotonic_s: i64, boottime_s: i64) -> Result<(), NamespaceError> {
     let offsets = format!("monotonic {monotonic_s} 0\nboottime {boottime_s} 0\n");
     fs::write("/proc/self/timens_offsets", offsets)
-        .map_err(cannot("set the clock offsets of a time namespace"))
+        .map_err(call_error("set the clock offsets of a time namespace"))
 }
 
 /// Mounts a new file system of `kind` at `at`; `options` are those of the file system, comma-separated.
@@ -129,8 +129,8 @@ pub fn mount_data_tmpfs(at: &Path, options: &str) -> Result<(), NamespaceError> 
 ///
 /// # Errors
 /// [`NamespaceError::Mount`].
-pub fn bind(from: &Path, at: &Path) -> Result<(), NamespaceError> {
-    mount::mount_bind_recursive(from, at).map_err(cannot_mount(from, at))
+pub fn bind_mount(from: &Path, at: &Path) -> Result<(), NamespaceError> {
+    mount::mount_bind_recursive(from, at).map_err(mount_error(from, at))
 }
 
 /// Remounts the bind mount at `at` read-only. Mounts below it are not affected.
@@ -138,7 +138,7 @@ pub fn bind(from: &Path, at: &Path) -> Result<(), NamespaceError> {
 /// # Errors
 /// [`NamespaceError::Mount`].
 pub fn make_read_only(at: &Path) -> Result<(), NamespaceError> {
-    mount::mount_remount(at, MountFlags::BIND | MountFlags::RDONLY, "").map_err(cannot_mount("none", at))
+    mount::mount_remount(at, MountFlags::BIND | MountFlags::RDONLY, "").map_err(mount_error("none", at))
 }
 
 /// Remounts the mount at `at` read-only, with `nosuid`, `nodev` and `noexec`.
@@ -147,7 +147,7 @@ pub fn make_read_only(at: &Path) -> Result<(), NamespaceError> {
 /// [`NamespaceError::Mount`].
 pub fn remount_restricted(at: &Path) -> Result<(), NamespaceError> {
     let flags = MountFlags::BIND | MountFlags::RDONLY | RESTRICTED_MOUNT_FLAGS;
-    mount::mount_remount(at, flags, "").map_err(cannot_mount("none", at))
+    mount::mount_remount(at, flags, "").map_err(mount_error("none", at))
 }
 
 /// Makes all mounts of this namespace private, so that mount events propagate neither in nor out.
@@ -156,7 +156,7 @@ pub fn remount_restricted(at: &Path) -> Result<(), NamespaceError> {
 /// [`NamespaceError::Mount`].
 pub fn make_mounts_private() -> Result<(), NamespaceError> {
     let flags = MountPropagationFlags::REC | MountPropagationFlags::PRIVATE;
-    mount::mount_change("/", flags).map_err(cannot_mount("none", Path::new("/")))
+    mount::mount_change("/", flags).map_err(mount_error("none", Path::new("/")))
 }
 
 /// Lazily unmounts the mount at `at` and all below it. It is freed when its last user is gone.
@@ -183,10 +183,10 @@ pub fn pivot_root(root: &Path, put_old: &Path) -> Result<(), NamespaceError> {
 ///
 /// # Errors
 /// [`NamespaceError::PivotRoot`].
-pub fn cover_root(root: &Path) -> Result<(), NamespaceError> {
+pub fn mount_over_root(root: &Path) -> Result<(), NamespaceError> {
     let failed = |source| NamespaceError::PivotRoot { root: root.to_owned(), source };
     std::env::set_current_dir(root).map_err(failed)?;
-    mount::mount_move(root, "/").map_err(cannot_mount(root, Path::new("/")))?;
+    mount::mount_move(root, "/").map_err(mount_error(root, Path::new("/")))?;
     std::os::unix::fs::chroot(".").map_err(failed)?;
     std::env::set_current_dir("/").map_err(failed)
 }
@@ -227,9 +227,9 @@ impl BitOr for Flags {
 #[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum NamespaceError {
     #[error("cannot {action}")]
-    Call { action: &'static str, source: io::Error },
+    Syscall { action: &'static str, source: io::Error },
     #[error("cannot fork with {threads} threads: fork before the first thread starts")]
-    Threaded { threads: usize },
+    ForkWithThreads { threads: usize },
     #[error("cannot mount {what} at {at}")]
     Mount { what: PathBuf, at: PathBuf, source: io::Error },
     #[error("cannot unmount {at}")]
@@ -253,16 +253,16 @@ fn wait_for_exit(pid: libc::pid_t, options: libc::c_int) -> Result<(libc::pid_t,
 
 fn mount_with_flags(kind: &str, at: &Path, flags: MountFlags, options: &str) -> Result<(), NamespaceError> {
     let mounted = options.into_with_c_str(|options| mount::mount(kind, at, kind, flags, options));
-    mounted.map_err(cannot_mount(kind, at))
+    mounted.map_err(mount_error(kind, at))
 }
 
 /// Returns a function that wraps the kernel's error in the message "cannot `action`".
-fn cannot<E: Into<io::Error>>(action: &'static str) -> impl FnOnce(E) -> NamespaceError {
-    move |error| NamespaceError::Call { action, source: error.into() }
+fn call_error<E: Into<io::Error>>(action: &'static str) -> impl FnOnce(E) -> NamespaceError {
+    move |error| NamespaceError::Syscall { action, source: error.into() }
 }
 
 /// Returns a function that wraps the error of mount(2) in a message with the source and the target.
-fn cannot_mount<P: Into<PathBuf>>(what: P, at: &Path) -> impl FnOnce(rustix::io::Errno) -> NamespaceError {
+fn mount_error<P: Into<PathBuf>>(what: P, at: &Path) -> impl FnOnce(rustix::io::Errno) -> NamespaceError {
     move |errno| NamespaceError::Mount { what: what.into(), at: at.into(), source: errno.into() }
 }
 
@@ -281,7 +281,7 @@ mod tests {
         let result = fork_child(|| 0);
         drop(stop);
         assert!(thread.join().unwrap().is_err());
-        assert!(matches!(result, Err(NamespaceError::Threaded { threads: 2.. })), "{result:?}");
+        assert!(matches!(result, Err(NamespaceError::ForkWithThreads { threads: 2.. })), "{result:?}");
     }
 
     #[test]

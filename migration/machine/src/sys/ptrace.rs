@@ -62,13 +62,13 @@ pub const NO_CALL: u64 = u64::MAX;
 
 /// ERESTARTSYS in `rax` of a stopped task: the call is restarted unless a handler without SA_RESTART ran. This and the
 /// next three codes are from the kernel's `include/linux/errno.h`.
-pub const RESTART_IF_WANTED: i64 = -512;
+pub const ERESTARTSYS: i64 = -512;
 
 /// ERESTARTNOINTR: the call is always restarted.
-pub const RESTART_ALWAYS: i64 = -513;
+pub const ERESTARTNOINTR: i64 = -513;
 
 /// ERESTARTNOHAND: the call is restarted unless a handler ran.
-pub const RESTART_WITHOUT_HANDLER: i64 = -514;
+pub const ERESTARTNOHAND: i64 = -514;
 
 /// ERESTART_RESTARTBLOCK: the call is continued by restart_syscall(2), using the task's restart block.
 pub const RESTART_BLOCK: i64 = -516;
@@ -112,7 +112,7 @@ impl SigInfo {
 
     /// Returns the faulting address (`si_addr`).
     #[must_use]
-    pub fn address(&self) -> u64 {
+    pub fn fault_address(&self) -> u64 {
         self.0[16..24].first_chunk().map_or(0, |word| u64::from_ne_bytes(*word))
     }
 
@@ -128,7 +128,7 @@ impl SigInfo {
     /// Returns the sender's PID, for signals that have one; 0 if the sender is not visible in the receiver's PID
     /// namespace.
     #[must_use]
-    pub fn sender(&self) -> i32 {
+    pub fn sender_pid(&self) -> i32 {
         self.i32_at(16)
     }
 
@@ -171,7 +171,7 @@ pub enum Resume {
 }
 
 /// The ptrace options of every tracee of homing: stops for new tasks, exec and seccomp, and `PTRACE_O_TRACESYSGOOD`.
-pub const OPTIONS: u64 = (libc::PTRACE_O_TRACESYSGOOD
+pub const BASE_OPTIONS: u64 = (libc::PTRACE_O_TRACESYSGOOD
     | libc::PTRACE_O_TRACECLONE
     | libc::PTRACE_O_TRACEFORK
     | libc::PTRACE_O_TRACEVFORK
@@ -184,7 +184,7 @@ pub const EXIT_KILL: u64 = libc::PTRACE_O_EXITKILL as u64;
 
 /// Option that suspends the task's seccomp filters, for injected calls. It needs CAP_SYS_ADMIN and a tracer that has no
 /// filter itself (ptrace(2), PTRACE_O_SUSPEND_SECCOMP).
-pub const SUSPEND_FILTER: u64 = 1 << 21;
+pub const SUSPEND_SECCOMP: u64 = 1 << 21;
 
 const NT_PRSTATUS: u64 = 1;
 const NT_PRFPREG: u64 = 2;

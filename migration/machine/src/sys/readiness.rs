@@ -7,13 +7,13 @@ use std::sync::Arc;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use super::untrusted::Untrusted;
+use super::untrusted::UntrustedFd;
 
 /// Registers a descriptor with the running event loop for read readiness.
 ///
 /// # Errors
 /// Fails if the descriptor cannot be polled.
-pub fn readable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
+pub fn register_readable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     register(fd, Interest::READABLE)
 }
 
@@ -21,7 +21,7 @@ pub fn readable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
 ///
 /// # Errors
 /// Fails if the descriptor cannot be polled.
-pub fn writable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
+pub fn register_writable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     register(fd, Interest::WRITABLE)
 }
 
@@ -29,7 +29,7 @@ pub fn writable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
 ///
 /// # Errors
 /// Fails if the descriptor cannot be polled.
-pub fn register_untrusted(fd: Untrusted, writes: bool) -> io::Result<AsyncFd<Untrusted>> {
+pub fn register_untrusted(fd: UntrustedFd, writes: bool) -> io::Result<AsyncFd<UntrustedFd>> {
     let interest = if writes { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE };
     // SAFETY: an Untrusted keeps its descriptor open and the same for as long as the AsyncFd owns it.
     unsafe { AsyncFd::register_with_interest(fd, interest) }.map_err(Into::into)
@@ -39,7 +39,7 @@ pub fn register_untrusted(fd: Untrusted, writes: bool) -> io::Result<AsyncFd<Unt
 ///
 /// # Errors
 /// When it cannot be polled.
-pub fn register_shared(fd: Arc<Untrusted>) -> io::Result<AsyncFd<Arc<Untrusted>>> {
+pub fn register_shared(fd: Arc<UntrustedFd>) -> io::Result<AsyncFd<Arc<UntrustedFd>>> {
     // SAFETY: the Arc keeps the descriptor open and the same for as long as the AsyncFd owns it.
     unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) }.map_err(Into::into)
 }

@@ -38,7 +38,7 @@ pub enum NotificationReply {
 pub const LISTENER_FLAGS: u64 = 1 << 3 | 1 << 5;
 
 /// `SECCOMP_FILTER_FLAG_TSYNC | SECCOMP_FILTER_FLAG_TSYNC_ESRCH`: a further filter is for all threads, or the call fails.
-pub const ALL_THREADS_FLAGS: u32 = 1 | 1 << 4;
+pub const TSYNC_FLAGS: u32 = 1 | 1 << 4;
 
 /// The operation of seccomp(2) that installs a filter: `SECCOMP_SET_MODE_FILTER`.
 pub const SET_MODE_FILTER: u64 = 1;
@@ -87,7 +87,7 @@ pub fn reply(listener: BorrowedFd<'_>, id: u64, reply: NotificationReply) -> Res
 ///
 /// # Errors
 /// The errno of the ioctl; EINVAL before Linux 6.6.
-pub fn wake_on_this_cpu(listener: BorrowedFd<'_>) -> Result<(), Errno> {
+pub fn enable_sync_wakeup(listener: BorrowedFd<'_>) -> Result<(), Errno> {
     // SAFETY: the request takes a number, not a pointer.
     check(unsafe { libc::ioctl(listener.as_raw_fd(), SECCOMP_IOCTL_NOTIF_SET_FLAGS, 1u64) }).map(drop)
 }

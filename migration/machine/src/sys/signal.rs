@@ -22,7 +22,7 @@ pub const IGNORED_BY_DEFAULT: u64 =
 
 /// The signals for which a program comes home to dump core: all that dump core by default except SIGTRAP, which
 /// homing's own traps use.
-pub const DUMPED_AT_HOME: u64 = bit(libc::SIGQUIT)
+pub const CORE_DUMP_SIGNALS: u64 = bit(libc::SIGQUIT)
     | bit(libc::SIGILL)
     | bit(libc::SIGABRT)
     | bit(libc::SIGBUS)
@@ -121,7 +121,7 @@ pub fn queue(pid: LocalPid, tid: Option<LocalPid>, signal: i32, value: i32) -> R
 ///
 /// # Errors
 /// The errno of signal(2).
-pub fn ignore_children() -> Result<(), Errno> {
+pub fn ignore_sigchld() -> Result<(), Errno> {
     // SAFETY: SIG_IGN is a valid disposition for SIGCHLD.
     let previous = unsafe { libc::signal(libc::SIGCHLD, libc::SIG_IGN) };
     if previous == libc::SIG_ERR { Err(Errno::last()) } else { Ok(()) }
@@ -129,7 +129,7 @@ pub fn ignore_children() -> Result<(), Errno> {
 
 /// Kills every other process in the PID namespace and waits a limited time until all are gone; the caller must be
 /// its PID 1. The kernel kills any that the caller may not signal when the caller exits.
-pub fn kill_all_others() {
+pub fn kill_pid_namespace() {
     // `kill` also succeeds if only processes are left that the caller may not signal, such as a stub that is still root's.
     let deadline = std::time::Instant::now() + KILL_TIMEOUT;
     // SAFETY: no memory is passed; -1 means every process of this namespace except the caller.

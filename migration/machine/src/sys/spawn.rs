@@ -14,7 +14,7 @@ use super::{Errno, check};
 use crate::pid::HomePid;
 
 /// Address of a stub process's only page, chosen so that no ordinary program is linked there.
-pub const STUB_PAGE: u64 = 0x1_5a00_0000;
+pub const STUB_ADDRESS: u64 = 0x1_5a00_0000;
 
 /// Size of the only mapping of the stub executable.
 pub const STUB_BYTES: u64 = 4096;
@@ -132,7 +132,7 @@ fn close_range(first: u32, last: u32) -> Result<(), Errno> {
     check(unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) }).map(drop)
 }
 
-/// Builds the stub's ELF64 file: the header, one PT_LOAD (r-x) at `STUB_PAGE`, and the code `mov eax, 34; syscall; jmp
+/// Builds the stub's ELF64 file: the header, one PT_LOAD (r-x) at `STUB_ADDRESS`, and the code `mov eax, 34; syscall; jmp
 /// back`.
 fn stub_image() -> Vec<u8> {
     let mut image = Vec::with_capacity(256);
@@ -141,7 +141,7 @@ fn stub_image() -> Vec<u8> {
     image.extend_from_slice(&2u16.to_le_bytes()); // ET_EXEC
     image.extend_from_slice(&62u16.to_le_bytes()); // EM_X86_64
     image.extend_from_slice(&1u32.to_le_bytes());
-    image.extend_from_slice(&(STUB_PAGE + ELF_HEADERS_BYTES).to_le_bytes()); // entry
+    image.extend_from_slice(&(STUB_ADDRESS + ELF_HEADERS_BYTES).to_le_bytes()); // entry
     image.extend_from_slice(&64u64.to_le_bytes()); // program headers follow
     image.extend_from_slice(&0u64.to_le_bytes());
     image.extend_from_slice(&0u32.to_le_bytes());
@@ -151,7 +151,7 @@ fn stub_image() -> Vec<u8> {
     image.extend_from_slice(&1u32.to_le_bytes()); // PT_LOAD
     image.extend_from_slice(&5u32.to_le_bytes()); // r-x
     let size = ELF_HEADERS_BYTES + code.len() as u64;
-    for word in [0, STUB_PAGE, STUB_PAGE, size, size, STUB_BYTES] {
+    for word in [0, STUB_ADDRESS, STUB_ADDRESS, size, size, STUB_BYTES] {
         image.extend_from_slice(&word.to_le_bytes());
     }
     image.extend_from_slice(&code);

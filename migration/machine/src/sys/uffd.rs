@@ -9,9 +9,9 @@ use super::{Errno, check, check_new_fd, kernel};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     /// The userfaultfd only tracks which pages are written.
-    Tracking,
+    TrackWrites,
     /// Tracking writes and serving missing pages, with an event for each fork.
-    Serving,
+    ServePages,
 }
 
 /// The faults for which a range is registered.
@@ -28,9 +28,9 @@ pub enum RegisterMode {
 #[derive(Debug)]
 pub enum Event {
     /// A task is blocked on the missing page at this address.
-    Missing(u64),
+    MissingPage(u64),
     /// A task is blocked on a write to the write-protected page at this address.
-    Protected(u64),
+    WriteFault(u64),
     /// The process has forked. This descriptor is the child's userfaultfd.
     Fork(RawFd),
     /// Any other event.
@@ -65,8 +65,8 @@ pub fn map_unpopulated(bytes: usize) -> &'static mut [u8] {
 /// # Errors
 /// Returns the errno of the ioctl: EINVAL if the kernel lacks a feature.
 pub fn enable_features(fd: BorrowedFd<'_>, purpose: Purpose) -> Result<(), Errno> {
-    let forks = if purpose == Purpose::Serving { FEATURE_FORK } else { 0 };
-    let tracking = if kernel::tracks_writes() { FEATURE_WP_ASYNC } else { 0 };
+    let forks = if purpose == Purpose::ServePages { FEATURE_FORK } else { 0 };
+    let tracking = if kernel::has_async_write_tracking() { FEATURE_WP_ASYNC } else { 0 };
     request_features(fd, FEATURE_WP | forks | tracking)
 }
 
@@ -148,8 +148,8 @@ pub fn next_event(fd: BorrowedFd<'_>) -> Result<Option<Event>, Errno> {
     }
     let [kind, ..] = message[0].to_ne_bytes();
     Ok(Some(match kind {
-        EVENT_PAGEFAULT if message[1] & PAGEFAULT_FLAG_WP != 0 => Event::Protected(message[2]),
-        EVENT_PAGEFAULT => Event::Missing(message[2]),
+        EVENT_PAGEFAULT if message[1] & PAGEFAULT_FLAG_WP != 0 => Event::WriteFault(message[2]),
+        EVENT_PAGEFAULT => Event::MissingPage(message[2]),
         EVENT_FORK => Event::Fork(RawFd::try_from(message[1] & 0xffff_ffff).unwrap_or(-1)),
         other => Event::Other(other),
     }))

@@ -21,30 +21,30 @@ use super::{Errno, check, pidfd};
 
 /// A descriptor whose close(2) a user can make block. Dropping it therefore closes it on a background thread.
 #[derive(Debug)]
-pub struct Untrusted {
+pub struct UntrustedFd {
     /// The wrapped descriptor. It is `None` only during `into_inner` and `drop`.
     descriptor: Option<OwnedFd>,
     closes_synchronously: bool,
-    user: Option<u32>,
+    charged_uid: Option<u32>,
 }
 
-impl Untrusted {
+impl UntrustedFd {
     /// Wraps a descriptor that a user has sent, or a socket to which a user can send descriptors.
     #[must_use]
-    pub fn new(descriptor: OwnedFd) -> Untrusted {
-        Untrusted { descriptor: Some(descriptor), closes_synchronously: false, user: None }
+    pub fn new(descriptor: OwnedFd) -> UntrustedFd {
+        UntrustedFd { descriptor: Some(descriptor), closes_synchronously: false, charged_uid: None }
     }
 
     /// Wraps a descriptor whose close cannot block, for code that handles both kinds. It is closed synchronously.
     #[must_use]
-    pub fn trusted(descriptor: OwnedFd) -> Untrusted {
-        Untrusted { descriptor: Some(descriptor), closes_synchronously: true, user: None }
+    pub fn trusted(descriptor: OwnedFd) -> UntrustedFd {
+        UntrustedFd { descriptor: Some(descriptor), closes_synchronously: true, charged_uid: None }
     }
 
     /// Attributes the descriptor to the user who can make its close block, so that it delays no close of another user.
     #[must_use]
-    pub fn charge(mut self, uid: u32) -> Untrusted {
-        self.user = Some(uid);
+    pub fn charge_to_user(mut self, uid: u32) -> UntrustedFd {
+        self.charged_uid = Some(uid);
         self
     }
 
@@ -55,7 +55,7 @@ impl Untrusted {
     }
 }
 
-impl Deref for Untrusted {
+impl Deref for UntrustedFd {
     type Target = OwnedFd;
 
     fn deref(&self) -> &OwnedFd {
@@ -65,66 +65,66 @@ impl Deref for Untrusted {
     }
 }
 
-impl AsFd for Untrusted {
+impl AsFd for UntrustedFd {
     fn as_fd(&self) -> BorrowedFd<'_> {
         OwnedFd::as_fd(self)
     }
 }
 
-impl AsRawFd for Untrusted {
+impl AsRawFd for UntrustedFd {
     fn as_raw_fd(&self) -> RawFd {
         OwnedFd::as_raw_fd(self)
     }
 }
 
-impl Drop for Untrusted {
+impl Drop for UntrustedFd {
     fn drop(&mut self) {
         match self.descriptor.take().filter(|_| !self.closes_synchronously) {
-            Some(socket) if socket_type(&socket).is_ok() => close_socket(socket, self.user),
-            Some(file) => close_file(file, self.user),
+            Some(socket) if socket_type(&socket).is_ok() => close_socket(socket, self.charged_uid),
+            Some(file) => close_file(file, self.charged_uid),
             None => {}
         }
     }
 }
 
-/// Returns since when [`CONGESTED_THREADS`] or more closes of a user's files have been under way, if they are now.
+/// Returns since when [`BACKLOG_THREADS_MIN`] or more closes of a user's files have been under way, if they are now.
 #[must_use]
-pub fn congested_since(uid: u32) -> Option<Instant> {
-    closes_by_user().get(&Some(uid))?.congested_since
+pub fn close_backlog_since(uid: u32) -> Option<Instant> {
+    close_queues().get(&Some(uid))?.backlog_since
 }
 
-/// Returns whether any user has [`CONGESTED_THREADS`] or more files whose close has not finished.
+/// Returns whether any user has [`BACKLOG_THREADS_MIN`] or more files whose close has not finished.
 #[must_use]
-pub fn is_any_congested() -> bool {
-    closes_by_user().values().any(|closes| closes.congested_since.is_some())
+pub fn has_close_backlog() -> bool {
+    close_queues().values().any(|closes| closes.backlog_since.is_some())
 }
 
 /// The files of one user that are being closed.
 #[derive(Default)]
-struct UserCloses {
+struct CloseQueue {
     waiting: Vec<OwnedFd>,
     threads: usize,
-    congested_since: Option<Instant>,
+    backlog_since: Option<Instant>,
 }
 
-impl UserCloses {
+impl CloseQueue {
     fn set_threads(&mut self, threads: usize) {
         self.threads = threads;
-        let since = self.congested_since;
-        self.congested_since = (threads >= CONGESTED_THREADS).then(|| since.unwrap_or_else(Instant::now));
+        let since = self.backlog_since;
+        self.backlog_since = (threads >= BACKLOG_THREADS_MIN).then(|| since.unwrap_or_else(Instant::now));
     }
 }
 
-fn closes_by_user() -> MutexGuard<'static, BTreeMap<Option<u32>, UserCloses>> {
-    static CLOSES_BY_USER: Mutex<BTreeMap<Option<u32>, UserCloses>> = Mutex::new(BTreeMap::new());
-    CLOSES_BY_USER.lock().unwrap_or_else(PoisonError::into_inner)
+fn close_queues() -> MutexGuard<'static, BTreeMap<Option<u32>, CloseQueue>> {
+    static CLOSE_QUEUES: Mutex<BTreeMap<Option<u32>, CloseQueue>> = Mutex::new(BTreeMap::new());
+    CLOSE_QUEUES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Closes a file on its own thread, because any close may block, not only the last. Beyond [`FILE_THREADS_MAX`], or if
+/// Closes a file on its own thread, because any close may block, not only the last. Beyond [`CLOSER_THREADS_MAX`], or if
 /// no thread can be started, the file waits for the next free thread of its user.
 fn close_file(file: OwnedFd, user: Option<u32>) {
     let next = move || {
-        let mut all = closes_by_user();
+        let mut all = close_queues();
         let own = all.get_mut(&user)?;
         let file = own.waiting.pop();
         own.set_threads(own.threads - usize::from(file.is_none()));
@@ -133,10 +133,10 @@ fn close_file(file: OwnedFd, user: Option<u32>) {
         }
         file
     };
-    let mut all = closes_by_user();
+    let mut all = close_queues();
     let own = all.entry(user).or_default();
     own.waiting.push(file);
-    if own.threads < FILE_THREADS_MAX
+    if own.threads < CLOSER_THREADS_MAX
         && spawn_closer_thread(move || std::iter::from_fn(next).for_each(drop)).is_ok()
     {
         own.set_threads(own.threads + 1);
@@ -146,8 +146,8 @@ fn close_file(file: OwnedFd, user: Option<u32>) {
 /// Queues a socket for closing. Each user's sockets are closed in batches, so that the threads keep up with any rate of
 /// connections.
 fn close_socket(socket: OwnedFd, user: Option<u32>) {
-    static PENDING: Mutex<BTreeMap<Option<u32>, Vec<OwnedFd>>> = Mutex::new(BTreeMap::new());
-    let pending = || PENDING.lock().unwrap_or_else(PoisonError::into_inner);
+    static SOCKETS_TO_CLOSE: Mutex<BTreeMap<Option<u32>, Vec<OwnedFd>>> = Mutex::new(BTreeMap::new());
+    let pending = || SOCKETS_TO_CLOSE.lock().unwrap_or_else(PoisonError::into_inner);
     let take = move || pending().remove(&user).unwrap_or_default();
     let is_first = {
         let mut pending = pending();
@@ -170,7 +170,7 @@ fn close_via_thread_exit(sockets: Vec<OwnedFd>) {
         drop(copying);
         let _ = closed.recv();
     });
-    let _ = copied.recv_timeout(COPY_TIMEOUT);
+    let _ = copied.recv_timeout(FD_COPY_TIMEOUT);
     drop(sockets);
     drop(closing);
 }
@@ -193,15 +193,15 @@ fn spawn_closer_thread(work: impl FnOnce() + Send + 'static) -> std::io::Result<
 
 /// Timeout for a helper thread to get its own copies of the sockets that are being closed. Unsharing its descriptor
 /// table closes copies of other descriptors, which may block.
-const COPY_TIMEOUT: Duration = Duration::from_secs(1);
+const FD_COPY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of threads that close one user's files in the background. The threads belong to root, so the rlimits
 /// of the user who blocks them do not apply.
-const FILE_THREADS_MAX: usize = 1024;
+const CLOSER_THREADS_MAX: usize = 1024;
 
 /// The number of threads closing one user's files at which no more descriptors are received from that user. It is far
 /// enough below the thread limit for a few more messages of 253 descriptors.
-pub const CONGESTED_THREADS: usize = 256;
+pub const BACKLOG_THREADS_MIN: usize = 256;
 
 const CLOSER_STACK_BYTES: usize = 128 << 10;
 
@@ -244,7 +244,7 @@ mod tests {
     fn sockets_and_files_are_closed() {
         let (reader, writer) = std::io::pipe().unwrap();
         let (local, peer) = UnixStream::pair().unwrap();
-        drop([writer.into(), local.into()].map(Untrusted::new));
+        drop([writer.into(), local.into()].map(UntrustedFd::new));
         assert_eq!(reader.chain(peer).read(&mut [0]).unwrap(), 0);
     }
 

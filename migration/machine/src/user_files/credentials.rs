@@ -59,7 +59,7 @@ impl Credentials {
         }
         let (uid, gid, groups) = (geteuid(), getegid(), getgroups()?);
         set_thread_groups(&self.groups.iter().copied().map(Gid::from_raw).collect::<Vec<_>>())?;
-        let _restore = RestoreIds { uid, gid, groups };
+        let _restore = RestoreIdsGuard { uid, gid, groups };
         set_thread_res_gid(None, Gid::from_raw(self.gid), None)?;
         set_thread_res_uid(None, Uid::from_raw(self.uid), None)?;
         work()
@@ -67,13 +67,13 @@ impl Credentials {
 }
 
 /// Guard that restores the thread's previous IDs on drop.
-struct RestoreIds {
+struct RestoreIdsGuard {
     uid: Uid,
     gid: Gid,
     groups: Vec<Gid>,
 }
 
-impl Drop for RestoreIds {
+impl Drop for RestoreIdsGuard {
     fn drop(&mut self) {
         set_thread_res_uid(None, self.uid, None)
             .and_then(|()| set_thread_res_gid(None, self.gid, None))

@@ -28,9 +28,9 @@ pub enum Delegation {
     Unit(String),
     /// systemd manages the cgroups and has delegated none. homing creates cgroups near its own all the same, because
     /// guest processes without limits would be worse than cgroups that systemd may undo.
-    Missing,
+    NotDelegated,
     /// There is no systemd, so homing creates groups near its own.
-    Unmanaged,
+    NoSystemd,
 }
 
 impl Delegation {
@@ -39,8 +39,8 @@ impl Delegation {
     pub fn current() -> Delegation {
         match fs::read_to_string(DELEGATION_FILE) {
             Ok(groups) => Delegation::Unit(groups),
-            Err(_) if is_systemd_booted() => Delegation::Missing,
-            Err(_) => Delegation::Unmanaged,
+            Err(_) if is_systemd_booted() => Delegation::NotDelegated,
+            Err(_) => Delegation::NoSystemd,
         }
     }
 }
@@ -57,7 +57,7 @@ pub fn accept_delegation() -> io::Result<()> {
     if hierarchies.is_empty() {
         return Err(io::Error::other(format!("this process is not in the control group of {GUESTS_UNIT}")));
     }
-    for Hierarchy { parent, own, .. } in &hierarchies {
+    for Hierarchy { parent, exit_cgroup: own, .. } in &hierarchies {
         // In version 2, a group with processes cannot enable controllers for its subgroups.
         fs::create_dir_all(own)?;
         fs::write(membership_file(own), "0")?;

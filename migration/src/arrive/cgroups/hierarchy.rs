@@ -14,7 +14,7 @@ pub(super) struct Hierarchy {
     /// The cgroup under which family cgroups are created.
     pub(super) parent: PathBuf,
     /// The cgroup that a family's last process moves to, so that it can remove the family's cgroup.
-    pub(super) own: PathBuf,
+    pub(super) exit_cgroup: PathBuf,
     /// Those of [`CONTROLLERS`] that this hierarchy has.
     pub(super) controllers: Vec<&'static str>,
 }
@@ -36,7 +36,7 @@ pub(super) fn hierarchies_with(delegation: &Delegation) -> Vec<Hierarchy> {
 fn choose_hierarchy(mount: &str, own: &str, delegation: &Delegation) -> Option<Hierarchy> {
     match delegation {
         Delegation::Unit(groups) => delegated_hierarchy(mount, groups),
-        Delegation::Missing | Delegation::Unmanaged => undelegated_hierarchy(mount, own),
+        Delegation::NotDelegated | Delegation::NoSystemd => undelegated_hierarchy(mount, own),
     }
 }
 
@@ -46,11 +46,15 @@ pub(super) fn delegated_hierarchy(mount: &str, groups: &str) -> Option<Hierarchy
     let MountedCgroup { path: parent, controllers, .. } = find_own_cgroup(mount, groups)?;
     let controllers = controllers.unwrap_or_else(|| v2_controllers(&parent));
     // In a tree of version 1 whose controller is not delegated, the process is in one of systemd's own groups.
-    parent.ends_with(GUESTS_UNIT).then(|| Hierarchy { own: parent.join(IDLE_SUBGROUP), parent, controllers })
+    parent.ends_with(GUESTS_UNIT).then(|| Hierarchy {
+        exit_cgroup: parent.join(IDLE_SUBGROUP),
+        parent,
+        controllers,
+    })
 }
 
 /// Returns the cgroups of a process in all hierarchies that have a relevant controller.
-pub(super) fn groups_of(pid: u32) -> Vec<PathBuf> {
+pub(super) fn cgroups_of(pid: u32) -> Vec<PathBuf> {
     let (mounts, own) = (read_or_empty("/proc/self/mountinfo"), read_or_empty(format!("/proc/{pid}/cgroup")));
     mounts.lines().filter_map(|line| find_own_cgroup(line, &own)).map(|group| group.path).collect()
 }
@@ -81,11 +85,11 @@ fn find_own_cgroup<'a>(mount: &'a str, groups: &str) -> Option<MountedCgroup<'a>
 fn undelegated_hierarchy(mount: &str, groups: &str) -> Option<Hierarchy> {
     let MountedCgroup { path: own, mount_point, controllers } = find_own_cgroup(mount, groups)?;
     if let Some(controllers) = controllers {
-        return Some(Hierarchy { parent: own.clone(), own, controllers });
+        return Some(Hierarchy { parent: own.clone(), exit_cgroup: own, controllers });
     }
     let mut ancestors = own.ancestors().take_while(|dir| dir.starts_with(mount_point));
     let parent = ancestors.find(|dir| can_limit_children(dir))?.to_owned();
-    Some(Hierarchy { controllers: v2_controllers(&parent), parent, own })
+    Some(Hierarchy { controllers: v2_controllers(&parent), parent, exit_cgroup: own })
 }
 
 /// Returns whether a v2 cgroup can limit its children. Except for the root, a cgroup that contains processes cannot.
@@ -153,10 +157,10 @@ mod tests {
         }
         let mount = format!("36 20 0:32 / {} rw - cgroup2 cgroup2 rw,nsdelegate", root.path().display());
         let found = |delegation| choose_hierarchy(&mount, "0::/system.slice/homing.service\n", &delegation);
-        assert_eq!(found(Delegation::Unmanaged).unwrap().parent, root.path().join("system.slice"));
-        assert_eq!(found(Delegation::Missing), found(Delegation::Unmanaged));
+        assert_eq!(found(Delegation::NoSystemd).unwrap().parent, root.path().join("system.slice"));
+        assert_eq!(found(Delegation::NotDelegated), found(Delegation::NoSystemd));
         let expected =
-            Hierarchy { own: unit.join("idle"), parent: unit, controllers: vec!["memory", "pids"] };
+            Hierarchy { exit_cgroup: unit.join("idle"), parent: unit, controllers: vec!["memory", "pids"] };
         assert_eq!(found(Delegation::Unit("0::/homing-guests.service\n".into())), Some(expected));
     }
 

@@ -8,14 +8,15 @@ use machine::pid::LocalPid;
 use machine::sys::fds;
 use machine::sys::namespaces;
 
-use super::{InitError, in_step};
+use super::{InitError, step_error};
 
 /// Reports to the parent process that the current step of setting up a family's namespaces has succeeded.
 ///
 /// # Errors
 /// Fails if the other process has closed the socket.
-pub(super) fn send_done(socket: BorrowedFd<'_>) -> Result<(), InitError> {
-    fds::send(socket, &[DONE], None).map_err(in_step("sending a status report to the parent process"))
+pub(super) fn send_success(socket: BorrowedFd<'_>) -> Result<(), InitError> {
+    fds::send(socket, &[SUCCESS_BYTE], None)
+        .map_err(step_error("sending a status report to the parent process"))
 }
 
 /// Sends the error text if `result` is an error, and returns the exit status for this process.
@@ -30,14 +31,14 @@ pub(super) fn report_result<T>(socket: BorrowedFd<'_>, result: Result<T, InitErr
 ///
 /// # Errors
 /// The error that the child reports, or its exit status if it exits without a report.
-pub(super) fn wait_for_done(
+pub(super) fn wait_for_success(
     socket: BorrowedFd<'_>,
     child: LocalPid,
     what: &'static str,
 ) -> Result<(), InitError> {
-    let mut message = [0; REASON_BYTES_MAX];
-    match fds::receive(socket, &mut message).map_err(in_step(what))? {
-        (1, _) if message[0] == DONE => Ok(()),
+    let mut message = [0; ERROR_BYTES_MAX];
+    match fds::receive(socket, &mut message).map_err(step_error(what))? {
+        (1, _) if message[0] == SUCCESS_BYTE => Ok(()),
         (0, _) => Err(InitError::Helper(format!("{what}: {}", describe_exit(child)))),
         (length, _) => Err(InitError::Helper(String::from_utf8_lossy(&message[..length]).into_owned())),
     }
@@ -59,11 +60,11 @@ fn error_text(error: &InitError) -> String {
         return message.clone();
     }
     let mut text = error_chain(error);
-    text.truncate(text.floor_char_boundary(REASON_BYTES_MAX));
+    text.truncate(text.floor_char_boundary(ERROR_BYTES_MAX));
     text
 }
 
 /// The byte with which a helper process reports that a setup step has succeeded. No error text starts with it.
-const DONE: u8 = 1;
+const SUCCESS_BYTE: u8 = 1;
 
-const REASON_BYTES_MAX: usize = 1024;
+const ERROR_BYTES_MAX: usize = 1024;

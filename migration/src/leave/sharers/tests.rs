@@ -29,7 +29,7 @@ memory = mmap.mmap(-1, 1 << 16); memory[:] = b'x' * len(memory)
 for _ in range(2): os.fork() or sys.exit(os.read(0, 1))
 print(end='x', flush=True); os.read(0, 1)",
     );
-    let mut sharers = Sharers::for_process(LocalPid::new(child.id())).unwrap();
+    let mut sharers = SharingGroup::for_process(LocalPid::new(child.id())).unwrap();
     assert_eq!(
         (sharers.pids[0], sharers.pids.len(), sharers.obstacles().len()),
         (LocalPid::new(child.id()), 3, 0)
@@ -54,7 +54,7 @@ memory = mmap.mmap(-1, 1 << 16)
 os.fork() or sys.exit(os.read(0, 1))
 print(end='x', flush=True); os.read(0, 1)",
     );
-    let mut sharers = Sharers::for_process(LocalPid::new(child.id())).unwrap();
+    let mut sharers = SharingGroup::for_process(LocalPid::new(child.id())).unwrap();
     assert!(!sharers.shares_memory());
     std::io::Write::write_all(child.stdin.as_mut().unwrap(), b"x").unwrap();
     std::io::Read::read_exact(child.stdout.as_mut().unwrap(), &mut [0]).unwrap();
@@ -72,7 +72,7 @@ os.fork() or sys.exit(os.read(0, 1))
 memory = mmap.mmap(file, 1 << 16)
 print(end='x', flush=True); os.read(0, 1)",
     );
-    let sharers = Sharers::for_process(LocalPid::new(child.id())).unwrap();
+    let sharers = SharingGroup::for_process(LocalPid::new(child.id())).unwrap();
     assert_eq!(sharers.pids, [LocalPid::new(child.id())]);
     let obstacles = sharers.obstacles();
     assert!(obstacles.iter().any(|it| it.contains("open as a file")), "{obstacles:?}");
@@ -96,7 +96,7 @@ print(end='x', flush=True); os.wait()",
 #[test]
 fn an_ordinary_process_is_alone() {
     let child = python("import os; print(end='x', flush=True); os.read(0, 1)");
-    let sharers = Sharers::for_process(LocalPid::new(child.id())).unwrap();
+    let sharers = SharingGroup::for_process(LocalPid::new(child.id())).unwrap();
     assert_eq!((sharers.pids.len(), sharers.shares_memory(), sharers.obstacles().len()), (1, false, 0));
     stop(child);
 }

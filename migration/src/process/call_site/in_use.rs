@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use machine::procfs::MapLine;
 use machine::sys::ptrace::Registers;
 
-use super::{RESUME_OFFSET, RecoveryArea, STACK_OFFSET};
+use super::{RIP_OFFSET, RSP_OFFSET, RecoveryArea};
 use crate::leave::freeze::FrozenProcess;
 use crate::numbers::read_u64;
 use crate::process::memory::read_words;
@@ -55,8 +55,8 @@ impl RecoveryArea {
 
     /// Returns the position at which the area's recovery code resumes the thread.
     fn resume_position(&self) -> io::Result<ThreadPosition> {
-        let [rip] = read_words(&self.memory, self.addr + RESUME_OFFSET as u64)?;
-        let [rsp] = read_words(&self.memory, self.addr + STACK_OFFSET as u64)?;
+        let [rip] = read_words(&self.memory, self.addr + RIP_OFFSET as u64)?;
+        let [rsp] = read_words(&self.memory, self.addr + RSP_OFFSET as u64)?;
         Ok(ThreadPosition { rip, rsp })
     }
 
@@ -66,7 +66,7 @@ impl RecoveryArea {
             return Ok(false);
         };
         let mut at = rsp & !7;
-        let end = stack.end.min(at + STACK_BYTES_MAX);
+        let end = stack.end.min(at + STACK_SCAN_BYTES_MAX);
         let mut part = vec![0; STACK_CHUNK_BYTES];
         while at < end {
             let remaining = usize::try_from(end - at).unwrap_or(usize::MAX);
@@ -88,7 +88,7 @@ impl RecoveryArea {
 }
 
 /// Maximum amount of stack to search, which is the usual stack size limit.
-const STACK_BYTES_MAX: u64 = 8 * 1024 * 1024;
+const STACK_SCAN_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
 /// Amount of stack that is read at a time.
 const STACK_CHUNK_BYTES: usize = 64 * 1024;

@@ -13,7 +13,7 @@ pub(super) fn decode_operand(code: u32) -> Option<Arg> {
     let direction = code >> 30;
     let size = code >> 16 & 0x3fff;
     let family = (code >> 8 & 0xff) as u8;
-    if size == 0 || POINTER_FAMILIES.contains(&family) {
+    if size == 0 || TYPES_WITH_POINTERS.contains(&family) {
         return None;
     }
     match direction {
@@ -25,7 +25,7 @@ pub(super) fn decode_operand(code: u32) -> Option<Arg> {
 
 /// Returns whether the command number is known to describe its operand fully. Other commands may encode a wrong size,
 /// as `TUNSETIFF` does, or contain pointers.
-pub(super) fn has_reliable_encoding(code: u32) -> bool {
+pub(super) fn number_describes_operand(code: u32) -> bool {
     let [number, family, ..] = code.to_le_bytes();
     // Terminals, but not TUN; timestamps of sockets; BLKGETSIZE64; RNDGETENTCNT; FS_IOC_FSGETXATTR and FS_IOC_FSSETXATTR.
     matches!(
@@ -39,99 +39,99 @@ const IOC_WRITE: u32 = 1;
 
 /// The `ioctl` type bytes of devices with pointers inside their structures: btrfs, autofs, DRM, V4L, sound, USB, KVM,
 /// userfaultfd, NVMe, device mapper, SCSI, loop, watch queues, InfiniBand and vhost.
-const POINTER_FAMILIES: [u8; 15] =
+const TYPES_WITH_POINTERS: [u8; 15] =
     [0x94, 0x93, b'd', b'V', b'A', b'U', 0xae, 0xaa, b'N', 0xfd, 0x22, b'L', b'W', 0x1b, 0xaf];
 
 // PROCMAP_QUERY is sent, but never executed in the deputy: home prepares the descriptor and recalls the family.
 commands! { COMMANDS:
-    0x125e     BLKROGET           Home => World, Out(Bytes(4));
-    0x1260     BLKGETSIZE         Home => World, Out(Bytes(8));
-    0x1261     BLKFLSBUF          Home => World, Val;
-    0x1263     BLKRAGET           Home => World, Out(Bytes(8));
-    0x1268     BLKSSZGET          Home => World, Out(Bytes(4));
-    0x5401     TCGETS             Home => Open, Out(Bytes(36));
-    0x5402     TCSETS             Home => Open, In(Bytes(36));
-    0x5403     TCSETSW            Home => Open, In(Bytes(36));
-    0x5404     TCSETSF            Home => Open, In(Bytes(36));
-    0x5405     TCGETA             Home => World, InOut(Bytes(18));
-    0x5406     TCSETA             Home => World, In(Bytes(18));
-    0x5407     TCSETAW            Home => World, In(Bytes(18));
-    0x5408     TCSETAF            Home => World, In(Bytes(18));
-    0x5409     TCSBRK             Home => World, Val;
-    0x540a     TCXONC             Home => World, Val;
-    0x540b     TCFLSH             Home => World, Val;
-    0x540c     TIOCEXCL           Home => World, Val;
-    0x540d     TIOCNXCL           Home => World, Val;
-    0x540e     TIOCSCTTY          Home => World, Val;
-    0x540f     TIOCGPGRP          Home => Open, Out(Bytes(4));
-    0x5410     TIOCSPGRP          Home => World, In(Bytes(4));
-    0x5411     TIOCOUTQ           Home => Open, Out(Bytes(4));
-    0x5412     TIOCSTI            Home => World, In(Bytes(1));
-    0x5413     TIOCGWINSZ         Home => Open, Out(Bytes(8));
-    0x5414     TIOCSWINSZ         Home => World, In(Bytes(8));
-    0x5415     TIOCMGET           Home => World, Out(Bytes(4));
-    0x5416     TIOCMBIS           Home => World, In(Bytes(4));
-    0x5417     TIOCMBIC           Home => World, In(Bytes(4));
-    0x5418     TIOCMSET           Home => World, In(Bytes(4));
-    0x5419     TIOCGSOFTCAR       Home => World, Out(Bytes(4));
-    0x541a     TIOCSSOFTCAR       Home => World, In(Bytes(4));
-    0x541b     FIONREAD           Home => Open, Out(Bytes(4));
-    0x541d     TIOCCONS           Home => World, Val;
-    0x5420     TIOCPKT            Home => World, In(Bytes(4));
-    0x5421     FIONBIO            Home => Open, In(Bytes(4));
-    0x5422     TIOCNOTTY          Home => World, Val;
-    0x5423     TIOCSETD           Home => World, In(Bytes(4));
-    0x5424     TIOCGETD           Home => World, Out(Bytes(4));
-    0x5425     TCSBRKP            Home => World, Val;
-    0x5427     TIOCSBRK           Home => World, Val;
-    0x5428     TIOCCBRK           Home => World, Val;
-    0x5429     TIOCGSID           Home => Open, Out(Bytes(4));
-    0x5437     TIOCVHANGUP        Home => World, Val;
-    0x5441     TIOCGPTPEER        Home => World, Val;
-    0x5450     FIONCLEX           Home => Open, Val;
-    0x5451     FIOCLEX            Home => Open, Val;
-    0x5452     FIOASYNC           Home => World, In(Bytes(4));
-    0x5460     FIOQSIZE           Home => World, Out(Bytes(8));
-    0x8901     FIOSETOWN          Home => World, In(Bytes(4));
-    0x8902     SIOCSPGRP          Home => World, In(Bytes(4));
-    0x8903     FIOGETOWN          Home => World, Out(Bytes(4));
-    0x8904     SIOCGPGRP          Home => World, Out(Bytes(4));
-    0x8905     SIOCATMARK         Home => World, Out(Bytes(4));
-    0x8906     SIOCGSTAMP_OLD     Home => World, Out(Bytes(16));
-    0x8907     SIOCGSTAMPNS_OLD   Home => World, Out(Bytes(16));
-    0x8910     SIOCGIFNAME        Home => World, InOut(Bytes(40));
-    0x8912     SIOCGIFCONF        Home => World, Interfaces;
-    0x8913     SIOCGIFFLAGS       Home => World, InOut(Bytes(40));
-    0x8914     SIOCSIFFLAGS       Home => World, In(Bytes(40));
-    0x8915     SIOCGIFADDR        Home => World, InOut(Bytes(40));
-    0x8916     SIOCSIFADDR        Home => World, In(Bytes(40));
-    0x8917     SIOCGIFDSTADDR     Home => World, InOut(Bytes(40));
-    0x8919     SIOCGIFBRDADDR     Home => World, InOut(Bytes(40));
-    0x891b     SIOCGIFNETMASK     Home => World, InOut(Bytes(40));
-    0x891c     SIOCSIFNETMASK     Home => World, In(Bytes(40));
-    0x891d     SIOCGIFMETRIC      Home => World, InOut(Bytes(40));
-    0x8921     SIOCGIFMTU         Home => World, InOut(Bytes(40));
-    0x8922     SIOCSIFMTU         Home => World, In(Bytes(40));
-    0x8927     SIOCGIFHWADDR      Home => World, InOut(Bytes(40));
-    0x8933     SIOCGIFINDEX       Home => World, InOut(Bytes(40));
-    0x8942     SIOCGIFTXQLEN      Home => World, InOut(Bytes(40));
-    0x8946     SIOCETHTOOL        Home => World, Ethtool;
-    0x8954     SIOCGARP           Home => World, InOut(Bytes(68));
-    0x8970     SIOCGIFMAP         Home => World, InOut(Bytes(40));
-    0xb701     NS_GET_USERNS      Home => World, Val;
-    0xb702     NS_GET_PARENT      Home => World, Val;
-    0xb703     NS_GET_NSTYPE      Home => World, Val;
-    0xb704     NS_GET_OWNER_UID   Home => World, Out(Bytes(4));
-    0x40049409 FICLONE            Home => World, Val;
-    0x40081271 BLKBSZSET          Home => World, In(Bytes(4));
+    0x125e     BLKROGET           Home => Anything, Out(Bytes(4));
+    0x1260     BLKGETSIZE         Home => Anything, Out(Bytes(8));
+    0x1261     BLKFLSBUF          Home => Anything, Val;
+    0x1263     BLKRAGET           Home => Anything, Out(Bytes(8));
+    0x1268     BLKSSZGET          Home => Anything, Out(Bytes(4));
+    0x5401     TCGETS             Home => OwnState, Out(Bytes(36));
+    0x5402     TCSETS             Home => OwnState, In(Bytes(36));
+    0x5403     TCSETSW            Home => OwnState, In(Bytes(36));
+    0x5404     TCSETSF            Home => OwnState, In(Bytes(36));
+    0x5405     TCGETA             Home => Anything, InOut(Bytes(18));
+    0x5406     TCSETA             Home => Anything, In(Bytes(18));
+    0x5407     TCSETAW            Home => Anything, In(Bytes(18));
+    0x5408     TCSETAF            Home => Anything, In(Bytes(18));
+    0x5409     TCSBRK             Home => Anything, Val;
+    0x540a     TCXONC             Home => Anything, Val;
+    0x540b     TCFLSH             Home => Anything, Val;
+    0x540c     TIOCEXCL           Home => Anything, Val;
+    0x540d     TIOCNXCL           Home => Anything, Val;
+    0x540e     TIOCSCTTY          Home => Anything, Val;
+    0x540f     TIOCGPGRP          Home => OwnState, Out(Bytes(4));
+    0x5410     TIOCSPGRP          Home => Anything, In(Bytes(4));
+    0x5411     TIOCOUTQ           Home => OwnState, Out(Bytes(4));
+    0x5412     TIOCSTI            Home => Anything, In(Bytes(1));
+    0x5413     TIOCGWINSZ         Home => OwnState, Out(Bytes(8));
+    0x5414     TIOCSWINSZ         Home => Anything, In(Bytes(8));
+    0x5415     TIOCMGET           Home => Anything, Out(Bytes(4));
+    0x5416     TIOCMBIS           Home => Anything, In(Bytes(4));
+    0x5417     TIOCMBIC           Home => Anything, In(Bytes(4));
+    0x5418     TIOCMSET           Home => Anything, In(Bytes(4));
+    0x5419     TIOCGSOFTCAR       Home => Anything, Out(Bytes(4));
+    0x541a     TIOCSSOFTCAR       Home => Anything, In(Bytes(4));
+    0x541b     FIONREAD           Home => OwnState, Out(Bytes(4));
+    0x541d     TIOCCONS           Home => Anything, Val;
+    0x5420     TIOCPKT            Home => Anything, In(Bytes(4));
+    0x5421     FIONBIO            Home => OwnState, In(Bytes(4));
+    0x5422     TIOCNOTTY          Home => Anything, Val;
+    0x5423     TIOCSETD           Home => Anything, In(Bytes(4));
+    0x5424     TIOCGETD           Home => Anything, Out(Bytes(4));
+    0x5425     TCSBRKP            Home => Anything, Val;
+    0x5427     TIOCSBRK           Home => Anything, Val;
+    0x5428     TIOCCBRK           Home => Anything, Val;
+    0x5429     TIOCGSID           Home => OwnState, Out(Bytes(4));
+    0x5437     TIOCVHANGUP        Home => Anything, Val;
+    0x5441     TIOCGPTPEER        Home => Anything, Val;
+    0x5450     FIONCLEX           Home => OwnState, Val;
+    0x5451     FIOCLEX            Home => OwnState, Val;
+    0x5452     FIOASYNC           Home => Anything, In(Bytes(4));
+    0x5460     FIOQSIZE           Home => Anything, Out(Bytes(8));
+    0x8901     FIOSETOWN          Home => Anything, In(Bytes(4));
+    0x8902     SIOCSPGRP          Home => Anything, In(Bytes(4));
+    0x8903     FIOGETOWN          Home => Anything, Out(Bytes(4));
+    0x8904     SIOCGPGRP          Home => Anything, Out(Bytes(4));
+    0x8905     SIOCATMARK         Home => Anything, Out(Bytes(4));
+    0x8906     SIOCGSTAMP_OLD     Home => Anything, Out(Bytes(16));
+    0x8907     SIOCGSTAMPNS_OLD   Home => Anything, Out(Bytes(16));
+    0x8910     SIOCGIFNAME        Home => Anything, InOut(Bytes(40));
+    0x8912     SIOCGIFCONF        Home => Anything, Ifconf;
+    0x8913     SIOCGIFFLAGS       Home => Anything, InOut(Bytes(40));
+    0x8914     SIOCSIFFLAGS       Home => Anything, In(Bytes(40));
+    0x8915     SIOCGIFADDR        Home => Anything, InOut(Bytes(40));
+    0x8916     SIOCSIFADDR        Home => Anything, In(Bytes(40));
+    0x8917     SIOCGIFDSTADDR     Home => Anything, InOut(Bytes(40));
+    0x8919     SIOCGIFBRDADDR     Home => Anything, InOut(Bytes(40));
+    0x891b     SIOCGIFNETMASK     Home => Anything, InOut(Bytes(40));
+    0x891c     SIOCSIFNETMASK     Home => Anything, In(Bytes(40));
+    0x891d     SIOCGIFMETRIC      Home => Anything, InOut(Bytes(40));
+    0x8921     SIOCGIFMTU         Home => Anything, InOut(Bytes(40));
+    0x8922     SIOCSIFMTU         Home => Anything, In(Bytes(40));
+    0x8927     SIOCGIFHWADDR      Home => Anything, InOut(Bytes(40));
+    0x8933     SIOCGIFINDEX       Home => Anything, InOut(Bytes(40));
+    0x8942     SIOCGIFTXQLEN      Home => Anything, InOut(Bytes(40));
+    0x8946     SIOCETHTOOL        Home => Anything, Ethtool;
+    0x8954     SIOCGARP           Home => Anything, InOut(Bytes(68));
+    0x8970     SIOCGIFMAP         Home => Anything, InOut(Bytes(40));
+    0xb701     NS_GET_USERNS      Home => Anything, Val;
+    0xb702     NS_GET_PARENT      Home => Anything, Val;
+    0xb703     NS_GET_NSTYPE      Home => Anything, Val;
+    0xb704     NS_GET_OWNER_UID   Home => Anything, Out(Bytes(4));
+    0x40049409 FICLONE            Home => Anything, Val;
+    0x40081271 BLKBSZSET          Home => Anything, In(Bytes(4));
     0x40085203 RNDADDENTROPY      ComesHome(EPERM), Val;
-    0x40086602 FS_IOC_SETFLAGS    Home => World, In(Bytes(4));
-    0x40087602 FS_IOC_SETVERSION  Home => World, In(Bytes(4));
-    0x4020940d FICLONERANGE       Home => World, In(Bytes(32));
-    0x80081270 BLKBSZGET          Home => World, Out(Bytes(4));
-    0x80086601 FS_IOC_GETFLAGS    Home => World, Out(Bytes(4));
-    0x80087601 FS_IOC_GETVERSION  Home => World, Out(Bytes(4));
+    0x40086602 FS_IOC_SETFLAGS    Home => Anything, In(Bytes(4));
+    0x40087602 FS_IOC_SETVERSION  Home => Anything, In(Bytes(4));
+    0x4020940d FICLONERANGE       Home => Anything, In(Bytes(32));
+    0x80081270 BLKBSZGET          Home => Anything, Out(Bytes(4));
+    0x80086601 FS_IOC_GETFLAGS    Home => Anything, Out(Bytes(4));
+    0x80087601 FS_IOC_GETVERSION  Home => Anything, Out(Bytes(4));
     0xc0189436 FIDEDUPERANGE      ComesHome(EOPNOTSUPP), Val;
     0xc020660b FS_IOC_FIEMAP      ComesHome(EOPNOTSUPP), Val;
-    0xc0686611 PROCMAP_QUERY      Home => World, Val;
+    0xc0686611 PROCMAP_QUERY      Home => Anything, Val;
 }

@@ -19,14 +19,14 @@ struct SocketOption {
 pub fn reach(args: &[u64; 6]) -> Reach {
     let wanted = (super::low_32_bits(args[1]), super::low_32_bits(args[2]));
     let found = OPTIONS.binary_search_by_key(&wanted, |option| (option.level, option.code));
-    found.map_or(Reach::World, |at| OPTIONS[at].reach)
+    found.map_or(Reach::Anything, |at| OPTIONS[at].reach)
 }
 
 /// Returns whether this is a listed option whose value contains pointers that the kernel follows.
 #[must_use]
-pub fn has_pointers(args: &[u64; 6]) -> bool {
+pub fn value_has_pointers(args: &[u64; 6]) -> bool {
     let wanted = (super::low_32_bits(args[1]), super::low_32_bits(args[2]));
-    OPTIONS.iter().any(|option| (option.level, option.code) == wanted && option.reach == Reach::World)
+    OPTIONS.iter().any(|option| (option.level, option.code) == wanted && option.reach == Reach::Anything)
 }
 
 /// Defines the socket option table from rows `level option name => reach;`. `reach` names the resources at home that
@@ -39,80 +39,80 @@ macro_rules! options {
     };
 }
 
-// Options whose value contains pointers that the kernel follows are `World`, because they affect more than the socket.
+// Options whose value contains pointers that the kernel follows are `Anything`, because they affect more than the socket.
 options! {
-    0  1   IP_TOS                 => Open;
-    0  2   IP_TTL                 => Open;
-    0  8   IP_PKTINFO             => Open;
-    0  10  IP_MTU_DISCOVER        => Open;
-    0  11  IP_RECVERR             => Open;
-    0  12  IP_RECVTTL             => Open;
-    0  13  IP_RECVTOS             => Open;
-    0  14  IP_MTU                 => Open;
-    0  24  IP_BIND_ADDRESS_NO_PORT => Open;
-    0  33  IP_MULTICAST_TTL       => Open;
-    0  34  IP_MULTICAST_LOOP      => Open;
-    1  2   SO_REUSEADDR           => Open;
-    1  3   SO_TYPE                => Open;
-    1  4   SO_ERROR               => Open;
-    1  5   SO_DONTROUTE           => Open;
-    1  6   SO_BROADCAST           => Open;
-    1  7   SO_SNDBUF              => Open;
-    1  8   SO_RCVBUF              => Open;
-    1  9   SO_KEEPALIVE           => Open;
-    1  10  SO_OOBINLINE           => Open;
-    1  12  SO_PRIORITY            => Open;
-    1  13  SO_LINGER              => Open;
-    1  15  SO_REUSEPORT           => Open;
-    1  16  SO_PASSCRED            => Open;
-    1  17  SO_PEERCRED            => Open;
-    1  18  SO_RCVLOWAT            => Open;
-    1  20  SO_RCVTIMEO            => Open;
-    1  21  SO_SNDTIMEO            => Open;
-    1  26  SO_ATTACH_FILTER       => World;
-    1  27  SO_DETACH_FILTER       => Open;
-    1  29  SO_TIMESTAMP           => Open;
-    1  30  SO_ACCEPTCONN          => Open;
-    1  31  SO_PEERSEC             => Open;
-    1  35  SO_TIMESTAMPNS         => Open;
-    1  38  SO_PROTOCOL            => Open;
-    1  39  SO_DOMAIN              => Open;
-    1  40  SO_RXQ_OVFL            => Open;
-    1  49  SO_INCOMING_CPU        => Open;
-    1  51  SO_ATTACH_REUSEPORT_CBPF => World;
-    6  1   TCP_NODELAY            => Open;
-    6  2   TCP_MAXSEG             => Open;
-    6  3   TCP_CORK               => Open;
-    6  4   TCP_KEEPIDLE           => Open;
-    6  5   TCP_KEEPINTVL          => Open;
-    6  6   TCP_KEEPCNT            => Open;
-    6  7   TCP_SYNCNT             => Open;
-    6  8   TCP_LINGER2            => Open;
-    6  9   TCP_DEFER_ACCEPT       => Open;
-    6  10  TCP_WINDOW_CLAMP       => Open;
-    6  11  TCP_INFO               => Open;
-    6  12  TCP_QUICKACK           => Open;
-    6  13  TCP_CONGESTION         => Open;
-    6  18  TCP_USER_TIMEOUT       => Open;
-    6  23  TCP_FASTOPEN           => Open;
-    6  25  TCP_NOTSENT_LOWAT      => Open;
-    6  30  TCP_FASTOPEN_CONNECT   => Open;
-    6  35  TCP_ZEROCOPY_RECEIVE   => World;
-    6  36  TCP_INQ                => Open;
-    17 1   UDP_CORK               => Open;
-    17 103 UDP_SEGMENT            => Open;
-    17 104 UDP_GRO                => Open;
-    41 16  IPV6_UNICAST_HOPS      => Open;
-    41 18  IPV6_MULTICAST_HOPS    => Open;
-    41 19  IPV6_MULTICAST_LOOP    => Open;
-    41 23  IPV6_MTU_DISCOVER      => Open;
-    41 24  IPV6_MTU               => Open;
-    41 25  IPV6_RECVERR           => Open;
-    41 26  IPV6_V6ONLY            => Open;
-    41 49  IPV6_RECVPKTINFO       => Open;
-    41 51  IPV6_RECVHOPLIMIT      => Open;
-    41 66  IPV6_RECVTCLASS        => Open;
-    41 67  IPV6_TCLASS            => Open;
+    0  1   IP_TOS                 => OwnState;
+    0  2   IP_TTL                 => OwnState;
+    0  8   IP_PKTINFO             => OwnState;
+    0  10  IP_MTU_DISCOVER        => OwnState;
+    0  11  IP_RECVERR             => OwnState;
+    0  12  IP_RECVTTL             => OwnState;
+    0  13  IP_RECVTOS             => OwnState;
+    0  14  IP_MTU                 => OwnState;
+    0  24  IP_BIND_ADDRESS_NO_PORT => OwnState;
+    0  33  IP_MULTICAST_TTL       => OwnState;
+    0  34  IP_MULTICAST_LOOP      => OwnState;
+    1  2   SO_REUSEADDR           => OwnState;
+    1  3   SO_TYPE                => OwnState;
+    1  4   SO_ERROR               => OwnState;
+    1  5   SO_DONTROUTE           => OwnState;
+    1  6   SO_BROADCAST           => OwnState;
+    1  7   SO_SNDBUF              => OwnState;
+    1  8   SO_RCVBUF              => OwnState;
+    1  9   SO_KEEPALIVE           => OwnState;
+    1  10  SO_OOBINLINE           => OwnState;
+    1  12  SO_PRIORITY            => OwnState;
+    1  13  SO_LINGER              => OwnState;
+    1  15  SO_REUSEPORT           => OwnState;
+    1  16  SO_PASSCRED            => OwnState;
+    1  17  SO_PEERCRED            => OwnState;
+    1  18  SO_RCVLOWAT            => OwnState;
+    1  20  SO_RCVTIMEO            => OwnState;
+    1  21  SO_SNDTIMEO            => OwnState;
+    1  26  SO_ATTACH_FILTER       => Anything;
+    1  27  SO_DETACH_FILTER       => OwnState;
+    1  29  SO_TIMESTAMP           => OwnState;
+    1  30  SO_ACCEPTCONN          => OwnState;
+    1  31  SO_PEERSEC             => OwnState;
+    1  35  SO_TIMESTAMPNS         => OwnState;
+    1  38  SO_PROTOCOL            => OwnState;
+    1  39  SO_DOMAIN              => OwnState;
+    1  40  SO_RXQ_OVFL            => OwnState;
+    1  49  SO_INCOMING_CPU        => OwnState;
+    1  51  SO_ATTACH_REUSEPORT_CBPF => Anything;
+    6  1   TCP_NODELAY            => OwnState;
+    6  2   TCP_MAXSEG             => OwnState;
+    6  3   TCP_CORK               => OwnState;
+    6  4   TCP_KEEPIDLE           => OwnState;
+    6  5   TCP_KEEPINTVL          => OwnState;
+    6  6   TCP_KEEPCNT            => OwnState;
+    6  7   TCP_SYNCNT             => OwnState;
+    6  8   TCP_LINGER2            => OwnState;
+    6  9   TCP_DEFER_ACCEPT       => OwnState;
+    6  10  TCP_WINDOW_CLAMP       => OwnState;
+    6  11  TCP_INFO               => OwnState;
+    6  12  TCP_QUICKACK           => OwnState;
+    6  13  TCP_CONGESTION         => OwnState;
+    6  18  TCP_USER_TIMEOUT       => OwnState;
+    6  23  TCP_FASTOPEN           => OwnState;
+    6  25  TCP_NOTSENT_LOWAT      => OwnState;
+    6  30  TCP_FASTOPEN_CONNECT   => OwnState;
+    6  35  TCP_ZEROCOPY_RECEIVE   => Anything;
+    6  36  TCP_INQ                => OwnState;
+    17 1   UDP_CORK               => OwnState;
+    17 103 UDP_SEGMENT            => OwnState;
+    17 104 UDP_GRO                => OwnState;
+    41 16  IPV6_UNICAST_HOPS      => OwnState;
+    41 18  IPV6_MULTICAST_HOPS    => OwnState;
+    41 19  IPV6_MULTICAST_LOOP    => OwnState;
+    41 23  IPV6_MTU_DISCOVER      => OwnState;
+    41 24  IPV6_MTU               => OwnState;
+    41 25  IPV6_RECVERR           => OwnState;
+    41 26  IPV6_V6ONLY            => OwnState;
+    41 49  IPV6_RECVPKTINFO       => OwnState;
+    41 51  IPV6_RECVHOPLIMIT      => OwnState;
+    41 66  IPV6_RECVTCLASS        => OwnState;
+    41 67  IPV6_TCLASS            => OwnState;
 }
 
 const _: () = {
@@ -135,6 +135,6 @@ mod tests {
     fn only_options_limited_to_their_socket_have_reach_open() {
         let reach_for = |level, code| reach(&[0, level, code, 0, 0, 0]);
         let [linger, zero_copy, nonsense] = [reach_for(1, 13), reach_for(6, 35), reach_for(4242, 4242)];
-        assert_eq!((linger, zero_copy, nonsense), (Reach::Open, Reach::World, Reach::World));
+        assert_eq!((linger, zero_copy, nonsense), (Reach::OwnState, Reach::Anything, Reach::Anything));
     }
 }

@@ -29,10 +29,10 @@ fn numbers_and_names_match_the_kernel_headers() {
 #[test]
 fn every_number_outside_the_gap_has_one_row() {
     for nr in 0..NR_END + 10 {
-        let expected = nr < NR_END && !(NR_GAP.0..NR_GAP.1).contains(&nr);
+        let expected = nr < NR_END && !(UNASSIGNED_NRS.0..UNASSIGNED_NRS.1).contains(&nr);
         assert_eq!(row(nr).is_some(), expected, "number {nr}");
     }
-    assert_eq!(calls().count(), (NR_END - (NR_GAP.1 - NR_GAP.0)) as usize);
+    assert_eq!(calls().count(), (NR_END - (UNASSIGNED_NRS.1 - UNASSIGNED_NRS.0)) as usize);
     assert!(calls().all(|listed| row(listed.nr) == Some(listed)));
 }
 

@@ -11,7 +11,7 @@ use transport::NodeId;
 
 /// The progress of the latest CA rotation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rotation {
+pub struct CaRotation {
     /// Sequence number of the rotation. Confirmations for an earlier rotation are ignored.
     pub number: u32,
     /// PEM certificate of the CA being replaced. `None` for the cluster's first CA, which is only in each node's files.
@@ -37,11 +37,17 @@ pub enum RotationStep {
     DistrustOld,
 }
 
-impl Rotation {
+impl CaRotation {
     /// Starts a rotation to the CA `authority_pem`. The previous rotation, `last`, must be complete.
-    pub(super) fn start(last: Option<Rotation>, authority_pem: String) -> Rotation {
+    pub(super) fn start(last: Option<CaRotation>, authority_pem: String) -> CaRotation {
         let (number, former_pem) = last.map_or((1, None), |last| (last.number + 1, Some(last.authority_pem)));
-        Rotation { number, former_pem, authority_pem, step: RotationStep::Trust, confirmed: BTreeSet::new() }
+        CaRotation {
+            number,
+            former_pem,
+            authority_pem,
+            step: RotationStep::Trust,
+            confirmed: BTreeSet::new(),
+        }
     }
 
     /// Returns whether the rotation has reached its last step, so that nothing remains to wait for.
@@ -53,7 +59,7 @@ impl Rotation {
     /// Returns the PEM certificates of the CAs that nodes must currently trust. `first_pem` is that of the cluster's
     /// first CA.
     #[must_use]
-    pub fn trusted_pem(&self, first_pem: &str) -> String {
+    pub fn trusted_cas_pem(&self, first_pem: &str) -> String {
         match self.step {
             RotationStep::Trust | RotationStep::PresentNew => {
                 self.former_pem.as_deref().unwrap_or(first_pem).to_owned() + &self.authority_pem
@@ -69,14 +75,14 @@ impl Rotation {
     }
 
     /// Records that a node has completed a step. Late and duplicate confirmations have no effect.
-    pub(super) fn confirm(&mut self, id: NodeId, number: u32, step: RotationStep) {
+    pub(super) fn confirm_step(&mut self, id: NodeId, number: u32, step: RotationStep) {
         if (self.number, self.step) == (number, step) && !self.is_complete() {
             self.confirmed.insert(id);
         }
     }
 
     /// Advances to the next step if all `nodes` have confirmed the current one. Returns whether it did.
-    pub(super) fn advance<'a>(&mut self, mut nodes: impl Iterator<Item = &'a NodeId>) -> bool {
+    pub(super) fn advance_if_confirmed<'a>(&mut self, mut nodes: impl Iterator<Item = &'a NodeId>) -> bool {
         if self.is_complete() || nodes.any(|id| !self.confirmed.contains(id)) {
             return false;
         }

@@ -104,7 +104,7 @@ fn the_old_ca_is_dropped_only_after_all_nodes_confirm() {
     let rotate = |pem: &str| Command::Rotate { authority_pem: pem.into() };
     membership.apply(rotate("second")).unwrap();
     assert_eq!(membership.apply(rotate("third")), Err(Refused::Rotating));
-    let step = |membership: &Membership| membership.rotation().unwrap().step;
+    let step = |membership: &Membership| membership.ca_rotation().unwrap().step;
     confirm(&mut membership, 1, 1, RotationStep::Trust);
     // Duplicate, early or outdated confirmations do not count for another node.
     confirm(&mut membership, 1, 1, RotationStep::Trust);
@@ -128,7 +128,7 @@ fn the_old_ca_is_dropped_only_after_all_nodes_confirm() {
     membership.apply(Command::Remove { id: id(2) }).unwrap();
     assert_eq!(step(&membership), RotationStep::DistrustOld);
     membership.apply(rotate("third")).unwrap();
-    assert_eq!((membership.rotation().unwrap().number, step(&membership)), (2, RotationStep::Trust));
+    assert_eq!((membership.ca_rotation().unwrap().number, step(&membership)), (2, RotationStep::Trust));
 }
 
 #[test]

@@ -7,14 +7,14 @@ use serde::{Deserialize, Serialize};
 
 /// The indices of a task array, from `first` to `last` by `step`, with an optional concurrency limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Array {
+pub struct TaskArray {
     first: u32,
     last: u32,
     step: u32,
     max_concurrent: Option<u32>,
 }
 
-/// Why an [`Array`] is invalid.
+/// Why an [`TaskArray`] is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum ArrayError {
@@ -34,11 +34,11 @@ pub enum ArrayError {
     TooManyTasks,
 }
 
-impl Array {
+impl TaskArray {
     /// Creates an array with the indices 0 to `count` - 1.
     #[must_use]
-    pub fn with_count(count: u32, max_concurrent: Option<u32>) -> Option<Array> {
-        Array { first: 0, last: count.checked_sub(1)?, step: 1, max_concurrent }.validated().ok()
+    pub fn with_count(count: u32, max_concurrent: Option<u32>) -> Option<TaskArray> {
+        TaskArray { first: 0, last: count.checked_sub(1)?, step: 1, max_concurrent }.validated().ok()
     }
 
     /// Returns the index of the first task.
@@ -61,7 +61,7 @@ impl Array {
 
     /// Returns the number of tasks.
     #[must_use]
-    pub fn count(&self) -> u32 {
+    pub fn task_count(&self) -> u32 {
         (self.last - self.first) / self.step + 1
     }
 
@@ -71,7 +71,7 @@ impl Array {
         self.max_concurrent
     }
 
-    pub(super) fn validated(self) -> Result<Array, ArrayError> {
+    pub(super) fn validated(self) -> Result<TaskArray, ArrayError> {
         if self.step == 0 {
             return Err(ArrayError::ZeroStep);
         }
@@ -88,10 +88,10 @@ impl Array {
     }
 }
 
-impl FromStr for Array {
+impl FromStr for TaskArray {
     type Err = ArrayError;
 
-    fn from_str(text: &str) -> Result<Array, ArrayError> {
+    fn from_str(text: &str) -> Result<TaskArray, ArrayError> {
         let malformed = || ArrayError::Malformed(text.to_owned());
         let number = |digits: &str| parse_number(digits).ok_or_else(malformed);
         let (range, max_concurrent) = match text.split_once('%') {
@@ -103,23 +103,23 @@ impl FromStr for Array {
             (Some((first, last)), step) => (number(first)?, number(last)?, step),
             (None, 1) => {
                 let indices: Vec<u32> = range.split(',').map(number).collect::<Result<_, _>>()?;
-                list_as_range(&indices).ok_or_else(|| ArrayError::UnevenSteps(range.to_owned()))?
+                indices_as_range(&indices).ok_or_else(|| ArrayError::UnevenSteps(range.to_owned()))?
             }
             (None, _) => return Err(malformed()),
         };
-        Array { first, last, step, max_concurrent }.validated()
+        TaskArray { first, last, step, max_concurrent }.validated()
     }
 }
 
 /// Returns the first index, the last index and the step of a list of task indices, if they ascend by a constant step.
-fn list_as_range(indices: &[u32]) -> Option<(u32, u32, u32)> {
+fn indices_as_range(indices: &[u32]) -> Option<(u32, u32, u32)> {
     let (first, last) = (*indices.first()?, *indices.last()?);
     let step = indices.get(1).map_or(1, |second| second.saturating_sub(first));
     let is_evenly_spaced = indices.windows(2).all(|pair| pair[0].checked_add(step) == Some(pair[1]));
     (is_evenly_spaced && step > 0).then_some((first, last, step))
 }
 
-impl fmt::Display for Array {
+impl fmt::Display for TaskArray {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{}", self.first, self.last)?;
         if self.step != 1 {
@@ -144,8 +144,8 @@ mod tests {
     #[test]
     fn arrays_use_slurm_syntax() {
         for (text, count) in [("0-99%8", 100), ("0-99", 100), ("5-5", 1), ("0-90:10", 10), ("1-10:4%2", 3)] {
-            let array: Array = text.parse().unwrap();
-            assert_eq!((array.count(), array.to_string().as_str()), (count, text));
+            let array: TaskArray = text.parse().unwrap();
+            assert_eq!((array.task_count(), array.to_string().as_str()), (count, text));
             let indices = std::iter::successors(Some(array.first()), |index| array.next(*index));
             let indices: Vec<u32> = indices.collect();
             assert_eq!(indices.len(), count as usize);
@@ -172,12 +172,12 @@ mod tests {
             "+0-9",
         ];
         for bad in bad {
-            assert!(bad.parse::<Array>().is_err(), "{bad}");
+            assert!(bad.parse::<TaskArray>().is_err(), "{bad}");
         }
         for (text, range) in [("5", "5-5"), ("1,2,3", "1-3"), ("0,10,20%2", "0-20:10%2"), ("4,9", "4-9:5")] {
-            assert_eq!(text.parse::<Array>().unwrap().to_string(), range);
+            assert_eq!(text.parse::<TaskArray>().unwrap().to_string(), range);
         }
-        assert!("1,2,5".parse::<Array>().unwrap_err().to_string().contains("several arrays"));
-        assert_eq!("0-99999".parse::<Array>().unwrap().count(), ARRAY_TASKS_MAX);
+        assert!("1,2,5".parse::<TaskArray>().unwrap_err().to_string().contains("several arrays"));
+        assert_eq!("0-99999".parse::<TaskArray>().unwrap().task_count(), ARRAY_TASKS_MAX);
     }
 }

@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use transport::NodeId;
 
-use super::job::{AttemptEnd, Owner, TaskId};
-use super::spec::Spec;
+use super::job::{AttemptEnd, JobOwner, TaskId};
+use super::spec::JobSpec;
 use super::{BYTES_PER_UID_MAX, QUEUED_PER_UID_MAX, SPEC_BYTES_MAX};
 
 /// A command that changes the queue. Timestamps come from the proposing node, in milliseconds since the Unix epoch.
@@ -80,11 +80,11 @@ pub enum Command {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Submission {
     /// The submitting user.
-    pub owner: Owner,
+    pub owner: JobOwner,
     /// The node at which the job was submitted.
     pub origin: NodeId,
     /// The program and its requirements.
-    pub spec: Spec,
+    pub spec: JobSpec,
     /// Submission time.
     pub at_unix_ms: u64,
 }

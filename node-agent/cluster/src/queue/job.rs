@@ -8,15 +8,15 @@ use derive_more::Display;
 use serde::{Deserialize, Serialize};
 use transport::NodeId;
 
-use super::spec::Spec;
+use super::spec::JobSpec;
 
 mod end;
 
-pub use end::{AttemptEnd, CANCELLED_CODE, TIME_LIMIT_CODE};
+pub use end::{AttemptEnd, CANCELLED_EXIT_CODE, TIME_LIMIT_EXIT_CODE};
 
 /// Credentials of the submitting user, as reported by the kernel of the submitting node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Owner {
+pub struct JobOwner {
     /// User ID.
     pub uid: u32,
     /// Primary group ID.
@@ -25,7 +25,7 @@ pub struct Owner {
     pub groups: Vec<u32>,
 }
 
-/// Identifies a task of a job. It is displayed as `71_3`; [`Job::label`] omits the index for a job that is not an array.
+/// Identifies a task of a job. It is displayed as `71_3`; [`Job::task_label`] omits the index for a job that is not an array.
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[display("{job}_{index}")]
 pub struct TaskId {
@@ -41,11 +41,11 @@ pub struct Job {
     /// Job number, which is never reused.
     pub id: u64,
     /// The submitting user.
-    pub owner: Owner,
+    pub owner: JobOwner,
     /// The node at which the job was submitted.
     pub origin: NodeId,
     /// The job description.
-    pub spec: Spec,
+    pub spec: JobSpec,
     /// Submission time, in milliseconds since the Unix epoch.
     pub at_unix_ms: u64,
     /// Whether the job is held, so that no more of its tasks start.
@@ -137,7 +137,7 @@ impl Job {
 
     /// Returns the user-facing name of a task: `71`, or `71_3` in an array.
     #[must_use]
-    pub fn label(&self, index: u32) -> String {
+    pub fn task_label(&self, index: u32) -> String {
         match self.spec.array {
             Some(_) => TaskId { job: self.id, index }.to_string(),
             None => self.id.to_string(),
@@ -146,9 +146,9 @@ impl Job {
 
     /// Returns the result of a task, if it has ended.
     #[must_use]
-    pub fn end_of(&self, index: u32) -> Option<&AttemptEnd> {
+    pub fn task_result(&self, index: u32) -> Option<&AttemptEnd> {
         match self.tasks.get(&index) {
-            Some(task) => task.state.end(),
+            Some(task) => task.state.result(),
             None => self.unstarted_end.as_ref().map(|(end, _)| end),
         }
     }
@@ -196,17 +196,17 @@ impl Job {
 
     /// Returns an upper bound for the job's current size in the replicated state.
     pub(super) fn stored_bytes(&self) -> usize {
-        JOB_OVERHEAD_BYTES + self.spec_bytes + self.tasks.len() * task_bytes(self.task_count())
+        JOB_OVERHEAD_BYTES + self.spec_bytes + self.tasks.len() * task_bytes_max(self.task_count())
     }
 
     /// Returns an upper bound for the job's size once all its tasks have run.
     pub(super) fn reserved_bytes(&self) -> usize {
-        reserved_bytes(self.spec_bytes, self.task_count())
+        job_bytes_max(self.spec_bytes, self.task_count())
     }
 
     /// Returns how many tasks may start now under the array's concurrency limit.
     #[must_use]
-    pub fn startable_count(&self) -> u32 {
+    pub fn startable_task_count(&self) -> u32 {
         let max_concurrent = self.spec.array.and_then(|array| array.max_concurrent()).unwrap_or(u32::MAX);
         max_concurrent.saturating_sub(self.active_count).min(self.waiting_count())
     }
@@ -225,9 +225,9 @@ impl Job {
 
     /// Returns the result of a finished job: that of its first failed task, or else status 0.
     #[must_use]
-    pub fn end(&self) -> Option<&AttemptEnd> {
+    pub fn result(&self) -> Option<&AttemptEnd> {
         let unstarted_end = || self.unstarted_end.iter().map(|(end, _)| end);
-        let ends = || self.tasks.values().filter_map(|task| task.state.end()).chain(unstarted_end());
+        let ends = || self.tasks.values().filter_map(|task| task.state.result()).chain(unstarted_end());
         self.is_finished().then(|| ends().find(|end| !end.is_success()).or_else(|| ends().next())).flatten()
     }
 }
@@ -244,7 +244,7 @@ impl TaskState {
 
     /// Returns the home of a task that is running or has run.
     #[must_use]
-    pub fn last_node(&self) -> Option<NodeId> {
+    pub fn last_home(&self) -> Option<NodeId> {
         match self {
             TaskState::Ended { node, .. } => *node,
             _ => self.node(),
@@ -253,7 +253,7 @@ impl TaskState {
 
     /// Returns the result, if the task has ended.
     #[must_use]
-    pub fn end(&self) -> Option<&AttemptEnd> {
+    pub fn result(&self) -> Option<&AttemptEnd> {
         match self {
             TaskState::Ended { end, .. } => Some(end),
             _ => None,
@@ -273,19 +273,20 @@ impl TaskState {
 }
 
 /// Returns an upper bound for the size of a job with `count` tasks once all have run.
-pub(super) fn reserved_bytes(spec_bytes: usize, count: u32) -> usize {
-    (count as usize).saturating_mul(task_bytes(count)).saturating_add(JOB_OVERHEAD_BYTES + spec_bytes)
+pub(super) fn job_bytes_max(spec_bytes: usize, count: u32) -> usize {
+    (count as usize).saturating_mul(task_bytes_max(count)).saturating_add(JOB_OVERHEAD_BYTES + spec_bytes)
 }
 
 /// Returns an upper bound for the size of one task in a job with `count` tasks.
-fn task_bytes(count: u32) -> usize {
-    TASK_OVERHEAD_BYTES + reason_bytes_max(count)
+fn task_bytes_max(count: u32) -> usize {
+    TASK_OVERHEAD_BYTES + end_reason_bytes_max(count)
 }
 
 /// Returns the maximum length of the text that says why a task was cancelled, lost or not started, in a job with
 /// `count` tasks.
-fn reason_bytes_max(count: u32) -> usize {
-    (REASON_BYTES_PER_JOB / count.max(1) as usize).clamp(REASON_BYTES_RANGE.0, REASON_BYTES_RANGE.1)
+fn end_reason_bytes_max(count: u32) -> usize {
+    (END_REASON_BYTES_PER_JOB / count.max(1) as usize)
+        .clamp(END_REASON_LIMIT_RANGE.0, END_REASON_LIMIT_RANGE.1)
 }
 
 impl FromStr for TaskId {
@@ -298,11 +299,11 @@ impl FromStr for TaskId {
 }
 
 /// Total bytes for the texts that say why the tasks of one job were cancelled, lost or not started.
-const REASON_BYTES_PER_JOB: usize = 32 * 1024;
+const END_REASON_BYTES_PER_JOB: usize = 32 * 1024;
 
 /// Lower and upper bound of the size limit for the text that says why one task has ended. Such texts can get long,
 /// because dependent jobs quote why the first one was cancelled.
-const REASON_BYTES_RANGE: (usize, usize) = (40, 400);
+const END_REASON_LIMIT_RANGE: (usize, usize) = (40, 400);
 
 /// Bytes that a job takes in the replicated state, without its description and tasks.
 const JOB_OVERHEAD_BYTES: usize = 128;

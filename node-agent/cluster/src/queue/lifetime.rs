@@ -6,10 +6,10 @@ use std::sync::Arc;
 use transport::wire;
 
 use super::command::{Refused, Reply, Submission};
-use super::job::{AttemptEnd, Job, reserved_bytes};
+use super::job::{AttemptEnd, Job, job_bytes_max};
 use super::{
     BYTES_MAX, BYTES_PER_UID_MAX, FINISHED_PER_UID_MAX, JOBS_MAX, QUEUED_PER_UID_MAX, Queue, SPEC_BYTES_MAX,
-    UserAccount,
+    UserJobs,
 };
 
 impl Queue {
@@ -18,7 +18,7 @@ impl Queue {
         let spec_bytes = self.check_submission(&submission)?;
         self.evict_finished_jobs(
             submission.owner.uid,
-            reserved_bytes(spec_bytes, submission.spec.task_count()),
+            job_bytes_max(spec_bytes, submission.spec.task_count()),
         );
         let Submission { owner, origin, spec, at_unix_ms } = submission;
         self.last_job_id += 1;
@@ -62,15 +62,16 @@ impl Queue {
     fn check_submission(&self, submission: &Submission) -> Result<usize, Refused> {
         let Submission { owner, spec, .. } = submission;
         // Truncate the reason: refusals are stored for a while, and may quote part of the submission.
-        spec.check()
-            .map_err(|why| Refused::InvalidSpec(why.to_string().chars().take(REASON_CHARS_MAX).collect()))?;
-        let (spec_bytes, needed) = submission.bytes_needed()?;
+        spec.check().map_err(|why| {
+            Refused::InvalidSpec(why.to_string().chars().take(SPEC_ERROR_CHARS_MAX).collect())
+        })?;
+        let (spec_bytes, needed) = submission.spec_and_job_bytes()?;
         let user = self.users.get(&owner.uid);
         let total = self.total_usage();
         if total.jobs >= JOBS_MAX || total.bytes + needed > BYTES_MAX {
             return Err(Refused::Full);
         }
-        let is_full = |user: &UserAccount| {
+        let is_full = |user: &UserJobs| {
             user.unfinished_count >= QUEUED_PER_UID_MAX || user.unfinished_bytes + needed > BYTES_PER_UID_MAX
         };
         if user.is_some_and(is_full) {
@@ -82,9 +83,9 @@ impl Queue {
             return Err(Refused::NameTaken { name: name.clone(), job });
         }
         for after in &spec.after {
-            let job = self.owned_job(after.job, owner.uid)?;
+            let job = self.job_if_owner_or_root(after.job, owner.uid)?;
             if !after.any_end
-                && let Some(end) = job.end().filter(|end| !end.is_success())
+                && let Some(end) = job.result().filter(|end| !end.is_success())
             {
                 return Err(Refused::DependencyFailed { job: job.id, how: describe_failure(job, end) });
             }
@@ -100,7 +101,7 @@ impl Queue {
             let has_just_finished = |job: &&mut Job| job.is_finished() && job.finished_at_unix_ms.is_none();
             let Some(job) = self.job_mut(id).filter(has_just_finished) else { continue };
             job.finished_at_unix_ms = Some(at_unix_ms);
-            let failure = job.end().filter(|end| !end.is_success()).map(|end| describe_failure(job, end));
+            let failure = job.result().filter(|end| !end.is_success()).map(|end| describe_failure(job, end));
             let (uid, name, unfinished_bytes, bytes) =
                 (job.owner.uid, job.spec.name.clone(), job.reserved_bytes(), job.stored_bytes());
             self.unfinished.remove(&id);
@@ -130,7 +131,7 @@ impl Queue {
     /// Cancels all waiting tasks of a job.
     pub(super) fn cancel_waiting_tasks(&mut self, id: u64, reason: &str, at_unix_ms: u64) {
         let Some(job) = self.job_mut(id) else { return };
-        let end = AttemptEnd::Cancelled { reason: reason.into() }.with_short_reason(job.task_count());
+        let end = AttemptEnd::Cancelled { reason: reason.into() }.with_truncated_reason(job.task_count());
         for index in std::mem::take(&mut job.retry_queue) {
             job.end_task(index, end.clone(), at_unix_ms);
         }
@@ -158,7 +159,7 @@ impl Queue {
         {
             self.evict_oldest_job(uid);
         }
-        let bytes = |user: &UserAccount| user.unfinished_bytes + user.finished_bytes;
+        let bytes = |user: &UserJobs| user.unfinished_bytes + user.finished_bytes;
         while (self.jobs.len() >= JOBS_MAX
             || self.users.values().map(bytes).sum::<usize>() + new_bytes > BYTES_MAX)
             && let Some((_, uid)) =
@@ -180,14 +181,14 @@ impl Queue {
 
 impl Submission {
     /// Returns the encoded size of the description, and the size of the whole job once all its tasks have run.
-    pub(super) fn bytes_needed(&self) -> Result<(usize, usize), Refused> {
+    pub(super) fn spec_and_job_bytes(&self) -> Result<(usize, usize), Refused> {
         let mut bytes = Vec::new();
         if wire::encode(&(&self.spec, &self.owner.groups), &mut bytes).is_err()
             || bytes.len() > SPEC_BYTES_MAX
         {
             return Err(Refused::TooLong { bytes: bytes.len() });
         }
-        Ok((bytes.len(), reserved_bytes(bytes.len(), self.spec.task_count())))
+        Ok((bytes.len(), job_bytes_max(bytes.len(), self.spec.task_count())))
     }
 }
 
@@ -202,4 +203,4 @@ fn describe_failure(job: &Job, end: &AttemptEnd) -> String {
 }
 
 /// Maximum length of the stored error text for an invalid job description, in characters.
-const REASON_CHARS_MAX: usize = 400;
+const SPEC_ERROR_CHARS_MAX: usize = 400;

@@ -38,13 +38,15 @@ mod spec_error;
 #[cfg(test)]
 mod tests;
 
-pub use array::{ARRAY_TASKS_MAX, Array, ArrayError};
+pub use array::{ARRAY_TASKS_MAX, ArrayError, TaskArray};
 pub use command::{Command, Refused, Reply, Submission};
-pub use device::SHARED_DEVICES;
-pub use job::{AttemptEnd, CANCELLED_CODE, Job, Owner, TIME_LIMIT_CODE, Task, TaskId, TaskState};
-pub use reserve::{QueueUsage, respects_reserve};
+pub use device::SHAREABLE_OUTPUT_PATHS;
+pub use job::{
+    AttemptEnd, CANCELLED_EXIT_CODE, Job, JobOwner, TIME_LIMIT_EXIT_CODE, Task, TaskId, TaskState,
+};
+pub use reserve::{QueueUsage, leaves_reserves_free};
 pub use spec::check_name;
-pub use spec::{Bytes, Dependency, ExecEnvironment, Home, ProgramSpec, ResourceLimit, Restart, Spec};
+pub use spec::{Bytes, Dependency, ExecEnvironment, Home, JobSpec, ProgramSpec, ResourceLimit, Restart};
 pub use spec_error::SpecError;
 
 /// All jobs that are stored in the replicated state.
@@ -63,12 +65,12 @@ pub struct Queue {
     /// For each job, the jobs that depend on it.
     dependents: BTreeMap<u64, BTreeSet<u64>>,
     /// The accounting of each user that has submitted a job, by user ID.
-    users: BTreeMap<u32, UserAccount>,
+    users: BTreeMap<u32, UserJobs>,
 }
 
 /// Accounting of one user's jobs in the queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct UserAccount {
+struct UserJobs {
     /// Number of unfinished jobs.
     unfinished_count: usize,
     /// Numbers of the unfinished jobs by name.
@@ -94,9 +96,9 @@ impl Queue {
             }
             Command::Started { task, attempt, node, pid } => self.set_pid(task, attempt, node, pid)?,
             Command::Ended { task, attempt, node, end, at_unix_ms } => {
-                let job = self.job_with_task(task)?;
+                let job = self.job_of_task_mut(task)?;
                 let will_retry = job.will_retry(job.running_attempt(task, attempt, node)?, &end);
-                let end = end.with_short_reason(job.task_count());
+                let end = end.with_truncated_reason(job.task_count());
                 self.end_attempt(task, end, will_retry, at_unix_ms);
             }
             Command::Hold { job, by: uid } => self.set_held(job, uid, true)?,
@@ -126,7 +128,7 @@ impl Queue {
 
     /// Returns the latest job of user `uid` with this name. An unfinished job takes precedence.
     #[must_use]
-    pub fn by_name(&self, name: &str, uid: u32) -> Option<&Arc<Job>> {
+    pub fn job_by_name(&self, name: &str, uid: u32) -> Option<&Arc<Job>> {
         let is_match = |job: &&Arc<Job>| job.spec.name.as_deref() == Some(name) && job.owner.uid == uid;
         let live = self.users.get(&uid).and_then(|user| self.job(*user.job_by_name.get(name)?));
         live.or_else(|| self.jobs().rev().find(is_match))
@@ -134,7 +136,7 @@ impl Queue {
 
     /// Returns whether this job number was ever issued. If the job is no longer stored, it finished long ago.
     #[must_use]
-    pub fn was_issued(&self, id: u64) -> bool {
+    pub fn was_job_id_issued(&self, id: u64) -> bool {
         (1..=self.last_job_id).contains(&id)
     }
 
@@ -155,7 +157,7 @@ impl Queue {
         let mut ready: Vec<(&Arc<Job>, u32)> = self
             .unfinished_jobs()
             .filter(|job| !job.held && job.waits_for.is_empty())
-            .filter_map(|job| Some((job, job.startable_count())).filter(|(_, count)| *count > 0))
+            .filter_map(|job| Some((job, job.startable_task_count())).filter(|(_, count)| *count > 0))
             .collect();
         ready.sort_by_key(|(job, _)| job.sort_key());
         ready
@@ -180,7 +182,7 @@ impl Queue {
     }
 
     /// Returns a job if user `uid` owns it or is root.
-    fn owned_job(&self, id: u64, uid: u32) -> Result<&Arc<Job>, Refused> {
+    fn job_if_owner_or_root(&self, id: u64, uid: u32) -> Result<&Arc<Job>, Refused> {
         let job = self.job(id).ok_or(Refused::NoSuchJob { job: id })?;
         if uid != 0 && uid != job.owner.uid {
             return Err(Refused::NotOwner { job: id });
@@ -190,7 +192,7 @@ impl Queue {
 
     /// Holds a job so that none of its waiting tasks starts, or releases it, on behalf of user `uid`.
     fn set_held(&mut self, id: u64, uid: u32, held: bool) -> Result<(), Refused> {
-        let job = self.owned_job(id, uid)?;
+        let job = self.job_if_owner_or_root(id, uid)?;
         if job.is_finished() {
             return Err(Refused::AlreadyFinished { job: id });
         }
@@ -233,7 +235,7 @@ pub const DEPENDENCIES_MAX: usize = 64;
 pub const RETRIES_MAX: u32 = 1000;
 
 /// Maximum length of a job name, in bytes.
-pub const NAME_BYTES_MAX: usize = 64;
+pub const JOB_NAME_BYTES_MAX: usize = 64;
 
 /// The highest job priority.
 pub const PRIORITY_MAX: u8 = 100;

@@ -16,14 +16,14 @@ impl Queue {
         node: NodeId,
         at_unix_ms: u64,
     ) -> Result<(), Refused> {
-        let job = self.job_with_task(id)?;
+        let job = self.job_of_task_mut(id)?;
         if job.running_attempt(id, attempt, node).is_ok() {
             return Ok(());
         }
         let task = job.tasks.get(&id.index);
         let is_next = job.retry_queue.contains(&id.index) || task.is_none() && job.next_unstarted.is_some();
         let current_attempt = task.map_or(0, |task| task.attempt);
-        let may_start = !job.held && job.waits_for.is_empty() && job.startable_count() > 0;
+        let may_start = !job.held && job.waits_for.is_empty() && job.startable_task_count() > 0;
         if !is_next || current_attempt != attempt || !may_start {
             return Err(stale_error(job, id, attempt));
         }
@@ -43,7 +43,7 @@ impl Queue {
         node: NodeId,
         pid: u32,
     ) -> Result<(), Refused> {
-        let job = self.job_with_task(id)?;
+        let job = self.job_of_task_mut(id)?;
         job.running_attempt(id, attempt, node)?;
         if let Some(Task { state: TaskState::Running { pid: stored, .. }, .. }) = job.tasks.get_mut(&id.index)
         {
@@ -100,11 +100,11 @@ impl Queue {
         uid: u32,
         at_unix_ms: u64,
     ) -> Result<(), Refused> {
-        let job = self.owned_job(id, uid)?;
+        let job = self.job_if_owner_or_root(id, uid)?;
         if let Some(index) = index.filter(|index| !job.has_task(*index)) {
             return Err(Refused::NoSuchTask { job: id, index });
         }
-        if job.is_finished() || index.is_some_and(|index| job.end_of(index).is_some()) {
+        if job.is_finished() || index.is_some_and(|index| job.task_result(index).is_some()) {
             return Err(Refused::AlreadyFinished { job: id });
         }
         let reason = format!("by {}", if uid == job.owner.uid { "its owner" } else { "root" });
@@ -127,7 +127,7 @@ impl Queue {
     }
 
     /// Returns the job of a task for modification. Refuses a task that does not exist.
-    pub(super) fn job_with_task(&mut self, id: TaskId) -> Result<&mut Job, Refused> {
+    pub(super) fn job_of_task_mut(&mut self, id: TaskId) -> Result<&mut Job, Refused> {
         let job = self.job_mut(id.job).ok_or(Refused::NoSuchJob { job: id.job })?;
         if !job.has_task(id.index) {
             return Err(Refused::NoSuchTask { job: id.job, index: id.index });

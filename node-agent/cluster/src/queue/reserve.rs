@@ -32,7 +32,7 @@ impl Submission {
     /// Returns the queue capacity that this submission needs. The size is 0 if it is too long to be accepted at all.
     #[must_use]
     pub fn usage(&self) -> QueueUsage {
-        QueueUsage { jobs: 1, bytes: self.bytes_needed().map_or(0, |(_, needed)| needed) }
+        QueueUsage { jobs: 1, bytes: self.spec_and_job_bytes().map_or(0, |(_, needed)| needed) }
     }
 }
 
@@ -55,17 +55,17 @@ impl Queue {
 /// Returns whether user `uid` may occupy `own` of the job queue when all users together occupy `all`. The last part of
 /// the queue is reserved for users with few jobs, and for root.
 #[must_use]
-pub fn respects_reserve(uid: u32, own: QueueUsage, all: QueueUsage) -> bool {
+pub fn leaves_reserves_free(uid: u32, own: QueueUsage, all: QueueUsage) -> bool {
     let reserve = match uid {
         0 => QueueUsage::default(),
-        _ if own.is_within(LIGHT_USAGE_MAX) => ROOT_RESERVE,
+        _ if own.is_within(LIGHT_USER_USAGE_MAX) => ROOT_RESERVE,
         _ => LIGHT_USER_RESERVE,
     };
     (all + reserve).is_within(QueueUsage { jobs: JOBS_MAX, bytes: BYTES_MAX })
 }
 
 /// A user who occupies at most this much of the job queue may use [`LIGHT_USER_RESERVE`].
-const LIGHT_USAGE_MAX: QueueUsage = QueueUsage { jobs: 500, bytes: 512 << 10 };
+const LIGHT_USER_USAGE_MAX: QueueUsage = QueueUsage { jobs: 500, bytes: 512 << 10 };
 
 /// The last sixth of the job queue's capacity, which only root and users with few jobs may use.
 const LIGHT_USER_RESERVE: QueueUsage = QueueUsage { jobs: JOBS_MAX / 6, bytes: BYTES_MAX / 6 };
@@ -81,10 +81,10 @@ mod tests {
     fn the_last_sixth_of_48_mib_is_for_users_who_have_little() {
         let usage = |bytes| QueueUsage { jobs: 1, bytes };
         let (much, little) = (usage(1 << 20), usage(1 << 10));
-        assert!(respects_reserve(1000, much, usage(40 << 20)));
-        assert!(!respects_reserve(1000, much, usage((40 << 20) + 1)));
-        assert!(respects_reserve(1000, little, usage((40 << 20) + 1)));
-        assert!(respects_reserve(0, much, usage(48 << 20)));
-        assert!(!respects_reserve(0, much, usage((48 << 20) + 1)));
+        assert!(leaves_reserves_free(1000, much, usage(40 << 20)));
+        assert!(!leaves_reserves_free(1000, much, usage((40 << 20) + 1)));
+        assert!(leaves_reserves_free(1000, little, usage((40 << 20) + 1)));
+        assert!(leaves_reserves_free(0, much, usage(48 << 20)));
+        assert!(!leaves_reserves_free(0, much, usage((48 << 20) + 1)));
     }
 }

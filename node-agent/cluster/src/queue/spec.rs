@@ -4,22 +4,22 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::array::Array;
+use super::array::TaskArray;
 use super::spec_error::SpecError;
-use super::{DEFAULT_PRIORITY, DEPENDENCIES_MAX, NAME_BYTES_MAX, PRIORITY_MAX, RETRIES_MAX};
+use super::{DEFAULT_PRIORITY, DEPENDENCIES_MAX, JOB_NAME_BYTES_MAX, PRIORITY_MAX, RETRIES_MAX};
 
 /// A path, argument or environment string, as raw bytes.
 pub type Bytes = Vec<u8>;
 
 /// The description of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Spec {
+pub struct JobSpec {
     /// Job name, unique among the user's unfinished jobs.
     pub name: Option<String>,
     /// The program to run.
     pub program: ProgramSpec,
     /// The task indices, if the job is an array.
-    pub array: Option<Array>,
+    pub array: Option<TaskArray>,
     /// Priority from 0 to [`PRIORITY_MAX`]. Higher priorities start first.
     pub priority: u8,
     /// Jobs that must finish before this one starts.
@@ -123,34 +123,35 @@ pub struct ResourceLimit {
     pub hard: Option<u64>,
 }
 
-/// The pseudo rlimit number under which a task's memory limit is stored. `Spec` is replicated and stored, so it cannot
+/// The pseudo rlimit number under which a task's memory limit is stored. `JobSpec` is replicated and stored, so it cannot
 /// gain a field, and every release skips rlimit numbers that the kernel does not have.
-const TREE_MEMORY_RESOURCE: u32 = 1 << 16;
+const TASK_MEMORY_PSEUDO_RLIMIT: u32 = 1 << 16;
 
-impl Spec {
+impl JobSpec {
     /// Returns the number of tasks in the job.
     #[must_use]
     pub fn task_count(&self) -> u32 {
-        self.array.map_or(1, |array| array.count())
+        self.array.map_or(1, |array| array.task_count())
     }
 
     /// Returns the memory that all processes of one task may use together, if that is limited.
     #[must_use]
     pub fn memory_limit_bytes(&self) -> Option<u64> {
-        self.setting.limits.iter().find(|limit| limit.resource == TREE_MEMORY_RESOURCE)?.hard
+        self.setting.limits.iter().find(|limit| limit.resource == TASK_MEMORY_PSEUDO_RLIMIT)?.hard
     }
 
-    /// Sets the limit that [`Spec::memory_limit_bytes`] returns.
+    /// Sets the limit that [`JobSpec::memory_limit_bytes`] returns.
     pub fn limit_memory(&mut self, bytes: u64) {
-        self.setting.limits.retain(|limit| limit.resource != TREE_MEMORY_RESOURCE);
-        let limit = ResourceLimit { resource: TREE_MEMORY_RESOURCE, soft: Some(bytes), hard: Some(bytes) };
+        self.setting.limits.retain(|limit| limit.resource != TASK_MEMORY_PSEUDO_RLIMIT);
+        let limit =
+            ResourceLimit { resource: TASK_MEMORY_PSEUDO_RLIMIT, soft: Some(bytes), hard: Some(bytes) };
         self.setting.limits.push(limit);
     }
 
     /// Creates a description that runs `command` in `dir` at `home`, with defaults for everything else.
     #[must_use]
-    pub fn new(command: Vec<Bytes>, dir: Bytes, home: Home) -> Spec {
-        Spec {
+    pub fn new(command: Vec<Bytes>, dir: Bytes, home: Home) -> JobSpec {
+        JobSpec {
             name: None,
             program: ProgramSpec::Command(command),
             array: None,
@@ -221,7 +222,7 @@ impl Spec {
         if let Some(array) = self.array {
             array.validated()?;
         }
-        let tasks = self.array.map_or(0, |array| array.count());
+        let tasks = self.array.map_or(0, |array| array.task_count());
         match &self.program {
             ProgramSpec::Command(argv) if argv.first().is_none_or(Vec::is_empty) => Err(SpecError::NoProgram),
             ProgramSpec::Lines(lines) if lines.is_empty() || usize::try_from(tasks) != Ok(lines.len()) => {
@@ -241,11 +242,11 @@ impl Spec {
             return Err(SpecError::NulByte);
         }
         if let Some((key, _)) = env.iter().find(|(key, _)| key.is_empty() || key.contains(&b'=')) {
-            return Err(SpecError::VariableName(String::from_utf8_lossy(key).into_owned()));
+            return Err(SpecError::InvalidEnvName(String::from_utf8_lossy(key).into_owned()));
         }
         let is_shared = |path: &&Bytes| !path.windows(2).any(|two| two == b"%a");
         if self.array.is_some() && [stdout, stderr].into_iter().flatten().any(|path| is_shared(&path)) {
-            return Err(SpecError::SharedOutput);
+            return Err(SpecError::TasksShareOutputFile);
         }
         Ok(())
     }
@@ -274,10 +275,10 @@ impl ExecEnvironment {
 pub fn check_name(name: &str) -> Result<(), SpecError> {
     let is_name_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '+');
     if name.starts_with(|c: char| c.is_ascii_alphabetic())
-        && name.len() <= NAME_BYTES_MAX
+        && name.len() <= JOB_NAME_BYTES_MAX
         && name.chars().all(is_name_char)
     {
         return Ok(());
     }
-    Err(SpecError::InvalidName(name.chars().take(NAME_BYTES_MAX).collect()))
+    Err(SpecError::InvalidName(name.chars().take(JOB_NAME_BYTES_MAX).collect()))
 }

@@ -1,9 +1,9 @@
 //! The reasons why a job description is invalid.
 
 use super::array::ArrayError;
-use super::{DEPENDENCIES_MAX, NAME_BYTES_MAX, PRIORITY_MAX, RETRIES_MAX};
+use super::{DEPENDENCIES_MAX, JOB_NAME_BYTES_MAX, PRIORITY_MAX, RETRIES_MAX};
 
-/// Why a [`Spec`](super::Spec), or a part of one, is invalid.
+/// Why a [`JobSpec`](super::JobSpec), or a part of one, is invalid.
 ///
 /// These texts are stored in the replicated state when a submission is refused, so they must not change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -11,7 +11,7 @@ use super::{DEPENDENCIES_MAX, NAME_BYTES_MAX, PRIORITY_MAX, RETRIES_MAX};
 pub enum SpecError {
     #[error(
         "a job name must be a letter followed by at most {max} of a-z, A-Z, 0-9, `-`, `.` and `+`, not `{0}`",
-        max = NAME_BYTES_MAX - 1
+        max = JOB_NAME_BYTES_MAX - 1
     )]
     InvalidName(String),
     #[error(transparent)]
@@ -41,7 +41,7 @@ pub enum SpecError {
     #[error("arguments, paths and environment variables must not contain a NUL byte")]
     NulByte,
     #[error("`{0}` is not a valid environment variable name")]
-    VariableName(String),
+    InvalidEnvName(String),
     #[error("the tasks of an array would write over each other's output: put %a into the file name")]
-    SharedOutput,
+    TasksShareOutputFile,
 }

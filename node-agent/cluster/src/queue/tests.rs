@@ -9,20 +9,20 @@ use super::*;
 const NODES: [NodeId; 3] = [NodeId([1; 32]), NodeId([2; 32]), NodeId([3; 32])];
 const ANA: u32 = 1000;
 
-fn submission(spec: Spec) -> Submission {
-    let owner = Owner { uid: ANA, gid: ANA, groups: vec![] };
+fn submission(spec: JobSpec) -> Submission {
+    let owner = JobOwner { uid: ANA, gid: ANA, groups: vec![] };
     Submission { owner, origin: NODES[0], spec, at_unix_ms: 1 }
 }
 
-fn spec() -> Spec {
-    Spec::new(vec![b"/bin/true".to_vec()], b"/".to_vec(), Home::Any)
+fn spec() -> JobSpec {
+    JobSpec::new(vec![b"/bin/true".to_vec()], b"/".to_vec(), Home::Any)
 }
 
 fn root() -> ExecEnvironment {
     ExecEnvironment::in_dir(b"/".to_vec())
 }
 
-fn submit(queue: &mut Queue, spec: Spec) -> Result<u64, Refused> {
+fn submit(queue: &mut Queue, spec: JobSpec) -> Result<u64, Refused> {
     match queue.apply(Command::Submit(Box::new(submission(spec))))? {
         Reply::Submitted { job } => Ok(job),
         Reply::Done => panic!("expected a job number"),
@@ -57,14 +57,14 @@ fn a_job_runs_once_and_its_status_stays() {
     assert!(matches!(queue.apply(not_home), Err(Refused::Stale { .. })));
     end(&mut queue, job, 0, 0, AttemptEnd::Exit(3)).unwrap();
     assert!(matches!(end(&mut queue, job, 0, 0, AttemptEnd::Exit(0)), Err(Refused::Stale { .. })));
-    assert_eq!(queue.job(job).unwrap().end(), Some(&AttemptEnd::Exit(3)));
+    assert_eq!(queue.job(job).unwrap().result(), Some(&AttemptEnd::Exit(3)));
     assert!(matches!(take(&mut queue, job, 0, 0), Err(Refused::Stale { .. })));
 }
 
 #[test]
 fn a_failed_task_is_retried_as_often_as_requested() {
     let mut queue = Queue::default();
-    let job = submit(&mut queue, Spec { retries: 2, ..spec() }).unwrap();
+    let job = submit(&mut queue, JobSpec { retries: 2, ..spec() }).unwrap();
     for attempt in 0..3 {
         assert_eq!(queue.startable_jobs().len(), 1);
         take(&mut queue, job, 0, attempt).unwrap();
@@ -72,18 +72,18 @@ fn a_failed_task_is_retried_as_often_as_requested() {
         assert!(matches!(take(&mut queue, job, 0, attempt), Err(Refused::Stale { .. })));
     }
     assert!(queue.startable_jobs().is_empty());
-    assert_eq!(queue.job(job).unwrap().end(), Some(&AttemptEnd::Exit(1)));
+    assert_eq!(queue.job(job).unwrap().result(), Some(&AttemptEnd::Exit(1)));
 }
 
 #[test]
 fn a_lost_task_is_restarted_only_with_restart_always() {
     let lost = || AttemptEnd::Lost { reason: "its home was restarted".into() };
     let mut queue = Queue::default();
-    let job = submit(&mut queue, Spec { retries: 9, ..spec() }).unwrap();
+    let job = submit(&mut queue, JobSpec { retries: 9, ..spec() }).unwrap();
     take(&mut queue, job, 0, 0).unwrap();
     end(&mut queue, job, 0, 0, lost()).unwrap();
-    assert_eq!(queue.job(job).unwrap().end().map(AttemptEnd::code), Some(75));
-    let job = submit(&mut queue, Spec { restart: Restart::Always, ..spec() }).unwrap();
+    assert_eq!(queue.job(job).unwrap().result().map(AttemptEnd::exit_code), Some(75));
+    let job = submit(&mut queue, JobSpec { restart: Restart::Always, ..spec() }).unwrap();
     for attempt in 0..5 {
         take(&mut queue, job, 0, attempt).unwrap();
         end(&mut queue, job, 0, attempt, lost()).unwrap();
@@ -91,7 +91,7 @@ fn a_lost_task_is_restarted_only_with_restart_always() {
     take(&mut queue, job, 0, 5).unwrap();
     end(&mut queue, job, 0, 5, AttemptEnd::Exit(1)).unwrap();
     assert_eq!(
-        queue.job(job).unwrap().end(),
+        queue.job(job).unwrap().result(),
         Some(&AttemptEnd::Exit(1)),
         "lost attempts do not count as retries"
     );
@@ -101,7 +101,7 @@ fn a_lost_task_is_restarted_only_with_restart_always() {
 fn dependents_start_or_are_cancelled_when_a_job_ends() {
     let mut queue = Queue::default();
     let first = submit(&mut queue, spec()).unwrap();
-    let after = |job, any_end| Spec { after: vec![Dependency { job, any_end }], ..spec() };
+    let after = |job, any_end| JobSpec { after: vec![Dependency { job, any_end }], ..spec() };
     let second = submit(&mut queue, after(first, false)).unwrap();
     let third = submit(&mut queue, after(second, false)).unwrap();
     let anyway = submit(&mut queue, after(second, true)).unwrap();
@@ -110,7 +110,7 @@ fn dependents_start_or_are_cancelled_when_a_job_ends() {
     take(&mut queue, first, 0, 0).unwrap();
     end(&mut queue, first, 0, 0, AttemptEnd::Signal(9)).unwrap();
     for job in [second, third] {
-        let Some(AttemptEnd::Cancelled { reason }) = queue.job(job).unwrap().end() else {
+        let Some(AttemptEnd::Cancelled { reason }) = queue.job(job).unwrap().result() else {
             panic!("{queue:?}")
         };
         assert!(reason.contains("which it waits for"), "{reason}");
@@ -123,7 +123,7 @@ fn dependents_start_or_are_cancelled_when_a_job_ends() {
 #[test]
 fn an_array_respects_its_concurrency_limit() {
     let mut queue = Queue::default();
-    let job = submit(&mut queue, Spec { array: Some("2-20:2%3".parse().unwrap()), ..spec() }).unwrap();
+    let job = submit(&mut queue, JobSpec { array: Some("2-20:2%3".parse().unwrap()), ..spec() }).unwrap();
     let mut seen = BTreeSet::new();
     while let [(ready, count)] = queue.startable_jobs().as_slice() {
         let count = usize::try_from(*count).unwrap();
@@ -146,7 +146,7 @@ fn an_array_respects_its_concurrency_limit() {
 #[test]
 fn cancel_flags_running_tasks_and_ends_waiting_ones() {
     let mut queue = Queue::default();
-    let job = submit(&mut queue, Spec { array: Some("0-9".parse().unwrap()), ..spec() }).unwrap();
+    let job = submit(&mut queue, JobSpec { array: Some("0-9".parse().unwrap()), ..spec() }).unwrap();
     take(&mut queue, job, 0, 0).unwrap();
     cancel(&mut queue, job, Some(4)).unwrap();
     assert!(matches!(cancel(&mut queue, job, Some(4)), Err(Refused::AlreadyFinished { .. })));
@@ -156,7 +156,7 @@ fn cancel_flags_running_tasks_and_ends_waiting_ones() {
     assert_eq!((known.running_count(), known.ended_count(), known.waiting_tasks().count()), (1, 9, 0));
     assert!(known.stored_task(0).unwrap().cancel.is_some() && !known.is_finished());
     end(&mut queue, job, 0, 0, AttemptEnd::Signal(15)).unwrap();
-    assert!(matches!(queue.job(job).unwrap().end_of(0), Some(AttemptEnd::Cancelled { .. })));
+    assert!(matches!(queue.job(job).unwrap().task_result(0), Some(AttemptEnd::Cancelled { .. })));
     assert!(queue.job(job).unwrap().is_finished());
 }
 
@@ -182,38 +182,38 @@ fn only_the_owner_and_root_may_change_a_job() {
 #[test]
 fn a_name_is_free_again_when_its_job_is_over() {
     let mut queue = Queue::default();
-    let named = || Spec { name: Some("render".into()), ..spec() };
+    let named = || JobSpec { name: Some("render".into()), ..spec() };
     let job = submit(&mut queue, named()).unwrap();
     let taken = submit(&mut queue, named()).unwrap_err();
     assert_eq!(taken, Refused::NameTaken { name: "render".into(), job });
     cancel(&mut queue, job, None).unwrap();
     let next = submit(&mut queue, named()).unwrap();
-    assert_eq!(queue.by_name("render", ANA).unwrap().id, next);
-    assert!(queue.by_name("render", 7).is_none());
+    assert_eq!(queue.job_by_name("render", ANA).unwrap().id, next);
+    assert!(queue.job_by_name("render", 7).is_none());
 }
 
 #[test]
 fn invalid_jobs_are_refused() {
     let array = || Some("0-9".parse().unwrap());
     let bad = [
-        Spec { name: Some("7".into()), ..spec() },
-        Spec { name: Some("a b".into()), ..spec() },
-        Spec { program: ProgramSpec::Command(vec![]), ..spec() },
-        Spec { program: ProgramSpec::Lines(vec![vec![]]), ..spec() },
-        Spec { program: ProgramSpec::Command(vec![b"a\0b".to_vec()]), ..spec() },
-        Spec { priority: PRIORITY_MAX + 1, ..spec() },
-        Spec { time_limit_ms: Some(0), ..spec() },
-        Spec { retries: RETRIES_MAX + 1, ..spec() },
-        Spec { nodes: vec!["n1".into()], not_nodes: vec!["n1".into()], ..spec() },
-        Spec { home: Home::Node("n1".into()), not_nodes: vec!["n1".into()], ..spec() },
-        Spec { setting: ExecEnvironment::in_dir(b"relative".to_vec()), ..spec() },
-        Spec {
+        JobSpec { name: Some("7".into()), ..spec() },
+        JobSpec { name: Some("a b".into()), ..spec() },
+        JobSpec { program: ProgramSpec::Command(vec![]), ..spec() },
+        JobSpec { program: ProgramSpec::Lines(vec![vec![]]), ..spec() },
+        JobSpec { program: ProgramSpec::Command(vec![b"a\0b".to_vec()]), ..spec() },
+        JobSpec { priority: PRIORITY_MAX + 1, ..spec() },
+        JobSpec { time_limit_ms: Some(0), ..spec() },
+        JobSpec { retries: RETRIES_MAX + 1, ..spec() },
+        JobSpec { nodes: vec!["n1".into()], not_nodes: vec!["n1".into()], ..spec() },
+        JobSpec { home: Home::Node("n1".into()), not_nodes: vec!["n1".into()], ..spec() },
+        JobSpec { setting: ExecEnvironment::in_dir(b"relative".to_vec()), ..spec() },
+        JobSpec {
             array: array(),
             setting: ExecEnvironment { stdout: Some(b"/tmp/out".to_vec()), ..root() },
             ..spec()
         },
-        Spec { setting: ExecEnvironment { env: vec![(b"A=B".to_vec(), vec![])], ..root() }, ..spec() },
-        Spec { after: vec![Dependency { job: 1, any_end: true }; DEPENDENCIES_MAX + 1], ..spec() },
+        JobSpec { setting: ExecEnvironment { env: vec![(b"A=B".to_vec(), vec![])], ..root() }, ..spec() },
+        JobSpec { after: vec![Dependency { job: 1, any_end: true }; DEPENDENCIES_MAX + 1], ..spec() },
     ];
     for bad in bad {
         let mut queue = Queue::default();
@@ -222,7 +222,7 @@ fn invalid_jobs_are_refused() {
     }
     assert!(spec().check().is_ok());
     assert!(
-        Spec {
+        JobSpec {
             array: array(),
             setting: ExecEnvironment { stdout: Some(b"out.%a".to_vec()), ..root() },
             ..spec()
@@ -235,7 +235,7 @@ fn invalid_jobs_are_refused() {
 #[test]
 fn size_and_count_limits_are_enforced() {
     let mut queue = Queue::default();
-    let long = Spec { program: ProgramSpec::Command(vec![vec![b'x'; SPEC_BYTES_MAX + 1]]), ..spec() };
+    let long = JobSpec { program: ProgramSpec::Command(vec![vec![b'x'; SPEC_BYTES_MAX + 1]]), ..spec() };
     assert!(matches!(submit(&mut queue, long), Err(Refused::TooLong { .. })));
     for _ in 0..QUEUED_PER_UID_MAX {
         submit(&mut queue, spec()).unwrap();
@@ -251,8 +251,8 @@ fn size_and_count_limits_are_enforced() {
 
 #[test]
 fn a_description_takes_at_most_256_kib() {
-    let with_word = |bytes| Spec { program: ProgramSpec::Command(vec![vec![b'x'; bytes]]), ..spec() };
-    let overhead = submission(with_word(200_000)).bytes_needed().unwrap().0 - 200_000;
+    let with_word = |bytes| JobSpec { program: ProgramSpec::Command(vec![vec![b'x'; bytes]]), ..spec() };
+    let overhead = submission(with_word(200_000)).spec_and_job_bytes().unwrap().0 - 200_000;
     let (mut queue, longest) = (Queue::default(), (256 << 10) - overhead);
     submit(&mut queue, with_word(longest)).unwrap();
     assert_eq!(submit(&mut queue, with_word(longest + 1)), Err(Refused::TooLong { bytes: (256 << 10) + 1 }));
@@ -261,7 +261,8 @@ fn a_description_takes_at_most_256_kib() {
 #[test]
 fn no_user_fills_the_memory_of_all_nodes() {
     let mut queue = Queue::default();
-    let long = || Spec { program: ProgramSpec::Command(vec![vec![b'x'; SPEC_BYTES_MAX - 1000]]), ..spec() };
+    let long =
+        || JobSpec { program: ProgramSpec::Command(vec![vec![b'x'; SPEC_BYTES_MAX - 1000]]), ..spec() };
     let first = submit(&mut queue, long()).unwrap();
     cancel(&mut queue, first, None).unwrap();
     while submit(&mut queue, long()).is_ok() {}
@@ -276,8 +277,8 @@ fn no_user_fills_the_memory_of_all_nodes() {
 #[test]
 fn a_node_may_not_claim_a_task_that_excludes_it() {
     let mut queue = Queue::default();
-    let at_n1 = submit(&mut queue, Spec { home: Home::Node("n1".into()), ..spec() }).unwrap();
-    let not_at_n2 = submit(&mut queue, Spec { not_nodes: vec!["n2".into()], ..spec() }).unwrap();
+    let at_n1 = submit(&mut queue, JobSpec { home: Home::Node("n1".into()), ..spec() }).unwrap();
+    let not_at_n2 = submit(&mut queue, JobSpec { not_nodes: vec!["n2".into()], ..spec() }).unwrap();
     for job in [at_n1, not_at_n2] {
         let take = |node| Command::Claim { task: TaskId { job, index: 0 }, attempt: 0, node, at_unix_ms: 2 };
         assert!(queue.may_propose(NODES[0], "n1", &take(NODES[0])));
@@ -288,7 +289,7 @@ fn a_node_may_not_claim_a_task_that_excludes_it() {
 #[test]
 fn the_total_queue_size_fits_in_a_snapshot() {
     let mut queue = Queue::default();
-    let long = Spec { program: ProgramSpec::Command(vec![vec![b'x'; SPEC_BYTES_MAX - 1000]]), ..spec() };
+    let long = JobSpec { program: ProgramSpec::Command(vec![vec![b'x'; SPEC_BYTES_MAX - 1000]]), ..spec() };
     let submit_as = |queue: &mut Queue, uid: u32| {
         let mut submission = submission(long.clone());
         submission.owner.uid = uid;
@@ -310,11 +311,12 @@ fn a_long_dependency_chain_gets_a_short_cancel_reason() {
     let first = submit(&mut queue, spec()).unwrap();
     let mut last = first;
     for _ in 0..1000 {
-        last = submit(&mut queue, Spec { after: vec![Dependency { job: last, any_end: false }], ..spec() })
-            .unwrap();
+        last =
+            submit(&mut queue, JobSpec { after: vec![Dependency { job: last, any_end: false }], ..spec() })
+                .unwrap();
     }
     cancel(&mut queue, first, None).unwrap();
-    let reason = queue.job(last).unwrap().end().unwrap().to_string();
+    let reason = queue.job(last).unwrap().result().unwrap().to_string();
     assert!(reason.contains("which it waits for") && reason.len() < 1000, "{reason}");
 }
 
@@ -326,15 +328,15 @@ fn finished_jobs_are_evicted_at_the_limit() {
         cancel(&mut queue, job, None).unwrap();
     }
     assert_eq!(queue.jobs().count(), FINISHED_PER_UID_MAX);
-    assert!(queue.job(1).is_none() && queue.was_issued(1) && !queue.was_issued(99_999));
+    assert!(queue.job(1).is_none() && queue.was_job_id_issued(1) && !queue.was_job_id_issued(99_999));
 }
 
 #[test]
 fn a_stored_job_is_no_larger_than_its_estimate() {
     for count in [1, 90, 1200] {
         let mut queue = Queue::default();
-        let array = Array::with_count(count, None);
-        let job = submit(&mut queue, Spec { array, retries: 1, ..spec() }).unwrap();
+        let array = TaskArray::with_count(count, None);
+        let job = submit(&mut queue, JobSpec { array, retries: 1, ..spec() }).unwrap();
         let estimate = queue.job(job).unwrap().reserved_bytes();
         for attempt in 0..2 {
             for index in 0..count {
@@ -352,7 +354,7 @@ fn a_stored_job_is_no_larger_than_its_estimate() {
 #[test]
 fn tasks_of_a_removed_node_are_lost_and_not_restarted() {
     let mut queue = Queue::default();
-    let always = Spec { restart: Restart::Always, retries: 1, ..spec() };
+    let always = JobSpec { restart: Restart::Always, retries: 1, ..spec() };
     let jobs = [spec(), always].map(|spec| submit(&mut queue, spec).unwrap());
     for job in jobs {
         take(&mut queue, job, 0, 0).unwrap();
@@ -360,7 +362,7 @@ fn tasks_of_a_removed_node_are_lost_and_not_restarted() {
     queue.mark_tasks_lost(NODES[1]);
     assert_eq!(queue.running_tasks().count(), 2);
     queue.mark_tasks_lost(NODES[0]);
-    assert!(jobs.iter().all(|job| queue.job(*job).unwrap().end().map(AttemptEnd::code) == Some(75)));
+    assert!(jobs.iter().all(|job| queue.job(*job).unwrap().result().map(AttemptEnd::exit_code) == Some(75)));
     assert!(queue.startable_jobs().is_empty());
 }
 
@@ -379,7 +381,7 @@ fn commands() -> impl Strategy<Value = Command> {
     ]);
     let after = prop::collection::vec((1_u64..8, any::<bool>()), 0..2);
     let spec = (prop::option::of(array), 0_u32..2, after, any::<bool>(), 0_u8..3).prop_map(
-        |(array, retries, after, named, priority)| Spec {
+        |(array, retries, after, named, priority)| JobSpec {
             array: array.map(|text| text.parse().unwrap()),
             retries,
             restart: if priority == 0 { Restart::Always } else { Restart::Never },
@@ -416,7 +418,7 @@ fn states(queue: &Queue) -> BTreeMap<TaskId, (u32, TaskState)> {
         let first = job.spec.array.map_or(0, |array| array.first());
         let next = |index: &u32| job.spec.array.and_then(|array| array.next(*index));
         for index in std::iter::successors(Some(first), next) {
-            let state = match (job.stored_task(index), job.end_of(index)) {
+            let state = match (job.stored_task(index), job.task_result(index)) {
                 (Some(task), _) => (task.attempt, task.state.clone()),
                 (None, Some(end)) => (0, TaskState::Ended { node: None, end: end.clone(), at_unix_ms: 0 }),
                 (None, None) => (0, TaskState::Waiting),
@@ -452,10 +454,10 @@ fn check(queue: &Queue) {
         };
         let active = count_states(|state| state.node().is_some());
         assert_eq!(job.running_count(), active);
-        assert_eq!(job.ended_count(), count_states(|state| state.end().is_some()));
+        assert_eq!(job.ended_count(), count_states(|state| state.result().is_some()));
         assert_eq!(
             job.failed_count(),
-            count_states(|state| state.end().is_some_and(|end| !end.is_success()))
+            count_states(|state| state.result().is_some_and(|end| !end.is_success()))
         );
         assert!(job.spec.array.and_then(|array| array.max_concurrent()).is_none_or(|limit| active <= limit));
         let waiting: BTreeSet<u32> = job.waiting_tasks().map(|(task, _)| task.index).collect();

@@ -7,14 +7,14 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
 use super::convert::{conf_to_raft, entry_to_raft, hard_state_to_raft, snapshot_to_raft};
 use super::eraftpb;
-use crate::raft_types::{Batch, Snapshot, StoredHardState, StoredLog, VoterConfig};
+use crate::raft_types::{Snapshot, StoredHardState, StoredLog, VoterConfig, WriteBatch};
 
 /// In-memory copy of the Raft log and of the hard state.
 #[derive(Debug)]
 pub(super) struct MemoryLog {
     entries: Vec<Entry>,
     /// Index and term of the entry that precedes the first stored entry.
-    start: (u64, u64),
+    compacted_index_and_term: (u64, u64),
     pub(super) hard_state: StoredHardState,
     /// Voter configuration at the index of the on-disk snapshot, which is where the log resumes after a restart.
     conf: VoterConfig,
@@ -28,7 +28,7 @@ impl MemoryLog {
     pub(super) fn new(saved: &StoredLog) -> MemoryLog {
         MemoryLog {
             entries: saved.entries.iter().map(entry_to_raft).collect(),
-            start: saved.start,
+            compacted_index_and_term: saved.compacted_index_and_term,
             hard_state: saved.hard_state.clone(),
             conf: saved.snapshot.as_ref().map(|snapshot| snapshot.conf.clone()).unwrap_or_default(),
             cached_snapshot: None,
@@ -37,12 +37,12 @@ impl MemoryLog {
     }
 
     /// Applies a batch that was written to disk to the in-memory log.
-    pub(super) fn apply_batch(&mut self, batch: &Batch) {
+    pub(super) fn apply_batch(&mut self, batch: &WriteBatch) {
         if batch.clear_log {
             self.entries.clear();
         }
-        if let Some(start) = batch.start {
-            self.start = start;
+        if let Some(start) = batch.compact_through {
+            self.compacted_index_and_term = start;
             self.entries.retain(|entry| entry.index > start.0);
             self.cached_snapshot = None;
         }
@@ -66,22 +66,26 @@ impl MemoryLog {
     }
 
     /// Returns the index of the entry that precedes the first stored entry.
-    pub(super) fn start_index(&self) -> u64 {
-        self.start.0
+    pub(super) fn compacted_index(&self) -> u64 {
+        self.compacted_index_and_term.0
     }
 
     /// Returns the index of the last log entry, or that of the last compacted entry if the log is empty.
     pub(super) fn last_stored_index(&self) -> u64 {
-        self.entries.last().map_or(self.start.0, |entry| entry.index)
+        self.entries.last().map_or(self.compacted_index_and_term.0, |entry| entry.index)
     }
 
     fn entry_at(&self, index: u64) -> Option<&Entry> {
-        let offset = index.checked_sub(self.start.0 + 1)?;
+        let offset = index.checked_sub(self.compacted_index_and_term.0 + 1)?;
         self.entries.get(usize::try_from(offset).ok()?)
     }
 
     pub(super) fn term_at(&self, index: u64) -> Option<u64> {
-        if index == self.start.0 { Some(self.start.1) } else { self.entry_at(index).map(|entry| entry.term) }
+        if index == self.compacted_index_and_term.0 {
+            Some(self.compacted_index_and_term.1)
+        } else {
+            self.entry_at(index).map(|entry| entry.term)
+        }
     }
 }
 
@@ -97,7 +101,7 @@ impl Storage for MemoryLog {
         max_size: impl Into<Option<u64>>,
         _context: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
-        if low <= self.start.0 {
+        if low <= self.compacted_index_and_term.0 {
             return Err(StorageError::Compacted.into());
         }
         if high > self.last_stored_index() + 1 {
@@ -109,14 +113,14 @@ impl Storage for MemoryLog {
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
-        if index < self.start.0 {
+        if index < self.compacted_index_and_term.0 {
             return Err(StorageError::Compacted.into());
         }
         self.term_at(index).ok_or(StorageError::Unavailable.into())
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.start.0 + 1)
+        Ok(self.compacted_index_and_term.0 + 1)
     }
 
     fn last_index(&self) -> raft::Result<u64> {
@@ -126,7 +130,7 @@ impl Storage for MemoryLog {
     /// Returns a snapshot for server `to`. It must list `to` as a voter or learner, or that server ignores it.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<eraftpb::Snapshot> {
         if let Some(snapshot) = &self.cached_snapshot
-            && snapshot.index >= request_index.max(self.start.0)
+            && snapshot.index >= request_index.max(self.compacted_index_and_term.0)
             && snapshot.conf.contains(to)
         {
             return Ok(snapshot_to_raft(snapshot));

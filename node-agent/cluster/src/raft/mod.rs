@@ -45,7 +45,7 @@ use raft::eraftpb::{self, ConfChange, ConfChangeV2, EntryType, MessageType};
 use raft::{Config, RawNode, SnapshotStatus, StateRole};
 
 use super::membership::{NODES_MAX, Role, raft_id};
-use super::raft_types::{Batch, Disk, Message, Snapshot, StoredLog, VoterConfig};
+use super::raft_types::{LogWriter, Message, Snapshot, StoredLog, VoterConfig, WriteBatch};
 use super::request::Proposal;
 use super::state::State;
 use convert::{conf_from_raft, entry_from_raft, hard_state_from_raft, message_to_raft, snapshot_from_raft};
@@ -63,7 +63,7 @@ mod voters;
 
 pub use output::{CommittedEntry, FatalError, RaftOutput};
 pub use snapshot::{bootstrap_batch, decode_state};
-pub use voters::{CAUGHT_UP_LAG_MAX, Status};
+pub use voters::{CAUGHT_UP_LAG_MAX, ServerStatus};
 
 /// The Raft state machine of one server.
 #[derive(derive_more::Debug)]
@@ -103,9 +103,9 @@ impl RaftCore {
             heartbeat_tick: HEARTBEAT_TICKS,
             pre_vote: true,
             check_quorum: true,
-            max_size_per_msg: MESSAGE_ENTRIES_BYTES,
-            max_inflight_msgs: MESSAGES_IN_FLIGHT,
-            max_uncommitted_size: UNCOMMITTED_BYTES,
+            max_size_per_msg: MESSAGE_ENTRIES_BYTES_MAX,
+            max_inflight_msgs: APPENDS_IN_FLIGHT_MAX,
+            max_uncommitted_size: UNCOMMITTED_BYTES_MAX,
             max_committed_size_per_ready: APPLY_BATCH_BYTES_MAX,
             ..Config::default()
         };
@@ -219,7 +219,7 @@ impl RaftCore {
     ///
     /// # Errors
     /// [`FatalError`]; every later call returns the same error.
-    pub fn process_ready(&mut self, disk: &mut dyn Disk) -> Result<RaftOutput, FatalError> {
+    pub fn process_ready(&mut self, disk: &mut dyn LogWriter) -> Result<RaftOutput, FatalError> {
         if let Some(fatal_error) = &self.fatal_error {
             return Err(fatal_error.clone());
         }
@@ -227,11 +227,11 @@ impl RaftCore {
     }
 
     /// Handles every pending `Ready` of the raft crate, and then compacts the log or creates a snapshot if one is due.
-    fn drain_ready(&mut self, disk: &mut dyn Disk) -> Result<RaftOutput, FatalError> {
+    fn drain_ready(&mut self, disk: &mut dyn LogWriter) -> Result<RaftOutput, FatalError> {
         let mut out = RaftOutput::default();
         while self.node.has_ready() {
             let mut ready = self.node.ready();
-            let mut batch = Batch::default();
+            let mut batch = WriteBatch::default();
             out.add_messages(&ready.take_messages());
             if !ready.snapshot().is_empty() {
                 batch = self.install_snapshot(snapshot_from_raft(ready.snapshot()))?;
@@ -245,7 +245,7 @@ impl RaftCore {
             if let Some(hard_state) = ready.hs() {
                 self.node.mut_store().hard_state = hard_state_from_raft(hard_state);
             }
-            if ready.must_sync() || batch != Batch::default() {
+            if ready.must_sync() || batch != WriteBatch::default() {
                 batch.hard_state = Some(self.node.store().hard_state.clone());
                 self.persist_batch(&batch, disk)?;
             }
@@ -268,7 +268,7 @@ impl RaftCore {
     }
 
     /// Writes a batch to disk, and only then to the in-memory copy of the log.
-    fn persist_batch(&mut self, batch: &Batch, disk: &mut dyn Disk) -> Result<(), FatalError> {
+    fn persist_batch(&mut self, batch: &WriteBatch, disk: &mut dyn LogWriter) -> Result<(), FatalError> {
         disk.write(batch).map_err(|error| FatalError::Disk(error.to_string()))?;
         self.node.mut_store().apply_batch(batch);
         Ok(())
@@ -308,7 +308,7 @@ impl RaftCore {
                 self.conf = conf_from_raft(&self.node.apply_conf_change(&change)?);
             }
         }
-        self.state.skip_to(index);
+        self.state.set_applied_index(index);
         Ok(CommittedEntry { index, proposal: None, outcome: None })
     }
 }
@@ -327,16 +327,16 @@ const HEARTBEAT_TICKS: usize = 2;
 const RECONFIGURE_INTERVAL_TICKS: u64 = 5;
 
 /// Maximum total size of the entries in one message, in bytes. A single larger entry is still sent.
-const MESSAGE_ENTRIES_BYTES: u64 = 256 * 1024;
+const MESSAGE_ENTRIES_BYTES_MAX: u64 = 256 * 1024;
 
 /// Maximum number of entries accepted in one message.
 const MESSAGE_ENTRIES_MAX: usize = 65_536;
 
 /// Maximum number of unacknowledged append messages to one server.
-const MESSAGES_IN_FLIGHT: usize = 64;
+const APPENDS_IN_FLIGHT_MAX: usize = 64;
 
 /// Maximum total size of uncommitted proposals, in bytes. Further proposals are rejected.
-const UNCOMMITTED_BYTES: u64 = 16 * 1024 * 1024;
+const UNCOMMITTED_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 /// Maximum total size of the committed entries that the raft crate hands over at once, in bytes.
 const APPLY_BATCH_BYTES_MAX: u64 = 4 * 1024 * 1024;

@@ -24,9 +24,9 @@ pub(super) struct LeaderView {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ConfigStep {
     /// Leave the current joint configuration.
-    LeaveJoint,
+    LeaveJointConsensus,
     /// Change the Raft roles of these servers atomically.
-    Change(Vec<RoleChange>),
+    ChangeRoles(Vec<RoleChange>),
     /// Transfer leadership to this server.
     TransferLeadership(u64),
 }
@@ -51,10 +51,10 @@ pub(super) fn next_config_step(view: &LeaderView) -> Option<ConfigStep> {
     let LeaderView { leader, conf, servers, caught_up, alive } = view;
     if !conf.voters_outgoing.is_empty() {
         // The leader that entered the joint configuration may be gone, and the raft crate then never leaves it.
-        return Some(ConfigStep::LeaveJoint);
+        return Some(ConfigStep::LeaveJointConsensus);
     }
     if let Some(newcomer) = servers.iter().find(|server| !conf.contains(**server)) {
-        return Some(ConfigStep::Change(vec![RoleChange::Learner(*newcomer)]));
+        return Some(ConfigStep::ChangeRoles(vec![RoleChange::Learner(*newcomer)]));
     }
     let rank = |id: &u64| match (conf.voters.contains(id), alive.contains(id)) {
         _ if id == leader => 0,
@@ -89,7 +89,7 @@ pub(super) fn next_config_step(view: &LeaderView) -> Option<ConfigStep> {
     let demote = |id: &u64| if is_removed(&id) { RoleChange::Remove(*id) } else { RoleChange::Learner(*id) };
     changes.extend(retired.map(demote));
     changes.extend(conf.learners.iter().filter(is_removed).map(|id| RoleChange::Remove(*id)));
-    (!changes.is_empty()).then_some(ConfigStep::Change(changes))
+    (!changes.is_empty()).then_some(ConfigStep::ChangeRoles(changes))
 }
 
 /// Maximum number of voters. More would make each commit slower and hardly safer.
@@ -121,7 +121,7 @@ mod tests {
     }
 
     fn change(changes: &[RoleChange]) -> Option<ConfigStep> {
-        Some(ConfigStep::Change(changes.to_vec()))
+        Some(ConfigStep::ChangeRoles(changes.to_vec()))
     }
 
     #[test]
@@ -164,6 +164,6 @@ mod tests {
         let conf = VoterConfig { voters: vec![1, 2, 3], voters_outgoing: vec![1], ..VoterConfig::default() };
         let all: BTreeSet<u64> = [1, 2, 3, 4].into();
         let view = LeaderView { leader: 1, conf, servers: all.clone(), caught_up: all.clone(), alive: all };
-        assert_eq!(next_config_step(&view), Some(ConfigStep::LeaveJoint));
+        assert_eq!(next_config_step(&view), Some(ConfigStep::LeaveJointConsensus));
     }
 }

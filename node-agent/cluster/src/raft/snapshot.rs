@@ -1,22 +1,27 @@
 //! Raft snapshots: creation, installation, log compaction, and validation of the stored log.
 
 use super::{FatalError, RaftCore};
-use crate::raft_types::{Batch, Disk, Snapshot, StoredHardState, StoredLog, VoterConfig};
+use crate::raft_types::{LogWriter, Snapshot, StoredHardState, StoredLog, VoterConfig, WriteBatch};
 use crate::state::State;
 
 impl RaftCore {
     /// Installs a snapshot from the leader, replacing the whole log. Returns the batch that does the same on disk.
-    pub(super) fn install_snapshot(&mut self, snapshot: Snapshot) -> Result<Batch, FatalError> {
+    pub(super) fn install_snapshot(&mut self, snapshot: Snapshot) -> Result<WriteBatch, FatalError> {
         self.state = decode_state(snapshot.index, &snapshot.state)?;
         self.conf = snapshot.conf.clone();
         self.snapshot_index = snapshot.index;
         let start = Some((snapshot.index, snapshot.term));
-        Ok(Batch { clear_log: true, start, snapshot: Some(snapshot), ..Batch::default() })
+        Ok(WriteBatch {
+            clear_log: true,
+            compact_through: start,
+            snapshot: Some(snapshot),
+            ..WriteBatch::default()
+        })
     }
 
     /// Replaces old entries with a snapshot once enough have accumulated. Keeps the most recent ones, so that a server
     /// that was down briefly needs no snapshot.
-    pub(super) fn compact_log(&mut self, disk: &mut dyn Disk) -> Result<(), FatalError> {
+    pub(super) fn compact_log(&mut self, disk: &mut dyn LogWriter) -> Result<(), FatalError> {
         let applied = self.state.applied();
         if applied < self.snapshot_index + COMPACT_AFTER_ENTRIES {
             return Ok(());
@@ -27,11 +32,16 @@ impl RaftCore {
             self.snapshot_index = applied;
             return Ok(());
         };
-        let start = applied.saturating_sub(ENTRIES_KEPT_BY_COMPACTION).max(self.node.store().start_index());
+        let start =
+            applied.saturating_sub(ENTRIES_KEPT_BY_COMPACTION).max(self.node.store().compacted_index());
         let term = self.node.store().term_at(start).unwrap_or(snapshot.term);
         let hard_state = Some(self.node.store().hard_state.clone());
-        let batch =
-            Batch { snapshot: Some(snapshot), start: Some((start, term)), hard_state, ..Batch::default() };
+        let batch = WriteBatch {
+            snapshot: Some(snapshot),
+            compact_through: Some((start, term)),
+            hard_state,
+            ..WriteBatch::default()
+        };
         self.snapshot_index = applied;
         self.persist_batch(&batch, disk)
     }
@@ -40,7 +50,7 @@ impl RaftCore {
     pub(super) fn create_snapshot(&self) -> Result<Option<Snapshot>, FatalError> {
         let index = self.state.applied();
         let mut state = Vec::new();
-        if let Err(error) = transport::wire::encode_long(&self.state, &mut state) {
+        if let Err(error) = transport::wire::encode_large(&self.state, &mut state) {
             tracing::error!(
                 "replicated state is too large for a snapshot, so the Raft log cannot be compacted: {error}"
             );
@@ -58,14 +68,15 @@ impl RaftCore {
 ///
 /// # Errors
 /// Fails if the state cannot be encoded.
-pub fn bootstrap_batch(id: u64, state: &State) -> Result<Batch, FatalError> {
+pub fn bootstrap_batch(id: u64, state: &State) -> Result<WriteBatch, FatalError> {
     let (index, term) = (state.applied(), 1);
     let mut encoded = Vec::new();
-    transport::wire::encode_long(state, &mut encoded).map_err(|error| FatalError::Disk(error.to_string()))?;
+    transport::wire::encode_large(state, &mut encoded)
+        .map_err(|error| FatalError::Disk(error.to_string()))?;
     let conf = VoterConfig { voters: vec![id], ..VoterConfig::default() };
     let hard_state = Some(StoredHardState { term, vote: 0, commit: index });
     let snapshot = Some(Snapshot { index, term, conf, state: encoded });
-    Ok(Batch { snapshot, start: Some((index, term)), hard_state, ..Batch::default() })
+    Ok(WriteBatch { snapshot, compact_through: Some((index, term)), hard_state, ..WriteBatch::default() })
 }
 
 /// Decodes the replicated state from the snapshot taken at `index`.
@@ -73,7 +84,7 @@ pub fn bootstrap_batch(id: u64, state: &State) -> Result<Batch, FatalError> {
 /// # Errors
 /// [`FatalError::Undecodable`] if the state is malformed or belongs to another index.
 pub fn decode_state(index: u64, encoded: &[u8]) -> Result<State, FatalError> {
-    let state: State = transport::wire::decode_long(encoded)
+    let state: State = transport::wire::decode_large(encoded)
         .map_err(|error| FatalError::Undecodable { index, reason: error.to_string() })?;
     if state.applied() != index {
         let reason = format!("snapshot at index {index} contains the state at index {}", state.applied());
@@ -84,7 +95,7 @@ pub fn decode_state(index: u64, encoded: &[u8]) -> Result<State, FatalError> {
 
 /// Checks the stored log for gaps and out-of-range indices, on which the raft crate would panic and kill the agent.
 pub(super) fn validate_log(saved: &StoredLog) -> Result<(), FatalError> {
-    let (start, commit) = (saved.start.0, saved.hard_state.commit);
+    let (start, commit) = (saved.compacted_index_and_term.0, saved.hard_state.commit);
     let mut last = start;
     for entry in &saved.entries {
         last += 1;

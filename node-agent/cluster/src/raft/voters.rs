@@ -12,7 +12,7 @@ use crate::raft_types::VoterConfig;
 
 /// Raft status of one server.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Status {
+pub struct ServerStatus {
     /// Raft ID of this server.
     pub id: u64,
     /// `leader`, `follower`, `candidate`, or `learner` for a non-voting server.
@@ -42,8 +42,8 @@ impl RaftCore {
             None => return,
             Some(ConfigStep::TransferLeadership(successor)) => return self.node.transfer_leader(successor),
             // An empty change ends the joint configuration.
-            Some(ConfigStep::LeaveJoint) => Vec::new(),
-            Some(ConfigStep::Change(changes)) => changes,
+            Some(ConfigStep::LeaveJointConsensus) => Vec::new(),
+            Some(ConfigStep::ChangeRoles(changes)) => changes,
         };
         if let Err(error) = self.node.propose_conf_change(Vec::new(), changes_to_raft(&changes)) {
             tracing::debug!("Raft configuration change postponed: {error}");
@@ -51,7 +51,7 @@ impl RaftCore {
     }
 
     fn leader_view(&self) -> LeaderView {
-        let Status { id: leader, conf, alive, .. } = self.status();
+        let ServerStatus { id: leader, conf, alive, .. } = self.status();
         let servers = self.state.membership.servers().map(|(id, _)| raft_id(id)).collect();
         let last = self.node.store().last_stored_index();
         let caught_up = self.node.raft.prs().iter().filter(|(id, progress)| {
@@ -63,7 +63,7 @@ impl RaftCore {
 
     /// Returns the Raft status of this server.
     #[must_use]
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> ServerStatus {
         let raft = &self.node.raft;
         let role = match raft.state {
             StateRole::Leader => "leader",
@@ -77,14 +77,14 @@ impl RaftCore {
         let mut alive: BTreeSet<u64> =
             self.last_message_tick.iter().filter(|(_, tick)| recent(tick)).map(|(id, _)| *id).collect();
         alive.insert(raft.id);
-        Status {
+        ServerStatus {
             id: raft.id,
             role: role.to_owned(),
             leader: raft.leader_id,
             term: raft.term,
             commit: raft.raft_log.committed,
             applied: self.state.applied(),
-            first: self.node.store().start_index() + 1,
+            first: self.node.store().compacted_index() + 1,
             conf: self.conf.clone(),
             matched: matched.collect(),
             alive,

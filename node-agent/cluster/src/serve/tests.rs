@@ -35,9 +35,10 @@ impl Follower {
         let dialling = node.1.connect(server.1.local_addr(), Some(server.0));
         let (dialled, accepted) = tokio::join!(dialling, server.1.accept());
         let (to_server, to_node) = (dialled.unwrap(), accepted.unwrap());
-        let (handle, DriverChannels { state: state_sender, .. }) = Handle::new(State::default());
+        let (handle, DriverChannels { state: state_sender, .. }) = ClusterHandle::new(State::default());
         let (inputs, driver_inputs) = mpsc::channel(1);
-        let context = ServerContext { handle, inputs, committed: broadcast::channel(1).0 };
+        let context =
+            ServerContext { handle, driver_inputs: inputs, committed_entries: broadcast::channel(1).0 };
         let (mut sender, from_server) = to_server.open(Channel::Cluster).await.unwrap();
         sender.send(&ConsensusMessage::FollowLog, &[]).await.unwrap();
         let (_, to_follower, from_follower) = to_node.accept().await.unwrap();
@@ -77,7 +78,7 @@ async fn installed_snapshot_reaches_subscribers() {
     let (mut follower, mut driver_inputs, state_sender) = Follower::start().await;
     assert_eq!(follower.next_state().await, Some(0));
     let mut state = State::default();
-    state.skip_to(7);
+    state.set_applied_index(7);
     state_sender.send_replace(Arc::new(state));
     let driver_inputs = timeout(TEST_TIMEOUT, driver_inputs.recv()).await;
     let Ok(Some(RaftInput::Status(reply))) = driver_inputs else {
@@ -87,8 +88,8 @@ async fn installed_snapshot_reaches_subscribers() {
     assert_eq!(follower.next_state().await, Some(7));
 }
 
-fn status_with_live_leader() -> Status {
-    Status {
+fn status_with_live_leader() -> ServerStatus {
+    ServerStatus {
         id: 1,
         role: "follower".into(),
         leader: 2,

@@ -2,7 +2,7 @@ use transport::NodeId;
 
 use super::*;
 use crate::drain::Drain;
-use crate::queue::{Home, Owner, Spec, Submission, TaskId};
+use crate::queue::{Home, JobOwner, JobSpec, Submission, TaskId};
 use crate::request::DEDUP_WINDOW;
 
 fn drain(node: u8) -> Command {
@@ -65,8 +65,8 @@ fn a_removed_node_takes_no_task() {
     let server = |name: &str| Node { name: name.into(), addr: None, role: Role::Server };
     let mut state =
         State::bootstrap(vec![(remaining_node, server("n1")), (removed_node, server("n2"))], vec![]);
-    let owner = Owner { uid: 1000, gid: 1000, groups: vec![] };
-    let spec = Spec::new(vec![b"x".to_vec()], b"/".to_vec(), Home::Any);
+    let owner = JobOwner { uid: 1000, gid: 1000, groups: vec![] };
+    let spec = JobSpec::new(vec![b"x".to_vec()], b"/".to_vec(), Home::Any);
     let submission = Submission { owner, origin: remaining_node, spec, at_unix_ms: 1 };
     let submit = Command::Queue(queue::Command::Submit(Box::new(submission)));
     state.apply(2, proposal(1, 1, submit)).unwrap();

@@ -5,13 +5,13 @@ fn entry(index: u64, term: u64) -> Entry {
     Entry { kind: EntryKind::Normal, term, index, data: vec![7; 100] }
 }
 
-fn initial_batch() -> Batch {
+fn initial_batch() -> WriteBatch {
     let conf = VoterConfig { voters: vec![1], ..VoterConfig::default() };
-    Batch {
+    WriteBatch {
         snapshot: Some(Snapshot { index: 1, term: 1, conf, state: vec![1, 2, 3] }),
-        start: Some((1, 1)),
+        compact_through: Some((1, 1)),
         hard_state: Some(StoredHardState { term: 1, vote: 0, commit: 1 }),
-        ..Batch::default()
+        ..WriteBatch::default()
     }
 }
 
@@ -19,19 +19,19 @@ fn initial_batch() -> Batch {
 fn storage_matches_the_in_memory_model() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log");
-    let (mut model, mut disk) = (StoredLog::default(), Storage::create(&path, &initial_batch()).unwrap());
+    let (mut model, mut disk) = (StoredLog::default(), LogStorage::create(&path, &initial_batch()).unwrap());
     model.apply_batch(&initial_batch());
     let batches = [
-        Batch { append: (2..=9).map(|index| entry(index, 1)).collect(), ..Batch::default() },
-        Batch { append: (5..=6).map(|index| entry(index, 2)).collect(), ..Batch::default() },
-        Batch {
-            start: Some((3, 1)),
+        WriteBatch { append: (2..=9).map(|index| entry(index, 1)).collect(), ..WriteBatch::default() },
+        WriteBatch { append: (5..=6).map(|index| entry(index, 2)).collect(), ..WriteBatch::default() },
+        WriteBatch {
+            compact_through: Some((3, 1)),
             hard_state: Some(StoredHardState { term: 2, vote: 9, commit: 5 }),
-            ..Batch::default()
+            ..WriteBatch::default()
         },
-        Batch {
+        WriteBatch {
             clear_log: true,
-            start: Some((20, 3)),
+            compact_through: Some((20, 3)),
             snapshot: Some(Snapshot {
                 index: 20,
                 term: 3,
@@ -46,7 +46,7 @@ fn storage_matches_the_in_memory_model() {
         model.apply_batch(&batch);
         disk.write(&batch).unwrap();
         drop(disk);
-        let (reopened, saved) = Storage::open(&path).unwrap();
+        let (reopened, saved) = LogStorage::open(&path).unwrap();
         disk = reopened;
         assert_eq!(saved, model);
     }
@@ -59,7 +59,7 @@ fn open_bypasses_the_page_cache() {
     let path = dir.path().join("log");
     let state = vec![7; 4 << 20];
     let snapshot = Snapshot { index: 1, term: 1, conf: VoterConfig::default(), state };
-    drop(Storage::create(&path, &Batch { snapshot: Some(snapshot), ..initial_batch() }).unwrap());
+    drop(LogStorage::create(&path, &WriteBatch { snapshot: Some(snapshot), ..initial_batch() }).unwrap());
     let bytes_read_from_disk = |read: &dyn Fn()| {
         let count = || {
             let text = std::fs::read_to_string("/proc/thread-self/io").unwrap();
@@ -74,7 +74,7 @@ fn open_bypasses_the_page_cache() {
         drop_page_cache(&path).unwrap();
         std::fs::read(&path).unwrap();
     }) > 0;
-    let read = bytes_read_from_disk(&|| drop(Storage::open(&path).unwrap()));
+    let read = bytes_read_from_disk(&|| drop(LogStorage::open(&path).unwrap()));
     // An in-memory file system has no disk to read from.
     assert!(!has_disk || read >= 4 << 20, "only {read} bytes were read from disk");
 }
@@ -83,25 +83,25 @@ fn open_bypasses_the_page_cache() {
 fn missing_log_is_not_treated_as_empty() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log");
-    assert!(matches!(Storage::open(&path), Err(StorageError::Missing { .. })));
-    drop(Storage::create(&path, &initial_batch()).unwrap());
-    assert!(matches!(Storage::create(&path, &initial_batch()), Err(StorageError::Exists { .. })));
+    assert!(matches!(LogStorage::open(&path), Err(StorageError::Missing { .. })));
+    drop(LogStorage::create(&path, &initial_batch()).unwrap());
+    assert!(matches!(LogStorage::create(&path, &initial_batch()), Err(StorageError::Exists { .. })));
 }
 
 #[test]
 fn truncated_or_overwritten_log_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log");
-    let mut disk = Storage::create(&path, &initial_batch()).unwrap();
+    let mut disk = LogStorage::create(&path, &initial_batch()).unwrap();
     for index in 2..50 {
-        disk.write(&Batch { append: vec![entry(index, 1)], ..Batch::default() }).unwrap();
+        disk.write(&WriteBatch { append: vec![entry(index, 1)], ..WriteBatch::default() }).unwrap();
     }
     drop(disk);
     let contents = std::fs::read(&path).unwrap();
     std::fs::write(&path, &contents[..contents.len() / 3]).unwrap();
-    assert!(matches!(Storage::open(&path), Err(StorageError::Unusable { .. })));
+    assert!(matches!(LogStorage::open(&path), Err(StorageError::Unusable { .. })));
     std::fs::write(&path, vec![0xff; contents.len()]).unwrap();
-    assert!(matches!(Storage::open(&path), Err(StorageError::Unusable { .. })));
+    assert!(matches!(LogStorage::open(&path), Err(StorageError::Unusable { .. })));
 }
 
 /// With any single bit flipped, the log either reads back unchanged or is rejected. It never differs and never panics.
@@ -109,15 +109,15 @@ fn truncated_or_overwritten_log_is_rejected() {
 fn a_flipped_bit_is_detected_or_harmless() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log");
-    let mut disk = Storage::create(&path, &initial_batch()).unwrap();
+    let mut disk = LogStorage::create(&path, &initial_batch()).unwrap();
     for index in 2..200 {
-        disk.write(&Batch { append: vec![entry(index, 1)], ..Batch::default() }).unwrap();
+        disk.write(&WriteBatch { append: vec![entry(index, 1)], ..WriteBatch::default() }).unwrap();
     }
     // Test both the file as left by a crash and as left by a clean shutdown.
     let crashed = std::fs::read(&path).unwrap();
     drop(disk);
     let closed = std::fs::read(&path).unwrap();
-    let (_, saved) = Storage::open(&path).unwrap();
+    let (_, saved) = LogStorage::open(&path).unwrap();
     let iterations = if std::env::var_os("HOMING_FULL").is_some() { 10_000 } else { 200 };
     let (mut random, mut refused) = (policy::balance::Random::new(35), 0);
     for iteration in 0..iterations {
@@ -125,7 +125,7 @@ fn a_flipped_bit_is_detected_or_harmless() {
         let offset = random.below(damaged.len());
         damaged[offset] ^= 1 << random.below(8);
         std::fs::write(&path, &damaged).unwrap();
-        match Storage::open(&path) {
+        match LogStorage::open(&path) {
             Ok((_, read)) => assert_eq!(read, saved, "byte {offset}"),
             Err(StorageError::Unusable { .. }) => refused += 1,
             Err(error) => panic!("byte {offset}: {error}"),

@@ -197,7 +197,7 @@ struct WireUpdate {
 /// Appends an encoded SWIM header or membership update to `buffer`. Fails without writing if it does not fit.
 fn encode_part<T: Serialize>(part: &T, mut buffer: impl BufMut) -> Result<(), DatagramError> {
     let mut bytes = Vec::with_capacity(HEADER_BYTES);
-    wire::encode_fixed(part, &mut bytes)?;
+    wire::encode_fixint(part, &mut bytes)?;
     if buffer.remaining_mut() < bytes.len() {
         return Err(DatagramError::BadLength);
     }
@@ -209,7 +209,7 @@ fn encode_part<T: Serialize>(part: &T, mut buffer: impl BufMut) -> Result<(), Da
 fn decode_part<const LENGTH: usize, T: DeserializeOwned>(mut buffer: impl Buf) -> Result<T, DatagramError> {
     let mut bytes = [0; LENGTH];
     buffer.try_copy_to_slice(&mut bytes).map_err(|_| DatagramError::BadLength)?;
-    wire::decode_fixed(&bytes).map_err(DatagramError::Wire)
+    wire::decode_fixint(&bytes).map_err(DatagramError::Wire)
 }
 
 const HEADER_BYTES: usize = 28;

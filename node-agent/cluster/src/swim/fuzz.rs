@@ -30,7 +30,7 @@ fn feed_detector(hostile: Datagram) {
         actions.extend(swim.step(Event::Received { now: Duration::ZERO, datagram }));
     }
     for _ in 0..40 {
-        actions.extend(swim.step(Event::Tick { now: swim.next_due() }));
+        actions.extend(swim.step(Event::Tick { now: swim.next_tick_at() }));
     }
     for action in actions {
         match action {

@@ -45,7 +45,7 @@ pub struct Swim {
     /// The other members, sorted.
     members: Vec<NodeNumber>,
     /// Datagrams, timers and notifications that `foca` has queued.
-    runtime: AccumulatingRuntime<MemberId>,
+    foca_output: AccumulatingRuntime<MemberId>,
     /// Pending timers, by due time on the `virtual_time` clock and then by order of creation.
     alarms: BTreeMap<(Duration, u64), Alarm>,
     alarm_sequence: u64,
@@ -54,7 +54,7 @@ pub struct Swim {
     /// The node's monotonic clock at the latest event.
     last_real_time: Duration,
     /// Value of `virtual_time` when the last SWIM datagram was received.
-    last_received: Duration,
+    last_datagram_at: Duration,
     /// Timers deferred until the next datagram arrives, because this node may itself be the one that is cut off.
     deferred_timers: Vec<Timer<MemberId>>,
 }
@@ -76,12 +76,12 @@ impl Swim {
         let mut swim = Swim {
             foca,
             members: Vec::new(),
-            runtime: AccumulatingRuntime::new(),
+            foca_output: AccumulatingRuntime::new(),
             alarms: BTreeMap::new(),
             alarm_sequence: 0,
             virtual_time: now,
             last_real_time: now,
-            last_received: now,
+            last_datagram_at: now,
             deferred_timers: Vec::new(),
             random,
         };
@@ -104,7 +104,7 @@ impl Swim {
 
     /// Returns the time at which the caller must send the next tick.
     #[must_use]
-    pub fn next_due(&self) -> Duration {
+    pub fn next_tick_at(&self) -> Duration {
         let next = self.alarms.keys().next().map_or(self.virtual_time + PROBE_PERIOD, |(due, _)| *due);
         self.last_real_time + next.saturating_sub(self.virtual_time)
     }
@@ -135,7 +135,7 @@ impl Swim {
                 {
                     self.deferred_timers.push(timer)
                 }
-                Alarm::Foca(timer) => log_foca_error(self.foca.handle_timer(timer, &mut self.runtime)),
+                Alarm::Foca(timer) => log_foca_error(self.foca.handle_timer(timer, &mut self.foca_output)),
                 Alarm::Announce => self.announce_to_missing_member(),
             }
             self.schedule_foca_timers();
@@ -157,7 +157,7 @@ impl Swim {
 
     /// Returns whether this node has received nothing for so long that it is probably cut off itself.
     fn is_isolated(&self) -> bool {
-        self.virtual_time.saturating_sub(self.last_received) >= ISOLATION_TIMEOUT
+        self.virtual_time.saturating_sub(self.last_datagram_at) >= ISOLATION_TIMEOUT
     }
 
     /// Replaces the list of nodes to monitor, and makes `foca` forget those that are no longer in it.
@@ -175,8 +175,8 @@ impl Swim {
         for member in removed {
             // `foca` can only forget members that are down.
             let dead = Member::new(*member.id(), member.incarnation(), State::Down);
-            log_foca_error(self.foca.apply_many(std::iter::once(dead), false, &mut self.runtime));
-            log_foca_error(self.foca.handle_timer(Timer::RemoveDown(*member.id()), &mut self.runtime));
+            log_foca_error(self.foca.apply_many(std::iter::once(dead), false, &mut self.foca_output));
+            log_foca_error(self.foca.handle_timer(Timer::RemoveDown(*member.id()), &mut self.foca_output));
         }
         log_foca_error(self.foca.set_config(config(self.members.len())));
     }
@@ -195,14 +195,14 @@ impl Swim {
         let node = others[self.random.below(others.len())];
         let member_id =
             self.find_member(node).map_or(MemberId { node, incarnation: 0 }, |member| *member.id());
-        log_foca_error(self.foca.announce(member_id, &mut self.runtime));
+        log_foca_error(self.foca.announce(member_id, &mut self.foca_output));
     }
 
     fn handle_datagram(&mut self, mut datagram: Datagram) {
         if self.members.binary_search(&datagram.sender()).is_err() {
             return;
         }
-        self.last_received = self.virtual_time;
+        self.last_datagram_at = self.virtual_time;
         for timer in std::mem::take(&mut self.deferred_timers) {
             let is_suspicion_timeout = matches!(timer, Timer::ChangeSuspectToDown { .. });
             let after =
@@ -216,12 +216,12 @@ impl Swim {
         if let Some(former) = mentioned_ids.find(is_newer) {
             // The clock went back between two agent starts, and peers still know the earlier start's higher
             // incarnation.
-            log_foca_error(self.foca.change_identity(former.next(), &mut self.runtime));
+            log_foca_error(self.foca.change_identity(former.next(), &mut self.foca_output));
         }
         let me = *self.foca.identity();
         if me.is_after(datagram.header.dst) && datagram.header.message != Message::Announce {
             // The sender still addresses this node's previous incarnation, which will never reply.
-            log_foca_error(self.foca.announce(datagram.header.src, &mut self.runtime));
+            log_foca_error(self.foca.announce(datagram.header.src, &mut self.foca_output));
         }
         datagram.updates.retain(|update| {
             let member_id = update.id();
@@ -230,7 +230,7 @@ impl Swim {
         });
         match datagram.encode() {
             Ok(bytes) => {
-                log_foca_error(self.foca.handle_data(&bytes[size_of_val(&VERSION)..], &mut self.runtime))
+                log_foca_error(self.foca.handle_data(&bytes[size_of_val(&VERSION)..], &mut self.foca_output))
             }
             Err(error) => tracing::debug!("cannot re-encode a received SWIM datagram: {error}"),
         }
@@ -242,17 +242,17 @@ impl Swim {
     }
 
     fn schedule_foca_timers(&mut self) {
-        while let Some((after, timer)) = self.runtime.to_schedule() {
+        while let Some((after, timer)) = self.foca_output.to_schedule() {
             self.set_alarm(Alarm::Foca(timer), after);
         }
     }
 
     fn drain_actions(&mut self) -> Vec<Action> {
         let mut actions = Vec::new();
-        while let Some((to, content)) = self.runtime.to_send() {
+        while let Some((to, content)) = self.foca_output.to_send() {
             actions.push(Action::Send { to: to.node, bytes: [&VERSION.to_le_bytes(), &*content].concat() });
         }
-        while let Some(notification) = self.runtime.to_notify() {
+        while let Some(notification) = self.foca_output.to_notify() {
             if let OwnedNotification::MemberDown(member_id) = notification {
                 actions.push(Action::Died(member_id.node));
             }

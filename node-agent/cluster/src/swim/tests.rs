@@ -165,7 +165,7 @@ fn paused_node_declares_no_peer_dead() {
     for _ in 0..3 {
         stopped.step(Event::Tick { now });
         assert!((1..4).all(|subject| stopped.liveness(NodeNumber(subject)) != Some(Liveness::Dead)));
-        assert!(stopped.next_due() > now, "the node must wait for acks after the pause");
+        assert!(stopped.next_tick_at() > now, "the node must wait for acks after the pause");
     }
 }
 

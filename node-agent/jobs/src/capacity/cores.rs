@@ -6,41 +6,43 @@
 use std::cmp::Reverse;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use cluster::queue::{ProgramSpec, Spec};
+use cluster::queue::{JobSpec, ProgramSpec};
 use transport::NodeId;
 
 use super::{NodeCapacity, WaitReason};
 
 /// A hash of a job's command line and working directory, which identifies jobs that run the same program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ProgramKey(u64);
+pub struct CommandHash(u64);
 
-impl ProgramKey {
+impl CommandHash {
     /// Hashes the command line and working directory of a job.
     #[must_use]
-    pub fn from_spec(spec: &Spec) -> ProgramKey {
+    pub fn from_spec(spec: &JobSpec) -> CommandHash {
         let (ProgramSpec::Command(argv) | ProgramSpec::Lines(argv)) = &spec.program;
         let mut hasher = DefaultHasher::new();
         // Hash only a prefix, because a batch can be long and this runs for each of its tasks.
         (argv.len(), &argv[..argv.len().min(HASHED_ARGS_MAX)], &spec.setting.dir).hash(&mut hasher);
-        ProgramKey(hasher.finish())
+        CommandHash(hasher.finish())
     }
 }
 
 impl NodeCapacity {
     /// Returns whether tasks of this job's program are known to be unable to migrate away from this node.
-    fn cannot_migrate_away(&self, spec: &Spec) -> bool {
-        !self.immobile.is_empty() && self.immobile.contains(&ProgramKey::from_spec(spec))
+    fn cannot_migrate_away(&self, spec: &JobSpec) -> bool {
+        !self.immobile_programs.is_empty() && self.immobile_programs.contains(&CommandHash::from_spec(spec))
     }
 
     /// Refuses a task if tasks that cannot migrate already use up this node's cores.
-    pub(super) fn check_immobile_tasks(&self, spec: &Spec) -> Result<(), WaitReason> {
-        let (taken, cores) = (self.immobile_cores, self.resources.cores);
+    pub(super) fn check_cores_left_by_immobile(&self, spec: &JobSpec) -> Result<(), WaitReason> {
+        let (taken, cores) = (self.immobile_task_cores, self.resources.cores);
         match self.cannot_migrate_away(spec) {
             _ if spec.cpus == 0 => Ok(()),
-            true if self.cores_free < i64::from(spec.cpus) => Err(WaitReason::Immobile(self.name.clone())),
+            true if self.cores_free < i64::from(spec.cpus) => {
+                Err(WaitReason::CannotLeaveBusyHome(self.name.clone()))
+            }
             false if taken >= i64::from(cores) => {
-                Err(WaitReason::HomeBusyWithImmobile { home: self.name.clone(), taken, cores })
+                Err(WaitReason::HomeFullOfImmobileTasks { home: self.name.clone(), taken, cores })
             }
             _ => Ok(()),
         }
@@ -49,42 +51,42 @@ impl NodeCapacity {
 
 /// Checks that one node has enough cores for a task, and that the cluster still has them after subtracting
 /// overcommitted cores.
-pub(super) fn check_free_cores(spec: &Spec, nodes: &[NodeCapacity]) -> Result<(), WaitReason> {
+pub(super) fn check_free_cores(spec: &JobSpec, nodes: &[NodeCapacity]) -> Result<(), WaitReason> {
     let needed = i64::from(spec.cpus);
     let allowed = || nodes.iter().filter(|node| node.accepts_tasks(spec));
     let is_open =
-        |node: &NodeCapacity| node.accepts_tasks(spec) || !node.resources.is_closed && !node.is_drained;
+        |node: &NodeCapacity| node.accepts_tasks(spec) || !node.resources.refuses_guests && !node.is_drained;
     let balance = |node: &NodeCapacity| if is_open(node) { node.cores_free } else { node.cores_free.min(0) };
     let in_cluster: i64 = nodes.iter().filter(|node| node.is_reachable).map(balance).sum();
     let free = allowed().map(|node| node.cores_free.max(0)).sum::<i64>().min(in_cluster).max(0);
     let cores: u64 = allowed().map(|node| u64::from(node.resources.cores)).sum();
     if free < needed {
-        return Err(WaitReason::Cores { free, cores, needed });
+        return Err(WaitReason::TooFewFreeCores { free, cores, needed });
     }
     if needed > 0 && allowed().all(|node| node.cores_free < needed) {
-        return Err(WaitReason::CoresOnOneNode { free, cores, needed });
+        return Err(WaitReason::TooFewCoresOnOneNode { free, cores, needed });
     }
     Ok(())
 }
 
 /// Subtracts the cores and memory of the running tasks, each given with its home, from the free capacity of `nodes`, which
 /// must not count any task yet.
-pub fn charge_running(mut running: Vec<(NodeId, &Spec)>, nodes: &mut [NodeCapacity]) {
+pub fn subtract_running_tasks(mut running: Vec<(NodeId, &JobSpec)>, nodes: &mut [NodeCapacity]) {
     // Charge the tasks with the fewest possible nodes first, and large ones before small ones.
     running.sort_by_cached_key(|(home, spec)| {
         let is_immobile = nodes.iter().any(|node| node.id == *home && node.cannot_migrate_away(spec));
         (!is_immobile, nodes.iter().filter(|node| node.could_run_when_idle(spec)).count(), Reverse(spec.cpus))
     });
     let charged: Vec<_> =
-        running.iter().map(|(home, spec)| (charge_task(*home, spec, nodes), *spec)).collect();
+        running.iter().map(|(home, spec)| (subtract_task(*home, spec, nodes), *spec)).collect();
     // This greedy packing can fail although a valid one exists. Free cores are then unreliable on the nodes that the
     // unplaced task could use, and transitively on the nodes that tasks charged to those could use.
     let mut is_unreliable = vec![false; nodes.len()];
     loop {
         let previous = is_unreliable.clone();
         for (charge, spec) in &charged {
-            if matches!(charge, CoreCharge::Overflow)
-                || matches!(charge, CoreCharge::Node(index) if previous[*index])
+            if matches!(charge, CoresTakenFrom::OvercommittedHome)
+                || matches!(charge, CoresTakenFrom::Node(index) if previous[*index])
             {
                 is_unreliable
                     .iter_mut()
@@ -102,41 +104,43 @@ pub fn charge_running(mut running: Vec<(NodeId, &Spec)>, nodes: &mut [NodeCapaci
 }
 
 /// The node from whose free cores the scheduler subtracted those of a task.
-pub(super) enum CoreCharge {
+pub(super) enum CoresTakenFrom {
     /// The cores count against the node with this index, which had enough free ones.
     Node(usize),
     /// The cores count against the task's home, because no node had enough free cores.
-    Overflow,
+    OvercommittedHome,
     /// No node was chosen for the task's cores, because it needs none or has no choice of node.
     NoChoice,
 }
 
 /// Subtracts one task's needs from the free capacity: its memory at its home, and its cores at its home or else at the
 /// fullest node that has enough free.
-pub(super) fn charge_task(home: NodeId, spec: &Spec, nodes: &mut [NodeCapacity]) -> CoreCharge {
+pub(super) fn subtract_task(home: NodeId, spec: &JobSpec, nodes: &mut [NodeCapacity]) -> CoresTakenFrom {
     let needed = i64::from(spec.cpus);
-    let Some(home_index) = nodes.iter().position(|node| node.id == home) else { return CoreCharge::NoChoice };
+    let Some(home_index) = nodes.iter().position(|node| node.id == home) else {
+        return CoresTakenFrom::NoChoice;
+    };
     let home = &mut nodes[home_index];
     home.memory_reserved_bytes = home.memory_reserved_bytes.saturating_add(spec.memory_bytes);
     home.tasks += 1;
     let is_immobile = home.cannot_migrate_away(spec);
     if is_immobile {
-        home.immobile_cores += needed;
+        home.immobile_task_cores += needed;
     }
     // A task of an unreachable home uses no cores of the other nodes.
     if needed == 0 || is_immobile || !home.is_reachable {
         home.cores_free -= needed;
-        return CoreCharge::NoChoice;
+        return CoresTakenFrom::NoChoice;
     }
     let at_home = (home.cores_free >= needed).then_some(home_index);
-    let preferred = at_home.filter(|_| home.may_keep_tasks(spec));
+    let preferred = at_home.filter(|_| home.lets_tasks_stay(spec));
     let others =
         nodes.iter().enumerate().filter(|(_, node)| node.accepts_tasks(spec) && node.cores_free >= needed);
     let elsewhere = others.min_by_key(|(_, node)| (node.cores_free, node.id)).map(|(index, _)| index);
     let chosen = preferred.or(elsewhere).or(at_home);
     nodes[chosen.unwrap_or(home_index)].cores_free -= needed;
-    chosen.map_or(CoreCharge::Overflow, CoreCharge::Node)
+    chosen.map_or(CoresTakenFrom::OvercommittedHome, CoresTakenFrom::Node)
 }
 
-/// Number of leading arguments of a command line that go into its [`ProgramKey`].
+/// Number of leading arguments of a command line that go into its [`CommandHash`].
 const HASHED_ARGS_MAX: usize = 16;

@@ -8,8 +8,8 @@ fn capacity(number: u8, cores: u32, memory_bytes: u64) -> NodeCapacity {
     NodeCapacity::new(NodeId([number; 32]), &format!("n{number}"), true, Some(size))
 }
 
-fn spec(cpus: u32, memory_bytes: u64, home: Home) -> Spec {
-    Spec { cpus, memory_bytes, ..Spec::new(vec![b"x".to_vec()], b"/".to_vec(), home) }
+fn spec(cpus: u32, memory_bytes: u64, home: Home) -> JobSpec {
+    JobSpec { cpus, memory_bytes, ..JobSpec::new(vec![b"x".to_vec()], b"/".to_vec(), home) }
 }
 
 fn home_at(name: &str) -> Home {
@@ -35,7 +35,7 @@ fn cores_are_held_back_only_for_a_task_that_waits_for_cores() {
         assert!(!waits_for_cores(&unplaceable, &nodes));
     }
     assert!(waits_for_cores(&spec(4, 0, home_at("n1")), &nodes));
-    hold_back_cores(&spec(4, 0, home_at("n1")), &mut nodes);
+    hold_cores_for_waiting_task(&spec(4, 0, home_at("n1")), &mut nodes);
     assert!(reserve_for_task(&spec(1, 0, home_at("n2")), &mut nodes).is_err());
     assert!(reserve_for_task(&spec(0, 0, home_at("n2")), &mut nodes).is_ok());
 }
@@ -69,7 +69,7 @@ fn home_any_picks_the_node_with_most_free_cores() {
 fn the_default_home_is_the_submitting_node_if_the_job_fits() {
     let here = capacity(1, 2, 100);
     assert_eq!(default_home(&spec(2, 100, Home::Any), &here), home_at("n1"));
-    let not_here = Spec { not_nodes: vec!["n1".into()], ..spec(1, 0, Home::Any) };
+    let not_here = JobSpec { not_nodes: vec!["n1".into()], ..spec(1, 0, Home::Any) };
     for elsewhere in [not_here, spec(3, 0, Home::Any), spec(1, 101, Home::Any)] {
         assert_eq!(default_home(&elsewhere, &here), Home::Any);
     }
@@ -100,7 +100,7 @@ fn a_task_waits_for_an_unreachable_home() {
             .to_string()
             .contains("free at n2")
     );
-    charge_running(vec![(NodeId([1; 32]), &spec(2, 0, home_at("n1")))], &mut nodes);
+    subtract_running_tasks(vec![(NodeId([1; 32]), &spec(2, 0, home_at("n1")))], &mut nodes);
     assert_eq!(nodes[1].cores_free, 2, "tasks on an unreachable node use no cores of other nodes");
     nodes[1].is_drained = true;
     assert!(
@@ -132,7 +132,7 @@ fn a_node_with_a_failing_disk_is_not_chosen_as_home() {
 #[test]
 fn a_closed_node_accepts_only_tasks_that_name_it_as_home() {
     let mut nodes = [capacity(1, 8, 100), capacity(2, 2, 100)];
-    nodes[0].resources.is_closed = true;
+    nodes[0].resources.refuses_guests = true;
     for expected in [Ok(NodeId([2; 32])), Ok(NodeId([2; 32]))] {
         assert_eq!(reserve_for_task(&spec(1, 0, Home::Any), &mut nodes), expected);
     }
@@ -145,8 +145,8 @@ fn a_closed_node_accepts_only_tasks_that_name_it_as_home() {
     assert_eq!(reserve_for_task(&spec(1, 0, home_at("n1")), &mut nodes), Ok(NodeId([1; 32])));
     // Tasks that started there earlier use that node's cores and no other's.
     let mut nodes = [capacity(1, 8, 100), capacity(2, 2, 100)];
-    nodes[0].resources.is_closed = true;
-    charge_running(vec![(NodeId([1; 32]), &spec(4, 0, Home::Any))], &mut nodes);
+    nodes[0].resources.refuses_guests = true;
+    subtract_running_tasks(vec![(NodeId([1; 32]), &spec(4, 0, Home::Any))], &mut nodes);
     assert_eq!(nodes.map(|room| room.cores_free), [4, 2]);
 }
 
@@ -172,12 +172,12 @@ fn unmet_requirements_are_reported_for_each_node() {
 fn cores_scattered_over_nodes_admit_no_task_that_needs_them_together() {
     let mut nodes = [1, 2, 3, 4].map(|number| capacity(number, 2, 100));
     let mut admitted =
-        |spec: Spec, count| (0..count).filter(|_| reserve_for_task(&spec, &mut nodes).is_ok()).count();
+        |spec: JobSpec, count| (0..count).filter(|_| reserve_for_task(&spec, &mut nodes).is_ok()).count();
     assert_eq!(admitted(spec(1, 0, home_at("n1")), 5), 5);
     assert_eq!(admitted(spec(2, 0, home_at("n1")), 40), 1);
     let mut nodes = [capacity(1, 3, 100), capacity(2, 3, 100)];
     let pair = spec(2, 0, home_at("n1"));
-    charge_running(vec![(NodeId([1; 32]), &pair); 2], &mut nodes);
+    subtract_running_tasks(vec![(NodeId([1; 32]), &pair); 2], &mut nodes);
     assert_eq!(
         find_home(&pair, &nodes).unwrap_err().to_string(),
         "2 of 6 cores are free, it needs 2 on one node"
@@ -186,27 +186,31 @@ fn cores_scattered_over_nodes_admit_no_task_that_needs_them_together() {
 
 #[test]
 fn tasks_that_cannot_leave_start_only_within_the_cores_of_their_home() {
-    let stuck = Spec {
+    let stuck = JobSpec {
         program: cluster::queue::ProgramSpec::Command(vec![b"db".to_vec()]),
         ..spec(1, 0, home_at("n1"))
     };
     let with_running = |count| {
-        let home = NodeCapacity { immobile: vec![ProgramKey::from_spec(&stuck)], ..capacity(1, 2, 100) };
+        let home =
+            NodeCapacity { immobile_programs: vec![CommandHash::from_spec(&stuck)], ..capacity(1, 2, 100) };
         let mut nodes = [home, capacity(2, 4, 100)];
-        charge_running(vec![(NodeId([1; 32]), &stuck); count], &mut nodes);
+        subtract_running_tasks(vec![(NodeId([1; 32]), &stuck); count], &mut nodes);
         nodes
     };
     assert!(find_home(&stuck, &with_running(1)).is_ok());
     let why = find_home(&stuck, &with_running(2)).unwrap_err().to_string();
     assert!(why.contains("cannot leave n1") && why.contains("--home any"), "{why}");
-    assert_eq!(find_home(&Spec { home: Home::Any, ..stuck.clone() }, &with_running(2)), Ok(NodeId([2; 32])));
+    assert_eq!(
+        find_home(&JobSpec { home: Home::Any, ..stuck.clone() }, &with_running(2)),
+        Ok(NodeId([2; 32]))
+    );
     let other = spec(1, 0, home_at("n1"));
     assert!(find_home(&other, &with_running(1)).is_ok());
     assert!(find_home(&other, &with_running(2)).unwrap_err().to_string().contains("need 2 of its 2 cores"));
 }
 
 /// Searches all assignments of tasks to nodes for one that overloads no node.
-fn can_be_placed(tasks: &[&Spec], nodes: &mut [NodeCapacity]) -> bool {
+fn can_be_placed(tasks: &[&JobSpec], nodes: &mut [NodeCapacity]) -> bool {
     let Some((task, rest)) = tasks.split_first() else { return true };
     let needed = i64::from(task.cpus);
     (0..nodes.len()).any(|index| {
@@ -237,19 +241,19 @@ proptest! {
         sizes in prop::collection::vec((1..6_u32, 50..200_u64), 1..5), steps in steps()
     ) {
         let empty: Vec<NodeCapacity> = (1..).zip(&sizes).map(|(number, size)| capacity(number, size.0, size.1)).collect();
-        let mut running: Vec<(NodeId, Spec)> = Vec::new();
+        let mut running: Vec<(NodeId, JobSpec)> = Vec::new();
         for (cpus, memory_bytes, home, excluded, ended) in steps {
             if ended < running.len() {
                 running.remove(ended);
             }
             let home = if home == 0 { Home::Any } else { home_at(&format!("n{home}")) };
             let not_nodes = (1..5).filter(|node| excluded >> (node - 1) & 1 == 1).map(|node| format!("n{node}"));
-            let task = Spec { not_nodes: not_nodes.collect(), ..spec(cpus, memory_bytes, home) };
+            let task = JobSpec { not_nodes: not_nodes.collect(), ..spec(cpus, memory_bytes, home) };
             if task.check().is_err() {
                 continue;
             }
             let mut nodes = empty.clone();
-            charge_running(running.iter().map(|(home, spec)| (*home, spec)).collect(), &mut nodes);
+            subtract_running_tasks(running.iter().map(|(home, spec)| (*home, spec)).collect(), &mut nodes);
             match reserve_for_task(&task, &mut nodes) {
                 Ok(home) => running.push((home, task)),
                 Err(why) => {
@@ -259,7 +263,7 @@ proptest! {
                     continue;
                 }
             }
-            let mut tasks: Vec<&Spec> = running.iter().map(|(_, spec)| spec).collect();
+            let mut tasks: Vec<&JobSpec> = running.iter().map(|(_, spec)| spec).collect();
             tasks.sort_by_key(|spec| Reverse(spec.cpus));
             prop_assert!(tasks.iter().map(|spec| spec.cpus).sum::<u32>() <= sizes.iter().map(|size| size.0).sum());
             prop_assert!(can_be_placed(&tasks, &mut empty.clone()));

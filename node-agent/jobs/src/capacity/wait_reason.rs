@@ -13,7 +13,7 @@ pub enum WaitReason {
     #[error("its home {0} is drained")]
     HomeDrained(String),
     #[error("{home} is already the home of {tasks} tasks, which is the limit")]
-    HomeFull { home: String, tasks: usize },
+    HomeAtTaskLimit { home: String, tasks: usize },
     #[error("the disk of its home {0} is full or failing")]
     HomeDiskFailing(String),
     #[error(
@@ -21,13 +21,13 @@ pub enum WaitReason {
         format_mib(*free_bytes),
         format_mib(*needed_bytes)
     )]
-    HomeMemory { home: String, free_bytes: u64, needed_bytes: u64 },
+    HomeLacksMemory { home: String, free_bytes: u64, needed_bytes: u64 },
     #[error("its tasks cannot leave {0}, whose cores are taken; {HOME_ANY_HINT}")]
-    Immobile(String),
+    CannotLeaveBusyHome(String),
     #[error("tasks that cannot leave {home} need {taken} of its {cores} cores; {HOME_ANY_HINT}")]
-    HomeBusyWithImmobile { home: String, taken: i64, cores: u32 },
+    HomeFullOfImmobileTasks { home: String, taken: i64, cores: u32 },
     #[error("all nodes with capacity for the task are busy with tasks that cannot leave them")]
-    AllBusyWithImmobile,
+    AllFullOfImmobileTasks,
     #[error("the disks of all nodes with capacity for the task are full or failing")]
     AllDisksFailing,
     #[error("none of the nodes that the task may use is reachable and accepting tasks")]
@@ -37,9 +37,9 @@ pub enum WaitReason {
     #[error("no reachable node that the task may use has {} free", format_mib(*.0))]
     NoNodeWithMemory(u64),
     #[error("{free} of {cores} cores are free, it needs {needed}")]
-    Cores { free: i64, cores: u64, needed: i64 },
+    TooFewFreeCores { free: i64, cores: u64, needed: i64 },
     #[error("{free} of {cores} cores are free, it needs {needed} on one node")]
-    CoresOnOneNode { free: i64, cores: u64, needed: i64 },
+    TooFewCoresOnOneNode { free: i64, cores: u64, needed: i64 },
 }
 
 const HOME_ANY_HINT: &str = "submit with --home any to use the other nodes";

@@ -8,14 +8,14 @@ use std::time::SystemTime;
 
 use rustix::fs::{FallocateFlags, fallocate};
 
-use super::{FILE_BYTES, FIRST_KEPT_EXTENSION, Stream, file_numbers};
+use super::{FIRST_OFFSET_LINK_EXTENSION, SEGMENT_BYTES, Stream, segment_numbers};
 
 /// One file of an attempt's output.
 #[derive(Debug)]
 pub(crate) struct OutputSegment {
     dir: PathBuf,
     stream: Stream,
-    number: u64,
+    index_in_stream: u64,
     pub(crate) modified: SystemTime,
 }
 
@@ -23,9 +23,9 @@ impl OutputSegment {
     /// Lists the output files in the record directory `dir`, each stream's in order.
     pub(crate) fn list(dir: &Path) -> Vec<OutputSegment> {
         let stream_segments = |stream: Stream| {
-            file_numbers(dir, stream).into_iter().filter_map(move |number| {
+            segment_numbers(dir, stream).into_iter().filter_map(move |number| {
                 let modified = stream.file_path(dir, number).metadata().ok()?.modified().ok()?;
-                Some(OutputSegment { dir: dir.to_owned(), stream, number, modified })
+                Some(OutputSegment { dir: dir.to_owned(), stream, index_in_stream: number, modified })
             })
         };
         Stream::ALL.into_iter().flat_map(stream_segments).collect()
@@ -33,14 +33,14 @@ impl OutputSegment {
 
     /// Discards the file's current content. Returns the disk space freed.
     pub(crate) fn discard(&self) -> io::Result<u64> {
-        let path = self.stream.file_path(&self.dir, self.number);
+        let path = self.stream.file_path(&self.dir, self.index_in_stream);
         let file = File::options().write(true).open(&path)?;
         let before = file.metadata()?;
-        let end = self.number * FILE_BYTES + before.len();
+        let end = self.index_in_stream * SEGMENT_BYTES + before.len();
         if end > self.stream.first_kept_offset(&self.dir)? {
             self.set_first_kept_offset(end)?;
         }
-        if before.len() >= FILE_BYTES {
+        if before.len() >= SEGMENT_BYTES {
             fs::remove_file(path)?;
             return Ok(before.blocks() * 512);
         }
@@ -56,6 +56,6 @@ impl OutputSegment {
         // A killed agent may have left this temporary link behind.
         let _ = fs::remove_file(&new);
         symlink(offset.to_string(), &new)?;
-        fs::rename(new, self.stream.file_path(&self.dir, FIRST_KEPT_EXTENSION))
+        fs::rename(new, self.stream.file_path(&self.dir, FIRST_OFFSET_LINK_EXTENSION))
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cluster::queue::AttemptEnd;
-use machine::losses::LossInbox;
+use machine::losses::LossReportFile;
 use rustix::io::Errno;
 use rustix::process::{Signal, WaitOptions, WaitStatus, wait};
 use tokio::signal::unix;
@@ -11,13 +11,13 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::record::{Record, StartedProcess};
-use crate::tree::{self, GRACE_PERIOD};
+use crate::record::{StartedProcess, TaskRecord};
+use crate::tree::{self, SIGTERM_GRACE_PERIOD};
 
 /// Watches a job's program and all its descendants, from the job's parent process.
 pub(super) struct Supervisor {
-    started: StartedProcess,
-    record: Record,
+    program: StartedProcess,
+    record: TaskRecord,
     program_end: oneshot::Receiver<AttemptEnd>,
     /// The reaper task, which finishes when the parent has no children left.
     reaper: JoinHandle<()>,
@@ -26,17 +26,17 @@ pub(super) struct Supervisor {
 /// The reason why the whole process tree must be terminated.
 enum StopReason {
     /// The job's parent found that the time limit has passed or that a migrated process was lost.
-    Detected(AttemptEnd),
+    TimeLimitOrLoss(AttemptEnd),
     /// The agent has requested the stop. It terminates the processes itself, but may die before it finishes.
-    Requested,
+    RequestedByAgent,
 }
 
 impl Supervisor {
     /// Creates the supervisor and starts reaping the children of the job's parent. `exits` receives SIGCHLD.
-    pub(super) fn new(started: StartedProcess, record: Record, exits: unix::Signal) -> Supervisor {
+    pub(super) fn new(started: StartedProcess, record: TaskRecord, exits: unix::Signal) -> Supervisor {
         let (sender, program_end) = oneshot::channel();
         let reaper = tokio::spawn(reap_children(started.pid, sender, exits));
-        Supervisor { started, record, program_end, reaper }
+        Supervisor { program: started, record, program_end, reaper }
     }
 
     /// Waits for the attempt to end and returns its result. Unless the program exited by itself, its whole tree is gone
@@ -44,15 +44,15 @@ impl Supervisor {
     pub(super) async fn wait_for_program(
         &mut self,
         deadline: Option<Instant>,
-        losses: LossInbox,
+        losses: LossReportFile,
         mut signals: mpsc::Receiver<Signal>,
     ) -> AttemptEnd {
         let mut exit = None;
         let stop = loop {
-            let poll_at = Instant::now() + POLL_INTERVAL;
+            let poll_at = Instant::now() + STOP_POLL_INTERVAL;
             tokio::select! {
                 end = &mut self.program_end => exit = Some(end),
-                Some(signal) = signals.recv() => tree::signal(&self.started, signal).await,
+                Some(signal) = signals.recv() => tree::signal_as_root(&self.program, signal).await,
                 () = sleep_until(deadline.map_or(poll_at, |deadline| deadline.min(poll_at))) => {}
             }
             let stop = self.reason_to_stop(deadline, &losses);
@@ -61,16 +61,16 @@ impl Supervisor {
             }
         };
         match stop {
-            Some(StopReason::Detected(end)) => {
-                tree::terminate(&self.started).await;
+            Some(StopReason::TimeLimitOrLoss(end)) => {
+                tree::terminate(&self.program).await;
                 return end;
             }
-            Some(StopReason::Requested) => {
+            Some(StopReason::RequestedByAgent) => {
                 if let Some(end) = self.record.requested_attempt_end() {
-                    tree::kill_after(&self.started, Duration::ZERO).await;
+                    tree::kill_after(&self.program, Duration::ZERO).await;
                     return end;
                 }
-                tree::kill_after(&self.started, GRACE_PERIOD).await;
+                tree::kill_after(&self.program, SIGTERM_GRACE_PERIOD).await;
             }
             None => {}
         }
@@ -85,25 +85,25 @@ impl Supervisor {
 
     /// Returns whether any descendant still exists.
     pub(super) fn has_processes(&self) -> bool {
-        !self.reaper.is_finished() && tree::has_processes(&self.started)
+        !self.reaper.is_finished() && tree::has_processes(&self.program)
     }
 
     /// Waits for the processes that outlive the program, and kills them if the job is cancelled.
     pub(super) async fn wait_for_descendants(mut self) {
-        while timeout(POLL_INTERVAL, &mut self.reaper).await.is_err() {
+        while timeout(STOP_POLL_INTERVAL, &mut self.reaper).await.is_err() {
             if self.record.is_stop_requested() {
-                tree::kill_after(&self.started, GRACE_PERIOD).await;
+                tree::kill_after(&self.program, SIGTERM_GRACE_PERIOD).await;
             }
         }
     }
 
-    fn reason_to_stop(&self, deadline: Option<Instant>, losses: &LossInbox) -> Option<StopReason> {
+    fn reason_to_stop(&self, deadline: Option<Instant>, losses: &LossReportFile) -> Option<StopReason> {
         if self.record.is_stop_requested() {
-            return Some(StopReason::Requested);
+            return Some(StopReason::RequestedByAgent);
         }
         let lost = losses.first_reason().map(|reason| AttemptEnd::Lost { reason });
         let is_late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
-        lost.or(is_late.then_some(AttemptEnd::TimeLimit)).map(StopReason::Detected)
+        lost.or(is_late.then_some(AttemptEnd::TimeLimit)).map(StopReason::TimeLimitOrLoss)
     }
 }
 
@@ -139,4 +139,4 @@ fn wait_status_to_attempt_end(status: WaitStatus) -> AttemptEnd {
 }
 
 /// Interval at which a job's parent checks for a stop request and for reports of lost processes.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const STOP_POLL_INTERVAL: Duration = Duration::from_secs(1);

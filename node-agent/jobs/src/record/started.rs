@@ -42,7 +42,7 @@ impl StartedProcess {
 
     /// Returns the mark, stored in an unused resource limit, that identifies the program and its descendants as one run.
     #[must_use]
-    pub fn mark(&self) -> RunMark {
+    pub fn run_mark(&self) -> RunMark {
         RunMark::new(self.pid, self.start_ticks)
     }
 }

@@ -1,5 +1,5 @@
 use super::*;
-use cluster::queue::{ExecEnvironment, Owner};
+use cluster::queue::{ExecEnvironment, JobOwner};
 use machine::procfs;
 
 const TASK: TaskId = TaskId { job: 71, index: 3 };
@@ -8,7 +8,7 @@ fn launch() -> Launch {
     Launch {
         task: TASK,
         attempt: 1,
-        owner: Owner { uid: 0, gid: 0, groups: vec![] },
+        owner: JobOwner { uid: 0, gid: 0, groups: vec![] },
         submitted_unix_ms: 7,
         command: vec![b"/bin/true".to_vec()],
         setting: ExecEnvironment::in_dir(b"/".to_vec()),
@@ -21,36 +21,36 @@ fn launch() -> Launch {
 #[test]
 fn a_record_follows_the_attempt_lifecycle() {
     let dir = tempfile::tempdir().unwrap();
-    let record = Record::for_attempt(dir.path(), TASK, 1);
+    let record = TaskRecord::for_attempt(dir.path(), TASK, 1);
     assert!(matches!(record.inspect().unwrap(), RecordState::Absent));
     record.create(&launch()).unwrap();
-    assert_eq!(record.launch().unwrap(), launch());
+    assert_eq!(record.read_launch().unwrap(), launch());
     let lock = record.lock().unwrap().unwrap();
-    assert!(matches!(record.inspect().unwrap(), RecordState::Supervised(None)));
+    assert!(matches!(record.inspect().unwrap(), RecordState::ParentAlive(None)));
     let own = StartedProcess::from_process(&procfs::process(std::process::id()).unwrap());
     record.write_started(&lock, &own).unwrap();
     assert!(own.process().is_some());
     assert!(StartedProcess { start_ticks: 1, ..own.clone() }.process().is_none());
     drop(lock);
-    let RecordState::Unsupervised(Some(started), lock) = record.inspect().unwrap() else {
+    let RecordState::NoParent(Some(started), lock) = record.inspect().unwrap() else {
         panic!("expected a record without a parent")
     };
     assert_eq!(started, own);
-    let status = Status::from_end(AttemptEnd::Exit(3));
+    let status = FinalStatus::from_end(AttemptEnd::Exit(3));
     record.write_status(&lock, &status).unwrap();
     assert!(matches!(record.inspect().unwrap(), RecordState::Ended(found) if found == status));
-    assert_eq!(Record::list(dir.path()), [(TASK, record.clone())]);
+    assert_eq!(TaskRecord::list(dir.path()), [(TASK, record.clone())]);
     assert_eq!(record.attempt(), Some(1));
     record.remove().unwrap();
-    assert!(Record::list(dir.path()).is_empty());
+    assert!(TaskRecord::list(dir.path()).is_empty());
 }
 
 #[test]
 fn a_record_is_replaced_only_for_another_cluster() {
     let dir = tempfile::tempdir().unwrap();
-    let record = Record::for_attempt(dir.path(), TASK, 1);
+    let record = TaskRecord::for_attempt(dir.path(), TASK, 1);
     record.create(&launch()).unwrap();
-    let status = Status::from_end(AttemptEnd::Exit(3));
+    let status = FinalStatus::from_end(AttemptEnd::Exit(3));
     record.write_status(&record.lock().unwrap().unwrap(), &status).unwrap();
     record.create(&Launch { agent: "/run/other.sock".into(), ..launch() }).unwrap();
     assert_eq!(record.status().unwrap(), Some(status));
@@ -61,11 +61,11 @@ fn a_record_is_replaced_only_for_another_cluster() {
 #[test]
 fn a_status_longer_than_the_reserved_space_is_written() {
     let dir = tempfile::tempdir().unwrap();
-    let record = Record::for_attempt(dir.path(), TASK, 1);
+    let record = TaskRecord::for_attempt(dir.path(), TASK, 1);
     record.create(&launch()).unwrap();
     let lock = record.lock().unwrap().unwrap();
     let end = AttemptEnd::Lost { reason: "x".repeat(2 * PREALLOCATED_BYTES) };
-    record.write_status(&lock, &Status::from_end(end.clone())).unwrap();
+    record.write_status(&lock, &FinalStatus::from_end(end.clone())).unwrap();
     assert_eq!(record.status().unwrap().unwrap().end, end);
 }
 
@@ -73,14 +73,14 @@ fn a_status_longer_than_the_reserved_space_is_written() {
 fn files_of_earlier_releases_are_read() {
     let started: StartedProcess = serde_json::from_str(r#"{"pid":7,"start_ticks":9,"boot_id":"b"}"#).unwrap();
     assert_eq!((started.subreaper, started.owner), (None, None));
-    let status: Status = serde_json::from_str(r#"{"end":{"Exit":3},"dropped_bytes":0}"#).unwrap();
-    assert_eq!(status, Status::from_end(AttemptEnd::Exit(3)));
+    let status: FinalStatus = serde_json::from_str(r#"{"end":{"Exit":3},"dropped_bytes":0}"#).unwrap();
+    assert_eq!(status, FinalStatus::from_end(AttemptEnd::Exit(3)));
 }
 
 #[test]
 fn a_cancellation_does_not_erase_an_imposed_end() {
     let jobs = tempfile::tempdir().unwrap();
-    let record = Record::for_attempt(jobs.path(), TASK, 1);
+    let record = TaskRecord::for_attempt(jobs.path(), TASK, 1);
     record.create(&launch()).unwrap();
     record.request_stop().unwrap();
     assert_eq!((record.is_stop_requested(), record.requested_attempt_end()), (true, None));
@@ -88,5 +88,8 @@ fn a_cancellation_does_not_erase_an_imposed_end() {
     record.request_stop_with_result(&end).unwrap();
     record.request_stop().unwrap();
     assert_eq!(record.requested_attempt_end().as_ref(), Some(&end));
-    assert_eq!((end.code(), end.to_string().as_str()), (137, "out of memory: 608 MiB used, limit 20 MiB"));
+    assert_eq!(
+        (end.exit_code(), end.to_string().as_str()),
+        (137, "out of memory: 608 MiB used, limit 20 MiB")
+    );
 }

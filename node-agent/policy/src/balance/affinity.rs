@@ -22,7 +22,7 @@ impl Distance for UniformDistance {
 
 /// Another process with which a process exchanges messages.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Peer {
+pub struct MessagePeer {
     /// Node on which the peer runs.
     pub node: NodeNumber,
     /// Messages exchanged with this peer for each CPU-second that the process uses.
@@ -37,7 +37,7 @@ pub struct Affinity<'a> {
     /// System calls that would be forwarded home, per CPU-second.
     pub calls_per_cpu_s: f64,
     /// The processes with which this one exchanges messages.
-    pub peers: &'a [Peer],
+    pub peers: &'a [MessagePeer],
 }
 
 impl Affinity<'_> {
@@ -60,13 +60,13 @@ impl Affinity<'_> {
     }
 
     /// Returns whether the process, when on `node`, spends much of its time waiting for forwarded calls.
-    pub(crate) fn is_call_bound(&self, node: NodeNumber, distance: &impl Distance) -> bool {
+    pub(crate) fn is_forwarding_bound(&self, node: NodeNumber, distance: &impl Distance) -> bool {
         node != self.home
-            && self.calls_per_cpu_s * distance.rtt_s(node, self.home).max(RTT_MIN_S) > CALL_BOUND_WAIT_S
+            && self.calls_per_cpu_s * distance.rtt_s(node, self.home).max(RTT_MIN_S) > FORWARDING_BOUND_WAIT_S
     }
 
     /// Returns the process's home and the nodes of its peers, which are always considered as migration targets.
-    pub fn nodes(&self) -> impl Iterator<Item = NodeNumber> + '_ {
+    pub fn home_and_peer_nodes(&self) -> impl Iterator<Item = NodeNumber> + '_ {
         std::iter::once(self.home).chain(self.peers.iter().take(PEERS_MAX).map(|peer| peer.node))
     }
 }
@@ -75,7 +75,7 @@ impl Affinity<'_> {
 const RTT_MIN_S: f64 = 50e-6;
 
 /// Seconds of waiting per CPU-second above which a process counts as bound by forwarded calls.
-const CALL_BOUND_WAIT_S: f64 = 0.5;
+const FORWARDING_BOUND_WAIT_S: f64 = 0.5;
 
 /// Maximum number of a process's communication peers that the balancer considers. The caller sorts the busiest first.
 pub const PEERS_MAX: usize = 8;
@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     fn calls_and_messages_take_time_only_across_nodes() {
-        let peers = [Peer { node: NodeNumber(2), messages_per_cpu_s: 1000.0 }];
+        let peers = [MessagePeer { node: NodeNumber(2), messages_per_cpu_s: 1000.0 }];
         let affinity = Affinity { home: NodeNumber(1), calls_per_cpu_s: 20_000.0, peers: &peers };
         let distance = UniformDistance(100e-6);
         assert!((affinity.network_slowdown_at(NodeNumber(1), &distance) - 1.1).abs() < 1e-9);

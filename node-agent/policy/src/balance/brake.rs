@@ -8,34 +8,35 @@ use super::tunables::Tunables;
 /// Damps excessive migration: records when processes left this node, and raises the required benefit if the cluster-wide
 /// rate is too high.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct ChurnBrake {
-    moves: VecDeque<Duration>,
+pub struct MigrationDamper {
+    migration_times: VecDeque<Duration>,
 }
 
-impl ChurnBrake {
+impl MigrationDamper {
     /// Records a migration away from this node.
     pub fn record_migration(&mut self, now: Duration) {
-        if self.moves.len() == REMEMBERED_MIGRATIONS_MAX {
-            self.moves.pop_front();
+        if self.migration_times.len() == REMEMBERED_MIGRATIONS_MAX {
+            self.migration_times.pop_front();
         }
-        self.moves.push_back(now);
+        self.migration_times.push_back(now);
     }
 
     /// Returns the number of migrations away from this node within [`Tunables::churn_window`]. The number is gossiped
     /// to other nodes.
     #[must_use]
-    pub fn recent_count(&self, now: Duration, tunables: &Tunables) -> u8 {
-        let recent = self.moves.iter().filter(|at| now.saturating_sub(**at) < tunables.churn_window).count();
+    pub fn recent_migrations(&self, now: Duration, tunables: &Tunables) -> u8 {
+        let recent =
+            self.migration_times.iter().filter(|at| now.saturating_sub(**at) < tunables.churn_window).count();
         u8::try_from(recent).unwrap_or(u8::MAX)
     }
 
     /// Returns the minimum benefit for a migration, in seconds, given the recent migration counts of the other nodes.
     #[must_use]
     pub fn benefit_min_s(&self, now: Duration, others: impl Iterator<Item = u8>, tunables: &Tunables) -> f64 {
-        let own = (f64::from(self.recent_count(now, tunables)), 1.0);
+        let own = (f64::from(self.recent_migrations(now, tunables)), 1.0);
         let (moves, nodes) = others.fold(own, |sum, moves| (sum.0 + f64::from(moves), sum.1 + 1.0));
         let per_s = moves / nodes / tunables.churn_window.as_secs_f64();
-        if per_s > tunables.churn_rate_max_per_s {
+        if per_s > tunables.migration_rate_max_per_s {
             2.0 * tunables.benefit_min_s
         } else {
             tunables.benefit_min_s
@@ -52,7 +53,7 @@ mod tests {
 
     #[test]
     fn high_cluster_wide_churn_doubles_the_required_benefit() {
-        let (mut brake, tunables) = (ChurnBrake::default(), Tunables::default());
+        let (mut brake, tunables) = (MigrationDamper::default(), Tunables::default());
         for second in 0..20 {
             brake.record_migration(Duration::from_secs(second));
         }

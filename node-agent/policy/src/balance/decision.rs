@@ -102,7 +102,7 @@ pub struct Decision {
     /// Load of the target, as known to the source.
     pub target: LoadSummary,
     /// Load that the target itself reported.
-    pub actual_target: LoadSummary,
+    pub target_reported: LoadSummary,
     /// The migration's benefit and cost, as estimated by the source node.
     pub source_estimate: Estimate,
     /// The migration's benefit and cost, as estimated by the target node.
@@ -113,7 +113,7 @@ impl Decision {
     /// Returns a one-line description with the figures of both nodes. `name` maps a node number to its name.
     #[must_use]
     pub fn describe(&self, name: impl Fn(NodeNumber) -> String) -> String {
-        let target = &self.actual_target;
+        let target = &self.target_reported;
         let (source_name, target_name) = (name(self.source.node), name(target.node));
         let numbers = match self.cause {
             Cause::Memory => {
@@ -122,7 +122,7 @@ impl Decision {
             }
             cause => {
                 let without = if cause == Cause::Start { " without it" } else { "" };
-                let (source, target) = (self.source.format_load(), target.format_load());
+                let (source, target) = (self.source.format_cpu_load(), target.format_cpu_load());
                 format!(
                     "load {source} cores at {source_name}{without}, {target} cores with it at {target_name}"
                 )
@@ -154,7 +154,7 @@ impl Decision {
 
 impl LoadSummary {
     /// Formats demand and core count, for example `3.0 on 2`.
-    fn format_load(&self) -> String {
+    fn format_cpu_load(&self) -> String {
         // Show decimals only if the core count is fractional.
         format!("{:.1} on {}", self.demand, (self.cores * 100.0).round() / 100.0)
     }
@@ -173,7 +173,7 @@ mod tests {
             cause: Cause::Benefit,
             source: load(1, 6.0),
             target: load(2, 0.0),
-            actual_target: load(2, 1.5),
+            target_reported: load(2, 1.5),
             source_estimate: estimate(35.12),
             target_estimate: estimate(34.0),
         };

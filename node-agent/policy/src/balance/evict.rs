@@ -16,7 +16,7 @@ use super::tunables::Tunables;
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Evictee<'a> {
     /// Caller-assigned ID of the body.
-    pub number: u64,
+    pub id: u64,
     /// CPU demand, in cores.
     pub demand: f64,
     /// Memory size, in MiB.
@@ -36,43 +36,43 @@ pub enum Action {
         to: NodeNumber,
     },
     /// All bodies have left.
-    Empty,
+    ReportNodeEmpty,
 }
 
 /// The progress of migrating all processes away from a node that is drained or needed by its owner.
 #[derive(Clone, Debug)]
 pub struct Eviction {
     node: NodeNumber,
-    migrating: Vec<u64>,
+    migrating_ids: Vec<u64>,
     /// Bodies whose last migration failed, and which are sent straight home next.
     retry_at_home: BTreeSet<u64>,
     /// Whether the node had no body to evict at the last tick, so that this is reported only once.
-    was_empty: bool,
+    was_node_empty: bool,
 }
 
 impl Eviction {
     /// Starts evicting `node`. The caller must have closed the node to new processes and announced that.
     #[must_use]
     pub fn new(node: NodeNumber) -> Eviction {
-        Eviction { node, migrating: Vec::new(), retry_at_home: BTreeSet::new(), was_empty: false }
+        Eviction { node, migrating_ids: Vec::new(), retry_at_home: BTreeSet::new(), was_node_empty: false }
     }
 
     /// Returns the IDs of the bodies that are currently migrating.
     #[must_use]
-    pub fn migrating(&self) -> &[u64] {
-        &self.migrating
+    pub fn migrating_ids(&self) -> &[u64] {
+        &self.migrating_ids
     }
 
     /// Records that the body with this ID has left the node.
     pub fn record_departure(&mut self, number: u64) {
-        self.migrating.retain(|id| *id != number);
+        self.migrating_ids.retain(|id| *id != number);
     }
 
     /// Records that the migration of the body with this ID failed.
     pub fn record_failure(&mut self, number: u64) {
-        self.migrating.retain(|id| *id != number);
+        self.migrating_ids.retain(|id| *id != number);
         // If the migration home failed too, try the other nodes again.
-        if !self.retry_at_home.remove(&number) && self.retry_at_home.len() < BODIES_MAX {
+        if !self.retry_at_home.remove(&number) && self.retry_at_home.len() < TRACKED_BODIES_MAX {
             self.retry_at_home.insert(number);
         }
     }
@@ -88,25 +88,25 @@ impl Eviction {
     ) -> Vec<Action> {
         let mut actions = Vec::new();
         let mut waiting: Vec<_> =
-            bodies.iter().filter(|body| !self.migrating.contains(&body.number)).collect();
-        waiting.sort_by(|a, b| a.mem_mib.total_cmp(&b.mem_mib).then(a.number.cmp(&b.number)));
+            bodies.iter().filter(|body| !self.migrating_ids.contains(&body.id)).collect();
+        waiting.sort_by(|a, b| a.mem_mib.total_cmp(&b.mem_mib).then(a.id.cmp(&b.id)));
         // Add each body sent in this step to its target's load.
         let mut nodes = nodes.to_vec();
         for body in waiting {
-            if self.migrating.len() >= CONCURRENT_EVICTIONS_MAX {
+            if self.migrating_ids.len() >= CONCURRENT_EVICTIONS_MAX {
                 break;
             }
             if let Some(index) = self.choose_target(body, &nodes, distance, tunables) {
                 nodes[index] = nodes[index].plus_load(body.demand, body.mem_mib);
-                self.migrating.push(body.number);
-                actions.push(Action::Move { number: body.number, to: nodes[index].node });
+                self.migrating_ids.push(body.id);
+                actions.push(Action::Move { number: body.id, to: nodes[index].node });
             }
         }
-        let empty = bodies.is_empty() && self.migrating.is_empty();
-        if empty && !self.was_empty {
-            actions.push(Action::Empty);
+        let empty = bodies.is_empty() && self.migrating_ids.is_empty();
+        if empty && !self.was_node_empty {
+            actions.push(Action::ReportNodeEmpty);
         }
-        self.was_empty = empty;
+        self.was_node_empty = empty;
         actions
     }
 
@@ -120,7 +120,7 @@ impl Eviction {
         tunables: &Tunables,
     ) -> Option<usize> {
         let home = nodes.iter().position(|node| node.node == body.affinity.home && node.node != self.node);
-        if self.retry_at_home.contains(&body.number) && home.is_some() {
+        if self.retry_at_home.contains(&body.id) && home.is_some() {
             return home;
         }
         let seconds = |node: &NodeLoad| {
@@ -140,4 +140,4 @@ impl Eviction {
 pub const CONCURRENT_EVICTIONS_MAX: usize = 4;
 
 /// Maximum number of bodies tracked, which is as many as a node can hold.
-const BODIES_MAX: usize = 1024;
+const TRACKED_BODIES_MAX: usize = 1024;

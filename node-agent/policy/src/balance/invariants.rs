@@ -5,7 +5,7 @@ use std::time::Duration;
 mod properties;
 
 use super::Random;
-use super::affinity::{Affinity, Peer, UniformDistance};
+use super::affinity::{Affinity, MessagePeer, UniformDistance};
 use super::decision::Cause;
 use super::evict::{Action, CONCURRENT_EVICTIONS_MAX, Evictee, Eviction};
 use super::load::{AdmissionState, NodeLoad, NodeNumber};
@@ -28,7 +28,16 @@ fn node(number: u32, cores: f64, speed: f64) -> NodeLoad {
 
 fn process<'a>(number: u64, affinity: Affinity<'a>, history: &'a MigrationHistory) -> Process<'a> {
     let (age_s, mem_mib, dirty_mib_s) = (20.0, 300.0, 50.0);
-    Process { number, demand: 1.0, age_s, mem_mib, dirty_mib_s, affinity, history, movable: true }
+    Process {
+        id: number,
+        demand: 1.0,
+        cpu_age_s: age_s,
+        mem_mib,
+        dirty_mib_s,
+        affinity,
+        history,
+        movable: true,
+    }
 }
 
 fn rank_context<'a>(
@@ -38,8 +47,8 @@ fn rank_context<'a>(
     tunables: &'a Tunables,
 ) -> RankContext<'a, UniformDistance> {
     RankContext {
-        window,
-        affine_nodes,
+        recent_loads: window,
+        home_and_peer_loads: affine_nodes,
         distance: &LAN_DISTANCE,
         now,
         benefit_min_s: tunables.benefit_min_s,
@@ -142,7 +151,11 @@ fn last_migration_tick(speeds: &[f64], processes: usize, stale_ticks: usize, tic
                 .filter(|one| locations[*one] == number)
                 .map(|one| {
                     let affinity = Affinity::home_only(NodeNumber(0));
-                    Process { age_s: 60.0, mem_mib: 50.0, ..process(one as u64, affinity, &histories[one]) }
+                    Process {
+                        cpu_age_s: 60.0,
+                        mem_mib: 50.0,
+                        ..process(one as u64, affinity, &histories[one])
+                    }
                 })
                 .collect();
             let proposals = migration::rank(
@@ -151,14 +164,10 @@ fn last_migration_tick(speeds: &[f64], processes: usize, stale_ticks: usize, tic
                 &rank_context(stale_loads, &actual_load[..1], now, &tunables),
             );
             let accepted = proposals.iter().find_map(|proposal| {
-                let mover = here.iter().find(|process| process.number == proposal.process)?;
+                let mover = here.iter().find(|process| process.id == proposal.process)?;
                 let to = proposal.target.node.0 as usize;
-                let request = ReservationRequest {
-                    key: (NodeNumber(0), mover.number),
-                    demand: 1.0,
-                    mem_mib: 50.0,
-                    now,
-                };
+                let request =
+                    ReservationRequest { key: (NodeNumber(0), mover.id), demand: 1.0, mem_mib: 50.0, now };
                 let (from, limit) = (&actual_load[number], tunables.benefit_min_s);
                 let mut reservations = Reservations::default();
                 let reply = migration::admit(
@@ -171,7 +180,7 @@ fn last_migration_tick(speeds: &[f64], processes: usize, stale_ticks: usize, tic
                     limit,
                     &tunables,
                 );
-                reply.ok().map(|_| (usize::try_from(mover.number).unwrap(), to))
+                reply.ok().map(|_| (usize::try_from(mover.id).unwrap(), to))
             });
             if let Some((mover, to)) = accepted {
                 histories[mover].record_migration(NodeNumber(u32::try_from(number).unwrap()), now);
@@ -223,8 +232,8 @@ fn only_the_target_reserves_capacity() {
     assert_eq!([reserve(1, 0.0), reserve(2, 0.0), reserve(3, 0.0)], [Ok(()), Ok(()), Ok(())]);
     assert_eq!(reserve(4, 0.0), Err(Refusal::Memory), "7600 of 8192 MiB would exceed the 90 % limit");
     assert_eq!(reserve(5, 5.0), Ok(()), "the earlier reservations must have expired");
-    assert_eq!(reservations.reserved(seconds(5.0)), (1.0, 400.0));
-    assert_eq!(reservations.reserved(seconds(10.0)), (0.0, 0.0), "the reservation has expired");
+    assert_eq!(reservations.total_cores_and_mib(seconds(5.0)), (1.0, 400.0));
+    assert_eq!(reservations.total_cores_and_mib(seconds(10.0)), (0.0, 0.0), "the reservation has expired");
     let admission = AdmissionState { draining: true, ..AdmissionState::default() };
     let closed = target.with_admission(admission);
     let refused =
@@ -250,7 +259,7 @@ fn thundering_herd_is_limited_by_slots() {
             mem_mib: 256.0,
             now: seconds(1.0),
         };
-        let cost_max = placement::cost_max(offers[0].home_cost, 0.0);
+        let cost_max = placement::acceptable_cost_max(offers[0].home_cost, 0.0);
         placement::admit(
             &mut reservations,
             &request,
@@ -262,7 +271,7 @@ fn thundering_herd_is_limited_by_slots() {
         )
         .is_ok()
     });
-    assert_eq!(accepted.count() as f64, tunables::incoming_slots(4.0));
+    assert_eq!(accepted.count() as f64, tunables::incoming_migration_limit(4.0));
 }
 
 #[test]
@@ -271,7 +280,7 @@ fn eviction_empties_the_node() {
     let home = node(1, 4.0, 1.0);
     let nodes = [home, node(2, 4.0, 1.0), node(3, 4.0, 1.0)];
     let body = |number| Evictee {
-        number,
+        id: number,
         demand: 1.0,
         mem_mib: 1000.0 - 10.0 * number as f64,
         affinity: Affinity::home_only(NodeNumber(1)),
@@ -288,29 +297,28 @@ fn eviction_empties_the_node() {
                     assert_ne!(*to, NodeNumber(9));
                     Some(*number)
                 }
-                Action::Empty => None,
+                Action::ReportNodeEmpty => None,
             })
             .collect();
         assert!(moved.len() <= CONCURRENT_EVICTIONS_MAX && !moved.is_empty());
         let smallest = here.iter().map(|body| body.mem_mib).fold(f64::INFINITY, f64::min);
-        assert!(here.iter().any(|body| body.number == moved[0] && body.mem_mib == smallest));
+        assert!(here.iter().any(|body| body.id == moved[0] && body.mem_mib == smallest));
         for number in moved {
             eviction.record_departure(number);
-            here.retain(|body| body.number != number);
+            here.retain(|body| body.id != number);
         }
         steps += 1;
     }
     assert_eq!(steps, 3, "four bodies must leave per step");
     let rest = eviction.start_migrations(&[], &nodes, &LAN_DISTANCE, &tunables);
-    assert_eq!(rest, [Action::Empty]);
+    assert_eq!(rest, [Action::ReportNodeEmpty]);
 }
 
 #[test]
 fn without_capacity_bodies_go_home_or_wait() {
     let tunables = Tunables::default();
     let full = |number| node(number, 4.0, 1.0).with_load(4.0, 8000.0).unwrap();
-    let body =
-        Evictee { number: 1, demand: 1.0, mem_mib: 500.0, affinity: Affinity::home_only(NodeNumber(1)) };
+    let body = Evictee { id: 1, demand: 1.0, mem_mib: 500.0, affinity: Affinity::home_only(NodeNumber(1)) };
     let mut eviction = Eviction::new(NodeNumber(9));
     let nodes = [full(2)];
     let actions = eviction.start_migrations(&[body], &nodes, &LAN_DISTANCE, &tunables);
@@ -373,7 +381,7 @@ fn syscall_heavy_program_ends_up_at_home() {
 #[test]
 fn communicating_peers_end_up_on_one_node() {
     let history = MigrationHistory::default();
-    let peers = [Peer { node: NodeNumber(2), messages_per_cpu_s: 8000.0 }];
+    let peers = [MessagePeer { node: NodeNumber(2), messages_per_cpu_s: 8000.0 }];
     let affinity = Affinity { home: NodeNumber(1), calls_per_cpu_s: 20.0, peers: &peers };
     let (home, target) = (node(1, 4.0, 1.0).with_load(2.0, 600.0).unwrap(), node(2, 4.0, 1.0));
     let target = target.with_load(1.0, 300.0).unwrap();
@@ -399,7 +407,7 @@ fn memory_pressure_evicts_the_smallest_sufficient_process() {
     let tunables = Tunables::default();
     let history = MigrationHistory::default();
     let affinity = Affinity::home_only(NodeNumber(1));
-    let sized = |number, mem_mib| Process { age_s: 0.0, mem_mib, ..process(number, affinity, &history) };
+    let sized = |number, mem_mib| Process { cpu_age_s: 0.0, mem_mib, ..process(number, affinity, &history) };
     let processes = [sized(1, 100.0), sized(2, 400.0), sized(3, 900.0), sized(4, 6800.0)];
     let here = node(1, 4.0, 1.0).with_load(4.0, 8200.0).unwrap();
     assert!(memory_relief::is_low_on_memory(&here, MemoryPressure::default(), &tunables));

@@ -18,23 +18,23 @@ pub struct AdmissionState {
     /// The node's owner is using the machine.
     pub owner_active: bool,
     /// The administrator has blocked incoming processes.
-    pub blocked: bool,
+    pub blocked_by_admin: bool,
 }
 
 impl AdmissionState {
     /// Returns whether the node accepts processes from other nodes.
     #[must_use]
     pub fn is_open(self) -> bool {
-        !self.draining && !self.owner_active && !self.blocked
+        !self.draining && !self.owner_active && !self.blocked_by_admin
     }
 }
 
 /// Error for a node's core count, speed, CPU demand or memory size that is out of range.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
-#[error("invalid {figure}: {value}")]
+#[error("invalid {field_name}: {value}")]
 pub struct InvalidLoad {
     /// Name of the value that is out of range.
-    pub figure: &'static str,
+    pub field_name: &'static str,
     /// The invalid value.
     pub value: f64,
 }
@@ -66,7 +66,7 @@ impl NodeLoad {
     ) -> Result<NodeLoad, InvalidLoad> {
         for (figure, value) in [("core count", cores), ("speed", speed), ("memory", mem_total_mib)] {
             if !value.is_finite() || value <= 0.0 {
-                return Err(InvalidLoad { figure, value });
+                return Err(InvalidLoad { field_name: figure, value });
             }
         }
         let admission = AdmissionState::default();
@@ -80,7 +80,7 @@ impl NodeLoad {
     pub fn with_load(self, demand: f64, mem_used_mib: f64) -> Result<NodeLoad, InvalidLoad> {
         for (figure, value) in [("demand", demand), ("used memory", mem_used_mib)] {
             if !value.is_finite() || value < 0.0 {
-                return Err(InvalidLoad { figure, value });
+                return Err(InvalidLoad { field_name: figure, value });
             }
         }
         Ok(NodeLoad { demand, mem_used_mib, ..self })
@@ -95,7 +95,7 @@ impl NodeLoad {
     /// Returns a copy with the speed of `other` if the two differ by less than the measurement error, so that noise
     /// causes no migration.
     #[must_use]
-    pub fn snap_speed_to(self, other: &NodeLoad) -> NodeLoad {
+    pub fn with_speed_if_similar(self, other: &NodeLoad) -> NodeLoad {
         let is_alike = (self.speed / other.speed).ln().abs() < SPEED_MEASUREMENT_ERROR;
         NodeLoad { speed: if is_alike { other.speed } else { self.speed }, ..self }
     }
@@ -162,7 +162,7 @@ impl NodeLoad {
     /// Returns the total time that the remaining processes would gain if one left, in seconds per second.
     pub(crate) fn time_gained_by_departure(&self, demand: f64, mem_mib: f64) -> f64 {
         let after = self.plus_load(-demand, -mem_mib);
-        (after.demand * (self.slowdown() / after.slowdown() - 1.0)).min(DEPARTURE_GAIN_MAX)
+        (after.demand * (self.slowdown() / after.slowdown() - 1.0)).min(TIME_GAINED_BY_DEPARTURE_MAX)
     }
 }
 
@@ -189,7 +189,7 @@ const SPEED_MEASUREMENT_ERROR: f64 = 0.15;
 
 /// Upper bound on the time that a node's other processes gain when one leaves, in seconds per second, so that one
 /// thrashing node does not outweigh everything else.
-const DEPARTURE_GAIN_MAX: f64 = 5.0;
+const TIME_GAINED_BY_DEPARTURE_MAX: f64 = 5.0;
 
 #[cfg(test)]
 mod tests {
@@ -211,7 +211,7 @@ mod tests {
     #[test]
     fn nearly_equal_speeds_count_as_equal() {
         let fast = |speed| NodeLoad::new(NodeNumber(1), 4.0, speed, 1000.0).unwrap();
-        let snap_speed_to = |speed, other| fast(speed).snap_speed_to(&fast(other)).speed();
+        let snap_speed_to = |speed, other| fast(speed).with_speed_if_similar(&fast(other)).speed();
         assert_eq!(
             [snap_speed_to(1.1, 1.0), snap_speed_to(0.9, 1.0), snap_speed_to(1.2, 1.0)],
             [1.0, 1.0, 1.2]

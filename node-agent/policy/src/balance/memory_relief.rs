@@ -20,13 +20,13 @@ pub struct MemoryPressure {
 #[must_use]
 pub fn is_low_on_memory(source: &NodeLoad, pressure: MemoryPressure, tunables: &Tunables) -> bool {
     source.memory_used_fraction() > tunables.memory_evict_above
-        || pressure.swap_in_mib_s > SWAP_IN_MIB_S_MAX
-        || pressure.stalled_percent > STALLED_PERCENT_MAX
+        || pressure.swap_in_mib_s > LOW_MEMORY_SWAP_IN_MIB_S
+        || pressure.stalled_percent > LOW_MEMORY_STALL_PERCENT
 }
 
 /// Returns the migrations that would free memory, best first: the smallest process that frees enough, or else the
 /// largest. Each process is paired with the targets that have capacity for it, best first. At most
-/// [`Tunables::max_attempts`] processes and as many targets per process are returned.
+/// [`Tunables::target_queries_max`] processes and as many targets per process are returned.
 #[must_use]
 pub fn rank<D: Distance>(
     source: &NodeLoad,
@@ -46,17 +46,19 @@ pub fn rank<D: Distance>(
         enough_b.cmp(&enough_a).then(if enough_a { size } else { size.reverse() })
     });
     // A home or a peer's node may also be in the window; do not list it twice.
-    let affine_nodes =
-        context.affine_nodes.iter().filter(|node| !context.window.iter().any(|seen| seen.node == node.node));
+    let affine_nodes = context
+        .home_and_peer_loads
+        .iter()
+        .filter(|node| !context.recent_loads.iter().any(|seen| seen.node == node.node));
     let open = |target: &&NodeLoad| target.node != source.node && target.admission.is_open();
-    let open: Vec<&NodeLoad> = context.window.iter().chain(affine_nodes).filter(open).collect();
+    let open: Vec<&NodeLoad> = context.recent_loads.iter().chain(affine_nodes).filter(open).collect();
     let mut proposals = Vec::new();
-    for process in leaving.into_iter().take(tunables.max_attempts) {
+    for process in leaving.into_iter().take(tunables.target_queries_max) {
         let propose = |target: &NodeLoad| {
             let mut estimate =
                 estimate(process, source, target, context.distance, context.benefit_min_s, tunables);
             estimate.threshold_s = f64::NEG_INFINITY;
-            Proposal { process: process.number, cause: Cause::Memory, target: *target, estimate }
+            Proposal { process: process.id, cause: Cause::Memory, target: *target, estimate }
         };
         let targets = open.iter().copied().filter(|target| {
             process.history.may_go_to(target.node, Cause::Memory, context.now, tunables)
@@ -64,7 +66,7 @@ pub fn rank<D: Distance>(
         });
         let mut options: Vec<Proposal> = targets.map(propose).collect();
         options.sort_by(|a, b| a.estimate.there_s.total_cmp(&b.estimate.there_s));
-        proposals.extend(options.into_iter().take(tunables.max_attempts));
+        proposals.extend(options.into_iter().take(tunables.target_queries_max));
     }
     proposals
 }
@@ -87,15 +89,15 @@ pub fn admit(
 fn has_capacity(target: &NodeLoad, demand: f64, mem_mib: f64, tunables: &Tunables) -> bool {
     let after = target.plus_load(demand, mem_mib);
     after.memory_used_fraction() <= tunables.memory_relief_target_max
-        && after.demand() <= DEMAND_PER_CORE_MAX * after.cores()
+        && after.demand() <= TARGET_DEMAND_PER_CORE_MAX * after.cores()
 }
 
 /// Maximum CPU demand per core on a node that takes a process evicted for memory. It exceeds 1 because swapping is
 /// worse than waiting for a core.
-const DEMAND_PER_CORE_MAX: f64 = 2.0;
+const TARGET_DEMAND_PER_CORE_MAX: f64 = 2.0;
 
 /// Swap-in rate above which a node is short of memory, in MiB/s.
-const SWAP_IN_MIB_S_MAX: f64 = 1.0;
+const LOW_MEMORY_SWAP_IN_MIB_S: f64 = 1.0;
 
 /// Percentage of time stalled on memory above which a node is short of memory.
-const STALLED_PERCENT_MAX: f64 = 20.0;
+const LOW_MEMORY_STALL_PERCENT: f64 = 20.0;

@@ -18,11 +18,11 @@ use super::tunables::Tunables;
 #[derive(Clone, Copy, Debug)]
 pub struct Process<'a> {
     /// Caller-assigned ID of the process.
-    pub number: u64,
+    pub id: u64,
     /// CPU demand, in cores.
     pub demand: f64,
     /// CPU-seconds that the process has used so far, scaled to a CPU of speed 1.
-    pub age_s: f64,
+    pub cpu_age_s: f64,
     /// Memory size, in MiB.
     pub mem_mib: f64,
     /// Rate at which the process dirties memory, in MiB/s.
@@ -52,10 +52,10 @@ pub struct Proposal {
 #[derive(Debug)]
 pub struct RankContext<'a, D> {
     /// Loads of the candidate targets: the other nodes whose gossip is most recent.
-    pub window: &'a [NodeLoad],
+    pub recent_loads: &'a [NodeLoad],
     /// Loads of the processes' homes and of the nodes that they communicate with. These are always candidate targets,
     /// and may also be in `window`.
-    pub affine_nodes: &'a [NodeLoad],
+    pub home_and_peer_loads: &'a [NodeLoad],
     /// Round-trip times between nodes.
     pub distance: &'a D,
     /// Current time.
@@ -78,7 +78,7 @@ pub fn estimate(
     tunables: &Tunables,
 ) -> Estimate {
     let Process { demand, mem_mib, .. } = *process;
-    let remaining_s = remaining_s(process.age_s, tunables);
+    let remaining_s = predict_remaining_cpu_s(process.cpu_age_s, tunables);
     let after = target.plus_load(demand, mem_mib);
     let here_s =
         remaining_s * source.slowdown() * process.affinity.network_slowdown_at(source.node, distance);
@@ -89,17 +89,17 @@ pub fn estimate(
     // A process dominated by forwarded calls returns home whenever that is better for itself, whatever it costs the
     // processes there.
     let is_return_home =
-        target.node == process.affinity.home && process.affinity.is_call_bound(source.node, distance);
+        target.node == process.affinity.home && process.affinity.is_forwarding_bound(source.node, distance);
     let weight = if is_return_home { 0.0 } else { 1.0 };
-    let others_s = tunables.others_weight * (here_s * relief - weight * there_s * delay);
+    let others_s = tunables.delay_to_others_weight * (here_s * relief - weight * there_s * delay);
     let scarcity = (after.demand() / after.cores()).min(1.0);
-    let price_s = weight * tunables.scarcity_penalty * remaining_s * scarcity * scarcity * scarcity;
+    let price_s = weight * tunables.last_core_penalty * remaining_s * scarcity * scarcity * scarcity;
     let (freeze_s, transfer_s, cost_s) = migration_cost(process, tunables);
-    let discount = |node: &NodeLoad| node.speed().powf(1.0 - tunables.speed_discount);
+    let discount = |node: &NodeLoad| node.speed().powf(1.0 - tunables.faster_cpu_discount);
     let benefit_s = here_s * discount(source) - there_s * discount(target) - price_s - freeze_s + others_s;
     // Margin for the measurement error in the run times on the source.
-    let error_s = tunables.load_error_margin * here_s * (1.0 + tunables.others_weight * relief);
-    let threshold_s = benefit_min_s + tunables.cost_factor * cost_s + error_s;
+    let error_s = tunables.load_error_margin * here_s * (1.0 + tunables.delay_to_others_weight * relief);
+    let threshold_s = benefit_min_s + tunables.migration_cost_factor * cost_s + error_s;
     Estimate {
         remaining_s,
         here_s,
@@ -116,8 +116,8 @@ pub fn estimate(
 
 /// Returns the median remaining CPU-seconds of processes that have used `age_s`. Lifetimes follow a Pareto distribution of
 /// shape 1, for which that equals the age (Harchol-Balter and Downey).
-fn remaining_s(age_s: f64, tunables: &Tunables) -> f64 {
-    age_s.clamp(tunables.remaining_s.0, tunables.remaining_s.1)
+fn predict_remaining_cpu_s(age_s: f64, tunables: &Tunables) -> f64 {
+    age_s.clamp(tunables.remaining_cpu_s_range.0, tunables.remaining_cpu_s_range.1)
 }
 
 /// Returns the freeze time, transfer time and total cost of a migration, in seconds.
@@ -125,17 +125,17 @@ fn migration_cost(process: &Process<'_>, tunables: &Tunables) -> (f64, f64, f64)
     let Process { mem_mib, dirty_mib_s, .. } = *process;
     let bandwidth = tunables.bandwidth_mib_s;
     let round_s = mem_mib / bandwidth;
-    let transfer_s = PRE_COPY_FACTOR * round_s;
+    let transfer_s = PRE_COPY_VOLUME_FACTOR * round_s;
     if dirty_mib_s < PRE_COPY_DIRTY_RATIO_MAX * bandwidth {
-        let freeze_s = tunables.freeze_s + (dirty_mib_s * round_s).min(mem_mib) / bandwidth;
-        (freeze_s, transfer_s, freeze_s + tunables.transfer_weight * transfer_s)
+        let freeze_s = tunables.base_freeze_s + (dirty_mib_s * round_s).min(mem_mib) / bandwidth;
+        (freeze_s, transfer_s, freeze_s + tunables.transfer_time_weight * transfer_s)
     } else {
         // Pre-copy would not converge, so count the whole transfer as if the process were frozen for it.
-        (tunables.freeze_s, transfer_s, tunables.freeze_s + transfer_s)
+        (tunables.base_freeze_s, transfer_s, tunables.base_freeze_s + transfer_s)
     }
 }
 
-/// Returns up to [`Tunables::max_attempts`] candidate migrations, best first. The load `source` must include all of
+/// Returns up to [`Tunables::target_queries_max`] candidate migrations, best first. The load `source` must include all of
 /// `processes`.
 #[must_use]
 pub fn rank<D: Distance>(
@@ -146,34 +146,36 @@ pub fn rank<D: Distance>(
     let tunables = context.tunables;
     let open = |node: &&NodeLoad| node.admission.is_open() && node.node != source.node;
     // Lower bound on the time that any node in the window needs for one CPU-second.
-    let discounted = |node: &NodeLoad| node.slowdown() * node.speed().powf(1.0 - tunables.speed_discount);
-    let window_best = context.window.iter().filter(open).map(discounted).fold(f64::INFINITY, f64::min);
-    let mut proposals = Vec::with_capacity(tunables.max_attempts + 1);
+    let discounted =
+        |node: &NodeLoad| node.slowdown() * node.speed().powf(1.0 - tunables.faster_cpu_discount);
+    let window_best = context.recent_loads.iter().filter(open).map(discounted).fold(f64::INFINITY, f64::min);
+    let mut proposals = Vec::with_capacity(tunables.target_queries_max + 1);
     for process in processes {
         let eligible = process.movable
-            && process.age_s >= tunables.age_min_s
+            && process.cpu_age_s >= tunables.cpu_age_min_s
             && process.history.may_leave(Cause::Benefit, context.now, tunables);
         if !eligible {
             continue;
         }
-        let load_of = |number| context.affine_nodes.iter().find(|node| node.node == number);
-        let affine_nodes: Vec<&NodeLoad> = process.affinity.nodes().filter_map(load_of).collect();
+        let load_of = |number| context.home_and_peer_loads.iter().find(|node| node.node == number);
+        let affine_nodes: Vec<&NodeLoad> =
+            process.affinity.home_and_peer_nodes().filter_map(load_of).collect();
         for target in &affine_nodes {
             if open(target) || (target.node == process.affinity.home && target.node != source.node) {
                 add_if_worthwhile(process, source, target, context, &mut proposals);
             }
         }
-        let benefit_upper_bound_s = remaining_s(process.age_s, tunables)
+        let benefit_upper_bound_s = predict_remaining_cpu_s(process.cpu_age_s, tunables)
             * (source.slowdown()
                 * process.affinity.network_slowdown_at(source.node, context.distance)
-                * (source.speed().powf(1.0 - tunables.speed_discount)
-                    + tunables.others_weight
+                * (source.speed().powf(1.0 - tunables.faster_cpu_discount)
+                    + tunables.delay_to_others_weight
                         * source.time_gained_by_departure(process.demand, process.mem_mib))
                 - window_best);
         if benefit_upper_bound_s <= context.benefit_min_s {
             continue;
         }
-        for target in context.window.iter().filter(open) {
+        for target in context.recent_loads.iter().filter(open) {
             if !affine_nodes.iter().any(|node| node.node == target.node) {
                 add_if_worthwhile(process, source, target, context, &mut proposals);
             }
@@ -197,10 +199,10 @@ fn add_if_worthwhile<D: Distance>(
     let estimate = estimate(process, source, target, context.distance, context.benefit_min_s, tunables);
     let gain = estimate.benefit_per_cost();
     let index = proposals.partition_point(|better| better.estimate.benefit_per_cost() >= gain);
-    if estimate.is_worthwhile() && index < tunables.max_attempts {
-        let proposal = Proposal { process: process.number, cause: Cause::Benefit, target: *target, estimate };
+    if estimate.is_worthwhile() && index < tunables.target_queries_max {
+        let proposal = Proposal { process: process.id, cause: Cause::Benefit, target: *target, estimate };
         proposals.insert(index, proposal);
-        proposals.truncate(tunables.max_attempts);
+        proposals.truncate(tunables.target_queries_max);
     }
 }
 
@@ -231,13 +233,14 @@ pub fn admit(
 /// Returns the nodes that are always candidate targets for these processes: their homes and the nodes of the processes
 /// that they communicate with.
 #[must_use]
-pub fn affine_node_numbers(processes: &[Process<'_>]) -> Vec<NodeNumber> {
-    let nodes: BTreeSet<_> = processes.iter().flat_map(|process| process.affinity.nodes()).collect();
+pub fn home_and_peer_nodes(processes: &[Process<'_>]) -> Vec<NodeNumber> {
+    let nodes: BTreeSet<_> =
+        processes.iter().flat_map(|process| process.affinity.home_and_peer_nodes()).collect();
     nodes.into_iter().collect()
 }
 
 /// Bytes that pre-copy sends per byte of memory, because dirtied pages are sent again. Measured in the lab.
-const PRE_COPY_FACTOR: f64 = 1.15;
+const PRE_COPY_VOLUME_FACTOR: f64 = 1.15;
 
 /// Pre-copy converges if the dirty rate is below this fraction of the bandwidth.
 const PRE_COPY_DIRTY_RATIO_MAX: f64 = 0.5;

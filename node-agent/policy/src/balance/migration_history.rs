@@ -9,9 +9,9 @@ use super::tunables::Tunables;
 /// Migration history of one process. Its home keeps it, because home grants every migration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MigrationHistory {
-    last_migration: Option<Duration>,
+    last_migrated_at: Option<Duration>,
     previous_nodes: Vec<(NodeNumber, Duration)>,
-    refusals: Vec<(NodeNumber, Duration)>,
+    refused_by: Vec<(NodeNumber, Duration)>,
     failures: u8,
     backoff_until: Option<Duration>,
 }
@@ -19,7 +19,7 @@ pub struct MigrationHistory {
 impl MigrationHistory {
     /// Records that the process migrated away from `from`.
     pub fn record_migration(&mut self, from: NodeNumber, now: Duration) {
-        self.last_migration = Some(now);
+        self.last_migrated_at = Some(now);
         self.failures = 0;
         push_bounded(&mut self.previous_nodes, from, now, PREVIOUS_NODES_MAX);
     }
@@ -27,7 +27,7 @@ impl MigrationHistory {
     /// Returns whether the process has been migrated by the load balancer.
     #[must_use]
     pub fn has_moved(&self) -> bool {
-        self.last_migration.is_some()
+        self.last_migrated_at.is_some()
     }
 
     /// Records a failed migration. After several failures the process is not migrated for a while.
@@ -35,18 +35,18 @@ impl MigrationHistory {
         self.failures = self.failures.saturating_add(1);
         if self.failures >= tunables.migration_failures_max {
             self.failures = 0;
-            self.backoff_until = Some(now + tunables.backoff);
+            self.backoff_until = Some(now + tunables.failure_backoff);
         }
     }
 
     /// Records that node `by` refused this process regardless of capacity, so that it is skipped for a while.
     pub fn record_refusal(&mut self, by: NodeNumber, now: Duration) {
-        push_bounded(&mut self.refusals, by, now, REFUSALS_MAX);
+        push_bounded(&mut self.refused_by, by, now, REFUSALS_MAX);
     }
 
     /// Records that the process cannot migrate in its current state, so that it is not tried for a while.
     pub fn record_unmovable(&mut self, now: Duration, tunables: &Tunables) {
-        self.backoff_until = Some(now + tunables.backoff);
+        self.backoff_until = Some(now + tunables.failure_backoff);
     }
 
     /// Returns the nodes that the process left and how long ago, to be passed on to its next node.
@@ -56,13 +56,13 @@ impl MigrationHistory {
 
     /// Creates the migration history of a process that has just arrived, from the nodes that it left and how long ago.
     #[must_use]
-    pub fn on_arrival(
+    pub fn from_previous_nodes(
         previous_nodes: impl Iterator<Item = (NodeNumber, Duration)>,
         now: Duration,
     ) -> MigrationHistory {
         let left_at = previous_nodes.map(|(node, ago)| (node, now.saturating_sub(ago)));
         let previous_nodes = left_at.take(PREVIOUS_NODES_MAX).collect();
-        MigrationHistory { last_migration: Some(now), previous_nodes, ..MigrationHistory::default() }
+        MigrationHistory { last_migrated_at: Some(now), previous_nodes, ..MigrationHistory::default() }
     }
 
     /// Returns whether the process may migrate for this cause: it has stayed long enough and is not backing off after
@@ -70,13 +70,13 @@ impl MigrationHistory {
     #[must_use]
     pub fn may_leave(&self, cause: Cause, now: Duration, tunables: &Tunables) -> bool {
         let min_stay = match cause {
-            Cause::Benefit => tunables.min_residency,
-            Cause::Memory => MEMORY_PRESSURE_RESIDENCY.min(tunables.min_residency),
+            Cause::Benefit => tunables.min_stay,
+            Cause::Memory => MEMORY_PRESSURE_STAY_MIN.min(tunables.min_stay),
             // A process that has already migrated is no longer new.
             Cause::Start => Duration::MAX,
             Cause::Owner | Cause::Drain | Cause::Recall => return true,
         };
-        let stayed = self.last_migration.is_none_or(|moved| now.saturating_sub(moved) >= min_stay);
+        let stayed = self.last_migrated_at.is_none_or(|moved| now.saturating_sub(moved) >= min_stay);
         stayed && self.backoff_until.is_none_or(|until| now >= until)
     }
 
@@ -89,8 +89,8 @@ impl MigrationHistory {
         };
         // An evicted or recalled process must go somewhere, and the reason for the refusal may have passed.
         let refusal_backoff =
-            if cause.is_load_balancing() { tunables.backoff } else { EVICTION_REFUSAL_BACKOFF };
-        !within(&self.refusals, refusal_backoff)
+            if cause.is_load_balancing() { tunables.failure_backoff } else { EVICTION_REFUSAL_BACKOFF };
+        !within(&self.refused_by, refusal_backoff)
             && (cause != Cause::Benefit || !within(&self.previous_nodes, tunables.no_return_period))
     }
 }
@@ -105,7 +105,7 @@ fn push_bounded(list: &mut Vec<(NodeNumber, Duration)>, node: NodeNumber, now: D
     list.push((node, now));
 }
 
-/// Maximum number of previous nodes remembered. A process that stays [`Tunables::min_residency`] on each cannot visit
+/// Maximum number of previous nodes remembered. A process that stays [`Tunables::min_stay`] on each cannot visit
 /// more within [`Tunables::no_return_period`].
 const PREVIOUS_NODES_MAX: usize = 16;
 
@@ -117,7 +117,7 @@ const REFUSALS_MAX: usize = 64;
 const EVICTION_REFUSAL_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Minimum stay on a node before a process can be migrated because of memory pressure.
-const MEMORY_PRESSURE_RESIDENCY: Duration = Duration::from_secs(1);
+const MEMORY_PRESSURE_STAY_MIN: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
@@ -157,7 +157,7 @@ mod tests {
         let mut home = MigrationHistory::default();
         home.record_migration(NodeNumber(1), second(100));
         // The next node's monotonic clock has a later origin.
-        let target = MigrationHistory::on_arrival(home.previous_nodes(second(110)), second(20));
+        let target = MigrationHistory::from_previous_nodes(home.previous_nodes(second(110)), second(20));
         let returns = |at| target.may_go_to(NodeNumber(1), Cause::Benefit, second(at), &tunables);
         assert_eq!([returns(69), returns(70)], [false, true]);
         assert!(
@@ -169,7 +169,7 @@ mod tests {
     #[test]
     fn history_covers_the_whole_no_return_period() {
         let tunables = Tunables::default();
-        let stays = tunables.no_return_period.as_secs() / tunables.min_residency.as_secs();
+        let stays = tunables.no_return_period.as_secs() / tunables.min_stay.as_secs();
         assert!(u64::try_from(PREVIOUS_NODES_MAX).unwrap() > stays);
     }
 }

@@ -24,10 +24,10 @@
 //!
 //! - The target decides, using its actual load and its reservations.
 //!   - All nodes that see the same stale gossip send their programs to the same node.
-//! - A target's last free cores carry a penalty ([`Tunables::scarcity_penalty`]), and only part of the gain from a faster
-//!   CPU counts ([`Tunables::speed_discount`]).
+//! - A target's last free cores carry a penalty ([`Tunables::last_core_penalty`]), and only part of the gain from a faster
+//!   CPU counts ([`Tunables::faster_cpu_discount`]).
 //!   - Long-running programs take the best nodes, and new programs, most of which are short, wait for them.
-//! - The effect on the other processes of both nodes counts ([`Tunables::others_weight`]).
+//! - The effect on the other processes of both nodes counts ([`Tunables::delay_to_others_weight`]).
 //!   - One program gains what several lose.
 //! - The latency of forwarded calls and of messages to [peers](affinity) counts.
 //!   - A syscall-heavy program migrates to an idle node and spends its time there waiting.
@@ -79,7 +79,7 @@ pub mod tunables;
 #[cfg(test)]
 mod invariants;
 
-pub use affinity::{Affinity, Distance, Peer, UniformDistance};
+pub use affinity::{Affinity, Distance, MessagePeer, UniformDistance};
 pub use decision::{Cause, Decision};
 pub use load::{AdmissionState, InvalidLoad, NodeLoad, NodeNumber};
 pub use random::Random;

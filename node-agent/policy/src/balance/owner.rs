@@ -16,7 +16,7 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct OwnerActivity {
     /// Time since the last input on a console or terminal, if there was any.
-    pub idle: Option<Duration>,
+    pub input_idle_time: Option<Duration>,
     /// CPU used by the processes of the machine's owners, in cores.
     pub demand: f64,
     /// Whether the owner has asked for the machine with `homing reclaim`.
@@ -27,19 +27,21 @@ pub struct OwnerActivity {
 
 /// Tracks whether the owner is active.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct OwnerDetector {
+pub struct OwnerActivityDetector {
     busy_since: Option<Duration>,
     last_activity: Option<Duration>,
 }
 
-impl OwnerDetector {
+impl OwnerActivityDetector {
     /// Updates the state from `activity`, and returns whether the owner is active.
     pub fn update(&mut self, activity: OwnerActivity, now: Duration) -> bool {
-        self.busy_since = (activity.demand > ACTIVE_DEMAND_MIN).then(|| self.busy_since.unwrap_or(now));
+        self.busy_since = (activity.demand > ACTIVE_CORES_MIN).then(|| self.busy_since.unwrap_or(now));
         let busy = self.busy_since.is_some_and(|since| now.saturating_sub(since) >= BUSY_DURATION_MIN);
         // The last input may predate the origin of the monotonic clock.
-        let input =
-            activity.idle.filter(|idle| *idle < REOPEN_AFTER_IDLE).map(|idle| now.saturating_sub(idle));
+        let input = activity
+            .input_idle_time
+            .filter(|idle| *idle < REOPEN_AFTER_IDLE)
+            .map(|idle| now.saturating_sub(idle));
         if busy || activity.reclaim {
             self.last_activity = Some(now);
         } else if input > self.last_activity {
@@ -51,7 +53,7 @@ impl OwnerDetector {
 }
 
 /// Minimum CPU use, in cores, that counts as owner activity rather than background work.
-const ACTIVE_DEMAND_MIN: f64 = 0.3;
+const ACTIVE_CORES_MIN: f64 = 0.3;
 
 /// Time for which the owner's processes must be busy to count as activity.
 const BUSY_DURATION_MIN: Duration = Duration::from_secs(10);
@@ -73,8 +75,8 @@ mod tests {
 
     #[test]
     fn input_or_sustained_load_marks_the_owner_active() {
-        let mut owner = OwnerDetector::default();
-        let idle = |idle| OwnerActivity { idle: Some(seconds(idle)), ..OwnerActivity::default() };
+        let mut owner = OwnerActivityDetector::default();
+        let idle = |idle| OwnerActivity { input_idle_time: Some(seconds(idle)), ..OwnerActivity::default() };
         assert!(!owner.update(idle(3600), seconds(4000)));
         assert!(owner.update(idle(0), seconds(4001)));
         assert!(owner.update(idle(59), seconds(4060)));
@@ -89,15 +91,15 @@ mod tests {
 
     #[test]
     fn input_long_before_startup_is_ignored() {
-        assert!(
-            !OwnerDetector::default()
-                .update(OwnerActivity { idle: Some(seconds(3600)), ..OwnerActivity::default() }, seconds(1))
-        );
+        assert!(!OwnerActivityDetector::default().update(
+            OwnerActivity { input_idle_time: Some(seconds(3600)), ..OwnerActivity::default() },
+            seconds(1)
+        ));
     }
 
     #[test]
     fn reclaim_expires_after_a_minute_of_inactivity() {
-        let mut owner = OwnerDetector::default();
+        let mut owner = OwnerActivityDetector::default();
         assert!(owner.update(OwnerActivity { reclaim: true, ..OwnerActivity::default() }, seconds(1)));
         assert!(owner.update(OwnerActivity::default(), seconds(60)));
         assert!(!owner.update(OwnerActivity::default(), seconds(61)));
@@ -105,7 +107,7 @@ mod tests {
 
     #[test]
     fn eviction_extends_reclaim_up_to_a_timeout() {
-        let mut owner = OwnerDetector::default();
+        let mut owner = OwnerActivityDetector::default();
         let evicting = OwnerActivity { evicting: true, ..OwnerActivity::default() };
         assert!(owner.update(OwnerActivity { reclaim: true, ..evicting }, seconds(1)));
         assert!(owner.update(evicting, seconds(600)));

@@ -37,21 +37,21 @@ pub struct PlacementOption {
 #[must_use]
 pub fn cost(program: &Program<'_>, node: &NodeLoad, distance: &impl Distance, tunables: &Tunables) -> f64 {
     let after = node.plus_load(program.demand, program.mem_mib);
-    let others_delay =
-        OTHERS_DELAY_WEIGHT * node.delay_of_arrival(program.demand, program.mem_mib).min(OTHERS_DELAY_MAX);
+    let others_delay = DELAY_TO_OTHERS_WEIGHT
+        * node.delay_of_arrival(program.demand, program.mem_mib).min(DELAY_TO_OTHERS_MAX);
     let memory_penalty =
         (after.memory_used_fraction() - tunables.memory_avoid_above).max(0.0) * MEMORY_PENALTY_WEIGHT;
     let startup_cost = if node.node == program.affinity.home {
         0.0
     } else {
-        tunables.remote_start_s / tunables.assumed_lifetime_s
+        tunables.remote_startup_s / tunables.assumed_lifetime_s
     };
     after.slowdown() * (program.affinity.network_slowdown_at(node.node, distance) + others_delay)
         + memory_penalty
         + startup_cost
 }
 
-/// Returns up to [`Tunables::max_attempts`] nodes to ask, best first. If there are none, the program starts at home.
+/// Returns up to [`Tunables::target_queries_max`] nodes to ask, best first. If there are none, the program starts at home.
 ///
 /// Ties for the best node are broken at random, so that nodes that start programs at the same time do not all choose
 /// the same target.
@@ -83,7 +83,7 @@ pub fn rank(
     let Some(first) = first else { return Vec::new() };
     options.retain(|option| option.node.node != first.node.node);
     options.sort_by(|a, b| a.cost.total_cmp(&b.cost));
-    std::iter::once(first).chain(options).take(tunables.max_attempts).collect()
+    std::iter::once(first).chain(options).take(tunables.target_queries_max).collect()
 }
 
 /// Decides at the target whether to accept a new program, and reserves capacity if so. At the target's actual load the
@@ -108,8 +108,8 @@ pub fn admit(
 /// Returns the highest cost, in seconds per CPU-second, at which a target may accept a new program that costs
 /// `home_cost` at home and must save `benefit_min_s` by leaving.
 #[must_use]
-pub fn cost_max(home_cost: f64, benefit_min_s: f64) -> f64 {
-    (HOME_COST_RATIO_MAX * home_cost).min(home_cost - benefit_min_s)
+pub fn acceptable_cost_max(home_cost: f64, benefit_min_s: f64) -> f64 {
+    (TARGET_TO_HOME_COST_MAX * home_cost).min(home_cost - benefit_min_s)
 }
 
 /// Returns the benefit per CPU-second of starting on another node, given the costs of home and of that node.
@@ -126,12 +126,12 @@ pub fn estimate(home_cost: f64, target_cost: f64) -> Estimate {
 
 /// Cap on the delay to a node's other processes that is added to the cost of placing a new program there. It is capped
 /// because the new program may exit at once.
-const OTHERS_DELAY_MAX: f64 = 3.0;
+const DELAY_TO_OTHERS_MAX: f64 = 3.0;
 
 /// Weight of the delay to other processes, relative to the program's own time. Most new programs are short, but most of
 /// those already running are long, and a second matters less to them. Tuned on the reference workload: a higher weight
 /// raises the mean slowdown, a lower one delays long programs.
-const OTHERS_DELAY_WEIGHT: f64 = 0.4;
+const DELAY_TO_OTHERS_WEIGHT: f64 = 0.4;
 
 /// Cost that is added to placing a program on a node, per unit by which the node's used fraction of memory would exceed
 /// [`Tunables::memory_avoid_above`].
@@ -141,7 +141,7 @@ const MEMORY_PENALTY_WEIGHT: f64 = 50.0;
 const TIE_RATIO: f64 = 1.01;
 
 /// A target accepts a new program only if running it there costs at most this fraction of running it at home.
-const HOME_COST_RATIO_MAX: f64 = 0.97;
+const TARGET_TO_HOME_COST_MAX: f64 = 0.97;
 
 #[cfg(test)]
 mod tests {

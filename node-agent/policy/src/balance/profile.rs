@@ -17,7 +17,7 @@ pub struct Run {
 
 /// Predicted resource usage of the next run.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Prediction {
+pub struct PredictedUsage {
     /// Median rate of forwarded calls in recent runs, per CPU-second.
     pub calls_per_cpu_s: f64,
     /// 75th percentile of the peak memory in recent runs, in MiB.
@@ -68,8 +68,8 @@ impl Profiles {
 
     /// Predicts the next run of a program. Returns `None` until enough runs are known.
     #[must_use]
-    pub fn predict(&self, key: &str) -> Option<Prediction> {
-        let profile = self.programs.get(key).filter(|profile| profile.runs >= RUNS_MIN)?;
+    pub fn predict(&self, key: &str) -> Option<PredictedUsage> {
+        let profile = self.programs.get(key).filter(|profile| profile.runs >= PREDICTION_RUNS_MIN)?;
         // A short run shows only the program's startup, not its steady state.
         let runs = || profile.recent.iter().filter(|run| run.cpu_s >= TYPICAL_RUN_MIN_CPU_S);
         let mut calls: Vec<f64> = runs().map(|run| run.calls_per_cpu_s).collect();
@@ -77,13 +77,13 @@ impl Profiles {
         calls.sort_by(f64::total_cmp);
         memory.sort_by(f64::total_cmp);
         let calls_per_cpu_s = *calls.get(calls.len() / 2)?;
-        Some(Prediction { calls_per_cpu_s, mem_mib: *memory.get(memory.len() * 3 / 4)? })
+        Some(PredictedUsage { calls_per_cpu_s, mem_mib: *memory.get(memory.len() * 3 / 4)? })
     }
 
     /// Returns the CPU-seconds of this program's recent runs, or nothing until enough of them are known.
     #[must_use]
     pub fn recent_cpu_s(&self, key: &str) -> Vec<f64> {
-        let profile = self.programs.get(key).filter(|profile| profile.runs >= RUNS_MIN);
+        let profile = self.programs.get(key).filter(|profile| profile.runs >= PREDICTION_RUNS_MIN);
         profile.iter().flat_map(|profile| &profile.recent).map(|run| run.cpu_s).collect()
     }
 
@@ -97,12 +97,12 @@ impl Profiles {
 
 /// Returns the index of the histogram bucket for a run of `cpu_s` CPU-seconds.
 fn lifetime_bucket(cpu_s: f64) -> usize {
-    let bounds_s = std::iter::successors(Some(FIRST_BUCKET_END_S), |bound_s| Some(2.0 * bound_s));
+    let bounds_s = std::iter::successors(Some(FIRST_LIFETIME_BUCKET_END_S), |bound_s| Some(2.0 * bound_s));
     bounds_s.take(LIFETIME_BUCKETS - 1).take_while(|bound_s| cpu_s >= *bound_s).count()
 }
 
 /// Minimum number of runs before a profile is used.
-const RUNS_MIN: u64 = 3;
+const PREDICTION_RUNS_MIN: u64 = 3;
 
 /// CPU-seconds that a run must have used for its call rate and memory size to count as typical of its program.
 const TYPICAL_RUN_MIN_CPU_S: f64 = 0.5;
@@ -114,7 +114,7 @@ const RECENT_RUNS_MAX: usize = 20;
 const LIFETIME_BUCKETS: usize = 24;
 
 /// Upper bound of the first bucket in a profile's histogram of CPU-seconds per run.
-const FIRST_BUCKET_END_S: f64 = 0.0625;
+const FIRST_LIFETIME_BUCKET_END_S: f64 = 0.0625;
 
 /// Maximum number of profiles. The least recently run program is evicted first.
 pub const PROGRAMS_MAX: usize = 4096;
@@ -140,7 +140,7 @@ mod tests {
             assert_eq!(has_prediction, mem_mib > 300.0);
             profiles.record_run("cc", Run { cpu_s: 3.0, calls_per_cpu_s: 10.0 * mem_mib, mem_mib });
         }
-        assert_eq!(profiles.predict("cc"), Some(Prediction { calls_per_cpu_s: 3000.0, mem_mib: 400.0 }));
+        assert_eq!(profiles.predict("cc"), Some(PredictedUsage { calls_per_cpu_s: 3000.0, mem_mib: 400.0 }));
         assert_eq!(profiles.lifetimes("cc").iter().sum::<u32>(), 4);
         assert_eq!(profiles.lifetimes("cc")[6], 4, "all runs belong in the bucket from 2 to 4 s");
     }

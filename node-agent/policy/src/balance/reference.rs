@@ -5,17 +5,19 @@ use std::time::Duration;
 /// A benchmark that resembles real programs: arithmetic in which each step loads a word whose address depends on the
 /// previous step.
 #[derive(Clone, Debug)]
-pub struct Benchmark {
+pub struct CpuBenchmark {
     memory: Vec<u64>,
 }
 
-impl Default for Benchmark {
-    fn default() -> Benchmark {
-        Benchmark { memory: (0..MEMORY_WORDS).map(|word| word.wrapping_mul(MIX_MULTIPLIER)).collect() }
+impl Default for CpuBenchmark {
+    fn default() -> CpuBenchmark {
+        CpuBenchmark {
+            memory: (0..WORKING_SET_WORDS).map(|word| word.wrapping_mul(MIX_MULTIPLIER)).collect(),
+        }
     }
 }
 
-impl Benchmark {
+impl CpuBenchmark {
     /// Runs the benchmark once. The result is meaningless; it only keeps the work from being optimized away.
     pub fn run(&mut self) -> u64 {
         let mut value = MIX_MULTIPLIER;
@@ -28,16 +30,16 @@ impl Benchmark {
     }
 }
 
-/// Returns the speed of a CPU that runs the [`Benchmark`] in `time`, rounded to steps of about 10 % so that identical
+/// Returns the speed of a CPU that runs the [`CpuBenchmark`] in `time`, rounded to steps of about 10 % so that identical
 /// machines get the same speed.
 #[must_use]
 pub fn speed_from_benchmark_time(time: Duration) -> f64 {
-    let speed = REFERENCE_TIME.as_secs_f64() / time.as_secs_f64().max(f64::EPSILON);
+    let speed = REFERENCE_BENCHMARK_TIME.as_secs_f64() / time.as_secs_f64().max(f64::EPSILON);
     ((speed.ln() / SPEED_LOG_STEP).round() * SPEED_LOG_STEP).exp().clamp(SPEED_RANGE.0, SPEED_RANGE.1)
 }
 
 /// Benchmark time on a CPU of speed 1, which is a 2.6 GHz server CPU from 2023.
-const REFERENCE_TIME: Duration = Duration::from_micros(700);
+const REFERENCE_BENCHMARK_TIME: Duration = Duration::from_micros(700);
 
 /// Range to which a measured CPU speed, relative to the reference CPU, is clamped.
 pub const SPEED_RANGE: (f64, f64) = (0.05, 20.0);
@@ -49,7 +51,7 @@ const BENCHMARK_STEPS: u32 = 100_000;
 
 /// Number of 64-bit words in the benchmark's working set. 1 MiB is larger than the L1 cache, and smaller than the
 /// last-level cache.
-const MEMORY_WORDS: u64 = 1 << 17;
+const WORKING_SET_WORDS: u64 = 1 << 17;
 
 /// An odd multiplier with well-mixed bits: the golden ratio in 64 bits.
 const MIX_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;

@@ -55,15 +55,15 @@ pub struct Reservations {
 
 impl Reservations {
     /// Returns the total reserved for processes that have not arrived yet: cores, and memory in MiB.
-    pub(super) fn reserved(&self, now: Duration) -> (f64, f64) {
+    pub(super) fn total_cores_and_mib(&self, now: Duration) -> (f64, f64) {
         let requests = self.entries.iter().filter(|entry| entry.is_valid(now)).map(|entry| entry.request);
         requests.fold((0.0, 0.0), |sum, request| (sum.0 + request.demand, sum.1 + request.mem_mib))
     }
 
     /// Returns the node's measured load plus all reservations.
     #[must_use]
-    pub fn load(&self, measured: &NodeLoad, now: Duration) -> NodeLoad {
-        let (demand, mem_mib) = self.reserved(now);
+    pub fn add_to_load(&self, measured: &NodeLoad, now: Duration) -> NodeLoad {
+        let (demand, mem_mib) = self.total_cores_and_mib(now);
         measured.plus_load(demand, mem_mib)
     }
 
@@ -87,11 +87,12 @@ impl Reservations {
         }
         // A retried request must not be counted against its own earlier reservation.
         self.entries.retain(|reservation| reservation.is_valid(now) && reservation.request.key != key);
-        let actual_load = self.load(measured, now);
-        let slots_in_use = tunables.slots_used(self.entries.iter().map(|entry| entry.request.mem_mib));
+        let actual_load = self.add_to_load(measured, now);
+        let slots_in_use =
+            tunables.weighted_migration_count(self.entries.iter().map(|entry| entry.request.mem_mib));
         if !measured.admission.is_open() {
             Err(Refusal::Closed)
-        } else if slots_in_use >= tunables::incoming_slots(measured.cores()) {
+        } else if slots_in_use >= tunables::incoming_migration_limit(measured.cores()) {
             Err(Refusal::NoSlot)
         } else if actual_load.memory_used_fraction_with(mem_mib) > memory_max {
             Err(Refusal::Memory)
@@ -106,7 +107,7 @@ impl Reservations {
 
     /// Records that the memory transfer for a reservation has started, so that it no longer expires. Returns false if
     /// it has already expired, in which case the process must not come.
-    pub fn start_transfer(&mut self, key: ReservationKey, now: Duration) -> bool {
+    pub fn mark_transfer_started(&mut self, key: ReservationKey, now: Duration) -> bool {
         let reservation =
             self.entries.iter_mut().find(|entry| entry.request.key == key && entry.is_valid(now));
         reservation.map(|reservation| reservation.expires = None).is_some()
@@ -151,7 +152,7 @@ mod tests {
         assert_eq!(admit(&mut reservations, &request(1, 0)), Ok(()));
         assert_eq!(admit(&mut reservations, &request(1, 1)), Ok(()));
         assert_eq!(reservations.active_count(Duration::from_secs(1)), 1);
-        assert_eq!(reservations.reserved(Duration::from_secs(1)), (1.0, 100.0));
+        assert_eq!(reservations.total_cores_and_mib(Duration::from_secs(1)), (1.0, 100.0));
     }
 
     #[test]
@@ -159,10 +160,10 @@ mod tests {
         let mut reservations = Reservations::default();
         admit(&mut reservations, &request(1, 0)).unwrap();
         admit(&mut reservations, &request(2, 0)).unwrap();
-        assert!(reservations.start_transfer(request(1, 0).key, Duration::from_secs(4)));
+        assert!(reservations.mark_transfer_started(request(1, 0).key, Duration::from_secs(4)));
         assert_eq!(reservations.active_count(Duration::from_secs(60)), 1);
         assert!(
-            !reservations.start_transfer(request(2, 0).key, Duration::from_secs(60)),
+            !reservations.mark_transfer_started(request(2, 0).key, Duration::from_secs(60)),
             "an expired reservation must not be usable"
         );
         reservations.release(request(1, 0).key);

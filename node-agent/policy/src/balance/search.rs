@@ -19,7 +19,7 @@ struct Candidate<T> {
     node: T,
     estimate: Estimate,
     /// Whether the estimate is based on a load that the node has just reported itself.
-    is_confirmed: bool,
+    is_load_confirmed: bool,
 }
 
 /// The next node to ask to take a new program, and how much the program must gain there for the node to accept.
@@ -28,7 +28,7 @@ pub struct TargetQuery<T> {
     /// The node to ask.
     pub node: T,
     /// Home's estimate of what the new program gains by running on `node`.
-    pub source_estimate: Estimate,
+    pub home_estimate: Estimate,
     /// Gain over running at home, in seconds per CPU-second, below which the node must refuse the program. The node
     /// computes the gain from its actual load.
     pub benefit_min_s: f64,
@@ -37,7 +37,7 @@ pub struct TargetQuery<T> {
 impl<T> TargetSearch<T> {
     /// Creates a search over `nodes`, which are sorted best first, that makes at most `max_attempts` requests.
     pub fn new(nodes: impl IntoIterator<Item = (T, Estimate)>, max_attempts: usize) -> TargetSearch<T> {
-        let candidate = |(node, estimate)| Candidate { node, estimate, is_confirmed: false };
+        let candidate = |(node, estimate)| Candidate { node, estimate, is_load_confirmed: false };
         TargetSearch { candidates: nodes.into_iter().map(candidate).collect(), attempts_left: max_attempts }
     }
 
@@ -47,33 +47,34 @@ impl<T> TargetSearch<T> {
             return None;
         }
         self.attempts_left -= 1;
-        let first_confirmed = || self.candidates.iter().position(|candidate| candidate.is_confirmed);
+        let first_confirmed = || self.candidates.iter().position(|candidate| candidate.is_load_confirmed);
         // Spend the last attempt on a node whose load is confirmed, if there is one.
         let first = if self.attempts_left == 0 { first_confirmed().unwrap_or(0) } else { 0 };
-        let Candidate { node, estimate: source_estimate, is_confirmed } = self.candidates.remove(first);
+        let Candidate { node, estimate: source_estimate, is_load_confirmed: is_confirmed } =
+            self.candidates.remove(first);
         let next_s = self.candidates.first().map_or(source_estimate.here_s, |next| next.estimate.there_s);
-        let cost_max_s = GOOD_ENOUGH_RATIO * next_s.max(source_estimate.there_s);
+        let cost_max_s = NEXT_BEST_COST_TOLERANCE * next_s.max(source_estimate.there_s);
         // A confirmed best node, or the last one asked, only has to be better than home.
         let is_last = is_confirmed || self.attempts_left == 0;
         let benefit_min_s = if is_last { 0.0 } else { (source_estimate.here_s - cost_max_s).max(0.0) };
-        Some(TargetQuery { node, source_estimate, benefit_min_s })
+        Some(TargetQuery { node, home_estimate: source_estimate, benefit_min_s })
     }
 
     /// Records that a node refused the new program; `actual` is the estimate at the load that it reported. If it is
     /// still better than home, it may be asked a second time, but never a third.
     pub fn record_refusal(&mut self, query: TargetQuery<T>, actual: Estimate) {
-        let is_better_than_home = actual.there_s <= placement::cost_max(actual.here_s, 0.0);
+        let is_better_than_home = actual.there_s <= placement::acceptable_cost_max(actual.here_s, 0.0);
         if query.benefit_min_s > 0.0 && is_better_than_home {
             let index = self.candidates.partition_point(|better| better.estimate.there_s < actual.there_s);
             self.candidates
-                .insert(index, Candidate { node: query.node, estimate: actual, is_confirmed: true });
+                .insert(index, Candidate { node: query.node, estimate: actual, is_load_confirmed: true });
         }
     }
 }
 
 /// A target accepts a new program if its actual cost is at most this multiple of the next candidate's estimate, which
 /// saves asking that one.
-const GOOD_ENOUGH_RATIO: f64 = 1.05;
+const NEXT_BEST_COST_TOLERANCE: f64 = 1.05;
 
 #[cfg(test)]
 mod tests {
@@ -92,7 +93,7 @@ mod tests {
         while let Some(query) = search.next_query() {
             requests += 1;
             let there_s = actual_costs[query.node];
-            if there_s <= placement::cost_max(4.0, query.benefit_min_s) {
+            if there_s <= placement::acceptable_cost_max(4.0, query.benefit_min_s) {
                 return (Some(query.node), requests);
             }
             search.record_refusal(query, estimate(4.0, there_s));

@@ -10,31 +10,31 @@ struct SentProcess {
     to: NodeNumber,
     demand: f64,
     mem_mib: f64,
-    at: Duration,
+    sent_at: Duration,
 }
 
 /// The CPU demand and memory of the processes that this node has recently sent to other nodes, whose gossip may not
 /// include them yet.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct SentLoad {
+pub struct RecentlySentLoad {
     sent: Vec<SentProcess>,
 }
 
-impl SentLoad {
+impl RecentlySentLoad {
     /// Records that a process or a new program was sent to node `to`.
     pub fn record(&mut self, to: NodeNumber, demand: f64, mem_mib: f64, now: Duration) {
-        self.sent.retain(|sent| now.saturating_sub(sent.at) < SENT_RECORD_RETENTION);
-        if self.sent.len() == RECORDS_MAX {
+        self.sent.retain(|sent| now.saturating_sub(sent.sent_at) < SENT_RECORD_RETENTION);
+        if self.sent.len() == SENT_RECORDS_MAX {
             self.sent.remove(0);
         }
-        self.sent.push(SentProcess { to, demand, mem_mib, at: now });
+        self.sent.push(SentProcess { to, demand, mem_mib, sent_at: now });
     }
 
     /// Returns `load`, which was reported `age` ago, plus the load sent to that node since then.
     #[must_use]
     pub fn add_unreported(&self, load: &NodeLoad, age: Duration, now: Duration) -> NodeLoad {
         let seen_at = now.saturating_sub(age);
-        let since = self.sent.iter().filter(|sent| sent.to == load.node && sent.at >= seen_at);
+        let since = self.sent.iter().filter(|sent| sent.to == load.node && sent.sent_at >= seen_at);
         since.fold(*load, |load, sent| load.plus_load(sent.demand, sent.mem_mib))
     }
 }
@@ -43,7 +43,7 @@ impl SentLoad {
 const SENT_RECORD_RETENTION: Duration = Duration::from_secs(30);
 
 /// Maximum number of sent processes that are remembered; the oldest is dropped first.
-const RECORDS_MAX: usize = 256;
+const SENT_RECORDS_MAX: usize = 256;
 
 #[cfg(test)]
 mod tests {
@@ -52,7 +52,7 @@ mod tests {
     #[test]
     fn sent_load_counts_until_the_next_load_report() {
         let load = NodeLoad::new(NodeNumber(1), 4.0, 1.0, 1000.0).unwrap();
-        let mut sent_load = SentLoad::default();
+        let mut sent_load = RecentlySentLoad::default();
         sent_load.record(NodeNumber(1), 1.0, 100.0, Duration::from_secs(10));
         let corrected =
             |age_s| sent_load.add_unreported(&load, Duration::from_secs(age_s), Duration::from_secs(12));

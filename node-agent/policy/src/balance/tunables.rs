@@ -8,34 +8,34 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Tunables {
     /// How far the gain from a faster CPU alone is discounted: at 0 it counts fully, at 1 not at all. Tuned by simulation.
-    pub speed_discount: f64,
+    pub faster_cpu_discount: f64,
     /// Penalty for taking a node's last free core, as a fraction of the work moved there. Tuned by simulation.
-    pub scarcity_penalty: f64,
+    pub last_core_penalty: f64,
     /// Weight of the delay that a process causes other processes, relative to its own time. Tuned by simulation.
-    pub others_weight: f64,
+    pub delay_to_others_weight: f64,
     /// Fixed part of the time that a migration must save to be worthwhile, in seconds.
     pub benefit_min_s: f64,
     /// Multiple of a migration's cost that is added to the time that it must save to be worthwhile.
-    pub cost_factor: f64,
+    pub migration_cost_factor: f64,
     /// Margin for load measurement error that is added to the required benefit, as a fraction of the time that the
     /// process and those it delays need on the source. Without it, overloaded nodes exchange processes forever. In the
     /// simulator, all values up to the default perform alike.
     pub load_error_margin: f64,
     /// Fixed part of the time for which a migration freezes the process, in seconds. The default of 50 ms is a generous
     /// bound on lab results.
-    pub freeze_s: f64,
+    pub base_freeze_s: f64,
     /// Fraction of the transfer time that counts as cost; the program keeps running during pre-copy.
-    pub transfer_weight: f64,
+    pub transfer_time_weight: f64,
     /// Memory throughput of a migration, in MiB/s. Agents replace the default with their measurements.
     pub bandwidth_mib_s: f64,
     /// CPU-seconds that a process must have used before it is migrated. Most younger ones exit soon.
-    pub age_min_s: f64,
+    pub cpu_age_min_s: f64,
     /// Minimum and maximum of a process's predicted remaining CPU-seconds.
-    pub remaining_s: (f64, f64),
+    pub remaining_cpu_s_range: (f64, f64),
     /// Interval between two balancing passes over a node's processes. Tuned by simulation.
     pub balance_interval: Duration,
     /// Minimum time that a process stays on a node after migrating there. Tuned by simulation.
-    pub min_residency: Duration,
+    pub min_stay: Duration,
     /// Time for which a process does not return to a node that it left, except for a reason stronger than CPU load.
     /// Tuned by simulation.
     pub no_return_period: Duration,
@@ -44,19 +44,19 @@ pub struct Tunables {
     pub candidate_nodes_max: usize,
     /// Limit on concurrent large migrations away from a node with few cores. A larger node may send as many as it may
     /// receive. Tuned by simulation.
-    pub out_slots: usize,
+    pub small_node_outgoing_max: usize,
     /// Time after which an unused reservation expires.
     pub reservation_timeout: Duration,
     /// Maximum number of capacity requests to target nodes for one process. If all are refused, it stays where it is.
-    pub max_attempts: usize,
+    pub target_queries_max: usize,
     /// Time to start a program on another node, in seconds. Agents replace the default with their measurements.
-    pub remote_start_s: f64,
+    pub remote_startup_s: f64,
     /// Assumed lifetime of a new program, over which the startup time is amortized, in seconds.
     pub assumed_lifetime_s: f64,
     /// A program starts on another node only if that costs less than this fraction of the cost at home.
     pub remote_cost_ratio_max: f64,
     /// Memory assumed for a program without a profile, in MiB.
-    pub memory_guess_mib: f64,
+    pub default_memory_mib: f64,
     /// Memory usage, as a fraction, above which placement avoids a node.
     pub memory_avoid_above: f64,
     /// Memory usage, as a fraction, that no incoming process may push a node above.
@@ -68,46 +68,46 @@ pub struct Tunables {
     /// Number of failed migrations after which a process is not migrated for `backoff`.
     pub migration_failures_max: u8,
     /// Time for which a process is not migrated after repeated failures or a refusal.
-    pub backoff: Duration,
+    pub failure_backoff: Duration,
     /// Migrations per second and node above which all nodes double the time that a migration must save, to damp
     /// thrashing.
-    pub churn_rate_max_per_s: f64,
-    /// Window over which migrations are counted for `churn_rate_max_per_s`.
+    pub migration_rate_max_per_s: f64,
+    /// Window over which migrations are counted for `migration_rate_max_per_s`.
     pub churn_window: Duration,
 }
 
 impl Default for Tunables {
     fn default() -> Tunables {
         Tunables {
-            speed_discount: 0.5,
-            scarcity_penalty: 1.0,
-            others_weight: 1.0,
+            faster_cpu_discount: 0.5,
+            last_core_penalty: 1.0,
+            delay_to_others_weight: 1.0,
             benefit_min_s: 0.5,
-            cost_factor: 1.0,
+            migration_cost_factor: 1.0,
             load_error_margin: 0.07,
-            freeze_s: 0.05,
-            transfer_weight: 0.25,
+            base_freeze_s: 0.05,
+            transfer_time_weight: 0.25,
             bandwidth_mib_s: 1000.0,
-            age_min_s: 0.5,
-            remaining_s: (0.2, 600.0),
+            cpu_age_min_s: 0.5,
+            remaining_cpu_s_range: (0.2, 600.0),
             balance_interval: Duration::from_millis(500),
-            min_residency: Duration::from_secs(5),
+            min_stay: Duration::from_secs(5),
             no_return_period: Duration::from_secs(60),
             candidate_nodes_max: 128,
-            out_slots: 2,
+            small_node_outgoing_max: 2,
             reservation_timeout: Duration::from_secs(5),
-            max_attempts: 16,
-            remote_start_s: 0.02,
+            target_queries_max: 16,
+            remote_startup_s: 0.02,
             assumed_lifetime_s: 0.5,
             remote_cost_ratio_max: 0.95,
-            memory_guess_mib: 256.0,
+            default_memory_mib: 256.0,
             memory_avoid_above: 0.85,
             memory_admit_max: 0.9,
             memory_evict_above: 0.97,
             memory_relief_target_max: 0.85,
             migration_failures_max: 5,
-            backoff: Duration::from_secs(300),
-            churn_rate_max_per_s: 0.5,
+            failure_backoff: Duration::from_secs(300),
+            migration_rate_max_per_s: 0.5,
             churn_window: Duration::from_secs(30),
         }
     }
@@ -116,35 +116,38 @@ impl Default for Tunables {
 impl Tunables {
     /// Returns how much migrations of these sizes, in MiB, count against the limit on concurrent migrations. A large one
     /// counts as 1 (one *slot*). Small ones mostly wait for round trips, and count as less.
-    pub(super) fn slots_used(&self, sizes_mib: impl Iterator<Item = f64>) -> f64 {
+    pub(super) fn weighted_migration_count(&self, sizes_mib: impl Iterator<Item = f64>) -> f64 {
         sizes_mib
-            .map(|mib| (mib / (self.bandwidth_mib_s * FULL_SLOT_TRANSFER_S)).clamp(SLOT_FRACTION_MIN, 1.0))
+            .map(|mib| {
+                (mib / (self.bandwidth_mib_s * LARGE_MIGRATION_MIN_S)).clamp(MIGRATION_WEIGHT_MIN, 1.0)
+            })
             .sum()
     }
 
     /// Returns whether a node may start another migration while those of these sizes, in MiB, are under way.
     #[must_use]
     pub fn may_start_migration(&self, cores: f64, leaving_mib: impl Iterator<Item = f64>) -> bool {
-        self.slots_used(leaving_mib) < incoming_slots(cores).max(self.out_slots as f64)
+        self.weighted_migration_count(leaving_mib)
+            < incoming_migration_limit(cores).max(self.small_node_outgoing_max as f64)
     }
 }
 
 /// Transfer time, in seconds, from which a migration counts fully against the limit on concurrent migrations.
-const FULL_SLOT_TRANSFER_S: f64 = 0.1;
+const LARGE_MIGRATION_MIN_S: f64 = 0.1;
 
 /// Smallest fraction by which a migration counts against the limit on concurrent migrations.
 ///
 /// A small migration mostly waits for its wardens to be
 /// scheduled, and its target holds the slot until it has measured the arrival.
-const SLOT_FRACTION_MIN: f64 = 1.0 / 16.0;
+const MIGRATION_WEIGHT_MIN: f64 = 1.0 / 16.0;
 
 /// Returns the maximum number of concurrent large migrations to a node: a quarter of its cores, but at least two.
-pub(super) fn incoming_slots(cores: f64) -> f64 {
-    (cores / 4.0).floor().clamp(2.0, INCOMING_SLOTS_MAX)
+pub(super) fn incoming_migration_limit(cores: f64) -> f64 {
+    (cores / 4.0).floor().clamp(2.0, INCOMING_MIGRATIONS_MAX)
 }
 
 /// Maximum number of concurrent large migrations to a node, however many cores it has.
-const INCOMING_SLOTS_MAX: f64 = 64.0;
+const INCOMING_MIGRATIONS_MAX: f64 = 64.0;
 
 #[cfg(test)]
 mod tests {
@@ -153,7 +156,7 @@ mod tests {
     #[test]
     fn a_node_has_a_slot_for_every_four_cores_from_2_to_64() {
         assert_eq!(
-            [1.0, 11.0, 12.0, 255.0, 256.0, 260.0].map(incoming_slots),
+            [1.0, 11.0, 12.0, 255.0, 256.0, 260.0].map(incoming_migration_limit),
             [2.0, 2.0, 3.0, 63.0, 64.0, 64.0]
         );
     }

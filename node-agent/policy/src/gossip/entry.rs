@@ -13,7 +13,7 @@ const FLAG_DRAINING: u8 = 1;
 const FLAG_OWNER_ACTIVE: u8 = 2;
 
 /// Bit of [`LoadEntry::flags`]: the administrator has blocked incoming processes.
-const FLAG_BLOCKED: u8 = 4;
+const FLAG_GUESTS_BLOCKED: u8 = 4;
 
 /// Bit of [`LoadEntry::flags`]: too many migrations to or from the node have failed.
 const FLAG_QUARANTINED: u8 = 16;
@@ -57,7 +57,7 @@ impl LoadEntry {
     /// Converts a load to its wire format.
     #[must_use]
     pub fn from_load(load: &NodeLoad) -> LoadEntry {
-        let AdmissionState { draining, owner_active, blocked } = load.admission;
+        let AdmissionState { draining, owner_active, blocked_by_admin: blocked } = load.admission;
         let flag = |is_set, bit| if is_set { bit } else { 0 };
         let free_mib = (load.mem_total_mib() - load.mem_used_mib()).max(0.0);
         LoadEntry {
@@ -69,7 +69,7 @@ impl LoadEntry {
             mem_free_mib: round_to_u32(free_mib),
             flags: flag(draining, FLAG_DRAINING)
                 | flag(owner_active, FLAG_OWNER_ACTIVE)
-                | flag(blocked, FLAG_BLOCKED),
+                | flag(blocked, FLAG_GUESTS_BLOCKED),
             ..LoadEntry::default()
         }
     }
@@ -82,7 +82,7 @@ impl LoadEntry {
         let admission = AdmissionState {
             draining: self.flags & FLAG_DRAINING != 0,
             owner_active: self.flags & FLAG_OWNER_ACTIVE != 0,
-            blocked: self.flags & (FLAG_BLOCKED | FLAG_QUARANTINED) != 0,
+            blocked_by_admin: self.flags & (FLAG_GUESTS_BLOCKED | FLAG_QUARANTINED) != 0,
         };
         let (cores, speed) = (f64::from(self.cores_x64) / 64.0, f64::from(self.speed_permille) / 1000.0);
         let used_mib = f64::from(self.mem_total_mib.saturating_sub(self.mem_free_mib));
@@ -132,6 +132,6 @@ mod tests {
     fn invalid_entry_is_rejected() {
         assert!(LoadEntry::default().load().is_err());
         let entry = LoadEntry { cores_x64: 64, speed_permille: 0, mem_total_mib: 9, ..LoadEntry::default() };
-        assert_eq!(entry.load().unwrap_err().figure, "speed");
+        assert_eq!(entry.load().unwrap_err().field_name, "speed");
     }
 }

@@ -63,7 +63,7 @@ impl Message {
     /// [`MessageError::TooLong`] if it would exceed [`MESSAGE_BYTES`].
     pub fn encode(&self) -> Result<Vec<u8>, MessageError> {
         let mut bytes = Vec::with_capacity(MESSAGE_BYTES);
-        wire::encode_fixed(self, &mut bytes)?;
+        wire::encode_fixint(self, &mut bytes)?;
         if bytes.len() > MESSAGE_BYTES { Err(MessageError::TooLong(bytes.len())) } else { Ok(bytes) }
     }
 
@@ -75,19 +75,19 @@ impl Message {
         if bytes.len() > MESSAGE_BYTES {
             return Err(MessageError::TooLong(bytes.len()));
         }
-        let message: Message = wire::decode_fixed(bytes)?;
+        let message: Message = wire::decode_fixint(bytes)?;
         if message.version == VERSION { Ok(message) } else { Err(MessageError::Version(message.version)) }
     }
 
     /// Returns the encoded length, in bytes.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
-        HEADER_BYTES + LENGTH_BYTES * 2 + self.entries.len() * ENTRY_BYTES + self.updates.len()
+        HEADER_BYTES + LENGTH_PREFIX_BYTES * 2 + self.entries.len() * ENTRY_BYTES + self.updates.len()
     }
 }
 
 const HEADER_BYTES: usize = 19;
-const LENGTH_BYTES: usize = 8;
+const LENGTH_PREFIX_BYTES: usize = 8;
 const ENTRY_BYTES: usize = 32;
 
 #[cfg(test)]
@@ -96,7 +96,7 @@ mod tests {
 
     /// Bytes that remain for `updates` in a message with the maximum number of entries.
     const UPDATE_BYTES_MAX: usize =
-        MESSAGE_BYTES - HEADER_BYTES - LENGTH_BYTES * 2 - ENTRIES_MAX * ENTRY_BYTES;
+        MESSAGE_BYTES - HEADER_BYTES - LENGTH_PREFIX_BYTES * 2 - ENTRIES_MAX * ENTRY_BYTES;
 
     pub(crate) fn message(entries: usize, updates: usize) -> Message {
         let entry = LoadEntry { node: u32::MAX, mem_total_mib: u32::MAX, ..LoadEntry::default() };
@@ -139,7 +139,7 @@ mod tests {
         let entry =
             LoadEntry { node: 1, incarnation: 2, age_10ms: 3, cores_x64: 256, ..LoadEntry::default() };
         let mut bytes = Vec::new();
-        wire::encode_fixed(&entry, &mut bytes).unwrap();
+        wire::encode_fixint(&entry, &mut bytes).unwrap();
         assert_eq!(bytes.len(), ENTRY_BYTES);
         assert_eq!(bytes[..12], [1, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 1]);
     }

@@ -24,20 +24,20 @@ use crate::balance::{NodeNumber, Random};
 
 pub use entry::LoadEntry;
 pub use message::{MESSAGE_BYTES, Message};
-pub use table::Table;
+pub use table::LoadTable;
 
 /// Gossip parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// Cluster ID. Messages from other clusters are ignored.
-    pub cluster: u32,
+    pub cluster_id: u32,
     /// Time between two rounds, with a jitter of 10 %.
     pub interval: Duration,
 }
 
 impl Default for Settings {
     fn default() -> Settings {
-        Settings { cluster: 0, interval: Duration::from_secs(1) }
+        Settings { cluster_id: 0, interval: Duration::from_secs(1) }
     }
 }
 
@@ -58,10 +58,10 @@ pub struct Gossip {
     incarnation: u32,
     sequence: u32,
     random: Random,
-    table: Table,
+    table: LoadTable,
     /// The peers with which this node currently gossips.
-    active_view: Vec<NodeNumber>,
-    next_round: Option<Duration>,
+    active_peers: Vec<NodeNumber>,
+    next_round_at: Option<Duration>,
     next_peer_replacement: Duration,
     last_urgent_round: Option<Duration>,
 }
@@ -76,9 +76,9 @@ impl Gossip {
             incarnation,
             sequence: 0,
             random: Random::new(seed),
-            table: Table::default(),
-            active_view: Vec::new(),
-            next_round: None,
+            table: LoadTable::default(),
+            active_peers: Vec::new(),
+            next_round_at: None,
             next_peer_replacement: Duration::ZERO,
             last_urgent_round: None,
         }
@@ -86,7 +86,7 @@ impl Gossip {
 
     /// Returns the known loads of the other nodes.
     #[must_use]
-    pub fn table(&self) -> &Table {
+    pub fn table(&self) -> &LoadTable {
         &self.table
     }
 
@@ -98,14 +98,14 @@ impl Gossip {
 
     /// Returns when the next round is due. The caller should tick then; extra ticks are harmless.
     #[must_use]
-    pub fn next_round(&self) -> Option<Duration> {
-        self.next_round
+    pub fn next_round_at(&self) -> Option<Duration> {
+        self.next_round_at
     }
 
     /// Merges the entries of a received gossip message into the table.
     pub fn receive(&mut self, now: Duration, message: &Message) {
         let me = self.me.0;
-        if message.cluster == self.settings.cluster && message.sender != me {
+        if message.cluster == self.settings.cluster_id && message.sender != me {
             self.table.merge(message.entries.iter().filter(|entry| entry.node != me), now);
         }
     }
@@ -120,15 +120,15 @@ impl Gossip {
     /// Forgets a node that is no longer a member.
     pub fn remove_node(&mut self, node: NodeNumber) {
         self.table.remove_node(node);
-        self.active_view.retain(|peer| *peer != node);
+        self.active_peers.retain(|peer| *peer != node);
     }
 
     /// Expires old entries, and returns a round to send if one is due. `own` is this node's load, whose age and
     /// incarnation are filled in here. `members` are all nodes that can be gossiped with, possibly including this one.
     pub fn tick(&mut self, now: Duration, own: LoadEntry, members: &[NodeNumber]) -> Option<Round> {
         self.table.remove_expired(now);
-        self.refresh_view(now, members);
-        let due = *self.next_round.get_or_insert_with(|| {
+        self.refresh_active_peers(now, members);
+        let due = *self.next_round_at.get_or_insert_with(|| {
             // Start at a random phase, so that nodes that start together do not all send at once.
             now + self.settings.interval.mul_f64(self.random.next_fraction())
         });
@@ -136,7 +136,7 @@ impl Gossip {
             return None;
         }
         let jitter = 1.0 + ROUND_JITTER * (2.0 * self.random.next_fraction() - 1.0);
-        self.next_round = Some(now + self.settings.interval.mul_f64(jitter));
+        self.next_round_at = Some(now + self.settings.interval.mul_f64(jitter));
         self.build_round(now, own)
     }
 
@@ -150,17 +150,17 @@ impl Gossip {
     }
 
     fn build_round(&mut self, now: Duration, own: LoadEntry) -> Option<Round> {
-        if self.active_view.is_empty() {
+        if self.active_peers.is_empty() {
             return None;
         }
-        self.random.partial_shuffle(&mut self.active_view, FAN_OUT);
-        let to = self.active_view.iter().take(FAN_OUT).copied().collect();
+        self.random.partial_shuffle(&mut self.active_peers, FAN_OUT);
+        let to = self.active_peers.iter().take(FAN_OUT).copied().collect();
         self.sequence = self.sequence.wrapping_add(1);
         let mut entries = vec![self.stamp_own_entry(own)];
         entries.extend(self.table.freshest(now, message::ENTRIES_MAX - 1));
         let message = Message {
             version: message::VERSION,
-            cluster: self.settings.cluster,
+            cluster: self.settings.cluster_id,
             sender: self.me.0,
             incarnation: self.incarnation,
             sequence: self.sequence,
@@ -173,34 +173,34 @@ impl Gossip {
 
     /// Fills up the set of peers with which this node gossips, and periodically replaces one of them so that no part of
     /// the cluster stays isolated.
-    fn refresh_view(&mut self, now: Duration, members: &[NodeNumber]) {
+    fn refresh_active_peers(&mut self, now: Duration, members: &[NodeNumber]) {
         let others = members.len().saturating_sub(usize::from(members.contains(&self.me)));
         // If the view would omit only one peer, include all of them.
-        let target_size = if others <= ACTIVE_VIEW_SIZE + 1 { others } else { ACTIVE_VIEW_SIZE };
+        let target_size = if others <= ACTIVE_PEERS_MAX + 1 { others } else { ACTIVE_PEERS_MAX };
         if now >= self.next_peer_replacement {
             self.next_peer_replacement = now + PEER_REPLACEMENT_INTERVAL;
-            if self.active_view.len() == target_size && target_size < others {
-                self.active_view.swap_remove(self.random.below(self.active_view.len()));
+            if self.active_peers.len() == target_size && target_size < others {
+                self.active_peers.swap_remove(self.random.below(self.active_peers.len()));
             }
         }
-        if self.active_view.len() >= target_size {
+        if self.active_peers.len() >= target_size {
             return;
         }
         if target_size == others {
             for peer in members {
-                if *peer != self.me && !self.active_view.contains(peer) {
-                    self.active_view.push(*peer);
+                if *peer != self.me && !self.active_peers.contains(peer) {
+                    self.active_peers.push(*peer);
                 }
             }
             return;
         }
-        for _ in 0..RANDOM_PICKS_MAX {
-            if self.active_view.len() == target_size {
+        for _ in 0..PEER_PICKS_PER_TICK_MAX {
+            if self.active_peers.len() == target_size {
                 break;
             }
             let peer = members[self.random.below(members.len())];
-            if peer != self.me && !self.active_view.contains(&peer) {
-                self.active_view.push(peer);
+            if peer != self.me && !self.active_peers.contains(&peer) {
+                self.active_peers.push(peer);
             }
         }
     }
@@ -211,7 +211,7 @@ const FAN_OUT: usize = 3;
 
 /// Maximum number of peers with which a node gossips. In a cluster with no more other nodes than this, it gossips with
 /// all of them.
-const ACTIVE_VIEW_SIZE: usize = 24;
+const ACTIVE_PEERS_MAX: usize = 24;
 
 /// Interval at which one of the peers with which a node gossips is replaced.
 const PEER_REPLACEMENT_INTERVAL: Duration = Duration::from_secs(30);
@@ -223,7 +223,7 @@ const ROUND_JITTER: f64 = 0.1;
 const URGENT_ROUND_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Maximum number of random picks for new gossip peers in one tick. The next tick picks any that are still missing.
-const RANDOM_PICKS_MAX: usize = 256;
+const PEER_PICKS_PER_TICK_MAX: usize = 256;
 
 #[cfg(test)]
 mod tests;

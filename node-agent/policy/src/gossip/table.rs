@@ -15,24 +15,24 @@ struct StoredEntry {
 
 /// Up to [`ENTRIES_MAX`] load entries, none older than [`AGE_MAX`], sorted by node number.
 #[derive(Clone, Debug, Default)]
-pub struct Table {
+pub struct LoadTable {
     rows: Vec<StoredEntry>,
     /// The node numbers of `rows`, kept separately so that a binary search touches only a few cache lines.
-    nodes: Vec<u32>,
+    row_node_numbers: Vec<u32>,
 }
 
-impl Table {
+impl LoadTable {
     /// Merges received entries, keeping the newer one for each node. An entry's age decreases only when a newer entry
     /// replaces it.
     pub fn merge<'a>(&mut self, entries: impl Iterator<Item = &'a LoadEntry>, now: Duration) {
         let now_ms = to_millis(now);
         let previous_len = self.rows.len();
-        for entry in entries.take(MERGED_ENTRIES_MAX) {
+        for entry in entries.take(ENTRIES_PER_MERGE_MAX) {
             let row = StoredEntry { entry: *entry, created_ms: now_ms - to_millis(entry.age()) };
             if now_ms - row.created_ms > to_millis(AGE_MAX) {
                 continue;
             }
-            if let Ok(index) = self.nodes.binary_search(&entry.node) {
+            if let Ok(index) = self.row_node_numbers.binary_search(&entry.node) {
                 self.rows[index].replace_if_newer(row);
             } else if let Some(new) =
                 self.rows[previous_len..].iter_mut().find(|new| new.entry.node == entry.node)
@@ -53,8 +53,8 @@ impl Table {
 
     fn sort_rows(&mut self) {
         self.rows.sort_unstable_by_key(|row| row.entry.node);
-        self.nodes.clear();
-        self.nodes.extend(self.rows.iter().map(|row| row.entry.node));
+        self.row_node_numbers.clear();
+        self.row_node_numbers.extend(self.rows.iter().map(|row| row.entry.node));
     }
 
     /// Removes the entries older than [`AGE_MAX`].
@@ -76,7 +76,7 @@ impl Table {
     /// Returns the entry of a node, with its current age.
     #[must_use]
     pub fn get(&self, node: NodeNumber, now: Duration) -> Option<LoadEntry> {
-        let index = self.nodes.binary_search(&node.0).ok()?;
+        let index = self.row_node_numbers.binary_search(&node.0).ok()?;
         Some(self.rows[index].with_current_age(to_millis(now)))
     }
 
@@ -117,4 +117,4 @@ pub const ENTRIES_MAX: usize = 256;
 pub const AGE_MAX: Duration = Duration::from_secs(30);
 
 /// Maximum number of entries merged from one message.
-const MERGED_ENTRIES_MAX: usize = 32;
+const ENTRIES_PER_MERGE_MAX: usize = 32;

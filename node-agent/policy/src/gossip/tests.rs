@@ -50,7 +50,7 @@ fn one_round_is_sent_per_interval() {
         if let Some(Round { to, message }) = tick(&mut gossip, now_ms, &all) {
             rounds += 1;
             assert_eq!(to.len(), 3);
-            assert!(to.iter().all(|peer| gossip.active_view.contains(peer)));
+            assert!(to.iter().all(|peer| gossip.active_peers.contains(peer)));
             assert_eq!(message.entries[0].age_10ms, 0);
         }
     }
@@ -63,12 +63,12 @@ fn the_view_is_bounded_and_changes() {
     let all = members(1000);
     let (mut added, mut removed) = (0, 0);
     for second in 0..301 {
-        let before = gossip.active_view.clone();
+        let before = gossip.active_peers.clone();
         tick(&mut gossip, second * 1000, &all);
-        assert!(!gossip.active_view.contains(&NodeNumber(0)));
-        added += gossip.active_view.iter().filter(|peer| !before.contains(peer)).count();
-        removed += before.iter().filter(|peer| !gossip.active_view.contains(peer)).count();
-        assert_eq!(gossip.active_view.len(), 24);
+        assert!(!gossip.active_peers.contains(&NodeNumber(0)));
+        added += gossip.active_peers.iter().filter(|peer| !before.contains(peer)).count();
+        removed += before.iter().filter(|peer| !gossip.active_peers.contains(peer)).count();
+        assert_eq!(gossip.active_peers.len(), 24);
     }
     assert_eq!((added, removed), (24 + 10, 10));
 }
@@ -77,9 +77,9 @@ fn the_view_is_bounded_and_changes() {
 fn small_cluster_has_a_full_view() {
     let mut gossip = Gossip::new(Settings::default(), NodeNumber(3), 1, 7);
     tick(&mut gossip, 0, &members(26));
-    assert_eq!(gossip.active_view.len(), 25);
+    assert_eq!(gossip.active_peers.len(), 25);
     gossip.remove_node(NodeNumber(4));
-    assert_eq!(gossip.active_view.len(), 24);
+    assert_eq!(gossip.active_peers.len(), 24);
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn urgent_rounds_are_immediate_but_rate_limited() {
 
 #[test]
 fn own_and_foreign_entries_are_ignored() {
-    let mut gossip = Gossip::new(Settings { cluster: 5, ..Settings::default() }, NodeNumber(0), 1, 7);
+    let mut gossip = Gossip::new(Settings { cluster_id: 5, ..Settings::default() }, NodeNumber(0), 1, 7);
     receive_entry(&mut gossip, 0, LoadEntry { node: 2, ..own_entry() });
     assert!(known_entries(&gossip) == 0, "messages from another cluster must be ignored");
     gossip.record_load(Duration::ZERO, LoadEntry { node: 0, ..own_entry() });

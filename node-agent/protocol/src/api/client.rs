@@ -47,7 +47,7 @@ impl Client {
             if started.elapsed() > BUSY_RETRY_TIMEOUT {
                 let why = "the agent keeps closing the connection: too many commands are connected at the same time";
                 return Err(
-                    connection_failure(socket, why).next("run fewer homing commands at the same time")
+                    connection_failure(socket, why).with_advice("run fewer homing commands at the same time")
                 );
             }
             sleep(BUSY_RETRY_DELAY).await;
@@ -116,9 +116,9 @@ impl Client {
             match exchange::recv_reply(&mut self.reader).await {
                 Ok(Some(Response::Progress { round, bytes_sent })) => on_progress(round, bytes_sent),
                 Ok(Some(Response::Failed(failure))) => break Err(failure),
-                Ok(Some(response)) => break Ok(request.reply_conversion(self.encoding)(response)),
+                Ok(Some(response)) => break Ok(request.legacy_reply_converter(self.encoding)(response)),
                 Ok(None) => return Err(connection_failure(&self.socket, "the agent closed the connection")),
-                Err(error @ FrameError::Unsupported) => break Err(self.version_failure(error)),
+                Err(error @ FrameError::UnsupportedRequest) => break Err(self.version_failure(error)),
                 Err(error) => return Err(connection_failure(&self.socket, error_chain(&error))),
             }
         };
@@ -144,14 +144,14 @@ impl Client {
 
     fn version_failure(&self, why: impl fmt::Display) -> Failure {
         Failure { code: ExitCode::Version, ..connection_failure(&self.socket, why) }
-            .next("restart the agent with the installed version; migrated programs are not affected")
+            .with_advice("restart the agent with the installed version; migrated programs are not affected")
     }
 }
 
 /// Returns the failure for a connection to the agent that has broken or timed out.
 fn connection_failure(socket: &Path, why: impl fmt::Display) -> Failure {
     let what = format!("cannot talk to the agent at {}", socket.display());
-    Failure::new(ExitCode::NoAgent, what, why).next(NO_AGENT_HINT)
+    Failure::new(ExitCode::NoAgent, what, why).with_advice(NO_AGENT_HINT)
 }
 
 /// Returns the failure for a response that does not match its request, which indicates a bug in the client or the
@@ -169,7 +169,7 @@ fn no_agent_failure(socket: &Path, error: &io::Error) -> Failure {
         io::ErrorKind::ConnectionRefused => "the agent is no longer running".into(),
         _ => error.to_string(),
     };
-    Failure::new(ExitCode::NoAgent, what, why).next(NO_AGENT_HINT)
+    Failure::new(ExitCode::NoAgent, what, why).with_advice(NO_AGENT_HINT)
 }
 
 const NO_AGENT_HINT: &str =

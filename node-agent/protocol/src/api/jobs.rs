@@ -1,6 +1,6 @@
 //! Requests and responses about submitted jobs.
 
-use cluster::queue::{Bytes, Owner, Spec, TaskId};
+use cluster::queue::{Bytes, JobOwner, JobSpec, TaskId};
 use jobs::output::{OutputChunk, Stream};
 use serde::{Deserialize, Serialize};
 use transport::wire::added;
@@ -74,9 +74,9 @@ pub enum JobRequest {
 pub struct NewJob {
     /// The user who submits the job. The client's value is ignored: the agent replaces it, and the limits in `spec`,
     /// with what the kernel reports about the client.
-    pub owner: Owner,
+    pub owner: JobOwner,
     /// The command to run and its settings.
-    pub spec: Spec,
+    pub spec: JobSpec,
     /// Whether the job gets the default home node, because the user did not specify one.
     pub uses_default_home: bool,
     /// Memory that all processes of a task may use together.

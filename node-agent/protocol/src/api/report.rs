@@ -82,11 +82,11 @@ pub struct WhyReport {
     /// The node where the body currently runs.
     pub at: String,
     /// Obstacles that prevent migration to any node. Empty if there are none.
-    pub holds: Vec<Reason>,
+    pub holds: Vec<RefusalReason>,
     /// Whether the process is pinned, so that it stays until it is unpinned or moved manually.
     pub pinned: bool,
     /// The result for each candidate node.
-    pub nodes: Vec<NodeVerdict>,
+    pub nodes: Vec<NodeEligibility>,
     /// Description of the confinement that applies while the process is away, if any.
     pub confined: Option<String>,
     /// System calls that the body made and that homing refuses away from home, each with its count.
@@ -95,11 +95,11 @@ pub struct WhyReport {
 
 /// Whether a node would accept a process.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct NodeVerdict {
+pub struct NodeEligibility {
     /// Name of the node.
     pub node: String,
     /// The reasons why the node would refuse. Empty if it would accept.
-    pub reasons: Vec<Reason>,
+    pub reasons: Vec<RefusalReason>,
     /// Estimated benefit of migrating there, if known.
     pub gain: Option<Gain>,
 }
@@ -115,7 +115,7 @@ pub struct Gain {
 
 /// One obstacle to a migration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reason {
+pub struct RefusalReason {
     /// Description of the obstacle.
     pub text: String,
     /// How to remove the obstacle, if that is possible.
@@ -126,7 +126,7 @@ pub struct Reason {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftReport {
     /// This node's Raft state, if it is a Raft server.
-    pub status: Option<cluster::raft::Status>,
+    pub status: Option<cluster::raft::ServerStatus>,
     /// Index of the last log entry that this node has applied.
     pub applied: u64,
     /// Names of the Raft servers, by Raft ID.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use transport::text::Text;
 
-use crate::api::Reason;
+use crate::api::RefusalReason;
 
 /// A reason why a node does not accept a family.
 #[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
@@ -25,7 +25,7 @@ pub enum Refusal {
         missing: Vec<String>,
     },
     /// The node's CPU lacks XSAVE state components that the program may use.
-    #[error("the node's CPU lacks registers that the program may use: {}", cpu::state_names(*components))]
+    #[error("the node's CPU lacks registers that the program may use: {}", cpu::xfeature_names(*components))]
     CpuState {
         /// The missing components, as bits of XCR0.
         components: u64,
@@ -96,7 +96,7 @@ pub enum Refusal {
 impl Refusal {
     /// Returns the exit code of a `homing move` that is refused for this reason.
     #[must_use]
-    pub fn code(&self) -> ExitCode {
+    pub fn exit_code(&self) -> ExitCode {
         match self {
             Refusal::Root => ExitCode::NotAllowed,
             Refusal::Version { .. } => ExitCode::Version,
@@ -107,7 +107,7 @@ impl Refusal {
 
     /// Returns the refusal as text, with a suggested fix.
     #[must_use]
-    pub fn reason(&self) -> Reason {
+    pub fn reason(&self) -> RefusalReason {
         let fix = match self {
             Refusal::Root => {
                 Some("start that node's agent with --allow-root, or run the program as another user")
@@ -129,7 +129,7 @@ impl Refusal {
             ),
             Refusal::Closed => Some("choose another node, or reopen this one: homing undrain"),
         };
-        Reason { text: Text::from(self.to_string()).into(), fix: fix.map(Into::into) }
+        RefusalReason { text: Text::from(self.to_string()).into(), fix: fix.map(Into::into) }
     }
 }
 

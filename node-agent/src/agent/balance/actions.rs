@@ -21,15 +21,15 @@ impl Agent {
         operation: impl FnOnce(&mut Balancer, &Context<'_>) -> T,
     ) -> T {
         let context = Context {
-            started: self.started,
-            now: self.started.elapsed(),
+            started: self.started_at,
+            now: self.started_at.elapsed(),
             me: &self.node.me,
             peers: &self.peers,
             programs: &self.programs,
             moves: &self.moves,
             jobs: &self.jobs,
             cluster_state: &self.consensus.state(),
-            sample: self.reporter.report.sample,
+            own_sample: self.reporter.report.sample,
         };
         let result = operation(&mut self.balancer, &context);
         for action in std::mem::take(&mut self.balancer.pending_actions) {
@@ -64,7 +64,7 @@ impl Agent {
                 let reason = decision.describe(|number| self.peers.name_of_number(number));
                 let started = self.start_balancing_move(negotiation.process(), decision.target.node, reason);
                 let to = started.then_some(decision.target.node);
-                self.balancer.finish_negotiation(*negotiation, to, self.started.elapsed());
+                self.balancer.finish_negotiation(*negotiation, to, self.started_at.elapsed());
             }
             Action::BringHomeToSplit { process, reason } => {
                 self.start_balancing_move(process, node_number(self.node.me.id), reason);
@@ -99,7 +99,7 @@ impl Agent {
         match self.check_move(Caller { uid: 0, pid: None }, &request) {
             Ok(Some((program, order))) => {
                 if to == node_number(self.node.me.id) {
-                    self.balancer.on_transfer_started(process, self.started.elapsed());
+                    self.balancer.on_transfer_started(process, self.started_at.elapsed());
                 }
                 self.start_move(&program, order, false, None, Some(reason));
                 true

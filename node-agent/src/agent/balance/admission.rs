@@ -2,7 +2,7 @@
 
 use machine::exit::{ExitCode, Failure};
 use policy::balance::AdmissionState;
-use protocol::view::Closed;
+use protocol::view::ClosedReason;
 
 use super::{Balancer, Context};
 
@@ -10,17 +10,17 @@ impl Balancer {
     /// Returns whether this node accepts incoming processes, and if not, why.
     pub(super) fn admission_state(&self, context: &Context<'_>) -> AdmissionState {
         let is_draining = context.cluster_state.drains.get(context.me.id).is_some();
-        self.gate.admission_state(is_draining, context.jobs.is_cluster_state_current())
+        self.admission_gate.admission_state(is_draining, context.jobs.is_cluster_state_current())
     }
 
     /// Returns why this node accepts no guest processes, not even manually moved ones, if it is closed.
-    pub(in crate::agent) fn closed_reason(&self, context: &Context<'_>) -> Option<Closed> {
-        self.gate.closed_reason(self.admission_state(context))
+    pub(in crate::agent) fn closed_reason(&self, context: &Context<'_>) -> Option<ClosedReason> {
+        self.admission_gate.closed_reason(self.admission_state(context))
     }
 
     /// Returns whether this node can load-balance a process that comes home: balancing is enabled, and the node is not
     /// being drained.
-    pub(in crate::agent) fn can_rebalance(&self, context: &Context<'_>) -> bool {
+    pub(in crate::agent) fn can_rebalance_from_home(&self, context: &Context<'_>) -> bool {
         self.is_enabled() && !self.admission_state(context).draining
     }
 
@@ -28,14 +28,14 @@ impl Balancer {
     pub(in crate::agent) fn persist_drain(&mut self, context: &Context<'_>) {
         let is_draining = context.cluster_state.drains.get(context.me.id).is_some();
         if is_draining || context.jobs.is_cluster_state_current() {
-            self.gate.persist_drain(is_draining);
+            self.admission_gate.persist_drain(is_draining);
         }
     }
 
     /// Handles `homing reclaim`, with which the machine's owner takes it back: closes the node to guest processes,
     /// gossips that immediately, and starts evicting them.
     pub(in crate::agent) fn reclaim_for_owner(&mut self, context: &Context<'_>) {
-        self.gate.reclaim_for_owner(context.now);
+        self.admission_gate.reclaim_for_owner(context.now);
         self.gossip_now(context);
         self.run_eviction(context);
     }
@@ -49,7 +49,7 @@ impl Balancer {
         context: &Context<'_>,
         blocked: bool,
     ) -> Result<(), Failure> {
-        self.gate.blocked_flag.set(blocked).map_err(|error| {
+        self.admission_gate.blocked_flag.set(blocked).map_err(|error| {
             let summary =
                 if blocked { "cannot block guest processes" } else { "cannot unblock guest processes" };
             Failure::new(ExitCode::Failed, summary, error)

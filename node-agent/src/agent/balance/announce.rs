@@ -10,7 +10,7 @@ impl Balancer {
     /// Returns this node's load as it is gossiped, including the capacity that is reserved for incoming families.
     pub(super) fn own_load_entry(&self, context: &Context<'_>) -> Option<LoadEntry> {
         let load = LoadEntry::from_load(&self.load_with_reservations(context)?);
-        let moves_30s = self.churn_brake.recent_count(context.now, &self.tunables);
+        let moves_30s = self.churn_brake.recent_migrations(context.now, &self.tunables);
         Some(self.gossip.stamp_own_entry(LoadEntry { moves_30s, ..load }))
     }
 

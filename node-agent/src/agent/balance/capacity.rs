@@ -59,7 +59,7 @@ fn read_memory_limit(root: &Path, cgroup_list: &str) -> Option<(u64, u64)> {
         })
     });
     limits
-        .filter(|(limit, _)| *limit < NO_LIMIT_BYTES)
+        .filter(|(limit, _)| *limit < UNLIMITED_MEMORY_BYTES)
         .min_by_key(|(limit, used)| limit.saturating_sub(*used))
 }
 
@@ -110,15 +110,15 @@ pub(super) fn is_in_host_pid_namespace() -> bool {
     fs::metadata("/proc/self/ns/pid").is_ok_and(|namespace| namespace.ino() == INIT_PID_NAMESPACE_INODE)
 }
 
-/// Measures the speed of one core relative to the [reference](mod@reference) CPU. Takes [`CALIBRATION_TIME`] of CPU
+/// Measures the speed of one core relative to the [reference](mod@reference) CPU. Takes [`CPU_BENCHMARK_DURATION`] of CPU
 /// time.
 ///
 /// The fastest of many short runs counts, because other load can only make a core appear slower.
 #[must_use]
 pub(super) fn measure_cpu_speed() -> f64 {
-    let mut benchmark = reference::Benchmark::default();
+    let mut benchmark = reference::CpuBenchmark::default();
     let (calibration_start, mut best) = (thread_cpu_time(), Duration::MAX);
-    while thread_cpu_time().saturating_sub(calibration_start) < CALIBRATION_TIME {
+    while thread_cpu_time().saturating_sub(calibration_start) < CPU_BENCHMARK_DURATION {
         let start = thread_cpu_time();
         black_box(benchmark.run());
         best = best.min(thread_cpu_time().saturating_sub(start));
@@ -132,10 +132,10 @@ const INIT_PID_NAMESPACE_INODE: u64 = 0xefff_fffc;
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
 /// cgroup v1 reports a limit of at least this size when memory is unlimited.
-const NO_LIMIT_BYTES: u64 = 1 << 60;
+const UNLIMITED_MEMORY_BYTES: u64 = 1 << 60;
 
 /// CPU time spent on the benchmark that measures this node's CPU speed.
-const CALIBRATION_TIME: Duration = Duration::from_millis(50);
+const CPU_BENCHMARK_DURATION: Duration = Duration::from_millis(50);
 
 #[cfg(test)]
 mod tests {

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use cluster::State as ClusterState;
 use policy::balance::NodeNumber;
-use protocol::peer::NodeSample;
+use protocol::peer::NodeLoadSample;
 use transport::{NodeId, ProcessId};
 
 use crate::agent::jobs::Jobs;
@@ -26,7 +26,7 @@ pub(in crate::agent) struct Context<'a> {
     pub(in crate::agent) moves: &'a Moves,
     pub(in crate::agent) jobs: &'a Jobs,
     pub(in crate::agent) cluster_state: &'a ClusterState,
-    pub(in crate::agent) sample: NodeSample,
+    pub(in crate::agent) own_sample: NodeLoadSample,
 }
 
 impl Context<'_> {
@@ -38,7 +38,7 @@ impl Context<'_> {
             name if name == self.me.name => self.programs.confinement_of(process.pid).is_none(),
             // A family that is away may have older wardens. The negotiation checks their version.
             _ if !self.is_away(process) && self.runs_another_version(node) => false,
-            name => self.programs.may_run_at(self.cluster_state, pid, &name),
+            name => self.programs.job_allows_node(self.cluster_state, pid, &name),
         }
     }
 
@@ -76,13 +76,13 @@ impl Context<'_> {
 
     /// Returns whether a guest process is currently migrating away from this node.
     pub(super) fn is_departing(&self, process: &ProcessId) -> bool {
-        let mut guests = self.programs.families.guests();
+        let mut guests = self.programs.families.hosted();
         guests.any(|family| family.status.process == *process && family.status.moving)
     }
 
     /// Returns whether a family is on its way to this node: a guest warden is waiting for it, or it is coming home.
     pub(super) fn is_arriving(&self, process: &ProcessId) -> bool {
-        self.programs.families.guests().any(|family| family.status.process == *process)
+        self.programs.families.hosted().any(|family| family.status.process == *process)
             || self.is_moving(process)
     }
 }

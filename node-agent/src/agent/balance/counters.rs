@@ -35,7 +35,7 @@ impl SchedStats {
     pub(super) fn demand(self, elapsed_s: f64) -> f64 {
         // The kernel accounts run-queue time only when the wait ends, and omits some of the time spent throttled by a
         // CPU quota.
-        if self.is_runnable && self.sleeps <= CPU_BOUND_SLEEPS_MAX + self.run_ns / BURST_NS_MIN {
+        if self.is_runnable && self.sleeps <= CPU_BOUND_SLEEPS_MAX + self.run_ns / CPU_NS_PER_ALLOWED_SLEEP {
             return 1.0;
         }
         let (ran_s, waited_s) = (ns_to_seconds(self.run_ns), ns_to_seconds(self.wait_ns));
@@ -46,14 +46,14 @@ impl SchedStats {
 
 pub(super) struct FamilyCounters {
     pub(super) threads: BTreeMap<u32, SchedStats>,
-    pub(super) calls: u64,
+    pub(super) io_calls: u64,
     pub(super) mem_mib: f64,
 }
 
 /// A family's CPU use and system call rate between two measurements.
 pub(super) struct Activity {
     /// CPU-seconds used.
-    pub(super) ran_s: f64,
+    pub(super) cpu_s: f64,
     /// Cores that the family would have kept busy.
     pub(super) demand: f64,
     /// Estimated system calls per second that would be forwarded home if the family were away.
@@ -71,7 +71,7 @@ impl FamilyCounters {
     ) -> Activity {
         let (mut ran_s, mut demand, mut timeslices) = (0.0, 0.0, 0);
         for (thread, stats) in &self.threads {
-            let is_whole_process = thread & WHOLE_PROCESS_FLAG != 0;
+            let is_whole_process = thread & WHOLE_PROCESS_KEY_FLAG != 0;
             let since = stats.delta_since(before(*thread, *stats));
             let ran_since_s = ns_to_seconds(since.run_ns);
             // Cap a thread's run time: if it was previously counted as part of its whole process, its total is not all
@@ -82,15 +82,15 @@ impl FamilyCounters {
         }
         // A thread that gives up its core before its time slice ends is blocking, usually in a call that is counted as
         // neither a read nor a write.
-        let blocking_calls = (to_f64(timeslices) - ran_s * TIMESLICES_PER_CPU_S).max(0.0);
-        let calls_per_s = (to_f64(self.calls.saturating_sub(calls)) + blocking_calls) / elapsed_s;
-        Activity { ran_s, demand, calls_per_s }
+        let blocking_calls = (to_f64(timeslices) - ran_s * CPU_BOUND_TIMESLICES_PER_S).max(0.0);
+        let calls_per_s = (to_f64(self.io_calls.saturating_sub(calls)) + blocking_calls) / elapsed_s;
+        Activity { cpu_s: ran_s, demand, calls_per_s }
     }
 }
 
 /// Reads the counters of a family. `last` holds its threads' statistics from the previous measurement.
 pub(super) fn read_counters(family: &MeteredFamily, last: &BTreeMap<u32, SchedStats>) -> FamilyCounters {
-    let mut counters = FamilyCounters { threads: BTreeMap::new(), calls: 0, mem_mib: 0.0 };
+    let mut counters = FamilyCounters { threads: BTreeMap::new(), io_calls: 0, mem_mib: 0.0 };
     for pid in &family.pids {
         let mut tids =
             if has_one_thread(*pid) { vec![*pid] } else { procfs::threads(*pid).unwrap_or_default() };
@@ -106,11 +106,11 @@ pub(super) fn read_counters(family: &MeteredFamily, last: &BTreeMap<u32, SchedSt
             let ticks = procfs::process(*pid).map_or(0, |process| process.cpu_ticks);
             let run_ns = ticks.saturating_mul(1_000_000_000 / TICKS_PER_S);
             let stats = SchedStats { run_ns, ..SchedStats::default() };
-            counters.threads.insert(*pid | WHOLE_PROCESS_FLAG, stats);
+            counters.threads.insert(*pid | WHOLE_PROCESS_KEY_FLAG, stats);
         }
         counters.mem_mib += resident_mib(*pid).unwrap_or(0.0);
         if family.calls_per_s.is_none() {
-            counters.calls += read_io_call_count(*pid).unwrap_or(0);
+            counters.io_calls += read_io_call_count(*pid).unwrap_or(0);
         }
     }
     counters
@@ -159,21 +159,21 @@ fn to_f64(count: u64) -> f64 {
 }
 
 /// Time slices per CPU-second that a CPU-bound thread gets on an overloaded machine.
-const TIMESLICES_PER_CPU_S: f64 = 1000.0;
+const CPU_BOUND_TIMESLICES_PER_S: f64 = 1000.0;
 
 /// A runnable thread counts as CPU-bound if it slept at most this often between two measurements.
 const CPU_BOUND_SLEEPS_MAX: u64 = 3;
 
 /// For each this many nanoseconds that a thread has run, it may sleep once more than [`CPU_BOUND_SLEEPS_MAX`] and still
 /// count as CPU-bound.
-const BURST_NS_MIN: u64 = 2_000_000;
+const CPU_NS_PER_ALLOWED_SLEEP: u64 = 2_000_000;
 
 /// Maximum number of threads per process that are measured individually.
 const MEASURED_THREADS_MAX: usize = 64;
 
 /// Bit that is set on a key of [`FamilyCounters::threads`] if the entry covers a whole process rather than one thread.
 /// No real PID has this bit.
-pub(super) const WHOLE_PROCESS_FLAG: u32 = 1 << 31;
+pub(super) const WHOLE_PROCESS_KEY_FLAG: u32 = 1 << 31;
 
 pub(super) const PAGES_PER_MIB: f64 = 256.0;
 

@@ -9,24 +9,25 @@ use policy::balance::{Distance, NodeNumber};
 #[derive(Clone, Debug)]
 pub(super) struct RoundTrips {
     me: NodeNumber,
-    from_here_s: Vec<(NodeNumber, f64)>,
-    mean_s: f64,
+    rtts_from_here_s: Vec<(NodeNumber, f64)>,
+    mean_rtt_s: f64,
 }
 
 impl RoundTrips {
     pub(super) fn new(me: NodeNumber) -> RoundTrips {
-        RoundTrips { me, from_here_s: Vec::new(), mean_s: 0.0 }
+        RoundTrips { me, rtts_from_here_s: Vec::new(), mean_rtt_s: 0.0 }
     }
 
     /// Records the latest round-trip times, in seconds. Nodes that are not listed are forgotten.
     pub(super) fn update(&mut self, measured_s: impl Iterator<Item = (NodeNumber, f64)>) {
         let shortest = |(node, rtt_s): (NodeNumber, f64)| {
-            let previous = self.from_here_s.iter().find(|(previous, _)| *previous == node);
+            let previous = self.rtts_from_here_s.iter().find(|(previous, _)| *previous == node);
             (node, previous.map_or(rtt_s, |(_, previous_s)| rtt_s.min(previous_s * RTT_GROWTH_MAX)))
         };
-        self.from_here_s = measured_s.map(shortest).collect();
-        let count = u32::try_from(self.from_here_s.len().max(1)).unwrap_or(u32::MAX);
-        self.mean_s = self.from_here_s.iter().map(|(_, rtt_s)| rtt_s).sum::<f64>() / f64::from(count);
+        self.rtts_from_here_s = measured_s.map(shortest).collect();
+        let count = u32::try_from(self.rtts_from_here_s.len().max(1)).unwrap_or(u32::MAX);
+        self.mean_rtt_s =
+            self.rtts_from_here_s.iter().map(|(_, rtt_s)| rtt_s).sum::<f64>() / f64::from(count);
     }
 }
 
@@ -34,8 +35,8 @@ impl Distance for RoundTrips {
     fn rtt_s(&self, a: NodeNumber, b: NodeNumber) -> f64 {
         let other = if a == self.me { b } else { a };
         let is_known = a == self.me || b == self.me;
-        let measured = self.from_here_s.iter().find(|(node, _)| is_known && *node == other);
-        measured.map_or(self.mean_s, |(_, rtt_s)| *rtt_s)
+        let measured = self.rtts_from_here_s.iter().find(|(node, _)| is_known && *node == other);
+        measured.map_or(self.mean_rtt_s, |(_, rtt_s)| *rtt_s)
     }
 }
 
@@ -52,10 +53,10 @@ mod tests {
         let (mut round_trips, node) = (RoundTrips::new(NodeNumber(1)), NodeNumber(7));
         round_trips.update([(node, 0.001)].into_iter());
         round_trips.update([(node, 3.0)].into_iter());
-        assert!(round_trips.from_here_s[0].1 < 0.0011);
+        assert!(round_trips.rtts_from_here_s[0].1 < 0.0011);
         (0..400).for_each(|_| round_trips.update([(node, 0.03)].into_iter()));
-        assert_eq!(round_trips.from_here_s, [(node, 0.03)]);
+        assert_eq!(round_trips.rtts_from_here_s, [(node, 0.03)]);
         round_trips.update(std::iter::empty());
-        assert!(round_trips.from_here_s.is_empty());
+        assert!(round_trips.rtts_from_here_s.is_empty());
     }
 }

@@ -21,9 +21,9 @@ impl Balancer {
     /// back.
     pub(super) fn run_eviction(&mut self, context: &Context<'_>) {
         let (now, name) = (context.now, &context.me.name);
-        let has_guests = context.programs.families.guests().next().is_some();
-        self.gate.poll_owner(now, has_guests, |pid| context.programs.managed.get(pid).is_some());
-        let Some(local_load) = self.load(context) else { return };
+        let has_guests = context.programs.families.hosted().next().is_some();
+        self.admission_gate.poll_owner(now, has_guests, |pid| context.programs.managed.get(pid).is_some());
+        let Some(local_load) = self.measured_load(context) else { return };
         let cause = match local_load.admission {
             admission if admission.owner_active => Some(Cause::Owner),
             admission if admission.draining => Some(Cause::Drain),
@@ -46,10 +46,10 @@ impl Balancer {
             Eviction::new(local_load.node)
         });
         let (usage, distance, tunables) = (self.family_usages(), self.round_trips.clone(), self.tunables);
-        for number in eviction.migrating().to_vec() {
-            match usage.iter().find(|usage| family_number(usage) == number) {
+        for number in eviction.migrating_ids().to_vec() {
+            match usage.iter().find(|usage| unique_family_id(usage) == number) {
                 None => eviction.record_departure(number),
-                Some(usage) if self.leaving.contains_key(&usage.process) => {}
+                Some(usage) if self.leaving_since.contains_key(&usage.process) => {}
                 Some(_) => eviction.record_failure(number),
             }
         }
@@ -57,7 +57,7 @@ impl Balancer {
         let must_leave = |usage: &&FamilyUsage| cause == Cause::Drain || usage.process.home != context.me.id;
         let may_leave = |usage: &&FamilyUsage| self.may_request_migration(context, &usage.process, cause);
         let leaving = usage.iter().filter(must_leave).filter(may_leave).map(|usage| Evictee {
-            number: family_number(usage),
+            id: unique_family_id(usage),
             demand: usage.demand,
             mem_mib: usage.mem_mib,
             affinity: usage.affinity(),
@@ -66,23 +66,23 @@ impl Balancer {
         for action in eviction.start_migrations(&leaving.collect::<Vec<_>>(), &nodes, &distance, &tunables) {
             match action {
                 evict::Action::Move { number, to } => {
-                    let usage = usage.iter().find(|usage| family_number(usage) == number).cloned();
+                    let usage = usage.iter().find(|usage| unique_family_id(usage) == number).cloned();
                     let Some(usage) = usage else { continue };
                     // For its own processes this node knows the allowed targets; for a guest process, its home filters
                     // them.
                     let is_own = usage.process.home == context.me.id;
                     let allowed =
                         nodes.iter().filter(|node| !is_own || context.may_run_on(&usage.process, node.node));
-                    let targets = eviction_targets(allowed, Some(to), tunables.max_attempts);
+                    let targets = eviction_targets(allowed, Some(to), tunables.target_queries_max);
                     let (source, benefit_min_s) = (LoadEntry::from_load(&local_load), tunables.benefit_min_s);
                     let request = RebalanceRequest { usage, cause, source, benefit_min_s, targets };
                     self.submit_request(context, request);
                 }
                 // The eviction does not see guest processes that have just arrived or are backing off.
-                evict::Action::Empty if has_guests => {}
+                evict::Action::ReportNodeEmpty if has_guests => {}
                 // Report only once: local processes that cannot leave are retried indefinitely.
-                evict::Action::Empty if std::mem::replace(&mut self.eviction_end_logged, true) => {}
-                evict::Action::Empty => {
+                evict::Action::ReportNodeEmpty if std::mem::replace(&mut self.eviction_end_logged, true) => {}
+                evict::Action::ReportNodeEmpty => {
                     self.log_event(None, format!("{name} no longer hosts any guest processes"))
                 }
             }
@@ -93,7 +93,7 @@ impl Balancer {
 
 /// Gives all guest processes almost no CPU time, or restores their normal share.
 fn set_guests_throttled(families: &Families, throttle: bool) {
-    let guests = || families.guests().flat_map(|family| &family.status.processes);
+    let guests = || families.hosted().flat_map(|family| &family.status.processes);
     let bodies = || guests().map(|body| body.local_pid);
     if let Err(error) = cgroups::throttle_cpu(bodies(), throttle) {
         tracing::warn!(%error, "cannot change the CPU weight of guest processes; they may get more CPU time than intended");
@@ -124,7 +124,7 @@ pub(super) fn eviction_targets<'a>(
 }
 
 /// Returns a cluster-wide unique ID for a family.
-fn family_number(usage: &FamilyUsage) -> u64 {
+fn unique_family_id(usage: &FamilyUsage) -> u64 {
     let NodeNumber(home) = node_number(usage.process.home);
     u64::from(home) << 32 | u64::from(usage.process.pid)
 }

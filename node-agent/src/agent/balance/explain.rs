@@ -24,12 +24,12 @@ impl Balancer {
             return Vec::new();
         };
         let Balancer { tunables, round_trips, .. } = self;
-        let family = usage.as_process(0, &tracked.migration_history, true);
+        let family = usage.as_migration_input(0, &tracked.migration_history, true);
         let members =
             context.peers.members.iter().map(|member| member.id).chain([context.me.id]).map(node_number);
         let others = members.filter(|node| *node != source.node);
         let gain = |node: NodeNumber| {
-            let target = self.load_of(context, node)?.snap_speed_to(&source);
+            let target = self.load_of(context, node)?.with_speed_if_similar(&source);
             let estimate =
                 migration::estimate(&family, &source, &target, round_trips, tunables.benefit_min_s, tunables);
             let gain = Gain { saves_s: estimate.benefit_s, needed_s: estimate.threshold_s };
@@ -50,7 +50,7 @@ impl Balancer {
         let me = node_number(context.me.id);
         let Some(home) = self.load_of(context, me) else { return Vec::new() };
         let tunables = self.tunables;
-        let mem_mib = memory_bytes.map_or(tunables.memory_guess_mib, super::mib);
+        let mem_mib = memory_bytes.map_or(tunables.default_memory_mib, super::mib);
         let program = Program { demand: 1.0, mem_mib, affinity: Affinity::home_only(me) };
         let mut others = self.gossiped_loads(now);
         others.retain(|other| !context.runs_another_version(other.node));

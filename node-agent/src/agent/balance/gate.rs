@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use machine::config::Dirs;
 use policy::balance::AdmissionState;
-use policy::balance::owner::{self, OwnerActivity, OwnerDetector};
-use protocol::view::Closed;
+use policy::balance::owner::{self, OwnerActivity, OwnerActivityDetector};
+use protocol::view::ClosedReason;
 
 use super::BalancingOptions;
 use super::flag::PersistentFlag;
@@ -16,7 +16,7 @@ use super::owner_activity::OwnerActivityMonitor;
 pub(super) struct AdmissionGate {
     /// Whether automatic load balancing is enabled on this node.
     pub(super) balancing_enabled: bool,
-    owner_detector: OwnerDetector,
+    owner_detector: OwnerActivityDetector,
     owner_active: bool,
     activity_monitor: OwnerActivityMonitor,
     /// Set while `homing block` keeps new guest processes away from this node.
@@ -30,7 +30,7 @@ pub(super) struct AdmissionGate {
 impl AdmissionGate {
     /// Restores the state that the previous agent saved.
     pub(super) fn new(options: BalancingOptions, dirs: &Dirs) -> AdmissionGate {
-        let mut owner_detector = OwnerDetector::default();
+        let mut owner_detector = OwnerActivityDetector::default();
         let reclaim_flag = PersistentFlag::load(dirs.flag_file("reclaimed"));
         let is_reclaimed = reclaim_flag.was_set_within(owner::EVICTION_TIMEOUT);
         let activity = OwnerActivity { reclaim: is_reclaimed, ..OwnerActivity::default() };
@@ -39,7 +39,7 @@ impl AdmissionGate {
             balancing_enabled: options.enabled,
             owner_detector,
             owner_active,
-            activity_monitor: OwnerActivityMonitor::new(options.owners),
+            activity_monitor: OwnerActivityMonitor::new(options.owner_uids),
             blocked_flag: PersistentFlag::load(dirs.flag_file("blocked")),
             reclaim_flag,
             drain_flag: PersistentFlag::load(dirs.flag_file("drained")),
@@ -59,17 +59,17 @@ impl AdmissionGate {
     pub(super) fn admission_state(&self, is_draining: bool, is_current: bool) -> AdmissionState {
         AdmissionState {
             draining: is_draining || self.drain_flag.is_set() && !is_current,
-            blocked: !self.balancing_enabled || self.blocked_flag.is_set(),
+            blocked_by_admin: !self.balancing_enabled || self.blocked_flag.is_set(),
             owner_active: self.owner_active,
         }
     }
 
     /// Returns why this node accepts no guest processes, not even manually moved ones, if it is closed.
-    pub(super) fn closed_reason(&self, admission: AdmissionState) -> Option<Closed> {
+    pub(super) fn closed_reason(&self, admission: AdmissionState) -> Option<ClosedReason> {
         match admission {
-            admission if admission.draining => Some(Closed::Drained),
-            admission if admission.owner_active => Some(Closed::Reclaimed),
-            _ => self.blocked_flag.is_set().then_some(Closed::Blocked),
+            admission if admission.draining => Some(ClosedReason::Drained),
+            admission if admission.owner_active => Some(ClosedReason::Reclaimed),
+            _ => self.blocked_flag.is_set().then_some(ClosedReason::Blocked),
         }
     }
 
@@ -103,7 +103,7 @@ mod tests {
     #[test]
     fn flags_survive_an_agent_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let dirs = Dirs { state: dir.path().join("state"), run: dir.path().join("run") };
+        let dirs = Dirs { state_dir: dir.path().join("state"), run_dir: dir.path().join("run") };
         dirs.create_state_dirs().unwrap();
         let gate = || AdmissionGate::new(BalancingOptions::default(), &dirs);
         let closed_reason =
@@ -111,12 +111,12 @@ mod tests {
         let mut first = gate();
         assert_eq!(
             (closed_reason(&first, false), closed_reason(&first, true)),
-            (None, Some(Closed::Drained))
+            (None, Some(ClosedReason::Drained))
         );
         first.blocked_flag.set(true).unwrap();
-        assert_eq!(closed_reason(&gate(), false), Some(Closed::Blocked));
+        assert_eq!(closed_reason(&gate(), false), Some(ClosedReason::Blocked));
         first.reclaim_for_owner(Duration::ZERO);
-        assert_eq!(closed_reason(&gate(), false), Some(Closed::Reclaimed));
+        assert_eq!(closed_reason(&gate(), false), Some(ClosedReason::Reclaimed));
         first.persist_drain(true);
         assert!(
             gate().admission_state(false, false).draining,

@@ -10,7 +10,7 @@ use std::time::Duration;
 use transport::ProcessId;
 
 use super::counters::{
-    Activity, FamilyCounters, SchedStats, WHOLE_PROCESS_FLAG, ns_to_seconds, read_counters,
+    Activity, FamilyCounters, SchedStats, WHOLE_PROCESS_KEY_FLAG, ns_to_seconds, read_counters,
 };
 
 /// Measured resource usage of one family.
@@ -19,12 +19,12 @@ pub(super) struct Measurement {
     /// CPU demand: the cores that the family would keep busy.
     pub(super) demand: f64,
     /// CPU-seconds used, including on earlier nodes.
-    pub(super) age_s: f64,
+    pub(super) cpu_age_s: f64,
     /// CPU-seconds that the family has spent on this node running or waiting for a core.
-    pub(super) demanded_s: f64,
+    pub(super) cpu_demanded_s: f64,
     pub(super) mem_mib: f64,
     /// CPU actually used, in CPU-seconds per second.
-    cpu_use: f64,
+    cores_used: f64,
     /// Calls that are forwarded home, or would be, per second.
     calls_per_s: f64,
 }
@@ -32,16 +32,16 @@ pub(super) struct Measurement {
 impl Measurement {
     /// Creates a measurement from reported figures, for a family that has not been measured here yet.
     pub(super) fn from_report(demand: f64, age_s: f64) -> Measurement {
-        Measurement { demand, age_s, ..Measurement::default() }
+        Measurement { demand, cpu_age_s: age_s, ..Measurement::default() }
     }
 
     /// Returns the calls per CPU-second that are forwarded home, or would be.
     pub(super) fn calls_per_cpu_s(&self) -> f64 {
-        self.per_cpu_s(self.calls_per_s)
+        self.to_rate_per_cpu_s(self.calls_per_s)
     }
 
-    pub(super) fn per_cpu_s(&self, per_s: f64) -> f64 {
-        per_s / self.cpu_use.max(CPU_USE_MIN)
+    pub(super) fn to_rate_per_cpu_s(&self, per_s: f64) -> f64 {
+        per_s / self.cores_used.max(CORES_USED_MIN)
     }
 }
 
@@ -54,14 +54,14 @@ pub(super) struct MeteredFamily {
     /// Forwarded calls per second, if the family is away from home.
     pub(super) calls_per_s: Option<f64>,
     /// Usage reported by the previous node, if the family has just arrived.
-    pub(super) reported: Option<Measurement>,
+    pub(super) previous_node_usage: Option<Measurement>,
     /// Time since the process started, if it has run only on this node.
     pub(super) lifetime: Option<Duration>,
     /// Whether the family has been nearly idle lately, so that its counters need not be read.
     pub(super) is_idle: bool,
     /// When the family was last known to be idle, relative to the agent's start. CPU time that it has used since its
     /// counters were last read is attributed to the time after this.
-    pub(super) idle_until: Option<Duration>,
+    pub(super) idle_ended_at: Option<Duration>,
 }
 
 /// Measures the CPU demand, call rate and memory of families. Keeps each family's previous sample, because all rates
@@ -76,11 +76,11 @@ struct LastSample {
     /// When the family was first measured here.
     first_sampled_at: Duration,
     threads: BTreeMap<u32, SchedStats>,
-    calls: u64,
+    io_calls: u64,
     /// Whether an earlier measurement exists, from this node or the previous one, with which the next can be averaged.
     has_baseline: bool,
     /// CPU demand of the family, in cores, as reported by the node from which it migrated here.
-    reported_demand: f64,
+    previous_node_demand: f64,
     measurement: Measurement,
 }
 
@@ -120,33 +120,34 @@ impl LastSample {
     fn for_new_family(now: Duration, family: &MeteredFamily) -> LastSample {
         let counters = read_counters(family, &BTreeMap::new());
         let lifetime_s = family.lifetime.map_or(0.0, |lifetime| lifetime.as_secs_f64());
-        let since_start = (lifetime_s >= LIFETIME_MIN_S)
+        let since_start = (lifetime_s >= MEASURABLE_AGE_MIN_S)
             .then(|| counters.activity_since(|_, _| SchedStats::default(), 0, lifetime_s));
         // A guest process that arrives without reported usage was moved by a user, so it is probably not about to exit.
-        let age_s = if family.calls_per_s.is_some() { MANUAL_MOVE_AGE_S } else { 0.0 };
-        let reported = family.reported.unwrap_or_else(|| Measurement::from_report(0.0, age_s));
+        let age_s = if family.calls_per_s.is_some() { MANUAL_MOVE_ASSUMED_CPU_S } else { 0.0 };
+        let reported = family.previous_node_usage.unwrap_or_else(|| Measurement::from_report(0.0, age_s));
         let measurement = match since_start {
             // Until the next sample, assume that the family continues as it has behaved since it started.
-            Some(Activity { ran_s, demand, calls_per_s }) => Measurement {
+            Some(Activity { cpu_s: ran_s, demand, calls_per_s }) => Measurement {
                 demand,
-                demanded_s: demand * lifetime_s.min(SMOOTHING_TIME_S),
-                cpu_use: ran_s / lifetime_s,
+                cpu_demanded_s: demand * lifetime_s.min(SMOOTHING_TIME_S),
+                cores_used: ran_s / lifetime_s,
                 calls_per_s,
                 ..reported
             },
             None => reported,
         };
-        let FamilyCounters { threads, calls, mem_mib } = counters;
-        let age_s = reported.age_s + threads.values().map(|times| ns_to_seconds(times.run_ns)).sum::<f64>();
-        let measurement = Measurement { age_s, mem_mib, ..measurement };
+        let FamilyCounters { threads, io_calls: calls, mem_mib } = counters;
+        let age_s =
+            reported.cpu_age_s + threads.values().map(|times| ns_to_seconds(times.run_ns)).sum::<f64>();
+        let measurement = Measurement { cpu_age_s: age_s, mem_mib, ..measurement };
         LastSample {
             sampled_at: now,
             counters_read_at: now,
             first_sampled_at: now,
             threads,
-            calls,
-            has_baseline: family.reported.is_some(),
-            reported_demand: reported.demand,
+            io_calls: calls,
+            has_baseline: family.previous_node_usage.is_some(),
+            previous_node_demand: reported.demand,
             measurement,
         }
     }
@@ -158,48 +159,49 @@ impl LastSample {
         let (since, counters) = if family.is_idle {
             let (mut threads, mem_mib) = (self.threads.clone(), self.measurement.mem_mib);
             threads.values_mut().for_each(|times| times.is_runnable = false);
-            (self.sampled_at, FamilyCounters { threads, calls: self.calls, mem_mib })
+            (self.sampled_at, FamilyCounters { threads, io_calls: self.io_calls, mem_mib })
         } else {
             let since =
-                family.idle_until.map_or(self.counters_read_at, |until| until.max(self.counters_read_at));
+                family.idle_ended_at.map_or(self.counters_read_at, |until| until.max(self.counters_read_at));
             self.counters_read_at = now;
             (since, read_counters(family, &self.threads))
         };
         let elapsed_s = now.saturating_sub(since).as_secs_f64().max(SAMPLE_INTERVAL_MIN_S);
         let before = |thread: u32, times: SchedStats| {
             // When a process is first counted as a whole, its total CPU time is not all from this interval.
-            let baseline = if thread & WHOLE_PROCESS_FLAG != 0 { times } else { SchedStats::default() };
+            let baseline = if thread & WHOLE_PROCESS_KEY_FLAG != 0 { times } else { SchedStats::default() };
             self.threads.get(&thread).copied().unwrap_or(baseline)
         };
-        let Activity { ran_s, mut demand, calls_per_s } =
-            counters.activity_since(before, self.calls, elapsed_s);
-        let FamilyCounters { threads, calls, mem_mib } = counters;
+        let Activity { cpu_s: ran_s, mut demand, calls_per_s } =
+            counters.activity_since(before, self.io_calls, elapsed_s);
+        let FamilyCounters { threads, io_calls: calls, mem_mib } = counters;
         let calls_per_s = family.calls_per_s.unwrap_or(calls_per_s);
         if family.calls_per_s.is_some() {
             // Away from home a family waits for forwarded calls, which hides how much CPU it would otherwise use.
-            demand = demand.max(self.reported_demand.min(demand + calls_per_s * CALL_WAIT_MAX_S));
+            demand =
+                demand.max(self.previous_node_demand.min(demand + calls_per_s * FORWARDED_CALL_WAIT_MAX_S));
             // A home that is still sending its other workers replies slowly, and this node would accept too many of
             // them.
-            if now < self.first_sampled_at + ARRIVAL_GRACE_PERIOD {
-                demand = demand.max(self.reported_demand);
+            if now < self.first_sampled_at + TRUST_REPORTED_DEMAND_FOR {
+                demand = demand.max(self.previous_node_demand);
             }
         }
         // Take the first sample as it is, and smooth later ones. Also discard the history of a program's startup, with
         // its burst of calls.
-        let has_started = self.measurement.age_s >= STARTUP_CPU_S || family.calls_per_s.is_some();
+        let has_started = self.measurement.cpu_age_s >= STARTUP_PHASE_CPU_S || family.calls_per_s.is_some();
         let weight =
             if self.has_baseline && has_started { 1.0 - (-elapsed_s / SMOOTHING_TIME_S).exp() } else { 1.0 };
         let smooth = |old: f64, new: f64| old + weight * (new - old);
         let old = self.measurement;
         self.measurement = Measurement {
             demand: smooth(old.demand, demand),
-            age_s: old.age_s + ran_s,
-            demanded_s: old.demanded_s + demand * elapsed_s,
+            cpu_age_s: old.cpu_age_s + ran_s,
+            cpu_demanded_s: old.cpu_demanded_s + demand * elapsed_s,
             mem_mib,
-            cpu_use: smooth(old.cpu_use, ran_s / elapsed_s),
+            cores_used: smooth(old.cores_used, ran_s / elapsed_s),
             calls_per_s: smooth(old.calls_per_s, calls_per_s),
         };
-        (self.sampled_at, self.threads, self.calls, self.has_baseline) = (now, threads, calls, true);
+        (self.sampled_at, self.threads, self.io_calls, self.has_baseline) = (now, threads, calls, true);
     }
 }
 
@@ -207,27 +209,27 @@ impl LastSample {
 const SAMPLE_INTERVAL_MIN_S: f64 = 0.001;
 
 /// Minimum lifetime, in seconds, before a process's counters are used to estimate its demand.
-const LIFETIME_MIN_S: f64 = 0.1;
+const MEASURABLE_AGE_MIN_S: f64 = 0.1;
 
 /// CPU-seconds after which a program is assumed to have finished starting up. Earlier samples are atypical, and are
 /// left out of its moving averages.
-const STARTUP_CPU_S: f64 = 0.1;
+const STARTUP_PHASE_CPU_S: f64 = 0.1;
 
 /// Time after its arrival during which a guest process is assumed to demand at least what its previous node reported.
-const ARRIVAL_GRACE_PERIOD: Duration = Duration::from_secs(5);
+const TRUST_REPORTED_DEMAND_FOR: Duration = Duration::from_secs(5);
 
 /// Time constant for smoothing loads, in seconds.
 const SMOOTHING_TIME_S: f64 = 2.0;
 
 /// CPU-seconds that a family is assumed to have used before a user moved it here.
-const MANUAL_MOVE_AGE_S: f64 = 1.0;
+const MANUAL_MOVE_ASSUMED_CPU_S: f64 = 1.0;
 
 /// Longest time, in seconds, that a family is assumed to wait for the network in one forwarded system call, when its
 /// CPU demand is estimated. A longer wait is attributed to the call itself, which would also block at home.
-const CALL_WAIT_MAX_S: f64 = 0.01;
+const FORWARDED_CALL_WAIT_MAX_S: f64 = 0.01;
 
 /// Lower bound on CPU use when computing rates per CPU-second, which are meaningless below it.
-const CPU_USE_MIN: f64 = 0.001;
+const CORES_USED_MIN: f64 = 0.001;
 
 #[cfg(test)]
 mod tests;

@@ -14,16 +14,16 @@ use std::time::Duration;
 
 use cluster::membership::node_number;
 use machine::config::Dirs;
-use policy::balance::brake::ChurnBrake;
+use policy::balance::brake::MigrationDamper;
 use policy::balance::decision::Decision;
 use policy::balance::evict::Eviction;
 use policy::balance::migration_history::MigrationHistory;
 use policy::balance::reservations::Reservations;
-use policy::balance::sent_load::SentLoad;
+use policy::balance::sent_load::RecentlySentLoad;
 use policy::balance::{Cause, NodeNumber, Random, Tunables};
 use policy::gossip::{self, Gossip, Message};
 use protocol::balance::{CapacityReply, CapacityRequest, FamilyUsage, RebalanceRequest};
-use protocol::peer::NodeSample;
+use protocol::peer::NodeLoadSample;
 use transport::{NodeId, ProcessId};
 
 pub(super) use context::Context;
@@ -32,7 +32,7 @@ use gate::AdmissionGate;
 use history::ProfileStore;
 use machine::clock::unix_ms;
 use meter::{Measurement, Meter};
-use negotiation::Negotiation;
+use negotiation::TargetNegotiation;
 use own_load::OwnLoad;
 
 mod actions;
@@ -69,11 +69,11 @@ pub struct BalancingOptions {
     /// Number of cores, overriding detection.
     pub cores: Option<f64>,
     /// CPU speed, overriding the benchmark.
-    pub speed: Option<f64>,
+    pub cpu_speed: Option<f64>,
     /// Whether the node shares its machine with other nodes, so that machine-wide load figures do not apply to it.
     pub shares_machine: bool,
     /// UIDs of the machine's owners. While one of them is using it, guest processes are evicted.
-    pub owners: Vec<u32>,
+    pub owner_uids: Vec<u32>,
 }
 
 impl Default for BalancingOptions {
@@ -81,9 +81,9 @@ impl Default for BalancingOptions {
         BalancingOptions {
             enabled: true,
             cores: None,
-            speed: None,
+            cpu_speed: None,
             shares_machine: false,
-            owners: Vec::new(),
+            owner_uids: Vec::new(),
         }
     }
 }
@@ -109,7 +109,7 @@ pub(super) enum Action {
     /// Ask a node for capacity. The reply arrives as [`BalancerMessage::CapacityReplied`].
     RequestCapacity { node: NodeId, request: Box<CapacityRequest> },
     /// Migrate a family if that is allowed, and report the result to [`Balancer::finish_negotiation`].
-    StartMigration { negotiation: Box<Negotiation>, decision: Box<Decision> },
+    StartMigration { negotiation: Box<TargetNegotiation>, decision: Box<Decision> },
     /// Bring a family home, so that its processes can leave one by one.
     BringHomeToSplit { process: ProcessId, reason: String },
     /// Add an entry to the event log, about process `pid` if given and otherwise about this node.
@@ -124,7 +124,7 @@ pub(super) struct Balancer {
     gossip: Gossip,
     meter: Meter,
     own_load: OwnLoad,
-    gate: AdmissionGate,
+    admission_gate: AdmissionGate,
     next_poll: Duration,
     /// Until this time the balancer checks for migrations more often, because a run has just started.
     fast_poll_until: Duration,
@@ -132,17 +132,17 @@ pub(super) struct Balancer {
     next_wakeup: Duration,
     tracked_families: BTreeMap<ProcessId, TrackedFamily>,
     /// Groups of local processes that share memory, keyed by the oldest one, which represents the group.
-    memory_sharers: BTreeMap<u32, Vec<u32>>,
+    memory_sharing_groups: BTreeMap<u32, Vec<u32>>,
     /// Families for which this node has requested a migration to another node, with the time of the request.
-    leaving: BTreeMap<ProcessId, Duration>,
-    sent_load: SentLoad,
-    churn_brake: ChurnBrake,
+    leaving_since: BTreeMap<ProcessId, Duration>,
+    sent_load: RecentlySentLoad,
+    churn_brake: MigrationDamper,
     reservations: Reservations,
     arrivals: BTreeMap<ProcessId, ExpectedArrival>,
     /// For each guest family, the nodes at the other ends of its direct channels, busiest first. All other traffic goes
     /// through its home and counts as forwarded calls.
-    channel_peers: BTreeMap<ProcessId, Vec<policy::balance::Peer>>,
-    negotiations: BTreeMap<ProcessId, Negotiation>,
+    direct_channel_peers: BTreeMap<ProcessId, Vec<policy::balance::MessagePeer>>,
+    negotiations: BTreeMap<ProcessId, TargetNegotiation>,
     eviction: Option<(Cause, Eviction)>,
     /// Whether guest processes get almost no CPU time because the machine's owner is using it; `None` until this agent
     /// has first set their priority.
@@ -165,13 +165,13 @@ struct TrackedFamily {
     was_refused: bool,
     /// Whether the family's wardens have this build's version, according to their last offer. They may be older,
     /// because wardens keep running across upgrades. `None` until this agent has seen an offer.
-    has_current_wardens: Option<bool>,
+    wardens_match_version: Option<bool>,
     /// Last known usage: as measured here, or as its guest reported in a rebalance request.
     last_usage: Option<FamilyUsage>,
     /// Rate at which the family dirtied memory during its last migration, in MiB/s.
     dirty_mib_s: f64,
     /// Hash that identifies the family's program in the [`ProfileStore`] of earlier runs.
-    program: Option<String>,
+    program_key: Option<String>,
     /// The command name at the time `program` was determined; `exec` changes it.
     command: String,
     /// CPU-seconds that the family has used at home.
@@ -179,7 +179,7 @@ struct TrackedFamily {
     /// Whether the process shared memory with other processes when it was last at home.
     shares_memory: bool,
     /// Earliest time at which the family may again be brought home so that its processes can migrate separately.
-    no_split_until: Duration,
+    split_retry_after: Duration,
 }
 
 /// A family for which this node has reserved capacity.
@@ -189,7 +189,7 @@ struct ExpectedArrival {
     dirty_mib_s: f64,
     migration_history: MigrationHistory,
     /// When capacity was reserved for the family or, once its memory transfer has started, when that started.
-    since: Duration,
+    waiting_since: Duration,
     in_transfer: bool,
 }
 
@@ -204,23 +204,23 @@ impl Balancer {
             gossip: Gossip::new(gossip::Settings::default(), node_number(me), incarnation, seed),
             meter: Meter::default(),
             own_load: OwnLoad::new(&options),
-            gate: AdmissionGate::new(options, dirs),
+            admission_gate: AdmissionGate::new(options, dirs),
             next_poll: Duration::ZERO,
             fast_poll_until: Duration::ZERO,
             next_wakeup: Duration::ZERO,
             tracked_families: BTreeMap::new(),
-            memory_sharers: BTreeMap::new(),
-            leaving: BTreeMap::new(),
-            sent_load: SentLoad::default(),
-            churn_brake: ChurnBrake::default(),
+            memory_sharing_groups: BTreeMap::new(),
+            leaving_since: BTreeMap::new(),
+            sent_load: RecentlySentLoad::default(),
+            churn_brake: MigrationDamper::default(),
             reservations: Reservations::default(),
             arrivals: BTreeMap::new(),
-            channel_peers: BTreeMap::new(),
+            direct_channel_peers: BTreeMap::new(),
             negotiations: BTreeMap::new(),
             eviction: None,
             guests_throttled: None,
             eviction_end_logged: false,
-            profiles: ProfileStore::load(dirs.profiles()),
+            profiles: ProfileStore::load(dirs.profiles_file()),
             round_trips: RoundTrips::new(node_number(me)),
             pending_actions: Vec::new(),
         }
@@ -245,13 +245,13 @@ impl Balancer {
     }
 
     /// Replaces the machine's cores and memory in `sample` by what this node's cgroup limits and options allow.
-    pub(super) fn limit_to_own_capacity(&self, sample: &mut NodeSample) {
-        self.own_load.limit_to_own_capacity(sample);
+    pub(super) fn apply_capacity_limits(&self, sample: &mut NodeLoadSample) {
+        self.own_load.apply_capacity_limits(sample);
     }
 
     /// Returns whether automatic load balancing is enabled on this node.
     pub(super) fn is_enabled(&self) -> bool {
-        self.gate.balancing_enabled
+        self.admission_gate.balancing_enabled
     }
 
     fn log_event(&mut self, pid: Option<u32>, text: String) {
@@ -259,7 +259,7 @@ impl Balancer {
     }
 
     fn program_key_of(&self, process: &ProcessId) -> Option<&str> {
-        self.tracked_families.get(process)?.program.as_deref()
+        self.tracked_families.get(process)?.program_key.as_deref()
     }
 
     fn tracked_family(&mut self, process: ProcessId) -> &mut TrackedFamily {

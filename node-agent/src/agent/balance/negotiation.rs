@@ -17,28 +17,28 @@ use transport::{NodeId, ProcessId};
 
 use super::eviction::eviction_targets;
 use super::{Action, Balancer, Context};
-use crate::mover::limits::has_current_wardens;
+use crate::mover::limits::uses_our_warden_protocol;
 
 /// Home's search for a node to migrate a family to, in which it asks the candidate targets for capacity one after
 /// another.
 #[derive(Debug)]
-pub(in crate::agent) struct Negotiation {
+pub(in crate::agent) struct TargetNegotiation {
     request: RebalanceRequest,
     /// The candidate targets that have yet to be asked for capacity.
     search: TargetSearch<LoadEntry>,
     /// The target that is currently being asked.
     pending_query: Option<TargetQuery<LoadEntry>>,
     /// Channel for sending the chosen target to the guest that proposed the migration; `None` if this node proposed it.
-    reply: Option<oneshot::Sender<PeerResponse>>,
+    reply_to_guest: Option<oneshot::Sender<PeerResponse>>,
 }
 
-impl Negotiation {
+impl TargetNegotiation {
     pub(super) fn process(&self) -> ProcessId {
         self.request.usage.process
     }
 
     /// Returns the family's usage if `node` is currently being asked for capacity.
-    pub(super) fn usage_if_querying(&self, node: NodeNumber) -> Option<&FamilyUsage> {
+    pub(super) fn usage_if_asking_node(&self, node: NodeNumber) -> Option<&FamilyUsage> {
         self.pending_query.filter(|sent_query| sent_query.node.node == node.0).map(|_| &self.request.usage)
     }
 }
@@ -56,14 +56,14 @@ impl Balancer {
         let process = request.usage.process;
         let tunables = self.tunables;
         let negotiation = |mut request: RebalanceRequest| {
-            let search = TargetSearch::new(std::mem::take(&mut request.targets), tunables.max_attempts);
-            Negotiation { request, search, pending_query: None, reply }
+            let search = TargetSearch::new(std::mem::take(&mut request.targets), tunables.target_queries_max);
+            TargetNegotiation { request, search, pending_query: None, reply_to_guest: reply }
         };
         let is_valid = request.usage.is_valid() && context.is_hosted_by(from, &process);
         if !is_valid || !self.may_migrate(context, &process, request.cause) {
             return self.finish_negotiation(negotiation(request), None, now);
         }
-        request.targets.truncate(tunables.max_attempts);
+        request.targets.truncate(tunables.target_queries_max);
         let is_own = from == context.me.id;
         let tracked = self.tracked_family(process);
         request.usage.dirty_mib_s = tracked.dirty_mib_s;
@@ -73,7 +73,7 @@ impl Balancer {
             tracked.last_usage = Some(request.usage.clone());
         }
         let (was_refused, history) = (tracked.was_refused, tracked.migration_history.clone());
-        let wardens_are_current = tracked.has_current_wardens.filter(|_| context.is_away(&process));
+        let wardens_are_current = tracked.wardens_match_version.filter(|_| context.is_away(&process));
         let (cause, source) = (request.cause, NodeNumber(request.source.node));
         let is_allowed = |node| {
             history.may_leave(cause, now, &tunables)
@@ -95,7 +95,8 @@ impl Balancer {
 
     /// Records the version of a family's wardens from their offer, so that nodes of another version are not asked.
     pub(in crate::agent) fn record_warden_version(&mut self, offer: &Offer) {
-        self.tracked_family(offer.process).has_current_wardens = Some(has_current_wardens(&offer.needs));
+        self.tracked_family(offer.process).wardens_match_version =
+            Some(uses_our_warden_protocol(&offer.needs));
     }
 
     /// Asks the next target for capacity. If there is none, the family stays.
@@ -141,7 +142,7 @@ impl Balancer {
             Ok(target_estimate) => target_estimate,
             Err(refusal) => {
                 if refusal == Refusal::NotWorthIt {
-                    self.record_busier_target(process, &reply.load);
+                    self.record_overload_refusal(process, &reply.load);
                 }
                 return self.query_next_target(context, process);
             }
@@ -158,9 +159,9 @@ impl Balancer {
 
     /// Records that a target refused a new program because it is busier than gossip said. It is asked again if the
     /// other targets are no better.
-    fn record_busier_target(&mut self, process: ProcessId, actual_load: &LoadEntry) {
+    fn record_overload_refusal(&mut self, process: ProcessId, actual_load: &LoadEntry) {
         let Balancer { negotiations, tunables, round_trips, .. } = self;
-        let Some(Negotiation { request, search, pending_query: Some(sent_query), .. }) =
+        let Some(TargetNegotiation { request, search, pending_query: Some(sent_query), .. }) =
             negotiations.get_mut(&process)
         else {
             return;
@@ -168,21 +169,21 @@ impl Balancer {
         if let (Cause::Start, Ok(source), Ok(target)) =
             (request.cause, request.source.load(), actual_load.load())
         {
-            let target = target.snap_speed_to(&source);
-            let cost = placement::cost(&request.usage.as_program(), &target, round_trips, tunables);
+            let target = target.with_speed_if_similar(&source);
+            let cost = placement::cost(&request.usage.as_placement_input(), &target, round_trips, tunables);
             let sent_query = TargetQuery { node: *actual_load, ..*sent_query };
-            search.record_refusal(sent_query, placement::estimate(sent_query.source_estimate.here_s, cost));
+            search.record_refusal(sent_query, placement::estimate(sent_query.home_estimate.here_s, cost));
         }
     }
 
     /// Ends the search for a target node: the family migrates to `to`, or stays if that is `None`.
     pub(in crate::agent) fn finish_negotiation(
         &mut self,
-        negotiation: Negotiation,
+        negotiation: TargetNegotiation,
         to: Option<NodeNumber>,
         now: Duration,
     ) {
-        match negotiation.reply {
+        match negotiation.reply_to_guest {
             // If the guest has stopped waiting, it will send another request.
             Some(reply) => drop(reply.send(PeerResponse::Decided(to))),
             None if to.is_none() => self.cancel_departure(negotiation.request.usage.process, now),
@@ -199,7 +200,7 @@ impl Balancer {
         cause: Cause,
     ) -> bool {
         let is_away = context.is_away(process);
-        let mut sharers = self.memory_sharers.get(&process.pid).into_iter().flatten();
+        let mut sharers = self.memory_sharing_groups.get(&process.pid).into_iter().flatten();
         let is_pinned = context.programs.is_pinned(process)
             || sharers.any(|pid| context.programs.is_process_pinned(*pid));
         // A process that has exited is no longer managed, but its family may still be running away from home.
@@ -233,17 +234,17 @@ fn replace_unusable_targets(
 /// Builds the record of a migration decision from the loads and estimates of source and target. Returns `None` if a
 /// load is invalid.
 fn build_decision(
-    negotiation: &Negotiation,
+    negotiation: &TargetNegotiation,
     reply: &CapacityReply,
     target_estimate: Estimate,
 ) -> Option<Decision> {
     let summarize = |entry: &LoadEntry| entry.load().ok().map(|load| LoadSummary::from(&load));
-    let TargetQuery { node: target, source_estimate, .. } = negotiation.pending_query?;
+    let TargetQuery { node: target, home_estimate: source_estimate, .. } = negotiation.pending_query?;
     Some(Decision {
         cause: negotiation.request.cause,
         source: summarize(&negotiation.request.source)?,
         target: summarize(&target)?,
-        actual_target: summarize(&reply.load)?,
+        target_reported: summarize(&reply.load)?,
         source_estimate,
         target_estimate,
     })

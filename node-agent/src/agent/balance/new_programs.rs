@@ -14,7 +14,7 @@ impl Balancer {
     /// Returns a rebalance request for the first new program that would run faster elsewhere.
     pub(super) fn request_for_new_program(&mut self, context: &Context<'_>) -> Option<RebalanceRequest> {
         let now = context.now;
-        let local_load = self.load_without_leaving(context)?;
+        let local_load = self.load_after_departures(context)?;
         let mut new_programs = self.family_usages();
         new_programs.retain(|usage| self.is_placement_candidate(context, usage));
         if new_programs.is_empty() {
@@ -40,8 +40,14 @@ impl Balancer {
             None => usage,
         };
         let Balancer { round_trips, random, tunables, .. } = self;
-        let offers =
-            placement::rank(&usage.as_program(), &rounded_load, candidates, round_trips, random, tunables);
+        let offers = placement::rank(
+            &usage.as_placement_input(),
+            &rounded_load,
+            candidates,
+            round_trips,
+            random,
+            tunables,
+        );
         let mut targets = Vec::new();
         for offer in &offers {
             targets
@@ -58,8 +64,8 @@ impl Balancer {
         let tunables = &self.tunables;
         let tracked = self.tracked_families.get(&usage.process);
         usage.process.home == context.me.id
-            && usage.age_s < tunables.age_min_s
-            && usage.demand >= CPU_DEMAND_MIN
+            && usage.age_s < tunables.cpu_age_min_s
+            && usage.demand >= PLACEMENT_DEMAND_MIN
             && tracked.is_some_and(|tracked| tracked.migration_history.may_leave(Cause::Start, now, tunables))
             && self.is_worth_migrating(context, usage)
             && self.may_request_migration(context, &usage.process, Cause::Start)
@@ -69,10 +75,10 @@ impl Balancer {
     /// Returns whether the process has executed its program; `homing run` registers before the `exec`.
     fn has_execed(&self, context: &Context<'_>, pid: u32) -> bool {
         procfs::process(pid).is_some_and(|process| {
-            check_not_homing(&process, &context.programs.supervisor.program, &context.me.name).is_ok()
+            check_not_homing(&process, &context.programs.supervisor.homing_exe, &context.me.name).is_ok()
         })
     }
 }
 
 /// Minimum CPU demand, in cores, for a new program to be placed elsewhere.
-const CPU_DEMAND_MIN: f64 = 0.5;
+const PLACEMENT_DEMAND_MIN: f64 = 0.5;

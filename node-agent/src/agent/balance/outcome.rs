@@ -24,7 +24,7 @@ impl Balancer {
     ) {
         let now = context.now;
         self.update_cost_model(report);
-        self.leaving.remove(&process);
+        self.leaving_since.remove(&process);
         if report.rounds > 0 {
             self.tracked_family(process).dirty_mib_s = mib(report.dirty_rate);
         }
@@ -78,10 +78,10 @@ impl Balancer {
 
     /// Updates the expected freeze time and bandwidth from a completed migration.
     fn update_cost_model(&mut self, report: &MoveReport) {
-        let smooth = |old: f64, new: f64| old + COST_SMOOTHING_WEIGHT * (new - old);
+        let smooth = |old: f64, new: f64| old + MIGRATION_COST_EWMA_WEIGHT * (new - old);
         let seconds = |micros: u64| Duration::from_micros(micros).as_secs_f64();
-        let freeze_s = seconds(report.pause_us).min(FREEZE_MAX_S);
-        self.tunables.freeze_s = smooth(self.tunables.freeze_s, freeze_s);
+        let freeze_s = seconds(report.pause_us).min(FREEZE_SAMPLE_MAX_S);
+        self.tunables.base_freeze_s = smooth(self.tunables.base_freeze_s, freeze_s);
         if report.bytes_sent >= THROUGHPUT_SAMPLE_BYTES_MIN && report.total_us > 0 {
             let throughput_mib_s = mib(report.bytes_sent) / seconds(report.total_us);
             let throughput_mib_s = throughput_mib_s.clamp(THROUGHPUT_RANGE_MIB_S.0, THROUGHPUT_RANGE_MIB_S.1);
@@ -91,11 +91,11 @@ impl Balancer {
 }
 
 /// Weight of the latest migration in the moving averages of freeze time and throughput.
-const COST_SMOOTHING_WEIGHT: f64 = 0.2;
+const MIGRATION_COST_EWMA_WEIGHT: f64 = 0.2;
 
 /// Cap on a migration's freeze time, in seconds, when it enters the moving average. A longer one is an outlier: counted
 /// in full, it would prevent all further migrations and so never be corrected.
-const FREEZE_MAX_S: f64 = 1.0;
+const FREEZE_SAMPLE_MAX_S: f64 = 1.0;
 
 /// Range to which a migration's measured throughput is clamped, in MiB/s, because a guest may report a wrong number of
 /// bytes sent.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use policy::balance::memory_relief::MemoryPressure;
 use policy::balance::{NodeLoad, NodeNumber};
-use protocol::peer::NodeSample;
+use protocol::peer::NodeLoadSample;
 
 use super::pressure::MemoryPressureMeter;
 use super::{BalancingOptions, capacity, mib};
@@ -14,18 +14,18 @@ use super::{BalancingOptions, capacity, mib};
 #[derive(Debug)]
 pub(super) struct OwnLoad {
     /// CPU speed, set once the benchmark thread has finished.
-    speed: Arc<OnceLock<f64>>,
+    cpu_speed: Arc<OnceLock<f64>>,
     /// Configured number of cores, which overrides detection.
     configured_cores: Option<f64>,
     /// Whether the node shares its machine with other nodes, so that machine-wide load figures do not apply to it.
     shares_machine: bool,
     pub(super) cores: f64,
     /// CPU demand of unmanaged processes, in cores.
-    background_demand: f64,
-    /// Cores spent on executing forwarded calls. They are included in `background_demand` where that can be measured.
+    unmanaged_demand: f64,
+    /// Cores spent on executing forwarded calls. They are included in `unmanaged_demand` where that can be measured.
     forwarded_call_cores: f64,
     /// Memory limit and usage of the node's cgroup, in bytes.
-    memory: Option<(u64, u64)>,
+    cgroup_limit_and_usage: Option<(u64, u64)>,
     measured_at: Option<Duration>,
     pressure_meter: MemoryPressureMeter,
     pub(super) pressure: MemoryPressure,
@@ -36,7 +36,7 @@ impl OwnLoad {
     pub(super) fn new(options: &BalancingOptions) -> OwnLoad {
         let speed = Arc::new(OnceLock::new());
         match options {
-            BalancingOptions { speed: Some(configured), .. } => drop(speed.set(*configured)),
+            BalancingOptions { cpu_speed: Some(configured), .. } => drop(speed.set(*configured)),
             // With balancing disabled, the speed does not matter.
             BalancingOptions { enabled: false, .. } => drop(speed.set(1.0)),
             _ => {
@@ -46,20 +46,20 @@ impl OwnLoad {
             }
         }
         OwnLoad {
-            speed,
+            cpu_speed: speed,
             configured_cores: options.cores,
             shares_machine: options.shares_machine,
             cores: options.cores.unwrap_or_else(capacity::usable_cores),
-            background_demand: 0.0,
+            unmanaged_demand: 0.0,
             forwarded_call_cores: 0.0,
-            memory: capacity::cgroup_memory(),
+            cgroup_limit_and_usage: capacity::cgroup_memory(),
             measured_at: None,
             pressure_meter: MemoryPressureMeter::default(),
             pressure: MemoryPressure::default(),
         }
     }
 
-    pub(super) fn is_due(&self, now: Duration) -> bool {
+    pub(super) fn is_measurement_due(&self, now: Duration) -> bool {
         self.measured_at.is_none_or(|last| now.saturating_sub(last) >= MEASURE_INTERVAL)
     }
 
@@ -69,38 +69,40 @@ impl OwnLoad {
         self.forwarded_call_cores = forwarded_call_cores;
         if !self.shares_machine {
             let others = capacity::runnable_threads().map_or(0.0, |all| (all - demand).max(0.0));
-            self.background_demand += BACKGROUND_SMOOTHING_WEIGHT * (others - self.background_demand);
+            self.unmanaged_demand += UNMANAGED_DEMAND_EWMA_WEIGHT * (others - self.unmanaged_demand);
             if capacity::is_in_host_pid_namespace() {
                 self.pressure = self.pressure_meter.read_pressure(now);
             }
         }
-        self.memory = capacity::cgroup_memory();
+        self.cgroup_limit_and_usage = capacity::cgroup_memory();
         self.cores = self.configured_cores.unwrap_or_else(capacity::usable_cores);
         self.measured_at = Some(now);
     }
 
     /// Returns the node's load given its families' `demand`, or `None` until everything has been measured once.
-    pub(super) fn load(&self, node: NodeNumber, demand: f64, sample: NodeSample) -> Option<NodeLoad> {
+    pub(super) fn load(&self, node: NodeNumber, demand: f64, sample: NodeLoadSample) -> Option<NodeLoad> {
         self.measured_at?;
         let (total_bytes, used_bytes) =
-            self.memory.unwrap_or((sample.mem_total_bytes, sample.mem_used_bytes));
-        let load = NodeLoad::new(node, self.cores, *self.speed.get()?, mib(total_bytes)).ok()?;
-        load.with_load(demand + self.background_demand.max(self.forwarded_call_cores), mib(used_bytes)).ok()
+            self.cgroup_limit_and_usage.unwrap_or((sample.mem_total_bytes, sample.mem_used_bytes));
+        let load = NodeLoad::new(node, self.cores, *self.cpu_speed.get()?, mib(total_bytes)).ok()?;
+        load.with_load(demand + self.unmanaged_demand.max(self.forwarded_call_cores), mib(used_bytes)).ok()
     }
 
     /// Replaces the machine's cores and memory in `sample` by what this node's cgroup limits and options allow.
-    pub(super) fn limit_to_own_capacity(&self, sample: &mut NodeSample) {
+    pub(super) fn apply_capacity_limits(&self, sample: &mut NodeLoadSample) {
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "small and positive")]
         let cores = self.cores.ceil() as u32;
         sample.cpus = cores;
-        if let Some(memory) = self.memory.filter(|(total_bytes, _)| *total_bytes < sample.mem_total_bytes) {
+        if let Some(memory) =
+            self.cgroup_limit_and_usage.filter(|(total_bytes, _)| *total_bytes < sample.mem_total_bytes)
+        {
             (sample.mem_total_bytes, sample.mem_used_bytes) = memory;
         }
     }
 
     /// Returns the CPU speed, or 1 until it has been measured.
-    pub(super) fn speed(&self) -> f64 {
-        self.speed.get().copied().unwrap_or(1.0)
+    pub(super) fn cpu_speed(&self) -> f64 {
+        self.cpu_speed.get().copied().unwrap_or(1.0)
     }
 }
 
@@ -110,7 +112,7 @@ const MEASURE_INTERVAL: Duration = Duration::from_millis(900);
 
 /// Weight of the latest sample in the moving average of the CPU demand of unmanaged processes. Each sample is
 /// instantaneous, and so noisy.
-const BACKGROUND_SMOOTHING_WEIGHT: f64 = 0.2;
+const UNMANAGED_DEMAND_EWMA_WEIGHT: f64 = 0.2;
 
 #[cfg(test)]
 mod tests {
@@ -120,15 +122,15 @@ mod tests {
     fn load_is_available_after_the_first_measurement() {
         let options = BalancingOptions {
             cores: Some(4.0),
-            speed: Some(2.0),
+            cpu_speed: Some(2.0),
             shares_machine: true,
             ..BalancingOptions::default()
         };
         let mut own = OwnLoad::new(&options);
-        let sample = NodeSample { mem_total_bytes: 1 << 30, ..NodeSample::default() };
+        let sample = NodeLoadSample { mem_total_bytes: 1 << 30, ..NodeLoadSample::default() };
         assert!(own.load(NodeNumber(1), 1.0, sample).is_none());
         own.measure(Duration::ZERO, 1.0, 0.0);
-        assert!(!own.is_due(MEASURE_INTERVAL / 2) && own.is_due(MEASURE_INTERVAL));
+        assert!(!own.is_measurement_due(MEASURE_INTERVAL / 2) && own.is_measurement_due(MEASURE_INTERVAL));
         let load = own.load(NodeNumber(1), 1.0, sample).unwrap();
         assert_eq!((load.cores(), load.speed()), (4.0, 2.0));
     }

@@ -11,7 +11,7 @@ use policy::balance::owner::OwnerActivity;
 /// Monitors the terminal input and CPU use of the machine's owners.
 #[derive(Debug, Default)]
 pub(super) struct OwnerActivityMonitor {
-    owners: Vec<u32>,
+    owner_uids: Vec<u32>,
     last_poll: Option<Duration>,
     /// CPU time of each of the owners' processes at the last poll, in clock ticks.
     cpu_ticks_by_pid: HashMap<u32, u64>,
@@ -21,7 +21,7 @@ pub(super) struct OwnerActivityMonitor {
 impl OwnerActivityMonitor {
     /// Creates a monitor for these UIDs. If there are none, nothing is scanned.
     pub(super) fn new(owners: Vec<u32>) -> OwnerActivityMonitor {
-        OwnerActivityMonitor { owners, ..OwnerActivityMonitor::default() }
+        OwnerActivityMonitor { owner_uids: owners, ..OwnerActivityMonitor::default() }
     }
 
     /// Returns the owners' activity, cached for a few seconds. Processes for which `is_excluded` returns true and their
@@ -29,18 +29,21 @@ impl OwnerActivityMonitor {
     /// processes.
     pub(super) fn poll(&mut self, now: Duration, is_excluded: impl Fn(u32) -> bool) -> OwnerActivity {
         let since = self.last_poll.map(|last_poll| now.saturating_sub(last_poll));
-        if self.owners.is_empty() || since.is_some_and(|since| since < POLL_INTERVAL) {
+        if self.owner_uids.is_empty() || since.is_some_and(|since| since < POLL_INTERVAL) {
             return self.activity;
         }
-        let ticks = owner_cpu_ticks(&procfs::processes(), &self.owners, is_excluded);
+        let ticks = owner_cpu_ticks(&procfs::processes(), &self.owner_uids, is_excluded);
         let previous = |pid| self.cpu_ticks_by_pid.get(pid).copied().unwrap_or(0);
         let used = ticks.iter().map(|(pid, ticks)| ticks.saturating_sub(previous(pid)));
         let used = u32::try_from(used.sum::<u64>()).unwrap_or(u32::MAX);
         // The first poll would count all CPU time since the processes started, so it reports no demand.
         let demand = since.map_or(0.0, |since| f64::from(used) / TICKS_PER_S as f64 / since.as_secs_f64());
         (self.last_poll, self.cpu_ticks_by_pid) = (Some(now), ticks);
-        self.activity =
-            OwnerActivity { idle: terminal_idle_time(&self.owners), demand, ..OwnerActivity::default() };
+        self.activity = OwnerActivity {
+            input_idle_time: terminal_idle_time(&self.owner_uids),
+            demand,
+            ..OwnerActivity::default()
+        };
         self.activity
     }
 }
@@ -53,7 +56,7 @@ fn owner_cpu_ticks(
 ) -> HashMap<u32, u64> {
     let parents: HashMap<u32, u32> = processes.iter().map(|process| (process.pid, process.parent)).collect();
     let ancestors =
-        |pid: u32| std::iter::successors(Some(pid), |pid| parents.get(pid).copied()).take(ANCESTORS_MAX);
+        |pid: u32| std::iter::successors(Some(pid), |pid| parents.get(pid).copied()).take(ANCESTOR_DEPTH_MAX);
     let own = processes.iter().find(|process| process.pid == std::process::id()).map(|own| &own.comm);
     let owned = processes.iter().filter(|process| {
         owners.contains(&process.uids[0])
@@ -83,7 +86,7 @@ fn terminal_idle_time(owners: &[u32]) -> Option<Duration> {
 
 /// Maximum number of a process's ancestors that are checked to decide whether it descends from a process that does not
 /// count as owner activity.
-const ANCESTORS_MAX: usize = 64;
+const ANCESTOR_DEPTH_MAX: usize = 64;
 
 /// Interval between two checks of the owners' activity. Each scans all processes, at about 1 ms per 20 processes.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);

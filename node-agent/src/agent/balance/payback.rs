@@ -19,8 +19,8 @@ impl Balancer {
         let program = self.program_key_of(&usage.process);
         let earlier_s = program.map(|program| self.profiles.recent_cpu_s(program)).unwrap_or_default();
         let candidate = Candidate {
-            age_s: measurement.age_s,
-            demanded_s: measurement.demanded_s,
+            cpu_used_s: measurement.cpu_age_s,
+            cpu_demanded_s: measurement.cpu_demanded_s,
             mem_mib: usage.mem_mib,
             calls_per_cpu_s: usage.calls_per_cpu_s,
         };

@@ -19,7 +19,7 @@ impl Balancer {
             let migration_history = match arrival {
                 _ if process.home == context.me.id => MigrationHistory::default(),
                 Some(arrival) => arrival.migration_history.clone(),
-                None => MigrationHistory::on_arrival(std::iter::empty(), now),
+                None => MigrationHistory::from_previous_nodes(std::iter::empty(), now),
             };
             let dirty_mib_s = arrival.map_or(0.0, |arrival| arrival.dirty_mib_s);
             let new = TrackedFamily { migration_history, dirty_mib_s, ..TrackedFamily::default() };
@@ -29,7 +29,7 @@ impl Balancer {
         self.arrivals.retain(|process, arrival| {
             let timeout =
                 if arrival.in_transfer { MIGRATION_START_TIMEOUT } else { self.tunables.reservation_timeout };
-            let is_late = now.saturating_sub(arrival.since) > timeout;
+            let is_late = now.saturating_sub(arrival.waiting_since) > timeout;
             let is_finished = is_here(process) || is_late && !context.is_arriving(process);
             if is_finished {
                 self.reservations.release(reservation_key(process));
@@ -43,7 +43,7 @@ impl Balancer {
                     && (now.saturating_sub(since) < MIGRATION_START_TIMEOUT || context.is_departing(process))
             }
         };
-        let departed = self.leaving.extract_if(.., |process, since| !is_leaving(process, *since));
+        let departed = self.leaving_since.extract_if(.., |process, since| !is_leaving(process, *since));
         for (process, _) in departed.collect::<Vec<_>>() {
             match self.meter.get(&process) {
                 _ if process.home == context.me.id => {}
@@ -58,21 +58,21 @@ impl Balancer {
     /// Updates the usage records of this home's programs, and adds those that have exited to the profile store.
     fn update_profiles(&mut self, context: &Context<'_>) {
         let (me, managed, homing) =
-            (context.me.id, &context.programs.managed, &context.programs.supervisor.program);
+            (context.me.id, &context.programs.managed, &context.programs.supervisor.homing_exe);
         let present = self.family_usages();
-        let Balancer { tracked_families, meter, profiles, memory_sharers, .. } = self;
+        let Balancer { tracked_families, meter, profiles, memory_sharing_groups: memory_sharers, .. } = self;
         for usage in present.into_iter().filter(|usage| usage.process.home == me) {
             let Some(tracked) = tracked_families.get_mut(&usage.process) else { continue };
             let command = managed.last_reading(usage.process.pid).map_or("", |reading| &reading.process.comm);
-            if tracked.program.is_none() || tracked.command != command {
-                (tracked.program, tracked.command) =
+            if tracked.program_key.is_none() || tracked.command != command {
+                (tracked.program_key, tracked.command) =
                     (history::program_key(usage.process.pid, homing), command.to_owned());
             }
             tracked.shares_memory = memory_sharers.contains_key(&usage.process.pid);
             // When a family comes home, the meter restarts from the age that the guest reported.
-            if context.programs.away_accounts.cpu_time(&usage.process).is_zero() {
+            if context.programs.away_usage.cpu_time(&usage.process).is_zero() {
                 tracked.cpu_s_at_home =
-                    meter.get(&usage.process).map_or(0.0, |measurement| measurement.age_s);
+                    meter.get(&usage.process).map_or(0.0, |measurement| measurement.cpu_age_s);
             }
             let peak_mib =
                 tracked.last_usage.as_ref().map_or(0.0, |previous| previous.mem_mib).max(usage.mem_mib);
@@ -81,9 +81,11 @@ impl Balancer {
         tracked_families.retain(|process, tracked| {
             let is_running = meter.get(process).is_some()
                 || process.home == me && (managed.get(process.pid).is_some() || context.is_away(process));
-            if let (false, Some(program), Some(last)) = (is_running, &tracked.program, &tracked.last_usage) {
+            if let (false, Some(program), Some(last)) =
+                (is_running, &tracked.program_key, &tracked.last_usage)
+            {
                 let age_s =
-                    tracked.cpu_s_at_home + context.programs.away_accounts.cpu_time(process).as_secs_f64();
+                    tracked.cpu_s_at_home + context.programs.away_usage.cpu_time(process).as_secs_f64();
                 // Guests of older versions report no CPU time, which would make the run look short.
                 if !tracked.migration_history.has_moved() || age_s > tracked.cpu_s_at_home {
                     profiles.record_run(program, &FamilyUsage { age_s, ..last.clone() });

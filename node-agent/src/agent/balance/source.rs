@@ -21,7 +21,7 @@ impl Balancer {
         }
         // A request that is refused immediately also frees its slot immediately, so the loop needs a bound.
         for _ in 0..REQUESTS_PER_PASS_MAX {
-            let leaving_mib = self.leaving.keys().map(|process| self.mem_mib_of(process));
+            let leaving_mib = self.leaving_since.keys().map(|process| self.mem_mib_of(process));
             if !self.tunables.may_start_migration(self.own_load.cores, leaving_mib) {
                 return;
             }
@@ -44,7 +44,7 @@ impl Balancer {
     /// Sends a rebalance request to the family's home, or handles it directly if that is this node.
     pub(super) fn submit_request(&mut self, context: &Context<'_>, request: RebalanceRequest) {
         let process = request.usage.process;
-        self.leaving.insert(process, context.now);
+        self.leaving_since.insert(process, context.now);
         if process.home == context.me.id {
             return self.start_negotiation(context, context.me.id, request, None);
         }
@@ -63,7 +63,7 @@ impl Balancer {
 
     /// Cancels a family's planned departure, and delays the next request for it.
     pub(super) fn cancel_departure(&mut self, process: ProcessId, now: Duration) {
-        self.leaving.remove(&process);
+        self.leaving_since.remove(&process);
         let tracked = self.tracked_family(process);
         tracked.retry_after = tracked.retry_after.max(now + REFUSED_RETRY_DELAY);
     }
@@ -72,7 +72,7 @@ impl Balancer {
     fn most_beneficial_request(&self, context: &Context<'_>) -> Option<RebalanceRequest> {
         let now = context.now;
         let Balancer { tunables, gossip, churn_brake, .. } = self;
-        let local_load = self.load_without_leaving(context)?;
+        let local_load = self.load_after_departures(context)?;
         let entries = gossip.table().freshest(now, tunables.candidate_nodes_max);
         let benefit_min_s =
             churn_brake.benefit_min_s(now, entries.iter().map(|entry| entry.moves_30s), tunables);
@@ -83,16 +83,16 @@ impl Balancer {
             .filter_map(|(number, usage)| {
                 let tracked = self.tracked_families.get(&usage.process)?;
                 let movable = self.may_request_migration(context, &usage.process, Cause::Benefit);
-                Some(usage.as_process(number, &tracked.migration_history, movable))
+                Some(usage.as_migration_input(number, &tracked.migration_history, movable))
             })
             .collect();
         let affine_numbers =
-            migration::affine_node_numbers(&processes).into_iter().filter(|node| *node != local_load.node);
-        let load_of = |node| self.adjusted_load(&local_load, &gossip.table().get(node, now)?, now);
+            migration::home_and_peer_nodes(&processes).into_iter().filter(|node| *node != local_load.node);
+        let load_of = |node| self.load_with_sent_families(&local_load, &gossip.table().get(node, now)?, now);
         let affine_nodes: Vec<NodeLoad> = affine_numbers.filter_map(load_of).collect();
         let rank_context = RankContext {
-            window: &window,
-            affine_nodes: &affine_nodes,
+            recent_loads: &window,
+            home_and_peer_loads: &affine_nodes,
             distance: &self.round_trips,
             now,
             benefit_min_s,
@@ -104,7 +104,7 @@ impl Balancer {
             proposals = memory_relief::rank(&local_load, &processes, &rank_context);
         }
         let repaying = processes.iter().filter(|process| {
-            let usage = usize::try_from(process.number).ok().and_then(|index| usage.get(index));
+            let usage = usize::try_from(process.id).ok().and_then(|index| usage.get(index));
             process.movable && usage.is_some_and(|usage| self.is_worth_migrating(context, usage))
         });
         proposals.extend(migration::rank(&local_load, &repaying.copied().collect::<Vec<_>>(), &rank_context));
@@ -126,22 +126,27 @@ impl Balancer {
     /// families that this node has sent there since.
     pub(super) fn candidate_loads(&self, local_load: &NodeLoad, now: Duration) -> Vec<NodeLoad> {
         let entries = self.gossip.table().freshest(now, self.tunables.candidate_nodes_max);
-        entries.iter().filter_map(|entry| self.adjusted_load(local_load, entry, now)).collect()
+        entries.iter().filter_map(|entry| self.load_with_sent_families(local_load, entry, now)).collect()
     }
 
     /// Returns another node's gossiped load, plus the families that this node has sent there since or is asking it to
     /// accept.
-    fn adjusted_load(&self, local_load: &NodeLoad, entry: &LoadEntry, now: Duration) -> Option<NodeLoad> {
+    fn load_with_sent_families(
+        &self,
+        local_load: &NodeLoad,
+        entry: &LoadEntry,
+        now: Duration,
+    ) -> Option<NodeLoad> {
         let load = self.sent_load.add_unreported(&entry.load().ok()?, entry.age(), now);
         let requested =
-            self.negotiations.values().filter_map(|negotiation| negotiation.usage_if_querying(load.node));
+            self.negotiations.values().filter_map(|negotiation| negotiation.usage_if_asking_node(load.node));
         let load = requested.fold(load, |load, usage| load.plus_load(usage.demand, usage.mem_mib));
-        Some(load.snap_speed_to(local_load))
+        Some(load.with_speed_if_similar(local_load))
     }
 
     /// Returns this node's load including reservations, but excluding the families that are leaving.
-    pub(super) fn load_without_leaving(&self, context: &Context<'_>) -> Option<NodeLoad> {
-        let leaving = self.leaving.keys().filter_map(|process| self.meter.get(process));
+    pub(super) fn load_after_departures(&self, context: &Context<'_>) -> Option<NodeLoad> {
+        let leaving = self.leaving_since.keys().filter_map(|process| self.meter.get(process));
         let all = self.load_with_reservations(context)?;
         Some(leaving.fold(all, |load, family| load.plus_load(-family.demand, -family.mem_mib)))
     }
@@ -149,22 +154,22 @@ impl Balancer {
     /// Returns the usage of every family on this node.
     pub(super) fn family_usages(&self) -> Vec<FamilyUsage> {
         let Balancer { meter, tunables, tracked_families, .. } = self;
-        let speed = self.own_load.speed();
+        let speed = self.own_load.cpu_speed();
         // On an overloaded node processes accumulate little CPU time. One that has waited this long is unlikely to exit
         // soon either.
         let age_from_waiting = |measurement: &Measurement| {
-            (measurement.demanded_s / payback::DEMAND_PER_AGE).min(tunables.age_min_s)
+            (measurement.cpu_demanded_s / payback::RUNNABLE_S_PER_CREDITED_CPU_S).min(tunables.cpu_age_min_s)
         };
         meter
             .iter()
             .map(|(process, measurement)| FamilyUsage {
                 process: *process,
                 demand: measurement.demand,
-                age_s: (measurement.age_s * speed).max(age_from_waiting(measurement)),
+                age_s: (measurement.cpu_age_s * speed).max(age_from_waiting(measurement)),
                 mem_mib: measurement.mem_mib,
                 dirty_mib_s: tracked_families.get(process).map_or(0.0, |tracked| tracked.dirty_mib_s),
                 calls_per_cpu_s: measurement.calls_per_cpu_s(),
-                peers: self.channel_peers.get(process).cloned().unwrap_or_default(),
+                peers: self.direct_channel_peers.get(process).cloned().unwrap_or_default(),
             })
             .collect()
     }
@@ -179,14 +184,14 @@ impl Balancer {
     ) -> bool {
         let is_backing_off =
             self.tracked_families.get(process).is_none_or(|tracked| context.now < tracked.retry_after);
-        if is_backing_off || self.leaving.contains_key(process) {
+        if is_backing_off || self.leaving_since.contains_key(process) {
             return false;
         }
         if process.home == context.me.id {
             return self.may_migrate(context, process, cause)
                 && context.programs.inspector.is_sharing_known(process.pid);
         }
-        let mut guests = context.programs.families.guests();
+        let mut guests = context.programs.families.hosted();
         guests.find(|family| family.status.process == *process).is_some_and(|family| !family.status.moving)
     }
 }

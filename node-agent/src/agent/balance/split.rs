@@ -17,7 +17,7 @@ impl Balancer {
         let candidate =
             multi_process.find_map(|status| Some((status.process, self.reason_to_split(context, status)?)));
         if let Some((process, reason)) = candidate {
-            self.tracked_family(process).no_split_until = context.now + SPLIT_RETRY_DELAY;
+            self.tracked_family(process).split_retry_after = context.now + SPLIT_RETRY_DELAY;
             self.pending_actions.push(Action::BringHomeToSplit { process, reason });
         }
     }
@@ -27,10 +27,13 @@ impl Balancer {
         let may_leave = self.tracked_families.get(&process).is_none_or(|tracked| {
             // Processes that share memory would leave together again.
             !tracked.shares_memory
-                && now >= tracked.no_split_until
+                && now >= tracked.split_retry_after
                 && tracked.migration_history.may_leave(Cause::Benefit, now, tunables)
         });
-        if !may_leave || !self.can_rebalance(context) || !context.programs.may_split(&process) {
+        if !may_leave
+            || !self.can_rebalance_from_home(context)
+            || !context.programs.may_split_family(&process)
+        {
             return None;
         }
         let guest_id = context.peers.id_of(&status.at).ok()?;
@@ -39,8 +42,10 @@ impl Balancer {
         let bodies = context.peers.report(guest_id)?.bodies.iter();
         let bodies: Vec<_> = bodies.filter(|body| body.family == process).collect();
         let fair_percent = 100.0 / load_per_core(&guest, 0.0).max(1.0);
-        let busy_count =
-            bodies.iter().filter(|body| f64::from(body.cpu_percent) >= BUSY_SHARE_MIN * fair_percent).count();
+        let busy_count = bodies
+            .iter()
+            .filter(|body| f64::from(body.cpu_percent) >= BUSY_FRACTION_OF_FAIR_SHARE * fair_percent)
+            .count();
         let home = self.load_with_reservations(context)?;
         let memory_mib = mib(bodies.iter().fold(0, |sum, body| body.rss_bytes.saturating_add(sum)));
         let has_memory =
@@ -51,9 +56,9 @@ impl Balancer {
         let others = others.filter(|node| !context.runs_another_version(node.node));
         let mut targets = others.chain([home]).filter(|node| context.may_run_on(&process, node.node));
         let is_worth_it = busy_count > 1
-            && load_per_core(&guest, 0.0) >= OVERLOAD_RATIO
+            && load_per_core(&guest, 0.0) >= GUEST_OVERLOAD_RATIO
             && targets.any(|node| {
-                OVERLOAD_RATIO * load_per_core(&node, 1.0).max(1.0) <= load_per_core(&guest, 0.0)
+                GUEST_OVERLOAD_RATIO * load_per_core(&node, 1.0).max(1.0) <= load_per_core(&guest, 0.0)
             });
         (is_worth_it && has_memory && self.may_migrate(context, &process, Cause::Benefit)).then(|| {
             let (demand, cores, at) = (guest.demand(), guest.cores(), &status.at);
@@ -66,11 +71,11 @@ impl Balancer {
 }
 
 /// A process counts as CPU-bound if it gets at least this fraction of a fair CPU share on its guest.
-const BUSY_SHARE_MIN: f64 = 0.3;
+const BUSY_FRACTION_OF_FAIR_SHARE: f64 = 0.3;
 
 /// A guest counts as overloaded if its load per core is at least this, and at least this many times that of another
 /// node.
-const OVERLOAD_RATIO: f64 = 1.25;
+const GUEST_OVERLOAD_RATIO: f64 = 1.25;
 
 /// Minimum time between two attempts to bring the same family home so that its processes can migrate separately.
 const SPLIT_RETRY_DELAY: Duration = Duration::from_secs(300);

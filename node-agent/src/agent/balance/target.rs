@@ -40,11 +40,11 @@ impl Balancer {
         if !usage.is_valid() {
             return Err(Refusal::InvalidRequest);
         }
-        let measured = self.load(context).ok_or(Refusal::Closed)?;
+        let measured = self.measured_load(context).ok_or(Refusal::Closed)?;
         let reported = source.load().map_err(|_| Refusal::InvalidRequest)?;
-        let source = reported.snap_speed_to(&measured);
+        let source = reported.with_speed_if_similar(&measured);
         let is_home = usage.process.home == context.me.id;
-        let migration_history = MigrationHistory::on_arrival(previous_nodes.iter().copied(), now);
+        let migration_history = MigrationHistory::from_previous_nodes(previous_nodes.iter().copied(), now);
         // Cap the demand at this node's cores, so that an inflated request cannot drive away the processes that run
         // here.
         let demand = usage.demand.min(measured.cores().max(1.0));
@@ -56,7 +56,7 @@ impl Balancer {
         }
         let reservation =
             ReservationRequest { key: reservation_key(&usage.process), demand, mem_mib: usage.mem_mib, now };
-        let process = usage.as_process(0, &migration_history, true);
+        let process = usage.as_migration_input(0, &migration_history, true);
         // The requester cannot lower the threshold below this node's own minimum.
         let threshold_s = benefit_min_s.max(tunables.benefit_min_s);
         let estimate = match cause {
@@ -77,9 +77,10 @@ impl Balancer {
             Cause::Start => {
                 // Compute as home does: use home's speed for both nodes if they are similar, and home's load without
                 // the program.
-                let (program, target) = (usage.as_program(), measured.snap_speed_to(&reported));
+                let (program, target) =
+                    (usage.as_placement_input(), measured.with_speed_if_similar(&reported));
                 let home_cost = placement::cost(&program, &reported, distance, tunables);
-                let cost_max = placement::cost_max(home_cost, *benefit_min_s);
+                let cost_max = placement::acceptable_cost_max(home_cost, *benefit_min_s);
                 placement::admit(
                     reservations,
                     &reservation,
@@ -103,8 +104,13 @@ impl Balancer {
         // Convert the age to this node's CPU speed.
         let reported = Measurement::from_report(demand, usage.age_s / measured.speed());
         let dirty_mib_s = usage.dirty_mib_s;
-        let arrival =
-            ExpectedArrival { reported, dirty_mib_s, migration_history, since: now, in_transfer: false };
+        let arrival = ExpectedArrival {
+            reported,
+            dirty_mib_s,
+            migration_history,
+            waiting_since: now,
+            in_transfer: false,
+        };
         arrivals.insert(usage.process, arrival);
         Ok(estimate)
     }
@@ -113,9 +119,9 @@ impl Balancer {
     /// family that a user moves has no reservation.
     pub(in crate::agent) fn on_transfer_started(&mut self, process: ProcessId, now: Duration) {
         if let Some(arrival) = self.arrivals.get_mut(&process)
-            && self.reservations.start_transfer(reservation_key(&process), now)
+            && self.reservations.mark_transfer_started(reservation_key(&process), now)
         {
-            (arrival.since, arrival.in_transfer) = (now, true);
+            (arrival.waiting_since, arrival.in_transfer) = (now, true);
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use cluster::membership::node_number;
 use machine::procfs;
-use policy::balance::{NodeLoad, NodeNumber, Peer, payback};
+use policy::balance::{MessagePeer, NodeLoad, NodeNumber, payback};
 use transport::ProcessId;
 
 use super::meter::{Measurement, MeteredFamily};
@@ -22,7 +22,7 @@ impl Balancer {
             let tick =
                 if now < self.fast_poll_until { FAST_POLL_INTERVAL } else { self.tunables.balance_interval };
             self.next_poll = now + tick.mul_f64(jitter);
-            if self.own_load.is_due(now) || context.programs.scanner.has_new_processes() {
+            if self.own_load.is_measurement_due(now) || context.programs.scanner.has_new_processes() {
                 self.measure(context);
             }
         }
@@ -34,7 +34,7 @@ impl Balancer {
             self.split_overloaded_family(context);
         }
         // A gossip round that could not be sent waits for the next poll.
-        let round = self.gossip.next_round().filter(|round| *round > now);
+        let round = self.gossip.next_round_at().filter(|round| *round > now);
         self.next_wakeup = round.map_or(self.next_poll, |round| round.min(self.next_poll));
     }
 
@@ -65,22 +65,25 @@ impl Balancer {
     fn measure(&mut self, context: &Context<'_>) {
         let now = context.now;
         let groups = context.programs.inspector.memory_sharing_groups();
-        self.memory_sharers = groups.into_iter().map(|group| (group[0], group)).collect();
+        self.memory_sharing_groups = groups.into_iter().map(|group| (group[0], group)).collect();
         let families = self.families_to_measure(context);
         let connections = context.peers.connections();
         self.round_trips
             .update(connections.map(|(id, connection)| (node_number(id), connection.rtt().as_secs_f64())));
         self.meter.measure(now, &families);
-        let guests = context.programs.families.guests();
+        let guests = context.programs.families.hosted();
         let peers_of = |family: &Family| {
             let process = family.status.process;
-            Some((process, communication_peers(context, &family.channel_partners, self.meter.get(&process)?)))
+            Some((
+                process,
+                communication_peers(context, &family.direct_channel_nodes, self.meter.get(&process)?),
+            ))
         };
-        self.channel_peers = guests.filter_map(peers_of).collect();
-        if self.own_load.is_due(now) {
+        self.direct_channel_peers = guests.filter_map(peers_of).collect();
+        if self.own_load.is_measurement_due(now) {
             let calls_per_s: f32 =
                 context.programs.families.away_or_moving().map(|family| family.calls_per_s).sum();
-            let forwarded_call_cores = f64::from(calls_per_s) * payback::CALL_COST_S;
+            let forwarded_call_cores = f64::from(calls_per_s) * payback::FORWARDED_CALL_CPU_S;
             self.own_load.measure(now, self.meter.total_demand(), forwarded_call_cores);
         }
         self.update_arrivals_and_departures(context);
@@ -92,7 +95,7 @@ impl Balancer {
     fn families_to_measure(&self, context: &Context<'_>) -> Vec<MeteredFamily> {
         let reported = |process: &ProcessId| self.arrivals.get(process).map(|arrival| arrival.reported);
         let non_leading_sharers: HashSet<u32> =
-            self.memory_sharers.values().flat_map(|group| &group[1..]).copied().collect();
+            self.memory_sharing_groups.values().flat_map(|group| &group[1..]).copied().collect();
         let at_home =
             context.programs.pids_at_home().into_iter().filter(|pid| !non_leading_sharers.contains(pid));
         let local_families = at_home.filter_map(|pid| {
@@ -101,36 +104,44 @@ impl Balancer {
             let reported = reported(&process);
             // The age of a process that has come home says nothing about how long it has run here.
             let lifetime = procfs::age(start_ticks).filter(|_| reported.is_none());
-            let pids = self.memory_sharers.get(&pid).cloned().unwrap_or_else(|| vec![pid]);
+            let pids = self.memory_sharing_groups.get(&pid).cloned().unwrap_or_else(|| vec![pid]);
             let readings = || pids.iter().map(|pid| context.programs.managed.last_reading(*pid));
             let is_idle = readings().all(|reading| reading.is_some_and(|reading| !reading.has_changed()));
-            let idle_until = readings().map(|reading| reading?.idle_until).min().flatten();
+            let idle_until = readings().map(|reading| reading?.last_idle_at).min().flatten();
             let idle_until = idle_until.map(|until| until.saturating_duration_since(context.started));
-            Some(MeteredFamily { process, pids, calls_per_s: None, reported, lifetime, is_idle, idle_until })
+            Some(MeteredFamily {
+                process,
+                pids,
+                calls_per_s: None,
+                previous_node_usage: reported,
+                lifetime,
+                is_idle,
+                idle_ended_at: idle_until,
+            })
         });
-        let guests = context.programs.families.guests().filter(|family| !family.status.processes.is_empty());
+        let guests = context.programs.families.hosted().filter(|family| !family.status.processes.is_empty());
         let guests = guests.map(|family| MeteredFamily {
             process: family.status.process,
             pids: family.status.processes.iter().map(|process| process.local_pid).collect(),
             calls_per_s: Some(f64::from(family.calls_per_s)),
-            reported: reported(&family.status.process),
+            previous_node_usage: reported(&family.status.process),
             lifetime: None,
             is_idle: false,
-            idle_until: None,
+            idle_ended_at: None,
         });
         local_families.chain(guests).collect()
     }
 
     /// Returns this node's current load without reservations, or `None` until everything has been measured once.
-    pub(super) fn load(&self, context: &Context<'_>) -> Option<NodeLoad> {
+    pub(super) fn measured_load(&self, context: &Context<'_>) -> Option<NodeLoad> {
         let load =
-            self.own_load.load(node_number(context.me.id), self.meter.total_demand(), context.sample)?;
+            self.own_load.load(node_number(context.me.id), self.meter.total_demand(), context.own_sample)?;
         Some(load.with_admission(self.admission_state(context)))
     }
 
     /// Returns this node's current load, plus the capacity that is reserved for incoming families.
     pub(super) fn load_with_reservations(&self, context: &Context<'_>) -> Option<NodeLoad> {
-        Some(self.reservations.load(&self.load(context)?, context.now))
+        Some(self.reservations.add_to_load(&self.measured_load(context)?, context.now))
     }
 }
 
@@ -138,12 +149,12 @@ fn communication_peers(
     context: &Context<'_>,
     partners: &[(String, f64)],
     measurement: &Measurement,
-) -> Vec<Peer> {
+) -> Vec<MessagePeer> {
     let peer = |(name, per_s): &(String, f64)| {
         let id = context.peers.id_of(name).ok()?;
-        Some(Peer { node: node_number(id), messages_per_cpu_s: measurement.per_cpu_s(*per_s) })
+        Some(MessagePeer { node: node_number(id), messages_per_cpu_s: measurement.to_rate_per_cpu_s(*per_s) })
     };
-    let mut peers: Vec<Peer> = partners.iter().filter_map(peer).collect();
+    let mut peers: Vec<MessagePeer> = partners.iter().filter_map(peer).collect();
     peers.sort_by(|one, other| other.messages_per_cpu_s.total_cmp(&one.messages_per_cpu_s));
     peers
 }

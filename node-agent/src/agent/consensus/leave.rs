@@ -24,11 +24,11 @@ impl LeaveCheck<'_> {
     /// Fails if this node's leaving the cluster would lose programs, tasks or the CA key.
     pub(in crate::agent) fn check_leave(&self) -> Result<(), Failure> {
         self.node.check_not_clone("cannot leave the cluster")?;
-        let guests = self.programs.families.guests().count();
-        let away = self.programs.families.at_guests().count();
+        let guests = self.programs.families.hosted().count();
+        let away = self.programs.families.running_away().count();
         let tasks = self.active_tasks_at(self.node.me.id);
         let (reason, hint) = if self.peers.members.iter().next().is_none() {
-            let hint = format!("stop the agent and remove {}", self.node.dirs.state.display());
+            let hint = format!("stop the agent and remove {}", self.node.dirs.state_dir.display());
             ("it is the only node, so the cluster would cease to exist".to_owned(), hint)
         } else if guests > 0 {
             let hint = "move the guest programs home first; list them with: homing ps".into();
@@ -41,13 +41,13 @@ impl LeaveCheck<'_> {
             (format!("{tasks} tasks of submitted jobs run here, and their results would be lost"), hint)
         } else if self.admitter.has_ca_key() && !self.has_ca_holder_besides(&self.node.me.name) {
             (ONLY_CA_HOLDER_MESSAGE.into(), self.copy_ca_hint())
-        } else if self.admitter.has_ca_key() && self.is_rotating() {
-            (ROTATION_IN_PROGRESS_MESSAGE.into(), ROTATION_HINT.into())
+        } else if self.admitter.has_ca_key() && self.is_ca_rotating() {
+            (CA_ROTATION_MESSAGE.into(), CA_ROTATION_HINT.into())
         } else {
             return Ok(());
         };
         let summary = format!("{} cannot leave {}", self.node.me.name, self.node.cluster);
-        Err(Failure::new(ExitCode::Refused, summary, reason).next(hint))
+        Err(Failure::new(ExitCode::Refused, summary, reason).with_advice(hint))
     }
 
     /// Fails if revoking node `name` would lose programs, tasks or the CA key, unless `force` is set.
@@ -55,7 +55,7 @@ impl LeaveCheck<'_> {
         let id = self.peers.members.by_name(name).map(|member| member.id);
         let peer = id.and_then(|id| self.peers.get(id));
         let refused = |reason: String, hint: String| {
-            Err(Failure::new(ExitCode::Refused, format!("cannot revoke {name}"), reason).next(hint))
+            Err(Failure::new(ExitCode::Refused, format!("cannot revoke {name}"), reason).with_advice(hint))
         };
         if force {
             return Ok(());
@@ -65,8 +65,8 @@ impl LeaveCheck<'_> {
         if has_ca_key && !self.admitter.has_ca_key() && !self.has_ca_holder_besides(name) {
             return refused(ONLY_CA_HOLDER_MESSAGE.into(), self.copy_ca_hint());
         }
-        if has_ca_key && self.is_rotating() {
-            return refused(ROTATION_IN_PROGRESS_MESSAGE.into(), ROTATION_HINT.into());
+        if has_ca_key && self.is_ca_rotating() {
+            return refused(CA_ROTATION_MESSAGE.into(), CA_ROTATION_HINT.into());
         }
         let reports = self.peers.members.iter().filter_map(|member| self.peers.report(member.id));
         let processes = reports.flat_map(|report| &report.processes);
@@ -98,8 +98,8 @@ impl LeaveCheck<'_> {
         running.filter(|(_, _, task)| task.state.node() == Some(node)).count()
     }
 
-    fn is_rotating(&self) -> bool {
-        self.cluster_state.membership.rotation().is_some_and(|rotation| !rotation.is_complete())
+    fn is_ca_rotating(&self) -> bool {
+        self.cluster_state.membership.ca_rotation().is_some_and(|rotation| !rotation.is_complete())
     }
 
     fn copy_ca_hint(&self) -> String {
@@ -108,9 +108,9 @@ impl LeaveCheck<'_> {
     }
 }
 
-const ROTATION_IN_PROGRESS_MESSAGE: &str =
+const CA_ROTATION_MESSAGE: &str =
     "a CA rotation is in progress, and this may be the only node with the new CA key";
 
-const ROTATION_HINT: &str = "wait until the rotation has finished: homing ca show";
+const CA_ROTATION_HINT: &str = "wait until the rotation has finished: homing ca show";
 const ONLY_CA_HOLDER_MESSAGE: &str = "it is the only node with the cluster's CA key: no node could join any more, and within a year all \
  node certificates would expire";

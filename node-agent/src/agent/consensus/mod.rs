@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cluster::{Command, Handle, Participant, ProposeError, State, membership};
+use cluster::{ClusterHandle, Command, Participant, ProposeError, State, membership};
 use protocol::view::EventLevel;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -21,7 +21,7 @@ pub(super) use propose::{commit_membership, drain, leave, raft_status, revoke};
 pub(super) async fn watch_state(mut state: watch::Receiver<Arc<State>>, events: mpsc::Sender<Event>) {
     // Also report the state that was committed before this agent started.
     state.mark_changed();
-    while state.changed().await.is_ok() && events.send(Event::StateChanged).await.is_ok() {}
+    while state.changed().await.is_ok() && events.send(Event::ClusterStateChanged).await.is_ok() {}
 }
 
 /// This node's participation in consensus.
@@ -31,12 +31,12 @@ pub(super) struct Consensus {
     /// The Raft failure that was last reported in the event log, if any.
     raft_failure: Option<String>,
     /// Task that is currently publishing this node's address to the cluster.
-    address_task: Option<JoinHandle<()>>,
+    publish_address_task: Option<JoinHandle<()>>,
 }
 
 impl Consensus {
     pub(super) fn new(participant: Participant) -> Consensus {
-        Consensus { participant, raft_failure: None, address_task: None }
+        Consensus { participant, raft_failure: None, publish_address_task: None }
     }
 
     /// Returns this node's copy of the replicated state.
@@ -49,9 +49,10 @@ impl Consensus {
         let state = self.state();
         let own = state.membership.nodes().get(&me.id);
         let is_outdated = own.is_some_and(|node| node.addr != Some(me.addr));
-        if is_outdated && self.address_task.as_ref().is_none_or(JoinHandle::is_finished) {
+        if is_outdated && self.publish_address_task.as_ref().is_none_or(JoinHandle::is_finished) {
             let handle = self.participant.handle().clone();
-            self.address_task = Some(tokio::spawn(publish_address(handle, me.clone(), events.clone())));
+            self.publish_address_task =
+                Some(tokio::spawn(publish_address(handle, me.clone(), events.clone())));
         }
     }
 
@@ -81,7 +82,7 @@ pub(super) fn committed_members(membership: &membership::Membership) -> Vec<Memb
 }
 
 /// Proposes this node's address, and retries until there is a quorum.
-async fn publish_address(handle: Handle, me: Member, events: mpsc::Sender<Event>) {
+async fn publish_address(handle: ClusterHandle, me: Member, events: mpsc::Sender<Event>) {
     while !events.is_closed() {
         match handle.propose(set_address_command(&me)).await {
             Ok(_) => return,

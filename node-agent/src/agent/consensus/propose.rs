@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use cluster::drain::{self, Drain};
 use cluster::membership::{self, Role, raft_id};
-use cluster::{Command, Handle, Participant, ProposalId, ProposeError, Refused};
+use cluster::{ClusterHandle, Command, Participant, ProposalId, ProposeError, Refused};
 use machine::exit::{ExitCode, Failure};
 use protocol::api::{RaftReport, Response};
 use tokio::time::{sleep, timeout};
@@ -36,17 +36,17 @@ pub(in crate::agent) async fn revoke(
     if handle.state().borrow().membership.nodes().contains_key(&id) {
         commit_membership(handle, membership::Command::Retire { id }, &summary).await?;
     }
-    if !participant.wait_until_removed(id, HANDOVER_TIMEOUT).await {
+    if !participant.wait_until_removed(id, RAFT_HANDOVER_TIMEOUT).await {
         let reason = "it has retired as a server, but no other server has replaced it yet";
         return Err(Failure::new(ExitCode::NoAgent, summary, reason)
-            .next("check which Raft servers are reachable, then retry: homing raft status"));
+            .with_advice("check which Raft servers are reachable, then retry: homing raft status"));
     }
     remove_node(handle, id, &summary).await
 }
 
 /// Starts or ends the drain of a node.
 pub(in crate::agent) async fn drain(
-    handle: &Handle,
+    handle: &ClusterHandle,
     name: &str,
     draining: bool,
 ) -> Result<Response, Failure> {
@@ -61,11 +61,11 @@ pub(in crate::agent) async fn drain(
     Ok(Response::Ack)
 }
 
-fn node_id_by_name(handle: &Handle, name: &str, summary: &str) -> Result<NodeId, Failure> {
+fn node_id_by_name(handle: &ClusterHandle, name: &str, summary: &str) -> Result<NodeId, Failure> {
     let state = handle.state().borrow().clone();
     let found = state.membership.by_name(name).map(|(id, _)| id);
     let reason = "no node of the cluster has this name";
-    found.ok_or_else(|| Failure::new(ExitCode::NotFound, summary, reason).next("homing nodes"))
+    found.ok_or_else(|| Failure::new(ExitCode::NotFound, summary, reason).with_advice("homing nodes"))
 }
 
 /// Removes this node from the cluster. If it is a Raft server, it first waits until another one can take over, and
@@ -78,9 +78,9 @@ pub(in crate::agent) async fn leave(participant: &Participant, me: &Member) -> R
     // The node may have retired before its agent was restarted; the other servers then ignore its Raft messages.
     let role = participant.handle().state().borrow().membership.nodes().get(&me.id).map(|node| node.role);
     if role != Some(Role::Node) {
-        if timeout(HANDOVER_TIMEOUT, wait_for_successor(participant, me)).await.is_err() {
+        if timeout(RAFT_HANDOVER_TIMEOUT, wait_for_raft_successor(participant, me)).await.is_err() {
             let reason = "it is the Raft leader, and no other reachable server has the complete log";
-            return Err(Failure::new(ExitCode::Refused, summary, reason).next("homing raft status"));
+            return Err(Failure::new(ExitCode::Refused, summary, reason).with_advice("homing raft status"));
         }
         commit_membership(participant.handle(), membership::Command::Retire { id: me.id }, summary).await?;
     }
@@ -88,9 +88,9 @@ pub(in crate::agent) async fn leave(participant: &Participant, me: &Member) -> R
     // With the maximum base index, the proposal is never too old, however stale this node's state is. Retries are
     // deduplicated.
     let request = ProposalId::new(u64::MAX);
-    let deadline = Instant::now() + HANDOVER_TIMEOUT;
+    let deadline = Instant::now() + RAFT_HANDOVER_TIMEOUT;
     loop {
-        match participant.propose_elsewhere(request, command.clone()).await {
+        match participant.propose_via_other_servers(request, command.clone()).await {
             Ok(_) => return Ok(Response::Revoked),
             Err(ProposeError::NoQuorum { .. }) if Instant::now() < deadline => {}
             Err(error) => return Err(proposal_failure(summary, &error)),
@@ -100,7 +100,7 @@ pub(in crate::agent) async fn leave(participant: &Participant, me: &Member) -> R
 
 /// Waits until the cluster can continue without this Raft server: if it is the leader, another one must have replicated
 /// a newly committed entry.
-async fn wait_for_successor(participant: &Participant, me: &Member) {
+async fn wait_for_raft_successor(participant: &Participant, me: &Member) {
     loop {
         let is_committed = participant.handle().propose(super::set_address_command(me)).await.is_ok();
         let state = participant.handle().state().borrow().clone();
@@ -119,7 +119,7 @@ async fn wait_for_successor(participant: &Participant, me: &Member) {
 
 /// Proposes a membership command and waits for its commit. `summary` is the first line of the error.
 pub(in crate::agent) async fn commit_membership(
-    handle: &Handle,
+    handle: &ClusterHandle,
     command: membership::Command,
     summary: &str,
 ) -> Result<(), Failure> {
@@ -127,7 +127,7 @@ pub(in crate::agent) async fn commit_membership(
     committed.map(drop).map_err(|error| proposal_failure(summary, &error))
 }
 
-async fn remove_node(handle: &Handle, id: NodeId, summary: &str) -> Result<Response, Failure> {
+async fn remove_node(handle: &ClusterHandle, id: NodeId, summary: &str) -> Result<Response, Failure> {
     commit_membership(handle, membership::Command::Remove { id }, summary).await.map(|()| Response::Revoked)
 }
 
@@ -143,17 +143,17 @@ fn proposal_failure(summary: &str, error: &ProposeError) -> Failure {
             (ExitCode::NotAllowed, "run this on a Raft server; list them with: homing raft status")
         }
         ProposeError::Refused(_) | ProposeError::TooLarge => (ExitCode::Failed, ""),
-        ProposeError::NoQuorum { .. } | ProposeError::Stopped(_) => {
+        ProposeError::NoQuorum { .. } | ProposeError::RaftStopped(_) => {
             (ExitCode::NoAgent, "check which Raft servers are unreachable: homing nodes, homing raft status")
         }
     };
     let failure = Failure::from_error(code, summary, error);
-    if hint.is_empty() { failure } else { failure.next(hint) }
+    if hint.is_empty() { failure } else { failure.with_advice(hint) }
 }
 
 /// Timeout for each step of removing a Raft server: for another one to catch up with the log, and for the set of voters
 /// to change.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
+const RAFT_HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Time allowed for a committed entry to reach another Raft server before its replication progress is checked.
 const REPLICATION_POLL_INTERVAL: Duration = Duration::from_millis(100);

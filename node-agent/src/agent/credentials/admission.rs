@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use cluster::membership::{self, Membership, Role, Rotation, RotationStep, Token};
-use cluster::{Command, Handle, ProposeError, Refused, State};
+use cluster::membership::{self, CaRotation, Membership, Role, RotationStep, Token};
+use cluster::{ClusterHandle, Command, ProposeError, Refused, State};
 use machine::config::{self, Dirs};
 use machine::exit::{ExitCode, Failure, error_chain};
 use protocol::api::{Response, TokenInfo};
@@ -26,10 +26,10 @@ use crate::members::Member;
 /// Issues join tokens and certificates, and decides which nodes may join.
 #[derive(Clone, Debug)]
 pub(in crate::agent) struct Admitter {
-    signer: Option<Arc<CaKeys>>,
+    ca_keys: Option<Arc<CaKeys>>,
     cluster: String,
     me: Member,
-    handle: Handle,
+    cluster_handle: ClusterHandle,
 }
 
 impl Admitter {
@@ -38,9 +38,14 @@ impl Admitter {
         dirs: &Dirs,
         cluster: &str,
         me: Member,
-        handle: Handle,
+        handle: ClusterHandle,
     ) -> Result<Admitter, AgentError> {
-        Ok(Admitter { signer: CaKeys::load(dirs)?.map(Arc::new), cluster: cluster.to_owned(), me, handle })
+        Ok(Admitter {
+            ca_keys: CaKeys::load(dirs)?.map(Arc::new),
+            cluster: cluster.to_owned(),
+            me,
+            cluster_handle: handle,
+        })
     }
 
     pub(in crate::agent) async fn create_token(
@@ -58,7 +63,7 @@ impl Admitter {
         for record in store.records().cloned() {
             let token = Token { record, role: if server { Role::Server } else { Role::Node } };
             let command = membership::Command::AddToken { now_s: unix_s(now), token };
-            commit_membership(&self.handle, command, summary).await?;
+            commit_membership(&self.cluster_handle, command, summary).await?;
         }
         Ok(Response::Token { token: token.to_string(), addr: self.me.addr.to_string() })
     }
@@ -80,42 +85,43 @@ impl Admitter {
         let token_id = state.membership.tokens().keys().copied().find(|known| token_id_to_hex(*known) == id);
         let Some(id) = token_id else {
             let reason = "there is no such token";
-            return Err(Failure::new(ExitCode::NotFound, summary, reason).next("homing token list"));
+            return Err(Failure::new(ExitCode::NotFound, summary, reason).with_advice("homing token list"));
         };
-        commit_membership(&self.handle, membership::Command::RevokeToken { id }, &summary).await?;
+        commit_membership(&self.cluster_handle, membership::Command::RevokeToken { id }, &summary).await?;
         Ok(Response::Revoked)
     }
 
     fn state(&self) -> Arc<State> {
-        self.handle.state().borrow().clone()
+        self.cluster_handle.state().borrow().clone()
     }
 
-    fn require_signer(&self, summary: &str) -> Result<&CaKeys, Failure> {
-        self.signer.as_deref().ok_or_else(|| {
+    fn require_ca_keys(&self, summary: &str) -> Result<&CaKeys, Failure> {
+        self.ca_keys.as_deref().ok_or_else(|| {
             let reason = "this node does not have the cluster's CA key";
             Failure::new(ExitCode::NotAllowed, summary, reason)
-                .next("run this on the node where `homing init` was run")
+                .with_advice("run this on the node where `homing init` was run")
         })
     }
 
     fn require_current_ca(&self, summary: &str) -> Result<Arc<CertificateAuthority>, Failure> {
-        self.current_ca(self.require_signer(summary)?)
+        self.current_ca(self.require_ca_keys(summary)?)
             .map_err(|reason| Failure::new(ExitCode::Failed, summary, reason))
     }
 
     fn current_ca(&self, signer: &CaKeys) -> Result<Arc<CertificateAuthority>, SigningError> {
-        signer.current_ca(self.state().membership.rotation())
+        signer.current_ca(self.state().membership.ca_rotation())
     }
 
     /// Fails during a CA rotation until this node has its certificate from the new CA. A join token contains the
     /// fingerprint of a CA, which must be the issuer of the certificate that this node presents.
     fn check_certificate_is_current(&self, summary: &str) -> Result<(), Failure> {
-        match self.state().membership.rotation() {
+        match self.state().membership.ca_rotation() {
             Some(rotation)
                 if rotation.step == RotationStep::PresentNew && !rotation.has_confirmed(self.me.id) =>
             {
                 let reason = "this node does not have a certificate from the new CA yet";
-                Err(Failure::new(ExitCode::Refused, summary, reason).next("try again in a few seconds"))
+                Err(Failure::new(ExitCode::Refused, summary, reason)
+                    .with_advice("try again in a few seconds"))
             }
             _ => Ok(()),
         }
@@ -128,26 +134,27 @@ impl Admitter {
     pub(in crate::agent) async fn start_ca_rotation(&self) -> Result<Response, Failure> {
         let summary = "cannot rotate the cluster's CA";
         self.require_current_ca(summary)?;
-        let new_ca = self.require_signer(summary)?.create_successor(&self.cluster);
+        let new_ca = self.require_ca_keys(summary)?.create_successor(&self.cluster);
         let new_ca = new_ca.map_err(|error| Failure::from_error(ExitCode::Failed, summary, &error))?;
         let authority_pem = new_ca.certificate_pem().to_owned();
-        commit_membership(&self.handle, membership::Command::Rotate { authority_pem }, summary).await?;
+        commit_membership(&self.cluster_handle, membership::Command::Rotate { authority_pem }, summary)
+            .await?;
         Ok(Response::Ack)
     }
 
     /// Deletes the key of a CA that has been replaced, if this node has it.
-    pub(in crate::agent) fn delete_replaced_ca(&self, rotation: &Rotation) -> Result<(), IdentityError> {
-        self.signer.as_ref().map_or(Ok(()), |signer| signer.delete_replaced(rotation))
+    pub(in crate::agent) fn delete_replaced_ca(&self, rotation: &CaRotation) -> Result<(), IdentityError> {
+        self.ca_keys.as_ref().map_or(Ok(()), |signer| signer.delete_replaced(rotation))
     }
 
     /// Handles a join request. Signs first and commits the member afterwards: an undelivered certificate is harmless,
     /// and a delivered one then always belongs to a member.
     async fn handle_join(&self, request: &JoinRequest) -> Result<JoinGrant, JoinRefusal> {
-        let Some(signer) = &self.signer else {
+        let Some(signer) = &self.ca_keys else {
             return Err(JoinRefusal::Signing("this node does not have the cluster's CA key".into()));
         };
-        if request.token.is_for_member() {
-            return self.handle_rejoin(signer, request);
+        if request.token.is_for_renewal() {
+            return self.renew_expired_member(signer, request);
         }
         let now = SystemTime::now();
         let tokens = token_store(&self.state().membership);
@@ -161,30 +168,30 @@ impl Admitter {
         };
         let id = NodeIdentity::id_from_certificate(&sign()?).map_err(signing_refusal)?;
         let admit = membership::Command::Admit { token: request.token.id(), id, name: request.name.clone() };
-        self.handle.propose(Command::Membership(admit)).await.map_err(join_refusal)?;
+        self.cluster_handle.propose(Command::Membership(admit)).await.map_err(join_refusal)?;
         let server = self.state().membership.nodes().get(&id).is_some_and(|node| node.role == Role::Server);
         let peers = self.join_info(server).to_lines();
         // Sign again: the CA may have been rotated before the commit. Any later rotation step waits for the new node.
-        let authorities_pem = signer.trusted_pem(self.state().membership.rotation());
+        let authorities_pem = signer.trusted_pem(self.state().membership.ca_rotation());
         Ok(JoinGrant { certificate_pem: sign()?, authorities_pem, peers })
     }
 
     /// Issues a new certificate to a member whose certificate has expired, and which can authenticate only with its
     /// key.
-    fn handle_rejoin(&self, signer: &CaKeys, request: &JoinRequest) -> Result<JoinGrant, JoinRefusal> {
+    fn renew_expired_member(&self, signer: &CaKeys, request: &JoinRequest) -> Result<JoinGrant, JoinRefusal> {
         let ca = self.current_ca(signer).map_err(signing_refusal)?;
 
         let draft = ca.sign(&request.request_der, &request.name, SystemTime::now());
         let id = NodeIdentity::id_from_certificate(&draft.map_err(signing_refusal)?);
         let id = id.map_err(signing_refusal)?;
         let certificate_pem = self.renew_certificate(id, &request.request_der).map_err(signing_refusal)?;
-        let authorities_pem = signer.trusted_pem(self.state().membership.rotation());
+        let authorities_pem = signer.trusted_pem(self.state().membership.ca_rotation());
         Ok(JoinGrant { certificate_pem, authorities_pem, peers: Vec::new() })
     }
 
     /// Returns whether this node has the key of the current CA.
     pub(in crate::agent) fn has_ca_key(&self) -> bool {
-        self.signer.as_ref().is_some_and(|signer| self.current_ca(signer).is_ok())
+        self.ca_keys.as_ref().is_some_and(|signer| self.current_ca(signer).is_ok())
     }
 
     /// Issues a new certificate to an authenticated member, for the same key and the name in the replicated state.
@@ -196,10 +203,10 @@ impl Admitter {
         id: NodeId,
         request_der: &[u8],
     ) -> Result<String, SigningError> {
-        let signer = self.signer.as_ref().ok_or(SigningError::NoCaKey)?;
+        let signer = self.ca_keys.as_ref().ok_or(SigningError::NoCaKey)?;
         let state = self.state();
         let node = state.membership.nodes().get(&id).ok_or(SigningError::NotMember)?;
-        let ca = signer.current_ca(state.membership.rotation())?;
+        let ca = signer.current_ca(state.membership.ca_rotation())?;
         let certificate_pem = ca.sign(request_der, &node.name, SystemTime::now())?;
         match NodeIdentity::id_from_certificate(&certificate_pem) {
             Ok(certified) if certified == id => Ok(certificate_pem),
@@ -212,7 +219,7 @@ impl Admitter {
         let others = committed_members(&self.state().membership).into_iter();
         let members =
             std::iter::once(self.me.clone()).chain(others.filter(|node| node.id != self.me.id)).collect();
-        JoinInfo { cluster: self.cluster.clone(), members, server }
+        JoinInfo { cluster: self.cluster.clone(), members, is_raft_server: server }
     }
 }
 
@@ -241,7 +248,7 @@ pub(in crate::agent) async fn serve_joins(
     admitter: Admitter,
     events: mpsc::Sender<Event>,
 ) {
-    if admitter.signer.is_none() {
+    if admitter.ca_keys.is_none() {
         return;
     }
     let mut joins = endpoint.listen_for_joins();
@@ -252,7 +259,7 @@ pub(in crate::agent) async fn serve_joins(
             let (mut name, mut granted, mut is_renewal) = (String::new(), false, false);
             let exchange = serve_request(connection, async |request| {
                 name.clone_from(&request.name);
-                is_renewal = request.token.is_for_member();
+                is_renewal = request.token.is_for_renewal();
                 let decision = admitter.handle_join(&request).await;
                 granted = decision.is_ok();
                 decision

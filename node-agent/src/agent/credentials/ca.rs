@@ -5,13 +5,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 use std::{fs, io};
 
-use cluster::membership::{Rotation, RotationStep};
+use cluster::membership::{CaRotation, RotationStep};
 use machine::config::Dirs;
 use transport::identity::{CertificateAuthority, IdentityError};
 
 use super::error::SigningError;
 
-/// The CA keys with which this node signs certificates. The replicated [`Rotation`] determines which one is current.
+/// The CA keys with which this node signs certificates. The replicated [`CaRotation`] determines which one is current.
 #[derive(Debug)]
 pub(in crate::agent) struct CaKeys {
     /// Directory of the cluster's first CA. Each later CA is in a subdirectory.
@@ -52,7 +52,7 @@ impl CaKeys {
     /// Returns the CA that currently signs. A new CA takes over once every node trusts it.
     pub(in crate::agent) fn current_ca(
         &self,
-        rotation: Option<&Rotation>,
+        rotation: Option<&CaRotation>,
     ) -> Result<Arc<CertificateAuthority>, SigningError> {
         let pem = match rotation {
             Some(rotation) if rotation.step > RotationStep::Trust => Some(&rotation.authority_pem),
@@ -65,11 +65,11 @@ impl CaKeys {
     }
 
     /// Returns the CA certificates that a new node must trust, in PEM format.
-    pub(in crate::agent) fn trusted_pem(&self, rotation: Option<&Rotation>) -> String {
+    pub(in crate::agent) fn trusted_pem(&self, rotation: Option<&CaRotation>) -> String {
         let stored = self.lock_authorities();
         let first = stored.iter().find(|stored| self.is_same_ca(stored, None));
         let first = first.map_or_else(String::new, |stored| stored.ca.certificate_pem().to_owned());
-        rotation.map_or_else(|| first.clone(), |rotation| rotation.trusted_pem(&first))
+        rotation.map_or_else(|| first.clone(), |rotation| rotation.trusted_cas_pem(&first))
     }
 
     /// Creates and saves a new CA for a CA rotation. CAs created by earlier attempts are kept, because their Raft
@@ -87,7 +87,7 @@ impl CaKeys {
 
     /// Deletes the key of a CA that has been replaced. Calling it again finishes a deletion interrupted by a crash or a
     /// full disk.
-    pub(in crate::agent) fn delete_replaced(&self, rotation: &Rotation) -> Result<(), IdentityError> {
+    pub(in crate::agent) fn delete_replaced(&self, rotation: &CaRotation) -> Result<(), IdentityError> {
         let mut stored = self.lock_authorities();
         let replaced = stored.iter().position(|stored| self.is_same_ca(stored, rotation.former_pem.as_ref()));
         let Some(replaced) = replaced.filter(|_| rotation.is_complete()) else { return Ok(()) };
@@ -115,7 +115,7 @@ mod tests {
 
     /// Returns the rotation state of a one-node cluster after rotating to these CAs, with `steps` steps of the last
     /// rotation done.
-    fn rotation(authorities: &[&CertificateAuthority], steps: usize) -> Rotation {
+    fn rotation(authorities: &[&CertificateAuthority], steps: usize) -> CaRotation {
         let (id, node) =
             (transport::NodeId([1; 32]), Node { name: "a".into(), addr: None, role: Role::Server });
         let mut state = State::bootstrap(vec![(id, node)], Vec::new());
@@ -130,13 +130,13 @@ mod tests {
                 .apply(index, Proposal { request: ProposalId::from_number(index.into(), index), command })
                 .unwrap();
         }
-        state.membership.rotation().unwrap().clone()
+        state.membership.ca_rotation().unwrap().clone()
     }
 
     #[test]
     fn trusted_ca_signs_even_after_a_crash() {
         let dir = tempfile::tempdir().unwrap();
-        let dirs = Dirs { state: dir.path().to_owned(), run: dir.path().to_owned() };
+        let dirs = Dirs { state_dir: dir.path().to_owned(), run_dir: dir.path().to_owned() };
         assert!(CaKeys::load(&dirs).unwrap().is_none());
         let first = CertificateAuthority::create("lab", SystemTime::now()).unwrap();
         first.save(&dirs.ca_dir()).unwrap();

@@ -23,15 +23,15 @@ use crate::agent::{Event, is_recent};
 #[derive(Debug, Default)]
 pub(super) struct RenewalState {
     /// When a new certificate was last requested.
-    last_request: Option<Instant>,
+    last_request_at: Option<Instant>,
     /// Number of renewal requests since the certificate expired, in which the node authenticates with its key alone.
-    key_only_attempts: u32,
+    expired_renewal_attempts: u32,
     /// The last CA rotation step that this node confirmed to the cluster, and when.
-    pub(in crate::agent) confirmed_step: Option<(RotationStep, Instant)>,
+    pub(in crate::agent) confirmed_rotation_step: Option<(RotationStep, Instant)>,
     /// When users were last warned that renewal is failing.
-    last_warning: Option<Instant>,
+    last_expiry_warning: Option<Instant>,
     /// When the QUIC endpoint last rejected a new certificate or list of trusted CAs.
-    pub(in crate::agent) identity_rejected_at: Option<Instant>,
+    pub(in crate::agent) endpoint_rejected_at: Option<Instant>,
     /// When saving the certificate last failed, if it is still unsaved.
     save_failed_at: Option<Instant>,
     /// A new certificate or list of trusted CAs that the QUIC endpoint does not use yet.
@@ -53,7 +53,7 @@ impl Credentials {
     pub(in crate::agent) fn renew_if_due(&mut self, peers: &Peers, cluster_state: &State) {
         let now = SystemTime::now();
         if now >= self.identity.expires_at() && !self.admitter.has_ca_key() {
-            self.renew_with_key_only(peers);
+            self.renew_after_expiry(peers);
         } else if now >= self.identity.renewal_time() {
             self.request_certificate(RENEWAL_RETRY_INTERVAL, peers, cluster_state);
         }
@@ -73,17 +73,17 @@ impl Credentials {
 
     /// Requests a new certificate from the CA node, unless the last request was less than `retry_interval` ago.
     pub(super) fn request_certificate(&mut self, retry_interval: Duration, peers: &Peers, state: &State) {
-        if is_recent(self.renewal.last_request, retry_interval) {
+        if is_recent(self.renewal.last_request_at, retry_interval) {
             return;
         }
         let servers = state.membership.servers();
         let connections: Vec<Connection> = servers.filter_map(|(id, _)| peers.connection(id).ok()).collect();
         let can_be_signed = !connections.is_empty() || self.admitter.has_ca_key();
-        if !can_be_signed && self.started.elapsed() < STARTUP_GRACE_PERIOD {
+        if !can_be_signed && self.started.elapsed() < CONNECT_GRACE_PERIOD {
             return;
         }
-        self.renewal.last_request = Some(Instant::now());
-        let request_der = match self.identity.renewal_request().map_err(|error| error_chain(&error)) {
+        self.renewal.last_request_at = Some(Instant::now());
+        let request_der = match self.identity.renewal_csr().map_err(|error| error_chain(&error)) {
             Ok(request_der) => request_der,
             Err(reason) => return tracing::error!("cannot create a certificate signing request: {reason}"),
         };
@@ -101,13 +101,13 @@ impl Credentials {
 
     /// Requests a new certificate from each member in turn, using the join protocol. No peer accepts an expired
     /// certificate, but the CA node recognizes this node's key.
-    fn renew_with_key_only(&mut self, peers: &Peers) {
-        let backoff = EXPIRED_RETRY_INTERVAL * 2u32.pow(self.renewal.key_only_attempts.min(4));
-        if is_recent(self.renewal.last_request, backoff) {
+    fn renew_after_expiry(&mut self, peers: &Peers) {
+        let backoff = EXPIRED_RETRY_INTERVAL * 2u32.pow(self.renewal.expired_renewal_attempts.min(4));
+        if is_recent(self.renewal.last_request_at, backoff) {
             return;
         }
-        self.renewal.last_request = Some(Instant::now());
-        self.renewal.key_only_attempts += 1;
+        self.renewal.last_request_at = Some(Instant::now());
+        self.renewal.expired_renewal_attempts += 1;
         let members = &peers.members;
         let addrs: Vec<SocketAddr> =
             members.iter().flat_map(|member| members.dial_addrs(member.id)).collect();
@@ -140,14 +140,14 @@ impl Credentials {
     pub(in crate::agent) fn install_pending_identity(&mut self, endpoint: &AgentEndpoint) -> Option<Notice> {
         let identity = self.renewal.pending_identity.take()?;
         if let Err(error) = endpoint.set_identity(&identity) {
-            self.renewal.identity_rejected_at = Some(Instant::now());
+            self.renewal.endpoint_rejected_at = Some(Instant::now());
             return self.warn_of_expiry(&error_chain(&error));
         }
         let previous = std::mem::replace(&mut self.identity, identity);
         self.save_certificate();
         let (identity, name) = (&self.identity, &self.name);
         let text = if identity.expires_at() != previous.expires_at() {
-            format!("{name} has a new certificate, valid for {} days", self.days_left())
+            format!("{name} has a new certificate, valid for {} days", self.days_until_expiry())
         } else if identity.trusted_cas().len() < previous.trusted_cas().len() {
             format!("{name} now accepts only certificates from the new CA")
         } else {
@@ -157,20 +157,20 @@ impl Credentials {
     }
 
     fn warn_of_expiry(&mut self, reason: &str) -> Option<Notice> {
-        if is_recent(self.renewal.last_warning, RENEWAL_RETRY_INTERVAL) {
+        if is_recent(self.renewal.last_expiry_warning, RENEWAL_RETRY_INTERVAL) {
             return None;
         }
-        self.renewal.last_warning = Some(Instant::now());
+        self.renewal.last_expiry_warning = Some(Instant::now());
         let name = &self.name;
         let text = format!(
             "{name} cannot renew its certificate: {reason}; the current one expires in {} days, after \
              which other nodes will reject it",
-            self.days_left()
+            self.days_until_expiry()
         );
         Some((EventLevel::Warning, text))
     }
 
-    fn days_left(&self) -> u64 {
+    fn days_until_expiry(&self) -> u64 {
         let left = self.identity.expires_at().duration_since(SystemTime::now()).unwrap_or_default();
         left.as_secs().div_ceil(SECONDS_PER_DAY)
     }
@@ -178,7 +178,7 @@ impl Credentials {
 
 /// Asks the member at each address in turn to renew an expired certificate, until one does.
 async fn renew_expired(identity: &NodeIdentity, addrs: Vec<SocketAddr>) -> RenewalResult {
-    let mut reason = RenewalError::NoMember;
+    let mut reason = RenewalError::NoKnownMember;
     for addr in addrs {
         match join::renew_expired_certificate(addr, identity).await {
             Ok(JoinGrant { certificate_pem, authorities_pem, .. }) => {
@@ -194,7 +194,7 @@ async fn renew_expired(identity: &NodeIdentity, addrs: Vec<SocketAddr>) -> Renew
 
 /// Sends a certificate signing request to each Raft server in turn, until the one with the CA key signs it.
 async fn request_signature(servers: Vec<Connection>, request_der: Vec<u8>) -> Result<String, RenewalError> {
-    let mut reason = RenewalError::NoServer;
+    let mut reason = RenewalError::NoRaftServer;
     for server in servers {
         match peers::send_request(&server, &PeerRequest::Certify { request_der: request_der.clone() }).await {
             Ok(PeerResponse::Certified(Ok(certificate_pem))) => return Ok(certificate_pem),
@@ -208,7 +208,7 @@ async fn request_signature(servers: Vec<Connection>, request_der: Vec<u8>) -> Re
 
 /// Time that a newly started agent gets to connect to a Raft server before an attempt to renew its certificate counts
 /// as failed.
-const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(60);
+const CONNECT_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// Interval between attempts to renew this node's certificate. It can be long, because renewal starts months before the
 /// certificate expires.

@@ -28,9 +28,9 @@ pub(in crate::agent) enum SigningError {
 #[derive(Debug, thiserror::Error)]
 pub(in crate::agent) enum RenewalError {
     #[error("this node is not connected to any Raft server")]
-    NoServer,
+    NoRaftServer,
     #[error("this node knows no other member of the cluster")]
-    NoMember,
+    NoKnownMember,
     #[error("a Raft server sent an unexpected reply to the certificate request")]
     UnexpectedReply,
     /// The error with which a Raft server refused to sign the certificate.

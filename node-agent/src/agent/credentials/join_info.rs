@@ -10,7 +10,7 @@ pub struct JoinInfo {
     /// Members that the new node can dial.
     pub members: Vec<Member>,
     /// Whether the new node becomes a Raft server.
-    pub server: bool,
+    pub is_raft_server: bool,
 }
 
 impl JoinInfo {
@@ -19,17 +19,17 @@ impl JoinInfo {
     pub(in crate::agent) fn to_lines(&self) -> Vec<String> {
         let member = |Member { id, name, addr }: &Member| format!("member {} {name} {addr}", id.to_hex());
         let cluster = format!("cluster {}", self.cluster);
-        let role = self.server.then(|| "role server".to_owned());
+        let role = self.is_raft_server.then(|| "role server".to_owned());
         std::iter::once(cluster).chain(role).chain(self.members.iter().map(member)).collect()
     }
 
     /// Parses the text lines in the reply to a join request, ignoring those of an unknown kind.
     #[must_use]
     pub fn parse(lines: &[String]) -> JoinInfo {
-        let mut info = JoinInfo { cluster: String::new(), members: Vec::new(), server: false };
+        let mut info = JoinInfo { cluster: String::new(), members: Vec::new(), is_raft_server: false };
         for line in lines {
             match line.split(' ').collect::<Vec<_>>().as_slice() {
-                ["role", "server"] => info.server = true,
+                ["role", "server"] => info.is_raft_server = true,
                 ["cluster", name] => info.cluster = (*name).to_owned(),
                 ["member", id, name, addr] => {
                     if let (Ok(id), Ok(addr)) = (id.parse(), addr.parse()) {

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use cluster::membership::{self, Rotation, RotationStep};
-use cluster::{Command, Handle, State};
+use cluster::membership::{self, CaRotation, RotationStep};
+use cluster::{ClusterHandle, Command, State};
 use machine::exit::error_chain;
 use protocol::api::{CaReport, Response, RotationReport};
-use transport::endpoint::{CODE_DONE, Connection};
+use transport::endpoint::{CLOSE_NORMAL, Connection};
 
 use super::Credentials;
 use super::admission::unix_s;
@@ -16,8 +16,13 @@ use crate::agent::peers::Peers;
 impl Credentials {
     /// Performs this node's part in the current step of a CA rotation, or confirms to the cluster that it is done. Call
     /// this repeatedly until the rotation ends.
-    pub(in crate::agent) fn follow_rotation(&mut self, peers: &Peers, state: &State, handle: &Handle) {
-        let Some(rotation) = state.membership.rotation() else { return };
+    pub(in crate::agent) fn follow_ca_rotation(
+        &mut self,
+        peers: &Peers,
+        state: &State,
+        handle: &ClusterHandle,
+    ) {
+        let Some(rotation) = state.membership.ca_rotation() else { return };
         let (identity, new_ca_pem) = (&self.identity, rotation.authority_pem.as_str());
         let (current_pem, is_issued_by_new_ca) =
             (identity.trusted_cas_pem(), identity.is_issued_by(new_ca_pem));
@@ -26,7 +31,7 @@ impl Credentials {
             RotationStep::DistrustOld if !is_issued_by_new_ca => {
                 current_pem.replace(new_ca_pem, "") + new_ca_pem
             }
-            _ => rotation.trusted_pem(&current_pem.replace(new_ca_pem, "")),
+            _ => rotation.trusted_cas_pem(&current_pem.replace(new_ca_pem, "")),
         };
         if current_pem != trusted {
             return self.set_trusted_cas(&trusted, peers);
@@ -50,7 +55,7 @@ impl Credentials {
     /// Closes connections authenticated by any other CA, which would otherwise stay open indefinitely. Members
     /// reconnect.
     fn set_trusted_cas(&mut self, authorities_pem: &str, peers: &Peers) {
-        if is_recent(self.renewal.identity_rejected_at, TRUST_RETRY_DELAY) {
+        if is_recent(self.renewal.endpoint_rejected_at, TRUSTED_CAS_RETRY_DELAY) {
             return;
         }
         match self.identity.with_trusted_cas(authorities_pem).map_err(|error| error_chain(&error)) {
@@ -58,8 +63,8 @@ impl Credentials {
             Err(reason) => return tracing::error!("cannot parse the cluster's new CA certificate: {reason}"),
         }
         for (_, connection) in peers.connections() {
-            if !connection.is_issued_by(authorities_pem) {
-                connection.close(CODE_DONE, REPLACED_CA_REASON);
+            if !connection.is_peer_certified_by(authorities_pem) {
+                connection.close(CLOSE_NORMAL, REPLACED_CA_CLOSE_REASON);
             }
         }
     }
@@ -67,11 +72,11 @@ impl Credentials {
     /// Returns whether a connection, which may predate a rotation, uses a certificate from a CA that is no longer
     /// trusted.
     pub(in crate::agent) fn uses_replaced_ca(&self, connection: &Connection) -> bool {
-        !connection.is_issued_by(self.identity.trusted_cas_pem())
+        !connection.is_peer_certified_by(self.identity.trusted_cas_pem())
     }
 
-    fn confirm_rotation_step(&mut self, rotation: &Rotation, handle: &Handle) {
-        let confirmed = self.renewal.confirmed_step.filter(|(step, _)| *step == rotation.step);
+    fn confirm_rotation_step(&mut self, rotation: &CaRotation, handle: &ClusterHandle) {
+        let confirmed = self.renewal.confirmed_rotation_step.filter(|(step, _)| *step == rotation.step);
         if rotation.has_confirmed(self.me) || is_recent(confirmed.map(|(_, at)| at), CONFIRM_RETRY_INTERVAL) {
             return;
         }
@@ -79,7 +84,7 @@ impl Credentials {
         if let Err(error) = self.identity.save(&self.dir) {
             return tracing::error!("cannot save the cluster's new CA certificate: {}", error_chain(&error));
         }
-        self.renewal.confirmed_step = Some((rotation.step, Instant::now()));
+        self.renewal.confirmed_rotation_step = Some((rotation.step, Instant::now()));
         let (handle, step) = (handle.clone(), rotation.step);
         let confirmation =
             membership::Command::ConfirmRotationStep { id: self.me, number: rotation.number, step };
@@ -94,11 +99,11 @@ impl Credentials {
     pub(in crate::agent) fn ca_report(&self, cluster_state: &State) -> Response {
         let membership = &cluster_state.membership;
         let authorities = self.identity.trusted_cas().into_iter();
-        let waits_for = |rotation: &Rotation| {
+        let waits_for = |rotation: &CaRotation| {
             let nodes = membership.nodes().iter().filter(|(id, _)| !rotation.has_confirmed(**id));
             nodes.map(|(_, node)| node.name.clone()).collect()
         };
-        let in_progress = membership.rotation().filter(|rotation| !rotation.is_complete());
+        let in_progress = membership.ca_rotation().filter(|rotation| !rotation.is_complete());
         Response::CaStatus(CaReport {
             authorities: authorities.map(|(pin, expiry)| (pin.to_string(), unix_s(expiry))).collect(),
             signs_here: self.admitter.has_ca_key(),
@@ -115,10 +120,10 @@ const CERTIFICATE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Delay before the trusted CAs are changed again after the QUIC endpoint has rejected a new certificate or list of
 /// CAs, for example because the clock is wrong.
-const TRUST_RETRY_DELAY: Duration = Duration::from_secs(60);
+const TRUSTED_CAS_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Close reason for a connection with a certificate from a replaced CA. Peers compare this text, so it must not change.
-pub(in crate::agent) const REPLACED_CA_REASON: &str = "the certificate is one of a former authority";
+pub(in crate::agent) const REPLACED_CA_CLOSE_REASON: &str = "the certificate is one of a former authority";
 
 /// Interval between attempts to record in the replicated state that this node has completed a step of the CA rotation.
 const CONFIRM_RETRY_INTERVAL: Duration = Duration::from_secs(5);

@@ -1,7 +1,7 @@
 //! Connects the job manager to the rest of the agent.
 
 use cluster::queue::TaskId;
-use protocol::peer::NodeSample;
+use protocol::peer::NodeLoadSample;
 use protocol::view::{EventKind, EventLevel};
 
 use super::{Context, Jobs, ReconcileResult};
@@ -15,7 +15,7 @@ impl Agent {
         operation: impl FnOnce(&mut Jobs, &Context<'_>) -> T,
     ) -> T {
         // Use the current disk state, which may be newer than the last report.
-        let sample = NodeSample { disk_fails: self.is_disk_failing(), ..self.reporter.report.sample };
+        let sample = NodeLoadSample { disk_fails: self.is_disk_failing(), ..self.reporter.report.sample };
         operation(&mut self.jobs, &Context { peers: &self.peers, programs: &self.programs, sample })
     }
 
@@ -31,12 +31,12 @@ impl Agent {
         number: u32,
         mut result: ReconcileResult,
     ) {
-        let leftovers = result.leftovers.take();
+        let leftovers = result.program_with_orphans.take();
         let newly_started = self.with_jobs(|jobs, context| jobs.on_reconciled(context, task, result));
         let is_over = leftovers.is_some();
         let Some(started) = leftovers.or(newly_started) else { return };
         let Some(job) = self.jobs.cluster_state().queue.job(task.job).cloned() else { return };
-        let (is_new, label) = (self.programs.attempt_of(started.pid).is_none(), job.label(task.index));
+        let (is_new, label) = (self.programs.attempt_of(started.pid).is_none(), job.task_label(task.index));
         if is_new && !is_over {
             let text = format!("job {label} runs as {}", started.pid);
             self.log_process_event(EventLevel::Info, EventKind::Other, started.pid, text);

@@ -4,26 +4,26 @@ use std::cmp::Reverse;
 
 use cluster::State as ClusterState;
 use cluster::queue::Job;
-use protocol::peer::NodeSample;
+use protocol::peer::NodeLoadSample;
 use protocol::view::NodeState;
 
 use super::{Context, Jobs};
-use jobs::capacity::{self, NodeCapacity, NodeResources, ProgramKey};
+use jobs::capacity::{self, CommandHash, NodeCapacity, NodeResources};
 use machine::clock::unix_ms;
 
 /// The first job in the queue that has no running task because too few cores are free.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FirstWaitingJob {
     /// The job's position in the queue order.
-    position: (Reverse<u8>, u64),
+    queue_position: (Reverse<u8>, u64),
     /// Whether cores are currently reserved for the job.
     has_reservation: bool,
 }
 
 impl FirstWaitingJob {
     /// Returns the ID of this waiting job if cores are reserved for it and `job` is behind it in the queue.
-    pub(super) fn blocking_job(self, job: &Job) -> Option<u64> {
-        (self.position < job.sort_key() && self.has_reservation).then_some(self.position.1)
+    pub(super) fn id_if_blocking(self, job: &Job) -> Option<u64> {
+        (self.queue_position < job.sort_key() && self.has_reservation).then_some(self.queue_position.1)
     }
 }
 
@@ -68,15 +68,15 @@ impl Jobs {
     }
 
     /// Records `job` as the first in the queue that waits for cores, and reserves cores for it so that later jobs
-    /// cannot take them. The reservation applies only in every second period of `RESERVATION_PERIOD_MS`, on all nodes
+    /// cannot take them. The reservation applies only in every second period of `CORE_RESERVATION_PERIOD_MS`, on all nodes
     /// at once: the cores may be held by a task that waits for a later job.
     fn reserve_for_first_waiting_job(&mut self, job: &Job, capacities: &mut [NodeCapacity]) {
         let has_reservation =
-            (unix_ms().saturating_sub(job.at_unix_ms) / RESERVATION_PERIOD_MS).is_multiple_of(2);
+            (unix_ms().saturating_sub(job.at_unix_ms) / CORE_RESERVATION_PERIOD_MS).is_multiple_of(2);
         if has_reservation {
-            capacity::hold_back_cores(&job.spec, capacities);
+            capacity::hold_cores_for_waiting_task(&job.spec, capacities);
         }
-        self.first_waiting_job = Some(FirstWaitingJob { position: job.sort_key(), has_reservation });
+        self.first_waiting_job = Some(FirstWaitingJob { queue_position: job.sort_key(), has_reservation });
     }
 
     /// Returns the capacity of every node, minus what its tasks occupy.
@@ -90,11 +90,14 @@ impl Jobs {
         let mut capacities: Vec<NodeCapacity> = std::iter::once(local).chain(others).collect();
         for capacity in &mut capacities {
             capacity.is_drained = state.drains.get(capacity.id).is_some();
-            let reported =
-                context.peers.accounting(capacity.id).into_iter().flat_map(|accounting| &accounting.immobile);
+            let reported = context
+                .peers
+                .reported_usage(capacity.id)
+                .into_iter()
+                .flat_map(|accounting| &accounting.immobile);
             let local = self.usage.unmovable_jobs.keys().filter(|_| capacity.id == self.me.id);
             let jobs = reported.map(|(job, _)| job).chain(local).filter_map(|job| state.queue.job(*job));
-            capacity.immobile = jobs.map(|job| ProgramKey::from_spec(&job.spec)).collect();
+            capacity.immobile_programs = jobs.map(|job| CommandHash::from_spec(&job.spec)).collect();
         }
         let claimed =
             state.queue.running_tasks().filter_map(|(_, job, task)| Some((task.state.node()?, &job.spec)));
@@ -104,24 +107,24 @@ impl Jobs {
                 let is_committed = job.stored_task(id.index).is_some_and(|task| task.state.node().is_some());
                 (!is_committed).then_some((self.me.id, &job.spec))
             });
-        capacity::charge_running(claimed.chain(being_claimed).collect(), &mut capacities);
+        capacity::subtract_running_tasks(claimed.chain(being_claimed).collect(), &mut capacities);
         capacities
     }
 }
 
 /// Returns the resources that a node offers to jobs.
-fn node_resources(sample: &NodeSample) -> NodeResources {
+fn node_resources(sample: &NodeLoadSample) -> NodeResources {
     NodeResources {
         cores: sample.cpus,
         memory_bytes: sample.mem_total_bytes,
         memory_used_bytes: sample.mem_used_bytes,
-        is_closed: sample.closed.is_some(),
+        refuses_guests: sample.closed.is_some(),
         is_disk_failing: sample.disk_fails,
     }
 }
 
 /// Length of the alternating periods in which cores are and are not reserved for the first waiting job.
-const RESERVATION_PERIOD_MS: u64 = 600_000;
+const CORE_RESERVATION_PERIOD_MS: u64 = 600_000;
 
 /// Maximum number of waiting tasks that this node claims from the queue at once. The rest follow once these claims are
 /// committed.

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use cluster::Handle;
+use cluster::ClusterHandle;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -14,7 +14,7 @@ use crate::members::Member;
 
 /// How up to date this node's replicated state is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum StateFreshness {
+pub(super) enum ReplicaFreshness {
     /// This node's copy of the replicated state may lack changes that it had before the agent restarted.
     MaybeStale,
     /// No Raft quorum is reachable, so this node's copy of the replicated state cannot be brought up to date.
@@ -23,24 +23,24 @@ pub(super) enum StateFreshness {
     Current,
 }
 
-pub(super) fn watch_freshness(handle: Handle, me: Member) -> watch::Receiver<StateFreshness> {
-    let (sender, receiver) = watch::channel(StateFreshness::MaybeStale);
+pub(super) fn watch_freshness(handle: ClusterHandle, me: Member) -> watch::Receiver<ReplicaFreshness> {
+    let (sender, receiver) = watch::channel(ReplicaFreshness::MaybeStale);
     tokio::spawn(async move {
         // A read barrier: this command is committed after everything that was committed earlier.
         let barrier = set_address_command(&me);
         while !sender.is_closed() {
-            if let Ok(request) = handle.new_request_id().await
+            if let Ok(request) = handle.new_proposal_id().await
                 && handle.propose_and_wait_applied(request, barrier.clone()).await.is_ok()
             {
-                sender.send_replace(StateFreshness::Current);
+                sender.send_replace(ReplicaFreshness::Current);
                 return;
             }
-            sender.send_replace(StateFreshness::NoQuorum);
-            sleep(BARRIER_RETRY_DELAY).await;
+            sender.send_replace(ReplicaFreshness::NoQuorum);
+            sleep(RAFT_BARRIER_RETRY_DELAY).await;
         }
     });
     receiver
 }
 
 /// Delay before retrying a failed Raft barrier, which waits until this node has applied all committed entries.
-const BARRIER_RETRY_DELAY: Duration = Duration::from_secs(1);
+const RAFT_BARRIER_RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -1,7 +1,7 @@
 //! Job submission: validates a job against the cluster before it is proposed to the queue.
 
 use cluster::queue::{Command, Dependency, Home, Refused, Reply, Submission};
-use cluster::{Handle, ProposalId, ProposeError};
+use cluster::{ClusterHandle, ProposalId, ProposeError};
 use jobs::pending_submissions::PendingSubmissions;
 use jobs::{capacity, launch};
 use machine::clock::unix_ms;
@@ -11,7 +11,7 @@ use protocol::api::jobs::{JobResponse, NewJob};
 use super::requests::JobResult;
 use super::{Context, Jobs};
 use crate::agent::access::Caller;
-use crate::agent::accounting::MANAGES_PROCESS_TREES;
+use crate::agent::accounting::CAPABILITY_PROCESS_TREES;
 
 impl Jobs {
     /// Validates a new job and completes it into a submission, resolving its dependencies and its home.
@@ -30,19 +30,19 @@ impl Jobs {
                 let (job, index) = self.find_job(caller, &job)?;
                 if index.is_some() {
                     let reason = "a job can depend only on whole jobs, not on one task of an array";
-                    return Err(cannot_submit(ExitCode::Usage, reason));
+                    return Err(submit_failure(ExitCode::Usage, reason));
                 }
                 spec.after.push(Dependency { job: job.id, any_end });
             }
         }
-        spec.store_devices();
-        spec.check().map_err(|reason| cannot_submit(ExitCode::Usage, reason))?;
+        spec.encode_devices_as_rlimits();
+        spec.check().map_err(|reason| submit_failure(ExitCode::Usage, reason))?;
         // The queue's own check mistakes `%%a` for an index. That check is replicated and must stay the same in all
         // versions, so check here.
         let files = [&spec.setting.stdout, &spec.setting.stderr];
         if spec.array.is_some() && !files.into_iter().flatten().all(|path| launch::differs_by_task(path)) {
             let reason = "the tasks of the array would overwrite each other's output, because %% stands for a literal %";
-            return Err(cannot_submit(ExitCode::Usage, reason).next("put %a in the file name"));
+            return Err(submit_failure(ExitCode::Usage, reason).with_advice("put %a in the file name"));
         }
         let nodes = self.node_capacities(context, &self.cluster_state());
         if uses_default_home && let Some(local_node) = nodes.first() {
@@ -53,24 +53,25 @@ impl Jobs {
             if !nodes.iter().any(|node| node.name == *name) {
                 let node_names = nodes.iter().map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
                 let reason = format!("there is no node {name}; the nodes are {node_names}");
-                return Err(cannot_submit(ExitCode::NotFound, reason));
+                return Err(submit_failure(ExitCode::NotFound, reason));
             }
         }
         let homes = nodes.iter().filter(|node| node.id != self.me.id && spec.allows_home(&node.name));
         let mut homes = homes.filter(|node| memory_limit_bytes.is_some() && node.is_reachable);
-        if let Some(outdated) = homes.find(|node| !context.peers.supports(node.id, MANAGES_PROCESS_TREES)) {
+        if let Some(outdated) = homes.find(|node| !context.peers.supports(node.id, CAPABILITY_PROCESS_TREES))
+        {
             let reason = format!(
                 "{} could become its home, but runs a version that does not enforce --mem-limit",
                 outdated.name
             );
             let hint = format!("upgrade {0}, or exclude it: --not-node {0}", outdated.name);
-            return Err(cannot_submit(ExitCode::Version, reason).next(hint));
+            return Err(submit_failure(ExitCode::Version, reason).with_advice(hint));
         }
         let obstacles = capacity::reasons_job_cannot_run(&spec, &nodes);
         if !obstacles.is_empty() {
             let failure = Failure::new(ExitCode::Refused, "cannot submit: no node can ever run the job", "");
             let hint = "request fewer resources, or add a node that has them";
-            return Err(Failure { why: obstacles, ..failure }.next(hint));
+            return Err(Failure { why: obstacles, ..failure }.with_advice(hint));
         }
         Ok(Submission { owner, origin: self.me.id, spec, at_unix_ms: unix_ms() })
     }
@@ -78,7 +79,7 @@ impl Jobs {
 
 /// Proposes a submission to the queue, and returns the response with the job's ID.
 pub(super) async fn submit(
-    handle: Handle,
+    handle: ClusterHandle,
     pending_submissions: PendingSubmissions,
     proposal_id: ProposalId,
     submission: Submission,
@@ -87,22 +88,22 @@ pub(super) async fn submit(
     let cluster_state = handle.state().borrow().clone();
     // A retried submission may already be in the queue.
     let is_new = cluster_state.outcome(&proposal_id).is_none();
-    let claim = pending_submissions.claim(&cluster_state.queue, &submission);
+    let claim = pending_submissions.reserve_capacity(&cluster_state.queue, &submission);
     if is_new && claim.is_none() {
-        return Err(queue_failure(summary, &cluster::Refused::Queue(Refused::Full).into()));
+        return Err(proposal_failure(summary, &cluster::Refused::Queue(Refused::Full).into()));
     }
     let command = cluster::Command::Queue(Command::Submit(Box::new(submission)));
     match handle.propose_and_wait_applied(proposal_id, command).await {
         Ok(cluster::Reply::Queue(Reply::Submitted { job })) => Ok(JobResponse::Submitted { job }),
         Ok(other) => {
-            Err(cannot_submit(ExitCode::Failed, format!("unexpected reply from the cluster: {other:?}")))
+            Err(submit_failure(ExitCode::Failed, format!("unexpected reply from the cluster: {other:?}")))
         }
-        Err(error) => Err(queue_failure(summary, &error)),
+        Err(error) => Err(proposal_failure(summary, &error)),
     }
 }
 
 /// Converts the error of a failed queue command into a user-facing failure with a hint.
-pub(super) fn queue_failure(summary: &str, error: &ProposeError) -> Failure {
+pub(super) fn proposal_failure(summary: &str, error: &ProposeError) -> Failure {
     let (code, hint) = match error {
         ProposeError::Refused(cluster::Refused::Queue(refusal)) => match refusal {
             Refused::NoSuchJob { .. } | Refused::NoSuchTask { .. } => {
@@ -125,16 +126,16 @@ pub(super) fn queue_failure(summary: &str, error: &ProposeError) -> Failure {
             ExitCode::NotAllowed,
             "run this on the node where the job was submitted, or on a Raft server: homing raft status",
         ),
-        ProposeError::NoQuorum { .. } | ProposeError::Stopped(_) => (
+        ProposeError::NoQuorum { .. } | ProposeError::RaftStopped(_) => (
             ExitCode::NoAgent,
             "the command may still take effect when Raft has a quorum again: check homing jobs before \
              retrying",
         ),
         _ => (ExitCode::Failed, "see the agent's log"),
     };
-    Failure::new(code, summary, error_chain(error)).next(hint)
+    Failure::new(code, summary, error_chain(error)).with_advice(hint)
 }
 
-fn cannot_submit(code: ExitCode, reason: impl std::fmt::Display) -> Failure {
+fn submit_failure(code: ExitCode, reason: impl std::fmt::Display) -> Failure {
     Failure::new(code, "cannot submit", reason)
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use cluster::queue::{Command, Job, Refused, TaskId};
 use cluster::{ProposeError, Refused::Queue};
-use jobs::record::{Record, StartedProcess};
+use jobs::record::{StartedProcess, TaskRecord};
 use jobs::{propose, reconcile, tree};
 use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure};
@@ -16,11 +16,11 @@ use transport::NodeId;
 use transport::endpoint::Connection;
 
 use super::error::TaskError;
-use super::intake::queue_failure;
+use super::intake::proposal_failure;
 use super::requests::JobResult;
-use super::rows::selection_label;
+use super::rows::job_or_task_label;
 use super::{Context, Jobs, peers};
-use crate::agent::accounting::MANAGES_PROCESS_TREES;
+use crate::agent::accounting::CAPABILITY_PROCESS_TREES;
 
 impl Jobs {
     /// Cancels a job or one task on behalf of user `uid`, whose permission has been checked.
@@ -31,31 +31,31 @@ impl Jobs {
         job: Arc<Job>,
         index: Option<u32>,
     ) -> impl Future<Output = JobResult> + use<> {
-        let summary = format!("cannot cancel {}", selection_label(&job, index));
+        let summary = format!("cannot cancel {}", job_or_task_label(&job, index));
         let is_leftover = |usage: &TaskUsage| usage.is_over && is_selected_task(job.id, index, usage.task);
         let usage = self.all_usage(context).filter(|(_, usage)| is_leftover(usage));
         let homes_with_leftovers: BTreeMap<NodeId, String> =
             usage.map(|(home, _)| (home, context.peers.name_of(home))).collect();
         let mut connections: BTreeMap<_, _> =
             context.peers.connections().map(|(id, link)| (id, link.clone())).collect();
-        connections.retain(|id, _| context.peers.supports(*id, MANAGES_PROCESS_TREES));
-        let (handle, me, dir) = (self.handle.clone(), self.me.id, self.dir.clone());
+        connections.retain(|id, _| context.peers.supports(*id, CAPABILITY_PROCESS_TREES));
+        let (handle, me, dir) = (self.raft.clone(), self.me.id, self.records_dir.clone());
         async move {
             let command = Command::Cancel { job: job.id, index, by: uid, at_unix_ms: unix_ms() };
             let mut result = match propose(&handle, command).await {
                 Ok(()) => Ok(JobResponse::Done),
                 // A finished job may still have leftover processes to kill.
                 Err(error @ ProposeError::Refused(Queue(Refused::AlreadyFinished { .. }))) => {
-                    Err(queue_failure(&summary, &error))
+                    Err(proposal_failure(&summary, &error))
                 }
-                Err(error) => return Err(queue_failure(&summary, &error)),
+                Err(error) => return Err(proposal_failure(&summary, &error)),
             };
             // Reread the job: tasks may have finished while the command was being committed.
             let job = handle.state().borrow().queue.job(job.id).cloned().unwrap_or(job);
             let tasks = job.stored_tasks().filter(|(task_index, task)| {
-                index.is_none_or(|index| index == *task_index) && task.state.end().is_some()
+                index.is_none_or(|index| index == *task_index) && task.state.result().is_some()
             });
-            let homes: BTreeSet<NodeId> = tasks.filter_map(|(_, task)| task.state.last_node()).collect();
+            let homes: BTreeSet<NodeId> = tasks.filter_map(|(_, task)| task.state.last_home()).collect();
             let request = PeerRequest::KillLeftovers { job: job.id, index, uid };
             let mut failures = Vec::new();
             for home in homes {
@@ -76,7 +76,7 @@ impl Jobs {
                 return result;
             }
             let failure = Failure { why: failures, ..Failure::new(ExitCode::Failed, summary, "") };
-            Err(failure.next("run homing cancel again on that node"))
+            Err(failure.with_advice("run homing cancel again on that node"))
         }
     }
 
@@ -91,7 +91,7 @@ impl Jobs {
     ) -> impl Future<Output = Result<bool, TaskError>> + use<> {
         let task = TaskId { job, index: index.unwrap_or(0) };
         let allowed = self.check_peer_may_act(from, task).and_then(|()| self.check_owner(task, uid));
-        let (job, dir) = (self.cluster_state().queue.job(job).cloned(), self.dir.clone());
+        let (job, dir) = (self.cluster_state().queue.job(job).cloned(), self.records_dir.clone());
         async move {
             allowed?;
             Ok(kill_local_leftovers(dir, job.ok_or(TaskError::UnknownJob)?, index).await)
@@ -106,9 +106,9 @@ fn is_selected_task(job: u64, index: Option<u32>, task: TaskId) -> bool {
 /// Starts killing the processes that a job's finished tasks have left running on this node. Returns whether there are
 /// any.
 async fn kill_local_leftovers(dir: PathBuf, job: Arc<Job>, index: Option<u32>) -> bool {
-    let find = move || -> Vec<(Record, StartedProcess)> {
+    let find = move || -> Vec<(TaskRecord, StartedProcess)> {
         let records =
-            Record::list(&dir).into_iter().filter(|(task, _)| is_selected_task(job.id, index, *task));
+            TaskRecord::list(&dir).into_iter().filter(|(task, _)| is_selected_task(job.id, index, *task));
         let with_leftovers = records.filter_map(|(_, record)| {
             record.status().ok()?.filter(|status| status.has_leftovers)?;
             // Check the owner, because a record from another cluster can have the same job number.

@@ -29,12 +29,12 @@ impl Agent {
             return;
         }
         // Rescan, because the newest children may have been forked after the warden's last status report.
-        self.programs.find_descendants();
+        self.programs.manage_new_descendants();
         let parent = |pid| Some(self.programs.managed.last_reading(pid)?.process.parent);
         let is_member = |pid: &u32| members.contains(pid);
         let pids = self.programs.managed.pids().into_iter();
         let children = pids.filter(|pid| parent(*pid).is_some_and(|pid| is_member(&pid)));
-        let forked: Vec<u32> = children.filter(|pid| procfs::is_forked_worker(*pid)).collect();
+        let forked: Vec<u32> = children.filter(|pid| procfs::is_forked_without_exec(*pid)).collect();
         if members.iter().all(|pid| self.programs.families.by_home_pid(*pid).is_none()) {
             return self.measure_and_discount(forked, |pid| {
                 let child = procfs::process(pid)?;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use cluster::State as ClusterState;
 use cluster::queue::{AttemptEnd, TaskId};
-use jobs::record::{Record, StartedProcess};
+use jobs::record::{StartedProcess, TaskRecord};
 use jobs::tree;
 use machine::mark::RunMark;
 use machine::procfs::{Process, ProcessMemory};
@@ -20,8 +20,8 @@ use crate::agent::programs::Programs;
 /// measurement exceeded their limit.
 #[derive(Debug, Default)]
 pub(super) struct MemoryEnforcer {
-    by_user: HashMap<u32, BackgroundMeasurement<(MemoryLimitedAttempt, u64)>>,
-    over_limit: HashSet<RunMark>,
+    measurements_by_uid: HashMap<u32, BackgroundMeasurement<(MemoryLimitedAttempt, u64)>>,
+    runs_over_limit: HashSet<RunMark>,
 }
 
 /// A running attempt with a memory limit.
@@ -54,30 +54,31 @@ impl Jobs {
                 running.entry(job.owner.uid).or_default().push(limited);
             }
         }
-        let MemoryEnforcer { by_user, over_limit } = &mut self.memory_enforcer;
+        let MemoryEnforcer { measurements_by_uid: by_user, runs_over_limit: over_limit } =
+            &mut self.memory_enforcer;
         let marks: HashSet<RunMark> =
-            running.values().flatten().map(|limited| limited.started.mark()).collect();
+            running.values().flatten().map(|limited| limited.started.run_mark()).collect();
         over_limit.retain(|mark| marks.contains(mark));
         let mut killed = Vec::new();
         for (limited, used_bytes) in by_user.values_mut().flat_map(BackgroundMeasurement::take_results) {
-            let mark = limited.started.mark();
+            let mark = limited.started.run_mark();
             if used_bytes <= limited.limit_bytes || !marks.contains(&mark) {
                 over_limit.remove(&mark);
             } else if !over_limit.insert(mark) {
                 let end = AttemptEnd::out_of_memory(used_bytes, limited.limit_bytes);
-                let label = state.queue.job(limited.task.job).map(|job| job.label(limited.task.index));
+                let label = state.queue.job(limited.task.job).map(|job| job.task_label(limited.task.index));
                 killed.push((limited.started.pid, format!("job {}: {end}", label.unwrap_or_default())));
-                let record = Record::for_attempt(&self.dir, limited.task, limited.attempt);
+                let record = TaskRecord::for_attempt(&self.records_dir, limited.task, limited.attempt);
                 tokio::spawn(kill_over_limit(record, limited.started, end));
             }
         }
         by_user
-            .retain(|uid, background| running.contains_key(uid) || !background.is_ready(CPU_BUDGET_DIVISOR));
+            .retain(|uid, background| running.contains_key(uid) || !background.may_start(CPU_BUDGET_DIVISOR));
         for (uid, tasks) in running {
             let background = by_user.entry(uid).or_default();
-            if background.is_ready(CPU_BUDGET_DIVISOR) {
+            if background.may_start(CPU_BUDGET_DIVISOR) {
                 let away = |mark| self.usage.away_by_run.get(&mark).cloned().unwrap_or_default();
-                let batch = tasks.into_iter().map(|limited| (away(limited.started.mark()), limited));
+                let batch = tasks.into_iter().map(|limited| (away(limited.started.run_mark()), limited));
                 background.start(batch.collect(), measure_attempt_memory);
             }
         }
@@ -100,7 +101,7 @@ fn measure_attempt_memory((away, limited): (AwayUsage, MemoryLimitedAttempt)) ->
     (limited, total_bytes)
 }
 
-async fn kill_over_limit(record: Record, started: StartedProcess, end: AttemptEnd) {
+async fn kill_over_limit(record: TaskRecord, started: StartedProcess, end: AttemptEnd) {
     let written = tokio::task::spawn_blocking(move || record.request_stop_with_result(&end)).await;
     if let Ok(Err(error)) = written {
         tracing::warn!(%error, "cannot record that process {} is being killed for exceeding its memory limit", started.pid);

@@ -20,14 +20,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use cluster::queue::{Job, TaskId};
-use cluster::{Handle, State as ClusterState};
+use cluster::{ClusterHandle, State as ClusterState};
 use jobs::pending_submissions::PendingSubmissions;
-use jobs::quota::Quota;
+use jobs::quota::DiskQuota;
 use jobs::reconcile::{AttemptReconciler, ReconcileError};
-use jobs::record::{Record, StartedProcess};
+use jobs::record::{StartedProcess, TaskRecord};
 use jobs::step::{AttemptAction, DesiredState, next_action};
 use machine::{cgroup, losses};
-use protocol::peer::NodeSample;
+use protocol::peer::NodeLoadSample;
 use tokio::sync::{Mutex, mpsc, watch};
 
 use super::peers::{self, Peers};
@@ -51,7 +51,7 @@ mod usage;
 pub(super) use jobs::reconcile::ReconcileResult;
 
 use claim::FirstWaitingJob;
-use freshness::StateFreshness;
+use freshness::ReplicaFreshness;
 use memory_limit::MemoryEnforcer;
 pub(super) use output::OutputPosition;
 use usage::JobUsage;
@@ -59,14 +59,14 @@ use usage::JobUsage;
 #[derive(Debug)]
 pub(super) struct Jobs {
     /// Directory of the task records.
-    dir: PathBuf,
+    records_dir: PathBuf,
     options: Options,
     me: Member,
     /// Handle for reading the replicated queue and proposing changes to it.
-    handle: Handle,
+    raft: ClusterHandle,
     /// Channel on which background tasks send their results to the agent's event loop.
     events: mpsc::Sender<Event>,
-    freshness: watch::Receiver<StateFreshness>,
+    replica_freshness: watch::Receiver<ReplicaFreshness>,
     /// The tasks that this node runs or is about to claim.
     local_tasks: BTreeMap<TaskId, LocalTask>,
     uptime_s: u64,
@@ -74,7 +74,7 @@ pub(super) struct Jobs {
     pending_submissions: PendingSubmissions,
     pub(super) usage: JobUsage,
     memory_enforcer: MemoryEnforcer,
-    quota: Arc<Mutex<Quota>>,
+    disk_quota: Arc<Mutex<DiskQuota>>,
 }
 
 /// The job manager's read-only view of the rest of the agent.
@@ -83,7 +83,7 @@ pub(super) struct Context<'a> {
     pub(super) peers: &'a Peers,
     pub(super) programs: &'a Programs,
     /// Current resource sample of this node.
-    pub(super) sample: NodeSample,
+    pub(super) sample: NodeLoadSample,
 }
 
 /// State of a task whose home is this node.
@@ -99,49 +99,54 @@ struct LocalTask {
     needs_reconciling: bool,
     program: Option<StartedProcess>,
     /// Error of the last try to bring this task in line with the job queue. It is retried later.
-    error: Option<ReconcileError>,
+    reconcile_error: Option<ReconcileError>,
 }
 
 impl LocalTask {
     /// Returns whether bringing this task in line with the job queue is in progress, or has failed and will be retried.
     fn is_busy_or_failed(&self) -> bool {
-        self.is_reconciling || self.error.is_some()
+        self.is_reconciling || self.reconcile_error.is_some()
     }
 }
 
 impl Jobs {
     /// Returns whether this node's replicated state includes everything committed before its agent started.
     pub(super) fn is_cluster_state_current(&self) -> bool {
-        *self.freshness.borrow() == StateFreshness::Current
+        *self.replica_freshness.borrow() == ReplicaFreshness::Current
     }
 
     /// Returns whether writing a task record has failed recently. Such errors are cleared within
-    /// [`RECHECK_INTERVAL_S`], after which the disk is tried again.
+    /// [`TASK_RECHECK_INTERVAL_S`], after which the disk is tried again.
     pub(super) fn has_disk_error(&self) -> bool {
-        self.local_tasks.values().any(|local| matches!(local.error, Some(ReconcileError::Disk(_))))
+        self.local_tasks.values().any(|local| matches!(local.reconcile_error, Some(ReconcileError::Disk(_))))
     }
 
     /// Creates the manager of this node's jobs. Must be called within a tokio runtime.
-    pub(super) fn new(options: &Options, handle: &Handle, me: &Member, events: mpsc::Sender<Event>) -> Jobs {
+    pub(super) fn new(
+        options: &Options,
+        handle: &ClusterHandle,
+        me: &Member,
+        events: mpsc::Sender<Event>,
+    ) -> Jobs {
         Jobs {
-            dir: options.dirs.jobs(),
+            records_dir: options.dirs.jobs_dir(),
             options: options.clone(),
             me: me.clone(),
-            handle: handle.clone(),
+            raft: handle.clone(),
             events,
-            freshness: freshness::watch_freshness(handle.clone(), me.clone()),
+            replica_freshness: freshness::watch_freshness(handle.clone(), me.clone()),
             local_tasks: BTreeMap::new(),
             uptime_s: 0,
             first_waiting_job: None,
             pending_submissions: PendingSubmissions::default(),
             usage: JobUsage::default(),
             memory_enforcer: MemoryEnforcer::default(),
-            quota: Arc::new(Mutex::new(Quota::new(options.dirs.jobs()))),
+            disk_quota: Arc::new(Mutex::new(DiskQuota::new(options.dirs.jobs_dir()))),
         }
     }
 
     fn cluster_state(&self) -> Arc<ClusterState> {
-        self.handle.state().borrow().clone()
+        self.raft.state().borrow().clone()
     }
 
     /// Starts, stops or reports this node's tasks so that they match the job queue, and claims more tasks if there is
@@ -162,35 +167,35 @@ impl Jobs {
     /// because the process that supervises a task may die without notice.
     pub(super) fn on_second(&mut self, context: &Context<'_>) {
         self.uptime_s += 1;
-        let turn = self.uptime_s % RECHECK_INTERVAL_S;
+        let turn = self.uptime_s % TASK_RECHECK_INTERVAL_S;
         let mut unchanged = Vec::new();
         for (task, local) in &mut self.local_tasks {
-            local.needs_reconciling |= local.error.is_some();
+            local.needs_reconciling |= local.reconcile_error.is_some();
             // Parent processes of versions up to 162d9ef use an older interface, and cannot notify this agent.
             let cannot_notify = local.program.as_ref().is_some_and(|program| program.subreaper.is_none());
-            if task.job.wrapping_add(task.index.into()) % RECHECK_INTERVAL_S != turn && !cannot_notify {
+            if task.job.wrapping_add(task.index.into()) % TASK_RECHECK_INTERVAL_S != turn && !cannot_notify {
                 continue;
             }
-            local.error = None;
+            local.reconcile_error = None;
             if let (false, false, Some((attempt, desired))) =
                 (local.is_reconciling, local.needs_reconciling, local.last_reconciled)
             {
-                unchanged.push((*task, Record::for_attempt(&self.dir, *task, attempt), desired));
+                unchanged.push((*task, TaskRecord::for_attempt(&self.records_dir, *task, attempt), desired));
             }
         }
-        self.recheck_unchanged(unchanged);
+        self.recheck_task_records(unchanged);
         self.reconcile(context);
-        cgroup::remove_empty(&self.options.dirs.wardens());
-        self.enforce_quota(turn == 0);
+        cgroup::remove_empty(&self.options.dirs.wardens_dir());
+        self.enforce_disk_quota(turn == 0);
         if turn == 0 {
-            losses::remove_stale(&self.options.dirs.wardens());
+            losses::remove_stale(&self.options.dirs.wardens_dir());
             self.delete_stale_records();
         }
     }
 
     /// Checks the records of tasks that are expected to be running, in one blocking task, and sends an event for each
     /// that needs action.
-    fn recheck_unchanged(&self, tasks: Vec<(TaskId, Record, DesiredState)>) {
+    fn recheck_task_records(&self, tasks: Vec<(TaskId, TaskRecord, DesiredState)>) {
         if tasks.is_empty() {
             return;
         }
@@ -225,12 +230,12 @@ impl Jobs {
             task,
             attempt,
             desired,
-            record: Record::for_attempt(&self.dir, task, attempt),
+            record: TaskRecord::for_attempt(&self.records_dir, task, attempt),
             node: self.me.id,
-            program: self.options.program.clone(),
-            socket: self.options.socket.clone(),
-            wardens: self.options.dirs.wardens(),
-            handle: self.handle.clone(),
+            homing_binary: self.options.homing_exe.clone(),
+            agent_socket: self.options.socket.clone(),
+            wardens_dir: self.options.dirs.wardens_dir(),
+            cluster: self.raft.clone(),
             is_remote_submission: job.origin != self.me.id && !self.options.allow_root,
         };
         let events = self.events.clone();
@@ -256,11 +261,11 @@ impl Jobs {
         let was_dirty = local.needs_reconciling;
         local.is_reconciling = false;
         // Log an error only when it changes, because it is retried every second.
-        if let Some(error) = result.error.as_ref().filter(|new| local.error.as_ref() != Some(new)) {
+        if let Some(error) = result.error.as_ref().filter(|new| local.reconcile_error.as_ref() != Some(new)) {
             tracing::warn!("job {task}: {error}");
         }
-        local.error = result.error;
-        let newly_started = result.program.filter(|program| local.program.as_ref() != Some(program));
+        local.reconcile_error = result.error;
+        let newly_started = result.running_program.filter(|program| local.program.as_ref() != Some(program));
         local.program = newly_started.clone().or(local.program.take());
         if was_dirty {
             self.reconcile(context);
@@ -277,20 +282,20 @@ impl Jobs {
     }
 
     /// Enforces each user's disk quota for task records, unless the previous pass is still running.
-    fn enforce_quota(&self, must_scan: bool) {
-        let Ok(mut quota) = Arc::clone(&self.quota).try_lock_owned() else { return };
+    fn enforce_disk_quota(&self, must_scan: bool) {
+        let Ok(mut quota) = Arc::clone(&self.disk_quota).try_lock_owned() else { return };
         let cluster_state = self.cluster_state();
         tokio::task::spawn_blocking(move || quota.enforce(&cluster_state.queue, must_scan));
     }
 
     /// Deletes the records of jobs that have been dropped from the queue.
     fn delete_stale_records(&self) {
-        let (dir, cluster_state) = (self.dir.clone(), self.cluster_state());
+        let (dir, cluster_state) = (self.records_dir.clone(), self.cluster_state());
         tokio::task::spawn_blocking(move || {
-            let is_stale = |(task, _): &(TaskId, Record)| {
-                cluster_state.queue.job(task.job).is_none() && cluster_state.queue.was_issued(task.job)
+            let is_stale = |(task, _): &(TaskId, TaskRecord)| {
+                cluster_state.queue.job(task.job).is_none() && cluster_state.queue.was_job_id_issued(task.job)
             };
-            for (_, record) in Record::list(&dir).into_iter().filter(is_stale) {
+            for (_, record) in TaskRecord::list(&dir).into_iter().filter(is_stale) {
                 if let Err(error) = record.remove() {
                     tracing::warn!("cannot delete the task record {}: {error}", record.dir().display());
                 }
@@ -300,4 +305,4 @@ impl Jobs {
 }
 
 /// Interval at which every task is rechecked even if nothing has changed, in seconds.
-const RECHECK_INTERVAL_S: u64 = 20;
+const TASK_RECHECK_INTERVAL_S: u64 = 20;

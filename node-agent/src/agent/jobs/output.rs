@@ -14,14 +14,14 @@ use transport::endpoint::Connection;
 
 use super::error::TaskError;
 use super::requests::JobResult;
-use super::rows::selection_label;
-use super::{Context, Jobs, Record, peers};
+use super::rows::job_or_task_label;
+use super::{Context, Jobs, TaskRecord, peers};
 use crate::mover::Refusal;
 use jobs::output::{self, OutputChunk, Stream};
 use jobs::signal;
 
 /// The attempt of a task whose output is being read.
-pub(super) struct OutputAttempt {
+pub(super) struct AttemptToRead {
     task: TaskId,
     number: u32,
     /// Home node of the attempt, which has its output; `None` if it has not started.
@@ -30,24 +30,24 @@ pub(super) struct OutputAttempt {
     has_next_attempt: bool,
 }
 
-impl OutputAttempt {
+impl AttemptToRead {
     /// Returns the requested attempt, or by default the last one that has started.
-    pub(super) fn select(job: &Job, id: TaskId, requested: Option<u32>) -> OutputAttempt {
+    pub(super) fn select(job: &Job, id: TaskId, requested: Option<u32>) -> AttemptToRead {
         let Some(task) = job.stored_task(id.index) else {
-            let is_over = job.end_of(id.index).is_some();
-            return OutputAttempt { task: id, number: 0, home: None, is_over, has_next_attempt: false };
+            let is_over = job.task_result(id.index).is_some();
+            return AttemptToRead { task: id, number: 0, home: None, is_over, has_next_attempt: false };
         };
-        let (current, home) = (task.attempt, task.state.last_node());
+        let (current, home) = (task.attempt, task.state.last_home());
         let last_started = if home.is_none() { current.saturating_sub(1) } else { current };
         let number = requested.unwrap_or(last_started).min(current);
         if number == current {
-            let is_over = task.state.end().is_some();
-            return OutputAttempt { task: id, number, home, is_over, has_next_attempt: false };
+            let is_over = task.state.result().is_some();
+            return AttemptToRead { task: id, number, home, is_over, has_next_attempt: false };
         }
         // A task can be cancelled before its next attempt starts.
-        let has_next_attempt = number + 1 < current || home.is_some() || task.state.end().is_none();
+        let has_next_attempt = number + 1 < current || home.is_some() || task.state.result().is_none();
         // Only the previous attempt's home is recorded. If an earlier attempt ran elsewhere, its output is not found.
-        OutputAttempt { task: id, number, home: task.node_before, is_over: true, has_next_attempt }
+        AttemptToRead { task: id, number, home: task.node_before, is_over: true, has_next_attempt }
     }
 }
 
@@ -65,18 +65,18 @@ impl Jobs {
         context: &Context<'_>,
         uid: u32,
         job: &Job,
-        attempt: OutputAttempt,
+        attempt: AttemptToRead,
         position: OutputPosition,
     ) -> impl Future<Output = JobResult> + use<> {
-        let OutputAttempt { task, number: attempt, home, is_over: is_finished, has_next_attempt } = attempt;
+        let AttemptToRead { task, number: attempt, home, is_over: is_finished, has_next_attempt } = attempt;
         let OutputPosition { stream, offset } = position;
-        let summary = format!("cannot read the output of {}", job.label(task.index));
-        let [stdout, stderr] = job.spec.outputs();
+        let summary = format!("cannot read the output of {}", job.task_label(task.index));
+        let [stdout, stderr] = job.spec.output_paths();
         let file = match stream {
             Stream::Out => stdout.clone(),
             Stream::Err => stderr.clone(),
         };
-        let record = Record::for_attempt(&self.dir, task, attempt);
+        let record = TaskRecord::for_attempt(&self.records_dir, task, attempt);
         let remote = home.filter(|home| *home != self.me.id);
         let remote = remote.map(|home| (context.peers.connection(home), context.peers.name_of(home)));
         async move {
@@ -93,12 +93,14 @@ impl Jobs {
             let (chunk, dropped_bytes) = read.map_err(|error| match (error, remote) {
                 (error @ TaskError::OutputGone, _) => {
                     Failure::new(ExitCode::NotFound, format!("{summary}, attempt {attempt}"), error)
-                        .next("to keep all output of a job, submit it with --stdout FILE and --stderr FILE")
+                        .with_advice(
+                            "to keep all output of a job, submit it with --stdout FILE and --stderr FILE",
+                        )
                 }
                 (error, None) => Failure::new(ExitCode::Failed, summary, error),
                 (error, Some((_, name))) => {
                     Failure::new(ExitCode::NoAgent, summary, format!("its home {name}: {error}"))
-                        .next("retry when the node is reachable again: homing nodes")
+                        .with_advice("retry when the node is reachable again: homing nodes")
                 }
             })?;
             let will_retry = is_finished && has_next_attempt;
@@ -118,7 +120,7 @@ impl Jobs {
         reply: oneshot::Sender<PeerResponse>,
     ) {
         let allowed = self.check_peer_may_act(from, task).and_then(|()| self.check_owner(task, uid));
-        let record = Record::for_attempt(&self.dir, task, attempt);
+        let record = TaskRecord::for_attempt(&self.records_dir, task, attempt);
         spawn_blocking(move || {
             let read = allowed.and_then(|()| read_output(&record, position));
             // The peer may have disconnected.
@@ -135,7 +137,7 @@ impl Jobs {
         index: Option<u32>,
         signal: i32,
     ) -> Result<impl Future<Output = JobResult> + use<>, Failure> {
-        let summary = format!("cannot send a signal to {}", selection_label(job, index));
+        let summary = format!("cannot send a signal to {}", job_or_task_label(job, index));
         let (mut local, mut remote, since) = (Vec::new(), Vec::new(), Instant::now());
         for (index, task) in job.stored_tasks().filter(|(own, _)| index.is_none_or(|index| index == *own)) {
             let TaskState::Running { node, .. } = task.state else { continue };
@@ -155,7 +157,7 @@ impl Jobs {
             } else {
                 ("none of its tasks is running", "to cancel waiting tasks: homing cancel")
             };
-            return Err(Failure::new(ExitCode::Refused, summary, reason).next(hint));
+            return Err(Failure::new(ExitCode::Refused, summary, reason).with_advice(hint));
         }
         Ok(async move {
             let mut failures = Vec::new();
@@ -185,7 +187,8 @@ impl Jobs {
         uid: u32,
         since: Instant,
     ) -> impl Future<Output = Result<(), TaskError>> + use<> {
-        let (allowed, record) = (self.check_owner(task, uid), Record::for_attempt(&self.dir, task, attempt));
+        let (allowed, record) =
+            (self.check_owner(task, uid), TaskRecord::for_attempt(&self.records_dir, task, attempt));
         let send = move || {
             allowed?;
             let signal = Signal::from_named_raw(signal).ok_or(TaskError::UnknownSignal(signal))?;
@@ -228,7 +231,7 @@ async fn read_remote_output(
     }
 }
 
-fn read_output(record: &Record, position: OutputPosition) -> Result<(OutputChunk, u64), TaskError> {
+fn read_output(record: &TaskRecord, position: OutputPosition) -> Result<(OutputChunk, u64), TaskError> {
     let status = record.status().map_err(TaskError::UnreadableOutput)?;
     let dropped_bytes = status.map_or(0, |status| status.dropped_bytes);
     let chunk =

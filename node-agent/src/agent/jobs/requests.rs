@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use cluster::Handle;
+use cluster::ClusterHandle;
 use cluster::queue::{Command, Job, TaskId};
 use machine::exit::{ExitCode, Failure};
 use protocol::api::jobs::{JobRequest, JobResponse};
 use protocol::api::{Request, Response};
 
-use super::freshness::StateFreshness;
-use super::output::{OutputAttempt, OutputPosition};
-use super::rows::RowBuilder;
+use super::freshness::ReplicaFreshness;
+use super::output::{AttemptToRead, OutputPosition};
+use super::rows::JobRowBuilder;
 use super::{Context, Jobs, intake};
 use crate::agent::access::Caller;
 use crate::agent::moves::send_response;
@@ -26,12 +26,12 @@ impl Jobs {
         request: JobRequest,
         reply: Reply,
     ) {
-        if *self.freshness.borrow() == StateFreshness::MaybeStale {
-            let (mut freshness, events) = (self.freshness.clone(), self.events.clone());
+        if *self.replica_freshness.borrow() == ReplicaFreshness::MaybeStale {
+            let (mut freshness, events) = (self.replica_freshness.clone(), self.events.clone());
             let retry = Event::ClientRequest { caller, request: Request::Job(request), reply };
             tokio::spawn(async move {
                 // If the agent is shutting down, the request is dropped.
-                if freshness.wait_for(|state| *state != StateFreshness::MaybeStale).await.is_ok() {
+                if freshness.wait_for(|state| *state != ReplicaFreshness::MaybeStale).await.is_ok() {
                     retry.send_to(&events).await;
                 }
             });
@@ -41,27 +41,30 @@ impl Jobs {
             let summary = "cannot access the job queue";
             let reason = "no server has been reachable since this agent started";
             let failure = Failure::new(ExitCode::NoAgent, summary, reason);
-            return respond(&reply, Err(failure.next("retry once Raft has a quorum: homing raft status")));
+            return respond(
+                &reply,
+                Err(failure.with_advice("retry once Raft has a quorum: homing raft status")),
+            );
         }
-        if let Err(failure) = self.start_request(context, caller, request, reply.clone()) {
+        if let Err(failure) = self.try_handle_request(context, caller, request, reply.clone()) {
             respond(&reply, Err(failure));
         }
     }
 
     /// Replies to a client's request about jobs, now or from a background task. If it returns an error, no reply has
     /// been sent.
-    fn start_request(
+    fn try_handle_request(
         &mut self,
         context: &Context<'_>,
         caller: Caller,
         request: JobRequest,
         reply: Reply,
     ) -> Result<(), Failure> {
-        let handle = self.handle.clone();
+        let handle = self.raft.clone();
         match request {
             JobRequest::SubmissionId => respond_later(reply, async move {
-                let proposal_id = handle.new_request_id().await.map(JobResponse::SubmissionId);
-                proposal_id.map_err(|error| intake::queue_failure("cannot submit", &error))
+                let proposal_id = handle.new_proposal_id().await.map(JobResponse::SubmissionId);
+                proposal_id.map_err(|error| intake::proposal_failure("cannot submit", &error))
             }),
             JobRequest::Submit { submission_id, job } => {
                 let submission = self.prepare_submission(context, caller, *job)?;
@@ -69,16 +72,16 @@ impl Jobs {
                 respond_later(reply, intake::submit(handle, pending, submission_id, submission));
             }
             JobRequest::List { job, all } => {
-                respond(&reply, RowBuilder::new(self, context, caller).rows(job.as_deref(), all))
+                respond(&reply, JobRowBuilder::new(self, context, caller).rows(job.as_deref(), all))
             }
             JobRequest::Find { job } => {
                 let (job, index) = self.find_job(caller, &job)?;
-                let row = RowBuilder::new(self, context, caller).row(&job, index);
+                let row = JobRowBuilder::new(self, context, caller).row(&job, index);
                 respond(&reply, Ok(JobResponse::Row(Box::new(row))));
             }
             JobRequest::Output { job, attempt, stream, offset } => {
-                let (job, task) = self.find_task(caller, &job)?;
-                let attempt = OutputAttempt::select(&job, task, attempt);
+                let (job, task) = self.find_single_task(caller, &job)?;
+                let attempt = AttemptToRead::select(&job, task, attempt);
                 let position = OutputPosition { stream, offset };
                 respond_later(reply, self.fetch_output(context, caller.uid, &job, attempt, position));
             }
@@ -115,7 +118,7 @@ impl Jobs {
         let cluster_state = self.cluster_state();
         let missing = |reason: &str| {
             let failure = Failure::new(ExitCode::NotFound, format!("cannot find job {text}"), reason);
-            failure.next("list the jobs: homing jobs --all")
+            failure.with_advice("list the jobs: homing jobs --all")
         };
         let (number, index) = match text.parse::<TaskId>() {
             Ok(TaskId { job, index }) => (Some(job), Some(index)),
@@ -123,11 +126,11 @@ impl Jobs {
         };
         let queue = &cluster_state.queue;
         let (job, reason_if_missing) = match number {
-            Some(id) if queue.was_issued(id) => {
+            Some(id) if queue.was_job_id_issued(id) => {
                 (queue.job(id), "it ended long ago, and its record has been removed")
             }
             Some(id) => (queue.job(id), "no job has this number"),
-            None => (queue.by_name(text, caller.uid), "none of your jobs has this name"),
+            None => (queue.job_by_name(text, caller.uid), "none of your jobs has this name"),
         };
         let job = job.ok_or_else(|| missing(reason_if_missing))?;
         if let Some(index) = index.filter(|index| job.spec.array.is_none() || !job.has_task(*index)) {
@@ -140,22 +143,22 @@ impl Jobs {
     fn find_accessible_job(&self, caller: Caller, text: &str) -> Result<(Arc<Job>, Option<u32>), Failure> {
         let (job, index) = self.find_job(caller, text)?;
         // Output can contain secrets, so it needs the same permission as the command line.
-        if caller.is_allowed(Action::ReadCommand, job.owner.uid) {
+        if caller.is_allowed(Action::ReadCommandLine, job.owner.uid) {
             return Ok((job, index));
         }
         let reason = format!("it belongs to {}", machine::accounts::user_name(job.owner.uid));
         Err(Failure::new(ExitCode::NotAllowed, format!("cannot use job {text}"), reason)
-            .next("ask its owner or root"))
+            .with_advice("ask its owner or root"))
     }
 
     /// Resolves `text` to a single task of a job that the caller may access.
-    fn find_task(&self, caller: Caller, text: &str) -> Result<(Arc<Job>, TaskId), Failure> {
+    fn find_single_task(&self, caller: Caller, text: &str) -> Result<(Arc<Job>, TaskId), Failure> {
         let (job, index) = self.find_accessible_job(caller, text)?;
         if let (Some(array), None) = (job.spec.array, index) {
             let reason = format!("it is a job array with the indices {array}");
-            let hint = format!("name one task, such as {}", job.label(array.first()));
+            let hint = format!("name one task, such as {}", job.task_label(array.first()));
             let summary = format!("cannot determine which task of {text} is meant");
-            return Err(Failure::new(ExitCode::Usage, summary, reason).next(hint));
+            return Err(Failure::new(ExitCode::Usage, summary, reason).with_advice(hint));
         }
         let id = TaskId { job: job.id, index: index.unwrap_or(0) };
         Ok((job, id))
@@ -167,7 +170,7 @@ impl Jobs {
         if index.is_some() {
             let reason = "it is a single task, and this applies only to whole jobs";
             let hint = format!("name the job: {}", job.id);
-            return Err(Failure::new(ExitCode::Usage, summary, reason).next(hint));
+            return Err(Failure::new(ExitCode::Usage, summary, reason).with_advice(hint));
         }
         Ok(job.id)
     }
@@ -177,8 +180,8 @@ impl Jobs {
 pub(super) type JobResult = Result<JobResponse, Failure>;
 
 /// Proposes a command to the queue and waits for its commit. `summary` is the first line of the error.
-async fn propose_command(handle: Handle, command: Command, summary: String) -> JobResult {
-    propose(&handle, command).await.map_err(|error| intake::queue_failure(&summary, &error))?;
+async fn propose_command(handle: ClusterHandle, command: Command, summary: String) -> JobResult {
+    propose(&handle, command).await.map_err(|error| intake::proposal_failure(&summary, &error))?;
     Ok(JobResponse::Done)
 }
 

@@ -20,7 +20,7 @@ use crate::view;
 use jobs::capacity::{self, NodeCapacity};
 
 /// Builds job rows for one caller, from one snapshot of the queue, the nodes and the reported usage.
-pub(super) struct RowBuilder<'a> {
+pub(super) struct JobRowBuilder<'a> {
     jobs: &'a Jobs,
     context: &'a Context<'a>,
     caller: Caller,
@@ -33,25 +33,25 @@ pub(super) struct RowBuilder<'a> {
 
 /// What one row of `homing jobs` describes: a single task, or a whole job array.
 #[derive(Clone, Copy)]
-struct RowSubject<'a> {
+struct JobOrTask<'a> {
     job: &'a Job,
     /// Index of the task; `None` for a whole array.
     task_index: Option<u32>,
     task: Option<&'a Task>,
-    end: Option<&'a AttemptEnd>,
+    attempt_end: Option<&'a AttemptEnd>,
 }
 
-impl<'a> RowBuilder<'a> {
-    pub(super) fn new(jobs: &'a Jobs, context: &'a Context<'a>, caller: Caller) -> RowBuilder<'a> {
+impl<'a> JobRowBuilder<'a> {
+    pub(super) fn new(jobs: &'a Jobs, context: &'a Context<'a>, caller: Caller) -> JobRowBuilder<'a> {
         let cluster_state = jobs.cluster_state();
         let capacities = jobs.node_capacities(context, &cluster_state);
         let current = jobs.all_usage(context).filter_map(|(home, usage)| {
             let task = cluster_state.queue.job(usage.task.job)?.stored_task(usage.task.index)?;
-            let committed = (task.state.last_node(), task.attempt, task.state.end().is_some());
+            let committed = (task.state.last_home(), task.attempt, task.state.result().is_some());
             (committed == (Some(home), usage.attempt, usage.is_over)).then_some((usage.task, usage))
         });
         let usage = current.collect();
-        RowBuilder { jobs, context, caller, cluster_state, capacities, usage }
+        JobRowBuilder { jobs, context, caller, cluster_state, capacities, usage }
     }
 
     /// Returns a row for each job or, if `job` is given, for each of its tasks.
@@ -88,9 +88,9 @@ impl<'a> RowBuilder<'a> {
         // A single task is shown with its own state, an array with its counts.
         let task_index = index.or_else(|| job.spec.array.is_none().then_some(0));
         let task = task_index.and_then(|index| job.stored_task(index));
-        let end = task_index.map_or_else(|| job.end(), |index| job.end_of(index));
-        let home = task.and_then(|task| task.state.last_node());
-        let subject = RowSubject { job, task_index, task, end };
+        let end = task_index.map_or_else(|| job.result(), |index| job.task_result(index));
+        let home = task.and_then(|task| task.state.last_home());
+        let subject = JobOrTask { job, task_index, task, attempt_end: end };
         let (pid, started_unix_ms, ended_unix_ms) = match task.map(|task| &task.state) {
             Some(TaskState::Running { pid, at_unix_ms, .. }) => (*pid, Some(*at_unix_ms), None),
             Some(TaskState::Ended { at_unix_ms, .. }) => (None, None, Some(*at_unix_ms)),
@@ -102,17 +102,17 @@ impl<'a> RowBuilder<'a> {
         };
         let mut seen = HashSet::new();
         let nodes = usage.iter().flat_map(|usage| &usage.nodes);
-        let nodes = nodes.filter(|node| seen.insert(**node)).take(NODES_NAMED_MAX);
+        let nodes = nodes.filter(|node| seen.insert(**node)).take(NODES_PER_ROW_MAX);
         let nodes: Vec<String> = nodes.map(|node| peers.name_of_number(*node)).collect();
-        let may_read = self.caller.is_allowed(Action::ReadCommand, job.owner.uid);
+        let may_read = self.caller.is_allowed(Action::ReadCommandLine, job.owner.uid);
         let note = Some(self.status_note(subject)).filter(|note| !note.is_empty());
         // The reason can contain the owner's file names.
         let obstacle = self.migration_obstacle(job).filter(|_| may_read && end.is_none());
         let notes = note.into_iter().chain(obstacle).chain(usage_notes(job, &usage));
         let busiest = nodes.first().filter(|_| usage.first().is_some_and(|usage| usage.processes > 1));
-        let location = |(home, pid)| busiest.cloned().unwrap_or_else(|| self.location_of(home, pid));
+        let location = |(home, pid)| busiest.cloned().unwrap_or_else(|| self.node_of_process(home, pid));
         JobRow {
-            id: selection_label(job, index),
+            id: job_or_task_label(job, index),
             name: job.spec.name.clone(),
             command: command_text(job, task_index, may_read),
             user: user_name(job.owner.uid),
@@ -129,7 +129,7 @@ impl<'a> RowBuilder<'a> {
             cpus: job.spec.cpus,
             memory_bytes: job.spec.memory_bytes,
             attempt: task.map_or(0, |task| task.attempt),
-            code: end.map(|end| end.code()),
+            code: end.map(|end| end.exit_code()),
             note: notes.collect::<Vec<_>>().join("; "),
             submitted_unix_ms: job.at_unix_ms,
             started_unix_ms,
@@ -145,7 +145,7 @@ impl<'a> RowBuilder<'a> {
     /// Returns why a job's tasks cannot migrate from their home, if a home has reported a reason.
     fn migration_obstacle(&self, job: &Job) -> Option<String> {
         let peers = self.context.peers;
-        let reported = peers.members.iter().filter_map(|member| peers.accounting(member.id));
+        let reported = peers.members.iter().filter_map(|member| peers.reported_usage(member.id));
         let mut reported = reported.flat_map(|accounting| &accounting.immobile);
         let find_reported = || reported.find(|(id, _)| *id == job.id).map(|(_, reason)| reason);
         let reason = self.jobs.usage.unmovable_jobs.get(&job.id).or_else(find_reported)?;
@@ -153,7 +153,7 @@ impl<'a> RowBuilder<'a> {
     }
 
     /// Returns the note that explains why a job or task is waiting, or how it ended.
-    fn status_note(&self, RowSubject { job, task_index, task, end }: RowSubject<'_>) -> String {
+    fn status_note(&self, JobOrTask { job, task_index, task, attempt_end: end }: JobOrTask<'_>) -> String {
         if let Some(end) = end {
             return if end.is_success() { String::new() } else { end.to_string() };
         }
@@ -164,7 +164,7 @@ impl<'a> RowBuilder<'a> {
         };
         let mut local =
             self.jobs.local_tasks.range(task_range(job, task_index)).filter(|(id, _)| is_here(id));
-        let obstacle = local.find_map(|(_, local)| local.error.as_ref()).map(ToString::to_string);
+        let obstacle = local.find_map(|(_, local)| local.reconcile_error.as_ref()).map(ToString::to_string);
         if let Some(home) = task.and_then(|task| task.state.node()) {
             let unreachable = self.capacities.iter().find(|node| node.id == home && !node.is_reachable);
             let unreachable = unreachable.map(|node| format!("its home {} does not answer", node.name));
@@ -188,13 +188,13 @@ impl<'a> RowBuilder<'a> {
         }
         if !job.waits_for.is_empty() {
             let jobs: Vec<String> =
-                job.waits_for.iter().take(JOBS_NAMED_MAX).map(ToString::to_string).collect();
+                job.waits_for.iter().take(JOBS_PER_NOTE_MAX).map(ToString::to_string).collect();
             return format!("waits for job {}", jobs.join(", "));
         }
-        if job.startable_count() == 0 {
+        if job.startable_task_count() == 0 {
             return format!("limited to {} tasks at a time", job.running_count());
         }
-        let first = self.jobs.first_waiting_job.and_then(|head| head.blocking_job(job));
+        let first = self.jobs.first_waiting_job.and_then(|head| head.id_if_blocking(job));
         match (capacity::find_home(&job.spec, &self.capacities), first) {
             (Err(reason), _) => reason.to_string(),
             (Ok(_), Some(first)) => format!("the next free cores are reserved for job {first}"),
@@ -204,7 +204,7 @@ impl<'a> RowBuilder<'a> {
     }
 
     /// Returns the node on which a process runs, according to its home's last report.
-    fn location_of(&self, home: NodeId, pid: u32) -> String {
+    fn node_of_process(&self, home: NodeId, pid: u32) -> String {
         if home == self.jobs.me.id {
             return self.context.programs.current_node(pid);
         }
@@ -215,8 +215,8 @@ impl<'a> RowBuilder<'a> {
 }
 
 /// Returns the ID that users see for a whole job or, if `index` is given, for one of its tasks.
-pub(super) fn selection_label(job: &Job, index: Option<u32>) -> String {
-    index.map_or_else(|| job.id.to_string(), |index| job.label(index))
+pub(super) fn job_or_task_label(job: &Job, index: Option<u32>) -> String {
+    index.map_or_else(|| job.id.to_string(), |index| job.task_label(index))
 }
 
 /// Returns the IDs of all tasks of a job, or of only the one with this index.
@@ -239,7 +239,7 @@ fn usage_notes(job: &Job, usage: &[&TaskUsage]) -> impl Iterator<Item = String> 
     exceeded.into_iter().chain(leftovers)
 }
 
-fn state_label(RowSubject { job, task_index, task, end }: RowSubject<'_>) -> &'static str {
+fn state_label(JobOrTask { job, task_index, task, attempt_end: end }: JobOrTask<'_>) -> &'static str {
     match (end, task.map(|task| &task.state)) {
         (Some(end), _) => end.name(),
         (None, Some(state @ TaskState::Running { .. })) => state.name(),
@@ -267,7 +267,7 @@ fn command_text(job: &Job, task_index: Option<u32>, in_full: bool) -> String {
 }
 
 /// Maximum number of nodes named in a row of `homing jobs`, so that a reply with all rows fits in one message.
-const NODES_NAMED_MAX: usize = 8;
+const NODES_PER_ROW_MAX: usize = 8;
 
 /// Maximum number of other jobs named in the note that explains why a job is waiting.
-const JOBS_NAMED_MAX: usize = 5;
+const JOBS_PER_NOTE_MAX: usize = 5;

@@ -25,7 +25,7 @@ pub(in crate::agent) struct JobUsage {
     pub(in crate::agent) unmovable_jobs: BTreeMap<u64, String>,
     /// For each job's run: its process count, and the CPU time, in clock ticks, of the orphans that the job's
     /// supervising process has reaped.
-    reaped_by_run: HashMap<RunMark, (usize, u64)>,
+    reaped_cpu_by_run: HashMap<RunMark, (usize, u64)>,
     /// For each job's run, the PIDs and memory of its processes that are away from home.
     pub(super) away_by_run: HashMap<RunMark, AwayUsage>,
     update_count: u32,
@@ -48,7 +48,7 @@ impl JobUsage {
                 trees.entry(mark).or_insert((attempt, Vec::new())).1.push(pid);
             }
         }
-        self.reaped_by_run.retain(|mark, _| trees.contains_key(mark));
+        self.reaped_cpu_by_run.retain(|mark, _| trees.contains_key(mark));
         self.tasks.clear();
         self.away_by_run.clear();
         let (mut immobile_jobs, mut mobile_jobs) = (BTreeMap::new(), HashSet::new());
@@ -62,8 +62,8 @@ impl JobUsage {
                 * (1000 / procfs::TICKS_PER_S);
             let away = AwayUsage::measure(programs, pids);
             let at_home = processes().filter(|process| !away.pids.contains(&process.pid));
-            let home_bytes: Option<u64> = at_home.map(|process| proportional_bytes(programs, process)).sum();
-            let home_bytes = home_bytes.filter(|_| !away.is_incomplete);
+            let home_bytes: Option<u64> = at_home.map(|process| pss_bytes(programs, process)).sum();
+            let home_bytes = home_bytes.filter(|_| !away.lacks_guest_report);
             self.tasks.push(TaskUsage {
                 task: attempt.task,
                 attempt: attempt.number,
@@ -92,8 +92,8 @@ impl JobUsage {
     /// seen.
     fn reaped_ticks(&mut self, mark: RunMark, attempt: &Attempt, processes: usize, is_active: bool) -> u64 {
         let Some((pid, start_ticks)) = attempt.subreaper else { return 0 };
-        let (count, ticks) = self.reaped_by_run.entry(mark).or_default();
-        let is_due = is_active && self.update_count.wrapping_add(pid).is_multiple_of(PARENT_READ_INTERVAL);
+        let (count, ticks) = self.reaped_cpu_by_run.entry(mark).or_default();
+        let is_due = is_active && self.update_count.wrapping_add(pid).is_multiple_of(REAPED_CPU_POLL_PERIOD);
         if std::mem::replace(count, processes) != processes || is_due {
             let parent = procfs::process(pid).filter(|parent| parent.start_ticks == start_ticks);
             *ticks = parent.map_or(*ticks, |parent| parent.children_cpu_ticks);
@@ -104,10 +104,10 @@ impl JobUsage {
 
 /// Returns a process's proportional set size (PSS) at home, or `None` for a large forked process whose sharing with its
 /// parent has not been measured.
-fn proportional_bytes(programs: &Programs, process: &procfs::Process) -> Option<u64> {
+fn pss_bytes(programs: &Programs, process: &procfs::Process) -> Option<u64> {
     let parent = programs.managed.last_reading(process.parent);
     let is_fork = parent.is_some_and(|parent| parent.process.comm == process.comm);
-    match programs.inspector.overcount_bytes(process.pid) {
+    match programs.inspector.bytes_above_pss(process.pid) {
         None if is_fork && process.non_file_bytes() >= UNINSPECTED_FORK_BYTES_MAX => None,
         overcount => Some(process.non_file_bytes().saturating_sub(overcount.unwrap_or(0))),
     }
@@ -117,12 +117,12 @@ fn proportional_bytes(programs: &Programs, process: &procfs::Process) -> Option<
 #[derive(Clone, Debug, Default)]
 pub(super) struct AwayUsage {
     pub(super) pids: HashSet<u32>,
-    bytes: u64,
+    memory_bytes: u64,
     /// Whether some guest has not yet reported the memory that the task uses there.
-    is_incomplete: bool,
+    lacks_guest_report: bool,
     /// Memory that the task's processes shared copy-on-write until a migration gave them private copies. It does not
     /// count against the task's limit.
-    copied_bytes: u64,
+    unshared_bytes: u64,
 }
 
 impl AwayUsage {
@@ -130,7 +130,7 @@ impl AwayUsage {
         let tree: HashSet<u32> = pids.iter().copied().collect();
         let copied = |pid| programs.managed.get(pid).map_or(0, |managed| managed.copied_bytes);
         let mut away = AwayUsage::default();
-        for family in programs.families.at_guests() {
+        for family in programs.families.running_away() {
             let all = || family.pids();
             // Tasks that share memory with each other migrate as one family.
             let is_in_other_task = |pid: &u32| !tree.contains(pid) && programs.managed.get(*pid).is_some();
@@ -138,23 +138,23 @@ impl AwayUsage {
                 continue;
             }
             away.pids.extend(all());
-            let reported = programs.away_accounts.memory_bytes(&family.status.process, &family.status.at);
-            away.is_incomplete |= reported.is_none();
+            let reported = programs.away_usage.memory_bytes(&family.status.process, &family.status.at);
+            away.lacks_guest_report |= reported.is_none();
             let bytes_per_process =
                 reported.unwrap_or(0).saturating_sub(all().map(copied).sum()) / all().count() as u64;
             let own_processes = all().filter(|pid| !is_in_other_task(pid)).count() as u64;
-            away.bytes = away.bytes.saturating_add(bytes_per_process * own_processes);
+            away.memory_bytes = away.memory_bytes.saturating_add(bytes_per_process * own_processes);
         }
         let at_home = pids.iter().filter(|pid| !away.pids.contains(pid));
         let at_home = at_home.filter_map(|pid| programs.managed.last_reading(*pid));
-        away.copied_bytes =
+        away.unshared_bytes =
             at_home.map(|reading| copied(reading.process.pid).min(reading.process.anon_bytes)).sum();
         away
     }
 
     /// Returns the memory that all processes of the task use, given `home_bytes` for those at home.
     pub(super) fn total_bytes_with_home(&self, home_bytes: u64) -> u64 {
-        home_bytes.saturating_add(self.bytes).saturating_sub(self.copied_bytes)
+        home_bytes.saturating_add(self.memory_bytes).saturating_sub(self.unshared_bytes)
     }
 }
 
@@ -169,14 +169,15 @@ enum Mobility {
 fn assess_mobility(programs: &Programs, pids: &[u32], balancing_enabled: bool) -> Option<Mobility> {
     let readings = pids.iter().filter_map(|pid| programs.managed.last_reading(*pid));
     let mut reason = None;
-    for ProcReading { process, .. } in readings.filter(|reading| reading.busy_polls >= BUSY_READINGS_MIN) {
+    for ProcReading { process, .. } in readings.filter(|reading| reading.busy_polls >= CPU_BOUND_POLLS_MIN) {
         let pinned = || programs.is_process_pinned(process.pid).then(|| "it is pinned".to_owned());
         let balancing_off =
             || (!balancing_enabled).then(|| "automatic load balancing is off on that node".to_owned());
         match programs.migration_obstacle(process.pid).or_else(pinned).or_else(balancing_off) {
             Some(obstacle) => reason = Some(format!("{}: {obstacle}", process.comm)),
             None => {
-                return (procfs::age(process.start_ticks)? >= MOBILITY_AGE_MIN).then_some(Mobility::Mobile);
+                return (procfs::age(process.start_ticks)? >= MOVABLE_PROCESS_AGE_MIN)
+                    .then_some(Mobility::Mobile);
             }
         }
     }
@@ -213,18 +214,18 @@ impl Jobs {
         context: &'a Context<'_>,
     ) -> impl Iterator<Item = (NodeId, &'a TaskUsage)> {
         let ids = context.peers.members.iter().map(|member| member.id);
-        let others = ids.filter_map(|id| Some((id, &context.peers.accounting(id)?.tasks)));
+        let others = ids.filter_map(|id| Some((id, &context.peers.reported_usage(id)?.tasks)));
         let homes = std::iter::once((self.me.id, &self.usage.tasks)).chain(others);
         homes.flat_map(|(home, tasks)| tasks.iter().map(move |usage| (home, usage)))
     }
 }
 
 /// Number of consecutive readings, a second apart, in which a process must demand a core to count as CPU-bound.
-const BUSY_READINGS_MIN: u32 = 2;
+const CPU_BOUND_POLLS_MIN: u32 = 2;
 
 /// Minimum age for a process to count as movable. A younger one may not yet have opened a resource that prevents
 /// migration.
-const MOBILITY_AGE_MIN: Duration = Duration::from_secs(10);
+const MOVABLE_PROCESS_AGE_MIN: Duration = Duration::from_secs(10);
 
 /// A forked process that has not been inspected yet is counted with its whole resident size if that is below this many
 /// bytes.
@@ -234,4 +235,4 @@ const BUSY_CPU_PERCENT: f32 = 2.0;
 
 /// Number of usage updates, a second apart, between two reads of the CPU time that a job's supervising process has
 /// reaped.
-const PARENT_READ_INTERVAL: u32 = 8;
+const REAPED_CPU_POLL_PERIOD: u32 = 8;

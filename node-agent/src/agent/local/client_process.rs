@@ -17,7 +17,7 @@ use jobs::limits;
 pub(super) struct ClientProcess {
     /// PID in the agent's PID namespace, and a pidfd that guards against PID reuse; `None` if the process is not
     /// visible there or has exited.
-    process: Option<(u32, OwnedFd)>,
+    pid_and_pidfd: Option<(u32, OwnedFd)>,
 }
 
 impl ClientProcess {
@@ -30,12 +30,12 @@ impl ClientProcess {
             Err(Errno::ENOPROTOOPT) => Some((pid, pidfd::open(pid).ok()?)),
             Err(_) => None,
         });
-        ClientProcess { process }
+        ClientProcess { pid_and_pidfd: process }
     }
 
     /// Returns the PID, or `None` once the process has been reaped.
     pub(super) fn pid(&self) -> Option<u32> {
-        let (pid, process) = self.process.as_ref()?;
+        let (pid, process) = self.pid_and_pidfd.as_ref()?;
         let exists =
             pidfd::send_signal(process.as_fd(), 0).map_or_else(|error| error.0 != libc::ESRCH, |()| true);
         exists.then_some(*pid)
@@ -71,7 +71,7 @@ mod tests {
     #[test]
     fn reaped_process_has_no_pid_or_limits() {
         let mut child = Command::new("cat").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let client = ClientProcess { process: Some((child.id(), pidfd::open(child.id()).unwrap())) };
+        let client = ClientProcess { pid_and_pidfd: Some((child.id(), pidfd::open(child.id()).unwrap())) };
         assert!(client.limits().is_some());
         drop(child.stdin.take());
         child.stdout.take().unwrap().read_to_end(&mut Vec::new()).unwrap();

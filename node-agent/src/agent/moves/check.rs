@@ -2,7 +2,7 @@
 
 use machine::exit::{ExitCode, Failure};
 use machine::procfs::Process;
-use protocol::api::{MoveRequest, Reason, Target};
+use protocol::api::{MoveRequest, RefusalReason, Target};
 
 use super::Moves;
 use crate::agent::access;
@@ -37,10 +37,10 @@ impl Moves {
         let family = programs.families.by_home_pid(pid);
         if self.is_moving(first) || family.is_some_and(|family| family.status.moving) {
             let failure = Failure::new(ExitCode::Refused, summary(), "busy: moving");
-            return Err(failure.next("wait until the current move has finished: homing ps -w"));
+            return Err(failure.with_advice("wait until the current move has finished: homing ps -w"));
         }
         if to != home {
-            access::check_not_homing(process, &supervisor.program, &home)?;
+            access::check_not_homing(process, &supervisor.homing_exe, &home)?;
             access::check_unprivileged(process, &home, supervisor.allow_root)?;
             if !may_run_on(&to) {
                 let reason = "its job was submitted with options that exclude that node";
@@ -51,7 +51,9 @@ impl Moves {
         if from == to {
             return Ok(None);
         }
-        if let Some(Reason { text, fix }) = supervisor.self_test.get().outgoing.filter(|_| from == home) {
+        if let Some(RefusalReason { text, fix }) =
+            supervisor.self_test.get().outgoing.filter(|_| from == home)
+        {
             return Err(Failure { code: ExitCode::Refused, what: summary(), why: vec![text], next: fix });
         }
         // A warden that is still running after the family came home already has its UDP ports.
@@ -59,7 +61,7 @@ impl Moves {
             && let Err(error) = supervisor.udp_port_quota.claim(process.uids[0])
             && !supervisor.home_socket(first.pid, first.start_ticks).exists()
         {
-            return Err(Failure::new(ExitCode::Refused, summary(), error).next(NoUdpPorts::HINT));
+            return Err(Failure::new(ExitCode::Refused, summary(), error).with_advice(NoUdpPorts::HINT));
         }
         if to == home {
             programs.check_may_return_home(process)?;

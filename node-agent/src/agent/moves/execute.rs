@@ -12,12 +12,12 @@ use protocol::view::{EventKind, EventLevel};
 use tokio::sync::mpsc;
 
 use super::{
-    ActiveMove, MoveOrigin, WARDEN_COMMANDS_MAX, format_failure_line, limits, refuse_if_uid_changed,
+    ActiveMove, MoveDetails, QUEUED_WARDEN_COMMANDS_MAX, format_failure_line, limits, refuse_if_uid_changed,
     send_response,
 };
 use crate::agent::access::Caller;
 use crate::agent::programs::warden_events::fetch_first_status;
-use crate::agent::warden_tasks::relay_home_warden;
+use crate::agent::warden_tasks::drive_home_warden;
 use crate::agent::{Agent, Event, Reply, peers};
 use crate::mover::{self, Action, MoveCommand, Outcome, Refusal};
 
@@ -54,7 +54,7 @@ impl Agent {
     ) -> Result<Option<(Process, MoveCommand)>, Failure> {
         let process = self.find_process(request.pid, caller)?;
         let cluster_state = self.consensus.state();
-        let may_run_on = |node: &str| self.programs.may_run_at(&cluster_state, process.pid, node);
+        let may_run_on = |node: &str| self.programs.job_allows_node(&cluster_state, process.pid, node);
         let order = self.moves.check_request(&process, request, &self.programs, &self.peers, may_run_on)?;
         Ok(order.map(|order| (process, order)))
     }
@@ -62,10 +62,10 @@ impl Agent {
     /// Passes an event to the state machine of one migration, and executes the actions that it requests.
     pub(in crate::agent) fn on_mover_event(&mut self, move_id: u64, event: mover::Event) {
         let Some(active) = self.moves.active.get(&move_id) else { return };
-        let MoveOrigin { first, uid, .. } = active.origin;
+        let MoveDetails { first_process: first, uid, .. } = active.origin;
         let MoveCommand { pid, dry_run: is_dry_run, .. } = *active.mover.command();
         let event = match event {
-            mover::Event::WardenFound => {
+            mover::Event::HomeWardenConnected => {
                 let socket = self.programs.supervisor.home_socket(first.pid, first.start_ticks);
                 tokio::spawn(fetch_first_status(socket, self.events.clone()));
                 if !is_dry_run {
@@ -82,7 +82,7 @@ impl Agent {
             event => refuse_if_uid_changed(event, uid),
         };
         let Some(active) = self.moves.active.get_mut(&move_id) else { return };
-        let actions = active.mover.step(self.started.elapsed(), event);
+        let actions = active.mover.step(self.started_at.elapsed(), event);
         self.execute_mover_actions(move_id, actions);
     }
 
@@ -126,36 +126,45 @@ impl Agent {
             // Pin now: an agent that restarts during the move would not know that a user requested it.
             self.programs.pin(&first, true);
         }
-        let origin = MoveOrigin { command, first, uid: process.uids[0], reply, wait, reason, was_pinned };
-        let (move_id, actions) = self.moves.start_mover(order, origin, self.started.elapsed());
+        let origin = MoveDetails {
+            command,
+            first_process: first,
+            uid: process.uids[0],
+            reply,
+            client_waits: wait,
+            reason,
+            was_pinned,
+        };
+        let (move_id, actions) = self.moves.start_mover(order, origin, self.started_at.elapsed());
         self.execute_mover_actions(move_id, actions);
     }
 
     fn execute_mover_actions(&mut self, move_id: u64, actions: Vec<Action>) {
         for mut action in actions {
             let Some(active) = self.moves.active.get_mut(&move_id) else { return };
-            if let Action::Place { offer, .. } | Action::Check { offer, .. } = &mut action {
-                let away_bytes = self.programs.body_bytes(active.mover.command().pid, &self.peers);
+            if let Action::StartGuestWarden { offer, .. } | Action::CheckAdmission { offer, .. } = &mut action
+            {
+                let away_bytes = self.programs.family_rss_bytes(active.mover.command().pid, &self.peers);
                 offer.needs.memory_bytes = offer.needs.memory_bytes.max(away_bytes);
             }
             match action {
-                Action::FindWarden => {
+                Action::ConnectHomeWarden => {
                     let (supervisor, events) = (Arc::clone(&self.programs.supervisor), self.events.clone());
-                    let (to_warden, commands) = mpsc::channel(WARDEN_COMMANDS_MAX);
+                    let (to_warden, commands) = mpsc::channel(QUEUED_WARDEN_COMMANDS_MAX);
                     active.to_warden = Some(to_warden);
-                    let first = active.origin.first;
-                    tokio::spawn(relay_home_warden(supervisor, first, commands, move_id, events));
+                    let first = active.origin.first_process;
+                    tokio::spawn(drive_home_warden(supervisor, first, commands, move_id, events));
                 }
                 Action::SendToWarden(message) => active.send_to_warden(message),
-                Action::Place { node, offer } => {
+                Action::StartGuestWarden { node, offer } => {
                     active.progress.bytes_total = Some(offer.needs.memory_bytes);
                     self.balancer.record_warden_version(&offer);
                     self.send_offer_to_target(move_id, &node, offer, PeerRequest::Place);
                 }
-                Action::Check { node, offer } => {
+                Action::CheckAdmission { node, offer } => {
                     self.send_offer_to_target(move_id, &node, offer, PeerRequest::Check)
                 }
-                Action::Progress { round, bytes_sent } => active.report_progress(round, bytes_sent),
+                Action::ReportProgress { round, bytes_sent } => active.report_progress(round, bytes_sent),
                 Action::Finish(outcome) => self.finish_move(move_id, outcome),
             }
         }
@@ -179,7 +188,7 @@ impl Agent {
                 let connection = connection?;
                 let requirements = limits::fetch_requirements(&socket, &[cached_limits]).await;
                 let refusals =
-                    limits::check_family(&connection, cached_limits, &offer.needs, requirements).await;
+                    limits::hosting_refusals(&connection, cached_limits, &offer.needs, requirements).await;
                 if !refusals.is_empty() {
                     return Ok(PeerResponse::Refused(refusals));
                 }
@@ -187,20 +196,20 @@ impl Agent {
             };
             let event = match response.await {
                 Ok(PeerResponse::Accepted(accept)) => mover::Event::GuestWardenStarted(accept),
-                other => mover::Event::TargetReplied(peers::refusals_in(other)),
+                other => mover::Event::TargetReplied(peers::offer_refusals(other)),
             };
-            Event::Move { move_id, event }.send_to(&events).await;
+            Event::Mover { move_id, event }.send_to(&events).await;
         });
     }
 
     fn finish_move(&mut self, move_id: u64, outcome: Outcome) {
         let Some(ActiveMove { mover, origin, .. }) = self.moves.active.remove(&move_id) else { return };
         let order = mover.command();
-        let process = origin.first;
+        let process = origin.first_process;
         let response = match outcome {
             Outcome::Moved(report) => {
-                let members = self.programs.families.member_pids(origin.first.pid);
-                self.programs.record_migration(order.pid, origin.first, &origin.command, &report);
+                let members = self.programs.families.member_pids(origin.first_process.pid);
+                self.programs.record_migration(order.pid, origin.first_process, &origin.command, &report);
                 if order.from != order.home {
                     self.discount_forked_memory(&members, &order.from);
                 }
@@ -216,7 +225,7 @@ impl Agent {
                 self.log_process_event(EventLevel::Info, kind, order.pid, text);
                 Response::Moved { from: order.from.clone(), report }
             }
-            Outcome::Possible(plan) => Response::Plan(plan),
+            Outcome::DryRunPassed(plan) => Response::Plan(plan),
             Outcome::Failed(failure) => {
                 if failure.code != ExitCode::UnderWay {
                     self.programs.families.record_failed_migration(order.pid);
@@ -236,7 +245,7 @@ impl Agent {
                 Response::Failed(failure)
             }
         };
-        if let Some(reply) = origin.reply.filter(|_| origin.wait || order.dry_run) {
+        if let Some(reply) = origin.reply.filter(|_| origin.client_waits || order.dry_run) {
             send_response(&reply, response);
         }
         self.poll_wardens();

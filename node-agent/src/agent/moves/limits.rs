@@ -2,47 +2,47 @@
 
 use std::path::Path;
 
-use protocol::control::{Needs, Requirements};
+use protocol::control::{KernelRequirements, Needs};
 use transport::endpoint::Connection;
-use transport::version::FAMILY_PROTOCOL;
+use transport::version::FAMILY_PROTOCOL_VERSION;
 use transport::{Capabilities, NodeId};
 
 use crate::agent::peers::{Peers, capabilities};
 use crate::agent::supervisor;
 use crate::mover::Refusal;
-use crate::mover::limits::{Limits, has_large_rseq};
+use crate::mover::limits::{NodeLimits, kernel_has_large_rseq};
 
 /// Returns the kernel limits and warden version that a node advertised when it connected.
-pub(in crate::agent) fn cached_limits(peers: &Peers, id: NodeId) -> Limits {
-    peers.get(id).map_or_else(Limits::default, |peer| Limits::from_capabilities(&peer.capabilities))
+pub(in crate::agent) fn cached_limits(peers: &Peers, id: NodeId) -> NodeLimits {
+    peers.get(id).map_or_else(NodeLimits::default, |peer| NodeLimits::from_capabilities(&peer.capabilities))
 }
 
 /// Returns whether a node starts wardens of this build's version, or `None` if its capabilities have not arrived yet.
 pub(in crate::agent) fn runs_current_version(peers: &Peers, id: NodeId) -> Option<bool> {
     peers.get(id).filter(|peer| peer.capabilities != Capabilities::default())?;
-    Some(cached_limits(peers, id).family_protocol == Some(FAMILY_PROTOCOL))
+    Some(cached_limits(peers, id).warden_protocol_version == Some(FAMILY_PROTOCOL_VERSION))
 }
 
 /// Asks the home warden on `socket` for its family's highest thread ID and rseq size, unless none of `nodes` limits
 /// them.
-pub(in crate::agent) async fn fetch_requirements(socket: &Path, nodes: &[Limits]) -> Requirements {
+pub(in crate::agent) async fn fetch_requirements(socket: &Path, nodes: &[NodeLimits]) -> KernelRequirements {
     if !nodes.iter().any(|limits| limits.has_kernel_limits()) {
-        return Requirements::default();
+        return KernelRequirements::default();
     }
-    let with_rseq = nodes.iter().any(|limits| limits.has_fixed_rseq) && has_large_rseq();
+    let with_rseq = nodes.iter().any(|limits| limits.has_fixed_rseq_size) && kernel_has_large_rseq();
     supervisor::fetch_requirements(socket, with_rseq).await
 }
 
 /// Returns the reasons why a node cannot host a family. Before refusing, it refetches the limits, which may have been
 /// raised.
-pub(in crate::agent) async fn check_family(
+pub(in crate::agent) async fn hosting_refusals(
     connection: &Connection,
-    cached: Limits,
+    cached: NodeLimits,
     needs: &Needs,
-    requirements: Requirements,
+    requirements: KernelRequirements,
 ) -> Vec<Refusal> {
     if cached.check(needs, requirements).is_empty() {
         return Vec::new();
     }
-    Limits::from_capabilities(&capabilities::fetch(connection).await).check(needs, requirements)
+    NodeLimits::from_capabilities(&capabilities::fetch(connection).await).check(needs, requirements)
 }

@@ -29,21 +29,21 @@ pub(super) struct Moves {
 #[derive(Debug)]
 struct ActiveMove {
     mover: Mover,
-    origin: MoveOrigin,
+    origin: MoveDetails,
     to_warden: Option<mpsc::Sender<ToWarden>>,
     progress: MoveInProgress,
 }
 
 /// The details of a request to migrate a family: its first process, its user, and the client or reason behind it.
 #[derive(Debug)]
-struct MoveOrigin {
+struct MoveDetails {
     command: String,
     /// The first process of the migrating family, which identifies that family.
-    first: ProcessId,
+    first_process: ProcessId,
     /// UID of the process when its migration was requested.
     uid: u32,
     reply: Option<Reply>,
-    wait: bool,
+    client_waits: bool,
     /// Why the load balancer started this migration; `None` for a manual one.
     reason: Option<String>,
     /// For a manual migration, whether the family was already pinned (excluded from load balancing) before it.
@@ -53,11 +53,11 @@ struct MoveOrigin {
 impl Moves {
     /// Returns whether the family with this first process is moving.
     pub(super) fn is_moving(&self, first: ProcessId) -> bool {
-        self.active.values().any(|active_move| active_move.origin.first == first)
+        self.active.values().any(|active_move| active_move.origin.first_process == first)
     }
 
     /// Returns whether a move in progress was requested for the process with this PID.
-    pub(super) fn is_requested_for(&self, pid: u32) -> bool {
+    pub(super) fn is_requested_for_pid(&self, pid: u32) -> bool {
         self.active.values().any(|active_move| active_move.progress.process.pid == pid)
     }
 
@@ -70,7 +70,12 @@ impl Moves {
         self.active.values().map(|active_move| active_move.mover.deadline()).min()
     }
 
-    fn start_mover(&mut self, command: MoveCommand, origin: MoveOrigin, now: Duration) -> (u64, Vec<Action>) {
+    fn start_mover(
+        &mut self,
+        command: MoveCommand,
+        origin: MoveDetails,
+        now: Duration,
+    ) -> (u64, Vec<Action>) {
         self.last_move_id += 1;
         let progress = MoveInProgress {
             process: ProcessRef { home: command.home.clone(), pid: command.pid },
@@ -95,7 +100,7 @@ impl ActiveMove {
 
     fn report_progress(&mut self, round: u32, bytes_sent: u64) {
         (self.progress.round, self.progress.bytes_sent) = (round, bytes_sent);
-        if let Some(reply) = self.origin.reply.as_ref().filter(|_| self.origin.wait) {
+        if let Some(reply) = self.origin.reply.as_ref().filter(|_| self.origin.client_waits) {
             send_response(reply, Response::Progress { round, bytes_sent });
         }
     }
@@ -124,7 +129,7 @@ pub(super) fn format_failure_line(failure: &Failure) -> String {
 }
 
 /// Capacity of the channel for commands to the home warden. A migration sends at most three.
-const WARDEN_COMMANDS_MAX: usize = 4;
+const QUEUED_WARDEN_COMMANDS_MAX: usize = 4;
 
 #[cfg(test)]
 mod tests {
@@ -136,18 +141,18 @@ mod tests {
         let command =
             MoveCommand { pid: 8, home: "a".into(), from: "a".into(), to: "b".into(), dry_run: false };
         let first = ProcessId { home: transport::NodeId([1; 32]), pid: 7, start_ticks: 1 };
-        let origin = MoveOrigin {
+        let origin = MoveDetails {
             command: "sim".into(),
-            first,
+            first_process: first,
             uid: 1000,
             reply: None,
-            wait: false,
+            client_waits: false,
             reason: None,
             was_pinned: None,
         };
         let (move_id, actions) = moves.start_mover(command, origin, Duration::ZERO);
-        assert!(matches!(actions.as_slice(), [Action::FindWarden]));
-        assert!(moves.is_moving(first) && moves.is_requested_for(8) && !moves.is_requested_for(7));
+        assert!(matches!(actions.as_slice(), [Action::ConnectHomeWarden]));
+        assert!(moves.is_moving(first) && moves.is_requested_for_pid(8) && !moves.is_requested_for_pid(7));
         let deadline = moves.next_deadline().unwrap();
         let mover = &mut moves.active.get_mut(&move_id).unwrap().mover;
         assert!(mover.step(deadline / 2, mover::Event::Tick).is_empty());

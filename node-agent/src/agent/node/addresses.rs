@@ -20,29 +20,32 @@ use crate::agent::{AgentError, local};
 /// The configured addresses of this node, and whether the machine still has them.
 #[derive(Debug)]
 pub(in crate::agent) struct AddressState {
-    node: NodeFile,
+    node_file: NodeFile,
     /// Whether the machine currently lacks the configured address.
-    is_lost: bool,
+    is_address_lost: bool,
     last_check: Instant,
 }
 
 impl AddressState {
     pub(in crate::agent) fn new(node: NodeFile) -> AddressState {
-        AddressState { node, is_lost: false, last_check: Instant::now() }
+        AddressState { node_file: node, is_address_lost: false, last_check: Instant::now() }
     }
 
     /// Returns further addresses at which the node may be reachable, besides the advertised one.
     pub(in crate::agent) fn alternative_addrs(&self) -> Vec<SocketAddr> {
-        let (advertised, port) = (self.node.advertised(), self.node.listen.port());
-        let all =
-            if self.node.everywhere { address::external_addresses() } else { vec![self.node.listen.ip()] };
+        let (advertised, port) = (self.node_file.advertised(), self.node_file.listen.port());
+        let all = if self.node_file.everywhere {
+            address::external_addresses()
+        } else {
+            vec![self.node_file.listen.ip()]
+        };
         let addrs = all.into_iter().map(|ip| SocketAddr::new(ip, port));
         addrs.filter(|addr| *addr != advertised).take(ALTERNATIVE_ADDRESSES_MAX).collect()
     }
 }
 
 /// Updates the saved addresses from the command line, and from address changes since the last start.
-pub(in crate::agent) fn update_config(
+pub(in crate::agent) fn update_saved_addrs(
     node: &mut NodeFile,
     listen: Option<SocketAddr>,
     announce: Option<SocketAddr>,
@@ -83,12 +86,12 @@ pub(in crate::agent) async fn bind_listeners(
         match bound {
             Ok(endpoint) => return Ok((listener, endpoint)),
             Err(EndpointError::Bind { source, .. }) if source.kind() == ErrorKind::AddrNotAvailable => {}
-            Err(source) => return Err(AgentError::Listen { addr: node.listen, source }),
+            Err(source) => return Err(AgentError::UdpListen { addr: node.listen, source }),
         }
         drop(listener);
         // A failure is harmless, because the next bind also removes a stale socket.
         let _ = std::fs::remove_file(socket);
-        if last_warning.is_none_or(|last_warning| last_warning.elapsed() >= WARNING_INTERVAL) {
+        if last_warning.is_none_or(|last_warning| last_warning.elapsed() >= NO_ADDRESS_WARN_INTERVAL) {
             last_warning = Some(Instant::now());
             let (name, ip) = (&node.name, node.listen.ip());
             tracing::warn!(
@@ -110,17 +113,17 @@ impl Node {
             return None;
         }
         self.addresses.last_check = Instant::now();
-        let (ip, name) = (self.addresses.node.listen.ip(), &self.me.name);
+        let (ip, name) = (self.addresses.node_file.listen.ip(), &self.me.name);
         let is_lost = !is_local(ip);
         if is_lost
-            && self.addresses.node.everywhere
+            && self.addresses.node_file.everywhere
             && let Ok(new_ip) = address::best_local_address(peer_ip())
         {
             let text = format!("{name} has a new address: {new_ip}");
             self.switch_address(new_ip);
             return Some(((EventLevel::Warning, text), Some(new_ip)));
         }
-        if is_lost == std::mem::replace(&mut self.addresses.is_lost, is_lost) {
+        if is_lost == std::mem::replace(&mut self.addresses.is_address_lost, is_lost) {
             return None;
         }
         if !is_lost {
@@ -135,11 +138,11 @@ impl Node {
 
     fn switch_address(&mut self, ip: IpAddr) {
         let former = self.me.addr;
-        self.addresses.node.listen.set_ip(ip);
-        if let Err(error) = write_json(&self.dirs.node_file(), &self.addresses.node) {
+        self.addresses.node_file.listen.set_ip(ip);
+        if let Err(error) = write_json(&self.dirs.node_file(), &self.addresses.node_file) {
             tracing::warn!("cannot save the new address; it will be lost if the agent restarts: {error}");
         }
-        self.me.addr = self.addresses.node.advertised();
+        self.me.addr = self.addresses.node_file.advertised();
         self.machine_identity.addr = self.me.addr;
         tracing::info!("this node's address has changed from {former} to {}", self.me.addr);
     }
@@ -149,7 +152,7 @@ impl Node {
 const ADDRESS_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Interval between warnings about a missing address.
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+const NO_ADDRESS_WARN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum number of additional addresses that are advertised.
 const ALTERNATIVE_ADDRESSES_MAX: usize = 4;

@@ -26,7 +26,7 @@ pub(in crate::agent) enum CloneSuspicion {
     #[default]
     NotReported,
     /// A peer has reported that this machine is a clone of one at this address, which has yet to be probed.
-    Reported(SocketAddr),
+    AwaitingProbe(SocketAddr),
     /// A peer has reported that this machine is a clone of one at this address, but no probe has confirmed that.
     Unconfirmed(SocketAddr),
 }
@@ -36,7 +36,7 @@ impl Node {
     pub(in crate::agent) fn on_clone_report(&mut self, peer_name: &str, reason: &str) -> Option<Notice> {
         let addr = reason.strip_prefix(CLONE_CLOSE_REASON_PREFIX)?.parse().ok()?;
         let is_first_report = matches!(self.clone_suspicion, CloneSuspicion::NotReported);
-        self.clone_suspicion = CloneSuspicion::Reported(addr);
+        self.clone_suspicion = CloneSuspicion::AwaitingProbe(addr);
         is_first_report.then(|| {
             let text = format!(
                 "{peer_name} reports that {} is running at {addr}, and that this machine is a copy of it: {CLONE_FIX_HINT}",
@@ -49,7 +49,7 @@ impl Node {
     /// Returns the address at which a peer has newly reported another machine with this node's identity. It must be
     /// probed: a peer's report alone does not stop the agent.
     pub(in crate::agent) fn take_address_to_probe(&mut self) -> Option<SocketAddr> {
-        let CloneSuspicion::Reported(addr) = self.clone_suspicion else { return None };
+        let CloneSuspicion::AwaitingProbe(addr) = self.clone_suspicion else { return None };
         self.clone_suspicion = CloneSuspicion::Unconfirmed(addr);
         Some(addr)
     }
@@ -57,12 +57,12 @@ impl Node {
     /// Fails if this machine's disk may be a clone of another node's. Both would share one identity, so leaving the
     /// cluster from here would remove the original.
     pub(in crate::agent) fn check_not_clone(&self, summary: &str) -> Result<(), Failure> {
-        let (CloneSuspicion::Reported(addr) | CloneSuspicion::Unconfirmed(addr)) = self.clone_suspicion
+        let (CloneSuspicion::AwaitingProbe(addr) | CloneSuspicion::Unconfirmed(addr)) = self.clone_suspicion
         else {
             return Ok(());
         };
         let reason = format!("{} is running at {addr}, and this machine is a copy of it", self.me.name);
-        Err(Failure::new(ExitCode::Refused, summary, reason).next(CLONE_FIX_HINT))
+        Err(Failure::new(ExitCode::Refused, summary, reason).with_advice(CLONE_FIX_HINT))
     }
 }
 
@@ -79,13 +79,13 @@ pub(in crate::agent) async fn check_former_address(
     if former == me.member.addr || is_local(former.ip()) {
         return Ok(());
     }
-    match timeout(PROBE_TIMEOUT, is_running_at(endpoint, former, me)).await {
+    match timeout(CLONE_PROBE_TIMEOUT, is_own_node_running_at(endpoint, former, me)).await {
         Ok(true) => Err(AgentError::ClonedDisk { name: me.member.name.clone(), addr: former }),
         _ => Ok(()),
     }
 }
 
-/// Probes `addr` in the background, and sends [`Event::CloneConfirmed`] if another machine runs there with this node's
+/// Probes `addr` in the background, and sends [`Event::ClonedDiskConfirmed`] if another machine runs there with this node's
 /// identity.
 pub(in crate::agent) fn probe_original(
     endpoint: &Arc<AgentEndpoint>,
@@ -95,15 +95,15 @@ pub(in crate::agent) fn probe_original(
 ) {
     let endpoint = Arc::clone(endpoint);
     tokio::spawn(async move {
-        if is_running_at(&endpoint, addr, &me).await {
-            Event::CloneConfirmed(addr).send_to(&events).await;
+        if is_own_node_running_at(&endpoint, addr, &me).await {
+            Event::ClonedDiskConfirmed(addr).send_to(&events).await;
         }
     });
 }
 
 /// Serves a peer that connects with this node's own key, which means that one machine's disk is a clone of the other's.
 /// The peer is sent only this machine's identification.
-pub(in crate::agent) fn serve_own_identity(
+pub(in crate::agent) fn serve_same_key_peer(
     connection: &Connection,
     me: NodeId,
     participant: Participant,
@@ -111,11 +111,11 @@ pub(in crate::agent) fn serve_own_identity(
 ) {
     let closed = watch::channel(None).1;
     let serving = peers::serve(connection.clone(), me, closed, participant, events);
-    tokio::spawn(timeout(OWN_IDENTITY_SERVE_TIMEOUT, serving));
+    tokio::spawn(timeout(SAME_KEY_PEER_TIMEOUT, serving));
 }
 
 /// Returns whether another machine replies at `addr` with this node's identity.
-async fn is_running_at(endpoint: &AgentEndpoint, addr: SocketAddr, me: &Hello) -> bool {
+async fn is_own_node_running_at(endpoint: &AgentEndpoint, addr: SocketAddr, me: &Hello) -> bool {
     let Ok(connection) = endpoint.connect(addr, Some(me.member.id)).await else { return false };
     match peers::send_request(&connection, &PeerRequest::Hello(me.clone())).await {
         // A router may have forwarded the probe back to this machine.
@@ -131,6 +131,6 @@ pub(crate) const CLONE_FIX_HINT: &str =
     "to make this machine a separate node: homing leave --force, then join again";
 
 /// Timeout for checking whether another machine runs with this node's identity at a given address.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+const CLONE_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-const OWN_IDENTITY_SERVE_TIMEOUT: Duration = Duration::from_secs(5);
+const SAME_KEY_PEER_TIMEOUT: Duration = Duration::from_secs(5);

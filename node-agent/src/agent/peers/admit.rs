@@ -4,15 +4,15 @@ use std::net::SocketAddr;
 
 use protocol::view::{EventKind, EventLevel};
 use transport::NodeId;
-use transport::endpoint::{CODE_DONE, Closed, Connection, Peer};
+use transport::endpoint::{CLOSE_NORMAL, Closed, Connection, Peer};
 
-use super::newcomers::{IdentityCheck, UnverifiedPeer};
-use super::{DUPLICATE_CLOSE_REASON, DialError, REMOVED_CLOSE_REASON};
+use super::newcomers::{IdentityCheckResult, UnverifiedPeer};
+use super::{DUPLICATE_CLOSE_REASON, DialError, NODE_REMOVED_REASON};
 use crate::agent::Agent;
-use crate::agent::credentials::rotation::REPLACED_CA_REASON;
+use crate::agent::credentials::rotation::REPLACED_CA_CLOSE_REASON;
 use crate::agent::identity::{IdentityVerdict, MachineIdentity, classify_new_peer};
 use crate::agent::log::EventSubject;
-use crate::agent::node::cloned::serve_own_identity;
+use crate::agent::node::cloned::serve_same_key_peer;
 
 impl Agent {
     pub(in crate::agent) fn on_peer_connected(&mut self, connection: &Connection, dialled: bool) {
@@ -20,30 +20,30 @@ impl Agent {
         let (id, name) = (*id, name.clone());
         if id == self.node.me.id {
             let consensus = self.consensus.participant.clone();
-            return serve_own_identity(connection, id, consensus, self.events.clone());
+            return serve_same_key_peer(connection, id, consensus, self.events.clone());
         }
         if let Some(reason) = self.rejection_reason(id, connection) {
-            connection.close(CODE_DONE, reason);
-            if dialled && reason == REPLACED_CA_REASON {
+            connection.close(CLOSE_NORMAL, reason);
+            if dialled && reason == REPLACED_CA_CLOSE_REASON {
                 self.on_peer_unreachable(id, DialError::Other(reason.into()));
             }
             return;
         }
-        self.peers.members.set_certified_name(id, &name);
-        self.admit_or_queue_check((id, name), connection, dialled);
+        self.peers.members.set_name_from_certificate(id, &name);
+        self.admit_or_verify((id, name), connection, dialled);
     }
 
     /// Returns the reason for rejecting a peer despite its valid member certificate, if there is one.
     fn rejection_reason(&self, id: NodeId, connection: &Connection) -> Option<&'static str> {
         if self.consensus.participant.handle().state().borrow().membership.removed().contains(&id) {
-            return Some(REMOVED_CLOSE_REASON);
+            return Some(NODE_REMOVED_REASON);
         }
-        self.credentials.uses_replaced_ca(connection).then_some(REPLACED_CA_REASON)
+        self.credentials.uses_replaced_ca(connection).then_some(REPLACED_CA_CLOSE_REASON)
     }
 
     /// Handles a new connection to a member. It is used immediately if no machine has connected as that member before;
     /// otherwise it is queued for the check for cloned disks.
-    fn admit_or_queue_check(&mut self, member: (NodeId, String), connection: &Connection, dialled: bool) {
+    fn admit_or_verify(&mut self, member: (NodeId, String), connection: &Connection, dialled: bool) {
         let (consensus, events) = (self.consensus.participant.clone(), self.events.clone());
         let new_peer = UnverifiedPeer::new(member, connection, dialled, consensus, events);
         if let Some(new_peer) = self.peers.queue_identity_check(new_peer) {
@@ -51,19 +51,19 @@ impl Agent {
         }
     }
 
-    pub(in crate::agent) fn on_identity_checked(&mut self, check: IdentityCheck) {
-        let IdentityCheck { new_peer, introduction, previous_machine, previous_serial } = check;
+    pub(in crate::agent) fn on_identity_checked(&mut self, check: IdentityCheckResult) {
+        let IdentityCheckResult { new_peer, introduction, previous_machine, previous_serial } = check;
         let (id, name) = (new_peer.id, new_peer.name.clone());
         let Some((hello, capabilities)) = introduction else {
             let peer = self.peers.entry(id);
             peer.pending_identity_checks = peer.pending_identity_checks.saturating_sub(1);
             let reason = match new_peer.connection.close_reason() {
-                Some(Closed::Peer { reason, .. }) => reason,
+                Some(Closed::ByPeer { reason, .. }) => reason,
                 _ => "the peer did not identify its machine".to_owned(),
             };
-            new_peer.connection.close(CODE_DONE, "no machine identification received");
+            new_peer.connection.close(CLOSE_NORMAL, "no machine identification received");
             self.check_clone_rejection(id, &reason);
-            match new_peer.dialled {
+            match new_peer.is_outgoing {
                 // Both sides dialled at the same time, and the other connection is used.
                 true if reason == DUPLICATE_CLOSE_REASON || self.peers.connection_serial(id).is_some() => {
                     self.peers.abandon_dial(id)
@@ -75,7 +75,7 @@ impl Agent {
         };
         if let Some(reason) = self.rejection_reason(id, &new_peer.connection) {
             // The node was removed, or its CA was retired, during the identity check.
-            new_peer.connection.close(CODE_DONE, reason);
+            new_peer.connection.close(CLOSE_NORMAL, reason);
             return self.peers.abandon_dial(id);
         }
         let identity = MachineIdentity::from_report(hello.machine.clone(), hello.member.addr, &capabilities);
@@ -96,16 +96,16 @@ impl Agent {
             IdentityVerdict::Cloned => {
                 let at = previous_machine.as_ref().map_or(identity.addr, |previous| previous.addr);
                 self.refuse_clone(&new_peer.connection, &name, at, &identity);
-                if new_peer.dialled {
+                if new_peer.is_outgoing {
                     let reason = format!("a copy of {name} answers at its address");
                     self.on_peer_unreachable(id, DialError::Other(reason));
                 }
                 if let Some(connection) = previous_connection {
-                    self.admit_or_queue_check((id, name), &connection, true);
+                    self.admit_or_verify((id, name), &connection, true);
                 }
                 return;
             }
-            IdentityVerdict::Original => {
+            IdentityVerdict::OriginalOfClone => {
                 if let (Some(copy), Some(connection)) =
                     (&previous_machine, previous_connection.or_else(|| self.peers.connection(id).ok()))
                 {
@@ -114,7 +114,7 @@ impl Agent {
             }
             // Skip this if the previous boot is known only from disk: that record may be older than the state of the
             // local wardens.
-            IdentityVerdict::Restarted if self.peers.entry(id).machine.is_some() => {
+            IdentityVerdict::Rebooted if self.peers.entry(id).machine.is_some() => {
                 self.on_node_restarted(&name)
             }
             IdentityVerdict::Replacement => {
@@ -125,7 +125,7 @@ impl Agent {
                 );
                 self.log_event(EventLevel::Warning, EventSubject::node(&name), text);
             }
-            IdentityVerdict::Same | IdentityVerdict::Restarted => {}
+            IdentityVerdict::Same | IdentityVerdict::Rebooted => {}
         }
         self.peers.entry(id).machine = Some(identity.machine);
         self.peers.set_capabilities(id, capabilities);

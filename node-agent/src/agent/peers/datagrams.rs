@@ -29,7 +29,7 @@ pub(in crate::agent) async fn receive_datagrams(
                 (window_start, swim_count) = (Instant::now(), 0);
             }
             swim_count += 1;
-            if swim_count > SWIM_PER_SECOND_MAX {
+            if swim_count > SWIM_DATAGRAMS_PER_S_MAX {
                 continue;
             }
         } else {
@@ -66,4 +66,4 @@ fn decode_datagram(bytes: &[u8]) -> Result<(NodeNumber, Event), Box<dyn Error + 
 const GOSSIP_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 /// Maximum number of SWIM datagrams that are accepted from one member per second.
-const SWIM_PER_SECOND_MAX: u32 = 64;
+const SWIM_DATAGRAMS_PER_S_MAX: u32 = 64;

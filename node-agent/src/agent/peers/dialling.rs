@@ -7,7 +7,7 @@ use std::time::Duration;
 use machine::exit::error_chain;
 use tokio::time::{sleep, timeout};
 use transport::NodeId;
-use transport::endpoint::{AgentEndpoint, CODE_DONE, Connection, EndpointError};
+use transport::endpoint::{AgentEndpoint, CLOSE_NORMAL, Connection, EndpointError};
 
 use super::rpc::REQUEST_TIMEOUT;
 
@@ -35,17 +35,17 @@ impl From<EndpointError> for DialError {
 pub(super) fn close_duplicate(connection: Connection, duplicates: Arc<()>) {
     // Two references are not waiting duplicates: the one in `Peer` and this one.
     if Arc::strong_count(&duplicates) > CLOSING_DUPLICATES_MAX + 2 {
-        return connection.close(CODE_DONE, DUPLICATE_CLOSE_REASON);
+        return connection.close(CLOSE_NORMAL, DUPLICATE_CLOSE_REASON);
     }
     tokio::spawn(async move {
         sleep(REQUEST_TIMEOUT).await;
-        connection.close(CODE_DONE, DUPLICATE_CLOSE_REASON);
+        connection.close(CLOSE_NORMAL, DUPLICATE_CLOSE_REASON);
         drop(duplicates);
     });
 }
 
 /// Dials a node's candidate addresses in order. Only the last one gets the full connection timeout.
-pub(super) async fn dial_candidates(
+pub(super) async fn dial_first_reachable(
     endpoint: &AgentEndpoint,
     mut addrs: Vec<SocketAddr>,
     id: NodeId,

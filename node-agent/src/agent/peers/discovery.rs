@@ -6,22 +6,22 @@ use cluster::MEMBERS_MAX;
 use cluster::membership::{Membership, Role, node_number};
 use protocol::peer::{Hello, PeerRequest, PeerResponse};
 use protocol::view::{EventKind, EventLevel};
-use transport::endpoint::{CODE_DONE, Connection};
+use transport::endpoint::{CLOSE_NORMAL, Connection};
 use transport::{Capabilities, NodeId};
 
-use super::probe::SUPPORTS_ECHO;
-use super::{DialError, Peer, REMOVED_CLOSE_REASON, capabilities, send_request};
-use crate::agent::accounting::MANAGES_PROCESS_TREES;
+use super::probe::ECHO_CAPABILITY;
+use super::{DialError, NODE_REMOVED_REASON, Peer, capabilities, send_request};
+use crate::agent::accounting::CAPABILITY_PROCESS_TREES;
 use crate::agent::consensus::committed_members;
-use crate::agent::flows::{REPORTS_OFFLOADED_ENDS, REPORTS_OPEN_ENDS};
+use crate::agent::flows::{CAPABILITY_OFFLOADED_ENDS, CAPABILITY_OPEN_ENDS};
 use crate::agent::identity::MachineIdentity;
 use crate::agent::jobs::Jobs;
 use crate::agent::log::EventSubject;
-use crate::agent::ports::HAS_PORTS;
-use crate::agent::report::bounds::report_request;
+use crate::agent::ports::PORTS_CAPABILITY;
+use crate::agent::report::bounds::bounded_report_request;
 use crate::agent::{Agent, Event};
 use crate::members::Member;
-use crate::mover::limits::Limits;
+use crate::mover::limits::NodeLimits;
 
 impl Agent {
     pub(in crate::agent) fn on_peer_unreachable(&mut self, id: NodeId, error: DialError) {
@@ -43,7 +43,7 @@ impl Agent {
         let Some(name) = self.peers.members.get(id).map(|member| member.name.clone()) else { return };
         let me = &self.node.me.name;
         let text = match reason.as_str() {
-            REMOVED_CLOSE_REASON => format!(
+            NODE_REMOVED_REASON => format!(
                 "{name} reports that {me} was removed from the cluster; to join again, first \
                  run: homing leave --force"
             ),
@@ -55,8 +55,8 @@ impl Agent {
 
     /// Exchanges `Hello` messages with a peer, fetches its capabilities and sends it the latest report.
     pub(in crate::agent) fn send_hello(&self, id: NodeId, connection: Connection) {
-        let (hello, events) = (PeerRequest::Hello(self.hello()), self.events.clone());
-        let report = report_request(self.reporter.report.clone());
+        let (hello, events) = (PeerRequest::Hello(self.own_hello()), self.events.clone());
+        let report = bounded_report_request(self.reporter.report.clone());
         tokio::spawn(async move {
             if let Ok(PeerResponse::Hello(hello)) = send_request(&connection, &hello).await {
                 Event::PeerGreeted { id, hello }.send_to(&events).await;
@@ -68,7 +68,7 @@ impl Agent {
         });
     }
 
-    pub(in crate::agent) fn hello(&self) -> Hello {
+    pub(in crate::agent) fn own_hello(&self) -> Hello {
         let members = self.peers.members.iter().cloned().collect();
         let has_ca_key = self.credentials.admitter.has_ca_key();
         Hello { member: self.node.me.clone(), machine: self.node.machine.clone(), members, has_ca_key }
@@ -76,15 +76,15 @@ impl Agent {
 
     /// Returns the capabilities that this node advertises.
     pub(in crate::agent) fn own_capabilities(&self) -> Capabilities {
-        let limits = Limits::local().add_to_capabilities(Capabilities::default());
+        let limits = NodeLimits::local().add_to_capabilities(Capabilities::default());
         let capabilities = self.node.machine_identity.add_to_capabilities(limits);
         capabilities
             .with(OTHER_ADDRESSES_KEY, &self.node.addresses.alternative_addrs())
-            .with(SUPPORTS_ECHO, &true)
-            .with(HAS_PORTS, &true)
-            .with(REPORTS_OPEN_ENDS, &true)
-            .with(REPORTS_OFFLOADED_ENDS, &true)
-            .with(MANAGES_PROCESS_TREES, &true)
+            .with(ECHO_CAPABILITY, &true)
+            .with(PORTS_CAPABILITY, &true)
+            .with(CAPABILITY_OPEN_ENDS, &true)
+            .with(CAPABILITY_OFFLOADED_ENDS, &true)
+            .with(CAPABILITY_PROCESS_TREES, &true)
     }
 
     pub(in crate::agent) fn on_hello(&mut self, id: NodeId, hello: Hello) {
@@ -116,7 +116,7 @@ impl Agent {
         let (known, unknown): (Vec<Member>, Vec<Member>) =
             members.partition(|member| self.peers.members.get(member.id).is_some());
         for member in known.iter().filter(|member| member.id != self.node.me.id) {
-            self.peers.members.add_third_party_addr(member.id, member.addr);
+            self.peers.members.add_peer_reported_addr(member.id, member.addr);
         }
         let unknown = unknown.into_iter().filter_map(|member| validate_member(&state.membership, member));
         self.merge_members(std::iter::once(hello.member).chain(unknown));
@@ -182,7 +182,7 @@ impl Agent {
             self.save_members();
         }
         self.consensus.publish_address(&self.node.me, &self.events);
-        self.follow_rotation();
+        self.follow_ca_rotation();
         self.with_jobs(Jobs::reconcile);
     }
 
@@ -200,13 +200,13 @@ impl Agent {
         let Some((notice, new_ip)) = self.node.check_address(peer_ip) else { return };
         self.log_notices([notice]);
         let Some(ip) = new_ip else { return };
-        self.programs.supervisor.set_ip(ip);
+        self.programs.supervisor.set_advertised_ip(ip);
         // Peers that dialled this node know only the old address. Close their connections, so that this node redials
         // them from the new one.
         for (id, connection, dialled) in self.peers.connections_with_direction() {
             match dialled {
                 true => self.send_hello(id, connection),
-                false => connection.close(CODE_DONE, "the node's address has changed"),
+                false => connection.close(CLOSE_NORMAL, "the node's address has changed"),
             }
         }
         self.consensus.publish_address(&self.node.me, &self.events);
@@ -215,7 +215,7 @@ impl Agent {
     /// Warns that a member can reach this node but is unreachable at its advertised address.
     pub(in crate::agent) fn on_one_way_link(&mut self, id: NodeId, advertised: SocketAddr, from: IpAddr) {
         let Some(member) = self.peers.members.get(id) else { return };
-        let (name, ports) = (member.name.clone(), self.programs.supervisor.ports.to_string());
+        let (name, ports) = (member.name.clone(), self.programs.supervisor.udp_ports.to_string());
         let text = format!(
             "{name} says that it is at {advertised}, but that address does not answer and its packets come \
              from {from}: it cannot host guest processes. If it is behind a router, forward UDP {} \
@@ -227,10 +227,10 @@ impl Agent {
 
     /// Returns the response to a `Hello` or `Capabilities` request of a peer that has not passed the check for cloned
     /// disks yet.
-    pub(in crate::agent) fn introduction_response(&self, request: &PeerRequest) -> PeerResponse {
+    pub(in crate::agent) fn answer_unverified_peer(&self, request: &PeerRequest) -> PeerResponse {
         match request {
             PeerRequest::Capabilities => PeerResponse::Capabilities(self.own_capabilities()),
-            _ => PeerResponse::Hello(self.hello()),
+            _ => PeerResponse::Hello(self.own_hello()),
         }
     }
 }

@@ -13,7 +13,7 @@ use super::{Peer, Peers};
 impl Peers {
     /// Returns when SWIM needs its next `Tick`, relative to the start of the agent.
     pub(in crate::agent) fn next_swim_tick(&self) -> Duration {
-        self.swim.next_due()
+        self.swim.next_tick_at()
     }
 
     /// Sets the nodes that SWIM monitors to the current members. Returns the nodes that were newly declared dead.
@@ -34,7 +34,7 @@ impl Peers {
                 }
                 // The node's wardens and guest processes may still be running: either their leases expire, or the node
                 // returns.
-                Action::Died(node) => dead.extend((!self.is_reporting(node)).then_some(node)),
+                Action::Died(node) => dead.extend((!self.has_recent_report(node)).then_some(node)),
             }
         }
         dead
@@ -44,30 +44,30 @@ impl Peers {
     pub(in crate::agent) fn state_of(&self, id: NodeId) -> NodeState {
         let Some(peer) = self.get(id) else { return NodeState::Lost };
         // If no peer is reporting to this node, SWIM's verdicts are stale.
-        let verdict = self.swim.liveness(node_number(id)).filter(|_| self.is_any_peer_reporting());
+        let verdict = self.swim.liveness(node_number(id)).filter(|_| self.has_any_recent_report());
         self.peer_state(peer, verdict)
     }
 
     /// Returns whether a member has recently sent this node a status report. If so, it is alive regardless of SWIM's
     /// verdict.
-    pub(in crate::agent) fn is_reporting(&self, node: NodeNumber) -> bool {
+    pub(in crate::agent) fn has_recent_report(&self, node: NodeNumber) -> bool {
         let mut members = self.members.iter().filter(|member| node_number(member.id) == node);
         members.any(|member| self.state_of(member.id) == NodeState::Ok)
     }
 
     /// Returns whether SWIM has declared a member dead and it is not reporting to this node.
     pub(in crate::agent) fn is_dead(&self, node: NodeNumber) -> bool {
-        self.swim.liveness(node) == Some(Liveness::Dead) && !self.is_reporting(node)
+        self.swim.liveness(node) == Some(Liveness::Dead) && !self.has_recent_report(node)
     }
 
-    fn is_any_peer_reporting(&self) -> bool {
+    fn has_any_recent_report(&self) -> bool {
         let mut peers = self.members.iter().filter_map(|member| self.get(member.id));
         peers.any(|peer| self.peer_state(peer, None) == NodeState::Ok)
     }
 
     fn peer_state(&self, peer: &Peer, verdict: Option<Liveness>) -> NodeState {
         // In a large cluster, each node's reports arrive less often.
-        let silence = peer.last_report_at.map(|at| at.elapsed() / self.report_cycle_s());
+        let silence = peer.last_report_at.map(|at| at.elapsed() / self.report_round_robin_s());
         derive_node_state(peer.is_connected(), silence, verdict)
     }
 }
@@ -77,21 +77,21 @@ fn derive_node_state(connected: bool, silence: Option<Duration>, verdict: Option
     let reported_within = |time| silence.is_some_and(|silence| silence <= time);
     match verdict {
         // A node that is reporting is alive, regardless of SWIM's verdict.
-        _ if connected && reported_within(SUSPECT_AFTER) => NodeState::Ok,
+        _ if connected && reported_within(SUSPECT_AFTER_SILENCE) => NodeState::Ok,
         Some(Liveness::Dead) => NodeState::Lost,
         Some(Liveness::Suspect) => NodeState::Suspect,
-        _ if reported_within(LOST_AFTER) || connected && silence.is_none() => NodeState::Suspect,
+        _ if reported_within(LOST_AFTER_SILENCE) || connected && silence.is_none() => NodeState::Suspect,
         Some(Liveness::Alive) => NodeState::Unreached,
         None => NodeState::Lost,
     }
 }
 
 /// Time without a status report after which a node is suspected to have failed: three missed reports.
-const SUSPECT_AFTER: Duration = Duration::from_secs(3);
+const SUSPECT_AFTER_SILENCE: Duration = Duration::from_secs(3);
 
 /// Time without a status report after which a node counts as lost, unless SWIM still considers it alive or only
 /// suspect.
-const LOST_AFTER: Duration = Duration::from_secs(10);
+const LOST_AFTER_SILENCE: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
 mod tests {

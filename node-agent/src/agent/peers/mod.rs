@@ -8,7 +8,7 @@ use cluster::swim::Swim;
 use protocol::peer::{BodySample, Machine, Report};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
-use transport::endpoint::{AgentEndpoint, CODE_DONE, Closed, Connection};
+use transport::endpoint::{AgentEndpoint, CLOSE_NORMAL, Closed, Connection};
 use transport::{Capabilities, NodeId, join};
 
 use super::Event;
@@ -29,18 +29,18 @@ mod requests;
 mod rpc;
 
 pub(super) use dialling::{DUPLICATE_CLOSE_REASON, DialError};
-use dialling::{close_duplicate, dial_candidates};
+use dialling::{close_duplicate, dial_first_reachable};
 use newcomers::UnverifiedPeer;
 use peer::{ActiveConnection, RedialTimer};
 pub(super) use peer::{Peer, push_load_sample};
-pub(super) use rpc::{refusals_in, send_if_connected, send_request, serve};
+pub(super) use rpc::{offer_refusals, send_if_connected, send_request, serve};
 
 /// The other members of the cluster and the state of the connections to them.
 #[derive(Debug)]
 pub(super) struct Peers {
     pub(super) members: Members,
     by_id: BTreeMap<NodeId, Peer>,
-    last_serial: u64,
+    last_connection_serial: u64,
     /// Whether `members` has changed since it was saved.
     pub(super) has_unsaved_members: bool,
     /// The last peer that was sent this node's report; the round robin continues after it.
@@ -60,7 +60,7 @@ impl Peers {
         Peers {
             members,
             by_id: BTreeMap::new(),
-            last_serial: 0,
+            last_connection_serial: 0,
             has_unsaved_members: false,
             last_report_recipient: None,
             me: me.id,
@@ -88,14 +88,14 @@ impl Peers {
 
     /// Returns the mutable state of a peer, creating it if needed.
     pub(super) fn entry(&mut self, id: NodeId) -> &mut Peer {
-        let redial = RedialTimer { due: Instant::now() + self.dial_stagger(id), ..RedialTimer::default() };
+        let redial = RedialTimer { due: Instant::now() + self.dial_delay(id), ..RedialTimer::default() };
         self.by_id.entry(id).or_insert_with(|| Peer { redial, ..Peer::default() })
     }
 
     /// Returns how long this node waits before it dials `id`. If both sides dialled at once, each would close the other's
     /// connection, again and again.
-    fn dial_stagger(&self, id: NodeId) -> Duration {
-        if id < self.me { DIAL_STAGGER } else { Duration::ZERO }
+    fn dial_delay(&self, id: NodeId) -> Duration {
+        if id < self.me { HIGHER_ID_DIAL_DELAY } else { Duration::ZERO }
     }
 
     /// Registers a new connection. Returns its serial number and whether it is now the active connection.
@@ -104,24 +104,28 @@ impl Peers {
     /// Otherwise the new connection wins: a node dials only if it has none, so the old one belongs to a previous agent.
     /// No new requests are sent on the losing connection, but pending ones are answered.
     fn add_connection(&mut self, new_peer: &UnverifiedPeer) -> (u64, bool) {
-        let UnverifiedPeer { id, ref name, ref connection, dialled, .. } = *new_peer;
+        let UnverifiedPeer { id, ref name, ref connection, is_outgoing: dialled, .. } = *new_peer;
         let own_dial_wins = self.me < id;
-        self.last_serial += 1;
-        let serial = self.last_serial;
+        self.last_connection_serial += 1;
+        let serial = self.last_connection_serial;
         let peer = self.entry(id);
         peer.is_dialling = false;
         peer.name = Some(name.to_owned());
         if let Some(old) = &peer.connection {
             let is_simultaneous = old.since.elapsed() < SIMULTANEOUS_DIAL_WINDOW;
-            let keep_old = is_simultaneous && old.dialled == own_dial_wins && dialled != own_dial_wins;
+            let keep_old = is_simultaneous && old.is_outgoing == own_dial_wins && dialled != own_dial_wins;
             let loser = if keep_old { connection } else { &old.connection };
             close_duplicate(loser.clone(), Arc::clone(&peer.closing_duplicates));
             if keep_old {
                 return (serial, false);
             }
         }
-        peer.connection =
-            Some(ActiveConnection { connection: connection.clone(), serial, dialled, since: Instant::now() });
+        peer.connection = Some(ActiveConnection {
+            connection: connection.clone(),
+            serial,
+            is_outgoing: dialled,
+            since: Instant::now(),
+        });
         peer.dial_error = None;
         (serial, true)
     }
@@ -129,7 +133,7 @@ impl Peers {
     /// Records that a connection has closed. If it was the active one, returns the peer's close reason, which may be
     /// empty.
     pub(super) fn on_connection_closed(&mut self, id: NodeId, serial: u64) -> Option<String> {
-        let stagger = self.dial_stagger(id);
+        let stagger = self.dial_delay(id);
         // Do not create an entry: a removed node must not be dialled again.
         let peer = self.by_id.get_mut(&id)?;
         let link = peer.connection.take_if(|link| link.serial == serial)?;
@@ -141,7 +145,7 @@ impl Peers {
         }
         peer.redial.due += stagger;
         match link.connection.close_reason() {
-            Some(Closed::Peer { reason, .. }) => Some(reason),
+            Some(Closed::ByPeer { reason, .. }) => Some(reason),
             _ => Some(String::new()),
         }
     }
@@ -177,8 +181,8 @@ impl Peers {
         if let Some(link) = self.by_id.remove(&id).and_then(|peer| peer.connection) {
             // Delay the close: a node that asked to leave is still waiting for the reply.
             tokio::spawn(async move {
-                sleep(REMOVED_CLOSE_DELAY).await;
-                link.connection.close(CODE_DONE, REMOVED_CLOSE_REASON);
+                sleep(REMOVED_NODE_CLOSE_DELAY).await;
+                link.connection.close(CLOSE_NORMAL, NODE_REMOVED_REASON);
             });
         }
         self.members.remove(id)
@@ -192,7 +196,7 @@ impl Peers {
         let addrs = self.members.dial_addrs(id);
         let Some(&advertised) = addrs.first() else { return };
         if addrs.iter().any(|addr| addr.ip() == from)
-            || self.entry(id).last_probed.replace((advertised, from)) == Some((advertised, from))
+            || self.entry(id).last_probed_addrs.replace((advertised, from)) == Some((advertised, from))
         {
             return;
         }
@@ -205,7 +209,7 @@ impl Peers {
     }
 
     /// Returns when [`Peers::dial_due_members`] should be called next.
-    pub(super) fn next_dial(&self) -> Option<Instant> {
+    pub(super) fn next_dial_at(&self) -> Option<Instant> {
         let members = self.members.iter().filter_map(|member| self.by_id.get(&member.id));
         let waiting = members.filter(|peer| peer.connection.is_none() && !peer.is_dialling);
         waiting.map(|peer| peer.redial.due).min()
@@ -223,7 +227,7 @@ impl Peers {
             let addrs = self.members.dial_addrs(id);
             let (endpoint, events) = (Arc::clone(endpoint), events.clone());
             tokio::spawn(async move {
-                let event = match dial_candidates(&endpoint, addrs, id).await {
+                let event = match dial_first_reachable(&endpoint, addrs, id).await {
                     Ok(connection) => Event::PeerConnected { connection, dialled: true },
                     Err(error) => Event::PeerUnreachable { id, error: error.into() },
                 };
@@ -235,7 +239,7 @@ impl Peers {
     /// Iterates over all connections, each with whether this node dialled it.
     pub(super) fn connections_with_direction(&self) -> impl Iterator<Item = (NodeId, Connection, bool)> {
         let links = self.by_id.iter().filter_map(|(id, peer)| Some((*id, peer.connection.as_ref()?)));
-        links.map(|(id, link)| (id, link.connection.clone(), link.dialled))
+        links.map(|(id, link)| (id, link.connection.clone(), link.is_outgoing))
     }
 
     /// Returns the connection to a node, or the reason why there is none.
@@ -270,12 +274,12 @@ impl Peers {
     }
 
     /// Returns how many seconds it takes to send a report to every peer.
-    pub(super) fn report_cycle_s(&self) -> u32 {
+    pub(super) fn report_round_robin_s(&self) -> u32 {
         u32::try_from(self.connections().count().div_ceil(REPORTS_PER_SECOND_MAX)).unwrap_or(u32::MAX).max(1)
     }
 
     /// Returns the name of the node that runs in this network namespace of the machine with this boot ID.
-    pub(super) fn name_by_namespace(&self, boot_id: &str, network_namespace: u64) -> Option<String> {
+    pub(super) fn node_name_by_netns(&self, boot_id: &str, network_namespace: u64) -> Option<String> {
         let matches_namespace =
             |machine: &Machine| machine.boot_id == boot_id && machine.network_namespace == network_namespace;
         let (id, _) =
@@ -292,17 +296,17 @@ fn next_report_batch(ids: &[NodeId], last: Option<NodeId>) -> Vec<NodeId> {
 }
 
 /// Delay between the removal of a node and the closing of its connection.
-const REMOVED_CLOSE_DELAY: Duration = Duration::from_millis(500);
+const REMOVED_NODE_CLOSE_DELAY: Duration = Duration::from_millis(500);
 
 /// Close reason that is sent to a removed node. Peers compare this text, so it must not change.
-pub(super) const REMOVED_CLOSE_REASON: &str = "this node was removed from the cluster";
+pub(super) const NODE_REMOVED_REASON: &str = "this node was removed from the cluster";
 
 /// Maximum number of peers that are sent a report per second. It keeps the cost per node the same with a thousand nodes
 /// as with two dozen.
 const REPORTS_PER_SECOND_MAX: usize = 24;
 
 /// How long the node with the greater ID waits before it connects to a peer, so that both do not connect at once.
-const DIAL_STAGGER: Duration = Duration::from_millis(300);
+const HIGHER_ID_DIAL_DELAY: Duration = Duration::from_millis(300);
 
 /// Two connections between the same nodes that are made within this time count as a simultaneous dial.
 const SIMULTANEOUS_DIAL_WINDOW: Duration = Duration::from_secs(1);

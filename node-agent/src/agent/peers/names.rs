@@ -21,7 +21,8 @@ impl Peers {
             names.push(&self.own_name);
             names.sort_unstable();
             let why = format!("the nodes are {}", names.join(", "));
-            Failure::new(ExitCode::NotFound, format!("no node is named {name}"), why).next("homing nodes")
+            Failure::new(ExitCode::NotFound, format!("no node is named {name}"), why)
+                .with_advice("homing nodes")
         })
     }
 

@@ -9,7 +9,7 @@ use cluster::Participant;
 use protocol::peer::{Hello, PeerRequest, PeerResponse};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
-use transport::endpoint::{AgentEndpoint, CODE_DONE, Connection};
+use transport::endpoint::{AgentEndpoint, CLOSE_NORMAL, Connection};
 use transport::{Capabilities, NodeId};
 
 use super::datagrams::receive_datagrams;
@@ -23,15 +23,15 @@ pub(in crate::agent) struct UnverifiedPeer {
     pub(super) id: NodeId,
     pub(super) name: String,
     pub(super) connection: Connection,
-    pub(super) dialled: bool,
+    pub(super) is_outgoing: bool,
     /// Set to the connection's serial number once the peer is accepted as a member. The peer's requests wait until
     /// then.
-    admitted_serial: watch::Sender<Option<u64>>,
+    admission_signal: watch::Sender<Option<u64>>,
 }
 
 /// The result of checking whether a newly connected peer is the node's known machine or a clone of its disk.
 #[derive(Debug)]
-pub(in crate::agent) struct IdentityCheck {
+pub(in crate::agent) struct IdentityCheckResult {
     pub(super) new_peer: UnverifiedPeer,
     /// The new peer's `Hello` and capabilities, or `None` if it did not reply.
     pub(super) introduction: Option<(Hello, Capabilities)>,
@@ -53,7 +53,13 @@ impl UnverifiedPeer {
     ) -> UnverifiedPeer {
         let admitted_serial = watch::Sender::new(None);
         tokio::spawn(serve(connection.clone(), id, admitted_serial.subscribe(), consensus, events));
-        UnverifiedPeer { id, name, connection: connection.clone(), dialled, admitted_serial }
+        UnverifiedPeer {
+            id,
+            name,
+            connection: connection.clone(),
+            is_outgoing: dialled,
+            admission_signal: admitted_serial,
+        }
     }
 }
 
@@ -66,9 +72,9 @@ impl Peers {
             return Some(new_peer);
         }
         let peer = self.entry(id);
-        if peer.pending_identity_checks >= PENDING_CHECKS_MAX {
-            new_peer.connection.close(CODE_DONE, "too many connections at once");
-            if new_peer.dialled {
+        if peer.pending_identity_checks >= IDENTITY_CHECKS_PER_PEER_MAX {
+            new_peer.connection.close(CLOSE_NORMAL, "too many connections at once");
+            if new_peer.is_outgoing {
                 self.abandon_dial(id);
             }
             return None;
@@ -97,7 +103,7 @@ impl Peers {
             let (hello, endpoint, events) = (hello.clone(), Arc::clone(endpoint), events.clone());
             tokio::spawn(async move {
                 let started = Instant::now();
-                let mut introduction = fetch_introduction(&new_peer.connection, &hello).await;
+                let mut introduction = exchange_hellos(&new_peer.connection, &hello).await;
                 let is_known = |(hello, capabilities): &(Hello, Capabilities)| {
                     known.as_ref().is_some_and(|known| is_same_machine(hello, capabilities, known))
                 };
@@ -116,10 +122,10 @@ impl Peers {
                 if previous_machine.is_none() && started.elapsed() > HELLO_AGE_MAX {
                     // The previous machine did not reply, and during that wait the new peer's agent may have restarted too.
                     // Ask the new peer again.
-                    introduction = fetch_introduction(&new_peer.connection, &hello).await;
+                    introduction = exchange_hellos(&new_peer.connection, &hello).await;
                 }
-                let check = IdentityCheck { new_peer, introduction, previous_machine, previous_serial };
-                Event::IdentityChecked(Box::new(check)).send_to(&events).await;
+                let check = IdentityCheckResult { new_peer, introduction, previous_machine, previous_serial };
+                Event::CloneCheckFinished(Box::new(check)).send_to(&events).await;
             });
         }
     }
@@ -128,7 +134,7 @@ impl Peers {
     /// at once and the other connection is used.
     pub(in crate::agent) fn admit(&mut self, new_peer: UnverifiedPeer, events: &mpsc::Sender<Event>) -> bool {
         let (serial, is_used) = self.add_connection(&new_peer);
-        new_peer.admitted_serial.send_replace(Some(serial));
+        new_peer.admission_signal.send_replace(Some(serial));
         if is_used {
             tokio::spawn(receive_datagrams(new_peer.connection, new_peer.id, events.clone()));
         }
@@ -150,7 +156,7 @@ impl Peers {
         at: SocketAddr,
         copy: &MachineIdentity,
     ) -> Option<String> {
-        connection.close(CODE_DONE, &format!("{CLONE_CLOSE_REASON_PREFIX}{at}"));
+        connection.close(CLOSE_NORMAL, &format!("{CLONE_CLOSE_REASON_PREFIX}{at}"));
         if self.refused_clones.contains(&copy.machine) {
             return None;
         }
@@ -172,14 +178,14 @@ fn is_same_machine(hello: &Hello, capabilities: &Capabilities, known: &MachineId
 }
 
 /// Exchanges `Hello` messages with a peer and fetches its capabilities.
-async fn fetch_introduction(connection: &Connection, hello: &Hello) -> Option<(Hello, Capabilities)> {
+async fn exchange_hellos(connection: &Connection, hello: &Hello) -> Option<(Hello, Capabilities)> {
     let response = send_request(connection, &PeerRequest::Hello(hello.clone())).await;
     let Ok(PeerResponse::Hello(hello)) = response else { return None };
     Some((hello, capabilities::fetch(connection).await))
 }
 
 async fn fetch_identity(connection: &Connection, hello: &Hello) -> Option<MachineIdentity> {
-    let (hello, capabilities) = fetch_introduction(connection, hello).await?;
+    let (hello, capabilities) = exchange_hellos(connection, hello).await?;
     Some(MachineIdentity::from_report(hello.machine, hello.member.addr, &capabilities))
 }
 
@@ -191,7 +197,7 @@ async fn probe_previous_machine(
     known: Option<MachineIdentity>,
 ) -> Option<MachineIdentity> {
     let received = connection.bytes_received();
-    match timeout(PREVIOUS_MACHINE_TIMEOUT, fetch_identity(connection, hello)).await {
+    match timeout(OLD_MACHINE_PROBE_TIMEOUT, fetch_identity(connection, hello)).await {
         Ok(Some(identity)) => Some(identity),
         _ => known.filter(|_| connection.close_reason().is_none() && connection.bytes_received() > received),
     }
@@ -208,11 +214,11 @@ async fn probe_previous_address(
         let connection = endpoint.connect(addr?, Some(id)).await.ok()?;
         Some((fetch_identity(&connection, hello).await?, Some(connection)))
     };
-    timeout(PREVIOUS_MACHINE_TIMEOUT, probe).await.ok().flatten()
+    timeout(OLD_MACHINE_PROBE_TIMEOUT, probe).await.ok().flatten()
 }
 
 /// Maximum number of connections with one node's certificate that are checked for a cloned disk at a time.
-const PENDING_CHECKS_MAX: usize = 4;
+const IDENTITY_CHECKS_PER_PEER_MAX: usize = 4;
 
 /// Number of refused machines with cloned disks that are remembered, so that each is logged only once.
 const REFUSED_CLONES_MAX: usize = 64;
@@ -224,7 +230,7 @@ pub(in crate::agent) const CLONE_CLOSE_REASON_PREFIX: &str =
 
 /// When a new machine connects as a known node, how long that node's previous machine has to prove that it is still
 /// running. Agents report once a second, and the new peer's requests time out after five.
-const PREVIOUS_MACHINE_TIMEOUT: Duration = Duration::from_millis(2500);
+const OLD_MACHINE_PROBE_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// Age after which a new peer's `Hello` and capabilities are stale and are requested again.
 const HELLO_AGE_MAX: Duration = Duration::from_secs(1);

@@ -32,7 +32,7 @@ pub(in crate::agent) struct Peer {
     /// The last resource usage that the peer has reported, and when it arrived.
     pub(in crate::agent) accounting: Option<(Accounting, Instant)>,
     /// The peer's advertised address and actual source IP when its reachability was last probed.
-    pub(in crate::agent) last_probed: Option<(SocketAddr, IpAddr)>,
+    pub(in crate::agent) last_probed_addrs: Option<(SocketAddr, IpAddr)>,
     /// Whether the peer holds the key of the cluster's CA.
     pub(in crate::agent) has_ca_key: bool,
     pub(in crate::agent) load_history: Vec<f32>,
@@ -42,7 +42,7 @@ pub(in crate::agent) struct Peer {
 pub(super) struct ActiveConnection {
     pub(super) connection: Connection,
     pub(super) serial: u64,
-    pub(super) dialled: bool,
+    pub(super) is_outgoing: bool,
     pub(super) since: Instant,
 }
 
@@ -56,7 +56,7 @@ pub(super) struct RedialTimer {
 
 impl Default for RedialTimer {
     fn default() -> RedialTimer {
-        RedialTimer { due: Instant::now(), backoff: BACKOFF_MIN }
+        RedialTimer { due: Instant::now(), backoff: REDIAL_BACKOFF_MIN }
     }
 }
 
@@ -102,6 +102,6 @@ pub(in crate::agent) fn push_load_sample(history: &mut Vec<f32>, cpu_percent: f3
 }
 
 /// Delay before the first redial.
-const BACKOFF_MIN: Duration = Duration::from_millis(500);
+const REDIAL_BACKOFF_MIN: Duration = Duration::from_millis(500);
 /// Longest delay between two dials of a peer.
 const BACKOFF_MAX: Duration = Duration::from_secs(10);

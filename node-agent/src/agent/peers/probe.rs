@@ -8,8 +8,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use machine::config::UdpPortRange;
 use policy::balance::Random;
-use protocol::api::{ConnectivityReport, Reachability, Reason, Response};
-use protocol::peer::{Echo, PeerRequest, PeerResponse};
+use protocol::api::{ConnectivityReport, Reachability, RefusalReason, Response};
+use protocol::peer::{EchoSocket, PeerRequest, PeerResponse};
 use tokio::net::UdpSocket;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -29,7 +29,7 @@ impl Peers {
         advertised: SocketAddr,
         others: Vec<SocketAddr>,
     ) -> impl Future<Output = Response> + Send + 'static {
-        let target = |id| (id, self.name_of(id), self.supports(id, SUPPORTS_ECHO), self.connection(id));
+        let target = |id| (id, self.name_of(id), self.supports(id, ECHO_CAPABILITY), self.connection(id));
         let nodes: Vec<_> = self.members.iter().map(|member| target(member.id)).collect();
         let supervisor = Arc::clone(supervisor);
         async move {
@@ -48,7 +48,7 @@ impl Peers {
                 Some((name.clone(), foreign_addr.ip()))
             });
             let nodes = results.into_iter().map(|(name, (reachability, _))| (name, reachability)).collect();
-            let ports = supervisor.ports.to_string();
+            let ports = supervisor.udp_ports.to_string();
             Response::Connectivity(ConnectivityReport { advertised, seen_at, ports, nodes })
         }
     }
@@ -60,10 +60,10 @@ impl Peers {
         supervisor: &WardenSupervisor,
         id: NodeId,
         nonce: u64,
-    ) -> Option<Echo> {
+    ) -> Option<EchoSocket> {
         let observed_addr = self.connection(id).ok()?.remote_address();
         let permit = ECHO_SOCKET_PERMITS.try_acquire().ok()?;
-        let socket = bind_warden_port(supervisor.bind_ip(), &supervisor.ports, nonce)?;
+        let socket = bind_warden_port(supervisor.bind_ip(), &supervisor.udp_ports, nonce)?;
         let mut echo_addr = socket.local_addr().ok()?;
         echo_addr.set_ip(supervisor.ip_for_peer(Some(observed_addr.ip())));
         tokio::spawn(async move {
@@ -71,7 +71,7 @@ impl Peers {
             let _ = timeout(ECHO_LIFETIME, serve_echo(socket, nonce)).await;
             drop(permit);
         });
-        Some(Echo { echo_addr, observed_addr })
+        Some(EchoSocket { echo_addr, observed_addr })
     }
 }
 
@@ -91,7 +91,7 @@ pub(in crate::agent) async fn probe_node(
         Ok(_) => return unreachable("the node has no free UDP port for a warden"),
         Err(refusal) => return unreachable(&refusal.to_string()),
     };
-    let Some(socket) = bind_warden_port(supervisor.bind_ip(), &supervisor.ports, nonce) else {
+    let Some(socket) = bind_warden_port(supervisor.bind_ip(), &supervisor.udp_ports, nonce) else {
         return unreachable("this node has no free UDP port for a warden");
     };
     let is_open = is_echoed(&socket, echo.echo_addr, nonce).await;
@@ -99,8 +99,8 @@ pub(in crate::agent) async fn probe_node(
 }
 
 /// Returns the reason and the fix to show when a node's warden UDP ports are blocked.
-pub(in crate::agent) fn blocked_ports_reason(ports: &UdpPortRange) -> Reason {
-    Reason {
+pub(in crate::agent) fn blocked_ports_reason(ports: &UdpPortRange) -> RefusalReason {
+    RefusalReason {
         text: "the UDP ports of its wardens are not reachable from this node".into(),
         fix: Some(format!("let UDP {ports} through between the machines in both directions")),
     }
@@ -148,7 +148,7 @@ fn bind_warden_port(ip: IpAddr, ports: &UdpPortRange, nonce: u64) -> Option<UdpS
 }
 
 /// Name of the capability that advertises support for the `Echo` request.
-pub(in crate::agent) const SUPPORTS_ECHO: &str = "sends back";
+pub(in crate::agent) const ECHO_CAPABILITY: &str = "sends back";
 
 /// Limits how many UDP sockets are open at a time to echo peers' firewall probes. Further requests get none.
 static ECHO_SOCKET_PERMITS: Semaphore = Semaphore::const_new(32);

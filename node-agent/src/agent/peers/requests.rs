@@ -8,7 +8,7 @@ use machine::clock::unix_ms;
 use machine::exit::error_chain;
 use machine::procfs;
 use migration::arrive::cgroups;
-use protocol::api::Reason;
+use protocol::api::RefusalReason;
 use protocol::control::Offer;
 use protocol::peer::{BodySample, PeerRequest, PeerResponse};
 use tokio::sync::oneshot;
@@ -17,7 +17,7 @@ use transport::NodeId;
 use crate::agent::Agent;
 use crate::agent::jobs::OutputPosition;
 use crate::agent::report::bounds::truncate_report;
-use crate::agent::warden_tasks::{start_guest_warden, wardens_ip};
+use crate::agent::warden_tasks::{peer_warden_ip, start_guest_warden};
 use crate::mover::Refusal;
 use crate::mover::place::{Capacity, check_admission};
 
@@ -30,7 +30,7 @@ impl Agent {
     ) {
         let response = match request {
             PeerRequest::Hello(hello) => {
-                let own_hello = self.hello();
+                let own_hello = self.own_hello();
                 self.on_hello(id, hello);
                 PeerResponse::Hello(own_hello)
             }
@@ -43,7 +43,7 @@ impl Agent {
                 let mut report = truncate_report(*report);
                 let accounting = report.accounting.take();
                 self.peers.entry(id).record_report(report, unix_ms());
-                accounting.into_iter().for_each(|accounting| self.on_accounting(id, accounting));
+                accounting.into_iter().for_each(|accounting| self.on_usage_report(id, accounting));
                 PeerResponse::Ack
             }
             PeerRequest::KillLeftovers { job, index, uid } => {
@@ -78,10 +78,10 @@ impl Agent {
                 }
                 let refusals = self.check_offer(id, &offer);
                 if refusals.is_empty() {
-                    self.balancer.on_transfer_started(offer.process, self.started.elapsed());
+                    self.balancer.on_transfer_started(offer.process, self.started_at.elapsed());
                     let (supervisor, events) = (Arc::clone(&self.programs.supervisor), self.events.clone());
                     let advertised_ip = self.peers.members.get(id).map(|member| member.addr.ip());
-                    let home = wardens_ip(self.peers.get(id), advertised_ip);
+                    let home = peer_warden_ip(self.peers.get(id), advertised_ip);
                     return reply_later(reply, start_guest_warden(supervisor, offer, home, events));
                 }
                 PeerResponse::Refused(refusals)
@@ -118,7 +118,7 @@ impl Agent {
         if offer.process.home != from {
             return vec![Refusal::NotHome];
         }
-        if !crate::mover::limits::has_current_wardens(&offer.needs) {
+        if !crate::mover::limits::uses_our_warden_protocol(&offer.needs) {
             return vec![Refusal::Version {
                 reason: "it runs another version of homing than the program's wardens".into(),
             }];
@@ -126,7 +126,7 @@ impl Agent {
         if self.with_balancer(|balancer, context| balancer.closed_reason(context)).is_some() {
             return vec![Refusal::Closed];
         }
-        if let Some(Reason { text, .. }) = self.programs.supervisor.self_test.get().incoming {
+        if let Some(RefusalReason { text, .. }) = self.programs.supervisor.self_test.get().incoming {
             return vec![Refusal::Warden { reason: text.into() }];
         }
         if let Err(error) = self.programs.supervisor.udp_port_quota.claim(offer.needs.uid) {
@@ -134,17 +134,18 @@ impl Agent {
         }
         let node_capacity = Capacity {
             cpu: migration::cpu::CpuFeatures::detect(),
-            memory_free_bytes: procfs::memory_free_bytes()
+            memory_free_bytes: procfs::available_memory_bytes()
                 .min(cgroups::memory_left_bytes().unwrap_or(u64::MAX)),
-            families: self.programs.families.guests().count(),
+            hosted_families: self.programs.families.hosted().count(),
             allow_root: self.programs.supervisor.allow_root,
         };
         let is_here = |body: &&BodySample| {
-            self.programs.families.guests().any(|family| family.status.process == body.family)
+            self.programs.families.hosted().any(|family| family.status.process == body.family)
         };
         let guests_bytes =
             self.reporter.report.bodies.iter().filter(is_here).map(|body| body.rss_bytes).sum();
-        let capacity = self.programs.supervisor.reserve.capacity_for_guests(node_capacity, guests_bytes);
+        let capacity =
+            self.programs.supervisor.withheld_resources.capacity_for_guests(node_capacity, guests_bytes);
         check_admission(&offer.needs, &capacity)
     }
 }

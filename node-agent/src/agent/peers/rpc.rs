@@ -11,7 +11,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
 use transport::NodeId;
 use transport::channel::Channel;
-use transport::endpoint::{CODE_DONE, Connection};
+use transport::endpoint::{CLOSE_NORMAL, Connection};
 use transport::frame::FrameError;
 use transport::text::Text;
 
@@ -35,7 +35,7 @@ pub(in crate::agent) async fn send_request(
     };
     let reason = match timeout(REQUEST_TIMEOUT, round_trip).await {
         Ok(Ok(Some(response))) => return Ok(response),
-        Ok(Err(error @ FrameError::Unsupported)) => {
+        Ok(Err(error @ FrameError::UnsupportedRequest)) => {
             return Err(Refusal::Version { reason: error.to_string().into() });
         }
         Ok(Ok(None)) => Text::from("the peer closed the stream"),
@@ -54,7 +54,7 @@ pub(in crate::agent) async fn send_if_connected(
 }
 
 /// Returns the reasons why a node does not accept a family, from its reply to an offer or from the lack of one.
-pub(in crate::agent) fn refusals_in(response: Result<PeerResponse, Refusal>) -> Vec<Refusal> {
+pub(in crate::agent) fn offer_refusals(response: Result<PeerResponse, Refusal>) -> Vec<Refusal> {
     match response {
         Ok(PeerResponse::Refused(refusals)) => refusals,
         Ok(_) => vec![Refusal::Unreachable { reason: "the node sent an unexpected reply".into() }],
@@ -71,7 +71,7 @@ pub(in crate::agent) async fn serve(
     consensus: Participant,
     events: mpsc::Sender<Event>,
 ) {
-    let read_permits = Arc::new(Semaphore::new(CONCURRENT_READS_MAX));
+    let read_permits = Arc::new(Semaphore::new(CONCURRENT_REQUEST_READS_MAX));
     while let Some((channel, mut sender, mut receiver)) = connection.accept().await {
         let (consensus, events, mut admitted_serial) =
             (consensus.clone(), events.clone(), admitted_serial.clone());
@@ -81,7 +81,7 @@ pub(in crate::agent) async fn serve(
                 return consensus.serve_stream(id, sender, receiver).await;
             }
             if channel != Channel::Agent {
-                return sender.reset(CODE_DONE);
+                return sender.reset(CLOSE_NORMAL);
             }
             let read_request = async {
                 let _permit = read_permits.acquire().await.ok()?;
@@ -96,7 +96,7 @@ pub(in crate::agent) async fn serve(
             } else if admitted_serial.wait_for(Option::is_some).await.is_ok() {
                 Event::PeerRequested { id, request, reply }
             } else {
-                return sender.reset(CODE_DONE);
+                return sender.reset(CLOSE_NORMAL);
             };
             let queued = events.send(event).await;
             if let (Ok(()), Ok(response)) = (queued, response.await)
@@ -109,13 +109,13 @@ pub(in crate::agent) async fn serve(
     // The connection can close before it is admitted, so wait for the admission: nothing else would report the close.
     let serial = admitted_serial.wait_for(Option::is_some).await.ok().and_then(|serial| *serial);
     if let Some(serial) = serial {
-        Event::PeerClosed { id, serial }.send_to(&events).await;
+        Event::PeerDisconnected { id, serial }.send_to(&events).await;
     }
 }
 
 /// Maximum number of requests that are read from one member at a time. Each can have the maximum message size, and a
 /// member can open a thousand streams.
-const CONCURRENT_READS_MAX: usize = 32;
+const CONCURRENT_REQUEST_READS_MAX: usize = 32;
 
 /// Timeout for a request to another agent, which may have to start a warden before it replies.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use machine::mark::RunMark;
 use machine::procfs::{self, ProcessMemory};
-use protocol::control::CpuTime;
+use protocol::control::GuestCpuTime;
 use protocol::peer::GuestUsage;
 use transport::{NodeId, ProcessId};
 
@@ -15,8 +15,8 @@ use crate::agent::background::BackgroundMeasurement;
 
 /// Measures the resource usage of the guest families on this node.
 #[derive(Debug, Default)]
-pub(in crate::agent) struct GuestMeter {
-    by_home: HashMap<NodeId, BackgroundMeasurement<(u32, MemorySample)>>,
+pub(in crate::agent) struct GuestUsageMeter {
+    measurements_by_home: HashMap<NodeId, BackgroundMeasurement<(u32, MemorySample)>>,
     /// The last memory measurement of each guest family, keyed by the PID of its guest warden.
     memory_by_warden: HashMap<u32, MemorySample>,
     /// Final CPU times of the guest families that have left, and when they did. They are repeated until every home has
@@ -24,17 +24,17 @@ pub(in crate::agent) struct GuestMeter {
     final_usages: Vec<(GuestUsage, Instant)>,
 }
 
-impl GuestMeter {
+impl GuestUsageMeter {
     /// Returns the usage of the current guest families, and of those that left within `repeat_for`.
     pub(in crate::agent) fn measure(
         &mut self,
         families: &Families,
-        published: Vec<(CpuTime, bool)>,
+        published: Vec<(GuestCpuTime, bool)>,
         repeat_for: Duration,
     ) -> Vec<GuestUsage> {
         let mut cpu_ms = HashMap::new();
         for (time, is_final) in published {
-            let CpuTime { family, warden, .. } = time;
+            let GuestCpuTime { family, warden, .. } = time;
             cpu_ms.insert(warden, time.cpu_ms);
             if is_final {
                 let usage = GuestUsage { family, warden, cpu_ms: time.cpu_ms, memory_bytes: None };
@@ -43,21 +43,22 @@ impl GuestMeter {
         }
         self.measure_memory(families);
         self.final_usages.retain(|(_, at)| at.elapsed() < repeat_for);
-        let current = families.guests().map(|family| GuestUsage {
+        let current = families.hosted().map(|family| GuestUsage {
             family: family.status.process,
             warden: family.status.pid,
             cpu_ms: cpu_ms.get(&family.status.pid).copied().unwrap_or(0),
-            memory_bytes: self.memory_by_warden.get(&family.status.pid).map(|measured| measured.bytes),
+            memory_bytes: self.memory_by_warden.get(&family.status.pid).map(|measured| measured.pss_bytes),
         });
         current.chain(self.final_usages.iter().map(|(stay, _)| *stay)).collect()
     }
 
     fn measure_memory(&mut self, families: &Families) {
-        self.memory_by_warden.extend(self.by_home.values_mut().flat_map(BackgroundMeasurement::take_results));
-        let wardens: HashSet<u32> = families.guests().map(|family| family.status.pid).collect();
+        self.memory_by_warden
+            .extend(self.measurements_by_home.values_mut().flat_map(BackgroundMeasurement::take_results));
+        let wardens: HashSet<u32> = families.hosted().map(|family| family.status.pid).collect();
         self.memory_by_warden.retain(|warden, _| wardens.contains(warden));
         let mut due: HashMap<NodeId, Vec<(u32, u64, Vec<u32>)>> = HashMap::new();
-        for Family { status, .. } in families.guests().filter(|family| !family.status.processes.is_empty()) {
+        for Family { status, .. } in families.hosted().filter(|family| !family.status.processes.is_empty()) {
             let pids: Vec<u32> = status.processes.iter().map(|body| body.local_pid).collect();
             let resident_bytes: u64 =
                 pids.iter().filter_map(|pid| procfs::process(*pid)).map(|body| body.rss_bytes).sum();
@@ -69,14 +70,14 @@ impl GuestMeter {
                 due.entry(status.process.home).or_default().push((status.pid, resident_bytes, pids));
             }
         }
-        self.by_home
-            .retain(|home, background| due.contains_key(home) || !background.is_ready(CPU_BUDGET_DIVISOR));
+        self.measurements_by_home
+            .retain(|home, background| due.contains_key(home) || !background.may_start(CPU_BUDGET_DIVISOR));
         for (home, stays) in due {
-            let background = self.by_home.entry(home).or_default();
-            if background.is_ready(CPU_BUDGET_DIVISOR) {
+            let background = self.measurements_by_home.entry(home).or_default();
+            if background.may_start(CPU_BUDGET_DIVISOR) {
                 background.start(stays, |(warden, resident_bytes, pids)| {
                     let bytes = pids.into_iter().filter_map(ProcessMemory::body_pss_bytes).sum();
-                    (warden, MemorySample { resident_bytes, bytes })
+                    (warden, MemorySample { resident_bytes, pss_bytes: bytes })
                 });
             }
         }
@@ -87,47 +88,48 @@ impl GuestMeter {
 struct MemorySample {
     /// The family's resident size at the time of the measurement.
     resident_bytes: u64,
-    bytes: u64,
+    pss_bytes: u64,
 }
 
 /// The usage that guests have reported for the families of this home.
 #[derive(Debug, Default)]
-pub(in crate::agent) struct AwayAccounts(HashMap<ProcessId, AwayAccount>);
+pub(in crate::agent) struct AwayUsageLedger(HashMap<ProcessId, FamilyAwayUsage>);
 
 #[derive(Debug)]
-struct AwayAccount {
+struct FamilyAwayUsage {
     run: Option<RunMark>,
     /// The last reported CPU time of each of the family's stays at a guest, keyed by the guest and its warden's PID.
-    stays: HashMap<(NodeId, u32), u64>,
+    cpu_ms_by_stay: HashMap<(NodeId, u32), u64>,
     /// The last reported memory usage, and the node that reported it.
-    memory: Option<(String, u64)>,
-    last_away: Instant,
+    node_and_memory: Option<(String, u64)>,
+    last_away_at: Instant,
 }
 
-impl AwayAccounts {
+impl AwayUsageLedger {
     /// Starts or continues to collect the CPU time and memory that guests report for a family that is away.
-    pub(in crate::agent) fn keep_open(&mut self, family: ProcessId, run: Option<RunMark>) {
+    pub(in crate::agent) fn track_family(&mut self, family: ProcessId, run: Option<RunMark>) {
         let now = Instant::now();
-        let new = AwayAccount { run, stays: HashMap::new(), memory: None, last_away: now };
+        let new =
+            FamilyAwayUsage { run, cpu_ms_by_stay: HashMap::new(), node_and_memory: None, last_away_at: now };
         let account = self.0.entry(family).or_insert(new);
-        (account.run, account.last_away) = (account.run.or(run), now);
+        (account.run, account.last_away_at) = (account.run.or(run), now);
     }
 
     /// Forgets the reported usage of families that have been back home, or gone, for so long that their guests' final
     /// reports must have arrived.
-    pub(in crate::agent) fn close_expired(&mut self) {
-        self.0.retain(|_, account| account.last_away.elapsed() < ACCOUNT_TTL);
+    pub(in crate::agent) fn remove_expired(&mut self) {
+        self.0.retain(|_, account| account.last_away_at.elapsed() < AWAY_USAGE_TTL);
     }
 
     /// Returns the CPU time that a family has used at guests.
     pub(in crate::agent) fn cpu_time(&self, family: &ProcessId) -> Duration {
-        let stays = self.0.get(family).into_iter().flat_map(|account| account.stays.values());
+        let stays = self.0.get(family).into_iter().flat_map(|account| account.cpu_ms_by_stay.values());
         Duration::from_millis(stays.fold(0, |sum, cpu_ms| cpu_ms.saturating_add(sum)))
     }
 
     /// Returns the memory of a family at the guest `node`, if that guest has reported it.
     pub(in crate::agent) fn memory_bytes(&self, family: &ProcessId, node: &str) -> Option<u64> {
-        self.0.get(family)?.memory.as_ref().filter(|(from, _)| from == node).map(|(_, bytes)| *bytes)
+        self.0.get(family)?.node_and_memory.as_ref().filter(|(from, _)| from == node).map(|(_, bytes)| *bytes)
     }
 }
 
@@ -135,18 +137,18 @@ impl Programs {
     /// Adds the CPU time and memory that a guest has reported to the totals of this home's families.
     pub(in crate::agent) fn on_guest_usage(&mut self, guest: NodeId, name: &str, stays: &[GuestUsage]) {
         for stay in stays {
-            let Some(account) = self.away_accounts.0.get_mut(&stay.family) else { continue };
+            let Some(account) = self.away_usage.0.get_mut(&stay.family) else { continue };
             let is_at_guest =
                 self.families.by_first_process(&stay.family).is_some_and(|family| family.status.at == name);
             if let Some(bytes) = stay.memory_bytes.filter(|_| is_at_guest) {
-                account.memory = Some((name.to_owned(), bytes));
+                account.node_and_memory = Some((name.to_owned(), bytes));
             }
-            if account.stays.len() >= STAYS_PER_FAMILY_MAX
-                && !account.stays.contains_key(&(guest, stay.warden))
+            if account.cpu_ms_by_stay.len() >= STAYS_PER_FAMILY_MAX
+                && !account.cpu_ms_by_stay.contains_key(&(guest, stay.warden))
             {
                 continue;
             }
-            let counted_ms = account.stays.entry((guest, stay.warden)).or_default();
+            let counted_ms = account.cpu_ms_by_stay.entry((guest, stay.warden)).or_default();
             let added_ms = stay.cpu_ms.saturating_sub(*counted_ms);
             *counted_ms += added_ms;
             if let Some(run) = account.run {
@@ -159,7 +161,7 @@ impl Programs {
 /// Limits the memory measurements of one home's guest processes to 1/N of a core's time.
 const CPU_BUDGET_DIVISOR: u32 = 50;
 
-const ACCOUNT_TTL: Duration = Duration::from_secs(60);
+const AWAY_USAGE_TTL: Duration = Duration::from_secs(60);
 
 /// Maximum number of stays at guests, one for each guest warden, whose CPU time is recorded for one family.
 const STAYS_PER_FAMILY_MAX: usize = 4096;

@@ -22,17 +22,17 @@ impl Programs {
         let what = || format!("cannot confine the program to profile {}", profile.name());
         let failed = |error: std::io::Error| Failure::new(ExitCode::NotStarted, what(), error);
         let directory = fs::read_link(format!("/proc/{}/cwd", process.pid)).map_err(failed)?;
-        let policy = ConfinementPolicy { profile, directory };
+        let policy = ConfinementPolicy { profile, start_dir: directory };
         let home = home_directory(process.uids[0]);
-        if profile == Profile::Files && contains_home_dir(&policy.directory, home.as_deref()) {
+        if profile == Profile::Files && contains_home_dir(&policy.start_dir, home.as_deref()) {
             let why = format!(
                 "{} contains files that unconfined programs execute, such as shell startup files",
-                policy.directory.display()
+                policy.start_dir.display()
             );
             let next = "start the program in a directory of its own, below your home directory";
-            return Err(Failure::new(ExitCode::NotStarted, what(), why).next(next));
+            return Err(Failure::new(ExitCode::NotStarted, what(), why).with_advice(next));
         }
-        confined::save(&self.supervisor.dir, process.pid, &policy).map_err(failed)?;
+        confined::save_policy(&self.supervisor.sockets_dir, process.pid, &policy).map_err(failed)?;
         self.runs.update(RunMark::new(process.pid, process.start_ticks), |run| run.confine(&policy));
         Ok(())
     }
@@ -41,7 +41,7 @@ impl Programs {
     pub(in crate::agent) fn confinement_of(&self, pid: u32) -> Option<ConfinementPolicy> {
         // An error, such as for an exited process, is reported as no confinement. Wardens do not rely on this result.
         let first_pid = self.families.by_home_pid(pid).map_or(pid, |family| family.status.process.pid);
-        confined::policy_of(&self.supervisor.dir, first_pid).unwrap_or_default()
+        confined::policy_of(&self.supervisor.sockets_dir, first_pid).unwrap_or_default()
     }
 
     /// Checks that a process may come home. A confined one may not, because it would run unrestricted there.
@@ -54,12 +54,12 @@ impl Programs {
             policy.profile.name()
         );
         Err(Failure::new(ExitCode::Refused, what, why)
-            .next("move it to another node, or let it finish where it is"))
+            .with_advice("move it to another node, or let it finish where it is"))
     }
 
     /// Adds the confinement of this node's processes to a view.
     pub(in crate::agent) fn add_confinement(&self, view: &mut View) {
-        if !confined::any_exist(&self.supervisor.dir) {
+        if !confined::any_policy_exists(&self.supervisor.sockets_dir) {
             return;
         }
         for process in view.processes.iter_mut().filter(|process| process.home == self.supervisor.node_name) {

@@ -22,9 +22,9 @@ use crate::agent::is_recent;
 /// Cache of the node's processes from earlier scans of `/proc`.
 #[derive(Debug, Default)]
 pub(in crate::agent) struct ProcScanner {
-    last_pid: Option<String>,
+    last_allocated_pid: Option<String>,
     entries: HashMap<u32, ProcEntry>,
-    last_found_at: Option<Instant>,
+    last_new_process_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -39,22 +39,22 @@ struct ProcEntry {
 struct Ancestry {
     start_ticks: u64,
     parent: u32,
-    mark: Option<RunMark>,
+    run_mark: Option<RunMark>,
 }
 
 impl ProcScanner {
     /// Returns whether a process was found so recently that its load is not known yet.
     pub(in crate::agent) fn has_new_processes(&self) -> bool {
-        is_recent(self.last_found_at, NEW_PROCESS_PERIOD)
+        is_recent(self.last_new_process_at, NEW_PROCESS_AGE_MAX)
     }
 
     fn refresh(&mut self) {
         let last_pid = procfs::read_small_file("/proc/loadavg")
             .and_then(|text| Some(text.split_whitespace().nth(4)?.to_owned()));
-        if last_pid.is_some() && last_pid == self.last_pid {
+        if last_pid.is_some() && last_pid == self.last_allocated_pid {
             return;
         }
-        self.last_pid = last_pid;
+        self.last_allocated_pid = last_pid;
         let mut previous = std::mem::take(&mut self.entries);
         for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
             let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
@@ -68,7 +68,7 @@ impl ProcScanner {
 impl Ancestry {
     fn read(pid: u32) -> Option<Ancestry> {
         let (parent, start_ticks) = procfs::parent_and_start(pid)?;
-        Some(Ancestry { start_ticks, parent, mark: RunMark::read(pid) })
+        Some(Ancestry { start_ticks, parent, run_mark: RunMark::read(pid) })
     }
 }
 
@@ -89,7 +89,8 @@ impl Programs {
         let own_outer = outer.filter(|outer| self.runs.get(*outer).is_some_and(|run| run.uid == uid));
         own_outer.map_or(Ok(()), |outer| self.inherit_confinement(process, outer))?;
         let limit = self.managed.reached_limit(uid).filter(|_| self.managed.get(process.pid).is_none());
-        let limit = limit.or_else(|| (!self.runs.has_capacity_for(uid)).then_some(ManagementLimit::Runs));
+        let limit =
+            limit.or_else(|| (!self.runs.has_capacity_for(uid)).then_some(ManagementLimit::RunsPerUser));
         if limit.is_none() {
             self.runs.get_or_insert(mark, Run::new(uid, procfs::now_ticks()));
             self.runs.update(mark, |run| (run.is_alone, run.outer) = (is_alone, run.outer.or(outer)));
@@ -102,7 +103,7 @@ impl Programs {
 
     /// Records the run of a job's attempt. The program may have exited already.
     pub(in crate::agent) fn start_job_run(&mut self, started: &StartedProcess, uid: u32, attempt: Attempt) {
-        let (mark, is_over) = (started.mark(), attempt.is_over);
+        let (mark, is_over) = (started.run_mark(), attempt.is_over);
         let run = self.runs.get_or_insert(mark, Run::new(uid, started.start_ticks));
         // The job parent of releases up to 162d9ef would neither notice a lost worker nor kill it.
         run.is_alone |= started.subreaper.is_none();
@@ -126,13 +127,13 @@ impl Programs {
     }
 
     /// Returns whether a process may run at `node`: either it has no job, or its job's node constraints allow it.
-    pub(in crate::agent) fn may_run_at(&self, state: &cluster::State, pid: u32, node: &str) -> bool {
+    pub(in crate::agent) fn job_allows_node(&self, state: &cluster::State, pid: u32, node: &str) -> bool {
         let job = self.attempt_of(pid).and_then(|attempt| state.queue.job(attempt.task.job));
         job.is_none_or(|job| job.spec.allows_node(node))
     }
 
     /// Scans `/proc` for new descendants of runs, and starts managing them.
-    pub(in crate::agent) fn find_descendants(&mut self) {
+    pub(in crate::agent) fn manage_new_descendants(&mut self) {
         if self.runs.is_empty() {
             self.scanner = ProcScanner::default();
             return;
@@ -146,7 +147,7 @@ impl Programs {
         // Parents first: a child without the mark is found through its parent.
         unclaimed.sort_unstable_by_key(|(pid, ancestry)| (ancestry.start_ticks, *pid));
         for (pid, ancestry) in unclaimed {
-            let by_mark = ancestry.mark.and_then(|mark| Some((mark, self.runs.get(mark)?)));
+            let by_mark = ancestry.run_mark.and_then(|mark| Some((mark, self.runs.get(mark)?)));
             let by_parent =
                 self.run_of(ancestry.parent).or_else(|| subreapers.get(&ancestry.parent).copied());
             let by_parent = by_parent.and_then(|mark| Some((mark, self.runs.get(mark)?)));
@@ -186,7 +187,7 @@ impl Programs {
     /// once a process is orphaned.
     fn inherit_confinement(&self, process: &Process, run: RunMark) -> io::Result<()> {
         let Some(policy) = self.runs.confinement_policy(run) else { return Ok(()) };
-        confined::save(&self.supervisor.dir, process.pid, &policy)
+        confined::save_policy(&self.supervisor.sockets_dir, process.pid, &policy)
     }
 
     fn manage_descendant(&mut self, process: &Process, run: RunMark) -> bool {
@@ -195,10 +196,10 @@ impl Programs {
             return false;
         }
         self.families.add_deputy(process);
-        self.scanner.last_found_at = Some(Instant::now());
+        self.scanner.last_new_process_at = Some(Instant::now());
         self.managed.manage_descendant(process, run)
     }
 }
 
 /// How long a process counts as new: long enough to measure its load twice.
-const NEW_PROCESS_PERIOD: Duration = Duration::from_millis(800);
+const NEW_PROCESS_AGE_MAX: Duration = Duration::from_millis(800);

@@ -21,7 +21,7 @@ pub(in crate::agent) struct Family {
     /// Payload bytes of forwarded calls per second.
     pub(in crate::agent) call_bytes_per_s: f32,
     /// At a guest: the nodes at the other ends of the family's direct channels, each with its round trips per second.
-    pub(in crate::agent) channel_partners: Vec<(String, f64)>,
+    pub(in crate::agent) direct_channel_nodes: Vec<(String, f64)>,
     /// At home: whether the warden was last told that the family's processes may separate and migrate one by one.
     may_split: Option<bool>,
     sampled_at: Instant,
@@ -48,7 +48,7 @@ impl Families {
                 status,
                 calls_per_s: 0.0,
                 call_bytes_per_s: 0.0,
-                channel_partners: Vec::new(),
+                direct_channel_nodes: Vec::new(),
                 may_split: None,
                 sampled_at: now,
             };
@@ -61,8 +61,8 @@ impl Families {
         }
         let elapsed = now.duration_since(family.sampled_at).as_secs_f32();
         if elapsed >= RATE_INTERVAL_MIN_S {
-            family.calls_per_s = rate(family.status.calls, status.calls, elapsed);
-            family.call_bytes_per_s = rate(family.status.call_bytes, status.call_bytes, elapsed);
+            family.calls_per_s = rate_per_second(family.status.calls, status.calls, elapsed);
+            family.call_bytes_per_s = rate_per_second(family.status.call_bytes, status.call_bytes, elapsed);
             family.sampled_at = now;
             family.status = status;
         } else {
@@ -100,9 +100,9 @@ impl Families {
         }
     }
 
-    pub(in crate::agent) fn set_channel_partners(&mut self, socket: &Path, partners: Vec<(String, f64)>) {
+    pub(in crate::agent) fn set_direct_channel_nodes(&mut self, socket: &Path, partners: Vec<(String, f64)>) {
         if let Some(family) = self.0.get_mut(socket) {
-            family.channel_partners = partners;
+            family.direct_channel_nodes = partners;
         }
     }
 
@@ -163,7 +163,7 @@ impl Families {
 
     /// Returns the family of another home that has a body with this local PID.
     pub(in crate::agent) fn by_body_pid(&self, local_pid: u32) -> Option<&Family> {
-        self.guests()
+        self.hosted()
             .find(|family| family.status.processes.iter().any(|process| process.local_pid == local_pid))
     }
 
@@ -176,7 +176,7 @@ impl Families {
     }
 
     /// Iterates over the families whose home is this node and that run on a guest.
-    pub(in crate::agent) fn at_guests(&self) -> impl Iterator<Item = &Family> {
+    pub(in crate::agent) fn running_away(&self) -> impl Iterator<Item = &Family> {
         self.away_or_moving().filter(|family| family.status.at != family.status.home_name)
     }
 
@@ -186,13 +186,13 @@ impl Families {
     }
 
     /// Iterates over the families that this node hosts for other homes.
-    pub(in crate::agent) fn guests(&self) -> impl Iterator<Item = &Family> {
+    pub(in crate::agent) fn hosted(&self) -> impl Iterator<Item = &Family> {
         self.0.values().filter(|family| family.status.role == WardenRole::Guest)
     }
 }
 
 #[expect(clippy::cast_precision_loss, reason = "a rate needs no more than 24 bits")]
-fn rate(before: u64, after: u64, elapsed_s: f32) -> f32 {
+fn rate_per_second(before: u64, after: u64, elapsed_s: f32) -> f32 {
     after.saturating_sub(before) as f32 / elapsed_s
 }
 

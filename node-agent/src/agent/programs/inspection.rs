@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use machine::procfs::{self, Process, ProcessMemory};
 use migration::leave::{obstacles, sharers};
-use migration::travel::layout::{self, Side};
+use migration::travel::layout::{self, ProcessSite};
 use transport::text::Text;
 
 use crate::agent::background::BackgroundMeasurement;
@@ -15,19 +15,19 @@ use crate::agent::background::BackgroundMeasurement;
 /// latest results.
 #[derive(Debug, Default)]
 pub(in crate::agent) struct Inspector {
-    by_user: HashMap<u32, BackgroundMeasurement<Inspection>>,
+    pending_by_uid: HashMap<u32, BackgroundMeasurement<Inspection>>,
     inspections: HashMap<u32, Inspection>,
     /// For each PID, why the home warden refused its last migration. The warden checks more than an inspection does.
     refusals: HashMap<u32, WardenRefusal>,
     /// Processes that may have started or stopped sharing memory since their last inspection.
-    sharing_unknown: HashSet<u32>,
+    pids_with_stale_sharing: HashSet<u32>,
 }
 
 #[derive(Debug)]
 struct Inspection {
     /// Snapshot of the process from the start of this search for migration obstacles.
     process: Process,
-    at: Instant,
+    inspected_at: Instant,
     obstacle: Option<String>,
     memory_ids: Vec<u64>,
     memory: ProcessMemory,
@@ -45,7 +45,7 @@ impl Inspector {
     /// Collects finished inspections and starts those that are due. `at_home` holds every managed process that runs at
     /// home.
     pub(in crate::agent) fn tick(&mut self, at_home: &HashMap<u32, &Process>) {
-        let finished = self.by_user.values_mut().flat_map(BackgroundMeasurement::take_results);
+        let finished = self.pending_by_uid.values_mut().flat_map(BackgroundMeasurement::take_results);
         self.inspections.extend(finished.map(|inspection| (inspection.process.pid, inspection)));
         let is_same = |known: &Process| {
             let now = at_home.get(&known.pid);
@@ -67,22 +67,22 @@ impl Inspector {
             Some(inspection) => has_shmem(process.pid) != (inspection.process.shmem_bytes > 0),
         };
         let unknown = at_home.values().filter(|process| is_sharing_unknown(process));
-        self.sharing_unknown = unknown.map(|process| process.pid).collect();
+        self.pids_with_stale_sharing = unknown.map(|process| process.pid).collect();
 
         let mut due: HashMap<u32, Vec<&Process>> = HashMap::new();
-        for process in at_home.values().filter(|process| self.is_due(process)) {
+        for process in at_home.values().filter(|process| self.needs_inspection(process)) {
             due.entry(process.uids[0]).or_default().push(process);
         }
-        self.by_user
-            .retain(|uid, background| due.contains_key(uid) || !background.is_ready(CPU_BUDGET_DIVISOR));
+        self.pending_by_uid
+            .retain(|uid, background| due.contains_key(uid) || !background.may_start(CPU_BUDGET_DIVISOR));
         for (uid, mut batch) in due {
-            let is_urgent = |process: &Process| self.sharing_unknown.contains(&process.pid);
+            let is_urgent = |process: &Process| self.pids_with_stale_sharing.contains(&process.pid);
             batch.sort_by_key(|process| {
-                (!is_urgent(process), self.inspections.get(&process.pid).map(|known| known.at))
+                (!is_urgent(process), self.inspections.get(&process.pid).map(|known| known.inspected_at))
             });
-            let background = self.by_user.entry(uid).or_default();
+            let background = self.pending_by_uid.entry(uid).or_default();
             let divisor = if is_urgent(batch[0]) { URGENT_CPU_BUDGET_DIVISOR } else { CPU_BUDGET_DIVISOR };
-            if background.is_ready(divisor) {
+            if background.may_start(divisor) {
                 background
                     .start(batch.into_iter().take(INSPECTIONS_PER_BATCH_MAX).cloned().collect(), inspect);
             }
@@ -116,12 +116,12 @@ impl Inspector {
 
     /// Returns whether it is known which processes share memory with this one, and would therefore migrate with it.
     pub(in crate::agent) fn is_sharing_known(&self, pid: u32) -> bool {
-        !self.sharing_unknown.contains(&pid)
+        !self.pids_with_stale_sharing.contains(&pid)
     }
 
     /// Returns by how much [`Process::non_file_bytes`] exceeds a process's proportional set size (PSS), once it has been
     /// inspected.
-    pub(in crate::agent) fn overcount_bytes(&self, pid: u32) -> Option<u64> {
+    pub(in crate::agent) fn bytes_above_pss(&self, pid: u32) -> Option<u64> {
         let Inspection { process, memory, .. } = self.inspections.get(&pid)?;
         Some(process.non_file_bytes().saturating_sub(memory.proportional_bytes))
     }
@@ -139,13 +139,13 @@ impl Inspector {
         connected_components(&keyed.collect::<Vec<_>>())
     }
 
-    fn is_due(&self, process: &Process) -> bool {
+    fn needs_inspection(&self, process: &Process) -> bool {
         match self.inspections.get(&process.pid) {
-            _ if self.sharing_unknown.contains(&process.pid) => true,
+            _ if self.pids_with_stale_sharing.contains(&process.pid) => true,
             None => procfs::age(process.start_ticks).is_some_and(|age| age >= FIRST_INSPECTION_AGE),
             Some(inspection) if inspection.is_outdated || inspection.process.tracer != process.tracer => true,
             Some(inspection) => {
-                inspection.at.elapsed() >= REINSPECTION_INTERVAL
+                inspection.inspected_at.elapsed() >= REINSPECTION_INTERVAL
                     && (inspection.obstacle.is_some() || inspection.process != *process)
             }
         }
@@ -155,15 +155,15 @@ impl Inspector {
 fn inspect(process: Process) -> Inspection {
     let pid = process.pid;
     // `obstacles::find` would compare the process with every other one of the node.
-    let first_obstacle = || obstacles::find_frozen(pid).ok()?.into_iter().next();
-    let unsupported_mapping = || Some(layout::read(pid, &Side::Home).ok()?.1.first()?.to_string());
+    let first_obstacle = || obstacles::find_while_frozen(pid).ok()?.into_iter().next();
+    let unsupported_mapping = || Some(layout::read(pid, &ProcessSite::Home).ok()?.1.first()?.to_string());
     // `Inspector::obstacle` reports a tracer, for as long as it is attached.
     let obstacle = if process.tracer == 0 { first_obstacle().or_else(unsupported_mapping) } else { None };
     Inspection {
         process,
-        at: Instant::now(),
+        inspected_at: Instant::now(),
         obstacle: obstacle.map(|obstacle| Text::from(obstacle).into()),
-        memory_ids: sharers::memory_ids(pid).unwrap_or_default(),
+        memory_ids: sharers::shared_memory_ids(pid).unwrap_or_default(),
         memory: ProcessMemory::measure(pid).unwrap_or_default(),
         is_outdated: false,
     }

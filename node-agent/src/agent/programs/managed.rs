@@ -22,12 +22,12 @@ pub(in crate::agent) struct ManagedProcesses {
 /// A limit that keeps a process from being managed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(in crate::agent) enum ManagementLimit {
-    #[error("its user has reached the limit of {PER_USER_MAX} managed processes")]
-    User,
-    #[error("the node has reached the limit of {PER_NODE_MAX} managed processes")]
-    Node,
+    #[error("its user has reached the limit of {PROCESSES_PER_USER_MAX} managed processes")]
+    ProcessesPerUser,
+    #[error("the node has reached the limit of {PROCESSES_PER_NODE_MAX} managed processes")]
+    ProcessesPerNode,
     #[error("its user has too many runs, including those that ended in the last few seconds")]
-    Runs,
+    RunsPerUser,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,7 +73,7 @@ pub(in crate::agent) struct ProcReading {
     /// Number of consecutive polls in which the process was running or runnable.
     pub(in crate::agent) busy_polls: u32,
     /// The latest time at which the process was known to be idle.
-    pub(in crate::agent) idle_until: Option<Instant>,
+    pub(in crate::agent) last_idle_at: Option<Instant>,
 }
 
 impl ProcReading {
@@ -239,10 +239,10 @@ impl ManagedProcesses {
 
     /// Returns the limit that keeps another process of this user from being managed, if any.
     pub(in crate::agent) fn reached_limit(&self, uid: u32) -> Option<ManagementLimit> {
-        if self.count_by_user.get(&uid).is_some_and(|count| *count >= PER_USER_MAX) {
-            return Some(ManagementLimit::User);
+        if self.count_by_user.get(&uid).is_some_and(|count| *count >= PROCESSES_PER_USER_MAX) {
+            return Some(ManagementLimit::ProcessesPerUser);
         }
-        (self.processes.len() >= PER_NODE_MAX).then_some(ManagementLimit::Node)
+        (self.processes.len() >= PROCESSES_PER_NODE_MAX).then_some(ManagementLimit::ProcessesPerNode)
     }
 
     /// Iterates over the users for whom no further process can be managed.
@@ -271,7 +271,8 @@ impl ManagedProcess {
     /// less thoroughly, because there may be hundreds of them.
     fn poll(&mut self, pid: u32, poll_number: u32) -> bool {
         if let Some(reading) = self.reading.as_mut().filter(|reading| {
-            reading.idle_polls >= IDLE_POLLS_THRESHOLD && !poll_number.is_multiple_of(IDLE_POLL_PERIOD)
+            reading.idle_polls >= IDLE_POLLS_BEFORE_BACKOFF
+                && !poll_number.is_multiple_of(IDLE_READ_EVERY_POLLS)
         }) {
             reading.idle_polls += 1;
             return true;
@@ -282,7 +283,7 @@ impl ManagedProcess {
         let mut unchanged =
             self.reading.as_mut().filter(|reading| reading.stat == stat && !is_runnable(&stat));
         if let Some(reading) = unchanged.as_mut().filter(|_| !poll_number.is_multiple_of(FULL_POLL_PERIOD)) {
-            (reading.idle_polls, reading.read_at, reading.idle_until) =
+            (reading.idle_polls, reading.read_at, reading.last_idle_at) =
                 (reading.idle_polls + 1, read_at, Some(read_at));
             return true;
         }
@@ -291,7 +292,7 @@ impl ManagedProcess {
         let Some(process) = process else { return false };
         let (idle_polls, idle_until) = match unchanged.filter(|reading| reading.process == process) {
             Some(reading) => (reading.idle_polls + 1, Some(read_at)),
-            None => (0, self.reading.as_ref().and_then(|reading| reading.idle_until)),
+            None => (0, self.reading.as_ref().and_then(|reading| reading.last_idle_at)),
         };
         if self.reading.as_ref().is_some_and(|reading| reading.process.comm != process.comm) {
             // The process has executed another program, possibly while away, where `refresh_command_line` is not called.
@@ -299,7 +300,8 @@ impl ManagedProcess {
         }
         let before = self.reading.as_ref().map_or(0, |reading| reading.busy_polls);
         let busy_polls = if is_runnable(&stat) { before.saturating_add(1) } else { 0 };
-        self.reading = Some(ProcReading { stat, process, read_at, idle_polls, busy_polls, idle_until });
+        self.reading =
+            Some(ProcReading { stat, process, read_at, idle_polls, busy_polls, last_idle_at: idle_until });
         true
     }
 }
@@ -309,20 +311,20 @@ fn is_runnable(stat: &str) -> bool {
 }
 
 /// Number of idle polls after which a process is polled at a reduced rate.
-const IDLE_POLLS_THRESHOLD: u32 = 10;
+const IDLE_POLLS_BEFORE_BACKOFF: u32 = 10;
 
 /// A long-idle process is read only once in this many polls.
-const IDLE_POLL_PERIOD: u32 = 4;
+const IDLE_READ_EVERY_POLLS: u32 = 4;
 
 /// A process is read in full once in this many polls: it can change its user ID in less than a clock tick, which `stat`
 /// does not show.
 const FULL_POLL_PERIOD: u32 = 32;
 
 /// Maximum number of managed processes per node.
-const PER_NODE_MAX: usize = 16_384;
+const PROCESSES_PER_NODE_MAX: usize = 16_384;
 
 /// Maximum number of managed processes of one user per node.
-pub(in crate::agent) const PER_USER_MAX: usize = 1024;
+pub(in crate::agent) const PROCESSES_PER_USER_MAX: usize = 1024;
 
 #[cfg(test)]
 mod tests;

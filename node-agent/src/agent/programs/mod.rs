@@ -15,7 +15,7 @@ use transport::{KeyHash, ProcessId};
 use crate::agent::access::{self, Caller};
 use crate::agent::peers::Peers;
 use crate::agent::supervisor::WardenSupervisor;
-use away_usage::{AwayAccounts, GuestMeter};
+use away_usage::{AwayUsageLedger, GuestUsageMeter};
 use descendants::ProcScanner;
 use families::{Families, Family};
 use inspection::Inspector;
@@ -40,8 +40,8 @@ pub(super) struct Programs {
     pub(super) runs: Runs,
     pub(super) scanner: ProcScanner,
     pub(super) inspector: Inspector,
-    pub(super) away_accounts: AwayAccounts,
-    pub(super) guest_meter: GuestMeter,
+    pub(super) away_usage: AwayUsageLedger,
+    pub(super) guest_meter: GuestUsageMeter,
     /// Users for whom the event log already says that they have reached the limit on managed processes.
     users_at_limit: HashSet<u32>,
     /// The families that have a warden on this node.
@@ -58,8 +58,8 @@ impl Programs {
             runs: Runs::load(run_dir.join("runs"))?,
             scanner: ProcScanner::default(),
             inspector: Inspector::default(),
-            away_accounts: AwayAccounts::default(),
-            guest_meter: GuestMeter::default(),
+            away_usage: AwayUsageLedger::default(),
+            guest_meter: GuestUsageMeter::default(),
             users_at_limit: HashSet::new(),
             families: Families::default(),
             supervisor: Arc::new(supervisor),
@@ -73,9 +73,9 @@ impl Programs {
         self.runs.remove_empty(self.managed.iter().filter_map(|(_, entry)| entry.run), Instant::now());
         for status in self.families.away_or_moving().map(|family| &family.status) {
             let run = status.processes.iter().find_map(|process| self.managed.get(process.pid)?.run);
-            self.away_accounts.keep_open(status.process, run);
+            self.away_usage.track_family(status.process, run);
         }
-        self.away_accounts.close_expired();
+        self.away_usage.remove_expired();
         let previous = std::mem::replace(&mut self.users_at_limit, self.managed.users_at_limit().collect());
         self.users_at_limit.difference(&previous).copied().collect()
     }
@@ -83,7 +83,7 @@ impl Programs {
     /// Starts managing the new descendants of runs, and inspects the processes at home for anything that prevents their
     /// migration.
     pub(super) fn scan_and_inspect(&mut self) {
-        self.find_descendants();
+        self.manage_new_descendants();
         let process = |pid| Some((pid, &self.managed.last_reading(pid)?.process));
         let at_home: HashMap<_, _> = self.pids_at_home().into_iter().filter_map(process).collect();
         self.inspector.tick(&at_home);
@@ -130,7 +130,7 @@ impl Programs {
             let what = format!("cannot use process {pid} at {node_name}");
             let why = format!("it is a guest process, in the family of process {first} of {home}");
             let next = format!("run the command at {home}, where its PID is {first}");
-            return Err(Failure::new(ExitCode::NotFound, what, why).next(next));
+            return Err(Failure::new(ExitCode::NotFound, what, why).with_advice(next));
         }
         access::find_process(pid, caller, node_name, name_of_node)
     }
@@ -150,7 +150,7 @@ impl Programs {
 
     /// Returns the resident memory of a process's family, as last reported by its guest. The deputies at home hold no
     /// memory while the family is away.
-    pub(super) fn body_bytes(&self, pid: u32, peers: &Peers) -> u64 {
+    pub(super) fn family_rss_bytes(&self, pid: u32, peers: &Peers) -> u64 {
         let Some(family) = self.families.by_home_pid(pid).map(|family| &family.status) else { return 0 };
         let bodies = peers.bodies_at(&family.at).iter();
         bodies.filter(|body| body.family == family.process).map(|body| body.rss_bytes).sum()
@@ -202,6 +202,6 @@ impl Programs {
         };
         self.families.record_migration(&self.supervisor.home_socket(first.pid, first.start_ticks), status);
         self.managed.record_migration(pid, report.pause_us);
-        self.away_accounts.keep_open(first, self.run_of(pid));
+        self.away_usage.track_family(first, self.run_of(pid));
     }
 }

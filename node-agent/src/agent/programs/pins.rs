@@ -51,7 +51,7 @@ impl Programs {
     }
 
     /// Returns whether a family's processes may separate, so that each is load-balanced on its own.
-    pub(in crate::agent) fn may_split(&self, first: &ProcessId) -> bool {
+    pub(in crate::agent) fn may_split_family(&self, first: &ProcessId) -> bool {
         let Some(mark) = self.run_of_family(first) else { return false };
         // A confined process never comes home, and splitting goes through home.
         self.runs.get(mark).is_some_and(|run| !run.is_alone)

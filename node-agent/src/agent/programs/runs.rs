@@ -62,7 +62,7 @@ impl Run {
 
     pub(in crate::agent) fn confine(&mut self, policy: &ConfinementPolicy) {
         self.confinement =
-            Some((policy.profile.name().into(), policy.directory.as_os_str().as_bytes().into()));
+            Some((policy.profile.name().into(), policy.start_dir.as_os_str().as_bytes().into()));
     }
 }
 
@@ -82,7 +82,7 @@ impl Runs {
 
     /// Returns whether a user may start another run.
     pub(in crate::agent) fn has_capacity_for(&self, uid: u32) -> bool {
-        self.runs.values().filter(|run| run.uid == uid && run.attempt.is_none()).count() < PER_USER_MAX
+        self.runs.values().filter(|run| run.uid == uid && run.attempt.is_none()).count() < RUNS_PER_USER_MAX
     }
 
     pub(in crate::agent) fn is_empty(&self) -> bool {
@@ -120,7 +120,7 @@ impl Runs {
             let run = self.get(inner.outer?).filter(|outer| outer.uid == inner.uid)?;
             Some((inner.outer?, run))
         };
-        std::iter::successors(first, outer).take(NESTING_MAX)
+        std::iter::successors(first, outer).take(RUN_NESTING_MAX)
     }
 
     /// Returns the mark and the attempt of the job's run that is or encloses the run `mark`, if there is one.
@@ -135,7 +135,7 @@ impl Runs {
     /// Excludes a run from load balancing, or includes it again together with the runs that enclose it.
     pub(in crate::agent) fn pin(&mut self, mark: RunMark, is_pinned: bool) {
         let marks =
-            self.enclosing_runs(mark).take(if is_pinned { 1 } else { NESTING_MAX }).map(|(mark, _)| mark);
+            self.enclosing_runs(mark).take(if is_pinned { 1 } else { RUN_NESTING_MAX }).map(|(mark, _)| mark);
         for mark in marks.collect::<Vec<_>>() {
             self.update(mark, |run| run.is_pinned = is_pinned);
         }
@@ -145,7 +145,7 @@ impl Runs {
         let (profile, directory) = self.enclosing_runs(mark).find_map(|(_, run)| run.confinement.as_ref())?;
         Some(ConfinementPolicy {
             profile: profile.parse().ok()?,
-            directory: OsStr::from_bytes(directory).into(),
+            start_dir: OsStr::from_bytes(directory).into(),
         })
     }
 
@@ -178,7 +178,7 @@ fn run_file(dir: &Path, mark: RunMark) -> PathBuf {
 
 /// Maximum number of runs per user, not counting jobs. Twice the limit on processes leaves space for runs that have
 /// just ended.
-const PER_USER_MAX: usize = 2 * super::managed::PER_USER_MAX;
+const RUNS_PER_USER_MAX: usize = 2 * super::managed::PROCESSES_PER_USER_MAX;
 
 /// How long a run without processes is remembered. A scan of `/proc` can miss a daemon that is forking at that moment,
 /// so a few more scans are allowed.
@@ -186,7 +186,7 @@ const EMPTY_RUN_TTL: Duration = Duration::from_secs(3);
 
 /// Maximum nesting depth of runs. Any process can claim to belong to any run of its user, so the chain of enclosing
 /// runs could be a cycle.
-const NESTING_MAX: usize = 16;
+const RUN_NESTING_MAX: usize = 16;
 
 #[cfg(test)]
 mod tests {
@@ -200,7 +200,7 @@ mod tests {
         let mut runs = Runs::load(dir.path().join("runs")).unwrap();
         let [outer, inner, foreign] = [1, 2, 3].map(|pid| RunMark::new(pid, 7));
         let policy =
-            ConfinementPolicy { profile: Profile::Files, directory: OsStr::from_bytes(b"/tmp/\xff").into() };
+            ConfinementPolicy { profile: Profile::Files, start_dir: OsStr::from_bytes(b"/tmp/\xff").into() };
         runs.get_or_insert(outer, Run::new(1000, 0)).confine(&policy);
         runs.get_or_insert(inner, Run::new(1000, 0)).outer = Some(outer);
         runs.get_or_insert(foreign, Run::new(1001, 0)).outer = Some(outer);

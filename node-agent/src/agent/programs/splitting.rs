@@ -16,14 +16,14 @@ impl Agent {
 
     pub(in crate::agent) fn send_split_permission(&mut self, first: ProcessId) {
         // Splitting goes through home, so home must be allowed to send the processes out again.
-        let may_send = self.with_balancer(|balancer, context| balancer.can_rebalance(context));
-        let may_split = may_send && self.programs.may_split(&first);
+        let may_send = self.with_balancer(|balancer, context| balancer.can_rebalance_from_home(context));
+        let may_split = may_send && self.programs.may_split_family(&first);
         let socket = self.programs.supervisor.home_socket(first.pid, first.start_ticks);
         if !self.programs.families.set_may_split(&socket, may_split) {
             return;
         }
         tokio::spawn(async move {
-            for _ in 0..NOTIFY_ATTEMPTS_MAX {
+            for _ in 0..WARDEN_NOTIFY_ATTEMPTS {
                 let sent = supervisor::notify(&socket, &ToWarden::Split(may_split)).await;
                 // Wardens of earlier releases close the connection, and never split.
                 if !matches!(sent, Err(WardenError::Timeout)) {
@@ -35,4 +35,4 @@ impl Agent {
 }
 
 /// Maximum number of attempts to send a message to a busy warden. Each waits about a second.
-const NOTIFY_ATTEMPTS_MAX: u32 = 10;
+const WARDEN_NOTIFY_ATTEMPTS: u32 = 10;

@@ -7,11 +7,11 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use machine::config::HOME_UNREACHABLE_FILE;
+use machine::config::HOME_UNREACHABLE_EXTENSION;
 use machine::exit::{JOB_LOST_STATUS, error_chain};
 use machine::procfs;
 use machine::sys::{pidfd, readiness};
-use protocol::control::{Homecoming, ToWarden, WardenRole, WardenStatus};
+use protocol::control::{CameHomeRecord, ToWarden, WardenRole, WardenStatus};
 use protocol::peer::PeerRequest;
 use protocol::view::{EventKind, EventLevel, came_home_text};
 use tokio::sync::mpsc;
@@ -54,8 +54,8 @@ impl Agent {
                 let is_guest = status.as_ref().is_ok_and(|status| status.role == WardenRole::Guest);
                 Event::WardenStatusReceived { socket: socket.clone(), status }.send_to(&events).await;
                 if is_guest {
-                    let round_trips_per_s = supervisor::fetch_partners(&socket).await;
-                    Event::ChannelTraffic { socket, round_trips_per_s }.send_to(&events).await;
+                    let round_trips_per_s = supervisor::fetch_direct_channel_nodes(&socket).await;
+                    Event::DirectChannelTraffic { socket, round_trips_per_s }.send_to(&events).await;
                 }
             });
         }
@@ -64,7 +64,7 @@ impl Agent {
     /// Records the families that came home without a request from this agent, overriding the last status of their
     /// wardens.
     pub(in crate::agent) fn record_homecomings(&mut self) {
-        for (pid, Homecoming { command, cause }) in self.programs.supervisor.take_homecomings() {
+        for (pid, CameHomeRecord { command, cause }) in self.programs.supervisor.take_homecomings() {
             let (members, from) = (self.programs.families.member_pids(pid), self.programs.current_node(pid));
             self.programs.families.record_homecoming(pid);
             self.discount_forked_memory(&members, &from);
@@ -112,7 +112,7 @@ impl Agent {
 
     /// Spawns a task that waits for a warden to exit, using the PID from its first status.
     fn watch_warden(&self, socket: &Path, pid: u32) {
-        let watched = pidfd::open(pid).map(readiness::readable);
+        let watched = pidfd::open(pid).map(readiness::register_readable);
         let (socket, events) = (socket.to_owned(), self.events.clone());
         tokio::spawn(async move {
             let is_gone = match watched {
@@ -138,7 +138,7 @@ impl Agent {
         if !socket.exists() || supervisor::is_listening(socket) {
             return;
         }
-        let lease_expired = fs::remove_file(socket.with_extension(HOME_UNREACHABLE_FILE)).is_ok();
+        let lease_expired = fs::remove_file(socket.with_extension(HOME_UNREACHABLE_EXTENSION)).is_ok();
         self.programs.supervisor.remove_dead_warden_files(socket);
         let WardenStatus { role, process, key, home_name, at, .. } = status;
         let pid = process.pid;

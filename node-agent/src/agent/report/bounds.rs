@@ -6,12 +6,12 @@ use protocol::peer::{Accounting, PeerRequest, Report};
 use protocol::view::{EventKind, Flow, LoggedEvent, MoveInProgress, Process, ProcessRef};
 use transport::text::{Text, truncate};
 
-use crate::agent::log::OWN_EVENTS_MAX;
+use crate::agent::log::REPORTED_EVENTS_MAX;
 use crate::view::PROCESSES_MAX;
 
 /// Returns the request that sends a status report to a peer. Rows are dropped from the report until it fits in one
 /// message.
-pub(in crate::agent) fn report_request(report: Report) -> PeerRequest {
+pub(in crate::agent) fn bounded_report_request(report: Report) -> PeerRequest {
     let mut request = PeerRequest::Report(Box::new(truncate_report(report)));
     while may_be_too_long(&request) && !request.fits_size_limit() {
         let PeerRequest::Report(report) = &mut request else { break };
@@ -37,7 +37,7 @@ pub(in crate::agent) fn truncate_report(mut report: Report) -> Report {
     report.flows.truncate(FLOWS_MAX);
     report.moves.truncate(MOVES_MAX);
     // The newest events are at the end, so drop from the front.
-    let excess_events = report.events.len().saturating_sub(OWN_EVENTS_MAX);
+    let excess_events = report.events.len().saturating_sub(REPORTED_EVENTS_MAX);
     report.events.drain(..excess_events);
     for Process { command, user, home, at, lineage, confinement, .. } in &mut report.processes {
         *confinement = None;
@@ -113,7 +113,7 @@ const ROWS_THAT_ALWAYS_FIT: usize = 100;
 mod tests {
     use cluster::queue::TaskId;
     use policy::balance::NodeNumber;
-    use protocol::peer::{BodySample, GuestUsage, NodeSample, TaskUsage};
+    use protocol::peer::{BodySample, GuestUsage, NodeLoadSample, TaskUsage};
     use protocol::view::{EventLevel, FlowKind, Lineage, ProcessState};
     use transport::wire::extensible;
     use transport::{NodeId, ProcessId, wire};
@@ -199,7 +199,7 @@ mod tests {
         };
         let report = Report {
             incarnation: u64::MAX,
-            sample: NodeSample::default(),
+            sample: NodeLoadSample::default(),
             processes: vec![process; PROCESSES_MAX + 1],
             bodies: vec![body; 20_000],
             flows: vec![flow; 1000],
@@ -210,7 +210,7 @@ mod tests {
         let truncated = truncate_report(report);
         assert_eq!(truncated.events.last().map(|(number, _)| *number), Some(99));
         wire::check_round_trip(&PeerRequest::Report(Box::new(truncated.clone()))).unwrap();
-        let request = report_request(truncated);
+        let request = bounded_report_request(truncated);
         assert!(may_be_too_long(&request), "a report with `ROWS_THAT_ALWAYS_FIT` rows must fit");
         extensible::decode::<PeerRequest>(&extensible::encode(&request).unwrap()).unwrap();
     }

@@ -5,8 +5,8 @@ use std::time::Instant;
 
 use machine::accounts::user_name;
 use machine::procfs;
-use protocol::peer::{BodySample, NodeSample, Report};
-use protocol::view::{Closed, Flow, FlowKind, LoggedEvent, Process, ProcessState};
+use protocol::peer::{BodySample, NodeLoadSample, Report};
+use protocol::view::{ClosedReason, Flow, FlowKind, LoggedEvent, Process, ProcessState};
 
 use super::moves::Moves;
 use super::permissions::{Action, CallerRole};
@@ -42,15 +42,15 @@ impl Reporter {
         &mut self,
         programs: &mut Programs,
         moves: &Moves,
-        closed: Option<Closed>,
+        closed: Option<ClosedReason>,
         disk_fails: bool,
         events: Vec<(u64, LoggedEvent)>,
     ) -> Report {
         let now = Instant::now();
-        let sample = NodeSample { closed, disk_fails, ..self.sampler.sample_node() };
-        let pids = own_pids(programs).into_iter();
+        let sample = NodeLoadSample { closed, disk_fails, ..self.sampler.sample_node() };
+        let pids = pids_to_report(programs).into_iter();
         let processes = pids.filter_map(|pid| self.own_process_row(programs, moves, pid, now)).collect();
-        let flows = programs.families.at_guests();
+        let flows = programs.families.running_away();
         let flows = view::sum_flows(flows.map(|family| forwarded_call_flow(programs, family)));
         Report {
             incarnation: self.report.incarnation,
@@ -70,17 +70,17 @@ impl Reporter {
         &mut self,
         programs: &mut Programs,
         moves: &Moves,
-        closed: Option<Closed>,
+        closed: Option<ClosedReason>,
     ) -> Report {
         let mut report = self.report.clone();
         report.sample.closed = closed;
         for process in &mut report.processes {
-            ProcessLocation { at: process.at, state: process.state, epoch: process.epoch } =
+            ProcessLocation { node_name: process.at, state: process.state, epoch: process.epoch } =
                 locate_process(programs, moves, process.pid);
         }
         let (now, old) =
             (Instant::now(), report.processes.iter().map(|process| process.pid).collect::<HashSet<_>>());
-        let new = own_pids(programs).into_iter().filter(|pid| !old.contains(pid));
+        let new = pids_to_report(programs).into_iter().filter(|pid| !old.contains(pid));
         report.processes.extend(new.filter_map(|pid| self.own_process_row(programs, moves, pid, now)));
         report.processes.truncate(view::PROCESSES_MAX);
         report
@@ -97,7 +97,7 @@ impl Reporter {
         let reading = programs.managed.last_reading(pid);
         let reading = reading.map(|last| (last.process.clone(), last.read_at, last.has_changed()));
         let (process, read_at, has_changed) = reading.or_else(|| Some((procfs::process(pid)?, now, true)))?;
-        let ProcessLocation { at, state, epoch } = locate_process(programs, moves, pid);
+        let ProcessLocation { node_name: at, state, epoch } = locate_process(programs, moves, pid);
         let family = programs.families.by_home_pid(pid).filter(|family| family.status.process.pid == pid);
         let calls = family.map(|family| (family.calls_per_s, family.call_bytes_per_s));
         let is_at_home = at == programs.supervisor.node_name;
@@ -107,7 +107,7 @@ impl Reporter {
         let managed = programs.managed.get(pid);
         Some(Process {
             pid,
-            command: match Action::ReadCommand.is_allowed(CallerRole::Node) {
+            command: match Action::ReadCommandLine.is_allowed(CallerRole::PeerNode) {
                 true => procfs::command_line(&process),
                 false => process.comm.clone(),
             },
@@ -131,7 +131,7 @@ impl Reporter {
 
     fn sample_guest_processes(&mut self, programs: &Programs, now: Instant) -> Vec<BodySample> {
         let mut samples = Vec::new();
-        for status in programs.families.guests().map(|family| &family.status) {
+        for status in programs.families.hosted().map(|family| &family.status) {
             for body in &status.processes {
                 let Some(process) = procfs::process(body.local_pid) else { continue };
                 let cpu_percent = self.sampler.cpu_percent(&process, now);
@@ -145,7 +145,7 @@ impl Reporter {
 
 /// Returns the PIDs of the managed processes, and of the children in families that are away, which count as managed
 /// while their warden lists them. Returns at most [`view::PROCESSES_MAX`].
-fn own_pids(programs: &Programs) -> Vec<u32> {
+fn pids_to_report(programs: &Programs) -> Vec<u32> {
     let members = programs.families.away_or_moving().flat_map(Family::pids);
     let others = members.filter(|pid| programs.managed.get(*pid).is_none());
     let mut pids: Vec<u32> = programs.managed.pids().into_iter().chain(others).collect();
@@ -168,13 +168,13 @@ fn locate_process(programs: &Programs, moves: &Moves, pid: u32) -> ProcessLocati
     let family = programs.families.by_home_pid(pid);
     let at = family.map_or(&programs.supervisor.node_name, |family| &family.status.at).clone();
     let first = family.map_or(pid, |family| family.status.process.pid);
-    let moving = family.is_some_and(|family| family.status.moving) || moves.is_requested_for(first);
+    let moving = family.is_some_and(|family| family.status.moving) || moves.is_requested_for_pid(first);
     let state = match (moving, at == programs.supervisor.node_name) {
         (true, _) => ProcessState::Moving,
         (false, true) => ProcessState::Home,
         (false, false) => ProcessState::Away,
     };
-    ProcessLocation { at, state, epoch: family.map_or(0, |family| family.status.epoch.0) }
+    ProcessLocation { node_name: at, state, epoch: family.map_or(0, |family| family.status.epoch.0) }
 }
 
 fn forwarded_call_flow(programs: &Programs, family: &Family) -> Flow {
@@ -189,7 +189,7 @@ fn forwarded_call_flow(programs: &Programs, family: &Family) -> Flow {
 
 /// The location and migration state of a process.
 struct ProcessLocation {
-    at: String,
+    node_name: String,
     state: ProcessState,
     /// The family's epoch, or 0 if the process is at home.
     epoch: u64,

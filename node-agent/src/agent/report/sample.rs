@@ -4,23 +4,23 @@ use std::collections::HashMap;
 use std::time::Instant;
 
 use machine::procfs::{self, TICKS_PER_S};
-use protocol::peer::NodeSample;
+use protocol::peer::NodeLoadSample;
 use sysinfo::{MemoryRefreshKind, System};
 
 /// Keeps the previous samples, since CPU usage is computed from the difference between two.
 #[derive(Debug)]
 pub(in crate::agent) struct Sampler {
     system: System,
-    last_samples: HashMap<(u32, u64), LastSample>,
-    round: u64,
+    last_samples: HashMap<(u32, u64), CpuSample>,
+    node_sample_count: u64,
 }
 
 #[derive(Debug)]
-struct LastSample {
-    at: Instant,
+struct CpuSample {
+    sampled_at: Instant,
     cpu_ticks: u64,
     cpu_percent: f32,
-    round: u64,
+    node_sample_number: u64,
 }
 
 impl Sampler {
@@ -31,18 +31,19 @@ impl Sampler {
     pub(in crate::agent) fn new() -> Result<Sampler, sysinfo::Error> {
         let mut system = System::new()?;
         system.refresh_cpu_usage();
-        Ok(Sampler { system, last_samples: HashMap::new(), round: 0 })
+        Ok(Sampler { system, last_samples: HashMap::new(), node_sample_count: 0 })
     }
 
     /// Measures the load and memory of the whole node. Called once a second.
-    pub(in crate::agent) fn sample_node(&mut self) -> NodeSample {
+    pub(in crate::agent) fn sample_node(&mut self) -> NodeLoadSample {
         self.system.refresh_cpu_usage();
         self.system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
-        self.round += 1;
+        self.node_sample_count += 1;
         // A process that was not sampled in the last few rounds has exited.
-        self.last_samples.retain(|_, last| last.round + SAMPLE_ROUNDS_KEPT > self.round);
+        self.last_samples
+            .retain(|_, last| last.node_sample_number + SAMPLE_ROUNDS_KEPT > self.node_sample_count);
         let total = self.system.total_memory();
-        NodeSample {
+        NodeLoadSample {
             cpu_percent: self.system.global_cpu_usage(),
             cpus: u32::try_from(self.system.cpus().len()).unwrap_or(u32::MAX),
             mem_used_bytes: total.saturating_sub(self.system.available_memory()),
@@ -54,17 +55,27 @@ impl Sampler {
 
     /// Returns the CPU usage of a process, where 100 is one full core. The first sample of a process returns 0.
     pub(in crate::agent) fn cpu_percent(&mut self, process: &procfs::Process, now: Instant) -> f32 {
-        let round = self.round;
-        let first = LastSample { at: now, cpu_ticks: process.cpu_ticks, cpu_percent: 0.0, round };
+        let round = self.node_sample_count;
+        let first = CpuSample {
+            sampled_at: now,
+            cpu_ticks: process.cpu_ticks,
+            cpu_percent: 0.0,
+            node_sample_number: round,
+        };
         let last = self.last_samples.entry((process.pid, process.start_ticks)).or_insert(first);
-        last.round = round;
-        let elapsed = now.duration_since(last.at).as_secs_f32();
+        last.node_sample_number = round;
+        let elapsed = now.duration_since(last.sampled_at).as_secs_f32();
         if elapsed >= SAMPLE_INTERVAL_MIN_S {
             let ticks = process.cpu_ticks.saturating_sub(last.cpu_ticks);
             #[expect(clippy::cast_precision_loss, reason = "a percentage needs no more than 24 bits")]
             let cpu_s = ticks as f32 / TICKS_PER_S as f32;
             let cpu_percent = 100.0 * cpu_s / elapsed;
-            *last = LastSample { at: now, cpu_ticks: process.cpu_ticks, cpu_percent, round };
+            *last = CpuSample {
+                sampled_at: now,
+                cpu_ticks: process.cpu_ticks,
+                cpu_percent,
+                node_sample_number: round,
+            };
         }
         last.cpu_percent
     }

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use protocol::control::{FromWarden, Requirements, ToWarden, WardenStatus};
+use protocol::control::{FromWarden, KernelRequirements, ToWarden, WardenStatus};
 use protocol::exchange;
 use thiserror::Error;
 use tokio::net::UnixStream;
@@ -70,7 +70,7 @@ pub(in crate::agent) async fn fetch_status(socket: &Path) -> Result<WardenStatus
 }
 
 /// Asks a guest warden which nodes its family has direct channels to. Returns an empty list if it does not reply.
-pub(in crate::agent) async fn fetch_partners(socket: &Path) -> Vec<(String, f64)> {
+pub(in crate::agent) async fn fetch_direct_channel_nodes(socket: &Path) -> Vec<(String, f64)> {
     match send_request(socket, &ToWarden::Partners).await {
         Ok(FromWarden::Partners(partners)) => partners,
         _ => Vec::new(),
@@ -78,10 +78,10 @@ pub(in crate::agent) async fn fetch_partners(socket: &Path) -> Vec<(String, f64)
 }
 
 /// Asks a home warden which kernel features its family requires. Returns no requirements if it does not reply.
-pub(in crate::agent) async fn fetch_requirements(socket: &Path, with_rseq: bool) -> Requirements {
+pub(in crate::agent) async fn fetch_requirements(socket: &Path, with_rseq: bool) -> KernelRequirements {
     match send_request(socket, &ToWarden::Requirements { with_rseq }).await {
         Ok(FromWarden::Requirements(requirements)) => requirements,
-        _ => Requirements::default(),
+        _ => KernelRequirements::default(),
     }
 }
 
@@ -109,7 +109,7 @@ async fn send_request(socket: &Path, request: &ToWarden) -> Result<FromWarden, W
 #[derive(Debug, Error)]
 pub(in crate::agent) enum WardenError {
     #[error("cannot start the warden")]
-    Start(#[source] io::Error),
+    Spawn(#[source] io::Error),
     /// The warden was not started because the user's quota of UDP ports is used up.
     #[error(transparent)]
     NoUdpPorts(#[from] super::NoUdpPorts),

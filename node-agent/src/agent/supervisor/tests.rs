@@ -15,21 +15,21 @@ fn supervisor_with_script(dir: &Path, script: &str) -> WardenSupervisor {
     fs::write(&program, format!("#!/bin/sh\n{script}\n")).unwrap();
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
     WardenSupervisor {
-        program,
-        dir: dir.to_owned(),
-        ip: std::net::IpAddr::from([127, 0, 0, 1]).into(),
+        homing_exe: program,
+        sockets_dir: dir.to_owned(),
+        advertised_ip: std::net::IpAddr::from([127, 0, 0, 1]).into(),
         wildcard_ip: None,
         external_ip: None,
-        ports: "1-2".parse().unwrap(),
+        udp_ports: "1-2".parse().unwrap(),
         udp_port_quota: UdpPortQuota::new(&"1-100".parse().unwrap()),
         node_name: "alpha".into(),
         node_id: NodeId([1; 32]),
         allow_root: false,
         lease_s: 120,
-        reserve: Reserve::default(),
-        family_memory_bytes: 1 << 30,
+        withheld_resources: GuestRestrictions::default(),
+        family_memory_limit: 1 << 30,
         self_test: SelfTestStatus::default(),
-        home_start_locks: Default::default(),
+        home_warden_locks: Default::default(),
         spawn_lock: RwLock::new(()),
     }
 }
@@ -118,12 +118,12 @@ async fn stale_socket_is_kept_while_a_warden_is_starting() {
 async fn abandoned_guest_warden_does_not_block_the_next_one() {
     let dir = tempfile::tempdir().unwrap();
     let supervisor = supervisor_with_script(dir.path(), "");
-    let first = supervisor.guest_socket(offer().process, 3);
+    let first = supervisor.guest_warden_socket(offer().process, 3);
     let listener = tokio::net::UnixListener::bind(&first).unwrap();
-    let second = supervisor.guest_socket(offer().process, 3);
+    let second = supervisor.guest_warden_socket(offer().process, 3);
     assert!(second != first && supervisor.sockets_of(offer().process).contains(&first));
     drop(listener);
-    assert_eq!(supervisor.guest_socket(offer().process, 3), first);
+    assert_eq!(supervisor.guest_warden_socket(offer().process, 3), first);
 }
 
 #[tokio::test]

@@ -12,11 +12,11 @@ pub(in crate::agent) struct UdpPortQuota(Shares);
 /// No warden can be started for a user, whose families already occupy as many UDP ports as one user may.
 #[derive(Debug, Error)]
 #[error(
-    "{user} has {families} families that use this node's UDP ports, and no more ports are free for that user"
+    "{user} has {family_count} families that use this node's UDP ports, and no more ports are free for that user"
 )]
 pub(in crate::agent) struct NoUdpPorts {
     user: String,
-    families: u64,
+    family_count: u64,
 }
 
 impl NoUdpPorts {
@@ -34,7 +34,7 @@ impl UdpPortQuota {
     pub(in crate::agent) fn claim(&self, uid: u32) -> Result<Claim, NoUdpPorts> {
         let refusal = |ShareExceeded { held, .. }| NoUdpPorts {
             user: user_name(uid),
-            families: held / PORTS_PER_WARDEN,
+            family_count: held / PORTS_PER_WARDEN,
         };
         self.0.claim(uid, PORTS_PER_WARDEN).map_err(refusal)
     }
@@ -49,14 +49,14 @@ mod tests {
 
     #[test]
     fn the_default_range_holds_the_documented_number_of_families() {
-        let ports = UdpPortQuota::new(&machine::config::WARDEN_PORTS.to_string().parse().unwrap());
+        let ports = UdpPortQuota::new(&machine::config::WARDEN_UDP_PORTS.to_string().parse().unwrap());
         let claims = [7, 8].map(|uid| std::iter::from_fn(|| ports.claim(uid).ok()).collect::<Vec<_>>());
         assert_eq!(claims.each_ref().map(Vec::len), [333, 111]);
     }
 
     #[test]
     fn the_default_range_holds_500_families_of_all_users() {
-        let ports = UdpPortQuota::new(&machine::config::WARDEN_PORTS.to_string().parse().unwrap());
+        let ports = UdpPortQuota::new(&machine::config::WARDEN_UDP_PORTS.to_string().parse().unwrap());
         let claims: Vec<_> = (1000..1501).filter_map(|uid| ports.claim(uid).ok()).collect();
         assert_eq!(claims.len(), 500);
     }

@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use machine::config::{CAME_HOME_FILE, CPU_TIME_FILE, KNOWN_LOST_FILE, LOST_FILE};
+use machine::config::{CAME_HOME_EXTENSION, CPU_TIME_FILE, LOSS_REPORTED_EXTENSION, LOST_EXTENSION};
 use machine::procfs;
-use protocol::control::{CpuTime, Homecoming};
+use protocol::control::{CameHomeRecord, GuestCpuTime};
 use transport::wire;
 
 use super::WardenSupervisor;
@@ -25,14 +25,14 @@ impl WardenSupervisor {
             fs::remove_file(&path).ok()?;
             Some((pid, reason))
         };
-        self.files_with_extension(KNOWN_LOST_FILE).filter_map(take).for_each(drop);
-        self.files_with_extension(LOST_FILE).filter_map(take).collect()
+        self.files_with_extension(LOSS_REPORTED_EXTENSION).filter_map(take).for_each(drop);
+        self.files_with_extension(LOST_EXTENSION).filter_map(take).collect()
     }
 
     /// Returns the CPU time of each guest family, as its warden has written it to a file, and whether it is final
     /// because the family has left. A final time is returned only once.
     #[must_use]
-    pub(in crate::agent) fn cpu_times(&self) -> Vec<(CpuTime, bool)> {
+    pub(in crate::agent) fn published_cpu_times(&self) -> Vec<(GuestCpuTime, bool)> {
         let read = |path: PathBuf| {
             // A warden writes the file for the last time before it removes its socket.
             let is_final = !path.with_extension("sock").exists();
@@ -48,13 +48,13 @@ impl WardenSupervisor {
     /// Returns the families that came home without a request from the agent since the last call, by PID. Each is
     /// returned once, even if no agent was running at the time.
     #[must_use]
-    pub(in crate::agent) fn take_homecomings(&self) -> Vec<(u32, Homecoming)> {
+    pub(in crate::agent) fn take_homecomings(&self) -> Vec<(u32, CameHomeRecord)> {
         let take = |path: PathBuf| {
             let bytes = fs::read(&path).ok()?;
             fs::remove_file(&path).ok()?;
-            Some((parse_file_name(&path)?.0, Homecoming::decode(&bytes)?))
+            Some((parse_file_name(&path)?.0, CameHomeRecord::decode(&bytes)?))
         };
-        self.files_with_extension(CAME_HOME_FILE).filter_map(take).collect()
+        self.files_with_extension(CAME_HOME_EXTENSION).filter_map(take).collect()
     }
 }
 

@@ -57,8 +57,8 @@ async fn request_capacity_for(
 #[tokio::test]
 async fn capacity_is_reserved_only_for_the_home_and_counts_immediately() {
     let TestAgent { mut agent, queue: _queue, process: _, _dir } = alpha();
-    agent.handle(Event::SecondTick);
-    agent.handle(Event::Deadline);
+    agent.handle(Event::EverySecond);
+    agent.handle(Event::DeadlinePassed);
     let refused = request_capacity(&mut agent, NodeId([3; 32]), 7).await;
     assert_eq!(refused.result, Err(Refusal::InvalidRequest));
     let first = request_capacity(&mut agent, BRAVO, 7).await;
@@ -76,8 +76,8 @@ async fn capacity_is_reserved_only_for_the_home_and_counts_immediately() {
 #[tokio::test]
 async fn new_program_is_accepted_only_above_the_minimum_benefit() {
     let TestAgent { mut agent, queue: _queue, process: _, _dir } = alpha();
-    agent.handle(Event::SecondTick);
-    agent.handle(Event::Deadline);
+    agent.handle(Event::EverySecond);
+    agent.handle(Event::DeadlinePassed);
     // At home the program needs seven seconds per CPU-second. A negative or NaN minimum benefit counts as zero.
     for (benefit_min_s, is_accepted) in [(60.0, false), (0.0, true), (-60.0, true), (f64::NAN, true)] {
         let reply = request_capacity_for(&mut agent, BRAVO, 7, Cause::Start, benefit_min_s).await;
@@ -100,8 +100,12 @@ async fn home_computes_with_the_rounded_load_that_it_reports() {
         agent.with_balancer(|balancer, _| balancer.placement_request(&here, &[there], facts)).unwrap()
     };
     let (tunables, distance) = (Tunables::default(), UniformDistance(0.0));
-    let reported_cost =
-        placement::cost(&proposal.usage.as_program(), &proposal.source.load().unwrap(), &distance, &tunables);
+    let reported_cost = placement::cost(
+        &proposal.usage.as_placement_input(),
+        &proposal.source.load().unwrap(),
+        &distance,
+        &tunables,
+    );
     assert_eq!(proposal.targets[0].1.here_s, reported_cost);
 }
 

@@ -6,7 +6,7 @@ use cluster::membership::{Node, Role};
 use cluster::{State, member};
 use machine::config::write_json;
 use protocol::api::client::Client;
-use protocol::peer::{Hello, Machine, NodeSample, Report};
+use protocol::peer::{Hello, Machine, NodeLoadSample, Report};
 use protocol::view::LoggedEvent;
 use tokio::task::JoinHandle;
 use transport::channel::Channel;
@@ -42,11 +42,11 @@ impl Fixture {
 
     async fn start_as(server: bool) -> (Fixture, Connection) {
         let dir = tempfile::tempdir().unwrap();
-        let dirs = Dirs { state: dir.path().join("state"), run: dir.path().join("run") };
+        let dirs = Dirs { state_dir: dir.path().join("state"), run_dir: dir.path().join("run") };
         dirs.create_state_dirs().unwrap();
         let ca = CertificateAuthority::create("lab", SystemTime::now()).unwrap();
         let identity = ca.issue("alpha", SystemTime::now()).unwrap();
-        identity.save(&dirs.identity()).unwrap();
+        identity.save(&dirs.identity_dir()).unwrap();
         let free = UdpSocket::bind("127.0.0.1:0").unwrap();
         let listen = free.local_addr().unwrap();
         let mallory_identity = ca.issue("mallory", SystemTime::now()).unwrap();
@@ -57,7 +57,7 @@ impl Fixture {
                 (identity.id(), node("alpha", Role::Server)),
                 (mallory_identity.id(), node("mallory", Role::Node)),
             ];
-            member::bootstrap_log(&dirs.cluster_log(), identity.id(), &State::bootstrap(nodes, Vec::new()))
+            member::bootstrap_log(&dirs.raft_log_file(), identity.id(), &State::bootstrap(nodes, Vec::new()))
                 .unwrap();
         }
         let node = NodeFile { server, ..node_at(listen) };
@@ -65,18 +65,18 @@ impl Fixture {
         drop(free);
         let socket = dirs.agent_socket();
         let options = Options {
-            reserve: Reserve::default(),
-            versions: Versions::default(),
+            withheld_resources: GuestRestrictions::default(),
+            protocol_versions: Versions::default(),
             balancing: BalancingOptions::default(),
             socket: socket.clone(),
-            listen: None,
-            announce: None,
+            listen_addr: None,
+            advertised_addr: None,
             dirs,
-            ports: "7750-7760".parse().unwrap(),
+            udp_ports: "7750-7760".parse().unwrap(),
             allow_root: false,
-            lease_s: machine::config::LEASE_S,
-            port_users: Vec::new(),
-            program: "/bin/false".into(),
+            lease_s: machine::config::DEFAULT_LEASE_S,
+            trusted_port_users: Vec::new(),
+            homing_exe: "/bin/false".into(),
         };
         let serving = tokio::spawn(serve(options));
         let any_port: SocketAddr = ([127, 0, 0, 1], 0).into();
@@ -229,7 +229,7 @@ async fn oversized_texts_do_not_break_connections() {
     };
     let report = Report {
         incarnation: 1,
-        sample: NodeSample::default(),
+        sample: NodeLoadSample::default(),
         processes: Vec::new(),
         bodies: Vec::new(),
         flows: Vec::new(),

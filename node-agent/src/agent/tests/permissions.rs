@@ -21,7 +21,8 @@ async fn every_request_follows_the_permission_table() {
     }
     alpha.agent.programs.managed.manage(&procfs::process(pid).unwrap());
     let mut results = Vec::new();
-    for (role, uid) in [(CallerRole::Owner, OWNER), (CallerRole::Other, OTHER), (CallerRole::Root, 0)] {
+    for (role, uid) in [(CallerRole::Owner, OWNER), (CallerRole::UnrelatedUser, OTHER), (CallerRole::Root, 0)]
+    {
         let caller = Caller { uid, pid: Some(pid) };
         let to = Target::Node("bravo".into());
         let requests = [
@@ -53,10 +54,10 @@ async fn every_request_follows_the_permission_table() {
             let case = format!("{role:?} {:?}", listed.map(|process| &process.command));
             let response = || Response::Ack;
             results.push((case.clone(), Action::List.is_allowed(role), listed.is_some(), response()));
-            results.push((case, Action::ReadCommand.is_allowed(role), shows_arguments, response()));
+            results.push((case, Action::ReadCommandLine.is_allowed(role), shows_arguments, response()));
         }
     }
-    alpha.agent.handle(Event::SecondTick);
+    alpha.agent.handle(Event::EverySecond);
     let reported = alpha.agent.reporter.report.processes.iter().find(|process| process.pid == pid).cloned();
     sleeper.kill().unwrap();
     sleeper.wait().unwrap();
@@ -64,8 +65,11 @@ async fn every_request_follows_the_permission_table() {
         assert_eq!(allowed, expected, "{case}: {response:?}");
     }
     // Check the report that all other nodes receive.
-    assert_eq!(Action::List.is_allowed(CallerRole::Node), reported.is_some());
-    assert_eq!(Action::ReadCommand.is_allowed(CallerRole::Node), reported.unwrap().command.contains(SECRET));
+    assert_eq!(Action::List.is_allowed(CallerRole::PeerNode), reported.is_some());
+    assert_eq!(
+        Action::ReadCommandLine.is_allowed(CallerRole::PeerNode),
+        reported.unwrap().command.contains(SECRET)
+    );
 }
 
 #[test]
@@ -73,12 +77,12 @@ fn group_members_may_use_all_processes_except_roots() {
     let member = |owner| CallerRole::for_user(OTHER, owner, || true);
     assert_eq!(
         (member(OWNER), member(OTHER), member(0)),
-        (CallerRole::GroupMember, CallerRole::Owner, CallerRole::Other)
+        (CallerRole::HomingGroupMember, CallerRole::Owner, CallerRole::UnrelatedUser)
     );
-    assert_eq!(CallerRole::for_user(OTHER, OWNER, || false), CallerRole::Other);
-    let allowed = |action: Action| action.is_allowed(CallerRole::GroupMember);
+    assert_eq!(CallerRole::for_user(OTHER, OWNER, || false), CallerRole::UnrelatedUser);
+    let allowed = |action: Action| action.is_allowed(CallerRole::HomingGroupMember);
     assert!(allowed(Action::Migrate) && allowed(Action::List));
-    assert!(!allowed(Action::ReadCommand) && !allowed(Action::Administer));
+    assert!(!allowed(Action::ReadCommandLine) && !allowed(Action::Administer));
 }
 
 impl TestAgent {

@@ -8,7 +8,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use machine::address::HostPort;
 use machine::config;
 
-use super::ReadArgs;
+use super::JsonFlag;
 use crate::cli::values;
 
 /// Arguments of `homing init`.
@@ -68,7 +68,7 @@ pub enum TokenVerb {
         role: TokenRole,
     },
     /// List the tokens that are still valid
-    List(ReadArgs),
+    List(JsonFlag),
     /// Revoke a token
     Revoke {
         /// ID of the token, as printed by `homing token list`
@@ -103,7 +103,7 @@ pub enum NodeVerb {
 #[derive(Debug, Subcommand)]
 pub enum CaVerb {
     /// Show the cluster's CA and, during a rotation, the nodes that it is waiting for
-    Show(ReadArgs),
+    Show(JsonFlag),
     /// Replace the CA, such as after its key was stolen; running programs are not affected. If a node's own key was
     /// stolen, revoke that node instead
     Rotate {
@@ -117,5 +117,5 @@ pub enum CaVerb {
 #[derive(Debug, Subcommand)]
 pub enum RaftVerb {
     /// Show the Raft leader, the voters and each server's log position
-    Status(ReadArgs),
+    Status(JsonFlag),
 }

@@ -7,7 +7,7 @@ use clap::Args;
 use machine::config::{self, UdpPortRange};
 use ports::users::TrustRule;
 
-use crate::cli::values::{self, Memory};
+use crate::cli::values::{self, MemorySize};
 
 /// Arguments of `homing agent`.
 #[derive(Clone, Debug, Args)]
@@ -21,7 +21,7 @@ pub struct AgentArgs {
     #[arg(long, value_name = "IP:PORT", value_parser = values::parse_listen_address)]
     pub announce: Option<SocketAddr>,
     /// UDP port range for this node's wardens and relay
-    #[arg(long, value_name = "A-B", default_value = config::WARDEN_PORTS)]
+    #[arg(long, value_name = "A-B", default_value = config::WARDEN_UDP_PORTS)]
     pub ports: UdpPortRange,
     /// Let processes of uid 0 migrate from and to this node
     #[arg(long)]
@@ -32,14 +32,14 @@ pub struct AgentArgs {
     pub port_users: Vec<TrustRule>,
     /// Seconds for which a process that has migrated away survives without a link to this node. It keeps computing for
     /// 80 % of this time, with no externally visible effects
-    #[arg(long, value_name = "SECONDS", default_value_t = config::LEASE_S, value_parser = clap::value_parser!(u32).range(1..=86_400))]
+    #[arg(long, value_name = "SECONDS", default_value_t = config::DEFAULT_LEASE_S, value_parser = clap::value_parser!(u32).range(1..=86_400))]
     pub lease: u32,
     /// CPU features not to offer to guest processes, named as in /proc/cpuinfo, such as avx2,avx512f
     #[arg(long, value_name = "FLAGS", value_delimiter = ',')]
     pub without_cpu: Vec<String>,
     /// Total memory that guest processes may use on this node, such as 512M or 2G [default: all free memory]
     #[arg(long, value_name = "SIZE")]
-    pub guest_memory: Option<Memory>,
+    pub guest_memory: Option<MemorySize>,
     /// Disable load balancing to and from this node; processes migrate only when moved manually
     #[arg(long)]
     pub no_balance: bool,

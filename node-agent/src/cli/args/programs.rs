@@ -75,16 +75,16 @@ pub struct TestloadArgs {
     #[arg(long = "for", value_name = "TIME", value_parser = values::parse_duration)]
     pub limit: Option<Duration>,
     /// Allocate this much memory and read it repeatedly
-    #[arg(long, value_name = "SIZE", value_parser = values::size, default_value = "0")]
+    #[arg(long, value_name = "SIZE", value_parser = values::parse_byte_size, default_value = "0")]
     pub mem: u64,
     /// Modify this much of the memory each second
-    #[arg(long, value_name = "SIZE", value_parser = values::size, default_value = "0", requires = "mem")]
+    #[arg(long, value_name = "SIZE", value_parser = values::parse_byte_size, default_value = "0", requires = "mem")]
     pub dirty: u64,
     /// Read this much from a file each second
-    #[arg(long, value_name = "SIZE", value_parser = values::size, default_value = "0")]
+    #[arg(long, value_name = "SIZE", value_parser = values::parse_byte_size, default_value = "0")]
     pub read: u64,
     /// Write this much to a file each second
-    #[arg(long, value_name = "SIZE", value_parser = values::size, default_value = "0")]
+    #[arg(long, value_name = "SIZE", value_parser = values::parse_byte_size, default_value = "0")]
     pub write: u64,
 }
 

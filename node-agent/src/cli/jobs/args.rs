@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use cluster::queue::{Array, PRIORITY_MAX, RETRIES_MAX, Restart};
+use cluster::queue::{PRIORITY_MAX, RETRIES_MAX, Restart, TaskArray};
 
-use crate::cli::values::{self, Memory, ValueError};
+use crate::cli::values::{self, MemorySize, ValueError};
 
 /// Arguments of `homing submit`.
 #[derive(Clone, Debug, Default, Args)]
@@ -18,7 +18,7 @@ pub struct SubmitArgs {
     pub name: Option<String>,
     /// Run an array of tasks, such as 0-99, 0-99%8 (8 at a time), 0-90:10 or 1,2,3; each gets its index in HOMING_TASK
     #[arg(long, value_name = "A-B[:STEP][%N]")]
-    pub array: Option<Array>,
+    pub array: Option<TaskArray>,
     /// Priority; jobs with a higher value start first [default: 50]
     #[arg(long, value_name = "0-100", value_parser = clap::value_parser!(u8).range(0..=i64::from(PRIORITY_MAX)))]
     pub priority: Option<u8>,
@@ -33,10 +33,10 @@ pub struct SubmitArgs {
     pub cpus: Option<u32>,
     /// Memory to reserve for each task, such as 512M or 2G
     #[arg(long, value_name = "SIZE")]
-    pub mem: Option<Memory>,
+    pub mem: Option<MemorySize>,
     /// Kill a task whose processes use more memory than this, summed over all nodes
     #[arg(long, value_name = "SIZE")]
-    pub mem_limit: Option<Memory>,
+    pub mem_limit: Option<MemorySize>,
     /// Node where the job starts and has its files, or `any` for any node with free capacity [default: this node]
     #[arg(long, value_name = "NODE|any", value_parser = values::parse_node)]
     pub home: Option<String>,
@@ -144,7 +144,7 @@ impl KillArgs {
         }
         match self.jobs.iter().find(|job| job.starts_with('-')) {
             Some(job) => Err(ValueError::MisplacedSignal(job.clone())),
-            None if self.jobs.is_empty() => Err(ValueError::NoJob),
+            None if self.jobs.is_empty() => Err(ValueError::MissingJob),
             None => Ok(self),
         }
     }

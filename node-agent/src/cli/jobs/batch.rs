@@ -1,6 +1,6 @@
 //! Batch files: one shell command per line, as accepted by `mosrun -S`.
 
-use cluster::queue::{ARRAY_TASKS_MAX, Array, Bytes};
+use cluster::queue::{ARRAY_TASKS_MAX, Bytes, TaskArray};
 
 /// Why a batch file is invalid.
 #[derive(Debug, thiserror::Error)]
@@ -14,7 +14,7 @@ pub(super) enum BatchError {
 }
 
 /// Parses a batch file into its commands and an array with one task per command. Empty lines and comments are skipped.
-pub(super) fn parse(text: &[u8], at_most: Option<u32>) -> Result<(Vec<Bytes>, Array), BatchError> {
+pub(super) fn parse(text: &[u8], at_most: Option<u32>) -> Result<(Vec<Bytes>, TaskArray), BatchError> {
     if let Some(line) = text.split(|byte| *byte == b'\n').position(|line| line.contains(&0)) {
         return Err(BatchError::NulByte { line: line + 1 });
     }
@@ -25,7 +25,7 @@ pub(super) fn parse(text: &[u8], at_most: Option<u32>) -> Result<(Vec<Bytes>, Ar
         return Err(BatchError::Empty);
     }
     let count = lines.len();
-    let array = u32::try_from(count).ok().and_then(|count| Array::with_count(count, at_most));
+    let array = u32::try_from(count).ok().and_then(|count| TaskArray::with_count(count, at_most));
     Ok((lines, array.ok_or(BatchError::TooManyCommands(count))?))
 }
 

@@ -5,12 +5,12 @@ use std::fmt;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::queue::{self, Array, PRIORITY_MAX, RETRIES_MAX, Restart, SpecError};
+use cluster::queue::{self, PRIORITY_MAX, RETRIES_MAX, Restart, SpecError, TaskArray};
 use machine::config;
 use serde::{Deserialize, Deserializer};
 use toml::Spanned;
 
-use crate::cli::values::{self, Memory, ValueError};
+use crate::cli::values::{self, MemorySize, ValueError};
 
 /// The contents of a job file.
 #[derive(Clone, Debug, Deserialize)]
@@ -18,23 +18,23 @@ use crate::cli::values::{self, Memory, ValueError};
 pub(super) struct JobFile {
     pub(super) command: CommandLine,
     pub(super) name: Option<JobName>,
-    pub(super) array: Option<Parsed<Array>>,
-    pub(super) priority: Option<AtMost<{ PRIORITY_MAX as u32 }>>,
+    pub(super) array: Option<FromStrValue<TaskArray>>,
+    pub(super) priority: Option<BoundedU32<{ PRIORITY_MAX as u32 }>>,
     #[serde(default)]
     pub(super) after: Vec<JobRef>,
     #[serde(default)]
     pub(super) after_any: Vec<JobRef>,
     pub(super) cpus: Option<u32>,
-    pub(super) mem: Option<Parsed<Memory>>,
-    pub(super) mem_limit: Option<Parsed<Memory>>,
+    pub(super) mem: Option<FromStrValue<MemorySize>>,
+    pub(super) mem_limit: Option<FromStrValue<MemorySize>>,
     pub(super) home: Option<NodeName>,
     #[serde(default)]
     pub(super) node: Vec<NodeName>,
     #[serde(default)]
     pub(super) not_node: Vec<Spanned<NodeName>>,
     pub(super) time_limit: Option<TimeLimit>,
-    pub(super) retries: Option<AtMost<RETRIES_MAX>>,
-    pub(super) restart: Option<Parsed<Restart>>,
+    pub(super) retries: Option<BoundedU32<RETRIES_MAX>>,
+    pub(super) restart: Option<FromStrValue<Restart>>,
     pub(super) workdir: Option<NulFreeString>,
     pub(super) stdin: Option<NulFreeString>,
     pub(super) stdout: Option<Spanned<NulFreeString>>,
@@ -124,7 +124,7 @@ checked!(NodeName, String, String, |text| config::parse_node_name(&text));
 checked!(NulFreeString, String, String, reject_nul);
 checked!(VariableName, String, String, |text| {
     let bad = text.is_empty() || text.contains(['=', '\0']);
-    if bad { Err(SpecError::VariableName(text)) } else { Ok(text) }
+    if bad { Err(SpecError::InvalidEnvName(text)) } else { Ok(text) }
 });
 checked!(JobRef, String, NumberOrName, |text| match text {
     NumberOrName::Number(number) => Ok(number.to_string()),
@@ -145,25 +145,25 @@ fn reject_nul(text: String) -> Result<String, ValueError> {
 
 /// A value in a job file that is written as a string and parsed with `FromStr`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Parsed<T>(pub(super) T);
+pub(super) struct FromStrValue<T>(pub(super) T);
 
-impl<'de, T: std::str::FromStr<Err: fmt::Display>> Deserialize<'de> for Parsed<T> {
+impl<'de, T: std::str::FromStr<Err: fmt::Display>> Deserialize<'de> for FromStrValue<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer)?.parse().map(Parsed).map_err(serde::de::Error::custom)
+        String::deserialize(deserializer)?.parse().map(FromStrValue).map_err(serde::de::Error::custom)
     }
 }
 
 /// A number in a job file that is rejected if it exceeds `MAX`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct AtMost<const MAX: u32>(pub(super) u32);
+pub(super) struct BoundedU32<const MAX: u32>(pub(super) u32);
 
-impl<'de, const MAX: u32> Deserialize<'de> for AtMost<MAX> {
+impl<'de, const MAX: u32> Deserialize<'de> for BoundedU32<MAX> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let number = u32::deserialize(deserializer)?;
         if number > MAX {
             return Err(serde::de::Error::custom(format!("the value must be at most {MAX}, not {number}")));
         }
-        Ok(AtMost(number))
+        Ok(BoundedU32(number))
     }
 }
 

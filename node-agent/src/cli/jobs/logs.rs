@@ -13,11 +13,11 @@ use tui::escape;
 use super::args::LogsArgs;
 use super::{RetryingClient, describe_job, unexpected_reply};
 use crate::cli::OrFail;
-use crate::cli::args::Common;
+use crate::cli::args::CommonArgs;
 use crate::cli::output::{print_status, warn};
 use jobs::output::Stream;
 
-pub(in crate::cli) async fn print_job_output(common: &Common, args: LogsArgs) -> Result<(), Failure> {
+pub(in crate::cli) async fn print_job_output(common: &CommonArgs, args: LogsArgs) -> Result<(), Failure> {
     let mut agent = RetryingClient::new(common).await?;
     let row = agent.find_job(&args.job).await?;
     // If standard error is redirected, it should contain only the job's own output.
@@ -30,7 +30,7 @@ pub(in crate::cli) async fn print_job_output(common: &Common, args: LogsArgs) ->
 }
 
 /// Shows what a task writes from now on.
-pub(super) async fn follow_new_output(common: &Common, row: &JobRow) -> Result<(), Failure> {
+pub(super) async fn follow_new_output(common: &CommonArgs, row: &JobRow) -> Result<(), Failure> {
     let mut agent = RetryingClient::new(common).await?;
     let last = last_attempt(&mut agent, row).await?;
     show_attempts(common, &mut agent, row, last..=last, u64::MAX, true).await
@@ -44,7 +44,7 @@ async fn last_attempt(agent: &mut RetryingClient<'_>, row: &JobRow) -> Result<u3
 /// Prints the output of `attempts`, starting at byte `offset` of each stream of the first one. With `follow`, also
 /// prints what the last attempt still writes, and the output of later attempts.
 async fn show_attempts(
-    common: &Common,
+    common: &CommonArgs,
     agent: &mut RetryingClient<'_>,
     row: &JobRow,
     attempts: RangeInclusive<u32>,
@@ -55,8 +55,10 @@ async fn show_attempts(
     let mut missing = None;
     loop {
         let reports_file = attempt == last;
-        let readers =
-            Stream::ALL.map(|stream| OutputReader { reports_file, ..OutputReader::new(row, stream, offset) });
+        let readers = Stream::ALL.map(|stream| OutputReader {
+            should_note_redirect: reports_file,
+            ..OutputReader::new(row, stream, offset)
+        });
         let is_retried = match show_attempt(common, agent, readers, attempt, follow).await {
             // The output or the home of an earlier attempt may be gone, which must not hide the later ones.
             Err(failure) if matches!(failure.code, ExitCode::NotFound | ExitCode::NoAgent) => {
@@ -78,7 +80,7 @@ async fn show_attempts(
 
 /// Shows the output of one attempt. Returns whether another attempt follows.
 async fn show_attempt(
-    common: &Common,
+    common: &CommonArgs,
     agent: &mut RetryingClient<'_>,
     mut readers: [OutputReader<'_>; 2],
     attempt: u32,
@@ -118,9 +120,9 @@ struct OutputReader<'a> {
     stop_offset: Option<u64>,
     is_done: bool,
     /// Whether the user has yet to be told if the job's output goes to a file, where `homing logs` cannot show it.
-    reports_file: bool,
+    should_note_redirect: bool,
     /// Whether to escape control characters: another user's job must not control the reader's terminal.
-    is_escaped: bool,
+    escapes_controls: bool,
 }
 
 impl<'a> OutputReader<'a> {
@@ -137,8 +139,8 @@ impl<'a> OutputReader<'a> {
             offset,
             stop_offset: None,
             is_done: false,
-            reports_file: true,
-            is_escaped,
+            should_note_redirect: true,
+            escapes_controls: is_escaped,
         }
     }
 
@@ -156,14 +158,14 @@ impl<'a> OutputReader<'a> {
     }
 
     /// Prints the next chunk of the job's output. Returns whether it contained any bytes.
-    fn print_chunk(&mut self, common: &Common, output: Output) -> Result<bool, Failure> {
+    fn print_chunk(&mut self, common: &CommonArgs, output: Output) -> Result<bool, Failure> {
         let Output { chunk, is_finished, file, dropped_bytes, .. } = output;
-        if let Some(path) = file.filter(|_| self.reports_file) {
+        if let Some(path) = file.filter(|_| self.should_note_redirect) {
             print_status(
                 common,
                 &format!("{} goes to {}", self.stream_name(), String::from_utf8_lossy(&path)),
             );
-            self.reports_file = false;
+            self.should_note_redirect = false;
         }
         if chunk.offset > self.offset {
             let (gap, name) = (chunk.offset - self.offset, self.stream_name());
@@ -180,7 +182,7 @@ impl<'a> OutputReader<'a> {
     }
 
     fn write(&self, bytes: &[u8]) -> Result<(), Failure> {
-        let escaped = self.is_escaped.then(|| escape::lines(&String::from_utf8_lossy(bytes)));
+        let escaped = self.escapes_controls.then(|| escape::multi_line(&String::from_utf8_lossy(bytes)));
         let bytes = escaped.as_ref().map_or(bytes, String::as_bytes);
         let written = match self.stream {
             Stream::Out => std::io::stdout().write_all(bytes).and_then(|()| std::io::stdout().flush()),

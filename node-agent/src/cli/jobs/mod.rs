@@ -9,7 +9,7 @@ use protocol::api::{Request, Response};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
-use super::args::Common;
+use super::args::CommonArgs;
 use super::output::warn;
 use super::{
     OrFail, WATCH_INTERVAL, connect, print_json, print_status, print_table, run_or_repeat_verb, use_colour,
@@ -28,9 +28,9 @@ mod targets;
 
 pub(super) use logs::print_job_output;
 pub(super) use submit::submit_job;
-use targets::{Effect, apply_to_jobs, describe_job};
+use targets::{Reversibility, apply_to_jobs, describe_job};
 
-pub(super) fn list_jobs(common: &Common, args: &JobsArgs) -> Result<(), Failure> {
+pub(super) fn list_jobs(common: &CommonArgs, args: &JobsArgs) -> Result<(), Failure> {
     run_or_repeat_verb(common, args.watch.then_some(WATCH_INTERVAL), async || {
         let request = JobRequest::List { job: args.job.clone(), all: args.all };
         let response = send_job_request(&mut connect(common).await?, request).await?;
@@ -46,31 +46,32 @@ pub(super) fn list_jobs(common: &Common, args: &JobsArgs) -> Result<(), Failure>
     })
 }
 
-pub(super) async fn signal_jobs(common: &Common, args: KillArgs) -> Result<(), Failure> {
-    let invalid =
-        |why| Failure::new(ExitCode::Usage, "cannot send a signal", why).next("see homing kill --help");
+pub(super) async fn signal_jobs(common: &CommonArgs, args: KillArgs) -> Result<(), Failure> {
+    let invalid = |why| {
+        Failure::new(ExitCode::Usage, "cannot send a signal", why).with_advice("see homing kill --help")
+    };
     let KillArgs { signal, pid, jobs } = args.with_leading_signal().map_err(invalid)?;
     if pid {
         return targets::kill_processes(common, &jobs, signal).await;
     }
-    apply_to_jobs(common, jobs, Effect::Irreversible, |job| JobRequest::Kill { job, signal }).await
+    apply_to_jobs(common, jobs, Reversibility::Irreversible, |job| JobRequest::Kill { job, signal }).await
 }
 
-pub(super) async fn hold_jobs(common: &Common, args: JobListArgs) -> Result<(), Failure> {
-    apply_to_jobs(common, args.jobs, Effect::Reversible, |job| JobRequest::Hold { job }).await
+pub(super) async fn hold_jobs(common: &CommonArgs, args: JobListArgs) -> Result<(), Failure> {
+    apply_to_jobs(common, args.jobs, Reversibility::Reversible, |job| JobRequest::Hold { job }).await
 }
 
-pub(super) async fn resume_jobs(common: &Common, args: JobListArgs) -> Result<(), Failure> {
-    apply_to_jobs(common, args.jobs, Effect::Reversible, |job| JobRequest::Resume { job }).await
+pub(super) async fn resume_jobs(common: &CommonArgs, args: JobListArgs) -> Result<(), Failure> {
+    apply_to_jobs(common, args.jobs, Reversibility::Reversible, |job| JobRequest::Resume { job }).await
 }
 
-pub(super) async fn cancel_jobs(common: &Common, args: JobListArgs) -> Result<(), Failure> {
-    apply_to_jobs(common, args.jobs, Effect::Irreversible, |job| JobRequest::Cancel { job }).await
+pub(super) async fn cancel_jobs(common: &CommonArgs, args: JobListArgs) -> Result<(), Failure> {
+    apply_to_jobs(common, args.jobs, Reversibility::Irreversible, |job| JobRequest::Cancel { job }).await
 }
 
 /// Returns the ID and the program's PID of each running task of `job` whose home is this node.
 pub(super) async fn running_tasks_with_home_here(
-    common: &Common,
+    common: &CommonArgs,
     client: &mut Client,
     job: &str,
 ) -> Result<Vec<(String, u32)>, Failure> {
@@ -96,13 +97,15 @@ pub(super) async fn running_tasks_with_home_here(
     let what = format!("cannot move job {job} from {here}");
     Err(match running.first().and_then(|row| row.home.as_ref()) {
         Some(home) => Failure::new(ExitCode::NotFound, what, format!("the job's home is {home}"))
-            .next(format!("run on that node: homing move -j {job} NODE")),
-        None => Failure::new(ExitCode::NotFound, what, "none of its tasks is running").next("homing jobs"),
+            .with_advice(format!("run on that node: homing move -j {job} NODE")),
+        None => {
+            Failure::new(ExitCode::NotFound, what, "none of its tasks is running").with_advice("homing jobs")
+        }
     })
 }
 
 /// Waits for jobs to finish. Returns the exit status of the first one that failed, or 0.
-pub(super) async fn wait_for_jobs(common: &Common, jobs: Vec<String>) -> Result<u8, Failure> {
+pub(super) async fn wait_for_jobs(common: &CommonArgs, jobs: Vec<String>) -> Result<u8, Failure> {
     let mut agent = RetryingClient::new(common).await?;
     let mut status = 0;
     for job in jobs {
@@ -125,7 +128,7 @@ pub(super) async fn wait_for_jobs(common: &Common, jobs: Vec<String>) -> Result<
 }
 
 /// Follows a job's new output and forwards Ctrl-C to it. Returns the job's exit status, or 0 if the user detaches.
-pub(super) async fn attach_to_job(common: &Common, job: &str) -> Result<u8, Failure> {
+pub(super) async fn attach_to_job(common: &CommonArgs, job: &str) -> Result<u8, Failure> {
     let mut interrupts = signal(SignalKind::interrupt()).or_fail("cannot install signal handlers")?;
     let mut quits = signal(SignalKind::quit()).or_fail("cannot install signal handlers")?;
     let mut agent = RetryingClient::new(common).await?;
@@ -149,12 +152,12 @@ pub(super) async fn attach_to_job(common: &Common, job: &str) -> Result<u8, Fail
 
 /// A connection to the agent that is reopened if the agent restarts within `AGENT_RESTART_TIMEOUT`.
 pub(super) struct RetryingClient<'a> {
-    common: &'a Common,
+    common: &'a CommonArgs,
     client: Option<Client>,
 }
 
 impl<'a> RetryingClient<'a> {
-    async fn new(common: &'a Common) -> Result<RetryingClient<'a>, Failure> {
+    async fn new(common: &'a CommonArgs) -> Result<RetryingClient<'a>, Failure> {
         match connect(common).await {
             // The socket exists but no agent listens: the agent was killed and may be restarted.
             Err(failure) if failure.code == ExitCode::NoAgent && common.agent_socket().exists() => {

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-use cluster::queue::{Array, SHARED_DEVICES, TaskId};
+use cluster::queue::{SHAREABLE_OUTPUT_PATHS, TaskArray, TaskId};
 use jobs::launch;
 use machine::exit::{ExitCode, Failure};
 
@@ -17,10 +17,10 @@ type OutputPaths = [Option<PathBuf>; 2];
 pub(super) fn resolve_output_paths(dir: &Path, outputs: OutputPaths) -> Result<OutputPaths, Failure> {
     let [stdout, stderr] = outputs.map(|path| path.map(|path| normalize_device_path(dir, path)).transpose());
     // `logs` reads the output that homing keeps only if the job has no path for it.
-    let stdout = stdout?.filter(|path| path != Path::new(STDOUT));
-    let stderr = stderr?.filter(|path| path != Path::new(STDERR));
+    let stdout = stdout?.filter(|path| path != Path::new(STDOUT_PATH));
+    let stderr = stderr?.filter(|path| path != Path::new(STDERR_PATH));
     let is = |path: &Option<PathBuf>, name: &str| path.as_deref() == Some(Path::new(name));
-    Ok(match (is(&stdout, STDERR), is(&stderr, STDOUT)) {
+    Ok(match (is(&stdout, STDERR_PATH), is(&stderr, STDOUT_PATH)) {
         // As with `>/dev/stderr 2>/dev/stdout`, both go to standard error.
         (true, true) => [stdout, None],
         (true, false) if stderr.is_some() => [stderr.clone(), stderr],
@@ -32,11 +32,15 @@ pub(super) fn resolve_output_paths(dir: &Path, outputs: OutputPaths) -> Result<O
 /// Returns whether a path names a device such as `/dev/null`, to which all tasks of an array may write.
 pub(super) fn is_shared_device(path: &Path) -> bool {
     let path = normalize_device_path(Path::new(""), path.to_owned());
-    path.is_ok_and(|path| SHARED_DEVICES.iter().any(|device| path == Path::new(device)))
+    path.is_ok_and(|path| SHAREABLE_OUTPUT_PATHS.iter().any(|device| path == Path::new(device)))
 }
 
 /// Refuses an array in which the standard output of one task is the standard error of another.
-pub(super) fn check_distinct(dir: &Path, array: Array, outputs: &OutputPaths) -> Result<(), Failure> {
+pub(super) fn check_no_output_clash(
+    dir: &Path,
+    array: TaskArray,
+    outputs: &OutputPaths,
+) -> Result<(), Failure> {
     let [Some(stdout), Some(stderr)] = outputs else { return Ok(()) };
     let differs = |path: &Path| launch::differs_by_task(path.as_os_str().as_bytes());
     if stdout == stderr || !differs(stdout) || !differs(stderr) {
@@ -55,7 +59,7 @@ pub(super) fn check_distinct(dir: &Path, array: Array, outputs: &OutputPaths) ->
             let why =
                 format!("the --stdout of task {other} and the --stderr of task {index} are the same file");
             return Err(Failure::new(ExitCode::Usage, "cannot submit", why)
-                .next("use names that differ in more than digits, such as out.%a and err.%a"));
+                .with_advice("use names that differ in more than digits, such as out.%a and err.%a"));
         }
     }
     Ok(())
@@ -65,21 +69,21 @@ pub(super) fn check_distinct(dir: &Path, array: Array, outputs: &OutputPaths) ->
 /// path unchanged.
 fn normalize_device_path(dir: &Path, path: PathBuf) -> Result<PathBuf, Failure> {
     let whole = dir.join(&path);
-    if let Some(device) = SHARED_DEVICES.iter().find(|device| whole == Path::new(device)) {
+    if let Some(device) = SHAREABLE_OUTPUT_PATHS.iter().find(|device| whole == Path::new(device)) {
         return Ok(device.into());
     }
     let descriptor = DESCRIPTOR_DIRECTORIES.iter().find_map(|directory| whole.strip_prefix(directory).ok());
     match descriptor.map(Path::to_str) {
         None => Ok(path),
-        Some(Some("1")) => Ok(STDOUT.into()),
-        Some(Some("2")) => Ok(STDERR.into()),
+        Some(Some("1")) => Ok(STDOUT_PATH.into()),
+        Some(Some("2")) => Ok(STDERR_PATH.into()),
         Some(_) => {
             let why = format!("{} names a file descriptor that the job will not have", path.display());
-            Err(Failure::new(ExitCode::Usage, "cannot submit", why).next("name a file or a FIFO"))
+            Err(Failure::new(ExitCode::Usage, "cannot submit", why).with_advice("name a file or a FIFO"))
         }
     }
 }
 
-const STDOUT: &str = "/dev/stdout";
-const STDERR: &str = "/dev/stderr";
+const STDOUT_PATH: &str = "/dev/stdout";
+const STDERR_PATH: &str = "/dev/stderr";
 const DESCRIPTOR_DIRECTORIES: [&str; 3] = ["/dev/fd", "/proc/self/fd", "/proc/thread-self/fd"];

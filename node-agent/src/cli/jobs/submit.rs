@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-use cluster::queue::{Bytes, ExecEnvironment, Home, Owner, ProgramSpec, Spec};
+use cluster::queue::{Bytes, ExecEnvironment, Home, JobOwner, JobSpec, ProgramSpec};
 use itertools::Itertools;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::jobs::{JobRequest, JobResponse, NewJob};
@@ -14,20 +14,20 @@ use rustix::fs::Mode;
 use super::args::SubmitArgs;
 use super::file::{self, CommandLine, JobFile};
 use super::{RetryingClient, batch, outputs};
-use crate::cli::args::Common;
+use crate::cli::args::CommonArgs;
 use crate::cli::{OrFail, print, print_status, values};
 
 /// Environment variables, as names and values.
-type Variables = Vec<(Bytes, Bytes)>;
+type EnvVars = Vec<(Bytes, Bytes)>;
 
-pub(in crate::cli) async fn submit_job(common: &Common, args: SubmitArgs) -> Result<(), Failure> {
+pub(in crate::cli) async fn submit_job(common: &CommonArgs, args: SubmitArgs) -> Result<(), Failure> {
     let job = Box::new(build_job(common, args)?);
     // Check the size first: an agent closes the connection on an oversized request, which looks like a killed agent.
     let encoded =
         transport::wire::check_round_trip(&*job).and_then(|()| transport::wire::extensible::encode(&job));
     encoded.map_err(|error| {
         Failure::from_error(ExitCode::Failed, "cannot submit the job: it is too long", &error)
-            .next("put long arguments into a file, or split the job")
+            .with_advice("put long arguments into a file, or split the job")
     })?;
     let mut agent = RetryingClient::new(common).await?;
     let response = agent.request(&JobRequest::SubmissionId).await?;
@@ -41,7 +41,7 @@ pub(in crate::cli) async fn submit_job(common: &Common, args: SubmitArgs) -> Res
     print(&format!("{job}\n"))
 }
 
-fn build_job(common: &Common, mut args: SubmitArgs) -> Result<NewJob, Failure> {
+fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<NewJob, Failure> {
     let current_dir = std::env::current_dir().or_fail("cannot determine the working directory")?;
     let (program, file_env) = match &args.batch {
         Some(path) => {
@@ -62,10 +62,10 @@ fn build_job(common: &Common, mut args: SubmitArgs) -> Result<NewJob, Failure> {
     let dir = args.workdir.map_or_else(|| current_dir.clone(), |dir| current_dir.join(dir));
     let files = outputs::resolve_output_paths(&dir, [args.stdout, args.stderr])?;
     if let Some(array) = args.array {
-        outputs::check_distinct(&dir, array, &files)?;
+        outputs::check_no_output_clash(&dir, array, &files)?;
     }
     let [stdout, stderr] = files;
-    let defaults = Spec::new(Vec::new(), dir.into_os_string().into_vec(), home);
+    let defaults = JobSpec::new(Vec::new(), dir.into_os_string().into_vec(), home);
     let name = args.name.map(|typed| {
         let name = values::normalize_job_name(&typed);
         if name != typed {
@@ -75,13 +75,13 @@ fn build_job(common: &Common, mut args: SubmitArgs) -> Result<NewJob, Failure> {
         name
     });
     let path = |path: Option<PathBuf>| path.map(|path| path.into_os_string().into_vec());
-    let spec = Spec {
+    let spec = JobSpec {
         name,
         program,
         array: args.array,
         priority: args.priority.unwrap_or(defaults.priority),
         cpus: args.cpus.unwrap_or(defaults.cpus),
-        memory_bytes: args.mem.map_or(defaults.memory_bytes, |memory| memory.in_bytes(common)),
+        memory_bytes: args.mem.map_or(defaults.memory_bytes, |memory| memory.bytes_with_warning(common)),
         nodes: args.node,
         not_nodes: args.not_node,
         time_limit_ms: args.time_limit.map(|limit| u64::try_from(limit.as_millis()).unwrap_or(u64::MAX)),
@@ -98,14 +98,14 @@ fn build_job(common: &Common, mut args: SubmitArgs) -> Result<NewJob, Failure> {
         ..defaults
     };
     // The agent replaces the owner with the credentials that the kernel reports for this process.
-    let owner = Owner { uid: 0, gid: 0, groups: Vec::new() };
-    let memory_limit_bytes = args.mem_limit.map(|limit| limit.in_bytes(common));
+    let owner = JobOwner { uid: 0, gid: 0, groups: Vec::new() };
+    let memory_limit_bytes = args.mem_limit.map(|limit| limit.bytes_with_warning(common));
     let (uses_default_home, after, after_any) = (args.home.is_none(), args.after, args.after_any);
     Ok(NewJob { owner, spec, uses_default_home, memory_limit_bytes, after, after_any })
 }
 
 /// Fills in the settings that no flag has set from a job file. Returns its program and environment variables.
-fn merge_job_file(args: &mut SubmitArgs, file: JobFile) -> (ProgramSpec, Variables) {
+fn merge_job_file(args: &mut SubmitArgs, file: JobFile) -> (ProgramSpec, EnvVars) {
     let command = match file.command {
         CommandLine::Words(words) => words.into_iter().map(String::into_bytes).collect(),
         CommandLine::Line(line) => vec![b"/bin/sh".to_vec(), b"-c".to_vec(), line.into_bytes()],
@@ -139,7 +139,7 @@ fn merge_job_file(args: &mut SubmitArgs, file: JobFile) -> (ProgramSpec, Variabl
 
 /// Builds the job's environment. It has this process's basic variables (or `all` of them), those of the job file and
 /// those of the `--env` flags. Later definitions of a variable replace earlier ones.
-fn job_environment(all: bool, file_env: Variables, flags: &[OsString]) -> Result<Variables, Failure> {
+fn job_environment(all: bool, file_env: EnvVars, flags: &[OsString]) -> Result<EnvVars, Failure> {
     let is_basic = |key: &OsStr| {
         let key = key.to_string_lossy();
         INHERITED_VARIABLES.contains(&key.as_ref()) || key.starts_with("LC_")
@@ -155,7 +155,7 @@ fn job_environment(all: bool, file_env: Variables, flags: &[OsString]) -> Result
         } else {
             let what = format!("cannot copy the environment variable {}", flag.display());
             let failure = Failure::new(ExitCode::Usage, what, "the variable is not set");
-            return Err(failure.next("give it as KEY=VALUE"));
+            return Err(failure.with_advice("give it as KEY=VALUE"));
         }
     }
     let is_last = |at: &usize| !env[at + 1..].iter().any(|(later, _)| *later == env[*at].0);
@@ -177,7 +177,7 @@ fn read_job_file(path: &Path) -> Result<String, Failure> {
 
 fn invalid_file(path: &Path, why: &impl std::fmt::Display) -> Failure {
     Failure::new(ExitCode::Usage, format!("cannot parse {}", path.display()), why)
-        .next("fix the file; nothing was submitted")
+        .with_advice("fix the file; nothing was submitted")
 }
 
 /// Returns this process's umask, which can be read only by setting it.

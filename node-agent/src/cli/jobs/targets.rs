@@ -12,7 +12,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{send_job_request, unexpected_reply};
-use crate::cli::args::Common;
+use crate::cli::args::CommonArgs;
 use crate::cli::output::{confirm, warn};
 use crate::cli::{connect, print_status, show};
 
@@ -24,7 +24,7 @@ pub(super) fn describe_job(row: &JobRow) -> String {
 
 /// Whether a verb's effect on a job can be undone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Effect {
+pub(super) enum Reversibility {
     Reversible,
     /// The command cannot be undone. If the job's number is also the PID of a managed process, a user on a terminal
     /// must confirm that the job is meant.
@@ -34,9 +34,9 @@ pub(super) enum Effect {
 /// Sends the agent a request for each job, and prints which job each number or name stood for.
 /// Continues after a failure, and returns the last one.
 pub(super) async fn apply_to_jobs(
-    common: &Common,
+    common: &CommonArgs,
     jobs: Vec<String>,
-    effect: Effect,
+    effect: Reversibility,
     request: impl Fn(String) -> JobRequest,
 ) -> Result<(), Failure> {
     let mut client = connect(common).await?;
@@ -49,39 +49,39 @@ pub(super) async fn apply_to_jobs(
 }
 
 /// Makes `failure` the command's result. An earlier failure is printed now, since only the last one is printed at exit.
-fn replace_failure(common: &Common, result: &mut Result<(), Failure>, failure: Failure) {
+fn replace_failure(common: &CommonArgs, result: &mut Result<(), Failure>, failure: Failure) {
     if let Err(earlier) = std::mem::replace(result, Err(failure)) {
         warn(common, &earlier);
     }
 }
 
 async fn apply_to_job(
-    common: &Common,
+    common: &CommonArgs,
     client: &mut Client,
     job: &str,
-    effect: Effect,
+    effect: Reversibility,
     request: impl Fn(String) -> JobRequest,
 ) -> Result<(), Failure> {
     let row = match send_job_request(client, JobRequest::Find { job: job.to_owned() }).await {
         Ok(JobResponse::Row(row)) => *row,
         Ok(other) => return Err(unexpected_reply(&other)),
-        Err(failure) if failure.code == ExitCode::NotFound && effect == Effect::Irreversible => {
-            let Some(process) = process_with_same_number(client, job).await? else { return Err(failure) };
+        Err(failure) if failure.code == ExitCode::NotFound && effect == Reversibility::Irreversible => {
+            let Some(process) = process_with_job_number(client, job).await? else { return Err(failure) };
             let next = format!("{job} is the PID of {process}; to signal it: homing kill --pid {job}");
-            return Err(failure.next(next));
+            return Err(failure.with_advice(next));
         }
         Err(failure) => return Err(failure),
     };
     let description = describe_job(&row);
-    if effect == Effect::Irreversible
+    if effect == Reversibility::Irreversible
         && std::io::stdin().is_terminal()
         && std::io::stderr().is_terminal()
-        && let Some(process) = process_with_same_number(client, job).await?
+        && let Some(process) = process_with_job_number(client, job).await?
         && !confirm(&format!("{job} is {description}, and also {process}. Do you mean the job?"))
     {
         let failure =
             Failure::new(ExitCode::Refused, format!("nothing was done to {description}"), "you answered no");
-        return Err(failure.next(format!("for the process: homing kill --pid {job}")));
+        return Err(failure.with_advice(format!("for the process: homing kill --pid {job}")));
     }
     // Use the ID, since the name may have been reused by another job.
     send_job_request(client, request(row.id)).await?;
@@ -90,7 +90,7 @@ async fn apply_to_job(
 }
 
 /// Describes the managed process of this node whose PID equals the job number, if there is one.
-async fn process_with_same_number(client: &mut Client, job: &str) -> Result<Option<String>, Failure> {
+async fn process_with_job_number(client: &mut Client, job: &str) -> Result<Option<String>, Failure> {
     let Ok(pid) = job.parse::<u32>() else { return Ok(None) };
     let view = show::request_view(client, false).await?;
     let process = view.processes.iter().find(|process| process.pid == pid && process.home == view.node);
@@ -98,7 +98,7 @@ async fn process_with_same_number(client: &mut Client, job: &str) -> Result<Opti
 }
 
 /// Sends a signal to processes of this node, with the caller's own permissions.
-pub(super) async fn kill_processes(common: &Common, pids: &[String], signal: i32) -> Result<(), Failure> {
+pub(super) async fn kill_processes(common: &CommonArgs, pids: &[String], signal: i32) -> Result<(), Failure> {
     let mut client = connect(common).await?;
     let node = show::request_view(&mut client, false).await?.node;
     let mut result = Ok(());
@@ -108,7 +108,7 @@ pub(super) async fn kill_processes(common: &Common, pids: &[String], signal: i32
             signal_local_process(pid, signal, &what)
         } else {
             let why = "its PID is different here, because the node runs in a separate PID namespace";
-            Err(Failure::new(ExitCode::NotFound, what, why).next("run the command on that node"))
+            Err(Failure::new(ExitCode::NotFound, what, why).with_advice("run the command on that node"))
         };
         match killed {
             Ok(description) => print_status(common, &description),
@@ -121,10 +121,12 @@ pub(super) async fn kill_processes(common: &Common, pids: &[String], signal: i32
 /// Sends a signal to a local process and returns a description of that process.
 fn signal_local_process(pid: &str, signal: i32, what: &str) -> Result<String, Failure> {
     let failed = |code, why: &str| Failure::new(code, what, why);
-    let missing =
-        || failed(ExitCode::NotFound, "there is no such process").next("list all processes: homing ps --all");
+    let missing = || {
+        failed(ExitCode::NotFound, "there is no such process")
+            .with_advice("list all processes: homing ps --all")
+    };
     let Ok(number) = pid.parse::<u32>() else {
-        return Err(failed(ExitCode::Usage, "the argument is not a PID").next("homing ps"));
+        return Err(failed(ExitCode::Usage, "the argument is not a PID").with_advice("homing ps"));
     };
     let process = procfs::process(number).filter(|process| !process.zombie).ok_or_else(missing)?;
     let description = format!("process {pid}, {}", procfs::command_line(&process));
@@ -136,7 +138,7 @@ fn signal_local_process(pid: &str, signal: i32, what: &str) -> Result<String, Fa
         Err(Errno::SRCH) => Err(missing()),
         Err(Errno::PERM) => {
             let why = format!("it belongs to {}", user_name(process.uids[0]));
-            Err(failed(ExitCode::NotAllowed, &why).next("ask its owner or root"))
+            Err(failed(ExitCode::NotAllowed, &why).with_advice("ask its owner or root"))
         }
         Err(error) => Err(failed(ExitCode::Failed, &error.to_string())),
     }

@@ -7,14 +7,14 @@ use clap::{Args, Subcommand, value_parser};
 use ports::names::{InvalidPortName, PortName};
 use ports::servers::queue::PRIORITY_MAX;
 
-use crate::cli::args::ReadArgs;
+use crate::cli::args::JsonFlag;
 use crate::cli::values::{self, ValueError};
 
 /// Subcommands of `homing port`.
 #[derive(Debug, Subcommand)]
 pub enum PortVerb {
     /// List the ports of the cluster
-    Ls(ReadArgs),
+    Ls(JsonFlag),
     /// Show the programs that are connected to a port or, without one, the peer of standard input
     Who {
         /// The port, as HOME/NAME
@@ -77,7 +77,7 @@ pub enum PortVerb {
         #[arg(long = "hold", value_name = "N")]
         max_messages: Option<u64>,
         /// Memory limit for queued messages; beyond it, senders are refused
-        #[arg(long, value_name = "SIZE", default_value = "1G", value_parser = values::size)]
+        #[arg(long, value_name = "SIZE", default_value = "1G", value_parser = values::parse_byte_size)]
         memory: u64,
         /// Permissions and lifetime of the port.
         #[command(flatten)]
@@ -151,5 +151,5 @@ fn parse_name(text: &str) -> Result<PortName, InvalidPortName> {
 }
 
 fn parse_mode(text: &str) -> Result<u32, ValueError> {
-    u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777).ok_or(ValueError::Mode)
+    u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777).ok_or(ValueError::FileMode)
 }

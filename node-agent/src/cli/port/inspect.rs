@@ -12,7 +12,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::{port_failure, ports_root};
-use crate::cli::args::Common;
+use crate::cli::args::CommonArgs;
 use crate::cli::table::{self, Align, Column, cell};
 use crate::cli::{fetch_view, print, print_json, use_colour};
 
@@ -41,7 +41,7 @@ struct PeerEntry {
     command: String,
 }
 
-pub(super) async fn list_ports(common: &Common, is_json: bool) -> Result<(), Failure> {
+pub(super) async fn list_ports(common: &CommonArgs, is_json: bool) -> Result<(), Failure> {
     let (rows, processes) = (fetch_ports(common).await?, fetch_view(common).await.map(|view| view.processes));
     // Without an agent, an empty list may only mean that the ports have not been scanned, so report the agent error.
     let processes = if rows.is_empty() { processes? } else { processes.unwrap_or_default() };
@@ -71,12 +71,12 @@ pub(super) async fn list_ports(common: &Common, is_json: bool) -> Result<(), Fai
 }
 
 /// Runs `homing port who`: prints the clients of `port` or, without one, the peer of standard input.
-pub(super) async fn who(common: &Common, port: Option<&str>, is_json: bool) -> Result<(), Failure> {
+pub(super) async fn run_who(common: &CommonArgs, port: Option<&str>, is_json: bool) -> Result<(), Failure> {
     let clients = match port {
         Some(port) => fetch_clients(common, port).await?,
         None => vec![control::identify_client(&ports_root(common), &io::stdin()).await.map_err(|error| {
             Failure::new(ExitCode::Failed, "cannot identify the peer of standard input", error)
-                .next("name a port: homing port who HOME/NAME")
+                .with_advice("name a port: homing port who HOME/NAME")
         })?],
     };
     let processes = fetch_view(common).await.map(|view| view.processes).unwrap_or_default();
@@ -89,7 +89,7 @@ pub(super) async fn who(common: &Common, port: Option<&str>, is_json: bool) -> R
     print(&table::render(CLIENT_COLUMNS, clients.into_iter().map(row), use_colour(common.color)))
 }
 
-async fn fetch_clients(common: &Common, port: &str) -> Result<Vec<PeerProcess>, Failure> {
+async fn fetch_clients(common: &CommonArgs, port: &str) -> Result<Vec<PeerProcess>, Failure> {
     let (what, root) = (format!("cannot list the clients of {port}"), ports_root(common));
     let file = root.join(port).canonicalize().map_err(|error| port_failure(&what, &error))?;
     let is_same_port = |row: &PortRow| {
@@ -97,12 +97,14 @@ async fn fetch_clients(common: &Common, port: &str) -> Result<Vec<PeerProcess>, 
     };
     let row = fetch_ports(common).await?.into_iter().find(is_same_port);
     let row = row.ok_or_else(|| port_failure(&what, &io::ErrorKind::NotFound.into()))?;
-    let no_reply =
-        || Failure::new(ExitCode::Failed, what, format!("{} does not answer", row.home)).next("homing nodes");
+    let no_reply = || {
+        Failure::new(ExitCode::Failed, what, format!("{} does not answer", row.home))
+            .with_advice("homing nodes")
+    };
     row.usage.map(|usage| usage.visible_clients().map(|client| client.process).collect()).ok_or_else(no_reply)
 }
 
-async fn fetch_ports(common: &Common) -> Result<Vec<PortRow>, Failure> {
+async fn fetch_ports(common: &CommonArgs) -> Result<Vec<PortRow>, Failure> {
     control::list(&ports_root(common)).await.map_err(|error| port_failure("cannot query the relay", &error))
 }
 

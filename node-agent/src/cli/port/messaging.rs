@@ -10,15 +10,15 @@ use std::time::{Duration, Instant};
 
 use homing_port::{BODY_BYTES_MAX, Listener, Port};
 use machine::exit::{ExitCode, Failure};
-use ports::names::{ALL_DIR, NODE_INFO_DIR};
+use ports::names::{ALL_SERVERS_DIR, NODE_INFO_DIR};
 use ports::servers::queue::client;
 
 use super::args::{RecvArgs, SendArgs};
 use super::{own_ports_dir, port_failure, ports_root};
-use crate::cli::args::Common;
+use crate::cli::args::CommonArgs;
 use crate::cli::output::{print_bytes, print_status};
 
-pub(super) fn call(common: &Common, port: &str, request: OsString) -> Result<(), Failure> {
+pub(super) fn run_call(common: &CommonArgs, port: &str, request: OsString) -> Result<(), Failure> {
     let request = read_message_body(request)?;
     let names = match port.strip_prefix("/node/").and_then(|rest| rest.split_once('/')) {
         Some((node, name)) => vec![ensure_status_port(common, format!("{node}/{NODE_INFO_DIR}/{name}"))?],
@@ -37,7 +37,7 @@ pub(super) fn call(common: &Common, port: &str, request: OsString) -> Result<(),
     })
 }
 
-pub(super) fn send(common: &Common, args: SendArgs) -> Result<(), Failure> {
+pub(super) fn send_to_queue(common: &CommonArgs, args: SendArgs) -> Result<(), Failure> {
     let queues =
         expand_port_name(common, &args.port).into_iter().map(|name| Ok((connect_port(common, &name)?, name)));
     let queues = queues.collect::<Result<Vec<_>, Failure>>()?;
@@ -68,7 +68,7 @@ pub(super) fn send(common: &Common, args: SendArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(super) fn recv(common: &Common, args: &RecvArgs) -> Result<(), Failure> {
+pub(super) fn recv_from_queue(common: &CommonArgs, args: &RecvArgs) -> Result<(), Failure> {
     let (queue, what) = (connect_port(common, &args.port)?, format!("no message from {}", args.port));
     for _ in 0..args.count {
         let received =
@@ -91,8 +91,8 @@ pub(super) fn recv(common: &Common, args: &RecvArgs) -> Result<(), Failure> {
 }
 
 /// Expands `all/NAME` into the port of each home. Any other name is returned unchanged.
-fn expand_port_name(common: &Common, port: &str) -> Vec<String> {
-    let Ok(name) = Path::new(port).strip_prefix(ALL_DIR) else { return vec![port.to_owned()] };
+fn expand_port_name(common: &CommonArgs, port: &str) -> Vec<String> {
+    let Ok(name) = Path::new(port).strip_prefix(ALL_SERVERS_DIR) else { return vec![port.to_owned()] };
     let entries = fs::read_dir(ports_root(common).join(port)).into_iter().flatten().flatten();
     let homes = entries.filter(|home| home.path().is_symlink());
     let mut names: Vec<String> =
@@ -103,9 +103,9 @@ fn expand_port_name(common: &Common, port: &str) -> Vec<String> {
 
 /// Connects to a port, retrying briefly: its creation, restart or change of mode may not have propagated to this node
 /// yet.
-fn connect_port(common: &Common, name: &str) -> Result<Port, Failure> {
+fn connect_port(common: &CommonArgs, name: &str) -> Result<Port, Failure> {
     let path = ports_root(common).join(name);
-    let retry_timeout = common.timeout.unwrap_or(PROPAGATION_TIMEOUT).min(PROPAGATION_TIMEOUT);
+    let retry_timeout = common.timeout.unwrap_or(PORT_PROPAGATION_TIMEOUT).min(PORT_PROPAGATION_TIMEOUT);
     retry(retry_timeout, || Port::to(&path))
         .map_err(|error| port_failure(format!("cannot reach {name}"), &error))
 }
@@ -113,7 +113,7 @@ fn connect_port(common: &Common, name: &str) -> Result<Port, Failure> {
 /// Makes sure that the port `name`, one of those under `/node/` that report a node's status, exists, and returns the
 /// name. Relays serve these ports, but run only while the cluster has at least one port, so this creates a temporary
 /// one.
-fn ensure_status_port(common: &Common, name: String) -> Result<String, Failure> {
+fn ensure_status_port(common: &CommonArgs, name: String) -> Result<String, Failure> {
     let path = ports_root(common).join(&name);
     if !path.exists() {
         let temporary_port =
@@ -138,7 +138,7 @@ fn retry<T>(retry_timeout: Duration, attempt: impl Fn() -> io::Result<T>) -> io:
 
 /// Prints each failure among `results` except the last, which it returns.
 fn report_failures(
-    common: &Common,
+    common: &CommonArgs,
     results: impl Iterator<Item = Result<(), Failure>>,
 ) -> Result<(), Failure> {
     let last = results.filter_map(Result::err).reduce(|earlier, later| {
@@ -148,7 +148,7 @@ fn report_failures(
     last.map_or(Ok(()), Err)
 }
 
-fn wait_timeout(common: &Common, no_wait: bool) -> Option<Duration> {
+fn wait_timeout(common: &CommonArgs, no_wait: bool) -> Option<Duration> {
     if no_wait { Some(Duration::ZERO) } else { common.timeout }
 }
 
@@ -169,6 +169,6 @@ fn stdin_failure(error: io::Error) -> Failure {
 }
 
 /// How long a change to a port may take to reach this node.
-const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
+const PORT_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 const RELAY_START_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);

@@ -10,7 +10,7 @@ use ports::relay::Settings;
 use ports::servers::{self, queue::QueueLimits};
 use protocol::api::Request;
 
-use super::args::Common;
+use super::args::CommonArgs;
 use super::{OrFail, block_on, print, request_agent, run_verb, start_logging};
 use crate::hardening;
 use args::PortVerb;
@@ -21,10 +21,10 @@ mod inspect;
 mod messaging;
 mod publish;
 
-pub(super) fn port(common: &Common, verb: PortVerb) -> Result<(), Failure> {
+pub(super) fn run_port_verb(common: &CommonArgs, verb: PortVerb) -> Result<(), Failure> {
     match verb {
         PortVerb::Ls(args) => run_verb(common, inspect::list_ports(common, args.json)),
-        PortVerb::Who { port, json } => run_verb(common, inspect::who(common, port.as_deref(), json)),
+        PortVerb::Who { port, json } => run_verb(common, inspect::run_who(common, port.as_deref(), json)),
         PortVerb::Dir => print(&format!("{}\n", ports_root(common).join(own_ports_dir(common)?).display())),
         PortVerb::Share { server, name, options } => {
             OwnPort::new(common, &name)?.share(common, &server, &options)
@@ -40,35 +40,35 @@ pub(super) fn port(common: &Common, verb: PortVerb) -> Result<(), Failure> {
             let serve = move |root: &Path, listener: &Listener| servers::queue::serve(root, listener, limits);
             OwnPort::new(common, &name)?.serve_on_threads(&options, 1, serve)
         }
-        PortVerb::Call { port, request } => messaging::call(common, &port, request.unwrap_or_default()),
-        PortVerb::Send(args) => messaging::send(common, args),
-        PortVerb::Recv(args) => messaging::recv(common, &args),
+        PortVerb::Call { port, request } => messaging::run_call(common, &port, request.unwrap_or_default()),
+        PortVerb::Send(args) => messaging::send_to_queue(common, args),
+        PortVerb::Recv(args) => messaging::recv_from_queue(common, &args),
         PortVerb::Rm { name } => publish::remove_port(common, &name),
     }
 }
 
 /// Runs as the relay, in a separate session and cgroup so that it survives whatever terminates its agent.
-pub(super) fn relay(settings: &str) -> Result<(), Failure> {
+pub(super) fn run_relay(settings: &str) -> Result<(), Failure> {
     start_logging(false, true);
     priority::reset();
     let run = || {
         let settings: Settings = serde_json::from_str(settings)?;
         rustix::process::setsid()?;
         hardening::harden_warden()?;
-        let _cgroup_guard = cgroup::leave_agent_cgroup(&settings.records);
+        let _cgroup_guard = cgroup::leave_agent_cgroup(&settings.state_dir);
         ports::relay::main(&settings)
     };
     run().or_fail("the relay failed")
 }
 
 /// Returns the root directory of all ports, which has a subdirectory for each home.
-fn ports_root(common: &Common) -> PathBuf {
-    let root = common.dirs().ports();
+fn ports_root(common: &CommonArgs) -> PathBuf {
+    let root = common.dirs().ports_root();
     std::path::absolute(&root).unwrap_or(root)
 }
 
 /// Returns the caller's port directory relative to the root: `HOME/USER`, or `HOME` for root.
-fn own_ports_dir(common: &Common) -> Result<PathBuf, Failure> {
+fn own_ports_dir(common: &CommonArgs) -> Result<PathBuf, Failure> {
     let link = ports_root(common).join(homing_port::user_link(rustix::process::geteuid().as_raw()));
     if !link.exists() {
         // The agent creates a user's directory on their first request of any kind.
@@ -80,7 +80,7 @@ fn own_ports_dir(common: &Common) -> Result<PathBuf, Failure> {
     };
     relative_to_root().map_err(|error: io::Error| {
         let what = format!("cannot find your port directory in {}", ports_root(common).display());
-        Failure::new(ExitCode::Failed, what, error).next(
+        Failure::new(ExitCode::Failed, what, error).with_advice(
             "use the same --run-dir as the agent, or restart the agent if it is older than this command",
         )
     })
@@ -109,5 +109,5 @@ fn port_failure(what: impl Into<String>, error: &io::Error) -> Failure {
         }
         _ => (ExitCode::Failed, &*text, "homing events"),
     };
-    Failure::new(code, what, why).next(next)
+    Failure::new(code, what, why).with_advice(next)
 }

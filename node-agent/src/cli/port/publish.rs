@@ -24,13 +24,13 @@ use tokio::time::sleep;
 
 use super::args::ServeOptions;
 use super::{own_ports_dir, port_failure, ports_root};
-use crate::cli::args::Common;
+use crate::cli::args::CommonArgs;
 use crate::cli::dev::stop_on_signals;
 use crate::cli::output::print_bytes;
 use crate::cli::{block_on, print, start_logging};
 
 /// Runs `homing port open`: listens on a TCP address and proxies its connections to a port.
-pub(super) fn forward_tcp(common: &Common, port: &str, address: SocketAddr) -> Result<(), Failure> {
+pub(super) fn forward_tcp(common: &CommonArgs, port: &str, address: SocketAddr) -> Result<(), Failure> {
     let path = ports_root(common).join(port);
     let path = find_postgres_socket(&path).unwrap_or(path);
     if !path.metadata().is_ok_and(|file| file.file_type().is_socket()) {
@@ -46,10 +46,10 @@ pub(super) fn forward_tcp(common: &Common, port: &str, address: SocketAddr) -> R
     })?
 }
 
-pub(super) fn remove_port(common: &Common, name: &PortName) -> Result<(), Failure> {
+pub(super) fn remove_port(common: &CommonArgs, name: &PortName) -> Result<(), Failure> {
     let own_dir = own_ports_dir(common)?;
     if ports_root(common).join(&own_dir).join(name.path()).symlink_metadata().is_err() {
-        refuse_full_name(common, &own_dir, name)?;
+        reject_home_prefix(common, &own_dir, name)?;
     }
     let OwnPort { name, path, .. } = OwnPort::new(common, name)?;
     let removed = match find_postgres_socket(&path) {
@@ -64,7 +64,7 @@ pub(super) fn remove_port(common: &Common, name: &PortName) -> Result<(), Failur
 
 /// Fails with a hint if `name` has the form `HOME/NAME` that `homing port ls` prints, because `homing port rm` takes a
 /// name within the caller's directory `own_dir`.
-fn refuse_full_name(common: &Common, own_dir: &Path, name: &PortName) -> Result<(), Failure> {
+fn reject_home_prefix(common: &CommonArgs, own_dir: &Path, name: &PortName) -> Result<(), Failure> {
     let path = ports_root(common).join(name.path());
     let port = find_postgres_socket(&path).unwrap_or(path).metadata().ok();
     let Some(port) = port.filter(|file| file.file_type().is_socket() || file.file_type().is_fifo()) else {
@@ -79,7 +79,7 @@ fn refuse_full_name(common: &Common, own_dir: &Path, name: &PortName) -> Result<
         true => "`port rm` takes a name relative to your port directory on this node".to_owned(),
         false => format!("it belongs to {}", machine::accounts::user_name(port.uid())),
     };
-    Err(Failure::new(ExitCode::NotFound, what, why).next(next))
+    Err(Failure::new(ExitCode::NotFound, what, why).with_advice(next))
 }
 
 /// The name and paths of one of the caller's ports.
@@ -94,7 +94,7 @@ pub(super) struct OwnPort {
 }
 
 impl OwnPort {
-    pub(super) fn new(common: &Common, name: &PortName) -> Result<OwnPort, Failure> {
+    pub(super) fn new(common: &CommonArgs, name: &PortName) -> Result<OwnPort, Failure> {
         let (root, full_name) = (ports_root(common), own_ports_dir(common)?.join(name.path()));
         let (path, relative_name) = (root.join(&full_name), full_name.iter().skip(1).collect::<PathBuf>());
         let why = match PortName::try_from(relative_name.display().to_string()) {
@@ -114,12 +114,12 @@ impl OwnPort {
 
     /// Removes the newly created port file if its directory has too many ports or files, since other nodes would not
     /// mirror it. Checking before creation would let concurrent commands pass together.
-    fn enforce_limits(&self, created: &Path) -> Result<(), Failure> {
+    fn remove_if_over_quota(&self, created: &Path) -> Result<(), Failure> {
         check_limits(&self.root.join(HOME_LINK), &self.relative_name).map_err(|excess| {
             // The owner may have removed the file already.
             let _ = fs::remove_file(created);
             Failure::new(ExitCode::Failed, format!("cannot create {}", self.name), excess)
-                .next("remove ports that are not in use: homing port ls, homing port rm NAME")
+                .with_advice("remove ports that are not in use: homing port ls, homing port rm NAME")
         })
     }
 
@@ -147,7 +147,7 @@ impl OwnPort {
     /// Runs `homing port share`: publishes `server`, which is a TCP address or the path of a Unix socket, as this port.
     pub(super) fn share(
         &self,
-        common: &Common,
+        common: &CommonArgs,
         server: &OsStr,
         options: &ServeOptions,
     ) -> Result<(), Failure> {
@@ -173,13 +173,13 @@ impl OwnPort {
         }
         if options.mode.is_some() {
             return Err(refuse(ExitCode::Usage, "an existing socket keeps its own mode on every node")
-                .next("change it with chmod, and omit --mode"));
+                .with_advice("change it with chmod, and omit --mode"));
         }
         let postgres_name = socket.file_name().filter(|name| is_postgres_socket(name));
         let link = postgres_name.map_or(self.path.clone(), |name| self.path.join(name));
         let created = create_parent_dirs(&link).and_then(|()| symlink(std::path::absolute(socket)?, &link));
         created.map_err(|error| port_failure(format!("cannot create {}", self.name), &error))?;
-        self.enforce_limits(&link)?;
+        self.remove_if_over_quota(&link)?;
         print_bytes(format!("{}\n", self.name).as_bytes())
     }
 
@@ -200,7 +200,7 @@ impl OwnPort {
             create_parent_dirs(&self.path).map_err(failed)?;
             let listener =
                 with_creation_mode(options.mode.unwrap_or(0o600), || bind(&self.path)).map_err(failed)?;
-            self.enforce_limits(&self.path)?;
+            self.remove_if_over_quota(&self.path)?;
             let inode = || self.path.symlink_metadata().map(|file| file.ino()).ok();
             let (own_inode, mut stopped) = (inode(), stop.subscribe());
             print_bytes(format!("{}\n", self.name).as_bytes())?;

@@ -4,7 +4,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use super::ValueError;
-use crate::cli::args::Common;
+use crate::cli::args::CommonArgs;
 use crate::cli::print_status;
 
 /// Parses a duration: with units (`1h30m`, `10 min`), in Slurm's format (`1:30:00`, `1-00:00:00`), or as plain seconds.
@@ -34,7 +34,7 @@ fn parse_clock_format(text: &str) -> Option<Duration> {
 
 /// Parses a size into bytes: a plain integer, or a number with a unit, such as `4G`, `4GB`, `4 GiB` or `1.5g`. All
 /// units are powers of 1024.
-pub(in crate::cli) fn size(text: &str) -> Result<u64, ValueError> {
+pub(in crate::cli) fn parse_byte_size(text: &str) -> Result<u64, ValueError> {
     let (number, unit) = text.split_at(text.find(|c: char| c.is_ascii_alphabetic()).unwrap_or(text.len()));
     let parsed = if unit.is_empty() {
         is_number(number).then(|| number.parse().ok()).flatten()
@@ -49,32 +49,32 @@ pub(in crate::cli) fn size(text: &str) -> Result<u64, ValueError> {
 
 /// A memory size from the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Memory {
+pub struct MemorySize {
     bytes: u64,
     has_unit: bool,
 }
 
-impl Memory {
+impl MemorySize {
     /// Returns the size in bytes, and prints a warning if the user probably forgot the unit.
-    pub(in crate::cli) fn in_bytes(self, common: &Common) -> u64 {
+    pub(in crate::cli) fn bytes_with_warning(self, common: &CommonArgs) -> u64 {
         self.missing_unit_warning().into_iter().for_each(|warning| print_status(common, &warning));
         self.bytes
     }
 
     /// Returns a warning if the size has no unit and is smaller than any real program.
     fn missing_unit_warning(&self) -> Option<String> {
-        let Memory { bytes, has_unit } = self;
-        let is_suspicious = !has_unit && (1..SMALLEST_PROGRAM_BYTES).contains(bytes);
+        let MemorySize { bytes, has_unit } = self;
+        let is_suspicious = !has_unit && (1..PLAUSIBLE_MEMORY_BYTES_MIN).contains(bytes);
         is_suspicious
             .then(|| format!("{bytes} means {bytes} bytes of memory; for {bytes} MiB, write {bytes}M"))
     }
 }
 
-impl FromStr for Memory {
+impl FromStr for MemorySize {
     type Err = ValueError;
 
-    fn from_str(text: &str) -> Result<Memory, ValueError> {
-        Ok(Memory { bytes: size(text)?, has_unit: !is_number(text) })
+    fn from_str(text: &str) -> Result<MemorySize, ValueError> {
+        Ok(MemorySize { bytes: parse_byte_size(text)?, has_unit: !is_number(text) })
     }
 }
 
@@ -85,7 +85,7 @@ fn is_number(text: &str) -> bool {
 const DURATION_MAX: Duration = Duration::from_secs(366 * 86_400);
 
 /// A memory size below this many bytes that has no unit causes a warning, since the user probably meant MiB.
-const SMALLEST_PROGRAM_BYTES: u64 = 1 << 20;
+const PLAUSIBLE_MEMORY_BYTES_MIN: u64 = 1 << 20;
 
 #[cfg(test)]
 mod tests {
@@ -168,7 +168,7 @@ mod tests {
             ("1T", 1 << 40),
             ("100B", 100),
         ] {
-            assert_eq!(size(text), Ok(bytes), "{text}");
+            assert_eq!(parse_byte_size(text), Ok(bytes), "{text}");
         }
         for bad in [
             "",
@@ -187,13 +187,13 @@ mod tests {
             "99999999999T",
             "1_0",
         ] {
-            assert!(size(bad).is_err(), "{bad}: {:?}", size(bad));
+            assert!(parse_byte_size(bad).is_err(), "{bad}: {:?}", parse_byte_size(bad));
         }
     }
 
     #[test]
     fn tiny_memory_size_without_a_unit_gives_a_warning() {
-        let warning_for = |text: &str| text.parse::<Memory>().unwrap().missing_unit_warning();
+        let warning_for = |text: &str| text.parse::<MemorySize>().unwrap().missing_unit_warning();
         let message = warning_for("4096").unwrap();
         assert!(message.contains("4096 bytes") && message.contains("4096M"), "{message}");
         assert_eq!(["0", "1048576", "4K", "4096B", "2G"].map(warning_for), [const { None }; 5]);

@@ -47,7 +47,7 @@ pub async fn run(paths: &DevPaths, count: u8, balance: bool) -> ExitCode {
         }
         Err(error) => {
             let what = "cannot create the nodes on this machine";
-            let failure = Failure::from_error(ExitCode::Failed, what, &*error).next("homing doctor");
+            let failure = Failure::from_error(ExitCode::Failed, what, &*error).with_advice("homing doctor");
             frontend.send_and_close(FromDaemon::Failed(failure)).await;
             ExitCode::Failed
         }
@@ -58,7 +58,7 @@ pub async fn run(paths: &DevPaths, count: u8, balance: bool) -> ExitCode {
 struct Daemon {
     cluster: Cluster,
     listener: UnixListener,
-    terminate: Signal,
+    sigterm: Signal,
 }
 
 impl Daemon {
@@ -69,7 +69,7 @@ impl Daemon {
         let mut cluster = Cluster::start(&program, paths, count, balance)?;
         cluster.wait_until_ready().await?;
         let listener = listen(&paths.daemon_socket()).or_fail("cannot listen for the next `homing dev`")?;
-        Ok(Daemon { cluster, listener, terminate })
+        Ok(Daemon { cluster, listener, sigterm: terminate })
     }
 
     /// Serves `homing dev` commands until a request to stop or SIGTERM arrives, then brings all processes home and
@@ -94,10 +94,10 @@ impl Daemon {
                 _ = ticker.tick() => for text in self.cluster.take_agent_exit_messages() {
                     send_notice(frontend.as_ref(), text);
                 },
-                _ = self.terminate.recv() => break,
+                _ = self.sigterm.recv() => break,
             }
         }
-        let wardens = paths.node(FIRST_NODE).wardens();
+        let wardens = paths.node(FIRST_NODE).wardens_dir();
         recall::recall_all_families(&wardens, |text| send_notice(frontend.as_ref(), text)).await;
         // Release everything before sending `Stopped`: its receiver may start the next daemon immediately.
         drop(self);

@@ -26,7 +26,7 @@ pub(super) async fn recall_all_families(wardens: &Path, report: impl Fn(String))
         let status = match fetch_status(&socket, deadline).await {
             Ok(status) if status.role == WardenRole::Home => status,
             // A warden exits when its process has come home or exited.
-            Ok(_) | Err(RecallError::Connect(_) | RecallError::Gone) => continue,
+            Ok(_) | Err(RecallError::Connect(_) | RecallError::WardenExited) => continue,
             Err(error) => {
                 report(format!("cannot bring a process home: {}: {}", socket.display(), error_chain(&error)));
                 continue;
@@ -77,7 +77,7 @@ async fn send_request(socket: &Path, request: ToWarden, until: Instant) -> Resul
             match exchange::recv_reply(&mut reader).await? {
                 Some(FromWarden::Progress { .. }) => {}
                 Some(reply) => return Ok(reply),
-                None => return Err(RecallError::Gone),
+                None => return Err(RecallError::WardenExited),
             }
         }
     };
@@ -99,7 +99,7 @@ enum RecallError {
     #[error("cannot communicate with the family's warden")]
     Transport(#[from] FrameError),
     #[error("the family's warden has exited")]
-    Gone,
+    WardenExited,
     #[error("the family's warden refused: {0}")]
     Refused(String),
     #[error("the family's warden sent an unexpected reply")]

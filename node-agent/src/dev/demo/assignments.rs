@@ -9,53 +9,53 @@ use super::Summary;
 
 /// The ranges of numbers that the demo's worker processes search for primes, and the output expected of them.
 #[derive(Debug, Default)]
-pub(super) struct Assignments {
+pub(super) struct WorkAssignments {
     /// Every number below this one has been assigned to a worker to test whether it is prime.
-    next_number: u64,
+    first_unassigned: u64,
     workers: BTreeMap<u32, Worker>,
     results: u64,
-    last_lines: Vec<String>,
+    totals_lines: Vec<String>,
 }
 
 #[derive(Debug, Default)]
 struct Worker {
-    ranges: u64,
+    assigned_ranges: u64,
     primes: usize,
     largest_prime: u64,
-    has_last_range: bool,
+    gets_no_more_ranges: bool,
     /// Lines that this worker has yet to write to the workers' shared standard output, in order.
     expected_lines: VecDeque<String>,
 }
 
 /// One range of numbers that a worker of the demo searches for primes.
 #[derive(Debug)]
-pub(super) struct RangeTask {
+pub(super) struct PrimeSearch {
     /// The line that assigns the range to the worker, with its newline.
-    pub(super) request: String,
+    pub(super) request_line: String,
     /// The reply that the worker must send, without its newline.
-    pub(super) expected: String,
+    pub(super) expected_reply: String,
 }
 
-impl Assignments {
+impl WorkAssignments {
     /// Assigns the next range of numbers to the worker with this PID, which searches it for primes.
-    pub(super) fn assign(&mut self, pid: u32) -> RangeTask {
-        let (from, to) = (self.next_number, self.next_number + RANGE_LENGTH - 1);
-        self.next_number = to + 1;
-        let primes = sieve(from..self.next_number);
+    pub(super) fn assign_range(&mut self, pid: u32) -> PrimeSearch {
+        let (from, to) = (self.first_unassigned, self.first_unassigned + NUMBERS_PER_SEARCH - 1);
+        self.first_unassigned = to + 1;
+        let primes = sieve(from..self.first_unassigned);
         let expected = format!("worker {pid}: {} primes from {from} to {to}", primes.len());
         let worker = self.workers.entry(pid).or_default();
-        worker.ranges += 1;
+        worker.assigned_ranges += 1;
         worker.primes += primes.len();
         worker.largest_prime = primes.last().copied().unwrap_or(worker.largest_prime);
         worker.expected_lines.push_back(expected.clone());
-        RangeTask { request: format!("{from} {to}\n"), expected }
+        PrimeSearch { request_line: format!("{from} {to}\n"), expected_reply: expected }
     }
 
     /// Records that a worker gets no more ranges of numbers, so that it must write its totals after its last result.
     pub(super) fn stop_assigning(&mut self, pid: u32) {
         let worker = self.workers.entry(pid).or_default();
-        let Worker { ranges, primes, largest_prime: largest, .. } = *worker;
-        worker.has_last_range = true;
+        let Worker { assigned_ranges: ranges, primes, largest_prime: largest, .. } = *worker;
+        worker.gets_no_more_ranges = true;
         let totals = format!("worker {pid}: {primes} primes in {ranges} ranges, the largest is {largest}");
         worker.expected_lines.push_back(totals);
     }
@@ -65,8 +65,8 @@ impl Assignments {
         let is_next = |worker: &&mut Worker| worker.expected_lines.front().is_some_and(|next| next == line);
         let Some(worker) = self.workers.values_mut().find(is_next) else { return false };
         worker.expected_lines.pop_front();
-        if worker.has_last_range && worker.expected_lines.is_empty() {
-            self.last_lines.push(line.to_owned());
+        if worker.gets_no_more_ranges && worker.expected_lines.is_empty() {
+            self.totals_lines.push(line.to_owned());
         } else {
             self.results += 1;
         }
@@ -85,14 +85,20 @@ impl Assignments {
 
     /// Returns the number of workers whose output is complete.
     pub(super) fn finished_worker_count(&self) -> usize {
-        self.last_lines.len()
+        self.totals_lines.len()
     }
 
     /// Returns the demo's summary, once all workers have finished. `moves` is the number of completed migrations.
     pub(super) fn into_summary(mut self, moves: u32) -> Summary {
-        self.last_lines.sort();
+        self.totals_lines.sort();
         let primes = self.workers.values().map(|worker| worker.primes).sum();
-        Summary { output: self.last_lines, primes, below: self.next_number, results: self.results, moves }
+        Summary {
+            output: self.totals_lines,
+            primes,
+            searched_below: self.first_unassigned,
+            results: self.results,
+            moves,
+        }
     }
 }
 
@@ -110,7 +116,7 @@ fn sieve(range: Range<u64>) -> Vec<u64> {
 
 /// Size of each range of numbers that a worker searches for primes. A range takes tens of milliseconds of CPU time, so
 /// a worker makes too few system calls for the balancer to keep it at home, and still stops promptly.
-const RANGE_LENGTH: u64 = 10_000;
+const NUMBERS_PER_SEARCH: u64 = 10_000;
 
 #[cfg(test)]
 mod tests {
@@ -126,8 +132,9 @@ mod tests {
 
     #[test]
     fn only_the_next_line_of_a_worker_is_accepted() {
-        let mut assignments = Assignments::default();
-        let (first, second) = (assignments.assign(7).expected, assignments.assign(7).expected);
+        let mut assignments = WorkAssignments::default();
+        let (first, second) =
+            (assignments.assign_range(7).expected_reply, assignments.assign_range(7).expected_reply);
         assert_eq!(first, "worker 7: 1229 primes from 0 to 9999");
         assert!(!assignments.check_output_line(&second), "a lost line should be rejected");
         assert!(
@@ -145,7 +152,7 @@ mod tests {
         let output = vec![totals.to_owned()];
         assert_eq!(
             assignments.into_summary(1),
-            Summary { output, primes: 2262, below: 20_000, results: 2, moves: 1 }
+            Summary { output, primes: 2262, searched_below: 20_000, results: 2, moves: 1 }
         );
     }
 }

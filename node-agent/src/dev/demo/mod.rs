@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::agents::query_agent;
 use super::paths::DevPaths;
-use assignments::Assignments;
+use assignments::WorkAssignments;
 use script::{Script, ScriptError};
 
 mod assignments;
@@ -29,7 +29,7 @@ pub struct Summary {
     /// Number of primes that the workers found.
     pub primes: usize,
     /// The workers searched all numbers below this one for primes.
-    pub below: u64,
+    pub searched_below: u64,
     /// Number of ranges searched for primes. The result of each arrived both on standard output and over TCP.
     pub results: u64,
     /// Number of completed migrations.
@@ -50,17 +50,17 @@ pub async fn run(
 ) -> Result<Summary, Failure> {
     let failed = |error: ScriptError| {
         Failure::from_error(ExitCode::Failed, "the demo failed", &error)
-            .next("to see its progress line by line: homing dev --demo | cat")
+            .with_advice("to see its progress line by line: homing dev --demo | cat")
     };
     let workers = worker_count(nodes);
     let script = Script::start(homing, paths, workers).await.map_err(ScriptError::Start).map_err(failed)?;
     report(&format!(
         "a shell script starts {workers} workers at n1; each has a TCP connection and writes to a pipe"
     ));
-    let (assignments, moves) = (RefCell::new(Assignments::default()), Cell::new(0));
+    let (assignments, moves) = (RefCell::new(WorkAssignments::default()), Cell::new(0));
     tokio::select! {
         served = script.serve(&assignments, &stop) => served.map_err(failed)?,
-        () = report_progress(&paths.socket, &assignments, &moves, report) => {}
+        () = report_progress(&paths.first_agent_socket, &assignments, &moves, report) => {}
     }
     Ok(assignments.into_inner().into_summary(moves.get()))
 }
@@ -76,13 +76,13 @@ fn worker_count(nodes: u8) -> usize {
 /// if the agent does not reply.
 async fn report_progress(
     socket: &Path,
-    assignments: &RefCell<Assignments>,
+    assignments: &RefCell<WorkAssignments>,
     moves: &Cell<u32>,
     report: impl Fn(&str),
 ) {
     let (mut after, mut last_status) = (0, Instant::now());
     loop {
-        sleep(EVENTS_INTERVAL).await;
+        sleep(EVENT_POLL_INTERVAL).await;
         if let Some(Response::Events { events, next }) = query_agent(socket, Request::Events { after }).await
         {
             after = next;
@@ -108,5 +108,5 @@ async fn report_progress(
 /// How long the demo runs without `--for`.
 pub const DEFAULT_DURATION: Duration = Duration::from_secs(20);
 
-const EVENTS_INTERVAL: Duration = Duration::from_millis(250);
+const EVENT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const STATUS_INTERVAL: Duration = Duration::from_secs(3);

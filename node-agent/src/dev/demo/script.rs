@@ -17,7 +17,7 @@ use tokio::process::{Child, ChildStdout, Command};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::assignments::Assignments;
+use super::assignments::WorkAssignments;
 use crate::dev::paths::DevPaths;
 
 /// The demo's running shell script, which starts the worker processes. Dropping it kills the script and its workers.
@@ -25,40 +25,40 @@ use crate::dev::paths::DevPaths;
 pub(super) struct Script {
     child: Child,
     listener: TcpListener,
-    workers: usize,
+    worker_count: usize,
 }
 
 impl Script {
     /// Starts the script with `homing run`, as a user would.
     pub(super) async fn start(homing: &Path, paths: &DevPaths, workers: usize) -> io::Result<Script> {
-        let directory = paths.root();
+        let directory = paths.cluster_dir();
         for (name, text) in [("workers.sh", SCRIPT), ("primes.pl", WORKER_PROGRAM)] {
             fs::write(directory.join(name), text)?;
         }
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let port = listener.local_addr()?.port();
         let mut command = Command::new(homing);
-        command.arg("--socket").arg(&paths.socket).args(["run", "--", "sh", "workers.sh"]);
+        command.arg("--socket").arg(&paths.first_agent_socket).args(["run", "--", "sh", "workers.sh"]);
         command.current_dir(directory).env("WORKERS", workers.to_string()).env("PORT", port.to_string());
         // A separate process group keeps Ctrl-C from the workers, so they can finish and print their totals.
         command.process_group(0).stdin(Stdio::null()).stdout(Stdio::piped());
-        Ok(Script { child: command.spawn()?, listener, workers })
+        Ok(Script { child: command.spawn()?, listener, worker_count: workers })
     }
 
     /// Gives the workers ranges of numbers to search for primes until `stop` becomes true, checks all output, and waits
     /// for the script to exit.
     pub(super) async fn serve(
         mut self,
-        assignments: &RefCell<Assignments>,
+        assignments: &RefCell<WorkAssignments>,
         stop: &watch::Receiver<bool>,
     ) -> Result<(), ScriptError> {
         let pipe = self.child.stdout.take().ok_or(ScriptError::WorkerExited)?;
         let connections =
-            try_join_all((0..self.workers).map(|_| serve_worker(&self.listener, assignments, stop)));
-        tokio::try_join!(connections, check_pipe(pipe, assignments, self.workers))?;
+            try_join_all((0..self.worker_count).map(|_| serve_worker(&self.listener, assignments, stop)));
+        tokio::try_join!(connections, check_worker_output(pipe, assignments, self.worker_count))?;
         match with_timeout(self.child.wait()).await? {
             status if status.success() => Ok(()),
-            status => Err(ScriptError::Failed(status)),
+            status => Err(ScriptError::BadExitStatus(status)),
         }
     }
 }
@@ -80,7 +80,7 @@ pub(super) enum ScriptError {
     #[error("a worker process of the demo exited before its work was done")]
     WorkerExited,
     #[error("I/O failed on the output pipe or a TCP connection of the demo's workers")]
-    Broken(#[source] io::Error),
+    WorkerIo(#[source] io::Error),
     #[error("a worker of the demo did not respond for {} s", RESPONSE_TIMEOUT.as_secs())]
     Timeout,
     #[error("expected `{expected}` from a worker of the demo over TCP, received `{received}`")]
@@ -88,13 +88,13 @@ pub(super) enum ScriptError {
     #[error("unexpected output line from the demo's workers: `{0}`")]
     WrongOutput(String),
     #[error("the demo's shell script ended with {0}")]
-    Failed(ExitStatus),
+    BadExitStatus(ExitStatus),
 }
 
 /// Accepts and serves one worker's connection, and closes it when the demo stops. A worker never reconnects.
 async fn serve_worker(
     listener: &TcpListener,
-    assignments: &RefCell<Assignments>,
+    assignments: &RefCell<WorkAssignments>,
     stop: &watch::Receiver<bool>,
 ) -> Result<(), ScriptError> {
     let (connection, _) = with_timeout(listener.accept()).await?;
@@ -105,11 +105,11 @@ async fn serve_worker(
         return Err(ScriptError::WrongReply { expected: "a PID".into(), received });
     };
     loop {
-        let task = assignments.borrow_mut().assign(pid);
-        with_timeout(requests.write_all(task.request.as_bytes())).await?;
+        let task = assignments.borrow_mut().assign_range(pid);
+        with_timeout(requests.write_all(task.request_line.as_bytes())).await?;
         let received = with_timeout(replies.next_line()).await?.ok_or(ScriptError::WorkerExited)?;
-        if received != task.expected {
-            return Err(ScriptError::WrongReply { expected: task.expected, received });
+        if received != task.expected_reply {
+            return Err(ScriptError::WrongReply { expected: task.expected_reply, received });
         }
         if *stop.borrow() {
             assignments.borrow_mut().stop_assigning(pid);
@@ -119,9 +119,9 @@ async fn serve_worker(
 }
 
 /// Reads and checks the workers' shared standard output until EOF.
-async fn check_pipe(
+async fn check_worker_output(
     pipe: ChildStdout,
-    assignments: &RefCell<Assignments>,
+    assignments: &RefCell<WorkAssignments>,
     workers: usize,
 ) -> Result<(), ScriptError> {
     let mut lines = BufReader::new(pipe).lines();
@@ -138,7 +138,10 @@ async fn check_pipe(
 }
 
 async fn with_timeout<T>(operation: impl Future<Output = io::Result<T>>) -> Result<T, ScriptError> {
-    timeout(RESPONSE_TIMEOUT, operation).await.map_err(|_| ScriptError::Timeout)?.map_err(ScriptError::Broken)
+    timeout(RESPONSE_TIMEOUT, operation)
+        .await
+        .map_err(|_| ScriptError::Timeout)?
+        .map_err(ScriptError::WorkerIo)
 }
 
 const SCRIPT: &str = r#"for _ in $(seq "$WORKERS"); do

@@ -13,7 +13,7 @@ fn needs() -> Needs {
 
 fn capacity() -> Capacity {
     let cpu = cpu(&["sse", "avx", "avx2"], 2432, 0xe7);
-    Capacity { cpu, memory_free_bytes: 164 << 20, families: 0, allow_root: false }
+    Capacity { cpu, memory_free_bytes: 164 << 20, hosted_families: 0, allow_root: false }
 }
 
 #[test]
@@ -25,14 +25,17 @@ fn node_that_meets_all_needs_accepts() {
 
 #[test]
 fn a_node_takes_the_1024th_family_and_no_more() {
-    assert_eq!(check_admission(&needs(), &Capacity { families: 1023, ..capacity() }), []);
-    assert_eq!(check_admission(&needs(), &Capacity { families: 1024, ..capacity() }), [Refusal::Families]);
+    assert_eq!(check_admission(&needs(), &Capacity { hosted_families: 1023, ..capacity() }), []);
+    assert_eq!(
+        check_admission(&needs(), &Capacity { hosted_families: 1024, ..capacity() }),
+        [Refusal::Families]
+    );
 }
 
 #[test]
 fn each_refusal_has_its_message_and_exit_code() {
     let check = |needs: Needs, capacity: Capacity| match check_admission(&needs, &capacity).as_slice() {
-        [one] => (one.code(), one.to_string()),
+        [one] => (one.exit_code(), one.to_string()),
         other => panic!("{other:?}"),
     };
     let (code, text) = check(Needs { uid: 0, ..needs() }, capacity());
@@ -48,7 +51,7 @@ fn each_refusal_has_its_message_and_exit_code() {
     );
     let (code, _) = check(Needs { threads: 4097, ..needs() }, capacity());
     assert_eq!(code, ExitCode::Refused);
-    let (code, _) = check(needs(), Capacity { families: FAMILIES_MAX, ..capacity() });
+    let (code, _) = check(needs(), Capacity { hosted_families: FAMILIES_MAX, ..capacity() });
     assert_eq!(code, ExitCode::Refused);
 }
 
@@ -123,11 +126,11 @@ fn fix_suggests_a_cpu_baseline_if_one_would_help() {
 
 #[test]
 fn reserved_resources_are_not_offered() {
-    let reserving = |cpu_flags: &[&str], guest_memory_bytes| Reserve {
-        cpu_flags: cpu_flags.iter().map(|&flag| flag.into()).collect(),
-        guest_memory_bytes,
+    let reserving = |cpu_flags: &[&str], guest_memory_bytes| GuestRestrictions {
+        hidden_cpu_flags: cpu_flags.iter().map(|&flag| flag.into()).collect(),
+        memory_limit_bytes: guest_memory_bytes,
     };
-    let offered = |reserve: Reserve, guests_bytes| {
+    let offered = |reserve: GuestRestrictions, guests_bytes| {
         check_admission(&needs(), &reserve.capacity_for_guests(capacity(), guests_bytes))
     };
     assert_eq!(offered(reserving(&[], None), u64::MAX), []);
@@ -142,9 +145,9 @@ fn reserved_resources_are_not_offered() {
 
 #[test]
 fn family_memory_limit_follows_the_guest_limit() {
-    let offered = Reserve { guest_memory_bytes: Some(100 << 20), ..Reserve::default() };
+    let offered = GuestRestrictions { memory_limit_bytes: Some(100 << 20), ..GuestRestrictions::default() };
     assert_eq!(offered.family_memory_limit(1 << 40), 164 << 20);
-    assert_eq!(Reserve::default().family_memory_limit(1000), 900);
+    assert_eq!(GuestRestrictions::default().family_memory_limit(1000), 900);
 }
 
 #[test]

@@ -107,11 +107,11 @@ async fn a_renewed_certificate_is_used_for_new_connections() {
     let old = authority.issue("n2", SystemTime::now() - 361 * DAY).unwrap();
     let second = agent(&old);
     let sign = |authority: &CertificateAuthority, now| {
-        old.with_certificate(authority.sign(&old.renewal_request().unwrap(), "n2", now).unwrap()).unwrap()
+        old.with_certificate(authority.sign(&old.renewal_csr().unwrap(), "n2", now).unwrap()).unwrap()
     };
     let foreign = sign(&CertificateAuthority::create("lab", SystemTime::now()).unwrap(), SystemTime::now());
     for bad in [foreign, sign(&authority, SystemTime::now() - 361 * DAY)] {
-        assert!(matches!(second.set_identity(&bad), Err(EndpointError::Key(_))));
+        assert!(matches!(second.set_identity(&bad), Err(EndpointError::TlsCredentials(_))));
     }
     let new = sign(&authority, SystemTime::now());
     assert_eq!(new.id(), old.id());

@@ -16,8 +16,8 @@ use crate::channel::Channel;
 use crate::endpoint::admission::VALIDATED_PER_ADDRESS_MAX;
 use crate::endpoint::listener::HANDSHAKE_TIMEOUT;
 use crate::endpoint::{
-    CODE_DONE, CODE_UNKNOWN_CHANNEL, CertificateProblem, Closed, Connection, EndpointError, Executor,
-    Options, Peer, Profile, WardenEndpoint, config, dial, tls,
+    CLOSE_NORMAL, CertificateProblem, Closed, Connection, EndpointError, Executor, Options, Peer,
+    RESET_UNKNOWN_CHANNEL, TrafficProfile, WardenEndpoint, config, dial, tls,
 };
 use crate::frame::{FrameError, FrameReceiver, FrameSender};
 use crate::identity::WardenKey;
@@ -38,7 +38,7 @@ fn warden_with(options: Options) -> WardenEndpoint {
 
 /// Connects the first endpoint to the second and returns both ends of the connection.
 async fn connect_pair(dialler: &WardenEndpoint, listener: &WardenEndpoint) -> (Connection, Connection) {
-    listener.allow(dialler.key_hash());
+    listener.allow_peer(dialler.key_hash());
     let (dialled, accepted) = tokio::join!(
         dialler.connect(listener.local_addr(), listener.key_hash()),
         with_timeout(listener.accept())
@@ -53,7 +53,7 @@ async fn wardens_with_allowed_keys_exchange_frames() {
 
 #[tokio::test]
 async fn wardens_exchange_frames_on_a_local_set() {
-    let local = || warden_with(Options { tasks: Executor::Local, ..Options::default() });
+    let local = || warden_with(Options { executor: Executor::Local, ..Options::default() });
     tokio::task::LocalSet::new().run_until(async { exchange_pings(local(), local()).await }).await;
 }
 
@@ -76,7 +76,7 @@ async fn exchange_pings(home: WardenEndpoint, guest: WardenEndpoint) {
     assert!(dialled.bytes_received() > 100_000 && accepted.bytes_sent() > 100_000);
 
     dialled.close(77, "enough");
-    assert_eq!(with_timeout(accepted.closed()).await, Closed::Peer { code: 77, reason: "enough".into() });
+    assert_eq!(with_timeout(accepted.closed()).await, Closed::ByPeer { code: 77, reason: "enough".into() });
     assert_eq!(with_timeout(dialled.closed()).await, Closed::Locally);
     assert!(with_timeout(accepted.accept()).await.is_none());
 }
@@ -130,7 +130,10 @@ async fn both_sides_may_change_their_addresses() {
     home.rebind().unwrap();
     let moved = Instant::now();
     stream.exchange_pings().await;
-    assert!(guest.check_acks(&dialled).unwrap() > moved && home.check_acks(&accepted).unwrap() > moved);
+    assert!(
+        guest.poll_last_acked_send_time(&dialled).unwrap() > moved
+            && home.poll_last_acked_send_time(&accepted).unwrap() > moved
+    );
     stream.exchange_pings().await;
     assert_eq!(dialled.remote_address(), home.local_addr(), "QUIC must still see the original address");
 }
@@ -156,7 +159,7 @@ async fn a_thousand_ping_pongs() {
     sender.finish();
     assert!(with_timeout(receiver.recv::<Ping>()).await.unwrap().is_none());
     home.close().await;
-    assert!(matches!(with_timeout(echo).await.unwrap(), Closed::Peer { code: 0, .. }));
+    assert!(matches!(with_timeout(echo).await.unwrap(), Closed::ByPeer { code: 0, .. }));
 }
 
 #[tokio::test]
@@ -176,7 +179,8 @@ async fn a_connection_outlives_its_endpoints() {
 async fn bulk_arrives_bit_exact() {
     const BATCH_BYTES: usize = 1024 * 1024;
     const BATCHES: u8 = 64;
-    let (home, guest) = (warden_with(Options { profile: Profile::Bulk, ..Options::default() }), warden());
+    let (home, guest) =
+        (warden_with(Options { profile: TrafficProfile::Bulk, ..Options::default() }), warden());
     let (dialled, accepted) = connect_pair(&home, &guest).await;
     let batch = |n: u8| -> Vec<u8> { (0..251).cycle().take(BATCH_BYTES).map(|byte: u8| n ^ byte).collect() };
 
@@ -199,14 +203,14 @@ async fn bulk_arrives_bit_exact() {
     sender.finish();
     let (_, hash) = with_timeout(receiver.recv::<Ping>()).await.unwrap().unwrap();
     assert_eq!(&hash[..], sha256(&sent));
-    dialled.close(CODE_DONE, "done");
+    dialled.close(CLOSE_NORMAL, "done");
     receiving.await.unwrap();
 }
 
 #[tokio::test]
 async fn a_key_that_was_not_announced_is_refused_by_either_side() {
     let (home, guest, stranger) = (warden(), warden(), warden());
-    guest.allow(home.key_hash());
+    guest.allow_peer(home.key_hash());
 
     let refused = stranger.connect(guest.local_addr(), guest.key_hash()).await;
     assert!(
@@ -222,16 +226,16 @@ async fn a_key_that_was_not_announced_is_refused_by_either_side() {
     // Neither connection reached the guest, and the allowed peer can still connect.
     let (_, accepted) = connect_pair(&home, &guest).await;
     assert_eq!(*accepted.peer(), Peer::Warden(home.key_hash()));
-    guest.disallow(home.key_hash());
+    guest.disallow_peer(home.key_hash());
     let late = home.connect(guest.local_addr(), guest.key_hash()).await;
     assert!(matches!(late, Err(EndpointError::Refused { .. })), "{late:?}");
 }
 
 #[tokio::test]
 async fn a_version_mismatch_error_lists_both_sides_versions() {
-    let newer = warden_with(Options { versions: Versions::with_newest(3), ..Options::default() });
+    let newer = warden_with(Options { versions: Versions::as_of_version(3), ..Options::default() });
     let guest = warden();
-    guest.allow(newer.key_hash());
+    guest.allow_peer(newer.key_hash());
     let error = newer.connect(guest.local_addr(), guest.key_hash()).await.unwrap_err();
     let text = error.to_string();
     assert!(text.contains("supports version 1 and this side 3, 2"), "{text}");
@@ -239,7 +243,7 @@ async fn a_version_mismatch_error_lists_both_sides_versions() {
 
 #[tokio::test]
 async fn the_newest_common_version_is_negotiated() {
-    let newer = warden_with(Options { versions: Versions::with_newest(2), ..Options::default() });
+    let newer = warden_with(Options { versions: Versions::as_of_version(2), ..Options::default() });
     let (dialled, accepted) = connect_pair(&newer, &warden()).await;
     assert_eq!((dialled.version(), accepted.version()), (1, 1));
 }
@@ -280,7 +284,7 @@ async fn garbage_datagrams_do_not_disturb_connections() {
 /// Connects as an allowed warden and returns the raw QUIC connection, so that a test can violate the protocol.
 async fn connect_raw(guest: &WardenEndpoint) -> (quinn::Connection, Connection) {
     let key = WardenKey::generate().unwrap();
-    guest.allow(key.hash());
+    guest.allow_peer(key.hash());
     let versions = Versions::default();
     let offers = versions.alpn_ids(&[Protocol::Warden]);
     let verifier = Arc::new(tls::PinnedKeys::new([guest.key_hash()]));
@@ -305,7 +309,7 @@ async fn an_unknown_channel_resets_only_its_stream() {
             async move { accepted.accept().await.map(|(channel, ..)| channel) }
         });
         let reset = with_timeout(receiver.read_chunk(1, true)).await.unwrap_err();
-        assert_eq!(reset, quinn::ReadError::Reset(CODE_UNKNOWN_CHANNEL.into()));
+        assert_eq!(reset, quinn::ReadError::Reset(RESET_UNKNOWN_CHANNEL.into()));
         let (mut sender, _receiver) = raw.open_bi().await.unwrap();
         sender.write_all(&[Channel::Pages as u8]).await.unwrap();
         assert_eq!(with_timeout(skipping).await.unwrap(), Some(Channel::Pages));
@@ -352,7 +356,7 @@ async fn unread_data_is_bounded_per_connection() {
         streams.push((sender, receiver));
     }
     let (buffered, limit) =
-        (accepted.bytes_received(), u64::from(config::FlowLimits::WARDEN.connection_bytes));
+        (accepted.bytes_received(), u64::from(config::FlowControlLimits::WARDEN.connection_bytes));
     assert!(
         (limit * 9 / 10..limit * 11 / 10).contains(&buffered),
         "received {buffered} bytes, but the limit is {limit}"
@@ -363,7 +367,7 @@ async fn unread_data_is_bounded_per_connection() {
 #[tokio::test]
 async fn abandoned_initial_packets_do_not_lock_out_peers() {
     let (guest, home) = (warden(), warden());
-    guest.allow(home.key_hash());
+    guest.allow_peer(home.key_hash());
     for _ in 0..2 * VALIDATED_PER_ADDRESS_MAX {
         abandon_handshake(guest.local_addr(), Forwarded::InitialOnly).await;
     }
@@ -376,7 +380,7 @@ async fn abandoned_initial_packets_do_not_lock_out_peers() {
 #[tokio::test]
 async fn stalled_handshakes_release_their_slots() {
     let (guest, home) = (warden(), warden());
-    guest.allow(home.key_hash());
+    guest.allow_peer(home.key_hash());
     let mut validated = 0;
     while validated < VALIDATED_PER_ADDRESS_MAX {
         validated += usize::from(abandon_handshake(guest.local_addr(), Forwarded::AddressValidation).await);

@@ -46,7 +46,7 @@ impl ServerCertVerifier for NodeVerifier {
                 .map(std::slice::from_ref)
                 .ok_or(CertificateError::UnknownIssuer)?,
         };
-        check_signed(end_entity, authorities, now)?;
+        check_signed_by_ca(end_entity, authorities, now)?;
         let node = NodeCertificate::parse(end_entity).map_err(|_| CertificateError::BadEncoding)?;
         if self.expected_node.is_some_and(|expected| expected != node.id) {
             return Err(CertificateError::ApplicationVerificationFailure.into());
@@ -58,7 +58,7 @@ impl ServerCertVerifier for NodeVerifier {
 }
 
 /// Checks that a certificate is signed by one of these CAs and is valid at `now`.
-pub(in crate::endpoint) fn check_signed(
+pub(in crate::endpoint) fn check_signed_by_ca(
     certificate: &CertificateDer<'_>,
     authorities: &[CertificateDer<'_>],
     now: UnixTime,

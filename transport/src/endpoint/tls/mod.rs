@@ -15,7 +15,7 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::{CipherSuite, ClientConfig, Error, ServerConfig};
 use rustls_pki_types::CertificateDer;
 
-pub(super) use cluster::{NodeVerifier, TrustAnchor, check_signed, member_or_joiner_verifier};
+pub(super) use cluster::{NodeVerifier, TrustAnchor, check_signed_by_ca, member_or_joiner_verifier};
 pub(super) use pinned::PinnedKeys;
 
 use super::config::INCOMING_ATTEMPTS_MAX;

@@ -8,7 +8,7 @@ const B: Incarnation = Incarnation(2);
 /// Requests a migration and replies to each step immediately, up to the request named `until`. Returns all actions.
 fn run_move(home: &mut Home, to: Location, until: &str) -> Vec<HomeAction> {
     if let Location::Guest(guest) = to {
-        home.step(HomeEvent::Joined(guest));
+        home.step(HomeEvent::GuestJoined(guest));
     }
     let mut pending = home.step(HomeEvent::MoveRequested(to));
     let mut done = Vec::new();
@@ -16,7 +16,7 @@ fn run_move(home: &mut Home, to: Location, until: &str) -> Vec<HomeAction> {
         let action = pending.remove(0);
         done.push(action);
         match action {
-            HomeAction::Record(_) => pending.extend(home.step(HomeEvent::Recorded)),
+            HomeAction::RecordEpoch(_) => pending.extend(home.step(HomeEvent::EpochRecorded)),
             HomeAction::Send(_, request) if request.name() == until => return done,
             HomeAction::Send(location, request) => {
                 let answer = reply_to(request).map(|answer| home.step(HomeEvent::Replied(location, answer)));
@@ -43,7 +43,7 @@ fn pending_request(home: &Home) -> (Location, HandoffRequest) {
 fn source_is_dismissed_after_the_family_arrives() {
     let mut home = home_with_family_at(A);
     let done = run_move(&mut home, Location::Guest(B), "");
-    let dismissed = HomeAction::Dismiss(A, home.placement().highest_issued());
+    let dismissed = HomeAction::DismissGuest(A, home.placement().issued_epoch_max());
     assert_eq!(done[done.len() - 2..], [dismissed, HomeAction::Moved]);
     assert!(home.is_active(B) && !home.is_active(A));
 }
@@ -55,10 +55,13 @@ fn second_move_request_is_refused_without_affecting_the_first() {
     let copying = pending_request(&home);
     assert_eq!(
         run_move(&mut home, Location::Guest(B), ""),
-        [HomeAction::Dismiss(B, Epoch(1)), HomeAction::Refused(Reason::Busy)]
+        [HomeAction::DismissGuest(B, Epoch(1)), HomeAction::MoveRefused(Reason::AlreadyMoving)]
     );
     assert!(home.awaits(copying.0, copying.1) && home.is_active(A));
-    assert_eq!(home.step(HomeEvent::MoveRequested(Location::Guest(A))), [HomeAction::Refused(Reason::Busy)]);
+    assert_eq!(
+        home.step(HomeEvent::MoveRequested(Location::Guest(A))),
+        [HomeAction::MoveRefused(Reason::AlreadyMoving)]
+    );
     assert!(home.is_active(A), "the first migration still needs this guest warden");
 }
 
@@ -68,7 +71,7 @@ fn failed_step_rolls_back_the_move() {
         let mut home = home_with_family_at(A);
         run_move(&mut home, Location::Guest(B), step);
         let (location, request) = pending_request(&home);
-        let mut done = home.step(HomeEvent::Failed(location, request));
+        let mut done = home.step(HomeEvent::RequestFailed(location, request));
         assert!(!home.awaits(location, request), "{step}");
         if let Some((location, request @ HandoffRequest::Resume { epoch, .. })) =
             home.placement().pending_request()
@@ -88,7 +91,7 @@ fn committed_move_is_rolled_back_if_start_fails() {
     run_move(&mut home, Location::Guest(B), "start");
     let (location, start) = pending_request(&home);
     assert_eq!(location, Location::Guest(B));
-    home.step(HomeEvent::Failed(location, start));
+    home.step(HomeEvent::RequestFailed(location, start));
     assert_eq!((pending_request(&home).0, pending_request(&home).1.name()), (Location::Guest(A), "go on"));
 }
 
@@ -97,25 +100,34 @@ fn start_is_retried_when_the_source_is_gone() {
     let mut home = home_with_family_at(A);
     run_move(&mut home, Location::Guest(B), "start");
     let (location, start) = pending_request(&home);
-    assert_eq!(home.step(HomeEvent::Gone(A)), []);
+    assert_eq!(home.step(HomeEvent::GuestGone(A)), []);
     assert!(home.awaits(location, start), "the start request must still be pending");
-    assert_eq!(home.step(HomeEvent::Failed(location, start)), [HomeAction::Send(location, start)]);
-    assert!(matches!(home.step(HomeEvent::Gone(B))[..], [HomeAction::Lost(Reason::LocationGone(_))]));
+    assert_eq!(home.step(HomeEvent::RequestFailed(location, start)), [HomeAction::Send(location, start)]);
+    assert!(matches!(
+        home.step(HomeEvent::GuestGone(B))[..],
+        [HomeAction::FamilyLost(Reason::LocationGone(_))]
+    ));
 }
 
 #[test]
 fn family_is_lost_only_if_the_warden_hosting_it_dies() {
     let mut home = home_with_family_at(A);
-    assert_eq!(home.step(HomeEvent::Gone(B)), []);
+    assert_eq!(home.step(HomeEvent::GuestGone(B)), []);
     run_move(&mut home, Location::Guest(B), "copy");
-    let undone = home.step(HomeEvent::Gone(B));
+    let undone = home.step(HomeEvent::GuestGone(B));
     assert!(
         matches!(undone[..], [HomeAction::Send(Location::Guest(A), HandoffRequest::Resume { .. })]),
         "{undone:?}"
     );
-    assert_eq!(home.step(HomeEvent::Gone(A)), [HomeAction::Lost(Reason::LocationGone(Location::Guest(A)))]);
-    assert_eq!(home.step(HomeEvent::Gone(A)), [], "a warden's death must be handled only once");
-    assert_eq!(run_move(&mut home, Location::Guest(B), "").last(), Some(&HomeAction::Refused(Reason::Lost)));
+    assert_eq!(
+        home.step(HomeEvent::GuestGone(A)),
+        [HomeAction::FamilyLost(Reason::LocationGone(Location::Guest(A)))]
+    );
+    assert_eq!(home.step(HomeEvent::GuestGone(A)), [], "a warden's death must be handled only once");
+    assert_eq!(
+        run_move(&mut home, Location::Guest(B), "").last(),
+        Some(&HomeAction::MoveRefused(Reason::AlreadyLost))
+    );
     assert!(!home.is_active(B));
 }
 
@@ -132,15 +144,18 @@ fn family_is_lost_if_the_deputy_cannot_be_created() {
     else {
         panic!("{moved:?}")
     };
-    assert!(matches!(home.step(HomeEvent::Failed(Location::Home, discard))[..], [HomeAction::Lost(_)]));
+    assert!(matches!(
+        home.step(HomeEvent::RequestFailed(Location::Home, discard))[..],
+        [HomeAction::FamilyLost(_)]
+    ));
 }
 
 #[test]
 fn messages_from_a_dismissed_warden_are_ignored() {
     let mut home = home_with_family_at(A);
     run_move(&mut home, Location::Guest(B), "");
-    assert_eq!(home.on_call(A, Epoch(1)).0, Verdict::Fence);
-    assert_eq!(home.on_call(B, home.placement().epoch()).0, Verdict::Execute);
+    assert_eq!(home.on_call(A, Epoch(1)).0, CallVerdict::Fence);
+    assert_eq!(home.on_call(B, home.placement().epoch()).0, CallVerdict::Execute);
     assert_eq!(home.step(HomeEvent::Replied(Location::Guest(A), HandoffReply::Running(Epoch(1)))), []);
 }
 
@@ -149,17 +164,17 @@ fn call_in_the_new_epoch_counts_as_a_runs_reply() {
     let mut home = home_with_family_at(A);
     run_move(&mut home, Location::Guest(B), "stop");
     let (location, stop) = pending_request(&home);
-    home.step(HomeEvent::Failed(location, stop));
+    home.step(HomeEvent::RequestFailed(location, stop));
     let (verdict, actions) = home.on_call(A, home.placement().epoch());
-    assert_eq!(verdict, Verdict::Execute);
+    assert_eq!(verdict, CallVerdict::Execute);
     assert_eq!(actions, [HomeAction::NotMoved(Reason::Failed(location, stop))]);
 }
 
 #[test]
 fn nothing_is_sent_if_recording_fails() {
     let mut home = Home::new(Epoch(0));
-    home.step(HomeEvent::Joined(A));
-    assert_eq!(home.step(HomeEvent::MoveRequested(Location::Guest(A))), [HomeAction::Record(Epoch(2))]);
-    let refused = [HomeAction::Dismiss(A, Epoch(0)), HomeAction::NotMoved(Reason::NotRecorded)];
-    assert_eq!(home.step(HomeEvent::NotRecorded), refused);
+    home.step(HomeEvent::GuestJoined(A));
+    assert_eq!(home.step(HomeEvent::MoveRequested(Location::Guest(A))), [HomeAction::RecordEpoch(Epoch(2))]);
+    let refused = [HomeAction::DismissGuest(A, Epoch(0)), HomeAction::NotMoved(Reason::EpochNotRecorded)];
+    assert_eq!(home.step(HomeEvent::EpochNotRecorded), refused);
 }

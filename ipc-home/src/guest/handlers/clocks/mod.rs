@@ -42,9 +42,9 @@ impl ClockOwner {
 
 /// Answers `clock_gettime` for CPU-time clocks.
 #[derive(Debug, Default)]
-pub(in crate::guest) struct Clocks;
+pub(in crate::guest) struct CpuClockHandler;
 
-impl Handler for Clocks {
+impl Handler for CpuClockHandler {
     fn on_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall) -> Option<Verdict> {
         (call.class == Class::Special(Special::Clock)).then(|| read_cpu_clock(bodies, call.tid, &call.args))
     }
@@ -66,7 +66,7 @@ fn read_cpu_clock(bodies: &Bodies, tid: HomePid, args: &[u64; 6]) -> Verdict {
 
 /// Answers the call of a thread that is being stepped out of the vDSO, which makes this call for clocks that it
 /// cannot read itself.
-pub(in crate::guest) fn read_clock_in_vdso(bodies: &Bodies, tid: HomePid, call: Notification) {
+pub(in crate::guest) fn answer_vdso_clock_call(bodies: &Bodies, tid: HomePid, call: Notification) {
     let Some(process) = bodies.process_of(tid) else { return };
     let is_written = write_cpu_time(bodies, tid, &call.args, &MemoryView::new(process));
     let response = if is_written { NotificationReply::Return(0) } else { NotificationReply::Continue };
@@ -94,7 +94,7 @@ fn total_cpu_time_ns(bodies: &Bodies, tid: HomePid, clock: u64) -> Option<u64> {
         ClockOwner::Process(pid) => {
             let process = bodies.processes.get(&pid)?;
             let local_ns = clock::cpu_time_ns(process.outer_pid).ok()?.unsigned_abs();
-            (process.account.at_home + process.account.away, local_ns)
+            (process.cpu_account.at_home + process.cpu_account.away, local_ns)
         }
         ClockOwner::Thread(target_tid) => {
             let pid = bodies.pid_of(tid)?;

@@ -11,29 +11,29 @@ use crate::guest::state::PendingCall;
 /// Counts the forwarded reads and writes per descriptor in the current second.
 #[derive(Debug, Default)]
 pub(super) struct ChannelDemand {
-    calls: HashMap<Descriptor, u32>,
+    calls_in_window: HashMap<Descriptor, u32>,
     window_end: Option<Instant>,
 }
 
 impl ChannelDemand {
     /// Counts a forwarded read or write. Returns its descriptor, for which a direct channel should be requested, when
-    /// the count reaches [`CALLS_PER_SECOND_MIN`] and each time it doubles.
+    /// the count reaches [`OFFLOAD_CALLS_PER_SEC`] and each time it doubles.
     pub(super) fn count_call(&mut self, call: &PendingCall) -> Option<Descriptor> {
         direction(call.nr)?;
         if self.window_end.is_none_or(|window_end| call.started_at >= window_end) {
             self.window_end = Some(call.started_at + Duration::from_secs(1));
-            self.calls.clear();
+            self.calls_in_window.clear();
         }
         let descriptor = descriptor(call.pid, call.args[0]);
-        let calls = self.calls.entry(descriptor).or_default();
+        let calls = self.calls_in_window.entry(descriptor).or_default();
         *calls += 1;
-        (*calls >= CALLS_PER_SECOND_MIN && calls.is_power_of_two()).then_some(descriptor)
+        (*calls >= OFFLOAD_CALLS_PER_SEC && calls.is_power_of_two()).then_some(descriptor)
     }
 }
 
 /// Calls per second that justify a channel. Opening one and falling back costs about as much as this many forwarded
 /// calls.
-const CALLS_PER_SECOND_MIN: u32 = 32;
+const OFFLOAD_CALLS_PER_SEC: u32 = 32;
 
 #[cfg(test)]
 mod tests {
@@ -41,7 +41,7 @@ mod tests {
     use migration::travel::image::RemainingTimeout;
 
     use super::*;
-    use crate::guest::state::PendingKind;
+    use crate::guest::state::CallWait;
 
     #[test]
     fn a_descriptor_is_busy_at_its_32nd_call_within_a_second() {
@@ -53,12 +53,12 @@ mod tests {
             nr: libc::SYS_read.try_into().unwrap(),
             args: [3, 0, 0, 0, 0, 0],
             class: crate::syscall::vocabulary::Class::Home,
-            kind: PendingKind::Mirrored,
+            kind: CallWait::HomeThenLocal,
             started_at: start + Duration::from_millis(ms),
             file: None,
             is_restarted: false,
-            is_unresolved: false,
-            restart_code: machine::sys::ptrace::RESTART_ALWAYS,
+            is_outcome_unknown: false,
+            restart_code: machine::sys::ptrace::ERESTARTNOINTR,
             remaining_timeout: RemainingTimeout::default(),
             transferred: 0,
         };

@@ -3,9 +3,9 @@
 
 use machine::pid::HomePid;
 
-use super::DirectCalls;
+use super::DirectChannelHandler;
 use super::usage::channels_of;
-use crate::channels::Probe;
+use crate::channels::PendingPing;
 use crate::channels::protocol::ChannelId;
 use crate::guest::bodies::Bodies;
 use crate::guest::clone::is_thread;
@@ -14,43 +14,43 @@ use crate::protocol::FromBody;
 
 /// What must happen before the messages of a thread, which are held back, may be sent home.
 #[derive(Debug, Default)]
-pub(super) struct Gate {
+pub(super) struct MessageHold {
     /// The direct channels that must have fallen back.
-    channels: Vec<ChannelId>,
+    awaited_fallbacks: Vec<ChannelId>,
     /// The requests to peer wardens whose acknowledgments confirm that the family's written bytes have been delivered.
-    barrier: Vec<Probe>,
+    delivery_probes: Vec<PendingPing>,
 }
 
-impl DirectCalls {
+impl DirectChannelHandler {
     /// Holds back the thread's messages to home if `message` copies or closes descriptors, until the direct channels
     /// among them have fallen back.
-    pub(super) fn close_gate_for(&mut self, bodies: &mut Bodies, tid: HomePid, message: &FromBody) {
+    pub(super) fn hold_if_fds_change(&mut self, bodies: &mut Bodies, tid: HomePid, message: &FromBody) {
         match message {
             FromBody::Spawn { flags, .. } if is_thread(*flags) => {}
-            FromBody::ThreadExit(_) => self.close_gate(bodies, tid, Vec::new(), true),
+            FromBody::ThreadExit(_) => self.hold_until_fallback(bodies, tid, Vec::new(), true),
             FromBody::Spawn { .. }
             | FromBody::Exec { .. }
             | FromBody::ProcessExit(_)
             | FromBody::ProcessKilled(_) => {
                 let channels = bodies.pid_of(tid).map(|pid| channels_of(&self.channels, pid, |_| true));
-                self.close_gate(bodies, tid, channels.unwrap_or_default(), true);
+                self.hold_until_fallback(bodies, tid, channels.unwrap_or_default(), true);
             }
             _ => {}
         }
     }
 
     /// Holds back the messages of all threads of a process to home, until the direct channel has fallen back.
-    pub(super) fn close_gates_of(&mut self, bodies: &mut Bodies, pid: HomePid, channel: ChannelId) {
+    pub(super) fn hold_process_messages(&mut self, bodies: &mut Bodies, pid: HomePid, channel: ChannelId) {
         if self.channels.get(channel).is_none() {
             return;
         }
         for tid in bodies.tids_of(pid) {
-            self.close_gate(bodies, tid, vec![channel], false);
+            self.hold_until_fallback(bodies, tid, vec![channel], false);
         }
     }
 
     /// Makes these channels fall back, and holds the thread's messages to home until they have.
-    pub(super) fn close_gate(
+    pub(super) fn hold_until_fallback(
         &mut self,
         bodies: &mut Bodies,
         tid: HomePid,
@@ -58,24 +58,24 @@ impl DirectCalls {
         is_visible_to_others: bool,
     ) {
         channels.iter().for_each(|id| self.channels.fall_back(*id));
-        let barrier = if is_visible_to_others { self.channels.barrier(None) } else { Vec::new() };
-        if !channels.is_empty() || !self.channels.are_acknowledged(&barrier) {
-            let gate = self.gates.entry(tid).or_default();
+        let barrier = if is_visible_to_others { self.channels.write_barrier(None) } else { Vec::new() };
+        if !channels.is_empty() || !self.channels.are_pings_acked(&barrier) {
+            let gate = self.message_holds.entry(tid).or_default();
             bodies.outbox.hold_messages(tid);
-            gate.channels.extend(channels);
-            gate.barrier.extend(barrier);
+            gate.awaited_fallbacks.extend(channels);
+            gate.delivery_probes.extend(barrier);
         }
     }
 
     /// Releases the held-back messages to home of each thread whose direct channels have fallen back and whose written
     /// bytes are confirmed as delivered.
-    pub(super) fn open_gates(&mut self, outbox: &mut Outbox) {
+    pub(super) fn release_ready_holds(&mut self, outbox: &mut Outbox) {
         let channels = &self.channels;
-        let is_due = |_: &HomePid, gate: &mut Gate| {
-            gate.channels.iter().all(|id| channels.get(*id).is_none())
-                && channels.are_acknowledged(&gate.barrier)
+        let is_due = |_: &HomePid, gate: &mut MessageHold| {
+            gate.awaited_fallbacks.iter().all(|id| channels.get(*id).is_none())
+                && channels.are_pings_acked(&gate.delivery_probes)
         };
-        for (tid, _) in self.gates.extract_if(.., is_due) {
+        for (tid, _) in self.message_holds.extract_if(.., is_due) {
             outbox.release_messages(tid);
         }
     }

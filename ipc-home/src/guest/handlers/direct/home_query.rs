@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use machine::pid::HomePid;
 
 use super::polling::{Poll, PollKind};
-use super::{DirectCalls, Outcome, Progress};
+use super::{DirectChannelHandler, Outcome, Progress};
 use crate::guest::arguments::with_output_buffer;
 use crate::guest::bodies::Bodies;
 use crate::guest::memory::MemoryView;
 use crate::guest::replies::{Reply, is_interruption};
-use crate::protocol::{Attempt, FromBody};
-use crate::syscall::marshal::{Request, Scatter, gather};
+use crate::protocol::{CallAttempt, FromBody};
+use crate::syscall::marshal::{OutputDestinations, Request, gather};
 
 /// A `pollfd` without `revents`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,23 +37,23 @@ impl PollEntry {
 /// A `poll` or `epoll_wait` in progress that the guest warden has sent home, for those of a program's polled
 /// descriptors that are not direct channels.
 #[derive(Debug)]
-pub(super) struct HomeQuery {
+pub(super) struct HomePoll {
     entries: Vec<PollEntry>,
     blocks: bool,
     home_activity: u64,
     sent_at: Instant,
     /// The output buffers, if the query is an `epoll_wait`. That consumes its events, so unlike a `poll` it cannot be
     /// cancelled and never blocks.
-    scatter: Option<Scatter>,
+    scatter: Option<OutputDestinations>,
 }
 
 /// Home's reply to the `poll` or `epoll_wait` that the guest warden sent for the descriptors at home.
 #[derive(Debug, Default)]
-pub(super) struct QueryReply {
+pub(super) struct HomePollReply {
     entries: Vec<PollEntry>,
-    pub(super) count: usize,
+    pub(super) ready_count: usize,
     /// The `revents` of each `poll` entry. The events of an `epoll_wait` are already in the program's memory.
-    pub(super) events: Vec<u16>,
+    pub(super) revents: Vec<u16>,
     has_failed: bool,
 }
 
@@ -64,56 +64,58 @@ pub(super) struct PollCache {
     /// when the reply expires.
     not_ready: Option<(Vec<PollEntry>, u64, Instant)>,
     /// A polled descriptor was ready at home recently, so until this time every poll asks home instead of the cache.
-    busy_until: Option<Instant>,
+    uncached_until: Option<Instant>,
     /// Whether home's descriptors get the extra event when an odd `maxevents` is divided between them and the direct
     /// channels. It alternates for fairness.
-    is_homes_turn: bool,
+    home_gets_odd_event: bool,
     /// Descriptor of the last reported channel event, for round-robin order.
-    pub(super) last_fd: i32,
+    pub(super) last_reported_fd: i32,
 }
 
-impl QueryReply {
+impl HomePollReply {
     /// Returns the number of events that the warden's `epoll_wait` has consumed at home, if any.
     pub(super) fn consumed_events(&self) -> Option<i64> {
-        (self.count > 0 && self.events.is_empty()).then_some((self.count as u64).cast_signed())
+        (self.ready_count > 0 && self.revents.is_empty()).then_some((self.ready_count as u64).cast_signed())
     }
 }
 
 impl Progress {
     pub(super) fn is_consuming_events(&self) -> bool {
-        self.query.as_ref().is_some_and(|query| query.scatter.is_some())
+        self.home_poll.as_ref().is_some_and(|query| query.scatter.is_some())
     }
 
     pub(super) fn consumed_events(&self) -> Option<i64> {
-        self.reply.as_ref()?.consumed_events()
+        self.poll_reply.as_ref()?.consumed_events()
     }
 }
 
-impl DirectCalls {
+impl DirectChannelHandler {
     /// Polls those of a program's descriptors that are at home. Returns their events, or the outcome for the program's
     /// call while home has not replied. `should_return` is set if a direct channel `is_ready` or the timeout has
     /// expired.
-    pub(super) fn query_home(
+    pub(super) fn poll_at_home(
         &mut self,
         bodies: &mut Bodies,
         tid: HomePid,
         poll: &Poll,
         (is_ready, should_return): (bool, bool),
         progress: &mut Progress,
-    ) -> Result<QueryReply, Outcome> {
+    ) -> Result<HomePollReply, Outcome> {
         let (mut blocks, is_epoll) = (!should_return, matches!(poll.kind, PollKind::Epoll(..)));
-        match progress.reply.take().filter(|reply| reply.entries == poll.at_home) {
-            Some(reply) if reply.has_failed => return Err(Outcome::Home(poll.channels.clone())),
-            Some(reply) if reply.count > 0 && reply.consumed_events().is_none() && is_epoll => blocks = false,
-            Some(reply) if reply.count > 0 || should_return => return Ok(reply),
+        match progress.poll_reply.take().filter(|reply| reply.entries == poll.at_home) {
+            Some(reply) if reply.has_failed => return Err(Outcome::RunAtHome(poll.channels.clone())),
+            Some(reply) if reply.ready_count > 0 && reply.consumed_events().is_none() && is_epoll => {
+                blocks = false
+            }
+            Some(reply) if reply.ready_count > 0 || should_return => return Ok(reply),
             _ => {}
         }
-        let waiting_outcome = |due| if blocks { Outcome::Sleeps(due) } else { Outcome::Pending };
-        let pending = progress.query.as_ref();
+        let waiting_outcome = |due| if blocks { Outcome::BlocksUntil(due) } else { Outcome::AwaitsWarden };
+        let pending = progress.home_poll.as_ref();
         if pending.is_some_and(|pending| pending.entries == poll.at_home && (blocks || !pending.blocks)) {
             return Err(waiting_outcome(None));
         }
-        self.cancel_query(bodies, tid, progress);
+        self.cancel_home_poll(bodies, tid, progress);
         let (home_activity, poll_cache) =
             (self.channels.home_clock_version(), self.poll_caches.entry(tid).or_default());
         poll_cache.not_ready.take_if(|(entries, cached_activity, until)| {
@@ -123,42 +125,44 @@ impl DirectCalls {
             return if blocks {
                 Err(waiting_outcome(poll_cache.not_ready.as_ref().map(|(.., until)| *until)))
             } else {
-                Ok(QueryReply::default())
+                Ok(HomePollReply::default())
             };
         }
         let (request, image, scatter) = match poll.kind {
             PollKind::Epoll(epoll, max_events) if !blocks => {
-                poll_cache.is_homes_turn ^= true;
-                let half = (max_events + usize::from(poll_cache.is_homes_turn)) / 2;
+                poll_cache.home_gets_odd_event ^= true;
+                let half = (max_events + usize::from(poll_cache.home_gets_odd_event)) / 2;
                 let home_events = if is_ready { half } else { max_events };
                 if home_events == 0 {
-                    return Ok(QueryReply::default());
+                    return Ok(HomePollReply::default());
                 }
-                let view = bodies.memory_of(tid).ok_or(Outcome::Pending)?;
-                let args = [epoll.fd.unsigned_abs().into(), poll.addr.get(), home_events as u64, 0, 0, 0];
-                let call = Request::plain(libc::SYS_epoll_wait, args);
-                let plan = gather(call.nr, &call.args, &view).ok().filter(|plan| plan.inexact.is_none());
+                let view = bodies.memory_of(tid).ok_or(Outcome::AwaitsWarden)?;
+                let args =
+                    [epoll.fd.unsigned_abs().into(), poll.events_addr.get(), home_events as u64, 0, 0, 0];
+                let call = Request::without_pointers(libc::SYS_epoll_wait, args);
+                let plan = gather(call.nr, &call.args, &view).ok().filter(|plan| plan.deviation.is_none());
                 let plan = plan.ok_or_else(|| {
-                    view.missing_page().map_or(Outcome::Home(poll.channels.clone()), Outcome::Missing)
+                    view.missing_page()
+                        .map_or(Outcome::RunAtHome(poll.channels.clone()), Outcome::MissingPage)
                 })?;
-                (plan.request, plan.image, Some(plan.scatter))
+                (plan.request, plan.input, Some(plan.scatter))
             }
             _ => {
                 let image = poll.at_home.iter().flat_map(|entry| entry.to_bytes(0)).collect();
                 (poll_request(&poll.at_home, blocks), image, None)
             }
         };
-        bodies.send_call(tid, request, image.into(), Attempt::First);
+        bodies.send_call(tid, request, image.into(), CallAttempt::First);
         let (entries, sent_at) = (poll.at_home.clone(), Instant::now());
-        progress.query = Some(HomeQuery { entries, blocks, home_activity, sent_at, scatter });
+        progress.home_poll = Some(HomePoll { entries, blocks, home_activity, sent_at, scatter });
         Err(waiting_outcome(None))
     }
 
     /// Cancels the warden's `poll` at home without waiting. Its reply is ignored, because its sequence number will be
     /// stale.
-    pub(super) fn cancel_query(&mut self, bodies: &mut Bodies, tid: HomePid, progress: &mut Progress) {
-        progress.reply = None;
-        if let (Some(_), Some(thread)) = (progress.query.take(), bodies.threads.get_mut(&tid)) {
+    pub(super) fn cancel_home_poll(&mut self, bodies: &mut Bodies, tid: HomePid, progress: &mut Progress) {
+        progress.poll_reply = None;
+        if let (Some(_), Some(thread)) = (progress.home_poll.take(), bodies.threads.get_mut(&tid)) {
             let seq = thread.seq;
             thread.seq += 1;
             bodies.outbox.send(tid, FromBody::Interrupt { seq });
@@ -167,14 +171,16 @@ impl DirectCalls {
 
     /// Handles home's reply to the `poll` or `epoll_wait` that the warden sent for a thread that also polls direct
     /// channels.
-    pub(super) fn on_query_reply(
+    pub(super) fn on_home_poll_reply(
         &mut self,
         bodies: &Bodies,
         tid: HomePid,
         progress: &mut Progress,
         Reply { result, tail, .. }: Reply<'_>,
     ) {
-        let (Some(query), Some(process)) = (progress.query.take(), bodies.process_of(tid)) else { return };
+        let (Some(query), Some(process)) = (progress.home_poll.take(), bodies.process_of(tid)) else {
+            return;
+        };
         let (result, events) = match &query.scatter {
             Some(scatter) => {
                 let applied = scatter.write_outputs(result, tail, &MemoryView::new(process));
@@ -187,16 +193,21 @@ impl DirectCalls {
         };
         let (poll_cache, now) = (self.poll_caches.entry(tid).or_default(), Instant::now());
         if result > 0 {
-            poll_cache.busy_until = Some(now + BUSY_PERIOD);
+            poll_cache.uncached_until = Some(now + CACHE_BYPASS_PERIOD);
             self.channels.on_home_message();
-        } else if result == 0 && poll_cache.busy_until.is_none_or(|until| until <= now) {
-            let until = now + ((now - query.sent_at) * CACHE_ROUND_TRIPS).min(CACHE_TIME_MAX);
+        } else if result == 0 && poll_cache.uncached_until.is_none_or(|until| until <= now) {
+            let until = now + ((now - query.sent_at) * CACHE_TTL_IN_RTTS).min(POLL_CACHE_TTL_MAX);
             poll_cache.not_ready = Some((query.entries.clone(), query.home_activity, until));
         }
         let count = usize::try_from(result).unwrap_or(0);
-        let reply = QueryReply { entries: query.entries, count, events, has_failed: result < 0 };
-        progress.reply = Some(reply).filter(|_| !is_interruption(result));
-        self.waiters.insert(tid, Some(now));
+        let reply = HomePollReply {
+            entries: query.entries,
+            ready_count: count,
+            revents: events,
+            has_failed: result < 0,
+        };
+        progress.poll_reply = Some(reply).filter(|_| !is_interruption(result));
+        self.waiting_threads.insert(tid, Some(now));
     }
 }
 
@@ -204,7 +215,7 @@ impl DirectCalls {
 fn poll_request(entries: &[PollEntry], blocks: bool) -> Request {
     let args = [0, entries.len() as u64, if blocks { u64::MAX } else { 0 }, 0, 0, 0];
     let bytes = u32::try_from(entries.len() * 8).unwrap_or(u32::MAX);
-    with_output_buffer(Request::plain(libc::SYS_poll, args), 0, bytes)
+    with_output_buffer(Request::without_pointers(libc::SYS_poll, args), 0, bytes)
 }
 
 /// Size of the length prefix of each output in a reply.
@@ -212,8 +223,8 @@ const LENGTH_PREFIX_BYTES: usize = 4;
 
 /// Home's "not ready" reply to a poll is cached for this multiple of the poll's round-trip time. The first event at
 /// home can be delayed by that much.
-const CACHE_ROUND_TRIPS: u32 = 20;
-const CACHE_TIME_MAX: Duration = Duration::from_millis(10);
+const CACHE_TTL_IN_RTTS: u32 = 20;
+const POLL_CACHE_TTL_MAX: Duration = Duration::from_millis(10);
 
 /// After a descriptor was ready at home, "not ready" replies are not cached for this long.
-const BUSY_PERIOD: Duration = Duration::from_millis(50);
+const CACHE_BYPASS_PERIOD: Duration = Duration::from_millis(50);

@@ -16,41 +16,41 @@ use std::time::{Duration, Instant};
 
 use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
-use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER};
+use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, ERESTARTSYS};
 use migration::travel::image::RemainingTimeout;
 use transport::KeyHash;
 
-use self::home_query::{HomeQuery, PollCache, QueryReply};
+use self::home_query::{HomePoll, HomePollReply, PollCache};
 use self::usage::ChannelUse;
 use super::{FamilyEvent, Handler, Verdict};
 use crate::channels::protocol::ChannelId;
-use crate::channels::{Channels, Probe};
+use crate::channels::{Channels, PendingPing};
 use crate::guest::Guest;
 use crate::guest::bodies::Bodies;
 use crate::guest::memory::MemoryView;
 use crate::guest::outbox::Effect;
 use crate::guest::replies::Reply;
-use crate::guest::state::{HeldState, PendingCall, PendingKind, ThreadState};
+use crate::guest::state::{CallWait, HeldCallState, PendingCall, ThreadState};
 use crate::guest::thread::Thread;
 use crate::protocol::ToBody;
 use crate::syscall::timeouts::timeout_ms;
 
 /// The direct channels of one family, and the calls that wait for them.
 #[derive(Debug)]
-pub(in crate::guest) struct DirectCalls {
+pub(in crate::guest) struct DirectChannelHandler {
     channels: Channels,
     demand: demand::ChannelDemand,
     /// Threads that wait for a channel, each with an optional time at which to retry regardless.
-    waiters: BTreeMap<HomePid, Option<Instant>>,
+    waiting_threads: BTreeMap<HomePid, Option<Instant>>,
     /// The threads whose messages to home are held back, each with what it waits for.
-    gates: BTreeMap<HomePid, gate::Gate>,
+    message_holds: BTreeMap<HomePid, gate::MessageHold>,
     /// Threads whose forwarded calls home was asked to interrupt, so that the calls can continue on a direct channel.
-    recalled: BTreeSet<HomePid>,
+    interrupted_tids: BTreeSet<HomePid>,
     /// The cached poll results from home, by TID, for the threads that have polled a direct channel.
     poll_caches: HashMap<HomePid, PollCache>,
     last_tick: Instant,
     /// Seccomp listener of the thread whose call was last completed on a channel.
-    listener: Option<Rc<OwnedFd>>,
+    last_listener: Option<Rc<OwnedFd>>,
 }
 
 /// The progress of a system call that waits on the guest for a direct channel.
@@ -60,69 +60,67 @@ struct Progress {
     has_slept: bool,
     /// The probes (requests for an acknowledgment from a peer warden) that confirm delivery of everything that the
     /// family had written to direct channels when the call started.
-    barrier: Option<Vec<Probe>>,
+    delivery_probes: Option<Vec<PendingPing>>,
     /// Requests to peer wardens for the current free space of direct channels that appeared full.
-    probes: Option<Vec<Probe>>,
+    space_probes: Option<Vec<PendingPing>>,
     /// The call is an `epoll_ctl` on a direct channel whose data flow is paused. It completes when home has recorded
     /// the change, or runs at home if the change came too late.
-    has_changed_watches: bool,
-    query: Option<HomeQuery>,
-    reply: Option<QueryReply>,
+    has_changed_epoll: bool,
+    home_poll: Option<HomePoll>,
+    poll_reply: Option<HomePollReply>,
 }
 
-impl HeldState for Progress {}
+impl HeldCallState for Progress {}
 
 /// The result of one attempt to serve a system call on a direct channel.
 enum Outcome {
     Done(i64),
     /// The call blocks waiting for the peer program, at most until this time.
-    Sleeps(Option<Instant>),
+    BlocksUntil(Option<Instant>),
     /// The call waits for a reply from the home warden or from the warden at the channel's other end.
-    Pending,
+    AwaitsWarden,
     /// The call waits for this page to be fetched.
-    Missing(RemoteAddr),
+    MissingPage(RemoteAddr),
     /// The call must run at home, once these channels have fallen back.
-    Home(Vec<ChannelId>),
+    RunAtHome(Vec<ChannelId>),
 }
 
-impl DirectCalls {
-    pub(super) fn new(key: KeyHash) -> DirectCalls {
-        DirectCalls {
+impl DirectChannelHandler {
+    pub(super) fn new(key: KeyHash) -> DirectChannelHandler {
+        DirectChannelHandler {
             channels: Channels::new(key),
             demand: demand::ChannelDemand::default(),
-            waiters: BTreeMap::new(),
-            gates: BTreeMap::new(),
-            recalled: BTreeSet::new(),
+            waiting_threads: BTreeMap::new(),
+            message_holds: BTreeMap::new(),
+            interrupted_tids: BTreeSet::new(),
             poll_caches: HashMap::new(),
             last_tick: Instant::now(),
-            listener: None,
+            last_listener: None,
         }
     }
 
     /// Tries once to serve a call on the direct channels.
     fn try_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall, progress: &mut Progress) -> Outcome {
         if progress.is_consuming_events() {
-            return Outcome::Pending;
+            return Outcome::AwaitsWarden;
         }
-        let Some(process) = bodies.processes.get(&call.pid) else { return Outcome::Pending };
+        let Some(process) = bodies.processes.get(&call.pid) else { return Outcome::AwaitsWarden };
         let (view, channels) = (MemoryView::new(process), &mut self.channels);
         let outcome = match ChannelUse::classify(channels, call.pid, (call.nr, &call.args), &view) {
             // Home may have executed the call before the last migration.
-            usage if call.is_unresolved => Outcome::Home(usage.channels()),
-            ChannelUse::Transfer(transfer) => {
-                transfer.try_serve(channels, &view, &mut call.transferred, progress)
-            }
-            ChannelUse::Control(control) => control.try_serve(channels, progress),
+            usage if call.is_outcome_unknown => Outcome::RunAtHome(usage.channels()),
+            ChannelUse::Io(transfer) => transfer.try_serve(channels, &view, &mut call.transferred, progress),
+            ChannelUse::EpollCtl(control) => control.try_serve(channels, progress),
             ChannelUse::Poll(poll) => return self.try_poll(bodies, call, &poll, progress),
-            ChannelUse::Other(channels) => {
-                progress.consumed_events().map_or(Outcome::Home(channels), Outcome::Done)
+            ChannelUse::NeedsFallback(channels) => {
+                progress.consumed_events().map_or(Outcome::RunAtHome(channels), Outcome::Done)
             }
         };
-        view.missing_page().map_or(outcome, Outcome::Missing)
+        view.missing_page().map_or(outcome, Outcome::MissingPage)
     }
 }
 
-impl Handler for DirectCalls {
+impl Handler for DirectChannelHandler {
     /// Serves a call on a direct channel, or prepares the channels for its execution at home and passes it on.
     fn on_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall) -> Option<Verdict> {
         let (pid, tid) = (call.pid, call.tid);
@@ -130,71 +128,71 @@ impl Handler for DirectCalls {
             Some(progress) => (std::mem::take(progress), true),
             None => (Progress { has_slept: call.is_restarted, ..Progress::default() }, false),
         };
-        call.kind = PendingKind::New;
+        call.kind = CallWait::Dispatching;
         let mut outcome = self.try_call(bodies, call, &mut progress);
-        progress.has_slept |= matches!(outcome, Outcome::Sleeps(_));
+        progress.has_slept |= matches!(outcome, Outcome::BlocksUntil(_));
         let is_interruptible = match outcome {
             Outcome::Done(_) => false,
-            Outcome::Home(_) | Outcome::Missing(_) => has_waited,
-            Outcome::Sleeps(_) | Outcome::Pending => {
-                !progress.is_consuming_events() && !progress.has_changed_watches
+            Outcome::RunAtHome(_) | Outcome::MissingPage(_) => has_waited,
+            Outcome::BlocksUntil(_) | Outcome::AwaitsWarden => {
+                !progress.is_consuming_events() && !progress.has_changed_epoll
             }
         };
         if is_interruptible && bodies.threads.get(&tid).is_some_and(Thread::is_woken_by_signal) {
             outcome = Outcome::Done(interrupted_result(call, progress.has_slept));
         }
-        if !matches!(outcome, Outcome::Sleeps(_) | Outcome::Pending) {
-            self.waiters.remove(&tid);
-            self.cancel_query(bodies, tid, &mut progress);
+        if !matches!(outcome, Outcome::BlocksUntil(_) | Outcome::AwaitsWarden) {
+            self.waiting_threads.remove(&tid);
+            self.cancel_home_poll(bodies, tid, &mut progress);
         }
         let due = match outcome {
-            Outcome::Sleeps(due) => due,
-            Outcome::Pending => None,
-            Outcome::Missing(page) => return Some(Verdict::FetchPage(page)),
+            Outcome::BlocksUntil(due) => due,
+            Outcome::AwaitsWarden => None,
+            Outcome::MissingPage(page) => return Some(Verdict::FetchPage(page)),
             Outcome::Done(result) => {
-                self.listener = bodies.processes.get(&pid).map(|process| Rc::clone(&process.listener));
+                self.last_listener = bodies.processes.get(&pid).map(|process| Rc::clone(&process.listener));
                 return Some(Verdict::Return(result));
             }
-            Outcome::Home(channels) => {
+            Outcome::RunAtHome(channels) => {
                 if has_waited && let Some(deadline) = deadline(call) {
                     call.started_at = Instant::now();
                     let left_ns = (deadline - call.started_at).as_nanos();
                     call.remaining_timeout =
-                        RemainingTimeout::Left(u64::try_from(left_ns).unwrap_or(u64::MAX));
+                        RemainingTimeout::Nanos(u64::try_from(left_ns).unwrap_or(u64::MAX));
                 }
                 if let Some(descriptor) = self.demand.count_call(call) {
                     bodies.outbox.push(Effect::RequestChannel(descriptor));
                 }
-                self.close_gate(bodies, tid, channels, usage::is_visible_to_others(call.nr));
+                self.hold_until_fallback(bodies, tid, channels, usage::is_externally_visible(call.nr));
                 call.is_restarted = progress.has_slept;
                 return None;
             }
         };
-        self.waiters.insert(tid, due);
-        call.kind = PendingKind::Held(Box::new(progress));
+        self.waiting_threads.insert(tid, due);
+        call.kind = CallWait::HeldByHandler(Box::new(progress));
         Some(Verdict::Wait)
     }
 
     fn on_reply(&mut self, bodies: &mut Bodies, call: &mut PendingCall, reply: Reply<'_>) -> Option<Verdict> {
         let tid = call.tid;
         if let Some(progress) = call.held_state() {
-            self.on_query_reply(bodies, tid, progress, reply);
+            self.on_home_poll_reply(bodies, tid, progress, reply);
             return Some(Verdict::Wait);
         }
-        self.must_reroute(bodies, call, reply.result).then_some(Verdict::Offer)
+        self.must_redispatch(bodies, call, reply.result).then_some(Verdict::Redispatch)
     }
 
     fn observe(&mut self, bodies: &mut Bodies, tid: HomePid, event: FamilyEvent<'_>) {
         match event {
-            FamilyEvent::Received(ToBody::FallBack(channel)) => self.channels.fall_back(*channel),
-            FamilyEvent::Received(ToBody::Reopened(channel)) if let Some(pid) = bodies.pid_of(tid) => {
-                self.close_gates_of(bodies, pid, *channel);
+            FamilyEvent::MessageFromHome(ToBody::FallBack(channel)) => self.channels.fall_back(*channel),
+            FamilyEvent::MessageFromHome(ToBody::Reopened(channel)) if let Some(pid) = bodies.pid_of(tid) => {
+                self.hold_process_messages(bodies, pid, *channel);
             }
-            FamilyEvent::Received(ToBody::ComeHome { .. }) => _ = self.recalled.remove(&tid),
+            FamilyEvent::MessageFromHome(ToBody::ComeHome { .. }) => _ = self.interrupted_tids.remove(&tid),
             // The reply to a query counts only if it reports events.
             FamilyEvent::ReplyArrived if waits_for_channel(bodies, tid) => {}
             FamilyEvent::ReplyArrived | FamilyEvent::SignalArrived => self.channels.on_home_message(),
-            FamilyEvent::TaskChange(message) => self.close_gate_for(bodies, tid, message),
+            FamilyEvent::LifecycleMessage(message) => self.hold_if_fds_change(bodies, tid, message),
             FamilyEvent::ThreadExited => _ = self.poll_caches.remove(&tid),
             _ => {}
         }
@@ -202,8 +200,8 @@ impl Handler for DirectCalls {
 
     /// Returns whether no direct channel is left. They cannot migrate, so home makes them fall back before it moves the
     /// family.
-    fn is_drained(&self) -> bool {
-        self.channels.is_empty() && self.gates.is_empty() && self.waiters.is_empty()
+    fn is_ready_to_migrate(&self) -> bool {
+        self.channels.is_empty() && self.message_holds.is_empty() && self.waiting_threads.is_empty()
     }
 }
 
@@ -215,32 +213,32 @@ impl Guest {
 
     /// Takes the seccomp listener of the thread whose call a channel has just completed. That thread's next call will
     /// arrive there.
-    pub fn take_last_listener(&mut self) -> Option<Rc<OwnedFd>> {
-        self.handlers.direct.listener.take()
+    pub fn take_seccomp_listener(&mut self) -> Option<Rc<OwnedFd>> {
+        self.handlers.direct.last_listener.take()
     }
 
     /// Retries everything that is waiting for a channel. Returns when to call again if nothing else happens.
     pub fn poll_channels(&mut self, now: Instant) -> Option<Instant> {
         let direct = &mut self.handlers.direct;
-        if direct.channels.is_idle() && direct.is_drained() {
+        if direct.channels.is_idle() && direct.is_ready_to_migrate() {
             return None;
         }
         if now >= direct.last_tick + TICK_INTERVAL {
             direct.last_tick = now;
             direct.channels.tick(now);
         }
-        let mut is_due = direct.waiters.values().flatten().any(|due| *due <= now);
+        let mut is_due = direct.waiting_threads.values().flatten().any(|due| *due <= now);
         while self.handlers.direct.channels.take_readiness_change() | std::mem::take(&mut is_due) {
-            for tid in std::mem::take(&mut self.handlers.direct.waiters).into_keys() {
+            for tid in std::mem::take(&mut self.handlers.direct.waiting_threads).into_keys() {
                 if waits_for_channel(&self.bodies, tid) {
-                    self.offer_again(tid);
+                    self.redispatch_held_call(tid);
                 }
             }
-            self.handlers.direct.recall_calls(&mut self.bodies, self.freeze.is_active);
-            self.handlers.direct.open_gates(&mut self.bodies.outbox);
+            self.handlers.direct.interrupt_home_calls(&mut self.bodies, self.freeze.is_active);
+            self.handlers.direct.release_ready_holds(&mut self.bodies.outbox);
         }
         let direct = &self.handlers.direct;
-        direct.waiters.values().flatten().copied().chain([direct.last_tick + TICK_INTERVAL]).min()
+        direct.waiting_threads.values().flatten().copied().chain([direct.last_tick + TICK_INTERVAL]).min()
     }
 }
 
@@ -253,7 +251,7 @@ fn waits_for_channel(bodies: &Bodies, tid: HomePid) -> bool {
 fn deadline(call: &PendingCall) -> Option<Instant> {
     let full_timeout = Duration::from_millis(timeout_ms(call.nr.into(), &call.args)?);
     match call.remaining_timeout {
-        RemainingTimeout::Left(ns) => call.started_at.checked_add(Duration::from_nanos(ns)),
+        RemainingTimeout::Nanos(ns) => call.started_at.checked_add(Duration::from_nanos(ns)),
         _ => call.started_at.checked_add(full_timeout),
     }
 }
@@ -262,9 +260,9 @@ fn deadline(call: &PendingCall) -> Option<Instant> {
 fn interrupted_result(call: &PendingCall, has_slept: bool) -> i64 {
     match () {
         () if call.transferred > 0 => call.transferred.cast_signed(),
-        () if !has_slept => RESTART_ALWAYS,
-        () if transfer::direction(call.nr).is_some() => RESTART_IF_WANTED,
-        () => RESTART_WITHOUT_HANDLER,
+        () if !has_slept => ERESTARTNOINTR,
+        () if transfer::direction(call.nr).is_some() => ERESTARTSYS,
+        () => ERESTARTNOHAND,
     }
 }
 

@@ -6,10 +6,10 @@ use std::time::Instant;
 use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
 
-use super::home_query::{PollEntry, QueryReply};
+use super::home_query::{HomePollReply, PollEntry};
 use super::usage::{ChannelUse, channels_of, descriptor};
-use super::{DirectCalls, Outcome, Progress};
-use crate::channels::protocol::{ChannelId, Descriptor, Watch};
+use super::{DirectChannelHandler, Outcome, Progress};
+use crate::channels::protocol::{ChannelId, Descriptor, EpollWatch};
 use crate::channels::{Channels, DirectChannel, Phase};
 use crate::guest::bodies::Bodies;
 use crate::guest::state::PendingCall;
@@ -23,13 +23,13 @@ pub(super) struct Poll {
     /// events.
     pub(super) at_home: Vec<PollEntry>,
     /// Address of the program's buffer for the events.
-    pub(super) addr: RemoteAddr,
+    pub(super) events_addr: RemoteAddr,
     pub(super) kind: PollKind,
 }
 
 pub(super) enum PollKind {
     /// A `poll`: the program's entries, each with its channel if it has one.
-    Array(Vec<(PollEntry, Option<ChannelId>)>),
+    PollFds(Vec<(PollEntry, Option<ChannelId>)>),
     /// An `epoll_wait`: the epoll instance and the maximum number of events.
     Epoll(Descriptor, usize),
 }
@@ -54,10 +54,10 @@ impl Poll {
         let polled_channels: Vec<ChannelId> = entries.iter().filter_map(|(_, channel)| *channel).collect();
         let behind_epolls = channels_of(channels, pid, |fd| at_home.iter().any(|entry| entry.fd == fd));
         if polled_channels.is_empty() || !behind_epolls.is_empty() {
-            return Some(ChannelUse::Other([polled_channels, behind_epolls].concat()));
+            return Some(ChannelUse::NeedsFallback([polled_channels, behind_epolls].concat()));
         }
-        let kind = PollKind::Array(entries);
-        Some(ChannelUse::Poll(Poll { channels: polled_channels, at_home, addr, kind }))
+        let kind = PollKind::PollFds(entries);
+        Some(ChannelUse::Poll(Poll { channels: polled_channels, at_home, events_addr: addr, kind }))
     }
 
     pub(super) fn from_epoll_args(channels: &Channels, pid: HomePid, args: &[u64; 6]) -> Option<ChannelUse> {
@@ -67,13 +67,13 @@ impl Poll {
         let at_home = vec![PollEntry { fd: epoll.fd, events: libc::POLLIN.cast_unsigned() }];
         let is_supported = !channels.is_empty() && (1..=EPOLL_EVENTS_MAX).contains(&max_events);
         let (addr, kind) = (RemoteAddr::new(args[1]), PollKind::Epoll(epoll, max_events));
-        is_supported.then_some(ChannelUse::Poll(Poll { channels, at_home, addr, kind }))
+        is_supported.then_some(ChannelUse::Poll(Poll { channels, at_home, events_addr: addr, kind }))
     }
 
     /// Returns the requested events for each channel.
     fn requested_events<'a>(&self, channels: &'a Channels) -> Vec<(&'a DirectChannel, u16)> {
         match &self.kind {
-            PollKind::Array(entries) => {
+            PollKind::PollFds(entries) => {
                 entries.iter().filter_map(|(entry, id)| Some((channels.get((*id)?)?, entry.events))).collect()
             }
             PollKind::Epoll(epoll, _) => {
@@ -84,17 +84,24 @@ impl Poll {
 }
 
 fn is_open_or_stalled(channel: &DirectChannel) -> bool {
-    matches!(channel.phase, Phase::Open | Phase::Stalled)
+    matches!(channel.phase, Phase::Open | Phase::FallbackStalled)
 }
 
 /// Returns the watches that an epoll instance has on direct channels.
-fn epoll_watches(channels: &Channels, epoll: Descriptor) -> impl Iterator<Item = (&DirectChannel, &Watch)> {
+fn epoll_watches(
+    channels: &Channels,
+    epoll: Descriptor,
+) -> impl Iterator<Item = (&DirectChannel, &EpollWatch)> {
     channels.iter().flat_map(move |(_, channel)| {
-        channel.watches.iter().filter(move |watch| watch.epoll == epoll).map(move |watch| (channel, watch))
+        channel
+            .epoll_watches
+            .iter()
+            .filter(move |watch| watch.epoll == epoll)
+            .map(move |watch| (channel, watch))
     })
 }
 
-impl DirectCalls {
+impl DirectChannelHandler {
     /// Tries to complete a `poll` or `epoll_wait` from the state of its channels and from a query to home.
     pub(super) fn try_poll(
         &mut self,
@@ -108,33 +115,33 @@ impl DirectCalls {
         let wanted = poll.requested_events(channels);
         let is_ready = wanted.iter().any(|(channel, events)| channel.ready_events(*events) != 0);
         let blocked = wanted.iter().filter(|(channel, events)| channel.is_write_blocked(*events));
-        let full: Vec<_> = blocked.map(|(channel, _)| channel.partner.key).collect();
+        let full: Vec<_> = blocked.map(|(channel, _)| channel.other_end.key).collect();
         let is_stable = poll.channels.iter().filter_map(|id| channels.get(*id)).all(is_open_or_stalled);
         let is_state_current = is_stable && {
-            let send_probes = || full.into_iter().map(|key| channels.probe(key)).collect();
-            let probes = progress.probes.get_or_insert_with(send_probes);
-            channels.are_acknowledged(probes)
+            let send_probes = || full.into_iter().map(|key| channels.send_ping(key)).collect();
+            let probes = progress.space_probes.get_or_insert_with(send_probes);
+            channels.are_pings_acked(probes)
         };
         if !is_state_current && progress.consumed_events().is_none() {
-            self.cancel_query(bodies, tid, progress);
-            return Outcome::Pending;
+            self.cancel_home_poll(bodies, tid, progress);
+            return Outcome::AwaitsWarden;
         }
         let should_return = is_ready || deadline.is_some_and(|deadline| deadline <= Instant::now());
-        match self.query_home(bodies, tid, poll, (is_ready, should_return), progress) {
+        match self.poll_at_home(bodies, tid, poll, (is_ready, should_return), progress) {
             Ok(reply) => self.complete_poll(bodies, tid, poll, &reply),
-            Err(Outcome::Sleeps(due)) => Outcome::Sleeps(due.into_iter().chain(deadline).min()),
+            Err(Outcome::BlocksUntil(due)) => Outcome::BlocksUntil(due.into_iter().chain(deadline).min()),
             Err(outcome) => outcome,
         }
     }
 
     /// Writes the events of the channels and of home to the program's buffer.
-    fn complete_poll(&mut self, bodies: &Bodies, tid: HomePid, poll: &Poll, home: &QueryReply) -> Outcome {
-        let (channels, mut count, mut bytes) = (&self.channels, home.count, Vec::new());
-        let Some(view) = bodies.memory_of(tid) else { return Outcome::Pending };
-        let mut addr = poll.addr;
+    fn complete_poll(&mut self, bodies: &Bodies, tid: HomePid, poll: &Poll, home: &HomePollReply) -> Outcome {
+        let (channels, mut count, mut bytes) = (&self.channels, home.ready_count, Vec::new());
+        let Some(view) = bodies.memory_of(tid) else { return Outcome::AwaitsWarden };
+        let mut addr = poll.events_addr;
         match &poll.kind {
-            PollKind::Array(entries) => {
-                let mut at_home = home.events.iter().copied();
+            PollKind::PollFds(entries) => {
+                let mut at_home = home.revents.iter().copied();
                 for (entry, id) in entries {
                     let local_events =
                         id.and_then(|id| channels.get(id)).map(|channel| channel.ready_events(entry.events));
@@ -146,7 +153,7 @@ impl DirectCalls {
                 let all = epoll_watches(channels, *epoll)
                     .map(|(channel, watch)| (watch, channel.ready_events(watch.events)));
                 let mut ready: Vec<_> = all.filter(|(_, events)| *events != 0).collect();
-                let last_fd = &mut self.poll_caches.entry(tid).or_default().last_fd;
+                let last_fd = &mut self.poll_caches.entry(tid).or_default().last_reported_fd;
                 // Round-robin, as the kernel does when not all events fit.
                 ready.sort_by_key(|(watch, _)| (watch.fd <= *last_fd, watch.fd));
                 addr = addr + (count * EPOLL_EVENT_BYTES) as u64;
@@ -160,7 +167,7 @@ impl DirectCalls {
             (Ok(()), _) => Outcome::Done((count as u64).cast_signed()),
             (Err(_), Some(taken)) => Outcome::Done(taken),
             (Err(_), None) => {
-                view.missing_page().map_or(Outcome::Home(poll.channels.clone()), Outcome::Missing)
+                view.missing_page().map_or(Outcome::RunAtHome(poll.channels.clone()), Outcome::MissingPage)
             }
         }
     }
@@ -170,7 +177,7 @@ impl DirectCalls {
 pub(super) struct EpollControl {
     pub(super) channel: ChannelId,
     operation: i32,
-    watch: Watch,
+    watch: EpollWatch,
 }
 
 impl EpollControl {
@@ -194,18 +201,18 @@ impl EpollControl {
         }
         let events = u16::try_from(u32::from_le_bytes(*event.first_chunk()?)).ok()?;
         let data = u64::from_le_bytes(*event.last_chunk()?);
-        Some(EpollControl { channel, operation, watch: Watch { epoll, fd: watched.fd, events, data } })
+        Some(EpollControl { channel, operation, watch: EpollWatch { epoll, fd: watched.fd, events, data } })
     }
 
     pub(super) fn try_serve(&self, channels: &mut Channels, progress: &mut Progress) -> Outcome {
         let channel = channels
             .get(self.channel)
-            .filter(|channel| is_open_or_stalled(channel) && !channel.awaits_watches);
-        let Some(channel) = channel else { return Outcome::Pending };
-        if progress.has_changed_watches {
+            .filter(|channel| is_open_or_stalled(channel) && !channel.awaits_epoll_sync);
+        let Some(channel) = channel else { return Outcome::AwaitsWarden };
+        if progress.has_changed_epoll {
             return Outcome::Done(0);
         }
-        let (mut watches, is_open) = (channel.watches.clone(), channel.phase == Phase::Open);
+        let (mut watches, is_open) = (channel.epoll_watches.clone(), channel.phase == Phase::Open);
         let position =
             watches.iter().position(|watch| (watch.epoll, watch.fd) == (self.watch.epoll, self.watch.fd));
         match (self.operation, position) {
@@ -215,9 +222,9 @@ impl EpollControl {
             (libc::EPOLL_CTL_MOD, Some(at)) => watches[at] = self.watch,
             (_, Some(at)) => drop(watches.remove(at)),
         }
-        channels.set_watches(self.channel, watches);
-        progress.has_changed_watches = true;
-        if is_open { Outcome::Done(0) } else { Outcome::Pending }
+        channels.set_epoll_watches(self.channel, watches);
+        progress.has_changed_epoll = true;
+        if is_open { Outcome::Done(0) } else { Outcome::AwaitsWarden }
     }
 }
 

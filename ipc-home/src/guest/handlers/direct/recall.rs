@@ -1,53 +1,53 @@
 //! Before a direct channel opens, calls that are blocked on its descriptor at home are interrupted and continued on the
 //! guest.
 
-use machine::sys::ptrace::RESTART_ALWAYS;
+use machine::sys::ptrace::ERESTARTNOINTR;
 use migration::travel::image::RemainingTimeout;
 
-use super::transfer::{Buffers, Direction, direction};
+use super::transfer::{Direction, IoArgs, direction};
 use super::usage::{ChannelUse, channels_of};
-use super::{DirectCalls, Progress};
+use super::{DirectChannelHandler, Progress};
 use crate::channels::Phase;
 use crate::channels::protocol::ChannelId;
 use crate::guest::bodies::Bodies;
 use crate::guest::memory::MemoryView;
 use crate::guest::replies::is_interruption;
-use crate::guest::state::{PendingCall, PendingKind, ThreadState, TrapWait};
+use crate::guest::state::{CallWait, PendingCall, ThreadState, TrapWait};
 use crate::guest::thread::Thread;
 use crate::protocol::FromBody;
 
-impl DirectCalls {
+impl DirectChannelHandler {
     /// Asks home to interrupt the calls that use a channel that is about to open, so that they continue on the guest.
     /// If such a call cannot, the channel falls back instead.
-    pub(super) fn recall_calls(&mut self, bodies: &mut Bodies, is_freezing: bool) {
-        self.recalled.retain(|tid| bodies.threads.contains_key(tid));
-        let recalling = self.channels.iter().filter(|(_, channel)| channel.phase == Phase::Recalling);
+    pub(super) fn interrupt_home_calls(&mut self, bodies: &mut Bodies, is_freezing: bool) {
+        self.interrupted_tids.retain(|tid| bodies.threads.contains_key(tid));
+        let recalling = self.channels.iter().filter(|(_, channel)| channel.phase == Phase::InterruptingCalls);
         let recalling: Vec<ChannelId> = recalling.map(|(id, _)| id).collect();
         if recalling.is_empty() {
             return;
         }
         let mut awaited = Vec::new();
         let calls = bodies.threads.iter().filter_map(|(tid, thread)| {
-            Some((*tid, thread.seq, self.usage_at_home(bodies, thread, is_freezing)?))
+            Some((*tid, thread.seq, self.channel_use_at_home(bodies, thread, is_freezing)?))
         });
         for (tid, seq, usage) in calls.collect::<Vec<_>>() {
-            let can_continue_locally = !matches!(usage, ChannelUse::Other(_));
+            let can_continue_locally = !matches!(usage, ChannelUse::NeedsFallback(_));
             for id in usage.channels().into_iter().filter(|id| recalling.contains(id)) {
                 awaited.push(id);
                 if !can_continue_locally {
                     self.channels.fall_back(id);
-                } else if self.recalled.insert(tid) {
+                } else if self.interrupted_tids.insert(tid) {
                     bodies.outbox.send(tid, FromBody::Interrupt { seq });
                 }
             }
         }
         for id in recalling.into_iter().filter(|id| !awaited.contains(id)) {
-            self.channels.on_calls_recalled(id);
+            self.channels.on_calls_interrupted(id);
         }
     }
 
     /// Returns how the system call that home may be executing for this thread uses the family's direct channels.
-    fn usage_at_home(&self, bodies: &Bodies, thread: &Thread, is_freezing: bool) -> Option<ChannelUse> {
+    fn channel_use_at_home(&self, bodies: &Bodies, thread: &Thread, is_freezing: bool) -> Option<ChannelUse> {
         let (channels, process) = (&self.channels, bodies.processes.get(&thread.pid)?);
         let usage =
             |nr, args| ChannelUse::classify(channels, thread.pid, (nr, args), &MemoryView::new(process));
@@ -55,40 +55,40 @@ impl DirectCalls {
             matches!(thread.state, ThreadState::Trapped(_, TrapWait::Clone(_) | TrapWait::Exec));
         match &thread.state {
             _ if copies_or_closes || process.is_exiting || is_freezing => {
-                Some(ChannelUse::Other(channels_of(channels, thread.pid, |_| true)))
+                Some(ChannelUse::NeedsFallback(channels_of(channels, thread.pid, |_| true)))
             }
             // Only home knows the progress of these calls.
             ThreadState::Waiting(_, call)
-                if call.is_unresolved || call.remaining_timeout == RemainingTimeout::AtHome =>
+                if call.is_outcome_unknown || call.remaining_timeout == RemainingTimeout::InRestartBlock =>
             {
-                Some(ChannelUse::Other(usage(call.nr, &call.args).channels()))
+                Some(ChannelUse::NeedsFallback(usage(call.nr, &call.args).channels()))
             }
-            ThreadState::Waiting(_, call @ PendingCall { kind: PendingKind::Forwarded { .. }, .. }) => {
+            ThreadState::Waiting(_, call @ PendingCall { kind: CallWait::Forwarded { .. }, .. }) => {
                 Some(usage(call.nr, &call.args))
             }
             _ => thread
                 .interrupted_call
                 .as_ref()
-                .map(|call| ChannelUse::Other(usage(call.nr, &call.args).channels())),
+                .map(|call| ChannelUse::NeedsFallback(usage(call.nr, &call.args).channels())),
         }
     }
 
     /// Returns whether home interrupted a forwarded call only because the warden asked it to, for a direct channel that
     /// is opening. The call must then be dispatched again instead of returning to the program.
-    pub(super) fn must_reroute(&mut self, bodies: &Bodies, call: &mut PendingCall, result: i64) -> bool {
-        if !self.recalled.remove(&call.tid) {
+    pub(super) fn must_redispatch(&mut self, bodies: &Bodies, call: &mut PendingCall, result: i64) -> bool {
+        if !self.interrupted_tids.remove(&call.tid) {
             return false;
         }
         let buffers =
-            bodies.memory_of(call.tid).and_then(|view| Buffers::from_args((call.nr, &call.args), &view));
+            bodies.memory_of(call.tid).and_then(|view| IoArgs::from_args((call.nr, &call.args), &view));
         let moved = call.transferred + result.max(0).cast_unsigned();
         let is_short_write = result > 0
-            && direction(call.nr) == Some(Direction::Out)
+            && direction(call.nr) == Some(Direction::Write)
             && buffers.is_some_and(|buffers| moved < buffers.total_bytes());
         if is_short_write || is_interruption(result) {
-            let has_slept = call.is_restarted || result != RESTART_ALWAYS;
+            let has_slept = call.is_restarted || result != ERESTARTNOINTR;
             (call.transferred, call.kind) =
-                (moved, PendingKind::Held(Box::new(Progress { has_slept, ..Progress::default() })));
+                (moved, CallWait::HeldByHandler(Box::new(Progress { has_slept, ..Progress::default() })));
         }
         call.is_held_with::<Progress>()
     }

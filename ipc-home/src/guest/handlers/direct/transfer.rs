@@ -19,29 +19,29 @@ use crate::syscall::marshal::{Fault, Memory};
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Direction {
     In,
-    Out,
+    Write,
 }
 
 /// Returns whether a system call reads or writes, or `None` if it is not one that a direct channel can serve.
 pub(super) fn direction(nr: u32) -> Option<Direction> {
     match i64::from(nr) {
         libc::SYS_read | libc::SYS_readv | libc::SYS_recvfrom | libc::SYS_recvmsg => Some(Direction::In),
-        libc::SYS_write | libc::SYS_writev | libc::SYS_sendto | libc::SYS_sendmsg => Some(Direction::Out),
+        libc::SYS_write | libc::SYS_writev | libc::SYS_sendto | libc::SYS_sendmsg => Some(Direction::Write),
         _ => None,
     }
 }
 
 /// The decoded arguments of a read, write, send or receive call.
-pub(super) struct Buffers {
+pub(super) struct IoArgs {
     segments: Vec<Segment>,
     /// The `MSG_*` flags; `None` for the calls that also work on pipes.
     flags: Option<i32>,
     /// Address of the `msghdr` of a `recvmsg`, and its buffer for the sender's address.
-    header: Option<(RemoteAddr, Segment)>,
+    msghdr: Option<(RemoteAddr, Segment)>,
 }
 
-impl Buffers {
-    pub(super) fn from_args((nr, args): (u32, &[u64; 6]), memory: &impl Memory) -> Option<Buffers> {
+impl IoArgs {
+    pub(super) fn from_args((nr, args): (u32, &[u64; 6]), memory: &impl Memory) -> Option<IoArgs> {
         let addr = RemoteAddr::new(args[1]);
         let plain = || vec![Segment { addr, len: args[2] }];
         let (segments, flags, header) = match i64::from(nr) {
@@ -60,7 +60,7 @@ impl Buffers {
             }
             _ => return None,
         };
-        Some(Buffers { segments, flags: flags.map(low_i32), header })
+        Some(IoArgs { segments, flags: flags.map(low_i32), msghdr: header })
     }
 
     pub(super) fn total_bytes(&self) -> u64 {
@@ -82,36 +82,36 @@ impl Buffers {
 }
 
 /// A read or write that a direct channel can serve.
-pub(super) struct Transfer {
+pub(super) struct ChannelIo {
     pub(super) channel: ChannelId,
     direction: Direction,
-    buffers: Buffers,
+    buffers: IoArgs,
     blocks: bool,
 }
 
-impl Transfer {
+impl ChannelIo {
     pub(super) fn from_args(
         channels: &Channels,
         pid: HomePid,
         (nr, args): (u32, &[u64; 6]),
         memory: &impl Memory,
-    ) -> Option<Transfer> {
+    ) -> Option<ChannelIo> {
         let (direction, descriptor) = (direction(nr)?, descriptor(pid, args[0]));
         let (id, channel) = channels.find(descriptor)?;
-        let buffers = Buffers::from_args((nr, args), memory)?;
+        let buffers = IoArgs::from_args((nr, args), memory)?;
         let capacity = if direction == Direction::In { channel.end.inbound } else { channel.end.outbound };
         let (flags, bytes_max) = match (capacity, direction) {
             (Capacity::Pipe(_), _) if buffers.flags.is_none() => (0, IO_BYTES_MAX),
             (Capacity::None | Capacity::Pipe(_), _) => return None,
             (Capacity::Stream(_), Direction::In) => (MSG_PEEK | MSG_CMSG_CLOEXEC, IO_BYTES_MAX),
             (Capacity::Packets(_), Direction::In) => (MSG_PEEK | MSG_CMSG_CLOEXEC | MSG_TRUNC, IO_BYTES_MAX),
-            (Capacity::Stream(_), Direction::Out) => (0, IO_BYTES_MAX),
-            (Capacity::Packets(size), Direction::Out) => (0, size as u64 / 2),
+            (Capacity::Stream(_), Direction::Write) => (0, IO_BYTES_MAX),
+            (Capacity::Packets(size), Direction::Write) => (0, size as u64 / 2),
         };
         let is_supported = !buffers.has_flag(!(flags | MSG_DONTWAIT | MSG_NOSIGNAL))
             && (1..=bytes_max).contains(&buffers.total_bytes());
         let blocks = channel.is_blocking(descriptor) && !buffers.has_flag(MSG_DONTWAIT);
-        is_supported.then_some(Transfer { channel: id, direction, buffers, blocks })
+        is_supported.then_some(ChannelIo { channel: id, direction, buffers, blocks })
     }
 
     /// Tries the read or write on its channel. `moved` counts the bytes that a write has already transferred.
@@ -124,16 +124,16 @@ impl Transfer {
     ) -> Outcome {
         let tried = match (channels.get(self.channel).map(|channel| channel.phase), self.direction) {
             (Some(Phase::Open), Direction::In) => self.read(channels, view),
-            (Some(Phase::Open), Direction::Out) => self.write(channels, view, moved, progress),
-            (Some(Phase::Stalled), _) => Ok(self.would_block(*moved)),
-            _ => Ok(Outcome::Pending),
+            (Some(Phase::Open), Direction::Write) => self.write(channels, view, moved, progress),
+            (Some(Phase::FallbackStalled), _) => Ok(self.would_block(*moved)),
+            _ => Ok(Outcome::AwaitsWarden),
         };
-        tried.unwrap_or_else(|_| Outcome::Home(vec![self.channel]))
+        tried.unwrap_or_else(|_| Outcome::RunAtHome(vec![self.channel]))
     }
 
     fn would_block(&self, moved: u64) -> Outcome {
         match moved {
-            _ if self.blocks => Outcome::Sleeps(None),
+            _ if self.blocks => Outcome::BlocksUntil(None),
             0 => Outcome::Done(-i64::from(libc::EAGAIN)),
             _ => Outcome::Done(moved.cast_signed()),
         }
@@ -144,7 +144,7 @@ impl Transfer {
         let Some(front) = channel.inbound.front() else { return Ok(self.would_block(0)) };
         let bytes = front.len().min(to_usize(self.buffers.total_bytes()));
         self.buffers.pieces(0, bytes).try_for_each(|(addr, piece)| view.store(addr, &front[piece]))?;
-        if let Some((header, name)) = self.buffers.header {
+        if let Some((header, name)) = self.buffers.msghdr {
             if !name.addr.is_null() {
                 let sender = &channel.end.sender;
                 view.store(name.addr, &sender[..sender.len().min(to_usize(name.len))])?;
@@ -169,15 +169,20 @@ impl Transfer {
         moved: &mut u64,
         progress: &mut Progress,
     ) -> Result<Outcome, Fault> {
-        let Some(channel) = channels.get(self.channel) else { return Ok(Outcome::Pending) };
+        let Some(channel) = channels.get(self.channel) else { return Ok(Outcome::AwaitsWarden) };
         let wanted = to_usize(self.buffers.total_bytes().saturating_sub(*moved));
-        let (key, accepted) = (channel.partner.key, channel.outbound.accepted_len(wanted));
+        let (key, accepted) = (channel.other_end.key, channel.outbound.writable_len(wanted));
         if accepted < wanted && !self.blocks && !channel.outbound.unread().is_empty() {
-            progress.probes.get_or_insert_with(|| vec![channels.probe(key)]);
+            progress.space_probes.get_or_insert_with(|| vec![channels.send_ping(key)]);
         }
-        progress.barrier.get_or_insert_with(|| channels.barrier(Some(key)));
-        if !progress.barrier.iter().chain(&progress.probes).all(|probes| channels.are_acknowledged(probes)) {
-            return Ok(Outcome::Pending);
+        progress.delivery_probes.get_or_insert_with(|| channels.write_barrier(Some(key)));
+        if !progress
+            .delivery_probes
+            .iter()
+            .chain(&progress.space_probes)
+            .all(|probes| channels.are_pings_acked(probes))
+        {
+            return Ok(Outcome::AwaitsWarden);
         }
         if accepted > 0 {
             let mut bytes = vec![0; accepted];

@@ -4,23 +4,23 @@
 use machine::pid::HomePid;
 
 use super::polling::{EpollControl, Poll};
-use super::transfer::Transfer;
+use super::transfer::ChannelIo;
 use crate::channels::Channels;
 use crate::channels::protocol::{ChannelId, Descriptor};
 use crate::guest::arguments::read_words;
 use crate::guest::{low_i32, low_u32};
-use crate::syscall::at_home::{Reach, at_home, has_side_effects};
+use crate::syscall::at_home::{Reach, call_properties, has_side_effects};
 use crate::syscall::marshal::Memory;
 use crate::syscall::row;
 use crate::syscall::vocabulary::Arg;
 
 /// How a system call uses the family's direct channels.
 pub(super) enum ChannelUse {
-    Transfer(Transfer),
+    Io(ChannelIo),
     Poll(Poll),
-    Control(EpollControl),
+    EpollCtl(EpollControl),
     /// The call must run at home, and these channels must fall back first.
-    Other(Vec<ChannelId>),
+    NeedsFallback(Vec<ChannelId>),
 }
 
 impl ChannelUse {
@@ -31,28 +31,29 @@ impl ChannelUse {
         memory: &impl Memory,
     ) -> ChannelUse {
         if channels.is_empty() {
-            return ChannelUse::Other(Vec::new());
+            return ChannelUse::NeedsFallback(Vec::new());
         }
         let supported = match i64::from(nr) {
             libc::SYS_poll => Poll::from_poll_args(channels, pid, args, memory),
             libc::SYS_ppoll => Poll::from_poll_args(channels, pid, args, memory)
-                .map(|usage| ChannelUse::Other(usage.channels())),
+                .map(|usage| ChannelUse::NeedsFallback(usage.channels())),
             libc::SYS_epoll_wait => Poll::from_epoll_args(channels, pid, args),
             libc::SYS_epoll_pwait if args[4] == 0 => Poll::from_epoll_args(channels, pid, args),
             libc::SYS_epoll_ctl => {
-                EpollControl::from_args(channels, pid, args, memory).map(ChannelUse::Control)
+                EpollControl::from_args(channels, pid, args, memory).map(ChannelUse::EpollCtl)
             }
-            _ => Transfer::from_args(channels, pid, (nr, args), memory).map(ChannelUse::Transfer),
+            _ => ChannelIo::from_args(channels, pid, (nr, args), memory).map(ChannelUse::Io),
         };
-        supported
-            .unwrap_or_else(|| ChannelUse::Other(conflicting_channels(channels, pid, (nr, args), memory)))
+        supported.unwrap_or_else(|| {
+            ChannelUse::NeedsFallback(conflicting_channels(channels, pid, (nr, args), memory))
+        })
     }
 
     pub(super) fn channels(self) -> Vec<ChannelId> {
         match self {
-            ChannelUse::Transfer(Transfer { channel, .. })
-            | ChannelUse::Control(EpollControl { channel, .. }) => vec![channel],
-            ChannelUse::Poll(Poll { channels, .. }) | ChannelUse::Other(channels) => channels,
+            ChannelUse::Io(ChannelIo { channel, .. })
+            | ChannelUse::EpollCtl(EpollControl { channel, .. }) => vec![channel],
+            ChannelUse::Poll(Poll { channels, .. }) | ChannelUse::NeedsFallback(channels) => channels,
         }
     }
 }
@@ -67,7 +68,7 @@ fn conflicting_channels(
     let [first, second, third, ..] = args.map(low_i32);
     let has_control =
         || read_words::<6>(memory, args[1]).is_none_or(|[.., control_bytes]| control_bytes != 0);
-    let reach = at_home(nr).map(|call| call.reach);
+    let reach = call_properties(nr).map(|call| call.reach);
     let signals_another =
         matches!(reach, Some(Reach::Signal(target_arg)) if low_u32(args[target_arg]) != pid.get());
     match i64::from(nr) {
@@ -121,7 +122,7 @@ pub(super) fn channels_of(
 /// Returns whether another program could observe the effect of this system call, so that earlier writes to direct
 /// channels must be delivered first. Reads are excluded, or a pipeline stage that reads a file would wait for each of
 /// its writes to be delivered.
-pub(super) fn is_visible_to_others(nr: u32) -> bool {
+pub(super) fn is_externally_visible(nr: u32) -> bool {
     has_side_effects(nr.into()) && !matches!(i64::from(nr), libc::SYS_read | libc::SYS_readv)
 }
 

@@ -36,12 +36,12 @@ impl Handler for MemoryLimits {
 
     fn observe(&mut self, bodies: &mut Bodies, tid: HomePid, event: FamilyEvent<'_>) {
         match event {
-            FamilyEvent::Completed { nr, args, result: 0 } => self.mirror_rlimit(bodies, tid, nr, args),
+            FamilyEvent::CallCompleted { nr, args, result: 0 } => self.mirror_rlimit(bodies, tid, nr, args),
             FamilyEvent::Forked { child } => {
                 let inherited = bodies.pid_of(tid).and_then(|parent| self.by_pid.get(&parent).copied());
                 self.by_pid.extend(inherited.map(|limits| (child, limits)));
             }
-            FamilyEvent::TaskChange(FromBody::ProcessExit(_) | FromBody::ProcessKilled(_))
+            FamilyEvent::LifecycleMessage(FromBody::ProcessExit(_) | FromBody::ProcessKilled(_))
                 if let Some(pid) = bodies.pid_of(tid) =>
             {
                 self.by_pid.remove(&pid);

@@ -15,9 +15,9 @@ use crate::syscall::marshal::SLOT_BYTES;
 
 /// Makes the program's own `/proc` files show its body instead of its deputy.
 #[derive(Debug, Default)]
-pub(in crate::guest) struct ProcFiles;
+pub(in crate::guest) struct ProcFilesHandler;
 
-impl Handler for ProcFiles {
+impl Handler for ProcFilesHandler {
     fn before_forward(&mut self, bodies: &mut Bodies, call: &PendingCall, image: &[u8]) -> Option<Verdict> {
         prepare_proc_file(bodies, call, image).map(|reason| Verdict::ComeHome(reason, libc::ENOENT))
     }
@@ -33,7 +33,7 @@ impl Handler for ProcFiles {
         let process = bodies.processes.get(&pid)?;
         let deputy_text = str::from_utf8(reply.tail.get(size_of::<u32>()..)?).ok()?;
         let body_text = procfs::read_text(format!("/proc/{}/{}", process.outer_pid, counters.name())).ok()?;
-        let mut text = counters.merge(deputy_text, &body_text, process.ticks_away())?;
+        let mut text = counters.merge(deputy_text, &body_text, process.cpu_ticks_away())?;
         if i64::from(nr) == libc::SYS_pread64 && text.len() < deputy_text.len() {
             // Pad the text, so that a following `pread` starts at the end of home's file.
             text.insert_str(text.rfind('\n')?, &" ".repeat(deputy_text.len() - text.len()));
@@ -53,18 +53,18 @@ fn prepare_proc_file(bodies: &mut Bodies, call: &PendingCall, image: &[u8]) -> O
     // A bare file name may be relative to an open /proc directory. Home checks what it really is.
     let (pid, name) = proc_files::parse_path(path, call.pid).unwrap_or((call.pid, path));
     let process = bodies.processes.get(&pid)?;
-    if !mappings::FILE_NAMES.contains(&name) {
+    if !mappings::MAPS_FILE_NAMES.contains(&name) {
         return (path != name && PER_PAGE_FILES.contains(&name))
             .then_some("opening its pagemap, numa_maps or clear_refs in /proc");
     }
     let source_name = if name == "maps" { "smaps" } else { name };
     let mut text = procfs::read_text(format!("/proc/{}/{source_name}", process.outer_pid)).ok()?;
     if name != "smaps_rollup" {
-        let special = process.special.iter().map(|vma| vma.start..vma.end);
+        let special = process.special_vmas.iter().map(|vma| vma.start..vma.end);
         let hidden: Vec<_> = special.chain([bodies.reserved_region.range()]).collect();
         text = mappings::list_body_mappings(&text, &hidden, name != "maps");
     }
-    if text.len() > LIST_BYTES_MAX {
+    if text.len() > MAPS_TEXT_BYTES_MAX {
         return Some("reading a /proc list of its mappings that is too long to send");
     }
     bodies.outbox.send_with_tail(call.tid, FromBody::Mappings(pid), text.into());
@@ -75,4 +75,4 @@ fn prepare_proc_file(bodies: &mut Bodies, call: &PendingCall, image: &[u8]) -> O
 const PER_PAGE_FILES: [&str; 3] = ["pagemap", "numa_maps", "clear_refs"];
 
 /// Maximum size of a mapping list that home stores for one thread: about 10,000 lines of `maps`.
-const LIST_BYTES_MAX: usize = 2 * SLOT_BYTES as usize;
+const MAPS_TEXT_BYTES_MAX: usize = 2 * SLOT_BYTES as usize;

@@ -23,16 +23,16 @@ struct IoRange {
 /// Emulates `process_vm_readv` and `process_vm_writev`. A target process that is not on this guest, or a missing
 /// page, brings the family home.
 #[derive(Debug, Default)]
-pub(in crate::guest) struct ProcessVm;
+pub(in crate::guest) struct ProcessVmHandler;
 
-impl Handler for ProcessVm {
+impl Handler for ProcessVmHandler {
     fn on_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall) -> Option<Verdict> {
         if call.class != Class::Special(Special::ProcessVm) {
             return None;
         }
         let come_home = Some(Verdict::ComeHome(name(call.nr), libc::ENOSYS));
         let other_pid = HomePid::new(low_u32(call.args[0]));
-        let other = bodies.processes.get(&other_pid).filter(|_| bodies.terms.allows_process_vm);
+        let other = bodies.processes.get(&other_pid).filter(|_| bodies.permissions.allows_process_vm);
         let (Some(own), Some(other)) = (bodies.process_of(call.tid), other) else { return come_home };
         let (own, other) = (MemoryView::new(own), MemoryView::new(other));
         let result = copy_between_processes(&own, &other, call);

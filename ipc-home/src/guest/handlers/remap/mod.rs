@@ -14,9 +14,9 @@ use crate::syscall::vocabulary::{Class, Special};
 
 /// Decides whether an `mremap` runs on the guest or brings the family home.
 #[derive(Debug, Default)]
-pub(in crate::guest) struct Remap;
+pub(in crate::guest) struct MremapHandler;
 
-impl Handler for Remap {
+impl Handler for MremapHandler {
     fn on_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall) -> Option<Verdict> {
         if call.class != Class::Special(Special::Mremap) {
             return None;

@@ -13,26 +13,26 @@ use crate::guest::low_i32;
 use crate::guest::masks::{mirror_mask, on_signal_discarded, request_pending_signals, signal_sets};
 use crate::guest::memory::MemoryView;
 use crate::guest::replies::{Reply, is_restart};
-use crate::guest::state::{HeldState, PendingCall, PendingKind};
+use crate::guest::state::{CallWait, HeldCallState, PendingCall};
 use crate::protocol::FromBody;
 use crate::syscall::marshal::Memory;
 use crate::syscall::vocabulary::{Class, Special};
 
 /// Sends the program's changes of signal actions and masks to its deputy, before the guest's kernel applies them.
 #[derive(Debug, Default)]
-pub(in crate::guest) struct SignalCalls;
+pub(in crate::guest) struct SignalCallHandler;
 
 /// The state of an `rt_sigprocmask` that waits until home has forwarded the signals that it unblocks.
 #[derive(Debug)]
 struct AwaitingSignals;
 
-impl HeldState for AwaitingSignals {}
+impl HeldCallState for AwaitingSignals {}
 
-impl Handler for SignalCalls {
+impl Handler for SignalCallHandler {
     fn on_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall) -> Option<Verdict> {
         match call.class {
-            Class::Special(Special::SigAction) => Some(change_action(bodies, call)),
-            Class::Special(Special::SigMask) => Some(change_mask(bodies, call)),
+            Class::Special(Special::SigAction) => Some(on_sigaction(bodies, call)),
+            Class::Special(Special::SigMask) => Some(on_sigprocmask(bodies, call)),
             _ => None,
         }
     }
@@ -49,9 +49,9 @@ impl Handler for SignalCalls {
 }
 
 /// Mirrors an `rt_sigaction` at home, and lets the guest's kernel run it.
-fn change_action(bodies: &mut Bodies, call: &PendingCall) -> Verdict {
+fn on_sigaction(bodies: &mut Bodies, call: &PendingCall) -> Verdict {
     let [signal, _, former_at, size, ..] = call.args;
-    let action = mirror_action(bodies, call.tid, &call.args);
+    let action = send_action_home(bodies, call.tid, &call.args);
     if low_i32(signal) == libc::SIGTRAP
         && size == 8
         && let Some(thread) = bodies.threads.get_mut(&call.tid)
@@ -73,7 +73,7 @@ fn change_action(bodies: &mut Bodies, call: &PendingCall) -> Verdict {
 }
 
 /// Sends the new action home and returns it, if the call sets one.
-fn mirror_action(bodies: &mut Bodies, tid: HomePid, args: &[u64; 6]) -> Option<SignalAction> {
+fn send_action_home(bodies: &mut Bodies, tid: HomePid, args: &[u64; 6]) -> Option<SignalAction> {
     let process = bodies.process_of(tid).filter(|_| args[1] != 0)?;
     let mut raw = [0; 32];
     MemoryView::new(process).read(RemoteAddr::new(args[1]), &mut raw).ok()?;
@@ -87,7 +87,7 @@ fn mirror_action(bodies: &mut Bodies, tid: HomePid, args: &[u64; 6]) -> Option<S
 
 /// Handles `rt_sigprocmask`. A mask that only blocks more is mirrored asynchronously. One that unblocks signals
 /// waits until home has forwarded the pending ones.
-fn change_mask(bodies: &mut Bodies, call: &mut PendingCall) -> Verdict {
+fn on_sigprocmask(bodies: &mut Bodies, call: &mut PendingCall) -> Verdict {
     let [how, set, _, size, ..] = call.args;
     let Some(process) = bodies.process_of(call.tid) else { return Verdict::ThreadLost };
     let is_valid = (libc::SIG_BLOCK..=libc::SIG_SETMASK).contains(&low_i32(how)) && size == 8;
@@ -111,6 +111,6 @@ fn change_mask(bodies: &mut Bodies, call: &mut PendingCall) -> Verdict {
         return Verdict::RunLocally;
     }
     request_pending_signals(bodies, call.tid);
-    call.kind = PendingKind::Held(Box::new(AwaitingSignals));
+    call.kind = CallWait::HeldByHandler(Box::new(AwaitingSignals));
     Verdict::Wait
 }

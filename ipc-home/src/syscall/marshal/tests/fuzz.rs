@@ -10,7 +10,7 @@ use serde::Serialize;
 use transport::wire::{self, MESSAGE_BYTES_MAX, WireError};
 
 use super::*;
-use crate::protocol::{Attempt, FileClass, FromBody, ToBody};
+use crate::protocol::{CallAttempt, FileClass, FromBody, ToBody};
 
 /// Fake program memory, filled with the rest of the fuzz input.
 pub(super) struct FuzzMemory {
@@ -134,14 +134,14 @@ fn fuzz_call_arguments_and_replies() {
             Err(error) => return Outcome::refused(&(nr, error)),
         };
         assert!(
-            plan.request.slot_bytes <= SLOT_BYTES && plan.image.len() <= plan.request.slot_bytes as usize
+            plan.request.slot_bytes <= SLOT_BYTES && plan.input.len() <= plan.request.slot_bytes as usize
         );
         let kinds = (
             plan.request.outputs.len().min(8),
             plan.request.fixups.len().min(8),
             plan.split.map(|split| split.kind),
         );
-        let placed = place(plan.request, &plan.image, RemoteAddr::new(SLOT_BASE), SLOT_BYTES)
+        let placed = relocate(plan.request, &plan.input, RemoteAddr::new(SLOT_BASE), SLOT_BYTES)
             .expect("home must accept every gathered request");
         let result = i64::from(content.len().to_le_bytes()[0]) - 4;
         // Apply a malformed reply first, then a valid one.
@@ -171,7 +171,7 @@ fn fuzz_guest_requests() {
             let plan = gather(nr.parse().unwrap(), &args, &fuzz_memory(&memory())).unwrap();
             let header = encoded(&plan.request).unwrap();
             let length = u16::try_from(header.len()).unwrap().to_le_bytes();
-            (nr, [&2i64.to_le_bytes()[..], &[8], &length, &header, &plan.image].concat())
+            (nr, [&2i64.to_le_bytes()[..], &[8], &length, &header, &plan.input].concat())
         };
         calls().into_iter().map(request).collect()
     };
@@ -185,12 +185,12 @@ fn fuzz_guest_requests() {
             Err(error) => return Outcome::refused(&error),
         };
         let fixups = request.fixups.clone();
-        let placed = match place(request, image, RemoteAddr::new(SLOT_BASE), SLOT_BYTES) {
+        let placed = match relocate(request, image, RemoteAddr::new(SLOT_BASE), SLOT_BYTES) {
             Ok(placed) => placed,
             Err(refusal) => return Outcome::refused(&refusal),
         };
         let slot = SLOT_BASE..=SLOT_BASE + u64::from(SLOT_BYTES);
-        assert!(placed.bytes.len() <= SLOT_BYTES as usize);
+        assert!(placed.input.len() <= SLOT_BYTES as usize);
         for fixup in fixups {
             if let PointerSite::Arg(arg) = fixup.place {
                 assert!(slot.contains(&placed.args[usize::from(arg)]));
@@ -200,12 +200,12 @@ fn fuzz_guest_requests() {
         let collected = placed.collect_outputs(i64::from_le_bytes(*result), |offset, part| {
             reads += 1;
             assert!(offset as usize + part.len() <= SLOT_BYTES as usize, "collect read outside the slot");
-            let _ = placed.anchor.and_then(|anchor| anchor.address_of(offset, part.len()));
+            let _ = placed.mirrored_buffer.and_then(|anchor| anchor.program_address(offset, part.len()));
             part.fill(*noise);
             Ok::<(), std::convert::Infallible>(())
         });
         assert!(collected.unwrap().len() <= SLOT_BYTES as usize + 4 * 8192);
-        Outcome::accepted(&(placed.anchor.is_some(), vec![Some(()); reads.min(6)]))
+        Outcome::accepted(&(placed.mirrored_buffer.is_some(), vec![Some(()); reads.min(6)]))
     });
 }
 
@@ -216,7 +216,7 @@ fn fuzz_thread_messages() {
         let action = migration::travel::image::SignalAction { handler: 0x5555, ..Default::default() };
         let from = [
             FromBody::Attach { pid: HomePid::new(7), tid: HomePid::new(8), epoch: transport::Epoch(3) },
-            FromBody::Call { seq: 1, request: plan.request.clone(), attempt: Attempt::Retry },
+            FromBody::Call { seq: 1, request: plan.request.clone(), attempt: CallAttempt::Retry },
             FromBody::MapFile { seq: 2, args: [0x7f00, 4096, 1, 18, 3, 0] },
             FromBody::Spawn { seq: 3, flags: 0x1200_0000, exit_signal: 17 },
             FromBody::Exec { seq: 4, request: plan.request },

@@ -5,15 +5,15 @@ use super::*;
 use crate::syscall::table::NR_END;
 
 fn request(outputs: Vec<Output>, fixups: Vec<Fixup>) -> Request {
-    Request { nr: 0, args: [0; 6], fixups, slot_bytes: 4096, outputs, anchor: None }
+    Request { nr: 0, args: [0; 6], fixups, slot_bytes: 4096, outputs, mirrored_buffer: None }
 }
 
 fn output(offset: u32, capacity: u32) -> Output {
-    Output { offset, capacity, filled: OutputLength::Whole, when: OutputCondition::Always }
+    Output { offset, capacity, length: OutputLength::Whole, when: OutputCondition::Always }
 }
 
 fn refusal(request: Request) -> BadRequest {
-    place(request, &[0; 64], RemoteAddr::new(SLOT_BASE), SLOT_BYTES).unwrap_err()
+    relocate(request, &[0; 64], RemoteAddr::new(SLOT_BASE), SLOT_BYTES).unwrap_err()
 }
 
 #[test]
@@ -30,12 +30,16 @@ fn calls_that_stay_at_the_guest_are_not_executed_at_home() {
 fn pointers_stay_in_the_slot() {
     let fixup = |place, target| request(vec![], vec![Fixup { place, target }]);
     assert!(
-        place(fixup(PointerSite::Cell(56), 4096), &[0; 64], RemoteAddr::new(SLOT_BASE), SLOT_BYTES).is_ok()
+        relocate(fixup(PointerSite::InputOffset(56), 4096), &[0; 64], RemoteAddr::new(SLOT_BASE), SLOT_BYTES)
+            .is_ok()
     );
-    let outside = BadRequest::FixupOutside(0);
-    for place in
-        [PointerSite::Cell(57), PointerSite::Cell(u32::MAX), PointerSite::Arg(6), PointerSite::Arg(255)]
-    {
+    let outside = BadRequest::FixupOutsideSlot(0);
+    for place in [
+        PointerSite::InputOffset(57),
+        PointerSite::InputOffset(u32::MAX),
+        PointerSite::Arg(6),
+        PointerSite::Arg(255),
+    ] {
         assert_eq!(refusal(fixup(place, 0)), outside);
     }
     assert_eq!(refusal(fixup(PointerSite::Arg(0), 4097)), outside);
@@ -43,11 +47,11 @@ fn pointers_stay_in_the_slot() {
 
 #[test]
 fn outputs_stay_in_the_slot_and_within_its_size() {
-    let outside = |index| BadRequest::OutputOutside(index);
+    let outside = |index| BadRequest::OutputOutsideSlot(index);
     assert_eq!(refusal(request(vec![output(4000, 97)], vec![])), outside(0));
     assert_eq!(refusal(request(vec![output(u32::MAX, 2)], vec![])), outside(0));
     assert_eq!(refusal(request(vec![output(0, 4096), output(0, 1)], vec![])), outside(1));
-    let cell = Output { filled: OutputLength::Cell { offset: 4093 }, ..output(0, 8) };
+    let cell = Output { length: OutputLength::LengthField { offset: 4093 }, ..output(0, 8) };
     assert_eq!(refusal(request(vec![cell], vec![])), outside(0));
 }
 
@@ -56,9 +60,9 @@ fn sizes_are_bounded() {
     let large = Request { slot_bytes: SLOT_BYTES + 1, ..request(vec![], vec![]) };
     assert!(matches!(refusal(large), BadRequest::SlotTooSmall { .. }));
     let small = Request { slot_bytes: 63, ..request(vec![], vec![]) };
-    assert_eq!(refusal(small), BadRequest::ImageTooLong { len: 64, declared: 63 });
+    assert_eq!(refusal(small), BadRequest::InputTooLong { len: 64, declared: 63 });
     let many = request(vec![output(0, 0); 8193], vec![]);
-    assert_eq!(refusal(many), BadRequest::TooMany(8193));
+    assert_eq!(refusal(many), BadRequest::TooManyEntries(8193));
 }
 
 #[test]
@@ -66,11 +70,11 @@ fn replies_are_bounded_by_the_buffer_size() {
     let body = Body::new();
     let scatter = gather(0, &[0, BODY_BASE, 8, 0, 0, 0], &body).unwrap().scatter;
     let apply = |reply: &[u8]| scatter.write_outputs(8, reply, &body);
-    assert_eq!(apply(&[]), Err(BadReply::Short(0)));
-    assert_eq!(apply(&[8, 0, 0, 0, 1]), Err(BadReply::Short(0)));
+    assert_eq!(apply(&[]), Err(BadReply::Truncated(0)));
+    assert_eq!(apply(&[8, 0, 0, 0, 1]), Err(BadReply::Truncated(0)));
     let long = [[9, 0, 0, 0].as_slice(), &[1; 9]].concat();
     assert_eq!(apply(&long), Err(BadReply::TooLong { output: 0, len: 9, capacity: 8 }));
-    assert_eq!(apply(&[1, 0, 0, 0, 1, 1]), Err(BadReply::Trailing(1)));
+    assert_eq!(apply(&[1, 0, 0, 0, 1, 1]), Err(BadReply::TrailingBytes(1)));
     assert_eq!(apply(&[1, 0, 0, 0, 1]), Ok(8));
 }
 
@@ -93,8 +97,8 @@ fn content() -> impl Strategy<Value = Vec<u64>> {
 fn place_of_fixup() -> impl Strategy<Value = PointerSite> {
     prop_oneof![
         any::<u8>().prop_map(PointerSite::Arg),
-        (0..5000u32).prop_map(PointerSite::Cell),
-        any::<u32>().prop_map(PointerSite::Cell)
+        (0..5000u32).prop_map(PointerSite::InputOffset),
+        any::<u32>().prop_map(PointerSite::InputOffset)
     ]
 }
 
@@ -105,8 +109,8 @@ fn number() -> impl Strategy<Value = u32> {
 fn any_output() -> impl Strategy<Value = Output> {
     let filled = prop_oneof![
         Just(OutputLength::Whole),
-        (number(), number()).prop_map(|(unit, plus)| OutputLength::Result { unit, plus }),
-        number().prop_map(|offset| OutputLength::Cell { offset }),
+        (number(), number()).prop_map(|(unit, plus)| OutputLength::FromResult { unit, plus }),
+        number().prop_map(|offset| OutputLength::LengthField { offset }),
     ];
     let when = prop_oneof![
         Just(OutputCondition::Success),
@@ -117,7 +121,7 @@ fn any_output() -> impl Strategy<Value = Output> {
     (number(), number(), filled, when).prop_map(|(offset, capacity, filled, when)| Output {
         offset,
         capacity,
-        filled,
+        length: filled,
         when,
     })
 }
@@ -142,7 +146,7 @@ proptest! {
             }
         }
         if let Ok(plan) = gather_piece(nr, &args, from, &body) {
-            prop_assert!(plan.image.len() <= plan.request.slot_bytes as usize);
+            prop_assert!(plan.input.len() <= plan.request.slot_bytes as usize);
             run(plan, &body, |_, slot| {
                 slot.bytes.fill(noise);
                 result
@@ -161,9 +165,9 @@ proptest! {
         result in any::<i64>(),
     ) {
         let fixups = fixups.into_iter().map(|(place, target)| Fixup { place, target }).collect();
-        let request = Request { nr, args: [1; 6], fixups, slot_bytes, outputs, anchor: None };
-        if let Ok(placed) = place(request, &vec![0; image_len], RemoteAddr::new(SLOT_BASE), 4096) {
-            prop_assert!(placed.bytes.len() <= 4096);
+        let request = Request { nr, args: [1; 6], fixups, slot_bytes, outputs, mirrored_buffer: None };
+        if let Ok(placed) = relocate(request, &vec![0; image_len], RemoteAddr::new(SLOT_BASE), 4096) {
+            prop_assert!(placed.input.len() <= 4096);
             let reply = placed.collect_outputs(result, |offset, buf: &mut [u8]| {
                 let end = offset as usize + buf.len();
                 if end <= 4096 { buf.fill(0xff); Ok(()) } else { Err(end) }

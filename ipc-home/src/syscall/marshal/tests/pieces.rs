@@ -18,7 +18,7 @@ fn run_split_call(nr: i64, args: [u64; 6], body: &Body, file: FileClass, limit: 
         });
         match split.map_or(NextStep::Done(result), |split| split.next_step(result, file)) {
             NextStep::Done(result) => return (result, seen),
-            NextStep::Piece(next) => from = next,
+            NextStep::ContinueAt(next) => from = next,
         }
     }
 }
@@ -38,10 +38,10 @@ fn pieces_carry_their_part_of_the_buffer() {
     let body = Body::new();
     body.put(262_144, b"second piece");
     let plan = gather_piece(1, &[1, BODY_BASE, LARGE_BYTES as u64, 0, 0, 0], 262_144, &body).unwrap();
-    assert!(plan.image.starts_with(b"second piece"));
+    assert!(plan.input.starts_with(b"second piece"));
     let iov = body.put(BODY_BYTES - 32, &words(&[BODY_BASE, 262_140, BODY_BASE + 262_144, 300_000]));
     let plan = gather_piece(20, &[1, iov, 2, 0, 0, 0], 262_140, &body).unwrap();
-    assert!(plan.image.starts_with(b"second piece"));
+    assert!(plan.input.starts_with(b"second piece"));
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
 
-use ipc_home::channels::queue::{Capacity, packet, packets};
+use ipc_home::channels::queue::{Capacity, encode_packet, split_packets};
 use machine::sockets::FdTarget;
 use machine::sys::{fds, sockopt};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -26,14 +26,14 @@ pub(super) fn capacities(open: FdTarget, file: &OwnedFd, other: &OwnedFd) -> Opt
     let both = match open {
         FdTarget::Pipe(_, false) => (Capacity::Pipe(fcntl_getpipe_size(file).ok()?), Capacity::None),
         FdTarget::Pipe(_, true) => (Capacity::None, Capacity::Pipe(fcntl_getpipe_size(file).ok()?)),
-        _ => (socket_capacity(other)?, plain_socket_capacity(file)?),
+        _ => (socket_capacity(other)?, capacity_if_default_options(file)?),
     };
     let mut polled = [PollFd::new(file, PollFlags::PRI | PollFlags::RDHUP)];
     let is_ordinary = poll(&mut polled, Some(&Timespec::default())) == Ok(0);
     (is_ordinary && both.0.is_supported() && both.1.is_supported()).then_some(both)
 }
 
-fn plain_socket_capacity(socket: &OwnedFd) -> Option<Capacity> {
+fn capacity_if_default_options(socket: &OwnedFd) -> Option<Capacity> {
     let has_default = |(option, default): &(i32, u32)| {
         let mut value = [0; 16];
         // An error means that this kernel does not have the option.
@@ -46,7 +46,7 @@ fn plain_socket_capacity(socket: &OwnedFd) -> Option<Capacity> {
 }
 
 fn socket_capacity(socket: &OwnedFd) -> Option<Capacity> {
-    let size = socket_send_buffer_size(socket).ok().filter(|size| can_restore(*size))?;
+    let size = socket_send_buffer_size(socket).ok().filter(|size| can_refill_socket(*size))?;
     match socket_type(socket).ok()? {
         SocketType::STREAM => Some(Capacity::Stream(size)),
         SocketType::SEQPACKET => Some(Capacity::Packets(size)),
@@ -56,11 +56,11 @@ fn socket_capacity(socket: &OwnedFd) -> Option<Capacity> {
 
 /// Returns whether a direct channel's unread bytes could be written back to a socket with this send buffer size. That
 /// may need twice the buffer, and even root has limits in a container.
-fn can_restore(size: usize) -> bool {
+fn can_refill_socket(size: usize) -> bool {
     let Ok((trial, _peer)) = fds::socket_pair() else { return false };
     set_send_buffer(&trial, 2 * size).is_ok()
         && socket_send_buffer_size(&trial) == Ok(2 * size)
-        && send_whole(&trial, &[0]).is_ok()
+        && send_all_as_nobody(&trial, &[0]).is_ok()
 }
 
 fn set_send_buffer(socket: impl AsFd, size: usize) -> Result<(), Errno> {
@@ -83,7 +83,7 @@ pub(super) fn peer_address(file: &OwnedFd) -> Vec<u8> {
 
 /// Reads all unread bytes from a pipe or socket, and returns them in the format of a direct channel's queue. A pipe
 /// must be open in non-blocking mode.
-pub(super) fn drain(from: &OwnedFd, capacity: Capacity) -> Vec<u8> {
+pub(super) fn drain_unread(from: &OwnedFd, capacity: Capacity) -> Vec<u8> {
     let mut buffer = vec![0; ioctl_fionread(from).map_or(0, |bytes| usize::try_from(bytes).unwrap_or(0))];
     let mut receive =
         || recv(from, &mut buffer[..], RecvFlags::DONTWAIT).map(|(bytes, _)| buffer[..bytes].to_vec());
@@ -105,18 +105,18 @@ pub(super) fn drain(from: &OwnedFd, capacity: Capacity) -> Vec<u8> {
             while all.len() < 2 * capacity.bytes_max()
                 && let Ok(bytes) = receive()
             {
-                all.extend(packet(&bytes));
+                all.extend(encode_packet(&bytes));
             }
         }
     }
     all
 }
 
-/// Puts bytes from [`drain`] back into a pipe or socket, by writing them to the end opposite the reader's.
+/// Puts bytes from [`drain_unread`] back into a pipe or socket, by writing them to the end opposite the reader's.
 ///
 /// # Errors
 /// Returns the kernel's error, in which case some of the bytes are lost.
-pub(super) fn restore(into: &OwnedFd, capacity: Capacity, mut bytes: &[u8]) -> io::Result<()> {
+pub(super) fn restore_unread(into: &OwnedFd, capacity: Capacity, mut bytes: &[u8]) -> io::Result<()> {
     match capacity {
         _ if bytes.is_empty() => Ok(()),
         Capacity::None => Ok(()),
@@ -132,10 +132,10 @@ pub(super) fn restore(into: &OwnedFd, capacity: Capacity, mut bytes: &[u8]) -> i
             }
         },
         Capacity::Stream(size) | Capacity::Packets(size) => {
-            let whole = |bytes| send_whole(into, bytes);
-            set_send_buffer(into, 4 * size.max(capacity.charge(bytes)))?;
+            let whole = |bytes| send_all_as_nobody(into, bytes);
+            set_send_buffer(into, 4 * size.max(capacity.kernel_buffer_cost(bytes)))?;
             let sent = match capacity {
-                Capacity::Packets(_) => packets(bytes).try_for_each(whole),
+                Capacity::Packets(_) => split_packets(bytes).try_for_each(whole),
                 _ => whole(bytes),
             };
             set_send_buffer(into, size)?;
@@ -146,7 +146,7 @@ pub(super) fn restore(into: &OwnedFd, capacity: Capacity, mut bytes: &[u8]) -> i
 
 /// Sends all bytes with the credentials of user `nobody`, as the kernel reports for data sent before credentials were
 /// requested. The data must not appear to come from root.
-fn send_whole(socket: &OwnedFd, bytes: &[u8]) -> Result<(), Errno> {
+fn send_all_as_nobody(socket: &OwnedFd, bytes: &[u8]) -> Result<(), Errno> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmCredentials(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     let credentials = UCred { pid: getpid(), uid: Uid::from_raw(NOBODY_ID), gid: Gid::from_raw(NOBODY_ID) };
@@ -183,13 +183,13 @@ mod tests {
     fn pair(kind: SocketType) -> (OwnedFd, OwnedFd, Capacity) {
         let (one, other) = socketpair(AddressFamily::UNIX, kind, SocketFlags::NONBLOCK, None).unwrap();
         set_send_buffer(&one, 212_992).unwrap();
-        let capacity = plain_socket_capacity(&one).unwrap();
+        let capacity = capacity_if_default_options(&one).unwrap();
         (one, other, capacity)
     }
 
     #[test]
     fn queue_holds_at_least_as_much_as_the_kernel_and_can_be_restored() {
-        if !can_restore(212_992) {
+        if !can_refill_socket(212_992) {
             return println!("skipped: this test needs root");
         }
         for kind in [SocketType::STREAM, SocketType::SEQPACKET] {
@@ -197,18 +197,19 @@ mod tests {
                 let ((one, other, capacity), message) = (pair(kind), vec![7; length]);
                 while send(&one, &message, SendFlags::empty()).is_ok() {}
                 let mut queue = Queue::new(capacity);
-                while let taken @ 1.. = queue.accepted_len(length) {
+                while let taken @ 1.. = queue.writable_len(length) {
                     queue.push(&if kind == SocketType::STREAM {
                         message[..taken].to_vec()
                     } else {
-                        packet(&message)
+                        encode_packet(&message)
                     });
                 }
-                let (native, full) = (drain(&other, capacity), queue.unread());
+                let (native, full) = (drain_unread(&other, capacity), queue.unread());
                 assert!((1..=full.len()).contains(&native.len()), "{capacity:?}, {length}: {}", native.len());
-                restore(&one, capacity, full).unwrap();
+                restore_unread(&one, capacity, full).unwrap();
                 assert!(
-                    drain(&other, capacity) == full && plain_socket_capacity(&one) == Some(capacity),
+                    drain_unread(&other, capacity) == full
+                        && capacity_if_default_options(&one) == Some(capacity),
                     "{capacity:?}, {length}"
                 );
             }
@@ -221,6 +222,9 @@ mod tests {
         rustix::net::sockopt::set_socket_passcred(&one, true).unwrap();
         let other = std::os::unix::net::UnixStream::from(other);
         other.set_read_timeout(Some(std::time::Duration::from_millis(100))).unwrap();
-        assert_eq!((plain_socket_capacity(&one), plain_socket_capacity(&other.into())), (None, None));
+        assert_eq!(
+            (capacity_if_default_options(&one), capacity_if_default_options(&other.into())),
+            (None, None)
+        );
     }
 }

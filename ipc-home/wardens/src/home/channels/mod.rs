@@ -14,17 +14,17 @@ use std::os::fd::OwnedFd;
 use std::rc::Rc;
 
 use handoff::Incarnation;
-use ipc_home::channels::protocol::{ChannelId, ChannelReport, Descriptor, PartnerMessage, Watch};
+use ipc_home::channels::protocol::{ChannelId, ChannelReport, Descriptor, EpollWatch, PartnerMessage};
 use ipc_home::channels::{Channels, Offload, OffloadAction, OffloadEvent, partner};
-use machine::config::LOST_FILE;
+use machine::config::LOST_EXTENSION;
 use rustix::event::{Timespec, epoll};
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use self::object::KernelObject;
+use self::object::HeldPipeOrSocket;
 use self::offers::ScanResult;
-use self::outsiders::OutsideWriters;
+use self::outsiders::OutsideWriterWait;
 use self::requests::ChannelRequests;
 use self::scan::{OffloadCandidate, fd_target};
 use super::HomeWarden;
@@ -32,11 +32,11 @@ use super::error::MoveError;
 use super::event_loop::EventSender;
 use super::events::Event;
 use super::guests::Guests;
-use super::identity::Identity;
+use super::identity::WardenContext;
 use super::program::PendingPrograms;
 use super::replies::STEP_TIMEOUT;
 use crate::messages::ToGuest;
-use crate::readiness::{Readiness, watch};
+use crate::readiness::{DrainState, watch};
 
 pub(super) enum ChannelEvent {
     /// The home warden with this PID has connected, to set up a direct channel with this family.
@@ -47,14 +47,14 @@ pub(super) enum ChannelEvent {
     FallbackTriggered,
     /// The wait for processes outside a direct channel that wrote to its pipe has ended: they have closed the pipe, or
     /// the wait has timed out.
-    OutsideWriters(ChannelId, OutsideWriters),
+    OutsideWaitEnded(ChannelId, OutsideWriterWait),
 }
 
 /// The ends of pipes and sockets that this family has offloaded to direct channels.
 pub(super) struct Offloads {
-    identity: Rc<Identity>,
+    context: Rc<WardenContext>,
     events: EventSender,
-    last_id: ChannelId,
+    last_channel_id: ChannelId,
     ends: BTreeMap<ChannelId, OffloadedEnd>,
     requests: ChannelRequests,
     /// Direct channels whose ends must be checked for other holders in the next scan of the descriptors in `/proc`.
@@ -67,28 +67,28 @@ pub(super) struct Offloads {
 }
 
 struct OffloadedEnd {
-    offload: Offload,
+    state_machine: Offload,
     guest: Incarnation,
     /// PID of the home warden that manages the other end of the pipe or socket.
-    partner_pid: u32,
+    partner_warden_pid: u32,
     to_partner: mpsc::UnboundedSender<PartnerMessage>,
     /// A descriptor that refers to this end of the pipe or socket, and its inode.
     descriptor: Option<(Descriptor, u64)>,
     candidate: Option<OffloadCandidate>,
-    object: Option<KernelObject>,
+    kernel_object: Option<HeldPipeOrSocket>,
     served_calls: u64,
     /// The pending actions of this end's offload state machine. They stay queued, in order, while the fallback [waits
     /// for other writers of the pipe](outsiders).
-    actions: VecDeque<OffloadAction>,
-    outsiders: OutsideWriters,
+    pending_actions: VecDeque<OffloadAction>,
+    outsiders: OutsideWriterWait,
 }
 
 impl Offloads {
-    pub(super) fn new(identity: Rc<Identity>, events: EventSender) -> Offloads {
+    pub(super) fn new(identity: Rc<WardenContext>, events: EventSender) -> Offloads {
         Offloads {
-            identity,
+            context: identity,
             events,
-            last_id: 0,
+            last_channel_id: 0,
             ends: BTreeMap::new(),
             requests: ChannelRequests::default(),
             awaiting_scan: Vec::new(),
@@ -103,12 +103,12 @@ impl Offloads {
     pub(super) fn listen(&mut self) -> io::Result<()> {
         let fallback_epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         let (events, connection_events) = (self.events.clone(), self.events.clone());
-        partner::listen(self.identity.settings.node_id, move |stream, pid| {
+        partner::listen(self.context.settings.node_id, move |stream, pid| {
             drop(connection_events.send(Event::DirectChannel(ChannelEvent::Connected(stream, pid))))
         })?;
         watch(&fallback_epoll, move |_| {
             drop(events.send(Event::DirectChannel(ChannelEvent::FallbackTriggered)));
-            Readiness::Drained
+            DrainState::Drained
         })?;
         self.fallback_epoll = Some(fallback_epoll);
         Ok(())
@@ -131,11 +131,11 @@ impl Offloads {
                     end.descriptor = Some((*receiver_descriptor, *inode));
                     self.awaiting_scan.push(channel);
                 }
-                self.step_offload(channel, OffloadEvent::Partner(message), guests);
+                self.step_offload(channel, OffloadEvent::FromOtherHome(message), guests);
             }
             ChannelEvent::ScanFinished(result) => self.on_scan_finished(&result, target, guests, programs),
             ChannelEvent::FallbackTriggered => drop(self.poll_fallbacks(guests)),
-            ChannelEvent::OutsideWriters(channel, outsiders) => {
+            ChannelEvent::OutsideWaitEnded(channel, outsiders) => {
                 if let Some(end) = self.ends.remove(&channel) {
                     self.run_offload_actions(channel, OffloadedEnd { outsiders, ..end }, guests);
                 }
@@ -145,7 +145,7 @@ impl Offloads {
     }
 
     /// Handles a guest warden's report about a direct channel.
-    pub(super) fn on_report(
+    pub(super) fn on_guest_report(
         &mut self,
         guest: Incarnation,
         channel: ChannelId,
@@ -156,13 +156,13 @@ impl Offloads {
         if let ChannelReport::Remainder { calls, .. } = report {
             end.served_calls = calls;
         }
-        self.step_offload(channel, OffloadEvent::Guest(Some(report)), guests);
+        self.step_offload(channel, OffloadEvent::FromGuest(Some(report)), guests);
         self.scan_if_due();
     }
 
     pub(super) fn on_guest_gone(&mut self, guest: Incarnation, guests: &Guests) {
         for channel in self.channels_where(|end| end.guest == guest) {
-            self.step_offload(channel, OffloadEvent::Guest(None), guests);
+            self.step_offload(channel, OffloadEvent::FromGuest(None), guests);
         }
     }
 
@@ -175,7 +175,7 @@ impl Offloads {
         let open = if self.ends.is_empty() { None } else { fd_target(descriptor) };
         let Some(open) = open else { return Vec::new() };
         let is_either_end =
-            |candidate: &OffloadCandidate| [candidate.target, candidate.opposite].contains(&open);
+            |candidate: &OffloadCandidate| [candidate.this_end, candidate.other_end].contains(&open);
         let matches_descriptor = |end: &OffloadedEnd| end.candidate.as_ref().is_some_and(is_either_end);
         self.fall_back_where(matches_descriptor, guests);
         self.channels_where(matches_descriptor)
@@ -187,12 +187,12 @@ impl Offloads {
         let Some(fallback_epoll) = self.fallback_epoll.as_ref().filter(|_| !self.ends.is_empty()) else {
             return Vec::new();
         };
-        let mut ready_events = [MaybeUninit::uninit(); Channels::MAX];
+        let mut ready_events = [MaybeUninit::uninit(); Channels::CHANNELS_MAX];
         let polled = epoll::wait(fallback_epoll, &mut ready_events, Some(&Timespec::default()));
         for trigger in polled.map(|(raised, _)| raised).unwrap_or_default() {
             self.step_offload({ trigger.data }.u64(), OffloadEvent::FallBack, guests);
         }
-        self.channels_where(|end| end.offload.awaits_guest())
+        self.channels_where(|end| end.state_machine.awaits_guest_fallback())
     }
 
     fn channels_where(&self, predicate: impl Fn(&OffloadedEnd) -> bool) -> Vec<ChannelId> {
@@ -207,27 +207,27 @@ impl Offloads {
 
     fn step_offload(&mut self, channel: ChannelId, event: OffloadEvent, guests: &Guests) {
         let Some(mut end) = self.ends.remove(&channel) else { return };
-        end.actions.extend(end.offload.step(event));
+        end.pending_actions.extend(end.state_machine.step(event));
         self.run_offload_actions(channel, end, guests);
     }
 
     /// Executes the pending actions of an offloaded end, and stores the end again unless it is finished.
     fn run_offload_actions(&mut self, channel: ChannelId, mut end: OffloadedEnd, guests: &Guests) {
         while !self.awaits_outside_writers(channel, &mut end)
-            && let Some(action) = end.actions.pop_front()
+            && let Some(action) = end.pending_actions.pop_front()
         {
             match action {
                 // If the guest warden is gone, the state machine gets a separate event for that.
                 OffloadAction::ToGuest(command) => {
                     drop(guests.send(end.guest, ToGuest::DirectChannel(channel, command)))
                 }
-                OffloadAction::ToPartner(message) => drop(end.to_partner.send(message)),
+                OffloadAction::ToOtherHome(message) => drop(end.to_partner.send(message)),
                 OffloadAction::Drain => self.awaiting_scan.push(channel),
-                OffloadAction::Restore(bytes, watches) => self.restore_object(&mut end, bytes, &watches),
+                OffloadAction::Restore(bytes, watches) => self.restore_unread(&mut end, bytes, &watches),
                 OffloadAction::Forget => {
                     tracing::debug!(channel, end.served_calls, "a direct channel was closed");
                     if let Some(candidate) = &end.candidate {
-                        self.requests.record_usage(candidate.target, end.served_calls);
+                        self.requests.record_served_calls(candidate.this_end, end.served_calls);
                     }
                     return;
                 }
@@ -238,12 +238,12 @@ impl Offloads {
 
     /// Writes an end's unread bytes back to its pipe or socket. If that fails, the processes that would miss them are
     /// killed.
-    fn restore_object(&self, end: &mut OffloadedEnd, bytes: Vec<u8>, watches: &[Watch]) {
-        let Some(object) = end.object.take() else { return };
+    fn restore_unread(&self, end: &mut OffloadedEnd, bytes: Vec<u8>, watches: &[EpollWatch]) {
+        let Some(object) = end.kernel_object.take() else { return };
         if let Err(error) = object.restore(bytes, watches, end.outsiders) {
             tracing::error!(%error, "cannot restore the unread data of a direct channel");
             let what = "killed, because a direct channel's unread data could not be restored at home";
-            self.identity.write_report(LOST_FILE, &format!("{what}: {error}"));
+            self.context.write_report_file(LOST_EXTENSION, &format!("{what}: {error}"));
             object.kill_holders();
         }
     }
@@ -257,8 +257,10 @@ impl HomeWarden {
         if self.run_until_deadline(Instant::now() + STEP_TIMEOUT, all_closed).await.is_some() {
             return Ok(());
         }
-        let partner = self.offloads.ends.values().find_map(|end| end.offload.partner());
-        Err(MoveError::FallbackTimeout(partner.map(|partner| partner.node.clone()).unwrap_or_default()))
+        let partner = self.offloads.ends.values().find_map(|end| end.state_machine.other_end());
+        Err(MoveError::ChannelFallbackTimeout(
+            partner.map(|partner| partner.node.clone()).unwrap_or_default(),
+        ))
     }
 
     /// Makes all channels fall back before this warden exits, because data that the family wrote may still be at a

@@ -5,21 +5,21 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
-use ipc_home::channels::protocol::{ChannelId, Descriptor, Watch};
+use ipc_home::channels::protocol::{ChannelId, Descriptor, EpollWatch};
 use ipc_home::channels::queue::Capacity;
 use machine::sockets::FdTarget;
-use machine::sys::epoll::add_or_remove_as_fd;
+use machine::sys::epoll::edit_entry_for_fd_number;
 use machine::sys::pidfd;
 use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::ioctl_fionread;
 
 use super::kinds;
-use super::outsiders::OutsideWriters;
+use super::outsiders::OutsideWriterWait;
 use super::scan::{OffloadCandidate, duplicate_fd, fd_target, has_queued_fds};
 
 #[derive(Debug)]
-pub(super) struct KernelObject {
+pub(super) struct HeldPipeOrSocket {
     pub(super) candidate: OffloadCandidate,
     read_fd: OwnedFd,
     write_fd: OwnedFd,
@@ -27,26 +27,26 @@ pub(super) struct KernelObject {
     pidfds: BTreeMap<u32, OwnedFd>,
     /// An epoll instance that becomes readable when a process that holds either end exits or a third process writes
     /// to the pipe or socket.
-    _trigger_epoll: OwnedFd,
+    _fallback_trigger: OwnedFd,
 }
 
-impl KernelObject {
+impl HeldPipeOrSocket {
     /// Opens both ends of the pipe or socket pair. Until the result is dropped, `fallback_epoll` reports `channel` when
     /// that must fall back.
     pub(super) fn open_both_ends(
         candidate: &OffloadCandidate,
         channel: ChannelId,
         fallback_epoll: &OwnedFd,
-    ) -> Option<KernelObject> {
-        let own = candidate.end.holders.first()?.0;
+    ) -> Option<HeldPipeOrSocket> {
+        let own = candidate.config.holders.first()?.0;
         let (mut read_fd, mut write_fd) =
             (duplicate_fd(own)?, duplicate_fd(*candidate.opposite_holders.first()?)?);
         // Verify both descriptors: root is about to write to them, and the programs may have replaced them.
-        let targets = [&read_fd, &write_fd].map(|file| fd_target(own_descriptor(file)));
-        if targets != [Some(candidate.target), Some(candidate.opposite)] {
+        let targets = [&read_fd, &write_fd].map(|file| fd_target(descriptor_in_warden(file)));
+        if targets != [Some(candidate.this_end), Some(candidate.other_end)] {
             return None;
         }
-        if let FdTarget::Pipe(..) = candidate.target {
+        if let FdTarget::Pipe(..) = candidate.this_end {
             // Reopen the pipe, so that the flags of the programs' own descriptors stay unchanged.
             let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC;
             let path = format!("/proc/self/fd/{}", read_fd.as_raw_fd());
@@ -57,27 +57,27 @@ impl KernelObject {
         let pidfds: BTreeMap<_, _> =
             pids.map(|pid| Some((pid, pidfd::open(pid).ok()?))).collect::<Option<_>>()?;
         let trigger = epoll::create(epoll::CreateFlags::CLOEXEC).ok()?;
-        let is_read = candidate.end.inbound != Capacity::None;
+        let is_read = candidate.config.inbound != Capacity::None;
         for cause in pidfds.values().chain(is_read.then_some(&read_fd)) {
             epoll::add(&trigger, cause, EventData::new_u64(0), EventFlags::IN).ok()?;
         }
         let once = EventFlags::IN | EventFlags::ONESHOT;
         epoll::add(fallback_epoll, &trigger, EventData::new_u64(channel), once).ok()?;
-        let fits = !is_read || ioctl_fionread(&read_fd).ok()? <= candidate.end.inbound.bytes_max() as u64;
+        let fits = !is_read || ioctl_fionread(&read_fd).ok()? <= candidate.config.inbound.bytes_max() as u64;
         let candidate = candidate.clone();
-        fits.then_some(KernelObject { candidate, read_fd, write_fd, pidfds, _trigger_epoll: trigger })
+        fits.then_some(HeldPipeOrSocket { candidate, read_fd, write_fd, pidfds, _fallback_trigger: trigger })
     }
 
     /// Removes the programs' epoll `watches` on the pipe or socket, and takes its unread bytes. Returns `None`, leaving
     /// everything unchanged, if that fails.
-    pub(super) fn drain(&self, watches: &[Watch]) -> Option<Vec<u8>> {
+    pub(super) fn drain(&self, watches: &[EpollWatch]) -> Option<Vec<u8>> {
         let removed = watches.iter().take_while(|watch| self.update_epoll_watch(watch, None).is_ok()).count();
         if removed < watches.len() {
             self.restore_watches(&watches[..removed])
                 .unwrap_or_else(|error| tracing::error!(%error, "cannot restore a program's epoll entry"));
             return None;
         }
-        Some(kinds::drain(&self.read_fd, self.candidate.end.inbound))
+        Some(kinds::drain_unread(&self.read_fd, self.candidate.config.inbound))
     }
 
     /// Writes the unread bytes back to the pipe or socket, ahead of those from third processes that have closed it, and
@@ -88,29 +88,29 @@ impl KernelObject {
     pub(super) fn restore(
         &self,
         mut bytes: Vec<u8>,
-        watches: &[Watch],
-        outsiders: OutsideWriters,
+        watches: &[EpollWatch],
+        outsiders: OutsideWriterWait,
     ) -> io::Result<()> {
-        let capacity = self.candidate.end.inbound;
-        if outsiders == OutsideWriters::Closed && self.has_foreign_bytes() {
-            bytes.extend(kinds::drain(&self.read_fd, capacity));
+        let capacity = self.candidate.config.inbound;
+        if outsiders == OutsideWriterWait::Closed && self.has_outside_writes() {
+            bytes.extend(kinds::drain_unread(&self.read_fd, capacity));
         }
-        kinds::restore(&self.write_fd, capacity, &bytes)?;
+        kinds::restore_unread(&self.write_fd, capacity, &bytes)?;
         self.restore_watches(watches)
     }
 
     /// Returns whether the pipe or socket holds readable bytes. It was emptied when it was offloaded, so a process
     /// outside the direct channel must have written them.
-    pub(super) fn has_foreign_bytes(&self) -> bool {
+    pub(super) fn has_outside_writes(&self) -> bool {
         ioctl_fionread(&self.read_fd).is_ok_and(|bytes| bytes > 0)
-            && !has_queued_fds(own_descriptor(&self.read_fd))
+            && !has_queued_fds(descriptor_in_warden(&self.read_fd))
     }
 
-    fn restore_watches(&self, watches: &[Watch]) -> io::Result<()> {
+    fn restore_watches(&self, watches: &[EpollWatch]) -> io::Result<()> {
         for watch in watches {
             let watched = Descriptor { fd: watch.fd, ..watch.epoll };
             let is_held = self.candidate.holders().any(|holder| *holder == watched);
-            if is_held && self.candidate.end.epolls.contains(&watch.epoll) {
+            if is_held && self.candidate.config.epolls.contains(&watch.epoll) {
                 self.update_epoll_watch(watch, Some((watch.events.into(), watch.data)))?;
             }
         }
@@ -118,11 +118,11 @@ impl KernelObject {
     }
 
     /// Adds a watch to a program's epoll instance with these events and data, or removes it if `entry` is `None`.
-    fn update_epoll_watch(&self, watch: &Watch, entry: Option<(u32, u64)>) -> io::Result<()> {
+    fn update_epoll_watch(&self, watch: &EpollWatch, entry: Option<(u32, u64)>) -> io::Result<()> {
         let process = self.pidfds.get(&watch.epoll.pid).ok_or(io::ErrorKind::NotFound)?.as_fd();
         let epoll = pidfd::get_fd(process, watch.epoll.fd);
         match epoll.and_then(|epoll| Ok((epoll, pidfd::get_fd(process, watch.fd)?))) {
-            Ok((epoll, file)) => Ok(add_or_remove_as_fd(epoll.as_fd(), file.as_fd(), watch.fd, entry)?),
+            Ok((epoll, file)) => Ok(edit_entry_for_fd_number(epoll.as_fd(), file.as_fd(), watch.fd, entry)?),
             // The process has been killed.
             Err(errno) if matches!(errno.0, libc::ESRCH | libc::EBADF) => Ok(()),
             Err(errno) => Err(errno.into()),
@@ -138,6 +138,6 @@ impl KernelObject {
     }
 }
 
-fn own_descriptor(file: &OwnedFd) -> Descriptor {
+fn descriptor_in_warden(file: &OwnedFd) -> Descriptor {
     Descriptor { pid: std::process::id(), fd: file.as_raw_fd() }
 }

@@ -6,13 +6,13 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use handoff::Incarnation;
-use ipc_home::channels::protocol::{ChannelId, Descriptor, Partner, PartnerMessage};
+use ipc_home::channels::protocol::{ChannelId, Descriptor, OtherEnd, PartnerMessage};
 use ipc_home::channels::{Channels, Offload, OffloadEvent, partner};
 use machine::pid::LocalPid;
 use machine::sockets::FdTarget;
 use tokio::net::UnixStream;
 
-use super::object::KernelObject;
+use super::object::HeldPipeOrSocket;
 use super::scan::{DescriptorScan, OffloadCandidate, fd_target};
 use super::{ChannelEvent, OffloadedEnd, Offloads};
 use crate::home::events::Event;
@@ -30,7 +30,7 @@ pub(in crate::home) struct ScanResult {
 
 impl Offloads {
     fn accepts_more_ends(&self) -> bool {
-        self.fallback_epoll.is_some() && self.ends.len() < Channels::MAX && !self.is_shutting_down
+        self.fallback_epoll.is_some() && self.ends.len() < Channels::CHANNELS_MAX && !self.is_shutting_down
     }
 
     pub(in crate::home) fn on_request(&mut self, descriptor: Descriptor, target: Option<Incarnation>) {
@@ -47,22 +47,22 @@ impl Offloads {
         target: Option<Incarnation>,
     ) -> Option<ChannelId> {
         let (guest, events) = (target.filter(|_| self.accepts_more_ends())?, self.events.clone());
-        self.last_id += 1;
-        let channel = self.last_id;
+        self.last_channel_id += 1;
+        let channel = self.last_channel_id;
         let to_partner = partner::spawn_connection(stream, move |message| {
             drop(events.send(Event::DirectChannel(ChannelEvent::FromPartner(channel, message))))
         });
         let end = OffloadedEnd {
-            offload: Offload::default(),
+            state_machine: Offload::default(),
             guest,
-            partner_pid,
+            partner_warden_pid: partner_pid,
             to_partner,
             descriptor: None,
             candidate: None,
-            object: None,
+            kernel_object: None,
             served_calls: 0,
-            actions: VecDeque::new(),
-            outsiders: super::OutsideWriters::Unchecked,
+            pending_actions: VecDeque::new(),
+            outsiders: super::OutsideWriterWait::Unchecked,
         };
         self.ends.insert(channel, end);
         Some(channel)
@@ -98,14 +98,14 @@ impl Offloads {
             let event = self.offer_or_drain_end(scan, *channel, guests, programs);
             self.step_offload(*channel, event.unwrap_or(OffloadEvent::FallBack), guests);
         }
-        let grant = |descriptor: &Descriptor| self.grant_request(scan, *descriptor, target, guests);
+        let grant = |descriptor: &Descriptor| self.grant_offload_request(scan, *descriptor, target, guests);
         let granted = requests.iter().filter_map(grant).count();
         if channels.is_empty() {
             self.requests.delay_next_scan(*duration, granted > 0);
         }
     }
 
-    fn grant_request(
+    fn grant_offload_request(
         &mut self,
         scan: &DescriptorScan,
         descriptor: Descriptor,
@@ -115,12 +115,12 @@ impl Offloads {
         let open = fd_target(descriptor).filter(|open| !self.is_offloaded(*open))?;
         // Only one of two wardens starts the offer. Relays merge offers that cross.
         let connected = scan.find_candidate(descriptor, None).and_then(|(candidate, _)| {
-            let starts_offer = open < candidate.opposite || partner::is_relay(candidate.partner_pid);
+            let starts_offer = open < candidate.other_end || partner::is_relay(candidate.partner_pid);
             let partner_pid = starts_offer.then_some(candidate.partner_pid)?;
-            Some((partner::connect(self.identity.settings.node_id, partner_pid)?, candidate))
+            Some((partner::connect(self.context.settings.node_id, partner_pid)?, candidate))
         });
         let Some((stream, candidate)) = connected else {
-            self.requests.record_failure(open, scan.local_holder(descriptor));
+            self.requests.record_failure(open, scan.holder_at_home(descriptor));
             return None;
         };
         let channel = self.begin_offload(stream, candidate.partner_pid, target)?;
@@ -130,7 +130,9 @@ impl Offloads {
     }
 
     fn is_offloaded(&self, open: FdTarget) -> bool {
-        self.ends.values().any(|end| end.candidate.as_ref().is_some_and(|candidate| candidate.target == open))
+        self.ends
+            .values()
+            .any(|end| end.candidate.as_ref().is_some_and(|candidate| candidate.this_end == open))
     }
 
     fn offer_end(
@@ -142,18 +144,18 @@ impl Offloads {
     ) -> Option<OffloadEvent> {
         let end = self.ends.get_mut(&channel)?;
         let guest = guests.get(end.guest)?;
-        let sender_end = Partner {
+        let sender_end = OtherEnd {
             channel,
-            key: guest.key,
+            key: guest.key_hash,
             ip: guest.connection.remote_address().ip().to_canonical(),
             node: guest.node.as_str().into(),
         };
-        let (receiver_descriptor, inode) = (candidate.opposite_holders[0], candidate.opposite.inode()?);
-        let capacities = [candidate.end.outbound, candidate.end.inbound];
+        let (receiver_descriptor, inode) = (candidate.opposite_holders[0], candidate.other_end.inode()?);
+        let capacities = [candidate.config.outbound, candidate.config.inbound];
         let offer = PartnerMessage::Offer { receiver_descriptor, inode, capacities, sender_end };
         end.to_partner.send(offer).ok()?;
-        end.descriptor = Some((descriptor, candidate.target.inode()?));
-        Some(OffloadEvent::Offered(end.candidate.insert(candidate).end.clone()))
+        end.descriptor = Some((descriptor, candidate.this_end.inode()?));
+        Some(OffloadEvent::Offered(end.candidate.insert(candidate).config.clone()))
     }
 
     fn offer_or_drain_end(
@@ -166,21 +168,21 @@ impl Offloads {
         let end = self.ends.get_mut(&channel)?;
         let (descriptor, inode) = end.descriptor?;
         let (candidate, watches) = scan
-            .find_candidate(descriptor, Some(end.partner_pid))
-            .filter(|(candidate, _)| candidate.target.inode() == Some(inode))?;
+            .find_candidate(descriptor, Some(end.partner_warden_pid))
+            .filter(|(candidate, _)| candidate.this_end.inode() == Some(inode))?;
         // A process in the middle of `execve` may end up staying at home.
         if candidate.holders().any(|holder| programs.contains(LocalPid::new(holder.pid))) {
             return None;
         }
         match &end.candidate {
-            None => (!self.is_offloaded(candidate.target))
+            None => (!self.is_offloaded(candidate.this_end))
                 .then(|| self.offer_end(channel, descriptor, candidate, guests))?,
-            Some(offered) if *offered == candidate && end.offload.wants_draining() => {
+            Some(offered) if *offered == candidate && end.state_machine.should_drain() => {
                 let object =
-                    KernelObject::open_both_ends(&candidate, channel, self.fallback_epoll.as_ref()?)?;
+                    HeldPipeOrSocket::open_both_ends(&candidate, channel, self.fallback_epoll.as_ref()?)?;
                 let bytes = object.drain(&watches)?;
                 tracing::debug!(channel, ?descriptor, "offloaded a pipe or socket end to a direct channel");
-                end.object = Some(object);
+                end.kernel_object = Some(object);
                 Some(OffloadEvent::Drained(bytes, watches))
             }
             Some(_) => None,

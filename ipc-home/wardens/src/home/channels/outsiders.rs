@@ -19,7 +19,7 @@ use crate::home::events::Event;
 /// The state of a fallback's wait for outside writers to close an offloaded pipe. Outside writers are processes that
 /// have opened the pipe but are not part of its direct channel.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::home) enum OutsideWriters {
+pub(in crate::home) enum OutsideWriterWait {
     #[default]
     Unchecked,
     Awaited,
@@ -31,31 +31,31 @@ impl Offloads {
     /// Returns whether the fallback of a direct channel has to wait for third processes to close the pipe. If so,
     /// [`ChannelEvent::OutsideWriters`] ends the wait.
     pub(super) fn awaits_outside_writers(&self, channel: ChannelId, end: &mut OffloadedEnd) -> bool {
-        if let (OutsideWriters::Unchecked, Some(OffloadAction::Restore(bytes, _)), Some(object)) =
-            (end.outsiders, end.actions.front(), &end.object)
+        if let (OutsideWriterWait::Unchecked, Some(OffloadAction::Restore(bytes, _)), Some(object)) =
+            (end.outsiders, end.pending_actions.front(), &end.kernel_object)
             && !bytes.is_empty()
-            && object.has_foreign_bytes()
+            && object.has_outside_writes()
         {
             let (candidate, events) = (object.candidate.clone(), self.events.clone());
             tokio::task::spawn_local(async move {
                 let outsiders = wait_until_closed(&candidate).await;
-                drop(events.send(Event::DirectChannel(ChannelEvent::OutsideWriters(channel, outsiders))));
+                drop(events.send(Event::DirectChannel(ChannelEvent::OutsideWaitEnded(channel, outsiders))));
             });
-            end.outsiders = OutsideWriters::Awaited;
+            end.outsiders = OutsideWriterWait::Awaited;
         }
-        end.outsiders == OutsideWriters::Awaited
+        end.outsiders == OutsideWriterWait::Awaited
     }
 }
 
-async fn wait_until_closed(candidate: &OffloadCandidate) -> OutsideWriters {
+async fn wait_until_closed(candidate: &OffloadCandidate) -> OutsideWriterWait {
     let deadline = Instant::now() + WRITERS_WAIT_MAX;
     let mut is_last_scan = false;
     // Only a scan that finds nobody counts, because an outsider may pass its descriptor on before closing it.
     while let Some(outsiders) = find_outside_writers(candidate).await {
         if outsiders.is_empty() {
-            return OutsideWriters::Closed;
+            return OutsideWriterWait::Closed;
         }
-        let is_open = || outsiders.iter().any(|file| fd_target(*file) == Some(candidate.opposite));
+        let is_open = || outsiders.iter().any(|file| fd_target(*file) == Some(candidate.other_end));
         // The kernel reports the closing of the last writer only, and the warden is one.
         while is_open() && Instant::now() < deadline {
             sleep(WRITERS_POLL_INTERVAL).await;
@@ -65,16 +65,16 @@ async fn wait_until_closed(candidate: &OffloadCandidate) -> OutsideWriters {
         }
         is_last_scan = Instant::now() >= deadline;
     }
-    OutsideWriters::StillOpen
+    OutsideWriterWait::StillOpen
 }
 
 /// Returns the descriptors for the pipe's other end that were opened after this end was offloaded. The scan of `/proc`
 /// takes as long as other users make it, so it runs on another thread, and for one end at a time.
 async fn find_outside_writers(candidate: &OffloadCandidate) -> Option<Vec<Descriptor>> {
-    static SCAN: Mutex<()> = Mutex::const_new(());
-    let _scanning = SCAN.lock().await;
+    static PROC_SCAN_LOCK: Mutex<()> = Mutex::const_new(());
+    let _scanning = PROC_SCAN_LOCK.lock().await;
     let scan = tokio::task::spawn_blocking(DescriptorScan::read_proc).await.ok()?;
-    let mut holders = scan.holders(candidate.opposite, Some(candidate.partner_pid));
+    let mut holders = scan.holders(candidate.other_end, Some(candidate.partner_pid));
     holders.retain(|holder| !candidate.opposite_holders.contains(holder));
     Some(holders)
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use ipc_home::channels::Channels;
-use ipc_home::channels::partner::tracer;
+use ipc_home::channels::partner::tracer_pid;
 use ipc_home::channels::protocol::Descriptor;
 use machine::sockets::FdTarget;
 
@@ -13,7 +13,7 @@ use super::scan::{fd_target, opposite_end};
 
 #[derive(Debug, Default)]
 pub(super) struct ChannelRequests {
-    waiting: BTreeSet<Descriptor>,
+    queued: BTreeSet<Descriptor>,
     next_scan_at: Option<Instant>,
     failures: BTreeMap<FdTarget, OffloadFailure>,
 }
@@ -21,7 +21,7 @@ pub(super) struct ChannelRequests {
 #[derive(Debug)]
 enum OffloadFailure {
     /// A process at home holds the pipe or socket. Retrying is pointless while it keeps this descriptor.
-    LocalHolder(Descriptor, FdTarget),
+    HeldAtHome(Descriptor, FdTarget),
     /// The last attempt to offload the end failed or served too few calls. Holds its time and the backoff before the
     /// next one.
     Backoff(Instant, Duration),
@@ -33,24 +33,24 @@ impl ChannelRequests {
     pub(super) fn add(&mut self, descriptor: Descriptor) {
         let Some(open) = fd_target(descriptor) else { return };
         let is_hopeless = self.failures.get(&open).is_some_and(|failure| match *failure {
-            OffloadFailure::LocalHolder(holder, held) => {
-                fd_target(holder) == Some(held) && tracer(holder.pid).is_none()
+            OffloadFailure::HeldAtHome(holder, held) => {
+                fd_target(holder) == Some(held) && tracer_pid(holder.pid).is_none()
             }
             OffloadFailure::Backoff(at, pause) => at.elapsed() < pause,
         });
         if !is_hopeless
-            && self.waiting.len() < Channels::MAX
+            && self.queued.len() < Channels::CHANNELS_MAX
             && !matches!(open, FdTarget::Pipe(_, true))
             && opposite_end(descriptor, open).is_some()
         {
-            self.waiting.insert(descriptor);
+            self.queued.insert(descriptor);
         }
     }
 
     /// Takes the queued requests for direct channels if a scan of `/proc` is due, or if one is starting anyway.
     pub(super) fn take_due(&mut self, is_scan_starting: bool) -> BTreeSet<Descriptor> {
         let is_due = is_scan_starting || self.next_scan_at.is_none_or(|time| time <= Instant::now());
-        if is_due { std::mem::take(&mut self.waiting) } else { BTreeSet::new() }
+        if is_due { std::mem::take(&mut self.queued) } else { BTreeSet::new() }
     }
 
     /// Delays the next scan of `/proc` after one that ran only for channel requests. Scans may take about a fifth of
@@ -61,7 +61,7 @@ impl ChannelRequests {
 
     pub(super) fn record_failure(&mut self, open: FdTarget, local_holder: Option<(Descriptor, FdTarget)>) {
         let failure = match (local_holder, self.failures.get(&open)) {
-            (Some((holder, held)), _) => OffloadFailure::LocalHolder(holder, held),
+            (Some((holder, held)), _) => OffloadFailure::HeldAtHome(holder, held),
             (None, Some(OffloadFailure::Backoff(_, pause))) => {
                 OffloadFailure::Backoff(Instant::now(), BACKOFF_MAX.min(*pause * 2))
             }
@@ -75,8 +75,8 @@ impl ChannelRequests {
 
     /// Records how many calls a direct channel served before it closed. Too few count as a failure, which delays the
     /// next offload of this pipe or socket.
-    pub(super) fn record_usage(&mut self, open: FdTarget, calls: u64) {
-        if calls < WORTHWHILE_CALLS_MIN {
+    pub(super) fn record_served_calls(&mut self, open: FdTarget, calls: u64) {
+        if calls < USEFUL_CHANNEL_CALLS_MIN {
             self.record_failure(open, None);
         } else {
             self.failures.remove(&open);
@@ -86,5 +86,5 @@ impl ChannelRequests {
 
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
-const WORTHWHILE_CALLS_MIN: u64 = 100;
+const USEFUL_CHANNEL_CALLS_MIN: u64 = 100;
 const REMEMBERED_FAILURES_MAX: usize = 4096;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::fd::{AsFd, OwnedFd};
 
-use ipc_home::channels::partner::{is_relay, tracer};
-use ipc_home::channels::protocol::{Descriptor, EndConfig, Watch};
+use ipc_home::channels::partner::{is_relay, tracer_pid};
+use ipc_home::channels::protocol::{Descriptor, EndConfig, EpollWatch};
 use machine::procfs;
 use machine::sockets::{self, FdTarget};
 use machine::sys::{kcmp, pidfd};
@@ -28,9 +28,9 @@ pub(in crate::home) struct DescriptorScan {
 /// (possibly the same) holds the other end.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct OffloadCandidate {
-    pub(super) target: FdTarget,
-    pub(super) end: EndConfig,
-    pub(super) opposite: FdTarget,
+    pub(super) this_end: FdTarget,
+    pub(super) config: EndConfig,
+    pub(super) other_end: FdTarget,
     pub(super) opposite_holders: Vec<Descriptor>,
     /// PID of the other end's home warden, or of the relay if it holds that end.
     pub(super) partner_pid: u32,
@@ -39,7 +39,7 @@ pub(super) struct OffloadCandidate {
 impl OffloadCandidate {
     /// Returns the family's descriptors for this end of the pipe or socket.
     pub(super) fn holders(&self) -> impl Iterator<Item = &Descriptor> {
-        self.end.holders.iter().map(|(holder, _)| holder)
+        self.config.holders.iter().map(|(holder, _)| holder)
     }
 }
 
@@ -68,11 +68,11 @@ impl DescriptorScan {
     }
 
     /// Returns a descriptor for either end of a pipe or socket that a process running at home holds.
-    pub(super) fn local_holder(&self, descriptor: Descriptor) -> Option<(Descriptor, FdTarget)> {
+    pub(super) fn holder_at_home(&self, descriptor: Descriptor) -> Option<(Descriptor, FdTarget)> {
         let open = fd_target(descriptor)?;
         [open, opposite_end(descriptor, open)?].into_iter().find_map(|open| {
             let mut holders = self.holders(open, None).into_iter();
-            Some((holders.find(|holder| managing_process(holder.pid).is_none())?, open))
+            Some((holders.find(|holder| warden_or_relay_of(holder.pid).is_none())?, open))
         })
     }
 
@@ -82,25 +82,38 @@ impl DescriptorScan {
         &self,
         descriptor: Descriptor,
         partner: Option<u32>,
-    ) -> Option<(OffloadCandidate, Vec<Watch>)> {
+    ) -> Option<(OffloadCandidate, Vec<EpollWatch>)> {
         let target = fd_target(descriptor).filter(|_| !self.has_fds_in_flight)?;
         let opposite = opposite_end(descriptor, target)?;
         let (own, opposite_holders) = (self.holders(target, partner), self.holders(opposite, partner));
-        let partner_pid = common_managing_process(&opposite_holders)
+        let partner_pid = common_warden_or_relay(&opposite_holders)
             .filter(|pid| partner.is_none_or(|partner| partner == *pid))?;
-        common_managing_process(&own).filter(|own| *own == std::process::id())?;
+        common_warden_or_relay(&own).filter(|own| *own == std::process::id())?;
         let (file, other) = (duplicate_fd(descriptor)?, duplicate_fd(opposite_holders[0])?);
         let (inbound, outbound) = kinds::capacities(target, &file, &other)?;
         let holders =
             own.iter().map(|holder| Some((*holder, is_blocking(*holder, target)?))).collect::<Option<_>>()?;
         let (epolls, watches) = self.epoll_watches(&own, target)?;
         let end = EndConfig { holders, epolls, inbound, outbound, sender: kinds::peer_address(&file) };
-        Some((OffloadCandidate { target, end, opposite, opposite_holders, partner_pid }, watches))
+        Some((
+            OffloadCandidate {
+                this_end: target,
+                config: end,
+                other_end: opposite,
+                opposite_holders,
+                partner_pid,
+            },
+            watches,
+        ))
     }
 
     /// Returns the epoll instances that a guest can emulate and their watches on this end, or `None` if a watch cannot
     /// be emulated.
-    fn epoll_watches(&self, holders: &[Descriptor], open: FdTarget) -> Option<(Vec<Descriptor>, Vec<Watch>)> {
+    fn epoll_watches(
+        &self,
+        holders: &[Descriptor],
+        open: FdTarget,
+    ) -> Option<(Vec<Descriptor>, Vec<EpollWatch>)> {
         let instances =
             self.epolls.iter().filter(|epoll| holders.iter().any(|holder| holder.pid == epoll.pid));
         let instances: Vec<_> =
@@ -122,11 +135,11 @@ impl DescriptorScan {
                 if holders.contains(&watched) || fd_target(watched)?.inode() != open.inode() {
                     let events =
                         u16::try_from(*events).ok().filter(|_| is_plain && holders.contains(&watched))?;
-                    watches.push(Watch { epoll: *epoll, fd: *fd, events, data: *data });
+                    watches.push(EpollWatch { epoll: *epoll, fd: *fd, events, data: *data });
                 }
             }
         }
-        (plain.len() <= DESCRIPTORS_MAX).then_some((plain, watches))
+        (plain.len() <= DESCRIPTORS_PER_END_MAX).then_some((plain, watches))
     }
 }
 
@@ -170,15 +183,16 @@ pub(super) fn opposite_end(descriptor: Descriptor, open: FdTarget) -> Option<FdT
     }
 }
 
-fn common_managing_process(holders: &[Descriptor]) -> Option<u32> {
-    let first = managing_process(holders.first()?.pid).filter(|_| holders.len() <= DESCRIPTORS_MAX)?;
-    holders.iter().all(|holder| managing_process(holder.pid) == Some(first)).then_some(first)
+fn common_warden_or_relay(holders: &[Descriptor]) -> Option<u32> {
+    let first =
+        warden_or_relay_of(holders.first()?.pid).filter(|_| holders.len() <= DESCRIPTORS_PER_END_MAX)?;
+    holders.iter().all(|holder| warden_or_relay_of(holder.pid) == Some(first)).then_some(first)
 }
 
 /// Returns the process that manages this process's descriptors: its home warden, or the process itself if it is a
 /// relay.
-fn managing_process(pid: u32) -> Option<u32> {
-    tracer(pid).or_else(|| is_relay(pid).then_some(pid))
+fn warden_or_relay_of(pid: u32) -> Option<u32> {
+    tracer_pid(pid).or_else(|| is_relay(pid).then_some(pid))
 }
 
 pub(super) fn fd_target(Descriptor { pid, fd }: Descriptor) -> Option<FdTarget> {
@@ -200,4 +214,4 @@ fn read_fdinfo(Descriptor { pid, fd }: Descriptor) -> Option<String> {
 }
 
 /// Maximum number of descriptors for one end of a pipe or socket, and of epoll instances among its holders.
-const DESCRIPTORS_MAX: usize = 32;
+const DESCRIPTORS_PER_END_MAX: usize = 32;

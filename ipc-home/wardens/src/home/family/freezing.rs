@@ -8,7 +8,7 @@ use migration::back::timeouts::{self, TimedWait};
 use migration::leave::freeze::FrozenProcess;
 use migration::leave::write_tracking;
 use migration::process::call_site::RecoveryArea;
-use migration::travel::precopy::BYTES_MIN;
+use migration::travel::precopy::ROUND_BYTES_MIN;
 use migration::travel::uffd_events::UffdEvents;
 
 use super::Family;
@@ -24,7 +24,7 @@ impl Family {
     ) -> Result<(FrozenProcess, RecoveryArea), MoveError> {
         let frozen = FrozenProcess::new(pid, &self.waiter)?;
         let find_area = || RecoveryArea::find_unused(&frozen);
-        let area = self.check_frozen(&frozen).and_then(|()| Ok(area.map_or_else(find_area, Ok)?));
+        let area = self.check_frozen_can_leave(&frozen).and_then(|()| Ok(area.map_or_else(find_area, Ok)?));
         match area {
             Ok(area) => Ok((frozen, area)),
             Err(reason) => {
@@ -39,7 +39,7 @@ impl Family {
         &self,
         pid: LocalPid,
     ) -> Result<Option<(Option<UffdEvents>, RecoveryArea)>, MoveError> {
-        if Footprint::read(pid)?.private_bytes < TRACKED_BYTES_MIN {
+        if Footprint::read(pid)?.private_bytes < WRITE_TRACKING_BYTES_MIN {
             return Ok(None);
         }
         let (mut frozen, area) = self.freeze_process(pid, None)?;
@@ -54,7 +54,7 @@ impl Family {
 
 /// Resumes a program at home. Its waiting calls keep their deadlines.
 pub(in crate::home) fn thaw(frozen: FrozenProcess) {
-    spawn_deadline_helper(&frozen.thaw_with_waits());
+    spawn_deadline_helper(&frozen.thaw_with_deadlines());
 }
 
 /// Starts the helper process that ends these blocked calls at their deadlines. It may outlive the warden.
@@ -63,7 +63,7 @@ pub(super) fn spawn_deadline_helper(waits: &[TimedWait]) {
         return;
     }
     let mut command = Command::new("/proc/self/exe");
-    command.arg0("homing").arg(timeouts::END_WAITS_VERB).args(waits.iter().map(TimedWait::to_string));
+    command.arg0("homing").arg(timeouts::END_WAITS_SUBCOMMAND).args(waits.iter().map(TimedWait::to_string));
     if let Err(error) = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn() {
         tracing::warn!(%error, "cannot start the timeout helper; blocked system calls restart with their full timeout");
     }
@@ -71,4 +71,4 @@ pub(super) fn spawn_deadline_helper(waits: &[TimedWait]) {
 
 /// Minimum private memory for which a process's writes are tracked for pre-copy. Below it, sending all memory while the
 /// process is frozen is faster.
-const TRACKED_BYTES_MIN: u64 = 4 * BYTES_MIN;
+const WRITE_TRACKING_BYTES_MIN: u64 = 4 * ROUND_BYTES_MIN;

@@ -1,10 +1,10 @@
 //! Handles mapped files that other processes may write. At a guest the mapped pages are copies, so the program comes
-//! home when such a file is about to change or has changed. [`Leases`] decides which writers block until then.
+//! home when such a file is about to change or has changed. [`FileLeases`] decides which writers block until then.
 
 use std::collections::HashSet;
 use std::io;
 
-use ipc_home::deputy::{Deputy, Leases};
+use ipc_home::deputy::{Deputy, FileLeases};
 use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
 use migration::pinned::PinnedFile;
@@ -22,14 +22,14 @@ use crate::home::events::Event;
 /// Fails if the process has exited.
 pub(super) fn mapped_file_obstacle(pid: LocalPid) -> io::Result<Option<String>> {
     // If root can stat a file but not open it, as on NFS, its pages are read through the mapping.
-    if let Some(name) = find_denied_file(pid, |file| file.metadata().map(drop))? {
+    if let Some(name) = find_unreadable_file(pid, |file| file.metadata().map(drop))? {
         return Ok(Some(format!("{name}: a mapped file that root may not read")));
     }
-    Ok(Leases::find_open_for_writing(pid)?.map(|error| error.to_string()))
+    Ok(FileLeases::find_open_for_writing(pid)?.map(|error| error.to_string()))
 }
 
 /// Returns the name of a mapped file for which `access` fails with a permission error.
-fn find_denied_file(
+fn find_unreadable_file(
     pid: LocalPid,
     access: impl Fn(PinnedFile) -> io::Result<()>,
 ) -> io::Result<Option<String>> {
@@ -45,17 +45,17 @@ fn find_denied_file(
 
 impl Family {
     /// Returns the family's file leases, which its deputies take over when it leaves.
-    pub(in crate::home) fn leases(&mut self) -> &mut Leases {
-        self.deputy.as_mut().map_or(&mut self.leases, Deputy::leases)
+    pub(in crate::home) fn file_leases(&mut self) -> &mut FileLeases {
+        self.deputy.as_mut().map_or(&mut self.file_leases, Deputy::leases)
     }
 
     /// Starts listening for SIGIO, which signals that a process wants to write a leased file.
-    pub(in crate::home) fn watch_lease_breaks(&self) -> io::Result<()> {
+    pub(in crate::home) fn watch_file_lease_breaks(&self) -> io::Result<()> {
         let mut writers = signal(SignalKind::io())?;
         let events = self.events.clone();
         tokio::task::spawn_local(async move {
             while writers.recv().await.is_some() {
-                drop(events.send(Event::LeaseBreak));
+                drop(events.send(Event::FileLeaseBreak));
             }
         });
         Ok(())
@@ -63,9 +63,9 @@ impl Family {
 
     /// Takes file leases on the program's mapped files, whose pages are about to be copied.
     pub(in crate::home) fn lease_mapped_files(&mut self) -> Result<(), MoveError> {
-        for pid in self.sharers.pids.clone() {
+        for pid in self.memory_sharers.pids.clone() {
             // Skip a process that has exited.
-            self.leases().monitor_mappings(pid).unwrap_or(Ok(()))?;
+            self.file_leases().monitor_mappings(pid).unwrap_or(Ok(()))?;
         }
         Ok(())
     }
@@ -77,7 +77,7 @@ impl Family {
         stays_at_home: bool,
         recall: &mut AutoRecall,
     ) {
-        if let Ok(Err(_)) = self.leases().monitor_mappings(pid) {
+        if let Ok(Err(_)) = self.file_leases().monitor_mappings(pid) {
             self.on_mapped_file_write(stays_at_home, recall);
         }
     }
@@ -86,14 +86,14 @@ impl Family {
     /// the file. The latter triggers a recall.
     pub(in crate::home) fn on_unreadable_page(&self, pid: LocalPid, recall: &mut AutoRecall) {
         let open = |file: PinnedFile| file.open(false).map(drop);
-        if self.may_come_home() && matches!(find_denied_file(pid, open), Ok(Some(_))) {
+        if self.may_come_home() && matches!(find_unreadable_file(pid, open), Ok(Some(_))) {
             recall.request(RecallCause::Need("a mapped file that root may not read".into()), self);
         }
     }
 
     /// Releases the file leases that are no longer needed after a process has exited or called `exec`.
-    pub(in crate::home) fn release_leases(&mut self) {
-        if self.leases().has_leases()
+    pub(in crate::home) fn release_file_leases(&mut self) {
+        if self.file_leases().has_leases()
             && let Some(deputy) = &mut self.deputy
         {
             deputy.release_unmapped_files();
@@ -102,11 +102,11 @@ impl Family {
 
     /// Handles SIGIO, which signals that a process wants to write a mapped file. No recall is needed if only a process
     /// that has since exited had mapped it.
-    pub(in crate::home) fn on_lease_break(&mut self, stays_at_home: bool, recall: &mut AutoRecall) {
+    pub(in crate::home) fn on_file_lease_break(&mut self, stays_at_home: bool, recall: &mut AutoRecall) {
         if let Some(deputy) = &mut self.deputy {
             deputy.release_unmapped_files();
         }
-        if self.leases().needs_recall() {
+        if self.file_leases().needs_recall() {
             self.on_mapped_file_write(stays_at_home, recall);
         }
     }
@@ -114,9 +114,9 @@ impl Family {
     /// Handles a write, or an imminent write, to a file that the program has mapped.
     fn on_mapped_file_write(&mut self, stays_at_home: bool, recall: &mut AutoRecall) {
         if stays_at_home || !self.may_come_home() {
-            *self.leases() = Leases::default();
+            *self.file_leases() = FileLeases::default();
         } else {
-            self.leases().on_lease_break();
+            self.file_leases().on_lease_break();
             recall.request(RecallCause::Need("a mapped file that others write".into()), self);
         }
     }

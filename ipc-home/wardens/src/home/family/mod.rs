@@ -10,91 +10,94 @@ mod shared_opens;
 use std::io;
 use std::rc::Rc;
 
-use ipc_home::deputy::{Deputy, Leases, SharedMemory};
+use ipc_home::deputy::{Deputy, FileLeases, SharedMemory};
 use machine::pid::LocalPid;
 use machine::sys::signal;
 use migration::arrive::stub::BuildError;
 use migration::back::{return_home, timeouts};
 use migration::cpu::Level;
-use migration::leave::sharers::Sharers;
+use migration::leave::sharers::SharingGroup;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{TraceError, Waiter};
 use migration::travel::image::{FamilyImage, ProcessImage};
 
 use self::freezing::spawn_deadline_helper;
-use self::shared_opens::OpenWatcher;
+use self::shared_opens::ShmOpenWatcher;
 use super::error::MoveError;
 use super::event_loop::EventSender;
-use super::identity::Identity;
+use super::identity::WardenContext;
 use super::status::describe_exit;
 use crate::describe;
 
 pub(super) use self::freezing::thaw;
 
 pub(super) struct Family {
-    pub(super) identity: Rc<Identity>,
+    pub(super) context: Rc<WardenContext>,
     pub(super) waiter: Rc<Waiter>,
     events: EventSender,
     /// UID of the user who ran the program when it was offered for migration.
-    owner_uid: Option<u32>,
+    program_uid: Option<u32>,
     /// The deputies, while the family is away.
     pub(super) deputy: Option<Deputy>,
     pub(super) reserved_region: Option<ReservedRegion>,
     /// The processes that share memory with the family's first process, and therefore leave home with it.
-    pub(super) sharers: Sharers,
+    pub(super) memory_sharers: SharingGroup,
     /// File leases on the program's mapped files, until the deputies take them over.
-    leases: Leases,
+    file_leases: FileLeases,
     /// The family's shared memory, until the deputies take it over.
     shared: SharedMemory,
-    open_watcher: Option<OpenWatcher>,
+    shm_open_watcher: Option<ShmOpenWatcher>,
     /// The CPU feature level that the migrated program is limited to, if it was started with one.
     cpu_level: Option<Level>,
     /// Size of the largest rseq(2) area among the family's threads when it left home.
     pub(super) rseq_bytes: u32,
     /// Number of calls with lasting side effects that were executed before the last migration.
-    pub(super) side_effects_before: u64,
+    pub(super) side_effects_at_last_move: u64,
     /// Whether the agent wants new processes to leave the family while it is away, so that they can migrate separately.
-    pub(super) may_split: bool,
+    pub(super) splits_new_processes: bool,
 }
 
 impl Family {
-    pub(super) fn new(identity: Rc<Identity>, waiter: Rc<Waiter>, events: EventSender) -> Family {
+    pub(super) fn new(identity: Rc<WardenContext>, waiter: Rc<Waiter>, events: EventSender) -> Family {
         Family {
-            identity,
+            context: identity,
             waiter,
             events,
-            owner_uid: None,
+            program_uid: None,
             deputy: None,
             reserved_region: None,
-            sharers: Sharers::default(),
-            leases: Leases::default(),
+            memory_sharers: SharingGroup::default(),
+            file_leases: FileLeases::default(),
             shared: SharedMemory::default(),
-            open_watcher: None,
+            shm_open_watcher: None,
             cpu_level: None,
             rseq_bytes: 0,
-            side_effects_before: 0,
-            may_split: false,
+            side_effects_at_last_move: 0,
+            splits_new_processes: false,
         }
     }
 
     /// Returns the process that represents the family: the first one, or another if the first has exited.
     pub(super) fn representative_pid(&self) -> LocalPid {
         let pids = || self.deputy.iter().flat_map(Deputy::pids);
-        pids().find(|pid| *pid == self.identity.pid).or_else(|| pids().next()).unwrap_or(self.identity.pid)
+        pids().find(|pid| *pid == self.context.pid).or_else(|| pids().next()).unwrap_or(self.context.pid)
     }
 
     /// Returns all processes of the family. At home, these are the processes that would leave together.
     pub(super) fn pids(&self) -> Vec<LocalPid> {
         match &self.deputy {
             Some(deputy) => deputy.pids().collect(),
-            None if self.sharers.pids.is_empty() => vec![self.identity.pid],
-            None => self.sharers.pids.clone(),
+            None if self.memory_sharers.pids.is_empty() => vec![self.context.pid],
+            None => self.memory_sharers.pids.clone(),
         }
     }
 
     /// Returns the number of calls with lasting side effects since the last migration.
-    pub(super) fn side_effect_count(&self) -> u64 {
-        self.deputy.as_ref().map_or(0, Deputy::side_effect_calls).saturating_sub(self.side_effects_before)
+    pub(super) fn side_effects_since_move(&self) -> u64 {
+        self.deputy
+            .as_ref()
+            .map_or(0, Deputy::side_effect_calls)
+            .saturating_sub(self.side_effects_at_last_move)
     }
 
     /// Returns whether the family may come home on its own request. A confined family may not, because nothing would
@@ -102,12 +105,12 @@ impl Family {
     pub(super) fn may_come_home(&self) -> bool {
         match &self.deputy {
             Some(deputy) => !deputy.is_confined(),
-            None => matches!(self.identity.confinement(), Ok(None)),
+            None => matches!(self.context.confinement(), Ok(None)),
         }
     }
 
     /// Collects all pending wait statuses of the family and passes them to the deputy.
-    pub(super) fn reap(&mut self) {
+    pub(super) fn collect_wait_statuses(&mut self) {
         while let Ok(Some((tid, event))) = self.waiter.poll_any() {
             if let Some(deputy) = &mut self.deputy {
                 deputy.on_wait_event(tid, event);
@@ -117,7 +120,7 @@ impl Family {
 
     /// Records the CPU feature level of the processes that are leaving home.
     pub(super) fn record_cpu_level(&mut self) -> io::Result<()> {
-        self.cpu_level = common_cpu_level(&self.sharers.pids)?;
+        self.cpu_level = common_cpu_level(&self.memory_sharers.pids)?;
         Ok(())
     }
 
@@ -125,32 +128,32 @@ impl Family {
     /// can exceed that level.
     pub(super) fn check_cpu_level(&self, image: &ProcessImage) -> Result<(), MoveError> {
         let Some(level) = self.cpu_level else { return Ok(()) };
-        let is_exceeded = image.threads.iter().any(|thread| level.is_exceeded(&thread.xstate));
+        let is_exceeded = image.threads.iter().any(|thread| level.is_exceeded_by(&thread.xstate));
         if is_exceeded { Err(MoveError::CpuLevelExceeded(level)) } else { Ok(()) }
     }
 
     /// Returns the state for the family's deputies, with no processes yet. It takes over the shared memory and the file
     /// leases.
     pub(super) fn new_deputy(&mut self, reserved_region: ReservedRegion) -> Deputy {
-        let (shared, leases) = (std::mem::take(&mut self.shared), std::mem::take(&mut self.leases));
+        let (shared, leases) = (std::mem::take(&mut self.shared), std::mem::take(&mut self.file_leases));
         Deputy::new(reserved_region, Rc::clone(&self.waiter), shared, leases)
     }
 
     /// Discards the state of an aborted migration away from home.
     pub(super) fn abort_departure(&mut self) {
         self.reserved_region = None;
-        self.leases = Leases::default();
-        (self.shared, self.open_watcher) = Default::default();
+        self.file_leases = FileLeases::default();
+        (self.shared, self.shm_open_watcher) = Default::default();
     }
 
     /// Turns the deputies into the program again, and lets it run.
-    pub(super) fn restore_all(&mut self, family: FamilyImage) -> Result<(), MoveError> {
+    pub(super) fn restore_processes(&mut self, family: FamilyImage) -> Result<(), MoveError> {
         let reserved_region = self.reserved_region.ok_or(MoveError::AlreadyHome)?;
         self.shared_memory().restore_original_sizes();
         let mut waits = Vec::new();
         for mut image in family.processes {
             self.deputy.iter().for_each(|deputy| deputy.copy_deadlines_to(&mut image));
-            waits.extend(timeouts::tag_calls(&mut image));
+            waits.extend(timeouts::tag_with_deadlines(&mut image));
             self.restore_process(image, reserved_region);
         }
         spawn_deadline_helper(&waits);
@@ -161,7 +164,7 @@ impl Family {
     /// if this fails.
     fn restore_process(&mut self, mut image: ProcessImage, reserved_region: ReservedRegion) {
         let Some(deputy) = &mut self.deputy else { return };
-        let pid = image.pid.at_home();
+        let pid = image.pid.to_local_at_home();
         let threads = deputy.take_threads(pid);
         deputy.move_signals_to_image(&mut image);
         match return_home::restore_and_detach(image, threads, reserved_region, &self.waiter) {
@@ -181,7 +184,7 @@ impl Family {
     pub(super) fn finish_homecoming(&mut self) {
         self.deputy = None;
         self.reserved_region = None;
-        self.open_watcher = None;
+        self.shm_open_watcher = None;
     }
 }
 

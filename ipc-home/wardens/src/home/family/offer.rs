@@ -7,14 +7,14 @@ use machine::pid::LocalPid;
 use machine::procfs;
 use migration::cpu::CpuFeatures;
 use migration::leave::obstacles;
-use migration::leave::sharers::Sharers;
-use migration::travel::layout::{self, Side};
+use migration::leave::sharers::SharingGroup;
+use migration::travel::layout::{self, ProcessSite};
 use rustix::process::{Pid, getpriority_process};
 use transport::Epoch;
 use transport::text::truncate_reasons;
 
 use super::mapped_files::mapped_file_obstacle;
-use super::shared_opens::confined_obstacle;
+use super::shared_opens::confined_shm_obstacle;
 use super::{Family, common_cpu_level};
 use crate::control::{FromWarden, Needs, Offer};
 use crate::describe;
@@ -28,7 +28,7 @@ enum Refusal {
     #[error(transparent)]
     Unreadable(#[from] io::Error),
     #[error(transparent)]
-    Claimed(#[from] claims::AlreadyClaimed),
+    AlreadyMigrating(#[from] claims::AlreadyMigrating),
     #[error("{}", .0.join("; "))]
     Obstacles(Vec<String>),
 }
@@ -44,38 +44,38 @@ impl Family {
     /// begin.
     pub(in crate::home) async fn make_offer(&mut self, epoch: Epoch) -> FromWarden {
         let deadline = Instant::now() + VFORK_TIMEOUT;
-        let mut needs = self.inspect_needs().await;
+        let mut needs = self.inspect_resource_needs().await;
         while needs.as_ref().is_err_and(Refusal::is_transient) && Instant::now() < deadline {
             tokio::time::sleep(VFORK_POLL_INTERVAL).await;
-            needs = self.inspect_needs().await;
+            needs = self.inspect_resource_needs().await;
         }
-        self.owner_uid = needs.as_ref().ok().map(|needs| needs.uid).or(self.owner_uid);
+        self.program_uid = needs.as_ref().ok().map(|needs| needs.uid).or(self.program_uid);
         match needs {
             Ok(_) if let Some(reason) = self.cpu_timer_obstacle() => {
                 FromWarden::Refused(truncate_reasons(vec![reason]))
             }
             Ok(needs) => FromWarden::Offer(Offer {
-                process: self.identity.process,
-                home_name: self.identity.settings.node_name.clone(),
-                command: procfs::command(self.identity.pid).unwrap_or_default(),
+                process: self.context.first_process,
+                home_name: self.context.settings.node_name.clone(),
+                command: procfs::command(self.context.pid).unwrap_or_default(),
                 epoch,
-                home_key: self.identity.key.hash(),
+                home_key: self.context.key.hash(),
                 needs,
             }),
             Err(refusal) => FromWarden::Refused(truncate_reasons(match refusal {
                 Refusal::Unreadable(error) => {
                     vec![explain_failure(self.representative_pid(), describe(error))]
                 }
-                Refusal::Claimed(busy) => vec![busy.to_string()],
+                Refusal::AlreadyMigrating(busy) => vec![busy.to_string()],
                 Refusal::Obstacles(reasons) => reasons,
             })),
         }
     }
 
     /// Returns the family's resource needs, or the reasons why it cannot migrate. No process is stopped for this.
-    async fn inspect_needs(&mut self) -> Result<Needs, Refusal> {
+    async fn inspect_resource_needs(&mut self) -> Result<Needs, Refusal> {
         let pid = self.representative_pid();
-        let uid = procfs::user_of(pid)?;
+        let uid = procfs::real_uid(pid)?;
         let mut needs = Needs {
             memory_bytes: Footprint::read(pid)?.total_bytes,
             processes: 1,
@@ -84,15 +84,15 @@ impl Family {
             nice: guest_nice_value(pid),
             cpu: self.required_cpu_features(),
         };
-        needs.cpu.flags.push(transport::version::FAMILY_PROTOCOL_FLAG.to_owned());
+        needs.cpu.flags.push(transport::version::PROTOCOL_PSEUDO_CPU_FLAG.to_owned());
         if let Some(deputy) = &self.deputy {
             needs.processes = u32::try_from(deputy.pids().count()).unwrap_or(u32::MAX);
             return Ok(needs);
         }
-        let sharers = Sharers::for_process(pid)?;
-        claims::check_unclaimed(&sharers.pids)?;
+        let sharers = SharingGroup::for_process(pid)?;
+        claims::check_unlocked(&sharers.pids)?;
         let mut reasons = self.process_obstacles(pid).await?;
-        reasons.extend(cooldown::describe_remaining(self.identity.wardens_dir(), self.identity.pid));
+        reasons.extend(cooldown::describe_remaining(self.context.wardens_dir(), self.context.pid));
         for other in sharers.pids.iter().copied().filter(|other| *other != pid) {
             let found = match self.process_obstacles(other).await {
                 Ok(found) => found,
@@ -100,10 +100,10 @@ impl Family {
                 // A process that has exited no longer shares anything.
                 Err(_) => continue,
             };
-            if !found.is_empty() && self.identity.is_exiting_sharer(other) {
+            if !found.is_empty() && self.context.is_exiting_sharer(other) {
                 continue;
             }
-            reasons.extend(found.iter().map(|reason| self.identity.attribute_obstacle(other, reason)));
+            reasons.extend(found.iter().map(|reason| self.context.name_process_in_obstacle(other, reason)));
             needs.processes += 1;
             needs.threads +=
                 procfs::threads(other).map_or(0, |threads| u32::try_from(threads.len()).unwrap_or(0));
@@ -118,9 +118,9 @@ impl Family {
         }
         if !reasons.is_empty() {
             // The tracer or userfaultfd that was found may belong to a migration that has started in the meantime.
-            claims::check_unclaimed(&sharers.pids)?;
+            claims::check_unlocked(&sharers.pids)?;
         }
-        self.sharers = sharers;
+        self.memory_sharers = sharers;
         if reasons.is_empty() { Ok(needs) } else { Err(Refusal::Obstacles(reasons)) }
     }
 
@@ -129,11 +129,11 @@ impl Family {
         // Inspect on another thread, so that progress reports to the agent continue for a large family.
         let inspection = tokio::task::spawn_blocking(move || inspect_obstacles(pid));
         let mut reasons = tokio::time::timeout(INSPECTION_TIMEOUT, inspection).await???;
-        if let Some(policy) = self.identity.confinement()? {
-            reasons.extend(policy.migration_blockers(pid)?);
-            reasons.extend(confined_obstacle(pid)?);
+        if let Some(policy) = self.context.confinement()? {
+            reasons.extend(policy.obstacles(pid)?);
+            reasons.extend(confined_shm_obstacle(pid)?);
         }
-        reasons.extend(self.identity.mismatches_with_first(pid)?);
+        reasons.extend(self.context.obstacles_to_joining(pid)?);
         Ok(reasons)
     }
 
@@ -149,7 +149,7 @@ impl Family {
 
 fn inspect_obstacles(pid: LocalPid) -> io::Result<Vec<String>> {
     let mut reasons = obstacles::find(pid)?;
-    reasons.extend(layout::read(pid, &Side::Home)?.1.iter().map(ToString::to_string));
+    reasons.extend(layout::read(pid, &ProcessSite::Home)?.1.iter().map(ToString::to_string));
     // A file with a writable shared mapping has already been reported above.
     if reasons.is_empty() {
         reasons.extend(mapped_file_obstacle(pid)?);

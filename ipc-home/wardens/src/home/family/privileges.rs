@@ -16,15 +16,15 @@ impl Family {
     ///
     /// # Errors
     /// Returns the reason why the process must stay at home.
-    pub(in crate::home) fn check_frozen(&self, frozen: &FrozenProcess) -> Result<(), MoveError> {
+    pub(in crate::home) fn check_frozen_can_leave(&self, frozen: &FrozenProcess) -> Result<(), MoveError> {
         self.check_privileges(frozen)?;
-        let mut reasons = obstacles::find_frozen(frozen.pid)?;
+        let mut reasons = obstacles::find_while_frozen(frozen.pid)?;
         // Restrictions are looked up through the first process, which may have exited while the family is away.
         // Confined families cannot call `execve`, so they need no check then.
         if self.deputy.is_none()
-            && let Some(policy) = self.identity.confinement()?
+            && let Some(policy) = self.context.confinement()?
         {
-            reasons.extend(policy.migration_blockers(frozen.pid)?);
+            reasons.extend(policy.obstacles(frozen.pid)?);
         }
         reasons.into_iter().next().map_or(Ok(()), |reason| Err(MoveError::Obstacle(reason)))
     }
@@ -35,11 +35,11 @@ impl Family {
         // Credentials are per thread, while the other fields are per process.
         for thread in &frozen.threads {
             let info = procfs::process_from_stat(thread.task.tid(), &stat).ok_or(MoveError::ProcessExited)?;
-            if pid == self.identity.pid && info.start_ticks != self.identity.process.start_ticks {
+            if pid == self.context.pid && info.start_ticks != self.context.first_process.start_ticks {
                 return Err(MoveError::PidReused(pid));
             }
-            if !self.identity.settings.allow_root
-                && let Some(privileges) = extra_privileges(self.owner_uid, &info)
+            if !self.context.settings.allow_root
+                && let Some(privileges) = extra_privileges(self.program_uid, &info)
             {
                 return Err(MoveError::ExtraPrivileges(privileges));
             }
@@ -50,6 +50,6 @@ impl Family {
     /// Returns the UID that must be allowed to read the memory sent during pre-copy, or `None` if root processes may
     /// migrate.
     pub(in crate::home) fn reader_uid(&self) -> Option<u32> {
-        self.owner_uid.filter(|_| !self.identity.settings.allow_root)
+        self.program_uid.filter(|_| !self.context.settings.allow_root)
     }
 }

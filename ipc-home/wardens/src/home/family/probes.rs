@@ -10,7 +10,7 @@ use migration::leave::timers;
 
 use super::Family;
 use super::freezing::thaw;
-use crate::control::Requirements;
+use crate::control::KernelRequirements;
 
 impl Family {
     /// Returns why the family cannot leave home, if one of its processes runs a CPU-time interval timer.
@@ -18,9 +18,9 @@ impl Family {
         if self.deputy.is_some() {
             return None;
         }
-        let has_timer = |pid: &LocalPid| timers::is_likely_in_use(*pid) && self.runs_cpu_timer(*pid);
+        let has_timer = |pid: &LocalPid| timers::may_use_cpu_timer(*pid) && self.runs_cpu_timer(*pid);
         let pid = self.pids().into_iter().find(has_timer)?;
-        Some(self.identity.attribute_obstacle(pid, &CaptureError::CpuTimer.to_string()))
+        Some(self.context.name_process_in_obstacle(pid, &CaptureError::CpuTimerRunning.to_string()))
     }
 
     /// Returns whether a process runs a CPU-time interval timer. If the probe fails, the migration reports the reason
@@ -35,15 +35,15 @@ impl Family {
     }
 
     /// Returns what the family requires of a guest's kernel.
-    pub(in crate::home) fn requirements(&self, with_rseq: bool) -> Requirements {
+    pub(in crate::home) fn kernel_requirements(&self, with_rseq: bool) -> KernelRequirements {
         let pids = self.pids();
         let ids = pids.iter().flat_map(|pid| procfs::threads(*pid).unwrap_or_default());
         let rseq_bytes = match self.deputy {
             Some(_) => self.rseq_bytes,
-            None if with_rseq => self.probe_rseq_bytes(self.identity.pid).unwrap_or(0),
+            None if with_rseq => self.probe_rseq_bytes(self.context.pid).unwrap_or(0),
             None => 0,
         };
-        Requirements { highest_id: ids.max().unwrap_or(self.identity.pid).get(), rseq_bytes }
+        KernelRequirements { highest_id: ids.max().unwrap_or(self.context.pid).get(), rseq_bytes }
     }
 
     fn probe_rseq_bytes(&self, pid: LocalPid) -> Option<u32> {

@@ -19,13 +19,13 @@ use crate::home::error::MoveError;
 use crate::home::events::Event;
 use crate::home::guests::Guest;
 use crate::messages::ToGuest;
-use crate::readiness::{Readiness, watch};
+use crate::readiness::{DrainState, watch};
 
 /// Handle to the task that watches for opens of the family's shared memory. Dropping it stops the task.
 #[derive(Debug)]
-pub(super) struct OpenWatcher(JoinHandle<()>);
+pub(super) struct ShmOpenWatcher(JoinHandle<()>);
 
-impl Drop for OpenWatcher {
+impl Drop for ShmOpenWatcher {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -35,11 +35,11 @@ impl Drop for OpenWatcher {
 ///
 /// # Errors
 /// Fails if the process has exited.
-pub(super) fn confined_obstacle(pid: LocalPid) -> io::Result<Option<String>> {
+pub(super) fn confined_shm_obstacle(pid: LocalPid) -> io::Result<Option<String>> {
     for map in procfs::maps(pid)?.iter().filter(|map| shared::id_of_mapping(pid, map).is_some()) {
         let file = PinnedFile::from_mapping(pid, map.start..map.end).and_then(|file| file.metadata());
         let has_name = shared::is_openable_as_file(map) && file.is_ok_and(|file| file.nlink() > 0);
-        if has_name && procfs::may_write_through(pid, map)? {
+        if has_name && procfs::may_write_file_via(pid, map)? {
             return Ok(Some(format!("{}: {}; unlink the file first", map.name, ProtectError::Confined)));
         }
     }
@@ -53,15 +53,16 @@ impl Family {
     }
 
     /// Makes other processes block when they open the shared memory of the frozen family.
-    pub(in crate::home) fn protect_shared(&mut self) -> Result<(), MoveError> {
+    pub(in crate::home) fn block_shm_opens(&mut self) -> Result<(), MoveError> {
         let is_confined = !self.may_come_home();
-        let protected = self.shared.protect_all(self.identity.pid, &mut self.leases, is_confined);
+        let protected =
+            self.shared.protect_named_objects(self.context.pid, &mut self.file_leases, is_confined);
         protected.map_err(MoveError::ProtectSharedMemory)?;
-        self.watch_shared_opens();
-        if self.shared.has_files() {
+        self.watch_shm_opens();
+        if self.shared.has_openable_objects() {
             // A process may have opened the shared memory before it was protected.
-            let has_grown = self.sharers.add_new_members()?;
-            if has_grown || !self.sharers.obstacles().is_empty() {
+            let has_grown = self.memory_sharers.add_new_members()?;
+            if has_grown || !self.memory_sharers.obstacles().is_empty() {
                 return Err(MoveError::SharedMemoryOpened);
             }
         }
@@ -69,14 +70,14 @@ impl Family {
     }
 
     /// Closes the shared memory, which unblocks the processes that are waiting to open it.
-    pub(in crate::home) fn close_shared(&mut self) {
-        (self.open_watcher, *self.shared_memory()) = Default::default();
+    pub(in crate::home) fn close_shared_memory(&mut self) {
+        (self.shm_open_watcher, *self.shared_memory()) = Default::default();
     }
 
     /// Starts watching for processes that open the family's shared memory, unless already watching. Call it whenever
     /// named shared memory may have been added.
-    pub(in crate::home) fn watch_shared_opens(&mut self) {
-        if self.open_watcher.is_some() {
+    pub(in crate::home) fn watch_shm_opens(&mut self) {
+        if self.shm_open_watcher.is_some() {
             return;
         }
         let events = self.events.clone();
@@ -84,10 +85,10 @@ impl Family {
         let task = watch(notifications, move |notifications| {
             machine::sys::signal::drain_signalfd(notifications.as_fd());
             drop(events.send(Event::SharedMemoryOpen));
-            Readiness::Drained
+            DrainState::Drained
         });
         match task {
-            Ok(task) => self.open_watcher = Some(OpenWatcher(task)),
+            Ok(task) => self.shm_open_watcher = Some(ShmOpenWatcher(task)),
             Err(error) => {
                 tracing::error!(%error, "cannot watch for opens of shared memory; processes that open it \
                     will block until the family is home")
@@ -97,16 +98,16 @@ impl Family {
 
     /// Handles an open of the shared memory. The family's own processes continue, while any other process triggers a
     /// recall.
-    pub(in crate::home) fn on_shared_open(&mut self, is_away: bool, recall: &mut AutoRecall) {
+    pub(in crate::home) fn on_shm_open(&mut self, is_away: bool, recall: &mut AutoRecall) {
         let family: Vec<LocalPid> = self.deputy.iter().flat_map(Deputy::pids).collect();
-        if self.shared_memory().needs_recall(&family) && is_away {
+        if self.shared_memory().has_outside_opener(&family) && is_away {
             recall.request(RecallCause::Need("shared memory that others open".into()), self);
         }
     }
 
     /// Reports to the guest which shared memory objects can no longer be opened, so that it frees those that are not
     /// mapped. Must not be called while memory is being sent.
-    pub(in crate::home) fn release_unreachable_shared(&mut self, guest: Option<&Guest>) {
+    pub(in crate::home) fn release_unopenable_shm(&mut self, guest: Option<&Guest>) {
         let family: Vec<LocalPid> = self.deputy.iter().flat_map(Deputy::pids).collect();
         let unreachable = self.shared_memory().objects_kept_only_by_mappings(&family);
         if let Some(guest) = guest.filter(|_| !unreachable.is_empty()) {

@@ -12,7 +12,7 @@ use crate::sys::{Errno, uffd};
 /// write-protected afterwards, so a write in between affects only pages that are reported anyway.
 pub(super) fn scan(pagemap: &File, start: u64, end: u64, query: Query<'_>) -> Result<Vec<Region>, Errno> {
     let supported = WRITTEN | FILE | PRESENT | SWAPPED | ZERO;
-    if (query.mask | query.any_of | query.returned) & !supported != 0 {
+    if (query.all_of | query.any_of | query.returned) & !supported != 0 {
         return Err(Errno(libc::EINVAL));
     }
     let mut regions: Vec<Region> = Vec::new();
@@ -23,14 +23,14 @@ pub(super) fn scan(pagemap: &File, start: u64, end: u64, query: Query<'_>) -> Re
         let part = &mut entries[..wanted * ENTRY_BYTES];
         pagemap.read_exact_at(part, at / PAGE * ENTRY_BYTES as u64)?;
         for entry in part.as_chunks().0 {
-            let categories = categories(u64::from_le_bytes(*entry), zero_frame());
+            let categories = entry_categories(u64::from_le_bytes(*entry), zero_frame());
             if query.matches(categories) {
                 push_page(&mut regions, at, categories & query.returned);
             }
             at += PAGE;
         }
     }
-    if let Some(uffd) = query.protect {
+    if let Some(uffd) = query.write_protect {
         for run in &regions {
             uffd::write_protect(uffd, run.start, run.end - run.start, true)?;
         }
@@ -45,7 +45,7 @@ fn push_page(regions: &mut Vec<Region>, page: u64, categories: u64) {
     }
 }
 
-fn categories(entry: u64, zero_frame: u64) -> u64 {
+fn entry_categories(entry: u64, zero_frame: u64) -> u64 {
     let has = |bit: u32, category: u64| if entry & 1 << bit != 0 { category } else { 0 };
     let is_zero = entry & 1 << 63 != 0 && zero_frame != 0 && entry & FRAME_MASK == zero_frame;
     let written = if entry & 1 << 57 == 0 { WRITTEN } else { 0 };
@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn the_fallback_matches_pagemap_scan() {
-        if !crate::sys::kernel::tracks_writes() {
+        if !crate::sys::kernel::has_async_write_tracking() {
             return;
         }
         let mut memory = vec![0u8; 1 << 20];
@@ -102,7 +102,7 @@ mod tests {
         std::hint::black_box(memory[100 * 4096]);
         let start = (memory.as_ptr() as u64).next_multiple_of(PAGE);
         let own = File::open("/proc/self/pagemap").unwrap();
-        let content = Query { inverted: ZERO, mask: ZERO, any_of: PRESENT | SWAPPED, ..Query::default() };
+        let content = Query { inverted: ZERO, all_of: ZERO, any_of: PRESENT | SWAPPED, ..Query::default() };
         let all = Query { any_of: PRESENT, returned: PRESENT | FILE | ZERO, ..Query::default() };
         for query in [content, all] {
             let (entries, from_ioctl) = (

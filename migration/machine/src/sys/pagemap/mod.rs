@@ -23,7 +23,7 @@ pub const ZERO: u64 = 1 << 5;
 
 /// The page is a guard page from `madvise(MADV_GUARD_INSTALL)` (reported since Linux 6.16). It appears as swapped and
 /// cannot be read. From glibc 2.42 on, thread stacks end with such pages.
-const GUARD: u64 = 1 << 8;
+const GUARD_PAGE: u64 = 1 << 8;
 
 /// Returns the category bit for guard pages, or 0 if the kernel does not report them.
 #[must_use]
@@ -31,17 +31,17 @@ pub fn guard_category() -> u64 {
     static IS_SUPPORTED: OnceLock<bool> = OnceLock::new();
     let is_supported = *IS_SUPPORTED.get_or_init(|| {
         let here = &raw const IS_SUPPORTED as u64 & !0xfff;
-        let probe = Query { any_of: GUARD, ..Query::default() };
+        let probe = Query { any_of: GUARD_PAGE, ..Query::default() };
         File::open("/proc/self/pagemap").is_ok_and(|own| scan(&own, here, here + 0x1000, probe).is_ok())
     });
-    if is_supported && kernel::tracks_writes() { GUARD } else { 0 }
+    if is_supported && kernel::has_async_write_tracking() { GUARD_PAGE } else { 0 }
 }
 
 /// Returns the query changed to exclude guard pages.
 #[must_use]
-pub fn without_guards(query: Query<'_>) -> Query<'_> {
+pub fn without_guard_pages(query: Query<'_>) -> Query<'_> {
     let guard = guard_category();
-    Query { inverted: query.inverted | guard, mask: query.mask | guard, ..query }
+    Query { inverted: query.inverted | guard, all_of: query.all_of | guard, ..query }
 }
 
 /// A range of consecutive pages for which a pagemap scan reports the same categories (`PAGE_IS_*` bits).
@@ -63,20 +63,20 @@ pub struct Query<'a> {
     /// Categories that are negated before the test.
     pub inverted: u64,
     /// Categories that must all be set.
-    pub mask: u64,
+    pub all_of: u64,
     /// Categories of which at least one must be set; zero means no such condition.
     pub any_of: u64,
     /// Categories to report. Regions are split where these differ.
     pub returned: u64,
     /// If set, write-protects the matching pages in the same pass, using this userfaultfd. The scan then fails if the
     /// range is not tracked, so that a dirty but untracked page cannot be overlooked.
-    pub protect: Option<BorrowedFd<'a>>,
+    pub write_protect: Option<BorrowedFd<'a>>,
 }
 
 impl Query<'_> {
     fn matches(&self, categories: u64) -> bool {
         let categories = categories ^ self.inverted;
-        categories & self.mask == self.mask && (self.any_of == 0 || categories & self.any_of != 0)
+        categories & self.all_of == self.all_of && (self.any_of == 0 || categories & self.any_of != 0)
     }
 }
 
@@ -99,9 +99,9 @@ struct PagemapScanArg {
 /// Returns all matching regions of `[start, end)` in the process that `pagemap` belongs to.
 ///
 /// # Errors
-/// The kernel's error, also for an untracked range; see [`Query::protect`].
+/// The kernel's error, also for an untracked range; see [`Query::write_protect`].
 pub fn scan(pagemap: &File, start: u64, end: u64, query: Query<'_>) -> Result<Vec<Region>, Errno> {
-    if kernel::tracks_writes() {
+    if kernel::has_async_write_tracking() {
         scan_with_ioctl::<REGIONS_PER_CALL>(pagemap, start, end, query)
     } else {
         entries::scan(pagemap, start, end, query)
@@ -110,8 +110,8 @@ pub fn scan(pagemap: &File, start: u64, end: u64, query: Query<'_>) -> Result<Ve
 
 /// Returns the first guard page in `[start, end)`. Fast enough to run for every buffer of a forwarded call.
 #[must_use]
-pub fn first_guard(pagemap: &File, start: u64, end: u64) -> Option<u64> {
-    let query = Query { mask: GUARD, returned: GUARD, ..Query::default() };
+pub fn first_guard_page(pagemap: &File, start: u64, end: u64) -> Option<u64> {
+    let query = Query { all_of: GUARD_PAGE, returned: GUARD_PAGE, ..Query::default() };
     Some(scan_with_ioctl::<1>(pagemap, start, end, query).ok()?.first()?.start)
 }
 
@@ -127,7 +127,7 @@ fn scan_with_ioctl<const REGIONS: usize>(
     while at < end {
         let mut arg = PagemapScanArg {
             size: mem::size_of::<PagemapScanArg>() as u64,
-            flags: if query.protect.is_some() { WP_MATCHING | CHECK_WP_ASYNC } else { 0 },
+            flags: if query.write_protect.is_some() { WP_MATCHING | CHECK_WP_ASYNC } else { 0 },
             start: at,
             end,
             walk_end: 0,
@@ -135,7 +135,7 @@ fn scan_with_ioctl<const REGIONS: usize>(
             vec_len: regions.len() as u64,
             max_pages: 0,
             category_inverted: query.inverted,
-            category_mask: query.mask,
+            category_mask: query.all_of,
             category_anyof_mask: query.any_of,
             return_mask: query.returned,
         };

@@ -6,7 +6,7 @@ use machine::exit::JOB_LOST_STATUS;
 use machine::units::format_mib;
 use serde::{Deserialize, Serialize};
 
-use super::reason_bytes_max;
+use super::end_reason_bytes_max;
 
 /// The way in which an attempt ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,16 +45,16 @@ impl AttemptEnd {
     pub fn out_of_memory(used_bytes: u64, limit_bytes: u64) -> AttemptEnd {
         let reason =
             format!("out of memory: {} used, limit {}", format_mib(used_bytes), format_mib(limit_bytes));
-        AttemptEnd::NotStarted { code: OUT_OF_MEMORY_CODE, reason }
+        AttemptEnd::NotStarted { code: OOM_EXIT_CODE, reason }
     }
 
     /// Truncates the text that says why the attempt ended to the length allowed in a job with `count` tasks.
-    pub(in crate::queue) fn with_short_reason(mut self, count: u32) -> AttemptEnd {
+    pub(in crate::queue) fn with_truncated_reason(mut self, count: u32) -> AttemptEnd {
         if let AttemptEnd::NotStarted { reason, .. }
         | AttemptEnd::Cancelled { reason }
         | AttemptEnd::Lost { reason } = &mut self
         {
-            reason.truncate(reason.floor_char_boundary(reason_bytes_max(count)));
+            reason.truncate(reason.floor_char_boundary(end_reason_bytes_max(count)));
         }
         self
     }
@@ -78,12 +78,12 @@ impl AttemptEnd {
 
     /// Returns the exit status as a shell would report it.
     #[must_use]
-    pub fn code(&self) -> u8 {
+    pub fn exit_code(&self) -> u8 {
         match self {
             AttemptEnd::Exit(code) | AttemptEnd::NotStarted { code, .. } => *code,
             AttemptEnd::Signal(signal) => 128_u8.saturating_add(u8::try_from(*signal).unwrap_or(0)),
-            AttemptEnd::TimeLimit => TIME_LIMIT_CODE,
-            AttemptEnd::Cancelled { .. } => CANCELLED_CODE,
+            AttemptEnd::TimeLimit => TIME_LIMIT_EXIT_CODE,
+            AttemptEnd::Cancelled { .. } => CANCELLED_EXIT_CODE,
             AttemptEnd::Lost { .. } => u8::try_from(JOB_LOST_STATUS).unwrap_or(1),
         }
     }
@@ -96,7 +96,7 @@ impl fmt::Display for AttemptEnd {
             AttemptEnd::Exit(code) => write!(f, "exit status {code}"),
             AttemptEnd::Signal(signal) => write!(f, "ended by signal {signal}"),
             AttemptEnd::TimeLimit => f.write_str("its time limit was over"),
-            AttemptEnd::NotStarted { code: OUT_OF_MEMORY_CODE, reason } => f.write_str(reason),
+            AttemptEnd::NotStarted { code: OOM_EXIT_CODE, reason } => f.write_str(reason),
             AttemptEnd::NotStarted { reason, .. } => write!(f, "could not be started: {reason}"),
             AttemptEnd::Cancelled { reason } | AttemptEnd::Lost { reason } => f.write_str(reason),
         }
@@ -104,10 +104,10 @@ impl fmt::Display for AttemptEnd {
 }
 
 /// Exit status for an exceeded time limit, the same as that of timeout(1).
-pub const TIME_LIMIT_CODE: u8 = 124;
+pub const TIME_LIMIT_EXIT_CODE: u8 = 124;
 
 /// Exit status of a cancelled task: what a shell reports for a program killed by SIGTERM.
-pub const CANCELLED_CODE: u8 = 143;
+pub const CANCELLED_EXIT_CODE: u8 = 143;
 
 /// The status that a shell reports for a program killed by SIGKILL.
-const OUT_OF_MEMORY_CODE: u8 = 137;
+const OOM_EXIT_CODE: u8 = 137;

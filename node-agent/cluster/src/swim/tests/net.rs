@@ -67,7 +67,7 @@ impl Net {
             match self.scheduled.remove(&number).unwrap() {
                 // Skip a stale tick: the node may have been ticked earlier, or restarted.
                 ScheduledEvent::Tick(node)
-                    if self.nodes[node].as_ref().is_none_or(|swim| swim.next_due() > time) => {}
+                    if self.nodes[node].as_ref().is_none_or(|swim| swim.next_tick_at() > time) => {}
                 ScheduledEvent::Tick(node) => self.step(node, Event::Tick { now: time }),
                 ScheduledEvent::Arrival { to, bytes } => {
                     let datagram = Datagram::decode(&bytes).unwrap();
@@ -113,15 +113,15 @@ impl Net {
 
     fn schedule_tick(&mut self, node: usize) {
         if let Some(swim) = &self.nodes[node] {
-            self.schedule(swim.next_due(), ScheduledEvent::Tick(node));
+            self.schedule(swim.next_tick_at(), ScheduledEvent::Tick(node));
         }
     }
 
     fn step(&mut self, node: usize, event: Event<'_>) {
         let Some(swim) = &mut self.nodes[node] else { return };
-        let (ticked, before) = (matches!(event, Event::Tick { .. }), swim.next_due());
+        let (ticked, before) = (matches!(event, Event::Tick { .. }), swim.next_tick_at());
         let actions = swim.step(event);
-        if ticked || swim.next_due() < before {
+        if ticked || swim.next_tick_at() < before {
             self.schedule_tick(node);
         }
         for action in actions {

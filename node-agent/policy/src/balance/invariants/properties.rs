@@ -15,7 +15,7 @@ fn loaded(number: u32, (cores, speed, demand, used_mib): (f64, f64, f64, f64)) -
 
 fn benefit(here: &NodeLoad, target: &NodeLoad, age_s: f64, mem_mib: f64, affinity: Affinity<'_>) -> f64 {
     let (history, tunables) = (MigrationHistory::default(), Tunables::default());
-    let process = Process { age_s, mem_mib, ..process(1, affinity, &history) };
+    let process = Process { cpu_age_s: age_s, mem_mib, ..process(1, affinity, &history) };
     let estimate =
         migration::estimate(&process, here, target, &LAN_DISTANCE, tunables.benefit_min_s, &tunables);
     estimate.benefit_s
@@ -27,12 +27,12 @@ const TOLERANCE_S: f64 = 1e-6;
 proptest! {
     #[test]
     fn no_move_without_benefit_under_the_targets_numbers(
-        here in loads(), claimed in loads(), actual_load in loads(), age_s in 0.0_f64..1000.0, mem_mib in 1.0_f64..4000.0
+        here in loads(), claimed in loads(), actual_load in loads(), cpu_age_s in 0.0_f64..1000.0, mem_mib in 1.0_f64..4000.0
     ) {
         let tunables = Tunables::default();
         let history = MigrationHistory::default();
         let here = loaded(1, here).plus_load(1.0, mem_mib);
-        let process = Process { age_s, mem_mib, ..process(1, Affinity::home_only(NodeNumber(1)), &history) };
+        let process = Process { cpu_age_s, mem_mib, ..process(1, Affinity::home_only(NodeNumber(1)), &history) };
         let window = [loaded(2, claimed)];
         let actual_load = loaded(2, actual_load);
         for proposal in migration::rank(&here, &[process], &rank_context(&window, &[], seconds(9.0), &tunables)) {
@@ -60,8 +60,8 @@ proptest! {
             now_s += later_s;
             let claim = ReservationRequest { key: (NodeNumber(2), number), demand: 1.0, mem_mib, now: seconds(now_s) };
             let _ = reservations.admit(&claim, &target, tunables.memory_admit_max, &tunables, |_| true);
-            prop_assert!(reservations.load(&target, seconds(now_s)).memory_used_fraction() <= tunables.memory_admit_max);
-            prop_assert!(reservations.active_count(seconds(now_s)) as f64 <= tunables::incoming_slots(64.0));
+            prop_assert!(reservations.add_to_load(&target, seconds(now_s)).memory_used_fraction() <= tunables.memory_admit_max);
+            prop_assert!(reservations.active_count(seconds(now_s)) as f64 <= tunables::incoming_migration_limit(64.0));
         }
     }
 

@@ -12,10 +12,10 @@ fn metered_family(pids: Vec<u32>) -> MeteredFamily {
         process,
         pids,
         calls_per_s: None,
-        reported: None,
+        previous_node_usage: None,
         lifetime: None,
         is_idle: false,
-        idle_until: None,
+        idle_ended_at: None,
     }
 }
 
@@ -54,7 +54,7 @@ fn busy_process_demands_a_core_and_idle_process_none() {
         }
         std::thread::sleep(Duration::from_millis(500));
     };
-    assert!(busy.demand > 0.6 && busy.age_s > 0.0 && busy.mem_mib > 0.0, "{busy:?}");
+    assert!(busy.demand > 0.6 && busy.cpu_age_s > 0.0 && busy.mem_mib > 0.0, "{busy:?}");
     assert!(busy.calls_per_cpu_s() < 1000.0, "{busy:?}");
     assert!(idle.demand < 0.1, "{idle:?}");
     meter.measure(start.elapsed(), &[]);
@@ -84,11 +84,11 @@ fn new_process_is_estimated_from_its_lifetime_counters() {
 fn new_arrival_uses_the_reported_demand() {
     let idle = shell("read x");
     let reported = Some(Measurement::from_report(1.0, 30.0));
-    let subject = MeteredFamily { reported, ..metered_family(vec![idle.0.id()]) };
+    let subject = MeteredFamily { previous_node_usage: reported, ..metered_family(vec![idle.0.id()]) };
     let mut meter = Meter::default();
     meter.measure(Duration::from_secs(1), std::slice::from_ref(&subject));
     assert_eq!(meter.total_demand(), 1.0);
-    assert!(meter.get(&subject.process).unwrap().age_s >= 30.0);
+    assert!(meter.get(&subject.process).unwrap().cpu_age_s >= 30.0);
 }
 
 #[test]
@@ -102,8 +102,11 @@ fn waiting_for_forwarded_calls_is_not_counted_as_idle() {
     }
     let demand = |calls_per_s, reported| {
         let reported = Some(Measurement::from_report(reported, 30.0));
-        let subject =
-            MeteredFamily { reported, calls_per_s: Some(calls_per_s), ..metered_family(vec![idle.0.id()]) };
+        let subject = MeteredFamily {
+            previous_node_usage: reported,
+            calls_per_s: Some(calls_per_s),
+            ..metered_family(vec![idle.0.id()])
+        };
         let mut meter = Meter::default();
         for second in 0..20 {
             meter.measure(Duration::from_secs(second), std::slice::from_ref(&subject));
@@ -118,8 +121,11 @@ fn waiting_for_forwarded_calls_is_not_counted_as_idle() {
 #[test]
 fn activity_after_idling_is_counted_from_the_wakeup() {
     let busy = shell("read x; while :; do :; done");
-    let subject =
-        |is_idle, idle_until| MeteredFamily { is_idle, idle_until, ..metered_family(vec![busy.0.id()]) };
+    let subject = |is_idle, idle_until| MeteredFamily {
+        is_idle,
+        idle_ended_at: idle_until,
+        ..metered_family(vec![busy.0.id()])
+    };
     let (mut meter, start) = (Meter::default(), std::time::Instant::now());
     meter.measure(Duration::ZERO, &[subject(false, None)]);
     // On the meter's clock the process is idle for a minute, and then computes for as long as it does in real time.
@@ -130,7 +136,7 @@ fn activity_after_idling_is_counted_from_the_wakeup() {
     std::thread::sleep(Duration::from_millis(500));
     meter.measure(idle_until + (start.elapsed() - woken), &[subject(false, Some(idle_until))]);
     let measured = meter.get(&subject(false, None).process).unwrap();
-    assert!(measured.demanded_s > 0.3 && measured.demanded_s < 0.7, "{measured:?}");
+    assert!(measured.cpu_demanded_s > 0.3 && measured.cpu_demanded_s < 0.7, "{measured:?}");
 }
 
 /// Prints the cost of one measurement, which is taken once a second.

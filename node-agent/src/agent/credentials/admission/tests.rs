@@ -4,7 +4,7 @@ use cluster::membership::Node;
 use transport::identity::JoinToken;
 
 fn admitter(dir: &std::path::Path) -> Admitter {
-    let dirs = Dirs { state: dir.to_owned(), run: dir.to_owned() };
+    let dirs = Dirs { state_dir: dir.to_owned(), run_dir: dir.to_owned() };
     CertificateAuthority::create("lab", SystemTime::now()).unwrap().save(&dirs.ca_dir()).unwrap();
     let me = Member { id: NodeId([1; 32]), name: "alpha".into(), addr: ([127, 0, 0, 1], 1).into() };
     let node = Node { name: me.name.clone(), addr: Some(me.addr), role: Role::Server };
@@ -15,7 +15,7 @@ fn admitter(dir: &std::path::Path) -> Admitter {
 async fn join_request(admitter: &Admitter, name: &str, server: bool) -> JoinRequest {
     let response = admitter.create_token(Duration::from_secs(60), server).await.unwrap();
     let Response::Token { token, .. } = response else { panic!("expected a token response") };
-    let (_, request_der) = NodeIdentity::generate_key_and_request().unwrap();
+    let (_, request_der) = NodeIdentity::generate_key_and_csr().unwrap();
     JoinRequest { token: token.parse().unwrap(), name: name.into(), request_der }
 }
 
@@ -32,11 +32,11 @@ async fn joiner_receives_the_members_and_its_role() {
     let admitter = admitter(dir.path());
     let grant = admitter.handle_join(&join_request(&admitter, "bravo", false).await).await.unwrap();
     let welcome = JoinInfo::parse(&grant.peers);
-    assert_eq!((welcome.cluster.as_str(), welcome.server), ("lab", false));
+    assert_eq!((welcome.cluster.as_str(), welcome.is_raft_server), ("lab", false));
     assert_eq!(welcome.members.len(), 1);
     assert_eq!(welcome.members[0].name, "alpha");
     let grant = admitter.handle_join(&join_request(&admitter, "charlie", true).await).await.unwrap();
-    assert!(JoinInfo::parse(&grant.peers).server);
+    assert!(JoinInfo::parse(&grant.peers).is_raft_server);
     assert_eq!(admitter.state().membership.servers().count(), 2);
 }
 
@@ -71,7 +71,7 @@ async fn a_member_gets_another_certificate_for_its_own_key_only() {
     let admitter = admitter(dir.path());
     let joined = admitter.handle_join(&join_request(&admitter, "bravo", false).await).await.unwrap();
     let bravo = NodeIdentity::id_from_certificate(&joined.certificate_pem).unwrap();
-    let (_, other_key_request) = NodeIdentity::generate_key_and_request().unwrap();
+    let (_, other_key_request) = NodeIdentity::generate_key_and_csr().unwrap();
     assert!(
         admitter
             .renew_certificate(bravo, &other_key_request)
@@ -96,10 +96,10 @@ async fn member_with_expired_certificate_renews_by_key() {
     let joining = join_request(&admitter, "bravo", false).await;
     let joined = admitter.handle_join(&joining).await.unwrap();
     let bravo = NodeIdentity::id_from_certificate(&joined.certificate_pem).unwrap();
-    let (_, stranger_der) = NodeIdentity::generate_key_and_request().unwrap();
+    let (_, stranger_der) = NodeIdentity::generate_key_and_csr().unwrap();
     let rejoin_request = |request_der| {
         let pin = admitter.require_current_ca("").unwrap().pin();
-        JoinRequest { token: JoinToken::for_member(pin), name: "bravo".into(), request_der }
+        JoinRequest { token: JoinToken::for_renewal(pin), name: "bravo".into(), request_der }
     };
     let refused = admitter.handle_join(&rejoin_request(stranger_der)).await;
     assert!(matches!(refused, Err(JoinRefusal::Signing(why)) if why.contains("does not belong")));
@@ -122,7 +122,7 @@ async fn a_revoked_token_is_unknown() {
 #[tokio::test]
 async fn only_the_ca_node_creates_tokens() {
     let dir = tempfile::tempdir().unwrap();
-    let admitter = Admitter { signer: None, ..admitter(dir.path()) };
+    let admitter = Admitter { ca_keys: None, ..admitter(dir.path()) };
     let failure = admitter.create_token(Duration::from_secs(1), false).await.unwrap_err();
     assert_eq!(failure.code, ExitCode::NotAllowed);
 }

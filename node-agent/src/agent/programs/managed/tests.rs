@@ -68,7 +68,7 @@ fn user_at_the_limit_does_not_block_other_users() {
     let mut manage = |pid, uid| {
         managed.manage_descendant(&Process { pid, uids: [uid; 3], ..own.clone() }, RunMark::new(1, 1))
     };
-    assert_eq!((0..2000).filter(|number| manage(5_000_000 + number, 1000)).count(), PER_USER_MAX);
+    assert_eq!((0..2000).filter(|number| manage(5_000_000 + number, 1000)).count(), PROCESSES_PER_USER_MAX);
     assert!(manage(6_000_000, 1001));
     assert_eq!(managed.users_at_limit().collect::<Vec<_>>(), [1000]);
 }
@@ -83,5 +83,5 @@ fn a_node_manages_at_most_16384_processes() {
         managed.manage_descendant(&process, RunMark::new(1, 1))
     };
     assert_eq!((0..16_385).filter(manage).count(), 16_384);
-    assert!(matches!(managed.reached_limit(2000), Some(ManagementLimit::Node)));
+    assert!(matches!(managed.reached_limit(2000), Some(ManagementLimit::ProcessesPerNode)));
 }
