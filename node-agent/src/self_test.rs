@@ -12,7 +12,6 @@ use std::time::Duration;
 use ipc_home::syscall::filter::seccomp_filter;
 use machine::exit::Failure;
 use machine::exit::error_chain;
-use migration::arrive::body::FilterInstruction;
 use migration::arrive::cgroups::FamilyCgroups;
 use migration::self_test::{self, SelfTestError, SelfTestReport};
 use protocol::api::RefusalReason;
@@ -109,11 +108,7 @@ pub fn main() -> Result<(), Failure> {
     let _ = rustix::process::setpriority_process(None, NICE_MAX);
     hardening::harden_warden().or_fail("cannot run the migration self-test")?;
     let groups = FamilyCgroups::for_family(NodeId([0; 32]), CGROUP_MEMORY_BYTES, 0);
-    let filter = seccomp_filter().into_iter();
-    let filter: Vec<_> = filter
-        .map(|step| FilterInstruction { code: step.code, jt: step.jt, jf: step.jf, k: step.k })
-        .collect();
-    let result = report_to_obstacles(self_test::run_self_test(&groups, &filter));
+    let result = report_to_obstacles(self_test::run_self_test(&groups, &seccomp_filter()));
     println!("{}", serde_json::to_string(&result).unwrap_or_default());
     Ok(())
 }

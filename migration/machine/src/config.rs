@@ -268,7 +268,7 @@ pub fn home_warden_file(wardens: &Path, pid: u32, start_ticks: u64, kind: &str) 
 /// processes exit and stays until they are reaped; then the agent reports the loss and removes it.
 pub const LOST_EXTENSION: &str = "lost";
 
-/// Extension that replaces [`LOST_EXTENSION`] once the agent has reported that the family was lost.
+/// Extension used instead of [`LOST_EXTENSION`] if the agent has already reported that the family was lost.
 pub const LOSS_REPORTED_EXTENSION: &str = "known-lost";
 
 /// Extension of the file beside a home warden's socket that names a program that came home by itself, with the reason

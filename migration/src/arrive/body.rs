@@ -196,9 +196,10 @@ impl Restorer<'_> {
 }
 
 impl FilterInstruction {
-    fn to_bytes(self) -> [u8; 8] {
-        let [a, b] = self.code.to_le_bytes();
-        let [c, d, e, f] = self.k.to_le_bytes();
+    /// Encodes the instruction in the kernel's format.
+    #[must_use]
+    pub fn to_bytes(self) -> [u8; 8] {
+        let ([a, b], [c, d, e, f]) = (self.code.to_le_bytes(), self.k.to_le_bytes());
         [a, b, self.jt, self.jf, c, d, e, f]
     }
 }

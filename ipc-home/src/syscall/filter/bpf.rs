@@ -1,27 +1,6 @@
 //! Classic BPF: the few instructions a seccomp filter needs, and a search tree over ranges of numbers.
 
-/// One classic BPF instruction, laid out as `struct sock_filter`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(C)]
-pub struct Instruction {
-    /// Opcode.
-    pub code: u16,
-    /// Number of instructions to skip if the comparison is true.
-    pub jt: u8,
-    /// Number of instructions to skip if the comparison is false.
-    pub jf: u8,
-    /// Operand.
-    pub k: u32,
-}
-
-impl Instruction {
-    /// Encodes the instruction in the kernel's format.
-    #[must_use]
-    pub fn to_bytes(self) -> [u8; 8] {
-        let ([a, b], [c, d, e, f]) = (self.code.to_le_bytes(), self.k.to_le_bytes());
-        [a, b, self.jt, self.jf, c, d, e, f]
-    }
-}
+pub use migration::arrive::body::FilterInstruction as Instruction;
 
 /// Loads a 32-bit word of `struct seccomp_data` into the accumulator.
 pub(super) const fn load(offset: u32) -> Instruction {

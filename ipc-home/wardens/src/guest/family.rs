@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use ipc_home::guest::{Guest, ReadOnlyMappings};
 use machine::pid::HomePid;
-use migration::arrive::body::{Body, FilterInstruction};
+use migration::arrive::body::Body;
 use migration::arrive::init::FamilyInit;
 use migration::arrive::stub::Stub;
 use migration::leave::capture::{Injection, capture};
@@ -123,7 +123,8 @@ impl Family {
     fn complete_body(&mut self, image: &ProcessImage) -> Result<(), StepError> {
         let stub = self.stubs.remove(&image.pid).ok_or(StepError::MemoryNotReceived)?;
         self.supervisor.set_limits(image.pid, stub.outer_pid, image.restrictions.limits);
-        let body = Body::from_stub(stub, image, &seccomp_filter_of(image), &self.init, &self.waiter)?;
+        let filter = ReadOnlyMappings::from_image(image).seccomp_filter();
+        let body = Body::from_stub(stub, image, &filter, &self.init, &self.waiter)?;
         self.supervisor.add_restored_body(body, image);
         Ok(())
     }
@@ -172,12 +173,4 @@ impl Family {
         self.supervisor.complete_image(&mut image);
         Ok(image)
     }
-}
-
-fn seccomp_filter_of(image: &ProcessImage) -> Vec<FilterInstruction> {
-    ReadOnlyMappings::from_image(image)
-        .seccomp_filter()
-        .into_iter()
-        .map(|step| FilterInstruction { code: step.code, jt: step.jt, jf: step.jf, k: step.k })
-        .collect()
 }
