@@ -42,8 +42,8 @@ impl PageStream {
     /// Waits until the receiver acknowledges the last barrier message, and returns the batches that arrived corrupted.
     pub(super) async fn wait_for_ack(&mut self) -> Result<Vec<(HomePid, Vec<PageRun>)>, TransferError> {
         loop {
-            let (bytes_sent, ack) =
-                (progress_counter(&self.connection, self.is_program_frozen), self.acks.recv::<MarkAck>());
+            let bytes_sent = progress_counter(&self.connection, self.is_program_frozen);
+            let ack = self.acks.recv::<MarkAck>();
             let ack = timeout_unless_progressing(ACK_TIMEOUT, PROGRESS_BYTES_MIN, bytes_sent, ack).await;
             let ack = ack.ok_or(TransferError::AckTimeout(ACK_TIMEOUT))?;
             let (ack, _) = ack.ok().flatten().ok_or(TransferError::ReceiverDisconnected)?;
@@ -58,8 +58,8 @@ impl PageStream {
     }
 
     pub(super) async fn send(&mut self, frame: &MemoryMessage, tail: Bytes) -> Result<(), TransferError> {
-        let (bytes_sent, sent) =
-            (progress_counter(&self.connection, self.is_program_frozen), self.sender.send_bytes(frame, tail));
+        let bytes_sent = progress_counter(&self.connection, self.is_program_frozen);
+        let sent = self.sender.send_bytes(frame, tail);
         let sent = timeout_unless_progressing(FRAME_TIMEOUT, PROGRESS_BYTES_MIN, bytes_sent, sent).await;
         Ok(sent.ok_or(TransferError::SendTimeout(FRAME_TIMEOUT))??)
     }

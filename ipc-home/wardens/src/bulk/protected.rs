@@ -1,8 +1,8 @@
 //! Access to pages that the program itself may not read or write.
 //!
-//! With `proc_mem.force_override=ptrace`, the default since Linux 7.1, `/proc/PID/mem` overrides page protection only for
-//! the thread that traces the process. That is the warden's main thread, so the pages thread hands it the batches that it
-//! was refused.
+//! With `proc_mem.force_override=ptrace`, the default since Linux 7.1, `/proc/PID/mem` overrides page protection only
+//! for the thread that traces the process. That is the warden's main thread, so the pages thread hands it the batches
+//! that it was refused.
 
 use std::io;
 

@@ -185,9 +185,8 @@ impl MemorySender {
         let mut dirty = Vec::new();
         for number in self.shared.wire_ids() {
             let Some(memory) = self.shared.by_wire_id(number) else { continue };
-            let (plan, changes) = memory
-                .scan_changes(self.frames.is_program_frozen)
-                .map_err(TransferError::ReadSharedMemory)?;
+            let scanned = memory.scan_changes(self.frames.is_program_frozen);
+            let (plan, changes) = scanned.map_err(TransferError::ReadSharedMemory)?;
             if let Some(plan) = plan {
                 self.send_layout(number, plan).await?;
             }

@@ -62,9 +62,9 @@ enum Link {
 }
 
 impl PeerGuestLinks {
-    pub(super) fn new(identity: Rc<WardenContext>, events: EventSender) -> PeerGuestLinks {
+    pub(super) fn new(context: Rc<WardenContext>, events: EventSender) -> PeerGuestLinks {
         PeerGuestLinks {
-            context: identity,
+            context,
             events,
             links: HashMap::new(),
             last_connection_number: 0,
@@ -78,9 +78,7 @@ impl PeerGuestLinks {
     pub(super) fn on_event(&mut self, event: ChannelEvent, guest: Option<&mut Guest>) {
         match event {
             ChannelEvent::TimerExpired => self.timer_expiry = None,
-            ChannelEvent::Connected(key, peer_connection) => {
-                self.on_peer_connected(key, *peer_connection, guest)
-            }
+            ChannelEvent::Connected(key, connection) => self.on_peer_connected(key, *connection, guest),
             ChannelEvent::Received(key, connection_number, frame) => {
                 let Some(Link::Established { number, .. }) = self.links.get(&key) else { return };
                 let Some(guest) = guest.filter(|_| *number == connection_number) else { return };
@@ -95,10 +93,8 @@ impl PeerGuestLinks {
 
     /// Returns the rate of round trips over direct channels since the last query, by partner node.
     pub(super) fn round_trips_per_s(&mut self, guest: Option<&mut Guest>) -> Vec<(String, f64)> {
-        let elapsed_s = self
-            .last_stats_query
-            .replace(Instant::now())
-            .map_or(1.0, |at| at.elapsed().as_secs_f64().max(0.1));
+        let previous_query = self.last_stats_query.replace(Instant::now());
+        let elapsed_s = previous_query.map_or(1.0, |at| at.elapsed().as_secs_f64().max(0.1));
         let mut by_node = BTreeMap::new();
         for (node, round_trips) in guest.into_iter().flat_map(|guest| guest.channels().take_round_trips()) {
             *by_node.entry(node).or_default() += round_trips / elapsed_s;

@@ -49,11 +49,11 @@ impl OffsetEstimate {
         let round_trip_ns = now.monotonic_ns - sent_at.monotonic_ns;
         if self.fastest_sample.is_none_or(|fastest| round_trip_ns < fastest.round_trip_ns) {
             let middle = |sent_at: i64, now: i64| sent_at + (now - sent_at) / 2;
-            let ahead = ClockOffsets {
+            let home_lead = ClockOffsets {
                 monotonic_ns: home.monotonic_ns - middle(sent_at.monotonic_ns, now.monotonic_ns),
                 boottime_ns: home.boottime_ns - middle(sent_at.boottime_ns, now.boottime_ns),
             };
-            self.fastest_sample = Some(ClockSample { round_trip_ns, home_lead: ahead });
+            self.fastest_sample = Some(ClockSample { round_trip_ns, home_lead });
         }
         self.total_round_trip_ns += round_trip_ns;
         self.query_count < CLOCK_QUERIES_MIN

@@ -33,7 +33,7 @@ pub(super) struct Departure {
     pending_step: Option<(PendingStep, Instant)>,
     /// The epoch, transfer ID and image of the frozen family while its memory is being sent.
     captured_image: Option<(Epoch, u64, FamilyImage)>,
-    /// The ID and statistics of the last pre-copy, for the reply `PrecopyFinished`.
+    /// The ID and statistics of the last pre-copy, for the reply `Copied`.
     pub(super) last_precopy: (u64, TransferStats),
     /// The frames of the reply `Taken`, which carries the captured family. They are kept because home may ask
     /// for the reply again.
@@ -59,9 +59,9 @@ impl Departure {
         let (step, since) = self.pending_step.as_mut()?;
         match *step {
             PendingStep::Freeze { epoch, to_home } => {
-                let stopped = stage
-                    .active_family()
-                    .and_then(|family| family.try_freeze(to_home, has_mapping_requests, since));
+                let family = stage.active_family();
+                let stopped =
+                    family.and_then(|family| family.try_freeze(to_home, has_mapping_requests, since));
                 match stopped {
                     Ok(false) => return None,
                     Ok(true) => self.pending_step = None,
@@ -88,9 +88,8 @@ impl Departure {
         if !guest.is_frozen() {
             return Err(StepError::NotFrozen);
         }
-        let has_exiting_process = guest.has_exiting_process();
-        if !freezing::can_capture(has_exiting_process, to_home, to_home && guest.resolve_interrupted_calls())
-        {
+        let has_exiting = guest.has_exiting_process();
+        if !freezing::can_capture(has_exiting, to_home, to_home && guest.resolve_interrupted_calls()) {
             tracing::debug!(calls = ?guest.calls_in_flight(), "waiting for the home node to complete pending calls");
             return Ok(false);
         }
@@ -153,7 +152,8 @@ impl Departure {
 }
 
 impl Family {
-    /// Connects to the destination and, with `rounds`, sends memory while the family runs. Raises [`Event::PrecopyFinished`].
+    /// Connects to the destination and, with `rounds`, sends memory while the family runs. Raises
+    /// [`Event::PrecopyFinished`].
     pub(super) fn start_precopy(
         &self,
         epoch: Epoch,

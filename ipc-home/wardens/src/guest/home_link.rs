@@ -1,8 +1,8 @@
 //! The connection to the home warden, with its control stream and the monitor that enforces the lease.
 //!
 //! When home is unreachable, the family keeps running for 80 % of its lease, is then paused, and resumes when home
-//! responds. When the lease expires, the family is killed. While one of its threads waits for home in a call that cannot
-//! be continued on another node, such as fork, the other threads are not paused.
+//! responds. When the lease expires, the family is killed. While one of its threads waits for home in a call that
+//! cannot be continued on another node, such as fork, the other threads are not paused.
 //!
 //! A family that has never run here is discarded sooner, because its valid body is still elsewhere. (The exception is
 //! when its previous guest also died, between home's commit and a start request that was lost on the broken link.)
@@ -46,7 +46,8 @@ impl HomeLink {
         home_key: KeyHash,
         events: EventSender,
     ) -> Option<HomeLink> {
-        // Connect back to home. QUIC lets only the client change its address, and the endpoint follows changes of home's.
+        // Connect back to home. QUIC lets only the client change its address, and the endpoint follows changes of
+        // home's.
         let incoming = endpoint.accept().await?;
         let dialled = endpoint.connect(incoming.remote_address(), home_key).await;
         let connection =
@@ -66,21 +67,16 @@ impl HomeLink {
             };
             drop(events.send(Event::Control(message)));
         });
-        Some(HomeLink {
-            endpoint,
-            connection,
-            monitor: None,
-            control_outbox: Outbox::new(sender, control_backlog),
-            backlog,
-        })
+        let control_outbox = Outbox::new(sender, control_backlog);
+        Some(HomeLink { endpoint, connection, monitor: None, control_outbox, backlog })
     }
 
     pub(super) fn send(&self, message: ToHome) {
         self.control_outbox.send(message, Bytes::new());
     }
 
-    /// Starts monitoring the link to home. [`Event::LinkStateChecked`] is raised while home is silent and when it responds
-    /// again.
+    /// Starts monitoring the link to home. [`Event::LinkStateChecked`] is raised while home is silent and when it
+    /// responds again.
     pub(super) fn start_monitor(&mut self, lease: Duration, events: EventSender) {
         let report = move |_| drop(events.send(Event::LinkStateChecked));
         self.monitor =

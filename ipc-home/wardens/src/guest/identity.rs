@@ -65,8 +65,8 @@ impl WardenContext {
         }
     }
 
-    /// Writes a marker file that tells the agent that the lease expired. Otherwise the leftover socket would look like a
-    /// killed warden.
+    /// Writes a marker file that tells the agent that the lease expired. Otherwise the leftover socket would look like
+    /// a killed warden.
     pub(super) fn publish_lease_expiry(&self) {
         let marker = self.settings.control_socket.with_extension(HOME_UNREACHABLE_EXTENSION);
         if let Err(error) = std::fs::write(&marker, "") {

@@ -1,8 +1,8 @@
 //! The guest warden, which supervises the bodies of one family on this node.
 //!
 //! [`GuestWarden`] only connects parts that own their state. A family passes through them in this order:
-//! [`Preparation`] creates it, [`Arrivals`] builds its processes, [`CallStreams`] and [`PeerGuestLinks`] carry its calls, and
-//! [`Departure`] freezes it and sends it on. [`requests`] routes home's messages to these parts.
+//! [`Preparation`] creates it, [`Arrivals`] builds its processes, [`CallStreams`] and [`PeerGuestLinks`] carry its
+//! calls, and [`Departure`] freezes it and sends it on. [`requests`] routes home's messages to these parts.
 //!
 //! Each turn of the event loop calls them in this order:
 //!
@@ -45,6 +45,7 @@ use machine::sys::{seccomp, wait};
 use migration::process::tracee::Waiter;
 use migration::travel::digest::Transfer;
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 use transport::Epoch;
 use transport::endpoint::Closed;
 
@@ -143,9 +144,7 @@ impl GuestWarden {
             let event = match wait_max {
                 _ if self.waiter.may_have_missed_events() => Some(Event::Sigchld),
                 None => spinner.next_event(&mut inbox).await,
-                Some(limit) => {
-                    tokio::time::timeout(limit, inbox.recv()).await.unwrap_or(Some(Event::Sigchld))
-                }
+                Some(limit) => timeout(limit, inbox.recv()).await.unwrap_or(Some(Event::Sigchld)),
             };
             let Some(event) = event else { return Ok(()) };
             self.handle_event(event).await?;
@@ -258,12 +257,11 @@ impl GuestWarden {
         }
     }
 
-    /// Advances the pending `Freeze` or `Take` step of a migration away from here, and reports its result if it ends.
+    /// Advances the pending `Stop` or `Take` step of a migration away from here, and reports its result if it ends.
     fn advance_departure(&mut self) {
         let has_mapping_requests = !self.arrivals.mapping_requests.is_empty();
-        if let Some((request, result)) =
-            self.departure.advance_pending_step(&mut self.stage, has_mapping_requests)
-        {
+        let ended = self.departure.advance_pending_step(&mut self.stage, has_mapping_requests);
+        if let Some((request, result)) = ended {
             self.finish_step(request, result.map(|()| None));
         }
     }

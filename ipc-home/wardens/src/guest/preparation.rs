@@ -51,22 +51,14 @@ pub(super) struct Preparation {
 }
 
 impl Preparation {
-    pub(super) fn new(identity: Rc<WardenContext>, waiter: Rc<Waiter>, events: EventSender) -> Preparation {
-        let (terms, cgroups) = Default::default();
-        Preparation {
-            context: identity,
-            waiter,
-            events,
-            home_vdso: None,
-            permissions: terms,
-            pending_request: None,
-            cgroups,
-        }
+    pub(super) fn new(context: Rc<WardenContext>, waiter: Rc<Waiter>, events: EventSender) -> Preparation {
+        let (permissions, cgroups) = Default::default();
+        Preparation { context, waiter, events, home_vdso: None, permissions, pending_request: None, cgroups }
     }
 
-    pub(super) fn on_hello(&mut self, terms: FamilyPermissions, vdso: vdso::Image) {
+    pub(super) fn on_hello(&mut self, permissions: FamilyPermissions, vdso: vdso::Image) {
         self.home_vdso = Some(vdso).filter(vdso::Image::is_usable);
-        self.permissions = terms;
+        self.permissions = permissions;
     }
 
     /// Asks home for its clock readings, and keeps `request` pending until the reply arrives.
@@ -106,22 +98,18 @@ impl Preparation {
         clocks: OffsetEstimate,
         home: &mut HomeLink,
     ) -> Result<Family, StepError> {
-        let PrepareRequest { reserved_region, transfer, sender_key: pages_from, lease, epoch: _ } = *request;
+        let PrepareRequest { reserved_region, transfer, sender_key, lease, epoch: _ } = *request;
         let WardenContext { settings, offer, key } = &*self.context;
+        let memory_limit = settings.family_memory_limit;
         let offsets = clocks.time_namespace_offsets().ok_or(StepError::NoHomeClocks)?;
         // Create the namespaces first. That requires a single-threaded process, and the pages thread would be a second
         // thread.
-        self.cgroups =
-            FamilyCgroups::for_family(settings.node_id, settings.family_memory_limit, offer.needs.nice);
-        let init = FamilyInit::start(offsets, &self.cgroups, settings.family_memory_limit)?;
+        self.cgroups = FamilyCgroups::for_family(settings.node_id, memory_limit, offer.needs.nice);
+        let init = FamilyInit::start(offsets, &self.cgroups, memory_limit)?;
         let progress = Arc::default();
-        let (bulk, mut mapping_requests) = PagesThreadHandle::start(
-            Arc::clone(key),
-            settings.ip,
-            settings.udp_ports.clone(),
-            lease,
-            Arc::clone(&progress),
-        )?;
+        let ports = settings.udp_ports.clone();
+        let (bulk, mut mapping_requests) =
+            PagesThreadHandle::start(Arc::clone(key), settings.ip, ports, lease, Arc::clone(&progress))?;
         let events = self.events.clone();
         tokio::task::spawn_local(async move {
             while let Some(mapping_request) = mapping_requests.recv().await {
@@ -129,12 +117,11 @@ impl Preparation {
             }
         });
         bulk.ignore_transfers_before(transfer);
-        bulk.allow_peer(pages_from.unwrap_or(offer.home_key));
+        bulk.allow_peer(sender_key.unwrap_or(offer.home_key));
         bulk.allow_peer(offer.home_key);
         home.start_monitor(lease, self.events.clone());
         let mut guest = Guest::new(reserved_region, Rc::clone(&self.waiter), self.permissions, key.hash());
-        guest
-            .limit_memory(settings.family_memory_limit.min(cgroups::memory_left_bytes().unwrap_or(u64::MAX)));
+        guest.limit_memory(memory_limit.min(cgroups::memory_left_bytes().unwrap_or(u64::MAX)));
         Ok(Family {
             events: self.events.clone(),
             init,
@@ -146,7 +133,7 @@ impl Preparation {
             supervisor: guest,
             stubs: HashMap::new(),
             waiter: Rc::clone(&self.waiter),
-            is_from_home: pages_from.is_none(),
+            is_from_home: sender_key.is_none(),
             is_leaving_for_home: false,
         })
     }

@@ -98,9 +98,8 @@ impl GuestWarden {
 
     fn start_step(&mut self, message: ToGuest) -> Result<(), StepError> {
         match message {
-            ToGuest::Prepare { epoch, reserved_region, transfer, pages_from, lease } => {
-                let request =
-                    PrepareRequest { epoch, reserved_region, transfer, sender_key: pages_from, lease };
+            ToGuest::Prepare { epoch, reserved_region, transfer, pages_from: sender_key, lease } => {
+                let request = PrepareRequest { epoch, reserved_region, transfer, sender_key, lease };
                 self.preparation.query_clocks(request, OffsetEstimate::default(), &self.home)?;
             }
             ToGuest::Accept { epoch, digest, family: mut image, restrictions, transfer } => {
@@ -221,11 +220,8 @@ impl GuestWarden {
                 ToHome::Stopped { epoch, clocks }
             }
             HandoffReply::Taken(..) => {
-                return self
-                    .departure
-                    .capture_reply_frames
-                    .iter()
-                    .for_each(|frame| self.home.send(frame.clone()));
+                let frames = &self.departure.capture_reply_frames;
+                return frames.iter().for_each(|frame| self.home.send(frame.clone()));
             }
             HandoffReply::Accepted(epoch, digest) => ToHome::Accepted { epoch, digest },
             HandoffReply::Running(epoch) => ToHome::Runs { epoch },

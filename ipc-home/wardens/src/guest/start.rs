@@ -37,29 +37,26 @@ pub(crate) async fn run(settings: &Settings) -> Result<(), GuestError> {
     endpoint.allow_peer(offer.home_key);
     let (events, inbox) = mpsc::unbounded_channel();
     let agent_events = events.clone();
-    listen(
-        &settings.control_socket,
-        move |request| drop(agent_events.send(Event::AgentRequest(request))),
-        |_| {},
-    )
-    .map_err(|source| GuestError::Listen { path: settings.control_socket.clone(), source })?;
+    let on_request = move |request| drop(agent_events.send(Event::AgentRequest(request)));
+    listen(&settings.control_socket, on_request, |_| {})
+        .map_err(|source| GuestError::Listen { path: settings.control_socket.clone(), source })?;
     accept_offer(GuestWardenEndpoint { addr: endpoint.local_addr(), key: key.hash() }).await?;
     let home =
         timeout(CONNECT_TIMEOUT, HomeLink::establish(Rc::clone(&endpoint), offer.home_key, events.clone()));
     let home = home.await.ok().flatten().ok_or(GuestError::ConnectTimeout)?;
-    let identity = Rc::new(WardenContext { settings: settings.clone(), offer, key });
+    let context = Rc::new(WardenContext { settings: settings.clone(), offer, key });
     let mut warden = GuestWarden {
         call_streams: CallStreams::new(&home, events.clone()),
         stage: FamilyStage::Empty,
-        preparation: Preparation::new(Rc::clone(&identity), Rc::clone(&waiter), events.clone()),
-        peer_guest_links: PeerGuestLinks::new(Rc::clone(&identity), events.clone()),
+        preparation: Preparation::new(Rc::clone(&context), Rc::clone(&waiter), events.clone()),
+        peer_guest_links: PeerGuestLinks::new(Rc::clone(&context), events.clone()),
         departure: Departure::default(),
         arrivals: Arrivals::default(),
         reported_counts: ReportedCounts::default(),
         state_machine: decide::GuestMachine::default(),
         step_error: None,
         exit_reason: None,
-        context: identity,
+        context,
         waiter,
         home,
     };

@@ -42,9 +42,9 @@ impl AutoRecall {
     }
 
     /// Returns whether the migration home that began this epoch was automatic rather than requested by an agent.
-    pub(super) fn was_return_automatic(&self, identity: &WardenContext, epoch: Epoch) -> bool {
+    pub(super) fn was_return_automatic(&self, context: &WardenContext, epoch: Epoch) -> bool {
         self.last_recall_epoch == Some(epoch)
-            || cooldown::describe_remaining(identity.wardens_dir(), identity.pid).is_some()
+            || cooldown::describe_remaining(context.wardens_dir(), context.pid).is_some()
     }
 
     /// Requests a recall, unless the family is confined. After a failed recall the guest repeats its request at once,
@@ -96,8 +96,8 @@ impl HomeWarden {
                 return;
             }
         }
-        let last_return_epoch = Some(self.handoff_state.placement().epoch());
-        self.auto_recall = AutoRecall { last_recall_epoch: last_return_epoch, ..AutoRecall::default() };
+        let last_recall_epoch = Some(self.handoff_state.placement().epoch());
+        self.auto_recall = AutoRecall { last_recall_epoch, ..AutoRecall::default() };
         let command = procfs::command(self.context.pid).unwrap_or_default();
         let report = self.context.settings.control_socket.with_extension(CAME_HOME_EXTENSION);
         let written = write_atomically(&report, CameHomeRecord { command, cause }.encode())

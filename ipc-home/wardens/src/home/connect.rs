@@ -80,8 +80,7 @@ impl Guests {
             };
             drop(events.send(Event::Control(incarnation, message)));
         });
-        let (streams, stream_backlog, events) =
-            (connection.clone(), Arc::clone(&backlog), self.events.clone());
+        let (streams, backlogs, events) = (connection.clone(), Arc::clone(&backlog), self.events.clone());
         tokio::task::spawn_local(async move {
             while let Some((channel, sender, receiver)) = streams.accept().await {
                 let stream = (sender, receiver);
@@ -89,15 +88,9 @@ impl Guests {
                     Channel::Calls => {
                         let sequence = last_sequence.get() + 1;
                         last_sequence.set(sequence);
-                        serve_calls(
-                            incarnation,
-                            sequence,
-                            stream,
-                            stream_backlog.add_stream(),
-                            events.clone(),
-                        );
+                        serve_calls(incarnation, sequence, stream, backlogs.add_stream(), events.clone());
                     }
-                    Channel::Pages => serve_page_fetches(stream, stream_backlog.add_stream(), events.clone()),
+                    Channel::Pages => serve_page_fetches(stream, backlogs.add_stream(), events.clone()),
                     Channel::Agent | Channel::Control | Channel::Cluster | Channel::Ports => {}
                 }
             }

@@ -101,13 +101,8 @@ impl Departure {
                 let area = index.and_then(|index| processes.remove(index).recovery_area);
                 match family.freeze_process(*pid, area) {
                     Ok((frozen, area)) => {
-                        let (frozen, area) = (Some(frozen), Some(area));
-                        processes.push(DepartingProcess {
-                            pid: *pid,
-                            frozen,
-                            recovery_area: area,
-                            image: None,
-                        });
+                        let (frozen, recovery_area) = (Some(frozen), Some(area));
+                        processes.push(DepartingProcess { pid: *pid, frozen, recovery_area, image: None });
                     }
                     Err(_) if family.context.is_exiting_sharer(*pid) => {}
                     Err(error) => return Err(family.context.name_process_in_error(*pid, error)),
@@ -213,9 +208,9 @@ fn check_shared_memory_users(family: &Family) -> Result<(), MoveError> {
     }
     let mut reasons = family.memory_sharers.obstacles();
     for pid in &family.memory_sharers.pids {
-        let differences = family.context.obstacles_to_joining(*pid)?;
-        reasons
-            .extend(differences.iter().map(|reason| family.context.name_process_in_obstacle(*pid, reason)));
+        for reason in family.context.obstacles_to_joining(*pid)? {
+            reasons.push(family.context.name_process_in_obstacle(*pid, &reason));
+        }
     }
     reasons.into_iter().next().map_or(Ok(()), |reason| Err(MoveError::Obstacle(reason)))
 }
@@ -229,14 +224,14 @@ pub(super) fn read_movable_layout(pid: LocalPid, side: &ProcessSite) -> Result<L
 pub(super) fn memory_source(
     pid: LocalPid,
     area: Option<&RecoveryArea>,
-    reports: Option<UffdEvents>,
+    uffd_events: Option<UffdEvents>,
 ) -> Source {
     Source {
         pid: pid.to_home_pid_at_home(),
         local_pid: pid,
         side: ProcessSite::HomeTracked,
         dirty_criterion: DirtyCriterion::CopyOnWrite,
-        uffd_events: reports.map(Arc::new),
+        uffd_events: uffd_events.map(Arc::new),
         write_history: SharedWriteHistory::default(),
         excluded_pages: area.map_or_else(Vec::new, |area| area.pages().collect()),
         reader_uid: None,

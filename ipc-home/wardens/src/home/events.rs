@@ -54,13 +54,9 @@ impl HomeWarden {
         match event {
             Event::WaitStatusReady => self.family.collect_wait_statuses(),
             Event::AgentConnection(change) => self.agents.on_connection(change),
-            Event::StreamOpened(stream, outbox) => self.calls.attach_stream(
-                stream,
-                outbox,
-                &mut self.guests,
-                &self.handoff_state,
-                &mut self.family,
-            ),
+            Event::StreamOpened(id, outbox) => {
+                self.calls.attach_stream(id, outbox, &mut self.guests, &self.handoff_state, &mut self.family)
+            }
             Event::FromBody(stream, frame) => {
                 self.calls.forwarded_bytes += frame.1.len() as u64;
                 self.on_call(stream, frame);
@@ -84,15 +80,9 @@ impl HomeWarden {
             Event::DirectChannel(event) => {
                 self.offloads.on_event(event, self.guest_for_offloads(), &self.guests, &self.programs)
             }
-            Event::LinkState(guest, contact) => {
-                let is_transferring = self.current_move.is_some() || self.programs.is_sending();
-                self.guests.on_link_state(
-                    guest,
-                    contact,
-                    &self.transfers,
-                    &self.handoff_state,
-                    is_transferring,
-                );
+            Event::LinkState(guest, health) => {
+                let is_sending = self.current_move.is_some() || self.programs.is_sending();
+                self.guests.on_link_state(guest, health, &self.transfers, &self.handoff_state, is_sending);
             }
             Event::MappingRequest(request) => {
                 let is_coming_home = self.handoff_state.is_coming_home();

@@ -92,13 +92,10 @@ impl HomeWarden {
         let incarnation = guest.incarnation;
         let (node, connection) = (guest.node.clone(), guest.connection.clone());
         self.guests.rebind_if_ip_changed(&self.transfers);
-        let (probed_at, endpoint) = (Instant::now(), Rc::clone(&self.guests.endpoint));
+        let (probed_at, endpoint) = (Instant::now().into_std(), Rc::clone(&self.guests.endpoint));
         self.guests.send(incarnation, ToGuest::Pong).ok()?;
         let answered = async {
-            while endpoint
-                .poll_last_acked_send_time(&connection)
-                .is_none_or(|sent| sent < probed_at.into_std())
-            {
+            while endpoint.poll_last_acked_send_time(&connection).is_none_or(|sent| sent < probed_at) {
                 sleep(PROBE_POLL_INTERVAL).await;
             }
         };

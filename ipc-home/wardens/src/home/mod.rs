@@ -1,17 +1,17 @@
 //! The home warden, which supervises the deputies of one family and is the only source of its epochs.
 //!
-//! [`HomeWarden`] connects parts that own their state. A part never runs the event loop or calls back into the warden; it
-//! takes the other parts that it needs as arguments.
+//! [`HomeWarden`] connects parts that own their state. A part never runs the event loop or calls back into the warden;
+//! it takes the other parts that it needs as arguments.
 //!
 //! # Calling order
 //!
 //! 1. `serve` runs one task at a time, in the order of [`schedule::choose_action`]: it sends new programs, ends a lost
 //!    family, recalls the family, or serves an agent's request.
 //! 2. A task waits in `run_until`, the only event loop. Any state may have changed when that returns.
-//! 3. `handle` passes each event to its part without waiting. It then calls `apply_effects`, which must follow everything
-//!    that drives the deputies, and `rescale_backlog_limits`.
-//! 4. An event that affects the placement goes to [`HandoffState::decide`], which only queues actions. `run_move` performs
-//!    them in order, and calls `replay_deferred_calls` once it is known which body is valid.
+//! 3. `handle` passes each event to its part without waiting. It then calls `apply_deputy_effects`, which must follow
+//!    everything that drives the deputies, and `rescale_backlog_limits`.
+//! 4. An event that affects the placement goes to [`HandoffState::decide`], which only queues actions. `run_move`
+//!    performs them in order, and calls `replay_deferred_calls` once it is known which body is valid.
 
 mod agent_requests;
 mod auto_recall;
@@ -122,21 +122,21 @@ pub(super) async fn run(pid: LocalPid, settings: &Settings) -> Result<(), HomeEr
     )
     .map_err(|source| HomeError::Listen { path: settings.control_socket.clone(), source })?;
     let process = ProcessId { home: settings.node_id, pid: pid.get(), start_ticks };
-    let identity = Rc::new(WardenContext { pid, first_process: process, settings: settings.clone(), key });
+    let context = Rc::new(WardenContext { pid, first_process: process, settings: settings.clone(), key });
     let mut warden = HomeWarden {
         inbox,
         handoff_state: HandoffState::load(&settings.control_socket),
         guests: Guests::new(endpoint, settings.lease, events.clone()),
-        family: Family::new(Rc::clone(&identity), waiter, events.clone()),
+        family: Family::new(Rc::clone(&context), waiter, events.clone()),
         current_move: None,
-        transfers: Transfers::new(Rc::clone(&identity), events.clone()),
+        transfers: Transfers::new(Rc::clone(&context), events.clone()),
         staging: StagingMappings::default(),
         calls: CallStreams::default(),
         programs: PendingPrograms::default(),
         auto_recall: AutoRecall::default(),
         agents: Agents::default(),
-        offloads: Offloads::new(Rc::clone(&identity), events),
-        context: identity,
+        offloads: Offloads::new(Rc::clone(&context), events),
+        context,
     };
     let ended = warden.serve().await;
     let _ = std::fs::remove_file(&settings.control_socket);

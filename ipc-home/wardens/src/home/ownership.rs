@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use handoff::decide::{HomeAction, HomeEvent};
 use handoff::placement::{CallVerdict, Placement};
-use handoff::{Incarnation, Location, decide};
+use handoff::{HandoffRequest, Incarnation, Location, decide};
 use transport::Epoch;
 
 use super::error::MoveError;
@@ -15,7 +15,7 @@ use crate::files::write_atomically;
 
 /// The state machine that tracks where the family runs, with its pending actions and the file that persists its epochs.
 pub(super) struct HandoffState {
-    pub(super) state_machine: decide::Home,
+    state_machine: decide::Home,
     /// Actions from the placement state machine that have not been performed yet.
     pub(super) pending_actions: VecDeque<HomeAction>,
     control_socket: PathBuf,
@@ -34,15 +34,9 @@ impl HandoffState {
         let mut epochs = text.split_whitespace().map(|word| Epoch(word.parse().unwrap_or(0)));
         let committed_epoch = epochs.next().unwrap_or_default();
         let highest_epoch = epochs.next().unwrap_or_default();
-        let (decisions, control_socket) = (decide::Home::new(highest_epoch), control_socket.to_owned());
+        let (state_machine, control_socket) = (decide::Home::new(highest_epoch), control_socket.to_owned());
         let pending_actions = VecDeque::new();
-        HandoffState {
-            state_machine: decisions,
-            pending_actions,
-            control_socket,
-            committed_epoch,
-            highest_epoch,
-        }
+        HandoffState { state_machine, pending_actions, control_socket, committed_epoch, highest_epoch }
     }
 
     pub(super) fn placement(&self) -> &Placement {
@@ -67,6 +61,11 @@ impl HandoffState {
     /// Returns whether this guest warden is active, so that its messages are accepted.
     pub(super) fn is_active_guest(&self, incarnation: Incarnation) -> bool {
         self.state_machine.is_active(incarnation)
+    }
+
+    /// Returns whether the placement state machine still awaits the reply to this request from this location.
+    pub(super) fn awaits(&self, location: Location, request: HandoffRequest) -> bool {
+        self.state_machine.awaits(location, request)
     }
 
     /// Decides whether a call that a body has made in this epoch may be executed.

@@ -131,7 +131,7 @@ impl HomeWarden {
     /// the step's outcome to that state machine.
     async fn execute_step(&mut self, location: Location, request: HandoffRequest) -> Result<(), MoveError> {
         let is_awaited = !matches!(request, HandoffRequest::Discard(_));
-        if is_awaited && !self.handoff_state.state_machine.awaits(location, request) {
+        if is_awaited && !self.handoff_state.awaits(location, request) {
             return Ok(());
         }
         tracing::debug!(?location, ?request, "starting a migration step");
@@ -156,7 +156,7 @@ impl HomeWarden {
                 self.handoff_state.decide(HomeEvent::Replied(location, reply));
             }
             // The request was superseded, and the superseding event determines the outcome.
-            Err(error) if is_awaited && !self.handoff_state.state_machine.awaits(location, request) => {
+            Err(error) if is_awaited && !self.handoff_state.awaits(location, request) => {
                 let reason = describe(&error);
                 tracing::debug!(?location, ?request, reason, "the migration step was superseded");
             }
@@ -175,9 +175,7 @@ impl HomeWarden {
         let step = self.current_move.as_ref().and_then(|moving| moving.awaited_step);
         let step = step.filter(|_| !self.programs.is_sending());
         self.handoff_state.placement().is_lost()
-            || step.is_some_and(|(location, request)| {
-                !self.handoff_state.state_machine.awaits(location, request)
-            })
+            || step.is_some_and(|(location, request)| !self.handoff_state.awaits(location, request))
     }
 
     /// Records that the migration is committed, before `Start` is sent to the destination.
@@ -194,8 +192,8 @@ impl HomeWarden {
 
     /// Completes a migration once the family runs at the destination and the source has been released.
     async fn finish_move(&mut self) -> Result<(), MoveError> {
-        let Move { is_from_guest, side_effects_at_commit: side_effects_before, .. } = *self.current_move()?;
-        self.family.side_effects_at_last_move = side_effects_before;
+        let Move { is_from_guest, side_effects_at_commit, .. } = *self.current_move()?;
+        self.family.side_effects_at_last_move = side_effects_at_commit;
         let Some(guest) = self.current_guest() else {
             self.finish_homecoming();
             return Ok(());

@@ -83,10 +83,8 @@ impl HomeWarden {
 
     /// Returns a value that changes while memory is transferred to or from this guest.
     fn transfer_progress(&self, incarnation: Incarnation) -> (u64, Option<u64>) {
-        (
-            self.transfers.progress.round_and_bytes().1,
-            self.guests.get(incarnation).map(|guest| guest.progress_reports),
-        )
+        let (_, bytes) = self.transfers.progress.round_and_bytes();
+        (bytes, self.guests.get(incarnation).map(|guest| guest.progress_reports))
     }
 
     /// Waits for a matching message from a guest warden. The timeout restarts whenever memory is transferred, up to

@@ -25,8 +25,8 @@ pub(super) struct Transfers {
 }
 
 impl Transfers {
-    pub(super) fn new(identity: Rc<WardenContext>, events: EventSender) -> Transfers {
-        Transfers { context: identity, events, thread: None, progress: Arc::default(), last_id: 0 }
+    pub(super) fn new(context: Rc<WardenContext>, events: EventSender) -> Transfers {
+        Transfers { context, events, thread: None, progress: Arc::default(), last_id: 0 }
     }
 
     /// Returns the memory transfer thread, and starts it if necessary.

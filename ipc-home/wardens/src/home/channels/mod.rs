@@ -84,9 +84,9 @@ struct OffloadedEnd {
 }
 
 impl Offloads {
-    pub(super) fn new(identity: Rc<WardenContext>, events: EventSender) -> Offloads {
+    pub(super) fn new(context: Rc<WardenContext>, events: EventSender) -> Offloads {
         Offloads {
-            context: identity,
+            context,
             events,
             last_channel_id: 0,
             ends: BTreeMap::new(),
@@ -258,9 +258,8 @@ impl HomeWarden {
             return Ok(());
         }
         let partner = self.offloads.ends.values().find_map(|end| end.state_machine.other_end());
-        Err(MoveError::ChannelFallbackTimeout(
-            partner.map(|partner| partner.node.clone()).unwrap_or_default(),
-        ))
+        let node = partner.map(|partner| partner.node.clone()).unwrap_or_default();
+        Err(MoveError::ChannelFallbackTimeout(node))
     }
 
     /// Makes all channels fall back before this warden exits, because data that the family wrote may still be at a

@@ -94,17 +94,10 @@ impl DescriptorScan {
         let holders =
             own.iter().map(|holder| Some((*holder, is_blocking(*holder, target)?))).collect::<Option<_>>()?;
         let (epolls, watches) = self.epoll_watches(&own, target)?;
-        let end = EndConfig { holders, epolls, inbound, outbound, sender: kinds::peer_address(&file) };
-        Some((
-            OffloadCandidate {
-                this_end: target,
-                config: end,
-                other_end: opposite,
-                opposite_holders,
-                partner_pid,
-            },
-            watches,
-        ))
+        let config = EndConfig { holders, epolls, inbound, outbound, sender: kinds::peer_address(&file) };
+        let candidate =
+            OffloadCandidate { this_end: target, config, other_end: opposite, opposite_holders, partner_pid };
+        Some((candidate, watches))
     }
 
     /// Returns the epoll instances that a guest can emulate and their watches on this end, or `None` if a watch cannot

@@ -58,9 +58,9 @@ pub(super) struct Family {
 }
 
 impl Family {
-    pub(super) fn new(identity: Rc<WardenContext>, waiter: Rc<Waiter>, events: EventSender) -> Family {
+    pub(super) fn new(context: Rc<WardenContext>, waiter: Rc<Waiter>, events: EventSender) -> Family {
         Family {
-            context: identity,
+            context,
             waiter,
             events,
             program_uid: None,
