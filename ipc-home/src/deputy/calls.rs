@@ -1,4 +1,5 @@
-//! The calls of one body thread: the queue of those that wait, and the reply cache that makes each execute at most once.
+//! The calls of one body thread: the queue of those that wait, and the reply cache that makes each execute at most
+//! once.
 
 use std::collections::VecDeque;
 
@@ -108,8 +109,8 @@ impl ThreadCalls {
     }
 
     /// Replies that a call was not executed and must be restarted. After a recall, its thread does that at home. If the
-    /// recall is cancelled, the body may resend the call with the same sequence number before this reply arrives. It then
-    /// gets this cached reply instead of an execution, because it will act on the reply and issue the call again.
+    /// recall is cancelled, the body may resend the call with the same sequence number before this reply arrives. It
+    /// then gets this cached reply instead of an execution, because it will act on the reply and issue the call again.
     pub(super) fn reply_restart(&mut self, effects: &mut Effects, seq: u64) {
         self.reply_result(effects, seq, ERESTARTNOINTR);
     }

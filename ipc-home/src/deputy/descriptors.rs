@@ -37,7 +37,8 @@ impl Deputy {
     }
 }
 
-/// Returns the kind of file behind a descriptor of the deputy, which decides how the guest may divide large calls on it.
+/// Returns the kind of file behind a descriptor of the deputy, which decides how the guest may divide large calls on
+/// it.
 pub(super) fn file_class(pid: LocalPid, fd: u64) -> FileClass {
     let Ok(metadata) = fs::metadata(format!("/proc/{pid}/fd/{fd}")) else { return FileClass::Other };
     let kind = metadata.file_type();

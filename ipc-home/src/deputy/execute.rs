@@ -56,13 +56,14 @@ pub(super) struct AuthorizedCall {
     pub(super) deadline: Option<Deadline>,
     pub(super) placed: RelocatedCall,
     /// Whether the guest asked for a buffer to be placed at the program's own address, so that the kernel can restart
-    /// the call (an [`MirroredBuffer`](crate::syscall::marshal::MirroredBuffer)). It stays set if confinement denies that.
+    /// the call (a [`MirroredBuffer`](crate::syscall::marshal::MirroredBuffer)). It stays set if confinement denies
+    /// that.
     pub(super) wanted_original_address: bool,
 }
 
 impl Deputy {
-    /// Starts a work item in a shadow thread that is parked in a ptrace stop. An error means that the thread has died or
-    /// stopped responding.
+    /// Starts a work item in a shadow thread that is parked in a ptrace stop. An error means that the thread has died
+    /// or stopped responding.
     pub(super) fn start_work(&mut self, thread: &mut Thread, work: Work) -> TraceResult {
         let (pid, tid) = (thread.pid, thread.calls.tid);
         if let Some(QueuedCall { seq, nr, first_arg, attempt }) = work.as_call()
@@ -71,12 +72,7 @@ impl Deputy {
             // The body made this call before it received a signal that is in flight to it. The handler must run first.
             let result = restart_code_for_signal(nr, attempt, || file_class(pid, first_arg));
             thread.calls.deadline = None;
-            tracing::debug!(
-                %tid,
-                seq,
-                nr,
-                "a call raced with a forwarded signal and counts as interrupted"
-            );
+            tracing::debug!(%tid, seq, nr, "a call raced with a forwarded signal and counts as interrupted");
             thread.calls.reply_result(&mut self.effects, seq, result);
             return Ok(());
         }
@@ -140,7 +136,7 @@ impl Deputy {
                 return Ok(());
             }
         };
-        let had_anchor = placed.mirrored_buffer.is_some();
+        let wanted_original_address = placed.mirrored_buffer.is_some();
         if let Err(errno) = self.authorize((pid, calls.tid), base, nr, &mut placed) {
             calls.reply_error(&mut self.effects, seq, errno);
             return Ok(());
@@ -151,7 +147,7 @@ impl Deputy {
         }
         let deadline =
             calls.deadline.filter(|deadline| attempt != CallAttempt::First && deadline.nr == u64::from(nr));
-        let call = AuthorizedCall { seq, nr, attempt, deadline, placed, wanted_original_address: had_anchor };
+        let call = AuthorizedCall { seq, nr, attempt, deadline, placed, wanted_original_address };
         let executed = executor.start(call, self.processes.get_mut(&pid))?;
         self.on_call_started(calls, executed);
         Ok(())

@@ -25,7 +25,8 @@ use super::lock;
 /// How long another user's `open` of a watched file is blocked at most, while the family comes home.
 const OTHER_USERS_BLOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Decides which `open` calls an [`FileOpenGuard`] blocks. It runs on the guard's thread and must not open a watched file.
+/// Decides which `open` calls a [`FileOpenGuard`] blocks. It runs on the guard's thread and must not open a watched
+/// file.
 pub(super) trait BlockOpenRule: Send + 'static {
     /// How long an `open` by a process of the family's own user is blocked at most; `None` means no limit.
     const SAME_USER_BLOCK_TIMEOUT: Option<Duration>;
@@ -48,7 +49,7 @@ pub(super) struct FileOpenGuard {
     _shutdown: PipeWriter,
 }
 
-/// The part of an [`FileOpenGuard`] that its thread shares.
+/// The part of a [`FileOpenGuard`] that its thread shares.
 #[derive(Debug)]
 struct GuardState {
     fanotify: OwnedFd,

@@ -1,8 +1,8 @@
-//! Files that the family has mapped with `MAP_SHARED`. A guest has only copies of their pages, so the family has to come home when
-//! one of them changes.
+//! Files that the family has mapped with `MAP_SHARED`. A guest has only copies of their pages, so the family has to
+//! come home when one of them changes.
 //!
-//! The warden is root, but holds a lease only where the user could take one: on the user's own files ([`leased`]). All other files
-//! are [`polled`], and the family's own calls on them are checked.
+//! The warden is root, but holds a lease only where the user could take one: on the user's own files ([`leased`]). All
+//! other files are [`polled`], and the family's own calls on them are checked.
 
 mod leased;
 mod polled;
@@ -30,7 +30,8 @@ use polled::PolledFiles;
 pub(super) type FileId = (u64, u64);
 
 /// Detects writers of the files that a family has mapped with `MAP_SHARED`, by file leases (fcntl(2)) or by polling.
-/// The warden gets SIGIO when [`FileLeases::needs_recall`] may have become true. Dropping this releases the file leases.
+/// The warden gets SIGIO when [`FileLeases::needs_recall`] may have become true. Dropping this releases the file
+/// leases.
 #[derive(Debug, Default)]
 pub struct FileLeases {
     leased: LeasedFiles,
@@ -83,7 +84,8 @@ impl FileLeases {
         self.leased.has_waiters() || self.polled.has_changed()
     }
 
-    /// Records that the kernel is breaking a file lease for a writer. The writer may proceed while the family is still away.
+    /// Records that the kernel is breaking a file lease for a writer. The writer may proceed while the family is still
+    /// away.
     pub fn on_lease_break(&mut self) {
         self.must_check_writes = true;
     }

@@ -1,8 +1,8 @@
 //! The cache files of SSSD and nscd, which a program maps when it looks up a user, a group or a host.
 //!
-//! Their daemon writes them all the time, so a copy at a guest would be stale. But the client libraries fall back to the daemon's
-//! socket when `mmap` fails or the header says that the cache is not usable. So away from home `mmap` of a cache fails, and an
-//! existing mapping shows such a header. The file itself never changes.
+//! Their daemon writes them all the time, so a copy at a guest would be stale. But the client libraries fall back to
+//! the daemon's socket when `mmap` fails or the header says that the cache is not usable. So away from home `mmap` of a
+//! cache fails, and an existing mapping shows such a header. The file itself never changes.
 
 use std::path::Path;
 
@@ -39,8 +39,8 @@ impl NssCache {
         let (offset, bytes): (usize, &[u8]) = match self {
             // `status` of `struct sss_mc_header` is SSS_MC_HEADER_RECYCLED.
             NssCache::Sssd => (12, &[2, 0, 0, 0]),
-            // In `struct database_pers_head`, an odd `gc_cycle` keeps lookups out. Zeros in `nscd_certainly_running` and
-            // `timestamp` make the library drop the mapping.
+            // In `struct database_pers_head`, an odd `gc_cycle` keeps lookups out. Zeros in `nscd_certainly_running`
+            // and `timestamp` make the library drop the mapping.
             NssCache::Nscd => (8, &[0xff, 0xff, 0xff, 0xff, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]),
         };
         if let Some(field) = header.get_mut(offset..offset + bytes.len()) {

@@ -17,8 +17,8 @@ pub(super) fn descriptors_passed_by(nr: u32, placed: &RelocatedCall, slot: Remot
     (0..headers).map_while(control_of).flat_map(parse_scm_rights).collect()
 }
 
-/// Returns the control messages of the `struct msghdr` at address `header`, if both lie in the call's `buffers`, which are
-/// at address `slot`.
+/// Returns the control messages of the `struct msghdr` at address `header`, if both lie in the call's `buffers`, which
+/// are at address `slot`.
 fn control_messages(header: RemoteAddr, buffers: &[u8], slot: RemoteAddr) -> Option<&[u8]> {
     let bytes_from = |address: RemoteAddr| buffers.get(usize::try_from(address.offset_from(slot)?).ok()?..);
     let word = |at| Some(u64::from_le_bytes(*bytes_from(header.checked_add(at)?)?.first_chunk()?));

@@ -4,8 +4,8 @@
 //! Some objects are also files. A call of the family on such a file brings it home, and any other process that opens
 //! one by name is blocked until the family is back, within the limits that [`openers`] sets.
 //!
-//! The warden is root and does not trust the guest. It opens memory for writing only if the kernel lets a process of the family
-//! write it through a mapping; otherwise it keeps the content at home and discards the copy that comes back.
+//! The warden is root and does not trust the guest. It opens memory for writing only if the kernel lets a process of
+//! the family write it through a mapping; otherwise it keeps the content at home and discards the copy that comes back.
 
 mod lifetime;
 mod openers;
@@ -60,13 +60,15 @@ struct MemoryObject {
 }
 
 impl SharedMemory {
-    /// Returns whether any shared memory object is a POSIX object or a memfd, which a program can also have open as a file.
+    /// Returns whether any shared memory object is a POSIX object or a memfd, which a program can also have open as a
+    /// file.
     #[must_use]
     pub fn has_openable_objects(&self) -> bool {
         self.objects.values().any(|memory| memory.is_file)
     }
 
-    /// Opens the shared memory that a frozen process has mapped. Call [`SharedMemory::protect_named_objects`] afterwards.
+    /// Opens the shared memory that a frozen process has mapped. Call [`SharedMemory::protect_named_objects`]
+    /// afterwards.
     ///
     /// # Errors
     /// Fails if an object cannot be opened or the mappings have changed.
@@ -144,14 +146,10 @@ impl SharedMemory {
             };
             object.initial_content = content;
         }
-        let (bytes, content) = (object.bytes, object.initial_content.clone());
-        Ok(MappingKind::Shared(SharedMapping {
-            object_id: memory,
-            offset: map.offset,
-            may_write,
-            object_bytes: bytes,
-            content,
-        }))
+        let (object_bytes, content) = (object.bytes, object.initial_content.clone());
+        let mapping =
+            SharedMapping { object_id: memory, offset: map.offset, may_write, object_bytes, content };
+        Ok(MappingKind::Shared(mapping))
     }
 
     /// Returns the device and inode numbers of the objects that can also be open as files.
@@ -173,8 +171,8 @@ impl SharedMemory {
         sharers::has_any_open(pid, &ids.collect())
     }
 
-    /// Frees home's copy of the shared memory, which is stale while the family is away. Objects that other processes can
-    /// find keep their content, so that it is not lost if the guest fails.
+    /// Frees home's copy of the shared memory, which is stale while the family is away. Objects that other processes
+    /// can find keep their content, so that it is not lost if the guest fails.
     pub fn free_stale_content(&mut self) {
         let writable = self.objects.values().filter(|memory| memory.is_writable && memory.bytes > PAGE);
         let private = writable.filter(|memory| !memory.has_name() && memory.initial_content.is_empty());

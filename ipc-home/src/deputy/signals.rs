@@ -60,7 +60,8 @@ impl ForwardedSignals {
         self.unacked.len() < UNACKED_SIGNALS_MAX
     }
 
-    /// Records that job control has stopped the process, and notifies the body. Returns false if it was already stopped.
+    /// Records that job control has stopped the process, and notifies the body. Returns false if it was already
+    /// stopped.
     pub(super) fn on_job_stopped(&mut self, effects: &mut Effects) -> bool {
         let is_new = !mem::replace(&mut self.is_job_stopped, true);
         if is_new {
@@ -134,7 +135,8 @@ impl Deputy {
         Ok(())
     }
 
-    /// Adds the unacknowledged signals, and those held since the family began to come home, to the pending signals in the image.
+    /// Adds the unacknowledged signals, and those held since the family began to come home, to the pending signals in
+    /// the image.
     pub fn move_signals_to_image(&mut self, image: &mut ProcessImage) {
         // Drop the SIGSTOP and SIGCONT with which a guest warden mirrors home's job control. Their sender is 0, because
         // a body cannot see the warden.
@@ -151,12 +153,11 @@ impl Deputy {
             for info in unacked.into_iter().flatten().map(|(_, info)| info).chain(held) {
                 // Use the same queue that a guest would have chosen.
                 let is_for_process = SigInfo::from_bytes(&info).is_some_and(|info| info.is_for_process());
-                let queue = if is_single_threaded && is_for_process {
-                    &mut image.pending_signals
+                if is_single_threaded && is_for_process {
+                    image.pending_signals.push(info);
                 } else {
-                    &mut thread.pending_signals
-                };
-                queue.push(info);
+                    thread.pending_signals.push(info);
+                }
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Splitting a family that the balancer has moved, so that its workers can be placed one by one.
 //!
-//! A family always migrates as a whole, so workers separate by way of home: a new program stays there, and a pool of forked
-//! workers is created there, where its pages are shared instead of copied.
+//! A family always migrates as a whole, so workers separate by way of home: a new program stays there, and a pool of
+//! forked workers is created there, where its pages are shared instead of copied.
 
 use machine::pid::LocalPid;
 use machine::procfs;
@@ -14,8 +14,8 @@ impl Deputy {
         self.recalls_on_pool_fork = is_enabled;
     }
 
-    /// Returns whether a process that has just called `exec` may leave its family and stay at home, so that the balancer
-    /// can place it separately.
+    /// Returns whether a process that has just called `exec` may leave its family and stay at home, so that the
+    /// balancer can place it separately.
     #[must_use]
     pub fn may_stay_home_after_exec(&self, pid: LocalPid) -> bool {
         let exec = ProcessAfterExec {
@@ -63,8 +63,8 @@ fn starts_worker_pool(flags: u64, workers: impl FnOnce() -> usize) -> bool {
     flags & u64::from(non_worker_flags.unsigned_abs()) == 0 && workers() >= FORKED_WORKERS_MAX
 }
 
-/// Number of living children that have not called `exec` at which a process's next fork brings the family home. Two allow
-/// for a pipeline or a helper process.
+/// Number of living children that have not called `exec` at which a process's next fork brings the family home. Two
+/// allow for a pipeline or a helper process.
 const FORKED_WORKERS_MAX: usize = 2;
 
 #[cfg(test)]

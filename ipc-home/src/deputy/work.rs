@@ -42,15 +42,14 @@ pub(crate) struct Call {
 impl Call {
     /// Creates a call without buffers that starts now.
     pub(super) fn without_buffers(seq: u64, nr: u32, first_arg: u64) -> Call {
-        let (attempt, started_at) = (CallAttempt::First, Instant::now());
         Call {
             seq,
             nr,
             first_arg,
             placed: None,
             mirrored_buffer: None,
-            attempt,
-            started_at,
+            attempt: CallAttempt::First,
+            started_at: Instant::now(),
             deadline: None,
             is_past_deadline: false,
             creates_shared_mapping: false,

@@ -48,10 +48,8 @@ impl BodyProcess {
         let mut ticks =
             [away.user, away.system, children.user, children.system].map(|micros| micros / MICROS_PER_TICK);
         let local_stat = procfs::stat_numbers(self.outer_pid).unwrap_or_default();
-        ticks
-            .iter_mut()
-            .zip(local_stat.iter().skip(UTIME_FIELD - 4).take(2))
-            .for_each(|(sum, more)| *sum += more);
+        let local_ticks = local_stat.iter().skip(UTIME_FIELD - 4).take(2);
+        ticks.iter_mut().zip(local_ticks).for_each(|(sum, more)| *sum += more);
         ticks
     }
 }
@@ -148,10 +146,9 @@ impl CpuAccounts {
 impl Guest {
     /// Returns the CPU time of all bodies that the family has had here.
     pub fn cpu_time(&mut self) -> Duration {
-        self.bodies
-            .processes
-            .values()
-            .for_each(|process| self.cpu_accounts.read_cpu_clock(process.outer_pid));
+        for process in self.bodies.processes.values() {
+            self.cpu_accounts.read_cpu_clock(process.outer_pid);
+        }
         self.cpu_accounts.exited_cpu_time + self.cpu_accounts.clock_readings.values().sum::<Duration>()
     }
 
@@ -168,12 +165,8 @@ impl Guest {
                 libc::RUSAGE_THREAD => self.bodies.threads.get(&tid).ok_or(ThreadLost)?.earlier_cpu_time,
                 _ => process.cpu_account.at_home + process.cpu_account.away,
             };
-            add_usage(
-                &self.bodies,
-                tid,
-                RemoteAddr::new(registers.rsi),
-                (before, process.cpu_account.peaks.own),
-            );
+            let usage = (before, process.cpu_account.peaks.own);
+            add_usage(&self.bodies, tid, RemoteAddr::new(registers.rsi), usage);
         }
         // A freeze does not wait for threads in this state, so this thread must stop by itself.
         if self.freeze.is_active { Ok(ThreadState::Running(task.resume_to_stop()?)) } else { resume(task, 0) }
@@ -183,16 +176,15 @@ impl Guest {
 /// Adds the CPU time that a process used on earlier nodes to the times captured for its migration from this one.
 pub(super) fn add_earlier_cpu_time(bodies: &Bodies, pid: HomePid, captured: &mut CpuAccount) {
     let Some(BodyProcess { cpu_account: account, .. }) = bodies.processes.get(&pid) else { return };
-    let threads = captured
-        .threads
-        .iter()
-        .filter_map(|(tid, time)| Some((*tid, bodies.threads.get(tid)?.earlier_cpu_time + *time)))
-        .collect();
+    let earlier_time = |tid: &HomePid| bodies.threads.get(tid).map(|thread| thread.earlier_cpu_time);
+    let threads = captured.threads.iter().filter_map(|(tid, time)| Some((*tid, earlier_time(tid)? + *time)));
+    let threads = threads.collect();
     let peaks = PeakRss { own: account.peaks.own.max(captured.peaks.own), ..account.peaks };
     *captured = CpuAccount { away: account.away + captured.away, threads, peaks, ..*account };
 }
 
-/// Adds to the times of the `struct rusage` at this address, if there is one, and raises `ru_maxrss`, which follows them.
+/// Adds to the times of the `struct rusage` at this address, if there is one, and raises `ru_maxrss`, which follows
+/// them.
 fn add_usage(bodies: &Bodies, tid: HomePid, addr: RemoteAddr, (time, peak): (CpuUsage, u64)) -> Option<()> {
     let (view, mut raw) = (bodies.memory_of(tid)?, [0; 40]);
     view.read(addr, &mut raw).ok()?;

@@ -148,7 +148,7 @@ impl Guest {
             bodies.thread_mut(tid)?.signals.delivery_mask = mask;
             return bodies.return_from_call(task, &call, ERESTARTNOHAND);
         }
-        let GatheredCall { request, input: image, scatter, split, deviation: inexact } = match gathered {
+        let GatheredCall { request, input: image, scatter, split, deviation } = match gathered {
             Ok(plan) => plan,
             Err(_) if let Some(page) = missing => {
                 return self.apply_verdict(task, call, Verdict::FetchPage(page));
@@ -164,8 +164,8 @@ impl Guest {
         {
             return come_home_for_call(bodies, task, call, requirement);
         }
-        if let Some(inexact) = inexact.filter(|_| call.transferred == 0 && bodies.can_come_home(tid)) {
-            bodies.outbox.request_come_home(inexact.describe(call.nr, &call.args));
+        if let Some(deviation) = deviation.filter(|_| call.transferred == 0 && bodies.can_come_home(tid)) {
+            bodies.outbox.request_come_home(deviation.describe(call.nr, &call.args));
             return call.keep_waiting(task, CallWait::ComingHome);
         }
         let forwarded = CallWait::Forwarded { scatter, split };
@@ -181,11 +181,8 @@ impl Guest {
         if let Some(verdict) = verdict {
             return self.apply_verdict(task, call, verdict);
         }
-        let kind = if call.class == Class::Special(Special::OnGuestAndHome) {
-            CallWait::HomeThenLocal
-        } else {
-            forwarded
-        };
+        let runs_locally_too = call.class == Class::Special(Special::OnGuestAndHome);
+        let kind = if runs_locally_too { CallWait::HomeThenLocal } else { forwarded };
         bodies.thread_mut(tid)?.signals.mask_in_call = mask;
         let can_resume_at_home = request.mirrored_buffer.is_some()
             || !timeouts::restart_block_has_pointer(call.nr.into(), &call.args);
@@ -216,13 +213,9 @@ impl Guest {
         let view = self.bodies.memory_of(tid).ok_or(ThreadLost)?;
         let nr = u32::try_from(trap.registers.orig_rax).unwrap_or(u32::MAX);
         match (gather(nr, &trap.registers.arguments(), &view), view.missing_page()) {
-            (Ok(plan), _) => {
+            (Ok(GatheredCall { request, input, .. }), _) => {
                 let seq = self.bodies.next_seq(tid)?;
-                self.send_lifecycle_message(
-                    tid,
-                    FromBody::Exec { seq, request: plan.request },
-                    plan.input.into(),
-                );
+                self.send_lifecycle_message(tid, FromBody::Exec { seq, request }, input.into());
                 trap.wait_for(TrapWait::Exec)
             }
             (Err(_), Some(page)) => {

@@ -46,8 +46,8 @@ impl Crashes {
     /// Puts the fatal signal first in its thread's pending signals and unblocks it, because a call's temporary mask may
     /// have let it through.
     pub(super) fn add_fatal_signal(&self, pid: HomePid, thread_image: &mut ThreadImage) {
-        if let Some(Crash { info, .. }) = self.by_pid.get(&pid).filter(|crash| crash.tid == thread_image.tid)
-        {
+        let crash = self.by_pid.get(&pid).filter(|crash| crash.tid == thread_image.tid);
+        if let Some(Crash { info, .. }) = crash {
             thread_image.pending_signals.insert(0, info.0.to_vec());
             thread_image.signal_mask &= !bit(info.signo());
         }
@@ -96,10 +96,8 @@ impl Guest {
     pub(super) fn kill_crashed(&mut self) {
         for (pid, Crash { tid, info }) in self.crashes.by_pid.clone() {
             self.cpu_accounts.save_final_usage(&self.bodies, pid);
-            let Some(process) = self.bodies.processes.get_mut(&pid).filter(|process| !process.is_exiting)
-            else {
-                continue;
-            };
+            let process = self.bodies.processes.get_mut(&pid);
+            let Some(process) = process.filter(|process| !process.is_exiting) else { continue };
             process.is_exiting = true;
             // This fails only if the body is already dead.
             let _ = signal::kill(process.outer_pid, libc::SIGKILL);

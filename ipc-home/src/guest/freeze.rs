@@ -271,9 +271,8 @@ fn interrupt(task: &Running) -> Result<(), TraceError> {
 /// reissue the original call, with the timeout that remains in its shadow thread.
 fn reissue_with_home_timeout(task: &Stopped) -> Result<Option<InterruptedCall>, TraceError> {
     let registers = task.registers()?;
-    if registers.rax.cast_signed() != RESTART_BLOCK
-        || !timeouts::has_restart_block_at_home(registers.orig_rax)
-    {
+    let uses_restart_block = registers.rax.cast_signed() == RESTART_BLOCK;
+    if !uses_restart_block || !timeouts::has_restart_block_at_home(registers.orig_rax) {
         return Ok(None);
     }
     let restart_registers = Registers { rax: ERESTARTNOHAND.cast_unsigned(), ..registers };

@@ -13,8 +13,8 @@ use crate::syscall::marshal::Memory;
 /// Corrects the old SIGTRAP action that the thread's `rt_sigaction` has just stored, if necessary. Called at every stop
 /// of a thread.
 pub(super) fn correct_old_sigtrap_action(bodies: &mut Bodies, tid: HomePid, task: &Stopped) {
-    if let Some(at) =
-        bodies.threads.get_mut(&tid).and_then(|thread| thread.signals.old_sigtrap_action_at.take())
+    let Some(thread) = bodies.threads.get_mut(&tid) else { return };
+    if let Some(at) = thread.signals.old_sigtrap_action_at.take()
         && let Some(process) = bodies.process_of(tid)
         && task.registers().is_ok_and(|registers| registers.rax == 0)
     {

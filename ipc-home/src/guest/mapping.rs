@@ -161,14 +161,14 @@ pub(super) fn on_map_reply(bodies: &mut Bodies, trap: Trap, map: PendingMmap, re
 /// Maps the family's local copy of a shared memory object that home has just mapped.
 fn map_shared_memory(bodies: &mut Bodies, trap: Trap, map: PendingMmap, shared: SharedMapping) -> NextState {
     let Trap { tid, task, registers } = trap;
-    let SharedMapping { object_id: memory, offset, may_write, object_bytes: bytes, content } = shared;
+    let SharedMapping { object_id: memory, offset, may_write, object_bytes, content } = shared;
     let shared_memory = bodies.process_of(tid).ok_or(ThreadLost)?.shared.clone();
     let protection = u32::try_from(registers.rdx & 7).unwrap_or(0);
     let backing = Backing::Shared { memory, offset, writes: may_write };
     let (start, end) = (map.addr, map.addr + map.length);
     let vma = Vma { start, end, protection, backing, advice: Advice::default() };
     let is_known = shared_memory.range_of(memory).is_some();
-    let allocated = shared_memory.allocate(memory, bytes.next_multiple_of(PAGE)).and_then(|place| {
+    let allocated = shared_memory.allocate(memory, object_bytes.next_multiple_of(PAGE)).and_then(|place| {
         let mut pages = content.iter().filter(|_| !is_known);
         pages.try_for_each(|(at, page)| shared_memory.file().write_all_at(page, place.start + at))
     });

@@ -78,12 +78,8 @@ fn send_mask(bodies: &mut Bodies, tid: HomePid, mask: u64, extra_blocked: u64) -
 /// Makes home forward the thread's pending signals, by sending it a system call without effect. Home answers that call
 /// with a restart code as long as it has a signal to forward first.
 pub(super) fn request_pending_signals(bodies: &mut Bodies, tid: HomePid) {
-    bodies.send_call(
-        tid,
-        Request::without_pointers(libc::SYS_getppid, [0; 6]),
-        Bytes::new(),
-        CallAttempt::First,
-    );
+    let request = Request::without_pointers(libc::SYS_getppid, [0; 6]);
+    bodies.send_call(tid, request, Bytes::new(), CallAttempt::First);
 }
 
 /// Returns whether the thread has a locally pending signal that `mask` does not block.
@@ -96,7 +92,8 @@ pub(super) fn has_unblocked_signal(outer_tid: LocalPid) -> bool {
     signal_sets(outer_tid).has_deliverable()
 }
 
-/// Returns whether delivering the signal has no effect, because its action is `SIG_IGN` or its default is to be ignored.
+/// Returns whether delivering the signal has no effect, because its action is `SIG_IGN` or its default is to be
+/// ignored.
 pub(super) fn is_signal_ignored(sets: &SignalSets, number: i32) -> bool {
     is_in((IGNORED_BY_DEFAULT | sets.ignored) & !sets.caught, number)
 }

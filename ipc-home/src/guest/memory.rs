@@ -30,12 +30,8 @@ pub(super) struct MemoryView<'a> {
 
 impl<'a> MemoryView<'a> {
     pub(super) fn new(process: &'a BodyProcess) -> MemoryView<'a> {
-        MemoryView {
-            process,
-            maps: process.maps(),
-            pagemap: process.pagemap(),
-            missing_page: Cell::new(None),
-        }
+        let (maps, pagemap) = (process.maps(), process.pagemap());
+        MemoryView { process, maps, pagemap, missing_page: Cell::new(None) }
     }
 
     /// Returns the page that an access found missing, if any.

@@ -100,7 +100,7 @@ impl Guest {
     pub fn new(
         reserved_region: ReservedRegion,
         waiter: Rc<Waiter>,
-        terms: FamilyPermissions,
+        permissions: FamilyPermissions,
         key: KeyHash,
     ) -> Guest {
         Guest {
@@ -110,7 +110,7 @@ impl Guest {
                 home_tids: HashMap::new(),
                 reserved_region,
                 waiter,
-                permissions: terms,
+                permissions,
                 outbox: Outbox::default(),
             },
             handlers: Handlers::new(key),
@@ -279,7 +279,7 @@ impl Guest {
 
 /// Returns the C `int` in the low 32 bits of a register or system call argument.
 fn low_i32(word: u64) -> i32 {
-    i32::from_ne_bytes(low_u32(word).to_ne_bytes())
+    low_u32(word).cast_signed()
 }
 
 /// Returns the C `unsigned int` in the low 32 bits of a register or system call argument.

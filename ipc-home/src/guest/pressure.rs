@@ -72,13 +72,9 @@ impl Guest {
     /// usage reaches three quarters of the limit.
     pub(super) fn count_fetched_bytes(&mut self, pid: HomePid, bytes: u64) {
         self.pressure.fetched_bytes += bytes;
-        let MemoryPressure {
-            limit: Some(limit), fetched_bytes: fetched, next_check_bytes: next_check, ..
-        } = self.pressure
-        else {
-            return;
-        };
-        if fetched < next_check {
+        let Some(limit) = self.pressure.limit else { return };
+        let fetched = self.pressure.fetched_bytes;
+        if fetched < self.pressure.next_check_bytes {
             return;
         }
         self.pressure.next_check_bytes = fetched + limit / 64;
@@ -113,15 +109,9 @@ impl Guest {
                 return self.thaw();
             }
         }
-        let MemoryPressure {
-            limit: Some(limit),
-            page_drop: CleanPageDrop::StoppingThreads(pid, deadline),
-            fetched_bytes: fetched,
-            ..
-        } = self.pressure
-        else {
-            return;
-        };
+        let CleanPageDrop::StoppingThreads(pid, deadline) = self.pressure.page_drop else { return };
+        let Some(limit) = self.pressure.limit else { return };
+        let fetched = self.pressure.fetched_bytes;
         if !self.is_frozen() {
             if Instant::now() >= deadline {
                 tracing::warn!("cannot drop clean pages: a thread did not stop within {STOP_TIMEOUT:?}");
@@ -177,10 +167,10 @@ fn drop_clean_pages_of(bodies: &mut Bodies, pid: HomePid) {
     let is_stopped =
         |thread: &&mut Thread| thread.pid == pid && matches!(thread.state, ThreadState::Frozen(_));
     let Some(thread) = bodies.threads.values_mut().find(is_stopped) else { return };
-    let (side, code) =
-        (process.layout_context(bodies.reserved_region), bodies.reserved_region.code_address());
+    let site = process.layout_context(bodies.reserved_region);
+    let code = bodies.reserved_region.code_address();
     // The exit of a process is reported separately.
-    let Ok(pages) = clean::find_clean_pages(process.outer_pid, &side, &process.write_history) else { return };
+    let Ok(pages) = clean::find_clean_pages(process.outer_pid, &site, &process.write_history) else { return };
     let Some(task) = thread.take_frozen_task() else { return };
     let task = clean::discard_clean_pages(&bodies.waiter, task, (&process.files.memory, code), &pages);
     thread.state = task.map_or(ThreadState::Lost, ThreadState::Frozen);

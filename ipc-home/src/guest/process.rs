@@ -136,9 +136,8 @@ impl HomeMappings {
     pub(super) fn remove_range(&mut self, unmapped: &Range<u64>) {
         for ranges in [&mut self.file_ranges, &mut self.shared_ranges] {
             let overlapping: Vec<_> = ranges.extract_if(.., |range| overlaps(range, unmapped)).collect();
-            let remainders = overlapping
-                .into_iter()
-                .flat_map(|range| [range.start..unmapped.start, unmapped.end..range.end]);
+            let outside = |range: Range<u64>| [range.start..unmapped.start, unmapped.end..range.end];
+            let remainders = overlapping.into_iter().flat_map(outside);
             ranges.extend(remainders.filter(|remainder| !remainder.is_empty()));
         }
     }

@@ -82,9 +82,8 @@ impl Guest {
         reply: Reply<'_>,
     ) -> NextState {
         let bodies = &mut self.bodies;
-        if let Some(verdict) =
-            self.handlers.first_verdict(|handler| handler.on_reply(bodies, &mut call, reply))
-        {
+        let verdict = self.handlers.first_verdict(|handler| handler.on_reply(bodies, &mut call, reply));
+        if let Some(verdict) = verdict {
             return self.apply_verdict(task, call, verdict);
         }
         let Reply { result, file, .. } = reply;
@@ -97,9 +96,7 @@ impl Guest {
             CallWait::Dispatching
             | CallWait::AwaitingPage(_)
             | CallWait::ComingHome
-            | CallWait::HeldByHandler(_) => {
-                return Ok(ThreadState::Waiting(task, call));
-            }
+            | CallWait::HeldByHandler(_) => return Ok(ThreadState::Waiting(task, call)),
         };
         if call.is_outcome_unknown && is_interruption(result) {
             let restart_code = if result == ERESTARTNOINTR { call.restart_code } else { result };

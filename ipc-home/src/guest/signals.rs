@@ -58,7 +58,7 @@ impl QueuedSignals {
         // Home has chosen the thread. In a single-threaded process the signal can use the same queue as at home.
         let (pid, outer_tid) = (thread.pid, thread.outer_tid);
         let target_thread = (!info.is_for_process() || bodies.thread_count(pid) > 1).then_some(outer_tid);
-        // The kernel would drop a repeated standard signal, and its entry in `originals` would stay forever.
+        // The kernel would drop a repeated standard signal, and its entry in `siginfo_by_cookie` would stay forever.
         let is_repeated = !signal::is_in(signal::REAL_TIME, info.signo())
             && !self.siginfo_by_cookie.is_empty()
             && procfs::signals(outer_tid).is_ok_and(|sets| {

@@ -109,11 +109,8 @@ impl Guest {
             // No clone is in progress, so these entries are stale, and their PIDs may have been reused.
             self.clones.exited_early.clear();
         }
-        self.send_lifecycle_message(
-            tid,
-            FromBody::Spawn { seq, flags: clone.flags, exit_signal },
-            Bytes::new(),
-        );
+        let message = FromBody::Spawn { seq, flags: clone.flags, exit_signal };
+        self.send_lifecycle_message(tid, message, Bytes::new());
         trap.wait_for(TrapWait::Clone(Box::new(clone)))
     }
 
@@ -138,12 +135,8 @@ impl Guest {
         self.end_shadow_thread(child, child, FromBody::ProcessExit(0));
         // Reap the child, so that the program never sees it. A SIGCHLD handler may be faster and find an unknown child.
         let args = [child.get().into(), 0, libc::__WALL.unsigned_abs().into(), 0, 0, 0];
-        call_at_home(
-            &mut self.bodies,
-            trap,
-            Request::without_pointers(libc::SYS_wait4, args),
-            TrapWait::FailedClone,
-        )
+        let request = Request::without_pointers(libc::SYS_wait4, args);
+        call_at_home(&mut self.bodies, trap, request, TrapWait::FailedClone)
     }
 
     /// Ends a thread or process that exists at home but not on this guest. The exit `message` is the only one on its

@@ -47,21 +47,20 @@ impl Guest {
             return self.on_stop(tid, task, event);
         }
         let signal = if let Event::Signal(_) = event { Some(task.signal_info()?) } else { None };
-        let mask = task.signal_mask()?;
+        let saved_signal_mask = task.signal_mask()?;
         task.set_signal_mask(!FAULT_SIGNALS)?;
         // For a job control stop, the kernel is made to report it again afterwards.
-        let (event, was_stopped) = match event {
+        let (event, was_job_stopped) = match event {
             Event::Stop(number) => (Event::Stop(libc::SIGTRAP), number != libc::SIGTRAP),
             other => (other, false),
         };
-        let started_at = Instant::now();
         let mut stepping = VdsoStepping {
             event,
             signal,
-            saved_signal_mask: mask,
-            started_at,
+            saved_signal_mask,
+            started_at: Instant::now(),
             steps: 0,
-            was_job_stopped: was_stopped,
+            was_job_stopped,
             has_breakpoint: false,
         };
         let running = resume_stepping(&self.bodies, tid, task, &mut stepping, 0)?;
@@ -71,8 +70,8 @@ impl Guest {
         }
     }
 
-    /// Handles an event of a thread that is being stepped out of the vDSO. It steps on synchronously for as long as each
-    /// step is quick. A step that waits for a page completes later, as an event.
+    /// Handles an event of a thread that is being stepped out of the vDSO. It steps on synchronously for as long as
+    /// each step is quick. A step that waits for a page completes later, as an event.
     pub(super) fn on_step_event(
         &mut self,
         tid: HomePid,

@@ -1,7 +1,7 @@
-//! Mapped files of the family's own user. A read lease makes any process that opens one for writing wait, deputies included, and
-//! sends SIGIO to the warden.
+//! Mapped files of the family's own user. A read lease makes any process that opens one for writing wait, deputies
+//! included, and sends SIGIO to the warden.
 //!
-//! With a lease alone, an `open` with `O_NONBLOCK`, as in truncate(1) and touch(1), would fail with EAGAIN. An
+//! With a lease alone, an `open` with `O_NONBLOCK`, as in truncate(1) and touch(1), would fail with EAGAIN. A
 //! [`FileOpenGuard`] therefore blocks writers before they reach the lease.
 
 use std::collections::HashMap;

@@ -1,7 +1,8 @@
-//! Mapped files without a lease: those of other users, whose writers must not wait, and those of file systems that grant none.
+//! Mapped files without a lease: those of other users, whose writers must not wait, and those of file systems that
+//! grant none.
 //!
-//! A thread compares their size and modification time, and sends SIGIO to the warden when one has changed. inotify would take one
-//! of root's 128 instances for nearly every family, and misses the writes of other machines.
+//! A thread compares their size and modification time, and sends SIGIO to the warden when one has changed. inotify
+//! would take one of root's 128 instances for nearly every family, and misses the writes of other machines.
 
 use std::collections::HashMap;
 use std::fs::Metadata;

@@ -16,7 +16,8 @@ use crate::deputy::TraceResult;
 use crate::syscall::marshal::{MirroredBuffer, RelocatedCall};
 
 impl DeputyMemory {
-    /// Records that the deputy is about to unmap a range, including any pages that it had mapped there for call buffers.
+    /// Records that the deputy is about to unmap a range, including any pages that it had mapped there for call
+    /// buffers.
     pub(crate) fn forget_restart_pages(&mut self, range: &Range<u64>) {
         self.restart_buffer_pages.retain(|page| !range.contains(page));
     }
@@ -31,10 +32,9 @@ impl DeputyMemory {
         placed: &mut RelocatedCall,
     ) -> TraceResult<(Stopped, Option<MirroredBuffer>)> {
         let Some(anchor) = placed.mirrored_buffer else { return Ok((task, None)) };
-        let Some(range) = restart_buffer_pages(anchor, tracer.reserved_region) else {
-            return Ok((task, None));
-        };
-        let new_pages: Vec<u64> = range.filter(|page| !self.restart_buffer_pages.contains(page)).collect();
+        let pages = restart_buffer_pages(anchor, tracer.reserved_region);
+        let Some(pages) = pages else { return Ok((task, None)) };
+        let new_pages: Vec<u64> = pages.filter(|page| !self.restart_buffer_pages.contains(page)).collect();
         let is_being_freed = new_pages.iter().any(|page| self.freeing.overlaps(&(*page..*page + PAGE)));
         if is_being_freed || self.restart_buffer_pages.len() + new_pages.len() > RESTART_PAGES_MAX {
             return Ok((task, None));

@@ -19,11 +19,8 @@ impl Call {
     /// Returns the registers for restarting the call with its remaining timeout.
     pub(super) fn with_remaining_timeout(&self, registers: Registers) -> Registers {
         let (nr, mut args) = (self.nr.into(), registers.arguments());
-        let (Some(timeout), Some(total_ms)) =
-            (timeouts::unsaved_timeout_arg_index(nr), timeouts::timeout_ms(nr, &args))
-        else {
-            return registers;
-        };
+        let Some(timeout) = timeouts::unsaved_timeout_arg_index(nr) else { return registers };
+        let Some(total_ms) = timeouts::timeout_ms(nr, &args) else { return registers };
         let elapsed_ms = u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         args[timeout] = total_ms.saturating_sub(elapsed_ms);
         registers.with_arguments(args)
@@ -39,9 +36,8 @@ impl Call {
 
     /// Returns the call's timeout result if it was interrupted because its deadline passed, and otherwise `result`.
     pub(super) fn result_or_timeout(&self, result: i64) -> i64 {
-        self.deadline
-            .filter(|_| self.is_past_deadline && is_interruption(result))
-            .map_or(result, |deadline| deadline.timeout_result)
+        let expired = self.deadline.filter(|_| self.is_past_deadline && is_interruption(result));
+        expired.map_or(result, |deadline| deadline.timeout_result)
     }
 }
 
@@ -66,10 +62,8 @@ impl Deputy {
     /// Stores the deadlines of interrupted calls in the image of a process that is coming home.
     pub fn copy_deadlines_to(&self, image: &mut ProcessImage) {
         for thread_image in &mut image.threads {
-            thread_image.deadline = self
-                .threads
-                .get(&thread_image.tid.to_local_at_home())
-                .and_then(|thread| thread.calls.deadline);
+            let thread = self.threads.get(&thread_image.tid.to_local_at_home());
+            thread_image.deadline = thread.and_then(|thread| thread.calls.deadline);
         }
     }
 }

@@ -49,7 +49,8 @@ impl Deputy {
                 task.resume(Resume::Cont, 0).map_or(ShadowState::Lost, |_| ShadowState::Exiting)
             }
             _ => {
-                // An earlier operation on this thread timed out. That work was never started and will be requested again.
+                // An earlier operation on this thread timed out. That work was never started and will be requested
+                // again.
                 tracing::warn!(%tid, ?event, "an unresponsive shadow thread reported an event again");
                 thread.shadow.park(task)
             }
@@ -166,8 +167,8 @@ impl Deputy {
         }
     }
 
-    /// Completes a call with the result in the thread's registers, which are read unless the caller already has them. The
-    /// call has returned, or was interrupted by a signal or a recall.
+    /// Completes a call with the result in the thread's registers, which are read unless the caller already has them.
+    /// The call has returned, or was interrupted by a signal or a recall.
     pub(super) fn complete_call(
         &mut self,
         thread: &mut Thread,

@@ -28,13 +28,9 @@ pub(super) struct MemoryFreeing {
 
 impl MemoryFreeing {
     pub(super) fn new(unused: UnusedMemory) -> MemoryFreeing {
-        let now = Instant::now();
-        MemoryFreeing {
-            unused,
-            started_at: now,
-            next_step_at: now + FREE_DELAY_MIN,
-            step_delay: FREE_DELAY_MIN,
-        }
+        let started_at = Instant::now();
+        let next_step_at = started_at + FREE_DELAY_MIN;
+        MemoryFreeing { unused, started_at, next_step_at, step_delay: FREE_DELAY_MIN }
     }
 
     /// Returns whether part of `range` has not been freed yet.

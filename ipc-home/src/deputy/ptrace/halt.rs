@@ -45,7 +45,8 @@ impl Deputy {
         candidates.into_iter().map(|(_, tid)| tid).collect()
     }
 
-    /// Runs `work` on a thread that [`Deputy::stop_and_take_thread`] has returned, and then lets it continue with its queued work.
+    /// Runs `work` on a thread that [`Deputy::stop_and_take_thread`] has returned, and then lets it continue with its
+    /// queued work.
     pub(super) fn with_stopped_thread<E: From<TraceError>>(
         &mut self,
         (mut thread, task, call): HaltedThread,
@@ -88,8 +89,8 @@ impl Deputy {
         }
     }
 
-    /// Tries to stop a thread, and returns it with the call that it is in. If it stops for another reason, that event is
-    /// handled normally and `None` is returned.
+    /// Tries to stop a thread, and returns it with the call that it is in. If it stops for another reason, that event
+    /// is handled normally and `None` is returned.
     fn stop_thread(&mut self, thread: &mut Thread) -> TraceResult<Option<(Stopped, Option<Call>)>> {
         if thread.shadow.is_parked() {
             return Ok(Some((thread.shadow.take_parked()?, None)));

@@ -1,7 +1,7 @@
 //! Executes calls in shadow threads, which the warden controls with ptrace.
 //!
-//! A shadow thread runs only homing's code in the reserved region: a `syscall` instruction followed by `int3`. Without a
-//! call it is either *parked*, in a ptrace stop from which a call starts at once, or *idle*, asleep in pause(2).
+//! A shadow thread runs only homing's code in the reserved region: a `syscall` instruction followed by `int3`. Without
+//! a call it is either *parked*, in a ptrace stop from which a call starts at once, or *idle*, asleep in pause(2).
 //!
 //! ```text
 //! Parked ── work ──▶ Calling ── int3 after the call ──▶ Parked
@@ -70,7 +70,8 @@ impl Tracer {
         task.set_registers(&self.syscall_registers(&task.registers()?, nr, args))
     }
 
-    /// Returns the registers with which a thread executes system call `nr`. Those that the call does not use are from `base`.
+    /// Returns the registers with which a thread executes system call `nr`. Those that the call does not use are from
+    /// `base`.
     fn syscall_registers(&self, base: &Registers, nr: i64, args: [u64; 6]) -> Registers {
         let [rdi, rsi, rdx, r10, r8, r9] = args;
         let (rax, rip) = (nr.cast_unsigned(), self.reserved_region.code_address());

@@ -133,14 +133,11 @@ impl Shadow {
     /// event, or `None` in any other state. A thread that does not stop in time keeps its state.
     pub(super) fn stop_if_running(&mut self) -> TraceResult<Option<(Stopped, Option<Call>, Event)>> {
         let (ShadowState::Idle(task) | ShadowState::Calling(task, _)) = &self.state else { return Ok(None) };
-        let event = match self.tracer.interrupt_and_wait(task) {
-            Ok(event) => event,
-            Err(error @ TraceError::Died(_)) => {
-                self.state = ShadowState::Lost;
-                return Err(error);
-            }
-            Err(error) => return Err(error),
-        };
+        let stopped = self.tracer.interrupt_and_wait(task);
+        if matches!(stopped, Err(TraceError::Died(_))) {
+            self.state = ShadowState::Lost;
+        }
+        let event = stopped?;
         let call = if let ShadowState::Calling(_, call) = self.take_state() { Some(call) } else { None };
         Ok(Some((Running::attached(self.tid).stopped(), call, event)))
     }
@@ -192,8 +189,7 @@ impl Executor for Shadow {
     }
 
     fn start(&mut self, call: AuthorizedCall, process: Option<&mut Process>) -> TraceResult<i64> {
-        let AuthorizedCall { seq, nr, attempt, deadline, mut placed, wanted_original_address: had_anchor } =
-            call;
+        let AuthorizedCall { seq, nr, attempt, deadline, mut placed, wanted_original_address } = call;
         let task = self.take_parked()?;
         procvm::write(self.tid, self.slot_address(), &placed.input)
             .map_err(|_| TraceError::Died(self.tid))?;
@@ -202,8 +198,9 @@ impl Executor for Shadow {
             None => (task, None),
         };
         let args = placed.args;
-        let uses_restart_block =
-            attempt == CallAttempt::Resumed && self.has_restart_block && anchor.is_some() == had_anchor;
+        let uses_restart_block = attempt == CallAttempt::Resumed
+            && self.has_restart_block
+            && anchor.is_some() == wanted_original_address;
         let executed = if uses_restart_block { libc::SYS_restart_syscall } else { i64::from(nr) };
         let call = Call::without_buffers(seq, nr, args[0]);
         let call = Call { placed: Some(placed), mirrored_buffer: anchor, attempt, deadline, ..call };

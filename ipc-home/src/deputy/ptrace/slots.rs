@@ -11,7 +11,7 @@ use migration::process::reserved_region::SLOTS_MAX;
 pub(super) struct Slots {
     /// The lowest slot that has never been allocated.
     next_unused: u32,
-    /// The free slots below `next`.
+    /// The free slots below `next_unused`.
     free: BTreeSet<u32>,
 }
 
@@ -23,10 +23,8 @@ impl Slots {
 
     /// Returns the allocator for a forked child, whose only thread keeps the slot `own` of its parent thread.
     pub(super) fn after_fork(&self, own: u32) -> Slots {
-        Slots {
-            next_unused: self.next_unused,
-            free: (0..self.next_unused).filter(|&slot| slot != own).collect(),
-        }
+        let free = (0..self.next_unused).filter(|&slot| slot != own).collect();
+        Slots { next_unused: self.next_unused, free }
     }
 
     /// Allocates the lowest free slot, whose buffer is the most likely to be mapped already.

@@ -63,8 +63,8 @@ impl SharedMemory {
         ids.into_iter().try_for_each(|id| self.protect_object(id, pid, leases, is_confined))
     }
 
-    /// Keeps processes at home from seeing stale content in one named object. If no process can write it, it is monitored
-    /// like any mapped file and readers are not blocked. Otherwise every open is blocked.
+    /// Keeps processes at home from seeing stale content in one named object. If no process can write it, it is
+    /// monitored like any mapped file and readers are not blocked. Otherwise every open is blocked.
     pub(super) fn protect_object(
         &mut self,
         id: u64,
@@ -120,10 +120,10 @@ impl SharedMemory {
 
 impl OpenBlocker {
     fn new() -> io::Result<OpenBlocker> {
-        let (waiter_ready, notify) = pipe()?;
-        ioctl_fionbio(&waiter_ready, true)?;
-        ioctl_fionbio(&notify, true)?;
-        Ok(OpenBlocker { guard: None, wake_reader: waiter_ready.into(), wake_writer: notify })
+        let (wake_reader, wake_writer) = pipe()?;
+        ioctl_fionbio(&wake_reader, true)?;
+        ioctl_fionbio(&wake_writer, true)?;
+        Ok(OpenBlocker { guard: None, wake_reader: wake_reader.into(), wake_writer })
     }
 
     fn block_opens(&mut self, user: u32, file: &File) -> io::Result<()> {

@@ -127,7 +127,7 @@ pub(super) enum Verdict {
     /// The guest's kernel executes the call.
     RunLocally,
     /// The thread stays blocked in its system call until the handler completes it. The handler has set the call's
-    /// `kind` to `Held`.
+    /// `kind` to `HeldByHandler`.
     Wait,
     /// This page is fetched from home, and the call is then offered again.
     FetchPage(RemoteAddr),

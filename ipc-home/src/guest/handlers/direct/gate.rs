@@ -60,10 +60,10 @@ impl DirectChannelHandler {
         channels.iter().for_each(|id| self.channels.fall_back(*id));
         let barrier = if is_visible_to_others { self.channels.write_barrier(None) } else { Vec::new() };
         if !channels.is_empty() || !self.channels.are_pings_acked(&barrier) {
-            let gate = self.message_holds.entry(tid).or_default();
+            let hold = self.message_holds.entry(tid).or_default();
             bodies.outbox.hold_messages(tid);
-            gate.awaited_fallbacks.extend(channels);
-            gate.delivery_probes.extend(barrier);
+            hold.awaited_fallbacks.extend(channels);
+            hold.delivery_probes.extend(barrier);
         }
     }
 
@@ -71,9 +71,9 @@ impl DirectChannelHandler {
     /// bytes are confirmed as delivered.
     pub(super) fn release_ready_holds(&mut self, outbox: &mut Outbox) {
         let channels = &self.channels;
-        let is_due = |_: &HomePid, gate: &mut MessageHold| {
-            gate.awaited_fallbacks.iter().all(|id| channels.get(*id).is_none())
-                && channels.are_pings_acked(&gate.delivery_probes)
+        let is_due = |_: &HomePid, hold: &mut MessageHold| {
+            hold.awaited_fallbacks.iter().all(|id| channels.get(*id).is_none())
+                && channels.are_pings_acked(&hold.delivery_probes)
         };
         for (tid, _) in self.message_holds.extract_if(.., is_due) {
             outbox.release_messages(tid);

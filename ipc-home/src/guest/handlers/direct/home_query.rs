@@ -122,11 +122,8 @@ impl DirectChannelHandler {
             *entries != poll.at_home || *cached_activity != home_activity || *until <= Instant::now()
         });
         if poll.at_home.is_empty() || poll_cache.not_ready.is_some() && (blocks || is_ready) {
-            return if blocks {
-                Err(waiting_outcome(poll_cache.not_ready.as_ref().map(|(.., until)| *until)))
-            } else {
-                Ok(HomePollReply::default())
-            };
+            let expiry = poll_cache.not_ready.as_ref().map(|(.., until)| *until);
+            return if blocks { Err(waiting_outcome(expiry)) } else { Ok(HomePollReply::default()) };
         }
         let (request, image, scatter) = match poll.kind {
             PollKind::Epoll(epoll, max_events) if !blocks => {
@@ -141,10 +138,7 @@ impl DirectChannelHandler {
                     [epoll.fd.unsigned_abs().into(), poll.events_addr.get(), home_events as u64, 0, 0, 0];
                 let call = Request::without_pointers(libc::SYS_epoll_wait, args);
                 let plan = gather(call.nr, &call.args, &view).ok().filter(|plan| plan.deviation.is_none());
-                let plan = plan.ok_or_else(|| {
-                    view.missing_page()
-                        .map_or(Outcome::RunAtHome(poll.channels.clone()), Outcome::MissingPage)
-                })?;
+                let plan = plan.ok_or_else(|| poll.outcome_after_fault(&view))?;
                 (plan.request, plan.input, Some(plan.scatter))
             }
             _ => {
@@ -181,7 +175,7 @@ impl DirectChannelHandler {
         let (Some(query), Some(process)) = (progress.home_poll.take(), bodies.process_of(tid)) else {
             return;
         };
-        let (result, events) = match &query.scatter {
+        let (result, revents) = match &query.scatter {
             Some(scatter) => {
                 let applied = scatter.write_outputs(result, tail, &MemoryView::new(process));
                 (applied.unwrap_or(-i64::from(libc::EIO)), Vec::new())
@@ -199,13 +193,8 @@ impl DirectChannelHandler {
             let until = now + ((now - query.sent_at) * CACHE_TTL_IN_RTTS).min(POLL_CACHE_TTL_MAX);
             poll_cache.not_ready = Some((query.entries.clone(), query.home_activity, until));
         }
-        let count = usize::try_from(result).unwrap_or(0);
-        let reply = HomePollReply {
-            entries: query.entries,
-            ready_count: count,
-            revents: events,
-            has_failed: result < 0,
-        };
+        let ready_count = usize::try_from(result).unwrap_or(0);
+        let reply = HomePollReply { entries: query.entries, ready_count, revents, has_failed: result < 0 };
         progress.poll_reply = Some(reply).filter(|_| !is_interruption(result));
         self.waiting_threads.insert(tid, Some(now));
     }

@@ -1,5 +1,5 @@
-//! Serves calls on [direct channels](crate::channels) on the guest. The body has no descriptor for a channel: its thread
-//! waits in the seccomp notification, as it does for a forwarded call.
+//! Serves calls on [direct channels](crate::channels) on the guest. The body has no descriptor for a channel: its
+//! thread waits in the seccomp notification, as it does for a forwarded call.
 
 mod demand;
 mod gate;

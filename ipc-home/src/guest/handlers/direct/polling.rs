@@ -12,6 +12,7 @@ use super::{DirectChannelHandler, Outcome, Progress};
 use crate::channels::protocol::{ChannelId, Descriptor, EpollWatch};
 use crate::channels::{Channels, DirectChannel, Phase};
 use crate::guest::bodies::Bodies;
+use crate::guest::memory::MemoryView;
 use crate::guest::state::PendingCall;
 use crate::guest::{low_i32, low_u32};
 use crate::syscall::marshal::Memory;
@@ -70,6 +71,11 @@ impl Poll {
         is_supported.then_some(ChannelUse::Poll(Poll { channels, at_home, events_addr: addr, kind }))
     }
 
+    /// Returns how the call continues if its buffer for the events cannot be accessed.
+    pub(super) fn outcome_after_fault(&self, view: &MemoryView<'_>) -> Outcome {
+        view.missing_page().map_or(Outcome::RunAtHome(self.channels.clone()), Outcome::MissingPage)
+    }
+
     /// Returns the requested events for each channel.
     fn requested_events<'a>(&self, channels: &'a Channels) -> Vec<(&'a DirectChannel, u16)> {
         match &self.kind {
@@ -93,11 +99,8 @@ fn epoll_watches(
     epoll: Descriptor,
 ) -> impl Iterator<Item = (&DirectChannel, &EpollWatch)> {
     channels.iter().flat_map(move |(_, channel)| {
-        channel
-            .epoll_watches
-            .iter()
-            .filter(move |watch| watch.epoll == epoll)
-            .map(move |watch| (channel, watch))
+        let watches = channel.epoll_watches.iter().filter(move |watch| watch.epoll == epoll);
+        watches.map(move |watch| (channel, watch))
     })
 }
 
@@ -166,9 +169,7 @@ impl DirectChannelHandler {
         match (view.store(addr, &bytes), home.consumed_events()) {
             (Ok(()), _) => Outcome::Done((count as u64).cast_signed()),
             (Err(_), Some(taken)) => Outcome::Done(taken),
-            (Err(_), None) => {
-                view.missing_page().map_or(Outcome::RunAtHome(poll.channels.clone()), Outcome::MissingPage)
-            }
+            (Err(_), None) => poll.outcome_after_fault(&view),
         }
     }
 }
@@ -205,10 +206,8 @@ impl EpollControl {
     }
 
     pub(super) fn try_serve(&self, channels: &mut Channels, progress: &mut Progress) -> Outcome {
-        let channel = channels
-            .get(self.channel)
-            .filter(|channel| is_open_or_stalled(channel) && !channel.awaits_epoll_sync);
-        let Some(channel) = channel else { return Outcome::AwaitsWarden };
+        let is_ready = |channel: &&DirectChannel| is_open_or_stalled(channel) && !channel.awaits_epoll_sync;
+        let Some(channel) = channels.get(self.channel).filter(is_ready) else { return Outcome::AwaitsWarden };
         if progress.has_changed_epoll {
             return Outcome::Done(0);
         }

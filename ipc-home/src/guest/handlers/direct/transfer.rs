@@ -44,7 +44,7 @@ impl IoArgs {
     pub(super) fn from_args((nr, args): (u32, &[u64; 6]), memory: &impl Memory) -> Option<IoArgs> {
         let addr = RemoteAddr::new(args[1]);
         let plain = || vec![Segment { addr, len: args[2] }];
-        let (segments, flags, header) = match i64::from(nr) {
+        let (segments, flags, msghdr) = match i64::from(nr) {
             libc::SYS_read | libc::SYS_write => (plain(), None, None),
             libc::SYS_readv | libc::SYS_writev => (vector::read(memory, addr, args[2]).ok()?, None, None),
             libc::SYS_recvfrom | libc::SYS_sendto if args[4] == 0 => (plain(), Some(args[3]), None),
@@ -60,7 +60,7 @@ impl IoArgs {
             }
             _ => return None,
         };
-        Some(IoArgs { segments, flags: flags.map(low_i32), msghdr: header })
+        Some(IoArgs { segments, flags: flags.map(low_i32), msghdr })
     }
 
     pub(super) fn total_bytes(&self) -> u64 {
@@ -176,19 +176,14 @@ impl ChannelIo {
             progress.space_probes.get_or_insert_with(|| vec![channels.send_ping(key)]);
         }
         progress.delivery_probes.get_or_insert_with(|| channels.write_barrier(Some(key)));
-        if !progress
-            .delivery_probes
-            .iter()
-            .chain(&progress.space_probes)
-            .all(|probes| channels.are_pings_acked(probes))
-        {
+        let mut all_probes = progress.delivery_probes.iter().chain(&progress.space_probes);
+        if !all_probes.all(|probes| channels.are_pings_acked(probes)) {
             return Ok(Outcome::AwaitsWarden);
         }
         if accepted > 0 {
             let mut bytes = vec![0; accepted];
-            self.buffers
-                .pieces(*moved, accepted)
-                .try_for_each(|(addr, piece)| view.read(addr, &mut bytes[piece]))?;
+            let mut pieces = self.buffers.pieces(*moved, accepted);
+            pieces.try_for_each(|(addr, piece)| view.read(addr, &mut bytes[piece]))?;
             channels.write(self.channel, bytes);
             *moved += accepted as u64;
         }

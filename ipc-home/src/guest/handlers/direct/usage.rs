@@ -71,6 +71,7 @@ fn conflicting_channels(
     let reach = call_properties(nr).map(|call| call.reach);
     let signals_another =
         matches!(reach, Some(Reach::Signal(target_arg)) if low_u32(args[target_arg]) != pid.get());
+    let keeps_channel = matches!(second, libc::F_GETFD | libc::F_SETFD | libc::F_GETFL | libc::F_GETPIPE_SZ);
     match i64::from(nr) {
         // Bytes that are written after a signal must not arrive before it.
         nr if signals_another || nr == libc::SYS_pidfd_send_signal => {
@@ -84,11 +85,7 @@ fn conflicting_channels(
         | libc::SYS_getsockname
         | libc::SYS_getpeername
         | libc::SYS_getsockopt => Vec::new(),
-        libc::SYS_fcntl
-            if matches!(second, libc::F_GETFD | libc::F_SETFD | libc::F_GETFL | libc::F_GETPIPE_SZ) =>
-        {
-            Vec::new()
-        }
+        libc::SYS_fcntl if keeps_channel => Vec::new(),
         libc::SYS_ioctl if args[1] == libc::TCGETS => Vec::new(),
         libc::SYS_epoll_ctl => channels_of(channels, pid, |fd| fd == third),
         libc::SYS_dup2 | libc::SYS_dup3 => channels_of(channels, pid, |fd| fd == first || fd == second),
