@@ -179,8 +179,8 @@ pub async fn serve_request(
     result.map_err(|_| JoinError::NoReply)?
 }
 
-/// Sends a join request, waits for the reply and closes the temporary endpoint. Closing waits until the peer is notified,
-/// because this process may exit right afterwards, which would leave the peer waiting.
+/// Sends a join request, waits for the reply and closes the temporary endpoint. Closing waits until the peer is
+/// notified, because this process may exit right afterwards, which would leave the peer waiting.
 async fn request_grant(
     (endpoint, connection): (quinn::Endpoint, Connection),
     request: &JoinRequest,

@@ -21,12 +21,13 @@ pub(crate) enum Protocol {
     Join,
 }
 
-/// The version of the protocol between the wardens of one family. Any change to their messages needs a new one. There is
-/// no fallback: a family keeps its wardens through an upgrade, and migrates only between wardens of one version.
+/// The version of the protocol between the wardens of one family. Any change to their messages needs a new one. There
+/// is no fallback: a family keeps its wardens through an upgrade, and migrates only between wardens of one version.
 pub const FAMILY_PROTOCOL_VERSION: u16 = 3;
 
-/// [`FAMILY_PROTOCOL_VERSION`] as a pseudo CPU feature, which a home warden adds to the features that a migrating family needs.
-/// The migration offer has no field for the version, and must pass unchanged through agents of any release.
+/// [`FAMILY_PROTOCOL_VERSION`] as a pseudo CPU feature, which a home warden adds to the features that a migrating
+/// family needs. The migration offer has no field for the version, and must pass unchanged through agents of any
+/// release.
 pub const PROTOCOL_PSEUDO_CPU_FLAG: &str = "homing-warden/3";
 
 /// The newest version of the protocol of direct channels, which connect guest wardens of different families.
@@ -76,10 +77,8 @@ impl Versions {
     /// Returns the ALPN IDs for these protocols, newest first, followed by the fallback ID.
     pub(crate) fn alpn_ids(&self, protocols: &[Protocol]) -> Vec<Vec<u8>> {
         let pairs = protocols.iter().cartesian_product(&self.0);
-        pairs
-            .map(|(protocol, version)| alpn_id(*protocol, *version))
-            .chain([FALLBACK_ALPN_ID.to_vec()])
-            .collect()
+        let ids = pairs.map(|(protocol, version)| alpn_id(*protocol, *version));
+        ids.chain([FALLBACK_ALPN_ID.to_vec()]).collect()
     }
 
     /// Maps a negotiated ALPN ID to its protocol and version. Returns `None` if it is not one of these versions.

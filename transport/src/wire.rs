@@ -103,10 +103,9 @@ fn encode_with<T: Serialize + ?Sized>(
     let writer = BoundedWriter { bytes, len_max: start.saturating_add(bytes_max) };
     bincode::serde::encode_into_writer(message, writer, config).map_err(|error| {
         bytes.truncate(start);
-        if matches!(error, EncodeError::UnexpectedEnd) {
-            WireError::TooLong
-        } else {
-            WireError::Encode(error)
+        match error {
+            EncodeError::UnexpectedEnd => WireError::TooLong,
+            other => WireError::Encode(other),
         }
     })
 }

@@ -1,6 +1,7 @@
 //! The terminal dashboard.
 //!
-//! The caller sends [`Event`]s that carry [`View`](protocol::view::View)s, and executes the [`Request`]s that come back:
+//! The caller sends [`Event`]s that carry [`View`](protocol::view::View)s, and executes the [`Request`]s that come
+//! back:
 //!
 //! ```text
 //! caller --Event--> update(&mut App, Event) --Option<Request>--> caller

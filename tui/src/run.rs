@@ -4,7 +4,7 @@ use std::sync::mpsc::{Receiver, TryRecvError};
 use std::time::{Duration, Instant};
 
 use crate::app::{App, update};
-use crate::draw;
+use crate::draw::draw_dashboard;
 use crate::event::{Event, Outcome, Request};
 use crate::pace::FramePacer;
 use crate::screen::Screen;
@@ -52,9 +52,7 @@ pub fn run(
         }
         if pace.time_until_frame(now) == Some(Duration::ZERO) {
             let (columns, rows) = terminal.size()?;
-            screen
-                .show(columns, rows, |buffer| draw::draw_dashboard(&app, buffer))
-                .map_err(TerminalError::Draw)?;
+            screen.show(columns, rows, |buffer| draw_dashboard(&app, buffer)).map_err(TerminalError::Draw)?;
             pace.on_drawn(now);
         }
         let mut batch = Vec::new();

@@ -133,11 +133,10 @@ fn lock<T>(mutex: &'static Mutex<T>) -> MutexGuard<'static, T> {
 
 fn translate_key(key: event::KeyEvent) -> Option<Key> {
     use event::{KeyCode, KeyModifiers};
+    let has_control_or_alt = key.modifiers.intersects(KeyModifiers::CONTROL | KeyModifiers::ALT);
     let key = match key.code {
         KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => Key::Interrupt,
-        KeyCode::Char(_) if key.modifiers.intersects(KeyModifiers::CONTROL | KeyModifiers::ALT) => {
-            return None;
-        }
+        KeyCode::Char(_) if has_control_or_alt => return None,
         KeyCode::Char(character) => Key::Char(character),
         KeyCode::Up => Key::Up,
         KeyCode::Down => Key::Down,

@@ -25,10 +25,8 @@ impl Theme {
     /// Returns `Mono` if `NO_COLOR` is set to a non-empty value, otherwise `Default`.
     #[must_use]
     pub fn from_environment() -> Theme {
-        match std::env::var_os("NO_COLOR") {
-            Some(value) if !value.is_empty() => Theme::Mono,
-            _ => Theme::Default,
-        }
+        let has_no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+        if has_no_color { Theme::Mono } else { Theme::Default }
     }
 
     /// Style of column titles, field names and the keys in hints.

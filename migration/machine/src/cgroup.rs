@@ -99,9 +99,9 @@ struct JoinedCgroup {
 
 impl Drop for CgroupGuard {
     fn drop(&mut self) {
-        for JoinedCgroup { path: group, original_procs_file: original_procs } in &mut self.0 {
+        for JoinedCgroup { path, original_procs_file } in &mut self.0 {
             // A cgroup that has other processes, or cannot be left, remains for the agent to clean up.
-            let _ = original_procs.write_all(b"0").and_then(|()| fs::remove_dir(group));
+            let _ = original_procs_file.write_all(b"0").and_then(|()| fs::remove_dir(path));
         }
     }
 }
@@ -149,10 +149,10 @@ impl CgroupMove {
     }
 
     fn perform(&self) -> io::Result<JoinedCgroup> {
-        let original_procs = File::options().write(true).open(membership_file(&self.from))?;
+        let original_procs_file = File::options().write(true).open(membership_file(&self.from))?;
         fs::create_dir_all(&self.to)?;
         fs::write(membership_file(&self.to), "0")?;
-        Ok(JoinedCgroup { path: self.to.clone(), original_procs_file: original_procs })
+        Ok(JoinedCgroup { path: self.to.clone(), original_procs_file })
     }
 }
 

@@ -211,9 +211,8 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ConfigEr
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(source) => return Err(ConfigError::Read { path: path.to_owned(), source }),
     };
-    serde_json::from_slice(&text)
-        .map(Some)
-        .map_err(|source| ConfigError::Parse { path: path.to_owned(), source })
+    let parsed = serde_json::from_slice(&text).map(Some);
+    parsed.map_err(|source| ConfigError::Parse { path: path.to_owned(), source })
 }
 
 /// Atomically writes a small JSON file that only root can read.

@@ -1,5 +1,5 @@
-//! The Linux layer, shared by all of homing's processes: system calls, `/proc`, cgroups, users and addresses, the node's
-//! files, and exit codes.
+//! The Linux layer, shared by all of homing's processes: system calls, `/proc`, cgroups, users and addresses, the
+//! node's files, and exit codes.
 
 pub mod accounts;
 pub mod address;

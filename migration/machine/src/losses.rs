@@ -1,11 +1,12 @@
 //! Notifies a job's parent that one of its descendants was lost with its guest.
 //!
-//! The script that waits for the process may ignore its status, and no agent need be running. So the parent creates a file
-//! named after itself in the wardens' directory, and the home warden writes the reason into the file of any ancestor of
-//! the lost process before that process ends.
+//! The script that waits for the process may ignore its status, and no agent need be running. So the parent creates a
+//! file named after itself in the wardens' directory, and the home warden writes the reason into the file of any
+//! ancestor of the lost process before that process ends.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::iter;
 use std::path::{Path, PathBuf};
 
 use crate::procfs::{self, Process};
@@ -39,15 +40,14 @@ impl Drop for LossReportFile {
     }
 }
 
-/// Reports that a process was lost with its guest, by appending `reason` to the [`LossReportFile`] file of each ancestor that
-/// has one.
+/// Reports that a process was lost with its guest, by appending `reason` to the [`LossReportFile`] of each ancestor
+/// that has one.
 pub fn report_to_ancestors(wardens: &Path, process: &Process, reason: &str) {
     let line = format!("{}\n", reason.replace('\n', " "));
-    let ancestors =
-        std::iter::successors(procfs::process(process.parent), |child| procfs::process(child.parent));
+    let ancestors = iter::successors(procfs::process(process.parent), |child| procfs::process(child.parent));
     for ancestor in ancestors.take(ANCESTORS_MAX) {
-        if let Ok(mut inbox) = File::options().append(true).open(report_file_path(wardens, &ancestor))
-            && let Err(error) = inbox.write_all(line.as_bytes())
+        if let Ok(mut file) = File::options().append(true).open(report_file_path(wardens, &ancestor))
+            && let Err(error) = file.write_all(line.as_bytes())
         {
             tracing::warn!(%error, "cannot report the loss of process {} to its job", process.pid);
         }
@@ -57,9 +57,7 @@ pub fn report_to_ancestors(wardens: &Path, process: &Process, reason: &str) {
 /// Removes the [`LossReportFile`] files of processes that no longer exist.
 pub fn remove_stale(wardens: &Path) {
     let paths = fs::read_dir(wardens).into_iter().flatten().flatten().map(|entry| entry.path());
-    for path in
-        paths.filter(|path| path.extension().is_some_and(|extension| extension == REPORT_FILE_EXTENSION))
-    {
+    for path in paths.filter(|path| path.extension().is_some_and(|kind| kind == REPORT_FILE_EXTENSION)) {
         let owner = path.file_stem().and_then(|stem| stem.to_str()?.strip_prefix("job-")?.split('-').next());
         if owner.is_none_or(|pid| matches!(Path::new("/proc").join(pid).try_exists(), Ok(false))) {
             // On failure, the next cleanup tries again.
@@ -84,11 +82,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_loss_reaches_the_inbox_of_an_ancestor_only() {
+    fn a_loss_reaches_the_report_file_of_an_ancestor_only() {
         let wardens = tempfile::tempdir().unwrap();
         let mut sleeper = Command::new("sleep").arg("60").spawn().unwrap();
         let [own, child] = [std::process::id(), sleeper.id()].map(|pid| procfs::process(pid).unwrap());
-        let [ancestor_inbox, child_inbox] =
+        let [ancestor_file, child_file] =
             [&own, &child].map(|process| LossReportFile::create(wardens.path(), process).unwrap());
         report_to_ancestors(wardens.path(), &own, "not a descendant");
         report_to_ancestors(wardens.path(), &child, "lost with\nbravo");
@@ -96,10 +94,10 @@ mod tests {
         sleeper.kill().unwrap();
         sleeper.wait().unwrap();
         assert_eq!(
-            (ancestor_inbox.first_reason().as_deref(), child_inbox.first_reason()),
+            (ancestor_file.first_reason().as_deref(), child_file.first_reason()),
             (Some("lost with bravo"), None)
         );
         remove_stale(wardens.path());
-        assert!(ancestor_inbox.0.exists() && !child_inbox.0.exists());
+        assert!(ancestor_file.0.exists() && !child_file.0.exists());
     }
 }

@@ -1,8 +1,8 @@
 //! The mark that identifies the descendants of a run without a tracer, filter or library.
 //!
-//! The mark is the soft `RLIMIT_LOCKS`. Linux ignores that limit, and it survives `fork`, `exec`, `setsid` and a cleared
-//! environment. A control group would take the program out of its login session, and most containers cannot create one.
-//! Any process can set any mark, so a mark counts only for processes of the run's user.
+//! The mark is the soft `RLIMIT_LOCKS`. Linux ignores that limit, and it survives `fork`, `exec`, `setsid` and a
+//! cleared environment. A control group would take the program out of its login session, and most containers cannot
+//! create one. Any process can set any mark, so a mark counts only for processes of the run's user.
 
 use std::io;
 

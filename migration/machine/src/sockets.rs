@@ -39,10 +39,8 @@ impl SocketFileId {
     /// Converts the device and inode numbers from `stat`.
     #[must_use]
     pub fn new(device: u64, inode: u64) -> SocketFileId {
-        SocketFileId {
-            device: rustix::fs::major(device) << 20 | rustix::fs::minor(device),
-            inode: inode & u64::from(u32::MAX),
-        }
+        let device = rustix::fs::major(device) << 20 | rustix::fs::minor(device);
+        SocketFileId { device, inode: inode & u64::from(u32::MAX) }
     }
 }
 

@@ -1,8 +1,8 @@
 //! Safe access by root to paths that a user controls.
 //!
-//! A user can replace any part of such a path between two system calls, for example a directory by a symbolic link. So a
-//! path is resolved once, to a [`PathFd`], and every check and every use goes through that descriptor. There are two ways
-//! to get one:
+//! A user can replace any part of such a path between two system calls, for example a directory by a symbolic link. So
+//! a path is resolved once, to a [`PathFd`], and every check and every use goes through that descriptor. There are two
+//! ways to get one:
 //!
 //! - [`PathFd::open_beneath`] stays below a directory and follows no link;
 //! - [`PathFd::resolve_as`] follows links, with the permissions of a user.

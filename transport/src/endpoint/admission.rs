@@ -42,16 +42,14 @@ impl HandshakeLimiter {
     /// Decides whether to admit a handshake from `address`, depending on whether that address is validated.
     pub(super) fn try_admit(&self, address: IpAddr, is_validated: bool) -> HandshakeVerdict {
         let mut pending = self.lock();
-        let (total_max, per_address_max, verdict_if_full) = match is_validated {
-            true => (VALIDATED_HANDSHAKES_MAX, VALIDATED_PER_ADDRESS_MAX, HandshakeVerdict::Refuse),
-            false => {
-                (UNVALIDATED_HANDSHAKES_MAX, UNVALIDATED_PER_ADDRESS_MAX, HandshakeVerdict::SendQuicRetry)
-            }
+        let (total_max, per_address_max) = match is_validated {
+            true => (VALIDATED_HANDSHAKES_MAX, VALIDATED_PER_ADDRESS_MAX),
+            false => (UNVALIDATED_HANDSHAKES_MAX, UNVALIDATED_PER_ADDRESS_MAX),
         };
         let source = HandshakeSource { address, is_validated };
         let total = pending.iter().filter(|other| other.is_validated == is_validated).count();
         if total >= total_max || pending.iter().filter(|other| **other == source).count() >= per_address_max {
-            return verdict_if_full;
+            return if is_validated { HandshakeVerdict::Refuse } else { HandshakeVerdict::SendQuicRetry };
         }
         pending.push(source);
         HandshakeVerdict::Accept(HandshakePermit { limiter: self.clone(), source })

@@ -132,9 +132,9 @@ impl AgentEndpoint {
 
     /// Starts accepting joining nodes until the returned listener is dropped. It replaces any earlier listener.
     pub fn listen_for_joins(&self) -> JoinListener {
-        let (queue, accepted) = mpsc::channel(JOIN_BACKLOG);
+        let (queue, accept_queue) = mpsc::channel(JOIN_BACKLOG);
         *self.join_queue.lock().unwrap_or_else(PoisonError::into_inner) = Some(queue);
-        JoinListener { accept_queue: accepted }
+        JoinListener { accept_queue }
     }
 
     /// Closes all connections and waits up to a second for the peers to be notified.
@@ -197,9 +197,8 @@ async fn dial_node(
 }
 
 fn identify_node(connection: &quinn::Connection) -> Option<Peer> {
-    let NodeCertificate { id, name, .. } =
-        NodeCertificate::parse(&tls::peer_certificate(connection)?).ok()?;
-    Some(Peer::Node { id, name })
+    let certificate = NodeCertificate::parse(&tls::peer_certificate(connection)?).ok()?;
+    Some(Peer::Node { id: certificate.id, name: certificate.name })
 }
 
 /// Returns the callback that sends cluster members to the queue `nodes` and joining nodes to the queue `joins`.

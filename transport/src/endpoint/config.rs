@@ -103,7 +103,7 @@ fn transport_config(
     limits: FlowControlLimits,
     liveness: Liveness,
 ) -> Arc<TransportConfig> {
-    let (queue_target, ack_threshold) = match profile {
+    let (target_queue_delay, ack_threshold) = match profile {
         TrafficProfile::Latency => (LATENCY_QUEUE_DELAY_TARGET, 1),
         TrafficProfile::Bulk | TrafficProfile::Relay => (BULK_QUEUE_DELAY_TARGET, BULK_ACK_THRESHOLD),
     };
@@ -124,7 +124,7 @@ fn transport_config(
         .keep_alive_interval(Some(liveness.keep_alive))
         .max_idle_timeout(Some(idle))
         .mtu_discovery_config(Some(mtu))
-        .congestion_controller_factory(Arc::new(LowDelayConfig { target_queue_delay: queue_target }))
+        .congestion_controller_factory(Arc::new(LowDelayConfig { target_queue_delay }))
         .ack_frequency_config(Some(acks));
     Arc::new(config)
 }

@@ -32,8 +32,8 @@ pub struct Connection {
 struct SharedState {
     peer: Peer,
     version: u16,
-    /// Incoming streams whose first byte, which identifies the [`Channel`], has not arrived yet. They are stored here so
-    /// that `accept` is cancel-safe.
+    /// Incoming streams whose first byte, which identifies the [`Channel`], has not arrived yet. They are stored here
+    /// so that `accept` is cancel-safe.
     unidentified_streams: Mutex<VecDeque<UnidentifiedStream>>,
 }
 
@@ -87,10 +87,8 @@ pub enum Closed {
 
 impl Connection {
     pub(super) fn new(quic: quinn::Connection, peer: Peer, version: u16) -> Connection {
-        Connection {
-            quic,
-            shared: Arc::new(SharedState { peer, version, unidentified_streams: Mutex::default() }),
-        }
+        let shared = Arc::new(SharedState { peer, version, unidentified_streams: Mutex::default() });
+        Connection { quic, shared }
     }
 
     /// Opens a stream for `channel`, waiting while the peer's stream limit is reached. If a frame is sent immediately,
@@ -150,9 +148,8 @@ impl Connection {
     /// Returns whether the peer presented a certificate issued by the given node CA (a PEM certificate).
     #[must_use]
     pub fn is_peer_certified_by(&self, authority_pem: &str) -> bool {
-        let presented =
-            tls::peer_certificate(&self.quic).and_then(|presented| NodeCertificate::parse(&presented).ok());
-        presented.is_some_and(|certificate| certificate.is_issued_by(authority_pem))
+        let Some(presented) = tls::peer_certificate(&self.quic) else { return false };
+        NodeCertificate::parse(&presented).is_ok_and(|certificate| certificate.is_issued_by(authority_pem))
     }
 
     /// Returns the negotiated protocol version.

@@ -21,18 +21,15 @@ pub(super) async fn dial(
     addr: SocketAddr,
     versions: &Versions,
 ) -> Result<(quinn::Connection, u16), EndpointError> {
-    let connecting = endpoint
-        .connect_with(config, addr, SERVER_NAME)
-        .map_err(|source| EndpointError::Dial { addr, source })?;
+    let connecting = endpoint.connect_with(config, addr, SERVER_NAME);
+    let connecting = connecting.map_err(|source| EndpointError::Dial { addr, source })?;
     let handshake = timeout(DIAL_TIMEOUT, async {
         let connection = connecting.await?;
         wait_for_accept_byte(&connection).await?;
         Ok(connection)
     });
-    let connection = handshake
-        .await
-        .map_err(|_| EndpointError::NoReply { addr })?
-        .map_err(|error| EndpointError::from_handshake(addr, versions, error))?;
+    let outcome = handshake.await.map_err(|_| EndpointError::NoReply { addr })?;
+    let connection = outcome.map_err(|error| EndpointError::from_handshake(addr, versions, error))?;
     // Without a common version, the peer should have closed the connection instead of sending the welcome byte.
     let Some((_, version)) = negotiated_protocol(&connection, versions) else {
         let (local_versions, peer_versions) = (versions.clone(), "unknown".into());

@@ -151,8 +151,7 @@ impl EndpointError {
 
 /// Maps a TLS alert to a certificate problem. Returns `None` if the alert is not about a certificate.
 fn certificate_problem(code: TransportErrorCode, reason: &str) -> Option<CertificateProblem> {
-    let alert =
-        u64::from(code).checked_sub(TLS_ALERT_CODE_BASE).and_then(|alert| u8::try_from(alert).ok())?;
+    let alert = u8::try_from(u64::from(code).checked_sub(TLS_ALERT_CODE_BASE)?).ok()?;
     match AlertDescription::from(alert) {
         AlertDescription::AccessDenied => Some(CertificateProblem::WrongKey),
         AlertDescription::UnknownCA => Some(CertificateProblem::UnknownCa),

@@ -31,15 +31,15 @@ pub(super) struct Refusal(pub(super) u32, pub(super) String);
 /// task and all handshakes in progress. Must be called within a tokio runtime.
 pub(super) fn spawn_listener(
     endpoint: Endpoint,
-    tasks: Executor,
+    executor: Executor,
     identify: Arc<IdentifyPeer>,
 ) -> JoinSet<()> {
     let mut task = JoinSet::new();
-    tasks.spawn_in(&mut task, accept_connections(endpoint, tasks, identify));
+    executor.spawn_in(&mut task, accept_connections(endpoint, executor, identify));
     task
 }
 
-async fn accept_connections(endpoint: Endpoint, tasks: Executor, identify: Arc<IdentifyPeer>) {
+async fn accept_connections(endpoint: Endpoint, executor: Executor, identify: Arc<IdentifyPeer>) {
     let limiter = HandshakeLimiter::default();
     let mut handshakes = JoinSet::new();
     loop {
@@ -49,8 +49,8 @@ async fn accept_connections(endpoint: Endpoint, tasks: Executor, identify: Arc<I
         };
         let Some(incoming) = incoming else { return };
         match limiter.try_admit(incoming.remote_address().ip(), incoming.remote_address_validated()) {
-            HandshakeVerdict::Accept(slot) => {
-                tasks.spawn_in(&mut handshakes, run_handshake(incoming, slot, Arc::clone(&identify)));
+            HandshakeVerdict::Accept(permit) => {
+                executor.spawn_in(&mut handshakes, run_handshake(incoming, permit, Arc::clone(&identify)));
             }
             HandshakeVerdict::SendQuicRetry => {
                 // `retry` fails only for an address that is already validated, and this one is not.
@@ -61,21 +61,21 @@ async fn accept_connections(endpoint: Endpoint, tasks: Executor, identify: Arc<I
     }
 }
 
-async fn run_handshake(incoming: Incoming, slot: HandshakePermit, identify: Arc<IdentifyPeer>) {
+async fn run_handshake(incoming: Incoming, permit: HandshakePermit, identify: Arc<IdentifyPeer>) {
     let addr = incoming.remote_address();
     match timeout(HANDSHAKE_TIMEOUT, accept_or_refuse(incoming, &*identify)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => debug!(%addr, %error, "incoming connection failed during the handshake"),
         Err(_) => debug!(%addr, "incoming connection timed out during the handshake"),
     }
-    drop(slot);
+    drop(permit);
 }
 
 async fn accept_or_refuse(incoming: Incoming, identify: &IdentifyPeer) -> Result<(), quinn::ConnectionError> {
     let connection = incoming.accept()?.await?;
     let refuse = |code: u32, reason: &str| connection.close(code.into(), reason.as_bytes());
     match identify(&connection) {
-        Ok(IdentifiedPeer { peer, version, accept_queue: queue }) => match queue.reserve().await {
+        Ok(IdentifiedPeer { peer, version, accept_queue }) => match accept_queue.reserve().await {
             Ok(permit) => {
                 dial::send_accept_byte(&connection).await?;
                 permit.send(Connection::new(connection, peer, version));

@@ -61,9 +61,9 @@ struct RoundTripStats {
 }
 
 impl LowDelayController {
-    fn new(target: Duration, now: Instant) -> LowDelayController {
+    fn new(target_queue_delay: Duration, now: Instant) -> LowDelayController {
         LowDelayController {
-            target_queue_delay: target,
+            target_queue_delay,
             window: WINDOW_BYTES_MIN,
             is_slow_start: true,
             base_rtt: Duration::MAX,

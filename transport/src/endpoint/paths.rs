@@ -36,8 +36,8 @@ struct PeerPath {
 }
 
 impl PeerPaths {
-    /// Allows this peer, the server side of a connection, to change its address. It replaces any peer that was allowed to
-    /// do so before.
+    /// Allows this peer, the server side of a connection, to change its address. It replaces any peer that was allowed
+    /// to do so before.
     pub(super) fn allow_roaming(&mut self, peer: KeyHash, quic_addr: SocketAddr, now: Instant) {
         self.0.retain(|path| path.peer != peer && !path.may_roam);
         self.0.push(PeerPath { may_roam: true, ..PeerPath::new(peer, quic_addr, now) });

@@ -59,7 +59,8 @@ pub(super) struct RoamingSocket {
     state: RoamingState,
     /// The source address that QUIC uses for replies, if it differs from the bound address.
     reply_source_ip: OnceLock<IpAddr>,
-    /// Whether the kernel chooses the source address of outgoing datagrams, because the previous one may no longer exist.
+    /// Whether the kernel chooses the source address of outgoing datagrams, because the previous one may no longer
+    /// exist.
     kernel_chooses_source: AtomicBool,
     is_ipv6: bool,
 }

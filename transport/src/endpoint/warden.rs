@@ -51,8 +51,8 @@ impl WardenEndpoint {
         options: Options,
     ) -> Result<WardenEndpoint, EndpointError> {
         let allowed_keys = Arc::new(PinnedKeys::new([]));
-        let (alpn_ids, transport) =
-            (options.versions.alpn_ids(&[Protocol::Warden]), warden_transport(&options));
+        let alpn_ids = options.versions.alpn_ids(&[Protocol::Warden]);
+        let transport = warden_transport(&options);
         let server = tls::server_config(key.tls_credentials(), allowed_keys.clone(), alpn_ids, transport)?;
 
         // The key is random, so wardens that start at the same time try different UDP ports first.
@@ -118,8 +118,8 @@ impl WardenEndpoint {
         Ok(())
     }
 
-    /// Lets this outgoing connection survive a change of its peer's address, which QUIC alone does not. An endpoint does
-    /// this for at most one peer.
+    /// Lets this outgoing connection survive a change of its peer's address, which QUIC alone does not. An endpoint
+    /// does this for at most one peer.
     pub fn allow_peer_roaming(&self, connection: &Connection) {
         if let Peer::Warden(key) = *connection.peer() {
             self.roaming_state.paths().allow_roaming(key, connection.remote_address(), Instant::now());

@@ -28,9 +28,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     /// # Errors
     /// See [`FrameError`]. After an error the stream is unusable.
     pub async fn recv<T: DeserializeOwned>(&mut self) -> Result<Option<(T, Bytes)>, FrameError> {
-        let Some((header, tail)) = self.recv_raw().await? else {
-            return Ok(None);
-        };
+        let Some((header, tail)) = self.recv_raw().await? else { return Ok(None) };
         let message = wire::decode(&header).map_err(FrameError::HeaderEncoding)?;
         Ok(Some((message, tail)))
     }

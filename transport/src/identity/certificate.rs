@@ -35,11 +35,11 @@ impl NodeCertificate {
         }
         let extension = parsed.subject_alternative_name();
         let extension = extension.map_err(|_| invalid("cannot parse the subject alternative names"))?;
-        let name =
-            extension.iter().flat_map(|names| &names.value.general_names).find_map(|name| match name {
-                GeneralName::DNSName(name) => Some((*name).to_owned()),
-                _ => None,
-            });
+        let mut names = extension.iter().flat_map(|names| &names.value.general_names);
+        let name = names.find_map(|name| match name {
+            GeneralName::DNSName(name) => Some((*name).to_owned()),
+            _ => None,
+        });
         let name = name.ok_or(invalid("it has no DNS name"))?;
         check_name(&name)?;
         let validity = parsed.validity();

@@ -20,7 +20,8 @@ pub use warden::WardenKey;
 
 pub(crate) use certificate::NodeCertificate;
 
-/// What one side needs to authenticate in TLS: its certificate chain, end-entity certificate first, and its private key.
+/// What one side needs to authenticate in TLS: its certificate chain, end-entity certificate first, and its private
+/// key.
 pub(crate) type Credentials = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
 /// An error from creating, reading or writing a key or certificate.

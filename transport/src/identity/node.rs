@@ -166,7 +166,8 @@ impl JoinerKey {
     /// Builds the node identity from this key and the certificate that the CA has signed.
     ///
     /// # Errors
-    /// [`IdentityError::NotNodeCertificate`], also if a certificate cannot be parsed, and [`IdentityError::KeyMismatch`].
+    /// [`IdentityError::NotNodeCertificate`], also if a certificate cannot be parsed, and
+    /// [`IdentityError::KeyMismatch`].
     pub fn into_identity(
         self,
         certificate_pem: String,

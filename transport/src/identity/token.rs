@@ -60,8 +60,8 @@ pub struct TokenRecord {
     pub used: bool,
 }
 
-/// The join tokens of a cluster. A token's [record](TokenStore::records) must be committed as used before the certificate
-/// is given out, so that a crash does not make the token valid twice.
+/// The join tokens of a cluster. A token's [record](TokenStore::records) must be committed as used before the
+/// certificate is given out, so that a crash does not make the token valid twice.
 #[derive(Clone, Debug, Default)]
 pub struct TokenStore {
     records: BTreeMap<[u8; 4], TokenRecord>,
@@ -154,9 +154,7 @@ impl FromStr for JoinToken {
 
     fn from_str(text: &str) -> Result<JoinToken, TokenError> {
         let parts: Vec<_> = text.trim().splitn(5, '-').collect();
-        let &[TOKEN_PREFIX, id, pin, secret] = parts.as_slice() else {
-            return Err(TokenError::Malformed);
-        };
+        let [TOKEN_PREFIX, id, pin, secret] = parts[..] else { return Err(TokenError::Malformed) };
         match (from_hex(id), from_hex(pin), from_hex(secret)) {
             (Some(id), Some(pin), Some(secret)) => Ok(JoinToken { id, pin: CaPin(pin), secret }),
             _ => Err(TokenError::Malformed),

@@ -49,11 +49,10 @@ impl RemainingDepth {
 }
 
 fn check_length<E: Error>(length: usize, max: usize) -> Result<(), E> {
-    if length <= max {
-        Ok(())
-    } else {
-        Err(E::custom(format_args!("string or list has length {length}, at most {max} is allowed")))
+    if length > max {
+        return Err(E::custom(format_args!("string or list has length {length}, at most {max} is allowed")));
     }
+    Ok(())
 }
 
 impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Limited<S> {

@@ -1,8 +1,8 @@
 //! The encoding of messages that can gain fields: `MessagePack`, with the same limits as bincode.
 //!
 //! A struct is an array of its fields, and an enum variant is identified by its name. A reader skips the fields that
-//! follow those it knows, and uses the default for missing fields that have `#[serde(default)]`. Fields can therefore be
-//! appended and renamed, but not removed or reordered. Variants can be added, but not renamed.
+//! follow those it knows, and uses the default for missing fields that have `#[serde(default)]`. Fields can therefore
+//! be appended and renamed, but not removed or reordered. Variants can be added, but not renamed.
 
 use std::cell::Cell;
 use std::fmt;
@@ -37,8 +37,8 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
 }
 
 thread_local! {
-    /// Whether this thread is encoding or decoding `MessagePack`. Serde gives a field no way to ask which format encodes
-    /// it, and [`added`](super::added) fields must know.
+    /// Whether this thread is encoding or decoding `MessagePack`. Serde gives a field no way to ask which format
+    /// encodes it, and [`added`](super::added) fields must know.
     static IS_IN_MSGPACK: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -48,8 +48,8 @@ pub(super) fn is_in_msgpack() -> bool {
 }
 
 fn with_msgpack_flag<T>(run: impl FnOnce() -> T) -> T {
-    /// Guard that restores the previous value of `IS_IN_MSGPACK` even after a panic, because the thread may go on to run
-    /// other tasks.
+    /// Guard that restores the previous value of `IS_IN_MSGPACK` even after a panic, because the thread may go on to
+    /// run other tasks.
     struct MsgpackFlagGuard(bool);
 
     impl Drop for MsgpackFlagGuard {

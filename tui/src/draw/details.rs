@@ -12,13 +12,11 @@ use crate::draw::{PaneFrame, draw_paragraphs, draw_placeholder, events, nodes, p
 
 /// Draws the details pane for the selected process.
 pub(super) fn draw_pane(buffer: &mut Buffer, area: Rect, app: &App) {
-    let title = match app.selected_process() {
-        Some(process) => format!("Detail: {} {}", process.pid, process.command),
-        None => "Detail".to_owned(),
-    };
+    let selected = app.selected_process();
+    let title = selected.map_or("Detail".to_owned(), |process| format!("Detail: {}", process_title(process)));
     let frame = PaneFrame { title: &title, footer: "Enter shows all", focused: false, bordered: true };
     let inner = frame.draw(buffer, area, app);
-    let (Some(view), Some(process)) = (&app.view, app.selected_process()) else {
+    let (Some(view), Some(process)) = (&app.view, selected) else {
         return draw_placeholder(buffer, inner, app, "no process is selected");
     };
     draw_paragraphs(buffer, inner, describe_process(process, view, app));

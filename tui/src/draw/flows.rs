@@ -74,13 +74,12 @@ fn draw_node_flows(buffer: &mut Buffer, inner: Rect, app: &App, focused: bool) {
     let matrix_lines = size.saturating_mul(2).saturating_add(1);
     let matrix_fits = inner.width >= FROM_COLUMN_WIDTH.saturating_add(size.saturating_mul(TO_COLUMN_WIDTH))
         && inner.height >= matrix_lines;
-    if matrix_fits {
-        let (upper, lower) = split_top(inner, matrix_lines);
-        draw_matrix(buffer, upper, app, view, &names);
-        draw_top_syscall_senders(buffer, lower, app, view);
-    } else {
-        draw_flow_list(buffer, inner, app, focused);
+    if !matrix_fits {
+        return draw_flow_list(buffer, inner, app, focused);
     }
+    let (upper, lower) = split_top(inner, matrix_lines);
+    draw_matrix(buffer, upper, app, view, &names);
+    draw_top_syscall_senders(buffer, lower, app, view);
 }
 
 /// Draws the largest flows on a single line.

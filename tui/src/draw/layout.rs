@@ -40,7 +40,7 @@ pub(super) fn compute_layout(area: Rect, focused: Pane, lower: Pane, zoomed: boo
     let bordered = area.width >= 60 && area.height >= 15;
     let (header, rest) = split_top(area, 1);
     let (rest, status) = split_bottom(rest, 1);
-    let (body, hints) = split_bottom(rest, u16::from(bordered));
+    let (body, key_hints) = split_bottom(rest, u16::from(bordered));
     let parts = if zoomed || !bordered {
         vec![(ScreenPart::Pane(focused), body)]
     } else if area.width >= 140 && area.height >= 40 {
@@ -52,7 +52,7 @@ pub(super) fn compute_layout(area: Rect, focused: Pane, lower: Pane, zoomed: boo
     };
     let visible = parts.iter().any(|(part, rect)| *part == ScreenPart::Pane(focused) && !rect.is_empty());
     let parts = if visible { parts } else { vec![(ScreenPart::Pane(focused), body)] };
-    Layout { header, parts, key_hints: hints, status, bordered }
+    Layout { header, parts, key_hints, status, bordered }
 }
 
 fn stacked_layout(body: Rect, lower: Pane, nodes: u16) -> Vec<(ScreenPart, Rect)> {

@@ -16,7 +16,7 @@ const MARKER_WIDTH: u16 = 2;
 /// Space between the last column and the border.
 const RIGHT_MARGIN: u16 = 1;
 
-/// Columns whose `drop_rank` is at least this are optional: a narrow table hides them before it shrinks its
+/// Columns whose `hide_rank` is at least this are optional: a narrow table hides them before it shrinks its
 /// variable-width column.
 const OPTIONAL_HIDE_RANK_MIN: u8 = 7;
 
@@ -45,13 +45,13 @@ pub(super) type Cell = (String, Style);
 
 impl Column {
     /// Creates a column that is always `width` wide.
-    pub(super) const fn fixed(title: &'static str, width: u16, drop_rank: u8) -> Column {
-        Column { title, width: Width::Fixed(width), align_right: false, hide_rank: drop_rank }
+    pub(super) const fn fixed(title: &'static str, width: u16, hide_rank: u8) -> Column {
+        Column { title, width: Width::Fixed(width), align_right: false, hide_rank }
     }
 
     /// Creates a column as wide as its longest cell, up to `max_width`.
-    pub(super) const fn up_to(title: &'static str, max_width: u16, drop_rank: u8) -> Column {
-        Column { title, width: Width::UpTo(max_width), align_right: false, hide_rank: drop_rank }
+    pub(super) const fn up_to(title: &'static str, max_width: u16, hide_rank: u8) -> Column {
+        Column { title, width: Width::UpTo(max_width), align_right: false, hide_rank }
     }
 
     /// Creates a column that takes all remaining space and is never dropped. It is at least `min_width` wide, and
@@ -128,7 +128,7 @@ fn column_widths(table: &[Column], rows: &[Vec<Cell>], available: u16) -> Vec<u1
     widths
 }
 
-/// Hides columns whose `drop_rank` is at least `from_rank`, highest first, until the rest fit in `available`.
+/// Hides columns whose `hide_rank` is at least `from_rank`, highest first, until the rest fit in `available`.
 fn hide_columns(table: &[Column], widths: &mut [u16], available: u16, from_rank: u8) {
     while total_width(widths) > available {
         let shown =

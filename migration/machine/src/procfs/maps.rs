@@ -2,6 +2,8 @@
 
 use std::io;
 
+use libc::{PROT_EXEC, PROT_READ, PROT_WRITE};
+
 use super::{malformed, read_text};
 use crate::pid::KernelPid;
 
@@ -99,7 +101,7 @@ pub(crate) fn parse_smaps(text: &str) -> io::Result<Vec<(MapLine, Vec<String>)>>
 /// # Errors
 /// Fails if `/proc/PID/smaps` cannot be read.
 pub fn may_write_file_via(pid: impl KernelPid, map: &MapLine) -> io::Result<bool> {
-    if !map.shared || map.protection & libc::PROT_WRITE.unsigned_abs() != 0 {
+    if !map.shared || map.protection & PROT_WRITE.unsigned_abs() != 0 {
         return Ok(map.shared);
     }
     Ok(is_listed_as_writable(&read_text(format!("/proc/{pid}/smaps"))?, map))
@@ -128,9 +130,7 @@ pub fn parse_map_line(line: &str) -> Option<MapLine> {
     Some(MapLine {
         start: u64::from_str_radix(start, 16).ok()?,
         end: u64::from_str_radix(end, 16).ok()?,
-        protection: bit(0, b'r', libc::PROT_READ)
-            | bit(1, b'w', libc::PROT_WRITE)
-            | bit(2, b'x', libc::PROT_EXEC),
+        protection: bit(0, b'r', PROT_READ) | bit(1, b'w', PROT_WRITE) | bit(2, b'x', PROT_EXEC),
         shared: letters.get(3) == Some(&b's'),
         offset: u64::from_str_radix(offset, 16).ok()?,
         device: device.to_owned(),

@@ -26,7 +26,8 @@ fn meminfo_bytes(key: &str) -> u64 {
 pub struct ProcessMemory {
     /// Proportional set size: a page that `n` processes map counts `1/n`.
     pub proportional_bytes: u64,
-    /// Dirty pages that another process maps too: shared memory, and private memory that relatives have shared since `fork`.
+    /// Dirty pages that another process maps too: shared memory, and private memory that relatives have shared since
+    /// `fork`.
     pub shared_bytes: u64,
 }
 

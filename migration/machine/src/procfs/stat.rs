@@ -56,9 +56,8 @@ pub fn is_runnable(tid: impl KernelPid) -> bool {
 /// Returns whether the process with this PID and start time is alive. Cheaper than [`process`](super::process()).
 #[must_use]
 pub fn is_alive(pid: impl KernelPid, start_ticks: u64) -> bool {
-    stat(pid).is_some_and(|stat| {
-        !is_zombie(&stat) && parse_stat_field(&stat, START_TIME_FIELD) == Some(start_ticks)
-    })
+    let Some(stat) = stat(pid) else { return false };
+    !is_zombie(&stat) && parse_stat_field(&stat, START_TIME_FIELD) == Some(start_ticks)
 }
 
 pub(super) fn is_zombie(stat: &str) -> bool {

@@ -37,7 +37,8 @@ pub enum NotificationReply {
 /// cause two notifications for one call, which would then be executed twice.
 pub const LISTENER_FLAGS: u64 = 1 << 3 | 1 << 5;
 
-/// `SECCOMP_FILTER_FLAG_TSYNC | SECCOMP_FILTER_FLAG_TSYNC_ESRCH`: a further filter is for all threads, or the call fails.
+/// `SECCOMP_FILTER_FLAG_TSYNC | SECCOMP_FILTER_FLAG_TSYNC_ESRCH`: a further filter is for all threads, or the call
+/// fails.
 pub const TSYNC_FLAGS: u32 = 1 | 1 << 4;
 
 /// The operation of seccomp(2) that installs a filter: `SECCOMP_SET_MODE_FILTER`.
@@ -72,9 +73,7 @@ pub fn receive(listener: BorrowedFd<'_>) -> Result<Option<Notification>, Errno> 
 pub fn reply(listener: BorrowedFd<'_>, id: u64, reply: NotificationReply) -> Result<(), Errno> {
     let mut raw = libc::seccomp_notif_resp { id, val: 0, error: 0, flags: 0 };
     match reply {
-        NotificationReply::Return(value @ -4095..=-1) => {
-            raw.error = i32::try_from(value).unwrap_or(-libc::EIO)
-        }
+        NotificationReply::Return(code @ -4095..=-1) => raw.error = code.try_into().unwrap_or(-libc::EIO),
         NotificationReply::Return(value) => raw.val = value,
         NotificationReply::Continue => raw.flags = FLAG_CONTINUE,
     }

@@ -130,7 +130,8 @@ pub fn ignore_sigchld() -> Result<(), Errno> {
 /// Kills every other process in the PID namespace and waits a limited time until all are gone; the caller must be
 /// its PID 1. The kernel kills any that the caller may not signal when the caller exits.
 pub fn kill_pid_namespace() {
-    // `kill` also succeeds if only processes are left that the caller may not signal, such as a stub that is still root's.
+    // `kill` also succeeds if only processes are left that the caller may not signal, such as a stub that is still
+    // root's.
     let deadline = std::time::Instant::now() + KILL_TIMEOUT;
     // SAFETY: no memory is passed; -1 means every process of this namespace except the caller.
     while unsafe { libc::kill(-1, libc::SIGKILL) } == 0 && std::time::Instant::now() < deadline {

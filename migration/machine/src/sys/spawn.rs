@@ -132,8 +132,8 @@ fn close_range(first: u32, last: u32) -> Result<(), Errno> {
     check(unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) }).map(drop)
 }
 
-/// Builds the stub's ELF64 file: the header, one PT_LOAD (r-x) at `STUB_ADDRESS`, and the code `mov eax, 34; syscall; jmp
-/// back`.
+/// Builds the stub's ELF64 file: the header, one PT_LOAD (r-x) at `STUB_ADDRESS`, and the code `mov eax, 34; syscall;
+/// jmp back`.
 fn stub_image() -> Vec<u8> {
     let mut image = Vec::with_capacity(256);
     let code: [u8; 9] = [0xb8, 34, 0, 0, 0, 0x0f, 0x05, 0xeb, 0xf7];

@@ -1,9 +1,9 @@
 //! Closes descriptors that a user controls without making the caller wait.
 //!
 //! The last close of a file runs in the thread that causes it, and the file's owner can choose how long it takes: by
-//! `SO_LINGER`, or as the server of a FUSE file system. That also holds for a Unix socket, since such files can be queued
-//! in it. So these descriptors are closed on other threads. The kernel ignores `SO_LINGER` in a thread that exits, so the
-//! last reference is given to one that does, and lingering sockets do not pile up threads.
+//! `SO_LINGER`, or as the server of a FUSE file system. That also holds for a Unix socket, since such files can be
+//! queued in it. So these descriptors are closed on other threads. The kernel ignores `SO_LINGER` in a thread that
+//! exits, so the last reference is given to one that does, and lingering sockets do not pile up threads.
 //!
 //! A close that is [charged](Untrusted::charge) to a user waits for no close of another user. A process that receives
 //! descriptors bounds the threads by [receiving no more](congested_since) from a user who blocks too many.
@@ -120,8 +120,8 @@ fn close_queues() -> MutexGuard<'static, BTreeMap<Option<u32>, CloseQueue>> {
     CLOSE_QUEUES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Closes a file on its own thread, because any close may block, not only the last. Beyond [`CLOSER_THREADS_MAX`], or if
-/// no thread can be started, the file waits for the next free thread of its user.
+/// Closes a file on its own thread, because any close may block, not only the last. Beyond [`CLOSER_THREADS_MAX`], or
+/// if no thread can be started, the file waits for the next free thread of its user.
 fn close_file(file: OwnedFd, user: Option<u32>) {
     let next = move || {
         let mut all = close_queues();
@@ -177,8 +177,8 @@ fn close_via_thread_exit(sockets: Vec<OwnedFd>) {
 
 /// Gives the calling thread a descriptor table of its own, with copies of these descriptors and no others.
 fn hold_fds_until_thread_exit(numbers: &[RawFd]) -> Result<(), Errno> {
-    // SAFETY: no memory is passed. The table of the other threads is unchanged; this thread owns none of its descriptors and
-    // uses none until it exits.
+    // SAFETY: no memory is passed. The table of the other threads is unchanged; this thread owns none of its
+    // descriptors and uses none until it exits.
     check(unsafe { libc::syscall(libc::SYS_close_range, 0, u32::MAX, libc::CLOSE_RANGE_UNSHARE) })?;
     let process = pidfd::open(std::process::id())?;
     numbers.iter().try_for_each(|number| {
