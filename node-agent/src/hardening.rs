@@ -3,8 +3,8 @@
 use machine::sys::{Errno, confine, spawn};
 use rustix::process::Resource;
 
-/// Closes all descriptors above standard error, so that nothing that this process starts inherits them. It must be called
-/// before the process opens any descriptor.
+/// Closes all descriptors above standard error, so that nothing that this process starts inherits them. It must be
+/// called before the process opens any descriptor.
 ///
 /// # Errors
 /// The `errno` of the failed system call.

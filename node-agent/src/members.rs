@@ -109,10 +109,8 @@ impl Members {
     #[must_use]
     pub fn dial_addrs(&self, id: NodeId) -> Vec<SocketAddr> {
         let advertised = self.by_id.get(&id).map(|member| member.addr);
-        advertised
-            .into_iter()
-            .chain(self.iter_alternative_addrs(id).filter(|addr| Some(*addr) != advertised))
-            .collect()
+        let alternatives = self.iter_alternative_addrs(id).filter(|addr| Some(*addr) != advertised);
+        advertised.into_iter().chain(alternatives).collect()
     }
 
     /// Records the identity of the machine that a member runs on. Returns whether that changed.

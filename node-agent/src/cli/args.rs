@@ -99,8 +99,8 @@ pub enum Verb {
     Join(JoinArgs),
     /// Remove this machine from its cluster permanently
     Leave {
-        /// Only delete the local membership data, without notifying the cluster. For a node that was already removed, or
-        /// whose cluster no longer knows it
+        /// Only delete the local membership data, without notifying the cluster. For a node that was already removed,
+        /// or whose cluster no longer knows it
         #[arg(long)]
         force: bool,
     },

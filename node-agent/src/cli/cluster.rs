@@ -203,9 +203,8 @@ fn require_no_membership(common: &CommonArgs, what: &str) -> Result<(), Failure>
 
 fn own_node_name(given: Option<String>, what: &str) -> Result<String, Failure> {
     let name = given.map_or_else(default_node_name, Ok);
-    name.map_err(|why| {
-        Failure::new(ExitCode::Failed, what, why).with_advice("choose another name with --name")
-    })
+    let advice = "choose another name with --name";
+    name.map_err(|why| Failure::new(ExitCode::Failed, what, why).with_advice(advice))
 }
 
 /// Tries to join at each address in turn, since not all addresses of a host name may be reachable. Also returns the

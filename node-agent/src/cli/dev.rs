@@ -25,22 +25,18 @@ use crate::dev::paths::{DevPaths, node_name};
 pub(super) fn run_dev_cluster(common: &CommonArgs, args: &DevArgs) -> Result<(), Failure> {
     if !rustix::process::geteuid().is_root() {
         let why = "creating namespaces and network interfaces requires root";
-        return Err(
-            Failure::new(ExitCode::NotAllowed, CREATE_NODES_ERROR, why).with_advice("sudo homing dev")
-        );
+        let failure = Failure::new(ExitCode::NotAllowed, CREATE_NODES_ERROR, why);
+        return Err(failure.with_advice("sudo homing dev"));
     }
     if args.demo && args.nodes < 2 {
         let why = "a single node has no destination to migrate to";
-        return Err(
-            Failure::new(ExitCode::Usage, "cannot run the demo", why).with_advice("use --nodes 2 or more")
-        );
+        let failure = Failure::new(ExitCode::Usage, "cannot run the demo", why);
+        return Err(failure.with_advice("use --nodes 2 or more"));
     }
-    let program = std::env::current_exe().or_fail("cannot find the homing program")?;
+    let homing_exe = std::env::current_exe().or_fail("cannot find the homing program")?;
     // The local UTC offset can be read only while the process is single-threaded.
-    let offset = UtcOffset::current_local_offset().unwrap_or(UtcOffset::UTC);
-    block_on(
-        DevSession { common, args, paths: dev_paths(common), homing_exe: program, utc_offset: offset }.run(),
-    )?
+    let utc_offset = UtcOffset::current_local_offset().unwrap_or(UtcOffset::UTC);
+    block_on(DevSession { common, args, paths: dev_paths(common), homing_exe, utc_offset }.run())?
 }
 
 /// Returns the paths of the dev cluster that these options select.
@@ -104,9 +100,9 @@ impl DevSession<'_> {
             );
             return daemon.stop(|message| self.log(message)).await;
         }
-        if !self.paths.cluster_dir().exists() && Client::connect(&self.paths.first_agent_socket).await.is_ok()
-        {
-            let why = format!("an agent is already running at {}", self.paths.first_agent_socket.display());
+        let socket = &self.paths.first_agent_socket;
+        if !self.paths.cluster_dir().exists() && Client::connect(socket).await.is_ok() {
+            let why = format!("an agent is already running at {}", socket.display());
             let next = "use that cluster, stop its agent, or choose another directory with --run-dir";
             return Err(Failure::new(ExitCode::Failed, CREATE_NODES_ERROR, why).with_advice(next));
         }

@@ -22,9 +22,7 @@ pub(super) fn run_doctor(common: &CommonArgs, json: bool) -> Result<(), Failure>
         installation.ports = ports;
     }
     let mut checks = run_checks(&installation);
-    checks.extend(
-        std::env::current_exe().map(|program| self_test::doctor_checks(&program)).unwrap_or_default(),
-    );
+    checks.extend(std::env::current_exe().map(|exe| self_test::doctor_checks(&exe)).unwrap_or_default());
     checks.extend(connectivity.iter().flat_map(connectivity_checks));
     if json {
         print_json(&serde_json::json!({ "v": 1, "checks": checks }))?;
@@ -71,13 +69,13 @@ pub(super) fn find_installation(common: &CommonArgs) -> Result<Installation, Fai
         Err(_) if !rustix::process::geteuid().is_root() => None,
         node => node?,
     };
-    let agent_runs = block_on(connect(common))?.is_ok();
+    let is_agent_running = block_on(connect(common))?.is_ok();
     Ok(Installation {
         dirs: common.dirs(),
         ip: node.as_ref().map(|node| node.listen.ip()),
         agent_port: node.as_ref().map_or(AGENT_PORT, |node| node.listen.port()),
         ports: WARDEN_UDP_PORTS.parse().expect("the default UDP port range is valid"),
-        is_agent_running: agent_runs,
+        is_agent_running,
     })
 }
 

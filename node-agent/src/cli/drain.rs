@@ -66,9 +66,8 @@ pub(super) async fn print_best_node(common: &CommonArgs, memory: Option<MemorySi
     let Response::BestNodes { nodes } = response else { return Err(unexpected_reply(&response)) };
     let Some(node) = nodes.first() else {
         let why = "no node has capacity for the program";
-        return Err(
-            Failure::new(ExitCode::Refused, "cannot recommend a node", why).with_advice("homing nodes")
-        );
+        let failure = Failure::new(ExitCode::Refused, "cannot recommend a node", why);
+        return Err(failure.with_advice("homing nodes"));
     };
     print(&format!("{node}\n"))
 }

@@ -142,7 +142,7 @@ fn run_agent(common: &CommonArgs, args: AgentArgs) -> Result<(), Failure> {
         let what = "the agent cannot listen on this address";
         address::check_listen(listen, None).map_err(|error| cluster::address_failure(what, &error))?;
     }
-    let program = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("/proc/self/exe"));
+    let homing_exe = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("/proc/self/exe"));
     let options = agent::Options {
         dirs: common.dirs(),
         socket: common.agent_socket(),
@@ -164,7 +164,7 @@ fn run_agent(common: &CommonArgs, args: AgentArgs) -> Result<(), Failure> {
             owner_uids: args.owner,
         },
         protocol_versions: args.speak_version.map_or_else(Versions::for_agents, Versions::as_of_version),
-        homing_exe: program,
+        homing_exe,
     };
     block_on(agent::serve(options))?.map_err(|error| {
         let next = match &error {
@@ -245,15 +245,11 @@ async fn request_agent(common: &CommonArgs, request: &Request) -> Result<Respons
     connect(common).await?.request(request, |_, _| {}).await
 }
 
-/// Sends a request whose only valid reply is `Ack`, and then prints `confirmation` for the user.
-async fn request_and_print(
-    common: &CommonArgs,
-    request: &Request,
-    confirmation: &str,
-) -> Result<(), Failure> {
+/// Sends a request whose only valid reply is `Ack`, and then prints `message` for the user.
+async fn request_and_print(common: &CommonArgs, request: &Request, message: &str) -> Result<(), Failure> {
     let response = request_agent(common, request).await?;
     let Response::Ack = response else { return Err(unexpected_reply(&response)) };
-    print_status(common, confirmation);
+    print_status(common, message);
     Ok(())
 }
 

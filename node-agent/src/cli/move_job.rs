@@ -58,8 +58,8 @@ async fn is_at_target(client: &mut Client, pid: u32, args: &MoveArgs) -> Result<
         let target = if Target::parse(&args.to) == Target::Home { &view.node } else { &args.to };
         let process = view.processes.iter().find(|process| process.home == view.node && process.pid == pid);
         let Some(process) = process else { return Ok(false) };
-        if process.state != ProcessState::Moving || args.dry_run || started.elapsed() > MIGRATION_WAIT_TIMEOUT
-        {
+        let is_moving = process.state == ProcessState::Moving;
+        if !is_moving || args.dry_run || started.elapsed() > MIGRATION_WAIT_TIMEOUT {
             return Ok(process.at == *target);
         }
         if args.no_wait {
@@ -75,7 +75,8 @@ async fn has_ended(client: &mut Client, pid: u32) -> bool {
     client.request(&probe, |_, _| {}).await.is_err_and(|failure| failure.code == ExitCode::NotFound)
 }
 
-/// Number of passes over a job's processes: one each for the main processes, their descendants, and the children that were started in the meantime.
+/// Number of passes over a job's processes: one each for the main processes, their descendants, and the children that
+/// were started in the meantime.
 const MIGRATION_PASSES: usize = 3;
 
 const MIGRATION_WAIT_TIMEOUT: Duration = Duration::from_secs(60);

@@ -42,12 +42,8 @@ pub(super) fn print_bytes(bytes: &[u8]) -> Result<(), Failure> {
 }
 
 /// Prints a table. With `--watch`, it replaces the previous one on the screen.
-pub(super) fn print_table(
-    common: &CommonArgs,
-    is_watched: bool,
-    table: &impl Printable,
-) -> Result<(), Failure> {
-    if is_watched && use_colour(common.color) {
+pub(super) fn print_table(common: &CommonArgs, watch: bool, table: &impl Printable) -> Result<(), Failure> {
+    if watch && use_colour(common.color) {
         // Move the cursor to the top left and clear the screen.
         print_bytes(b"\x1b[H\x1b[J")?;
     }

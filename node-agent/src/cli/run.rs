@@ -21,10 +21,8 @@ pub(super) async fn register_run(common: &CommonArgs, args: &RunArgs) -> Result<
     let Response::Registered { mark, unmanaged } = response else { return Err(unexpected_reply(&response)) };
     if let Some(why) = unmanaged {
         let what = "the program starts, but its processes will not be load-balanced";
-        warn(
-            common,
-            &Failure::new(ExitCode::Done, what, why).with_advice("list the managed processes: homing ps"),
-        );
+        let advice = "list the managed processes: homing ps";
+        warn(common, &Failure::new(ExitCode::Done, what, why).with_advice(advice));
     }
     // Without the mark, descendants are still found through their parents.
     let _ = mark.map(RunMark::mark_this_process);

@@ -27,7 +27,7 @@ pub(super) fn run_testload(args: &TestloadArgs) -> Result<(), Failure> {
     let file = create_scratch_file(&block).or_fail("the test workload cannot create its scratch file")?;
     let (started, mut changed, mut read, mut written) = (Instant::now(), 0, 0, 0);
     // The kernel restarts a process's CPU time at each node, so count the work here.
-    let (slice, mut computed) = (measure_work_unit(), Duration::ZERO);
+    let (unit_time, mut computed) = (measure_work_unit(), Duration::ZERO);
     loop {
         let elapsed = started.elapsed();
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
@@ -50,7 +50,7 @@ pub(super) fn run_testload(args: &TestloadArgs) -> Result<(), Failure> {
         }
         if args.cpu.is_some() {
             do_cpu_work_unit();
-            computed += slice;
+            computed += unit_time;
         } else {
             sleep(IDLE_SLEEP);
         }

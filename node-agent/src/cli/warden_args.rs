@@ -66,22 +66,17 @@ impl WardenSide {
             WardenSide::Home { pid, common } => (Side::Home { pid }, common),
             WardenSide::Guest { common } => (Side::Guest, common),
         };
-        let CommonWardenArgs { control, ip, ports, node_name, node_id, allow_root, lease, family_memory } =
-            common;
-        let (ports, lease) = (ports.0, Duration::from_secs(lease.into()));
-        (
-            side,
-            Settings {
-                control_socket: control,
-                ip,
-                udp_ports: ports,
-                node_name,
-                node_id,
-                allow_root,
-                lease,
-                family_memory_limit: family_memory,
-            },
-        )
+        let settings = Settings {
+            control_socket: common.control,
+            ip: common.ip,
+            udp_ports: common.ports.0,
+            node_name: common.node_name,
+            node_id: common.node_id,
+            allow_root: common.allow_root,
+            lease: Duration::from_secs(common.lease.into()),
+            family_memory_limit: common.family_memory,
+        };
+        (side, settings)
     }
 }
 

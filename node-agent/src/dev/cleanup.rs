@@ -29,9 +29,8 @@ pub(super) fn remove_leftovers(paths: &DevPaths) -> io::Result<()> {
     cgroups::remove_stale();
     let first = paths.node(FIRST_NODE);
     terminate_wardens(&first.wardens_dir(), Duration::ZERO);
-    if let Some(agent) =
-        listener_pid(&paths.first_agent_socket).filter(|&pid| cmdline_contains(pid, &first.state_dir))
-    {
+    let agent = listener_pid(&paths.first_agent_socket);
+    if let Some(agent) = agent.filter(|&pid| cmdline_contains(pid, &first.state_dir)) {
         terminate(agent);
     }
     remove_relay_and_files(paths)

@@ -79,20 +79,13 @@ impl Cluster {
                 Err(error) => Err(ClusterError::CreateNode { name, source: Box::new(error) }),
             }
         };
-        let others = thread::scope(|scope| {
+        let other_nodes = thread::scope(|scope| {
             let starts: Vec<_> = (2..=count).map(|number| scope.spawn(move || start(number))).collect();
             let nodes = starts.into_iter().map(|start| start.join().expect("starting a node does not panic"));
             nodes.collect::<Result<Vec<_>, _>>()
         })?;
         let first_agent = FirstAgent::start(program, paths, cpus).map_err(ClusterError::StartAgent)?;
-        Ok(Cluster {
-            first_agent,
-            other_nodes: others,
-            _uplink: uplink,
-            _switch: switch,
-            files,
-            _run_dir_lock: lock,
-        })
+        Ok(Cluster { first_agent, other_nodes, _uplink: uplink, _switch: switch, files, _run_dir_lock: lock })
     }
 
     /// Waits until every agent is connected to every other one, as reported by both ends of each connection.
@@ -116,8 +109,8 @@ impl Cluster {
         }
     }
 
-    /// Counts the nodes that are connected to all others. Two agents that dial each other at the same time keep only one of
-    /// the connections, so the view of one end is not enough.
+    /// Counts the nodes that are connected to all others. Two agents that dial each other at the same time keep only
+    /// one of the connections, so the view of one end is not enough.
     async fn count_connected_nodes(&self) -> usize {
         let paths = &self.files.0;
         let others = self.other_nodes.iter().map(|(name, _)| paths.node(name).agent_socket());
@@ -255,8 +248,8 @@ fn make_node_dir(paths: &DevPaths, name: &str) -> Result<(), ClusterError> {
     made.map(drop).map_err(|source| ClusterError::CreateDir { path: log, source })
 }
 
-/// Returns the bind mounts that put a node's run directory at the usual path, so that programs there find that node's agent and
-/// ports. The directories of all nodes stay visible below it.
+/// Returns the bind mounts that put a node's run directory at the usual path, so that programs there find that node's
+/// agent and ports. The directories of all nodes stay visible below it.
 fn run_dir_bind_mounts(paths: &DevPaths, name: &str) -> Result<Vec<(PathBuf, PathBuf)>, ClusterError> {
     let run = paths.node(name).run_dir;
     let nodes = DevPaths { run_dir: run.clone(), ..paths.clone() }.cluster_dir();

@@ -41,13 +41,8 @@ impl DaemonClient {
         let mut command = Command::new(program);
         command.args([DEV_DAEMON_VERB, "--nodes", &count.to_string()]);
         command.args(balance.then_some("--balance"));
-        command
-            .arg("--run-dir")
-            .arg(&paths.run_dir)
-            .arg("--socket")
-            .arg(&paths.first_agent_socket)
-            .current_dir("/");
-        command.stdin(OwnedFd::from(daemon_end)).stdout(Stdio::null()).stderr(Stdio::null());
+        command.arg("--run-dir").arg(&paths.run_dir).arg("--socket").arg(&paths.first_agent_socket);
+        command.current_dir("/").stdin(OwnedFd::from(daemon_end)).stdout(Stdio::null()).stderr(Stdio::null());
         let child = command.spawn().or_fail(what)?;
         let stream = UnixStream::from_std(frontend_end).or_fail(what)?;
         Ok(DaemonClient { child: Some(child), ..DaemonClient::new(stream) })

@@ -26,7 +26,8 @@ use super::root;
 use super::spec::{CommandSpec, InitReport, Isolation, NODE_INTERFACE, NodeSpec};
 use crate::failure::OrFail;
 
-/// Runs the verb `node-init` with `spec` as its argument. Errors are sent to the parent process as [`InitReport::Failed`].
+/// Runs the verb `node-init` with `spec` as its argument. Errors are sent to the parent process as
+/// [`InitReport::Failed`].
 ///
 /// Must be called before the process has a second thread.
 #[must_use]

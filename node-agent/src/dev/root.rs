@@ -35,8 +35,8 @@ pub fn build_and_enter_root(spec: &RootFsSpec) -> Result<(), RootFsError> {
     fs::remove_dir(old_root).map_err(|source| RootFsError::Write { path: old_root.to_owned(), source })
 }
 
-/// Fills the empty directory `root` with the standard directories, the symlinks into [`PROGRAMS_DIR`] and a copy of `/etc`.
-/// Container images are built the same way.
+/// Fills the empty directory `root` with the standard directories, the symlinks into [`PROGRAMS_DIR`] and a copy of
+/// `/etc`. Container images are built the same way.
 ///
 /// # Errors
 /// [`RootFsError`] if a file cannot be read or written.

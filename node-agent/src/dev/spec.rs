@@ -1,8 +1,8 @@
 //! The protocol between a node's first process and the parent that started it.
 //!
-//! The parent passes the [`NodeSpec`] on the command line. The node writes one JSON line per [`InitReport`] to its standard
-//! output. After [`InitReport::Created`] it waits for a line on its standard input, which means that its network interface
-//! exists. When standard input closes, the node exits with all of its processes.
+//! The parent passes the [`NodeSpec`] on the command line. The node writes one JSON line per [`InitReport`] to its
+//! standard output. After [`InitReport::Created`] it waits for a line on its standard input, which means that its
+//! network interface exists. When standard input closes, the node exits with all of its processes.
 
 use std::path::PathBuf;
 
@@ -21,13 +21,14 @@ pub struct NodeSpec {
     pub address: Address,
     /// A private root file system. Without one, the node sees this machine's files through its own mount namespace.
     pub root: Option<RootFsSpec>,
-    /// Directories to bind-mount, in this order, each from the first path to the second. Only for [`Isolation::Namespaces`].
+    /// Directories to bind-mount, in this order, each from the first path to the second. Only for
+    /// [`Isolation::Namespaces`].
     #[serde(default)]
     pub binds: Vec<(PathBuf, PathBuf)>,
     /// Files to write once the root file system is set up.
     pub files: Vec<FileSpec>,
-    /// A TCP port on the node's 127.0.0.1 where it sends its name to every client, so that a test can tell on which node
-    /// a connection was made.
+    /// A TCP port on the node's 127.0.0.1 where it sends its name to every client, so that a test can tell on which
+    /// node a connection was made.
     pub name_port: Option<u16>,
     /// The command to start on the node.
     pub command: Option<CommandSpec>,

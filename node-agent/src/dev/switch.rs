@@ -28,7 +28,7 @@ impl Switch {
     /// [`SwitchError`]; without root it is [`SwitchError::Namespace`].
     pub fn new() -> Result<Switch, SwitchError> {
         let (result_sender, outcome) = mpsc::channel();
-        let (plug_sender, requests) = mpsc::channel();
+        let (request_sender, requests) = mpsc::channel();
         let serve = move || match Bridge::new() {
             Ok(bridge) => {
                 // If the creator is already gone, the request channel closes immediately.
@@ -40,7 +40,7 @@ impl Switch {
         let thread =
             thread::Builder::new().name("switch".into()).spawn(serve).map_err(SwitchError::SpawnThread)?;
         outcome.recv().expect("the switch thread replies before it exits")?;
-        Ok(Switch { veth_requests: Some(plug_sender), thread: Some(thread) })
+        Ok(Switch { veth_requests: Some(request_sender), thread: Some(thread) })
     }
 
     /// Creates an interface with this name in the network namespace of process `pid`, connected to the bridge by a veth
@@ -49,12 +49,13 @@ impl Switch {
     /// The veth pair disappears with the namespace of either end.
     ///
     /// # Errors
-    /// [`SwitchError::CreateVeth`]. [`SwitchError::is_interface_name_taken`] returns whether the name is already in use there.
+    /// [`SwitchError::CreateVeth`]. [`SwitchError::is_interface_name_taken`] returns whether the name is already in use
+    /// there.
     pub fn connect_namespace(&self, pid: u32, interface: &str) -> Result<(), SwitchError> {
         let (reply, outcome) = mpsc::channel();
-        let plug = VethRequest { pid, interface: interface.to_owned(), reply };
-        let plug_sender = self.veth_requests.as_ref().expect("the sender exists until the switch is dropped");
-        plug_sender.send(plug).expect("the switch thread runs as long as the switch exists");
+        let request = VethRequest { pid, interface: interface.to_owned(), reply };
+        let sender = self.veth_requests.as_ref().expect("the sender exists until the switch is dropped");
+        sender.send(request).expect("the switch thread runs as long as the switch exists");
         outcome.recv().expect("the switch thread replies to every request")
     }
 }

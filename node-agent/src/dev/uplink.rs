@@ -25,9 +25,8 @@ impl Uplink {
     pub fn new(switch: &Switch) -> Result<Uplink, UplinkError> {
         let taken = interface::addresses()?;
         let is_free = |number: &u8| {
-            !taken
-                .iter()
-                .any(|ip| ip.octets().starts_with(&[SUBNET_FIRST_OCTET, SUBNET_SECOND_OCTET, *number]))
+            let network = [SUBNET_FIRST_OCTET, SUBNET_SECOND_OCTET, *number];
+            !taken.iter().any(|ip| ip.octets().starts_with(&network))
         };
         for number in (0..=u8::MAX).filter(is_free) {
             let interface = format!("hm{number}v1");
@@ -53,10 +52,8 @@ impl Uplink {
     /// Returns the address in the dev nodes' /24 network whose last octet is `host`. This machine itself is 1.
     #[must_use]
     pub fn address(&self, host: u8) -> Address {
-        Address {
-            ip: Ipv4Addr::new(SUBNET_FIRST_OCTET, SUBNET_SECOND_OCTET, self.third_octet, host),
-            prefix: 24,
-        }
+        let ip = Ipv4Addr::new(SUBNET_FIRST_OCTET, SUBNET_SECOND_OCTET, self.third_octet, host);
+        Address { ip, prefix: 24 }
     }
 }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use machine::procfs::parse_status;
 
 use super::{Check, read_trimmed};
-use crate::mover::limits::NodeLimits;
+use crate::mover::limits::{NodeLimits, parse_kernel_version};
 
 pub(super) fn checks() -> Vec<Check> {
     let status = read_trimmed("/proc/self/status");
@@ -23,8 +23,7 @@ pub(super) fn checks() -> Vec<Check> {
 }
 
 fn check_kernel_release(release: &str) -> Check {
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map_while(|part| part.parse::<u32>().ok());
-    let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
+    let version = parse_kernel_version(release);
     if version >= KERNEL_WITH_WRITE_TRACKING {
         return Check::ok("kernel", release);
     }
@@ -33,8 +32,7 @@ fn check_kernel_release(release: &str) -> Check {
         let mut detail =
             format!("{release}: during pre-copy, a program blocks on its first write to each page");
         if NodeLimits::for_kernel(release, "").has_fixed_rseq_size {
-            detail
-                .push_str("; programs with a large rseq area (glibc 2.41 on Linux 7.0) cannot migrate here");
+            detail += "; programs with a large rseq area (glibc 2.41 on Linux 7.0) cannot migrate here";
         }
         return Check::note("kernel", detail, install(KERNEL_WITH_WRITE_TRACKING));
     }
@@ -81,12 +79,9 @@ fn check_namespaces(exists: impl Fn(&str) -> bool) -> Check {
 }
 
 fn check_user_namespaces(max: &str) -> Check {
+    let fix = "sysctl -w user.max_user_namespaces=15000";
     match max.parse::<u64>() {
-        Ok(0) => Check::fail(
-            "user namespaces",
-            "disabled, so guest processes cannot be isolated",
-            "sysctl -w user.max_user_namespaces=15000",
-        ),
+        Ok(0) => Check::fail("user namespaces", "disabled, so guest processes cannot be isolated", fix),
         Ok(max) => Check::ok("user namespaces", format!("up to {max}")),
         Err(_) => Check::fail("user namespaces", "not in this kernel", "use a kernel with CONFIG_USER_NS"),
     }

@@ -30,7 +30,8 @@ pub enum Event {
     WardenMessage(FromWarden),
     /// The warden could not be started or reached, or its socket closed.
     WardenLost(String),
-    /// The process has exited. The agent sends this in place of the lost connection or refusal that the exit has caused.
+    /// The process has exited. The agent sends this in place of the lost connection or refusal that the exit has
+    /// caused.
     ProcessExited,
     /// The target's agent has started a guest warden.
     GuestWardenStarted(GuestWardenEndpoint),

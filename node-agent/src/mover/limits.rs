@@ -30,16 +30,10 @@ impl NodeLimits {
     /// Returns the limits of a node with this kernel release and `kernel.pid_max`.
     #[must_use]
     pub fn for_kernel(release: &str, pid_max: &str) -> NodeLimits {
-        let mut numbers =
-            release.split(|c: char| !c.is_ascii_digit()).map_while(|part| part.parse::<u32>().ok());
-        let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
-        let pid_max = pid_max
-            .trim()
-            .parse()
-            .ok()
-            .filter(|max| version < PID_MAX_PER_NAMESPACE_SINCE && *max < PID_MAX_LIMIT);
+        let version = parse_kernel_version(release);
+        let pid_max: Option<u32> = pid_max.trim().parse().ok();
         NodeLimits {
-            pid_max,
+            pid_max: pid_max.filter(|max| version < PID_MAX_PER_NAMESPACE_SINCE && *max < PID_MAX_LIMIT),
             has_fixed_rseq_size: version < EXTENSIBLE_RSEQ_SINCE,
             warden_protocol_version: Some(FAMILY_PROTOCOL_VERSION),
         }
@@ -73,11 +67,8 @@ impl NodeLimits {
 
     /// Returns the reasons why the node cannot host a family.
     #[must_use]
-    pub fn check(
-        self,
-        needs: &Needs,
-        KernelRequirements { highest_id, rseq_bytes }: KernelRequirements,
-    ) -> Vec<Refusal> {
+    pub fn check(self, needs: &Needs, requirements: KernelRequirements) -> Vec<Refusal> {
+        let KernelRequirements { highest_id, rseq_bytes } = requirements;
         let mut refusals = Vec::new();
         if let Some(pid_max) = self.pid_max.filter(|pid_max| highest_id >= *pid_max) {
             refusals.push(Refusal::PidMax { id: highest_id, pid_max });
@@ -92,6 +83,12 @@ impl NodeLimits {
         }
         refusals
     }
+}
+
+/// Returns the major and minor version of a kernel release such as `6.1.0-18-amd64`. A missing number is 0.
+pub(crate) fn parse_kernel_version(release: &str) -> (u32, u32) {
+    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map_while(|part| part.parse::<u32>().ok());
+    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
 }
 
 /// Returns whether the home warden that made an offer can work with a guest warden of this build.

@@ -1,11 +1,11 @@
 //! One migration as the home's agent drives it: a state machine without clocks or sockets.
 //!
 //! ```text
-//!          FindWarden                 Prepare           Place             Move
-//!   [new] ───────▶ FindingWarden ────▶ Preparing ──────▶ Placing ────────▶ Moving ────▶ Finished
-//!     │                                    │ Refused        │ refused         │ Failed
-//!     │ home          Recall               ▼                ▼                 ▼
-//!     └────────────────────────────▶   Finished         Finished          Finished
+//!   ConnectingHomeWarden ──▶ InspectingProcess ──▶ AwaitingTarget ──▶ Moving ──▶ Finished
+//!     │                        │ refused             │ refused          ▲
+//!     │                        ▼                     ▼                  │
+//!     │                     Finished              Finished              │
+//!     └───────────────────────────── recall ────────────────────────────┘
 //! ```
 //!
 //! Nothing is frozen before `Moving`, so until then a missing reply aborts the migration without side effects. After

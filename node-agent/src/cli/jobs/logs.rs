@@ -54,11 +54,9 @@ async fn show_attempts(
     let (mut attempt, last) = attempts.into_inner();
     let mut missing = None;
     loop {
-        let reports_file = attempt == last;
-        let readers = Stream::ALL.map(|stream| OutputReader {
-            should_note_redirect: reports_file,
-            ..OutputReader::new(row, stream, offset)
-        });
+        let should_note_redirect = attempt == last;
+        let reader = |stream| OutputReader { should_note_redirect, ..OutputReader::new(row, stream, offset) };
+        let readers = Stream::ALL.map(reader);
         let is_retried = match show_attempt(common, agent, readers, attempt, follow).await {
             // The output or the home of an earlier attempt may be gone, which must not hide the later ones.
             Err(failure) if matches!(failure.code, ExitCode::NotFound | ExitCode::NoAgent) => {
@@ -131,16 +129,14 @@ impl<'a> OutputReader<'a> {
             Stream::Out => std::io::stdout().is_terminal(),
             Stream::Err => std::io::stderr().is_terminal(),
         };
-        let is_escaped = is_terminal && row.user != user_name(rustix::process::geteuid().as_raw());
-        let job = &row.id;
         OutputReader {
-            job,
+            job: &row.id,
             stream,
             offset,
             stop_offset: None,
             is_done: false,
             should_note_redirect: true,
-            escapes_controls: is_escaped,
+            escapes_controls: is_terminal && row.user != user_name(rustix::process::geteuid().as_raw()),
         }
     }
 
@@ -161,10 +157,8 @@ impl<'a> OutputReader<'a> {
     fn print_chunk(&mut self, common: &CommonArgs, output: Output) -> Result<bool, Failure> {
         let Output { chunk, is_finished, file, dropped_bytes, .. } = output;
         if let Some(path) = file.filter(|_| self.should_note_redirect) {
-            print_status(
-                common,
-                &format!("{} goes to {}", self.stream_name(), String::from_utf8_lossy(&path)),
-            );
+            let path = String::from_utf8_lossy(&path);
+            print_status(common, &format!("{} goes to {path}", self.stream_name()));
             self.should_note_redirect = false;
         }
         if chunk.offset > self.offset {

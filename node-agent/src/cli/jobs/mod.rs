@@ -95,13 +95,12 @@ pub(super) async fn running_tasks_with_home_here(
         return Ok(pids);
     }
     let what = format!("cannot move job {job} from {here}");
-    Err(match running.first().and_then(|row| row.home.as_ref()) {
-        Some(home) => Failure::new(ExitCode::NotFound, what, format!("the job's home is {home}"))
-            .with_advice(format!("run on that node: homing move -j {job} NODE")),
-        None => {
-            Failure::new(ExitCode::NotFound, what, "none of its tasks is running").with_advice("homing jobs")
-        }
-    })
+    let Some(home) = running.first().and_then(|row| row.home.as_ref()) else {
+        let failure = Failure::new(ExitCode::NotFound, what, "none of its tasks is running");
+        return Err(failure.with_advice("homing jobs"));
+    };
+    let failure = Failure::new(ExitCode::NotFound, what, format!("the job's home is {home}"));
+    Err(failure.with_advice(format!("run on that node: homing move -j {job} NODE")))
 }
 
 /// Waits for jobs to finish. Returns the exit status of the first one that failed, or 0.

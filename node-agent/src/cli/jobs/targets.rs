@@ -121,10 +121,8 @@ pub(super) async fn kill_processes(common: &CommonArgs, pids: &[String], signal:
 /// Sends a signal to a local process and returns a description of that process.
 fn signal_local_process(pid: &str, signal: i32, what: &str) -> Result<String, Failure> {
     let failed = |code, why: &str| Failure::new(code, what, why);
-    let missing = || {
-        failed(ExitCode::NotFound, "there is no such process")
-            .with_advice("list all processes: homing ps --all")
-    };
+    let advice = "list all processes: homing ps --all";
+    let missing = || failed(ExitCode::NotFound, "there is no such process").with_advice(advice);
     let Ok(number) = pid.parse::<u32>() else {
         return Err(failed(ExitCode::Usage, "the argument is not a PID").with_advice("homing ps"));
     };

@@ -97,10 +97,8 @@ async fn fetch_clients(common: &CommonArgs, port: &str) -> Result<Vec<PeerProces
     };
     let row = fetch_ports(common).await?.into_iter().find(is_same_port);
     let row = row.ok_or_else(|| port_failure(&what, &io::ErrorKind::NotFound.into()))?;
-    let no_reply = || {
-        Failure::new(ExitCode::Failed, what, format!("{} does not answer", row.home))
-            .with_advice("homing nodes")
-    };
+    let why = format!("{} does not answer", row.home);
+    let no_reply = || Failure::new(ExitCode::Failed, what, why).with_advice("homing nodes");
     row.usage.map(|usage| usage.visible_clients().map(|client| client.process).collect()).ok_or_else(no_reply)
 }
 

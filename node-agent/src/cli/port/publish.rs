@@ -123,8 +123,8 @@ impl OwnPort {
         })
     }
 
-    /// Serves a seqpacket port by running `serve` on `thread_count` threads, until the first of them finishes. `serve` gets
-    /// the ports root and the listener.
+    /// Serves a seqpacket port by running `serve` on `thread_count` threads, until the first of them finishes. `serve`
+    /// gets the ports root and the listener.
     pub(super) fn serve_on_threads(
         &self,
         options: &ServeOptions,

@@ -65,11 +65,11 @@ impl Daemon {
     async fn start(paths: &DevPaths, count: u8, balance: bool) -> Result<Daemon, Box<dyn Error>> {
         rustix::process::setsid().or_fail("cannot leave the terminal's session")?;
         let program = std::env::current_exe().or_fail("cannot find the homing program")?;
-        let terminate = signal(SignalKind::terminate()).or_fail("cannot run the dev daemon's event loop")?;
+        let sigterm = signal(SignalKind::terminate()).or_fail("cannot run the dev daemon's event loop")?;
         let mut cluster = Cluster::start(&program, paths, count, balance)?;
         cluster.wait_until_ready().await?;
         let listener = listen(&paths.daemon_socket()).or_fail("cannot listen for the next `homing dev`")?;
-        Ok(Daemon { cluster, listener, sigterm: terminate })
+        Ok(Daemon { cluster, listener, sigterm })
     }
 
     /// Serves `homing dev` commands until a request to stop or SIGTERM arrives, then brings all processes home and

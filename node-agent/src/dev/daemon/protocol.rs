@@ -7,8 +7,8 @@ use tokio::net::unix::OwnedReadHalf;
 use tokio::sync::mpsc;
 use transport::frame::Reader;
 
-/// A message from the daemon that owns the dev nodes to a frontend, a `homing dev` command in a terminal. A frontend that
-/// connects to the daemon's socket first receives `InUse` or `Orphaned`.
+/// A message from the daemon that owns the dev nodes to a frontend, a `homing dev` command in a terminal. A frontend
+/// that connects to the daemon's socket first receives `InUse` or `Orphaned`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromDaemon {
     /// Another `homing dev` command controls the nodes.

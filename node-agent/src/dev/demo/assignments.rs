@@ -92,13 +92,8 @@ impl WorkAssignments {
     pub(super) fn into_summary(mut self, moves: u32) -> Summary {
         self.totals_lines.sort();
         let primes = self.workers.values().map(|worker| worker.primes).sum();
-        Summary {
-            output: self.totals_lines,
-            primes,
-            searched_below: self.first_unassigned,
-            results: self.results,
-            moves,
-        }
+        let searched_below = self.first_unassigned;
+        Summary { output: self.totals_lines, primes, searched_below, results: self.results, moves }
     }
 }
 

@@ -105,11 +105,11 @@ async fn serve_worker(
         return Err(ScriptError::WrongReply { expected: "a PID".into(), received });
     };
     loop {
-        let task = assignments.borrow_mut().assign_range(pid);
-        with_timeout(requests.write_all(task.request_line.as_bytes())).await?;
+        let search = assignments.borrow_mut().assign_range(pid);
+        with_timeout(requests.write_all(search.request_line.as_bytes())).await?;
         let received = with_timeout(replies.next_line()).await?.ok_or(ScriptError::WorkerExited)?;
-        if received != task.expected_reply {
-            return Err(ScriptError::WrongReply { expected: task.expected_reply, received });
+        if received != search.expected_reply {
+            return Err(ScriptError::WrongReply { expected: search.expected_reply, received });
         }
         if *stop.borrow() {
             assignments.borrow_mut().stop_assigning(pid);
@@ -130,18 +130,13 @@ async fn check_worker_output(
             return Err(ScriptError::WrongOutput(line));
         }
     }
-    if assignments.borrow().finished_worker_count() == workers {
-        Ok(())
-    } else {
-        Err(ScriptError::WorkerExited)
-    }
+    let finished = assignments.borrow().finished_worker_count();
+    if finished == workers { Ok(()) } else { Err(ScriptError::WorkerExited) }
 }
 
 async fn with_timeout<T>(operation: impl Future<Output = io::Result<T>>) -> Result<T, ScriptError> {
-    timeout(RESPONSE_TIMEOUT, operation)
-        .await
-        .map_err(|_| ScriptError::Timeout)?
-        .map_err(ScriptError::WorkerIo)
+    let result = timeout(RESPONSE_TIMEOUT, operation).await.map_err(|_| ScriptError::Timeout)?;
+    result.map_err(ScriptError::WorkerIo)
 }
 
 const SCRIPT: &str = r#"for _ in $(seq "$WORKERS"); do
