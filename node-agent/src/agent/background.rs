@@ -17,12 +17,8 @@ pub(super) struct BackgroundMeasurement<T> {
 }
 
 impl<T> Default for BackgroundMeasurement<T> {
-    fn default() -> BackgroundMeasurement<T> {
-        BackgroundMeasurement {
-            pending_results: None,
-            last_started: Instant::now(),
-            last_cpu_time: Duration::ZERO,
-        }
+    fn default() -> Self {
+        Self { pending_results: None, last_started: Instant::now(), last_cpu_time: Duration::ZERO }
     }
 }
 

@@ -129,12 +129,11 @@ fn pair_ends(homes: &[(String, Vec<OpenEnd>)]) -> Vec<Connection> {
             holders.entry((is_node_local.then_some(home), holder.end)).or_default().push((home, holder));
         }
     }
-    let pairs = holders.iter().filter(|((_, end), _)| *end > end.opposite()).flat_map(
-        |((home, end), holders_here)| {
-            let opposite_holders = holders.get(&(*home, end.opposite())).into_iter().flatten();
-            opposite_holders.flat_map(move |to| holders_here.iter().map(move |from| (*from, *to)))
-        },
-    );
+    let one_end_of_each = holders.iter().filter(|((_, end), _)| *end > end.opposite());
+    let pairs = one_end_of_each.flat_map(|((home, end), holders_here)| {
+        let opposite_holders = holders.get(&(*home, end.opposite())).into_iter().flatten();
+        opposite_holders.flat_map(move |to| holders_here.iter().map(move |from| (*from, *to)))
+    });
     let endpoint = |(home, holder): (&String, &OpenEnd)| {
         let mut command = holder.command.clone();
         text::truncate(&mut command, COMMAND_BYTES_MAX);

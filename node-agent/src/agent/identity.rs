@@ -62,11 +62,8 @@ pub(super) fn classify_new_peer(
     if let Some(running) = running.filter(|running| running.machine != new_peer.machine) {
         // Compare start times, so that every node reaches the same verdict whichever machine it met first.
         let came_later = |since: u64| new_peer.since_unix_ms.is_none_or(|own| since <= own);
-        return if running.since_unix_ms.is_none_or(came_later) {
-            IdentityVerdict::Cloned
-        } else {
-            IdentityVerdict::OriginalOfClone
-        };
+        let is_clone = running.since_unix_ms.is_none_or(came_later);
+        return if is_clone { IdentityVerdict::Cloned } else { IdentityVerdict::OriginalOfClone };
     }
     match known {
         Some(known) if known.machine == new_peer.machine => IdentityVerdict::Same,
@@ -95,17 +92,9 @@ fn is_same_machine(former: &MachineIdentity, later: &MachineIdentity) -> bool {
 
 impl MachineIdentity {
     /// Builds the description of a peer from what it reports about itself.
-    pub(super) fn from_report(
-        machine: Machine,
-        addr: SocketAddr,
-        capabilities: &Capabilities,
-    ) -> MachineIdentity {
-        MachineIdentity {
-            machine,
-            addr,
-            hardware: capabilities.get(HARDWARE_KEY),
-            since_unix_ms: capabilities.get(FIRST_START_KEY),
-        }
+    pub(super) fn from_report(machine: Machine, addr: SocketAddr, capabilities: &Capabilities) -> Self {
+        let hardware = capabilities.get(HARDWARE_KEY);
+        MachineIdentity { machine, addr, hardware, since_unix_ms: capabilities.get(FIRST_START_KEY) }
     }
 
     /// Fills in the fields that a peer has not reported yet from `known`, if that describes the same boot of its
@@ -142,14 +131,11 @@ impl MachineIdentity {
     ) -> Result<MachineIdentity, ConfigError> {
         let known: Option<MachineIdentity> = config::read_json(file)?;
         let since = known.filter(|known| known.machine == *machine).and_then(|known| known.since_unix_ms);
-        let machine_identity = MachineIdentity {
-            machine: machine.clone(),
-            addr,
-            hardware: hardware_ids(),
-            since_unix_ms: Some(since.unwrap_or(now_unix_ms)),
-        };
-        config::write_json(file, &machine_identity)?;
-        Ok(machine_identity)
+        let since_unix_ms = Some(since.unwrap_or(now_unix_ms));
+        let local =
+            MachineIdentity { machine: machine.clone(), addr, hardware: hardware_ids(), since_unix_ms };
+        config::write_json(file, &local)?;
+        Ok(local)
     }
 }
 

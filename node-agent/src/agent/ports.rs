@@ -72,9 +72,8 @@ impl Agent {
         let own = Member { id: me.id, name: me.name.clone(), ip: me.addr.ip(), distance: Some(0) };
         ports.publisher.set_members(others.chain([own]).collect());
         for (id, connection) in peers.connections() {
-            if let Some(serial) = peers
-                .connection_serial(id)
-                .filter(|serial| ports.subscriber_connections.get(&id) != Some(serial))
+            if let Some(serial) = peers.connection_serial(id)
+                && ports.subscriber_connections.get(&id) != Some(&serial)
                 && peers.supports(id, PORTS_CAPABILITY)
             {
                 ports.subscriber_connections.insert(id, serial);

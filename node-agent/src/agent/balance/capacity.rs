@@ -110,8 +110,8 @@ pub(super) fn is_in_host_pid_namespace() -> bool {
     fs::metadata("/proc/self/ns/pid").is_ok_and(|namespace| namespace.ino() == INIT_PID_NAMESPACE_INODE)
 }
 
-/// Measures the speed of one core relative to the [reference](mod@reference) CPU. Takes [`CPU_BENCHMARK_DURATION`] of CPU
-/// time.
+/// Measures the speed of one core relative to the [reference](mod@reference) CPU. Takes [`CPU_BENCHMARK_DURATION`] of
+/// CPU time.
 ///
 /// The fastest of many short runs counts, because other load can only make a core appear slower.
 #[must_use]

@@ -137,8 +137,8 @@ fn read_sched_stats(pid: u32, tid: u32, last: Option<&SchedStats>) -> Option<Sch
 }
 
 fn resident_mib(pid: u32) -> Option<f64> {
-    let pages: u32 =
-        read_small_file(&format!("/proc/{pid}/statm"))?.split_whitespace().nth(1)?.parse().ok()?;
+    let statm = read_small_file(&format!("/proc/{pid}/statm"))?;
+    let pages: u32 = statm.split_whitespace().nth(1)?.parse().ok()?;
     Some(f64::from(pages) / PAGES_PER_MIB)
 }
 

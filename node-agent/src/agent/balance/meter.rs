@@ -136,16 +136,15 @@ impl LastSample {
             },
             None => reported,
         };
-        let FamilyCounters { threads, io_calls: calls, mem_mib } = counters;
-        let age_s =
-            reported.cpu_age_s + threads.values().map(|times| ns_to_seconds(times.run_ns)).sum::<f64>();
-        let measurement = Measurement { cpu_age_s: age_s, mem_mib, ..measurement };
+        let FamilyCounters { threads, io_calls, mem_mib } = counters;
+        let cpu_s_here: f64 = threads.values().map(|times| ns_to_seconds(times.run_ns)).sum();
+        let measurement = Measurement { cpu_age_s: reported.cpu_age_s + cpu_s_here, mem_mib, ..measurement };
         LastSample {
             sampled_at: now,
             counters_read_at: now,
             first_sampled_at: now,
             threads,
-            io_calls: calls,
+            io_calls,
             has_baseline: family.previous_node_usage.is_some(),
             previous_node_demand: reported.demand,
             measurement,
@@ -174,7 +173,7 @@ impl LastSample {
         };
         let Activity { cpu_s: ran_s, mut demand, calls_per_s } =
             counters.activity_since(before, self.io_calls, elapsed_s);
-        let FamilyCounters { threads, io_calls: calls, mem_mib } = counters;
+        let FamilyCounters { threads, io_calls, mem_mib } = counters;
         let calls_per_s = family.calls_per_s.unwrap_or(calls_per_s);
         if family.calls_per_s.is_some() {
             // Away from home a family waits for forwarded calls, which hides how much CPU it would otherwise use.
@@ -201,7 +200,7 @@ impl LastSample {
             cores_used: smooth(old.cores_used, ran_s / elapsed_s),
             calls_per_s: smooth(old.calls_per_s, calls_per_s),
         };
-        (self.sampled_at, self.threads, self.io_calls, self.has_baseline) = (now, threads, calls, true);
+        (self.sampled_at, self.threads, self.io_calls, self.has_baseline) = (now, threads, io_calls, true);
     }
 }
 

@@ -77,14 +77,8 @@ pub struct BalancingOptions {
 }
 
 impl Default for BalancingOptions {
-    fn default() -> BalancingOptions {
-        BalancingOptions {
-            enabled: true,
-            cores: None,
-            cpu_speed: None,
-            shares_machine: false,
-            owner_uids: Vec::new(),
-        }
+    fn default() -> Self {
+        Self { enabled: true, cores: None, cpu_speed: None, shares_machine: false, owner_uids: Vec::new() }
     }
 }
 
@@ -104,7 +98,8 @@ pub(super) enum BalancerMessage {
 pub(super) enum Action {
     /// Send an encoded load gossip message to these members, as a datagram.
     SendGossip { to: Vec<NodeNumber>, bytes: Vec<u8> },
-    /// Send a rebalance request to the home of a guest process. The reply arrives as [`BalancerMessage::TargetDecided`].
+    /// Send a rebalance request to the home of a guest process. The reply arrives as
+    /// [`BalancerMessage::TargetDecided`].
     RequestRebalance(Box<RebalanceRequest>),
     /// Ask a node for capacity. The reply arrives as [`BalancerMessage::CapacityReplied`].
     RequestCapacity { node: NodeId, request: Box<CapacityRequest> },
@@ -172,7 +167,7 @@ struct TrackedFamily {
     dirty_mib_s: f64,
     /// Hash that identifies the family's program in the [`ProfileStore`] of earlier runs.
     program_key: Option<String>,
-    /// The command name at the time `program` was determined; `exec` changes it.
+    /// The command name at the time `program_key` was determined; `exec` changes it.
     command: String,
     /// CPU-seconds that the family has used at home.
     cpu_s_at_home: f64,

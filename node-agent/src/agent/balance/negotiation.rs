@@ -39,7 +39,7 @@ impl TargetNegotiation {
 
     /// Returns the family's usage if `node` is currently being asked for capacity.
     pub(super) fn usage_if_asking_node(&self, node: NodeNumber) -> Option<&FamilyUsage> {
-        self.pending_query.filter(|sent_query| sent_query.node.node == node.0).map(|_| &self.request.usage)
+        self.pending_query.filter(|query| query.node.node == node.0).map(|_| &self.request.usage)
     }
 }
 
@@ -104,18 +104,18 @@ impl Balancer {
         let now = context.now;
         let Some(mut negotiation) = self.negotiations.remove(&process) else { return };
         negotiation.pending_query = negotiation.search.next_query();
-        let Some(sent_query) = negotiation.pending_query else {
+        let Some(query) = negotiation.pending_query else {
             return self.finish_negotiation(negotiation, None, now);
         };
         let RebalanceRequest { usage, cause, source, benefit_min_s, .. } = negotiation.request.clone();
-        let benefit_min_s = if cause == Cause::Start { sent_query.benefit_min_s } else { benefit_min_s };
+        let benefit_min_s = if cause == Cause::Start { query.benefit_min_s } else { benefit_min_s };
         // Send the nodes that the family left: by the time that it could return, home's agent may have forgotten them.
         let current_node = std::iter::once((NodeNumber(source.node), Duration::ZERO));
         let previous_nodes =
             current_node.chain(self.tracked_family(process).migration_history.previous_nodes(now)).collect();
         let capacity_request = CapacityRequest { usage, cause, source, benefit_min_s, previous_nodes };
         self.negotiations.insert(process, negotiation);
-        let Some(id) = context.peers.id_of_number(NodeNumber(sent_query.node.node)) else {
+        let Some(id) = context.peers.id_of_number(NodeNumber(query.node.node)) else {
             return self.query_next_target(context, process);
         };
         if id == context.me.id {
@@ -133,7 +133,7 @@ impl Balancer {
     ) {
         let now = context.now;
         let query = self.negotiations.get(&process).and_then(|negotiation| negotiation.pending_query);
-        let Some(to) = query.map(|sent_query| NodeNumber(sent_query.node.node)) else { return };
+        let Some(to) = query.map(|query| NodeNumber(query.node.node)) else { return };
         let Some(reply) = reply.filter(|reply| reply.load.node == to.0) else {
             return self.query_next_target(context, process);
         };
@@ -161,9 +161,8 @@ impl Balancer {
     /// other targets are no better.
     fn record_overload_refusal(&mut self, process: ProcessId, actual_load: &LoadEntry) {
         let Balancer { negotiations, tunables, round_trips, .. } = self;
-        let Some(TargetNegotiation { request, search, pending_query: Some(sent_query), .. }) =
-            negotiations.get_mut(&process)
-        else {
+        let Some(negotiation) = negotiations.get_mut(&process) else { return };
+        let TargetNegotiation { request, search, pending_query: Some(query), .. } = negotiation else {
             return;
         };
         if let (Cause::Start, Ok(source), Ok(target)) =
@@ -171,8 +170,8 @@ impl Balancer {
         {
             let target = target.with_speed_if_similar(&source);
             let cost = placement::cost(&request.usage.as_placement_input(), &target, round_trips, tunables);
-            let sent_query = TargetQuery { node: *actual_load, ..*sent_query };
-            search.record_refusal(sent_query, placement::estimate(sent_query.home_estimate.here_s, cost));
+            let query = TargetQuery { node: *actual_load, ..*query };
+            search.record_refusal(query, placement::estimate(query.home_estimate.here_s, cost));
         }
     }
 

@@ -40,18 +40,12 @@ impl Balancer {
             None => usage,
         };
         let Balancer { round_trips, random, tunables, .. } = self;
-        let offers = placement::rank(
-            &usage.as_placement_input(),
-            &rounded_load,
-            candidates,
-            round_trips,
-            random,
-            tunables,
-        );
+        let program = usage.as_placement_input();
+        let offers = placement::rank(&program, &rounded_load, candidates, round_trips, random, tunables);
         let mut targets = Vec::new();
         for offer in &offers {
-            targets
-                .push((LoadEntry::from_load(&offer.node), placement::estimate(offer.home_cost, offer.cost)));
+            let estimate = placement::estimate(offer.home_cost, offer.cost);
+            targets.push((LoadEntry::from_load(&offer.node), estimate));
         }
         let (cause, source, benefit_min_s) = (Cause::Start, home, tunables.benefit_min_s);
         (!targets.is_empty()).then_some(RebalanceRequest { usage, cause, source, benefit_min_s, targets })

@@ -20,8 +20,8 @@ pub(super) struct OwnerActivityMonitor {
 
 impl OwnerActivityMonitor {
     /// Creates a monitor for these UIDs. If there are none, nothing is scanned.
-    pub(super) fn new(owners: Vec<u32>) -> OwnerActivityMonitor {
-        OwnerActivityMonitor { owner_uids: owners, ..OwnerActivityMonitor::default() }
+    pub(super) fn new(owner_uids: Vec<u32>) -> OwnerActivityMonitor {
+        OwnerActivityMonitor { owner_uids, ..OwnerActivityMonitor::default() }
     }
 
     /// Returns the owners' activity, cached for a few seconds. Processes for which `is_excluded` returns true and their
@@ -39,11 +39,8 @@ impl OwnerActivityMonitor {
         // The first poll would count all CPU time since the processes started, so it reports no demand.
         let demand = since.map_or(0.0, |since| f64::from(used) / TICKS_PER_S as f64 / since.as_secs_f64());
         (self.last_poll, self.cpu_ticks_by_pid) = (Some(now), ticks);
-        self.activity = OwnerActivity {
-            input_idle_time: terminal_idle_time(&self.owner_uids),
-            demand,
-            ..OwnerActivity::default()
-        };
+        let input_idle_time = terminal_idle_time(&self.owner_uids);
+        self.activity = OwnerActivity { input_idle_time, demand, ..OwnerActivity::default() };
         self.activity
     }
 }

@@ -60,7 +60,7 @@ impl Balancer {
         let (me, managed, homing) =
             (context.me.id, &context.programs.managed, &context.programs.supervisor.homing_exe);
         let present = self.family_usages();
-        let Balancer { tracked_families, meter, profiles, memory_sharing_groups: memory_sharers, .. } = self;
+        let Balancer { tracked_families, meter, profiles, memory_sharing_groups, .. } = self;
         for usage in present.into_iter().filter(|usage| usage.process.home == me) {
             let Some(tracked) = tracked_families.get_mut(&usage.process) else { continue };
             let command = managed.last_reading(usage.process.pid).map_or("", |reading| &reading.process.comm);
@@ -68,7 +68,7 @@ impl Balancer {
                 (tracked.program_key, tracked.command) =
                     (history::program_key(usage.process.pid, homing), command.to_owned());
             }
-            tracked.shares_memory = memory_sharers.contains_key(&usage.process.pid);
+            tracked.shares_memory = memory_sharing_groups.contains_key(&usage.process.pid);
             // When a family comes home, the meter restarts from the age that the guest reported.
             if context.programs.away_usage.cpu_time(&usage.process).is_zero() {
                 tracked.cpu_s_at_home =
@@ -81,9 +81,7 @@ impl Balancer {
         tracked_families.retain(|process, tracked| {
             let is_running = meter.get(process).is_some()
                 || process.home == me && (managed.get(process.pid).is_some() || context.is_away(process));
-            if let (false, Some(program), Some(last)) =
-                (is_running, &tracked.program_key, &tracked.last_usage)
-            {
+            if !is_running && let (Some(program), Some(last)) = (&tracked.program_key, &tracked.last_usage) {
                 let age_s =
                     tracked.cpu_s_at_home + context.programs.away_usage.cpu_time(process).as_secs_f64();
                 // Guests of older versions report no CPU time, which would make the run look short.

@@ -25,11 +25,8 @@ impl Balancer {
             if !self.tunables.may_start_migration(self.own_load.cores, leaving_mib) {
                 return;
             }
-            let Some(request) =
-                self.most_beneficial_request(context).or_else(|| self.request_for_new_program(context))
-            else {
-                return;
-            };
+            let best = self.most_beneficial_request(context);
+            let Some(request) = best.or_else(|| self.request_for_new_program(context)) else { return };
             self.submit_request(context, request);
         }
     }

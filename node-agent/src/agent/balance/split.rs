@@ -30,10 +30,8 @@ impl Balancer {
                 && now >= tracked.split_retry_after
                 && tracked.migration_history.may_leave(Cause::Benefit, now, tunables)
         });
-        if !may_leave
-            || !self.can_rebalance_from_home(context)
-            || !context.programs.may_split_family(&process)
-        {
+        let can_rebalance = may_leave && self.can_rebalance_from_home(context);
+        if !can_rebalance || !context.programs.may_split_family(&process) {
             return None;
         }
         let guest_id = context.peers.id_of(&status.at).ok()?;
@@ -41,11 +39,10 @@ impl Balancer {
         let load_per_core = |node: &NodeLoad, more: f64| (node.demand() + more) / node.cores();
         let bodies = context.peers.report(guest_id)?.bodies.iter();
         let bodies: Vec<_> = bodies.filter(|body| body.family == process).collect();
-        let fair_percent = 100.0 / load_per_core(&guest, 0.0).max(1.0);
-        let busy_count = bodies
-            .iter()
-            .filter(|body| f64::from(body.cpu_percent) >= BUSY_FRACTION_OF_FAIR_SHARE * fair_percent)
-            .count();
+        let guest_load = load_per_core(&guest, 0.0);
+        let fair_percent = 100.0 / guest_load.max(1.0);
+        let busy_percent = BUSY_FRACTION_OF_FAIR_SHARE * fair_percent;
+        let busy_count = bodies.iter().filter(|body| f64::from(body.cpu_percent) >= busy_percent).count();
         let home = self.load_with_reservations(context)?;
         let memory_mib = mib(bodies.iter().fold(0, |sum, body| body.rss_bytes.saturating_add(sum)));
         let has_memory =
@@ -56,10 +53,8 @@ impl Balancer {
         let others = others.filter(|node| !context.runs_another_version(node.node));
         let mut targets = others.chain([home]).filter(|node| context.may_run_on(&process, node.node));
         let is_worth_it = busy_count > 1
-            && load_per_core(&guest, 0.0) >= GUEST_OVERLOAD_RATIO
-            && targets.any(|node| {
-                GUEST_OVERLOAD_RATIO * load_per_core(&node, 1.0).max(1.0) <= load_per_core(&guest, 0.0)
-            });
+            && guest_load >= GUEST_OVERLOAD_RATIO
+            && targets.any(|node| GUEST_OVERLOAD_RATIO * load_per_core(&node, 1.0).max(1.0) <= guest_load);
         (is_worth_it && has_memory && self.may_migrate(context, &process, Cause::Benefit)).then(|| {
             let (demand, cores, at) = (guest.demand(), guest.cores(), &status.at);
             format!(

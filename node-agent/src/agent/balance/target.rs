@@ -54,19 +54,19 @@ impl Balancer {
         if cause.is_load_balancing() && memory_relief::is_low_on_memory(&measured, pressure, tunables) {
             return Err(Refusal::Memory);
         }
-        let reservation =
+        let wanted =
             ReservationRequest { key: reservation_key(&usage.process), demand, mem_mib: usage.mem_mib, now };
         let process = usage.as_migration_input(0, &migration_history, true);
         // The requester cannot lower the threshold below this node's own minimum.
         let threshold_s = benefit_min_s.max(tunables.benefit_min_s);
         let estimate = match cause {
             Cause::Memory => {
-                memory_relief::admit(reservations, &reservation, &measured, tunables)?;
+                memory_relief::admit(reservations, &wanted, &measured, tunables)?;
                 migration::estimate(&process, &source, &measured, distance, threshold_s, tunables)
             }
             Cause::Benefit => migration::admit(
                 reservations,
-                &reservation,
+                &wanted,
                 &measured,
                 &process,
                 &source,
@@ -81,32 +81,22 @@ impl Balancer {
                     (usage.as_placement_input(), measured.with_speed_if_similar(&reported));
                 let home_cost = placement::cost(&program, &reported, distance, tunables);
                 let cost_max = placement::acceptable_cost_max(home_cost, *benefit_min_s);
-                placement::admit(
-                    reservations,
-                    &reservation,
-                    &target,
-                    cost_max,
-                    &program,
-                    distance,
-                    tunables,
-                )?;
+                placement::admit(reservations, &wanted, &target, cost_max, &program, distance, tunables)?;
                 placement::estimate(home_cost, placement::cost(&program, &target, distance, tunables))
             }
             Cause::Owner | Cause::Drain | Cause::Recall => {
                 // Home always accepts its own processes, and any node with capacity accepts evicted ones.
-                let admitted =
-                    reservations
-                        .admit(&reservation, &measured, tunables.memory_admit_max, tunables, |_| true);
+                let memory_max = tunables.memory_admit_max;
+                let admitted = reservations.admit(&wanted, &measured, memory_max, tunables, |_| true);
                 admitted.or_else(|refusal| if is_home { Ok(()) } else { Err(refusal) })?;
                 migration::estimate(&process, &source, &measured, distance, threshold_s, tunables)
             }
         };
         // Convert the age to this node's CPU speed.
         let reported = Measurement::from_report(demand, usage.age_s / measured.speed());
-        let dirty_mib_s = usage.dirty_mib_s;
         let arrival = ExpectedArrival {
             reported,
-            dirty_mib_s,
+            dirty_mib_s: usage.dirty_mib_s,
             migration_history,
             waiting_since: now,
             in_transfer: false,

@@ -74,10 +74,8 @@ impl Balancer {
         let guests = context.programs.families.hosted();
         let peers_of = |family: &Family| {
             let process = family.status.process;
-            Some((
-                process,
-                communication_peers(context, &family.direct_channel_nodes, self.meter.get(&process)?),
-            ))
+            let measurement = self.meter.get(&process)?;
+            Some((process, communication_peers(context, &family.direct_channel_nodes, measurement)))
         };
         self.direct_channel_peers = guests.filter_map(peers_of).collect();
         if self.own_load.is_measurement_due(now) {
@@ -108,7 +106,6 @@ impl Balancer {
             let readings = || pids.iter().map(|pid| context.programs.managed.last_reading(*pid));
             let is_idle = readings().all(|reading| reading.is_some_and(|reading| !reading.has_changed()));
             let idle_until = readings().map(|reading| reading?.last_idle_at).min().flatten();
-            let idle_until = idle_until.map(|until| until.saturating_duration_since(context.started));
             Some(MeteredFamily {
                 process,
                 pids,
@@ -116,7 +113,7 @@ impl Balancer {
                 previous_node_usage: reported,
                 lifetime,
                 is_idle,
-                idle_ended_at: idle_until,
+                idle_ended_at: idle_until.map(|until| until.saturating_duration_since(context.started)),
             })
         });
         let guests = context.programs.families.hosted().filter(|family| !family.status.processes.is_empty());

@@ -65,9 +65,7 @@ impl Consensus {
         }
         self.raft_failure = raft_failure;
         Some(match &self.raft_failure {
-            Some(reason) => {
-                (EventLevel::Error, format!("{name} has dropped out of Raft consensus: {reason}"))
-            }
+            Some(why) => (EventLevel::Error, format!("{name} has dropped out of Raft consensus: {why}")),
             None => (EventLevel::Info, format!("{name} takes part in Raft consensus again")),
         })
     }

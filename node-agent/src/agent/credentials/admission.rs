@@ -38,14 +38,10 @@ impl Admitter {
         dirs: &Dirs,
         cluster: &str,
         me: Member,
-        handle: ClusterHandle,
+        cluster_handle: ClusterHandle,
     ) -> Result<Admitter, AgentError> {
-        Ok(Admitter {
-            ca_keys: CaKeys::load(dirs)?.map(Arc::new),
-            cluster: cluster.to_owned(),
-            me,
-            cluster_handle: handle,
-        })
+        let ca_keys = CaKeys::load(dirs)?.map(Arc::new);
+        Ok(Admitter { ca_keys, cluster: cluster.to_owned(), me, cluster_handle })
     }
 
     pub(in crate::agent) async fn create_token(
@@ -108,23 +104,22 @@ impl Admitter {
             .map_err(|reason| Failure::new(ExitCode::Failed, summary, reason))
     }
 
-    fn current_ca(&self, signer: &CaKeys) -> Result<Arc<CertificateAuthority>, SigningError> {
-        signer.current_ca(self.state().membership.ca_rotation())
+    fn current_ca(&self, keys: &CaKeys) -> Result<Arc<CertificateAuthority>, SigningError> {
+        keys.current_ca(self.state().membership.ca_rotation())
     }
 
     /// Fails during a CA rotation until this node has its certificate from the new CA. A join token contains the
     /// fingerprint of a CA, which must be the issuer of the certificate that this node presents.
     fn check_certificate_is_current(&self, summary: &str) -> Result<(), Failure> {
-        match self.state().membership.ca_rotation() {
-            Some(rotation)
-                if rotation.step == RotationStep::PresentNew && !rotation.has_confirmed(self.me.id) =>
-            {
-                let reason = "this node does not have a certificate from the new CA yet";
-                Err(Failure::new(ExitCode::Refused, summary, reason)
-                    .with_advice("try again in a few seconds"))
-            }
-            _ => Ok(()),
+        if let Some(rotation) = self.state().membership.ca_rotation()
+            && rotation.step == RotationStep::PresentNew
+            && !rotation.has_confirmed(self.me.id)
+        {
+            let reason = "this node does not have a certificate from the new CA yet";
+            let failure = Failure::new(ExitCode::Refused, summary, reason);
+            return Err(failure.with_advice("try again in a few seconds"));
         }
+        Ok(())
     }
 
     /// Starts a CA rotation to a new CA, which this node creates and holds.
@@ -144,17 +139,17 @@ impl Admitter {
 
     /// Deletes the key of a CA that has been replaced, if this node has it.
     pub(in crate::agent) fn delete_replaced_ca(&self, rotation: &CaRotation) -> Result<(), IdentityError> {
-        self.ca_keys.as_ref().map_or(Ok(()), |signer| signer.delete_replaced(rotation))
+        self.ca_keys.as_ref().map_or(Ok(()), |keys| keys.delete_replaced(rotation))
     }
 
     /// Handles a join request. Signs first and commits the member afterwards: an undelivered certificate is harmless,
     /// and a delivered one then always belongs to a member.
     async fn handle_join(&self, request: &JoinRequest) -> Result<JoinGrant, JoinRefusal> {
-        let Some(signer) = &self.ca_keys else {
+        let Some(keys) = &self.ca_keys else {
             return Err(JoinRefusal::Signing("this node does not have the cluster's CA key".into()));
         };
         if request.token.is_for_renewal() {
-            return self.renew_expired_member(signer, request);
+            return self.renew_expired_member(keys, request);
         }
         let now = SystemTime::now();
         let tokens = token_store(&self.state().membership);
@@ -163,7 +158,7 @@ impl Admitter {
             .map_err(|reason| JoinRefusal::Signing(Text::from(reason.to_string()).into()))?;
 
         let sign = || {
-            let ca = self.current_ca(signer).map_err(signing_refusal)?;
+            let ca = self.current_ca(keys).map_err(signing_refusal)?;
             ca.sign(&request.request_der, &request.name, now).map_err(signing_refusal)
         };
         let id = NodeIdentity::id_from_certificate(&sign()?).map_err(signing_refusal)?;
@@ -172,26 +167,26 @@ impl Admitter {
         let server = self.state().membership.nodes().get(&id).is_some_and(|node| node.role == Role::Server);
         let peers = self.join_info(server).to_lines();
         // Sign again: the CA may have been rotated before the commit. Any later rotation step waits for the new node.
-        let authorities_pem = signer.trusted_pem(self.state().membership.ca_rotation());
+        let authorities_pem = keys.trusted_pem(self.state().membership.ca_rotation());
         Ok(JoinGrant { certificate_pem: sign()?, authorities_pem, peers })
     }
 
     /// Issues a new certificate to a member whose certificate has expired, and which can authenticate only with its
     /// key.
-    fn renew_expired_member(&self, signer: &CaKeys, request: &JoinRequest) -> Result<JoinGrant, JoinRefusal> {
-        let ca = self.current_ca(signer).map_err(signing_refusal)?;
+    fn renew_expired_member(&self, keys: &CaKeys, request: &JoinRequest) -> Result<JoinGrant, JoinRefusal> {
+        let ca = self.current_ca(keys).map_err(signing_refusal)?;
 
         let draft = ca.sign(&request.request_der, &request.name, SystemTime::now());
         let id = NodeIdentity::id_from_certificate(&draft.map_err(signing_refusal)?);
         let id = id.map_err(signing_refusal)?;
         let certificate_pem = self.renew_certificate(id, &request.request_der).map_err(signing_refusal)?;
-        let authorities_pem = signer.trusted_pem(self.state().membership.ca_rotation());
+        let authorities_pem = keys.trusted_pem(self.state().membership.ca_rotation());
         Ok(JoinGrant { certificate_pem, authorities_pem, peers: Vec::new() })
     }
 
     /// Returns whether this node has the key of the current CA.
     pub(in crate::agent) fn has_ca_key(&self) -> bool {
-        self.ca_keys.as_ref().is_some_and(|signer| self.current_ca(signer).is_ok())
+        self.ca_keys.as_ref().is_some_and(|keys| self.current_ca(keys).is_ok())
     }
 
     /// Issues a new certificate to an authenticated member, for the same key and the name in the replicated state.
@@ -203,10 +198,10 @@ impl Admitter {
         id: NodeId,
         request_der: &[u8],
     ) -> Result<String, SigningError> {
-        let signer = self.ca_keys.as_ref().ok_or(SigningError::NoCaKey)?;
+        let keys = self.ca_keys.as_ref().ok_or(SigningError::NoCaKey)?;
         let state = self.state();
         let node = state.membership.nodes().get(&id).ok_or(SigningError::NotMember)?;
-        let ca = signer.current_ca(state.membership.ca_rotation())?;
+        let ca = keys.current_ca(state.membership.ca_rotation())?;
         let certificate_pem = ca.sign(request_der, &node.name, SystemTime::now())?;
         match NodeIdentity::id_from_certificate(&certificate_pem) {
             Ok(certified) if certified == id => Ok(certificate_pem),

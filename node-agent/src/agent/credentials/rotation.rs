@@ -26,12 +26,11 @@ impl Credentials {
         let (identity, new_ca_pem) = (&self.identity, rotation.authority_pem.as_str());
         let (current_pem, is_issued_by_new_ca) =
             (identity.trusted_cas_pem(), identity.is_issued_by(new_ca_pem));
+        let other_cas_pem = current_pem.replace(new_ca_pem, "");
         let trusted = match rotation.step {
             // This node was restored from a backup, and must trust the old CA until it has a new certificate.
-            RotationStep::DistrustOld if !is_issued_by_new_ca => {
-                current_pem.replace(new_ca_pem, "") + new_ca_pem
-            }
-            _ => rotation.trusted_cas_pem(&current_pem.replace(new_ca_pem, "")),
+            RotationStep::DistrustOld if !is_issued_by_new_ca => other_cas_pem + new_ca_pem,
+            _ => rotation.trusted_cas_pem(&other_cas_pem),
         };
         if current_pem != trusted {
             return self.set_trusted_cas(&trusted, peers);

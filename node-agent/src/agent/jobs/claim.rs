@@ -68,8 +68,8 @@ impl Jobs {
     }
 
     /// Records `job` as the first in the queue that waits for cores, and reserves cores for it so that later jobs
-    /// cannot take them. The reservation applies only in every second period of `CORE_RESERVATION_PERIOD_MS`, on all nodes
-    /// at once: the cores may be held by a task that waits for a later job.
+    /// cannot take them. The reservation applies only in every second period of `CORE_RESERVATION_PERIOD_MS`, on all
+    /// nodes at once: the cores may be held by a task that waits for a later job.
     fn reserve_for_first_waiting_job(&mut self, job: &Job, capacities: &mut [NodeCapacity]) {
         let has_reservation =
             (unix_ms().saturating_sub(job.at_unix_ms) / CORE_RESERVATION_PERIOD_MS).is_multiple_of(2);
@@ -90,11 +90,8 @@ impl Jobs {
         let mut capacities: Vec<NodeCapacity> = std::iter::once(local).chain(others).collect();
         for capacity in &mut capacities {
             capacity.is_drained = state.drains.get(capacity.id).is_some();
-            let reported = context
-                .peers
-                .reported_usage(capacity.id)
-                .into_iter()
-                .flat_map(|accounting| &accounting.immobile);
+            let usage = context.peers.reported_usage(capacity.id);
+            let reported = usage.into_iter().flat_map(|accounting| &accounting.immobile);
             let local = self.usage.unmovable_jobs.keys().filter(|_| capacity.id == self.me.id);
             let jobs = reported.map(|(job, _)| job).chain(local).filter_map(|job| state.queue.job(*job));
             capacity.immobile_programs = jobs.map(|job| CommandHash::from_spec(&job.spec)).collect();

@@ -54,17 +54,16 @@ impl Jobs {
                 running.entry(job.owner.uid).or_default().push(limited);
             }
         }
-        let MemoryEnforcer { measurements_by_uid: by_user, runs_over_limit: over_limit } =
-            &mut self.memory_enforcer;
+        let MemoryEnforcer { measurements_by_uid: by_user, runs_over_limit } = &mut self.memory_enforcer;
         let marks: HashSet<RunMark> =
             running.values().flatten().map(|limited| limited.started.run_mark()).collect();
-        over_limit.retain(|mark| marks.contains(mark));
+        runs_over_limit.retain(|mark| marks.contains(mark));
         let mut killed = Vec::new();
         for (limited, used_bytes) in by_user.values_mut().flat_map(BackgroundMeasurement::take_results) {
             let mark = limited.started.run_mark();
             if used_bytes <= limited.limit_bytes || !marks.contains(&mark) {
-                over_limit.remove(&mark);
-            } else if !over_limit.insert(mark) {
+                runs_over_limit.remove(&mark);
+            } else if !runs_over_limit.insert(mark) {
                 let end = AttemptEnd::out_of_memory(used_bytes, limited.limit_bytes);
                 let label = state.queue.job(limited.task.job).map(|job| job.task_label(limited.task.index));
                 killed.push((limited.started.pid, format!("job {}: {end}", label.unwrap_or_default())));

@@ -92,10 +92,9 @@ impl Jobs {
             };
             let (chunk, dropped_bytes) = read.map_err(|error| match (error, remote) {
                 (error @ TaskError::OutputGone, _) => {
-                    Failure::new(ExitCode::NotFound, format!("{summary}, attempt {attempt}"), error)
-                        .with_advice(
-                            "to keep all output of a job, submit it with --stdout FILE and --stderr FILE",
-                        )
+                    let hint = "to keep all output of a job, submit it with --stdout FILE and --stderr FILE";
+                    let summary = format!("{summary}, attempt {attempt}");
+                    Failure::new(ExitCode::NotFound, summary, error).with_advice(hint)
                 }
                 (error, None) => Failure::new(ExitCode::Failed, summary, error),
                 (error, Some((_, name))) => {

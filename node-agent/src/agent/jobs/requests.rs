@@ -41,10 +41,8 @@ impl Jobs {
             let summary = "cannot access the job queue";
             let reason = "no server has been reachable since this agent started";
             let failure = Failure::new(ExitCode::NoAgent, summary, reason);
-            return respond(
-                &reply,
-                Err(failure.with_advice("retry once Raft has a quorum: homing raft status")),
-            );
+            let hint = "retry once Raft has a quorum: homing raft status";
+            return respond(&reply, Err(failure.with_advice(hint)));
         }
         if let Err(failure) = self.try_handle_request(context, caller, request, reply.clone()) {
             respond(&reply, Err(failure));

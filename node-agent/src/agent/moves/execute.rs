@@ -126,15 +126,9 @@ impl Agent {
             // Pin now: an agent that restarts during the move would not know that a user requested it.
             self.programs.pin(&first, true);
         }
-        let origin = MoveDetails {
-            command,
-            first_process: first,
-            uid: process.uids[0],
-            reply,
-            client_waits: wait,
-            reason,
-            was_pinned,
-        };
+        let uid = process.uids[0];
+        let origin =
+            MoveDetails { command, first_process: first, uid, reply, client_waits: wait, reason, was_pinned };
         let (move_id, actions) = self.moves.start_mover(order, origin, self.started_at.elapsed());
         self.execute_mover_actions(move_id, actions);
     }

@@ -53,21 +53,21 @@ struct MoveDetails {
 impl Moves {
     /// Returns whether the family with this first process is moving.
     pub(super) fn is_moving(&self, first: ProcessId) -> bool {
-        self.active.values().any(|active_move| active_move.origin.first_process == first)
+        self.active.values().any(|active| active.origin.first_process == first)
     }
 
     /// Returns whether a move in progress was requested for the process with this PID.
     pub(super) fn is_requested_for_pid(&self, pid: u32) -> bool {
-        self.active.values().any(|active_move| active_move.progress.process.pid == pid)
+        self.active.values().any(|active| active.progress.process.pid == pid)
     }
 
     pub(super) fn progress(&self) -> Vec<MoveInProgress> {
-        self.active.values().map(|active_move| active_move.progress.clone()).collect()
+        self.active.values().map(|active| active.progress.clone()).collect()
     }
 
     /// Returns the earliest deadline of all movers.
     pub(super) fn next_deadline(&self) -> Option<Duration> {
-        self.active.values().map(|active_move| active_move.mover.deadline()).min()
+        self.active.values().map(|active| active.mover.deadline()).min()
     }
 
     fn start_mover(

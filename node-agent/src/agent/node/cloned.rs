@@ -85,8 +85,8 @@ pub(in crate::agent) async fn check_former_address(
     }
 }
 
-/// Probes `addr` in the background, and sends [`Event::ClonedDiskConfirmed`] if another machine runs there with this node's
-/// identity.
+/// Probes `addr` in the background, and sends [`Event::ClonedDiskConfirmed`] if another machine runs there with this
+/// node's identity.
 pub(in crate::agent) fn probe_original(
     endpoint: &Arc<AgentEndpoint>,
     addr: SocketAddr,

@@ -106,9 +106,8 @@ impl Agent {
                 return;
             }
             IdentityVerdict::OriginalOfClone => {
-                if let (Some(copy), Some(connection)) =
-                    (&previous_machine, previous_connection.or_else(|| self.peers.connection(id).ok()))
-                {
+                let connection = previous_connection.or_else(|| self.peers.connection(id).ok());
+                if let (Some(copy), Some(connection)) = (&previous_machine, connection) {
                     self.refuse_clone(&connection, &name, identity.addr, copy);
                 }
             }

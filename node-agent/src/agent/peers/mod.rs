@@ -92,8 +92,8 @@ impl Peers {
         self.by_id.entry(id).or_insert_with(|| Peer { redial, ..Peer::default() })
     }
 
-    /// Returns how long this node waits before it dials `id`. If both sides dialled at once, each would close the other's
-    /// connection, again and again.
+    /// Returns how long this node waits before it dials `id`. If both sides dialled at once, each would close the
+    /// other's connection, again and again.
     fn dial_delay(&self, id: NodeId) -> Duration {
         if id < self.me { HIGHER_ID_DIAL_DELAY } else { Duration::ZERO }
     }
@@ -104,7 +104,7 @@ impl Peers {
     /// Otherwise the new connection wins: a node dials only if it has none, so the old one belongs to a previous agent.
     /// No new requests are sent on the losing connection, but pending ones are answered.
     fn add_connection(&mut self, new_peer: &UnverifiedPeer) -> (u64, bool) {
-        let UnverifiedPeer { id, ref name, ref connection, is_outgoing: dialled, .. } = *new_peer;
+        let UnverifiedPeer { id, ref name, ref connection, is_outgoing, .. } = *new_peer;
         let own_dial_wins = self.me < id;
         self.last_connection_serial += 1;
         let serial = self.last_connection_serial;
@@ -113,19 +113,16 @@ impl Peers {
         peer.name = Some(name.to_owned());
         if let Some(old) = &peer.connection {
             let is_simultaneous = old.since.elapsed() < SIMULTANEOUS_DIAL_WINDOW;
-            let keep_old = is_simultaneous && old.is_outgoing == own_dial_wins && dialled != own_dial_wins;
+            let keep_old =
+                is_simultaneous && old.is_outgoing == own_dial_wins && is_outgoing != own_dial_wins;
             let loser = if keep_old { connection } else { &old.connection };
             close_duplicate(loser.clone(), Arc::clone(&peer.closing_duplicates));
             if keep_old {
                 return (serial, false);
             }
         }
-        peer.connection = Some(ActiveConnection {
-            connection: connection.clone(),
-            serial,
-            is_outgoing: dialled,
-            since: Instant::now(),
-        });
+        let connection = connection.clone();
+        peer.connection = Some(ActiveConnection { connection, serial, is_outgoing, since: Instant::now() });
         peer.dial_error = None;
         (serial, true)
     }

@@ -47,19 +47,13 @@ impl UnverifiedPeer {
     pub(in crate::agent) fn new(
         (id, name): (NodeId, String),
         connection: &Connection,
-        dialled: bool,
+        is_outgoing: bool,
         consensus: Participant,
         events: mpsc::Sender<Event>,
     ) -> UnverifiedPeer {
-        let admitted_serial = watch::Sender::new(None);
-        tokio::spawn(serve(connection.clone(), id, admitted_serial.subscribe(), consensus, events));
-        UnverifiedPeer {
-            id,
-            name,
-            connection: connection.clone(),
-            is_outgoing: dialled,
-            admission_signal: admitted_serial,
-        }
+        let admission_signal = watch::Sender::new(None);
+        tokio::spawn(serve(connection.clone(), id, admission_signal.subscribe(), consensus, events));
+        UnverifiedPeer { id, name, connection: connection.clone(), is_outgoing, admission_signal }
     }
 }
 
@@ -120,8 +114,8 @@ impl Peers {
                     (None, _) => None,
                 };
                 if previous_machine.is_none() && started.elapsed() > HELLO_AGE_MAX {
-                    // The previous machine did not reply, and during that wait the new peer's agent may have restarted too.
-                    // Ask the new peer again.
+                    // The previous machine did not reply, and during that wait the new peer's agent may have restarted
+                    // too. Ask the new peer again.
                     introduction = exchange_hellos(&new_peer.connection, &hello).await;
                 }
                 let check = IdentityCheckResult { new_peer, introduction, previous_machine, previous_serial };

@@ -119,9 +119,8 @@ impl Agent {
             return vec![Refusal::NotHome];
         }
         if !crate::mover::limits::uses_our_warden_protocol(&offer.needs) {
-            return vec![Refusal::Version {
-                reason: "it runs another version of homing than the program's wardens".into(),
-            }];
+            let reason = "it runs another version of homing than the program's wardens";
+            return vec![Refusal::Version { reason: reason.into() }];
         }
         if self.with_balancer(|balancer, context| balancer.closed_reason(context)).is_some() {
             return vec![Refusal::Closed];

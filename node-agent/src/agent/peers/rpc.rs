@@ -21,8 +21,8 @@ use crate::mover::Refusal;
 /// Sends a request to another agent and returns its response.
 ///
 /// # Errors
-/// [`Refusal::Unreachable`], with the reason why no response arrived, or [`Refusal::Version`] if the agent does not know
-/// the request.
+/// [`Refusal::Unreachable`], with the reason why no response arrived, or [`Refusal::Version`] if the agent does not
+/// know the request.
 pub(in crate::agent) async fn send_request(
     connection: &Connection,
     request: &PeerRequest,

@@ -49,10 +49,8 @@ impl Programs {
         let Some(policy) = self.confinement_of(process.pid) else { return Ok(()) };
         let what =
             format!("cannot move {} ({}) home to {}", process.pid, process.comm, self.supervisor.node_name);
-        let why = format!(
-            "it is confined to {}, and confinement cannot be enforced at home",
-            policy.profile.name()
-        );
+        let profile = policy.profile.name();
+        let why = format!("it is confined to {profile}, and confinement cannot be enforced at home");
         Err(Failure::new(ExitCode::Refused, what, why)
             .with_advice("move it to another node, or let it finish where it is"))
     }

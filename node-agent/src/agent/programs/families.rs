@@ -76,8 +76,7 @@ impl Families {
     /// Records a completed migration of a family whose home is this node. It replaces the stale cached status, since a
     /// warden that was started for the migration may not have reported yet.
     pub(in crate::agent) fn record_migration(&mut self, socket: &Path, status: WardenStatus) {
-        let cached = self.0.get_mut(socket).map(|family| &mut family.status);
-        match cached {
+        match self.0.get_mut(socket).map(|family| &mut family.status) {
             Some(cached) => {
                 (cached.at, cached.epoch, cached.moving) = (status.at, status.epoch, status.moving)
             }

@@ -119,8 +119,8 @@ impl Inspector {
         !self.pids_with_stale_sharing.contains(&pid)
     }
 
-    /// Returns by how much [`Process::non_file_bytes`] exceeds a process's proportional set size (PSS), once it has been
-    /// inspected.
+    /// Returns by how much [`Process::non_file_bytes`] exceeds a process's proportional set size (PSS), once it has
+    /// been inspected.
     pub(in crate::agent) fn bytes_above_pss(&self, pid: u32) -> Option<u64> {
         let Inspection { process, memory, .. } = self.inspections.get(&pid)?;
         Some(process.non_file_bytes().saturating_sub(memory.proportional_bytes))

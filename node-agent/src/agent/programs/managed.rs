@@ -290,18 +290,18 @@ impl ManagedProcess {
         let process = procfs::process_from_stat(pid, &stat)
             .filter(|process| !process.zombie && process.start_ticks == self.start_ticks);
         let Some(process) = process else { return false };
-        let (idle_polls, idle_until) = match unchanged.filter(|reading| reading.process == process) {
+        let (idle_polls, last_idle_at) = match unchanged.filter(|reading| reading.process == process) {
             Some(reading) => (reading.idle_polls + 1, Some(read_at)),
             None => (0, self.reading.as_ref().and_then(|reading| reading.last_idle_at)),
         };
         if self.reading.as_ref().is_some_and(|reading| reading.process.comm != process.comm) {
-            // The process has executed another program, possibly while away, where `refresh_command_line` is not called.
+            // The process has executed another program, possibly while away, where `refresh_command_line` is not
+            // called.
             self.command_line = procfs::command_line(&process);
         }
         let before = self.reading.as_ref().map_or(0, |reading| reading.busy_polls);
         let busy_polls = if is_runnable(&stat) { before.saturating_add(1) } else { 0 };
-        self.reading =
-            Some(ProcReading { stat, process, read_at, idle_polls, busy_polls, last_idle_at: idle_until });
+        self.reading = Some(ProcReading { stat, process, read_at, idle_polls, busy_polls, last_idle_at });
         true
     }
 }

@@ -103,12 +103,8 @@ impl Programs {
 
     /// Returns why a managed process cannot leave its home, if that is known.
     pub(super) fn migration_obstacle(&self, pid: u32) -> Option<String> {
-        let privilege = self
-            .managed
-            .last_reading(pid)?
-            .process
-            .extra_privileges()
-            .filter(|_| !self.supervisor.allow_root);
+        let process = &self.managed.last_reading(pid)?.process;
+        let privilege = process.extra_privileges().filter(|_| !self.supervisor.allow_root);
         let inspected = || self.inspector.obstacle(pid, |tracer| self.families.is_home_warden(tracer));
         privilege.map(str::to_owned).or_else(inspected).filter(|_| self.families.by_home_pid(pid).is_none())
     }

@@ -24,9 +24,8 @@ impl Programs {
     /// Returns whether a family is pinned itself, rather than through its run or an ancestor. A pin excludes it from
     /// automatic migration.
     pub(in crate::agent) fn has_own_pin(&self, first: &ProcessId) -> bool {
-        self.managed_members(first)
-            .iter()
-            .any(|pid| self.managed.get(*pid).is_some_and(|managed| managed.pinned))
+        let members = self.managed_members(first);
+        members.iter().any(|pid| self.managed.get(*pid).is_some_and(|managed| managed.pinned))
     }
 
     /// Excludes one family from automatic migration, or includes it again.

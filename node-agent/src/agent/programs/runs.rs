@@ -143,10 +143,8 @@ impl Runs {
 
     pub(in crate::agent) fn confinement_policy(&self, mark: RunMark) -> Option<ConfinementPolicy> {
         let (profile, directory) = self.enclosing_runs(mark).find_map(|(_, run)| run.confinement.as_ref())?;
-        Some(ConfinementPolicy {
-            profile: profile.parse().ok()?,
-            start_dir: OsStr::from_bytes(directory).into(),
-        })
+        let start_dir = OsStr::from_bytes(directory).into();
+        Some(ConfinementPolicy { profile: profile.parse().ok()?, start_dir })
     }
 
     /// Adds CPU time that was used at a guest to the job that a run belongs to.

@@ -128,10 +128,8 @@ impl Agent {
     }
 
     pub(in crate::agent) fn on_warden_exited(&mut self, socket: &Path, pid: u32) {
-        let Some(status) = self.programs.families.status(socket).filter(|status| status.pid == pid).cloned()
-        else {
-            return;
-        };
+        let known = self.programs.families.status(socket);
+        let Some(status) = known.filter(|status| status.pid == pid).cloned() else { return };
         self.programs.families.remove(socket);
         // A warden that exits cleanly removes its socket once it has notified its peer. A new warden may already be
         // listening on the same path.

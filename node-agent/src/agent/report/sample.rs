@@ -55,27 +55,18 @@ impl Sampler {
 
     /// Returns the CPU usage of a process, where 100 is one full core. The first sample of a process returns 0.
     pub(in crate::agent) fn cpu_percent(&mut self, process: &procfs::Process, now: Instant) -> f32 {
-        let round = self.node_sample_count;
-        let first = CpuSample {
-            sampled_at: now,
-            cpu_ticks: process.cpu_ticks,
-            cpu_percent: 0.0,
-            node_sample_number: round,
-        };
+        let node_sample_number = self.node_sample_count;
+        let cpu_ticks = process.cpu_ticks;
+        let first = CpuSample { sampled_at: now, cpu_ticks, cpu_percent: 0.0, node_sample_number };
         let last = self.last_samples.entry((process.pid, process.start_ticks)).or_insert(first);
-        last.node_sample_number = round;
+        last.node_sample_number = node_sample_number;
         let elapsed = now.duration_since(last.sampled_at).as_secs_f32();
         if elapsed >= SAMPLE_INTERVAL_MIN_S {
-            let ticks = process.cpu_ticks.saturating_sub(last.cpu_ticks);
+            let ticks = cpu_ticks.saturating_sub(last.cpu_ticks);
             #[expect(clippy::cast_precision_loss, reason = "a percentage needs no more than 24 bits")]
             let cpu_s = ticks as f32 / TICKS_PER_S as f32;
             let cpu_percent = 100.0 * cpu_s / elapsed;
-            *last = CpuSample {
-                sampled_at: now,
-                cpu_ticks: process.cpu_ticks,
-                cpu_percent,
-                node_sample_number: round,
-            };
+            *last = CpuSample { sampled_at: now, cpu_ticks, cpu_percent, node_sample_number };
         }
         last.cpu_percent
     }
