@@ -29,9 +29,9 @@ pub fn calls() -> impl Iterator<Item = &'static Row> {
     ROWS_BY_NUMBER.iter().copied().flatten()
 }
 
-/// Defines rows of the system call table as `number name class => reach, blocking, repeat, split rule, [arguments], resumes
-/// block;`. The four columns after `=>` are the fields of [`CallProperties`]. Calls that are not forwarded omit the part after
-/// `=>`, and calls without a restart block omit `resumes`.
+/// Defines rows of the system call table as `number name class => reach, blocking, repeat, split rule, [arguments],
+/// resumes block;`. The four columns after `=>` are the fields of [`CallProperties`]. Calls that are not forwarded omit
+/// the part after `=>`, and calls without a restart block omit `resumes`.
 macro_rules! rows {
     ($(
         $nr:literal $name:ident
@@ -41,7 +41,8 @@ macro_rules! rows {
         pub(super) const ROWS: &[$crate::vocabulary::Row] = {
             #[allow(unused_imports, reason = "not every part of the table uses every variant")]
             use $crate::{
-                at_home::{CallProperties, OpenFlags::*, LastSymlink::*, StopEffect::*, SplitRule::*, Reach::*, Repeat::*, Blocking::*},
+                at_home::{Blocking::*, CallProperties, LastSymlink::*, OpenFlags::*},
+                at_home::{Reach::*, Repeat::*, SplitRule::*, StopEffect::*},
                 timeouts::RestartBlock::{self, *},
                 vocabulary::{Arg::*, Class::*, CloneFlags::*, Len::*, Special::*},
             };

@@ -27,7 +27,8 @@ pub(super) fn decode_operand(code: u32) -> Option<Arg> {
 /// as `TUNSETIFF` does, or contain pointers.
 pub(super) fn number_describes_operand(code: u32) -> bool {
     let [number, family, ..] = code.to_le_bytes();
-    // Terminals, but not TUN; timestamps of sockets; BLKGETSIZE64; RNDGETENTCNT; FS_IOC_FSGETXATTR and FS_IOC_FSSETXATTR.
+    // Terminals, but not TUN; timestamps of sockets; BLKGETSIZE64; RNDGETENTCNT; FS_IOC_FSGETXATTR and
+    // FS_IOC_FSSETXATTR.
     matches!(
         (family, number),
         (b'T', 0x2a..=0x43) | (0x89, 6 | 7) | (0x12, 114) | (b'R', 0) | (b'X', 31 | 32)

@@ -39,7 +39,8 @@ macro_rules! options {
     };
 }
 
-// Options whose value contains pointers that the kernel follows are `Anything`, because they affect more than the socket.
+// Options whose value contains pointers that the kernel follows are `Anything`, because they affect more than the
+// socket.
 options! {
     0  1   IP_TOS                 => OwnState;
     0  2   IP_TTL                 => OwnState;

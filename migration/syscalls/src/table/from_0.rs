@@ -41,7 +41,8 @@ rows! {
      32 dup              Home => OwnState, Never, Once, Whole, [Fd];
      33 dup2             Home => OwnState, Never, Once, Whole, [Fd, Val];
      34 pause            Special(SigSuspend) => OwnState, Fails(Resumes), Repeatable, Whole, [];
-     35 nanosleep        Home => OwnState, Fails(Resumes), Repeatable, Whole, [In(Bytes(16)), TimeLeft], resumes OtherWchan;
+     35 nanosleep        Home => OwnState, Fails(Resumes), Repeatable, Whole,
+            [In(Bytes(16)), TimeLeft], resumes OtherWchan;
      36 getitimer        Home => OwnState, Never, Repeatable, Whole, [Val, Out(Bytes(32))];
      37 alarm            Home => OwnState, Never, Once, Whole, [Val];
      38 setitimer        Home => OwnState, Never, Once, Whole, [Val, In(Bytes(32)), Out(Bytes(32))];
@@ -49,8 +50,10 @@ rows! {
      40 sendfile         Home => OwnState, Never, Once, Whole, [Fd, Fd, InOutEvenOnError(Bytes(8)), Val];
      41 socket           Home => Network, Never, Once, Whole, [Val, Val, Val];
      42 connect          Home => Anything, UnlessRegularFile(Partial), Once, Whole, [Fd, In(Items(2, 1)), Val];
-     43 accept           Home => OwnState, UnlessRegularFile(Eintr), Once, Whole, [Fd, Out(PointedToBy(2)), InOut(Bytes(4))];
-     44 sendto           Home => SocketPeer(4), UnlessRegularFile(Partial), Once, Sends, [Fd, In(Arg(2)), Val, Val, In(Items(5, 1)), Val];
+     43 accept           Home => OwnState, UnlessRegularFile(Eintr), Once, Whole,
+            [Fd, Out(PointedToBy(2)), InOut(Bytes(4))];
+     44 sendto           Home => SocketPeer(4), UnlessRegularFile(Partial), Once, Sends,
+            [Fd, In(Arg(2)), Val, Val, In(Items(5, 1)), Val];
      45 recvfrom         Home => OwnState, UnlessRegularFile(Partial), Once, Receives,
             [Fd, Out(Arg(2)), Val, Val, Out(PointedToBy(5)), InOut(Bytes(4))];
      46 sendmsg          Home => SocketPeer(1), UnlessRegularFile(Partial), Once, Sends, [Fd, MsgIn, Val];
@@ -68,7 +71,8 @@ rows! {
      58 vfork            Special(Clone(Fixed(CLONE_VM | CLONE_VFORK)));
      59 execve           Special(Exec) => Anything, Never, Once, Whole, [Path, Strings, Strings];
      60 exit             Special(Exit) => OwnState, Never, Once, Whole, [Val];
-     61 wait4            Home => OwnState, Restarts(Resumes), Once, Whole, [Val, InOut(Bytes(4)), Val, InOut(Bytes(144))];
+     61 wait4            Home => OwnState, Restarts(Resumes), Once, Whole,
+            [Val, InOut(Bytes(4)), Val, InOut(Bytes(144))];
      62 kill             Home => Signal(0), Never, Once, Whole, [Val, Val];
      63 uname            Home => OwnState, Never, Repeatable, Whole, [Out(Bytes(390))];
      64 semget           Home => Anything, Never, Once, Whole, [Val, Val, Val];

@@ -22,9 +22,11 @@ rows! {
     115 getgroups        Home => OwnState, Never, Repeatable, Whole, [Val, Out(Items(0, 4))];
     116 setgroups        Home => Anything, Never, Once, Whole, [Val, In(Items(0, 4))];
     117 setresuid        Home => Anything, Never, Once, Whole, [Val, Val, Val];
-    118 getresuid        Home => OwnState, Never, Repeatable, Whole, [InOutEvenOnError(Bytes(4)), InOutEvenOnError(Bytes(4)), InOutEvenOnError(Bytes(4))];
+    118 getresuid        Home => OwnState, Never, Repeatable, Whole,
+            [InOutEvenOnError(Bytes(4)), InOutEvenOnError(Bytes(4)), InOutEvenOnError(Bytes(4))];
     119 setresgid        Home => Anything, Never, Once, Whole, [Val, Val, Val];
-    120 getresgid        Home => OwnState, Never, Repeatable, Whole, [InOutEvenOnError(Bytes(4)), InOutEvenOnError(Bytes(4)), InOutEvenOnError(Bytes(4))];
+    120 getresgid        Home => OwnState, Never, Repeatable, Whole,
+            [InOutEvenOnError(Bytes(4)), InOutEvenOnError(Bytes(4)), InOutEvenOnError(Bytes(4))];
     121 getpgid          Home => OwnState, Never, Repeatable, Whole, [Val];
     122 setfsuid         Home => Anything, Never, Once, Whole, [Val];
     123 setfsgid         Home => Anything, Never, Once, Whole, [Val];
@@ -32,7 +34,8 @@ rows! {
     125 capget           Home => OwnState, Never, Repeatable, Whole, [InOutEvenOnError(Bytes(8)), InOut(Bytes(24))];
     126 capset           Home => Anything, Never, Once, Whole, [InOut(Bytes(8)), In(Bytes(24))];
     127 rt_sigpending    Home => OwnState, Never, Repeatable, Whole, [Out(Bytes(8)), Val];
-    128 rt_sigtimedwait  Home => OwnState, Fails(Partial), Once, Whole, [In(Bytes(8)), Out(Bytes(128)), In(Bytes(16)), Val];
+    128 rt_sigtimedwait  Home => OwnState, Fails(Partial), Once, Whole,
+            [In(Bytes(8)), Out(Bytes(128)), In(Bytes(16)), Val];
     129 rt_sigqueueinfo  Home => Signal(0), Never, Once, Whole, [Val, Val, In(Bytes(128))];
     130 rt_sigsuspend    Special(SigSuspend) => OwnState, Fails(Untested), Repeatable, Whole, [SignalMask, Val];
     131 sigaltstack      Local;

@@ -34,8 +34,8 @@ rows! {
     227 clock_settime    Home => Anything, Never, Once, Whole, [Val, In(Bytes(16))];
     228 clock_gettime    Special(Clock);
     229 clock_getres     Local;
-    230 clock_nanosleep  Special(Sleep) => OwnState, Fails(Resumes), Repeatable, Whole, [Val, Val, In(Bytes(16)), TimeLeft],
-            resumes OtherWchan;
+    230 clock_nanosleep  Special(Sleep) => OwnState, Fails(Resumes), Repeatable, Whole,
+            [Val, Val, In(Bytes(16)), TimeLeft], resumes OtherWchan;
     231 exit_group       Special(ExitGroup) => OwnState, Never, Once, Whole, [Val];
     232 epoll_wait       Home => OwnState, Fails(Eintr), Once, Whole, [Fd, Out(Items(2, 12)), Val, TimeoutMs];
     233 epoll_ctl        Home => OwnState, Never, Once, Whole, [Fd, Val, Fd, In(BytesUnlessArgIs(12, 1, 2))];
@@ -47,7 +47,8 @@ rows! {
     239 get_mempolicy    Home => OwnState, Never, Repeatable, Whole, [Out(Bytes(4)), Out(FdSetBits(2)), Val, Val, Val];
     240 mq_open          Home => Anything, Never, Once, Whole, [Text, Val, Val, In(Bytes(64))];
     241 mq_unlink        Home => Anything, Never, Once, Whole, [Text];
-    242 mq_timedsend     Home => OwnState, UnlessRegularFile(Untested), Once, Whole, [Fd, In(Arg(2)), Val, Val, In(Bytes(16))];
+    242 mq_timedsend     Home => OwnState, UnlessRegularFile(Untested), Once, Whole,
+            [Fd, In(Arg(2)), Val, Val, In(Bytes(16))];
     243 mq_timedreceive  Home => OwnState, UnlessRegularFile(Untested), Once, Whole,
             [Fd, Out(Arg(2)), Val, Out(Bytes(4)), In(Bytes(16))];
     244 mq_notify        Home => OwnState, Never, Once, Whole, [Fd, In(Bytes(64))];
@@ -79,7 +80,8 @@ rows! {
     269 faccessat        Home => Inspect(Follow), Never, Repeatable, Whole, [Fd, Path, Val];
     270 pselect6         Home => OwnState, Fails(Resumes), Repeatable, Whole,
             [Val, InOut(FdSetBits(0)), InOut(FdSetBits(0)), InOut(FdSetBits(0)), Timeout, SigsetPair];
-    271 ppoll            Home => OwnState, Fails(Resumes), Repeatable, Whole, [InOut(Items(1, 8)), Val, Timeout, SignalMask, Val];
+    271 ppoll            Home => OwnState, Fails(Resumes), Repeatable, Whole,
+            [InOut(Items(1, 8)), Val, Timeout, SignalMask, Val];
     272 unshare          ComesHome(EPERM);
     273 set_robust_list  Local;
     274 get_robust_list  Local;
@@ -90,14 +92,16 @@ rows! {
     278 vmsplice         ComesHome(ENOSYS);
     279 move_pages       ComesHome(ENOSYS);
     280 utimensat        Home => Anything, Never, Once, Whole, [Fd, Path, In(Bytes(32)), Val];
-    281 epoll_pwait      Home => OwnState, Fails(Eintr), Once, Whole, [Fd, Out(Items(2, 12)), Val, TimeoutMs, SignalMask, Val];
+    281 epoll_pwait      Home => OwnState, Fails(Eintr), Once, Whole,
+            [Fd, Out(Items(2, 12)), Val, TimeoutMs, SignalMask, Val];
     282 signalfd         Home => OwnState, Never, Once, Whole, [Fd, In(Bytes(8)), Val];
     283 timerfd_create   Home => OwnState, Never, Once, Whole, [Val, Val];
     284 eventfd          Home => OwnState, Never, Once, Whole, [Val];
     285 fallocate        Home => OwnState, Never, Once, Whole, [Fd, Val, Val, Val];
     286 timerfd_settime  Home => OwnState, Never, Once, Whole, [Fd, Val, In(Bytes(32)), Out(Bytes(32))];
     287 timerfd_gettime  Home => OwnState, Never, Repeatable, Whole, [Fd, Out(Bytes(32))];
-    288 accept4          Home => OwnState, UnlessRegularFile(Eintr), Once, Whole, [Fd, Out(PointedToBy(2)), InOut(Bytes(4)), Val];
+    288 accept4          Home => OwnState, UnlessRegularFile(Eintr), Once, Whole,
+            [Fd, Out(PointedToBy(2)), InOut(Bytes(4)), Val];
     289 signalfd4        Home => OwnState, Never, Once, Whole, [Fd, In(Bytes(8)), Val, Val];
     290 eventfd2         Home => OwnState, Never, Once, Whole, [Val, Val];
     291 epoll_create1    Home => OwnState, Never, Once, Whole, [Val];
@@ -108,5 +112,6 @@ rows! {
     296 pwritev          Home => OwnState, Never, Once, WritesAt(3), [Fd, IovIn(2), Val, Val, Val];
     297 rt_tgsigqueueinfo Home => Signal(0), Never, Once, Whole, [Val, Val, Val, In(Bytes(128))];
     298 perf_event_open  ComesHome(ENOSYS);
-    299 recvmmsg         Home => OwnState, UnlessRegularFile(Partial), Once, Whole, [Fd, MsgsOut(2), Val, Val, InOut(Bytes(16))];
+    299 recvmmsg         Home => OwnState, UnlessRegularFile(Partial), Once, Whole,
+            [Fd, MsgsOut(2), Val, Val, InOut(Bytes(16))];
 }

@@ -7,7 +7,8 @@ rows! {
     300 fanotify_init    Home => Anything, Never, Once, Whole, [Val, Val];
     301 fanotify_mark    Home => Anything, Never, Once, Whole, [Fd, Val, Val, Fd, Path];
     302 prlimit64        Home => Process(0), Never, Once, Whole, [Val, Val, In(Bytes(16)), Out(Bytes(16))];
-    303 name_to_handle_at Home => Anything, Never, Once, Whole, [Fd, Path, InOutEvenOnError(FileHandle), InOutEvenOnError(MountId(4)), Val];
+    303 name_to_handle_at Home => Anything, Never, Once, Whole,
+            [Fd, Path, InOutEvenOnError(FileHandle), InOutEvenOnError(MountId(4)), Val];
     304 open_by_handle_at Home => Anything, Never, Once, Whole, [Fd, In(FileHandle), Val];
     305 clock_adjtime    Home => Anything, Never, Once, Whole, [Val, InOut(Bytes(208))];
     306 syncfs           Home => OwnState, Never, Once, Whole, [Fd];
@@ -31,8 +32,10 @@ rows! {
     324 membarrier       Local;
     325 mlock2           Special(MemLock);
     326 copy_file_range  Home => OwnState, Never, Once, Whole, [Fd, InOut(Bytes(8)), Fd, InOut(Bytes(8)), Val, Val];
-    327 preadv2          Home => OwnState, UnlessRegularFile(Partial), Once, ReadsAt(3), [Fd, IovOut(2), Val, Val, Val, Val];
-    328 pwritev2         Home => OwnState, UnlessRegularFile(Partial), Once, WritesAt(3), [Fd, IovIn(2), Val, Val, Val, Val];
+    327 preadv2          Home => OwnState, UnlessRegularFile(Partial), Once, ReadsAt(3),
+            [Fd, IovOut(2), Val, Val, Val, Val];
+    328 pwritev2         Home => OwnState, UnlessRegularFile(Partial), Once, WritesAt(3),
+            [Fd, IovIn(2), Val, Val, Val, Val];
     329 pkey_mprotect    ComesHome(ENOSYS);
     330 pkey_alloc       Refuse(ENOSPC);
     331 pkey_free        ComesHome(ENOSYS);
