@@ -43,11 +43,8 @@ impl CpuFeatures {
     #[must_use]
     pub fn detect() -> CpuFeatures {
         let xfeatures = xcr0::enabled_components();
-        CpuFeatures {
-            flags: features::usable_features(xfeatures),
-            xsave_bytes: xsave_area_bytes(),
-            xfeatures,
-        }
+        let flags = features::usable_features(xfeatures);
+        CpuFeatures { flags, xsave_bytes: xsave_area_bytes(), xfeatures }
     }
 
     /// Removes the features that this kernel does not list in `/proc/cpuinfo`.

@@ -74,12 +74,8 @@ pub fn run_self_test(groups: &FamilyCgroups, filter: &[FilterInstruction]) -> Se
     let restore_result = family
         .map_err(SelfTestError::Init)
         .and_then(|family| ignore_timeout(build_body(&family, captured.as_ref().ok(), filter, &waiter)));
-    let is_text_protected = matches!(captured, Err(SelfTestError::UnwritableCode(_)));
-    SelfTestReport {
-        capture_result: ignore_timeout(captured),
-        restore_result,
-        is_code_unwritable: is_text_protected,
-    }
+    let is_code_unwritable = matches!(captured, Err(SelfTestError::UnwritableCode(_)));
+    SelfTestReport { capture_result: ignore_timeout(captured), restore_result, is_code_unwritable }
 }
 
 /// Starts the stub program, freezes it and captures its image.

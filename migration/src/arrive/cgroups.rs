@@ -90,10 +90,8 @@ impl FamilyCgroups {
         CgroupCleanup(handles.collect())
     }
 
-    fn enter_hierarchy(
-        &self,
-        Hierarchy { parent, exit_cgroup: original, .. }: &Hierarchy,
-    ) -> io::Result<CleanupHandle> {
+    fn enter_hierarchy(&self, hierarchy: &Hierarchy) -> io::Result<CleanupHandle> {
+        let Hierarchy { parent, exit_cgroup, .. } = hierarchy;
         let dir = parent.join(&self.name);
         fs::create_dir_all(&dir)?;
         enable_controllers(parent);
@@ -103,7 +101,7 @@ impl FamilyCgroups {
         let handle = CleanupHandle {
             parent: File::open(parent)?,
             name: self.name.clone(),
-            original_procs: File::options().write(true).open(membership_file(original))?,
+            original_procs: File::options().write(true).open(membership_file(exit_cgroup))?,
         };
         fs::write(membership_file(&dir), "0")?;
         Ok(handle)

@@ -48,9 +48,9 @@ pub(crate) fn drop_privileges(
     // capabilities 0 to 31 and one for the rest.
     let high: u32 = 1 << (CAP_CHECKPOINT_RESTORE - 32);
     let words = [CAPABILITY_VERSION, 0, 0, 0, 0, high, high, 0];
-    memory.write_all_at(&words.map(u32::to_le_bytes).concat(), reserved_region.scratch_address())?;
-    let args =
-        [reserved_region.scratch_address(), reserved_region.scratch_address() + CAPABILITY_HEADER_BYTES];
+    let scratch = reserved_region.scratch_address();
+    memory.write_all_at(&words.map(u32::to_le_bytes).concat(), scratch)?;
+    let args = [scratch, scratch + CAPABILITY_HEADER_BYTES];
     remote.call_checked("dropping capabilities", libc::SYS_capset, args)?;
     // This must follow the change of user, which resets the dumpable flag.
     let args = [libc::PR_SET_DUMPABLE as u64, 0];

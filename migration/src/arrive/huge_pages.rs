@@ -1,8 +1,9 @@
 //! Keeps sparse memory sparse where the kernel would back each written page with a transparent huge page.
 //!
-//! The kernel allocates a huge page only for a block of 2 MiB that has no page table yet. The sender names one empty page in each
-//! block that it will not fill, and reading that page while huge pages are switched off creates the table. Unlike
-//! `MADV_NOHUGEPAGE`, which cannot be undone, this leaves no mark on the mapping, and blocks that arrive whole become huge pages.
+//! The kernel allocates a huge page only for a block of 2 MiB that has no page table yet. The sender names one empty
+//! page in each block that it will not fill, and reading that page while huge pages are switched off creates the table.
+//! Unlike `MADV_NOHUGEPAGE`, which cannot be undone, this leaves no mark on the mapping, and blocks that arrive whole
+//! become huge pages.
 
 use crate::process::batch::Batch;
 use crate::process::remote::Injector;

@@ -26,9 +26,9 @@ pub(crate) fn map_anonymous(batch: &mut Batch, vma: &Vma) {
     apply_madvise(batch, vma);
 }
 
-/// Returns a writable mapping at a temporary address, in which the content of `vma` is collected before `mremap` moves it
-/// to its final address. The kernel refuses writable mappings larger than the machine's memory, so sparse memory and large
-/// address reservations get `MAP_NORESERVE`.
+/// Returns a writable mapping at a temporary address, in which the content of `vma` is collected before `mremap` moves
+/// it to its final address. The kernel refuses writable mappings larger than the machine's memory, so sparse memory and
+/// large address reservations get `MAP_NORESERVE`.
 pub(crate) fn temporary_mapping(vma: &Vma, Range { start, end }: Range<u64>) -> Vma {
     let is_reservation =
         vma.protection & libc::PROT_WRITE.unsigned_abs() == 0 && vma.len() >= NORESERVE_BYTES_MIN;
@@ -69,8 +69,8 @@ pub(crate) fn restore_mlocks(batch: &mut Batch, layout: &Layout) {
     }
 }
 
-/// Discards pages, as if they had never been written, and prevents huge pages from populating them again. This also works
-/// in a deputy whose new mappings are locked by `mlockall`.
+/// Discards pages, as if they had never been written, and prevents huge pages from populating them again. This also
+/// works in a deputy whose new mappings are locked by `mlockall`.
 pub(crate) fn discard_pages(
     remote: &mut Injector<'_>,
     layout: &Layout,
@@ -98,7 +98,8 @@ pub(crate) fn install_guard_pages(remote: &mut Injector<'_>, layout: &Layout) ->
     batch.run(remote)
 }
 
-/// Removes the guard pages of a mapping that a deputy has kept, since the body may have removed them. `MADV_DONTNEED` does not.
+/// Removes the guard pages of a mapping that a deputy has kept, since the body may have removed them. `MADV_DONTNEED`
+/// does not.
 pub(crate) fn remove_guard_pages(batch: &mut Batch, range: Range<u64>) {
     if pagemap::guard_category() != 0 {
         batch.push_optional(libc::SYS_madvise, [range.start, range.end - range.start, MADV_GUARD_REMOVE]);

@@ -111,7 +111,8 @@ impl SharedMemory {
         self.lock().iter().flatten().map(|memory| memory.id).collect()
     }
 
-    /// Frees a shared memory object that no process will use again. Returns false if it is not allocated or cannot be freed.
+    /// Frees a shared memory object that no process will use again. Returns false if it is not allocated or cannot be
+    /// freed.
     #[must_use]
     pub fn release(&self, number: u64) -> bool {
         let mut objects = self.lock();

@@ -109,14 +109,8 @@ impl Stub {
         task = bootstrap_reserved_region(waiter, task, &memory, reserved_region)?;
         let mut remote = Injector::with_trap_code(waiter, task, reserved_region.code_address())?;
         unmap_all(&mut remote, outer_pid, reserved_region)?;
-        let vdso = place_kernel_mappings(
-            &mut remote,
-            outer_pid,
-            &memory,
-            reserved_region,
-            &layout.special_vmas,
-            home,
-        )?;
+        let special = &layout.special_vmas;
+        let vdso = place_kernel_mappings(&mut remote, outer_pid, &memory, reserved_region, special, home)?;
         let mut batch = Batch::default();
         layout.vmas.iter().for_each(|vma| map_vma(&mut batch, vma, init.shared()));
         batch.run(&mut remote)?;
@@ -285,13 +279,9 @@ pub(crate) fn map_reserved_region(
 }
 
 /// Unmaps everything except the reserved region and the kernel's own mappings.
-fn unmap_all(
-    remote: &mut Injector<'_>,
-    outer_pid: LocalPid,
-    reserved_region: ReservedRegion,
-) -> Result<(), BuildError> {
+fn unmap_all(remote: &mut Injector<'_>, outer_pid: LocalPid, kept: ReservedRegion) -> Result<(), BuildError> {
     for map in procfs::maps(outer_pid)? {
-        if !map.is_vdso_related() && !reserved_region.range().contains(&map.start) {
+        if !map.is_vdso_related() && !kept.range().contains(&map.start) {
             let args = [map.start, map.end - map.start];
             remote.call_checked("emptying the stub process's memory", libc::SYS_munmap, args)?;
         }

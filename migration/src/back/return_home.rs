@@ -1,5 +1,5 @@
-//! The last step of a migration back home: turns a deputy back into the plain program, reusing the file mappings that it
-//! kept.
+//! The last step of a migration back home: turns a deputy back into the plain program, reusing the file mappings that
+//! it kept.
 
 use std::collections::HashMap;
 use std::fs::File;

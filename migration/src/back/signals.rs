@@ -67,9 +67,8 @@ pub(super) fn move_signals_to_leader(image: &mut ProcessImage) -> io::Result<()>
     let contested = procfs::signals(pid.to_local_at_home())?.pending()
         | real_time_set(image.pending_signals.iter().filter(is_foreign));
     if let Some(first) = image.threads.iter_mut().find(|thread| thread.tid == pid) {
-        first
-            .pending_signals
-            .extend(image.pending_signals.extract_if(.., |raw| real_time_set([&*raw]) & contested != 0));
+        let moved = image.pending_signals.extract_if(.., |raw| real_time_set([&*raw]) & contested != 0);
+        first.pending_signals.extend(moved);
     }
     Ok(())
 }
@@ -118,11 +117,9 @@ pub(super) fn crashing_thread(image: &ProcessImage) -> Option<LocalPid> {
     let is_default =
         |number: i32| image.actions.iter().all(|(signal, action)| *signal != number || action.handler == 0);
     let crashes = |thread: &&ThreadImage| {
-        let first =
-            thread.pending_signals.first().and_then(|raw| SigInfo::from_bytes(raw)).map(|info| info.signo());
-        first.is_some_and(|number| {
-            is_in(CORE_DUMP_SIGNALS & !thread.signal_mask, number) && is_default(number)
-        })
+        let first = thread.pending_signals.first().and_then(|raw| SigInfo::from_bytes(raw));
+        let unblocked = CORE_DUMP_SIGNALS & !thread.signal_mask;
+        first.is_some_and(|info| is_in(unblocked, info.signo()) && is_default(info.signo()))
     };
     image.threads.iter().find(crashes).map(|thread| thread.tid.to_local_at_home())
 }

@@ -1,5 +1,5 @@
-//! *Staging mappings*: mappings at temporary addresses in a deputy, which receive the anonymous memory of a body that is
-//! returning home while it still runs elsewhere. Memory in such a mapping is called *staged*.
+//! *Staging mappings*: mappings at temporary addresses in a deputy, which receive the anonymous memory of a body that
+//! is returning home while it still runs elsewhere. Memory in such a mapping is called *staged*.
 //!
 //! The body's own addresses cannot be used until it is frozen, because files may still be mapped there whose pages are
 //! fetched from the deputy. The memory is therefore mapped far away and finally moved into place with `mremap`, which
@@ -25,7 +25,8 @@ use crate::process::tracee::TraceError;
 use crate::travel::image::{Backing, Layout, Vma};
 use crate::travel::pages::{PAGE, PageRun};
 
-/// The mappings at temporary addresses in which one deputy collects its returning body's memory, indexed by final address.
+/// The mappings at temporary addresses in which one deputy collects its returning body's memory, indexed by final
+/// address.
 #[derive(Debug, Default)]
 pub struct Staging {
     /// The distance from each final address range to the temporary address that holds its memory.
@@ -57,8 +58,8 @@ impl Staging {
         self.offsets.iter().map(to_range).collect()
     }
 
-    /// Creates mappings at temporary addresses for the layout's anonymous memory that has none yet. The pages of `holes`
-    /// stay unpopulated.
+    /// Creates mappings at temporary addresses for the layout's anonymous memory that has none yet. The pages of
+    /// `holes` stay unpopulated.
     ///
     /// # Errors
     /// Fails if the deputy dies or the program has mapped something in the staging area.
@@ -75,8 +76,8 @@ impl Staging {
         Ok(huge_pages::prevent_at_pages(remote, &holes.iter().filter_map(staged).collect::<Vec<_>>())?)
     }
 
-    /// Fails if the program has since mapped something at the temporary addresses that hold its returning memory. The next
-    /// attempt avoids them.
+    /// Fails if the program has since mapped something at the temporary addresses that hold its returning memory. The
+    /// next attempt avoids them.
     pub(crate) fn check_conflicts(&self, layout: &Layout) -> io::Result<()> {
         if layout.vmas.iter().any(|vma| self.occupied.overlaps(&(vma.start..vma.end))) {
             return Err(io::Error::other(

@@ -1,4 +1,5 @@
-//! Ends the waits of a program that has come home, or was thawed there, at their original [deadlines](crate::process::deadline).
+//! Ends the waits of a program that has come home, or was thawed there, at their original
+//! [deadlines](crate::process::deadline).
 //!
 //! The warden exits after the return, so this runs in a separate helper process. The helper attaches to a thread only
 //! at the moment of its deadline, so the program can be debugged or migrated in the meantime.
@@ -36,12 +37,11 @@ pub struct TimedWait {
 /// Stores the original deadline in the number of each system call that the threads of a process are about to restart.
 /// Returns the calls that would time out noticeably late.
 pub fn tag_with_deadlines(image: &mut ProcessImage) -> Vec<TimedWait> {
-    let (pid, threads) = (image.pid.to_local_at_home(), image.threads.iter_mut());
-    threads
-        .filter_map(|thread| {
-            tag_with_deadline(pid, thread.tid.to_local_at_home(), thread.deadline?, &mut thread.registers)
-        })
-        .collect()
+    let pid = image.pid.to_local_at_home();
+    let waits = image.threads.iter_mut().filter_map(|thread| {
+        tag_with_deadline(pid, thread.tid.to_local_at_home(), thread.deadline?, &mut thread.registers)
+    });
+    waits.collect()
 }
 
 /// Stores the original deadline in the number of the system call that a thread is about to restart, and returns the

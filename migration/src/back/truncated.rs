@@ -1,7 +1,7 @@
 //! Private pages of a file that was truncated while the program was away.
 //!
-//! The kernel discards such pages, but at a guest they are anonymous memory and survive. At home they cannot be written, so they
-//! are discarded on the return, which would otherwise fail for as long as the mapping exists.
+//! The kernel discards such pages, but at a guest they are anonymous memory and survive. At home they cannot be
+//! written, so they are discarded on the return, which would otherwise fail for as long as the mapping exists.
 
 use std::fs::File;
 use std::io;

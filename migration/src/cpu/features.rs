@@ -24,8 +24,8 @@ enum Register {
     Edx,
 }
 
-/// A CPU feature: its `cpuid` bit, its name in `/proc/cpuinfo` (or in the kernel source, if it is not listed there), and
-/// the XSAVE state components that it uses.
+/// A CPU feature: its `cpuid` bit, its name in `/proc/cpuinfo` (or in the kernel source, if it is not listed there),
+/// and the XSAVE state components that it uses.
 type Feature = (u32, &'static str, u64);
 
 /// The `cpuid` registers that report features which user programs can use.

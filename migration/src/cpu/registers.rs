@@ -132,11 +132,9 @@ impl XsaveArea<'_> {
         let word = |offset| read_u64(bytes, offset).unwrap_or(0);
         let (enabled, in_use) = (word(XCR0_OFFSET), word(XSTATE_BV_OFFSET));
         let present = || COMPONENTS.iter().filter(|component| enabled & component.bit != 0);
-        let end = |column: usize| {
-            present().map(|component| component.vendor_offsets[column] + component.bytes).max()
-        };
-        let column = (0..2).find(|column| end(*column).unwrap_or(SSE_XSAVE_BYTES) == bytes.len());
-        XsaveArea { bytes, enabled, in_use, vendor_index: column }
+        let end = |vendor: usize| present().map(|part| part.vendor_offsets[vendor] + part.bytes).max();
+        let vendor_index = (0..2).find(|vendor| end(*vendor).unwrap_or(SSE_XSAVE_BYTES) == bytes.len());
+        XsaveArea { bytes, enabled, in_use, vendor_index }
     }
 
     /// Returns the byte range of a component, if it is enabled and its offset is known.

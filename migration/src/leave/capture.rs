@@ -104,11 +104,9 @@ pub fn capture(
     for (index, FrozenThread { task, signal }) in threads.into_iter().enumerate() {
         let mut captured = capture_thread(&task, injection.home_pid(task.tid())?, signal.as_ref(), &memory)?;
         captured.pending_signals.extend(pending.get_mut(index).map(std::mem::take).unwrap_or_default());
-        captured.remaining_timeout = make_restart_portable(
-            &mut captured.registers,
-            task.tid(),
-            at_home.then_some(&frozen.blocked_calls),
-        );
+        let blocked_calls = at_home.then_some(&frozen.blocked_calls);
+        captured.remaining_timeout =
+            make_restart_portable(&mut captured.registers, task.tid(), blocked_calls);
         captured.deadline = frozen.blocked_calls.deadline(task.tid());
         let mut remote = match injection {
             Injection::Recoverable(area) => Injector::with_recovery(waiter, task, area)?,
@@ -137,8 +135,8 @@ pub fn capture(
         return Err(CaptureError::CpuTimerRunning);
     }
     for (index, thread) in frozen.threads.iter().enumerate() {
-        // A signal without a handler is left to home's kernel, which applies it to the deputy. It does not travel with the
-        // image.
+        // A signal without a handler is left to home's kernel, which applies it to the deputy. It does not travel with
+        // the image.
         if at_home && thread.signal.is_some_and(|info| !image.has_handler(info.signo())) {
             image.threads[index].pending_signals.clear();
         }

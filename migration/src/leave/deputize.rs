@@ -92,14 +92,10 @@ pub fn deputize(
 ///
 /// # Errors
 /// Fails if the thread dies.
-pub fn map_slot(
-    remote: &mut Injector<'_>,
-    reserved_region: ReservedRegion,
-    index: u32,
-) -> Result<(), TraceError> {
+pub fn map_slot(remote: &mut Injector<'_>, region: ReservedRegion, index: u32) -> Result<(), TraceError> {
     let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE | libc::MAP_NORESERVE;
     let protection = (libc::PROT_READ | libc::PROT_WRITE) as u64;
-    let args = [reserved_region.slot(index).get(), SLOT_BYTES, protection, flags as u64, u64::MAX, 0];
+    let args = [region.slot(index).get(), SLOT_BYTES, protection, flags as u64, u64::MAX, 0];
     match remote.call(libc::SYS_mmap, args)? {
         // A slot left by an earlier thread with this index can be reused.
         Ok(_) | Err(machine::sys::Errno(libc::EEXIST)) => Ok(()),

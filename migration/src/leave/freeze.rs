@@ -180,8 +180,8 @@ impl FrozenProcess {
     }
 }
 
-/// Waits for an interrupted thread to stop, and advances it to a point at which it can be captured. `caught` is the set of
-/// signals that have a handler.
+/// Waits for an interrupted thread to stop, and advances it to a point at which it can be captured. `caught` is the set
+/// of signals that have a handler.
 fn wait_for_stop(
     task: Running,
     caught: u64,

@@ -143,7 +143,8 @@ impl SharingGroup {
     }
 }
 
-/// Returns the identifiers of the shared memory that a process has mapped. Processes with one in common migrate together.
+/// Returns the identifiers of the shared memory that a process has mapped. Processes with one in common migrate
+/// together.
 ///
 /// # Errors
 /// If its mappings cannot be read.

@@ -71,16 +71,16 @@ impl Waits {
         }
         if let Some(wait) = self.0.get_mut(&tid) {
             // The thread has not run if the ptrace stop is its only sleep since the measurement.
-            let has_not_run = || {
-                procfs::voluntary_switches(pid, tid) == wait.sleep_count.map(|sleep_count| sleep_count + 1)
-            };
+            let has_not_run =
+                || procfs::voluntary_switches(pid, tid) == wait.sleep_count.map(|count| count + 1);
             wait.deadline =
                 wait.deadline.filter(|it| is_waiting && it.nr == registers.orig_rax && has_not_run());
         }
         Ok(())
     }
 
-    /// Prepares the registers of a thread that is about to be thawed, if it was interrupted in a `poll` with a deadline.
+    /// Prepares the registers of a thread that is about to be thawed, if it was interrupted in a `poll` with a
+    /// deadline.
     pub(super) fn restart_poll(&self, tid: LocalPid, registers: &mut Registers) {
         let Some(ThreadWait { deadline: Some(deadline), has_late_timeout, .. }) = self.0.get(&tid) else {
             return;

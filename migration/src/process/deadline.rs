@@ -45,12 +45,8 @@ impl Deadline {
         let timeout_ms =
             u64::try_from(timeout.as_nanos().div_ceil(1_000_000)).ok().filter(|ms| *ms <= TIMEOUT_MS_MAX)?;
         let waited_ms = u64::try_from(waited()?.as_millis()).ok()?;
-        Some(Deadline {
-            nr,
-            at_ms: now_ms() + 1 + timeout_ms.saturating_sub(waited_ms),
-            timeout_ms,
-            timeout_result: result,
-        })
+        let at_ms = now_ms() + 1 + timeout_ms.saturating_sub(waited_ms);
+        Some(Deadline { nr, at_ms, timeout_ms, timeout_result: result })
     }
 
     /// Returns the time until the deadline, or zero once it has passed.

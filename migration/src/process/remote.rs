@@ -39,11 +39,7 @@ impl<'w> Injector<'w> {
     ///
     /// # Errors
     /// Fails if the thread dies.
-    pub fn with_recovery(
-        waiter: &'w Waiter,
-        task: Stopped,
-        area: &RecoveryArea,
-    ) -> Result<Injector<'w>, TraceError> {
+    pub fn with_recovery(waiter: &'w Waiter, task: Stopped, area: &RecoveryArea) -> Result<Self, TraceError> {
         Injector::take_over(waiter, task, area.call_site(), Some(area))
     }
 
@@ -52,11 +48,7 @@ impl<'w> Injector<'w> {
     ///
     /// # Errors
     /// Fails if the thread dies.
-    pub fn with_trap_code(
-        waiter: &'w Waiter,
-        task: Stopped,
-        syscall_at: u64,
-    ) -> Result<Injector<'w>, TraceError> {
+    pub fn with_trap_code(waiter: &'w Waiter, task: Stopped, syscall_at: u64) -> Result<Self, TraceError> {
         Injector::take_over(waiter, task, CallSite::SyscallThenTrap(syscall_at), None)
     }
 
@@ -87,11 +79,7 @@ impl<'w> Injector<'w> {
     ///
     /// # Errors
     /// Fails if the thread dies.
-    pub fn with_bare_syscall(
-        waiter: &'w Waiter,
-        task: Stopped,
-        syscall_at: u64,
-    ) -> Result<Injector<'w>, TraceError> {
+    pub fn with_bare_syscall(waiter: &'w Waiter, task: Stopped, syscall_at: u64) -> Result<Self, TraceError> {
         Injector::take_over(waiter, task, CallSite::BareSyscall(syscall_at), None)
     }
 
@@ -109,10 +97,9 @@ impl<'w> Injector<'w> {
             task.set_registers(&Registers { rip: area.recovery_address(), orig_rax: NO_CALL, ..registers })?;
         }
         // If SIGTRAP is blocked when a trap occurs, the kernel resets the program's handler for it.
-        let blocked = if let CallSite::SyscallThenTrap(_) = call_site {
-            ALL_SIGNALS & !bit(libc::SIGTRAP)
-        } else {
-            ALL_SIGNALS
+        let blocked = match call_site {
+            CallSite::SyscallThenTrap(_) => ALL_SIGNALS & !bit(libc::SIGTRAP),
+            CallSite::BareSyscall(_) => ALL_SIGNALS,
         };
         task.set_signal_mask(blocked)?;
         Ok(Injector {

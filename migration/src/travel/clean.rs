@@ -17,17 +17,18 @@ use crate::travel::image::Backing;
 use crate::travel::layout::{self, ProcessSite};
 use crate::travel::tracking::SharedWriteHistory;
 
-/// Returns the pages that a body has fetched from home and not written, except locked ones. All its threads must be stopped.
+/// Returns the pages that a body has fetched from home and not written, except locked ones. All its threads must be
+/// stopped.
 ///
 /// # Errors
 /// When the process is gone.
 pub fn find_clean_pages(
     outer: LocalPid,
-    side: &ProcessSite,
+    site: &ProcessSite,
     written: &SharedWriteHistory,
 ) -> io::Result<Vec<Range<u64>>> {
     let pagemap = File::open(format!("/proc/{outer}/pagemap"))?;
-    let (layout, _) = layout::read(outer, side)?;
+    let (layout, _) = layout::read(outer, site)?;
     let mut clean = Vec::new();
     for vma in layout.vmas.iter().filter(|vma| vma.backing == Backing::HomeFile && !vma.advice.locked) {
         clean.extend(written.clean_ranges(&pagemap, vma.start..vma.end)?);

@@ -44,12 +44,8 @@ impl Transfer {
     ///
     /// # Errors
     /// Fails if the mappings cannot be encoded.
-    pub fn add_mapping_update<T: Serialize>(
-        &mut self,
-        pid: HomePid,
-        mapping_update: &T,
-    ) -> Result<(), WireError> {
-        self.add_batch(hash_encoded(pid.get().into(), mapping_update)?);
+    pub fn add_mapping_update<T: Serialize>(&mut self, pid: HomePid, update: &T) -> Result<(), WireError> {
+        self.add_batch(hash_encoded(pid.get().into(), update)?);
         Ok(())
     }
 

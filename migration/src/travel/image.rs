@@ -48,8 +48,8 @@ pub struct ProcessImage {
     pub cpu_account: CpuAccount,
     /// Whether the process may use the AMX tile registers, a permission that it must request with arch_prctl(2).
     pub may_use_amx: bool,
-    /// The limits that a guest enforces on the process. They are not encoded with the image, because home adds them after
-    /// the source has computed the image's digest.
+    /// The limits that a guest enforces on the process. They are not encoded with the image, because home adds them
+    /// after the source has computed the image's digest.
     #[serde(skip)]
     pub restrictions: Restrictions,
 }

@@ -55,13 +55,13 @@ pub enum ProcessSite {
 ///
 /// # Errors
 /// Fails if `/proc/PID` cannot be read.
-pub fn read(pid: impl KernelPid, side: &ProcessSite) -> io::Result<(Layout, Vec<MappingObstacle>)> {
+pub fn read(pid: impl KernelPid, site: &ProcessSite) -> io::Result<(Layout, Vec<MappingObstacle>)> {
     let pid = pid.local();
     let memory = File::open(format!("/proc/{pid}/mem"))?;
     let mut layout = Layout::default();
-    let mut blockers = Vec::new();
+    let mut obstacles = Vec::new();
     for (map, flags) in procfs::maps_with_flags(pid)? {
-        let belongs_to_homing = match side {
+        let belongs_to_homing = match site {
             ProcessSite::Home | ProcessSite::HomeTracked => scratch::is_leftover_scratch(&map, &memory),
             ProcessSite::Guest { reserved, special, .. } => {
                 reserved.contains(&map.start)
@@ -76,37 +76,38 @@ pub fn read(pid: impl KernelPid, side: &ProcessSite) -> io::Result<(Layout, Vec<
             continue;
         }
         if map.sysv_segment_id().is_some() && !segments::may_migrate(pid, &map, &memory) {
-            blockers.push(MappingObstacle::new(&map, ATTACHABLE_SEGMENT_REASON));
+            obstacles.push(MappingObstacle::new(&map, ATTACHABLE_SEGMENT_REASON));
         }
-        let vma = classify_mapping(pid, &map, &flags, side, &mut blockers);
+        let vma = classify_mapping(pid, &map, &flags, site, &mut obstacles);
         layout.vmas.push(vma);
     }
-    if blockers.iter().any(|blocker| blocker.reason == OWN_USERFAULTFD_REASON)
+    if obstacles.iter().any(|obstacle| obstacle.reason == OWN_USERFAULTFD_REASON)
         && !obstacles::has_userfaultfd(pid)
     {
-        blockers.retain(|blocker| blocker.reason != OWN_USERFAULTFD_REASON);
-        blockers
-            .push(MappingObstacle { mapping: "its memory".to_owned(), reason: FOREIGN_USERFAULTFD_REASON });
+        obstacles.retain(|obstacle| obstacle.reason != OWN_USERFAULTFD_REASON);
+        let mapping = "its memory".to_owned();
+        obstacles.push(MappingObstacle { mapping, reason: FOREIGN_USERFAULTFD_REASON });
     }
-    if let ProcessSite::Guest { special, .. } = side {
+    if let ProcessSite::Guest { special, .. } = site {
         layout.special_vmas.clone_from(special);
     } else if layout.vmas.len() > MAPPINGS_MAX {
         let mapping = format!("{} mappings", layout.vmas.len());
-        blockers.push(MappingObstacle { mapping, reason: "at most 30,000 mappings can be moved" });
+        obstacles.push(MappingObstacle { mapping, reason: "at most 30,000 mappings can be moved" });
     }
-    Ok((layout, blockers))
+    Ok((layout, obstacles))
 }
 
 fn classify_mapping(
     pid: LocalPid,
     map: &MapLine,
     flags: &[String],
-    side: &ProcessSite,
-    blockers: &mut Vec<MappingObstacle>,
+    site: &ProcessSite,
+    obstacles: &mut Vec<MappingObstacle>,
 ) -> Vma {
     let has = |flag: &str| flags.iter().any(|found| found == flag);
-    let mut add_blocker = |reason| blockers.push(MappingObstacle::new(map, reason));
-    let memory = match side {
+    let mut add_obstacle = |reason| obstacles.push(MappingObstacle::new(map, reason));
+    let at_guest = matches!(site, ProcessSite::Guest { .. });
+    let memory = match site {
         ProcessSite::Home | ProcessSite::HomeTracked => {
             shared::id_of_mapping(pid, map).map(|memory| (memory, map.offset))
         }
@@ -116,24 +117,19 @@ fn classify_mapping(
         ProcessSite::Guest { .. } => None,
     };
     if has("ht") {
-        add_blocker("huge pages from a hugetlb pool");
+        add_obstacle("huge pages from a hugetlb pool");
     } else if has("sh") && memory.is_none() && !is_jvm_perf_data(&map.name) {
-        add_blocker("writable memory shared with a file");
+        add_obstacle("writable memory shared with a file");
     } else if has("io") || has("pf") {
-        add_blocker("device memory");
+        add_obstacle("device memory");
     } else if has("ss") {
-        add_blocker("a shadow stack");
+        add_obstacle("a shadow stack");
     } else if has("sl") {
-        add_blocker("sealed with mseal, so it could not be restored at home");
-    } else if has("um") && !matches!(side, ProcessSite::Guest { .. })
-        || has("uw") && matches!(side, ProcessSite::Home)
-    {
-        add_blocker(OWN_USERFAULTFD_REASON);
+        add_obstacle("sealed with mseal, so it could not be restored at home");
+    } else if has("um") && !at_guest || has("uw") && matches!(site, ProcessSite::Home) {
+        add_obstacle(OWN_USERFAULTFD_REASON);
     }
-    let from_home = match side {
-        ProcessSite::Home | ProcessSite::HomeTracked => map.inode != 0,
-        ProcessSite::Guest { .. } => has("um"),
-    };
+    let from_home = if at_guest { has("um") } else { map.inode != 0 };
     let backing = if let Some((memory, offset)) = memory {
         Backing::Shared { memory, offset, writes: has("sh") }
     } else if from_home {
@@ -219,10 +215,10 @@ mod tests {
             name: name.to_owned(),
         };
         let flags = ["sh".to_owned()];
-        let mut blockers = Vec::new();
-        let vma = classify_mapping(LocalPid::new(0), &map, &flags, &ProcessSite::Home, &mut blockers);
+        let mut obstacles = Vec::new();
+        let vma = classify_mapping(LocalPid::new(0), &map, &flags, &ProcessSite::Home, &mut obstacles);
         assert!(matches!(vma.backing, Backing::HomeFile | Backing::Shared { .. }));
-        blockers
+        obstacles
     }
 
     #[test]

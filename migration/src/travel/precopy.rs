@@ -78,8 +78,7 @@ impl Precopy {
                 let shrinks =
                     self.min_dirty_bytes.is_none_or(|min| bytes.saturating_mul(5) < min.saturating_mul(4));
                 self.stalled_scans = if shrinks { 0 } else { self.stalled_scans + 1 };
-                self.min_dirty_bytes =
-                    Some(self.min_dirty_bytes.map_or(bytes, |min_dirty| min_dirty.min(bytes)));
+                self.min_dirty_bytes = Some(self.min_dirty_bytes.unwrap_or(bytes).min(bytes));
                 if self.should_send_round(bytes) {
                     self.rounds += 1;
                     Action::Send

@@ -18,8 +18,8 @@ use crate::pinned::PinnedFile;
 
 /// Returns the ID of the shared memory object behind a mapping of a process at home.
 ///
-/// The name only selects among the files of tmpfs: a user with a mount namespace can give any file any name. A mapping that has
-/// disappeared since it was listed is judged by its name, which is safe because [`open`] checks again.
+/// The name only selects among the files of tmpfs: a user with a mount namespace can give any file any name. A mapping
+/// that has disappeared since it was listed is judged by its name, which is safe because [`open`] checks again.
 #[must_use]
 pub fn id_of_mapping(pid: LocalPid, map: &MapLine) -> Option<u64> {
     let is_in_memory =

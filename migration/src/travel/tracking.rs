@@ -2,8 +2,8 @@
 //!
 //! A scan write-protects the pages that it finds in the same pass (`PAGEMAP_SCAN` with a userfaultfd in asynchronous
 //! mode), so a write between the scan and the reading of a page is found by the next scan. Older kernels need two
-//! steps, see [`crate::travel::uffd_events`]. Protecting a mapping that is not registered yet (new, moved, or remapped at
-//! the same addresses) fails with EPERM. The mapping is then registered and all of it counts as dirty, so no page is
+//! steps, see [`crate::travel::uffd_events`]. Protecting a mapping that is not registered yet (new, moved, or remapped
+//! at the same addresses) fails with EPERM. The mapping is then registered and all of it counts as dirty, so no page is
 //! assumed to be clean without a scan.
 
 use std::fs::File;
@@ -93,8 +93,8 @@ impl SharedWriteHistory {
         }
     }
 
-    /// Records that the `mmap` announced by [`SharedWriteHistory::begin_file_replacement`] has returned, so anonymous memory
-    /// may now have replaced the file mappings in `range`.
+    /// Records that the `mmap` announced by [`SharedWriteHistory::begin_file_replacement`] has returned, so anonymous
+    /// memory may now have replaced the file mappings in `range`.
     pub fn end_file_replacement(&self, range: Range<u64>) {
         if !range.is_empty() {
             let mut history = self.lock();
@@ -269,8 +269,7 @@ impl DirtyTracker {
         // stop reporting their missing pages, which would then read as zeros. At home, such a kernel forbids writes to
         // a protected page from another process, and homing's injected code is in a private copy of a file page.
         let mut start = 0;
-        let mut skipped: Vec<_> =
-            layout.special_vmas.iter().map(|special| (special.start, special.end)).collect();
+        let mut skipped: Vec<_> = layout.special_vmas.iter().map(|vma| (vma.start, vma.end)).collect();
         skipped.extend(layout.vmas.iter().filter(|vma| vma.is_shared()).map(|vma| (vma.start, vma.end)));
         if self.criterion == DirtyCriterion::WrittenSinceFetch || !kernel::has_async_write_tracking() {
             let files = layout.vmas.iter().filter(|vma| vma.backing == Backing::HomeFile);

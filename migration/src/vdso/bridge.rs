@@ -6,8 +6,8 @@
 //! program ──▶ patched function in home's [vdso] ──▶ gate ──▶ this kernel's [vdso]
 //! program ◀──────────────────────────────────────── gate ◀── this kernel's [vdso]
 //! ```
-//! The *gate* is a small trampoline at the end of home's vDSO. All functions return through it, so a thread that must leave
-//! this kernel's vDSO can be stopped there. Home's `[vvar]` holds only zeros.
+//! The *gate* is a small trampoline at the end of home's vDSO. All functions return through it, so a thread that must
+//! leave this kernel's vDSO can be stopped there. Home's `[vvar]` holds only zeros.
 //!
 //! The rest of home's vDSO code is unchanged. A thread that was interrupted there by a signal and returns to it on this
 //! node reads zeros as clock data. The vDSO takes that for a clock that user space cannot read, and falls back to the
@@ -34,10 +34,8 @@ impl PatchedVdso {
         let functions = own.functions();
         let mut code = home.bytes().to_vec();
         // On all known kernels there is zero padding between the code and the end of the page.
-        let gate = code
-            .len()
-            .checked_sub(TRAMPOLINE.len())
-            .filter(|gate| code[*gate..].iter().all(|byte| *byte == 0));
+        let is_padding = |start: &usize| code[*start..].iter().all(|byte| *byte == 0);
+        let gate = code.len().checked_sub(TRAMPOLINE.len()).filter(is_padding);
         if let Some(gate) = gate {
             code[gate..].copy_from_slice(&TRAMPOLINE);
         }

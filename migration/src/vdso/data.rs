@@ -58,11 +58,8 @@ fn read_local_fields() -> io::Result<Vec<VvarField>> {
     let Some(map) = procfs::maps(std::process::id())?.into_iter().find(|map| map.name == VVAR_NAME) else {
         return Ok(Vec::new());
     };
-    let read_clocks = || {
-        CLOCK_QUERIES
-            .iter()
-            .map(|(call, clock)| clock::query_clock(*call, *clock))
-            .collect::<Result<Vec<_>, _>>()
+    let read_clocks = || -> Result<Vec<_>, _> {
+        CLOCK_QUERIES.iter().map(|(call, clock)| clock::query_clock(*call, *clock)).collect()
     };
     let mut page = [0; PAGE_BYTES];
     loop {

@@ -1,8 +1,8 @@
 //! The subtree of control groups that systemd delegates to homing.
 //!
-//! systemd is the only writer of its tree, except below a unit with `Delegate=` (its `docs/CGROUP_DELEGATION.md`). The agent's
-//! own unit cannot be that one: each start of a unit disables the controllers of its subgroups, which would remove the limits
-//! of running guests. So guests have a unit that is never restarted:
+//! systemd is the only writer of its tree, except below a unit with `Delegate=` (its `docs/CGROUP_DELEGATION.md`). The
+//! agent's own unit cannot be that one: each start of a unit disables the controllers of its subgroups, which would
+//! remove the limits of running guests. So guests have a unit that is never restarted:
 //!
 //! ```text
 //! ├── system.slice/homing.service     the agent, wardens and jobs; no subgroups

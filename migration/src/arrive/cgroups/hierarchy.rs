@@ -45,12 +45,9 @@ fn choose_hierarchy(mount: &str, own: &str, delegation: &Delegation) -> Option<H
 pub(super) fn delegated_hierarchy(mount: &str, groups: &str) -> Option<Hierarchy> {
     let MountedCgroup { path: parent, controllers, .. } = find_own_cgroup(mount, groups)?;
     let controllers = controllers.unwrap_or_else(|| v2_controllers(&parent));
+    let exit_cgroup = parent.join(IDLE_SUBGROUP);
     // In a tree of version 1 whose controller is not delegated, the process is in one of systemd's own groups.
-    parent.ends_with(GUESTS_UNIT).then(|| Hierarchy {
-        exit_cgroup: parent.join(IDLE_SUBGROUP),
-        parent,
-        controllers,
-    })
+    parent.ends_with(GUESTS_UNIT).then_some(Hierarchy { exit_cgroup, parent, controllers })
 }
 
 /// Returns the cgroups of a process in all hierarchies that have a relevant controller.
