@@ -33,8 +33,8 @@ pub(super) enum ConsensusMessage {
     NotServer,
     /// Subscribes any node to a server's committed log. The reply is `State`, followed by an endless stream of `Entry`.
     FollowLog,
-    /// The replicated state up to this index, in the tails of this frame and the following `SnapshotChunk` frames, up to
-    /// `SnapshotEnd`.
+    /// The replicated state up to this index, in the tails of this frame and the following `SnapshotChunk` frames, up
+    /// to `SnapshotEnd`.
     State(u64),
     /// The next committed entry, with its index.
     Entry(u64, Option<Box<Proposal>>),

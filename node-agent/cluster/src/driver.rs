@@ -82,7 +82,7 @@ impl RaftDriver {
     /// Runs the Raft server on its own thread until it is no longer needed or fails permanently.
     pub(super) fn spawn(self) -> std::io::Result<()> {
         let thread_main = move || {
-            let fault = self.stop_reason.clone();
+            let stop_reason = self.stop_reason.clone();
             let result = match tokio::runtime::Builder::new_current_thread().enable_time().build() {
                 Ok(runtime) => catch_unwind(AssertUnwindSafe(|| runtime.block_on(self.run())))
                     .unwrap_or_else(|panic| Err(FatalError::Panic(panic_message(&*panic)))),
@@ -90,7 +90,7 @@ impl RaftDriver {
             };
             if let Err(error) = result {
                 tracing::error!("this Raft server has stopped permanently: {error}");
-                fault.send_replace(Some(error.to_string()));
+                stop_reason.send_replace(Some(error.to_string()));
             }
         };
         thread::Builder::new().name("agreement".into()).spawn(thread_main).map(drop)
@@ -229,17 +229,17 @@ impl RaftDriver {
     /// Restarts Raft from the log on disk after a failed write. Any error in opening the log counts as a disk failure.
     fn reopen_log(&mut self) -> Result<(), FatalError> {
         let opened = open_log(self.raft.id(), &self.log_path);
-        let (core, disk) = opened.map_err(|error| FatalError::Disk(error.to_string()))?;
-        (self.raft, self.storage) = (core, Some(disk));
+        let (raft, storage) = opened.map_err(|error| FatalError::Disk(error.to_string()))?;
+        (self.raft, self.storage) = (raft, Some(storage));
         self.persist_and_publish()
     }
 
     /// Writes new entries to disk, sends Raft's messages, and publishes the newly committed entries and their outcomes.
     fn persist_and_publish(&mut self) -> Result<(), FatalError> {
-        let disk =
-            self.storage.as_mut().ok_or_else(|| FatalError::Disk("the Raft log is not open".into()))?;
+        let not_open = || FatalError::Disk("the Raft log is not open".into());
+        let storage = self.storage.as_mut().ok_or_else(not_open)?;
         let before = self.raft.state().applied();
-        let RaftOutput { messages, committed, snapshot_installed } = self.raft.process_ready(disk)?;
+        let RaftOutput { messages, committed, snapshot_installed } = self.raft.process_ready(storage)?;
         for message in messages {
             let (to, is_snapshot) = (message.to, message.snapshot.is_some());
             if self.outgoing.try_send(message).is_err() && is_snapshot {

@@ -50,8 +50,8 @@ pub enum ProposeError {
     RaftStopped(String),
 }
 
-/// Makes `state` visible through every [`ClusterHandle`], unless they already see a later one. A reopened log, or the server
-/// that this node follows, may be behind what this node has published.
+/// Makes `state` visible through every [`ClusterHandle`], unless they already see a later one. A reopened log, or the
+/// server that this node follows, may be behind what this node has published.
 pub(super) fn publish_state(sender: &watch::Sender<Arc<State>>, state: &State) {
     if state.applied() >= sender.borrow().applied() {
         sender.send_replace(Arc::new(state.clone()));
@@ -66,10 +66,8 @@ impl ClusterHandle {
     pub(super) fn new(state: State) -> (ClusterHandle, DriverChannels) {
         let (proposals, proposal_receiver) = mpsc::channel(PROPOSAL_QUEUE_CAPACITY);
         let (state_sender, state) = watch::channel(Arc::new(state));
-        (
-            ClusterHandle { proposals, state },
-            DriverChannels { proposals: proposal_receiver, state: state_sender },
-        )
+        let channels = DriverChannels { proposals: proposal_receiver, state: state_sender };
+        (ClusterHandle { proposals, state }, channels)
     }
 
     /// Proposes a command and waits until it is committed and applied, though not necessarily on this node.
@@ -77,8 +75,8 @@ impl ClusterHandle {
     /// # Errors
     /// See [`ProposeError`].
     pub async fn propose(&self, command: Command) -> Result<Reply, ProposeError> {
-        let request = self.new_proposal_id().await?;
-        self.propose_with_id(request, command).await
+        let id = self.new_proposal_id().await?;
+        self.propose_with_id(id, command).await
     }
 
     /// Creates an idempotency key for a command that may have to be proposed more than once. Waits until this node has
@@ -101,13 +99,9 @@ impl ClusterHandle {
     ///
     /// # Errors
     /// See [`ProposeError`].
-    pub async fn propose_with_id(
-        &self,
-        request: ProposalId,
-        command: Command,
-    ) -> Result<Reply, ProposeError> {
+    pub async fn propose_with_id(&self, id: ProposalId, command: Command) -> Result<Reply, ProposeError> {
         let (reply, outcome) = oneshot::channel();
-        let proposal_request = ProposalRequest { proposal: Proposal { request, command }, reply };
+        let proposal_request = ProposalRequest { proposal: Proposal { request: id, command }, reply };
         let exchange = async {
             self.proposals.send(proposal_request).await.map_err(|_| driver_gone_error())?;
             outcome.await.map_err(|_| driver_gone_error())?
@@ -119,17 +113,17 @@ impl ClusterHandle {
         }
     }
 
-    /// Like [`ClusterHandle::propose_with_id`], and also waits until this node has applied the command, so that later local reads
-    /// see it.
+    /// Like [`ClusterHandle::propose_with_id`], and also waits until this node has applied the command, so that later
+    /// local reads see it.
     ///
     /// # Errors
     /// See [`ProposeError`].
     pub async fn propose_and_wait_applied(
         &self,
-        request: ProposalId,
+        id: ProposalId,
         command: Command,
     ) -> Result<Reply, ProposeError> {
-        let result = self.propose_with_id(request, command).await;
+        let result = self.propose_with_id(id, command).await;
         let is_committed = match &result {
             Ok(_) => true,
             Err(ProposeError::Refused(refused)) => {
@@ -140,7 +134,7 @@ impl ClusterHandle {
         if is_committed {
             let mut state = self.state();
             // Return the outcome even if this node does not catch up in time.
-            let _ = timeout(PROPOSE_TIMEOUT, state.wait_for(|state| state.outcome(&request).is_some())).await;
+            let _ = timeout(PROPOSE_TIMEOUT, state.wait_for(|state| state.outcome(&id).is_some())).await;
         }
         result
     }

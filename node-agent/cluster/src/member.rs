@@ -56,10 +56,8 @@ pub fn bootstrap_log(log: &Path, id: NodeId, state: &State) -> Result<(), OpenLo
 /// # Errors
 /// See [`OpenLogError`].
 pub fn create_empty_log(log: &Path) -> Result<(), OpenLogError> {
-    LogStorage::create(
-        log,
-        &WriteBatch { hard_state: Some(StoredHardState::default()), ..WriteBatch::default() },
-    )?;
+    let batch = WriteBatch { hard_state: Some(StoredHardState::default()), ..WriteBatch::default() };
+    LogStorage::create(log, &batch)?;
     Ok(())
 }
 
@@ -79,35 +77,34 @@ impl Participant {
         Participant::start_server(id, log).unwrap_or_else(|error| {
             tracing::error!("this Raft server cannot start: {error}");
             let (handle, _) = ClusterHandle::new(State::default());
-            let fault = watch::channel(Some(error.to_string())).1;
-            Participant { handle, connections: PeerConnections::default(), server: None, stop_reason: fault }
+            let stop_reason = watch::channel(Some(error.to_string())).1;
+            Participant { handle, connections: PeerConnections::default(), server: None, stop_reason }
         })
     }
 
     fn start_server(id: NodeId, log: &Path) -> Result<Participant, OpenLogError> {
-        let (core, disk) = open_log(raft_id(id), log)?;
-        let (handle, channels) = ClusterHandle::new(core.state().clone());
-        let (inputs, input_receiver) = mpsc::channel(INCOMING_MESSAGES_MAX);
-        let (messages, message_receiver) = mpsc::channel(OUTGOING_MESSAGES_MAX);
+        let (raft, storage) = open_log(raft_id(id), log)?;
+        let (handle, channels) = ClusterHandle::new(raft.state().clone());
+        let (driver_inputs, inputs) = mpsc::channel(INCOMING_MESSAGES_MAX);
+        let (outgoing, message_receiver) = mpsc::channel(OUTGOING_MESSAGES_MAX);
         let (committed, _) = broadcast::channel(SUBSCRIBER_LAG_ENTRIES_MAX);
-        let (fault_sender, fault) = watch::channel(None);
+        let (stop_reason_sender, stop_reason) = watch::channel(None);
         let connections = PeerConnections::default();
-        tokio::spawn(send::dispatch_messages(message_receiver, connections.clone(), inputs.clone()));
+        tokio::spawn(send::dispatch_messages(message_receiver, connections.clone(), driver_inputs.clone()));
         let driver = RaftDriver {
-            raft: core,
-            storage: Some(disk),
+            raft,
+            storage: Some(storage),
             log_path: log.to_owned(),
             channels,
-            inputs: input_receiver,
-            outgoing: messages,
+            inputs,
+            outgoing,
             committed: committed.clone(),
-            stop_reason: fault_sender,
+            stop_reason: stop_reason_sender,
             pending: BTreeMap::new(),
         };
         driver.spawn().map_err(|error| FatalError::Disk(error.to_string()))?;
-        let server =
-            ServerContext { handle: handle.clone(), driver_inputs: inputs, committed_entries: committed };
-        Ok(Participant { handle, connections, server: Some(server), stop_reason: fault })
+        let server = ServerContext { handle: handle.clone(), driver_inputs, committed_entries: committed };
+        Ok(Participant { handle, connections, server: Some(server), stop_reason })
     }
 
     /// Returns the handle for proposing commands and reading the state.
@@ -138,8 +135,8 @@ impl Participant {
     /// # Errors
     /// Returns [`ProposeError::RaftStopped`] if this server no longer participates.
     pub async fn status(&self) -> Result<Option<ServerStatus>, ProposeError> {
-        if let Some(fault) = self.stop_reason() {
-            return Err(ProposeError::RaftStopped(fault));
+        if let Some(reason) = self.stop_reason() {
+            return Err(ProposeError::RaftStopped(reason));
         }
         let Some(server) = &self.server else { return Ok(None) };
         let stopped = || ProposeError::RaftStopped("see the agent's log".into());
@@ -169,8 +166,8 @@ impl Participant {
 
 /// Opens the Raft log at `path` and resumes the server with this Raft ID from it.
 pub(super) fn open_log(raft_id: u64, path: &Path) -> Result<(RaftCore, LogStorage), OpenLogError> {
-    let (disk, saved) = LogStorage::open(path)?;
-    Ok((RaftCore::open(raft_id, &saved, ELECTION_TICKS)?, disk))
+    let (storage, saved) = LogStorage::open(path)?;
+    Ok((RaftCore::open(raft_id, &saved, ELECTION_TICKS)?, storage))
 }
 
 /// Capacity of the queue of incoming Raft messages.

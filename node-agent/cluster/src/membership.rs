@@ -123,9 +123,7 @@ impl Membership {
     }
 
     fn add_token(&mut self, now_s: u64, token: Token) -> Result<(), Refused> {
-        self.tokens.retain(|_, existing| {
-            now_s < existing.record.expires_s.saturating_add(EXPIRED_TOKEN_RETENTION_S)
-        });
+        self.tokens.retain(|_, old| now_s < old.record.expires_s.saturating_add(EXPIRED_TOKEN_RETENTION_S));
         if self.tokens.len() >= TOKENS_MAX {
             return Err(Refused::TooManyTokens);
         }

@@ -74,9 +74,8 @@ impl RaftSafetyChecker {
         let expected = *previous + 1..=applied_now;
         *previous = applied_now;
         if !out.committed.iter().map(|entry| entry.index).eq(expected.clone()) {
-            return Err(
-                Violation::WrongEntries { id, applied: expected, reported: out.committed.clone() }.into()
-            );
+            let reported = out.committed.clone();
+            return Err(Violation::WrongEntries { id, applied: expected, reported }.into());
         }
         out.committed.iter().try_for_each(|entry| self.check_entry(id, entry))
     }

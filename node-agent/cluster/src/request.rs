@@ -12,8 +12,8 @@ use super::state::{Command, Outcome};
 #[debug("Request({:032x}, {base_index})", u128::from_le_bytes(*id))]
 pub struct ProposalId {
     id: [u8; 16],
-    /// Length of the Raft log that the proposer had seen. A retry that reaches the log more than [`DEDUP_WINDOW`] entries
-    /// later is rejected, so that only the results of the last [`DEDUP_WINDOW`] entries must be remembered.
+    /// Length of the Raft log that the proposer had seen. A retry that reaches the log more than [`DEDUP_WINDOW`]
+    /// entries later is rejected, so that only the results of the last [`DEDUP_WINDOW`] entries must be remembered.
     base_index: u64,
 }
 

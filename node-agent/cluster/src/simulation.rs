@@ -1,8 +1,8 @@
 //! Deterministic simulation of a Raft cluster for tests, single-threaded and in virtual time.
 //!
 //! Messages are lost, delayed, reordered and duplicated; servers crash at any message and restart from their disks;
-//! disk writes fail with or without taking effect; the network is partitioned. An [`RaftSafetyChecker`] checks all output of the
-//! servers. Clients retry each command, at any server, until they see its outcome.
+//! disk writes fail with or without taking effect; the network is partitioned. An [`RaftSafetyChecker`] checks all
+//! output of the servers. Clients retry each command, at any server, until they see its outcome.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -180,8 +180,8 @@ fn choose_home_ignoring_cores(spec: &JobSpec, nodes: &[NodeCapacity]) -> Result<
     }
 }
 
-/// Chooses the home of a task that was submitted with `--home any`: the suitable node with the most free cores. The error
-/// names the requirement that ruled out the last node.
+/// Chooses the home of a task that was submitted with `--home any`: the suitable node with the most free cores. The
+/// error names the requirement that ruled out the last node.
 fn choose_any_home(spec: &JobSpec, nodes: &[NodeCapacity]) -> Result<NodeId, WaitReason> {
     let mut suitable: Vec<&NodeCapacity> = nodes.iter().collect();
     let mut require = |is_met: &dyn Fn(&NodeCapacity) -> bool, reason| {

@@ -118,11 +118,7 @@ fn forwarded_signals() -> io::Result<mpsc::Receiver<Signal>> {
         let mut stream = signal(SignalKind::from_raw(forwarded.as_raw()))?;
         let sender = sender.clone();
         tokio::spawn(async move {
-            while stream.recv().await.is_some() {
-                if sender.send(forwarded).await.is_err() {
-                    return;
-                }
-            }
+            while stream.recv().await.is_some() && sender.send(forwarded).await.is_ok() {}
         });
     }
     Ok(receiver)

@@ -30,9 +30,9 @@ impl PendingSubmissions {
         if !leaves_reserves_free(uid, queue.usage_of_user(uid) + own, queue.total_usage() + all) {
             return None;
         }
-        let number = (0..).find(|number| !claims.contains_key(number))?;
-        claims.insert(number, (uid, usage));
-        Some(PendingSubmissionGuard { pending: self.clone(), key: number })
+        let key = (0..).find(|key| !claims.contains_key(key))?;
+        claims.insert(key, (uid, usage));
+        Some(PendingSubmissionGuard { pending: self.clone(), key })
     }
 }
 

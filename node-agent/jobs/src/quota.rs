@@ -47,15 +47,10 @@ enum RemovableData {
 }
 
 impl DiskQuota {
-    /// Creates the per-user disk quota for the task records in `dir`.
+    /// Creates the per-user disk quota for the task records in `records_dir`.
     #[must_use]
-    pub fn new(dir: PathBuf) -> DiskQuota {
-        DiskQuota {
-            records_dir: dir,
-            finished_sizes: HashMap::new(),
-            free_bytes: 0,
-            growth_since_scan_bytes: 0,
-        }
+    pub fn new(records_dir: PathBuf) -> DiskQuota {
+        DiskQuota { records_dir, finished_sizes: HashMap::new(), free_bytes: 0, growth_since_scan_bytes: 0 }
     }
 
     /// Removes old job records and output until every user is within the disk quota.

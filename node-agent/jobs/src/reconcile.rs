@@ -23,7 +23,8 @@ use crate::record::{FinalStatus, RecordState, StartedProcess, TaskRecord};
 use crate::step::{AttemptAction, DesiredState, next_action};
 use crate::{propose, tree};
 
-/// Brings one attempt of a task into the state that the job queue wants: claims, starts or stops it, or reports its result.
+/// Brings one attempt of a task into the state that the job queue wants: claims, starts or stops it, or reports its
+/// result.
 #[derive(Debug)]
 pub struct AttemptReconciler {
     /// The job that the task belongs to.
@@ -95,16 +96,12 @@ impl AttemptReconciler {
     ///
     /// If it spawned the job's parent process, it also returns that, and the caller must wait for it.
     pub async fn run(self) -> (ReconcileResult, Option<JobParent>) {
-        let (mut parent, mut leftovers) = (None, None);
-        let result = match self.reconcile(&mut parent, &mut leftovers).await {
-            Ok(program) => {
-                ReconcileResult { running_program: program, program_with_orphans: leftovers, error: None }
-            }
-            Err(error) => {
-                ReconcileResult { running_program: None, program_with_orphans: leftovers, error: Some(error) }
-            }
+        let (mut parent, mut program_with_orphans) = (None, None);
+        let (running_program, error) = match self.reconcile(&mut parent, &mut program_with_orphans).await {
+            Ok(program) => (program, None),
+            Err(error) => (None, Some(error)),
         };
-        (result, parent)
+        (ReconcileResult { running_program, program_with_orphans, error }, parent)
     }
 
     /// Performs actions until the attempt needs none. Returns the program if it is running. Sets `parent` if it spawned
@@ -173,10 +170,8 @@ impl AttemptReconciler {
         desired: DesiredState,
     ) -> Result<Option<StartedProcess>, ReconcileError> {
         let RecordState::Ended(FinalStatus { end, has_leftovers: true, .. }) = state else { return Ok(None) };
-        let Some(started) = self.access_record("read its record", TaskRecord::read_started_process).await?
-        else {
-            return Ok(None);
-        };
+        let started = self.access_record("read its record", TaskRecord::read_started_process).await?;
+        let Some(started) = started else { return Ok(None) };
         let will_retry =
             self.job.stored_task(self.task.index).is_some_and(|task| self.job.will_retry(task, end));
         if desired == DesiredState::Cancelled || will_retry {

@@ -1,7 +1,7 @@
 //! Sends signals to a job with the permissions of its owner.
 //!
-//! The tree can contain processes of other users, started through `sudo` or `su`. The owner may not signal those although
-//! the agent could, so the agent applies the kernel's rule itself.
+//! The tree can contain processes of other users, started through `sudo` or `su`. The owner may not signal those
+//! although the agent could, so the agent applies the kernel's rule itself.
 
 use std::collections::HashSet;
 use std::fs;

@@ -1,7 +1,8 @@
 //! Finds, signals and terminates the process tree of an attempt.
 //!
-//! The job's parent is a subreaper, so the tree is everything below it, whatever its session or process group. A process
-//! that has migrated is in the tree through its deputy. If the parent is dead, the tree is found by the run's mark.
+//! The job's parent is a subreaper, so the tree is everything below it, whatever its session or process group. A
+//! process that has migrated is in the tree through its deputy. If the parent is dead, the tree is found by the run's
+//! mark.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::os::fd::AsFd;
@@ -66,8 +67,8 @@ pub async fn signal_as_root(started: &StartedProcess, signal: Signal) {
 pub(crate) fn signal_tree(started: &StartedProcess, all: &[Process], signal: Signal) -> Result<(), Errno> {
     let is_running = all.iter().any(|process| started.is_same_process(process));
     let subreaper = live_subreaper(started);
-    // Below the parent, every group but its own is in a session that the job has created. A process that was found by its
-    // mark can be in any group.
+    // Below the parent, every group but its own is in a session that the job has created. A process that was found by
+    // its mark can be in any group.
     let is_job_group =
         |group: &u32| subreaper.map_or(is_running && *group == started.pid, |parent| *group != parent);
     let mut groups: HashSet<u32> = all.iter().map(|process| process.group).filter(is_job_group).collect();
@@ -131,8 +132,8 @@ fn tree_pids(started: &StartedProcess, since: Instant) -> Vec<u32> {
     }
 }
 
-/// Lists the node's live processes. Reuses the last scan of `/proc` unless it started before `since`, so that signalling
-/// all tasks of an array scans only once.
+/// Lists the node's live processes. Reuses the last scan of `/proc` unless it started before `since`, so that
+/// signalling all tasks of an array scans only once.
 fn all_processes(since: Instant) -> Arc<[Process]> {
     static LAST_PROC_SCAN: Mutex<Option<(Instant, Arc<[Process]>)>> = Mutex::new(None);
     let mut last = LAST_PROC_SCAN.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,7 +1,7 @@
 //! The protocol between the command line and the local agent, over the agent's Unix socket.
 //!
-//! The client sends a [`Greeting`], and the agent replies with its own. The client then sends one [`Request`] at a time and
-//! reads [`Response`]s until the final one. Every response except `Progress` is final.
+//! The client sends a [`Greeting`], and the agent replies with its own. The client then sends one [`Request`] at a time
+//! and reads [`Response`]s until the final one. Every response except `Progress` is final.
 
 use std::time::Duration;
 

@@ -94,12 +94,12 @@ pub enum ToWarden {
     },
     /// Asks a guest warden for its direct channel traffic. The reply is `Partners`. Older wardens close the connection.
     Partners,
-    /// Sets whether a family that is away "splits", which means that its new processes stay at home, where they can migrate
-    /// separately. The home warden replies `Status` immediately, even during a move.
+    /// Sets whether a family that is away "splits", which means that its new processes stay at home, where they can
+    /// migrate separately. The home warden replies `Status` immediately, even during a move.
     ///
-    /// In a family that splits, a process that calls `exec` stays at home unless it is the only one, and the family comes home
-    /// before a process forks its third worker (see [`RecallCause::Fork`]). The setting is off in a new warden and lasts as long as
-    /// the warden does. Older wardens close the connection, and their families never split.
+    /// In a family that splits, a process that calls `exec` stays at home unless it is the only one, and the family
+    /// comes home before a process forks its third worker (see [`RecallCause::Fork`]). The setting is off in a new
+    /// warden and lasts as long as the warden does. Older wardens close the connection, and their families never split.
     Split(bool),
     /// Asks a home warden, after `Prepare`, what the family requires of a guest's kernel. The reply is `Requirements`.
     /// Older wardens close the connection.
@@ -138,7 +138,8 @@ impl fmt::Display for RecallCause {
     }
 }
 
-/// The content of a home warden's [`CAME_HOME_EXTENSION`](machine::config::CAME_HOME_EXTENSION): a program has come home by itself.
+/// The content of a home warden's [`CAME_HOME_EXTENSION`](machine::config::CAME_HOME_EXTENSION): a program has come
+/// home by itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CameHomeRecord {
     /// Command name, without arguments.

@@ -1,8 +1,8 @@
 //! Sends and receives messages in the encoding that the other side reads.
 //!
-//! The legacy encoding is the header of a [frame](transport::frame). The current encoding is its tail, which releases of the
-//! legacy encoding ignore. A receiver therefore needs no state, and replies in the encoding of the request. A frame with
-//! neither header nor tail is the reply to a request that the receiver does not know.
+//! The legacy encoding is the header of a [frame](transport::frame). The current encoding is its tail, which releases
+//! of the legacy encoding ignore. A receiver therefore needs no state, and replies in the encoding of the request. A
+//! frame with neither header nor tail is the reply to a request that the receiver does not know.
 //!
 //! | sender | how it chooses the encoding |
 //! |---|---|
@@ -109,8 +109,8 @@ pub async fn recv_reply<T: Message>(
     reply.map(Some).map_err(FrameError::HeaderEncoding)
 }
 
-/// Returns the next request and the encoding for its replies, or `None` if the connection is to be closed. A request of a
-/// newer version that cannot be decoded gets the reply "unsupported" and is skipped.
+/// Returns the next request and the encoding for its replies, or `None` if the connection is to be closed. A request of
+/// a newer version that cannot be decoded gets the reply "unsupported" and is skipped.
 pub async fn recv_request<T: Message>(
     reader: &mut Reader<impl AsyncRead + Unpin>,
     writer: &mut Writer<impl AsyncWrite + Unpin>,

@@ -1,7 +1,7 @@
 //! The adapter for the releases 8a4a5a0 and 162d9ef, whose messages are encoded with bincode and cannot gain fields.
 //!
-//! Most messages need no conversion, because [added](transport::wire::added) fields take no bytes in bincode. This module
-//! handles the data that those releases send in another form.
+//! Most messages need no conversion, because [added](transport::wire::added) fields take no bytes in bincode. This
+//! module handles the data that those releases send in another form.
 
 use std::collections::BTreeMap;
 

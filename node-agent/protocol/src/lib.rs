@@ -1,8 +1,9 @@
 //! The messages that agents exchange with each other ([`peer`], [`balance`]), with their wardens ([`control`]) and with
 //! the command line ([`api`], [`view`]).
 //!
-//! They are sent through [`exchange`] in the [extensible](transport::wire::extensible) encoding, so they can gain fields.
-//! Releases that predate that encoding are served by the adapter in `legacy`; no other code depends on their formats.
+//! They are sent through [`exchange`] in the [extensible](transport::wire::extensible) encoding, so they can gain
+//! fields. Releases that predate that encoding are served by the adapter in `legacy`; no other code depends on their
+//! formats.
 #![forbid(unsafe_code)]
 
 pub mod api;

@@ -87,8 +87,8 @@ pub enum PeerRequest {
     },
     /// Lists the sender's ports. Reply: `Ack`. Sent only to nodes that advertise support for ports.
     Ports(PortList),
-    /// Requests the ends of pipes and connections that the receiver's programs hold. Reply: `OpenEnds`. Sent only to nodes
-    /// that advertise this capability.
+    /// Requests the ends of pipes and connections that the receiver's programs hold. Reply: `OpenEnds`. Sent only to
+    /// nodes that advertise this capability.
     OpenEnds,
     /// Asks which of the receiver's pipe and socket ends are offloaded to direct channels. Reply: `OffloadedEnds`.
     /// Sent only to nodes that advertise this capability.
@@ -162,7 +162,8 @@ pub struct Member {
     pub addr: SocketAddr,
 }
 
-/// A UDP socket that another agent has opened briefly, so that the requester can test whether its wardens are reachable.
+/// A UDP socket that another agent has opened briefly, so that the requester can test whether its wardens are
+/// reachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EchoSocket {
     /// Address of the socket, which echoes datagrams that contain the request's nonce.
@@ -191,11 +192,8 @@ impl Machine {
     /// If `/proc` is not mounted.
     pub fn current() -> std::io::Result<Machine> {
         let started_ticks = procfs::process(1).map_or(0, |first| first.start_ticks);
-        Ok(Machine {
-            boot_id: procfs::boot_id(),
-            network_namespace: procfs::network_namespace(0)?,
-            started_ticks,
-        })
+        let boot_id = procfs::boot_id();
+        Ok(Machine { boot_id, network_namespace: procfs::network_namespace(0)?, started_ticks })
     }
 }
 

@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 use transport::frame::{FrameError, Reader, Writer};
 use transport::wire::{added, extensible};
 
-/// Each line of `golden.txt` has a type, a message that 162d9ef has encoded, and the same message as the first version with
-/// the current encoding has encoded it. Lines may be added, but never changed.
+/// Each line of `golden.txt` has a type, a message that 162d9ef has encoded, and the same message as the first version
+/// with the current encoding has encoded it. Lines may be added, but never changed.
 #[test]
 fn the_messages_of_earlier_versions_keep_their_meaning() {
     fn check<T: Message>(legacy: &[u8], current: &[u8]) -> bool {

@@ -41,13 +41,8 @@ impl CaRotation {
     /// Starts a rotation to the CA `authority_pem`. The previous rotation, `last`, must be complete.
     pub(super) fn start(last: Option<CaRotation>, authority_pem: String) -> CaRotation {
         let (number, former_pem) = last.map_or((1, None), |last| (last.number + 1, Some(last.authority_pem)));
-        CaRotation {
-            number,
-            former_pem,
-            authority_pem,
-            step: RotationStep::Trust,
-            confirmed: BTreeSet::new(),
-        }
+        let step = RotationStep::Trust;
+        CaRotation { number, former_pem, authority_pem, step, confirmed: BTreeSet::new() }
     }
 
     /// Returns whether the rotation has reached its last step, so that nothing remains to wait for.
@@ -87,10 +82,9 @@ impl CaRotation {
             return false;
         }
         self.confirmed.clear();
-        self.step = if self.step == RotationStep::Trust {
-            RotationStep::PresentNew
-        } else {
-            RotationStep::DistrustOld
+        self.step = match self.step {
+            RotationStep::Trust => RotationStep::PresentNew,
+            RotationStep::PresentNew | RotationStep::DistrustOld => RotationStep::DistrustOld,
         };
         true
     }

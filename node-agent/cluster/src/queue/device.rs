@@ -10,31 +10,29 @@ use super::{Bytes, ExecEnvironment, JobSpec, ResourceLimit};
 /// entries are only appended.
 pub const SHAREABLE_OUTPUT_PATHS: [&str; 3] = ["/dev/null", "/dev/stdout", "/dev/stderr"];
 
-/// Resource limit numbers that the kernel does not have. A job stores under them which of the [`SHAREABLE_OUTPUT_PATHS`] its
-/// standard output and standard error go to.
+/// Resource limit numbers that the kernel does not have. A job stores under them which of the
+/// [`SHAREABLE_OUTPUT_PATHS`] its standard output and standard error go to.
 const OUTPUT_DEVICE_PSEUDO_RLIMITS: [u32; 2] = [(1 << 16) + 1, (1 << 16) + 2];
 
 impl JobSpec {
-    /// Replaces each output path of a task array that is one of the [`SHAREABLE_OUTPUT_PATHS`] with a pseudo resource limit,
-    /// because [`JobSpec::check`] rejects an output path that all tasks share.
+    /// Replaces each output path of a task array that is one of the [`SHAREABLE_OUTPUT_PATHS`] with a pseudo resource
+    /// limit, because [`JobSpec::check`] rejects an output path that all tasks share.
     pub fn encode_devices_as_rlimits(&mut self) {
         if self.array.is_none() {
             return;
         }
         let ExecEnvironment { stdout, stderr, limits, .. } = &mut self.setting;
         for (path, resource) in [stdout, stderr].into_iter().zip(OUTPUT_DEVICE_PSEUDO_RLIMITS) {
-            let found = (0..)
-                .zip(SHAREABLE_OUTPUT_PATHS)
-                .find(|(_, device)| path.as_deref() == Some(device.as_bytes()));
-            if let Some((index, _)) = found {
+            let mut devices = (0..).zip(SHAREABLE_OUTPUT_PATHS);
+            if let Some((index, _)) = devices.find(|(_, device)| path.as_deref() == Some(device.as_bytes())) {
                 *path = None;
                 limits.push(ResourceLimit { resource, soft: Some(index), hard: Some(index) });
             }
         }
     }
 
-    /// Returns the job's paths for standard output and standard error, including those that [`JobSpec::encode_devices_as_rlimits`] has
-    /// encoded as resource limits.
+    /// Returns the job's paths for standard output and standard error, including those that
+    /// [`JobSpec::encode_devices_as_rlimits`] has encoded as resource limits.
     #[must_use]
     pub fn output_paths(&self) -> [Option<Bytes>; 2] {
         let ExecEnvironment { stdout, stderr, limits, .. } = &self.setting;

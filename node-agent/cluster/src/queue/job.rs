@@ -25,7 +25,8 @@ pub struct JobOwner {
     pub groups: Vec<u32>,
 }
 
-/// Identifies a task of a job. It is displayed as `71_3`; [`Job::task_label`] omits the index for a job that is not an array.
+/// Identifies a task of a job. It is displayed as `71_3`; [`Job::task_label`] omits the index for a job that is not an
+/// array.
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[display("{job}_{index}")]
 pub struct TaskId {

@@ -16,11 +16,8 @@ impl Queue {
     /// Adds a valid job to the queue under the next job number, after evicting finished jobs to make room.
     pub(super) fn submit(&mut self, submission: Submission) -> Result<Reply, Refused> {
         let spec_bytes = self.check_submission(&submission)?;
-        self.evict_finished_jobs(
-            submission.owner.uid,
-            job_bytes_max(spec_bytes, submission.spec.task_count()),
-        );
         let Submission { owner, origin, spec, at_unix_ms } = submission;
+        self.evict_finished_jobs(owner.uid, job_bytes_max(spec_bytes, spec.task_count()));
         self.last_job_id += 1;
         let id = self.last_job_id;
         let live = |after: &u64| self.unfinished.contains(after);
@@ -183,9 +180,8 @@ impl Submission {
     /// Returns the encoded size of the description, and the size of the whole job once all its tasks have run.
     pub(super) fn spec_and_job_bytes(&self) -> Result<(usize, usize), Refused> {
         let mut bytes = Vec::new();
-        if wire::encode(&(&self.spec, &self.owner.groups), &mut bytes).is_err()
-            || bytes.len() > SPEC_BYTES_MAX
-        {
+        let encoded = wire::encode(&(&self.spec, &self.owner.groups), &mut bytes);
+        if encoded.is_err() || bytes.len() > SPEC_BYTES_MAX {
             return Err(Refused::TooLong { bytes: bytes.len() });
         }
         Ok((bytes.len(), job_bytes_max(bytes.len(), self.spec.task_count())))

@@ -101,11 +101,9 @@ impl Queue {
                 let end = end.with_truncated_reason(job.task_count());
                 self.end_attempt(task, end, will_retry, at_unix_ms);
             }
-            Command::Hold { job, by: uid } => self.set_held(job, uid, true)?,
-            Command::Resume { job, by: uid } => self.set_held(job, uid, false)?,
-            Command::Cancel { job, index, by: uid, at_unix_ms } => {
-                self.cancel(job, index, uid, at_unix_ms)?
-            }
+            Command::Hold { job, by } => self.set_held(job, by, true)?,
+            Command::Resume { job, by } => self.set_held(job, by, false)?,
+            Command::Cancel { job, index, by, at_unix_ms } => self.cancel(job, index, by, at_unix_ms)?,
         }
         Ok(Reply::Done)
     }
@@ -154,11 +152,9 @@ impl Queue {
     /// tasks.
     #[must_use]
     pub fn startable_jobs(&self) -> Vec<(&Arc<Job>, u32)> {
-        let mut ready: Vec<(&Arc<Job>, u32)> = self
-            .unfinished_jobs()
-            .filter(|job| !job.held && job.waits_for.is_empty())
-            .filter_map(|job| Some((job, job.startable_task_count())).filter(|(_, count)| *count > 0))
-            .collect();
+        let released = self.unfinished_jobs().filter(|job| !job.held && job.waits_for.is_empty());
+        let mut ready: Vec<_> = released.map(|job| (job, job.startable_task_count())).collect();
+        ready.retain(|(_, count)| *count > 0);
         ready.sort_by_key(|(job, _)| job.sort_key());
         ready
     }

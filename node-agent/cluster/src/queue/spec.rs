@@ -123,8 +123,8 @@ pub struct ResourceLimit {
     pub hard: Option<u64>,
 }
 
-/// The pseudo rlimit number under which a task's memory limit is stored. `JobSpec` is replicated and stored, so it cannot
-/// gain a field, and every release skips rlimit numbers that the kernel does not have.
+/// The pseudo rlimit number under which a task's memory limit is stored. `JobSpec` is replicated and stored, so it
+/// cannot gain a field, and every release skips rlimit numbers that the kernel does not have.
 const TASK_MEMORY_PSEUDO_RLIMIT: u32 = 1 << 16;
 
 impl JobSpec {
@@ -142,10 +142,9 @@ impl JobSpec {
 
     /// Sets the limit that [`JobSpec::memory_limit_bytes`] returns.
     pub fn limit_memory(&mut self, bytes: u64) {
-        self.setting.limits.retain(|limit| limit.resource != TASK_MEMORY_PSEUDO_RLIMIT);
-        let limit =
-            ResourceLimit { resource: TASK_MEMORY_PSEUDO_RLIMIT, soft: Some(bytes), hard: Some(bytes) };
-        self.setting.limits.push(limit);
+        let resource = TASK_MEMORY_PSEUDO_RLIMIT;
+        self.setting.limits.retain(|limit| limit.resource != resource);
+        self.setting.limits.push(ResourceLimit { resource, soft: Some(bytes), hard: Some(bytes) });
     }
 
     /// Creates a description that runs `command` in `dir` at `home`, with defaults for everything else.
@@ -274,10 +273,8 @@ impl ExecEnvironment {
 /// [`SpecError::InvalidName`].
 pub fn check_name(name: &str) -> Result<(), SpecError> {
     let is_name_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '+');
-    if name.starts_with(|c: char| c.is_ascii_alphabetic())
-        && name.len() <= JOB_NAME_BYTES_MAX
-        && name.chars().all(is_name_char)
-    {
+    let starts_with_letter = name.starts_with(|c: char| c.is_ascii_alphabetic());
+    if starts_with_letter && name.len() <= JOB_NAME_BYTES_MAX && name.chars().all(is_name_char) {
         return Ok(());
     }
     Err(SpecError::InvalidName(name.chars().take(JOB_NAME_BYTES_MAX).collect()))

@@ -28,8 +28,8 @@
 //!   - Each has a [`ProposalId`], so it can be retried and is applied only once.
 //! - A server is not notified of its removal, and a reused ID is mistaken for the server that had it before.
 //!   - IDs are derived from the nodes' keys; a node that rejoins has a new key.
-//! - By default a partitioned server forces an election when it reconnects, a leader without a quorum stays leader, and a
-//!   message carries one entry.
+//! - By default a partitioned server forces an election when it reconnects, a leader without a quorum stays leader, and
+//!   a message carries one entry.
 //!   - [`RaftCore::open`] overrides all of these defaults.
 //!
 //! The crate's types are converted in `convert`: messages from peers and data on disk are decoded by
@@ -41,7 +41,7 @@ use std::error::Error;
 use std::ops::Range;
 
 use protobuf::Message as _;
-use raft::eraftpb::{self, ConfChange, ConfChangeV2, EntryType, MessageType};
+use raft::eraftpb::{self, ConfChange, ConfChangeV2, Entry, EntryType, MessageType};
 use raft::{Config, RawNode, SnapshotStatus, StateRole};
 
 use super::membership::{NODES_MAX, Role, raft_id};
@@ -89,14 +89,14 @@ impl RaftCore {
     /// # Errors
     /// [`FatalError`] if the stored log is inconsistent or its snapshot cannot be decoded.
     pub fn open(id: u64, saved: &StoredLog, election_ticks: Range<usize>) -> Result<RaftCore, FatalError> {
-        let (applied, state, conf) = match &saved.snapshot {
+        let (snapshot_index, state, conf) = match &saved.snapshot {
             None => (0, State::default(), VoterConfig::default()),
             Some(Snapshot { index, conf, state, .. }) => (*index, decode_state(*index, state)?, conf.clone()),
         };
         validate_log(saved)?;
         let config = Config {
             id,
-            applied,
+            applied: snapshot_index,
             election_tick: election_ticks.start,
             min_election_tick: election_ticks.start,
             max_election_tick: election_ticks.end,
@@ -112,15 +112,7 @@ impl RaftCore {
         let node = RawNode::new(&config, MemoryLog::new(saved), &logger())
             .map_err(|error| FatalError::Corrupt(error.to_string()))?;
         let last_message_tick = BTreeMap::new();
-        Ok(RaftCore {
-            node,
-            state,
-            conf,
-            snapshot_index: applied,
-            ticks: 0,
-            last_message_tick,
-            fatal_error: None,
-        })
+        Ok(RaftCore { node, state, conf, snapshot_index, ticks: 0, last_message_tick, fatal_error: None })
     }
 
     /// Returns the replicated state, as far as this server has applied the log.
@@ -172,7 +164,7 @@ impl RaftCore {
         }
         let Some(raft_message) = message_to_raft(message) else { return };
         // Only the leader may propose configuration changes, so drop forwarded ones.
-        let is_normal = |entry: &eraftpb::Entry| entry.get_entry_type() == EntryType::EntryNormal;
+        let is_normal = |entry: &Entry| entry.get_entry_type() == EntryType::EntryNormal;
         if raft_message.get_msg_type() == MessageType::MsgPropose
             && !raft_message.get_entries().iter().all(is_normal)
         {
@@ -275,11 +267,7 @@ impl RaftCore {
     }
 
     /// Applies committed log entries to the replicated state or to the voter configuration, and adds them to `out`.
-    fn apply_committed(
-        &mut self,
-        entries: Vec<eraftpb::Entry>,
-        out: &mut RaftOutput,
-    ) -> Result<(), FatalError> {
+    fn apply_committed(&mut self, entries: Vec<Entry>, out: &mut RaftOutput) -> Result<(), FatalError> {
         for entry in entries {
             let index = entry.index;
             let undecodable =
@@ -289,7 +277,7 @@ impl RaftCore {
         Ok(())
     }
 
-    fn apply_entry(&mut self, entry: &eraftpb::Entry) -> Result<CommittedEntry, Box<dyn Error>> {
+    fn apply_entry(&mut self, entry: &Entry) -> Result<CommittedEntry, Box<dyn Error>> {
         let index = entry.index;
         // Match on the type first: the entry that ends a joint configuration has no data either.
         match entry.get_entry_type() {

@@ -10,13 +10,8 @@ impl RaftCore {
         self.state = decode_state(snapshot.index, &snapshot.state)?;
         self.conf = snapshot.conf.clone();
         self.snapshot_index = snapshot.index;
-        let start = Some((snapshot.index, snapshot.term));
-        Ok(WriteBatch {
-            clear_log: true,
-            compact_through: start,
-            snapshot: Some(snapshot),
-            ..WriteBatch::default()
-        })
+        let compact_through = Some((snapshot.index, snapshot.term));
+        Ok(WriteBatch { clear_log: true, compact_through, snapshot: Some(snapshot), ..WriteBatch::default() })
     }
 
     /// Replaces old entries with a snapshot once enough have accumulated. Keeps the most recent ones, so that a server
@@ -32,16 +27,12 @@ impl RaftCore {
             self.snapshot_index = applied;
             return Ok(());
         };
-        let start =
-            applied.saturating_sub(ENTRIES_KEPT_BY_COMPACTION).max(self.node.store().compacted_index());
-        let term = self.node.store().term_at(start).unwrap_or(snapshot.term);
-        let hard_state = Some(self.node.store().hard_state.clone());
-        let batch = WriteBatch {
-            snapshot: Some(snapshot),
-            compact_through: Some((start, term)),
-            hard_state,
-            ..WriteBatch::default()
-        };
+        let log = self.node.store();
+        let start = applied.saturating_sub(ENTRIES_KEPT_BY_COMPACTION).max(log.compacted_index());
+        let compact_through = Some((start, log.term_at(start).unwrap_or(snapshot.term)));
+        let hard_state = Some(log.hard_state.clone());
+        let snapshot = Some(snapshot);
+        let batch = WriteBatch { snapshot, compact_through, hard_state, ..WriteBatch::default() };
         self.snapshot_index = applied;
         self.persist_batch(&batch, disk)
     }

@@ -69,8 +69,8 @@ pub(super) fn check_free_cores(spec: &JobSpec, nodes: &[NodeCapacity]) -> Result
     Ok(())
 }
 
-/// Subtracts the cores and memory of the running tasks, each given with its home, from the free capacity of `nodes`, which
-/// must not count any task yet.
+/// Subtracts the cores and memory of the running tasks, each given with its home, from the free capacity of `nodes`,
+/// which must not count any task yet.
 pub fn subtract_running_tasks(mut running: Vec<(NodeId, &JobSpec)>, nodes: &mut [NodeCapacity]) {
     // Charge the tasks with the fewest possible nodes first, and large ones before small ones.
     running.sort_by_cached_key(|(home, spec)| {
@@ -88,10 +88,9 @@ pub fn subtract_running_tasks(mut running: Vec<(NodeId, &JobSpec)>, nodes: &mut 
             if matches!(charge, CoresTakenFrom::OvercommittedHome)
                 || matches!(charge, CoresTakenFrom::Node(index) if previous[*index])
             {
-                is_unreliable
-                    .iter_mut()
-                    .zip(&*nodes)
-                    .for_each(|(flag, node)| *flag |= node.could_run_when_idle(spec));
+                for (flag, node) in is_unreliable.iter_mut().zip(&*nodes) {
+                    *flag |= node.could_run_when_idle(spec);
+                }
             }
         }
         if is_unreliable == previous {

@@ -19,8 +19,8 @@ use crate::launch::Launch;
 pub(super) fn redirect_standard_streams(launch: &Launch, out: OwnedFd, err: OwnedFd) -> Result<(), Failure> {
     let setting = &launch.setting;
     let failed = |errno: Errno| super::setup_failure("cannot set up the job's standard streams")(errno);
-    // As in a shell, `/dev/stdout` and `/dev/stderr` name the streams as they are set up so far. The originals are closed at
-    // once, so that a link to `/dev/fd/N` cannot name them.
+    // As in a shell, `/dev/stdout` and `/dev/stderr` name the streams as they are set up so far. The originals are
+    // closed at once, so that a link to `/dev/fd/N` cannot name them.
     dup2_stdout(out).and(dup2_stderr(err)).map_err(failed)?;
     let stdin = as_path(setting.stdin.as_deref().unwrap_or(b"/dev/null"));
     dup2_stdin(File::open(stdin).map_err(|error| file_failure("read", stdin, error))?).map_err(failed)?;
@@ -38,8 +38,8 @@ pub(super) fn redirect_standard_streams(launch: &Launch, out: OwnedFd, err: Owne
     dup2_stderr(open_output(path, launch, io::stderr())?).map_err(failed)
 }
 
-/// Opens the file that replaces `stream`. The first attempt that gets this far truncates it, and later attempts continue at
-/// its end.
+/// Opens the file that replaces `stream`. The first attempt that gets this far truncates it, and later attempts
+/// continue at its end.
 fn open_output(path: &Path, launch: &Launch, stream: impl AsFd) -> Result<File, Failure> {
     if is_same_file(path, stream) {
         let why = "it is a link to the stream that it replaces; omit the option instead";

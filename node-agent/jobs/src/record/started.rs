@@ -40,7 +40,8 @@ impl StartedProcess {
         (process.pid, process.start_ticks) == (self.pid, self.start_ticks)
     }
 
-    /// Returns the mark, stored in an unused resource limit, that identifies the program and its descendants as one run.
+    /// Returns the mark, stored in an unused resource limit, that identifies the program and its descendants as one
+    /// run.
     #[must_use]
     pub fn run_mark(&self) -> RunMark {
         RunMark::new(self.pid, self.start_ticks)

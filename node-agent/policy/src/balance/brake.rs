@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::tunables::Tunables;
 
-/// Damps excessive migration: records when processes left this node, and raises the required benefit if the cluster-wide
-/// rate is too high.
+/// Damps excessive migration: records when processes left this node, and raises the required benefit if the
+/// cluster-wide rate is too high.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct MigrationDamper {
     migration_times: VecDeque<Duration>,
@@ -36,11 +36,8 @@ impl MigrationDamper {
         let own = (f64::from(self.recent_migrations(now, tunables)), 1.0);
         let (moves, nodes) = others.fold(own, |sum, moves| (sum.0 + f64::from(moves), sum.1 + 1.0));
         let per_s = moves / nodes / tunables.churn_window.as_secs_f64();
-        if per_s > tunables.migration_rate_max_per_s {
-            2.0 * tunables.benefit_min_s
-        } else {
-            tunables.benefit_min_s
-        }
+        let factor = if per_s > tunables.migration_rate_max_per_s { 2.0 } else { 1.0 };
+        factor * tunables.benefit_min_s
     }
 }
 

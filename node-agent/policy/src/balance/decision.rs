@@ -44,9 +44,8 @@ pub struct LoadSummary {
 
 impl From<&NodeLoad> for LoadSummary {
     fn from(load: &NodeLoad) -> LoadSummary {
-        let (demand, cores, memory_used_fraction) =
-            (load.demand(), load.cores(), load.memory_used_fraction());
-        LoadSummary { node: load.node, demand, cores, memory_used_fraction }
+        let memory_used_fraction = load.memory_used_fraction();
+        LoadSummary { node: load.node, demand: load.demand(), cores: load.cores(), memory_used_fraction }
     }
 }
 

@@ -58,15 +58,10 @@ impl NodeLoad {
     ///
     /// # Errors
     /// Fails if a figure is not finite or not positive.
-    pub fn new(
-        node: NodeNumber,
-        cores: f64,
-        speed: f64,
-        mem_total_mib: f64,
-    ) -> Result<NodeLoad, InvalidLoad> {
-        for (figure, value) in [("core count", cores), ("speed", speed), ("memory", mem_total_mib)] {
+    pub fn new(node: NodeNumber, cores: f64, speed: f64, mem_total_mib: f64) -> Result<Self, InvalidLoad> {
+        for (field_name, value) in [("core count", cores), ("speed", speed), ("memory", mem_total_mib)] {
             if !value.is_finite() || value <= 0.0 {
-                return Err(InvalidLoad { field_name: figure, value });
+                return Err(InvalidLoad { field_name, value });
             }
         }
         let admission = AdmissionState::default();
@@ -78,9 +73,9 @@ impl NodeLoad {
     /// # Errors
     /// Fails if a figure is not finite or is negative.
     pub fn with_load(self, demand: f64, mem_used_mib: f64) -> Result<NodeLoad, InvalidLoad> {
-        for (figure, value) in [("demand", demand), ("used memory", mem_used_mib)] {
+        for (field_name, value) in [("demand", demand), ("used memory", mem_used_mib)] {
             if !value.is_finite() || value < 0.0 {
-                return Err(InvalidLoad { field_name: figure, value });
+                return Err(InvalidLoad { field_name, value });
             }
         }
         Ok(NodeLoad { demand, mem_used_mib, ..self })
@@ -177,8 +172,8 @@ pub fn swap_speed_factor(memory_used_fraction: f64) -> f64 {
 /// Fraction of its memory in use above which a node is assumed to swap and slow down.
 const SWAP_START_MEMORY_FRACTION: f64 = 0.97;
 
-/// How fast a swapping node slows down: with 10 % more memory in use than where swapping starts, it has a quarter of its
-/// speed.
+/// How fast a swapping node slows down: with 10 % more memory in use than where swapping starts, it has a quarter of
+/// its speed.
 const SWAP_SLOWDOWN_SLOPE: f64 = 30.0;
 
 /// Fraction of its speed that a thrashing node keeps.

@@ -46,10 +46,8 @@ pub fn rank<D: Distance>(
         enough_b.cmp(&enough_a).then(if enough_a { size } else { size.reverse() })
     });
     // A home or a peer's node may also be in the window; do not list it twice.
-    let affine_nodes = context
-        .home_and_peer_loads
-        .iter()
-        .filter(|node| !context.recent_loads.iter().any(|seen| seen.node == node.node));
+    let is_unseen = |node: &&NodeLoad| !context.recent_loads.iter().any(|seen| seen.node == node.node);
+    let affine_nodes = context.home_and_peer_loads.iter().filter(is_unseen);
     let open = |target: &&NodeLoad| target.node != source.node && target.admission.is_open();
     let open: Vec<&NodeLoad> = context.recent_loads.iter().chain(affine_nodes).filter(open).collect();
     let mut proposals = Vec::new();

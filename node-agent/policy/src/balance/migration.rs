@@ -77,19 +77,16 @@ pub fn estimate(
     benefit_min_s: f64,
     tunables: &Tunables,
 ) -> Estimate {
-    let Process { demand, mem_mib, .. } = *process;
+    let Process { demand, mem_mib, ref affinity, .. } = *process;
     let remaining_s = predict_remaining_cpu_s(process.cpu_age_s, tunables);
     let after = target.plus_load(demand, mem_mib);
-    let here_s =
-        remaining_s * source.slowdown() * process.affinity.network_slowdown_at(source.node, distance);
-    let there_s =
-        remaining_s * after.slowdown() * process.affinity.network_slowdown_at(target.node, distance);
+    let here_s = remaining_s * source.slowdown() * affinity.network_slowdown_at(source.node, distance);
+    let there_s = remaining_s * after.slowdown() * affinity.network_slowdown_at(target.node, distance);
     let relief = source.time_gained_by_departure(demand, mem_mib);
     let delay = target.delay_of_arrival(demand, mem_mib);
     // A process dominated by forwarded calls returns home whenever that is better for itself, whatever it costs the
     // processes there.
-    let is_return_home =
-        target.node == process.affinity.home && process.affinity.is_forwarding_bound(source.node, distance);
+    let is_return_home = target.node == affinity.home && affinity.is_forwarding_bound(source.node, distance);
     let weight = if is_return_home { 0.0 } else { 1.0 };
     let others_s = tunables.delay_to_others_weight * (here_s * relief - weight * there_s * delay);
     let scarcity = (after.demand() / after.cores()).min(1.0);
@@ -114,8 +111,8 @@ pub fn estimate(
     }
 }
 
-/// Returns the median remaining CPU-seconds of processes that have used `age_s`. Lifetimes follow a Pareto distribution of
-/// shape 1, for which that equals the age (Harchol-Balter and Downey).
+/// Returns the median remaining CPU-seconds of processes that have used `age_s`. Lifetimes follow a Pareto distribution
+/// of shape 1, for which that equals the age (Harchol-Balter and Downey).
 fn predict_remaining_cpu_s(age_s: f64, tunables: &Tunables) -> f64 {
     age_s.clamp(tunables.remaining_cpu_s_range.0, tunables.remaining_cpu_s_range.1)
 }
@@ -135,8 +132,8 @@ fn migration_cost(process: &Process<'_>, tunables: &Tunables) -> (f64, f64, f64)
     }
 }
 
-/// Returns up to [`Tunables::target_queries_max`] candidate migrations, best first. The load `source` must include all of
-/// `processes`.
+/// Returns up to [`Tunables::target_queries_max`] candidate migrations, best first. The load `source` must include all
+/// of `processes`.
 #[must_use]
 pub fn rank<D: Distance>(
     source: &NodeLoad,

@@ -95,8 +95,8 @@ impl MigrationHistory {
     }
 }
 
-/// Appends `node` with the time `now` to `list`. It replaces an earlier entry of that node, or else the oldest entry if the
-/// list has `len_max` entries.
+/// Appends `node` with the time `now` to `list`. It replaces an earlier entry of that node, or else the oldest entry if
+/// the list has `len_max` entries.
 fn push_bounded(list: &mut Vec<(NodeNumber, Duration)>, node: NodeNumber, now: Duration, len_max: usize) {
     list.retain(|(other, _)| *other != node);
     if list.len() == len_max {

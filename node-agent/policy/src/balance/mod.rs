@@ -24,8 +24,8 @@
 //!
 //! - The target decides, using its actual load and its reservations.
 //!   - All nodes that see the same stale gossip send their programs to the same node.
-//! - A target's last free cores carry a penalty ([`Tunables::last_core_penalty`]), and only part of the gain from a faster
-//!   CPU counts ([`Tunables::faster_cpu_discount`]).
+//! - A target's last free cores carry a penalty ([`Tunables::last_core_penalty`]), and only part of the gain from a
+//!   faster CPU counts ([`Tunables::faster_cpu_discount`]).
 //!   - Long-running programs take the best nodes, and new programs, most of which are short, wait for them.
 //! - The effect on the other processes of both nodes counts ([`Tunables::delay_to_others_weight`]).
 //!   - One program gains what several lose.
@@ -49,11 +49,12 @@
 //! - Only the target reserves capacity, and never more memory than its limit allows.
 //! - No process migrates for load unless it gains according to the target's own figures.
 //! - Of many simultaneous requests, a target admits only as many as it has slots.
-//! - A node that is draining or in use by its owner accepts no process, and those on it leave for other nodes or go home.
+//! - A node that is draining or in use by its owner accepts no process, and those on it leave for other nodes or go
+//!   home.
 //! - A gossip message fits in one datagram, and an entry's age decreases only when a newer entry replaces it.
 //! - The same input and seed give the same decision; invalid figures are rejected.
-//! - More load never makes a node more attractive, more memory never makes a migration better, and more calls never drive
-//!   a process away from home.
+//! - More load never makes a node more attractive, more memory never makes a migration better, and more calls never
+//!   drive a process away from home.
 //! - A syscall-heavy program ends up at home, unless home is overloaded.
 //! - On simulated nodes, programs run nearly as fast as on one shared machine.
 

@@ -7,8 +7,8 @@
 //!      └─────────────────── 60 s of idling ──────────────┘
 //! ```
 //!
-//! The owner keeps counting as active while guest processes are still leaving. Those that have nowhere to go are no longer
-//! throttled some time after the owner's last activity.
+//! The owner keeps counting as active while guest processes are still leaving. Those that have nowhere to go are no
+//! longer throttled some time after the owner's last activity.
 
 use std::time::Duration;
 
@@ -38,10 +38,8 @@ impl OwnerActivityDetector {
         self.busy_since = (activity.demand > ACTIVE_CORES_MIN).then(|| self.busy_since.unwrap_or(now));
         let busy = self.busy_since.is_some_and(|since| now.saturating_sub(since) >= BUSY_DURATION_MIN);
         // The last input may predate the origin of the monotonic clock.
-        let input = activity
-            .input_idle_time
-            .filter(|idle| *idle < REOPEN_AFTER_IDLE)
-            .map(|idle| now.saturating_sub(idle));
+        let idle_time = activity.input_idle_time.filter(|idle| *idle < REOPEN_AFTER_IDLE);
+        let input = idle_time.map(|idle| now.saturating_sub(idle));
         if busy || activity.reclaim {
             self.last_activity = Some(now);
         } else if input > self.last_activity {

@@ -48,8 +48,8 @@ fn predict_remaining_cpu_s(candidate: &Candidate, earlier_s: &[f64]) -> f64 {
 /// CPU-seconds that home spends on executing one forwarded call.
 pub const FORWARDED_CALL_CPU_S: f64 = 50e-6;
 
-/// Seconds that a process must be runnable, running or waiting for a core, to be credited with one CPU-second of use when
-/// its remaining lifetime is estimated.
+/// Seconds that a process must be runnable, running or waiting for a core, to be credited with one CPU-second of use
+/// when its remaining lifetime is estimated.
 pub const RUNNABLE_S_PER_CREDITED_CPU_S: f64 = 4.0;
 
 /// CPU-seconds that any migration costs home.
@@ -58,8 +58,8 @@ const MIGRATION_FIXED_COST_S: f64 = 0.02;
 /// CPU-seconds that home spends on sending each of a process's first [`ASSUMED_SCATTERED_MIB`].
 const SCATTERED_PAGES_CPU_S_PER_MIB: f64 = 0.005;
 
-/// Amount of a process's memory, in MiB, that is assumed to be scattered pages of programs and libraries, which are slow to
-/// send.
+/// Amount of a process's memory, in MiB, that is assumed to be scattered pages of programs and libraries, which are
+/// slow to send.
 const ASSUMED_SCATTERED_MIB: f64 = 32.0;
 
 /// Minimum ratio of the remaining work to the cost of the migration.

@@ -41,17 +41,15 @@ pub fn cost(program: &Program<'_>, node: &NodeLoad, distance: &impl Distance, tu
         * node.delay_of_arrival(program.demand, program.mem_mib).min(DELAY_TO_OTHERS_MAX);
     let memory_penalty =
         (after.memory_used_fraction() - tunables.memory_avoid_above).max(0.0) * MEMORY_PENALTY_WEIGHT;
-    let startup_cost = if node.node == program.affinity.home {
-        0.0
-    } else {
-        tunables.remote_startup_s / tunables.assumed_lifetime_s
-    };
+    let is_home = node.node == program.affinity.home;
+    let startup_cost = if is_home { 0.0 } else { tunables.remote_startup_s / tunables.assumed_lifetime_s };
     after.slowdown() * (program.affinity.network_slowdown_at(node.node, distance) + others_delay)
         + memory_penalty
         + startup_cost
 }
 
-/// Returns up to [`Tunables::target_queries_max`] nodes to ask, best first. If there are none, the program starts at home.
+/// Returns up to [`Tunables::target_queries_max`] nodes to ask, best first. If there are none, the program starts at
+/// home.
 ///
 /// Ties for the best node are broken at random, so that nodes that start programs at the same time do not all choose
 /// the same target.

@@ -30,8 +30,8 @@ impl CpuBenchmark {
     }
 }
 
-/// Returns the speed of a CPU that runs the [`CpuBenchmark`] in `time`, rounded to steps of about 10 % so that identical
-/// machines get the same speed.
+/// Returns the speed of a CPU that runs the [`CpuBenchmark`] in `time`, rounded to steps of about 10 % so that
+/// identical machines get the same speed.
 #[must_use]
 pub fn speed_from_benchmark_time(time: Duration) -> f64 {
     let speed = REFERENCE_BENCHMARK_TIME.as_secs_f64() / time.as_secs_f64().max(f64::EPSILON);

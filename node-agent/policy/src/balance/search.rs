@@ -50,14 +50,13 @@ impl<T> TargetSearch<T> {
         let first_confirmed = || self.candidates.iter().position(|candidate| candidate.is_load_confirmed);
         // Spend the last attempt on a node whose load is confirmed, if there is one.
         let first = if self.attempts_left == 0 { first_confirmed().unwrap_or(0) } else { 0 };
-        let Candidate { node, estimate: source_estimate, is_load_confirmed: is_confirmed } =
-            self.candidates.remove(first);
-        let next_s = self.candidates.first().map_or(source_estimate.here_s, |next| next.estimate.there_s);
-        let cost_max_s = NEXT_BEST_COST_TOLERANCE * next_s.max(source_estimate.there_s);
+        let Candidate { node, estimate, is_load_confirmed } = self.candidates.remove(first);
+        let next_s = self.candidates.first().map_or(estimate.here_s, |next| next.estimate.there_s);
+        let cost_max_s = NEXT_BEST_COST_TOLERANCE * next_s.max(estimate.there_s);
         // A confirmed best node, or the last one asked, only has to be better than home.
-        let is_last = is_confirmed || self.attempts_left == 0;
-        let benefit_min_s = if is_last { 0.0 } else { (source_estimate.here_s - cost_max_s).max(0.0) };
-        Some(TargetQuery { node, home_estimate: source_estimate, benefit_min_s })
+        let is_last = is_load_confirmed || self.attempts_left == 0;
+        let benefit_min_s = if is_last { 0.0 } else { (estimate.here_s - cost_max_s).max(0.0) };
+        Some(TargetQuery { node, home_estimate: estimate, benefit_min_s })
     }
 
     /// Records that a node refused the new program; `actual` is the estimate at the load that it reported. If it is

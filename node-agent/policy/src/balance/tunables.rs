@@ -7,7 +7,8 @@ use std::time::Duration;
 /// Parameters of the load-balancing policy. All nodes of a cluster should use the same values.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Tunables {
-    /// How far the gain from a faster CPU alone is discounted: at 0 it counts fully, at 1 not at all. Tuned by simulation.
+    /// How far the gain from a faster CPU alone is discounted: at 0 it counts fully, at 1 not at all. Tuned by
+    /// simulation.
     pub faster_cpu_discount: f64,
     /// Penalty for taking a node's last free core, as a fraction of the work moved there. Tuned by simulation.
     pub last_core_penalty: f64,
@@ -114,14 +115,11 @@ impl Default for Tunables {
 }
 
 impl Tunables {
-    /// Returns how much migrations of these sizes, in MiB, count against the limit on concurrent migrations. A large one
-    /// counts as 1 (one *slot*). Small ones mostly wait for round trips, and count as less.
+    /// Returns how much migrations of these sizes, in MiB, count against the limit on concurrent migrations. A large
+    /// one counts as 1 (one *slot*). Small ones mostly wait for round trips, and count as less.
     pub(super) fn weighted_migration_count(&self, sizes_mib: impl Iterator<Item = f64>) -> f64 {
-        sizes_mib
-            .map(|mib| {
-                (mib / (self.bandwidth_mib_s * LARGE_MIGRATION_MIN_S)).clamp(MIGRATION_WEIGHT_MIN, 1.0)
-            })
-            .sum()
+        let large_mib = self.bandwidth_mib_s * LARGE_MIGRATION_MIN_S;
+        sizes_mib.map(|mib| (mib / large_mib).clamp(MIGRATION_WEIGHT_MIN, 1.0)).sum()
     }
 
     /// Returns whether a node may start another migration while those of these sizes, in MiB, are under way.

@@ -46,9 +46,8 @@ impl Client {
             }
             if started.elapsed() > BUSY_RETRY_TIMEOUT {
                 let why = "the agent keeps closing the connection: too many commands are connected at the same time";
-                return Err(
-                    connection_failure(socket, why).with_advice("run fewer homing commands at the same time")
-                );
+                let advice = "run fewer homing commands at the same time";
+                return Err(connection_failure(socket, why).with_advice(advice));
             }
             sleep(BUSY_RETRY_DELAY).await;
         }
@@ -136,7 +135,8 @@ impl Client {
     /// Returns whether the client and the agent are in the same PID namespace.
     #[must_use]
     pub fn shares_pid_namespace(&self) -> bool {
-        // A visible process is either in this namespace or in a descendant one, where its `NSpid` line has more entries.
+        // A visible process is either in this namespace or in a descendant one, where its `NSpid` line has more
+        // entries.
         let depth = |pid: &str| Some(procfs::status_value(pid, "NSpid").ok()?.split_whitespace().count());
         let Some(agent_pid) = self.agent_pid.filter(|&pid| pid > 0) else { return false };
         depth("self").is_some_and(|own| depth(&agent_pid.to_string()) == Some(own))
