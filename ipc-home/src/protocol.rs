@@ -225,21 +225,15 @@ impl SharedMapping {
     #[must_use]
     pub fn decode(tail: &[u8]) -> Option<SharedMapping> {
         let word = |at: usize| Some(u64::from_le_bytes(*tail.get(at..)?.first_chunk()?));
-        let (memory, offset, bytes) = (word(0)?, word(8)?, word(16)?);
+        let (object_id, offset, object_bytes) = (word(0)?, word(8)?, word(16)?);
         let (offset, may_write) = (offset & !READ_ONLY_BIT, offset & READ_ONLY_BIT == 0);
         let pages = tail[24..].chunks(8 + PAGE_BYTES).map(|page| {
             let (at, content) = page.split_first_chunk()?;
             (content.len() == PAGE_BYTES).then(|| (u64::from_le_bytes(*at), content.to_vec()))
         });
         let content: BTreeMap<u64, Vec<u8>> = pages.collect::<Option<_>>()?;
-        let is_inside = content.keys().all(|at| at.is_multiple_of(PAGE) && *at < bytes);
-        is_inside.then_some(SharedMapping {
-            object_id: memory,
-            offset,
-            may_write,
-            object_bytes: bytes,
-            content,
-        })
+        let is_inside = content.keys().all(|at| at.is_multiple_of(PAGE) && *at < object_bytes);
+        is_inside.then_some(SharedMapping { object_id, offset, may_write, object_bytes, content })
     }
 }
 

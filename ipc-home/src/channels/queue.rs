@@ -64,10 +64,8 @@ impl StreamChunk {
     pub(super) fn extend(&mut self, later: &StreamChunk, capacity: Capacity) {
         let overlap = self.position.saturating_add(self.bytes.len() as u64).checked_sub(later.position);
         let new = overlap.and_then(|overlap| later.bytes.get(usize::try_from(overlap).ok()?..));
-        let fits = |new: &&[u8]| {
-            capacity.kernel_buffer_cost(&self.bytes) + capacity.kernel_buffer_cost(new)
-                <= capacity.bytes_max()
-        };
+        let cost = |bytes: &[u8]| capacity.kernel_buffer_cost(bytes);
+        let fits = |new: &&[u8]| cost(&self.bytes) + cost(new) <= capacity.bytes_max();
         self.bytes.extend_from_slice(new.filter(fits).unwrap_or_default());
     }
 }

@@ -93,7 +93,8 @@ fn resolve_as_user(user: &Credentials, named_path: &Path, follows: bool) -> io::
     Ok(ResolvedPath { path: directory.real_path()?.join(name), can_be_renamed })
 }
 
-/// Replaces one of the process's own magic links, such as `/proc/PID/fd/1`, by its content, since [`PathFd`] follows none.
+/// Replaces one of the process's own magic links, such as `/proc/PID/fd/1`, by its content, since [`PathFd`] follows
+/// none.
 fn expand_magic_link(pid: LocalPid, named_path: &Path, follows: bool) -> io::Result<PathBuf> {
     let own = PathBuf::from(format!("/proc/{pid}"));
     let is_link = |path: &&Path| {

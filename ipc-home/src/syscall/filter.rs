@@ -99,14 +99,8 @@ fn equal_value_runs<T: PartialEq>(value: impl Fn(u32) -> T) -> Vec<(u32, T)> {
 fn rule_for(nr: u32) -> FilterRule {
     if i64::from(nr) == libc::SYS_seccomp {
         // The warden adds filters by injected calls, during which it cannot answer a notification.
-        let value = TSYNC_FLAGS;
-        return FilterRule::ByArgBits {
-            arg: 1,
-            mask: u32::MAX,
-            value,
-            equal: SeccompAction::Trace,
-            other: SeccompAction::Notify,
-        };
+        let (equal, other) = (SeccompAction::Trace, SeccompAction::Notify);
+        return FilterRule::ByArgBits { arg: 1, mask: u32::MAX, value: TSYNC_FLAGS, equal, other };
     }
     filter_rule(row(nr).map_or(Class::Refuse(libc::ENOSYS), |row| row.class))
 }

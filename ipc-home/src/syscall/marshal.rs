@@ -3,8 +3,8 @@
 //! [`gather`] reads everything that a call needs up front, so no buffer costs a second round trip. It lays the bytes
 //! out as they will appear in the *slot*, the shadow thread's argument buffer in the reserved region, and lists the
 //! pointers to adjust (*fixups*). [`relocate`] validates the request and fills the slot. After the call has run,
-//! [`RelocatedCall::collect_outputs`] extracts what the kernel wrote, and [`OutputDestinations::write_outputs`] copies it into the
-//! program's buffers.
+//! [`RelocatedCall::collect_outputs`] extracts what the kernel wrote, and [`OutputDestinations::write_outputs`]
+//! copies it into the program's buffers.
 //!
 //! ```text
 //! slot:  | image: inputs, length cells, headers with pointers into the slot | outputs |

@@ -1,7 +1,7 @@
 //! The guest warden's state machine, which decides what to do with its family and when to terminate it.
 //!
-//! Home's requests are handled by the [`GuestHandoff`]. While home is unreachable, the family keeps running for part of its
-//! lease, is then paused, and is killed when the lease expires; see [`lease`](crate::lease).
+//! Home's requests are handled by the [`GuestHandoff`]. While home is unreachable, the family keeps running for part of
+//! its lease, is then paused, and is killed when the lease expires; see [`lease`](crate::lease).
 
 use std::time::Duration;
 

@@ -151,13 +151,9 @@ impl Placement {
     /// Returns where the family is running, or `None` while it is frozen for a migration.
     #[must_use]
     pub fn runs_at(&self) -> Option<Location> {
-        match self.state {
-            State::Moving(Move {
-                step: Step::Capturing | Step::Restoring(_) | Step::Starting { .. },
-                ..
-            }) => None,
-            _ => Some(self.location),
-        }
+        let State::Moving(Move { step, .. }) = self.state else { return Some(self.location) };
+        let is_frozen = matches!(step, Step::Capturing | Step::Restoring(_) | Step::Starting { .. });
+        (!is_frozen).then_some(self.location)
     }
 
     /// Returns the location that receives call results and signals. While the family is frozen between two guests there

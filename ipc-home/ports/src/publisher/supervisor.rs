@@ -70,12 +70,8 @@ impl Supervisor<'_> {
         let RelayConfig { program, log, settings, .. } = &self.config;
         let settings = serde_json::to_string::<Settings>(settings)?;
         let mut command = Command::new(program);
-        command
-            .args([RELAY_SUBCOMMAND, &settings])
-            .current_dir("/")
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped());
-        let mut child = command.stderr(File::create(log)?).spawn()?;
+        command.args([RELAY_SUBCOMMAND, &settings]).current_dir("/").stdin(Stdio::null());
+        let mut child = command.stdout(Stdio::piped()).stderr(File::create(log)?).spawn()?;
         let mut child_stdout = child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
         tokio::spawn(async move { child.wait().await });
         let ready = child_stdout.read_u8().await;

@@ -66,18 +66,18 @@ impl Relay {
     /// Counts one more connection against the user's quota. If the quota is used up, logs an event and waits.
     pub(super) async fn await_permit(&self, uid: u32, pool: QuotaKind) -> ConnectionPermit {
         match self.shared.quotas.try_acquire(uid, pool) {
-            Ok(slot) => return slot,
+            Ok(permit) => return permit,
             Err(full) => self.log_event(format!("new connections to ports are delayed: {full}")),
         }
         self.shared.quotas.acquire(uid, pool).await
     }
 
-    /// Creates the context for a client on `node` that connects to the local `port`. Fails unless that node is trusted to
-    /// act for the client's user.
+    /// Creates the context for a client on `node` that connects to the local `port`. Fails unless that node is trusted
+    /// to act for the client's user.
     pub(super) fn incoming_conn_context(
         self: &Rc<Relay>,
         port: &str,
-        slot: ConnectionPermit,
+        permit: ConnectionPermit,
         node: &str,
         client: &User,
     ) -> io::Result<ConnContext> {
@@ -90,19 +90,19 @@ impl Relay {
             )));
         }
         let user = client.with_local_groups();
-        self.new_conn_context(port, slot, &user.clone(), user)
+        self.new_conn_context(port, permit, &user.clone(), user)
     }
 
     /// Creates the context for a local client of the remote `port` (`HOME/NAME`), which belongs to `owner`.
     pub(super) fn outgoing_conn_context(
         self: &Rc<Relay>,
         port: &str,
-        slot: ConnectionPermit,
+        permit: ConnectionPermit,
         owner: &User,
     ) -> io::Result<ConnContext> {
         let home = port.split('/').next().unwrap_or_default();
         let passed_fd_user = if self.trusts(home, owner.uid) { owner.clone() } else { User::NOBODY };
-        self.new_conn_context(port, slot, owner, passed_fd_user)
+        self.new_conn_context(port, permit, owner, passed_fd_user)
     }
 
     fn trusts(&self, node: &str, uid: u32) -> bool {
@@ -112,22 +112,14 @@ impl Relay {
     fn new_conn_context(
         self: &Rc<Relay>,
         port: &str,
-        slot: ConnectionPermit,
+        permit: ConnectionPermit,
         worker_user: &User,
         passed_fd_user: User,
     ) -> io::Result<ConnContext> {
         let (worker, traffic) = (self.shared.worker(worker_user)?, self.shared.traffic(port.to_owned()));
-        let (relay, local_uid, bytes) = (Rc::clone(self), slot.uid, Rc::default());
-        Ok(ConnContext {
-            relay,
-            traffic,
-            worker,
-            local_uid,
-            passed_fd_user,
-            permit: slot,
-            socket_inode: None,
-            bytes,
-        })
+        let (relay, local_uid, bytes) = (Rc::clone(self), permit.uid, Rc::default());
+        let socket_inode = None;
+        Ok(ConnContext { relay, traffic, worker, local_uid, passed_fd_user, permit, socket_inode, bytes })
     }
 }
 
@@ -140,9 +132,9 @@ impl ConnContext {
     /// Creates the context for a descriptor that is passed over this connection. It counts as another connection in the
     /// same user's quota.
     pub(super) fn for_passed_fd(&self) -> io::Result<ConnContext> {
-        let slot = self.relay.shared.quotas.try_acquire(self.permit.uid, self.permit.quota)?;
+        let permit = self.relay.shared.quotas.try_acquire(self.permit.uid, self.permit.quota)?;
         let user = &self.passed_fd_user;
-        let mut context = self.relay.new_conn_context(&self.traffic.name, slot, user, user.clone())?;
+        let mut context = self.relay.new_conn_context(&self.traffic.name, permit, user, user.clone())?;
         context.local_uid = self.local_uid;
         Ok(context)
     }
@@ -186,9 +178,9 @@ impl Drop for ConnContext {
 
 impl Default for SharedResources {
     fn default() -> SharedResources {
-        let (slots, workers, traffic, clients) = Default::default();
-        let worker_shares = Shares::new(WORKERS_MAX, WORKERS_PER_USER_MAX);
-        SharedResources { quotas: slots, workers, worker_quota: worker_shares, traffic, clients }
+        let (quotas, workers, traffic, clients) = Default::default();
+        let worker_quota = Shares::new(WORKERS_MAX, WORKERS_PER_USER_MAX);
+        SharedResources { quotas, workers, worker_quota, traffic, clients }
     }
 }
 

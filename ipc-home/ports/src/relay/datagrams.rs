@@ -131,9 +131,9 @@ impl DatagramSessions {
     ) -> io::Result<Rc<DatagramSession>> {
         self.evict_sessions(mirror, sender.user.uid).await;
         let client = PeerProcess::new(&mirror.relay.settings.node_name, pid, sender.user.clone());
-        let slot = mirror.relay.shared.quotas.try_acquire(sender.user.uid, QuotaKind::Outgoing)?;
+        let permit = mirror.relay.shared.quotas.try_acquire(sender.user.uid, QuotaKind::Outgoing)?;
         let (relay_conn, context) =
-            mirror.connect_to_home(slot, client, SocketKind::Datagram, !sender.address.is_empty()).await?;
+            mirror.connect_to_home(permit, client, SocketKind::Datagram, !sender.address.is_empty()).await?;
         // Like a passed descriptor, a reply address may lead to any service on this node.
         let session = Rc::new(DatagramSession {
             send_queue: relay_conn.send_queue.clone(),

@@ -74,11 +74,8 @@ impl DeliveryState {
         node: NodeId,
         new_token: impl FnOnce() -> RerouteToken,
     ) -> RerouteMessage {
-        RerouteMessage::Offer {
-            node,
-            token: *self.offered_reroute.get_or_insert_with(new_token),
-            sent: self.sent,
-        }
+        let token = *self.offered_reroute.get_or_insert_with(new_token);
+        RerouteMessage::Offer { node, token, sent: self.sent }
     }
 
     /// Accepts the reroute offer that was just received. Returns the last message for the old stream.

@@ -189,28 +189,24 @@ impl Forwarder {
         mut warden: WardenConnection,
         mut from_peer: mpsc::Receiver<PartnerMessage>,
     ) {
-        let DirectChannelState {
-            is_local_end_held: has_sent_held,
-            is_remote_end_held: has_received_held,
-            ..
-        } = &self.direct_channel;
+        let DirectChannelState { is_local_end_held, is_remote_end_held, .. } = &self.direct_channel;
         loop {
             let should_continue = tokio::select! {
                 message = warden.incoming.recv() => match message.flatten() {
                     None => return,
                     // Give up: nothing is offloaded yet, and the reply could be stuck behind messages that the program
                     // is kept from reading.
-                    Some(PartnerMessage::Remainder(_)) if !has_received_held.get() => false,
+                    Some(PartnerMessage::Remainder(_)) if !is_remote_end_held.get() => false,
                     Some(PartnerMessage::Held) if !self.flush_program_data() => false,
                     Some(message) => {
-                        has_sent_held.update(|has| has || message == PartnerMessage::Held);
+                        is_local_end_held.update(|held| held || message == PartnerMessage::Held);
                         self.send_queue.send_control(Frame::DirectChannel(Some(message)));
                         true
                     }
                 },
                 message = from_peer.recv() => message.map(|message| warden.send(message)).is_some(),
                 // Give up if delivery is blocked: the relay connection may hold more data than the socket accepts.
-                () = sleep(BLOCKED_WRITE_TIMEOUT), if has_sent_held.get() && !has_received_held.get() => self.onward_queue.try_lock().is_ok(),
+                () = sleep(BLOCKED_WRITE_TIMEOUT), if is_local_end_held.get() && !is_remote_end_held.get() => self.onward_queue.try_lock().is_ok(),
             };
             if !should_continue {
                 break;

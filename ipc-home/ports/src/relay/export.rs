@@ -74,13 +74,12 @@ fn export_local_fd(
     let description = PassedFd { fd_type: FdType::SocketOrPipe(ipc_kind), offers_reroute, hops };
     let own_forwarder = own_forwarder.as_ref().map(Rc::downgrade).unwrap_or_default();
     let uid = context.client_uid();
+    let role = ForwarderRole::for_passed_fd(!offers_reroute);
     let start = move |relay_conn| match own_forwarder.upgrade() {
         Some(forwarder) => {
             drop(spawn_local(splice::splice_connections(forwarder, passed_fd, relay_conn, context)))
         }
-        None => {
-            Forwarder::start(passed_fd, relay_conn, context, ForwarderRole::for_passed_fd(!offers_reroute))
-        }
+        None => Forwarder::start(passed_fd, relay_conn, context, role),
     };
     Ok((description, uid, Box::new(start)))
 }

@@ -146,8 +146,8 @@ pub(super) async fn serve_at_home(relay: &Rc<Relay>, name: &PortName, uid: Optio
         let is_requested = |port: &Port| port.is_fifo() && uid.is_none_or(|uid| uid == port.uid);
         let listed = home::await_published_port(relay, name, is_requested).await?;
         let owner = User::new(listed.uid, listed.gid);
-        let slot = relay.await_permit(owner.uid, QuotaKind::Incoming).await;
-        let _context = relay.incoming_conn_context(&port, slot, &stream.1.link.node.name, &owner)?;
+        let permit = relay.await_permit(owner.uid, QuotaKind::Incoming).await;
+        let _context = relay.incoming_conn_context(&port, permit, &stream.1.link.node.name, &owner)?;
         let file = find_local_fifo(relay, name, &owner.with_local_groups().into())?;
         if !is_read_remotely(name) {
             return copy_stream_to_fifo(&file, &mut stream).await;
@@ -263,10 +263,8 @@ impl Fifo {
 
     async fn open(&self, access: OFlags) -> io::Result<UntrustedFd> {
         let (file, uid) = (Arc::clone(&self.file), self.uid);
-        blocking::run_for_user(uid, move || {
-            Ok(UntrustedFd::new(open_pipe(&file, access)?).charge_to_user(uid))
-        })
-        .await
+        let open = move || Ok(UntrustedFd::new(open_pipe(&file, access)?).charge_to_user(uid));
+        blocking::run_for_user(uid, open).await
     }
 }
 

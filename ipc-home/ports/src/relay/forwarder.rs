@@ -82,12 +82,8 @@ impl Forwarder {
             is_spliced: Cell::new(false),
             direct_channel: DirectChannelState::default(),
         });
-        forwarder
-            .context
-            .relay
-            .forwarders
-            .borrow_mut()
-            .insert(forwarder.local_fd.id, Rc::downgrade(&forwarder));
+        let relay = &forwarder.context.relay;
+        relay.forwarders.borrow_mut().insert(forwarder.local_fd.id, Rc::downgrade(&forwarder));
         spawn_local(async move {
             let outbound = async {
                 forwarder.forward_outbound().await?;

@@ -136,8 +136,9 @@ async fn connect_for_each_accept(
         let Some((PassedFd { fd_type: FdType::Accepted(client), .. }, relay_conn)) = accepted else { return };
         let connected = async {
             let (relay, node) = (&parent.relay, relay_conn.peer_name());
-            let slot = relay.shared.quotas.try_acquire(client.user.uid, QuotaKind::Incoming)?;
-            let mut context = relay.incoming_conn_context(&parent.traffic.name, slot, node, &client.user)?;
+            let permit = relay.shared.quotas.try_acquire(client.user.uid, QuotaKind::Incoming)?;
+            let mut context =
+                relay.incoming_conn_context(&parent.traffic.name, permit, node, &client.user)?;
             context.local_uid = parent.local_uid;
             let socket = UntrustedFd::new(unix::socket(kind)?);
             context.register_client(&socket, client, node)?;

@@ -52,34 +52,29 @@ impl Default for MemfdCopies {
 }
 
 impl MemfdCopies {
-    fn new(bytes: Shares, max_wait: Duration) -> MemfdCopies {
-        let count = Shares::new(COPIES_MAX, COPIES_PER_USER_MAX);
-        MemfdCopies {
-            byte_quota: bytes,
-            count_quota: count,
-            max_wait,
-            inotify: OnceCell::new(),
-            claims_by_watch: RefCell::default(),
-        }
+    fn new(byte_quota: Shares, max_wait: Duration) -> MemfdCopies {
+        let count_quota = Shares::new(COPIES_MAX, COPIES_PER_USER_MAX);
+        let claims_by_watch = RefCell::default();
+        MemfdCopies { byte_quota, count_quota, max_wait, inotify: OnceCell::new(), claims_by_watch }
     }
 
     pub(super) async fn create(&self, uid: u32) -> io::Result<PartialMemfd<'_>> {
-        let slot = self.claim_with_retry(|| self.count_quota.claim(uid, 1)).await;
-        let slot = slot.map_err(|ShareExceeded { held, .. }| {
+        let claimed = self.claim_with_retry(|| self.count_quota.claim(uid, 1)).await;
+        let count_claim = claimed.map_err(|ShareExceeded { held, .. }| {
             let user = user_name(uid);
             io::Error::other(format!("{user} has {held} memfds from other nodes here; {QUOTA_ADVICE}"))
         })?;
         let file = memfd_create("homing-port", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?.into();
-        let bytes = self.byte_quota.claim(uid, 0).map_err(io::Error::other)?;
-        Ok(PartialMemfd { memfds: self, uid, file, length: 0, byte_claim: bytes, count_claim: slot })
+        let byte_claim = self.byte_quota.claim(uid, 0).map_err(io::Error::other)?;
+        Ok(PartialMemfd { memfds: self, uid, file, length: 0, byte_claim, count_claim })
     }
 
     /// Releases the quota of the memfd copies that programs have closed.
     pub(super) fn release_closed(&self) {
         let Some(watcher) = self.inotify.get() else { return };
         let mut buffer = [MaybeUninit::uninit(); 1024];
-        let (mut events, mut delivered) =
-            (inotify::Reader::new(watcher, &mut buffer), self.claims_by_watch.borrow_mut());
+        let mut events = inotify::Reader::new(watcher, &mut buffer);
+        let mut delivered = self.claims_by_watch.borrow_mut();
         while let Ok(event) = events.next() {
             delivered.remove(&event.wd());
         }

@@ -114,9 +114,9 @@ impl Mirror {
         stalls: &mut HashMap<u32, Duration>,
     ) -> io::Result<()> {
         let client = PeerProcess::from_socket_peer(&connection, &self.relay.settings.node_name)?;
-        let (uid, slots) = (client.user.uid, &self.relay.shared.quotas);
-        let mut acquired = slots.try_acquire(uid, QuotaKind::Queued);
-        let mut waiting = pin!(slots.acquire(uid, QuotaKind::Queued));
+        let (uid, quotas) = (client.user.uid, &self.relay.shared.quotas);
+        let mut acquired = quotas.try_acquire(uid, QuotaKind::Queued);
+        let mut waiting = pin!(quotas.acquire(uid, QuotaKind::Queued));
         while acquired.is_err() {
             let stalled = stalls.entry(uid).or_default();
             if *stalled >= ACCEPT_STALL_MAX && self.can_serve_other_users() {
@@ -152,8 +152,8 @@ impl Mirror {
         client: PeerProcess,
         queued: ConnectionPermit,
     ) -> io::Result<()> {
-        let slot = self.relay.await_permit(client.user.uid, QuotaKind::Outgoing).await;
-        let (relay_conn, context) = self.connect_to_home(slot, client, kind, false).await?;
+        let permit = self.relay.await_permit(client.user.uid, QuotaKind::Outgoing).await;
+        let (relay_conn, context) = self.connect_to_home(permit, client, kind, false).await?;
         drop(queued);
         let end = LocalFd::new(connection.into_inner(), IpcKind::Socket(kind), context.local_uid)?;
         Forwarder::start(Rc::new(end), relay_conn, context, ForwarderRole::CLIENT);
@@ -163,12 +163,12 @@ impl Mirror {
     /// Opens a relay connection to the port's home for a local client.
     pub(super) async fn connect_to_home(
         &self,
-        slot: ConnectionPermit,
+        permit: ConnectionPermit,
         client: PeerProcess,
         kind: SocketKind,
         has_address: bool,
     ) -> io::Result<(RelayConnection, ConnContext)> {
-        let context = self.relay.outgoing_conn_context(&self.name, slot, &self.owner)?;
+        let context = self.relay.outgoing_conn_context(&self.name, permit, &self.owner)?;
         let header = StreamHeader::Connect { name: self.port.name.clone(), kind, client, has_address };
         let link = self.relay.await_link(self.home).await?;
         let claim = match kind {

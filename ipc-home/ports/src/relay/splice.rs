@@ -57,7 +57,8 @@ pub(super) async fn splice_connections(
 /// data of both directions. Returns false if the forwarder has closed in the meantime.
 async fn redirect_input(forwarder: &Forwarder, passed_fd: &LocalFd, onward: &SendQueue) -> io::Result<bool> {
     let mut lock = pin!(forwarder.onward_queue.lock());
-    // Keep reading while waiting for the lock: a delivery in progress may be blocked on the very socket that was passed.
+    // Keep reading while waiting for the lock: a delivery in progress may be blocked on the very socket that was
+    // passed.
     let mut splice_target = loop {
         tokio::select! {
             biased;

@@ -52,9 +52,8 @@ impl Channels {
                         continue;
                     }
                     let capacity = channel.end.inbound;
-                    if channel.inbound.kernel_buffer_cost() + capacity.kernel_buffer_cost(bytes)
-                        > capacity.bytes_max()
-                    {
+                    let cost = channel.inbound.kernel_buffer_cost() + capacity.kernel_buffer_cost(bytes);
+                    if cost > capacity.bytes_max() {
                         return self.on_disconnected(key);
                     }
                     channel.inbound.push(bytes);
@@ -120,10 +119,10 @@ impl Channels {
             .collect()
     }
 
-    /// Returns whether every ping in `probes` has been answered, or no longer matters because the channels to that
+    /// Returns whether every ping in `pings` has been answered, or no longer matters because the channels to that
     /// guest are stalled in their fallback.
-    pub(crate) fn are_pings_acked(&self, probes: &[PendingPing]) -> bool {
-        probes.iter().all(|PendingPing { key, number }| {
+    pub(crate) fn are_pings_acked(&self, pings: &[PendingPing]) -> bool {
+        pings.iter().all(|PendingPing { key, number }| {
             let has_pong = self.links.get(key).is_none_or(|link| link.last_pong >= *number);
             let mut channels = self.iter().filter(|(_, channel)| channel.other_end.key == *key);
             has_pong && !self.has_undelivered_writes_to(*key)
@@ -132,11 +131,8 @@ impl Channels {
     }
 
     fn has_undelivered_writes_to(&self, key: KeyHash) -> bool {
-        self.channels.values().any(|channel| {
-            channel.has_undelivered_writes
-                && channel.other_end.key == key
-                && channel.phase != Phase::FallbackStalled
-        })
+        let mut channels = self.channels.values().filter(|channel| channel.other_end.key == key);
+        channels.any(|channel| channel.has_undelivered_writes && channel.phase != Phase::FallbackStalled)
     }
 
     pub(super) fn maintain_links(&mut self, now: Instant) {

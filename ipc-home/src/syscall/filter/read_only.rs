@@ -29,12 +29,8 @@ pub(super) fn mprotect_rule(ranges: &[Range<u64>]) -> Vec<Instruction> {
         return Vec::new();
     }
     let mut code = vec![skip_if_equal(MPROTECT_NR, 1), JUMP_PAST_SEARCH];
-    code.extend([
-        load(arg_low_half_offset(2)),
-        and_mask(PROT_WRITE),
-        skip_unless_equal(0, 1),
-        JUMP_PAST_SEARCH,
-    ]);
+    code.extend([load(arg_low_half_offset(2)), and_mask(PROT_WRITE)]);
+    code.extend([skip_unless_equal(0, 1), JUMP_PAST_SEARCH]);
     code.extend(load_arg_in_64k_blocks(0));
     code.push(store_scratch(SCRATCH_FIRST_BLOCK));
     code.extend(load_arg_in_64k_blocks(1));
@@ -43,8 +39,8 @@ pub(super) fn mprotect_rule(ranges: &[Range<u64>]) -> Vec<Instruction> {
     let ranges = if ranges.len() > RANGES_MAX { std::slice::from_ref(&everywhere) } else { ranges };
     for Range { start, end } in ranges {
         // Address and length were both rounded down, so the call may reach one unit beyond their sum.
-        let (below, above) =
-            (block_of_address(*start).saturating_sub(1), block_of_address(end.saturating_sub(1)) + 1);
+        let below = block_of_address(*start).saturating_sub(1);
+        let above = block_of_address(end.saturating_sub(1)) + 1;
         code.extend([load_scratch(SCRATCH_FIRST_BLOCK), skip_unless_below(above, 3)]);
         code.extend([load_scratch(SCRATCH_LAST_BLOCK), skip_if_below(below, 1), TRACE_MPROTECT]);
     }

@@ -31,9 +31,9 @@ impl<'p> BoundsCheckedCall<'p> {
         slot: Range<RemoteAddr>,
     ) -> Option<BoundsCheckedCall<'p>> {
         let kinds = argument_kinds(nr, &placed.args)?;
-        let contained = BoundsCheckedCall { placed, slot };
-        let all = kinds.into_iter().enumerate().all(|(i, kind)| contained.is_argument_in_slot(i, kind));
-        all.then_some(contained)
+        let checked = BoundsCheckedCall { placed, slot };
+        let all = kinds.into_iter().enumerate().all(|(i, kind)| checked.is_argument_in_slot(i, kind));
+        all.then_some(checked)
     }
 
     /// Returns the call's arguments.

@@ -110,17 +110,13 @@ impl SlotLayout {
         &mut self,
         position: SlotPosition,
         to: Vec<Segment>,
-        filled: OutputLength,
+        length: OutputLength,
         when: OutputCondition,
     ) -> &mut Destination {
         let capacity = u32::try_from(vector::total(&to)).expect("an output is smaller than 4 GiB");
-        self.outputs.push((position, Output { offset: 0, capacity, length: filled, when }));
-        self.destinations.push_mut(Destination {
-            segments: to,
-            when,
-            ignores_faults: false,
-            record_kind: None,
-        })
+        self.outputs.push((position, Output { offset: 0, capacity, length, when }));
+        let destination = Destination { segments: to, when, ignores_faults: false, record_kind: None };
+        self.destinations.push_mut(destination)
     }
 
     /// Declares that the `len` input bytes at `offset`, which the kernel may change, are copied back to `addr`.
@@ -138,11 +134,11 @@ impl SlotLayout {
     pub(super) fn reserve_output(
         &mut self,
         to: Vec<Segment>,
-        filled: OutputLength,
+        length: OutputLength,
         when: OutputCondition,
     ) -> Result<(SlotPosition, &mut Destination), GatherError> {
         let position = self.reserve_space(narrow_len(vector::total(&to))?)?;
-        Ok((position, self.add_output(position, to, filled, when)))
+        Ok((position, self.add_output(position, to, length, when)))
     }
 
     /// Resolves all positions to offsets. Returns the request, its input bytes and the destinations of its outputs.
@@ -160,14 +156,11 @@ impl SlotLayout {
         let outputs =
             self.outputs.iter().map(|&(at, output)| Output { offset: resolve(at), ..output }).collect();
         let slot_bytes = outputs_start + self.output_bytes;
-        let anchor =
-            self.mirrored_buffer.map(|(at, anchor)| MirroredBuffer { offset: resolve(at), ..anchor });
-        let request = Request { nr, args, fixups, slot_bytes, outputs, mirrored_buffer: anchor };
-        Ok((
-            request,
-            self.input,
-            OutputDestinations { destinations: self.destinations, fault_errno: self.fault_errno },
-        ))
+        let mirrored_buffer =
+            self.mirrored_buffer.map(|(at, buffer)| MirroredBuffer { offset: resolve(at), ..buffer });
+        let request = Request { nr, args, fixups, slot_bytes, outputs, mirrored_buffer };
+        let SlotLayout { input, destinations, fault_errno, .. } = self;
+        Ok((request, input, OutputDestinations { destinations, fault_errno }))
     }
 
     /// Returns the offset of the first output. It gets the same page offset as the program's buffer, because `O_DIRECT`

@@ -50,11 +50,8 @@ impl SplitIo {
     pub fn next_step(&self, result: i64, file: FileClass) -> NextStep {
         let Ok(moved) = u64::try_from(result) else {
             // As in the kernel, a partial transfer is reported instead of the error that ended it.
-            return NextStep::Done(if self.done_bytes == 0 {
-                result
-            } else {
-                bytes_to_result(self.done_bytes)
-            });
+            let reported = if self.done_bytes == 0 { result } else { bytes_to_result(self.done_bytes) };
+            return NextStep::Done(reported);
         };
         let done = self.done_bytes.saturating_add(moved);
         let may_continue = match self.kind {

@@ -56,12 +56,8 @@ impl<M: Memory> ArgGatherer<'_, M> {
             return Ok(());
         };
         self.point_arg_at(i, position);
-        self.layout.add_output(
-            position,
-            vec![to],
-            OutputLength::LengthField { offset },
-            OutputCondition::Success,
-        );
+        let length = OutputLength::LengthField { offset };
+        self.layout.add_output(position, vec![to], length, OutputCondition::Success);
         Ok(())
     }
 }
