@@ -44,6 +44,16 @@ pub(super) fn close_duplicate(connection: Connection, duplicates: Arc<()>) {
     });
 }
 
+/// Closes a connection that has won a simultaneous dial if its peer does not respond on it. An agent that restarts just
+/// after a connection was made looks like a simultaneous dial, but that connection is dead.
+pub(super) async fn close_if_silent(connection: Connection) {
+    let received = connection.bytes_received();
+    let _ = timeout(SILENCE_TIMEOUT, super::capabilities::fetch(&connection)).await;
+    if connection.bytes_received() == received {
+        connection.close(CLOSE_NORMAL, DUPLICATE_CLOSE_REASON);
+    }
+}
+
 /// Dials a node's candidate addresses in order. Only the last one gets the full connection timeout.
 pub(super) async fn dial_first_reachable(
     endpoint: &AgentEndpoint,
@@ -71,3 +81,6 @@ const CLOSING_DUPLICATES_MAX: usize = 4;
 
 /// Connection timeout for each of a node's addresses except the last one tried, which gets the full timeout.
 const CANDIDATE_ADDRESS_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// How long the winner of a simultaneous dial may stay silent. Closing a live connection only costs another dial.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -29,7 +29,7 @@ mod requests;
 mod rpc;
 
 pub(super) use dialling::{DUPLICATE_CLOSE_REASON, DialError};
-use dialling::{close_duplicate, dial_first_reachable};
+use dialling::{close_duplicate, close_if_silent, dial_first_reachable};
 use newcomers::UnverifiedPeer;
 use peer::{ActiveConnection, RedialTimer};
 pub(super) use peer::{Peer, push_load_sample};
@@ -118,6 +118,7 @@ impl Peers {
             let loser = if keep_old { connection } else { &old.connection };
             close_duplicate(loser.clone(), Arc::clone(&peer.closing_duplicates));
             if keep_old {
+                tokio::spawn(close_if_silent(old.connection.clone()));
                 return (serial, false);
             }
         }
