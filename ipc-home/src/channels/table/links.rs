@@ -147,7 +147,7 @@ impl Channels {
                 _ if key == self.own_warden_key => {}
                 _ if is_silent => self.on_disconnected(key),
                 LinkState::Connected if is_used && link.last_ping == link.last_pong => {
-                    drop(self.send_ping(key))
+                    self.send_ping(key);
                 }
                 _ => {}
             }

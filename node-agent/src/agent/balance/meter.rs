@@ -37,10 +37,10 @@ impl Measurement {
 
     /// Returns the calls per CPU-second that are forwarded home, or would be.
     pub(super) fn calls_per_cpu_s(&self) -> f64 {
-        self.to_rate_per_cpu_s(self.calls_per_s)
+        self.rate_per_cpu_s(self.calls_per_s)
     }
 
-    pub(super) fn to_rate_per_cpu_s(&self, per_s: f64) -> f64 {
+    pub(super) fn rate_per_cpu_s(&self, per_s: f64) -> f64 {
         per_s / self.cores_used.max(CORES_USED_MIN)
     }
 }

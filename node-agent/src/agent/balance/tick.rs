@@ -149,7 +149,7 @@ fn communication_peers(
 ) -> Vec<MessagePeer> {
     let peer = |(name, per_s): &(String, f64)| {
         let id = context.peers.id_of(name).ok()?;
-        Some(MessagePeer { node: node_number(id), messages_per_cpu_s: measurement.to_rate_per_cpu_s(*per_s) })
+        Some(MessagePeer { node: node_number(id), messages_per_cpu_s: measurement.rate_per_cpu_s(*per_s) })
     };
     let mut peers: Vec<MessagePeer> = partners.iter().filter_map(peer).collect();
     peers.sort_by(|one, other| other.messages_per_cpu_s.total_cmp(&one.messages_per_cpu_s));
