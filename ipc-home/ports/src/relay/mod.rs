@@ -68,12 +68,13 @@ mod send_queue;
 mod slots;
 mod splice;
 
-/// Startup settings of a relay.
+/// Startup settings of a relay. The JSON names must not change: during an upgrade, an old agent may start a new binary.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Settings {
     /// The ports root, which has a directory for each node.
     pub root: PathBuf,
     /// Directory for the relay's lock file, and for the file that names the cgroup that the relay has moved to.
+    #[serde(rename = "records")]
     pub state_dir: PathBuf,
     /// This node's ID.
     pub node_id: NodeId,
