@@ -43,8 +43,10 @@ pub(super) async fn serve(
     mut receiver: FrameReceiver,
     server: Option<ServerContext>,
 ) {
-    let received = timeout(FIRST_FRAME_TIMEOUT, receiver.recv::<ConsensusMessage>()).await;
-    let Ok(Ok(Some((first, _)))) = received else { return sender.reset(CLOSE_NORMAL) };
+    let Ok(Ok(Some((first, _)))) = timeout(FIRST_FRAME_TIMEOUT, receiver.recv::<ConsensusMessage>()).await
+    else {
+        return sender.reset(CLOSE_NORMAL);
+    };
     let Some(server) = server else {
         // The client then tries another node.
         let _ = sender.send(&ConsensusMessage::NotServer, &[]).await;
