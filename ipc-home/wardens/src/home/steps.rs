@@ -218,9 +218,13 @@ impl HomeWarden {
         let moving = self.current_move()?;
         let (family, transfer) = (moving.image.clone(), moving.transfer);
         self.wait_for_matching_threads(&family).await?;
-        let restrictions = family.processes.iter().map(|process| Restrictions {
-            limits: Limits::read(process.pid.to_local_at_home()).ok(),
-            read_only_ranges: layout::read_only_ranges(process.pid.to_local_at_home()),
+        // A guest may have chosen the PIDs in the image, and must learn nothing about processes outside the family.
+        let is_member = |pid: &_| self.family.deputy.as_ref().is_none_or(|deputy| deputy.is_alive(*pid));
+        let pids =
+            family.processes.iter().map(|process| Some(process.pid.to_local_at_home()).filter(is_member));
+        let restrictions = pids.map(|pid| Restrictions {
+            limits: pid.and_then(|pid| Limits::read(pid).ok()),
+            read_only_ranges: pid.map(layout::read_only_ranges).unwrap_or_default(),
         });
         let restrictions = restrictions.collect();
         let accept = ToGuest::Accept { epoch, digest, family, restrictions, transfer };

@@ -68,10 +68,11 @@ pub fn drain_signalfd(fd: BorrowedFd<'_>) {
 /// Sends a signal to a process.
 ///
 /// # Errors
-/// The errno of kill(2).
+/// The errno of kill(2), or ESRCH for a number that kill(2) would take for a process group or for all processes.
 pub fn kill(pid: impl KernelPid, signal: i32) -> Result<(), Errno> {
+    let pid = Some(pid.local().raw()).filter(|pid| *pid > 0).ok_or(Errno(libc::ESRCH))?;
     // SAFETY: no memory is passed.
-    check(unsafe { libc::kill(pid.local().raw(), signal) }).map(drop)
+    check(unsafe { libc::kill(pid, signal) }).map(drop)
 }
 
 /// Sends a signal to a thread whose process is unknown. The thread must be traced and stopped, so that its ID cannot be
@@ -147,3 +148,17 @@ const KILL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
 
 /// Size of a `signalfd_siginfo`.
 const SIGNALFD_RECORD_BYTES: usize = 128;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kill_never_addresses_more_than_one_process() {
+        // Signal 0 only checks whether the target exists.
+        assert_eq!(kill(LocalPid::own(), 0), Ok(()));
+        for pid in [0, u32::MAX] {
+            assert_eq!(kill(pid, 0), Err(Errno(libc::ESRCH)), "{pid}");
+        }
+    }
+}

@@ -7,6 +7,7 @@ mod privileges;
 mod probes;
 mod shared_opens;
 
+use std::collections::HashSet;
 use std::io;
 use std::rc::Rc;
 
@@ -151,7 +152,10 @@ impl Family {
         let reserved_region = self.reserved_region.ok_or(MoveError::AlreadyHome)?;
         self.shared_memory().restore_original_sizes();
         let mut waits = Vec::new();
-        for mut image in family.processes {
+        // The guest has chosen the PIDs in the image, and a process that cannot be restored is killed.
+        let mut unrestored: HashSet<LocalPid> = self.deputy.iter().flat_map(Deputy::pids).collect();
+        let images = family.processes.into_iter();
+        for mut image in images.filter(|image| unrestored.remove(&image.pid.to_local_at_home())) {
             self.deputy.iter().for_each(|deputy| deputy.copy_deadlines_to(&mut image));
             waits.extend(timeouts::tag_with_deadlines(&mut image));
             self.restore_process(image, reserved_region);
