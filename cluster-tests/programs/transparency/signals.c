@@ -311,3 +311,26 @@ CASE(pause_once)
     NEED(signal(SIGUSR1, do_nothing) != SIG_ERR);
     NEED(outcome(syscall(SYS_pause)) == -EINTR);
 }
+
+static void do_nothing(int number)
+{
+    (void)number;
+}
+
+/* Programs often set one handler for all signals in a loop. For SIGSTOP that fails and must have no effect. */
+CASE(handler_for_sigstop)
+{
+    int status;
+
+    station();
+    pid_t child = fork();
+    if (child == 0) {
+        NEED(signal(SIGSTOP, do_nothing) == SIG_ERR);
+        kill(getpid(), SIGSTOP);
+        _exit(0);
+    }
+    NEED(waitpid(child, &status, WUNTRACED) == child);
+    SHOW(WIFSTOPPED(status));
+    NEED(kill(child, SIGCONT) == 0);
+    reap(child);
+}

@@ -119,6 +119,7 @@ pub(crate) const ALL: &[(&str, ExpectedOutcome)] = &[
     ("signal_that_a_call_blocks", Moves),
     ("masks_of_calls_end_with_them", Moves),
     ("handler_for_one_signal_only", Moves),
+    ("handler_for_sigstop", Moves),
     ("ignored_trap", Moves),
     ("ignored_trap_is_reported_and_inherited", Moves),
     // crashes.c

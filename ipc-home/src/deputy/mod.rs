@@ -248,8 +248,6 @@ impl Deputy {
             FromBody::Spawn { seq, flags, exit_signal } => Work::Clone { seq, flags, exit_signal },
             FromBody::Exec { seq, request } => Work::Exec { seq, request, inputs: tail },
             FromBody::SignalMask(mask) => Work::SignalMask(mask),
-            // Home stores an action for each number, and the guest is not trusted.
-            FromBody::SignalAction(signal, _) if !(1..=libc::SIGRTMAX()).contains(&signal) => return,
             FromBody::SignalAction(signal, action) => Work::SignalAction(signal, action),
             FromBody::ThreadExit(status) => Work::Exit { nr: libc::SYS_exit, status },
             FromBody::ProcessExit(status) => Work::Exit { nr: libc::SYS_exit_group, status },

@@ -3,7 +3,7 @@
 use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::ptrace::{ERESTARTNOHAND, Resume};
-use machine::sys::signal::{CORE_DUMP_SIGNALS, IGNORED_BY_DEFAULT, is_in};
+use machine::sys::signal::{CORE_DUMP_SIGNALS, IGNORED_BY_DEFAULT, is_catchable, is_in};
 use migration::arrive::restorer::Restorer;
 use migration::leave::deputize::deputy_action;
 use migration::process::tracee::{Stopped, TraceError};
@@ -69,7 +69,9 @@ impl Deputy {
         signal: i32,
         action: SignalAction,
     ) -> TraceResult {
-        let Some(process) = self.processes.get_mut(&thread.pid) else { return Ok(()) };
+        // The number comes from the guest, which is not trusted.
+        let process = self.processes.get_mut(&thread.pid).filter(|_| is_catchable(signal));
+        let Some(process) = process else { return Ok(()) };
         let former = process.actions.insert(signal, action).unwrap_or_default();
         let mirrored = deputy_action(signal, action);
         if deputy_action(signal, former) == mirrored {

@@ -32,6 +32,12 @@ pub const CORE_DUMP_SIGNALS: u64 = bit(libc::SIGQUIT)
     | bit(libc::SIGXFSZ)
     | bit(libc::SIGSYS);
 
+/// Returns whether a process can set the action of this signal; false for an invalid signal number.
+#[must_use]
+pub fn is_catchable(number: i32) -> bool {
+    (1..=64).contains(&number) && number != libc::SIGKILL && number != libc::SIGSTOP
+}
+
 /// Returns whether a signal is in a set; false for an invalid signal number.
 #[must_use]
 pub fn is_in(set: u64, number: i32) -> bool {

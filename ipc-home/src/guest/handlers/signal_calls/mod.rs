@@ -3,7 +3,7 @@
 
 use machine::pid::HomePid;
 use machine::remote_addr::RemoteAddr;
-use machine::sys::ptrace;
+use machine::sys::{ptrace, signal};
 use migration::travel::image::SignalAction;
 
 use super::{Handler, Verdict};
@@ -74,7 +74,8 @@ fn on_sigaction(bodies: &mut Bodies, call: &PendingCall) -> Verdict {
 
 /// Sends the new action home and returns it, if the call sets one.
 fn send_action_home(bodies: &mut Bodies, tid: HomePid, args: &[u64; 6]) -> Option<SignalAction> {
-    let process = bodies.process_of(tid).filter(|_| args[1] != 0)?;
+    let is_valid = signal::is_catchable(low_i32(args[0])) && args[3] == 8;
+    let process = bodies.process_of(tid).filter(|_| args[1] != 0 && is_valid)?;
     let mut raw = [0; 32];
     MemoryView::new(process).read(RemoteAddr::new(args[1]), &mut raw).ok()?;
     let action = SignalAction::from_bytes(&raw);
