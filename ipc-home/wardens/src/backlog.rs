@@ -130,10 +130,11 @@ impl BacklogCharge {
         self.stream.total.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Keeps these bytes counted in the backlog until the last clone of `tail`, a frame's raw payload, is dropped. An
-    /// empty `tail` releases them immediately.
+    /// Keeps these bytes counted in the backlog until the last clone of `tail`, a frame's raw payload, is dropped. A
+    /// small frame without a tail releases them immediately, which saves an allocation for most calls.
     pub(super) fn attach_to(self, tail: Bytes) -> Bytes {
-        if tail.is_empty() { tail } else { Bytes::from_owner(ChargedPayload { tail, _charge: self }) }
+        let is_small = tail.is_empty() && self.bytes <= 2 * FRAME_OVERHEAD_BYTES;
+        if is_small { tail } else { Bytes::from_owner(ChargedPayload { tail, _charge: self }) }
     }
 }
 
