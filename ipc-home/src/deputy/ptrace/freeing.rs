@@ -89,7 +89,8 @@ impl Deputy {
         candidates.max_by_key(|(_, is_idle)| *is_idle)
     }
 
-    /// Stops a thread and frees memory with it for up to `budget`. Returns whether that was possible.
+    /// Stops a shadow thread and makes it free the deputy's copy of the migrated memory for up to `budget`. Returns
+    /// false if the thread could not be stopped.
     fn stop_and_free_memory(&mut self, pid: LocalPid, tid: LocalPid, budget: Duration) -> bool {
         // The record stays in the process, because a queued `mmap` may start before and after the step, and checks it.
         let free = |deputy: &mut Deputy, task| match deputy.processes.get_mut(&pid) {
