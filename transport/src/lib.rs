@@ -13,8 +13,8 @@
 //!
 //! On a shared connection, memory pages would delay system calls. Stream priorities only order data that has not been
 //! sent yet, while most of the delay arises in the queue at the bottleneck link. Each connection therefore
-//! [bounds](endpoint::Profile) its data in flight. One stream per thread keeps each thread's calls in order without
-//! head-of-line blocking between threads.
+//! [bounds](endpoint::TrafficProfile) its data in flight. One stream per thread keeps each thread's calls in order
+//! without head-of-line blocking between threads.
 //!
 //! TCP with TLS would transfer memory faster (`docs/performance.md` compares them). QUIC is used anyway, because its
 //! connections survive an address change at either end, its streams do not block each other, and it has datagrams.

@@ -57,7 +57,7 @@ impl Terminal {
     ///
     /// # Errors
     ///
-    /// Returns [`TerminalError::NotATerminal`] or [`TerminalError::Enter`], and leaves the terminal unchanged.
+    /// Returns [`TerminalError::NotATerminal`] or [`TerminalError::EnterRawMode`], and leaves the terminal unchanged.
     pub fn enter_raw_mode() -> Result<Terminal, TerminalError> {
         if !io::stdout().is_terminal() {
             return Err(TerminalError::NotATerminal);

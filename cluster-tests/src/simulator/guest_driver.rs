@@ -1,4 +1,4 @@
-//! The simulated driver of a guest warden: it executes the actions of [`decide::Guest`] on a simulated body.
+//! The simulated driver of a guest warden: it executes the actions of [`decide::GuestMachine`] on a simulated body.
 
 use std::time::{Duration, Instant};
 

@@ -29,7 +29,7 @@ pub enum OffloadAction {
     ToGuest(ChannelCommand),
     /// Send this message to the home warden of the channel's other end.
     ToOtherHome(PartnerMessage),
-    /// Recheck the end, and take its unread bytes out of the kernel if that [is still wanted](Offload::wants_draining).
+    /// Recheck the end, and take its unread bytes out of the kernel if that [is still wanted](Offload::should_drain).
     Drain,
     /// Put these unread bytes and epoll entries back into home's kernel, and release the pipe or socket.
     Restore(Vec<u8>, Vec<EpollWatch>),

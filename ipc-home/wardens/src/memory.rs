@@ -35,7 +35,7 @@ pub(super) enum MemoryMessage {
     Layout {
         /// Transfer ID. Messages of an aborted transfer are ignored.
         transfer: u64,
-        /// Home PID of the process, or the ID of a [shared memory object](FIRST_SHARED_ID).
+        /// Home PID of the process, or the ID of a [shared memory object](FIRST_SHARED_OBJECT_ID).
         pid: HomePid,
         /// The new mappings.
         plan: LayoutPlan,

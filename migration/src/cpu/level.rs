@@ -12,7 +12,7 @@ use super::registers::{self, AVX, PKRU, SSE};
 /// An x86-64 microarchitecture level, as compilers and distributions define them. A program can be started so that it
 /// uses no features above it.
 ///
-/// Only the C library is restricted, through [`Level::tunables`]. Code that calls `cpuid` itself is not.
+/// Only the C library is restricted, through [`Level::glibc_tunables`]. Code that calls `cpuid` itself is not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
     /// Up to SSE 4.2: CPUs since 2011.

@@ -1,8 +1,8 @@
 //! Reads userfaultfd events: missing pages, forks and, on older kernels, write faults.
 //!
-//! If the kernel does not [track writes](kernel::tracks_writes) asynchronously, a program blocks on its first write to
-//! each protected page. A dedicated thread resolves these faults, because the warden's other threads also write to the
-//! program's memory and would deadlock on their own faults.
+//! If the kernel does not [track writes](kernel::has_async_write_tracking) asynchronously, a program blocks on its
+//! first write to each protected page. A dedicated thread resolves these faults, because the warden's other threads
+//! also write to the program's memory and would deadlock on their own faults.
 
 use std::collections::VecDeque;
 use std::io::{PipeReader, PipeWriter, Write, pipe};

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | an [`Arg::Timeout`] | the kernel writes it back to the argument |
 //! | that of a row marked `resumes` | the kernel stores it in the task's *restart block* and continues with the call [`RESTART_SYSCALL_NR`]; the block cannot migrate |
-//! | any other [`Arg::Millis`] | not stored: the code that restarts the call must compute it |
+//! | any other [`Arg::TimeoutMs`] | not stored: the code that restarts the call must compute it |
 
 use super::table::{calls, row};
 use super::vocabulary::{Arg, Len, Row};

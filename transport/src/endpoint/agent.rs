@@ -53,7 +53,7 @@ impl AgentEndpoint {
     /// within a tokio runtime.
     ///
     /// # Errors
-    /// [`EndpointError::Bind`] and [`EndpointError::Key`].
+    /// [`EndpointError::Bind`] and [`EndpointError::TlsCredentials`].
     pub fn bind(
         identity: &NodeIdentity,
         addr: SocketAddr,
@@ -116,8 +116,8 @@ impl AgentEndpoint {
     /// Replaces the node certificate and the trusted CAs for new connections. Existing connections stay open.
     ///
     /// # Errors
-    /// [`EndpointError::Key`] if the certificate is not currently valid or is not signed by any of the CAs. Nothing is
-    /// changed in that case.
+    /// [`EndpointError::TlsCredentials`] if the certificate is not currently valid or is not signed by any of the CAs.
+    /// Nothing is changed in that case.
     pub fn set_identity(&self, identity: &NodeIdentity) -> Result<(), EndpointError> {
         tls::check_signed_by_ca(&identity.certificate, &identity.trusted_cas, UnixTime::now())?;
         self.endpoint.set_server_config(Some(server_config(identity, &self.versions)?));

@@ -39,11 +39,12 @@ pub struct WardenEndpoint {
 impl WardenEndpoint {
     /// Binds to a free UDP port in the range. Must be called within a tokio runtime, which may be single-threaded.
     ///
-    /// The sender of memory pages connects from a second endpoint with [`Profile::Bulk`](super::Profile::Bulk), because
-    /// only a separate connection keeps pages from delaying system calls.
+    /// The sender of memory pages connects from a second endpoint with
+    /// [`TrafficProfile::Bulk`](super::TrafficProfile::Bulk), because only a separate connection keeps pages from
+    /// delaying system calls.
     ///
     /// # Errors
-    /// [`EndpointError::NoFreePort`], [`EndpointError::Bind`] and [`EndpointError::Key`].
+    /// [`EndpointError::NoFreePort`], [`EndpointError::Bind`] and [`EndpointError::TlsCredentials`].
     pub fn bind(
         key: &WardenKey,
         ip: IpAddr,
@@ -149,7 +150,7 @@ impl WardenEndpoint {
         Some(sent)
     }
 
-    /// Returns the hash of this endpoint's key, which a peer must [allow](WardenEndpoint::allow) in order to accept it.
+    /// Returns the hash of this endpoint's key, which a peer must [allow](WardenEndpoint::allow_peer) to accept it.
     #[must_use]
     pub fn key_hash(&self) -> KeyHash {
         self.key.hash()

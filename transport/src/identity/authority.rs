@@ -40,7 +40,7 @@ impl CertificateAuthority {
     /// Creates the CA of a new cluster.
     ///
     /// # Errors
-    /// [`IdentityError::Name`], [`IdentityError::GenerateKey`] and [`IdentityError::CreateCertificate`].
+    /// [`IdentityError::InvalidName`], [`IdentityError::GenerateKey`] and [`IdentityError::CreateCertificate`].
     pub fn create(cluster_name: &str, now: SystemTime) -> Result<CertificateAuthority, IdentityError> {
         check_name(cluster_name)?;
         let key = generate_key()?;
@@ -90,7 +90,7 @@ impl CertificateAuthority {
     /// Everything else in the request is ignored. The caller must ensure that no other node has the name.
     ///
     /// # Errors
-    /// [`IdentityError::Name`], [`IdentityError::BadSigningRequest`] and [`IdentityError::CreateCertificate`].
+    /// [`IdentityError::InvalidName`], [`IdentityError::BadSigningRequest`] and [`IdentityError::CreateCertificate`].
     pub fn sign(&self, request_der: &[u8], name: &str, now: SystemTime) -> Result<String, IdentityError> {
         check_name(name)?;
         let request = CertificateSigningRequestDer::from(request_der);

@@ -23,8 +23,8 @@ pub struct ReceivedMessage {
 }
 
 impl ReceivedMessage {
-    /// [Attributes](Untrusted::charge) the received descriptors to a user, so that closing them can delay only that
-    /// user's other closes.
+    /// [Attributes](UntrustedFd::charge_to_user) the received descriptors to a user, so that closing them can delay
+    /// only that user's other closes.
     #[must_use]
     pub fn charge_to_user(self, uid: u32) -> ReceivedMessage {
         let descriptors = self.descriptors.into_iter().map(|fd| fd.charge_to_user(uid)).collect();

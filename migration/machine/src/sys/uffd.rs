@@ -117,7 +117,7 @@ pub fn copy_pages(fd: BorrowedFd<'_>, addr: u64, data: &[u8], clean: bool) -> Re
 }
 
 /// Write-protects pages of one mapping, or removes the protection and wakes blocked writers. Used only if the kernel
-/// does not [track writes](kernel::tracks_writes) asynchronously.
+/// does not [track writes](kernel::has_async_write_tracking) asynchronously.
 ///
 /// # Errors
 /// Returns the errno of the ioctl: ENOENT if the range is not within one registered mapping.

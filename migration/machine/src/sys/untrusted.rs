@@ -5,8 +5,8 @@
 //! queued in it. So these descriptors are closed on other threads. The kernel ignores `SO_LINGER` in a thread that
 //! exits, so the last reference is given to one that does, and lingering sockets do not pile up threads.
 //!
-//! A close that is [charged](Untrusted::charge) to a user waits for no close of another user. A process that receives
-//! descriptors bounds the threads by [receiving no more](congested_since) from a user who blocks too many.
+//! A close that is [charged](UntrustedFd::charge_to_user) to a user waits for no close of another user. A process that
+//! receives descriptors bounds the threads by [receiving no more](close_backlog_since) from a user who blocks too many.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;

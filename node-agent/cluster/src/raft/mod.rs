@@ -1,5 +1,5 @@
 //! Raft consensus: the only module that uses the raft crate. It is sans-IO: ticks, messages and proposals go in;
-//! messages and committed entries come out. It persists to a caller-supplied [`Disk`] before it sends any vote or
+//! messages and committed entries come out. It persists to a caller-supplied [`LogWriter`] before it sends any vote or
 //! acknowledgement.
 //!
 //! # Pitfalls of the raft crate
@@ -25,7 +25,7 @@
 //!   - The log is validated before it is opened (`snapshot`), such replies are dropped, and the driver turns any other
 //!     panic into [`FatalError::Panic`].
 //! - Proposals can be lost, or be committed twice.
-//!   - Each has a [`ProposalId`], so it can be retried and is applied only once.
+//!   - Each has a [`ProposalId`](crate::request::ProposalId), so it can be retried and is applied only once.
 //! - A server is not notified of its removal, and a reused ID is mistaken for the server that had it before.
 //!   - IDs are derived from the nodes' keys; a node that rejoins has a new key.
 //! - By default a partitioned server forces an election when it reconnects, a leader without a quorum stays leader, and

@@ -54,7 +54,7 @@ pub struct RankContext<'a, D> {
     /// Loads of the candidate targets: the other nodes whose gossip is most recent.
     pub recent_loads: &'a [NodeLoad],
     /// Loads of the processes' homes and of the nodes that they communicate with. These are always candidate targets,
-    /// and may also be in `window`.
+    /// and may also be in `recent_loads`.
     pub home_and_peer_loads: &'a [NodeLoad],
     /// Round-trip times between nodes.
     pub distance: &'a D,

@@ -33,7 +33,7 @@
 //!   - A syscall-heavy program migrates to an idle node and spends its time there waiting.
 //! - The nodes of home and of peers are always considered, along with a sample of the others.
 //!   - The best nodes for such a program are rarely in the sample.
-//! - A program stays for [a minimum time](Tunables::min_residency), and does not return for
+//! - A program stays for [a minimum time](Tunables::min_stay), and does not return for
 //!   [a longer one](Tunables::no_return_period).
 //!   - Programs bounce between nodes, because each migration changes the loads.
 //!

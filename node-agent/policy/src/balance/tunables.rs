@@ -66,7 +66,7 @@ pub struct Tunables {
     pub memory_evict_above: f64,
     /// Maximum memory usage of a target, as a fraction, after it accepts a process that was evicted for memory.
     pub memory_relief_target_max: f64,
-    /// Number of failed migrations after which a process is not migrated for `backoff`.
+    /// Number of failed migrations after which a process is not migrated for `failure_backoff`.
     pub migration_failures_max: u8,
     /// Time for which a process is not migrated after repeated failures or a refusal.
     pub failure_backoff: Duration,

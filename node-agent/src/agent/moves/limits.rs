@@ -1,4 +1,4 @@
-//! Checks a family against a node's [limits](Limits) before the node is asked to accept it.
+//! Checks a family against a node's [limits](NodeLimits) before the node is asked to accept it.
 
 use std::path::Path;
 

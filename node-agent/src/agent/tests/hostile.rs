@@ -288,7 +288,7 @@ async fn a_member_cannot_exhaust_an_agent() {
     assert_eq!(fixture.view().await.0, ["alpha"]);
 }
 
-/// The stream limit in the transport's `Limits::AGENT`.
+/// The stream limit in the transport's `FlowControlLimits::AGENT`.
 const STREAMS_MAX: usize = 1_024;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);

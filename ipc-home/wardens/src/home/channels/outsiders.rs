@@ -29,7 +29,7 @@ pub(in crate::home) enum OutsideWriterWait {
 
 impl Offloads {
     /// Returns whether the fallback of a direct channel has to wait for third processes to close the pipe. If so,
-    /// [`ChannelEvent::OutsideWriters`] ends the wait.
+    /// [`ChannelEvent::OutsideWaitEnded`] ends the wait.
     pub(super) fn awaits_outside_writers(&self, channel: ChannelId, end: &mut OffloadedEnd) -> bool {
         if let (OutsideWriterWait::Unchecked, Some(OffloadAction::Restore(bytes, _)), Some(object)) =
             (end.outsiders, end.pending_actions.front(), &end.kernel_object)
