@@ -312,11 +312,6 @@ CASE(pause_once)
     NEED(outcome(syscall(SYS_pause)) == -EINTR);
 }
 
-static void do_nothing(int number)
-{
-    (void)number;
-}
-
 /* Programs often set one handler for all signals in a loop. For SIGSTOP that fails and must have no effect. */
 CASE(handler_for_sigstop)
 {
