@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use cluster_tests::harness::Tests;
 use cluster_tests::lab;
-use node_agent::dev::node::{Node, NodeError};
+use node_agent::dev::node::{DevNode, NodeError};
 use node_agent::dev::spec::{CommandSpec, Isolation, NodeSpec};
-use node_agent::dev::switch::Switch;
-use node_agent::dev::uplink::Uplink;
+use node_agent::dev::switch::VirtualSwitch;
+use node_agent::dev::uplink::HostUplink;
 use tempfile::TempDir;
 
 fn main() -> ExitCode {
@@ -29,8 +29,8 @@ fn main() -> ExitCode {
 }
 
 fn a_node_runs_its_command() {
-    let (switch, directory) = (Switch::new().unwrap(), TempDir::new().unwrap());
-    let uplink = Uplink::new(&switch).unwrap();
+    let (switch, directory) = (VirtualSwitch::new().unwrap(), TempDir::new().unwrap());
+    let uplink = HostUplink::new(&switch).unwrap();
     let host_ip = uplink.address(1).ip;
     let listener = TcpListener::bind((host_ip, 0)).unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -45,7 +45,7 @@ fn a_node_runs_its_command() {
         log: log.clone(),
     };
     let spec = NodeSpec { command: Some(command), ..default_spec(&uplink) };
-    let node = Node::start(&lab::homing().unwrap(), &spec, &switch).unwrap();
+    let node = DevNode::start(&lab::homing().unwrap(), &spec, &switch).unwrap();
     let (mut caller, from) = listener.accept().unwrap();
     let mut received = String::new();
     caller.read_to_string(&mut received).unwrap();
@@ -63,34 +63,34 @@ fn a_node_runs_its_command() {
 }
 
 fn a_node_that_fails_to_start_reports_the_reason() {
-    let switch = Switch::new().unwrap();
-    let uplink = Uplink::new(&switch).unwrap();
+    let switch = VirtualSwitch::new().unwrap();
+    let uplink = HostUplink::new(&switch).unwrap();
     let homing = lab::homing().unwrap();
     let args = vec!["/no/such/program".to_owned()];
     let command = CommandSpec { args, env: Vec::new(), log: "/dev/null".into() };
     let spec = NodeSpec { command: Some(command), ..default_spec(&uplink) };
-    let Err(NodeError::Failed { reason }) = Node::start(&homing, &spec, &switch) else {
+    let Err(NodeError::Failed { reason }) = DevNode::start(&homing, &spec, &switch) else {
         panic!("the node should fail to start")
     };
     assert!(reason.starts_with("cannot start /no/such/program: No such file"), "{reason}");
 
-    let error = Node::start(Path::new("/bin/true"), &default_spec(&uplink), &switch).unwrap_err();
+    let error = DevNode::start(Path::new("/bin/true"), &default_spec(&uplink), &switch).unwrap_err();
     assert!(matches!(error, NodeError::Exited), "{error}");
 }
 
 /// Two networks that exist at the same time get different interfaces and addresses.
 fn networks_do_not_meet() {
-    let (first, second) = (Switch::new().unwrap(), Switch::new().unwrap());
-    let (first_uplink, second_uplink) = (Uplink::new(&first).unwrap(), Uplink::new(&second).unwrap());
+    let (first, second) = (VirtualSwitch::new().unwrap(), VirtualSwitch::new().unwrap());
+    let (first_uplink, second_uplink) = (HostUplink::new(&first).unwrap(), HostUplink::new(&second).unwrap());
     assert_ne!(first_uplink.interface(), second_uplink.interface());
     assert_ne!(first_uplink.address(1), second_uplink.address(1));
     let taken = [first_uplink.address(1).ip, second_uplink.address(1).ip];
     drop((first_uplink, first));
-    let new_uplink = Uplink::new(&second).unwrap();
+    let new_uplink = HostUplink::new(&second).unwrap();
     assert_eq!(new_uplink.address(1).ip, taken[0], "a released address should be reusable");
 }
 
-fn default_spec(uplink: &Uplink) -> NodeSpec {
+fn default_spec(uplink: &HostUplink) -> NodeSpec {
     NodeSpec {
         name: "n2".into(),
         isolation: Isolation::Namespaces { clock_ahead_s: 0 },

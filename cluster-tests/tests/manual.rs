@@ -4,13 +4,13 @@ use std::fmt::Write;
 use std::fs;
 use std::path::Path;
 
-use cluster::MEMBERS_MAX;
+use cluster::PEERS_MAX;
 use cluster::queue::{ARRAY_TASKS_MAX, BYTES_MAX, BYTES_PER_UID_MAX, QUEUED_PER_UID_MAX, SPEC_BYTES_MAX};
 use ipc_home::syscall::table::calls;
-use ipc_home::syscall::vocabulary::{Class, Row};
+use ipc_home::syscall::vocabulary::{Route, SyscallSpec};
 use jobs::quota::{USER_QUOTA_BYTES_MAX, USER_QUOTA_BYTES_MIN};
 use machine::config::{AGENT_PORT, WARDEN_UDP_PORTS};
-use node_agent::mover::place::{FAMILIES_MAX, THREADS_MAX};
+use node_agent::mover::place::{FAMILY_THREADS_MAX, GUEST_FAMILIES_MAX};
 
 const README: &str = include_str!("../../README.md");
 const SYSCALLS_PAGE: &str = include_str!("../../docs/what-moves.md");
@@ -27,14 +27,14 @@ fn coverage_table() -> String {
     text
 }
 
-type Group = (&'static str, fn(&Row) -> bool);
+type Group = (&'static str, fn(&SyscallSpec) -> bool);
 
 const GROUPS: [Group; 5] = [
-    ("run at the guest, at native speed", |row| row.class == Class::Local),
-    ("run at home", |row| row.class == Class::Home),
-    ("have a handler of their own", |row| matches!(row.class, Class::Special(_))),
-    ("bring the program home", |row| matches!(row.class, Class::ComesHome(_))),
-    ("get nothing, as from a kernel without them", |row| matches!(row.class, Class::Refuse(_))),
+    ("run at the guest, at native speed", |row| row.runs_at == Route::Local),
+    ("run at home", |row| row.runs_at == Route::Home),
+    ("have a handler of their own", |row| matches!(row.runs_at, Route::Special(_))),
+    ("bring the program home", |row| matches!(row.runs_at, Route::ComesHome(_))),
+    ("get nothing, as from a kernel without them", |row| matches!(row.runs_at, Route::Refuse(_))),
 ];
 
 #[test]
@@ -61,9 +61,9 @@ fn the_system_call_table_is_up_to_date() {
 #[test]
 fn the_documented_limits_match_the_code() {
     for row in [
-        format!("| nodes of a cluster | {} |", MEMBERS_MAX + 1),
-        format!("| families of other homes on one guest | {FAMILIES_MAX} |"),
-        format!("| threads of a family | {THREADS_MAX} |"),
+        format!("| nodes of a cluster | {} |", PEERS_MAX + 1),
+        format!("| families of other homes on one guest | {GUEST_FAMILIES_MAX} |"),
+        format!("| threads of a family | {FAMILY_THREADS_MAX} |"),
         format!("| unfinished jobs of one user | {QUEUED_PER_UID_MAX} |"),
         format!("| stored size of all jobs of one user | {} MiB |", BYTES_PER_UID_MAX >> 20),
         format!("| stored size of all jobs | {} MiB, the last sixth for", BYTES_MAX >> 20),

@@ -20,11 +20,11 @@ use machine::pid::LocalPid;
 use machine::remote_addr::RemoteAddr;
 use serde::{Deserialize, Serialize};
 
-use crate::syscall::at_home::{LastSymlink, OpenFlags, Reach};
+use crate::syscall::at_home::{LastSymlink, OpenFlags, Scope};
 use crate::syscall::commands::{self, sockopt};
 use crate::syscall::marshal::{BoundsCheckedCall, RelocatedCall};
 use crate::syscall::table::row;
-use crate::syscall::vocabulary::{Arg, Row};
+use crate::syscall::vocabulary::{Arg, SyscallSpec};
 
 /// A confinement profile, which determines the calls that a migrated program may execute at home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -149,38 +149,38 @@ impl ConfinementPolicy {
     fn check_call(
         &self,
         pid: LocalPid,
-        row: &Row,
+        row: &SyscallSpec,
         call: &mut BoundsCheckedCall<'_>,
         is_family: impl Fn(LocalPid) -> bool,
     ) -> Result<(), i32> {
-        let (args, reach) = (*call.args(), row.at_home.ok_or(libc::EPERM)?.reach);
+        let (args, reach) = (*call.args(), row.home_properties.ok_or(libc::EPERM)?.scope);
         let number = |i: usize| low_32_bits(args[i]);
         // A negative ID means a process group or all processes.
         let is_own =
             |i: usize| i32::try_from(number(i)).is_ok_and(|id| id > 0) && is_family(LocalPid::new(number(i)));
         let allows_paths = self.profile == Profile::Files;
         let is_allowed = match reach {
-            Reach::OwnState => true,
-            Reach::SocketPeer(i) => !call.has_dest_address(row, i),
-            Reach::Signal(i) => is_own(i),
-            Reach::Process(i) => number(i) == 0 || is_own(i),
-            Reach::PerCommand => commands::command_table_of(row)
-                .is_some_and(|commands| commands.reach(&args) == Reach::OwnState),
-            Reach::PerOption => sockopt::reach(&args) == Reach::OwnState,
-            Reach::Network | Reach::Anything => false,
-            Reach::Inspect(_) if path_args(row).all(|i| call.string_arg(i) == Some(b"")) => true,
-            Reach::Inspect(_) | Reach::File(_) | Reach::Change(_) | Reach::Rename if !allows_paths => false,
-            Reach::Inspect(last) => {
+            Scope::OwnState => true,
+            Scope::SocketPeer(i) => !call.has_dest_address(row, i),
+            Scope::Signal(i) => is_own(i),
+            Scope::Process(i) => number(i) == 0 || is_own(i),
+            Scope::PerCommand => commands::command_table_of(row)
+                .is_some_and(|commands| commands.scope(&args) == Scope::OwnState),
+            Scope::PerOption => sockopt::scope(&args) == Scope::OwnState,
+            Scope::Network | Scope::Anything => false,
+            Scope::Inspect(_) if path_args(row).all(|i| call.string_arg(i) == Some(b"")) => true,
+            Scope::Inspect(_) | Scope::File(_) | Scope::Change(_) | Scope::Rename if !allows_paths => false,
+            Scope::Inspect(last) => {
                 return self.resolve_paths(pid, row, call, (follows_symlink(last, &args), PathAccess::Read));
             }
-            Reach::Change(last) => {
+            Scope::Change(last) => {
                 return self.resolve_paths(pid, row, call, (follows_symlink(last, &args), PathAccess::Write));
             }
-            Reach::Rename => return self.resolve_paths(pid, row, call, (false, PathAccess::Rename)),
-            Reach::File(OpenFlags::Creat) => {
+            Scope::Rename => return self.resolve_paths(pid, row, call, (false, PathAccess::Rename)),
+            Scope::File(OpenFlags::Creat) => {
                 return self.resolve_paths(pid, row, call, (true, PathAccess::Write));
             }
-            Reach::File(OpenFlags::InArg(i)) => {
+            Scope::File(OpenFlags::InArg(i)) => {
                 let has = |flag: i32| number(i) & flag.unsigned_abs() != 0;
                 let writes = has(libc::O_ACCMODE | libc::O_CREAT | libc::O_TRUNC);
                 let purpose = if writes { PathAccess::Write } else { PathAccess::Read };
@@ -189,7 +189,7 @@ impl ConfinementPolicy {
         };
         match is_allowed {
             true => Ok(()),
-            false if path_args(row).next().is_some() || reach == Reach::Network => Err(libc::EACCES),
+            false if path_args(row).next().is_some() || reach == Scope::Network => Err(libc::EACCES),
             false => Err(libc::EPERM),
         }
     }
@@ -201,7 +201,7 @@ impl ConfinementPolicy {
     fn resolve_paths(
         &self,
         pid: LocalPid,
-        row: &Row,
+        row: &SyscallSpec,
         call: &mut BoundsCheckedCall<'_>,
         (follows, purpose): (bool, PathAccess),
     ) -> Result<(), i32> {
@@ -219,7 +219,7 @@ impl ConfinementPolicy {
                     paths::has_no_parent_components(&absolute) && self.permits_path(&absolute, purpose);
                 if is_permitted { errno } else { libc::EACCES }
             });
-            let paths::ResolvedPath { path: resolved, can_be_renamed } = resolved?;
+            let paths::ResolvedPath { path: resolved, is_rename_allowed: can_be_renamed } = resolved?;
             // Any other link may resolve to one of this warden's own descriptors, which are mostly `/dev/null`.
             let is_trusted_path = resolved == absolute || absolute.starts_with(format!("/proc/{pid}"));
             let is_link_to_device = !is_trusted_path && is_harmless_device(&resolved);
@@ -254,7 +254,7 @@ fn is_harmless_device(path: &Path) -> bool {
     HARMLESS_DEVICES.iter().any(|device| path == Path::new(device))
 }
 
-fn path_args(row: &Row) -> impl Iterator<Item = usize> {
+fn path_args(row: &SyscallSpec) -> impl Iterator<Item = usize> {
     row.args.iter().enumerate().filter(|(_, arg)| **arg == Arg::Path).map(|(i, _)| i)
 }
 

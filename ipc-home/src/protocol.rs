@@ -20,14 +20,14 @@ use serde::{Deserialize, Serialize};
 use transport::Epoch;
 
 use crate::channels::protocol::ChannelId;
-use crate::proc_files::counters::CounterFile;
+use crate::proc_files::counters::ProcUsageFile;
 use crate::syscall::marshal::Request;
 
 /// A message from a body thread to its shadow thread.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromBody {
     /// First message on a stream: identifies the thread and its epoch.
-    Attach {
+    AttachThread {
         /// Process ID.
         pid: HomePid,
         /// Thread ID.
@@ -52,7 +52,7 @@ pub enum FromBody {
         args: [u64; 6],
     },
     /// Creates the matching thread or process at home.
-    Spawn {
+    CloneTask {
         /// Per-thread sequence number of the call.
         seq: u64,
         /// `CLONE_*`, without the exit signal.
@@ -80,17 +80,17 @@ pub enum FromBody {
     /// The body was killed by this signal at the guest (a fault).
     ProcessKilled(i32),
     /// Asks home to end a call that was in flight during a migration, because a signal is about to interrupt it. The
-    /// call's `Return` gives the outcome. This keeps the signal handler's own calls from being mistaken for the pending
+    /// call's `CallResult` gives the outcome. This keeps the signal handler's own calls from being mistaken for the pending
     /// one.
-    FinishPending {
+    FinishPendingCall {
         /// Per-thread sequence number of the call.
         seq: u64,
     },
     /// Announces that the next call may open this process's `maps` or `smaps`. The frame's tail holds the body's
     /// mappings.
-    Mappings(HomePid),
-    /// Interrupts a blocked call. Unlike `FinishPending`, it never causes a reply to be resent.
-    Interrupt {
+    ProcMaps(HomePid),
+    /// Interrupts a blocked call. Unlike `FinishPendingCall`, it never causes a reply to be resent.
+    InterruptCall {
         /// Per-thread sequence number of the call.
         seq: u64,
     },
@@ -114,18 +114,18 @@ impl FromBody {
             FromBody::Call { seq, .. }
             | FromBody::MapFile { seq, .. }
             | FromBody::Unmap { seq, .. }
-            | FromBody::Spawn { seq, .. }
+            | FromBody::CloneTask { seq, .. }
             | FromBody::Exec { seq, .. } => Some(*seq),
-            FromBody::Attach { .. }
+            FromBody::AttachThread { .. }
             | FromBody::SignalAck(_)
-            | FromBody::Mappings(_)
+            | FromBody::ProcMaps(_)
             | FromBody::SignalMask(_)
             | FromBody::SignalAction(..)
             | FromBody::ThreadExit(_)
             | FromBody::ProcessExit(_)
             | FromBody::ProcessKilled(_)
-            | FromBody::FinishPending { .. }
-            | FromBody::Interrupt { .. } => None,
+            | FromBody::FinishPendingCall { .. }
+            | FromBody::InterruptCall { .. } => None,
         }
     }
 }
@@ -138,14 +138,14 @@ pub enum CallAttempt {
     /// A retry of a call that a migration interrupted. Without the migration it would have kept running.
     Retry,
     /// A retry of a call that a migration interrupted, whose remaining timeout is in the shadow thread's restart block.
-    Resumed,
+    RestartBlock,
 }
 
 /// A message from a shadow thread to its body thread.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ToBody {
     /// The result of a call. The frame's tail holds its output buffers.
-    Return {
+    CallResult {
         /// Sequence number of the call.
         seq: u64,
         /// The kernel's raw result. It is a restart code (-512..-516) only if a `Signal` precedes it.
@@ -184,12 +184,12 @@ pub enum FileClass {
     /// A regular file, a block device, or a device whose reads never block.
     Regular,
     /// A stream socket.
-    Stream,
+    StreamSocket,
     /// Any other type of file.
     #[default]
     Other,
     /// A `/proc` counter file of the family member with this PID.
-    Counters(HomePid, CounterFile),
+    ProcUsage(HomePid, ProcUsageFile),
 }
 
 /// Describes a mapping that home created, if the family's processes can share its memory. It is sent as the tail of the
@@ -212,7 +212,7 @@ impl SharedMapping {
     /// Encodes the mapping as a frame tail.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let offset = if self.may_write { self.offset } else { self.offset | READ_ONLY_BIT };
+        let offset = if self.may_write { self.offset } else { self.offset | OFFSET_READ_ONLY_BIT };
         let mut tail = [self.object_id, offset, self.object_bytes].map(u64::to_le_bytes).concat();
         for (at, page) in &self.content {
             tail.extend(at.to_le_bytes());
@@ -226,7 +226,7 @@ impl SharedMapping {
     pub fn decode(tail: &[u8]) -> Option<SharedMapping> {
         let word = |at: usize| Some(u64::from_le_bytes(*tail.get(at..)?.first_chunk()?));
         let (object_id, offset, object_bytes) = (word(0)?, word(8)?, word(16)?);
-        let (offset, may_write) = (offset & !READ_ONLY_BIT, offset & READ_ONLY_BIT == 0);
+        let (offset, may_write) = (offset & !OFFSET_READ_ONLY_BIT, offset & OFFSET_READ_ONLY_BIT == 0);
         let pages = tail[24..].chunks(8 + PAGE_BYTES).map(|page| {
             let (at, content) = page.split_first_chunk()?;
             (content.len() == PAGE_BYTES).then(|| (u64::from_le_bytes(*at), content.to_vec()))
@@ -239,7 +239,7 @@ impl SharedMapping {
 
 /// Flag in the encoded offset of a [`SharedMapping`] that may not be written. The bit is free because offsets are
 /// multiples of the page size.
-const READ_ONLY_BIT: u64 = 1;
+const OFFSET_READ_ONLY_BIT: u64 = 1;
 
 #[cfg(test)]
 mod tests {

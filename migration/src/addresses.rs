@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | [`STUB_ADDRESS`](machine::sys::spawn::STUB_ADDRESS) | the only page of a stub process | at a guest, until a body is built |
 //! | [`VDSO_TEMP_ADDRESS`] | the kernel's own mappings, while they are being relocated | at a guest, while a body is built |
-//! | [`SCRATCH_ADDRESS`] | a page for the results of injected calls | in a program at home, while its state is captured |
+//! | [`SCRATCH_PAGE_ADDRESS`] | a page for the results of injected calls | in a program at home, while its state is captured |
 //! | [`FIRST_RESERVED_REGION`] | homing's code and buffers ([`ReservedRegion`](crate::process::reserved_region::ReservedRegion)); deputy memory that is being freed gradually lies in the next free slot | in every process of a family |
 //! | [`STAGING_AREA_START`] and above | memory that comes home, until its final address is free; wherever the program has mapped nothing | in a deputy |
 
@@ -12,12 +12,12 @@
 pub(crate) const VDSO_TEMP_ADDRESS: u64 = 0x1000_0000_0000;
 
 /// Address of the page that holds the arguments of injected system calls, just below the first reserved region.
-pub(crate) const SCRATCH_ADDRESS: u64 = 0x1233_0000_0000;
+pub(crate) const SCRATCH_PAGE_ADDRESS: u64 = 0x1233_0000_0000;
 
 /// The first candidate address for a reserved region, and the distance to the next ones. They lie below the addresses
 /// that the kernel chooses and above every heap and static program.
 pub(crate) const FIRST_RESERVED_REGION: u64 = 0x1234_0000_0000;
-pub(crate) const RESERVED_REGION_STEP: u64 = 0x40_0000_0000;
+pub(crate) const RESERVED_REGION_STRIDE: u64 = 0x40_0000_0000;
 
 /// Start of the staging area: the addresses at which a deputy holds memory that is returning home, until its final
 /// addresses are free. All of homing's other addresses lie below it.
@@ -46,8 +46,8 @@ mod tests {
         let stage = STAGING_AREA_START..STAGING_AREA_END;
         let areas = [
             STUB..STUB + 4096,
-            VDSO_TEMP_ADDRESS..SCRATCH_ADDRESS,
-            SCRATCH_ADDRESS..SCRATCH_ADDRESS + 4096,
+            VDSO_TEMP_ADDRESS..SCRATCH_PAGE_ADDRESS,
+            SCRATCH_PAGE_ADDRESS..SCRATCH_PAGE_ADDRESS + 4096,
             FIRST_RESERVED_REGION..stage.start,
             stage,
         ];

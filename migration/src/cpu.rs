@@ -19,7 +19,7 @@ pub(crate) mod tiles;
 
 pub use features::summarize_features;
 pub(crate) use frames::resume_addresses;
-pub use level::{Level, TUNABLES};
+pub use level::{MicroarchLevel, TUNABLES};
 pub use registers::UnsupportedRegisters;
 use registers::convert_xsave_area;
 pub(crate) use registers::xsave_from_fxsave;
@@ -42,7 +42,7 @@ impl CpuFeatures {
     /// Returns the features that user programs can use on this machine.
     #[must_use]
     pub fn detect() -> CpuFeatures {
-        let xfeatures = xcr0::enabled_components();
+        let xfeatures = xcr0::enabled_xfeatures();
         let flags = features::usable_features(xfeatures);
         CpuFeatures { flags, xsave_bytes: xsave_area_bytes(), xfeatures }
     }
@@ -93,7 +93,7 @@ pub fn xfeature_names(components: u64) -> String {
 /// # Errors
 /// Fails if a thread has data in registers that this CPU lacks.
 pub fn check_registers(family: &FamilyImage) -> Result<(), UnsupportedRegisters> {
-    let local_area = registers::new_xsave_area(xsave_area_bytes() as usize, xcr0::enabled_components(), 0);
+    let local_area = registers::new_xsave_area(xsave_area_bytes() as usize, xcr0::enabled_xfeatures(), 0);
     family.threads().try_for_each(|thread| convert_xsave_area(&thread.xstate, &local_area).map(drop))
 }
 

@@ -11,10 +11,10 @@ use transport::wire::{self, MESSAGE_BYTES_MAX, WireError};
 
 use crate::arrive::relayout::{LayoutStep, plan_layout_steps};
 use crate::cpu::CpuFeatures;
-use crate::leave::unused::UnusedMemory;
+use crate::leave::unused::DeferredUnmaps;
 use crate::process::reserved_region::ReservedRegion;
 use crate::travel::image::{FamilyImage, Layout, ProcessImage, SignalAction, ThreadImage, Vma};
-use crate::travel::layout::{self, ProcessSite};
+use crate::travel::layout::{self, InspectedAt};
 use crate::travel::pages::{self, PageRun};
 use crate::travel::{compression, digest};
 
@@ -37,7 +37,7 @@ fn decode_and_use<T: Serialize + DeserializeOwned + Debug + 'static>(
 }
 
 fn own_layout() -> Layout {
-    layout::read(std::process::id(), &ProcessSite::Home).unwrap().0
+    layout::read(std::process::id(), &InspectedAt::Home).unwrap().0
 }
 
 fn exercise_layout(layout: &Layout, existing: &[Vma]) {
@@ -47,7 +47,7 @@ fn exercise_layout(layout: &Layout, existing: &[Vma]) {
         free.is_none_or(|free| layout.vmas.iter().all(|vma| vma.end <= free.start || free.end <= vma.start))
     );
     if let Some(reserved_region) = reserved_region {
-        let _ = UnusedMemory::for_layout(layout, reserved_region);
+        let _ = DeferredUnmaps::for_layout(layout, reserved_region);
     }
     let mut ranges = RangeSet::new();
     layout.vmas.iter().for_each(|vma| ranges.insert(vma.start..vma.end));

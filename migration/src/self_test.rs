@@ -12,17 +12,17 @@ use std::process::{Child, Command, Stdio};
 use machine::pid::{HomePid, LocalPid};
 use machine::sys::{Errno, spawn};
 
-use crate::arrive::body::{Body, FilterInstruction};
+use crate::arrive::body::{Body, BpfInstruction};
 use crate::arrive::cgroups::FamilyCgroups;
-use crate::arrive::init::{ClockOffsets, FamilyInit, InitError};
+use crate::arrive::init::{ClockOffsets, FamilyInitProcess, InitError};
 use crate::arrive::stub::{BuildError, Stub};
-use crate::leave::capture::{CaptureError, Injection, capture};
+use crate::leave::capture::{CaptureError, InjectionMethod, capture};
 use crate::leave::freeze::{FreezeError, FrozenProcess};
 use crate::process::call_site::RecoveryArea;
 use crate::process::reserved_region::ReservedRegion;
 use crate::process::tracee::{TraceError, Waiter};
 use crate::travel::image::{Layout, ProcessImage};
-use crate::travel::layout::{self, ProcessSite};
+use crate::travel::layout::{self, InspectedAt};
 
 /// The results of the self-test, with the reasons for failures.
 #[derive(Debug)]
@@ -54,15 +54,15 @@ pub enum SelfTestError {
     #[error(transparent)]
     Capture(#[from] CaptureError),
     #[error(transparent)]
-    Build(#[from] BuildError),
+    BuildBody(#[from] BuildError),
 }
 
 /// Runs the self-test. The caller must still be single-threaded and needs the privileges of a warden.
 ///
 /// It leaves nothing behind except the family's helper processes, which exit with this process at the latest.
 #[must_use]
-pub fn run_self_test(groups: &FamilyCgroups, filter: &[FilterInstruction]) -> SelfTestReport {
-    let family = FamilyInit::start(ClockOffsets::default(), groups, 0);
+pub fn run_self_test(groups: &FamilyCgroups, filter: &[BpfInstruction]) -> SelfTestReport {
+    let family = FamilyInitProcess::start(ClockOffsets::default(), groups, 0);
     let waiter = match Waiter::new() {
         Ok(waiter) => waiter,
         Err(error) => {
@@ -96,8 +96,8 @@ fn capture_stub(waiter: &Waiter) -> Result<ProcessImage, SelfTestError> {
 fn capture_frozen(frozen: &mut FrozenProcess, waiter: &Waiter) -> Result<ProcessImage, SelfTestError> {
     let area = RecoveryArea::find_unused(frozen)?;
     area.erase().map_err(SelfTestError::UnwritableCode)?;
-    let layout = layout::read(frozen.pid, &ProcessSite::Home)?.0;
-    Ok(capture(frozen, layout, Injection::Recoverable(&area), waiter)?)
+    let layout = layout::read(frozen.pid, &InspectedAt::Home)?.0;
+    Ok(capture(frozen, layout, InjectionMethod::Recoverable(&area), waiter)?)
 }
 
 fn spawn_stub(program: &OwnedFd) -> io::Result<Child> {
@@ -109,9 +109,9 @@ fn spawn_stub(program: &OwnedFd) -> io::Result<Child> {
 
 /// Builds a body from `image`. Without an image, builds only the stub process.
 fn build_body(
-    family: &FamilyInit,
+    family: &FamilyInitProcess,
     image: Option<&ProcessImage>,
-    filter: &[FilterInstruction],
+    filter: &[BpfInstruction],
     waiter: &Waiter,
 ) -> Result<(), SelfTestError> {
     let (pid, layout) =

@@ -12,15 +12,15 @@ use std::time::{Duration, Instant};
 use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::namespaces::{self, Flags};
-use machine::sys::ptrace::Resume;
-use migration::arrive::body::{Body, FilterInstruction};
+use machine::sys::ptrace::ResumeMode;
+use migration::arrive::body::{Body, BpfInstruction};
 use migration::arrive::cgroups::FamilyCgroups;
-use migration::arrive::init::{ClockOffsets, FamilyInit};
+use migration::arrive::init::{ClockOffsets, FamilyInitProcess};
 use migration::arrive::stub::Stub;
 use migration::back::return_home;
-use migration::back::staging::Staging;
-use migration::leave::capture::{Injection, capture};
-use migration::leave::deputize::{ShadowThread, deputize};
+use migration::back::staging::StagingMap;
+use migration::leave::capture::{InjectionMethod, capture};
+use migration::leave::deputize::{ShadowThread, turn_into_deputy};
 use migration::leave::freeze::{FrozenProcess, FrozenThread};
 use migration::leave::waits::Waits;
 use migration::process::call_site::RecoveryArea;
@@ -28,13 +28,13 @@ use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::Waiter;
 use migration::self_test::SelfTestReport;
 use migration::travel::image::ProcessImage;
-use migration::travel::layout::{self, ProcessSite};
+use migration::travel::layout::{self, InspectedAt};
 use migration::travel::pages::{self, DirtyCriterion};
 use migration::travel::tracking::{DirtyTracker, ScanPhase, SharedWriteHistory};
 
 /// A seccomp filter that fails every call with EPERM, to show that injected calls do not depend on what the filter
 /// allows.
-const REFUSE_ALL: [FilterInstruction; 1] = [FilterInstruction { code: 6, jt: 0, jf: 0, k: 0x5_0001 }];
+const REFUSE_ALL: [BpfInstruction; 1] = [BpfInstruction { code: 6, jt: 0, jf: 0, k: 0x5_0001 }];
 
 fn cpu_ticks(pid: LocalPid) -> u64 {
     procfs::stat_field(pid, 14).unwrap_or(0)
@@ -153,7 +153,7 @@ fn plain_round_trip() {
     assert_expected_exit(shell);
 }
 
-/// A process in a chroot cannot create a user namespace, which makes `FamilyInit::start` fail.
+/// A process in a chroot cannot create a user namespace, which makes `FamilyInitProcess::start` fail.
 fn namespace_failure() {
     let directory = tempfile::tempdir().expect("cannot create a temporary directory");
     let child = namespaces::fork_child(|| {
@@ -163,7 +163,7 @@ fn namespace_failure() {
             .expect("cannot bind-mount the root directory");
         std::os::unix::fs::chroot(directory.path()).expect("cannot chroot");
         std::env::set_current_dir("/").expect("cannot change to the new root");
-        let reason = FamilyInit::start(ClockOffsets::default(), &FamilyCgroups::default(), 0)
+        let reason = FamilyInitProcess::start(ClockOffsets::default(), &FamilyCgroups::default(), 0)
             .expect_err("starting a family in a chroot should fail")
             .to_string();
         println!("{reason}");
@@ -286,9 +286,9 @@ fn freeze_and_capture(pid: LocalPid, waiter: &Waiter) -> (FrozenProcess, Recover
             Err(error) => panic!("no space for the recovery area: {error}"),
         }
     };
-    let (layout, blockers) = layout::read(pid, &ProcessSite::Home).expect("cannot read the layout");
+    let (layout, blockers) = layout::read(pid, &InspectedAt::Home).expect("cannot read the layout");
     assert_eq!(blockers, []);
-    let image = capture(&mut frozen, layout, Injection::Recoverable(&area), waiter)
+    let image = capture(&mut frozen, layout, InjectionMethod::Recoverable(&area), waiter)
         .expect("cannot capture the image");
     (frozen, area, image)
 }
@@ -374,7 +374,7 @@ const PAGE_KIB: u64 = 4;
 fn round_trip(shell: &Child) {
     let pid = LocalPid::new(shell.id());
     let waiter = Waiter::new().expect("cannot create the waiter");
-    let family = FamilyInit::start(ClockOffsets::default(), &FamilyCgroups::default(), 0)
+    let family = FamilyInitProcess::start(ClockOffsets::default(), &FamilyCgroups::default(), 0)
         .expect("cannot create the family's namespaces (needs root)");
     let deadline = Instant::now() + Duration::from_secs(20);
     let before = proc_snapshot(pid);
@@ -383,7 +383,14 @@ fn round_trip(shell: &Child) {
     let reserved_region = ReservedRegion::find(&image.layout).expect("no space for the reserved region");
     let stub = Stub::build(&family, &waiter, image.pid, image.layout.clone(), reserved_region, None)
         .expect("cannot build the stub process");
-    copy_pages(pid, &stub.memory, Some(&stub.uffd), &image, DirtyCriterion::CopyOnWrite, area.pages());
+    copy_pages(
+        pid,
+        &stub.memory,
+        Some(&stub.uffd),
+        &image,
+        DirtyCriterion::CopyOnWrite,
+        area.dirtied_pages(),
+    );
     let memory = stub.memory.try_clone().expect("cannot duplicate the descriptor");
     let body =
         Body::from_stub(stub, &image, &REFUSE_ALL, &family, &waiter).expect("cannot complete the body");
@@ -391,11 +398,11 @@ fn round_trip(shell: &Child) {
     let running: Vec<_> = body
         .threads
         .into_iter()
-        .map(|thread| thread.task.resume(Resume::Cont, 0).expect("cannot resume the thread"))
+        .map(|thread| thread.task.resume(ResumeMode::Cont, 0).expect("cannot resume the thread"))
         .collect();
     println!("migration out took {:?}", started.elapsed());
     confined::check(body.process.outer_pid, family.uid());
-    let (shadows, _) = deputize(frozen, &image, &area, reserved_region, &waiter)
+    let (shadows, _) = turn_into_deputy(frozen, &image, &area, reserved_region, &waiter)
         .expect("cannot turn the process into a deputy");
     let rss = procfs::status_value(&pid.to_string(), "VmRSS").expect("cannot read VmRSS");
     println!("deputy: VmRSS {rss}");
@@ -418,10 +425,10 @@ fn round_trip(shell: &Child) {
     let outer = body.process.outer_pid;
     let mut frozen = FrozenProcess { pid: outer, threads, blocked_calls: Waits::default() };
     let (special, shared) = (image.layout.special_vmas.clone(), family.shared().clone());
-    let side = ProcessSite::Guest { reserved: reserved_region.range(), special, shared };
+    let side = InspectedAt::Guest { reserved: reserved_region.range(), special, shared };
     let (layout, _) = layout::read(outer, &side).expect("cannot read the layout");
     let home_tids = &[(outer, image.pid)].into();
-    let access = Injection::TrapCode {
+    let access = InjectionMethod::SyscallThenTrap {
         code: reserved_region.code_address(),
         scratch: reserved_region.scratch_address(),
         home_tids,
@@ -430,7 +437,7 @@ fn round_trip(shell: &Child) {
 
     let mut shadows = shadows;
     let leader = shadows.remove(0);
-    let mut staging = Staging::default();
+    let mut staging = StagingMap::default();
     let task = return_home::apply_layout(
         pid,
         leader.task,

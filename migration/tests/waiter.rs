@@ -5,7 +5,7 @@ mod common;
 use std::process::Command;
 
 use machine::pid::LocalPid;
-use machine::sys::ptrace::{BASE_OPTIONS, Resume};
+use machine::sys::ptrace::{BASE_PTRACE_OPTIONS, ResumeMode};
 use machine::sys::signal;
 use machine::sys::wait::Event;
 use migration::process::call_site::RecoveryArea;
@@ -25,7 +25,8 @@ const TESTS: [(&str, fn()); 2] = [
 fn exit_during_wait() {
     let waiter = Waiter::new().expect("cannot create the waiter");
     let mut sleeper = Command::new("sleep").arg("60").spawn().expect("cannot start sleep");
-    let task = Running::seize(LocalPid::new(sleeper.id()), BASE_OPTIONS).expect("cannot attach to the child");
+    let task =
+        Running::seize(LocalPid::new(sleeper.id()), BASE_PTRACE_OPTIONS).expect("cannot attach to the child");
     sleeper.kill().expect("cannot kill the child");
     let tid = task.tid();
     assert_eq!(waiter.wait_for_stop(task), Err(TraceError::Died(tid)));
@@ -49,7 +50,7 @@ fn stop_during_injected_calls() {
     while !sleeps() {
         std::thread::yield_now();
     }
-    let task = Running::seize(tid, BASE_OPTIONS).expect("cannot attach to the child");
+    let task = Running::seize(tid, BASE_PTRACE_OPTIONS).expect("cannot attach to the child");
     task.interrupt().expect("cannot interrupt the child");
     let (task, event) = waiter.wait_for_stop(task).expect("the child did not stop");
     assert_eq!(event, Event::Stop(libc::SIGTRAP));
@@ -62,7 +63,7 @@ fn stop_during_injected_calls() {
     let task = remote
         .restore()
         .expect("cannot restore the thread")
-        .resume(Resume::Cont, 0)
+        .resume(ResumeMode::Cont, 0)
         .expect("cannot resume the thread");
     let (task, event) = waiter.wait_for_stop(task).expect("the child did not stop");
     assert_eq!((task.tid(), event), (tid, Event::Signal(libc::SIGSTOP)));

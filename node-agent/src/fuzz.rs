@@ -17,13 +17,13 @@ use protocol::api::{
 use protocol::balance::{CapacityReply, CapacityRequest, FamilyUsage, RebalanceRequest};
 use protocol::control::{CameHomeRecord, RecallCause};
 use protocol::control::{
-    FromWarden, GuestWardenEndpoint, MoveReport, Needs, Offer, ProcessStatus, ToWarden, WardenRole,
+    FromWarden, GuestWardenEndpoint, MoveReport, Offer, ProcessStatus, ResourceNeeds, ToWarden, WardenRole,
     WardenStatus,
 };
 use protocol::exchange::Message as _;
 use protocol::peer::{
-    Accounting, BodySample, GuestUsage, Hello, Machine, NodeLoadSample, PeerRequest, PeerResponse, Report,
-    TaskUsage,
+    BodySample, GuestUsage, Hello, NodeBoot, NodeLoadSample, PeerRequest, PeerResponse, Report, TaskUsage,
+    UsageReport,
 };
 use protocol::view::{self as model, EventLevel, FlowKind, LoggedEvent, NodeState, ProcessRef, ProcessState};
 use transport::text::Text;
@@ -42,7 +42,7 @@ fn process() -> ProcessId {
 
 fn offer() -> Offer {
     let cpu = migration::cpu::CpuFeatures { flags: vec!["avx2".into()], xsave_bytes: 832, xfeatures: 7 };
-    let needs = Needs { memory_bytes: 1 << 20, processes: 1, threads: 2, uid: 1000, nice: 10, cpu };
+    let needs = ResourceNeeds { memory_bytes: 1 << 20, processes: 1, threads: 2, uid: 1000, nice: 10, cpu };
     let (home_name, command) = ("alpha".into(), "sim".into());
     Offer { process: process(), home_name, command, epoch: Epoch(2), home_key: KeyHash([9; 32]), needs }
 }
@@ -72,9 +72,9 @@ fn accept() -> GuestWardenEndpoint {
     GuestWardenEndpoint { addr: ([10, 0, 0, 2], 7750).into(), key: KeyHash([8; 32]) }
 }
 
-fn accounting() -> Accounting {
+fn accounting() -> UsageReport {
     let (task, nodes) = (TaskId { job: 71, index: 3 }, vec![policy::balance::NodeNumber(2)]);
-    Accounting {
+    UsageReport {
         tasks: vec![TaskUsage {
             task,
             attempt: 1,
@@ -106,7 +106,7 @@ fn report() -> Report {
         epoch: 2,
         last_pause_us: Some(900),
         moves: 1,
-        lineage: Some(model::Lineage {
+        lineage: Some(model::ProcessDetails {
             parent: Some(76),
             job: Some("71_3".into()),
             obstacle: Some(String::new()),
@@ -207,7 +207,7 @@ fn capacity_request() -> CapacityRequest {
 fn hello() -> Hello {
     let member =
         |id: u8| Member { id: NodeId([id; 32]), name: "alpha".into(), addr: ([10, 0, 0, 1], 7749).into() };
-    let machine = Machine { boot_id: "b".into(), network_namespace: 7, started_ticks: 8 };
+    let machine = NodeBoot { boot_id: "b".into(), network_namespace: 7, started_ticks: 8 };
     Hello { member: member(1), machine, members: vec![member(2), member(3)], has_ca_key: true }
 }
 
@@ -223,9 +223,9 @@ fn build_view(report: &Report) {
         report: Some(report),
     };
     let built = view::build_view("lab", 1, &[known], Vec::new());
-    assert!(built.processes.len() <= view::PROCESSES_MAX);
+    assert!(built.processes.len() <= view::VIEW_PROCESSES_MAX);
     let _ = view::sum_flows(built.flows);
-    assert!(built.moves.iter().all(|one| one.percent().is_none_or(|percent| percent < 100)));
+    assert!(built.moves.iter().all(|one| one.percent_sent().is_none_or(|percent| percent < 100)));
 }
 
 /// Covers long lists whose elements are small on the wire but large in memory, which random inputs rarely produce.
@@ -292,14 +292,14 @@ fn messages_of_other_agents() {
     };
     let mut decode_request = messages::<PeerRequest>();
     let decode_request: Decoder = Box::new(move |input| {
-        match PeerRequest::from_legacy(input) {
+        match PeerRequest::decode_legacy(input) {
             Ok(PeerRequest::Report(report)) => build_view(&report),
             Ok(PeerRequest::Hello(hello)) => {
                 let mut members = Members::default();
                 for member in hello.members {
                     members.upsert(member);
                 }
-                assert!(members.iter().count() <= cluster::MEMBERS_MAX);
+                assert!(members.iter().count() <= cluster::PEERS_MAX);
             }
             _ => {}
         }
@@ -326,7 +326,7 @@ fn job_files_of_users() {
     };
     let read: Decoder = Box::new(|input| {
         let text = String::from_utf8_lossy(input);
-        Outcome::from_result(&crate::cli::jobs::read_job_file(&text))
+        Outcome::from_result(&crate::cli::jobs::fuzz_job_file(&text))
     });
     target!("job-files").valid_inputs(valid).length_max(64 << 10).run(read);
 }
@@ -390,7 +390,7 @@ fn messages_of_users_and_answers_to_them() {
                 .iter()
                 .enumerate()
                 .map(|(n, response)| {
-                    (format!("response-{n}"), choice_input(2, &response.to_legacy().unwrap()))
+                    (format!("response-{n}"), choice_input(2, &response.encode_legacy().unwrap()))
                 })
                 .collect(),
             valid_inputs(3, "keeper", &daemon),
@@ -403,7 +403,7 @@ fn messages_of_users_and_answers_to_them() {
     target!("users").valid_inputs(valid).length_max(MESSAGE_BYTES_MAX).run(choice([
         messages::<Greeting>(),
         messages::<Request>(),
-        codec(Response::from_legacy, Response::to_legacy),
+        codec(Response::decode_legacy, Response::encode_legacy),
         messages::<FromDaemon>(),
         messages::<ToDaemon>(),
         extensible_messages::<Request>(),

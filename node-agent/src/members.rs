@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use cluster::MEMBERS_MAX;
+use cluster::PEERS_MAX;
 use machine::config::{self, ConfigError};
 pub use protocol::peer::Member;
 use serde::{Deserialize, Serialize};
@@ -36,7 +36,7 @@ impl Members {
 
     pub(crate) fn from_stored(rows: Vec<StoredMember>) -> Members {
         let mut members = Members::default();
-        for row in rows.into_iter().take(MEMBERS_MAX) {
+        for row in rows.into_iter().take(PEERS_MAX) {
             let Ok(id) = row.id.parse() else { continue };
             members.by_id.insert(id, Member { id, name: row.name, addr: row.addr });
             members.machine_identities.extend(row.seen.map(|seen| (id, seen)));
@@ -67,7 +67,7 @@ impl Members {
         if let Some(known) = self.by_id.get_mut(&member.id) {
             return std::mem::replace(&mut known.addr, member.addr) != member.addr;
         }
-        let has_capacity = self.by_id.len() < MEMBERS_MAX;
+        let has_capacity = self.by_id.len() < PEERS_MAX;
         if has_capacity {
             self.by_id.insert(member.id, member);
         }
@@ -227,11 +227,11 @@ mod tests {
     #[test]
     fn the_list_is_bounded() {
         let mut members = Members::default();
-        for number in 0..=MEMBERS_MAX {
+        for number in 0..=PEERS_MAX {
             let mut id = [0; 32];
             id[..8].copy_from_slice(&number.to_le_bytes());
             let is_added = members.upsert(Member { id: NodeId(id), ..member(1, 1) });
-            assert_eq!(is_added, number < MEMBERS_MAX);
+            assert_eq!(is_added, number < PEERS_MAX);
         }
     }
 }

@@ -25,7 +25,7 @@ use crate::hardening;
 
 /// The problems that the migration self-test found, with their fixes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Obstacles {
+pub struct SelfTestObstacles {
     /// Why programs cannot migrate away from this machine, if they cannot.
     #[serde(rename = "leaving")]
     pub outgoing: Option<RefusalReason>,
@@ -36,12 +36,12 @@ pub struct Obstacles {
 
 /// The agent's latest self-test result. Until there is one, no obstacles are assumed.
 #[derive(Debug, Default)]
-pub struct SelfTestStatus(watch::Sender<Obstacles>);
+pub struct SelfTestStatus(watch::Sender<SelfTestObstacles>);
 
 impl SelfTestStatus {
     /// Returns the result of the last self-test.
     #[must_use]
-    pub fn get(&self) -> Obstacles {
+    pub fn get(&self) -> SelfTestObstacles {
         self.0.borrow().clone()
     }
 
@@ -54,17 +54,17 @@ impl SelfTestStatus {
                     tracing::warn!("{text}");
                 }
             }
-            if result == Obstacles::default() {
+            if result == SelfTestObstacles::default() {
                 return;
             }
-            tokio::time::sleep(RETRY_DELAY).await;
+            tokio::time::sleep(SELF_TEST_RETRY_DELAY).await;
         }
     }
 }
 
 /// Runs the self-test process and parses its output. Returns `None` if it cannot start or prints no result; only real
 /// migrations will then reveal problems.
-async fn run_self_test(mut command: tokio::process::Command) -> Option<Obstacles> {
+async fn run_self_test(mut command: tokio::process::Command) -> Option<SelfTestObstacles> {
     let output = command.kill_on_drop(true).output();
     let output = tokio::time::timeout(SELF_TEST_TIMEOUT, output).await.ok()?.ok()?;
     serde_json::from_slice(&output.stdout).ok()
@@ -84,8 +84,8 @@ pub fn doctor_checks(program: &Path) -> Vec<Check> {
         return Vec::new();
     }
     let output = self_test_command(program).output().ok();
-    let result = output.and_then(|output| serde_json::from_slice::<Obstacles>(&output.stdout).ok());
-    let Some(Obstacles { outgoing, incoming }) = result else {
+    let result = output.and_then(|output| serde_json::from_slice::<SelfTestObstacles>(&output.stdout).ok());
+    let Some(SelfTestObstacles { outgoing, incoming }) = result else {
         let fix = "run `homing trial` as root and check its output";
         return vec![Check::fail("trial", "the migration self-test produced no result", fix)];
     };
@@ -114,7 +114,7 @@ pub fn main() -> Result<(), Failure> {
 }
 
 /// Converts the self-test's results into reasons with fixes, for the user.
-fn report_to_obstacles(report: SelfTestReport) -> Obstacles {
+fn report_to_obstacles(report: SelfTestReport) -> SelfTestObstacles {
     let hardened = report.is_code_unwritable.then(|| RefusalReason {
         text: "the kernel forbids writing to the code of other processes, which migration requires".into(),
         fix: Some("boot with proc_mem.force_override=ptrace".into()),
@@ -123,7 +123,7 @@ fn report_to_obstacles(report: SelfTestReport) -> Obstacles {
         let text = format!("{what}: {}", error_chain(&result.err()?));
         Some(RefusalReason { text, fix: Some(suggest_fix().into()) })
     };
-    Obstacles {
+    SelfTestObstacles {
         outgoing: hardened.clone().or(reason(report.capture_result, "programs cannot leave this machine")),
         incoming: hardened.or(reason(report.restore_result, "this machine cannot restore guest processes")),
     }
@@ -148,7 +148,7 @@ pub const SELF_TEST_VERB: &str = "trial";
 const SELF_TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Delay before a failed self-test is repeated.
-const RETRY_DELAY: Duration = Duration::from_secs(30);
+const SELF_TEST_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Memory limit of the self-test's cgroup; more than its minimal program needs.
 const CGROUP_MEMORY_BYTES: u64 = 64 << 20;
@@ -164,7 +164,7 @@ mod tests {
     fn each_failure_is_reported_with_a_fix() {
         let passed =
             || SelfTestReport { capture_result: Ok(()), restore_result: Ok(()), is_code_unwritable: false };
-        assert_eq!(report_to_obstacles(passed()), Obstacles::default());
+        assert_eq!(report_to_obstacles(passed()), SelfTestObstacles::default());
         let hardened = report_to_obstacles(SelfTestReport { is_code_unwritable: true, ..passed() });
         assert!(hardened.incoming.unwrap().fix.unwrap().ends_with("force_override=ptrace"));
         let result = report_to_obstacles(SelfTestReport {

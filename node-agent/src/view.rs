@@ -56,7 +56,7 @@ pub fn build_view(
         // Trust a node's report only for processes whose home is that node.
         .flat_map(|(node, report)| report.processes.iter().filter(|process| process.home == node.name))
         .map(|process| merge_body_sample(process.clone(), &bodies, is_lost(process)))
-        .take(PROCESSES_MAX)
+        .take(VIEW_PROCESSES_MAX)
         .collect();
     View {
         v: VIEW_VERSION,
@@ -65,9 +65,9 @@ pub fn build_view(
         taken_at_unix_ms: now_unix_ms,
         nodes: nodes.iter().map(node_row).collect(),
         processes,
-        flows: reports().flat_map(|(_, report)| report.flows.clone()).take(FLOWS_MAX).collect(),
+        flows: reports().flat_map(|(_, report)| report.flows.clone()).take(VIEW_FLOWS_MAX).collect(),
         events,
-        moves: reports().flat_map(|(_, report)| report.moves.clone()).take(MOVES_MAX).collect(),
+        moves: reports().flat_map(|(_, report)| report.moves.clone()).take(VIEW_MOVES_MAX).collect(),
     }
 }
 
@@ -153,13 +153,13 @@ fn node_row(node: &NodeSnapshot<'_>) -> Node {
 }
 
 /// Maximum number of processes in the cluster view that `ps` and the dashboard show.
-pub const PROCESSES_MAX: usize = 1500;
+pub const VIEW_PROCESSES_MAX: usize = 1500;
 
 /// Maximum number of flows between nodes in the cluster view that the dashboard shows.
-const FLOWS_MAX: usize = 1000;
+const VIEW_FLOWS_MAX: usize = 1000;
 
 /// Maximum number of migrations in progress in the cluster view that the dashboard shows.
-const MOVES_MAX: usize = 500;
+const VIEW_MOVES_MAX: usize = 500;
 
 /// Maximum length of a command line in the cluster view that `ps` and the dashboard show, in characters.
 const COMMAND_CHARS_MAX: usize = 200;
@@ -274,7 +274,7 @@ mod tests {
     #[test]
     fn a_view_of_a_large_cluster_fits_a_message() {
         let command = "€".repeat(COMMAND_CHARS_MAX);
-        let full_report = report(vec![Process { command, ..process("alpha") }; PROCESSES_MAX], vec![]);
+        let full_report = report(vec![Process { command, ..process("alpha") }; VIEW_PROCESSES_MAX], vec![]);
         let nodes: Vec<_> = (0..255)
             .map(|id| {
                 let load_history = vec![1.0; protocol::view::LOAD_HISTORY_MAX];
@@ -282,7 +282,7 @@ mod tests {
             })
             .collect();
         let view = shrink_to_fit_message(build_view("lab", 5, &nodes, vec![]));
-        assert!(view.processes.len() > PROCESSES_MAX / 4);
+        assert!(view.processes.len() > VIEW_PROCESSES_MAX / 4);
         wire::check_round_trip(&view).unwrap();
     }
 

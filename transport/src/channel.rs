@@ -5,7 +5,7 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::Display, strum::FromRepr)]
 #[strum(serialize_all = "lowercase")]
 #[repr(u8)]
-pub enum Channel {
+pub enum StreamKind {
     /// Requests between agents, and the single exchange with a joining node.
     Agent = 1,
     /// The forwarded system calls of one body thread, in order.
@@ -26,7 +26,7 @@ mod tests {
 
     #[test]
     fn channel_numbers_are_stable() {
-        use Channel::{Agent, Calls, Cluster, Control, Pages, Ports};
+        use StreamKind::{Agent, Calls, Cluster, Control, Pages, Ports};
         let numbers = [Agent, Calls, Control, Pages, Cluster, Ports].map(|channel| channel as u8);
         assert_eq!(numbers, [1, 2, 3, 4, 5, 6]);
     }
@@ -34,7 +34,7 @@ mod tests {
     #[test]
     fn unknown_channel_bytes_are_rejected() {
         for byte in (0..=u8::MAX).filter(|byte| !(1..=6).contains(byte)) {
-            assert_eq!(Channel::from_repr(byte), None);
+            assert_eq!(StreamKind::from_repr(byte), None);
         }
     }
 }

@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, ReadBuf};
 
 use crate::addr::{InvalidNodeId, from_hex};
-use crate::channel::Channel;
+use crate::channel::StreamKind;
 use crate::frame::{FrameError, HEADER_BYTES_MAX, Reader, TAIL_BYTES_MAX, Writer};
 use crate::identity::{
     CaPin, CertificateAuthority, JoinToken, NodeCertificate, NodeIdentity, TokenError, TokenStore,
@@ -154,14 +154,14 @@ fn token_and_id_strings() {
         ]
     };
     let offer: Decoder = Box::new(|input| {
-        let negotiated = Versions::as_of_version(2).parse_alpn(input);
+        let negotiated = Versions::simulating_newest(2).parse_alpn(input);
         if let Some((protocol, _)) = negotiated {
-            assert!(Versions::as_of_version(2).alpn_ids(&[protocol]).iter().any(|offer| offer == input));
+            assert!(Versions::simulating_newest(2).alpn_ids(&[protocol]).iter().any(|offer| offer == input));
         }
         Outcome::from_result(&negotiated.ok_or("not offered"))
     });
     let channel: Decoder = Box::new(|input| {
-        Outcome::from_result(&Channel::from_repr(*input.first().unwrap_or(&0)).ok_or("unknown channel"))
+        Outcome::from_result(&StreamKind::from_repr(*input.first().unwrap_or(&0)).ok_or("unknown channel"))
     });
     target!("texts").valid_inputs(valid).dictionary(&[b"HM1-", b"-", b"homing/2", b"homing-warden/1"]).run(
         choice([
@@ -172,7 +172,7 @@ fn token_and_id_strings() {
             channel,
         ]),
     );
-    assert_eq!(Versions::as_of_version(2).parse_alpn(b"homing/2"), Some((Protocol::Agent, 2)));
+    assert_eq!(Versions::simulating_newest(2).parse_alpn(b"homing/2"), Some((Protocol::Agent, 2)));
 }
 
 #[test]

@@ -17,7 +17,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use crate::channel::Channel;
+use crate::channel::StreamKind;
 use crate::endpoint::{CLOSE_NORMAL, Connection, EndpointError, close_endpoint, dial_to_join};
 use crate::frame::FrameError;
 use crate::identity::{CaPin, IdentityError, JoinToken, NodeIdentity, TokenError};
@@ -159,14 +159,14 @@ pub async fn serve_request(
         let incoming_request = async {
             let (_, sender, mut receiver) = connection.accept().await.ok_or(JoinError::NoReply)?;
             // The peer is unauthenticated, so allocate no more memory than a request needs.
-            if receiver.peek_frame_len().await?.is_none_or(|bytes| bytes > REQUEST_BYTES_MAX) {
+            if receiver.peek_frame_len().await?.is_none_or(|bytes| bytes > JOIN_REQUEST_BYTES_MAX) {
                 return Err(JoinError::NoReply);
             }
             let (request, _) = receiver.recv::<JoinRequest>().await?.ok_or(JoinError::NoReply)?;
             Ok::<_, JoinError>((sender, request))
         };
         let (mut sender, request) =
-            timeout(REQUEST_TIMEOUT, incoming_request).await.map_err(|_| JoinError::NoReply)??;
+            timeout(JOIN_REQUEST_TIMEOUT, incoming_request).await.map_err(|_| JoinError::NoReply)??;
         let reply = decide(request).await.map_or_else(JoinReply::Refused, JoinReply::Granted);
         sender.send(&reply, &[]).await?;
         sender.finish();
@@ -186,7 +186,7 @@ async fn request_grant(
     request: &JoinRequest,
 ) -> Result<JoinGrant, JoinError> {
     let exchange = async {
-        let (mut sender, mut receiver) = connection.open(Channel::Agent).await?;
+        let (mut sender, mut receiver) = connection.open(StreamKind::Agent).await?;
         sender.send(request, &[]).await?;
         sender.finish();
         receiver.recv().await
@@ -200,10 +200,10 @@ async fn request_grant(
 }
 
 /// Maximum size of a join request. It is generous, so that an overlong name gets a proper error reply.
-const REQUEST_BYTES_MAX: usize = 128 * 1024;
+const JOIN_REQUEST_BYTES_MAX: usize = 128 * 1024;
 
 /// Time within which a joining node must send its request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const JOIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time that either side waits for the whole exchange, which includes a Raft commit.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);

@@ -46,7 +46,7 @@ pub fn truncate(text: &mut String, bytes_max: usize) {
 #[must_use]
 pub fn truncate_reasons<T: Into<Text>>(reasons: Vec<T>) -> Vec<Text> {
     // A list that was already shortened must keep its final count entry.
-    let kept = if reasons.len() == REASONS_MAX + 1 { reasons.len() } else { REASONS_MAX };
+    let kept = if reasons.len() == ERROR_REASONS_MAX + 1 { reasons.len() } else { ERROR_REASONS_MAX };
     let more = reasons.len().saturating_sub(kept);
     let first = reasons.into_iter().take(kept).map(Into::into);
     first.chain((more > 0).then(|| format!("and {more} more reasons").into())).collect()
@@ -67,7 +67,7 @@ pub fn serialize_truncated_list<S: Serializer>(reasons: &[String], encoder: S) -
 pub const TEXT_BYTES_MAX: usize = 2048;
 
 /// Maximum number of error explanations that [`truncate_reasons`] keeps in a list.
-const REASONS_MAX: usize = 64;
+const ERROR_REASONS_MAX: usize = 64;
 
 /// Marker appended to truncated text.
 const ELLIPSIS: &str = "…";
@@ -111,8 +111,8 @@ mod tests {
     #[test]
     fn a_long_list_of_reasons_is_shortened() {
         let reasons = truncate_reasons(vec!["shared"; 1000]);
-        assert_eq!(reasons.len(), REASONS_MAX + 1);
-        assert_eq!(&*reasons[REASONS_MAX], "and 936 more reasons");
-        assert_eq!(truncate_reasons(vec!["shared"; REASONS_MAX]).len(), REASONS_MAX);
+        assert_eq!(reasons.len(), ERROR_REASONS_MAX + 1);
+        assert_eq!(&*reasons[ERROR_REASONS_MAX], "and 936 more reasons");
+        assert_eq!(truncate_reasons(vec!["shared"; ERROR_REASONS_MAX]).len(), ERROR_REASONS_MAX);
     }
 }

@@ -34,7 +34,7 @@ pub const PROTOCOL_PSEUDO_CPU_FLAG: &str = "homing-warden/3";
 const DIRECT_CHANNEL_VERSION: u16 = 2;
 
 /// The first version of the protocol between agents that uses the [extensible](crate::wire::extensible) encoding.
-pub const FIRST_EXTENSIBLE_VERSION: u16 = 2;
+pub const FIRST_MSGPACK_VERSION: u16 = 2;
 
 /// The protocol versions that an endpoint offers, newest first. A change that old peers would misread needs a new one.
 #[derive(Clone, Debug, derive_more::Display, PartialEq, Eq)]
@@ -52,7 +52,7 @@ impl Versions {
     /// Returns every version of the protocol between agents.
     #[must_use]
     pub fn for_agents() -> Versions {
-        Versions((1..=FIRST_EXTENSIBLE_VERSION).rev().collect())
+        Versions((1..=FIRST_MSGPACK_VERSION).rev().collect())
     }
 
     /// Returns the only version that the wardens of one family accept from each other.
@@ -64,13 +64,13 @@ impl Versions {
     /// Returns the versions for direct channels, whose two ends may belong to wardens of different releases.
     #[must_use]
     pub fn for_direct_channels() -> Versions {
-        Versions::as_of_version(DIRECT_CHANNEL_VERSION)
+        Versions::simulating_newest(DIRECT_CHANNEL_VERSION)
     }
 
     /// Returns the versions that a build with `newest` as its newest version would offer. Tests use it to simulate
     /// older or newer nodes.
     #[must_use]
-    pub fn as_of_version(newest: u16) -> Versions {
+    pub fn simulating_newest(newest: u16) -> Versions {
         Versions([newest, newest.saturating_sub(1)].into_iter().filter(|version| *version > 0).collect())
     }
 
@@ -105,9 +105,9 @@ mod tests {
     fn at_most_two_versions_newest_first() {
         assert!(Versions::default().0.len() <= 2);
         assert!(Versions::default().0.is_sorted_by(|newer, older| newer > older));
-        assert_eq!(Versions::as_of_version(3).to_string(), "3, 2");
+        assert_eq!(Versions::simulating_newest(3).to_string(), "3, 2");
         assert_eq!(Versions::for_agents().to_string(), "2, 1");
-        assert_eq!(Versions::as_of_version(1), Versions::default());
+        assert_eq!(Versions::simulating_newest(1), Versions::default());
     }
 
     #[test]
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn only_offered_alpn_ids_are_accepted() {
-        let versions = Versions::as_of_version(2);
+        let versions = Versions::simulating_newest(2);
         assert_eq!(versions.parse_alpn(b"homing/2"), Some((Protocol::Agent, 2)));
         assert_eq!(versions.parse_alpn(b"homing-join/1"), Some((Protocol::Join, 1)));
         for other in [&b"homing/3"[..], b"homing-version", b"homing", b""] {

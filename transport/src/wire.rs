@@ -65,7 +65,7 @@ pub fn encode<T: Serialize + ?Sized>(message: &T, bytes: &mut Vec<u8>) -> Result
     let start = bytes.len();
     encode_with(message, bytes, MESSAGE_BYTES_MAX, VARINT_CONFIG)?;
     // The decoder counts integers at their in-memory size. Only a long message can exceed the limit that way.
-    if (bytes.len() - start) * INTEGER_BYTES_MAX > MESSAGE_BYTES_MAX {
+    if (bytes.len() - start) * DECODED_INT_BYTES_MAX > MESSAGE_BYTES_MAX {
         let mut size = SizeWriter::default();
         bincode::serde::encode_into_writer(message, &mut size, FIXINT_CONFIG).map_err(WireError::Encode)?;
         if size.bytes_written > MESSAGE_BYTES_MAX {
@@ -141,7 +141,7 @@ pub fn decode_large<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
 ///
 /// # Errors
 /// See [`decode`].
-pub fn decode_large_bounded<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
+pub fn decode_large_untrusted<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
     decode_with(bounds::limited_seed(), bytes, LARGE_VALUE_BYTES_MAX, LARGE_VALUE_CONFIG)
 }
 
@@ -190,7 +190,7 @@ impl Writer for BoundedWriter<'_> {
 }
 
 /// Maximum in-memory size of an integer, which can take as little as one byte on the wire.
-const INTEGER_BYTES_MAX: usize = 8;
+const DECODED_INT_BYTES_MAX: usize = 8;
 
 /// The bincode configuration of messages. Its limit makes a hostile length prefix an error before anything is
 /// allocated for it.

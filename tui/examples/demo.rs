@@ -11,7 +11,7 @@ use protocol::view::{
     EventLevel, Flow, FlowKind, LOAD_HISTORY_MAX, LoggedEvent, MoveInProgress, Node, NodeState, Process,
     ProcessState, View,
 };
-use tui::Outcome;
+use tui::RequestOutcome;
 use tui::terminal::{Terminal, TerminalError};
 use tui::{App, Event, Request, Theme, run};
 
@@ -223,14 +223,14 @@ impl Cluster {
         view.flows = flows;
     }
 
-    fn reply(&self, request: &Request) -> Outcome {
+    fn reply(&self, request: &Request) -> RequestOutcome {
         match request {
-            Request::Why { process } => Outcome::Done(format!(
+            Request::Why { process } => RequestOutcome::Done(format!(
                 "{} can move\n  n1  can: yes  (home)\n  n2  can: yes\n  n3  can: yes  load too high for a gain",
                 process.pid
             )),
-            Request::Quit => Outcome::Done(String::new()),
-            _ => Outcome::Failed("this is a demo cluster; nothing was done".to_owned()),
+            Request::Quit => RequestOutcome::Done(String::new()),
+            _ => RequestOutcome::Failed("this is a demo cluster; nothing was done".to_owned()),
         }
     }
 }

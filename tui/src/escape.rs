@@ -11,7 +11,7 @@ pub fn line(text: &str) -> String {
 /// Makes untrusted text safe to print, by replacing each control or invisible character, except newlines and tabs,
 /// with `?`.
 #[must_use]
-pub fn multi_line(text: &str) -> String {
+pub fn sanitize_lines(text: &str) -> String {
     escape(text, |character, escaped| {
         escaped.push(if matches!(character, '\n' | '\t') { character } else { '?' })
     })
@@ -20,7 +20,7 @@ pub fn multi_line(text: &str) -> String {
 /// Makes compact JSON safe to print, by replacing each control or invisible character with `\uXXXX`. A parser reads the
 /// same values.
 #[must_use]
-pub fn json(text: &str) -> String {
+pub fn sanitize_json(text: &str) -> String {
     escape(text, |character, escaped| {
         for unit in character.encode_utf16(&mut [0; 2]) {
             escaped.push_str(&format!("\\u{unit:04x}"));
@@ -58,13 +58,13 @@ mod tests {
     fn only_multi_line_escaping_keeps_newlines_and_tabs() {
         let text = "é\x1b[2J\u{9b}\u{202e}\r\n\t日本";
         assert_eq!(line(text), "é?[2J?????日本");
-        assert_eq!(multi_line(text), "é?[2J???\n\t日本");
+        assert_eq!(sanitize_lines(text), "é?[2J???\n\t日本");
     }
 
     #[test]
     fn json_keeps_the_value_of_every_character() {
         let all: String = (char::MIN..=char::MAX).collect();
-        let escaped = json(&serde_json::to_string(&all).unwrap());
+        let escaped = sanitize_json(&serde_json::to_string(&all).unwrap());
         assert!(!escaped.contains(is_control_or_invisible));
         assert!(serde_json::from_str::<String>(&escaped).unwrap() == all);
     }

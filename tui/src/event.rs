@@ -27,14 +27,14 @@ pub enum Event {
     /// The agent is unreachable for this reason, until the next [`Event::View`] arrives.
     Disconnected(String),
     /// The caller has executed a request of the dashboard, with this outcome.
-    RequestDone(Request, Outcome),
+    RequestDone(Request, RequestOutcome),
     /// The caller wants the dashboard to exit, for example after SIGTERM.
     Exit,
 }
 
 /// How a request has ended, with the text to show to the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum RequestOutcome {
     /// The request succeeded.
     Done(String),
     /// The request failed.

@@ -39,7 +39,7 @@ pub(crate) struct KeyBinding {
     /// Description on the help page.
     pub(crate) help: &'static str,
     /// One-word label for the line of key hints, or empty if the binding appears only on the help page.
-    pub(crate) hint: &'static str,
+    pub(crate) hint_label: &'static str,
 }
 
 /// Returns the action bound to a key, if any.
@@ -79,7 +79,7 @@ pub(crate) const KEY_BINDINGS: &[KeyBinding] = &[
 ];
 
 const fn bind(keys: &'static [Key], action: Action, help: &'static str, hint: &'static str) -> KeyBinding {
-    KeyBinding { keys, action, help, hint }
+    KeyBinding { keys, action, help, hint_label: hint }
 }
 
 #[cfg(test)]

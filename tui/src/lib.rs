@@ -27,6 +27,6 @@ pub mod terminal;
 mod theme;
 
 pub use app::{App, update};
-pub use event::{Event, Key, Outcome, Request, Signal};
+pub use event::{Event, Key, Request, RequestOutcome, Signal};
 pub use run::run;
 pub use theme::Theme;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::app::{App, update};
 use crate::draw::draw_dashboard;
-use crate::event::{Event, Outcome, Request};
+use crate::event::{Event, Request, RequestOutcome};
 use crate::pace::FramePacer;
 use crate::screen::Screen;
 use crate::terminal::{Terminal, TerminalError};
@@ -20,7 +20,7 @@ const AGENT_CLOSED_MESSAGE: &str = "agent connection closed; restart the dashboa
 const KEYS_PER_REDRAW_MAX: usize = 256;
 
 /// Interval between periodic redraws, which clear expired notices.
-const REDRAW_INTERVAL: Duration = Duration::from_secs(1);
+const IDLE_REDRAW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the dashboard until the user quits or `events` delivers [`Event::Stop`]. Every request except [`Request::Quit`]
 /// is passed to `on_request`, which must not block; the result comes back as [`Event::RequestDone`].
@@ -47,7 +47,7 @@ pub fn run(
     loop {
         let now = start.elapsed();
         if now >= next_tick {
-            next_tick = now + REDRAW_INTERVAL;
+            next_tick = now + IDLE_REDRAW_INTERVAL;
             pace.on_data_change(now, app.refresh_rate_hz());
         }
         if pace.time_until_frame(now) == Some(Duration::ZERO) {
@@ -86,7 +86,7 @@ pub fn run(
                 Some(Request::Quit) => return Ok(()),
                 // Nothing is left to execute the request and report back, so fail it here.
                 Some(request) if source_closed => {
-                    let outcome = Outcome::Failed(AGENT_CLOSED_MESSAGE.to_owned());
+                    let outcome = RequestOutcome::Failed(AGENT_CLOSED_MESSAGE.to_owned());
                     update(&mut app, Event::RequestDone(request, outcome));
                 }
                 Some(request) => on_request(request),

@@ -3,7 +3,7 @@
 use protocol::view::{Process, ProcessState};
 
 /// Returns a sample process entry with this PID, command, home and current node, and defaults for everything else.
-pub(crate) fn process(pid: u32, command: &str, home: &str, at: &str) -> Process {
+pub(crate) fn sample_process(pid: u32, command: &str, home: &str, at: &str) -> Process {
     Process {
         pid,
         command: command.into(),

@@ -18,7 +18,7 @@ use crate::event::{Event, Key};
 const DEFERRED_PANICS_BYTES_MAX: usize = 64 << 10;
 
 /// The thread that owns the active [`Terminal`], if any.
-static OWNER_THREAD: Mutex<Option<ThreadId>> = Mutex::new(None);
+static TERMINAL_OWNER: Mutex<Option<ThreadId>> = Mutex::new(None);
 
 /// Panic messages from other threads, printed when the terminal is restored.
 static DEFERRED_PANICS: Mutex<String> = Mutex::new(String::new());
@@ -63,7 +63,7 @@ impl Terminal {
             return Err(TerminalError::NotATerminal);
         }
         restore_on_panic();
-        *lock(&OWNER_THREAD) = Some(thread::current().id());
+        *lock(&TERMINAL_OWNER) = Some(thread::current().id());
         // From here on, dropping the guard undoes any partial setup.
         let terminal = Terminal(());
         let term = std::env::var("TERM").unwrap_or_default();
@@ -98,7 +98,7 @@ impl Drop for Terminal {
 
 /// Restores the terminal if a [`Terminal`] is active, and prints deferred panic messages. A second call does nothing.
 fn restore_terminal() {
-    if lock(&OWNER_THREAD).take().is_some() {
+    if lock(&TERMINAL_OWNER).take().is_some() {
         // The terminal may be gone, in which case there is nowhere to report an error.
         let _ = execute!(io::stdout(), EndSynchronizedUpdate, Show, LeaveAlternateScreen);
         let _ = disable_raw_mode();
@@ -113,7 +113,7 @@ fn restore_on_panic() {
     INSTALL_PANIC_HOOK.call_once(|| {
         let print_message = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
-            let owner = *lock(&OWNER_THREAD);
+            let owner = *lock(&TERMINAL_OWNER);
             if owner.is_some_and(|owner| owner != thread::current().id()) {
                 let mut deferred = lock(&DEFERRED_PANICS);
                 if deferred.len() < DEFERRED_PANICS_BYTES_MAX {
@@ -177,6 +177,6 @@ mod tests {
     #[test]
     fn restore_without_enter_does_nothing() {
         restore_terminal();
-        assert!(lock(&OWNER_THREAD).is_none());
+        assert!(lock(&TERMINAL_OWNER).is_none());
     }
 }

@@ -8,7 +8,7 @@ use ratatui::style::{Color, Modifier, Style};
 pub(crate) const PLAIN: Style = Style::new();
 
 /// Style of the selected row in the focused pane.
-pub(crate) const SELECTED: Style = PLAIN.add_modifier(Modifier::REVERSED);
+pub(crate) const SELECTED_STYLE: Style = PLAIN.add_modifier(Modifier::REVERSED);
 
 /// A colour scheme of the dashboard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::Display, strum::VariantArray)]

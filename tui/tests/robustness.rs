@@ -5,7 +5,7 @@ mod common;
 use common::{app_with_view, busy_view, render, text};
 use protocol::view::{Flow, LoggedEvent, MoveInProgress, Node, Process, ProcessRef, View};
 use tui::screen::Screen;
-use tui::{App, Event, Key, Outcome, Request, draw, update};
+use tui::{App, Event, Key, Request, RequestOutcome, draw, update};
 
 const DIALOG_KEYS: [Option<Key>; 8] = [
     None,
@@ -82,7 +82,7 @@ fn text_from_programs_cannot_inject_control_sequences() {
             update(&mut app, Event::Key(key));
         }
         let why = Request::Why { process: view.processes[0].id() };
-        update(&mut app, Event::RequestDone(why, Outcome::Failed(nasty.into())));
+        update(&mut app, Event::RequestDone(why, RequestOutcome::Failed(nasty.into())));
         for (width, height) in [(40, 10), (80, 24), (100, 30), (160, 50)] {
             for reason in [None, Some(nasty)] {
                 if let Some(reason) = reason {

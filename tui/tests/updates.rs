@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use common::{app_with_view, busy_view, render, text};
 use protocol::view::{LoggedEvent, Process, ProcessRef, View};
-use tui::{App, Event, Key, Outcome, Request, Signal, update};
+use tui::{App, Event, Key, Request, RequestOutcome, Signal, update};
 
 /// PIDs of the first two rows of the process table, which is initially sorted by CPU usage.
 const BLENDER: u32 = 41207;
@@ -141,10 +141,13 @@ fn results_are_shown_and_expire() {
     let request = Request::Move { process: alpha(BLENDER), node: "charlie".into() };
     update(
         &mut app,
-        Event::RequestDone(request.clone(), Outcome::Done("moved 41207 bravo -> charlie".into())),
+        Event::RequestDone(request.clone(), RequestOutcome::Done("moved 41207 bravo -> charlie".into())),
     );
     assert!(screen_text(&app).contains("moved 41207 bravo -> charlie"));
-    update(&mut app, Event::RequestDone(request, Outcome::Failed("charlie has too little memory".into())));
+    update(
+        &mut app,
+        Event::RequestDone(request, RequestOutcome::Failed("charlie has too little memory".into())),
+    );
     assert!(screen_text(&app).contains("! move 41207 to charlie: charlie has too little memory"));
     update(&mut app, Event::Tick(Duration::from_secs(60)));
     assert!(!screen_text(&app).contains("too little memory"));
@@ -158,11 +161,11 @@ fn a_reply_appears_in_its_dialog_and_does_not_replace_another() {
     let why = Request::Why { process: alpha(BLENDER) };
     update(
         &mut app,
-        Event::RequestDone(why.clone(), Outcome::Done("charlie  can: no, too little memory".into())),
+        Event::RequestDone(why.clone(), RequestOutcome::Done("charlie  can: no, too little memory".into())),
     );
     assert!(screen_text(&app).contains("can: no, too little memory"));
     press(&mut app, "⎋x");
-    update(&mut app, Event::RequestDone(why, Outcome::Done("late".into())));
+    update(&mut app, Event::RequestDone(why, RequestOutcome::Done("late".into())));
     assert!(screen_text(&app).contains("Signal for 41207"), "a late reply must not replace the open dialog");
 }
 

@@ -2,7 +2,7 @@
 //! traffic.
 
 use policy::balance::{NodeNumber, Random};
-use policy::gossip::{Gossip, LoadEntry, Round, Settings};
+use policy::gossip::{Gossip, GossipRound, GossipSettings, LoadEntry};
 
 use super::outcome::{mean, quantile};
 use super::world::node_number;
@@ -27,7 +27,7 @@ pub struct GossipStats {
 #[must_use]
 pub fn measure(nodes: usize, intervals: u32, loss_rate: f64, seed: u64) -> GossipStats {
     let mut random = Random::new(seed);
-    let settings = Settings::default();
+    let settings = GossipSettings::default();
     let members: Vec<NodeNumber> = (0..nodes).map(node_number).collect();
     let new = |node: &NodeNumber| Gossip::new(settings, *node, 1, random.next_bits());
     let mut all: Vec<Gossip> = members.iter().map(new).collect();
@@ -48,7 +48,7 @@ pub fn measure(nodes: usize, intervals: u32, loss_rate: f64, seed: u64) -> Gossi
             if let Some(due) = due.get_mut(next) {
                 due.push(node);
             }
-            if let Some(Round { to, message }) = round {
+            if let Some(GossipRound { recipients: to, message }) = round {
                 for peer in to {
                     sent += message.encoded_len();
                     if random.next_fraction() >= loss_rate {

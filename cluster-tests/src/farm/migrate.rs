@@ -1,9 +1,9 @@
 //! Migration decisions of each simulated policy.
 
 use policy::balance::memory_relief::{self, MemoryPressure};
-use policy::balance::migration::{self, Process, Proposal, RankContext};
+use policy::balance::migration::{self, Process, Proposal, RankingContext};
 use policy::balance::reservations::Refusal;
-use policy::balance::{Cause, NodeLoad, UniformDistance};
+use policy::balance::{Cause, NodeLoad, UniformRtt};
 
 use super::baseline::{self, CostModel};
 use super::machine::Stage;
@@ -15,7 +15,7 @@ use super::world::World;
 /// Runs one load-balancing pass over the processes of `node`.
 pub(super) fn balance(world: &mut World<'_>, node: usize) {
     if world.machines[node].jobs.is_empty()
-        || world.machines[node].outgoing_moves >= world.tunables.small_node_outgoing_max
+        || world.machines[node].outgoing_moves >= world.tunables.small_node_departures_max
     {
         return;
     }
@@ -44,8 +44,8 @@ fn migrate_by_benefit(world: &mut World<'_>, node: usize) {
             .filter(|tied| tied.0 as usize != node)
             .map(|tied| actual_load(world, tied.0 as usize))
             .collect();
-        let surroundings = RankContext {
-            recent_loads: &window,
+        let surroundings = RankingContext {
+            target_loads: &window,
             home_and_peer_loads: &tied_loads,
             distance: &distance,
             now,
@@ -65,7 +65,7 @@ fn migrate_by_benefit(world: &mut World<'_>, node: usize) {
             // The job has just started migrating to a better-ranked target.
             continue;
         }
-        if world.machines[node].outgoing_moves >= tunables.small_node_outgoing_max
+        if world.machines[node].outgoing_moves >= tunables.small_node_departures_max
             || refused == tunables.target_queries_max
         {
             return;
@@ -83,7 +83,7 @@ fn propose_move(
     job: usize,
     here: &NodeLoad,
     proposal: &Proposal,
-    distance: &UniformDistance,
+    distance: &UniformRtt,
     benefit_min_s: f64,
 ) -> bool {
     let to = proposal.target.node.0 as usize;
@@ -93,10 +93,10 @@ fn propose_move(
     let mut reservations = std::mem::take(&mut world.machines[to].reservations);
     let measured = world.machines[to].measured_load();
     let reply: Result<(), Refusal> = match proposal.cause {
-        Cause::Memory => memory_relief::admit(&mut reservations, &claim, &measured, &tunables),
+        Cause::Memory => memory_relief::admit_process(&mut reservations, &claim, &measured, &tunables),
         _ => {
             let process = process(world, job);
-            migration::admit(
+            migration::admit_process(
                 &mut reservations,
                 &claim,
                 &measured,

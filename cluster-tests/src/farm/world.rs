@@ -4,8 +4,8 @@ use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 use std::time::Duration;
 
-use policy::balance::{Affinity, Cause, NodeNumber, Random, Tunables, UniformDistance};
-use policy::gossip::{Gossip, LoadEntry, Round, Settings};
+use policy::balance::{Affinity, Cause, NodeNumber, Random, Tunables, UniformRtt};
+use policy::gossip::{Gossip, GossipRound, GossipSettings, LoadEntry};
 
 use super::machine::{Job, Machine, Stage};
 use super::outcome::Outcome;
@@ -44,7 +44,7 @@ pub struct World<'a> {
     pub(super) workload: &'a Workload,
     pub(super) policy: Policy,
     pub(super) tunables: Tunables,
-    pub(super) distance: UniformDistance,
+    pub(super) distance: UniformRtt,
     pub(super) machines: Vec<Machine>,
     pub(super) jobs: Vec<Job>,
     pub(super) random: Random,
@@ -93,7 +93,7 @@ impl<'a> World<'a> {
     fn new(scenario: &'a Scenario, workload: &'a Workload, policy: Policy) -> World<'a> {
         let mut random = Random::new(scenario.seed ^ SEED_SALT);
         let interval = Duration::from_secs_f64(scenario.gossip_s);
-        let settings = Settings { interval, ..Settings::default() };
+        let settings = GossipSettings { interval, ..GossipSettings::default() };
         let nodes = workload.nodes.iter().enumerate();
         let machines = nodes.map(|(number, spec)| {
             let seed = random.next_bits();
@@ -118,7 +118,7 @@ impl<'a> World<'a> {
             workload,
             policy,
             tunables: policy.tunables(),
-            distance: UniformDistance(RTT_S),
+            distance: UniformRtt(RTT_S),
             jobs: workload.jobs.iter().map(|spec| job(spec.work_s)).collect(),
             random,
             now_s: 0.0,
@@ -268,7 +268,7 @@ impl<'a> World<'a> {
         let round = gossip.tick(now, own_load, &self.members);
         let next_s = gossip.next_round_at().map_or(self.now_s + 1.0, |next| next.as_secs_f64());
         self.schedule(next_s.max(self.now_s), Event::Gossip { node });
-        if let Some(Round { to, message }) = round {
+        if let Some(GossipRound { recipients: to, message }) = round {
             for peer in to {
                 if let Some(peer) = &mut self.machines[peer.0 as usize].gossip {
                     peer.receive(now, &message);

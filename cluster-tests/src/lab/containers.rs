@@ -85,7 +85,7 @@ impl Container {
             command.args(["--cap-add", capability]);
         }
         command.args(["--security-opt", "seccomp=unconfined"]);
-        for shared in [root::PROGRAMS_DIR, &self.programs] {
+        for shared in [root::USR_DIR, &self.programs] {
             command.args(["-v", &format!("{shared}:{shared}:ro")]);
         }
         command.arg(&self.image).arg(homing).args([NODE_INIT_VERB, &spec_to_json(spec)]);

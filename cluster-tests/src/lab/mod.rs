@@ -25,8 +25,8 @@ mod unit;
 use std::path::{Path, PathBuf};
 use std::thread;
 
-use node_agent::dev::switch::Switch;
-use node_agent::dev::uplink::Uplink;
+use node_agent::dev::switch::VirtualSwitch;
+use node_agent::dev::uplink::HostUplink;
 use tempfile::TempDir;
 
 pub use agents::AGENT_LOG;
@@ -52,8 +52,8 @@ pub struct Lab {
     // Fields are listed in drop order.
     nodes: Vec<LabNode>,
     image: Option<Image>,
-    uplink: Uplink,
-    switch: Switch,
+    uplink: HostUplink,
+    switch: VirtualSwitch,
     directory: TempDir,
 }
 
@@ -71,8 +71,8 @@ impl Lab {
     /// # Errors
     /// Returns a [`LabError`] if setup fails, and leaves nothing behind.
     pub fn mixed(backends: &[Backend]) -> Result<Lab, LabError> {
-        let switch = Switch::new()?;
-        let uplink = Uplink::new(&switch)?;
+        let switch = VirtualSwitch::new()?;
+        let uplink = HostUplink::new(&switch)?;
         let directory = TempDir::with_prefix("homing-lab-").map_err(LabError::Directory)?;
         let has_containers = backends.contains(&Backend::Containers);
         let image = has_containers.then(|| Image::build(directory.path())).transpose()?;

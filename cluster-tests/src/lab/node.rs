@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use machine::interface::Address;
-use node_agent::dev::node::Node;
+use machine::interface::InterfaceAddress;
+use node_agent::dev::node::DevNode;
 use node_agent::dev::spec::{FileSpec, Isolation, NodeSpec, RootFsSpec};
-use node_agent::dev::switch::Switch;
+use node_agent::dev::switch::VirtualSwitch;
 
 use super::containers::{Container, Image};
 use super::exec::{self, Program, ProgramOutput, RunningProgram, User};
@@ -23,9 +23,9 @@ mod files;
 pub struct LabNode {
     name: String,
     backend: Backend,
-    address: Address,
+    address: InterfaceAddress,
     exec_method: ExecMethod,
-    node: Node,
+    node: DevNode,
     /// A `homing` binary that this node uses instead of the one under test.
     homing_override: OnceLock<PathBuf>,
 }
@@ -45,8 +45,8 @@ impl LabNode {
     pub(super) fn start(
         number: u8,
         backend: Backend,
-        address: Address,
-        switch: &Switch,
+        address: InterfaceAddress,
+        switch: &VirtualSwitch,
         image: Option<&Image>,
         directory: &Path,
     ) -> Result<LabNode, LabError> {
@@ -67,13 +67,13 @@ impl LabNode {
             Backend::Namespaces => {
                 let isolation = Isolation::Namespaces { clock_ahead_s: CLOCK_STEP_S * i64::from(number) };
                 let spec = NodeSpec { isolation, root: Some(private_root(directory)?), ..spec };
-                (Node::start(&homing()?, &spec, switch).map_err(failed)?, ExecMethod::Namespaces)
+                (DevNode::start(&homing()?, &spec, switch).map_err(failed)?, ExecMethod::Namespaces)
             }
             Backend::Containers => {
                 let container = image.expect("a lab with containers has an image").container(&name);
                 let command = container.start_command(&spec, &homing()?);
                 let node =
-                    Node::start_with_command(command, |_| container.init_pid(), switch).map_err(failed)?;
+                    DevNode::start_with_command(command, |_| container.init_pid(), switch).map_err(failed)?;
                 (node, ExecMethod::Container(container))
             }
             Backend::Machines(machine) => {

@@ -33,7 +33,7 @@ impl Lab {
             thread::sleep(POLL_INTERVAL);
         }
         // A real machine loses its cgroups with its power, but this node's cgroups are in the host's tree.
-        cgroups::remove_stale();
+        cgroups::remove_stale_cgroups();
         Ok(())
     }
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use machine::exit::ExitCode;
 use migration::cpu::CpuFeatures;
-use node_agent::mover::{Action, Event, MoveCommand, Mover, Outcome, Refusal};
-use protocol::control::{FromWarden, GuestWardenEndpoint, Needs, Offer};
+use node_agent::mover::{Action, Event, MoveCommand, MoveOutcome, Mover, Refusal};
+use protocol::control::{FromWarden, GuestWardenEndpoint, Offer, ResourceNeeds};
 use transport::{Epoch, KeyHash, NodeId, ProcessId};
 
 use super::context::{Effect, SimContext};
@@ -53,7 +53,7 @@ impl Agent {
             SimMessage::Placed { ticket, accepted } => {
                 let event = match accepted {
                     Some(incarnation) => Event::GuestWardenStarted(accept(incarnation)),
-                    None => Event::TargetReplied(vec![Refusal::Root]),
+                    None => Event::AdmissionReplied(vec![Refusal::Root]),
                 };
                 self.step(ctx, ticket, event);
             }
@@ -140,20 +140,20 @@ impl Agent {
         }
     }
 
-    fn finish(&mut self, ctx: &mut SimContext, request: &MoveCommand, outcome: &Outcome) {
-        self.last_move_succeeded = Some(matches!(outcome, Outcome::Moved(_)));
+    fn finish(&mut self, ctx: &mut SimContext, request: &MoveCommand, outcome: &MoveOutcome) {
+        self.last_move_succeeded = Some(matches!(outcome, MoveOutcome::Moved(_)));
         match outcome {
-            Outcome::Moved(report) if report.at != request.to => {
+            MoveOutcome::Moved(report) if report.at != request.to => {
                 ctx.checker
                     .report_violation(|| format!("request {request:?} ended on the wrong node: {report:?}"));
             }
-            Outcome::Failed(failure)
+            MoveOutcome::Failed(failure)
                 if failure.why.iter().all(String::is_empty) || failure.code == ExitCode::UnderWay =>
             {
                 ctx.checker
                     .report_violation(|| format!("request {request:?} failed without a reason: {failure}"));
             }
-            Outcome::Moved(_) | Outcome::DryRunPassed(_) | Outcome::Failed(_) => {}
+            MoveOutcome::Moved(_) | MoveOutcome::DryRunPassed(_) | MoveOutcome::Failed(_) => {}
         }
     }
 
@@ -180,7 +180,7 @@ pub(super) fn offer(family: usize) -> FromWarden {
         command: String::new(),
         epoch: Epoch(0),
         home_key: KeyHash([0; 32]),
-        needs: Needs {
+        needs: ResourceNeeds {
             memory_bytes: 0,
             processes: 1,
             threads: 1,

@@ -3,7 +3,7 @@
 //!
 //! Each call's argument is random, so that two copies of one body diverge.
 
-use handoff::Digest;
+use handoff::StateDigest;
 
 use super::random::mix;
 
@@ -52,11 +52,11 @@ impl Body {
         Body { threads: vec![Thread::default(); threads] }
     }
 
-    pub(super) fn digest(&self) -> Digest {
+    pub(super) fn digest(&self) -> StateDigest {
         let mix_thread = |digest, thread: &Thread| {
             let outstanding = thread.outstanding.map_or(0, |argument| mix(argument, 1));
             mix(mix(digest, thread.calls), mix(thread.history, outstanding ^ u64::from(thread.has_exited)))
         };
-        Digest(self.threads.iter().fold(7, mix_thread))
+        StateDigest(self.threads.iter().fold(7, mix_thread))
     }
 }

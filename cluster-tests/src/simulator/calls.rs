@@ -24,12 +24,12 @@ impl Home {
         let (verdict, actions) = self.warden.on_call(Incarnation(from), call.epoch);
         self.execute_actions(ctx, actions);
         match verdict {
-            CallVerdict::Fence if !ctx.has_bug(Bug::NobodyIsFenced) => {
+            CallVerdict::RejectStale if !ctx.has_bug(Bug::NobodyIsFenced) => {
                 return ctx.send(Address::Guest(from), SimMessage::Fenced(call.epoch));
             }
             // Drop the call; the body will resend it.
             CallVerdict::Defer if !ctx.has_bug(Bug::TakenBackAfterCalls) => return,
-            CallVerdict::Execute | CallVerdict::Defer | CallVerdict::Fence => {}
+            CallVerdict::Execute | CallVerdict::Defer | CallVerdict::RejectStale => {}
         }
         let Call { thread, seq, .. } = call;
         let reply_slot = if ctx.has_bug(Bug::RepliesAreShared) { 0 } else { thread };

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use handoff::decide::{self, GuestAction, GuestEvent};
 use handoff::lease::{self, LinkHealth};
-use handoff::{Digest, HandoffReply, HandoffRequest, State};
+use handoff::{HandoffReply, HandoffRequest, State, StateDigest};
 
 use super::body::{Body, Reply};
 use super::bugs::Bug;
@@ -82,7 +82,7 @@ impl Guest {
                 }
             }
             SimMessage::Return { thread, seq, reply } => self.apply_reply(ctx, thread, seq, reply),
-            SimMessage::Fenced(epoch) => self.step(ctx, GuestEvent::Fenced(epoch)),
+            SimMessage::Fenced(epoch) => self.step(ctx, GuestEvent::EpochFenced(epoch)),
             SimMessage::Ping => ctx.send(Address::Home(self.family), SimMessage::Pong),
             SimMessage::NoSuchActor(_) => self.step(ctx, GuestEvent::HomeWardenExited),
             _ => {}
@@ -211,7 +211,7 @@ impl Guest {
         }
     }
 
-    fn restore_body(&mut self, ctx: &mut SimContext, expected: Digest) -> Digest {
+    fn restore_body(&mut self, ctx: &mut SimContext, expected: StateDigest) -> StateDigest {
         self.body = self.image.take().unwrap_or_default();
         if ctx.should_fail(FailPoint::ImageIsDamaged)
             && let Some(thread) = self.body.threads.first_mut()

@@ -38,7 +38,7 @@ pub(super) struct Home {
     pub(super) family: usize,
     pub(super) node: usize,
     pub(super) generation: u64,
-    pub(super) warden: decide::Home,
+    pub(super) warden: decide::HomeMachine,
     pub(super) original: OriginalProcess,
     pub(super) loss: Option<Loss>,
     pub(super) replies: Vec<ReplyCache<Reply>>,
@@ -67,7 +67,7 @@ impl Home {
             family,
             node,
             generation: 0,
-            warden: decide::Home::new(Epoch(0)),
+            warden: decide::HomeMachine::new(Epoch(0)),
             original: OriginalProcess::Running(Body::new(threads)),
             loss: None,
             replies: vec![ReplyCache::default(); threads],
@@ -148,7 +148,7 @@ impl Home {
                     ctx.set_timer(RETRY_INTERVAL, Timer::Retry(step));
                 }
             }
-            Timer::DriverDone(request) if self.warden.awaits(Location::Home, request) => {
+            Timer::DriverDone(request) if self.warden.awaits_reply(Location::Home, request) => {
                 let fails = ctx.should_fail(FailPoint::DriverFails);
                 let reply = if fails {
                     Some(HandoffReply::Failed(request))
@@ -196,7 +196,7 @@ impl Home {
                 HomeAction::DismissGuest(Incarnation(incarnation), epoch) => {
                     self.dismiss(ctx, incarnation, epoch);
                 }
-                HomeAction::Moved => {
+                HomeAction::Migrated => {
                     ctx.checker.moves += 1;
                     if ctx.has_bug(Bug::RepliesAreForgotten) {
                         self.replies.fill(ReplyCache::default());
@@ -205,13 +205,13 @@ impl Home {
                     let report = MoveReport { epoch, at: agent::node_name(at), ..MoveReport::default() };
                     self.finish_request(ctx, FromWarden::Moved(report));
                 }
-                HomeAction::NotMoved(reason) => {
+                HomeAction::NotMigrated(reason) => {
                     let reason = format!("{reason:?}").into();
                     self.finish_request(ctx, FromWarden::Failed { reason, still_runs: true });
                 }
                 HomeAction::FamilyLost(_) => self.on_family_lost(ctx),
                 // The requester has already been sent the refusal.
-                HomeAction::MoveRefused(_) => {}
+                HomeAction::MigrationRefused(_) => {}
             }
         }
     }

@@ -62,7 +62,7 @@ impl World {
                 });
             }
             let held_after = (microseconds(LEASE) * 8 / 10 + HOLD_SLACK_US) * 10 / 9;
-            if guest.is_computing() && !guest.warden.is_moving() && silence > held_after {
+            if guest.is_computing() && !guest.warden.is_migrating() && silence > held_after {
                 ctx.checker.report_violation(|| {
                     format!("a body is still computing after {silence} us without contact to home")
                 });

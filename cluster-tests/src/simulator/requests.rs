@@ -51,9 +51,9 @@ impl Home {
         if !std::mem::replace(&mut self.is_heartbeat_running, true) {
             ctx.set_timer(keep_alive(ctx.lease), Timer::Heartbeat);
         }
-        let actions = self.warden.step(HomeEvent::MoveRequested(to));
+        let actions = self.warden.step(HomeEvent::MigrationRequested(to));
         let refused = actions.iter().find_map(|action| match action {
-            HomeAction::MoveRefused(reason) => Some(format!("{reason:?}").into()),
+            HomeAction::MigrationRefused(reason) => Some(format!("{reason:?}").into()),
             _ => None,
         });
         match refused {

@@ -122,7 +122,7 @@ impl Cluster {
 
     fn claim_task(&mut self, ctx: &SimContext, node: usize, (task, attempt): Attempt) {
         let tasks = &mut self.node_tasks[node];
-        tasks.disk.entry((task, attempt)).or_insert(RecordPhase::Prepared);
+        tasks.disk.entry((task, attempt)).or_insert(RecordPhase::NotStarted);
         if ctx.has_bug(Bug::TasksAreNotAskedFor) {
             tasks.parents.push((task, attempt));
         }
@@ -275,7 +275,7 @@ impl World {
         for attempt in std::mem::take(&mut cluster.node_tasks[node].parents) {
             if self.ctx.random.with_permille(500) {
                 cluster.node_tasks[node].parents.push(attempt);
-            } else if cluster.node_tasks[node].disk.get(&attempt) == Some(&RecordPhase::Prepared) {
+            } else if cluster.node_tasks[node].disk.get(&attempt) == Some(&RecordPhase::NotStarted) {
                 cluster.node_tasks[node].disk.insert(attempt, RecordPhase::Running);
                 self.start_attempt(cluster, node, attempt);
             }

@@ -120,7 +120,7 @@ impl Home {
             OriginalProcess::Running(body) | OriginalProcess::Stopped(body) => {
                 let recorded =
                     if ctx.has_bug(Bug::EpochsAreReused) { Epoch(0) } else { self.persisted_epoch };
-                self.warden = decide::Home::new(recorded);
+                self.warden = decide::HomeMachine::new(recorded);
                 self.replies.fill(ReplyCache::default());
                 self.original = OriginalProcess::Running(body);
                 self.resume_threads(ctx);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use cluster_tests::lab::{Backend, KillMode, LabNode, Program, RunningProgram, Unit, User, homing};
 use cluster_tests::support::{WAIT_TIMEOUT, location_and_state, migrate, wait_for};
-use machine::cgroup::KILL_MODE_VARIABLE;
+use machine::cgroup::KILL_MODE_ENV_VAR;
 
 use super::fixture::{LeakCheckedLab, cluster};
 
@@ -12,10 +12,10 @@ use super::fixture::{LeakCheckedLab, cluster};
 pub(crate) fn programs_survive_a_service_restart_with_kill_mode_process(backend: Backend) {
     let has_setting = |setting: &str| UNIT.lines().any(|line| line == setting);
     assert!(
-        has_setting("KillMode=process") && has_setting(&format!("Environment={KILL_MODE_VARIABLE}=process")),
+        has_setting("KillMode=process") && has_setting(&format!("Environment={KILL_MODE_ENV_VAR}=process")),
         "{UNIT}"
     );
-    check_restart(backend, KillMode::Process, &[(KILL_MODE_VARIABLE, "process")]);
+    check_restart(backend, KillMode::Process, &[(KILL_MODE_ENV_VAR, "process")]);
 }
 
 /// The manager kills the agent's whole cgroup, as managers do by default.

@@ -8,7 +8,7 @@ use cluster_tests::lab::{Backend, Lab, LabNode, NAME_PORT, Program, RunningProgr
 use cluster_tests::programs::HostileProgram;
 use cluster_tests::support::{WAIT_TIMEOUT, cluster, migrate};
 use ipc_home::syscall::table::calls;
-use ipc_home::syscall::vocabulary::Class;
+use ipc_home::syscall::vocabulary::Route;
 use tempfile::TempDir;
 
 use super::home_view::plant_markers;
@@ -49,18 +49,18 @@ pub(crate) fn no_system_call_harms_the_guest(backend: Backend) {
     let mut table = String::new();
     let mut local = Vec::new();
     for row in calls() {
-        let (class, errno) = match row.class {
+        let (class, errno) = match row.runs_at {
             // Added in Linux 6.14 and 6.18. Both are only meaningful to the kernel's own trampoline in a probed
             // program.
             _ if ["uretprobe", "uprobe"].contains(&row.name) => ('K', 0),
-            Class::Local => ('L', 0),
-            Class::Home => ('H', 0),
-            Class::Special(_) => ('S', 0),
+            Route::Local => ('L', 0),
+            Route::Home => ('H', 0),
+            Route::Special(_) => ('S', 0),
             // A confined program may not come home, so these calls are refused.
-            Class::ComesHome(errno) | Class::Refuse(errno) => ('R', errno),
+            Route::ComesHome(errno) | Route::Refuse(errno) => ('R', errno),
         };
         writeln!(table, "{} {class} {errno}", row.nr).unwrap();
-        local.extend((row.class == Class::Local).then_some(row.name));
+        local.extend((row.runs_at == Route::Local).then_some(row.name));
     }
     home.write_file("/tmp/calls", table.as_bytes()).unwrap();
     let run = [&*homing().unwrap().to_string_lossy(), "run", "--confine", "compute", "--"].map(str::to_owned);

@@ -3,7 +3,7 @@
 use transport::Epoch;
 
 use crate::decide::{ExitReason, GuestAction};
-use crate::{Digest, HandoffReply, HandoffRequest};
+use crate::{HandoffReply, HandoffRequest, StateDigest};
 
 /// The state of the family on this guest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -14,13 +14,13 @@ pub enum State {
     /// The guest is ready to receive the family.
     Prepared(Epoch),
     /// The family is fully restored but has not run here yet.
-    Restored(Epoch, Digest),
+    Restored(Epoch, StateDigest),
     /// The family is running, and its system calls carry this epoch.
     Running(Epoch),
     /// The family is frozen.
     Stopped(Epoch),
     /// The family is frozen, and its complete state has been sent.
-    Captured(Epoch, Digest),
+    Captured(Epoch, StateDigest),
     /// The family has been discarded here. This state is final.
     Discarded,
 }
@@ -131,7 +131,7 @@ impl GuestHandoff {
     pub(crate) fn on_completed(
         &mut self,
         request: HandoffRequest,
-        digest: Option<Digest>,
+        digest: Option<StateDigest>,
     ) -> Vec<GuestAction> {
         self.in_progress = None;
         match (request, digest) {

@@ -12,7 +12,7 @@ pub enum LinkHealth {
     /// The peer has responded recently.
     Alive,
     /// The peer has been silent for one keep-alive interval, so the peer should be probed.
-    Quiet,
+    NeedsProbe,
     /// The peer was probed and has not responded.
     Suspect,
     /// The peer has been silent for 80 % of the lease.
@@ -29,7 +29,7 @@ impl LinkHealth {
             _ if silence >= lease => LinkHealth::Expired,
             _ if silence >= lease / 10 * PAUSE_AT_LEASE_TENTHS => LinkHealth::Lost,
             _ if silence >= keep_alive(lease) * 2 => LinkHealth::Suspect,
-            _ if silence >= keep_alive(lease) => LinkHealth::Quiet,
+            _ if silence >= keep_alive(lease) => LinkHealth::NeedsProbe,
             _ => LinkHealth::Alive,
         }
     }
@@ -56,8 +56,8 @@ pub fn has_start_timed_out(has_run: bool, silence: Duration) -> bool {
 pub fn link_check_interval(contact: LinkHealth, lease: Duration) -> Duration {
     let usual = keep_alive(lease) / 2;
     match contact {
-        LinkHealth::Alive | LinkHealth::Quiet => usual,
-        LinkHealth::Suspect | LinkHealth::Lost | LinkHealth::Expired => PROBE_INTERVAL.min(usual),
+        LinkHealth::Alive | LinkHealth::NeedsProbe => usual,
+        LinkHealth::Suspect | LinkHealth::Lost | LinkHealth::Expired => HOME_PROBE_INTERVAL.min(usual),
     }
 }
 
@@ -75,7 +75,7 @@ const FAMILY_START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval between probes to a silent home. Probes are small, and wait for QUIC's own timers only if the congestion
 /// window was full when the link failed.
-pub const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+pub const HOME_PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Keep-alive interval of an idle connection, unless the lease is short.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -98,8 +98,8 @@ mod tests {
     fn contact_is_lost_at_four_fifths_of_the_lease() {
         let after = |ms| LinkHealth::from_silence(Duration::from_millis(ms), Duration::from_secs(10));
         let seen = [0, 999, 1000, 1999, 2000, 7999, 8000, 9999, 10_000].map(after);
-        use LinkHealth::{Alive, Expired, Lost, Quiet, Suspect};
-        assert_eq!(seen, [Alive, Alive, Quiet, Quiet, Suspect, Suspect, Lost, Lost, Expired]);
+        use LinkHealth::{Alive, Expired, Lost, NeedsProbe, Suspect};
+        assert_eq!(seen, [Alive, Alive, NeedsProbe, NeedsProbe, Suspect, Suspect, Lost, Lost, Expired]);
     }
 
     /// Models a link that starts dropping packets in one direction only.
@@ -109,7 +109,7 @@ mod tests {
             let lease = Duration::from_secs(seconds);
             // Both sides probe after one keep-alive interval of silence and check twice as often, which bounds how much
             // older home's last acknowledged probe is than the guest's.
-            let skew = keep_alive(lease) + link_check_interval(LinkHealth::Quiet, lease);
+            let skew = keep_alive(lease) + link_check_interval(LinkHealth::NeedsProbe, lease);
             let guest_ends = lease + link_check_interval(LinkHealth::Lost, lease);
             assert!(body_lost_timeout(lease) >= guest_ends + skew - keep_alive(lease) / 2, "{seconds} s");
             let guest_pauses =

@@ -61,7 +61,7 @@ pub struct Incarnation(pub u64);
 
 /// Digest of a family's complete state at one instant. Equal digests mean equal states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Digest(pub u64);
+pub struct StateDigest(pub u64);
 
 /// A request from home to a location, to execute one step of a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, IntoStaticStr)]
@@ -76,7 +76,7 @@ pub enum HandoffRequest {
     /// Capture the stopped family, and send the registers and memory that the destination still lacks.
     Take(Epoch),
     /// Restore the family from the received state, which must match this digest.
-    Accept(Epoch, Digest),
+    Accept(Epoch, StateDigest),
     /// Home has committed this epoch: run the family.
     Start(Epoch),
     /// The migration was aborted: continue to run the family here, in a new epoch.
@@ -102,9 +102,9 @@ pub enum HandoffReply {
     /// All threads are stopped.
     Stopped(Epoch),
     /// All state has been sent. The destination must compute this digest.
-    Taken(Epoch, Digest),
+    Taken(Epoch, StateDigest),
     /// The family is fully restored.
-    Accepted(Epoch, Digest),
+    Accepted(Epoch, StateDigest),
     /// The family is running.
     #[strum(serialize = "runs")]
     Running(Epoch),

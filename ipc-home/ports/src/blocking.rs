@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use machine::accounts::user_name;
-use machine::shares::Shares;
+use machine::shares::Quotas;
 use machine::sys::untrusted::{BACKLOG_THREADS_MIN, close_backlog_since};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::sleep;
@@ -16,9 +16,9 @@ pub(crate) async fn spawn_for_user<T: Send + 'static>(
     uid: u32,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {
-    static THREAD_QUOTA: LazyLock<Shares> =
-        LazyLock::new(|| Shares::new(BLOCKING_THREADS_MAX as u64, THREADS_PER_USER_MAX));
-    let claim = THREAD_QUOTA.wait(uid).await;
+    static BLOCKING_THREAD_QUOTA: LazyLock<Quotas> =
+        LazyLock::new(|| Quotas::new(BLOCKING_THREADS_MAX as u64, THREADS_PER_USER_MAX));
+    let claim = BLOCKING_THREAD_QUOTA.wait(uid).await;
     spawn_blocking(move || {
         let _claim = claim;
         work()

@@ -14,7 +14,7 @@ use transport::NodeId;
 use transport::frame::{Reader, Writer};
 use transport::text::Text;
 
-use crate::names::{HOME_LINK, Port, PortList, RelayContact};
+use crate::names::{HOME_SYMLINK_NAME, Port, PortList, RelayContact};
 use crate::users::{PeerProcess, TrustRule, User};
 
 /// The first message on a connection to the relay's control socket.
@@ -79,7 +79,7 @@ pub struct PortUsage {
     /// The process that holds the port's socket.
     pub server: Option<PeerProcess>,
     /// One entry for each client connection to the port.
-    pub clients: Vec<Client>,
+    pub clients: Vec<PortClient>,
     /// Messages from and to other nodes in the last second. Local messages are missing, because the kernel does not
     /// count them.
     pub messages_per_s: u64,
@@ -87,7 +87,7 @@ pub struct PortUsage {
 
 /// One connection to a port.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Client {
+pub struct PortClient {
     /// The process that made the connection.
     pub process: PeerProcess,
     /// Socket inode that identifies the connection.
@@ -109,7 +109,7 @@ impl PortRow {
         for client in usage.clients.iter_mut().filter(|client| !is_own(&client.process)) {
             let process =
                 PeerProcess { node: Text::default(), pid: 0, program: Text::default(), user: User::NOBODY };
-            *client = Client { process, inode: 0, bytes: None };
+            *client = PortClient { process, inode: 0, bytes: None };
         }
         self
     }
@@ -117,7 +117,7 @@ impl PortRow {
 
 impl PortUsage {
     /// Returns the connections whose clients the requesting user may see.
-    pub fn visible_clients(self) -> impl Iterator<Item = Client> {
+    pub fn visible_clients(self) -> impl Iterator<Item = PortClient> {
         self.clients.into_iter().filter(|client| client.inode != 0)
     }
 }
@@ -149,7 +149,7 @@ pub async fn identify_client(root: &Path, connection: &impl AsFd) -> io::Result<
     }
     // Check the peer again: the relay may have closed and forgotten the connection in the meantime.
     peer()?;
-    PeerProcess::from_socket_peer(connection, &root.join(HOME_LINK).read_link()?.to_string_lossy())
+    PeerProcess::from_socket_peer(connection, &root.join(HOME_SYMLINK_NAME).read_link()?.to_string_lossy())
 }
 
 pub(crate) type ControlConnection = (Reader<OwnedReadHalf>, Writer<OwnedWriteHalf>);

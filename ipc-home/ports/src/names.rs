@@ -134,7 +134,7 @@ impl TryFrom<String> for PortName {
 }
 
 /// Name of the symlink in the ports root that points to this node's directory.
-pub const HOME_LINK: &str = "home";
+pub const HOME_SYMLINK_NAME: &str = "home";
 
 /// Name of the directory in the ports root that has, for each port name, a symlink to one of its servers.
 pub const ANY_SERVER_DIR: &str = "any";

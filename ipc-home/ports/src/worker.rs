@@ -49,7 +49,7 @@ pub(crate) struct Worker {
     pub(crate) credentials: UCred,
     socket: AsyncFd<OwnedFd>,
     /// Number of requests sent so far, used as the request ID.
-    request_count: Mutex<u64>,
+    last_request_id: Mutex<u64>,
     /// For each server socket file, a lock on which the pending connections to it queue.
     connect_locks: RefCell<HashMap<FileId, Weak<Mutex<()>>>>,
     /// The worker process. It is not reaped while its credentials are in use, so that its PID cannot be reused.
@@ -69,7 +69,7 @@ impl Worker {
         Ok(Worker {
             credentials: UCred { pid, uid: Uid::from_raw(user.uid), gid: Gid::from_raw(user.gid) },
             socket: readiness::register_readable(socket)?,
-            request_count: Mutex::new(0),
+            last_request_id: Mutex::new(0),
             connect_locks: RefCell::default(),
             _child: child,
         })
@@ -86,7 +86,7 @@ impl Worker {
         request: WorkerRequest,
         fds: &[&OwnedFd],
     ) -> io::Result<[OwnedFd; N]> {
-        let mut request_count = self.request_count.lock().await;
+        let mut request_count = self.last_request_id.lock().await;
         *request_count += 1;
         let fds: io::Result<Vec<OwnedFd>> = fds.iter().map(|descriptor| descriptor.try_clone()).collect();
         send_message(&self.socket, &(*request_count, request), &fds?)?;
@@ -186,7 +186,7 @@ fn send_message(socket: impl AsFd, message: &impl Serialize, fds: &[OwnedFd]) ->
 fn recv_message<T: serde::de::DeserializeOwned>(socket: impl AsFd) -> io::Result<(T, Vec<OwnedFd>)> {
     let mut buffer = [0; MESSAGE_BYTES_MAX];
     let received = messages::receive(socket.as_fd(), &mut buffer, false)?;
-    let message = wire::decode(&buffer[..received.bytes])
+    let message = wire::decode(&buffer[..received.data_len])
         .map_err(|_| io::Error::other("the user's homing-port process has exited"))?;
     Ok((message, received.descriptors.into_iter().map(UntrustedFd::into_inner).collect()))
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::protocol::{ChannelReport, Descriptor, EndConfig, EndContent, EpollWatch, LinkMessage, OtherEnd};
+use super::protocol::{ChannelReport, EndConfig, EndContent, EpollWatch, LinkMessage, OtherEnd, ProcessFd};
 use super::queue::{Capacity, Queue};
 
 /// The lifecycle phase of one end of a direct channel. The program's calls on it block unless the phase says otherwise.
@@ -13,7 +13,7 @@ pub(crate) enum Phase {
     /// The guest is interrupting the calls on this end that are still pending at home.
     InterruptingCalls,
     /// The guest waits for home to send the bytes that the kernel had buffered.
-    AwaitingContent,
+    AwaitingBufferedData,
     /// This end has received the bytes that home's kernel had buffered, and waits until the other end has too.
     AwaitingPartner,
     /// The guest serves the program's calls on this end, without involving home.
@@ -47,7 +47,7 @@ pub(crate) struct DirectChannel {
     /// Buffer space freed by reads that have not been acknowledged to the writer yet.
     unacked_read_space: usize,
     /// The phase and the number of served calls at the last timeout check, and the time since which both are unchanged.
-    unchanged_since: Option<((Phase, u64), Instant)>,
+    last_progress: Option<((Phase, u64), Instant)>,
 }
 
 impl DirectChannel {
@@ -66,7 +66,7 @@ impl DirectChannel {
             has_undelivered_writes: false,
             is_other_end_open: false,
             unacked_read_space: 0,
-            unchanged_since: None,
+            last_progress: None,
         }
     }
 
@@ -95,7 +95,7 @@ impl DirectChannel {
             watches: self.epoll_watches.clone(),
         });
         self.phase = Phase::FallingBack;
-        Some(ChannelReport::Remainder { content, calls: self.served_calls })
+        Some(ChannelReport::FallbackContent { content, calls: self.served_calls })
     }
 
     /// Keeps a copy of written bytes until the reader acknowledges them.
@@ -122,10 +122,10 @@ impl DirectChannel {
     /// deferred while the writer's queue is nearly empty anyway.
     pub(super) fn take_read_ack(&mut self, is_requested: bool) -> Option<LinkMessage> {
         let writer_may_block =
-            self.unacked_read_space + self.inbound.kernel_buffer_cost() >= NEARLY_EMPTY_BYTES;
+            self.unacked_read_space + self.inbound.kernel_buffer_cost() >= ALWAYS_WRITABLE_BYTES;
         (self.unacked_read_space > 0 && (is_requested || writer_may_block)).then(|| {
             self.unacked_read_space = 0;
-            LinkMessage::Read(self.other_end.channel, self.inbound.position)
+            LinkMessage::ReadUpTo(self.other_end.channel, self.inbound.position)
         })
     }
 
@@ -133,12 +133,12 @@ impl DirectChannel {
     /// only make two families depend on each other.
     pub(super) fn has_timed_out(&mut self, now: Instant) -> bool {
         let current = (self.phase, self.served_calls);
-        self.unchanged_since.take_if(|(former, _)| *former != current);
-        let (_, since) = self.unchanged_since.get_or_insert((current, now));
-        now - *since >= if self.phase == Phase::Open { IDLE_TIMEOUT } else { PHASE_TIMEOUT }
+        self.last_progress.take_if(|(former, _)| *former != current);
+        let (_, since) = self.last_progress.get_or_insert((current, now));
+        now - *since >= if self.phase == Phase::Open { CHANNEL_IDLE_TIMEOUT } else { PHASE_TIMEOUT }
     }
 
-    pub(crate) fn is_blocking(&self, descriptor: Descriptor) -> bool {
+    pub(crate) fn is_blocking(&self, descriptor: ProcessFd) -> bool {
         self.end.holders.contains(&(descriptor, true))
     }
 
@@ -167,7 +167,7 @@ const READABLE: u16 = (libc::POLLIN | libc::POLLRDNORM).cast_unsigned();
 const WRITABLE: u16 = (libc::POLLOUT | libc::POLLWRNORM).cast_unsigned();
 
 /// Below this fill level, a queue of any supported capacity is writable.
-const NEARLY_EMPTY_BYTES: usize = 16 << 10;
+const ALWAYS_WRITABLE_BYTES: usize = 16 << 10;
 
-const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+const CHANNEL_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 const PHASE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -25,7 +25,7 @@ pub(super) enum LinkState {
 
 /// The connection to another guest warden, shared by all direct channels to it.
 #[derive(Debug, Default)]
-pub(super) struct Link {
+pub(super) struct WardenLink {
     pub(super) state: LinkState,
 
     /// Frames waiting to be sent, each with its payload.
@@ -40,10 +40,15 @@ pub(super) struct Link {
     silent_since: Option<(u64, Instant)>,
 }
 
-impl Link {
+impl WardenLink {
     /// Creates a link to another guest warden. `pings` is the last ping number that earlier links have used.
-    pub(super) fn new(pings: u64) -> Link {
-        Link { last_ping: pings, last_pong: pings, ping_after_writes: Some(pings), ..Link::default() }
+    pub(super) fn new(pings: u64) -> WardenLink {
+        WardenLink {
+            last_ping: pings,
+            last_pong: pings,
+            ping_after_writes: Some(pings),
+            ..WardenLink::default()
+        }
     }
 
     pub(super) fn send(&mut self, message: LinkMessage) {
@@ -54,7 +59,7 @@ impl Link {
         let sent_version = std::mem::replace(&mut self.sent_clock_version, home_clock.version);
         let changed = home_clock.message_counts.iter().filter(|(_, (_, version))| *version > sent_version);
         for (key, (count, _)) in changed {
-            self.send(LinkMessage::HomeCount(*key, *count));
+            self.send(LinkMessage::ClockEntry(*key, *count));
         }
         let (messages, tail) = self.current_frame();
         messages.push(LinkMessage::Written(channel, bytes.len()));
@@ -70,11 +75,11 @@ impl Link {
         self.unsent.back_mut().expect("an unsent frame must exist")
     }
 
-    /// Returns whether no pong has arrived for `SILENCE_TIMEOUT`. A link without channels is not pinged, so it also
+    /// Returns whether no pong has arrived for `LINK_SILENCE_TIMEOUT`. A link without channels is not pinged, so it also
     /// expires this way.
     pub(super) fn is_silent(&mut self, now: Instant) -> bool {
         self.silent_since.take_if(|(pong, _)| *pong != self.last_pong);
-        now - self.silent_since.get_or_insert((self.last_pong, now)).1 >= SILENCE_TIMEOUT
+        now - self.silent_since.get_or_insert((self.last_pong, now)).1 >= LINK_SILENCE_TIMEOUT
     }
 }
 
@@ -111,4 +116,4 @@ const FRAME_BYTES: usize = 256 << 10;
 const CLOCK_ENTRIES_MAX: usize = 256;
 
 /// A link that is silent for this long is dropped and its channels fall back, since home may still reach both guests.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
+const LINK_SILENCE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -13,7 +13,7 @@ pub enum OffloadEvent {
     Offered(EndConfig),
     /// The end is unchanged since the direct channel was proposed, and these unread bytes and epoll entries have been
     /// taken out of home's kernel.
-    Drained(Vec<u8>, Vec<EpollWatch>),
+    KernelDrained(Vec<u8>, Vec<EpollWatch>),
     /// The end cannot be offloaded, or must not stay offloaded.
     FallBack,
     /// A report from the guest, or `None` if the guest is gone.
@@ -30,11 +30,11 @@ pub enum OffloadAction {
     /// Send this message to the home warden of the channel's other end.
     ToOtherHome(PartnerMessage),
     /// Recheck the end, and take its unread bytes out of the kernel if that [is still wanted](Offload::should_drain).
-    Drain,
+    DrainKernelBuffer,
     /// Put these unread bytes and epoll entries back into home's kernel, and release the pipe or socket.
-    Restore(Vec<u8>, Vec<EpollWatch>),
+    RestoreEnd(Vec<u8>, Vec<EpollWatch>),
     /// The offload is finished, and its state can be dropped.
-    Forget,
+    DropState,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,9 +44,9 @@ enum Phase {
     StoppingCalls,
     Draining,
     Open,
-    AwaitingGuest,
+    AwaitingGuestFallback,
     AwaitingPartner,
-    Restored,
+    RestoredToKernel,
     Finished,
 }
 
@@ -67,9 +67,9 @@ pub struct Offload {
     /// The inbound and outbound buffer sizes that the other end's home warden expects this end to have. A mismatch
     /// makes the channel fall back.
     expected_capacities: Option<[Capacity; 2]>,
-    is_partner_held: bool,
-    other_end_drained: Option<StreamChunk>,
-    other_end_remainder: Option<StreamChunk>,
+    is_partner_paused: bool,
+    partner_drained_data: Option<StreamChunk>,
+    partner_final_data: Option<StreamChunk>,
     is_other_end_restored: bool,
 }
 
@@ -77,7 +77,7 @@ impl Offload {
     /// Handles one event and returns the actions to perform.
     pub fn step(&mut self, event: OffloadEvent) -> Vec<OffloadAction> {
         let mut actions = Vec::from_iter(self.apply_event(event));
-        self.is_falling_back |= self.has_guest_finished || self.other_end_remainder.is_some();
+        self.is_falling_back |= self.has_guest_finished || self.partner_final_data.is_some();
         if let (Some(end), Some(assumed)) = (&self.end, self.expected_capacities) {
             self.is_falling_back |= [end.inbound, end.outbound] != assumed;
         }
@@ -96,7 +96,7 @@ impl Offload {
     /// Returns whether the guest has been asked to fall back but may still be serving calls.
     #[must_use]
     pub fn awaits_guest_fallback(&self) -> bool {
-        self.phase == Phase::AwaitingGuest
+        self.phase == Phase::AwaitingGuestFallback
     }
 
     /// Returns the channel's other end, once that end's home warden has proposed the direct channel.
@@ -106,20 +106,20 @@ impl Offload {
     }
 
     fn apply_event(&mut self, event: OffloadEvent) -> Option<OffloadAction> {
-        let is_offloaded = matches!(self.phase, Phase::Open | Phase::AwaitingGuest);
+        let is_offloaded = matches!(self.phase, Phase::Open | Phase::AwaitingGuestFallback);
         match event {
             OffloadEvent::Offered(end) => self.end = Some(end),
-            OffloadEvent::Drained(bytes, watches) => {
+            OffloadEvent::KernelDrained(bytes, watches) => {
                 let inbound = StreamChunk { position: 0, bytes };
                 self.content =
                     Some(EndContent { inbound: inbound.clone(), outbound: StreamChunk::default(), watches });
-                return Some(OffloadAction::ToOtherHome(PartnerMessage::Drained(inbound)));
+                return Some(OffloadAction::ToOtherHome(PartnerMessage::DrainedData(inbound)));
             }
             OffloadEvent::FallBack => self.is_falling_back = true,
-            OffloadEvent::FromGuest(Some(ChannelReport::Held)) => {
+            OffloadEvent::FromGuest(Some(ChannelReport::CallsPaused)) => {
                 let is_new =
                     self.phase == Phase::StoppingCalls && !std::mem::replace(&mut self.are_calls_held, true);
-                return is_new.then_some(OffloadAction::ToOtherHome(PartnerMessage::Held));
+                return is_new.then_some(OffloadAction::ToOtherHome(PartnerMessage::CallsPaused));
             }
             OffloadEvent::FromGuest(Some(ChannelReport::Listening(port))) => {
                 let is_new = !std::mem::replace(&mut self.is_guest_listening, true);
@@ -127,12 +127,12 @@ impl Offload {
             }
             OffloadEvent::FromGuest(Some(ChannelReport::Watches(watches))) => {
                 self.content.as_mut().filter(|_| self.phase == Phase::AwaitingPartner)?.watches = watches;
-                return Some(OffloadAction::ToGuest(ChannelCommand::WatchesAck));
+                return Some(OffloadAction::ToGuest(ChannelCommand::EpollWatchesAck));
             }
             OffloadEvent::FromGuest(last) => {
                 self.has_guest_finished = true;
                 match last {
-                    Some(ChannelReport::Remainder { content: Some(content), .. }) if is_offloaded => {
+                    Some(ChannelReport::FallbackContent { content: Some(content), .. }) if is_offloaded => {
                         self.content = Some(content)
                     }
                     // The guest is gone, so the read position is unknown and no process will read further.
@@ -140,7 +140,7 @@ impl Offload {
                     _ => {}
                 }
             }
-            OffloadEvent::FromOtherHome(message) => match message.unwrap_or(PartnerMessage::Restored) {
+            OffloadEvent::FromOtherHome(message) => match message.unwrap_or(PartnerMessage::FallbackDone) {
                 PartnerMessage::Offer { sender_end, capacities, .. } => {
                     self.other_end.get_or_insert(sender_end);
                     self.expected_capacities.get_or_insert(capacities);
@@ -149,11 +149,11 @@ impl Offload {
                     let is_new = !std::mem::replace(&mut self.is_guest_listening, true);
                     return is_new.then_some(OffloadAction::ToGuest(ChannelCommand::Dial(port)));
                 }
-                PartnerMessage::Held => self.is_partner_held = true,
-                PartnerMessage::Drained(data) => self.other_end_drained = Some(data),
-                PartnerMessage::Remainder(data) => self.other_end_remainder = Some(data),
-                PartnerMessage::Restored => {
-                    self.other_end_remainder.get_or_insert_default();
+                PartnerMessage::CallsPaused => self.is_partner_paused = true,
+                PartnerMessage::DrainedData(data) => self.partner_drained_data = Some(data),
+                PartnerMessage::FinalData(data) => self.partner_final_data = Some(data),
+                PartnerMessage::FallbackDone => {
+                    self.partner_final_data.get_or_insert_default();
                     self.is_other_end_restored = true;
                 }
             },
@@ -163,40 +163,40 @@ impl Offload {
 
     fn advance_phase(&mut self, actions: &mut Vec<OffloadAction>) -> Option<Phase> {
         let (action, next) = match self.phase {
-            Phase::Offering if self.is_falling_back => (OffloadAction::Forget, Phase::Finished),
+            Phase::Offering if self.is_falling_back => (OffloadAction::DropState, Phase::Finished),
             Phase::StoppingCalls | Phase::Draining | Phase::Open if self.is_falling_back => {
                 // A guest that never received the content has nothing to return, and may be unreachable, so do not wait
                 // for it.
                 self.has_guest_finished |= self.phase != Phase::Open;
-                (OffloadAction::ToGuest(ChannelCommand::FallBack), Phase::AwaitingGuest)
+                (OffloadAction::ToGuest(ChannelCommand::FallBack), Phase::AwaitingGuestFallback)
             }
             Phase::Offering => {
-                let hold = ChannelCommand::Hold(self.end.clone()?, self.other_end.clone()?);
+                let hold = ChannelCommand::PauseCalls(self.end.clone()?, self.other_end.clone()?);
                 (OffloadAction::ToGuest(hold), Phase::StoppingCalls)
             }
-            Phase::StoppingCalls if self.are_calls_held && self.is_partner_held => {
-                (OffloadAction::Drain, Phase::Draining)
+            Phase::StoppingCalls if self.are_calls_held && self.is_partner_paused => {
+                (OffloadAction::DrainKernelBuffer, Phase::Draining)
             }
             Phase::Draining => {
                 let drained = self.content.clone()?;
-                let content = EndContent { outbound: self.other_end_drained.take()?, ..drained };
+                let content = EndContent { outbound: self.partner_drained_data.take()?, ..drained };
                 (OffloadAction::ToGuest(ChannelCommand::Open(content)), Phase::Open)
             }
-            Phase::AwaitingGuest if self.has_guest_finished => {
+            Phase::AwaitingGuestFallback if self.has_guest_finished => {
                 let written = self.content.as_mut().map(|content| std::mem::take(&mut content.outbound));
-                let remainder = PartnerMessage::Remainder(written.unwrap_or_default());
+                let remainder = PartnerMessage::FinalData(written.unwrap_or_default());
                 (OffloadAction::ToOtherHome(remainder), Phase::AwaitingPartner)
             }
             Phase::AwaitingPartner => {
-                let (written, capacity) = (self.other_end_remainder.as_ref()?, self.end.as_ref()?.inbound);
+                let (written, capacity) = (self.partner_final_data.as_ref()?, self.end.as_ref()?.inbound);
                 self.content.iter_mut().for_each(|content| content.inbound.extend(written, capacity));
                 let EndContent { inbound, watches, .. } = self.content.take().unwrap_or_default();
-                actions.push(OffloadAction::Restore(inbound.bytes, watches));
-                (OffloadAction::ToOtherHome(PartnerMessage::Restored), Phase::Restored)
+                actions.push(OffloadAction::RestoreEnd(inbound.bytes, watches));
+                (OffloadAction::ToOtherHome(PartnerMessage::FallbackDone), Phase::RestoredToKernel)
             }
-            Phase::Restored if self.is_other_end_restored => {
-                actions.push(OffloadAction::ToGuest(ChannelCommand::FellBack));
-                (OffloadAction::Forget, Phase::Finished)
+            Phase::RestoredToKernel if self.is_other_end_restored => {
+                actions.push(OffloadAction::ToGuest(ChannelCommand::FallbackDone));
+                (OffloadAction::DropState, Phase::Finished)
             }
             _ => return None,
         };

@@ -7,7 +7,7 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::SocketAddr;
 
 use machine::procfs;
-use machine::sys::sockopt::refuse_descriptors;
+use machine::sys::sockopt::refuse_passed_fds;
 use machine::sys::untrusted::UntrustedFd;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use tokio::net::{UnixListener, UnixStream};
@@ -38,7 +38,7 @@ pub fn is_relay(pid: u32) -> bool {
 pub fn listen(node: NodeId, on_connection: impl Fn(UnixStream, u32) + 'static) -> io::Result<()> {
     let address = SocketAddr::from_abstract_name(socket_name(node, std::process::id()))?;
     let listener = std::os::unix::net::UnixListener::bind_addr(&address)?;
-    refuse_descriptors(listener.as_fd());
+    refuse_passed_fds(listener.as_fd());
     listener.set_nonblocking(true)?;
     let listener = UnixListener::from_std(listener)?;
     spawn_local(async move {
@@ -56,7 +56,7 @@ pub fn listen(node: NodeId, on_connection: impl Fn(UnixStream, u32) + 'static) -
 pub fn connect(node: NodeId, pid: u32) -> Option<UnixStream> {
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None).ok()?;
-    refuse_descriptors(socket.as_fd());
+    refuse_passed_fds(socket.as_fd());
     let address = SocketAddrUnix::new_abstract_name(socket_name(node, pid).as_bytes()).ok()?;
     rustix::net::connect(&socket, &address).ok()?;
     let (stream, peer) = authenticate(UnixStream::from_std(socket.into()).ok()?)?;

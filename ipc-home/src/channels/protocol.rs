@@ -13,7 +13,7 @@ pub type ChannelId = u64;
 
 /// A file descriptor of a process at home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Descriptor {
+pub struct ProcessFd {
     /// PID of the process that holds the descriptor.
     pub pid: u32,
     /// Descriptor number.
@@ -25,16 +25,16 @@ pub struct Descriptor {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndConfig {
     /// The descriptors that refer to this end, each with whether it is blocking.
-    pub holders: Vec<(Descriptor, bool)>,
+    pub holders: Vec<(ProcessFd, bool)>,
     /// The epoll instances that may watch this end: those that belong to its holders, have a single descriptor, and are
     /// not watched by another instance.
-    pub epolls: Vec<Descriptor>,
+    pub epolls: Vec<ProcessFd>,
     /// Capacity of the direction that this end reads.
     pub inbound: Capacity,
     /// Capacity of the direction that this end writes.
     pub outbound: Capacity,
     /// The other end's `sockaddr`, as `recvmsg` returns it.
-    pub sender: Vec<u8>,
+    pub peer_addr: Vec<u8>,
 }
 
 /// Identifies the other end of a channel and its guest warden.
@@ -54,7 +54,7 @@ pub struct OtherEnd {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpollWatch {
     /// The epoll instance.
-    pub epoll: Descriptor,
+    pub epoll: ProcessFd,
     /// The watched descriptor, in the same process.
     pub fd: i32,
     /// Event mask (`EPOLLIN` and so on). `EPOLLET` and `EPOLLONESHOT` lie outside these 16 bits.
@@ -79,7 +79,7 @@ pub struct EndContent {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChannelCommand {
     /// Connect to the other end's guest, then stop forwarding calls on this end to home.
-    Hold(EndConfig, OtherEnd),
+    PauseCalls(EndConfig, OtherEnd),
     /// Connect to the other end's guest, which listens on this UDP port.
     Dial(u16),
     /// Start serving the program's calls on this end at the guest, with the data and epoll entries from home's kernel.
@@ -87,10 +87,10 @@ pub enum ChannelCommand {
     /// Stop serving calls on this end, and send its buffered data and epoll entries home.
     FallBack,
     /// The fallback is complete: forward calls to home again.
-    FellBack,
+    FallbackDone,
     /// Home has received [`ChannelReport::Watches`] in time, and restores those epoll entries instead of the earlier
     /// ones.
-    WatchesAck,
+    EpollWatchesAck,
 }
 
 /// A channel report from a guest warden to its home warden.
@@ -99,9 +99,9 @@ pub enum ChannelReport {
     /// The guest is listening for the other end's guest on this UDP port.
     Listening(u16),
     /// No system call on this end is pending at home, and the guest forwards no more of them.
-    Held,
+    CallsPaused,
     /// The guest has stopped serving calls on this end, and returns its buffered data for the fallback.
-    Remainder {
+    FallbackContent {
         /// The end's buffered data and epoll entries, or `None` if the guest never received `Open`.
         content: Option<EndContent>,
         /// Number of reads and writes that the guest served.
@@ -119,7 +119,7 @@ pub enum PartnerMessage {
     /// Proposes a direct channel: the sending warden's end of the pipe or connection can be offloaded to its guest.
     Offer {
         /// A descriptor of the receiver's end.
-        receiver_descriptor: Descriptor,
+        receiver_descriptor: ProcessFd,
         /// Inode of the receiver's end.
         inode: u64,
         /// Buffer sizes of the receiving warden's end: inbound, then outbound.
@@ -130,33 +130,33 @@ pub enum PartnerMessage {
     /// The sender's guest is listening on this UDP port.
     Listening(u16),
     /// The sender's guest has stopped forwarding calls on its end.
-    Held,
+    CallsPaused,
     /// The unread bytes that the sending warden has taken out of home's kernel. The receiving warden's end wrote them.
-    Drained(StreamChunk),
+    DrainedData(StreamChunk),
     /// The channel is falling back; these are the last bytes that the sender's end wrote.
-    Remainder(StreamChunk),
+    FinalData(StreamChunk),
     /// The fallback is complete at the sending warden: its end's unread data is back in the kernel, and it has closed
     /// its own descriptors for that end.
-    Restored,
+    FallbackDone,
 }
 
 /// A message between two guest wardens. A frame carries a list of them. Channel IDs are the receiver's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LinkMessage {
     /// The sender's end is ready to receive bytes.
-    Opened(ChannelId),
+    EndOpened(ChannelId),
     /// The program wrote this many bytes to the channel. They are the next bytes of the frame's payload.
     Written(ChannelId, usize),
     /// The program has read all bytes of the channel before this stream position.
-    Read(ChannelId, u64),
+    ReadUpTo(ChannelId, u64),
     /// Written bytes reached the sending guest after its end had fallen back. They are delivered through home, once the
     /// writer's end falls back too.
-    Missed(ChannelId),
-    /// Requests a `Pong`, to be sent after all pending `Read` messages.
+    WriteAfterFallback(ChannelId),
+    /// Requests a `Pong`, to be sent after all pending `ReadUpTo` messages.
     Ping(u64),
     /// Everything sent before the `Ping` with this number has arrived.
     Pong(u64),
     /// An entry of the vector clock of messages from home: the data that follows was written after the guest warden
     /// with this key had received this many of them.
-    HomeCount(KeyHash, u64),
+    ClockEntry(KeyHash, u64),
 }

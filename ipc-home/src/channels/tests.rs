@@ -9,7 +9,7 @@ use proptest::test_runner::{RngAlgorithm, TestRng};
 use transport::KeyHash;
 
 use super::protocol::{
-    ChannelCommand, ChannelId, ChannelReport, Descriptor, EndConfig, LinkMessage, OtherEnd, PartnerMessage,
+    ChannelCommand, ChannelId, ChannelReport, EndConfig, LinkMessage, OtherEnd, PartnerMessage, ProcessFd,
 };
 use super::queue::Capacity;
 use super::{ChannelAction, Channels, Offload, OffloadAction, OffloadEvent, PendingPing, Phase};
@@ -76,7 +76,7 @@ impl World {
                 epolls: Vec::new(),
                 inbound: CAPACITY,
                 outbound: CAPACITY,
-                sender: Vec::new(),
+                peer_addr: Vec::new(),
             };
             self.sides[1 - side_index].partner_messages.push_back((
                 self.channel,
@@ -100,9 +100,9 @@ impl World {
                 OffloadAction::ToOtherHome(message) => {
                     other.partner_messages.push_back((channel, Some(message)))
                 }
-                OffloadAction::Drain => {}
-                OffloadAction::Restore(bytes, _) => own.kernel.extend(bytes),
-                OffloadAction::Forget => {
+                OffloadAction::DrainKernelBuffer => {}
+                OffloadAction::RestoreEnd(bytes, _) => own.kernel.extend(bytes),
+                OffloadAction::DropState => {
                     other.partner_messages.extend(own.offloads.remove(&channel).map(|_| (channel, None)))
                 }
             }
@@ -121,7 +121,7 @@ impl World {
                 self.step_offload(side_index, channel, OffloadEvent::FromOtherHome(message))
             })?,
             2 if own.offloads.get(&self.channel)?.should_drain() => {
-                let drained = OffloadEvent::Drained(own.kernel.drain(..).collect(), Vec::new());
+                let drained = OffloadEvent::KernelDrained(own.kernel.drain(..).collect(), Vec::new());
                 self.step_offload(side_index, self.channel, drained);
             }
             _ if own.is_dead => {}
@@ -273,7 +273,7 @@ fn guest_can_write_only_to_its_own_channels_and_cannot_overfill_them() {
     let mut write = |key, bytes: &[u8]| {
         channels.on_frame(
             key,
-            &[LinkMessage::Read(1, u64::MAX), LinkMessage::Written(1, bytes.len())],
+            &[LinkMessage::ReadUpTo(1, u64::MAX), LinkMessage::Written(1, bytes.len())],
             bytes,
         );
         channels.get(1).map(|channel| (channel.phase, channel.inbound.unread().len())).unwrap()
@@ -287,16 +287,16 @@ fn guest_can_write_only_to_its_own_channels_and_cannot_overfill_them() {
 fn a_family_has_at_most_128_ends() {
     let mut channels = Channels::new(KEYS[0]);
     for (id, fd) in (1..=129).zip(3..) {
-        let holders = vec![(Descriptor { fd, ..FD }, true)];
+        let holders = vec![(ProcessFd { fd, ..FD }, true)];
         let end = EndConfig {
             holders,
             epolls: Vec::new(),
             inbound: CAPACITY,
             outbound: CAPACITY,
-            sender: Vec::new(),
+            peer_addr: Vec::new(),
         };
         let partner = OtherEnd { channel: id, key: KEYS[1], ip: [0; 4].into(), node: "".into() };
-        channels.on_command(id, ChannelCommand::Hold(end, partner));
+        channels.on_command(id, ChannelCommand::PauseCalls(end, partner));
         assert_eq!(channels.get(id).is_some(), id <= 128, "{id}");
     }
 }
@@ -317,5 +317,5 @@ fn byte(position: usize) -> u8 {
 }
 
 const KEYS: [KeyHash; 2] = [KeyHash([1; 32]), KeyHash([2; 32])];
-const FD: Descriptor = Descriptor { pid: 1, fd: 3 };
+const FD: ProcessFd = ProcessFd { pid: 1, fd: 3 };
 const CAPACITY: Capacity = Capacity::Pipe(64 << 10);

@@ -50,7 +50,7 @@ pub(super) struct ResolvedPath {
     pub(super) path: PathBuf,
     /// Whether a confined program may rename the file: true if it is regular or missing. A renamed symlink could
     /// resolve differently, and a directory can contain symlinks.
-    pub(super) can_be_renamed: bool,
+    pub(super) is_rename_allowed: bool,
 }
 
 /// Resolves an absolute path with the permissions of process `pid`. If `follows`, a final symlink is resolved too.
@@ -75,7 +75,7 @@ pub(super) fn resolve_as_process(
 fn resolve_as_user(user: &Credentials, named_path: &Path, follows: bool) -> io::Result<ResolvedPath> {
     let root = PathFd::open_trusted(Path::new("/"))?;
     let describe = |file: PathFd| {
-        Ok(ResolvedPath { path: file.real_path()?, can_be_renamed: file.metadata().is_file() })
+        Ok(ResolvedPath { path: file.real_path()?, is_rename_allowed: file.metadata().is_file() })
     };
     let Some((parent, name)) = named_path.parent().zip(named_path.file_name().map(Path::new)) else {
         return describe(root.resolve_as(user, named_path)?);
@@ -90,7 +90,7 @@ fn resolve_as_user(user: &Credentials, named_path: &Path, follows: bool) -> io::
         Err(error) if error.kind() == io::ErrorKind::NotFound => true,
         Err(error) => return Err(error),
     };
-    Ok(ResolvedPath { path: directory.real_path()?.join(name), can_be_renamed })
+    Ok(ResolvedPath { path: directory.real_path()?.join(name), is_rename_allowed: can_be_renamed })
 }
 
 /// Replaces one of the process's own magic links, such as `/proc/PID/fd/1`, by its content, since [`PathFd`] follows

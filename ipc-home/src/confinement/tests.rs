@@ -25,10 +25,10 @@ fn check_call(
     let mut fixups = Vec::new();
     for i in row(nr).into_iter().flat_map(path_args) {
         args[i] = 0;
-        fixups.push(Fixup { place: PointerSite::Arg(u8::try_from(i).unwrap()), target: 0 });
+        fixups.push(Fixup { place: PointerSite::Arg(u8::try_from(i).unwrap()), points_to: 0 });
     }
     let slot_bytes = u32::try_from(text.len()).unwrap();
-    let request = Request { nr, args, fixups, slot_bytes, outputs: vec![], mirrored_buffer: None };
+    let request = Request { nr, args, fixups, slot_bytes, outputs: vec![], restart_buffer: None };
     let mut placed = relocate(request, &text, SLOT, SLOT_BYTES).map_err(|_| libc::ENOSYS)?;
     let slot = SLOT..SLOT + u64::from(SLOT_BYTES);
     Confinement::new(allowed.clone())
@@ -212,7 +212,7 @@ fn denied_calls_are_counted() {
         fixups: vec![],
         slot_bytes: 0,
         outputs: vec![],
-        mirrored_buffer: None,
+        restart_buffer: None,
     };
     for nr in [41, 41, 0] {
         let mut placed = relocate(request(nr), &[], SLOT, SLOT_BYTES).unwrap();

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use handoff::replies::{CallStatus, ReplyCache};
 use machine::pid::LocalPid;
 use machine::sys::ptrace::ERESTARTNOINTR;
-use migration::process::deadline::Deadline;
+use migration::process::deadline::CallExpiry;
 
 use super::state::{Effect, Effects};
 use super::work::Work;
@@ -22,10 +22,10 @@ pub(super) struct ThreadCalls {
     replies: ReplyCache<(ToBody, Bytes)>,
     /// Sequence number of a queued call that raced with a forwarded signal: the body sent the call before it
     /// acknowledged the signal.
-    pub(super) signal_race_seq: Option<u64>,
+    pub(super) signal_raced_call_seq: Option<u64>,
     /// When the timeout of the system call that the last migration interrupted expires. Cleared when the next call
     /// starts.
-    pub(super) deadline: Option<Deadline>,
+    pub(super) deadline: Option<CallExpiry>,
 }
 
 impl ThreadCalls {
@@ -34,7 +34,7 @@ impl ThreadCalls {
             tid,
             queue: VecDeque::new(),
             replies: ReplyCache::default(),
-            signal_race_seq: None,
+            signal_raced_call_seq: None,
             deadline: None,
         }
     }
@@ -47,7 +47,7 @@ impl ThreadCalls {
             CallStatus::New => return true,
             CallStatus::InProgress => {}
             CallStatus::Answered((message, tail)) => {
-                effects.push_back(Effect::Send { tid, message: message.clone(), tail: tail.clone() });
+                effects.push_back(Effect::SendToBody { tid, message: message.clone(), tail: tail.clone() });
             }
             CallStatus::Stale => tracing::warn!(%tid, seq, "ignoring a call with a stale sequence number"),
         }
@@ -82,7 +82,7 @@ impl ThreadCalls {
 
     /// Records that the last queued call, if any, was sent before the body received a forwarded signal.
     pub(super) fn note_signal_race(&mut self) {
-        self.signal_race_seq = self.queue.iter().rev().find_map(Work::as_call).map(|call| call.seq);
+        self.signal_raced_call_seq = self.queue.iter().rev().find_map(Work::as_call).map(|call| call.seq);
     }
 
     /// Removes a call from the queue and replies that it must be restarted.
@@ -94,13 +94,13 @@ impl ThreadCalls {
     /// Sends the cached reply to a call again. Returns false if there is none.
     pub(super) fn resend_reply(&self, effects: &mut Effects, seq: u64) -> bool {
         let Some((message, tail)) = self.replies.get(seq).cloned() else { return false };
-        effects.push_back(Effect::Send { tid: self.tid, message, tail });
+        effects.push_back(Effect::SendToBody { tid: self.tid, message, tail });
         true
     }
 
     /// Replies with the return value of a call that has no output buffers.
     pub(super) fn reply_result(&mut self, effects: &mut Effects, seq: u64, result: i64) {
-        self.reply(effects, seq, ToBody::Return { seq, result, file: FileClass::Other }, Bytes::new());
+        self.reply(effects, seq, ToBody::CallResult { seq, result, file: FileClass::Other }, Bytes::new());
     }
 
     /// Replies that a call fails with this positive errno.
@@ -124,7 +124,7 @@ impl ThreadCalls {
     /// Sends the reply to a call, and caches it in case the body resends the call.
     pub(super) fn reply(&mut self, effects: &mut Effects, seq: u64, message: ToBody, tail: Bytes) {
         self.replies.store(seq, (message.clone(), tail.clone()));
-        effects.push_back(Effect::Send { tid: self.tid, message, tail });
+        effects.push_back(Effect::SendToBody { tid: self.tid, message, tail });
     }
 }
 

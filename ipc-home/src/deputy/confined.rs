@@ -39,7 +39,7 @@ impl Deputy {
         let Some(confinement) = &mut self.confinement else { return Ok(()) };
         // A buffer at an address of the guest's choice (an anchor) would let the guest overwrite the deputy's memory.
         // It is also useless, because a confined family never comes home.
-        placed.mirrored_buffer = None;
+        placed.restart_buffer = None;
         let is_family = |id| id == tid || self.processes.contains_key(&id) || self.threads.contains_key(&id);
         confinement.authorize((pid, buffer..buffer + SLOT_BYTES), nr, placed, is_family)
     }

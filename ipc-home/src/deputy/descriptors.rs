@@ -10,10 +10,10 @@ use rustix::fs::{getxattr, major, minor};
 
 use super::work::Call;
 use super::{Deputy, passed_fds};
-use crate::channels::protocol::Descriptor;
-use crate::proc_files::{self, counters::CounterFile};
+use crate::channels::protocol::ProcessFd;
+use crate::proc_files::{self, counters::ProcUsageFile};
 use crate::protocol::FileClass;
-use crate::syscall::at_home::{SplitRule, call_properties};
+use crate::syscall::at_home::{IoChunking, call_properties};
 use crate::syscall::marshal::{PAYLOAD_BYTES, RelocatedCall, Request};
 use crate::syscall::row;
 use crate::syscall::vocabulary::Arg;
@@ -28,12 +28,12 @@ impl Deputy {
         outputs: &[u8],
     ) -> Option<FileClass> {
         let reads = matches!(call.nr.into(), libc::SYS_read | libc::SYS_pread64);
-        let counters = CounterFile::detect(outputs.get(size_of::<u32>()..).filter(|_| reads)?)?;
+        let counters = ProcUsageFile::detect(outputs.get(size_of::<u32>()..).filter(|_| reads)?)?;
         let path = descriptor_path(reader, call.first_arg)?;
         let (pid, name) = proc_files::parse_path(&path, reader.to_home_pid_at_home())?;
-        let is_thread_stat = counters == CounterFile::Stat && path.contains("/task/");
+        let is_thread_stat = counters == ProcUsageFile::Stat && path.contains("/task/");
         (name == counters.name() && !is_thread_stat && self.processes.contains_key(&pid.to_local_at_home()))
-            .then_some(FileClass::Counters(pid, counters))
+            .then_some(FileClass::ProcUsage(pid, counters))
     }
 }
 
@@ -47,7 +47,7 @@ pub(super) fn file_class(pid: LocalPid, fd: u64) -> FileClass {
     if is_endless || kind.is_file() || kind.is_block_device() {
         FileClass::Regular
     } else if kind.is_socket() {
-        FileClass::Stream
+        FileClass::StreamSocket
     } else {
         FileClass::Other
     }
@@ -56,7 +56,7 @@ pub(super) fn file_class(pid: LocalPid, fd: u64) -> FileClass {
 /// Returns whether a call may be one piece of a larger operation that the guest has split but that must be atomic: an
 /// `O_APPEND` write, or a message on a Unix socket. Such a piece fills the whole call buffer at home. Messages on other
 /// sockets are smaller than that buffer.
-pub(super) fn may_split_atomic_io(pid: LocalPid, request: &Request) -> bool {
+pub(super) fn may_be_atomic_io_piece(pid: LocalPid, request: &Request) -> bool {
     let is_on_descriptor = || row(request.nr).is_some_and(|row| row.args.first() == Some(&Arg::Fd));
     let is_message_socket = || {
         let mut protocol = [0; 16];
@@ -67,7 +67,7 @@ pub(super) fn may_split_atomic_io(pid: LocalPid, request: &Request) -> bool {
     };
     let writes = || {
         call_properties(request.nr)
-            .is_some_and(|call| matches!(call.split_rule, SplitRule::Writes | SplitRule::WritesAt(_)))
+            .is_some_and(|call| matches!(call.chunking, IoChunking::Writes | IoChunking::WritesAt(_)))
     };
     let appends =
         || writes() && open_flags(pid, request.args[0]).is_some_and(|flags| flags & libc::O_APPEND != 0);
@@ -75,9 +75,9 @@ pub(super) fn may_split_atomic_io(pid: LocalPid, request: &Request) -> bool {
 }
 
 /// Returns the new descriptor if the call opened a possibly existing file, such as a pipe via `/dev/stdout`.
-pub(super) fn opened_descriptor(pid: LocalPid, nr: u32, result: i64) -> Option<Descriptor> {
+pub(super) fn opened_descriptor(pid: LocalPid, nr: u32, result: i64) -> Option<ProcessFd> {
     let fd = i32::try_from(result).ok().filter(|fd| is_open_call(nr) && *fd >= 0)?;
-    Some(Descriptor { pid: pid.get(), fd })
+    Some(ProcessFd { pid: pid.get(), fd })
 }
 
 /// Returns whether a system call can return a new descriptor for an existing file.

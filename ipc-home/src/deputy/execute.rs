@@ -1,16 +1,16 @@
 //! The steps of a forwarded call that do not depend on how it is executed.
 //!
-//! 1. [`Deputy::start_work`] interrupts a call that has raced with a forwarded signal, and chooses the [`Executor`].
+//! 1. [`Deputy::start_work`] interrupts a call that has raced with a forwarded signal, and chooses the [`CallExecutor`].
 //! 2. [`Deputy::start_call`] validates the request, applies confinement and hands the call to the executor.
 //! 3. When the call has ended, [`Deputy::finish_call`] collects its outputs and replies.
 
 use machine::pid::LocalPid;
 use machine::remote_addr::RemoteAddr;
 use machine::sys::Errno;
-use migration::process::deadline::Deadline;
+use migration::process::deadline::CallExpiry;
 
 use super::calls::ThreadCalls;
-use super::descriptors::{file_class, may_split_atomic_io, opened_descriptor};
+use super::descriptors::{file_class, may_be_atomic_io_piece, opened_descriptor};
 use super::mapped::MappingKind;
 use super::ptrace::deputy_clone_flags;
 use super::restart::restart_code_for_signal;
@@ -24,7 +24,7 @@ use crate::syscall::marshal::{RelocatedCall, Request, SLOT_BYTES, relocate};
 
 /// A way to execute the calls of one thread at home, one at a time. No method waits for a call to end: its result is
 /// reported later, to [`Deputy::finish_call`].
-pub(super) trait Executor {
+pub(super) trait CallExecutor {
     /// The reason why the thread cannot execute a call. That call gets no reply.
     type Error;
 
@@ -53,10 +53,10 @@ pub(super) struct AuthorizedCall {
     pub(super) seq: u64,
     pub(super) nr: u32,
     pub(super) attempt: CallAttempt,
-    pub(super) deadline: Option<Deadline>,
+    pub(super) deadline: Option<CallExpiry>,
     pub(super) placed: RelocatedCall,
     /// Whether the guest asked for a buffer to be placed at the program's own address, so that the kernel can restart
-    /// the call (a [`MirroredBuffer`](crate::syscall::marshal::MirroredBuffer)). It stays set if confinement denies
+    /// the call (a [`RestartBuffer`](crate::syscall::marshal::RestartBuffer)). It stays set if confinement denies
     /// that.
     pub(super) wanted_original_address: bool,
 }
@@ -79,9 +79,9 @@ impl Deputy {
         let Thread { calls, shadow, .. } = thread;
         match work {
             Work::SignalMask(mask) => shadow.set_signal_mask(mask)?,
-            Work::SignalAction(signal, action) => self.mirror_signal_action(thread, signal, action)?,
+            Work::SignalAction(signal, action) => self.copy_signal_action(thread, signal, action)?,
             Work::Call { seq, request, inputs, attempt } => {
-                if self.can_come_home(pid) && may_split_atomic_io(pid, &request) {
+                if self.can_come_home(pid) && may_be_atomic_io_piece(pid, &request) {
                     calls.reply_come_home(&mut self.effects, seq);
                 } else if ioctl_name(request.nr, &request.args) == Some("PROCMAP_QUERY") {
                     self.serve_procmap_query(thread, seq, request.args[0])?;
@@ -118,7 +118,7 @@ impl Deputy {
     }
 
     /// Checks a forwarded call, and either starts it or replies without executing it.
-    fn start_call<E: Executor>(
+    fn start_call<E: CallExecutor>(
         &mut self,
         pid: LocalPid,
         calls: &mut ThreadCalls,
@@ -136,12 +136,12 @@ impl Deputy {
                 return Ok(());
             }
         };
-        let wanted_original_address = placed.mirrored_buffer.is_some();
+        let wanted_original_address = placed.restart_buffer.is_some();
         if let Err(errno) = self.authorize((pid, calls.tid), base, nr, &mut placed) {
             calls.reply_error(&mut self.effects, seq, errno);
             return Ok(());
         }
-        if self.mappings.call_touches_mapping(pid, nr, &placed, base, self.can_come_home(pid)) {
+        if self.mapped_objects.call_touches_mapping(pid, nr, &placed, base, self.can_come_home(pid)) {
             calls.reply_come_home(&mut self.effects, seq);
             return Ok(());
         }
@@ -172,7 +172,7 @@ impl Deputy {
         &mut self,
         pid: LocalPid,
         calls: &mut ThreadCalls,
-        executor: &impl Executor,
+        executor: &impl CallExecutor,
         call: Call,
         result: i64,
     ) {
@@ -200,14 +200,14 @@ impl Deputy {
         let (file, tail) = match mapped {
             MappingKind::Shared(mapping) => (FileClass::Other, mapping.encode()),
             MappingKind::UnusableOnGuest => return calls.reply_come_home(&mut self.effects, seq),
-            MappingKind::File if result >= SPLIT_IO_MIN_BYTES => (file_class(pid, call.first_arg), outputs),
+            MappingKind::File if result >= IO_PIECE_BYTES_MIN => (file_class(pid, call.first_arg), outputs),
             MappingKind::File => {
                 (self.classify_proc_stats_read(pid, &call, &outputs).unwrap_or_default(), outputs)
             }
         };
-        calls.reply(&mut self.effects, seq, ToBody::Return { seq, result, file }, tail.into());
+        calls.reply(&mut self.effects, seq, ToBody::CallResult { seq, result, file }, tail.into());
     }
 }
 
 /// Minimum size of a piece that is followed by another, when the guest splits a large read or write into several calls.
-const SPLIT_IO_MIN_BYTES: i64 = 128 * 1024;
+const IO_PIECE_BYTES_MIN: i64 = 128 * 1024;

@@ -16,7 +16,7 @@ use super::leases::{FileLeases, file_id};
 use super::name_caches::NssCache;
 
 /// Maximum number of attempts to read pages while the deputy's mappings keep changing.
-const READ_ATTEMPTS_MAX: u32 = 100;
+const PAGE_READ_ATTEMPTS_MAX: u32 = 100;
 
 /// Reads pages of the files that a deputy has mapped at these addresses. Bytes past the end of a file read as zero.
 ///
@@ -29,7 +29,7 @@ pub fn read_mapped_pages(pid: LocalPid, pages: PageRun, leases: &FileLeases) -> 
         return Err(io::ErrorKind::PermissionDenied.into());
     }
     // Another thread's `mmap` or `munmap` can split a mapping between listing and opening it.
-    let mut attempts = (0..READ_ATTEMPTS_MAX).map(|_| try_read_pages(pid, pages, leases));
+    let mut attempts = (0..PAGE_READ_ATTEMPTS_MAX).map(|_| try_read_pages(pid, pages, leases));
     let is_final =
         |read: &io::Result<_>| !read.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
     attempts.find(is_final).unwrap_or_else(|| Err(io::ErrorKind::NotFound.into()))

@@ -44,16 +44,16 @@ pub(super) trait BlockOpenRule: Send + 'static {
 /// A fanotify group and its thread, which block opens of the watched files. Dropping it unblocks all processes.
 #[derive(Debug)]
 pub(super) struct FileOpenGuard {
-    state: Arc<GuardState>,
+    state: Arc<OpenGuardState>,
     /// Closing this pipe stops the thread.
     _shutdown: PipeWriter,
 }
 
 /// The part of a [`FileOpenGuard`] that its thread shares.
 #[derive(Debug)]
-struct GuardState {
+struct OpenGuardState {
     fanotify: OwnedFd,
-    queue: Mutex<BlockedOpens>,
+    blocked_opens: Mutex<BlockedOpens>,
 }
 
 #[derive(Debug, Default)]
@@ -81,7 +81,7 @@ impl FileOpenGuard {
             )),
             _ => error,
         })?;
-        let state = Arc::new(GuardState { fanotify: group, queue: Mutex::default() });
+        let state = Arc::new(OpenGuardState { fanotify: group, blocked_opens: Mutex::default() });
         let thread_state = Arc::clone(&state);
         let serve = move || thread_state.handle_events(&shutdown, user, rule);
         thread::Builder::new().name("openings".to_owned()).spawn(serve)?;
@@ -104,7 +104,7 @@ impl FileOpenGuard {
 
     /// Allows the blocked opens for which `may_continue` returns true.
     pub(super) fn allow_blocked_opens(&self, may_continue: impl Fn(&BlockedOpen) -> bool) {
-        let mut queue = lock(&self.state.queue);
+        let mut queue = lock(&self.state.blocked_opens);
         for (request, _) in queue.waiting.extract_if(.., |(request, _)| may_continue(request)) {
             self.state.allow_open(&request);
         }
@@ -113,12 +113,12 @@ impl FileOpenGuard {
     /// Returns whether an `open` of a watched file is blocked or has timed out. Either requires the family to come
     /// home.
     pub(super) fn has_waiters(&self) -> bool {
-        let queue = lock(&self.state.queue);
+        let queue = lock(&self.state.blocked_opens);
         queue.has_timed_out || !queue.waiting.is_empty()
     }
 }
 
-impl GuardState {
+impl OpenGuardState {
     fn handle_events(&self, shutdown: &PipeReader, user: u32, mut rule: impl BlockOpenRule) {
         loop {
             let timeout =
@@ -142,7 +142,7 @@ impl GuardState {
             return self.allow_open(&request);
         }
         let is_own = real_uid(request.pid).is_ok_and(|opener| opener == user);
-        let mut queue = lock(&self.queue);
+        let mut queue = lock(&self.blocked_opens);
         let others_wait = if queue.has_timed_out { Duration::ZERO } else { OTHER_USERS_BLOCK_TIMEOUT };
         let wait = if is_own { R::SAME_USER_BLOCK_TIMEOUT } else { Some(others_wait) };
         queue.waiting.push((request, wait.map(|wait| Instant::now() + wait)));
@@ -152,7 +152,7 @@ impl GuardState {
 
     /// Allows the opens whose deadline has passed, and returns the time until the next deadline.
     fn allow_overdue_opens(&self, rule: &mut impl BlockOpenRule) -> Option<Duration> {
-        let (mut queue, now) = (lock(&self.queue), Instant::now());
+        let (mut queue, now) = (lock(&self.blocked_opens), Instant::now());
         let overdue: Vec<_> =
             queue.waiting.extract_if(.., |(_, deadline)| deadline.is_some_and(|due| due <= now)).collect();
         if !overdue.is_empty() && !std::mem::replace(&mut queue.has_timed_out, true) {

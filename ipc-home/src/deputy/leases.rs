@@ -38,7 +38,7 @@ pub struct FileLeases {
     polled: PolledFiles,
     /// Whether the family's own calls could write to a mapped file undetected, because it has no file lease or its
     /// lease is being broken. They must then be checked with [`FileLeases::fd_writes_mapped_file`].
-    pub(super) must_check_writes: bool,
+    pub(super) must_check_own_writes: bool,
 }
 
 /// The error for a shared file mapping whose file could change undetected.
@@ -87,7 +87,7 @@ impl FileLeases {
     /// Records that the kernel is breaking a file lease for a writer. The writer may proceed while the family is still
     /// away.
     pub fn on_lease_break(&mut self) {
-        self.must_check_writes = true;
+        self.must_check_own_writes = true;
     }
 
     /// Returns whether this descriptor can write to one of the monitored files.
@@ -151,7 +151,7 @@ impl FileLeases {
             return Err(io::Error::from_raw_os_error(libc::EAGAIN));
         }
         // The group bits are also the upper limit (mask) of an ACL.
-        self.must_check_writes |=
+        self.must_check_own_writes |=
             may_lease(user, &metadata) || metadata.mode() & (libc::S_IWGRP | libc::S_IWOTH) != 0;
         self.polled.add(inode, &metadata)
     }
@@ -194,7 +194,7 @@ fn has_writers(file: File) -> bool {
 }
 
 /// Sends SIGIO to the warden, as the kernel does when it breaks a file lease.
-fn notify_warden() {
+fn send_sigio_to_warden() {
     // A process can always signal itself.
     let _ = signal::kill(std::process::id(), libc::SIGIO);
 }

@@ -60,9 +60,8 @@ impl MappedObjects {
         let fd = fd & u64::from(u32::MAX);
         if flags & MAP_SHARED == 0 {
             // The current content of the family's shared memory is at the guest.
-            let is_stale = !is_confined
-                && self.shared.has_openable_objects()
-                && self.shared.is_behind_descriptor(pid, fd);
+            let is_stale =
+                !is_confined && self.shared.has_openable_objects() && self.shared.is_object_fd(pid, fd);
             return if is_stale { MmapPlan::ComeHome } else { MmapPlan::MapInDeputy };
         }
         let name = PinnedFile::from_descriptor(pid, fd).and_then(|file| file.name()).unwrap_or_default();
@@ -95,9 +94,9 @@ impl MappedObjects {
         can_come_home: bool,
     ) -> bool {
         let checks_memory = self.shared.has_openable_objects();
-        let checks_files = self.leases.must_check_writes && can_come_home;
+        let checks_files = self.leases.must_check_own_writes && can_come_home;
         let conflicts = |fd| {
-            checks_memory && self.shared.is_behind_descriptor(pid, fd)
+            checks_memory && self.shared.is_object_fd(pid, fd)
                 || checks_files && self.leases.fd_writes_mapped_file(pid, fd)
         };
         (checks_memory || checks_files)
@@ -109,7 +108,7 @@ impl Deputy {
     /// Starts `mmap` in a shadow thread, or replies at once if the deputy cannot serve it.
     pub(super) fn map_file(&mut self, thread: &mut Thread, seq: u64, args: [u64; 6]) -> TraceResult {
         let is_confined = self.is_confined();
-        match self.mappings.plan_mmap(thread.pid, &args, is_confined) {
+        match self.mapped_objects.plan_mmap(thread.pid, &args, is_confined) {
             MmapPlan::ComeHome => thread.calls.reply_come_home(&mut self.effects, seq),
             MmapPlan::Refuse => thread.calls.reply_error(&mut self.effects, seq, libc::ENODEV),
             MmapPlan::MapInDeputy => {
@@ -133,7 +132,7 @@ impl Deputy {
     pub(super) fn classify_mapping(&mut self, pid: LocalPid, address: i64) -> MappingKind {
         let family: Vec<LocalPid> = self.pids().collect();
         let is_confined = self.is_confined();
-        let MappedObjects { shared, leases } = &mut self.mappings;
+        let MappedObjects { shared, leases } = &mut self.mapped_objects;
         let mapped = shared.classify_mapping(pid, address.cast_unsigned(), &family, leases, is_confined);
         mapped.unwrap_or_else(|error| {
             tracing::warn!(%pid, %error, "cannot use this shared memory on a guest; the family must come home");

@@ -1,7 +1,7 @@
 //! The deputies of a family. Each shadow thread executes the system calls of its body thread, one at a time.
 //!
 //! [`calls`] queues each thread's calls and caches its last reply, [`signals`] tracks the signals sent to it, and
-//! [`execute`] checks a call and replies to it. In between, an [`Executor`] runs the call. [`ptrace`] implements that
+//! [`execute`] checks a call and replies to it. In between, an [`CallExecutor`] runs the call. [`ptrace`] implements that
 //! interface and holds everything that concerns registers and ptrace stops.
 //!
 //! A *recall* brings the family home. From its start, no call is executed and no signal is forwarded.
@@ -42,14 +42,14 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use machine::pid::LocalPid;
 use migration::leave::deputize::ShadowThread;
-use migration::leave::unused::UnusedMemory;
+use migration::leave::unused::DeferredUnmaps;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{TraceError, Waiter};
 use migration::travel::image::ProcessImage;
 
 use crate::confinement::Confinement;
 use crate::protocol::FromBody;
-use execute::Executor;
+use execute::CallExecutor;
 use mapped::MappedObjects;
 use ptrace::{DeputyMemory, Shadow, Tracer};
 use state::{Effects, Process, Thread};
@@ -77,10 +77,10 @@ pub struct Deputy {
     /// The family is coming home, so no more calls are executed.
     is_recalled: bool,
     /// The `siginfo_t` of each signal that has arrived since the family started to come home, by thread.
-    held_signals: HashMap<LocalPid, Vec<Vec<u8>>>,
-    mappings: MappedObjects,
+    signals_during_recall: HashMap<LocalPid, Vec<Vec<u8>>>,
+    mapped_objects: MappedObjects,
     /// Whether a fork that starts a pool of worker processes brings the family home first.
-    recalls_on_pool_fork: bool,
+    recalls_on_worker_fork: bool,
 }
 
 impl Deputy {
@@ -94,7 +94,7 @@ impl Deputy {
     ) -> Deputy {
         Deputy {
             tracer: Tracer { reserved_region, waiter },
-            mappings: MappedObjects { shared, leases },
+            mapped_objects: MappedObjects { shared, leases },
             processes: BTreeMap::new(),
             threads: HashMap::new(),
             stopped_before_clone_event: HashSet::new(),
@@ -103,8 +103,8 @@ impl Deputy {
             side_effect_calls: 0,
             confinement: None,
             is_recalled: false,
-            recalls_on_pool_fork: false,
-            held_signals: HashMap::new(),
+            recalls_on_worker_fork: false,
+            signals_during_recall: HashMap::new(),
         }
     }
 
@@ -115,7 +115,7 @@ impl Deputy {
     pub fn adopt_process(
         &mut self,
         image: &ProcessImage,
-        (shadows, unused): (Vec<ShadowThread>, UnusedMemory),
+        (shadows, unused): (Vec<ShadowThread>, DeferredUnmaps),
     ) -> io::Result<()> {
         let pid = image.pid.to_local_at_home();
         let actions = image.actions.iter().copied().collect();
@@ -158,12 +158,12 @@ impl Deputy {
 
     /// Returns the family's shared memory.
     pub fn shared_memory(&mut self) -> &mut SharedMemory {
-        &mut self.mappings.shared
+        &mut self.mapped_objects.shared
     }
 
     /// Returns the file leases (fcntl(2)) on the files that the family has mapped.
     pub fn leases(&mut self) -> &mut FileLeases {
-        &mut self.mappings.leases
+        &mut self.mapped_objects.leases
     }
 
     /// Returns the PIDs of the family in ascending order.
@@ -223,15 +223,15 @@ impl Deputy {
             if !thread.calls.register_call(&mut self.effects, seq, is_in_progress) {
                 return;
             }
-            // If an earlier call is still executing, the guest's `Interrupt` for it was lost in a migration.
+            // If an earlier call is still executing, the guest's `InterruptCall` for it was lost in a migration.
             if !thread.shadow.is_aborting() {
                 thread.shadow.abort();
             }
         }
         let work = match body_message {
-            FromBody::Attach { .. } => return,
-            FromBody::Mappings(pid) => {
-                thread.body_mappings = Some((pid.to_local_at_home(), tail));
+            FromBody::AttachThread { .. } => return,
+            FromBody::ProcMaps(pid) => {
+                thread.body_maps_text = Some((pid.to_local_at_home(), tail));
                 return;
             }
             FromBody::SignalAck(number) => return thread.acknowledge_signals(number),
@@ -239,13 +239,13 @@ impl Deputy {
                 return thread.calls.reply_restart(&mut self.effects, seq);
             }
             FromBody::Call { seq, request, attempt } => Work::Call { seq, request, inputs: tail, attempt },
-            FromBody::Interrupt { seq } if !thread.has_call(seq) => return,
-            FromBody::FinishPending { seq } | FromBody::Interrupt { seq } => {
+            FromBody::InterruptCall { seq } if !thread.has_call(seq) => return,
+            FromBody::FinishPendingCall { seq } | FromBody::InterruptCall { seq } => {
                 return thread.abort_call(&mut self.effects, seq);
             }
             FromBody::MapFile { seq, args } => Work::MapFile { seq, args },
             FromBody::Unmap { seq, start, end } => Work::Unmap { seq, range: start..end },
-            FromBody::Spawn { seq, flags, exit_signal } => Work::Clone { seq, flags, exit_signal },
+            FromBody::CloneTask { seq, flags, exit_signal } => Work::Clone { seq, flags, exit_signal },
             FromBody::Exec { seq, request } => Work::Exec { seq, request, inputs: tail },
             FromBody::SignalMask(mask) => Work::SignalMask(mask),
             FromBody::SignalAction(signal, action) => Work::SignalAction(signal, action),

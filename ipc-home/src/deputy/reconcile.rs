@@ -15,7 +15,7 @@ impl Deputy {
     /// Cancels the family's return home: calls are executed again, and the signals held in the meantime are delivered.
     pub fn cancel_recall(&mut self) {
         self.is_recalled = false;
-        for (tid, held) in std::mem::take(&mut self.held_signals) {
+        for (tid, held) in std::mem::take(&mut self.signals_during_recall) {
             let Some(mut thread) = self.threads.remove(&tid) else { continue };
             for info in held {
                 let signal = SigInfo::from_bytes(&info).map_or(0, |info| info.signo());

@@ -34,8 +34,8 @@ mod tests {
         check(libc::SYS_read, CallAttempt::Retry, FileClass::Other, ERESTARTSYS);
         check(libc::SYS_read, CallAttempt::Retry, FileClass::Regular, ERESTARTNOINTR);
         check(libc::SYS_getppid, CallAttempt::Retry, FileClass::Other, ERESTARTNOINTR);
-        check(libc::SYS_close, CallAttempt::Retry, FileClass::Stream, ERESTARTNOINTR);
-        check(libc::SYS_poll, CallAttempt::Resumed, FileClass::Other, ERESTARTNOHAND);
+        check(libc::SYS_close, CallAttempt::Retry, FileClass::StreamSocket, ERESTARTNOINTR);
+        check(libc::SYS_poll, CallAttempt::RestartBlock, FileClass::Other, ERESTARTNOHAND);
         check(libc::SYS_wait4, CallAttempt::Retry, FileClass::Other, ERESTARTSYS);
     }
 }

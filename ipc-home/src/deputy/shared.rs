@@ -159,16 +159,16 @@ impl SharedMemory {
     }
 
     /// Returns whether this descriptor refers to one of the family's shared memory objects.
-    pub(super) fn is_behind_descriptor(&self, pid: LocalPid, fd: u64) -> bool {
+    pub(super) fn is_object_fd(&self, pid: LocalPid, fd: u64) -> bool {
         let file = fs::metadata(format!("/proc/{pid}/fd/{fd}")).ok();
         file.and_then(|file| shared::id_of_file(&file)).is_some_and(|id| self.objects.contains_key(&id))
     }
 
     /// Returns whether a process has one of the family's shared memory objects open as a file.
     #[must_use]
-    pub fn is_open_in(&self, pid: LocalPid) -> bool {
+    pub fn is_open_in_process(&self, pid: LocalPid) -> bool {
         let ids = self.objects.iter().filter(|(_, memory)| memory.is_file).map(|(id, _)| *id);
-        sharers::has_any_open(pid, &ids.collect())
+        sharers::has_any_shm_open(pid, &ids.collect())
     }
 
     /// Frees home's copy of the shared memory, which is stale while the family is away. Objects that other processes

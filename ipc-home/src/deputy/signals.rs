@@ -6,7 +6,7 @@ use std::mem;
 use bytes::Bytes;
 use machine::pid::LocalPid;
 use machine::sys::ptrace::SigInfo;
-use migration::back::signals::{has_queue_space, real_time_set};
+use migration::back::signals::{has_queue_space, rt_signal_mask};
 use migration::travel::image::{FamilyImage, ProcessImage, SignalAction};
 
 use super::Deputy;
@@ -78,7 +78,7 @@ impl ForwardedSignals {
     }
 
     fn send(&self, effects: &mut Effects, message: ToBody) {
-        effects.push_back(Effect::Send { tid: self.tid, message, tail: Bytes::new() });
+        effects.push_back(Effect::SendToBody { tid: self.tid, message, tail: Bytes::new() });
     }
 }
 
@@ -126,8 +126,8 @@ impl Deputy {
         let captured = family.processes.iter().flat_map(|process| {
             process.threads.iter().flat_map(|thread| &thread.pending_signals).chain(&process.pending_signals)
         });
-        let all = captured.chain(unacknowledged).chain(self.held_signals.values().flatten());
-        let count = all.filter(|info| real_time_set([*info]) != 0).count();
+        let all = captured.chain(unacknowledged).chain(self.signals_during_recall.values().flatten());
+        let count = all.filter(|info| rt_signal_mask([*info]) != 0).count();
         // The limit is per user. A process that has exited needs no space.
         if count > 0 && self.pids().any(|pid| has_queue_space(pid, count).is_ok_and(|has_space| !has_space)) {
             return Err(SignalQueueFull);
@@ -149,7 +149,7 @@ impl Deputy {
         for thread in &mut image.threads {
             let tid = thread.tid.to_local_at_home();
             let unacked = self.threads.get_mut(&tid).map(|shadow| mem::take(&mut shadow.signals.unacked));
-            let held = self.held_signals.remove(&tid).unwrap_or_default();
+            let held = self.signals_during_recall.remove(&tid).unwrap_or_default();
             for info in unacked.into_iter().flatten().map(|(_, info)| info).chain(held) {
                 // Use the same queue that a guest would have chosen.
                 let is_for_process = SigInfo::from_bytes(&info).is_some_and(|info| info.is_for_process());

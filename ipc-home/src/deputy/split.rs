@@ -10,8 +10,8 @@ use super::Deputy;
 
 impl Deputy {
     /// Sets whether a fork that starts a pool of workers brings the family home.
-    pub fn set_recall_at_forks(&mut self, is_enabled: bool) {
-        self.recalls_on_pool_fork = is_enabled;
+    pub fn set_recall_on_worker_fork(&mut self, is_enabled: bool) {
+        self.recalls_on_worker_fork = is_enabled;
     }
 
     /// Returns whether a process that has just called `exec` may leave its family and stay at home, so that the
@@ -21,8 +21,8 @@ impl Deputy {
         let exec = ProcessAfterExec {
             is_confined: self.is_confined(),
             has_other_processes: self.pids().any(|other| other != pid && self.is_alive(other)),
-            has_shared_memory_open: self.mappings.shared.has_openable_objects()
-                && self.mappings.shared.is_open_in(pid),
+            has_shared_memory_open: self.mapped_objects.shared.has_openable_objects()
+                && self.mapped_objects.shared.is_open_in_process(pid),
         };
         exec.stays_at_home()
     }
@@ -35,7 +35,7 @@ impl Deputy {
             let children = procfs::children(pid).into_iter().filter(|child| !is_vforked(child));
             children.filter(|child| procfs::is_forked_without_exec(*child)).take(FORKED_WORKERS_MAX).count()
         };
-        self.recalls_on_pool_fork && self.can_come_home(pid) && starts_worker_pool(flags, workers)
+        self.recalls_on_worker_fork && self.can_come_home(pid) && starts_worker_pool(flags, workers)
     }
 }
 

@@ -8,10 +8,10 @@ use migration::process::tracee::Stopped;
 use migration::travel::image::SignalAction;
 
 use super::calls::ThreadCalls;
-use super::execute::Executor;
+use super::execute::CallExecutor;
 use super::ptrace::{DeputyMemory, Shadow};
 use super::signals::ForwardedSignals;
-use crate::channels::protocol::Descriptor;
+use crate::channels::protocol::ProcessFd;
 use crate::protocol::ToBody;
 
 /// A program's signal actions by signal number. Missing signals have the default action.
@@ -34,13 +34,13 @@ pub(super) struct Thread {
     pub(super) signals: ForwardedSignals,
     pub(super) shadow: Shadow,
     /// The PID of a body and its `/proc/PID/maps` text, which the guest sends ahead of a call that may open that file.
-    pub(super) body_mappings: Option<(LocalPid, Bytes)>,
+    pub(super) body_maps_text: Option<(LocalPid, Bytes)>,
 }
 
 impl Thread {
     pub(super) fn new(pid: LocalPid, shadow: Shadow) -> Thread {
         let (calls, signals) = (ThreadCalls::new(shadow.tid), ForwardedSignals::new(shadow.tid));
-        Thread { pid, calls, signals, shadow, body_mappings: None }
+        Thread { pid, calls, signals, shadow, body_maps_text: None }
     }
 
     /// Returns whether the call with this sequence number is executing or queued.
@@ -74,7 +74,7 @@ impl Thread {
 
     /// Returns whether the body made this call before it received a signal that home had already forwarded.
     pub(super) fn call_raced_with_signal(&self, seq: u64) -> bool {
-        self.calls.signal_race_seq == Some(seq) || !self.signals.unacked.is_empty()
+        self.calls.signal_raced_call_seq == Some(seq) || !self.signals.unacked.is_empty()
     }
 
     /// Describes the thread and its state, for logs and error messages.
@@ -90,7 +90,7 @@ pub(super) type Effects = VecDeque<Effect>;
 #[derive(Debug)]
 pub enum Effect {
     /// Send a message to the body thread with the same TID.
-    Send {
+    SendToBody {
         /// The body thread that receives the message.
         tid: LocalPid,
         /// The reply, signal or job control message to send.
@@ -109,7 +109,7 @@ pub enum Effect {
         pid: LocalPid,
     },
     /// This thread has opened a file. The reply to its call follows.
-    FileOpened(LocalPid, Descriptor),
+    FileOpened(LocalPid, ProcessFd),
     /// A thread has a new program image; nothing of it has run yet.
     Exec {
         /// The PID of the process, which is now also the TID of its only thread.

@@ -9,7 +9,7 @@ use machine::pid::LocalPid;
 use machine::procfs;
 use migration::pinned::PinnedFile;
 
-use super::execute::Executor;
+use super::execute::CallExecutor;
 use super::leases::{FileId, file_id};
 use super::ptrace::CLONE_THREAD;
 use super::state::Thread;
@@ -27,11 +27,11 @@ impl Deputy {
             return Ok(());
         }
         if let Some(process) = self.processes.get_mut(&thread.pid) {
-            process.memory.forget_restart_pages(&range);
+            process.memory.forget_restart_buffer_pages(&range);
         }
         let mut call = Call::without_buffers(seq, MUNMAP_NR, range.start);
         call.removes_shared_mapping =
-            !self.mappings.leases.is_empty() && has_shared_mapping(thread.pid, &range);
+            !self.mapped_objects.leases.is_empty() && has_shared_mapping(thread.pid, &range);
         self.run_in_shadow(thread, [range.start, range.end - range.start, 0, 0, 0, 0], call)
     }
 
@@ -39,13 +39,13 @@ impl Deputy {
     /// all are kept.
     pub fn release_unmapped_files(&mut self) {
         if let Ok(mapped) = self.mapped_files() {
-            self.mappings.leases.retain(&mapped);
+            self.mapped_objects.leases.retain(&mapped);
         }
     }
 
     fn mapped_files(&self) -> io::Result<HashSet<FileId>> {
         // Keep shared memory objects, because the guest retains its copy even while they are not mapped.
-        let mut files = self.mappings.shared.file_ids()?;
+        let mut files = self.mapped_objects.shared.file_ids()?;
         for thread in self.threads.values() {
             match thread.shadow.current_call() {
                 Some(call) if call.creates_shared_mapping => {

@@ -4,11 +4,11 @@ use std::ops::Range;
 use std::time::Instant;
 
 use bytes::Bytes;
-use migration::process::deadline::Deadline;
+use migration::process::deadline::CallExpiry;
 use migration::travel::image::SignalAction;
 
 use crate::protocol::CallAttempt;
-use crate::syscall::marshal::{MirroredBuffer, RelocatedCall, Request};
+use crate::syscall::marshal::{RelocatedCall, Request, RestartBuffer};
 
 /// A system call in progress.
 #[derive(Debug)]
@@ -23,14 +23,14 @@ pub(crate) struct Call {
     pub placed: Option<RelocatedCall>,
     /// The buffer, if any, that is copied to its original address in the program, so that the kernel can restart the
     /// call after the family has come home.
-    pub mirrored_buffer: Option<MirroredBuffer>,
+    pub restart_buffer: Option<RestartBuffer>,
     /// Whether the call is new, reissued after a migration, or resumed from the kernel's restart block.
     pub attempt: CallAttempt,
     /// When the call started.
     pub started_at: Instant,
     /// When the program's original timeout expires. It is set once a restart of the call has extended the kernel's
     /// timeout.
-    pub deadline: Option<Deadline>,
+    pub deadline: Option<CallExpiry>,
     /// Home has interrupted the call because its original `deadline` had passed.
     pub is_past_deadline: bool,
     /// The call is an `mmap` with `MAP_SHARED`.
@@ -47,7 +47,7 @@ impl Call {
             nr,
             first_arg,
             placed: None,
-            mirrored_buffer: None,
+            restart_buffer: None,
             attempt: CallAttempt::First,
             started_at: Instant::now(),
             deadline: None,

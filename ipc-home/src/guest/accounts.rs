@@ -11,10 +11,10 @@ use machine::sys::clock;
 use machine::sys::wait::Event;
 use migration::process::tracee::Stopped;
 use migration::travel::image::ProcessImage;
-use migration::travel::usage::{CpuAccount, CpuUsage, PeakRss};
+use migration::travel::usage::{CpuUsage, PastUsage, PeakRss};
 
 use super::bodies::Bodies;
-use super::memory::MemoryView;
+use super::memory::BodyMemory;
 use super::process::BodyProcess;
 use super::state::{NextState, ThreadLost, ThreadState};
 use super::trap::resume;
@@ -25,7 +25,7 @@ use crate::syscall::marshal::Memory;
 #[derive(Debug, Default)]
 pub(super) struct CpuAccounts {
     /// The accounts of bodies that have exited here, kept until their parent has waited for them at home.
-    pub(super) unreaped: HashMap<HomePid, CpuAccount>,
+    pub(super) unreaped: HashMap<HomePid, PastUsage>,
     /// The last readings of the live bodies' CPU clocks, by local PID.
     clock_readings: HashMap<LocalPid, Duration>,
     /// The CPU time that exited bodies used here. The kernel keeps no sum, because their parent never waits for them.
@@ -37,18 +37,18 @@ impl BodyProcess {
     pub(super) fn cpu_time_away(&self) -> CpuUsage {
         // For another process the kernel gives the total exactly, but the user/system split only in ticks.
         let total = clock::cpu_time_ns(self.outer_pid).map_or(0, |ns| ns.unsigned_abs() / 1000);
-        let system = procfs::stat_field(self.outer_pid, STIME_FIELD).unwrap_or(0) * MICROS_PER_TICK;
+        let system = procfs::stat_field(self.outer_pid, STAT_STIME_FIELD).unwrap_or(0) * MICROS_PER_TICK;
         self.cpu_account.away + CpuUsage { user: total.saturating_sub(system), system }
     }
 
     /// Returns the user and system time used on guests by the process and by its children, as monotonic tick counts in
     /// `struct tms` order.
     pub(super) fn cpu_ticks_away(&self) -> [u64; 4] {
-        let CpuAccount { away, children, .. } = self.cpu_account;
+        let PastUsage { away, children_cpu: children, .. } = self.cpu_account;
         let mut ticks =
             [away.user, away.system, children.user, children.system].map(|micros| micros / MICROS_PER_TICK);
         let local_stat = procfs::stat_numbers(self.outer_pid).unwrap_or_default();
-        let local_ticks = local_stat.iter().skip(UTIME_FIELD - 4).take(2);
+        let local_ticks = local_stat.iter().skip(STAT_UTIME_FIELD - 4).take(2);
         ticks.iter_mut().zip(local_ticks).for_each(|(sum, more)| *sum += more);
         ticks
     }
@@ -69,9 +69,9 @@ impl CpuAccounts {
 
     /// Creates the CPU time account of an arriving process. After an exec it continues the account of the previous
     /// program.
-    pub(super) fn open_account(&mut self, image: &ProcessImage) -> CpuAccount {
-        let Some(former) = self.unreaped.remove(&image.pid) else { return image.cpu_account.clone() };
-        CpuAccount { threads: vec![(image.pid, former.at_home + former.away)], ..former }
+    pub(super) fn open_account(&mut self, image: &ProcessImage) -> PastUsage {
+        let Some(former) = self.unreaped.remove(&image.pid) else { return image.resource_usage.clone() };
+        PastUsage { threads: vec![(image.pid, former.cpu_at_home + former.away)], ..former }
     }
 
     /// Saves the CPU time and peak memory of a body that is about to exit, for the parent's `wait` or for the next
@@ -86,7 +86,7 @@ impl CpuAccounts {
         let before = process.cpu_account.peaks;
         let peaks = PeakRss { own: before.own.max(procfs::peak_rss_kib(process.outer_pid)), ..before };
         let away = process.cpu_time_away();
-        self.unreaped.insert(pid, CpuAccount { away, threads: Vec::new(), peaks, ..process.cpu_account });
+        self.unreaped.insert(pid, PastUsage { away, threads: Vec::new(), peaks, ..process.cpu_account });
     }
 
     /// Adds the CPU time used on guests to the result of a call that home has executed, if the call reports CPU time.
@@ -107,16 +107,16 @@ impl CpuAccounts {
             }
             libc::SYS_waitid if result == 0 && low_i32(args[3]) & libc::WNOWAIT == 0 => {
                 let (pid_address, mut pid) = (RemoteAddr::new(args[2]).wrapping_add(SI_PID_OFFSET), [0; 4]);
-                MemoryView::new(process).read(pid_address, &mut pid).ok()?;
+                BodyMemory::new(process).read(pid_address, &mut pid).ok()?;
                 let usage = self.collect_child_usage(bodies, tid, HomePid::new(u32::from_le_bytes(pid)))?;
                 add_usage(bodies, tid, RemoteAddr::new(args[4]), usage)
             }
             libc::SYS_getrusage if result == 0 => {
-                let usage = (process.cpu_account.children, process.cpu_account.peaks.children);
+                let usage = (process.cpu_account.children_cpu, process.cpu_account.peaks.children_kib);
                 add_usage(bodies, tid, RemoteAddr::new(args[1]), usage)
             }
             libc::SYS_times if result >= 0 => {
-                let (view, addr, mut raw) = (MemoryView::new(process), RemoteAddr::new(args[0]), [0; 32]);
+                let (view, addr, mut raw) = (BodyMemory::new(process), RemoteAddr::new(args[0]), [0; 32]);
                 view.read(addr, &mut raw).ok()?;
                 for (word, more) in raw.as_chunks_mut().0.iter_mut().zip(process.cpu_ticks_away()) {
                     *word = u64::from_le_bytes(*word).wrapping_add(more).to_le_bytes();
@@ -134,11 +134,11 @@ impl CpuAccounts {
         tid: HomePid,
         child: HomePid,
     ) -> Option<(CpuUsage, u64)> {
-        let CpuAccount { away, children, peaks, .. } = self.unreaped.remove(&child)?;
+        let PastUsage { away, children_cpu: children, peaks, .. } = self.unreaped.remove(&child)?;
         let account = &mut bodies.process_of_mut(tid)?.cpu_account;
-        let peak = peaks.own.max(peaks.children);
-        account.children = account.children + away + children;
-        account.peaks.children = account.peaks.children.max(peak);
+        let peak = peaks.own.max(peaks.children_kib);
+        account.children_cpu = account.children_cpu + away + children;
+        account.peaks.children_kib = account.peaks.children_kib.max(peak);
         Some((away + children, peak))
     }
 }
@@ -162,8 +162,8 @@ impl Guest {
         let process = self.bodies.process_of(tid).ok_or(ThreadLost)?;
         if registers.rax == 0 {
             let before = match low_i32(registers.rdi) {
-                libc::RUSAGE_THREAD => self.bodies.threads.get(&tid).ok_or(ThreadLost)?.earlier_cpu_time,
-                _ => process.cpu_account.at_home + process.cpu_account.away,
+                libc::RUSAGE_THREAD => self.bodies.threads.get(&tid).ok_or(ThreadLost)?.cpu_on_earlier_nodes,
+                _ => process.cpu_account.cpu_at_home + process.cpu_account.away,
             };
             let usage = (before, process.cpu_account.peaks.own);
             add_usage(&self.bodies, tid, RemoteAddr::new(registers.rsi), usage);
@@ -174,13 +174,13 @@ impl Guest {
 }
 
 /// Adds the CPU time that a process used on earlier nodes to the times captured for its migration from this one.
-pub(super) fn add_earlier_cpu_time(bodies: &Bodies, pid: HomePid, captured: &mut CpuAccount) {
+pub(super) fn add_earlier_cpu_time(bodies: &Bodies, pid: HomePid, captured: &mut PastUsage) {
     let Some(BodyProcess { cpu_account: account, .. }) = bodies.processes.get(&pid) else { return };
-    let earlier_time = |tid: &HomePid| bodies.threads.get(tid).map(|thread| thread.earlier_cpu_time);
+    let earlier_time = |tid: &HomePid| bodies.threads.get(tid).map(|thread| thread.cpu_on_earlier_nodes);
     let threads = captured.threads.iter().filter_map(|(tid, time)| Some((*tid, earlier_time(tid)? + *time)));
     let threads = threads.collect();
     let peaks = PeakRss { own: account.peaks.own.max(captured.peaks.own), ..account.peaks };
-    *captured = CpuAccount { away: account.away + captured.away, threads, peaks, ..*account };
+    *captured = PastUsage { away: account.away + captured.away, threads, peaks, ..*account };
 }
 
 /// Adds to the times of the `struct rusage` at this address, if there is one, and raises `ru_maxrss`, which follows
@@ -197,8 +197,8 @@ fn add_usage(bodies: &Bodies, tid: HomePid, addr: RemoteAddr, (time, peak): (Cpu
 const MICROS_PER_TICK: u64 = 10_000;
 
 /// Fields of `/proc/PID/stat`, proc_pid_stat(5).
-const UTIME_FIELD: usize = 14;
-const STIME_FIELD: usize = 15;
+const STAT_UTIME_FIELD: usize = 14;
+const STAT_STIME_FIELD: usize = 15;
 
 /// Offset of `si_pid` in a `siginfo_t`.
 const SI_PID_OFFSET: u64 = 16;

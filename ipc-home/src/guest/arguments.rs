@@ -3,7 +3,9 @@
 use machine::remote_addr::RemoteAddr;
 use migration::travel::image::RemainingTimeout;
 
-use crate::syscall::marshal::{Fixup, Memory, Output, OutputCondition, OutputLength, PointerSite, Request};
+use crate::syscall::marshal::{
+    Fixup, Memory, OutputBuf, OutputCondition, OutputLength, PointerSite, Request,
+};
 use crate::syscall::row;
 use crate::syscall::vocabulary::Arg;
 
@@ -39,9 +41,9 @@ pub(super) fn read_words<const N: usize>(memory: &impl Memory, pointer: u64) -> 
 /// Adds an output buffer of `bytes` as argument `arg` to a system call that the warden itself sends home. Home returns
 /// its content on success.
 pub(super) fn with_output_buffer(request: Request, arg: u8, bytes: u32) -> Request {
-    let (length, when) = (OutputLength::Whole, OutputCondition::Success);
-    let outputs = vec![Output { offset: 0, capacity: bytes, length, when }];
-    let fixups = vec![Fixup { place: PointerSite::Arg(arg), target: 0 }];
+    let (length, sent_when) = (OutputLength::Whole, OutputCondition::Success);
+    let outputs = vec![OutputBuf { offset: 0, capacity: bytes, length, sent_when }];
+    let fixups = vec![Fixup { place: PointerSite::Arg(arg), points_to: 0 }];
     Request { fixups, slot_bytes: bytes, outputs, ..request }
 }
 

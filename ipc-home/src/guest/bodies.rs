@@ -15,11 +15,11 @@ use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{Running, Waiter};
 
 use super::come_home::FamilyPermissions;
-use super::memory::MemoryView;
+use super::memory::BodyMemory;
 use super::outbox::Outbox;
 use super::process::BodyProcess;
 use super::replies::is_restart;
-use super::state::{NextState, PendingCall, ThreadLost, ThreadState, TrapWait};
+use super::state::{NextState, PendingCall, StopWait, ThreadLost, ThreadState};
 use super::thread::Thread;
 use crate::protocol::{CallAttempt, FromBody};
 use crate::syscall::marshal::Request;
@@ -53,8 +53,8 @@ impl Bodies {
         self.threads.get(&tid).map(|thread| thread.pid)
     }
 
-    pub(super) fn memory_of(&self, tid: HomePid) -> Option<MemoryView<'_>> {
-        self.process_of(tid).map(MemoryView::new)
+    pub(super) fn memory_of(&self, tid: HomePid) -> Option<BodyMemory<'_>> {
+        self.process_of(tid).map(BodyMemory::new)
     }
 
     pub(super) fn thread_mut(&mut self, tid: HomePid) -> Result<&mut Thread, ThreadLost> {
@@ -84,7 +84,7 @@ impl Bodies {
     pub(super) fn has_clone_in_progress(&self) -> bool {
         self.threads.values().any(|thread| {
             thread.pending_clone.is_some()
-                || matches!(thread.state, ThreadState::Trapped(_, TrapWait::Clone(_)))
+                || matches!(thread.state, ThreadState::Trapped(_, StopWait::Clone(_)))
         })
     }
 
@@ -117,7 +117,7 @@ impl Bodies {
 
     /// Responds to a seccomp notification. For a restart code the thread is also interrupted, because the kernel
     /// handles restarts only on the way through a stop or signal.
-    pub(super) fn respond(
+    pub(super) fn respond_to_call(
         &mut self,
         task: Running,
         call: &PendingCall,
@@ -131,7 +131,7 @@ impl Bodies {
         let restarts = matches!(reply, NotificationReply::Return(result) if is_restart(result));
         // A call that home never started does not count as interrupted.
         thread.interrupted_at_home = restarts && reply != NotificationReply::Return(ERESTARTNOINTR);
-        let interrupts = restarts || thread.signals.delivery_mask.is_some();
+        let interrupts = restarts || thread.signals.mask_for_delivery.is_some();
         let is_awake = std::mem::take(&mut thread.signals.was_woken_in_call) || interrupts;
         if interrupts {
             task.interrupt()?;
@@ -147,7 +147,7 @@ impl Bodies {
 
     /// Ends a call that waits in a seccomp notification, with this result or restart code.
     pub(super) fn return_from_call(&mut self, task: Running, call: &PendingCall, result: i64) -> NextState {
-        self.respond(task, call, NotificationReply::Return(result))
+        self.respond_to_call(task, call, NotificationReply::Return(result))
     }
 }
 
@@ -155,11 +155,11 @@ impl Bodies {
 /// Kernels before 6.12.53 and 6.17.3 lose a response that arrives in between, and the call would be executed twice.
 pub(super) fn wait_until_asleep(outer_tid: LocalPid) {
     let started_at = Instant::now();
-    while procfs::is_runnable(outer_tid) && started_at.elapsed() < FALL_ASLEEP_TIMEOUT {
+    while procfs::is_runnable(outer_tid) && started_at.elapsed() < THREAD_RESLEEP_TIMEOUT {
         thread::yield_now();
     }
 }
 
 /// Timeout for a thread that a signal woke in a seccomp notification to sleep again. It takes only microseconds if
 /// a CPU is free.
-const FALL_ASLEEP_TIMEOUT: Duration = Duration::from_secs(1);
+const THREAD_RESLEEP_TIMEOUT: Duration = Duration::from_secs(1);

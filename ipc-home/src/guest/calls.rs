@@ -18,13 +18,13 @@ use super::masks::{has_pending_signal, has_unblocked_signal};
 use super::memory::request_page;
 use super::open_calls::request_call_outcome;
 use super::replies::{Reply, is_call_interrupted};
-use super::state::{CallWait, NextState, PendingCall, ThreadLost, ThreadState, TrapWait};
+use super::state::{CallWait, NextState, PendingCall, StopWait, ThreadLost, ThreadState};
 use super::thread::Thread;
 use super::trap::Trap;
 use crate::protocol::{CallAttempt, FileClass, FromBody};
 use crate::syscall::classify::{classify, is_allowed_by_seccomp};
 use crate::syscall::marshal::{GatheredCall, gather, gather_classified};
-use crate::syscall::vocabulary::{Class, Special};
+use crate::syscall::vocabulary::{Route, Special};
 use crate::syscall::{name, timeouts};
 
 impl Guest {
@@ -54,13 +54,13 @@ impl Guest {
             nr,
             args,
             class: classify(nr, &args),
-            kind: CallWait::Dispatching,
+            wait_state: CallWait::Dispatching,
             started_at: Instant::now(),
             file: None,
             is_restarted: false,
             is_outcome_unknown: false,
             restart_code: ERESTARTNOINTR,
-            remaining_timeout: RemainingTimeout::Original,
+            remaining_timeout: RemainingTimeout::Unchanged,
             transferred: 0,
         };
         if must_restart {
@@ -85,10 +85,10 @@ impl Guest {
             return call.keep_waiting(task, CallWait::ComingHome);
         }
         let verdict = match call.class {
-            Class::Refuse(errno) => Verdict::Return(-i64::from(errno)),
-            Class::ComesHome(errno) => Verdict::ComeHome(name(call.nr), errno),
-            Class::Local => Verdict::RunLocally,
-            Class::Home | Class::Special(_) => Verdict::Redispatch,
+            Route::Refuse(errno) => Verdict::Return(-i64::from(errno)),
+            Route::ComesHome(errno) => Verdict::ComeHome(name(call.nr), errno),
+            Route::Local => Verdict::RunLocally,
+            Route::Home | Route::Special(_) => Verdict::Redispatch,
         };
         self.apply_verdict(task, call, verdict)
     }
@@ -109,8 +109,8 @@ impl Guest {
                 }
             }
             Verdict::Return(result) => bodies.return_from_call(task, &call, result),
-            Verdict::RunLocally => bodies.respond(task, &call, NotificationReply::Continue),
-            Verdict::Wait => Ok(ThreadState::Waiting(task, call)),
+            Verdict::RunLocally => bodies.respond_to_call(task, &call, NotificationReply::Continue),
+            Verdict::StayBlocked => Ok(ThreadState::Waiting(task, call)),
             Verdict::FetchPage(page) => {
                 request_page(bodies, call.pid, page);
                 call.keep_waiting(task, CallWait::AwaitingPage(page))
@@ -145,7 +145,7 @@ impl Guest {
                 return call.keep_waiting(task, CallWait::Forwarded { scatter, split });
             }
             // This call's mask unblocks a signal that is already pending here, which home does not know about.
-            bodies.thread_mut(tid)?.signals.delivery_mask = mask;
+            bodies.thread_mut(tid)?.signals.mask_for_delivery = mask;
             return bodies.return_from_call(task, &call, ERESTARTNOHAND);
         }
         let GatheredCall { request, input: image, scatter, split, deviation } = match gathered {
@@ -175,33 +175,33 @@ impl Guest {
                 return call.keep_waiting(task, forwarded);
             }
             let reply = Reply::without_outputs(call.restart_code);
-            return self.complete_call(task, PendingCall { kind: forwarded, ..call }, reply);
+            return self.complete_call(task, PendingCall { wait_state: forwarded, ..call }, reply);
         }
         let verdict = self.handlers.first_verdict(|handler| handler.before_forward(bodies, &call, &image));
         if let Some(verdict) = verdict {
             return self.apply_verdict(task, call, verdict);
         }
-        let runs_locally_too = call.class == Class::Special(Special::OnGuestAndHome);
-        let kind = if runs_locally_too { CallWait::HomeThenLocal } else { forwarded };
+        let runs_locally_too = call.class == Route::Special(Special::OnGuestAndHome);
+        let kind = if runs_locally_too { CallWait::RunAtHomeThenLocally } else { forwarded };
         bodies.thread_mut(tid)?.signals.mask_in_call = mask;
-        let can_resume_at_home = request.mirrored_buffer.is_some()
+        let can_resume_at_home = request.restart_buffer.is_some()
             || !timeouts::restart_block_has_pointer(call.nr.into(), &call.args);
         let attempt = match call.remaining_timeout {
-            RemainingTimeout::InRestartBlock if can_resume_at_home => CallAttempt::Resumed,
+            RemainingTimeout::InRestartBlock if can_resume_at_home => CallAttempt::RestartBlock,
             _ if call.is_restarted => CallAttempt::Retry,
             _ => CallAttempt::First,
         };
         bodies.send_call(tid, request, image.into(), attempt);
-        Ok(ThreadState::Waiting(task, PendingCall { kind, is_outcome_unknown: false, ..call }))
+        Ok(ThreadState::Waiting(task, PendingCall { wait_state: kind, is_outcome_unknown: false, ..call }))
     }
 
     /// Retries the call of a thread that was waiting for a page from home.
     pub(super) fn retry_call(&mut self, tid: HomePid) -> NextState {
         match self.bodies.thread_mut(tid)?.take_state() {
             ThreadState::Waiting(task, call) => self.dispatch(task, call),
-            ThreadState::Trapped(task, TrapWait::ExecArgsPage(_)) => self.forward_exec(Trap::new(tid, task)?),
-            ThreadState::Trapped(task, TrapWait::OutputPage(signal, _)) => {
-                self.settle_call_then_signal(tid, task, signal)
+            ThreadState::Trapped(task, StopWait::ExecArgsPage(_)) => self.forward_exec(Trap::new(tid, task)?),
+            ThreadState::Trapped(task, StopWait::OutputPage(signal, _)) => {
+                self.resolve_call_then_signal(tid, task, signal)
             }
             other => Ok(other),
         }
@@ -216,12 +216,12 @@ impl Guest {
             (Ok(GatheredCall { request, input, .. }), _) => {
                 let seq = self.bodies.next_seq(tid)?;
                 self.send_lifecycle_message(tid, FromBody::Exec { seq, request }, input.into());
-                trap.wait_for(TrapWait::Exec)
+                trap.wait_for(StopWait::ExecReply)
             }
             (Err(_), Some(page)) => {
                 let pid = self.bodies.pid_of(tid).ok_or(ThreadLost)?;
                 request_page(&mut self.bodies, pid, page);
-                trap.wait_for(TrapWait::ExecArgsPage(page))
+                trap.wait_for(StopWait::ExecArgsPage(page))
             }
             (Err(error), None) if error.is_forwarding_limit() => {
                 come_home_for_trap(&mut self.bodies, trap, (name(nr), error.errno()))
@@ -237,7 +237,7 @@ impl Guest {
 fn must_yield_to_signal(bodies: &Bodies, call: &PendingCall) -> bool {
     bodies.threads.get(&call.tid).is_some_and(Thread::is_woken_by_signal)
         && call.file != Some(FileClass::Regular)
-        && call.class != Class::Special(Special::OnGuestAndHome)
+        && call.class != Route::Special(Special::OnGuestAndHome)
 }
 
 /// Forces a restart of a call that a signal interrupted before its notification was read, regardless of

@@ -9,12 +9,12 @@ use migration::process::tracee::{Running, Stopped};
 
 use super::Guest;
 use super::bodies::Bodies;
-use super::mapping::unmap_reservation;
+use super::mapping::unmap_placeholder;
 use super::replies::Reply;
-use super::state::{CallWait, NO_CHILD, NextState, PendingCall, PendingMmap, ThreadState, TrapWait};
+use super::state::{CallWait, NO_CHILD, NextState, PendingCall, PendingMmap, StopWait, ThreadState};
 use super::trap::Trap;
-use crate::syscall::at_home::{self, Reach};
-use crate::syscall::marshal::SplitKind;
+use crate::syscall::at_home::{self, Scope};
+use crate::syscall::marshal::PiecewiseKind;
 use crate::syscall::{describe, name};
 
 /// The permissions that home grants a family.
@@ -28,7 +28,7 @@ pub struct FamilyPermissions {
 
 /// Why a system call needs the program to be at home, as `homing why` shows it, and the errno with which the call fails
 /// if the program may not come home.
-pub(super) type ReasonAndErrno = (&'static str, i32);
+pub(super) type ComeHomeReason = (&'static str, i32);
 
 impl Guest {
     /// Handles home's reply that only the program itself can make this call.
@@ -37,9 +37,9 @@ impl Guest {
         let Some(thread) = bodies.threads.get_mut(&tid).filter(|thread| thread.seq == seq) else { return };
         let next = match thread.take_state() {
             ThreadState::Waiting(task, call) => {
-                let reason = match call.kind {
+                let reason = match call.wait_state {
                     CallWait::Forwarded { split: Some(split), .. }
-                        if matches!(split.kind, SplitKind::Write | SplitKind::Send) =>
+                        if matches!(split.kind, PiecewiseKind::Write | PiecewiseKind::Send) =>
                     {
                         "a write of more than 256 KiB that must stay whole"
                     }
@@ -47,11 +47,11 @@ impl Guest {
                 };
                 come_home_for_call(bodies, task, call, (reason, libc::EIO))
             }
-            ThreadState::Trapped(task, TrapWait::Map(map)) => {
+            ThreadState::Trapped(task, StopWait::MmapReply(map)) => {
                 come_home_for_mmap(bodies, tid, task, map, ("mmap of a shared writable file", libc::ENODEV))
             }
             // Home recalls the family by itself in this case, so no request is needed.
-            ThreadState::Trapped(task, TrapWait::Clone(pending_clone)) if pending_clone.tid == NO_CHILD => {
+            ThreadState::Trapped(task, StopWait::Clone(pending_clone)) if pending_clone.tid == NO_CHILD => {
                 hold_until_home(Trap { tid, task, registers: pending_clone.registers })
             }
             // The thread is frozen. Restart the call wherever it resumes.
@@ -70,7 +70,7 @@ pub(super) fn come_home_for_call(
     bodies: &mut Bodies,
     task: Running,
     call: PendingCall,
-    (reason, errno): ReasonAndErrno,
+    (reason, errno): ComeHomeReason,
 ) -> NextState {
     if reason == name(call.nr) && bodies.can_come_home(call.tid) {
         bodies.outbox.request_come_home(describe(call.nr, &call.args));
@@ -85,7 +85,7 @@ pub(super) fn come_home_for_call(
 pub(super) fn come_home_for_trap(
     bodies: &mut Bodies,
     trap: Trap,
-    (reason, errno): ReasonAndErrno,
+    (reason, errno): ComeHomeReason,
 ) -> NextState {
     if !try_come_home(bodies, trap.tid, reason) {
         return trap.skip_call(-i64::from(errno));
@@ -100,12 +100,12 @@ pub(super) fn come_home_for_mmap(
     tid: HomePid,
     mut task: Stopped,
     map: PendingMmap,
-    requirement: ReasonAndErrno,
+    requirement: ComeHomeReason,
 ) -> NextState {
     if map.is_reserved {
         let mut remote =
             Injector::with_trap_code(&bodies.waiter, task, bodies.reserved_region.code_address())?;
-        unmap_reservation(&mut remote, map)?;
+        unmap_placeholder(&mut remote, map)?;
         task = remote.restore()?;
     }
     come_home_for_trap(bodies, Trap::new(tid, task)?, requirement)
@@ -123,12 +123,12 @@ pub(super) fn try_come_home(bodies: &mut Bodies, tid: HomePid, reason: &'static 
 
 /// Rewinds a thread in a seccomp stop and holds it until the family is home.
 pub(super) fn hold_until_home(trap: Trap) -> NextState {
-    Ok(ThreadState::Trapped(trap.rewind_to_syscall()?, TrapWait::ComingHome))
+    Ok(ThreadState::Trapped(trap.rewind_to_syscall()?, StopWait::ComingHome))
 }
 
 /// Returns why a call that could be forwarded must still be made by the program itself, and the errno if it may not
 /// come home.
-pub(super) fn reason_to_come_home(nr: u32, image: &[u8]) -> Option<ReasonAndErrno> {
+pub(super) fn reason_to_come_home(nr: u32, image: &[u8]) -> Option<ComeHomeReason> {
     if opens_proc_mem(nr, image) {
         return Some(("/proc/self/mem", libc::ENOENT));
     }
@@ -138,7 +138,7 @@ pub(super) fn reason_to_come_home(nr: u32, image: &[u8]) -> Option<ReasonAndErrn
 /// Returns whether a call may open `/proc/PID/mem`, by any path. Writes to that file must reach the memory that the
 /// program runs in. For confined programs, home itself denies the open.
 fn opens_proc_mem(nr: u32, image: &[u8]) -> bool {
-    let is_open = || at_home::call_properties(nr).is_some_and(|call| matches!(call.reach, Reach::File(_)));
+    let is_open = || at_home::call_properties(nr).is_some_and(|call| matches!(call.scope, Scope::File(_)));
     let is_mem_path = |path: &[u8]| path == b"mem" || path.ends_with(b"/mem") && path != b"/dev/mem";
     image.len() >= 3 && is_open() && image.split(|byte| *byte == 0).any(is_mem_path)
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use machine::pid::HomePid;
 use machine::procfs;
 use machine::sys::ptrace::SigInfo;
-use machine::sys::signal::{self, CORE_DUMP_SIGNALS, bit, is_in};
+use machine::sys::signal::{self, CORE_DUMP_SIGNALS, bit, in_set};
 use migration::process::tracee::Stopped;
 use migration::travel::image::ThreadImage;
 
@@ -19,7 +19,7 @@ use super::Guest;
 use super::arguments::with_output_buffer;
 use super::bodies::Bodies;
 use super::replies::{Reply, is_restart};
-use super::state::{NextState, ThreadState, TrapWait};
+use super::state::{NextState, StopWait, ThreadState};
 use super::trap::{Trap, resume};
 use crate::protocol::{CallAttempt, FromBody};
 use crate::syscall::marshal::Request;
@@ -59,11 +59,11 @@ impl Guest {
     pub(super) fn on_fatal_signal(&mut self, tid: HomePid, task: Stopped, number: i32) -> NextState {
         let (thread, info) = (self.bodies.thread_mut(tid)?, task.signal_info()?);
         // Clear this state, because it would prevent the family from being frozen.
-        (thread.signals.saved_mask, thread.signals.delivery_mask, thread.interrupted_call) =
+        (thread.signals.saved_mask, thread.signals.mask_for_delivery, thread.interrupted_call) =
             (None, None, None);
         let pid = thread.pid;
         if self.crashes.has_crashed(&self.bodies, tid) {
-            return Ok(ThreadState::Trapped(task, TrapWait::ComingHome));
+            return Ok(ThreadState::Trapped(task, StopWait::ComingHome));
         }
         if !self.bodies.can_come_home(tid) {
             return self.deliver_fatal_signal(tid, task, number);
@@ -81,7 +81,7 @@ impl Guest {
             return self.deliver_fatal_signal(trap.tid, trap.task, number);
         }
         self.bodies.outbox.request_come_home(format!("a core dump after signal {number}"));
-        trap.wait_for(TrapWait::ComingHome)
+        trap.wait_for(StopWait::ComingHome)
     }
 
     fn deliver_fatal_signal(&mut self, tid: HomePid, task: Stopped, number: i32) -> NextState {
@@ -108,15 +108,15 @@ impl Guest {
 
 /// Returns whether the signal that a thread has stopped for will dump core.
 pub(super) fn dumps_core(task: &Stopped, number: i32) -> bool {
-    is_in(CORE_DUMP_SIGNALS, number)
-        && procfs::signals(task.tid()).is_ok_and(|signals| !is_in(signals.caught | signals.ignored, number))
+    in_set(CORE_DUMP_SIGNALS, number)
+        && procfs::signals(task.tid()).is_ok_and(|signals| !in_set(signals.caught | signals.ignored, number))
 }
 
 /// Asks home for the program's `RLIMIT_CORE`, and keeps the thread stopped before the fatal `signal` until the reply.
 fn request_core_limit(bodies: &mut Bodies, tid: HomePid, task: Stopped, signal: i32) -> NextState {
     let request = Request::without_pointers(libc::SYS_getrlimit, [libc::RLIMIT_CORE.into(), 0, 0, 0, 0, 0]);
     bodies.send_call(tid, with_output_buffer(request, 1, RLIMIT_BYTES), Bytes::new(), CallAttempt::First);
-    Ok(ThreadState::Trapped(task, TrapWait::CoreLimit(signal)))
+    Ok(ThreadState::Trapped(task, StopWait::CoreLimit(signal)))
 }
 
 /// Size of `struct rlimit`.

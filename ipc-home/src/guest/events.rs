@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use machine::pid::{HomePid, LocalPid};
-use machine::sys::ptrace::Resume;
+use machine::sys::ptrace::ResumeMode;
 use machine::sys::wait::Event;
 use migration::process::tracee::Stopped;
 
@@ -21,7 +21,7 @@ use super::unmapping::on_munmap;
 use super::{Guest, low_i32};
 use crate::protocol::FromBody;
 use crate::syscall::row;
-use crate::syscall::vocabulary::{Class, Special};
+use crate::syscall::vocabulary::{Route, Special};
 
 impl Guest {
     /// Handles a wait event of a task that the warden traces.
@@ -30,7 +30,7 @@ impl Guest {
             return self.on_task_exit(outer_tid, event);
         }
         let Some(&tid) = self.bodies.home_tids.get(&outer_tid) else {
-            self.clones.early_stops.insert(outer_tid);
+            self.clones.stopped_before_event.insert(outer_tid);
             return;
         };
         let Some(thread) = self.bodies.threads.get_mut(&tid) else { return };
@@ -48,7 +48,7 @@ impl Guest {
                 on_local_mmap_exit(&mut self.bodies, tid, task.stopped(), args)
             }
             ThreadState::InGetrusage(task) => self.on_getrusage_exit(tid, task.stopped(), event),
-            ThreadState::EnteringHandler(task, mask) => on_signal_handler_entry(task.stopped(), mask),
+            ThreadState::EnteringSigHandler(task, mask) => on_signal_handler_entry(task.stopped(), mask),
             ThreadState::New(task) => on_first_stop(&mut self.bodies, tid, task.stopped()),
             other => Ok(other),
         };
@@ -68,7 +68,7 @@ impl Guest {
             Event::Seccomp => self.on_seccomp_stop(Trap::new(tid, task)?),
             Event::Signal(number) => self.on_signal_stop(tid, task, number),
             Event::Stop(number) if number != libc::SIGTRAP => {
-                Ok(ThreadState::Running(task.resume(Resume::Listen, 0)?))
+                Ok(ThreadState::Running(task.resume(ResumeMode::Listen, 0)?))
             }
             Event::Stop(_) => on_interrupt_stop(&mut self.bodies, tid, task),
             Event::Clone | Event::Fork | Event::Vfork => self.on_cloned(tid, task),
@@ -84,9 +84,9 @@ impl Guest {
             return hold_until_home(trap);
         }
         let row = u32::try_from(trap.registers.orig_rax).ok().and_then(row);
-        let special = match row.map(|row| (row.name, row.class)) {
-            Some((_, Class::Special(special))) => special,
-            Some((name, Class::ComesHome(errno))) => return come_home_for_trap(bodies, trap, (name, errno)),
+        let special = match row.map(|row| (row.name, row.runs_at)) {
+            Some((_, Route::Special(special))) => special,
+            Some((name, Route::ComesHome(errno))) => return come_home_for_trap(bodies, trap, (name, errno)),
             Some(("mprotect", _)) => return on_mprotect(bodies, trap),
             _ => return trap.resume(),
         };
@@ -95,7 +95,7 @@ impl Guest {
             Special::Munmap => on_munmap(bodies, trap),
             Special::Clone(flags) => self.start_clone(trap, flags),
             Special::Exec => self.forward_exec(trap),
-            Special::Rusage => Ok(ThreadState::InGetrusage(trap.task.resume(Resume::Syscall, 0)?)),
+            Special::Rusage => Ok(ThreadState::InGetrusage(trap.task.resume(ResumeMode::Syscall, 0)?)),
             Special::SigReturn => on_sigreturn(bodies, trap),
             Special::Exit => {
                 // An exited leader keeps the process's PID and /proc entries, but a process without its leader cannot
@@ -120,7 +120,7 @@ impl Guest {
     }
 
     fn on_task_exit(&mut self, outer_tid: LocalPid, event: Event) {
-        self.clones.early_stops.remove(&outer_tid);
+        self.clones.stopped_before_event.remove(&outer_tid);
         self.cpu_accounts.add_exited_body(outer_tid);
         let Some(tid) = self.bodies.home_tids.remove(&outer_tid) else { return };
         tracing::debug!(?tid, ?event, "a body thread exited");

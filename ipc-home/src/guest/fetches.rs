@@ -43,7 +43,7 @@ impl PendingPageFetches {
     }
 
     /// Removes and returns the request that a reply belongs to.
-    pub(super) fn take_request(&mut self, start: u64) -> Option<PageFetch> {
+    pub(super) fn take_fetch(&mut self, start: u64) -> Option<PageFetch> {
         self.0.remove(&start)
     }
 }
@@ -62,8 +62,8 @@ mod tests {
         assert!(fetches.overlaps(&(0x1_3000..0x1_5000)) && !fetches.overlaps(&(0x1_4000..0x2_0000)));
         fetches.mark_outdated(0x1_0000..0x2_0000);
         assert!(!fetches.record_waiting_range(0x1_0000..0x2_0000));
-        assert_eq!(fetches.take_request(0x1_0000), Some(PageFetch { end: 0x2_0000, is_outdated: true }));
-        assert_eq!(fetches.take_request(0x2_0000), Some(PageFetch { end: 0x3_0000, is_outdated: false }));
+        assert_eq!(fetches.take_fetch(0x1_0000), Some(PageFetch { end: 0x2_0000, is_outdated: true }));
+        assert_eq!(fetches.take_fetch(0x2_0000), Some(PageFetch { end: 0x3_0000, is_outdated: false }));
         assert!(fetches.record_waiting_range(0x1_0000..0x2_0000));
     }
 }

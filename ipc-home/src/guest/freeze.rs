@@ -17,7 +17,7 @@ use super::bodies::wait_until_asleep;
 use super::ignored_sigtrap::add_ignored_sigtrap;
 use super::open_calls::reenter_interrupted_call;
 use super::replies::Reply;
-use super::state::{CallWait, InFlightCall, InterruptedCall, NextState, PendingCall, ThreadState, TrapWait};
+use super::state::{CallWait, InFlightCall, InterruptedCall, NextState, PendingCall, StopWait, ThreadState};
 use super::thread::Thread;
 use super::trap::Trap;
 use crate::protocol::FileClass;
@@ -29,7 +29,7 @@ pub(super) struct Freeze {
     /// A freeze is in progress or complete, so every thread that stops is kept stopped.
     pub(super) is_active: bool,
     /// The family's image has been captured, so new signals belong to the next guest.
-    pub(super) is_captured: bool,
+    pub(super) is_image_captured: bool,
     /// The freeze is for a migration home.
     pub(super) is_going_home: bool,
 }
@@ -46,15 +46,15 @@ impl Guest {
             thread.pending_clone.is_some()
                 || thread.vfork_child.is_some()
                 // The thread has two signal masks at this point, but an image can hold only one.
-                || thread.signals.delivery_mask.or(thread.signals.saved_mask).is_some()
+                || thread.signals.mask_for_delivery.or(thread.signals.saved_mask).is_some()
                 || match &thread.state {
-                    ThreadState::Trapped(_, TrapWait::ComingHome) => false,
+                    ThreadState::Trapped(_, StopWait::ComingHome) => false,
                     ThreadState::Trapped(..)
                     | ThreadState::InMmap(..)
-                    | ThreadState::EnteringHandler(..)
+                    | ThreadState::EnteringSigHandler(..)
                     | ThreadState::New(_) => true,
                     ThreadState::Waiting(_, call) => {
-                        !matches!(call.kind, CallWait::Forwarded { .. } | CallWait::ComingHome)
+                        !matches!(call.wait_state, CallWait::Forwarded { .. } | CallWait::ComingHome)
                     }
                     _ => false,
                 }
@@ -64,14 +64,14 @@ impl Guest {
     /// Returns whether any thread is in a read or write that is forwarded in pieces. Such a call can be interrupted at
     /// any point, but a program that migrates home then sees a short count, so it is better to let the call finish.
     #[must_use]
-    pub fn piecewise_io(&self) -> PiecewiseIo {
+    pub fn piecewise_io(&self) -> PiecewiseIoState {
         let calls = self.bodies.threads.values().filter_map(|thread| {
             let ThreadState::Waiting(_, call) = &thread.state else { return None };
-            matches!(call.kind, CallWait::Forwarded { split: Some(_), .. }).then_some(call.file)
+            matches!(call.wait_state, CallWait::Forwarded { split: Some(_), .. }).then_some(call.file)
         });
-        calls.fold(PiecewiseIo::None, |all, file| match file {
-            Some(FileClass::Regular) => PiecewiseIo::WillFinish,
-            _ if all == PiecewiseIo::None => PiecewiseIo::MayBlock,
+        calls.fold(PiecewiseIoState::None, |all, file| match file {
+            Some(FileClass::Regular) => PiecewiseIoState::WillFinish,
+            _ if all == PiecewiseIoState::None => PiecewiseIoState::MayBlock,
             _ => all,
         })
     }
@@ -96,13 +96,13 @@ impl Guest {
                 }
                 ThreadState::Waiting(task, call) => {
                     interrupt(&task)?;
-                    if let CallWait::Forwarded { scatter, split } = call.kind {
+                    if let CallWait::Forwarded { scatter, split } = call.wait_state {
                         thread.in_flight_call = Some(InFlightCall { scatter, split });
                         let PendingCall { nr, args, transferred, .. } = call;
                         thread.interrupted_call = Some(InterruptedCall {
                             nr,
                             args,
-                            remaining_timeout: RemainingTimeout::Original,
+                            remaining_timeout: RemainingTimeout::Unchanged,
                             transferred,
                             has_started: true,
                             is_outcome_unknown: true,
@@ -117,7 +117,7 @@ impl Guest {
                     }
                     thread.state = ThreadState::Running(task);
                 }
-                ThreadState::Trapped(task, TrapWait::ComingHome) => thread.state = ThreadState::Frozen(task),
+                ThreadState::Trapped(task, StopWait::ComingHome) => thread.state = ThreadState::Frozen(task),
                 other => thread.state = other,
             }
         }
@@ -152,7 +152,7 @@ impl Guest {
             reenter_interrupted_call(&self.bodies, tid, &task)?;
         }
         let thread = self.bodies.thread_mut(tid)?;
-        thread.signals.undelivered = signal.or(thread.signals.undelivered);
+        thread.signals.undelivered_at_freeze = signal.or(thread.signals.undelivered_at_freeze);
         if let Some((result, file, tail)) = thread.early_reply.take() {
             let reply = Reply { result, file, tail: &tail };
             self.complete_frozen_call(tid, &task, self.freeze.is_going_home, reply)?;
@@ -184,7 +184,7 @@ impl Guest {
         for tid in tids {
             let thread = self.bodies.threads.get_mut(&tid)?;
             if let ThreadState::Frozen(task) = thread.take_state() {
-                threads.push(FrozenThread { task, signal: thread.signals.undelivered.take() });
+                threads.push(FrozenThread { task, signal: thread.signals.undelivered_at_freeze.take() });
             }
         }
         Some(FrozenProcess { pid: outer_pid, threads, blocked_calls: Waits::default() })
@@ -196,7 +196,7 @@ impl Guest {
             let Some(tid) = self.bodies.home_tids.get(&task.tid()) else { continue };
             if let Some(thread) = self.bodies.threads.get_mut(tid) {
                 thread.state = ThreadState::Frozen(task);
-                thread.signals.undelivered = signal;
+                thread.signals.undelivered_at_freeze = signal;
             }
         }
     }
@@ -204,11 +204,11 @@ impl Guest {
     /// Adds the state that only the guest knows to a process image. Signals that arrive from now on belong to the next
     /// guest.
     pub fn complete_image(&mut self, image: &mut ProcessImage) {
-        self.freeze.is_captured = true;
+        self.freeze.is_image_captured = true;
 
         add_ignored_sigtrap(&self.bodies, image);
         self.signals.restore_original_siginfo(&mut image.pending_signals);
-        add_earlier_cpu_time(&self.bodies, image.pid, &mut image.cpu_account);
+        add_earlier_cpu_time(&self.bodies, image.pid, &mut image.resource_usage);
         image.threads.iter_mut().for_each(|thread_image| self.complete_thread_image(thread_image));
     }
 
@@ -231,13 +231,13 @@ impl Guest {
     pub fn thaw(&mut self) {
         self.freeze.is_active = false;
         self.pressure.on_thaw();
-        let was_captured = std::mem::take(&mut self.freeze.is_captured);
+        let was_captured = std::mem::take(&mut self.freeze.is_image_captured);
         self.bodies.outbox.has_requested_recall = false;
         self.kill_crashed();
         for thread in self.bodies.threads.values_mut() {
             if was_captured {
                 // Home may have adopted the mask in the image, which can be that of a signal handler.
-                (thread.signals.sent_mask, thread.signals.blocked_at_home) = (None, 0);
+                (thread.signals.home_mask, thread.signals.blocked_at_home) = (None, 0);
             }
             thread.early_reply = None;
             if thread.in_flight_call.take().is_some() {
@@ -251,7 +251,7 @@ impl Guest {
             }
         }
         // Home has already sent these signals and is waiting for their acknowledgment.
-        for (tid, number, info) in std::mem::take(&mut self.signals.after_capture) {
+        for (tid, number, info) in std::mem::take(&mut self.signals.arrived_after_capture) {
             self.on_signal(tid, number, &info);
         }
         // Resume into another stop, so that the kernel reports again which threads are stopped by job control.
@@ -282,7 +282,7 @@ fn reissue_with_home_timeout(task: &Stopped) -> Result<Option<InterruptedCall>, 
 
 /// Whether any reads or writes that are too large for one message, and so are forwarded in pieces, are in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PiecewiseIo {
+pub enum PiecewiseIoState {
     /// No call is being forwarded in pieces.
     None,
     /// A call is being forwarded in pieces, and it may block on a peer indefinitely.

@@ -7,19 +7,19 @@ use migration::process::tracee::Stopped;
 use migration::travel::image::{ProcessImage, SignalAction};
 
 use super::bodies::Bodies;
-use super::memory::MemoryView;
+use super::memory::BodyMemory;
 use crate::syscall::marshal::Memory;
 
 /// Corrects the old SIGTRAP action that the thread's `rt_sigaction` has just stored, if necessary. Called at every stop
 /// of a thread.
 pub(super) fn correct_old_sigtrap_action(bodies: &mut Bodies, tid: HomePid, task: &Stopped) {
     let Some(thread) = bodies.threads.get_mut(&tid) else { return };
-    if let Some(at) = thread.signals.old_sigtrap_action_at.take()
+    if let Some(at) = thread.signals.old_sigtrap_action_ptr.take()
         && let Some(process) = bodies.process_of(tid)
         && task.registers().is_ok_and(|registers| registers.rax == 0)
     {
         // Another thread may have unmapped it since.
-        let _ = MemoryView::new(process).write(at, &libc::SIG_IGN.to_le_bytes());
+        let _ = BodyMemory::new(process).write(at, &libc::SIG_IGN.to_le_bytes());
     }
 }
 

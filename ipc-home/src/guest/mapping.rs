@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt;
 use std::rc::Rc;
 
 use machine::pid::HomePid;
-use machine::sys::ptrace::{Registers, Resume};
+use machine::sys::ptrace::{Registers, ResumeMode};
 use machine::sys::uffd::{self, RegisterMode};
 use migration::process::remote::Injector;
 use migration::process::tracee::{Stopped, TraceError};
@@ -18,13 +18,13 @@ use migration::travel::pages::PAGE;
 
 use super::Guest;
 use super::bodies::Bodies;
-use super::come_home::{ReasonAndErrno, come_home_for_mmap, come_home_for_trap};
+use super::come_home::{ComeHomeReason, come_home_for_mmap, come_home_for_trap};
 use super::process::overlaps;
 use super::read_only::record_file_mapping;
 use super::replies::Reply;
-use super::state::{NextState, PendingMmap, ThreadLost, ThreadState, TrapWait};
+use super::state::{NextState, PendingMmap, StopWait, ThreadLost, ThreadState};
 use super::trap::Trap;
-use super::unmapping::{on_home_ranges_replaced, ranges_mapped_at_home};
+use super::unmapping::{on_home_mappings_replaced, ranges_mapped_at_home};
 use crate::protocol::{FromBody, SharedMapping};
 
 impl Guest {
@@ -69,7 +69,7 @@ pub(super) fn on_mmap(bodies: &mut Bodies, trap: Trap) -> NextState {
 
 /// Resumes a thread until its `mmap` returns from the guest's kernel. `args` are the program's original arguments.
 pub(super) fn run_local_mmap(task: Stopped, args: [u64; 6]) -> NextState {
-    Ok(ThreadState::InMmap(task.resume(Resume::Syscall, 0)?, args))
+    Ok(ThreadState::InMmap(task.resume(ResumeMode::Syscall, 0)?, args))
 }
 
 /// Handles the completion of the local `mmap`, which has chosen an address or failed.
@@ -96,11 +96,11 @@ pub(super) fn on_local_mmap_exit(
             let seq = bodies.next_seq(tid)?;
             let args = [0, 0, 0, MAP_PRIVATE | MAP_FIXED, fd, offset];
             bodies.outbox.send(tid, FromBody::MapFile { seq, args });
-            trap.wait_for(TrapWait::FailedMap(failure))
+            trap.wait_for(StopWait::FailedMmapCheck(failure))
         }
         _ if is_private_memory(flags) => {
             let parts = ranges_mapped_at_home(bodies, tid, addr, length);
-            on_home_ranges_replaced(bodies, tid, trap.task, parts)
+            on_home_mappings_replaced(bodies, tid, trap.task, parts)
         }
         _ => map_at_home(bodies, trap, PendingMmap { addr, length, is_reserved: true }, args),
     }
@@ -113,11 +113,11 @@ fn map_at_home(bodies: &mut Bodies, trap: Trap, map: PendingMmap, args: [u64; 6]
     let args = [map.addr, map.length, protection, flags, fd, offset];
     let seq = bodies.next_seq(trap.tid)?;
     bodies.outbox.send(trap.tid, FromBody::MapFile { seq, args });
-    trap.wait_for(TrapWait::Map(map))
+    trap.wait_for(StopWait::MmapReply(map))
 }
 
 /// Unmaps the anonymous memory with which the body has reserved the addresses for a file mapping.
-pub(super) fn unmap_reservation(remote: &mut Injector<'_>, map: PendingMmap) -> Result<u64, TraceError> {
+pub(super) fn unmap_placeholder(remote: &mut Injector<'_>, map: PendingMmap) -> Result<u64, TraceError> {
     let args = [map.addr, map.length, 0, 0, 0, 0];
     remote.call_checked("unmapping the placeholder for a file mapping", libc::SYS_munmap, args)
 }
@@ -137,7 +137,7 @@ pub(super) fn on_map_reply(bodies: &mut Bodies, trap: Trap, map: PendingMmap, re
     let waiter = Rc::clone(&bodies.waiter);
     let mut remote = Injector::with_trap_code(&waiter, task, bodies.reserved_region.code_address())?;
     if is_refused {
-        unmap_reservation(&mut remote, map)?;
+        unmap_placeholder(&mut remote, map)?;
         return Trap { tid, task: remote.restore()?, registers }.skip_call(reply.result);
     }
     if !is_reserved {
@@ -181,8 +181,8 @@ fn map_shared_memory(bodies: &mut Bodies, trap: Trap, map: PendingMmap, shared: 
     shared_memory.map(&mut remote, &vma)?;
     let trap = Trap { tid, task: remote.restore()?, registers };
     if let Some(process) = bodies.process_of_mut(tid) {
-        process.mappings.shared_ranges.push(start..end);
-        process.mappings.read_only.remove_range(start..end);
+        process.home_mappings.shared_ranges.push(start..end);
+        process.home_mappings.read_only.remove_range(start..end);
     }
     if map.is_reserved { trap.resume() } else { trap.skip_call(start.cast_signed()) }
 }
@@ -191,22 +191,22 @@ fn map_shared_memory(bodies: &mut Bodies, trap: Trap, map: PendingMmap, shared: 
 pub(super) fn is_mapped_at_home(bodies: &mut Bodies, tid: HomePid, start: u64, length: u64) -> bool {
     let (range, reserved_region) = (start..start.saturating_add(length), bodies.reserved_region);
     let Some(process) = bodies.process_of_mut(tid) else { return false };
-    if !process.mappings.all_ranges().any(|mapped| overlaps(mapped, &range)) {
+    if !process.home_mappings.all_ranges().any(|mapped| overlaps(mapped, &range)) {
         return false;
     }
     // The cached ranges may be out of date, so read the current layout.
     if let Ok((layout, _)) = layout::read(process.outer_pid, &process.layout_context(reserved_region)) {
-        process.mappings.set_ranges(&layout.vmas);
+        process.home_mappings.set_ranges(&layout.vmas);
     }
-    process.mappings.all_ranges().any(|mapped| overlaps(mapped, &range))
+    process.home_mappings.all_ranges().any(|mapped| overlaps(mapped, &range))
 }
 
 /// Registers a range with the userfaultfd, so that its missing pages are fetched from home.
 fn register_with_uffd(bodies: &mut Bodies, tid: HomePid, addr: u64, length: u64) -> bool {
     let Some(pid) = bodies.pid_of(tid) else { return false };
     let Some(process) = bodies.processes.get_mut(&pid) else { return false };
-    process.mappings.file_ranges.push(addr..addr + length);
-    process.mappings.fetches.mark_outdated(addr..addr + length);
+    process.home_mappings.file_ranges.push(addr..addr + length);
+    process.home_mappings.page_fetches.mark_outdated(addr..addr + length);
     let registered = uffd::register(process.uffd_events.uffd(), addr, length, RegisterMode::MissingAndWrites);
     if let Err(errno) = &registered {
         tracing::error!(?pid, addr, length, %errno, "cannot register a mapping with the userfaultfd");
@@ -221,7 +221,7 @@ fn is_private_memory(flags: u64) -> bool {
 
 /// Checks for a mapping that a body must not create on a guest. Returns its description for `homing why`, and the errno
 /// if the program may not come home.
-fn unsupported_mapping(flags: u64) -> Option<ReasonAndErrno> {
+fn unsupported_mapping(flags: u64) -> Option<ComeHomeReason> {
     if flags & (MAP_ANONYMOUS | MAP_HUGETLB) != MAP_ANONYMOUS | MAP_HUGETLB {
         None
     } else if flags & MAP_SHARED != 0 {

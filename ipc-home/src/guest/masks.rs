@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use machine::pid::{HomePid, LocalPid};
 use machine::procfs::{self, SignalSets};
-use machine::sys::signal::{IGNORED_BY_DEFAULT, REAL_TIME, bit, is_in};
+use machine::sys::signal::{IGNORED_BY_DEFAULT, RT_SIGNALS, bit, in_set};
 
 use super::bodies::Bodies;
 use crate::protocol::{CallAttempt, FromBody};
@@ -16,38 +16,38 @@ use crate::syscall::marshal::Request;
 
 /// Records that a signal from home was queued here, and blocks it at home if the real-time backlog is too long.
 pub(super) fn on_signal_queued(bodies: &mut Bodies, tid: HomePid, number: i32) {
-    let Some(thread) = bodies.threads.get_mut(&tid).filter(|_| is_in(REAL_TIME, number)) else { return };
-    thread.signals.pending_realtime += 1;
-    if thread.signals.pending_realtime >= SIGNAL_BACKLOG_MAX {
-        let mask = thread.signals.sent_mask.unwrap_or_else(|| signal_sets(thread.outer_tid).blocked);
+    let Some(thread) = bodies.threads.get_mut(&tid).filter(|_| in_set(RT_SIGNALS, number)) else { return };
+    thread.signals.pending_rt_count += 1;
+    if thread.signals.pending_rt_count >= SIGNAL_BACKLOG_MAX {
+        let mask = thread.signals.home_mask.unwrap_or_else(|| signal_sets(thread.outer_tid).blocked);
         let extra_blocked = thread.signals.blocked_at_home | bit(number);
-        send_mask(bodies, tid, mask, extra_blocked);
+        send_signal_mask(bodies, tid, mask, extra_blocked);
     }
 }
 
 /// Records that a queued signal has been delivered.
 pub(super) fn on_signal_delivered(bodies: &mut Bodies, tid: HomePid, number: i32) {
-    if let Some(thread) = bodies.threads.get_mut(&tid).filter(|_| is_in(REAL_TIME, number)) {
-        thread.signals.pending_realtime = thread.signals.pending_realtime.saturating_sub(1);
+    if let Some(thread) = bodies.threads.get_mut(&tid).filter(|_| in_set(RT_SIGNALS, number)) {
+        thread.signals.pending_rt_count = thread.signals.pending_rt_count.saturating_sub(1);
     }
 }
 
 /// Unblocks a signal at home after its pending instances were discarded by `SIG_IGN`, since no handler return will
 /// do that.
 pub(super) fn on_signal_discarded(bodies: &mut Bodies, tid: HomePid, number: i32) {
-    let Some(pid) = bodies.pid_of(tid).filter(|_| is_in(REAL_TIME, number)) else { return };
+    let Some(pid) = bodies.pid_of(tid).filter(|_| in_set(RT_SIGNALS, number)) else { return };
     let masks: Vec<_> = bodies
         .threads_of(pid)
-        .filter_map(|(tid, thread)| Some((tid, thread.signals.sent_mask?, thread.signals.blocked_at_home)))
+        .filter_map(|(tid, thread)| Some((tid, thread.signals.home_mask?, thread.signals.blocked_at_home)))
         .collect();
     for (tid, mask, extra_blocked) in masks {
-        send_mask(bodies, tid, mask, extra_blocked & !bit(number));
+        send_signal_mask(bodies, tid, mask, extra_blocked & !bit(number));
     }
 }
 
 /// Sends a thread's new signal mask to its shadow thread. Returns true if it unblocks signals that home may have
 /// pending.
-pub(super) fn mirror_mask(bodies: &mut Bodies, tid: HomePid, mask: u64) -> bool {
+pub(super) fn sync_mask_to_home(bodies: &mut Bodies, tid: HomePid, mask: u64) -> bool {
     let Some(thread) = bodies.threads.get(&tid) else { return false };
     let mut extra_blocked = thread.signals.blocked_at_home;
     if extra_blocked != 0 {
@@ -56,19 +56,19 @@ pub(super) fn mirror_mask(bodies: &mut Bodies, tid: HomePid, mask: u64) -> bool 
         extra_blocked &=
             if bodies.thread_count(thread.pid) == 1 { local.pending() } else { local.thread_pending };
     }
-    send_mask(bodies, tid, mask, extra_blocked)
+    send_signal_mask(bodies, tid, mask, extra_blocked)
 }
 
 /// Sends a thread's signal mask to home if it has changed. Returns true if it unblocks signals that home may have
 /// pending.
-fn send_mask(bodies: &mut Bodies, tid: HomePid, mask: u64, extra_blocked: u64) -> bool {
+fn send_signal_mask(bodies: &mut Bodies, tid: HomePid, mask: u64, extra_blocked: u64) -> bool {
     let Some(thread) = bodies.threads.get_mut(&tid) else { return false };
-    let previous = thread.signals.sent_mask.map(|sent| sent | thread.signals.blocked_at_home);
+    let previous = thread.signals.home_mask.map(|sent| sent | thread.signals.blocked_at_home);
     let current = mask | extra_blocked;
     if thread.signals.blocked_at_home & !extra_blocked != 0 {
-        thread.signals.pending_realtime = 0;
+        thread.signals.pending_rt_count = 0;
     }
-    (thread.signals.sent_mask, thread.signals.blocked_at_home) = (Some(mask), extra_blocked);
+    (thread.signals.home_mask, thread.signals.blocked_at_home) = (Some(mask), extra_blocked);
     if previous != Some(current) {
         bodies.outbox.send(tid, FromBody::SignalMask(current));
     }
@@ -95,7 +95,7 @@ pub(super) fn has_unblocked_signal(outer_tid: LocalPid) -> bool {
 /// Returns whether delivering the signal has no effect, because its action is `SIG_IGN` or its default is to be
 /// ignored.
 pub(super) fn is_signal_ignored(sets: &SignalSets, number: i32) -> bool {
-    is_in((IGNORED_BY_DEFAULT | sets.ignored) & !sets.caught, number)
+    in_set((IGNORED_BY_DEFAULT | sets.ignored) & !sets.caught, number)
 }
 
 /// Reads the signal state of a thread. It is empty if the thread has exited.

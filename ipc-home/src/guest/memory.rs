@@ -16,22 +16,22 @@ use super::bodies::Bodies;
 use super::outbox::Effect;
 use super::process::{BodyProcess, overlaps};
 use super::protection::{self, Access};
-use super::state::{CallWait, PendingCall, ThreadState, TrapWait};
-use crate::syscall::marshal::{Fault, Memory};
+use super::state::{CallWait, PendingCall, StopWait, ThreadState};
+use crate::syscall::marshal::{MemFault, Memory};
 
 /// An accessor for a body's memory that records the first page that must be fetched.
 #[derive(Debug)]
-pub(super) struct MemoryView<'a> {
+pub(super) struct BodyMemory<'a> {
     process: &'a BodyProcess,
     maps: Option<&'a File>,
     pagemap: Option<&'a File>,
     missing_page: Cell<Option<RemoteAddr>>,
 }
 
-impl<'a> MemoryView<'a> {
-    pub(super) fn new(process: &'a BodyProcess) -> MemoryView<'a> {
+impl<'a> BodyMemory<'a> {
+    pub(super) fn new(process: &'a BodyProcess) -> BodyMemory<'a> {
         let (maps, pagemap) = (process.maps(), process.pagemap());
-        MemoryView { process, maps, pagemap, missing_page: Cell::new(None) }
+        BodyMemory { process, maps, pagemap, missing_page: Cell::new(None) }
     }
 
     /// Returns the page that an access found missing, if any.
@@ -40,16 +40,16 @@ impl<'a> MemoryView<'a> {
     }
 
     /// Writes to the body's memory as the kernel would for the program, which fails for read-only file pages.
-    pub(super) fn store(&self, addr: RemoteAddr, data: &[u8]) -> Result<(), Fault> {
+    pub(super) fn store(&self, addr: RemoteAddr, data: &[u8]) -> Result<(), MemFault> {
         let (start, len) = (addr.get(), data.len() as u64);
-        if self.is_from_home(start, start.saturating_add(len)) && self.writable_len(addr, len)? < len {
-            return Err(Fault { addr });
+        if self.is_file_backed(start, start.saturating_add(len)) && self.writable_len(addr, len)? < len {
+            return Err(MemFault { addr });
         }
         if data.is_empty() { Ok(()) } else { self.write(addr, data) }
     }
 
-    fn is_from_home(&self, start: u64, end: u64) -> bool {
-        self.process.mappings.file_ranges.iter().any(|range| overlaps(range, &(start..end)))
+    fn is_file_backed(&self, start: u64, end: u64) -> bool {
+        self.process.home_mappings.file_ranges.iter().any(|range| overlaps(range, &(start..end)))
     }
 
     /// Returns the end of the longest prefix of `range` that the program's mappings permit this access to.
@@ -63,7 +63,7 @@ impl<'a> MemoryView<'a> {
     /// Memory that is written with `process_vm_writev`, which checks permissions itself, then counts as writable if its
     /// first byte is readable.
     fn writable_end(&self, start: u64, end: u64) -> u64 {
-        if self.is_from_home(start, end) {
+        if self.is_file_backed(start, end) {
             return self.accessible_end(start..end, Access::Write);
         }
         protection::query_accessible_end(self.maps, start..end, Access::Write)
@@ -83,40 +83,40 @@ impl<'a> MemoryView<'a> {
     }
 
     /// Returns the fault for a failed access, and records the page if the cause is that it must be fetched from home.
-    fn record_fault(&self, addr: RemoteAddr, len: usize) -> Fault {
+    fn record_fault(&self, addr: RemoteAddr, len: usize) -> MemFault {
         if let Some(page) = self.first_absent_page(addr.get(), addr.get().saturating_add(len as u64))
-            && self.is_from_home(page, page.saturating_add(PAGE))
+            && self.is_file_backed(page, page.saturating_add(PAGE))
             && protection::first_guard_page(self.pagemap, page..page + PAGE).is_none()
         {
             self.missing_page.set(Some(RemoteAddr::new(page)));
         }
-        Fault { addr }
+        MemFault { addr }
     }
 }
 
-impl Memory for MemoryView<'_> {
-    fn read(&self, addr: RemoteAddr, buf: &mut [u8]) -> Result<(), Fault> {
-        let (start, end) = (addr.get(), addr.checked_add(buf.len() as u64).ok_or(Fault { addr })?.get());
+impl Memory for BodyMemory<'_> {
+    fn read(&self, addr: RemoteAddr, buf: &mut [u8]) -> Result<(), MemFault> {
+        let (start, end) = (addr.get(), addr.checked_add(buf.len() as u64).ok_or(MemFault { addr })?.get());
         // This fails for write-only memory, although the program's own call could read it, so fall through on an error.
-        if !self.is_from_home(start, end) && procvm::read(self.process.outer_pid, addr, buf).is_ok() {
+        if !self.is_file_backed(start, end) && procvm::read(self.process.outer_pid, addr, buf).is_ok() {
             return Ok(());
         }
         if self.accessible_end(start..end, Access::Read) < end {
-            return Err(Fault { addr });
+            return Err(MemFault { addr });
         }
         // /proc/PID/mem fails with EIO on a missing page, whereas process_vm_readv would block until this warden
         // supplies it.
         self.process.files.memory.read_exact_at(buf, start).map_err(|_| self.record_fault(addr, buf.len()))
     }
 
-    fn writable_len(&self, addr: RemoteAddr, len: u64) -> Result<u64, Fault> {
+    fn writable_len(&self, addr: RemoteAddr, len: u64) -> Result<u64, MemFault> {
         let start = addr.get();
         let Some(end) = start.checked_add(len) else { return Ok(0) };
         let end = self.writable_end(start, end).min(end);
         let end =
             protection::first_guard_page(self.pagemap, start..end).map_or(end, |guard| guard.max(start));
         // The reply is written without waiting for pages, so all of them must be present beforehand.
-        if self.is_from_home(start, end)
+        if self.is_file_backed(start, end)
             && let Some(page) = self.first_absent_page(start, end)
         {
             let fault = self.record_fault(RemoteAddr::new(page), 1);
@@ -129,16 +129,16 @@ impl Memory for MemoryView<'_> {
         self.missing_page.get().is_some()
     }
 
-    fn write(&self, addr: RemoteAddr, data: &[u8]) -> Result<(), Fault> {
-        let (start, end) = (addr.get(), addr.checked_add(data.len() as u64).ok_or(Fault { addr })?.get());
-        if !self.is_from_home(start, end) {
-            return procvm::write(self.process.outer_pid, addr, data).map_err(|_| Fault { addr });
+    fn write(&self, addr: RemoteAddr, data: &[u8]) -> Result<(), MemFault> {
+        let (start, end) = (addr.get(), addr.checked_add(data.len() as u64).ok_or(MemFault { addr })?.get());
+        if !self.is_file_backed(start, end) {
+            return procvm::write(self.process.outer_pid, addr, data).map_err(|_| MemFault { addr });
         }
         let allowed = self.accessible_end(start..end, Access::Write);
         if allowed < end {
             // As the kernel does, write up to the first byte that faults.
-            let part = &data[..usize::try_from(allowed - start).map_err(|_| Fault { addr })?];
-            return self.write(addr, part).and(Err(Fault { addr }));
+            let part = &data[..usize::try_from(allowed - start).map_err(|_| MemFault { addr })?];
+            return self.write(addr, part).and(Err(MemFault { addr }));
         }
         if !kernel::has_async_write_tracking() {
             // A write through /proc/PID/mem fails on a write-protected page instead of waiting, so remove the
@@ -174,7 +174,7 @@ impl Guest {
     pub fn on_pages_fetched(&mut self, pid: HomePid, start: u64, data: &[u8]) {
         let Some(process) = self.bodies.processes.get_mut(&pid) else { return };
         let Some(end) = start.checked_add(data.len() as u64) else { return };
-        let fetch = process.mappings.fetches.take_request(start);
+        let fetch = process.home_mappings.page_fetches.take_fetch(start);
         let outdated = fetch.is_none_or(|fetch| fetch.is_outdated);
         let awaited_end = fetch.map_or(end, |fetch| fetch.end.max(end));
         let mut pages = data.chunks_exact(PAGE_BYTES).zip((start..).step_by(PAGE_BYTES)).peekable();
@@ -211,8 +211,8 @@ impl Guest {
     /// Retries the calls of a process that wait for a page in this range.
     fn retry_calls_in_range(&mut self, pid: HomePid, range: Range<u64>) {
         let awaited_page = |state: &ThreadState| match state {
-            ThreadState::Waiting(_, PendingCall { kind: CallWait::AwaitingPage(page), .. })
-            | ThreadState::Trapped(_, TrapWait::ExecArgsPage(page) | TrapWait::OutputPage(_, page)) => {
+            ThreadState::Waiting(_, PendingCall { wait_state: CallWait::AwaitingPage(page), .. })
+            | ThreadState::Trapped(_, StopWait::ExecArgsPage(page) | StopWait::OutputPage(_, page)) => {
                 Some(page.get())
             }
             _ => None,
@@ -230,7 +230,7 @@ impl Guest {
 pub(super) fn request_page(bodies: &mut Bodies, pid: HomePid, addr: RemoteAddr) {
     let Some(process) = bodies.processes.get_mut(&pid) else { return };
     let page = addr.get() & !(PAGE - 1);
-    let Some(range) = process.mappings.file_ranges.iter().find(|range| range.contains(&page)) else {
+    let Some(range) = process.home_mappings.file_ranges.iter().find(|range| range.contains(&page)) else {
         // Another thread has replaced the mapping since the fault.
         let _ = uffd::wake(process.uffd_events.uffd(), page, PAGE);
         return;
@@ -239,7 +239,7 @@ pub(super) fn request_page(bodies: &mut Bodies, pid: HomePid, addr: RemoteAddr) 
     // pages.
     let start = (page & !(FAULT_AROUND_BYTES - 1)).max(range.start);
     let end = ((page & !(FAULT_AROUND_BYTES - 1)) + FAULT_AROUND_BYTES).min(range.end);
-    if !process.mappings.fetches.record_waiting_range(start..end) {
+    if !process.home_mappings.page_fetches.record_waiting_range(start..end) {
         return;
     }
     let pages = u32::try_from((end - start) / PAGE).unwrap_or(1);

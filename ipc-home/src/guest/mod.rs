@@ -43,7 +43,7 @@ mod trap;
 mod unmapping;
 
 pub use come_home::FamilyPermissions;
-pub use freeze::PiecewiseIo;
+pub use freeze::PiecewiseIoState;
 pub use outbox::Effect;
 pub use process::BodyProcess;
 pub use read_only::ReadOnlyMappings;
@@ -140,7 +140,7 @@ impl Guest {
             outer_pid: body.process.outer_pid,
             pidfd: Rc::new(body.process.pidfd),
             files: MemoryFiles::new(body.process.memory),
-            mappings,
+            home_mappings: mappings,
             uffd_events: Arc::new(body.process.uffd_events),
             vdso: body.process.vdso,
             special_vmas: image.layout.special_vmas.clone(),
@@ -162,7 +162,7 @@ impl Guest {
             self.bodies.home_tids.insert(outer_tid, tid);
             self.bodies.outbox.push(Effect::OpenStream { pid, tid });
             let mut adopted = Thread::new(pid, outer_tid, ThreadState::Frozen(thread.task));
-            adopted.earlier_cpu_time = cpu_times.get(&tid).copied().unwrap_or_default();
+            adopted.cpu_on_earlier_nodes = cpu_times.get(&tid).copied().unwrap_or_default();
             if let Some(saved) = image.threads.iter().find(|saved| saved.tid == tid) {
                 let ThreadImage { registers, remaining_timeout, bytes_transferred, .. } = saved;
                 adopted.seq = saved.last_call_seq;
@@ -170,7 +170,7 @@ impl Guest {
                 adopted.interrupted_call =
                     InterruptedCall::from_registers(registers, *remaining_timeout, *bytes_transferred);
                 adopted.signals.last_signal_seq = saved.signals_forwarded;
-                adopted.signals.pending_realtime = saved.pending_signals.len() + image.pending_signals.len();
+                adopted.signals.pending_rt_count = saved.pending_signals.len() + image.pending_signals.len();
             }
             self.bodies.threads.insert(tid, adopted);
         }
@@ -187,11 +187,11 @@ impl Guest {
         for tid in tids {
             let Some(thread) = self.bodies.threads.get_mut(&tid) else { continue };
             let Some(task) = thread.take_frozen_task() else { continue };
-            let next = match thread.signals.undelivered.take().filter(|info| !info.is_fault()) {
+            let next = match thread.signals.undelivered_at_freeze.take().filter(|info| !info.is_fault()) {
                 Some(info) => {
                     // The thread may be in a different stop by now, which does not carry the signal's information.
                     let _ = task.set_signal_info(&info);
-                    self.settle_call_then_signal(tid, task, info.signo())
+                    self.resolve_call_then_signal(tid, task, info.signo())
                 }
                 None => resume(task),
             };
@@ -244,7 +244,7 @@ impl Guest {
             let _ = pidfd::send_signal(process.pidfd.as_fd(), libc::SIGKILL);
         } else if self.bodies.has_clone_in_progress() {
             // Home's reply to the clone uses another stream and may arrive later.
-            self.clones.exited_early.insert(pid);
+            self.clones.exited_before_reply.insert(pid);
         }
     }
 
@@ -260,7 +260,7 @@ impl Guest {
         let outer_pid = self.bodies.processes.get(&thread.pid).map(|process| process.outer_pid);
         self.handlers.observe(&mut self.bodies, tid, FamilyEvent::MessageFromHome(&home_message));
         match home_message {
-            ToBody::Return { seq, result, file } => self.on_reply(tid, seq, Reply { result, file, tail }),
+            ToBody::CallResult { seq, result, file } => self.on_reply(tid, seq, Reply { result, file, tail }),
             ToBody::ComeHome { seq } => self.on_come_home_reply(tid, seq),
             ToBody::Signal { number, info } => self.on_signal(tid, number, &info),
             // These concern only handlers.

@@ -12,14 +12,14 @@ use super::Guest;
 use super::bodies::Bodies;
 use super::masks::is_signal_ignored;
 use super::memory::request_page;
-use super::state::{InFlightCall, InterruptedCall, NextState, ThreadState, TrapWait};
+use super::state::{InFlightCall, InterruptedCall, NextState, StopWait, ThreadState};
 use super::trap::{SYSCALL_INSN_BYTES, resume};
 use crate::protocol::FromBody;
 use crate::syscall::classify::{classify, is_forwardable};
 use crate::syscall::marshal::{GatheredCall, Memory, gather_piece};
 
 /// What a thread must wait for to learn the outcome of a call that a migration interrupted.
-enum AwaitedOutcome {
+enum OutcomeWait {
     Reply,
     /// A page that the call's outputs are written to.
     Page(RemoteAddr),
@@ -28,7 +28,7 @@ enum AwaitedOutcome {
 impl Guest {
     /// Gets the outcome of the thread's call that a migration interrupted, if any, and then delivers the signal.
     /// Otherwise the signal handler's first call would reuse that call's sequence number and get its reply.
-    pub(super) fn settle_call_then_signal(&mut self, tid: HomePid, task: Stopped, number: i32) -> NextState {
+    pub(super) fn resolve_call_then_signal(&mut self, tid: HomePid, task: Stopped, number: i32) -> NextState {
         reenter_interrupted_call(&self.bodies, tid, &task)?;
         let open_call = interrupted_call_of(&self.bodies, tid, &task);
         // Without a handler the call goes on at home. Ending it would restart its timeout.
@@ -39,9 +39,9 @@ impl Guest {
             return resume(task, number);
         }
         match open_call.and_then(|interrupted| resolve_call(&mut self.bodies, tid, interrupted)) {
-            Some(AwaitedOutcome::Reply) => Ok(ThreadState::Trapped(task, TrapWait::CallOutcome(number))),
-            Some(AwaitedOutcome::Page(page)) => {
-                Ok(ThreadState::Trapped(task, TrapWait::OutputPage(number, page)))
+            Some(OutcomeWait::Reply) => Ok(ThreadState::Trapped(task, StopWait::CallOutcome(number))),
+            Some(OutcomeWait::Page(page)) => {
+                Ok(ThreadState::Trapped(task, StopWait::OutputPage(number, page)))
             }
             None => self.enter_signal_handler(tid, task, number),
         }
@@ -66,7 +66,7 @@ impl Guest {
 
 /// Asks home for the outcome of a call that a migration interrupted. Returns `None` if its arguments cannot be
 /// read, in which case it was never sent.
-fn resolve_call(bodies: &mut Bodies, tid: HomePid, call: InterruptedCall) -> Option<AwaitedOutcome> {
+fn resolve_call(bodies: &mut Bodies, tid: HomePid, call: InterruptedCall) -> Option<OutcomeWait> {
     let view = bodies.memory_of(tid)?;
     let gathered = gather_piece(call.nr, &call.args, call.transferred, &view);
     let missing = view.missing_page();
@@ -74,17 +74,17 @@ fn resolve_call(bodies: &mut Bodies, tid: HomePid, call: InterruptedCall) -> Opt
     let Ok(GatheredCall { scatter, split, .. }) = gathered else {
         let pid = thread.pid;
         request_page(bodies, pid, missing?);
-        return missing.map(AwaitedOutcome::Page);
+        return missing.map(OutcomeWait::Page);
     };
     thread.in_flight_call = Some(InFlightCall { scatter, split });
     request_call_outcome(bodies, tid);
-    Some(AwaitedOutcome::Reply)
+    Some(OutcomeWait::Reply)
 }
 
 /// Asks home to end the thread's call that was in progress during a migration, and to reply with its outcome.
 pub(super) fn request_call_outcome(bodies: &mut Bodies, tid: HomePid) {
     let Ok(seq) = bodies.next_seq(tid) else { return };
-    bodies.outbox.send(tid, FromBody::FinishPending { seq });
+    bodies.outbox.send(tid, FromBody::FinishPendingCall { seq });
 }
 
 /// Sets the registers of a thread that is about to reissue a call that a migration interrupted, so that it appears to

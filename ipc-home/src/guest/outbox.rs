@@ -9,7 +9,7 @@ use bytes::Bytes;
 use machine::pid::HomePid;
 use migration::travel::uffd_events::UffdEvents;
 
-use crate::channels::protocol::Descriptor;
+use crate::channels::protocol::ProcessFd;
 use crate::protocol::FromBody;
 
 /// A message for home, or a request to the guest warden.
@@ -55,7 +55,7 @@ pub enum Effect {
         pages: u32,
     },
     /// Request a direct channel for this descriptor from home.
-    RequestChannel(Descriptor),
+    RequestChannel(ProcessFd),
     /// Ask home to take the family back.
     ComeHome {
         /// The call, or the use of a call, that requires the program to be at home.

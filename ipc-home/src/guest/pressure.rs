@@ -179,11 +179,11 @@ fn drop_clean_pages_of(bodies: &mut Bodies, pid: HomePid) {
 /// Returns the resident memory of the family's processes. One that has exited counts as zero.
 fn family_resident_bytes(bodies: &Bodies) -> u64 {
     let own_memory = bodies.processes.values().filter(|process| !process.shares_parent_memory);
-    own_memory.map(|process| procfs::stat_field(process.outer_pid, RSS_FIELD).unwrap_or(0) * PAGE).sum()
+    own_memory.map(|process| procfs::stat_field(process.outer_pid, STAT_RSS_FIELD).unwrap_or(0) * PAGE).sum()
 }
 
 /// Index of the `rss` field in `/proc/PID/stat` (proc(5)).
-const RSS_FIELD: usize = 24;
+const STAT_RSS_FIELD: usize = 24;
 
 /// Time limit for stopping all threads. A main thread that has exited before the others never stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);

@@ -12,10 +12,10 @@ use machine::sys::pagemap::guard_category;
 use migration::arrive::sharing::SharedMemory;
 use migration::process::reserved_region::ReservedRegion;
 use migration::travel::image::{Backing, SignalAction, SpecialVma, Vma};
-use migration::travel::layout::ProcessSite;
+use migration::travel::layout::InspectedAt;
 use migration::travel::tracking::SharedWriteHistory;
 use migration::travel::uffd_events::UffdEvents;
-use migration::travel::usage::CpuAccount;
+use migration::travel::usage::PastUsage;
 use migration::vdso::Vdso;
 
 use super::fetches::PendingPageFetches;
@@ -29,7 +29,7 @@ pub struct BodyProcess {
     /// A pidfd, which refers to the process without the risk of PID reuse.
     pub pidfd: Rc<OwnedFd>,
     pub(super) files: MemoryFiles,
-    pub(super) mappings: HomeMappings,
+    pub(super) home_mappings: HomeMappings,
     /// The process's userfaultfd events.
     pub uffd_events: Arc<UffdEvents>,
     /// Location of the vDSO, inside which threads must not be frozen.
@@ -45,7 +45,7 @@ pub struct BodyProcess {
     /// The process shares its parent's address space, as after `vfork`.
     pub shares_parent_memory: bool,
     /// CPU time that the local kernel does not count for the process. Per-thread times are stored with the threads.
-    pub(super) cpu_account: CpuAccount,
+    pub(super) cpu_account: PastUsage,
     /// The pages of file mappings that have been written, for dirty page tracking.
     pub write_history: SharedWriteHistory,
     /// The child's userfaultfd, kept between the userfaultfd fork event and the ptrace fork event.
@@ -70,8 +70,8 @@ impl BodyProcess {
     /// Returns what is needed to interpret this body's memory layout, such as the mappings that are homing's or the
     /// kernel's own.
     #[must_use]
-    pub fn layout_context(&self, reserved_region: ReservedRegion) -> ProcessSite {
-        ProcessSite::Guest {
+    pub fn layout_context(&self, reserved_region: ReservedRegion) -> InspectedAt {
+        InspectedAt::Guest {
             reserved: reserved_region.range(),
             special: self.special_vmas.clone(),
             shared: self.shared.clone(),
@@ -105,7 +105,7 @@ pub(super) struct HomeMappings {
     /// File mappings that must not become writable.
     pub(super) read_only: ReadOnlyMappings,
     /// Page requests that are pending at home.
-    pub(super) fetches: PendingPageFetches,
+    pub(super) page_fetches: PendingPageFetches,
 }
 
 impl HomeMappings {
@@ -128,7 +128,7 @@ impl HomeMappings {
             file_ranges: self.file_ranges.clone(),
             shared_ranges: self.shared_ranges.clone(),
             read_only: self.read_only.clone(),
-            fetches: PendingPageFetches::default(),
+            page_fetches: PendingPageFetches::default(),
         }
     }
 

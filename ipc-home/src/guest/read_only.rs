@@ -19,17 +19,17 @@ use super::come_home::come_home_for_trap;
 use super::mapping::is_mapped_at_home;
 use super::state::{NextState, ThreadLost};
 use super::trap::Trap;
-use crate::syscall::filter::{Instruction, filter_with_read_only, read_only_filter};
+use crate::syscall::filter::{Instruction, filter_guarding_ranges, read_only_filter};
 
 /// The shared file mappings of one process that `mprotect` must not make writable.
 #[derive(Clone, Debug, Default)]
 pub struct ReadOnlyMappings {
     /// The mapped ranges. Some may since have been replaced by anonymous memory.
-    mapped: RangeSet<u64>,
+    mapped_ranges: RangeSet<u64>,
     /// The ranges in which the seccomp filters of the process trap `mprotect`. A filter cannot be removed.
     mprotect_trapped: RangeSet<u64>,
     /// Number of seccomp filters that were added after the process's initial one.
-    added_filters: u32,
+    added_filter_count: u32,
 }
 
 impl ReadOnlyMappings {
@@ -40,19 +40,19 @@ impl ReadOnlyMappings {
         let files: RangeSet<u64> = files.map(|vma| vma.start..vma.end).collect();
         let listed = image.restrictions.read_only_ranges.iter().filter(|range| !range.is_empty());
         let mapped: RangeSet<u64> = files.intersection(&listed.cloned().collect()).collect();
-        ReadOnlyMappings { mprotect_trapped: mapped.clone(), mapped, added_filters: 0 }
+        ReadOnlyMappings { mprotect_trapped: mapped.clone(), mapped_ranges: mapped, added_filter_count: 0 }
     }
 
     /// Returns the initial seccomp filter of the process.
     #[must_use]
     pub fn seccomp_filter(&self) -> Vec<Instruction> {
-        filter_with_read_only(&self.mprotect_trapped.iter().cloned().collect::<Vec<_>>())
+        filter_guarding_ranges(&self.mprotect_trapped.iter().cloned().collect::<Vec<_>>())
     }
 
     /// Records that another mapping has replaced whatever was in `range`.
     pub(super) fn remove_range(&mut self, range: Range<u64>) {
         if !range.is_empty() {
-            self.mapped.remove(range);
+            self.mapped_ranges.remove(range);
         }
     }
 }
@@ -68,16 +68,16 @@ pub(super) fn record_file_mapping(
 ) -> bool {
     let (is_forking, scratch) = (bodies.is_forking(tid), bodies.reserved_region.scratch_address());
     let Some(process) = bodies.process_of_mut(tid) else { return false };
-    let known = &mut process.mappings.read_only;
+    let known = &mut process.home_mappings.read_only;
     if !is_read_only {
         known.remove_range(range);
         return true;
     }
-    known.mapped.insert(range.clone());
+    known.mapped_ranges.insert(range.clone());
     if known.mprotect_trapped.gaps(&range).next().is_none() {
         return true;
     }
-    let traced = if known.added_filters < SECCOMP_FILTERS_MAX { range } else { 0..u64::MAX };
+    let traced = if known.added_filter_count < SECCOMP_FILTERS_MAX { range } else { 0..u64::MAX };
     let code = read_only_filter(std::slice::from_ref(&traced));
     // `struct sock_fprog`, followed by its instructions.
     let mut program = [code.len() as u64, scratch + 16].map(u64::to_le_bytes).concat();
@@ -85,7 +85,7 @@ pub(super) fn record_file_mapping(
     let args = [seccomp::SET_MODE_FILTER, seccomp::TSYNC_FLAGS.into(), scratch, 0, 0, 0];
     let is_added = process.files.memory.write_all_at(&program, scratch).is_ok()
         && matches!(remote.call(libc::SYS_seccomp, args), Ok(Ok(_)));
-    known.added_filters += u32::from(is_added);
+    known.added_filter_count += u32::from(is_added);
     // A child that the kernel has already created lacks this filter, and has yet to inherit the range sets.
     if is_added && !is_forking {
         known.mprotect_trapped.insert(traced);
@@ -99,7 +99,7 @@ pub(super) fn on_mprotect(bodies: &mut Bodies, trap: Trap) -> NextState {
     let process = bodies.process_of(tid).ok_or(ThreadLost)?;
     // The kernel refuses an invalid range before it looks at any mapping.
     let end = start.checked_add(length).filter(|_| start.is_multiple_of(PAGE)).unwrap_or(start);
-    let parts = process.mappings.read_only.mapped.overlapping(start..end);
+    let parts = process.home_mappings.read_only.mapped_ranges.overlapping(start..end);
     let parts: Vec<_> = parts.map(|part| part.start.max(start)..part.end.min(end)).collect();
     let mut parts = parts.iter().filter(|part| !part.is_empty());
     if parts.any(|part| is_mapped_at_home(bodies, tid, part.start, part.end - part.start)) {

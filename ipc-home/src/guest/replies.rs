@@ -10,14 +10,14 @@ use super::handlers::FamilyEvent;
 use super::mapping::on_map_reply;
 use super::masks::request_pending_signals;
 use super::state::{
-    CallWait, InFlightCall, InterruptedCall, NO_CHILD, NextState, PendingCall, ThreadLost, ThreadState,
-    TrapWait,
+    CallWait, InFlightCall, InterruptedCall, NO_CHILD, NextState, PendingCall, StopWait, ThreadLost,
+    ThreadState,
 };
 use super::trap::{Trap, resume};
 use super::unmapping::unmap_at_home;
 use super::{Guest, low_u32};
 use crate::protocol::FileClass;
-use crate::syscall::marshal::{NextStep, OutputDestinations, SplitIo};
+use crate::syscall::marshal::{AfterPiece, ChunkedIo, OutputDestinations};
 use crate::syscall::timeouts;
 
 /// Home's reply to a forwarded system call or to another request of a thread.
@@ -54,7 +54,7 @@ impl Guest {
         let thread = self.bodies.thread_mut(tid)?;
         match thread.take_state() {
             ThreadState::Waiting(task, call) => self.complete_call(task, call, reply),
-            ThreadState::Trapped(task, TrapWait::CallOutcome(signal)) => {
+            ThreadState::Trapped(task, StopWait::CallOutcome(signal)) => {
                 // Home does not know that a call which it has not started was blocked before the migration.
                 let interrupted = thread.interrupted_call.filter(|_| reply.result == ERESTARTNOINTR);
                 let result = interrupted.map_or(reply.result, |call| call.restart_code);
@@ -87,12 +87,12 @@ impl Guest {
             return self.apply_verdict(task, call, verdict);
         }
         let Reply { result, file, .. } = reply;
-        let (scatter, split) = match &call.kind {
+        let (scatter, split) = match &call.wait_state {
             CallWait::Forwarded { scatter, split } => (scatter, *split),
-            CallWait::HomeThenLocal if result >= 0 => {
-                return bodies.respond(task, &call, NotificationReply::Continue);
+            CallWait::RunAtHomeThenLocally if result >= 0 => {
+                return bodies.respond_to_call(task, &call, NotificationReply::Continue);
             }
-            CallWait::HomeThenLocal => return bodies.return_from_call(task, &call, result),
+            CallWait::RunAtHomeThenLocally => return bodies.return_from_call(task, &call, result),
             CallWait::Dispatching
             | CallWait::AwaitingPage(_)
             | CallWait::ComingHome
@@ -108,10 +108,10 @@ impl Guest {
         }
         let result = self.write_outputs(call.tid, scatter, (call.nr, &call.args), reply)?;
         match step_after_reply(split, result, file) {
-            NextStep::ContinueAt(transferred) => {
+            AfterPiece::ContinueAt(transferred) => {
                 self.forward(task, PendingCall { transferred, file: Some(file), ..call })
             }
-            NextStep::Done(result) => {
+            AfterPiece::Done(result) => {
                 self.on_call_completed(call.tid, call.nr, &call.args, result);
                 self.bodies.return_from_call(task, &call, result)
             }
@@ -161,10 +161,10 @@ impl Guest {
         let (nr, args) = (low_u32(before.orig_rax), before.arguments());
         let result = self.write_outputs(tid, &scatter, (nr, &args), reply)?;
         let (result, moved) = match step_after_reply(split, result, reply.file) {
-            NextStep::Done(result) => (result, 0),
+            AfterPiece::Done(result) => (result, 0),
             // Return a partial count, as when a signal interrupts the call.
-            NextStep::ContinueAt(moved) if end_split_call => (moved.cast_signed(), 0),
-            NextStep::ContinueAt(moved) => (ERESTARTNOINTR, moved),
+            AfterPiece::ContinueAt(moved) if end_split_call => (moved.cast_signed(), 0),
+            AfterPiece::ContinueAt(moved) => (ERESTARTNOINTR, moved),
         };
         self.on_call_completed(tid, nr, &args, result);
         let result = match result {
@@ -175,18 +175,18 @@ impl Guest {
         };
         let orig_rax = if is_restart(result) { before.orig_rax } else { NO_CALL };
         let after = Registers { rax: result.cast_unsigned(), orig_rax, ..before };
-        let interrupted = InterruptedCall::from_registers(&after, RemainingTimeout::Original, moved);
+        let interrupted = InterruptedCall::from_registers(&after, RemainingTimeout::Unchanged, moved);
         self.bodies.thread_mut(tid)?.interrupted_call =
             interrupted.map(|call| InterruptedCall { is_outcome_unknown: moved > 0, ..call });
         Ok(task.set_registers(&after)?)
     }
 
     /// Handles home's reply for a thread that waits in a ptrace stop.
-    fn complete_trap(&mut self, trap: Trap, awaited: TrapWait, reply: Reply<'_>) -> NextState {
+    fn complete_trap(&mut self, trap: Trap, awaited: StopWait, reply: Reply<'_>) -> NextState {
         let (bodies, tid, result) = (&mut self.bodies, trap.tid, reply.result);
         let has_taken_effect = match &awaited {
-            TrapWait::FailedClone | TrapWait::SigReturn | TrapWait::CoreLimit(_) | TrapWait::Unmap(_) => true,
-            TrapWait::Clone(pending_clone) => pending_clone.tid != NO_CHILD,
+            StopWait::FailedClone | StopWait::SigReturn | StopWait::CoreLimit(_) | StopWait::Unmap(_) => true,
+            StopWait::Clone(pending_clone) => pending_clone.tid != NO_CHILD,
             _ => false,
         };
         if is_restart(result) && !has_taken_effect {
@@ -195,33 +195,33 @@ impl Guest {
             return resume(trap.rewind_to_syscall()?, 0);
         }
         match awaited {
-            TrapWait::Exec | TrapWait::ExecArgsPage(_) => trap.skip_call(result),
-            TrapWait::CallOutcome(signal) | TrapWait::OutputPage(signal, _) => {
+            StopWait::ExecReply | StopWait::ExecArgsPage(_) => trap.skip_call(result),
+            StopWait::CallOutcome(signal) | StopWait::OutputPage(signal, _) => {
                 self.enter_signal_handler(tid, trap.task, signal)
             }
-            TrapWait::CoreLimit(signal) => self.on_core_limit_reply(trap, signal, reply),
-            TrapWait::ComingHome => trap.wait_for(awaited),
-            TrapWait::SigReturn if is_restart(result) => {
+            StopWait::CoreLimit(signal) => self.on_core_limit_reply(trap, signal, reply),
+            StopWait::ComingHome => trap.wait_for(awaited),
+            StopWait::SigReturn if is_restart(result) => {
                 request_pending_signals(bodies, tid);
                 trap.wait_for(awaited)
             }
-            TrapWait::FailedClone | TrapWait::SigReturn => trap.resume(),
-            TrapWait::Clone(pending_clone) => self.on_clone_reply(trap, *pending_clone, result),
-            TrapWait::FailedMap(_) if result == -i64::from(libc::EBADF) => trap.skip_call(result),
-            TrapWait::FailedMap(failure) => trap.skip_call(failure),
-            TrapWait::Unmap(mut parts) => {
+            StopWait::FailedClone | StopWait::SigReturn => trap.resume(),
+            StopWait::Clone(pending_clone) => self.on_clone_reply(trap, *pending_clone, result),
+            StopWait::FailedMmapCheck(_) if result == -i64::from(libc::EBADF) => trap.skip_call(result),
+            StopWait::FailedMmapCheck(failure) => trap.skip_call(failure),
+            StopWait::Unmap(mut parts) => {
                 // If a signal interrupted the request, keep the range and send it again.
                 parts.pop_if(|_| !is_restart(result));
                 unmap_at_home(bodies, tid, trap.task, parts)
             }
-            TrapWait::Map(map) => on_map_reply(bodies, Trap::new(tid, trap.task)?, map, reply),
+            StopWait::MmapReply(map) => on_map_reply(bodies, Trap::new(tid, trap.task)?, map, reply),
         }
     }
 }
 
 /// Returns whether a forwarded call is done after this result, or is sent in pieces and continues with another.
-fn step_after_reply(split: Option<SplitIo>, result: i64, file: FileClass) -> NextStep {
-    split.map_or(NextStep::Done(result), |split| split.next_step(result, file))
+fn step_after_reply(split: Option<ChunkedIo>, result: i64, file: FileClass) -> AfterPiece {
+    split.map_or(AfterPiece::Done(result), |split| split.next_step(result, file))
 }
 
 /// Returns whether `result` means that a system call was interrupted: it is EINTR or a restart code.

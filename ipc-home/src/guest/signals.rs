@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use machine::pid::HomePid;
 use machine::procfs;
 use machine::remote_addr::RemoteAddr;
-use machine::sys::ptrace::{Resume, SigInfo};
+use machine::sys::ptrace::{ResumeMode, SigInfo};
 use machine::sys::{procvm, signal};
 use migration::process::tracee::Stopped;
 
@@ -15,9 +15,9 @@ use super::bodies::Bodies;
 use super::crashes::dumps_core;
 use super::handlers::FamilyEvent;
 use super::masks::{
-    is_signal_ignored, mirror_mask, on_signal_delivered, on_signal_queued, request_pending_signals,
+    is_signal_ignored, on_signal_delivered, on_signal_queued, request_pending_signals, sync_mask_to_home,
 };
-use super::state::{NextState, ThreadLost, ThreadState, TrapWait};
+use super::state::{NextState, StopWait, ThreadLost, ThreadState};
 use super::trap::{Trap, resume};
 use crate::protocol::FromBody;
 
@@ -28,7 +28,7 @@ pub(super) struct QueuedSignals {
     siginfo_by_cookie: HashMap<i32, SigInfo>,
     last_cookie: i32,
     /// Signals that arrived after the family was captured: TID, sequence number and `siginfo_t`.
-    pub(super) after_capture: Vec<(HomePid, u64, Vec<u8>)>,
+    pub(super) arrived_after_capture: Vec<(HomePid, u64, Vec<u8>)>,
 }
 
 impl QueuedSignals {
@@ -47,9 +47,9 @@ impl QueuedSignals {
         if matches!(thread.state, ThreadState::Waiting(..)) {
             // A signal that the call's mask blocks must have arrived before or after the call, under the program's own
             // mask.
-            let is_unblocked = |mask: &u64| !signal::is_in(*mask, info.signo());
-            thread.signals.delivery_mask =
-                thread.signals.mask_in_call.filter(is_unblocked).or(thread.signals.delivery_mask);
+            let is_unblocked = |mask: &u64| !signal::in_set(*mask, info.signo());
+            thread.signals.mask_for_delivery =
+                thread.signals.mask_in_call.filter(is_unblocked).or(thread.signals.mask_for_delivery);
             thread.signals.was_woken_in_call = true;
         } else {
             thread.signals.was_signalled = true;
@@ -59,16 +59,16 @@ impl QueuedSignals {
         let (pid, outer_tid) = (thread.pid, thread.outer_tid);
         let target_thread = (!info.is_for_process() || bodies.thread_count(pid) > 1).then_some(outer_tid);
         // The kernel would drop a repeated standard signal, and its entry in `siginfo_by_cookie` would stay forever.
-        let is_repeated = !signal::is_in(signal::REAL_TIME, info.signo())
+        let is_repeated = !signal::in_set(signal::RT_SIGNALS, info.signo())
             && !self.siginfo_by_cookie.is_empty()
             && procfs::signals(outer_tid).is_ok_and(|sets| {
                 let pending =
                     if target_thread.is_some() { sets.thread_pending } else { sets.process_pending };
-                signal::is_in(pending, info.signo())
+                signal::in_set(pending, info.signo())
             });
         // If the thread has died, its exit is reported separately.
         if !is_repeated
-            && signal::queue(process.outer_pid, target_thread, info.signo(), self.last_cookie).is_ok()
+            && signal::sigqueue(process.outer_pid, target_thread, info.signo(), self.last_cookie).is_ok()
         {
             self.siginfo_by_cookie.insert(self.last_cookie, info);
             on_signal_queued(bodies, tid, info.signo());
@@ -80,14 +80,14 @@ impl QueuedSignals {
     /// the warden is outside the bodies' PID namespace.
     fn original_of(&self, queued: &SigInfo) -> Option<SigInfo> {
         let is_ours = queued.code() == libc::SI_QUEUE && queued.sender_pid() == 0;
-        let from_home = is_ours.then(|| self.siginfo_by_cookie.get(&queued.value())).flatten()?;
+        let from_home = is_ours.then(|| self.siginfo_by_cookie.get(&queued.si_value())).flatten()?;
         (from_home.signo() == queued.signo()).then_some(*from_home)
     }
 
     /// Removes and returns the original `siginfo_t` of a signal that has left the kernel's queue.
     pub(super) fn take_original_siginfo(&mut self, queued: &SigInfo) -> Option<SigInfo> {
         self.original_of(queued)?;
-        self.siginfo_by_cookie.remove(&queued.value())
+        self.siginfo_by_cookie.remove(&queued.si_value())
     }
 
     /// Replaces queued signals with the original `siginfo_t` from home. The lookup table is kept, because the migration
@@ -105,9 +105,9 @@ impl Guest {
     /// Handles a signal that home has forwarded for this thread.
     pub(super) fn on_signal(&mut self, tid: HomePid, number: u64, raw: &[u8]) {
         // If the family resumes elsewhere, home resends the signal there.
-        if self.freeze.is_captured {
-            if self.signals.after_capture.len() < SIGNALS_AFTER_CAPTURE_MAX {
-                self.signals.after_capture.push((tid, number, raw.to_vec()));
+        if self.freeze.is_image_captured {
+            if self.signals.arrived_after_capture.len() < SIGNALS_AFTER_CAPTURE_MAX {
+                self.signals.arrived_after_capture.push((tid, number, raw.to_vec()));
             }
         } else if self.signals.queue_signal(&mut self.bodies, tid, number, raw) {
             self.handlers.observe(&mut self.bodies, tid, FamilyEvent::SignalArrived);
@@ -127,7 +127,7 @@ impl Guest {
             task.set_signal_info(&original)?;
         }
         on_signal_delivered(&mut self.bodies, tid, number);
-        self.settle_call_then_signal(tid, task, number)
+        self.resolve_call_then_signal(tid, task, number)
     }
 
     /// Resumes a thread from its signal-delivery-stop, so that the kernel delivers the signal.
@@ -143,13 +143,13 @@ impl Guest {
         // Check the local disposition: home does not learn of `SA_RESETHAND` resets, and job control sends signals that
         // have no handler.
         let local = procfs::signals(task.tid()).unwrap_or_default();
-        if signal::is_in(local.caught, number) {
+        if signal::in_set(local.caught, number) {
             // The call that a migration interrupted now fails or restarts from scratch. A later identical call is a new
             // one.
             thread.interrupted_call = None;
             let Some(program_mask) = thread.signals.saved_mask.take() else { return resume(task, number) };
             // The call's temporary mask is in effect, but the signal frame must store the program's own mask.
-            return Ok(ThreadState::EnteringHandler(task.resume(Resume::Step, number)?, program_mask));
+            return Ok(ThreadState::EnteringSigHandler(task.resume(ResumeMode::Step, number)?, program_mask));
         }
         let ends_temporary_mask = is_signal_ignored(&local, number) && !local.has_deliverable();
         if let Some(program_mask) = thread.signals.saved_mask.take_if(|_| ends_temporary_mask) {
@@ -164,7 +164,7 @@ impl Guest {
 /// call's temporary mask.
 pub(super) fn on_interrupt_stop(bodies: &mut Bodies, tid: HomePid, task: Stopped) -> NextState {
     let thread = bodies.thread_mut(tid)?;
-    if let Some(temporary) = thread.signals.delivery_mask.take() {
+    if let Some(temporary) = thread.signals.mask_for_delivery.take() {
         thread.signals.saved_mask.get_or_insert(task.signal_mask()?);
         task.set_signal_mask(temporary)?;
     }
@@ -191,9 +191,9 @@ pub(super) fn on_sigreturn(bodies: &mut Bodies, trap: Trap) -> NextState {
     let Some([mask]) = read_words::<1>(&view, mask_address) else { return trap.resume() };
     // Home may have held signals back, for example if a migration happened during the handler. They must be delivered
     // before the program continues or exits.
-    if mirror_mask(bodies, trap.tid, mask) {
+    if sync_mask_to_home(bodies, trap.tid, mask) {
         request_pending_signals(bodies, trap.tid);
-        return trap.wait_for(TrapWait::SigReturn);
+        return trap.wait_for(StopWait::SigReturn);
     }
     trap.resume()
 }

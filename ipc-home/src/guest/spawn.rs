@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use machine::pid::{HomePid, LocalPid};
-use machine::sys::ptrace::{Registers, Resume};
+use machine::sys::ptrace::{Registers, ResumeMode};
 use migration::process::tracee::{Running, Stopped};
 use migration::travel::uffd_events::UffdEvents;
-use migration::travel::usage::CpuAccount;
+use migration::travel::usage::PastUsage;
 
 use super::bodies::Bodies;
 use super::clone::{CLONE_PARENT, CLONE_VFORK, CLONE_VM, decode_clone, is_thread};
@@ -22,7 +22,7 @@ use super::handlers::FamilyEvent;
 use super::outbox::Effect;
 use super::process::{BodyProcess, MemoryFiles};
 use super::replies::is_restart;
-use super::state::{NO_CHILD, NextState, PendingClone, ThreadLost, ThreadState, TrapWait};
+use super::state::{NO_CHILD, NextState, PendingClone, StopWait, ThreadLost, ThreadState};
 use super::thread::Thread;
 use super::trap::{Trap, resume};
 use super::{Guest, low_u32};
@@ -34,9 +34,9 @@ use crate::syscall::vocabulary::CloneFlags;
 #[derive(Debug, Default)]
 pub(super) struct CloneTracker {
     /// New tasks whose first stop was reported before their parent's clone event.
-    pub(super) early_stops: HashSet<LocalPid>,
+    pub(super) stopped_before_event: HashSet<LocalPid>,
     /// Processes whose deputy exited before home's reply to their clone arrived.
-    pub(super) exited_early: HashSet<HomePid>,
+    pub(super) exited_before_reply: HashSet<HomePid>,
     /// The number of clones on this guest so far, which selects where in scratch memory the next one's `clone_args` go.
     count: u64,
 }
@@ -79,7 +79,7 @@ impl Guest {
         trap.task.set_registers(&entered)?;
         bodies.thread_mut(tid)?.pending_clone = Some(clone);
         // Run to the syscall-exit-stop, which comes without a clone event if the local clone fails.
-        Ok(ThreadState::Running(trap.task.resume(Resume::Syscall, 0)?))
+        Ok(ThreadState::Running(trap.task.resume(ResumeMode::Syscall, 0)?))
     }
 
     /// Handles a thread that is stopped before `clone`, `clone3`, `fork` or `vfork`.
@@ -89,7 +89,7 @@ impl Guest {
         if is_granted && clone_args_area(bodies).contains(&trap.registers.rdi) {
             // A signal arrived between home's clone and the local one, so the kernel restarted the call. Home's part is
             // already done.
-            return Ok(ThreadState::Running(trap.task.resume(Resume::Syscall, 0)?));
+            return Ok(ThreadState::Running(trap.task.resume(ResumeMode::Syscall, 0)?));
         }
         let view = bodies.memory_of(tid).ok_or(ThreadLost)?;
         let (clone, exit_signal) = match decode_clone(&trap.registers, flags, &view) {
@@ -107,11 +107,11 @@ impl Guest {
         let seq = bodies.next_seq(tid)?;
         if !bodies.has_clone_in_progress() {
             // No clone is in progress, so these entries are stale, and their PIDs may have been reused.
-            self.clones.exited_early.clear();
+            self.clones.exited_before_reply.clear();
         }
-        let message = FromBody::Spawn { seq, flags: clone.flags, exit_signal };
+        let message = FromBody::CloneTask { seq, flags: clone.flags, exit_signal };
         self.send_lifecycle_message(tid, message, Bytes::new());
-        trap.wait_for(TrapWait::Clone(Box::new(clone)))
+        trap.wait_for(StopWait::Clone(Box::new(clone)))
     }
 
     /// Handles a failed local clone: the family has reached its thread limit, or memory is short. The program gets the
@@ -136,7 +136,7 @@ impl Guest {
         // Reap the child, so that the program never sees it. A SIGCHLD handler may be faster and find an unknown child.
         let args = [child.get().into(), 0, libc::__WALL.unsigned_abs().into(), 0, 0, 0];
         let request = Request::without_pointers(libc::SYS_wait4, args);
-        call_at_home(&mut self.bodies, trap, request, TrapWait::FailedClone)
+        call_at_home(&mut self.bodies, trap, request, StopWait::FailedClone)
     }
 
     /// Ends a thread or process that exists at home but not on this guest. The exit `message` is the only one on its
@@ -164,11 +164,11 @@ impl Guest {
             self.add_child_process(pid, child_pid, outer_tid, clone.flags);
         }
         let mut child = Thread::new(child_pid, outer_tid, ThreadState::New(Running::attached(outer_tid)));
-        child.clone_arg_registers = Some((rdi, rsi));
+        child.saved_clone_args = Some((rdi, rsi));
         self.bodies.threads.insert(clone.tid, child);
         self.bodies.home_tids.insert(outer_tid, clone.tid);
         self.bodies.outbox.push(Effect::OpenStream { pid: child_pid, tid: clone.tid });
-        if self.clones.early_stops.remove(&outer_tid) {
+        if self.clones.stopped_before_event.remove(&outer_tid) {
             let next = on_first_stop(&mut self.bodies, clone.tid, Running::attached(outer_tid).stopped());
             self.bodies.set_state(clone.tid, next);
         }
@@ -195,7 +195,7 @@ impl Guest {
             outer_pid,
             pidfd: Rc::new(pidfd),
             files: MemoryFiles::new(memory),
-            mappings: process.mappings.for_child(),
+            home_mappings: process.home_mappings.for_child(),
             uffd_events: Arc::clone(&uffd_events),
             vdso: process.vdso.clone(),
             special_vmas: process.special_vmas.clone(),
@@ -203,7 +203,7 @@ impl Guest {
             listener: Rc::clone(&process.listener),
             ignored_sigtrap: process.ignored_sigtrap,
             shares_parent_memory: !own_memory,
-            cpu_account: CpuAccount::default(),
+            cpu_account: PastUsage::default(),
             write_history: if own_memory { history.clone_for_child() } else { history.clone() },
             child_uffd: None,
             is_exiting: false,
@@ -212,7 +212,7 @@ impl Guest {
             self.bodies.outbox.push(Effect::WatchUffd { pid, uffd_events });
         }
         self.bodies.processes.insert(pid, child);
-        if self.clones.exited_early.remove(&pid) {
+        if self.clones.exited_before_reply.remove(&pid) {
             self.kill_process(pid);
         }
     }
@@ -221,11 +221,11 @@ impl Guest {
 /// Requests a pidfd for the child that home has created.
 fn request_pidfd(bodies: &mut Bodies, trap: Trap, clone: PendingClone) -> NextState {
     let request = Request::without_pointers(libc::SYS_pidfd_open, [clone.tid.get().into(), 0, 0, 0, 0, 0]);
-    call_at_home(bodies, trap, request, TrapWait::Clone(Box::new(clone)))
+    call_at_home(bodies, trap, request, StopWait::Clone(Box::new(clone)))
 }
 
 /// Has the shadow thread execute a system call that a clone needs, and keeps the thread stopped until the reply.
-fn call_at_home(bodies: &mut Bodies, trap: Trap, request: Request, awaited: TrapWait) -> NextState {
+fn call_at_home(bodies: &mut Bodies, trap: Trap, request: Request, awaited: StopWait) -> NextState {
     let seq = bodies.next_seq(trap.tid)?;
     bodies.outbox.send(trap.tid, FromBody::Call { seq, request, attempt: CallAttempt::First });
     trap.wait_for(awaited)
@@ -233,7 +233,7 @@ fn call_at_home(bodies: &mut Bodies, trap: Trap, request: Request, awaited: Trap
 
 /// Handles the first ptrace stop of a new thread or process, by restoring the registers that the local clone changed.
 pub(super) fn on_first_stop(bodies: &mut Bodies, tid: HomePid, task: Stopped) -> NextState {
-    if let Some((rdi, rsi)) = bodies.thread_mut(tid)?.clone_arg_registers.take() {
+    if let Some((rdi, rsi)) = bodies.thread_mut(tid)?.saved_clone_args.take() {
         task.set_registers(&Registers { rdi, rsi, ..task.registers()? })?;
     }
     resume(task, 0)

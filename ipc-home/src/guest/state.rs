@@ -14,8 +14,8 @@ use migration::travel::image::RemainingTimeout;
 use super::replies::is_restart;
 use super::stepping::VdsoStepping;
 use crate::protocol::FileClass;
-use crate::syscall::marshal::{OutputDestinations, SplitIo};
-use crate::syscall::vocabulary::Class;
+use crate::syscall::marshal::{ChunkedIo, OutputDestinations};
+use crate::syscall::vocabulary::Route;
 
 /// The state of a body thread.
 #[derive(Debug)]
@@ -25,13 +25,13 @@ pub(super) enum ThreadState {
     /// Blocked in a seccomp notification, usually for a call that home executes.
     Waiting(Running, PendingCall),
     /// In a ptrace stop, waiting for home.
-    Trapped(Stopped, TrapWait),
+    Trapped(Stopped, StopWait),
     /// Running a local `mmap` that reserves addresses for a file mapping or replaces one, until the call returns.
     InMmap(Running, [u64; 6]),
     /// Running a local `getrusage`, until the call returns.
     InGetrusage(Running),
     /// Entering a signal handler whose frame must get this mask.
-    EnteringHandler(Running, u64),
+    EnteringSigHandler(Running, u64),
     /// Being single-stepped out of the vDSO.
     LeavingVdso(Running, Box<VdsoStepping>),
     /// Newly created; its first stop has not been reported yet.
@@ -63,8 +63,8 @@ pub(super) struct PendingCall {
     pub(super) notification_id: u64,
     pub(super) nr: u32,
     pub(super) args: [u64; 6],
-    pub(super) class: Class,
-    pub(super) kind: CallWait,
+    pub(super) class: Route,
+    pub(super) wait_state: CallWait,
     pub(super) started_at: Instant,
     /// The type of the call's file descriptor, known once home has replied to one piece of a large read or write.
     pub(super) file: Option<FileClass>,
@@ -83,23 +83,23 @@ pub(super) struct PendingCall {
 impl PendingCall {
     /// Keeps the call's thread blocked in its notification until the event that `kind` names.
     pub(super) fn keep_waiting(self, task: Running, kind: CallWait) -> NextState {
-        Ok(ThreadState::Waiting(task, PendingCall { kind, ..self }))
+        Ok(ThreadState::Waiting(task, PendingCall { wait_state: kind, ..self }))
     }
 
     /// Returns whether a handler holds the call with a state of type `T`.
-    pub(super) fn is_held_with<T: Any>(&self) -> bool {
-        matches!(&self.kind, CallWait::HeldByHandler(state) if (&**state as &dyn Any).is::<T>())
+    pub(super) fn has_handler_state<T: Any>(&self) -> bool {
+        matches!(&self.wait_state, CallWait::HeldByHandler(state) if (&**state as &dyn Any).is::<T>())
     }
 
     /// Returns the state with which a handler holds the call, if it is of type `T`.
-    pub(super) fn held_state<T: Any>(&mut self) -> Option<&mut T> {
-        let CallWait::HeldByHandler(state) = &mut self.kind else { return None };
+    pub(super) fn handler_state<T: Any>(&mut self) -> Option<&mut T> {
+        let CallWait::HeldByHandler(state) = &mut self.wait_state else { return None };
         (&mut **state as &mut dyn Any).downcast_mut()
     }
 }
 
 /// A handler's state for one waiting call. It is dropped with the call, and its type identifies the handler.
-pub(super) trait HeldCallState: Any + Debug {}
+pub(super) trait HandlerCallState: Any + Debug {}
 
 /// A call that a migration has interrupted, with its progress.
 #[derive(Clone, Copy, Debug)]
@@ -142,7 +142,7 @@ impl InterruptedCall {
 #[derive(Debug)]
 pub(super) struct InFlightCall {
     pub(super) scatter: OutputDestinations,
-    pub(super) split: Option<SplitIo>,
+    pub(super) split: Option<ChunkedIo>,
 }
 
 /// What a system call that is blocked in a seccomp notification is waiting for, and what happens afterwards.
@@ -153,22 +153,22 @@ pub(super) enum CallWait {
     /// This page must be fetched before the arguments can be read.
     AwaitingPage(RemoteAddr),
     /// Home executes the call. Its outputs are then written to the body and the result is returned.
-    Forwarded { scatter: OutputDestinations, split: Option<SplitIo> },
+    Forwarded { scatter: OutputDestinations, split: Option<ChunkedIo> },
     /// Home executes the call first. If it succeeds, the guest's kernel executes it too.
-    HomeThenLocal,
+    RunAtHomeThenLocally,
     /// A handler keeps the call waiting, with this state of its own.
-    HeldByHandler(Box<dyn HeldCallState>),
+    HeldByHandler(Box<dyn HandlerCallState>),
     /// No reply will come. The call is restarted once the family is home.
     ComingHome,
 }
 
 /// The event that a thread in a ptrace stop is waiting for.
 #[derive(Debug)]
-pub(super) enum TrapWait {
+pub(super) enum StopWait {
     /// Waits for home to map a file in the deputy.
-    Map(PendingMmap),
+    MmapReply(PendingMmap),
     /// Waits for home to check the descriptor of an `mmap` that failed on the guest with this result.
-    FailedMap(i64),
+    FailedMmapCheck(i64),
     /// Waits for home to unmap the last of these ranges in the deputy. The others are unmapped afterwards.
     Unmap(Vec<Range<u64>>),
     /// Waits for home to create the thread or process, and then its pidfd if requested.
@@ -178,7 +178,7 @@ pub(super) enum TrapWait {
     /// Waits for home to forward the pending signals that the thread's `rt_sigreturn` unblocks.
     SigReturn,
     /// Waits for home to execute an `execve`. A reply means that it failed; on success this body is killed.
-    Exec,
+    ExecReply,
     /// Waits for this page, which holds strings of an `execve`, to be fetched from home.
     ExecArgsPage(RemoteAddr),
     /// Waits for the outcome of a call that a migration interrupted, and then delivers this signal.

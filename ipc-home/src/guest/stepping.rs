@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use machine::pid::HomePid;
-use machine::sys::ptrace::{self, FAULT_SIGNALS, Resume, SigInfo};
+use machine::sys::ptrace::{self, FAULT_SIGNALS, ResumeMode, SigInfo};
 use machine::sys::signal;
 use machine::sys::wait::Event;
 use migration::process::tracee::{Running, Stopped, TraceError};
@@ -17,9 +17,9 @@ use super::state::{NextState, ThreadState};
 #[derive(Debug)]
 pub(super) struct VdsoStepping {
     /// The ptrace stop that found the thread in the vDSO. It is handled once the thread has left.
-    event: Event,
+    deferred_stop: Event,
     /// The signal that caused the stop, if any.
-    signal: Option<SigInfo>,
+    stop_signal: Option<SigInfo>,
     /// The thread's own signal mask, to be restored afterwards.
     saved_signal_mask: u64,
     started_at: Instant,
@@ -27,7 +27,7 @@ pub(super) struct VdsoStepping {
     /// Job control has stopped the thread.
     was_job_stopped: bool,
     /// A breakpoint is set at the address where the thread leaves the vDSO.
-    has_breakpoint: bool,
+    has_exit_breakpoint: bool,
 }
 
 impl Guest {
@@ -55,13 +55,13 @@ impl Guest {
             other => (other, false),
         };
         let mut stepping = VdsoStepping {
-            event,
-            signal,
+            deferred_stop: event,
+            stop_signal: signal,
             saved_signal_mask,
             started_at: Instant::now(),
             steps: 0,
             was_job_stopped,
-            has_breakpoint: false,
+            has_exit_breakpoint: false,
         };
         let running = resume_stepping(&self.bodies, tid, task, &mut stepping, 0)?;
         match self.bodies.waiter.spin_for_event(&running, SINGLE_STEP_WAIT)? {
@@ -100,10 +100,10 @@ impl Guest {
         stepping: VdsoStepping,
         deferred_signal: Option<SigInfo>,
     ) -> NextState {
-        if stepping.has_breakpoint {
+        if stepping.has_exit_breakpoint {
             task.set_breakpoint(None)?;
         }
-        if let Some(info) = &stepping.signal {
+        if let Some(info) = &stepping.stop_signal {
             task.set_signal_info(info)?;
         }
         task.set_signal_mask(stepping.saved_signal_mask)?;
@@ -112,7 +112,7 @@ impl Guest {
             let process = self.bodies.process_of(tid).map_or(outer_tid, |process| process.outer_pid);
             // This fails only if the thread is dead.
             let _ = if info.code() == libc::SI_QUEUE {
-                signal::queue(process, Some(outer_tid), info.signo(), info.value())
+                signal::sigqueue(process, Some(outer_tid), info.signo(), info.si_value())
             } else {
                 signal::tkill(outer_tid, info.signo())
             };
@@ -121,7 +121,7 @@ impl Guest {
             // Make the kernel report again whether the thread is stopped by job control.
             let _ = ptrace::interrupt(outer_tid);
         }
-        self.on_stop(tid, task, stepping.event)
+        self.on_stop(tid, task, stepping.deferred_stop)
     }
 }
 
@@ -142,11 +142,11 @@ fn resume_stepping(
 ) -> Result<Running, TraceError> {
     let registers = task.registers()?;
     let exit_address = bodies.process_of(tid).and_then(|process| process.vdso.return_address(&registers));
-    if exit_address.is_some() || stepping.has_breakpoint {
+    if exit_address.is_some() || stepping.has_exit_breakpoint {
         // If breakpoints are unavailable, single-step all the way.
-        stepping.has_breakpoint = task.set_breakpoint(exit_address).is_ok() && exit_address.is_some();
+        stepping.has_exit_breakpoint = task.set_breakpoint(exit_address).is_ok() && exit_address.is_some();
     }
-    task.resume(if stepping.has_breakpoint { Resume::Cont } else { Resume::Step }, signal)
+    task.resume(if stepping.has_exit_breakpoint { ResumeMode::Cont } else { ResumeMode::Step }, signal)
 }
 
 impl VdsoStepping {
@@ -157,8 +157,8 @@ impl VdsoStepping {
             Event::Signal(libc::SIGSTOP) => return StepAction::Step(libc::SIGSTOP),
             // A fault or the program's own SIGTRAP is handled first.
             Event::Signal(_) => {
-                self.event = event;
-                return StepAction::Finish(self.signal.take());
+                self.deferred_stop = event;
+                return StepAction::Finish(self.stop_signal.take());
             }
             // The step may already be done, with its trap queued. The trap is then reported next, and nothing more is
             // executed.

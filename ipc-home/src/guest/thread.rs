@@ -22,9 +22,9 @@ pub(super) struct Thread {
     pub(super) signals: ThreadSignals,
     pub(super) pending_clone: Option<PendingClone>,
     /// Address and length of a `munmap` that home has already mirrored and that the thread is about to restart.
-    pub(super) unmapped_at_home: Option<(u64, u64)>,
+    pub(super) munmap_done_at_home: Option<(u64, u64)>,
     /// CPU time that the thread used on earlier nodes.
-    pub(super) earlier_cpu_time: CpuUsage,
+    pub(super) cpu_on_earlier_nodes: CpuUsage,
     /// The `vfork` child that uses this thread's memory. No signal or stop reaches the thread until the child calls
     /// exec or exits.
     pub(super) vfork_child: Option<HomePid>,
@@ -38,7 +38,7 @@ pub(super) struct Thread {
     pub(super) interrupted_call: Option<InterruptedCall>,
     /// The program's `rdi` and `rsi`, which the local clone has overwritten, to restore at the first stop of a new
     /// task.
-    pub(super) clone_arg_registers: Option<(u64, u64)>,
+    pub(super) saved_clone_args: Option<(u64, u64)>,
 }
 
 /// The signal state of a thread that the guest's kernel does not hold.
@@ -48,7 +48,7 @@ pub(super) struct ThreadSignals {
     pub(super) mask_in_call: Option<u64>,
     /// The temporary signal mask of a call such as `ppoll`, to apply again while delivering a signal that arrived
     /// during that call.
-    pub(super) delivery_mask: Option<u64>,
+    pub(super) mask_for_delivery: Option<u64>,
     /// The program's own mask, saved while the call's temporary mask is applied for a signal.
     pub(super) saved_mask: Option<u64>,
     /// A signal has woken the thread in the call that it is blocked in.
@@ -57,17 +57,17 @@ pub(super) struct ThreadSignals {
     /// system call.
     pub(super) was_signalled: bool,
     /// The mask last sent to home. Until one is sent, home has the mask from the previous node.
-    pub(super) sent_mask: Option<u64>,
+    pub(super) home_mask: Option<u64>,
     /// Additional signals that are blocked at home because too many of them are pending here.
     pub(super) blocked_at_home: u64,
     /// Approximate number of real-time signals pending for the thread.
-    pub(super) pending_realtime: usize,
+    pub(super) pending_rt_count: usize,
     /// Sequence number of the last signal received from home.
     pub(super) last_signal_seq: u64,
     /// The signal that was about to be delivered when the thread was frozen.
-    pub(super) undelivered: Option<SigInfo>,
+    pub(super) undelivered_at_freeze: Option<SigInfo>,
     /// Address at which the thread's `rt_sigaction` stores the old action of an ignored SIGTRAP.
-    pub(super) old_sigtrap_action_at: Option<RemoteAddr>,
+    pub(super) old_sigtrap_action_ptr: Option<RemoteAddr>,
 }
 
 impl Thread {
@@ -79,14 +79,14 @@ impl Thread {
             state,
             signals: ThreadSignals::default(),
             pending_clone: None,
-            unmapped_at_home: None,
-            earlier_cpu_time: CpuUsage::default(),
+            munmap_done_at_home: None,
+            cpu_on_earlier_nodes: CpuUsage::default(),
             vfork_child: None,
             interrupted_at_home: false,
             in_flight_call: None,
             early_reply: None,
             interrupted_call: None,
-            clone_arg_registers: None,
+            saved_clone_args: None,
         }
     }
 

@@ -1,10 +1,10 @@
 //! A thread that ptrace has stopped at a system call, and the ways in which it can continue.
 
 use machine::pid::HomePid;
-use machine::sys::ptrace::{NO_CALL, Registers, Resume};
+use machine::sys::ptrace::{NO_CALL, Registers, ResumeMode};
 use migration::process::tracee::{Stopped, TraceError};
 
-use super::state::{NextState, ThreadState, TrapWait};
+use super::state::{NextState, StopWait, ThreadState};
 
 /// A thread in a ptrace stop, usually before a system call, with the registers that it stopped with.
 #[derive(Debug)]
@@ -33,7 +33,7 @@ impl Trap {
     }
 
     /// Keeps the thread stopped until the `awaited` event.
-    pub(super) fn wait_for(self, awaited: TrapWait) -> NextState {
+    pub(super) fn wait_for(self, awaited: StopWait) -> NextState {
         Ok(ThreadState::Trapped(self.task, awaited))
     }
 
@@ -48,7 +48,7 @@ impl Trap {
 
 /// Resumes a stopped thread and delivers `signal` to it (0 for none).
 pub(super) fn resume(task: Stopped, signal: i32) -> NextState {
-    Ok(ThreadState::Running(task.resume(Resume::Cont, signal)?))
+    Ok(ThreadState::Running(task.resume(ResumeMode::Cont, signal)?))
 }
 
 /// Length of the `syscall` instruction.

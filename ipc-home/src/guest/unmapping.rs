@@ -12,7 +12,7 @@ use migration::travel::pages::PAGE;
 use rangemap::RangeSet;
 
 use super::bodies::Bodies;
-use super::state::{NextState, ThreadState, TrapWait};
+use super::state::{NextState, StopWait, ThreadState};
 use super::trap::{Trap, resume};
 use crate::protocol::FromBody;
 
@@ -22,12 +22,12 @@ pub(super) fn on_munmap(bodies: &mut Bodies, trap: Trap) -> NextState {
     let parts = ranges_mapped_at_home(bodies, tid, start, length);
     let is_forking = bodies.is_forking(tid);
     let thread = bodies.thread_mut(tid)?;
-    if thread.unmapped_at_home.take() == Some((start, length)) || parts.is_empty() {
+    if thread.munmap_done_at_home.take() == Some((start, length)) || parts.is_empty() {
         return trap.resume();
     }
     // During a fork the parts stay in the lists, so without this record the restarted call would be sent home
     // forever.
-    thread.unmapped_at_home = is_forking.then_some((start, length));
+    thread.munmap_done_at_home = is_forking.then_some((start, length));
     // Replace the parts with inaccessible memory. A part that the kernel rejects, at the limit on mappings, is omitted
     // and stays mapped in the deputy until the family comes home.
     let mut remote =
@@ -40,7 +40,7 @@ pub(super) fn on_munmap(bodies: &mut Bodies, trap: Trap) -> NextState {
         }
     }
     let task = Trap { task: remote.restore()?, ..trap }.rewind_to_syscall()?;
-    on_home_ranges_replaced(bodies, tid, task, replaced)
+    on_home_mappings_replaced(bodies, tid, task, replaced)
 }
 
 /// Returns the parts of an address range that the deputy has mapped too. It is empty if the kernel will reject the
@@ -54,13 +54,13 @@ pub(super) fn ranges_mapped_at_home(
     let end = start.checked_add(length).and_then(|end| end.checked_next_multiple_of(PAGE));
     let end = end.filter(|end| start.is_multiple_of(PAGE) && *end <= USER_ADDRESS_END);
     let (Some(process), Some(end)) = (bodies.process_of(tid), end) else { return Vec::new() };
-    let parts = process.mappings.all_ranges().map(|range| range.start.max(start)..range.end.min(end));
+    let parts = process.home_mappings.all_ranges().map(|range| range.start.max(start)..range.end.min(end));
     parts.filter(|part| !part.is_empty()).collect::<RangeSet<u64>>().into_iter().collect()
 }
 
 /// Handles ranges of the deputy's mappings that the body has replaced with anonymous memory. The thread resumes
 /// when home has unmapped them.
-pub(super) fn on_home_ranges_replaced(
+pub(super) fn on_home_mappings_replaced(
     bodies: &mut Bodies,
     tid: HomePid,
     task: Stopped,
@@ -69,7 +69,7 @@ pub(super) fn on_home_ranges_replaced(
     // A child that the kernel may already have created has these mappings, and has yet to inherit the lists.
     let is_forking = bodies.is_forking(tid);
     if let Some(process) = bodies.process_of_mut(tid).filter(|_| !is_forking) {
-        parts.iter().for_each(|part| process.mappings.remove_range(part));
+        parts.iter().for_each(|part| process.home_mappings.remove_range(part));
     }
     unmap_at_home(bodies, tid, task, parts)
 }
@@ -84,7 +84,7 @@ pub(super) fn unmap_at_home(
     let Some(&Range { start, end }) = parts.last() else { return resume(task, 0) };
     let seq = bodies.next_seq(tid)?;
     bodies.outbox.send(tid, FromBody::Unmap { seq, start, end });
-    Ok(ThreadState::Trapped(task, TrapWait::Unmap(parts)))
+    Ok(ThreadState::Trapped(task, StopWait::Unmap(parts)))
 }
 
 const PLACEHOLDER_MMAP_FLAGS: u64 =

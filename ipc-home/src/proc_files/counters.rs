@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 /// A `/proc/PID` file with usage counters; see proc_pid_stat(5) and the related pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum CounterFile {
+pub enum ProcUsageFile {
     /// `/proc/PID/stat`.
     Stat,
     /// `/proc/PID/statm`.
@@ -14,24 +14,24 @@ pub enum CounterFile {
     Status,
 }
 
-impl CounterFile {
+impl ProcUsageFile {
     /// Guesses the file from the start of its content. This saves checking the descriptor's path on unrelated reads.
-    pub(crate) fn detect(text: &[u8]) -> Option<CounterFile> {
+    pub(crate) fn detect(text: &[u8]) -> Option<ProcUsageFile> {
         let digits = text.iter().take(20).take_while(|byte| byte.is_ascii_digit()).count();
         match text[digits..] {
-            _ if text.starts_with(b"Name:\t") => Some(CounterFile::Status),
+            _ if text.starts_with(b"Name:\t") => Some(ProcUsageFile::Status),
             _ if digits == 0 || !text.ends_with(b"\n") => None,
-            [b' ', b'(', ..] => Some(CounterFile::Stat),
-            [b' ', b'0'..=b'9', ..] => Some(CounterFile::Statm),
+            [b' ', b'(', ..] => Some(ProcUsageFile::Stat),
+            [b' ', b'0'..=b'9', ..] => Some(ProcUsageFile::Statm),
             _ => None,
         }
     }
 
     pub(crate) fn name(self) -> &'static str {
         match self {
-            CounterFile::Stat => "stat",
-            CounterFile::Statm => "statm",
-            CounterFile::Status => "status",
+            ProcUsageFile::Stat => "stat",
+            ProcUsageFile::Statm => "statm",
+            ProcUsageFile::Status => "status",
         }
     }
 
@@ -39,21 +39,21 @@ impl CounterFile {
     /// CPU times.
     pub(crate) fn merge(self, deputy_text: &str, body_text: &str, ticks: [u64; 4]) -> Option<String> {
         match self {
-            CounterFile::Statm => {
+            ProcUsageFile::Statm => {
                 (deputy_text.split(' ').count() == body_text.split(' ').count()).then(|| body_text.to_owned())
             }
-            CounterFile::Status => {
+            ProcUsageFile::Status => {
                 let lines = deputy_text.split_inclusive('\n');
                 Some(lines.map(|line| body_memory_line(line, body_text).unwrap_or(line)).collect())
             }
-            CounterFile::Stat => {
+            ProcUsageFile::Stat => {
                 let (head, fields) = deputy_text.rsplit_once(") ")?;
                 let mut fields: Vec<String> = fields.split(' ').map(str::to_owned).collect();
                 let body_fields: Vec<&str> = body_text.rsplit_once(") ")?.1.split(' ').collect();
-                for (field, extra_ticks) in fields.iter_mut().skip(UTIME_INDEX).zip(ticks) {
+                for (field, extra_ticks) in fields.iter_mut().skip(STAT_UTIME_INDEX).zip(ticks) {
                     *field = field.parse::<u64>().ok()?.saturating_add(extra_ticks).to_string();
                 }
-                for at in [VSIZE_INDEX, RSS_INDEX] {
+                for at in [STAT_VSIZE_INDEX, STAT_RSS_INDEX] {
                     (*body_fields.get(at)?).clone_into(fields.get_mut(at)?);
                 }
                 Some(format!("{head}) {}", fields.join(" ")))
@@ -70,9 +70,9 @@ fn body_memory_line<'a>(line: &str, body_text: &'a str) -> Option<&'a str> {
 }
 
 /// Indexes of `stat` fields, counted from the first field after the command name.
-const UTIME_INDEX: usize = 11;
-const VSIZE_INDEX: usize = 20;
-const RSS_INDEX: usize = 21;
+const STAT_UTIME_INDEX: usize = 11;
+const STAT_VSIZE_INDEX: usize = 20;
+const STAT_RSS_INDEX: usize = 21;
 
 #[cfg(test)]
 mod tests {
@@ -80,25 +80,25 @@ mod tests {
 
     #[test]
     fn file_is_detected_from_its_content() {
-        for file in [CounterFile::Stat, CounterFile::Statm, CounterFile::Status] {
+        for file in [ProcUsageFile::Stat, ProcUsageFile::Statm, ProcUsageFile::Status] {
             assert_eq!(
-                CounterFile::detect(&std::fs::read(format!("/proc/self/{}", file.name())).unwrap()),
+                ProcUsageFile::detect(&std::fs::read(format!("/proc/self/{}", file.name())).unwrap()),
                 Some(file)
             );
         }
-        assert_eq!([&b""[..], b"17\n", b"text\n"].map(CounterFile::detect), [None; 3]);
+        assert_eq!([&b""[..], b"17\n", b"text\n"].map(ProcUsageFile::detect), [None; 3]);
     }
 
     #[test]
     fn merge_takes_memory_from_body_and_the_rest_from_deputy() {
-        let status = CounterFile::Status.merge(
+        let status = ProcUsageFile::Status.merge(
             "Pid:\t7\nVmRSS:\t1 kB\nVmData:\t1",
             "Pid:\t9\nVmRSS:\t5 kB\nVmData:\t5 kB\n",
             [0; 4],
         );
         assert_eq!(status.unwrap(), "Pid:\t7\nVmRSS:\t5 kB\nVmData:\t1");
         let line = |pid, field: &str| format!("{pid} (a) b) {}\n", [field; 23].join(" "));
-        let stat = CounterFile::Stat.merge(&line(7, "1"), &line(9, "8"), [1, 2, 3, 4]);
+        let stat = ProcUsageFile::Stat.merge(&line(7, "1"), &line(9, "8"), [1, 2, 3, 4]);
         assert_eq!(stat.unwrap(), "7 (a) b) 1 1 1 1 1 1 1 1 1 1 1 2 3 4 5 1 1 1 1 1 8 8 1\n");
     }
 }

@@ -5,7 +5,7 @@ use std::fmt::Write;
 use std::ops::Range;
 
 use machine::procfs::{self, MapLine};
-use migration::arrive::sharing::PROC_MAPS_NAME;
+use migration::arrive::sharing::SHM_PROC_MAPS_NAME;
 
 /// The `/proc/PID` files that list mappings.
 pub(crate) const MAPS_FILE_NAMES: [&str; 3] = ["maps", "smaps", "smaps_rollup"];
@@ -19,8 +19,8 @@ pub(crate) fn list_body_mappings(smaps: &str, hidden: &[Range<u64>], with_detail
             continue;
         }
         let flags = details.iter().find_map(|line| line.strip_prefix("VmFlags:")).unwrap_or_default();
-        if map.name == PROC_MAPS_NAME || flags.split(' ').any(|flag| flag == "um") {
-            NAME_PLACEHOLDER.clone_into(&mut map.name);
+        if map.name == SHM_PROC_MAPS_NAME || flags.split(' ').any(|flag| flag == "um") {
+            HOME_MAPPING_NAME.clone_into(&mut map.name);
         }
         append_mapping(&mut text, &map, if with_details { &details } else { &[] });
     }
@@ -28,11 +28,11 @@ pub(crate) fn list_body_mappings(smaps: &str, hidden: &[Range<u64>], with_detail
 }
 
 /// Merges the body's list of mappings with the deputy's `maps` or `smaps` into the text that the program reads.
-pub(crate) fn merge(body_text: &str, deputy_text: &str) -> String {
+pub(crate) fn merge_maps(body_text: &str, deputy_text: &str) -> String {
     let at_home = parse_mappings(deputy_text);
     let mut all: Vec<_> = at_home.iter().filter(|(map, _)| map.is_vdso_related()).cloned().collect();
     for (map, details) in parse_mappings(body_text) {
-        if map.name != NAME_PLACEHOLDER {
+        if map.name != HOME_MAPPING_NAME {
             all.push((map, details));
             continue;
         }
@@ -81,7 +81,7 @@ fn append_mapping(text: &mut String, map: &MapLine, details: &[&str]) {
 }
 
 /// Placeholder for a mapping name that only home knows.
-const NAME_PLACEHOLDER: &str = "[home]";
+const HOME_MAPPING_NAME: &str = "[home]";
 
 #[cfg(test)]
 mod tests {
@@ -90,7 +90,7 @@ mod tests {
     #[test]
     fn maps_file_round_trips_unchanged() {
         let maps = procfs::read_text("/proc/self/maps").unwrap();
-        assert_eq!(merge(&list_body_mappings(&maps, &[], false), &maps), maps);
+        assert_eq!(merge_maps(&list_body_mappings(&maps, &[], false), &maps), maps);
     }
 
     #[test]
@@ -98,7 +98,7 @@ mod tests {
         let body = "2000-4000 r-xp 0 00:00 0\nVmFlags: rd um\n8000-9000 rw-p 0 00:00 0\nVmFlags: rd\n";
         let deputy =
             "1000-3000 r--p 0 fe:00 5 /a\n3000-4000 r--p 0 fe:00 6 /b\n8000-9000 r--p 0 fe:00 7 /gone\n";
-        let text = merge(&list_body_mappings(body, &[], false), deputy);
+        let text = merge_maps(&list_body_mappings(body, &[], false), deputy);
         let seen: Vec<_> = parse_mappings(&text)
             .into_iter()
             .map(|(map, _)| (map.start, map.offset, map.protection, map.name))

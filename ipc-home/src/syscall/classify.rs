@@ -1,7 +1,7 @@
 //! Decides how a system call is handled, based on its number and arguments.
 
 use super::table::row;
-use super::vocabulary::{Arg, Class, Special};
+use super::vocabulary::{Arg, Route, Special};
 use super::{commands, home_only};
 
 /// Returns where a system call runs, given these arguments.
@@ -11,24 +11,24 @@ use super::{commands, home_only};
 ///
 /// Other special classes are returned unchanged, because they need their own handler.
 #[must_use]
-pub fn classify(nr: u32, args: &[u64; 6]) -> Class {
-    let Some(row) = row(nr) else { return Class::Refuse(libc::ENOSYS) };
+pub fn classify(nr: u32, args: &[u64; 6]) -> Route {
+    let Some(row) = row(nr) else { return Route::Refuse(libc::ENOSYS) };
     if let Some(commands) = commands::command_table_of(row) {
-        return commands.class_and_operand(args).0;
+        return commands.route_and_operand(args).0;
     }
     if let Some(errno) = home_only::errno_if_home_only(nr, args) {
-        return Class::ComesHome(errno);
+        return Route::ComesHome(errno);
     }
-    let trap = || filter_rule(row.class).evaluate(args);
-    match row.class {
-        Class::Special(Special::Sleep | Special::Rusage) if trap() == SeccompAction::Notify => Class::Home,
-        Class::Special(Special::Sleep | Special::Rusage) => Class::Local,
-        Class::Special(Special::Clock | Special::ArchPrctl) if trap() == SeccompAction::Allow => Class::Local,
-        Class::Special(Special::MemPolicy) if is_local_numa_policy(args) => Class::Local,
-        Class::Special(Special::MemPolicy) => Class::ComesHome(libc::ENOSYS),
+    let trap = || filter_rule(row.runs_at).evaluate(args);
+    match row.runs_at {
+        Route::Special(Special::Sleep | Special::Rusage) if trap() == SeccompAction::Notify => Route::Home,
+        Route::Special(Special::Sleep | Special::Rusage) => Route::Local,
+        Route::Special(Special::Clock | Special::ArchPrctl) if trap() == SeccompAction::Allow => Route::Local,
+        Route::Special(Special::MemPolicy) if is_local_numa_policy(args) => Route::Local,
+        Route::Special(Special::MemPolicy) => Route::ComesHome(libc::ENOSYS),
         // A thread with a shadow stack could never leave its guest. Coming home instead would recall every program that
         // starts away, where glibc asks for one by default; after this error it runs without.
-        Class::Special(Special::ArchPrctl) => Class::Refuse(libc::EINVAL),
+        Route::Special(Special::ArchPrctl) => Route::Refuse(libc::EINVAL),
         class => class,
     }
 }
@@ -37,11 +37,11 @@ pub fn classify(nr: u32, args: &[u64; 6]) -> Class {
 ///
 /// Other special classes reach the deputy only through their handlers.
 #[must_use]
-pub fn is_forwardable(class: Class) -> bool {
+pub fn is_forwardable(class: Route) -> bool {
     match class {
-        Class::Home => true,
-        Class::Local | Class::ComesHome(_) | Class::Refuse(_) => false,
-        Class::Special(special) => matches!(
+        Route::Home => true,
+        Route::Local | Route::ComesHome(_) | Route::Refuse(_) => false,
+        Route::Special(special) => matches!(
             special,
             Special::Exec
                 | Special::Exit
@@ -64,7 +64,7 @@ fn is_local_numa_policy(&[_, _, mode, nodes, _, flags]: &[u64; 6]) -> bool {
 /// Returns whether the seccomp filter lets this call run without involving the warden.
 #[must_use]
 pub fn is_allowed_by_seccomp(nr: u32, args: &[u64; 6]) -> bool {
-    row(nr).is_some_and(|row| filter_rule(row.class).evaluate(args) == SeccompAction::Allow)
+    row(nr).is_some_and(|row| filter_rule(row.runs_at).evaluate(args) == SeccompAction::Allow)
 }
 
 /// Returns the argument kinds of a system call from the system call table. For a call such as `ioctl`, the kind of the
@@ -77,7 +77,7 @@ pub fn argument_kinds(nr: u32, args: &[u64; 6]) -> Option<[Arg; 6]> {
     let mut out = [Arg::Val; 6];
     out[..row.args.len()].copy_from_slice(row.args);
     if let Some(commands) = commands::command_table_of(row) {
-        out[commands.command_arg + 1] = commands.class_and_operand(args).1;
+        out[commands.command_arg_index + 1] = commands.route_and_operand(args).1;
     }
     Some(out)
 }
@@ -130,12 +130,12 @@ impl FilterRule {
 ///
 /// Calls that bring the program home also use `Notify`, because the thread has to wait for the migration.
 #[must_use]
-pub fn filter_rule(class: Class) -> FilterRule {
+pub fn filter_rule(class: Route) -> FilterRule {
     use SeccompAction::{Allow, Notify, Trace};
     let special = match class {
-        Class::Local => return FilterRule::Always(Allow),
-        Class::Home | Class::ComesHome(_) | Class::Refuse(_) => return FilterRule::Always(Notify),
-        Class::Special(special) => special,
+        Route::Local => return FilterRule::Always(Allow),
+        Route::Home | Route::ComesHome(_) | Route::Refuse(_) => return FilterRule::Always(Notify),
+        Route::Special(special) => special,
     };
     match special {
         // Shared memory and huge pages would tie the body to its guest. A fixed address may replace a file.

@@ -18,7 +18,7 @@ use machine::sys::seccomp::TSYNC_FLAGS;
 
 use super::classify::{FilterRule, SeccompAction, filter_rule};
 use super::table::{NR_END, row};
-use super::vocabulary::Class;
+use super::vocabulary::Route;
 
 mod bpf;
 mod read_only;
@@ -35,19 +35,19 @@ pub use read_only::read_only_filter;
 /// A trace action carries the call's number as its data.
 #[must_use]
 pub fn seccomp_filter() -> Vec<Instruction> {
-    filter_with_read_only(&[])
+    filter_guarding_ranges(&[])
 }
 
 /// Builds the filter for a body that must not make these ranges writable.
 #[must_use]
-pub fn filter_with_read_only(read_only: &[Range<u64>]) -> Vec<Instruction> {
+pub fn filter_guarding_ranges(read_only: &[Range<u64>]) -> Vec<Instruction> {
     let mut code = arch_check().to_vec();
     code.extend(read_only::mprotect_rule(read_only));
     let first = range_search(&equal_value_runs(allowed_by_number), |allowed| {
         if allowed { vec![return_value(SECCOMP_RET_ALLOW)] } else { vec![JUMP_PAST_SEARCH] }
     });
     code.extend(patch_exit_jumps(first));
-    code.extend(range_search(&equal_value_runs(rule_and_trace_data), |(rule, nr)| compile_rule(rule, nr)));
+    code.extend(range_search(&equal_value_runs(rule_and_traced_nr), |(rule, nr)| compile_rule(rule, nr)));
     code
 }
 
@@ -55,10 +55,10 @@ pub fn filter_with_read_only(read_only: &[Range<u64>]) -> Vec<Instruction> {
 /// number in the accumulator.
 fn arch_check() -> [Instruction; 8] {
     [
-        load(OFFSET_ARCH),
+        load(SECCOMP_ARCH_OFFSET),
         skip_if_equal(AUDIT_ARCH_X86_64, 1),
         return_value(SECCOMP_RET_KILL_PROCESS),
-        load(OFFSET_NR),
+        load(SECCOMP_NR_OFFSET),
         skip_if_below(X32_BIT, 3),
         skip_unless_equal(u32::MAX, 1),
         return_value(SECCOMP_RET_ERRNO | ENOSYS),
@@ -102,7 +102,7 @@ fn rule_for(nr: u32) -> FilterRule {
         let (equal, other) = (SeccompAction::Trace, SeccompAction::Notify);
         return FilterRule::ByArgBits { arg: 1, mask: u32::MAX, value: TSYNC_FLAGS, equal, other };
     }
-    filter_rule(row(nr).map_or(Class::Refuse(libc::ENOSYS), |row| row.class))
+    filter_rule(row(nr).map_or(Route::Refuse(libc::ENOSYS), |row| row.runs_at))
 }
 
 fn allowed_by_number(nr: u32) -> bool {
@@ -113,7 +113,7 @@ fn allowed_by_number(nr: u32) -> bool {
 ///
 /// The filter makes two binary searches on the number, and this is a leaf of the second. Numbers that the first search
 /// allows never reach it. They are treated as `Notify` here, so that more consecutive numbers share a leaf.
-fn rule_and_trace_data(nr: u32) -> (FilterRule, u32) {
+fn rule_and_traced_nr(nr: u32) -> (FilterRule, u32) {
     match rule_for(nr) {
         FilterRule::Always(SeccompAction::Allow | SeccompAction::Notify) => {
             (FilterRule::Always(SeccompAction::Notify), 0)
@@ -123,13 +123,13 @@ fn rule_and_trace_data(nr: u32) -> (FilterRule, u32) {
 }
 
 fn arg_low_half_offset(arg: usize) -> u32 {
-    OFFSET_ARGS + 8 * u32::try_from(arg).expect("a system call has at most six arguments")
+    SECCOMP_ARGS_OFFSET + 8 * u32::try_from(arg).expect("a system call has at most six arguments")
 }
 
 // Offsets in struct seccomp_data.
-const OFFSET_NR: u32 = 0;
-const OFFSET_ARCH: u32 = 4;
-const OFFSET_ARGS: u32 = 16;
+const SECCOMP_NR_OFFSET: u32 = 0;
+const SECCOMP_ARCH_OFFSET: u32 = 4;
+const SECCOMP_ARGS_OFFSET: u32 = 16;
 
 const AUDIT_ARCH_X86_64: u32 = 0xc000_003e;
 const X32_BIT: u32 = 0x4000_0000;

@@ -38,11 +38,11 @@ pub(crate) mod vector;
 pub use contained::BoundsCheckedCall;
 pub(crate) use gather::gather_classified;
 pub use gather::{Deviation, GatherError, GatheredCall, gather, gather_piece};
-pub use home::{BadRequest, RelocatedCall, relocate};
-pub use memory::{Fault, Memory};
-pub use request::{Fixup, MirroredBuffer, Output, OutputCondition, OutputLength, PointerSite, Request};
+pub use home::{BadCallRequest, RelocatedCall, relocate};
+pub use memory::{MemFault, Memory};
+pub use request::{Fixup, OutputBuf, OutputCondition, OutputLength, PointerSite, Request, RestartBuffer};
 pub use scatter::{BadReply, OutputDestinations};
-pub use split::{NextStep, SplitIo, SplitKind};
+pub use split::{AfterPiece, ChunkedIo, PiecewiseKind};
 
 /// Maximum payload of one call or one piece of a split call, such as the buffer of a `read` or all buffers of a
 /// `recvmmsg`.
@@ -50,10 +50,10 @@ pub const PAYLOAD_BYTES: u32 = 256 * 1024;
 
 /// Space in the argument buffer for everything except the payload: paths, addresses, control messages and length
 /// fields.
-pub const NON_PAYLOAD_BYTES: u32 = 128 * 1024;
+pub const SLOT_OVERHEAD_BYTES: u32 = 128 * 1024;
 
 /// Size of the argument buffer that each shadow thread has in the deputy's reserved region.
-pub const SLOT_BYTES: u32 = PAYLOAD_BYTES + NON_PAYLOAD_BYTES;
+pub const SLOT_BYTES: u32 = PAYLOAD_BYTES + SLOT_OVERHEAD_BYTES;
 
 #[cfg(test)]
 mod tests;

@@ -39,14 +39,14 @@ impl Backlog {
 
     /// Sets the limit on the connection's backlog to what a family with this many threads can legitimately use.
     pub(super) fn set_limit_for_threads(&self, threads: usize) {
-        let bytes = threads.saturating_mul(BYTES_PER_THREAD).saturating_add(FAMILY_BASE_BYTES);
+        let bytes = threads.saturating_mul(BACKLOG_PER_THREAD).saturating_add(FAMILY_BASE_BACKLOG);
         self.bytes_max.store(bytes, Ordering::Relaxed);
     }
 
     /// Creates the backlog counter for another stream.
     pub(super) fn add_stream(self: &Arc<Backlog>) -> Arc<StreamBacklog> {
         Arc::new(StreamBacklog {
-            total: Arc::clone(self),
+            conn: Arc::clone(self),
             bytes: AtomicUsize::new(0),
             space_freed: Notify::new(),
         })
@@ -54,7 +54,7 @@ impl Backlog {
 
     /// Returns whether the backlog is small enough to accept more work that would add to it.
     pub(super) fn has_space(&self) -> bool {
-        self.bytes.load(Ordering::Relaxed) < FAMILY_BASE_BYTES
+        self.bytes.load(Ordering::Relaxed) < FAMILY_BASE_BACKLOG
     }
 
     /// Waits until the backlog is small enough to accept more work.
@@ -76,7 +76,7 @@ async fn wait_until(space_freed: &Notify, has_space: impl Fn() -> bool) {
 /// Counts the bytes of received but unprocessed frames, and of unsent frames, on one stream.
 #[derive(Debug)]
 pub(super) struct StreamBacklog {
-    total: Arc<Backlog>,
+    conn: Arc<Backlog>,
     bytes: AtomicUsize,
     space_freed: Notify,
 }
@@ -84,26 +84,26 @@ pub(super) struct StreamBacklog {
 impl StreamBacklog {
     /// Waits until more of this stream may be read.
     pub(super) async fn wait_for_space(&self) {
-        wait_until(&self.space_freed, || self.bytes.load(Ordering::Relaxed) < STREAM_BYTES_MAX).await;
+        wait_until(&self.space_freed, || self.bytes.load(Ordering::Relaxed) < STREAM_BACKLOG_MAX).await;
     }
 
     /// Accounts for a frame that is sent on this stream.
-    pub(super) fn charge_outgoing(self: &Arc<StreamBacklog>, bytes: usize) -> BacklogCharge {
-        let mut charge = BacklogCharge { stream: Arc::clone(self), bytes: 0 };
+    pub(super) fn charge_outgoing(self: &Arc<StreamBacklog>, bytes: usize) -> BacklogReservation {
+        let mut charge = BacklogReservation { stream: Arc::clone(self), bytes: 0 };
         charge.add(FRAME_OVERHEAD_BYTES.saturating_add(bytes));
         charge
     }
 
     /// Accounts for a frame received on this stream. Closes the connection and returns `None` if the total limit is
     /// exceeded.
-    pub(super) fn charge_incoming(self: &Arc<StreamBacklog>, bytes: usize) -> Option<BacklogCharge> {
+    pub(super) fn charge_incoming(self: &Arc<StreamBacklog>, bytes: usize) -> Option<BacklogReservation> {
         let charge = self.charge_outgoing(bytes);
         let (held, bytes_max) =
-            (self.total.bytes.load(Ordering::Relaxed), self.total.bytes_max.load(Ordering::Relaxed));
+            (self.conn.bytes.load(Ordering::Relaxed), self.conn.bytes_max.load(Ordering::Relaxed));
         if held <= bytes_max {
             return Some(charge);
         }
-        if let Some(connection) = &self.total.connection {
+        if let Some(connection) = &self.conn.connection {
             tracing::error!(
                 held,
                 bytes_max,
@@ -117,17 +117,17 @@ impl StreamBacklog {
 
 /// A guard for bytes that count towards the backlog until it is dropped.
 #[derive(Debug)]
-pub(super) struct BacklogCharge {
+pub(super) struct BacklogReservation {
     stream: Arc<StreamBacklog>,
     bytes: usize,
 }
 
-impl BacklogCharge {
+impl BacklogReservation {
     /// Counts more bytes towards the backlog, such as those of the expected reply.
     pub(super) fn add(&mut self, bytes: usize) {
         self.bytes += bytes;
         self.stream.bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.stream.total.bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.stream.conn.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Keeps these bytes counted in the backlog until the last clone of `tail`, a frame's raw payload, is dropped. A
@@ -138,24 +138,24 @@ impl BacklogCharge {
     }
 }
 
-impl Drop for BacklogCharge {
+impl Drop for BacklogReservation {
     fn drop(&mut self) {
         let drops_below = |bytes: &AtomicUsize, limit: usize| {
             let before = bytes.fetch_sub(self.bytes, Ordering::Relaxed);
             before >= limit && before - self.bytes < limit
         };
-        if drops_below(&self.stream.bytes, STREAM_BYTES_MAX) {
+        if drops_below(&self.stream.bytes, STREAM_BACKLOG_MAX) {
             self.stream.space_freed.notify_waiters();
         }
-        if drops_below(&self.stream.total.bytes, FAMILY_BASE_BYTES) {
-            self.stream.total.space_freed.notify_waiters();
+        if drops_below(&self.stream.conn.bytes, FAMILY_BASE_BACKLOG) {
+            self.stream.conn.space_freed.notify_waiters();
         }
     }
 }
 
 struct ChargedPayload {
     tail: Bytes,
-    _charge: BacklogCharge,
+    _charge: BacklogReservation,
 }
 
 impl AsRef<[u8]> for ChargedPayload {
@@ -169,14 +169,14 @@ const OVERFLOW_CLOSE_REASON: &str = "too much data in flight for this process fa
 
 /// A stream is not read while its backlog is at least this large. A single call is always smaller, however much it
 /// writes.
-const STREAM_BYTES_MAX: usize = 1024 * 1024;
+const STREAM_BACKLOG_MAX: usize = 1024 * 1024;
 
 /// Backlog bytes allowed per thread, for its call, the reply and unacknowledged signals.
-const BYTES_PER_THREAD: usize = 2 * STREAM_BYTES_MAX;
+const BACKLOG_PER_THREAD: usize = 2 * STREAM_BACKLOG_MAX;
 
 /// Backlog bytes allowed for a family regardless of its thread count, for process images and the final messages of
 /// exited threads.
-const FAMILY_BASE_BYTES: usize = 64 * 1024 * 1024;
+const FAMILY_BASE_BACKLOG: usize = 64 * 1024 * 1024;
 
 /// Bookkeeping overhead charged per frame.
 const FRAME_OVERHEAD_BYTES: usize = 256;
@@ -198,7 +198,7 @@ mod tests {
         let total = Backlog::new(None);
         let (full, other) = (total.add_stream(), total.add_stream());
         let small = full.charge_incoming(1).unwrap();
-        let large = full.charge_incoming(STREAM_BYTES_MAX).unwrap().attach_to(Bytes::from_static(b"tail"));
+        let large = full.charge_incoming(STREAM_BACKLOG_MAX).unwrap().attach_to(Bytes::from_static(b"tail"));
         assert!(!has_space(&full).await && has_space(&other).await && total.has_space());
         drop(small);
         assert!(!has_space(&full).await);
@@ -217,7 +217,7 @@ mod tests {
         let total = Backlog::new(None);
         let stream = total.add_stream();
         total.set_limit_for_threads(3);
-        let bytes_max = FAMILY_BASE_BYTES + 3 * BYTES_PER_THREAD;
+        let bytes_max = FAMILY_BASE_BACKLOG + 3 * BACKLOG_PER_THREAD;
         let held = stream.charge_incoming(bytes_max - 2 * FRAME_OVERHEAD_BYTES).unwrap();
         assert!(stream.charge_incoming(0).is_some());
         assert!(stream.charge_incoming(1).is_none() && !total.has_space());

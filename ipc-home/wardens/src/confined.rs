@@ -25,7 +25,7 @@ pub fn save_policy(wardens_dir: &Path, pid: u32, policy: &ConfinementPolicy) -> 
 /// Fails if restrictions exist but cannot be read, or if the process has exited.
 pub fn policy_of(wardens_dir: &Path, pid: u32) -> io::Result<Option<ConfinementPolicy>> {
     let mut next = pid;
-    for _ in 0..ANCESTORS_MAX {
+    for _ in 0..ANCESTOR_SEARCH_MAX {
         match fs::read(policy_path(wardens_dir, next)?) {
             Ok(text) => return parse_policy(&text).map(Some),
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -67,13 +67,13 @@ pub fn remove_stale(wardens_dir: &Path) {
 
 fn policy_files(wardens_dir: &Path) -> impl Iterator<Item = PathBuf> {
     let entries = fs::read_dir(wardens_dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    entries.filter(|path| path.extension().is_some_and(|extension| extension == FILE_EXTENSION))
+    entries.filter(|path| path.extension().is_some_and(|extension| extension == POLICY_EXTENSION))
 }
 
 /// Returns the path of a process's confinement file. The start time in the name distinguishes a reused PID.
 fn policy_path(wardens_dir: &Path, pid: u32) -> io::Result<PathBuf> {
     let start_ticks = procfs::stat_field(pid, START_TICKS_FIELD)?;
-    Ok(wardens_dir.join(format!("{pid}-{start_ticks}.{FILE_EXTENSION}")))
+    Ok(wardens_dir.join(format!("{pid}-{start_ticks}.{POLICY_EXTENSION}")))
 }
 
 fn parse_policy(text: &[u8]) -> io::Result<ConfinementPolicy> {
@@ -86,13 +86,13 @@ fn parse_policy(text: &[u8]) -> io::Result<ConfinementPolicy> {
     Ok(ConfinementPolicy { profile, start_dir: OsStr::from_bytes(directory).into() })
 }
 
-const FILE_EXTENSION: &str = "confined";
+const POLICY_EXTENSION: &str = "confined";
 
 /// Number of the `starttime` field in `/proc/PID/stat`, as in proc(5).
 const START_TICKS_FIELD: usize = 22;
 
 /// Maximum number of ancestors to search for a confined process.
-const ANCESTORS_MAX: usize = 1024;
+const ANCESTOR_SEARCH_MAX: usize = 1024;
 
 #[cfg(test)]
 mod tests {

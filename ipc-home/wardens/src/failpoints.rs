@@ -32,19 +32,19 @@ use crate::clocks::Clocks;
 /// # Errors
 /// Fails if the specification is invalid, since a test would otherwise pass without testing anything.
 pub(super) fn enable_from_env() -> Result<(), RunError> {
-    if let Ok(text) = env::var(FAULT_VARIABLE) {
+    if let Ok(text) = env::var(FAULT_ENV_VAR) {
         let fault = parse_fault(&text).ok_or(RunError::InvalidFault(text))?;
-        if fault == Fault::OldKernel {
+        if fault == InjectedFault::OldKernel {
             kernel::simulate_old_kernel();
         }
-        FAULT.get_or_init(|| fault);
+        ENABLED_FAULT.get_or_init(|| fault);
     }
     Ok(())
 }
 
 /// Kills or stops this process if this is the configured failpoint.
 pub(super) fn trigger_if_set(side: &str, step: &str) {
-    if let Some(Fault::Signal { failpoint, occurrence, signal }) = FAULT.get()
+    if let Some(InjectedFault::Signal { failpoint, occurrence, signal }) = ENABLED_FAULT.get()
         && failpoint.split_once('.') == Some((side, step))
         && FAILPOINT_HITS.fetch_add(1, Ordering::Relaxed) + 1 == *occurrence
     {
@@ -55,7 +55,7 @@ pub(super) fn trigger_if_set(side: &str, step: &str) {
 
 /// Flips one bit in a batch of pages if that batch is due to be corrupted.
 pub(super) fn corrupt_batch(batch: &mut [u8]) {
-    if let Some(Fault::CorruptEveryNthBatch(every)) = FAULT.get() {
+    if let Some(InjectedFault::CorruptEveryNthBatch(every)) = ENABLED_FAULT.get() {
         let number = BATCHES_SENT.fetch_add(1, Ordering::Relaxed) + 1;
         let at = number.wrapping_mul(FLIPPED_BIT_STRIDE) % batch.len().max(1);
         if let Some(byte) = batch.get_mut(at).filter(|_| number.is_multiple_of(*every)) {
@@ -66,13 +66,13 @@ pub(super) fn corrupt_batch(batch: &mut [u8]) {
 
 /// Returns the clocks that home reports to a guest: the real ones, unless the `clocks:ahead` fault is enabled.
 pub(super) fn skew_clocks(clocks: Clocks) -> Clocks {
-    let Some(Fault::ClocksAhead(seconds)) = FAULT.get() else { return clocks };
+    let Some(InjectedFault::ClocksAhead(seconds)) = ENABLED_FAULT.get() else { return clocks };
     Clocks { monotonic_ns: clocks.monotonic_ns + i64::from(*seconds) * 1_000_000_000, ..clocks }
 }
 
 /// The fault to inject.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Fault {
+enum InjectedFault {
     /// The warden sends itself a signal at a failpoint.
     Signal {
         /// Where the fault is injected: the warden (home or guest) and the migration step, as named in `HOMING_FAIL`.
@@ -89,15 +89,15 @@ enum Fault {
     OldKernel,
 }
 
-fn parse_fault(text: &str) -> Option<Fault> {
+fn parse_fault(text: &str) -> Option<InjectedFault> {
     if let Some(every) = text.strip_prefix("pages:damage ") {
-        return every.parse().ok().filter(|every| *every > 0).map(Fault::CorruptEveryNthBatch);
+        return every.parse().ok().filter(|every| *every > 0).map(InjectedFault::CorruptEveryNthBatch);
     }
     if let Some(seconds) = text.strip_prefix("clocks:ahead ") {
-        return seconds.parse().ok().map(Fault::ClocksAhead);
+        return seconds.parse().ok().map(InjectedFault::ClocksAhead);
     }
     if text == "kernel:old" {
-        return Some(Fault::OldKernel);
+        return Some(InjectedFault::OldKernel);
     }
     let (failpoint, fault) = text.split_once(':')?;
     let (name, occurrence) = fault.split_once(' ').unwrap_or((fault, "1"));
@@ -110,7 +110,7 @@ fn parse_fault(text: &str) -> Option<Fault> {
     let (side, step) = failpoint.split_once('.')?;
     let is_failpoint = ["home", "guest"].contains(&side) && !step.is_empty();
     let step = FORMER_STEP_NAMES.iter().find(|(former, _)| *former == step).map_or(step, |(_, name)| *name);
-    is_failpoint.then(|| Fault::Signal { failpoint: format!("{side}.{step}"), occurrence, signal })
+    is_failpoint.then(|| InjectedFault::Signal { failpoint: format!("{side}.{step}"), occurrence, signal })
 }
 
 /// Names that earlier releases used for migration steps in `HOMING_FAIL`, mapped to the current names.
@@ -131,7 +131,7 @@ const FORMER_STEP_NAMES: [(&str, &str); 13] = [
 ];
 
 /// The fault that [`enable_from_env`] has enabled.
-static FAULT: OnceLock<Fault> = OnceLock::new();
+static ENABLED_FAULT: OnceLock<InjectedFault> = OnceLock::new();
 
 /// Number of times that the failpoint has been reached.
 static FAILPOINT_HITS: AtomicUsize = AtomicUsize::new(0);
@@ -142,7 +142,7 @@ static BATCHES_SENT: AtomicUsize = AtomicUsize::new(0);
 /// A prime multiplier that varies which bit fault injection flips in a batch of pages.
 const FLIPPED_BIT_STRIDE: usize = 7919;
 
-pub(super) const FAULT_VARIABLE: &str = "HOMING_FAIL";
+pub(super) const FAULT_ENV_VAR: &str = "HOMING_FAIL";
 
 #[cfg(test)]
 mod tests {
@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn only_valid_fault_specifications_are_accepted() {
-        let at = |failpoint: &str, occurrence, signal| Fault::Signal {
+        let at = |failpoint: &str, occurrence, signal| InjectedFault::Signal {
             failpoint: failpoint.to_owned(),
             occurrence,
             signal,
@@ -158,8 +158,8 @@ mod tests {
         assert_eq!(parse_fault("home.accepted:kill"), Some(at("home.accepted", 1, Signal::KILL)));
         assert_eq!(parse_fault("guest.send rest:kill"), Some(at("guest.take", 1, Signal::KILL)));
         assert_eq!(parse_fault("home.to copy:stop 2"), Some(at("home.to copy", 2, Signal::STOP)));
-        assert_eq!(parse_fault("pages:damage 50"), Some(Fault::CorruptEveryNthBatch(50)));
-        assert_eq!(parse_fault("kernel:old"), Some(Fault::OldKernel));
+        assert_eq!(parse_fault("pages:damage 50"), Some(InjectedFault::CorruptEveryNthBatch(50)));
+        assert_eq!(parse_fault("kernel:old"), Some(InjectedFault::OldKernel));
         let bad = [
             "",
             "home.accepted",

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ipc_home::guest::PiecewiseIo;
+use ipc_home::guest::PiecewiseIoState;
 
 /// The state of a family's threads.
 #[derive(Clone, Copy, Debug)]
@@ -16,7 +16,7 @@ pub(crate) struct ThreadsState {
     /// A process has called `execve`, and its new program has not fully arrived yet.
     pub(crate) is_mid_exec: bool,
     /// Whether large reads or writes that are forwarded in several pieces are in progress, and whether they may block.
-    pub(crate) split_calls: PiecewiseIo,
+    pub(crate) piecewise_io: PiecewiseIoState,
 }
 
 /// The next step towards freezing a family.
@@ -34,18 +34,18 @@ pub(crate) enum FreezeStep {
 
 /// Returns the next step towards freezing a family. `waited` is the time since the freeze was requested, or since the
 /// threads were asked to stop.
-pub(crate) fn next_stop_step(family: ThreadsState, to_home: bool, waited: Duration) -> FreezeStep {
+pub(crate) fn next_freeze_step(family: ThreadsState, to_home: bool, waited: Duration) -> FreezeStep {
     let ThreadsState {
         is_frozen,
         is_freezing,
         is_in_unmovable_call: is_busy,
         is_mid_exec: is_between_programs,
-        split_calls,
+        piecewise_io: split_calls,
     } = family;
     let waits_for_split_call = match split_calls {
-        PiecewiseIo::None => false,
-        PiecewiseIo::WillFinish => to_home,
-        PiecewiseIo::MayBlock => to_home && waited < SPLIT_CALL_TIMEOUT,
+        PiecewiseIoState::None => false,
+        PiecewiseIoState::WillFinish => to_home,
+        PiecewiseIoState::MayBlock => to_home && waited < PIECEWISE_IO_TIMEOUT,
     };
     match () {
         () if is_frozen => FreezeStep::Done,
@@ -65,18 +65,18 @@ pub(crate) fn can_capture(has_exiting_process: bool, to_home: bool, are_calls_co
 /// handled one at a time.
 pub(crate) fn extra_time(processes: usize, threads: usize) -> Duration {
     let extra_count = |count: usize| u32::try_from(count.saturating_sub(1)).unwrap_or(u32::MAX);
-    EXTRA_TIME_PER_PROCESS * extra_count(processes) + EXTRA_TIME_PER_THREAD * extra_count(threads)
+    EXTRA_TIMEOUT_PER_PROCESS * extra_count(processes) + EXTRA_TIMEOUT_PER_THREAD * extra_count(threads)
 }
 
 /// Time added to a migration step's timeout for each process, about fifty times what an idle machine needs.
-const EXTRA_TIME_PER_PROCESS: Duration = Duration::from_millis(100);
-const EXTRA_TIME_PER_THREAD: Duration = Duration::from_millis(10);
+const EXTRA_TIMEOUT_PER_PROCESS: Duration = Duration::from_millis(100);
+const EXTRA_TIMEOUT_PER_THREAD: Duration = Duration::from_millis(10);
 
 /// Time within which all threads of a family must stop once freezing has begun. A thread may have to wait for a page.
 pub(crate) const FREEZE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a migration home waits for a large read or write that is forwarded in several pieces and may block.
-const SPLIT_CALL_TIMEOUT: Duration = Duration::from_millis(300);
+const PIECEWISE_IO_TIMEOUT: Duration = Duration::from_millis(300);
 
 #[cfg(test)]
 mod tests {
@@ -87,47 +87,47 @@ mod tests {
         is_freezing: false,
         is_in_unmovable_call: false,
         is_mid_exec: false,
-        split_calls: PiecewiseIo::None,
+        piecewise_io: PiecewiseIoState::None,
     };
     const NOW: Duration = Duration::ZERO;
 
     #[test]
     fn threads_are_frozen_once_the_family_is_ready() {
-        assert_eq!(next_stop_step(RUNNING, true, NOW), FreezeStep::Freeze);
+        assert_eq!(next_freeze_step(RUNNING, true, NOW), FreezeStep::Freeze);
         assert_eq!(
-            next_stop_step(ThreadsState { is_in_unmovable_call: true, ..RUNNING }, false, FREEZE_TIMEOUT),
+            next_freeze_step(ThreadsState { is_in_unmovable_call: true, ..RUNNING }, false, FREEZE_TIMEOUT),
             FreezeStep::Wait
         );
         assert_eq!(
-            next_stop_step(ThreadsState { is_mid_exec: true, ..RUNNING }, false, NOW),
+            next_freeze_step(ThreadsState { is_mid_exec: true, ..RUNNING }, false, NOW),
             FreezeStep::Wait
         );
         let freezing = ThreadsState { is_freezing: true, ..RUNNING };
-        assert_eq!(next_stop_step(freezing, false, NOW), FreezeStep::Wait);
-        assert_eq!(next_stop_step(freezing, false, FREEZE_TIMEOUT), FreezeStep::TimedOut);
+        assert_eq!(next_freeze_step(freezing, false, NOW), FreezeStep::Wait);
+        assert_eq!(next_freeze_step(freezing, false, FREEZE_TIMEOUT), FreezeStep::TimedOut);
         assert_eq!(
-            next_stop_step(ThreadsState { is_frozen: true, ..freezing }, false, FREEZE_TIMEOUT),
+            next_freeze_step(ThreadsState { is_frozen: true, ..freezing }, false, FREEZE_TIMEOUT),
             FreezeStep::Done
         );
     }
 
     #[test]
     fn split_call_finishes_before_a_move_home_if_possible() {
-        let sends = |split_calls| ThreadsState { split_calls, ..RUNNING };
-        for split_calls in [PiecewiseIo::WillFinish, PiecewiseIo::MayBlock] {
+        let sends = |split_calls| ThreadsState { piecewise_io: split_calls, ..RUNNING };
+        for split_calls in [PiecewiseIoState::WillFinish, PiecewiseIoState::MayBlock] {
             assert_eq!(
-                next_stop_step(sends(split_calls), false, NOW),
+                next_freeze_step(sends(split_calls), false, NOW),
                 FreezeStep::Freeze,
                 "the next guest continues the split call"
             );
-            assert_eq!(next_stop_step(sends(split_calls), true, NOW), FreezeStep::Wait);
+            assert_eq!(next_freeze_step(sends(split_calls), true, NOW), FreezeStep::Wait);
         }
         assert_eq!(
-            next_stop_step(sends(PiecewiseIo::WillFinish), true, SPLIT_CALL_TIMEOUT),
+            next_freeze_step(sends(PiecewiseIoState::WillFinish), true, PIECEWISE_IO_TIMEOUT),
             FreezeStep::Wait
         );
         assert_eq!(
-            next_stop_step(sends(PiecewiseIo::MayBlock), true, SPLIT_CALL_TIMEOUT),
+            next_freeze_step(sends(PiecewiseIoState::MayBlock), true, PIECEWISE_IO_TIMEOUT),
             FreezeStep::Freeze
         );
     }

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use fuzzing::messages::{messages, valid_inputs};
 use fuzzing::{choice, target};
-use handoff::{Digest, HandoffRequest};
+use handoff::{HandoffRequest, StateDigest};
 use ipc_home::channels::protocol::{
-    ChannelCommand, ChannelReport, Descriptor, EndConfig, EndContent, LinkMessage, OtherEnd, PartnerMessage,
+    ChannelCommand, ChannelReport, EndConfig, EndContent, LinkMessage, OtherEnd, PartnerMessage, ProcessFd,
 };
 use ipc_home::channels::queue::{Capacity, StreamChunk};
 use machine::pid::HomePid;
@@ -18,7 +18,7 @@ use transport::{Epoch, KeyHash};
 
 use super::bulk::TransferStats;
 use super::clocks::Clocks;
-use super::memory::{FetchReply, FetchRequest, MarkAck};
+use super::memory::{BarrierAck, PageFetchReply, PageFetchRequest};
 use super::messages::{ToGuest, ToHome};
 
 fn family() -> FamilyImage {
@@ -41,14 +41,14 @@ fn family() -> FamilyImage {
 fn fuzz_direct_channel_messages() {
     let valid = || {
         let (key, descriptor, capacity) =
-            (KeyHash([1; 32]), Descriptor { pid: 7, fd: 3 }, Capacity::Stream(212_992));
+            (KeyHash([1; 32]), ProcessFd { pid: 7, fd: 3 }, Capacity::Stream(212_992));
         let partner = OtherEnd { channel: 1, key, ip: [10, 0, 0, 2].into(), node: "bravo".into() };
         let end = EndConfig {
             holders: vec![(descriptor, true)],
             epolls: vec![descriptor],
             inbound: capacity,
             outbound: capacity,
-            sender: vec![1, 0],
+            peer_addr: vec![1, 0],
         };
         let chunk = StreamChunk { position: 9, bytes: vec![1, 2, 3] };
         let content = EndContent { inbound: chunk.clone(), ..EndContent::default() };
@@ -56,9 +56,9 @@ fn fuzz_direct_channel_messages() {
             valid_inputs(
                 0,
                 "order",
-                &[ChannelCommand::Hold(end, partner.clone()), ChannelCommand::Open(content.clone())],
+                &[ChannelCommand::PauseCalls(end, partner.clone()), ChannelCommand::Open(content.clone())],
             ),
-            valid_inputs(1, "report", &[ChannelReport::Remainder { content: Some(content), calls: 5 }]),
+            valid_inputs(1, "report", &[ChannelReport::FallbackContent { content: Some(content), calls: 5 }]),
             valid_inputs(
                 2,
                 "word",
@@ -69,13 +69,13 @@ fn fuzz_direct_channel_messages() {
                         capacities: [capacity; 2],
                         sender_end: partner,
                     },
-                    PartnerMessage::Remainder(chunk),
+                    PartnerMessage::FinalData(chunk),
                 ],
             ),
             valid_inputs(
                 3,
                 "notes",
-                &[vec![LinkMessage::HomeCount(key, 2), LinkMessage::Written(1, 100), LinkMessage::Ping(4)]],
+                &[vec![LinkMessage::ClockEntry(key, 2), LinkMessage::Written(1, 100), LinkMessage::Ping(4)]],
             ),
         ]
         .concat()
@@ -93,7 +93,7 @@ fn fuzz_migration_messages() {
     let valid = || {
         let reserved_region = ReservedRegion::find(&Layout::default()).unwrap();
         let lease = Duration::from_secs(120);
-        let (epoch, digest) = (Epoch(2), Digest(7));
+        let (epoch, digest) = (Epoch(2), StateDigest(7));
         let pages = ([10, 0, 0, 2], 7750).into();
         let sent = TransferStats { raw_bytes: 3, wire_bytes: 2, rounds: 1, remainder_ms: 4, dirty_rate: 5 };
         let to_guest = [
@@ -129,16 +129,16 @@ fn fuzz_migration_messages() {
             ToHome::OutOfMemory,
         ];
         let pages = PageRun { start: 0x5555_0000_0000, pages: 16 };
-        let placed = MarkAck {
-            number: 1,
+        let placed = BarrierAck {
+            barrier_seq: 1,
             failure: Some("no".into()),
             corrupted_pages: vec![(HomePid::new(77), vec![pages])],
         };
         [
             valid_inputs(0, "to-guest", &to_guest),
             valid_inputs(1, "to-home", &to_home),
-            valid_inputs(2, "fetch", &[FetchRequest { pid: HomePid::new(77), pages }]),
-            valid_inputs(3, "fetched", &[FetchReply { pid: HomePid::new(77), start: pages.start }]),
+            valid_inputs(2, "fetch", &[PageFetchRequest { pid: HomePid::new(77), pages }]),
+            valid_inputs(3, "fetched", &[PageFetchReply { pid: HomePid::new(77), start: pages.start }]),
             valid_inputs(4, "placed", &[placed]),
         ]
         .concat()
@@ -146,8 +146,8 @@ fn fuzz_migration_messages() {
     target!("handoff").valid_inputs(valid).length_max(MESSAGE_BYTES_MAX).run(choice([
         messages::<ToGuest>(),
         messages::<ToHome>(),
-        messages::<FetchRequest>(),
-        messages::<FetchReply>(),
-        messages::<MarkAck>(),
+        messages::<PageFetchRequest>(),
+        messages::<PageFetchReply>(),
+        messages::<BarrierAck>(),
     ]));
 }

@@ -35,7 +35,7 @@ mod readiness;
 mod settings;
 mod streams;
 
-pub use settings::{Settings, Side};
+pub use settings::{WardenKind, WardenSettings};
 
 /// Why a warden exited abnormally.
 #[derive(Debug, thiserror::Error)]
@@ -44,7 +44,7 @@ pub enum RunError {
     #[error(
         "invalid {variable}={0}: expected `SIDE.STEP:kill [N]`, `SIDE.STEP:stop [N]`, \
          `pages:damage N`, `clocks:ahead N` or `kernel:old`",
-        variable = failpoints::FAULT_VARIABLE
+        variable = failpoints::FAULT_ENV_VAR
     )]
     InvalidFault(String),
     /// The asynchronous runtime could not be created.
@@ -62,7 +62,7 @@ pub enum RunError {
 ///
 /// # Errors
 /// Returns the reason for an abnormal exit, for the warden's log.
-pub fn run(side: Side, settings: Settings) -> Result<(), RunError> {
+pub fn run(side: WardenKind, settings: WardenSettings) -> Result<(), RunError> {
     failpoints::enable_from_env()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(RunError::StartRuntime)?;
@@ -70,8 +70,10 @@ pub fn run(side: Side, settings: Settings) -> Result<(), RunError> {
     let warden = async {
         let run = tokio::task::spawn_local(async move {
             match side {
-                Side::Home { pid } => home::run(LocalPid::new(pid), &settings).await.map_err(Into::into),
-                Side::Guest => guest::run(&settings).await.map_err(Into::into),
+                WardenKind::Home { pid } => {
+                    home::run(LocalPid::new(pid), &settings).await.map_err(Into::into)
+                }
+                WardenKind::Guest => guest::run(&settings).await.map_err(Into::into),
             }
         });
         run.await?.map_err(RunError::Warden)

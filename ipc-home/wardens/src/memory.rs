@@ -8,11 +8,11 @@ use migration::travel::pages::PageRun;
 use serde::{Deserialize, Serialize};
 use transport::text::Text;
 
-use crate::parts::Part;
+use crate::parts::MessagePart;
 
 /// A guest's request, on the fetch stream, for pages of a mapping that home holds.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct FetchRequest {
+pub(super) struct PageFetchRequest {
     /// PID of the process that needs the pages.
     pub pid: HomePid,
     /// The requested page range.
@@ -21,7 +21,7 @@ pub(super) struct FetchRequest {
 
 /// Home's reply to a fetch request. The pages are in the frame's tail.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct FetchReply {
+pub(super) struct PageFetchReply {
     /// PID of the process that requested the pages.
     pub pid: HomePid,
     /// Address of the first requested page.
@@ -41,7 +41,7 @@ pub(super) enum MemoryMessage {
         plan: LayoutPlan,
     },
     /// A batch of pages, whose contents are in the frame's tail.
-    Batch {
+    PageBatch {
         /// ID of the memory transfer that the message belongs to.
         transfer: u64,
         /// Home PID of the process.
@@ -55,26 +55,26 @@ pub(super) enum MemoryMessage {
         /// Whether the pages are resent after arriving corrupted. The transfer's digest does not count them twice.
         is_resend: bool,
     },
-    /// A barrier: the receiver replies with a `MarkAck` once it has applied all earlier messages.
-    Mark {
+    /// A barrier: the receiver replies with a `BarrierAck` once it has applied all earlier messages.
+    Barrier {
         /// ID of the memory transfer that the message belongs to.
         transfer: u64,
         /// Sequence number of this barrier, echoed in the acknowledgement.
         number: u64,
     },
     /// The last barrier of a transfer, which is then complete unless some pages must be resent.
-    Complete {
+    FinalBarrier {
         /// ID of the memory transfer that the message belongs to.
         transfer: u64,
         /// Sequence number of this barrier, echoed in the acknowledgement.
         number: u64,
     },
     /// A piece of a `Layout` that exceeds a frame.
-    Part {
+    Fragment {
         /// ID of the memory transfer that the message belongs to.
         transfer: u64,
         /// The piece of the encoded message.
-        part: Part,
+        part: MessagePart,
     },
 }
 
@@ -84,10 +84,10 @@ impl MemoryMessage {
     pub(super) fn transfer(&self) -> u64 {
         match self {
             MemoryMessage::Layout { transfer, .. }
-            | MemoryMessage::Batch { transfer, .. }
-            | MemoryMessage::Mark { transfer, .. }
-            | MemoryMessage::Part { transfer, .. }
-            | MemoryMessage::Complete { transfer, .. } => *transfer,
+            | MemoryMessage::PageBatch { transfer, .. }
+            | MemoryMessage::Barrier { transfer, .. }
+            | MemoryMessage::Fragment { transfer, .. }
+            | MemoryMessage::FinalBarrier { transfer, .. } => *transfer,
         }
     }
 }
@@ -123,11 +123,11 @@ impl LayoutPlan {
 /// assigns a PID this large.
 pub(super) const FIRST_SHARED_OBJECT_ID: u32 = 1 << 30;
 
-/// The receiver's acknowledgement that it has applied all memory messages before a `Mark` or `Complete` barrier.
+/// The receiver's acknowledgement that it has applied all memory messages before a `Barrier` or `FinalBarrier` barrier.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct MarkAck {
+pub(super) struct BarrierAck {
     /// Sequence number of the barrier message that is acknowledged.
-    pub number: u64,
+    pub barrier_seq: u64,
     /// The reason why the transfer failed, if it did.
     pub failure: Option<Text>,
     /// Pages that failed the digest check since the last barrier and must be resent, by process.

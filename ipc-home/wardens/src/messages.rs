@@ -39,12 +39,12 @@ mod convert;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use handoff::{Digest, HandoffRequest};
-use ipc_home::channels::protocol::{ChannelCommand, ChannelId, ChannelReport, Descriptor};
+use handoff::{HandoffRequest, StateDigest};
+use ipc_home::channels::protocol::{ChannelCommand, ChannelId, ChannelReport, ProcessFd};
 use ipc_home::guest::FamilyPermissions;
 use machine::pid::HomePid;
 use migration::process::reserved_region::ReservedRegion;
-use migration::travel::image::{FamilyImage, ProcessImage, Restrictions};
+use migration::travel::image::{BodyRestrictions, FamilyImage, ProcessImage};
 use migration::vdso;
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
@@ -53,7 +53,7 @@ use transport::{Epoch, KeyHash};
 
 use super::bulk::TransferStats;
 use super::clocks::Clocks;
-use super::parts::Part;
+use super::parts::MessagePart;
 
 /// A control message from the home warden to a guest warden.
 #[derive(Clone, Debug, Serialize, Deserialize, IntoStaticStr)]
@@ -77,11 +77,11 @@ pub(super) enum ToGuest {
         /// The epoch of the family's new stay on this guest, as announced by `Prepare`.
         epoch: Epoch,
         /// Expected digest of the image and its memory.
-        digest: Digest,
+        digest: StateDigest,
         /// The captured state of the family.
         family: FamilyImage,
         /// The restrictions of each process, in the order of `family`.
-        restrictions: Vec<Restrictions>,
+        restrictions: Vec<BodyRestrictions>,
         /// ID of the transfer that carries the memory.
         transfer: u64,
     },
@@ -139,7 +139,7 @@ pub(super) enum ToGuest {
         /// ID of the transfer that carries the memory.
         transfer: u64,
         /// Expected digest of the image and its memory.
-        digest: Digest,
+        digest: StateDigest,
     },
     /// Kill one body, because its process has exited or now runs at home.
     #[strum(serialize = "kill body")]
@@ -181,7 +181,7 @@ pub(super) enum ToGuest {
     #[strum(serialize = "direct channel")]
     DirectChannel(ChannelId, ChannelCommand),
     /// One piece of a control message that is too large for a single frame.
-    Part(Part),
+    Part(MessagePart),
 }
 
 /// A control message from a guest warden to the home warden.
@@ -200,7 +200,7 @@ pub(super) enum ToHome {
         /// The epoch of the family's new stay on this guest, as announced by `Prepare`.
         epoch: Epoch,
         /// Digest of the received image and memory.
-        digest: Digest,
+        digest: StateDigest,
     },
     /// The family is running.
     Runs {
@@ -228,7 +228,7 @@ pub(super) enum ToHome {
         /// The epoch of the family's current stay on this guest.
         epoch: Epoch,
         /// Digest of the image and its memory, which the destination must match.
-        digest: Digest,
+        digest: StateDigest,
         /// The captured state of the family, without its memory.
         family: FamilyImage,
         /// Statistics of the memory sent after the freeze.
@@ -277,23 +277,23 @@ pub(super) enum ToHome {
     Released(Vec<u64>),
     /// The reply to `ReadShared`: the next chunk of the shared memory object, or `None` if this guest never had the
     /// object.
-    Shared(Option<SharedChunk>),
+    Shared(Option<SharedMemoryChunk>),
     /// Requests a direct channel for a heavily used descriptor.
     #[strum(serialize = "request channel")]
-    RequestChannel(Descriptor),
+    RequestChannel(ProcessFd),
     /// A report about a direct channel.
     #[strum(serialize = "direct channel")]
     DirectChannel(ChannelId, ChannelReport),
     /// One piece of a control message that is too large for a single frame.
-    Part(Part),
+    Part(MessagePart),
     /// The current migration step is still transferring memory, so home should not time it out.
     Progress,
 }
 
 /// A chunk of shared memory. The bytes between the requested offset and `start` are zero.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct SharedChunk {
-    pub(super) start: u64,
+pub(super) struct SharedMemoryChunk {
+    pub(super) offset: u64,
     #[serde(with = "transport::wire::bytes")]
     pub(super) content: Vec<u8>,
 }

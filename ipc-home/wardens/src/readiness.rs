@@ -11,18 +11,18 @@ use tokio::task::JoinHandle;
 ///
 /// # Errors
 /// Fails if the descriptor cannot be duplicated or registered.
-pub(super) fn watch(
+pub(super) fn watch_readable(
     descriptor: &OwnedFd,
     ready: impl FnMut(&OwnedFd) -> DrainState + 'static,
 ) -> io::Result<JoinHandle<()>> {
     watch_with_backpressure(descriptor, async || {}, ready)
 }
 
-/// Like [`watch`], with backpressure: waits for `wait_for_space` before each call of `ready`, which may leave data
+/// Like [`watch_readable`], with backpressure: waits for `wait_for_space` before each call of `ready`, which may leave data
 /// unread.
 ///
 /// # Errors
-/// Fails in the same cases as [`watch`].
+/// Fails in the same cases as [`watch_readable`].
 pub(super) fn watch_with_backpressure(
     descriptor: &OwnedFd,
     wait_for_space: impl AsyncFn() + 'static,

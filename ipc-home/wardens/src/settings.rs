@@ -9,7 +9,7 @@ use transport::NodeId;
 
 /// The side of a family that a warden manages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Side {
+pub enum WardenKind {
     /// The home side, which manages the deputies.
     Home {
         /// PID of the family's first process.
@@ -21,7 +21,7 @@ pub enum Side {
 
 /// Settings common to home and guest wardens.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct WardenSettings {
     /// Path of the control socket that the agent connects to, in `wardens` below the run directory.
     pub control_socket: PathBuf,
     /// IP address to bind the warden's UDP socket to.

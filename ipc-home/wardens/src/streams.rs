@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use transport::frame::{FrameError, FrameReceiver, FrameSender};
 
-use super::backlog::{BacklogCharge, StreamBacklog};
+use super::backlog::{BacklogReservation, StreamBacklog};
 use crate::describe;
 
 /// Sends frames of one type in order, without blocking. Dropping it finishes the stream after the queued frames.
@@ -97,8 +97,8 @@ async fn write_queued<T: Serialize>(mut sender: FrameSender, queue: Rc<RefCell<S
     queue.borrow_mut().idle_sender = Some(sender);
 }
 
-/// A received or queued frame. It counts toward the backlog until its `BacklogCharge` is dropped.
-pub(super) type Frame<T> = (T, Bytes, BacklogCharge);
+/// A received or queued frame. It counts toward the backlog until its `BacklogReservation` is dropped.
+pub(super) type Frame<T> = (T, Bytes, BacklogReservation);
 
 /// Starts a task that passes each frame to `handle`, and finally `None` when the stream ends or the peer exceeds its
 /// backlog limit.
@@ -134,7 +134,7 @@ mod tests {
 
     use tokio::task::LocalSet;
     use tokio::time::{sleep, timeout};
-    use transport::channel::Channel;
+    use transport::channel::StreamKind;
     use transport::endpoint::{Connection, Executor, Options, WardenEndpoint};
     use transport::identity::WardenKey;
 
@@ -175,7 +175,7 @@ mod tests {
     }
 
     async fn flood(connection: Connection, frames: u32) {
-        let (mut sender, _receiver) = connection.open(Channel::Calls).await.unwrap();
+        let (mut sender, _receiver) = connection.open(StreamKind::Calls).await.unwrap();
         for number in 0..frames {
             if sender.send_bytes(&number, Bytes::from_static(&[7; FRAME_BYTES])).await.is_err() {
                 return;
@@ -236,7 +236,7 @@ mod tests {
             let (_endpoints, peer_conn, local_conn) = connected_pair().await;
             let backlog = Backlog::for_connection(&local_conn);
             for is_open in [true, false] {
-                let (sender, _receiver) = local_conn.open(Channel::Calls).await.unwrap();
+                let (sender, _receiver) = local_conn.open(StreamKind::Calls).await.unwrap();
                 let outbox = match is_open {
                     true => Outbox::new(sender, backlog.add_stream()),
                     false => Outbox::with_pending_stream(backlog.add_stream(), async { Some(sender) }),

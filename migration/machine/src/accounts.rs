@@ -12,8 +12,8 @@ use crate::sys::accounts::login_groups;
 #[must_use]
 pub fn user_name(uid: u32) -> String {
     // Cache the names, because this is called for every process and job.
-    static NAME_CACHE: Mutex<Option<(Instant, HashMap<u32, String>)>> = Mutex::new(None);
-    let mut cache = NAME_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    static USER_NAME_CACHE: Mutex<Option<(Instant, HashMap<u32, String>)>> = Mutex::new(None);
+    let mut cache = USER_NAME_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
     let fresh = cache.take().filter(|(read_at, _)| read_at.elapsed() < PASSWD_CACHE_TTL);
     let (_, names) = cache.insert(fresh.unwrap_or_else(|| (Instant::now(), user_names())));
     names.get(&uid).cloned().unwrap_or_else(|| uid.to_string())

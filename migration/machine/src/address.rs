@@ -121,7 +121,7 @@ pub struct NodeAddresses {
     listen: SocketAddr,
     announce: Option<SocketAddr>,
     /// Whether the user chose no address, so that the agent listens on all of them.
-    is_automatic: bool,
+    listens_everywhere: bool,
 }
 
 impl NodeAddresses {
@@ -142,7 +142,7 @@ impl NodeAddresses {
         };
         // If another address is advertised, peers do not need to reach this one.
         check_listen(listen, peer_ip.filter(|_| !is_automatic && announce.is_none()))?;
-        Ok(NodeAddresses { listen, announce, is_automatic })
+        Ok(NodeAddresses { listen, announce, listens_everywhere: is_automatic })
     }
 
     /// If the user chose no address, switches to the IP family of `other`. Between dual-stack nodes, programs can
@@ -151,7 +151,7 @@ impl NodeAddresses {
     pub fn adopt_ip_family_of(self, other: Option<SocketAddr>) -> NodeAddresses {
         let peer_ip = other.map(|other| other.ip()).filter(|ip| ip.is_ipv4() != self.listen.is_ipv4());
         match peer_ip.and_then(self::source_address_for) {
-            Some(ip) if self.is_automatic && !ip.is_loopback() => {
+            Some(ip) if self.listens_everywhere && !ip.is_loopback() => {
                 NodeAddresses { listen: (ip, self.listen.port()).into(), ..self }
             }
             _ => self,
@@ -167,7 +167,7 @@ impl NodeAddresses {
     /// Returns the node configuration with these addresses.
     #[must_use]
     pub fn to_node_file(&self, cluster: String, name: String, server: bool) -> NodeFile {
-        let NodeAddresses { listen, announce, is_automatic } = *self;
+        let NodeAddresses { listen, announce, listens_everywhere: is_automatic } = *self;
         NodeFile { cluster, name, listen, announce, everywhere: is_automatic, server }
     }
 
@@ -176,7 +176,7 @@ impl NodeAddresses {
     pub fn alternatives_hint(&self, advertised: SocketAddr) -> Option<String> {
         let ip = advertised.ip();
         let others = external_addresses().iter().filter(|other| **other != ip).join(", ");
-        (self.is_automatic && !others.is_empty()).then(|| {
+        (self.listens_everywhere && !others.is_empty()).then(|| {
             format!(
                 "this node advertises {ip}; if peers can reach it only at {others}, run homing agent --listen IP"
             )

@@ -9,7 +9,7 @@
 //! └── homing-outlives     wardens, job parents and their descendants
 //! ```
 //! The new cgroup is a sibling of the service's, so limits on their common parent still apply. The unit that ships with
-//! homing makes the manager kill only the agent, and declares that in [`KILL_MODE_VARIABLE`]. In that case all
+//! homing makes the manager kill only the agent, and declares that in [`KILL_MODE_ENV_VAR`]. In that case all
 //! processes stay, and the unit's limits apply to all of them.
 //! On a machine with systemd, a process that has to leave asks for a scope instead, because systemd must be the only
 //! writer of its tree.
@@ -41,7 +41,7 @@ pub fn is_systemd_booted() -> bool {
 /// If that is not permitted, as in most containers, the process stays where it is.
 #[must_use]
 pub fn leave_agent_cgroup(records: &Path) -> CgroupGuard {
-    if env::var_os(KILL_MODE_VARIABLE).is_some_and(|mode| mode == KILL_MODE_AGENT_ONLY) {
+    if env::var_os(KILL_MODE_ENV_VAR).is_some_and(|mode| mode == KILL_MODE_AGENT_ONLY) {
         return CgroupGuard(Vec::new());
     }
     if is_systemd_booted() {
@@ -70,7 +70,7 @@ pub fn leave_agent_cgroup(records: &Path) -> CgroupGuard {
 }
 
 /// Removes the empty ones among the cgroups that [`leave_agent_cgroup`] has recorded in the directory `records`.
-pub fn remove_empty(records: &Path) {
+pub fn remove_empty_cgroups(records: &Path) {
     let files = fs::read_dir(records).into_iter().flatten().flatten().map(|entry| entry.path());
     for record in files.filter(|path| path.extension().is_some_and(|kind| kind == CGROUP_RECORD_EXTENSION)) {
         let paths = fs::read_to_string(&record).unwrap_or_default();
@@ -141,7 +141,7 @@ impl CgroupMove {
     fn perform_or_warn(&self) -> Option<JoinedCgroup> {
         // Retry, because a concurrent cleanup may remove the new cgroup while it is still empty.
         let joined =
-            (1..MOVE_ATTEMPTS_MAX).find_map(|_| self.perform().ok()).map_or_else(|| self.perform(), Ok);
+            (1..CGROUP_MOVE_ATTEMPTS).find_map(|_| self.perform().ok()).map_or_else(|| self.perform(), Ok);
         if let Err(error) = &joined {
             tracing::warn!(from = %self.from.display(), %error, "cannot leave the agent's cgroup; stopping the agent's service will kill this process too");
         }
@@ -157,7 +157,7 @@ impl CgroupMove {
 }
 
 /// Environment variable in which the service manager declares what it kills with the agent, like systemd's `KillMode`.
-pub const KILL_MODE_VARIABLE: &str = "HOMING_KILL_MODE";
+pub const KILL_MODE_ENV_VAR: &str = "HOMING_KILL_MODE";
 
 const KILL_MODE_AGENT_ONLY: &str = "process";
 
@@ -169,7 +169,7 @@ const UNIT_SUFFIXES: [&str; 2] = [".service", ".scope"];
 /// Extension of the files that list the cgroups created to outlive the agent, so that they can be removed later.
 const CGROUP_RECORD_EXTENSION: &str = "groups";
 
-const MOVE_ATTEMPTS_MAX: u32 = 5;
+const CGROUP_MOVE_ATTEMPTS: u32 = 5;
 
 #[cfg(test)]
 mod tests {
@@ -221,10 +221,10 @@ mod tests {
         let [kept, done] = ["1.groups", "2.groups"].map(group);
         fs::write(&kept, format!("{}\n{}\n", group("full").display(), group("empty").display())).unwrap();
         fs::write(&done, format!("{}\n", group("gone").display())).unwrap();
-        remove_empty(dir.path());
+        remove_empty_cgroups(dir.path());
         assert!(group("full").exists() && !group("empty").exists() && kept.exists() && !done.exists());
         fs::remove_dir(group("full/process")).unwrap();
-        remove_empty(dir.path());
+        remove_empty_cgroups(dir.path());
         assert!(!group("full").exists() && !kept.exists());
     }
 }

@@ -16,14 +16,14 @@ pub use ports::{InvalidPortRange, UdpPortRange};
 
 /// The directories of one node. Several nodes on one machine need different ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Dirs {
+pub struct NodeDirs {
     /// Persistent state that survives a reboot: certificates, members, tokens.
     pub state_dir: PathBuf,
     /// Runtime files that do not survive a reboot: sockets and logs.
     pub run_dir: PathBuf,
 }
 
-impl Dirs {
+impl NodeDirs {
     /// Returns the path of the socket on which the agent serves the CLI.
     #[must_use]
     pub fn agent_socket(&self) -> PathBuf {
@@ -80,7 +80,7 @@ impl Dirs {
 
     /// Returns the path of a flag file, which exists while the named condition applies to the node.
     #[must_use]
-    pub fn flag_file(&self, name: &str) -> PathBuf {
+    pub fn node_flag_file(&self, name: &str) -> PathBuf {
         self.state_dir.join(name)
     }
 
@@ -280,7 +280,7 @@ pub const HOME_UNREACHABLE_EXTENSION: &str = "unheard";
 
 /// Extension of the file beside a guest warden's socket that holds its family's CPU time. It outlives the warden until
 /// an agent has read it.
-pub const CPU_TIME_FILE: &str = "cpu-time";
+pub const CPU_TIME_EXTENSION: &str = "cpu-time";
 
 /// Default lease of a family that is away, in seconds.
 pub const DEFAULT_LEASE_S: u32 = 120;

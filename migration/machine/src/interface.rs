@@ -15,7 +15,7 @@ use thiserror::Error;
 
 /// An IPv4 address with its prefix length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Address {
+pub struct InterfaceAddress {
     /// The IPv4 address.
     pub ip: Ipv4Addr,
     /// Length of the network's prefix in bits.
@@ -26,11 +26,11 @@ pub struct Address {
 ///
 /// # Errors
 /// Returns an [`InterfaceError`] that names the interface.
-pub fn configure(interface: &str, address: Option<Address>) -> Result<(), InterfaceError> {
+pub fn configure(interface: &str, address: Option<InterfaceAddress>) -> Result<(), InterfaceError> {
     with_netlink(|handle| async move {
         let index = interface_index(&handle, interface).await?;
         let failed = |source| InterfaceError::Configure { interface: interface.to_owned(), source };
-        if let Some(Address { ip, prefix }) = address {
+        if let Some(InterfaceAddress { ip, prefix }) = address {
             handle.address().add(index, ip.into(), prefix).execute().await.map_err(failed)?;
         }
         handle.link().set(LinkUnspec::new_with_index(index).up().build()).execute().await.map_err(failed)

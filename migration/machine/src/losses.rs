@@ -45,7 +45,7 @@ impl Drop for LossReportFile {
 pub fn report_to_ancestors(wardens: &Path, process: &Process, reason: &str) {
     let line = format!("{}\n", reason.replace('\n', " "));
     let ancestors = iter::successors(procfs::process(process.parent), |child| procfs::process(child.parent));
-    for ancestor in ancestors.take(ANCESTORS_MAX) {
+    for ancestor in ancestors.take(ANCESTOR_SEARCH_MAX) {
         if let Ok(mut file) = File::options().append(true).open(report_file_path(wardens, &ancestor))
             && let Err(error) = file.write_all(line.as_bytes())
         {
@@ -73,7 +73,7 @@ fn report_file_path(wardens: &Path, process: &Process) -> PathBuf {
 const REPORT_FILE_EXTENSION: &str = "losses";
 
 /// Maximum number of ancestors visited between a process and its job's parent.
-const ANCESTORS_MAX: usize = 4096;
+const ANCESTOR_SEARCH_MAX: usize = 4096;
 
 #[cfg(test)]
 mod tests {

@@ -20,7 +20,7 @@ impl RunMark {
     /// Returns the mark, a value stored in an unused resource limit, for the run that starts with this process.
     #[must_use]
     pub fn new(pid: u32, start_ticks: u64) -> RunMark {
-        RunMark(MARK_BASE | (start_ticks << PID_BITS | u64::from(pid)) & (MARK_BASE - 1))
+        RunMark(MARK_RLIMIT_BASE | (start_ticks << MARK_PID_BITS | u64::from(pid)) & (MARK_RLIMIT_BASE - 1))
     }
 
     /// Reads the mark of a process, if it has one. `prlimit` would need `CAP_SYS_RESOURCE`.
@@ -29,7 +29,7 @@ impl RunMark {
         let limits = procfs::read_small_file(&format!("/proc/{pid}/limits"))?;
         let line = limits.lines().find_map(|line| line.strip_prefix("Max file locks"))?;
         let soft: u64 = line.split_whitespace().next()?.parse().ok()?;
-        (soft & !(MARK_BASE - 1) == MARK_BASE).then_some(RunMark(soft))
+        (soft & !(MARK_RLIMIT_BASE - 1) == MARK_RLIMIT_BASE).then_some(RunMark(soft))
     }
 
     /// Marks the calling process and its future descendants.
@@ -43,10 +43,10 @@ impl RunMark {
 }
 
 /// Base of the resource limit values that mark runs, far above any limit that a user would set on purpose.
-const MARK_BASE: u64 = 1 << 62;
+const MARK_RLIMIT_BASE: u64 = 1 << 62;
 
 /// Number of bits that hold the PID in a run's mark: `PID_MAX_LIMIT` is 2^22.
-const PID_BITS: u32 = 22;
+const MARK_PID_BITS: u32 = 22;
 
 #[cfg(test)]
 mod tests {

@@ -47,7 +47,7 @@ impl SocketFileId {
 /// Returns all Unix sockets, or none on a kernel without `unix_diag`.
 #[must_use]
 pub fn unix_sockets() -> Vec<UnixSocketInfo> {
-    query_unix(None, UNIX_SHOW_FLAGS, parse_unix).unwrap_or_default()
+    query_unix(None, UDIAG_SHOW_FLAGS, parse_unix).unwrap_or_default()
 }
 
 /// Returns the peer of a connected Unix socket.
@@ -60,7 +60,7 @@ pub fn peer_of(socket: impl AsFd) -> Option<UnixSocketInfo> {
 /// Returns the Unix socket with this inode.
 #[must_use]
 pub fn unix_socket_by_inode(inode: u32) -> Option<UnixSocketInfo> {
-    query_unix(Some(inode), UNIX_SHOW_FLAGS, parse_unix).ok()?.pop()
+    query_unix(Some(inode), UDIAG_SHOW_FLAGS, parse_unix).ok()?.pop()
 }
 
 /// Returns the `sun_path` of every bound Unix socket, in the form in which `recvmsg` reports a sender's address.
@@ -156,7 +156,7 @@ fn query_sock_diag<T>(request: &[u32], is_dump: bool, parse: impl Fn(&[u8]) -> T
         [u32::try_from(16 + size_of_val(request)).unwrap_or(0), SOCK_DIAG_BY_FAMILY | flags << 16, 0, 0];
     let bytes: Vec<u8> = header.iter().chain(request).copied().flat_map(u32::to_le_bytes).collect();
     send(&diag_socket, &bytes, SendFlags::empty())?;
-    let (mut sockets, mut buffer) = (Vec::new(), vec![0; REPLY_BYTES_MAX]);
+    let (mut sockets, mut buffer) = (Vec::new(), vec![0; DIAG_REPLY_BYTES_MAX]);
     while is_dump || sockets.is_empty() {
         let (count, _) = recv(&diag_socket, &mut buffer[..], RecvFlags::empty())?;
         for message in netlink_items(&buffer[..count]) {
@@ -220,7 +220,7 @@ fn u32_at(bytes: &[u8], index: usize) -> u32 {
     bytes.as_chunks().0.get(index).copied().map_or(0, u32::from_le_bytes)
 }
 
-const REPLY_BYTES_MAX: usize = 32 << 10;
+const DIAG_REPLY_BYTES_MAX: usize = 32 << 10;
 
 // Constants from linux/netlink.h, sock_diag.h, inet_diag.h, tcp.h and unix_diag.h.
 const NLM_F_REQUEST: u32 = 1;
@@ -239,7 +239,7 @@ const UNIX_DIAG_RQLEN: u32 = 4;
 const UNIX_DIAG_MEMINFO: u32 = 5;
 const SK_MEMINFO_WMEM_ALLOC: usize = 2;
 const SK_MEMINFO_SNDBUF: usize = 3;
-const UNIX_SHOW_FLAGS: u32 =
+const UDIAG_SHOW_FLAGS: u32 =
     1 << UNIX_DIAG_VFS | 1 << UNIX_DIAG_PEER | 1 << UNIX_DIAG_RQLEN | 1 << UNIX_DIAG_MEMINFO;
 
 #[cfg(test)]

@@ -47,7 +47,7 @@ impl AdaptiveSpin {
 
     fn record_uncontended(&mut self) {
         self.uncontended_waits += 1;
-        if self.uncontended_waits >= BACKOFF_RESET_WAITS {
+        if self.uncontended_waits >= WAITS_TO_RESET_BACKOFF {
             self.backoff = BACKOFF_MIN;
         }
     }
@@ -66,7 +66,7 @@ impl AdaptiveSpin {
     /// Polls repeatedly and yields the CPU between polls, so that threads that share it, usually the body or the shadow
     /// thread, run first.
     async fn spin<T>(&mut self, inbox: &mut UnboundedReceiver<T>, started: Instant) -> Option<T> {
-        if self.mean_wait > SPIN_WAIT_THRESHOLD || self.suspended_until.is_some_and(|until| started < until) {
+        if self.mean_wait > SPIN_MEAN_WAIT_MAX || self.suspended_until.is_some_and(|until| started < until) {
             return None;
         }
         let mut now = started;
@@ -78,7 +78,7 @@ impl AdaptiveSpin {
             let yielded_at = Instant::now();
             std::thread::yield_now();
             now = Instant::now();
-            if now - yielded_at > CONTENDED_YIELD_TIME {
+            if now - yielded_at > CONTENDED_YIELD_MIN {
                 self.suspended_until = Some(now + self.back_off());
                 break;
             }
@@ -90,7 +90,7 @@ impl AdaptiveSpin {
 }
 
 /// Mean wait above which there is no spinning, because the CPU time then matters more than the wake-up latency.
-const SPIN_WAIT_THRESHOLD: Duration = Duration::from_micros(150);
+const SPIN_MEAN_WAIT_MAX: Duration = Duration::from_micros(150);
 
 /// Maximum spin time for one event: a call and its reply between two machines on a LAN.
 const SPIN_TIME_MAX: Duration = Duration::from_micros(250);
@@ -100,7 +100,7 @@ const WAIT_SAMPLE_MAX: Duration = Duration::from_millis(1);
 
 /// A yield that takes longer than this means that unrelated work wants the CPU. Normally it returns at once, or after
 /// the body, shadow thread or other warden has done its part of the call.
-const CONTENDED_YIELD_TIME: Duration = Duration::from_micros(200);
+const CONTENDED_YIELD_MIN: Duration = Duration::from_micros(200);
 
 /// Initial suspension of spinning after CPU contention. It doubles each time the contention recurs.
 const BACKOFF_MIN: Duration = Duration::from_millis(2);
@@ -109,7 +109,7 @@ const BACKOFF_MIN: Duration = Duration::from_millis(2);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
 /// Number of spin waits without CPU contention after which the suspension of spinning returns to its minimum length.
-const BACKOFF_RESET_WAITS: u32 = 200;
+const WAITS_TO_RESET_BACKOFF: u32 = 200;
 
 #[cfg(test)]
 mod tests {
@@ -119,9 +119,9 @@ mod tests {
     fn rapid_calls_enable_spinning_and_a_pause_disables_it() {
         let mut spinner = AdaptiveSpin::default();
         (0..30).for_each(|_| spinner.record_wait(Duration::from_micros(90)));
-        assert!(spinner.mean_wait < SPIN_WAIT_THRESHOLD);
+        assert!(spinner.mean_wait < SPIN_MEAN_WAIT_MAX);
         (0..2).for_each(|_| spinner.record_wait(Duration::from_secs(5)));
-        assert!(spinner.mean_wait > SPIN_WAIT_THRESHOLD);
+        assert!(spinner.mean_wait > SPIN_MEAN_WAIT_MAX);
     }
 
     #[test]
@@ -129,7 +129,7 @@ mod tests {
         let mut spinner = AdaptiveSpin::default();
         let backoffs: Vec<Duration> = (0..12).map(|_| spinner.back_off()).collect();
         assert_eq!((backoffs[0], backoffs[1], backoffs[11]), (BACKOFF_MIN, BACKOFF_MIN * 2, BACKOFF_MAX));
-        (1..BACKOFF_RESET_WAITS).for_each(|_| spinner.record_uncontended());
+        (1..WAITS_TO_RESET_BACKOFF).for_each(|_| spinner.record_uncontended());
         assert_eq!(spinner.backoff, BACKOFF_MAX);
         spinner.record_uncontended();
         assert_eq!(spinner.back_off(), BACKOFF_MIN);
@@ -141,7 +141,7 @@ mod tests {
         for _ in 0..50 {
             spinner.record_wait(Duration::from_micros(90));
             spinner.record_wait(Duration::from_millis(1));
-            assert!(spinner.mean_wait > SPIN_WAIT_THRESHOLD);
+            assert!(spinner.mean_wait > SPIN_MEAN_WAIT_MAX);
         }
     }
 }

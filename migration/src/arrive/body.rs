@@ -8,8 +8,8 @@ use machine::pid::{HomePid, LocalPid};
 use machine::procfs;
 use machine::sys::{Errno, seccomp};
 
-use crate::arrive::init::FamilyInit;
-use crate::arrive::restorer::Restorer;
+use crate::arrive::init::FamilyInitProcess;
+use crate::arrive::restorer::ProcessRestorer;
 use crate::arrive::sharing::SharedMemory;
 use crate::arrive::stub::{BuildError, Stub, take_fd};
 use crate::cpu;
@@ -23,7 +23,7 @@ use crate::vdso::{Vdso, VvarField};
 /// One instruction of a seccomp filter (`struct sock_filter`). The caller supplies the filter; this crate does not
 /// interpret it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FilterInstruction {
+pub struct BpfInstruction {
     /// BPF opcode.
     pub code: u16,
     /// Jump offset if the condition is true.
@@ -82,22 +82,22 @@ impl Body {
     pub fn from_stub(
         stub: Stub,
         image: &ProcessImage,
-        filter: &[FilterInstruction],
-        init: &FamilyInit,
+        filter: &[BpfInstruction],
+        init: &FamilyInitProcess,
         waiter: &Waiter,
     ) -> Result<Body, BuildError> {
         let Stub { pid, outer_pid, pidfd, memory, uffd, reserved_region, leader, vdso, shared, .. } = stub;
         let remote = Injector::without_seccomp(waiter, leader, (&memory, reserved_region.code_address()))?;
-        let mut restorer = Restorer { remote, memory, reserved_region };
+        let mut restorer = ProcessRestorer { remote, memory, reserved_region };
         restorer.restore_process(image, 0)?;
-        let listener = restorer.install_filter(filter, &pidfd)?;
+        let listener = restorer.install_seccomp(filter, &pidfd)?;
         init.hold_fd_open(listener.as_fd()).map_err(BuildError::FdOperation)?;
         // This is only a scheduler hint, which older kernels do not support.
         let _ = seccomp::enable_sync_wakeup(listener.as_fd());
         for thread in image.threads.iter().skip(1) {
             restorer.spawn_thread(thread.tid)?;
         }
-        let Restorer { remote, mut memory, .. } = restorer;
+        let ProcessRestorer { remote, mut memory, .. } = restorer;
         let mut leader = Some(remote.into_thread()?);
         let local_tids = if image.threads.len() > 1 { local_tids(outer_pid)? } else { HashMap::new() };
         let mut threads = Vec::new();
@@ -109,18 +109,18 @@ impl Body {
                 waiter.wait_for_stop(Running::attached(*outer_tid))?.0
             };
             let remote = Injector::without_seccomp(waiter, task, (&memory, reserved_region.code_address()))?;
-            let mut restorer = Restorer { remote, memory, reserved_region };
+            let mut restorer = ProcessRestorer { remote, memory, reserved_region };
             restorer.restore_thread(pid, thread)?;
             if !vdso.is_unpatched() {
                 let mut code_addresses = cpu::resume_addresses(&restorer.memory, thread.registers.rsp);
                 code_addresses.push(thread.registers.rip);
-                vdso.restore_interrupted_entries(&restorer.memory, &code_addresses)?;
+                vdso.unpatch_interrupted_functions(&restorer.memory, &code_addresses)?;
                 for (at, datum) in vdso.vvar_fields_for(&code_addresses) {
                     restorer.write_vvar_field(*at, *datum)?;
                 }
             }
             let task;
-            (task, memory) = finish_thread(restorer, thread)?;
+            (task, memory) = finish_thread_restore(restorer, thread)?;
             threads.push(BodyThread { tid: thread.tid, task });
         }
         let reports = UffdEvents::new(uffd)?;
@@ -130,11 +130,11 @@ impl Body {
 }
 
 /// Restores a thread's registers and signal mask. This must be the last step for the thread.
-pub(crate) fn finish_thread(
-    restorer: Restorer<'_>,
+pub(crate) fn finish_thread_restore(
+    restorer: ProcessRestorer<'_>,
     thread: &ThreadImage,
 ) -> Result<(Stopped, fs::File), BuildError> {
-    let Restorer { remote, memory, .. } = restorer;
+    let ProcessRestorer { remote, memory, .. } = restorer;
     let task = remote.into_thread()?;
     cpu::restore_xstate(&task, thread, &memory)?;
     task.set_signal_mask(thread.signal_mask)?;
@@ -142,7 +142,7 @@ pub(crate) fn finish_thread(
     Ok((task, memory))
 }
 
-impl Restorer<'_> {
+impl ProcessRestorer<'_> {
     /// Reads a clock with an injected system call and stores the result in the body's `[vvar]`, where home's vDSO code
     /// expects it.
     fn write_vvar_field(&mut self, at: u64, datum: VvarField) -> Result<(), BuildError> {
@@ -154,16 +154,12 @@ impl Restorer<'_> {
     }
 
     /// Installs the seccomp filter and returns its listener. The process does not keep the listener's descriptor.
-    fn install_filter(
-        &mut self,
-        filter: &[FilterInstruction],
-        pidfd: &OwnedFd,
-    ) -> Result<OwnedFd, BuildError> {
+    fn install_seccomp(&mut self, filter: &[BpfInstruction], pidfd: &OwnedFd) -> Result<OwnedFd, BuildError> {
         let scratch = self.reserved_region.scratch_address();
         let code: Vec<u8> = filter.iter().flat_map(|step| step.to_bytes()).collect();
-        self.write_scratch_words(&[filter.len() as u64, scratch + FILTER_SCRATCH_OFFSET])?;
-        self.write_scratch(FILTER_SCRATCH_OFFSET, &code)?;
-        let args = [seccomp::SET_MODE_FILTER, seccomp::LISTENER_FLAGS, scratch];
+        self.write_scratch_words(&[filter.len() as u64, scratch + BPF_SCRATCH_OFFSET])?;
+        self.write_scratch(BPF_SCRATCH_OFFSET, &code)?;
+        let args = [seccomp::SET_MODE_FILTER, seccomp::NEW_LISTENER_FLAGS, scratch];
         let remote_fd = self.remote.call_checked("installing the seccomp filter", libc::SYS_seccomp, args)?;
         take_fd(&mut self.remote, pidfd, remote_fd)
     }
@@ -195,7 +191,7 @@ impl Restorer<'_> {
     }
 }
 
-impl FilterInstruction {
+impl BpfInstruction {
     /// Encodes the instruction in the kernel's format.
     #[must_use]
     pub fn to_bytes(self) -> [u8; 8] {
@@ -215,6 +211,6 @@ fn local_tids(outer_pid: LocalPid) -> Result<HashMap<HomePid, LocalPid>, BuildEr
     Ok(tids)
 }
 
-const FILTER_SCRATCH_OFFSET: u64 = 64;
+const BPF_SCRATCH_OFFSET: u64 = 64;
 const CLONE_ARGS_BYTES: u64 = 88;
 const TID_IN_USE_RETRIES: u32 = 10_000;

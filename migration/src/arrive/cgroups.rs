@@ -48,7 +48,7 @@ impl FamilyCgroups {
     pub fn for_family(node: NodeId, memory_bytes: u64, nice: u8) -> FamilyCgroups {
         let nice = nice.min(19);
         let name = format!("{FAMILY_CGROUP_PREFIX}{node}-{}", std::process::id());
-        let (memory, tasks) = (memory_bytes.to_string(), TASKS_MAX.to_string());
+        let (memory, tasks) = (memory_bytes.to_string(), FAMILY_PIDS_MAX.to_string());
         let limits = vec![
             ("memory.max", memory.clone()),
             ("memory.swap.max", "0".to_owned()),
@@ -79,7 +79,7 @@ impl FamilyCgroups {
     /// Creates the cgroups and moves this process, and so all its future children, into them. Where that fails, the
     /// family runs without those limits.
     pub(crate) fn enter(&self) -> CgroupCleanup {
-        remove_stale();
+        remove_stale_cgroups();
         let handles = self.hierarchies.iter().filter_map(|hierarchy| {
             // Retry, because a concurrent cleanup may remove the new cgroup as stale.
             let tried = (1..ENTER_ATTEMPTS_MAX).map(|_| self.enter_hierarchy(hierarchy)).find(Result::is_ok);
@@ -90,7 +90,7 @@ impl FamilyCgroups {
         CgroupCleanup(handles.collect())
     }
 
-    fn enter_hierarchy(&self, hierarchy: &Hierarchy) -> io::Result<CleanupHandle> {
+    fn enter_hierarchy(&self, hierarchy: &Hierarchy) -> io::Result<CgroupRemovalFds> {
         let Hierarchy { parent, exit_cgroup, .. } = hierarchy;
         let dir = parent.join(&self.name);
         fs::create_dir_all(&dir)?;
@@ -98,10 +98,10 @@ impl FamilyCgroups {
         for (file, value) in &self.limits {
             write_if_exists(&dir.join(file), value)?;
         }
-        let handle = CleanupHandle {
-            parent: File::open(parent)?,
+        let handle = CgroupRemovalFds {
+            parent_dir: File::open(parent)?,
             name: self.name.clone(),
-            original_procs: File::options().write(true).open(membership_file(exit_cgroup))?,
+            exit_cgroup_procs: File::options().write(true).open(membership_file(exit_cgroup))?,
         };
         fs::write(membership_file(&dir), "0")?;
         Ok(handle)
@@ -110,27 +110,27 @@ impl FamilyCgroups {
 
 /// Open handles with which a process can leave and remove a family's cgroups after it has lost access to their paths.
 #[derive(Debug)]
-pub(crate) struct CgroupCleanup(Vec<CleanupHandle>);
+pub(crate) struct CgroupCleanup(Vec<CgroupRemovalFds>);
 
 /// Open files with which a process can leave and remove the family's cgroup in one hierarchy.
 #[derive(Debug)]
-struct CleanupHandle {
-    parent: File,
+struct CgroupRemovalFds {
+    parent_dir: File,
     name: String,
     /// The membership file of the cgroup to which the process moves when it leaves the family's cgroup.
-    original_procs: File,
+    exit_cgroup_procs: File,
 }
 
 impl CgroupCleanup {
     /// Returns the descriptors that must stay open so that the process can leave and remove the cgroups later.
     pub(crate) fn descriptors(&self) -> impl Iterator<Item = RawFd> {
-        self.0.iter().flat_map(|handle| [handle.parent.as_raw_fd(), handle.original_procs.as_raw_fd()])
+        self.0.iter().flat_map(|handle| [handle.parent_dir.as_raw_fd(), handle.exit_cgroup_procs.as_raw_fd()])
     }
 
     /// Leaves the cgroups, and removes them as soon as the family's last process has exited.
     pub(crate) fn leave(self) {
         let deadline = Instant::now() + REMOVE_TIMEOUT;
-        for CleanupHandle { parent, name, original_procs: mut original } in self.0 {
+        for CgroupRemovalFds { parent_dir: parent, name, exit_cgroup_procs: mut original } in self.0 {
             // If leaving fails, the cgroup remains until the next family cleans it up.
             let _ = original.write_all(b"0");
             while unlinkat(&parent, &name, AtFlags::REMOVEDIR) == Err(Errno::BUSY)
@@ -143,7 +143,7 @@ impl CgroupCleanup {
 }
 
 /// Removes stale cgroups of families that were killed together with the process responsible for removing them.
-pub fn remove_stale() {
+pub fn remove_stale_cgroups() {
     // Wardens of versions that ignore systemd create their groups as if there were none.
     let all =
         [Delegation::current(), Delegation::NoSystemd].into_iter().flat_map(|one| hierarchies_with(&one));
@@ -187,7 +187,7 @@ pub fn controllers() -> Vec<&'static str> {
 /// Returns how many more bytes all guest processes together may use, if their systemd unit has a `MemoryMax=`.
 #[must_use]
 pub fn memory_left_bytes() -> Option<u64> {
-    let delegation @ Delegation::Unit(_) = Delegation::current() else { return None };
+    let delegation @ Delegation::SystemdUnit(_) = Delegation::current() else { return None };
     hierarchies_with(&delegation).iter().find_map(|hierarchy| memory_left_in(&hierarchy.parent))
 }
 
@@ -230,7 +230,7 @@ const THROTTLED_CPU_QUOTA: [&str; 2] = ["5000 100000", "5000"];
 const UNLIMITED_CPU_QUOTA: [&str; 2] = ["max 100000", "-1"];
 
 /// Maximum number of tasks in a family, the same as `RLIMIT_NPROC` of the family's user.
-pub(crate) const TASKS_MAX: u64 = 4096 + 256;
+pub(crate) const FAMILY_PIDS_MAX: u64 = 4096 + 256;
 const FAMILY_CGROUP_PREFIX: &str = "homing-guest-";
 /// The files that contain the OOM kill count, in cgroup v1 and v2.
 const OOM_EVENT_FILES: [&str; 2] = ["memory.oom_control", "memory.events"];

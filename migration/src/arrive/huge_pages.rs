@@ -5,7 +5,7 @@
 //! Unlike `MADV_NOHUGEPAGE`, which cannot be undone, this leaves no mark on the mapping, and blocks that arrive whole
 //! become huge pages.
 
-use crate::process::batch::Batch;
+use crate::process::batch::SyscallBatch;
 use crate::process::remote::Injector;
 use crate::process::tracee::TraceError;
 use crate::travel::image::Layout;
@@ -13,23 +13,23 @@ use crate::travel::pages::{PAGE, PageRun};
 
 /// Keeps the kernel from allocating transparent huge pages for the 2 MiB blocks in which these unpopulated ranges
 /// begin.
-pub(crate) fn prevent_in_holes(
+pub(crate) fn prevent_thp_in_holes(
     remote: &mut Injector<'_>,
     layout: &Layout,
     holes: &[PageRun],
 ) -> Result<(), TraceError> {
     // Reading any other kind of page could block on a fetch from home.
     let is_anonymous = |page: &u64| layout.vma_at(*page).is_some_and(|vma| !vma.is_file_backed());
-    prevent_at_pages(remote, &holes.iter().map(|hole| hole.start).filter(is_anonymous).collect::<Vec<_>>())
+    no_thp_at_pages(remote, &holes.iter().map(|hole| hole.start).filter(is_anonymous).collect::<Vec<_>>())
 }
 
 /// Keeps the kernel from allocating transparent huge pages for the 2 MiB blocks that contain these anonymous pages.
-pub(crate) fn prevent_at_pages(remote: &mut Injector<'_>, pages: &[u64]) -> Result<(), TraceError> {
+pub(crate) fn no_thp_at_pages(remote: &mut Injector<'_>, pages: &[u64]) -> Result<(), TraceError> {
     if pages.is_empty() {
         return Ok(());
     }
     let Some(restore) = disable_for_process(remote)? else { return Ok(()) };
-    let mut batch = Batch::default();
+    let mut batch = SyscallBatch::default();
     for page in pages {
         batch.push_optional(libc::SYS_madvise, [*page, PAGE, libc::MADV_POPULATE_READ as u64]);
     }

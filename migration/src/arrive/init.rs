@@ -55,20 +55,20 @@ pub enum InitError {
 }
 
 /// Returns a function that converts the error of the setup step `what` into an [`InitError`].
-fn step_error<E: Into<io::Error>>(what: &'static str) -> impl FnOnce(E) -> InitError {
+fn setup_error<E: Into<io::Error>>(what: &'static str) -> impl FnOnce(E) -> InitError {
     move |error| InitError::SetupStep { what, source: error.into() }
 }
 
 /// The guest warden's handle to a family's init (PID 1) and to its spawner, the helper that starts stub processes.
 #[derive(Debug)]
-pub struct FamilyInit {
-    spawner_socket: OwnedFd,
+pub struct FamilyInitProcess {
+    stub_spawner_socket: OwnedFd,
     init_socket: OwnedFd,
     uid: u32,
     shared: SharedMemory,
 }
 
-impl FamilyInit {
+impl FamilyInitProcess {
     /// Creates the family's namespaces (user, pid, time, net, mount, ipc, uts, cgroup) with an empty root, and starts
     /// their init. The family gets a user ID that neither this node nor any other running family uses. All its
     /// processes run in the given cgroups, which are removed with the family, and may share up to `shared_bytes_max`
@@ -82,11 +82,11 @@ impl FamilyInit {
         offsets: ClockOffsets,
         groups: &FamilyCgroups,
         shared_bytes_max: u64,
-    ) -> Result<FamilyInit, InitError> {
+    ) -> Result<FamilyInitProcess, InitError> {
         let map = std::fs::read_to_string("/proc/self/uid_map");
         let shared = SharedMemory::with_limit(shared_bytes_max)
-            .map_err(step_error("creating the family's shared memory"))?;
-        let user = choose_family_uid(&map.map_err(step_error("reading /proc/self/uid_map"))?);
+            .map_err(setup_error("creating the family's shared memory"))?;
+        let user = choose_family_uid(&map.map_err(setup_error("reading /proc/self/uid_map"))?);
         let ((spawner, spawner_end), (init, init_end)) = (setup::socket_pair()?, setup::socket_pair()?);
         let spawner_pid = namespaces::fork_child(|| {
             let cgroup_exit = groups.enter();
@@ -103,7 +103,7 @@ impl FamilyInit {
         })?;
         drop((spawner_end, init_end));
         status::wait_for_success(spawner.as_fd(), spawner_pid, "creating the family's namespaces")?;
-        Ok(FamilyInit { spawner_socket: spawner, init_socket: init, uid: user, shared })
+        Ok(FamilyInitProcess { stub_spawner_socket: spawner, init_socket: init, uid: user, shared })
     }
 
     /// Starts a stub process with the given PID and returns its pidfd. The stub still has all privileges of the caller.
@@ -111,9 +111,9 @@ impl FamilyInit {
     /// # Errors
     /// The kernel's error: EEXIST while the PID is in use, EPIPE if the init has exited.
     pub fn spawn_stub(&self, pid: HomePid) -> Result<OwnedFd, Errno> {
-        fds::send(self.spawner_socket.as_fd(), &pid.get().to_le_bytes(), None)?;
+        fds::send(self.stub_spawner_socket.as_fd(), &pid.get().to_le_bytes(), None)?;
         let mut reply = [0; 4];
-        match fds::receive(self.spawner_socket.as_fd(), &mut reply)? {
+        match fds::receive(self.stub_spawner_socket.as_fd(), &mut reply)? {
             (4, Some(pidfd)) => Ok(pidfd),
             (4, None) => Err(Errno(i32::from_le_bytes(reply))),
             _ => Err(Errno(libc::EPIPE)),
@@ -151,10 +151,10 @@ fn choose_family_uid(map: &str) -> u32 {
     });
     let warden_pid = u64::from(std::process::id());
     let user = match last.max_by_key(|(_, end)| *end) {
-        Some((first, end)) if end < first.max(LOCAL_UIDS_END) + PIDS_MAX => {
-            end.saturating_sub(1 + warden_pid % CONTAINER_UID_COUNT).max(first + 1)
+        Some((first, end)) if end < first.max(LOCAL_UIDS_END) + PID_MAX_LIMIT => {
+            end.saturating_sub(1 + warden_pid % CONTAINER_FAMILY_UIDS).max(first + 1)
         }
-        Some((first, end)) => FAMILY_UID_BASE.clamp(first, end - PIDS_MAX) + warden_pid,
+        Some((first, end)) => FAMILY_UID_BASE.clamp(first, end - PID_MAX_LIMIT) + warden_pid,
         None => FAMILY_UID_BASE + warden_pid,
     };
     u32::try_from(user).unwrap_or(u32::MAX - 1)
@@ -179,7 +179,7 @@ fn run_init(socket: BorrowedFd<'_>) -> i32 {
 }
 
 /// Main loop of the spawner, which starts the family's stub processes as its children. Their exit statuses are ignored.
-fn run_spawner(socket: BorrowedFd<'_>, stub: BorrowedFd<'_>) {
+fn run_stub_spawner(socket: BorrowedFd<'_>, stub: BorrowedFd<'_>) {
     let mut pid = [0; 4];
     loop {
         match fds::receive(socket, &mut pid) {
@@ -204,9 +204,9 @@ const FAMILY_UID_BASE: u64 = 0x7800_0000;
 /// Distributions give local accounts IDs below this value.
 const LOCAL_UIDS_END: u64 = 1 << 20;
 /// The kernel's own limit (`PID_MAX_LIMIT`).
-const PIDS_MAX: u64 = 1 << 22;
+const PID_MAX_LIMIT: u64 = 1 << 22;
 /// Number of IDs at the end of a container's small UID range from which the UIDs of families are chosen.
-const CONTAINER_UID_COUNT: u64 = 4096;
+const CONTAINER_FAMILY_UIDS: u64 = 4096;
 const HOLD_FD_COMMAND: u8 = 1;
 
 #[cfg(test)]

@@ -5,14 +5,14 @@ use std::ops::Range;
 use machine::sys::pagemap;
 
 use crate::arrive::huge_pages;
-use crate::process::batch::Batch;
+use crate::process::batch::SyscallBatch;
 use crate::process::remote::Injector;
 use crate::process::tracee::TraceError;
 use crate::travel::image::{Advice, Backing, Layout, Vma};
 use crate::travel::pages::PageRun;
 
 /// Maps one VMA as private anonymous memory, whatever it is at home.
-pub(crate) fn map_anonymous(batch: &mut Batch, vma: &Vma) {
+pub(crate) fn map_anonymous(batch: &mut SyscallBatch, vma: &Vma) {
     let mut flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE;
     if vma.backing == Backing::Stack {
         flags |= libc::MAP_GROWSDOWN | libc::MAP_STACK;
@@ -38,14 +38,14 @@ pub(crate) fn temporary_mapping(vma: &Vma, Range { start, end }: Range<u64>) -> 
 }
 
 /// Restores the protection and advice of a mapping that `mremap` has moved from a temporary to its final address.
-pub(crate) fn restore_attributes(batch: &mut Batch, vma: &Vma) {
+pub(crate) fn restore_vma_attributes(batch: &mut SyscallBatch, vma: &Vma) {
     let args = [vma.start, vma.len(), vma.protection.into()];
     batch.push_required("setting memory protection", libc::SYS_mprotect, args);
     apply_madvise(batch, vma);
 }
 
 /// Reapplies the `madvise` advice that the program has given.
-pub(crate) fn apply_madvise(batch: &mut Batch, vma: &Vma) {
+pub(crate) fn apply_madvise(batch: &mut SyscallBatch, vma: &Vma) {
     let Advice { dont_fork, wipe_on_fork, dont_dump, huge, no_huge, no_reserve: _, locked: _, hints: _ } =
         vma.advice;
     let wanted = [
@@ -63,7 +63,7 @@ pub(crate) fn apply_madvise(batch: &mut Batch, vma: &Vma) {
 
 /// Locks the mappings that were locked, as far as this node's limits allow. Call this last, because locked pages cannot
 /// be dropped. It faults no pages in, because some may have to be fetched from home.
-pub(crate) fn restore_mlocks(batch: &mut Batch, layout: &Layout) {
+pub(crate) fn restore_mlocks(batch: &mut SyscallBatch, layout: &Layout) {
     for vma in layout.vmas.iter().filter(|vma| vma.advice.locked) {
         batch.push_optional(libc::SYS_mlock2, [vma.start, vma.len(), libc::MLOCK_ONFAULT.into()]);
     }
@@ -76,8 +76,8 @@ pub(crate) fn discard_pages(
     layout: &Layout,
     runs: &[PageRun],
 ) -> Result<(), TraceError> {
-    huge_pages::prevent_in_holes(remote, layout, runs)?;
-    let mut batch = Batch::default();
+    huge_pages::prevent_thp_in_holes(remote, layout, runs)?;
+    let mut batch = SyscallBatch::default();
     for run in runs {
         let args = [run.start, run.bytes() as u64, libc::MADV_DONTNEED_LOCKED as u64];
         batch.push_required("discarding pages", libc::SYS_madvise, args);
@@ -91,7 +91,7 @@ pub(crate) fn install_guard_pages(remote: &mut Injector<'_>, layout: &Layout) ->
     if pagemap::guard_category() == 0 {
         return Ok(());
     }
-    let mut batch = Batch::default();
+    let mut batch = SyscallBatch::default();
     for run in &layout.guards {
         batch.push_optional(libc::SYS_madvise, [run.start, run.bytes() as u64, MADV_GUARD_INSTALL]);
     }
@@ -100,7 +100,7 @@ pub(crate) fn install_guard_pages(remote: &mut Injector<'_>, layout: &Layout) ->
 
 /// Removes the guard pages of a mapping that a deputy has kept, since the body may have removed them. `MADV_DONTNEED`
 /// does not.
-pub(crate) fn remove_guard_pages(batch: &mut Batch, range: Range<u64>) {
+pub(crate) fn remove_guard_pages(batch: &mut SyscallBatch, range: Range<u64>) {
     if pagemap::guard_category() != 0 {
         batch.push_optional(libc::SYS_madvise, [range.start, range.end - range.start, MADV_GUARD_REMOVE]);
     }

@@ -13,9 +13,9 @@ use machine::procfs;
 use machine::sys::pagemap::{self, ZERO};
 
 use crate::arrive::huge_pages;
-use crate::arrive::mappings::{map_anonymous, restore_attributes, temporary_mapping};
+use crate::arrive::mappings::{map_anonymous, restore_vma_attributes, temporary_mapping};
 use crate::arrive::stub::BuildError;
-use crate::process::batch::Batch;
+use crate::process::batch::SyscallBatch;
 use crate::process::memory::open_memory;
 use crate::process::remote::{Injector, mremap_args};
 use crate::travel::image::{Backing, Layout, Vma};
@@ -39,8 +39,8 @@ pub(crate) fn merge_split_mappings(
 }
 
 fn recreate_mapping(remote: &mut Injector<'_>, pid: LocalPid, vma: &Vma) -> Result<(), BuildError> {
-    let temp_address = TEMP_MAPPING_BASE + vma.start % TEMP_ALIGNMENT;
-    let mut map_batch = Batch::default();
+    let temp_address = TEMP_MAPPING_BASE + vma.start % TEMP_MAPPING_ALIGNMENT;
+    let mut map_batch = SyscallBatch::default();
     map_anonymous(&mut map_batch, &temporary_mapping(vma, temp_address..temp_address + vma.len()));
     map_batch.run(remote)?;
     let memory = open_memory(pid)?;
@@ -53,7 +53,7 @@ fn recreate_mapping(remote: &mut Injector<'_>, pid: LocalPid, vma: &Vma) -> Resu
     }
     let is_sparse = runs.iter().map(|run| run.bytes() as u64).sum::<u64>() < vma.len() / 2;
     let huge_pages = if is_sparse { huge_pages::disable_for_process(remote)? } else { None };
-    for batch in pages::batches(&runs, BATCH_PAGES) {
+    for batch in pages::batches(&runs, COPY_BATCH_PAGES) {
         let data = pages::read(pid, &memory, &batch)?;
         let mut rest = &data[..];
         for run in batch {
@@ -62,19 +62,19 @@ fn recreate_mapping(remote: &mut Injector<'_>, pid: LocalPid, vma: &Vma) -> Resu
             rest = remainder;
         }
     }
-    let mut batch = Batch::default();
+    let mut batch = SyscallBatch::default();
     if let Some(restore) = huge_pages {
         batch.push_optional(libc::SYS_prctl, restore);
     }
     let args = mremap_args(temp_address, vma.len(), vma.start);
     batch.push_required("replacing a split mapping with its merged copy", libc::SYS_mremap, args);
-    restore_attributes(&mut batch, vma);
+    restore_vma_attributes(&mut batch, vma);
     Ok(batch.run(remote)?)
 }
 
 /// Temporary address at which a split mapping is rebuilt in one piece. It lies below the reserved regions, where
 /// programs map nothing.
 const TEMP_MAPPING_BASE: u64 = 0x1100_0000_0000;
-const TEMP_ALIGNMENT: u64 = 1 << 30;
+const TEMP_MAPPING_ALIGNMENT: u64 = 1 << 30;
 /// Number of pages copied per batch (1 MiB).
-const BATCH_PAGES: u32 = 256;
+const COPY_BATCH_PAGES: u32 = 256;

@@ -1,6 +1,6 @@
 //! Transforms a process's current mappings into a target layout, keeping the pages of mappings that remain.
 
-use crate::process::batch::Batch;
+use crate::process::batch::SyscallBatch;
 use crate::travel::image::{Backing, Vma};
 
 /// The kind of memory that backs a mapping. Pages can be kept only where the old and the new mapping are of one kind.
@@ -40,7 +40,7 @@ pub(crate) enum LayoutStep {
 impl LayoutStep {
     /// Adds the step's call to `batch`. A new mapping is returned instead, because home and guest create mappings
     /// differently.
-    pub(crate) fn add_to_batch(self, batch: &mut Batch) -> Option<Vma> {
+    pub(crate) fn add_to_batch(self, batch: &mut SyscallBatch) -> Option<Vma> {
         match self {
             LayoutStep::Unmap(start, end) => {
                 batch.push_required("unmapping memory", libc::SYS_munmap, [start, end - start]);
@@ -86,12 +86,12 @@ pub(crate) fn plan_layout_steps(existing: &[Vma], wanted: &[Vma]) -> Vec<LayoutS
         let overlapping = later.take_while(|mapping| mapping.start < vma.end);
         for mapping in overlapping.filter(|mapping| MappingKind::from(*mapping) == MappingKind::from(vma)) {
             if cursor < mapping.start {
-                steps.push(LayoutStep::Map(vma.part(cursor, mapping.start)));
+                steps.push(LayoutStep::Map(vma.subrange(cursor, mapping.start)));
             }
             cursor = cursor.max(mapping.end);
         }
         if cursor < vma.end {
-            steps.push(LayoutStep::Map(vma.part(cursor, vma.end)));
+            steps.push(LayoutStep::Map(vma.subrange(cursor, vma.end)));
         }
     }
     steps

@@ -9,7 +9,7 @@ use machine::sys::signal::bit;
 use crate::arrive::stub::BuildError;
 use crate::arrive::{advice, mappings};
 use crate::cpu::tiles;
-use crate::process::batch::Batch;
+use crate::process::batch::SyscallBatch;
 use crate::process::memory::write_words;
 use crate::process::remote::Injector;
 use crate::process::reserved_region::ReservedRegion;
@@ -17,7 +17,7 @@ use crate::travel::image::{MmFields, ProcessImage, SignalAction, ThreadImage};
 
 /// Restores kernel state with calls injected into a traced process, using scratch memory for their arguments.
 #[derive(Debug)]
-pub struct Restorer<'w> {
+pub struct ProcessRestorer<'w> {
     /// The thread that makes the injected calls.
     pub remote: Injector<'w>,
     /// The open `/proc/PID/mem` of the process.
@@ -26,12 +26,12 @@ pub struct Restorer<'w> {
     pub reserved_region: ReservedRegion,
 }
 
-impl Restorer<'_> {
+impl ProcessRestorer<'_> {
     /// Restores the process-wide state; call it on the thread group leader. The actions of the signals in `kept` are
     /// not changed.
     pub(crate) fn restore_process(&mut self, image: &ProcessImage, kept: u64) -> Result<(), BuildError> {
         self.restore_mm_and_name(&image.mm_fields, &image.command)?;
-        let mut batch = Batch::default();
+        let mut batch = SyscallBatch::default();
         self.restore_signal_actions(&mut batch, &image.actions, kept)?;
         // Registrations belong to the address space, which is new.
         for command in MEMBARRIER_REGISTRATIONS {
@@ -83,7 +83,7 @@ impl Restorer<'_> {
     /// Restores the listed signal actions and resets all others, except those in `kept`, to the default.
     fn restore_signal_actions(
         &self,
-        batch: &mut Batch,
+        batch: &mut SyscallBatch,
         actions: &[(i32, SignalAction)],
         kept: u64,
     ) -> Result<(), BuildError> {

@@ -16,7 +16,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
 
 use crate::arrive::mappings::apply_madvise;
-use crate::process::batch::Batch;
+use crate::process::batch::SyscallBatch;
 use crate::process::remote::Injector;
 use crate::process::tracee::TraceError;
 use crate::travel::image::{Backing, Vma};
@@ -32,14 +32,14 @@ struct SharedMemoryFile {
     /// The same file opened read-only, for read-only mappings.
     read_only: File,
     /// The shared memory objects, indexed by their position in the file. Released positions are reused.
-    objects: Mutex<Vec<Option<SharedObject>>>,
+    objects: Mutex<Vec<Option<ShmObject>>>,
     /// Limit on the total size of all objects. It is needed because pages that arrive from another node are not charged
     /// to the family's cgroup.
     bytes_max: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct SharedObject {
+struct ShmObject {
     id: u64,
     bytes: u64,
 }
@@ -57,12 +57,12 @@ impl SharedMemory {
             error => Err(error),
         });
         let file = File::from(memfd?);
-        file.set_len(OBJECT_STRIDE_BYTES * OBJECTS_MAX)?;
+        file.set_len(SHM_OBJECT_STRIDE_BYTES * SHM_OBJECTS_MAX)?;
         let read_only = File::open(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
         Ok(SharedMemory(Arc::new(SharedMemoryFile { file, read_only, objects: Mutex::default(), bytes_max })))
     }
 
-    /// Returns the descriptors that every process of the family inherits as [`WRITABLE_FD`] and [`READ_ONLY_FD`].
+    /// Returns the descriptors that every process of the family inherits as [`SHM_WRITABLE_FD`] and [`SHM_READ_ONLY_FD`].
     pub(crate) fn descriptors(&self) -> [RawFd; 2] {
         [self.0.file.as_raw_fd(), self.0.read_only.as_raw_fd()]
     }
@@ -81,18 +81,18 @@ impl SharedMemory {
         let mut objects = self.lock();
         let others = objects.iter().flatten().filter(|memory| memory.id != number).map(|memory| memory.bytes);
         let exceeds_limit =
-            others.fold(bytes, u64::saturating_add) > self.0.bytes_max.min(OBJECT_STRIDE_BYTES);
+            others.fold(bytes, u64::saturating_add) > self.0.bytes_max.min(SHM_OBJECT_STRIDE_BYTES);
         let slot = object_index(&objects, number)
             .or_else(|| objects.iter().position(Option::is_none))
             .unwrap_or(objects.len());
-        if exceeds_limit || slot as u64 >= OBJECTS_MAX {
+        if exceeds_limit || slot as u64 >= SHM_OBJECTS_MAX {
             return Err(io::Error::other("its shared memory exceeds this node's limit for one family"));
         }
         match objects.get_mut(slot) {
-            Some(part) => *part = Some(SharedObject { id: number, bytes }),
-            None => objects.push(Some(SharedObject { id: number, bytes })),
+            Some(part) => *part = Some(ShmObject { id: number, bytes }),
+            None => objects.push(Some(ShmObject { id: number, bytes })),
         }
-        let start = slot as u64 * OBJECT_STRIDE_BYTES;
+        let start = slot as u64 * SHM_OBJECT_STRIDE_BYTES;
         Ok(start..start + bytes)
     }
 
@@ -101,7 +101,7 @@ impl SharedMemory {
     pub fn range_of(&self, number: u64) -> Option<Range<u64>> {
         let objects = self.lock();
         let slot = object_index(&objects, number)?;
-        let start = slot as u64 * OBJECT_STRIDE_BYTES;
+        let start = slot as u64 * SHM_OBJECT_STRIDE_BYTES;
         Some(start..start + objects[slot]?.bytes)
     }
 
@@ -117,8 +117,8 @@ impl SharedMemory {
     pub fn release(&self, number: u64) -> bool {
         let mut objects = self.lock();
         let Some(slot) = object_index(&objects, number) else { return false };
-        let start = slot as u64 * OBJECT_STRIDE_BYTES;
-        shared::punch_hole(self.file(), start..start + OBJECT_STRIDE_BYTES).is_ok()
+        let start = slot as u64 * SHM_OBJECT_STRIDE_BYTES;
+        shared::punch_hole(self.file(), start..start + SHM_OBJECT_STRIDE_BYTES).is_ok()
             && objects[slot].take().is_some()
     }
 
@@ -127,15 +127,15 @@ impl SharedMemory {
     /// # Errors
     /// Fails if the process has exited.
     pub fn objects_mapped_by(&self, outer_pid: LocalPid) -> io::Result<Vec<u64>> {
-        let maps = procfs::maps(outer_pid)?.into_iter().filter(|map| map.name == PROC_MAPS_NAME);
+        let maps = procfs::maps(outer_pid)?.into_iter().filter(|map| map.name == SHM_PROC_MAPS_NAME);
         Ok(maps.filter_map(|map| Some(self.object_at(map.offset)?.0)).collect())
     }
 
     /// Translates a file offset into an object number and an offset within that object.
     #[must_use]
     pub fn object_at(&self, offset: u64) -> Option<(u64, u64)> {
-        let part = usize::try_from(offset / OBJECT_STRIDE_BYTES).ok()?;
-        Some((self.lock().get(part)?.as_ref()?.id, offset % OBJECT_STRIDE_BYTES))
+        let part = usize::try_from(offset / SHM_OBJECT_STRIDE_BYTES).ok()?;
+        Some((self.lock().get(part)?.as_ref()?.id, offset % SHM_OBJECT_STRIDE_BYTES))
     }
 
     /// Maps part of a shared memory object into a process, replacing any existing mapping.
@@ -143,47 +143,47 @@ impl SharedMemory {
     /// # Errors
     /// Fails if the process dies or the kernel refuses the mapping.
     pub fn map(&self, remote: &mut Injector<'_>, vma: &Vma) -> Result<(), TraceError> {
-        let mut batch = Batch::default();
+        let mut batch = SyscallBatch::default();
         self.add_mapping(&mut batch, vma, true);
         batch.run(remote)
     }
 
     /// Adds the calls that map part of an object. An existing mapping is replaced only if `replaces` is set.
-    pub(crate) fn add_mapping(&self, batch: &mut Batch, vma: &Vma, replaces: bool) {
+    pub(crate) fn add_mapping(&self, batch: &mut SyscallBatch, vma: &Vma, replaces: bool) {
         let Backing::Shared { memory, offset, writes } = vma.backing else { return };
         // An unknown object gets an invalid offset, so that the kernel refuses the mapping.
         let start = self.range_of(memory).map_or(u64::MAX, |range| range.start);
         let fixed_flag = if replaces { libc::MAP_FIXED } else { libc::MAP_FIXED_NOREPLACE };
         let reserve = if vma.advice.no_reserve { libc::MAP_NORESERVE } else { 0 };
         let flags = (libc::MAP_SHARED | fixed_flag | reserve) as u64;
-        let descriptor = if writes { WRITABLE_FD } else { READ_ONLY_FD };
+        let descriptor = if writes { SHM_WRITABLE_FD } else { SHM_READ_ONLY_FD };
         let file = u64::from(descriptor.unsigned_abs());
         let args = [vma.start, vma.len(), vma.protection.into(), flags, file, start.saturating_add(offset)];
         batch.push_required("mapping shared memory", libc::SYS_mmap, args);
         apply_madvise(batch, vma);
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<Option<SharedObject>>> {
+    fn lock(&self) -> MutexGuard<'_, Vec<Option<ShmObject>>> {
         self.0.objects.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn object_index(objects: &[Option<SharedObject>], number: u64) -> Option<usize> {
+fn object_index(objects: &[Option<ShmObject>], number: u64) -> Option<usize> {
     objects.iter().position(|part| part.is_some_and(|memory| memory.id == number))
 }
 
 /// The descriptor numbers under which a family's processes inherit the shared memory file.
-pub(crate) const WRITABLE_FD: RawFd = 1;
-pub(crate) const READ_ONLY_FD: RawFd = 2;
+pub(crate) const SHM_WRITABLE_FD: RawFd = 1;
+pub(crate) const SHM_READ_ONLY_FD: RawFd = 2;
 
 /// The name of the shared memory file in `/proc/PID/maps`.
-pub const PROC_MAPS_NAME: &str = "/memfd:homing-shared (deleted)";
+pub const SHM_PROC_MAPS_NAME: &str = "/memfd:homing-shared (deleted)";
 const MEMFD_NAME: &str = "homing-shared";
 
 /// File space for each shared memory object: 1 TiB, so that an access past the end of an object cannot reach the next.
-const OBJECT_STRIDE_BYTES: u64 = 1 << 40;
+const SHM_OBJECT_STRIDE_BYTES: u64 = 1 << 40;
 /// Maximum number of shared memory objects of a family, which follows from the maximum file size.
-const OBJECTS_MAX: u64 = 1 << 22;
+const SHM_OBJECTS_MAX: u64 = 1 << 22;
 
 #[cfg(test)]
 mod tests {
@@ -193,15 +193,15 @@ mod tests {
     fn each_object_gets_a_slot_and_the_total_is_limited() {
         let shared = SharedMemory::with_limit(64 << 10).unwrap();
         assert_eq!(shared.allocate(7, 32 << 10).unwrap(), 0..32 << 10);
-        assert_eq!(shared.allocate(9, 32 << 10).unwrap().start, OBJECT_STRIDE_BYTES);
+        assert_eq!(shared.allocate(9, 32 << 10).unwrap().start, SHM_OBJECT_STRIDE_BYTES);
         assert!(shared.allocate(8, 4096).is_err());
         assert_eq!(
             shared.allocate(9, 16 << 10).unwrap(),
-            OBJECT_STRIDE_BYTES..OBJECT_STRIDE_BYTES + (16 << 10)
+            SHM_OBJECT_STRIDE_BYTES..SHM_OBJECT_STRIDE_BYTES + (16 << 10)
         );
-        assert_eq!(shared.allocate(8, 4096).unwrap().start, 2 * OBJECT_STRIDE_BYTES);
-        assert_eq!(shared.object_at(OBJECT_STRIDE_BYTES + 8192), Some((9, 8192)));
-        assert_eq!((shared.object_at(3 * OBJECT_STRIDE_BYTES), shared.range_of(5)), (None, None));
+        assert_eq!(shared.allocate(8, 4096).unwrap().start, 2 * SHM_OBJECT_STRIDE_BYTES);
+        assert_eq!(shared.object_at(SHM_OBJECT_STRIDE_BYTES + 8192), Some((9, 8192)));
+        assert_eq!((shared.object_at(3 * SHM_OBJECT_STRIDE_BYTES), shared.range_of(5)), (None, None));
         assert_eq!(shared.range_of(7), Some(0..32 << 10));
     }
 }

@@ -7,20 +7,20 @@ use std::os::unix::fs::FileExt;
 
 use machine::pid::{HomePid, LocalPid};
 use machine::procfs;
-use machine::sys::ptrace::{BASE_OPTIONS, EXIT_KILL, NO_CALL, Registers};
+use machine::sys::ptrace::{BASE_PTRACE_OPTIONS, EXIT_KILL, NO_CALL, Registers};
 use machine::sys::wait::Event;
 use machine::sys::{Errno, pidfd, spawn, uffd};
 
 use crate::arrive::confinement::drop_privileges;
-use crate::arrive::init::FamilyInit;
+use crate::arrive::init::FamilyInitProcess;
 use crate::arrive::mappings::{apply_madvise, discard_pages, install_guard_pages, map_anonymous};
 use crate::arrive::merge;
 use crate::arrive::relayout::plan_layout_steps;
 use crate::arrive::sharing::SharedMemory;
 use crate::cpu::UnsupportedRegisters;
 use crate::leave::freeze::FrozenThread;
-use crate::process::batch::Batch;
-use crate::process::call_site::TRAP_CODE;
+use crate::process::batch::SyscallBatch;
+use crate::process::call_site::SYSCALL_INT3_CODE;
 use crate::process::memory::open_memory;
 use crate::process::remote::Injector;
 use crate::process::reserved_region::{ReservedRegion, SCRATCH_BYTES};
@@ -46,10 +46,10 @@ pub enum BuildError {
     MissingThread(HomePid),
     /// Accessing a file under `/proc` or the new process's memory failed.
     #[error("preparing the memory of the new process")]
-    Memory(#[from] io::Error),
+    MemoryAccess(#[from] io::Error),
     /// An injected system call failed.
     #[error("restoring the state of the migrated process")]
-    Trace(#[from] TraceError),
+    Ptrace(#[from] TraceError),
     /// An operation on a descriptor of the new process failed.
     #[error("accessing a file descriptor of the process being restored")]
     FdOperation(#[source] Errno),
@@ -93,7 +93,7 @@ impl Stub {
     /// # Errors
     /// Fails if any step fails.
     pub fn build(
-        init: &FamilyInit,
+        init: &FamilyInitProcess,
         waiter: &Waiter,
         pid: HomePid,
         layout: Layout,
@@ -102,7 +102,7 @@ impl Stub {
     ) -> Result<Stub, BuildError> {
         let pidfd = init.spawn_stub(pid).map_err(|errno| BuildError::Spawn { pid, errno })?;
         let outer_pid = pid_of_pidfd(&pidfd)?;
-        let task = Running::seize(outer_pid, BASE_OPTIONS | EXIT_KILL)?;
+        let task = Running::seize(outer_pid, BASE_PTRACE_OPTIONS | EXIT_KILL)?;
         task.interrupt()?;
         let mut task = wait_for_interrupt_stop(waiter, task)?.task;
         let memory = open_memory(outer_pid)?;
@@ -111,7 +111,7 @@ impl Stub {
         unmap_all(&mut remote, outer_pid, reserved_region)?;
         let special = &layout.special_vmas;
         let vdso = place_kernel_mappings(&mut remote, outer_pid, &memory, reserved_region, special, home)?;
-        let mut batch = Batch::default();
+        let mut batch = SyscallBatch::default();
         layout.vmas.iter().for_each(|vma| map_vma(&mut batch, vma, init.shared()));
         batch.run(&mut remote)?;
         let uffd = open_uffd(&mut remote, &pidfd)?;
@@ -138,7 +138,7 @@ impl Stub {
         is_final: bool,
     ) -> Result<Stub, BuildError> {
         let mut remote = Injector::with_trap_code(waiter, self.leader, self.reserved_region.code_address())?;
-        let (mut batch, mut new) = (Batch::default(), Vec::new());
+        let (mut batch, mut new) = (SyscallBatch::default(), Vec::new());
         for step in plan_layout_steps(&self.layout.vmas, &layout.vmas) {
             let Some(vma) = step.add_to_batch(&mut batch) else { continue };
             map_vma(&mut batch, &vma, &self.shared);
@@ -202,7 +202,7 @@ impl Stub {
 }
 
 /// Maps one VMA according to its backing.
-fn map_vma(batch: &mut Batch, vma: &Vma, shared: &SharedMemory) {
+fn map_vma(batch: &mut SyscallBatch, vma: &Vma, shared: &SharedMemory) {
     match vma.backing {
         Backing::Shared { .. } => shared.add_mapping(batch, vma, false),
         Backing::Anonymous | Backing::Stack | Backing::HomeFile => map_anonymous(batch, vma),
@@ -249,7 +249,7 @@ fn bootstrap_reserved_region(
     reserved_region: ReservedRegion,
 ) -> Result<Stopped, BuildError> {
     let bootstrap_code = spawn::STUB_ADDRESS + spawn::STUB_BYTES / 2;
-    memory.write_all_at(&TRAP_CODE, bootstrap_code)?;
+    memory.write_all_at(&SYSCALL_INT3_CODE, bootstrap_code)?;
     // The stub is blocked in pause(2). Clear the call number, or the kernel would restart the call with the injected
     // registers.
     task.set_registers(&Registers { orig_rax: NO_CALL, ..task.registers()? })?;
@@ -274,7 +274,7 @@ pub(crate) fn map_reserved_region(
     remote.call_checked("mapping the reserved region's code", libc::SYS_mmap, args)?;
     let args = [reserved_region.scratch_address(), SCRATCH_BYTES, data, fixed, u64::MAX, 0];
     remote.call_checked("mapping memory for call arguments", libc::SYS_mmap, args)?;
-    memory.write_all_at(&TRAP_CODE, reserved_region.code_address())?;
+    memory.write_all_at(&SYSCALL_INT3_CODE, reserved_region.code_address())?;
     Ok(())
 }
 
@@ -293,7 +293,7 @@ fn open_uffd(remote: &mut Injector<'_>, pidfd: &OwnedFd) -> Result<OwnedFd, Buil
     let flags = (libc::O_CLOEXEC | libc::O_NONBLOCK) as u64;
     let remote_fd = remote.call_checked("opening a userfaultfd", libc::SYS_userfaultfd, [flags])?;
     let fd = take_fd(remote, pidfd, remote_fd)?;
-    uffd::enable_features(fd.as_fd(), uffd::Purpose::ServePages).map_err(BuildError::FdOperation)?;
+    uffd::enable_features(fd.as_fd(), uffd::UffdUse::ServePages).map_err(BuildError::FdOperation)?;
     Ok(fd)
 }
 

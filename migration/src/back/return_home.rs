@@ -12,18 +12,18 @@ use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
 use machine::remote_addr::RemoteAddr;
 use machine::sys::procvm;
-use machine::sys::ptrace::BASE_OPTIONS;
+use machine::sys::ptrace::BASE_PTRACE_OPTIONS;
 
-use crate::arrive::body::finish_thread;
+use crate::arrive::body::finish_thread_restore;
 use crate::arrive::mappings::{discard_pages, install_guard_pages, remove_guard_pages};
 use crate::arrive::merge;
 use crate::arrive::relayout::plan_layout_steps;
-use crate::arrive::restorer::Restorer;
+use crate::arrive::restorer::ProcessRestorer;
 use crate::arrive::stub::BuildError;
 use crate::back::signals;
-use crate::back::staging::Staging;
+use crate::back::staging::StagingMap;
 use crate::leave::deputize::ShadowThread;
-use crate::process::batch::Batch;
+use crate::process::batch::SyscallBatch;
 use crate::process::call_site::SYSCALL_OPCODE;
 use crate::process::memory::open_memory;
 use crate::process::remote::Injector;
@@ -34,7 +34,7 @@ use crate::travel::pages::{PAGE_BYTES, PageRun};
 use crate::vdso::Vdso;
 
 /// Changes the deputy's mappings to the body's layout and moves the memory that has already arrived from its temporary
-/// addresses ([`Staging`]) to its final ones. The remaining pages can be written afterwards.
+/// addresses ([`StagingMap`]) to its final ones. The remaining pages can be written afterwards.
 ///
 /// # Errors
 /// Fails if the deputy dies, or if the layout has a file mapping that the deputy does not have.
@@ -43,12 +43,12 @@ pub fn apply_layout(
     leader: Stopped,
     (layout, discarded): (&Layout, &[PageRun]),
     reserved_region: ReservedRegion,
-    staging: &mut Staging,
+    staging: &mut StagingMap,
     waiter: &Waiter,
 ) -> Result<Stopped, BuildError> {
     staging.check_conflicts(layout)?;
     let mut remote = Injector::with_trap_code(waiter, leader, reserved_region.code_address())?;
-    let (mut batch, mut new) = (Batch::default(), Vec::new());
+    let (mut batch, mut new) = (SyscallBatch::default(), Vec::new());
     let existing = keep_only_file_mappings(pid, &mut batch, reserved_region, staging)?;
     for step in plan_layout_steps(&existing, &mappings_at_home(layout)) {
         let Some(vma) = step.add_to_batch(&mut batch) else { continue };
@@ -80,9 +80,9 @@ fn mappings_at_home(layout: &Layout) -> Vec<Vma> {
 /// file pages. Returns the file mappings.
 fn keep_only_file_mappings(
     pid: LocalPid,
-    batch: &mut Batch,
+    batch: &mut SyscallBatch,
     reserved_region: ReservedRegion,
-    staging: &Staging,
+    staging: &StagingMap,
 ) -> Result<Vec<Vma>, BuildError> {
     let mut existing = Vec::new();
     for map in procfs::maps(pid)? {
@@ -121,14 +121,14 @@ pub fn restore_and_detach(
     let mut restored = Vec::new();
     for ShadowThread { tid, task } in shadows {
         let remote = Injector::with_trap_code(waiter, task, reserved_region.code_address())?;
-        let mut restorer = Restorer { remote, memory: open_memory(pid)?, reserved_region };
+        let mut restorer = ProcessRestorer { remote, memory: open_memory(pid)?, reserved_region };
         if tid == pid {
             restorer.restore_process(&image, signals::signals_with_unchanged_action(&image)?)?;
         }
         let thread = &mut image.threads[*indices.get(&tid).ok_or(TraceError::Died(tid))?];
         signals::dequeue_newer_signals(&mut restorer, thread)?;
         restorer.restore_thread(image.pid, thread)?;
-        let (task, _) = finish_thread(restorer, thread)?;
+        let (task, _) = finish_thread_restore(restorer, thread)?;
         restored.push(task);
     }
     if !restored.is_empty() {
@@ -137,7 +137,7 @@ pub fn restore_and_detach(
     }
     // Clear `PTRACE_O_EXITKILL` on all threads first: a thread killed by another one cannot be detached, and must not
     // get a SIGKILL when this process exits.
-    restored.iter().try_for_each(|task| task.set_options(BASE_OPTIONS))?;
+    restored.iter().try_for_each(|task| task.set_options(BASE_PTRACE_OPTIONS))?;
     // A fatal signal kills the other threads only once its target thread has dequeued it. Until then they must not run,
     // or one could exit with 0.
     let crashing = signals::crashing_thread(&image);

@@ -8,10 +8,10 @@ use machine::pid::LocalPid;
 use machine::procfs;
 use machine::remote_addr::RemoteAddr;
 use machine::sys::procvm;
-use machine::sys::ptrace::{self, Queue, SigInfo};
-use machine::sys::signal::{CORE_DUMP_SIGNALS, IGNORED_BY_DEFAULT, REAL_TIME, bit, is_in};
+use machine::sys::ptrace::{self, SigInfo, SignalQueue};
+use machine::sys::signal::{CORE_DUMP_SIGNALS, IGNORED_BY_DEFAULT, RT_SIGNALS, bit, in_set};
 
-use crate::arrive::restorer::Restorer;
+use crate::arrive::restorer::ProcessRestorer;
 use crate::arrive::stub::BuildError;
 use crate::process::call_site::RecoveryArea;
 use crate::process::remote::Injector;
@@ -51,13 +51,13 @@ pub fn has_queue_space(pid: LocalPid, count: usize) -> io::Result<bool> {
     let queue = procfs::status_value(&pid.to_string(), "SigQ")?;
     let numbers = queue.split_once('/').and_then(|(used, limit)| used.parse().ok().zip(limit.parse().ok()));
     let (used, limit): (usize, usize) = numbers.ok_or(io::ErrorKind::InvalidData)?;
-    Ok(used + count <= limit - limit / QUEUE_HEADROOM_DIVISOR)
+    Ok(used + count <= limit - limit / SIGPENDING_HEADROOM_DIVISOR)
 }
 
 /// Moves process-wide real-time signals to the leader thread's queue if they could be overtaken at home, either by a
 /// signal that is already pending or by their sender's next one.
 pub(super) fn move_signals_to_leader(image: &mut ProcessImage) -> io::Result<()> {
-    if real_time_set(&image.pending_signals) == 0 {
+    if rt_signal_mask(&image.pending_signals) == 0 {
         return Ok(());
     }
     let pid = image.pid;
@@ -65,9 +65,9 @@ pub(super) fn move_signals_to_leader(image: &mut ProcessImage) -> io::Result<()>
         SigInfo::from_bytes(raw).is_some_and(|info| info.sender_pid() != pid.get().cast_signed())
     };
     let contested = procfs::signals(pid.to_local_at_home())?.pending()
-        | real_time_set(image.pending_signals.iter().filter(is_foreign));
+        | rt_signal_mask(image.pending_signals.iter().filter(is_foreign));
     if let Some(first) = image.threads.iter_mut().find(|thread| thread.tid == pid) {
-        let moved = image.pending_signals.extract_if(.., |raw| real_time_set([&*raw]) & contested != 0);
+        let moved = image.pending_signals.extract_if(.., |raw| rt_signal_mask([&*raw]) & contested != 0);
         first.pending_signals.extend(moved);
     }
     Ok(())
@@ -76,14 +76,14 @@ pub(super) fn move_signals_to_leader(image: &mut ProcessImage) -> io::Result<()>
 /// Dequeues the real-time signals that are pending for a returning thread at home and appends them to the older ones in
 /// its image, so that all are requeued in order.
 pub(super) fn dequeue_newer_signals(
-    restorer: &mut Restorer<'_>,
+    restorer: &mut ProcessRestorer<'_>,
     thread: &mut ThreadImage,
 ) -> Result<(), BuildError> {
-    let brought = real_time_set(&thread.pending_signals);
+    let brought = rt_signal_mask(&thread.pending_signals);
     if brought == 0 {
         return Ok(());
     }
-    let waiting = ptrace::pending_signals(thread.tid.to_local_at_home(), Queue::Thread, usize::MAX)
+    let waiting = ptrace::pending_signals(thread.tid.to_local_at_home(), SignalQueue::Thread, usize::MAX)
         .map_err(io::Error::from)?;
     for info in waiting.into_iter().filter(|info| brought & bit(info.signo()) != 0) {
         // The arguments of `rt_sigtimedwait`: the signal set and a zero timeout.
@@ -101,7 +101,7 @@ pub(super) fn dequeue_newer_signals(
 pub(super) fn signals_with_unchanged_action(image: &ProcessImage) -> io::Result<u64> {
     let deputy = procfs::signals(image.pid.to_local_at_home())?;
     let mut kept = IGNORED_BY_DEFAULT & !deputy.caught & !deputy.ignored;
-    for (number, action) in image.actions.iter().filter(|(number, _)| is_in(u64::MAX, *number)) {
+    for (number, action) in image.actions.iter().filter(|(number, _)| in_set(u64::MAX, *number)) {
         kept &= !bit(*number);
         if action.is_ignored() {
             // An ignored signal is pending only while blocked. Otherwise set the action again, since the program can
@@ -119,16 +119,16 @@ pub(super) fn crashing_thread(image: &ProcessImage) -> Option<LocalPid> {
     let crashes = |thread: &&ThreadImage| {
         let first = thread.pending_signals.first().and_then(|raw| SigInfo::from_bytes(raw));
         let unblocked = CORE_DUMP_SIGNALS & !thread.signal_mask;
-        first.is_some_and(|info| is_in(unblocked, info.signo()) && is_default(info.signo()))
+        first.is_some_and(|info| in_set(unblocked, info.signo()) && is_default(info.signo()))
     };
     image.threads.iter().find(crashes).map(|thread| thread.tid.to_local_at_home())
 }
 
 /// Returns the set of real-time signal numbers among these signals.
-pub fn real_time_set<'a>(signals: impl IntoIterator<Item = &'a Vec<u8>>) -> u64 {
+pub fn rt_signal_mask<'a>(signals: impl IntoIterator<Item = &'a Vec<u8>>) -> u64 {
     let infos = signals.into_iter().filter_map(|raw| SigInfo::from_bytes(raw));
-    infos.fold(0, |set, info| set | bit(info.signo())) & REAL_TIME
+    infos.fold(0, |set, info| set | bit(info.signo())) & RT_SIGNALS
 }
 
 /// One part in this many of `RLIMIT_SIGPENDING` is kept free as headroom.
-const QUEUE_HEADROOM_DIVISOR: usize = 8;
+const SIGPENDING_HEADROOM_DIVISOR: usize = 8;

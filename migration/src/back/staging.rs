@@ -17,9 +17,9 @@ use rangemap::{RangeMap, RangeSet};
 
 use crate::addresses::{STAGING_AREA_END, STAGING_AREA_START, staging_offsets};
 use crate::arrive::huge_pages;
-use crate::arrive::mappings::{map_anonymous, restore_attributes, temporary_mapping};
+use crate::arrive::mappings::{map_anonymous, restore_vma_attributes, temporary_mapping};
 use crate::arrive::stub::BuildError;
-use crate::process::batch::Batch;
+use crate::process::batch::SyscallBatch;
 use crate::process::remote::{Injector, mremap_args};
 use crate::process::tracee::TraceError;
 use crate::travel::image::{Backing, Layout, Vma};
@@ -28,9 +28,9 @@ use crate::travel::pages::{PAGE, PageRun};
 /// The mappings at temporary addresses in which one deputy collects its returning body's memory, indexed by final
 /// address.
 #[derive(Debug, Default)]
-pub struct Staging {
+pub struct StagingMap {
     /// The distance from each final address range to the temporary address that holds its memory.
-    offsets: RangeMap<u64, i64>,
+    shifts: RangeMap<u64, i64>,
     /// The temporary address ranges that are in use.
     occupied: RangeSet<u64>,
 }
@@ -46,7 +46,7 @@ pub struct StagedRange {
     pub staged_at: u64,
 }
 
-impl Staging {
+impl StagingMap {
     /// Returns the final and the temporary address of each range of returning memory.
     #[must_use]
     pub fn ranges(&self) -> Vec<StagedRange> {
@@ -55,7 +55,7 @@ impl Staging {
             end: part.end,
             staged_at: part.start.wrapping_add_signed(*distance),
         };
-        self.offsets.iter().map(to_range).collect()
+        self.shifts.iter().map(to_range).collect()
     }
 
     /// Creates mappings at temporary addresses for the layout's anonymous memory that has none yet. The pages of
@@ -63,7 +63,7 @@ impl Staging {
     ///
     /// # Errors
     /// Fails if the deputy dies or the program has mapped something in the staging area.
-    pub fn extend(
+    pub fn map_missing(
         &mut self,
         remote: &mut Injector<'_>,
         layout: &Layout,
@@ -72,8 +72,8 @@ impl Staging {
         self.check_conflicts(layout)?;
         let anonymous = layout.vmas.iter().filter(|vma| vma.backing == Backing::Anonymous);
         self.map_unstaged_parts(remote, layout, anonymous)?;
-        let staged = |hole: &PageRun| Some(hole.start.wrapping_add_signed(*self.offsets.get(&hole.start)?));
-        Ok(huge_pages::prevent_at_pages(remote, &holes.iter().filter_map(staged).collect::<Vec<_>>())?)
+        let staged = |hole: &PageRun| Some(hole.start.wrapping_add_signed(*self.shifts.get(&hole.start)?));
+        Ok(huge_pages::no_thp_at_pages(remote, &holes.iter().filter_map(staged).collect::<Vec<_>>())?)
     }
 
     /// Fails if the program has since mapped something at the temporary addresses that hold its returning memory. The
@@ -85,7 +85,7 @@ impl Staging {
             ));
         }
         // Staged pages cannot become part of a stack, and would be lost.
-        let is_staged = |vma: &Vma| self.offsets.overlaps(&(vma.start..vma.end));
+        let is_staged = |vma: &Vma| self.shifts.overlaps(&(vma.start..vma.end));
         if layout.vmas.iter().any(|vma| vma.backing == Backing::Stack && is_staged(vma)) {
             return Err(io::Error::other(
                 "a stack of the program has grown over memory that was already copied home",
@@ -101,9 +101,9 @@ impl Staging {
         layout: &Layout,
         vmas: impl Iterator<Item = &'v Vma>,
     ) -> Result<(), TraceError> {
-        let (mut batch, mut parts) = (Batch::default(), Vec::new());
+        let (mut batch, mut parts) = (SyscallBatch::default(), Vec::new());
         for vma in vmas {
-            let gaps: Vec<_> = self.offsets.gaps(&(vma.start..vma.end)).collect();
+            let gaps: Vec<_> = self.shifts.gaps(&(vma.start..vma.end)).collect();
             for part in gaps {
                 let Some(staging_range) = self.reserve_staging_range(&part, layout) else { continue };
                 // This is exactly one call per part, since a staging mapping has no advice.
@@ -114,9 +114,9 @@ impl Staging {
         // If mapping a part failed, the memory there belongs to the program. Forget the part, so that `clear` does not
         // unmap it.
         let mut parts = parts.into_iter();
-        batch.run_with(remote, |is_mapped| {
+        batch.run_reporting(remote, |is_mapped| {
             if let Some((part, staging_range)) = parts.next().filter(|_| !is_mapped) {
-                self.offsets.remove(part);
+                self.shifts.remove(part);
                 self.occupied.remove(staging_range);
             }
         })
@@ -124,7 +124,7 @@ impl Staging {
 
     /// Chooses and records the temporary address for a range, next to that of an adjacent range if possible.
     fn reserve_staging_range(&mut self, part: &Range<u64>, layout: &Layout) -> Option<Range<u64>> {
-        let neighbours = [part.start.wrapping_sub(1), part.end].map(|at| self.offsets.get(&at).copied());
+        let neighbours = [part.start.wrapping_sub(1), part.end].map(|at| self.shifts.get(&at).copied());
         let mut distances = neighbours.into_iter().flatten().chain(staging_offsets());
         let (distance, staging_range) = distances.find_map(|distance| {
             let range = part.start.checked_add_signed(distance)?..part.end.checked_add_signed(distance)?;
@@ -132,7 +132,7 @@ impl Staging {
             let is_free = is_in_area && !self.occupied.overlaps(&range) && !is_near_mapping(&range, layout);
             is_free.then_some((distance, range))
         })?;
-        self.offsets.insert(part.clone(), distance);
+        self.shifts.insert(part.clone(), distance);
         self.occupied.insert(staging_range.clone());
         Some(staging_range)
     }
@@ -149,34 +149,34 @@ impl Staging {
         vmas: &[Vma],
     ) -> Result<(), TraceError> {
         let is_staged =
-            |vma: &&Vma| vma.backing == Backing::Anonymous && self.offsets.overlaps(&(vma.start..vma.end));
+            |vma: &&Vma| vma.backing == Backing::Anonymous && self.shifts.overlaps(&(vma.start..vma.end));
         let (staged, new): (Vec<&Vma>, Vec<&Vma>) = vmas.iter().partition(is_staged);
         self.map_unstaged_parts(remote, layout, staged.iter().copied())?;
-        let (mut moves, mut other_calls) = (Batch::default(), Batch::default());
+        let (mut moves, mut other_calls) = (SyscallBatch::default(), SyscallBatch::default());
         new.into_iter().for_each(|vma| map_anonymous(&mut other_calls, vma));
         let mut moved = Vec::new();
         for vma in staged {
             let range = vma.start..vma.end;
             // A mapping that consists of several parts is merged afterwards.
-            for (part, distance) in self.offsets.overlapping(&range) {
-                let part = vma.part(part.start.max(vma.start), part.end.min(vma.end));
+            for (part, distance) in self.shifts.overlapping(&range) {
+                let part = vma.subrange(part.start.max(vma.start), part.end.min(vma.end));
                 let staged_at = part.start.wrapping_add_signed(*distance);
                 moves.push_optional(libc::SYS_mremap, mremap_args(staged_at, part.len(), part.start));
                 moved.push((staged_at, part));
             }
-            for gap in self.offsets.gaps(&range) {
+            for gap in self.shifts.gaps(&range) {
                 map_anonymous(&mut other_calls, &temporary_mapping(vma, gap));
             }
-            restore_attributes(&mut other_calls, vma);
+            restore_vma_attributes(&mut other_calls, vma);
         }
         let mut results = Vec::new();
-        moves.run_with(remote, |has_moved| results.push(has_moved))?;
+        moves.run_reporting(remote, |has_moved| results.push(has_moved))?;
         for ((staged_at, part), has_moved) in moved.into_iter().zip(results) {
             // `mremap` fails if the kernel did not merge parts that were staged at different times.
             if !has_moved {
-                Staging::mremap_in_parts(remote, staged_at, &part)?;
+                StagingMap::mremap_in_parts(remote, staged_at, &part)?;
             }
-            self.offsets.remove(part.start..part.end);
+            self.shifts.remove(part.start..part.end);
             self.occupied.remove(staged_at..staged_at + part.len());
         }
         other_calls.run(remote)
@@ -209,7 +209,7 @@ impl Staging {
         for StagedRange { start, end, staged_at } in self.ranges() {
             remote.call_checked("unmapping temporary memory", libc::SYS_munmap, [staged_at, end - start])?;
         }
-        *self = Staging::default();
+        *self = StagingMap::default();
         Ok(())
     }
 
@@ -222,13 +222,13 @@ impl Staging {
 
 /// Returns whether a range overlaps a mapping, or lies where the program's next mappings are likely to be.
 fn is_near_mapping(staging_range: &Range<u64>, layout: &Layout) -> bool {
-    let (start, end) = (staging_range.start - GROWTH_MARGIN_BYTES, staging_range.end + GROWTH_MARGIN_BYTES);
+    let (start, end) = (staging_range.start - MAPPING_GROWTH_BYTES, staging_range.end + MAPPING_GROWTH_BYTES);
     layout.vmas_in(start..end).next().is_some()
         || layout.special_vmas.iter().any(|vma| start < vma.end && vma.start < end)
 }
 
 /// Distance kept from the program's mappings, so that they can grow while memory is copied.
-const GROWTH_MARGIN_BYTES: u64 = 16 << 30;
+const MAPPING_GROWTH_BYTES: u64 = 16 << 30;
 
 #[cfg(test)]
 mod tests {
@@ -248,7 +248,7 @@ mod tests {
     #[test]
     fn a_stack_over_staged_memory_is_refused() {
         let mut layout = layout(&[1 << 40]);
-        let mut staging = Staging::default();
+        let mut staging = StagingMap::default();
         staging.reserve_staging_range(&(layout.vmas[0].start..layout.vmas[0].end), &layout).expect("a place");
         staging.check_conflicts(&layout).unwrap();
         layout.vmas[0].backing = Backing::Stack;
@@ -259,7 +259,7 @@ mod tests {
     fn memory_at_any_address_is_staged_apart_from_the_program() {
         // Every tebibyte has a mapping, so the first choice is always occupied.
         let layout = layout(&(0..128).map(|number| number << 40).collect::<Vec<_>>());
-        let mut staging = Staging::default();
+        let mut staging = StagingMap::default();
         let reserve = |vma: &Vma| {
             staging
                 .reserve_staging_range(&(vma.start..vma.end), &layout)
@@ -275,7 +275,7 @@ mod tests {
     #[test]
     fn adjacent_ranges_stay_adjacent_and_a_later_collision_is_detected() {
         for start in [0x40_0000, 0x14f0_0000_0000, 0x2aaa_aaaa_b000, 0x5555_5555_4000, 0x7f00_0000_0000] {
-            let (mut staging, own) = (Staging::default(), layout(&[start]));
+            let (mut staging, own) = (StagingMap::default(), layout(&[start]));
             let staged_at = staging.reserve_staging_range(&(start..start + PAGE), &own).unwrap().start;
             staging.reserve_staging_range(&(start + PAGE..start + 3 * PAGE), &own).unwrap();
             assert_eq!(staging.ranges(), [StagedRange { start, end: start + 3 * PAGE, staged_at }]);

@@ -17,29 +17,29 @@ use machine::sys::wait::Event;
 
 use crate::leave::waits::BlockedCall;
 use crate::process::call_site::restart_spurious_eintr;
-use crate::process::deadline::{Deadline, is_interruption};
+use crate::process::deadline::{CallExpiry, is_interruption};
 use crate::process::tracee::{Running, TraceError, Waiter};
 use crate::travel::image::ProcessImage;
 
 /// The hidden subcommand that starts the helper process which makes restarted system calls time out at their original
-/// deadlines. Its arguments are [`TimedWait`]s.
+/// deadlines. Its arguments are [`TimedCall`]s.
 pub const END_WAITS_SUBCOMMAND: &str = "end-waits";
 
 /// A thread whose restarted system call must time out at its original deadline, which is stored in the upper half of
 /// the call's number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TimedWait {
+pub struct TimedCall {
     pid: LocalPid,
     tid: LocalPid,
-    deadline: Deadline,
+    deadline: CallExpiry,
 }
 
 /// Stores the original deadline in the number of each system call that the threads of a process are about to restart.
 /// Returns the calls that would time out noticeably late.
-pub fn tag_with_deadlines(image: &mut ProcessImage) -> Vec<TimedWait> {
+pub fn tag_calls_with_deadlines(image: &mut ProcessImage) -> Vec<TimedCall> {
     let pid = image.pid.to_local_at_home();
     let waits = image.threads.iter_mut().filter_map(|thread| {
-        tag_with_deadline(pid, thread.tid.to_local_at_home(), thread.deadline?, &mut thread.registers)
+        tag_call_with_deadline(pid, thread.tid.to_local_at_home(), thread.deadline?, &mut thread.registers)
     });
     waits.collect()
 }
@@ -47,12 +47,12 @@ pub fn tag_with_deadlines(image: &mut ProcessImage) -> Vec<TimedWait> {
 /// Stores the original deadline in the number of the system call that a thread is about to restart, and returns the
 /// call if it would time out noticeably late. The deadline is stored even for a call that has only just started, or
 /// frequent migrations could postpone its timeout forever.
-pub(crate) fn tag_with_deadline(
+pub(crate) fn tag_call_with_deadline(
     pid: LocalPid,
     tid: LocalPid,
-    deadline: Deadline,
+    deadline: CallExpiry,
     registers: &mut Registers,
-) -> Option<TimedWait> {
+) -> Option<TimedCall> {
     // With any other code, the call has not started or the kernel keeps its deadline.
     let will_restart = [ERESTARTSYS, ERESTARTNOHAND].contains(&registers.rax.cast_signed());
     if !will_restart || registers.orig_rax != deadline.nr {
@@ -60,35 +60,35 @@ pub(crate) fn tag_with_deadline(
     }
     registers.orig_rax = deadline.tagged_nr();
     let waited = Duration::from_millis(deadline.timeout_ms).saturating_sub(deadline.left());
-    (waited >= TAGGED_WAIT_MIN).then_some(TimedWait { pid, tid, deadline })
+    (waited >= TIMEOUT_OVERRUN_MAX).then_some(TimedCall { pid, tid, deadline })
 }
 
 /// Blocks until every call has returned, interrupting those that reach their deadline.
 ///
 /// # Errors
 /// Fails if this process cannot wait for tracees.
-pub fn enforce_deadlines(waits: &[TimedWait]) -> Result<(), Errno> {
+pub fn enforce_deadlines(waits: &[TimedCall]) -> Result<(), Errno> {
     let (waiter, started_at) = (Waiter::new()?, Instant::now());
     let mut pending: Vec<_> = waits.iter().map(|wait| (*wait, None)).collect();
     loop {
         pending.retain_mut(|(wait, sleeps)| wait.expire_if_due(sleeps, &waiter));
         let Some(next) = pending.iter().map(|(wait, _)| wait.deadline.left()).min() else { return Ok(()) };
-        thread::sleep(next.min(started_at.elapsed()).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
+        thread::sleep(next.min(started_at.elapsed()).clamp(DEADLINE_POLL_MIN, DEADLINE_POLL_MAX));
     }
 }
 
-impl TimedWait {
+impl TimedCall {
     /// Makes the thread's system call time out if its deadline has passed, and returns whether it may still be waiting.
     /// `sleeps` is the thread's count of voluntary context switches when it was first seen in the call. A thread that
     /// has run since then is left alone, because attaching would disturb its next call.
     fn expire_if_due(&self, sleeps: &mut Option<u64>, waiter: &Waiter) -> bool {
-        let TimedWait { pid, tid, deadline } = *self;
+        let TimedCall { pid, tid, deadline } = *self;
         let Some(count) = procfs::voluntary_switches(pid, tid) else { return false };
         let Ok(state) = procfs::state_letter(&format!("{pid}/task/{tid}")) else { return false };
         if sleeps.is_none() && matches!(state, 'R' | 'D') {
             // The thread is still entering the call, or is running user code. After one more full timeout the call has
             // certainly returned.
-            return !Deadline { at_ms: deadline.at_ms + deadline.timeout_ms, ..deadline }.left().is_zero();
+            return !CallExpiry { at_ms: deadline.at_ms + deadline.timeout_ms, ..deadline }.left().is_zero();
         }
         let is_in_call =
             state == 'S' && BlockedCall::read(pid, tid).is_some_and(|call| call.nr == deadline.nr);
@@ -119,33 +119,33 @@ impl TimedWait {
     }
 }
 
-impl fmt::Display for TimedWait {
+impl fmt::Display for TimedCall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Deadline { nr, at_ms, timeout_ms, timeout_result: result } = self.deadline;
+        let CallExpiry { nr, at_ms, timeout_ms, timeout_result: result } = self.deadline;
         write!(f, "{}:{}:{nr}:{at_ms}:{timeout_ms}:{result}", self.pid, self.tid)
     }
 }
 
-impl FromStr for TimedWait {
+impl FromStr for TimedCall {
     type Err = ParseIntError;
 
-    fn from_str(text: &str) -> Result<TimedWait, ParseIntError> {
+    fn from_str(text: &str) -> Result<TimedCall, ParseIntError> {
         let mut fields = text.splitn(6, ':');
         let mut next = || fields.next().unwrap_or_default();
         let (pid, tid) = (next().parse()?, next().parse()?);
-        let deadline = Deadline {
+        let deadline = CallExpiry {
             nr: next().parse()?,
             at_ms: next().parse()?,
             timeout_ms: next().parse()?,
             timeout_result: next().parse()?,
         };
-        Ok(TimedWait { pid, tid, deadline })
+        Ok(TimedCall { pid, tid, deadline })
     }
 }
 
 /// A restarted system call that had waited less than this is not ended at its original deadline, and times out late by
 /// that much. This avoids starting a helper process whenever an event loop comes home.
-const TAGGED_WAIT_MIN: Duration = Duration::from_millis(250);
+const TIMEOUT_OVERRUN_MAX: Duration = Duration::from_millis(250);
 
-const POLL_INTERVAL_MIN: Duration = Duration::from_millis(2);
-const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
+const DEADLINE_POLL_MIN: Duration = Duration::from_millis(2);
+const DEADLINE_POLL_MAX: Duration = Duration::from_secs(1);

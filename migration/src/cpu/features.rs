@@ -194,9 +194,9 @@ pub fn summarize_features(flags: &[String]) -> String {
     let has = |wanted: &str| flags.iter().any(|flag| flag == wanted);
     let is_extension =
         |flag: &str| EXTENSION_PREFIXES.iter().any(|(first, part)| flag.starts_with(part) && has(first));
-    let known = WELL_KNOWN.into_iter().filter(|flag| has(flag));
+    let known = MAIN_FEATURES.into_iter().filter(|flag| has(flag));
     let others =
-        flags.iter().map(String::as_str).filter(|flag| !WELL_KNOWN.contains(flag) && !is_extension(flag));
+        flags.iter().map(String::as_str).filter(|flag| !MAIN_FEATURES.contains(flag) && !is_extension(flag));
     let all: Vec<&str> = known.chain(others).collect();
     let shown = all[..all.len().min(SUMMARY_FEATURES_MAX)].join(", ");
     match all.len().saturating_sub(SUMMARY_FEATURES_MAX) {
@@ -232,7 +232,7 @@ impl CpuidRegister {
 }
 
 /// The best-known CPU features, newest first. A summary of features names these before any others.
-const WELL_KNOWN: [&str; 5] = ["amx_tile", "avx512f", "avx2", "avx", "fma"];
+const MAIN_FEATURES: [&str; 5] = ["amx_tile", "avx512f", "avx2", "avx", "fma"];
 
 /// Pairs of a base feature and the prefix of its extensions, which a summary omits if it names the base.
 const EXTENSION_PREFIXES: [(&str, &str); 2] = [("amx_tile", "amx_"), ("avx512f", "avx512")];

@@ -12,25 +12,25 @@ use super::registers::{self, AVX, PKRU, SSE};
 /// An x86-64 microarchitecture level, as compilers and distributions define them. A program can be started so that it
 /// uses no features above it.
 ///
-/// Only the C library is restricted, through [`Level::glibc_tunables`]. Code that calls `cpuid` itself is not.
+/// Only the C library is restricted, through [`MicroarchLevel::glibc_tunables`]. Code that calls `cpuid` itself is not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Level {
+pub enum MicroarchLevel {
     /// Up to SSE 4.2: CPUs since 2011.
     V2,
     /// Adds AVX2 and FMA: most CPUs since 2013.
     V3,
 }
 
-impl Level {
+impl MicroarchLevel {
     /// All levels in ascending order.
-    pub const ALL: [Level; 2] = [Level::V2, Level::V3];
+    pub const ALL: [MicroarchLevel; 2] = [MicroarchLevel::V2, MicroarchLevel::V3];
 
     /// Returns the name that GCC uses for the level.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
-            Level::V2 => "x86-64-v2",
-            Level::V3 => "x86-64-v3",
+            MicroarchLevel::V2 => "x86-64-v2",
+            MicroarchLevel::V3 => "x86-64-v3",
         }
     }
 
@@ -38,8 +38,8 @@ impl Level {
     #[must_use]
     pub fn glibc_tunables(self) -> &'static str {
         match self {
-            Level::V2 => V2_TUNABLES,
-            Level::V3 => V3_TUNABLES,
+            MicroarchLevel::V2 => V2_TUNABLES,
+            MicroarchLevel::V3 => V3_TUNABLES,
         }
     }
 
@@ -47,8 +47,8 @@ impl Level {
     ///
     /// # Errors
     /// Fails if the process has exited.
-    pub fn for_process(pid: LocalPid) -> io::Result<Option<Level>> {
-        let requested = Level::from_environment(&fs::read(format!("/proc/{pid}/environ"))?);
+    pub fn for_process(pid: LocalPid) -> io::Result<Option<MicroarchLevel>> {
+        let requested = MicroarchLevel::from_environment(&fs::read(format!("/proc/{pid}/environ"))?);
         let uses_glibc =
             || procfs::maps(pid).map(|maps| maps.iter().any(|map| map.name.ends_with(GLIBC_PATH_SUFFIX)));
         Ok(if requested.is_some() && uses_glibc()? { requested } else { None })
@@ -59,7 +59,7 @@ impl Level {
     pub fn restrict(self, cpu: CpuFeatures) -> CpuFeatures {
         let CpuFeatures { mut flags, xsave_bytes, xfeatures } = cpu;
         flags.retain(|flag| self.includes(flag));
-        let level_bytes = if self == Level::V2 { SSE_XSAVE_BYTES } else { AVX_XSAVE_BYTES };
+        let level_bytes = if self == MicroarchLevel::V2 { SSE_XSAVE_BYTES } else { AVX_XSAVE_BYTES };
         let (xsave_bytes, xfeatures) = (xsave_bytes.min(level_bytes), xfeatures & self.xfeatures());
         CpuFeatures { flags, xsave_bytes, xfeatures }
     }
@@ -74,15 +74,15 @@ impl Level {
     /// Returns whether this level includes a feature, named as in `/proc/cpuinfo`.
     #[must_use]
     pub fn includes(self, flag: &str) -> bool {
-        V2_FLAGS.contains(&flag) || self == Level::V3 && V3_FLAGS.contains(&flag)
+        V2_FLAGS.contains(&flag) || self == MicroarchLevel::V3 && V3_FLAGS.contains(&flag)
     }
 
     /// Returns the state components of this level as XCR0 bits.
     fn xfeatures(self) -> u64 {
-        if self == Level::V2 { SSE } else { SSE | AVX }
+        if self == MicroarchLevel::V2 { SSE } else { SSE | AVX }
     }
 
-    fn from_environment(environment: &[u8]) -> Option<Level> {
+    fn from_environment(environment: &[u8]) -> Option<MicroarchLevel> {
         let mut variables = environment.split(|byte| *byte == 0);
         let first =
             variables.find_map(|variable| variable.strip_prefix(TUNABLES.as_bytes())?.strip_prefix(b"="))?;
@@ -92,7 +92,7 @@ impl Level {
         let words = std::iter::once(first).chain(others).flat_map(|part| part.split(|byte| *byte == b':'));
         // The last setting takes effect.
         let setting = words.filter(|word| word.starts_with(HWCAPS_PREFIX)).last()?;
-        Level::ALL.into_iter().find(|level| level.glibc_tunables().as_bytes() == setting)
+        MicroarchLevel::ALL.into_iter().find(|level| level.glibc_tunables().as_bytes() == setting)
     }
 }
 
@@ -130,30 +130,30 @@ mod tests {
 
     #[test]
     fn a_program_has_the_level_that_it_was_started_with() {
-        for level in Level::ALL {
+        for level in MicroarchLevel::ALL {
             let tunables = format!("glibc.malloc.check=1:{}", level.glibc_tunables());
             let mut child = Command::new("sleep").arg("60").env(TUNABLES, tunables).spawn().unwrap();
-            let mut found = Level::for_process(LocalPid::new(child.id()));
+            let mut found = MicroarchLevel::for_process(LocalPid::new(child.id()));
             // Wait until the child has executed the program and mapped its C library.
             while matches!(found, Ok(None)) && matches!(child.try_wait(), Ok(None)) {
-                found = Level::for_process(LocalPid::new(child.id()));
+                found = MicroarchLevel::for_process(LocalPid::new(child.id()));
             }
             child.kill().unwrap();
             child.wait().unwrap();
             assert_eq!(found.unwrap(), Some(level));
         }
-        assert_eq!(Level::for_process(LocalPid::own()).unwrap(), None);
-        let overruled = format!("{TUNABLES}={}:glibc.cpu.hwcaps=-AVX\0", Level::V2.glibc_tunables());
-        assert_eq!(Level::from_environment(overruled.as_bytes()), None);
+        assert_eq!(MicroarchLevel::for_process(LocalPid::own()).unwrap(), None);
+        let overruled = format!("{TUNABLES}={}:glibc.cpu.hwcaps=-AVX\0", MicroarchLevel::V2.glibc_tunables());
+        assert_eq!(MicroarchLevel::from_environment(overruled.as_bytes()), None);
     }
 
     #[test]
     fn a_level_restricts_the_required_cpu_features() {
         let flags = ["aes", "avx", "avx2", "avx512f", "pku", "sse2", "xsave", "xsavec"];
         let cpu = CpuFeatures { flags: flags.map(Into::into).to_vec(), xsave_bytes: 2696, xfeatures: 0x2e7 };
-        let part = Level::V2.restrict(cpu.clone());
+        let part = MicroarchLevel::V2.restrict(cpu.clone());
         assert_eq!((part.flags.join(" ").as_str(), part.xsave_bytes, part.xfeatures), ("sse2 xsave", 576, 3));
-        let part = Level::V3.restrict(cpu);
+        let part = MicroarchLevel::V3.restrict(cpu);
         let flags = part.flags.join(" ");
         assert_eq!((flags.as_str(), part.xsave_bytes, part.xfeatures), ("avx avx2 sse2 xsave", 832, 7));
     }
@@ -166,14 +166,14 @@ mod tests {
             area
         };
         assert!(
-            !Level::V2.is_exceeded_by(&area(832, 7, 3, 200))
-                && Level::V2.is_exceeded_by(&area(832, 7, 7, 600))
+            !MicroarchLevel::V2.is_exceeded_by(&area(832, 7, 3, 200))
+                && MicroarchLevel::V2.is_exceeded_by(&area(832, 7, 7, 600))
         );
         assert!(
-            !Level::V2.is_exceeded_by(&area(832, 7, 7, 200)),
+            !MicroarchLevel::V2.is_exceeded_by(&area(832, 7, 7, 200)),
             "an emulated CPU marks all components as in use"
         );
-        assert!(!Level::V3.is_exceeded_by(&area(2688, 0xe7, 0xe7, 600)));
-        assert!(Level::V3.is_exceeded_by(&area(2688, 0xe7, 0x47, 1200)));
+        assert!(!MicroarchLevel::V3.is_exceeded_by(&area(2688, 0xe7, 0xe7, 600)));
+        assert!(MicroarchLevel::V3.is_exceeded_by(&area(2688, 0xe7, 0x47, 1200)));
     }
 }

@@ -37,7 +37,7 @@ fn read_xsave_size(memory: &File, size_address: u64) -> io::Result<u64> {
 fn find_xsave_size_address(memory: &File, maps: &[MapLine]) -> io::Result<Option<u64>> {
     let is_code = |map: &&MapLine| map.protection & libc::PROT_EXEC.unsigned_abs() != 0;
     let name =
-        |map: &MapLine| map.name.rsplit('/').next().is_some_and(|name| name.starts_with(LINKER_PREFIX));
+        |map: &MapLine| map.name.rsplit('/').next().is_some_and(|name| name.starts_with(LINKER_FILE_PREFIX));
     for map in maps.iter().filter(is_code).filter(|map| name(map)) {
         let mut code = vec![0; usize::try_from(map.end - map.start).unwrap_or(0).min(CODE_SCAN_BYTES_MAX)];
         memory.read_exact_at(&mut code, map.start)?;
@@ -55,7 +55,7 @@ fn find_xsave_size_address(memory: &File, maps: &[MapLine]) -> io::Result<Option
 const RESOLVER_PROLOGUE: [u8; 11] = [0x53, 0x48, 0x89, 0xe3, 0x48, 0x83, 0xe4, 0xc0, 0x48, 0x2b, 0x25];
 
 /// File name prefix of the dynamic linker, as in `ld-linux-x86-64.so.2` or `ld-2.31.so`.
-const LINKER_PREFIX: &str = "ld-";
+const LINKER_FILE_PREFIX: &str = "ld-";
 
 /// Maximum amount of linker code to search, about ten times its real size.
 const CODE_SCAN_BYTES_MAX: usize = 2 << 20;

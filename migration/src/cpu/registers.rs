@@ -21,19 +21,19 @@ struct XsaveComponent {
     name: &'static str,
     bytes: usize,
     /// Offset of the component on Intel CPUs and on AMD CPUs.
-    vendor_offsets: [usize; 2],
+    intel_amd_offsets: [usize; 2],
 }
 
 /// The optional components that can follow the x87 and SSE state.
-const COMPONENTS: [XsaveComponent; 8] = [
-    XsaveComponent { bit: AVX, name: "AVX registers", bytes: 256, vendor_offsets: [576, 576] },
-    XsaveComponent { bit: 1 << 5, name: AVX_512_NAME, bytes: 64, vendor_offsets: [1088, 832] },
-    XsaveComponent { bit: 1 << 6, name: AVX_512_NAME, bytes: 512, vendor_offsets: [1152, 896] },
-    XsaveComponent { bit: 1 << 7, name: AVX_512_NAME, bytes: 1024, vendor_offsets: [1664, 1408] },
-    XsaveComponent { bit: PKRU, name: "memory protection keys", bytes: 8, vendor_offsets: [2688, 2432] },
-    XsaveComponent { bit: 1 << 17, name: AMX_NAME, bytes: 64, vendor_offsets: [2752, NO_OFFSET] },
-    XsaveComponent { bit: 1 << 18, name: AMX_NAME, bytes: 8192, vendor_offsets: [2816, NO_OFFSET] },
-    XsaveComponent { bit: APX, name: "APX registers", bytes: 128, vendor_offsets: [960, NO_OFFSET] },
+const XSAVE_COMPONENTS: [XsaveComponent; 8] = [
+    XsaveComponent { bit: AVX, name: "AVX registers", bytes: 256, intel_amd_offsets: [576, 576] },
+    XsaveComponent { bit: 1 << 5, name: AVX_512_NAME, bytes: 64, intel_amd_offsets: [1088, 832] },
+    XsaveComponent { bit: 1 << 6, name: AVX_512_NAME, bytes: 512, intel_amd_offsets: [1152, 896] },
+    XsaveComponent { bit: 1 << 7, name: AVX_512_NAME, bytes: 1024, intel_amd_offsets: [1664, 1408] },
+    XsaveComponent { bit: PKRU, name: "memory protection keys", bytes: 8, intel_amd_offsets: [2688, 2432] },
+    XsaveComponent { bit: 1 << 17, name: AMX_NAME, bytes: 64, intel_amd_offsets: [2752, NO_OFFSET] },
+    XsaveComponent { bit: 1 << 18, name: AMX_NAME, bytes: 8192, intel_amd_offsets: [2816, NO_OFFSET] },
+    XsaveComponent { bit: APX, name: "APX registers", bytes: 128, intel_amd_offsets: [960, NO_OFFSET] },
 ];
 
 /// Converts an XSAVE area from another CPU to this CPU's format. `local_area` is any area of this CPU, and supplies the
@@ -43,7 +43,7 @@ const COMPONENTS: [XsaveComponent; 8] = [
 /// Fails if the area uses registers that this CPU lacks.
 pub(crate) fn convert_xsave_area(area: &[u8], local_area: &[u8]) -> Result<Vec<u8>, UnsupportedRegisters> {
     let (source, target) = (XsaveArea::parse(area), XsaveArea::parse(local_area));
-    if (area.len(), source.enabled) == (local_area.len(), target.enabled) {
+    if (area.len(), source.enabled_mask) == (local_area.len(), target.enabled_mask) {
         return Ok(area.to_vec());
     }
     if source.unknown_components() != 0 {
@@ -53,11 +53,11 @@ pub(crate) fn convert_xsave_area(area: &[u8], local_area: &[u8]) -> Result<Vec<u
     for (to, from) in converted.iter_mut().zip(&area[..area.len().min(XCR0_OFFSET)]) {
         *to = *from;
     }
-    let mut in_use = source.in_use & SSE | target.in_use & !SSE;
-    for component in &COMPONENTS {
+    let mut in_use = source.xstate_bv & SSE | target.xstate_bv & !SSE;
+    for component in &XSAVE_COMPONENTS {
         match (source.content(component), target.range_of(component)) {
             // The source CPU has no protection keys, so keep the default value of a new program.
-            (None, Some(_)) if component.bit == PKRU && source.enabled & PKRU == 0 => {}
+            (None, Some(_)) if component.bit == PKRU && source.enabled_mask & PKRU == 0 => {}
             (None, _) => in_use &= !component.bit,
             (Some(content), Some(range)) => {
                 converted[range].copy_from_slice(content);
@@ -67,7 +67,7 @@ pub(crate) fn convert_xsave_area(area: &[u8], local_area: &[u8]) -> Result<Vec<u
             (Some(_), None) => return Err(UnsupportedRegisters(component.name)),
         }
     }
-    set_component_masks(&mut converted, target.enabled, in_use);
+    set_component_masks(&mut converted, target.enabled_mask, in_use);
     Ok(converted)
 }
 
@@ -75,18 +75,18 @@ pub(crate) fn convert_xsave_area(area: &[u8], local_area: &[u8]) -> Result<Vec<u
 /// mark unchanged components as in use.
 pub(super) fn components_in_use(area: &[u8]) -> u64 {
     let area = XsaveArea::parse(area);
-    let changed = COMPONENTS.iter().filter(|component| area.content(component).is_some());
-    changed.fold(area.in_use & SSE | area.unknown_components(), |all, component| all | component.bit)
+    let changed = XSAVE_COMPONENTS.iter().filter(|component| area.content(component).is_some());
+    changed.fold(area.xstate_bv & SSE | area.unknown_components(), |all, component| all | component.bit)
 }
 
 /// Returns the state components that were enabled on the machine that produced the area.
 pub(super) fn enabled_components(area: &[u8]) -> u64 {
-    XsaveArea::parse(area).enabled
+    XsaveArea::parse(area).enabled_mask
 }
 
 /// Returns the names of the state components in an XCR0 mask.
 pub(super) fn component_names(bits: u64) -> Vec<&'static str> {
-    let present = COMPONENTS.iter().filter(|component| bits & component.bit != 0);
+    let present = XSAVE_COMPONENTS.iter().filter(|component| bits & component.bit != 0);
     let mut names: Vec<_> = present.map(|component| component.name).collect();
     names.dedup();
     names
@@ -119,35 +119,35 @@ pub(super) fn set_component_masks(area: &mut [u8], enabled: u64, in_use: u64) {
 struct XsaveArea<'a> {
     bytes: &'a [u8],
     /// Components that the CPU has and the kernel has enabled (XCR0).
-    enabled: u64,
+    enabled_mask: u64,
     /// Components that the thread may have changed (XSTATE_BV).
-    in_use: u64,
-    /// Which vendor's offsets in [`COMPONENTS`] apply (0 for Intel, 1 for AMD): those whose last component ends where
+    xstate_bv: u64,
+    /// Which vendor's offsets in [`XSAVE_COMPONENTS`] apply (0 for Intel, 1 for AMD): those whose last component ends where
     /// the XSAVE area ends.
-    vendor_index: Option<usize>,
+    cpu_vendor_index: Option<usize>,
 }
 
 impl XsaveArea<'_> {
     fn parse(bytes: &[u8]) -> XsaveArea<'_> {
         let word = |offset| read_u64(bytes, offset).unwrap_or(0);
         let (enabled, in_use) = (word(XCR0_OFFSET), word(XSTATE_BV_OFFSET));
-        let present = || COMPONENTS.iter().filter(|component| enabled & component.bit != 0);
-        let end = |vendor: usize| present().map(|part| part.vendor_offsets[vendor] + part.bytes).max();
+        let present = || XSAVE_COMPONENTS.iter().filter(|component| enabled & component.bit != 0);
+        let end = |vendor: usize| present().map(|part| part.intel_amd_offsets[vendor] + part.bytes).max();
         let vendor_index = (0..2).find(|vendor| end(*vendor).unwrap_or(SSE_XSAVE_BYTES) == bytes.len());
-        XsaveArea { bytes, enabled, in_use, vendor_index }
+        XsaveArea { bytes, enabled_mask: enabled, xstate_bv: in_use, cpu_vendor_index: vendor_index }
     }
 
     /// Returns the byte range of a component, if it is enabled and its offset is known.
     fn range_of(&self, component: &XsaveComponent) -> Option<Range<usize>> {
-        if self.enabled & component.bit == 0 {
+        if self.enabled_mask & component.bit == 0 {
             return None;
         }
-        let start = match self.vendor_index {
-            Some(column) => component.vendor_offsets[column],
+        let start = match self.cpu_vendor_index {
+            Some(column) => component.intel_amd_offsets[column],
             // Two components can be found even in an unknown format: AVX is always at the same offset, and the
             // protection keys are last unless a newer component is enabled.
-            None if component.bit == AVX => component.vendor_offsets[0],
-            None if component.bit == PKRU && self.enabled < PKRU << 1 => {
+            None if component.bit == AVX => component.intel_amd_offsets[0],
+            None if component.bit == PKRU && self.enabled_mask < PKRU << 1 => {
                 self.bytes.len().checked_sub(component.bytes)?
             }
             None => return None,
@@ -158,14 +158,15 @@ impl XsaveArea<'_> {
 
     /// Returns the bytes of a component, or `None` if it is in its initial state of all zeros.
     fn content(&self, component: &XsaveComponent) -> Option<&[u8]> {
-        let content = &self.bytes[self.range_of(component).filter(|_| self.in_use & component.bit != 0)?];
+        let content =
+            &self.bytes[self.range_of(component).filter(|_| self.xstate_bv & component.bit != 0)?];
         content.iter().any(|byte| *byte != 0).then_some(content)
     }
 
     /// Returns the in-use components that are unknown or cannot be located.
     fn unknown_components(&self) -> u64 {
-        let found = COMPONENTS.iter().filter(|component| self.range_of(component).is_some());
-        self.in_use & !found.fold(SSE, |all, component| all | component.bit)
+        let found = XSAVE_COMPONENTS.iter().filter(|component| self.range_of(component).is_some());
+        self.xstate_bv & !found.fold(SSE, |all, component| all | component.bit)
     }
 }
 
@@ -209,7 +210,7 @@ mod tests {
     }
 
     fn in_use_mask(area: &[u8]) -> u64 {
-        XsaveArea::parse(area).in_use
+        XsaveArea::parse(area).xstate_bv
     }
 
     const INTEL: (usize, u64) = (2696, 0x2e7);
@@ -235,7 +236,7 @@ mod tests {
             for to in ALL_FORMATS {
                 let local_area = fresh(to);
                 let converted = convert_xsave_area(&sent, &local_area).unwrap();
-                assert_eq!((converted.len(), XsaveArea::parse(&converted).enabled), to);
+                assert_eq!((converted.len(), XsaveArea::parse(&converted).enabled_mask), to);
                 assert_eq!(
                     (&converted[160..176], in_use_mask(&converted) & SSE),
                     (&b"sixteen bytes..."[..], 2)
@@ -294,7 +295,7 @@ mod tests {
     fn fxsave_registers_convert_to_an_xsave_area() {
         let registers = patched(vec![0; 512], 160, b"sse");
         let area = xsave_from_fxsave(registers);
-        assert_eq!((area.len(), in_use_mask(&area), XsaveArea::parse(&area).enabled), (576, SSE, SSE));
+        assert_eq!((area.len(), in_use_mask(&area), XsaveArea::parse(&area).enabled_mask), (576, SSE, SSE));
         assert_eq!(&convert_xsave_area(&area, &fresh(INTEL)).unwrap()[160..163], b"sse");
     }
 }

@@ -7,12 +7,12 @@
 
 use machine::sys::xcr0;
 
-use crate::process::batch::Batch;
+use crate::process::batch::SyscallBatch;
 
 /// Returns the `arch_prctl` arguments that write the permitted components to `address`, or `None` if this machine has
 /// no AMX.
 pub(crate) fn amx_permission_args(address: u64) -> Option<[u64; 6]> {
-    includes_amx(xcr0::enabled_components()).then_some([ARCH_GET_XCOMP_PERM, address, 0, 0, 0, 0])
+    includes_amx(xcr0::enabled_xfeatures()).then_some([ARCH_GET_XCOMP_PERM, address, 0, 0, 0, 0])
 }
 
 /// Returns whether a set of XSAVE components includes the tile registers.
@@ -22,8 +22,8 @@ pub(crate) fn includes_amx(components: u64) -> bool {
 
 /// Adds the `arch_prctl` call that lets a process use the AMX tile registers, if this machine has AMX. A thread with
 /// data in those registers is refused on a CPU without them anyway.
-pub(crate) fn request_amx_permission(batch: &mut Batch) {
-    if includes_amx(xcr0::enabled_components()) {
+pub(crate) fn request_amx_permission(batch: &mut SyscallBatch) {
+    if includes_amx(xcr0::enabled_xfeatures()) {
         let args = [ARCH_REQ_XCOMP_PERM, TILE_DATA_COMPONENT];
         batch.push_required("requesting permission to use the AMX registers", libc::SYS_arch_prctl, args);
     }

@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 
 use machine::pid::{HomePid, LocalPid};
 use machine::procfs;
-use machine::sys::ptrace::{self, Queue, Registers, RseqArea, SigInfo};
+use machine::sys::ptrace::{self, Registers, RseqArea, SigInfo, SignalQueue};
 
 use crate::cpu::tiles;
 use crate::leave::freeze::{FrozenProcess, FrozenThread};
@@ -26,10 +26,10 @@ use crate::travel::usage::CpuUsage;
 pub enum CaptureError {
     /// Reading a file under `/proc` failed.
     #[error("reading /proc/{0}")]
-    Procfs(LocalPid, #[source] io::Error),
+    ReadProcfs(LocalPid, #[source] io::Error),
     /// Reading registers or signals, or an injected call, failed.
     #[error("capturing the registers and signals of a thread")]
-    Trace(#[from] TraceError),
+    Ptrace(#[from] TraceError),
     /// The process has a CPU-time interval timer, which only home could keep accurate.
     #[error("it has a timer that counts its CPU time (setitimer)")]
     CpuTimerRunning,
@@ -40,12 +40,12 @@ pub enum CaptureError {
 
 /// How system calls are injected into the process that is captured.
 #[derive(Clone, Copy, Debug)]
-pub enum Injection<'a> {
+pub enum InjectionMethod<'a> {
     /// Calls are injected through code that restores the thread if the warden dies during one. Used for a program at
     /// home before its migration, which must keep running in that case.
     Recoverable(&'a RecoveryArea),
     /// Calls are injected through the `syscall; int3` code in the reserved region. Used for a body.
-    TrapCode {
+    SyscallThenTrap {
         /// Address of the `syscall; int3` code in the body.
         code: u64,
         /// Address of the page that holds the arguments and results of injected calls.
@@ -55,12 +55,12 @@ pub enum Injection<'a> {
     },
 }
 
-impl Injection<'_> {
+impl InjectionMethod<'_> {
     /// Returns the ID under which a thread or process appears in the image.
     fn home_pid(self, local: LocalPid) -> Result<HomePid, TraceError> {
         match self {
-            Injection::Recoverable(_) => Ok(local.to_home_pid_at_home()),
-            Injection::TrapCode { home_tids, .. } => {
+            InjectionMethod::Recoverable(_) => Ok(local.to_home_pid_at_home()),
+            InjectionMethod::SyscallThenTrap { home_tids, .. } => {
                 home_tids.get(&local).copied().ok_or(TraceError::Died(local))
             }
         }
@@ -74,11 +74,11 @@ impl Injection<'_> {
 pub fn capture(
     frozen: &mut FrozenProcess,
     layout: Layout,
-    injection: Injection<'_>,
+    injection: InjectionMethod<'_>,
     waiter: &Waiter,
 ) -> Result<ProcessImage, CaptureError> {
     let pid = frozen.pid;
-    let proc = |error| CaptureError::Procfs(pid, error);
+    let proc = |error| CaptureError::ReadProcfs(pid, error);
     let memory = open_memory(pid).map_err(proc)?;
     let signals = procfs::signals(pid).map_err(proc)?;
     let mut image = ProcessImage {
@@ -88,15 +88,15 @@ pub fn capture(
         mm_fields: read_mm_fields(pid).map_err(proc)?,
         ..ProcessImage::default()
     };
-    let mut reader = StateReader { pid, has_timer: false, scratch: 0, memory: &memory, image: &mut image };
-    let at_home = matches!(injection, Injection::Recoverable(_));
+    let mut reader = StateReader { pid, cpu_timer_on: false, scratch: 0, memory: &memory, image: &mut image };
+    let at_home = matches!(injection, InjectionMethod::Recoverable(_));
     // At home, pending signals stay queued for the threads that become the deputy. A body's are read first, so that all
     // threads are still in `frozen` if there are too many.
     let mut pending = Vec::new();
     if !at_home {
-        reader.image.pending_signals = read_pending_signals(pid, Queue::Process)?;
+        reader.image.pending_signals = read_pending_signals(pid, SignalQueue::Process)?;
         for thread in &frozen.threads {
-            pending.push(read_pending_signals(thread.task.tid(), Queue::Thread)?);
+            pending.push(read_pending_signals(thread.task.tid(), SignalQueue::Thread)?);
         }
     }
     let threads = std::mem::take(&mut frozen.threads);
@@ -109,8 +109,8 @@ pub fn capture(
             make_restart_portable(&mut captured.registers, task.tid(), blocked_calls);
         captured.deadline = frozen.blocked_calls.deadline(task.tid());
         let mut remote = match injection {
-            Injection::Recoverable(area) => Injector::with_recovery(waiter, task, area)?,
-            Injection::TrapCode { code, scratch, .. } => {
+            InjectionMethod::Recoverable(area) => Injector::with_recovery(waiter, task, area)?,
+            InjectionMethod::SyscallThenTrap { code, scratch, .. } => {
                 reader.scratch = scratch;
                 Injector::without_seccomp(waiter, task, (&memory, code))?
             }
@@ -118,20 +118,20 @@ pub fn capture(
         if index == 0 {
             reader.read_process_state(&mut remote, signals.caught | signals.ignored)?;
             let cpu_time = reader.read_cpu_time(&mut remote, libc::RUSAGE_SELF)?;
-            let account = &mut reader.image.cpu_account;
-            *(if at_home { &mut account.at_home } else { &mut account.away }) = cpu_time;
+            let account = &mut reader.image.resource_usage;
+            *(if at_home { &mut account.cpu_at_home } else { &mut account.away }) = cpu_time;
             account.peaks.own = procfs::peak_rss_kib(pid);
         }
         reader.read_thread_state(&mut remote, &mut captured)?;
         let cpu_time = reader.read_cpu_time(&mut remote, libc::RUSAGE_THREAD)?;
-        reader.image.cpu_account.threads.push((captured.tid, cpu_time));
+        reader.image.resource_usage.threads.push((captured.tid, cpu_time));
         if index == last && at_home {
             scratch::unmap(&mut remote, reader.scratch)?;
         }
         frozen.threads.push(FrozenThread { task: remote.restore()?, signal });
         reader.image.threads.push(captured);
     }
-    if reader.has_timer {
+    if reader.cpu_timer_on {
         return Err(CaptureError::CpuTimerRunning);
     }
     for (index, thread) in frozen.threads.iter().enumerate() {
@@ -148,7 +148,7 @@ pub fn capture(
 struct StateReader<'a> {
     pid: LocalPid,
     /// Whether a CPU-time interval timer is running.
-    has_timer: bool,
+    cpu_timer_on: bool,
     scratch: u64,
     memory: &'a File,
     image: &'a mut ProcessImage,
@@ -160,7 +160,7 @@ impl StateReader<'_> {
         if self.scratch == 0 {
             self.scratch = scratch::map(remote, self.memory)?;
         }
-        self.has_timer = timers::is_any_running(remote, self.memory, self.scratch)?;
+        self.cpu_timer_on = timers::is_any_timer_running(remote, self.memory, self.scratch)?;
         if let Some(args) = tiles::amx_permission_args(self.scratch) {
             remote.call_checked("reading the permitted XSAVE components", libc::SYS_arch_prctl, args)?;
             self.image.may_use_amx = tiles::includes_amx(u64::from_le_bytes(self.read_scratch()?));
@@ -189,8 +189,8 @@ impl StateReader<'_> {
         captured.clear_child_tid = u64::from_le_bytes(self.read_scratch()?);
         let args = [0, self.scratch];
         remote.call_checked("reading the alternate signal stack", libc::SYS_sigaltstack, args)?;
-        let [pointer, flags, size] =
-            read_words(self.memory, self.scratch).map_err(|error| CaptureError::Procfs(self.pid, error))?;
+        let [pointer, flags, size] = read_words(self.memory, self.scratch)
+            .map_err(|error| CaptureError::ReadProcfs(self.pid, error))?;
         // SS_ONSTACK (1) only reports which stack the thread is on; it is not part of the setting.
         captured.alternate_stack = (pointer, (flags & !1 & 0xffff_ffff) as i32, size);
         Ok(())
@@ -205,7 +205,7 @@ impl StateReader<'_> {
     fn read_scratch<const N: usize>(&self) -> Result<[u8; N], CaptureError> {
         let mut bytes = [0; N];
         let read = self.memory.read_exact_at(&mut bytes, self.scratch);
-        read.map(|()| bytes).map_err(|error| CaptureError::Procfs(self.pid, error))
+        read.map(|()| bytes).map_err(|error| CaptureError::ReadProcfs(self.pid, error))
     }
 }
 
@@ -244,7 +244,7 @@ pub(crate) fn abort_rseq_section(registers: &mut Registers, rseq: RseqArea, memo
     }
 }
 
-fn read_pending_signals(tid: LocalPid, queue: Queue) -> Result<Vec<Vec<u8>>, CaptureError> {
+fn read_pending_signals(tid: LocalPid, queue: SignalQueue) -> Result<Vec<Vec<u8>>, CaptureError> {
     let signals = ptrace::pending_signals(tid, queue, PENDING_SIGNALS_MAX + 1)
         .map_err(|errno| TraceError::Kernel { what: "reading pending signals", tid, errno })?;
     if signals.len() > PENDING_SIGNALS_MAX {
@@ -295,7 +295,7 @@ mod tests {
         let _stopped = waiter.wait_for_stop(task).unwrap();
         let queue_more = |count| {
             (0..count).for_each(|_| signal::kill(child.id(), libc::SIGRTMIN()).unwrap());
-            read_pending_signals(LocalPid::new(child.id()), Queue::Process).map(|signals| signals.len())
+            read_pending_signals(LocalPid::new(child.id()), SignalQueue::Process).map(|signals| signals.len())
         };
         let (at_the_limit, beyond) = (queue_more(4096), queue_more(1));
         child.kill().unwrap();

@@ -13,19 +13,19 @@ use super::sharers::all_pids;
 ///
 /// # Errors
 /// Fails if the processes cannot be listed.
-pub(super) fn find_sibling(pid: LocalPid) -> io::Result<Option<LocalPid>> {
-    Ok(find_lasting_sibling(pid, all_pids()?))
+pub(super) fn find_vm_sharer(pid: LocalPid) -> io::Result<Option<LocalPid>> {
+    Ok(find_lasting_vm_sharer(pid, all_pids()?))
 }
 
 /// Searches only the children of `pid` for a process that shares its address space (`CLONE_VM`), which is fast enough
 /// to do while the process is frozen.
-pub(super) fn find_child_sibling(pid: LocalPid) -> Option<LocalPid> {
-    find_lasting_sibling(pid, procfs::children(pid))
+pub(super) fn find_child_vm_sharer(pid: LocalPid) -> Option<LocalPid> {
+    find_lasting_vm_sharer(pid, procfs::children(pid))
 }
 
 /// Returns the first of `others` that keeps sharing the address space. It waits briefly to rule out a `vfork` child,
 /// which wakes its parent before it releases the memory.
-fn find_lasting_sibling(pid: LocalPid, others: impl IntoIterator<Item = LocalPid>) -> Option<LocalPid> {
+fn find_lasting_vm_sharer(pid: LocalPid, others: impl IntoIterator<Item = LocalPid>) -> Option<LocalPid> {
     let started_at = Instant::now();
     others.into_iter().filter(|other| *other != pid).find(|other| {
         while kcmp::have_same_memory(pid, *other) {

@@ -6,14 +6,14 @@
 use std::collections::HashMap;
 
 use machine::pid::LocalPid;
-use machine::sys::ptrace::{BASE_OPTIONS, EXIT_KILL};
+use machine::sys::ptrace::{BASE_PTRACE_OPTIONS, EXIT_KILL};
 use machine::sys::signal;
 
-use crate::arrive::restorer::Restorer;
+use crate::arrive::restorer::ProcessRestorer;
 use crate::arrive::stub::{BuildError, map_reserved_region};
 use crate::leave::freeze::FrozenProcess;
-use crate::leave::unused::UnusedMemory;
-use crate::process::batch::Batch;
+use crate::leave::unused::DeferredUnmaps;
+use crate::process::batch::SyscallBatch;
 use crate::process::call_site::RecoveryArea;
 use crate::process::memory::open_memory;
 use crate::process::remote::Injector;
@@ -36,13 +36,13 @@ pub struct ShadowThread {
 ///
 /// # Errors
 /// Fails if a thread dies in the meantime. The body then has no deputy and must be killed.
-pub fn deputize(
+pub fn turn_into_deputy(
     frozen: FrozenProcess,
     image: &ProcessImage,
     area: &RecoveryArea,
     reserved_region: ReservedRegion,
     waiter: &Waiter,
-) -> Result<(Vec<ShadowThread>, UnusedMemory), BuildError> {
+) -> Result<(Vec<ShadowThread>, DeferredUnmaps), BuildError> {
     let pid = frozen.pid;
     let images: HashMap<LocalPid, _> =
         image.threads.iter().map(|captured| (captured.tid.to_local_at_home(), captured)).collect();
@@ -52,7 +52,7 @@ pub fn deputize(
         let mut task = thread.task;
         let signal = thread.signal.map(|info| info.signo()).filter(|signal| !image.has_handler(*signal));
         uncaught.extend(signal.map(|signal| (task.tid(), signal)));
-        task.set_options(BASE_OPTIONS | EXIT_KILL)?;
+        task.set_options(BASE_PTRACE_OPTIONS | EXIT_KILL)?;
         if index == 0 {
             let mut remote = Injector::with_recovery(waiter, task, area)?;
             map_reserved_region(&mut remote, &open_memory(pid)?, reserved_region)?;
@@ -60,7 +60,7 @@ pub fn deputize(
         }
         let tid = task.tid();
         let remote = Injector::with_trap_code(waiter, task, reserved_region.code_address())?;
-        let mut restorer = Restorer { remote, memory: open_memory(pid)?, reserved_region };
+        let mut restorer = ProcessRestorer { remote, memory: open_memory(pid)?, reserved_region };
         let captured = images.get(&tid).ok_or(TraceError::Died(tid))?;
         restorer.unregister_thread_areas(captured)?;
         map_slot(&mut restorer.remote, reserved_region, u32::try_from(index).unwrap_or(u32::MAX))?;
@@ -71,7 +71,7 @@ pub fn deputize(
         task.set_signal_mask(captured.signal_mask)?;
         shadows.push(ShadowThread { tid, task });
     }
-    let mut unused = UnusedMemory::for_layout(&image.layout, reserved_region);
+    let mut unused = DeferredUnmaps::for_layout(&image.layout, reserved_region);
     if !shadows.is_empty() {
         let ShadowThread { tid, task } = shadows.remove(0);
         let mask = task.signal_mask()?;
@@ -109,10 +109,10 @@ fn release_memory(
     remote: &mut Injector<'_>,
     image: &ProcessImage,
     area: &RecoveryArea,
-    unused: &mut UnusedMemory,
+    unused: &mut DeferredUnmaps,
 ) -> Result<(), TraceError> {
     let arguments = image.mm_fields.arg_start & !(PAGE - 1);
-    let mut batch = Batch::default();
+    let mut batch = SyscallBatch::default();
     for vma in &image.layout.vmas {
         if vma.is_file_backed() {
             // A locked mapping refuses the advice and keeps its copies, which only costs memory.
@@ -123,7 +123,7 @@ fn release_memory(
             unused.defer_unmap(remote, &mut batch, vma.start..arguments)?;
         }
     }
-    for page in area.pages() {
+    for page in area.dirtied_pages() {
         // Errors are ignored: in a file mapping the page was discarded above, and an earlier one may no longer be
         // mapped.
         batch.push_optional(libc::SYS_madvise, [page, PAGE, libc::MADV_DONTNEED as u64]);
@@ -135,16 +135,16 @@ fn release_memory(
 /// signals are ignored and how children are reaped. The tracer intercepts signals that have a handler, so the default
 /// action is enough for them, unless setting it would discard pending signals.
 #[must_use]
-pub fn deputy_action(number: i32, action: SignalAction) -> SignalAction {
+pub fn deputy_sigaction(number: i32, action: SignalAction) -> SignalAction {
     let handler = match action.handler {
         handler @ (0 | SIG_IGN_HANDLER) => handler,
-        _ if signal::is_in(signal::IGNORED_BY_DEFAULT, number) => DUMMY_HANDLER,
+        _ if signal::in_set(signal::IGNORED_BY_DEFAULT, number) => DUMMY_HANDLER,
         _ => 0,
     };
     SignalAction { handler, flags: action.flags & CHILD_REAPING_FLAGS, ..SignalAction::default() }
 }
 
-impl Restorer<'_> {
+impl ProcessRestorer<'_> {
     /// Unregisters the addresses that the kernel writes to, because their memory is about to be unmapped. With rseq
     /// still registered, the thread would get SIGSEGV at its next return to user mode.
     fn unregister_thread_areas(&mut self, thread: &ThreadImage) -> Result<(), BuildError> {
@@ -167,7 +167,7 @@ impl Restorer<'_> {
     /// Replaces the program's signal handlers, which cannot run once its memory is gone.
     fn reset_handlers(&mut self, image: &ProcessImage) -> Result<(), BuildError> {
         for (signal, action) in image.actions.iter().filter(|(_, action)| action.is_caught()) {
-            self.set_action(*signal, deputy_action(*signal, *action))?;
+            self.set_sigaction(*signal, deputy_sigaction(*signal, *action))?;
         }
         Ok(())
     }
@@ -176,7 +176,7 @@ impl Restorer<'_> {
     ///
     /// # Errors
     /// Fails if the process dies.
-    pub fn set_action(&mut self, signal: i32, action: SignalAction) -> Result<(), BuildError> {
+    pub fn set_sigaction(&mut self, signal: i32, action: SignalAction) -> Result<(), BuildError> {
         self.write_scratch(0, &action.to_bytes())?;
         let args = [u64::from(signal.unsigned_abs()), self.reserved_region.scratch_address(), 0, 8];
         self.remote.call_checked("setting a signal action", libc::SYS_rt_sigaction, args)?;

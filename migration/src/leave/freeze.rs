@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use machine::pid::LocalPid;
 use machine::procfs;
-use machine::sys::ptrace::{BASE_OPTIONS, Resume, SigInfo};
+use machine::sys::ptrace::{BASE_PTRACE_OPTIONS, ResumeMode, SigInfo};
 use machine::sys::wait::Event;
 
-use crate::back::timeouts::{TimedWait, tag_with_deadline};
+use crate::back::timeouts::{TimedCall, tag_call_with_deadline};
 use crate::leave::waits::Waits;
 use crate::process::call_site::{RecoveryArea, restart_spurious_eintr};
 use crate::process::remote::Injector;
@@ -27,7 +27,7 @@ pub enum FreezeError {
     JobControlStop(LocalPid, i32),
     /// Threads appear faster than they can be stopped.
     #[error("process {0} creates threads faster than they can be stopped")]
-    ThreadChurn(LocalPid),
+    ThreadsKeepStarting(LocalPid),
     /// A thread could not be attached or stopped.
     #[error(
         "a thread of process {0} cannot be stopped; it is traced by a debugger, waits for a vfork child or sleeps in the kernel"
@@ -85,7 +85,7 @@ impl FrozenProcess {
     /// the calls that will time out noticeably late unless the caller [ends them on time](crate::back::timeouts).
     /// Either way, the next freeze finds their original deadlines.
     #[must_use]
-    pub fn thaw_with_deadlines(self) -> Vec<TimedWait> {
+    pub fn thaw_with_deadlines(self) -> Vec<TimedCall> {
         let mut waits = Vec::new();
         for FrozenThread { task, signal } in self.threads {
             // Errors are ignored: a thread that has died need not be detached.
@@ -110,7 +110,7 @@ impl FrozenProcess {
             }
             std::thread::yield_now();
         }
-        Err(FreezeError::ThreadChurn(pid))
+        Err(FreezeError::ThreadsKeepStarting(pid))
     }
 
     /// Lets `inject` make system calls in the leader thread, and then restores that thread. If `inject` fails, the code
@@ -195,7 +195,7 @@ fn wait_for_stop(
     if let (Some(vdso), Event::Stop(libc::SIGTRAP)) = (vdso, event) {
         (task, event) = run_out_of_vdso(task, vdso, waiter)?;
     }
-    task.set_options(BASE_OPTIONS)?;
+    task.set_options(BASE_PTRACE_OPTIONS)?;
     Ok((task, event))
 }
 
@@ -206,12 +206,12 @@ fn run_to_pending_signal(
     caught: u64,
     waiter: &Waiter,
 ) -> Result<(Stopped, Event), TraceError> {
-    for _ in 0..RESTOP_ATTEMPTS_MAX {
+    for _ in 0..RESUME_AND_STOP_TRIES_MAX {
         let awaited = caught & !task.signal_mask()?;
         if awaited == 0 || !task.has_pending_signal(awaited)? {
             break;
         }
-        let running = task.resume(Resume::Cont, 0)?;
+        let running = task.resume(ResumeMode::Cont, 0)?;
         if let Some(event) = waiter.spin_for_event(&running, SIGNAL_STOP_TIMEOUT)? {
             return Ok((running.stopped(), event));
         }
@@ -230,11 +230,11 @@ fn run_to_pending_signal(
 /// fork in that time. A thread that does little but read clocks is finally taken where it is, which is safe except at
 /// two instructions; see [`crate::vdso`].
 fn run_out_of_vdso(mut task: Stopped, vdso: &Vdso, waiter: &Waiter) -> Result<(Stopped, Event), TraceError> {
-    for _ in 0..RESTOP_ATTEMPTS_MAX {
+    for _ in 0..RESUME_AND_STOP_TRIES_MAX {
         if !vdso.contains_thread(&task.registers()?) {
             break;
         }
-        let running = task.resume(Resume::Cont, 0)?;
+        let running = task.resume(ResumeMode::Cont, 0)?;
         running.interrupt()?;
         let (stopped, event) = waiter.wait_for_stop(running)?;
         if event != Event::Stop(libc::SIGTRAP) {
@@ -275,12 +275,12 @@ fn restart_interrupted_call(
     pid: LocalPid,
     task: &Stopped,
     waits: &Waits,
-) -> Result<Option<TimedWait>, TraceError> {
+) -> Result<Option<TimedCall>, TraceError> {
     let (tid, registers) = (task.tid(), task.registers()?);
     let mut restartable = restart_spurious_eintr(registers);
     waits.restart_poll(tid, &mut restartable);
     let wait =
-        waits.deadline(tid).and_then(|deadline| tag_with_deadline(pid, tid, deadline, &mut restartable));
+        waits.deadline(tid).and_then(|deadline| tag_call_with_deadline(pid, tid, deadline, &mut restartable));
     if restartable != registers {
         task.set_registers(&restartable)?;
     }
@@ -298,7 +298,7 @@ const STAT_THREADS_FIELD: usize = 20;
 
 /// Maximum number of times that a freeze resumes and stops a thread again to reach a point at which it can be captured.
 /// Each takes a few microseconds.
-const RESTOP_ATTEMPTS_MAX: usize = 20;
+const RESUME_AND_STOP_TRIES_MAX: usize = 20;
 
 /// How long to wait for a signal-delivery stop. A thread that has a CPU gets there within microseconds.
 const SIGNAL_STOP_TIMEOUT: Duration = Duration::from_millis(5);

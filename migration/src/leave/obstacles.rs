@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use machine::pid::{KernelPid, LocalPid};
 use machine::procfs;
-use syscalls::vocabulary::{Class, CloneFlags, Special};
+use syscalls::vocabulary::{CloneFlags, Route, Special};
 
 use super::clone_vm;
 use super::waits::BlockedCall;
@@ -38,7 +38,7 @@ pub fn find(pid: LocalPid) -> io::Result<Vec<String>> {
         }
     }
     if reasons.is_empty()
-        && let Some(sibling) = clone_vm::find_sibling(pid)?
+        && let Some(sibling) = clone_vm::find_vm_sharer(pid)?
     {
         reasons.push(clone_vm_reason(sibling));
     }
@@ -52,7 +52,7 @@ pub fn find(pid: LocalPid) -> io::Result<Vec<String>> {
 pub fn find_while_frozen(pid: impl KernelPid) -> io::Result<Vec<String>> {
     let pid = pid.local();
     let mut reasons = self_imposed_obstacles(pid)?;
-    reasons.extend(clone_vm::find_child_sibling(pid).map(clone_vm_reason));
+    reasons.extend(clone_vm::find_child_vm_sharer(pid).map(clone_vm_reason));
     Ok(reasons)
 }
 
@@ -177,7 +177,7 @@ pub(crate) fn is_32_bit(pid: LocalPid) -> bool {
 fn waits_for_vfork(pid: LocalPid, tid: LocalPid) -> bool {
     let Some(call) = BlockedCall::read(pid, tid) else { return false };
     let row = u32::try_from(call.nr).ok().and_then(syscalls::row);
-    let Some(Class::Special(Special::Clone(flags))) = row.map(|row| row.class) else { return false };
+    let Some(Route::Special(Special::Clone(flags))) = row.map(|row| row.runs_at) else { return false };
     let flags = match flags {
         CloneFlags::Fixed(flags) => flags.unsigned_abs().into(),
         CloneFlags::InFirstArg => call.args[0],

@@ -11,7 +11,7 @@ use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
 
 /// Returns whether the System V shared memory segment behind this mapping may migrate with the process.
-pub(crate) fn may_migrate(pid: LocalPid, map: &MapLine, memory: &File) -> bool {
+pub(crate) fn may_migrate_shm(pid: LocalPid, map: &MapLine, memory: &File) -> bool {
     let table = procfs::read_text("/proc/sysvipc/shm").unwrap_or_default();
     let Some((mode, bytes)) = map.sysv_segment_id().and_then(|id| find_segment(&table, id)) else {
         return false;

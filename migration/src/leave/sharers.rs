@@ -15,25 +15,25 @@ use crate::travel::shared;
 
 /// A group of processes that share memory and so migrate together.
 #[derive(Debug, Default)]
-pub struct SharingGroup {
+pub struct MemorySharers {
     /// PIDs of the group, starting with the process whose move was requested.
     pub pids: Vec<LocalPid>,
     mappings: SharedMappings,
     /// Shared memory objects that other processes could obtain, because they have a name or are open somewhere.
-    openable_ids: BTreeSet<u64>,
+    openable_shm_ids: BTreeSet<u64>,
     /// Processes outside the group that have one of the objects open.
-    outside_holders: Vec<LocalPid>,
+    outside_fd_holders: Vec<LocalPid>,
     /// All processes on this node at the time of the last search.
     searched_pids: BTreeSet<LocalPid>,
 }
 
-impl SharingGroup {
+impl MemorySharers {
     /// Finds all processes that share memory with this one, directly or transitively.
     ///
     /// # Errors
     /// Fails if the process has exited and its mappings cannot be read.
-    pub fn for_process(pid: LocalPid) -> io::Result<SharingGroup> {
-        let mut sharers = SharingGroup { pids: vec![pid], ..SharingGroup::default() };
+    pub fn for_process(pid: LocalPid) -> io::Result<MemorySharers> {
+        let mut sharers = MemorySharers { pids: vec![pid], ..MemorySharers::default() };
         sharers.search_processes(SharedMappings::for_process(pid)?)?;
         Ok(sharers)
     }
@@ -62,7 +62,7 @@ impl SharingGroup {
     fn search_processes(&mut self, current: SharedMappings) -> io::Result<bool> {
         // Memory that cannot be opened spreads only by fork, so a process that lacked it at the last search still lacks
         // it.
-        let may_have_spread = !self.openable_ids.is_empty() || !current.is_subset_of(&self.mappings);
+        let may_have_spread = !self.openable_shm_ids.is_empty() || !current.is_subset_of(&self.mappings);
         let (previously_searched, member_count) = (std::mem::take(&mut self.searched_pids), self.pids.len());
         self.mappings = current;
         if self.shares_memory() {
@@ -74,7 +74,7 @@ impl SharingGroup {
         self.add_sharers(self.searched_pids.iter().copied().filter(is_new).collect());
         let has_grown = self.pids.len() > member_count;
         if may_have_spread || has_grown {
-            self.find_openable_objects();
+            self.find_openable_shm();
         }
         Ok(has_grown)
     }
@@ -92,43 +92,43 @@ impl SharingGroup {
     }
 
     /// Determines which of the shared objects other processes can open or have open.
-    fn find_openable_objects(&mut self) {
-        let SharedMappings { mapped_shared: shared, openable_ids: openable, .. } = &self.mappings;
+    fn find_openable_shm(&mut self) {
+        let SharedMappings { mapped_shared: shared, openable_shm_ids: openable, .. } = &self.mappings;
         if openable.is_empty() {
-            (self.openable_ids, self.outside_holders) = Default::default();
+            (self.openable_shm_ids, self.outside_fd_holders) = Default::default();
             return;
         }
         let has_name = |memory: &u64| {
             let file = shared.get(memory).and_then(|memory| fs::metadata(memory).ok());
             file.is_some_and(|file| file.nlink() > 0)
         };
-        self.openable_ids = openable.iter().copied().filter(has_name).collect();
+        self.openable_shm_ids = openable.iter().copied().filter(has_name).collect();
         // Skip this process: the warden opens the objects for the migration.
         let others = self.searched_pids.iter().filter(|pid| **pid != LocalPid::own());
-        let open: Vec<LocalPid> = others.copied().filter(|pid| has_any_open(*pid, openable)).collect();
+        let open: Vec<LocalPid> = others.copied().filter(|pid| has_any_shm_open(*pid, openable)).collect();
         if !open.is_empty() {
-            self.openable_ids.extend(openable);
+            self.openable_shm_ids.extend(openable);
         }
-        self.outside_holders =
+        self.outside_fd_holders =
             open.into_iter().filter(|pid| !self.pids.contains(pid) && !is_exiting(*pid)).collect();
     }
 
     /// Returns the reasons, if any, why the shared memory itself cannot migrate.
     #[must_use]
     pub fn obstacles(&self) -> Vec<String> {
-        let SharedMappings { mapped_shared: shared, mapped_private: private, .. } = &self.mappings;
+        let SharedMappings { mapped_shared: shared, private_map_ids: private, .. } = &self.mappings;
         let mut reasons = Vec::new();
         if private.iter().any(|memory| shared.contains_key(memory)) {
             reasons.push("one process has a private mapping of memory that others share".to_owned());
         }
-        for memory in self.openable_ids.iter().filter_map(|memory| shared.get(memory)) {
+        for memory in self.openable_shm_ids.iter().filter_map(|memory| shared.get(memory)) {
             // An object that has disappeared by now is noticed when the processes are frozen.
             let seals = File::open(memory).ok().and_then(|file| fcntl_get_seals(file).ok());
             if seals.is_some_and(|seals| seals.intersects(SealFlags::WRITE | SealFlags::FUTURE_WRITE)) {
                 reasons.push("its shared memory is sealed (F_SEAL_WRITE)".to_owned());
             }
         }
-        reasons.extend(self.outside_holders.iter().map(|outsider| {
+        reasons.extend(self.outside_fd_holders.iter().map(|outsider| {
             let name = procfs::command(*outsider).unwrap_or_default();
             format!("process {outsider} ({name}) has its shared memory open as a file")
         }));
@@ -168,9 +168,9 @@ pub fn is_used_by_others(memory: u64, members: &[LocalPid]) -> bool {
     let mut others = others.filter(|pid| !members.contains(pid) && *pid != LocalPid::own());
     let has_mapped = |pid| {
         SharedMappings::for_process(pid)
-            .is_ok_and(|it| it.mapped_shared.contains_key(&memory) || it.mapped_private.contains(&memory))
+            .is_ok_and(|it| it.mapped_shared.contains_key(&memory) || it.private_map_ids.contains(&memory))
     };
-    others.any(|pid| has_mapped(pid) || has_any_open(pid, &BTreeSet::from([memory])))
+    others.any(|pid| has_mapped(pid) || has_any_shm_open(pid, &BTreeSet::from([memory])))
 }
 
 /// The shareable memory objects that one or more processes have mapped.
@@ -179,9 +179,9 @@ struct SharedMappings {
     /// Objects mapped shared, by ID, each with a path through which it can be opened.
     mapped_shared: BTreeMap<u64, PathBuf>,
     /// Those of the shared objects that a process can have open as a file.
-    openable_ids: BTreeSet<u64>,
+    openable_shm_ids: BTreeSet<u64>,
     /// Objects mapped privately, so that other processes do not see the writes.
-    mapped_private: BTreeSet<u64>,
+    private_map_ids: BTreeSet<u64>,
 }
 
 impl SharedMappings {
@@ -194,10 +194,10 @@ impl SharedMappings {
                 let path = format!("/proc/{pid}/map_files/{:x}-{:x}", map.start, map.end);
                 mappings.mapped_shared.insert(memory, path.into());
                 if shared::is_openable_as_file(&map) {
-                    mappings.openable_ids.insert(memory);
+                    mappings.openable_shm_ids.insert(memory);
                 }
             } else if let Some(memory) = shared::id_of_mapping(pid, &MapLine { shared: true, ..map }) {
-                mappings.mapped_private.insert(memory);
+                mappings.private_map_ids.insert(memory);
             }
         }
         Ok(mappings)
@@ -206,7 +206,7 @@ impl SharedMappings {
     /// Returns whether either set of mappings includes a memory object that the other maps with `MAP_SHARED`.
     fn shares_with(&self, other: &SharedMappings) -> bool {
         let sees = |one: &SharedMappings, other: &SharedMappings| {
-            let mut all = one.mapped_shared.keys().chain(&one.mapped_private);
+            let mut all = one.mapped_shared.keys().chain(&one.private_map_ids);
             all.any(|memory| other.mapped_shared.contains_key(memory))
         };
         sees(self, other) || sees(other, self)
@@ -214,19 +214,19 @@ impl SharedMappings {
 
     fn is_subset_of(&self, other: &SharedMappings) -> bool {
         self.mapped_shared.keys().all(|memory| other.mapped_shared.contains_key(memory))
-            && self.mapped_private.is_subset(&other.mapped_private)
+            && self.private_map_ids.is_subset(&other.private_map_ids)
     }
 
     fn merge(&mut self, mut other: SharedMappings) {
         self.mapped_shared.append(&mut other.mapped_shared);
-        self.openable_ids.append(&mut other.openable_ids);
-        self.mapped_private.append(&mut other.mapped_private);
+        self.openable_shm_ids.append(&mut other.openable_shm_ids);
+        self.private_map_ids.append(&mut other.private_map_ids);
     }
 }
 
 /// Returns whether a process has one of these shared objects open as a file.
 #[must_use]
-pub fn has_any_open(pid: LocalPid, memories: &BTreeSet<u64>) -> bool {
+pub fn has_any_shm_open(pid: LocalPid, memories: &BTreeSet<u64>) -> bool {
     open_memory_ids(pid).any(|number| memories.contains(&number))
 }
 

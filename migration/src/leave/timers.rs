@@ -35,11 +35,11 @@ pub fn has_running_timer(
     waiter: &Waiter,
 ) -> Result<bool, CaptureError> {
     let pid = frozen.pid;
-    let memory = open_memory(pid).map_err(|error| CaptureError::Procfs(pid, error))?;
+    let memory = open_memory(pid).map_err(|error| CaptureError::ReadProcfs(pid, error))?;
     // The thread is restored even if a call fails.
     let is_running = frozen.inject_in_leader(area, waiter, |remote| {
         Ok(scratch::map(remote, &memory).and_then(|scratch| {
-            let is_running = is_any_running(remote, &memory, scratch);
+            let is_running = is_any_timer_running(remote, &memory, scratch);
             scratch::unmap(remote, scratch).and(is_running)
         }))
     })?;
@@ -47,7 +47,7 @@ pub fn has_running_timer(
 }
 
 /// Returns whether `ITIMER_VIRTUAL` or `ITIMER_PROF` is running. The injected `getitimer` calls write to `scratch`.
-pub(super) fn is_any_running(
+pub(super) fn is_any_timer_running(
     remote: &mut Injector<'_>,
     memory: &File,
     scratch: u64,

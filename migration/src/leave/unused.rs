@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use machine::sys::Errno;
 
 use crate::addresses::STAGING_AREA_START;
-use crate::process::batch::Batch;
+use crate::process::batch::SyscallBatch;
 use crate::process::remote::{Injector, mremap_args};
 use crate::process::reserved_region::ReservedRegion;
 use crate::process::tracee::TraceError;
@@ -19,30 +19,30 @@ use crate::travel::layout::free_range_excluding;
 
 /// The memory of one deputy that still has to be freed.
 #[derive(Debug)]
-pub struct UnusedMemory {
+pub struct DeferredUnmaps {
     to_free: Vec<Range<u64>>,
     /// The remaining free address range to which the deputy's unused mappings are moved until they are unmapped.
-    free_space: Range<u64>,
+    spare_addresses: Range<u64>,
     /// Bytes to free per call. It adapts: small for populated memory, large for a mere reservation.
     chunk_bytes: u64,
 }
 
-impl Default for UnusedMemory {
-    fn default() -> UnusedMemory {
-        UnusedMemory { to_free: Vec::new(), free_space: 0..0, chunk_bytes: CHUNK_BYTES_MIN }
+impl Default for DeferredUnmaps {
+    fn default() -> DeferredUnmaps {
+        DeferredUnmaps { to_free: Vec::new(), spare_addresses: 0..0, chunk_bytes: UNMAP_CHUNK_BYTES_MIN }
     }
 }
 
-impl UnusedMemory {
+impl DeferredUnmaps {
     /// Chooses an address range next to the reserved region that can hold all private memory of the layout. The range
     /// is empty if the address space is full.
-    pub(crate) fn for_layout(layout: &Layout, reserved_region: ReservedRegion) -> UnusedMemory {
+    pub(crate) fn for_layout(layout: &Layout, reserved_region: ReservedRegion) -> DeferredUnmaps {
         let bytes = layout.vmas.iter().map(|vma| vma.end - vma.start).sum();
         let start = free_range_excluding(layout, &reserved_region.range(), bytes);
         let free_space = start
             .map(|start| start..start.saturating_add(bytes))
             .filter(|free_space| free_space.end <= STAGING_AREA_START);
-        UnusedMemory { free_space: free_space.unwrap_or(0..0), ..UnusedMemory::default() }
+        DeferredUnmaps { spare_addresses: free_space.unwrap_or(0..0), ..DeferredUnmaps::default() }
     }
 
     /// Moves a range aside to be freed later. A small range is unmapped with the batch instead, and one that cannot be
@@ -50,15 +50,15 @@ impl UnusedMemory {
     pub(crate) fn defer_unmap(
         &mut self,
         remote: &mut Injector<'_>,
-        batch: &mut Batch,
+        batch: &mut SyscallBatch,
         from: Range<u64>,
     ) -> Result<(), TraceError> {
         let size = from.end - from.start;
-        if size < DEFERRED_BYTES_MIN || self.free_space.end - self.free_space.start < size {
+        if size < DEFERRED_UNMAP_BYTES_MIN || self.spare_addresses.end - self.spare_addresses.start < size {
             batch.push_optional(libc::SYS_munmap, [from.start, size]);
             return Ok(());
         }
-        let moved_range = self.free_space.start..self.free_space.start + size;
+        let moved_range = self.spare_addresses.start..self.spare_addresses.start + size;
         let moved = remote.call(libc::SYS_mremap, mremap_args(from.start, size, moved_range.start))?;
         if moved.is_err() {
             return unmap(remote, &from);
@@ -67,7 +67,7 @@ impl UnusedMemory {
         if remote.call(libc::SYS_madvise, args)?.is_err() {
             return unmap(remote, &moved_range);
         }
-        self.free_space.start = moved_range.end;
+        self.spare_addresses.start = moved_range.end;
         self.to_free.push(moved_range);
         Ok(())
     }
@@ -97,9 +97,9 @@ impl UnusedMemory {
                 self.to_free.pop();
             }
             unmap(remote, &chunk)?;
-            let is_quick = chunk_started_at.elapsed() < CHUNK_TIME_TARGET;
+            let is_quick = chunk_started_at.elapsed() < UNMAP_TIME_TARGET;
             self.chunk_bytes = if is_quick { self.chunk_bytes * 2 } else { self.chunk_bytes / 2 }
-                .clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX);
+                .clamp(UNMAP_CHUNK_BYTES_MIN, UNMAP_CHUNK_BYTES_MAX);
             if started_at.elapsed() >= budget {
                 return Ok(());
             }
@@ -126,17 +126,17 @@ fn unmap(remote: &mut Injector<'_>, range: &Range<u64>) -> Result<(), TraceError
 
 /// Minimum size of an unused range that is moved to another address and unmapped later. Smaller ones take at most half
 /// a millisecond to unmap.
-const DEFERRED_BYTES_MIN: u64 = 6 << 20;
+const DEFERRED_UNMAP_BYTES_MIN: u64 = 6 << 20;
 
 /// Minimum number of bytes that one `munmap` frees, which takes 0.1 ms if they are populated.
-const CHUNK_BYTES_MIN: u64 = 1 << 20;
+const UNMAP_CHUNK_BYTES_MIN: u64 = 1 << 20;
 
 /// Maximum number of bytes that one `munmap` frees, meant for unpopulated ranges. It takes 6 ms if they are populated
 /// after all.
-const CHUNK_BYTES_MAX: u64 = 64 << 20;
+const UNMAP_CHUNK_BYTES_MAX: u64 = 64 << 20;
 
 /// The chunk size doubles if freeing a chunk took less than this, and halves otherwise.
-const CHUNK_TIME_TARGET: Duration = Duration::from_micros(100);
+const UNMAP_TIME_TARGET: Duration = Duration::from_micros(100);
 
 #[cfg(test)]
 mod tests {
@@ -158,11 +158,11 @@ mod tests {
     fn all_memory_fits_beside_the_reserved_region() {
         let layout = layout(&[0x40_0000..0x4040_0000, 0x7f00_0000_0000..0x7f20_0000_0000]);
         let reserved_region = ReservedRegion::find(&layout).expect("no space for the reserved region");
-        let unused = UnusedMemory::for_layout(&layout, reserved_region);
-        assert_eq!(unused.free_space.end - unused.free_space.start, 0x4000_0000 + 0x20_0000_0000);
+        let unused = DeferredUnmaps::for_layout(&layout, reserved_region);
+        assert_eq!(unused.spare_addresses.end - unused.spare_addresses.start, 0x4000_0000 + 0x20_0000_0000);
         assert!(
-            unused.free_space.start >= reserved_region.range().end
-                || unused.free_space.end <= reserved_region.range().start
+            unused.spare_addresses.start >= reserved_region.range().end
+                || unused.spare_addresses.end <= reserved_region.range().start
         );
     }
 
@@ -170,7 +170,7 @@ mod tests {
     fn a_range_that_would_reach_the_staging_area_is_not_used() {
         let layout = layout(&[0x40_0000..0x50_0000, 0x10_0000_0000..0x300_0000_0000]);
         let reserved_region = ReservedRegion::find(&layout).expect("no space for the reserved region");
-        assert!(UnusedMemory::for_layout(&layout, reserved_region).free_space.is_empty());
+        assert!(DeferredUnmaps::for_layout(&layout, reserved_region).spare_addresses.is_empty());
     }
 
     #[test]
@@ -184,7 +184,7 @@ mod tests {
     #[test]
     fn overlap_with_pending_memory_is_detected() {
         let unused =
-            UnusedMemory { to_free: vec![0x1000..0x2000, 0x8000..0x9000], ..UnusedMemory::default() };
+            DeferredUnmaps { to_free: vec![0x1000..0x2000, 0x8000..0x9000], ..DeferredUnmaps::default() };
         assert!(unused.overlaps(&(0x1fff..0x3000)) && unused.overlaps(&(0..0xffff)));
         assert!(!unused.overlaps(&(0x2000..0x8000)));
     }

@@ -13,23 +13,23 @@ use machine::sys::ptrace::{ERESTARTNOHAND, NO_CALL, RESTART_BLOCK, Registers};
 use syscalls::at_home::may_fail_with_eintr_on_stop;
 use syscalls::timeouts::{self, RESTART_SYSCALL_NR, identify_restarted_call};
 
-use crate::process::deadline::{self, Deadline};
+use crate::process::deadline::{self, CallExpiry};
 use crate::process::tracee::{Stopped, TraceError};
 use crate::travel::image::RemainingTimeout;
 
 /// The blocking calls of a process's threads, by thread ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Waits(HashMap<LocalPid, ThreadWait>);
+pub struct Waits(HashMap<LocalPid, BlockedThread>);
 
 /// The blocking call of one thread.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct ThreadWait {
+struct BlockedThread {
     /// The number of the original call, if the thread is in `restart_syscall`.
     original_nr: Option<u64>,
     /// The thread's instruction pointer during the call.
     rip: u64,
     /// Upper bound for the time at which the call times out.
-    deadline: Option<Deadline>,
+    deadline: Option<CallExpiry>,
     /// The thread's count of voluntary context switches when the deadline was measured.
     sleep_count: Option<u64>,
     /// Whether the call was restarted with its full timeout, so that the kernel would end it after the deadline.
@@ -41,7 +41,7 @@ impl Waits {
     #[must_use]
     pub fn read(pid: LocalPid) -> Waits {
         let threads = procfs::threads(pid).unwrap_or_default().into_iter();
-        Waits(threads.filter_map(|tid| Some((tid, inspect_thread(pid, tid)?))).collect())
+        Waits(threads.filter_map(|tid| Some((tid, inspect_blocked_thread(pid, tid)?))).collect())
     }
 
     /// Returns the number of the original call that a thread at `rip` is continuing with `restart_syscall`.
@@ -51,7 +51,7 @@ impl Waits {
 
     /// Returns the deadline of the call in which a frozen thread was interrupted.
     #[must_use]
-    pub fn deadline(&self, tid: LocalPid) -> Option<Deadline> {
+    pub fn deadline(&self, tid: LocalPid) -> Option<CallExpiry> {
         self.0.get(&tid)?.deadline
     }
 
@@ -61,11 +61,11 @@ impl Waits {
         let (tid, registers) = (task.tid(), task.registers()?);
         let is_waiting = deadline::is_interruption(registers.rax.cast_signed());
         if let Some(nr) = deadline::untagged_call_number(&registers) {
-            let plain = without_deadline_tag(registers, nr);
+            let plain = with_untagged_call_nr(registers, nr);
             let tag = registers.orig_rax - nr + if nr == RESTART_SYSCALL_NR { POLL } else { nr };
             let wait = self.0.entry(tid).or_default();
             wait.has_late_timeout = nr != RESTART_SYSCALL_NR;
-            wait.deadline = Deadline::from_tagged_nr(pid, &Registers { orig_rax: tag, ..registers })
+            wait.deadline = CallExpiry::from_nr_with_deadline(pid, &Registers { orig_rax: tag, ..registers })
                 .filter(|_| is_waiting);
             return task.set_registers(&plain);
         }
@@ -82,7 +82,7 @@ impl Waits {
     /// Prepares the registers of a thread that is about to be thawed, if it was interrupted in a `poll` with a
     /// deadline.
     pub(super) fn restart_poll(&self, tid: LocalPid, registers: &mut Registers) {
-        let Some(ThreadWait { deadline: Some(deadline), has_late_timeout, .. }) = self.0.get(&tid) else {
+        let Some(BlockedThread { deadline: Some(deadline), has_late_timeout, .. }) = self.0.get(&tid) else {
             return;
         };
         if registers.rax.cast_signed() != RESTART_BLOCK || registers.orig_rax != POLL || deadline.nr != POLL {
@@ -92,14 +92,14 @@ impl Waits {
         if !has_late_timeout {
             // The restart block has the right deadline, but a deputy cannot use that block for a long array, so a later
             // departure needs the tag. The kernel's own restart would drop it, so name `restart_syscall` directly.
-            registers.orig_rax = Deadline { nr: RESTART_SYSCALL_NR, ..*deadline }.tagged_nr();
+            registers.orig_rax = CallExpiry { nr: RESTART_SYSCALL_NR, ..*deadline }.tagged_nr();
         }
     }
 }
 
 /// Returns the registers of a thread in system call `nr`, as they would be if no deadline were stored in the upper half
 /// of the call's number.
-fn without_deadline_tag(registers: Registers, nr: u64) -> Registers {
+fn with_untagged_call_nr(registers: Registers, nr: u64) -> Registers {
     if registers.rax == registers.orig_rax {
         // The kernel has set the call up for its restart already.
         return Registers { rax: nr, orig_rax: nr, ..registers };
@@ -120,7 +120,7 @@ pub(super) fn make_restart_portable(
     waits: Option<&Waits>,
 ) -> RemainingTimeout {
     if registers.orig_rax == NO_CALL {
-        return RemainingTimeout::Original;
+        return RemainingTimeout::Unchanged;
     }
     let original_of = |number| match (number, waits) {
         (RESTART_SYSCALL_NR, Some(waits)) => waits.original_nr(tid, registers.rip),
@@ -133,31 +133,31 @@ pub(super) fn make_restart_portable(
         (RESTART_BLOCK, Some(nr)) if timeouts::may_return_early(nr, &registers.arguments()) => {
             registers.rax = 0;
             registers.orig_rax = NO_CALL;
-            RemainingTimeout::Original
+            RemainingTimeout::Unchanged
         }
         // Such calls never run at a guest: the restart block is in the thread at home, where the call is continued.
         (RESTART_BLOCK, Some(nr)) if timeouts::has_restart_block_at_home(nr) && waits.is_none() => {
-            RemainingTimeout::Original
+            RemainingTimeout::Unchanged
         }
         (RESTART_BLOCK, Some(nr)) => {
             // As with a restart block, a handler that runs first ends the call with EINTR.
             registers.rax = ERESTARTNOHAND.cast_unsigned();
             registers.orig_rax = nr;
             let is_kept_at_home = timeouts::has_restart_block_at_home(nr);
-            if is_kept_at_home { RemainingTimeout::InRestartBlock } else { RemainingTimeout::Original }
+            if is_kept_at_home { RemainingTimeout::InRestartBlock } else { RemainingTimeout::Unchanged }
         }
         // The original call is unknown, so the program can only be given EINTR.
         (RESTART_BLOCK, None) => {
             registers.rax = EINTR.cast_unsigned();
             registers.orig_rax = NO_CALL;
-            RemainingTimeout::Original
+            RemainingTimeout::Unchanged
         }
         (EINTR, _) if may_fail_with_eintr_on_stop(registers.orig_rax) => {
             // Restart the call, unless a signal handler runs first; then it still fails with EINTR.
             registers.rax = ERESTARTNOHAND.cast_unsigned();
             measured_remaining_timeout(registers, tid, waits)
         }
-        _ => RemainingTimeout::Original,
+        _ => RemainingTimeout::Unchanged,
     }
 }
 
@@ -169,26 +169,26 @@ fn measured_remaining_timeout(
     waits: Option<&Waits>,
 ) -> RemainingTimeout {
     match waits.and_then(|waits| waits.deadline(tid)) {
-        Some(deadline) if timeouts::unsaved_timeout_arg_index(registers.orig_rax).is_some() => {
+        Some(deadline) if timeouts::lost_timeout_arg_index(registers.orig_rax).is_some() => {
             RemainingTimeout::Nanos(u64::try_from(deadline.left().as_nanos()).unwrap_or(u64::MAX))
         }
-        _ => RemainingTimeout::Original,
+        _ => RemainingTimeout::Unchanged,
     }
 }
 
-fn inspect_thread(pid: LocalPid, tid: LocalPid) -> Option<ThreadWait> {
+fn inspect_blocked_thread(pid: LocalPid, tid: LocalPid) -> Option<BlockedThread> {
     let call = BlockedCall::read(pid, tid)?;
     if call.nr == RESTART_SYSCALL_NR {
         let wchan = fs::read_to_string(format!("/proc/{pid}/task/{tid}/wchan")).unwrap_or_default();
         let original_nr = call.original_nr(&wchan);
-        return Some(ThreadWait { original_nr, rip: call.rip, ..ThreadWait::default() });
+        return Some(BlockedThread { original_nr, rip: call.rip, ..BlockedThread::default() });
     }
     let mut sleep_count = None;
-    let deadline = Deadline::for_call(pid, (call.nr, &call.args), || {
+    let deadline = CallExpiry::for_call(pid, (call.nr, &call.args), || {
         sleep_count = procfs::voluntary_switches(pid, tid);
-        waited_ns(pid, tid).map(Duration::from_nanos)
+        off_cpu_ns(pid, tid).map(Duration::from_nanos)
     })?;
-    Some(ThreadWait { rip: call.rip, deadline: Some(deadline), sleep_count, ..ThreadWait::default() })
+    Some(BlockedThread { rip: call.rip, deadline: Some(deadline), sleep_count, ..BlockedThread::default() })
 }
 
 /// A system call in which a thread is blocked.
@@ -225,18 +225,18 @@ impl BlockedCall {
 
 /// Returns how long a sleeping thread has been off its CPU, by that CPU's scheduler clock. This is a lower bound,
 /// because the clock stops while a hypervisor has taken the CPU.
-fn waited_ns(pid: LocalPid, tid: LocalPid) -> Option<u64> {
-    let since = exec_start_ns(&format!("/proc/{pid}/task/{tid}"))?;
+fn off_cpu_ns(pid: LocalPid, tid: LocalPid) -> Option<u64> {
+    let since = last_ran_at_ns(&format!("/proc/{pid}/task/{tid}"))?;
     let stat = procfs::read_text(format!("/proc/{pid}/task/{tid}/stat")).ok()?;
     let cpu = procfs::parse_stat_field(&stat, STAT_CPU_FIELD)?;
-    let now = machine::sys::clock::run_on_cpu(cpu, || exec_start_ns("/proc/thread-self")).ok()??;
+    let now = machine::sys::clock::run_on_cpu(cpu, || last_ran_at_ns("/proc/thread-self")).ok()??;
     // The kernel resets `exec_start` to zero when it wakes a thread on another CPU.
     let is_still_asleep = procfs::state_letter(&format!("{pid}/task/{tid}")).is_ok_and(|state| state == 'S');
     now.checked_sub(since).filter(|_| since != 0 && is_still_asleep)
 }
 
 /// Returns when a task last ran, in nanoseconds of its CPU's scheduler clock.
-fn exec_start_ns(task: &str) -> Option<u64> {
+fn last_ran_at_ns(task: &str) -> Option<u64> {
     let text = procfs::read_text(format!("{task}/sched")).ok()?;
     let line = text.lines().find(|line| line.starts_with("se.exec_start"))?;
     let (millis, rest) = line.split_once(':')?.1.trim().split_once('.')?;
@@ -284,7 +284,7 @@ mod tests {
         }
         std::thread::sleep(std::time::Duration::from_millis(300));
         let waited =
-            waited_ns(LocalPid::new(pid), LocalPid::new(pid)).expect("cannot measure the waiting time");
+            off_cpu_ns(LocalPid::new(pid), LocalPid::new(pid)).expect("cannot measure the waiting time");
         sleeper.kill().expect("cannot kill the child");
         sleeper.wait().expect("cannot reap the child");
         assert!((150_000_000..10_000_000_000).contains(&waited), "implausible waiting time: {waited} ns");

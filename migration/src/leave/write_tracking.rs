@@ -32,14 +32,14 @@ pub fn start_write_tracking(
         }
         // A user-mode-only userfaultfd needs no privileges, and still tracks writes by the kernel.
         let flags = libc::O_CLOEXEC | libc::O_NONBLOCK | uffd::USER_MODE_ONLY;
-        inject_open(remote, pid, libc::SYS_userfaultfd, [flags as u64, 0, 0])
+        inject_fd_call(remote, pid, libc::SYS_userfaultfd, [flags as u64, 0, 0])
     })?;
-    let enabled = opened.filter(|fd| uffd::enable_features(fd.as_fd(), uffd::Purpose::TrackWrites).is_ok());
+    let enabled = opened.filter(|fd| uffd::enable_features(fd.as_fd(), uffd::UffdUse::TrackWrites).is_ok());
     Ok(enabled.and_then(|fd| UffdEvents::new(fd).ok()))
 }
 
 /// Injects a call that returns a descriptor, and moves that descriptor from the program into this process.
-fn inject_open(
+fn inject_fd_call(
     remote: &mut Injector<'_>,
     pid: LocalPid,
     nr: i64,
@@ -66,7 +66,7 @@ fn open_uffd_by_device(remote: &mut Injector<'_>, pid: LocalPid) -> Result<Optio
     let mut opened = None;
     if let Some(number) = device_fd {
         let flags = (libc::O_CLOEXEC | libc::O_NONBLOCK) as u64;
-        opened = inject_open(remote, pid, libc::SYS_ioctl, [number, USERFAULTFD_IOC_NEW, flags])?;
+        opened = inject_fd_call(remote, pid, libc::SYS_ioctl, [number, USERFAULTFD_IOC_NEW, flags])?;
         remote.call_checked("closing a descriptor", libc::SYS_close, [number])?;
     }
     scratch::unmap(remote, scratch_at)?;
@@ -87,10 +87,10 @@ fn pass_descriptor(
     let sent =
         duplicate_fd(pid, sending_fd).and_then(|socket| fds::send(socket.as_fd(), &[0], Some(file.as_fd())));
     // A `struct msghdr` for one data byte and one passed descriptor.
-    let message = [0, 0, scratch_at + IOVEC_OFFSET, 1, scratch_at + CMSG_OFFSET, CMSG_BYTES, 0];
-    let vector = [scratch_at + DATA_OFFSET, 1];
+    let message = [0, 0, scratch_at + SCRATCH_IOVEC_OFFSET, 1, scratch_at + CMSG_OFFSET, CMSG_BYTES, 0];
+    let vector = [scratch_at + SCRATCH_PAYLOAD_OFFSET, 1];
     let written = write_words(memory, scratch_at, &message)
-        .and_then(|()| write_words(memory, scratch_at + IOVEC_OFFSET, &vector));
+        .and_then(|()| write_words(memory, scratch_at + SCRATCH_IOVEC_OFFSET, &vector));
     let mut number = None;
     if sent.is_ok() && written.is_ok() {
         let flags = (libc::MSG_CMSG_CLOEXEC | libc::MSG_DONTWAIT) as u64;
@@ -116,8 +116,8 @@ const USERFAULTFD_IOC_NEW: u64 = 0xaa00;
 
 // Offsets in the scratch page: `msg_controllen` within the 56-byte `struct msghdr`, and the buffers that follow it.
 const MSG_CONTROLLEN_OFFSET: u64 = 40;
-const IOVEC_OFFSET: u64 = 64;
-const DATA_OFFSET: u64 = 80;
+const SCRATCH_IOVEC_OFFSET: u64 = 64;
+const SCRATCH_PAYLOAD_OFFSET: u64 = 80;
 const CMSG_OFFSET: u64 = 96;
 /// `CMSG_SPACE` for one descriptor, and the size of the `cmsghdr` that precedes it.
 const CMSG_BYTES: u64 = 24;

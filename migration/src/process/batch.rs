@@ -13,7 +13,7 @@ use crate::process::tracee::TraceError;
 
 /// A list of calls to inject, whose arguments do not depend on each other's results.
 #[derive(Debug, Default)]
-pub(crate) struct Batch(Vec<InjectedCall>);
+pub(crate) struct SyscallBatch(Vec<InjectedCall>);
 
 #[derive(Debug)]
 struct InjectedCall {
@@ -23,7 +23,7 @@ struct InjectedCall {
     args: [u64; 6],
 }
 
-impl Batch {
+impl SyscallBatch {
     /// Adds a call that must succeed. Later calls are executed even if it fails.
     pub(crate) fn push_required<const N: usize>(&mut self, what: &'static str, nr: i64, args: [u64; N]) {
         self.0.push(InjectedCall { error_context: Some(what), nr, args: pad_args(args) });
@@ -37,20 +37,20 @@ impl Batch {
     /// Injects the system calls into a thread, using the `syscall` instruction in the reserved region. For all but the
     /// smallest batches, no program code may be running in that address space.
     pub(crate) fn run(self, remote: &mut Injector<'_>) -> Result<(), TraceError> {
-        self.run_with(remote, |_| ())
+        self.run_reporting(remote, |_| ())
     }
 
-    /// Like [`Batch::run`], but also reports to `on_result`, in order, whether each call succeeded.
-    pub(crate) fn run_with(
+    /// Like [`SyscallBatch::run`], but also reports to `on_result`, in order, whether each call succeeded.
+    pub(crate) fn run_reporting(
         self,
         remote: &mut Injector<'_>,
         mut on_result: impl FnMut(bool),
     ) -> Result<(), TraceError> {
         let (tid, mut failure) = (remote.tid(), None);
-        for calls in self.0.chunks(LOOP_CALLS_MAX) {
+        for calls in self.0.chunks(SYSCALL_LOOP_CALLS_MAX) {
             let results = match calls.len() {
                 ..LOOP_CALLS_MIN => calls.iter().map(|call| remote.call(call.nr, call.args)).collect(),
-                _ => run_in_loop(remote, calls),
+                _ => run_in_injected_loop(remote, calls),
             };
             for (call, result) in calls.iter().zip(results?) {
                 on_result(result.is_ok());
@@ -62,7 +62,7 @@ impl Batch {
 }
 
 /// Executes these calls with a single ptrace stop, and returns their results.
-fn run_in_loop(
+fn run_in_injected_loop(
     remote: &mut Injector<'_>,
     calls: &[InjectedCall],
 ) -> Result<Vec<Result<u64, Errno>>, TraceError> {
@@ -76,9 +76,9 @@ fn run_in_loop(
     let memory = open_memory(tid).map_err(failed)?;
     let words = calls.iter().flat_map(|call| [call.nr.cast_unsigned()].into_iter().chain(call.args));
     let mut records: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
-    let code = remote.call_site_address() + LOOP_CODE_OFFSET;
+    let code = remote.call_site_address() + SYSCALL_LOOP_OFFSET;
     let records_address = remote.call_site_address() + CALL_RECORDS_OFFSET;
-    memory.write_all_at(&LOOP_CODE, code).map_err(failed)?;
+    memory.write_all_at(&SYSCALL_LOOP_CODE, code).map_err(failed)?;
     memory.write_all_at(&records, records_address).map_err(failed)?;
     remote.run_code(code, records_address..records_address + records.len() as u64)?;
     memory.read_exact_at(&mut records, records_address).map_err(failed)?;
@@ -88,7 +88,7 @@ fn run_in_loop(
 
 /// Machine code that executes the call records from `rbx` to `rbp` and replaces each call number with the result.
 #[rustfmt::skip]
-const LOOP_CODE: [u8; 43] = [
+const SYSCALL_LOOP_CODE: [u8; 43] = [
     0x48, 0x8b, 0x03,       // mov rax, [rbx]
     0x48, 0x8b, 0x7b, 8,    // mov rdi, [rbx + 8]
     0x48, 0x8b, 0x73, 16,   // mov rsi, [rbx + 16]
@@ -104,16 +104,16 @@ const LOOP_CODE: [u8; 43] = [
     0xeb, 0xc7,             // jmp to the int3 of the call site
 ];
 
-/// Offsets of [`LOOP_CODE`] and of its call records from the start of the reserved region. The code is in the first
+/// Offsets of [`SYSCALL_LOOP_CODE`] and of its call records from the start of the reserved region. The code is in the first
 /// page. The records follow the first scratch page, which stays free for data that the arguments point to.
-const LOOP_CODE_OFFSET: u64 = 16;
+const SYSCALL_LOOP_OFFSET: u64 = 16;
 const CALL_RECORDS_OFFSET: u64 = 0x2000;
 
 /// Words per record: the call number and six arguments.
 const CALL_RECORD_WORDS: usize = 7;
 
-/// Minimum number of system calls for which [`LOOP_CODE`] is used; fewer are just as fast injected one by one.
+/// Minimum number of system calls for which [`SYSCALL_LOOP_CODE`] is used; fewer are just as fast injected one by one.
 const LOOP_CALLS_MIN: usize = 3;
 
-/// Maximum number of system calls per run of [`LOOP_CODE`]; their records fill seven pages.
-const LOOP_CALLS_MAX: usize = 512;
+/// Maximum number of system calls per run of [`SYSCALL_LOOP_CODE`]; their records fill seven pages.
+const SYSCALL_LOOP_CALLS_MAX: usize = 512;

@@ -28,7 +28,7 @@ use crate::vdso;
 
 /// The address of a `syscall` instruction for injected calls, and how control returns to the tracer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CallSite {
+pub enum InjectionSite {
     /// A lone `syscall` instruction at this address; the tracer stops the thread at syscall exit. Used in a
     /// [`RecoveryArea`], and for program text that must not be changed.
     BareSyscall(u64),
@@ -36,11 +36,11 @@ pub enum CallSite {
     SyscallThenTrap(u64),
 }
 
-/// Machine code for `syscall; int3`, the content of a [`CallSite::SyscallThenTrap`].
-pub const TRAP_CODE: [u8; 3] = [0x0f, 0x05, 0xcc];
+/// Machine code for `syscall; int3`, the content of a [`InjectionSite::SyscallThenTrap`].
+pub const SYSCALL_INT3_CODE: [u8; 3] = [0x0f, 0x05, 0xcc];
 
 /// Offset of `rip` from the start of the `syscall; int3` code after an injected call has finished.
-pub const TRAP_BYTES: u64 = TRAP_CODE.len() as u64;
+pub const SYSCALL_INT3_BYTES: u64 = SYSCALL_INT3_CODE.len() as u64;
 
 /// Spare bytes in a process's text that hold a `syscall` instruction for injected calls, followed by the *recovery
 /// code*, which restores the thread's registers and signal mask if the tracer dies.
@@ -51,9 +51,9 @@ pub const TRAP_BYTES: u64 = TRAP_CODE.len() as u64;
 #[derive(Debug)]
 pub struct RecoveryArea {
     memory: File,
-    addr: u64,
+    start: u64,
     /// Pages into which earlier migration attempts have written recovery code.
-    earlier_pages: Vec<u64>,
+    patched_pages: Vec<u64>,
 }
 
 impl RecoveryArea {
@@ -91,57 +91,57 @@ impl RecoveryArea {
                 continue;
             }
             let memory = open_memory(pid)?;
-            let area = RecoveryArea { memory, addr: map.end - AREA_BYTES, earlier_pages: Vec::new() };
-            let copied = is_private_copy(&pages, area.page())?;
+            let area = RecoveryArea { memory, start: map.end - CODE_AREA_BYTES, patched_pages: Vec::new() };
+            let copied = is_private_copy(&pages, area.page_address())?;
             match area.classify_content(pid, &map, copied) {
                 Ok(PageTailState::Erased) => earlier_areas.push(area),
-                Ok(PageTailState::HasRecoveryCode) => armed.push(area),
+                Ok(PageTailState::HasRestoreCode) => armed.push(area),
                 Ok(PageTailState::Untouched) if fresh.is_none() => fresh = Some(area),
                 // The page holds something else or cannot be read.
                 Ok(_) | Err(_) => {}
             }
         }
         earlier_areas.extend(unused(armed)?);
-        let pages = earlier_areas.iter().map(RecoveryArea::page).collect();
+        let pages = earlier_areas.iter().map(RecoveryArea::page_address).collect();
         let best = earlier_areas.into_iter().next().or(fresh);
         let reason = "no executable page of the program has 512 unused bytes for homing's recovery code";
         let best = best.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, reason))?;
-        Ok(RecoveryArea { earlier_pages: pages, ..best })
+        Ok(RecoveryArea { patched_pages: pages, ..best })
     }
 
     /// Returns the `syscall` instruction in this area, at which calls are injected.
     #[must_use]
-    pub fn call_site(&self) -> CallSite {
-        CallSite::BareSyscall(self.addr)
+    pub fn call_site(&self) -> InjectionSite {
+        InjectionSite::BareSyscall(self.start)
     }
 
     /// Returns the address of the page that contains the area. That page need not be migrated.
     #[must_use]
-    pub fn page(&self) -> u64 {
-        self.addr & !(PAGE - 1)
+    pub fn page_address(&self) -> u64 {
+        self.start & !(PAGE - 1)
     }
 
     /// Returns the pages of this area and of earlier ones. They differ from their files only by homing's code, so they
     /// need not be migrated.
-    pub fn pages(&self) -> impl Iterator<Item = u64> {
-        let own_page = self.page();
+    pub fn dirtied_pages(&self) -> impl Iterator<Item = u64> {
+        let own_page = self.page_address();
         std::iter::once(own_page)
-            .chain(self.earlier_pages.iter().copied().filter(move |page| *page != own_page))
+            .chain(self.patched_pages.iter().copied().filter(move |page| *page != own_page))
     }
 
     /// Returns the address of the code that restores a thread after an injected call. A thread that resumes there
-    /// continues with the state passed to [`RecoveryArea::write_code`].
+    /// continues with the state passed to [`RecoveryArea::write_restore_code`].
     #[must_use]
-    pub fn recovery_address(&self) -> u64 {
-        self.addr + SYSCALL_OPCODE.len() as u64
+    pub fn restore_code_at(&self) -> u64 {
+        self.start + SYSCALL_OPCODE.len() as u64
     }
 
     /// Writes the recovery code that restores these registers and this signal mask.
     ///
     /// # Errors
     /// Fails if the process has exited.
-    pub fn write_code(&self, registers: &Registers, mask: u64) -> io::Result<()> {
-        self.memory.write_all_at(&recovery_code(&registers_for_restart(registers), mask), self.addr)
+    pub fn write_restore_code(&self, registers: &Registers, mask: u64) -> io::Result<()> {
+        self.memory.write_all_at(&thread_restore_code(&registers_for_restart(registers), mask), self.start)
     }
 
     /// Overwrites the recovery code with zeros, which restores the content of the program's file.
@@ -149,13 +149,13 @@ impl RecoveryArea {
     /// # Errors
     /// Fails if the process has exited.
     pub fn erase(&self) -> io::Result<()> {
-        self.memory.write_all_at(&[0; AREA_LENGTH], self.addr)
+        self.memory.write_all_at(&[0; CODE_AREA_LEN], self.start)
     }
 
     fn classify_content(&self, pid: LocalPid, map: &MapLine, copied: bool) -> io::Result<PageTailState> {
         let mut in_memory = [0; PAGE_BYTES];
-        self.memory.read_exact_at(&mut in_memory, self.page())?;
-        let (text, area) = in_memory.split_at(PAGE_BYTES - AREA_LENGTH);
+        self.memory.read_exact_at(&mut in_memory, self.page_address())?;
+        let (text, area) = in_memory.split_at(PAGE_BYTES - CODE_AREA_LEN);
         let zeros = area.iter().all(|byte| *byte == 0);
         if !copied {
             return Ok(if zeros { PageTailState::Untouched } else { PageTailState::OtherContent });
@@ -165,22 +165,22 @@ impl RecoveryArea {
             original.copy_from_slice(vdso::last_page()?);
         } else {
             let file = File::open(format!("/proc/{pid}/map_files/{:x}-{:x}", map.start, map.end))?;
-            shared::read(&file, map.offset + (self.page() - map.start), &mut original)?;
+            shared::read(&file, map.offset + (self.page_address() - map.start), &mut original)?;
         }
-        let (original_text, original_area) = original[..].split_at(PAGE_BYTES - AREA_LENGTH);
-        let armed = area.starts_with(&recovery_code(&Registers::default(), 0)[..SIGNAL_MASK_OFFSET]);
+        let (original_text, original_area) = original[..].split_at(PAGE_BYTES - CODE_AREA_LEN);
+        let armed = area.starts_with(&thread_restore_code(&Registers::default(), 0)[..SAVED_SIGMASK_OFFSET]);
         Ok(match () {
             () if text != original_text || original_area.iter().any(|byte| *byte != 0) => {
                 PageTailState::OtherContent
             }
             () if zeros => PageTailState::Erased,
-            () if armed => PageTailState::HasRecoveryCode,
+            () if armed => PageTailState::HasRestoreCode,
             () => PageTailState::OtherContent,
         })
     }
 
     fn code_range(&self) -> Range<u64> {
-        self.addr..self.addr + SIGNAL_MASK_OFFSET as u64
+        self.start..self.start + SAVED_SIGMASK_OFFSET as u64
     }
 }
 
@@ -192,7 +192,7 @@ enum PageTailState {
     /// The page is a private copy with the file's content: homing has written code there and erased it again.
     Erased,
     /// A private copy that differs from the file only by recovery code, left by a warden that was killed.
-    HasRecoveryCode,
+    HasRestoreCode,
     /// Any other content, which must not be overwritten.
     OtherContent,
 }
@@ -231,7 +231,7 @@ pub fn restart_spurious_eintr(registers: Registers) -> Registers {
 }
 
 /// Generates the position-independent content of the area: `syscall`, the recovery code and its data.
-fn recovery_code(registers: &Registers, mask: u64) -> Vec<u8> {
+fn thread_restore_code(registers: &Registers, mask: u64) -> Vec<u8> {
     let r = registers;
     // The registers in the order of their hardware numbers, without rsp (number 4), which is restored last.
     let numbers = (0..16u8).filter(|number| *number != 4);
@@ -240,7 +240,7 @@ fn recovery_code(registers: &Registers, mask: u64) -> Vec<u8> {
     let mut code = SYSCALL_OPCODE.to_vec();
     code.extend_from_slice(&[0xb8, 14, 0, 0, 0]); // mov eax, rt_sigprocmask
     code.extend_from_slice(&[0xbf, 2, 0, 0, 0]); // mov edi, SIG_SETMASK
-    push_rip_relative(&mut code, &[0x48, 0x8d, 0x35], SIGNAL_MASK_OFFSET); // lea rsi, [mask]
+    push_rip_relative(&mut code, &[0x48, 0x8d, 0x35], SAVED_SIGMASK_OFFSET); // lea rsi, [mask]
     code.extend_from_slice(&[0x31, 0xd2]); // xor edx, edx
     code.extend_from_slice(&[0x41, 0xba, 8, 0, 0, 0]); // mov r10d, 8
     code.extend_from_slice(&SYSCALL_OPCODE);
@@ -249,11 +249,11 @@ fn recovery_code(registers: &Registers, mask: u64) -> Vec<u8> {
         let opcode = [prefix, 0x8b, 0x05 | (number & 7) << 3]; // mov reg, [value]
         push_rip_relative(&mut code, &opcode, SAVED_REGISTERS_OFFSET + at * 8);
     }
-    push_rip_relative(&mut code, &[0x48, 0x8d, 0x25], RFLAGS_OFFSET); // lea rsp, [flags]
+    push_rip_relative(&mut code, &[0x48, 0x8d, 0x25], SAVED_RFLAGS_OFFSET); // lea rsp, [flags]
     code.push(0x9d); // popfq
-    push_rip_relative(&mut code, &[0x48, 0x8b, 0x25], RSP_OFFSET); // mov rsp, [stack]
-    push_rip_relative(&mut code, &[0xff, 0x25], RIP_OFFSET); // jmp [resume]
-    code.resize(SIGNAL_MASK_OFFSET, 0);
+    push_rip_relative(&mut code, &[0x48, 0x8b, 0x25], SAVED_RSP_OFFSET); // mov rsp, [stack]
+    push_rip_relative(&mut code, &[0xff, 0x25], SAVED_RIP_OFFSET); // jmp [resume]
+    code.resize(SAVED_SIGMASK_OFFSET, 0);
     let data = [mask, r.eflags, r.rsp, r.rip].into_iter().chain(low).chain(high);
     code.extend(data.flat_map(u64::to_le_bytes));
     code
@@ -269,13 +269,13 @@ fn push_rip_relative(code: &mut Vec<u8>, opcode: &[u8], target: usize) {
 /// Machine code of the `syscall` instruction.
 pub(crate) const SYSCALL_OPCODE: [u8; 2] = [0x0f, 0x05];
 const EINTR_RESULT: i64 = -(libc::EINTR as i64);
-const AREA_BYTES: u64 = AREA_LENGTH as u64;
-const AREA_LENGTH: usize = 512;
-const SIGNAL_MASK_OFFSET: usize = 256;
-const RFLAGS_OFFSET: usize = SIGNAL_MASK_OFFSET + 8;
-const RSP_OFFSET: usize = RFLAGS_OFFSET + 8;
-const RIP_OFFSET: usize = RSP_OFFSET + 8;
-const SAVED_REGISTERS_OFFSET: usize = RIP_OFFSET + 8;
+const CODE_AREA_BYTES: u64 = CODE_AREA_LEN as u64;
+const CODE_AREA_LEN: usize = 512;
+const SAVED_SIGMASK_OFFSET: usize = 256;
+const SAVED_RFLAGS_OFFSET: usize = SAVED_SIGMASK_OFFSET + 8;
+const SAVED_RSP_OFFSET: usize = SAVED_RFLAGS_OFFSET + 8;
+const SAVED_RIP_OFFSET: usize = SAVED_RSP_OFFSET + 8;
+const SAVED_REGISTERS_OFFSET: usize = SAVED_RIP_OFFSET + 8;
 
 #[cfg(test)]
 mod tests {
@@ -283,10 +283,10 @@ mod tests {
 
     #[test]
     fn the_code_fits_before_its_data() {
-        let code = recovery_code(&Registers::default(), 0);
+        let code = thread_restore_code(&Registers::default(), 0);
         assert_eq!(code.len(), SAVED_REGISTERS_OFFSET + 15 * 8);
-        assert!(code.len() as u64 <= AREA_BYTES);
-        assert_eq!(code[SIGNAL_MASK_OFFSET - 1], 0, "the code must end before the mask");
+        assert!(code.len() as u64 <= CODE_AREA_BYTES);
+        assert_eq!(code[SAVED_SIGMASK_OFFSET - 1], 0, "the code must end before the mask");
     }
 
     #[test]

@@ -21,7 +21,7 @@ use crate::process::memory::read_words;
 
 /// The time at which one blocking system call times out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Deadline {
+pub struct CallExpiry {
     /// The system call number.
     pub nr: u64,
     /// Expiry time in milliseconds of home's `CLOCK_MONOTONIC`.
@@ -32,7 +32,7 @@ pub struct Deadline {
     pub timeout_result: i64,
 }
 
-impl Deadline {
+impl CallExpiry {
     /// Computes the deadline of a call of process `pid`, if it has a timeout. `waited` returns a lower bound of the
     /// time waited so far.
     #[must_use]
@@ -40,13 +40,13 @@ impl Deadline {
         pid: LocalPid,
         (nr, args): (u64, &[u64; 6]),
         waited: impl FnOnce() -> Option<Duration>,
-    ) -> Option<Deadline> {
+    ) -> Option<CallExpiry> {
         let (timeout, result) = call_timeout(pid, nr, args).filter(|(timeout, _)| !timeout.is_zero())?;
         let timeout_ms =
             u64::try_from(timeout.as_nanos().div_ceil(1_000_000)).ok().filter(|ms| *ms <= TIMEOUT_MS_MAX)?;
         let waited_ms = u64::try_from(waited()?.as_millis()).ok()?;
         let at_ms = now_ms() + 1 + timeout_ms.saturating_sub(waited_ms);
-        Some(Deadline { nr, at_ms, timeout_ms, timeout_result: result })
+        Some(CallExpiry { nr, at_ms, timeout_ms, timeout_result: result })
     }
 
     /// Returns the time until the deadline, or zero once it has passed.
@@ -63,17 +63,17 @@ impl Deadline {
         self.at_ms << 32 | self.nr
     }
 
-    /// Recovers the deadline of a stopped thread's call, if its number is a [`Deadline::tagged_nr`].
+    /// Recovers the deadline of a stopped thread's call, if its number is a [`CallExpiry::tagged_nr`].
     #[must_use]
-    pub fn from_tagged_nr(pid: LocalPid, registers: &Registers) -> Option<Deadline> {
+    pub fn from_nr_with_deadline(pid: LocalPid, registers: &Registers) -> Option<CallExpiry> {
         let nr = untagged_call_number(registers)?;
-        let full_timeout = Deadline::for_call(pid, (nr, &registers.arguments()), || Some(Duration::ZERO))?;
+        let full_timeout = CallExpiry::for_call(pid, (nr, &registers.arguments()), || Some(Duration::ZERO))?;
         let waited_ms = full_timeout.at_ms.wrapping_sub(registers.orig_rax >> 32) & LOW_32_BITS;
-        Some(Deadline { at_ms: full_timeout.at_ms.checked_sub(waited_ms)?, ..full_timeout })
+        Some(CallExpiry { at_ms: full_timeout.at_ms.checked_sub(waited_ms)?, ..full_timeout })
     }
 }
 
-/// Returns the plain number of a stopped thread's call, if that number is a [`Deadline::tagged_nr`].
+/// Returns the plain number of a stopped thread's call, if that number is a [`CallExpiry::tagged_nr`].
 #[must_use]
 pub(crate) fn untagged_call_number(registers: &Registers) -> Option<u64> {
     (registers.orig_rax != NO_CALL && registers.orig_rax > LOW_32_BITS)

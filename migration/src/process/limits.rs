@@ -10,10 +10,10 @@ use machine::procfs;
 
 /// The limits on address space, data, stack and locked memory. All other limits apply only at home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Limits([Limit; 4]);
+pub struct Limits([SoftHardLimit; 4]);
 
 /// A soft and a hard limit in bytes; `None` means unlimited.
-pub type Limit = (Option<u64>, Option<u64>);
+pub type SoftHardLimit = (Option<u64>, Option<u64>);
 
 impl Limits {
     /// Reads the limits of a process at home. With `CAP_IPC_LOCK`, locked memory counts as unlimited.
@@ -36,12 +36,12 @@ impl Limits {
             let mut words = line.split_whitespace().map(|word| word.parse().ok());
             (words.next().flatten(), words.next().flatten())
         };
-        Ok(Limits(RESOURCES.map(limit)))
+        Ok(Limits(MEM_RLIMITS.map(limit)))
     }
 
     /// Records a limit that the program has set. Resources other than these four are ignored.
-    pub fn set(&mut self, resource: u64, limit: Limit) {
-        if let Some(at) = RESOURCES.iter().position(|(known, _)| *known as u64 == resource) {
+    pub fn set(&mut self, resource: u64, limit: SoftHardLimit) {
+        if let Some(at) = MEM_RLIMITS.iter().position(|(known, _)| *known as u64 == resource) {
             self.0[at] = limit;
         }
     }
@@ -54,7 +54,7 @@ impl Limits {
     pub fn apply(&self, pid: LocalPid) -> io::Result<()> {
         let existing = Limits::read_from_proc(pid)?;
         let pid = i32::try_from(pid.get()).ok().and_then(Pid::from_raw);
-        for (((resource, _), (wanted, _)), (_, hard)) in RESOURCES.into_iter().zip(self.0).zip(existing.0) {
+        for (((resource, _), (wanted, _)), (_, hard)) in MEM_RLIMITS.into_iter().zip(self.0).zip(existing.0) {
             let set = |current, maximum| prlimit(pid, resource, Rlimit { current, maximum });
             let is_within = hard.is_none_or(|hard| wanted.is_some_and(|wanted| wanted <= hard));
             if is_within {
@@ -80,7 +80,7 @@ impl Limits {
 }
 
 /// The resources, with the labels of their lines in `/proc/PID/limits`.
-const RESOURCES: [(Resource, &str); 4] = [
+const MEM_RLIMITS: [(Resource, &str); 4] = [
     (Resource::As, "Max address space"),
     (Resource::Data, "Max data size"),
     (Resource::Stack, "Max stack size"),

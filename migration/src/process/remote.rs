@@ -6,11 +6,11 @@ use std::os::unix::fs::FileExt;
 
 use machine::pid::LocalPid;
 use machine::sys::Errno;
-use machine::sys::ptrace::{BASE_OPTIONS, EXIT_KILL, NO_CALL, Registers, Resume, SUSPEND_SECCOMP};
+use machine::sys::ptrace::{BASE_PTRACE_OPTIONS, EXIT_KILL, NO_CALL, Registers, ResumeMode, SUSPEND_SECCOMP};
 use machine::sys::signal::{self, bit};
 use machine::sys::wait::Event;
 
-use crate::process::call_site::{CallSite, RecoveryArea, TRAP_BYTES, TRAP_CODE};
+use crate::process::call_site::{InjectionSite, RecoveryArea, SYSCALL_INT3_BYTES, SYSCALL_INT3_CODE};
 use crate::process::tracee::{Stopped, TraceError, Waiter};
 
 /// A stopped thread into which system calls can be injected.
@@ -23,9 +23,9 @@ use crate::process::tracee::{Stopped, TraceError, Waiter};
 pub struct Injector<'w> {
     waiter: &'w Waiter,
     task: Option<Stopped>,
-    call_site: CallSite,
+    call_site: InjectionSite,
     /// Address of the recovery code that restores the thread if the tracer dies, if there is any.
-    recovery_address: Option<u64>,
+    restore_code_at: Option<u64>,
     /// Whether the thread's seccomp filter is suspended until it is released.
     is_seccomp_suspended: bool,
     registers: Registers,
@@ -49,7 +49,7 @@ impl<'w> Injector<'w> {
     /// # Errors
     /// Fails if the thread dies.
     pub fn with_trap_code(waiter: &'w Waiter, task: Stopped, syscall_at: u64) -> Result<Self, TraceError> {
-        Injector::take_over(waiter, task, CallSite::SyscallThenTrap(syscall_at), None)
+        Injector::take_over(waiter, task, InjectionSite::SyscallThenTrap(syscall_at), None)
     }
 
     /// Takes over a thread of a body and suspends the seccomp filter for that thread (`PTRACE_O_SUSPEND_SECCOMP`) until
@@ -66,12 +66,12 @@ impl<'w> Injector<'w> {
         task: Stopped,
         (memory, syscall_at): (&File, u64),
     ) -> Result<Injector<'w>, TraceError> {
-        memory.write_all_at(&TRAP_CODE, syscall_at).map_err(|error| TraceError::Kernel {
+        memory.write_all_at(&SYSCALL_INT3_CODE, syscall_at).map_err(|error| TraceError::Kernel {
             what: "writing the code for injected system calls",
             tid: task.tid(),
             errno: error.into(),
         })?;
-        task.set_options(BASE_OPTIONS | EXIT_KILL | SUSPEND_SECCOMP)?;
+        task.set_options(BASE_PTRACE_OPTIONS | EXIT_KILL | SUSPEND_SECCOMP)?;
         Ok(Injector { is_seccomp_suspended: true, ..Injector::with_trap_code(waiter, task, syscall_at)? })
     }
 
@@ -80,33 +80,33 @@ impl<'w> Injector<'w> {
     /// # Errors
     /// Fails if the thread dies.
     pub fn with_bare_syscall(waiter: &'w Waiter, task: Stopped, syscall_at: u64) -> Result<Self, TraceError> {
-        Injector::take_over(waiter, task, CallSite::BareSyscall(syscall_at), None)
+        Injector::take_over(waiter, task, InjectionSite::BareSyscall(syscall_at), None)
     }
 
     fn take_over(
         waiter: &'w Waiter,
         task: Stopped,
-        call_site: CallSite,
+        call_site: InjectionSite,
         area: Option<&RecoveryArea>,
     ) -> Result<Injector<'w>, TraceError> {
         let registers = task.registers()?;
         let mask = task.signal_mask()?;
         if let Some(area) = area {
-            area.write_code(&registers, mask).map_err(|_| TraceError::Died(task.tid()))?;
+            area.write_restore_code(&registers, mask).map_err(|_| TraceError::Died(task.tid()))?;
             // From here on the thread restores itself if it is resumed, so it is safe to block all signals.
-            task.set_registers(&Registers { rip: area.recovery_address(), orig_rax: NO_CALL, ..registers })?;
+            task.set_registers(&Registers { rip: area.restore_code_at(), orig_rax: NO_CALL, ..registers })?;
         }
         // If SIGTRAP is blocked when a trap occurs, the kernel resets the program's handler for it.
         let blocked = match call_site {
-            CallSite::SyscallThenTrap(_) => ALL_SIGNALS & !bit(libc::SIGTRAP),
-            CallSite::BareSyscall(_) => ALL_SIGNALS,
+            InjectionSite::SyscallThenTrap(_) => ALL_SIGNALS & !bit(libc::SIGTRAP),
+            InjectionSite::BareSyscall(_) => ALL_SIGNALS,
         };
         task.set_signal_mask(blocked)?;
         Ok(Injector {
             waiter,
             task: Some(task),
             call_site,
-            recovery_address: area.map(RecoveryArea::recovery_address),
+            restore_code_at: area.map(RecoveryArea::restore_code_at),
             is_seccomp_suspended: false,
             registers,
             saved_signal_mask: mask,
@@ -142,12 +142,12 @@ impl<'w> Injector<'w> {
         let entered = Registers { rax, rdi, rsi, rdx, r10, r8, r9, rip, orig_rax: NO_CALL, ..self.registers };
         task.set_registers(&entered)?;
         let task = match self.call_site {
-            CallSite::BareSyscall(_) => {
-                let task = self.resume_until(task, Resume::Syscall, Event::Syscall)?;
-                self.resume_until(task, Resume::Syscall, Event::Syscall)?
+            InjectionSite::BareSyscall(_) => {
+                let task = self.resume_until(task, ResumeMode::Syscall, Event::Syscall)?;
+                self.resume_until(task, ResumeMode::Syscall, Event::Syscall)?
             }
-            CallSite::SyscallThenTrap(_) => {
-                self.resume_until(task, Resume::Cont, Event::Signal(libc::SIGTRAP))?
+            InjectionSite::SyscallThenTrap(_) => {
+                self.resume_until(task, ResumeMode::Cont, Event::Signal(libc::SIGTRAP))?
             }
         };
         let result = task.registers()?.rax.cast_signed();
@@ -157,7 +157,7 @@ impl<'w> Injector<'w> {
 
     /// Returns the address of the `syscall` instruction used for injected calls.
     pub(crate) fn call_site_address(&self) -> u64 {
-        let (CallSite::BareSyscall(at) | CallSite::SyscallThenTrap(at)) = self.call_site;
+        let (InjectionSite::BareSyscall(at) | InjectionSite::SyscallThenTrap(at)) = self.call_site;
         at
     }
 
@@ -167,7 +167,7 @@ impl<'w> Injector<'w> {
         let task = self.task.take().ok_or(TraceError::Died(UNKNOWN_TID))?;
         let Range { start: rbx, end: rbp } = data;
         task.set_registers(&Registers { rip, rbx, rbp, orig_rax: NO_CALL, ..self.registers })?;
-        self.task = Some(self.resume_until(task, Resume::Cont, Event::Signal(libc::SIGTRAP))?);
+        self.task = Some(self.resume_until(task, ResumeMode::Cont, Event::Signal(libc::SIGTRAP))?);
         Ok(())
     }
 
@@ -191,7 +191,7 @@ impl<'w> Injector<'w> {
     /// Fails if the thread has died.
     pub fn restore(mut self) -> Result<Stopped, TraceError> {
         let Some(task) = self.task.take() else { return Err(TraceError::Died(UNKNOWN_TID)) };
-        if let Some(rip) = self.recovery_address {
+        if let Some(rip) = self.restore_code_at {
             task.set_registers(&Registers { rip, orig_rax: NO_CALL, ..self.registers })?;
         }
         self.reenable_seccomp(&task)?;
@@ -214,7 +214,7 @@ impl<'w> Injector<'w> {
     }
 
     fn reenable_seccomp(&self, task: &Stopped) -> Result<(), TraceError> {
-        if self.is_seccomp_suspended { task.set_options(BASE_OPTIONS | EXIT_KILL) } else { Ok(()) }
+        if self.is_seccomp_suspended { task.set_options(BASE_PTRACE_OPTIONS | EXIT_KILL) } else { Ok(()) }
     }
 
     fn resend_deferred_signals(&self, task: &Stopped) {
@@ -226,14 +226,14 @@ impl<'w> Injector<'w> {
         }
     }
 
-    fn resume_until(&mut self, task: Stopped, how: Resume, wanted: Event) -> Result<Stopped, TraceError> {
+    fn resume_until(&mut self, task: Stopped, how: ResumeMode, wanted: Event) -> Result<Stopped, TraceError> {
         let mut task = task.resume(how, 0)?;
         for _ in 0..UNRELATED_STOPS_MAX {
             let (stopped, event) = self.waiter.wait_for_stop(task)?;
             // The trap may be left over from an earlier call, if it was still pending when the thread was stopped.
             let is_ours = match self.call_site {
-                CallSite::SyscallThenTrap(start) if event == wanted => {
-                    stopped.registers()?.rip == start + TRAP_BYTES
+                InjectionSite::SyscallThenTrap(start) if event == wanted => {
+                    stopped.registers()?.rip == start + SYSCALL_INT3_BYTES
                 }
                 _ => true,
             };

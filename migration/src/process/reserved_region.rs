@@ -44,7 +44,7 @@ impl ReservedRegion {
         layout::free_range(layout, REGION_BYTES).map(|base| ReservedRegion { base })
     }
 
-    /// Returns the address of the page that contains [`crate::process::call_site::TRAP_CODE`].
+    /// Returns the address of the page that contains [`crate::process::call_site::SYSCALL_INT3_CODE`].
     #[must_use]
     pub fn code_address(self) -> u64 {
         self.base

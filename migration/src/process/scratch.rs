@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt;
 use machine::procfs::MapLine;
 use machine::sys::Errno;
 
-use crate::addresses::SCRATCH_ADDRESS as ADDRESS;
+use crate::addresses::SCRATCH_PAGE_ADDRESS as ADDRESS;
 use crate::process::remote::Injector;
 use crate::process::tracee::TraceError;
 use crate::travel::pages::{PAGE, PAGE_BYTES};
@@ -36,7 +36,7 @@ pub(crate) fn map(remote: &mut Injector<'_>, memory: &File) -> Result<u64, Trace
 }
 
 fn write_marker(memory: &File, addr: u64, remote: &Injector<'_>) -> Result<u64, TraceError> {
-    memory.write_all_at(&MARKER, addr + MARKER_OFFSET).map_err(|_| TraceError::Died(remote.tid()))?;
+    memory.write_all_at(&SCRATCH_MARKER, addr + MARKER_OFFSET).map_err(|_| TraceError::Died(remote.tid()))?;
     Ok(addr)
 }
 
@@ -53,14 +53,14 @@ pub(crate) fn is_leftover_scratch(map: &MapLine, memory: &File) -> bool {
     map.start == ADDRESS && map.end == ADDRESS + PAGE && map.inode == 0 && is_scratch_page(memory)
 }
 
-/// Returns whether the page at the scratch address is homing's: it ends with [`MARKER`], or is all zeros because its
+/// Returns whether the page at the scratch address is homing's: it ends with [`SCRATCH_MARKER`], or is all zeros because its
 /// warden was killed before writing that.
 fn is_scratch_page(memory: &File) -> bool {
     let mut found = [0; PAGE_BYTES];
     memory.read_exact_at(&mut found, ADDRESS).is_ok()
-        && (found.ends_with(&MARKER) || found == [0; PAGE_BYTES])
+        && (found.ends_with(&SCRATCH_MARKER) || found == [0; PAGE_BYTES])
 }
 
 /// Offset in the scratch page of the bytes that identify it as homing's, past everything that injected calls write.
-const MARKER_OFFSET: u64 = PAGE - MARKER.len() as u64;
-const MARKER: [u8; 16] = *b"homing's scratch";
+const MARKER_OFFSET: u64 = PAGE - SCRATCH_MARKER.len() as u64;
+const SCRATCH_MARKER: [u8; 16] = *b"homing's scratch";

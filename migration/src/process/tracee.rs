@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use machine::pid::LocalPid;
 use machine::procfs;
-use machine::sys::ptrace::{self, Queue, Registers, Resume, SigInfo};
+use machine::sys::ptrace::{self, Registers, ResumeMode, SigInfo, SignalQueue};
 use machine::sys::wait::{self, Event};
 use machine::sys::{Errno, signal};
 
@@ -172,7 +172,7 @@ impl Stopped {
     /// Fails if the task has died.
     pub fn has_pending_signal(&self, signals: u64) -> Result<bool, TraceError> {
         let failed = trace_error("reading pending signals", self.0);
-        for queue in [Queue::Thread, Queue::Process] {
+        for queue in [SignalQueue::Thread, SignalQueue::Process] {
             // Both queues are almost always empty, and ptrace shows that faster than `/proc`.
             if !ptrace::pending_signals(self.0, queue, 1).map_err(failed)?.is_empty() {
                 let status = procfs::signals(self.0).map_err(|_| TraceError::Died(self.0))?;
@@ -218,7 +218,7 @@ impl Stopped {
     ///
     /// # Errors
     /// Fails if the task has died.
-    pub fn resume(self, how: Resume, signal: i32) -> Result<Running, TraceError> {
+    pub fn resume(self, how: ResumeMode, signal: i32) -> Result<Running, TraceError> {
         ptrace::resume(self.0, how, signal).map_err(trace_error("resuming", self.0))?;
         Ok(Running(self.0))
     }
@@ -231,7 +231,7 @@ impl Stopped {
     /// Fails if the task has died.
     pub fn resume_to_stop(self) -> Result<Running, TraceError> {
         ptrace::interrupt(self.0).map_err(trace_error("interrupting", self.0))?;
-        self.resume(Resume::Cont, 0)
+        self.resume(ResumeMode::Cont, 0)
     }
 
     /// Detaches from the task, delivering `signal` (0 for none).
@@ -269,7 +269,7 @@ impl Waiter {
     /// Returns a descriptor that is readable when a tracee or child has an event. Also check
     /// [`Waiter::may_have_missed_events`].
     #[must_use]
-    pub fn descriptor(&self) -> &OwnedFd {
+    pub fn event_signalfd(&self) -> &OwnedFd {
         &self.sigchld
     }
 

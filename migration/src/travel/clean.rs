@@ -10,11 +10,11 @@ use machine::pid::LocalPid;
 use machine::sys::ptrace;
 
 use crate::leave::capture::abort_rseq_section;
-use crate::process::batch::Batch;
+use crate::process::batch::SyscallBatch;
 use crate::process::remote::Injector;
 use crate::process::tracee::{Stopped, TraceError, Waiter};
 use crate::travel::image::Backing;
-use crate::travel::layout::{self, ProcessSite};
+use crate::travel::layout::{self, InspectedAt};
 use crate::travel::tracking::SharedWriteHistory;
 
 /// Returns the pages that a body has fetched from home and not written, except locked ones. All its threads must be
@@ -24,7 +24,7 @@ use crate::travel::tracking::SharedWriteHistory;
 /// When the process is gone.
 pub fn find_clean_pages(
     outer: LocalPid,
-    site: &ProcessSite,
+    site: &InspectedAt,
     written: &SharedWriteHistory,
 ) -> io::Result<Vec<Range<u64>>> {
     let pagemap = File::open(format!("/proc/{outer}/pagemap"))?;
@@ -51,7 +51,7 @@ pub fn discard_clean_pages(
     let mut registers = task.registers()?;
     abort_rseq_section(&mut registers, ptrace::rseq_area(task.tid()).unwrap_or_default(), memory);
     task.set_registers(&registers)?;
-    let mut batch = Batch::default();
+    let mut batch = SyscallBatch::default();
     for Range { start, end } in clean {
         batch.push_optional(libc::SYS_madvise, [*start, end - start, libc::MADV_DONTNEED as u64]);
     }

@@ -7,17 +7,17 @@ use std::io;
 pub struct Compressor {
     buffer: Vec<u8>,
     /// Number of page batches to send uncompressed after an incompressible one.
-    skip_batches: u32,
+    backoff_batches: u32,
     /// Number of further page batches to send without trying to compress them.
-    skips_left: u32,
+    raw_batches_left: u32,
 }
 
 impl Compressor {
     /// Compresses a batch. Also returns the uncompressed size, or 0 if the batch was left uncompressed.
     #[must_use]
     pub fn compress(&mut self, data: Vec<u8>) -> (Vec<u8>, u32) {
-        if self.skips_left > 0 {
-            self.skips_left -= 1;
+        if self.raw_batches_left > 0 {
+            self.raw_batches_left -= 1;
             return (data, 0);
         }
         let buffer_bytes = lz4_flex::block::get_maximum_output_size(data.len());
@@ -27,12 +27,12 @@ impl Compressor {
         let compressed = lz4_flex::block::compress_into(&data, &mut self.buffer);
         match (compressed, u32::try_from(data.len())) {
             (Ok(compressed), Ok(size)) if compressed * 10 <= data.len() * 9 => {
-                self.skip_batches = 0;
+                self.backoff_batches = 0;
                 (self.buffer[..compressed].to_vec(), size)
             }
             _ => {
-                self.skip_batches = (2 * self.skip_batches + 1).min(SKIP_BATCHES_MAX);
-                self.skips_left = self.skip_batches;
+                self.backoff_batches = (2 * self.backoff_batches + 1).min(BACKOFF_BATCHES_MAX);
+                self.raw_batches_left = self.backoff_batches;
                 (data, 0)
             }
         }
@@ -53,7 +53,7 @@ pub fn decompress(compressed: &[u8], uncompressed_bytes: u32, bytes_max: usize) 
 }
 
 /// Maximum number of batches skipped between two attempts to compress.
-const SKIP_BATCHES_MAX: u32 = 15;
+const BACKOFF_BATCHES_MAX: u32 = 15;
 
 #[cfg(test)]
 mod tests {
@@ -84,7 +84,7 @@ mod tests {
             |compressor: &mut Compressor, data: &[u8]| compressor.compress(data.to_vec()).1 == 0;
         assert!((0..100).all(|_| is_uncompressed(&mut compressor, &noise)));
         let skipped_after_noise = (0..100).take_while(|_| is_uncompressed(&mut compressor, &uniform)).count();
-        assert!(skipped_after_noise <= SKIP_BATCHES_MAX as usize, "{skipped_after_noise}");
+        assert!(skipped_after_noise <= BACKOFF_BATCHES_MAX as usize, "{skipped_after_noise}");
         assert!((0..100).all(|_| !is_uncompressed(&mut compressor, &uniform)));
     }
 }

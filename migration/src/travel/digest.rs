@@ -22,7 +22,7 @@ pub fn batch(pid: HomePid, runs: &[PageRun], data: &[u8]) -> u64 {
 
 /// Returns the digest of one page's content, independent of its address. It is never zero.
 #[must_use]
-pub fn page(content: &[u8]) -> u64 {
+pub fn of_page(content: &[u8]) -> u64 {
     XxHash3_64::oneshot(content).max(1)
 }
 

@@ -5,10 +5,10 @@ use std::ops::Range;
 use machine::pid::HomePid;
 use serde::{Deserialize, Serialize};
 
-use crate::process::deadline::Deadline;
+use crate::process::deadline::CallExpiry;
 use crate::process::limits::Limits;
 use crate::travel::pages::{PAGE, PageRun};
-use crate::travel::usage::CpuAccount;
+use crate::travel::usage::PastUsage;
 pub use machine::sys::ptrace::{Registers, RseqArea};
 
 /// The state of a family that is sent after the freeze.
@@ -45,18 +45,18 @@ pub struct ProcessImage {
     /// The threads, starting with the thread group leader.
     pub threads: Vec<ThreadImage>,
     /// CPU time and peak memory usage so far.
-    pub cpu_account: CpuAccount,
+    pub resource_usage: PastUsage,
     /// Whether the process may use the AMX tile registers, a permission that it must request with arch_prctl(2).
     pub may_use_amx: bool,
     /// The limits that a guest enforces on the process. They are not encoded with the image, because home adds them
     /// after the source has computed the image's digest.
     #[serde(skip)]
-    pub restrictions: Restrictions,
+    pub restrictions: BodyRestrictions,
 }
 
 /// The restrictions that a guest enforces on a body. Only home knows them, and it never takes them from a guest.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Restrictions {
+pub struct BodyRestrictions {
     /// Resource limits on the process's memory, or `None` if the process has just exited.
     pub limits: Option<Limits>,
     /// The process's shared mappings that are not writable.
@@ -73,7 +73,7 @@ impl ProcessImage {
 
 /// The mappings of a process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "UncheckedLayout")]
+#[serde(try_from = "UncheckedMemoryLayout")]
 pub struct Layout {
     /// The program's own mappings, sorted by address and not overlapping.
     pub vmas: Vec<Vma>,
@@ -98,16 +98,16 @@ impl Layout {
 
 /// A layout received from a peer, before validation.
 #[derive(Deserialize)]
-struct UncheckedLayout {
+struct UncheckedMemoryLayout {
     vmas: Vec<Vma>,
     special_vmas: Vec<SpecialVma>,
     guards: Vec<PageRun>,
 }
 
-impl TryFrom<UncheckedLayout> for Layout {
+impl TryFrom<UncheckedMemoryLayout> for Layout {
     type Error = InvalidMemoryRange;
 
-    fn try_from(unchecked: UncheckedLayout) -> Result<Layout, InvalidMemoryRange> {
+    fn try_from(unchecked: UncheckedMemoryLayout) -> Result<Layout, InvalidMemoryRange> {
         let layout =
             Layout { vmas: unchecked.vmas, special_vmas: unchecked.special_vmas, guards: unchecked.guards };
         layout.vmas.iter().try_for_each(|vma| check_range(vma.start, vma.end))?;
@@ -171,7 +171,7 @@ impl Vma {
 
     /// Returns the part of this mapping from `start` to `end`.
     #[must_use]
-    pub(crate) fn part(&self, start: u64, end: u64) -> Vma {
+    pub(crate) fn subrange(&self, start: u64, end: u64) -> Vma {
         let backing = match self.backing {
             Backing::Shared { memory, offset, writes } => {
                 Backing::Shared { memory, offset: offset + (start - self.start), writes }
@@ -220,12 +220,12 @@ pub struct Advice {
     /// Whether mlock(2) applies to the mapping (`lo` in `VmFlags`).
     pub locked: bool,
     /// Hints that affect only performance.
-    pub hints: Hints,
+    pub hints: MadviseHints,
 }
 
 /// The `madvise` hints for read-ahead and page merging.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hints {
+pub struct MadviseHints {
     /// Whether `MADV_SEQUENTIAL` applies to the mapping (`sr` in `VmFlags`).
     pub sequential: bool,
     /// Whether `MADV_RANDOM` applies to the mapping (`rr` in `VmFlags`).
@@ -342,7 +342,7 @@ pub struct ThreadImage {
     pub signals_forwarded: u64,
     /// Deadline of the interrupted call. It is known only at home and is not serialized.
     #[serde(skip)]
-    pub deadline: Option<Deadline>,
+    pub deadline: Option<CallExpiry>,
 }
 
 /// The remaining timeout of a system call that must be restarted.
@@ -350,7 +350,7 @@ pub struct ThreadImage {
 pub enum RemainingTimeout {
     /// The original timeout applies: none of it has elapsed, it is absolute, or the call has none.
     #[default]
-    Original,
+    Unchanged,
     /// Home's kernel keeps the remaining time in the original thread's restart block, for `restart_syscall`.
     InRestartBlock,
     /// Remaining time in nanoseconds.

@@ -7,11 +7,11 @@ use std::ops::Range;
 use machine::pid::{KernelPid, LocalPid};
 use machine::procfs::{self, MapLine};
 
-use crate::addresses::{FIRST_RESERVED_REGION, RESERVED_REGION_STEP};
+use crate::addresses::{FIRST_RESERVED_REGION, RESERVED_REGION_STRIDE};
 use crate::arrive::sharing::{self, SharedMemory};
 use crate::leave::{obstacles, segments};
 use crate::process::scratch;
-use crate::travel::image::{Advice, Backing, Hints, Layout, SpecialVma, Vma};
+use crate::travel::image::{Advice, Backing, Layout, MadviseHints, SpecialVma, Vma};
 use crate::travel::shared;
 
 /// A mapping that prevents the process from migrating, with a reason for the user.
@@ -35,11 +35,11 @@ impl MappingObstacle {
 /// Where a process is being inspected. File mappings are real at home; on a guest they are anonymous memory registered
 /// with a userfaultfd.
 #[derive(Clone, Debug)]
-pub enum ProcessSite {
+pub enum InspectedAt {
     /// An unmodified process at home.
     Home,
     /// A process at home whose writes homing is tracking.
-    HomeTracked,
+    HomeWriteTracked,
     /// A body on a guest. The mappings that homing has added are omitted.
     Guest {
         /// The address range of the body's reserved region.
@@ -55,15 +55,15 @@ pub enum ProcessSite {
 ///
 /// # Errors
 /// Fails if `/proc/PID` cannot be read.
-pub fn read(pid: impl KernelPid, site: &ProcessSite) -> io::Result<(Layout, Vec<MappingObstacle>)> {
+pub fn read(pid: impl KernelPid, site: &InspectedAt) -> io::Result<(Layout, Vec<MappingObstacle>)> {
     let pid = pid.local();
     let memory = File::open(format!("/proc/{pid}/mem"))?;
     let mut layout = Layout::default();
     let mut obstacles = Vec::new();
     for (map, flags) in procfs::maps_with_flags(pid)? {
         let belongs_to_homing = match site {
-            ProcessSite::Home | ProcessSite::HomeTracked => scratch::is_leftover_scratch(&map, &memory),
-            ProcessSite::Guest { reserved, special, .. } => {
+            InspectedAt::Home | InspectedAt::HomeWriteTracked => scratch::is_leftover_scratch(&map, &memory),
+            InspectedAt::Guest { reserved, special, .. } => {
                 reserved.contains(&map.start)
                     || special.iter().any(|vma| (vma.start..vma.end).contains(&map.start))
             }
@@ -75,7 +75,7 @@ pub fn read(pid: impl KernelPid, site: &ProcessSite) -> io::Result<(Layout, Vec<
             layout.special_vmas.push(SpecialVma { name: map.name, start: map.start, end: map.end });
             continue;
         }
-        if map.sysv_segment_id().is_some() && !segments::may_migrate(pid, &map, &memory) {
+        if map.sysv_segment_id().is_some() && !segments::may_migrate_shm(pid, &map, &memory) {
             obstacles.push(MappingObstacle::new(&map, ATTACHABLE_SEGMENT_REASON));
         }
         let vma = classify_mapping(pid, &map, &flags, site, &mut obstacles);
@@ -88,7 +88,7 @@ pub fn read(pid: impl KernelPid, site: &ProcessSite) -> io::Result<(Layout, Vec<
         let mapping = "its memory".to_owned();
         obstacles.push(MappingObstacle { mapping, reason: FOREIGN_USERFAULTFD_REASON });
     }
-    if let ProcessSite::Guest { special, .. } = site {
+    if let InspectedAt::Guest { special, .. } = site {
         layout.special_vmas.clone_from(special);
     } else if layout.vmas.len() > MAPPINGS_MAX {
         let mapping = format!("{} mappings", layout.vmas.len());
@@ -101,20 +101,20 @@ fn classify_mapping(
     pid: LocalPid,
     map: &MapLine,
     flags: &[String],
-    site: &ProcessSite,
+    site: &InspectedAt,
     obstacles: &mut Vec<MappingObstacle>,
 ) -> Vma {
     let has = |flag: &str| flags.iter().any(|found| found == flag);
     let mut add_obstacle = |reason| obstacles.push(MappingObstacle::new(map, reason));
-    let at_guest = matches!(site, ProcessSite::Guest { .. });
+    let at_guest = matches!(site, InspectedAt::Guest { .. });
     let memory = match site {
-        ProcessSite::Home | ProcessSite::HomeTracked => {
+        InspectedAt::Home | InspectedAt::HomeWriteTracked => {
             shared::id_of_mapping(pid, map).map(|memory| (memory, map.offset))
         }
-        ProcessSite::Guest { shared, .. } if map.name == sharing::PROC_MAPS_NAME => {
+        InspectedAt::Guest { shared, .. } if map.name == sharing::SHM_PROC_MAPS_NAME => {
             shared.object_at(map.offset)
         }
-        ProcessSite::Guest { .. } => None,
+        InspectedAt::Guest { .. } => None,
     };
     if has("ht") {
         add_obstacle("huge pages from a hugetlb pool");
@@ -126,7 +126,7 @@ fn classify_mapping(
         add_obstacle("a shadow stack");
     } else if has("sl") {
         add_obstacle("sealed with mseal, so it could not be restored at home");
-    } else if has("um") && !at_guest || has("uw") && matches!(site, ProcessSite::Home) {
+    } else if has("um") && !at_guest || has("uw") && matches!(site, InspectedAt::Home) {
         add_obstacle(OWN_USERFAULTFD_REASON);
     }
     let from_home = if at_guest { has("um") } else { map.inode != 0 };
@@ -147,7 +147,7 @@ fn classify_mapping(
         no_huge: has("nh"),
         no_reserve: has("nr"),
         locked: has("lo"),
-        hints: Hints { sequential: has("sr"), random: has("rr"), mergeable: has("mg") },
+        hints: MadviseHints { sequential: has("sr"), random: has("rr"), mergeable: has("mg") },
     };
     Vma { start: map.start, end: map.end, protection: map.protection, backing, advice }
 }
@@ -180,7 +180,7 @@ pub fn free_range(layout: &Layout, bytes: u64) -> Option<u64> {
 /// Like [`free_range`], but also avoids `taken`, a range that is not part of the layout.
 #[must_use]
 pub(crate) fn free_range_excluding(layout: &Layout, taken: &Range<u64>, bytes: u64) -> Option<u64> {
-    (0..ADDRESS_CANDIDATES_MAX).map(|n| FIRST_RESERVED_REGION + n * RESERVED_REGION_STEP).find(|start| {
+    (0..FREE_RANGE_TRIES_MAX).map(|n| FIRST_RESERVED_REGION + n * RESERVED_REGION_STRIDE).find(|start| {
         let end = start + bytes;
         let is_free = |from: u64, to: u64| to <= *start || end <= from;
         is_free(taken.start, taken.end)
@@ -197,7 +197,7 @@ const FOREIGN_USERFAULTFD_REASON: &str =
 /// Maximum number of mappings of a process that leaves home.
 const MAPPINGS_MAX: usize = 30_000;
 
-const ADDRESS_CANDIDATES_MAX: u64 = 256;
+const FREE_RANGE_TRIES_MAX: u64 = 256;
 
 #[cfg(test)]
 mod tests {
@@ -216,7 +216,7 @@ mod tests {
         };
         let flags = ["sh".to_owned()];
         let mut obstacles = Vec::new();
-        let vma = classify_mapping(LocalPid::new(0), &map, &flags, &ProcessSite::Home, &mut obstacles);
+        let vma = classify_mapping(LocalPid::new(0), &map, &flags, &InspectedAt::Home, &mut obstacles);
         assert!(matches!(vma.backing, Backing::HomeFile | Backing::Shared { .. }));
         obstacles
     }

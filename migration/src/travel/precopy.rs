@@ -11,7 +11,7 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
     /// A scan found this many bytes that are out of date at the receiver.
-    ScannedDirty(u64),
+    DirtyBytesFound(u64),
     /// A round installed this many bytes at the receiver, in this time.
     RoundDelivered(u64, Duration),
 }
@@ -20,9 +20,9 @@ pub enum Event {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Send the dirty pages while the program runs.
-    Send,
+    SendRound,
     /// Scan for pages that have changed since the last scan.
-    Scan,
+    ScanDirty,
     /// Freeze the program and then send the remaining pages.
     Freeze,
 }
@@ -35,12 +35,12 @@ pub struct Precopy {
     min_dirty_bytes: Option<u64>,
     /// Number of consecutive scans that barely improved on the minimum. One is tolerated, because garbage collectors
     /// dirty memory in bursts.
-    stalled_scans: u32,
+    scans_without_progress: u32,
     bytes_per_second: Option<u64>,
     /// Dirty bytes found by the last scan.
     dirty_bytes: u64,
     /// Duration of the first round, and the bytes dirtied during it.
-    first_round: Option<(Duration, u64)>,
+    first_round_time_and_dirty: Option<(Duration, u64)>,
 }
 
 impl Precopy {
@@ -62,7 +62,7 @@ impl Precopy {
     /// counts once. Returns 0 if no round was sent.
     #[must_use]
     pub fn dirty_rate(&self) -> u64 {
-        let Some((duration, changed)) = self.first_round else { return 0 };
+        let Some((duration, changed)) = self.first_round_time_and_dirty else { return 0 };
         let rate = u128::from(changed) * 1_000_000 / duration.as_micros().max(1);
         u64::try_from(rate).unwrap_or(u64::MAX)
     }
@@ -70,18 +70,18 @@ impl Precopy {
     /// Handles an event and returns the next step.
     pub fn step(&mut self, event: Event) -> Action {
         match event {
-            Event::ScannedDirty(bytes) => {
+            Event::DirtyBytesFound(bytes) => {
                 self.dirty_bytes = bytes;
-                if let (1, Some((_, changed))) = (self.rounds, &mut self.first_round) {
+                if let (1, Some((_, changed))) = (self.rounds, &mut self.first_round_time_and_dirty) {
                     *changed = bytes;
                 }
                 let shrinks =
                     self.min_dirty_bytes.is_none_or(|min| bytes.saturating_mul(5) < min.saturating_mul(4));
-                self.stalled_scans = if shrinks { 0 } else { self.stalled_scans + 1 };
+                self.scans_without_progress = if shrinks { 0 } else { self.scans_without_progress + 1 };
                 self.min_dirty_bytes = Some(self.min_dirty_bytes.unwrap_or(bytes).min(bytes));
                 if self.should_send_round(bytes) {
                     self.rounds += 1;
-                    Action::Send
+                    Action::SendRound
                 } else {
                     Action::Freeze
                 }
@@ -89,8 +89,8 @@ impl Precopy {
             Event::RoundDelivered(bytes, time) => {
                 let micros = u64::try_from(time.as_micros()).unwrap_or(u64::MAX).max(1);
                 self.bytes_per_second = Some(bytes.saturating_mul(1_000_000) / micros);
-                self.first_round.get_or_insert((time, 0));
-                Action::Scan
+                self.first_round_time_and_dirty.get_or_insert((time, 0));
+                Action::ScanDirty
             }
         }
     }
@@ -101,7 +101,7 @@ impl Precopy {
             .is_some_and(|rate| u128::from(bytes) * 1000 <= u128::from(rate) * DOWNTIME_TARGET.as_millis());
         bytes > ROUND_BYTES_MIN
             && !quick
-            && self.stalled_scans < STALLED_SCANS_MAX
+            && self.scans_without_progress < STALLED_SCANS_MAX
             && self.rounds < ROUNDS_MAX
     }
 }
@@ -126,9 +126,9 @@ mod tests {
     fn run(heap: u64, dirty: u64, working_set: u64, bandwidth: u64) -> (u32, u64) {
         let mut precopy = Precopy::default();
         let mut dirty_bytes = heap;
-        while precopy.step(Event::ScannedDirty(dirty_bytes)) == Action::Send {
+        while precopy.step(Event::DirtyBytesFound(dirty_bytes)) == Action::SendRound {
             let time = Duration::from_micros(dirty_bytes * 1_000_000 / bandwidth);
-            assert_eq!(precopy.step(Event::RoundDelivered(dirty_bytes, time)), Action::Scan);
+            assert_eq!(precopy.step(Event::RoundDelivered(dirty_bytes, time)), Action::ScanDirty);
             dirty_bytes = (dirty
                 * u64::try_from(time.as_micros()).expect("the duration should fit in a u64")
                 / 1_000_000)
@@ -166,14 +166,14 @@ mod tests {
     #[test]
     fn remaining_time_uses_the_last_round_and_dirty_rate_the_first() {
         let mut precopy = Precopy::default();
-        precopy.step(Event::ScannedDirty(8 * MIB));
+        precopy.step(Event::DirtyBytesFound(8 * MIB));
         assert_eq!(precopy.remaining_time(), Duration::ZERO);
         precopy.step(Event::RoundDelivered(8 * MIB, Duration::from_secs(8)));
         assert_eq!(Precopy::default().dirty_rate(), 0);
-        precopy.step(Event::ScannedDirty(5 * MIB));
+        precopy.step(Event::DirtyBytesFound(5 * MIB));
         assert_eq!(precopy.remaining_time(), Duration::from_secs(5));
         precopy.step(Event::RoundDelivered(5 * MIB, Duration::from_millis(1)));
-        precopy.step(Event::ScannedDirty(4 * MIB));
+        precopy.step(Event::DirtyBytesFound(4 * MIB));
         assert_eq!(precopy.dirty_rate(), 5 * MIB / 8);
     }
 
@@ -181,10 +181,10 @@ mod tests {
     fn a_fluctuating_dirty_rate_does_not_delay_the_freeze() {
         let mut precopy = Precopy::default();
         for dirty_bytes in [100 * MIB, 60 * MIB, 80 * MIB] {
-            assert_eq!(precopy.step(Event::ScannedDirty(dirty_bytes)), Action::Send);
+            assert_eq!(precopy.step(Event::DirtyBytesFound(dirty_bytes)), Action::SendRound);
             precopy.step(Event::RoundDelivered(dirty_bytes, Duration::from_secs(1)));
         }
-        assert_eq!(precopy.step(Event::ScannedDirty(55 * MIB)), Action::Freeze);
+        assert_eq!(precopy.step(Event::DirtyBytesFound(55 * MIB)), Action::Freeze);
     }
 
     #[test]
@@ -192,7 +192,7 @@ mod tests {
         let mut precopy = Precopy::default();
         let mut dirty_bytes = u64::MAX;
         for _ in 0..=ROUNDS_MAX {
-            if precopy.step(Event::ScannedDirty(dirty_bytes)) == Action::Freeze {
+            if precopy.step(Event::DirtyBytesFound(dirty_bytes)) == Action::Freeze {
                 return;
             }
             precopy.step(Event::RoundDelivered(dirty_bytes, Duration::ZERO));

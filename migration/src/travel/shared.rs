@@ -24,7 +24,7 @@ use crate::pinned::PinnedFile;
 pub fn id_of_mapping(pid: LocalPid, map: &MapLine) -> Option<u64> {
     let is_in_memory =
         || PinnedFile::from_mapping(pid, map.start..map.end).map_or(true, |file| file.is_on_tmpfs());
-    id_by_name(map).filter(|_| is_in_memory())
+    shm_id_by_name(map).filter(|_| is_in_memory())
 }
 
 /// Returns whether a descriptor of a process at home refers to shared memory.
@@ -34,24 +34,24 @@ pub fn is_shared_memory_fd(pid: LocalPid, fd: u64) -> bool {
     file.is_ok_and(|file| file.name().is_ok_and(|name| is_shared_memory_path(&name)) && file.is_on_tmpfs())
 }
 
-fn id_by_name(map: &MapLine) -> Option<u64> {
+fn shm_id_by_name(map: &MapLine) -> Option<u64> {
     let is_unnamed = map.name == ANONYMOUS_MAPPING_NAME || map.sysv_segment_id().is_some();
     let is_memory = map.shared && (is_unnamed || is_shared_memory_path(&map.name));
     let (major, minor) = map.device.split_once(':').filter(|_| is_memory)?;
     let [major, minor] = [major, minor].map(|number| u32::from_str_radix(number, 16).ok());
-    make_id(major?, minor?, map.inode)
+    shm_id(major?, minor?, map.inode)
 }
 
 /// Returns the shared memory ID of an open file, or `None` if it cannot be shared memory.
 #[must_use]
 pub fn id_of_file(file: &Metadata) -> Option<u64> {
-    make_id(major(file.dev()), minor(file.dev()), file.ino())
+    shm_id(major(file.dev()), minor(file.dev()), file.ino())
 }
 
 /// Combines device and inode into an ID. Each tmpfs numbers its inodes from one and has an anonymous device (major 0).
-fn make_id(major: u32, minor: u32, inode: u64) -> Option<u64> {
-    let is_valid = major == 0 && minor < 1 << 16 && inode < 1 << INODE_BITS;
-    is_valid.then_some(u64::from(minor) << INODE_BITS | inode)
+fn shm_id(major: u32, minor: u32, inode: u64) -> Option<u64> {
+    let is_valid = major == 0 && minor < 1 << 16 && inode < 1 << SHM_ID_INODE_BITS;
+    is_valid.then_some(u64::from(minor) << SHM_ID_INODE_BITS | inode)
 }
 
 /// Returns whether a program can also have this mapping's memory open as a file (POSIX shared memory or a memfd).
@@ -75,7 +75,7 @@ pub fn open(pid: LocalPid, mapping: Range<u64>, memory: u64, writes: bool) -> io
     let file = PinnedFile::from_mapping(pid, mapping)?;
     let metadata = file.metadata()?;
     let inode = procfs::listed_inode(metadata.ino(), &file.name()?);
-    if !file.is_on_tmpfs() || make_id(major(metadata.dev()), minor(metadata.dev()), inode) != Some(memory) {
+    if !file.is_on_tmpfs() || shm_id(major(metadata.dev()), minor(metadata.dev()), inode) != Some(memory) {
         return Err(io::Error::other("a shared memory mapping was replaced by another mapping"));
     }
     file.open(writes)
@@ -145,7 +145,7 @@ const MEMFD_PREFIX: &str = "/memfd:";
 /// Path prefix of objects created by `shm_open` and `sem_open`.
 const POSIX_SHM_PREFIX: &str = "/dev/shm/";
 const DELETED_SUFFIX: &str = " (deleted)";
-const INODE_BITS: u32 = 48;
+const SHM_ID_INODE_BITS: u32 = 48;
 
 #[cfg(test)]
 mod tests {
@@ -176,15 +176,15 @@ mod tests {
             ("/var/lib/data.mdb", None),
             ("", None),
         ] {
-            assert_eq!(id_by_name(&map(name, true)), memory, "{name}");
+            assert_eq!(shm_id_by_name(&map(name, true)), memory, "{name}");
         }
         assert_eq!(
-            id_by_name(&map("/memfd:pool (deleted)", false)),
+            shm_id_by_name(&map("/memfd:pool (deleted)", false)),
             None,
             "a private mapping is not shared memory"
         );
         let on_disk = MapLine { device: "08:01".into(), ..map("/dev/shm/pool", true) };
-        assert_eq!(id_by_name(&on_disk), None);
+        assert_eq!(shm_id_by_name(&on_disk), None);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use machine::sys::pagemap::{
-    self, FILE, PRESENT, Query, Region, SWAPPED, WRITTEN, ZERO, guard_category, without_guard_pages,
+    self, FILE, PAGE_IS_WRITTEN, PRESENT, Query, Region, SWAPPED, ZERO, guard_category, without_guard_pages,
 };
 use machine::sys::uffd::{self, RegisterMode};
 use machine::sys::{Errno, kernel};
@@ -43,7 +43,7 @@ pub struct PageChanges {
     pub discarded: Vec<PageRun>,
     /// One unpopulated page of each 2 MiB block that now gets its first pages but is not filled. The receiver keeps
     /// those blocks from becoming huge pages.
-    pub holes: Vec<PageRun>,
+    pub huge_page_holes: Vec<PageRun>,
     /// Guard pages that the program has installed. Filled in only when the process is frozen.
     pub guards: Vec<PageRun>,
 }
@@ -61,14 +61,14 @@ impl PageChanges {
 #[derive(Debug, Default)]
 struct WriteHistory {
     /// Pages that a scan has found to be written since they were fetched.
-    pages: RangeSet<u64>,
+    written: RangeSet<u64>,
     /// Ranges that were remapped since the last scan.
-    remapped: RangeSet<u64>,
+    remapped_ranges: RangeSet<u64>,
     /// Ranges with file mappings that a call in progress replaces with anonymous memory.
-    files_being_replaced: RangeSet<u64>,
+    file_ranges_being_replaced: RangeSet<u64>,
     /// Ranges in which anonymous memory has replaced file mappings since memory was last registered with the
     /// userfaultfd for write tracking.
-    replaced_files: RangeSet<u64>,
+    replaced_file_ranges: RangeSet<u64>,
 }
 
 /// A write history shared between the code that maps files for a body and the code that scans its pages.
@@ -82,14 +82,14 @@ impl SharedWriteHistory {
             return;
         }
         let mut written = self.lock();
-        written.pages.remove(range.clone());
-        written.remapped.insert(range);
+        written.written.remove(range.clone());
+        written.remapped_ranges.insert(range);
     }
 
     /// Records that anonymous memory is about to be mapped over `range`, which has file mappings.
     pub fn begin_file_replacement(&self, range: Range<u64>) {
         if !range.is_empty() {
-            self.lock().files_being_replaced.insert(range);
+            self.lock().file_ranges_being_replaced.insert(range);
         }
     }
 
@@ -98,8 +98,8 @@ impl SharedWriteHistory {
     pub fn end_file_replacement(&self, range: Range<u64>) {
         if !range.is_empty() {
             let mut history = self.lock();
-            history.files_being_replaced.remove(range.clone());
-            history.replaced_files.insert(range);
+            history.file_ranges_being_replaced.remove(range.clone());
+            history.replaced_file_ranges.insert(range);
         }
     }
 
@@ -111,8 +111,8 @@ impl SharedWriteHistory {
         let mut written = self.lock();
         let installed = copy();
         if installed {
-            written.pages.remove(page.clone());
-            written.remapped.insert(page);
+            written.written.remove(page.clone());
+            written.remapped_ranges.insert(page);
         }
         installed
     }
@@ -121,16 +121,16 @@ impl SharedWriteHistory {
     pub(crate) fn clean_ranges(&self, pagemap: &File, range: Range<u64>) -> Result<Vec<Range<u64>>, Errno> {
         // A scan that protects written pages records them under this lock.
         let written = self.lock();
-        let protected = excluding_category(WRITTEN, Query { all_of: PRESENT, ..Query::default() });
+        let protected = excluding_category(PAGE_IS_WRITTEN, Query { all_of: PRESENT, ..Query::default() });
         let regions = pagemap::scan(pagemap, range.start, range.end, protected)?;
-        Ok(regions.iter().flat_map(|region| gaps_in(&written.pages, &(region.start..region.end))).collect())
+        Ok(regions.iter().flat_map(|region| gaps_in(&written.written, &(region.start..region.end))).collect())
     }
 
     /// Returns a copy of the history for a forked child.
     #[must_use]
     pub fn clone_for_child(&self) -> SharedWriteHistory {
-        let pages = self.lock().pages.clone();
-        SharedWriteHistory(Arc::new(Mutex::new(WriteHistory { pages, ..WriteHistory::default() })))
+        let pages = self.lock().written.clone();
+        SharedWriteHistory(Arc::new(Mutex::new(WriteHistory { written: pages, ..WriteHistory::default() })))
     }
 
     fn lock(&self) -> MutexGuard<'_, WriteHistory> {
@@ -142,18 +142,18 @@ impl SharedWriteHistory {
 #[derive(Debug)]
 pub struct DirtyTracker {
     pagemap: File,
-    criterion: DirtyCriterion,
+    dirty_criterion: DirtyCriterion,
     /// The userfaultfd that tracks writes. Without it no page is known to be clean, so nothing is sent before the
     /// freeze.
     uffd_events: Option<Arc<UffdEvents>>,
     excluded_pages: Vec<u64>,
     write_history: SharedWriteHistory,
     /// The layout that the receiver currently has.
-    layout: Layout,
+    receiver_layout: Layout,
     /// Pages of which the receiver has some version.
     sent_pages: RangeSet<u64>,
     /// Pages that were up to date at the receiver at the last scan and are not known to have been written since.
-    up_to_date: RangeSet<u64>,
+    synced_pages: RangeSet<u64>,
 }
 
 impl DirtyTracker {
@@ -167,16 +167,16 @@ impl DirtyTracker {
         excluded_pages: Vec<u64>,
     ) -> DirtyTracker {
         // Every layout of this transfer is newer than these mappings.
-        written.lock().replaced_files.clear();
+        written.lock().replaced_file_ranges.clear();
         DirtyTracker {
             pagemap,
-            criterion,
+            dirty_criterion: criterion,
             uffd_events,
             excluded_pages,
             write_history: written,
-            layout: Layout::default(),
+            receiver_layout: Layout::default(),
             sent_pages: RangeSet::new(),
-            up_to_date: RangeSet::new(),
+            synced_pages: RangeSet::new(),
         }
     }
 
@@ -185,12 +185,12 @@ impl DirtyTracker {
     /// # Errors
     /// Returns the errno of the pagemap scan if the process has exited.
     pub fn scan(&mut self, layout: &Layout, phase: ScanPhase) -> Result<PageChanges, Errno> {
-        for range in std::mem::take(&mut self.write_history.lock().remapped) {
-            self.up_to_date.remove(range);
+        for range in std::mem::take(&mut self.write_history.lock().remapped_ranges) {
+            self.synced_pages.remove(range);
         }
         self.update_layout(layout);
         if phase == ScanPhase::Running {
-            self.register_all(layout);
+            self.register_all_vmas(layout);
         }
         let mut changes = PageChanges::default();
         if phase == ScanPhase::Frozen {
@@ -200,17 +200,17 @@ impl DirtyTracker {
             if phase == ScanPhase::Running && vma.backing != Backing::Anonymous {
                 continue;
             }
-            let is_tracked = self.collect_writes(vma);
+            let is_tracked = self.mark_written_stale(vma);
             if !is_tracked {
-                self.up_to_date.remove(vma.start..vma.end);
+                self.synced_pages.remove(vma.start..vma.end);
                 if phase != ScanPhase::Frozen {
                     continue;
                 }
             }
             let (mut content, guards) = self.pages_to_send(vma)?;
-            append_runs(&mut changes.send, content.iter().flat_map(|part| gaps_in(&self.up_to_date, part)));
+            append_runs(&mut changes.send, content.iter().flat_map(|part| gaps_in(&self.synced_pages, part)));
             if vma.backing != Backing::HomeFile {
-                find_holes(&mut changes.holes, vma, &content, &self.sent_pages);
+                find_holes(&mut changes.huge_page_holes, vma, &content, &self.sent_pages);
             }
             if phase == ScanPhase::Frozen {
                 // Guard pages lose their content anyway, so they need not be listed as discarded.
@@ -228,35 +228,35 @@ impl DirtyTracker {
     pub fn mark_sent(&mut self, runs: &[PageRun]) {
         for run in runs {
             self.sent_pages.insert(run.start..run.end());
-            self.up_to_date.insert(run.start..run.end());
+            self.synced_pages.insert(run.start..run.end());
         }
     }
 
     /// Records that these pages were corrupted in transit. Unless they are resent, the next scan reports them.
     pub fn mark_corrupted(&mut self, runs: &[PageRun]) {
         for run in runs {
-            self.up_to_date.remove(run.start..run.end());
+            self.synced_pages.remove(run.start..run.end());
         }
     }
 
     /// Adopts a new layout and marks as stale every range that the receiver will unmap for it. That can include
     /// mappings that were never unmapped here, because reading the mappings of a running process is not atomic.
     fn update_layout(&mut self, layout: &Layout) {
-        for step in plan_layout_steps(&self.layout.vmas, &layout.vmas) {
+        for step in plan_layout_steps(&self.receiver_layout.vmas, &layout.vmas) {
             if let LayoutStep::Unmap(start, end) = step {
-                self.up_to_date.remove(start..end);
+                self.synced_pages.remove(start..end);
             }
         }
-        self.layout.clone_from(layout);
+        self.receiver_layout.clone_from(layout);
     }
 
     /// Registers all mappings with the userfaultfd if any is unregistered, and marks the unregistered ones as stale.
-    fn register_all(&mut self, layout: &Layout) {
+    fn register_all_vmas(&mut self, layout: &Layout) {
         let Some(uffd) = self.uffd_events.as_deref().map(UffdEvents::uffd) else { return };
         let mut is_complete = true;
         for vma in layout.vmas.iter().filter(|vma| !vma.is_shared()) {
-            if !is_registered(&self.pagemap, uffd, vma.start) {
-                self.up_to_date.remove(vma.start..vma.end);
+            if !is_uffd_registered(&self.pagemap, uffd, vma.start) {
+                self.synced_pages.remove(vma.start..vma.end);
                 is_complete = false;
             }
         }
@@ -271,7 +271,7 @@ impl DirtyTracker {
         let mut start = 0;
         let mut skipped: Vec<_> = layout.special_vmas.iter().map(|vma| (vma.start, vma.end)).collect();
         skipped.extend(layout.vmas.iter().filter(|vma| vma.is_shared()).map(|vma| (vma.start, vma.end)));
-        if self.criterion == DirtyCriterion::WrittenSinceFetch || !kernel::has_async_write_tracking() {
+        if self.dirty_criterion == DirtyCriterion::WrittenSinceFetch || !kernel::has_async_write_tracking() {
             let files = layout.vmas.iter().filter(|vma| vma.backing == Backing::HomeFile);
             skipped.extend(files.map(|vma| (vma.start, vma.end)));
         }
@@ -279,8 +279,8 @@ impl DirtyTracker {
         // Registered memory accepts pages from home, so hold the lock: see `SharedWriteHistory::install_page`.
         let mut written = self.write_history.lock();
         // If the layout is older than such a mapping, registering around the files that it shows would split it.
-        let replaced = std::mem::take(&mut written.replaced_files);
-        for range in replaced.iter().chain(written.files_being_replaced.iter()) {
+        let replaced = std::mem::take(&mut written.replaced_file_ranges);
+        for range in replaced.iter().chain(written.file_ranges_being_replaced.iter()) {
             if layout.vmas_in(range.clone()).any(Vma::is_file_backed) {
                 skipped.push((range.start, range.end));
             }
@@ -295,7 +295,7 @@ impl DirtyTracker {
     }
 
     /// Marks written pages as stale and write-protects them again. Returns false if the mapping is not registered.
-    fn collect_writes(&mut self, vma: &Vma) -> bool {
+    fn mark_written_stale(&mut self, vma: &Vma) -> bool {
         let Some(uffd) = self.uffd_events.as_deref().map(UffdEvents::uffd) else { return false };
         let protect = Query { write_protect: Some(uffd), ..self.written_pages_query(vma) };
         // Hold the lock: a child forked between the scan and the history update would inherit neither record of the
@@ -303,10 +303,10 @@ impl DirtyTracker {
         let mut history = self.write_history.lock();
         let Ok(written) = pagemap::scan(&self.pagemap, vma.start, vma.end, protect) else { return false };
         for Region { start, end, .. } in written {
-            self.up_to_date.remove(start..end);
+            self.synced_pages.remove(start..end);
             // Record the write whatever the backing was, because a file may be mapped there by now.
-            if self.criterion == DirtyCriterion::WrittenSinceFetch {
-                history.pages.insert(start..end);
+            if self.dirty_criterion == DirtyCriterion::WrittenSinceFetch {
+                history.written.insert(start..end);
             }
         }
         true
@@ -318,31 +318,31 @@ impl DirtyTracker {
         let in_memory = without_guard_pages(Query { any_of: PRESENT | SWAPPED, ..Query::default() });
         let mut content = RangeSet::new();
         let mut guards = Vec::new();
-        match (vma.backing, self.criterion) {
+        match (vma.backing, self.dirty_criterion) {
             (Backing::HomeFile, DirtyCriterion::WrittenSinceFetch) => {
-                let dirty = scan(Query { all_of: in_memory.all_of | WRITTEN, ..in_memory })?;
+                let dirty = scan(Query { all_of: in_memory.all_of | PAGE_IS_WRITTEN, ..in_memory })?;
                 content.extend(dirty.iter().map(|region| region.start..region.end));
                 let history = self.write_history.lock();
                 for region in scan(in_memory)? {
-                    for part in history.pages.overlapping(region.start..region.end) {
+                    for part in history.written.overlapping(region.start..region.end) {
                         content.insert(part.start.max(region.start)..part.end.min(region.end));
                     }
                 }
             }
             (Backing::HomeFile, DirtyCriterion::CopyOnWrite) => {
                 let copied = excluding_category(FILE, in_memory);
-                for region in scan(Query { returned: SWAPPED, ..copied })? {
+                for region in scan(Query { return_mask: SWAPPED, ..copied })? {
                     content.insert(region.start..region.end);
                     // A page reported as swapped may be the write-protection marker of a private copy that was dropped.
                     // Reading it then yields the file's content again, so it must be resent.
                     if region.categories & SWAPPED != 0 {
-                        self.up_to_date.remove(region.start..region.end);
+                        self.synced_pages.remove(region.start..region.end);
                     }
                 }
             }
             (Backing::Shared { .. }, _) => {}
             (Backing::Anonymous | Backing::Stack, _) => {
-                for region in scan(Query { returned: guard_category(), ..populated_except(ZERO) })? {
+                for region in scan(Query { return_mask: guard_category(), ..populated_except(ZERO) })? {
                     match region.categories {
                         0 => content.insert(region.start..region.end),
                         _ => guards.push(region.start..region.end),
@@ -372,12 +372,12 @@ impl DirtyTracker {
     }
 
     fn written_pages_query(&self, vma: &Vma) -> Query<'static> {
-        let excluded = match (vma.backing, self.criterion) {
+        let excluded = match (vma.backing, self.dirty_criterion) {
             (Backing::HomeFile, DirtyCriterion::CopyOnWrite) => FILE,
             (Backing::HomeFile, DirtyCriterion::WrittenSinceFetch) => 0,
             (Backing::Anonymous | Backing::Stack | Backing::Shared { .. }, _) => ZERO,
         };
-        without_guard_pages(Query { all_of: WRITTEN | excluded, ..populated_except(excluded) })
+        without_guard_pages(Query { all_of: PAGE_IS_WRITTEN | excluded, ..populated_except(excluded) })
     }
 }
 
@@ -387,7 +387,7 @@ fn excluding_category(category: u64, query: Query<'_>) -> Query<'_> {
 }
 
 /// Returns whether the mapping at `start` is registered with the userfaultfd. The check does not protect any page.
-fn is_registered(pagemap: &File, uffd: BorrowedFd<'_>, start: u64) -> bool {
+fn is_uffd_registered(pagemap: &File, uffd: BorrowedFd<'_>, start: u64) -> bool {
     if !kernel::has_async_write_tracking() {
         return uffd::write_protect(uffd, start, PAGE, false).is_ok();
     }
@@ -402,7 +402,7 @@ fn is_registered(pagemap: &File, uffd: BorrowedFd<'_>, start: u64) -> bool {
 /// possible. The scan detects mappings that remain unregistered.
 fn register_range(uffd: BorrowedFd<'_>, range: Range<u64>, vmas: &[Vma]) {
     let Range { start, end } = range;
-    if start >= end || uffd::register(uffd, start, end - start, RegisterMode::Writes).is_ok() {
+    if start >= end || uffd::register(uffd, start, end - start, RegisterMode::WriteProtect).is_ok() {
         return;
     }
     let (left, right) = vmas.split_at(vmas.len() / 2);

@@ -27,9 +27,9 @@ pub struct UffdEvents {
 /// Handle to the thread that resolves write faults and queues all other events. Used only on older kernels.
 #[derive(Debug)]
 struct WriteFaultThread {
-    queue: Arc<Mutex<VecDeque<Event>>>,
+    other_events: Arc<Mutex<VecDeque<Event>>>,
     /// Readable while the queue is not empty.
-    ready: PipeReader,
+    wake_fd: PipeReader,
     /// Closing this pipe stops the thread.
     _shutdown: PipeWriter,
 }
@@ -55,7 +55,7 @@ impl UffdEvents {
     /// Returns a descriptor that is readable when [`UffdEvents::next`] has an event.
     #[must_use]
     pub fn poll_fd(&self) -> BorrowedFd<'_> {
-        self.fault_thread.as_ref().map_or(self.uffd.as_fd(), |fault_thread| fault_thread.ready.as_fd())
+        self.fault_thread.as_ref().map_or(self.uffd.as_fd(), |fault_thread| fault_thread.wake_fd.as_fd())
     }
 
     /// Returns the next event, or `None` if none is pending. Ordering is preserved: if the kernel reported an event
@@ -64,7 +64,7 @@ impl UffdEvents {
     /// # Errors
     /// Returns the errno of reading the userfaultfd.
     pub fn next(&self) -> Result<Option<Event>, Errno> {
-        let Some(WriteFaultThread { queue, ready, .. }) = &self.fault_thread else {
+        let Some(WriteFaultThread { other_events: queue, wake_fd: ready, .. }) = &self.fault_thread else {
             return uffd::next_event(self.uffd.as_fd());
         };
         let mut queue = lock(queue);
@@ -86,7 +86,7 @@ impl WriteFaultThread {
         thread::Builder::new()
             .name("writes".to_owned())
             .spawn(move || handle_events(&uffd, &shutdown, &thread_queue, notify))?;
-        Ok(WriteFaultThread { queue, ready, _shutdown: shutdown_writer })
+        Ok(WriteFaultThread { other_events: queue, wake_fd: ready, _shutdown: shutdown_writer })
     }
 }
 
@@ -138,12 +138,12 @@ mod tests {
     use std::fs::File;
 
     use super::*;
-    use machine::sys::pagemap::{self, PRESENT, Query, WRITTEN};
-    use machine::sys::uffd::{Purpose, RegisterMode};
+    use machine::sys::pagemap::{self, PAGE_IS_WRITTEN, PRESENT, Query};
+    use machine::sys::uffd::{RegisterMode, UffdUse};
 
     /// Returns the indexes of the pages that were written since they were installed or last protected.
     fn written(pagemap: &File, start: u64, protect: Option<BorrowedFd<'_>>) -> Vec<u64> {
-        let query = Query { all_of: PRESENT | WRITTEN, write_protect: protect, ..Query::default() };
+        let query = Query { all_of: PRESENT | PAGE_IS_WRITTEN, write_protect: protect, ..Query::default() };
         let found = pagemap::scan(pagemap, start, start + PAGES * PAGE, query).unwrap();
         found
             .iter()
@@ -156,7 +156,7 @@ mod tests {
         let memory = uffd::map_unpopulated(usize::try_from(PAGES * PAGE).unwrap());
         let start = memory.as_ptr() as u64;
         let events = UffdEvents::new(uffd::open(libc::O_NONBLOCK).unwrap()).unwrap();
-        uffd::enable_features(events.uffd(), Purpose::ServePages).unwrap();
+        uffd::enable_features(events.uffd(), UffdUse::ServePages).unwrap();
         uffd::register(events.uffd(), start, PAGES * PAGE, RegisterMode::MissingAndWrites).unwrap();
         for page in 0..PAGES {
             uffd::copy_pages(events.uffd(), start + page * PAGE, &[7; 4096], page != 3).unwrap();

@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 
 /// CPU time used on earlier nodes, which the destination's kernel does not know about.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CpuAccount {
+pub struct PastUsage {
     /// CPU time used before the process left home.
-    pub at_home: CpuUsage,
+    pub cpu_at_home: CpuUsage,
     /// CPU time used on guests since the process left home.
     pub away: CpuUsage,
     /// CPU time used on guests by children that the process has waited for.
-    pub children: CpuUsage,
+    pub children_cpu: CpuUsage,
     /// CPU time used on all nodes, by thread ID.
     pub threads: Vec<(HomePid, CpuUsage)>,
     /// Peak memory usage.
@@ -26,7 +26,7 @@ pub struct PeakRss {
     /// Peak of the process on earlier nodes.
     pub own: u64,
     /// The peak of the children that it has waited for at guests.
-    pub children: u64,
+    pub children_kib: u64,
 }
 
 /// CPU time in microseconds.

@@ -84,14 +84,14 @@ fn encode_syscall(name: &str) -> Vec<u8> {
         }
     };
     let number = u32::try_from(number).unwrap_or(u32::MAX).to_le_bytes();
-    let check: &[u8] = if name == GETRANDOM { &REJECT_GETRANDOM_QUERY } else { &[] };
+    let check: &[u8] = if name == GETRANDOM { &GETRANDOM_QUERY_REJECT_CODE } else { &[] };
     [&[0xb8][..], &number, &[0x0f, 0x05], check, &[0xc3]].concat() // mov eax, number; syscall; ...; ret
 }
 
 /// `cmp r8, -1; jne +7; mov rax, -EINVAL`. A fifth argument of ~0 asks the vDSO's `getrandom` how to allocate its
 /// state. The system call would return 0 and fill in nothing, whereas an error makes the C library stop using the vDSO
 /// for it.
-const REJECT_GETRANDOM_QUERY: [u8; 13] =
+const GETRANDOM_QUERY_REJECT_CODE: [u8; 13] =
     [0x49, 0x83, 0xf8, 0xff, 0x75, 7, 0x48, 0xc7, 0xc0, 0xea, 0xff, 0xff, 0xff];
 
 /// The vDSO function that is never redirected to this kernel's vDSO, because it keeps kernel-specific state in the

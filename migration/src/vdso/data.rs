@@ -18,15 +18,15 @@ use crate::travel::pages::PAGE_BYTES;
 /// vDSO code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VvarField {
-    /// Index in [`CLOCK_QUERIES`] of the system call and clock that yield the value.
-    query_index: u8,
+    /// Index in [`VVAR_CLOCK_SYSCALLS`] of the system call and clock that yield the value.
+    clock_index: u8,
     /// Byte offset in `[vvar]`.
     offset: u16,
 }
 
 /// The system call and clock that yield each kind of `[vvar]` value. The index is sent to peers, so only append to this
 /// list.
-const CLOCK_QUERIES: [(i64, libc::clockid_t); 3] = [
+const VVAR_CLOCK_SYSCALLS: [(i64, libc::clockid_t); 3] = [
     (libc::SYS_clock_gettime, libc::CLOCK_REALTIME_COARSE),
     (libc::SYS_clock_gettime, libc::CLOCK_MONOTONIC_COARSE),
     (libc::SYS_clock_getres, libc::CLOCK_MONOTONIC),
@@ -35,7 +35,7 @@ const CLOCK_QUERIES: [(i64, libc::clockid_t); 3] = [
 impl VvarField {
     /// Returns the system call and clock that yield this value, or `None` if the kind is invalid.
     pub(crate) fn clock_query(self) -> Option<(i64, libc::clockid_t)> {
-        CLOCK_QUERIES.get(usize::from(self.query_index)).copied()
+        VVAR_CLOCK_SYSCALLS.get(usize::from(self.clock_index)).copied()
     }
 
     /// Returns the offset, or `None` if the value does not fit in the first page of `[vvar]`.
@@ -47,7 +47,7 @@ impl VvarField {
 
 /// Returns the positions of the clock values in this kernel's `[vvar]`. The list is empty if it has no such data or
 /// hides it from a time namespace.
-pub(super) fn local_fields() -> Vec<VvarField> {
+pub(super) fn local_vvar_fields() -> Vec<VvarField> {
     read_local_fields().unwrap_or_else(|error| {
         tracing::debug!("cannot read the vDSO data page: {error}");
         Vec::new()
@@ -59,7 +59,7 @@ fn read_local_fields() -> io::Result<Vec<VvarField>> {
         return Ok(Vec::new());
     };
     let read_clocks = || -> Result<Vec<_>, _> {
-        CLOCK_QUERIES.iter().map(|(call, clock)| clock::query_clock(*call, *clock)).collect()
+        VVAR_CLOCK_SYSCALLS.iter().map(|(call, clock)| clock::query_clock(*call, *clock)).collect()
     };
     let mut page = [0; PAGE_BYTES];
     loop {
@@ -78,15 +78,15 @@ fn find_fields(page: &[u8], readings: &[RawTimespec]) -> Vec<VvarField> {
     let mut found = Vec::new();
     for (query, reading) in (0..).zip(readings) {
         // `time` reads only the seconds, which may be followed by unrelated data.
-        let is_seconds = CLOCK_QUERIES[usize::from(query)].1 == libc::CLOCK_REALTIME_COARSE;
+        let is_seconds = VVAR_CLOCK_SYSCALLS[usize::from(query)].1 == libc::CLOCK_REALTIME_COARSE;
         let length = if is_seconds { 1 } else { reading.len() };
         let matches =
             words.windows(reading.len()).enumerate().filter(|(_, pair)| pair[..length] == reading[..length]);
         let field_at =
-            |(at, _): (usize, _)| Some(VvarField { query_index: query, offset: u16::try_from(at * 8).ok()? });
+            |(at, _): (usize, _)| Some(VvarField { clock_index: query, offset: u16::try_from(at * 8).ok()? });
         found.extend(matches.filter_map(field_at));
     }
-    found.truncate(FIELDS_MAX);
+    found.truncate(VVAR_FIELDS_MAX);
     found
 }
 
@@ -94,7 +94,7 @@ fn find_fields(page: &[u8], readings: &[RawTimespec]) -> Vec<VvarField> {
 pub(super) const VVAR_NAME: &str = "[vvar]";
 
 /// Maximum number of clock values located in `[vvar]`, several times what any kernel has.
-pub(super) const FIELDS_MAX: usize = 32;
+pub(super) const VVAR_FIELDS_MAX: usize = 32;
 
 #[cfg(test)]
 mod tests {
@@ -102,9 +102,9 @@ mod tests {
 
     #[test]
     fn all_clock_values_are_found_in_the_local_vvar() {
-        let found = local_fields();
+        let found = local_vvar_fields();
         for query in 0..3 {
-            assert!(found.iter().any(|field| field.query_index == query), "{query}: {found:?}");
+            assert!(found.iter().any(|field| field.clock_index == query), "{query}: {found:?}");
         }
         assert!(found.len() < 10, "{found:?}");
         assert!(found.iter().all(|field| field.checked_offset().is_some() && field.clock_query().is_some()));
@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn invalid_fields_from_a_peer_are_rejected() {
-        let out_of_range = VvarField { query_index: 3, offset: 4081 };
+        let out_of_range = VvarField { clock_index: 3, offset: 4081 };
         assert_eq!((out_of_range.clock_query(), out_of_range.checked_offset()), (None, None));
     }
 }

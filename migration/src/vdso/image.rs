@@ -12,7 +12,7 @@ use machine::procfs;
 use serde::{Deserialize, Serialize};
 
 use super::NAME;
-use super::data::{self, FIELDS_MAX, VvarField};
+use super::data::{self, VVAR_FIELDS_MAX, VvarField};
 use crate::numbers::read_u64;
 
 /// The bytes of a vDSO (empty if the kernel has none), and the positions of the clock values that it reads in `[vvar]`.
@@ -33,7 +33,7 @@ impl Image {
     /// Returns whether an image from a peer is neither empty nor too large for a vDSO.
     #[must_use]
     pub fn is_usable(&self) -> bool {
-        (1..=VDSO_BYTES_MAX).contains(&self.code.len()) && self.vvar_fields.len() <= FIELDS_MAX
+        (1..=VDSO_BYTES_MAX).contains(&self.code.len()) && self.vvar_fields.len() <= VVAR_FIELDS_MAX
     }
 
     /// Returns the bytes of the vDSO.
@@ -117,7 +117,7 @@ fn read_local_vdso() -> io::Result<Image> {
     };
     let mut code = vec![0; usize::try_from(map.end - map.start).unwrap_or(0)];
     File::open("/proc/self/mem")?.read_exact_at(&mut code, map.start)?;
-    Ok(Image { code, vvar_fields: data::local_fields() })
+    Ok(Image { code, vvar_fields: data::local_vvar_fields() })
 }
 
 /// Reads a little-endian 32-bit number at offset `at`.

@@ -49,7 +49,7 @@ pub struct Vdso {
     /// The address in home's patched vDSO to which the functions of this kernel's vDSO return.
     trampoline_return: Option<u64>,
     /// Home's original bytes of each patched function entry point, by address.
-    original_entries: Vec<(u64, Vec<u8>)>,
+    unpatched_entry_code: Vec<(u64, Vec<u8>)>,
     /// The `[vvar]` fields that home's code reads, by address.
     vvar_fields: Vec<(u64, VvarField)>,
 }
@@ -83,7 +83,7 @@ impl Vdso {
             program_range: start..at(home.bytes().len()),
             local_vdso_range: Some(own),
             trampoline_return: bridge.return_offset.map(at),
-            original_entries: original_entries.collect(),
+            unpatched_entry_code: original_entries.collect(),
             vvar_fields: fields.collect(),
         }
     }
@@ -131,8 +131,8 @@ impl Vdso {
     ///
     /// # Errors
     /// Fails if the process has exited.
-    pub(crate) fn restore_interrupted_entries(&self, memory: &File, interrupted: &[u64]) -> io::Result<()> {
-        for (start, content) in &self.original_entries {
+    pub(crate) fn unpatch_interrupted_functions(&self, memory: &File, interrupted: &[u64]) -> io::Result<()> {
+        for (start, content) in &self.unpatched_entry_code {
             let inside = start + 1..start + content.len() as u64;
             if interrupted.iter().any(|rip| inside.contains(rip)) {
                 memory.write_all_at(content, *start)?;
@@ -243,7 +243,7 @@ mod tests {
         };
         // A thread at the very first instruction can use the patched code.
         bridged
-            .restore_interrupted_entries(
+            .unpatch_interrupted_functions(
                 &memory,
                 &[0x1000 + clock.start as u64, 0x1000 + time.start as u64 + 3],
             )

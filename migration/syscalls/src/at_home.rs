@@ -8,19 +8,19 @@ use super::table::row;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CallProperties {
     /// Resources that the call can affect, for confinement.
-    pub reach: Reach,
+    pub scope: Scope,
     /// Whether the call can block.
     pub blocking: Blocking,
     /// Whether the call is safe to repeat.
-    pub repeat: Repeat,
+    pub repeatability: Repeatability,
     /// How the call is split if its data does not fit in the thread's argument buffer at home.
-    pub split_rule: SplitRule,
+    pub chunking: IoChunking,
 }
 
 /// The resources outside the program that a call can affect. It determines whether a confined program may make the
 /// call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reach {
+pub enum Scope {
     /// The call affects only the program's own state and its open descriptors.
     OwnState,
     /// The call reaches the peer of an open socket, or any address if this argument supplies one, either directly or in
@@ -79,18 +79,18 @@ pub enum Blocking {
     /// The call never blocks.
     Never,
     /// The call fails with `EINTR`, regardless of `SA_RESTART`.
-    Fails(StopEffect),
+    Fails(PtraceStopEffect),
     /// The call is restarted if the handler was installed with `SA_RESTART`.
-    Restarts(StopEffect),
+    Restarts(PtraceStopEffect),
     /// Like `Restarts`, but the call never blocks on a regular file.
-    UnlessRegularFile(StopEffect),
+    UnlessRegularFile(PtraceStopEffect),
 }
 
 impl Blocking {
     /// Returns what happens to the blocked call when its thread is stopped and resumed, or `None` if the call never
     /// blocks.
     #[must_use]
-    pub const fn stop_effect(self) -> Option<StopEffect> {
+    pub const fn stop_effect(self) -> Option<PtraceStopEffect> {
         match self {
             Blocking::Never => None,
             Blocking::Fails(stop) | Blocking::Restarts(stop) | Blocking::UnlessRegularFile(stop) => {
@@ -102,7 +102,7 @@ impl Blocking {
 
 /// The behaviour of a blocked call when its thread is stopped and resumed without a signal being delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StopEffect {
+pub enum PtraceStopEffect {
     /// The kernel restarts the call transparently.
     Resumes,
     /// The call may fail with `EINTR` without having had any effect. This applies to `epoll_wait` and to the calls that
@@ -116,7 +116,7 @@ pub enum StopEffect {
 
 /// Whether a program that was lost and is restarted from an earlier image may repeat the call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Repeat {
+pub enum Repeatability {
     /// The call only reads state or waits, and has no side effects.
     Repeatable,
     /// The call may change or consume state outside the program's memory. Use this value when in doubt.
@@ -125,7 +125,7 @@ pub enum Repeat {
 
 /// How a call with too much data is split into several smaller calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SplitRule {
+pub enum IoChunking {
     /// The call cannot be split, and fails if it is too large.
     Whole,
     /// The call is split into smaller ones like `read`.
@@ -145,12 +145,12 @@ pub enum SplitRule {
 /// Returns the properties of system call `nr`, or `None` if it is never forwarded.
 #[must_use]
 pub fn call_properties(nr: u32) -> Option<CallProperties> {
-    row(nr)?.at_home
+    row(nr)?.home_properties
 }
 
 /// Returns what happens to system call `nr` when its thread is stopped and resumed while the call is blocked.
 #[must_use]
-pub fn stop_effect(nr: u32) -> Option<StopEffect> {
+pub fn stop_effect(nr: u32) -> Option<PtraceStopEffect> {
     call_properties(nr)?.blocking.stop_effect()
 }
 
@@ -158,13 +158,14 @@ pub fn stop_effect(nr: u32) -> Option<StopEffect> {
 #[must_use]
 pub fn may_fail_with_eintr_on_stop(nr: u64) -> bool {
     // The kernel ignores the upper half of the number.
-    matches!(stop_effect(low_32_bits(nr)), Some(StopEffect::Eintr | StopEffect::Partial))
+    matches!(stop_effect(low_32_bits(nr)), Some(PtraceStopEffect::Eintr | PtraceStopEffect::Partial))
 }
 
 /// Returns whether a call that home executes has side effects, so that it must not be repeated.
 #[must_use]
 pub fn has_side_effects(nr: i64) -> bool {
-    let is_repeatable = |nr| call_properties(nr).is_some_and(|call| call.repeat == Repeat::Repeatable);
+    let is_repeatable =
+        |nr| call_properties(nr).is_some_and(|call| call.repeatability == Repeatability::Repeatable);
     !matches!(nr, libc::SYS_restart_syscall | libc::SYS_munmap) && !u32::try_from(nr).is_ok_and(is_repeatable)
 }
 

@@ -1,8 +1,8 @@
 //! Secondary tables for multiplexed system calls such as `ioctl`, keyed by their command argument.
 
-use super::at_home::Reach;
+use super::at_home::Scope;
 use super::table::can_be_forwarded;
-use super::vocabulary::{Arg, Class, Command, Row, Special};
+use super::vocabulary::{Arg, Command, Route, Special, SyscallSpec};
 
 mod fcntl;
 mod ioctl;
@@ -12,46 +12,46 @@ pub mod sockopt;
 
 /// The command table of one multiplexed system call.
 #[derive(Debug)]
-pub struct Commands {
+pub struct CommandTable {
     /// Index of the argument that holds the command. The next argument is the operand, whose meaning depends on it.
-    pub command_arg: usize,
+    pub command_arg_index: usize,
     /// The kernel's errno for an unknown command. A command that is not in the table brings the program home, where the
     /// kernel may support it; a program that is not allowed to come home gets this errno.
-    unknown_errno: i32,
+    unknown_command_errno: i32,
     table: &'static [Command],
     /// Returns the operand type of a command that is not in the table, if the command can be forwarded anyway.
     guess_operand: fn(u32) -> Option<Arg>,
 }
 
-impl Commands {
+impl CommandTable {
     /// Returns the class of the command and the type of its operand.
     #[must_use]
-    pub fn class_and_operand(&self, args: &[u64; 6]) -> (Class, Arg) {
+    pub fn route_and_operand(&self, args: &[u64; 6]) -> (Route, Arg) {
         if let Some(command) = self.find_command(args) {
-            return (command.class, command.arg);
+            return (command.runs_at, command.operand);
         }
-        let guessed = (self.guess_operand)(low_32_bits(args[self.command_arg]));
-        guessed.map_or((Class::ComesHome(self.unknown_errno), Arg::Val), |arg| (Class::Home, arg))
+        let guessed = (self.guess_operand)(low_32_bits(args[self.command_arg_index]));
+        guessed.map_or((Route::ComesHome(self.unknown_command_errno), Arg::Val), |arg| (Route::Home, arg))
     }
 
     /// Returns the resources at home that the command in `args` can affect. A command that is not in the table is
     /// assumed to affect anything.
     #[must_use]
-    pub fn reach(&self, args: &[u64; 6]) -> Reach {
-        self.find_command(args).and_then(|command| command.reach).unwrap_or(Reach::Anything)
+    pub fn scope(&self, args: &[u64; 6]) -> Scope {
+        self.find_command(args).and_then(|command| command.scope).unwrap_or(Scope::Anything)
     }
 
     /// Returns the kernel's name of the command, or its number if it is not in the table.
     #[must_use]
     pub fn command_name(&self, args: &[u64; 6]) -> String {
         self.find_command(args).map_or_else(
-            || format!("command {:#x}", low_32_bits(args[self.command_arg])),
+            || format!("command {:#x}", low_32_bits(args[self.command_arg_index])),
             |row| row.name.to_owned(),
         )
     }
 
     fn find_command(&self, args: &[u64; 6]) -> Option<&'static Command> {
-        let code = low_32_bits(args[self.command_arg]);
+        let code = low_32_bits(args[self.command_arg_index]);
         let at = self.table.binary_search_by_key(&code, |command| command.code).ok()?;
         Some(&self.table[at])
     }
@@ -59,13 +59,13 @@ impl Commands {
 
 /// Returns the command table of a system call, if it has one.
 #[must_use]
-pub fn command_table_of(row: &Row) -> Option<&'static Commands> {
-    match row.class {
-        Class::Special(Special::Ioctl) => Some(&IOCTL),
-        Class::Special(Special::Fcntl) => Some(&FCNTL),
-        Class::Special(Special::Prctl) => Some(&PRCTL),
-        Class::Special(Special::Semctl) => Some(&SEMCTL),
-        Class::Special(Special::Msgctl) => Some(&MSGCTL),
+pub fn command_table_of(row: &SyscallSpec) -> Option<&'static CommandTable> {
+    match row.runs_at {
+        Route::Special(Special::Ioctl) => Some(&IOCTL),
+        Route::Special(Special::Fcntl) => Some(&FCNTL),
+        Route::Special(Special::Prctl) => Some(&PRCTL),
+        Route::Special(Special::Semctl) => Some(&SEMCTL),
+        Route::Special(Special::Msgctl) => Some(&MSGCTL),
         _ => None,
     }
 }
@@ -76,7 +76,7 @@ pub fn command_table_of(row: &Row) -> Option<&'static Commands> {
 pub fn is_operand_guessed(nr: u32, args: &[u64; 6]) -> bool {
     i64::from(nr) == libc::SYS_ioctl
         && IOCTL.find_command(args).is_none()
-        && !ioctl::number_describes_operand(low_32_bits(args[IOCTL.command_arg]))
+        && !ioctl::number_describes_operand(low_32_bits(args[IOCTL.command_arg_index]))
 }
 
 /// Returns the name of this `ioctl` command, or `None` for other calls and for commands that are not in the table.
@@ -85,33 +85,33 @@ pub fn ioctl_name(nr: u32, args: &[u64; 6]) -> Option<&'static str> {
     if i64::from(nr) == libc::SYS_ioctl { Some(IOCTL.find_command(args)?.name) } else { None }
 }
 
-static IOCTL: Commands = Commands {
-    command_arg: 1,
-    unknown_errno: libc::ENOTTY,
+static IOCTL: CommandTable = CommandTable {
+    command_arg_index: 1,
+    unknown_command_errno: libc::ENOTTY,
     table: ioctl::COMMANDS,
     guess_operand: ioctl::decode_operand,
 };
-static FCNTL: Commands = Commands {
-    command_arg: 1,
-    unknown_errno: libc::EINVAL,
+static FCNTL: CommandTable = CommandTable {
+    command_arg_index: 1,
+    unknown_command_errno: libc::EINVAL,
     table: fcntl::COMMANDS,
     guess_operand: guess_fcntl_operand,
 };
-static PRCTL: Commands = Commands {
-    command_arg: 0,
-    unknown_errno: libc::EINVAL,
+static PRCTL: CommandTable = CommandTable {
+    command_arg_index: 0,
+    unknown_command_errno: libc::EINVAL,
     table: prctl::COMMANDS,
     guess_operand: guess_prctl_operand,
 };
-static SEMCTL: Commands = Commands {
-    command_arg: 2,
-    unknown_errno: libc::EINVAL,
+static SEMCTL: CommandTable = CommandTable {
+    command_arg_index: 2,
+    unknown_command_errno: libc::EINVAL,
     table: ipc::SEMCTL,
     guess_operand: guess_ipc_operand,
 };
-static MSGCTL: Commands = Commands {
-    command_arg: 1,
-    unknown_errno: libc::EINVAL,
+static MSGCTL: CommandTable = CommandTable {
+    command_arg_index: 1,
+    unknown_command_errno: libc::EINVAL,
     table: ipc::MSGCTL,
     guess_operand: guess_ipc_operand,
 };
@@ -123,20 +123,20 @@ macro_rules! commands {
         pub(super) const $table: &[$crate::vocabulary::Command] = {
             #[allow(unused_imports, reason = "not every command table uses every variant")]
             use $crate::{
-                at_home::Reach,
-                vocabulary::{Arg::*, Class::*, Len::*, Special::*},
+                at_home::Scope,
+                vocabulary::{Arg::*, Route::*, Len::*, Special::*},
             };
             #[allow(unused_imports, reason = "not every command table uses every errno")]
             use libc::{EINVAL, ENOSYS, ENOTTY, EOPNOTSUPP, EPERM};
             &[$($crate::vocabulary::Command {
                 code: $code,
                 name: stringify!($name),
-                class: $class,
-                reach: {
-                    let column: &[Reach] = &[$(Reach::$reach)?];
+                runs_at: $class,
+                scope: {
+                    let column: &[Scope] = &[$(Scope::$reach)?];
                     column.first().copied()
                 },
-                arg: $arg,
+                operand: $arg,
             }),*]
         };
         const _: () = $crate::commands::check_command_table($table);
@@ -147,7 +147,7 @@ use commands;
 const fn check_command_table(table: &[Command]) {
     let mut at = 0;
     while at < table.len() {
-        let Command { code, class, reach, .. } = table[at];
+        let Command { code, runs_at: class, scope: reach, .. } = table[at];
         assert!(
             can_be_forwarded(class) == reach.is_some(),
             "a command must list the resources it affects if and only if it can be forwarded"

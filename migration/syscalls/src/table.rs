@@ -4,8 +4,8 @@
 //! derived from it. A row that is missing, duplicated or out of order, or that refers to a nonexistent argument, causes
 //! a compile error with a specific message.
 
-use super::at_home::{CallProperties, Reach, StopEffect};
-use super::vocabulary::{ARG_COUNT, Arg, Class, Len, Row, Special};
+use super::at_home::{CallProperties, PtraceStopEffect, Scope};
+use super::vocabulary::{ARG_COUNT, Arg, Len, Route, Special, SyscallSpec};
 
 mod from_0;
 mod from_100;
@@ -20,12 +20,12 @@ pub const UNASSIGNED_NRS: (u32, u32) = (337, 424);
 
 /// Returns the row of system call `nr`, or `None` if the number is in the gap or past the end of the table.
 #[must_use]
-pub const fn row(nr: u32) -> Option<&'static Row> {
+pub const fn row(nr: u32) -> Option<&'static SyscallSpec> {
     if nr < NR_END { ROWS_BY_NUMBER[nr as usize] } else { None }
 }
 
 /// Returns all rows, sorted by number.
-pub fn calls() -> impl Iterator<Item = &'static Row> {
+pub fn calls() -> impl Iterator<Item = &'static SyscallSpec> {
     ROWS_BY_NUMBER.iter().copied().flatten()
 }
 
@@ -38,23 +38,23 @@ macro_rules! rows {
         $class:expr $(=> $reach:expr, $wait:expr, $repeat:expr, $pieces:expr, [$($home_arg:expr),*])?
         $(, [$($arg:expr),*])? $(, resumes $block:expr)?;
     )*) => {
-        pub(super) const ROWS: &[$crate::vocabulary::Row] = {
+        pub(super) const ROWS: &[$crate::vocabulary::SyscallSpec] = {
             #[allow(unused_imports, reason = "not every part of the table uses every variant")]
             use $crate::{
                 at_home::{Blocking::*, CallProperties, LastSymlink::*, OpenFlags::*},
-                at_home::{Reach::*, Repeat::*, SplitRule::*, StopEffect::*},
+                at_home::{Scope::*, Repeatability::*, IoChunking::*, PtraceStopEffect::*},
                 timeouts::RestartBlock::{self, *},
-                vocabulary::{Arg::*, Class::*, CloneFlags::*, Len::*, Special::*},
+                vocabulary::{Arg::*, Route::*, CloneFlags::*, Len::*, Special::*},
             };
             #[allow(unused_imports, reason = "not every part of the table uses every constant")]
             use libc::{CLONE_VFORK, CLONE_VM, ENOSPC, ENOSYS, EPERM};
-            &[$($crate::vocabulary::Row {
+            &[$($crate::vocabulary::SyscallSpec {
                 nr: $nr,
                 name: stringify!($name),
-                class: $class,
-                at_home: {
+                runs_at: $class,
+                home_properties: {
                     let columns: &[CallProperties] =
-                        &[$(CallProperties { reach: $reach, blocking: $wait, repeat: $repeat, split_rule: $pieces })?];
+                        &[$(CallProperties { scope: $reach, blocking: $wait, repeatability: $repeat, chunking: $pieces })?];
                     columns.first().copied()
                 },
                 args: &[$($($home_arg,)*)? $($($arg,)*)?],
@@ -68,11 +68,11 @@ macro_rules! rows {
 }
 use rows;
 
-static ROWS_BY_NUMBER: [Option<&'static Row>; NR_END as usize] =
+static ROWS_BY_NUMBER: [Option<&'static SyscallSpec>; NR_END as usize] =
     index_rows(&[from_0::ROWS, from_100::ROWS, from_200::ROWS, from_300::ROWS]);
 
 /// Indexes the rows by system call number, and checks at compile time that they are valid, sorted and complete.
-const fn index_rows(parts: &[&'static [Row]]) -> [Option<&'static Row>; NR_END as usize] {
+const fn index_rows(parts: &[&'static [SyscallSpec]]) -> [Option<&'static SyscallSpec>; NR_END as usize] {
     let mut index = [None; NR_END as usize];
     let mut next = 0;
     let mut part = 0;
@@ -94,19 +94,19 @@ const fn index_rows(parts: &[&'static [Row]]) -> [Option<&'static Row>; NR_END a
     index
 }
 
-const fn check_row(row: &Row) {
+const fn check_row(row: &SyscallSpec) {
     assert!(row.args.len() <= ARG_COUNT, "a row has more than six arguments");
     assert!(
-        can_be_forwarded(row.class) == row.at_home.is_some(),
+        can_be_forwarded(row.runs_at) == row.home_properties.is_some(),
         "a system call's row must have `CallProperties` columns if and only if the call can be forwarded"
     );
-    if !matches!(row.class, Class::Home | Class::Special(_)) {
+    if !matches!(row.runs_at, Route::Home | Route::Special(_)) {
         assert!(row.args.is_empty(), "a call that is never forwarded must not list arguments");
     }
-    if let Class::ComesHome(errno) | Class::Refuse(errno) = row.class {
+    if let Route::ComesHome(errno) | Route::Refuse(errno) = row.runs_at {
         assert!(errno > 0, "an errno in the table must be positive");
     }
-    if let Some(CallProperties { reach: Reach::SocketPeer(i), .. }) = row.at_home {
+    if let Some(CallProperties { scope: Scope::SocketPeer(i), .. }) = row.home_properties {
         assert!(i < row.args.len(), "`Peer` refers to an argument that the call does not have");
     }
     let mut at = 0;
@@ -119,7 +119,7 @@ const fn check_row(row: &Row) {
                 check_length_arg(row, count);
             }
             Arg::ByCommand => {
-                assert!(matches!(row.class, Class::Special(_)), "`ByCommand` needs a `Special` call")
+                assert!(matches!(row.runs_at, Route::Special(_)), "`ByCommand` needs a `Special` call")
             }
             Arg::TimeLeft | Arg::TimeoutMs => assert!(
                 resumes_after_stop(row) == row.restart_block.is_some(),
@@ -131,19 +131,19 @@ const fn check_row(row: &Row) {
     }
 }
 
-const fn resumes_after_stop(row: &Row) -> bool {
-    match row.at_home {
-        Some(call) => matches!(call.blocking.stop_effect(), Some(StopEffect::Resumes)),
+const fn resumes_after_stop(row: &SyscallSpec) -> bool {
+    match row.home_properties {
+        Some(call) => matches!(call.blocking.stop_effect(), Some(PtraceStopEffect::Resumes)),
         None => false,
     }
 }
 
 /// Returns whether a call or command of this class can be forwarded to the deputy.
-pub(super) const fn can_be_forwarded(class: Class) -> bool {
+pub(super) const fn can_be_forwarded(class: Route) -> bool {
     match class {
-        Class::Home => true,
-        Class::Local | Class::ComesHome(_) | Class::Refuse(_) => false,
-        Class::Special(special) => matches!(
+        Route::Home => true,
+        Route::Local | Route::ComesHome(_) | Route::Refuse(_) => false,
+        Route::Special(special) => matches!(
             special,
             Special::Exec
                 | Special::Exit
@@ -161,7 +161,7 @@ pub(super) const fn can_be_forwarded(class: Class) -> bool {
     }
 }
 
-const fn check_length(row: &Row, len: Len) {
+const fn check_length(row: &SyscallSpec, len: Len) {
     match len {
         Len::Bytes(_) | Len::FileHandle | Len::SchedAttr => {}
         Len::Arg(i)
@@ -182,7 +182,7 @@ const fn check_length(row: &Row, len: Len) {
     }
 }
 
-const fn check_length_arg(row: &Row, i: usize) {
+const fn check_length_arg(row: &SyscallSpec, i: usize) {
     assert!(i < row.args.len(), "a buffer length refers to a missing system call argument");
     assert!(matches!(row.args[i], Arg::Val), "a buffer length refers to a non-numeric argument");
 }

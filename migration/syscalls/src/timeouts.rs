@@ -7,7 +7,7 @@
 //! | any other [`Arg::TimeoutMs`] | not stored: the code that restarts the call must compute it |
 
 use super::table::{calls, row};
-use super::vocabulary::{Arg, Len, Row};
+use super::vocabulary::{Arg, Len, SyscallSpec};
 
 /// How to identify a call that has a restart block. After their first interruption, all such calls have the number
 /// [`RESTART_SYSCALL_NR`].
@@ -34,14 +34,14 @@ pub fn identify_restarted_call(wchan: &str, first_arg: u64) -> Option<u64> {
     if wchan.is_empty() || wchan == "0" {
         return None;
     }
-    let matches_wchan = |row: &&Row| match row.restart_block {
+    let matches_wchan = |row: &&SyscallSpec| match row.restart_block {
         Some(RestartBlock::WchanContains(part) | RestartBlock::MayReturnEarly(part, ..)) => {
             wchan.contains(part)
         }
         Some(RestartBlock::OtherWchan) | None => false,
     };
     let matches_first_arg =
-        |row: &&Row| (row.args.first() == Some(&Arg::Val)) == (first_arg < CLOCK_ID_LIMIT);
+        |row: &&SyscallSpec| (row.args.first() == Some(&Arg::Val)) == (first_arg < CLOCK_ID_LIMIT);
     let by_first_arg =
         || calls().filter(|row| row.restart_block == Some(RestartBlock::OtherWchan)).find(matches_first_arg);
     calls().find(matches_wchan).or_else(by_first_arg).map(|row| row.nr.into())
@@ -89,7 +89,7 @@ pub fn timeout_ms(nr: u64, args: &[u64; 6]) -> Option<u64> {
 
 /// Returns the index of the millisecond timeout argument of a call whose remaining time the kernel does not keep.
 #[must_use]
-pub fn unsaved_timeout_arg_index(nr: u64) -> Option<usize> {
+pub fn lost_timeout_arg_index(nr: u64) -> Option<usize> {
     row_of(nr).filter(|row| row.restart_block.is_none()).and_then(timeout_ms_arg_index)
 }
 
@@ -124,15 +124,15 @@ pub fn relative_timeout(nr: u64, args: &[u64; 6]) -> Option<Timeout> {
     }
 }
 
-fn row_with_restart_block_at_home(nr: u64) -> Option<&'static Row> {
-    row_of(nr).filter(|row| row.restart_block.is_some() && row.at_home.is_some())
+fn row_with_restart_block_at_home(nr: u64) -> Option<&'static SyscallSpec> {
+    row_of(nr).filter(|row| row.restart_block.is_some() && row.home_properties.is_some())
 }
 
-fn timeout_ms_arg_index(row: &Row) -> Option<usize> {
+fn timeout_ms_arg_index(row: &SyscallSpec) -> Option<usize> {
     row.args.iter().position(|arg| *arg == Arg::TimeoutMs)
 }
 
-fn row_of(nr: u64) -> Option<&'static Row> {
+fn row_of(nr: u64) -> Option<&'static SyscallSpec> {
     row(u32::try_from(nr).ok()?)
 }
 

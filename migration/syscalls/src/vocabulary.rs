@@ -1,11 +1,11 @@
 //! The types used in the system call table: where a call runs, and what its arguments point to.
 
-use super::at_home::{CallProperties, Reach};
+use super::at_home::{CallProperties, Scope};
 use super::timeouts::RestartBlock;
 
 /// Where a system call runs while the program is away.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Class {
+pub enum Route {
     /// Runs natively on the guest. The seccomp filter allows it, so there is no overhead.
     Local,
     /// Runs in the shadow thread at home. Input buffers are copied there and output buffers are copied back.
@@ -181,15 +181,15 @@ pub enum Len {
 
 /// A row of the system call table: one call's number, name, place of execution and argument types.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Row {
+pub struct SyscallSpec {
     /// The x86_64 system call number.
     pub nr: u32,
     /// The kernel's name of the system call, without the `sys_` prefix.
     pub name: &'static str,
     /// Where the call runs.
-    pub class: Class,
+    pub runs_at: Route,
     /// How the shadow thread executes the call at home; `None` if the call is never forwarded.
-    pub at_home: Option<CallProperties>,
+    pub home_properties: Option<CallProperties>,
     /// The argument types, in order; empty if the call is not forwarded.
     pub args: &'static [Arg],
     /// How to identify the call's restart block, if the kernel keeps one for the remaining timeout.
@@ -204,11 +204,11 @@ pub struct Command {
     /// Name of the command in the kernel headers.
     pub name: &'static str,
     /// Where the command runs.
-    pub class: Class,
+    pub runs_at: Route,
     /// Resources that the command can affect at home; `None` if it is never forwarded.
-    pub reach: Option<Reach>,
+    pub scope: Option<Scope>,
     /// Type of the argument that follows the command number.
-    pub arg: Arg,
+    pub operand: Arg,
 }
 
 /// Maximum number of system call arguments on x86_64.

@@ -12,7 +12,7 @@ use super::raft_types::Message;
 use super::request::Proposal;
 use super::state::Outcome;
 
-/// A message on a [`Channel::Cluster`](transport::channel::Channel) stream. The first frame selects one of three
+/// A message on a [`StreamKind::Cluster`](transport::channel::StreamKind) stream. The first frame selects one of three
 /// exchanges: Raft messages, a proposal, or following the log.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum ConsensusMessage {

@@ -7,7 +7,7 @@ use transport::NodeId;
 
 /// The draining nodes, which accept no guests or jobs and migrate their processes away.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Drains(BTreeMap<NodeId, Drain>);
+pub struct DrainingNodes(BTreeMap<NodeId, Drain>);
 
 /// The start time and deadline of a node's drain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +35,7 @@ pub enum Command {
     },
 }
 
-impl Drains {
+impl DrainingNodes {
     /// Returns the drain of a node, if it is being drained.
     #[must_use]
     pub fn get(&self, node: NodeId) -> Option<&Drain> {

@@ -32,7 +32,7 @@ pub(super) enum RaftInput {
     /// The result of sending a snapshot to another server.
     SnapshotSent { to: u64, delivered: bool },
     /// A request for the Raft status.
-    Status(oneshot::Sender<ServerStatus>),
+    StatusRequest(oneshot::Sender<ServerStatus>),
 }
 
 /// Runs a [`RaftCore`]: feeds it ticks, messages and proposals, and distributes its output.
@@ -45,9 +45,9 @@ pub(super) struct RaftDriver {
     pub(super) channels: DriverChannels,
     pub(super) inputs: mpsc::Receiver<RaftInput>,
     /// Messages for other servers. They are dropped when the channel is full, which Raft tolerates.
-    pub(super) outgoing: mpsc::Sender<Message>,
+    pub(super) outgoing_messages: mpsc::Sender<Message>,
     /// All committed entries in order, for nodes that follow the log. A receiver that lags too far must start over.
-    pub(super) committed: broadcast::Sender<Arc<CommittedEntry>>,
+    pub(super) committed_entries: broadcast::Sender<Arc<CommittedEntry>>,
     /// The reason why this server has stopped participating in Raft, if it has.
     pub(super) stop_reason: watch::Sender<Option<String>>,
     /// Proposals that were submitted to Raft and are not yet committed.
@@ -132,7 +132,7 @@ impl RaftDriver {
             RaftInput::Unreachable(to) => self.raft.report_unreachable(to),
             RaftInput::SnapshotSent { to, delivered } => self.raft.report_snapshot_sent(to, delivered),
             // The requester may have stopped waiting.
-            RaftInput::Status(reply) => drop(reply.send(self.raft.status())),
+            RaftInput::StatusRequest(reply) => drop(reply.send(self.raft.status())),
         }
     }
 
@@ -242,7 +242,7 @@ impl RaftDriver {
         let RaftOutput { messages, committed, snapshot_installed } = self.raft.process_ready(storage)?;
         for message in messages {
             let (to, is_snapshot) = (message.to, message.snapshot.is_some());
-            if self.outgoing.try_send(message).is_err() && is_snapshot {
+            if self.outgoing_messages.try_send(message).is_err() && is_snapshot {
                 self.raft.report_snapshot_sent(to, false);
             }
         }
@@ -262,7 +262,7 @@ impl RaftDriver {
                 self.send_outcome(request, outcome.clone());
             }
             // Sending fails if no node is currently following.
-            let _ = self.committed.send(Arc::new(committed));
+            let _ = self.committed_entries.send(Arc::new(committed));
         }
         Ok(())
     }

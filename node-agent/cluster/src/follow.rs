@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use transport::NodeId;
-use transport::channel::Channel;
+use transport::channel::StreamKind;
 use transport::endpoint::Connection;
 use transport::frame::FrameError;
 
@@ -64,7 +64,7 @@ async fn follow_server(
     connection: &Connection,
     state_sender: &watch::Sender<Arc<State>>,
 ) -> Result<(), FrameError> {
-    let (mut sender, mut receiver) = connection.open(Channel::Cluster).await?;
+    let (mut sender, mut receiver) = connection.open(StreamKind::Cluster).await?;
     sender.send(&ConsensusMessage::FollowLog, &[]).await?;
     let mut state = State::default();
     while let Some((message, _)) = receiver.recv::<ConsensusMessage>().await? {
@@ -99,7 +99,7 @@ pub(super) async fn forward_proposal(
         for (id, connection) in connected_servers(connections, &state, turn) {
             let remaining = deadline.saturating_duration_since(Instant::now());
             let exchange = async {
-                let (mut sender, mut receiver) = connection.open(Channel::Cluster).await?;
+                let (mut sender, mut receiver) = connection.open(StreamKind::Cluster).await?;
                 sender.send(&ConsensusMessage::Propose(Box::new(proposal.clone())), &[]).await?;
                 sender.finish();
                 receiver.recv::<ConsensusMessage>().await

@@ -33,12 +33,12 @@ pub mod swim;
 pub use connections::PeerConnections;
 pub use handle::{ClusterHandle, ProposeError};
 pub use member::Participant;
-pub use raft::CAUGHT_UP_LAG_MAX;
+pub use raft::CAUGHT_UP_LAG_ENTRIES;
 pub use request::{Proposal, ProposalId};
 pub use state::{Command, Outcome, Refused, Reply, State};
 
 /// Maximum number of other nodes that a node tracks.
-pub const MEMBERS_MAX: usize = 256;
+pub const PEERS_MAX: usize = 256;
 
 #[cfg(test)]
 mod fuzz;

@@ -97,8 +97,8 @@ impl Participant {
             log_path: log.to_owned(),
             channels,
             inputs,
-            outgoing,
-            committed: committed.clone(),
+            outgoing_messages: outgoing,
+            committed_entries: committed.clone(),
             stop_reason: stop_reason_sender,
             pending: BTreeMap::new(),
         };
@@ -119,7 +119,7 @@ impl Participant {
         &self.connections
     }
 
-    /// Serves a [`Channel::Cluster`](transport::channel::Channel) stream that node `from` has opened.
+    /// Serves a [`StreamKind::Cluster`](transport::channel::StreamKind) stream that node `from` has opened.
     pub async fn serve_stream(self, from: NodeId, sender: FrameSender, receiver: FrameReceiver) {
         serve::serve(from, sender, receiver, self.server).await;
     }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use transport::NodeId;
 use transport::identity::TokenRecord;
 
-use crate::MEMBERS_MAX;
+use crate::PEERS_MAX;
 pub use rotation::{CaRotation, RotationStep};
 
 /// A node's role in the cluster.
@@ -217,7 +217,7 @@ pub fn node_number(id: NodeId) -> NodeNumber {
 pub const TOKENS_MAX: usize = 1024;
 
 /// Maximum number of nodes in a cluster: the peers that a node tracks, plus itself.
-pub const NODES_MAX: usize = MEMBERS_MAX + 1;
+pub const NODES_MAX: usize = PEERS_MAX + 1;
 
 /// How long an expired token is kept, so that its user gets "expired" and not "unknown".
 const EXPIRED_TOKEN_RETENTION_S: u64 = 24 * 3600;

@@ -122,7 +122,7 @@ pub struct WriteBatch {
     /// Whether all stored entries are deleted first.
     pub clear_log: bool,
     /// Entries to append. They replace stored entries with the same or a later index.
-    pub append: Vec<Entry>,
+    pub new_entries: Vec<Entry>,
     /// New hard state, which replaces the stored one.
     pub hard_state: Option<StoredHardState>,
 }
@@ -153,9 +153,9 @@ impl StoredLog {
             self.compacted_index_and_term = start;
             self.entries.retain(|entry| entry.index > start.0);
         }
-        if let Some(first) = batch.append.first() {
+        if let Some(first) = batch.new_entries.first() {
             self.entries.retain(|entry| entry.index < first.index);
-            self.entries.extend(batch.append.iter().cloned());
+            self.entries.extend(batch.new_entries.iter().cloned());
         }
         if let Some(hard_state) = &batch.hard_state {
             self.hard_state = hard_state.clone();

@@ -12,8 +12,8 @@ use super::state::{Command, Outcome};
 #[debug("Request({:032x}, {base_index})", u128::from_le_bytes(*id))]
 pub struct ProposalId {
     id: [u8; 16],
-    /// Length of the Raft log that the proposer had seen. A retry that reaches the log more than [`DEDUP_WINDOW`]
-    /// entries later is rejected, so that only the results of the last [`DEDUP_WINDOW`] entries must be remembered.
+    /// Length of the Raft log that the proposer had seen. A retry that reaches the log more than [`DEDUP_WINDOW_ENTRIES`]
+    /// entries later is rejected, so that only the results of the last [`DEDUP_WINDOW_ENTRIES`] entries must be remembered.
     base_index: u64,
 }
 
@@ -45,11 +45,11 @@ impl ProposalId {
     /// Returns whether log entry `index` is beyond this proposal's deduplication window, so that the outcome of an
     /// earlier copy may have been forgotten.
     pub(super) fn is_expired_at(&self, index: u64) -> bool {
-        index > self.base_index.saturating_add(DEDUP_WINDOW)
+        index > self.base_index.saturating_add(DEDUP_WINDOW_ENTRIES)
     }
 }
 
-/// Results of the proposals in the last [`DEDUP_WINDOW`] entries.
+/// Results of the proposals in the last [`DEDUP_WINDOW_ENTRIES`] entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RecentOutcomes {
     outcomes: BTreeMap<ProposalId, Outcome>,
@@ -66,7 +66,7 @@ impl RecentOutcomes {
     /// Records the outcome of the proposal in log entry `index`, and drops those that have left the window.
     pub(super) fn insert(&mut self, index: u64, request: ProposalId, outcome: Outcome) {
         while let Some((_, old)) =
-            self.ids_in_log_order.pop_front_if(|(applied, _)| *applied + DEDUP_WINDOW < index)
+            self.ids_in_log_order.pop_front_if(|(applied, _)| *applied + DEDUP_WINDOW_ENTRIES < index)
         {
             self.outcomes.remove(&old);
         }
@@ -76,4 +76,4 @@ impl RecentOutcomes {
 }
 
 /// Number of log entries for which the result of a proposal is remembered.
-pub const DEDUP_WINDOW: u64 = 4096;
+pub const DEDUP_WINDOW_ENTRIES: u64 = 4096;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use transport::channel::Channel;
+use transport::channel::StreamKind;
 use transport::endpoint::Connection;
 use transport::frame::{FrameError, FrameSender};
 
@@ -62,7 +62,7 @@ async fn send_to_server(
             // A stream on a replaced connection fails here; the next message opens one on the new connection.
             let sender = match &mut stream {
                 Some(sender) => sender,
-                None => stream.insert(connection.open(Channel::Cluster).await?.0),
+                None => stream.insert(connection.open(StreamKind::Cluster).await?.0),
             };
             sender.send(&frame, &[]).await
         };
@@ -76,13 +76,13 @@ async fn send_to_server(
 /// Sends a snapshot message on a stream of its own, and waits for the receiver's acknowledgement.
 async fn send_snapshot(connection: &Connection, mut message: Message) -> Result<(), FrameError> {
     let state = message.snapshot.as_mut().map(|snapshot| std::mem::take(&mut snapshot.state));
-    let (mut sender, mut receiver) = connection.open(Channel::Cluster).await?;
+    let (mut sender, mut receiver) = connection.open(StreamKind::Cluster).await?;
     sender.send(&ConsensusMessage::Message(Box::new(message)), &[]).await?;
     send_chunks(&mut sender, &state.unwrap_or_default()).await?;
     sender.finish();
     match receiver.recv::<ConsensusMessage>().await? {
         Some((ConsensusMessage::SnapshotEnd, _)) => Ok(()),
-        _ => Err(FrameError::EarlierFrameTorn),
+        _ => Err(FrameError::EarlierFrameIncomplete),
     }
 }
 

@@ -78,7 +78,7 @@ impl ServerContext {
     /// Returns this server's Raft status, or `None` if its Raft driver is not running.
     pub(super) async fn status(&self) -> Option<ServerStatus> {
         let (reply, status) = oneshot::channel();
-        self.driver_inputs.send(RaftInput::Status(reply)).await.ok()?;
+        self.driver_inputs.send(RaftInput::StatusRequest(reply)).await.ok()?;
         status.await.ok()
     }
 
@@ -204,7 +204,7 @@ pub(super) async fn receive_chunks(receiver: &mut FrameReceiver) -> Result<Vec<u
                 all.extend_from_slice(&tail)
             }
             Some((ConsensusMessage::SnapshotEnd, _)) => return Ok(all),
-            _ => return Err(FrameError::EarlierFrameTorn),
+            _ => return Err(FrameError::EarlierFrameIncomplete),
         }
     }
 }

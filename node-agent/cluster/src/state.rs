@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use transport::NodeId;
 
-use super::drain::{self, Drains};
+use super::drain::{self, DrainingNodes};
 use super::membership::{self, Membership, Node, Role, Token};
 use super::request::{Proposal, ProposalId, RecentOutcomes};
 use crate::queue::{self, Queue};
@@ -15,7 +15,7 @@ pub struct State {
     /// The cluster's members and join tokens.
     pub membership: Membership,
     /// The nodes that are being drained.
-    pub drains: Drains,
+    pub drains: DrainingNodes,
     /// The job queue.
     pub queue: Queue,
     /// Index of the last Raft log entry that was applied.

@@ -130,10 +130,10 @@ impl LogStorage {
                 meta.insert(LOG_START_KEY, encode_row(&start)?.as_slice())?;
                 log.retain_in(..=start.0, |_, _| false)?;
             }
-            if let Some(first) = batch.append.first() {
+            if let Some(first) = batch.new_entries.first() {
                 log.retain_in(first.index.., |_, _| false)?;
             }
-            for entry in &batch.append {
+            for entry in &batch.new_entries {
                 log.insert(entry.index, encode_row(entry)?.as_slice())?;
             }
             if let Some(hard) = &batch.hard_state {

@@ -75,7 +75,7 @@ impl NodeCapacity {
     fn accepts_tasks(&self, spec: &JobSpec) -> bool {
         let is_open =
             !self.resources.refuses_guests || matches!(&spec.home, Home::Node(name) if *name == self.name);
-        is_open && self.lets_tasks_stay(spec)
+        is_open && self.can_run_tasks_locally(spec)
     }
 
     /// Returns whether the task would fit on this node if no other task were running.
@@ -84,7 +84,7 @@ impl NodeCapacity {
     }
 
     /// Returns whether tasks of this job that start on this node may also run here, instead of having to migrate away.
-    fn lets_tasks_stay(&self, spec: &JobSpec) -> bool {
+    fn can_run_tasks_locally(&self, spec: &JobSpec) -> bool {
         self.is_reachable && !self.is_drained && spec.allows_node(&self.name)
     }
 

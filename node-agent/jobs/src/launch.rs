@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use cluster::queue::{AttemptEnd, Bytes, ExecEnvironment, Job, JobOwner, ProgramSpec, TaskId};
+use cluster::queue::{AttemptEnd, ExecEnvironment, Job, JobOwner, OsBytes, ProgramSpec, TaskId};
 use machine::exit::{ExitCode, Failure};
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +18,7 @@ pub struct Launch {
     /// The user that the program runs as.
     pub owner: JobOwner,
     /// The program and its arguments.
-    pub command: Vec<Bytes>,
+    pub command: Vec<OsBytes>,
     /// Working directory, environment, standard streams and limits.
     pub setting: ExecEnvironment,
     /// Maximum run time of the attempt.
@@ -75,7 +75,7 @@ pub(crate) fn failure_to_attempt_end(failure: &Failure) -> AttemptEnd {
         _ => ExitCode::NotStarted as u8,
     };
     let reason = format!("{}: {}", failure.what, failure.why.join("; "));
-    AttemptEnd::NotStarted { code, reason: reason.chars().take(FAILURE_CHARS_MAX).collect() }
+    AttemptEnd::NotStarted { code, reason: reason.chars().take(FAILURE_REASON_CHARS_MAX).collect() }
 }
 
 /// Returns whether a file name with placeholders expands to a different name for each task of an array.
@@ -87,7 +87,7 @@ pub fn differs_by_task(path: &[u8]) -> bool {
 
 /// Expands `%j` to the job number and `%a` to the array index, as Slurm does.
 #[must_use]
-pub fn expand_placeholders(path: &[u8], task: TaskId) -> Bytes {
+pub fn expand_placeholders(path: &[u8], task: TaskId) -> OsBytes {
     let mut expanded = Vec::with_capacity(path.len());
     let mut bytes = path.iter().copied().peekable();
     while let Some(byte) = bytes.next() {
@@ -113,7 +113,7 @@ const ATTEMPT_ENV: &str = "HOMING_ATTEMPT";
 const CPUS_ENV: &str = "HOMING_CPUS";
 
 /// Maximum length of a recorded failure reason, in characters.
-const FAILURE_CHARS_MAX: usize = 1000;
+const FAILURE_REASON_CHARS_MAX: usize = 1000;
 
 #[cfg(test)]
 mod tests {

@@ -114,7 +114,7 @@ fn is_disk_nearly_full(file: &File) -> io::Result<bool> {
 }
 
 fn blocks_to_leave_free(blocks: u64, block_bytes: u64) -> u64 {
-    (blocks / DISK_RESERVE_DIVISOR).min(DISK_RESERVE_BYTES_MAX / block_bytes.max(1))
+    (blocks / FREE_DISK_RESERVE_DIVISOR).min(DISK_RESERVE_BYTES_MAX / block_bytes.max(1))
 }
 
 /// A chunk of a job's output.
@@ -134,7 +134,7 @@ pub struct OutputChunk {
 pub fn read(dir: &Path, stream: Stream, offset: u64) -> io::Result<OutputChunk> {
     loop {
         let first = stream.first_kept_offset(dir)?;
-        match read_files(dir, stream, offset.max(first)) {
+        match read_segment_files(dir, stream, offset.max(first)) {
             // Retry, because bytes that were discarded during the read came back as zeros.
             _ if stream.first_kept_offset(dir)? != first => {}
             // Retry, because the parent removed its oldest file after the files were listed.
@@ -144,7 +144,7 @@ pub fn read(dir: &Path, stream: Stream, offset: u64) -> io::Result<OutputChunk> 
     }
 }
 
-fn read_files(dir: &Path, stream: Stream, offset: u64) -> io::Result<OutputChunk> {
+fn read_segment_files(dir: &Path, stream: Stream, offset: u64) -> io::Result<OutputChunk> {
     let wanted = offset / SEGMENT_BYTES;
     let numbers = segment_numbers(dir, stream);
     let Some(number) = numbers.iter().copied().find(|number| *number >= wanted) else {
@@ -182,7 +182,7 @@ pub const SEGMENT_BYTES: u64 = 8 << 20;
 pub const SEGMENTS_KEPT: u64 = 4;
 
 /// Job output leaves one in this many disk blocks free, up to [`DISK_RESERVE_BYTES_MAX`].
-const DISK_RESERVE_DIVISOR: u64 = 20;
+const FREE_DISK_RESERVE_DIVISOR: u64 = 20;
 
 /// Upper bound on the disk space that job output leaves free for the node itself.
 const DISK_RESERVE_BYTES_MAX: u64 = 512 << 20;

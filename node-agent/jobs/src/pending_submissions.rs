@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use cluster::queue::{Queue, QueueUsage, Submission, leaves_reserves_free};
+use cluster::queue::{Queue, QueueUsage, Submission, leaves_reserved_capacity};
 
 /// The job submissions from this node that the Raft servers have not committed yet.
 ///
@@ -16,7 +16,7 @@ pub struct PendingSubmissions(Arc<Mutex<HashMap<u64, (u32, QueueUsage)>>>);
 #[derive(Debug)]
 pub struct PendingSubmissionGuard {
     pending: PendingSubmissions,
-    key: u64,
+    submission_key: u64,
 }
 
 impl PendingSubmissions {
@@ -27,18 +27,18 @@ impl PendingSubmissions {
         let of_user = claims.values().filter(|(owner, _)| *owner == uid);
         let own = of_user.fold(usage, |sum, (_, claimed)| sum + *claimed);
         let all = claims.values().fold(usage, |sum, (_, claimed)| sum + *claimed);
-        if !leaves_reserves_free(uid, queue.usage_of_user(uid) + own, queue.total_usage() + all) {
+        if !leaves_reserved_capacity(uid, queue.usage_of_user(uid) + own, queue.total_usage() + all) {
             return None;
         }
         let key = (0..).find(|key| !claims.contains_key(key))?;
         claims.insert(key, (uid, usage));
-        Some(PendingSubmissionGuard { pending: self.clone(), key })
+        Some(PendingSubmissionGuard { pending: self.clone(), submission_key: key })
     }
 }
 
 impl Drop for PendingSubmissionGuard {
     fn drop(&mut self) {
-        self.pending.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.key);
+        self.pending.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.submission_key);
     }
 }
 

@@ -33,7 +33,7 @@ pub(super) const STDOUT_FD_MESSAGE: &[u8] = b"out";
 pub(super) const STDERR_FD_MESSAGE: &[u8] = b"err";
 
 /// Message from the job's parent that allows the program to start.
-pub(super) const START_MESSAGE: &[u8] = b"go";
+pub(super) const EXEC_PERMIT_MESSAGE: &[u8] = b"go";
 
 /// Executes the program. Returns only if that fails, after reporting the failure to the parent. Must be called before
 /// the process opens any descriptor.
@@ -105,7 +105,7 @@ fn wait_for_start_message(parent: &OwnedFd) -> io::Result<(OwnedFd, OwnedFd)> {
             [] => return Err(io::ErrorKind::UnexpectedEof.into()),
             STDOUT_FD_MESSAGE => out = fd,
             STDERR_FD_MESSAGE => err = fd,
-            START_MESSAGE => return out.zip(err).ok_or(io::ErrorKind::InvalidData.into()),
+            EXEC_PERMIT_MESSAGE => return out.zip(err).ok_or(io::ErrorKind::InvalidData.into()),
             _ => return Err(io::ErrorKind::InvalidData.into()),
         }
     }

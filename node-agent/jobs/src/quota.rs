@@ -63,7 +63,7 @@ impl DiskQuota {
         let free_bytes = disk.f_bfree.saturating_mul(disk.f_frsize);
         self.growth_since_scan_bytes +=
             mem::replace(&mut self.free_bytes, free_bytes).saturating_sub(free_bytes);
-        if !must_scan && self.growth_since_scan_bytes < quota_bytes / SCANS_PER_QUOTA_OF_GROWTH {
+        if !must_scan && self.growth_since_scan_bytes < quota_bytes / DISK_SCANS_PER_QUOTA_GROWTH {
             return;
         }
         self.growth_since_scan_bytes = 0;
@@ -167,7 +167,7 @@ pub const USER_QUOTA_BYTES_MIN: u64 = 100 << 20;
 pub const USER_QUOTA_BYTES_MAX: u64 = 4 << 30;
 
 /// How often the task records are measured: once each time that disk usage grows by a user's quota divided by this.
-const SCANS_PER_QUOTA_OF_GROWTH: u64 = 16;
+const DISK_SCANS_PER_QUOTA_GROWTH: u64 = 16;
 
 #[cfg(test)]
 mod tests {

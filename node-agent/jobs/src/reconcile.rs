@@ -34,7 +34,7 @@ pub struct AttemptReconciler {
     /// Number of the attempt, counted from 0.
     pub attempt: u32,
     /// The state that the queue wants; `None` if this node has yet to claim the task.
-    pub desired: Option<DesiredState>,
+    pub desired_state: Option<DesiredState>,
     /// The attempt's on-disk record.
     pub record: TaskRecord,
     /// This node's ID.
@@ -70,7 +70,7 @@ pub enum ReconcileError {
     Disk(String),
     /// An operation on the attempt's task record or parent process failed, but not because of the disk.
     #[error("its home node cannot {0}")]
-    Record(String),
+    RecordOrParentIo(String),
     /// The update was not committed by a Raft quorum.
     #[error("cannot update the cluster's queue: {0}")]
     NotCommitted(String),
@@ -111,7 +111,7 @@ impl AttemptReconciler {
         parent: &mut Option<JobParent>,
         leftovers: &mut Option<StartedProcess>,
     ) -> Result<Option<StartedProcess>, ReconcileError> {
-        let desired = match self.desired {
+        let desired = match self.desired_state {
             Some(desired) => desired,
             None if self.claim_task().await? => DesiredState::Running { is_pid_reported: false },
             None => return Ok(None),
@@ -269,7 +269,7 @@ pub async fn stop_attempt(record: &TaskRecord, started: &StartedProcess) {
 /// Converts the error of the step `what` into a [`ReconcileError`], distinguishing a failing disk from other causes.
 fn classify_error(what: &str, error: &io::Error) -> ReconcileError {
     let why = format!("{what}: {error}");
-    if is_disk_failure(error) { ReconcileError::Disk(why) } else { ReconcileError::Record(why) }
+    if is_disk_failure(error) { ReconcileError::Disk(why) } else { ReconcileError::RecordOrParentIo(why) }
 }
 
 /// Returns whether the error affects the whole disk and not just this record.

@@ -81,7 +81,7 @@ impl RecordState {
             RecordState::Ended(status) => RecordPhase::Ended(status.end.clone()),
             RecordState::ParentAlive(None) => RecordPhase::Starting,
             RecordState::ParentAlive(Some(_)) => RecordPhase::Running,
-            RecordState::NoParent(None, _) => RecordPhase::Prepared,
+            RecordState::NoParent(None, _) => RecordPhase::NotStarted,
             RecordState::NoParent(Some(_), _) => RecordPhase::ParentDied,
         }
     }

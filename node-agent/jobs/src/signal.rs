@@ -40,10 +40,10 @@ pub fn send(
     // kill(2) allows SIGCONT within a session, and the program's group is in its session.
     let is_allowed = |process: &Process| {
         sender_uid == 0
-            || signal == Signal::CONT && process.group == started.pid
+            || signal == Signal::CONT && process.pgid == started.pid
             || may_signal(sender_uid, process)
     };
-    let mut found = tree::processes(started, since);
+    let mut found = tree::task_processes(started, since);
     if found.iter().all(is_allowed) {
         tree::signal_tree(started, &found, signal)?;
     } else {
@@ -59,8 +59,8 @@ pub fn send(
         return Ok(());
     }
     let mut signalled: HashSet<_> = found.iter().map(|process| (process.pid, process.start_ticks)).collect();
-    for _ in 0..RESIGNAL_ROUNDS_MAX {
-        let mut new = tree::processes(started, Instant::now());
+    for _ in 0..KILL_REPEATS_MAX {
+        let mut new = tree::task_processes(started, Instant::now());
         new.retain(|process| is_allowed(process) && signalled.insert((process.pid, process.start_ticks)));
         if new.is_empty() {
             break;
@@ -100,7 +100,7 @@ fn is_in_user_namespace_of(sender_uid: u32, pid: u32) -> bool {
 
 /// Maximum number of times that SIGKILL or SIGSTOP is repeated for a task's newly forked processes. It bounds the time
 /// that a fork bomb can cost the agent.
-const RESIGNAL_ROUNDS_MAX: usize = 4;
+const KILL_REPEATS_MAX: usize = 4;
 
 #[cfg(test)]
 mod tests {
@@ -123,7 +123,7 @@ mod tests {
         let group = i32::try_from(own.id()).unwrap();
         let (mut others, mut second) = (sleeper(0, group), sleeper(ANA, group));
         let started = StartedProcess::from_process(&procfs::process(own.id()).unwrap());
-        assert_eq!(tree::processes(&started, Instant::now()).len(), 3);
+        assert_eq!(tree::task_processes(&started, Instant::now()).len(), 3);
         assert!(
             send(&started, Signal::TERM, 7, Instant::now()).unwrap_err().to_string().contains("other users")
         );

@@ -6,11 +6,11 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use machine::exit::{ExitCode, Failure};
-use migration::cpu::{Level, TUNABLES};
+use migration::cpu::{MicroarchLevel, TUNABLES};
 
 /// Executes the program, restricted to the CPU features of `level` if one is given. Returns only if that fails.
 #[must_use]
-pub fn exec_program(command: &[OsString], level: Option<Level>) -> Failure {
+pub fn exec_program(command: &[OsString], level: Option<MicroarchLevel>) -> Failure {
     let Some((program, arguments)) = command.split_first() else {
         return Failure::new(ExitCode::NotStarted, "cannot run", "no program was given");
     };

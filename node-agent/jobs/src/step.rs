@@ -30,7 +30,7 @@ pub enum RecordPhase {
     /// The attempt has no task record on this node's disk.
     Missing,
     /// The task record exists, but the program has not been started.
-    Prepared,
+    NotStarted,
     /// The job's parent is alive and is starting the program.
     Starting,
     /// The job's parent and the program are alive.
@@ -83,11 +83,11 @@ pub fn next_action(desired: DesiredState, phase: RecordPhase) -> AttemptAction {
         (_, RecordPhase::ParentDied) => AttemptAction::RecordEnd(lost(
             "the exit status is unknown: its home node was restarted, or the job's parent process was killed",
         )),
-        (DesiredState::Cancelled, RecordPhase::Prepared) => {
+        (DesiredState::Cancelled, RecordPhase::NotStarted) => {
             AttemptAction::RecordEnd(AttemptEnd::Cancelled { reason: "before it was started".into() })
         }
         (DesiredState::Cancelled, RecordPhase::Running) => AttemptAction::Stop,
-        (DesiredState::Running { .. }, RecordPhase::Prepared) => AttemptAction::Start,
+        (DesiredState::Running { .. }, RecordPhase::NotStarted) => AttemptAction::Start,
         (DesiredState::Running { is_pid_reported: false }, RecordPhase::Running) => {
             AttemptAction::ReportStart
         }

@@ -30,7 +30,7 @@ pub fn has_processes(started: &StartedProcess) -> bool {
 /// This reads a file for each thread of the tree, or for every process of the node, so the agent calls it on a blocking
 /// thread.
 #[must_use]
-pub fn processes(started: &StartedProcess, since: Instant) -> Vec<Process> {
+pub fn task_processes(started: &StartedProcess, since: Instant) -> Vec<Process> {
     tree_pids(started, since).into_iter().filter_map(procfs::process).filter(is_alive).collect()
 }
 
@@ -55,7 +55,7 @@ pub async fn kill_after(started: &StartedProcess, grace: Duration) {
 /// Sends a signal once to each process of an attempt, with root's permissions.
 pub async fn signal_as_root(started: &StartedProcess, signal: Signal) {
     let send = move |started: &StartedProcess| {
-        if let Err(error) = signal_tree(started, &processes(started, Instant::now()), signal) {
+        if let Err(error) = signal_tree(started, &task_processes(started, Instant::now()), signal) {
             tracing::warn!(%error, "cannot signal all descendants of process {}", started.pid);
         }
     };
@@ -71,12 +71,12 @@ pub(crate) fn signal_tree(started: &StartedProcess, all: &[Process], signal: Sig
     // its mark can be in any group.
     let is_job_group =
         |group: &u32| subreaper.map_or(is_running && *group == started.pid, |parent| *group != parent);
-    let mut groups: HashSet<u32> = all.iter().map(|process| process.group).filter(is_job_group).collect();
+    let mut groups: HashSet<u32> = all.iter().map(|process| process.pgid).filter(is_job_group).collect();
     groups.retain(|group| {
         let group = i32::try_from(*group).ok().and_then(Pid::from_raw).filter(|group| !group.is_init());
         group.is_some_and(|group| kill_process_group(group, signal).is_ok())
     });
-    let others = all.iter().filter(|process| !groups.contains(&process.group));
+    let others = all.iter().filter(|process| !groups.contains(&process.pgid));
     others.map(|process| signal_process(process, signal)).fold(Ok(()), Result::and)
 }
 
@@ -94,7 +94,7 @@ pub(crate) fn signal_process(process: &Process, signal: Signal) -> Result<(), Er
 
 /// Returns whether any thread of the process runs. A process whose first thread has exited looks like a zombie.
 fn is_alive(process: &Process) -> bool {
-    !process.zombie || process.threads > 1
+    !process.zombie || process.thread_count > 1
 }
 
 fn with_descendants(mut pids: Vec<u32>, children: impl Fn(u32) -> Vec<u32>) -> Vec<u32> {
@@ -146,7 +146,7 @@ fn all_processes(since: Instant) -> Arc<[Process]> {
 fn find_tree_among(started: &StartedProcess, subreaper: Option<u32>, all: &[Process]) -> Vec<u32> {
     let is_running = all.iter().any(|process| started.is_same_process(process));
     let belongs = |process: &&Process| {
-        is_running && (process.pid == started.pid || process.group == started.pid)
+        is_running && (process.pid == started.pid || process.pgid == started.pid)
             || subreaper == Some(process.parent)
             || subreaper.is_none()
                 && started.owner == Some(process.uids[0])

@@ -22,7 +22,7 @@ pub mod jobs;
 mod report;
 
 pub use report::{
-    CaReport, Connection, ConnectivityReport, Gain, NodeEligibility, Plan, RaftReport, Reachability,
+    CaReport, Connection, ConnectivityReport, Gain, MigrationPlan, NodeEligibility, RaftReport, Reachability,
     RefusalReason, RotationReport, TokenInfo, WhyReport,
 };
 
@@ -43,15 +43,15 @@ impl Greeting {
     /// Returns the greeting of this binary.
     #[must_use]
     pub fn current() -> Greeting {
-        Greeting::for_encoding(Encoding::Current)
+        Greeting::for_encoding(Encoding::MessagePack)
     }
 
     /// Returns the greeting with which this binary offers or accepts an encoding.
     #[must_use]
     pub fn for_encoding(encoding: Encoding) -> Greeting {
         let version = match encoding {
-            Encoding::Legacy => legacy::API_VERSION,
-            Encoding::Current => VERSION,
+            Encoding::LegacyBincode => legacy::API_VERSION,
+            Encoding::MessagePack => VERSION,
         };
         Greeting { version, program: env!("CARGO_PKG_VERSION").into() }
     }
@@ -60,8 +60,8 @@ impl Greeting {
     #[must_use]
     pub fn encoding(&self) -> Option<Encoding> {
         match self.version {
-            legacy::API_VERSION => Some(Encoding::Legacy),
-            VERSION => Some(Encoding::Current),
+            legacy::API_VERSION => Some(Encoding::LegacyBincode),
+            VERSION => Some(Encoding::MessagePack),
             _ => None,
         }
     }
@@ -170,7 +170,7 @@ impl Request {
     #[must_use]
     pub fn legacy_reply_converter(&self, encoding: Encoding) -> fn(Response) -> Response {
         match (self, encoding) {
-            (Request::Confine(_), Encoding::Legacy) => legacy::convert_confine_reply,
+            (Request::Confine(_), Encoding::LegacyBincode) => legacy::convert_confine_reply,
             _ => std::convert::identity,
         }
     }
@@ -242,7 +242,7 @@ pub enum Response {
         at: String,
     },
     /// Reply to `Move` with `dry_run`: the migration would be possible.
-    Plan(Plan),
+    Plan(MigrationPlan),
     /// Reply to `Move` without `wait`: the migration has started.
     Started {
         /// The node where the process is.

@@ -28,12 +28,12 @@ pub struct Offer {
     /// The home warden's key. The guest warden accepts no other.
     pub home_key: KeyHash,
     /// The resources that the family needs from the guest node.
-    pub needs: Needs,
+    pub needs: ResourceNeeds,
 }
 
 /// The resources that a family needs from a guest node. They are checked before anything is frozen.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Needs {
+pub struct ResourceNeeds {
     /// Current resident memory in bytes.
     pub memory_bytes: u64,
     /// Number of processes in the family.
@@ -109,7 +109,7 @@ pub enum ToWarden {
     },
 }
 
-/// A family's requirements on the guest's kernel, in addition to its [`Needs`].
+/// A family's requirements on the guest's kernel, in addition to its [`ResourceNeeds`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KernelRequirements {
     /// The highest process or thread ID in the family. Bodies keep their IDs at the guest.
@@ -261,7 +261,7 @@ pub struct ProcessStatus {
 }
 
 /// The CPU time that a family has used on a guest, as its guest warden writes it to
-/// [`CPU_TIME_FILE`](machine::config::CPU_TIME_FILE).
+/// [`CPU_TIME_EXTENSION`](machine::config::CPU_TIME_EXTENSION).
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct GuestCpuTime {
     /// The family's first process.

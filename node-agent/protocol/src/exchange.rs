@@ -14,7 +14,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncWrite};
 use transport::frame::{FrameError, Reader, Writer};
-use transport::version::FIRST_EXTENSIBLE_VERSION;
+use transport::version::FIRST_MSGPACK_VERSION;
 use transport::wire::{self, WireError, extensible};
 
 use crate::control::ToWarden;
@@ -25,16 +25,16 @@ use crate::legacy;
 pub enum Encoding {
     /// Bincode, as used by the earlier releases built from commits 8a4a5a0 and 162d9ef. It omits the fields that were
     /// [added](wire::added) since.
-    Legacy,
+    LegacyBincode,
     /// The [`extensible`] encoding: `MessagePack`, in which messages can gain fields.
-    Current,
+    MessagePack,
 }
 
 impl Encoding {
     /// Returns the encoding for a connection to another agent that has negotiated this version.
     #[must_use]
     pub fn for_peer(version: u16) -> Encoding {
-        if version >= FIRST_EXTENSIBLE_VERSION { Encoding::Current } else { Encoding::Legacy }
+        if version >= FIRST_MSGPACK_VERSION { Encoding::MessagePack } else { Encoding::LegacyBincode }
     }
 }
 
@@ -45,7 +45,7 @@ pub trait Message: Serialize + DeserializeOwned {
     ///
     /// # Errors
     /// See [`wire::decode`].
-    fn from_legacy(bytes: &[u8]) -> Result<Self, WireError> {
+    fn decode_legacy(bytes: &[u8]) -> Result<Self, WireError> {
         wire::decode(bytes)
     }
 
@@ -53,13 +53,13 @@ pub trait Message: Serialize + DeserializeOwned {
     ///
     /// # Errors
     /// See [`wire::encode`].
-    fn to_legacy(&self) -> Result<Vec<u8>, WireError> {
+    fn encode_legacy(&self) -> Result<Vec<u8>, WireError> {
         legacy::encode(self)
     }
 
     /// Returns whether the message is within the size limit in both encodings.
     fn fits_size_limit(&self) -> bool {
-        extensible::encode(self).is_ok() && self.to_legacy().is_ok()
+        extensible::encode(self).is_ok() && self.encode_legacy().is_ok()
     }
 }
 
@@ -73,10 +73,10 @@ pub async fn send(
     encoding: Encoding,
 ) -> Result<(), FrameError> {
     match encoding {
-        Encoding::Legacy => {
-            writer.send_raw(&message.to_legacy().map_err(FrameError::HeaderEncoding)?, &[]).await
+        Encoding::LegacyBincode => {
+            writer.send_raw(&message.encode_legacy().map_err(FrameError::HeaderEncoding)?, &[]).await
         }
-        Encoding::Current => {
+        Encoding::MessagePack => {
             writer.send_raw(&[], &extensible::encode(message).map_err(FrameError::HeaderEncoding)?).await
         }
     }
@@ -103,7 +103,7 @@ pub async fn recv_reply<T: Message>(
     let Some((legacy, current)) = reader.recv_raw().await? else { return Ok(None) };
     let reply = match (legacy.is_empty(), current.is_empty()) {
         (true, true) => return Err(FrameError::UnsupportedRequest),
-        (false, true) => T::from_legacy(&legacy),
+        (false, true) => T::decode_legacy(&legacy),
         (_, false) => extensible::decode(&current),
     };
     reply.map(Some).map_err(FrameError::HeaderEncoding)
@@ -118,10 +118,10 @@ pub async fn recv_request<T: Message>(
     loop {
         let (legacy, current) = reader.recv_raw().await.ok()??;
         if current.is_empty() {
-            return Some((T::from_legacy(&legacy).ok()?, Encoding::Legacy));
+            return Some((T::decode_legacy(&legacy).ok()?, Encoding::LegacyBincode));
         }
         if let Ok(request) = extensible::decode(&current) {
-            return Some((request, Encoding::Current));
+            return Some((request, Encoding::MessagePack));
         }
         writer.send_raw(&[], &[]).await.ok()?;
     }

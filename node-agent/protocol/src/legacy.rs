@@ -24,7 +24,7 @@ impl Message for ToWarden {}
 impl Message for FromWarden {}
 
 impl Message for PeerRequest {
-    fn from_legacy(bytes: &[u8]) -> Result<PeerRequest, WireError> {
+    fn decode_legacy(bytes: &[u8]) -> Result<PeerRequest, WireError> {
         let mut request = wire::decode(bytes)?;
         if let PeerRequest::Report(report) = &mut request {
             report.events.iter_mut().for_each(|(_, event)| infer_event_kind(event));
@@ -35,14 +35,14 @@ impl Message for PeerRequest {
 
 /// In the legacy encoding, a view is followed by a separate list of the confined processes.
 impl Message for Response {
-    fn to_legacy(&self) -> Result<Vec<u8>, WireError> {
+    fn encode_legacy(&self) -> Result<Vec<u8>, WireError> {
         let Response::View(view) = self else { return encode(self) };
         let confined =
             view.processes.iter().filter_map(|process| Some((process.id(), process.confinement.as_ref()?)));
         encode(&(self, confined.collect::<Vec<_>>()))
     }
 
-    fn from_legacy(bytes: &[u8]) -> Result<Response, WireError> {
+    fn decode_legacy(bytes: &[u8]) -> Result<Response, WireError> {
         let (mut response, confined): (Response, Vec<(ProcessRef, Confinement)>) = match bytes.first() {
             Some(&VIEW_VARIANT_INDEX) => wire::decode(bytes)?,
             _ => (wire::decode(bytes)?, Vec::new()),

@@ -20,10 +20,10 @@ mod ends;
 mod error;
 mod refusal;
 
-pub use accounting::{Accounting, GuestUsage, TaskUsage};
+pub use accounting::{GuestUsage, TaskUsage, UsageReport};
 pub use ends::{EndId, OpenEnd};
 pub use error::PeerError;
-pub use refusal::{FAMILIES_MAX, Refusal, THREADS_MAX};
+pub use refusal::{FAMILY_THREADS_MAX, GUEST_FAMILIES_MAX, Refusal};
 
 /// A request from one agent to another.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -144,7 +144,7 @@ pub struct Hello {
     /// The sender. Its id and name must be those of its certificate.
     pub member: Member,
     /// The machine that the sender runs on.
-    pub machine: Machine,
+    pub machine: NodeBoot,
     /// The other members that the sender knows.
     pub members: Vec<Member>,
     /// Whether the sender holds the key of the cluster's CA.
@@ -175,7 +175,7 @@ pub struct EchoSocket {
 /// Identifies one boot of a node. Several nodes can share a machine: a process belongs to the node in whose network
 /// namespace it runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Machine {
+pub struct NodeBoot {
     /// The kernel's boot ID, which is the same for all nodes on one machine.
     pub boot_id: String,
     /// Inode number of the node's network namespace.
@@ -185,15 +185,15 @@ pub struct Machine {
     pub started_ticks: u64,
 }
 
-impl Machine {
+impl NodeBoot {
     /// Returns the machine that this process runs on.
     ///
     /// # Errors
     /// If `/proc` is not mounted.
-    pub fn current() -> std::io::Result<Machine> {
+    pub fn current() -> std::io::Result<NodeBoot> {
         let started_ticks = procfs::process(1).map_or(0, |first| first.start_ticks);
         let boot_id = procfs::boot_id();
-        Ok(Machine { boot_id, network_namespace: procfs::network_namespace(0)?, started_ticks })
+        Ok(NodeBoot { boot_id, network_namespace: procfs::network_namespace(0)?, started_ticks })
     }
 }
 
@@ -216,7 +216,7 @@ pub struct Report {
     pub events: Vec<(u64, LoggedEvent)>,
     /// Resource usage of tasks and guest families. `None` means that the previous report's figures still apply.
     #[serde(default, with = "added")]
-    pub accounting: Option<Accounting>,
+    pub accounting: Option<UsageReport>,
 }
 
 /// A node's load.

@@ -171,7 +171,7 @@ pub struct Process {
     pub moves: u32,
     /// The parent and job of the process, if its home has reported them.
     #[serde(default, with = "added", skip_serializing_if = "added::not_in_json")]
-    pub lineage: Option<Lineage>,
+    pub lineage: Option<ProcessDetails>,
     /// How the process is confined while it is away. Only its home knows this.
     #[serde(default, with = "added", skip_serializing_if = "added::not_in_json")]
     pub confinement: Option<Confinement>,
@@ -179,7 +179,7 @@ pub struct Process {
 
 /// The parent and job of a process, and what prevents its migration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lineage {
+pub struct ProcessDetails {
     /// PID of the parent at home, if the parent is managed too.
     pub parent: Option<u32>,
     /// The job or task that the process belongs to, such as `71` or `71_3`.

@@ -8,7 +8,8 @@ use protocol::control::{CameHomeRecord, FromWarden, RecallCause, ToWarden};
 use protocol::exchange::{self, Encoding, Message};
 use protocol::peer::{NodeLoadSample, PeerRequest, PeerResponse};
 use protocol::view::{
-    ClosedReason, Confinement, EventKind, EventLevel, Lineage, LoggedEvent, Process, ProcessState, View,
+    ClosedReason, Confinement, EventKind, EventLevel, LoggedEvent, Process, ProcessDetails, ProcessState,
+    View,
 };
 use protocol::{api, control, peer, view};
 use serde::de::DeserializeOwned;
@@ -22,12 +23,12 @@ use transport::wire::{added, extensible};
 #[test]
 fn the_messages_of_earlier_versions_keep_their_meaning() {
     fn check<T: Message>(legacy: &[u8], current: &[u8]) -> bool {
-        let message = T::from_legacy(legacy).unwrap();
-        assert_eq!(message.to_legacy().unwrap(), legacy);
+        let message = T::decode_legacy(legacy).unwrap();
+        assert_eq!(message.encode_legacy().unwrap(), legacy);
         let encoded = extensible::encode(&message).unwrap();
-        assert_eq!(extensible::decode::<T>(&encoded).unwrap().to_legacy().unwrap(), legacy);
+        assert_eq!(extensible::decode::<T>(&encoded).unwrap().encode_legacy().unwrap(), legacy);
         println!("{}", encoded.iter().map(|byte| format!("{byte:02x}")).collect::<String>());
-        extensible::decode::<T>(current).is_ok_and(|stored| stored.to_legacy().unwrap() == legacy)
+        extensible::decode::<T>(current).is_ok_and(|stored| stored.encode_legacy().unwrap() == legacy)
     }
     let golden = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden.txt")).unwrap();
     let is_changed = |line: &&str| {
@@ -144,9 +145,9 @@ async fn an_unknown_request_gets_a_reply_and_the_connection_stays_usable() {
     let ((client, requests), (replies, from_server)) = (tokio::io::duplex(4096), tokio::io::duplex(4096));
     let (mut client, mut from_server) = (Writer::new(client), Reader::new(from_server));
     client.send(&(), &extensible::encode(&NewerRequest::Checkpoint { pid: 7 }).unwrap()).await.unwrap();
-    exchange::send(&mut client, &Request::Leave, Encoding::Current).await.unwrap();
+    exchange::send(&mut client, &Request::Leave, Encoding::MessagePack).await.unwrap();
     let received = exchange::recv_request(&mut Reader::new(requests), &mut Writer::new(replies)).await;
-    assert_eq!(received, Some((Request::Leave, Encoding::Current)));
+    assert_eq!(received, Some((Request::Leave, Encoding::MessagePack)));
     assert!(matches!(
         exchange::recv_reply::<Response>(&mut from_server).await,
         Err(FrameError::UnsupportedRequest)
@@ -156,7 +157,7 @@ async fn an_unknown_request_gets_a_reply_and_the_connection_stays_usable() {
 #[test]
 fn a_view_keeps_its_confined_processes_and_returns_home_in_the_legacy_encoding() {
     let Response::View(decoded) =
-        Response::from_legacy(&Response::View(Box::new(view())).to_legacy().unwrap()).unwrap()
+        Response::decode_legacy(&Response::View(Box::new(view())).encode_legacy().unwrap()).unwrap()
     else {
         panic!("expected a view")
     };
@@ -187,11 +188,11 @@ fn a_return_home_is_read_from_wardens_of_any_version() {
 
 #[test]
 fn earlier_releases_acknowledge_confinement_with_registered() {
-    let convert =
-        Request::Confine(ipc_home::confinement::Profile::Compute).legacy_reply_converter(Encoding::Legacy);
+    let convert = Request::Confine(ipc_home::confinement::Profile::Compute)
+        .legacy_reply_converter(Encoding::LegacyBincode);
     let registered = [1];
-    assert_eq!(convert(Response::Ack).to_legacy().unwrap(), registered);
-    assert!(matches!(convert(Response::from_legacy(&registered).unwrap()), Response::Ack));
+    assert_eq!(convert(Response::Ack).encode_legacy().unwrap(), registered);
+    assert!(matches!(convert(Response::decode_legacy(&registered).unwrap()), Response::Ack));
 }
 
 fn event(text: &str, kind: EventKind) -> LoggedEvent {
@@ -215,7 +216,7 @@ fn view() -> View {
         epoch: 1,
         last_pause_us: None,
         moves: 1,
-        lineage: Some(Lineage { pinned: true, ..Lineage::default() }),
+        lineage: Some(ProcessDetails { pinned: true, ..ProcessDetails::default() }),
         confinement: Some(Confinement { profile: "compute".into(), refused_calls: 2 }),
     };
     let kind = EventKind::CameHome { cause: RecallCause::Need("shmget".into()) };

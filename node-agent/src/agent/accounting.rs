@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use protocol::peer::Accounting;
+use protocol::peer::UsageReport;
 use transport::NodeId;
 
 use super::Agent;
@@ -14,33 +14,33 @@ pub(super) const CAPABILITY_PROCESS_TREES: &str = "manages process trees";
 
 impl Peers {
     /// Returns the usage that a peer has reported, unless it is out of date.
-    pub(super) fn reported_usage(&self, id: NodeId) -> Option<&Accounting> {
-        let (accounting, received_at) = self.get(id)?.accounting.as_ref()?;
+    pub(super) fn reported_usage(&self, id: NodeId) -> Option<&UsageReport> {
+        let (accounting, received_at) = self.get(id)?.usage_report.as_ref()?;
         (received_at.elapsed() < self.usage_report_ttl()).then_some(accounting)
     }
 
     /// Returns how long reported usage stays valid, which is long enough for every peer to be sent several reports.
     pub(super) fn usage_report_ttl(&self) -> Duration {
-        Duration::from_secs(3 * u64::from(self.report_round_robin_s()) + 2)
+        Duration::from_secs(3 * u64::from(self.report_cycle_s()) + 2)
     }
 }
 
 impl Agent {
     /// Collects the CPU and memory usage of this node's tasks and of the families that it hosts, for its next status
     /// report.
-    pub(super) fn own_usage_report(&mut self) -> Accounting {
-        let guest_usage = self.programs.guest_meter.measure(
+    pub(super) fn own_usage_report(&mut self) -> UsageReport {
+        let guest_usage = self.programs.guest_usage_meter.measure(
             &self.programs.families,
-            self.programs.supervisor.published_cpu_times(),
+            self.programs.supervisor.read_guest_cpu_times(),
             self.peers.usage_report_ttl(),
         );
         let immobile = self.jobs.usage.unmovable_jobs.clone().into_iter().collect();
-        Accounting { tasks: self.jobs.usage.tasks.clone(), immobile, guest_usage }
+        UsageReport { tasks: self.jobs.usage.tasks.clone(), immobile, guest_usage }
     }
 
-    pub(super) fn on_usage_report(&mut self, id: NodeId, mut accounting: Accounting) {
+    pub(super) fn on_usage_report(&mut self, id: NodeId, mut accounting: UsageReport) {
         let guest_usage = std::mem::take(&mut accounting.guest_usage);
         self.programs.on_guest_usage(id, &self.peers.name_of(id), &guest_usage);
-        self.peers.entry(id).accounting = Some((accounting, Instant::now()));
+        self.peers.entry(id).usage_report = Some((accounting, Instant::now()));
     }
 }

@@ -30,7 +30,7 @@ pub(super) enum Event {
     /// A deadline has passed: for a move, for redialling a peer, or for the balancer's next poll.
     DeadlinePassed,
     /// A local client has sent a request.
-    ClientRequest { caller: Caller, request: Request, reply: Reply },
+    ClientRequest { caller: Caller, request: Request, reply: ReplySender },
     /// A member has connected; `dialled` is true if this node initiated the connection.
     PeerConnected { connection: Connection, dialled: bool },
     /// A member could not be reached.
@@ -90,4 +90,4 @@ impl Event {
 }
 
 /// Channel for the responses to a client. They are dropped if the client reads too slowly or has disconnected.
-pub(super) type Reply = mpsc::Sender<Response>;
+pub(super) type ReplySender = mpsc::Sender<Response>;

@@ -18,11 +18,11 @@ use super::{Agent, peers};
 impl Agent {
     /// Returns the pipe and socket ends that this home's processes and all their descendants have open.
     pub(super) fn open_ends(&self) -> impl Future<Output = Vec<OpenEnd>> + use<> {
-        static SCAN_LOCK: Mutex<()> = Mutex::const_new(());
+        static OPEN_ENDS_SCAN_LOCK: Mutex<()> = Mutex::const_new(());
         let listed = self.reporter.report.processes.iter().map(|process| process.pid);
         let pids = listed.chain(self.programs.managed.pids()).collect();
         async move {
-            let _guard = SCAN_LOCK.lock().await;
+            let _guard = OPEN_ENDS_SCAN_LOCK.lock().await;
             spawn_blocking(move || scan_open_ends(pids)).await.unwrap_or_default()
         }
     }
@@ -150,7 +150,7 @@ fn pair_ends(homes: &[(String, Vec<OpenEnd>)]) -> Vec<Connection> {
         let inodes = [from.1.inode, to.1.inode];
         Connection { from: endpoint(from), to: endpoint(to), by: kind.into(), inodes, bytes }
     };
-    pairs.take(CONNECTIONS_MAX).map(connection).collect()
+    pairs.take(LISTED_CONNECTIONS_MAX).map(connection).collect()
 }
 
 /// Name of the capability with which a node advertises that it can list the pipe and socket ends of its processes.
@@ -162,7 +162,7 @@ pub(super) const CAPABILITY_OFFLOADED_ENDS: &str = "tells lent ends";
 
 // These limits keep a reply within one message.
 const OPEN_ENDS_MAX: usize = 5000;
-const CONNECTIONS_MAX: usize = 2500;
+const LISTED_CONNECTIONS_MAX: usize = 2500;
 const COMMAND_BYTES_MAX: usize = 32;
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use machine::config::{self, ConfigError};
-use protocol::peer::Machine;
+use protocol::peer::NodeBoot;
 use serde::{Deserialize, Serialize};
 use transport::Capabilities;
 
@@ -25,7 +25,7 @@ use transport::Capabilities;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MachineIdentity {
     /// Identifies the machine's current boot and the agent's network namespace.
-    pub machine: Machine,
+    pub machine: NodeBoot,
     /// Address at which the agent on this machine is reachable.
     pub addr: SocketAddr,
     /// Hardware identifiers, which a clone does not share; `None` for a node of an older version.
@@ -92,9 +92,9 @@ fn is_same_machine(former: &MachineIdentity, later: &MachineIdentity) -> bool {
 
 impl MachineIdentity {
     /// Builds the description of a peer from what it reports about itself.
-    pub(super) fn from_report(machine: Machine, addr: SocketAddr, capabilities: &Capabilities) -> Self {
-        let hardware = capabilities.get(HARDWARE_KEY);
-        MachineIdentity { machine, addr, hardware, since_unix_ms: capabilities.get(FIRST_START_KEY) }
+    pub(super) fn from_report(machine: NodeBoot, addr: SocketAddr, capabilities: &Capabilities) -> Self {
+        let hardware = capabilities.get(HARDWARE_IDS_KEY);
+        MachineIdentity { machine, addr, hardware, since_unix_ms: capabilities.get(AGENT_START_TIME_KEY) }
     }
 
     /// Fills in the fields that a peer has not reported yet from `known`, if that describes the same boot of its
@@ -111,10 +111,10 @@ impl MachineIdentity {
     /// Adds the hardware identifiers and the start time to the capabilities that are sent to peers.
     pub(super) fn add_to_capabilities(&self, mut capabilities: Capabilities) -> Capabilities {
         if let Some(hardware) = &self.hardware {
-            capabilities = capabilities.with(HARDWARE_KEY, hardware);
+            capabilities = capabilities.with(HARDWARE_IDS_KEY, hardware);
         }
         if let Some(since) = &self.since_unix_ms {
-            capabilities = capabilities.with(FIRST_START_KEY, since);
+            capabilities = capabilities.with(AGENT_START_TIME_KEY, since);
         }
         capabilities
     }
@@ -124,7 +124,7 @@ impl MachineIdentity {
     /// # Errors
     /// Fails if the file cannot be read or written.
     pub(super) fn load_local(
-        machine: &Machine,
+        machine: &NodeBoot,
         addr: SocketAddr,
         file: &Path,
         now_unix_ms: u64,
@@ -152,8 +152,8 @@ fn hardware_ids() -> Option<String> {
 }
 
 /// Names under which a node advertises its hardware identifiers and its start time among its capabilities.
-const HARDWARE_KEY: &str = "hardware";
-const FIRST_START_KEY: &str = "there since, unix ms";
+const HARDWARE_IDS_KEY: &str = "hardware";
+const AGENT_START_TIME_KEY: &str = "there since, unix ms";
 
 #[cfg(test)]
 mod tests {
@@ -162,7 +162,7 @@ mod tests {
     /// Returns a machine with boot ID `boot` and hardware ID `hardware` (none if empty) at 10.0.0.`host`.
     fn machine_identity(boot: &str, hardware: &str, host: u8, since: u64) -> MachineIdentity {
         MachineIdentity {
-            machine: Machine { boot_id: boot.into(), network_namespace: 1, started_ticks: 1 },
+            machine: NodeBoot { boot_id: boot.into(), network_namespace: 1, started_ticks: 1 },
             addr: ([10, 0, 0, host], 7749).into(),
             hardware: (!hardware.is_empty()).then(|| hardware.to_owned()),
             since_unix_ms: (since > 0).then_some(since),

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use cluster::queue::JobOwner;
 use machine::client::ClientStream;
 use machine::exit::{ExitCode, Failure};
-use machine::shares::{Claim, Shares};
+use machine::shares::{QuotaClaim, Quotas};
 use machine::sys::{Errno, peer, sockopt};
 use protocol::api::jobs::{JobRequest, NewJob};
 use protocol::api::{Greeting, Request, Response};
@@ -46,7 +46,7 @@ pub(super) async fn bind(socket: &Path) -> Result<UnixListener, AgentError> {
         _ => {}
     }
     let listener = UnixListener::bind(socket).map_err(failed)?;
-    sockopt::refuse_descriptors(listener.as_fd());
+    sockopt::refuse_passed_fds(listener.as_fd());
     fs::set_permissions(socket, fs::Permissions::from_mode(0o666)).map_err(failed)?;
     Ok(listener)
 }
@@ -150,20 +150,20 @@ fn client_credentials(stream: &ClientStream, credentials: &UCred) -> Result<JobO
 /// Limits the number of clients per user and in total, so that no user can exhaust the descriptors, even with many
 /// UIDs.
 struct ClientQuotas {
-    root: Shares,
-    non_root: Shares,
+    root_quota: Quotas,
+    non_root_quota: Quotas,
 }
 
 impl Default for ClientQuotas {
     fn default() -> ClientQuotas {
-        let shares = || Shares::new(CLIENTS_MAX, CLIENTS_PER_UID_MAX);
-        ClientQuotas { root: shares(), non_root: shares() }
+        let shares = || Quotas::new(CLIENTS_MAX, CLIENTS_PER_UID_MAX);
+        ClientQuotas { root_quota: shares(), non_root_quota: shares() }
     }
 }
 
 impl ClientQuotas {
-    fn claim(&self, uid: u32) -> Option<Claim> {
-        if uid == 0 { &self.root } else { &self.non_root }.claim(uid, 1).ok()
+    fn claim(&self, uid: u32) -> Option<QuotaClaim> {
+        if uid == 0 { &self.root_quota } else { &self.non_root_quota }.claim(uid, 1).ok()
     }
 }
 

@@ -14,7 +14,7 @@ use machine::exit::Failure;
 use machine::procfs::Process;
 use policy::balance::NodeNumber;
 use protocol::peer::Report;
-use protocol::view::{EventKind, EventLevel, Lineage};
+use protocol::view::{EventKind, EventLevel, ProcessDetails};
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
 use transport::endpoint::{AgentEndpoint, CLOSE_NORMAL};
@@ -25,15 +25,15 @@ use access::Caller;
 use balance::Balancer;
 use consensus::Consensus;
 use credentials::Credentials;
-use event::{Event, Reply};
+use event::{Event, ReplySender};
 use jobs::Jobs;
 use log::{EventLog, EventSubject, Notice};
-use moves::Moves;
-use node::Node;
+use moves::ActiveMoves;
+use node::LocalNode;
 use node::cloned::probe_original;
 use peers::{Peers, push_load_sample};
-use programs::Programs;
-use report::Reporter;
+use programs::ProcessRegistry;
+use report::NodeStatusReporter;
 use report::bounds::bounded_report_request;
 
 mod access;
@@ -68,30 +68,30 @@ pub use balance::BalancingOptions;
 pub use credentials::JoinInfo;
 pub use error::AgentError;
 pub(crate) use node::cloned::CLONE_FIX_HINT;
-pub use start::{Options, serve};
+pub use start::{AgentOptions, serve};
 
 /// The agent of one node. Only `Agent::handle` changes it, and each component is changed only by its own methods.
 /// Interactions between components are in this file and in the other files with an `impl Agent`.
 #[derive(Debug)]
 pub struct Agent {
     /// This node's identity and addresses.
-    node: Node,
+    node: LocalNode,
     /// This node's certificate and, if it has one, its CA key.
     credentials: Credentials,
     /// Access to Raft and the replicated state.
     consensus: Consensus,
     peers: Peers,
     /// The programs whose home is this node, and the guest families that run here.
-    programs: Programs,
+    programs: ProcessRegistry,
     /// Migrations of this home's programs that are in progress.
-    moves: Moves,
+    moves: ActiveMoves,
     balancer: Balancer,
     jobs: Jobs,
     /// The state for publishing this node's ports; `None` if the directory for ports could not be created.
     ports: Option<ports::Ports>,
     log: EventLog,
     /// Builds the reports that are sent to other nodes.
-    reporter: Reporter,
+    reporter: NodeStatusReporter,
     started_at: Instant,
     /// Sender with which background tasks report back to the event loop.
     events: mpsc::Sender<Event>,
@@ -167,7 +167,7 @@ impl Agent {
                 self.on_join_handled(&name, is_renewal, from, refusal);
             }
             Event::DirectChannelTraffic { socket, round_trips_per_s } => {
-                self.programs.families.set_direct_channel_nodes(&socket, round_trips_per_s)
+                self.programs.families.set_direct_channel_rates(&socket, round_trips_per_s)
             }
             Event::WardenStatusReceived { socket, status } => self.on_warden_status(&socket, status),
             Event::WardenExited { socket, pid } => self.on_warden_exited(&socket, pid),
@@ -219,7 +219,7 @@ impl Agent {
         self.with_balancer(Balancer::persist_drain);
         confined::remove_stale(&self.programs.supervisor.sockets_dir);
         self.poll_wardens();
-        self.send_split_permissions();
+        self.send_may_migrate_apart_to_all();
         self.update_ports();
         let closed = self.with_balancer(|balancer, context| balancer.closed_reason(context));
         let (disk_fails, events) = (self.is_disk_failing(), self.log.own_events());
@@ -237,7 +237,7 @@ impl Agent {
         let mut report = self.reporter.report.clone();
         for process in &mut report.processes {
             process.lineage =
-                Some(self.lineage(process.pid)).filter(|lineage| *lineage != Lineage::default());
+                Some(self.lineage(process.pid)).filter(|lineage| *lineage != ProcessDetails::default());
         }
         let accounting = self.own_usage_report();
         for (id, connection) in self.peers.next_report_recipients() {

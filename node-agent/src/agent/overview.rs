@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use machine::accounts::user_name;
 use machine::clock::unix_ms;
 use machine::procfs;
-use protocol::view::{Lineage, NodeState, Process, ProcessState, View};
+use protocol::view::{NodeState, Process, ProcessDetails, ProcessState, View};
 
 use super::Agent;
 use super::access::Caller;
 use super::permissions::Action;
-use crate::view::{self, NodeSnapshot, PROCESSES_MAX};
+use crate::view::{self, NodeSnapshot, VIEW_PROCESSES_MAX};
 
 impl Agent {
     pub(super) fn build_view(&mut self, caller: Caller, all: bool) -> View {
@@ -39,7 +39,7 @@ impl Agent {
         });
         let nodes: Vec<NodeSnapshot<'_>> = std::iter::once(own).chain(others).collect();
         let mut view =
-            view::build_view(&self.node.cluster, unix_ms(), &nodes, self.log.latest(EVENTS_SHOWN_MAX));
+            view::build_view(&self.node.cluster_name, unix_ms(), &nodes, self.log.latest(EVENTS_SHOWN_MAX));
         view.processes.retain_mut(|process| {
             let managed =
                 self.programs.managed.get(process.pid).filter(|_| process.home == self.node.me.name);
@@ -49,7 +49,7 @@ impl Agent {
             }
             caller.is_allowed(Action::List, managed.uid)
         });
-        self.programs.add_confinement(&mut view);
+        self.programs.add_confinement_to_view(&mut view);
         self.add_lineage(&mut view, caller);
         if all {
             self.add_unmanaged_processes(&mut view, caller);
@@ -58,10 +58,10 @@ impl Agent {
     }
 
     /// Returns the parent, job, migration obstacle and pin of a process of this node.
-    pub(super) fn lineage(&self, pid: u32) -> Lineage {
+    pub(super) fn lineage(&self, pid: u32) -> ProcessDetails {
         let managed = &self.programs.managed;
         let parent = managed.last_reading(pid).map(|observed| observed.process.parent);
-        Lineage {
+        ProcessDetails {
             parent: parent.filter(|parent| managed.get(*parent).is_some()),
             job: self.programs.attempt_of(pid).map(|attempt| attempt.label.clone()),
             obstacle: self.programs.migration_obstacle(pid),
@@ -78,7 +78,7 @@ impl Agent {
                 process.lineage = Some(self.lineage(process.pid));
             }
             if !managed.is_some_and(|managed| caller.is_allowed(Action::ReadCommandLine, managed.uid))
-                && let Some(Lineage { obstacle: Some(obstacle), .. }) = &mut process.lineage
+                && let Some(ProcessDetails { obstacle: Some(obstacle), .. }) = &mut process.lineage
             {
                 *obstacle =
                     format!("the process's owner can see the reason with `homing why` at {}", process.home);
@@ -90,7 +90,7 @@ impl Agent {
     fn add_unmanaged_processes(&self, view: &mut View, caller: Caller) {
         let own_namespace = procfs::network_namespace(0).ok();
         let mut allowed = BTreeMap::new();
-        let free_rows = PROCESSES_MAX.saturating_sub(view.processes.len());
+        let free_rows = VIEW_PROCESSES_MAX.saturating_sub(view.processes.len());
         let others = procfs::processes().into_iter().filter(|process| {
             let is_managed = self.programs.managed.get(process.pid).is_some()
                 || self.programs.families.by_home_pid(process.pid).is_some();
@@ -109,7 +109,7 @@ impl Agent {
             home: self.node.me.name.clone(),
             at: self.node.me.name.clone(),
             state: ProcessState::Home,
-            threads: process.threads,
+            threads: process.thread_count,
             rss_bytes: Some(process.rss_bytes),
             ..Process::default()
         }));

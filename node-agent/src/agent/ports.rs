@@ -7,7 +7,7 @@ use std::time::Duration;
 use ports::control::Member;
 use ports::names::PortList;
 use ports::publisher::{PortPublisher, RelayConfig};
-use ports::relay::Settings;
+use ports::relay::RelaySettings;
 use protocol::peer::PeerRequest;
 use protocol::view::{EventLevel, NodeState};
 use tokio::sync::{mpsc, watch};
@@ -18,7 +18,7 @@ use transport::text::Text;
 
 use super::peers::{self, Peer};
 use super::warden_tasks::peer_warden_ip;
-use super::{Agent, Options};
+use super::{Agent, AgentOptions};
 
 #[derive(Debug)]
 pub(super) struct Ports {
@@ -32,7 +32,7 @@ pub(super) struct Ports {
 impl Agent {
     /// Starts the task that watches this node's ports and keeps its relay running. If that fails, the agent runs
     /// without ports.
-    pub(super) fn open_ports(&mut self, options: &Options) {
+    pub(super) fn open_ports(&mut self, options: &AgentOptions) {
         let (root, me) = (options.dirs.ports_root(), &self.node.me);
         let publisher = match PortPublisher::new(root.clone(), &me.name) {
             Ok(publisher) => publisher,
@@ -41,7 +41,7 @@ impl Agent {
                 return self.log_notices([(EventLevel::Warning, text)]);
             }
         };
-        let settings = Settings {
+        let settings = RelaySettings {
             root,
             state_dir: options.dirs.wardens_dir(),
             node_id: me.id,
@@ -53,7 +53,7 @@ impl Agent {
         let (program, log) = (options.homing_exe.clone(), options.dirs.wardens_dir().join("relay.log"));
         let ((port_list_sender, local_ports), (notice_sender, notices)) =
             (watch::channel(None), mpsc::channel(QUEUED_WARNINGS_MAX));
-        let config = RelayConfig { program, log, settings, trust: options.trusted_port_users.clone() };
+        let config = RelayConfig { program, log, settings, trust_rules: options.trusted_port_users.clone() };
         tokio::spawn(publisher.clone().run(config, port_list_sender, notice_sender));
         self.ports = Some(Ports { publisher, local_ports, notices, subscriber_connections: HashMap::new() });
         self.update_ports();

@@ -11,10 +11,10 @@ use super::balance::Balancer;
 use super::consensus::{self, LeaveCheck};
 use super::moves::send_response;
 use super::why;
-use super::{Agent, Event, Reply};
+use super::{Agent, Event, ReplySender};
 
 impl Agent {
-    pub(super) fn handle_local_request(&mut self, caller: Caller, request: Request, reply: Reply) {
+    pub(super) fn handle_local_request(&mut self, caller: Caller, request: Request, reply: ReplySender) {
         // The request may name a process that started after the last scan.
         if let Request::View { .. } | Request::Move(_) | Request::Why { .. } | Request::Pin { .. } = request {
             self.programs.manage_new_descendants();
@@ -30,7 +30,7 @@ impl Agent {
         &mut self,
         caller: Caller,
         request: Request,
-        reply: Reply,
+        reply: ReplySender,
     ) -> Result<(), Failure> {
         let response = match request {
             Request::Move(request) => {
@@ -46,7 +46,7 @@ impl Agent {
                 let target = node.map(|name| self.peers.id_of(&name)).transpose()?;
                 let first = self.programs.first_process_of(&process);
                 let gains = self.with_balancer(|balancer, context| balancer.estimate_gains(context, &first));
-                let query = why::WhyQuery::new(&self.programs, &self.peers, &process, target, gains);
+                let query = why::PlacementQuery::new(&self.programs, &self.peers, &process, target, gains);
                 let supervisor = Arc::clone(&self.programs.supervisor);
                 return reply_later(reply, async move { Ok(why::explain(&supervisor, query).await) });
             }
@@ -63,16 +63,16 @@ impl Agent {
             }
             Request::TokenCreate { ttl, server } => {
                 caller.require_root("cannot create a token")?;
-                let admitter = self.credentials.admitter.clone();
+                let admitter = self.credentials.join_authority.clone();
                 return reply_later(reply, async move { admitter.create_token(ttl, server).await });
             }
             Request::TokenList => {
                 caller.require_root("cannot list tokens")?;
-                self.credentials.admitter.list_tokens()?
+                self.credentials.join_authority.list_tokens()?
             }
             Request::TokenRevoke { id } => {
                 caller.require_root("cannot revoke a token")?;
-                let admitter = self.credentials.admitter.clone();
+                let admitter = self.credentials.join_authority.clone();
                 return reply_later(reply, async move { admitter.revoke_token(&id).await });
             }
             Request::NodeRevoke { name, now } => {
@@ -110,7 +110,7 @@ impl Agent {
             Request::CaStatus => self.credentials.ca_report(&self.consensus.state()),
             Request::RotateCa => {
                 caller.require_root("cannot rotate the cluster's CA")?;
-                let admitter = self.credentials.admitter.clone();
+                let admitter = self.credentials.join_authority.clone();
                 return reply_later(reply, async move { admitter.start_ca_rotation().await });
             }
             Request::Connections => {
@@ -134,7 +134,7 @@ impl Agent {
     }
 
     /// Removes this node from the cluster, deletes its state and stops the agent.
-    fn leave_cluster(&self, caller: Caller, reply: Reply) -> Result<(), Failure> {
+    fn leave_cluster(&self, caller: Caller, reply: ReplySender) -> Result<(), Failure> {
         caller.require_root("cannot leave")?;
         self.with_leave_check(|check| check.check_leave())?;
         let (participant, events) = (self.consensus.participant.clone(), self.events.clone());
@@ -162,7 +162,7 @@ impl Agent {
     fn with_leave_check<T>(&self, check: impl FnOnce(&LeaveCheck<'_>) -> T) -> T {
         check(&LeaveCheck {
             node: &self.node,
-            admitter: &self.credentials.admitter,
+            join_authority: &self.credentials.join_authority,
             cluster_state: &self.consensus.state(),
             peers: &self.peers,
             programs: &self.programs,
@@ -201,14 +201,14 @@ impl Agent {
             return Err(Failure::new(ExitCode::Refused, summary, limit).with_advice(hint));
         }
         self.programs.pin_run(&first, pinned);
-        self.send_split_permissions();
+        self.send_may_migrate_apart_to_all();
         Ok(Response::Pinned { at: self.programs.current_node(pid) })
     }
 }
 
 /// Replies to a local client from a background task once `operation` has completed. Always returns `Ok`.
 fn reply_later(
-    reply: Reply,
+    reply: ReplySender,
     operation: impl Future<Output = Result<Response, Failure>> + Send + 'static,
 ) -> Result<(), Failure> {
     tokio::spawn(async move { send_response(&reply, operation.await.unwrap_or_else(Response::Failed)) });

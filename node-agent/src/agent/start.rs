@@ -9,11 +9,11 @@ use cluster::Participant;
 use cluster::membership::node_number;
 use cluster::swim::{MemberId, Swim};
 use machine::clock::unix_ms;
-use machine::config::{Dirs, NodeFile, UdpPortRange, read_json, write_json};
+use machine::config::{NodeDirs, NodeFile, UdpPortRange, read_json, write_json};
 use machine::procfs;
 use migration::arrive::cgroups::{Delegation, GUESTS_UNIT};
 use ports::users::TrustRule;
-use protocol::peer::Machine;
+use protocol::peer::NodeBoot;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{RwLock, mpsc};
@@ -24,31 +24,31 @@ use transport::version::Versions;
 use super::balance::{Balancer, BalancingOptions};
 use super::consensus::{self, Consensus};
 use super::credentials::Credentials;
-use super::credentials::admission::{self, Admitter};
+use super::credentials::admission::{self, JoinAuthority};
 use super::identity::MachineIdentity;
 use super::jobs::Jobs;
 use super::log::EventLog;
-use super::moves::Moves;
-use super::node::Node;
+use super::moves::ActiveMoves;
+use super::node::LocalNode;
 use super::node::addresses::{self, AddressState};
 use super::node::cloned::{CloneSuspicion, check_former_address};
 use super::peers::Peers;
-use super::programs::Programs;
-use super::report::Reporter;
+use super::programs::ProcessRegistry;
+use super::report::NodeStatusReporter;
 use super::supervisor::WardenSupervisor;
 use super::{Agent, AgentError, Event, local};
 use crate::members::{Member, Members};
-use crate::mover::place::GuestRestrictions;
+use crate::mover::place::WithheldResources;
 use crate::self_test::SelfTestStatus;
 use crate::service;
 
 /// Startup options of an agent.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct AgentOptions {
     /// The node's directories.
-    pub dirs: Dirs,
+    pub dirs: NodeDirs,
     /// Path of the Unix socket for the command line.
-    pub socket: PathBuf,
+    pub agent_socket: PathBuf,
     /// New listen address, which is saved for later starts.
     pub listen_addr: Option<SocketAddr>,
     /// New advertised address, if it differs from the listen address. It is saved for later starts.
@@ -62,7 +62,7 @@ pub struct Options {
     /// Lease duration for this node's processes that are away, in seconds.
     pub lease_s: u32,
     /// Resources that are not offered to guest processes.
-    pub withheld_resources: GuestRestrictions,
+    pub withheld_resources: WithheldResources,
     /// Load-balancing settings.
     pub balancing: BalancingOptions,
     /// The protocol versions that the agent supports with other agents.
@@ -75,7 +75,7 @@ pub struct Options {
 ///
 /// # Errors
 /// If the node is in no cluster, another agent already serves it, or a socket cannot be opened.
-pub async fn serve(options: Options) -> Result<(), AgentError> {
+pub async fn serve(options: AgentOptions) -> Result<(), AgentError> {
     let mut node: NodeFile = read_json(&options.dirs.node_file())?
         .ok_or_else(|| AgentError::NotInCluster { state: options.dirs.state_dir.clone() })?;
     let identity = NodeIdentity::load(&options.dirs.identity_dir())?;
@@ -87,7 +87,7 @@ pub async fn serve(options: Options) -> Result<(), AgentError> {
     let peer_ip = Members::load(&options.dirs.members_file())?.iter().next().map(|member| member.addr.ip());
     addresses::update_saved_addrs(&mut node, options.listen_addr, options.advertised_addr, peer_ip);
     let bind = |addr| AgentEndpoint::bind(&identity, addr, options.protocol_versions.clone());
-    let (socket, endpoint) = addresses::bind_listeners(&node, &options.socket, bind).await?;
+    let (socket, endpoint) = addresses::bind_listeners(&node, &options.agent_socket, bind).await?;
     let endpoint = Arc::new(endpoint);
 
     let (events, queue) = mpsc::channel(QUEUED_EVENTS_MAX);
@@ -105,7 +105,7 @@ pub async fn serve(options: Options) -> Result<(), AgentError> {
     tokio::spawn(consensus::watch_state(agent.consensus.participant.handle().state(), events.clone()));
     tokio::spawn(local::serve(socket, events.clone()));
     tokio::spawn(accept_peers(Arc::clone(&endpoint), events.clone()));
-    let admitter = agent.credentials.admitter.clone();
+    let admitter = agent.credentials.join_authority.clone();
     tokio::spawn(admission::serve_joins(Arc::clone(&endpoint), admitter, events.clone()));
     for kind in [SignalKind::terminate(), SignalKind::interrupt()] {
         let mut stop = signal(kind).map_err(AgentError::SignalHandlers)?;
@@ -119,7 +119,7 @@ pub async fn serve(options: Options) -> Result<(), AgentError> {
         "node {} of cluster {} is listening on {} and UDP {}",
         node.name,
         node.cluster,
-        options.socket.display(),
+        options.agent_socket.display(),
         node.listen
     );
     if Delegation::current() == Delegation::NotDelegated {
@@ -130,14 +130,14 @@ pub async fn serve(options: Options) -> Result<(), AgentError> {
     }
     let result = agent.run(queue, &endpoint).await;
     // A failure is harmless: the next agent also removes a stale socket.
-    let _ = std::fs::remove_file(&options.socket);
+    let _ = std::fs::remove_file(&options.agent_socket);
     endpoint.close().await;
     result
 }
 
 /// Builds an agent from the node's files. It is not connected to any peer yet.
 pub(super) fn build_agent(
-    options: &Options,
+    options: &AgentOptions,
     (node, bound): (&NodeFile, IpAddr),
     identity: &NodeIdentity,
     participant: Participant,
@@ -169,28 +169,28 @@ pub(super) fn build_agent(
     let incarnation = u32::try_from(started_unix_ms / 1000).unwrap_or(u32::MAX);
     let start = MemberId { node: node_number(me.id), incarnation };
     let swim = Swim::new(start, Duration::ZERO, unix_ms() ^ u64::from(start.node.0) << 32);
-    let machine = Machine::current().map_err(AgentError::ReadNamespace)?;
+    let machine = NodeBoot::current().map_err(AgentError::ReadNamespace)?;
     let machine_identity =
         MachineIdentity::load_local(&machine, me.addr, &dirs.run_dir.join("presence.json"), started_unix_ms)?;
-    let admitter = Admitter::load(&dirs, &node.cluster, me.clone(), participant.handle().clone())?;
+    let admitter = JoinAuthority::load(&dirs, &node.cluster, me.clone(), participant.handle().clone())?;
     Ok(Agent {
         credentials: Credentials::new(identity, admitter, &me, dirs.identity_dir(), events.clone()),
         consensus: Consensus::new(participant),
         peers: Peers::new(&me, members, swim),
-        programs: Programs::load(supervisor, &dirs.run_dir)?,
+        programs: ProcessRegistry::load(supervisor, &dirs.run_dir)?,
         balancer: Balancer::new(me.id, options.balancing.clone(), &dirs),
-        moves: Moves::default(),
+        moves: ActiveMoves::default(),
         jobs,
         ports: None,
         log: EventLog::default(),
-        reporter: Reporter::new(started_unix_ms).map_err(AgentError::ReadLoad)?,
+        reporter: NodeStatusReporter::new(started_unix_ms).map_err(AgentError::ReadLoad)?,
         started_at: Instant::now(),
-        node: Node {
-            cluster: node.cluster.clone(),
+        node: LocalNode {
+            cluster_name: node.cluster.clone(),
             machine,
             machine_identity,
             addresses: AddressState::new(node.clone()),
-            clone_suspicion: CloneSuspicion::NotReported,
+            clone_suspicion: CloneSuspicion::NotSuspected,
             me,
             dirs,
         },

@@ -14,7 +14,7 @@ use std::time::Duration;
 use machine::address;
 use machine::config::{HOME_UNREACHABLE_EXTENSION, UdpPortRange, home_warden_file};
 use machine::procfs;
-use machine::shares::Claim;
+use machine::shares::QuotaClaim;
 use protocol::control::{GuestWardenEndpoint, Offer};
 use tokio::process::{Child, Command};
 use tokio::sync::{Mutex, RwLock};
@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use transport::frame::{Reader, Writer};
 use transport::{NodeId, ProcessId};
 
-use crate::mover::place::GuestRestrictions;
+use crate::mover::place::WithheldResources;
 use crate::self_test::SelfTestStatus;
 use client::connect_if_alive;
 
@@ -60,7 +60,7 @@ pub(super) struct WardenSupervisor {
     /// Lease duration for this home's families while they are away, in seconds.
     pub(super) lease_s: u32,
     /// Resources that this node withholds from guest processes.
-    pub(super) withheld_resources: GuestRestrictions,
+    pub(super) withheld_resources: WithheldResources,
     /// Maximum memory that one guest family may use on this node, in bytes.
     pub(super) family_memory_limit: u64,
     /// Known reasons why processes cannot migrate to or from this machine.
@@ -215,7 +215,7 @@ impl WardenSupervisor {
 
     /// Returns the socket paths of this node's wardens for one family.
     #[must_use]
-    pub(super) fn sockets_of(&self, process: ProcessId) -> Vec<PathBuf> {
+    pub(super) fn family_warden_sockets(&self, process: ProcessId) -> Vec<PathBuf> {
         let ProcessId { home, pid, start_ticks } = process;
         let (home_warden, guests) =
             (self.home_socket(pid, start_ticks), format!("guest-{home}-{pid}-{start_ticks}-"));
@@ -285,7 +285,7 @@ fn exit_error(socket: &Path) -> WardenError {
 
 /// Reaps the warden when it exits, and releases its UDP ports. A warden can outlive its agent, but until then the agent
 /// is its parent.
-fn reap_on_exit(mut child: Child, ports: Claim) {
+fn reap_on_exit(mut child: Child, ports: QuotaClaim) {
     tokio::spawn(async move {
         let _ = child.wait().await;
         drop(ports);

@@ -4,13 +4,13 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 
 use cluster::Participant;
-use machine::config::{Dirs, NodeFile};
+use machine::config::{NodeDirs, NodeFile};
 use machine::exit::{ExitCode, Failure};
 use machine::procfs;
 use migration::cpu::CpuFeatures;
 use protocol::api::{MoveRequest, Request, Response, Target};
 use protocol::control::{
-    FromWarden, MoveReport, Needs, Offer, ProcessStatus, ToWarden, WardenRole, WardenStatus,
+    FromWarden, MoveReport, Offer, ProcessStatus, ResourceNeeds, ToWarden, WardenRole, WardenStatus,
 };
 use protocol::peer::{PeerRequest, PeerResponse};
 use tokio::net::UnixListener;
@@ -26,7 +26,7 @@ use super::start::{QUEUED_EVENTS_MAX, build_agent};
 use super::*;
 use crate::members::{Member, Members};
 use crate::mover::Refusal;
-use crate::mover::place::GuestRestrictions;
+use crate::mover::place::WithheldResources;
 
 mod balance;
 mod hostile;
@@ -56,7 +56,7 @@ fn node_at(listen: SocketAddr) -> NodeFile {
 /// Returns the agent of alpha, which knows of bravo but cannot reach it.
 fn alpha() -> TestAgent {
     let dir = tempfile::tempdir().unwrap();
-    let dirs = Dirs { state_dir: dir.path().join("state"), run_dir: dir.path().join("run") };
+    let dirs = NodeDirs { state_dir: dir.path().join("state"), run_dir: dir.path().join("run") };
     dirs.create_run_dirs().unwrap();
     dirs.create_state_dirs().unwrap();
     let listen = ([127, 0, 0, 1], 7749).into();
@@ -66,8 +66,8 @@ fn alpha() -> TestAgent {
     members.save(&dirs.members_file()).unwrap();
     let ca = CertificateAuthority::create("lab", SystemTime::now()).unwrap();
     let identity = ca.issue("alpha", SystemTime::now()).unwrap();
-    let options = Options {
-        withheld_resources: GuestRestrictions::default(),
+    let options = AgentOptions {
+        withheld_resources: WithheldResources::default(),
         protocol_versions: Versions::for_agents(),
         balancing: BalancingOptions {
             enabled: true,
@@ -76,7 +76,7 @@ fn alpha() -> TestAgent {
             shares_machine: false,
             owner_uids: Vec::new(),
         },
-        socket: dirs.agent_socket(),
+        agent_socket: dirs.agent_socket(),
         listen_addr: None,
         advertised_addr: None,
         dirs,
@@ -137,7 +137,7 @@ impl TestAgent {
         });
     }
 
-    fn offer(&self, needs: Needs) -> Offer {
+    fn offer(&self, needs: ResourceNeeds) -> Offer {
         let (pid, start_ticks) = (self.process.pid, self.process.start_ticks);
         Offer {
             process: ProcessId { home: self.agent.node.me.id, pid, start_ticks },
@@ -212,12 +212,12 @@ impl TestAgent {
     }
 }
 
-fn needs() -> Needs {
+fn needs() -> ResourceNeeds {
     let cpu = CpuFeatures {
         flags: vec![transport::version::PROTOCOL_PSEUDO_CPU_FLAG.into()],
         ..CpuFeatures::default()
     };
-    Needs { memory_bytes: 1 << 20, processes: 1, threads: 1, uid: 0, nice: 0, cpu }
+    ResourceNeeds { memory_bytes: 1 << 20, processes: 1, threads: 1, uid: 0, nice: 0, cpu }
 }
 
 #[tokio::test]
@@ -298,7 +298,7 @@ async fn an_offer_is_checked_before_anything_is_started() {
     let offer = alpha.offer(needs());
     assert_eq!(alpha.check(home, offer.clone()).await, []);
     assert_eq!(alpha.check(NodeId([2; 32]), offer.clone()).await, [Refusal::NotHome]);
-    let huge = Offer { needs: Needs { memory_bytes: 1 << 60, ..needs() }, ..offer };
+    let huge = Offer { needs: ResourceNeeds { memory_bytes: 1 << 60, ..needs() }, ..offer };
     assert!(matches!(alpha.check(home, huge).await.as_slice(), [Refusal::Memory { .. }]));
 }
 

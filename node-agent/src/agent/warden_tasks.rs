@@ -78,7 +78,7 @@ pub(super) async fn start_guest_warden(
     home_ip: Option<IpAddr>,
     events: mpsc::Sender<Event>,
 ) -> PeerResponse {
-    let deadline = Instant::now() + GUEST_START_TIMEOUT;
+    let deadline = Instant::now() + GUEST_WARDEN_START_TIMEOUT;
     match supervisor.start_guest_warden(&offer, deadline).await {
         Ok((mut accept, pid, socket)) => {
             accept.addr.set_ip(supervisor.ip_for_peer(home_ip));
@@ -117,4 +117,4 @@ fn initial_status(
 
 /// Timeout for starting a guest warden. It is shorter than the requester's timeout, so that the error still reaches the
 /// requester.
-const GUEST_START_TIMEOUT: Duration = Duration::from_secs(4);
+const GUEST_WARDEN_START_TIMEOUT: Duration = Duration::from_secs(4);

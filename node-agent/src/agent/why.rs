@@ -16,13 +16,13 @@ use super::access;
 use super::moves::limits;
 use super::peers::probe::{self, probe_node};
 use super::peers::{self, Peers};
-use super::programs::Programs;
+use super::programs::ProcessRegistry;
 use super::supervisor::{WardenError, WardenSupervisor};
 use crate::mover::limits::NodeLimits;
 use crate::mover::{INSPECTION_TIMEOUT, Refusal};
 
 #[derive(Debug)]
-pub(super) struct WhyQuery {
+pub(super) struct PlacementQuery {
     report: WhyReport,
     first_process: ProcessId,
     /// Memory of the family at its guest, or 0 at home.
@@ -41,16 +41,16 @@ struct CandidateNode {
     limits: NodeLimits,
 }
 
-impl WhyQuery {
+impl PlacementQuery {
     /// Collects what the agent itself knows about a process for `homing why`, including the estimated benefit of
     /// migrating it to each node. If `wanted` is set, only that node is considered.
     pub(super) fn new(
-        programs: &Programs,
+        programs: &ProcessRegistry,
         peers: &Peers,
         process: &Process,
         wanted: Option<NodeId>,
         gains: Vec<(String, Gain)>,
-    ) -> WhyQuery {
+    ) -> PlacementQuery {
         let (supervisor, pid) = (&programs.supervisor, process.pid);
         let (home, at) = (supervisor.node_name.clone(), programs.current_node(pid));
         let others = peers.members.iter().filter(|member| wanted.is_none_or(|id| id == member.id));
@@ -88,7 +88,7 @@ impl WhyQuery {
             report.nodes.push(NodeEligibility { node: report.home.clone(), reasons, gain: None });
         }
         let body_bytes = programs.family_rss_bytes(pid, peers);
-        WhyQuery {
+        PlacementQuery {
             report,
             first_process: programs.first_process_of(process),
             body_bytes,
@@ -100,8 +100,8 @@ impl WhyQuery {
 
 /// Answers `homing why`: asks the home warden whether the family can leave, then all nodes concurrently whether they
 /// would accept it.
-pub(super) async fn explain(supervisor: &WardenSupervisor, query: WhyQuery) -> Response {
-    let WhyQuery { mut report, first_process: first, body_bytes, nodes, gain_by_node: gains } = query;
+pub(super) async fn explain(supervisor: &WardenSupervisor, query: PlacementQuery) -> Response {
+    let PlacementQuery { mut report, first_process: first, body_bytes, nodes, gain_by_node: gains } = query;
     let all_limits: Vec<NodeLimits> = nodes.iter().map(|node| node.limits).collect();
     let (mut offer, requirements) = match fetch_offer(supervisor, first, &all_limits).await {
         Ok(Ok(prepared)) => prepared,

@@ -6,14 +6,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use machine::config::{self, Dirs};
+use machine::config::{self, NodeDirs};
 use ports::relay::RELAY_SUBCOMMAND;
 use ports::worker::WORKER_SUBCOMMAND;
 
 use super::jobs::args::{JobListArgs, JobsArgs, KillArgs, LogsArgs, SubmitArgs};
 use super::port::args::PortVerb;
 use super::values::{self, MemorySize};
-use super::warden_args::WardenSide;
+use super::warden_args::WardenSubcommand;
 use crate::dev::daemon::DEV_DAEMON_VERB;
 use crate::dev::spec::NODE_INIT_VERB;
 use crate::self_test::SELF_TEST_VERB;
@@ -30,7 +30,7 @@ pub use programs::{MoveArgs, PinArgs, PsArgs, RunArgs, TestloadArgs, WhyArgs};
 /// Migrates running programs between machines, keeping their PIDs, files and connections
 #[derive(Debug, Parser)]
 #[command(name = "homing", version, propagate_version = true)]
-pub struct Cli {
+pub struct CliArgs {
     /// Options that apply to every verb.
     #[command(flatten)]
     pub common: CommonArgs,
@@ -68,8 +68,8 @@ pub struct CommonArgs {
 impl CommonArgs {
     /// Returns the node's state and run directories.
     #[must_use]
-    pub fn dirs(&self) -> Dirs {
-        Dirs { state_dir: self.state_dir.clone(), run_dir: self.run_dir.clone() }
+    pub fn dirs(&self) -> NodeDirs {
+        NodeDirs { state_dir: self.state_dir.clone(), run_dir: self.run_dir.clone() }
     }
 
     /// Returns the path of the agent's socket.
@@ -214,7 +214,7 @@ pub enum Verb {
     Raft(RaftVerb),
     /// Run the warden of one family on this node; started by an agent
     #[command(hide = true, subcommand)]
-    Warden(WardenSide),
+    Warden(WardenSubcommand),
     /// Connect programs to the ports of other nodes; started by an agent
     #[command(hide = true, name = RELAY_SUBCOMMAND)]
     Relay {
@@ -234,7 +234,7 @@ pub enum Verb {
     #[command(hide = true, name = migration::back::timeouts::END_WAITS_SUBCOMMAND)]
     EndWaits {
         /// The pending timed calls, one per thread
-        waits: Vec<migration::back::timeouts::TimedWait>,
+        waits: Vec<migration::back::timeouts::TimedCall>,
     },
     /// Supervise one attempt of a job; started by an agent
     #[command(hide = true, name = PARENT_SUBCOMMAND)]

@@ -88,7 +88,7 @@ pub(super) async fn join_cluster(common: &CommonArgs, args: JoinArgs) -> Result<
     if join_info.is_raft_server {
         member::create_empty_log(&dirs.raft_log_file()).or_fail(&what)?;
     }
-    let node = addresses.to_node_file(join_info.cluster, name, join_info.is_raft_server);
+    let node = addresses.to_node_file(join_info.cluster_name, name, join_info.is_raft_server);
     write_json(&dirs.node_file(), &node).or_fail(&what)?;
 
     print_status(common, &format!("joined {} as {} ({advertised}); {nodes} nodes", node.cluster, node.name));
@@ -238,7 +238,7 @@ fn join_failure(what: &str, error: &JoinError) -> Failure {
             EndpointError::WrongPeer { problem: CertificateProblem::Expired, .. }
             | EndpointError::Refused { problem: CertificateProblem::Expired, .. },
         ) => (ExitCode::NotAllowed, "synchronize the clocks of both machines"),
-        JoinError::Endpoint(EndpointError::Busy { .. }) => {
+        JoinError::Endpoint(EndpointError::PeerBusy { .. }) => {
             (ExitCode::NoAgent, "use the address that was printed with the token, or wait a minute")
         }
         JoinError::Endpoint(EndpointError::WrongPeer { .. }) => {

@@ -66,7 +66,7 @@ impl DevSession<'_> {
             Some(FromDaemon::Failed(failure)) => return Err(failure),
             _ => return Err(daemon_died_failure(CREATE_NODES_ERROR)),
         }
-        if let Some(limit) = self.args.limit.or(self.args.demo.then_some(demo::DEFAULT_DURATION)) {
+        if let Some(limit) = self.args.limit.or(self.args.demo.then_some(demo::DEFAULT_DEMO_DURATION)) {
             let stop = stop.clone();
             tokio::spawn(async move {
                 sleep(limit).await;

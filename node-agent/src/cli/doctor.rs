@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::args::CommonArgs;
 use super::table::{self, Align, Column};
 use super::{block_on, connect, print, print_json, print_status, read_node_file, use_colour};
-use crate::doctor::{Check, CheckStatus, Installation, connectivity_checks, run_checks};
+use crate::doctor::{Check, CheckStatus, NodeSetup, connectivity_checks, run_checks};
 use crate::self_test;
 
 pub(super) fn run_doctor(common: &CommonArgs, json: bool) -> Result<(), Failure> {
@@ -63,14 +63,14 @@ pub(super) fn format_summary(checks: &[Check]) -> String {
 }
 
 /// Returns the directories and addresses of this machine's node, or the defaults if it is not a node yet.
-pub(super) fn find_installation(common: &CommonArgs) -> Result<Installation, Failure> {
+pub(super) fn find_installation(common: &CommonArgs) -> Result<NodeSetup, Failure> {
     let node = match read_node_file(common) {
         // Only root can read the node file, and the checks report that.
         Err(_) if !rustix::process::geteuid().is_root() => None,
         node => node?,
     };
     let is_agent_running = block_on(connect(common))?.is_ok();
-    Ok(Installation {
+    Ok(NodeSetup {
         dirs: common.dirs(),
         ip: node.as_ref().map(|node| node.listen.ip()),
         agent_port: node.as_ref().map_or(AGENT_PORT, |node| node.listen.port()),

@@ -19,7 +19,7 @@ use super::{connect, print, print_json, show, use_colour};
 pub(super) async fn list_flows(common: &CommonArgs, is_json: bool) -> Result<(), Failure> {
     let mut meter = FlowMeter::default();
     meter.sample(common).await?;
-    tokio::time::sleep(SAMPLE_INTERVAL).await;
+    tokio::time::sleep(FLOW_SAMPLE_INTERVAL).await;
     let flows = meter.sample(common).await?;
     if is_json {
         return print_json(&json!({ "v": 1, "flows": flows }));
@@ -156,4 +156,4 @@ const FLOW_COLUMNS: &[Column] = &[
     ("BYTES/s", Align::Right),
 ];
 
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+const FLOW_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);

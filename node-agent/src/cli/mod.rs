@@ -14,17 +14,17 @@ use protocol::api::client::{Client, unexpected_reply};
 use protocol::api::{Request, Response};
 use protocol::view::View;
 use transport::version::Versions;
-use wardens::Side;
+use wardens::WardenKind;
 
 use crate::agent::{self, AgentError};
 use crate::dev::{daemon, init};
 use crate::failure::OrFail;
-use crate::mover::place::GuestRestrictions;
+use crate::mover::place::WithheldResources;
 use crate::{hardening, self_test, service};
-use args::{AgentArgs, CaVerb, Cli, CommonArgs, RaftVerb, Verb};
+use args::{AgentArgs, CaVerb, CliArgs, CommonArgs, RaftVerb, Verb};
 use output::{print, print_json, print_status, print_table, start_logging, use_colour};
 use table::format_duration;
-use warden_args::WardenSide;
+use warden_args::WardenSubcommand;
 
 pub mod args;
 mod ca;
@@ -52,7 +52,7 @@ pub mod warden_args;
 /// Runs `homing` with these arguments, starting with the program name, and returns the exit code.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> process::ExitCode {
     let args: Vec<OsString> = args.into_iter().collect();
-    let Cli { common, verb } = match Cli::try_parse_from(&args) {
+    let CliArgs { common, verb } = match CliArgs::try_parse_from(&args) {
         Ok(cli) => cli,
         Err(error) => return usage::report_parse_error(&error, &args).into(),
     };
@@ -143,16 +143,16 @@ fn run_agent(common: &CommonArgs, args: AgentArgs) -> Result<(), Failure> {
         address::check_listen(listen, None).map_err(|error| cluster::address_failure(what, &error))?;
     }
     let homing_exe = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("/proc/self/exe"));
-    let options = agent::Options {
+    let options = agent::AgentOptions {
         dirs: common.dirs(),
-        socket: common.agent_socket(),
+        agent_socket: common.agent_socket(),
         listen_addr: args.listen,
         advertised_addr: args.announce,
         udp_ports: args.ports,
         allow_root: args.allow_root,
         trusted_port_users: args.port_users,
         lease_s: args.lease,
-        withheld_resources: GuestRestrictions {
+        withheld_resources: WithheldResources {
             hidden_cpu_flags: args.without_cpu,
             memory_limit_bytes: args.guest_memory.map(|memory| memory.bytes_with_warning(common)),
         },
@@ -163,7 +163,7 @@ fn run_agent(common: &CommonArgs, args: AgentArgs) -> Result<(), Failure> {
             shares_machine: args.part,
             owner_uids: args.owner,
         },
-        protocol_versions: args.speak_version.map_or_else(Versions::for_agents, Versions::as_of_version),
+        protocol_versions: args.speak_version.map_or_else(Versions::for_agents, Versions::simulating_newest),
         homing_exe,
     };
     block_on(agent::serve(options))?.map_err(|error| {
@@ -181,11 +181,11 @@ fn run_agent(common: &CommonArgs, args: AgentArgs) -> Result<(), Failure> {
 }
 
 /// Runs this process as a warden, in a separate session and cgroup so that it survives whatever terminates its agent.
-fn run_warden(side: WardenSide) -> Result<(), Failure> {
+fn run_warden(side: WardenSubcommand) -> Result<(), Failure> {
     let (side, settings) = side.into_settings();
     let what = match side {
-        Side::Home { pid } => format!("the home warden of process {pid} failed"),
-        Side::Guest => "the guest warden failed".to_owned(),
+        WardenKind::Home { pid } => format!("the home warden of process {pid} failed"),
+        WardenKind::Guest => "the guest warden failed".to_owned(),
     };
     start_logging(false, true);
     rustix::process::setsid().or_fail(&what)?;

@@ -21,7 +21,7 @@ pub(super) async fn migrate_job(common: &CommonArgs, args: &MoveArgs) -> Result<
     let (mut result, mut handled) = (Ok(()), HashSet::new());
     // Migrate each task's main process first, so that its next children are forked at the target.
     let mut pids: Vec<u32> = tasks.iter().map(|(_, pid)| *pid).collect();
-    for pass in 1..=MIGRATION_PASSES {
+    for pass in 1..=JOB_MIGRATION_PASSES {
         for pid in pids {
             handled.insert(pid);
             // Request the migration even for a descendant that is already at the target, because that pins it.
@@ -77,7 +77,7 @@ async fn has_ended(client: &mut Client, pid: u32) -> bool {
 
 /// Number of passes over a job's processes: one each for the main processes, their descendants, and the children that
 /// were started in the meantime.
-const MIGRATION_PASSES: usize = 3;
+const JOB_MIGRATION_PASSES: usize = 3;
 
 const MIGRATION_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 

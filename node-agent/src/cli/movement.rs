@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use machine::exit::{ExitCode, Failure};
 use protocol::api::client::{Client, unexpected_reply};
-use protocol::api::{Gain, MoveRequest, Plan, RefusalReason, Request, Response, Target, WhyReport};
+use protocol::api::{Gain, MigrationPlan, MoveRequest, RefusalReason, Request, Response, Target, WhyReport};
 use protocol::control::MoveReport;
 use tui::escape;
 
@@ -127,7 +127,7 @@ fn format_move_report(pid: u32, from: &str, report: &MoveReport) -> String {
     format!("moved {pid} {from} -> {at}  epoch {epoch}  sent {sent} in {total}  pause {pause}\n")
 }
 
-fn format_plan(pid: u32, plan: &Plan) -> String {
+fn format_plan(pid: u32, plan: &MigrationPlan) -> String {
     let mut text = format!("would move {pid} {} -> {}", plan.from, plan.to);
     if let (Some(memory), Some(processes), Some(threads)) = (plan.memory_bytes, plan.processes, plan.threads)
     {

@@ -25,7 +25,7 @@ pub(super) trait Printable {
 /// Newlines in a string are printed as they are, so any part of it that a user controls needs [`escape::line`] first.
 impl Printable for String {
     fn escaped(&self) -> String {
-        escape::multi_line(self)
+        escape::sanitize_lines(self)
     }
 }
 
@@ -52,7 +52,7 @@ pub(super) fn print_table(common: &CommonArgs, watch: bool, table: &impl Printab
 
 pub(super) fn print_json(value: &impl serde::Serialize) -> Result<(), Failure> {
     let text = serde_json::to_string(value).or_fail("cannot print JSON")?;
-    print_bytes((escape::json(&text) + "\n").as_bytes())
+    print_bytes((escape::sanitize_json(&text) + "\n").as_bytes())
 }
 
 /// Prints one line to standard error, unless `--quiet` is given.

@@ -30,7 +30,7 @@ pub(super) fn in_tree_order(view: &View) -> Vec<(&Process, usize)> {
 
 #[cfg(test)]
 mod tests {
-    use protocol::view::{Lineage, ProcessState};
+    use protocol::view::{ProcessDetails, ProcessState};
 
     use super::*;
 
@@ -56,7 +56,7 @@ mod tests {
                 epoch: 0,
                 last_pause_us: None,
                 moves: 0,
-                lineage: Some(Lineage { parent, ..Lineage::default() }),
+                lineage: Some(ProcessDetails { parent, ..ProcessDetails::default() }),
                 confinement: None,
             };
             view.processes.push(process);

@@ -42,7 +42,7 @@ pub(super) async fn list_nodes(common: &CommonArgs, json: bool) -> Result<(), Fa
 
 pub(super) fn print_events(common: &CommonArgs, follow: bool, json: bool) -> Result<(), Failure> {
     let mut after = 0;
-    run_or_repeat_verb(common, follow.then_some(FOLLOW_INTERVAL), async || {
+    run_or_repeat_verb(common, follow.then_some(EVENT_POLL_INTERVAL), async || {
         let response = request_agent(common, &Request::Events { after }).await?;
         let Response::Events { events, next } = response else { return Err(unexpected_reply(&response)) };
         after = next;
@@ -159,4 +159,4 @@ const COMMAND_CHARS_MAX: usize = 40;
 const TREE_DEPTH_MAX: usize = 8;
 
 /// Poll interval of `homing events -f`.
-const FOLLOW_INTERVAL: Duration = Duration::from_millis(250);
+const EVENT_POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -52,7 +52,7 @@ pub(super) fn run_testload(args: &TestloadArgs) -> Result<(), Failure> {
             do_cpu_work_unit();
             computed += unit_time;
         } else {
-            sleep(IDLE_SLEEP);
+            sleep(SLEEP_PER_ITERATION);
         }
         memory.check_next_pages()?;
     }
@@ -167,7 +167,7 @@ const STEPS_PER_WORK_UNIT: u64 = 500_000;
 const CPU_CALIBRATION_SAMPLES: usize = 9;
 
 /// How long the test workload sleeps in each iteration if `--cpu` is not given.
-const IDLE_SLEEP: Duration = Duration::from_millis(5);
+const SLEEP_PER_ITERATION: Duration = Duration::from_millis(5);
 
 #[cfg(test)]
 mod tests {

@@ -13,7 +13,7 @@ use time::UtcOffset;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{interval, sleep, timeout};
 use tui::terminal::Terminal;
-use tui::{App, Event, Outcome, Request as DashboardCommand, Theme};
+use tui::{App, Event, Request as DashboardCommand, RequestOutcome, Theme};
 
 use super::args::{Color, CommonArgs};
 use super::flows::FlowMeter;
@@ -61,7 +61,7 @@ pub(super) fn show_dashboard(
         let (common, events, node) = (common.clone(), events.clone(), node.clone());
         std::thread::spawn(move || {
             let outcome = execute_command(&common, &node, &command)
-                .map_or_else(|failure| Outcome::Failed(failure.to_string()), Outcome::Done);
+                .map_or_else(|failure| RequestOutcome::Failed(failure.to_string()), RequestOutcome::Done);
             // The dashboard may have exited in the meantime.
             let _ = events.send(Event::RequestDone(command, outcome));
         });
@@ -77,7 +77,7 @@ fn feed_views(common: &CommonArgs, stop: impl Future<Output = ()>, events: &mpsc
         let mut stop = pin!(async {
             tokio::select! {
                 () = stop => {}
-                () = feed_flows(common, events) => {}
+                () = feed_conversations(common, events) => {}
             }
         });
         let mut ticker = interval(VIEW_REFRESH_INTERVAL);
@@ -113,7 +113,7 @@ fn feed_views(common: &CommonArgs, stop: impl Future<Output = ()>, events: &mpsc
 
 /// Periodically sends the dashboard the data flows between programs, until it exits. Forwarded system calls are
 /// omitted, since the dashboard shows them separately.
-async fn feed_flows(common: &CommonArgs, events: &mpsc::Sender<Event>) {
+async fn feed_conversations(common: &CommonArgs, events: &mpsc::Sender<Event>) {
     let mut meter = FlowMeter::default();
     loop {
         // Ignore errors: the view feed already reports an unresponsive agent.

@@ -9,7 +9,7 @@ use clap::error::ContextValue;
 use machine::exit::ExitCode;
 use tui::escape;
 
-use super::args::Cli;
+use super::args::CliArgs;
 
 /// Prints a command-line error, or the help or version text, which clap also returns as errors. Returns the exit code.
 pub(super) fn report_parse_error(error: &clap::Error, args: &[OsString]) -> ExitCode {
@@ -31,7 +31,7 @@ pub(super) fn report_parse_error(error: &clap::Error, args: &[OsString]) -> Exit
 /// Returns the escaped error for these arguments. They are parsed without styles, so that every escape sequence in the
 /// text comes from an argument.
 fn escaped_error(args: &[OsString]) -> String {
-    let Err(error) = Cli::command().styles(Styles::plain()).try_get_matches_from(args) else {
+    let Err(error) = CliArgs::command().styles(Styles::plain()).try_get_matches_from(args) else {
         return String::new();
     };
     let mut text = error.render().ansi().to_string();
@@ -42,12 +42,12 @@ fn escaped_error(args: &[OsString]) -> String {
             text = text.replace(&format!("{value}{quote}"), &format!("{}{quote}", escape::line(value)));
         }
     }
-    escape::multi_line(&text)
+    escape::sanitize_lines(&text)
 }
 
 /// Returns the first argument that is neither a flag nor the value of a global flag.
 fn find_verb(args: &[OsString]) -> Option<&OsString> {
-    let command = Cli::command();
+    let command = CliArgs::command();
     let with_value = command.get_arguments().filter(|flag| flag.get_action().takes_values());
     let with_value: Vec<String> =
         with_value.filter_map(|flag| Some(format!("--{}", flag.get_long()?))).collect();

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 
 use machine::accounts::user_id;
 use machine::config::{self, NodeNameError};
-use migration::cpu::Level;
+use migration::cpu::MicroarchLevel;
 
 mod amounts;
 
@@ -22,8 +22,8 @@ pub enum ValueError {
         "other nodes cannot reach `{0}`; give a specific address of this machine and a non-zero UDP port"
     )]
     UnreachableAddress(String),
-    #[error("`{0}` is not a number between {min} and {max}", min = CPU_NUMBER_RANGE.start(), max = CPU_NUMBER_RANGE.end())]
-    CpuNumber(String),
+    #[error("`{0}` is not a number between {min} and {max}", min = CPU_COUNT_OR_SPEED_RANGE.start(), max = CPU_COUNT_OR_SPEED_RANGE.end())]
+    CpuCountOrSpeed(String),
     #[error(
         "`{0}` is not a valid time; use a form such as 500ms, 30s, 10m, 1h30m or 1:30:00, up to one year"
     )]
@@ -32,7 +32,7 @@ pub enum ValueError {
     Size(String),
     #[error("`{0}` is not a user on this machine")]
     User(String),
-    #[error("the supported levels are {}", Level::ALL.map(Level::name).join(" and "))]
+    #[error("the supported levels are {}", MicroarchLevel::ALL.map(MicroarchLevel::name).join(" and "))]
     CpuLevel,
     #[error("`{0}` is not a valid signal; use a name or number such as TERM, KILL, STOP, CONT, USR1 or 15")]
     Signal(String),
@@ -70,9 +70,9 @@ pub(super) fn parse_valid_node(text: &str) -> Result<String, NodeNameError> {
 }
 
 /// Parses a CPU count or a CPU speed, with or without decimals.
-pub(super) fn parse_cpu_number(text: &str) -> Result<f64, ValueError> {
-    let number = text.parse().ok().filter(|number| CPU_NUMBER_RANGE.contains(number));
-    number.ok_or_else(|| ValueError::CpuNumber(text.to_owned()))
+pub(super) fn parse_cpu_count_or_speed(text: &str) -> Result<f64, ValueError> {
+    let number = text.parse().ok().filter(|number| CPU_COUNT_OR_SPEED_RANGE.contains(number));
+    number.ok_or_else(|| ValueError::CpuCountOrSpeed(text.to_owned()))
 }
 
 /// Parses a job number or name.
@@ -93,12 +93,12 @@ pub(super) fn parse_user(text: &str) -> Result<u32, ValueError> {
 }
 
 /// Valid range for a CPU count or a CPU speed.
-const CPU_NUMBER_RANGE: RangeInclusive<f64> = 0.01..=10_000.0;
+const CPU_COUNT_OR_SPEED_RANGE: RangeInclusive<f64> = 0.01..=10_000.0;
 
 /// Parses an x86-64 microarchitecture level, such as `x86-64-v3` or `v3`.
-pub(super) fn parse_cpu_level(text: &str) -> Result<Level, ValueError> {
+pub(super) fn parse_cpu_level(text: &str) -> Result<MicroarchLevel, ValueError> {
     let name = format!("x86-64-{}", text.trim_start_matches("x86-64-"));
-    Level::ALL.into_iter().find(|level| level.name() == name).ok_or(ValueError::CpuLevel)
+    MicroarchLevel::ALL.into_iter().find(|level| level.name() == name).ok_or(ValueError::CpuLevel)
 }
 
 #[cfg(test)]
@@ -113,9 +113,9 @@ mod tests {
 
     #[test]
     fn amounts_are_positive_numbers() {
-        assert_eq!(["1", "0.5", "64"].map(parse_cpu_number), [Ok(1.0), Ok(0.5), Ok(64.0)]);
+        assert_eq!(["1", "0.5", "64"].map(parse_cpu_count_or_speed), [Ok(1.0), Ok(0.5), Ok(64.0)]);
         for bad in ["", "0", "-1", "nan", "inf", "2 cores"] {
-            assert!(parse_cpu_number(bad).is_err(), "{bad}");
+            assert!(parse_cpu_count_or_speed(bad).is_err(), "{bad}");
         }
     }
 

@@ -7,11 +7,11 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use machine::config::{self, UdpPortRange};
 use transport::NodeId;
-use wardens::{Settings, Side};
+use wardens::{WardenKind, WardenSettings};
 
 /// Subcommands of `homing warden`: whether to run the home warden or the guest warden of a family.
 #[derive(Clone, Debug, Subcommand)]
-pub enum WardenSide {
+pub enum WardenSubcommand {
     /// Run a home warden, which traces the deputies and grants epochs
     Home {
         /// PID of the family's first process
@@ -59,14 +59,14 @@ pub struct CommonWardenArgs {
     pub family_memory: u64,
 }
 
-impl WardenSide {
+impl WardenSubcommand {
     /// Converts the command line of `homing warden` to the warden's role (home or guest) and its settings.
-    pub(super) fn into_settings(self) -> (Side, Settings) {
+    pub(super) fn into_settings(self) -> (WardenKind, WardenSettings) {
         let (side, common) = match self {
-            WardenSide::Home { pid, common } => (Side::Home { pid }, common),
-            WardenSide::Guest { common } => (Side::Guest, common),
+            WardenSubcommand::Home { pid, common } => (WardenKind::Home { pid }, common),
+            WardenSubcommand::Guest { common } => (WardenKind::Guest, common),
         };
-        let settings = Settings {
+        let settings = WardenSettings {
             control_socket: common.control,
             ip: common.ip,
             udp_ports: common.ports.0,
@@ -85,7 +85,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::cli::args::{Cli, Verb};
+    use crate::cli::args::{CliArgs, Verb};
 
     #[test]
     fn home_warden_arguments_are_parsed() {
@@ -93,8 +93,8 @@ mod tests {
         let line = format!(
             "homing warden home --pid 7 --control /r/wardens/7.sock --ip 10.0.0.1 --ports 1-2 --node-name a --node-id {id}"
         );
-        let cli = Cli::try_parse_from(line.split_whitespace()).unwrap();
-        let Verb::Warden(WardenSide::Home { pid: 7, common }) = cli.verb else {
+        let cli = CliArgs::try_parse_from(line.split_whitespace()).unwrap();
+        let Verb::Warden(WardenSubcommand::Home { pid: 7, common }) = cli.verb else {
             panic!("expected the arguments of a home warden")
         };
         assert_eq!(common.node_id.0, [0xab; 32]);

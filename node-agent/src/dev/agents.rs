@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use machine::config::Dirs;
+use machine::config::NodeDirs;
 use protocol::api::client::Client;
 use protocol::api::{Request, Response};
 use rustix::process::{Pid, Signal, kill_process};
@@ -15,7 +15,7 @@ use super::paths::{DevPaths, FIRST_NODE};
 
 /// Returns the command line of a node's agent. Uid 0 may migrate and use ports, since all nodes are on this machine.
 /// With load balancing, `cpus` is the node's share of the machine's CPUs.
-pub(super) fn agent_arguments(dirs: &Dirs, socket: &Path, cpus: Option<f64>) -> Vec<String> {
+pub(super) fn agent_arguments(dirs: &NodeDirs, socket: &Path, cpus: Option<f64>) -> Vec<String> {
     let [run, state, socket] =
         [&dirs.run_dir, &dirs.state_dir, socket].map(|path| path.to_string_lossy().into_owned());
     let flags = ["agent", "--allow-root", "--run-dir", &run, "--state-dir", &state, "--socket", &socket];
@@ -28,20 +28,20 @@ pub(super) fn agent_arguments(dirs: &Dirs, socket: &Path, cpus: Option<f64>) -> 
 
 /// The agent of the first node, which runs in this machine's own namespaces.
 #[derive(Debug)]
-pub(super) struct FirstAgent {
+pub(super) struct FirstNodeAgent {
     log_path: PathBuf,
     /// The agent's process, or `None` once `take_exit_status` has returned its exit status.
     child: Option<Child>,
 }
 
-impl FirstAgent {
-    pub(super) fn start(program: &Path, paths: &DevPaths, cpus: Option<f64>) -> io::Result<FirstAgent> {
-        let arguments = agent_arguments(&paths.node(FIRST_NODE), &paths.first_agent_socket, cpus);
+impl FirstNodeAgent {
+    pub(super) fn start(program: &Path, paths: &DevPaths, cpus: Option<f64>) -> io::Result<FirstNodeAgent> {
+        let arguments = agent_arguments(&paths.node_dirs(FIRST_NODE), &paths.first_agent_socket, cpus);
         let log = paths.agent_log(FIRST_NODE);
         let output = File::options().create(true).append(true).open(&log)?;
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(output);
-        Ok(FirstAgent { child: Some(command.current_dir("/").spawn()?), log_path: log })
+        Ok(FirstNodeAgent { child: Some(command.current_dir("/").spawn()?), log_path: log })
     }
 
     /// Returns the agent's exit status if it has exited. The status is returned only once.
@@ -59,12 +59,12 @@ impl FirstAgent {
     }
 }
 
-impl Drop for FirstAgent {
+impl Drop for FirstNodeAgent {
     fn drop(&mut self) {
         let Some(mut child) = self.child.take() else { return };
         // The agent may have exited already.
         let _ = kill_process(Pid::from_child(&child), Signal::TERM);
-        super::cleanup::reap_or_kill(&mut child, STOP_TIMEOUT);
+        super::cleanup::reap_or_kill(&mut child, AGENT_STOP_TIMEOUT);
     }
 }
 
@@ -73,4 +73,4 @@ pub(super) async fn query_agent(socket: &Path, request: Request) -> Option<Respo
     Client::connect(socket).await.ok()?.request(&request, |_, _| {}).await.ok()
 }
 
-const STOP_TIMEOUT: Duration = Duration::from_secs(3);
+const AGENT_STOP_TIMEOUT: Duration = Duration::from_secs(3);

@@ -26,8 +26,8 @@ pub(super) fn remove_leftovers(paths: &DevPaths) -> io::Result<()> {
     if !root.exists() {
         return Ok(());
     }
-    cgroups::remove_stale();
-    let first = paths.node(FIRST_NODE);
+    cgroups::remove_stale_cgroups();
+    let first = paths.node_dirs(FIRST_NODE);
     terminate_wardens(&first.wardens_dir(), Duration::ZERO);
     let agent = listener_pid(&paths.first_agent_socket);
     if let Some(agent) = agent.filter(|&pid| cmdline_contains(pid, &first.state_dir)) {
@@ -50,7 +50,7 @@ pub(super) fn remove_relay_and_files(paths: &DevPaths) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     };
-    let first_ports = paths.node(FIRST_NODE).ports_root();
+    let first_ports = paths.node_dirs(FIRST_NODE).ports_root();
     listener_pid(&ports::control::socket_path(&first_ports)).into_iter().for_each(terminate);
     // The mounts of the other nodes disappear with their namespaces.
     ports::publisher::unmount_all(&first_ports);
@@ -59,7 +59,7 @@ pub(super) fn remove_relay_and_files(paths: &DevPaths) -> io::Result<()> {
     }
     let nodes = fs::read_dir(paths.cluster_dir()).into_iter().flatten().flatten();
     nodes.for_each(|node| {
-        cgroup::remove_empty(&paths.node(&node.file_name().to_string_lossy()).wardens_dir())
+        cgroup::remove_empty_cgroups(&paths.node_dirs(&node.file_name().to_string_lossy()).wardens_dir())
     });
     ignore_not_found(fs::remove_dir_all(paths.cluster_dir()))?;
     if listener_pid(&paths.first_agent_socket).is_none() {
@@ -116,10 +116,10 @@ fn wait_until(timeout: Duration, mut condition: impl FnMut() -> bool) -> bool {
         if Instant::now() >= deadline {
             return false;
         }
-        thread::sleep(POLL_INTERVAL);
+        thread::sleep(EXIT_POLL_INTERVAL);
     }
     true
 }
 
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(2);
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);

@@ -16,13 +16,13 @@ use thiserror::Error;
 use tokio::time::{Instant, sleep};
 use transport::identity::{CertificateAuthority, IdentityError, NodeIdentity};
 
-use super::agents::{FirstAgent, agent_arguments, query_agent};
+use super::agents::{FirstNodeAgent, agent_arguments, query_agent};
 use super::cleanup;
-use super::node::{Node, NodeError};
+use super::node::{DevNode, NodeError};
 use super::paths::{DevPaths, FIRST_NODE, node_name};
 use super::spec::{CommandSpec, Isolation, NodeSpec};
-use super::switch::{Switch, SwitchError};
-use super::uplink::{Uplink, UplinkError};
+use super::switch::{SwitchError, VirtualSwitch};
+use super::uplink::{HostUplink, UplinkError};
 use crate::members::{Member, Members};
 
 /// Nodes `n1`, `n2`... whose agents know each other. Dropping the cluster stops and removes all of them.
@@ -31,10 +31,10 @@ use crate::members::{Member, Members};
 #[derive(Debug)]
 pub struct Cluster {
     // Fields are listed in the order in which they must be dropped.
-    first_agent: FirstAgent,
-    other_nodes: Vec<(String, Node)>,
-    _uplink: Uplink,
-    _switch: Switch,
+    first_agent: FirstNodeAgent,
+    other_nodes: Vec<(String, DevNode)>,
+    _uplink: HostUplink,
+    _switch: VirtualSwitch,
     files: RemoveFilesOnDrop,
     _run_dir_lock: File,
 }
@@ -53,14 +53,14 @@ impl Cluster {
         let files = RemoveFilesOnDrop(paths.clone());
         make_dir(&paths.cluster_dir())?;
         // This fails harmlessly if an earlier agent on this machine left its own ports directory there.
-        let _ = std::os::unix::fs::symlink(paths.node(FIRST_NODE).ports_root(), paths.ports_symlink());
-        let switch = Switch::new()?;
-        let uplink = Uplink::new(&switch)?;
+        let _ = std::os::unix::fs::symlink(paths.node_dirs(FIRST_NODE).ports_root(), paths.ports_symlink());
+        let switch = VirtualSwitch::new()?;
+        let uplink = HostUplink::new(&switch)?;
         (1..=count).try_for_each(|number| make_node_dir(paths, &node_name(number)))?;
         write_state_dirs(paths, &uplink, count)?;
         let start = |number: u8| {
             let name = node_name(number);
-            let dirs = paths.node(&name);
+            let dirs = paths.node_dirs(&name);
             let mut args = agent_arguments(&dirs, &dirs.agent_socket(), cpus);
             args.insert(0, program.to_string_lossy().into_owned());
             let env = vec![(ports::publisher::NO_MOUNTS_VARIABLE.into(), "1".into())];
@@ -74,7 +74,7 @@ impl Cluster {
                 name_port: None,
                 command: Some(CommandSpec { args, env, log: paths.agent_log(&name) }),
             };
-            match Node::start(program, &spec, &switch) {
+            match DevNode::start(program, &spec, &switch) {
                 Ok(node) => Ok((name, node)),
                 Err(error) => Err(ClusterError::CreateNode { name, source: Box::new(error) }),
             }
@@ -84,7 +84,7 @@ impl Cluster {
             let nodes = starts.into_iter().map(|start| start.join().expect("starting a node does not panic"));
             nodes.collect::<Result<Vec<_>, _>>()
         })?;
-        let first_agent = FirstAgent::start(program, paths, cpus).map_err(ClusterError::StartAgent)?;
+        let first_agent = FirstNodeAgent::start(program, paths, cpus).map_err(ClusterError::StartAgent)?;
         Ok(Cluster { first_agent, other_nodes, _uplink: uplink, _switch: switch, files, _run_dir_lock: lock })
     }
 
@@ -105,7 +105,7 @@ impl Cluster {
             if Instant::now() > deadline {
                 return Err(ClusterError::Timeout { up, count: self.other_nodes.len() + 1 });
             }
-            sleep(POLL_INTERVAL).await;
+            sleep(READY_POLL_INTERVAL).await;
         }
     }
 
@@ -113,7 +113,7 @@ impl Cluster {
     /// one of the connections, so the view of one end is not enough.
     async fn count_connected_nodes(&self) -> usize {
         let paths = &self.files.0;
-        let others = self.other_nodes.iter().map(|(name, _)| paths.node(name).agent_socket());
+        let others = self.other_nodes.iter().map(|(name, _)| paths.node_dirs(name).agent_socket());
         let mut connected = 0;
         for socket in others.chain([paths.first_agent_socket.clone()]) {
             if let Some(Response::View(view)) = query_agent(&socket, Request::View { all: false }).await {
@@ -137,7 +137,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         // This also terminates wardens whose families are away. Those of processes at home exit on their own.
-        cleanup::terminate_wardens(&self.files.0.node(FIRST_NODE).wardens_dir(), WARDEN_EXIT_GRACE);
+        cleanup::terminate_wardens(&self.files.0.node_dirs(FIRST_NODE).wardens_dir(), WARDEN_EXIT_GRACE);
         let others = std::mem::take(&mut self.other_nodes);
         thread::scope(|scope| {
             for node in others {
@@ -206,7 +206,7 @@ fn lock_run_dir(run: &Path) -> Result<File, ClusterError> {
 }
 
 /// Writes each node's certificate, its name and the other nodes' addresses.
-fn write_state_dirs(paths: &DevPaths, uplink: &Uplink, count: u8) -> Result<(), ClusterError> {
+fn write_state_dirs(paths: &DevPaths, uplink: &HostUplink, count: u8) -> Result<(), ClusterError> {
     let now = SystemTime::now();
     let ca = CertificateAuthority::create(CLUSTER_NAME, now)?;
     let nodes = (1..=count).map(|number| {
@@ -223,7 +223,7 @@ fn write_state_dirs(paths: &DevPaths, uplink: &Uplink, count: u8) -> Result<(), 
     });
     let initial_state = State::bootstrap(initial_state.collect(), Vec::new());
     for (identity, node) in &nodes {
-        let dirs = paths.node(&node.name);
+        let dirs = paths.node_dirs(&node.name);
         dirs.create_state_dirs()?;
         if node.server {
             member::bootstrap_log(&dirs.raft_log_file(), identity.id(), &initial_state)?;
@@ -251,7 +251,7 @@ fn make_node_dir(paths: &DevPaths, name: &str) -> Result<(), ClusterError> {
 /// Returns the bind mounts that put a node's run directory at the usual path, so that programs there find that node's
 /// agent and ports. The directories of all nodes stay visible below it.
 fn run_dir_bind_mounts(paths: &DevPaths, name: &str) -> Result<Vec<(PathBuf, PathBuf)>, ClusterError> {
-    let run = paths.node(name).run_dir;
+    let run = paths.node_dirs(name).run_dir;
     let nodes = DevPaths { run_dir: run.clone(), ..paths.clone() }.cluster_dir();
     make_dir(&run)?;
     make_dir(&nodes)?;
@@ -274,5 +274,5 @@ fn exit_message(name: &str, status: impl std::fmt::Display) -> String {
 
 const CLUSTER_NAME: &str = "dev";
 const READY_TIMEOUT: Duration = Duration::from_secs(20);
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const WARDEN_EXIT_GRACE: Duration = Duration::from_millis(500);

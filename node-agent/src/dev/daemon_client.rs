@@ -56,7 +56,7 @@ impl DaemonClient {
         let Ok(stream) = UnixStream::connect(paths.daemon_socket()).await else { return Ok(None) };
         let mut client = DaemonClient::new(stream);
         let what = "cannot start nodes on this machine";
-        match timeout(STOP_TIMEOUT, client.recv()).await {
+        match timeout(CLUSTER_STOP_TIMEOUT, client.recv()).await {
             Ok(Some(FromDaemon::Orphaned)) => Ok(Some(client)),
             Ok(Some(FromDaemon::InUse { pid })) => {
                 let why = format!("`homing dev` is already running, as process {pid}");
@@ -67,7 +67,7 @@ impl DaemonClient {
             Ok(_) => Ok(None),
             Err(_) => {
                 let supervisor = "the supervisor process of a previous `homing dev`";
-                let why = format!("{supervisor} has not replied for {} s", STOP_TIMEOUT.as_secs());
+                let why = format!("{supervisor} has not replied for {} s", CLUSTER_STOP_TIMEOUT.as_secs());
                 let next = "find that process with `ps -C homing`, and kill it";
                 Err(Failure::new(ExitCode::Failed, what, why).with_advice(next))
             }
@@ -98,8 +98,8 @@ impl DaemonClient {
                 }
             }
         };
-        let stopped = timeout(STOP_TIMEOUT, stopping).await.unwrap_or_else(|_| {
-            let why = format!("the nodes are still running after {} s", STOP_TIMEOUT.as_secs());
+        let stopped = timeout(CLUSTER_STOP_TIMEOUT, stopping).await.unwrap_or_else(|_| {
+            let why = format!("the nodes are still running after {} s", CLUSTER_STOP_TIMEOUT.as_secs());
             Err(Failure::new(ExitCode::UnderWay, what, why)
                 .with_advice("they may still stop; the next `homing dev` checks"))
         });
@@ -129,4 +129,4 @@ pub fn daemon_died_failure(what: &str) -> Failure {
 const QUEUED_MESSAGES_MAX: usize = 64;
 
 /// Timeout for stopping the nodes. It is longer than all of the daemon's own shutdown timeouts together.
-const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const CLUSTER_STOP_TIMEOUT: Duration = Duration::from_secs(60);

@@ -41,7 +41,7 @@ fn start_node(spec: &str) -> Result<ExitCode, Box<dyn Error>> {
     if let Isolation::Namespaces { clock_ahead_s } = spec.isolation {
         return run_namespace_holder(&spec, clock_ahead_s);
     }
-    send_report(&InitReport::Created { init: std::process::id() });
+    send_init_report(&InitReport::Created { init: std::process::id() });
     run_init(&spec)
 }
 
@@ -54,7 +54,7 @@ fn run_namespace_holder(spec: &NodeSpec, clock_ahead_s: i64) -> Result<ExitCode,
         let result = namespaces::die_with_parent().map_err(Box::from).and_then(|()| run_init(spec));
         exit_code_reporting_error(result) as i32
     })?;
-    send_report(&InitReport::Created { init: child.get() });
+    send_init_report(&InitReport::Created { init: child.get() });
     let status = namespaces::wait_child(child)?;
     Ok(if status.success() { ExitCode::Done } else { ExitCode::Failed })
 }
@@ -97,7 +97,7 @@ async fn serve(spec: &NodeSpec) -> Result<(), Box<dyn Error>> {
     };
     let start = |command| start_command(command).or_fail(format!("cannot start {}", command.args.join(" ")));
     let command = spec.command.as_ref().map(start).transpose()?;
-    send_report(&InitReport::Ready);
+    send_init_report(&InitReport::Ready);
     let mut ignored = [0; 16];
     loop {
         tokio::select! {
@@ -131,7 +131,7 @@ fn start_command(command: &CommandSpec) -> io::Result<u32> {
 fn reap_children(command: Option<u32>) -> Result<(), NamespaceError> {
     while let Some((pid, status)) = namespaces::reap_child()? {
         if Some(pid.get()) == command {
-            send_report(&InitReport::CommandEnded { code: shell_exit_code(status) });
+            send_init_report(&InitReport::CommandEnded { code: shell_exit_code(status) });
         }
     }
     Ok(())
@@ -143,7 +143,7 @@ fn shell_exit_code(status: ExitStatus) -> i32 {
 
 /// Sends a status message to the process that started this dev node. Errors are ignored: they mean that this process is
 /// gone, so standard input is about to close.
-fn send_report(report: &InitReport) {
+fn send_init_report(report: &InitReport) {
     let line = serde_json::to_string(report).expect("a report always serialises to JSON") + "\n";
     let _ = io::stdout().write_all(line.as_bytes());
 }
@@ -151,7 +151,7 @@ fn send_report(report: &InitReport) {
 /// Returns the exit code of a result. An error is reported to the parent process first.
 fn exit_code_reporting_error(result: Result<ExitCode, Box<dyn Error>>) -> ExitCode {
     let reported =
-        result.inspect_err(|error| send_report(&InitReport::Failed { reason: error_chain(&**error) }));
+        result.inspect_err(|error| send_init_report(&InitReport::Failed { reason: error_chain(&**error) }));
     reported.unwrap_or(ExitCode::Failed)
 }
 

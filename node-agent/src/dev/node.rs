@@ -11,29 +11,29 @@ use std::time::Duration;
 use thiserror::Error;
 
 use super::spec::{InitReport, NODE_INIT_VERB, NODE_INTERFACE, NodeSpec};
-use super::switch::{Switch, SwitchError};
+use super::switch::{SwitchError, VirtualSwitch};
 
 /// A running node. Dropping it kills all of its processes and waits until they are gone.
 ///
 /// If the process that holds this handle dies in any way, the node's standard input closes and the node exits too.
 #[derive(Debug)]
-pub struct Node {
+pub struct DevNode {
     child: Child,
-    reports: Mutex<Receiver<InitReport>>,
+    init_reports: Mutex<Receiver<InitReport>>,
     init_pid: u32,
 }
 
-impl Node {
+impl DevNode {
     /// Creates the node that `spec` describes, in new namespaces, and connects it to `switch`.
     ///
     /// `homing` is the binary that provides the verb `node-init`, usually the caller's own.
     ///
     /// # Errors
     /// [`NodeError`]. Nothing of the node is left behind.
-    pub fn start(homing: &Path, spec: &NodeSpec, switch: &Switch) -> Result<Node, NodeError> {
+    pub fn start(homing: &Path, spec: &NodeSpec, switch: &VirtualSwitch) -> Result<DevNode, NodeError> {
         let mut command = Command::new(homing);
         command.args([NODE_INIT_VERB, &spec_to_json(spec)]);
-        Node::start_with_command(command, Ok, switch)
+        DevNode::start_with_command(command, Ok, switch)
     }
 
     /// Creates a node with `command`, which must run `node-init` directly or indirectly and pass its standard input and
@@ -46,13 +46,13 @@ impl Node {
     pub fn start_with_command(
         mut command: Command,
         locate: impl FnOnce(u32) -> io::Result<u32>,
-        switch: &Switch,
-    ) -> Result<Node, NodeError> {
+        switch: &VirtualSwitch,
+    ) -> Result<DevNode, NodeError> {
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().map_err(NodeError::Start)?;
         let stdout = child.stdout.take().expect("standard output was configured as a pipe");
         let reports = Mutex::new(spawn_report_reader(stdout));
-        let mut node = Node { child, reports, init_pid: 0 };
+        let mut node = DevNode { child, init_reports: reports, init_pid: 0 };
         match node.recv_startup_report()? {
             InitReport::Created { init } => node.init_pid = locate(init).map_err(NodeError::FindInitPid)?,
             other => return Err(NodeError::UnexpectedReport(other)),
@@ -76,18 +76,18 @@ impl Node {
 
     /// Returns the exit code of the program in [`NodeSpec::command`] if it exits within `timeout`.
     pub fn wait_for_command(&self, timeout: Duration) -> Option<i32> {
-        match self.next_report(timeout) {
+        match self.next_init_report(timeout) {
             Ok(InitReport::CommandEnded { code }) => Some(code),
             _ => None,
         }
     }
 
-    fn next_report(&self, timeout: Duration) -> Result<InitReport, RecvTimeoutError> {
-        self.reports.lock().expect("waiting for a report does not panic").recv_timeout(timeout)
+    fn next_init_report(&self, timeout: Duration) -> Result<InitReport, RecvTimeoutError> {
+        self.init_reports.lock().expect("waiting for a report does not panic").recv_timeout(timeout)
     }
 
     fn recv_startup_report(&self) -> Result<InitReport, NodeError> {
-        match self.next_report(START_TIMEOUT) {
+        match self.next_init_report(NODE_START_TIMEOUT) {
             Ok(InitReport::Failed { reason }) => Err(NodeError::Failed { reason }),
             Ok(report) => Ok(report),
             Err(RecvTimeoutError::Timeout) => Err(NodeError::Timeout),
@@ -96,11 +96,11 @@ impl Node {
     }
 }
 
-impl Drop for Node {
+impl Drop for DevNode {
     fn drop(&mut self) {
         drop(self.child.stdin.take());
         // The node's init process dies with its parent, which is this child.
-        super::cleanup::reap_or_kill(&mut self.child, STOP_TIMEOUT);
+        super::cleanup::reap_or_kill(&mut self.child, NODE_STOP_TIMEOUT);
     }
 }
 
@@ -124,7 +124,7 @@ pub enum NodeError {
     Failed { reason: String },
     #[error("the node's first process exited without reporting an error")]
     Exited,
-    #[error("the node's init process sent no status for {} s", START_TIMEOUT.as_secs())]
+    #[error("the node's init process sent no status for {} s", NODE_START_TIMEOUT.as_secs())]
     Timeout,
     #[error("unexpected report {0:?} from the node: it runs another version of homing")]
     UnexpectedReport(InitReport),
@@ -142,5 +142,5 @@ fn spawn_report_reader(output: ChildStdout) -> Receiver<InitReport> {
     reports
 }
 
-const START_TIMEOUT: Duration = Duration::from_secs(30);
-const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const NODE_START_TIMEOUT: Duration = Duration::from_secs(30);
+const NODE_STOP_TIMEOUT: Duration = Duration::from_secs(10);

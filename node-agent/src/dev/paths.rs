@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use machine::config::Dirs;
+use machine::config::NodeDirs;
 
 /// The paths of one `homing dev`. They are all below the run directory, so that the next invocation finds them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,7 +24,7 @@ impl DevPaths {
     /// Returns the path of the symlink to the first node's ports, at the location where programs expect them.
     #[must_use]
     pub fn ports_symlink(&self) -> PathBuf {
-        Dirs { state_dir: PathBuf::new(), run_dir: self.run_dir.clone() }.ports_root()
+        NodeDirs { state_dir: PathBuf::new(), run_dir: self.run_dir.clone() }.ports_root()
     }
 
     /// Returns the path of the daemon's socket.
@@ -35,9 +35,9 @@ impl DevPaths {
 
     /// Returns the state and run directories of a node.
     #[must_use]
-    pub fn node(&self, name: &str) -> Dirs {
+    pub fn node_dirs(&self, name: &str) -> NodeDirs {
         let node = self.cluster_dir().join(name);
-        Dirs { state_dir: node.join("state"), run_dir: node.join("run") }
+        NodeDirs { state_dir: node.join("state"), run_dir: node.join("run") }
     }
 
     /// Returns the path of the log of a node's agent.

@@ -18,7 +18,7 @@ pub fn build_and_enter_root(spec: &RootFsSpec) -> Result<(), RootFsError> {
     let root = &spec.at;
     namespaces::mount("tmpfs", root, "mode=755")?;
     populate_root(root)?;
-    bind_read_only(Path::new(PROGRAMS_DIR), root)?;
+    bind_read_only(Path::new(USR_DIR), root)?;
     spec.shared.iter().try_for_each(|directory| bind_read_only(directory, root))?;
     create_devices(root)?;
     let cgroups = Path::new("/sys/fs/cgroup");
@@ -35,7 +35,7 @@ pub fn build_and_enter_root(spec: &RootFsSpec) -> Result<(), RootFsError> {
     fs::remove_dir(old_root).map_err(|source| RootFsError::Write { path: old_root.to_owned(), source })
 }
 
-/// Fills the empty directory `root` with the standard directories, the symlinks into [`PROGRAMS_DIR`] and a copy of
+/// Fills the empty directory `root` with the standard directories, the symlinks into [`USR_DIR`] and a copy of
 /// `/etc`. Container images are built the same way.
 ///
 /// # Errors
@@ -138,7 +138,7 @@ fn path_below_root(root: &Path, path: &Path) -> PathBuf {
 }
 
 /// The directory with this machine's programs and libraries.
-pub const PROGRAMS_DIR: &str = "/usr";
+pub const USR_DIR: &str = "/usr";
 
 const STANDARD_DIRECTORIES: &[(&str, u32)] = &[
     ("usr", 0o755),

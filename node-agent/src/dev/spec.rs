@@ -6,7 +6,7 @@
 
 use std::path::PathBuf;
 
-use machine::interface::Address;
+use machine::interface::InterfaceAddress;
 use serde::{Deserialize, Serialize};
 
 /// The specification of a node to create in namespaces or in a container on this machine.
@@ -18,7 +18,7 @@ pub struct NodeSpec {
     #[serde(rename = "walls")]
     pub isolation: Isolation,
     /// The address of the node's interface [`NODE_INTERFACE`].
-    pub address: Address,
+    pub address: InterfaceAddress,
     /// A private root file system. Without one, the node sees this machine's files through its own mount namespace.
     pub root: Option<RootFsSpec>,
     /// Directories to bind-mount, in this order, each from the first path to the second. Only for

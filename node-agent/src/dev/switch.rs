@@ -16,17 +16,17 @@ use tokio::runtime::Runtime;
 
 /// The network bridge that connects the dev nodes, and the thread that owns it.
 #[derive(Debug)]
-pub struct Switch {
+pub struct VirtualSwitch {
     veth_requests: Option<mpsc::Sender<VethRequest>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Switch {
+impl VirtualSwitch {
     /// Creates the bridge.
     ///
     /// # Errors
     /// [`SwitchError`]; without root it is [`SwitchError::Namespace`].
-    pub fn new() -> Result<Switch, SwitchError> {
+    pub fn new() -> Result<VirtualSwitch, SwitchError> {
         let (result_sender, outcome) = mpsc::channel();
         let (request_sender, requests) = mpsc::channel();
         let serve = move || match Bridge::new() {
@@ -40,7 +40,7 @@ impl Switch {
         let thread =
             thread::Builder::new().name("switch".into()).spawn(serve).map_err(SwitchError::SpawnThread)?;
         outcome.recv().expect("the switch thread replies before it exits")?;
-        Ok(Switch { veth_requests: Some(request_sender), thread: Some(thread) })
+        Ok(VirtualSwitch { veth_requests: Some(request_sender), thread: Some(thread) })
     }
 
     /// Creates an interface with this name in the network namespace of process `pid`, connected to the bridge by a veth
@@ -60,7 +60,7 @@ impl Switch {
     }
 }
 
-impl Drop for Switch {
+impl Drop for VirtualSwitch {
     fn drop(&mut self) {
         drop(self.veth_requests.take());
         if let Some(thread) = self.thread.take() {

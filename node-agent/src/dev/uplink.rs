@@ -3,26 +3,26 @@
 use std::net::Ipv4Addr;
 use std::process;
 
-use machine::interface::{self, Address, InterfaceError};
+use machine::interface::{self, InterfaceAddress, InterfaceError};
 use thiserror::Error;
 
-use super::switch::{Switch, SwitchError};
+use super::switch::{SwitchError, VirtualSwitch};
 
 /// This machine's connection to the bridge of the dev nodes: a veth interface `hm<N>v1` with the address 10.213.N.1.
 ///
 /// The name is claimed by creating the interface, which only one process can do. The interface is removed on drop.
 #[derive(Debug)]
-pub struct Uplink {
+pub struct HostUplink {
     interface: String,
     third_octet: u8,
 }
 
-impl Uplink {
+impl HostUplink {
     /// Claims the first free /24 network in 10.213.0.0/16 and connects this namespace to `switch`.
     ///
     /// # Errors
     /// [`UplinkError`] if no network is free or the interface cannot be set up.
-    pub fn new(switch: &Switch) -> Result<Uplink, UplinkError> {
+    pub fn new(switch: &VirtualSwitch) -> Result<HostUplink, UplinkError> {
         let taken = interface::addresses()?;
         let is_free = |number: &u8| {
             let network = [SUBNET_FIRST_OCTET, SUBNET_SECOND_OCTET, *number];
@@ -32,7 +32,7 @@ impl Uplink {
             let interface = format!("hm{number}v1");
             match switch.connect_namespace(process::id(), &interface) {
                 Ok(()) => {
-                    let uplink = Uplink { interface, third_octet: number };
+                    let uplink = HostUplink { interface, third_octet: number };
                     interface::configure(&uplink.interface, Some(uplink.address(1)))?;
                     return Ok(uplink);
                 }
@@ -51,13 +51,13 @@ impl Uplink {
 
     /// Returns the address in the dev nodes' /24 network whose last octet is `host`. This machine itself is 1.
     #[must_use]
-    pub fn address(&self, host: u8) -> Address {
+    pub fn address(&self, host: u8) -> InterfaceAddress {
         let ip = Ipv4Addr::new(SUBNET_FIRST_OCTET, SUBNET_SECOND_OCTET, self.third_octet, host);
-        Address { ip, prefix: 24 }
+        InterfaceAddress { ip, prefix: 24 }
     }
 }
 
-impl Drop for Uplink {
+impl Drop for HostUplink {
     fn drop(&mut self) {
         if let Err(error) = interface::remove(&self.interface) {
             tracing::warn!(%error, "cannot remove the uplink interface; it disappears when this process exits");

@@ -12,7 +12,7 @@ pub(super) fn check_cgroups(delegation: &Delegation, controllers: &[&str]) -> Ch
         format!("no controller for {}: guest processes have only per-process limits", missing.join(", "))
     };
     let fix = match delegation {
-        Delegation::Unit(_) if missing.is_empty() => {
+        Delegation::SystemdUnit(_) if missing.is_empty() => {
             return Check::ok("cgroups", format!("{detail}, below {GUESTS_UNIT}"));
         }
         Delegation::NoSystemd if missing.is_empty() => return Check::ok("cgroups", detail),
@@ -22,7 +22,7 @@ pub(super) fn check_cgroups(delegation: &Delegation, controllers: &[&str]) -> Ch
                 "install {GUESTS_UNIT} in /etc/systemd/system, then: systemctl enable --now homing-guests"
             )
         }
-        Delegation::Unit(_) => {
+        Delegation::SystemdUnit(_) => {
             format!("run as root; check Delegate= of {GUESTS_UNIT}, and cgroup_disable= in /proc/cmdline")
         }
         Delegation::NoSystemd => {
@@ -41,7 +41,7 @@ mod tests {
 
     #[test]
     fn the_fix_depends_on_who_manages_the_groups() {
-        let unit = Delegation::Unit(String::new());
+        let unit = Delegation::SystemdUnit(String::new());
         assert_eq!(check_cgroups(&Delegation::NoSystemd, &CONTROLLERS).state, CheckStatus::Ok);
         assert_eq!(check_cgroups(&Delegation::NotDelegated, &CONTROLLERS).state, CheckStatus::Note);
         assert!(check_cgroups(&unit, &CONTROLLERS).detail.ends_with("below homing-guests.service"));

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use machine::config::Dirs;
+use machine::config::NodeDirs;
 use machine::procfs;
 use migration::arrive::cgroups::{Delegation, controllers};
 use rustix::fs::{Access, access};
@@ -10,7 +10,7 @@ use rustix::fs::{Access, access};
 use super::cgroups::check_cgroups;
 use super::{Check, read_trimmed};
 
-pub(super) fn checks(dirs: &Dirs) -> Vec<Check> {
+pub(super) fn checks(dirs: &NodeDirs) -> Vec<Check> {
     vec![
         check_cpu_features(),
         check_memory(procfs::available_memory_bytes()),

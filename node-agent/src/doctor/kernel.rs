@@ -70,9 +70,9 @@ fn check_own_seccomp_filter(status: &str) -> Check {
 }
 
 fn check_namespaces(exists: impl Fn(&str) -> bool) -> Check {
-    let missing: Vec<&str> = NAMESPACES.into_iter().filter(|name| !exists(name)).collect();
+    let missing: Vec<&str> = REQUIRED_NAMESPACES.into_iter().filter(|name| !exists(name)).collect();
     if missing.is_empty() {
-        return Check::ok("namespaces", NAMESPACES.join(" "));
+        return Check::ok("namespaces", REQUIRED_NAMESPACES.join(" "));
     }
     let fix = "use a kernel with CONFIG_NAMESPACES and all namespace types";
     Check::fail("namespaces", format!("missing: {}", missing.join(", ")), fix)
@@ -129,7 +129,7 @@ const KERNEL_MIN: (u32, u32) = (6, 1);
 
 const REQUIRED_SECCOMP_ACTIONS: [&str; 5] = ["user_notif", "trace", "errno", "kill_process", "allow"];
 
-const NAMESPACES: [&str; 8] = ["pid", "time", "net", "user", "mnt", "ipc", "uts", "cgroup"];
+const REQUIRED_NAMESPACES: [&str; 8] = ["pid", "time", "net", "user", "mnt", "ipc", "uts", "cgroup"];
 
 /// Required capabilities, with their numbers from `linux/capability.h`.
 const CAPABILITIES: [(u32, &str); 6] = [

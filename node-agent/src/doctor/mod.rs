@@ -4,7 +4,7 @@
 use std::fs;
 use std::net::IpAddr;
 
-use machine::config::{Dirs, UdpPortRange};
+use machine::config::{NodeDirs, UdpPortRange};
 use serde::Serialize;
 
 mod cgroups;
@@ -43,9 +43,9 @@ pub enum CheckStatus {
 
 /// The directories and addresses that this machine's node uses or will use, which `homing doctor` checks.
 #[derive(Clone, Debug)]
-pub struct Installation {
+pub struct NodeSetup {
     /// The node's state and run directories.
-    pub dirs: Dirs,
+    pub dirs: NodeDirs,
     /// The node's IP address, or `None` if it is in no cluster yet.
     pub ip: Option<IpAddr>,
     /// The agent's UDP port.
@@ -58,7 +58,7 @@ pub struct Installation {
 
 /// Checks this machine's kernel, hardware and network, without contacting other nodes.
 #[must_use]
-pub fn run_checks(installation: &Installation) -> Vec<Check> {
+pub fn run_checks(installation: &NodeSetup) -> Vec<Check> {
     [kernel::checks(), hardware::checks(&installation.dirs), network::checks(installation)].concat()
 }
 
@@ -88,9 +88,9 @@ mod tests {
     #[test]
     fn every_check_that_is_not_ok_names_a_fix() {
         let dir = tempfile::tempdir().unwrap();
-        let dirs = Dirs { state_dir: dir.path().join("state"), run_dir: dir.path().join("run") };
+        let dirs = NodeDirs { state_dir: dir.path().join("state"), run_dir: dir.path().join("run") };
         let ports = "40000-40009".parse().unwrap();
-        let installation = Installation { dirs, ip: None, agent_port: 40010, ports, is_agent_running: false };
+        let installation = NodeSetup { dirs, ip: None, agent_port: 40010, ports, is_agent_running: false };
         let checks = run_checks(&installation);
         assert!(checks.len() >= 15, "{}", checks.len());
         for check in &checks {

@@ -7,9 +7,9 @@ use itertools::Itertools;
 use machine::config::UdpPortRange;
 use protocol::api::{ConnectivityReport, Reachability};
 
-use super::{Check, Installation, read_trimmed};
+use super::{Check, NodeSetup, read_trimmed};
 
-pub(super) fn checks(installation: &Installation) -> Vec<Check> {
+pub(super) fn checks(installation: &NodeSetup) -> Vec<Check> {
     let ip = installation.ip.unwrap_or([0, 0, 0, 0].into());
     let buffer_limit = |name| read_trimmed(&format!("/proc/sys/net/core/{name}"));
     vec![

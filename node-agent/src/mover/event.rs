@@ -1,7 +1,7 @@
 //! The inputs and outputs of the `Mover` state machine.
 
 use machine::exit::Failure;
-use protocol::api::Plan;
+use protocol::api::MigrationPlan;
 use protocol::control::{FromWarden, GuestWardenEndpoint, MoveReport, Offer, ToWarden};
 
 use super::place::Refusal;
@@ -36,7 +36,7 @@ pub enum Event {
     /// The target's agent has started a guest warden.
     GuestWardenStarted(GuestWardenEndpoint),
     /// The target's agent has replied to a dry run, or has refused the family. Holds its reasons to refuse, if any.
-    TargetReplied(Vec<Refusal>),
+    AdmissionReplied(Vec<Refusal>),
     /// Time has passed, so the mover must check its deadline.
     Tick,
 }
@@ -70,16 +70,16 @@ pub enum Action {
         bytes_sent: u64,
     },
     /// Report the outcome to the waiting client.
-    Finish(Outcome),
+    Finish(MoveOutcome),
 }
 
 /// The outcome of a migration.
 #[derive(Clone, Debug)]
-pub enum Outcome {
+pub enum MoveOutcome {
     /// The body now runs at the destination.
     Moved(MoveReport),
     /// The dry run found that the migration is possible.
-    DryRunPassed(Plan),
+    DryRunPassed(MigrationPlan),
     /// The migration failed or was refused. Unless the failure says otherwise, the program continues where it was.
     Failed(Failure),
 }

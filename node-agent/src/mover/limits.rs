@@ -2,7 +2,7 @@
 //! compares them with the family's requirements.
 
 use machine::procfs;
-use protocol::control::{KernelRequirements, Needs};
+use protocol::control::{KernelRequirements, ResourceNeeds};
 use transport::Capabilities;
 use transport::version::{FAMILY_PROTOCOL_VERSION, PROTOCOL_PSEUDO_CPU_FLAG};
 
@@ -61,13 +61,13 @@ impl NodeLimits {
     /// Returns whether the node's kernel restricts PIDs or the size of rseq areas. Only then does [`NodeLimits::check`]
     /// need to know a family's highest PID and rseq size.
     #[must_use]
-    pub fn has_kernel_limits(self) -> bool {
+    pub fn limits_pids_or_rseq(self) -> bool {
         self.pid_max.is_some() || self.has_fixed_rseq_size
     }
 
     /// Returns the reasons why the node cannot host a family.
     #[must_use]
-    pub fn check(self, needs: &Needs, requirements: KernelRequirements) -> Vec<Refusal> {
+    pub fn check(self, needs: &ResourceNeeds, requirements: KernelRequirements) -> Vec<Refusal> {
         let KernelRequirements { highest_id, rseq_bytes } = requirements;
         let mut refusals = Vec::new();
         if let Some(pid_max) = self.pid_max.filter(|pid_max| highest_id >= *pid_max) {
@@ -93,7 +93,7 @@ pub(crate) fn parse_kernel_version(release: &str) -> (u32, u32) {
 
 /// Returns whether the home warden that made an offer can work with a guest warden of this build.
 #[must_use]
-pub fn uses_our_warden_protocol(needs: &Needs) -> bool {
+pub fn uses_our_warden_protocol(needs: &ResourceNeeds) -> bool {
     needs.cpu.flags.iter().any(|flag| flag == PROTOCOL_PSEUDO_CPU_FLAG)
 }
 
@@ -129,7 +129,7 @@ mod tests {
 
     fn check(limits: NodeLimits, threads: u32, highest_id: u32, rseq_bytes: u32) -> Vec<Refusal> {
         let cpu = CpuFeatures { flags: vec![PROTOCOL_PSEUDO_CPU_FLAG.into()], ..CpuFeatures::default() };
-        let needs = Needs { memory_bytes: 0, processes: 1, threads, uid: 1000, nice: 0, cpu };
+        let needs = ResourceNeeds { memory_bytes: 0, processes: 1, threads, uid: 1000, nice: 0, cpu };
         limits.check(&needs, KernelRequirements { highest_id, rseq_bytes })
     }
 
@@ -147,7 +147,8 @@ mod tests {
             [Refusal::PidMax { id: 32_768, pid_max: 32_768 }, Refusal::Rseq { bytes: 33 }]
         );
         assert!(
-            !node("6.12.9", "4194304").has_kernel_limits() && !node("6.14.0", "32768").has_kernel_limits()
+            !node("6.12.9", "4194304").limits_pids_or_rseq()
+                && !node("6.14.0", "32768").limits_pids_or_rseq()
         );
     }
 
@@ -155,7 +156,7 @@ mod tests {
     fn an_older_node_accepts_only_older_wardens() {
         let older = NodeLimits::from_capabilities(&Capabilities::default());
         assert!(matches!(check(older, 1, 100_002, 33)[..], [Refusal::Version { .. }]));
-        let needs = Needs {
+        let needs = ResourceNeeds {
             memory_bytes: 0,
             processes: 1,
             threads: 1,

@@ -14,14 +14,14 @@
 use std::time::Duration;
 
 use machine::exit::{ExitCode, Failure};
-use protocol::api::Plan;
+use protocol::api::MigrationPlan;
 use protocol::control::{FromWarden, Offer, ToWarden};
 
 mod event;
 pub mod limits;
 pub mod place;
 
-pub use event::{Action, Event, MoveCommand, Outcome};
+pub use event::{Action, Event, MoveCommand, MoveOutcome};
 pub use place::Refusal;
 
 /// The state of one migration, from the command to its outcome.
@@ -40,7 +40,7 @@ enum State {
     /// The home warden is inspecting the process.
     InspectingProcess,
     /// The target's agent is checking the offer.
-    AwaitingTarget { plan: Plan },
+    AwaitingAdmission { plan: MigrationPlan },
     /// The two wardens are performing the migration.
     Moving,
     /// The outcome has been reported.
@@ -109,10 +109,10 @@ impl Mover {
                 self.state = State::InspectingProcess;
                 vec![Action::SendToWarden(ToWarden::Prepare)]
             }
-            (State::AwaitingTarget { .. }, Event::GuestWardenStarted(accept)) => {
+            (State::AwaitingAdmission { .. }, Event::GuestWardenStarted(accept)) => {
                 self.start_moving(now, ToWarden::Move { node: to.clone(), accept })
             }
-            (State::AwaitingTarget { plan }, Event::TargetReplied(refusals)) => {
+            (State::AwaitingAdmission { plan }, Event::AdmissionReplied(refusals)) => {
                 self.on_target_reply(plan.clone(), &refusals)
             }
             // Ignore early ticks, and late or duplicate events, which belong to a step that has finished.
@@ -134,7 +134,7 @@ impl Mover {
                 self.deadline = now + PROGRESS_TIMEOUT;
                 vec![Action::ReportProgress { round, bytes_sent: bytes }]
             }
-            (State::Moving, FromWarden::Moved(report)) => self.finish(Outcome::Moved(report)),
+            (State::Moving, FromWarden::Moved(report)) => self.finish(MoveOutcome::Moved(report)),
             (_, FromWarden::Failed { reason, still_runs }) => self.on_warden_failure(&reason, still_runs),
             _ => Vec::new(),
         }
@@ -143,8 +143,8 @@ impl Mover {
     fn start_recall(&mut self, now: Duration) -> Vec<Action> {
         if self.command.dry_run {
             let (from, to) = (self.command.from.clone(), self.command.to.clone());
-            let plan = Plan { from, to, memory_bytes: None, processes: None, threads: None };
-            return self.finish(Outcome::DryRunPassed(plan));
+            let plan = MigrationPlan { from, to, memory_bytes: None, processes: None, threads: None };
+            return self.finish(MoveOutcome::DryRunPassed(plan));
         }
         self.start_moving(now, ToWarden::Recall)
     }
@@ -157,14 +157,14 @@ impl Mover {
     }
 
     fn on_offer(&mut self, now: Duration, offer: Offer) -> Vec<Action> {
-        let plan = Plan {
+        let plan = MigrationPlan {
             from: self.command.from.clone(),
             to: self.command.to.clone(),
             memory_bytes: Some(offer.needs.memory_bytes),
             processes: Some(offer.needs.processes),
             threads: Some(offer.needs.threads),
         };
-        self.state = State::AwaitingTarget { plan };
+        self.state = State::AwaitingAdmission { plan };
         self.deadline = now + TARGET_REPLY_TIMEOUT;
         let (node, offer) = (self.command.to.clone(), Box::new(offer));
         vec![if self.command.dry_run {
@@ -175,9 +175,9 @@ impl Mover {
     }
 
     /// Handles a reply of the target's agent that carries no guest warden: a refusal, or the result of a dry run.
-    fn on_target_reply(&mut self, plan: Plan, refusals: &[Refusal]) -> Vec<Action> {
+    fn on_target_reply(&mut self, plan: MigrationPlan, refusals: &[Refusal]) -> Vec<Action> {
         match refusals.first() {
-            None if self.command.dry_run => self.finish(Outcome::DryRunPassed(plan)),
+            None if self.command.dry_run => self.finish(MoveOutcome::DryRunPassed(plan)),
             None => self.fail(ExitCode::Failed, ["the target node replied without starting a warden"], ""),
             Some(first) => {
                 self.is_refused_by_target = true;
@@ -190,7 +190,7 @@ impl Mover {
     fn on_warden_failure(&mut self, reason: &str, still_runs: bool) -> Vec<Action> {
         let phase = match self.state {
             State::ConnectingHomeWarden | State::InspectingProcess => "while inspecting the process",
-            State::AwaitingTarget { .. } => "while waiting for the target",
+            State::AwaitingAdmission { .. } => "while waiting for the target",
             State::Moving | State::Finished => "during the move",
         };
         let reason = format!("{phase}: {reason}");
@@ -209,7 +209,7 @@ impl Mover {
                 let limit = INSPECTION_TIMEOUT.as_secs();
                 (ExitCode::Failed, format!("its home warden at {home} did not reply within {limit} s"))
             }
-            State::AwaitingTarget { .. } => {
+            State::AwaitingAdmission { .. } => {
                 self.is_refused_by_target = true;
                 let limit = TARGET_REPLY_TIMEOUT.as_secs();
                 (ExitCode::Refused, format!("{} did not answer within {limit} s", self.command.to))
@@ -233,10 +233,10 @@ impl Mover {
         let next = (!next.is_empty()).then(|| next.to_owned());
         let what = format!("cannot move {pid} from {from} to {to}");
         let why = why.into_iter().map(Into::into).collect();
-        self.finish(Outcome::Failed(Failure { code, what, why, next }))
+        self.finish(MoveOutcome::Failed(Failure { code, what, why, next }))
     }
 
-    fn finish(&mut self, outcome: Outcome) -> Vec<Action> {
+    fn finish(&mut self, outcome: MoveOutcome) -> Vec<Action> {
         self.state = State::Finished;
         vec![Action::Finish(outcome)]
     }

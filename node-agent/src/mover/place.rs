@@ -1,14 +1,14 @@
 //! Admission check: whether a node accepts a family. It runs before anything is frozen.
 
 use migration::cpu::CpuFeatures;
-use protocol::control::Needs;
-pub use protocol::peer::{FAMILIES_MAX, Refusal, THREADS_MAX};
+use protocol::control::ResourceNeeds;
+pub use protocol::peer::{FAMILY_THREADS_MAX, GUEST_FAMILIES_MAX, Refusal};
 
 /// The resources that a node has for guest processes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Capacity {
+pub struct HostingCapacity {
     /// The features of the node's CPU.
-    pub cpu: CpuFeatures,
+    pub cpu_features: CpuFeatures,
     /// Available memory, in bytes.
     pub memory_free_bytes: u64,
     /// Number of guest families that the node already hosts.
@@ -19,19 +19,19 @@ pub struct Capacity {
 
 /// The resources that a node withholds from guest processes, as configured for its agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct GuestRestrictions {
+pub struct WithheldResources {
     /// CPU features that the node does not offer, named as in `/proc/cpuinfo`.
     pub hidden_cpu_flags: Vec<String>,
     /// Total memory that guest processes may use, in bytes. `None` allows all free memory.
     pub memory_limit_bytes: Option<u64>,
 }
 
-impl GuestRestrictions {
+impl WithheldResources {
     /// Returns the part of `total` that is available to one more family, given that guest processes already use
     /// `guests_bytes`.
     #[must_use]
-    pub fn capacity_for_guests(&self, mut total: Capacity, guests_bytes: u64) -> Capacity {
-        total.cpu.flags.retain(|flag| !self.hidden_cpu_flags.contains(flag));
+    pub fn capacity_for_guests(&self, mut total: HostingCapacity, guests_bytes: u64) -> HostingCapacity {
+        total.cpu_features.flags.retain(|flag| !self.hidden_cpu_flags.contains(flag));
         if let Some(limit_bytes) = self.memory_limit_bytes {
             let left_bytes = limit_bytes.saturating_sub(guests_bytes);
             // The overhead of hosting a family does not count against the limit for guest processes.
@@ -52,13 +52,13 @@ impl GuestRestrictions {
 
 /// Compares a family's needs with a node's capacity. Returns the reasons to refuse it, or none if the node accepts it.
 #[must_use]
-pub fn check_admission(needs: &Needs, capacity: &Capacity) -> Vec<Refusal> {
+pub fn check_admission(needs: &ResourceNeeds, capacity: &HostingCapacity) -> Vec<Refusal> {
     let mut refusals = Vec::new();
     if needs.uid == 0 && !capacity.allow_root {
         refusals.push(Refusal::Root);
     }
-    let missing = capacity.cpu.missing_features(&needs.cpu);
-    let components = capacity.cpu.missing_xfeatures(&needs.cpu);
+    let missing = capacity.cpu_features.missing_features(&needs.cpu);
+    let components = capacity.cpu_features.missing_xfeatures(&needs.cpu);
     if !missing.is_empty() {
         refusals.push(Refusal::CpuFlags { missing });
     } else if components != 0 {
@@ -68,10 +68,10 @@ pub fn check_admission(needs: &Needs, capacity: &Capacity) -> Vec<Refusal> {
     if capacity.memory_free_bytes < needs_bytes {
         refusals.push(Refusal::Memory { needs_bytes, free_bytes: capacity.memory_free_bytes });
     }
-    if capacity.hosted_families >= FAMILIES_MAX {
+    if capacity.hosted_families >= GUEST_FAMILIES_MAX {
         refusals.push(Refusal::Families);
     }
-    if needs.threads > THREADS_MAX {
+    if needs.threads > FAMILY_THREADS_MAX {
         refusals.push(Refusal::Threads { threads: needs.threads });
     }
     refusals

@@ -1,7 +1,7 @@
 //! Tests of the mover in virtual time, covering every path from command to outcome.
 
 use migration::cpu::CpuFeatures;
-use protocol::control::{GuestWardenEndpoint, MoveReport, Needs};
+use protocol::control::{GuestWardenEndpoint, MoveReport, ResourceNeeds};
 use transport::{Epoch, KeyHash, NodeId, ProcessId};
 
 use super::*;
@@ -19,7 +19,7 @@ fn offer() -> Offer {
         command: "sim".into(),
         epoch: Epoch(1),
         home_key: KeyHash([2; 32]),
-        needs: Needs {
+        needs: ResourceNeeds {
             memory_bytes: 1 << 20,
             processes: 1,
             threads: 3,
@@ -60,9 +60,11 @@ fn describe(action: &Action) -> String {
         Action::StartGuestWarden { node, .. } => format!("place {node}"),
         Action::CheckAdmission { node, .. } => format!("check {node}"),
         Action::ReportProgress { round, bytes_sent } => format!("round {round} {bytes_sent}"),
-        Action::Finish(Outcome::Moved(report)) => format!("moved {}", report.at),
-        Action::Finish(Outcome::DryRunPassed(plan)) => format!("possible {} to {}", plan.from, plan.to),
-        Action::Finish(Outcome::Failed(failure)) => format!("{:?}: {}", failure.code, failure.why.join("; ")),
+        Action::Finish(MoveOutcome::Moved(report)) => format!("moved {}", report.at),
+        Action::Finish(MoveOutcome::DryRunPassed(plan)) => format!("possible {} to {}", plan.from, plan.to),
+        Action::Finish(MoveOutcome::Failed(failure)) => {
+            format!("{:?}: {}", failure.code, failure.why.join("; "))
+        }
     }
 }
 
@@ -96,7 +98,7 @@ fn a_dry_run_changes_nothing() {
         vec![
             Event::HomeWardenConnected,
             from_warden(FromWarden::Offer(offer())),
-            Event::TargetReplied(vec![]),
+            Event::AdmissionReplied(vec![]),
         ]
     };
     let actions = drive(recall_command("bravo", true), events());
@@ -134,7 +136,7 @@ fn each_refusal_of_the_target_has_its_exit_code() {
             let events = vec![
                 Event::HomeWardenConnected,
                 from_warden(FromWarden::Offer(offer())),
-                Event::TargetReplied(vec![refusal.clone()]),
+                Event::AdmissionReplied(vec![refusal.clone()]),
             ];
             assert_eq!(drive(recall_command("bravo", dry_run), events).last().unwrap(), expected);
         }
@@ -174,7 +176,7 @@ fn timeout_fires_exactly_at_the_deadline() {
         assert!(deadline > T0);
         assert!(mover.step(deadline - Duration::from_millis(1), Event::Tick).is_empty());
         let last = mover.step(deadline, Event::Tick);
-        let [Action::Finish(Outcome::Failed(failure))] = last.as_slice() else { panic!("{last:?}") };
+        let [Action::Finish(MoveOutcome::Failed(failure))] = last.as_slice() else { panic!("{last:?}") };
         assert_eq!(failure.code, code);
         assert!(mover.is_finished() && mover.step(deadline, Event::Tick).is_empty());
     }
@@ -207,7 +209,7 @@ fn late_and_duplicate_events_are_ignored() {
             from_warden(FromWarden::Offer(offer())),
             Event::GuestWardenStarted(accept()),
             Event::GuestWardenStarted(accept()),
-            Event::TargetReplied(vec![Refusal::Root]),
+            Event::AdmissionReplied(vec![Refusal::Root]),
             from_warden(FromWarden::Moved(MoveReport::default())),
             from_warden(FromWarden::Moved(MoveReport::default())),
         ],

@@ -13,7 +13,7 @@ use super::config::{agent_transport, endpoint_config};
 use super::connection::{Connection, Peer};
 use super::dial::{dial, negotiated_protocol};
 use super::join_limit::JoinRateLimiter;
-use super::listener::{ACCEPT_BACKLOG, IdentifiedPeer, IdentifyPeer, Refusal, spawn_listener};
+use super::listener::{ACCEPT_BACKLOG, IdentifiedPeer, IdentifyPeer, Rejection, spawn_listener};
 use super::tasks::Executor;
 use super::tls::{self, NodeVerifier, TrustAnchor};
 use super::{
@@ -211,10 +211,10 @@ fn identify_peer_callback(
     Arc::new(move |connection| match negotiated_protocol(connection, &versions) {
         Some((Protocol::Agent, version)) => match identify_node(connection) {
             Some(peer) => Ok(IdentifiedPeer { peer, version, accept_queue: nodes.clone() }),
-            None => Err(Refusal(CLOSE_NO_CERTIFICATE, "no node certificate was presented".into())),
+            None => Err(Rejection(CLOSE_NO_CERTIFICATE, "no node certificate was presented".into())),
         },
         Some((Protocol::Join, version)) => {
-            let busy = |reason: &str| Refusal(CLOSE_BUSY, reason.into());
+            let busy = |reason: &str| Rejection(CLOSE_BUSY, reason.into());
             let ip = connection.remote_address().ip();
             if !limiter.lock().unwrap_or_else(PoisonError::into_inner).allow_attempt(ip, Instant::now()) {
                 return Err(busy("too many join attempts from this address"));
@@ -223,7 +223,7 @@ fn identify_peer_callback(
             let queue = queue.ok_or_else(|| busy("this node does not accept join requests"))?;
             Ok(IdentifiedPeer { peer: Peer::Joiner, version, accept_queue: queue })
         }
-        Some((Protocol::Warden, _)) | None => Err(Refusal(CLOSE_VERSION_MISMATCH, versions.to_string())),
+        Some((Protocol::Warden, _)) | None => Err(Rejection(CLOSE_VERSION_MISMATCH, versions.to_string())),
     })
 }
 

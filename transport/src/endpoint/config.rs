@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quinn::{AckFrequencyConfig, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
 
-use super::low_delay::LowDelayConfig;
+use super::low_delay::LowDelayControllerFactory;
 use super::tasks::Executor;
 use crate::version::Versions;
 
@@ -14,7 +14,7 @@ use crate::version::Versions;
 pub enum TrafficProfile {
     /// Tuned for system calls, signals and control messages: minimal queueing.
     #[default]
-    Latency,
+    LowLatency,
     /// Tuned for memory pages: saturates the link, but bounds the queue so that other traffic still gets through.
     Bulk,
     /// Tuned for the connections to ports that a relay carries. A program may stop reading any of them.
@@ -86,13 +86,13 @@ pub(super) fn endpoint_config() -> EndpointConfig {
 
 /// Returns the QUIC settings of an agent's connections, including those of joining nodes.
 pub(super) fn agent_transport() -> Arc<TransportConfig> {
-    transport_config(TrafficProfile::Latency, FlowControlLimits::AGENT, Liveness::default())
+    transport_config(TrafficProfile::LowLatency, FlowControlLimits::AGENT, Liveness::default())
 }
 
 /// Returns the QUIC settings of a warden's or relay's connections.
 pub(super) fn warden_transport(options: &Options) -> Arc<TransportConfig> {
     let limits = match options.profile {
-        TrafficProfile::Latency | TrafficProfile::Bulk => FlowControlLimits::WARDEN,
+        TrafficProfile::LowLatency | TrafficProfile::Bulk => FlowControlLimits::WARDEN,
         TrafficProfile::Relay => FlowControlLimits::RELAY,
     };
     transport_config(options.profile, limits, options.liveness)
@@ -104,7 +104,7 @@ fn transport_config(
     liveness: Liveness,
 ) -> Arc<TransportConfig> {
     let (target_queue_delay, ack_threshold) = match profile {
-        TrafficProfile::Latency => (LATENCY_QUEUE_DELAY_TARGET, 1),
+        TrafficProfile::LowLatency => (LATENCY_QUEUE_DELAY_TARGET, 1),
         TrafficProfile::Bulk | TrafficProfile::Relay => (BULK_QUEUE_DELAY_TARGET, BULK_ACK_THRESHOLD),
     };
     let mut mtu = MtuDiscoveryConfig::default();
@@ -124,7 +124,7 @@ fn transport_config(
         .keep_alive_interval(Some(liveness.keep_alive))
         .max_idle_timeout(Some(idle))
         .mtu_discovery_config(Some(mtu))
-        .congestion_controller_factory(Arc::new(LowDelayConfig { target_queue_delay }))
+        .congestion_controller_factory(Arc::new(LowDelayControllerFactory { target_queue_delay }))
         .ack_frequency_config(Some(acks));
     Arc::new(config)
 }
@@ -137,7 +137,7 @@ const MTU_BYTES_MAX: u16 = 6_500;
 const _: () = assert!(MTU_BYTES_MAX as usize * 10 <= 65_507);
 
 /// Maximum number of connection attempts that wait to be processed; further ones are dropped.
-pub(super) const INCOMING_ATTEMPTS_MAX: usize = 512;
+pub(super) const PENDING_CONNECTIONS_MAX: usize = 512;
 
 /// Round-trip time assumed until it is measured. The first retransmission comes after three times this.
 const INITIAL_RTT: Duration = Duration::from_millis(100);

@@ -16,7 +16,7 @@ use super::low_delay::LowDelayController;
 use super::roaming::canonical_addr;
 use super::{RESET_UNKNOWN_CHANNEL, tls};
 use crate::addr::{KeyHash, NodeId};
-use crate::channel::Channel;
+use crate::channel::StreamKind;
 use crate::frame::{FrameError, FrameReceiver, FrameSender};
 use crate::identity::NodeCertificate;
 
@@ -25,14 +25,14 @@ use crate::identity::NodeCertificate;
 #[derive(Clone, Debug)]
 pub struct Connection {
     quic: quinn::Connection,
-    shared: Arc<SharedState>,
+    state: Arc<ConnectionState>,
 }
 
 #[derive(Debug)]
-struct SharedState {
+struct ConnectionState {
     peer: Peer,
     version: u16,
-    /// Incoming streams whose first byte, which identifies the [`Channel`], has not arrived yet. They are stored here
+    /// Incoming streams whose first byte, which identifies the [`StreamKind`], has not arrived yet. They are stored here
     /// so that `accept` is cancel-safe.
     unidentified_streams: Mutex<VecDeque<UnidentifiedStream>>,
 }
@@ -87,8 +87,8 @@ pub enum Closed {
 
 impl Connection {
     pub(super) fn new(quic: quinn::Connection, peer: Peer, version: u16) -> Connection {
-        let shared = Arc::new(SharedState { peer, version, unidentified_streams: Mutex::default() });
-        Connection { quic, shared }
+        let shared = Arc::new(ConnectionState { peer, version, unidentified_streams: Mutex::default() });
+        Connection { quic, state: shared }
     }
 
     /// Opens a stream for `channel`, waiting while the peer's stream limit is reached. If a frame is sent immediately,
@@ -96,7 +96,7 @@ impl Connection {
     ///
     /// # Errors
     /// [`FrameError::Write`] if the connection is closed.
-    pub async fn open(&self, channel: Channel) -> Result<(FrameSender, FrameReceiver), FrameError> {
+    pub async fn open(&self, channel: StreamKind) -> Result<(FrameSender, FrameReceiver), FrameError> {
         let (mut sender, receiver) =
             self.quic.open_bi().await.map_err(|error| FrameError::Write(error.into()))?;
         sender.write_all(&[channel as u8]).await.map_err(|error| FrameError::Write(error.into()))?;
@@ -105,8 +105,8 @@ impl Connection {
 
     /// Returns the next stream that the peer opened, or `None` once the connection is closed. A stream for an unknown
     /// channel is reset with [`RESET_UNKNOWN_CHANNEL`] and skipped. Cancel-safe.
-    pub async fn accept(&self) -> Option<(Channel, FrameSender, FrameReceiver)> {
-        let mut pending_streams = self.shared.unidentified_streams.lock().await;
+    pub async fn accept(&self) -> Option<(StreamKind, FrameSender, FrameReceiver)> {
+        let mut pending_streams = self.state.unidentified_streams.lock().await;
         loop {
             let (index, byte) = tokio::select! {
                 biased;
@@ -118,7 +118,7 @@ impl Connection {
                 }
             };
             let UnidentifiedStream { mut sender, mut receiver, .. } = pending_streams.remove(index)?;
-            if let Some(channel) = Channel::from_repr(byte) {
+            if let Some(channel) = StreamKind::from_repr(byte) {
                 return Some((channel, FrameSender::new(sender), FrameReceiver::new(receiver)));
             }
             // These calls fail only if the stream is already closed, which is the goal.
@@ -142,7 +142,7 @@ impl Connection {
     /// Returns the identity of the peer.
     #[must_use]
     pub fn peer(&self) -> &Peer {
-        &self.shared.peer
+        &self.state.peer
     }
 
     /// Returns whether the peer presented a certificate issued by the given node CA (a PEM certificate).
@@ -155,7 +155,7 @@ impl Connection {
     /// Returns the negotiated protocol version.
     #[must_use]
     pub fn version(&self) -> u16 {
-        self.shared.version
+        self.state.version
     }
 
     /// Returns the peer's current address, which can change during the connection.
@@ -221,7 +221,7 @@ impl From<ConnectionError> for Closed {
     }
 }
 
-/// Waits for any stream to deliver its first byte, which identifies its [`Channel`], and returns the stream's index and
+/// Waits for any stream to deliver its first byte, which identifies its [`StreamKind`], and returns the stream's index and
 /// the byte (0 if the stream ended or timed out). Streams are not awaited in order, because flow control may block an
 /// earlier stream until later ones are read.
 async fn next_stream_type_byte(pending_streams: &mut VecDeque<UnidentifiedStream>) -> (usize, u8) {
@@ -238,5 +238,5 @@ async fn next_stream_type_byte(pending_streams: &mut VecDeque<UnidentifiedStream
     timeout_at(due, ready).await.unwrap_or_default()
 }
 
-/// An incoming stream is reset if its first byte, which identifies the [`Channel`], does not arrive within this time.
+/// An incoming stream is reset if its first byte, which identifies the [`StreamKind`], does not arrive within this time.
 const STREAM_TYPE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -21,7 +21,7 @@ use tokio::io::unix::AsyncFd;
 #[derive(Debug)]
 pub(super) struct DatagramSocket {
     socket: AsyncFd<UdpSocket>,
-    pub(super) state: UdpSocketState,
+    pub(super) udp_state: UdpSocketState,
     /// Set when the kernel's send buffer was full; senders then wait until the socket is writable.
     is_send_buffer_full: AtomicBool,
 }
@@ -31,7 +31,7 @@ impl DatagramSocket {
         socket.set_nonblocking(true)?;
         let state = UdpSocketState::new((&socket).into())?;
         let socket = register_socket(socket, Interest::READABLE)?;
-        Ok(DatagramSocket { socket, state, is_send_buffer_full: AtomicBool::new(false) })
+        Ok(DatagramSocket { socket, udp_state: state, is_send_buffer_full: AtomicBool::new(false) })
     }
 
     pub(super) fn socket(&self) -> &UdpSocket {
@@ -54,7 +54,7 @@ impl DatagramSocket {
     /// Sends a batch of datagrams without blocking.
     pub(super) fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let (long, short) = split_short_last_datagram(transmit);
-        let send = |part: &Transmit<'_>| self.state.send(self.socket.get_ref().into(), part);
+        let send = |part: &Transmit<'_>| self.udp_state.send(self.socket.get_ref().into(), part);
         let sent = send(&long).and_then(|()| short.as_ref().map_or(Ok(()), send));
         if sent.as_ref().is_err_and(is_would_block) {
             self.is_send_buffer_full.store(true, Ordering::Relaxed);
@@ -71,7 +71,7 @@ impl DatagramSocket {
     ) -> Poll<io::Result<usize>> {
         loop {
             let mut guard = ready!(self.socket.poll_read_ready(cx))?;
-            match self.state.recv(self.socket.get_ref().into(), buffers, metas) {
+            match self.udp_state.recv(self.socket.get_ref().into(), buffers, metas) {
                 Ok(received) => {
                     if received < buffers.len() {
                         // This clears only the readiness that was observed before the read.

@@ -1,7 +1,7 @@
 //! Outgoing connections. A connection is established only once the peer has accepted it.
 //!
 //! In TLS 1.3 the client finishes the handshake before the server has seen the client's certificate. The server
-//! therefore sends [`ACCEPT_BYTE`] on a separate stream once it has identified the client, and the client waits for it.
+//! therefore sends [`CERT_ACCEPTED_BYTE`] on a separate stream once it has identified the client, and the client waits for it.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -25,7 +25,7 @@ pub(super) async fn dial(
     let connecting = connecting.map_err(|source| EndpointError::Dial { addr, source })?;
     let handshake = timeout(DIAL_TIMEOUT, async {
         let connection = connecting.await?;
-        wait_for_accept_byte(&connection).await?;
+        wait_for_cert_accepted(&connection).await?;
         Ok(connection)
     });
     let outcome = handshake.await.map_err(|_| EndpointError::NoReply { addr })?;
@@ -48,9 +48,9 @@ pub(super) fn negotiated_protocol(
 }
 
 /// Sends the byte that confirms to the client that this server has accepted its certificate.
-pub(super) async fn send_accept_byte(connection: &quinn::Connection) -> Result<(), ConnectionError> {
+pub(super) async fn confirm_client_cert(connection: &quinn::Connection) -> Result<(), ConnectionError> {
     let mut stream = connection.open_uni().await?;
-    if stream.write_all(&[ACCEPT_BYTE]).await.is_err() {
+    if stream.write_all(&[CERT_ACCEPTED_BYTE]).await.is_err() {
         return Err(connection.closed().await);
     }
     // The byte is queued. If the connection is lost now, its next user notices.
@@ -58,11 +58,11 @@ pub(super) async fn send_accept_byte(connection: &quinn::Connection) -> Result<(
     Ok(())
 }
 
-async fn wait_for_accept_byte(connection: &quinn::Connection) -> Result<(), ConnectionError> {
+async fn wait_for_cert_accepted(connection: &quinn::Connection) -> Result<(), ConnectionError> {
     let mut stream = connection.accept_uni().await?;
     let mut byte = [0];
     match stream.read_exact(&mut byte).await {
-        Ok(()) if byte == [ACCEPT_BYTE] => return Ok(()),
+        Ok(()) if byte == [CERT_ACCEPTED_BYTE] => return Ok(()),
         Ok(()) => connection.close(super::CLOSE_NO_CERTIFICATE.into(), b"no welcome"),
         Err(_) => {}
     }
@@ -76,4 +76,4 @@ pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 const SERVER_NAME: &str = "homing";
 
 /// The byte with which a server confirms that it accepts the client's certificate.
-const ACCEPT_BYTE: u8 = 1;
+const CERT_ACCEPTED_BYTE: u8 = 1;

@@ -79,7 +79,7 @@ pub enum EndpointError {
     },
     /// The peer currently accepts no more connections.
     #[error("{addr} is not accepting connections at the moment: {reason}; try again later")]
-    Busy {
+    PeerBusy {
         /// The peer's address.
         addr: SocketAddr,
         /// The peer's explanation of why it accepts no connection.
@@ -128,7 +128,7 @@ impl EndpointError {
                 match certificate_problem(close.error_code, &String::from_utf8_lossy(&close.reason)) {
                     Some(problem) => Self::Refused { addr, problem },
                     None if close.error_code == TransportErrorCode::CONNECTION_REFUSED => {
-                        Self::Busy { addr, reason: "too many concurrent handshakes".into() }
+                        Self::PeerBusy { addr, reason: "too many concurrent handshakes".into() }
                     }
                     None => Self::LostInHandshake { addr, source: error },
                 }
@@ -140,7 +140,7 @@ impl EndpointError {
                         Self::Version { addr, local_versions: versions.clone(), peer_versions: reason }
                     }
                     Ok(CLOSE_NO_CERTIFICATE) => Self::Refused { addr, problem: CertificateProblem::Missing },
-                    Ok(CLOSE_BUSY) => Self::Busy { addr, reason },
+                    Ok(CLOSE_BUSY) => Self::PeerBusy { addr, reason },
                     _ => Self::LostInHandshake { addr, source: error },
                 }
             }

@@ -23,7 +23,7 @@ impl JoinRateLimiter {
             }
         }
         let full_at = buckets.get(&address).map_or(now, |full_at| now.max(*full_at)) + REFILL_INTERVAL;
-        let is_allowed = full_at <= now + BURST_ATTEMPTS * REFILL_INTERVAL;
+        let is_allowed = full_at <= now + JOIN_BURST_MAX * REFILL_INTERVAL;
         if is_allowed {
             buckets.insert(address, full_at);
         }
@@ -41,7 +41,7 @@ fn rate_limit_key(address: IpAddr) -> IpAddr {
 }
 
 /// Number of join attempts that one address may make before it must wait.
-const BURST_ATTEMPTS: u32 = 10;
+const JOIN_BURST_MAX: u32 = 10;
 
 /// Time after which an address regains one join attempt.
 const REFILL_INTERVAL: Duration = Duration::from_secs(60);

@@ -15,7 +15,7 @@ use super::tasks::Executor;
 use super::{CLOSE_BUSY, dial};
 
 /// A callback that identifies the peer after the handshake, or refuses it.
-pub(super) type IdentifyPeer = dyn Fn(&quinn::Connection) -> Result<IdentifiedPeer, Refusal> + Send + Sync;
+pub(super) type IdentifyPeer = dyn Fn(&quinn::Connection) -> Result<IdentifiedPeer, Rejection> + Send + Sync;
 
 /// A peer whose incoming connection is accepted, and the queue that receives the connection.
 pub(super) struct IdentifiedPeer {
@@ -25,7 +25,7 @@ pub(super) struct IdentifiedPeer {
 }
 
 /// The close code and reason for a peer that is refused after the handshake.
-pub(super) struct Refusal(pub(super) u32, pub(super) String);
+pub(super) struct Rejection(pub(super) u32, pub(super) String);
 
 /// Starts accepting connections in the background, until the endpoint is closed. Dropping the returned set aborts the
 /// task and all handshakes in progress. Must be called within a tokio runtime.
@@ -77,12 +77,12 @@ async fn accept_or_refuse(incoming: Incoming, identify: &IdentifyPeer) -> Result
     match identify(&connection) {
         Ok(IdentifiedPeer { peer, version, accept_queue }) => match accept_queue.reserve().await {
             Ok(permit) => {
-                dial::send_accept_byte(&connection).await?;
+                dial::confirm_client_cert(&connection).await?;
                 permit.send(Connection::new(connection, peer, version));
             }
             Err(_) => refuse(CLOSE_BUSY, "this endpoint does not accept connections of this kind"),
         },
-        Err(Refusal(code, reason)) => {
+        Err(Rejection(code, reason)) => {
             debug!(addr = %connection.remote_address(), reason, "refused an incoming connection");
             refuse(code, &reason);
         }

@@ -17,12 +17,12 @@ use quinn_proto::RttEstimator;
 
 /// Creates congestion controllers that aim for a given queueing delay.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct LowDelayConfig {
+pub(super) struct LowDelayControllerFactory {
     /// The target queueing delay.
     pub(super) target_queue_delay: Duration,
 }
 
-impl ControllerFactory for LowDelayConfig {
+impl ControllerFactory for LowDelayControllerFactory {
     fn build(self: Arc<Self>, now: Instant, _mtu_bytes: u16) -> Box<dyn Controller> {
         Box::new(LowDelayController::new(self.target_queue_delay, now))
     }
@@ -34,12 +34,12 @@ pub(super) struct LowDelayController {
     /// The queueing delay that the controller aims for.
     target_queue_delay: Duration,
     /// Congestion window: the number of bytes that may be in flight.
-    window: u64,
+    window_bytes: u64,
     /// Whether the window still doubles every round trip. Slow start ends at the first sign of a queue.
     is_slow_start: bool,
     /// Minimum RTT of the path.
     base_rtt: Duration,
-    round: RoundTripStats,
+    round_trip: RoundTripStats,
     /// Start of the last recovery. Losses of packets sent earlier do not shrink the window again.
     recovery_start: Instant,
     /// Send time of the newest packet that the peer has acknowledged on this path. Packets received from the peer later
@@ -64,10 +64,10 @@ impl LowDelayController {
     fn new(target_queue_delay: Duration, now: Instant) -> LowDelayController {
         LowDelayController {
             target_queue_delay,
-            window: WINDOW_BYTES_MIN,
+            window_bytes: WINDOW_BYTES_MIN,
             is_slow_start: true,
             base_rtt: Duration::MAX,
-            round: RoundTripStats::new(now),
+            round_trip: RoundTripStats::new(now),
             recovery_start: now,
             last_acked_send_time: None,
         }
@@ -77,48 +77,48 @@ impl LowDelayController {
         self.last_acked_send_time = self.last_acked_send_time.max(Some(sent));
         let round_trip = now.saturating_duration_since(sent);
         self.base_rtt = self.base_rtt.min(round_trip);
-        self.round.min_rtt = self.round.min_rtt.min(round_trip);
-        self.round.app_limited |= app_limited;
+        self.round_trip.min_rtt = self.round_trip.min_rtt.min(round_trip);
+        self.round_trip.app_limited |= app_limited;
         if self.is_slow_start && !app_limited {
-            self.set_window(self.window.saturating_add(bytes));
+            self.set_window(self.window_bytes.saturating_add(bytes));
         }
-        self.round.ack_count += 1;
+        self.round_trip.ack_count += 1;
         // In slow start the window doubles, so an overshoot must be detected before the round ends.
         let overshoots = self.is_slow_start
-            && self.round.ack_count >= SLOW_START_ACKS
+            && self.round_trip.ack_count >= SLOW_START_EXIT_ACKS
             && self.queue_delay() > self.target_queue_delay;
-        if sent >= self.round.started_at || overshoots {
+        if sent >= self.round_trip.started_at || overshoots {
             self.end_round_trip(now);
         }
     }
 
     fn end_round_trip(&mut self, now: Instant) {
         let queue_delay = self.queue_delay();
-        let may_grow = !self.round.app_limited && !self.is_slow_start;
+        let may_grow = !self.round_trip.app_limited && !self.is_slow_start;
         if queue_delay > self.target_queue_delay {
             self.is_slow_start = false;
         }
         let ratio = (self.base_rtt + self.target_queue_delay).as_secs_f64()
             / (self.base_rtt + queue_delay).as_secs_f64();
         if ratio < 1.0 || may_grow {
-            self.scale_window(ratio.clamp(WINDOW_SHRINK_FACTOR, WINDOW_GROWTH_MAX));
+            self.scale_window(ratio.clamp(WINDOW_FACTOR_MIN, WINDOW_FACTOR_MAX));
         }
-        self.round = RoundTripStats::new(now);
+        self.round_trip = RoundTripStats::new(now);
     }
 
     /// Returns the queueing delay in the current round trip: how far its lowest RTT exceeds the path's minimum.
     fn queue_delay(&self) -> Duration {
-        self.round.min_rtt - self.base_rtt
+        self.round_trip.min_rtt - self.base_rtt
     }
 
     #[expect(clippy::cast_possible_truncation)]
     fn scale_window(&mut self, factor: f64) {
         // The window is far below 2^52, and no factor is negative.
-        self.set_window((self.window as f64 * factor) as u64);
+        self.set_window((self.window_bytes as f64 * factor) as u64);
     }
 
     fn set_window(&mut self, bytes: u64) {
-        self.window = bytes.clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);
+        self.window_bytes = bytes.clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);
     }
 }
 
@@ -135,7 +135,7 @@ impl Controller for LowDelayController {
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, persistent: bool, _lost_bytes: u64) {
         if persistent {
-            self.window = WINDOW_BYTES_MIN;
+            self.window_bytes = WINDOW_BYTES_MIN;
         } else if sent > self.recovery_start {
             self.scale_window(WINDOW_FACTOR_ON_LOSS);
         } else {
@@ -148,7 +148,7 @@ impl Controller for LowDelayController {
     fn on_mtu_update(&mut self, _mtu_bytes: u16) {}
 
     fn window(&self) -> u64 {
-        self.window
+        self.window_bytes
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
@@ -173,13 +173,13 @@ const WINDOW_BYTES_MIN: u64 = 64 * 1024;
 const WINDOW_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 /// Number of acknowledgements that must all indicate a queue before slow start ends early.
-const SLOW_START_ACKS: u32 = 8;
+const SLOW_START_EXIT_ACKS: u32 = 8;
 
 /// Largest factor by which the congestion window grows in one round trip.
-const WINDOW_GROWTH_MAX: f64 = 1.25;
+const WINDOW_FACTOR_MAX: f64 = 1.25;
 
 /// Smallest factor by which queueing delay scales the congestion window in one round trip.
-const WINDOW_SHRINK_FACTOR: f64 = 0.7;
+const WINDOW_FACTOR_MIN: f64 = 0.7;
 
 /// Factor by which the congestion window shrinks after a packet loss.
 const WINDOW_FACTOR_ON_LOSS: f64 = 0.7;

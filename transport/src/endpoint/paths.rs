@@ -16,10 +16,10 @@ use crate::addr::KeyHash;
 
 /// The address translations of one endpoint, for peers whose address may differ from the one that QUIC knows.
 #[derive(Debug, Default)]
-pub(super) struct PeerPaths(Vec<PeerPath>);
+pub(super) struct PeerAddrTable(Vec<PeerAddrs>);
 
 #[derive(Debug)]
-struct PeerPath {
+struct PeerAddrs {
     peer: KeyHash,
     /// The address by which QUIC knows the peer.
     quic_addr: SocketAddr,
@@ -35,12 +35,12 @@ struct PeerPath {
     may_roam: bool,
 }
 
-impl PeerPaths {
+impl PeerAddrTable {
     /// Allows this peer, the server side of a connection, to change its address. It replaces any peer that was allowed
     /// to do so before.
     pub(super) fn allow_roaming(&mut self, peer: KeyHash, quic_addr: SocketAddr, now: Instant) {
         self.0.retain(|path| path.peer != peer && !path.may_roam);
-        self.0.push(PeerPath { may_roam: true, ..PeerPath::new(peer, quic_addr, now) });
+        self.0.push(PeerAddrs { may_roam: true, ..PeerAddrs::new(peer, quic_addr, now) });
     }
 
     /// Adds a possible new address of the peer, to which outgoing datagrams are copied until one is acknowledged.
@@ -54,7 +54,7 @@ impl PeerPaths {
         // Drop the entry if QUIC itself has seen the peer, a client, migrate to a new address.
         self.0.retain(|path| path.peer != peer || path.quic_addr == quic_addr);
         let index = self.0.iter().position(|path| path.peer == peer).unwrap_or_else(|| {
-            self.0.push(PeerPath::new(peer, quic_addr, now));
+            self.0.push(PeerAddrs::new(peer, quic_addr, now));
             self.0.len() - 1
         });
         self.0[index].add_candidate(candidate, now);
@@ -91,10 +91,10 @@ impl PeerPaths {
     }
 }
 
-impl PeerPath {
-    fn new(peer: KeyHash, quic_addr: SocketAddr, now: Instant) -> PeerPath {
+impl PeerAddrs {
+    fn new(peer: KeyHash, quic_addr: SocketAddr, now: Instant) -> PeerAddrs {
         let (current, last_source, candidates) = (quic_addr, quic_addr, Vec::new());
-        PeerPath { peer, quic_addr, current, candidates, probing_since: now, last_source, may_roam: false }
+        PeerAddrs { peer, quic_addr, current, candidates, probing_since: now, last_source, may_roam: false }
     }
 
     fn add_candidate(&mut self, candidate: SocketAddr, now: Instant) {
@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn a_roaming_peer_switches_to_the_address_it_replies_from() {
-        let (mut paths, start) = (PeerPaths::default(), Instant::now());
+        let (mut paths, start) = (PeerAddrTable::default(), Instant::now());
         paths.allow_roaming(PEER, host_addr(1), start);
         assert!(paths.needs_no_translation(host_addr(1)) && !paths.needs_no_translation(host_addr(2)));
         assert_eq!(
@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn a_candidate_that_never_replies_is_dropped() {
-        let (mut paths, start) = (PeerPaths::default(), Instant::now());
+        let (mut paths, start) = (PeerAddrTable::default(), Instant::now());
         paths.add_candidate(PEER, host_addr(1), host_addr(2), start);
         assert_eq!(paths.destinations(host_addr(1)), (host_addr(1), vec![host_addr(2)]));
         assert_eq!(
@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn quic_migration_replaces_the_old_entry() {
-        let (mut paths, start) = (PeerPaths::default(), Instant::now());
+        let (mut paths, start) = (PeerAddrTable::default(), Instant::now());
         paths.add_candidate(PEER, host_addr(1), host_addr(2), start);
         paths.add_candidate(PEER, host_addr(2), host_addr(3), start);
         assert_eq!(
@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn only_the_newest_addresses_are_tried() {
-        let (mut paths, start) = (PeerPaths::default(), Instant::now());
+        let (mut paths, start) = (PeerAddrTable::default(), Instant::now());
         paths.allow_roaming(PEER, host_addr(1), start);
         for host in 2..100 {
             paths.on_datagram(host_addr(host), start);

@@ -15,13 +15,13 @@ use quinn_proto::HashedConnectionIdGenerator;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
 use super::datagrams::DatagramSocket;
-use super::paths::PeerPaths;
+use super::paths::PeerAddrTable;
 use super::socket;
 
 /// The state that an endpoint keeps when it replaces its socket after a change of the local address.
 #[derive(Clone, derive_more::Debug)]
 pub(super) struct RoamingState {
-    paths: Arc<Mutex<PeerPaths>>,
+    paths: Arc<Mutex<PeerAddrTable>>,
     /// Key with which this endpoint recognises the connection IDs that it has issued.
     #[debug(skip)]
     connection_id_key: u64,
@@ -33,7 +33,7 @@ impl RoamingState {
         RoamingState { paths: Arc::default(), connection_id_key: RandomState::new().hash_one(()) }
     }
 
-    pub(super) fn paths(&self) -> MutexGuard<'_, PeerPaths> {
+    pub(super) fn paths(&self) -> MutexGuard<'_, PeerAddrTable> {
         self.paths.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -55,7 +55,7 @@ impl RoamingState {
 /// A UDP socket that translates peer addresses, registered with the running event loop.
 #[derive(Debug)]
 pub(super) struct RoamingSocket {
-    datagrams: Arc<DatagramSocket>,
+    socket: Arc<DatagramSocket>,
     state: RoamingState,
     /// The source address that QUIC uses for replies, if it differs from the bound address.
     reply_source_ip: OnceLock<IpAddr>,
@@ -70,13 +70,13 @@ impl RoamingSocket {
         let is_ipv6 = socket.local_addr()?.is_ipv6();
         let datagrams = Arc::new(DatagramSocket::new(socket)?);
         let (reply_source_ip, kernel_chooses_source) = (OnceLock::new(), AtomicBool::new(false));
-        Ok(RoamingSocket { datagrams, state, reply_source_ip, kernel_chooses_source, is_ipv6 })
+        Ok(RoamingSocket { socket: datagrams, state, reply_source_ip, kernel_chooses_source, is_ipv6 })
     }
 
     /// Creates a new socket with the same UDP port, bound to all current addresses of this machine. Keeping the port
     /// means that a peer only needs to learn the new IP address.
     pub(super) fn rebind(&self) -> io::Result<RoamingSocket> {
-        let old_socket = self.datagrams.socket();
+        let old_socket = self.socket.socket();
         let bound = old_socket.local_addr()?;
         let family = if self.is_ipv6 { AddressFamily::INET6 } else { AddressFamily::INET };
         let next = rustix::net::socket_with(family, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
@@ -123,7 +123,7 @@ impl RoamingSocket {
 
 impl AsyncUdpSocket for RoamingSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Arc::clone(&self.datagrams).create_io_poller()
+        Arc::clone(&self.socket).create_io_poller()
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
@@ -134,7 +134,7 @@ impl AsyncUdpSocket for RoamingSocket {
         let src_ip = transmit.src_ip.filter(|_| !self.kernel_chooses_source.load(Ordering::Relaxed));
         let send = |destination| {
             let destination = self.to_address_family(destination);
-            self.datagrams.try_send(&Transmit { destination, ecn, contents, segment_size, src_ip })
+            self.socket.try_send(&Transmit { destination, ecn, contents, segment_size, src_ip })
         };
         let (current, candidates) = self.state.paths().destinations(canonical_addr(transmit.destination));
         for candidate in candidates {
@@ -150,7 +150,7 @@ impl AsyncUdpSocket for RoamingSocket {
         buffers: &mut [IoSliceMut<'_>],
         metas: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        let received = ready!(self.datagrams.poll_recv(cx, buffers, metas))?;
+        let received = ready!(self.socket.poll_recv(cx, buffers, metas))?;
         let mut paths = self.state.paths();
         for (meta, buffer) in metas.iter_mut().zip(buffers).take(received) {
             let from = canonical_addr(meta.addr);
@@ -162,19 +162,19 @@ impl AsyncUdpSocket for RoamingSocket {
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.datagrams.socket().local_addr()
+        self.socket.socket().local_addr()
     }
 
     fn max_transmit_segments(&self) -> usize {
-        self.datagrams.state.max_gso_segments()
+        self.socket.udp_state.max_gso_segments()
     }
 
     fn max_receive_segments(&self) -> usize {
-        self.datagrams.state.gro_segments()
+        self.socket.udp_state.gro_segments()
     }
 
     fn may_fragment(&self) -> bool {
-        self.datagrams.state.may_fragment()
+        self.socket.udp_state.may_fragment()
     }
 }
 

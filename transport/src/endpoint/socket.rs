@@ -46,10 +46,10 @@ pub(super) fn wildcard_ip(addr: SocketAddr) -> IpAddr {
 pub(super) fn enlarge_buffers(socket: &UdpSocket) {
     // The `FORCE` options can exceed the system maximum but need CAP_NET_ADMIN; the plain ones are clamped to it.
     // Failure is not fatal: with small buffers a burst is lost and retransmitted.
-    let _ = sockopt::set_socket_recv_buffer_size_force(socket, BUFFER_BYTES)
-        .or_else(|_| sockopt::set_socket_recv_buffer_size(socket, BUFFER_BYTES));
-    let _ = sockopt::set_socket_send_buffer_size_force(socket, BUFFER_BYTES)
-        .or_else(|_| sockopt::set_socket_send_buffer_size(socket, BUFFER_BYTES));
+    let _ = sockopt::set_socket_recv_buffer_size_force(socket, SOCKET_BUFFER_BYTES)
+        .or_else(|_| sockopt::set_socket_recv_buffer_size(socket, SOCKET_BUFFER_BYTES));
+    let _ = sockopt::set_socket_send_buffer_size_force(socket, SOCKET_BUFFER_BYTES)
+        .or_else(|_| sockopt::set_socket_send_buffer_size(socket, SOCKET_BUFFER_BYTES));
     debug!(
         addr = ?socket.local_addr(),
         receive_bytes = sockopt::socket_recv_buffer_size(socket).unwrap_or(0),
@@ -59,4 +59,4 @@ pub(super) fn enlarge_buffers(socket: &UdpSocket) {
 }
 
 /// Socket buffer size for each direction. The default of 208 KiB loses thousands of packets even on loopback.
-const BUFFER_BYTES: usize = 4 * 1024 * 1024;
+const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;

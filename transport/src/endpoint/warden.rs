@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use super::config::{Options, endpoint_config, warden_transport};
 use super::connection::{Connection, Peer};
 use super::dial::{dial, negotiated_protocol};
-use super::listener::{ACCEPT_BACKLOG, IdentifiedPeer, IdentifyPeer, Refusal, spawn_listener};
+use super::listener::{ACCEPT_BACKLOG, IdentifiedPeer, IdentifyPeer, Rejection, spawn_listener};
 use super::roaming::{RoamingSocket, RoamingState};
 use super::tls::{self, PinnedKeys};
 use super::{CLOSE_NO_CERTIFICATE, CLOSE_VERSION_MISMATCH, EndpointError, close_endpoint, socket};
@@ -193,9 +193,9 @@ impl WardenEndpoint {
 fn identify_peer_callback(versions: Versions, queue: mpsc::Sender<Connection>) -> Arc<IdentifyPeer> {
     Arc::new(move |connection| {
         let (_, version) = negotiated_protocol(connection, &versions)
-            .ok_or_else(|| Refusal(CLOSE_VERSION_MISMATCH, versions.to_string()))?;
+            .ok_or_else(|| Rejection(CLOSE_VERSION_MISMATCH, versions.to_string()))?;
         let certificate = tls::peer_certificate(connection)
-            .ok_or_else(|| Refusal(CLOSE_NO_CERTIFICATE, "no client certificate was presented".into()))?;
+            .ok_or_else(|| Rejection(CLOSE_NO_CERTIFICATE, "no client certificate was presented".into()))?;
         let peer = Peer::Warden(KeyHash::from_certificate(&certificate));
         Ok(IdentifiedPeer { peer, version, accept_queue: queue.clone() })
     })

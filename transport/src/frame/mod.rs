@@ -60,7 +60,7 @@ pub enum FrameError {
     UnsupportedRequest,
     /// An earlier `send` was cancelled or failed halfway, so the peer could not find the start of this frame.
     #[error("stream is unusable: an earlier frame was only partly sent")]
-    EarlierFrameTorn,
+    EarlierFrameIncomplete,
 }
 
 #[cfg(test)]

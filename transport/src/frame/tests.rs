@@ -120,7 +120,7 @@ async fn a_send_after_a_dropped_send_is_refused() {
         _ = writer.send(&message, &tail) => panic!("the send should have blocked: the pipe holds only 64 KiB"),
         () = std::future::ready(()) => {}
     }
-    assert!(matches!(writer.send(&note(), b"").await, Err(FrameError::EarlierFrameTorn)));
+    assert!(matches!(writer.send(&note(), b"").await, Err(FrameError::EarlierFrameIncomplete)));
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use crate::wire::{self, WireError};
 /// Sends frames on any byte stream.
 ///
 /// A `send` is not cancel-safe: dropping it may leave half a frame on the stream, and every later `send` then fails
-/// with [`FrameError::EarlierFrameTorn`].
+/// with [`FrameError::EarlierFrameIncomplete`].
 #[derive(Debug)]
 pub struct Writer<W> {
     stream: W,
@@ -74,7 +74,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         tail_bytes: usize,
     ) -> Result<(), FrameError> {
         if self.is_mid_frame {
-            return Err(FrameError::EarlierFrameTorn);
+            return Err(FrameError::EarlierFrameIncomplete);
         }
         let tail_length = u32::try_from(tail_bytes).ok().filter(|_| tail_bytes <= TAIL_BYTES_MAX);
         let tail_length = tail_length.ok_or(FrameError::TailTooLong(tail_bytes))?;
@@ -92,7 +92,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
     /// stream.
     fn finish_frame(&mut self) {
         self.is_mid_frame = false;
-        self.buffer.shrink_to(IDLE_BUFFER_BYTES);
+        self.buffer.shrink_to(IDLE_BUFFER_BYTES_MAX);
     }
 }
 
@@ -132,4 +132,4 @@ impl Writer<quinn::SendStream> {
 const TAIL_COPIED_BYTES_MAX: usize = 16 * 1024;
 
 /// Buffer capacity that an idle sender keeps.
-const IDLE_BUFFER_BYTES: usize = 64 * 1024;
+const IDLE_BUFFER_BYTES_MAX: usize = 64 * 1024;

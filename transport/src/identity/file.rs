@@ -71,8 +71,8 @@ pub(super) fn read_key(dir: &Path, name: &str) -> Result<KeyPair, IdentityError>
 }
 
 fn read_text(file: File) -> io::Result<String> {
-    io::read_to_string(file.take(FILE_BYTES_MAX))
+    io::read_to_string(file.take(PEM_FILE_BYTES_MAX))
 }
 
 /// Longest key or certificate file that is read.
-const FILE_BYTES_MAX: u64 = 64 * 1024;
+const PEM_FILE_BYTES_MAX: u64 = 64 * 1024;

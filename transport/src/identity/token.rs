@@ -85,7 +85,7 @@ impl TokenStore {
     /// [`TokenError::TooMany`] and [`TokenError::NoRandomness`].
     pub fn create(&mut self, pin: CaPin, ttl: Duration, now: SystemTime) -> Result<JoinToken, TokenError> {
         let now_s = unix_seconds(now);
-        self.records.retain(|_, record| now_s < record.expires_s.saturating_add(EXPIRED_RETENTION_S));
+        self.records.retain(|_, record| now_s < record.expires_s.saturating_add(EXPIRED_TOKEN_RETENTION_S));
         if self.records.len() >= TOKENS_MAX {
             return Err(TokenError::TooMany);
         }
@@ -182,4 +182,4 @@ const RENEWAL_TOKEN_ID: [u8; 4] = [0; 4];
 const TOKENS_MAX: usize = 1024;
 
 /// How long an expired token is remembered, so that its user gets "expired" and not "unknown".
-const EXPIRED_RETENTION_S: u64 = 24 * 3600;
+const EXPIRED_TOKEN_RETENTION_S: u64 = 24 * 3600;

@@ -214,7 +214,7 @@ async fn the_token_secret_is_sent_only_to_the_pinned_cluster() {
 
 #[tokio::test]
 async fn a_version_mismatch_error_lists_both_sides_versions() {
-    let mut first_node = FirstNode::with_versions(Versions::as_of_version(3));
+    let mut first_node = FirstNode::with_versions(Versions::simulating_newest(3));
     let token = first_node.token();
     let text = match join(first_node.addr(), &token, "n2").await {
         Err(JoinError::Endpoint(error)) => error.to_string(),
@@ -230,7 +230,7 @@ async fn a_node_without_a_join_listener_refuses_joins() {
     let FirstNode { endpoint, joins, .. } = first_node;
     drop(joins);
     let error = join(endpoint.local_addr(), &token, "n2").await.unwrap_err();
-    assert!(matches!(error, JoinError::Endpoint(EndpointError::Busy { .. })), "{error:?}");
+    assert!(matches!(error, JoinError::Endpoint(EndpointError::PeerBusy { .. })), "{error:?}");
 }
 
 #[tokio::test]

@@ -21,7 +21,7 @@ pub const ITEMS_MAX: usize = 65_536;
 
 /// Wraps a serde deserializer, visitor, seed or accessor, and limits the nesting depth and the string and list lengths
 /// of everything that it decodes.
-pub(super) struct Limited<T> {
+pub(super) struct DecodeLimiter<T> {
     inner: T,
     depth: RemainingDepth,
 }
@@ -31,14 +31,14 @@ pub(super) struct Limited<T> {
 struct RemainingDepth(u32);
 
 /// Returns a serde `DeserializeSeed` that decodes a `T` within the limits on nesting depth and lengths.
-pub(super) fn limited_seed<T>() -> Limited<PhantomData<T>> {
+pub(super) fn limited_seed<T>() -> DecodeLimiter<PhantomData<T>> {
     RemainingDepth(NESTING_MAX).wrap(PhantomData)
 }
 
 impl RemainingDepth {
     /// Wraps a serde deserializer or visitor so that it enforces the length limits and this remaining nesting depth.
-    fn wrap<T>(self, inner: T) -> Limited<T> {
-        Limited { inner, depth: self }
+    fn wrap<T>(self, inner: T) -> DecodeLimiter<T> {
+        DecodeLimiter { inner, depth: self }
     }
 
     /// Uses up one nesting level, or fails if none is left.
@@ -55,7 +55,7 @@ fn check_length<E: Error>(length: usize, max: usize) -> Result<(), E> {
     Ok(())
 }
 
-impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Limited<S> {
+impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for DecodeLimiter<S> {
     type Value = S::Value;
 
     fn deserialize<D: Deserializer<'de>>(self, decoder: D) -> Result<S::Value, D::Error> {
@@ -84,7 +84,7 @@ macro_rules! forward_compound {
     (below $depth:expr) => { $depth.descend::<D::Error>()? };
 }
 
-impl<'de, D: Deserializer<'de>> Deserializer<'de> for Limited<D> {
+impl<'de, D: Deserializer<'de>> Deserializer<'de> for DecodeLimiter<D> {
     type Error = D::Error;
 
     forward_scalar! {
@@ -119,7 +119,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Limited<D> {
     }
 }
 
-impl<'de, V: Visitor<'de>> Visitor<'de> for Limited<V> {
+impl<'de, V: Visitor<'de>> Visitor<'de> for DecodeLimiter<V> {
     type Value = V::Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -168,7 +168,7 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Limited<V> {
     }
 }
 
-impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Limited<A> {
+impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for DecodeLimiter<A> {
     type Error = A::Error;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, A::Error> {
@@ -180,7 +180,7 @@ impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Limited<A> {
     }
 }
 
-impl<'de, A: MapAccess<'de>> MapAccess<'de> for Limited<A> {
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for DecodeLimiter<A> {
     type Error = A::Error;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, A::Error> {
@@ -196,9 +196,9 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Limited<A> {
     }
 }
 
-impl<'de, A: EnumAccess<'de>> EnumAccess<'de> for Limited<A> {
+impl<'de, A: EnumAccess<'de>> EnumAccess<'de> for DecodeLimiter<A> {
     type Error = A::Error;
-    type Variant = Limited<A::Variant>;
+    type Variant = DecodeLimiter<A::Variant>;
 
     fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self::Variant), A::Error> {
         let (name, content) = self.inner.variant_seed(seed)?;
@@ -206,7 +206,7 @@ impl<'de, A: EnumAccess<'de>> EnumAccess<'de> for Limited<A> {
     }
 }
 
-impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Limited<A> {
+impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for DecodeLimiter<A> {
     type Error = A::Error;
 
     fn unit_variant(self) -> Result<(), A::Error> {

@@ -11,7 +11,7 @@ use std::io::Cursor;
 use serde::Serialize;
 use serde::de::{DeserializeOwned, DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 
-use super::{INTEGER_BYTES_MAX, MESSAGE_BYTES_MAX, NESTING_MAX, WireError, bounds};
+use super::{DECODED_INT_BYTES_MAX, MESSAGE_BYTES_MAX, NESTING_MAX, WireError, bounds};
 
 /// Encodes a message as `MessagePack`.
 ///
@@ -19,7 +19,7 @@ use super::{INTEGER_BYTES_MAX, MESSAGE_BYTES_MAX, NESTING_MAX, WireError, bounds
 /// [`WireError::TooLong`] and [`WireError::EncodeExtensible`].
 pub fn encode<T: Serialize + ?Sized>(message: &T) -> Result<Vec<u8>, WireError> {
     let bytes = with_msgpack_flag(|| rmp_serde::to_vec(message)).map_err(WireError::EncodeExtensible)?;
-    if bytes.len() * (INTEGER_BYTES_MAX + 1) > MESSAGE_BYTES_MAX {
+    if bytes.len() * (DECODED_INT_BYTES_MAX + 1) > MESSAGE_BYTES_MAX {
         check_size_and_depth(&bytes)?;
     }
     Ok(bytes)
@@ -69,7 +69,7 @@ fn check_size_and_depth(bytes: &[u8]) -> Result<(), WireError> {
         return Err(WireError::TooLong);
     }
     let mut decoder = rmp_serde::Deserializer::new(Cursor::new(bytes));
-    decoder.set_max_depth(DEPTH_MAX);
+    decoder.set_max_depth(MSGPACK_DEPTH_MAX);
     let size = DecodedSizeVisitor.deserialize(&mut decoder).map_err(WireError::DecodeExtensible)?;
     match bytes.len() - usize::try_from(decoder.position()).unwrap_or(bytes.len()) {
         0 if size > MESSAGE_BYTES_MAX => Err(WireError::TooLong),
@@ -111,11 +111,11 @@ impl<'de> Visitor<'de> for DecodedSizeVisitor {
     }
 
     fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<usize, E> {
-        Ok(INTEGER_BYTES_MAX + bytes.len())
+        Ok(DECODED_INT_BYTES_MAX + bytes.len())
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<usize, A::Error> {
-        let mut size = INTEGER_BYTES_MAX;
+        let mut size = DECODED_INT_BYTES_MAX;
         while let Some(item) = items.next_element_seed(DecodedSizeVisitor)? {
             size += item;
         }
@@ -123,7 +123,7 @@ impl<'de> Visitor<'de> for DecodedSizeVisitor {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<usize, A::Error> {
-        let mut size = INTEGER_BYTES_MAX;
+        let mut size = DECODED_INT_BYTES_MAX;
         while let Some((key, value)) = entries.next_entry_seed(DecodedSizeVisitor, DecodedSizeVisitor)? {
             size += key + value;
         }
@@ -132,7 +132,7 @@ impl<'de> Visitor<'de> for DecodedSizeVisitor {
 }
 
 /// Maximum depth of arrays and maps. Structs are arrays too, which [`NESTING_MAX`] does not count.
-const DEPTH_MAX: usize = 2 * NESTING_MAX as usize;
+const MSGPACK_DEPTH_MAX: usize = 2 * NESTING_MAX as usize;
 
 #[cfg(test)]
 mod tests {

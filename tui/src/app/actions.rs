@@ -15,7 +15,7 @@ impl App {
     /// Passes a key to the open dialog, or else runs its action from the key table.
     pub(super) fn handle_key(&mut self, key: Key) -> Option<Request> {
         let Some(dialog) = self.dialog.take() else { return self.run_action(action_for_key(key)?) };
-        match dialog.handle_key(key, self.now) {
+        match dialog.handle_key(key, self.since_start) {
             DialogOutcome::StaysOpen(dialog) => self.dialog = Some(dialog),
             DialogOutcome::Closed => {}
             DialogOutcome::Submit(request) => return Some(self.show_request_notice(request)),

@@ -7,13 +7,13 @@ use protocol::view::Process;
 pub(crate) struct Filter {
     /// The filter as the user typed it.
     pub(crate) text: String,
-    conditions: Vec<(Field, String)>,
+    conditions: Vec<(FilterField, String)>,
 }
 
 /// The process field that a condition tests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString)]
 #[strum(serialize_all = "lowercase")]
-enum Field {
+enum FilterField {
     /// A bare word, which matches part of the command or the whole PID.
     #[strum(disabled)]
     Word,
@@ -28,11 +28,11 @@ enum Field {
 /// Error for a filter that names an unknown field.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unknown filter field `{0}`; use pid, command, user, home, at or state")]
-pub(crate) struct UnknownField(String);
+pub(crate) struct UnknownFilterField(String);
 
 impl Filter {
     /// Parses a filter typed by the user: conditions are separated by spaces, alternative values by commas.
-    pub(crate) fn parse(text: &str) -> Result<Filter, UnknownField> {
+    pub(crate) fn parse(text: &str) -> Result<Filter, UnknownFilterField> {
         let conditions = text.split_whitespace().map(parse_condition).collect::<Result<_, _>>()?;
         Ok(Filter { text: text.trim().to_owned(), conditions })
     }
@@ -41,21 +41,21 @@ impl Filter {
     pub(crate) fn matches(&self, process: &Process) -> bool {
         self.conditions.iter().all(|(field, values)| {
             values.split(',').any(|value| match field {
-                Field::Word => command_contains(process, value) || process.pid.to_string() == value,
-                Field::Pid => process.pid.to_string() == value,
-                Field::Command => command_contains(process, value),
-                Field::User => process.user == value,
-                Field::Home => process.home == value,
-                Field::At => process.at == value,
-                Field::State => process.state.label() == value,
+                FilterField::Word => command_contains(process, value) || process.pid.to_string() == value,
+                FilterField::Pid => process.pid.to_string() == value,
+                FilterField::Command => command_contains(process, value),
+                FilterField::User => process.user == value,
+                FilterField::Home => process.home == value,
+                FilterField::At => process.at == value,
+                FilterField::State => process.state.label() == value,
             })
         })
     }
 }
 
-fn parse_condition(word: &str) -> Result<(Field, String), UnknownField> {
-    let Some((name, values)) = word.split_once('=') else { return Ok((Field::Word, word.to_owned())) };
-    Ok((name.parse().map_err(|_| UnknownField(name.to_owned()))?, values.to_owned()))
+fn parse_condition(word: &str) -> Result<(FilterField, String), UnknownFilterField> {
+    let Some((name, values)) = word.split_once('=') else { return Ok((FilterField::Word, word.to_owned())) };
+    Ok((name.parse().map_err(|_| UnknownFilterField(name.to_owned()))?, values.to_owned()))
 }
 
 /// Returns whether the command line of `process` contains `part`, ignoring case.
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn conditions_are_joined_by_and_values_by_or() {
-        let mut process = sample::process(41207, "Blender -b", "alpha", "bravo");
+        let mut process = sample::sample_process(41207, "Blender -b", "alpha", "bravo");
         process.user = "ana".into();
         for (text, expected) in [
             ("", true),

@@ -15,7 +15,7 @@ pub(crate) use crate::app::cursor::CursorStep;
 use crate::app::dialog::Dialog;
 use crate::app::filter::Filter;
 use crate::app::sort::SortOrder;
-use crate::event::{Event, Outcome, Request};
+use crate::event::{Event, Request, RequestOutcome};
 use crate::theme::Theme;
 
 /// How long a message stays in the status line.
@@ -57,7 +57,7 @@ pub struct App {
     /// Number of rows that PageUp and PageDown move the selection by.
     rows_per_page: isize,
     /// Time of the latest tick, measured from the start of the dashboard.
-    now: Duration,
+    since_start: Duration,
 }
 
 /// A part of the screen that can have the keyboard focus.
@@ -88,7 +88,7 @@ pub fn update(app: &mut App, event: Event) -> Option<Request> {
         Event::Conversations(_) if app.paused => {}
         Event::Conversations(conversations) => app.conversations = conversations,
         Event::Tick(now) => {
-            app.now = now;
+            app.since_start = now;
             app.notice.take_if(|notice| notice.expires_at <= now);
         }
         Event::Disconnected(reason) => app.agent_error = Some(reason),
@@ -193,26 +193,26 @@ impl App {
         self.node_cursor.remember_position(&self.node_names());
     }
 
-    fn show_outcome(&mut self, request: &Request, outcome: Outcome) {
+    fn show_outcome(&mut self, request: &Request, outcome: RequestOutcome) {
         if let (Request::Why { process: requested }, Some(Dialog::ExplainMigration { process, reply, .. })) =
             (request, self.dialog.as_mut())
             && requested == process
         {
-            let (Outcome::Done(text) | Outcome::Failed(text)) = outcome;
+            let (RequestOutcome::Done(text) | RequestOutcome::Failed(text)) = outcome;
             *reply = Some(text);
             return;
         }
         match outcome {
-            Outcome::Done(text) => self.show_notice(text),
-            Outcome::Failed(reason) => self.show_error(format!("{request}: {reason}")),
+            RequestOutcome::Done(text) => self.show_notice(text),
+            RequestOutcome::Failed(reason) => self.show_error(format!("{request}: {reason}")),
         }
     }
 
     fn show_notice(&mut self, text: String) {
-        self.notice = Some(Notice { text, is_error: false, expires_at: self.now + NOTICE_DURATION });
+        self.notice = Some(Notice { text, is_error: false, expires_at: self.since_start + NOTICE_DURATION });
     }
 
     fn show_error(&mut self, text: String) {
-        self.notice = Some(Notice { text, is_error: true, expires_at: self.now + NOTICE_DURATION });
+        self.notice = Some(Notice { text, is_error: true, expires_at: self.since_start + NOTICE_DURATION });
     }
 }

@@ -56,9 +56,9 @@ mod tests {
 
     #[test]
     fn rows_are_sorted_by_the_chosen_column() {
-        let mut small = sample::process(3, "b", "n1", "n1");
-        let mut large = sample::process(2, "c", "n1", "n1");
-        let mut unknown = sample::process(1, "a", "n1", "n1");
+        let mut small = sample::sample_process(3, "b", "n1", "n1");
+        let mut large = sample::sample_process(2, "c", "n1", "n1");
+        let mut unknown = sample::sample_process(1, "a", "n1", "n1");
         (small.cpu_percent, large.cpu_percent, unknown.cpu_percent) = (Some(5.0), Some(99.6), None);
         (small.rss_bytes, large.rss_bytes, unknown.rss_bytes) = (Some(9), Some(7), None);
         (small.calls_per_s, large.calls_per_s, unknown.calls_per_s) = (0.0, 1.0, 2.0);
@@ -83,8 +83,8 @@ mod tests {
 
     #[test]
     fn noise_does_not_swap_rows() {
-        let mut first = sample::process(1, "a", "n1", "n1");
-        let mut second = sample::process(2, "a", "n1", "n1");
+        let mut first = sample::sample_process(1, "a", "n1", "n1");
+        let mut second = sample::sample_process(2, "a", "n1", "n1");
         (first.cpu_percent, second.cpu_percent) = (Some(99.8), Some(100.1));
         let mut rows = [&second, &first];
         SortOrder::default().sort(&mut rows);

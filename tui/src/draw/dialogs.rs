@@ -14,7 +14,7 @@ use crate::draw::text::{clamp_to_u16, display_width, format_bytes, or_dash, put_
 use crate::draw::{PaneFrame, details, nodes, table::first_visible_row};
 use crate::event::{Request, Signal};
 use crate::keys::{KEY_BINDINGS, KeyBinding};
-use crate::theme::{PLAIN, SELECTED};
+use crate::theme::{PLAIN, SELECTED_STYLE};
 
 /// Maximum width of a text dialog, for readability.
 const TEXT_DIALOG_WIDTH_MAX: u16 = 100;
@@ -66,7 +66,7 @@ fn draw_menu(buffer: &mut Buffer, app: &App, title: &str, rows: &[String], selec
         let letter = menu_letter(index).unwrap_or(' ');
         put_text(buffer, line_area, &format!("{sign}{letter} {row}"), PLAIN);
         if index == selected {
-            buffer.set_style(line_area, SELECTED);
+            buffer.set_style(line_area, SELECTED_STYLE);
         }
     }
 }
@@ -85,7 +85,7 @@ fn draw_confirmation(buffer: &mut Buffer, app: &App, request: &Request, yes: boo
     put_lines(buffer, inner, &lines, PLAIN);
     let (_, mut buttons) = split_bottom(inner, 1);
     for (label, chosen) in [(" n No ", !yes), (" y Yes ", yes)] {
-        let (sign, style) = if chosen { ('>', SELECTED) } else { (' ', PLAIN) };
+        let (sign, style) = if chosen { ('>', SELECTED_STYLE) } else { (' ', PLAIN) };
         (_, buttons) = split_left(put_text(buffer, buttons, &format!("{sign}{label}"), style), 2);
     }
 }

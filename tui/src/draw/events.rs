@@ -10,7 +10,7 @@ use crate::draw::text::{clamp_to_u16, format_time, put_lines, put_text, wrap};
 use crate::draw::{PaneFrame, draw_placeholder};
 
 /// Columns before an event's text: space, time, space, level marker, space.
-const TEXT_INDENT: u16 = 12;
+const EVENT_TEXT_INDENT: u16 = 12;
 
 /// Maximum number of lines per event.
 const EVENT_LINES_MAX: usize = 3;
@@ -28,7 +28,7 @@ pub(super) fn draw_pane(buffer: &mut Buffer, area: Rect, app: &App, bordered: bo
     for event in app.events().iter().rev().skip(app.event_scroll).take(usize::from(rest.height)) {
         let style = app.theme.event_style(event.level);
         put_text(buffer, rest, &format!(" {}", time_and_level(event, app)), style);
-        let (_, text_area) = split_left(rest, TEXT_INDENT);
+        let (_, text_area) = split_left(rest, EVENT_TEXT_INDENT);
         let mut lines = wrap(&event.text, usize::from(text_area.width));
         lines.truncate(EVENT_LINES_MAX);
         put_lines(buffer, text_area, &lines, style);

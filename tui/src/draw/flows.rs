@@ -20,17 +20,17 @@ const FROM_COLUMN_WIDTH: u16 = 9;
 const TO_COLUMN_WIDTH: u16 = 10;
 
 const FLOW_COLUMNS: &[Column] = &[
-    Column::up_to("FROM", 12, 0),
-    Column::up_to("TO", 12, 0),
+    Column::fit_up_to("FROM", 12, 0),
+    Column::fit_up_to("TO", 12, 0),
     Column::fixed("KIND", 5, 1),
     Column::fixed("CALLS/s", 7, 0).align_right(),
     Column::fixed("BYTES/s", 7, 0).align_right(),
 ];
 
 const CONVERSATION_COLUMNS: &[Column] = &[
-    Column::up_to("PROGRAM", 28, 0),
-    Column::up_to("TALKS TO", 28, 0),
-    Column::up_to("BY", 24, 1),
+    Column::fit_up_to("PROGRAM", 28, 0),
+    Column::fit_up_to("TALKS TO", 28, 0),
+    Column::fit_up_to("BY", 24, 1),
     Column::fixed("BYTES/s", 7, 2).align_right(),
 ];
 

@@ -8,7 +8,7 @@ use crate::app::App;
 use crate::draw::details;
 use crate::draw::text::{format_time, put_text, put_text_right};
 use crate::keys::KEY_BINDINGS;
-use crate::theme::{PLAIN, SELECTED};
+use crate::theme::{PLAIN, SELECTED_STYLE};
 
 /// Draws the one-line cluster summary or, if the agent is unreachable, the reason.
 pub(super) fn draw_header(buffer: &mut Buffer, area: Rect, app: &App) {
@@ -17,7 +17,7 @@ pub(super) fn draw_header(buffer: &mut Buffer, area: Rect, app: &App) {
             Some(view) => format!(" (as of {})", format_time(view.taken_at_unix_ms, app.utc_offset_s)),
             None => String::new(),
         };
-        let style = app.theme.alarm().patch(SELECTED);
+        let style = app.theme.alarm().patch(SELECTED_STYLE);
         let rest = put_text(buffer, area, &format!(" agent not reachable{as_of}: {reason}"), style);
         buffer.set_style(rest, style);
         return;
@@ -37,8 +37,8 @@ pub(super) fn draw_header(buffer: &mut Buffer, area: Rect, app: &App) {
 /// Draws as many key hints as fit.
 pub(super) fn draw_key_hints(buffer: &mut Buffer, area: Rect, app: &App) {
     let mut rest = area;
-    for binding in KEY_BINDINGS.iter().filter(|binding| !binding.hint.is_empty()) {
-        let (key, hint) = (binding.keys[0].to_string(), binding.hint);
+    for binding in KEY_BINDINGS.iter().filter(|binding| !binding.hint_label.is_empty()) {
+        let (key, hint) = (binding.keys[0].to_string(), binding.hint_label);
         if usize::from(rest.width) < key.len() + hint.len() + 2 {
             break;
         }

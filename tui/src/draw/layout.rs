@@ -12,7 +12,7 @@ pub(super) enum ScreenPart {
     /// One-line summary of the flows.
     FlowSummaryLine,
     /// Graphs of the nodes' load.
-    Load,
+    LoadGraphs,
     /// Migrations in progress.
     Moves,
     /// Details of the selected process.
@@ -26,7 +26,7 @@ pub(super) struct Layout {
     pub(super) parts: Vec<(ScreenPart, Rect)>,
     /// The line of key hints; empty on small terminals.
     pub(super) key_hints: Rect,
-    pub(super) status: Rect,
+    pub(super) status_line: Rect,
     /// Whether panes have borders; false on terminals too small for them.
     pub(super) bordered: bool,
 }
@@ -52,7 +52,7 @@ pub(super) fn compute_layout(area: Rect, focused: Pane, lower: Pane, zoomed: boo
     };
     let visible = parts.iter().any(|(part, rect)| *part == ScreenPart::Pane(focused) && !rect.is_empty());
     let parts = if visible { parts } else { vec![(ScreenPart::Pane(focused), body)] };
-    Layout { header, parts, key_hints, status, bordered }
+    Layout { header, parts, key_hints, status_line: status, bordered }
 }
 
 fn stacked_layout(body: Rect, lower: Pane, nodes: u16) -> Vec<(ScreenPart, Rect)> {
@@ -75,7 +75,7 @@ fn side_by_side_layout(body: Rect, nodes: u16) -> Vec<(ScreenPart, Rect)> {
     let (events, flows) = split_left(lower, body.width * 11 / 20);
     vec![
         (ScreenPart::Pane(Pane::Nodes), node_area),
-        (ScreenPart::Load, load),
+        (ScreenPart::LoadGraphs, load),
         (ScreenPart::Pane(Pane::Processes), processes),
         (ScreenPart::Pane(Pane::Events), events),
         (ScreenPart::Pane(Pane::Flows), flows),
@@ -91,7 +91,7 @@ fn full_layout(body: Rect, nodes: u16) -> Vec<(ScreenPart, Rect)> {
     let (moves, events) = split_left(lower, body.width * 3 / 10);
     vec![
         (ScreenPart::Pane(Pane::Nodes), node_area),
-        (ScreenPart::Load, load),
+        (ScreenPart::LoadGraphs, load),
         (ScreenPart::Pane(Pane::Processes), processes),
         (ScreenPart::Pane(Pane::Flows), flows),
         (ScreenPart::Moves, moves),
@@ -136,11 +136,11 @@ mod tests {
         assert_eq!(parts(60, 15, p), [nodes, processes]);
         assert_eq!(parts(80, 24, p), [nodes, processes, ScreenPart::FlowSummaryLine, events]);
         assert_eq!(parts(80, 16, Pane::Events), [events], "the focused pane must never be hidden");
-        assert_eq!(parts(100, 30, p), [nodes, ScreenPart::Load, processes, events, flows]);
+        assert_eq!(parts(100, 30, p), [nodes, ScreenPart::LoadGraphs, processes, events, flows]);
         assert_eq!(parts(160, 39, p), parts(100, 30, p));
         assert_eq!(
             parts(160, 50, p),
-            [nodes, ScreenPart::Load, processes, flows, ScreenPart::Moves, events, ScreenPart::Details]
+            [nodes, ScreenPart::LoadGraphs, processes, flows, ScreenPart::Moves, events, ScreenPart::Details]
         );
     }
 
@@ -152,7 +152,7 @@ mod tests {
                     let area = Rect::new(0, 0, width, height);
                     let layout = compute_layout(area, Pane::Nodes, Pane::Flows, false, nodes);
                     let mut all: Vec<Rect> = layout.parts.iter().map(|(_, rect)| *rect).collect();
-                    all.extend([layout.header, layout.key_hints, layout.status]);
+                    all.extend([layout.header, layout.key_hints, layout.status_line]);
                     for (index, rect) in all.iter().enumerate() {
                         assert_eq!(area.union(*rect), area, "{width}x{height}");
                         for other in &all[..index] {

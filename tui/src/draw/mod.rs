@@ -20,7 +20,7 @@ use ratatui::widgets::{Block, Widget};
 use crate::app::{App, Pane};
 use crate::draw::layout::{ScreenPart, split_left, split_top};
 use crate::draw::text::{display_width, put_lines, put_text, put_text_right, wrap};
-use crate::theme::{PLAIN, SELECTED};
+use crate::theme::{PLAIN, SELECTED_STYLE};
 
 /// Draws the whole dashboard into `buffer`, whatever its size.
 pub fn draw_dashboard(app: &App, buffer: &mut Buffer) {
@@ -34,13 +34,13 @@ pub fn draw_dashboard(app: &App, buffer: &mut Buffer) {
             ScreenPart::Pane(Pane::Flows) => flows::draw_pane(buffer, area, app, layout.bordered),
             ScreenPart::Pane(Pane::Events) => events::draw_pane(buffer, area, app, layout.bordered),
             ScreenPart::FlowSummaryLine => flows::draw_summary_line(buffer, area, app),
-            ScreenPart::Load => load::draw_pane(buffer, area, app),
+            ScreenPart::LoadGraphs => load::draw_pane(buffer, area, app),
             ScreenPart::Moves => moves::draw_pane(buffer, area, app),
             ScreenPart::Details => details::draw_pane(buffer, area, app),
         }
     }
     header::draw_key_hints(buffer, layout.key_hints, app);
-    header::draw_status_line(buffer, layout.status, app);
+    header::draw_status_line(buffer, layout.status_line, app);
     if let Some(dialog) = &app.dialog {
         dialogs::draw_dialog(buffer, app, dialog);
     }
@@ -62,7 +62,7 @@ impl PaneFrame<'_> {
             return area;
         }
         let title = format!(" {} ", self.title);
-        let title_style = if self.focused { SELECTED.bold() } else { PLAIN.bold() };
+        let title_style = if self.focused { SELECTED_STYLE.bold() } else { PLAIN.bold() };
         if !self.bordered {
             let (line, inner) = split_top(area, 1);
             put_text(buffer, line, &title, title_style);

@@ -26,7 +26,7 @@ fn describe_move(migration: &MoveInProgress, view: &View) -> [String; 3] {
     let command = found.map_or("", |process| process.command.as_str());
     let milliseconds = view.taken_at_unix_ms.saturating_sub(migration.started_unix_ms);
     let rate = migration.bytes_sent as f32 * 1_000.0 / milliseconds.max(1) as f32;
-    let full = migration.percent().map(|percent| usize::from(percent) * BAR_WIDTH / 100);
+    let full = migration.percent_sent().map(|percent| usize::from(percent) * BAR_WIDTH / 100);
     let progress_bar = full.map_or(String::new(), |full| format!("[{:-<BAR_WIDTH$}] ", "#".repeat(full)));
     let total = migration.bytes_total.map_or(String::new(), |total| format!("/{}", format_bytes(total)));
     let round = match migration.round {

@@ -32,11 +32,11 @@ pub(super) fn draw_pane(buffer: &mut Buffer, area: Rect, app: &App, bordered: bo
     // A bar is followed by its percentage.
     let bar_column = bar + 5;
     let columns = [
-        Column::up_to("NODE", 16, 0),
-        Column::up_to("STATE", 11, 0),
+        Column::fit_up_to("NODE", 16, 0),
+        Column::fit_up_to("STATE", 11, 0),
         Column::fixed("CPU", bar_column, 0),
         Column::fixed("MEM", bar_column, 2),
-        Column::up_to("USED/TOTAL", 10, 7).align_right(),
+        Column::fit_up_to("USED/TOTAL", 10, 7).align_right(),
         Column::fixed("GUESTS", 6, 3).align_right(),
         Column::fixed("AWAY", 4, 4).align_right(),
         Column::fixed("RTT ms", 6, 5).align_right(),

@@ -11,11 +11,11 @@ use crate::draw::{PaneFrame, draw_placeholder};
 use crate::theme::PLAIN;
 
 const COLUMNS: &[Column] = &[
-    Column::up_to("PID", 7, 0).align_right(),
+    Column::fit_up_to("PID", 7, 0).align_right(),
     Column::flexible("COMMAND", 12, 24),
-    Column::up_to("USER", 8, 6),
-    Column::up_to("HOME", 10, 5),
-    Column::up_to("AT", 11, 0),
+    Column::fit_up_to("USER", 8, 6),
+    Column::fit_up_to("HOME", 10, 5),
+    Column::fit_up_to("AT", 11, 0),
     Column::fixed("STATE", 10, 0),
     Column::fixed("CPU%", 4, 1).align_right(),
     Column::fixed("RSS", 4, 3).align_right(),
@@ -60,7 +60,7 @@ pub(super) fn location_text(process: &Process, view: &View) -> String {
 
 /// Returns the process's state, with the percentage sent during a migration.
 pub(super) fn state_text(process: &Process, view: &View) -> String {
-    match active_move(process, view).and_then(MoveInProgress::percent) {
+    match active_move(process, view).and_then(MoveInProgress::percent_sent) {
         Some(percent) => format!("{} {percent}%", process.state.label()),
         None => process.state.label().to_owned(),
     }

@@ -5,20 +5,20 @@ use ratatui::layout::Rect;
 use ratatui::style::Style;
 
 use crate::draw::text::{clamp_to_u16, display_width, put_text, put_text_right, sanitize};
-use crate::theme::{PLAIN, SELECTED, Theme};
+use crate::theme::{PLAIN, SELECTED_STYLE, Theme};
 
 /// Spaces between two columns.
 const COLUMN_GAP: u16 = 1;
 
 /// Width of the selection marker and the space after it.
-const MARKER_WIDTH: u16 = 2;
+const CURSOR_WIDTH: u16 = 2;
 
 /// Space between the last column and the border.
 const RIGHT_MARGIN: u16 = 1;
 
 /// Columns whose `hide_rank` is at least this are optional: a narrow table hides them before it shrinks its
 /// variable-width column.
-const OPTIONAL_HIDE_RANK_MIN: u8 = 7;
+const OPTIONAL_COLUMN_RANK_MIN: u8 = 7;
 
 /// One column of a table.
 pub(super) struct Column {
@@ -26,7 +26,7 @@ pub(super) struct Column {
     width: Width,
     align_right: bool,
     /// Decides which columns are hidden in a narrow table: the highest rank first, and rank 0 never.
-    hide_rank: u8,
+    hide_priority: u8,
 }
 
 /// Sizing rule of a column.
@@ -35,7 +35,7 @@ enum Width {
     /// Exactly this width.
     Fixed(u16),
     /// The width of the longest cell, up to this maximum.
-    UpTo(u16),
+    FitUpTo(u16),
     /// All remaining space, with a minimum and a preferred width. Optional columns are dropped to reach the latter.
     Flexible(u16, u16),
 }
@@ -46,18 +46,18 @@ pub(super) type Cell = (String, Style);
 impl Column {
     /// Creates a column that is always `width` wide.
     pub(super) const fn fixed(title: &'static str, width: u16, hide_rank: u8) -> Column {
-        Column { title, width: Width::Fixed(width), align_right: false, hide_rank }
+        Column { title, width: Width::Fixed(width), align_right: false, hide_priority: hide_rank }
     }
 
     /// Creates a column as wide as its longest cell, up to `max_width`.
-    pub(super) const fn up_to(title: &'static str, max_width: u16, hide_rank: u8) -> Column {
-        Column { title, width: Width::UpTo(max_width), align_right: false, hide_rank }
+    pub(super) const fn fit_up_to(title: &'static str, max_width: u16, hide_rank: u8) -> Column {
+        Column { title, width: Width::FitUpTo(max_width), align_right: false, hide_priority: hide_rank }
     }
 
     /// Creates a column that takes all remaining space and is never dropped. It is at least `min_width` wide, and
     /// optional columns are dropped to give it `preferred`.
     pub(super) const fn flexible(title: &'static str, min_width: u16, preferred: u16) -> Column {
-        Column { title, width: Width::Flexible(min_width, preferred), align_right: false, hide_rank: 0 }
+        Column { title, width: Width::Flexible(min_width, preferred), align_right: false, hide_priority: 0 }
     }
 
     /// Right-aligns the column's cells, as suits numbers.
@@ -77,7 +77,7 @@ pub(super) fn draw_table(
     focused: bool,
     theme: Theme,
 ) {
-    let widths = column_widths(columns, rows, area.width.saturating_sub(MARKER_WIDTH + RIGHT_MARGIN));
+    let widths = column_widths(columns, rows, area.width.saturating_sub(CURSOR_WIDTH + RIGHT_MARGIN));
     let titles: Vec<Cell> = columns.iter().map(|column| (column.title.to_owned(), theme.heading())).collect();
     draw_row(buffer, area, columns, &widths, &titles);
     let body = Rect { y: area.y.saturating_add(1), height: area.height.saturating_sub(1), ..area };
@@ -87,7 +87,7 @@ pub(super) fn draw_table(
         if selected == Some(index) {
             put_text(buffer, line, ">", PLAIN);
             if focused {
-                buffer.set_style(line, SELECTED);
+                buffer.set_style(line, SELECTED_STYLE);
             }
         }
     }
@@ -99,7 +99,7 @@ pub(super) fn first_visible_row(rows: usize, height: usize, selected: usize) -> 
 }
 
 fn draw_row(buffer: &mut Buffer, line: Rect, columns: &[Column], widths: &[u16], cells: &[Cell]) {
-    let mut x = line.x.saturating_add(MARKER_WIDTH);
+    let mut x = line.x.saturating_add(CURSOR_WIDTH);
     for ((column, &width), (text, style)) in columns.iter().zip(widths).zip(cells) {
         if width == 0 {
             continue;
@@ -117,7 +117,7 @@ fn draw_row(buffer: &mut Buffer, line: Rect, columns: &[Column], widths: &[u16],
 /// Returns the width of each column, 0 for a hidden one.
 fn column_widths(table: &[Column], rows: &[Vec<Cell>], available: u16) -> Vec<u16> {
     let mut widths: Vec<u16> = (0..table.len()).map(|index| preferred_width(table, rows, index)).collect();
-    hide_columns(table, &mut widths, available, OPTIONAL_HIDE_RANK_MIN);
+    hide_columns(table, &mut widths, available, OPTIONAL_COLUMN_RANK_MIN);
     let rest = table.iter().position(|column| matches!(column.width, Width::Flexible(..)));
     if let Some((rest, Width::Flexible(min_width, _))) = rest.map(|rest| (rest, table[rest].width)) {
         widths[rest] = min_width;
@@ -132,8 +132,8 @@ fn column_widths(table: &[Column], rows: &[Vec<Cell>], available: u16) -> Vec<u1
 fn hide_columns(table: &[Column], widths: &mut [u16], available: u16, from_rank: u8) {
     while total_width(widths) > available {
         let shown =
-            (0..table.len()).filter(|&index| widths[index] > 0 && table[index].hide_rank >= from_rank);
-        let Some(least_important) = shown.max_by_key(|&index| table[index].hide_rank) else { break };
+            (0..table.len()).filter(|&index| widths[index] > 0 && table[index].hide_priority >= from_rank);
+        let Some(least_important) = shown.max_by_key(|&index| table[index].hide_priority) else { break };
         widths[least_important] = 0;
     }
 }
@@ -141,7 +141,7 @@ fn hide_columns(table: &[Column], widths: &mut [u16], available: u16, from_rank:
 fn preferred_width(table: &[Column], rows: &[Vec<Cell>], index: usize) -> u16 {
     match table[index].width {
         Width::Fixed(width) | Width::Flexible(_, width) => width,
-        Width::UpTo(max_width) => {
+        Width::FitUpTo(max_width) => {
             let cells =
                 rows.iter().filter_map(|row| row.get(index)).map(|(text, _)| display_width(&sanitize(text)));
             let longest = cells.max().unwrap_or(0).max(display_width(table[index].title));
@@ -162,9 +162,9 @@ mod tests {
     const COLUMNS: &[Column] = &[
         Column::fixed("PID", 5, 0).align_right(),
         Column::flexible("COMMAND", 6, 10),
-        Column::up_to("AT", 8, 2),
+        Column::fit_up_to("AT", 8, 2),
         Column::fixed("RSS", 4, 1),
-        Column::fixed("EPOCH", 5, OPTIONAL_HIDE_RANK_MIN),
+        Column::fixed("EPOCH", 5, OPTIONAL_COLUMN_RANK_MIN),
     ];
 
     fn rows() -> Vec<Vec<Cell>> {

@@ -15,9 +15,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use node_agent::dev::node::Node;
+use node_agent::dev::node::DevNode;
 use node_agent::dev::spec::{CommandSpec, Isolation, NodeSpec};
-use node_agent::dev::switch::Switch;
+use node_agent::dev::switch::VirtualSwitch;
 
 use super::{LabError, homing, programs_dir};
 pub use channel::{ExecRequest, call, serve};
@@ -86,9 +86,9 @@ impl EmulatedMachine {
     pub(super) fn boot(
         machine: Machine,
         spec: NodeSpec,
-        switch: &Switch,
+        switch: &VirtualSwitch,
         directory: &Path,
-    ) -> Result<(Node, EmulatedMachine), LabError> {
+    ) -> Result<(DevNode, EmulatedMachine), LabError> {
         let (programs, shared) = (programs_dir()?, directory.join("shared"));
         let pid_directory = shared.join(super::exec::PID_DIRECTORY.trim_start_matches('/'));
         let world_writable = Permissions::from_mode(0o1777);
@@ -139,7 +139,7 @@ impl EmulatedMachine {
             ..spec
         };
         let failed = |source| LabError::Node { name: outer.name.clone(), source: Box::new(source) };
-        let node = Node::start(&homing()?, &outer, switch).map_err(failed)?;
+        let node = DevNode::start(&homing()?, &outer, switch).map_err(failed)?;
         emulated.wait_until_booted(&node).map_err(|why| {
             let console_output = fs::read(&console).unwrap_or_default();
             let reason =
@@ -162,7 +162,7 @@ impl EmulatedMachine {
     }
 
     /// Waits until the machine accepts connections.
-    fn wait_until_booted(&self, node: &Node) -> Result<(), String> {
+    fn wait_until_booted(&self, node: &DevNode) -> Result<(), String> {
         let deadline = Instant::now() + BOOT_TIMEOUT;
         while TcpStream::connect_timeout(&self.address, CONNECT_TIMEOUT).is_err() {
             if let Some(code) = node.wait_for_command(POLL_INTERVAL) {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use transport::Epoch;
 
 use crate::lease::{LinkHealth, has_start_timed_out};
-use crate::{Digest, GuestHandoff, HandoffReply, HandoffRequest, State};
+use crate::{GuestHandoff, HandoffReply, HandoffRequest, State, StateDigest};
 
 /// An input to the guest warden's state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -17,12 +17,12 @@ pub enum GuestEvent {
     Requested(HandoffRequest),
     /// The guest warden completed a migration step that home requested. [`HandoffRequest::Take`] and
     /// [`HandoffRequest::Accept`] yield a digest of the family's state.
-    RequestCompleted(HandoffRequest, Option<Digest>),
+    RequestCompleted(HandoffRequest, Option<StateDigest>),
     /// The guest warden failed to complete a request.
     RequestFailed(HandoffRequest),
     /// Home rejects calls of this epoch, because a newer one is current. A home warden signals this with
     /// [`HandoffRequest::Discard`] or by closing its connection.
-    Fenced(Epoch),
+    EpochFenced(Epoch),
     /// Nothing has arrived from home for the first duration. The second duration is the length of the lease.
     HomeSilent(Duration, Duration),
     /// A message from home has arrived.
@@ -68,9 +68,9 @@ pub enum ExitReason {
 enum PauseState {
     /// The family is not paused.
     #[default]
-    None,
+    NotPaused,
     /// The family should be paused as soon as it can be frozen.
-    Due,
+    PauseDue,
     /// The family is paused.
     Paused,
 }
@@ -92,7 +92,7 @@ impl GuestMachine {
     /// Returns whether a migration decides when the family runs: either it is not running here, or home has asked to
     /// stop it.
     #[must_use]
-    pub fn is_moving(&self) -> bool {
+    pub fn is_migrating(&self) -> bool {
         self.handoff.running_epoch().is_none()
             || matches!(self.handoff.in_progress(), Some(HandoffRequest::Stop(_)))
     }
@@ -100,7 +100,7 @@ impl GuestMachine {
     /// Returns whether the family should be paused and has not stopped yet.
     #[must_use]
     pub fn is_pause_due(&self) -> bool {
-        self.pause_state == PauseState::Due && !self.is_moving()
+        self.pause_state == PauseState::PauseDue && !self.is_migrating()
     }
 
     /// Handles one event and returns the actions to perform, in order.
@@ -122,10 +122,10 @@ impl GuestMachine {
             }
             GuestEvent::RequestCompleted(request, digest) => self.handoff.on_completed(request, digest),
             GuestEvent::RequestFailed(request) => self.handoff.on_failed(request),
-            GuestEvent::Fenced(epoch) if self.handoff.running_epoch() == Some(epoch) => {
+            GuestEvent::EpochFenced(epoch) if self.handoff.running_epoch() == Some(epoch) => {
                 self.handoff.terminate()
             }
-            GuestEvent::Fenced(_) => Vec::new(),
+            GuestEvent::EpochFenced(_) => Vec::new(),
             GuestEvent::HomeResponded => self.on_link_health(LinkHealth::Alive),
             GuestEvent::HomeSilent(silence, lease) => self.on_silence(silence, lease),
             GuestEvent::Paused => {
@@ -159,11 +159,11 @@ impl GuestMachine {
     /// Pauses the family when contact with home is lost, and unpauses it when home responds again.
     fn on_link_health(&mut self, contact: LinkHealth) -> Vec<GuestAction> {
         let (next, actions) = match (contact, self.pause_state) {
-            (LinkHealth::Lost | LinkHealth::Expired, PauseState::None) => {
-                (PauseState::Due, vec![GuestAction::Pause])
+            (LinkHealth::Lost | LinkHealth::Expired, PauseState::NotPaused) => {
+                (PauseState::PauseDue, vec![GuestAction::Pause])
             }
-            (LinkHealth::Alive, PauseState::Paused) => (PauseState::None, vec![GuestAction::Unpause]),
-            (LinkHealth::Alive, _) => (PauseState::None, Vec::new()),
+            (LinkHealth::Alive, PauseState::Paused) => (PauseState::NotPaused, vec![GuestAction::Unpause]),
+            (LinkHealth::Alive, _) => (PauseState::NotPaused, Vec::new()),
             (_, state) => (state, Vec::new()),
         };
         self.pause_state = next;

@@ -6,7 +6,7 @@
 //! Gone ───────────▶ nothing, or a rollback, or Lost if the body was there
 //! ```
 //! The steps of a migration are those of [`Placement`]. The last request sent awaits its reply. If an event supersedes
-//! it, [`Home::awaits`] returns false and the driver abandons it.
+//! it, [`HomeMachine::awaits_reply`] returns false and the driver abandons it.
 
 use std::collections::BTreeSet;
 
@@ -21,12 +21,12 @@ pub enum HomeEvent {
     /// This guest warden is now active, and the family may migrate to it.
     GuestJoined(Incarnation),
     /// A migration to this location was requested.
-    MoveRequested(Location),
+    MigrationRequested(Location),
     /// The epoch of [`HomeAction::RecordEpoch`] has been written to disk.
     EpochRecorded,
     /// The epoch of [`HomeAction::RecordEpoch`] could not be written to disk.
     EpochNotRecorded,
-    /// A location replied. Steps that home performs itself reply as [`Location::Home`].
+    /// A location replied. Steps that home performs itself reply as [`Location::HomeMachine`].
     Replied(Location, HandoffReply),
     /// A location failed to carry out this request, or did not reply in time.
     RequestFailed(Location, HandoffRequest),
@@ -44,29 +44,29 @@ pub enum HomeAction {
     /// Deactivate this guest warden, and have it discard any bodies of this epoch or an earlier one.
     DismissGuest(Incarnation, Epoch),
     /// Reject the latest migration request. A migration that is already in progress is not affected.
-    MoveRefused(Reason),
+    MigrationRefused(Reason),
     /// The migration succeeded.
-    Moved,
+    Migrated,
     /// The migration failed, and the family continues at its source.
-    NotMoved(Reason),
+    NotMigrated(Reason),
     /// The body is lost, so every process of the family must exit.
     FamilyLost(Reason),
 }
 
 /// The state machine of one home warden.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Home {
+pub struct HomeMachine {
     placement: Placement,
     /// The active guest wardens, whose messages are accepted.
-    guests: BTreeSet<Incarnation>,
+    active_guests: BTreeSet<Incarnation>,
 }
 
-impl Home {
+impl HomeMachine {
     /// Creates the state for a family that is at home. `recorded` is the last epoch recorded on disk, or 0 if there is
     /// none.
     #[must_use]
-    pub fn new(recorded: Epoch) -> Home {
-        Home { placement: Placement::at_home(recorded), guests: BTreeSet::new() }
+    pub fn new(recorded: Epoch) -> HomeMachine {
+        HomeMachine { placement: Placement::at_home(recorded), active_guests: BTreeSet::new() }
     }
 
     /// Returns the family's placement.
@@ -78,12 +78,12 @@ impl Home {
     /// Returns whether this guest warden is active, so that its messages are accepted.
     #[must_use]
     pub fn is_active(&self, guest: Incarnation) -> bool {
-        self.guests.contains(&guest)
+        self.active_guests.contains(&guest)
     }
 
     /// Returns whether home still waits for `location` to reply to `request`. If not, the request has been superseded.
     #[must_use]
-    pub fn awaits(&self, location: Location, request: HandoffRequest) -> bool {
+    pub fn awaits_reply(&self, location: Location, request: HandoffRequest) -> bool {
         self.placement.pending_request() == Some((location, request))
     }
 
@@ -91,11 +91,11 @@ impl Home {
     pub fn step(&mut self, event: HomeEvent) -> Vec<HomeAction> {
         let event = match event {
             HomeEvent::GuestJoined(guest) => {
-                self.guests.insert(guest);
+                self.active_guests.insert(guest);
                 return Vec::new();
             }
-            HomeEvent::MoveRequested(to) => return self.start_move(to),
-            HomeEvent::GuestGone(guest) if !self.guests.remove(&guest) => return Vec::new(),
+            HomeEvent::MigrationRequested(to) => return self.start_move(to),
+            HomeEvent::GuestGone(guest) if !self.active_guests.remove(&guest) => return Vec::new(),
             HomeEvent::GuestGone(guest) => placement::Event::LocationGone(Location::Guest(guest)),
             HomeEvent::EpochRecorded => placement::Event::EpochRecorded,
             HomeEvent::EpochNotRecorded => placement::Event::EpochNotRecorded,
@@ -104,7 +104,7 @@ impl Home {
             HomeEvent::RequestFailed(location, request) => match request {
                 // The request may or may not have arrived, and there is no alternative step, so treat it as a timeout.
                 HandoffRequest::Start(_) | HandoffRequest::Resume { .. }
-                    if self.awaits(location, request) =>
+                    if self.awaits_reply(location, request) =>
                 {
                     placement::Event::StepTimedOut
                 }
@@ -121,16 +121,16 @@ impl Home {
     /// Decides how to handle a call from a body. The returned actions must be performed before the call is executed.
     pub fn on_call(&mut self, guest: Incarnation, epoch: Epoch) -> (CallVerdict, Vec<HomeAction>) {
         if !self.is_active(guest) {
-            return (CallVerdict::Fence, Vec::new());
+            return (CallVerdict::RejectStale, Vec::new());
         }
         let (verdict, actions) = self.placement.on_call(Location::Guest(guest), epoch);
         (verdict, self.translate_actions(actions))
     }
 
     fn start_move(&mut self, to: Location) -> Vec<HomeAction> {
-        let actions = self.placement.step(placement::Event::MoveRequested(to));
+        let actions = self.placement.step(placement::Event::MigrationRequested(to));
         let refused = |action| match action {
-            HomeAction::NotMoved(reason) => HomeAction::MoveRefused(reason),
+            HomeAction::NotMigrated(reason) => HomeAction::MigrationRefused(reason),
             other => other,
         };
         self.translate_actions(actions).into_iter().map(refused).collect()
@@ -147,8 +147,8 @@ impl Home {
             placement::Action::Send(Location::Guest(_), HandoffRequest::Discard(_)) => None,
             placement::Action::Send(location, request) => Some(HomeAction::Send(location, request)),
             placement::Action::RecordEpoch(epoch) => Some(HomeAction::RecordEpoch(epoch)),
-            placement::Action::Moved => Some(HomeAction::Moved),
-            placement::Action::NotMoved(reason) => Some(HomeAction::NotMoved(reason)),
+            placement::Action::Migrated => Some(HomeAction::Migrated),
+            placement::Action::NotMigrated(reason) => Some(HomeAction::NotMigrated(reason)),
             placement::Action::FamilyLost(reason) => Some(HomeAction::FamilyLost(reason)),
         }));
         translated
@@ -160,7 +160,7 @@ impl Home {
         let placement = &self.placement;
         let needed = [Some(placement.location()), Some(placement.body_location()), placement.destination()];
         let is_unneeded = |guest: &Incarnation| !needed.contains(&Some(Location::Guest(*guest)));
-        let unneeded = self.guests.extract_if(.., is_unneeded);
+        let unneeded = self.active_guests.extract_if(.., is_unneeded);
         unneeded.map(|guest| HomeAction::DismissGuest(guest, placement.issued_epoch_max())).collect()
     }
 }

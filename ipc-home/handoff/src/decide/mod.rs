@@ -7,4 +7,4 @@ mod guest;
 mod home;
 
 pub use guest::{ExitReason, GuestAction, GuestEvent, GuestMachine};
-pub use home::{Home, HomeAction, HomeEvent};
+pub use home::{HomeAction, HomeEvent, HomeMachine};

@@ -3,7 +3,7 @@ use crate::decide::{GuestEvent, GuestMachine};
 
 const E1: Epoch = Epoch(1);
 const E2: Epoch = Epoch(2);
-const DIGEST: Digest = Digest(7);
+const DIGEST: StateDigest = StateDigest(7);
 
 /// Sends a request, completes every resulting action immediately, and returns the replies.
 fn request(guest: &mut GuestMachine, request: HandoffRequest) -> Vec<HandoffReply> {
@@ -66,10 +66,13 @@ fn a_request_in_progress_is_not_restarted() {
 fn a_family_with_a_digest_mismatch_never_runs() {
     let mut guest = GuestMachine::default();
     request(&mut guest, HandoffRequest::Prepare(E1));
-    guest.step(GuestEvent::Requested(HandoffRequest::Accept(E1, Digest(8))));
+    guest.step(GuestEvent::Requested(HandoffRequest::Accept(E1, StateDigest(8))));
     let replies =
-        guest.step(GuestEvent::RequestCompleted(HandoffRequest::Accept(E1, Digest(8)), Some(DIGEST)));
-    assert_eq!(replies, [GuestAction::Reply(HandoffReply::Failed(HandoffRequest::Accept(E1, Digest(8))))]);
+        guest.step(GuestEvent::RequestCompleted(HandoffRequest::Accept(E1, StateDigest(8)), Some(DIGEST)));
+    assert_eq!(
+        replies,
+        [GuestAction::Reply(HandoffReply::Failed(HandoffRequest::Accept(E1, StateDigest(8))))]
+    );
     assert_eq!(request(&mut guest, HandoffRequest::Start(E1)), []);
     assert_eq!(guest.handoff().running_epoch(), None);
 }
@@ -109,6 +112,6 @@ fn a_discard_that_arrives_first_is_final() {
 fn discard_and_fence_of_an_old_epoch_are_ignored() {
     let mut guest = running(E2);
     assert_eq!(guest.step(GuestEvent::Requested(HandoffRequest::Discard(E1))), []);
-    assert_eq!(guest.step(GuestEvent::Fenced(E1)), []);
-    assert_eq!(guest.step(GuestEvent::Fenced(E2)), [GuestAction::Exit(ExitReason::DiscardedByHome)]);
+    assert_eq!(guest.step(GuestEvent::EpochFenced(E1)), []);
+    assert_eq!(guest.step(GuestEvent::EpochFenced(E2)), [GuestAction::Exit(ExitReason::DiscardedByHome)]);
 }

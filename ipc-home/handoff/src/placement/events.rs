@@ -8,7 +8,7 @@ use crate::{HandoffReply, HandoffRequest, Location};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Event {
     /// A migration to this location was requested.
-    MoveRequested(Location),
+    MigrationRequested(Location),
     /// The epoch of [`Action::RecordEpoch`] has been written to disk.
     EpochRecorded,
     /// The epoch of [`Action::RecordEpoch`] could not be written to disk.
@@ -29,9 +29,9 @@ pub enum Action {
     /// Send a request to a location. The latest request is repeated until it gets a reply or is superseded.
     Send(Location, HandoffRequest),
     /// The migration succeeded.
-    Moved,
+    Migrated,
     /// The migration failed, and the family continues at its source.
-    NotMoved(Reason),
+    NotMigrated(Reason),
     /// The family is lost, and its job terminates with this [`Reason`].
     FamilyLost(Reason),
 }
@@ -40,7 +40,7 @@ pub enum Action {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Reason {
     /// Another migration is in progress.
-    AlreadyMoving,
+    AlreadyMigrating,
     /// The family is already at the destination.
     AlreadyThere,
     /// The migration's new epoch could not be written to disk.
@@ -63,12 +63,12 @@ pub enum CallVerdict {
     /// Hold the call, and decide again once the family runs at the destination or resumes at the source.
     Defer,
     /// The call comes from a stale body and is rejected.
-    Fence,
+    RejectStale,
 }
 
 /// The phase of a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Phase {
+pub enum PlacementPhase {
     /// No migration is in progress.
     Settled,
     /// The migration's new epoch is being written to disk.

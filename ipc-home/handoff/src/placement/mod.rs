@@ -50,11 +50,11 @@
 mod events;
 mod moving;
 
-pub use events::{Action, CallVerdict, Event, Phase, Reason};
+pub use events::{Action, CallVerdict, Event, PlacementPhase, Reason};
 
 use transport::Epoch;
 
-use crate::{Digest, HandoffReply, HandoffRequest, Location};
+use crate::{HandoffReply, HandoffRequest, Location, StateDigest};
 
 /// State machine that tracks a family's location, its epoch and any migration in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -71,7 +71,7 @@ pub struct Placement {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum State {
     Settled,
-    Moving(Move),
+    Migrating(Move),
     /// A migration was aborted, and the family is resuming at its source.
     Resuming {
         former: Epoch,
@@ -96,7 +96,7 @@ enum Step {
     Copying,
     Stopping,
     Capturing,
-    Restoring(Digest),
+    Restoring(StateDigest),
     /// The migration is committed. The source keeps its copy until the family has started at the destination.
     Starting {
         from: Option<Location>,
@@ -134,7 +134,7 @@ impl Placement {
     #[must_use]
     pub fn body_location(&self) -> Location {
         match self.state {
-            State::Moving(Move { step: Step::Starting { from: Some(from), .. }, .. }) => from,
+            State::Migrating(Move { step: Step::Starting { from: Some(from), .. }, .. }) => from,
             _ => self.location,
         }
     }
@@ -143,15 +143,15 @@ impl Placement {
     #[must_use]
     pub fn destination(&self) -> Option<Location> {
         match self.state {
-            State::Moving(Move { to, .. }) => Some(to),
+            State::Migrating(Move { to, .. }) => Some(to),
             _ => None,
         }
     }
 
     /// Returns where the family is running, or `None` while it is frozen for a migration.
     #[must_use]
-    pub fn runs_at(&self) -> Option<Location> {
-        let State::Moving(Move { step, .. }) = self.state else { return Some(self.location) };
+    pub fn running_location(&self) -> Option<Location> {
+        let State::Migrating(Move { step, .. }) = self.state else { return Some(self.location) };
         let is_frozen = matches!(step, Step::Capturing | Step::Restoring(_) | Step::Starting { .. });
         (!is_frozen).then_some(self.location)
     }
@@ -162,10 +162,10 @@ impl Placement {
     #[must_use]
     pub fn call_reply_target(&self) -> Option<Location> {
         match self.state {
-            State::Moving(Move {
+            State::Migrating(Move {
                 to: Location::Home, step: Step::Capturing | Step::Restoring(_), ..
             }) => Some(self.location),
-            _ => self.runs_at(),
+            _ => self.running_location(),
         }
     }
 
@@ -173,7 +173,7 @@ impl Placement {
     #[must_use]
     pub fn pending_request(&self) -> Option<(Location, HandoffRequest)> {
         match self.state {
-            State::Moving(moving) => self.step_request(moving),
+            State::Migrating(moving) => self.step_request(moving),
             State::Resuming { former, .. } => {
                 Some((self.location, HandoffRequest::Resume { former, epoch: self.epoch }))
             }
@@ -189,22 +189,22 @@ impl Placement {
 
     /// Returns the phase of the current migration.
     #[must_use]
-    pub fn phase(&self) -> Phase {
+    pub fn phase(&self) -> PlacementPhase {
         let step = match self.state {
-            State::Settled => return Phase::Settled,
-            State::Resuming { .. } => return Phase::Resuming,
-            State::Lost => return Phase::Lost,
-            State::Moving(Move { step, .. }) => step,
+            State::Settled => return PlacementPhase::Settled,
+            State::Resuming { .. } => return PlacementPhase::Resuming,
+            State::Lost => return PlacementPhase::Lost,
+            State::Migrating(Move { step, .. }) => step,
         };
         match step {
-            Step::RecordingEpoch => Phase::RecordingEpoch,
-            Step::Preparing => Phase::Preparing,
-            Step::Copying => Phase::Copying,
-            Step::Stopping => Phase::Stopping,
-            Step::Capturing => Phase::Capturing,
-            Step::Restoring(_) => Phase::Restoring,
-            Step::Starting { from: Some(_), .. } => Phase::Starting,
-            Step::Starting { from: None, .. } => Phase::StartingWithoutSource,
+            Step::RecordingEpoch => PlacementPhase::RecordingEpoch,
+            Step::Preparing => PlacementPhase::Preparing,
+            Step::Copying => PlacementPhase::Copying,
+            Step::Stopping => PlacementPhase::Stopping,
+            Step::Capturing => PlacementPhase::Capturing,
+            Step::Restoring(_) => PlacementPhase::Restoring,
+            Step::Starting { from: Some(_), .. } => PlacementPhase::Starting,
+            Step::Starting { from: None, .. } => PlacementPhase::StartingWithoutSource,
         }
     }
 
@@ -223,17 +223,17 @@ impl Placement {
     /// Handles one event and returns the actions to perform, in order.
     pub fn step(&mut self, event: Event) -> Vec<Action> {
         match (event, self.state) {
-            (Event::MoveRequested(_), State::Lost) => vec![Action::NotMoved(Reason::AlreadyLost)],
-            (Event::MoveRequested(to), State::Settled) => self.start_move(to),
-            (Event::MoveRequested(_), _) => vec![Action::NotMoved(Reason::AlreadyMoving)],
+            (Event::MigrationRequested(_), State::Lost) => vec![Action::NotMigrated(Reason::AlreadyLost)],
+            (Event::MigrationRequested(to), State::Settled) => self.start_move(to),
+            (Event::MigrationRequested(_), _) => vec![Action::NotMigrated(Reason::AlreadyMigrating)],
             (_, State::Lost) => Vec::new(),
             (Event::LocationGone(location), _) => self.on_location_gone(location),
             (_, State::Settled) => Vec::new(),
-            (event, State::Moving(moving)) => self.on_move_event(event, moving),
+            (event, State::Migrating(moving)) => self.on_move_event(event, moving),
             (Event::Replied(location, HandoffReply::Running(epoch)), State::Resuming { reason, .. })
                 if location == self.location && epoch == self.epoch =>
             {
-                self.finish_move(Action::NotMoved(reason))
+                self.finish_move(Action::NotMigrated(reason))
             }
             (Event::StepTimedOut, State::Resuming { former, .. }) => {
                 vec![Action::Send(self.location, HandoffRequest::Resume { former, epoch: self.epoch })]
@@ -249,18 +249,18 @@ impl Placement {
     /// That includes calls from an earlier epoch, made before an aborted migration. No location can know a later epoch
     /// than home.
     pub fn on_call(&mut self, location: Location, epoch: Epoch) -> (CallVerdict, Vec<Action>) {
-        if let State::Moving(Move { to, step, .. }) = self.state {
+        if let State::Migrating(Move { to, step, .. }) = self.state {
             let is_undecided = matches!(step, Step::Starting { from, .. } if from == Some(location));
             if is_undecided || location == to {
                 return (CallVerdict::Defer, Vec::new());
             }
         }
         if location != self.location || epoch > self.epoch || self.state == State::Lost {
-            return (CallVerdict::Fence, Vec::new());
+            return (CallVerdict::RejectStale, Vec::new());
         }
         let actions = match self.state {
             State::Resuming { reason, .. } if epoch == self.epoch => {
-                self.finish_move(Action::NotMoved(reason))
+                self.finish_move(Action::NotMigrated(reason))
             }
             _ => Vec::new(),
         };

@@ -6,10 +6,10 @@ use crate::{HandoffReply, HandoffRequest, Location};
 impl Placement {
     pub(super) fn start_move(&mut self, to: Location) -> Vec<Action> {
         if to == self.location {
-            return vec![Action::NotMoved(Reason::AlreadyThere)];
+            return vec![Action::NotMigrated(Reason::AlreadyThere)];
         }
         let new_epoch = self.issued_epoch_max.next();
-        self.state = State::Moving(Move { to, new_epoch, step: Step::RecordingEpoch });
+        self.state = State::Migrating(Move { to, new_epoch, step: Step::RecordingEpoch });
         // Reserve one epoch for the migration and one for a rollback.
         vec![Action::RecordEpoch(new_epoch.next())]
     }
@@ -53,7 +53,7 @@ impl Placement {
                 self.enter_step(moving, starting)
             }
             (Step::Starting { from, former }, _) => {
-                let mut actions = self.finish_move(Action::Moved);
+                let mut actions = self.finish_move(Action::Migrated);
                 // Discard the old copy before anything else is done for the family at home.
                 actions.splice(0..0, from.map(|from| Action::Send(from, HandoffRequest::Discard(former))));
                 actions
@@ -65,13 +65,13 @@ impl Placement {
     /// Handles the exit of a location's warden, unless the family is lost already.
     pub(super) fn on_location_gone(&mut self, location: Location) -> Vec<Action> {
         let (reason, is_current) = (Reason::LocationGone(location), location == self.location);
-        let State::Moving(moving) = self.state else {
+        let State::Migrating(moving) = self.state else {
             return if is_current { self.mark_lost(reason) } else { Vec::new() };
         };
         match moving.step {
             Step::Starting { from, former } if from == Some(location) => {
                 // The source is gone, so the migration can no longer be rolled back.
-                self.state = State::Moving(Move { step: Step::Starting { from: None, former }, ..moving });
+                self.state = State::Migrating(Move { step: Step::Starting { from: None, former }, ..moving });
                 Vec::new()
             }
             Step::Starting { from: None, .. } if is_current => self.mark_lost(reason),
@@ -88,7 +88,7 @@ impl Placement {
     /// Advances a migration to this step, and sends the step's request.
     fn enter_step(&mut self, moving: Move, step: Step) -> Vec<Action> {
         let moving = Move { step, ..moving };
-        self.state = State::Moving(moving);
+        self.state = State::Migrating(moving);
         Vec::from_iter(self.step_request(moving).map(|(location, request)| Action::Send(location, request)))
     }
 
@@ -113,10 +113,10 @@ impl Placement {
         let Move { to, new_epoch, step } = moving;
         let discard_destination = Action::Send(to, HandoffRequest::Discard(new_epoch));
         let (location, former) = match step {
-            Step::RecordingEpoch => return self.finish_move(Action::NotMoved(reason)),
+            Step::RecordingEpoch => return self.finish_move(Action::NotMigrated(reason)),
             Step::Preparing => {
                 self.state = State::Settled;
-                return vec![Action::NotMoved(reason), discard_destination];
+                return vec![Action::NotMigrated(reason), discard_destination];
             }
             // Without a resume request, a source that is copying would keep copying.
             Step::Copying | Step::Stopping | Step::Capturing | Step::Restoring(_) => {

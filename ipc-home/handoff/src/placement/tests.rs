@@ -1,6 +1,6 @@
 use super::*;
 use crate::Incarnation;
-use crate::fixtures::{DIGEST, reply_to};
+use crate::fixtures::{SAMPLE_DIGEST, reply_to};
 
 const B: Location = Location::Guest(Incarnation(1));
 const C: Location = Location::Guest(Incarnation(2));
@@ -11,7 +11,7 @@ fn move_until(
     to: Location,
     until: Option<fn(&HandoffRequest) -> bool>,
 ) -> Vec<Action> {
-    let mut actions = placement.step(Event::MoveRequested(to));
+    let mut actions = placement.step(Event::MigrationRequested(to));
     let mut all = Vec::new();
     while !actions.is_empty() {
         let mut next = Vec::new();
@@ -25,7 +25,7 @@ fn move_until(
                         next.extend(placement.step(Event::Replied(location, reply)));
                     }
                 }
-                Action::Moved | Action::NotMoved(_) | Action::FamilyLost(_) => {}
+                Action::Migrated | Action::NotMigrated(_) | Action::FamilyLost(_) => {}
             }
         }
         actions = next;
@@ -38,7 +38,7 @@ fn migrates_to_two_guests_and_back_home() {
     let mut placement = Placement::at_home(Epoch(0));
     for (to, epoch) in [(B, 1), (C, 2), (Location::Home, 3)] {
         let actions = move_until(&mut placement, to, None);
-        assert_eq!(actions.last(), Some(&Action::Moved), "{actions:?}");
+        assert_eq!(actions.last(), Some(&Action::Migrated), "{actions:?}");
         assert_eq!((placement.location(), placement.epoch()), (to, Epoch(epoch)));
         assert!(placement.is_settled());
     }
@@ -47,7 +47,7 @@ fn migrates_to_two_guests_and_back_home() {
 #[test]
 fn replies_have_no_target_while_frozen_between_guests() {
     let at = |placement: &Placement| {
-        (placement.body_location(), placement.runs_at(), placement.call_reply_target())
+        (placement.body_location(), placement.running_location(), placement.call_reply_target())
     };
     let mut placement = Placement::at_home(Epoch(0));
     move_until(&mut placement, B, None);
@@ -57,8 +57,8 @@ fn replies_have_no_target_while_frozen_between_guests() {
         assert_eq!(at(&moving), (B, Some(B), Some(B)));
         moving.step(Event::Replied(B, HandoffReply::Stopped(Epoch(1))));
         assert_eq!(at(&moving), (B, None, listener));
-        moving.step(Event::Replied(B, HandoffReply::Taken(Epoch(1), DIGEST)));
-        moving.step(Event::Replied(to, HandoffReply::Accepted(Epoch(2), DIGEST)));
+        moving.step(Event::Replied(B, HandoffReply::Taken(Epoch(1), SAMPLE_DIGEST)));
+        moving.step(Event::Replied(to, HandoffReply::Accepted(Epoch(2), SAMPLE_DIGEST)));
         assert_eq!(at(&moving), (B, None, None));
         moving.step(Event::Replied(to, HandoffReply::Running(Epoch(2))));
         assert_eq!(at(&moving), (to, Some(to), Some(to)));
@@ -68,15 +68,15 @@ fn replies_have_no_target_while_frozen_between_guests() {
 #[test]
 fn epoch_is_recorded_first_and_covers_a_rollback() {
     let mut placement = Placement::at_home(Epoch(4));
-    assert_eq!(placement.step(Event::MoveRequested(B)), [Action::RecordEpoch(Epoch(6))]);
+    assert_eq!(placement.step(Event::MigrationRequested(B)), [Action::RecordEpoch(Epoch(6))]);
     assert_eq!(placement.step(Event::EpochRecorded), [Action::Send(B, HandoffRequest::Prepare(Epoch(5)))]);
 }
 
 #[test]
 fn nothing_is_sent_if_recording_fails() {
     let mut placement = Placement::at_home(Epoch(0));
-    placement.step(Event::MoveRequested(B));
-    assert_eq!(placement.step(Event::EpochNotRecorded), [Action::NotMoved(Reason::EpochNotRecorded)]);
+    placement.step(Event::MigrationRequested(B));
+    assert_eq!(placement.step(Event::EpochNotRecorded), [Action::NotMigrated(Reason::EpochNotRecorded)]);
     assert!(placement.is_settled());
 }
 
@@ -87,9 +87,9 @@ fn timeout_while_preparing_needs_no_rollback() {
     let timed_out = Reason::TimedOut(HandoffRequest::Prepare(Epoch(1)));
     assert_eq!(
         placement.step(Event::StepTimedOut),
-        [Action::NotMoved(timed_out), Action::Send(B, HandoffRequest::Discard(Epoch(1)))]
+        [Action::NotMigrated(timed_out), Action::Send(B, HandoffRequest::Discard(Epoch(1)))]
     );
-    assert_eq!(move_until(&mut placement, B, None).last(), Some(&Action::Moved));
+    assert_eq!(move_until(&mut placement, B, None).last(), Some(&Action::Migrated));
 }
 
 #[test]
@@ -102,11 +102,11 @@ fn stopped_source_resumes_in_a_new_epoch() {
     assert_eq!(actions, [Action::Send(B, resume), Action::Send(C, HandoffRequest::Discard(Epoch(2)))]);
     // A call made before the stop comes from the valid body, but does not prove that the body has resumed.
     assert_eq!(placement.on_call(B, Epoch(1)), (CallVerdict::Execute, Vec::new()));
-    assert_eq!(placement.on_call(B, Epoch(4)).0, CallVerdict::Fence);
+    assert_eq!(placement.on_call(B, Epoch(4)).0, CallVerdict::RejectStale);
     let timed_out = Reason::TimedOut(HandoffRequest::Stop(Epoch(1)));
     assert_eq!(
         placement.step(Event::Replied(B, HandoffReply::Running(Epoch(3)))),
-        [Action::NotMoved(timed_out)]
+        [Action::NotMigrated(timed_out)]
     );
     assert_eq!(placement.on_call(B, Epoch(3)).0, CallVerdict::Execute);
 }
@@ -115,7 +115,7 @@ fn stopped_source_resumes_in_a_new_epoch() {
 fn nothing_is_committed_without_the_right_digest() {
     let mut placement = Placement::at_home(Epoch(0));
     move_until(&mut placement, B, Some(|request| matches!(request, HandoffRequest::Accept(..))));
-    assert_eq!(placement.step(Event::Replied(B, HandoffReply::Accepted(Epoch(1), Digest(8)))), []);
+    assert_eq!(placement.step(Event::Replied(B, HandoffReply::Accepted(Epoch(1), StateDigest(8)))), []);
     assert_eq!(placement.location(), Location::Home);
 }
 
@@ -130,7 +130,7 @@ fn rollback_after_commit_is_possible_only_before_the_family_runs() {
     run_until_start(&mut idle);
     let resume = HandoffRequest::Resume { former: Epoch(1), epoch: Epoch(3) };
     assert_eq!(idle.step(Event::LocationGone(C))[0], Action::Send(B, resume));
-    assert_eq!(idle.on_call(C, Epoch(2)).0, CallVerdict::Fence);
+    assert_eq!(idle.on_call(C, Epoch(2)).0, CallVerdict::RejectStale);
 
     let mut active = Placement::at_home(Epoch(0));
     run_until_start(&mut active);
@@ -142,10 +142,10 @@ fn rollback_after_commit_is_possible_only_before_the_family_runs() {
         );
     }
     let actions = active.step(Event::Replied(C, HandoffReply::Running(Epoch(2))));
-    assert_eq!(actions, [Action::Send(B, HandoffRequest::Discard(Epoch(1))), Action::Moved]);
+    assert_eq!(actions, [Action::Send(B, HandoffRequest::Discard(Epoch(1))), Action::Migrated]);
     assert_eq!(
         [B, C].map(|location| active.on_call(location, Epoch(1)).0),
-        [CallVerdict::Fence, CallVerdict::Execute]
+        [CallVerdict::RejectStale, CallVerdict::Execute]
     );
     assert_eq!(active.step(Event::LocationGone(C)), [Action::FamilyLost(Reason::LocationGone(C))]);
 }
@@ -157,21 +157,24 @@ fn start_is_retried_when_the_source_is_gone() {
     move_until(&mut placement, C, Some(|request| matches!(request, HandoffRequest::Start(_))));
     assert_eq!(placement.step(Event::LocationGone(B)), []);
     assert_eq!(placement.step(Event::StepTimedOut), [Action::Send(C, HandoffRequest::Start(Epoch(2)))]);
-    assert_eq!(placement.step(Event::Replied(C, HandoffReply::Running(Epoch(2)))), [Action::Moved]);
+    assert_eq!(placement.step(Event::Replied(C, HandoffReply::Running(Epoch(2)))), [Action::Migrated]);
 }
 
 #[test]
 fn rejected_move_requests_change_nothing() {
     let mut placement = Placement::at_home(Epoch(0));
     assert_eq!(
-        placement.step(Event::MoveRequested(Location::Home)),
-        [Action::NotMoved(Reason::AlreadyThere)]
+        placement.step(Event::MigrationRequested(Location::Home)),
+        [Action::NotMigrated(Reason::AlreadyThere)]
     );
-    placement.step(Event::MoveRequested(B));
-    assert_eq!(placement.step(Event::MoveRequested(C)), [Action::NotMoved(Reason::AlreadyMoving)]);
+    placement.step(Event::MigrationRequested(B));
+    assert_eq!(placement.step(Event::MigrationRequested(C)), [Action::NotMigrated(Reason::AlreadyMigrating)]);
     placement.step(Event::EpochRecorded);
     assert_eq!(placement.step(Event::LocationGone(C)), []);
-    assert!(matches!(placement.step(Event::LocationGone(B))[0], Action::NotMoved(Reason::LocationGone(_))));
+    assert!(matches!(
+        placement.step(Event::LocationGone(B))[0],
+        Action::NotMigrated(Reason::LocationGone(_))
+    ));
 }
 
 #[test]
@@ -179,6 +182,6 @@ fn a_lost_family_stays_lost() {
     let mut placement = Placement::at_home(Epoch(0));
     move_until(&mut placement, B, None);
     assert_eq!(placement.step(Event::LocationGone(B)), [Action::FamilyLost(Reason::LocationGone(B))]);
-    assert_eq!(placement.on_call(B, Epoch(1)).0, CallVerdict::Fence);
-    assert_eq!(placement.step(Event::MoveRequested(C)), [Action::NotMoved(Reason::AlreadyLost)]);
+    assert_eq!(placement.on_call(B, Epoch(1)).0, CallVerdict::RejectStale);
+    assert_eq!(placement.step(Event::MigrationRequested(C)), [Action::NotMigrated(Reason::AlreadyLost)]);
 }

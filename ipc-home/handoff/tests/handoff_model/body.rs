@@ -1,6 +1,6 @@
 //! The modelled program: each thread makes one call after another, with a freely chosen boolean argument.
 
-use handoff::Digest;
+use handoff::StateDigest;
 
 /// A sequence of calls, one bit per call, as seen by a thread or by the outside world.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -69,16 +69,16 @@ pub(crate) struct BodyState {
 }
 
 impl BodyState {
-    pub(crate) fn digest(self) -> Digest {
+    pub(crate) fn digest(self) -> StateDigest {
         let packed = self.threads.iter().fold(0, |packed, Thread { history, outstanding }| {
             let outstanding = outstanding.map_or(0, |choice| 1 + u64::from(choice));
             packed << 24 | u64::from(history.calls) << 16 | u64::from(history.bits) << 8 | outstanding
         });
-        Digest(packed)
+        StateDigest(packed)
     }
 
     /// Decodes a received image. In this model the digest encodes the whole image.
-    pub(crate) fn from_digest(digest: Digest) -> BodyState {
+    pub(crate) fn from_digest(digest: StateDigest) -> BodyState {
         let mut packed = digest.0;
         let mut take = || {
             let byte = u8::try_from(packed & 0xff).unwrap_or(0);

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 use handoff::decide::{GuestEvent, HomeEvent};
-use handoff::placement::{CallVerdict, Phase};
+use handoff::placement::{CallVerdict, PlacementPhase};
 use handoff::{HandoffReply, HandoffRequest, Location, State};
 
 /// The names of a state and an event.
@@ -26,7 +26,7 @@ pub(crate) fn take_covered() -> (BTreeSet<StateEventPair>, BTreeSet<StateEventPa
     COVERED.take()
 }
 
-pub(crate) fn record_home_input(phase: Phase, input: HomeInput) {
+pub(crate) fn record_home_input(phase: PlacementPhase, input: HomeInput) {
     COVERED.with_borrow_mut(|(home, _)| home.insert((phase_name(phase), input_name(input))));
 }
 
@@ -34,19 +34,19 @@ pub(crate) fn record_guest_event(state: State, event: GuestEvent) {
     COVERED.with_borrow_mut(|(_, guests)| guests.insert((state_name(state), event_name(event))));
 }
 
-fn phase_name(phase: Phase) -> &'static str {
+fn phase_name(phase: PlacementPhase) -> &'static str {
     match phase {
-        Phase::Settled => "Settled",
-        Phase::RecordingEpoch => "Recording",
-        Phase::Preparing => "Preparing",
-        Phase::Copying => "Copying",
-        Phase::Stopping => "Stopping",
-        Phase::Capturing => "Taking",
-        Phase::Restoring => "Accepting",
-        Phase::Starting => "Starting",
-        Phase::StartingWithoutSource => "Bound",
-        Phase::Resuming => "Resuming",
-        Phase::Lost => "Lost",
+        PlacementPhase::Settled => "Settled",
+        PlacementPhase::RecordingEpoch => "Recording",
+        PlacementPhase::Preparing => "Preparing",
+        PlacementPhase::Copying => "Copying",
+        PlacementPhase::Stopping => "Stopping",
+        PlacementPhase::Capturing => "Taking",
+        PlacementPhase::Restoring => "Accepting",
+        PlacementPhase::Starting => "Starting",
+        PlacementPhase::StartingWithoutSource => "Bound",
+        PlacementPhase::Resuming => "Resuming",
+        PlacementPhase::Lost => "Lost",
     }
 }
 
@@ -66,8 +66,8 @@ pub(crate) const PHASES: [&str; 11] = [
 
 fn input_name(input: HomeInput) -> &'static str {
     match input {
-        HomeInput::Event(HomeEvent::MoveRequested(Location::Home)) => "order home",
-        HomeInput::Event(HomeEvent::MoveRequested(Location::Guest(_))) => "order away",
+        HomeInput::Event(HomeEvent::MigrationRequested(Location::Home)) => "order home",
+        HomeInput::Event(HomeEvent::MigrationRequested(Location::Guest(_))) => "order away",
         HomeInput::Event(HomeEvent::EpochRecorded) => "recorded",
         HomeInput::Event(HomeEvent::EpochNotRecorded) => "not recorded",
         // This event alone changes no state.
@@ -85,7 +85,7 @@ fn input_name(input: HomeInput) -> &'static str {
         HomeInput::Event(HomeEvent::RequestFailed(..)) => "Failed",
         HomeInput::Call(CallVerdict::Execute) => "call that counts",
         HomeInput::Call(CallVerdict::Defer) => "call that may count",
-        HomeInput::Call(CallVerdict::Fence) => "call of another body",
+        HomeInput::Call(CallVerdict::RejectStale) => "call of another body",
     }
 }
 
@@ -123,7 +123,7 @@ pub(crate) const STATES: [&str; 7] = ["Empty", "Prepared", "Accepted", "Runs", "
 
 fn event_name(event: GuestEvent) -> &'static str {
     let [requested, completed, failed] = match event {
-        GuestEvent::Fenced(_) => return "fenced",
+        GuestEvent::EpochFenced(_) => return "fenced",
         GuestEvent::Requested(request)
         | GuestEvent::RequestCompleted(request, _)
         | GuestEvent::RequestFailed(request) => {

@@ -39,9 +39,9 @@ impl World {
                 HomeAction::DismissGuest(guest, epoch) => {
                     self.send_request(guest, HandoffRequest::Discard(epoch))
                 }
-                HomeAction::Moved
-                | HomeAction::MoveRefused(_)
-                | HomeAction::NotMoved(_)
+                HomeAction::Migrated
+                | HomeAction::MigrationRefused(_)
+                | HomeAction::NotMigrated(_)
                 | HomeAction::FamilyLost(_) => {}
             }
         }
@@ -177,7 +177,7 @@ impl World {
         coverage::record_home_input(phase, coverage::HomeInput::Call(verdict));
         self.run_home_actions(actions);
         match self.weakening.map_or(verdict, |weakening| weakening.weaken_verdict(verdict)) {
-            CallVerdict::Fence => {
+            CallVerdict::RejectStale => {
                 self.send(Packet::Fenced(from, epoch));
                 return Ok(());
             }
@@ -245,7 +245,7 @@ impl World {
                 let recorded =
                     if self.weakening == Some(Weakening::EpochsAreReused) { Epoch(0) } else { self.recorded };
                 self.original = OriginalProcess::Running(content);
-                self.home = decide::Home::new(recorded);
+                self.home = decide::HomeMachine::new(recorded);
                 self.replies = Default::default();
                 self.arrived = None;
             }

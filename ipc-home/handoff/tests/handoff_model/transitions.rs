@@ -23,9 +23,9 @@ impl World {
                     });
                     self.home.step(HomeEvent::GuestJoined(guest));
                 }
-                self.handle_home_event(HomeEvent::MoveRequested(to));
+                self.handle_home_event(HomeEvent::MigrationRequested(to));
             }
-            Step::CompetingMigrate(to) => self.handle_home_event(HomeEvent::MoveRequested(to)),
+            Step::CompetingMigrate(to) => self.handle_home_event(HomeEvent::MigrationRequested(to)),
             Step::Timeout => {
                 if let Some((location, request)) = self.home.placement().pending_request() {
                     self.handle_home_event(HomeEvent::RequestFailed(location, request));
@@ -67,7 +67,9 @@ impl World {
                     self.handle_guest_event(to, GuestEvent::Requested(request), false)
                 }
                 Packet::Return(_, thread, seq, choice) => return self.deliver_reply(to, thread, seq, choice),
-                Packet::Fenced(_, epoch) => self.handle_guest_event(to, GuestEvent::Fenced(epoch), false),
+                Packet::Fenced(_, epoch) => {
+                    self.handle_guest_event(to, GuestEvent::EpochFenced(epoch), false)
+                }
                 Packet::Reply(_, reply) => {
                     self.handle_home_event(HomeEvent::Replied(Location::Guest(to), reply))
                 }
@@ -88,7 +90,7 @@ impl World {
             Packet::Request(to, request) => {
                 self.handle_guest_event(to, GuestEvent::Requested(request), false)
             }
-            Packet::Fenced(to, epoch) => self.handle_guest_event(to, GuestEvent::Fenced(epoch), false),
+            Packet::Fenced(to, epoch) => self.handle_guest_event(to, GuestEvent::EpochFenced(epoch), false),
             Packet::Return(to, thread, seq, choice) => return self.deliver_reply(to, thread, seq, choice),
             Packet::Reply(from, reply) => {
                 self.handle_home_event(HomeEvent::Replied(Location::Guest(from), reply))
@@ -171,7 +173,7 @@ impl World {
         incarnation: Incarnation,
         request: HandoffRequest,
         is_corrupted: bool,
-    ) -> Option<handoff::Digest> {
+    ) -> Option<handoff::StateDigest> {
         let weakening = self.weakening;
         let warden = self.warden(incarnation);
         match request {

@@ -49,7 +49,7 @@ pub(crate) enum Weakening {
 impl Weakening {
     pub(crate) fn weaken_verdict(self, verdict: CallVerdict) -> CallVerdict {
         match (self, verdict) {
-            (Weakening::NoFencing, CallVerdict::Fence)
+            (Weakening::NoFencing, CallVerdict::RejectStale)
             | (Weakening::RollbackAfterCalls, CallVerdict::Defer) => CallVerdict::Execute,
             _ => verdict,
         }

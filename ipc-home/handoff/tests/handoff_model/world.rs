@@ -10,7 +10,7 @@
 
 use handoff::decide;
 use handoff::replies::ReplyCache;
-use handoff::{Digest, HandoffReply, HandoffRequest, Incarnation, Location, State};
+use handoff::{HandoffReply, HandoffRequest, Incarnation, Location, State, StateDigest};
 use transport::Epoch;
 
 use crate::body::{BodyState, History, THREADS_MAX, Thread};
@@ -74,7 +74,7 @@ pub(crate) struct Warden {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct World {
-    pub(crate) home: decide::Home,
+    pub(crate) home: decide::HomeMachine,
     pub(crate) replies: [ReplyCache<bool>; THREADS_MAX],
     /// The calls executed for each thread, natively or on behalf of a body.
     pub(crate) log: [History; THREADS_MAX],
@@ -109,7 +109,7 @@ pub(crate) enum Step {
     Timeout,
     Deliver(Packet),
     /// Delivers a corrupted image, in which the body's last change is lost.
-    DeliverCorrupted(Incarnation, Epoch, Digest),
+    DeliverCorrupted(Incarnation, Epoch, StateDigest),
     /// Delivers a packet to the wrong warden; enabled only by the matching weakening.
     Misdeliver(Packet, Incarnation),
     /// A thread at home makes its next call with this argument.
@@ -130,7 +130,7 @@ pub(crate) enum Step {
 impl World {
     pub(crate) fn new(budget: Budget, weakening: Option<Weakening>) -> World {
         World {
-            home: decide::Home::new(Epoch(0)),
+            home: decide::HomeMachine::new(Epoch(0)),
             replies: Default::default(),
             log: Default::default(),
             recorded: Epoch(0),

@@ -40,7 +40,7 @@ pub(crate) struct LocalFd {
     /// UID of the local program. Blocking calls are charged to this user.
     uid: u32,
     /// Whether a program passed this descriptor with `SCM_RIGHTS`, and so may have kept a copy.
-    is_from_program: bool,
+    is_passed_fd: bool,
     /// A pipe read whose result has not been consumed yet.
     pending_read: Mutex<Option<JoinHandle<Result<Bytes, Errno>>>>,
     pub(crate) id: LocalFdId,
@@ -81,10 +81,10 @@ impl LocalFd {
         }
         Ok(LocalFd {
             id: (unix::cached_stat(&descriptor)?.id.1, ipc_kind),
-            descriptor: readiness::register_shared(Arc::new(descriptor))?,
+            descriptor: readiness::register_shared_fd(Arc::new(descriptor))?,
             ipc_kind,
             uid,
-            is_from_program: is_passed,
+            is_passed_fd: is_passed,
             pending_read: Mutex::new(None),
             peeked_bytes: Cell::new(None),
             leave_unread_max: Cell::new(usize::MAX),

@@ -14,7 +14,7 @@ use rustix::buffer::spare_capacity;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-use super::read::CHUNK_BYTES;
+use super::read::READ_CHUNK_BYTES;
 use super::{LocalFd, ReadOutcome};
 use crate::{blocking, unix};
 
@@ -72,7 +72,7 @@ impl LocalFd {
     where
         W: FnOnce(&OwnedFd) -> Result<T, Errno>,
     {
-        let (pipe, is_passed) = (Arc::clone(self.descriptor.get_ref()), self.is_from_program);
+        let (pipe, is_passed) = (Arc::clone(self.descriptor.get_ref()), self.is_passed_fd);
         move || if is_passed { work(&open_pipe(&pipe, access)?) } else { work(&pipe) }
     }
 }
@@ -84,7 +84,7 @@ pub(crate) fn open_pipe(file: &OwnedFd, access: OFlags) -> Result<OwnedFd, Errno
 }
 
 fn read_chunk(pipe: &OwnedFd) -> Result<Bytes, Errno> {
-    let mut buffer = Vec::with_capacity(CHUNK_BYTES);
+    let mut buffer = Vec::with_capacity(READ_CHUNK_BYTES);
     rustix::io::read(pipe, spare_capacity(&mut buffer))?;
     Ok(Bytes::copy_from_slice(&buffer))
 }

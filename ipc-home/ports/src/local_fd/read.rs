@@ -69,7 +69,7 @@ impl LocalFd {
         }
         let read = with_message_buffer(|buffer| match self.ipc_kind {
             IpcKind::PipeReader | IpcKind::PipeWriter => Err(rustix::io::Errno::NOTSOCK.into()),
-            IpcKind::Socket(SocketKind::Stream) => self.read_bytes(&mut buffer[..CHUNK_BYTES]),
+            IpcKind::Socket(SocketKind::Stream) => self.read_bytes(&mut buffer[..READ_CHUNK_BYTES]),
             IpcKind::Socket(kind) => self.read_message(kind, buffer),
         });
         match read {
@@ -92,8 +92,8 @@ impl LocalFd {
         let fds = classify_fds(peeked.descriptors)?;
         self.consume_peeked()?;
         // Never leave a message with descriptors unread: that would keep them open.
-        self.leave_or_consume_last(peeked.bytes, kind == SocketKind::Seqpacket && fds.is_empty())?;
-        Ok(ReadOutcome::Message(Bytes::copy_from_slice(&buffer[..peeked.bytes]), fds))
+        self.finish_peeked_read(peeked.data_len, kind == SocketKind::Seqpacket && fds.is_empty())?;
+        Ok(ReadOutcome::Message(Bytes::copy_from_slice(&buffer[..peeked.data_len]), fds))
     }
 
     fn read_bytes(&self, buffer: &mut [u8]) -> io::Result<ReadOutcome> {
@@ -101,12 +101,12 @@ impl LocalFd {
         if recv(&self.descriptor, &mut [0], RecvFlags::OOB | RecvFlags::PEEK | RecvFlags::DONTWAIT).is_ok() {
             return Err(io::Error::other("out-of-band data cannot be sent between nodes"));
         }
-        let ReceivedMessage { bytes: count @ 1.., descriptors, .. } = peeked? else {
+        let ReceivedMessage { data_len: count @ 1.., descriptors, .. } = peeked? else {
             return Ok(ReadOutcome::Eof);
         };
         let mut bytes = Bytes::copy_from_slice(&buffer[..count]);
         if classify_fds(descriptors)?.is_empty() {
-            self.consume_all_but_last(count, buffer)?;
+            self.consume_all_but_last_byte(count, buffer)?;
             return Ok(ReadOutcome::Message(bytes, Vec::new()));
         }
         // The descriptors are attached to one of these bytes or to a later one. Only reading byte by byte reveals
@@ -114,10 +114,10 @@ impl LocalFd {
         self.consume_peeked()?;
         let searched = count.min(FD_SEARCH_BYTES_MAX);
         for at in 0..searched {
-            let received = receive(self.descriptor.as_fd(), &mut [0], false)?.charge_to_user(self.uid);
+            let received = receive(self.descriptor.as_fd(), &mut [0], false)?.attribute_fds_to(self.uid);
             let fds = classify_fds(received.descriptors)?;
             if !fds.is_empty() {
-                self.consume_all_but_last(count - at - 1, buffer)?;
+                self.consume_all_but_last_byte(count - at - 1, buffer)?;
                 let with_fds = ReadOutcome::Message(bytes.split_off(at), fds);
                 if at == 0 {
                     return Ok(with_fds);
@@ -132,19 +132,19 @@ impl LocalFd {
 
     /// Removes from the socket the byte that the previous read left there, and all but the last of `count` peeked
     /// bytes.
-    fn consume_all_but_last(&self, count: usize, buffer: &mut [u8]) -> io::Result<()> {
+    fn consume_all_but_last_byte(&self, count: usize, buffer: &mut [u8]) -> io::Result<()> {
         let Some(others) = count.checked_sub(1) else { return Ok(()) };
         let mut remaining = others + usize::from(self.peeked_bytes.take().is_some());
         while remaining > 0 {
             let consumed = NonZero::new(self.consume(&mut buffer[..remaining])?);
             remaining -= consumed.ok_or(io::ErrorKind::UnexpectedEof)?.get();
         }
-        self.leave_or_consume_last(count, true)
+        self.finish_peeked_read(count, true)
     }
 
     /// Finishes a read of `bytes` bytes whose last byte or message was only peeked at. If allowed, that stays in the
     /// socket, so that a relay crash resets the connection. Otherwise it is consumed.
-    fn leave_or_consume_last(&self, bytes: usize, may_leave: bool) -> io::Result<()> {
+    fn finish_peeked_read(&self, bytes: usize, may_leave: bool) -> io::Result<()> {
         self.peeked_bytes.set(Some(bytes));
         if may_leave && bytes <= self.leave_unread_max.get() { Ok(()) } else { self.consume_peeked() }
     }
@@ -153,7 +153,7 @@ impl LocalFd {
         loop {
             match receive(self.descriptor.as_fd(), buffer, true) {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionReset => self.was_reset.set(true),
-                peeked => return peeked.map(|peeked| peeked.charge_to_user(self.uid)),
+                peeked => return peeked.map(|peeked| peeked.attribute_fds_to(self.uid)),
             }
         }
     }
@@ -182,7 +182,7 @@ pub(crate) fn with_message_buffer<T>(work: impl FnOnce(&mut [u8]) -> T) -> T {
 }
 
 /// Maximum number of stream bytes in one frame.
-pub(super) const CHUNK_BYTES: usize = 128 << 10;
+pub(super) const READ_CHUNK_BYTES: usize = 128 << 10;
 
 /// Maximum number of bytes that are read one by one, to find the byte that carries passed descriptors, before other
 /// connections get a turn.

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use machine::accounts::{user_name, user_names};
 
 use super::mounts;
-use crate::names::{HOME_LINK, NODE_INFO_DIR};
+use crate::names::{HOME_SYMLINK_NAME, NODE_INFO_DIR};
 use crate::users::is_human_uid;
 
 /// Returns the user's ports directory, relative to the node's directory.
@@ -23,14 +23,14 @@ pub(super) fn user_dir(uid: u32) -> PathBuf {
 
 /// Creates this node's ports directory, the `home` symlink to it, and the directories of the users in `/etc/passwd`.
 pub(super) fn create_node_dir(root: &Path, node: &str) -> io::Result<()> {
-    let (home, previous) = (root.join(node), root.join(HOME_LINK).read_link().ok());
+    let (home, previous) = (root.join(node), root.join(HOME_SYMLINK_NAME).read_link().ok());
     create_public_dir(&home)?;
     mounts::mount_tmpfs_on_each([home.clone()], mounts::NODE_TMPFS_OPTIONS);
     if previous.as_deref() != Some(Path::new(node)) {
         // The link points elsewhere if this machine had another name. The relay removes the old directory.
         previous.iter().for_each(|previous| mounts::unmount(&root.join(previous)));
-        let _ = fs::remove_file(root.join(HOME_LINK));
-        symlink(node, root.join(HOME_LINK))?;
+        let _ = fs::remove_file(root.join(HOME_SYMLINK_NAME));
+        symlink(node, root.join(HOME_SYMLINK_NAME))?;
     }
     let users = user_names().into_keys().filter(|uid| is_human_uid(*uid) || *uid == 0);
     // Users without their own tmpfs can fill the shared one. That must not disable ports for all users.
@@ -49,7 +49,7 @@ pub(super) fn ensure_user_dir(root: &Path, uid: u32) -> io::Result<()> {
     if root.join(homing_port::user_link(uid)).exists() {
         return Ok(());
     }
-    let home = root.join(HOME_LINK);
+    let home = root.join(HOME_SYMLINK_NAME);
     let path = home.join(user_dir(uid));
     create_user_dir(&path, uid)?;
     mounts::mount_user_tmpfs(&home, [path]);
@@ -72,7 +72,7 @@ fn create_user_symlink(root: &Path, uid: u32) -> io::Result<()> {
     }
     // A dangling link is left over from a directory that root has removed.
     let _ = fs::remove_file(&link);
-    symlink(Path::new(HOME_LINK).join(user_dir(uid)), link)
+    symlink(Path::new(HOME_SYMLINK_NAME).join(user_dir(uid)), link)
 }
 
 /// Creates a directory and its missing parents with mode 0755, regardless of the umask.

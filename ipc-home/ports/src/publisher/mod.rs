@@ -21,10 +21,10 @@ use transport::text::Text;
 
 use crate::control::Member;
 use crate::names::{PORTS_MAX, PortList};
-use crate::relay::Settings;
+use crate::relay::RelaySettings;
 use crate::users::TrustRule;
 use prober::PortProber;
-use supervisor::Supervisor;
+use supervisor::RelaySupervisor;
 
 pub(crate) mod directory;
 mod mounts;
@@ -65,9 +65,9 @@ pub struct RelayConfig {
     /// Path of the relay's log file.
     pub log: PathBuf,
     /// Settings that are fixed for the relay's lifetime.
-    pub settings: Settings,
+    pub settings: RelaySettings,
     /// The rules that say on behalf of which users other nodes may connect.
-    pub trust: Vec<TrustRule>,
+    pub trust_rules: Vec<TrustRule>,
 }
 
 impl PortPublisher {
@@ -97,7 +97,7 @@ impl PortPublisher {
         self.scan(node_dir.clone(), watcher.clone()).await;
         let (own_list, cluster) = (self.own_list.subscribe(), self.cluster.subscribe());
         let supervisor =
-            Supervisor { publisher: &self, config, port_lists, warnings: &notices, own_list, cluster };
+            RelaySupervisor { publisher: &self, config, port_lists, warnings: &notices, own_list, cluster };
         tokio::join!(self.scan_loop(node_dir, watcher, &notices), supervisor.run());
     }
 

@@ -19,17 +19,17 @@ use crate::unix;
 
 /// The socket or FIFO that a port name resolves to.
 #[derive(Clone, Debug)]
-pub(crate) struct ProbedFile {
+pub(crate) struct ProbedPortFile {
     /// The socket type, or `None` if no server is listening.
-    pub(crate) kind: Option<SocketKind>,
-    pub(crate) file: Metadata,
+    pub(crate) socket_kind: Option<SocketKind>,
+    pub(crate) metadata: Metadata,
 }
 
 /// Finds out which names are sockets or FIFOs, and whether a server is listening. It caches the targets of symlinks
 /// from one scan to the next.
 #[derive(Debug, Default)]
 pub(crate) struct PortProber {
-    users: HashMap<u32, UserSymlinks>,
+    symlinks: HashMap<u32, UserSymlinks>,
     has_scanned: bool,
 }
 
@@ -37,9 +37,9 @@ pub(crate) struct PortProber {
 #[derive(Debug, Default)]
 struct UserSymlinks {
     /// The targets of the user's symlinks, as the last finished thread resolved them.
-    targets: HashMap<PortName, ProbedFile>,
+    targets: HashMap<PortName, ProbedPortFile>,
     /// The result channel and start time of the thread that is resolving the user's symlinks, if one is running.
-    resolver: Option<(Receiver<HashMap<PortName, ProbedFile>>, Instant)>,
+    resolver: Option<(Receiver<HashMap<PortName, ProbedPortFile>>, Instant)>,
 }
 
 impl PortProber {
@@ -50,7 +50,7 @@ impl PortProber {
         node_dir: &Path,
         names: Vec<PortName>,
         symlink_timeout: Duration,
-    ) -> BTreeMap<PortName, ProbedFile> {
+    ) -> BTreeMap<PortName, ProbedPortFile> {
         let Ok(tree) = PortTree::open(node_dir) else { return BTreeMap::new() };
         let (mut ports, mut links) = (BTreeMap::new(), HashMap::<u32, Vec<PortName>>::new());
         for name in names {
@@ -60,14 +60,14 @@ impl PortProber {
                 links.entry(uid).or_default().push(name);
             }
         }
-        self.users.values_mut().for_each(|user| user.join_resolver(Instant::now()));
-        self.users.retain(|uid, user| links.contains_key(uid) || user.resolver.is_some());
-        let start = |uid: &u32| self.users.entry(*uid).or_default().spawn_resolver(node_dir, &links[uid]);
+        self.symlinks.values_mut().for_each(|user| user.join_resolver(Instant::now()));
+        self.symlinks.retain(|uid, user| links.contains_key(uid) || user.resolver.is_some());
+        let start = |uid: &u32| self.symlinks.entry(*uid).or_default().spawn_resolver(node_dir, &links[uid]);
         let started: Vec<u32> = links.keys().copied().filter(start).collect();
         let has_scanned = std::mem::replace(&mut self.has_scanned, true);
         let deadline = Instant::now() + if has_scanned { symlink_timeout } else { SYMLINK_STALL_TIMEOUT };
         for (uid, names) in links {
-            let user = self.users.entry(uid).or_default();
+            let user = self.symlinks.entry(uid).or_default();
             if started.contains(&uid) {
                 user.join_resolver(deadline);
             }
@@ -78,8 +78,8 @@ impl PortProber {
     }
 
     /// Returns the users who have a symlink whose resolution has stalled.
-    pub(super) fn stalled_users(&self) -> impl Iterator<Item = u32> {
-        let running = self.users.iter().filter_map(|(uid, user)| Some((*uid, user.resolver.as_ref()?.1)));
+    pub(super) fn stalled_symlink_uids(&self) -> impl Iterator<Item = u32> {
+        let running = self.symlinks.iter().filter_map(|(uid, user)| Some((*uid, user.resolver.as_ref()?.1)));
         running.filter(|(_, started_at)| started_at.elapsed() >= SYMLINK_STALL_TIMEOUT).map(|(uid, _)| uid)
     }
 }
@@ -116,13 +116,13 @@ fn symlink_quota_uid(tree: &PortTree, name: &PortName) -> Option<u32> {
     Some(Some(tree.metadata(&name.first_component())?.uid()).filter(|uid| *uid != 0).unwrap_or(link.uid()))
 }
 
-fn follow_symlinks(node_dir: &Path, names: Vec<PortName>) -> HashMap<PortName, ProbedFile> {
+fn follow_symlinks(node_dir: &Path, names: Vec<PortName>) -> HashMap<PortName, ProbedPortFile> {
     let Ok(mut tree) = PortTree::open(node_dir) else { return HashMap::new() };
     let resolve = |name| probe_file(|| tree.open_port(&name)).map(|file| (name, file));
     names.into_iter().filter_map(resolve).collect()
 }
 
-fn probe_file(mut open: impl FnMut() -> Option<PathFd>) -> Option<ProbedFile> {
+fn probe_file(mut open: impl FnMut() -> Option<PathFd>) -> Option<ProbedPortFile> {
     let mut file = open()?;
     let mut kind = unix::probe_socket_kind(&file.proc_fd_path());
     // A server that has just renamed a new socket over its old one is not dead.
@@ -136,7 +136,7 @@ fn probe_file(mut open: impl FnMut() -> Option<PathFd>) -> Option<ProbedFile> {
         }
         (kind, file) = (unix::probe_socket_kind(&current.proc_fd_path()), current);
     }
-    Some(ProbedFile { kind, file: file.metadata().clone() })
+    Some(ProbedPortFile { socket_kind: kind, metadata: file.metadata().clone() })
 }
 
 /// Maximum number of times that a socket is probed again because its file was replaced meanwhile.

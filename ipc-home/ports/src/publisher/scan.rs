@@ -12,7 +12,7 @@ use machine::procfs;
 use machine::sockets;
 
 use super::directory::user_dir;
-use super::prober::{PortProber, ProbedFile};
+use super::prober::{PortProber, ProbedPortFile};
 use super::quota::{DIRECTORY_PORTS_MAX, LimitExceeded, PortCandidate, truncate_fairly};
 use super::tree::{PortTree, may_be_port};
 use crate::names::{PORTS_MAX, Port, PortName};
@@ -39,15 +39,15 @@ pub(super) fn scan_ports(
     exceeded_limits.extend(over_limit.into_iter().map(LimitExceeded::PortsOnNode));
 
     let names = candidates.into_iter().map(|candidate| candidate.name).collect();
-    let files = prober.probe_names(node_dir, names, SYMLINK_TIMEOUT);
+    let files = prober.probe_names(node_dir, names, SYMLINK_RESOLVE_TIMEOUT);
     let busy_files = LazyCell::new(sockets_with_backlog);
-    let to_port = |(name, ProbedFile { kind, file })| {
+    let to_port = |(name, ProbedPortFile { socket_kind: kind, metadata: file })| {
         let is_busy = busy_files.contains(&sockets::SocketFileId::new(file.dev(), file.ino()));
         let mode = file.mode() & (0o777 | libc::S_IFIFO);
         Port { name, kind, inode: file.ino(), uid: file.uid(), gid: file.gid(), mode, has_backlog: is_busy }
     };
     let ports: Vec<Port> = files.into_iter().map(to_port).collect();
-    exceeded_limits.extend(prober.stalled_users().map(LimitExceeded::SymlinkTimeout));
+    exceeded_limits.extend(prober.stalled_symlink_uids().map(LimitExceeded::SymlinkTimeout));
     update_pid_symlinks(node_dir, &tree, by_directory.keys(), &ports);
     (ports, exceeded_limits)
 }
@@ -102,7 +102,7 @@ fn update_pid_symlinks<'a>(
     ports: &[Port],
 ) {
     let mut missing: BTreeMap<u32, &Port> =
-        ports.iter().filter_map(|port| Some((pid_of_process_port(port)?, port))).collect();
+        ports.iter().filter_map(|port| Some((pid_of_mailbox(port)?, port))).collect();
     for name in top_level {
         let (Some(pid), path) = (parse_pid_name(name), node_dir.join(name.path())) else { continue };
         let Some(link) = tree.metadata(name).filter(fs::Metadata::is_symlink) else { continue };
@@ -128,7 +128,7 @@ fn update_pid_symlinks<'a>(
 
 /// Returns the PID if this port is a process's mailbox: a socket named `USER/PID`, where the process belongs to the
 /// user.
-fn pid_of_process_port(port: &Port) -> Option<u32> {
+fn pid_of_mailbox(port: &Port) -> Option<u32> {
     let pid = parse_pid_name(&port.name).filter(|_| port.uid != 0 && !port.is_fifo())?;
     let is_mailbox = port.name.path() == user_dir(port.uid).join(pid.to_string())
         && procfs::process(pid).is_some_and(|process| process.belongs_to(port.uid));
@@ -140,4 +140,4 @@ fn parse_pid_name(name: &PortName) -> Option<u32> {
 }
 
 /// How long a scan waits for symlinks to resolve. A later result goes into the next scan.
-const SYMLINK_TIMEOUT: Duration = Duration::from_millis(100);
+const SYMLINK_RESOLVE_TIMEOUT: Duration = Duration::from_millis(100);

@@ -16,10 +16,10 @@ use transport::text::Text;
 use super::{PortPublisher, RelayConfig};
 use crate::control::{self, ControlConnection, ControlRequest, FromRelay, ToRelay};
 use crate::names::PortList;
-use crate::relay::{RELAY_SUBCOMMAND, Settings};
+use crate::relay::{RELAY_SUBCOMMAND, RelaySettings};
 
 /// The agent's task that keeps the relay running and sends it the cluster's members and port lists.
-pub(super) struct Supervisor<'a> {
+pub(super) struct RelaySupervisor<'a> {
     pub(super) publisher: &'a PortPublisher,
     pub(super) config: RelayConfig,
     /// This node's port list as the agent sends it to the other nodes.
@@ -29,7 +29,7 @@ pub(super) struct Supervisor<'a> {
     pub(super) cluster: watch::Receiver<super::ClusterPorts>,
 }
 
-impl Supervisor<'_> {
+impl RelaySupervisor<'_> {
     pub(super) async fn run(mut self) {
         let mut last_error = String::new();
         loop {
@@ -47,11 +47,11 @@ impl Supervisor<'_> {
     /// it.
     async fn attach_or_start(&mut self) -> io::Result<()> {
         let root = &self.publisher.root;
-        let attach = ControlRequest::Attach(self.config.settings.node_id, self.config.trust.clone());
+        let attach = ControlRequest::Attach(self.config.settings.node_id, self.config.trust_rules.clone());
         if let Some(connection) = control::send_request(root, &attach).await? {
             // However the connection ends, the next iteration reattaches or restarts the relay.
             let _ = self.serve_relay(connection).await;
-            sleep(RESTART_DELAY).await;
+            sleep(RELAY_RESTART_DELAY).await;
             return Ok(());
         }
         self.publisher.update_port_list(|port_list| port_list.relay = None);
@@ -68,7 +68,7 @@ impl Supervisor<'_> {
     /// Starts the relay and waits for the byte that it writes once its control socket is ready.
     async fn start_relay(&self) -> io::Result<()> {
         let RelayConfig { program, log, settings, .. } = &self.config;
-        let settings = serde_json::to_string::<Settings>(settings)?;
+        let settings = serde_json::to_string::<RelaySettings>(settings)?;
         let mut command = Command::new(program);
         command.args([RELAY_SUBCOMMAND, &settings]).current_dir("/").stdin(Stdio::null());
         let mut child = command.stdout(Stdio::piped()).stderr(File::create(log)?).spawn()?;
@@ -138,4 +138,4 @@ impl Supervisor<'_> {
 const RELAY_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Delay before restarting the relay, so that one that always exits immediately cannot hog a CPU.
-const RESTART_DELAY: Duration = Duration::from_millis(100);
+const RELAY_RESTART_DELAY: Duration = Duration::from_millis(100);

@@ -19,7 +19,7 @@ use crate::users::User;
 pub(super) struct PortTree {
     node_dir: PathFd,
     /// Cached credentials of the owners of the symlinks followed so far, by uid and gid.
-    link_owners: HashMap<(u32, u32), Credentials>,
+    symlink_owners: HashMap<(u32, u32), Credentials>,
 }
 
 /// The sockets, FIFOs and symlinks found in one user or service directory, at any depth.
@@ -33,7 +33,7 @@ pub(super) struct DirectoryWalk {
 
 impl PortTree {
     pub(super) fn open(node_dir: &Path) -> io::Result<PortTree> {
-        Ok(PortTree { node_dir: PathFd::open_trusted(node_dir)?, link_owners: HashMap::new() })
+        Ok(PortTree { node_dir: PathFd::open_trusted(node_dir)?, symlink_owners: HashMap::new() })
     }
 
     /// Opens the socket or FIFO that a name refers to. A symlink is followed only to a socket that the link's owner can
@@ -46,7 +46,7 @@ impl PortTree {
         }
         let credentials =
             || User { groups: groups_of(uid), ..User::new(uid, gid).with_local_groups() }.into();
-        let owner = self.link_owners.entry((uid, gid)).or_insert_with(credentials);
+        let owner = self.symlink_owners.entry((uid, gid)).or_insert_with(credentials);
         let directory = self.node_dir.open_beneath(Path::new(".").join(name.path()).parent()?).ok()?;
         let socket = directory.resolve_as(owner, &entry.link_target().ok()?).ok()?;
         let file = socket.metadata();

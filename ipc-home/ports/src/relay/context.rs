@@ -9,11 +9,11 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use machine::accounts::user_name;
-use machine::shares::{Claim, ShareExceeded, Shares};
+use machine::shares::{QuotaClaim, QuotaExceeded, Quotas};
 
 use super::Relay;
 use super::slots::{ConnectionPermit, ConnectionQuotas, QuotaKind};
-use crate::control::Client;
+use crate::control::PortClient;
 use crate::users::{PeerProcess, User};
 use crate::worker::Worker;
 
@@ -41,23 +41,23 @@ pub(super) struct ConnContext {
 #[derive(Default)]
 pub(super) struct PortTraffic {
     /// Full port name, `HOME/NAME`.
-    pub(super) name: String,
-    messages: Cell<u64>,
+    pub(super) port_name: String,
+    message_count: Cell<u64>,
     pub(super) messages_per_s: Cell<u64>,
 }
 
 /// The quotas, workers and counters that all connections share.
 pub(super) struct SharedResources {
-    pub(super) quotas: ConnectionQuotas,
+    pub(super) connection_quotas: ConnectionQuotas,
     workers: RefCell<HashMap<User, CachedWorker>>,
-    worker_quota: Shares,
+    worker_quota: Quotas,
     traffic: RefCell<HashMap<String, Rc<PortTraffic>>>,
     /// Remote clients, by the inode of the socket that represents each at its server.
     clients: RefCell<HashMap<u64, ClientEntry>>,
 }
 
 /// A port worker, the time of its last use, and the claim that counts it against its user's quota of workers.
-type CachedWorker = (Rc<Worker>, Instant, Claim);
+type CachedWorker = (Rc<Worker>, Instant, QuotaClaim);
 
 /// A client and the byte counter of its connection.
 type ClientEntry = (PeerProcess, Rc<Cell<u64>>);
@@ -65,11 +65,11 @@ type ClientEntry = (PeerProcess, Rc<Cell<u64>>);
 impl Relay {
     /// Counts one more connection against the user's quota. If the quota is used up, logs an event and waits.
     pub(super) async fn await_permit(&self, uid: u32, pool: QuotaKind) -> ConnectionPermit {
-        match self.shared.quotas.try_acquire(uid, pool) {
+        match self.shared.connection_quotas.try_acquire(uid, pool) {
             Ok(permit) => return permit,
             Err(full) => self.log_event(format!("new connections to ports are delayed: {full}")),
         }
-        self.shared.quotas.acquire(uid, pool).await
+        self.shared.connection_quotas.acquire(uid, pool).await
     }
 
     /// Creates the context for a client on `node` that connects to the local `port`. Fails unless that node is trusted
@@ -116,7 +116,7 @@ impl Relay {
         worker_user: &User,
         passed_fd_user: User,
     ) -> io::Result<ConnContext> {
-        let (worker, traffic) = (self.shared.worker(worker_user)?, self.shared.traffic(port.to_owned()));
+        let (worker, traffic) = (self.shared.worker(worker_user)?, self.shared.port_traffic(port.to_owned()));
         let (relay, local_uid, bytes) = (Rc::clone(self), permit.uid, Rc::default());
         let socket_inode = None;
         Ok(ConnContext { relay, traffic, worker, local_uid, passed_fd_user, permit, socket_inode, bytes })
@@ -132,9 +132,9 @@ impl ConnContext {
     /// Creates the context for a descriptor that is passed over this connection. It counts as another connection in the
     /// same user's quota.
     pub(super) fn for_passed_fd(&self) -> io::Result<ConnContext> {
-        let permit = self.relay.shared.quotas.try_acquire(self.permit.uid, self.permit.quota)?;
+        let permit = self.relay.shared.connection_quotas.try_acquire(self.permit.uid, self.permit.quota)?;
         let user = &self.passed_fd_user;
-        let mut context = self.relay.new_conn_context(&self.traffic.name, permit, user, user.clone())?;
+        let mut context = self.relay.new_conn_context(&self.traffic.port_name, permit, user, user.clone())?;
         context.local_uid = self.local_uid;
         Ok(context)
     }
@@ -156,16 +156,16 @@ impl ConnContext {
 
     /// Counts one message of `bytes` bytes in the traffic statistics of the connection and its port.
     pub(super) fn record_message(&self, bytes: usize) {
-        if bytes <= BUSY_POLL_MESSAGE_BYTES {
+        if bytes <= BUSY_POLL_BYTES_MAX {
             // The receiver is dropped only when the relay exits.
             let _ = self.relay.busy_poll_trigger.send(());
         }
         self.bytes.update(|before| before + bytes as u64);
-        self.traffic.messages.update(|messages| messages + 1);
+        self.traffic.message_count.update(|messages| messages + 1);
     }
 
     pub(super) fn report_reset(&self, error: &io::Error) {
-        self.relay.report_reset(&self.traffic.name, error);
+        self.relay.report_reset(&self.traffic.port_name, error);
     }
 }
 
@@ -179,8 +179,8 @@ impl Drop for ConnContext {
 impl Default for SharedResources {
     fn default() -> SharedResources {
         let (quotas, workers, traffic, clients) = Default::default();
-        let worker_quota = Shares::new(WORKERS_MAX, WORKERS_PER_USER_MAX);
-        SharedResources { quotas, workers, worker_quota, traffic, clients }
+        let worker_quota = Quotas::new(WORKERS_MAX, WORKERS_PER_USER_MAX);
+        SharedResources { connection_quotas: quotas, workers, worker_quota, traffic, clients }
     }
 }
 
@@ -188,7 +188,7 @@ impl SharedResources {
     /// Returns the port worker of `user`, and starts one if none is running.
     pub(super) fn worker(&self, user: &User) -> io::Result<Rc<Worker>> {
         let mut workers = self.workers.borrow_mut();
-        let too_many = |ShareExceeded { held, .. }| {
+        let too_many = |QuotaExceeded { held_units: held, .. }| {
             let name = user_name(user.uid);
             io::Error::other(format!(
                 "{name} has {held} homing-port processes here, one for each combination of groups, \
@@ -207,17 +207,17 @@ impl SharedResources {
         self.clients.borrow().get(&inode).map(|(process, _)| process.clone())
     }
 
-    pub(super) fn remote_clients(&self) -> HashMap<u64, Client> {
+    pub(super) fn remote_clients(&self) -> HashMap<u64, PortClient> {
         let client = |(&inode, (process, bytes)): (&u64, &ClientEntry)| {
-            (inode, Client { process: process.clone(), inode, bytes: Some(bytes.get()) })
+            (inode, PortClient { process: process.clone(), inode, bytes: Some(bytes.get()) })
         };
         self.clients.borrow().iter().map(client).collect()
     }
 
-    pub(super) fn traffic(&self, name: String) -> Rc<PortTraffic> {
+    pub(super) fn port_traffic(&self, name: String) -> Rc<PortTraffic> {
         let mut by_port = self.traffic.borrow_mut();
         let entry = by_port.entry(name.clone());
-        Rc::clone(entry.or_insert_with(|| Rc::new(PortTraffic { name, ..PortTraffic::default() })))
+        Rc::clone(entry.or_insert_with(|| Rc::new(PortTraffic { port_name: name, ..PortTraffic::default() })))
     }
 
     /// Drops idle workers and updates the message rates; called once a second. Returns false if no connection is left.
@@ -226,15 +226,15 @@ impl SharedResources {
             Rc::strong_count(worker) > 1 || last_used.elapsed() < WORKER_IDLE_TIMEOUT
         });
         self.traffic.borrow_mut().retain(|_, traffic| {
-            traffic.messages_per_s.set(traffic.messages.take());
+            traffic.messages_per_s.set(traffic.message_count.take());
             Rc::strong_count(traffic) > 1 || traffic.messages_per_s.get() > 0
         });
-        !self.quotas.is_unused()
+        !self.connection_quotas.is_unused()
     }
 }
 
 /// Messages of up to this size make the relay busy-poll for the next one.
-const BUSY_POLL_MESSAGE_BYTES: usize = 4096;
+const BUSY_POLL_BYTES_MAX: usize = 4096;
 const WORKERS_MAX: u64 = 512;
 
 /// Maximum number of port workers of one user, who needs one for each combination of groups.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use machine::client::ClientStream;
-use machine::shares::Shares;
+use machine::shares::Quotas;
 use machine::sockets::{self, FdTarget};
 use tokio::net::UnixListener;
 use tokio::net::unix::UCred;
@@ -23,7 +23,7 @@ use crate::names::{Port, PortList, PortName, RelayContact};
 use crate::users::PeerProcess;
 
 pub(super) async fn serve(relay: &Rc<Relay>, listener: UnixListener) {
-    let [root_slots, user_slots] = [(); 2].map(|()| Shares::new(REQUESTS_MAX, REQUESTS_PER_USER_MAX));
+    let [root_slots, user_slots] = [(); 2].map(|()| Quotas::new(CONTROL_REQUESTS_MAX, REQUESTS_PER_USER_MAX));
     loop {
         let Ok((stream, caller)) = ClientStream::accept(&listener).await else {
             sleep(ACCEPT_RETRY_DELAY).await;
@@ -109,7 +109,7 @@ async fn query_usage(relay: &Rc<Relay>, uid: u32, node: NodeId) -> HashMap<PortN
     }
     let mut all = HashMap::new();
     if let Ok((_, mut replies)) = relay.open_stream(node, uid, StreamHeader::Usage).await {
-        while let Ok(Some(((name, usage), _))) = replies.frames.recv().await {
+        while let Ok(Some(((name, usage), _))) = replies.frame_receiver.recv().await {
             all.insert(name, usage);
         }
     }
@@ -120,7 +120,7 @@ const REQUESTS_PER_USER_MAX: u64 = 64;
 
 /// Limit of concurrent requests for all users together. Root is counted separately, so that the agent can always
 /// connect.
-const REQUESTS_MAX: u64 = 1024;
+const CONTROL_REQUESTS_MAX: u64 = 1024;
 
 const USAGE_TIMEOUT: Duration = Duration::from_secs(3);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);

@@ -47,7 +47,7 @@ struct DatagramSender {
 struct DatagramSession {
     send_queue: SendQueue,
     context: ConnContext,
-    used_at: Cell<Instant>,
+    last_used_at: Cell<Instant>,
 }
 
 /// The datagram sessions of one mirror, by sender. Each lasts until its relay connection closes, because the kernel
@@ -86,7 +86,7 @@ async fn next_datagram(socket: &AsyncFd<UntrustedFd>) -> io::Result<(Bytes, Rece
         }
         with_message_buffer(|buffer| {
             let received = receive(socket.as_fd(), buffer, false)?;
-            Ok(Ok((Bytes::copy_from_slice(&buffer[..received.bytes]), received)))
+            Ok(Ok((Bytes::copy_from_slice(&buffer[..received.data_len]), received)))
         })
     };
     loop {
@@ -119,7 +119,7 @@ impl DatagramSessions {
         }
         let fds = export::export_fds(classify_fds(received.descriptors)?, &session.context, false)?;
         session.send_queue.send(bytes, fds);
-        session.used_at.set(Instant::now());
+        session.last_used_at.set(Instant::now());
         Ok(())
     }
 
@@ -131,14 +131,15 @@ impl DatagramSessions {
     ) -> io::Result<Rc<DatagramSession>> {
         self.evict_sessions(mirror, sender.user.uid).await;
         let client = PeerProcess::new(&mirror.relay.settings.node_name, pid, sender.user.clone());
-        let permit = mirror.relay.shared.quotas.try_acquire(sender.user.uid, QuotaKind::Outgoing)?;
+        let permit =
+            mirror.relay.shared.connection_quotas.try_acquire(sender.user.uid, QuotaKind::Outgoing)?;
         let (relay_conn, context) =
             mirror.connect_to_home(permit, client, SocketKind::Datagram, !sender.address.is_empty()).await?;
         // Like a passed descriptor, a reply address may lead to any service on this node.
         let session = Rc::new(DatagramSession {
             send_queue: relay_conn.send_queue.clone(),
             context: context.for_passed_fd()?,
-            used_at: Cell::new(Instant::now()),
+            last_used_at: Cell::new(Instant::now()),
         });
         self.0.insert(sender.clone(), Rc::downgrade(&session));
         let (mirror, task_session) = (Rc::clone(mirror), Rc::clone(&session));
@@ -154,14 +155,14 @@ impl DatagramSessions {
         let is_own = |sender: &DatagramSender| sender.user.uid == uid;
         self.close_matching(|_, _| false);
         let count = self.last_use_times(uid).count();
-        if count >= CLEANUP_MIN_SESSIONS && count.is_multiple_of(CLEANUP_EVERY_SESSIONS) {
+        if count >= SESSION_GC_THRESHOLD && count.is_multiple_of(NEW_SESSIONS_PER_GC) {
             let bound = spawn_blocking(sockets::bound_addresses).await.unwrap_or_default();
             let is_gone =
                 |sender: &DatagramSender| !sender.address.is_empty() && !bound.contains(&sender.address);
             // A sender in another network namespace is not listed, so the most recent ones are kept in any case.
             let mut uses: Vec<Instant> = self.last_use_times(uid).collect();
             uses.sort_unstable();
-            let recent = uses.into_iter().nth_back(CLEANUP_MIN_SESSIONS - CLEANUP_EVERY_SESSIONS - 1);
+            let recent = uses.into_iter().nth_back(SESSION_GC_THRESHOLD - NEW_SESSIONS_PER_GC - 1);
             self.close_matching(|sender, used_at| {
                 is_own(sender) && is_gone(sender) && Some(used_at) < recent
             });
@@ -178,12 +179,12 @@ impl DatagramSessions {
 
     fn last_use_times(&self, uid: u32) -> impl Iterator<Item = Instant> {
         let own = self.0.iter().filter(move |(sender, _)| sender.user.uid == uid);
-        own.filter_map(|(_, session)| Some(session.upgrade()?.used_at.get()))
+        own.filter_map(|(_, session)| Some(session.upgrade()?.last_used_at.get()))
     }
 
     fn close_matching(&mut self, should_close: impl Fn(&DatagramSender, Instant) -> bool) {
         let closing = self.0.extract_if(|sender, session| {
-            session.upgrade().is_none_or(|session| should_close(sender, session.used_at.get()))
+            session.upgrade().is_none_or(|session| should_close(sender, session.last_used_at.get()))
         });
         let open = closing.filter_map(|(_, session)| session.upgrade());
         open.for_each(|session| session.send_queue.close(CloseKind::Clean));
@@ -216,7 +217,7 @@ impl DatagramSession {
                 sleep(SEND_RETRY_DELAY).await;
             }
             relay_conn.mark_delivered();
-            self.used_at.set(Instant::now());
+            self.last_used_at.set(Instant::now());
         }
         Ok(())
     }
@@ -244,10 +245,10 @@ async fn resolve_reply_address(
 const SESSIONS_MAX: usize = 1024;
 
 /// Once a user has this many datagram sessions at a port, those whose sender sockets are closed get removed.
-const CLEANUP_MIN_SESSIONS: usize = 256;
+const SESSION_GC_THRESHOLD: usize = 256;
 
 /// Number of new sessions between cleanups, which are expensive because they list all sockets of the node.
-const CLEANUP_EVERY_SESSIONS: usize = 64;
+const NEW_SESSIONS_PER_GC: usize = 64;
 
 /// Send buffer size for unread replies. The default buffer holds fewer than 300 short replies.
 const REPLY_BUFFER_BYTES: usize = 4 << 20;

@@ -10,11 +10,11 @@ use crate::local_fd::CloseKind;
 
 #[derive(Debug, Default)]
 pub(super) struct DeliveryState {
-    sent: u64,
+    sent_messages: u64,
     /// Number of messages received from the other relay. A reroute sets it to the number that the new peer has sent.
-    received: u64,
+    received_messages: u64,
     /// Number of messages received from the other relay but not yet written to the program.
-    undelivered: u64,
+    undelivered_messages: u64,
     /// Token of this side's unanswered offer to reroute the connection.
     offered_reroute: Option<RerouteToken>,
     /// Tokens of the reroute offers that this side has accepted, and whose senders still use the old stream.
@@ -33,38 +33,38 @@ pub(super) enum RerouteAction {
     /// The message repeats a reroute offer that was already accepted: ignore it.
     Ignore,
     /// The message does not complete a reroute: return it to the caller that reads the connection.
-    ReturnToCaller,
+    PassToReader,
 }
 
 impl DeliveryState {
     pub(super) fn record_sent(&mut self) {
-        self.sent += 1;
+        self.sent_messages += 1;
     }
 
     pub(super) fn record_received(&mut self) {
-        self.received = self.received.wrapping_add(1);
-        self.undelivered += 1;
+        self.received_messages = self.received_messages.wrapping_add(1);
+        self.undelivered_messages += 1;
     }
 
     pub(super) fn record_delivered(&mut self) {
-        self.undelivered -= 1;
+        self.undelivered_messages -= 1;
     }
 
     pub(super) fn has_one_undelivered(&self) -> bool {
-        self.undelivered == 1
+        self.undelivered_messages == 1
     }
 
     /// Returns the `Close` frame to send after the program has closed its socket, or `None` if the connection must be
     /// reset.
     pub(super) fn close_frame(&self, close_kind: CloseKind) -> Option<Frame> {
-        (close_kind == CloseKind::Clean && self.undelivered == 0)
-            .then_some(Frame::Close { received: self.received })
+        (close_kind == CloseKind::Clean && self.undelivered_messages == 0)
+            .then_some(Frame::Close { received: self.received_messages })
     }
 
     /// Decides whether the other relay's close is clean or a reset, given that it delivered `received` messages to its
     /// program. It is a reset if a message was still in flight, so that the sender learns of the loss.
     pub(super) fn on_peer_close(&self, received: u64) -> CloseKind {
-        if received == self.sent { CloseKind::Clean } else { CloseKind::Reset }
+        if received == self.sent_messages { CloseKind::Clean } else { CloseKind::Reset }
     }
 
     /// Returns an offer to reroute the connection straight to `node`, which is this node. An unanswered offer is
@@ -75,14 +75,14 @@ impl DeliveryState {
         new_token: impl FnOnce() -> RerouteToken,
     ) -> RerouteMessage {
         let token = *self.offered_reroute.get_or_insert_with(new_token);
-        RerouteMessage::Offer { node, token, sent: self.sent }
+        RerouteMessage::Offer { node, token, sent: self.sent_messages }
     }
 
     /// Accepts the reroute offer that was just received. Returns the last message for the old stream.
     pub(super) fn accept_reroute(&mut self, token: RerouteToken, sent: u64) -> RerouteMessage {
-        self.received = sent;
+        self.received_messages = sent;
         self.accepted_reroutes.push_back(token);
-        RerouteMessage::Switched { token, sent: self.sent }
+        RerouteMessage::Switched { token, sent: self.sent_messages }
     }
 
     pub(super) fn is_reply_to_own_offer(&self, route: RerouteMessage) -> bool {
@@ -92,8 +92,8 @@ impl DeliveryState {
     pub(super) fn on_reroute_message(&mut self, route: RerouteMessage) -> RerouteAction {
         match route {
             RerouteMessage::Switched { token, sent } if self.is_reply_to_own_offer(route) => {
-                (self.offered_reroute, self.received) = (None, sent);
-                RerouteAction::OfferAccepted(RerouteMessage::Switched { token, sent: self.sent })
+                (self.offered_reroute, self.received_messages) = (None, sent);
+                RerouteAction::OfferAccepted(RerouteMessage::Switched { token, sent: self.sent_messages })
             }
             RerouteMessage::Switched { token, .. } if self.accepted_reroutes.front() == Some(&token) => {
                 self.accepted_reroutes.pop_front();
@@ -102,7 +102,7 @@ impl DeliveryState {
             RerouteMessage::Offer { token, .. } if self.accepted_reroutes.contains(&token) => {
                 RerouteAction::Ignore
             }
-            _ => RerouteAction::ReturnToCaller,
+            _ => RerouteAction::PassToReader,
         }
     }
 }
@@ -144,7 +144,7 @@ mod tests {
         transfer_one(&mut former_peer, &mut leader);
         let offer = leader.offer_reroute(NodeId([1; 32]), || [1; 16]);
         let repeated_offer = leader.offer_reroute(NodeId([1; 32]), || [2; 16]);
-        assert_eq!(former_peer.on_reroute_message(offer), RerouteAction::ReturnToCaller);
+        assert_eq!(former_peer.on_reroute_message(offer), RerouteAction::PassToReader);
         let RerouteMessage::Offer { token, sent, .. } = offer else { panic!("{offer:?}") };
         let moved = follower.accept_reroute(token, sent);
         assert_eq!(follower.on_reroute_message(repeated_offer), RerouteAction::Ignore);

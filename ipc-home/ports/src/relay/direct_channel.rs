@@ -1,7 +1,7 @@
 //! Sets up a direct channel between programs of two homes. Each relay acts as a proxy for the other home's warden, and
 //! forwards its own warden's messages over the relay connection.
 //!
-//! A warden sends [`PartnerMessage::Held`] once its program has stopped using the socket. The relay forwards it after
+//! A warden sends [`PartnerMessage::CallsPaused`] once its program has stopped using the socket. The relay forwards it after
 //! all of the program's data, so when it arrives that data is already in the receiver's socket. From then until its
 //! warden disconnects, the forwarder does not touch the socket. Each relay ends with `Frame::DirectChannel(None)`, and
 //! no new channel is set up until both have sent it.
@@ -12,7 +12,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ipc_home::channels::partner;
-use ipc_home::channels::protocol::{Descriptor, PartnerMessage};
+use ipc_home::channels::protocol::{PartnerMessage, ProcessFd};
 use machine::procfs;
 use machine::sockets::{self, FdTarget};
 use machine::sys::untrusted::close_backlog_since;
@@ -50,11 +50,11 @@ struct WardenConnection {
     outgoing: Option<mpsc::UnboundedSender<PartnerMessage>>,
     incoming: mpsc::UnboundedReceiver<Option<PartnerMessage>>,
     /// The program's descriptor and socket inode, for a warden that did not initiate the channel.
-    program_socket: Option<(Descriptor, u64)>,
+    program_socket: Option<(ProcessFd, u64)>,
 }
 
 impl WardenConnection {
-    fn new(stream: UnixStream, program_socket: Option<(Descriptor, u64)>) -> WardenConnection {
+    fn new(stream: UnixStream, program_socket: Option<(ProcessFd, u64)>) -> WardenConnection {
         let (incoming_tx, incoming) = mpsc::unbounded_channel();
         let outgoing = partner::spawn_connection(stream, move |message| drop(incoming_tx.send(message)));
         WardenConnection { outgoing: Some(outgoing), incoming, program_socket }
@@ -122,7 +122,7 @@ impl Forwarder {
                     self.start_direct_channel(None);
                 }
                 let to_warden = direct_channel.to_warden.borrow().clone()?;
-                direct_channel.is_remote_end_held.update(|has| has || message == PartnerMessage::Held);
+                direct_channel.is_remote_end_held.update(|has| has || message == PartnerMessage::CallsPaused);
                 // A warden never sends more messages than the queue holds.
                 let _ = to_warden.try_send(message);
                 None
@@ -144,7 +144,7 @@ impl Forwarder {
 
     /// Returns whether this forwarder is the only user of its socket and its relay connection.
     fn is_sole_socket_user(&self) -> bool {
-        !self.is_spliced.get() && Rc::strong_count(&self.local_fd) == 1
+        !self.is_fd_passed_on.get() && Rc::strong_count(&self.local_fd) == 1
     }
 
     fn start_direct_channel(self: &Rc<Forwarder>, warden: Option<WardenConnection>) {
@@ -169,13 +169,13 @@ impl Forwarder {
     /// Connects to the home warden of this forwarder's program, if that program is away.
     async fn connect_to_warden(&self) -> Option<WardenConnection> {
         let inode = self.local_fd.peer_inode().filter(|_| self.is_sole_socket_user())?;
-        let _guard = self.context.relay.prober.lock().await;
+        let _guard = self.context.relay.port_prober.lock().await;
         let find = move || {
             procfs::processes().into_iter().find_map(|process| {
                 let warden = partner::tracer_pid(process.pid)?;
                 let (fd, _) =
                     sockets::fd_targets(process.pid).find(|(_, open)| *open == FdTarget::Socket(inode))?;
-                Some((warden, Descriptor { pid: process.pid, fd }))
+                Some((warden, ProcessFd { pid: process.pid, fd }))
             })
         };
         let (warden, descriptor) = spawn_blocking(find).await.ok()??;
@@ -196,17 +196,17 @@ impl Forwarder {
                     None => return,
                     // Give up: nothing is offloaded yet, and the reply could be stuck behind messages that the program
                     // is kept from reading.
-                    Some(PartnerMessage::Remainder(_)) if !is_remote_end_held.get() => false,
-                    Some(PartnerMessage::Held) if !self.flush_program_data() => false,
+                    Some(PartnerMessage::FinalData(_)) if !is_remote_end_held.get() => false,
+                    Some(PartnerMessage::CallsPaused) if !self.flush_program_data() => false,
                     Some(message) => {
-                        is_local_end_held.update(|held| held || message == PartnerMessage::Held);
+                        is_local_end_held.update(|held| held || message == PartnerMessage::CallsPaused);
                         self.send_queue.send_control(Frame::DirectChannel(Some(message)));
                         true
                     }
                 },
                 message = from_peer.recv() => message.map(|message| warden.send(message)).is_some(),
                 // Give up if delivery is blocked: the relay connection may hold more data than the socket accepts.
-                () = sleep(BLOCKED_WRITE_TIMEOUT), if is_local_end_held.get() && !is_remote_end_held.get() => self.onward_queue.try_lock().is_ok(),
+                () = sleep(BLOCKED_WRITE_TIMEOUT), if is_local_end_held.get() && !is_remote_end_held.get() => self.onward_send_queue.try_lock().is_ok(),
             };
             if !should_continue {
                 break;

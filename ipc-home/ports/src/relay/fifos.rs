@@ -39,7 +39,7 @@ pub(super) fn start_mirror(
     home: NodeId,
     port: &Port,
 ) -> io::Result<MirrorHandle> {
-    let mirror = FifoMirror { relay: Rc::clone(relay), name: name.to_owned(), home, port: port.clone() };
+    let mirror = FifoMirror { relay: Rc::clone(relay), path: name.to_owned(), home, port: port.clone() };
     let (mut file, (stop_handle, stopped)) = (mirror.create_fifo()?, oneshot::channel());
     spawn_local(async move {
         let serve = async {
@@ -49,8 +49,8 @@ pub(super) fn start_mirror(
                     false => mirror.serve_writers(&file).await,
                 };
                 if let Err(error) = served {
-                    mirror.relay.report_reset(&mirror.name.to_string_lossy(), &error);
-                    sleep(RETRY_DELAY).await;
+                    mirror.relay.report_reset(&mirror.path.to_string_lossy(), &error);
+                    sleep(MIRROR_RETRY_DELAY).await;
                 }
             }
         };
@@ -65,7 +65,7 @@ pub(super) fn start_mirror(
 
 struct FifoMirror {
     relay: Rc<Relay>,
-    name: PathBuf,
+    path: PathBuf,
     home: NodeId,
     port: Port,
 }
@@ -79,7 +79,7 @@ impl FifoMirror {
         mkfifoat(CWD, &temp_path, Mode::from_raw_mode(self.port.mode & allowed))?;
         std::os::unix::fs::chown(&temp_path, Some(self.port.uid), Some(self.port.gid))?;
         let file = Fifo { file: Arc::new(unix::open_path(&temp_path)?), uid: self.port.uid };
-        fs::rename(temp_path, root.join(&self.name)).map(|()| file)
+        fs::rename(temp_path, root.join(&self.path)).map(|()| file)
     }
 
     /// Waits for a local reader of the mirror, and copies to it the data of the FIFO at the port's home.
@@ -127,7 +127,7 @@ impl FifoMirror {
         let claim = self.relay.reserve_stream(&link, uid).await;
         let mut stream =
             link.open_reserved(claim, StreamHeader::OwnedFifo { name: name.clone(), uid }).await?;
-        if let Ok(Some(((), _))) = stream.1.frames.recv().await {
+        if let Ok(Some(((), _))) = stream.1.frame_receiver.recv().await {
             return Ok(stream);
         }
         // An older relay has dropped the stream, so retry with the old request. This fails on a closed link, so no
@@ -147,7 +147,7 @@ pub(super) async fn serve_at_home(relay: &Rc<Relay>, name: &PortName, uid: Optio
         let listed = home::await_published_port(relay, name, is_requested).await?;
         let owner = User::new(listed.uid, listed.gid);
         let permit = relay.await_permit(owner.uid, QuotaKind::Incoming).await;
-        let _context = relay.incoming_conn_context(&port, permit, &stream.1.link.node.name, &owner)?;
+        let _context = relay.incoming_conn_context(&port, permit, &stream.1.link.peer.name, &owner)?;
         let file = find_local_fifo(relay, name, &owner.with_local_groups().into())?;
         if !is_read_remotely(name) {
             return copy_stream_to_fifo(&file, &mut stream).await;
@@ -216,7 +216,7 @@ async fn copy_fifo_to_stream(end: &LocalFd, (sending, receiving): &mut Stream) -
 
 /// Receives the next chunk of data. Returns `None` at a clean EOF.
 async fn next_chunk(receiving: &mut RecvHalf) -> io::Result<Option<Bytes>> {
-    match receiving.frames.recv().await {
+    match receiving.frame_receiver.recv().await {
         Ok(Some((Frame::Message(_), bytes))) => Ok(Some(bytes)),
         Ok(Some((Frame::HalfClose, _))) => Ok(None),
         _ => Err(io::Error::other(ABORTED_MESSAGE)),
@@ -257,7 +257,7 @@ impl Fifo {
                 return Err(io::Error::other("the FIFO was removed"));
             }
             sleep(pause).await;
-            pause = POLL_INTERVAL_MAX.min(pause * 2);
+            pause = FIFO_POLL_INTERVAL_MAX.min(pause * 2);
         }
     }
 
@@ -279,5 +279,5 @@ fn is_read_remotely(name: &PortName) -> bool {
 }
 
 const ABORTED_MESSAGE: &str = "the other node aborted the transfer through the FIFO";
-const POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+const FIFO_POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
+const MIRROR_RETRY_DELAY: Duration = Duration::from_secs(1);

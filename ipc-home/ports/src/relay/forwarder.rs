@@ -26,10 +26,10 @@ pub(super) struct Forwarder {
     pub(super) state: watch::Sender<ForwarderState>,
     /// If the program has passed its socket or pipe to another node, the relay connection to that node, to which
     /// incoming data now goes. Locked while a message is delivered.
-    pub(super) onward_queue: Mutex<Option<SendQueue>>,
+    pub(super) onward_send_queue: Mutex<Option<SendQueue>>,
     /// Whether the program has passed its socket or pipe to another node, so that the relay forwards between two relay
     /// connections. A close by the program then no longer closes the relay connection.
-    pub(super) is_spliced: Cell<bool>,
+    pub(super) is_fd_passed_on: Cell<bool>,
     pub(super) direct_channel: DirectChannelState,
 }
 
@@ -60,9 +60,9 @@ impl ForwarderRole {
 pub(super) enum ForwarderState {
     Open,
     /// The program has closed its socket or pipe, and all its data is queued on the relay connection.
-    Closed,
+    ClosedByProgram,
     /// The forwarder's task has ended.
-    Finished,
+    TaskEnded,
 }
 
 impl Forwarder {
@@ -78,8 +78,8 @@ impl Forwarder {
             context,
             role,
             state: watch::Sender::new(ForwarderState::Open),
-            onward_queue: Mutex::new(None),
-            is_spliced: Cell::new(false),
+            onward_send_queue: Mutex::new(None),
+            is_fd_passed_on: Cell::new(false),
             direct_channel: DirectChannelState::default(),
         });
         let relay = &forwarder.context.relay;
@@ -93,11 +93,11 @@ impl Forwarder {
                 failed = outbound => failed,
                 result = forwarder.forward_inbound(relay_conn) => result,
             };
-            forwarder.state.send_replace(ForwarderState::Finished);
+            forwarder.state.send_replace(ForwarderState::TaskEnded);
             if let Err(error) = result {
                 forwarder.context.report_reset(&error);
                 forwarder.send_queue.close(CloseKind::Reset);
-                if let Some(splice_target) = &*forwarder.onward_queue.lock().await {
+                if let Some(splice_target) = &*forwarder.onward_send_queue.lock().await {
                     splice_target.close(CloseKind::Reset);
                 }
             }
@@ -121,10 +121,10 @@ impl Forwarder {
             // Consume the peeked data, because a program that has only shut down both directions may still be reading.
             self.local_fd.consume_peeked()?;
         }
-        if !self.is_spliced.get() {
+        if !self.is_fd_passed_on.get() {
             self.send_queue.close(close_kind);
         }
-        self.state.send_replace(ForwarderState::Closed);
+        self.state.send_replace(ForwarderState::ClosedByProgram);
         Ok(())
     }
 
@@ -145,8 +145,8 @@ impl Forwarder {
     async fn forward_inbound(self: &Rc<Forwarder>, mut relay_conn: RelayConnection) -> io::Result<()> {
         loop {
             let Some(received) = self.divert_channel_message(relay_conn.recv().await).await else { continue };
-            let splice_target = self.onward_queue.lock().await;
-            let allows_reroute = *self.state.borrow() == ForwarderState::Closed;
+            let splice_target = self.onward_send_queue.lock().await;
+            let allows_reroute = *self.state.borrow() == ForwarderState::ClosedByProgram;
             let flow = match &*splice_target {
                 Some(to) => {
                     splice::forward_item(received, &relay_conn, to, &self.context, allows_reroute).await
@@ -188,7 +188,7 @@ impl Forwarder {
                     self.context.record_message(bytes.len());
                 } else if self.local_fd.is_closed() {
                     return Ok(ControlFlow::Break(None));
-                } else if self.send_queue.delivery().has_one_undelivered() {
+                } else if self.send_queue.delivery_state().has_one_undelivered() {
                     self.send_queue.send_control(Frame::StopReading);
                 }
             }

@@ -22,7 +22,7 @@ use super::protocol::StreamHeader;
 use super::relay_conn::RelayConnection;
 use super::slots::QuotaKind;
 use super::{Relay, fifos, poll_until_some};
-use crate::control::{Client, PortUsage};
+use crate::control::{PortClient, PortUsage};
 use crate::local_fd::{IpcKind, LocalFd};
 use crate::names::{Port, PortName};
 use crate::unix;
@@ -102,29 +102,29 @@ pub(super) async fn await_published_port(
     matches: impl Fn(&Port) -> bool,
 ) -> io::Result<Port> {
     let find = async || relay.nodes.port(relay.settings.node_id, name).filter(&matches);
-    let port = poll_until_some(PORT_LIST_POLL_INTERVAL, PORT_LIST_TIMEOUT, find).await;
+    let port = poll_until_some(PORT_PUBLISH_POLL_INTERVAL, PORT_PUBLISH_TIMEOUT, find).await;
     port.ok_or_else(|| io::Error::other("the socket or FIFO is not among the ports that its home publishes"))
 }
 
 /// Collects the usage of all local ports. This reads the descriptors of every process, so it runs only on request and
 /// never concurrently.
 pub(super) async fn collect_usage(relay: &Relay) -> HashMap<PortName, PortUsage> {
-    let mut prober = Arc::clone(&relay.prober).lock_owned().await;
+    let mut prober = Arc::clone(&relay.port_prober).lock_owned().await;
     let node = relay.settings.node_name.clone();
-    let rate = |name: &PortName| relay.shared.traffic(format!("{node}/{name}")).messages_per_s.get();
+    let rate = |name: &PortName| relay.shared.port_traffic(format!("{node}/{name}")).messages_per_s.get();
     let names = relay.nodes.port_names(relay.settings.node_id);
     let rates: Vec<_> = names.iter().map(|name| (rate(name), name.clone())).collect();
     let (node_dir, remote_clients) = (relay.settings.node_dir(), relay.shared.remote_clients());
     let collect = move || {
-        let found = prober.probe_names(&node_dir, names, SYMLINK_TIMEOUT);
+        let found = prober.probe_names(&node_dir, names, SYMLINK_RESOLVE_TIMEOUT);
         let (sockets, holders) = (sockets::unix_sockets(), socket_holders(&node));
         let holder = |inode: u32| holders.get(&inode.into()).cloned();
         let client = |inode: u32| {
-            let local = || Some(Client { process: holder(inode)?, inode: inode.into(), bytes: None });
+            let local = || Some(PortClient { process: holder(inode)?, inode: inode.into(), bytes: None });
             remote_clients.get(&inode.into()).cloned().or_else(local)
         };
         let port_usage = |(messages_per_s, name): (u64, PortName)| {
-            let file = &found.get(&name)?.file;
+            let file = &found.get(&name)?.metadata;
             let file = sockets::SocketFileId::new(file.dev(), file.ino());
             let port_sockets: Vec<_> = sockets.iter().filter(|socket| socket.file == Some(file)).collect();
             let listener = port_sockets.iter().max_by_key(|socket| socket.backlog);
@@ -156,6 +156,6 @@ fn socket_holders(node: &str) -> HashMap<u64, PeerProcess> {
     holders
 }
 
-const SYMLINK_TIMEOUT: Duration = Duration::from_millis(500);
-const PORT_LIST_TIMEOUT: Duration = Duration::from_secs(2);
-const PORT_LIST_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const SYMLINK_RESOLVE_TIMEOUT: Duration = Duration::from_millis(500);
+const PORT_PUBLISH_TIMEOUT: Duration = Duration::from_secs(2);
+const PORT_PUBLISH_POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -119,7 +119,7 @@ async fn connect_for_each_accept(
 ) {
     let mut closed = pin!(async {
         while unix::probe_socket_kind(&unix::proc_fd_path(file)).is_some() {
-            sleep(CLOSE_POLL_INTERVAL).await
+            sleep(LISTENER_CLOSE_POLL_INTERVAL).await
         }
     });
     loop {
@@ -136,9 +136,9 @@ async fn connect_for_each_accept(
         let Some((PassedFd { fd_type: FdType::Accepted(client), .. }, relay_conn)) = accepted else { return };
         let connected = async {
             let (relay, node) = (&parent.relay, relay_conn.peer_name());
-            let permit = relay.shared.quotas.try_acquire(client.user.uid, QuotaKind::Incoming)?;
+            let permit = relay.shared.connection_quotas.try_acquire(client.user.uid, QuotaKind::Incoming)?;
             let mut context =
-                relay.incoming_conn_context(&parent.traffic.name, permit, node, &client.user)?;
+                relay.incoming_conn_context(&parent.traffic.port_name, permit, node, &client.user)?;
             context.local_uid = parent.local_uid;
             let socket = UntrustedFd::new(unix::socket(kind)?);
             context.register_client(&socket, client, node)?;
@@ -152,4 +152,4 @@ async fn connect_for_each_accept(
 }
 
 /// Interval for checking whether the program has closed an imported listener, because no event reports that.
-const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const LISTENER_CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(500);

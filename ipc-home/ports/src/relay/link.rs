@@ -7,12 +7,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use machine::accounts::user_name;
-use machine::shares::{Claim, ShareExceeded, Shares};
+use machine::shares::{QuotaClaim, QuotaExceeded, Quotas};
 use rangemap::RangeInclusiveSet;
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
 use tokio::time::timeout;
-use transport::channel::Channel;
+use transport::channel::StreamKind;
 use transport::endpoint::Connection;
 use transport::frame::{FrameReceiver, FrameSender};
 
@@ -23,11 +23,11 @@ use crate::control::Member;
 pub(super) struct Link {
     pub(super) connection: Connection,
     /// The peer node, as it was known when the link was established.
-    pub(super) node: Member,
+    pub(super) peer: Member,
     next_stream_number: Cell<u64>,
     pub(super) allows_direct_channels: Cell<bool>,
     /// Per-user quotas on the streams that this relay opens on the link.
-    pub(super) stream_quota: Shares,
+    pub(super) stream_quota: Quotas,
     /// Streams of passed descriptors that arrived before the message that passes them, keyed by the number of the
     /// message's stream and the number of the descriptor's stream.
     pending_fd_streams: RefCell<HashMap<(u64, u64), Stream>>,
@@ -44,24 +44,24 @@ pub(super) struct SendHalf {
     number: u64,
     pub(super) frames: FrameSender,
     /// Counts the stream against its user's quota until both halves are dropped. `None` if the other relay opened it.
-    _quota: Option<Rc<Claim>>,
+    _quota: Option<Rc<QuotaClaim>>,
 }
 
 pub(super) struct RecvHalf {
     pub(super) link: Rc<Link>,
     number: u64,
-    pub(super) frames: FrameReceiver,
-    _quota: Option<Rc<Claim>>,
+    pub(super) frame_receiver: FrameReceiver,
+    _quota: Option<Rc<QuotaClaim>>,
 }
 
 impl Link {
     pub(super) fn new(connection: Connection, node: Member, was_dialled: bool) -> Rc<Link> {
         Rc::new(Link {
             connection,
-            node,
+            peer: node,
             next_stream_number: Cell::new(u64::from(was_dialled) << 63),
             allows_direct_channels: Cell::new(false),
-            stream_quota: Shares::new(STREAMS_MAX, STREAMS_MAX),
+            stream_quota: Quotas::new(LINK_STREAMS_MAX, LINK_STREAMS_MAX),
             pending_fd_streams: RefCell::default(),
             stream_arrived: Notify::new(),
             closed_streams: RefCell::default(),
@@ -69,9 +69,9 @@ impl Link {
     }
 
     /// Reserves one stream of this link for the user `uid`. Fails if that user's quota is used up.
-    pub(super) fn try_reserve_stream(&self, uid: u32) -> io::Result<Claim> {
-        self.stream_quota.claim(uid, 1).map_err(|ShareExceeded { held, .. }| {
-            let (user, node) = (user_name(uid), &self.node.name);
+    pub(super) fn try_reserve_stream(&self, uid: u32) -> io::Result<QuotaClaim> {
+        self.stream_quota.claim(uid, 1).map_err(|QuotaExceeded { held_units: held, .. }| {
+            let (user, node) = (user_name(uid), &self.peer.name);
             io::Error::other(format!(
                 "{user} has {held} connections and passed descriptors to {node}, and the rest is kept for other users"
             ))
@@ -81,13 +81,13 @@ impl Link {
     /// Opens a stream that `claim` has reserved, and sends its header.
     pub(super) async fn open_reserved(
         self: &Rc<Link>,
-        claim: Claim,
+        claim: QuotaClaim,
         header: StreamHeader,
     ) -> io::Result<Stream> {
         let slot = Rc::new(claim);
-        let full = |_| io::Error::other(format!("too many connections to the ports of {}", self.node.name));
+        let full = |_| io::Error::other(format!("too many connections to the ports of {}", self.peer.name));
         let opened =
-            timeout(STREAM_OPEN_TIMEOUT, self.connection.open(Channel::Ports)).await.map_err(full)?;
+            timeout(STREAM_OPEN_TIMEOUT, self.connection.open(StreamKind::Ports)).await.map_err(full)?;
         let (mut sender, receiver) = opened.map_err(io::Error::other)?;
         let number = self.next_stream_number.replace(self.next_stream_number.get() + 1);
         sender.send(&(number, header), &[]).await.map_err(io::Error::other)?;
@@ -124,10 +124,10 @@ impl Link {
         number: u64,
         sender: FrameSender,
         receiver: FrameReceiver,
-        slot: Option<Rc<Claim>>,
+        slot: Option<Rc<QuotaClaim>>,
     ) -> Stream {
         let sending = SendHalf { link: Rc::clone(self), number, frames: sender, _quota: slot.clone() };
-        (sending, RecvHalf { link: Rc::clone(self), number, frames: receiver, _quota: slot })
+        (sending, RecvHalf { link: Rc::clone(self), number, frame_receiver: receiver, _quota: slot })
     }
 }
 
@@ -166,7 +166,7 @@ impl Drop for RecvHalf {
 
 /// Maximum number of streams opened on a link. The peer allows 4000, but QUIC returns credit for closed streams only in
 /// steps of an eighth.
-const STREAMS_MAX: u64 = 3500;
+const LINK_STREAMS_MAX: u64 = 3500;
 
 /// Maximum time to wait for a free stream on a link.
 const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(10);

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use homing_port::{BODY_BYTES_MAX, SEALS};
 use machine::accounts::user_name;
 use machine::procfs;
-use machine::shares::{Claim, ShareExceeded, Shares};
+use machine::shares::{QuotaClaim, QuotaExceeded, Quotas};
 use machine::units::format_mib;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::fs::{MemfdFlags, fcntl_add_seals, memfd_create};
@@ -25,13 +25,13 @@ use crate::unix;
 
 /// Per-user quotas on the number and size of the local copies of memfds that other nodes have passed.
 pub(super) struct MemfdCopies {
-    byte_quota: Shares,
-    count_quota: Shares,
+    byte_quota: Quotas,
+    count_quota: Quotas,
     /// How long the creation of a memfd copy waits for quota, which is released when the user closes earlier copies.
     max_wait: Duration,
     inotify: OnceCell<OwnedFd>,
     /// The quota that each copy holds after it was delivered to a program, by inotify watch descriptor.
-    claims_by_watch: RefCell<HashMap<i32, [Claim; 2]>>,
+    claims_by_watch: RefCell<HashMap<i32, [QuotaClaim; 2]>>,
 }
 
 /// A memfd copy that is still being written.
@@ -40,27 +40,27 @@ pub(super) struct PartialMemfd<'a> {
     uid: u32,
     file: File,
     length: u64,
-    byte_claim: Claim,
-    count_claim: Claim,
+    byte_claim: QuotaClaim,
+    count_claim: QuotaClaim,
 }
 
 impl Default for MemfdCopies {
     fn default() -> MemfdCopies {
         let per_user = (procfs::memory_bytes() / 4).max(BODY_BYTES_MAX);
-        MemfdCopies::new(Shares::new(2 * per_user, per_user), QUOTA_TIMEOUT)
+        MemfdCopies::new(Quotas::new(2 * per_user, per_user), QUOTA_TIMEOUT)
     }
 }
 
 impl MemfdCopies {
-    fn new(byte_quota: Shares, max_wait: Duration) -> MemfdCopies {
-        let count_quota = Shares::new(COPIES_MAX, COPIES_PER_USER_MAX);
+    fn new(byte_quota: Quotas, max_wait: Duration) -> MemfdCopies {
+        let count_quota = Quotas::new(MEMFD_COPIES_MAX, COPIES_PER_USER_MAX);
         let claims_by_watch = RefCell::default();
         MemfdCopies { byte_quota, count_quota, max_wait, inotify: OnceCell::new(), claims_by_watch }
     }
 
     pub(super) async fn create(&self, uid: u32) -> io::Result<PartialMemfd<'_>> {
         let claimed = self.claim_with_retry(|| self.count_quota.claim(uid, 1)).await;
-        let count_claim = claimed.map_err(|ShareExceeded { held, .. }| {
+        let count_claim = claimed.map_err(|QuotaExceeded { held_units: held, .. }| {
             let user = user_name(uid);
             io::Error::other(format!("{user} has {held} memfds from other nodes here; {QUOTA_ADVICE}"))
         })?;
@@ -84,8 +84,8 @@ impl MemfdCopies {
     /// whose receiver is merely behind.
     async fn claim_with_retry<T>(
         &self,
-        mut claim: impl FnMut() -> Result<T, ShareExceeded>,
-    ) -> Result<T, ShareExceeded> {
+        mut claim: impl FnMut() -> Result<T, QuotaExceeded>,
+    ) -> Result<T, QuotaExceeded> {
         let started = Instant::now();
         loop {
             self.release_closed();
@@ -146,7 +146,7 @@ impl PartialMemfd<'_> {
 
     async fn charge_bytes(&mut self, amount: u64) -> io::Result<()> {
         let grown = self.memfds.claim_with_retry(|| self.byte_claim.grow(amount)).await;
-        grown.map_err(|ShareExceeded { allowed, .. }| {
+        grown.map_err(|QuotaExceeded { allowed_units: allowed, .. }| {
             let (user, allowed) = (user_name(self.uid), format_mib(allowed));
             io::Error::other(format!(
                 "the memfds of {user} from other nodes would take more than {allowed} here; {QUOTA_ADVICE}"
@@ -160,7 +160,7 @@ const QUOTA_ADVICE: &str = "close the memfds that were already received";
 static ZEROS: [u8; 4096] = [0; 4096];
 
 /// Maximum number of memfd copies. Each causes two inotify events, and an inotify queue holds 16384 by default.
-const COPIES_MAX: u64 = 8000;
+const MEMFD_COPIES_MAX: u64 = 8000;
 const COPIES_PER_USER_MAX: u64 = 2000;
 
 const QUOTA_TIMEOUT: Duration = Duration::from_secs(10);
@@ -183,7 +183,7 @@ mod tests {
     }
 
     fn with_two_pages_per_user() -> MemfdCopies {
-        MemfdCopies::new(Shares::new(1 << 20, 2 * PAGE as u64), Duration::ZERO)
+        MemfdCopies::new(Quotas::new(1 << 20, 2 * PAGE as u64), Duration::ZERO)
     }
 
     #[tokio::test]

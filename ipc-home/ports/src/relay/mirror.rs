@@ -114,7 +114,7 @@ impl Mirror {
         stalls: &mut HashMap<u32, Duration>,
     ) -> io::Result<()> {
         let client = PeerProcess::from_socket_peer(&connection, &self.relay.settings.node_name)?;
-        let (uid, quotas) = (client.user.uid, &self.relay.shared.quotas);
+        let (uid, quotas) = (client.user.uid, &self.relay.shared.connection_quotas);
         let mut acquired = quotas.try_acquire(uid, QuotaKind::Queued);
         let mut waiting = pin!(quotas.acquire(uid, QuotaKind::Queued));
         while acquired.is_err() {
@@ -123,7 +123,7 @@ impl Mirror {
                 break;
             }
             let since = Instant::now();
-            acquired = timeout(STALL_CHECK_INTERVAL, &mut waiting).await.or(acquired);
+            acquired = timeout(QUOTA_STALL_CHECK_INTERVAL, &mut waiting).await.or(acquired);
             if self.can_serve_other_users() {
                 *stalled += since.elapsed();
             }
@@ -185,4 +185,4 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Total time for which a user whose connection quota is used up may keep a mirror from accepting other users'
 /// connections.
 const ACCEPT_STALL_MAX: Duration = Duration::from_secs(10);
-const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const QUOTA_STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);

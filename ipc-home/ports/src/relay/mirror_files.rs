@@ -18,8 +18,8 @@ use tokio::time::sleep;
 
 use super::layout::{self, PortFile};
 use super::mirror::{Mirror, MirrorHandle};
-use super::{Relay, Settings, fifos};
-use crate::names::{HOME_LINK, Port, SocketKind};
+use super::{Relay, RelaySettings, fifos};
+use crate::names::{HOME_SYMLINK_NAME, Port, SocketKind};
 use crate::publisher::directory;
 use crate::unix;
 use crate::worker::{Worker, WorkerRequest};
@@ -66,14 +66,14 @@ pub(super) async fn sync_loop(relay: &Rc<Relay>) {
         finished = tokio::select! {
             Some(task) = files.listener_tasks.join_next() => Some(task),
             () = relay.nodes.changed.notified() => None,
-            () = sleep(RETRY_DELAY), if !files.failed_at.is_empty() => None,
+            () = sleep(CREATE_RETRY_DELAY), if !files.failed_at.is_empty() => None,
         };
     }
 }
 
 /// Removes the files of all other nodes, and temporary files left by a killed relay.
 pub(super) fn remove_all(root: &Path) -> io::Result<()> {
-    let own = root.join(HOME_LINK).read_link()?;
+    let own = root.join(HOME_SYMLINK_NAME).read_link()?;
     for entry in fs::read_dir(root)?.flatten().filter(|entry| entry.file_name() != own) {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             fs::remove_dir_all(entry.path())?;
@@ -86,14 +86,14 @@ pub(super) fn remove_all(root: &Path) -> io::Result<()> {
 
 impl MirrorFiles<'_> {
     fn sync_files(&mut self, mut prepared: PreparedListeners) {
-        let Settings { root, node_id, node_name, .. } = &self.relay.settings;
+        let RelaySettings { root, node_id, node_name, .. } = &self.relay.settings;
         let wanted = layout::wanted_files(self.relay.nodes.by_id.borrow().values(), (*node_id, node_name));
         for (path, _) in self.created.extract_if(.., |path, _| !wanted.contains_key(path)) {
             // Remove the file and any parent directories that become empty.
             let _ = fs::remove_file(root.join(&path));
             let _ = path.ancestors().skip(1).try_for_each(|directory| fs::remove_dir(root.join(directory)));
         }
-        self.failed_at.retain(|_, at| at.elapsed() < RETRY_DELAY);
+        self.failed_at.retain(|_, at| at.elapsed() < CREATE_RETRY_DELAY);
         let mut to_prepare: HashMap<u32, Vec<(PathBuf, Port)>> = HashMap::new();
         // Create symlinks last, and only once their targets exist, so that a client that finds one reaches a live
         // server.
@@ -236,4 +236,4 @@ impl Drop for TempPath {
 }
 
 const TEMP_PREFIX: &str = ".mirror";
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+const CREATE_RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use machine::exit::error_chain;
 use machine::spin::AdaptiveSpin;
-use machine::sys::sockopt::refuse_descriptors;
+use machine::sys::sockopt::refuse_passed_fds;
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -70,7 +70,7 @@ mod splice;
 
 /// Startup settings of a relay. The JSON names must not change: during an upgrade, an old agent may start a new binary.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Settings {
+pub struct RelaySettings {
     /// The ports root, which has a directory for each node.
     pub root: PathBuf,
     /// Directory for the relay's lock file, and for the file that names the cgroup that the relay has moved to.
@@ -88,7 +88,7 @@ pub struct Settings {
     pub lease: Duration,
 }
 
-impl Settings {
+impl RelaySettings {
     /// Returns this node's ports directory.
     pub(crate) fn node_dir(&self) -> PathBuf {
         self.root.join(&self.node_name)
@@ -97,7 +97,7 @@ impl Settings {
 
 /// The state of the relay process, which all its tasks share.
 struct Relay {
-    settings: Settings,
+    settings: RelaySettings,
     endpoint: WardenEndpoint,
     trust_rules: RefCell<Vec<TrustRule>>,
     nodes: nodes::Nodes,
@@ -112,7 +112,7 @@ struct Relay {
     /// opens.
     reroute_offers: RefCell<HashMap<protocol::RerouteToken, oneshot::Sender<link::Stream>>>,
     /// Lock that serializes the scans of all processes' descriptors. It also guards the cache of resolved symlinks.
-    prober: Arc<Mutex<PortProber>>,
+    port_prober: Arc<Mutex<PortProber>>,
     /// Signalled when this machine has left its cluster and has a new node ID, which stops the relay.
     node_id_changed: Notify,
     /// Recently sent notices with their times, used to suppress duplicates.
@@ -130,7 +130,7 @@ struct Relay {
 ///
 /// # Errors
 /// Fails if another relay is running or a socket cannot be opened.
-pub fn main(settings: &Settings) -> io::Result<()> {
+pub fn main(settings: &RelaySettings) -> io::Result<()> {
     let lock = File::create(settings.state_dir.join("relay.lock"))?;
     lock.try_lock().map_err(|_| io::Error::other("another relay is already running"))?;
     let mut runtime = tokio::runtime::Builder::new_current_thread();
@@ -144,7 +144,7 @@ pub fn main(settings: &Settings) -> io::Result<()> {
     result.and(remove_files(settings))
 }
 
-async fn serve(settings: Settings) -> io::Result<()> {
+async fn serve(settings: RelaySettings) -> io::Result<()> {
     let liveness = Liveness { keep_alive: KEEP_ALIVE.min(settings.lease / 4), idle_timeout: settings.lease };
     let options =
         Options { profile: TrafficProfile::Relay, executor: Executor::Local, liveness, ..Options::default() };
@@ -153,7 +153,7 @@ async fn serve(settings: Settings) -> io::Result<()> {
     let endpoint = endpoint.map_err(|error| io::Error::other(error_chain(&error)))?;
     let mut terminate = signal(SignalKind::terminate())?;
     let listener = UnixListener::bind(control::socket_path(&settings.root))?;
-    refuse_descriptors(listener.as_fd());
+    refuse_passed_fds(listener.as_fd());
     fs::set_permissions(control::socket_path(&settings.root), Permissions::from_mode(0o666))?;
     let (notices, notice_receiver) = mpsc::channel(QUEUED_WARNINGS_MAX);
     let (spinner, mut messages) = mpsc::unbounded_channel();
@@ -171,7 +171,7 @@ async fn serve(settings: Settings) -> io::Result<()> {
         forwarders: RefCell::default(),
         passed_fds: RefCell::default(),
         reroute_offers: RefCell::default(),
-        prober: Arc::default(),
+        port_prober: Arc::default(),
         node_id_changed: Notify::new(),
         recent_warnings: RefCell::default(),
         busy_poll_trigger: spinner,
@@ -201,7 +201,7 @@ impl Relay {
     /// Does periodic cleanup, and returns once the relay has had no connections and the cluster no ports for a while.
     async fn run_until_idle(&self) {
         let (mut needed_at, mut attached_at) = (Instant::now(), Instant::now());
-        while needed_at.elapsed() < IDLE_TIMEOUT {
+        while needed_at.elapsed() < IDLE_EXIT_TIMEOUT {
             sleep(Duration::from_secs(1)).await;
             self.forwarders.borrow_mut().retain(|_, forwarder| forwarder.strong_count() > 0);
             self.passed_fds.borrow_mut().retain(|_, end| end.strong_count() > 0);
@@ -240,7 +240,7 @@ impl Relay {
 
 /// Removes all files that a relay creates. The control socket goes last, because it shows the agent that cleanup is
 /// still needed.
-fn remove_files(settings: &Settings) -> io::Result<()> {
+fn remove_files(settings: &RelaySettings) -> io::Result<()> {
     mirror_files::remove_all(&settings.root)?;
     // These do not exist after a clean exit.
     let _ = fs::remove_dir_all(settings.node_dir().join(NODE_INFO_DIR));
@@ -265,7 +265,7 @@ async fn poll_until_some<T>(
     timeout(max_wait, poll).await.ok()
 }
 
-const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+const IDLE_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Keep-alive interval, which bounds the delay until the next packet after a network outage.
 const KEEP_ALIVE: Duration = Duration::from_secs(1);

@@ -11,7 +11,7 @@ use homing_port::{Listener, Port};
 use machine::accounts::user_name;
 use machine::clock::unix_ms;
 use machine::procfs;
-use machine::shares::{ShareExceeded, Shares};
+use machine::shares::{QuotaExceeded, Quotas};
 use machine::sys::untrusted::UntrustedFd;
 use nix::sys::socket::{getsockopt, sockopt};
 use rustix::fs::Mode;
@@ -27,10 +27,10 @@ type StatusReportFn = fn() -> Value;
 /// Serves the node information ports in `directory` for the lifetime of this process.
 pub(super) fn serve(relay: &Rc<Relay>, directory: &Path) -> io::Result<()> {
     directory::create_public_dir(directory)?;
-    let (slots, relay) = (Shares::new(CLIENTS_MAX, CLIENTS_PER_USER_MAX), Rc::clone(relay));
+    let (slots, relay) = (Quotas::new(CLIENTS_MAX, CLIENTS_PER_USER_MAX), Rc::clone(relay));
     let (refusals, mut refused) = mpsc::channel(1);
     spawn_local(async move {
-        while let Some((uid, ShareExceeded { held, .. })) = refused.recv().await {
+        while let Some((uid, QuotaExceeded { held_units: held, .. })) = refused.recv().await {
             let why = format!("{} has {held} connections to those ports open", user_name(uid));
             relay.log_event(format!("a connection to a status port below node/ was reset: {why}"));
         }
@@ -64,7 +64,7 @@ pub(super) fn serve(relay: &Rc<Relay>, directory: &Path) -> io::Result<()> {
 }
 
 fn serve_client(client: Port, report: StatusReportFn) -> io::Result<()> {
-    client.set_timeout(Some(IDLE_TIMEOUT))?;
+    client.set_timeout(Some(CLIENT_IDLE_TIMEOUT))?;
     // The request's content is irrelevant, so its body and any passed descriptors are discarded.
     while rustix::io::read(&client, &mut [0])? > 0 {
         client.send(format!("{}\n", report()).as_bytes(), &[])?;
@@ -74,7 +74,7 @@ fn serve_client(client: Port, report: StatusReportFn) -> io::Result<()> {
 
 fn process_report() -> Value {
     let programs: Vec<_> = procfs::processes().into_iter().filter(|process| !process.has_no_memory).collect();
-    json!({ "processes": programs.len(), "threads": programs.iter().map(|process| process.threads).sum::<u32>() })
+    json!({ "processes": programs.len(), "threads": programs.iter().map(|process| process.thread_count).sum::<u32>() })
 }
 
 fn device_report() -> Value {
@@ -100,5 +100,5 @@ const STATUS_PORTS: [(&str, StatusReportFn); 4] = [
 /// Maximum number of clients of a node's status ports. Each has its own thread.
 const CLIENTS_MAX: u64 = 256;
 const CLIENTS_PER_USER_MAX: u64 = 32;
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);

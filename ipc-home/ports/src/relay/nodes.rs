@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use machine::shares::Claim;
+use machine::shares::QuotaClaim;
 use tokio::sync::{Mutex, Notify};
 use tokio::task::spawn_local;
 use tokio::time::timeout;
@@ -133,7 +133,7 @@ impl Relay {
     }
 
     /// Reserves one stream of `link` for the user `uid`. If that user's quota is used up, logs an event and waits.
-    pub(super) async fn reserve_stream(&self, link: &Link, uid: u32) -> Claim {
+    pub(super) async fn reserve_stream(&self, link: &Link, uid: u32) -> QuotaClaim {
         match link.try_reserve_stream(uid) {
             Ok(claim) => return claim,
             Err(full) => self.log_event(format!("new connections to ports are delayed: {full}")),
@@ -156,7 +156,7 @@ impl Relay {
             let nodes = self.nodes.by_id.borrow();
             let node = nodes.get(&id)?;
             let is_current =
-                |link: &&Rc<Link>| link.connection.close_reason().is_none() && link.node.ip == node.member.ip;
+                |link: &&Rc<Link>| link.connection.close_reason().is_none() && link.peer.ip == node.member.ip;
             if let Some(link) = node.links.iter().rfind(is_current) {
                 return Some(Rc::clone(link));
             }

@@ -44,7 +44,7 @@ impl RelayConnection {
 
     /// Returns the name of the other relay's node.
     pub(super) fn peer_name(&self) -> &str {
-        &self.recv_stream.link.node.name
+        &self.recv_stream.link.peer.name
     }
 
     /// Receives the next message, control frame or close from the other relay. Not cancel-safe: a cancelled call leaves
@@ -54,15 +54,15 @@ impl RelayConnection {
     }
 
     pub(super) fn mark_delivered(&self) {
-        self.send_queue.delivery().record_delivered();
+        self.send_queue.delivery_state().record_delivered();
     }
 
     async fn recv_unless_reset(&mut self) -> Option<Incoming> {
         while !self.send_queue.is_over_limit() {
-            let route = match self.recv_stream.frames.recv().await.ok()?? {
+            let route = match self.recv_stream.frame_receiver.recv().await.ok()?? {
                 (Frame::Message(announced_fds), _) if announced_fds.len() > RIGHTS_MAX => return None,
                 (Frame::Message(announced_fds), bytes) => {
-                    self.send_queue.delivery().record_received();
+                    self.send_queue.delivery_state().record_received();
                     let mut fds = Vec::new();
                     for (number, passed_fd) in announced_fds {
                         let stream = self.recv_stream.take_fd_stream(number).await?;
@@ -71,19 +71,19 @@ impl RelayConnection {
                     return Some(Incoming::Message(bytes, fds));
                 }
                 (Frame::Close { received }, _) => {
-                    return Some(Incoming::Closed(self.send_queue.delivery().on_peer_close(received)));
+                    return Some(Incoming::Closed(self.send_queue.delivery_state().on_peer_close(received)));
                 }
                 (Frame::Route(route), _) => route,
                 (frame, _) => return Some(Incoming::Control(frame)),
             };
             // Wait for the new stream first: computing the reply's message count and switching streams must be one
             // atomic step.
-            let is_own_offer = self.send_queue.delivery().is_reply_to_own_offer(route);
+            let is_own_offer = self.send_queue.delivery_state().is_reply_to_own_offer(route);
             let new_stream = match self.reroute_offer.take_if(|_| is_own_offer) {
                 Some((stream, max_wait)) => Some(timeout(max_wait, stream).await.ok()?.ok()?),
                 None => None,
             };
-            let action = self.send_queue.delivery().on_reroute_message(route);
+            let action = self.send_queue.delivery_state().on_reroute_message(route);
             match action {
                 RerouteAction::OfferAccepted(last) => {
                     let (sending, recv_stream) = new_stream?;
@@ -92,7 +92,7 @@ impl RelayConnection {
                 }
                 RerouteAction::ReadNewStream => self.recv_stream = self.reroute_streams.pop_front()?,
                 RerouteAction::Ignore => {}
-                RerouteAction::ReturnToCaller => return Some(Incoming::Control(Frame::Route(route))),
+                RerouteAction::PassToReader => return Some(Incoming::Control(Frame::Route(route))),
             }
         }
         None
@@ -113,7 +113,7 @@ impl RelayConnection {
                 if getrandom(&mut token, GetRandomFlags::empty()).is_err() {
                     return;
                 }
-                let offer = self.send_queue.delivery().offer_reroute(relay.settings.node_id, || {
+                let offer = self.send_queue.delivery_state().offer_reroute(relay.settings.node_id, || {
                     let (sender, receiver) = oneshot::channel();
                     relay.reroute_offers.borrow_mut().insert(token, sender);
                     self.reroute_offer = Some((receiver, relay.settings.lease));
@@ -127,7 +127,7 @@ impl RelayConnection {
                 if let Ok((sending, recv_stream)) =
                     relay.open_stream(node, context.client_uid(), StreamHeader::Reroute(token)).await
                 {
-                    let last = self.send_queue.delivery().accept_reroute(token, sent);
+                    let last = self.send_queue.delivery_state().accept_reroute(token, sent);
                     self.send_queue.switch_stream(last, sending);
                     self.reroute_streams.push_back(recv_stream);
                 }

@@ -21,7 +21,7 @@ use crate::local_fd::CloseKind;
 /// reset after the queued data.
 #[derive(Clone)]
 pub(super) struct SendQueue {
-    shared: Rc<QueueState>,
+    state: Rc<QueueState>,
     queue: mpsc::UnboundedSender<QueuedItem>,
 }
 
@@ -46,7 +46,7 @@ enum QueuedItem {
 impl SendQueue {
     pub(super) fn new(stream: SendHalf) -> SendQueue {
         let (shared, (queue, items)) = (Rc::<QueueState>::default(), mpsc::unbounded_channel());
-        let send_queue = SendQueue { shared: Rc::clone(&shared), queue };
+        let send_queue = SendQueue { state: Rc::clone(&shared), queue };
         spawn_local(async move {
             if let Err(error) = write_loop(stream, items, &shared).await {
                 tracing::debug!(%error, "cannot write to a relay connection");
@@ -58,14 +58,14 @@ impl SendQueue {
 
     /// Waits until the queue has space for a message. Returns false if the connection is closed.
     pub(super) async fn wait_for_space(&self) -> bool {
-        while self.shared.queued_bytes.get() >= QUEUED_BYTES_SOFT_LIMIT && !self.queue.is_closed() {
-            self.shared.item_written.notified().await;
+        while self.state.queued_bytes.get() >= QUEUED_BYTES_SOFT_LIMIT && !self.queue.is_closed() {
+            self.state.item_written.notified().await;
         }
         !self.queue.is_closed()
     }
 
     pub(super) fn send(&self, bytes: Bytes, fds: Vec<OutgoingFd>) {
-        self.delivery().record_sent();
+        self.delivery_state().record_sent();
         self.push(QueuedItem::Message(bytes, fds));
     }
 
@@ -80,23 +80,23 @@ impl SendQueue {
     }
 
     pub(super) fn close(&self, close_kind: CloseKind) {
-        let last = self.delivery().close_frame(close_kind);
+        let last = self.delivery_state().close_frame(close_kind);
         last.into_iter().for_each(|last| self.send_control(last));
         self.push(QueuedItem::CloseStream);
     }
 
-    pub(super) fn delivery(&self) -> RefMut<'_, DeliveryState> {
-        self.shared.delivery.borrow_mut()
+    pub(super) fn delivery_state(&self) -> RefMut<'_, DeliveryState> {
+        self.state.delivery.borrow_mut()
     }
 
     /// Returns whether the send queue is over its hard limit. That happens only if the other relay keeps sending frames
     /// that need a reply, without reading the replies.
     pub(super) fn is_over_limit(&self) -> bool {
-        self.shared.queued_bytes.get() > QUEUED_BYTES_MAX
+        self.state.queued_bytes.get() > QUEUED_BYTES_MAX
     }
 
     fn push(&self, item: QueuedItem) {
-        self.shared.queued_bytes.update(|bytes| bytes + item.accounted_bytes());
+        self.state.queued_bytes.update(|bytes| bytes + item.accounted_bytes());
         // A message lost here is detected through the other relay's message count.
         let _ = self.queue.send(item);
     }

@@ -3,7 +3,7 @@
 use std::io;
 
 use machine::accounts::user_name;
-use machine::shares::{Claim, ShareExceeded, Shares};
+use machine::shares::{QuotaClaim, QuotaExceeded, Quotas};
 
 /// The quota that a connection counts against. Each direction has its own, because two nodes whose quotas are filled by
 /// connections to each other would otherwise deadlock.
@@ -21,16 +21,16 @@ pub(super) enum QuotaKind {
 pub(super) struct ConnectionPermit {
     pub(super) uid: u32,
     pub(super) quota: QuotaKind,
-    _claim: Claim,
+    _claim: QuotaClaim,
 }
 
 /// The per-user connection quotas, indexed by [`QuotaKind`].
-pub(super) struct ConnectionQuotas([Shares; 3]);
+pub(super) struct ConnectionQuotas([Quotas; 3]);
 
 impl Default for ConnectionQuotas {
     fn default() -> ConnectionQuotas {
-        let direction = || Shares::new(CONNS_PER_DIRECTION_MAX, CONNS_PER_USER_MAX);
-        ConnectionQuotas([direction(), direction(), Shares::new(QUEUED_CONNECTIONS_MAX, QUEUED_PER_USER_MAX)])
+        let direction = || Quotas::new(CONNS_PER_DIRECTION_MAX, CONNS_PER_USER_MAX);
+        ConnectionQuotas([direction(), direction(), Quotas::new(QUEUED_CONNECTIONS_MAX, QUEUED_PER_USER_MAX)])
     }
 }
 
@@ -42,15 +42,17 @@ impl ConnectionQuotas {
 
     /// Reserves room for one connection in the user's quota, or fails if the quota is used up.
     pub(super) fn try_acquire(&self, uid: u32, pool: QuotaKind) -> io::Result<ConnectionPermit> {
-        let claim = self.0[pool as usize].claim(uid, 1).map_err(|ShareExceeded { held, .. }| {
-            let what = if pool == QuotaKind::Queued { "that wait for" } else { "and passed descriptors to" };
-            io::Error::other(format!("{} has {held} connections {what} other nodes", user_name(uid)))
-        })?;
+        let claim =
+            self.0[pool as usize].claim(uid, 1).map_err(|QuotaExceeded { held_units: held, .. }| {
+                let what =
+                    if pool == QuotaKind::Queued { "that wait for" } else { "and passed descriptors to" };
+                io::Error::other(format!("{} has {held} connections {what} other nodes", user_name(uid)))
+            })?;
         Ok(ConnectionPermit { uid, quota: pool, _claim: claim })
     }
 
     pub(super) fn is_unused(&self) -> bool {
-        self.0.iter().all(Shares::is_unused)
+        self.0.iter().all(Quotas::is_unused)
     }
 }
 

@@ -56,7 +56,7 @@ pub(super) async fn splice_connections(
 /// Makes the forwarder send its incoming data to `onward` and no longer to the program, after forwarding the unread
 /// data of both directions. Returns false if the forwarder has closed in the meantime.
 async fn redirect_input(forwarder: &Forwarder, passed_fd: &LocalFd, onward: &SendQueue) -> io::Result<bool> {
-    let mut lock = pin!(forwarder.onward_queue.lock());
+    let mut lock = pin!(forwarder.onward_send_queue.lock());
     // Keep reading while waiting for the lock: a delivery in progress may be blocked on the very socket that was
     // passed.
     let mut splice_target = loop {
@@ -70,7 +70,7 @@ async fn redirect_input(forwarder: &Forwarder, passed_fd: &LocalFd, onward: &Sen
             }
         }
     };
-    if *forwarder.state.borrow() != ForwarderState::Open || forwarder.is_spliced.replace(true) {
+    if *forwarder.state.borrow() != ForwarderState::Open || forwarder.is_fd_passed_on.replace(true) {
         return Ok(false);
     }
     if drain(forwarder, passed_fd, onward, true).await? {

@@ -67,7 +67,7 @@ async fn proxy(unix: UnixStream, mut tcp: TcpStream) -> io::Result<()> {
         }
     };
     let from_tcp = async {
-        let mut buffer = vec![0; CHUNK_BYTES];
+        let mut buffer = vec![0; PROXY_CHUNK_BYTES];
         while let count @ 1.. = reader.read(&mut buffer).await? {
             if !end.write(&buffer[..count], Vec::new(), None).await? {
                 // Do not fail yet: data that the Unix side has already sent must still be forwarded.
@@ -86,5 +86,5 @@ async fn proxy(unix: UnixStream, mut tcp: TcpStream) -> io::Result<()> {
 
 /// The `SO_LINGER` value that makes closing a TCP socket reset its connection.
 const LINGER_FOR_RESET: Option<Duration> = Some(Duration::ZERO);
-const CHUNK_BYTES: usize = 64 << 10;
+const PROXY_CHUNK_BYTES: usize = 64 << 10;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);

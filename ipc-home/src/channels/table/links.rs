@@ -39,7 +39,7 @@ impl Channels {
         self.readiness_changed = true;
         for message in messages {
             match *message {
-                LinkMessage::Opened(id) => {
+                LinkMessage::EndOpened(id) => {
                     let Some(channel) = self.channel_to_warden(key, id) else { continue };
                     channel.on_other_end_opened();
                 }
@@ -47,7 +47,7 @@ impl Channels {
                     let Some(bytes) = tail.split_off(..length) else { return self.on_disconnected(key) };
                     let Some(channel) = self.channel_to_warden(key, id) else { continue };
                     if channel.phase != Phase::Open {
-                        let missed = LinkMessage::Missed(channel.other_end.channel);
+                        let missed = LinkMessage::WriteAfterFallback(channel.other_end.channel);
                         self.links.entry(key).and_modify(|link| link.send(missed));
                         continue;
                     }
@@ -58,11 +58,11 @@ impl Channels {
                     }
                     channel.inbound.push(bytes);
                 }
-                LinkMessage::Read(id, to) => {
+                LinkMessage::ReadUpTo(id, to) => {
                     let Some(channel) = self.channel_to_warden(key, id) else { continue };
                     channel.outbound.mark_read_until(to);
                 }
-                LinkMessage::Missed(id) => {
+                LinkMessage::WriteAfterFallback(id) => {
                     let Some(channel) = self.channel_to_warden(key, id) else { continue };
                     channel.has_undelivered_writes = true;
                 }
@@ -73,8 +73,8 @@ impl Channels {
                 LinkMessage::Pong(number) => {
                     self.links.entry(key).and_modify(|link| link.last_pong = number);
                 }
-                LinkMessage::HomeCount(warden, _) if warden == self.own_warden_key => {}
-                LinkMessage::HomeCount(warden, count) => self.home_clock.update(warden, count),
+                LinkMessage::ClockEntry(warden, _) if warden == self.own_warden_key => {}
+                LinkMessage::ClockEntry(warden, count) => self.home_clock.update(warden, count),
             }
         }
     }

@@ -7,9 +7,9 @@ use std::time::Instant;
 use transport::KeyHash;
 
 use super::channel::{DirectChannel, Phase};
-use super::link::{HomeVectorClock, Link, LinkState};
+use super::link::{HomeVectorClock, LinkState, WardenLink};
 use super::protocol::{
-    ChannelCommand, ChannelId, ChannelReport, Descriptor, EndConfig, EpollWatch, LinkMessage, OtherEnd,
+    ChannelCommand, ChannelId, ChannelReport, EndConfig, EpollWatch, LinkMessage, OtherEnd, ProcessFd,
 };
 use super::queue::{Capacity, encode_packet};
 
@@ -37,8 +37,8 @@ pub struct Channels {
     /// This warden's own key. Channels within the family use a link from the warden to itself.
     own_warden_key: KeyHash,
     channels: BTreeMap<ChannelId, DirectChannel>,
-    by_descriptor: BTreeMap<Descriptor, ChannelId>,
-    links: BTreeMap<KeyHash, Link>,
+    by_descriptor: BTreeMap<ProcessFd, ChannelId>,
+    links: BTreeMap<KeyHash, WardenLink>,
     last_ping_number: u64,
     /// Bytes read or written on all channels since the warden last took the pending actions.
     bytes_since_flush: usize,
@@ -69,23 +69,23 @@ impl Channels {
     pub fn on_command(&mut self, id: ChannelId, command: ChannelCommand) {
         self.readiness_changed = true;
         match command {
-            ChannelCommand::Hold(end, partner) => self.add_channel(id, end, partner),
+            ChannelCommand::PauseCalls(end, partner) => self.add_channel(id, end, partner),
             ChannelCommand::Open(content) => {
-                let Some(channel) = self.channel_in_phase(id, Phase::AwaitingContent) else { return };
+                let Some(channel) = self.channel_in_phase(id, Phase::AwaitingBufferedData) else { return };
                 channel.load_content(content);
                 let OtherEnd { key, channel: partner_id, .. } = channel.other_end;
-                self.links.entry(key).and_modify(|link| link.send(LinkMessage::Opened(partner_id)));
+                self.links.entry(key).and_modify(|link| link.send(LinkMessage::EndOpened(partner_id)));
             }
             ChannelCommand::Dial(port) => {
                 let Some(channel) = self.channel_in_phase(id, Phase::Connecting) else { return };
                 let OtherEnd { key, ip, .. } = channel.other_end;
                 self.actions.push_back(ChannelAction::Dial(key, (ip, port).into()));
             }
-            ChannelCommand::WatchesAck => {
+            ChannelCommand::EpollWatchesAck => {
                 self.channels.get_mut(&id).into_iter().for_each(|channel| channel.awaits_epoll_sync = false)
             }
             ChannelCommand::FallBack => self.fall_back(id),
-            ChannelCommand::FellBack => {
+            ChannelCommand::FallbackDone => {
                 self.channels.remove(&id);
                 self.by_descriptor.retain(|_, channel| *channel != id);
             }
@@ -101,11 +101,11 @@ impl Channels {
         let is_taken = end.holders.iter().any(|(descriptor, _)| self.by_descriptor.contains_key(descriptor));
         let is_supported = end.inbound.is_supported() && end.outbound.is_supported();
         if is_taken || self.channels.len() >= Channels::CHANNELS_MAX || !is_supported {
-            let declined = ChannelReport::Remainder { content: None, calls: 0 };
+            let declined = ChannelReport::FallbackContent { content: None, calls: 0 };
             return self.actions.push_back(ChannelAction::Report(id, declined));
         }
         let key = partner.key;
-        let link = self.links.entry(key).or_insert_with(|| Link::new(self.last_ping_number));
+        let link = self.links.entry(key).or_insert_with(|| WardenLink::new(self.last_ping_number));
         let link_state = if key == self.own_warden_key { LinkState::Connected } else { link.state };
         self.by_descriptor.extend(end.holders.iter().map(|(descriptor, _)| (*descriptor, id)));
         self.channels.insert(id, DirectChannel::new(end, partner));
@@ -118,11 +118,11 @@ impl Channels {
         }
     }
 
-    /// Notes that no call on this channel is pending at home any more, and reports `Held`.
+    /// Notes that no call on this channel is pending at home any more, and reports `CallsPaused`.
     pub(crate) fn on_calls_interrupted(&mut self, id: ChannelId) {
         if let Some(channel) = self.channel_in_phase(id, Phase::InterruptingCalls) {
-            channel.phase = Phase::AwaitingContent;
-            self.actions.push_back(ChannelAction::Report(id, ChannelReport::Held));
+            channel.phase = Phase::AwaitingBufferedData;
+            self.actions.push_back(ChannelAction::Report(id, ChannelReport::CallsPaused));
         }
     }
 
@@ -178,7 +178,7 @@ impl Channels {
     }
 
     /// Returns the channel for this descriptor, if its calls are no longer forwarded to home.
-    pub(crate) fn find(&self, descriptor: Descriptor) -> Option<(ChannelId, &DirectChannel)> {
+    pub(crate) fn find(&self, descriptor: ProcessFd) -> Option<(ChannelId, &DirectChannel)> {
         let id = *self.by_descriptor.get(&descriptor)?;
         self.get(id).filter(|channel| channel.phase != Phase::Connecting).map(|channel| (id, channel))
     }
@@ -198,7 +198,7 @@ impl Channels {
     }
 
     /// Counts a message from home in the vector clock, because the family may have learned of a change at home from it.
-    pub(crate) fn on_home_message(&mut self) {
+    pub(crate) fn count_home_message(&mut self) {
         self.readiness_changed = true;
         self.home_clock.update(self.own_warden_key, self.home_clock.version + 1);
     }

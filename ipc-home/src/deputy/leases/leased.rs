@@ -15,7 +15,7 @@ use machine::procfs::{self, real_uid};
 use machine::sys::fanotify::BlockedOpen;
 use machine::sys::{Errno, lease};
 
-use super::{FileId, file_id, notify_warden};
+use super::{FileId, file_id, send_sigio_to_warden};
 use crate::deputy::guard::{BlockOpenRule, FileOpenGuard};
 use crate::deputy::lock;
 
@@ -26,7 +26,7 @@ pub(super) struct LeasedFiles {
     table: LeaseTable,
     /// Blocks writers' opens of the leased files with fanotify; `None` while no file is leased, or if the kernel grants
     /// no fanotify group.
-    guard: Option<FileOpenGuard>,
+    open_guard: Option<FileOpenGuard>,
 }
 
 /// The leases by file. Never hold the lock while opening a file or locking the guard's queue, because the guard's
@@ -46,24 +46,24 @@ impl LeasedFiles {
     /// # Errors
     /// Fails in the same cases as [`lease::take_read_lease`].
     pub(super) fn add(&mut self, user: u32, id: FileId, file: File) -> Result<(), Errno> {
-        if self.guard.is_none() {
+        if self.open_guard.is_none() {
             match FileOpenGuard::start(user, BlockWritersRule(self.table.clone())) {
-                Ok(guard) => self.guard = Some(guard),
+                Ok(guard) => self.open_guard = Some(guard),
                 Err(error) if self.is_empty() => {
                     tracing::warn!(%error, "cannot watch leased files with fanotify")
                 }
                 Err(_) => {}
             }
         }
-        if self.guard.as_ref().is_none_or(|guard| guard.watch(&file).is_err()) {
+        if self.open_guard.as_ref().is_none_or(|guard| guard.watch(&file).is_err()) {
             tracing::debug!(
                 "cannot watch a leased file with fanotify; opening it for writing with O_NONBLOCK will fail"
             );
         }
         let mut table = lock(&self.table);
         if let Err(errno) = lease::take_read_lease(file.as_fd()) {
-            self.guard.iter().for_each(|guard| guard.unwatch(&file));
-            self.guard.take_if(|_| table.is_empty());
+            self.open_guard.iter().for_each(|guard| guard.unwatch(&file));
+            self.open_guard.take_if(|_| table.is_empty());
             return Err(errno);
         }
         table.insert(id, Lease { file: Arc::new(file), has_timed_out: false });
@@ -85,21 +85,21 @@ impl LeasedFiles {
         let released: HashMap<FileId, Lease> = lock(&self.table).extract_if(|id, _| !keeps(*id)).collect();
         for Lease { file, .. } in released.values() {
             lease::release(file.as_fd());
-            self.guard.iter().for_each(|guard| guard.unwatch(file));
+            self.open_guard.iter().for_each(|guard| guard.unwatch(file));
         }
-        if let Some(guard) = &self.guard {
+        if let Some(guard) = &self.open_guard {
             guard.allow_blocked_opens(|request| {
                 opened_file_id(request).is_some_and(|id| released.contains_key(&id))
             });
         }
         if self.is_empty() {
-            self.guard = None;
+            self.open_guard = None;
         }
     }
 
     /// Returns whether a process is or was blocked while opening a leased file for writing.
     pub(super) fn has_waiters(&self) -> bool {
-        self.guard.as_ref().is_some_and(FileOpenGuard::has_waiters)
+        self.open_guard.as_ref().is_some_and(FileOpenGuard::has_waiters)
             || lock(&self.table).values().any(|lease| !lease::is_intact(lease.file.as_fd()))
     }
 }
@@ -132,7 +132,7 @@ impl BlockOpenRule for BlockWritersRule {
     }
 
     fn notify_blocked(&mut self) {
-        notify_warden();
+        send_sigio_to_warden();
     }
 
     fn on_timeout(&mut self, request: &BlockedOpen) {
@@ -163,13 +163,13 @@ mod tests {
         let (writer, path) = tempfile::NamedTempFile::new().unwrap().into_parts();
         let id = file_id(&writer.metadata().unwrap());
         assert_eq!(leased.add(user, id, File::open(&path).unwrap()), Err(Errno(libc::EAGAIN)));
-        assert!(leased.guard.is_none());
+        assert!(leased.open_guard.is_none());
 
         drop(writer);
         leased.add(user, id, File::open(&path).unwrap()).unwrap();
         leased.retain(|_| true);
-        assert_eq!(leased.guard.is_some(), machine::sys::fanotify::create_group().is_ok());
+        assert_eq!(leased.open_guard.is_some(), machine::sys::fanotify::create_group().is_ok());
         leased.retain(|_| false);
-        assert!(leased.guard.is_none());
+        assert!(leased.open_guard.is_none());
     }
 }

@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use migration::pinned::PinnedFile;
 
-use super::{FileId, file_id, notify_warden};
+use super::{FileId, file_id, send_sigio_to_warden};
 use crate::deputy::lock;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const FILE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The mapped files that cannot be leased, and that a thread therefore polls for changes. The thread starts with the
 /// first file, and ends when this is dropped.
@@ -86,10 +86,10 @@ fn poll_until_dropped(table: &Weak<PollTable>) {
         for entry in entries {
             let has_changed = entry.inode.metadata().is_ok_and(|now| content_version(&now) != entry.version);
             if has_changed && !entry.has_changed.swap(true, Ordering::Release) {
-                notify_warden();
+                send_sigio_to_warden();
             }
         }
-        thread::sleep(POLL_INTERVAL);
+        thread::sleep(FILE_POLL_INTERVAL);
     }
 }
 

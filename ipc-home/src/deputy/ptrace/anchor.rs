@@ -13,12 +13,12 @@ use migration::travel::pages::{PAGE, PAGE_BYTES};
 
 use super::{DeputyMemory, Tracer};
 use crate::deputy::TraceResult;
-use crate::syscall::marshal::{MirroredBuffer, RelocatedCall};
+use crate::syscall::marshal::{RelocatedCall, RestartBuffer};
 
 impl DeputyMemory {
     /// Records that the deputy is about to unmap a range, including any pages that it had mapped there for call
     /// buffers.
-    pub(crate) fn forget_restart_pages(&mut self, range: &Range<u64>) {
+    pub(crate) fn forget_restart_buffer_pages(&mut self, range: &Range<u64>) {
         self.restart_buffer_pages.retain(|page| !range.contains(page));
     }
 
@@ -30,13 +30,13 @@ impl DeputyMemory {
         tracer: &Tracer,
         task: Stopped,
         placed: &mut RelocatedCall,
-    ) -> TraceResult<(Stopped, Option<MirroredBuffer>)> {
-        let Some(anchor) = placed.mirrored_buffer else { return Ok((task, None)) };
+    ) -> TraceResult<(Stopped, Option<RestartBuffer>)> {
+        let Some(anchor) = placed.restart_buffer else { return Ok((task, None)) };
         let pages = restart_buffer_pages(anchor, tracer.reserved_region);
         let Some(pages) = pages else { return Ok((task, None)) };
         let new_pages: Vec<u64> = pages.filter(|page| !self.restart_buffer_pages.contains(page)).collect();
         let is_being_freed = new_pages.iter().any(|page| self.freeing.overlaps(&(*page..*page + PAGE)));
-        if is_being_freed || self.restart_buffer_pages.len() + new_pages.len() > RESTART_PAGES_MAX {
+        if is_being_freed || self.restart_buffer_pages.len() + new_pages.len() > RESTART_BUFFER_PAGES_MAX {
             return Ok((task, None));
         }
         let task = if new_pages.is_empty() { task } else { map_pages(tracer, task, &new_pages)? };
@@ -75,7 +75,7 @@ fn map_pages(tracer: &Tracer, task: Stopped, pages: &[u64]) -> TraceResult<Stopp
 /// Returns the pages for a call buffer that must be at the program's own address, or `None` if they are outside user
 /// space or in the reserved region.
 fn restart_buffer_pages(
-    anchor: MirroredBuffer,
+    anchor: RestartBuffer,
     reserved_region: ReservedRegion,
 ) -> Option<impl Iterator<Item = u64>> {
     let reserved = reserved_region.range();
@@ -87,6 +87,6 @@ fn restart_buffer_pages(
 }
 
 /// Maximum number of pages that a deputy maps at the program's own addresses for call buffers, which keeps it small.
-const RESTART_PAGES_MAX: usize = 64;
+const RESTART_BUFFER_PAGES_MAX: usize = 64;
 /// End of the address space that a program can map.
 const USER_SPACE_END: u64 = 0x7fff_ffff_f000;

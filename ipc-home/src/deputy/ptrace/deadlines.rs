@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::ptrace::Registers;
-use migration::process::deadline::{Deadline, is_interruption};
+use migration::process::deadline::{CallExpiry, is_interruption};
 use migration::travel::image::ProcessImage;
 
 use super::ShadowState;
@@ -19,7 +19,7 @@ impl Call {
     /// Returns the registers for restarting the call with its remaining timeout.
     pub(super) fn with_remaining_timeout(&self, registers: Registers) -> Registers {
         let (nr, mut args) = (self.nr.into(), registers.arguments());
-        let Some(timeout) = timeouts::unsaved_timeout_arg_index(nr) else { return registers };
+        let Some(timeout) = timeouts::lost_timeout_arg_index(nr) else { return registers };
         let Some(total_ms) = timeouts::timeout_ms(nr, &args) else { return registers };
         let elapsed_ms = u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         args[timeout] = total_ms.saturating_sub(elapsed_ms);
@@ -30,7 +30,7 @@ impl Call {
     pub(super) fn record_deadline(&mut self, pid: LocalPid) {
         if let (None, Some(placed)) = (self.deadline, &self.placed) {
             self.deadline =
-                Deadline::for_call(pid, (self.nr.into(), &placed.args), || Some(self.started_at.elapsed()));
+                CallExpiry::for_call(pid, (self.nr.into(), &placed.args), || Some(self.started_at.elapsed()));
         }
     }
 
@@ -45,7 +45,7 @@ impl Deputy {
     /// Interrupts the calls whose deadline has passed. Returns when to check again.
     pub(super) fn interrupt_overdue_calls(&mut self, now: Instant) -> Option<Instant> {
         let due = self.threads.values_mut().filter_map(|Thread { shadow, signals, .. }| {
-            let ShadowState::Calling(task, call) = &mut shadow.state else { return None };
+            let ShadowState::InCall(task, call) = &mut shadow.state else { return None };
             let is_waiting = !shadow.is_aborting_call && !signals.is_job_stopped;
             let remaining = call.deadline.filter(|_| is_waiting)?.left();
             // The awaited event may have occurred by now, so only interrupt a thread that is asleep in the call.

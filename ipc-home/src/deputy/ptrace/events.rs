@@ -1,14 +1,14 @@
 //! Handles the ptrace events of shadow threads, following the state machine in [`transitions`](super::transitions).
 
 use machine::pid::LocalPid;
-use machine::sys::ptrace::{Registers, Resume};
+use machine::sys::ptrace::{Registers, ResumeMode};
 use machine::sys::wait::Event;
 use migration::process::tracee::{Running, Stopped};
 
 use super::ShadowState;
 use super::idle::resume_idle;
 use super::signals::SignalDelivery;
-use super::transitions::{PriorState, StopReason, Transition, transition};
+use super::transitions::{PriorState, StopAction, StopReason, action_for_stop};
 use crate::deputy::Deputy;
 use crate::deputy::descriptors::file_class;
 use crate::deputy::restart::restart_code_for_signal;
@@ -29,7 +29,7 @@ impl Deputy {
         };
         thread.shadow.state = match thread.shadow.take_state() {
             ShadowState::Idle(task) => self.on_stop(&mut thread, task.stopped(), None, event),
-            ShadowState::Calling(task, call) => self.on_stop(&mut thread, task.stopped(), Some(call), event),
+            ShadowState::InCall(task, call) => self.on_stop(&mut thread, task.stopped(), Some(call), event),
             ShadowState::Parked(_) => self.on_unexpected_stop(&mut thread, PriorState::Parked, event),
             ShadowState::Exiting => self.on_unexpected_stop(&mut thread, PriorState::Exiting, event),
             ShadowState::Lost => self.on_unexpected_stop(&mut thread, PriorState::Unresponsive, event),
@@ -42,11 +42,11 @@ impl Deputy {
     fn on_unexpected_stop(&mut self, thread: &mut Thread, state: PriorState, event: Event) -> ShadowState {
         let tid = thread.shadow.tid;
         let task = Running::attached(tid).stopped();
-        match transition(state, StopReason::from_event(event)) {
-            Transition::HandleExec => self.on_exec(thread, task),
-            Transition::LeaveAsIs => ShadowState::Parked(task),
-            Transition::Resume => {
-                task.resume(Resume::Cont, 0).map_or(ShadowState::Lost, |_| ShadowState::Exiting)
+        match action_for_stop(state, StopReason::from_event(event)) {
+            StopAction::HandleExec => self.on_exec(thread, task),
+            StopAction::LeaveAsIs => ShadowState::Parked(task),
+            StopAction::Resume => {
+                task.resume(ResumeMode::Cont, 0).map_or(ShadowState::Lost, |_| ShadowState::Exiting)
             }
             _ => {
                 // An earlier operation on this thread timed out. That work was never started and will be requested
@@ -106,7 +106,7 @@ impl Deputy {
     ) -> ShadowState {
         // Do not interrupt a call that has just completed: its pending trap would hit the next call.
         thread.shadow.is_aborting_call =
-            thread.shadow.is_aborting_call && !self.tracer.has_trap_pending(&task, event);
+            thread.shadow.is_aborting_call && !self.tracer.has_sigtrap_pending(&task, event);
         let state = match &call {
             None => PriorState::Idle { has_work: !thread.calls.queue.is_empty() },
             Some(_) => PriorState::InCall { is_aborting: thread.shadow.is_aborting_call },
@@ -114,31 +114,31 @@ impl Deputy {
         // Read the registers only once. If the call has completed, they contain its result.
         let final_registers = match event {
             Event::Signal(libc::SIGTRAP) if call.is_some() => {
-                task.registers().ok().filter(|registers| self.tracer.is_at_trap_after_call(registers))
+                task.registers().ok().filter(|registers| self.tracer.is_at_int3_after_call(registers))
             }
             _ => None,
         };
         let (observed, signal) = match event {
             _ if final_registers.is_some() => (StopReason::CallCompleted, 0),
             Event::Signal(signal) => match self.on_signal(thread, &task, signal) {
-                SignalDelivery::Forwarded => (StopReason::Signal { is_caught: true }, 0),
+                SignalDelivery::ForwardedToBody => (StopReason::Signal { is_caught: true }, 0),
                 SignalDelivery::DefaultAction(signal) => (StopReason::Signal { is_caught: false }, signal),
             },
             event => (StopReason::from_event(event), 0),
         };
-        let next = transition(state, observed);
+        let next = action_for_stop(state, observed);
         if observed == StopReason::InterruptOrContinue {
             thread.signals.on_job_continued(&mut self.effects);
         }
         match (next, call) {
-            (Transition::HandleExec, _) => self.on_exec(thread, task),
-            (Transition::StayInGroupStop, call) => self.enter_group_stop(thread, task, call),
-            (Transition::CompleteCall, Some(call)) => self.complete_call(thread, task, call, final_registers),
+            (StopAction::HandleExec, _) => self.on_exec(thread, task),
+            (StopAction::StayInGroupStop, call) => self.enter_group_stop(thread, task, call),
+            (StopAction::CompleteCall, Some(call)) => self.complete_call(thread, task, call, final_registers),
             (_, Some(call)) => self.resume_call(thread, task, call, (event, signal)),
             // Any stop consumes a pending PTRACE_INTERRUPT, so a thread that resumes with work queued is interrupted
             // again.
-            (Transition::Resume, None) => resume_idle(thread, task, signal),
-            (Transition::GoIdle, None) => {
+            (StopAction::Resume, None) => resume_idle(thread, task, signal),
+            (StopAction::GoIdle, None) => {
                 thread.shadow.is_wake_requested = false;
                 thread.shadow.enter_pause_syscall(task)
             }
@@ -159,10 +159,10 @@ impl Deputy {
             Event::Clone | Event::Fork | Event::Vfork => self.on_clone(thread, &task, call.first_arg),
             _ => {}
         }
-        match task.resume(Resume::Cont, signal) {
+        match task.resume(ResumeMode::Cont, signal) {
             // The stop consumed the pending interrupt, so issue it again.
             Ok(task) if thread.shadow.is_aborting_call && task.interrupt().is_err() => ShadowState::Lost,
-            Ok(task) => ShadowState::Calling(task, call),
+            Ok(task) => ShadowState::InCall(task, call),
             Err(_) => ShadowState::Lost,
         }
     }

@@ -1,10 +1,10 @@
 //! Terminates deputies with the same status as their bodies, so that their parents see the right wait status.
 
 use machine::pid::LocalPid;
-use machine::sys::ptrace::Resume;
+use machine::sys::ptrace::ResumeMode;
 use machine::sys::signal;
 use machine::sys::wait::Event;
-use migration::arrive::restorer::Restorer;
+use migration::arrive::restorer::ProcessRestorer;
 use migration::process::tracee::TraceError;
 use migration::travel::image::SignalAction;
 
@@ -17,7 +17,7 @@ impl Shadow {
     pub(crate) fn exit(&mut self, nr: i64, status: i32) -> TraceResult {
         let task = self.take_parked()?;
         self.tracer.prepare_syscall(&task, nr, [i64::from(status).cast_unsigned(), 0, 0, 0, 0, 0])?;
-        task.resume(Resume::Cont, 0)?;
+        task.resume(ResumeMode::Cont, 0)?;
         self.state = ShadowState::Exiting;
         Ok(())
     }
@@ -61,14 +61,14 @@ impl Deputy {
         let process = self.processes.get_mut(&thread.pid).ok_or(TraceError::Died(tid))?;
         let memory = process.memory.proc_mem.try_clone().map_err(|_| TraceError::Died(tid))?;
         let remote = self.tracer.syscall_injector(task)?;
-        let mut restorer = Restorer { remote, memory, reserved_region: self.tracer.reserved_region };
-        let _ = restorer.set_action(number, SignalAction::default());
+        let mut restorer = ProcessRestorer { remote, memory, reserved_region: self.tracer.reserved_region };
+        let _ = restorer.set_sigaction(number, SignalAction::default());
         let no_core = [libc::PR_SET_DUMPABLE as u64, 0, 0, 0, 0, 0];
         let _ = restorer.remote.call(libc::SYS_prctl, no_core)?;
         let task = restorer.remote.into_thread()?;
         task.set_signal_mask(0)?;
         self.tracer.prepare_syscall(&task, libc::SYS_pause, [0; 6])?;
-        let running = task.resume(Resume::Cont, 0)?;
+        let running = task.resume(ResumeMode::Cont, 0)?;
         // Forget the handler, so that the signal-delivery-stop is treated as a default action and home's kernel kills
         // the process.
         process.actions.remove(&number);

@@ -5,19 +5,19 @@ use std::time::{Duration, Instant};
 
 use machine::pid::LocalPid;
 use machine::procfs;
-use migration::leave::unused::UnusedMemory;
+use migration::leave::unused::DeferredUnmaps;
 use migration::process::tracee::{Stopped, TraceError};
 
 use super::halt::with_registers_saved;
 use super::{ShadowState, Tracer};
 use crate::deputy::state::Thread;
 use crate::deputy::{Deputy, TraceResult};
-use crate::syscall::at_home::{StopEffect, stop_effect};
+use crate::syscall::at_home::{PtraceStopEffect, stop_effect};
 
 /// Progress of freeing, in small steps, the memory that a deputy no longer needs because it has migrated with the body.
 #[derive(Debug)]
-pub(super) struct MemoryFreeing {
-    unused: UnusedMemory,
+pub(super) struct MemoryFreeProgress {
+    unused: DeferredUnmaps,
     /// When the process became a deputy.
     started_at: Instant,
     /// When the next chunk of memory is to be freed.
@@ -26,11 +26,11 @@ pub(super) struct MemoryFreeing {
     step_delay: Duration,
 }
 
-impl MemoryFreeing {
-    pub(super) fn new(unused: UnusedMemory) -> MemoryFreeing {
+impl MemoryFreeProgress {
+    pub(super) fn new(unused: DeferredUnmaps) -> MemoryFreeProgress {
         let started_at = Instant::now();
-        let next_step_at = started_at + FREE_DELAY_MIN;
-        MemoryFreeing { unused, started_at, next_step_at, step_delay: FREE_DELAY_MIN }
+        let next_step_at = started_at + FREEING_DELAY_MIN;
+        MemoryFreeProgress { unused, started_at, next_step_at, step_delay: FREEING_DELAY_MIN }
     }
 
     /// Returns whether part of `range` has not been freed yet.
@@ -41,7 +41,7 @@ impl MemoryFreeing {
     /// Schedules the next step of freeing memory, with a longer delay if this one freed nothing.
     fn schedule_next(&mut self, has_progressed: bool) {
         self.step_delay =
-            if has_progressed { FREE_DELAY_MIN } else { (self.step_delay * 2).min(FREE_DELAY_MAX) };
+            if has_progressed { FREEING_DELAY_MIN } else { (self.step_delay * 2).min(FREEING_DELAY_MAX) };
         self.next_step_at = Instant::now() + self.step_delay;
     }
 }
@@ -52,25 +52,25 @@ impl Deputy {
     /// Uses an idle thread if there is one. If all threads stay in calls, the body is blocked too, so a call that can
     /// be restarted transparently is interrupted. That restarts its timeout.
     pub(super) fn free_due_memory(&mut self, now: Instant) -> Option<Instant> {
-        let (pid, &MemoryFreeing { next_step_at: due, started_at, .. }) = self.next_to_free()?;
+        let (pid, &MemoryFreeProgress { next_step_at: due, started_at, .. }) = self.next_process_to_free()?;
         if now < due {
             return Some(due);
         }
         let has_progressed = match self.thread_for_freeing(pid) {
-            Some((tid, true)) => self.stop_and_free_memory(pid, tid, IDLE_FREE_BUDGET),
-            Some((tid, false)) if now - started_at > INTERRUPT_CALL_AFTER => {
-                self.stop_and_free_memory(pid, tid, INTERRUPTED_FREE_BUDGET)
+            Some((tid, true)) => self.stop_and_free_memory(pid, tid, IDLE_FREEING_TIME_MAX),
+            Some((tid, false)) if now - started_at > FREEING_INTERRUPT_DELAY => {
+                self.stop_and_free_memory(pid, tid, INTERRUPTED_FREEING_TIME_MAX)
             }
             _ => false,
         };
         if let Some(process) = self.processes.get_mut(&pid) {
             process.memory.freeing.schedule_next(has_progressed);
         }
-        self.next_to_free().map(|(_, freeing)| freeing.next_step_at)
+        self.next_process_to_free().map(|(_, freeing)| freeing.next_step_at)
     }
 
     /// Returns the process whose next step of freeing memory is due first.
-    fn next_to_free(&self) -> Option<(LocalPid, &MemoryFreeing)> {
+    fn next_process_to_free(&self) -> Option<(LocalPid, &MemoryFreeProgress)> {
         let all = self.processes.iter().map(|(pid, process)| (*pid, &process.memory.freeing));
         all.filter(|(_, freeing)| !freeing.unused.is_empty()).min_by_key(|(_, freeing)| freeing.next_step_at)
     }
@@ -81,7 +81,7 @@ impl Deputy {
         let running = self.threads_of(pid).filter(|thread| !thread.signals.is_job_stopped);
         let candidates = running.filter_map(|Thread { shadow, .. }| match &shadow.state {
             ShadowState::Parked(_) | ShadowState::Idle(_) => Some((shadow.tid, true)),
-            ShadowState::Calling(_, call) if can_interrupt_call(pid, shadow.tid, call.nr) => {
+            ShadowState::InCall(_, call) if can_interrupt_call(pid, shadow.tid, call.nr) => {
                 Some((shadow.tid, false))
             }
             _ => None,
@@ -114,7 +114,7 @@ impl Deputy {
     pub(super) fn free_between_calls(&mut self, thread: &mut Thread) {
         if self.has_memory_to_free(thread.pid) && thread.shadow.is_parked() {
             // After a failure the thread is lost, and its next event is reported separately.
-            let _ = self.free_memory_for(thread, BETWEEN_CALLS_FREE_BUDGET);
+            let _ = self.free_memory_for(thread, BETWEEN_CALLS_FREEING_TIME);
         }
     }
 
@@ -127,7 +127,7 @@ impl Deputy {
     ) -> TraceResult {
         if self.processes.get(&thread.pid).is_some_and(|process| process.memory.freeing.overlaps(range)) {
             while self.has_memory_to_free(thread.pid) {
-                self.free_memory_for(thread, INTERRUPTED_FREE_BUDGET)?;
+                self.free_memory_for(thread, INTERRUPTED_FREEING_TIME_MAX)?;
             }
         }
         Ok(())
@@ -152,14 +152,14 @@ impl Deputy {
     /// Records that all of this deputy's memory except file mappings has been unmapped.
     pub fn mark_memory_unmapped(&mut self, pid: LocalPid) {
         if let Some(process) = self.processes.get_mut(&pid) {
-            process.memory.freeing = MemoryFreeing::new(UnusedMemory::default());
+            process.memory.freeing = MemoryFreeProgress::new(DeferredUnmaps::default());
         }
     }
 }
 
 /// Injects calls into the thread to free memory for up to `budget`.
 fn inject_freeing_calls(
-    unused: &mut UnusedMemory,
+    unused: &mut DeferredUnmaps,
     tracer: &Tracer,
     task: Stopped,
     budget: Duration,
@@ -172,24 +172,24 @@ fn inject_freeing_calls(
 /// Returns whether a thread's call can be interrupted at once and restarted without the program noticing. A thread that
 /// waits for disk I/O would not stop until that completes.
 fn can_interrupt_call(pid: LocalPid, tid: LocalPid, nr: u32) -> bool {
-    matches!(stop_effect(nr), Some(StopEffect::Resumes | StopEffect::Eintr))
+    matches!(stop_effect(nr), Some(PtraceStopEffect::Resumes | PtraceStopEffect::Eintr))
         && procfs::state_letter(&format!("{pid}/task/{tid}")).is_ok_and(|state| state == 'S')
 }
 
 /// Time limit for one step of freeing a deputy's unused memory with an idle thread.
-const IDLE_FREE_BUDGET: Duration = Duration::from_micros(1500);
+const IDLE_FREEING_TIME_MAX: Duration = Duration::from_micros(1500);
 
 /// Time limit for freeing a deputy's unused memory between two forwarded calls. Zero frees the minimum amount.
-const BETWEEN_CALLS_FREE_BUDGET: Duration = Duration::ZERO;
+const BETWEEN_CALLS_FREEING_TIME: Duration = Duration::ZERO;
 
 /// Time limit for freeing a deputy's unused memory after interrupting a call; usually enough for 256 MiB.
-const INTERRUPTED_FREE_BUDGET: Duration = Duration::from_millis(25);
+const INTERRUPTED_FREEING_TIME_MAX: Duration = Duration::from_millis(25);
 
 /// Normal delay between two steps of freeing memory.
-const FREE_DELAY_MIN: Duration = Duration::from_millis(4);
+const FREEING_DELAY_MIN: Duration = Duration::from_millis(4);
 
 /// Maximum delay between attempts to free memory that make no progress.
-const FREE_DELAY_MAX: Duration = Duration::from_secs(1);
+const FREEING_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// How long all threads may stay in calls before one is interrupted to free memory.
-const INTERRUPT_CALL_AFTER: Duration = Duration::from_millis(40);
+const FREEING_INTERRUPT_DELAY: Duration = Duration::from_millis(40);

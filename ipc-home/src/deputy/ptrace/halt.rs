@@ -1,7 +1,7 @@
 //! Temporarily stops a shadow thread, so that the caller can inject calls that change the mappings of its process.
 
 use machine::pid::LocalPid;
-use machine::sys::ptrace::{self, Resume};
+use machine::sys::ptrace::{self, ResumeMode};
 use machine::sys::wait::Event;
 use migration::process::call_site::restart_spurious_eintr;
 use migration::process::tracee::{Running, Stopped, TraceError, Waiter};
@@ -64,8 +64,8 @@ impl Deputy {
             (Some(task), None) => thread.shadow.park(task),
             (Some(task), Some(mut call)) => {
                 call.record_deadline(thread.pid);
-                task.resume(Resume::Cont, 0)
-                    .map_or(ShadowState::Lost, |task| ShadowState::Calling(task, call))
+                task.resume(ResumeMode::Cont, 0)
+                    .map_or(ShadowState::Lost, |task| ShadowState::InCall(task, call))
             }
         };
         self.reinsert_thread(thread);
@@ -127,7 +127,7 @@ fn stop_cost(state: &ShadowState) -> Option<u8> {
     match state {
         ShadowState::Parked(_) => Some(0),
         ShadowState::Idle(_) => Some(1),
-        ShadowState::Calling(..) => Some(2),
+        ShadowState::InCall(..) => Some(2),
         ShadowState::Exiting | ShadowState::Lost => None,
     }
 }

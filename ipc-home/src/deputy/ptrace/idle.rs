@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use machine::sys::ptrace::Resume;
+use machine::sys::ptrace::ResumeMode;
 use migration::process::tracee::Stopped;
 
 use super::{Shadow, ShadowState};
@@ -46,14 +46,14 @@ impl Shadow {
         let started = self.tracer.prepare_syscall(&task, libc::SYS_pause, [0; 6]);
         started
             .and_then(|()| task.set_signal_mask(self.signal_mask))
-            .and_then(|()| task.resume(Resume::Cont, 0))
+            .and_then(|()| task.resume(ResumeMode::Cont, 0))
             .map_or(ShadowState::Lost, ShadowState::Idle)
     }
 }
 
 /// Resumes an idle thread, delivering `signal`, and interrupts it again if it has work queued.
 pub(super) fn resume_idle(thread: &mut Thread, task: Stopped, signal: i32) -> ShadowState {
-    let Ok(task) = task.resume(Resume::Cont, signal) else { return ShadowState::Lost };
+    let Ok(task) = task.resume(ResumeMode::Cont, signal) else { return ShadowState::Lost };
     thread.shadow.is_wake_requested = !thread.calls.queue.is_empty() && task.interrupt().is_ok();
     ShadowState::Idle(task)
 }

@@ -29,7 +29,7 @@ impl Deputy {
         nr: u32,
         result: i64,
     ) -> TraceResult<Stopped> {
-        let body_mappings = thread.body_mappings.take().filter(|_| proc_files::is_open_call(nr));
+        let body_mappings = thread.body_maps_text.take().filter(|_| proc_files::is_open_call(nr));
         let (Some((pid, guest_list)), Ok(fd)) = (body_mappings, u64::try_from(result)) else {
             return Ok(task);
         };
@@ -94,7 +94,7 @@ impl Deputy {
             return None;
         }
         let deputy_list = procfs::read_text(format!("/proc/{pid}/{name}")).ok()?;
-        Some(mappings::merge(&String::from_utf8_lossy(guest_list), &deputy_list))
+        Some(mappings::merge_maps(&String::from_utf8_lossy(guest_list), &deputy_list))
     }
 }
 

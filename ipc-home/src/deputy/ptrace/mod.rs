@@ -39,18 +39,18 @@ use std::io;
 use std::rc::Rc;
 
 use machine::pid::LocalPid;
-use machine::sys::ptrace::{NO_CALL, Registers, Resume};
+use machine::sys::ptrace::{NO_CALL, Registers, ResumeMode};
 use machine::sys::wait::Event;
-use migration::leave::unused::UnusedMemory;
-use migration::process::call_site::TRAP_BYTES;
+use migration::leave::unused::DeferredUnmaps;
+use migration::process::call_site::SYSCALL_INT3_BYTES;
 use migration::process::remote::Injector;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{Running, Stopped, Waiter};
 
 use super::TraceResult;
-use freeing::MemoryFreeing;
+use freeing::MemoryFreeProgress;
 use shadow::ShadowState;
-use slots::Slots;
+use slots::SlotAllocator;
 
 /// Makes the traced threads of one family run the code in its reserved region.
 #[derive(Clone, Debug)]
@@ -84,8 +84,8 @@ impl Tracer {
         task.interrupt()?;
         let event = self.waiter.wait_event(task)?;
         let stopped = Running::attached(task.tid()).stopped();
-        if self.has_trap_pending(&stopped, event) {
-            return self.waiter.wait_event(&stopped.resume(Resume::Cont, 0)?);
+        if self.has_sigtrap_pending(&stopped, event) {
+            return self.waiter.wait_event(&stopped.resume(ResumeMode::Cont, 0)?);
         }
         Ok(event)
     }
@@ -93,13 +93,13 @@ impl Tracer {
     /// Returns whether `PTRACE_INTERRUPT` stopped the thread after the `int3` that follows an injected call, but before
     /// the resulting SIGTRAP was reported. That trap must be consumed before anything else runs in the thread, or it
     /// would be mistaken for the end of the next call.
-    fn has_trap_pending(&self, task: &Stopped, event: Event) -> bool {
+    fn has_sigtrap_pending(&self, task: &Stopped, event: Event) -> bool {
         event == Event::Stop(libc::SIGTRAP)
-            && task.registers().is_ok_and(|registers| self.is_at_trap_after_call(&registers))
+            && task.registers().is_ok_and(|registers| self.is_at_int3_after_call(&registers))
     }
 
-    fn is_at_trap_after_call(&self, registers: &Registers) -> bool {
-        registers.rip == self.reserved_region.code_address() + TRAP_BYTES
+    fn is_at_int3_after_call(&self, registers: &Registers) -> bool {
+        registers.rip == self.reserved_region.code_address() + SYSCALL_INT3_BYTES
     }
 }
 
@@ -108,29 +108,29 @@ impl Tracer {
 pub(crate) struct DeputyMemory {
     /// The deputy's open `/proc/PID/mem`, through which the warden accesses its memory.
     proc_mem: File,
-    slots: Slots,
+    slots: SlotAllocator,
     /// Pages that the deputy has mapped for call buffers that must be at the program's own addresses, so that the
     /// kernel can restart the call.
     restart_buffer_pages: BTreeSet<u64>,
     /// Memory that has migrated with the body and is still to be freed here.
-    freeing: MemoryFreeing,
+    freeing: MemoryFreeProgress,
 }
 
 impl DeputyMemory {
     /// Opens the memory of a process that has just become a deputy with this many threads.
-    pub(super) fn open(pid: LocalPid, threads: u32, unused: UnusedMemory) -> io::Result<DeputyMemory> {
+    pub(super) fn open(pid: LocalPid, threads: u32, unused: DeferredUnmaps) -> io::Result<DeputyMemory> {
         Ok(DeputyMemory {
             proc_mem: OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem"))?,
-            slots: Slots::with_allocated(threads),
+            slots: SlotAllocator::with_allocated(threads),
             restart_buffer_pages: BTreeSet::new(),
-            freeing: MemoryFreeing::new(unused),
+            freeing: MemoryFreeProgress::new(unused),
         })
     }
 
     /// Opens the memory of a forked child. `parent_slot` is the index of the forking thread's call buffer.
     fn after_fork(&self, child: LocalPid, parent_slot: u32) -> io::Result<DeputyMemory> {
         // The child did not inherit any of the memory that its parent has yet to free.
-        let mut memory = DeputyMemory::open(child, 0, UnusedMemory::default())?;
+        let mut memory = DeputyMemory::open(child, 0, DeferredUnmaps::default())?;
         memory.slots = self.slots.after_fork(parent_slot);
         memory.restart_buffer_pages.clone_from(&self.restart_buffer_pages);
         Ok(memory)

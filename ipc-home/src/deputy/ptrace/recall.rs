@@ -103,7 +103,7 @@ impl Deputy {
         if matches!(event, Event::Signal(_))
             && let Ok(info) = task.signal_info()
         {
-            self.held_signals.entry(task.tid()).or_default().push(info.0.to_vec());
+            self.signals_during_recall.entry(task.tid()).or_default().push(info.0.to_vec());
         }
     }
 }
@@ -112,7 +112,7 @@ impl Deputy {
 fn make_restartable_at_home(task: &Stopped, call: &Call) -> TraceResult {
     let registers = task.registers()?;
     let points_to_slot = |placed: &RelocatedCall| {
-        call.mirrored_buffer.is_none() && restart_block_has_pointer(call.nr.into(), &placed.args)
+        call.restart_buffer.is_none() && restart_block_has_pointer(call.nr.into(), &placed.args)
     };
     let restart_code = match registers.rax.cast_signed() {
         // Only the recall interrupted the call. If a signal is delivered after all, it still fails with EINTR.

@@ -1,10 +1,10 @@
-//! One shadow thread: its ptrace state, and the [`Executor`] that runs calls in it.
+//! One shadow thread: its ptrace state, and the [`CallExecutor`] that runs calls in it.
 
 use std::time::Instant;
 
 use machine::pid::LocalPid;
 use machine::remote_addr::RemoteAddr;
-use machine::sys::ptrace::{Registers, Resume};
+use machine::sys::ptrace::{Registers, ResumeMode};
 use machine::sys::wait::Event;
 use machine::sys::{Errno, procvm};
 use migration::leave::deputize::map_slot;
@@ -12,7 +12,7 @@ use migration::process::tracee::{Running, Stopped, TraceError};
 
 use super::Tracer;
 use crate::deputy::TraceResult;
-use crate::deputy::execute::{AuthorizedCall, Executor};
+use crate::deputy::execute::{AuthorizedCall, CallExecutor};
 use crate::deputy::state::Process;
 use crate::deputy::work::Call;
 use crate::protocol::CallAttempt;
@@ -26,7 +26,7 @@ pub(super) enum ShadowState {
     /// Sleeping in pause(2), where it can receive signals.
     Idle(Running),
     /// Executing a call.
-    Calling(Running, Call),
+    InCall(Running, Call),
     /// Executing exit(2). If a ptrace stop that was requested earlier arrives, the thread must be resumed.
     Exiting,
     /// Dead, dying or unresponsive. Its next event is reported separately.
@@ -46,7 +46,7 @@ pub(crate) struct Shadow {
     pub(crate) signal_mask: u64,
     /// Cached registers that no call changes, such as the segment registers. Reading them only once saves a
     /// ptrace call for each forwarded call.
-    base_registers: Option<Registers>,
+    cached_registers: Option<Registers>,
     /// Whether the kernel's `restart_block` for the call that the migration interrupted is still valid, because the
     /// thread has made no call since.
     has_restart_block: bool,
@@ -68,7 +68,7 @@ impl Shadow {
             slot,
             is_slot_mapped: true,
             signal_mask: mask,
-            base_registers: None,
+            cached_registers: None,
             has_restart_block: false,
             is_dying: false,
             is_wake_requested: false,
@@ -88,7 +88,7 @@ impl Shadow {
         match &self.state {
             ShadowState::Parked(_) => "parked",
             ShadowState::Idle(_) => "idle",
-            ShadowState::Calling(_, call) => crate::syscall::name(call.nr),
+            ShadowState::InCall(_, call) => crate::syscall::name(call.nr),
             ShadowState::Exiting => "exiting",
             ShadowState::Lost => "lost",
         }
@@ -132,13 +132,13 @@ impl Shadow {
     /// Interrupts a thread that is idle or in a call, and waits for its next stop. Returns the thread, its call and the
     /// event, or `None` in any other state. A thread that does not stop in time keeps its state.
     pub(super) fn stop_if_running(&mut self) -> TraceResult<Option<(Stopped, Option<Call>, Event)>> {
-        let (ShadowState::Idle(task) | ShadowState::Calling(task, _)) = &self.state else { return Ok(None) };
+        let (ShadowState::Idle(task) | ShadowState::InCall(task, _)) = &self.state else { return Ok(None) };
         let stopped = self.tracer.interrupt_and_wait(task);
         if matches!(stopped, Err(TraceError::Died(_))) {
             self.state = ShadowState::Lost;
         }
         let event = stopped?;
-        let call = if let ShadowState::Calling(_, call) = self.take_state() { Some(call) } else { None };
+        let call = if let ShadowState::InCall(_, call) = self.take_state() { Some(call) } else { None };
         Ok(Some((Running::attached(self.tid).stopped(), call, event)))
     }
 
@@ -158,12 +158,12 @@ impl Shadow {
 
     fn resume_into_call(&mut self, task: Stopped, nr: i64, args: [u64; 6], call: Call) -> TraceResult {
         self.has_restart_block = false;
-        let base = match &self.base_registers {
+        let base = match &self.cached_registers {
             Some(base) => base,
-            None => &*self.base_registers.insert(task.registers()?),
+            None => &*self.cached_registers.insert(task.registers()?),
         };
         task.set_registers(&self.tracer.syscall_registers(base, nr, args))?;
-        self.state = ShadowState::Calling(task.resume(Resume::Cont, 0)?, call);
+        self.state = ShadowState::InCall(task.resume(ResumeMode::Cont, 0)?, call);
         Ok(())
     }
 
@@ -172,7 +172,7 @@ impl Shadow {
     }
 }
 
-impl Executor for Shadow {
+impl CallExecutor for Shadow {
     type Error = TraceError;
 
     fn prepare_buffer(&mut self) -> TraceResult<RemoteAddr> {
@@ -198,25 +198,25 @@ impl Executor for Shadow {
             None => (task, None),
         };
         let args = placed.args;
-        let uses_restart_block = attempt == CallAttempt::Resumed
+        let uses_restart_block = attempt == CallAttempt::RestartBlock
             && self.has_restart_block
             && anchor.is_some() == wanted_original_address;
         let executed = if uses_restart_block { libc::SYS_restart_syscall } else { i64::from(nr) };
         let call = Call::without_buffers(seq, nr, args[0]);
-        let call = Call { placed: Some(placed), mirrored_buffer: anchor, attempt, deadline, ..call };
+        let call = Call { placed: Some(placed), restart_buffer: anchor, attempt, deadline, ..call };
         self.resume_into_call(task, executed, args, call)?;
         Ok(executed)
     }
 
     fn current_call(&self) -> Option<&Call> {
         match &self.state {
-            ShadowState::Calling(_, call) => Some(call),
+            ShadowState::InCall(_, call) => Some(call),
             _ => None,
         }
     }
 
     fn abort(&mut self) {
-        if let ShadowState::Calling(task, _) = &self.state {
+        if let ShadowState::InCall(task, _) = &self.state {
             self.is_aborting_call = task.interrupt().is_ok();
         }
     }
@@ -226,7 +226,7 @@ impl Executor for Shadow {
     }
 
     fn read_output(&self, call: &Call, offset: u32, output: &mut [u8]) -> Result<(), Errno> {
-        let anchored = call.mirrored_buffer.and_then(|anchor| anchor.program_address(offset, output.len()));
+        let anchored = call.restart_buffer.and_then(|anchor| anchor.program_address(offset, output.len()));
         procvm::read(self.tid, anchored.unwrap_or(self.slot_address() + u64::from(offset)), output)
     }
 }

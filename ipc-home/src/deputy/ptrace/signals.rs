@@ -2,10 +2,10 @@
 
 use machine::pid::LocalPid;
 use machine::procfs;
-use machine::sys::ptrace::{ERESTARTNOHAND, Resume};
-use machine::sys::signal::{CORE_DUMP_SIGNALS, IGNORED_BY_DEFAULT, is_catchable, is_in};
-use migration::arrive::restorer::Restorer;
-use migration::leave::deputize::deputy_action;
+use machine::sys::ptrace::{ERESTARTNOHAND, ResumeMode};
+use machine::sys::signal::{CORE_DUMP_SIGNALS, IGNORED_BY_DEFAULT, in_set, is_catchable};
+use migration::arrive::restorer::ProcessRestorer;
+use migration::leave::deputize::deputy_sigaction;
 use migration::process::tracee::{Stopped, TraceError};
 use migration::travel::image::SignalAction;
 
@@ -19,7 +19,7 @@ use crate::syscall::at_home::may_fail_with_eintr_on_stop;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SignalDelivery {
     /// The signal was forwarded to the body.
-    Forwarded,
+    ForwardedToBody,
     /// Home's kernel applies the default action of this signal; 0 suppresses the signal.
     DefaultAction(i32),
 }
@@ -38,18 +38,22 @@ impl Deputy {
         let is_forwarded = action.is_caught() || may_dump_core && would_dump_core(thread.pid, signal);
         if !is_forwarded {
             // A child may have inherited the placeholder for a handler that its parent has just removed.
-            return SignalDelivery::DefaultAction(if is_in(IGNORED_BY_DEFAULT, signal) { 0 } else { signal });
+            return SignalDelivery::DefaultAction(if in_set(IGNORED_BY_DEFAULT, signal) {
+                0
+            } else {
+                signal
+            });
         }
         let Ok(info) = task.signal_info() else { return SignalDelivery::DefaultAction(signal) };
         thread.signals.forward(&mut self.effects, info.0.to_vec());
-        SignalDelivery::Forwarded
+        SignalDelivery::ForwardedToBody
     }
 
     /// Hides an ignored signal from a call. Natively such a signal interrupts nothing, but it does interrupt a traced
     /// thread, so a call that returned EINTR is restarted.
     pub(super) fn hide_ignored_signal(&self, task: &Stopped, signal: i32, call: &Call, pid: LocalPid) {
         let action = self.signal_action(pid, signal);
-        let ignored = is_in(IGNORED_BY_DEFAULT, signal) || action.is_ignored();
+        let ignored = in_set(IGNORED_BY_DEFAULT, signal) || action.is_ignored();
         let Ok(registers) = task.registers() else { return };
         let got_eintr =
             registers.rax.cast_signed() == EINTR_RESULT && may_fail_with_eintr_on_stop(u64::from(call.nr));
@@ -63,7 +67,7 @@ impl Deputy {
 
     /// Mirrors a signal action to the deputy. Home's kernel must know which signals are ignored or caught and how
     /// children are reaped. The handlers themselves run in the body.
-    pub(in crate::deputy) fn mirror_signal_action(
+    pub(in crate::deputy) fn copy_signal_action(
         &mut self,
         thread: &mut Thread,
         signal: i32,
@@ -73,16 +77,16 @@ impl Deputy {
         let process = self.processes.get_mut(&thread.pid).filter(|_| is_catchable(signal));
         let Some(process) = process else { return Ok(()) };
         let former = process.actions.insert(signal, action).unwrap_or_default();
-        let mirrored = deputy_action(signal, action);
-        if deputy_action(signal, former) == mirrored {
+        let mirrored = deputy_sigaction(signal, action);
+        if deputy_sigaction(signal, former) == mirrored {
             return Ok(());
         }
         let task = thread.shadow.take_parked()?;
         let memory = process.memory.proc_mem.try_clone().map_err(|_| TraceError::Died(task.tid()))?;
         let mask = task.signal_mask()?;
         let remote = self.tracer.syscall_injector(task)?;
-        let mut restorer = Restorer { remote, memory, reserved_region: self.tracer.reserved_region };
-        if restorer.set_action(signal, mirrored).is_err() {
+        let mut restorer = ProcessRestorer { remote, memory, reserved_region: self.tracer.reserved_region };
+        if restorer.set_sigaction(signal, mirrored).is_err() {
             tracing::debug!(signal, "cannot mirror a signal action to the deputy");
         }
         let task = restorer.remote.into_thread()?;
@@ -100,9 +104,9 @@ impl Deputy {
         call: Option<Call>,
     ) -> ShadowState {
         self.on_job_control_stop(thread);
-        task.resume(Resume::Listen, 0).map_or(ShadowState::Lost, |task| match call {
+        task.resume(ResumeMode::Listen, 0).map_or(ShadowState::Lost, |task| match call {
             None => ShadowState::Idle(task),
-            Some(call) => ShadowState::Calling(task, call),
+            Some(call) => ShadowState::InCall(task, call),
         })
     }
 
@@ -123,5 +127,5 @@ fn would_dump_core(pid: LocalPid, signal: i32) -> bool {
         let line = limits.lines().find_map(|line| line.strip_prefix("Max core file size"))?;
         line.split_whitespace().next().map(str::to_owned)
     };
-    is_in(CORE_DUMP_SIGNALS, signal) && soft_limit().is_some_and(|limit| limit != "0")
+    in_set(CORE_DUMP_SIGNALS, signal) && soft_limit().is_some_and(|limit| limit != "0")
 }

@@ -64,7 +64,7 @@ impl StopReason {
 
 /// What the home warden does with a shadow thread after a ptrace stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Transition {
+pub(super) enum StopAction {
     /// Leave the thread as it is.
     LeaveAsIs,
     /// Keep the shadow thread in its ptrace stop, ready to execute a call.
@@ -82,23 +82,23 @@ pub(super) enum Transition {
 }
 
 /// Returns what to do with a shadow thread that was in `state` and has stopped for `reason`.
-pub(super) fn transition(state: PriorState, reason: StopReason) -> Transition {
+pub(super) fn action_for_stop(state: PriorState, reason: StopReason) -> StopAction {
     match (state, reason) {
-        (_, StopReason::Exec) => Transition::HandleExec,
-        (PriorState::Parked, _) => Transition::LeaveAsIs,
-        (PriorState::Unresponsive, _) => Transition::Park,
-        (PriorState::Exiting, _) => Transition::Resume,
-        (_, StopReason::GroupStop) => Transition::StayInGroupStop,
-        (PriorState::Idle { has_work: true }, StopReason::InterruptOrContinue) => Transition::Park,
-        (PriorState::Idle { has_work: false }, StopReason::InterruptOrContinue) => Transition::GoIdle,
-        (PriorState::Idle { .. }, StopReason::Signal { is_caught: true }) => Transition::Park,
+        (_, StopReason::Exec) => StopAction::HandleExec,
+        (PriorState::Parked, _) => StopAction::LeaveAsIs,
+        (PriorState::Unresponsive, _) => StopAction::Park,
+        (PriorState::Exiting, _) => StopAction::Resume,
+        (_, StopReason::GroupStop) => StopAction::StayInGroupStop,
+        (PriorState::Idle { has_work: true }, StopReason::InterruptOrContinue) => StopAction::Park,
+        (PriorState::Idle { has_work: false }, StopReason::InterruptOrContinue) => StopAction::GoIdle,
+        (PriorState::Idle { .. }, StopReason::Signal { is_caught: true }) => StopAction::Park,
         (PriorState::InCall { is_aborting: true }, StopReason::InterruptOrContinue) => {
-            Transition::CompleteCall
+            StopAction::CompleteCall
         }
         (PriorState::InCall { .. }, StopReason::CallCompleted | StopReason::Signal { is_caught: true }) => {
-            Transition::CompleteCall
+            StopAction::CompleteCall
         }
-        _ => Transition::Resume,
+        _ => StopAction::Resume,
     }
 }
 
@@ -122,7 +122,7 @@ mod tests {
             StopReason::Exec,
             StopReason::Other,
         ];
-        use Transition::{CompleteCall, GoIdle, HandleExec, LeaveAsIs, Park, Resume, StayInGroupStop};
+        use StopAction::{CompleteCall, GoIdle, HandleExec, LeaveAsIs, Park, Resume, StayInGroupStop};
         for (state, expect) in [
             (
                 PriorState::Parked,
@@ -141,7 +141,7 @@ mod tests {
             (PriorState::Exiting, [Resume, Resume, Resume, Resume, Resume, HandleExec, Resume]),
             (PriorState::Unresponsive, [Park, Park, Park, Park, Park, HandleExec, Park]),
         ] {
-            assert_eq!(seen.map(|seen| transition(state, seen)), expect, "{state:?}");
+            assert_eq!(seen.map(|seen| action_for_stop(state, seen)), expect, "{state:?}");
         }
     }
 

@@ -128,7 +128,7 @@ pub(super) enum Verdict {
     RunLocally,
     /// The thread stays blocked in its system call until the handler completes it. The handler has set the call's
     /// `kind` to `HeldByHandler`.
-    Wait,
+    StayBlocked,
     /// This page is fetched from home, and the call is then offered again.
     FetchPage(RemoteAddr),
     /// The family comes home for this reason. If it may not, the call fails with this errno.

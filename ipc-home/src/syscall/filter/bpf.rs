@@ -1,6 +1,6 @@
 //! Classic BPF: the few instructions a seccomp filter needs, and a search tree over ranges of numbers.
 
-pub use migration::arrive::body::FilterInstruction as Instruction;
+pub use migration::arrive::body::BpfInstruction as Instruction;
 
 /// Loads a 32-bit word of `struct seccomp_data` into the accumulator.
 pub(super) const fn load(offset: u32) -> Instruction {
@@ -58,7 +58,7 @@ pub(super) const fn load_scratch(word: u32) -> Instruction {
 }
 
 /// Copies the accumulator to the index register.
-pub(super) const TO_X: Instruction = Instruction { code: 0x07, jt: 0, jf: 0, k: 0 };
+pub(super) const COPY_A_TO_X: Instruction = Instruction { code: 0x07, jt: 0, jf: 0, k: 0 };
 /// Adds the index register to the accumulator.
 pub(super) const ADD_X: Instruction = Instruction { code: 0x0c, jt: 0, jf: 0, k: 0 };
 /// Sets the bits of the index register in the accumulator.

@@ -6,17 +6,17 @@
 use std::ops::Range;
 
 use super::bpf::{
-    ADD_X, Instruction, JUMP_PAST_SEARCH, OR_X, TO_X, and_mask, load, load_scratch, patch_exit_jumps,
+    ADD_X, COPY_A_TO_X, Instruction, JUMP_PAST_SEARCH, OR_X, and_mask, load, load_scratch, patch_exit_jumps,
     return_value, shift_left, shift_right, skip_if_below, skip_if_equal, skip_unless_below,
     skip_unless_equal, store_scratch,
 };
-use super::{OFFSET_NR, SECCOMP_RET_ALLOW, SECCOMP_RET_TRACE, arg_low_half_offset};
+use super::{SECCOMP_NR_OFFSET, SECCOMP_RET_ALLOW, SECCOMP_RET_TRACE, arg_low_half_offset};
 
 /// Builds an additional seccomp filter that traces `mprotect` on these read-only ranges, for a running body whose first
 /// filter does not cover them.
 #[must_use]
 pub fn read_only_filter(ranges: &[Range<u64>]) -> Vec<Instruction> {
-    let mut code = vec![load(OFFSET_NR)];
+    let mut code = vec![load(SECCOMP_NR_OFFSET)];
     code.extend(mprotect_rule(ranges));
     code.push(return_value(SECCOMP_RET_ALLOW));
     code
@@ -32,20 +32,20 @@ pub(super) fn mprotect_rule(ranges: &[Range<u64>]) -> Vec<Instruction> {
     code.extend([load(arg_low_half_offset(2)), and_mask(PROT_WRITE)]);
     code.extend([skip_unless_equal(0, 1), JUMP_PAST_SEARCH]);
     code.extend(load_arg_in_64k_blocks(0));
-    code.push(store_scratch(SCRATCH_FIRST_BLOCK));
+    code.push(store_scratch(FIRST_BLOCK_BPF_WORD));
     code.extend(load_arg_in_64k_blocks(1));
-    code.extend([TO_X, load_scratch(SCRATCH_FIRST_BLOCK), ADD_X, store_scratch(SCRATCH_LAST_BLOCK)]);
+    code.extend([COPY_A_TO_X, load_scratch(FIRST_BLOCK_BPF_WORD), ADD_X, store_scratch(LAST_BLOCK_BPF_WORD)]);
     let everywhere = 0..u64::MAX;
-    let ranges = if ranges.len() > RANGES_MAX { std::slice::from_ref(&everywhere) } else { ranges };
+    let ranges = if ranges.len() > READ_ONLY_RANGES_MAX { std::slice::from_ref(&everywhere) } else { ranges };
     for Range { start, end } in ranges {
         // Address and length were both rounded down, so the call may reach one unit beyond their sum.
-        let below = block_of_address(*start).saturating_sub(1);
-        let above = block_of_address(end.saturating_sub(1)) + 1;
-        code.extend([load_scratch(SCRATCH_FIRST_BLOCK), skip_unless_below(above, 3)]);
-        code.extend([load_scratch(SCRATCH_LAST_BLOCK), skip_if_below(below, 1), TRACE_MPROTECT]);
+        let below = index_of_64k_block(*start).saturating_sub(1);
+        let above = index_of_64k_block(end.saturating_sub(1)) + 1;
+        code.extend([load_scratch(FIRST_BLOCK_BPF_WORD), skip_unless_below(above, 3)]);
+        code.extend([load_scratch(LAST_BLOCK_BPF_WORD), skip_if_below(below, 1), TRACE_MPROTECT]);
     }
     let mut code = patch_exit_jumps(code);
-    code.push(load(OFFSET_NR));
+    code.push(load(SECCOMP_NR_OFFSET));
     code
 }
 
@@ -54,29 +54,29 @@ pub(super) fn mprotect_rule(ranges: &[Range<u64>]) -> Vec<Instruction> {
 fn load_arg_in_64k_blocks(arg: usize) -> [Instruction; 8] {
     [
         load(arg_low_half_offset(arg) + 4),
-        skip_if_below(USER_SPACE_BLOCKS >> (32 - BLOCK_SHIFT), 1),
+        skip_if_below(USER_SPACE_BLOCKS >> (32 - BLOCK_64K_SHIFT), 1),
         TRACE_MPROTECT,
-        shift_left(32 - BLOCK_SHIFT),
-        TO_X,
+        shift_left(32 - BLOCK_64K_SHIFT),
+        COPY_A_TO_X,
         load(arg_low_half_offset(arg)),
-        shift_right(BLOCK_SHIFT),
+        shift_right(BLOCK_64K_SHIFT),
         OR_X,
     ]
 }
 
-fn block_of_address(address: u64) -> u32 {
-    u32::try_from(address >> BLOCK_SHIFT).map_or(USER_SPACE_BLOCKS, |unit| unit.min(USER_SPACE_BLOCKS))
+fn index_of_64k_block(address: u64) -> u32 {
+    u32::try_from(address >> BLOCK_64K_SHIFT).map_or(USER_SPACE_BLOCKS, |unit| unit.min(USER_SPACE_BLOCKS))
 }
 
-const BLOCK_SHIFT: u32 = 16;
-const USER_SPACE_BLOCKS: u32 = 1 << (47 - BLOCK_SHIFT);
+const BLOCK_64K_SHIFT: u32 = 16;
+const USER_SPACE_BLOCKS: u32 = 1 << (47 - BLOCK_64K_SHIFT);
 
 /// Maximum number of read-only ranges in a seccomp filter. With more, every `mprotect(PROT_WRITE)` is traced.
-const RANGES_MAX: usize = 256;
+const READ_ONLY_RANGES_MAX: usize = 256;
 
 /// The BPF scratch words that hold the first and last 64 KiB unit of the call's range.
-const SCRATCH_FIRST_BLOCK: u32 = 0;
-const SCRATCH_LAST_BLOCK: u32 = 1;
+const FIRST_BLOCK_BPF_WORD: u32 = 0;
+const LAST_BLOCK_BPF_WORD: u32 = 1;
 
 const MPROTECT_NR: u32 = 10;
 const PROT_WRITE: u32 = libc::PROT_WRITE.unsigned_abs();

@@ -1,8 +1,10 @@
-use super::bpf::{ADD_X, AND_K, JA, JEQ_K, JGE_K, LD_MEM, LD_W_ABS, LSH_K, OR_X, RET_K, RSH_K, ST, TO_X};
+use super::bpf::{
+    ADD_X, AND_K, COPY_A_TO_X, JA, JEQ_K, JGE_K, LD_MEM, LD_W_ABS, LSH_K, OR_X, RET_K, RSH_K, ST,
+};
 use super::*;
 use crate::syscall::classify::classify;
 use crate::syscall::table::calls;
-use crate::syscall::vocabulary::{Row, Special};
+use crate::syscall::vocabulary::{Special, SyscallSpec};
 
 struct Call {
     nr: u32,
@@ -35,7 +37,7 @@ fn run(code: &[Instruction], call: &Call) -> (u32, bool) {
         let branch = |is_true: bool| usize::from(if is_true { jt } else { jf });
         match operation {
             LD_W_ABS => {
-                reads_args |= k > OFFSET_ARCH;
+                reads_args |= k > SECCOMP_ARCH_OFFSET;
                 a = word(k);
             }
             JA => at += k as usize,
@@ -46,7 +48,7 @@ fn run(code: &[Instruction], call: &Call) -> (u32, bool) {
             RSH_K => a >>= k,
             ST => scratch[k as usize] = a,
             LD_MEM => a = scratch[k as usize],
-            _ if operation == TO_X.code => x = a,
+            _ if operation == COPY_A_TO_X.code => x = a,
             _ if operation == ADD_X.code => a += x,
             _ if operation == OR_X.code => a |= x,
             RET_K => return (k, reads_args),
@@ -56,7 +58,7 @@ fn run(code: &[Instruction], call: &Call) -> (u32, bool) {
 }
 
 fn expected(nr: u32, args: &[u64; 6]) -> u32 {
-    let class = row(nr).map_or(Class::Refuse(libc::ENOSYS), |row| row.class);
+    let class = row(nr).map_or(Route::Refuse(libc::ENOSYS), |row| row.runs_at);
     match filter_rule(class).evaluate(args) {
         SeccompAction::Allow => SECCOMP_RET_ALLOW,
         SeccompAction::Notify => SECCOMP_RET_USER_NOTIF,
@@ -90,7 +92,7 @@ fn calls_allowed_by_number_read_nothing_else() {
     let code = seccomp_filter();
     for row in calls() {
         let (action, reads_args) = run(&code, &call(row.nr, [0; 6]));
-        assert_eq!(row.class == Class::Local, action == SECCOMP_RET_ALLOW && !reads_args, "{}", row.name);
+        assert_eq!(row.runs_at == Route::Local, action == SECCOMP_RET_ALLOW && !reads_args, "{}", row.name);
     }
 }
 
@@ -131,11 +133,11 @@ fn arch_prctl_is_refused_only_for_shadow_stacks() {
     };
     // The kernel ignores the high half.
     for option in [0x5001, 0x5002, 0x5003, 0x5004, 0x5005, 0x1_0000_5001] {
-        assert_eq!(outcome(option), (SECCOMP_RET_USER_NOTIF, Class::Refuse(libc::EINVAL)), "{option:#x}");
+        assert_eq!(outcome(option), (SECCOMP_RET_USER_NOTIF, Route::Refuse(libc::EINVAL)), "{option:#x}");
     }
     // `ARCH_SET_FS`, `ARCH_REQ_XCOMP_PERM`, and `ARCH_CET_STATUS` of glibc 2.36.
     for option in [0x1002, 0x1023, 0x3001] {
-        assert_eq!(outcome(option), (SECCOMP_RET_ALLOW, Class::Local), "{option:#x}");
+        assert_eq!(outcome(option), (SECCOMP_RET_ALLOW, Route::Local), "{option:#x}");
     }
 }
 
@@ -147,20 +149,20 @@ fn classify_agrees_with_the_filter() {
             let (action, _) = run(&code, &call(row.nr, args));
             match classify(row.nr, &args) {
                 // The call is traced so that its result can be adjusted at syscall exit.
-                Class::Local if row.class == Class::Special(Special::Rusage) => {
+                Route::Local if row.runs_at == Route::Special(Special::Rusage) => {
                     assert_eq!(action, SECCOMP_RET_TRACE | row.nr)
                 }
-                Class::Local => {
+                Route::Local => {
                     // The warden either handles the local options of prctl and mbind itself or lets the call continue.
-                    let handled_by_warden = row.class == Class::Special(Special::Prctl)
-                        || row.class == Class::Special(Special::MemPolicy)
+                    let handled_by_warden = row.runs_at == Route::Special(Special::Prctl)
+                        || row.runs_at == Route::Special(Special::MemPolicy)
                             && action == SECCOMP_RET_USER_NOTIF;
                     assert!(handled_by_warden || action == SECCOMP_RET_ALLOW, "{}", row.name);
                 }
-                Class::Home | Class::ComesHome(_) | Class::Refuse(_) => {
+                Route::Home | Route::ComesHome(_) | Route::Refuse(_) => {
                     assert_eq!(action, SECCOMP_RET_USER_NOTIF, "{}", row.name)
                 }
-                Class::Special(_) => {}
+                Route::Special(_) => {}
             }
         }
     }
@@ -179,7 +181,7 @@ fn foreign_architecture_and_x32_calls_kill_the_process() {
 #[test]
 fn few_calls_run_at_the_guest() {
     let code = seccomp_filter();
-    let by_number = |row: &&Row| run(&code, &call(row.nr, [0; 6])) == (SECCOMP_RET_ALLOW, false);
+    let by_number = |row: &&SyscallSpec| run(&code, &call(row.nr, [0; 6])) == (SECCOMP_RET_ALLOW, false);
     let names: Vec<_> = calls().filter(by_number).map(|row| row.name).collect();
     assert!(names.len() <= LOCAL_MAX, "{} calls: {names:?}", names.len());
 }
@@ -187,7 +189,7 @@ fn few_calls_run_at_the_guest() {
 #[test]
 fn mprotect_is_traced_only_near_read_only_ranges() {
     let ranges = [0x1_0000..0x1_1000, 0x7f12_ffff_f000..0x7f13_0002_1000];
-    for code in [filter_with_read_only(&ranges), read_only_filter(&ranges)] {
+    for code in [filter_guarding_ranges(&ranges), read_only_filter(&ranges)] {
         let action =
             |start, length, protection| run(&code, &call(10, [start, length, protection, 0, 0, 0])).0;
         for range in &ranges {
@@ -210,7 +212,7 @@ fn mprotect_is_traced_only_near_read_only_ranges() {
 fn read_only_ranges_change_no_other_call() {
     let many: Vec<_> = (1..10_000).map(|at| at << 20..(at << 20) + 4096).collect();
     for count in [1, 256, many.len()] {
-        let code = filter_with_read_only(&many[..count]);
+        let code = filter_guarding_ranges(&many[..count]);
         assert!(code.len() < 4000, "{} instructions", code.len());
         for (nr, args) in (0..NR_END).filter(|nr| *nr != 10).flat_map(|nr| ARGUMENTS.map(|args| (nr, args))) {
             assert_eq!(run(&code, &call(nr, args)).0, expected(nr, &args), "number {nr}");

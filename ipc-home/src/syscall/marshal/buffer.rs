@@ -5,15 +5,15 @@ use machine::remote_addr::RemoteAddr;
 use super::PAYLOAD_BYTES;
 use super::gather::{ArgGatherer, GatherError};
 use super::inaccessible::{
-    PayloadAccess, invalid_address, is_beyond_user_space, read_accessible, vectored_call,
+    PayloadAccess, invalid_address, is_beyond_user_space, read_accessible, vectored_equivalent,
 };
 use super::layout::{SlotPosition, narrow_len};
-use super::length::{LONG_BYTES, SplitRange};
-use super::memory::{Fault, Memory, read_bytes, read_pointer, read_u64};
+use super::length::{LONG_BYTES, PieceRange};
+use super::memory::{MemFault, Memory, read_bytes, read_pointer, read_u64};
 use super::padding::RecordKind;
-use super::request::{LENGTH_IS_RESULT, MirroredBuffer, OutputCondition, OutputLength, PointerSite};
+use super::request::{LENGTH_IS_RESULT, OutputCondition, OutputLength, PointerSite, RestartBuffer};
 use super::vector::{self, Segment};
-use crate::syscall::at_home::{Repeat, call_properties};
+use crate::syscall::at_home::{Repeatability, call_properties};
 use crate::syscall::timeouts;
 use crate::syscall::vocabulary::Len;
 
@@ -29,7 +29,7 @@ impl<M: Memory> ArgGatherer<'_, M> {
             }
             Len::Arg(count) if self.forward_accessible_prefix(i, count, payload, part)? => {}
             Len::Arg(count) if part.inaccessible.is_some() => {
-                let part = self.stop_split_at_fault(part);
+                let part = self.end_pieces_at_fault(part);
                 self.args[count] = part.accessible_len + part.inaccessible.map_or(0, |broken| broken.len);
                 self.args[i] = invalid_address(addr, 1);
             }
@@ -52,15 +52,15 @@ impl<M: Memory> ArgGatherer<'_, M> {
             }
             Len::Arg(count) => {
                 let requested = self.original_args[count];
-                let truncated = SplitRange { offset: 0, len: requested.min(u64::from(PAYLOAD_BYTES)) };
-                let piece = self.select_split_range(requested).unwrap_or(truncated);
+                let truncated = PieceRange { offset: 0, len: requested.min(u64::from(PAYLOAD_BYTES)) };
+                let piece = self.select_piece_range(requested).unwrap_or(truncated);
                 self.args[count] = piece.len;
                 (Segment { addr: addr.wrapping_add(piece.offset), len: piece.len }, LENGTH_IS_RESULT)
             }
             Len::Items(count, size) => {
                 let wanted = self.count_arg(count)?;
                 if size == EPOLL_EVENT_BYTES && wanted > u64::from(i32::MAX.unsigned_abs() / size) {
-                    return Err(GatherError::Invalid);
+                    return Err(GatherError::BadLength);
                 }
                 let fitting = wanted.min(u64::from(PAYLOAD_BYTES / size));
                 self.args[count] = fitting;
@@ -68,7 +68,8 @@ impl<M: Memory> ArgGatherer<'_, M> {
                 (Segment { addr, len }, OutputLength::FromResult { unit: size, plus: 0 })
             }
             Len::MsgBuf(count) => {
-                let text_len = i64::try_from(self.original_args[count]).map_err(|_| GatherError::Invalid)?;
+                let text_len =
+                    i64::try_from(self.original_args[count]).map_err(|_| GatherError::BadLength)?;
                 let fitting = text_len.unsigned_abs().min(u64::from(PAYLOAD_BYTES - LONG_BYTES));
                 self.args[count] = fitting;
                 let len = u64::from(LONG_BYTES) + fitting;
@@ -80,14 +81,14 @@ impl<M: Memory> ArgGatherer<'_, M> {
         // A partial write is visible even if the call fails, which is acceptable only for calls without other side
         // effects.
         let needs_all = filled == OutputLength::Whole
-            && call_properties(self.nr).is_none_or(|call| call.repeat == Repeat::Once);
+            && call_properties(self.nr).is_none_or(|call| call.repeatability == Repeatability::Once);
         if to.len > 0 && (writable == 0 || needs_all && writable < to.len) {
             self.args[i] = invalid_address(addr, 1);
             return Ok(());
         }
         let part = PayloadAccess::from_segments(&[to], writable);
         if let Len::Arg(count) = len
-            && vectored_call(self.nr).is_some()
+            && vectored_equivalent(self.nr).is_some()
             && part.inaccessible.is_some()
         {
             let position = self.reserve_payload(vec![to], writable)?;
@@ -118,7 +119,7 @@ impl<M: Memory> ArgGatherer<'_, M> {
             // The kernel reads only as many bits as the process's descriptor table has entries, which may be far fewer.
             let usable = read_accessible(self.memory, addr, &mut vec![0; bytes])?;
             if usable < bytes.min(WORD_BYTES) {
-                return Err(Fault { addr }.into());
+                return Err(MemFault { addr }.into());
             }
             let writable = self.writable_len(&[Segment { addr, len: usable as u64 }])?;
             let read_write_bytes = if writable < WORD_BYTES as u64 { usable } else { narrow_len(writable)? };
@@ -129,23 +130,23 @@ impl<M: Memory> ArgGatherer<'_, M> {
         // `poll` writes its events back even if a signal interrupts it.
         let is_written = when == OutputCondition::Always || matches!(len, Len::Items(..));
         if is_beyond_user_space(addr, to.len) || is_written && self.writable_len(&[to])? < to.len {
-            return Err(Fault { addr }.into());
+            return Err(MemFault { addr }.into());
         }
         let offset = self.append_arg(i, &read_bytes(self.memory, addr, bytes)?)?;
         self.layout.copy_back(offset, addr, to.len, when);
         let nr = self.nr.into();
         let has_timeout =
             timeouts::restart_needs_memory(nr) && timeouts::timeout_ms(nr, self.original_args).is_some();
-        if has_timeout && bytes > 0 && bytes <= MIRRORED_BYTES_MAX {
-            self.set_mirrored_buffer(i, addr, SlotPosition::Input(offset), bytes);
+        if has_timeout && bytes > 0 && bytes <= RESTART_BUFFER_BYTES_MAX {
+            self.set_restart_buffer(i, addr, SlotPosition::Input(offset), bytes);
         }
         Ok(())
     }
 
     /// Makes the buffer at `position` also appear at the program's own address while the system call runs at home.
-    fn set_mirrored_buffer(&mut self, i: usize, addr: RemoteAddr, position: SlotPosition, len: usize) {
+    fn set_restart_buffer(&mut self, i: usize, addr: RemoteAddr, position: SlotPosition, len: usize) {
         if let (Ok(arg), Ok(len)) = (u8::try_from(i), u32::try_from(len)) {
-            self.layout.mirrored_buffer = Some((position, MirroredBuffer { arg, addr, offset: 0, len }));
+            self.layout.restart_buffer = Some((position, RestartBuffer { arg, addr, offset: 0, len }));
         }
     }
 
@@ -167,7 +168,7 @@ impl<M: Memory> ArgGatherer<'_, M> {
         }
         let position = self.layout.reserve_output(to, OutputLength::Whole, OutputCondition::Interrupted)?.0;
         self.point_arg_at(i, position);
-        self.set_mirrored_buffer(i, addr, position, TIMESPEC_BYTES);
+        self.set_restart_buffer(i, addr, position, TIMESPEC_BYTES);
         Ok(())
     }
 
@@ -180,7 +181,7 @@ impl<M: Memory> ArgGatherer<'_, M> {
         sends: bool,
     ) -> Result<(), GatherError> {
         let segments = vector::read(self.memory, addr, self.original_args[count] & u64::from(u32::MAX))?;
-        let piece = self.select_split_range(vector::total(&segments)).ok_or(GatherError::NotForwarded)?;
+        let piece = self.select_piece_range(vector::total(&segments)).ok_or(GatherError::NotForwarded)?;
         let part = vector::slice(&segments, piece.offset, piece.len);
         let (payload, usable) = if sends {
             self.append_segments(&part)?
@@ -189,7 +190,7 @@ impl<M: Memory> ArgGatherer<'_, M> {
             (self.reserve_payload(part.clone(), writable)?, writable)
         };
         let lengths: Vec<_> = part.iter().map(|segment| segment.len).collect();
-        let part = self.stop_split_at_fault(PayloadAccess::from_segments(&part, usable));
+        let part = self.end_pieces_at_fault(PayloadAccess::from_segments(&part, usable));
         let (entries, number) = self.append_iovecs(payload, &lengths, part)?;
         self.args[count] = if self.original_args[count] == 0 { 0 } else { number };
         self.point_arg_at(i, entries);
@@ -212,7 +213,7 @@ impl<M: Memory> ArgGatherer<'_, M> {
 
 /// Size of the largest `poll` array (512 descriptors) that home copies to its original address in the program, where
 /// the kernel rereads it when it restarts the call.
-const MIRRORED_BYTES_MAX: usize = 4096;
+const RESTART_BUFFER_BYTES_MAX: usize = 4096;
 
 const TIMESPEC_BYTES: usize = 16;
 const SIGSET_BYTES: usize = 8;

@@ -13,7 +13,7 @@ use super::home::RelocatedCall;
 use super::inaccessible::is_faulting_substitute;
 use super::vector::IOVECS_MAX;
 use crate::syscall::classify::argument_kinds;
-use crate::syscall::vocabulary::{Arg, Len, Row};
+use crate::syscall::vocabulary::{Arg, Len, SyscallSpec};
 
 /// A call whose pointers have been verified to stay inside its argument buffer.
 #[derive(Debug)]
@@ -65,7 +65,7 @@ impl<'p> BoundsCheckedCall<'p> {
     /// Returns whether a send call specifies a destination address in argument `i`. Without one, it sends to the
     /// socket's peer.
     #[must_use]
-    pub fn has_dest_address(&self, row: &Row, i: usize) -> bool {
+    pub fn has_dest_address(&self, row: &SyscallSpec, i: usize) -> bool {
         let args = &self.placed.args;
         let messages = match row.args[i] {
             Arg::MsgIn => 1,

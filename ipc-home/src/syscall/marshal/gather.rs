@@ -3,14 +3,14 @@
 use machine::remote_addr::RemoteAddr;
 
 use super::layout::{SlotLayout, SlotPosition};
-use super::memory::{Fault, Memory, PartialAccessDetector};
+use super::memory::{MemFault, Memory, PartialAccessDetector};
 use super::request::{OutputCondition, PointerSite, Request};
 use super::scatter::OutputDestinations;
-use super::split::SplitIo;
+use super::split::ChunkedIo;
 use super::text::PATH_BYTES_MAX;
 use crate::syscall::classify::{argument_kinds, classify, is_forwardable};
 use crate::syscall::commands::is_operand_guessed;
-use crate::syscall::vocabulary::{Arg, Class, Len};
+use crate::syscall::vocabulary::{Arg, Len, Route};
 use crate::syscall::{describe, name};
 
 /// A system call whose buffers have been read from the body's memory, ready to be sent home.
@@ -23,7 +23,7 @@ pub struct GatheredCall {
     /// Destinations of the outputs in the body's memory.
     pub scatter: OutputDestinations,
     /// Set if the system call has too much data for one request, so that this request is one piece of it.
-    pub split: Option<SplitIo>,
+    pub split: Option<ChunkedIo>,
     /// Set if the result may differ from that of a native call. The request is then the closest approximation possible
     /// away from home.
     pub deviation: Option<Deviation>,
@@ -33,9 +33,9 @@ pub struct GatheredCall {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Deviation {
     /// The argument with this index does not fit in the argument buffer.
-    TooLarge(usize),
+    ArgTooLarge(usize),
     /// Only part of this argument's memory is accessible, and only the kernel knows how much of it the call would use.
-    PartlyAccessible(usize),
+    ArgPartlyAccessible(usize),
     /// The size and direction of an `ioctl` operand are guessed from the command number.
     GuessedIoctlOperand,
 }
@@ -45,8 +45,8 @@ impl Deviation {
     #[must_use]
     pub fn describe(self, nr: u32, args: &[u64; 6]) -> String {
         match self {
-            Deviation::TooLarge(i) => format!("{} with too much data in argument {}", name(nr), i + 1),
-            Deviation::PartlyAccessible(i) => {
+            Deviation::ArgTooLarge(i) => format!("{} with too much data in argument {}", name(nr), i + 1),
+            Deviation::ArgPartlyAccessible(i) => {
                 format!("{} with a partly inaccessible buffer in argument {}", name(nr), i + 1)
             }
             Deviation::GuessedIoctlOperand => describe(nr, args),
@@ -59,13 +59,13 @@ impl Deviation {
 pub enum GatherError {
     /// The system call table refuses this call or command with this errno.
     #[error("the system call is refused with errno {0}")]
-    Refused(i32),
+    RefusedWithErrno(i32),
     /// The call cannot be forwarded unchanged. Its handler or the seccomp filter should have dealt with it.
     #[error("the system call cannot be forwarded to the home node")]
     NotForwarded,
     /// The program passed inaccessible memory.
     #[error("cannot read a buffer of the system call")]
-    Fault(#[from] Fault),
+    Fault(#[from] MemFault),
     /// A message does not fit in the argument buffer and must not be truncated.
     #[error("the message is too long to forward to the home node")]
     MessageTooLong,
@@ -80,7 +80,7 @@ pub enum GatherError {
     TooManyItems,
     /// A count or length that the kernel would reject too.
     #[error("a count or length argument is out of range")]
-    Invalid,
+    BadLength,
 }
 
 impl GatherError {
@@ -88,20 +88,20 @@ impl GatherError {
     /// home.
     #[must_use]
     pub fn is_forwarding_limit(self) -> bool {
-        !matches!(self, GatherError::Refused(_) | GatherError::Fault(_) | GatherError::Invalid)
+        !matches!(self, GatherError::RefusedWithErrno(_) | GatherError::Fault(_) | GatherError::BadLength)
     }
 
     /// Returns the (positive) errno with which the program's system call fails.
     #[must_use]
     pub fn errno(self) -> i32 {
         match self {
-            GatherError::Refused(errno) => errno,
+            GatherError::RefusedWithErrno(errno) => errno,
             GatherError::NotForwarded => libc::ENOSYS,
             GatherError::Fault(_) => libc::EFAULT,
             GatherError::MessageTooLong => libc::EMSGSIZE,
             GatherError::ControlTooLong => libc::ENOBUFS,
             GatherError::TooLarge => libc::E2BIG,
-            GatherError::TooManyItems | GatherError::Invalid => libc::EINVAL,
+            GatherError::TooManyItems | GatherError::BadLength => libc::EINVAL,
         }
     }
 }
@@ -131,14 +131,14 @@ pub fn gather_piece(
 
 /// Builds the request for home like [`gather_piece`], for a system call that is already classified.
 pub(crate) fn gather_classified(
-    class: Class,
+    class: Route,
     nr: u32,
     args: &[u64; 6],
     from: u64,
     memory: &impl Memory,
 ) -> Result<GatheredCall, GatherError> {
     match class {
-        Class::ComesHome(errno) | Class::Refuse(errno) => return Err(GatherError::Refused(errno)),
+        Route::ComesHome(errno) | Route::Refuse(errno) => return Err(GatherError::RefusedWithErrno(errno)),
         class if !is_forwardable(class) => return Err(GatherError::NotForwarded),
         _ => {}
     }
@@ -147,7 +147,7 @@ pub(crate) fn gather_classified(
         PartialAccessDetector { memory, had_partial_access: false.into(), is_output_arg: false.into() };
     let mut gather = ArgGatherer {
         nr,
-        transferred_bytes: from,
+        earlier_piece_bytes: from,
         memory: &memory,
         layout: SlotLayout::default(),
         original_args: args,
@@ -161,12 +161,12 @@ pub(crate) fn gather_classified(
         let checkpoint = gather.layout.checkpoint();
         let before = (gather.args, gather.is_arg_handled, gather.split);
         if let Err(error) = gather.gather_argument(i, kind) {
-            inexact = inexact.or(error.is_forwarding_limit().then_some(Deviation::TooLarge(i)));
+            inexact = inexact.or(error.is_forwarding_limit().then_some(Deviation::ArgTooLarge(i)));
             gather.layout.roll_back(checkpoint);
             (gather.args, gather.is_arg_handled, gather.split) = before;
             gather.make_argument_fault(i, class, error)?;
         }
-        inexact = inexact.or(memory.had_partial_access.get().then_some(Deviation::PartlyAccessible(i)));
+        inexact = inexact.or(memory.had_partial_access.get().then_some(Deviation::ArgPartlyAccessible(i)));
     }
     let (request, image, scatter) = gather.layout.into_request(gather.nr, gather.args)?;
     Ok(GatheredCall { request, input: image, scatter, split: gather.split, deviation: inexact })
@@ -177,7 +177,7 @@ pub(super) struct ArgGatherer<'m, M> {
     /// Number of the system call that home will execute.
     pub(super) nr: u32,
     /// Bytes that earlier pieces of a split call have transferred.
-    pub(super) transferred_bytes: u64,
+    pub(super) earlier_piece_bytes: u64,
     pub(super) memory: &'m M,
     pub(super) layout: SlotLayout,
     /// The arguments that the program passed.
@@ -186,7 +186,7 @@ pub(super) struct ArgGatherer<'m, M> {
     pub(super) args: [u64; 6],
     /// For each argument, whether it is a length that was already marshalled together with its buffer.
     pub(super) is_arg_handled: [bool; 6],
-    pub(super) split: Option<SplitIo>,
+    pub(super) split: Option<ChunkedIo>,
 }
 
 impl<M: Memory> ArgGatherer<'_, M> {
@@ -246,6 +246,6 @@ impl<M: Memory> ArgGatherer<'_, M> {
     /// Returns argument `i` as a non-negative `int` count.
     pub(super) fn count_arg(&self, i: usize) -> Result<u64, GatherError> {
         let low = self.original_args[i] & u64::from(u32::MAX);
-        if low > i32::MAX.unsigned_abs().into() { Err(GatherError::Invalid) } else { Ok(low) }
+        if low > i32::MAX.unsigned_abs().into() { Err(GatherError::BadLength) } else { Ok(low) }
     }
 }

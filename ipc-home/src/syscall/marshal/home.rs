@@ -6,7 +6,7 @@
 
 use machine::remote_addr::RemoteAddr;
 
-use super::request::{FIXUPS_MAX, MirroredBuffer, OUTPUTS_MAX, Output, OutputLength, PointerSite, Request};
+use super::request::{FIXUPS_MAX, OUTPUTS_MAX, OutputBuf, OutputLength, PointerSite, Request, RestartBuffer};
 use crate::syscall::classify::{classify, is_forwardable};
 
 /// A validated system call request whose pointers refer to the deputy's memory, ready to execute.
@@ -16,15 +16,15 @@ pub struct RelocatedCall {
     pub args: [u64; 6],
     /// Bytes to write at the start of the argument buffer.
     pub input: Vec<u8>,
-    outputs: Vec<Output>,
+    outputs: Vec<OutputBuf>,
     /// The part of the argument buffer that must be copied to its original address in the program, for restarts of the
     /// call.
-    pub mirrored_buffer: Option<MirroredBuffer>,
+    pub restart_buffer: Option<RestartBuffer>,
 }
 
 /// The reason why home refuses to execute a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadRequest {
+pub enum BadCallRequest {
     /// The system call table does not allow the call with this number in the deputy.
     #[error("system call {} ({}) may not be executed at home", .0, crate::syscall::name(*.0))]
     NotForwarded(u32),
@@ -52,7 +52,7 @@ pub enum BadRequest {
     FixupOutsideSlot(usize),
     /// The buffer that is to be copied to its original address in the program is not inside the argument buffer.
     #[error("the buffer kept for restarting the forwarded call extends outside its argument buffer")]
-    MirroredOutsideSlot,
+    RestartBufferOutsideSlot,
     /// The output with this index, or its length, lies outside the argument buffer, or the outputs together are longer
     /// than it.
     #[error("output {0} of the forwarded call extends outside its argument buffer")]
@@ -63,33 +63,33 @@ pub enum BadRequest {
 /// deputy.
 ///
 /// # Errors
-/// Returns [`BadRequest`], without side effects, if no correct guest could have sent the request.
+/// Returns [`BadCallRequest`], without side effects, if no correct guest could have sent the request.
 pub fn relocate(
     request: Request,
     image: &[u8],
     slot_base: RemoteAddr,
     slot_len: u32,
-) -> Result<RelocatedCall, BadRequest> {
-    let Request { nr, mut args, fixups, slot_bytes, outputs, mirrored_buffer: anchor } = request;
+) -> Result<RelocatedCall, BadCallRequest> {
+    let Request { nr, mut args, fixups, slot_bytes, outputs, restart_buffer: anchor } = request;
     if !is_forwardable(classify(nr, &args)) {
-        return Err(BadRequest::NotForwarded(nr));
+        return Err(BadCallRequest::NotForwarded(nr));
     }
     if slot_bytes > slot_len || slot_base.checked_add(u64::from(slot_len)).is_none() {
-        return Err(BadRequest::SlotTooSmall { wanted: slot_bytes, slot: slot_len });
+        return Err(BadCallRequest::SlotTooSmall { wanted: slot_bytes, slot: slot_len });
     }
     if image.len() > slot_bytes as usize {
-        return Err(BadRequest::InputTooLong { len: image.len(), declared: slot_bytes });
+        return Err(BadCallRequest::InputTooLong { len: image.len(), declared: slot_bytes });
     }
     if fixups.len() > FIXUPS_MAX || outputs.len() > OUTPUTS_MAX {
-        return Err(BadRequest::TooManyEntries(fixups.len().max(outputs.len())));
+        return Err(BadCallRequest::TooManyEntries(fixups.len().max(outputs.len())));
     }
     let mut bytes = image.to_vec();
     for (index, fixup) in fixups.iter().enumerate() {
-        let outside = BadRequest::FixupOutsideSlot(index);
-        if fixup.target > slot_bytes {
+        let outside = BadCallRequest::FixupOutsideSlot(index);
+        if fixup.points_to > slot_bytes {
             return Err(outside);
         }
-        let pointer = (slot_base + u64::from(fixup.target)).get();
+        let pointer = (slot_base + u64::from(fixup.points_to)).get();
         match fixup.place {
             PointerSite::Arg(arg) => *args.get_mut(usize::from(arg)).ok_or(outside)? = pointer,
             PointerSite::InputOffset(offset) => {
@@ -99,13 +99,13 @@ pub fn relocate(
         }
     }
     check_outputs(&outputs, slot_bytes)?;
-    let is_outside = |MirroredBuffer { arg, offset, len, .. }| {
+    let is_outside = |RestartBuffer { arg, offset, len, .. }| {
         usize::from(arg) >= args.len() || !ends_within(offset, len, slot_bytes)
     };
     if anchor.is_some_and(is_outside) {
-        return Err(BadRequest::MirroredOutsideSlot);
+        return Err(BadCallRequest::RestartBufferOutsideSlot);
     }
-    Ok(RelocatedCall { args, input: bytes, outputs, mirrored_buffer: anchor })
+    Ok(RelocatedCall { args, input: bytes, outputs, restart_buffer: anchor })
 }
 
 impl RelocatedCall {
@@ -129,7 +129,7 @@ impl RelocatedCall {
         mut read: impl FnMut(u32, &mut [u8]) -> Result<(), E>,
     ) -> Result<Vec<u8>, E> {
         let mut reply = Vec::new();
-        for output in self.outputs.iter().filter(|output| output.when.is_met(result)) {
+        for output in self.outputs.iter().filter(|output| output.sent_when.is_met(result)) {
             let filled = match output.length {
                 OutputLength::Whole => output.capacity,
                 OutputLength::FromResult { unit, plus } => length_from_result(result, unit, plus),
@@ -151,7 +151,7 @@ impl RelocatedCall {
     }
 }
 
-fn check_outputs(outputs: &[Output], slot_bytes: u32) -> Result<(), BadRequest> {
+fn check_outputs(outputs: &[OutputBuf], slot_bytes: u32) -> Result<(), BadCallRequest> {
     let mut sum = 0u32;
     for (index, output) in outputs.iter().enumerate() {
         let cell_inside = match output.length {
@@ -160,7 +160,7 @@ fn check_outputs(outputs: &[Output], slot_bytes: u32) -> Result<(), BadRequest> 
         };
         sum = sum.saturating_add(output.capacity);
         if !ends_within(output.offset, output.capacity, slot_bytes) || !cell_inside || sum > slot_bytes {
-            return Err(BadRequest::OutputOutsideSlot(index));
+            return Err(BadCallRequest::OutputOutsideSlot(index));
         }
     }
     Ok(())

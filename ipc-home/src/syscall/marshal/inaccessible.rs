@@ -9,12 +9,12 @@ use machine::remote_addr::RemoteAddr;
 
 use super::gather::{ArgGatherer, GatherError};
 use super::layout::SlotPosition;
-use super::memory::{Fault, Memory};
+use super::memory::{MemFault, Memory};
 use super::request::{LENGTH_IS_RESULT, OutputCondition, OutputLength};
 use super::split;
 use super::vector::{self, Segment};
-use crate::syscall::at_home::{SplitRule, call_properties};
-use crate::syscall::vocabulary::{Class, Special};
+use crate::syscall::at_home::{IoChunking, call_properties};
+use crate::syscall::vocabulary::{Route, Special};
 
 /// Returns the invalid address to pass at home in place of an inaccessible range.
 ///
@@ -44,18 +44,18 @@ impl<M: Memory> ArgGatherer<'_, M> {
     pub(super) fn make_argument_fault(
         &mut self,
         i: usize,
-        class: Class,
+        class: Route,
         error: GatherError,
     ) -> Result<(), GatherError> {
         // `execve` fails here at once, because its reply is not scattered and so `EFAULT` could not be translated.
-        let is_certain = matches!(error, GatherError::Refused(_) | GatherError::NotForwarded);
-        if is_certain || self.memory.is_waiting_for_page() || class == Class::Special(Special::Exec) {
+        let is_certain = matches!(error, GatherError::RefusedWithErrno(_) | GatherError::NotForwarded);
+        if is_certain || self.memory.is_waiting_for_page() || class == Route::Special(Special::Exec) {
             return Err(error);
         }
         let addr = self.pointer_arg(i);
         self.args[i] = invalid_address(addr, 1);
         if self.memory.read(addr, &mut [0]).is_ok() {
-            self.layout.set_fault_errno(error.errno());
+            self.layout.override_efault(error.errno());
         }
         Ok(())
     }
@@ -63,10 +63,10 @@ impl<M: Memory> ArgGatherer<'_, M> {
     /// Returns whether the kernel will reject a transfer because its buffer extends beyond user space.
     pub(super) fn exceeds_user_space(&self, addr: RemoteAddr, count: usize) -> bool {
         let requested = self.original_args[count];
-        match call_properties(self.nr).map(|call| call.split_rule) {
-            None | Some(SplitRule::Whole) => false,
+        match call_properties(self.nr).map(|call| call.chunking) {
+            None | Some(IoChunking::Whole) => false,
             // For socket calls the kernel caps the length before it checks the range.
-            Some(SplitRule::Sends | SplitRule::Receives) => {
+            Some(IoChunking::Sends | IoChunking::Receives) => {
                 is_beyond_user_space(addr, requested.min(split::MAX_RW_COUNT))
             }
             Some(_) => is_beyond_user_space(addr, requested),
@@ -75,7 +75,7 @@ impl<M: Memory> ArgGatherer<'_, M> {
 
     /// Makes this request the last piece of a large read or write if its buffer is partly inaccessible, because the
     /// kernel must see its full length.
-    pub(super) fn stop_split_at_fault(&mut self, mut part: PayloadAccess) -> PayloadAccess {
+    pub(super) fn end_pieces_at_fault(&mut self, mut part: PayloadAccess) -> PayloadAccess {
         if let (Some(split), Some(inaccessible)) = (&mut self.split, &mut part.inaccessible) {
             let remainder = split.total_bytes - split.done_bytes - split.piece_bytes;
             split.piece_bytes += remainder;
@@ -98,7 +98,7 @@ impl<M: Memory> ArgGatherer<'_, M> {
         let (position, readable) = self.append_segments(&to)?;
         if let Some(first) = to.first().filter(|_| readable < usable) {
             // Another thread has changed the mapping since it was checked, or the kernel does not report guard pages.
-            return Err(Fault { addr: first.addr }.into());
+            return Err(MemFault { addr: first.addr }.into());
         }
         self.layout.add_output(position, to, OutputLength::Whole, OutputCondition::Always);
         Ok(position)
@@ -115,8 +115,8 @@ impl<M: Memory> ArgGatherer<'_, M> {
         part: PayloadAccess,
     ) -> Result<bool, GatherError> {
         let is_partial = part.accessible_len > 0 && part.inaccessible.is_some();
-        let Some(vectored) = vectored_call(self.nr).filter(|_| is_partial) else { return Ok(false) };
-        let part = self.stop_split_at_fault(part);
+        let Some(vectored) = vectored_equivalent(self.nr).filter(|_| is_partial) else { return Ok(false) };
+        let part = self.end_pieces_at_fault(part);
         let (entries, number) = self.append_iovecs(payload, &[part.accessible_len], part)?;
         self.nr = u32::try_from(vectored).map_err(|_| GatherError::NotForwarded)?;
         self.args[count] = number;
@@ -147,25 +147,26 @@ pub(super) fn read_accessible(
     memory: &impl Memory,
     addr: RemoteAddr,
     buf: &mut [u8],
-) -> Result<usize, Fault> {
+) -> Result<usize, MemFault> {
     if buf.is_empty() || memory.read(addr, buf).is_ok() {
         return Ok(buf.len());
     }
     let mut done = 0;
     while done < buf.len() && !memory.is_waiting_for_page() {
         let Some(at) = addr.checked_add(done as u64) else { break };
-        let in_page = usize::try_from(PAGE_BYTES - at.offset_in(PAGE_BYTES)).map_err(|_| Fault { addr })?;
+        let in_page =
+            usize::try_from(PAGE_BYTES - at.offset_in(PAGE_BYTES)).map_err(|_| MemFault { addr })?;
         let end = (done + in_page).min(buf.len());
         if memory.read(at, &mut buf[done..end]).is_err() {
             break;
         }
         done = end;
     }
-    if memory.is_waiting_for_page() { Err(Fault { addr }) } else { Ok(done) }
+    if memory.is_waiting_for_page() { Err(MemFault { addr }) } else { Ok(done) }
 }
 
 /// Returns the vectored equivalent of a call, such as `readv` for `read`.
-pub(super) fn vectored_call(nr: u32) -> Option<i64> {
+pub(super) fn vectored_equivalent(nr: u32) -> Option<i64> {
     VECTORED_CALLS.iter().find(|(plain, _)| i64::from(nr) == *plain).map(|(_, vectored)| *vectored)
 }
 

@@ -6,7 +6,7 @@ use super::PAYLOAD_BYTES;
 use super::gather::{ArgGatherer, GatherError};
 use super::inaccessible::invalid_address;
 use super::layout::{SlotPosition, narrow_len};
-use super::memory::{Fault, Memory, read_bytes, read_pointer, read_u32};
+use super::memory::{MemFault, Memory, read_bytes, read_pointer, read_u32};
 use super::request::{OutputCondition, OutputLength, PointerSite};
 use super::vector::Segment;
 
@@ -49,7 +49,7 @@ impl<M: Memory> ArgGatherer<'_, M> {
             _ => return Err(GatherError::NotForwarded),
         };
         if self.writable_len(&[Segment { addr: data, len }])? < len {
-            return Err(Fault { addr: data }.into());
+            return Err(MemFault { addr: data }.into());
         }
         let header = self.append_arg(i, &request)?;
         let offset = self.layout.append_input(&read_bytes(self.memory, data, narrow_len(len)?)?)?;

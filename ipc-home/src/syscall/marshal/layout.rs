@@ -4,8 +4,8 @@ use machine::remote_addr::RemoteAddr;
 
 use super::SLOT_BYTES;
 use super::gather::GatherError;
-use super::request::{Fixup, MirroredBuffer, Output, OutputCondition, OutputLength, PointerSite, Request};
-use super::scatter::{Destination, OutputDestinations};
+use super::request::{Fixup, OutputBuf, OutputCondition, OutputLength, PointerSite, Request, RestartBuffer};
+use super::scatter::{OutputDestination, OutputDestinations};
 use super::vector::{self, Segment};
 
 /// A position in a system call's argument buffer. Outputs follow the inputs, whose length is not known until all
@@ -32,49 +32,49 @@ pub(super) struct SlotLayout {
     input: Vec<u8>,
     output_bytes: u32,
     fixups: Vec<(PointerSite, SlotPosition)>,
-    outputs: Vec<(SlotPosition, Output)>,
+    outputs: Vec<(SlotPosition, OutputBuf)>,
     /// The part of the argument buffer that must be copied to its original address in the program, for restarts of the
     /// call.
-    pub(super) mirrored_buffer: Option<(SlotPosition, MirroredBuffer)>,
-    destinations: Vec<Destination>,
+    pub(super) restart_buffer: Option<(SlotPosition, RestartBuffer)>,
+    destinations: Vec<OutputDestination>,
     /// The errno to report in place of `EFAULT`, if an argument could not be marshalled and was replaced by an invalid
     /// address.
-    fault_errno: Option<i32>,
+    efault_override: Option<i32>,
 }
 
 /// The sizes of a [`SlotLayout`] at one moment, for undoing an argument that could not be marshalled.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Checkpoint {
+pub(super) struct LayoutCheckpoint {
     input_bytes: usize,
     output_bytes: u32,
     fixup_count: usize,
     output_count: usize,
-    mirrored_buffer: Option<(SlotPosition, MirroredBuffer)>,
+    restart_buffer: Option<(SlotPosition, RestartBuffer)>,
 }
 
 impl SlotLayout {
-    pub(super) fn checkpoint(&self) -> Checkpoint {
-        Checkpoint {
+    pub(super) fn checkpoint(&self) -> LayoutCheckpoint {
+        LayoutCheckpoint {
             input_bytes: self.input.len(),
             output_bytes: self.output_bytes,
             fixup_count: self.fixups.len(),
             output_count: self.outputs.len(),
-            mirrored_buffer: self.mirrored_buffer,
+            restart_buffer: self.restart_buffer,
         }
     }
 
-    pub(super) fn roll_back(&mut self, checkpoint: Checkpoint) {
+    pub(super) fn roll_back(&mut self, checkpoint: LayoutCheckpoint) {
         self.input.truncate(checkpoint.input_bytes);
         self.output_bytes = checkpoint.output_bytes;
         self.fixups.truncate(checkpoint.fixup_count);
         self.outputs.truncate(checkpoint.output_count);
         self.destinations.truncate(checkpoint.output_count);
-        self.mirrored_buffer = checkpoint.mirrored_buffer;
+        self.restart_buffer = checkpoint.restart_buffer;
     }
 
     /// Sets the errno that the program gets if home's kernel faults on the invalid address that replaces an argument.
-    pub(super) fn set_fault_errno(&mut self, errno: i32) {
-        self.fault_errno = self.fault_errno.or((errno != libc::EFAULT).then_some(errno));
+    pub(super) fn override_efault(&mut self, errno: i32) {
+        self.efault_override = self.efault_override.or((errno != libc::EFAULT).then_some(errno));
     }
 
     /// Appends input bytes and returns their offset.
@@ -82,7 +82,7 @@ impl SlotLayout {
         self.check_space(bytes.len())?;
         let offset = narrow_len(self.input.len())?;
         self.input.extend_from_slice(bytes);
-        self.input.resize(self.input.len().next_multiple_of(ALIGN_BYTES as usize), 0);
+        self.input.resize(self.input.len().next_multiple_of(ARG_ALIGN_BYTES as usize), 0);
         Ok(offset)
     }
 
@@ -96,7 +96,7 @@ impl SlotLayout {
     pub(super) fn reserve_space(&mut self, len: u32) -> Result<SlotPosition, GatherError> {
         self.check_space(len as usize)?;
         let position = SlotPosition::AfterInput(self.output_bytes);
-        self.output_bytes += len.next_multiple_of(ALIGN_BYTES);
+        self.output_bytes += len.next_multiple_of(ARG_ALIGN_BYTES);
         Ok(position)
     }
 
@@ -112,10 +112,10 @@ impl SlotLayout {
         to: Vec<Segment>,
         length: OutputLength,
         when: OutputCondition,
-    ) -> &mut Destination {
+    ) -> &mut OutputDestination {
         let capacity = u32::try_from(vector::total(&to)).expect("an output is smaller than 4 GiB");
-        self.outputs.push((position, Output { offset: 0, capacity, length, when }));
-        let destination = Destination { segments: to, when, ignores_faults: false, record_kind: None };
+        self.outputs.push((position, OutputBuf { offset: 0, capacity, length, sent_when: when }));
+        let destination = OutputDestination { segments: to, when, ignores_faults: false, record_kind: None };
         self.destinations.push_mut(destination)
     }
 
@@ -126,7 +126,7 @@ impl SlotLayout {
         addr: RemoteAddr,
         len: u64,
         when: OutputCondition,
-    ) -> &mut Destination {
+    ) -> &mut OutputDestination {
         self.add_output(SlotPosition::Input(offset), vec![Segment { addr, len }], OutputLength::Whole, when)
     }
 
@@ -136,7 +136,7 @@ impl SlotLayout {
         to: Vec<Segment>,
         length: OutputLength,
         when: OutputCondition,
-    ) -> Result<(SlotPosition, &mut Destination), GatherError> {
+    ) -> Result<(SlotPosition, &mut OutputDestination), GatherError> {
         let position = self.reserve_space(narrow_len(vector::total(&to))?)?;
         Ok((position, self.add_output(position, to, length, when)))
     }
@@ -152,15 +152,15 @@ impl SlotLayout {
             SlotPosition::Input(offset) => offset,
             SlotPosition::AfterInput(offset) => outputs_start + offset,
         };
-        let fixups = self.fixups.iter().map(|&(place, at)| Fixup { place, target: resolve(at) }).collect();
+        let fixups = self.fixups.iter().map(|&(place, at)| Fixup { place, points_to: resolve(at) }).collect();
         let outputs =
-            self.outputs.iter().map(|&(at, output)| Output { offset: resolve(at), ..output }).collect();
+            self.outputs.iter().map(|&(at, output)| OutputBuf { offset: resolve(at), ..output }).collect();
         let slot_bytes = outputs_start + self.output_bytes;
         let mirrored_buffer =
-            self.mirrored_buffer.map(|(at, buffer)| MirroredBuffer { offset: resolve(at), ..buffer });
-        let request = Request { nr, args, fixups, slot_bytes, outputs, mirrored_buffer };
-        let SlotLayout { input, destinations, fault_errno, .. } = self;
-        Ok((request, input, OutputDestinations { destinations, fault_errno }))
+            self.restart_buffer.map(|(at, buffer)| RestartBuffer { offset: resolve(at), ..buffer });
+        let request = Request { nr, args, fixups, slot_bytes, outputs, restart_buffer: mirrored_buffer };
+        let SlotLayout { input, destinations, efault_override: fault_errno, .. } = self;
+        Ok((request, input, OutputDestinations { destinations, efault_override: fault_errno }))
     }
 
     /// Returns the offset of the first output. It gets the same page offset as the program's buffer, because `O_DIRECT`
@@ -168,12 +168,12 @@ impl SlotLayout {
     fn first_output_offset(&self) -> Result<u32, GatherError> {
         let image: u32 = narrow_len(self.input.len())?;
         if let Some((SlotPosition::AfterInput(0), output)) = self.outputs.first()
-            && output.capacity >= SECTOR_BYTES
+            && output.capacity >= DIRECT_IO_ALIGN
             && let Some(buffer) =
                 self.destinations.first().and_then(|destination| destination.segments.first())
         {
-            let skew = u32::try_from(buffer.addr.offset_in(SECTOR_BYTES.into())).unwrap_or(0);
-            let aligned = image.next_multiple_of(SECTOR_BYTES) + skew;
+            let skew = u32::try_from(buffer.addr.offset_in(DIRECT_IO_ALIGN.into())).unwrap_or(0);
+            let aligned = image.next_multiple_of(DIRECT_IO_ALIGN) + skew;
             return Ok(if aligned + self.output_bytes <= SLOT_BYTES { aligned } else { image });
         }
         Ok(image)
@@ -181,7 +181,7 @@ impl SlotLayout {
 
     fn check_space(&self, len: usize) -> Result<(), GatherError> {
         let used = self.input.len() + self.output_bytes as usize;
-        let rounded = len.checked_next_multiple_of(ALIGN_BYTES as usize).ok_or(GatherError::TooLarge)?;
+        let rounded = len.checked_next_multiple_of(ARG_ALIGN_BYTES as usize).ok_or(GatherError::TooLarge)?;
         let fits = used.checked_add(rounded).is_some_and(|total| total <= SLOT_BYTES as usize);
         if fits { Ok(()) } else { Err(GatherError::TooLarge) }
     }
@@ -193,7 +193,7 @@ pub(super) fn narrow_len<T>(len: impl TryInto<T>) -> Result<T, GatherError> {
 }
 
 /// The strictest buffer alignment that any disk requires.
-const SECTOR_BYTES: u32 = 4096;
+const DIRECT_IO_ALIGN: u32 = 4096;
 
 /// Alignment of every input and output, as the kernel's structures require.
-const ALIGN_BYTES: u32 = 8;
+const ARG_ALIGN_BYTES: u32 = 8;

@@ -3,7 +3,7 @@
 use super::PAYLOAD_BYTES;
 use super::gather::{ArgGatherer, GatherError};
 use super::memory::{Memory, read_u32};
-use super::split::{self, SplitIo};
+use super::split::{self, ChunkedIo};
 use super::vector::Segment;
 use crate::syscall::commands::low_32_bits;
 use crate::syscall::vocabulary::Len;
@@ -16,7 +16,7 @@ impl<M: Memory> ArgGatherer<'_, M> {
             Len::Arg(count) => {
                 let requested = self.original_args[count];
                 let piece =
-                    self.select_split_range(requested).unwrap_or(SplitRange { offset: 0, len: requested });
+                    self.select_piece_range(requested).unwrap_or(PieceRange { offset: 0, len: requested });
                 if piece.len > u64::from(PAYLOAD_BYTES) {
                     return Err(GatherError::TooLarge);
                 }
@@ -32,7 +32,8 @@ impl<M: Memory> ArgGatherer<'_, M> {
                 bits.div_ceil(64) * 8
             }
             Len::MsgBuf(count) => {
-                let text_len = i64::try_from(self.original_args[count]).map_err(|_| GatherError::Invalid)?;
+                let text_len =
+                    i64::try_from(self.original_args[count]).map_err(|_| GatherError::BadLength)?;
                 u64::from(LONG_BYTES) + text_len.unsigned_abs()
             }
             Len::FileHandle => (LONG_BYTES + read_u32(self.memory, addr)?.min(FILE_HANDLE_BYTES_MAX)).into(),
@@ -53,25 +54,25 @@ impl<M: Memory> ArgGatherer<'_, M> {
 
     /// Returns the part of the `requested` bytes that this request transfers, and adjusts the file offset argument to
     /// it. Returns `None` if the system call cannot be split into pieces.
-    pub(super) fn select_split_range(&mut self, requested: u64) -> Option<SplitRange> {
-        let (kind, offset_arg) = split::split_rule(self.nr, self.original_args)?;
+    pub(super) fn select_piece_range(&mut self, requested: u64) -> Option<PieceRange> {
+        let (kind, offset_arg) = split::piecewise_rule(self.nr, self.original_args)?;
         let total = requested.min(split::MAX_RW_COUNT);
-        let from = self.transferred_bytes.min(total);
+        let from = self.earlier_piece_bytes.min(total);
         let piece = (total - from).min(u64::from(PAYLOAD_BYTES));
         if piece < total {
-            self.split = Some(SplitIo { total_bytes: total, done_bytes: from, piece_bytes: piece, kind });
+            self.split = Some(ChunkedIo { total_bytes: total, done_bytes: from, piece_bytes: piece, kind });
         }
         // With the offset -1, `preadv2` uses the file's own offset, which advances automatically.
         if let Some(arg) = offset_arg.filter(|arg| self.original_args[*arg] != u64::MAX) {
             self.args[arg] = self.original_args[arg].wrapping_add(from);
         }
-        Some(SplitRange { offset: from, len: piece })
+        Some(PieceRange { offset: from, len: piece })
     }
 }
 
 /// The part of a buffer that one piece of a large read or write transfers.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct SplitRange {
+pub(super) struct PieceRange {
     pub(super) offset: u64,
     pub(super) len: u64,
 }

@@ -9,20 +9,20 @@ pub trait Memory {
     /// Fills `buf` with the bytes at `addr`.
     ///
     /// # Errors
-    /// [`Fault`] if any byte cannot be read; `buf` is then unspecified.
-    fn read(&self, addr: RemoteAddr, buf: &mut [u8]) -> Result<(), Fault>;
+    /// [`MemFault`] if any byte cannot be read; `buf` is then unspecified.
+    fn read(&self, addr: RemoteAddr, buf: &mut [u8]) -> Result<(), MemFault>;
 
     /// Writes `data` at `addr`.
     ///
     /// # Errors
-    /// [`Fault`] if any byte cannot be written. Some bytes may have been written already.
-    fn write(&self, addr: RemoteAddr, data: &[u8]) -> Result<(), Fault>;
+    /// [`MemFault`] if any byte cannot be written. Some bytes may have been written already.
+    fn write(&self, addr: RemoteAddr, data: &[u8]) -> Result<(), MemFault>;
 
     /// Returns how many of the `len` bytes at `addr` are writable, up to the first that is not.
     ///
     /// # Errors
-    /// [`Fault`] if a page in the range must be fetched first.
-    fn writable_len(&self, addr: RemoteAddr, len: u64) -> Result<u64, Fault>;
+    /// [`MemFault`] if a page in the range must be fetched first.
+    fn writable_len(&self, addr: RemoteAddr, len: u64) -> Result<u64, MemFault>;
 
     /// Returns whether the last access failed only because a page must be fetched first.
     fn is_waiting_for_page(&self) -> bool {
@@ -33,7 +33,7 @@ pub trait Memory {
 /// The program passed an inaccessible address, which it sees as `EFAULT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the process has no accessible memory at {addr:?}")]
-pub struct Fault {
+pub struct MemFault {
     /// Start of the access that failed.
     pub addr: RemoteAddr,
 }
@@ -56,15 +56,15 @@ impl<M: Memory> PartialAccessDetector<'_, M> {
 }
 
 impl<M: Memory> Memory for PartialAccessDetector<'_, M> {
-    fn read(&self, addr: RemoteAddr, buf: &mut [u8]) -> Result<(), Fault> {
+    fn read(&self, addr: RemoteAddr, buf: &mut [u8]) -> Result<(), MemFault> {
         self.memory.read(addr, buf).inspect_err(|_| self.note_partial_access(addr))
     }
 
-    fn write(&self, addr: RemoteAddr, data: &[u8]) -> Result<(), Fault> {
+    fn write(&self, addr: RemoteAddr, data: &[u8]) -> Result<(), MemFault> {
         self.memory.write(addr, data)
     }
 
-    fn writable_len(&self, addr: RemoteAddr, len: u64) -> Result<u64, Fault> {
+    fn writable_len(&self, addr: RemoteAddr, len: u64) -> Result<u64, MemFault> {
         let writable = self.memory.writable_len(addr, len)?;
         if writable < len && (writable > 0 || !self.is_output_arg.get()) {
             self.note_partial_access(addr);
@@ -78,7 +78,7 @@ impl<M: Memory> Memory for PartialAccessDetector<'_, M> {
 }
 
 /// Reads `len` bytes of the body's memory. As in the kernel, an empty read succeeds at any address.
-pub(super) fn read_bytes(memory: &impl Memory, addr: RemoteAddr, len: usize) -> Result<Vec<u8>, Fault> {
+pub(super) fn read_bytes(memory: &impl Memory, addr: RemoteAddr, len: usize) -> Result<Vec<u8>, MemFault> {
     let mut bytes = vec![0; len];
     if len > 0 {
         memory.read(addr, &mut bytes)?;
@@ -86,20 +86,20 @@ pub(super) fn read_bytes(memory: &impl Memory, addr: RemoteAddr, len: usize) -> 
     Ok(bytes)
 }
 
-pub(super) fn read_u32(memory: &impl Memory, addr: RemoteAddr) -> Result<u32, Fault> {
+pub(super) fn read_u32(memory: &impl Memory, addr: RemoteAddr) -> Result<u32, MemFault> {
     let mut bytes = [0; 4];
     memory.read(addr, &mut bytes)?;
     Ok(u32::from_le_bytes(bytes))
 }
 
-pub(super) fn read_u64(memory: &impl Memory, addr: RemoteAddr) -> Result<u64, Fault> {
+pub(super) fn read_u64(memory: &impl Memory, addr: RemoteAddr) -> Result<u64, MemFault> {
     let mut bytes = [0; 8];
     memory.read(addr, &mut bytes)?;
     Ok(u64::from_le_bytes(bytes))
 }
 
 /// Reads a pointer that the process has stored at `addr`.
-pub(super) fn read_pointer(memory: &impl Memory, addr: RemoteAddr) -> Result<RemoteAddr, Fault> {
+pub(super) fn read_pointer(memory: &impl Memory, addr: RemoteAddr) -> Result<RemoteAddr, MemFault> {
     read_u64(memory, addr).map(RemoteAddr::new)
 }
 
@@ -110,11 +110,11 @@ pub(super) fn read_string(
     memory: &impl Memory,
     addr: RemoteAddr,
     max: usize,
-) -> Result<Option<Vec<u8>>, Fault> {
+) -> Result<Option<Vec<u8>>, MemFault> {
     let mut text = Vec::new();
     let mut buf = [0; STRING_CHUNK_BYTES];
     while text.len() < max {
-        let at = addr.checked_add(text.len() as u64).ok_or(Fault { addr })?;
+        let at = addr.checked_add(text.len() as u64).ok_or(MemFault { addr })?;
         let offset_in_chunk = usize::try_from(at.offset_in(STRING_CHUNK_BYTES as u64))
             .expect("a remainder is smaller than its divisor");
         let chunk = &mut buf[..(STRING_CHUNK_BYTES - offset_in_chunk).min(max - text.len())];

@@ -17,12 +17,12 @@ impl<M: Memory> ArgGatherer<'_, M> {
     /// Marshals the message of a `sendmsg`.
     pub(super) fn gather_sendmsg(&mut self, i: usize, addr: RemoteAddr) -> Result<(), GatherError> {
         let mut message = Msghdr::read(self.memory, addr)?;
-        if self.transferred_bytes > 0 {
+        if self.earlier_piece_bytes > 0 {
             // Control messages were sent with the first piece. Repeating them would pass descriptors twice.
             message.control = Segment { addr: RemoteAddr::new(0), len: 0 };
         }
         let piece =
-            self.select_split_range(vector::total(&message.payload)).ok_or(GatherError::NotForwarded)?;
+            self.select_piece_range(vector::total(&message.payload)).ok_or(GatherError::NotForwarded)?;
         message.payload = vector::slice(&message.payload, piece.offset, piece.len);
         let header = self.append_arg(i, &[0; MSGHDR_BYTES])?;
         self.lay_out_send(header, &message)
@@ -94,7 +94,7 @@ impl<M: Memory> ArgGatherer<'_, M> {
         if message.control.len > CONTROL_BYTES_MAX {
             return Err(GatherError::ControlTooLong);
         }
-        for (part, offset) in [(message.name, 0), (message.control, CONTROL_OFFSET)] {
+        for (part, offset) in [(message.name, 0), (message.control, MSG_CONTROL_OFFSET)] {
             if !part.addr.is_null() {
                 let (position, usable) = self.append_segments(&[part])?;
                 self.set_msghdr_pointer(header + offset, part, (usable == part.len).then_some(position));
@@ -112,9 +112,9 @@ impl<M: Memory> ArgGatherer<'_, M> {
         filled: OutputLength,
         when: OutputCondition,
     ) -> Result<(), GatherError> {
-        let name = (message.name, 0, NAME_LEN_OFFSET);
+        let name = (message.name, 0, MSG_NAMELEN_OFFSET);
         let control = Segment { len: message.control.len.min(CONTROL_BYTES_MAX), ..message.control };
-        for (part, offset, len_offset) in [name, (control, CONTROL_OFFSET, CONTROL_LEN_OFFSET)] {
+        for (part, offset, len_offset) in [name, (control, MSG_CONTROL_OFFSET, MSG_CONTROLLEN_OFFSET)] {
             if part.addr.is_null() {
                 continue;
             }
@@ -122,7 +122,7 @@ impl<M: Memory> ArgGatherer<'_, M> {
             if part.len == 0 || self.writable_len(&[part])? > 0 {
                 let filled = OutputLength::LengthField { offset: header + len_offset };
                 let (reserved, destination) = self.layout.reserve_output(vec![part], filled, when)?;
-                destination.record_kind = (offset == CONTROL_OFFSET).then_some(RecordKind::Cmsg);
+                destination.record_kind = (offset == MSG_CONTROL_OFFSET).then_some(RecordKind::Cmsg);
                 position = Some(reserved);
             }
             self.set_msghdr_pointer(header + offset, part, position);
@@ -134,7 +134,7 @@ impl<M: Memory> ArgGatherer<'_, M> {
             None => self.reserve_receive_buffer(segments, filled, when)?.0,
         };
         // The kernel writes the lengths and the flags back, and leaves the pointers alone.
-        for (offset, bytes) in [(NAME_LEN_OFFSET, 4), (CONTROL_LEN_OFFSET, 12)] {
+        for (offset, bytes) in [(MSG_NAMELEN_OFFSET, 4), (MSG_CONTROLLEN_OFFSET, 12)] {
             self.layout.copy_back(header + offset, message.addr.wrapping_add(offset.into()), bytes, when);
         }
         self.finish_msghdr(header, &Msghdr { control, payload: Vec::new(), ..*message }, payload, part)
@@ -158,12 +158,12 @@ impl<M: Memory> ArgGatherer<'_, M> {
         part: PayloadAccess,
     ) -> Result<(), GatherError> {
         let (entries, number) = self.append_iovecs(payload, &[part.accessible_len], part)?;
-        self.layout.add_fixup(PointerSite::InputOffset(header + IOV_OFFSET), entries);
+        self.layout.add_fixup(PointerSite::InputOffset(header + MSG_IOV_OFFSET), entries);
         let mut set = |at: u32, value: u64| self.layout.overwrite_input(header + at, &value.to_le_bytes());
-        set(NAME_LEN_OFFSET, message.name.len);
-        set(IOV_LEN_OFFSET, number);
-        set(CONTROL_LEN_OFFSET, message.control.len);
-        set(FLAGS_OFFSET, message.flags.into());
+        set(MSG_NAMELEN_OFFSET, message.name.len);
+        set(MSG_IOVLEN_OFFSET, number);
+        set(MSG_CONTROLLEN_OFFSET, message.control.len);
+        set(MSG_FLAGS_OFFSET, message.flags.into());
         Ok(())
     }
 }
@@ -184,20 +184,20 @@ impl Msghdr {
         let word = |at: u32| bytes[at as usize..].first_chunk().map_or(0, |word| u64::from_le_bytes(*word));
         let pointer = |at| RemoteAddr::new(word(at));
         let half = |at: u32| bytes[at as usize..].first_chunk().map_or(0, |half| u32::from_le_bytes(*half));
-        let name_len = u64::from(half(NAME_LEN_OFFSET));
+        let name_len = u64::from(half(MSG_NAMELEN_OFFSET));
         if name_len > i32::MAX.unsigned_abs().into() {
-            return Err(GatherError::Invalid);
+            return Err(GatherError::BadLength);
         }
-        let count = word(IOV_LEN_OFFSET);
+        let count = word(MSG_IOVLEN_OFFSET);
         if count > vector::IOVECS_MAX {
-            return Err(GatherError::Refused(libc::EMSGSIZE));
+            return Err(GatherError::RefusedWithErrno(libc::EMSGSIZE));
         }
         Ok(Msghdr {
             addr,
             name: Segment { addr: pointer(0), len: name_len.min(SOCKADDR_BYTES_MAX) },
-            control: Segment { addr: pointer(CONTROL_OFFSET), len: word(CONTROL_LEN_OFFSET) },
-            payload: vector::read(memory, pointer(IOV_OFFSET), count)?,
-            flags: half(FLAGS_OFFSET),
+            control: Segment { addr: pointer(MSG_CONTROL_OFFSET), len: word(MSG_CONTROLLEN_OFFSET) },
+            payload: vector::read(memory, pointer(MSG_IOV_OFFSET), count)?,
+            flags: half(MSG_FLAGS_OFFSET),
         })
     }
 
@@ -207,17 +207,17 @@ impl Msghdr {
 
     /// Returns the space in the argument buffer that the message needs: payload, control messages and overhead.
     fn slot_bytes(&self) -> u64 {
-        vector::total(&self.payload).saturating_add(self.control.len.min(CONTROL_BYTES_MAX) + OVERHEAD_BYTES)
+        vector::total(&self.payload).saturating_add(self.control.len.min(CONTROL_BYTES_MAX) + MSG_EXTRA_BYTES)
     }
 }
 
 // Offsets in struct msghdr. struct mmsghdr adds a length field after it.
-const NAME_LEN_OFFSET: u32 = 8;
-const IOV_OFFSET: u32 = 16;
-const IOV_LEN_OFFSET: u32 = 24;
-const CONTROL_OFFSET: u32 = 32;
-const CONTROL_LEN_OFFSET: u32 = 40;
-const FLAGS_OFFSET: u32 = 48;
+const MSG_NAMELEN_OFFSET: u32 = 8;
+const MSG_IOV_OFFSET: u32 = 16;
+const MSG_IOVLEN_OFFSET: u32 = 24;
+const MSG_CONTROL_OFFSET: u32 = 32;
+const MSG_CONTROLLEN_OFFSET: u32 = 40;
+const MSG_FLAGS_OFFSET: u32 = 48;
 const MSG_LEN_OFFSET: u32 = 56;
 const MSGHDR_BYTES: usize = 56;
 const MMSGHDR_BYTES: u32 = 64;
@@ -229,7 +229,7 @@ const SOCKADDR_BYTES_MAX: u64 = 128;
 const CONTROL_BYTES_MAX: u64 = 64 * 1024;
 
 /// Space in the argument buffer that a message needs for its header, iovecs, address and padding.
-const OVERHEAD_BYTES: u64 = 256;
+const MSG_EXTRA_BYTES: u64 = 256;
 
 /// Index of the flags argument of `recvmsg`.
 const RECVMSG_FLAGS_ARG: usize = 2;

@@ -18,9 +18,9 @@ pub struct Request {
     /// Bytes of the argument buffer that the call uses for its inputs and outputs.
     pub slot_bytes: u32,
     /// The outputs to send back, in order.
-    pub outputs: Vec<Output>,
+    pub outputs: Vec<OutputBuf>,
     /// A buffer that the kernel may access again when it restarts the interrupted call.
-    pub mirrored_buffer: Option<MirroredBuffer>,
+    pub restart_buffer: Option<RestartBuffer>,
 }
 
 impl Request {
@@ -28,7 +28,7 @@ impl Request {
     #[must_use]
     pub fn without_pointers(nr: i64, args: [u64; 6]) -> Request {
         let nr = u32::try_from(nr).unwrap_or(u32::MAX);
-        Request { nr, args, fixups: Vec::new(), slot_bytes: 0, outputs: Vec::new(), mirrored_buffer: None }
+        Request { nr, args, fixups: Vec::new(), slot_bytes: 0, outputs: Vec::new(), restart_buffer: None }
     }
 }
 
@@ -36,7 +36,7 @@ impl Request {
 /// to that address. The kernel saves the address in the thread's restart block, and it must still be valid after the
 /// family has come home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MirroredBuffer {
+pub struct RestartBuffer {
     /// Index of the argument, 0 to 5.
     pub arg: u8,
     /// Address of the buffer in the program.
@@ -47,7 +47,7 @@ pub struct MirroredBuffer {
     pub len: u32,
 }
 
-impl MirroredBuffer {
+impl RestartBuffer {
     /// Translates a range of the argument buffer to the corresponding address in the program, if the range lies within
     /// this buffer.
     #[must_use]
@@ -64,7 +64,7 @@ pub struct Fixup {
     /// The pointer to set.
     pub place: PointerSite,
     /// Offset in the argument buffer to point to, at most `slot_bytes`.
-    pub target: u32,
+    pub points_to: u32,
 }
 
 /// Where a pointer that home must relocate is stored.
@@ -78,7 +78,7 @@ pub enum PointerSite {
 
 /// A part of the argument buffer that is sent back to the program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Output {
+pub struct OutputBuf {
     /// Offset of the output in the argument buffer.
     pub offset: u32,
     /// Size of the program's buffer in bytes.
@@ -86,7 +86,7 @@ pub struct Output {
     /// How to determine the number of bytes that the kernel wrote.
     pub length: OutputLength,
     /// The condition under which the output is sent.
-    pub when: OutputCondition,
+    pub sent_when: OutputCondition,
 }
 
 /// How to determine the length of an output. The length is capped at the output's capacity.

@@ -8,15 +8,15 @@ use super::vector::{Segment, slice, total};
 /// The destinations of a request's outputs in the body's memory. This stays at the guest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OutputDestinations {
-    pub(super) destinations: Vec<Destination>,
+    pub(super) destinations: Vec<OutputDestination>,
     /// The errno to report in place of `EFAULT`, if an argument could not be marshalled and was replaced by an invalid
     /// address.
-    pub(super) fault_errno: Option<i32>,
+    pub(super) efault_override: Option<i32>,
 }
 
 /// The ranges of the body's memory that receive one output buffer of a system call.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Destination {
+pub(super) struct OutputDestination {
     pub(super) segments: Vec<Segment>,
     pub(super) when: OutputCondition,
     /// Whether the system call keeps its result if the program's memory cannot be written.
@@ -26,7 +26,7 @@ pub(super) struct Destination {
     pub(super) record_kind: Option<RecordKind>,
 }
 
-impl Destination {
+impl OutputDestination {
     /// Returns a copy of the output `data` in which the padding between records holds the program's existing bytes,
     /// because the kernel would not write there.
     fn preserve_padding(&self, data: &[u8], memory: &impl Memory) -> Option<Vec<u8>> {
@@ -70,7 +70,7 @@ impl OutputDestinations {
     /// # Errors
     /// [`BadReply`] if the reply does not match this request. Outputs before the error have already been written.
     pub fn write_outputs(&self, result: i64, reply: &[u8], memory: &impl Memory) -> Result<i64, BadReply> {
-        let fault_errno = self.fault_errno.filter(|_| result == -i64::from(libc::EFAULT));
+        let fault_errno = self.efault_override.filter(|_| result == -i64::from(libc::EFAULT));
         let result = fault_errno.map_or(result, |errno| -i64::from(errno));
         if result < 0 && reply.is_empty() {
             // The call was never executed: a signal arrived first, or home does not allow it.

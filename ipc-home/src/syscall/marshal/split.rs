@@ -4,11 +4,11 @@
 //! `write` returns early only after a signal or an error.
 
 use crate::protocol::FileClass;
-use crate::syscall::at_home::{SplitRule, call_properties};
+use crate::syscall::at_home::{IoChunking, call_properties};
 
 /// The progress of a read or write that is too large for one request and is forwarded in pieces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SplitIo {
+pub struct ChunkedIo {
     /// Bytes that the program asked for.
     pub total_bytes: u64,
     /// Bytes that earlier pieces transferred.
@@ -16,12 +16,12 @@ pub struct SplitIo {
     /// Size of this piece in bytes.
     pub piece_bytes: u64,
     /// Whether the system call reads, writes, sends or receives.
-    pub kind: SplitKind,
+    pub kind: PiecewiseKind,
 }
 
 /// The kind of I/O of a system call that is forwarded in pieces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SplitKind {
+pub enum PiecewiseKind {
     /// `read` and its variants.
     Read,
     /// `write` and its variants.
@@ -34,52 +34,52 @@ pub enum SplitKind {
 
 /// What the guest does after one piece of a large read or write has completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NextStep {
+pub enum AfterPiece {
     /// The call is finished, with this result.
     Done(i64),
     /// The call continues with the piece that starts at this byte offset.
     ContinueAt(u64),
 }
 
-impl SplitIo {
+impl ChunkedIo {
     /// Returns whether a large read or write is finished or continues, given the raw result of its current piece.
     ///
     /// A read continues only if the next piece cannot block, because a native read would have returned the available
     /// data.
     #[must_use]
-    pub fn next_step(&self, result: i64, file: FileClass) -> NextStep {
+    pub fn next_step(&self, result: i64, file: FileClass) -> AfterPiece {
         let Ok(moved) = u64::try_from(result) else {
             // As in the kernel, a partial transfer is reported instead of the error that ended it.
             let reported = if self.done_bytes == 0 { result } else { bytes_to_result(self.done_bytes) };
-            return NextStep::Done(reported);
+            return AfterPiece::Done(reported);
         };
         let done = self.done_bytes.saturating_add(moved);
         let may_continue = match self.kind {
-            SplitKind::Read => file == FileClass::Regular,
-            SplitKind::Write => true,
-            SplitKind::Send | SplitKind::ReceiveAll => file == FileClass::Stream,
+            PiecewiseKind::Read => file == FileClass::Regular,
+            PiecewiseKind::Write => true,
+            PiecewiseKind::Send | PiecewiseKind::ReceiveAll => file == FileClass::StreamSocket,
         };
         if may_continue && moved == self.piece_bytes && done < self.total_bytes {
-            NextStep::ContinueAt(done)
+            AfterPiece::ContinueAt(done)
         } else {
-            NextStep::Done(bytes_to_result(done))
+            AfterPiece::Done(bytes_to_result(done))
         }
     }
 }
 
 /// Returns how a large read or write may be forwarded in pieces: the kind of I/O, and the index of its file offset
 /// argument.
-pub(super) fn split_rule(nr: u32, args: &[u64; 6]) -> Option<(SplitKind, Option<usize>)> {
-    match call_properties(nr)?.split_rule {
-        SplitRule::Reads => Some((SplitKind::Read, None)),
-        SplitRule::ReadsAt(i) => Some((SplitKind::Read, Some(i))),
-        SplitRule::Writes => Some((SplitKind::Write, None)),
-        SplitRule::WritesAt(i) => Some((SplitKind::Write, Some(i))),
-        SplitRule::Sends => Some((SplitKind::Send, None)),
-        SplitRule::Receives if args[3] & MSG_WAITALL != 0 && args[3] & MSG_PEEK == 0 => {
-            Some((SplitKind::ReceiveAll, None))
+pub(super) fn piecewise_rule(nr: u32, args: &[u64; 6]) -> Option<(PiecewiseKind, Option<usize>)> {
+    match call_properties(nr)?.chunking {
+        IoChunking::Reads => Some((PiecewiseKind::Read, None)),
+        IoChunking::ReadsAt(i) => Some((PiecewiseKind::Read, Some(i))),
+        IoChunking::Writes => Some((PiecewiseKind::Write, None)),
+        IoChunking::WritesAt(i) => Some((PiecewiseKind::Write, Some(i))),
+        IoChunking::Sends => Some((PiecewiseKind::Send, None)),
+        IoChunking::Receives if args[3] & MSG_WAITALL != 0 && args[3] & MSG_PEEK == 0 => {
+            Some((PiecewiseKind::ReceiveAll, None))
         }
-        SplitRule::Receives | SplitRule::Whole => None,
+        IoChunking::Receives | IoChunking::Whole => None,
     }
 }
 

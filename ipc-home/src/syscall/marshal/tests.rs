@@ -44,30 +44,30 @@ impl Body {
         bytes
     }
 
-    fn range(addr: RemoteAddr, len: usize) -> Result<std::ops::Range<usize>, Fault> {
-        let start = addr.get().checked_sub(BODY_BASE).ok_or(Fault { addr })?;
-        let start = usize::try_from(start).map_err(|_| Fault { addr })?;
-        let end = start.checked_add(len).filter(|&end| end <= BODY_BYTES).ok_or(Fault { addr })?;
+    fn range(addr: RemoteAddr, len: usize) -> Result<std::ops::Range<usize>, MemFault> {
+        let start = addr.get().checked_sub(BODY_BASE).ok_or(MemFault { addr })?;
+        let start = usize::try_from(start).map_err(|_| MemFault { addr })?;
+        let end = start.checked_add(len).filter(|&end| end <= BODY_BYTES).ok_or(MemFault { addr })?;
         Ok(start..end)
     }
 }
 
 impl Memory for Body {
-    fn read(&self, addr: RemoteAddr, buf: &mut [u8]) -> Result<(), Fault> {
+    fn read(&self, addr: RemoteAddr, buf: &mut [u8]) -> Result<(), MemFault> {
         buf.copy_from_slice(&self.bytes.borrow()[Body::range(addr, buf.len())?]);
         Ok(())
     }
 
-    fn write(&self, addr: RemoteAddr, data: &[u8]) -> Result<(), Fault> {
+    fn write(&self, addr: RemoteAddr, data: &[u8]) -> Result<(), MemFault> {
         let range = Body::range(addr, data.len())?;
         if !self.writable {
-            return Err(Fault { addr });
+            return Err(MemFault { addr });
         }
         self.bytes.borrow_mut()[range].copy_from_slice(data);
         Ok(())
     }
 
-    fn writable_len(&self, addr: RemoteAddr, len: u64) -> Result<u64, Fault> {
+    fn writable_len(&self, addr: RemoteAddr, len: u64) -> Result<u64, MemFault> {
         let available = (BODY_BASE + BODY_BYTES as u64).saturating_sub(addr.get());
         Ok(if self.writable && addr.get() >= BODY_BASE { len.min(available) } else { 0 })
     }

@@ -9,9 +9,9 @@ use machine::remote_addr::RemoteAddr;
 use super::gather::{ArgGatherer, GatherError};
 use super::inaccessible::{PayloadAccess, invalid_address, is_beyond_user_space, read_accessible};
 use super::layout::{SlotPosition, narrow_len};
-use super::memory::{Fault, Memory, read_bytes};
+use super::memory::{MemFault, Memory, read_bytes};
 use super::request::{OutputCondition, OutputLength, PointerSite};
-use super::scatter::Destination;
+use super::scatter::OutputDestination;
 
 /// A contiguous range of the body's memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,9 +25,9 @@ pub(crate) struct Segment {
 /// Reads an array of `count` iovecs.
 pub(crate) fn read(memory: &impl Memory, addr: RemoteAddr, count: u64) -> Result<Vec<Segment>, GatherError> {
     if count > IOVECS_MAX {
-        return Err(GatherError::Invalid);
+        return Err(GatherError::BadLength);
     }
-    let count = usize::try_from(count).map_err(|_| GatherError::Invalid)?;
+    let count = usize::try_from(count).map_err(|_| GatherError::BadLength)?;
     let bytes = read_bytes(memory, addr, count * IOVEC_BYTES)?;
     let word = |bytes: &[u8], at| bytes[at..].first_chunk().map_or(0, |word| u64::from_le_bytes(*word));
     let segments: Vec<_> = bytes
@@ -35,11 +35,11 @@ pub(crate) fn read(memory: &impl Memory, addr: RemoteAddr, count: u64) -> Result
         .map(|iovec| Segment { addr: RemoteAddr::new(word(iovec, 0)), len: word(iovec, 8) })
         .collect();
     if segments.iter().any(|segment| i64::try_from(segment.len).is_err()) {
-        return Err(GatherError::Invalid);
+        return Err(GatherError::BadLength);
     }
     // The kernel validates all entries before it transfers anything.
     match segments.iter().find(|segment| is_beyond_user_space(segment.addr, segment.len)) {
-        Some(segment) => Err(Fault { addr: segment.addr }.into()),
+        Some(segment) => Err(MemFault { addr: segment.addr }.into()),
         None => Ok(segments),
     }
 }
@@ -89,7 +89,7 @@ impl<M: Memory> ArgGatherer<'_, M> {
     }
 
     /// Returns how many bytes of the segments are writable, up to the first that is not.
-    pub(super) fn writable_len(&self, segments: &[Segment]) -> Result<u64, Fault> {
+    pub(super) fn writable_len(&self, segments: &[Segment]) -> Result<u64, MemFault> {
         let mut sum = 0;
         for segment in segments.iter().filter(|segment| segment.len > 0) {
             let writable = self.memory.writable_len(segment.addr, segment.len)?;
@@ -108,7 +108,7 @@ impl<M: Memory> ArgGatherer<'_, M> {
         segments: Vec<Segment>,
         filled: OutputLength,
         when: OutputCondition,
-    ) -> Result<(SlotPosition, &mut Destination), GatherError> {
+    ) -> Result<(SlotPosition, &mut OutputDestination), GatherError> {
         let flags = match i64::from(self.nr) {
             libc::SYS_recvmsg => self.original_args[2],
             libc::SYS_recvfrom | libc::SYS_recvmmsg => self.original_args[3],

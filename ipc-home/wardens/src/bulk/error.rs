@@ -68,7 +68,7 @@ pub(crate) enum TransferError {
 #[derive(Debug, Error)]
 pub(crate) enum ReceiveError {
     #[error("the memory transfer is no longer needed")]
-    NotNeeded,
+    Obsolete,
     #[error("cannot set up the memory mappings of process {pid:?}")]
     SetUpMappings { pid: HomePid, source: MappingError },
     #[error("received a batch of more than {PAGES_PER_BATCH} memory pages")]
@@ -89,7 +89,7 @@ pub(crate) type MappingError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Why the receiver stops reading a page stream.
 #[derive(Debug, Error)]
-pub(super) enum StreamError {
+pub(super) enum PageStreamError {
     #[error("more than {0} memory transfers are open")]
     TooManyTransfers(usize),
     #[error("the warden is shutting down")]

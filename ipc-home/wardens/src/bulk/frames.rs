@@ -5,12 +5,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use machine::pid::HomePid;
 use migration::travel::pages::PageRun;
-use transport::channel::Channel;
+use transport::channel::StreamKind;
 use transport::endpoint::Connection;
 use transport::frame::{FrameReceiver, FrameSender};
 
 use super::{TransferError, is_valid_batch, timeout_unless_progressing};
-use crate::memory::{MarkAck, MemoryMessage};
+use crate::memory::{BarrierAck, MemoryMessage};
 
 /// A stream of page frames, interleaved with marks: barrier messages that the receiver acknowledges.
 pub(super) struct PageStream {
@@ -24,7 +24,7 @@ pub(super) struct PageStream {
 
 impl PageStream {
     pub(super) async fn open(connection: Connection) -> Result<PageStream, TransferError> {
-        let (sender, acks) = connection.open(Channel::Pages).await?;
+        let (sender, acks) = connection.open(StreamKind::Pages).await?;
         Ok(PageStream { connection, sender, acks, is_program_frozen: true, last_barrier: 0 })
     }
 
@@ -33,8 +33,8 @@ impl PageStream {
         self.last_barrier += 1;
         let number = self.last_barrier;
         let mark = match self.is_program_frozen {
-            true => MemoryMessage::Complete { transfer, number },
-            false => MemoryMessage::Mark { transfer, number },
+            true => MemoryMessage::FinalBarrier { transfer, number },
+            false => MemoryMessage::Barrier { transfer, number },
         };
         self.send(&mark, Bytes::new()).await
     }
@@ -43,14 +43,14 @@ impl PageStream {
     pub(super) async fn wait_for_ack(&mut self) -> Result<Vec<(HomePid, Vec<PageRun>)>, TransferError> {
         loop {
             let bytes_sent = progress_counter(&self.connection, self.is_program_frozen);
-            let ack = self.acks.recv::<MarkAck>();
+            let ack = self.acks.recv::<BarrierAck>();
             let ack = timeout_unless_progressing(ACK_TIMEOUT, PROGRESS_BYTES_MIN, bytes_sent, ack).await;
             let ack = ack.ok_or(TransferError::AckTimeout(ACK_TIMEOUT))?;
             let (ack, _) = ack.ok().flatten().ok_or(TransferError::ReceiverDisconnected)?;
             if let Some(reason) = ack.failure {
                 return Err(TransferError::ReportedByReceiver(reason));
             }
-            if ack.number == self.last_barrier {
+            if ack.barrier_seq == self.last_barrier {
                 let is_valid = ack.corrupted_pages.iter().all(|(_, runs)| is_valid_batch(runs));
                 return is_valid.then_some(ack.corrupted_pages).ok_or(TransferError::InvalidAck);
             }
@@ -60,8 +60,8 @@ impl PageStream {
     pub(super) async fn send(&mut self, frame: &MemoryMessage, tail: Bytes) -> Result<(), TransferError> {
         let bytes_sent = progress_counter(&self.connection, self.is_program_frozen);
         let sent = self.sender.send_bytes(frame, tail);
-        let sent = timeout_unless_progressing(FRAME_TIMEOUT, PROGRESS_BYTES_MIN, bytes_sent, sent).await;
-        Ok(sent.ok_or(TransferError::SendTimeout(FRAME_TIMEOUT))??)
+        let sent = timeout_unless_progressing(FRAME_SEND_TIMEOUT, PROGRESS_BYTES_MIN, bytes_sent, sent).await;
+        Ok(sent.ok_or(TransferError::SendTimeout(FRAME_SEND_TIMEOUT))??)
     }
 }
 
@@ -75,7 +75,7 @@ fn progress_counter(connection: &Connection, is_frozen: bool) -> impl Fn() -> u6
 const PROGRESS_BYTES_MIN: u64 = 64 << 10;
 
 /// Timeout for sending one frame.
-const FRAME_TIMEOUT: Duration = Duration::from_secs(10);
+const FRAME_SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for the acknowledgement of pages that are still in flight at the end of a round.
 const ACK_TIMEOUT: Duration = Duration::from_secs(30);

@@ -15,21 +15,21 @@ use migration::travel::pages::PageRun;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 use transport::KeyHash;
-use transport::channel::Channel;
+use transport::channel::StreamKind;
 use transport::endpoint::{Connection, Peer, WardenEndpoint};
 use transport::frame::{FrameReceiver, FrameSender};
 
-use super::error::{ReceiveError, StreamError};
+use super::error::{PageStreamError, ReceiveError};
 use super::place::{decompress_tail, write_pages};
 use super::protected::Tracer;
 use super::transfers::IncomingTransfers;
-use super::{MappingRequest, TransferError, TransferProgress, is_valid_batch};
+use super::{MappingSetupRequest, TransferError, TransferProgress, is_valid_batch};
 use crate::describe;
-use crate::memory::{MarkAck, MemoryMessage};
+use crate::memory::{BarrierAck, MemoryMessage};
 
 /// Receives memory pages from other wardens and writes them to their processes. Holds all incoming transfers.
 pub(super) struct MemoryReceiver {
-    mapping_requests: mpsc::UnboundedSender<MappingRequest>,
+    mapping_requests: mpsc::UnboundedSender<MappingSetupRequest>,
     pub(super) progress: Arc<TransferProgress>,
     pub(super) tracer: Tracer,
     state: RefCell<IncomingTransfers>,
@@ -41,7 +41,7 @@ pub(super) struct MemoryReceiver {
 
 impl MemoryReceiver {
     pub(super) fn new(
-        mapping_requests: mpsc::UnboundedSender<MappingRequest>,
+        mapping_requests: mpsc::UnboundedSender<MappingSetupRequest>,
         progress: Arc<TransferProgress>,
         tracer: Tracer,
     ) -> MemoryReceiver {
@@ -90,32 +90,32 @@ impl MemoryReceiver {
         frame: MemoryMessage,
         tail: &Bytes,
         acks: &mut FrameSender,
-    ) -> Result<(), StreamError> {
+    ) -> Result<(), PageStreamError> {
         let Some(frame) = self.state.borrow_mut().reassemble(frame) else { return Ok(()) };
         let transfer = frame.transfer();
         if transfer < self.state.borrow().lowest_accepted_id {
             return Ok(());
         }
         if self.state.borrow().open_entry_count() > OPEN_TRANSFERS_MAX {
-            return Err(StreamError::TooManyTransfers(OPEN_TRANSFERS_MAX));
+            return Err(PageStreamError::TooManyTransfers(OPEN_TRANSFERS_MAX));
         }
         match frame {
-            MemoryMessage::Layout { .. } | MemoryMessage::Batch { .. } if self.has_failed(transfer) => {}
+            MemoryMessage::Layout { .. } | MemoryMessage::PageBatch { .. } if self.has_failed(transfer) => {}
             MemoryMessage::Layout { pid, plan, .. } => {
                 self.update_digest(transfer, |running_digest| running_digest.add_mapping_update(pid, &plan))?;
                 let (done, reply) = oneshot::channel();
-                let requested = self.mapping_requests.send(MappingRequest { transfer, pid, plan, done });
-                requested.map_err(|_| StreamError::ShuttingDown)?;
+                let requested = self.mapping_requests.send(MappingSetupRequest { transfer, pid, plan, done });
+                requested.map_err(|_| PageStreamError::ShuttingDown)?;
                 let dropped = "the warden dropped the request to set up the mappings";
                 match reply.await.unwrap_or_else(|_| Err(dropped.into())) {
                     Ok(target) => drop(self.state.borrow_mut().targets.insert(pid, target.map(Arc::new))),
                     Err(source) => self.fail_transfer(transfer, ReceiveError::SetUpMappings { pid, source }),
                 }
             }
-            MemoryMessage::Batch { runs, .. } if !is_valid_batch(&runs) => {
+            MemoryMessage::PageBatch { runs, .. } if !is_valid_batch(&runs) => {
                 self.fail_transfer(transfer, ReceiveError::BatchTooLarge);
             }
-            MemoryMessage::Batch { pid, runs, unpacked_bytes, digest, is_resend, .. } => {
+            MemoryMessage::PageBatch { pid, runs, unpacked_bytes, digest, is_resend, .. } => {
                 if !is_resend {
                     self.update_digest(transfer, |running_digest| running_digest.add_batch(digest));
                 }
@@ -129,9 +129,9 @@ impl MemoryReceiver {
                     self.fail_transfer(transfer, ReceiveError::WritePages { pid, source });
                 }
             }
-            MemoryMessage::Part { .. } => self.fail_transfer(transfer, ReceiveError::NestedMessagePart),
-            MemoryMessage::Mark { number, .. } => self.acknowledge(transfer, number, acks).await?,
-            MemoryMessage::Complete { number, .. } => {
+            MemoryMessage::Fragment { .. } => self.fail_transfer(transfer, ReceiveError::NestedMessagePart),
+            MemoryMessage::Barrier { number, .. } => self.acknowledge(transfer, number, acks).await?,
+            MemoryMessage::FinalBarrier { number, .. } => {
                 if !self.state.borrow().corrupted_batches.contains_key(&transfer) {
                     self.state.borrow_mut().completed_ids.insert(transfer);
                     self.state_changed.notify_waiters();
@@ -179,7 +179,7 @@ impl MemoryReceiver {
         transfer: u64,
         number: u64,
         acks: &mut FrameSender,
-    ) -> Result<(), StreamError> {
+    ) -> Result<(), PageStreamError> {
         let corrupted = self.state.borrow_mut().corrupted_batches.remove(&transfer).unwrap_or_default();
         let times = self.count_corruption_reports(transfer, corrupted.len());
         if times >= CORRUPTION_REPORTS_MAX {
@@ -187,7 +187,7 @@ impl MemoryReceiver {
         }
         let failure = self.state.borrow().failures.get(&transfer).map(|error| describe(error).into());
         let corrupted = if failure.is_some() { Vec::new() } else { corrupted };
-        Ok(acks.send(&MarkAck { number, failure, corrupted_pages: corrupted }, &[]).await?)
+        Ok(acks.send(&BarrierAck { barrier_seq: number, failure, corrupted_pages: corrupted }, &[]).await?)
     }
 
     /// Counts the consecutive acknowledgements of a transfer that report corrupted batches of pages. A batch that stays
@@ -195,11 +195,11 @@ impl MemoryReceiver {
     fn count_corruption_reports(&self, transfer: u64, batches: usize) -> u32 {
         let mut state = self.state.borrow_mut();
         if batches == 0 {
-            state.corruption_streaks.remove(&transfer);
+            state.corrupt_ack_streaks.remove(&transfer);
             return 0;
         }
         tracing::warn!(transfer, batches, "memory pages arrived corrupted");
-        let times = state.corruption_streaks.entry(transfer).or_default();
+        let times = state.corrupt_ack_streaks.entry(transfer).or_default();
         *times += 1;
         *times
     }
@@ -235,11 +235,11 @@ pub(super) async fn accept_connections(endpoint: Rc<WardenEndpoint>, inflow: Rc<
 /// Receives memory over one connection, regardless of which side opened it.
 pub(super) async fn receive_streams(connection: Connection, inflow: Rc<MemoryReceiver>) {
     // Limit the concurrent streams, since each may buffer a frame of pages. The others wait at the sender.
-    let permits = Arc::new(Semaphore::new(STREAMS_MAX));
+    let permits = Arc::new(Semaphore::new(PAGE_STREAMS_MAX));
     while let Ok(permit) = Arc::clone(&permits).acquire_owned().await
         && let Some((channel, acks, frames)) = connection.accept().await
     {
-        if channel == Channel::Pages {
+        if channel == StreamKind::Pages {
             let inflow = Rc::clone(&inflow);
             tokio::task::spawn_local(async move {
                 receive_frames(inflow, frames, acks).await;
@@ -258,7 +258,7 @@ async fn receive_frames(inflow: Rc<MemoryReceiver>, mut frames: FrameReceiver, m
 }
 
 /// Maximum number of concurrent page streams per connection. A sender uses one, plus another after a restart.
-const STREAMS_MAX: usize = 8;
+const PAGE_STREAMS_MAX: usize = 8;
 
 /// How long to wait for a connection that home has already started to open.
 const INCOMING_CONNECTION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -289,7 +289,7 @@ mod tests {
         let inflow = MemoryReceiver::new(mpsc::unbounded_channel().0, Arc::default(), Tracer::channel().0);
         let open = || inflow.state.borrow().open_entry_count();
         (0..10).for_each(|transfer| inflow.record_corrupted_batch(transfer, HomePid::new(7), Vec::new()));
-        (5..20).for_each(|transfer| inflow.fail_transfer(transfer, ReceiveError::NotNeeded));
+        (5..20).for_each(|transfer| inflow.fail_transfer(transfer, ReceiveError::Obsolete));
         assert_eq!(open(), 5);
         inflow.ignore_transfers_before(20);
         assert_eq!(open(), 0);

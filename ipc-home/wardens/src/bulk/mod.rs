@@ -43,7 +43,7 @@ use inflow::{MemoryReceiver, accept_connections};
 use outflow::{ReplySender, SendJob, SendTask};
 pub(super) use progress::TransferProgress;
 use protected::Tracer;
-pub(super) use source::{FinalPassSummary, Source, TransferStats};
+pub(super) use source::{FinalRoundSummary, Source, TransferStats};
 pub(super) use waiting::{await_reply, timeout_unless_progressing};
 
 use super::memory::LayoutPlan;
@@ -52,7 +52,7 @@ use crate::endpoints::{call_connection_options, rebind_if_ip_changed};
 /// A request to set up the mappings that a process needs before more of its pages can be written. Only the main thread
 /// may change mappings.
 #[derive(Debug)]
-pub(super) struct MappingRequest {
+pub(super) struct MappingSetupRequest {
     /// ID of the memory transfer that needs the mappings.
     pub transfer: u64,
     /// PID of the process at home.
@@ -60,23 +60,23 @@ pub(super) struct MappingRequest {
     /// The mappings to set up.
     pub plan: LayoutPlan,
     /// Receives the target for the pages, or an error. The target is `None` if the process has exited.
-    pub done: oneshot::Sender<Result<Option<Target>, MappingError>>,
+    pub done: oneshot::Sender<Result<Option<PageSink>, MappingError>>,
 }
 
 /// The destination for the pages of one process.
 #[derive(Debug)]
-pub(super) struct Target {
+pub(super) struct PageSink {
     /// The file that the pages are written to: `/proc/PID/mem`, or the file of a shared memory object.
     pub memory: File,
     /// The process's userfaultfd, at a guest.
     pub uffd: Option<OwnedFd>,
     /// If the pages cannot be written at their own addresses, the ranges of `memory` that hold them instead: temporary
     /// mappings in a deputy, or a part of the shared memory file at a guest.
-    pub staged: Option<Vec<StagedRange>>,
+    pub staging: Option<Vec<StagedRange>>,
 }
 
 /// An operation for the thread that sends and receives memory pages. Commands run in the order in which they were sent.
-type Command = Box<dyn FnOnce(&mut PagesThread) + Send>;
+type PagesCommand = Box<dyn FnOnce(&mut PagesThread) + Send>;
 
 /// The future result of an operation of the thread that sends and receives memory pages.
 pub(super) type PendingReply<T> = oneshot::Receiver<Result<T, TransferError>>;
@@ -84,7 +84,7 @@ pub(super) type PendingReply<T> = oneshot::Receiver<Result<T, TransferError>>;
 /// The handle to the pages thread: the warden's second thread, which sends and receives memory pages.
 #[derive(Debug)]
 pub(super) struct PagesThreadHandle {
-    commands: mpsc::UnboundedSender<Command>,
+    commands: mpsc::UnboundedSender<PagesCommand>,
     addr: SocketAddr,
 }
 
@@ -100,8 +100,8 @@ impl PagesThreadHandle {
         ports: RangeInclusive<u16>,
         lease: Duration,
         progress: Arc<TransferProgress>,
-    ) -> io::Result<(PagesThreadHandle, mpsc::UnboundedReceiver<MappingRequest>)> {
-        let (commands, mut inbox) = mpsc::unbounded_channel::<Command>();
+    ) -> io::Result<(PagesThreadHandle, mpsc::UnboundedReceiver<MappingSetupRequest>)> {
+        let (commands, mut inbox) = mpsc::unbounded_channel::<PagesCommand>();
         let (request_sender, mapping_requests) = mpsc::unbounded_channel();
         let (addr_sender, addr) = std::sync::mpsc::channel();
         let tracer = Tracer::on_this_thread();
@@ -161,7 +161,7 @@ impl PagesThreadHandle {
         &self,
         transfer: u64,
         sources: Vec<(Source, Layout)>,
-    ) -> PendingReply<FinalPassSummary> {
+    ) -> PendingReply<FinalRoundSummary> {
         self.request(move |thread, done| thread.submit(SendJob::FinalRound { transfer, sources, done }))
     }
 
@@ -182,7 +182,7 @@ impl PagesThreadHandle {
 
     /// Fails this incoming transfer, and ignores the rest of its pages.
     pub(super) fn cancel_incoming(&self, transfer: u64) {
-        self.send_command(move |thread| thread.receiver.fail_transfer(transfer, ReceiveError::NotNeeded));
+        self.send_command(move |thread| thread.receiver.fail_transfer(transfer, ReceiveError::Obsolete));
     }
 
     /// Resolves to the transfer's digest once all its pages have been written.
@@ -242,7 +242,7 @@ impl PagesThread {
 }
 
 /// Placeholder address by which home requests that memory be sent over the connection that home itself opened.
-pub(super) const USE_HOME_CONNECTION: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+pub(super) const USE_HOME_CONNECTION_ADDR: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 /// Returns whether these page ranges together are within the size limit of one batch.
 fn is_valid_batch(runs: &[PageRun]) -> bool {

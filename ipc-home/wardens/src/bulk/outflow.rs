@@ -12,7 +12,7 @@ use transport::endpoint::WardenEndpoint;
 
 use super::inflow::{MemoryReceiver, receive_streams};
 use super::recipient::MemorySender;
-use super::{FinalPassSummary, Source, TransferError, TransferStats, USE_HOME_CONNECTION};
+use super::{FinalRoundSummary, Source, TransferError, TransferStats, USE_HOME_CONNECTION_ADDR};
 use crate::describe;
 
 /// Delivers the result of an operation of the pages thread to the main thread.
@@ -21,7 +21,7 @@ pub(super) type ReplySender<T> = oneshot::Sender<Result<T, TransferError>>;
 /// An operation that sends memory to the current receiver. Jobs run in the order in which they were submitted.
 pub(super) enum SendJob {
     PrecopyRounds { transfer: u64, sources: Vec<Source>, done: ReplySender<TransferStats> },
-    FinalRound { transfer: u64, sources: Vec<(Source, Layout)>, done: ReplySender<FinalPassSummary> },
+    FinalRound { transfer: u64, sources: Vec<(Source, Layout)>, done: ReplySender<FinalRoundSummary> },
     StopDirtyTracking,
 }
 
@@ -56,7 +56,7 @@ impl SendTask {
         let mut task = JoinSet::new();
         task.spawn_local(async move {
             let connection = match to {
-                USE_HOME_CONNECTION => inflow.incoming_connection(key).await,
+                USE_HOME_CONNECTION_ADDR => inflow.incoming_connection(key).await,
                 to => endpoint.connect(to, key).await.map_err(TransferError::Connect),
             };
             let sender = async { MemorySender::open(connection?, &inflow).await };
@@ -67,7 +67,7 @@ impl SendTask {
             let _ = dialled.send(Ok(()));
             // The peer may also send memory back over this connection.
             let mut receive_task = JoinSet::new();
-            receive_task.spawn_local(receive_streams(sender.frames.connection.clone(), inflow));
+            receive_task.spawn_local(receive_streams(sender.page_stream.connection.clone(), inflow));
             while let Some(job) = inbox.recv().await {
                 match job {
                     SendJob::PrecopyRounds { transfer, sources, done } => {

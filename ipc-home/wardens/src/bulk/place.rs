@@ -10,14 +10,14 @@ use migration::back::truncated;
 use migration::travel::compression;
 use migration::travel::pages::{self, PageRun};
 
-use super::{PAGES_PER_BATCH, Target};
+use super::{PAGES_PER_BATCH, PageSink};
 
 /// Writes pages into the target process.
 ///
 /// # Errors
 /// Fails if the process has no mapping at their address.
-pub(super) fn write_pages(pid: HomePid, target: &Target, runs: &[PageRun], data: &[u8]) -> io::Result<()> {
-    match &target.staged {
+pub(super) fn write_pages(pid: HomePid, target: &PageSink, runs: &[PageRun], data: &[u8]) -> io::Result<()> {
+    match &target.staging {
         None if target.uffd.is_none() => {
             truncated::write_pages_within_files(pid.to_local_at_home(), &target.memory, runs, data)
         }

@@ -32,7 +32,7 @@ pub(super) trait PageSource {
 
 /// A process being sent, with the layout and pages that the receiver already has.
 pub(super) struct TrackedProcess {
-    pub(super) host_pid: LocalPid,
+    pub(super) local_pid: LocalPid,
     memory: File,
     pub(super) tracking: DirtyTracker,
     pub(super) layout: Option<Layout>,
@@ -52,7 +52,7 @@ impl TrackedProcess {
         let pagemap = open("pagemap")?;
         let tracking =
             DirtyTracker::new(pagemap, dirty_criterion, uffd_events, write_history, source.excluded_pages);
-        Ok(TrackedProcess { host_pid, memory: open("mem")?, tracking, layout: None, reader_uid })
+        Ok(TrackedProcess { local_pid: host_pid, memory: open("mem")?, tracking, layout: None, reader_uid })
     }
 
     /// Reads pages whose protection forbids reading, such as `PROT_NONE` pages, on the thread that traces the process.
@@ -62,8 +62,8 @@ impl TrackedProcess {
     }
 
     /// Returns the process's mappings and the pages that changed since the last scan.
-    pub(super) fn scan_changes(&mut self, side: &layout::ProcessSite) -> io::Result<(Layout, PageChanges)> {
-        let (layout, _) = layout::read(self.host_pid, side)?;
+    pub(super) fn scan_changes(&mut self, side: &layout::InspectedAt) -> io::Result<(Layout, PageChanges)> {
+        let (layout, _) = layout::read(self.local_pid, side)?;
         if !self.is_accessible() {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
@@ -74,13 +74,13 @@ impl TrackedProcess {
 
 impl PageSource for TrackedProcess {
     fn read(&self, runs: &[PageRun]) -> io::Result<Vec<u8>> {
-        pages::read(self.host_pid, &self.memory, runs)
+        pages::read(self.local_pid, &self.memory, runs)
     }
 
     /// Returns whether the user may still read the process's memory. It may have executed a more privileged program in
     /// the meantime.
     fn is_accessible(&self) -> bool {
-        self.reader_uid.is_none_or(|user| may_read_memory(user, self.host_pid))
+        self.reader_uid.is_none_or(|user| may_read_memory(user, self.local_pid))
     }
 
     fn mark_sent(&mut self, runs: &[PageRun], _data: &[u8]) {

@@ -20,13 +20,13 @@ use super::inflow::MemoryReceiver;
 use super::process::{PageSource, TrackedProcess};
 use super::protected::Tracer;
 use super::shared::SharedMemory;
-use super::{FinalPassSummary, PAGES_PER_BATCH, Source, TransferError, TransferProgress, TransferStats};
+use super::{FinalRoundSummary, PAGES_PER_BATCH, Source, TransferError, TransferProgress, TransferStats};
 use crate::memory::{LayoutPlan, MemoryMessage};
 use crate::{failpoints, parts};
 
 /// Sends memory to one receiver, and records which mappings and pages that receiver already has.
 pub(super) struct MemorySender {
-    pub(super) frames: PageStream,
+    pub(super) page_stream: PageStream,
     progress: Arc<TransferProgress>,
     tracer: Tracer,
     /// ID of the current transfer.
@@ -34,7 +34,7 @@ pub(super) struct MemorySender {
     /// Running digest of the current transfer.
     running_digest: digest::Transfer,
     processes: HashMap<HomePid, TrackedProcess>,
-    shared: SharedMemory,
+    shared_objects: SharedMemory,
     compressor: Compressor,
 }
 
@@ -53,13 +53,13 @@ impl MemorySender {
         inflow: &MemoryReceiver,
     ) -> Result<MemorySender, TransferError> {
         Ok(MemorySender {
-            frames: PageStream::open(connection).await?,
+            page_stream: PageStream::open(connection).await?,
             progress: Arc::clone(&inflow.progress),
             tracer: inflow.tracer.clone(),
             transfer: 0,
             running_digest: digest::Transfer::default(),
             processes: HashMap::new(),
-            shared: SharedMemory::default(),
+            shared_objects: SharedMemory::default(),
             compressor: Compressor::default(),
         })
     }
@@ -67,13 +67,13 @@ impl MemorySender {
     /// Stops tracking changes to the processes and their shared memory.
     pub(super) fn stop_dirty_tracking(&mut self) {
         self.processes.clear();
-        self.shared = SharedMemory::default();
+        self.shared_objects = SharedMemory::default();
     }
 
     fn page_source(&mut self, pid: HomePid) -> Option<&mut dyn PageSource> {
         match self.processes.get_mut(&pid) {
             Some(process) => Some(process),
-            None => self.shared.by_wire_id(pid).map(|memory| memory as &mut dyn PageSource),
+            None => self.shared_objects.by_wire_id(pid).map(|memory| memory as &mut dyn PageSource),
         }
     }
 
@@ -84,8 +84,8 @@ impl MemorySender {
         sources: Vec<Source>,
     ) -> Result<TransferStats, TransferError> {
         self.start_transfer(transfer);
-        self.frames.is_program_frozen = false;
-        let sides: Vec<_> = sources.iter().map(|source| (source.pid, source.side.clone())).collect();
+        self.page_stream.is_program_frozen = false;
+        let sides: Vec<_> = sources.iter().map(|source| (source.pid, source.site.clone())).collect();
         for source in sources {
             let pid = source.pid;
             // Skip a process that has just exited.
@@ -103,18 +103,19 @@ impl MemorySender {
                 let Ok((layout, changes)) = process.scan_changes(side) else { continue };
                 // Shared memory that the process has since unmapped cannot be opened, and the receiver could not map
                 // it, so skip this layout.
-                if self.shared.discover_objects(process.host_pid, side, &layout).is_ok() {
+                if self.shared_objects.discover_objects(process.local_pid, side, &layout).is_ok() {
                     scanned.push((*pid, layout, changes));
                 }
             }
             let mut dirty = self.scan_shared_memory().await?;
             for (pid, layout, mut changes) in scanned {
-                changes.holes.truncate(empty_page_runs_max(&layout));
-                self.send_layout_if_changed(pid, layout, std::mem::take(&mut changes.holes)).await?;
+                changes.huge_page_holes.truncate(empty_page_runs_max(&layout));
+                self.send_layout_if_changed(pid, layout, std::mem::take(&mut changes.huge_page_holes))
+                    .await?;
                 dirty.push((pid, changes));
             }
             let bytes = dirty.iter().map(|(_, changes)| changes.bytes()).sum();
-            if precopy.step(Event::ScannedDirty(bytes)) != Action::Send {
+            if precopy.step(Event::DirtyBytesFound(bytes)) != Action::SendRound {
                 break;
             }
             self.progress.next_round();
@@ -137,12 +138,12 @@ impl MemorySender {
         &mut self,
         transfer: u64,
         sources: Vec<(Source, Layout)>,
-    ) -> Result<FinalPassSummary, TransferError> {
+    ) -> Result<FinalRoundSummary, TransferError> {
         self.start_transfer(transfer);
-        self.frames.is_program_frozen = true;
+        self.page_stream.is_program_frozen = true;
         let mut sent = TransferStats::default();
         for (source, layout) in &sources {
-            let opened = self.shared.discover_objects(source.local_pid, &source.side, layout);
+            let opened = self.shared_objects.discover_objects(source.local_pid, &source.site, layout);
             opened.map_err(|error| TransferError::OpenSharedMemory { pid: source.pid, source: error })?;
         }
         for (memory, changes) in self.scan_shared_memory().await? {
@@ -151,7 +152,7 @@ impl MemorySender {
         for (source, mut layout) in sources {
             let pid = source.pid;
             // The process may have a new body by now, after an `execve`.
-            if self.processes.get(&pid).is_none_or(|tracked| tracked.host_pid != source.local_pid) {
+            if self.processes.get(&pid).is_none_or(|tracked| tracked.local_pid != source.local_pid) {
                 self.processes.insert(pid, TrackedProcess::new(source)?);
             }
             let Some(process) = self.processes.get_mut(&pid) else { continue };
@@ -163,11 +164,11 @@ impl MemorySender {
             let mut empty_pages = std::mem::take(&mut changes.discarded);
             changes.guards.truncate(GUARD_PAGE_RANGES_MAX);
             layout.guards = std::mem::take(&mut changes.guards);
-            empty_pages.extend(changes.holes.iter().take(empty_page_runs_max(&layout)));
+            empty_pages.extend(changes.huge_page_holes.iter().take(empty_page_runs_max(&layout)));
             self.send_layout_if_changed(pid, layout, empty_pages).await?;
             sent += self.send_pages(pid, &changes.send, SendAttempt::First).await?;
         }
-        self.frames.send_barrier(self.transfer).await?;
+        self.page_stream.send_barrier(self.transfer).await?;
         Ok((sent, self.running_digest))
     }
 
@@ -183,9 +184,9 @@ impl MemorySender {
     /// Scans shared memory for changes and announces its layout, which the receiver needs before it can map it.
     async fn scan_shared_memory(&mut self) -> Result<Vec<(HomePid, PageChanges)>, TransferError> {
         let mut dirty = Vec::new();
-        for number in self.shared.wire_ids() {
-            let Some(memory) = self.shared.by_wire_id(number) else { continue };
-            let scanned = memory.scan_changes(self.frames.is_program_frozen);
+        for number in self.shared_objects.wire_ids() {
+            let Some(memory) = self.shared_objects.by_wire_id(number) else { continue };
+            let scanned = memory.scan_changes(self.page_stream.is_program_frozen);
             let (plan, changes) = scanned.map_err(TransferError::ReadSharedMemory)?;
             if let Some(plan) = plan {
                 self.send_layout(number, plan).await?;
@@ -202,7 +203,7 @@ impl MemorySender {
         layout: Layout,
         empty_pages: Vec<PageRun>,
     ) -> Result<(), TransferError> {
-        let is_frozen = self.frames.is_program_frozen;
+        let is_frozen = self.page_stream.is_program_frozen;
         let Some(process) = self.processes.get_mut(&pid) else { return Ok(()) };
         if !is_frozen && empty_pages.is_empty() && process.layout.as_ref() == Some(&layout) {
             return Ok(());
@@ -220,9 +221,9 @@ impl MemorySender {
             return Err(too_many());
         }
         let message = MemoryMessage::Layout { transfer, pid, plan };
-        let frames = parts::split_into_frames(message, |part| MemoryMessage::Part { transfer, part });
+        let frames = parts::split_into_frames(message, |part| MemoryMessage::Fragment { transfer, part });
         for frame in frames.map_err(|_| too_many())? {
-            self.frames.send(&frame, Bytes::new()).await?;
+            self.page_stream.send(&frame, Bytes::new()).await?;
         }
         Ok(())
     }
@@ -235,7 +236,7 @@ impl MemorySender {
         attempt: SendAttempt,
     ) -> Result<TransferStats, TransferError> {
         let (transfer, is_resend) = (self.transfer, attempt == SendAttempt::Resend);
-        let is_frozen = self.frames.is_program_frozen;
+        let is_frozen = self.page_stream.is_program_frozen;
         let mut sent = TransferStats::default();
         for runs in pages::batches(changed, PAGES_PER_BATCH) {
             let Some(page_source) = self.page_source(pid) else { return Ok(sent) };
@@ -265,15 +266,15 @@ impl MemorySender {
             let (mut tail, unpacked_bytes) = self.compressor.compress(data);
             failpoints::corrupt_batch(&mut tail);
             sent.wire_bytes += tail.len() as u64;
-            let batch = MemoryMessage::Batch { transfer, pid, runs, unpacked_bytes, digest, is_resend };
-            self.frames.send(&batch, tail.into()).await?;
+            let batch = MemoryMessage::PageBatch { transfer, pid, runs, unpacked_bytes, digest, is_resend };
+            self.page_stream.send(&batch, tail.into()).await?;
         }
         Ok(sent)
     }
 
     /// Waits until the receiver has written everything sent so far.
     async fn flush(&mut self) -> Result<TransferStats, TransferError> {
-        self.frames.send_barrier(self.transfer).await?;
+        self.page_stream.send_barrier(self.transfer).await?;
         self.resend_corrupted().await
     }
 
@@ -282,7 +283,7 @@ impl MemorySender {
     pub(super) async fn resend_corrupted(&mut self) -> Result<TransferStats, TransferError> {
         let mut sent = TransferStats::default();
         loop {
-            let corrupted = self.frames.wait_for_ack().await?;
+            let corrupted = self.page_stream.wait_for_ack().await?;
             if corrupted.is_empty() {
                 return Ok(sent);
             }
@@ -292,7 +293,7 @@ impl MemorySender {
                 }
                 sent += self.send_pages(pid, &runs, SendAttempt::Resend).await?;
             }
-            self.frames.send_barrier(self.transfer).await?;
+            self.page_stream.send_barrier(self.transfer).await?;
         }
     }
 }

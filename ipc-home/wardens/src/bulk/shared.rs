@@ -12,7 +12,7 @@ use std::ops::Range;
 use machine::pid::{HomePid, LocalPid};
 use migration::travel::digest;
 use migration::travel::image::{Advice, Backing, Layout, Vma};
-use migration::travel::layout::ProcessSite;
+use migration::travel::layout::InspectedAt;
 use migration::travel::pages::{self, PAGE, PAGE_BYTES, PageRun};
 use migration::travel::shared;
 use migration::travel::tracking::PageChanges;
@@ -27,11 +27,11 @@ pub(super) struct SharedMemory(Vec<SharedObject>);
 
 /// One shared memory object, with the record of what the receiver already has.
 pub(super) struct SharedObject {
-    number: u64,
+    id: u64,
     /// The file that holds the object's content, in the byte range `range`.
     file: File,
     range: Range<u64>,
-    sent: PageDigests,
+    digests: PageDigests,
     /// The single-mapping layout with which this shared memory object was last announced to the receiver.
     layout: Option<Layout>,
 }
@@ -45,10 +45,10 @@ impl SharedMemory {
     pub(super) fn discover_objects(
         &mut self,
         host_pid: LocalPid,
-        side: &ProcessSite,
+        side: &InspectedAt,
         layout: &Layout,
     ) -> io::Result<()> {
-        if let ProcessSite::Guest { shared, .. } = side {
+        if let InspectedAt::Guest { shared, .. } = side {
             for number in shared.object_ids() {
                 if let Some(range) = shared.range_of(number).filter(|_| !self.contains(number)) {
                     self.add(number, shared.file().try_clone()?, range);
@@ -69,11 +69,11 @@ impl SharedMemory {
     }
 
     fn contains(&self, number: u64) -> bool {
-        self.0.iter().any(|object| object.number == number)
+        self.0.iter().any(|object| object.id == number)
     }
 
     fn add(&mut self, number: u64, file: File, range: Range<u64>) {
-        self.0.push(SharedObject { number, file, range, sent: PageDigests::default(), layout: None });
+        self.0.push(SharedObject { id: number, file, range, digests: PageDigests::default(), layout: None });
     }
 
     /// Returns the object with this wire ID, the number that stands in for a PID in memory messages.
@@ -100,25 +100,25 @@ impl SharedObject {
         let written: RangeSet<u64> = written.collect();
         let mut changes = PageChanges::default();
         for part in written.gaps(&(0..bytes)) {
-            self.sent
+            self.digests
                 .clear_range(part, |page| pages::append_range(&mut changes.discarded, page, page + PAGE));
         }
-        let mut buffer = vec![0; BLOCK_BYTES];
+        let mut buffer = vec![0; READ_BLOCK_BYTES];
         for part in written.iter() {
             let mut at = part.start;
             while at < part.end {
-                let end = part.end.min(block_start(at) + BLOCK);
-                let data = &mut buffer[..usize::try_from(end - at).unwrap_or(BLOCK_BYTES)];
+                let end = part.end.min(read_block_start(at) + READ_BLOCK_BYTES_U64);
+                let data = &mut buffer[..usize::try_from(end - at).unwrap_or(READ_BLOCK_BYTES)];
                 shared::read(&self.file, base + at, data)?;
                 for (page, content) in (at..).step_by(PAGE_BYTES).zip(data.chunks(PAGE_BYTES)) {
-                    if self.sent.get(page) != digest::page(content) {
+                    if self.digests.get(page) != digest::of_page(content) {
                         pages::append_range(&mut changes.send, page, page + PAGE);
                     }
                 }
                 at = end;
             }
         }
-        let layout = announcement_layout(self.number, bytes);
+        let layout = shared_object_layout(self.id, bytes);
         let needs_update =
             is_frozen || self.layout.as_ref() != Some(&layout) || !changes.discarded.is_empty();
         let is_new_program = self.layout.is_none();
@@ -135,21 +135,21 @@ impl SharedObject {
 
 /// The digest of each page that the receiver has, by offset, or 0 for a page that it lacks.
 #[derive(Default)]
-struct PageDigests(BTreeMap<u64, Box<[u64; BLOCK_PAGES]>>);
+struct PageDigests(BTreeMap<u64, Box<[u64; READ_BLOCK_PAGES]>>);
 
 impl PageDigests {
     fn get(&self, page: u64) -> u64 {
-        self.0.get(&block_start(page)).map_or(0, |block| block[index_in_block(page)])
+        self.0.get(&read_block_start(page)).map_or(0, |block| block[index_in_read_block(page)])
     }
 
     fn set(&mut self, page: u64, digest: u64) {
-        let block = self.0.entry(block_start(page)).or_insert_with(|| Box::new([0; BLOCK_PAGES]));
-        block[index_in_block(page)] = digest;
+        let block = self.0.entry(read_block_start(page)).or_insert_with(|| Box::new([0; READ_BLOCK_PAGES]));
+        block[index_in_read_block(page)] = digest;
     }
 
     /// Clears the digests in `range`, and calls `on_cleared` for each page that had one.
     fn clear_range(&mut self, range: Range<u64>, mut on_cleared: impl FnMut(u64)) {
-        for (start, block) in self.0.range_mut(block_start(range.start)..range.end) {
+        for (start, block) in self.0.range_mut(read_block_start(range.start)..range.end) {
             for (page, digest) in (*start..).step_by(PAGE_BYTES).zip(block.iter_mut()) {
                 if *digest != 0 && range.contains(&page) {
                     *digest = 0;
@@ -160,12 +160,12 @@ impl PageDigests {
     }
 }
 
-fn block_start(page: u64) -> u64 {
-    page / BLOCK * BLOCK
+fn read_block_start(page: u64) -> u64 {
+    page / READ_BLOCK_BYTES_U64 * READ_BLOCK_BYTES_U64
 }
 
-fn index_in_block(page: u64) -> usize {
-    usize::try_from(page % BLOCK / PAGE).unwrap_or(0)
+fn index_in_read_block(page: u64) -> usize {
+    usize::try_from(page % READ_BLOCK_BYTES_U64 / PAGE).unwrap_or(0)
 }
 
 impl PageSource for SharedObject {
@@ -182,26 +182,26 @@ impl PageSource for SharedObject {
     fn mark_sent(&mut self, runs: &[PageRun], data: &[u8]) {
         let offsets = runs.iter().flat_map(|run| (run.start..run.end()).step_by(PAGE_BYTES));
         for (page, content) in offsets.zip(data.chunks(PAGE_BYTES)) {
-            self.sent.set(page, digest::page(content));
+            self.digests.set(page, digest::of_page(content));
         }
     }
 
     fn mark_corrupted(&mut self, runs: &[PageRun]) {
-        runs.iter().for_each(|run| self.sent.clear_range(run.start..run.end(), |_| ()));
+        runs.iter().for_each(|run| self.digests.clear_range(run.start..run.end(), |_| ()));
     }
 }
 
 /// Returns the layout that announces a shared memory object: a pseudo-process with a single mapping at address zero.
-fn announcement_layout(number: u64, bytes: u64) -> Layout {
+fn shared_object_layout(number: u64, bytes: u64) -> Layout {
     let backing = Backing::Shared { memory: number, offset: 0, writes: true };
     let vma = Vma { start: 0, end: bytes.max(PAGE), protection: 0, backing, advice: Advice::default() };
     Layout { vmas: vec![vma], ..Layout::default() }
 }
 
 /// Size of one read of a shared memory object, chosen so that the data stays in the CPU cache until it is hashed.
-const BLOCK_BYTES: usize = 256 << 10;
-const BLOCK: u64 = BLOCK_BYTES as u64;
-const BLOCK_PAGES: usize = BLOCK_BYTES / PAGE_BYTES;
+const READ_BLOCK_BYTES: usize = 256 << 10;
+const READ_BLOCK_BYTES_U64: u64 = READ_BLOCK_BYTES as u64;
+const READ_BLOCK_PAGES: usize = READ_BLOCK_BYTES / PAGE_BYTES;
 
 #[cfg(test)]
 mod tests {
@@ -215,7 +215,7 @@ mod tests {
         file.set_len(8 * PAGE).unwrap();
         file.write_all_at(&[1; 2 * PAGE_BYTES], 2 * PAGE).unwrap();
         let mut memory =
-            SharedObject { number: 7, file, range: 0..8 * PAGE, sent: PageDigests::default(), layout: None };
+            SharedObject { id: 7, file, range: 0..8 * PAGE, digests: PageDigests::default(), layout: None };
         let (plan, changes) = memory.scan_changes(false).unwrap();
         assert_eq!(plan.as_ref().and_then(LayoutPlan::announced_shared_object), Some((7, 8 * PAGE)));
         assert_eq!(changes.send, [PageRun { start: 2 * PAGE, pages: 2 }]);

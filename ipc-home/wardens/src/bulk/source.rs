@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use machine::pid::{HomePid, LocalPid};
 use migration::travel::digest;
-use migration::travel::layout::ProcessSite;
+use migration::travel::layout::InspectedAt;
 use migration::travel::pages::DirtyCriterion;
 use migration::travel::tracking::SharedWriteHistory;
 use migration::travel::uffd_events::UffdEvents;
@@ -18,7 +18,7 @@ pub(crate) struct Source {
     /// PID of the process in this node's PID namespace.
     pub local_pid: LocalPid,
     /// Whether the process is at home or at a guest, which determines how its mappings are read.
-    pub side: ProcessSite,
+    pub site: InspectedAt,
     /// How to detect modified pages in a mapping that is backed by a file at home.
     pub dirty_criterion: DirtyCriterion,
     /// The process's userfaultfd events, for tracking dirty pages. Without them, nothing is sent until the process is
@@ -49,7 +49,7 @@ pub(crate) struct TransferStats {
 }
 
 /// Statistics of the memory sent after the program was frozen, and the expected digest of the whole transfer.
-pub(crate) type FinalPassSummary = (TransferStats, digest::Transfer);
+pub(crate) type FinalRoundSummary = (TransferStats, digest::Transfer);
 
 impl std::ops::AddAssign for TransferStats {
     fn add_assign(&mut self, more: TransferStats) {

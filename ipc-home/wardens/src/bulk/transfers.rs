@@ -8,7 +8,7 @@ use migration::travel::digest;
 use migration::travel::pages::PageRun;
 
 use super::error::ReceiveError;
-use super::{Target, TransferError};
+use super::{PageSink, TransferError};
 use crate::memory::MemoryMessage;
 use crate::parts::Reassembler;
 
@@ -18,7 +18,7 @@ pub(super) struct IncomingTransfers {
     /// Lowest transfer ID that is still accepted.
     pub(super) lowest_accepted_id: u64,
     /// Destination of each process's pages, or `None` if the process has exited.
-    pub(super) targets: HashMap<HomePid, Option<Arc<Target>>>,
+    pub(super) targets: HashMap<HomePid, Option<Arc<PageSink>>>,
     /// Running digest of each transfer in progress.
     pub(super) digests: HashMap<u64, digest::Transfer>,
     /// The transfers whose pages have all been written.
@@ -26,7 +26,7 @@ pub(super) struct IncomingTransfers {
     /// Per transfer, the batches (PID and pages) that failed their digest check since the last acknowledgement.
     pub(super) corrupted_batches: HashMap<u64, Vec<(HomePid, Vec<PageRun>)>>,
     /// Per transfer, the number of consecutive acknowledgements that reported corrupted batches.
-    pub(super) corruption_streaks: HashMap<u64, u32>,
+    pub(super) corrupt_ack_streaks: HashMap<u64, u32>,
     /// The error of each failed transfer, for callers that wait for it.
     pub(super) failures: BTreeMap<u64, Arc<ReceiveError>>,
     /// The ID of a transfer, and the pieces received so far of its `Layout` message that exceeds one frame.
@@ -42,7 +42,7 @@ impl IncomingTransfers {
     /// Returns a memory message unchanged, unless it is a piece of a larger one. Pieces are collected, and the last one
     /// yields the reassembled message.
     pub(super) fn reassemble(&mut self, frame: MemoryMessage) -> Option<MemoryMessage> {
-        let MemoryMessage::Part { transfer, part } = frame else { return Some(frame) };
+        let MemoryMessage::Fragment { transfer, part } = frame else { return Some(frame) };
         if transfer < self.lowest_accepted_id {
             return None;
         }
@@ -69,7 +69,7 @@ impl IncomingTransfers {
         self.digests.remove(&transfer);
         self.completed_ids.remove(&transfer);
         self.corrupted_batches.remove(&transfer);
-        self.corruption_streaks.remove(&transfer);
+        self.corrupt_ack_streaks.remove(&transfer);
     }
 
     /// Returns the number of entries kept for open transfers. It must be limited, because the sender chooses the
@@ -78,6 +78,6 @@ impl IncomingTransfers {
         self.digests.len()
             + self.completed_ids.len()
             + self.corrupted_batches.len()
-            + self.corruption_streaks.len()
+            + self.corrupt_ack_streaks.len()
     }
 }

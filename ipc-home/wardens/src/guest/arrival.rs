@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use handoff::Digest;
+use handoff::StateDigest;
 use machine::pid::HomePid;
 use migration::travel::digest::Transfer;
 use migration::travel::image::{FamilyImage, ProcessImage};
@@ -11,20 +11,20 @@ use transport::Epoch;
 
 use super::error::StepError;
 use super::family::FamilyStage;
-use crate::bulk::{MappingRequest, TransferError};
+use crate::bulk::{MappingSetupRequest, TransferError};
 
 /// The captured state of a family or newly executed program whose memory is arriving at this guest. `digest` is the
 /// expected digest of the image and the memory together.
 pub(super) enum ArrivingImage {
-    Family { image: FamilyImage, epoch: Epoch, digest: Digest },
-    Program { image: Box<ProcessImage>, transfer: u64, digest: Digest },
+    Family { image: FamilyImage, epoch: Epoch, digest: StateDigest },
+    Program { image: Box<ProcessImage>, transfer: u64, digest: StateDigest },
 }
 
 /// Sets up the processes whose memory is arriving at this guest.
 #[derive(Default)]
 pub(super) struct Arrivals {
     /// Queued requests to set up mappings for incoming pages. The first may have to wait for an old body to exit.
-    pub(super) mapping_requests: VecDeque<MappingRequest>,
+    pub(super) mapping_requests: VecDeque<MappingSetupRequest>,
     /// IDs of the latest transfers of newly executed programs that home cancelled. Their remaining frames are ignored.
     cancelled_transfers: VecDeque<u64>,
 }
@@ -42,9 +42,9 @@ impl Arrivals {
                 Some((memory, bytes)) => {
                     family.allocate_shared(memory, bytes, &request.plan).map_err(StepError::Io)
                 }
-                None if family.supervisor.processes().contains_key(&request.pid) => {
+                None if family.body_supervisor.processes().contains_key(&request.pid) => {
                     // The process has called `execve`. Its old body must exit first, which arrives as an event.
-                    family.supervisor.kill_process(request.pid);
+                    family.body_supervisor.kill_process(request.pid);
                     return self.mapping_requests.push_front(request);
                 }
                 None => family.prepare_stub(request.pid, request.plan),
@@ -66,7 +66,7 @@ impl Arrivals {
                 self.cancelled_transfers.pop_front();
             }
         }
-        family.supervisor.kill_process(pid);
+        family.body_supervisor.kill_process(pid);
         if let Some(stub) = family.stubs.remove(&pid) {
             stub.kill();
         }
@@ -77,8 +77,8 @@ impl Arrivals {
 pub(super) fn combined_digest(
     memory: Result<Transfer, TransferError>,
     image: &impl Serialize,
-) -> Result<Digest, StepError> {
-    Ok(Digest(memory?.finish_with(image)?))
+) -> Result<StateDigest, StepError> {
+    Ok(StateDigest(memory?.finish_with(image)?))
 }
 
 /// Number of cancelled transfers to remember. It exceeds what can be in flight, because home sends programs one at a

@@ -14,16 +14,16 @@ use machine::sys::seccomp;
 use migration::travel::pages::PageRun;
 use migration::travel::uffd_events::UffdEvents;
 use transport::Epoch;
-use transport::channel::Channel;
+use transport::channel::StreamKind;
 use transport::endpoint::Connection;
 use transport::frame::FrameError;
 
 use super::home_link::HomeLink;
 use super::{Event, EventSender};
 use crate::backlog::Backlog;
-use crate::memory::{FetchReply, FetchRequest};
+use crate::memory::{PageFetchReply, PageFetchRequest};
 use crate::messages::ToHome;
-use crate::readiness::{DrainState, InputState, poll_input, watch, watch_with_backpressure};
+use crate::readiness::{DrainState, InputState, poll_input, watch_readable, watch_with_backpressure};
 use crate::streams::{Outbox, spawn_reader};
 
 /// The streams to home that the bodies use: one for the calls of each thread, and one to fetch pages.
@@ -31,7 +31,7 @@ pub(super) struct CallStreams {
     connection: Connection,
     backlog: Arc<Backlog>,
     events: EventSender,
-    fetch_stream: Option<Outbox<FetchRequest>>,
+    page_fetch_stream: Option<Outbox<PageFetchRequest>>,
     by_thread: HashMap<HomePid, CallStream>,
 }
 
@@ -42,7 +42,7 @@ type CallStream = Rc<RefCell<Option<Outbox<FromBody>>>>;
 impl CallStreams {
     pub(super) fn new(home: &HomeLink, events: EventSender) -> CallStreams {
         let (connection, backlog) = (home.connection.clone(), Arc::clone(&home.backlog));
-        CallStreams { connection, backlog, events, fetch_stream: None, by_thread: HashMap::new() }
+        CallStreams { connection, backlog, events, page_fetch_stream: None, by_thread: HashMap::new() }
     }
 
     /// Performs one I/O action that the bodies need, such as forwarding a call to home. `epoch` is the family's current
@@ -60,8 +60,8 @@ impl CallStreams {
             Effect::WatchSeccomp { listener, .. } => self.watch_trapped_calls(listener),
             Effect::WatchUffd { pid, uffd_events } => self.watch_faults(pid, &uffd_events),
             Effect::FetchPages { pid, start, pages } => {
-                if let Some(stream) = &self.fetch_stream {
-                    stream.send(FetchRequest { pid, pages: PageRun { start, pages } }, Bytes::new());
+                if let Some(stream) = &self.page_fetch_stream {
+                    stream.send(PageFetchRequest { pid, pages: PageRun { start, pages } }, Bytes::new());
                 }
             }
             Effect::ComeHome { reason } => home.send(ToHome::ComeHome { what: reason.into() }),
@@ -79,7 +79,7 @@ impl CallStreams {
         let (connection, events, reader_stream) =
             (self.connection.clone(), self.events.clone(), Rc::clone(&stream));
         let outbox = Outbox::with_pending_stream(Arc::clone(&backlog), async move {
-            let (sender, receiver) = connection.open(Channel::Calls).await.ok()?;
+            let (sender, receiver) = connection.open(StreamKind::Calls).await.ok()?;
             spawn_reader::<ToBody>(receiver, backlog, move |frame| {
                 if let Some(frame) = frame
                     && reader_stream.borrow().is_some()
@@ -89,7 +89,7 @@ impl CallStreams {
             });
             Some(sender)
         });
-        outbox.send(FromBody::Attach { pid, tid, epoch }, Bytes::new());
+        outbox.send(FromBody::AttachThread { pid, tid, epoch }, Bytes::new());
         stream.replace(Some(outbox));
         self.by_thread.insert(tid, stream);
     }
@@ -121,7 +121,7 @@ impl CallStreams {
     fn watch_faults(&self, pid: HomePid, uffd_events: &UffdEvents) {
         let events = self.events.clone();
         let watched = uffd_events.poll_fd().try_clone_to_owned().and_then(|readiness| {
-            watch(&readiness, move |readiness| {
+            watch_readable(&readiness, move |readiness| {
                 drop(events.send(Event::PageFault(pid)));
                 match poll_input(readiness.as_fd(), 0) {
                     InputState::Closed => DrainState::Closed,
@@ -135,15 +135,15 @@ impl CallStreams {
     }
 
     /// Opens the stream on which page faults fetch the pages of mappings that home holds.
-    pub(super) async fn open_fetch_stream(&mut self) -> Result<(), FrameError> {
-        let (sender, receiver) = self.connection.open(Channel::Pages).await?;
+    pub(super) async fn open_page_fetch_stream(&mut self) -> Result<(), FrameError> {
+        let (sender, receiver) = self.connection.open(StreamKind::Pages).await?;
         let (events, backlog) = (self.events.clone(), self.backlog.add_stream());
-        spawn_reader::<FetchReply>(receiver, Arc::clone(&backlog), move |frame| {
+        spawn_reader::<PageFetchReply>(receiver, Arc::clone(&backlog), move |frame| {
             if let Some(frame) = frame {
                 drop(events.send(Event::PagesFetched(frame)));
             }
         });
-        self.fetch_stream = Some(Outbox::new(sender, backlog));
+        self.page_fetch_stream = Some(Outbox::new(sender, backlog));
         Ok(())
     }
 }

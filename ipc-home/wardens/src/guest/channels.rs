@@ -13,7 +13,7 @@ use machine::sys::seccomp;
 use tokio::task::{JoinSet, spawn_local};
 use tokio::time::sleep_until;
 use transport::KeyHash;
-use transport::channel::Channel;
+use transport::channel::StreamKind;
 use transport::endpoint::{
     CLOSE_NORMAL, Connection, EndpointError, Options, Peer, TrafficProfile, WardenEndpoint,
 };
@@ -86,7 +86,7 @@ impl PeerGuestLinks {
                     Some((messages, tail, _charge)) => guest.channels().on_frame(key, &messages, &tail),
                     None => guest.channels().on_disconnected(key),
                 }
-                serve_call_burst(guest);
+                serve_following_calls(guest);
             }
         }
     }
@@ -211,7 +211,7 @@ async fn accept_peers(endpoint: Rc<WardenEndpoint>, events: EventSender) {
         let events = events.clone();
         spawn_local(async move {
             if let Peer::Warden(key) = *connection.peer()
-                && let Ok((sender, receiver)) = connection.open(Channel::Calls).await
+                && let Ok((sender, receiver)) = connection.open(StreamKind::Calls).await
             {
                 report_connected(&events, key, (connection, sender, receiver));
             }
@@ -225,7 +225,7 @@ fn report_connected(events: &EventSender, key: KeyHash, connection: PeerConnecti
 
 /// After a direct channel has served a system call, handles the calls that follow immediately, so that their writes
 /// share one network frame.
-pub(super) fn serve_call_burst(guest: &mut Guest) {
+pub(super) fn serve_following_calls(guest: &mut Guest) {
     let began = Instant::now();
     loop {
         let now = Instant::now();
@@ -234,7 +234,7 @@ pub(super) fn serve_call_burst(guest: &mut Guest) {
             .take_seccomp_listener()
             .filter(|_| now - began < CALL_BURST_TIME_MAX && !guest.channels().needs_flush());
         let has_call =
-            |listener: &Rc<OwnedFd>| poll_input(listener.as_fd(), BURST_CALL_WAIT_NS) == InputState::Readable;
+            |listener: &Rc<OwnedFd>| poll_input(listener.as_fd(), NEXT_CALL_WAIT_NS) == InputState::Readable;
         let Some(listener) = answered.filter(has_call) else { return };
         let Ok(Some(call)) = seccomp::receive(listener.as_fd()) else { return };
         guest.on_seccomp_notification(call);
@@ -242,7 +242,7 @@ pub(super) fn serve_call_burst(guest: &mut Guest) {
 }
 
 /// How long to wait for a program's next system call after a direct channel has served one.
-const BURST_CALL_WAIT_NS: i64 = 10_000;
+const NEXT_CALL_WAIT_NS: i64 = 10_000;
 
 /// How long consecutive calls on direct channels may be served without handling any other event.
 const CALL_BURST_TIME_MAX: Duration = Duration::from_micros(400);

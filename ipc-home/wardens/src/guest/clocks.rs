@@ -30,7 +30,7 @@ pub(super) struct OffsetEstimate {
 struct ClockSample {
     round_trip_ns: i64,
     /// How far home's clocks are ahead of this node's.
-    home_lead: ClockOffsets,
+    home_ahead_by: ClockOffsets,
 }
 
 impl OffsetEstimate {
@@ -53,16 +53,16 @@ impl OffsetEstimate {
                 monotonic_ns: home.monotonic_ns - middle(sent_at.monotonic_ns, now.monotonic_ns),
                 boottime_ns: home.boottime_ns - middle(sent_at.boottime_ns, now.boottime_ns),
             };
-            self.fastest_sample = Some(ClockSample { round_trip_ns, home_lead });
+            self.fastest_sample = Some(ClockSample { round_trip_ns, home_ahead_by: home_lead });
         }
         self.total_round_trip_ns += round_trip_ns;
         self.query_count < CLOCK_QUERIES_MIN
-            || self.query_count < CLOCK_QUERIES_MAX && self.total_round_trip_ns < QUERY_BUDGET_NS
+            || self.query_count < CLOCK_QUERIES_MAX && self.total_round_trip_ns < CLOCK_QUERY_BUDGET_NS
     }
 
     /// Converts a reading of this node's clocks into the family's clocks.
     pub(super) fn to_family_clocks(&self, now: Clocks) -> Option<Clocks> {
-        let ahead = self.fastest_sample?.home_lead;
+        let ahead = self.fastest_sample?.home_ahead_by;
         Some(Clocks {
             monotonic_ns: now.monotonic_ns.saturating_add(ahead.monotonic_ns),
             boottime_ns: now.boottime_ns.saturating_add(ahead.boottime_ns),
@@ -72,7 +72,7 @@ impl OffsetEstimate {
     /// Returns the offsets for a new time namespace, relative to the machine's clocks. They include this process's own
     /// namespace offsets.
     pub(super) fn time_namespace_offsets(&self) -> Option<ClockOffsets> {
-        let ClockSample { home_lead: ahead, round_trip_ns } = self.fastest_sample?;
+        let ClockSample { home_ahead_by: ahead, round_trip_ns } = self.fastest_sample?;
         let round_trip = Duration::from_nanos(u64::try_from(round_trip_ns).unwrap_or(0));
         tracing::debug!(
             ?ahead,
@@ -105,7 +105,7 @@ const CLOCK_QUERIES_MIN: u64 = 4;
 const CLOCK_QUERIES_MAX: u64 = 16;
 
 /// Time budget for the clock queries, so that they do not dominate a migration over a high-latency link.
-const QUERY_BUDGET_NS: i64 = 20_000_000;
+const CLOCK_QUERY_BUDGET_NS: i64 = 20_000_000;
 
 #[cfg(test)]
 mod tests {
@@ -124,7 +124,7 @@ mod tests {
     }
 
     fn ahead_ns(estimate: &OffsetEstimate) -> i64 {
-        let ahead = estimate.fastest_sample.expect("at least one exchange must have completed").home_lead;
+        let ahead = estimate.fastest_sample.expect("at least one exchange must have completed").home_ahead_by;
         assert_eq!(ahead.monotonic_ns, ahead.boottime_ns);
         ahead.monotonic_ns
     }

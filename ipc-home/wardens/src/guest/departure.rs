@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use handoff::{Digest, HandoffRequest};
+use handoff::{HandoffRequest, StateDigest};
 use machine::pid::HomePid;
 use migration::travel::image::{FamilyImage, Layout};
 use migration::travel::layout;
@@ -12,7 +12,7 @@ use transport::{Epoch, KeyHash};
 use super::Event;
 use super::error::StepError;
 use super::family::{Family, FamilyStage};
-use crate::bulk::{FinalPassSummary, TransferError, TransferStats, await_reply};
+use crate::bulk::{FinalRoundSummary, TransferError, TransferStats, await_reply};
 use crate::freezing::{self, FreezeStep, ThreadsState};
 use crate::messages::ToHome;
 use crate::parts;
@@ -84,7 +84,7 @@ impl Departure {
     /// Captures the frozen family unless it must still wait for forwarded calls or an exiting process. Returns whether
     /// it did.
     fn try_capture(&mut self, family: &mut Family, epoch: Epoch, transfer: u64) -> Result<bool, StepError> {
-        let (guest, to_home) = (&mut family.supervisor, family.is_leaving_for_home);
+        let (guest, to_home) = (&mut family.body_supervisor, family.is_leaving_for_home);
         if !guest.is_frozen() {
             return Err(StepError::NotFrozen);
         }
@@ -99,13 +99,13 @@ impl Departure {
     /// Captures the family and starts sending its remaining memory. It does not wait for the transfer, because the
     /// receiver may be gone and home may then ask the family to resume.
     fn capture(&mut self, family: &mut Family, epoch: Epoch, transfer: u64) -> Result<(), StepError> {
-        if family.supervisor.processes().is_empty() && !family.init.shared().object_ids().is_empty() {
+        if family.body_supervisor.processes().is_empty() && !family.init.shared().object_ids().is_empty() {
             // Home fetches the shared memory that outlives the family separately.
             return Err(StepError::AllExited);
         }
         let mut memory = Vec::new();
         for source in family.memory_sources() {
-            let (layout, _) = layout::read(source.local_pid, &source.side)?;
+            let (layout, _) = layout::read(source.local_pid, &source.site)?;
             memory.push((source, layout));
         }
         let layouts: Vec<(HomePid, Layout)> =
@@ -117,20 +117,20 @@ impl Departure {
             image.processes.push(family.capture_body(pid, layout)?);
         }
         self.captured_image = Some((epoch, transfer, image));
-        family.watch_transfer(final_pass, move |sent| Event::FinalPassSent(transfer, sent));
+        family.watch_transfer(final_pass, move |sent| Event::FinalRoundSent(transfer, sent));
         Ok(())
     }
 
     /// Finishes the capture step once the frozen family's remaining memory has been sent. Returns home's `Take` request
     /// and its result, or `None` if it was cancelled.
-    pub(super) fn on_final_pass_sent(
+    pub(super) fn on_final_round_sent(
         &mut self,
         transfer: u64,
-        final_pass: Result<FinalPassSummary, TransferError>,
-    ) -> Option<(HandoffRequest, Result<Digest, StepError>)> {
+        final_pass: Result<FinalRoundSummary, TransferError>,
+    ) -> Option<(HandoffRequest, Result<StateDigest, StepError>)> {
         let (epoch, _, family) = self.captured_image.take_if(|(_, sending, _)| *sending == transfer)?;
         let result = final_pass.map_err(StepError::Transfer).and_then(|(sent, memory_digest)| {
-            let digest = Digest(memory_digest.finish_with(&family)?);
+            let digest = StateDigest(memory_digest.finish_with(&family)?);
             let reply = ToHome::Taken { epoch, digest, family, sent };
             self.capture_reply_frames =
                 parts::split_into_frames(reply, ToHome::Part).map_err(StepError::ImageTooLarge)?;
@@ -146,7 +146,7 @@ impl Departure {
         self.capture_reply_frames = Vec::new();
         if let Ok(family) = stage.active_family() {
             family.transfer_thread.stop_sending();
-            family.supervisor.thaw();
+            family.body_supervisor.thaw();
         }
     }
 }
@@ -163,7 +163,7 @@ impl Family {
     ) {
         let dialled = self.transfer_thread.dial(pages, key);
         let copied = rounds.then(|| {
-            let (mut sources, processes) = (self.memory_sources(), self.supervisor.processes());
+            let (mut sources, processes) = (self.memory_sources(), self.body_supervisor.processes());
             // Two trackers on the same address space would clear each other's dirty bits.
             sources.retain(|source| {
                 processes.get(&source.pid).is_some_and(|process| !process.shares_parent_memory)
@@ -191,7 +191,7 @@ impl Family {
         has_mapping_requests: bool,
         since: &mut Instant,
     ) -> Result<bool, StepError> {
-        let guest = &self.supervisor;
+        let guest = &self.body_supervisor;
         if guest.is_dropping_pages() {
             return Ok(false);
         }
@@ -201,20 +201,20 @@ impl Family {
             is_in_unmovable_call: guest.must_delay_freeze(),
             // During an `execve` the process has neither its old body nor its new one.
             is_mid_exec: !self.stubs.is_empty() || has_mapping_requests,
-            split_calls: guest.piecewise_io(),
+            piecewise_io: guest.piecewise_io(),
         };
         let mut waited = since.elapsed();
         if threads_state.is_freezing {
             waited =
                 waited.saturating_sub(freezing::extra_time(guest.processes().len(), guest.total_threads()));
         }
-        match freezing::next_stop_step(threads_state, to_home, waited) {
+        match freezing::next_freeze_step(threads_state, to_home, waited) {
             FreezeStep::Wait => Ok(false),
             FreezeStep::Done => self.check_mappings_movable().map(|()| true),
             FreezeStep::TimedOut => Err(StepError::FreezeTimeout),
             FreezeStep::Freeze => {
                 *since = Instant::now();
-                self.supervisor.freeze(to_home)?;
+                self.body_supervisor.freeze(to_home)?;
                 Ok(false)
             }
         }

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use ipc_home::guest::{Guest, ReadOnlyMappings};
 use machine::pid::HomePid;
 use migration::arrive::body::Body;
-use migration::arrive::init::FamilyInit;
+use migration::arrive::init::FamilyInitProcess;
 use migration::arrive::stub::Stub;
-use migration::leave::capture::{Injection, capture};
+use migration::leave::capture::{InjectionMethod, capture};
 use migration::leave::sharers;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::Waiter;
@@ -21,7 +21,7 @@ use migration::vdso;
 use super::EventSender;
 use super::clocks::OffsetEstimate;
 use super::error::StepError;
-use crate::bulk::{PagesThreadHandle, Source, Target, TransferProgress};
+use crate::bulk::{PageSink, PagesThreadHandle, Source, TransferProgress};
 use crate::memory::LayoutPlan;
 
 /// The lifecycle stage of the family at this guest.
@@ -50,7 +50,7 @@ impl FamilyStage {
 
     /// Returns the supervisor of the bodies, once they are complete.
     pub(super) fn supervisor(&mut self) -> Option<&mut Guest> {
-        self.active_family().ok().map(|family| &mut family.supervisor)
+        self.active_family().ok().map(|family| &mut family.body_supervisor)
     }
 
     /// Turns the stub processes into frozen bodies. A failure drops the family.
@@ -72,7 +72,7 @@ impl FamilyStage {
 /// Everything that exists on this guest for one family.
 pub(super) struct Family {
     pub(super) events: EventSender,
-    pub(super) init: FamilyInit,
+    pub(super) init: FamilyInitProcess,
     pub(super) transfer_thread: PagesThreadHandle,
     /// Counts the bytes that the memory transfer thread sends and receives.
     pub(super) transfer_progress: Arc<TransferProgress>,
@@ -81,7 +81,7 @@ pub(super) struct Family {
     pub(super) reserved_region: ReservedRegion,
     /// Home's vDSO, which the family's programs expect, if it is usable.
     pub(super) home_vdso: Option<vdso::Image>,
-    pub(super) supervisor: Guest,
+    pub(super) body_supervisor: Guest,
     /// Stub processes that have not become bodies yet, by PID.
     pub(super) stubs: HashMap<HomePid, Stub>,
     pub(super) waiter: Rc<Waiter>,
@@ -93,7 +93,7 @@ pub(super) struct Family {
 
 impl Family {
     /// Creates or updates the stub process for `pid`, and returns the target for its pages.
-    pub(super) fn prepare_stub(&mut self, pid: HomePid, plan: LayoutPlan) -> Result<Target, StepError> {
+    pub(super) fn prepare_stub(&mut self, pid: HomePid, plan: LayoutPlan) -> Result<PageSink, StepError> {
         let LayoutPlan { layout, is_new_program, empty_pages, is_frozen } = plan;
         let (waiter, vdso) = (&*self.waiter, self.home_vdso.as_ref());
         let stub = match self.stubs.remove(&pid) {
@@ -106,15 +106,15 @@ impl Family {
             }
         };
         let stub = self.stubs.entry(pid).or_insert(stub);
-        Ok(Target { memory: stub.memory.try_clone()?, uffd: Some(stub.uffd.try_clone()?), staged: None })
+        Ok(PageSink { memory: stub.memory.try_clone()?, uffd: Some(stub.uffd.try_clone()?), staging: None })
     }
 
     /// Completes the body of a process that has called `execve`.
     pub(super) fn start_program(&mut self, image: &ProcessImage) -> Result<(), StepError> {
         self.complete_body(image)?;
         // A frozen family is resumed as a whole later.
-        if !self.supervisor.is_freezing() {
-            self.supervisor.resume_all();
+        if !self.body_supervisor.is_freezing() {
+            self.body_supervisor.resume_all();
         }
         Ok(())
     }
@@ -122,19 +122,19 @@ impl Family {
     /// Turns a stub process whose memory is complete into a body.
     fn complete_body(&mut self, image: &ProcessImage) -> Result<(), StepError> {
         let stub = self.stubs.remove(&image.pid).ok_or(StepError::MemoryNotReceived)?;
-        self.supervisor.set_limits(image.pid, stub.outer_pid, image.restrictions.limits);
+        self.body_supervisor.set_limits(image.pid, stub.outer_pid, image.restrictions.limits);
         let filter = ReadOnlyMappings::from_image(image).seccomp_filter();
         let body = Body::from_stub(stub, image, &filter, &self.init, &self.waiter)?;
-        self.supervisor.add_restored_body(body, image);
+        self.body_supervisor.add_restored_body(body, image);
         Ok(())
     }
 
     /// Returns what is needed to read and send the memory of each process.
     pub(super) fn memory_sources(&self) -> Vec<Source> {
-        let sources = self.supervisor.processes().iter().map(|(pid, process)| Source {
+        let sources = self.body_supervisor.processes().iter().map(|(pid, process)| Source {
             pid: *pid,
             local_pid: process.outer_pid,
-            side: process.layout_context(self.reserved_region),
+            site: process.layout_context(self.reserved_region),
             dirty_criterion: DirtyCriterion::WrittenSinceFetch,
             uffd_events: Some(Arc::clone(&process.uffd_events)),
             write_history: process.write_history.clone(),
@@ -146,7 +146,7 @@ impl Family {
 
     /// Fails if the frozen family has created a mapping that cannot be migrated.
     pub(super) fn check_mappings_movable(&self) -> Result<(), StepError> {
-        for (pid, process) in self.supervisor.processes() {
+        for (pid, process) in self.body_supervisor.processes() {
             let read = layout::read(process.outer_pid, &process.layout_context(self.reserved_region));
             if read.is_err() && sharers::is_exiting(process.outer_pid) {
                 continue;
@@ -161,16 +161,16 @@ impl Family {
 
     /// Captures the registers and the other state of one frozen process.
     pub(super) fn capture_body(&mut self, pid: HomePid, layout: Layout) -> Result<ProcessImage, StepError> {
-        let mut frozen = self.supervisor.take_frozen_threads(pid).ok_or(StepError::NoThreads)?;
-        let access = Injection::TrapCode {
+        let mut frozen = self.body_supervisor.take_frozen_threads(pid).ok_or(StepError::NoThreads)?;
+        let access = InjectionMethod::SyscallThenTrap {
             code: self.reserved_region.code_address(),
             scratch: self.reserved_region.scratch_address(),
-            home_tids: self.supervisor.home_tids(),
+            home_tids: self.body_supervisor.home_tids(),
         };
         let image = capture(&mut frozen, layout, access, &self.waiter);
-        self.supervisor.put_back_threads(frozen);
+        self.body_supervisor.put_back_threads(frozen);
         let mut image = image?;
-        self.supervisor.complete_image(&mut image);
+        self.body_supervisor.complete_image(&mut image);
         Ok(image)
     }
 }

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use transport::KeyHash;
-use transport::channel::Channel;
+use transport::channel::StreamKind;
 use transport::endpoint::{Connection, WardenEndpoint};
 
 use super::{Event, EventSender};
@@ -53,7 +53,7 @@ impl HomeLink {
         let connection =
             dialled.inspect_err(|error| tracing::warn!(%error, "cannot connect to the home warden")).ok()?;
         endpoint.allow_peer_roaming(&connection);
-        let (Channel::Control, sender, receiver) = connection.accept().await? else { return None };
+        let (StreamKind::Control, sender, receiver) = connection.accept().await? else { return None };
         let backlog = Backlog::for_connection(&connection);
         let control_backlog = backlog.add_stream();
         let mut reassembler = Reassembler::default();
@@ -65,7 +65,7 @@ impl HomeLink {
                 }
                 frame => frame.map(|(message, _, charge)| (message, charge)),
             };
-            drop(events.send(Event::Control(message)));
+            drop(events.send(Event::FromHome(message)));
         });
         let control_outbox = Outbox::new(sender, control_backlog);
         Some(HomeLink { endpoint, connection, monitor: None, control_outbox, backlog })
@@ -75,10 +75,10 @@ impl HomeLink {
         self.control_outbox.send(message, Bytes::new());
     }
 
-    /// Starts monitoring the link to home. [`Event::LinkStateChecked`] is raised while home is silent and when it
+    /// Starts monitoring the link to home. [`Event::LinkHealthChanged`] is raised while home is silent and when it
     /// responds again.
     pub(super) fn start_monitor(&mut self, lease: Duration, events: EventSender) {
-        let report = move |_| drop(events.send(Event::LinkStateChecked));
+        let report = move |_| drop(events.send(Event::LinkHealthChanged));
         self.monitor =
             Some(LinkMonitor::watch(Rc::clone(&self.endpoint), self.connection.clone(), lease, report));
     }

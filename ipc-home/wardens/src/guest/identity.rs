@@ -3,18 +3,18 @@
 use std::sync::Arc;
 
 use ipc_home::guest::Guest;
-use machine::config::{CPU_TIME_FILE, HOME_UNREACHABLE_EXTENSION};
+use machine::config::{CPU_TIME_EXTENSION, HOME_UNREACHABLE_EXTENSION};
 use transport::identity::WardenKey;
 use transport::{Epoch, wire};
 
 use super::reports::refused_calls;
 use crate::control::{GuestCpuTime, Offer, ProcessStatus, WardenRole, WardenStatus};
 use crate::files::write_atomically;
-use crate::settings::Settings;
+use crate::settings::WardenSettings;
 
 /// The guest warden's settings, key and family, which are fixed for its whole life.
 pub(super) struct WardenContext {
-    pub(super) settings: Settings,
+    pub(super) settings: WardenSettings,
     /// Home's offer, which names the family and its home warden.
     pub(super) offer: Offer,
     pub(super) key: Arc<WardenKey>,
@@ -59,7 +59,7 @@ impl WardenContext {
         let mut bytes = Vec::new();
         if wire::encode(&cpu_time, &mut bytes).is_ok()
             && let Err(error) =
-                write_atomically(&self.settings.control_socket.with_extension(CPU_TIME_FILE), &bytes)
+                write_atomically(&self.settings.control_socket.with_extension(CPU_TIME_EXTENSION), &bytes)
         {
             tracing::debug!(%error, "cannot write the family's CPU time file");
         }

@@ -1,12 +1,12 @@
 //! The guest warden, which supervises the bodies of one family on this node.
 //!
 //! [`GuestWarden`] only connects parts that own their state. A family passes through them in this order:
-//! [`Preparation`] creates it, [`Arrivals`] builds its processes, [`CallStreams`] and [`PeerGuestLinks`] carry its
+//! [`FamilySetup`] creates it, [`Arrivals`] builds its processes, [`CallStreams`] and [`PeerGuestLinks`] carry its
 //! calls, and [`Departure`] freezes it and sends it on. [`requests`] routes home's messages to these parts.
 //!
 //! Each turn of the event loop calls them in this order:
 //!
-//! 1. [`ReportedCounts`] sends the counts of refused calls, if they are due.
+//! 1. [`CountsSentHome`] sends the counts of refused calls, if they are due.
 //! 2. One [`Event`] goes to the part that it concerns. The warden exits here if it must.
 //! 3. [`Arrivals`] serves the mapping requests that can be served now.
 //! 4. [`PeerGuestLinks`] and then [`CallStreams`] carry out what the bodies have asked for.
@@ -57,16 +57,16 @@ use self::error::{GuestError, StepError};
 use self::family::FamilyStage;
 use self::home_link::HomeLink;
 use self::identity::WardenContext;
-use self::preparation::Preparation;
-use self::reports::ReportedCounts;
-use crate::backlog::BacklogCharge;
-use crate::bulk::{FinalPassSummary, MappingRequest, TransferError, TransferStats};
+use self::preparation::FamilySetup;
+use self::reports::CountsSentHome;
+use crate::backlog::BacklogReservation;
+use crate::bulk::{FinalRoundSummary, MappingSetupRequest, TransferError, TransferStats};
 use crate::control::{FromWarden, ToWarden};
 use crate::control_socket::AgentRequest;
 use crate::describe;
-use crate::memory::FetchReply;
+use crate::memory::PageFetchReply;
 use crate::messages::{ToGuest, ToHome};
-use crate::readiness::{DrainState, watch};
+use crate::readiness::{DrainState, watch_readable};
 use crate::streams::Frame;
 
 /// An input to the guest warden's event loop.
@@ -77,23 +77,23 @@ enum Event {
     /// The userfaultfd of the process with this PID is readable.
     PageFault(HomePid),
     /// A message on the control stream, or `None` when that stream has ended.
-    Control(Option<(ToGuest, BacklogCharge)>),
+    FromHome(Option<(ToGuest, BacklogReservation)>),
     /// A message on the call stream of the thread with this ID.
     CallMessage(HomePid, Frame<ToBody>),
-    PagesFetched(Frame<FetchReply>),
+    PagesFetched(Frame<PageFetchReply>),
     /// The pre-copy rounds of this transfer have finished, or have failed.
     PrecopyFinished(HandoffRequest, u64, Result<TransferStats, TransferError>),
     /// The final pass of this transfer has been sent, or has failed.
-    FinalPassSent(u64, Result<FinalPassSummary, TransferError>),
+    FinalRoundSent(u64, Result<FinalRoundSummary, TransferError>),
     /// The memory transfer of a migration step that home is waiting for has advanced.
     TransferProgress,
     /// Incoming pages cannot be written until these mappings have been set up.
-    MappingRequest(MappingRequest),
+    MappingRequest(MappingSetupRequest),
     /// All memory of a family or of a new program has arrived, or its transfer has failed.
     MemoryReceived(ArrivingImage, Result<Transfer, TransferError>),
     AgentRequest(AgentRequest),
     /// The link to home has gone silent or has recovered.
-    LinkStateChecked,
+    LinkHealthChanged,
     DirectChannel(ChannelEvent),
 }
 
@@ -107,11 +107,11 @@ struct GuestWarden {
     home: HomeLink,
     call_streams: CallStreams,
     stage: FamilyStage,
-    preparation: Preparation,
+    family_setup: FamilySetup,
     peer_guest_links: PeerGuestLinks,
     departure: Departure,
     arrivals: Arrivals,
-    reported_counts: ReportedCounts,
+    reported_counts: CountsSentHome,
     /// The handoff state machine, which decides when the family starts, pauses, resumes or is discarded on this guest.
     state_machine: decide::GuestMachine,
     /// The error of the migration step that has just failed, kept for the `Failed` reply to home.
@@ -126,7 +126,7 @@ impl GuestWarden {
         events: EventSender,
         mut inbox: mpsc::UnboundedReceiver<Event>,
     ) -> Result<(), GuestError> {
-        watch(self.waiter.descriptor(), move |fd| {
+        watch_readable(self.waiter.event_signalfd(), move |fd| {
             machine::sys::signal::drain_signalfd(fd.as_fd());
             drop(events.send(Event::Sigchld));
             DrainState::Drained
@@ -138,7 +138,7 @@ impl GuestWarden {
                 || self.state_machine.is_pause_due()
                 || self.stage.supervisor().is_some_and(|guest| guest.is_dropping_pages());
             let wait_max = match self.stage.supervisor() {
-                _ if must_poll => Some(BLOCKED_POLL_INTERVAL),
+                _ if must_poll => Some(FREEZE_RETRY_INTERVAL),
                 guest => guest.and_then(|guest| self.reported_counts.send_refused_calls(guest, &self.home)),
             };
             let event = match wait_max {
@@ -171,13 +171,13 @@ impl GuestWarden {
         match (event, self.stage.supervisor()) {
             (Event::TrappedCall(notification), Some(guest)) => {
                 guest.on_seccomp_notification(notification);
-                channels::serve_call_burst(guest);
+                channels::serve_following_calls(guest);
             }
             (Event::PageFault(pid), Some(guest)) => guest.handle_uffd_events(pid),
             (Event::CallMessage(tid, (message, tail, _charge)), Some(guest)) => {
                 guest.on_home_message(tid, message, &tail);
             }
-            (Event::PagesFetched((FetchReply { pid, start }, data, _charge)), Some(guest)) => {
+            (Event::PagesFetched((PageFetchReply { pid, start }, data, _charge)), Some(guest)) => {
                 guest.on_pages_fetched(pid, start, &data);
             }
             (
@@ -186,7 +186,7 @@ impl GuestWarden {
             ) => {}
             (Event::DirectChannel(event), guest) => self.peer_guest_links.on_event(event, guest),
             (Event::Sigchld, _) => self.poll_wait_statuses(),
-            (Event::LinkStateChecked, _) => {
+            (Event::LinkHealthChanged, _) => {
                 if let Some(link) = &self.home.monitor {
                     self.feed_handoff(GuestEvent::HomeSilent(link.silence_duration(), link.lease), None);
                 }
@@ -195,8 +195,8 @@ impl GuestWarden {
                 let result = sent.map(|stats| self.departure.last_precopy = (transfer, stats));
                 self.finish_step(request, result.map(|()| None).map_err(StepError::Transfer));
             }
-            (Event::FinalPassSent(transfer, sent), _) => {
-                if let Some((request, result)) = self.departure.on_final_pass_sent(transfer, sent) {
+            (Event::FinalRoundSent(transfer, sent), _) => {
+                if let Some((request, result)) = self.departure.on_final_round_sent(transfer, sent) {
                     self.finish_step(request, result.map(Some));
                 }
             }
@@ -204,11 +204,11 @@ impl GuestWarden {
             (Event::MappingRequest(request), _) => self.arrivals.mapping_requests.push_back(request),
             (Event::MemoryReceived(arrival, memory), _) => self.on_memory_received(arrival, memory).await,
             (Event::AgentRequest(request), _) => self.serve_agent(&request)?,
-            (Event::Control(None), _) if self.home.connection.close_reason() == Some(Closed::TimedOut) => {
+            (Event::FromHome(None), _) if self.home.connection.close_reason() == Some(Closed::TimedOut) => {
                 return Err(GuestError::LeaseExpired);
             }
-            (Event::Control(None), _) => self.feed_handoff(GuestEvent::HomeWardenExited, None),
-            (Event::Control(Some((message, _charge))), _) => self.on_control_message(message),
+            (Event::FromHome(None), _) => self.feed_handoff(GuestEvent::HomeWardenExited, None),
+            (Event::FromHome(Some((message, _charge))), _) => self.on_control_message(message),
         }
         Ok(())
     }
@@ -230,7 +230,7 @@ impl GuestWarden {
             match self.waiter.poll_any() {
                 Ok(Some((host_pid, event))) => {
                     if event == wait::Event::Killed(libc::SIGKILL) {
-                        self.reported_counts.send_oom_kills(&self.preparation.cgroups, &self.home);
+                        self.reported_counts.send_oom_kills(&self.family_setup.cgroups, &self.home);
                     }
                     if let Some(guest) = self.stage.supervisor() {
                         guest.on_wait_event(host_pid, event);
@@ -279,7 +279,7 @@ impl GuestWarden {
             | ToWarden::Status
             | ToWarden::PeerGone { .. }
             | ToWarden::NodeGone { .. } => {
-                let (epoch, is_moving) = (self.epoch(), self.state_machine.is_moving());
+                let (epoch, is_moving) = (self.epoch(), self.state_machine.is_migrating());
                 FromWarden::Status(self.context.status(epoch, is_moving, self.stage.supervisor()))
             }
             ToWarden::Partners => {
@@ -306,4 +306,4 @@ impl GuestWarden {
 }
 
 /// Interval between retries while the family cannot yet be frozen, captured or paused.
-const BLOCKED_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const FREEZE_RETRY_INTERVAL: Duration = Duration::from_millis(20);

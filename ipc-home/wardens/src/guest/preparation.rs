@@ -9,7 +9,7 @@ use std::time::Duration;
 use handoff::HandoffRequest;
 use ipc_home::guest::{FamilyPermissions, Guest};
 use migration::arrive::cgroups::{self, FamilyCgroups};
-use migration::arrive::init::FamilyInit;
+use migration::arrive::init::FamilyInitProcess;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::Waiter;
 use migration::vdso;
@@ -35,7 +35,7 @@ pub(super) struct PrepareRequest {
 }
 
 /// Collects what is needed to create an empty family on this guest, and then creates it.
-pub(super) struct Preparation {
+pub(super) struct FamilySetup {
     context: Rc<WardenContext>,
     waiter: Rc<Waiter>,
     events: EventSender,
@@ -50,10 +50,10 @@ pub(super) struct Preparation {
     pub(super) cgroups: FamilyCgroups,
 }
 
-impl Preparation {
-    pub(super) fn new(context: Rc<WardenContext>, waiter: Rc<Waiter>, events: EventSender) -> Preparation {
+impl FamilySetup {
+    pub(super) fn new(context: Rc<WardenContext>, waiter: Rc<Waiter>, events: EventSender) -> FamilySetup {
         let (permissions, cgroups) = Default::default();
-        Preparation { context, waiter, events, home_vdso: None, permissions, pending_request: None, cgroups }
+        FamilySetup { context, waiter, events, home_vdso: None, permissions, pending_request: None, cgroups }
     }
 
     pub(super) fn on_hello(&mut self, permissions: FamilyPermissions, vdso: vdso::Image) {
@@ -105,7 +105,7 @@ impl Preparation {
         // Create the namespaces first. That requires a single-threaded process, and the pages thread would be a second
         // thread.
         self.cgroups = FamilyCgroups::for_family(settings.node_id, memory_limit, offer.needs.nice);
-        let init = FamilyInit::start(offsets, &self.cgroups, memory_limit)?;
+        let init = FamilyInitProcess::start(offsets, &self.cgroups, memory_limit)?;
         let progress = Arc::default();
         let ports = settings.udp_ports.clone();
         let (bulk, mut mapping_requests) =
@@ -130,7 +130,7 @@ impl Preparation {
             clock_offset: clocks,
             reserved_region,
             home_vdso: self.home_vdso.clone(),
-            supervisor: guest,
+            body_supervisor: guest,
             stubs: HashMap::new(),
             waiter: Rc::clone(&self.waiter),
             is_from_home: sender_key.is_none(),

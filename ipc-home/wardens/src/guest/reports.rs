@@ -10,13 +10,13 @@ use crate::messages::ToHome;
 
 /// The counts of refused system calls and OOM kills that have been reported to home so far.
 #[derive(Default)]
-pub(super) struct ReportedCounts {
+pub(super) struct CountsSentHome {
     refused_calls: u64,
     refused_calls_sent_at: Option<Instant>,
     oom_kills: u64,
 }
 
-impl ReportedCounts {
+impl CountsSentHome {
     /// Reports refused calls, rate-limited. Returns the time until the next report if one is pending.
     pub(super) fn send_refused_calls(&mut self, guest: &Guest, home: &HomeLink) -> Option<Duration> {
         let total = guest.refused_calls().values().sum();
@@ -24,7 +24,7 @@ impl ReportedCounts {
             return None;
         }
         let remaining =
-            self.refused_calls_sent_at.map(|at| REFUSED_REPORT_INTERVAL.saturating_sub(at.elapsed()));
+            self.refused_calls_sent_at.map(|at| REFUSED_CALLS_INTERVAL.saturating_sub(at.elapsed()));
         if remaining.is_some_and(|remaining| !remaining.is_zero()) {
             return remaining;
         }
@@ -49,4 +49,4 @@ pub(super) fn refused_calls(guest: &Guest) -> Vec<(String, u64)> {
 }
 
 /// Minimum interval between reports of refused calls.
-const REFUSED_REPORT_INTERVAL: Duration = Duration::from_millis(500);
+const REFUSED_CALLS_INTERVAL: Duration = Duration::from_millis(500);

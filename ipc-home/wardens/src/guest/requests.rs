@@ -2,7 +2,7 @@
 //! [`GuestHandoff`](handoff::GuestHandoff) state machine directs.
 
 use handoff::decide::{GuestAction, GuestEvent};
-use handoff::{Digest, HandoffReply, HandoffRequest};
+use handoff::{HandoffReply, HandoffRequest, StateDigest};
 use machine::priority;
 use migration::travel::digest::Transfer;
 use migration::travel::image::FamilyImage;
@@ -31,7 +31,7 @@ impl GuestWarden {
         match message {
             ToGuest::Hello { version, terms, vdso } => {
                 tracing::debug!(%version, "connected to the home warden");
-                self.preparation.on_hello(terms, vdso);
+                self.family_setup.on_hello(terms, vdso);
             }
             ToGuest::DirectChannel(channel, command) => {
                 if let Some(guest) = self.stage.supervisor() {
@@ -49,7 +49,7 @@ impl GuestWarden {
                 }
             }
             ToGuest::Clocks { query_id, clocks } => {
-                let prepared = self.preparation.on_clocks_reply(query_id, clocks, &mut self.home);
+                let prepared = self.family_setup.on_clocks_reply(query_id, clocks, &mut self.home);
                 let Some((request, family)) = prepared else { return };
                 let result = family.map(|family| self.stage = FamilyStage::Building(family));
                 self.finish_step(request, result.map(|()| None));
@@ -100,7 +100,7 @@ impl GuestWarden {
         match message {
             ToGuest::Prepare { epoch, reserved_region, transfer, pages_from: sender_key, lease } => {
                 let request = PrepareRequest { epoch, reserved_region, transfer, sender_key, lease };
-                self.preparation.query_clocks(request, OffsetEstimate::default(), &self.home)?;
+                self.family_setup.query_clocks(request, OffsetEstimate::default(), &self.home)?;
             }
             ToGuest::Accept { epoch, digest, family: mut image, restrictions, transfer } => {
                 for (process, restrictions) in image.processes.iter_mut().zip(restrictions) {
@@ -182,14 +182,18 @@ impl GuestWarden {
     /// Turns the stub processes into frozen bodies, and opens their streams to home.
     async fn activate_family(&mut self, image: &FamilyImage) -> Result<(), StepError> {
         self.stage.complete_bodies(image)?;
-        self.call_streams.open_fetch_stream().await?;
+        self.call_streams.open_page_fetch_stream().await?;
         self.perform_body_io();
         Ok(())
     }
 
     /// Reports the result of a migration step to the handoff state machine, with the digest of the family's image and
     /// memory if the step produced one.
-    pub(super) fn finish_step(&mut self, request: HandoffRequest, result: Result<Option<Digest>, StepError>) {
+    pub(super) fn finish_step(
+        &mut self,
+        request: HandoffRequest,
+        result: Result<Option<StateDigest>, StepError>,
+    ) {
         match result {
             Ok(digest) => self.feed_handoff(GuestEvent::RequestCompleted(request, digest), None),
             Err(error) => {

@@ -10,14 +10,14 @@ use migration::travel::shared;
 use super::error::StepError;
 use super::family::Family;
 use super::home_link::HomeLink;
-use crate::bulk::Target;
+use crate::bulk::PageSink;
 use crate::memory::LayoutPlan;
-use crate::messages::{SharedChunk, ToHome};
+use crate::messages::{SharedMemoryChunk, ToHome};
 
 impl Family {
     /// Frees those of the given shared memory objects that no process has mapped, and reports them to home.
     pub(super) fn release_shared_objects(&self, mut numbers: Vec<u64>, home: &HomeLink) {
-        let Some(mapped) = self.supervisor.mapped_shared_objects() else { return };
+        let Some(mapped) = self.body_supervisor.mapped_shared_objects() else { return };
         numbers.retain(|number| !mapped.contains(number) && self.init.shared().release(*number));
         home.send(ToHome::Released(numbers));
     }
@@ -32,7 +32,7 @@ impl Family {
     }
 
     /// Allocates space for an incoming shared memory object and returns the target for its pages.
-    pub(super) fn allocate_shared(&self, memory: u64, bytes: u64, plan: &LayoutPlan) -> io::Result<Target> {
+    pub(super) fn allocate_shared(&self, memory: u64, bytes: u64, plan: &LayoutPlan) -> io::Result<PageSink> {
         let store = self.init.shared();
         let range = store.allocate(memory, bytes)?;
         if plan.is_new_program {
@@ -41,7 +41,7 @@ impl Family {
         let mut holes = plan.empty_pages.iter().map(|run| range.start + run.start..range.start + run.end());
         holes.try_for_each(|part| shared::punch_hole(store.file(), part))?;
         let staged = Some(vec![StagedRange { start: 0, end: bytes, staged_at: range.start }]);
-        Ok(Target { memory: store.file().try_clone()?, uffd: None, staged })
+        Ok(PageSink { memory: store.file().try_clone()?, uffd: None, staging: staged })
     }
 
     /// Frees shared memory objects that were unmapped after their transfer from home began, and that therefore stayed
@@ -57,14 +57,14 @@ impl Family {
         unmapped.all(|number| store.release(number)).then_some(()).ok_or(StepError::FreeSharedMemory)
     }
 
-    fn read_shared_chunk(&self, memory: u64, from: u64) -> io::Result<Option<SharedChunk>> {
+    fn read_shared_chunk(&self, memory: u64, from: u64) -> io::Result<Option<SharedMemoryChunk>> {
         let store = self.init.shared();
         let Some(range) = store.range_of(memory) else { return Ok(None) };
         let written = shared::next_data_offset(store.file(), range.start.saturating_add(from))?;
         let start = written.unwrap_or(range.end).min(range.end);
         let mut content = vec![0; usize::try_from(range.end - start).unwrap_or(0).min(SHARED_CHUNK_BYTES)];
         shared::read(store.file(), start, &mut content)?;
-        Ok(Some(SharedChunk { start: start - range.start, content }))
+        Ok(Some(SharedMemoryChunk { offset: start - range.start, content }))
     }
 }
 

@@ -15,19 +15,19 @@ use transport::frame::{Reader, Writer};
 use transport::identity::WardenKey;
 
 use super::{
-    Arrivals, CallStreams, Departure, Event, FamilyStage, GuestError, GuestWarden, HomeLink, PeerGuestLinks,
-    Preparation, ReportedCounts, WardenContext,
+    Arrivals, CallStreams, CountsSentHome, Departure, Event, FamilySetup, FamilyStage, GuestError,
+    GuestWarden, HomeLink, PeerGuestLinks, WardenContext,
 };
 use crate::control::{GuestWardenEndpoint, Offer};
 use crate::control_socket::listen;
 use crate::endpoints::call_connection_options;
-use crate::settings::Settings;
+use crate::settings::WardenSettings;
 
 /// Runs the guest warden until its family has exited or migrated away.
 ///
 /// # Errors
 /// Returns the reason for an abnormal exit, for the warden's log.
-pub(crate) async fn run(settings: &Settings) -> Result<(), GuestError> {
+pub(crate) async fn run(settings: &WardenSettings) -> Result<(), GuestError> {
     let waiter = Rc::new(Waiter::new().map_err(GuestError::WatchChildren)?);
     let offer = read_offer().await?;
     let key = Arc::new(WardenKey::generate()?);
@@ -48,11 +48,11 @@ pub(crate) async fn run(settings: &Settings) -> Result<(), GuestError> {
     let mut warden = GuestWarden {
         call_streams: CallStreams::new(&home, events.clone()),
         stage: FamilyStage::Empty,
-        preparation: Preparation::new(Rc::clone(&context), Rc::clone(&waiter), events.clone()),
+        family_setup: FamilySetup::new(Rc::clone(&context), Rc::clone(&waiter), events.clone()),
         peer_guest_links: PeerGuestLinks::new(Rc::clone(&context), events.clone()),
         departure: Departure::default(),
         arrivals: Arrivals::default(),
-        reported_counts: ReportedCounts::default(),
+        reported_counts: CountsSentHome::default(),
         state_machine: decide::GuestMachine::default(),
         step_error: None,
         exit_reason: None,

@@ -46,7 +46,7 @@ impl HomeWarden {
                 if self.current_move.is_none() {
                     return self.agents.queued_requests.push_back(agent_request);
                 }
-                self.failure_reply(MoveError::MoveInProgress)
+                self.failure_reply(MoveError::MigrationInProgress)
             }
             request => self.apply_agent_update(request),
         };
@@ -60,7 +60,7 @@ impl HomeWarden {
             ToWarden::PeerGone { key } => self.guests.on_guest_killed(*key),
             ToWarden::NodeGone { node } => self.guests.on_node_restarted(node),
             ToWarden::NodeAt { node, ip } => self.guests.on_node_address(node, *ip),
-            ToWarden::Split(may_split) => self.family.splits_new_processes = *may_split,
+            ToWarden::Split(may_split) => self.family.detaches_new_processes = *may_split,
             ToWarden::Status
             | ToWarden::Partners
             | ToWarden::Prepare

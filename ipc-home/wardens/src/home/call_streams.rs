@@ -48,7 +48,7 @@ pub(super) struct CallStreams {
 
 /// The conditions of the family that decide how a forwarded system call is handled.
 #[derive(Clone, Copy)]
-pub(super) struct CallConditions {
+pub(super) struct CallHandlingFlags {
     /// Whether a fork first brings the family home, so that its processes can then migrate separately.
     pub(super) recalls_on_fork: bool,
     /// Whether an unknown body thread may still get a shadow thread, through a migration or a newly executed program.
@@ -92,7 +92,7 @@ impl CallStreams {
         &mut self,
         stream: StreamId,
         frame: Frame<FromBody>,
-        conditions: CallConditions,
+        conditions: CallHandlingFlags,
         ownership: &mut HandoffState,
         family: &mut Family,
     ) {
@@ -101,13 +101,13 @@ impl CallStreams {
         }
         let StreamId { guest, tid, epoch, .. } = stream;
         match (ownership.check_call(guest, epoch), &mut family.deputy) {
-            (CallVerdict::Fence, _) => {
+            (CallVerdict::RejectStale, _) => {
                 tracing::warn!(?guest, %tid, %epoch, "rejected a system call from a stale body")
             }
             (CallVerdict::Execute, Some(deputy)) if deputy.has_thread(tid) => {
                 // The frame counts towards the backlog until the deputy has finished with it.
                 let (message, tail, charge) = frame;
-                deputy.set_recall_at_forks(conditions.recalls_on_fork);
+                deputy.set_recall_on_worker_fork(conditions.recalls_on_fork);
                 deputy.on_body_message(tid, message, charge.attach_to(tail));
             }
             // Drop the final messages of a thread that has exited.
@@ -142,7 +142,7 @@ impl CallStreams {
     }
 
     /// Resends undelivered messages to all threads with an open stream.
-    pub(super) fn resend_to_all(&mut self, target: &Guest, family: &mut Family) {
+    pub(super) fn resend_to_threads(&mut self, target: &Guest, family: &mut Family) {
         target.call_streams.keys().for_each(|tid| self.resend_to_thread(target, *tid, family));
     }
 
@@ -167,7 +167,7 @@ impl CallStreams {
             // Drop these: the next guest retries its calls and gets the cached replies and the pending signals.
             None if matches!(
                 message,
-                ToBody::Return { .. }
+                ToBody::CallResult { .. }
                     | ToBody::ComeHome { .. }
                     | ToBody::Signal { .. }
                     | ToBody::FallBack(_)

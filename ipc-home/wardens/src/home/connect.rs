@@ -10,7 +10,7 @@ use handoff::{Incarnation, Location};
 use ipc_home::guest::FamilyPermissions;
 use ipc_home::protocol::FromBody;
 use transport::KeyHash;
-use transport::channel::Channel;
+use transport::channel::StreamKind;
 use transport::endpoint::{CLOSE_NORMAL, Connection, Peer as Caller, WardenEndpoint};
 use transport::frame::{FrameReceiver, FrameSender};
 
@@ -24,7 +24,7 @@ use super::replies::STEP_TIMEOUT;
 use crate::backlog::{Backlog, StreamBacklog};
 use crate::control::GuestWardenEndpoint;
 use crate::link::LinkMonitor;
-use crate::memory::{FetchReply, FetchRequest};
+use crate::memory::{PageFetchReply, PageFetchRequest};
 use crate::messages::{ToGuest, ToHome};
 use crate::parts::Reassembler;
 use crate::streams::{Outbox, spawn_reader};
@@ -78,20 +78,20 @@ impl Guests {
                 }
                 frame => frame.map(|(message, _, charge)| (message, charge)),
             };
-            drop(events.send(Event::Control(incarnation, message)));
+            drop(events.send(Event::FromGuest(incarnation, message)));
         });
         let (streams, backlogs, events) = (connection.clone(), Arc::clone(&backlog), self.events.clone());
         tokio::task::spawn_local(async move {
             while let Some((channel, sender, receiver)) = streams.accept().await {
                 let stream = (sender, receiver);
                 match channel {
-                    Channel::Calls => {
+                    StreamKind::Calls => {
                         let sequence = last_sequence.get() + 1;
                         last_sequence.set(sequence);
                         serve_calls(incarnation, sequence, stream, backlogs.add_stream(), events.clone());
                     }
-                    Channel::Pages => serve_page_fetches(stream, backlogs.add_stream(), events.clone()),
-                    Channel::Agent | Channel::Control | Channel::Cluster | Channel::Ports => {}
+                    StreamKind::Pages => serve_page_fetches(stream, backlogs.add_stream(), events.clone()),
+                    StreamKind::Agent | StreamKind::Control | StreamKind::Cluster | StreamKind::Ports => {}
                 }
             }
         });
@@ -101,7 +101,7 @@ impl Guests {
             incarnation,
             node: node.to_owned(),
             key_hash: key,
-            progress_reports: 0,
+            progress_report_count: 0,
             clocks_at_freeze: None,
             link: LinkMonitor::watch(Rc::clone(&self.endpoint), connection.clone(), self.lease, on_contact),
             connection,
@@ -129,7 +129,7 @@ async fn open_control_stream(
     endpoint.disallow_peer(accept.key);
     let connection = accepted.ok().flatten().ok_or(MoveError::NoReverseConnection)?;
     first_connection.close(CLOSE_NORMAL, "replaced by the guest's own connection");
-    let (sender, receiver) = connection.open(Channel::Control).await?;
+    let (sender, receiver) = connection.open(StreamKind::Control).await?;
     Ok((connection, sender, receiver))
 }
 
@@ -162,7 +162,7 @@ fn serve_calls(
     let mut outbox = Some(Outbox::new(sender, Arc::clone(&backlog)));
     let mut stream_id: Option<StreamId> = None;
     spawn_reader::<FromBody>(receiver, backlog, move |frame| match frame {
-        Some((FromBody::Attach { tid, epoch, .. }, ..)) => {
+        Some((FromBody::AttachThread { tid, epoch, .. }, ..)) => {
             if let Some(outbox) = outbox.take() {
                 let id = *stream_id.insert(StreamId { guest, tid: tid.to_local_at_home(), epoch, sequence });
                 drop(events.send(Event::StreamOpened(id, outbox)));
@@ -180,8 +180,8 @@ fn serve_page_fetches(
     backlog: Arc<StreamBacklog>,
     events: EventSender,
 ) {
-    let replies: Rc<Outbox<FetchReply>> = Rc::new(Outbox::new(sender, Arc::clone(&backlog)));
-    spawn_reader::<FetchRequest>(receiver, backlog, move |frame| {
+    let replies: Rc<Outbox<PageFetchReply>> = Rc::new(Outbox::new(sender, Arc::clone(&backlog)));
+    spawn_reader::<PageFetchRequest>(receiver, backlog, move |frame| {
         if let Some((mut fetch, _, mut charge)) = frame {
             fetch.pages.pages = fetch.pages.pages.min(PAGES_PER_FETCH_MAX);
             // A small request causes a large reply, so charge for the reply now.

@@ -6,14 +6,14 @@ use ipc_home::confinement::ConfinementPolicy;
 use machine::pid::LocalPid;
 use machine::sys::signal;
 use migration::cpu::linker;
-use migration::leave::capture::{Injection, capture};
-use migration::leave::deputize::deputize;
+use migration::leave::capture::{InjectionMethod, capture};
+use migration::leave::deputize::turn_into_deputy;
 use migration::leave::freeze::FrozenProcess;
-use migration::leave::sharers::SharingGroup;
+use migration::leave::sharers::MemorySharers;
 use migration::process::call_site::RecoveryArea;
 use migration::process::reserved_region::ReservedRegion;
 use migration::travel::image::{FamilyImage, Layout, ProcessImage};
-use migration::travel::layout::{self, ProcessSite};
+use migration::travel::layout::{self, InspectedAt};
 use migration::travel::pages::DirtyCriterion;
 use migration::travel::tracking::SharedWriteHistory;
 use migration::travel::uffd_events::UffdEvents;
@@ -23,7 +23,7 @@ use super::claims::{self, MigrationLocks};
 use super::error::MoveError;
 use super::family::{Family, thaw};
 use super::transfers::Transfers;
-use crate::bulk::{FinalPassSummary, Source, TransferError};
+use crate::bulk::{FinalRoundSummary, Source, TransferError};
 use crate::describe;
 
 /// The state of a migration whose source is home.
@@ -48,12 +48,12 @@ impl Departure {
     /// Locks the processes against migration by another warden, and chooses the address range that homing reserves in
     /// every process of the family.
     pub(super) fn lock_and_reserve_region(&mut self, family: &mut Family) -> Result<(), MoveError> {
-        family.memory_sharers = SharingGroup::for_process(family.context.pid)?;
+        family.memory_sharers = MemorySharers::for_process(family.context.pid)?;
         self.migration_locks = claims::lock_all(&family.memory_sharers.pids)?;
         let mut occupied = Layout::default();
         for pid in &family.memory_sharers.pids {
-            let layout = read_movable_layout(*pid, &ProcessSite::Home);
-            if layout.is_err() && family.context.is_exiting_sharer(*pid) {
+            let layout = read_movable_layout(*pid, &InspectedAt::Home);
+            if layout.is_err() && family.context.is_exiting_memory_sharer(*pid) {
                 continue;
             }
             let mut layout = layout?;
@@ -72,7 +72,7 @@ impl Departure {
             // Yield, because this thread also serves the connections.
             tokio::task::yield_now().await;
             let tracked = family.track_writes(pid);
-            if tracked.is_err() && family.context.is_exiting_sharer(pid) {
+            if tracked.is_err() && family.context.is_exiting_memory_sharer(pid) {
                 continue;
             }
             let (tracker, area) = tracked?.map_or((None, None), |(reports, area)| (reports, Some(area)));
@@ -104,7 +104,7 @@ impl Departure {
                         let (frozen, recovery_area) = (Some(frozen), Some(area));
                         processes.push(DepartingProcess { pid: *pid, frozen, recovery_area, image: None });
                     }
-                    Err(_) if family.context.is_exiting_sharer(*pid) => {}
+                    Err(_) if family.context.is_exiting_memory_sharer(*pid) => {}
                     Err(error) => return Err(family.context.name_process_in_error(*pid, error)),
                 }
             }
@@ -123,12 +123,12 @@ impl Departure {
         family: &mut Family,
         transfers: &mut Transfers,
         transfer: u64,
-    ) -> Result<oneshot::Receiver<Result<FinalPassSummary, TransferError>>, MoveError> {
+    ) -> Result<oneshot::Receiver<Result<FinalRoundSummary, TransferError>>, MoveError> {
         family.lease_mapped_files()?;
         let reserved = family.reserved_region.ok_or(MoveError::NoReservedRegion)?.range();
         let mut memory = Vec::new();
         for DepartingProcess { pid, recovery_area: area, .. } in &self.processes {
-            let layout = read_movable_layout(*pid, &ProcessSite::HomeTracked)?;
+            let layout = read_movable_layout(*pid, &InspectedAt::HomeWriteTracked)?;
             if layout.vmas.iter().any(|vma| vma.start < reserved.end && reserved.start < vma.end) {
                 return Err(MoveError::ReservedRegionOccupied);
             }
@@ -145,7 +145,7 @@ impl Departure {
         for (process, layout) in self.processes.iter_mut().zip(layouts) {
             let stopped = process.frozen.as_mut().zip(process.recovery_area.as_ref());
             let (frozen, area) = stopped.ok_or(MoveError::NotFrozen)?;
-            let image = capture(frozen, layout, Injection::Recoverable(area), &family.waiter)?;
+            let image = capture(frozen, layout, InjectionMethod::Recoverable(area), &family.waiter)?;
             family.check_cpu_level(&image)?;
             process.image = Some(image);
         }
@@ -189,7 +189,7 @@ impl Departure {
         let mut deputy = family.new_deputy(reserved_region);
         for DepartingProcess { frozen, image, recovery_area: area, .. } in processes {
             let ((frozen, image), area) = frozen.zip(image).zip(area).ok_or(MoveError::NotCaptured)?;
-            let shadows = deputize(frozen, &image, &area, reserved_region, &family.waiter)?;
+            let shadows = turn_into_deputy(frozen, &image, &area, reserved_region, &family.waiter)?;
             deputy.adopt_process(&image, shadows)?;
         }
         if let Some(policy) = self.confinement.take() {
@@ -208,14 +208,14 @@ fn check_shared_memory_users(family: &Family) -> Result<(), MoveError> {
     }
     let mut reasons = family.memory_sharers.obstacles();
     for pid in &family.memory_sharers.pids {
-        for reason in family.context.obstacles_to_joining(*pid)? {
+        for reason in family.context.obstacles_to_joining_family(*pid)? {
             reasons.push(family.context.name_process_in_obstacle(*pid, &reason));
         }
     }
     reasons.into_iter().next().map_or(Ok(()), |reason| Err(MoveError::Obstacle(reason)))
 }
 
-pub(super) fn read_movable_layout(pid: LocalPid, side: &ProcessSite) -> Result<Layout, MoveError> {
+pub(super) fn read_movable_layout(pid: LocalPid, side: &InspectedAt) -> Result<Layout, MoveError> {
     let (layout, obstacles) = layout::read(pid, side)?;
     obstacles.into_iter().next().map_or(Ok(layout), |obstacle| Err(MoveError::UnmovableMapping(obstacle)))
 }
@@ -229,11 +229,11 @@ pub(super) fn memory_source(
     Source {
         pid: pid.to_home_pid_at_home(),
         local_pid: pid,
-        side: ProcessSite::HomeTracked,
+        site: InspectedAt::HomeWriteTracked,
         dirty_criterion: DirtyCriterion::CopyOnWrite,
         uffd_events: uffd_events.map(Arc::new),
         write_history: SharedWriteHistory::default(),
-        excluded_pages: area.map_or_else(Vec::new, |area| area.pages().collect()),
+        excluded_pages: area.map_or_else(Vec::new, |area| area.dirtied_pages().collect()),
         reader_uid: None,
     }
 }

@@ -8,7 +8,7 @@ use ipc_home::deputy::{OpenForWriting, ProtectError, SignalQueueFull};
 use machine::pid::LocalPid;
 use machine::sys::Errno;
 use migration::arrive::stub::BuildError;
-use migration::cpu::{Level, UnsupportedRegisters};
+use migration::cpu::{MicroarchLevel, UnsupportedRegisters};
 use migration::leave::capture::CaptureError;
 use migration::leave::freeze::FreezeError;
 use migration::process::tracee::TraceError;
@@ -20,8 +20,8 @@ use transport::text::Text;
 use transport::wire::WireError;
 
 use super::claims::AlreadyMigrating;
-use super::loss::Loss;
-use super::replies::{COPY_TIMEOUT, STEP_TIMEOUT};
+use super::loss::LossCause;
+use super::replies::{PRECOPY_TIMEOUT, STEP_TIMEOUT};
 use crate::bulk::TransferError;
 
 /// Why a home warden exited abnormally.
@@ -32,9 +32,9 @@ pub(crate) enum HomeError {
     #[error("cannot listen on {}", .path.display())]
     Listen { path: PathBuf, source: io::Error },
     #[error(transparent)]
-    FamilyLost(Loss),
+    FamilyLost(LossCause),
     #[error("{0}; some processes did not exit in time")]
-    ExitTimeout(Loss),
+    ExitTimeout(LossCause),
     #[error(transparent)]
     GenerateKey(#[from] IdentityError),
     #[error(transparent)]
@@ -49,7 +49,7 @@ pub(crate) enum HomeError {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum MoveError {
     #[error("busy: moving")]
-    MoveInProgress,
+    MigrationInProgress,
     #[error("the family is already on that node")]
     AlreadyThere,
     #[error("the family is already at home")]
@@ -76,7 +76,7 @@ pub(super) enum MoveError {
     #[error("{0}, and anyone who controls the guest node could abuse these privileges on the home node")]
     ExtraPrivileges(&'static str),
     #[error("it was started for {}, but is currently using CPU features beyond that level", .0.name())]
-    CpuLevelExceeded(Level),
+    CpuLevelExceeded(MicroarchLevel),
     #[error("no free address range for homing's reserved region")]
     NoSpaceForReservedRegion,
     #[error("the program has just mapped memory in homing's reserved address range; try again")]
@@ -107,8 +107,8 @@ pub(super) enum MoveError {
     #[error("the guest warden did not send the family's image")]
     NoImage,
     #[error("the family is too large for {node} ({error})")]
-    TooLarge { node: String, error: WireError },
-    #[error("the network is too slow: copying memory did not finish within {} min", COPY_TIMEOUT.as_secs() / 60)]
+    FamilyTooLarge { node: String, error: WireError },
+    #[error("the network is too slow: copying memory did not finish within {} min", PRECOPY_TIMEOUT.as_secs() / 60)]
     CopyTimeout,
     #[error("no memory has arrived from the guest for {} s", STEP_TIMEOUT.as_secs())]
     NoMemoryArrived,

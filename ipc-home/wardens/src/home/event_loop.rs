@@ -20,13 +20,13 @@ pub(super) struct Inbox {
     pub(super) receiver: mpsc::UnboundedReceiver<Event>,
     /// Timer for the next check for idle shadow threads.
     shadow_idle_timer: Option<Pin<Box<Sleep>>>,
-    spinner: AdaptiveSpin,
+    adaptive_spin: AdaptiveSpin,
 }
 
 impl Inbox {
     pub(super) fn new() -> Inbox {
         let (sender, receiver) = mpsc::unbounded_channel();
-        Inbox { sender, receiver, shadow_idle_timer: None, spinner: AdaptiveSpin::default() }
+        Inbox { sender, receiver, shadow_idle_timer: None, adaptive_spin: AdaptiveSpin::default() }
     }
 }
 
@@ -104,12 +104,12 @@ impl HomeWarden {
                 }
             }
             let Some(idle_timer) = &mut self.inbox.shadow_idle_timer else {
-                return self.inbox.spinner.next_event(&mut self.inbox.receiver).await;
+                return self.inbox.adaptive_spin.next_event(&mut self.inbox.receiver).await;
             };
             tokio::select! {
                 biased;
                 () = idle_timer => self.inbox.shadow_idle_timer = None,
-                event = self.inbox.spinner.next_event(&mut self.inbox.receiver) => return event,
+                event = self.inbox.adaptive_spin.next_event(&mut self.inbox.receiver) => return event,
             }
         }
     }

@@ -11,15 +11,15 @@ use ipc_home::protocol::{FromBody, ToBody};
 use machine::pid::LocalPid;
 
 use super::HomeWarden;
-use super::call_streams::{CallConditions, StreamId};
+use super::call_streams::{CallHandlingFlags, StreamId};
 use super::channels::ChannelEvent;
-use crate::backlog::BacklogCharge;
-use crate::bulk::MappingRequest;
+use crate::backlog::BacklogReservation;
+use crate::bulk::MappingSetupRequest;
 use crate::clocks::Clocks;
 use crate::control::RecallCause;
 use crate::control_socket::{AgentConnection, AgentRequest};
 use crate::failpoints;
-use crate::memory::{FetchReply, FetchRequest};
+use crate::memory::{PageFetchReply, PageFetchRequest};
 use crate::messages::{ToGuest, ToHome};
 use crate::streams::{Frame, Outbox};
 
@@ -30,15 +30,15 @@ pub(super) enum Event {
     StreamOpened(StreamId, Outbox<ToBody>),
     FromBody(StreamId, Frame<FromBody>),
     /// A guest requests pages of a mapped file. The reply already counts towards that guest's backlog limit.
-    FetchFilePages(FetchRequest, Rc<Outbox<FetchReply>>, BacklogCharge),
+    FetchFilePages(PageFetchRequest, Rc<Outbox<PageFetchReply>>, BacklogReservation),
     /// A control message from a guest warden, or `None` when its stream closes.
-    Control(Incarnation, Option<(ToHome, BacklogCharge)>),
+    FromGuest(Incarnation, Option<(ToHome, BacklogReservation)>),
     /// The link state of a guest warden.
     LinkState(Incarnation, LinkHealth),
     AgentRequest(AgentRequest),
     AgentConnection(AgentConnection),
     /// The memory transfer thread needs these mappings in a deputy before it can write the pages that migrate home.
-    MappingRequest(MappingRequest),
+    MappingRequest(MappingSetupRequest),
     /// A process wants to write a mapped file that the warden holds a file lease on.
     FileLeaseBreak,
     /// A process is opening the family's named shared memory.
@@ -61,10 +61,10 @@ impl HomeWarden {
                 self.calls.forwarded_bytes += frame.1.len() as u64;
                 self.on_call(stream, frame);
             }
-            Event::FetchFilePages(FetchRequest { pid, pages }, replies, _charge) => {
+            Event::FetchFilePages(PageFetchRequest { pid, pages }, replies, _charge) => {
                 let start = pages.start;
                 match files::read_mapped_pages(pid.to_local_at_home(), pages, self.family.file_leases()) {
-                    Ok(data) => replies.send(FetchReply { pid, start }, data.into()),
+                    Ok(data) => replies.send(PageFetchReply { pid, start }, data.into()),
                     Err(error) => {
                         tracing::error!(?pid, start, %error, "cannot read a page of a mapped file");
                         self.family.on_unreadable_page(pid.to_local_at_home(), &mut self.auto_recall);
@@ -72,21 +72,21 @@ impl HomeWarden {
                 }
             }
 
-            Event::Control(guest, Some((message, _charge))) => self.on_guest_message(guest, message),
-            Event::Control(incarnation, None) => {
+            Event::FromGuest(guest, Some((message, _charge))) => self.on_guest_message(guest, message),
+            Event::FromGuest(incarnation, None) => {
                 self.offloads.on_guest_gone(incarnation, &self.guests);
                 self.handoff_state.decide(HomeEvent::GuestGone(incarnation));
             }
             Event::DirectChannel(event) => {
-                self.offloads.on_event(event, self.guest_for_offloads(), &self.guests, &self.programs)
+                self.offloads.on_event(event, self.guest_for_offloads(), &self.guests, &self.execs)
             }
             Event::LinkState(guest, health) => {
-                let is_sending = self.current_move.is_some() || self.programs.is_sending();
+                let is_sending = self.current_move.is_some() || self.execs.is_sending();
                 self.guests.on_link_state(guest, health, &self.transfers, &self.handoff_state, is_sending);
             }
             Event::MappingRequest(request) => {
                 let is_coming_home = self.handoff_state.is_coming_home();
-                self.staging.set_up_mappings(request, is_coming_home, &mut self.family, &self.programs);
+                self.staging.set_up_mappings(request, is_coming_home, &mut self.family, &self.execs);
             }
             Event::FileLeaseBreak => {
                 self.family.on_file_lease_break(self.is_settled_at_home(), &mut self.auto_recall)
@@ -129,7 +129,7 @@ impl HomeWarden {
 
             ToHome::Progress => {
                 if let Some(guest) = self.guests.get_mut(incarnation) {
-                    guest.progress_reports += 1;
+                    guest.progress_report_count += 1;
                 }
             }
 
@@ -148,7 +148,7 @@ impl HomeWarden {
             }
             reply => {
                 let is_awaited =
-                    self.handoff_state.is_active_guest(incarnation) && self.programs.may_expect_reply(&reply);
+                    self.handoff_state.is_active_guest(incarnation) && self.execs.may_expect_reply(&reply);
                 self.guests.replies.push(incarnation, reply, is_awaited);
             }
         }
@@ -158,7 +158,7 @@ impl HomeWarden {
     pub(super) fn apply_deputy_effects(&mut self) {
         while let Some(effect) = self.family.deputy.as_mut().and_then(Deputy::next_effect) {
             match effect {
-                Effect::Send { tid, message, tail } => {
+                Effect::SendToBody { tid, message, tail } => {
                     self.calls.forwarded_bytes += tail.len() as u64;
                     let target = self.guests.call_reply_target(&self.handoff_state);
                     for channel in self.offloads.poll_fallbacks(&self.guests) {
@@ -171,7 +171,7 @@ impl HomeWarden {
                     // The staging mappings were part of the old program's memory.
                     self.staging.remove_process(pid);
                     self.calls.mark_streams_stale(pid);
-                    self.programs.add(pid, task);
+                    self.execs.add(pid, task);
                     self.family.release_file_leases();
                 }
                 Effect::FileOpened(tid, descriptor) => {
@@ -202,10 +202,10 @@ impl HomeWarden {
     }
 
     fn on_call(&mut self, stream: StreamId, frame: Frame<FromBody>) {
-        let conditions = CallConditions {
+        let conditions = CallHandlingFlags {
             // After a failed recall a fork no longer waits for one, since it also works at the guest.
-            recalls_on_fork: self.family.splits_new_processes && !self.auto_recall.has_failed(),
-            expects_new_threads: self.programs.is_sending() || self.current_move.is_some(),
+            recalls_on_fork: self.family.detaches_new_processes && !self.auto_recall.has_failed(),
+            expects_new_threads: self.execs.is_sending() || self.current_move.is_some(),
         };
         self.calls.on_call(stream, frame, conditions, &mut self.handoff_state, &mut self.family);
     }

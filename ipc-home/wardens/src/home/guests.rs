@@ -36,7 +36,7 @@ pub(super) struct Guest {
     pub(super) key_hash: KeyHash,
     pub(super) connection: Connection,
     /// Number of progress reports received from the guest warden.
-    pub(super) progress_reports: u64,
+    pub(super) progress_report_count: u64,
     /// The family's clocks when it last stopped at this guest.
     pub(super) clocks_at_freeze: Option<Clocks>,
     pub(super) link: LinkMonitor,
@@ -61,7 +61,7 @@ impl Guest {
     /// Fails if the message is too large.
     pub(super) fn send_large(&self, message: ToGuest) -> Result<(), MoveError> {
         let frames = parts::split_into_frames(message, ToGuest::Part)
-            .map_err(|error| MoveError::TooLarge { node: self.node.clone(), error })?;
+            .map_err(|error| MoveError::FamilyTooLarge { node: self.node.clone(), error })?;
         frames.into_iter().for_each(|frame| self.send(frame));
         Ok(())
     }
@@ -74,7 +74,7 @@ pub(super) struct Guests {
     pub(super) events: EventSender,
     last_incarnation: u64,
     /// The key hash by which agents identify each guest warden, including those still being connected to.
-    keys: BTreeMap<Incarnation, KeyHash>,
+    key_hashes: BTreeMap<Incarnation, KeyHash>,
     /// The connected guest wardens. One that has died stays here until home has decided whether the family was lost
     /// with it.
     pub(super) connected: BTreeMap<Incarnation, Guest>,
@@ -95,7 +95,7 @@ impl Guests {
             lease,
             events,
             last_incarnation: 0,
-            keys: BTreeMap::new(),
+            key_hashes: BTreeMap::new(),
             connected: BTreeMap::new(),
             closing_connections: Vec::new(),
             reported_dead: None,
@@ -109,7 +109,7 @@ impl Guests {
     pub(super) fn assign_incarnation(&mut self, key: KeyHash) -> Incarnation {
         self.last_incarnation += 1;
         let incarnation = Incarnation(self.last_incarnation);
-        self.keys.insert(incarnation, key);
+        self.key_hashes.insert(incarnation, key);
         incarnation
     }
 
@@ -136,7 +136,7 @@ impl Guests {
 
     /// Returns the guest warden at which the family runs, or `None` if it is frozen or at home.
     pub(super) fn where_family_runs(&self, ownership: &HandoffState) -> Option<&Guest> {
-        self.at_location(ownership.placement().runs_at())
+        self.at_location(ownership.placement().running_location())
     }
 
     /// Returns the guest warden that receives the replies to system calls.
@@ -165,7 +165,7 @@ impl Guests {
     /// Dismisses a guest warden, telling it to discard any bodies of this epoch or an earlier one.
     pub(super) fn dismiss(&mut self, incarnation: Incarnation, epoch: Epoch) {
         self.replies.drop_all_from(incarnation);
-        self.keys.remove(&incarnation);
+        self.key_hashes.remove(&incarnation);
         let Some(guest) = self.connected.remove(&incarnation) else { return };
         guest.send(ToGuest::Discard { epoch });
         self.closing_connections.retain(|connection| connection.close_reason().is_none());
@@ -174,13 +174,13 @@ impl Guests {
 
     /// Drops all guest wardens except `kept`.
     pub(super) fn retain_only(&mut self, kept: Option<Incarnation>) {
-        self.keys.retain(|incarnation, _| Some(*incarnation) == kept);
+        self.key_hashes.retain(|incarnation, _| Some(*incarnation) == kept);
         self.connected.retain(|incarnation, _| Some(*incarnation) == kept);
     }
 
     /// Handles an agent's report that a guest warden was killed.
     pub(super) fn on_guest_killed(&mut self, key: KeyHash) {
-        if let Some((&incarnation, _)) = self.keys.iter().find(|(_, candidate)| **candidate == key) {
+        if let Some((&incarnation, _)) = self.key_hashes.iter().find(|(_, candidate)| **candidate == key) {
             self.reported_dead = Some(incarnation);
             self.declare_gone(incarnation);
         }
@@ -194,7 +194,7 @@ impl Guests {
     /// Treats a guest warden as if its control stream had ended.
     pub(super) fn declare_gone(&self, incarnation: Incarnation) {
         // Sending cannot fail, because this warden owns the receiver.
-        let _ = self.events.send(Event::Control(incarnation, None));
+        let _ = self.events.send(Event::FromGuest(incarnation, None));
     }
 
     /// Closes the endpoint once every guest warden knows that home is done with it. QUIC never retransmits the packet

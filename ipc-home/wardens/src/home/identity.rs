@@ -13,14 +13,14 @@ use transport::identity::WardenKey;
 
 use super::error::MoveError;
 use crate::files::write_atomically;
-use crate::settings::Settings;
+use crate::settings::WardenSettings;
 use crate::{confined, describe};
 
 pub(super) struct WardenContext {
     /// PID of the family's first process.
     pub(super) pid: LocalPid,
     pub(super) first_process: ProcessId,
-    pub(super) settings: Settings,
+    pub(super) settings: WardenSettings,
     pub(super) key: Arc<WardenKey>,
 }
 
@@ -36,7 +36,7 @@ impl WardenContext {
     }
 
     /// Returns the reasons why a process cannot be in the same family as the first process.
-    pub(super) fn obstacles_to_joining(&self, pid: LocalPid) -> io::Result<Vec<String>> {
+    pub(super) fn obstacles_to_joining_family(&self, pid: LocalPid) -> io::Result<Vec<String>> {
         let mut reasons = Vec::new();
         if pid != self.pid {
             if procfs::real_uid(pid)? != procfs::real_uid(self.pid)? {
@@ -65,7 +65,7 @@ impl WardenContext {
 
     /// Returns whether a process that shares memory with the family's first is exiting. The others then migrate without
     /// it.
-    pub(super) fn is_exiting_sharer(&self, pid: LocalPid) -> bool {
+    pub(super) fn is_exiting_memory_sharer(&self, pid: LocalPid) -> bool {
         pid != self.pid && sharers::is_exiting(pid)
     }
 

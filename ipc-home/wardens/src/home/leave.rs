@@ -1,11 +1,11 @@
 //! The steps by which a program migrates away from home.
 
-use handoff::Digest;
+use handoff::StateDigest;
 use tokio::time::timeout;
 
 use super::HomeWarden;
 use super::error::MoveError;
-use super::replies::COPY_TIMEOUT;
+use super::replies::PRECOPY_TIMEOUT;
 
 impl HomeWarden {
     /// Pre-copies memory while the processes run.
@@ -19,13 +19,13 @@ impl HomeWarden {
         let moving = self.current_move.as_mut().ok_or(MoveError::NoMigration)?;
         let sources = moving.departure.start_write_tracking(&self.family).await?;
         let copied = self.transfers.ensure_thread()?.send_precopy_rounds(transfer, sources);
-        let sent = timeout(COPY_TIMEOUT, self.wait_for_transfer(copied)).await;
+        let sent = timeout(PRECOPY_TIMEOUT, self.wait_for_transfer(copied)).await;
         self.current_move()?.transfer_stats += sent.map_err(|_| MoveError::CopyTimeout)??;
         self.check_downtime()
     }
 
     /// Captures the processes and sends their remaining memory. Returns the digest of the image and the memory.
-    pub(super) async fn capture_and_send(&mut self) -> Result<Digest, MoveError> {
+    pub(super) async fn capture_and_send(&mut self) -> Result<StateDigest, MoveError> {
         let moving = self.current_move.as_mut().ok_or(MoveError::NoMigration)?;
         let captured = moving.departure.capture(&mut self.family, &mut self.transfers, moving.transfer);
         moving.image = moving.departure.image();
@@ -33,7 +33,7 @@ impl HomeWarden {
         let (sent, memory_digest) = self.wait_for_transfer(captured?).await?;
         let moving = self.current_move()?;
         moving.transfer_stats += sent;
-        memory_digest.finish_with(&moving.image).map(Digest).map_err(MoveError::from)
+        memory_digest.finish_with(&moving.image).map(StateDigest).map_err(MoveError::from)
     }
 
     /// Resumes the processes at home and discards all state of the aborted migration.
@@ -45,7 +45,7 @@ impl HomeWarden {
     }
 
     pub(super) fn clear_migration_state(&mut self) {
-        if let Some(bulk) = &self.transfers.thread {
+        if let Some(bulk) = &self.transfers.pages_thread {
             bulk.stop_sending();
         }
         self.family.abort_departure();

@@ -58,7 +58,7 @@ impl Guests {
 
     fn rebind_if_ip_changed(&self, transfers: &Transfers) {
         if rebind_if_ip_changed(&self.endpoint)
-            && let Some(bulk) = &transfers.thread
+            && let Some(bulk) = &transfers.pages_thread
         {
             bulk.rebind_if_ip_changed();
         }
@@ -67,7 +67,7 @@ impl Guests {
     /// Reopens the memory connection to a guest that is reachable again, possibly at a new address, so that new
     /// programs can follow the family.
     fn reconnect_transfers(&self, incarnation: Incarnation, transfers: &Transfers, ownership: &HandoffState) {
-        if let (Some(bulk), Some(guest)) = (&transfers.thread, self.holding_family(ownership))
+        if let (Some(bulk), Some(guest)) = (&transfers.pages_thread, self.holding_family(ownership))
             && guest.incarnation == incarnation
             && let Some(address) = guest.reachable_transfer_address()
         {
@@ -99,7 +99,7 @@ impl HomeWarden {
                 sleep(PROBE_POLL_INTERVAL).await;
             }
         };
-        let is_reachable = async { timeout(PROBE_TIMEOUT, answered).await.is_ok() };
+        let is_reachable = async { timeout(GUEST_PROBE_TIMEOUT, answered).await.is_ok() };
         let is_gone =
             |home: &mut HomeWarden| (!home.handoff_state.is_active_guest(incarnation)).then_some(false);
         if self.run_until(is_reachable, is_gone).await {
@@ -119,7 +119,7 @@ impl HomeWarden {
 
 /// Timeout for a guest warden to acknowledge a liveness probe. It allows for a guest noticing an address change, and
 /// for retransmissions on a lossy link.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+const GUEST_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Interval between checks for the probe's acknowledgement.
 const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(2);

@@ -14,7 +14,7 @@ use super::guests::Guest;
 
 /// How a family's body was lost.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Loss {
+pub(crate) enum LossCause {
     #[error(
         "lost with {node} after {} calls forwarded to the home node: no sign of life from {node} for {} s, so its \
          lease has expired and the process is killed there",
@@ -22,13 +22,13 @@ pub(crate) enum Loss {
         .lease.as_secs()
     )]
     LeaseExpired { node: String, calls: u64, lease: Duration },
-    #[error("lost with {node} after {} calls forwarded to the home node: {GUEST_EXITED}", with_thousands_separators(*.calls))]
+    #[error("lost with {node} after {} calls forwarded to the home node: {GUEST_EXITED_MESSAGE}", with_thousands_separators(*.calls))]
     GuestExited { node: String, calls: u64 },
-    #[error("{GUEST_EXITED}")]
+    #[error("{GUEST_EXITED_MESSAGE}")]
     GuestDismissed,
 }
 
-const GUEST_EXITED: &str = "the guest warden has exited, which killed the migrated process";
+const GUEST_EXITED_MESSAGE: &str = "the guest warden has exited, which killed the migrated process";
 
 impl HomeWarden {
     /// Makes every process of the family exit with the `JOB_LOST_STATUS` status, and returns the reason.
@@ -49,7 +49,7 @@ impl HomeWarden {
 
     /// Writes to disk why the family was lost, for the process that waits for the program and for the agent, which may
     /// only start later.
-    fn record_loss(&self, loss: &Loss) {
+    fn record_loss(&self, loss: &LossCause) {
         // Without deputies, it was the program at home that exited, so there is no loss to report.
         let Some(deputy) = &self.family.deputy else { return };
         let is_known = self.current_incarnation().is_some_and(|id| Some(id) == self.guests.reported_dead);
@@ -75,16 +75,16 @@ impl HomeWarden {
         }
     }
 
-    fn diagnose_loss(&self) -> Loss {
-        let Some(guest) = self.current_guest() else { return Loss::GuestDismissed };
+    fn diagnose_loss(&self) -> LossCause {
+        let Some(guest) = self.current_guest() else { return LossCause::GuestDismissed };
         let (node, calls) =
             (guest.node.clone(), self.family.deputy.as_ref().map_or(0, Deputy::executed_calls));
         if self.guests.last_timed_out == Some(guest.incarnation)
             || guest.connection.close_reason() == Some(Closed::TimedOut)
         {
-            Loss::LeaseExpired { node, calls, lease: self.context.settings.lease }
+            LossCause::LeaseExpired { node, calls, lease: self.context.settings.lease }
         } else {
-            Loss::GuestExited { node, calls }
+            LossCause::GuestExited { node, calls }
         }
     }
 }

@@ -63,7 +63,7 @@ use transport::identity::WardenKey;
 use self::agent_requests::Agents;
 use self::auto_recall::AutoRecall;
 use self::call_streams::CallStreams;
-use self::channels::Offloads;
+use self::channels::OffloadedEnds;
 use self::error::HomeError;
 use self::event_loop::Inbox;
 use self::events::Event;
@@ -71,15 +71,15 @@ use self::family::Family;
 use self::guests::{Guest, Guests};
 use self::identity::WardenContext;
 use self::ownership::HandoffState;
-use self::program::PendingPrograms;
-use self::relocate::Move;
+use self::program::PendingExecs;
+use self::relocate::Migration;
 use self::schedule::NextAction;
 use self::staging::StagingMappings;
 use self::transfers::Transfers;
 use crate::control_socket::listen;
 use crate::endpoints::call_connection_options;
-use crate::readiness::{DrainState, watch};
-use crate::settings::Settings;
+use crate::readiness::{DrainState, watch_readable};
+use crate::settings::WardenSettings;
 
 struct HomeWarden {
     context: Rc<WardenContext>,
@@ -87,21 +87,21 @@ struct HomeWarden {
     handoff_state: HandoffState,
     guests: Guests,
     family: Family,
-    current_move: Option<Move>,
+    current_move: Option<Migration>,
     transfers: Transfers,
     staging: StagingMappings,
     calls: CallStreams,
-    programs: PendingPrograms,
+    execs: PendingExecs,
     auto_recall: AutoRecall,
     agents: Agents,
-    offloads: Offloads,
+    offloads: OffloadedEnds,
 }
 
 /// Runs the home warden until the family has exited, or is back at home with no agent connected.
 ///
 /// # Errors
 /// Returns the reason for an abnormal exit, for the warden's log.
-pub(super) async fn run(pid: LocalPid, settings: &Settings) -> Result<(), HomeError> {
+pub(super) async fn run(pid: LocalPid, settings: &WardenSettings) -> Result<(), HomeError> {
     let waiter = Rc::new(Waiter::new()?);
     let start_ticks = procfs::stat_field(pid, 22)?;
     // The socket's name includes the start time of the intended process, which detects PID reuse.
@@ -132,10 +132,10 @@ pub(super) async fn run(pid: LocalPid, settings: &Settings) -> Result<(), HomeEr
         transfers: Transfers::new(Rc::clone(&context), events.clone()),
         staging: StagingMappings::default(),
         calls: CallStreams::default(),
-        programs: PendingPrograms::default(),
+        execs: PendingExecs::default(),
         auto_recall: AutoRecall::default(),
         agents: Agents::default(),
-        offloads: Offloads::new(Rc::clone(&context), events),
+        offloads: OffloadedEnds::new(Rc::clone(&context), events),
         context,
     };
     let ended = warden.serve().await;
@@ -147,7 +147,7 @@ pub(super) async fn run(pid: LocalPid, settings: &Settings) -> Result<(), HomeEr
 impl HomeWarden {
     async fn serve(&mut self) -> Result<(), HomeError> {
         let children = self.inbox.sender.clone();
-        watch(self.family.waiter.descriptor(), move |fd| {
+        watch_readable(self.family.waiter.event_signalfd(), move |fd| {
             machine::sys::signal::drain_signalfd(fd.as_fd());
             drop(children.send(Event::WaitStatusReady));
             DrainState::Drained
@@ -191,7 +191,7 @@ impl HomeWarden {
     /// waiting.
     fn next_action(&mut self) -> Option<NextAction> {
         schedule::choose_action(schedule::WardenState {
-            has_pending_exec: self.programs.has_waiting(),
+            has_pending_exec: self.execs.has_waiting(),
             is_lost: self.handoff_state.placement().is_lost(),
             needs_recall: self.auto_recall.is_pending(),
             has_agent_requests: !self.agents.queued_requests.is_empty(),

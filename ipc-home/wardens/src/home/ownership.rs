@@ -15,7 +15,7 @@ use crate::files::write_atomically;
 
 /// The state machine that tracks where the family runs, with its pending actions and the file that persists its epochs.
 pub(super) struct HandoffState {
-    state_machine: decide::Home,
+    state_machine: decide::HomeMachine,
     /// Actions from the placement state machine that have not been performed yet.
     pub(super) pending_actions: VecDeque<HomeAction>,
     control_socket: PathBuf,
@@ -34,7 +34,8 @@ impl HandoffState {
         let mut epochs = text.split_whitespace().map(|word| Epoch(word.parse().unwrap_or(0)));
         let committed_epoch = epochs.next().unwrap_or_default();
         let highest_epoch = epochs.next().unwrap_or_default();
-        let (state_machine, control_socket) = (decide::Home::new(highest_epoch), control_socket.to_owned());
+        let (state_machine, control_socket) =
+            (decide::HomeMachine::new(highest_epoch), control_socket.to_owned());
         let pending_actions = VecDeque::new();
         HandoffState { state_machine, pending_actions, control_socket, committed_epoch, highest_epoch }
     }
@@ -64,8 +65,8 @@ impl HandoffState {
     }
 
     /// Returns whether the placement state machine still awaits the reply to this request from this location.
-    pub(super) fn awaits(&self, location: Location, request: HandoffRequest) -> bool {
-        self.state_machine.awaits(location, request)
+    pub(super) fn awaits_reply(&self, location: Location, request: HandoffRequest) -> bool {
+        self.state_machine.awaits_reply(location, request)
     }
 
     /// Decides whether a call that a body has made in this epoch may be executed.

@@ -2,20 +2,20 @@
 
 use std::collections::VecDeque;
 
-use handoff::Digest;
+use handoff::StateDigest;
 use machine::pid::LocalPid;
 use machine::sys::signal;
 use migration::arrive::stub::wait_for_interrupt_stop;
 use migration::back::signals;
-use migration::leave::capture::{Injection, capture};
-use migration::leave::deputize::deputize;
+use migration::leave::capture::{InjectionMethod, capture};
+use migration::leave::deputize::turn_into_deputy;
 use migration::leave::freeze::FrozenProcess;
 use migration::leave::waits::Waits;
 use migration::process::call_site::RecoveryArea;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::Stopped;
 use migration::travel::image::ProcessImage;
-use migration::travel::layout::ProcessSite;
+use migration::travel::layout::InspectedAt;
 
 use super::HomeWarden;
 use super::departure::{memory_source, read_movable_layout};
@@ -27,19 +27,19 @@ use crate::messages::{ToGuest, ToHome};
 
 /// Processes of the family that have called `execve` and whose new program has not started yet.
 #[derive(Default)]
-pub(super) struct PendingPrograms {
-    waiting: VecDeque<(LocalPid, Stopped)>,
+pub(super) struct PendingExecs {
+    awaiting_send: VecDeque<(LocalPid, Stopped)>,
     /// PID of the program being sent to the guest, and its transfer ID once sending has begun.
     being_sent: Option<(LocalPid, Option<u64>)>,
 }
 
-impl PendingPrograms {
+impl PendingExecs {
     pub(super) fn add(&mut self, pid: LocalPid, task: Stopped) {
-        self.waiting.push_back((pid, task));
+        self.awaiting_send.push_back((pid, task));
     }
 
     pub(super) fn has_waiting(&self) -> bool {
-        !self.waiting.is_empty()
+        !self.awaiting_send.is_empty()
     }
 
     pub(super) fn is_sending(&self) -> bool {
@@ -49,7 +49,7 @@ impl PendingPrograms {
     /// Returns whether this process has a new program that has not started yet.
     pub(super) fn contains(&self, pid: LocalPid) -> bool {
         self.being_sent.is_some_and(|(starting, _)| starting == pid)
-            || self.waiting.iter().any(|(waiting, _)| *waiting == pid)
+            || self.awaiting_send.iter().any(|(waiting, _)| *waiting == pid)
     }
 
     /// Returns whether home may be waiting for this reply from a guest warden. A reply about a newly executed program
@@ -75,10 +75,10 @@ impl HomeWarden {
     /// Sends pending new programs to the family's guest. A program stays at home if it cannot be sent, or if the agent
     /// wants new programs to leave the family so that they can migrate separately.
     pub(super) async fn send_new_programs(&mut self) {
-        while let Some((pid, task)) = self.programs.waiting.pop_front() {
-            self.programs.being_sent = Some((pid, None));
+        while let Some((pid, task)) = self.execs.awaiting_send.pop_front() {
+            self.execs.being_sent = Some((pid, None));
             let sent = self.send_new_program(pid, task).await;
-            let transfer = self.programs.being_sent.take().and_then(|(_, transfer)| transfer);
+            let transfer = self.execs.being_sent.take().and_then(|(_, transfer)| transfer);
             match sent {
                 Ok(StartLocation::AtGuest) => continue,
                 Ok(StartLocation::AtHome) => {
@@ -90,7 +90,7 @@ impl HomeWarden {
                         reason = describe(&reason),
                         "the newly executed program cannot follow its family and continues at home"
                     );
-                    if self.family.shared_memory().is_open_in(pid) {
+                    if self.family.shared_memory().is_open_in_process(pid) {
                         let need = "shared memory used by a program that stayed at home";
                         self.auto_recall.request(RecallCause::Need(need.into()), &self.family);
                     }
@@ -119,7 +119,7 @@ impl HomeWarden {
             return Err(MoveError::AlreadyHome);
         };
         // The first process identifies the family and this warden, so it cannot split off.
-        let may_split = self.family.splits_new_processes && pid != self.context.pid;
+        let may_split = self.family.detaches_new_processes && pid != self.context.pid;
         if may_split && self.family.deputy.as_ref().is_some_and(|deputy| deputy.may_stay_home_after_exec(pid))
         {
             release_from_family(frozen);
@@ -132,7 +132,7 @@ impl HomeWarden {
                 return Err(reason);
             }
         };
-        let shadows = deputize(frozen, &image, &area, reserved_region, &self.family.waiter);
+        let shadows = turn_into_deputy(frozen, &image, &area, reserved_region, &self.family.waiter);
         let deputized = shadows.map_err(MoveError::from).and_then(|shadows| match &mut self.family.deputy {
             Some(deputy) => deputy.adopt_process(&image, shadows).map_err(MoveError::from),
             None => Ok(()),
@@ -153,24 +153,24 @@ impl HomeWarden {
     ) -> Result<(ProcessImage, RecoveryArea), MoveError> {
         let pid = frozen.pid;
         self.family.check_frozen_can_leave(frozen)?;
-        let layout = read_movable_layout(pid, &ProcessSite::Home)?;
+        let layout = read_movable_layout(pid, &InspectedAt::Home)?;
         let reserved = reserved_region.range();
         if layout.vmas.iter().any(|vma| vma.start < reserved.end && reserved.start < vma.end) {
             return Err(MoveError::ProgramInReservedRegion);
         }
         let area = RecoveryArea::find(pid)?;
         let transfer = self.transfers.next_id();
-        self.programs.being_sent = Some((pid, Some(transfer)));
+        self.execs.being_sent = Some((pid, Some(transfer)));
         let memory = vec![(memory_source(pid, Some(&area), None), layout.clone())];
         let final_pass = self.transfers.ensure_thread()?.send_final_round(transfer, memory);
-        let mut image = capture(frozen, layout, Injection::Recoverable(&area), &self.family.waiter)?;
+        let mut image = capture(frozen, layout, InjectionMethod::Recoverable(&area), &self.family.waiter)?;
         // The guest continues the account of the previous program.
-        image.cpu_account = Default::default();
+        image.resource_usage = Default::default();
         let guest =
             self.guests.where_family_runs(&self.handoff_state).ok_or(MoveError::NotAtGuest)?.incarnation;
         let (_, memory_digest) = self.wait_for_transfer(final_pass).await?;
         self.transfers.ensure_thread()?.stop_dirty_tracking();
-        let digest = memory_digest.finish_with(&image).map(Digest)?;
+        let digest = memory_digest.finish_with(&image).map(StateDigest)?;
         self.guests.send(guest, ToGuest::NewProgram { image: Box::new(image.clone()), transfer, digest })?;
         self.wait_for_message(guest, STEP_TIMEOUT, move |message| match message {
             ToHome::ProgramRuns { transfer: id } if *id == transfer => Some(Ok(())),
@@ -188,7 +188,7 @@ impl HomeWarden {
 /// family.
 fn release_from_family(frozen: FrozenProcess) {
     for thread in &frozen.threads {
-        let _ = thread.task.set_options(machine::sys::ptrace::BASE_OPTIONS);
+        let _ = thread.task.set_options(machine::sys::ptrace::BASE_PTRACE_OPTIONS);
     }
     frozen.thaw();
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use handoff::{Digest, Incarnation};
+use handoff::{Incarnation, StateDigest};
 use ipc_home::deputy::Deputy;
 use migration::cpu;
 use migration::travel::image::FamilyImage;
@@ -11,7 +11,7 @@ use super::HomeWarden;
 use super::error::MoveError;
 use super::replies::STEP_TIMEOUT;
 use super::staging::StagingMappings;
-use crate::bulk::{TransferError, USE_HOME_CONNECTION, timeout_unless_progressing};
+use crate::bulk::{TransferError, USE_HOME_CONNECTION_ADDR, timeout_unless_progressing};
 use crate::describe;
 use crate::endpoints::reachable_address;
 use crate::messages::ToGuest;
@@ -30,7 +30,7 @@ impl HomeWarden {
         if let Some(guest_address) = guest_address {
             let dialled = bulk.dial(guest_address, guest);
             match self.wait_for_transfer(dialled).await {
-                Ok(()) => pages = USE_HOME_CONNECTION,
+                Ok(()) => pages = USE_HOME_CONNECTION_ADDR,
                 Err(reason) => tracing::info!(
                     reason = describe(&reason),
                     "cannot connect to the guest to fetch memory; the guest must connect to home instead"
@@ -55,7 +55,7 @@ impl HomeWarden {
 
     /// Waits until the memory has arrived and been verified, and until every thread at home is stopped and ready. No
     /// thread runs yet.
-    pub(super) async fn accept_at_home(&mut self, expected_digest: Digest) -> Result<(), MoveError> {
+    pub(super) async fn accept_at_home(&mut self, expected_digest: StateDigest) -> Result<(), MoveError> {
         let moving = self.current_move()?;
         let (transfer, family) = (moving.transfer, moving.image.clone());
         let received = self.transfers.ensure_thread()?.wait_complete(transfer);
@@ -64,7 +64,7 @@ impl HomeWarden {
         let received =
             timeout_unless_progressing(STEP_TIMEOUT, 1, || progress.round_and_bytes().1, received).await;
         let memory_digest = received.ok_or(MoveError::NoMemoryArrived)??;
-        if memory_digest.finish_with(&family).map(Digest)? != expected_digest {
+        if memory_digest.finish_with(&family).map(StateDigest)? != expected_digest {
             return Err(TransferError::DigestMismatch.into());
         }
         cpu::check_registers(&family)?;
@@ -89,7 +89,7 @@ impl HomeWarden {
     pub(super) fn finish_homecoming(&mut self) {
         self.family.finish_homecoming();
         // Otherwise the next warden would see this one as an outsider that has the shared memory open.
-        self.transfers.close_incoming();
+        self.transfers.stop_receiving();
         self.staging = StagingMappings::default();
         self.calls.clear();
     }

@@ -8,9 +8,9 @@ use handoff::Incarnation;
 #[derive(Debug, Default)]
 pub(super) struct RefusedCalls {
     /// The counts of refused system calls from the family's earlier guest wardens.
-    earlier_totals: BTreeMap<String, u64>,
+    earlier_guests_counts: BTreeMap<String, u64>,
     /// The current guest warden, and its counts of refused system calls.
-    current_counts: (Option<Incarnation>, Vec<(String, u64)>),
+    current_guest_counts: (Option<Incarnation>, Vec<(String, u64)>),
 }
 
 impl RefusedCalls {
@@ -18,18 +18,18 @@ impl RefusedCalls {
     pub(super) fn update(&mut self, guest: Incarnation, mut counts: Vec<(String, u64)>) {
         counts.retain(|(name, _)| name.len() <= CALL_NAME_BYTES_MAX);
         counts.truncate(CALL_NAMES_MAX);
-        if self.current_counts.0 != Some(guest) {
-            for (name, count) in std::mem::take(&mut self.current_counts.1) {
-                add_count(&mut self.earlier_totals, name, count);
+        if self.current_guest_counts.0 != Some(guest) {
+            for (name, count) in std::mem::take(&mut self.current_guest_counts.1) {
+                add_count(&mut self.earlier_guests_counts, name, count);
             }
         }
-        self.current_counts = (Some(guest), counts);
+        self.current_guest_counts = (Some(guest), counts);
     }
 
     /// Returns the total counts, by call name.
     pub(super) fn total(&self) -> Vec<(String, u64)> {
-        let mut total = self.earlier_totals.clone();
-        for (name, count) in &self.current_counts.1 {
+        let mut total = self.earlier_guests_counts.clone();
+        for (name, count) in &self.current_guest_counts.1 {
             add_count(&mut total, name.clone(), *count);
         }
         total.into_iter().collect()

@@ -21,7 +21,7 @@ use crate::{describe, failpoints};
 
 /// The data of a migration in progress. Which step comes next is kept in the placement.
 #[derive(Default)]
-pub(super) struct Move {
+pub(super) struct Migration {
     /// Whether the source is a guest rather than home.
     is_from_guest: bool,
     /// Whether the destination is home. Unlike the placement's destination, this stays set during a rollback.
@@ -58,14 +58,15 @@ impl HomeWarden {
         let _priority_boost = PriorityBoost::start();
         let (started, transfer) = (Instant::now(), self.transfers.next_id());
         let (is_from_guest, is_to_home) = (self.handoff_state.is_away(), to.is_none());
-        self.current_move = Some(Move { is_from_guest, is_to_home, transfer, ..Move::default() });
+        self.current_move = Some(Migration { is_from_guest, is_to_home, transfer, ..Migration::default() });
         let moved = self.connect_and_migrate(to).await;
         // Any other guest warden that was not dismissed has died.
         self.guests.retain_only(self.current_incarnation());
         let done = self.current_move.take();
         self.replay_deferred_calls();
         moved?;
-        let Move { frozen_at, resumed_at, transfer_stats: sent, .. } = done.ok_or(MoveError::NoMigration)?;
+        let Migration { frozen_at, resumed_at, transfer_stats: sent, .. } =
+            done.ok_or(MoveError::NoMigration)?;
         let pause = resumed_at.unwrap_or(started) - frozen_at.unwrap_or(started);
         Ok(self.move_report(to.map(|(node, _)| node), started, pause, sent))
     }
@@ -85,7 +86,7 @@ impl HomeWarden {
     }
 
     async fn run_move(&mut self, to: Location) -> Result<(), MoveError> {
-        self.handoff_state.decide(HomeEvent::MoveRequested(to));
+        self.handoff_state.decide(HomeEvent::MigrationRequested(to));
         let mut outcome = None;
         loop {
             let Some(action) = self.handoff_state.pending_actions.pop_front() else {
@@ -116,9 +117,9 @@ impl HomeWarden {
                         self.clear_migration_state();
                     }
                 }
-                HomeAction::Moved => outcome = Some(self.finish_move().await),
-                HomeAction::MoveRefused(reason)
-                | HomeAction::NotMoved(reason)
+                HomeAction::Migrated => outcome = Some(self.finish_move().await),
+                HomeAction::MigrationRefused(reason)
+                | HomeAction::NotMigrated(reason)
                 | HomeAction::FamilyLost(reason) => {
                     let earlier = outcome.and_then(Result::err);
                     outcome = Some(Err(self.current_move()?.take_error(reason, earlier)));
@@ -131,7 +132,7 @@ impl HomeWarden {
     /// the step's outcome to that state machine.
     async fn execute_step(&mut self, location: Location, request: HandoffRequest) -> Result<(), MoveError> {
         let is_awaited = !matches!(request, HandoffRequest::Discard(_));
-        if is_awaited && !self.handoff_state.awaits(location, request) {
+        if is_awaited && !self.handoff_state.awaits_reply(location, request) {
             return Ok(());
         }
         tracing::debug!(?location, ?request, "starting a migration step");
@@ -156,7 +157,7 @@ impl HomeWarden {
                 self.handoff_state.decide(HomeEvent::Replied(location, reply));
             }
             // The request was superseded, and the superseding event determines the outcome.
-            Err(error) if is_awaited && !self.handoff_state.awaits(location, request) => {
+            Err(error) if is_awaited && !self.handoff_state.awaits_reply(location, request) => {
                 let reason = describe(&error);
                 tracing::debug!(?location, ?request, reason, "the migration step was superseded");
             }
@@ -173,9 +174,9 @@ impl HomeWarden {
     /// superseded. A superseded step does not cancel a new program that is being sent.
     pub(super) fn is_cancelled(&self) -> bool {
         let step = self.current_move.as_ref().and_then(|moving| moving.awaited_step);
-        let step = step.filter(|_| !self.programs.is_sending());
+        let step = step.filter(|_| !self.execs.is_sending());
         self.handoff_state.placement().is_lost()
-            || step.is_some_and(|(location, request)| !self.handoff_state.awaits(location, request))
+            || step.is_some_and(|(location, request)| !self.handoff_state.awaits_reply(location, request))
     }
 
     /// Records that the migration is committed, before `Start` is sent to the destination.
@@ -192,8 +193,8 @@ impl HomeWarden {
 
     /// Completes a migration once the family runs at the destination and the source has been released.
     async fn finish_move(&mut self) -> Result<(), MoveError> {
-        let Move { is_from_guest, side_effects_at_commit, .. } = *self.current_move()?;
-        self.family.side_effects_at_last_move = side_effects_at_commit;
+        let Migration { is_from_guest, side_effects_at_commit, .. } = *self.current_move()?;
+        self.family.effectful_calls_at_move = side_effects_at_commit;
         let Some(guest) = self.current_guest() else {
             self.finish_homecoming();
             return Ok(());
@@ -215,16 +216,16 @@ impl HomeWarden {
     }
 
     /// Returns the migration in progress.
-    pub(super) fn current_move(&mut self) -> Result<&mut Move, MoveError> {
+    pub(super) fn current_move(&mut self) -> Result<&mut Migration, MoveError> {
         self.current_move.as_mut().ok_or(MoveError::NoMigration)
     }
 }
 
-impl Move {
+impl Migration {
     /// Returns the error for a migration that has failed. `earlier` is the error that a previous call returned, if any.
     fn take_error(&mut self, reason: Reason, earlier: Option<MoveError>) -> MoveError {
         match reason {
-            Reason::AlreadyMoving => MoveError::MoveInProgress,
+            Reason::AlreadyMigrating => MoveError::MigrationInProgress,
             Reason::AlreadyThere => MoveError::AlreadyThere,
             Reason::AlreadyLost => MoveError::FamilyLost,
             Reason::LocationGone(_) => MoveError::GuestGone,

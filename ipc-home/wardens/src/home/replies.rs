@@ -62,7 +62,7 @@ impl HomeWarden {
         request: HandoffRequest,
     ) -> Result<ToHome, MoveError> {
         let is_copy = matches!(request, HandoffRequest::Copy(_));
-        let limit = if is_copy { COPY_TIMEOUT } else { self.step_timeout() };
+        let limit = if is_copy { PRECOPY_TIMEOUT } else { self.step_timeout() };
         let match_reply = |message: &ToHome| match message {
             _ if !request.is_answered_by(message.handoff_reply()?) => None,
             ToHome::Failed { reason, .. } => Some(Err(MoveError::GuestFailed(reason.clone()))),
@@ -84,11 +84,11 @@ impl HomeWarden {
     /// Returns a value that changes while memory is transferred to or from this guest.
     fn transfer_progress(&self, incarnation: Incarnation) -> (u64, Option<u64>) {
         let (_, bytes) = self.transfers.progress.round_and_bytes();
-        (bytes, self.guests.get(incarnation).map(|guest| guest.progress_reports))
+        (bytes, self.guests.get(incarnation).map(|guest| guest.progress_report_count))
     }
 
     /// Waits for a matching message from a guest warden. The timeout restarts whenever memory is transferred, up to
-    /// [`COPY_TIMEOUT`].
+    /// [`PRECOPY_TIMEOUT`].
     pub(super) async fn wait_for_message<T>(
         &mut self,
         incarnation: Incarnation,
@@ -107,17 +107,17 @@ impl HomeWarden {
                 }
                 // A guest that was asked to stop first waits for the programs that its family is starting, so send
                 // those.
-                let has_program = !home.programs.is_sending() && home.programs.has_waiting();
-                has_program.then_some(WaitOutcome::NewProgram)
+                let has_program = !home.execs.is_sending() && home.execs.has_waiting();
+                has_program.then_some(WaitOutcome::NewProgramPending)
             };
             let next_poll = deadline.min(Instant::now() + PROGRESS_POLL_INTERVAL);
             match self.run_until_deadline(next_poll, check).await {
                 Some(WaitOutcome::Reply(reply)) => return reply,
-                Some(WaitOutcome::NewProgram) => Box::pin(self.send_new_programs()).await,
+                Some(WaitOutcome::NewProgramPending) => Box::pin(self.send_new_programs()).await,
                 None if self.transfer_progress(incarnation) != progress => {
                     progress = self.transfer_progress(incarnation);
-                    deadline = (Instant::now() + limit).min(began + COPY_TIMEOUT);
-                    if began.elapsed() >= COPY_TIMEOUT {
+                    deadline = (Instant::now() + limit).min(began + PRECOPY_TIMEOUT);
+                    if began.elapsed() >= PRECOPY_TIMEOUT {
                         return Err(MoveError::CopyTimeout);
                     }
                 }
@@ -137,7 +137,7 @@ enum WaitOutcome<T> {
     Reply(Result<T, MoveError>),
     /// A process of the family has called `execve`, and its new program must be sent to the guest before the wait
     /// continues.
-    NewProgram,
+    NewProgramPending,
 }
 
 /// Maximum number of queued replies per guest warden. Home waits for at most one step and one new program at a time.
@@ -150,4 +150,4 @@ const PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for all pre-copy rounds. The family keeps running, so this only ends transfers that would never finish.
-pub(super) const COPY_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+pub(super) const PRECOPY_TIMEOUT: Duration = Duration::from_secs(30 * 60);

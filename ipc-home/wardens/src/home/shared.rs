@@ -10,7 +10,7 @@ use super::HomeWarden;
 use super::error::MoveError;
 use super::replies::STEP_TIMEOUT;
 use crate::describe;
-use crate::messages::{SharedChunk, ToGuest, ToHome};
+use crate::messages::{SharedMemoryChunk, ToGuest, ToHome};
 
 impl HomeWarden {
     /// Fetches the shared memory that outlives a family that has exited at this guest. Processes that open it block
@@ -37,7 +37,7 @@ impl HomeWarden {
         while from < bytes {
             self.guests.send(guest, ToGuest::ReadShared { memory, from })?;
             let chunk = self.wait_for_message(guest, STEP_TIMEOUT, match_chunk).await?;
-            let Some(SharedChunk { start, mut content }) = chunk else { break };
+            let Some(SharedMemoryChunk { offset: start, mut content }) = chunk else { break };
             let start = if content.is_empty() { bytes } else { start.clamp(from, bytes) };
             content.truncate(usize::try_from(bytes - start).unwrap_or(usize::MAX));
             shared::punch_hole(&file, from..start).and_then(|()| file.write_all_at(&content, start))?;

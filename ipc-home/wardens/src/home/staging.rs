@@ -6,32 +6,32 @@ use std::fs::File;
 use machine::pid::LocalPid;
 use migration::arrive::stub::BuildError;
 use migration::back::return_home;
-use migration::back::staging::Staging;
+use migration::back::staging::StagingMap;
 use migration::process::remote::Injector;
 use migration::process::tracee::TraceError;
 
 use super::error::MoveError;
 use super::family::Family;
-use super::program::PendingPrograms;
+use super::program::PendingExecs;
 use super::transfers::Transfers;
-use crate::bulk::{MappingRequest, Target};
+use crate::bulk::{MappingSetupRequest, PageSink};
 use crate::describe;
 use crate::memory::LayoutPlan;
 
 /// The temporary mappings of each deputy, by PID, that receive memory during a migration home while the body
 /// still runs.
 #[derive(Default)]
-pub(super) struct StagingMappings(HashMap<LocalPid, Staging>);
+pub(super) struct StagingMappings(HashMap<LocalPid, StagingMap>);
 
 impl StagingMappings {
     /// Sets up the mappings that a deputy needs for incoming memory: temporary ones while the body runs, and the
     /// body's own mappings once it is frozen.
     pub(super) fn set_up_mappings(
         &mut self,
-        MappingRequest { pid, plan, done, .. }: MappingRequest,
+        MappingSetupRequest { pid, plan, done, .. }: MappingSetupRequest,
         is_coming_home: bool,
         family: &mut Family,
-        programs: &PendingPrograms,
+        programs: &PendingExecs,
     ) {
         let target = if !is_coming_home {
             // The request belongs to an aborted migration, and the deputies are executing calls again.
@@ -39,7 +39,7 @@ impl StagingMappings {
         } else if let Some((memory, _)) = plan.announced_shared_object() {
             let empty_pages: Vec<_> = plan.empty_pages.iter().map(|run| run.start..run.end()).collect();
             let file = family.shared_memory().prepare_restore(memory, plan.is_new_program, &empty_pages);
-            file.map(|file| file.map(|memory| Target { memory, uffd: None, staged: None }))
+            file.map(|file| file.map(|memory| PageSink { memory, uffd: None, staging: None }))
                 .map_err(Into::into)
         } else {
             let pid = pid.to_local_at_home();
@@ -67,7 +67,7 @@ impl StagingMappings {
         pid: LocalPid,
         plan: &LayoutPlan,
         family: &mut Family,
-    ) -> Result<Target, MoveError> {
+    ) -> Result<PageSink, MoveError> {
         let LayoutPlan { layout, is_new_program, empty_pages, is_frozen } = plan;
         let reserved_region = family.reserved_region.ok_or(MoveError::AlreadyHome)?;
         let (staging, waiter) = (self.0.entry(pid).or_default(), &family.waiter);
@@ -78,7 +78,7 @@ impl StagingMappings {
                 staging.clear(&mut remote)?;
             }
             if !is_frozen {
-                staging.extend(&mut remote, layout, empty_pages)?;
+                staging.map_missing(&mut remote, layout, empty_pages)?;
                 return Ok(remote.into_thread()?);
             }
             let task = remote.into_thread()?;
@@ -86,7 +86,7 @@ impl StagingMappings {
         })?;
         let staged = (!is_frozen).then(|| staging.ranges());
         let memory = File::options().read(true).write(true).open(format!("/proc/{pid}/mem"))?;
-        Ok(Target { memory, uffd: None, staged })
+        Ok(PageSink { memory, uffd: None, staging: staged })
     }
 
     /// Drops the record of the temporary mappings of a process that has exited or called `execve`.
@@ -97,7 +97,7 @@ impl StagingMappings {
     /// Frees the memory that the deputies have received for a migration home that was aborted.
     pub(super) fn free_all(&mut self, family: &mut Family, transfers: &Transfers) {
         let Some(reserved_region) = family.reserved_region else { return };
-        transfers.close_incoming();
+        transfers.stop_receiving();
         family.shared_memory().free_stale_content();
         for (pid, mut staging) in std::mem::take(&mut self.0) {
             let Some(deputy) = &mut family.deputy else { return };
@@ -116,7 +116,7 @@ impl StagingMappings {
 }
 
 /// Returns whether a process of the family has exited. One that is in the middle of `execve` has not.
-fn has_exited(pid: LocalPid, family: &mut Family, programs: &PendingPrograms) -> bool {
+fn has_exited(pid: LocalPid, family: &mut Family, programs: &PendingExecs) -> bool {
     family.collect_wait_statuses();
     !programs.contains(pid) && family.deputy.as_ref().is_some_and(|deputy| !deputy.is_alive(pid))
 }

@@ -35,7 +35,7 @@ impl HomeWarden {
             processes: self.family.pids().into_iter().map(process_status).collect(),
             calls: self.family.deputy.as_ref().map_or(0, Deputy::executed_calls),
             call_bytes: self.calls.forwarded_bytes,
-            effects: self.family.side_effects_since_move(),
+            effects: self.family.effectful_calls_since_move(),
             refused_calls: self.refused_calls(),
         }
     }

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use handoff::{Digest, HandoffReply, HandoffRequest, Incarnation};
+use handoff::{HandoffReply, HandoffRequest, Incarnation, StateDigest};
 use ipc_home::deputy::Deputy;
 use migration::process::limits::Limits;
-use migration::travel::image::{FamilyImage, Restrictions};
+use migration::travel::image::{BodyRestrictions, FamilyImage};
 use migration::travel::layout;
 use transport::Epoch;
 
@@ -156,7 +156,7 @@ impl HomeWarden {
     }
 
     /// Asks the guest to send the remaining memory and the family's image. Returns their digest.
-    async fn capture_at_guest(&mut self, guest: Incarnation, epoch: Epoch) -> Result<Digest, MoveError> {
+    async fn capture_at_guest(&mut self, guest: Incarnation, epoch: Epoch) -> Result<StateDigest, MoveError> {
         if self.handoff_state.is_coming_home() {
             self.suspend_deputies(guest)?;
         }
@@ -213,7 +213,7 @@ impl HomeWarden {
         &mut self,
         guest: Incarnation,
         epoch: Epoch,
-        digest: Digest,
+        digest: StateDigest,
     ) -> Result<(), MoveError> {
         let moving = self.current_move()?;
         let (family, transfer) = (moving.image.clone(), moving.transfer);
@@ -222,7 +222,7 @@ impl HomeWarden {
         let is_member = |pid: &_| self.family.deputy.as_ref().is_none_or(|deputy| deputy.is_alive(*pid));
         let pids =
             family.processes.iter().map(|process| Some(process.pid.to_local_at_home()).filter(is_member));
-        let restrictions = pids.map(|pid| Restrictions {
+        let restrictions = pids.map(|pid| BodyRestrictions {
             limits: pid.and_then(|pid| Limits::read(pid).ok()),
             read_only_ranges: pid.map(layout::read_only_ranges).unwrap_or_default(),
         });
@@ -255,7 +255,7 @@ impl HomeWarden {
     pub(super) fn on_running_at_guest(&mut self) {
         self.calls.kill_exited_bodies(self.guests.where_family_runs(&self.handoff_state));
         if let Some(target) = self.guests.call_reply_target(&self.handoff_state) {
-            self.calls.resend_to_all(target, &mut self.family);
+            self.calls.resend_to_threads(target, &mut self.family);
         }
         self.replay_deferred_calls();
     }

@@ -19,23 +19,23 @@ pub(super) struct Transfers {
     context: Rc<WardenContext>,
     events: EventSender,
     /// The memory transfer thread, once a transfer has needed it.
-    pub(super) thread: Option<PagesThreadHandle>,
+    pub(super) pages_thread: Option<PagesThreadHandle>,
     pub(super) progress: Arc<TransferProgress>,
     last_id: u64,
 }
 
 impl Transfers {
     pub(super) fn new(context: Rc<WardenContext>, events: EventSender) -> Transfers {
-        Transfers { context, events, thread: None, progress: Arc::default(), last_id: 0 }
+        Transfers { context, events, pages_thread: None, progress: Arc::default(), last_id: 0 }
     }
 
     /// Returns the memory transfer thread, and starts it if necessary.
     pub(super) fn ensure_thread(&mut self) -> io::Result<&PagesThreadHandle> {
-        let bulk = match self.thread.take() {
+        let bulk = match self.pages_thread.take() {
             Some(bulk) => bulk,
             None => self.start_thread()?,
         };
-        Ok(self.thread.insert(bulk))
+        Ok(self.pages_thread.insert(bulk))
     }
 
     fn start_thread(&self) -> io::Result<PagesThreadHandle> {
@@ -58,8 +58,8 @@ impl Transfers {
     }
 
     /// Stops receiving all memory transfers that have begun so far, and closes the files that they write to.
-    pub(super) fn close_incoming(&self) {
-        if let Some(bulk) = &self.thread {
+    pub(super) fn stop_receiving(&self) {
+        if let Some(bulk) = &self.pages_thread {
             bulk.ignore_transfers_before(self.last_id + 1);
         }
     }
@@ -72,7 +72,7 @@ impl Transfers {
         let mut reporter = JoinSet::new();
         reporter.spawn_local(async move {
             loop {
-                sleep(PROGRESS_INTERVAL).await;
+                sleep(PROGRESS_REPORT_INTERVAL).await;
                 let (round, bytes) = progress.round_and_bytes();
                 // Ignore the error if the agent has disconnected.
                 let _ = replies.send(FromWarden::Progress { round, bytes });
@@ -83,4 +83,4 @@ impl Transfers {
 }
 
 /// Interval between progress reports during a migration.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+const PROGRESS_REPORT_INTERVAL: Duration = Duration::from_secs(1);

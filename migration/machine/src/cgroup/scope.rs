@@ -42,7 +42,7 @@ pub(super) fn enter_new_scope() -> io::Result<()> {
         if Instant::now() > deadline {
             return Err(io::ErrorKind::TimedOut.into());
         }
-        thread::sleep(POLL_INTERVAL);
+        thread::sleep(SCOPE_POLL_INTERVAL);
     }
     Ok(())
 }
@@ -58,7 +58,7 @@ fn parent_slice(groups: &str) -> &str {
 
 /// Timeout for systemd. A migration waits for the scope, so an unresponsive systemd must not use up its time.
 const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(2);
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
+const SCOPE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 #[cfg(test)]
 mod tests {

@@ -50,7 +50,7 @@ impl MapLine {
 /// # Errors
 /// Fails if the file cannot be read or a line is malformed.
 pub fn maps(pid: impl KernelPid) -> io::Result<Vec<MapLine>> {
-    for _ in 0..READ_ATTEMPTS_MAX {
+    for _ in 0..MAPS_READ_ATTEMPTS {
         let maps = parse_maps(&read_text(format!("/proc/{pid}/maps"))?)?;
         if are_disjoint(&maps) {
             return Ok(maps);
@@ -155,7 +155,7 @@ const SYSV_INODE_BIT: u64 = 1 << 40;
 
 /// Maximum attempts to read a consistent `maps` file. Even if a program does nothing but split and merge mappings,
 /// fewer than 1 % of reads are inconsistent.
-const READ_ATTEMPTS_MAX: u32 = 20;
+const MAPS_READ_ATTEMPTS: u32 = 20;
 
 #[cfg(test)]
 mod tests {

@@ -18,7 +18,7 @@ pub struct Process {
     /// PID of the parent process.
     pub parent: u32,
     /// Process group ID.
-    pub group: u32,
+    pub pgid: u32,
     /// Command name, as in `/proc/PID/comm`.
     pub comm: String,
     /// Real, effective and saved user IDs.
@@ -32,7 +32,7 @@ pub struct Process {
     /// CPU time of the children that the process has waited for, in clock ticks.
     pub children_cpu_ticks: u64,
     /// Number of threads.
-    pub threads: u32,
+    pub thread_count: u32,
     /// Start time in clock ticks since boot.
     pub start_ticks: u64,
     /// Resident memory in bytes.
@@ -101,7 +101,7 @@ pub(crate) fn parse_process(pid: u32, stat: &str, status: &str) -> Option<Proces
     Some(Process {
         pid,
         parent: parse_stat_field(stat, PPID_FIELD)?,
-        group: parse_stat_field(stat, PGRP_FIELD)?,
+        pgid: parse_stat_field(stat, PGRP_FIELD)?,
         comm: stat.get(stat.find('(')? + 1..stat.rfind(')')?)?.to_owned(),
         uids: ids("Uid")?,
         gids: ids("Gid")?,
@@ -109,7 +109,7 @@ pub(crate) fn parse_process(pid: u32, stat: &str, status: &str) -> Option<Proces
             .is_none_or(|set| set.bytes().any(|digit| digit != b'0')),
         cpu_ticks: ticks(UTIME_FIELD)?.saturating_add(ticks(STIME_FIELD)?),
         children_cpu_ticks: ticks(CUTIME_FIELD)?.saturating_add(ticks(CSTIME_FIELD)?),
-        threads: parse_stat_field(stat, NUM_THREADS_FIELD)?,
+        thread_count: parse_stat_field(stat, NUM_THREADS_FIELD)?,
         start_ticks: ticks(START_TIME_FIELD)?,
         rss_bytes: bytes("VmRSS"),
         anon_bytes: bytes("RssAnon"),

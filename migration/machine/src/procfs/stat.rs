@@ -84,7 +84,7 @@ pub(super) fn is_kernel_thread(pid: impl KernelPid) -> bool {
 
 /// Returns the age of a process, given its start time in clock ticks since boot.
 #[must_use]
-pub fn age(start_ticks: u64) -> Option<Duration> {
+pub fn process_age(start_ticks: u64) -> Option<Duration> {
     let now = Duration::from_nanos(u64::try_from(clock::boottime_ns().ok()?).ok()?);
     now.checked_sub(Duration::from_millis(start_ticks.checked_mul(1000 / TICKS_PER_S)?))
 }

@@ -9,7 +9,7 @@ fn a_hostile_name_does_not_shift_the_fields() {
     let status = "Name:\tx\nUid:\t1000\t1001\t1002\t1000\nGid:\t7\t8\t7\t7\nVmSize:\t9 kB\nVmRSS:\t 12 kB\n";
     let process = parse_process(7, stat, status).unwrap();
     assert_eq!(process.comm, "a) R 9 (\n");
-    assert_eq!((process.cpu_ticks, process.threads, process.start_ticks), (110, 3, 12345));
+    assert_eq!((process.cpu_ticks, process.thread_count, process.start_ticks), (110, 3, 12345));
     assert_eq!(process.parent, 1);
     assert_eq!((process.rss_bytes, process.uids), (12 * 1024, [1000, 1001, 1002]));
     assert!(!process.belongs_to(1000) && !process.zombie && !process.has_no_memory);
@@ -40,7 +40,7 @@ fn a_process_with_a_non_utf8_name_is_read() {
 #[test]
 fn the_own_process_is_found_and_an_invalid_pid_is_not() {
     let own = process(std::process::id()).unwrap();
-    assert!(own.rss_bytes > 0 && own.threads > 0 && !own.has_no_memory);
+    assert!(own.rss_bytes > 0 && own.thread_count > 0 && !own.has_no_memory);
     assert!(command_line(&own).contains("machine"));
     assert!(processes().iter().any(|process| process.pid == own.pid));
     assert_eq!(network_namespace(own.pid).unwrap(), network_namespace(0).unwrap());
@@ -48,8 +48,8 @@ fn the_own_process_is_found_and_an_invalid_pid_is_not() {
     let own = process(std::process::id()).unwrap();
     assert!(is_alive(own.pid, own.start_ticks));
     assert!(!is_alive(own.pid, own.start_ticks + 1) && !is_alive(u32::MAX, own.start_ticks));
-    assert!(age(own.start_ticks).unwrap() < Duration::from_secs(3600));
-    assert_eq!(age(u64::MAX / 20), None);
+    assert!(process_age(own.start_ticks).unwrap() < Duration::from_secs(3600));
+    assert_eq!(process_age(u64::MAX / 20), None);
 }
 
 #[test]

@@ -5,13 +5,13 @@ use rustix::process::{self, DumpableBehavior, Resource, Rlimit, getrlimit, setrl
 use super::{Errno, check};
 
 /// A resource and the value to limit it to (setrlimit(2)).
-pub type Limit = (Resource, u64);
+pub type RlimitSetting = (Resource, u64);
 
 /// Lowers both the soft and the hard limit of one of this process's resources.
 ///
 /// # Errors
 /// The errno of setrlimit(2); EPERM for a value above the hard limit.
-pub fn set_limit((resource, value): Limit) -> Result<(), Errno> {
+pub fn set_limit((resource, value): RlimitSetting) -> Result<(), Errno> {
     Ok(setrlimit(resource, Rlimit { current: Some(value), maximum: Some(value) })?)
 }
 
@@ -19,7 +19,7 @@ pub fn set_limit((resource, value): Limit) -> Result<(), Errno> {
 ///
 /// # Errors
 /// The errno of setrlimit(2).
-pub fn set_soft_limit((resource, value): Limit) -> Result<(), Errno> {
+pub fn set_soft_limit((resource, value): RlimitSetting) -> Result<(), Errno> {
     let maximum = getrlimit(resource).maximum;
     Ok(setrlimit(resource, Rlimit { current: Some(value.min(maximum.unwrap_or(u64::MAX))), maximum })?)
 }

@@ -13,7 +13,7 @@ use super::untrusted::UntrustedFd;
 #[derive(Debug)]
 pub struct ReceivedMessage {
     /// Number of bytes written to the buffer.
-    pub bytes: usize,
+    pub data_len: usize,
     /// The passed descriptors, close-on-exec.
     pub descriptors: Vec<UntrustedFd>,
     /// The sender's credentials, if the socket has `SO_PASSCRED`.
@@ -26,7 +26,7 @@ impl ReceivedMessage {
     /// [Attributes](UntrustedFd::charge_to_user) the received descriptors to a user, so that closing them can delay
     /// only that user's other closes.
     #[must_use]
-    pub fn charge_to_user(self, uid: u32) -> ReceivedMessage {
+    pub fn attribute_fds_to(self, uid: u32) -> ReceivedMessage {
         let descriptors = self.descriptors.into_iter().map(|fd| fd.charge_to_user(uid)).collect();
         ReceivedMessage { descriptors, ..self }
     }
@@ -38,9 +38,9 @@ impl ReceivedMessage {
 /// # Errors
 /// The errno of recvmsg(2); `EMSGSIZE` if the message was truncated, `EMFILE` if its descriptors were.
 pub fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8], peek: bool) -> io::Result<ReceivedMessage> {
-    let (mut received, flags) = receive_with_flags(socket, buffer, peek, CONTROL_BYTES)?;
+    let (mut received, flags) = receive_with_flags(socket, buffer, peek, CMSG_BUFFER_BYTES)?;
     if let Some(sender) = received.sender {
-        received = received.charge_to_user(sender.uid);
+        received = received.attribute_fds_to(sender.uid);
     }
     match (received, flags) {
         (_, flags) if flags & libc::MSG_TRUNC != 0 => Err(io::Error::from_raw_os_error(libc::EMSGSIZE)),
@@ -55,8 +55,8 @@ pub fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8], peek: bool) -> io::Res
 /// # Errors
 /// The errno of recvmsg(2).
 pub fn receive_bytes(socket: BorrowedFd<'_>, buffer: &mut [u8], uid: u32) -> io::Result<usize> {
-    receive_with_flags(socket, buffer, false, CONTROL_BYTES)
-        .map(|(received, _)| received.charge_to_user(uid).bytes)
+    receive_with_flags(socket, buffer, false, CMSG_BUFFER_BYTES)
+        .map(|(received, _)| received.attribute_fds_to(uid).data_len)
 }
 
 /// Returns the user who has sent the next message to a socket with `SO_PASSCRED`, without receiving its descriptors.
@@ -76,14 +76,14 @@ fn receive_with_flags(
     peek: bool,
     control_bytes: usize,
 ) -> io::Result<(ReceivedMessage, libc::c_int)> {
-    let mut control = [0u64; CONTROL_BYTES / 8];
+    let mut control = [0u64; CMSG_BUFFER_BYTES / 8];
     let mut address = [0u8; SOCKADDR_BYTES as usize];
     let mut slice = IoSliceMut::new(buffer);
     // SAFETY: a plain C structure, for which all zeroes mean that nothing is given.
     let mut message: libc::msghdr = unsafe { mem::zeroed() };
     (message.msg_iov, message.msg_iovlen) = ((&raw mut slice).cast(), 1);
     (message.msg_control, message.msg_controllen) =
-        (control.as_mut_ptr().cast(), control_bytes.min(CONTROL_BYTES));
+        (control.as_mut_ptr().cast(), control_bytes.min(CMSG_BUFFER_BYTES));
     (message.msg_name, message.msg_namelen) = (address.as_mut_ptr().cast(), SOCKADDR_BYTES);
     let flags = libc::MSG_DONTWAIT | libc::MSG_CMSG_CLOEXEC | if peek { libc::MSG_PEEK } else { 0 };
     // SAFETY: every pointer in the header is to a local of the length beside it.
@@ -91,7 +91,7 @@ fn receive_with_flags(
     let bytes = usize::try_from(count).map_err(|_| io::Error::last_os_error())?;
     let path = address.get(size_of::<libc::sa_family_t>()..message.msg_namelen as usize).unwrap_or_default();
     let mut received =
-        ReceivedMessage { bytes, descriptors: Vec::new(), sender: None, address: path.to_vec() };
+        ReceivedMessage { data_len: bytes, descriptors: Vec::new(), sender: None, address: path.to_vec() };
     // SAFETY: the kernel has written whole control messages, each as long as its header says, and nobody else owns the
     // descriptors in them.
     unsafe {
@@ -129,7 +129,7 @@ pub fn set_peek_offset(socket: BorrowedFd<'_>, offset: i32) -> io::Result<()> {
 }
 
 /// Size of the control buffer: enough for the maximum of 253 descriptors, credentials and a security label.
-const CONTROL_BYTES: usize = 1536;
+const CMSG_BUFFER_BYTES: usize = 1536;
 
 /// Size of a `sockaddr_un` plus the NUL that the kernel appends to a path of maximum length.
 const SOCKADDR_BYTES: libc::socklen_t = 111;

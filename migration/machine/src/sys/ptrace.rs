@@ -134,7 +134,7 @@ impl SigInfo {
 
     /// Returns the payload of a queued signal (`si_value` as an integer, at offset 24 on x86_64).
     #[must_use]
-    pub fn value(&self) -> i32 {
+    pub fn si_value(&self) -> i32 {
         self.i32_at(24)
     }
 
@@ -159,7 +159,7 @@ pub struct RseqArea {
 /// The way in which a stopped task is resumed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
-pub enum Resume {
+pub enum ResumeMode {
     /// Run until the next event.
     Cont = libc::PTRACE_CONT,
     /// Run until the next system call entry or exit.
@@ -171,7 +171,7 @@ pub enum Resume {
 }
 
 /// The ptrace options of every tracee of homing: stops for new tasks, exec and seccomp, and `PTRACE_O_TRACESYSGOOD`.
-pub const BASE_OPTIONS: u64 = (libc::PTRACE_O_TRACESYSGOOD
+pub const BASE_PTRACE_OPTIONS: u64 = (libc::PTRACE_O_TRACESYSGOOD
     | libc::PTRACE_O_TRACECLONE
     | libc::PTRACE_O_TRACEFORK
     | libc::PTRACE_O_TRACEVFORK
@@ -224,7 +224,7 @@ pub fn interrupt(tid: LocalPid) -> Result<(), Errno> {
 ///
 /// # Errors
 /// The errno of ptrace(2).
-pub fn resume(tid: LocalPid, how: Resume, signal: i32) -> Result<(), Errno> {
+pub fn resume(tid: LocalPid, how: ResumeMode, signal: i32) -> Result<(), Errno> {
     ptrace(how as u32, tid, 0, u64::from(signal.unsigned_abs())).map(drop)
 }
 
@@ -365,7 +365,7 @@ pub fn set_signal_info(tid: LocalPid, info: &SigInfo) -> Result<(), Errno> {
 
 /// One of the two queues of pending signals that a thread receives from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Queue {
+pub enum SignalQueue {
     /// Signals sent to this thread.
     Thread,
     /// Signals sent to the whole process.
@@ -377,8 +377,8 @@ pub enum Queue {
 ///
 /// # Errors
 /// The errno of ptrace(2).
-pub fn pending_signals(tid: LocalPid, queue: Queue, count_max: usize) -> Result<Vec<SigInfo>, Errno> {
-    let flags = u32::from(queue == Queue::Process);
+pub fn pending_signals(tid: LocalPid, queue: SignalQueue, count_max: usize) -> Result<Vec<SigInfo>, Errno> {
+    let flags = u32::from(queue == SignalQueue::Process);
     let mut found = Vec::new();
     while found.len() < count_max {
         let args = libc::ptrace_peeksiginfo_args { off: found.len() as u64, flags, nr: 1 };

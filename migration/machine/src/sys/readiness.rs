@@ -39,7 +39,7 @@ pub fn register_untrusted(fd: UntrustedFd, writes: bool) -> io::Result<AsyncFd<U
 ///
 /// # Errors
 /// When it cannot be polled.
-pub fn register_shared(fd: Arc<UntrustedFd>) -> io::Result<AsyncFd<Arc<UntrustedFd>>> {
+pub fn register_shared_fd(fd: Arc<UntrustedFd>) -> io::Result<AsyncFd<Arc<UntrustedFd>>> {
     // SAFETY: the Arc keeps the descriptor open and the same for as long as the AsyncFd owns it.
     unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) }.map_err(Into::into)
 }

@@ -35,7 +35,7 @@ pub enum NotificationReply {
 
 /// `SECCOMP_FILTER_FLAG_NEW_LISTENER | SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV`. Without the second flag, a signal can
 /// cause two notifications for one call, which would then be executed twice.
-pub const LISTENER_FLAGS: u64 = 1 << 3 | 1 << 5;
+pub const NEW_LISTENER_FLAGS: u64 = 1 << 3 | 1 << 5;
 
 /// `SECCOMP_FILTER_FLAG_TSYNC | SECCOMP_FILTER_FLAG_TSYNC_ESRCH`: a further filter is for all threads, or the call
 /// fails.

@@ -13,7 +13,7 @@ pub const fn bit(number: i32) -> u64 {
 }
 
 /// The real-time signals. They are queued in order, while pending instances of other signals are merged.
-pub const REAL_TIME: u64 = u64::MAX << 31;
+pub const RT_SIGNALS: u64 = u64::MAX << 31;
 
 /// The signals that are ignored by default. Setting their action to the default discards pending ones, even if it was
 /// the default already.
@@ -40,7 +40,7 @@ pub fn is_catchable(number: i32) -> bool {
 
 /// Returns whether a signal is in a set; false for an invalid signal number.
 #[must_use]
-pub fn is_in(set: u64, number: i32) -> bool {
+pub fn in_set(set: u64, number: i32) -> bool {
     (1..=64).contains(&number) && set & bit(number) != 0
 }
 
@@ -107,7 +107,7 @@ pub fn tgkill(pid: LocalPid, tid: LocalPid, signal: i32) -> Result<(), Errno> {
 ///
 /// # Errors
 /// The errno of rt_sigqueueinfo(2).
-pub fn queue(pid: LocalPid, tid: Option<LocalPid>, signal: i32, value: i32) -> Result<(), Errno> {
+pub fn sigqueue(pid: LocalPid, tid: Option<LocalPid>, signal: i32, value: i32) -> Result<(), Errno> {
     let mut info = SigInfo([0; 128]);
     info.0[0..4].copy_from_slice(&signal.to_ne_bytes());
     info.0[8..12].copy_from_slice(&libc::SI_QUEUE.to_ne_bytes());

@@ -19,7 +19,7 @@ pub fn get(socket: BorrowedFd<'_>, option: i32, value: &mut [u8]) -> Result<u32,
 
 /// Makes `sendmsg` fail with EPERM for peers that send descriptors to this Unix socket, or to the connections of this
 /// listener. Does nothing before Linux 6.16, so the caller must still cope with descriptors that arrive.
-pub fn refuse_descriptors(socket: BorrowedFd<'_>) {
+pub fn refuse_passed_fds(socket: BorrowedFd<'_>) {
     let _ = set_int(socket, SO_PASSRIGHTS, 0);
 }
 

@@ -35,7 +35,7 @@ pub fn stub_executable() -> Result<OwnedFd, Errno> {
         Err(rustix::io::Errno::ACCESS) => return create_stub_on_tmpfs(),
         memfd => File::from(memfd?),
     };
-    file.write_all(&stub_image())?;
+    file.write_all(&stub_elf_bytes())?;
     Ok(file.into())
 }
 
@@ -45,7 +45,7 @@ fn create_stub_on_tmpfs() -> Result<OwnedFd, Errno> {
     fsconfig_create(&context)?;
     let root = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
     let writable = openat(&root, c"body", OFlags::CREATE | OFlags::WRONLY | OFlags::CLOEXEC, Mode::RWXU)?;
-    File::from(writable).write_all(&stub_image())?;
+    File::from(writable).write_all(&stub_elf_bytes())?;
     // Reopen it read-only: a file that is open for writing cannot be executed (ETXTBSY).
     Ok(openat(&root, c"body", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?)
 }
@@ -134,7 +134,7 @@ fn close_range(first: u32, last: u32) -> Result<(), Errno> {
 
 /// Builds the stub's ELF64 file: the header, one PT_LOAD (r-x) at `STUB_ADDRESS`, and the code `mov eax, 34; syscall;
 /// jmp back`.
-fn stub_image() -> Vec<u8> {
+fn stub_elf_bytes() -> Vec<u8> {
     let mut image = Vec::with_capacity(256);
     let code: [u8; 9] = [0xb8, 34, 0, 0, 0, 0x0f, 0x05, 0xeb, 0xf7];
     image.extend_from_slice(&[0x7f, b'E', b'L', b'F', 2, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0]);

@@ -7,7 +7,7 @@ use super::{Errno, check, check_new_fd, kernel};
 
 /// The purpose of a userfaultfd, which determines the features to enable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
+pub enum UffdUse {
     /// The userfaultfd only tracks which pages are written.
     TrackWrites,
     /// Tracking writes and serving missing pages, with an event for each fork.
@@ -19,7 +19,7 @@ pub enum Purpose {
 #[repr(u64)]
 pub enum RegisterMode {
     /// Write tracking.
-    Writes = MODE_WP,
+    WriteProtect = MODE_WP,
     /// Missing-page faults and write tracking.
     MissingAndWrites = MODE_WP | MODE_MISSING,
 }
@@ -64,8 +64,8 @@ pub fn map_unpopulated(bytes: usize) -> &'static mut [u8] {
 ///
 /// # Errors
 /// Returns the errno of the ioctl: EINVAL if the kernel lacks a feature.
-pub fn enable_features(fd: BorrowedFd<'_>, purpose: Purpose) -> Result<(), Errno> {
-    let forks = if purpose == Purpose::ServePages { FEATURE_FORK } else { 0 };
+pub fn enable_features(fd: BorrowedFd<'_>, purpose: UffdUse) -> Result<(), Errno> {
+    let forks = if purpose == UffdUse::ServePages { FEATURE_FORK } else { 0 };
     let tracking = if kernel::has_async_write_tracking() { FEATURE_WP_ASYNC } else { 0 };
     request_features(fd, FEATURE_WP | forks | tracking)
 }

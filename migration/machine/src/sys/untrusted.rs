@@ -102,14 +102,14 @@ pub fn has_close_backlog() -> bool {
 /// The files of one user that are being closed.
 #[derive(Default)]
 struct CloseQueue {
-    waiting: Vec<OwnedFd>,
-    threads: usize,
+    fds_to_close: Vec<OwnedFd>,
+    closer_threads: usize,
     backlog_since: Option<Instant>,
 }
 
 impl CloseQueue {
-    fn set_threads(&mut self, threads: usize) {
-        self.threads = threads;
+    fn set_closer_threads(&mut self, threads: usize) {
+        self.closer_threads = threads;
         let since = self.backlog_since;
         self.backlog_since = (threads >= BACKLOG_THREADS_MIN).then(|| since.unwrap_or_else(Instant::now));
     }
@@ -126,20 +126,20 @@ fn close_file(file: OwnedFd, user: Option<u32>) {
     let next = move || {
         let mut all = close_queues();
         let own = all.get_mut(&user)?;
-        let file = own.waiting.pop();
-        own.set_threads(own.threads - usize::from(file.is_none()));
-        if own.threads == 0 {
+        let file = own.fds_to_close.pop();
+        own.set_closer_threads(own.closer_threads - usize::from(file.is_none()));
+        if own.closer_threads == 0 {
             all.remove(&user);
         }
         file
     };
     let mut all = close_queues();
     let own = all.entry(user).or_default();
-    own.waiting.push(file);
-    if own.threads < CLOSER_THREADS_MAX
+    own.fds_to_close.push(file);
+    if own.closer_threads < CLOSER_THREADS_MAX
         && spawn_closer_thread(move || std::iter::from_fn(next).for_each(drop)).is_ok()
     {
-        own.set_threads(own.threads + 1);
+        own.set_closer_threads(own.closer_threads + 1);
     }
 }
 
@@ -170,7 +170,7 @@ fn close_via_thread_exit(sockets: Vec<OwnedFd>) {
         drop(copying);
         let _ = closed.recv();
     });
-    let _ = copied.recv_timeout(FD_COPY_TIMEOUT);
+    let _ = copied.recv_timeout(CLOSER_FD_COPY_TIMEOUT);
     drop(sockets);
     drop(closing);
 }
@@ -193,7 +193,7 @@ fn spawn_closer_thread(work: impl FnOnce() + Send + 'static) -> std::io::Result<
 
 /// Timeout for a helper thread to get its own copies of the sockets that are being closed. Unsharing its descriptor
 /// table closes copies of other descriptors, which may block.
-const FD_COPY_TIMEOUT: Duration = Duration::from_secs(1);
+const CLOSER_FD_COPY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of threads that close one user's files in the background. The threads belong to root, so the rlimits
 /// of the user who blocks them do not apply.

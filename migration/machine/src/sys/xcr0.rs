@@ -4,7 +4,7 @@ use std::arch::x86_64::{__cpuid, _xgetbv};
 
 /// Returns the state components that the kernel has enabled for programs (XCR0). Without XSAVE these are x87 and SSE.
 #[must_use]
-pub fn enabled_components() -> u64 {
+pub fn enabled_xfeatures() -> u64 {
     if __cpuid(1).ecx & OSXSAVE == 0 {
         return X87_AND_SSE;
     }

@@ -25,7 +25,7 @@ use super::hierarchy::{Hierarchy, delegated_hierarchy};
 pub enum Delegation {
     /// The systemd unit for guest processes is active and has a delegated cgroup subtree. Holds the text of
     /// `/proc/PID/cgroup` with which the unit's process was started.
-    Unit(String),
+    SystemdUnit(String),
     /// systemd manages the cgroups and has delegated none. homing creates cgroups near its own all the same, because
     /// guest processes without limits would be worse than cgroups that systemd may undo.
     NotDelegated,
@@ -38,7 +38,7 @@ impl Delegation {
     #[must_use]
     pub fn current() -> Delegation {
         match fs::read_to_string(DELEGATION_FILE) {
-            Ok(groups) => Delegation::Unit(groups),
+            Ok(groups) => Delegation::SystemdUnit(groups),
             Err(_) if is_systemd_booted() => Delegation::NotDelegated,
             Err(_) => Delegation::NoSystemd,
         }

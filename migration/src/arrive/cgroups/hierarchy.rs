@@ -35,7 +35,7 @@ pub(super) fn hierarchies_with(delegation: &Delegation) -> Vec<Hierarchy> {
 /// process's `/proc/PID/cgroup`.
 fn choose_hierarchy(mount: &str, own: &str, delegation: &Delegation) -> Option<Hierarchy> {
     match delegation {
-        Delegation::Unit(groups) => delegated_hierarchy(mount, groups),
+        Delegation::SystemdUnit(groups) => delegated_hierarchy(mount, groups),
         Delegation::NotDelegated | Delegation::NoSystemd => undelegated_hierarchy(mount, own),
     }
 }
@@ -158,12 +158,12 @@ mod tests {
         assert_eq!(found(Delegation::NotDelegated), found(Delegation::NoSystemd));
         let expected =
             Hierarchy { exit_cgroup: unit.join("idle"), parent: unit, controllers: vec!["memory", "pids"] };
-        assert_eq!(found(Delegation::Unit("0::/homing-guests.service\n".into())), Some(expected));
+        assert_eq!(found(Delegation::SystemdUnit("0::/homing-guests.service\n".into())), Some(expected));
     }
 
     #[test]
     fn in_version_1_only_delegated_controllers_are_used() {
-        let unit = Delegation::Unit("8:pids:/homing-guests.service\n4:memory:/system.slice\n".into());
+        let unit = Delegation::SystemdUnit("8:pids:/homing-guests.service\n4:memory:/system.slice\n".into());
         let found = |mount| choose_hierarchy(mount, OWN, &unit).map(|found| found.parent);
         let pids = found("31 20 0:28 / /pids rw - cgroup none rw,pids");
         assert_eq!(pids, Some("/pids/homing-guests.service".into()));

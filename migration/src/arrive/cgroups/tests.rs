@@ -53,7 +53,7 @@ fn a_family_over_its_memory_limit_is_killed_and_counted() {
         Command::new("dd").args(["if=/dev/zero", "of=/dev/null", "bs=1G", "count=1"]).status().unwrap();
     assert_eq!(status.signal(), Some(9), "{status}");
     assert_eq!(groups.oom_kills(), 1);
-    remove_stale();
+    remove_stale_cgroups();
     assert!(dirs.iter().all(|dir| dir.exists()), "a cgroup that still contains a process was removed");
     cgroup_exit.leave();
     assert!(dirs.iter().all(|dir| !dir.exists()), "{dirs:?}");

@@ -8,7 +8,7 @@ use machine::pid::LocalPid;
 use machine::sys::fds;
 use machine::sys::namespaces;
 
-use super::{InitError, step_error};
+use super::{InitError, setup_error};
 
 /// Reports to the parent process that the current step of setting up a family's namespaces has succeeded.
 ///
@@ -16,7 +16,7 @@ use super::{InitError, step_error};
 /// Fails if the other process has closed the socket.
 pub(super) fn send_success(socket: BorrowedFd<'_>) -> Result<(), InitError> {
     fds::send(socket, &[SUCCESS_BYTE], None)
-        .map_err(step_error("sending a status report to the parent process"))
+        .map_err(setup_error("sending a status report to the parent process"))
 }
 
 /// Sends the error text if `result` is an error, and returns the exit status for this process.
@@ -37,7 +37,7 @@ pub(super) fn wait_for_success(
     what: &'static str,
 ) -> Result<(), InitError> {
     let mut message = [0; ERROR_BYTES_MAX];
-    match fds::receive(socket, &mut message).map_err(step_error(what))? {
+    match fds::receive(socket, &mut message).map_err(setup_error(what))? {
         (1, _) if message[0] == SUCCESS_BYTE => Ok(()),
         (0, _) => Err(InitError::Helper(format!("{what}: {}", describe_exit(child)))),
         (length, _) => Err(InitError::Helper(String::from_utf8_lossy(&message[..length]).into_owned())),

@@ -29,7 +29,7 @@ memory = mmap.mmap(-1, 1 << 16); memory[:] = b'x' * len(memory)
 for _ in range(2): os.fork() or sys.exit(os.read(0, 1))
 print(end='x', flush=True); os.read(0, 1)",
     );
-    let mut sharers = SharingGroup::for_process(LocalPid::new(child.id())).unwrap();
+    let mut sharers = MemorySharers::for_process(LocalPid::new(child.id())).unwrap();
     assert_eq!(
         (sharers.pids[0], sharers.pids.len(), sharers.obstacles().len()),
         (LocalPid::new(child.id()), 3, 0)
@@ -37,8 +37,8 @@ print(end='x', flush=True); os.read(0, 1)",
     assert_eq!((sharers.shared_bytes(), sharers.add_new_members().unwrap()), (1 << 16, false));
     assert_eq!(
         (
-            clone_vm::find_sibling(LocalPid::new(child.id())).unwrap(),
-            clone_vm::find_child_sibling(LocalPid::new(child.id()))
+            clone_vm::find_vm_sharer(LocalPid::new(child.id())).unwrap(),
+            clone_vm::find_child_vm_sharer(LocalPid::new(child.id()))
         ),
         (None, None)
     );
@@ -54,7 +54,7 @@ memory = mmap.mmap(-1, 1 << 16)
 os.fork() or sys.exit(os.read(0, 1))
 print(end='x', flush=True); os.read(0, 1)",
     );
-    let mut sharers = SharingGroup::for_process(LocalPid::new(child.id())).unwrap();
+    let mut sharers = MemorySharers::for_process(LocalPid::new(child.id())).unwrap();
     assert!(!sharers.shares_memory());
     std::io::Write::write_all(child.stdin.as_mut().unwrap(), b"x").unwrap();
     std::io::Read::read_exact(child.stdout.as_mut().unwrap(), &mut [0]).unwrap();
@@ -72,7 +72,7 @@ os.fork() or sys.exit(os.read(0, 1))
 memory = mmap.mmap(file, 1 << 16)
 print(end='x', flush=True); os.read(0, 1)",
     );
-    let sharers = SharingGroup::for_process(LocalPid::new(child.id())).unwrap();
+    let sharers = MemorySharers::for_process(LocalPid::new(child.id())).unwrap();
     assert_eq!(sharers.pids, [LocalPid::new(child.id())]);
     let obstacles = sharers.obstacles();
     assert!(obstacles.iter().any(|it| it.contains("open as a file")), "{obstacles:?}");
@@ -88,15 +88,15 @@ libc, stack = ctypes.CDLL(None), ctypes.create_string_buffer(1 << 16)
 libc.clone(libc.getchar, ctypes.byref(stack, 1 << 15), 0x100 | 17, None)
 print(end='x', flush=True); os.wait()",
     );
-    let found = clone_vm::find_child_sibling(LocalPid::new(child.id()));
-    assert!(found.is_some() && found == clone_vm::find_sibling(LocalPid::new(child.id())).unwrap());
+    let found = clone_vm::find_child_vm_sharer(LocalPid::new(child.id()));
+    assert!(found.is_some() && found == clone_vm::find_vm_sharer(LocalPid::new(child.id())).unwrap());
     stop(child);
 }
 
 #[test]
 fn an_ordinary_process_is_alone() {
     let child = python("import os; print(end='x', flush=True); os.read(0, 1)");
-    let sharers = SharingGroup::for_process(LocalPid::new(child.id())).unwrap();
+    let sharers = MemorySharers::for_process(LocalPid::new(child.id())).unwrap();
     assert_eq!((sharers.pids.len(), sharers.shares_memory(), sharers.obstacles().len()), (1, false, 0));
     stop(child);
 }

@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use machine::procfs::MapLine;
 use machine::sys::ptrace::Registers;
 
-use super::{RIP_OFFSET, RSP_OFFSET, RecoveryArea};
+use super::{RecoveryArea, SAVED_RIP_OFFSET, SAVED_RSP_OFFSET};
 use crate::leave::freeze::FrozenProcess;
 use crate::numbers::read_u64;
 use crate::process::memory::read_words;
@@ -55,8 +55,8 @@ impl RecoveryArea {
 
     /// Returns the position at which the area's recovery code resumes the thread.
     fn resume_position(&self) -> io::Result<ThreadPosition> {
-        let [rip] = read_words(&self.memory, self.addr + RIP_OFFSET as u64)?;
-        let [rsp] = read_words(&self.memory, self.addr + RSP_OFFSET as u64)?;
+        let [rip] = read_words(&self.memory, self.start + SAVED_RIP_OFFSET as u64)?;
+        let [rsp] = read_words(&self.memory, self.start + SAVED_RSP_OFFSET as u64)?;
         Ok(ThreadPosition { rip, rsp })
     }
 

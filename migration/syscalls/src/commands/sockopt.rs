@@ -3,30 +3,30 @@
 //! The rows of the two system calls describe the value: for every option it is a buffer of the length that the program
 //! passes.
 
-use crate::at_home::Reach;
+use crate::at_home::Scope;
 
 /// A row of the socket option table: an option, and the resources at home that it can affect.
 #[derive(Debug)]
 struct SocketOption {
     level: u32,
-    code: u32,
-    reach: Reach,
+    optname: u32,
+    scope: Scope,
 }
 
 /// Returns the resources at home that the socket option in `args` can affect. An option that is not in the table is
 /// assumed to affect anything.
 #[must_use]
-pub fn reach(args: &[u64; 6]) -> Reach {
+pub fn scope(args: &[u64; 6]) -> Scope {
     let wanted = (super::low_32_bits(args[1]), super::low_32_bits(args[2]));
-    let found = OPTIONS.binary_search_by_key(&wanted, |option| (option.level, option.code));
-    found.map_or(Reach::Anything, |at| OPTIONS[at].reach)
+    let found = OPTIONS.binary_search_by_key(&wanted, |option| (option.level, option.optname));
+    found.map_or(Scope::Anything, |at| OPTIONS[at].scope)
 }
 
 /// Returns whether this is a listed option whose value contains pointers that the kernel follows.
 #[must_use]
 pub fn value_has_pointers(args: &[u64; 6]) -> bool {
     let wanted = (super::low_32_bits(args[1]), super::low_32_bits(args[2]));
-    OPTIONS.iter().any(|option| (option.level, option.code) == wanted && option.reach == Reach::Anything)
+    OPTIONS.iter().any(|option| (option.level, option.optname) == wanted && option.scope == Scope::Anything)
 }
 
 /// Defines the socket option table from rows `level option name => reach;`. `reach` names the resources at home that
@@ -34,7 +34,7 @@ pub fn value_has_pointers(args: &[u64; 6]) -> bool {
 macro_rules! options {
     ($($level:literal $code:literal $name:ident => $reach:ident;)*) => {
         const OPTIONS: &[SocketOption] =
-            &[$(SocketOption { level: $level, code: $code, reach: Reach::$reach }),*];
+            &[$(SocketOption { level: $level, optname: $code, scope: Scope::$reach }),*];
         $(const _: () = assert!(libc::$name == $code, "a socket option's number differs from its libc constant");)*
     };
 }
@@ -121,7 +121,7 @@ const _: () = {
     while at < OPTIONS.len() {
         let (before, after) = (&OPTIONS[at - 1], &OPTIONS[at]);
         assert!(
-            before.level < after.level || before.level == after.level && before.code < after.code,
+            before.level < after.level || before.level == after.level && before.optname < after.optname,
             "options are not sorted by level and number, or one is listed twice"
         );
         at += 1;
@@ -134,8 +134,8 @@ mod tests {
 
     #[test]
     fn only_options_limited_to_their_socket_have_reach_open() {
-        let reach_for = |level, code| reach(&[0, level, code, 0, 0, 0]);
+        let reach_for = |level, code| scope(&[0, level, code, 0, 0, 0]);
         let [linger, zero_copy, nonsense] = [reach_for(1, 13), reach_for(6, 35), reach_for(4242, 4242)];
-        assert_eq!((linger, zero_copy, nonsense), (Reach::OwnState, Reach::Anything, Reach::Anything));
+        assert_eq!((linger, zero_copy, nonsense), (Scope::OwnState, Scope::Anything, Scope::Anything));
     }
 }

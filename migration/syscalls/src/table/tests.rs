@@ -44,7 +44,7 @@ fn names_are_unique() {
 
 #[test]
 fn calls_that_expose_the_guest_node_are_never_local() {
-    let locals: Vec<_> = calls().filter(|row| row.class == Class::Local).map(|row| row.name).collect();
+    let locals: Vec<_> = calls().filter(|row| row.runs_at == Route::Local).map(|row| row.name).collect();
     for name in
         ["openat", "socket", "connect", "kill", "mount", "execve", "bpf", "unshare", "read", "uname", "ioctl"]
     {
@@ -55,10 +55,10 @@ fn calls_that_expose_the_guest_node_are_never_local() {
 
 #[test]
 fn representative_calls_have_the_expected_class() {
-    let class = |nr| row(nr).unwrap().class;
-    assert_eq!(class(0), Class::Home);
-    assert_eq!(class(9), Class::Special(Special::Mmap));
-    assert_eq!(class(202), Class::Local);
-    assert_eq!(class(101), Class::ComesHome(libc::ENOSYS));
-    assert_eq!(class(156), Class::Refuse(libc::ENOSYS));
+    let class = |nr| row(nr).unwrap().runs_at;
+    assert_eq!(class(0), Route::Home);
+    assert_eq!(class(9), Route::Special(Special::Mmap));
+    assert_eq!(class(202), Route::Local);
+    assert_eq!(class(101), Route::ComesHome(libc::ENOSYS));
+    assert_eq!(class(156), Route::Refuse(libc::ENOSYS));
 }

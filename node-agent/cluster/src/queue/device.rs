@@ -4,7 +4,7 @@
 //! release must reach the same result. A device is therefore stored as a resource limit that the kernel does not have.
 //! A home that does not know the number skips it, and keeps the output as if no path were given.
 
-use super::{Bytes, ExecEnvironment, JobSpec, ResourceLimit};
+use super::{ExecEnvironment, JobSpec, OsBytes, ResourceLimit};
 
 /// The device paths to which all tasks of an array may write their output. Jobs store an index into this list, so
 /// entries are only appended.
@@ -34,7 +34,7 @@ impl JobSpec {
     /// Returns the job's paths for standard output and standard error, including those that
     /// [`JobSpec::encode_devices_as_rlimits`] has encoded as resource limits.
     #[must_use]
-    pub fn output_paths(&self) -> [Option<Bytes>; 2] {
+    pub fn output_paths(&self) -> [Option<OsBytes>; 2] {
         let ExecEnvironment { stdout, stderr, limits, .. } = &self.setting;
         let device = |resource: u32| {
             let index = limits.iter().find(|limit| limit.resource == resource)?.hard?;

@@ -287,7 +287,7 @@ fn task_bytes_max(count: u32) -> usize {
 /// `count` tasks.
 fn end_reason_bytes_max(count: u32) -> usize {
     (END_REASON_BYTES_PER_JOB / count.max(1) as usize)
-        .clamp(END_REASON_LIMIT_RANGE.0, END_REASON_LIMIT_RANGE.1)
+        .clamp(END_REASON_BYTES_RANGE.0, END_REASON_BYTES_RANGE.1)
 }
 
 impl FromStr for TaskId {
@@ -304,7 +304,7 @@ const END_REASON_BYTES_PER_JOB: usize = 32 * 1024;
 
 /// Lower and upper bound of the size limit for the text that says why one task has ended. Such texts can get long,
 /// because dependent jobs quote why the first one was cancelled.
-const END_REASON_LIMIT_RANGE: (usize, usize) = (40, 400);
+const END_REASON_BYTES_RANGE: (usize, usize) = (40, 400);
 
 /// Bytes that a job takes in the replicated state, without its description and tasks.
 const JOB_OVERHEAD_BYTES: usize = 128;

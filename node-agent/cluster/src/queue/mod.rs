@@ -44,9 +44,9 @@ pub use device::SHAREABLE_OUTPUT_PATHS;
 pub use job::{
     AttemptEnd, CANCELLED_EXIT_CODE, Job, JobOwner, TIME_LIMIT_EXIT_CODE, Task, TaskId, TaskState,
 };
-pub use reserve::{QueueUsage, leaves_reserves_free};
+pub use reserve::{QueueUsage, leaves_reserved_capacity};
 pub use spec::check_name;
-pub use spec::{Bytes, Dependency, ExecEnvironment, Home, JobSpec, ProgramSpec, ResourceLimit, Restart};
+pub use spec::{Dependency, ExecEnvironment, Home, JobSpec, OsBytes, ProgramSpec, ResourceLimit, Restart};
 pub use spec_error::SpecError;
 
 /// All jobs that are stored in the replicated state.

@@ -55,7 +55,7 @@ impl Queue {
 /// Returns whether user `uid` may occupy `own` of the job queue when all users together occupy `all`. The last part of
 /// the queue is reserved for users with few jobs, and for root.
 #[must_use]
-pub fn leaves_reserves_free(uid: u32, own: QueueUsage, all: QueueUsage) -> bool {
+pub fn leaves_reserved_capacity(uid: u32, own: QueueUsage, all: QueueUsage) -> bool {
     let reserve = match uid {
         0 => QueueUsage::default(),
         _ if own.is_within(LIGHT_USER_USAGE_MAX) => ROOT_RESERVE,
@@ -81,10 +81,10 @@ mod tests {
     fn the_last_sixth_of_48_mib_is_for_users_who_have_little() {
         let usage = |bytes| QueueUsage { jobs: 1, bytes };
         let (much, little) = (usage(1 << 20), usage(1 << 10));
-        assert!(leaves_reserves_free(1000, much, usage(40 << 20)));
-        assert!(!leaves_reserves_free(1000, much, usage((40 << 20) + 1)));
-        assert!(leaves_reserves_free(1000, little, usage((40 << 20) + 1)));
-        assert!(leaves_reserves_free(0, much, usage(48 << 20)));
-        assert!(!leaves_reserves_free(0, much, usage((48 << 20) + 1)));
+        assert!(leaves_reserved_capacity(1000, much, usage(40 << 20)));
+        assert!(!leaves_reserved_capacity(1000, much, usage((40 << 20) + 1)));
+        assert!(leaves_reserved_capacity(1000, little, usage((40 << 20) + 1)));
+        assert!(leaves_reserved_capacity(0, much, usage(48 << 20)));
+        assert!(!leaves_reserved_capacity(0, much, usage((48 << 20) + 1)));
     }
 }

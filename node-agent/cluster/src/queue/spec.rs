@@ -9,7 +9,7 @@ use super::spec_error::SpecError;
 use super::{DEFAULT_PRIORITY, DEPENDENCIES_MAX, JOB_NAME_BYTES_MAX, PRIORITY_MAX, RETRIES_MAX};
 
 /// A path, argument or environment string, as raw bytes.
-pub type Bytes = Vec<u8>;
+pub type OsBytes = Vec<u8>;
 
 /// The description of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,15 +48,15 @@ pub struct JobSpec {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExecEnvironment {
     /// The working directory.
-    pub dir: Bytes,
+    pub dir: OsBytes,
     /// File to use as standard input; `/dev/null` if unset.
-    pub stdin: Option<Bytes>,
+    pub stdin: Option<OsBytes>,
     /// File to write standard output to. If unset, homing stores the output.
-    pub stdout: Option<Bytes>,
+    pub stdout: Option<OsBytes>,
     /// File to write standard error to. If unset, homing stores the output.
-    pub stderr: Option<Bytes>,
+    pub stderr: Option<OsBytes>,
     /// The complete set of environment variables.
-    pub env: Vec<(Bytes, Bytes)>,
+    pub env: Vec<(OsBytes, OsBytes)>,
     /// File mode creation mask, as in umask(2).
     pub umask: u32,
     /// Resource limits of the submitting process, as in setrlimit(2).
@@ -67,9 +67,9 @@ pub struct ExecEnvironment {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProgramSpec {
     /// A program with its arguments, the same for each task.
-    Command(Vec<Bytes>),
+    Command(Vec<OsBytes>),
     /// One shell command line for each task of the array.
-    Lines(Vec<Bytes>),
+    Lines(Vec<OsBytes>),
 }
 
 /// A dependency on a job that must finish first.
@@ -149,7 +149,7 @@ impl JobSpec {
 
     /// Creates a description that runs `command` in `dir` at `home`, with defaults for everything else.
     #[must_use]
-    pub fn new(command: Vec<Bytes>, dir: Bytes, home: Home) -> JobSpec {
+    pub fn new(command: Vec<OsBytes>, dir: OsBytes, home: Home) -> JobSpec {
         JobSpec {
             name: None,
             program: ProgramSpec::Command(command),
@@ -243,7 +243,7 @@ impl JobSpec {
         if let Some((key, _)) = env.iter().find(|(key, _)| key.is_empty() || key.contains(&b'=')) {
             return Err(SpecError::InvalidEnvName(String::from_utf8_lossy(key).into_owned()));
         }
-        let is_shared = |path: &&Bytes| !path.windows(2).any(|two| two == b"%a");
+        let is_shared = |path: &&OsBytes| !path.windows(2).any(|two| two == b"%a");
         if self.array.is_some() && [stdout, stderr].into_iter().flatten().any(|path| is_shared(&path)) {
             return Err(SpecError::TasksShareOutputFile);
         }
@@ -254,7 +254,7 @@ impl JobSpec {
 impl ExecEnvironment {
     /// Creates an environment in `dir` with no input, no variables, and output that homing stores.
     #[must_use]
-    pub fn in_dir(dir: Bytes) -> ExecEnvironment {
+    pub fn in_dir(dir: OsBytes) -> ExecEnvironment {
         ExecEnvironment {
             dir,
             stdin: None,

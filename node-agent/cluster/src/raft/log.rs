@@ -46,9 +46,9 @@ impl MemoryLog {
             self.entries.retain(|entry| entry.index > start.0);
             self.cached_snapshot = None;
         }
-        if let Some(first) = batch.append.first() {
+        if let Some(first) = batch.new_entries.first() {
             self.entries.retain(|entry| entry.index < first.index);
-            self.entries.extend(batch.append.iter().map(entry_to_raft));
+            self.entries.extend(batch.new_entries.iter().map(entry_to_raft));
         }
         if let Some(hard) = &batch.hard_state {
             self.hard_state = hard.clone();

@@ -63,7 +63,7 @@ mod voters;
 
 pub use output::{CommittedEntry, FatalError, RaftOutput};
 pub use snapshot::{bootstrap_batch, decode_state};
-pub use voters::{CAUGHT_UP_LAG_MAX, ServerStatus};
+pub use voters::{CAUGHT_UP_LAG_ENTRIES, ServerStatus};
 
 /// The Raft state machine of one server.
 #[derive(derive_more::Debug)]
@@ -231,7 +231,7 @@ impl RaftCore {
                 out.committed.clear();
             }
             self.apply_committed(ready.take_committed_entries(), &mut out)?;
-            batch.append = ready.entries().iter().map(entry_from_raft).collect();
+            batch.new_entries = ready.entries().iter().map(entry_from_raft).collect();
             // A new commit index alone need not be persisted, because it is learned again. It is written with any other
             // change, so that a server that acknowledges the end of a joint configuration cannot forget its start.
             if let Some(hard_state) = ready.hs() {
@@ -271,7 +271,7 @@ impl RaftCore {
         for entry in entries {
             let index = entry.index;
             let undecodable =
-                |error: Box<dyn Error>| FatalError::Undecodable { index, reason: error.to_string() };
+                |error: Box<dyn Error>| FatalError::UndecodableData { index, reason: error.to_string() };
             out.committed.push(self.apply_entry(&entry).map_err(undecodable)?);
         }
         Ok(())

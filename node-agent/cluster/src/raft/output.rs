@@ -39,7 +39,7 @@ pub enum FatalError {
     #[error(
         "cannot decode Raft log entry {index} ({reason}); is this node's homing version older than the others'?"
     )]
-    Undecodable {
+    UndecodableData {
         /// Log index of the entry.
         index: u64,
         /// The decoding error.

@@ -73,13 +73,13 @@ pub fn bootstrap_batch(id: u64, state: &State) -> Result<WriteBatch, FatalError>
 /// Decodes the replicated state from the snapshot taken at `index`.
 ///
 /// # Errors
-/// [`FatalError::Undecodable`] if the state is malformed or belongs to another index.
+/// [`FatalError::UndecodableData`] if the state is malformed or belongs to another index.
 pub fn decode_state(index: u64, encoded: &[u8]) -> Result<State, FatalError> {
     let state: State = transport::wire::decode_large(encoded)
-        .map_err(|error| FatalError::Undecodable { index, reason: error.to_string() })?;
+        .map_err(|error| FatalError::UndecodableData { index, reason: error.to_string() })?;
     if state.applied() != index {
         let reason = format!("snapshot at index {index} contains the state at index {}", state.applied());
-        return Err(FatalError::Undecodable { index, reason });
+        return Err(FatalError::UndecodableData { index, reason });
     }
     Ok(state)
 }

@@ -55,7 +55,7 @@ impl RaftCore {
         let servers = self.state.membership.servers().map(|(id, _)| raft_id(id)).collect();
         let last = self.node.store().last_stored_index();
         let caught_up = self.node.raft.prs().iter().filter(|(id, progress)| {
-            let is_caught_up = progress.matched + CAUGHT_UP_LAG_MAX >= last;
+            let is_caught_up = progress.matched + CAUGHT_UP_LAG_ENTRIES >= last;
             **id == leader || (is_caught_up && progress.state == ProgressState::Replicate)
         });
         LeaderView { leader, conf, servers, caught_up: caught_up.map(|(id, _)| *id).collect(), alive }
@@ -96,4 +96,4 @@ impl RaftCore {
 const VOTER_TIMEOUT_TICKS: u64 = 300;
 
 /// Maximum number of entries by which a learner may lag and still be promoted to voter.
-pub const CAUGHT_UP_LAG_MAX: u64 = 100;
+pub const CAUGHT_UP_LAG_ENTRIES: u64 = 100;

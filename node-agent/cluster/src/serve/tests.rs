@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::SystemTime;
 
 use tokio::sync::watch;
-use transport::channel::Channel;
+use transport::channel::StreamKind;
 use transport::endpoint::{AgentEndpoint, Connection};
 use transport::identity::CertificateAuthority;
 use transport::version::Versions;
@@ -39,7 +39,7 @@ impl Follower {
         let (inputs, driver_inputs) = mpsc::channel(1);
         let context =
             ServerContext { handle, driver_inputs: inputs, committed_entries: broadcast::channel(1).0 };
-        let (mut sender, from_server) = to_server.open(Channel::Cluster).await.unwrap();
+        let (mut sender, from_server) = to_server.open(StreamKind::Cluster).await.unwrap();
         sender.send(&ConsensusMessage::FollowLog, &[]).await.unwrap();
         let (_, to_follower, from_follower) = to_node.accept().await.unwrap();
         tokio::spawn(serve(node.0, to_follower, from_follower, Some(context)));
@@ -81,7 +81,7 @@ async fn installed_snapshot_reaches_subscribers() {
     state.set_applied_index(7);
     state_sender.send_replace(Arc::new(state));
     let driver_inputs = timeout(TEST_TIMEOUT, driver_inputs.recv()).await;
-    let Ok(Some(RaftInput::Status(reply))) = driver_inputs else {
+    let Ok(Some(RaftInput::StatusRequest(reply))) = driver_inputs else {
         panic!("the driver received no status request")
     };
     reply.send(status_with_live_leader()).unwrap();

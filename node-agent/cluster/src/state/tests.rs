@@ -3,7 +3,7 @@ use transport::NodeId;
 use super::*;
 use crate::drain::Drain;
 use crate::queue::{Home, JobOwner, JobSpec, Submission, TaskId};
-use crate::request::DEDUP_WINDOW;
+use crate::request::DEDUP_WINDOW_ENTRIES;
 
 fn drain(node: u8) -> Command {
     let drain = Drain { since_unix_s: 1, deadline_unix_s: None };
@@ -24,7 +24,7 @@ fn duplicate_proposal_returns_the_original_result() {
     state.apply(1, proposal(1, 0, drain(1))).unwrap();
     state.apply(2, proposal(2, 0, undrain(1))).unwrap();
     state.apply(3, proposal(1, 0, drain(1))).unwrap();
-    assert_eq!(state.drains, Drains::default());
+    assert_eq!(state.drains, DrainingNodes::default());
     assert_eq!(state.applied(), 3);
     let unknown = Command::Membership(membership::Command::RevokeToken { id: [9; 4] });
     let refused = Err(Refused::Membership(membership::Refused::UnknownToken));
@@ -37,25 +37,25 @@ fn duplicate_proposal_returns_the_original_result() {
 fn retry_after_the_dedup_window_is_rejected() {
     let mut state = State::default();
     state.apply(1, proposal(1, 0, drain(1))).unwrap();
-    for index in 2..=DEDUP_WINDOW + 2 {
+    for index in 2..=DEDUP_WINDOW_ENTRIES + 2 {
         state.apply(index, proposal(u128::from(index), index - 1, undrain(1))).unwrap();
     }
     // The result has left the deduplication window, so the retry is rejected instead of applied.
     assert_eq!(state.outcome(&ProposalId::from_number(1, 0)), None);
-    assert_eq!(state.apply(DEDUP_WINDOW + 3, proposal(1, 0, drain(1))), Err(Refused::RetriedTooLate));
-    assert_eq!(state.drains, Drains::default());
+    assert_eq!(state.apply(DEDUP_WINDOW_ENTRIES + 3, proposal(1, 0, drain(1))), Err(Refused::RetriedTooLate));
+    assert_eq!(state.drains, DrainingNodes::default());
 }
 
 #[test]
 fn duplicate_is_never_applied_at_the_window_boundary() {
-    for gap in [DEDUP_WINDOW - 1, DEDUP_WINDOW, DEDUP_WINDOW + 1] {
+    for gap in [DEDUP_WINDOW_ENTRIES - 1, DEDUP_WINDOW_ENTRIES, DEDUP_WINDOW_ENTRIES + 1] {
         let mut state = State::default();
         state.apply(1, proposal(1, 0, drain(1))).unwrap();
         for index in 2..1 + gap {
             state.apply(index, proposal(u128::from(index), index - 1, undrain(1))).unwrap();
         }
         let _ = state.apply(1 + gap, proposal(1, 0, drain(1)));
-        assert_eq!(state.drains, Drains::default(), "{gap}");
+        assert_eq!(state.drains, DrainingNodes::default(), "{gap}");
     }
 }
 

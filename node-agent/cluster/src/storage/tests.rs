@@ -22,8 +22,8 @@ fn storage_matches_the_in_memory_model() {
     let (mut model, mut disk) = (StoredLog::default(), LogStorage::create(&path, &initial_batch()).unwrap());
     model.apply_batch(&initial_batch());
     let batches = [
-        WriteBatch { append: (2..=9).map(|index| entry(index, 1)).collect(), ..WriteBatch::default() },
-        WriteBatch { append: (5..=6).map(|index| entry(index, 2)).collect(), ..WriteBatch::default() },
+        WriteBatch { new_entries: (2..=9).map(|index| entry(index, 1)).collect(), ..WriteBatch::default() },
+        WriteBatch { new_entries: (5..=6).map(|index| entry(index, 2)).collect(), ..WriteBatch::default() },
         WriteBatch {
             compact_through: Some((3, 1)),
             hard_state: Some(StoredHardState { term: 2, vote: 9, commit: 5 }),
@@ -38,7 +38,7 @@ fn storage_matches_the_in_memory_model() {
                 conf: VoterConfig::default(),
                 state: vec![0; 2 << 20],
             }),
-            append: vec![entry(21, 3)],
+            new_entries: vec![entry(21, 3)],
             hard_state: None,
         },
     ];
@@ -94,7 +94,7 @@ fn truncated_or_overwritten_log_is_rejected() {
     let path = dir.path().join("log");
     let mut disk = LogStorage::create(&path, &initial_batch()).unwrap();
     for index in 2..50 {
-        disk.write(&WriteBatch { append: vec![entry(index, 1)], ..WriteBatch::default() }).unwrap();
+        disk.write(&WriteBatch { new_entries: vec![entry(index, 1)], ..WriteBatch::default() }).unwrap();
     }
     drop(disk);
     let contents = std::fs::read(&path).unwrap();
@@ -111,7 +111,7 @@ fn a_flipped_bit_is_detected_or_harmless() {
     let path = dir.path().join("log");
     let mut disk = LogStorage::create(&path, &initial_batch()).unwrap();
     for index in 2..200 {
-        disk.write(&WriteBatch { append: vec![entry(index, 1)], ..WriteBatch::default() }).unwrap();
+        disk.write(&WriteBatch { new_entries: vec![entry(index, 1)], ..WriteBatch::default() }).unwrap();
     }
     // Test both the file as left by a crash and as left by a clean shutdown.
     let crashed = std::fs::read(&path).unwrap();

@@ -13,7 +13,7 @@
 use bytes::{Buf, BufMut};
 use foca::{Codec, Header, Member, Message, ProbeNumber, State};
 use policy::balance::NodeNumber;
-use policy::gossip::MESSAGE_BYTES;
+use policy::gossip::MESSAGE_BYTES_MAX;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use transport::wire::{self, WireError};
@@ -34,7 +34,7 @@ pub struct Datagram {
 #[derive(Debug, thiserror::Error)]
 pub enum DatagramError {
     /// The datagram exceeds the maximum size.
-    #[error("SWIM datagram of {0} bytes exceeds the limit of {MESSAGE_BYTES}")]
+    #[error("SWIM datagram of {0} bytes exceeds the limit of {MESSAGE_BYTES_MAX}")]
     TooLong(usize),
     /// The datagram belongs to another version or protocol.
     #[error("SWIM datagram does not start with version {VERSION:#x}")]
@@ -62,7 +62,7 @@ impl Datagram {
     /// # Errors
     /// Fails if `bytes` are not a well-formed datagram of this version.
     pub fn decode(bytes: &[u8]) -> Result<Datagram, DatagramError> {
-        if bytes.len() > MESSAGE_BYTES {
+        if bytes.len() > MESSAGE_BYTES_MAX {
             return Err(DatagramError::TooLong(bytes.len()));
         }
         let mut rest = bytes.strip_prefix(&VERSION.to_le_bytes()).ok_or(DatagramError::WrongVersion)?;
@@ -91,7 +91,7 @@ impl Datagram {
             bytes.put_u16(u16::try_from(self.updates.len()).map_err(|_| DatagramError::BadLength)?);
             self.updates.iter().try_for_each(|update| WireCodec.encode_member(update, &mut bytes))?;
         }
-        if bytes.len() > MESSAGE_BYTES { Err(DatagramError::TooLong(bytes.len())) } else { Ok(bytes) }
+        if bytes.len() > MESSAGE_BYTES_MAX { Err(DatagramError::TooLong(bytes.len())) } else { Ok(bytes) }
     }
 
     /// Returns the sender that the header names.
@@ -216,7 +216,7 @@ const HEADER_BYTES: usize = 28;
 const UPDATE_BYTES: usize = 11;
 
 /// Maximum number of bytes that `foca` may write: the datagram size minus the version.
-pub(super) const FOCA_PAYLOAD_BYTES: usize = MESSAGE_BYTES - size_of_val(&VERSION);
+pub(super) const FOCA_PAYLOAD_BYTES: usize = MESSAGE_BYTES_MAX - size_of_val(&VERSION);
 
 #[cfg(test)]
 mod tests {

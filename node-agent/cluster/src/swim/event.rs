@@ -10,7 +10,7 @@ use super::datagram::Datagram;
 #[derive(Clone, Debug)]
 pub enum Event<'a> {
     /// The current member list, which may include this node. All other nodes are forgotten.
-    Members(&'a [NodeNumber]),
+    MemberList(&'a [NodeNumber]),
     /// The clock has advanced, so that timers of the failure detector may be due.
     Tick {
         /// Current time.

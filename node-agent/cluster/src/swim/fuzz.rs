@@ -5,7 +5,7 @@ use std::time::Duration;
 use foca::{Header, Member, Message, State};
 use fuzzing::{codec, target};
 use policy::balance::NodeNumber;
-use policy::gossip::MESSAGE_BYTES;
+use policy::gossip::MESSAGE_BYTES_MAX;
 
 use super::{Action, Datagram, Event, MemberId, Swim};
 
@@ -25,7 +25,7 @@ fn datagram(message: Message<MemberId>) -> Datagram {
 fn feed_detector(hostile: Datagram) {
     let members = [1, 2, 3, 4].map(NodeNumber);
     let mut swim = Swim::new(member_id(1), Duration::ZERO, 1);
-    let mut actions = swim.step(Event::Members(&members));
+    let mut actions = swim.step(Event::MemberList(&members));
     for datagram in [datagram(Message::Gossip), hostile] {
         actions.extend(swim.step(Event::Received { now: Duration::ZERO, datagram }));
     }
@@ -35,7 +35,7 @@ fn feed_detector(hostile: Datagram) {
     for action in actions {
         match action {
             Action::Send { bytes, .. } => {
-                assert!(bytes.len() <= MESSAGE_BYTES && Datagram::decode(&bytes).is_ok())
+                assert!(bytes.len() <= MESSAGE_BYTES_MAX && Datagram::decode(&bytes).is_ok())
             }
             Action::Died(node) => assert!(members.contains(&node)),
         }
@@ -63,7 +63,7 @@ fn fuzz_swim_datagrams() {
         messages.map(|(name, message)| (name, datagram(message).encode().unwrap())).to_vec()
     };
     let mut read = codec(Datagram::decode, Datagram::encode);
-    target!("watch").valid_inputs(valid).length_max(2 * MESSAGE_BYTES).run(|input| {
+    target!("watch").valid_inputs(valid).length_max(2 * MESSAGE_BYTES_MAX).run(|input| {
         if let Ok(datagram) = Datagram::decode(input) {
             feed_detector(datagram);
         }

@@ -34,7 +34,7 @@ use policy::balance::{NodeNumber, Random};
 use datagram::WireCodec;
 pub use datagram::{Datagram, DatagramError, VERSION};
 pub use member_id::MemberId;
-use params::{PROBE_PERIOD, config, suspicion_timeout};
+use params::{PROBE_PERIOD, foca_config, suspicion_timeout};
 
 /// The SWIM failure detector of one node.
 #[derive(derive_more::Debug)]
@@ -48,7 +48,7 @@ pub struct Swim {
     foca_output: AccumulatingRuntime<MemberId>,
     /// Pending timers, by due time on the `virtual_time` clock and then by order of creation.
     alarms: BTreeMap<(Duration, u64), Alarm>,
-    alarm_sequence: u64,
+    next_alarm_number: u64,
     /// The failure detector's clock. It follows the node's clock, but skips periods in which the node was paused.
     virtual_time: Duration,
     /// The node's monotonic clock at the latest event.
@@ -72,13 +72,13 @@ impl Swim {
     #[must_use]
     pub fn new(me: MemberId, now: Duration, seed: u64) -> Swim {
         let mut random = Random::new(seed);
-        let foca = Foca::new(me, config(0), Random::new(random.next_bits()), WireCodec);
+        let foca = Foca::new(me, foca_config(0), Random::new(random.next_bits()), WireCodec);
         let mut swim = Swim {
             foca,
             members: Vec::new(),
             foca_output: AccumulatingRuntime::new(),
             alarms: BTreeMap::new(),
-            alarm_sequence: 0,
+            next_alarm_number: 0,
             virtual_time: now,
             last_real_time: now,
             last_datagram_at: now,
@@ -112,7 +112,7 @@ impl Swim {
     /// Handles an event and returns the resulting actions. This is the only method that changes the state.
     pub fn step(&mut self, event: Event<'_>) -> Vec<Action> {
         match event {
-            Event::Members(members) => self.set_members(members),
+            Event::MemberList(members) => self.set_members(members),
             Event::Tick { now } => {
                 self.advance_clock(now);
                 self.fire_due_alarms();
@@ -178,7 +178,7 @@ impl Swim {
             log_foca_error(self.foca.apply_many(std::iter::once(dead), false, &mut self.foca_output));
             log_foca_error(self.foca.handle_timer(Timer::RemoveDown(*member.id()), &mut self.foca_output));
         }
-        log_foca_error(self.foca.set_config(config(self.members.len())));
+        log_foca_error(self.foca.set_config(foca_config(self.members.len())));
     }
 
     /// Announces this node to a random member that is not known to be alive: a new node, a restarted one, or one on the
@@ -237,8 +237,8 @@ impl Swim {
     }
 
     fn set_alarm(&mut self, alarm: Alarm, after: Duration) {
-        self.alarm_sequence += 1;
-        self.alarms.insert((self.virtual_time + after, self.alarm_sequence), alarm);
+        self.next_alarm_number += 1;
+        self.alarms.insert((self.virtual_time + after, self.next_alarm_number), alarm);
     }
 
     fn schedule_foca_timers(&mut self) {

@@ -19,7 +19,7 @@ pub(super) fn suspicion_timeout(others: usize) -> Duration {
 }
 
 /// Returns the `foca` configuration for a cluster with `others` other nodes.
-pub(super) fn config(others: usize) -> Config {
+pub(super) fn foca_config(others: usize) -> Config {
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "at most 97")]
     let transmissions = (3.0 * log2_cluster_size(others)).ceil() as u8;
     Config {
@@ -60,7 +60,7 @@ mod tests {
     #[test]
     fn suspicion_timeout_grows_with_cluster_size() {
         let params = |nodes: usize| {
-            let config = config(nodes - 1);
+            let config = foca_config(nodes - 1);
             (config.suspect_to_down_after.as_secs(), config.max_transmissions.get())
         };
         assert_eq!([1, 3, 15, 16].map(params), [(4, 3), (4, 6), (4, 12), (5, 13)]);

@@ -175,7 +175,7 @@ fn removed_member_is_forgotten() {
     net.nodes[3] = None;
     net.members.pop();
     for node in net.nodes[..3].iter_mut().flatten() {
-        node.step(Event::Members(&net.members));
+        node.step(Event::MemberList(&net.members));
         assert_eq!(node.liveness(NodeNumber(3)), None);
     }
     net.run(30 * SECOND);

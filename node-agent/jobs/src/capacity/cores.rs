@@ -109,7 +109,7 @@ pub(super) enum CoresTakenFrom {
     /// The cores count against the task's home, because no node had enough free cores.
     OvercommittedHome,
     /// No node was chosen for the task's cores, because it needs none or has no choice of node.
-    NoChoice,
+    NoNodeChosen,
 }
 
 /// Subtracts one task's needs from the free capacity: its memory at its home, and its cores at its home or else at the
@@ -117,7 +117,7 @@ pub(super) enum CoresTakenFrom {
 pub(super) fn subtract_task(home: NodeId, spec: &JobSpec, nodes: &mut [NodeCapacity]) -> CoresTakenFrom {
     let needed = i64::from(spec.cpus);
     let Some(home_index) = nodes.iter().position(|node| node.id == home) else {
-        return CoresTakenFrom::NoChoice;
+        return CoresTakenFrom::NoNodeChosen;
     };
     let home = &mut nodes[home_index];
     home.memory_reserved_bytes = home.memory_reserved_bytes.saturating_add(spec.memory_bytes);
@@ -129,10 +129,10 @@ pub(super) fn subtract_task(home: NodeId, spec: &JobSpec, nodes: &mut [NodeCapac
     // A task of an unreachable home uses no cores of the other nodes.
     if needed == 0 || is_immobile || !home.is_reachable {
         home.cores_free -= needed;
-        return CoresTakenFrom::NoChoice;
+        return CoresTakenFrom::NoNodeChosen;
     }
     let at_home = (home.cores_free >= needed).then_some(home_index);
-    let preferred = at_home.filter(|_| home.lets_tasks_stay(spec));
+    let preferred = at_home.filter(|_| home.can_run_tasks_locally(spec));
     let others =
         nodes.iter().enumerate().filter(|(_, node)| node.accepts_tasks(spec) && node.cores_free >= needed);
     let elsewhere = others.min_by_key(|(_, node)| (node.cores_free, node.id)).map(|(index, _)| index);

@@ -73,7 +73,7 @@ async fn let_child_exec(
     let send = |message, fd| fds::send(socket.as_fd(), message, fd).map_err(io::Error::from);
     send(program::STDOUT_FD_MESSAGE, Some(out_end.as_fd()))
         .and_then(|()| send(program::STDERR_FD_MESSAGE, Some(err_end.as_fd())))
-        .and_then(|()| send(program::START_MESSAGE, None))
+        .and_then(|()| send(program::EXEC_PERMIT_MESSAGE, None))
         .map_err(not_started_because("cannot send the start message to the program's process"))?;
     drop((out_end, err_end));
     // The time limit already applies, because the program may never start: its input can be a FIFO that no process

@@ -26,7 +26,7 @@ pub(super) struct Supervisor {
 /// The reason why the whole process tree must be terminated.
 enum StopReason {
     /// The job's parent found that the time limit has passed or that a migrated process was lost.
-    TimeLimitOrLoss(AttemptEnd),
+    TimeLimitOrProcessLost(AttemptEnd),
     /// The agent has requested the stop. It terminates the processes itself, but may die before it finishes.
     RequestedByAgent,
 }
@@ -61,7 +61,7 @@ impl Supervisor {
             }
         };
         match stop {
-            Some(StopReason::TimeLimitOrLoss(end)) => {
+            Some(StopReason::TimeLimitOrProcessLost(end)) => {
                 tree::terminate(&self.program).await;
                 return end;
             }
@@ -103,7 +103,7 @@ impl Supervisor {
         }
         let lost = losses.first_reason().map(|reason| AttemptEnd::Lost { reason });
         let is_late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
-        lost.or(is_late.then_some(AttemptEnd::TimeLimit)).map(StopReason::TimeLimitOrLoss)
+        lost.or(is_late.then_some(AttemptEnd::TimeLimit)).map(StopReason::TimeLimitOrProcessLost)
     }
 }
 

@@ -5,16 +5,16 @@ use serde::{Deserialize, Serialize};
 use super::load::NodeNumber;
 
 /// Network distance between nodes.
-pub trait Distance {
+pub trait NodeRtt {
     /// Returns the measured round-trip time between two nodes, in seconds.
     fn rtt_s(&self, a: NodeNumber, b: NodeNumber) -> f64;
 }
 
-/// A [`Distance`] with the same round-trip time, in seconds, between all nodes.
+/// A [`NodeRtt`] with the same round-trip time, in seconds, between all nodes.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct UniformDistance(pub f64);
+pub struct UniformRtt(pub f64);
 
-impl Distance for UniformDistance {
+impl NodeRtt for UniformRtt {
     fn rtt_s(&self, _: NodeNumber, _: NodeNumber) -> f64 {
         self.0
     }
@@ -50,24 +50,24 @@ impl Affinity<'_> {
     /// Returns the seconds that one CPU-second takes on `node`, including waits for calls and messages. This is 1 if
     /// all are local.
     #[must_use]
-    pub fn network_slowdown_at(&self, node: NodeNumber, distance: &impl Distance) -> f64 {
+    pub fn network_slowdown_at(&self, node: NodeNumber, distance: &impl NodeRtt) -> f64 {
         let wait = |to: NodeNumber, per_cpu_s: f64| {
             if to == node { 0.0 } else { per_cpu_s.max(0.0) * distance.rtt_s(node, to).max(RTT_MIN_S) }
         };
-        let peers = self.peers.iter().take(PEERS_MAX);
+        let peers = self.peers.iter().take(MESSAGE_PEERS_MAX);
         let messages: f64 = peers.map(|peer| wait(peer.node, peer.messages_per_cpu_s)).sum();
         1.0 + wait(self.home, self.calls_per_cpu_s) + messages
     }
 
     /// Returns whether the process, when on `node`, spends much of its time waiting for forwarded calls.
-    pub(crate) fn is_forwarding_bound(&self, node: NodeNumber, distance: &impl Distance) -> bool {
+    pub(crate) fn is_forwarding_bound(&self, node: NodeNumber, distance: &impl NodeRtt) -> bool {
         node != self.home
             && self.calls_per_cpu_s * distance.rtt_s(node, self.home).max(RTT_MIN_S) > FORWARDING_BOUND_WAIT_S
     }
 
     /// Returns the process's home and the nodes of its peers, which are always considered as migration targets.
     pub fn home_and_peer_nodes(&self) -> impl Iterator<Item = NodeNumber> + '_ {
-        std::iter::once(self.home).chain(self.peers.iter().take(PEERS_MAX).map(|peer| peer.node))
+        std::iter::once(self.home).chain(self.peers.iter().take(MESSAGE_PEERS_MAX).map(|peer| peer.node))
     }
 }
 
@@ -78,7 +78,7 @@ const RTT_MIN_S: f64 = 50e-6;
 const FORWARDING_BOUND_WAIT_S: f64 = 0.5;
 
 /// Maximum number of a process's communication peers that the balancer considers. The caller sorts the busiest first.
-pub const PEERS_MAX: usize = 8;
+pub const MESSAGE_PEERS_MAX: usize = 8;
 
 #[cfg(test)]
 mod tests {
@@ -88,12 +88,12 @@ mod tests {
     fn calls_and_messages_take_time_only_across_nodes() {
         let peers = [MessagePeer { node: NodeNumber(2), messages_per_cpu_s: 1000.0 }];
         let affinity = Affinity { home: NodeNumber(1), calls_per_cpu_s: 20_000.0, peers: &peers };
-        let distance = UniformDistance(100e-6);
+        let distance = UniformRtt(100e-6);
         assert!((affinity.network_slowdown_at(NodeNumber(1), &distance) - 1.1).abs() < 1e-9);
         assert!((affinity.network_slowdown_at(NodeNumber(2), &distance) - 3.0).abs() < 1e-9);
         assert!((affinity.network_slowdown_at(NodeNumber(3), &distance) - 3.1).abs() < 1e-9);
         assert!(
-            (affinity.network_slowdown_at(NodeNumber(2), &UniformDistance(0.0)) - 2.0).abs() < 1e-9,
+            (affinity.network_slowdown_at(NodeNumber(2), &UniformRtt(0.0)) - 2.0).abs() < 1e-9,
             "the round-trip time must have a lower bound"
         );
     }

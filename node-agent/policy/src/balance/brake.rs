@@ -21,12 +21,12 @@ impl MigrationDamper {
         self.migration_times.push_back(now);
     }
 
-    /// Returns the number of migrations away from this node within [`Tunables::churn_window`]. The number is gossiped
+    /// Returns the number of migrations away from this node within [`Tunables::rate_window`]. The number is gossiped
     /// to other nodes.
     #[must_use]
     pub fn recent_migrations(&self, now: Duration, tunables: &Tunables) -> u8 {
         let recent =
-            self.migration_times.iter().filter(|at| now.saturating_sub(**at) < tunables.churn_window).count();
+            self.migration_times.iter().filter(|at| now.saturating_sub(**at) < tunables.rate_window).count();
         u8::try_from(recent).unwrap_or(u8::MAX)
     }
 
@@ -35,7 +35,7 @@ impl MigrationDamper {
     pub fn benefit_min_s(&self, now: Duration, others: impl Iterator<Item = u8>, tunables: &Tunables) -> f64 {
         let own = (f64::from(self.recent_migrations(now, tunables)), 1.0);
         let (moves, nodes) = others.fold(own, |sum, moves| (sum.0 + f64::from(moves), sum.1 + 1.0));
-        let per_s = moves / nodes / tunables.churn_window.as_secs_f64();
+        let per_s = moves / nodes / tunables.rate_window.as_secs_f64();
         let factor = if per_s > tunables.migration_rate_max_per_s { 2.0 } else { 1.0 };
         factor * tunables.benefit_min_s
     }

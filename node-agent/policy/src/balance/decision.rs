@@ -93,7 +93,7 @@ const RANKING_COST_MIN_S: f64 = 0.02;
 
 /// The reason and the figures behind the decision to migrate a process.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Decision {
+pub struct MigrationDecision {
     /// Reason why a migration was considered.
     pub cause: Cause,
     /// Load of the node on which the process runs.
@@ -101,18 +101,18 @@ pub struct Decision {
     /// Load of the target, as known to the source.
     pub target: LoadSummary,
     /// Load that the target itself reported.
-    pub target_reported: LoadSummary,
+    pub target_reported_load: LoadSummary,
     /// The migration's benefit and cost, as estimated by the source node.
     pub source_estimate: Estimate,
     /// The migration's benefit and cost, as estimated by the target node.
     pub target_estimate: Estimate,
 }
 
-impl Decision {
+impl MigrationDecision {
     /// Returns a one-line description with the figures of both nodes. `name` maps a node number to its name.
     #[must_use]
     pub fn describe(&self, name: impl Fn(NodeNumber) -> String) -> String {
-        let target = &self.target_reported;
+        let target = &self.target_reported_load;
         let (source_name, target_name) = (name(self.source.node), name(target.node));
         let numbers = match self.cause {
             Cause::Memory => {
@@ -168,11 +168,11 @@ mod tests {
         let node = |number| NodeLoad::new(NodeNumber(number), 2.0, 1.0, 1000.0).unwrap();
         let load = |number, demand| LoadSummary::from(&node(number).with_load(demand, 100.0).unwrap());
         let estimate = |benefit_s| Estimate { benefit_s, threshold_s: 0.56, ..Estimate::default() };
-        let decision = Decision {
+        let decision = MigrationDecision {
             cause: Cause::Benefit,
             source: load(1, 6.0),
             target: load(2, 0.0),
-            target_reported: load(2, 1.5),
+            target_reported_load: load(2, 1.5),
             source_estimate: estimate(35.12),
             target_estimate: estimate(34.0),
         };
@@ -182,7 +182,7 @@ mod tests {
             "load 6.0 on 2 cores at n1, 1.5 on 2 cores with it at n2; saves 35.1 s as estimated by \
              n1, 34.0 s as estimated by n2, threshold 0.6 s"
         );
-        let memory = Decision { cause: Cause::Memory, ..decision };
+        let memory = MigrationDecision { cause: Cause::Memory, ..decision };
         assert_eq!(
             memory.describe(name),
             "memory 10 % full at n1, 10 % with it at n2; the node is low on memory"

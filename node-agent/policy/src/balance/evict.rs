@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use super::affinity::{Affinity, Distance};
+use super::affinity::{Affinity, NodeRtt};
 use super::load::{NodeLoad, NodeNumber};
 use super::tunables::Tunables;
 
@@ -45,7 +45,7 @@ pub struct Eviction {
     node: NodeNumber,
     migrating_ids: Vec<u64>,
     /// Bodies whose last migration failed, and which are sent straight home next.
-    retry_at_home: BTreeSet<u64>,
+    ids_to_send_home: BTreeSet<u64>,
     /// Whether the node had no body to evict at the last tick, so that this is reported only once.
     was_node_empty: bool,
 }
@@ -54,7 +54,7 @@ impl Eviction {
     /// Starts evicting `node`. The caller must have closed the node to new processes and announced that.
     #[must_use]
     pub fn new(node: NodeNumber) -> Eviction {
-        Eviction { node, migrating_ids: Vec::new(), retry_at_home: BTreeSet::new(), was_node_empty: false }
+        Eviction { node, migrating_ids: Vec::new(), ids_to_send_home: BTreeSet::new(), was_node_empty: false }
     }
 
     /// Returns the IDs of the bodies that are currently migrating.
@@ -72,8 +72,8 @@ impl Eviction {
     pub fn record_failure(&mut self, number: u64) {
         self.migrating_ids.retain(|id| *id != number);
         // If the migration home failed too, try the other nodes again.
-        if !self.retry_at_home.remove(&number) && self.retry_at_home.len() < TRACKED_BODIES_MAX {
-            self.retry_at_home.insert(number);
+        if !self.ids_to_send_home.remove(&number) && self.ids_to_send_home.len() < TRACKED_BODIES_MAX {
+            self.ids_to_send_home.insert(number);
         }
     }
 
@@ -83,7 +83,7 @@ impl Eviction {
         &mut self,
         bodies: &[Evictee<'_>],
         nodes: &[NodeLoad],
-        distance: &impl Distance,
+        distance: &impl NodeRtt,
         tunables: &Tunables,
     ) -> Vec<Action> {
         let mut actions = Vec::new();
@@ -116,11 +116,11 @@ impl Eviction {
         &self,
         body: &Evictee<'_>,
         nodes: &[NodeLoad],
-        distance: &impl Distance,
+        distance: &impl NodeRtt,
         tunables: &Tunables,
     ) -> Option<usize> {
         let home = nodes.iter().position(|node| node.node == body.affinity.home && node.node != self.node);
-        if self.retry_at_home.contains(&body.id) && home.is_some() {
+        if self.ids_to_send_home.contains(&body.id) && home.is_some() {
             return home;
         }
         let seconds = |node: &NodeLoad| {

@@ -5,18 +5,18 @@ use std::time::Duration;
 mod properties;
 
 use super::Random;
-use super::affinity::{Affinity, MessagePeer, UniformDistance};
+use super::affinity::{Affinity, MessagePeer, UniformRtt};
 use super::decision::Cause;
 use super::evict::{Action, CONCURRENT_EVICTIONS_MAX, Evictee, Eviction};
 use super::load::{AdmissionState, NodeLoad, NodeNumber};
 use super::memory_relief::{self, MemoryPressure};
-use super::migration::{self, Process, RankContext};
+use super::migration::{self, Process, RankingContext};
 use super::migration_history::MigrationHistory;
 use super::placement::{self, Program};
 use super::reservations::{Refusal, ReservationRequest, Reservations};
 use super::tunables::{self, Tunables};
 
-const LAN_DISTANCE: UniformDistance = UniformDistance(100e-6);
+const LAN_DISTANCE: UniformRtt = UniformRtt(100e-6);
 
 fn seconds(seconds: f64) -> Duration {
     Duration::from_secs_f64(seconds)
@@ -45,9 +45,9 @@ fn rank_context<'a>(
     affine_nodes: &'a [NodeLoad],
     now: Duration,
     tunables: &'a Tunables,
-) -> RankContext<'a, UniformDistance> {
-    RankContext {
-        recent_loads: window,
+) -> RankingContext<'a, UniformRtt> {
+    RankingContext {
+        target_loads: window,
         home_and_peer_loads: affine_nodes,
         distance: &LAN_DISTANCE,
         now,
@@ -170,7 +170,7 @@ fn last_migration_tick(speeds: &[f64], processes: usize, stale_ticks: usize, tic
                     ReservationRequest { key: (NodeNumber(0), mover.id), demand: 1.0, mem_mib: 50.0, now };
                 let (from, limit) = (&actual_load[number], tunables.benefit_min_s);
                 let mut reservations = Reservations::default();
-                let reply = migration::admit(
+                let reply = migration::admit_process(
                     &mut reservations,
                     &request,
                     &actual_load[to],

@@ -91,7 +91,7 @@ impl NodeLoad {
     /// causes no migration.
     #[must_use]
     pub fn with_speed_if_similar(self, other: &NodeLoad) -> NodeLoad {
-        let is_alike = (self.speed / other.speed).ln().abs() < SPEED_MEASUREMENT_ERROR;
+        let is_alike = (self.speed / other.speed).ln().abs() < CPU_SPEED_TOLERANCE;
         NodeLoad { speed: if is_alike { other.speed } else { self.speed }, ..self }
     }
 
@@ -150,14 +150,14 @@ impl NodeLoad {
     }
 
     /// Returns the total delay that a new process would cause the node's processes, in seconds per second.
-    pub(crate) fn delay_of_arrival(&self, demand: f64, mem_mib: f64) -> f64 {
+    pub(crate) fn delay_caused_by_arrival(&self, demand: f64, mem_mib: f64) -> f64 {
         self.demand * (self.plus_load(demand, mem_mib).slowdown() / self.slowdown() - 1.0)
     }
 
     /// Returns the total time that the remaining processes would gain if one left, in seconds per second.
     pub(crate) fn time_gained_by_departure(&self, demand: f64, mem_mib: f64) -> f64 {
         let after = self.plus_load(-demand, -mem_mib);
-        (after.demand * (self.slowdown() / after.slowdown() - 1.0)).min(TIME_GAINED_BY_DEPARTURE_MAX)
+        (after.demand * (self.slowdown() / after.slowdown() - 1.0)).min(DEPARTURE_GAIN_S_PER_S_MAX)
     }
 }
 
@@ -180,11 +180,11 @@ const SWAP_SLOWDOWN_SLOPE: f64 = 30.0;
 const SWAP_SPEED_FACTOR_MIN: f64 = 0.03;
 
 /// Relative difference up to which the measured speeds of two nodes count as equal.
-const SPEED_MEASUREMENT_ERROR: f64 = 0.15;
+const CPU_SPEED_TOLERANCE: f64 = 0.15;
 
 /// Upper bound on the time that a node's other processes gain when one leaves, in seconds per second, so that one
 /// thrashing node does not outweigh everything else.
-const TIME_GAINED_BY_DEPARTURE_MAX: f64 = 5.0;
+const DEPARTURE_GAIN_S_PER_S_MAX: f64 = 5.0;
 
 #[cfg(test)]
 mod tests {
@@ -215,8 +215,8 @@ mod tests {
 
     #[test]
     fn arrival_delays_others_only_on_a_saturated_node() {
-        assert_eq!(node(3.0, 0.0).delay_of_arrival(1.0, 10.0), 0.0);
-        assert!((node(4.0, 0.0).delay_of_arrival(1.0, 10.0) - 1.0).abs() < 1e-9);
+        assert_eq!(node(3.0, 0.0).delay_caused_by_arrival(1.0, 10.0), 0.0);
+        assert!((node(4.0, 0.0).delay_caused_by_arrival(1.0, 10.0) - 1.0).abs() < 1e-9);
         assert_eq!(node(4.0, 0.0).time_gained_by_departure(1.0, 10.0), 0.0);
         assert!((node(5.0, 0.0).time_gained_by_departure(1.0, 10.0) - 1.0).abs() < 1e-9);
         assert_eq!(node(4.0, 3000.0).time_gained_by_departure(1.0, 2500.0), 5.0);

@@ -1,9 +1,9 @@
 //! Migrates processes away from a node that is running out of memory, regardless of its CPU load.
 
-use super::affinity::Distance;
+use super::affinity::NodeRtt;
 use super::decision::Cause;
 use super::load::NodeLoad;
-use super::migration::{Process, Proposal, RankContext, estimate};
+use super::migration::{Process, Proposal, RankingContext, estimate};
 use super::reservations::{Refusal, ReservationRequest, Reservations};
 use super::tunables::Tunables;
 
@@ -19,7 +19,7 @@ pub struct MemoryPressure {
 /// Returns whether the node must migrate processes away to free memory.
 #[must_use]
 pub fn is_low_on_memory(source: &NodeLoad, pressure: MemoryPressure, tunables: &Tunables) -> bool {
-    source.memory_used_fraction() > tunables.memory_evict_above
+    source.memory_used_fraction() > tunables.evict_memory_fraction
         || pressure.swap_in_mib_s > LOW_MEMORY_SWAP_IN_MIB_S
         || pressure.stalled_percent > LOW_MEMORY_STALL_PERCENT
 }
@@ -28,13 +28,13 @@ pub fn is_low_on_memory(source: &NodeLoad, pressure: MemoryPressure, tunables: &
 /// largest. Each process is paired with the targets that have capacity for it, best first. At most
 /// [`Tunables::target_queries_max`] processes and as many targets per process are returned.
 #[must_use]
-pub fn rank<D: Distance>(
+pub fn rank<D: NodeRtt>(
     source: &NodeLoad,
     processes: &[Process<'_>],
-    context: &RankContext<'_, D>,
+    context: &RankingContext<'_, D>,
 ) -> Vec<Proposal> {
     let tunables = context.tunables;
-    let excess_mib = source.mem_used_mib() - tunables.memory_evict_above * source.mem_total_mib();
+    let excess_mib = source.mem_used_mib() - tunables.evict_memory_fraction * source.mem_total_mib();
     let movable = |process: &&Process<'_>| {
         process.movable && process.history.may_leave(Cause::Memory, context.now, tunables)
     };
@@ -46,10 +46,10 @@ pub fn rank<D: Distance>(
         enough_b.cmp(&enough_a).then(if enough_a { size } else { size.reverse() })
     });
     // A home or a peer's node may also be in the window; do not list it twice.
-    let is_unseen = |node: &&NodeLoad| !context.recent_loads.iter().any(|seen| seen.node == node.node);
+    let is_unseen = |node: &&NodeLoad| !context.target_loads.iter().any(|seen| seen.node == node.node);
     let affine_nodes = context.home_and_peer_loads.iter().filter(is_unseen);
     let open = |target: &&NodeLoad| target.node != source.node && target.admission.is_open();
-    let open: Vec<&NodeLoad> = context.recent_loads.iter().chain(affine_nodes).filter(open).collect();
+    let open: Vec<&NodeLoad> = context.target_loads.iter().chain(affine_nodes).filter(open).collect();
     let mut proposals = Vec::new();
     for process in leaving.into_iter().take(tunables.target_queries_max) {
         let propose = |target: &NodeLoad| {
@@ -73,7 +73,7 @@ pub fn rank<D: Distance>(
 ///
 /// # Errors
 /// Returns the reason if the target refuses.
-pub fn admit(
+pub fn admit_process(
     reservations: &mut Reservations,
     request: &ReservationRequest,
     actual_load: &NodeLoad,

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::affinity::{Affinity, Distance};
+use super::affinity::{Affinity, NodeRtt};
 use super::decision::{Cause, Estimate};
 use super::load::{NodeLoad, NodeNumber};
 use super::migration_history::MigrationHistory;
@@ -50,11 +50,11 @@ pub struct Proposal {
 
 /// What the ranking of candidate migrations needs besides the local node and its processes.
 #[derive(Debug)]
-pub struct RankContext<'a, D> {
+pub struct RankingContext<'a, D> {
     /// Loads of the candidate targets: the other nodes whose gossip is most recent.
-    pub recent_loads: &'a [NodeLoad],
+    pub target_loads: &'a [NodeLoad],
     /// Loads of the processes' homes and of the nodes that they communicate with. These are always candidate targets,
-    /// and may also be in `recent_loads`.
+    /// and may also be in `target_loads`.
     pub home_and_peer_loads: &'a [NodeLoad],
     /// Round-trip times between nodes.
     pub distance: &'a D,
@@ -73,7 +73,7 @@ pub fn estimate(
     process: &Process<'_>,
     source: &NodeLoad,
     target: &NodeLoad,
-    distance: &impl Distance,
+    distance: &impl NodeRtt,
     benefit_min_s: f64,
     tunables: &Tunables,
 ) -> Estimate {
@@ -83,7 +83,7 @@ pub fn estimate(
     let here_s = remaining_s * source.slowdown() * affinity.network_slowdown_at(source.node, distance);
     let there_s = remaining_s * after.slowdown() * affinity.network_slowdown_at(target.node, distance);
     let relief = source.time_gained_by_departure(demand, mem_mib);
-    let delay = target.delay_of_arrival(demand, mem_mib);
+    let delay = target.delay_caused_by_arrival(demand, mem_mib);
     // A process dominated by forwarded calls returns home whenever that is better for itself, whatever it costs the
     // processes there.
     let is_return_home = target.node == affinity.home && affinity.is_forwarding_bound(source.node, distance);
@@ -135,21 +135,21 @@ fn migration_cost(process: &Process<'_>, tunables: &Tunables) -> (f64, f64, f64)
 /// Returns up to [`Tunables::target_queries_max`] candidate migrations, best first. The load `source` must include all
 /// of `processes`.
 #[must_use]
-pub fn rank<D: Distance>(
+pub fn rank<D: NodeRtt>(
     source: &NodeLoad,
     processes: &[Process<'_>],
-    context: &RankContext<'_, D>,
+    context: &RankingContext<'_, D>,
 ) -> Vec<Proposal> {
     let tunables = context.tunables;
     let open = |node: &&NodeLoad| node.admission.is_open() && node.node != source.node;
     // Lower bound on the time that any node in the window needs for one CPU-second.
     let discounted =
         |node: &NodeLoad| node.slowdown() * node.speed().powf(1.0 - tunables.faster_cpu_discount);
-    let window_best = context.recent_loads.iter().filter(open).map(discounted).fold(f64::INFINITY, f64::min);
+    let window_best = context.target_loads.iter().filter(open).map(discounted).fold(f64::INFINITY, f64::min);
     let mut proposals = Vec::with_capacity(tunables.target_queries_max + 1);
     for process in processes {
         let eligible = process.movable
-            && process.cpu_age_s >= tunables.cpu_age_min_s
+            && process.cpu_age_s >= tunables.cpu_used_min_s
             && process.history.may_leave(Cause::Benefit, context.now, tunables);
         if !eligible {
             continue;
@@ -172,7 +172,7 @@ pub fn rank<D: Distance>(
         if benefit_upper_bound_s <= context.benefit_min_s {
             continue;
         }
-        for target in context.recent_loads.iter().filter(open) {
+        for target in context.target_loads.iter().filter(open) {
             if !affine_nodes.iter().any(|node| node.node == target.node) {
                 add_if_worthwhile(process, source, target, context, &mut proposals);
             }
@@ -181,11 +181,11 @@ pub fn rank<D: Distance>(
     proposals
 }
 
-fn add_if_worthwhile<D: Distance>(
+fn add_if_worthwhile<D: NodeRtt>(
     process: &Process<'_>,
     source: &NodeLoad,
     target: &NodeLoad,
-    context: &RankContext<'_, D>,
+    context: &RankingContext<'_, D>,
     proposals: &mut Vec<Proposal>,
 ) {
     let tunables = context.tunables;
@@ -209,13 +209,13 @@ fn add_if_worthwhile<D: Distance>(
 /// # Errors
 /// Returns the reason if the target refuses.
 #[expect(clippy::too_many_arguments, reason = "needs the figures of both nodes")]
-pub fn admit(
+pub fn admit_process(
     reservations: &mut Reservations,
     request: &ReservationRequest,
     actual_load: &NodeLoad,
     process: &Process<'_>,
     source: &NodeLoad,
-    distance: &impl Distance,
+    distance: &impl NodeRtt,
     benefit_min_s: f64,
     tunables: &Tunables,
 ) -> Result<Estimate, Refusal> {

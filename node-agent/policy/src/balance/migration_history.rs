@@ -12,7 +12,7 @@ pub struct MigrationHistory {
     last_migrated_at: Option<Duration>,
     previous_nodes: Vec<(NodeNumber, Duration)>,
     refused_by: Vec<(NodeNumber, Duration)>,
-    failures: u8,
+    failure_count: u8,
     backoff_until: Option<Duration>,
 }
 
@@ -20,7 +20,7 @@ impl MigrationHistory {
     /// Records that the process migrated away from `from`.
     pub fn record_migration(&mut self, from: NodeNumber, now: Duration) {
         self.last_migrated_at = Some(now);
-        self.failures = 0;
+        self.failure_count = 0;
         push_bounded(&mut self.previous_nodes, from, now, PREVIOUS_NODES_MAX);
     }
 
@@ -32,16 +32,16 @@ impl MigrationHistory {
 
     /// Records a failed migration. After several failures the process is not migrated for a while.
     pub fn record_failure(&mut self, now: Duration, tunables: &Tunables) {
-        self.failures = self.failures.saturating_add(1);
-        if self.failures >= tunables.migration_failures_max {
-            self.failures = 0;
+        self.failure_count = self.failure_count.saturating_add(1);
+        if self.failure_count >= tunables.migration_failures_max {
+            self.failure_count = 0;
             self.backoff_until = Some(now + tunables.failure_backoff);
         }
     }
 
     /// Records that node `by` refused this process regardless of capacity, so that it is skipped for a while.
     pub fn record_refusal(&mut self, by: NodeNumber, now: Duration) {
-        push_bounded(&mut self.refused_by, by, now, REFUSALS_MAX);
+        push_bounded(&mut self.refused_by, by, now, REFUSING_NODES_MAX);
     }
 
     /// Records that the process cannot migrate in its current state, so that it is not tried for a while.
@@ -111,7 +111,7 @@ const PREVIOUS_NODES_MAX: usize = 16;
 
 /// Maximum number of nodes that are remembered as having refused a process. It exceeds the number of nodes that are
 /// asked in one search for a target.
-const REFUSALS_MAX: usize = 64;
+const REFUSING_NODES_MAX: usize = 64;
 
 /// Time after which a process that must leave retries a node that refused it.
 const EVICTION_REFUSAL_BACKOFF: Duration = Duration::from_secs(30);

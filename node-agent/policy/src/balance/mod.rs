@@ -80,8 +80,8 @@ pub mod tunables;
 #[cfg(test)]
 mod invariants;
 
-pub use affinity::{Affinity, Distance, MessagePeer, UniformDistance};
-pub use decision::{Cause, Decision};
+pub use affinity::{Affinity, MessagePeer, NodeRtt, UniformRtt};
+pub use decision::{Cause, MigrationDecision};
 pub use load::{AdmissionState, InvalidLoad, NodeLoad, NodeNumber};
 pub use random::Random;
 pub use tunables::Tunables;

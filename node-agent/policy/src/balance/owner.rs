@@ -20,7 +20,7 @@ pub struct OwnerActivity {
     /// CPU used by the processes of the machine's owners, in cores.
     pub demand: f64,
     /// Whether the owner has asked for the machine with `homing reclaim`.
-    pub reclaim: bool,
+    pub reclaimed: bool,
     /// Whether guest processes are still being evicted for the owner.
     pub evicting: bool,
 }
@@ -35,30 +35,30 @@ pub struct OwnerActivityDetector {
 impl OwnerActivityDetector {
     /// Updates the state from `activity`, and returns whether the owner is active.
     pub fn update(&mut self, activity: OwnerActivity, now: Duration) -> bool {
-        self.busy_since = (activity.demand > ACTIVE_CORES_MIN).then(|| self.busy_since.unwrap_or(now));
-        let busy = self.busy_since.is_some_and(|since| now.saturating_sub(since) >= BUSY_DURATION_MIN);
+        self.busy_since = (activity.demand > OWNER_BUSY_CORES_MIN).then(|| self.busy_since.unwrap_or(now));
+        let busy = self.busy_since.is_some_and(|since| now.saturating_sub(since) >= OWNER_BUSY_TIME_MIN);
         // The last input may predate the origin of the monotonic clock.
-        let idle_time = activity.input_idle_time.filter(|idle| *idle < REOPEN_AFTER_IDLE);
+        let idle_time = activity.input_idle_time.filter(|idle| *idle < OWNER_IDLE_TIMEOUT);
         let input = idle_time.map(|idle| now.saturating_sub(idle));
-        if busy || activity.reclaim {
+        if busy || activity.reclaimed {
             self.last_activity = Some(now);
         } else if input > self.last_activity {
             self.last_activity = input;
         }
-        let timeout = if activity.evicting { EVICTION_TIMEOUT } else { REOPEN_AFTER_IDLE };
+        let timeout = if activity.evicting { EVICTION_TIMEOUT } else { OWNER_IDLE_TIMEOUT };
         self.last_activity.is_some_and(|last| now.saturating_sub(last) < timeout)
     }
 }
 
 /// Minimum CPU use, in cores, that counts as owner activity rather than background work.
-const ACTIVE_CORES_MIN: f64 = 0.3;
+const OWNER_BUSY_CORES_MIN: f64 = 0.3;
 
 /// Time for which the owner's processes must be busy to count as activity.
-const BUSY_DURATION_MIN: Duration = Duration::from_secs(10);
+const OWNER_BUSY_TIME_MIN: Duration = Duration::from_secs(10);
 
 /// Time without owner activity after which a node accepts guest processes again. Owners who have just left often
 /// return, as measured in the Sprite operating system.
-const REOPEN_AFTER_IDLE: Duration = Duration::from_secs(60);
+const OWNER_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time without owner activity after which the eviction is abandoned and the remaining guest processes may stay.
 pub const EVICTION_TIMEOUT: Duration = Duration::from_secs(600);
@@ -98,7 +98,7 @@ mod tests {
     #[test]
     fn reclaim_expires_after_a_minute_of_inactivity() {
         let mut owner = OwnerActivityDetector::default();
-        assert!(owner.update(OwnerActivity { reclaim: true, ..OwnerActivity::default() }, seconds(1)));
+        assert!(owner.update(OwnerActivity { reclaimed: true, ..OwnerActivity::default() }, seconds(1)));
         assert!(owner.update(OwnerActivity::default(), seconds(60)));
         assert!(!owner.update(OwnerActivity::default(), seconds(61)));
     }
@@ -107,7 +107,7 @@ mod tests {
     fn eviction_extends_reclaim_up_to_a_timeout() {
         let mut owner = OwnerActivityDetector::default();
         let evicting = OwnerActivity { evicting: true, ..OwnerActivity::default() };
-        assert!(owner.update(OwnerActivity { reclaim: true, ..evicting }, seconds(1)));
+        assert!(owner.update(OwnerActivity { reclaimed: true, ..evicting }, seconds(1)));
         assert!(owner.update(evicting, seconds(600)));
         assert!(!owner.update(evicting, seconds(601)));
     }

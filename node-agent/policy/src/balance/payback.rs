@@ -7,7 +7,7 @@ use super::tunables::Tunables;
 
 /// Resource usage of a process at home that might migrate, including the processes that share its memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Candidate {
+pub struct CandidateUsage {
     /// CPU-seconds used so far.
     pub cpu_used_s: f64,
     /// CPU-seconds demanded so far, whether the process ran or waited for a core.
@@ -23,17 +23,17 @@ pub struct Candidate {
 ///
 /// `earlier_s` holds the CPU-seconds of earlier runs of the same program, and is empty if too few are known.
 #[must_use]
-pub fn repays_migration_cost(candidate: &Candidate, earlier_s: &[f64], tunables: &Tunables) -> bool {
+pub fn repays_migration_cost(candidate: &CandidateUsage, earlier_s: &[f64], tunables: &Tunables) -> bool {
     let remaining_s = predict_remaining_cpu_s(candidate, earlier_s);
     let mem_mib = candidate.mem_mib;
-    let memory_s = SCATTERED_PAGES_CPU_S_PER_MIB * mem_mib.min(ASSUMED_SCATTERED_MIB)
-        + (mem_mib - ASSUMED_SCATTERED_MIB).max(0.0) / tunables.bandwidth_mib_s;
+    let memory_s = LIBRARY_SEND_CPU_S_PER_MIB * mem_mib.min(ASSUMED_LIBRARY_MIB)
+        + (mem_mib - ASSUMED_LIBRARY_MIB).max(0.0) / tunables.bandwidth_mib_s;
     let calls_s = FORWARDED_CALL_CPU_S * candidate.calls_per_cpu_s * remaining_s;
     remaining_s >= WORK_TO_COST_RATIO_MIN * (MIGRATION_FIXED_COST_S + memory_s + calls_s)
 }
 
-fn predict_remaining_cpu_s(candidate: &Candidate, earlier_s: &[f64]) -> f64 {
-    let Candidate { cpu_used_s: age_s, cpu_demanded_s: demanded_s, .. } = *candidate;
+fn predict_remaining_cpu_s(candidate: &CandidateUsage, earlier_s: &[f64]) -> f64 {
+    let CandidateUsage { cpu_used_s: age_s, cpu_demanded_s: demanded_s, .. } = *candidate;
     let mut longer: Vec<f64> = earlier_s.iter().copied().filter(|run_s| *run_s > age_s).collect();
     longer.sort_by(f64::total_cmp);
     match longer.get(longer.len() / 2) {
@@ -41,7 +41,7 @@ fn predict_remaining_cpu_s(candidate: &Candidate, earlier_s: &[f64]) -> f64 {
         // Run lengths are sampled, so each run was a little longer than recorded.
         None if earlier_s.iter().any(|run_s| 2.0 * run_s > age_s) => age_s,
         // On an overloaded node processes accumulate little CPU time, so part of their waiting counts as age.
-        None => age_s.max(demanded_s / RUNNABLE_S_PER_CREDITED_CPU_S),
+        None => age_s.max(demanded_s / RUNNABLE_TO_CPU_TIME_RATIO),
     }
 }
 
@@ -50,17 +50,17 @@ pub const FORWARDED_CALL_CPU_S: f64 = 50e-6;
 
 /// Seconds that a process must be runnable, running or waiting for a core, to be credited with one CPU-second of use
 /// when its remaining lifetime is estimated.
-pub const RUNNABLE_S_PER_CREDITED_CPU_S: f64 = 4.0;
+pub const RUNNABLE_TO_CPU_TIME_RATIO: f64 = 4.0;
 
 /// CPU-seconds that any migration costs home.
 const MIGRATION_FIXED_COST_S: f64 = 0.02;
 
-/// CPU-seconds that home spends on sending each of a process's first [`ASSUMED_SCATTERED_MIB`].
-const SCATTERED_PAGES_CPU_S_PER_MIB: f64 = 0.005;
+/// CPU-seconds that home spends on sending each of a process's first [`ASSUMED_LIBRARY_MIB`].
+const LIBRARY_SEND_CPU_S_PER_MIB: f64 = 0.005;
 
 /// Amount of a process's memory, in MiB, that is assumed to be scattered pages of programs and libraries, which are
 /// slow to send.
-const ASSUMED_SCATTERED_MIB: f64 = 32.0;
+const ASSUMED_LIBRARY_MIB: f64 = 32.0;
 
 /// Minimum ratio of the remaining work to the cost of the migration.
 const WORK_TO_COST_RATIO_MIN: f64 = 3.0;
@@ -69,10 +69,10 @@ const WORK_TO_COST_RATIO_MIN: f64 = 3.0;
 mod tests {
     use super::*;
 
-    const COMPILER: Candidate =
-        Candidate { cpu_used_s: 0.05, cpu_demanded_s: 1.0, mem_mib: 30.0, calls_per_cpu_s: 500.0 };
+    const COMPILER: CandidateUsage =
+        CandidateUsage { cpu_used_s: 0.05, cpu_demanded_s: 1.0, mem_mib: 30.0, calls_per_cpu_s: 500.0 };
 
-    fn migrates(candidate: Candidate, earlier_s: &[f64]) -> bool {
+    fn migrates(candidate: CandidateUsage, earlier_s: &[f64]) -> bool {
         repays_migration_cost(&candidate, earlier_s, &Tunables::default())
     }
 
@@ -81,11 +81,11 @@ mod tests {
         assert!(migrates(COMPILER, &[5.0, 6.0, 4.0]));
         assert!(!migrates(COMPILER, &[0.2, 0.1, 0.3]));
         assert!(
-            !migrates(Candidate { cpu_demanded_s: 60.0, ..COMPILER }, &[0.04, 0.03, 0.04]),
+            !migrates(CandidateUsage { cpu_demanded_s: 60.0, ..COMPILER }, &[0.04, 0.03, 0.04]),
             "time spent waiting must not outweigh short earlier runs"
         );
         assert!(
-            !migrates(Candidate { cpu_used_s: 4.8, ..COMPILER }, &[5.0, 5.1, 4.9]),
+            !migrates(CandidateUsage { cpu_used_s: 4.8, ..COMPILER }, &[5.0, 5.1, 4.9]),
             "a process that is about to exit must stay"
         );
     }
@@ -94,19 +94,19 @@ mod tests {
     fn a_process_that_outlives_the_short_runs_is_one_of_the_long_ones() {
         let mixed = [0.1, 0.2, 0.1, 0.2, 6.0];
         assert!(!migrates(COMPILER, &mixed));
-        assert!(migrates(Candidate { cpu_used_s: 0.25, ..COMPILER }, &mixed));
-        assert!(migrates(Candidate { cpu_used_s: 2.0, ..COMPILER }, &mixed[..4]));
+        assert!(migrates(CandidateUsage { cpu_used_s: 0.25, ..COMPILER }, &mixed));
+        assert!(migrates(CandidateUsage { cpu_used_s: 2.0, ..COMPILER }, &mixed[..4]));
     }
 
     #[test]
     fn unknown_process_migrates_sooner_if_it_is_small() {
-        assert!(migrates(Candidate { mem_mib: 4.0, ..COMPILER }, &[]));
+        assert!(migrates(CandidateUsage { mem_mib: 4.0, ..COMPILER }, &[]));
         assert!(!migrates(COMPILER, &[]));
-        assert!(migrates(Candidate { cpu_demanded_s: 4.0, ..COMPILER }, &[]));
+        assert!(migrates(CandidateUsage { cpu_demanded_s: 4.0, ..COMPILER }, &[]));
     }
 
     #[test]
     fn a_process_whose_calls_would_keep_home_busy_stays() {
-        assert!(!migrates(Candidate { cpu_used_s: 100.0, calls_per_cpu_s: 10_000.0, ..COMPILER }, &[]));
+        assert!(!migrates(CandidateUsage { cpu_used_s: 100.0, calls_per_cpu_s: 10_000.0, ..COMPILER }, &[]));
     }
 }

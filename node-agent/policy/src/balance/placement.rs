@@ -4,7 +4,7 @@
 //! calls, plus the delay to the processes already there. Asking the target for its actual load, and letting it refuse,
 //! gains more than any refinement of this formula could.
 
-use super::affinity::{Affinity, Distance};
+use super::affinity::{Affinity, NodeRtt};
 use super::decision::Estimate;
 use super::load::NodeLoad;
 use super::random::Random;
@@ -35,12 +35,12 @@ pub struct PlacementOption {
 
 /// Returns the cost of running the program on `node`, in seconds per CPU-second.
 #[must_use]
-pub fn cost(program: &Program<'_>, node: &NodeLoad, distance: &impl Distance, tunables: &Tunables) -> f64 {
+pub fn cost(program: &Program<'_>, node: &NodeLoad, distance: &impl NodeRtt, tunables: &Tunables) -> f64 {
     let after = node.plus_load(program.demand, program.mem_mib);
     let others_delay = DELAY_TO_OTHERS_WEIGHT
-        * node.delay_of_arrival(program.demand, program.mem_mib).min(DELAY_TO_OTHERS_MAX);
+        * node.delay_caused_by_arrival(program.demand, program.mem_mib).min(DELAY_TO_OTHERS_COST_MAX);
     let memory_penalty =
-        (after.memory_used_fraction() - tunables.memory_avoid_above).max(0.0) * MEMORY_PENALTY_WEIGHT;
+        (after.memory_used_fraction() - tunables.avoid_memory_fraction).max(0.0) * MEMORY_PENALTY_WEIGHT;
     let is_home = node.node == program.affinity.home;
     let startup_cost = if is_home { 0.0 } else { tunables.remote_startup_s / tunables.assumed_lifetime_s };
     after.slowdown() * (program.affinity.network_slowdown_at(node.node, distance) + others_delay)
@@ -58,7 +58,7 @@ pub fn rank(
     program: &Program<'_>,
     home: &NodeLoad,
     candidates: &[NodeLoad],
-    distance: &impl Distance,
+    distance: &impl NodeRtt,
     random: &mut Random,
     tunables: &Tunables,
 ) -> Vec<PlacementOption> {
@@ -95,7 +95,7 @@ pub fn admit(
     actual_load: &NodeLoad,
     cost_max: f64,
     program: &Program<'_>,
-    distance: &impl Distance,
+    distance: &impl NodeRtt,
     tunables: &Tunables,
 ) -> Result<(), Refusal> {
     reservations.admit(request, actual_load, tunables.memory_admit_max, tunables, |reserved_load| {
@@ -124,7 +124,7 @@ pub fn estimate(home_cost: f64, target_cost: f64) -> Estimate {
 
 /// Cap on the delay to a node's other processes that is added to the cost of placing a new program there. It is capped
 /// because the new program may exit at once.
-const DELAY_TO_OTHERS_MAX: f64 = 3.0;
+const DELAY_TO_OTHERS_COST_MAX: f64 = 3.0;
 
 /// Weight of the delay to other processes, relative to the program's own time. Most new programs are short, but most of
 /// those already running are long, and a second matters less to them. Tuned on the reference workload: a higher weight
@@ -132,7 +132,7 @@ const DELAY_TO_OTHERS_MAX: f64 = 3.0;
 const DELAY_TO_OTHERS_WEIGHT: f64 = 0.4;
 
 /// Cost that is added to placing a program on a node, per unit by which the node's used fraction of memory would exceed
-/// [`Tunables::memory_avoid_above`].
+/// [`Tunables::avoid_memory_fraction`].
 const MEMORY_PENALTY_WEIGHT: f64 = 50.0;
 
 /// Nodes on which a new program costs at most this multiple of the lowest cost count as equally good.
@@ -144,7 +144,7 @@ const TARGET_TO_HOME_COST_MAX: f64 = 0.97;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::balance::{NodeNumber, UniformDistance};
+    use crate::balance::{NodeNumber, UniformRtt};
 
     fn node(number: u32, demand: f64) -> NodeLoad {
         NodeLoad::new(NodeNumber(number), 4.0, 1.0, 8192.0).unwrap().with_load(demand, 100.0).unwrap()
@@ -153,7 +153,7 @@ mod tests {
     fn ranked_nodes(home_demand: f64, calls_per_cpu_s: f64, candidates: &[NodeLoad]) -> Vec<u32> {
         let affinity = Affinity { home: NodeNumber(0), calls_per_cpu_s, peers: &[] };
         let program = Program { demand: 1.0, mem_mib: 256.0, affinity };
-        let (distance, mut random) = (UniformDistance(100e-6), Random::new(1));
+        let (distance, mut random) = (UniformRtt(100e-6), Random::new(1));
         let offers =
             rank(&program, &node(0, home_demand), candidates, &distance, &mut random, &Tunables::default());
         offers.iter().map(|offer| offer.node.node.0).collect()

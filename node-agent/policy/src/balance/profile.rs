@@ -51,7 +51,7 @@ impl Profiles {
             return;
         }
         self.clock += 1;
-        if self.programs.len() >= PROGRAMS_MAX && !self.programs.contains_key(key) {
+        if self.programs.len() >= PROFILED_PROGRAMS_MAX && !self.programs.contains_key(key) {
             self.remove_least_recently_run();
         }
         let profile = self.programs.entry(key.to_owned()).or_default();
@@ -60,7 +60,7 @@ impl Profiles {
         profile.lifetimes.resize(LIFETIME_BUCKETS, 0);
         let bucket = &mut profile.lifetimes[lifetime_bucket(run.cpu_s)];
         *bucket = bucket.saturating_add(1);
-        if profile.recent.len() == RECENT_RUNS_MAX {
+        if profile.recent.len() == PROFILE_RUNS_MAX {
             profile.recent.remove(0);
         }
         profile.recent.push(run);
@@ -108,7 +108,7 @@ const PREDICTION_RUNS_MIN: u64 = 3;
 const TYPICAL_RUN_MIN_CPU_S: f64 = 0.5;
 
 /// Number of recent runs kept per program; older runs do not affect the prediction.
-const RECENT_RUNS_MAX: usize = 20;
+const PROFILE_RUNS_MAX: usize = 20;
 
 /// Number of buckets in a profile's histogram of CPU-seconds per run.
 const LIFETIME_BUCKETS: usize = 24;
@@ -117,7 +117,7 @@ const LIFETIME_BUCKETS: usize = 24;
 const FIRST_LIFETIME_BUCKET_END_S: f64 = 0.0625;
 
 /// Maximum number of profiles. The least recently run program is evicted first.
-pub const PROGRAMS_MAX: usize = 4096;
+pub const PROFILED_PROGRAMS_MAX: usize = 4096;
 
 /// Maximum length of the key that identifies a program's profile, in bytes.
 const KEY_BYTES_MAX: usize = 4096;
@@ -160,10 +160,10 @@ mod tests {
     #[test]
     fn the_store_is_bounded() {
         let mut profiles = Profiles::default();
-        for program in 0..PROGRAMS_MAX + 10 {
+        for program in 0..PROFILED_PROGRAMS_MAX + 10 {
             profiles.record_run(&program.to_string(), Run { cpu_s: 1.0, calls_per_cpu_s: 1.0, mem_mib: 1.0 });
         }
-        assert_eq!(profiles.programs.len(), PROGRAMS_MAX);
+        assert_eq!(profiles.programs.len(), PROFILED_PROGRAMS_MAX);
         assert!(profiles.lifetimes("0").is_empty());
     }
 

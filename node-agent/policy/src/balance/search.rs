@@ -10,12 +10,12 @@ use super::placement;
 /// The nodes that home has yet to ask to take a new program, best first. `T` is the caller's node identifier.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TargetSearch<T> {
-    candidates: Vec<Candidate<T>>,
-    attempts_left: usize,
+    candidates: Vec<CandidateNode<T>>,
+    queries_left: usize,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-struct Candidate<T> {
+struct CandidateNode<T> {
     node: T,
     estimate: Estimate,
     /// Whether the estimate is based on a load that the node has just reported itself.
@@ -37,24 +37,24 @@ pub struct TargetQuery<T> {
 impl<T> TargetSearch<T> {
     /// Creates a search over `nodes`, which are sorted best first, that makes at most `max_attempts` requests.
     pub fn new(nodes: impl IntoIterator<Item = (T, Estimate)>, max_attempts: usize) -> TargetSearch<T> {
-        let candidate = |(node, estimate)| Candidate { node, estimate, is_load_confirmed: false };
-        TargetSearch { candidates: nodes.into_iter().map(candidate).collect(), attempts_left: max_attempts }
+        let candidate = |(node, estimate)| CandidateNode { node, estimate, is_load_confirmed: false };
+        TargetSearch { candidates: nodes.into_iter().map(candidate).collect(), queries_left: max_attempts }
     }
 
     /// Returns the next request to make, or `None` if the program stays at home.
     pub fn next_query(&mut self) -> Option<TargetQuery<T>> {
-        if self.candidates.is_empty() || self.attempts_left == 0 {
+        if self.candidates.is_empty() || self.queries_left == 0 {
             return None;
         }
-        self.attempts_left -= 1;
+        self.queries_left -= 1;
         let first_confirmed = || self.candidates.iter().position(|candidate| candidate.is_load_confirmed);
         // Spend the last attempt on a node whose load is confirmed, if there is one.
-        let first = if self.attempts_left == 0 { first_confirmed().unwrap_or(0) } else { 0 };
-        let Candidate { node, estimate, is_load_confirmed } = self.candidates.remove(first);
+        let first = if self.queries_left == 0 { first_confirmed().unwrap_or(0) } else { 0 };
+        let CandidateNode { node, estimate, is_load_confirmed } = self.candidates.remove(first);
         let next_s = self.candidates.first().map_or(estimate.here_s, |next| next.estimate.there_s);
-        let cost_max_s = NEXT_BEST_COST_TOLERANCE * next_s.max(estimate.there_s);
+        let cost_max_s = NEXT_NODE_COST_RATIO_MAX * next_s.max(estimate.there_s);
         // A confirmed best node, or the last one asked, only has to be better than home.
-        let is_last = is_load_confirmed || self.attempts_left == 0;
+        let is_last = is_load_confirmed || self.queries_left == 0;
         let benefit_min_s = if is_last { 0.0 } else { (estimate.here_s - cost_max_s).max(0.0) };
         Some(TargetQuery { node, home_estimate: estimate, benefit_min_s })
     }
@@ -66,14 +66,14 @@ impl<T> TargetSearch<T> {
         if query.benefit_min_s > 0.0 && is_better_than_home {
             let index = self.candidates.partition_point(|better| better.estimate.there_s < actual.there_s);
             self.candidates
-                .insert(index, Candidate { node: query.node, estimate: actual, is_load_confirmed: true });
+                .insert(index, CandidateNode { node: query.node, estimate: actual, is_load_confirmed: true });
         }
     }
 }
 
 /// A target accepts a new program if its actual cost is at most this multiple of the next candidate's estimate, which
 /// saves asking that one.
-const NEXT_BEST_COST_TOLERANCE: f64 = 1.05;
+const NEXT_NODE_COST_RATIO_MAX: f64 = 1.05;
 
 #[cfg(test)]
 mod tests {

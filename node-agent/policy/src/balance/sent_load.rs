@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::load::{NodeLoad, NodeNumber};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct SentProcess {
+struct SentProcessLoad {
     to: NodeNumber,
     demand: f64,
     mem_mib: f64,
@@ -17,33 +17,33 @@ struct SentProcess {
 /// include them yet.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RecentlySentLoad {
-    sent: Vec<SentProcess>,
+    processes: Vec<SentProcessLoad>,
 }
 
 impl RecentlySentLoad {
     /// Records that a process or a new program was sent to node `to`.
     pub fn record(&mut self, to: NodeNumber, demand: f64, mem_mib: f64, now: Duration) {
-        self.sent.retain(|sent| now.saturating_sub(sent.sent_at) < SENT_RECORD_RETENTION);
-        if self.sent.len() == SENT_RECORDS_MAX {
-            self.sent.remove(0);
+        self.processes.retain(|sent| now.saturating_sub(sent.sent_at) < SENT_LOAD_RETENTION);
+        if self.processes.len() == SENT_PROCESSES_MAX {
+            self.processes.remove(0);
         }
-        self.sent.push(SentProcess { to, demand, mem_mib, sent_at: now });
+        self.processes.push(SentProcessLoad { to, demand, mem_mib, sent_at: now });
     }
 
     /// Returns `load`, which was reported `age` ago, plus the load sent to that node since then.
     #[must_use]
     pub fn add_unreported(&self, load: &NodeLoad, age: Duration, now: Duration) -> NodeLoad {
         let seen_at = now.saturating_sub(age);
-        let since = self.sent.iter().filter(|sent| sent.to == load.node && sent.sent_at >= seen_at);
+        let since = self.processes.iter().filter(|sent| sent.to == load.node && sent.sent_at >= seen_at);
         since.fold(*load, |load, sent| load.plus_load(sent.demand, sent.mem_mib))
     }
 }
 
 /// Time for which the load sent to a node is remembered; no gossip entry lives longer.
-const SENT_RECORD_RETENTION: Duration = Duration::from_secs(30);
+const SENT_LOAD_RETENTION: Duration = Duration::from_secs(30);
 
 /// Maximum number of sent processes that are remembered; the oldest is dropped first.
-const SENT_RECORDS_MAX: usize = 256;
+const SENT_PROCESSES_MAX: usize = 256;
 
 #[cfg(test)]
 mod tests {

@@ -30,7 +30,7 @@ pub struct Tunables {
     /// Memory throughput of a migration, in MiB/s. Agents replace the default with their measurements.
     pub bandwidth_mib_s: f64,
     /// CPU-seconds that a process must have used before it is migrated. Most younger ones exit soon.
-    pub cpu_age_min_s: f64,
+    pub cpu_used_min_s: f64,
     /// Minimum and maximum of a process's predicted remaining CPU-seconds.
     pub remaining_cpu_s_range: (f64, f64),
     /// Interval between two balancing passes over a node's processes. Tuned by simulation.
@@ -45,7 +45,7 @@ pub struct Tunables {
     pub candidate_nodes_max: usize,
     /// Limit on concurrent large migrations away from a node with few cores. A larger node may send as many as it may
     /// receive. Tuned by simulation.
-    pub small_node_outgoing_max: usize,
+    pub small_node_departures_max: usize,
     /// Time after which an unused reservation expires.
     pub reservation_timeout: Duration,
     /// Maximum number of capacity requests to target nodes for one process. If all are refused, it stays where it is.
@@ -59,11 +59,11 @@ pub struct Tunables {
     /// Memory assumed for a program without a profile, in MiB.
     pub default_memory_mib: f64,
     /// Memory usage, as a fraction, above which placement avoids a node.
-    pub memory_avoid_above: f64,
+    pub avoid_memory_fraction: f64,
     /// Memory usage, as a fraction, that no incoming process may push a node above.
     pub memory_admit_max: f64,
     /// Memory usage, as a fraction, above which a node migrates processes away.
-    pub memory_evict_above: f64,
+    pub evict_memory_fraction: f64,
     /// Maximum memory usage of a target, as a fraction, after it accepts a process that was evicted for memory.
     pub memory_relief_target_max: f64,
     /// Number of failed migrations after which a process is not migrated for `failure_backoff`.
@@ -74,7 +74,7 @@ pub struct Tunables {
     /// thrashing.
     pub migration_rate_max_per_s: f64,
     /// Window over which migrations are counted for `migration_rate_max_per_s`.
-    pub churn_window: Duration,
+    pub rate_window: Duration,
 }
 
 impl Default for Tunables {
@@ -89,27 +89,27 @@ impl Default for Tunables {
             base_freeze_s: 0.05,
             transfer_time_weight: 0.25,
             bandwidth_mib_s: 1000.0,
-            cpu_age_min_s: 0.5,
+            cpu_used_min_s: 0.5,
             remaining_cpu_s_range: (0.2, 600.0),
             balance_interval: Duration::from_millis(500),
             min_stay: Duration::from_secs(5),
             no_return_period: Duration::from_secs(60),
             candidate_nodes_max: 128,
-            small_node_outgoing_max: 2,
+            small_node_departures_max: 2,
             reservation_timeout: Duration::from_secs(5),
             target_queries_max: 16,
             remote_startup_s: 0.02,
             assumed_lifetime_s: 0.5,
             remote_cost_ratio_max: 0.95,
             default_memory_mib: 256.0,
-            memory_avoid_above: 0.85,
+            avoid_memory_fraction: 0.85,
             memory_admit_max: 0.9,
-            memory_evict_above: 0.97,
+            evict_memory_fraction: 0.97,
             memory_relief_target_max: 0.85,
             migration_failures_max: 5,
             failure_backoff: Duration::from_secs(300),
             migration_rate_max_per_s: 0.5,
-            churn_window: Duration::from_secs(30),
+            rate_window: Duration::from_secs(30),
         }
     }
 }
@@ -126,7 +126,7 @@ impl Tunables {
     #[must_use]
     pub fn may_start_migration(&self, cores: f64, leaving_mib: impl Iterator<Item = f64>) -> bool {
         self.weighted_migration_count(leaving_mib)
-            < incoming_migration_limit(cores).max(self.small_node_outgoing_max as f64)
+            < incoming_migration_limit(cores).max(self.small_node_departures_max as f64)
     }
 }
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::balance::{AdmissionState, InvalidLoad, NodeLoad, NodeNumber};
 
 /// Bit of [`LoadEntry::flags`]: the node is being drained.
-const FLAG_DRAINING: u8 = 1;
+const FLAG_NODE_DRAINING: u8 = 1;
 
 /// Bit of [`LoadEntry::flags`]: the node's owner is using the machine.
 const FLAG_OWNER_ACTIVE: u8 = 2;
@@ -67,7 +67,7 @@ impl LoadEntry {
             demand_x16: round_to_u16(load.demand() * 16.0),
             mem_total_mib: round_to_u32(load.mem_total_mib()).max(1),
             mem_free_mib: round_to_u32(free_mib),
-            flags: flag(draining, FLAG_DRAINING)
+            flags: flag(draining, FLAG_NODE_DRAINING)
                 | flag(owner_active, FLAG_OWNER_ACTIVE)
                 | flag(blocked, FLAG_GUESTS_BLOCKED),
             ..LoadEntry::default()
@@ -80,7 +80,7 @@ impl LoadEntry {
     /// Fails if the sender reported an invalid figure.
     pub fn load(&self) -> Result<NodeLoad, InvalidLoad> {
         let admission = AdmissionState {
-            draining: self.flags & FLAG_DRAINING != 0,
+            draining: self.flags & FLAG_NODE_DRAINING != 0,
             owner_active: self.flags & FLAG_OWNER_ACTIVE != 0,
             blocked_by_admin: self.flags & (FLAG_GUESTS_BLOCKED | FLAG_QUARANTINED) != 0,
         };

@@ -13,10 +13,10 @@ use transport::wire::{self, WireError};
 use super::entry::LoadEntry;
 
 /// Maximum message size, in bytes: the payload of a QUIC datagram on a path with an MTU of 1200 bytes.
-pub const MESSAGE_BYTES: usize = 1162;
+pub const MESSAGE_BYTES_MAX: usize = 1162;
 
 /// Maximum number of load entries in a message.
-pub const ENTRIES_MAX: usize = 32;
+pub const LOAD_ENTRIES_MAX: usize = 32;
 
 /// Gossip protocol version. The high byte is the letter `g`, so that zeroed memory never matches.
 pub const VERSION: u16 = 0x6701;
@@ -46,7 +46,7 @@ pub struct Message {
 #[derive(Debug, thiserror::Error)]
 pub enum MessageError {
     /// The message exceeds the maximum datagram size.
-    #[error("gossip message of {0} bytes exceeds the limit of {MESSAGE_BYTES}")]
+    #[error("gossip message of {0} bytes exceeds the limit of {MESSAGE_BYTES_MAX}")]
     TooLong(usize),
     /// The message is malformed.
     #[error("malformed gossip message")]
@@ -60,11 +60,11 @@ impl Message {
     /// Encodes the message.
     ///
     /// # Errors
-    /// [`MessageError::TooLong`] if it would exceed [`MESSAGE_BYTES`].
+    /// [`MessageError::TooLong`] if it would exceed [`MESSAGE_BYTES_MAX`].
     pub fn encode(&self) -> Result<Vec<u8>, MessageError> {
-        let mut bytes = Vec::with_capacity(MESSAGE_BYTES);
+        let mut bytes = Vec::with_capacity(MESSAGE_BYTES_MAX);
         wire::encode_fixint(self, &mut bytes)?;
-        if bytes.len() > MESSAGE_BYTES { Err(MessageError::TooLong(bytes.len())) } else { Ok(bytes) }
+        if bytes.len() > MESSAGE_BYTES_MAX { Err(MessageError::TooLong(bytes.len())) } else { Ok(bytes) }
     }
 
     /// Decodes a message.
@@ -72,7 +72,7 @@ impl Message {
     /// # Errors
     /// Fails if `bytes` are too long, malformed or of another version.
     pub fn decode(bytes: &[u8]) -> Result<Message, MessageError> {
-        if bytes.len() > MESSAGE_BYTES {
+        if bytes.len() > MESSAGE_BYTES_MAX {
             return Err(MessageError::TooLong(bytes.len()));
         }
         let message: Message = wire::decode_fixint(bytes)?;
@@ -82,13 +82,13 @@ impl Message {
     /// Returns the encoded length, in bytes.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
-        HEADER_BYTES + LENGTH_PREFIX_BYTES * 2 + self.entries.len() * ENTRY_BYTES + self.updates.len()
+        HEADER_BYTES + LENGTH_PREFIX_BYTES * 2 + self.entries.len() * LOAD_ENTRY_BYTES + self.updates.len()
     }
 }
 
 const HEADER_BYTES: usize = 19;
 const LENGTH_PREFIX_BYTES: usize = 8;
-const ENTRY_BYTES: usize = 32;
+const LOAD_ENTRY_BYTES: usize = 32;
 
 #[cfg(test)]
 mod tests {
@@ -96,7 +96,7 @@ mod tests {
 
     /// Bytes that remain for `updates` in a message with the maximum number of entries.
     const UPDATE_BYTES_MAX: usize =
-        MESSAGE_BYTES - HEADER_BYTES - LENGTH_PREFIX_BYTES * 2 - ENTRIES_MAX * ENTRY_BYTES;
+        MESSAGE_BYTES_MAX - HEADER_BYTES - LENGTH_PREFIX_BYTES * 2 - LOAD_ENTRIES_MAX * LOAD_ENTRY_BYTES;
 
     pub(crate) fn message(entries: usize, updates: usize) -> Message {
         let entry = LoadEntry { node: u32::MAX, mem_total_mib: u32::MAX, ..LoadEntry::default() };
@@ -114,13 +114,13 @@ mod tests {
 
     #[test]
     fn a_datagram_has_at_most_1162_bytes() {
-        let longest = message(ENTRIES_MAX, UPDATE_BYTES_MAX);
+        let longest = message(LOAD_ENTRIES_MAX, UPDATE_BYTES_MAX);
         let bytes = longest.encode().unwrap();
         assert_eq!((bytes.len(), longest.encoded_len()), (1162, 1162));
         assert_eq!(Message::decode(&bytes).unwrap(), longest);
         assert_eq!(message(0, 0).encode().unwrap().len(), message(0, 0).encoded_len());
-        assert!(matches!(message(ENTRIES_MAX + 1, 103).encode(), Err(MessageError::TooLong(1194))));
-        assert!(matches!(message(ENTRIES_MAX, 104).encode(), Err(MessageError::TooLong(1163))));
+        assert!(matches!(message(LOAD_ENTRIES_MAX + 1, 103).encode(), Err(MessageError::TooLong(1194))));
+        assert!(matches!(message(LOAD_ENTRIES_MAX, 104).encode(), Err(MessageError::TooLong(1163))));
     }
 
     #[test]
@@ -140,7 +140,7 @@ mod tests {
             LoadEntry { node: 1, incarnation: 2, age_10ms: 3, cores_x64: 256, ..LoadEntry::default() };
         let mut bytes = Vec::new();
         wire::encode_fixint(&entry, &mut bytes).unwrap();
-        assert_eq!(bytes.len(), ENTRY_BYTES);
+        assert_eq!(bytes.len(), LOAD_ENTRY_BYTES);
         assert_eq!(bytes[..12], [1, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 1]);
     }
 }

@@ -23,29 +23,29 @@ use std::time::Duration;
 use crate::balance::{NodeNumber, Random};
 
 pub use entry::LoadEntry;
-pub use message::{MESSAGE_BYTES, Message};
+pub use message::{MESSAGE_BYTES_MAX, Message};
 pub use table::LoadTable;
 
 /// Gossip parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Settings {
+pub struct GossipSettings {
     /// Cluster ID. Messages from other clusters are ignored.
     pub cluster_id: u32,
     /// Time between two rounds, with a jitter of 10 %.
     pub interval: Duration,
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings { cluster_id: 0, interval: Duration::from_secs(1) }
+impl Default for GossipSettings {
+    fn default() -> GossipSettings {
+        GossipSettings { cluster_id: 0, interval: Duration::from_secs(1) }
     }
 }
 
 /// One round of gossip, which the caller sends as a datagram to each recipient. It may be lost.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Round {
+pub struct GossipRound {
     /// The recipients.
-    pub to: Vec<NodeNumber>,
+    pub recipients: Vec<NodeNumber>,
     /// The message to send.
     pub message: Message,
 }
@@ -53,12 +53,12 @@ pub struct Round {
 /// The gossip state of one node. In all methods, `now` is the node's monotonic clock.
 #[derive(Clone, Debug)]
 pub struct Gossip {
-    settings: Settings,
+    settings: GossipSettings,
     me: NodeNumber,
     incarnation: u32,
     sequence: u32,
     random: Random,
-    table: LoadTable,
+    load_table: LoadTable,
     /// The peers with which this node currently gossips.
     active_peers: Vec<NodeNumber>,
     next_round_at: Option<Duration>,
@@ -69,14 +69,14 @@ pub struct Gossip {
 impl Gossip {
     /// Creates the state of a node that knows no peers. `incarnation` must be higher than at its previous start.
     #[must_use]
-    pub fn new(settings: Settings, me: NodeNumber, incarnation: u32, seed: u64) -> Gossip {
+    pub fn new(settings: GossipSettings, me: NodeNumber, incarnation: u32, seed: u64) -> Gossip {
         Gossip {
             settings,
             me,
             incarnation,
             sequence: 0,
             random: Random::new(seed),
-            table: LoadTable::default(),
+            load_table: LoadTable::default(),
             active_peers: Vec::new(),
             next_round_at: None,
             next_peer_replacement: Duration::ZERO,
@@ -87,7 +87,7 @@ impl Gossip {
     /// Returns the known loads of the other nodes.
     #[must_use]
     pub fn table(&self) -> &LoadTable {
-        &self.table
+        &self.load_table
     }
 
     /// Returns this node's load entry `own` with the node's number, its incarnation and an age of zero filled in.
@@ -106,27 +106,27 @@ impl Gossip {
     pub fn receive(&mut self, now: Duration, message: &Message) {
         let me = self.me.0;
         if message.cluster == self.settings.cluster_id && message.sender != me {
-            self.table.merge(message.entries.iter().filter(|entry| entry.node != me), now);
+            self.load_table.merge(message.entries.iter().filter(|entry| entry.node != me), now);
         }
     }
 
     /// Records the load that a node reported in reply to a direct request.
     pub fn record_load(&mut self, now: Duration, entry: LoadEntry) {
         if entry.node != self.me.0 {
-            self.table.merge(std::iter::once(&entry), now);
+            self.load_table.merge(std::iter::once(&entry), now);
         }
     }
 
     /// Forgets a node that is no longer a member.
     pub fn remove_node(&mut self, node: NodeNumber) {
-        self.table.remove_node(node);
+        self.load_table.remove_node(node);
         self.active_peers.retain(|peer| *peer != node);
     }
 
     /// Expires old entries, and returns a round to send if one is due. `own` is this node's load, whose age and
     /// incarnation are filled in here. `members` are all nodes that can be gossiped with, possibly including this one.
-    pub fn tick(&mut self, now: Duration, own: LoadEntry, members: &[NodeNumber]) -> Option<Round> {
-        self.table.remove_expired(now);
+    pub fn tick(&mut self, now: Duration, own: LoadEntry, members: &[NodeNumber]) -> Option<GossipRound> {
+        self.load_table.remove_expired(now);
         self.refresh_active_peers(now, members);
         let due = *self.next_round_at.get_or_insert_with(|| {
             // Start at a random phase, so that nodes that start together do not all send at once.
@@ -135,13 +135,13 @@ impl Gossip {
         if now < due {
             return None;
         }
-        let jitter = 1.0 + ROUND_JITTER * (2.0 * self.random.next_fraction() - 1.0);
+        let jitter = 1.0 + ROUND_JITTER_FRACTION * (2.0 * self.random.next_fraction() - 1.0);
         self.next_round_at = Some(now + self.settings.interval.mul_f64(jitter));
         self.build_round(now, own)
     }
 
     /// Returns an unscheduled round that announces a sudden change of this node's load, unless one was just sent.
-    pub fn urgent_round(&mut self, now: Duration, own: LoadEntry) -> Option<Round> {
+    pub fn urgent_round(&mut self, now: Duration, own: LoadEntry) -> Option<GossipRound> {
         if self.last_urgent_round.is_some_and(|last| now.saturating_sub(last) < URGENT_ROUND_INTERVAL_MIN) {
             return None;
         }
@@ -149,7 +149,7 @@ impl Gossip {
         self.build_round(now, own)
     }
 
-    fn build_round(&mut self, now: Duration, own: LoadEntry) -> Option<Round> {
+    fn build_round(&mut self, now: Duration, own: LoadEntry) -> Option<GossipRound> {
         if self.active_peers.is_empty() {
             return None;
         }
@@ -157,7 +157,7 @@ impl Gossip {
         let to = self.active_peers.iter().take(FAN_OUT).copied().collect();
         self.sequence = self.sequence.wrapping_add(1);
         let mut entries = vec![self.stamp_own_entry(own)];
-        entries.extend(self.table.freshest(now, message::ENTRIES_MAX - 1));
+        entries.extend(self.load_table.freshest(now, message::LOAD_ENTRIES_MAX - 1));
         let message = Message {
             version: message::VERSION,
             cluster: self.settings.cluster_id,
@@ -168,7 +168,7 @@ impl Gossip {
             entries,
             updates: Vec::new(),
         };
-        Some(Round { to, message })
+        Some(GossipRound { recipients: to, message })
     }
 
     /// Fills up the set of peers with which this node gossips, and periodically replaces one of them so that no part of
@@ -217,7 +217,7 @@ const ACTIVE_PEERS_MAX: usize = 24;
 const PEER_REPLACEMENT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Maximum deviation of a gossip round from its schedule, as a fraction of the interval.
-const ROUND_JITTER: f64 = 0.1;
+const ROUND_JITTER_FRACTION: f64 = 0.1;
 
 /// Minimum time between two unscheduled gossip rounds, which announce a sudden change of load.
 const URGENT_ROUND_INTERVAL_MIN: Duration = Duration::from_millis(100);

@@ -13,7 +13,7 @@ struct StoredEntry {
     created_ms: i64,
 }
 
-/// Up to [`ENTRIES_MAX`] load entries, none older than [`AGE_MAX`], sorted by node number.
+/// Up to [`LOAD_ENTRIES_MAX`] load entries, none older than [`LOAD_ENTRY_TTL`], sorted by node number.
 #[derive(Clone, Debug, Default)]
 pub struct LoadTable {
     rows: Vec<StoredEntry>,
@@ -29,7 +29,7 @@ impl LoadTable {
         let previous_len = self.rows.len();
         for entry in entries.take(ENTRIES_PER_MERGE_MAX) {
             let row = StoredEntry { entry: *entry, created_ms: now_ms - to_millis(entry.age()) };
-            if now_ms - row.created_ms > to_millis(AGE_MAX) {
+            if now_ms - row.created_ms > to_millis(LOAD_ENTRY_TTL) {
                 continue;
             }
             if let Ok(index) = self.row_node_numbers.binary_search(&entry.node) {
@@ -43,9 +43,9 @@ impl LoadTable {
             }
         }
         if self.rows.len() > previous_len {
-            if self.rows.len() > ENTRIES_MAX {
-                self.rows.select_nth_unstable_by_key(ENTRIES_MAX, |row| Reverse(row.created_ms));
-                self.rows.truncate(ENTRIES_MAX);
+            if self.rows.len() > LOAD_ENTRIES_MAX {
+                self.rows.select_nth_unstable_by_key(LOAD_ENTRIES_MAX, |row| Reverse(row.created_ms));
+                self.rows.truncate(LOAD_ENTRIES_MAX);
             }
             self.sort_rows();
         }
@@ -57,11 +57,11 @@ impl LoadTable {
         self.row_node_numbers.extend(self.rows.iter().map(|row| row.entry.node));
     }
 
-    /// Removes the entries older than [`AGE_MAX`].
+    /// Removes the entries older than [`LOAD_ENTRY_TTL`].
     pub fn remove_expired(&mut self, now: Duration) {
         let now_ms = to_millis(now);
         let previous_len = self.rows.len();
-        self.rows.retain(|row| now_ms - row.created_ms <= to_millis(AGE_MAX));
+        self.rows.retain(|row| now_ms - row.created_ms <= to_millis(LOAD_ENTRY_TTL));
         if self.rows.len() < previous_len {
             self.sort_rows();
         }
@@ -111,10 +111,10 @@ fn to_millis(duration: Duration) -> i64 {
 }
 
 /// Maximum number of entries in the table; the oldest are dropped first.
-pub const ENTRIES_MAX: usize = 256;
+pub const LOAD_ENTRIES_MAX: usize = 256;
 
 /// Age after which a node's load entry is discarded.
-pub const AGE_MAX: Duration = Duration::from_secs(30);
+pub const LOAD_ENTRY_TTL: Duration = Duration::from_secs(30);
 
 /// Maximum number of entries merged from one message.
 const ENTRIES_PER_MERGE_MAX: usize = 32;

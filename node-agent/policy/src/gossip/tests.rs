@@ -12,7 +12,7 @@ fn members(count: u32) -> Vec<NodeNumber> {
     (0..count).map(NodeNumber).collect()
 }
 
-fn tick(gossip: &mut Gossip, now_ms: u64, members: &[NodeNumber]) -> Option<Round> {
+fn tick(gossip: &mut Gossip, now_ms: u64, members: &[NodeNumber]) -> Option<GossipRound> {
     gossip.tick(Duration::from_millis(now_ms), own_entry(), members)
 }
 
@@ -43,11 +43,11 @@ fn age_ms(gossip: &Gossip, node: u32, now_ms: u64) -> Option<u128> {
 
 #[test]
 fn one_round_is_sent_per_interval() {
-    let mut gossip = Gossip::new(Settings::default(), NodeNumber(0), 1, 7);
+    let mut gossip = Gossip::new(GossipSettings::default(), NodeNumber(0), 1, 7);
     let all = members(100);
     let mut rounds = 0;
     for now_ms in (0..60_000).step_by(10) {
-        if let Some(Round { to, message }) = tick(&mut gossip, now_ms, &all) {
+        if let Some(GossipRound { recipients: to, message }) = tick(&mut gossip, now_ms, &all) {
             rounds += 1;
             assert_eq!(to.len(), 3);
             assert!(to.iter().all(|peer| gossip.active_peers.contains(peer)));
@@ -59,7 +59,7 @@ fn one_round_is_sent_per_interval() {
 
 #[test]
 fn the_view_is_bounded_and_changes() {
-    let mut gossip = Gossip::new(Settings::default(), NodeNumber(0), 1, 7);
+    let mut gossip = Gossip::new(GossipSettings::default(), NodeNumber(0), 1, 7);
     let all = members(1000);
     let (mut added, mut removed) = (0, 0);
     for second in 0..301 {
@@ -75,7 +75,7 @@ fn the_view_is_bounded_and_changes() {
 
 #[test]
 fn small_cluster_has_a_full_view() {
-    let mut gossip = Gossip::new(Settings::default(), NodeNumber(3), 1, 7);
+    let mut gossip = Gossip::new(GossipSettings::default(), NodeNumber(3), 1, 7);
     tick(&mut gossip, 0, &members(26));
     assert_eq!(gossip.active_peers.len(), 25);
     gossip.remove_node(NodeNumber(4));
@@ -84,7 +84,7 @@ fn small_cluster_has_a_full_view() {
 
 #[test]
 fn urgent_rounds_are_immediate_but_rate_limited() {
-    let mut gossip = Gossip::new(Settings::default(), NodeNumber(0), 1, 7);
+    let mut gossip = Gossip::new(GossipSettings::default(), NodeNumber(0), 1, 7);
     tick(&mut gossip, 0, &members(9));
     let mut urgent = |now_ms| gossip.urgent_round(Duration::from_millis(now_ms), own_entry()).is_some();
     assert_eq!([urgent(1), urgent(50), urgent(100), urgent(101)], [true, false, false, true]);
@@ -92,7 +92,8 @@ fn urgent_rounds_are_immediate_but_rate_limited() {
 
 #[test]
 fn own_and_foreign_entries_are_ignored() {
-    let mut gossip = Gossip::new(Settings { cluster_id: 5, ..Settings::default() }, NodeNumber(0), 1, 7);
+    let mut gossip =
+        Gossip::new(GossipSettings { cluster_id: 5, ..GossipSettings::default() }, NodeNumber(0), 1, 7);
     receive_entry(&mut gossip, 0, LoadEntry { node: 2, ..own_entry() });
     assert!(known_entries(&gossip) == 0, "messages from another cluster must be ignored");
     gossip.record_load(Duration::ZERO, LoadEntry { node: 0, ..own_entry() });
@@ -103,12 +104,12 @@ fn own_and_foreign_entries_are_ignored() {
 
 #[test]
 fn the_table_keeps_the_freshest() {
-    let mut gossip = Gossip::new(Settings::default(), NodeNumber(0), 1, 7);
+    let mut gossip = Gossip::new(GossipSettings::default(), NodeNumber(0), 1, 7);
     for node in 1..=1000_u16 {
         let age_10ms = node;
         receive_entry(&mut gossip, 20_000, LoadEntry { node: u32::from(node), age_10ms, ..own_entry() });
     }
-    assert_eq!(known_entries(&gossip), table::ENTRIES_MAX);
+    assert_eq!(known_entries(&gossip), table::LOAD_ENTRIES_MAX);
     let freshest = gossip.table().freshest(Duration::from_millis(20_000), 32);
     assert!(freshest.len() == 32 && freshest.iter().all(|entry| entry.age_10ms <= 32));
     tick(&mut gossip, 50_000, &members(9));
@@ -126,7 +127,7 @@ proptest! {
     /// An entry's age depends only on its received age and the local clock.
     #[test]
     fn only_a_newer_entry_lowers_the_age(news in received()) {
-        let mut gossip = Gossip::new(Settings::default(), NodeNumber(0), 1, 7);
+        let mut gossip = Gossip::new(GossipSettings::default(), NodeNumber(0), 1, 7);
         let (mut now_ms, mut newest) = (60_000_u64, None);
         for (later_ms, age_10ms, incarnation) in news {
             let before = age_ms(&gossip, 5, now_ms);
@@ -151,13 +152,13 @@ proptest! {
     /// However many entries are known, a message fits in a datagram and starts with the sender's own entry.
     #[test]
     fn every_message_fits_a_datagram(count in 2_u32..400, seed in any::<u64>()) {
-        let mut gossip = Gossip::new(Settings::default(), NodeNumber(0), 1, seed);
+        let mut gossip = Gossip::new(GossipSettings::default(), NodeNumber(0), 1, seed);
         for node in 1..count {
             receive_entry(&mut gossip, 0, LoadEntry { node, ..own_entry() });
         }
         for second in 0..4 {
-            if let Some(Round { message, .. }) = tick(&mut gossip, second * 1000, &members(count)) {
-                prop_assert!(message.encode().unwrap().len() <= MESSAGE_BYTES);
+            if let Some(GossipRound { message, .. }) = tick(&mut gossip, second * 1000, &members(count)) {
+                prop_assert!(message.encode().unwrap().len() <= MESSAGE_BYTES_MAX);
                 prop_assert_eq!(message.entries[0].node, 0);
             }
         }

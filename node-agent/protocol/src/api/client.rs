@@ -36,7 +36,7 @@ impl Client {
     /// `NoAgent` if no agent replies, `Version` if the agent has an unknown protocol version.
     pub async fn connect(socket: &Path) -> Result<Client, Failure> {
         let started = Instant::now();
-        let mut offered = Encoding::Current;
+        let mut offered = Encoding::MessagePack;
         loop {
             match Client::handshake(socket, offered).await? {
                 Some(client) if client.encoding == offered => return Ok(client),
@@ -44,12 +44,12 @@ impl Client {
                 Some(client) => offered = client.encoding,
                 None => {}
             }
-            if started.elapsed() > BUSY_RETRY_TIMEOUT {
+            if started.elapsed() > AGENT_BUSY_TIMEOUT {
                 let why = "the agent keeps closing the connection: too many commands are connected at the same time";
                 let advice = "run fewer homing commands at the same time";
                 return Err(connection_failure(socket, why).with_advice(advice));
             }
-            sleep(BUSY_RETRY_DELAY).await;
+            sleep(AGENT_BUSY_RETRY_DELAY).await;
         }
     }
 
@@ -101,7 +101,7 @@ impl Client {
         request: &Request,
         mut on_progress: impl FnMut(u32, u64),
     ) -> Result<Response, Failure> {
-        if self.encoding == Encoding::Legacy
+        if self.encoding == Encoding::LegacyBincode
             && let Some(option) = legacy::unsupported_option(request)
         {
             let why = format!("the agent's version of homing does not support {option}");
@@ -176,9 +176,9 @@ const NO_AGENT_HINT: &str =
     "start the agent (`homing agent`), or specify its socket with --socket or HOMING_SOCKET";
 
 /// How long to keep retrying while the agent is overloaded.
-const BUSY_RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+const AGENT_BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 
-const BUSY_RETRY_DELAY: Duration = Duration::from_millis(20);
+const AGENT_BUSY_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Timeout for the agent's greeting. An agent that does not send it immediately is stopped or hung.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,6 +1,6 @@
 //! Requests and responses about submitted jobs.
 
-use cluster::queue::{Bytes, JobOwner, JobSpec, TaskId};
+use cluster::queue::{JobOwner, JobSpec, OsBytes, TaskId};
 use jobs::output::{OutputChunk, Stream};
 use serde::{Deserialize, Serialize};
 use transport::wire::added;
@@ -102,20 +102,20 @@ pub enum JobResponse {
     Rows {
         /// The rows, oldest first.
         rows: Vec<JobRow>,
-        /// Number of further jobs or tasks that were omitted to keep the reply within [`ROWS_MAX`].
+        /// Number of further jobs or tasks that were omitted to keep the reply within [`JOB_ROWS_MAX`].
         more: u32,
     },
     /// One job or task.
     Row(Box<JobRow>),
     /// A chunk of a task's output.
-    Output(Box<Output>),
+    Output(Box<TaskOutput>),
     /// The command succeeded.
     Done,
 }
 
 /// A chunk of a task's output.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Output {
+pub struct TaskOutput {
     /// The output bytes.
     pub chunk: OutputChunk,
     /// Number of the attempt that wrote the output.
@@ -125,7 +125,7 @@ pub struct Output {
     /// Whether another attempt follows.
     pub will_retry: bool,
     /// Path of the user's own output file, if one was given. In that case homing stores no output.
-    pub file: Option<Bytes>,
+    pub file: Option<OsBytes>,
     /// Number of output bytes that could not be written to disk.
     pub dropped_bytes: u64,
 }
@@ -195,4 +195,4 @@ pub struct JobRow {
 }
 
 /// Maximum number of rows per response, so that it fits in one frame.
-pub const ROWS_MAX: usize = 700;
+pub const JOB_ROWS_MAX: usize = 700;

@@ -57,7 +57,7 @@ pub struct RotationReport {
 
 /// The result of a dry run: what a migration would do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Plan {
+pub struct MigrationPlan {
     /// The node where the process is.
     pub from: String,
     /// The destination node.

@@ -7,7 +7,7 @@ use transport::ProcessId;
 
 /// The resource usage that a node reports for the accounting of jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Accounting {
+pub struct UsageReport {
     /// Usage of the tasks whose home is the sender and that still have processes.
     pub tasks: Vec<TaskUsage>,
     /// The jobs whose tasks cannot migrate away from the reporting node: each job's number, and the reason.

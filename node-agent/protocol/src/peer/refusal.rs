@@ -2,7 +2,7 @@
 
 use machine::exit::ExitCode;
 use machine::units::format_mib;
-use migration::cpu::{self, Level};
+use migration::cpu::{self, MicroarchLevel};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use transport::text::Text;
@@ -47,10 +47,10 @@ pub enum Refusal {
         free_bytes: u64,
     },
     /// The node already hosts the maximum number of families.
-    #[error("the node already hosts its maximum of {FAMILIES_MAX} families")]
+    #[error("the node already hosts its maximum of {GUEST_FAMILIES_MAX} families")]
     Families,
     /// The family has too many threads.
-    #[error("the program has {threads} threads, more than the {THREADS_MAX} that can migrate")]
+    #[error("the program has {threads} threads, more than the {FAMILY_THREADS_MAX} that can migrate")]
     Threads {
         /// Number of threads in the family.
         threads: u32,
@@ -135,13 +135,13 @@ impl Refusal {
 
 /// Returns the suggested fix for CPU features that a node lacks.
 fn cpu_features_fix(missing: &[String]) -> &'static str {
-    let uses_none = |level: Level| !missing.iter().any(|flag| level.includes(flag));
-    match Level::ALL.into_iter().rev().find(|level| uses_none(*level)) {
-        Some(Level::V3) => {
+    let uses_none = |level: MicroarchLevel| !missing.iter().any(|flag| level.includes(flag));
+    match MicroarchLevel::ALL.into_iter().rev().find(|level| uses_none(*level)) {
+        Some(MicroarchLevel::V3) => {
             "choose a node with the same or a newer CPU, or start the program without these features: \
              homing run --cpu-baseline x86-64-v3"
         }
-        Some(Level::V2) => {
+        Some(MicroarchLevel::V2) => {
             "choose a node with the same or a newer CPU, or start the program without these features: \
              homing run --cpu-baseline x86-64-v2"
         }
@@ -150,7 +150,7 @@ fn cpu_features_fix(missing: &[String]) -> &'static str {
 }
 
 /// Maximum number of guest families per node.
-pub const FAMILIES_MAX: usize = 1024;
+pub const GUEST_FAMILIES_MAX: usize = 1024;
 
 /// Maximum number of threads per family.
-pub const THREADS_MAX: u32 = 4096;
+pub const FAMILY_THREADS_MAX: u32 = 4096;

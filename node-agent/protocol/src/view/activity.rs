@@ -123,7 +123,7 @@ impl MoveInProgress {
     /// Returns the percentage sent, or `None` if the total is unknown. It is capped at 99, because a migration
     /// completes with the commit, not with the last byte.
     #[must_use]
-    pub fn percent(&self) -> Option<u8> {
+    pub fn percent_sent(&self) -> Option<u8> {
         let total = self.bytes_total.filter(|&total| total > 0)?;
         let percent = u128::from(self.bytes_sent) * 100 / u128::from(total);
         Some(u8::try_from(percent).unwrap_or(99).min(99))

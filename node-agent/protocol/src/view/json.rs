@@ -2,14 +2,14 @@
 
 use serde::Serialize;
 
-use super::{Confinement, Lineage, Process, ProcessRef, View};
+use super::{Confinement, Process, ProcessDetails, ProcessRef, View};
 
 #[derive(Serialize)]
 struct ViewJson<'a> {
     #[serde(flatten)]
     view: &'a View,
     confined: Vec<ProcessEntry<'a, Confinement>>,
-    lineage: Vec<ProcessEntry<'a, Lineage>>,
+    lineage: Vec<ProcessEntry<'a, ProcessDetails>>,
 }
 
 #[derive(Serialize)]

@@ -22,7 +22,7 @@ fn a_move_is_never_shown_as_complete() {
         (5, Some(0), None),
         (5, None, None),
     ] {
-        assert_eq!(moving(sent, total).percent(), expected, "{sent} of {total:?}");
+        assert_eq!(moving(sent, total).percent_sent(), expected, "{sent} of {total:?}");
     }
 }
 

@@ -21,7 +21,7 @@ impl Agent {
         operation: impl FnOnce(&mut Balancer, &Context<'_>) -> T,
     ) -> T {
         let context = Context {
-            started: self.started_at,
+            started_at: self.started_at,
             now: self.started_at.elapsed(),
             me: &self.node.me,
             peers: &self.peers,
@@ -66,7 +66,7 @@ impl Agent {
                 let to = started.then_some(decision.target.node);
                 self.balancer.finish_negotiation(*negotiation, to, self.started_at.elapsed());
             }
-            Action::BringHomeToSplit { process, reason } => {
+            Action::RecallToSeparate { process, reason } => {
                 self.start_balancing_move(process, node_number(self.node.me.id), reason);
             }
             Action::LogEvent { pid, text } => {
@@ -140,7 +140,7 @@ impl Agent {
             refused_by.is_none() && matches!(failure.code, ExitCode::Refused | ExitCode::NotAllowed);
         if let Some(reading) = self.programs.managed.last_reading(process.pid).filter(|_| is_unmovable) {
             let reason = failure.why.first().cloned().unwrap_or_default();
-            self.programs.inspector.record_refusal(reading.process.clone(), reason);
+            self.programs.inspector.record_migration_refusal(reading.process.clone(), reason);
         }
         self.with_balancer(|balancer, context| {
             balancer.on_move_failed(process, failure, refused_by, context.now)

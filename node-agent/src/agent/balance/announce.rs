@@ -2,7 +2,7 @@
 
 use cluster::membership::node_number;
 use policy::balance::NodeNumber;
-use policy::gossip::{LoadEntry, Round};
+use policy::gossip::{GossipRound, LoadEntry};
 
 use super::{Action, Balancer, Context};
 
@@ -10,7 +10,7 @@ impl Balancer {
     /// Returns this node's load as it is gossiped, including the capacity that is reserved for incoming families.
     pub(super) fn own_load_entry(&self, context: &Context<'_>) -> Option<LoadEntry> {
         let load = LoadEntry::from_load(&self.load_with_reservations(context)?);
-        let moves_30s = self.churn_brake.recent_migrations(context.now, &self.tunables);
+        let moves_30s = self.migration_damper.recent_migrations(context.now, &self.tunables);
         Some(self.gossip.stamp_own_entry(LoadEntry { moves_30s, ..load }))
     }
 
@@ -22,8 +22,8 @@ impl Balancer {
         self.send_gossip(round);
     }
 
-    fn send_gossip(&mut self, round: Option<Round>) {
-        let Some(Round { to, message }) = round else { return };
+    fn send_gossip(&mut self, round: Option<GossipRound>) {
+        let Some(GossipRound { recipients: to, message }) = round else { return };
         match message.encode() {
             Ok(bytes) => self.pending_actions.push(Action::SendGossip { to, bytes }),
             Err(error) => tracing::error!("cannot encode this node's load gossip: {error}"),

@@ -30,8 +30,8 @@ pub(super) fn usable_cores() -> f64 {
 fn cpu_quota(root: &Path, cgroup_list: &str) -> Option<f64> {
     let (v2_groups, v1_groups) =
         (cgroup_ancestors(root, cgroup_list, ""), cgroup_ancestors(root, cgroup_list, "cpu"));
-    let quotas = v2_groups.iter().filter_map(|group| v2_quota(group));
-    quotas.chain(v1_groups.iter().filter_map(|group| v1_quota(group))).min_by(f64::total_cmp)
+    let quotas = v2_groups.iter().filter_map(|group| cgroup_v2_cores(group));
+    quotas.chain(v1_groups.iter().filter_map(|group| cgroup_v1_cores(group))).min_by(f64::total_cmp)
 }
 
 /// Returns the cgroup memory limit and usage of PID 1, in bytes, or `None` if there is no limit.
@@ -77,14 +77,14 @@ fn cgroup_ancestors(root: &Path, cgroup_list: &str, controller: &str) -> Vec<Pat
 }
 
 /// Reads a cgroup v2 CPU quota from `cpu.max`, which contains `QUOTA PERIOD` or `max PERIOD`.
-fn v2_quota(group: &Path) -> Option<f64> {
+fn cgroup_v2_cores(group: &Path) -> Option<f64> {
     let text = fs::read_to_string(group.join("cpu.max")).ok()?;
     let (cpu_quota, period) = text.trim().split_once(' ')?;
     quota_to_cores(cpu_quota, period)
 }
 
 /// Reads a cgroup v1 CPU quota, where -1 means unlimited.
-fn v1_quota(group: &Path) -> Option<f64> {
+fn cgroup_v1_cores(group: &Path) -> Option<f64> {
     let read = |file| fs::read_to_string(group.join(file)).ok();
     quota_to_cores(read("cpu.cfs_quota_us")?.trim(), read("cpu.cfs_period_us")?.trim())
 }
@@ -178,6 +178,6 @@ mod tests {
     fn measured_cores_and_speed_are_plausible() {
         assert!(usable_cores() > 0.0);
         let speed = measure_cpu_speed();
-        assert!(speed > reference::SPEED_RANGE.0 && speed < reference::SPEED_RANGE.1, "{speed}");
+        assert!(speed > reference::CPU_SPEED_RANGE.0 && speed < reference::CPU_SPEED_RANGE.1, "{speed}");
     }
 }

@@ -8,22 +8,22 @@ use protocol::peer::NodeLoadSample;
 use transport::{NodeId, ProcessId};
 
 use crate::agent::jobs::Jobs;
-use crate::agent::moves::{Moves, limits};
+use crate::agent::moves::{ActiveMoves, limits};
 use crate::agent::peers::Peers;
-use crate::agent::programs::Programs;
+use crate::agent::programs::ProcessRegistry;
 use crate::members::Member;
 
 /// References to the current state of the agent's other components.
 #[derive(Debug)]
 pub(in crate::agent) struct Context<'a> {
     /// Start time of the agent. All times in the balancer are relative to it.
-    pub(in crate::agent) started: Instant,
+    pub(in crate::agent) started_at: Instant,
     /// Current time, relative to `started`.
     pub(in crate::agent) now: Duration,
     pub(in crate::agent) me: &'a Member,
     pub(in crate::agent) peers: &'a Peers,
-    pub(in crate::agent) programs: &'a Programs,
-    pub(in crate::agent) moves: &'a Moves,
+    pub(in crate::agent) programs: &'a ProcessRegistry,
+    pub(in crate::agent) moves: &'a ActiveMoves,
     pub(in crate::agent) jobs: &'a Jobs,
     pub(in crate::agent) cluster_state: &'a ClusterState,
     pub(in crate::agent) own_sample: NodeLoadSample,

@@ -5,7 +5,7 @@ use std::fs;
 
 use machine::procfs::{self, TICKS_PER_S, read_small_file};
 
-use super::meter::MeteredFamily;
+use super::meter::FamilyToMeasure;
 
 /// Cumulative scheduler statistics of one thread. Times are in nanoseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub(super) struct FamilyCounters {
 }
 
 /// A family's CPU use and system call rate between two measurements.
-pub(super) struct Activity {
+pub(super) struct FamilyActivity {
     /// CPU-seconds used.
     pub(super) cpu_s: f64,
     /// Cores that the family would have kept busy.
@@ -68,7 +68,7 @@ impl FamilyCounters {
         before: impl Fn(u32, SchedStats) -> SchedStats,
         calls: u64,
         elapsed_s: f64,
-    ) -> Activity {
+    ) -> FamilyActivity {
         let (mut ran_s, mut demand, mut timeslices) = (0.0, 0.0, 0);
         for (thread, stats) in &self.threads {
             let is_whole_process = thread & WHOLE_PROCESS_KEY_FLAG != 0;
@@ -84,12 +84,12 @@ impl FamilyCounters {
         // neither a read nor a write.
         let blocking_calls = (to_f64(timeslices) - ran_s * CPU_BOUND_TIMESLICES_PER_S).max(0.0);
         let calls_per_s = (to_f64(self.io_calls.saturating_sub(calls)) + blocking_calls) / elapsed_s;
-        Activity { cpu_s: ran_s, demand, calls_per_s }
+        FamilyActivity { cpu_s: ran_s, demand, calls_per_s }
     }
 }
 
 /// Reads the counters of a family. `last` holds its threads' statistics from the previous measurement.
-pub(super) fn read_counters(family: &MeteredFamily, last: &BTreeMap<u32, SchedStats>) -> FamilyCounters {
+pub(super) fn read_counters(family: &FamilyToMeasure, last: &BTreeMap<u32, SchedStats>) -> FamilyCounters {
     let mut counters = FamilyCounters { threads: BTreeMap::new(), io_calls: 0, mem_mib: 0.0 };
     for pid in &family.pids {
         let mut tids =

@@ -1,28 +1,28 @@
 //! Round-trip times between cluster members, as measured from this node.
 
-use policy::balance::{Distance, NodeNumber};
+use policy::balance::{NodeNumber, NodeRtt};
 
 /// Round-trip times to the other members, updated once a second. The time between two other nodes is unknown, and is
 /// assumed to be the mean of the measured ones.
 ///
 /// A busy node replies late, which says nothing about the network, so the minimum of the last few minutes is used.
 #[derive(Clone, Debug)]
-pub(super) struct RoundTrips {
+pub(super) struct RttEstimates {
     me: NodeNumber,
     rtts_from_here_s: Vec<(NodeNumber, f64)>,
     mean_rtt_s: f64,
 }
 
-impl RoundTrips {
-    pub(super) fn new(me: NodeNumber) -> RoundTrips {
-        RoundTrips { me, rtts_from_here_s: Vec::new(), mean_rtt_s: 0.0 }
+impl RttEstimates {
+    pub(super) fn new(me: NodeNumber) -> RttEstimates {
+        RttEstimates { me, rtts_from_here_s: Vec::new(), mean_rtt_s: 0.0 }
     }
 
     /// Records the latest round-trip times, in seconds. Nodes that are not listed are forgotten.
     pub(super) fn update(&mut self, measured_s: impl Iterator<Item = (NodeNumber, f64)>) {
         let shortest = |(node, rtt_s): (NodeNumber, f64)| {
             let previous = self.rtts_from_here_s.iter().find(|(previous, _)| *previous == node);
-            (node, previous.map_or(rtt_s, |(_, previous_s)| rtt_s.min(previous_s * RTT_GROWTH_MAX)))
+            (node, previous.map_or(rtt_s, |(_, previous_s)| rtt_s.min(previous_s * RTT_GROWTH_PER_S_MAX)))
         };
         self.rtts_from_here_s = measured_s.map(shortest).collect();
         let count = u32::try_from(self.rtts_from_here_s.len().max(1)).unwrap_or(u32::MAX);
@@ -31,7 +31,7 @@ impl RoundTrips {
     }
 }
 
-impl Distance for RoundTrips {
+impl NodeRtt for RttEstimates {
     fn rtt_s(&self, a: NodeNumber, b: NodeNumber) -> f64 {
         let other = if a == self.me { b } else { a };
         let is_known = a == self.me || b == self.me;
@@ -42,7 +42,7 @@ impl Distance for RoundTrips {
 
 /// Maximum factor by which the estimate of a round-trip time grows per second, so that a node that is briefly busy does
 /// not appear distant. Doubling takes at least a minute.
-const RTT_GROWTH_MAX: f64 = 1.01;
+const RTT_GROWTH_PER_S_MAX: f64 = 1.01;
 
 #[cfg(test)]
 mod tests {
@@ -50,7 +50,7 @@ mod tests {
 
     #[test]
     fn rtt_ignores_spikes_but_follows_lasting_changes() {
-        let (mut round_trips, node) = (RoundTrips::new(NodeNumber(1)), NodeNumber(7));
+        let (mut round_trips, node) = (RttEstimates::new(NodeNumber(1)), NodeNumber(7));
         round_trips.update([(node, 0.001)].into_iter());
         round_trips.update([(node, 3.0)].into_iter());
         assert!(round_trips.rtts_from_here_s[0].1 < 0.0011);

@@ -45,7 +45,7 @@ impl Balancer {
             self.log_event(None, format!("{name} is being emptied: its processes are migrating away"));
             Eviction::new(local_load.node)
         });
-        let (usage, distance, tunables) = (self.family_usages(), self.round_trips.clone(), self.tunables);
+        let (usage, distance, tunables) = (self.family_usages(), self.rtt_estimates.clone(), self.tunables);
         for number in eviction.migrating_ids().to_vec() {
             match usage.iter().find(|usage| unique_family_id(usage) == number) {
                 None => eviction.record_departure(number),

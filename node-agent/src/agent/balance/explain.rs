@@ -23,7 +23,7 @@ impl Balancer {
         let Some(source) = location.ok().and_then(|location| self.load_of(context, location)) else {
             return Vec::new();
         };
-        let Balancer { tunables, round_trips, .. } = self;
+        let Balancer { tunables, rtt_estimates: round_trips, .. } = self;
         let family = usage.as_migration_input(0, &tracked.migration_history, true);
         let members =
             context.peers.members.iter().map(|member| member.id).chain([context.me.id]).map(node_number);
@@ -50,12 +50,12 @@ impl Balancer {
         let me = node_number(context.me.id);
         let Some(home) = self.load_of(context, me) else { return Vec::new() };
         let tunables = self.tunables;
-        let mem_mib = memory_bytes.map_or(tunables.default_memory_mib, super::mib);
+        let mem_mib = memory_bytes.map_or(tunables.default_memory_mib, super::to_mib);
         let program = Program { demand: 1.0, mem_mib, affinity: Affinity::home_only(me) };
         let mut others = self.gossiped_loads(now);
         others.retain(|other| !context.runs_another_version(other.node));
         let offers =
-            placement::rank(&program, &home, &others, &self.round_trips, &mut self.random, &tunables);
+            placement::rank(&program, &home, &others, &self.rtt_estimates, &mut self.random, &tunables);
         let fits = home.plus_load(0.0, mem_mib).memory_used_fraction() <= tunables.memory_admit_max;
         let home = (fits && !home.admission.draining).then_some(me);
         let nodes = offers.iter().map(|offer| offer.node.node).chain(home);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use machine::config::Dirs;
+use machine::config::NodeDirs;
 use policy::balance::AdmissionState;
 use policy::balance::owner::{self, OwnerActivity, OwnerActivityDetector};
 use protocol::view::ClosedReason;
@@ -29,20 +29,20 @@ pub(super) struct AdmissionGate {
 
 impl AdmissionGate {
     /// Restores the state that the previous agent saved.
-    pub(super) fn new(options: BalancingOptions, dirs: &Dirs) -> AdmissionGate {
+    pub(super) fn new(options: BalancingOptions, dirs: &NodeDirs) -> AdmissionGate {
         let mut owner_detector = OwnerActivityDetector::default();
-        let reclaim_flag = PersistentFlag::load(dirs.flag_file("reclaimed"));
+        let reclaim_flag = PersistentFlag::load(dirs.node_flag_file("reclaimed"));
         let is_reclaimed = reclaim_flag.was_set_within(owner::EVICTION_TIMEOUT);
-        let activity = OwnerActivity { reclaim: is_reclaimed, ..OwnerActivity::default() };
+        let activity = OwnerActivity { reclaimed: is_reclaimed, ..OwnerActivity::default() };
         let owner_active = owner_detector.update(activity, Duration::ZERO);
         AdmissionGate {
             balancing_enabled: options.enabled,
             owner_detector,
             owner_active,
             activity_monitor: OwnerActivityMonitor::new(options.owner_uids),
-            blocked_flag: PersistentFlag::load(dirs.flag_file("blocked")),
+            blocked_flag: PersistentFlag::load(dirs.node_flag_file("blocked")),
             reclaim_flag,
-            drain_flag: PersistentFlag::load(dirs.flag_file("drained")),
+            drain_flag: PersistentFlag::load(dirs.node_flag_file("drained")),
         }
     }
 
@@ -76,7 +76,7 @@ impl AdmissionGate {
     /// Records that the machine's owner has taken it back, which closes it to guest processes for a while.
     pub(super) fn reclaim_for_owner(&mut self, now: Duration) {
         self.owner_active =
-            self.owner_detector.update(OwnerActivity { reclaim: true, ..OwnerActivity::default() }, now);
+            self.owner_detector.update(OwnerActivity { reclaimed: true, ..OwnerActivity::default() }, now);
         // Recreate the flag file, because its modification time matters.
         if let Err(error) = self.reclaim_flag.set(false).and_then(|()| self.reclaim_flag.set(true)) {
             tracing::warn!(%error, "cannot save that this node was reclaimed; this will be lost if the agent restarts");
@@ -103,7 +103,7 @@ mod tests {
     #[test]
     fn flags_survive_an_agent_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let dirs = Dirs { state_dir: dir.path().join("state"), run_dir: dir.path().join("run") };
+        let dirs = NodeDirs { state_dir: dir.path().join("state"), run_dir: dir.path().join("run") };
         dirs.create_state_dirs().unwrap();
         let gate = || AdmissionGate::new(BalancingOptions::default(), &dirs);
         let closed_reason =

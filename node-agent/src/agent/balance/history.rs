@@ -54,7 +54,7 @@ impl ProfileStore {
     /// Saves the profiles if they have changed, at most once a minute. Killing the agent loses up to a minute of
     /// updates.
     pub(super) fn save_if_due(&mut self, now: Duration) {
-        if !self.is_dirty || now.saturating_sub(self.last_write) < SAVE_INTERVAL {
+        if !self.is_dirty || now.saturating_sub(self.last_write) < PROFILE_SAVE_INTERVAL {
             return;
         }
         (self.is_dirty, self.last_write) = (false, now);
@@ -92,7 +92,7 @@ fn looks_like_a_file(argument: &[u8]) -> bool {
 const PLAUSIBLE_MEMORY_MAX_MIB: f64 = 1e8;
 
 /// Minimum interval between two writes of the profiles to disk.
-const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+const PROFILE_SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
 mod tests {
@@ -141,7 +141,7 @@ mod tests {
         };
         let mut history = ProfileStore::load(file.clone());
         (0..3).for_each(|_| history.record_run("sim", &usage(300.0, 20.0)));
-        history.save_if_due(SAVE_INTERVAL);
+        history.save_if_due(PROFILE_SAVE_INTERVAL);
         let read = || ProfileStore::load(file.clone()).predict_usage("sim", usage(1.0, 5000.0));
         let deadline = std::time::Instant::now() + Duration::from_secs(20);
         while read().mem_mib < 300.0 && std::time::Instant::now() < deadline {

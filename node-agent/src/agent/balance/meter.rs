@@ -10,7 +10,7 @@ use std::time::Duration;
 use transport::ProcessId;
 
 use super::counters::{
-    Activity, FamilyCounters, SchedStats, WHOLE_PROCESS_KEY_FLAG, ns_to_seconds, read_counters,
+    FamilyActivity, FamilyCounters, SchedStats, WHOLE_PROCESS_KEY_FLAG, ns_to_seconds, read_counters,
 };
 
 /// Measured resource usage of one family.
@@ -41,13 +41,13 @@ impl Measurement {
     }
 
     pub(super) fn rate_per_cpu_s(&self, per_s: f64) -> f64 {
-        per_s / self.cores_used.max(CORES_USED_MIN)
+        per_s / self.cores_used.max(CORES_USED_FLOOR)
     }
 }
 
 /// A family whose CPU demand and memory the [`Meter`] is to measure, with what is already known about it.
 #[derive(Clone, Debug)]
-pub(super) struct MeteredFamily {
+pub(super) struct FamilyToMeasure {
     pub(super) process: ProcessId,
     /// PIDs of the family's processes on this node.
     pub(super) pids: Vec<u32>,
@@ -56,7 +56,7 @@ pub(super) struct MeteredFamily {
     /// Usage reported by the previous node, if the family has just arrived.
     pub(super) previous_node_usage: Option<Measurement>,
     /// Time since the process started, if it has run only on this node.
-    pub(super) lifetime: Option<Duration>,
+    pub(super) process_age: Option<Duration>,
     /// Whether the family has been nearly idle lately, so that its counters need not be read.
     pub(super) is_idle: bool,
     /// When the family was last known to be idle, relative to the agent's start. CPU time that it has used since its
@@ -67,10 +67,10 @@ pub(super) struct MeteredFamily {
 /// Measures the CPU demand, call rate and memory of families. Keeps each family's previous sample, because all rates
 /// are differences between samples.
 #[derive(Debug, Default)]
-pub(super) struct Meter(BTreeMap<ProcessId, LastSample>);
+pub(super) struct Meter(BTreeMap<ProcessId, FamilySample>);
 
 #[derive(Debug, Default)]
-struct LastSample {
+struct FamilySample {
     sampled_at: Duration,
     counters_read_at: Duration,
     /// When the family was first measured here.
@@ -86,11 +86,11 @@ struct LastSample {
 
 impl Meter {
     /// Measures the resource usage of these families, and discards the measurements of all others.
-    pub(super) fn measure(&mut self, now: Duration, families: &[MeteredFamily]) {
+    pub(super) fn measure(&mut self, now: Duration, families: &[FamilyToMeasure]) {
         for family in families {
             match self.0.get_mut(&family.process) {
                 Some(sample) => sample.update(now, family),
-                None => drop(self.0.insert(family.process, LastSample::for_new_family(now, family))),
+                None => drop(self.0.insert(family.process, FamilySample::for_new_family(now, family))),
             }
         }
         self.0.retain(|_, sample| sample.sampled_at == now);
@@ -116,10 +116,10 @@ impl Meter {
     }
 }
 
-impl LastSample {
-    fn for_new_family(now: Duration, family: &MeteredFamily) -> LastSample {
+impl FamilySample {
+    fn for_new_family(now: Duration, family: &FamilyToMeasure) -> FamilySample {
         let counters = read_counters(family, &BTreeMap::new());
-        let lifetime_s = family.lifetime.map_or(0.0, |lifetime| lifetime.as_secs_f64());
+        let lifetime_s = family.process_age.map_or(0.0, |lifetime| lifetime.as_secs_f64());
         let since_start = (lifetime_s >= MEASURABLE_AGE_MIN_S)
             .then(|| counters.activity_since(|_, _| SchedStats::default(), 0, lifetime_s));
         // A guest process that arrives without reported usage was moved by a user, so it is probably not about to exit.
@@ -127,7 +127,7 @@ impl LastSample {
         let reported = family.previous_node_usage.unwrap_or_else(|| Measurement::from_report(0.0, age_s));
         let measurement = match since_start {
             // Until the next sample, assume that the family continues as it has behaved since it started.
-            Some(Activity { cpu_s: ran_s, demand, calls_per_s }) => Measurement {
+            Some(FamilyActivity { cpu_s: ran_s, demand, calls_per_s }) => Measurement {
                 demand,
                 cpu_demanded_s: demand * lifetime_s.min(SMOOTHING_TIME_S),
                 cores_used: ran_s / lifetime_s,
@@ -139,7 +139,7 @@ impl LastSample {
         let FamilyCounters { threads, io_calls, mem_mib } = counters;
         let cpu_s_here: f64 = threads.values().map(|times| ns_to_seconds(times.run_ns)).sum();
         let measurement = Measurement { cpu_age_s: reported.cpu_age_s + cpu_s_here, mem_mib, ..measurement };
-        LastSample {
+        FamilySample {
             sampled_at: now,
             counters_read_at: now,
             first_sampled_at: now,
@@ -151,7 +151,7 @@ impl LastSample {
         }
     }
 
-    fn update(&mut self, now: Duration, family: &MeteredFamily) {
+    fn update(&mut self, now: Duration, family: &FamilyToMeasure) {
         if now <= self.sampled_at {
             return;
         }
@@ -171,7 +171,7 @@ impl LastSample {
             let baseline = if thread & WHOLE_PROCESS_KEY_FLAG != 0 { times } else { SchedStats::default() };
             self.threads.get(&thread).copied().unwrap_or(baseline)
         };
-        let Activity { cpu_s: ran_s, mut demand, calls_per_s } =
+        let FamilyActivity { cpu_s: ran_s, mut demand, calls_per_s } =
             counters.activity_since(before, self.io_calls, elapsed_s);
         let FamilyCounters { threads, io_calls, mem_mib } = counters;
         let calls_per_s = family.calls_per_s.unwrap_or(calls_per_s);
@@ -228,7 +228,7 @@ const MANUAL_MOVE_ASSUMED_CPU_S: f64 = 1.0;
 const FORWARDED_CALL_WAIT_MAX_S: f64 = 0.01;
 
 /// Lower bound on CPU use when computing rates per CPU-second, which are meaningless below it.
-const CORES_USED_MIN: f64 = 0.001;
+const CORES_USED_FLOOR: f64 = 0.001;
 
 #[cfg(test)]
 mod tests;

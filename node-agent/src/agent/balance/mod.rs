@@ -13,9 +13,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cluster::membership::node_number;
-use machine::config::Dirs;
+use machine::config::NodeDirs;
 use policy::balance::brake::MigrationDamper;
-use policy::balance::decision::Decision;
+use policy::balance::decision::MigrationDecision;
 use policy::balance::evict::Eviction;
 use policy::balance::migration_history::MigrationHistory;
 use policy::balance::reservations::Reservations;
@@ -27,7 +27,7 @@ use protocol::peer::NodeLoadSample;
 use transport::{NodeId, ProcessId};
 
 pub(super) use context::Context;
-use distance::RoundTrips;
+use distance::RttEstimates;
 use gate::AdmissionGate;
 use history::ProfileStore;
 use machine::clock::unix_ms;
@@ -104,9 +104,9 @@ pub(super) enum Action {
     /// Ask a node for capacity. The reply arrives as [`BalancerMessage::CapacityReplied`].
     RequestCapacity { node: NodeId, request: Box<CapacityRequest> },
     /// Migrate a family if that is allowed, and report the result to [`Balancer::finish_negotiation`].
-    StartMigration { negotiation: Box<TargetNegotiation>, decision: Box<Decision> },
+    StartMigration { negotiation: Box<TargetNegotiation>, decision: Box<MigrationDecision> },
     /// Bring a family home, so that its processes can leave one by one.
-    BringHomeToSplit { process: ProcessId, reason: String },
+    RecallToSeparate { process: ProcessId, reason: String },
     /// Add an entry to the event log, about process `pid` if given and otherwise about this node.
     LogEvent { pid: Option<u32>, text: String },
 }
@@ -131,7 +131,7 @@ pub(super) struct Balancer {
     /// Families for which this node has requested a migration to another node, with the time of the request.
     leaving_since: BTreeMap<ProcessId, Duration>,
     sent_load: RecentlySentLoad,
-    churn_brake: MigrationDamper,
+    migration_damper: MigrationDamper,
     reservations: Reservations,
     arrivals: BTreeMap<ProcessId, ExpectedArrival>,
     /// For each guest family, the nodes at the other ends of its direct channels, busiest first. All other traffic goes
@@ -145,7 +145,7 @@ pub(super) struct Balancer {
     /// Whether the event log already says that the current eviction has left this node without guest processes.
     eviction_end_logged: bool,
     profiles: ProfileStore,
-    round_trips: RoundTrips,
+    rtt_estimates: RttEstimates,
     /// Actions that the agent has not collected yet.
     pending_actions: Vec<Action>,
 }
@@ -157,7 +157,7 @@ struct TrackedFamily {
     /// No new migration is requested for the family before this time.
     retry_after: Duration,
     /// Whether a migration of the family has been refused outright. Only the first refusal is logged.
-    was_refused: bool,
+    was_move_refused: bool,
     /// Whether the family's wardens have this build's version, according to their last offer. They may be older,
     /// because wardens keep running across upgrades. `None` until this agent has seen an offer.
     wardens_match_version: Option<bool>,
@@ -174,29 +174,29 @@ struct TrackedFamily {
     /// Whether the process shared memory with other processes when it was last at home.
     shares_memory: bool,
     /// Earliest time at which the family may again be brought home so that its processes can migrate separately.
-    split_retry_after: Duration,
+    next_separation_at: Duration,
 }
 
 /// A family for which this node has reserved capacity.
 #[derive(Debug)]
 struct ExpectedArrival {
-    reported: Measurement,
+    reported_usage: Measurement,
     dirty_mib_s: f64,
     migration_history: MigrationHistory,
     /// When capacity was reserved for the family or, once its memory transfer has started, when that started.
-    waiting_since: Duration,
+    reserved_or_started_at: Duration,
     in_transfer: bool,
 }
 
 impl Balancer {
-    pub(super) fn new(me: NodeId, options: BalancingOptions, dirs: &Dirs) -> Balancer {
+    pub(super) fn new(me: NodeId, options: BalancingOptions, dirs: &NodeDirs) -> Balancer {
         let seed = unix_ms() ^ u64::from(node_number(me).0) << 32;
         // If the clock was set back since the last start, peers keep the old entry until it expires after 30 s.
         let incarnation = u32::try_from(unix_ms() / 1000).unwrap_or(u32::MAX);
         Balancer {
             tunables: Tunables::default(),
             random: Random::new(seed),
-            gossip: Gossip::new(gossip::Settings::default(), node_number(me), incarnation, seed),
+            gossip: Gossip::new(gossip::GossipSettings::default(), node_number(me), incarnation, seed),
             meter: Meter::default(),
             own_load: OwnLoad::new(&options),
             admission_gate: AdmissionGate::new(options, dirs),
@@ -207,7 +207,7 @@ impl Balancer {
             memory_sharing_groups: BTreeMap::new(),
             leaving_since: BTreeMap::new(),
             sent_load: RecentlySentLoad::default(),
-            churn_brake: MigrationDamper::default(),
+            migration_damper: MigrationDamper::default(),
             reservations: Reservations::default(),
             arrivals: BTreeMap::new(),
             direct_channel_peers: BTreeMap::new(),
@@ -216,7 +216,7 @@ impl Balancer {
             guests_throttled: None,
             eviction_end_logged: false,
             profiles: ProfileStore::load(dirs.profiles_file()),
-            round_trips: RoundTrips::new(node_number(me)),
+            rtt_estimates: RttEstimates::new(node_number(me)),
             pending_actions: Vec::new(),
         }
     }
@@ -267,6 +267,6 @@ const FAST_POLL_DURATION: Duration = Duration::from_millis(1500);
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[expect(clippy::cast_precision_loss, reason = "a load needs no more than 53 bits")]
-fn mib(bytes: u64) -> f64 {
+fn to_mib(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 20)
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use policy::balance::decision::{Decision, Estimate, LoadSummary};
+use policy::balance::decision::{Estimate, LoadSummary, MigrationDecision};
 use policy::balance::placement;
 use policy::balance::reservations::Refusal;
 use policy::balance::search::{TargetQuery, TargetSearch};
@@ -72,7 +72,7 @@ impl Balancer {
             // usage.
             tracked.last_usage = Some(request.usage.clone());
         }
-        let (was_refused, history) = (tracked.was_refused, tracked.migration_history.clone());
+        let (was_refused, history) = (tracked.was_move_refused, tracked.migration_history.clone());
         let wardens_are_current = tracked.wardens_match_version.filter(|_| context.is_away(&process));
         let (cause, source) = (request.cause, NodeNumber(request.source.node));
         let is_allowed = |node| {
@@ -160,7 +160,7 @@ impl Balancer {
     /// Records that a target refused a new program because it is busier than gossip said. It is asked again if the
     /// other targets are no better.
     fn record_overload_refusal(&mut self, process: ProcessId, actual_load: &LoadEntry) {
-        let Balancer { negotiations, tunables, round_trips, .. } = self;
+        let Balancer { negotiations, tunables, rtt_estimates: round_trips, .. } = self;
         let Some(negotiation) = negotiations.get_mut(&process) else { return };
         let TargetNegotiation { request, search, pending_query: Some(query), .. } = negotiation else {
             return;
@@ -236,14 +236,14 @@ fn build_decision(
     negotiation: &TargetNegotiation,
     reply: &CapacityReply,
     target_estimate: Estimate,
-) -> Option<Decision> {
+) -> Option<MigrationDecision> {
     let summarize = |entry: &LoadEntry| entry.load().ok().map(|load| LoadSummary::from(&load));
     let TargetQuery { node: target, home_estimate: source_estimate, .. } = negotiation.pending_query?;
-    Some(Decision {
+    Some(MigrationDecision {
         cause: negotiation.request.cause,
         source: summarize(&negotiation.request.source)?,
         target: summarize(&target)?,
-        target_reported: summarize(&reply.load)?,
+        target_reported_load: summarize(&reply.load)?,
         source_estimate,
         target_estimate,
     })

@@ -39,7 +39,7 @@ impl Balancer {
             Some(program) => self.profiles.predict_usage(program, usage),
             None => usage,
         };
-        let Balancer { round_trips, random, tunables, .. } = self;
+        let Balancer { rtt_estimates: round_trips, random, tunables, .. } = self;
         let program = usage.as_placement_input();
         let offers = placement::rank(&program, &rounded_load, candidates, round_trips, random, tunables);
         let mut targets = Vec::new();
@@ -58,7 +58,7 @@ impl Balancer {
         let tunables = &self.tunables;
         let tracked = self.tracked_families.get(&usage.process);
         usage.process.home == context.me.id
-            && usage.age_s < tunables.cpu_age_min_s
+            && usage.age_s < tunables.cpu_used_min_s
             && usage.demand >= PLACEMENT_DEMAND_MIN
             && tracked.is_some_and(|tracked| tracked.migration_history.may_leave(Cause::Start, now, tunables))
             && self.is_worth_migrating(context, usage)

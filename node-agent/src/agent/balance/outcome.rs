@@ -9,7 +9,7 @@ use policy::balance::migration_history::MigrationHistory;
 use protocol::control::MoveReport;
 use transport::ProcessId;
 
-use super::{Balancer, Context, mib};
+use super::{Balancer, Context, to_mib};
 use crate::agent::moves::format_failure_line;
 
 impl Balancer {
@@ -26,7 +26,7 @@ impl Balancer {
         self.update_cost_model(report);
         self.leaving_since.remove(&process);
         if report.rounds > 0 {
-            self.tracked_family(process).dirty_mib_s = mib(report.dirty_rate);
+            self.tracked_family(process).dirty_mib_s = to_mib(report.dirty_rate);
         }
         if from == context.me.name {
             self.meter.remove_family(&process);
@@ -40,7 +40,7 @@ impl Balancer {
         let Ok(from) = context.peers.id_of(from) else { return };
         self.tracked_family(process).migration_history.record_migration(node_number(from), now);
         if from == context.me.id {
-            self.churn_brake.record_migration(now);
+            self.migration_damper.record_migration(now);
             // A migration slot has become free, and the next poll may be half a second away.
             self.request_migrations(context);
         }
@@ -68,7 +68,7 @@ impl Balancer {
         } else {
             tracked.migration_history.record_failure(now, &tunables);
         }
-        let already_logged = is_unmovable && std::mem::replace(&mut tracked.was_refused, true);
+        let already_logged = is_unmovable && std::mem::replace(&mut tracked.was_move_refused, true);
         // Log nothing for a process that has exited.
         if !already_logged && failure.code != ExitCode::NotFound {
             let text = format!("{} was not migrated: {}", process.pid, format_failure_line(failure));
@@ -80,10 +80,10 @@ impl Balancer {
     fn update_cost_model(&mut self, report: &MoveReport) {
         let smooth = |old: f64, new: f64| old + MIGRATION_COST_EWMA_WEIGHT * (new - old);
         let seconds = |micros: u64| Duration::from_micros(micros).as_secs_f64();
-        let freeze_s = seconds(report.pause_us).min(FREEZE_SAMPLE_MAX_S);
+        let freeze_s = seconds(report.pause_us).min(FREEZE_TIME_CAP_S);
         self.tunables.base_freeze_s = smooth(self.tunables.base_freeze_s, freeze_s);
         if report.bytes_sent >= THROUGHPUT_SAMPLE_BYTES_MIN && report.total_us > 0 {
-            let throughput_mib_s = mib(report.bytes_sent) / seconds(report.total_us);
+            let throughput_mib_s = to_mib(report.bytes_sent) / seconds(report.total_us);
             let throughput_mib_s = throughput_mib_s.clamp(THROUGHPUT_RANGE_MIB_S.0, THROUGHPUT_RANGE_MIB_S.1);
             self.tunables.bandwidth_mib_s = smooth(self.tunables.bandwidth_mib_s, throughput_mib_s);
         }
@@ -95,7 +95,7 @@ const MIGRATION_COST_EWMA_WEIGHT: f64 = 0.2;
 
 /// Cap on a migration's freeze time, in seconds, when it enters the moving average. A longer one is an outlier: counted
 /// in full, it would prevent all further migrations and so never be corrected.
-const FREEZE_SAMPLE_MAX_S: f64 = 1.0;
+const FREEZE_TIME_CAP_S: f64 = 1.0;
 
 /// Range to which a migration's measured throughput is clamped, in MiB/s, because a guest may report a wrong number of
 /// bytes sent.

@@ -8,7 +8,7 @@ use policy::balance::{NodeLoad, NodeNumber};
 use protocol::peer::NodeLoadSample;
 
 use super::pressure::MemoryPressureMeter;
-use super::{BalancingOptions, capacity, mib};
+use super::{BalancingOptions, capacity, to_mib};
 
 /// The latest measurement of this node's load and capacity.
 #[derive(Debug)]
@@ -84,8 +84,8 @@ impl OwnLoad {
         self.measured_at?;
         let (total_bytes, used_bytes) =
             self.cgroup_limit_and_usage.unwrap_or((sample.mem_total_bytes, sample.mem_used_bytes));
-        let load = NodeLoad::new(node, self.cores, *self.cpu_speed.get()?, mib(total_bytes)).ok()?;
-        load.with_load(demand + self.unmanaged_demand.max(self.forwarded_call_cores), mib(used_bytes)).ok()
+        let load = NodeLoad::new(node, self.cores, *self.cpu_speed.get()?, to_mib(total_bytes)).ok()?;
+        load.with_load(demand + self.unmanaged_demand.max(self.forwarded_call_cores), to_mib(used_bytes)).ok()
     }
 
     /// Replaces the machine's cores and memory in `sample` by what this node's cgroup limits and options allow.

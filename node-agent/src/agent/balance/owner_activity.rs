@@ -29,7 +29,7 @@ impl OwnerActivityMonitor {
     /// processes.
     pub(super) fn poll(&mut self, now: Duration, is_excluded: impl Fn(u32) -> bool) -> OwnerActivity {
         let since = self.last_poll.map(|last_poll| now.saturating_sub(last_poll));
-        if self.owner_uids.is_empty() || since.is_some_and(|since| since < POLL_INTERVAL) {
+        if self.owner_uids.is_empty() || since.is_some_and(|since| since < OWNER_POLL_INTERVAL) {
             return self.activity;
         }
         let ticks = owner_cpu_ticks(&procfs::processes(), &self.owner_uids, is_excluded);
@@ -86,7 +86,7 @@ fn terminal_idle_time(owners: &[u32]) -> Option<Duration> {
 const ANCESTOR_DEPTH_MAX: usize = 64;
 
 /// Interval between two checks of the owners' activity. Each scans all processes, at about 1 ms per 20 processes.
-const POLL_INTERVAL: Duration = Duration::from_secs(5);
+const OWNER_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 #[cfg(test)]
 mod tests {
@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn no_owners_means_no_activity() {
         assert_eq!(
-            OwnerActivityMonitor::new(vec![]).poll(POLL_INTERVAL, |_| false),
+            OwnerActivityMonitor::new(vec![]).poll(OWNER_POLL_INTERVAL, |_| false),
             OwnerActivity::default()
         );
     }

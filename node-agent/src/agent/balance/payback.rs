@@ -1,6 +1,6 @@
 //! Keeps a process at home if it would not run long enough to repay the cost of its migration.
 
-use policy::balance::payback::{self, Candidate};
+use policy::balance::payback::{self, CandidateUsage};
 use protocol::balance::FamilyUsage;
 
 use super::{Balancer, Context};
@@ -18,7 +18,7 @@ impl Balancer {
         };
         let program = self.program_key_of(&usage.process);
         let earlier_s = program.map(|program| self.profiles.recent_cpu_s(program)).unwrap_or_default();
-        let candidate = Candidate {
+        let candidate = CandidateUsage {
             cpu_used_s: measurement.cpu_age_s,
             cpu_demanded_s: measurement.cpu_demanded_s,
             mem_mib: usage.mem_mib,

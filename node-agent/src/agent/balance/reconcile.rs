@@ -29,7 +29,7 @@ impl Balancer {
         self.arrivals.retain(|process, arrival| {
             let timeout =
                 if arrival.in_transfer { MIGRATION_START_TIMEOUT } else { self.tunables.reservation_timeout };
-            let is_late = now.saturating_sub(arrival.waiting_since) > timeout;
+            let is_late = now.saturating_sub(arrival.reserved_or_started_at) > timeout;
             let is_finished = is_here(process) || is_late && !context.is_arriving(process);
             if is_finished {
                 self.reservations.release(reservation_key(process));
@@ -47,7 +47,7 @@ impl Balancer {
         for (process, _) in departed.collect::<Vec<_>>() {
             match self.meter.get(&process) {
                 _ if process.home == context.me.id => {}
-                None => self.churn_brake.record_migration(now),
+                None => self.migration_damper.record_migration(now),
                 // Home accepted the request but never started the migration. Let other families go first.
                 Some(_) => self.cancel_departure(process, now),
             }

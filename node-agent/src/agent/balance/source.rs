@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use policy::balance::migration::{self, Process, RankContext};
+use policy::balance::migration::{self, Process, RankingContext};
 use policy::balance::{Cause, NodeLoad, NodeNumber};
 use policy::balance::{memory_relief, payback};
 use policy::gossip::LoadEntry;
@@ -20,7 +20,7 @@ impl Balancer {
             return;
         }
         // A request that is refused immediately also frees its slot immediately, so the loop needs a bound.
-        for _ in 0..REQUESTS_PER_PASS_MAX {
+        for _ in 0..MOVE_REQUESTS_PER_PASS_MAX {
             let leaving_mib = self.leaving_since.keys().map(|process| self.mem_mib_of(process));
             if !self.tunables.may_start_migration(self.own_load.cores, leaving_mib) {
                 return;
@@ -62,13 +62,13 @@ impl Balancer {
     pub(super) fn cancel_departure(&mut self, process: ProcessId, now: Duration) {
         self.leaving_since.remove(&process);
         let tracked = self.tracked_family(process);
-        tracked.retry_after = tracked.retry_after.max(now + REFUSED_RETRY_DELAY);
+        tracked.retry_after = tracked.retry_after.max(now + MOVE_REFUSED_BACKOFF);
     }
 
     /// Returns a rebalance request for the family that would gain most from a migration.
     fn most_beneficial_request(&self, context: &Context<'_>) -> Option<RebalanceRequest> {
         let now = context.now;
-        let Balancer { tunables, gossip, churn_brake, .. } = self;
+        let Balancer { tunables, gossip, migration_damper: churn_brake, .. } = self;
         let local_load = self.load_after_departures(context)?;
         let entries = gossip.table().freshest(now, tunables.candidate_nodes_max);
         let benefit_min_s =
@@ -87,10 +87,10 @@ impl Balancer {
             migration::home_and_peer_nodes(&processes).into_iter().filter(|node| *node != local_load.node);
         let load_of = |node| self.load_with_sent_families(&local_load, &gossip.table().get(node, now)?, now);
         let affine_nodes: Vec<NodeLoad> = affine_numbers.filter_map(load_of).collect();
-        let rank_context = RankContext {
-            recent_loads: &window,
+        let rank_context = RankingContext {
+            target_loads: &window,
             home_and_peer_loads: &affine_nodes,
-            distance: &self.round_trips,
+            distance: &self.rtt_estimates,
             now,
             benefit_min_s,
             tunables,
@@ -155,7 +155,7 @@ impl Balancer {
         // On an overloaded node processes accumulate little CPU time. One that has waited this long is unlikely to exit
         // soon either.
         let age_from_waiting = |measurement: &Measurement| {
-            (measurement.cpu_demanded_s / payback::RUNNABLE_S_PER_CREDITED_CPU_S).min(tunables.cpu_age_min_s)
+            (measurement.cpu_demanded_s / payback::RUNNABLE_TO_CPU_TIME_RATIO).min(tunables.cpu_used_min_s)
         };
         meter
             .iter()
@@ -186,7 +186,7 @@ impl Balancer {
         }
         if process.home == context.me.id {
             return self.may_migrate(context, process, cause)
-                && context.programs.inspector.is_sharing_known(process.pid);
+                && context.programs.inspector.is_memory_sharing_known(process.pid);
         }
         let mut guests = context.programs.families.hosted();
         guests.find(|family| family.status.process == *process).is_some_and(|family| !family.status.moving)
@@ -194,8 +194,8 @@ impl Balancer {
 }
 
 /// Maximum number of migrations that this node requests in one balancing pass.
-const REQUESTS_PER_PASS_MAX: usize = 64;
+const MOVE_REQUESTS_PER_PASS_MAX: usize = 64;
 
 /// Delay before this node again requests a migration for a family whose last request was refused, so that other
 /// families get their turn.
-const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(2);
+const MOVE_REFUSED_BACKOFF: Duration = Duration::from_secs(2);

@@ -6,32 +6,32 @@ use cluster::membership::node_number;
 use policy::balance::{Cause, NodeLoad};
 use protocol::control::WardenStatus;
 
-use super::{Action, Balancer, Context, mib};
+use super::{Action, Balancer, Context, to_mib};
 
 impl Balancer {
     /// Brings home at most one family whose CPU-bound processes overload their guest, so that they can migrate
     /// separately.
-    pub(super) fn split_overloaded_family(&mut self, context: &Context<'_>) {
+    pub(super) fn recall_overloading_family(&mut self, context: &Context<'_>) {
         let away = context.programs.families.away_or_moving().map(|family| &family.status);
         let mut multi_process = away.filter(|status| status.processes.len() > 1);
         let candidate =
-            multi_process.find_map(|status| Some((status.process, self.reason_to_split(context, status)?)));
+            multi_process.find_map(|status| Some((status.process, self.reason_to_recall(context, status)?)));
         if let Some((process, reason)) = candidate {
-            self.tracked_family(process).split_retry_after = context.now + SPLIT_RETRY_DELAY;
-            self.pending_actions.push(Action::BringHomeToSplit { process, reason });
+            self.tracked_family(process).next_separation_at = context.now + OVERLOAD_RECALL_BACKOFF;
+            self.pending_actions.push(Action::RecallToSeparate { process, reason });
         }
     }
 
-    fn reason_to_split(&self, context: &Context<'_>, status: &WardenStatus) -> Option<String> {
+    fn reason_to_recall(&self, context: &Context<'_>, status: &WardenStatus) -> Option<String> {
         let (now, process, tunables) = (context.now, status.process, &self.tunables);
         let may_leave = self.tracked_families.get(&process).is_none_or(|tracked| {
             // Processes that share memory would leave together again.
             !tracked.shares_memory
-                && now >= tracked.split_retry_after
+                && now >= tracked.next_separation_at
                 && tracked.migration_history.may_leave(Cause::Benefit, now, tunables)
         });
         let can_rebalance = may_leave && self.can_rebalance_from_home(context);
-        if !can_rebalance || !context.programs.may_split_family(&process) {
+        if !can_rebalance || !context.programs.may_members_migrate_apart(&process) {
             return None;
         }
         let guest_id = context.peers.id_of(&status.at).ok()?;
@@ -41,12 +41,12 @@ impl Balancer {
         let bodies: Vec<_> = bodies.filter(|body| body.family == process).collect();
         let guest_load = load_per_core(&guest, 0.0);
         let fair_percent = 100.0 / guest_load.max(1.0);
-        let busy_percent = BUSY_FRACTION_OF_FAIR_SHARE * fair_percent;
+        let busy_percent = CPU_BOUND_FAIR_SHARE_MIN * fair_percent;
         let busy_count = bodies.iter().filter(|body| f64::from(body.cpu_percent) >= busy_percent).count();
         let home = self.load_with_reservations(context)?;
-        let memory_mib = mib(bodies.iter().fold(0, |sum, body| body.rss_bytes.saturating_add(sum)));
+        let memory_mib = to_mib(bodies.iter().fold(0, |sum, body| body.rss_bytes.saturating_add(sum)));
         let has_memory =
-            home.plus_load(0.0, memory_mib).memory_used_fraction() <= tunables.memory_avoid_above;
+            home.plus_load(0.0, memory_mib).memory_used_fraction() <= tunables.avoid_memory_fraction;
         let others = self.candidate_loads(&home, now).into_iter();
         let others = others.filter(|node| node.admission.is_open() && node.node != guest.node);
         // The processes would leave home again with wardens of this version.
@@ -66,11 +66,11 @@ impl Balancer {
 }
 
 /// A process counts as CPU-bound if it gets at least this fraction of a fair CPU share on its guest.
-const BUSY_FRACTION_OF_FAIR_SHARE: f64 = 0.3;
+const CPU_BOUND_FAIR_SHARE_MIN: f64 = 0.3;
 
 /// A guest counts as overloaded if its load per core is at least this, and at least this many times that of another
 /// node.
 const GUEST_OVERLOAD_RATIO: f64 = 1.25;
 
 /// Minimum time between two attempts to bring the same family home so that its processes can migrate separately.
-const SPLIT_RETRY_DELAY: Duration = Duration::from_secs(300);
+const OVERLOAD_RECALL_BACKOFF: Duration = Duration::from_secs(300);

@@ -49,7 +49,7 @@ impl Balancer {
         // here.
         let demand = usage.demand.min(measured.cores().max(1.0));
         let pressure = self.own_load.pressure;
-        let Balancer { reservations, tunables, arrivals, round_trips: distance, .. } = self;
+        let Balancer { reservations, tunables, arrivals, rtt_estimates: distance, .. } = self;
         // A node under memory pressure would only pass the family on.
         if cause.is_load_balancing() && memory_relief::is_low_on_memory(&measured, pressure, tunables) {
             return Err(Refusal::Memory);
@@ -61,10 +61,10 @@ impl Balancer {
         let threshold_s = benefit_min_s.max(tunables.benefit_min_s);
         let estimate = match cause {
             Cause::Memory => {
-                memory_relief::admit(reservations, &wanted, &measured, tunables)?;
+                memory_relief::admit_process(reservations, &wanted, &measured, tunables)?;
                 migration::estimate(&process, &source, &measured, distance, threshold_s, tunables)
             }
-            Cause::Benefit => migration::admit(
+            Cause::Benefit => migration::admit_process(
                 reservations,
                 &wanted,
                 &measured,
@@ -95,10 +95,10 @@ impl Balancer {
         // Convert the age to this node's CPU speed.
         let reported = Measurement::from_report(demand, usage.age_s / measured.speed());
         let arrival = ExpectedArrival {
-            reported,
+            reported_usage: reported,
             dirty_mib_s: usage.dirty_mib_s,
             migration_history,
-            waiting_since: now,
+            reserved_or_started_at: now,
             in_transfer: false,
         };
         arrivals.insert(usage.process, arrival);
@@ -111,7 +111,7 @@ impl Balancer {
         if let Some(arrival) = self.arrivals.get_mut(&process)
             && self.reservations.mark_transfer_started(reservation_key(&process), now)
         {
-            (arrival.waiting_since, arrival.in_transfer) = (now, true);
+            (arrival.reserved_or_started_at, arrival.in_transfer) = (now, true);
         }
     }
 }

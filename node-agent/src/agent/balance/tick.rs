@@ -7,7 +7,7 @@ use machine::procfs;
 use policy::balance::{MessagePeer, NodeLoad, NodeNumber, payback};
 use transport::ProcessId;
 
-use super::meter::{Measurement, MeteredFamily};
+use super::meter::{FamilyToMeasure, Measurement};
 use super::{Balancer, BalancerMessage, Context, FAST_POLL_INTERVAL};
 use crate::agent::programs::families::Family;
 
@@ -18,11 +18,11 @@ impl Balancer {
         let now = context.now;
         let is_poll_due = self.is_poll_due(now);
         if is_poll_due {
-            let jitter = 1.0 + POLL_JITTER * (2.0 * self.random.next_fraction() - 1.0);
+            let jitter = 1.0 + POLL_JITTER_FRACTION * (2.0 * self.random.next_fraction() - 1.0);
             let tick =
                 if now < self.fast_poll_until { FAST_POLL_INTERVAL } else { self.tunables.balance_interval };
             self.next_poll = now + tick.mul_f64(jitter);
-            if self.own_load.is_measurement_due(now) || context.programs.scanner.has_new_processes() {
+            if self.own_load.is_measurement_due(now) || context.programs.proc_scanner.has_new_processes() {
                 self.measure(context);
             }
         }
@@ -31,7 +31,7 @@ impl Balancer {
             // A drain or reclaim evicts processes regardless of load.
             self.run_eviction(context);
             self.request_migrations(context);
-            self.split_overloaded_family(context);
+            self.recall_overloading_family(context);
         }
         // A gossip round that could not be sent waits for the next poll.
         let round = self.gossip.next_round_at().filter(|round| *round > now);
@@ -68,14 +68,14 @@ impl Balancer {
         self.memory_sharing_groups = groups.into_iter().map(|group| (group[0], group)).collect();
         let families = self.families_to_measure(context);
         let connections = context.peers.connections();
-        self.round_trips
+        self.rtt_estimates
             .update(connections.map(|(id, connection)| (node_number(id), connection.rtt().as_secs_f64())));
         self.meter.measure(now, &families);
         let guests = context.programs.families.hosted();
         let peers_of = |family: &Family| {
             let process = family.status.process;
             let measurement = self.meter.get(&process)?;
-            Some((process, communication_peers(context, &family.direct_channel_nodes, measurement)))
+            Some((process, communication_peers(context, &family.direct_channel_rates, measurement)))
         };
         self.direct_channel_peers = guests.filter_map(peers_of).collect();
         if self.own_load.is_measurement_due(now) {
@@ -90,8 +90,8 @@ impl Balancer {
 
     /// Returns the families that run here: managed local processes, each with those that share its memory, and guest
     /// families.
-    fn families_to_measure(&self, context: &Context<'_>) -> Vec<MeteredFamily> {
-        let reported = |process: &ProcessId| self.arrivals.get(process).map(|arrival| arrival.reported);
+    fn families_to_measure(&self, context: &Context<'_>) -> Vec<FamilyToMeasure> {
+        let reported = |process: &ProcessId| self.arrivals.get(process).map(|arrival| arrival.reported_usage);
         let non_leading_sharers: HashSet<u32> =
             self.memory_sharing_groups.values().flat_map(|group| &group[1..]).copied().collect();
         let at_home =
@@ -101,28 +101,28 @@ impl Balancer {
             let process = ProcessId { home: context.me.id, pid, start_ticks };
             let reported = reported(&process);
             // The age of a process that has come home says nothing about how long it has run here.
-            let lifetime = procfs::age(start_ticks).filter(|_| reported.is_none());
+            let lifetime = procfs::process_age(start_ticks).filter(|_| reported.is_none());
             let pids = self.memory_sharing_groups.get(&pid).cloned().unwrap_or_else(|| vec![pid]);
             let readings = || pids.iter().map(|pid| context.programs.managed.last_reading(*pid));
             let is_idle = readings().all(|reading| reading.is_some_and(|reading| !reading.has_changed()));
             let idle_until = readings().map(|reading| reading?.last_idle_at).min().flatten();
-            Some(MeteredFamily {
+            Some(FamilyToMeasure {
                 process,
                 pids,
                 calls_per_s: None,
                 previous_node_usage: reported,
-                lifetime,
+                process_age: lifetime,
                 is_idle,
-                idle_ended_at: idle_until.map(|until| until.saturating_duration_since(context.started)),
+                idle_ended_at: idle_until.map(|until| until.saturating_duration_since(context.started_at)),
             })
         });
         let guests = context.programs.families.hosted().filter(|family| !family.status.processes.is_empty());
-        let guests = guests.map(|family| MeteredFamily {
+        let guests = guests.map(|family| FamilyToMeasure {
             process: family.status.process,
             pids: family.status.processes.iter().map(|process| process.local_pid).collect(),
             calls_per_s: Some(f64::from(family.calls_per_s)),
             previous_node_usage: reported(&family.status.process),
-            lifetime: None,
+            process_age: None,
             is_idle: false,
             idle_ended_at: None,
         });
@@ -158,4 +158,4 @@ fn communication_peers(
 
 /// Maximum random deviation of a balancing pass from its schedule, as a fraction of the interval, so that nodes do not
 /// balance at the same moment.
-const POLL_JITTER: f64 = 0.1;
+const POLL_JITTER_FRACTION: f64 = 0.1;

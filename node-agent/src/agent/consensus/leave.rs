@@ -5,19 +5,19 @@ use machine::exit::{ExitCode, Failure};
 use protocol::view::Process;
 use transport::NodeId;
 
-use crate::agent::credentials::admission::Admitter;
-use crate::agent::node::Node;
+use crate::agent::credentials::admission::JoinAuthority;
+use crate::agent::node::LocalNode;
 use crate::agent::peers::Peers;
-use crate::agent::programs::Programs;
+use crate::agent::programs::ProcessRegistry;
 
 /// The agent state that is needed to check whether a node can leave the cluster without losing programs or the CA key.
 #[derive(Debug)]
 pub(in crate::agent) struct LeaveCheck<'a> {
-    pub(in crate::agent) node: &'a Node,
-    pub(in crate::agent) admitter: &'a Admitter,
+    pub(in crate::agent) node: &'a LocalNode,
+    pub(in crate::agent) join_authority: &'a JoinAuthority,
     pub(in crate::agent) cluster_state: &'a State,
     pub(in crate::agent) peers: &'a Peers,
-    pub(in crate::agent) programs: &'a Programs,
+    pub(in crate::agent) programs: &'a ProcessRegistry,
 }
 
 impl LeaveCheck<'_> {
@@ -39,14 +39,14 @@ impl LeaveCheck<'_> {
         } else if tasks > 0 {
             let hint = "wait for the tasks, or cancel their jobs: homing jobs".into();
             (format!("{tasks} tasks of submitted jobs run here, and their results would be lost"), hint)
-        } else if self.admitter.has_ca_key() && !self.has_ca_holder_besides(&self.node.me.name) {
+        } else if self.join_authority.has_ca_key() && !self.has_ca_holder_besides(&self.node.me.name) {
             (ONLY_CA_HOLDER_MESSAGE.into(), self.copy_ca_hint())
-        } else if self.admitter.has_ca_key() && self.is_ca_rotating() {
+        } else if self.join_authority.has_ca_key() && self.is_ca_rotating() {
             (CA_ROTATION_MESSAGE.into(), CA_ROTATION_HINT.into())
         } else {
             return Ok(());
         };
-        let summary = format!("{} cannot leave {}", self.node.me.name, self.node.cluster);
+        let summary = format!("{} cannot leave {}", self.node.me.name, self.node.cluster_name);
         Err(Failure::new(ExitCode::Refused, summary, reason).with_advice(hint))
     }
 
@@ -62,7 +62,7 @@ impl LeaveCheck<'_> {
         }
         // An unreachable node's copy of the CA key is already lost, so it does not prevent revocation.
         let has_ca_key = peer.is_some_and(|peer| peer.has_ca_key && peer.is_connected());
-        if has_ca_key && !self.admitter.has_ca_key() && !self.has_ca_holder_besides(name) {
+        if has_ca_key && !self.join_authority.has_ca_key() && !self.has_ca_holder_besides(name) {
             return refused(ONLY_CA_HOLDER_MESSAGE.into(), self.copy_ca_hint());
         }
         if has_ca_key && self.is_ca_rotating() {

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use cluster::membership::{self, CaRotation, Membership, Role, RotationStep, Token};
 use cluster::{ClusterHandle, Command, ProposeError, Refused, State};
-use machine::config::{self, Dirs};
+use machine::config::{self, NodeDirs};
 use machine::exit::{ExitCode, Failure, error_chain};
 use protocol::api::{Response, TokenInfo};
 use tokio::sync::mpsc;
@@ -25,23 +25,23 @@ use crate::members::Member;
 
 /// Issues join tokens and certificates, and decides which nodes may join.
 #[derive(Clone, Debug)]
-pub(in crate::agent) struct Admitter {
+pub(in crate::agent) struct JoinAuthority {
     ca_keys: Option<Arc<CaKeys>>,
-    cluster: String,
+    cluster_name: String,
     me: Member,
     cluster_handle: ClusterHandle,
 }
 
-impl Admitter {
+impl JoinAuthority {
     /// Creates the admitter, loading the CA key if this node has it.
     pub(in crate::agent) fn load(
-        dirs: &Dirs,
+        dirs: &NodeDirs,
         cluster: &str,
         me: Member,
         cluster_handle: ClusterHandle,
-    ) -> Result<Admitter, AgentError> {
+    ) -> Result<JoinAuthority, AgentError> {
         let ca_keys = CaKeys::load(dirs)?.map(Arc::new);
-        Ok(Admitter { ca_keys, cluster: cluster.to_owned(), me, cluster_handle })
+        Ok(JoinAuthority { ca_keys, cluster_name: cluster.to_owned(), me, cluster_handle })
     }
 
     pub(in crate::agent) async fn create_token(
@@ -129,7 +129,7 @@ impl Admitter {
     pub(in crate::agent) async fn start_ca_rotation(&self) -> Result<Response, Failure> {
         let summary = "cannot rotate the cluster's CA";
         self.require_current_ca(summary)?;
-        let new_ca = self.require_ca_keys(summary)?.create_successor(&self.cluster);
+        let new_ca = self.require_ca_keys(summary)?.create_successor(&self.cluster_name);
         let new_ca = new_ca.map_err(|error| Failure::from_error(ExitCode::Failed, summary, &error))?;
         let authority_pem = new_ca.certificate_pem().to_owned();
         commit_membership(&self.cluster_handle, membership::Command::Rotate { authority_pem }, summary)
@@ -214,7 +214,7 @@ impl Admitter {
         let others = committed_members(&self.state().membership).into_iter();
         let members =
             std::iter::once(self.me.clone()).chain(others.filter(|node| node.id != self.me.id)).collect();
-        JoinInfo { cluster: self.cluster.clone(), members, is_raft_server: server }
+        JoinInfo { cluster_name: self.cluster_name.clone(), members, is_raft_server: server }
     }
 }
 
@@ -240,7 +240,7 @@ fn join_refusal(error: ProposeError) -> JoinRefusal {
 /// Serves join requests, each in its own task, if this node has a CA key.
 pub(in crate::agent) async fn serve_joins(
     endpoint: Arc<AgentEndpoint>,
-    admitter: Admitter,
+    admitter: JoinAuthority,
     events: mpsc::Sender<Event>,
 ) {
     if admitter.ca_keys.is_none() {

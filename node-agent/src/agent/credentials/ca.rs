@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use std::{fs, io};
 
 use cluster::membership::{CaRotation, RotationStep};
-use machine::config::Dirs;
+use machine::config::NodeDirs;
 use transport::identity::{CertificateAuthority, IdentityError};
 
 use super::error::SigningError;
@@ -28,7 +28,7 @@ struct StoredCa {
 
 impl CaKeys {
     /// Loads the CA keys. Returns `None` if this node has no CA directory.
-    pub(in crate::agent) fn load(dirs: &Dirs) -> Result<Option<CaKeys>, IdentityError> {
+    pub(in crate::agent) fn load(dirs: &NodeDirs) -> Result<Option<CaKeys>, IdentityError> {
         let dir = dirs.ca_dir();
         if !dir.exists() {
             return Ok(None);
@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn trusted_ca_signs_even_after_a_crash() {
         let dir = tempfile::tempdir().unwrap();
-        let dirs = Dirs { state_dir: dir.path().to_owned(), run_dir: dir.path().to_owned() };
+        let dirs = NodeDirs { state_dir: dir.path().to_owned(), run_dir: dir.path().to_owned() };
         assert!(CaKeys::load(&dirs).unwrap().is_none());
         let first = CertificateAuthority::create("lab", SystemTime::now()).unwrap();
         first.save(&dirs.ca_dir()).unwrap();

@@ -21,17 +21,17 @@ use crate::agent::{Event, is_recent};
 
 /// Progress of the renewal of this node's certificate.
 #[derive(Debug, Default)]
-pub(super) struct RenewalState {
+pub(super) struct CertRenewalState {
     /// When a new certificate was last requested.
     last_request_at: Option<Instant>,
     /// Number of renewal requests since the certificate expired, in which the node authenticates with its key alone.
-    expired_renewal_attempts: u32,
+    attempts_since_expiry: u32,
     /// The last CA rotation step that this node confirmed to the cluster, and when.
     pub(in crate::agent) confirmed_rotation_step: Option<(RotationStep, Instant)>,
     /// When users were last warned that renewal is failing.
     last_expiry_warning: Option<Instant>,
     /// When the QUIC endpoint last rejected a new certificate or list of trusted CAs.
-    pub(in crate::agent) endpoint_rejected_at: Option<Instant>,
+    pub(in crate::agent) quic_rejected_cert_at: Option<Instant>,
     /// When saving the certificate last failed, if it is still unsaved.
     save_failed_at: Option<Instant>,
     /// A new certificate or list of trusted CAs that the QUIC endpoint does not use yet.
@@ -52,7 +52,7 @@ impl Credentials {
     /// Requests a new certificate if renewal is due, and retries a failed save.
     pub(in crate::agent) fn renew_if_due(&mut self, peers: &Peers, cluster_state: &State) {
         let now = SystemTime::now();
-        if now >= self.identity.expires_at() && !self.admitter.has_ca_key() {
+        if now >= self.identity.expires_at() && !self.join_authority.has_ca_key() {
             self.renew_after_expiry(peers);
         } else if now >= self.identity.renewal_time() {
             self.request_certificate(RENEWAL_RETRY_INTERVAL, peers, cluster_state);
@@ -78,8 +78,8 @@ impl Credentials {
         }
         let servers = state.membership.servers();
         let connections: Vec<Connection> = servers.filter_map(|(id, _)| peers.connection(id).ok()).collect();
-        let can_be_signed = !connections.is_empty() || self.admitter.has_ca_key();
-        if !can_be_signed && self.started.elapsed() < CONNECT_GRACE_PERIOD {
+        let can_be_signed = !connections.is_empty() || self.join_authority.has_ca_key();
+        if !can_be_signed && self.started.elapsed() < RAFT_CONNECT_GRACE {
             return;
         }
         self.renewal.last_request_at = Some(Instant::now());
@@ -87,7 +87,7 @@ impl Credentials {
             Ok(request_der) => request_der,
             Err(reason) => return tracing::error!("cannot create a certificate signing request: {reason}"),
         };
-        let locally_signed = self.admitter.renew_certificate(self.me, &request_der);
+        let locally_signed = self.join_authority.renew_certificate(self.me, &request_der);
         let events = self.events.clone();
         tokio::spawn(async move {
             let result = match locally_signed {
@@ -102,12 +102,12 @@ impl Credentials {
     /// Requests a new certificate from each member in turn, using the join protocol. No peer accepts an expired
     /// certificate, but the CA node recognizes this node's key.
     fn renew_after_expiry(&mut self, peers: &Peers) {
-        let backoff = EXPIRED_RETRY_INTERVAL * 2u32.pow(self.renewal.expired_renewal_attempts.min(4));
+        let backoff = EXPIRED_CERT_RETRY_DELAY * 2u32.pow(self.renewal.attempts_since_expiry.min(4));
         if is_recent(self.renewal.last_request_at, backoff) {
             return;
         }
         self.renewal.last_request_at = Some(Instant::now());
-        self.renewal.expired_renewal_attempts += 1;
+        self.renewal.attempts_since_expiry += 1;
         let members = &peers.members;
         let addrs: Vec<SocketAddr> =
             members.iter().flat_map(|member| members.dial_addrs(member.id)).collect();
@@ -140,7 +140,7 @@ impl Credentials {
     pub(in crate::agent) fn install_pending_identity(&mut self, endpoint: &AgentEndpoint) -> Option<Notice> {
         let identity = self.renewal.pending_identity.take()?;
         if let Err(error) = endpoint.set_identity(&identity) {
-            self.renewal.endpoint_rejected_at = Some(Instant::now());
+            self.renewal.quic_rejected_cert_at = Some(Instant::now());
             return self.warn_of_expiry(&error_chain(&error));
         }
         let previous = std::mem::replace(&mut self.identity, identity);
@@ -208,7 +208,7 @@ async fn request_signature(servers: Vec<Connection>, request_der: Vec<u8>) -> Re
 
 /// Time that a newly started agent gets to connect to a Raft server before an attempt to renew its certificate counts
 /// as failed.
-const CONNECT_GRACE_PERIOD: Duration = Duration::from_secs(60);
+const RAFT_CONNECT_GRACE: Duration = Duration::from_secs(60);
 
 /// Interval between attempts to renew this node's certificate. It can be long, because renewal starts months before the
 /// certificate expires.
@@ -216,6 +216,6 @@ const RENEWAL_RETRY_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Initial retry interval after the certificate has expired. It is short, because the CA node may just be restarting
 /// too.
-const EXPIRED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const EXPIRED_CERT_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 const SECONDS_PER_DAY: u64 = 24 * 3600;

@@ -6,7 +6,7 @@ use crate::members::Member;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinInfo {
     /// The cluster's name.
-    pub cluster: String,
+    pub cluster_name: String,
     /// Members that the new node can dial.
     pub members: Vec<Member>,
     /// Whether the new node becomes a Raft server.
@@ -18,7 +18,7 @@ impl JoinInfo {
     /// request.
     pub(in crate::agent) fn to_lines(&self) -> Vec<String> {
         let member = |Member { id, name, addr }: &Member| format!("member {} {name} {addr}", id.to_hex());
-        let cluster = format!("cluster {}", self.cluster);
+        let cluster = format!("cluster {}", self.cluster_name);
         let role = self.is_raft_server.then(|| "role server".to_owned());
         std::iter::once(cluster).chain(role).chain(self.members.iter().map(member)).collect()
     }
@@ -26,11 +26,11 @@ impl JoinInfo {
     /// Parses the text lines in the reply to a join request, ignoring those of an unknown kind.
     #[must_use]
     pub fn parse(lines: &[String]) -> JoinInfo {
-        let mut info = JoinInfo { cluster: String::new(), members: Vec::new(), is_raft_server: false };
+        let mut info = JoinInfo { cluster_name: String::new(), members: Vec::new(), is_raft_server: false };
         for line in lines {
             match line.split(' ').collect::<Vec<_>>().as_slice() {
                 ["role", "server"] => info.is_raft_server = true,
-                ["cluster", name] => info.cluster = (*name).to_owned(),
+                ["cluster", name] => info.cluster_name = (*name).to_owned(),
                 ["member", id, name, addr] => {
                     if let (Ok(id), Ok(addr)) = (id.parse(), addr.parse()) {
                         info.members.push(Member { id, name: (*name).to_owned(), addr });

@@ -9,8 +9,8 @@ use transport::identity::NodeIdentity;
 
 use super::Event;
 use crate::members::Member;
-use admission::Admitter;
-use certificate::RenewalState;
+use admission::JoinAuthority;
+use certificate::CertRenewalState;
 
 pub(super) mod admission;
 mod ca;
@@ -26,9 +26,9 @@ pub use join_info::JoinInfo;
 pub(super) struct Credentials {
     /// The certificate that this node presents to peers.
     identity: NodeIdentity,
-    renewal: RenewalState,
+    renewal: CertRenewalState,
     /// Signs certificates for other nodes, if this node has the CA key.
-    pub(super) admitter: Admitter,
+    pub(super) join_authority: JoinAuthority,
     me: NodeId,
     name: String,
     /// Directory in which the certificate is saved.
@@ -41,12 +41,21 @@ pub(super) struct Credentials {
 impl Credentials {
     pub(super) fn new(
         identity: &NodeIdentity,
-        admitter: Admitter,
+        admitter: JoinAuthority,
         me: &Member,
         dir: PathBuf,
         events: mpsc::Sender<Event>,
     ) -> Credentials {
-        let (identity, renewal, started) = (identity.clone(), RenewalState::default(), Instant::now());
-        Credentials { identity, renewal, admitter, me: me.id, name: me.name.clone(), dir, started, events }
+        let (identity, renewal, started) = (identity.clone(), CertRenewalState::default(), Instant::now());
+        Credentials {
+            identity,
+            renewal,
+            join_authority: admitter,
+            me: me.id,
+            name: me.name.clone(),
+            dir,
+            started,
+            events,
+        }
     }
 }

@@ -41,7 +41,7 @@ impl Credentials {
             }
             RotationStep::Trust | RotationStep::PresentNew => self.confirm_rotation_step(rotation, handle),
             RotationStep::DistrustOld => {
-                if let Err(error) = self.admitter.delete_replaced_ca(rotation) {
+                if let Err(error) = self.join_authority.delete_replaced_ca(rotation) {
                     tracing::error!("cannot delete the key of the previous CA: {}", error_chain(&error));
                 }
             }
@@ -54,7 +54,7 @@ impl Credentials {
     /// Closes connections authenticated by any other CA, which would otherwise stay open indefinitely. Members
     /// reconnect.
     fn set_trusted_cas(&mut self, authorities_pem: &str, peers: &Peers) {
-        if is_recent(self.renewal.endpoint_rejected_at, TRUSTED_CAS_RETRY_DELAY) {
+        if is_recent(self.renewal.quic_rejected_cert_at, TRUSTED_CAS_RETRY_DELAY) {
             return;
         }
         match self.identity.with_trusted_cas(authorities_pem).map_err(|error| error_chain(&error)) {
@@ -105,7 +105,7 @@ impl Credentials {
         let in_progress = membership.ca_rotation().filter(|rotation| !rotation.is_complete());
         Response::CaStatus(CaReport {
             authorities: authorities.map(|(pin, expiry)| (pin.to_string(), unix_s(expiry))).collect(),
-            signs_here: self.admitter.has_ca_key(),
+            signs_here: self.join_authority.has_ca_key(),
             rotation: in_progress.map(|rotation| RotationReport {
                 is_issuing_certificates: rotation.step == RotationStep::PresentNew,
                 waits_for: waits_for(rotation),

@@ -16,7 +16,7 @@ impl Agent {
     ) -> T {
         // Use the current disk state, which may be newer than the last report.
         let sample = NodeLoadSample { disk_fails: self.is_disk_failing(), ..self.reporter.report.sample };
-        operation(&mut self.jobs, &Context { peers: &self.peers, programs: &self.programs, sample })
+        operation(&mut self.jobs, &Context { peers: &self.peers, programs: &self.programs, load: sample })
     }
 
     /// Returns whether disk errors keep jobs from starting here: writing a task record has failed, or writing the Raft

@@ -60,7 +60,7 @@ impl Jobs {
                     self.reconcile_task(job, task, attempt, None);
                     claimed += 1;
                 }
-                if claimed == CLAIMS_PER_PASS_MAX {
+                if claimed == TASK_CLAIMS_PER_PASS_MAX {
                     return;
                 }
             }
@@ -81,7 +81,7 @@ impl Jobs {
 
     /// Returns the capacity of every node, minus what its tasks occupy.
     pub(super) fn node_capacities(&self, context: &Context<'_>, state: &ClusterState) -> Vec<NodeCapacity> {
-        let local = NodeCapacity::new(self.me.id, &self.me.name, true, Some(node_resources(&context.sample)));
+        let local = NodeCapacity::new(self.me.id, &self.me.name, true, Some(node_resources(&context.load)));
         let others = context.peers.members.iter().map(|member| {
             let resources = context.peers.report(member.id).map(|report| node_resources(&report.sample));
             let is_up = context.peers.state_of(member.id) == NodeState::Ok;
@@ -125,4 +125,4 @@ const CORE_RESERVATION_PERIOD_MS: u64 = 600_000;
 
 /// Maximum number of waiting tasks that this node claims from the queue at once. The rest follow once these claims are
 /// committed.
-const CLAIMS_PER_PASS_MAX: usize = 64;
+const TASK_CLAIMS_PER_PASS_MAX: usize = 64;

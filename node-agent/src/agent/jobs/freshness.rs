@@ -20,7 +20,7 @@ pub(super) enum ReplicaFreshness {
     /// No Raft quorum is reachable, so this node's copy of the replicated state cannot be brought up to date.
     NoQuorum,
     /// This node's copy of the replicated state includes everything committed before the agent started.
-    Current,
+    UpToDate,
 }
 
 pub(super) fn watch_freshness(handle: ClusterHandle, me: Member) -> watch::Receiver<ReplicaFreshness> {
@@ -32,7 +32,7 @@ pub(super) fn watch_freshness(handle: ClusterHandle, me: Member) -> watch::Recei
             if let Ok(request) = handle.new_proposal_id().await
                 && handle.propose_and_wait_applied(request, barrier.clone()).await.is_ok()
             {
-                sender.send_replace(ReplicaFreshness::Current);
+                sender.send_replace(ReplicaFreshness::UpToDate);
                 return;
             }
             sender.send_replace(ReplicaFreshness::NoQuorum);

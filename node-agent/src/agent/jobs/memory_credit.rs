@@ -9,13 +9,13 @@ use crate::agent::{Agent, Event};
 impl Agent {
     /// Measures the copy-on-write memory that a job's process, and those that migrate with it, share with others before
     /// they leave home. The copies that the migration makes then do not count against the job's memory limit.
-    pub(in crate::agent) fn discount_shared_memory(&self, pid: u32) {
+    pub(in crate::agent) fn exempt_cow_memory_from_limit(&self, pid: u32) {
         if self.programs.attempt_of(pid).is_none() {
             return;
         }
         let group =
             self.programs.inspector.memory_sharing_groups().into_iter().find(|group| group.contains(&pid));
-        self.measure_and_discount(group.unwrap_or_else(|| vec![pid]), |pid| {
+        self.measure_exempt_memory(group.unwrap_or_else(|| vec![pid]), |pid| {
             // Shared memory segments are not copied, so they earn no credit.
             let shmem_bytes = procfs::process(pid)?.shmem_bytes;
             Some(ProcessMemory::measure(pid)?.shared_bytes.saturating_sub(shmem_bytes))
@@ -36,7 +36,7 @@ impl Agent {
         let children = pids.filter(|pid| parent(*pid).is_some_and(|pid| is_member(&pid)));
         let forked: Vec<u32> = children.filter(|pid| procfs::is_forked_without_exec(*pid)).collect();
         if members.iter().all(|pid| self.programs.families.by_home_pid(*pid).is_none()) {
-            return self.measure_and_discount(forked, |pid| {
+            return self.measure_exempt_memory(forked, |pid| {
                 let child = procfs::process(pid)?;
                 let private_bytes =
                     child.non_file_bytes().saturating_sub(ProcessMemory::measure(pid)?.shared_bytes);
@@ -51,7 +51,7 @@ impl Agent {
         }
     }
 
-    fn measure_and_discount(&self, pids: Vec<u32>, measure: fn(u32) -> Option<u64>) {
+    fn measure_exempt_memory(&self, pids: Vec<u32>, measure: fn(u32) -> Option<u64>) {
         let events = self.events.clone();
         tokio::task::spawn_blocking(move || {
             let copies = pids.into_iter().filter_map(|pid| Some((pid, measure(pid)?))).collect();

@@ -14,7 +14,7 @@ use machine::procfs::{Process, ProcessMemory};
 use super::Jobs;
 use super::usage::AwayUsage;
 use crate::agent::background::BackgroundMeasurement;
-use crate::agent::programs::Programs;
+use crate::agent::programs::ProcessRegistry;
 
 /// State for enforcing `--mem-limit`: the running memory measurement of each user, and the attempts whose last
 /// measurement exceeded their limit.
@@ -38,7 +38,7 @@ impl Jobs {
     /// PID and an event log message for each task that it kills.
     pub(super) fn enforce_memory_limits(
         &mut self,
-        programs: &Programs,
+        programs: &ProcessRegistry,
         state: &ClusterState,
     ) -> Vec<(u32, String)> {
         let mut running: HashMap<u32, Vec<MemoryLimitedAttempt>> = HashMap::new();
@@ -88,7 +88,7 @@ impl Jobs {
 /// Measures the memory that an attempt's processes use on all nodes. Returns the attempt and the total in bytes.
 fn measure_attempt_memory((away, limited): (AwayUsage, MemoryLimitedAttempt)) -> (MemoryLimitedAttempt, u64) {
     // Walk the process tree instead of using the managed processes, which a task could escape with `run --alone`.
-    let mut at_home = tree::processes(&limited.started, Instant::now());
+    let mut at_home = tree::task_processes(&limited.started, Instant::now());
     at_home.retain(|process| !away.pids.contains(&process.pid));
     // Try resident sizes first: they are cheap to read and an upper bound.
     let resident_bytes = at_home.iter().map(Process::non_file_bytes).sum();

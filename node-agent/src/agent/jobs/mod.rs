@@ -31,8 +31,8 @@ use protocol::peer::NodeLoadSample;
 use tokio::sync::{Mutex, mpsc, watch};
 
 use super::peers::{self, Peers};
-use super::programs::Programs;
-use super::{Event, Options};
+use super::programs::ProcessRegistry;
+use super::{AgentOptions, Event};
 use crate::members::Member;
 
 mod actions;
@@ -60,7 +60,7 @@ use usage::JobUsage;
 pub(super) struct Jobs {
     /// Directory of the task records.
     records_dir: PathBuf,
-    options: Options,
+    options: AgentOptions,
     me: Member,
     /// Handle for reading the replicated queue and proposing changes to it.
     raft: ClusterHandle,
@@ -81,9 +81,9 @@ pub(super) struct Jobs {
 #[derive(Debug)]
 pub(super) struct Context<'a> {
     pub(super) peers: &'a Peers,
-    pub(super) programs: &'a Programs,
+    pub(super) programs: &'a ProcessRegistry,
     /// Current resource sample of this node.
-    pub(super) sample: NodeLoadSample,
+    pub(super) load: NodeLoadSample,
 }
 
 /// State of a task whose home is this node.
@@ -112,7 +112,7 @@ impl LocalTask {
 impl Jobs {
     /// Returns whether this node's replicated state includes everything committed before its agent started.
     pub(super) fn is_cluster_state_current(&self) -> bool {
-        *self.replica_freshness.borrow() == ReplicaFreshness::Current
+        *self.replica_freshness.borrow() == ReplicaFreshness::UpToDate
     }
 
     /// Returns whether writing a task record has failed recently. Such errors are cleared within
@@ -123,7 +123,7 @@ impl Jobs {
 
     /// Creates the manager of this node's jobs. Must be called within a tokio runtime.
     pub(super) fn new(
-        options: &Options,
+        options: &AgentOptions,
         handle: &ClusterHandle,
         me: &Member,
         events: mpsc::Sender<Event>,
@@ -185,7 +185,7 @@ impl Jobs {
         }
         self.recheck_task_records(unchanged);
         self.reconcile(context);
-        cgroup::remove_empty(&self.options.dirs.wardens_dir());
+        cgroup::remove_empty_cgroups(&self.options.dirs.wardens_dir());
         self.enforce_disk_quota(turn == 0);
         if turn == 0 {
             losses::remove_stale(&self.options.dirs.wardens_dir());
@@ -229,11 +229,11 @@ impl Jobs {
             job: Arc::clone(job),
             task,
             attempt,
-            desired,
+            desired_state: desired,
             record: TaskRecord::for_attempt(&self.records_dir, task, attempt),
             node: self.me.id,
             homing_binary: self.options.homing_exe.clone(),
-            agent_socket: self.options.socket.clone(),
+            agent_socket: self.options.agent_socket.clone(),
             wardens_dir: self.options.dirs.wardens_dir(),
             cluster: self.raft.clone(),
             is_remote_submission: job.origin != self.me.id && !self.options.allow_root,

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use cluster::queue::{Job, TaskId, TaskState};
 use machine::exit::{ExitCode, Failure};
-use protocol::api::jobs::{JobResponse, Output};
+use protocol::api::jobs::{JobResponse, TaskOutput};
 use protocol::peer::{PeerError, PeerRequest, PeerResponse};
 use rustix::process::Signal;
 use tokio::sync::oneshot;
@@ -105,7 +105,7 @@ impl Jobs {
             let will_retry = is_finished && has_next_attempt;
             // Report the end only with an empty chunk: more output may remain after this one.
             let is_finished = is_finished && chunk.bytes.is_empty();
-            let output = Output { chunk, attempt, is_finished, will_retry, file, dropped_bytes };
+            let output = TaskOutput { chunk, attempt, is_finished, will_retry, file, dropped_bytes };
             Ok(JobResponse::Output(Box::new(output)))
         }
     }

@@ -15,7 +15,7 @@ use super::{Context, Jobs, intake};
 use crate::agent::access::Caller;
 use crate::agent::moves::send_response;
 use crate::agent::permissions::Action;
-use crate::agent::{Event, Reply};
+use crate::agent::{Event, ReplySender};
 use jobs::propose;
 
 impl Jobs {
@@ -24,7 +24,7 @@ impl Jobs {
         context: &Context<'_>,
         caller: Caller,
         request: JobRequest,
-        reply: Reply,
+        reply: ReplySender,
     ) {
         if *self.replica_freshness.borrow() == ReplicaFreshness::MaybeStale {
             let (mut freshness, events) = (self.replica_freshness.clone(), self.events.clone());
@@ -56,7 +56,7 @@ impl Jobs {
         context: &Context<'_>,
         caller: Caller,
         request: JobRequest,
-        reply: Reply,
+        reply: ReplySender,
     ) -> Result<(), Failure> {
         let handle = self.raft.clone();
         match request {
@@ -184,10 +184,10 @@ async fn propose_command(handle: ClusterHandle, command: Command, summary: Strin
 }
 
 /// Replies to a client from a background task, once `response` has completed.
-fn respond_later(reply: Reply, response: impl Future<Output = JobResult> + Send + 'static) {
+fn respond_later(reply: ReplySender, response: impl Future<Output = JobResult> + Send + 'static) {
     tokio::spawn(async move { respond(&reply, response.await) });
 }
 
-fn respond(reply: &Reply, response: JobResult) {
+fn respond(reply: &ReplySender, response: JobResult) {
     send_response(reply, response.map(Response::Job).unwrap_or_else(Response::Failed));
 }

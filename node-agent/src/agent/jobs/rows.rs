@@ -8,7 +8,7 @@ use cluster::State as ClusterState;
 use cluster::queue::{AttemptEnd, Job, ProgramSpec, Task, TaskId, TaskState};
 use machine::accounts::user_name;
 use machine::units::format_mib;
-use protocol::api::jobs::{JobResponse, JobRow, ROWS_MAX};
+use protocol::api::jobs::{JOB_ROWS_MAX, JobResponse, JobRow};
 use protocol::peer::TaskUsage;
 use transport::NodeId;
 
@@ -63,7 +63,7 @@ impl<'a> JobRowBuilder<'a> {
                 let shown: Vec<_> =
                     jobs.filter(|job| all || !job.is_finished() || has_processes(job)).collect();
                 // If there are too many jobs, show the newest.
-                let newest = shown.iter().skip(shown.len().saturating_sub(ROWS_MAX));
+                let newest = shown.iter().skip(shown.len().saturating_sub(JOB_ROWS_MAX));
                 (newest.map(|job| self.row(job, None)).collect::<Vec<_>>(), shown.len())
             }
             Some(text) => {
@@ -71,7 +71,7 @@ impl<'a> JobRowBuilder<'a> {
                 match (index, job.spec.array) {
                     (None, Some(array)) => {
                         let indices = std::iter::successors(Some(array.first()), |index| array.next(*index));
-                        let rows = indices.take(ROWS_MAX).map(|index| self.row(&job, Some(index)));
+                        let rows = indices.take(JOB_ROWS_MAX).map(|index| self.row(&job, Some(index)));
                         (rows.collect(), job.task_count() as usize)
                     }
                     _ => (vec![self.row(&job, index)], 1),
@@ -188,7 +188,7 @@ impl<'a> JobRowBuilder<'a> {
         }
         if !job.waits_for.is_empty() {
             let jobs: Vec<String> =
-                job.waits_for.iter().take(JOBS_PER_NOTE_MAX).map(ToString::to_string).collect();
+                job.waits_for.iter().take(JOBS_PER_WAIT_NOTE_MAX).map(ToString::to_string).collect();
             return format!("waits for job {}", jobs.join(", "));
         }
         if job.startable_task_count() == 0 {
@@ -270,4 +270,4 @@ fn command_text(job: &Job, task_index: Option<u32>, in_full: bool) -> String {
 const NODES_PER_ROW_MAX: usize = 8;
 
 /// Maximum number of other jobs named in the note that explains why a job is waiting.
-const JOBS_PER_NOTE_MAX: usize = 5;
+const JOBS_PER_WAIT_NOTE_MAX: usize = 5;

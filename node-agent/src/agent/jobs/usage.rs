@@ -13,7 +13,7 @@ use transport::NodeId;
 
 use super::{Context, Jobs};
 use crate::agent::peers::Peers;
-use crate::agent::programs::Programs;
+use crate::agent::programs::ProcessRegistry;
 use crate::agent::programs::managed::ProcReading;
 use crate::agent::programs::runs::Attempt;
 
@@ -36,7 +36,7 @@ impl JobUsage {
     /// automatically.
     pub(super) fn update(
         &mut self,
-        programs: &Programs,
+        programs: &ProcessRegistry,
         peers: &Peers,
         state: &ClusterState,
         balancing_enabled: bool,
@@ -93,7 +93,7 @@ impl JobUsage {
     fn reaped_ticks(&mut self, mark: RunMark, attempt: &Attempt, processes: usize, is_active: bool) -> u64 {
         let Some((pid, start_ticks)) = attempt.subreaper else { return 0 };
         let (count, ticks) = self.reaped_cpu_by_run.entry(mark).or_default();
-        let is_due = is_active && self.update_count.wrapping_add(pid).is_multiple_of(REAPED_CPU_POLL_PERIOD);
+        let is_due = is_active && self.update_count.wrapping_add(pid).is_multiple_of(REAPED_CPU_READ_EVERY_N);
         if std::mem::replace(count, processes) != processes || is_due {
             let parent = procfs::process(pid).filter(|parent| parent.start_ticks == start_ticks);
             *ticks = parent.map_or(*ticks, |parent| parent.children_cpu_ticks);
@@ -104,7 +104,7 @@ impl JobUsage {
 
 /// Returns a process's proportional set size (PSS) at home, or `None` for a large forked process whose sharing with its
 /// parent has not been measured.
-fn pss_bytes(programs: &Programs, process: &procfs::Process) -> Option<u64> {
+fn pss_bytes(programs: &ProcessRegistry, process: &procfs::Process) -> Option<u64> {
     let parent = programs.managed.last_reading(process.parent);
     let is_fork = parent.is_some_and(|parent| parent.process.comm == process.comm);
     match programs.inspector.bytes_above_pss(process.pid) {
@@ -122,11 +122,11 @@ pub(super) struct AwayUsage {
     lacks_guest_report: bool,
     /// Memory that the task's processes shared copy-on-write until a migration gave them private copies. It does not
     /// count against the task's limit.
-    unshared_bytes: u64,
+    copied_cow_bytes: u64,
 }
 
 impl AwayUsage {
-    fn measure(programs: &Programs, pids: &[u32]) -> AwayUsage {
+    fn measure(programs: &ProcessRegistry, pids: &[u32]) -> AwayUsage {
         let tree: HashSet<u32> = pids.iter().copied().collect();
         let copied = |pid| programs.managed.get(pid).map_or(0, |managed| managed.copied_bytes);
         let mut away = AwayUsage::default();
@@ -147,14 +147,14 @@ impl AwayUsage {
         }
         let at_home = pids.iter().filter(|pid| !away.pids.contains(pid));
         let at_home = at_home.filter_map(|pid| programs.managed.last_reading(*pid));
-        away.unshared_bytes =
+        away.copied_cow_bytes =
             at_home.map(|reading| copied(reading.process.pid).min(reading.process.anon_bytes)).sum();
         away
     }
 
     /// Returns the memory that all processes of the task use, given `home_bytes` for those at home.
     pub(super) fn total_bytes_with_home(&self, home_bytes: u64) -> u64 {
-        home_bytes.saturating_add(self.memory_bytes).saturating_sub(self.unshared_bytes)
+        home_bytes.saturating_add(self.memory_bytes).saturating_sub(self.copied_cow_bytes)
     }
 }
 
@@ -166,7 +166,7 @@ enum Mobility {
 }
 
 /// Determines whether a task can migrate. Returns `None` while its processes give no evidence either way.
-fn assess_mobility(programs: &Programs, pids: &[u32], balancing_enabled: bool) -> Option<Mobility> {
+fn assess_mobility(programs: &ProcessRegistry, pids: &[u32], balancing_enabled: bool) -> Option<Mobility> {
     let readings = pids.iter().filter_map(|pid| programs.managed.last_reading(*pid));
     let mut reason = None;
     for ProcReading { process, .. } in readings.filter(|reading| reading.busy_polls >= CPU_BOUND_POLLS_MIN) {
@@ -176,7 +176,7 @@ fn assess_mobility(programs: &Programs, pids: &[u32], balancing_enabled: bool) -
         match programs.migration_obstacle(process.pid).or_else(pinned).or_else(balancing_off) {
             Some(obstacle) => reason = Some(format!("{}: {obstacle}", process.comm)),
             None => {
-                return (procfs::age(process.start_ticks)? >= MOVABLE_PROCESS_AGE_MIN)
+                return (procfs::process_age(process.start_ticks)? >= MOVABLE_PROCESS_AGE_MIN)
                     .then_some(Mobility::Mobile);
             }
         }
@@ -185,7 +185,7 @@ fn assess_mobility(programs: &Programs, pids: &[u32], balancing_enabled: bool) -
 }
 
 /// Returns the nodes on which these processes run, those with the most CPU-bound processes first.
-fn busiest_nodes(programs: &Programs, peers: &Peers, pids: &[u32]) -> Vec<NodeNumber> {
+fn busiest_nodes(programs: &ProcessRegistry, peers: &Peers, pids: &[u32]) -> Vec<NodeNumber> {
     // Score per node: the number of CPU-bound processes, and whether the first process is there.
     let mut scores: BTreeMap<NodeId, (u32, bool)> = BTreeMap::new();
     let first = pids.iter().min_by_key(|pid| programs.managed.get(**pid).map(|managed| managed.start_ticks));
@@ -235,4 +235,4 @@ const BUSY_CPU_PERCENT: f32 = 2.0;
 
 /// Number of usage updates, a second apart, between two reads of the CPU time that a job's supervising process has
 /// reaped.
-const REAPED_CPU_POLL_PERIOD: u32 = 8;
+const REAPED_CPU_READ_EVERY_N: u32 = 8;

@@ -4,14 +4,14 @@ use machine::exit::{ExitCode, Failure};
 use machine::procfs::Process;
 use protocol::api::{MoveRequest, RefusalReason, Target};
 
-use super::Moves;
+use super::ActiveMoves;
 use crate::agent::access;
 use crate::agent::peers::Peers;
-use crate::agent::programs::Programs;
+use crate::agent::programs::ProcessRegistry;
 use crate::agent::supervisor::NoUdpPorts;
 use crate::mover::MoveCommand;
 
-impl Moves {
+impl ActiveMoves {
     /// Validates a move request and returns the mover's instructions, or `None` if the process is already on the
     /// target. `may_run_on` returns whether the process's job, if it has one, allows a node.
     ///
@@ -21,7 +21,7 @@ impl Moves {
         &self,
         process: &Process,
         request: &MoveRequest,
-        programs: &Programs,
+        programs: &ProcessRegistry,
         peers: &Peers,
         may_run_on: impl Fn(&str) -> bool,
     ) -> Result<Option<MoveCommand>, Failure> {

@@ -16,10 +16,10 @@ use super::{
     send_response,
 };
 use crate::agent::access::Caller;
-use crate::agent::programs::warden_events::fetch_first_status;
+use crate::agent::programs::warden_events::fetch_new_warden_status;
 use crate::agent::warden_tasks::drive_home_warden;
-use crate::agent::{Agent, Event, Reply, peers};
-use crate::mover::{self, Action, MoveCommand, Outcome, Refusal};
+use crate::agent::{Agent, Event, ReplySender, peers};
+use crate::mover::{self, Action, MoveCommand, MoveOutcome, Refusal};
 
 impl Agent {
     /// Starts a move that a client requested, or replies with the reason why it cannot start.
@@ -27,7 +27,7 @@ impl Agent {
         &mut self,
         caller: Caller,
         request: &MoveRequest,
-        reply: Reply,
+        reply: ReplySender,
     ) {
         self.record_homecomings();
         match self.check_move(caller, request) {
@@ -67,9 +67,9 @@ impl Agent {
         let event = match event {
             mover::Event::HomeWardenConnected => {
                 let socket = self.programs.supervisor.home_socket(first.pid, first.start_ticks);
-                tokio::spawn(fetch_first_status(socket, self.events.clone()));
+                tokio::spawn(fetch_new_warden_status(socket, self.events.clone()));
                 if !is_dry_run {
-                    self.send_split_permission(first);
+                    self.send_may_migrate_apart(first);
                 }
                 event
             }
@@ -100,7 +100,7 @@ impl Agent {
         process: &Process,
         order: MoveCommand,
         wait: bool,
-        reply: Option<Reply>,
+        reply: Option<ReplySender>,
         reason: Option<String>,
     ) {
         if !order.dry_run {
@@ -108,7 +108,7 @@ impl Agent {
                 self.programs.managed.manage(process);
             }
             if order.from == order.home {
-                self.discount_shared_memory(process.pid);
+                self.exempt_cow_memory_from_limit(process.pid);
             }
             if let Some(reply) = &reply {
                 let (from, to) = (order.from.clone(), order.to.clone());
@@ -190,18 +190,18 @@ impl Agent {
             };
             let event = match response.await {
                 Ok(PeerResponse::Accepted(accept)) => mover::Event::GuestWardenStarted(accept),
-                other => mover::Event::TargetReplied(peers::offer_refusals(other)),
+                other => mover::Event::AdmissionReplied(peers::offer_refusals(other)),
             };
             Event::Mover { move_id, event }.send_to(&events).await;
         });
     }
 
-    fn finish_move(&mut self, move_id: u64, outcome: Outcome) {
+    fn finish_move(&mut self, move_id: u64, outcome: MoveOutcome) {
         let Some(ActiveMove { mover, origin, .. }) = self.moves.active.remove(&move_id) else { return };
         let order = mover.command();
         let process = origin.first_process;
         let response = match outcome {
-            Outcome::Moved(report) => {
+            MoveOutcome::Moved(report) => {
                 let members = self.programs.families.member_pids(origin.first_process.pid);
                 self.programs.record_migration(order.pid, origin.first_process, &origin.command, &report);
                 if order.from != order.home {
@@ -219,8 +219,8 @@ impl Agent {
                 self.log_process_event(EventLevel::Info, kind, order.pid, text);
                 Response::Moved { from: order.from.clone(), report }
             }
-            Outcome::DryRunPassed(plan) => Response::Plan(plan),
-            Outcome::Failed(failure) => {
+            MoveOutcome::DryRunPassed(plan) => Response::Plan(plan),
+            MoveOutcome::Failed(failure) => {
                 if failure.code != ExitCode::UnderWay {
                     self.programs.families.record_failed_migration(order.pid);
                     if let Some(was_pinned) = origin.was_pinned {

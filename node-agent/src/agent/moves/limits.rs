@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use protocol::control::{KernelRequirements, Needs};
+use protocol::control::{KernelRequirements, ResourceNeeds};
 use transport::endpoint::Connection;
 use transport::version::FAMILY_PROTOCOL_VERSION;
 use transport::{Capabilities, NodeId};
@@ -26,7 +26,7 @@ pub(in crate::agent) fn runs_current_version(peers: &Peers, id: NodeId) -> Optio
 /// Asks the home warden on `socket` for its family's highest thread ID and rseq size, unless none of `nodes` limits
 /// them.
 pub(in crate::agent) async fn fetch_requirements(socket: &Path, nodes: &[NodeLimits]) -> KernelRequirements {
-    if !nodes.iter().any(|limits| limits.has_kernel_limits()) {
+    if !nodes.iter().any(|limits| limits.limits_pids_or_rseq()) {
         return KernelRequirements::default();
     }
     let with_rseq = nodes.iter().any(|limits| limits.has_fixed_rseq_size) && kernel_has_large_rseq();
@@ -38,7 +38,7 @@ pub(in crate::agent) async fn fetch_requirements(socket: &Path, nodes: &[NodeLim
 pub(in crate::agent) async fn hosting_refusals(
     connection: &Connection,
     cached: NodeLimits,
-    needs: &Needs,
+    needs: &ResourceNeeds,
     requirements: KernelRequirements,
 ) -> Vec<Refusal> {
     if cached.check(needs, requirements).is_empty() {

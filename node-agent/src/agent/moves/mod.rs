@@ -11,7 +11,7 @@ use protocol::view::{MoveInProgress, ProcessRef};
 use tokio::sync::mpsc;
 use transport::ProcessId;
 
-use super::Reply;
+use super::ReplySender;
 use crate::mover::{self, Action, MoveCommand, Mover};
 use machine::clock::unix_ms;
 
@@ -21,7 +21,7 @@ pub(super) mod limits;
 
 /// All moves in progress, keyed by an ID that is never reused.
 #[derive(Debug, Default)]
-pub(super) struct Moves {
+pub(super) struct ActiveMoves {
     active: BTreeMap<u64, ActiveMove>,
     last_move_id: u64,
 }
@@ -42,7 +42,7 @@ struct MoveDetails {
     first_process: ProcessId,
     /// UID of the process when its migration was requested.
     uid: u32,
-    reply: Option<Reply>,
+    reply: Option<ReplySender>,
     client_waits: bool,
     /// Why the load balancer started this migration; `None` for a manual one.
     reason: Option<String>,
@@ -50,7 +50,7 @@ struct MoveDetails {
     was_pinned: Option<bool>,
 }
 
-impl Moves {
+impl ActiveMoves {
     /// Returns whether the family with this first process is moving.
     pub(super) fn is_moving(&self, first: ProcessId) -> bool {
         self.active.values().any(|active| active.origin.first_process == first)
@@ -119,7 +119,7 @@ fn refuse_if_uid_changed(event: mover::Event, uid: u32) -> mover::Event {
 }
 
 /// Sends a response to a client, which may have disconnected.
-pub(super) fn send_response(reply: &Reply, response: Response) {
+pub(super) fn send_response(reply: &ReplySender, response: Response) {
     // A client that has disconnected or does not read loses the response; the event log still has the outcome.
     let _ = reply.try_send(response);
 }
@@ -137,7 +137,7 @@ mod tests {
 
     #[test]
     fn move_is_tracked_from_its_start_until_its_deadline() {
-        let mut moves = Moves::default();
+        let mut moves = ActiveMoves::default();
         let command =
             MoveCommand { pid: 8, home: "a".into(), from: "a".into(), to: "b".into(), dry_run: false };
         let first = ProcessId { home: transport::NodeId([1; 32]), pid: 7, start_ticks: 1 };

@@ -13,7 +13,7 @@ use tokio::net::UnixListener;
 use tokio::time::sleep;
 use transport::endpoint::{AgentEndpoint, EndpointError};
 
-use super::Node;
+use super::LocalNode;
 use crate::agent::log::Notice;
 use crate::agent::{AgentError, local};
 
@@ -102,7 +102,7 @@ pub(in crate::agent) async fn bind_listeners(
     }
 }
 
-impl Node {
+impl LocalNode {
     /// Detects that the machine has lost or changed its advertised address. `peer_ip` returns the address of a peer, to
     /// choose the route. Returns a notice for the event log, and the node's new address if it has changed.
     pub(in crate::agent) fn check_address(

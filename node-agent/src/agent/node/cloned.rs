@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use transport::NodeId;
 use transport::endpoint::{AgentEndpoint, Connection};
 
-use super::Node;
+use super::LocalNode;
 use crate::agent::log::Notice;
 use crate::agent::peers::newcomers::CLONE_CLOSE_REASON_PREFIX;
 use crate::agent::{AgentError, Event, peers};
@@ -24,18 +24,18 @@ use crate::agent::{AgentError, Event, peers};
 #[derive(Debug, Default)]
 pub(in crate::agent) enum CloneSuspicion {
     #[default]
-    NotReported,
+    NotSuspected,
     /// A peer has reported that this machine is a clone of one at this address, which has yet to be probed.
     AwaitingProbe(SocketAddr),
     /// A peer has reported that this machine is a clone of one at this address, but no probe has confirmed that.
     Unconfirmed(SocketAddr),
 }
 
-impl Node {
+impl LocalNode {
     /// Checks whether the reason with which member `peer_name` closed a connection reports this machine as a clone.
     pub(in crate::agent) fn on_clone_report(&mut self, peer_name: &str, reason: &str) -> Option<Notice> {
         let addr = reason.strip_prefix(CLONE_CLOSE_REASON_PREFIX)?.parse().ok()?;
-        let is_first_report = matches!(self.clone_suspicion, CloneSuspicion::NotReported);
+        let is_first_report = matches!(self.clone_suspicion, CloneSuspicion::NotSuspected);
         self.clone_suspicion = CloneSuspicion::AwaitingProbe(addr);
         is_first_report.then(|| {
             let text = format!(
@@ -111,7 +111,7 @@ pub(in crate::agent) fn serve_same_key_peer(
 ) {
     let closed = watch::channel(None).1;
     let serving = peers::serve(connection.clone(), me, closed, participant, events);
-    tokio::spawn(timeout(SAME_KEY_PEER_TIMEOUT, serving));
+    tokio::spawn(timeout(CLONE_CONNECTION_TIMEOUT, serving));
 }
 
 /// Returns whether another machine replies at `addr` with this node's identity.
@@ -133,4 +133,4 @@ pub(crate) const CLONE_FIX_HINT: &str =
 /// Timeout for checking whether another machine runs with this node's identity at a given address.
 const CLONE_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-const SAME_KEY_PEER_TIMEOUT: Duration = Duration::from_secs(5);
+const CLONE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,7 +1,7 @@
 //! This node's identity and addresses.
 
-use machine::config::Dirs;
-use protocol::peer::Machine;
+use machine::config::NodeDirs;
+use protocol::peer::NodeBoot;
 
 use crate::agent::identity::MachineIdentity;
 use crate::members::Member;
@@ -13,13 +13,13 @@ pub(super) mod cloned;
 
 /// The local node's description of itself.
 #[derive(Debug)]
-pub(super) struct Node {
-    pub(super) cluster: String,
+pub(super) struct LocalNode {
+    pub(super) cluster_name: String,
     /// This node's ID, name and address, as other members know them.
     pub(super) me: Member,
-    pub(super) dirs: Dirs,
+    pub(super) dirs: NodeDirs,
     /// Boot and network namespace in which the agent runs.
-    pub(super) machine: Machine,
+    pub(super) machine: NodeBoot,
     /// Description of this machine that is sent to peers for clone detection.
     pub(super) machine_identity: MachineIdentity,
     /// The addresses on which the node listens and that it advertises.

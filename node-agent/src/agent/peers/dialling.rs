@@ -16,7 +16,7 @@ use super::rpc::REQUEST_TIMEOUT;
 pub(in crate::agent) enum DialError {
     /// The member supports none of this node's protocol versions.
     #[error("{0}")]
-    Version(String),
+    NoCommonVersion(String),
     /// Any other failure, with its description.
     #[error("{0}")]
     Other(String),
@@ -25,7 +25,7 @@ pub(in crate::agent) enum DialError {
 impl From<EndpointError> for DialError {
     fn from(error: EndpointError) -> DialError {
         match error {
-            EndpointError::Version { .. } => DialError::Version(error_chain(&error)),
+            EndpointError::Version { .. } => DialError::NoCommonVersion(error_chain(&error)),
             other => DialError::Other(error_chain(&other)),
         }
     }
@@ -34,7 +34,7 @@ impl From<EndpointError> for DialError {
 /// Closes the redundant one of two connections to the same peer, after its pending requests have had time to complete.
 pub(super) fn close_duplicate(connection: Connection, duplicates: Arc<()>) {
     // Two references are not waiting duplicates: the one in `Peer` and this one.
-    if Arc::strong_count(&duplicates) > CLOSING_DUPLICATES_MAX + 2 {
+    if Arc::strong_count(&duplicates) > CLOSING_CONNECTIONS_MAX + 2 {
         return connection.close(CLOSE_NORMAL, DUPLICATE_CLOSE_REASON);
     }
     tokio::spawn(async move {
@@ -48,7 +48,7 @@ pub(super) fn close_duplicate(connection: Connection, duplicates: Arc<()>) {
 /// after a connection was made looks like a simultaneous dial, but that connection is dead.
 pub(super) async fn close_if_silent(connection: Connection) {
     let received = connection.bytes_received();
-    let _ = timeout(SILENCE_TIMEOUT, super::capabilities::fetch(&connection)).await;
+    let _ = timeout(SILENT_CONNECTION_TIMEOUT, super::capabilities::fetch(&connection)).await;
     if connection.bytes_received() == received {
         connection.close(CLOSE_NORMAL, DUPLICATE_CLOSE_REASON);
     }
@@ -63,7 +63,7 @@ pub(super) async fn dial_first_reachable(
     let last = addrs.pop();
     let mut first_error = None;
     for addr in addrs {
-        match timeout(CANDIDATE_ADDRESS_TIMEOUT, endpoint.connect(addr, Some(id))).await {
+        match timeout(PER_ADDRESS_DIAL_TIMEOUT, endpoint.connect(addr, Some(id))).await {
             Ok(Ok(connection)) => return Ok(connection),
             Ok(Err(error)) => first_error = first_error.or(Some(error)),
             Err(_) => first_error = first_error.or(Some(EndpointError::NoReply { addr })),
@@ -77,10 +77,10 @@ pub(super) async fn dial_first_reachable(
 pub(in crate::agent) const DUPLICATE_CLOSE_REASON: &str = "there is another connection of this pair";
 
 /// Maximum number of duplicate connections per peer that wait to be closed. Without it, a member could open any number.
-const CLOSING_DUPLICATES_MAX: usize = 4;
+const CLOSING_CONNECTIONS_MAX: usize = 4;
 
 /// Connection timeout for each of a node's addresses except the last one tried, which gets the full timeout.
-const CANDIDATE_ADDRESS_TIMEOUT: Duration = Duration::from_millis(1500);
+const PER_ADDRESS_DIAL_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// How long the winner of a simultaneous dial may stay silent. Closing a live connection only costs another dial.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
+const SILENT_CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use cluster::MEMBERS_MAX;
+use cluster::PEERS_MAX;
 use cluster::membership::{Membership, Role, node_number};
 use protocol::peer::{Hello, PeerRequest, PeerResponse};
 use protocol::view::{EventKind, EventLevel};
@@ -70,7 +70,7 @@ impl Agent {
 
     pub(in crate::agent) fn own_hello(&self) -> Hello {
         let members = self.peers.members.iter().cloned().collect();
-        let has_ca_key = self.credentials.admitter.has_ca_key();
+        let has_ca_key = self.credentials.join_authority.has_ca_key();
         Hello { member: self.node.me.clone(), machine: self.node.machine.clone(), members, has_ca_key }
     }
 
@@ -112,7 +112,7 @@ impl Agent {
         self.peers.record_machine_identity(id, identity);
         // A node's address comes from the node itself or from the replicated state. Addresses from third parties may be
         // older or newer, so they are only candidates.
-        let members = hello.members.into_iter().take(MEMBERS_MAX);
+        let members = hello.members.into_iter().take(PEERS_MAX);
         let (known, unknown): (Vec<Member>, Vec<Member>) =
             members.partition(|member| self.peers.members.get(member.id).is_some());
         for member in known.iter().filter(|member| member.id != self.node.me.id) {

@@ -19,7 +19,7 @@ impl Peers {
     /// Sets the nodes that SWIM monitors to the current members. Returns the nodes that were newly declared dead.
     pub(in crate::agent) fn sync_swim_members(&mut self) -> Vec<NodeNumber> {
         let members: Vec<NodeNumber> = self.members.iter().map(|member| node_number(member.id)).collect();
-        self.step_swim(Event::Members(&members))
+        self.step_swim(Event::MemberList(&members))
     }
 
     /// Passes an event to SWIM and sends the resulting datagrams. Returns the nodes that were newly declared dead.
@@ -67,7 +67,7 @@ impl Peers {
 
     fn peer_state(&self, peer: &Peer, verdict: Option<Liveness>) -> NodeState {
         // In a large cluster, each node's reports arrive less often.
-        let silence = peer.last_report_at.map(|at| at.elapsed() / self.report_round_robin_s());
+        let silence = peer.last_report_at.map(|at| at.elapsed() / self.report_cycle_s());
         derive_node_state(peer.is_connected(), silence, verdict)
     }
 }

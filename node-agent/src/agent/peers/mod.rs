@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cluster::swim::Swim;
-use protocol::peer::{BodySample, Machine, Report};
+use protocol::peer::{BodySample, NodeBoot, Report};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use transport::endpoint::{AgentEndpoint, CLOSE_NORMAL, Closed, Connection};
@@ -52,7 +52,7 @@ pub(super) struct Peers {
     /// New connections that wait for the check whether their peer runs on a cloned disk.
     unverified_peers: Vec<UnverifiedPeer>,
     /// The machines whose connections were refused because their disks are clones of another node's.
-    refused_clones: Vec<Machine>,
+    refused_clones: Vec<NodeBoot>,
 }
 
 impl Peers {
@@ -116,7 +116,7 @@ impl Peers {
             let keep_old =
                 is_simultaneous && old.is_outgoing == own_dial_wins && is_outgoing != own_dial_wins;
             let loser = if keep_old { connection } else { &old.connection };
-            close_duplicate(loser.clone(), Arc::clone(&peer.closing_duplicates));
+            close_duplicate(loser.clone(), Arc::clone(&peer.closing_connection_refs));
             if keep_old {
                 tokio::spawn(close_if_silent(old.connection.clone()));
                 return (serial, false);
@@ -247,7 +247,7 @@ impl Peers {
             return Ok(link.connection.clone());
         }
         Err(match peer.and_then(|peer| peer.dial_error.clone()) {
-            Some(DialError::Version(reason)) => Refusal::Version { reason: reason.into() },
+            Some(DialError::NoCommonVersion(reason)) => Refusal::Version { reason: reason.into() },
             Some(DialError::Other(reason)) => Refusal::Unreachable { reason: reason.into() },
             None => Refusal::Unreachable { reason: "the node is not connected".into() },
         })
@@ -272,14 +272,14 @@ impl Peers {
     }
 
     /// Returns how many seconds it takes to send a report to every peer.
-    pub(super) fn report_round_robin_s(&self) -> u32 {
+    pub(super) fn report_cycle_s(&self) -> u32 {
         u32::try_from(self.connections().count().div_ceil(REPORTS_PER_SECOND_MAX)).unwrap_or(u32::MAX).max(1)
     }
 
     /// Returns the name of the node that runs in this network namespace of the machine with this boot ID.
     pub(super) fn node_name_by_netns(&self, boot_id: &str, network_namespace: u64) -> Option<String> {
         let matches_namespace =
-            |machine: &Machine| machine.boot_id == boot_id && machine.network_namespace == network_namespace;
+            |machine: &NodeBoot| machine.boot_id == boot_id && machine.network_namespace == network_namespace;
         let (id, _) =
             self.by_id.iter().find(|(_, peer)| peer.machine.as_ref().is_some_and(matches_namespace))?;
         Some(self.members.get(*id)?.name.clone())

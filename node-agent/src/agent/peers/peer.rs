@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use protocol::peer::{Accounting, Machine, Report};
+use protocol::peer::{NodeBoot, Report, UsageReport};
 use transport::Capabilities;
 use transport::endpoint::Connection;
 
@@ -15,7 +15,7 @@ use super::dialling::DialError;
 pub(in crate::agent) struct Peer {
     pub(super) connection: Option<ActiveConnection>,
     /// Reference count of the duplicate connections to this peer that wait to be closed.
-    pub(super) closing_duplicates: Arc<()>,
+    pub(super) closing_connection_refs: Arc<()>,
     pub(super) is_dialling: bool,
     /// Number of new connections with this peer's certificate that have yet to pass the check for a cloned disk.
     pub(in crate::agent) pending_identity_checks: usize,
@@ -25,12 +25,12 @@ pub(in crate::agent) struct Peer {
     /// Node name from the peer's certificate.
     pub(in crate::agent) name: Option<String>,
     pub(in crate::agent) last_report_unix_ms: Option<u64>,
-    pub(in crate::agent) machine: Option<Machine>,
+    pub(in crate::agent) machine: Option<NodeBoot>,
     /// The features and limits that the peer advertises; empty until it has sent them.
     pub(in crate::agent) capabilities: Capabilities,
     pub(in crate::agent) report: Option<Report>,
     /// The last resource usage that the peer has reported, and when it arrived.
-    pub(in crate::agent) accounting: Option<(Accounting, Instant)>,
+    pub(in crate::agent) usage_report: Option<(UsageReport, Instant)>,
     /// The peer's advertised address and actual source IP when its reachability was last probed.
     pub(in crate::agent) last_probed_addrs: Option<(SocketAddr, IpAddr)>,
     /// Whether the peer holds the key of the cluster's CA.

@@ -68,7 +68,7 @@ impl Peers {
         echo_addr.set_ip(supervisor.ip_for_peer(Some(observed_addr.ip())));
         tokio::spawn(async move {
             // The prober never signals completion, so the socket closes after a timeout.
-            let _ = timeout(ECHO_LIFETIME, serve_echo(socket, nonce)).await;
+            let _ = timeout(ECHO_SOCKET_LIFETIME, serve_echo(socket, nonce)).await;
             drop(permit);
         });
         Some(EchoSocket { echo_addr, observed_addr })
@@ -153,7 +153,7 @@ pub(in crate::agent) const ECHO_CAPABILITY: &str = "sends back";
 /// Limits how many UDP sockets are open at a time to echo peers' firewall probes. Further requests get none.
 static ECHO_SOCKET_PERMITS: Semaphore = Semaphore::const_new(32);
 
-const ECHO_LIFETIME: Duration = Duration::from_secs(5);
+const ECHO_SOCKET_LIFETIME: Duration = Duration::from_secs(5);
 const ECHO_TIMEOUT: Duration = Duration::from_millis(400);
 const ECHO_ATTEMPTS: usize = 5;
 

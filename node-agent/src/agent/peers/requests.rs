@@ -19,7 +19,7 @@ use crate::agent::jobs::OutputPosition;
 use crate::agent::report::bounds::truncate_report;
 use crate::agent::warden_tasks::{peer_warden_ip, start_guest_warden};
 use crate::mover::Refusal;
-use crate::mover::place::{Capacity, check_admission};
+use crate::mover::place::{HostingCapacity, check_admission};
 
 impl Agent {
     pub(in crate::agent) fn on_peer_request(
@@ -66,7 +66,7 @@ impl Agent {
                 PeerResponse::Ack
             }
             PeerRequest::Certify { request_der } => {
-                let renewed = self.credentials.admitter.renew_certificate(id, &request_der);
+                let renewed = self.credentials.join_authority.renew_certificate(id, &request_der);
                 PeerResponse::Certified(renewed.map_err(|error| error_chain(&error).into()))
             }
             PeerRequest::Check(offer) => PeerResponse::Refused(self.check_offer(id, &offer)),
@@ -131,8 +131,8 @@ impl Agent {
         if let Err(error) = self.programs.supervisor.udp_port_quota.claim(offer.needs.uid) {
             return vec![Refusal::Warden { reason: error.to_string().into() }];
         }
-        let node_capacity = Capacity {
-            cpu: migration::cpu::CpuFeatures::detect(),
+        let node_capacity = HostingCapacity {
+            cpu_features: migration::cpu::CpuFeatures::detect(),
             memory_free_bytes: procfs::available_memory_bytes()
                 .min(cgroups::memory_left_bytes().unwrap_or(u64::MAX)),
             hosted_families: self.programs.families.hosted().count(),

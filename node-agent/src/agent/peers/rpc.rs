@@ -10,7 +10,7 @@ use protocol::peer::{PeerRequest, PeerResponse};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
 use transport::NodeId;
-use transport::channel::Channel;
+use transport::channel::StreamKind;
 use transport::endpoint::{CLOSE_NORMAL, Connection};
 use transport::frame::FrameError;
 use transport::text::Text;
@@ -28,7 +28,7 @@ pub(in crate::agent) async fn send_request(
     request: &PeerRequest,
 ) -> Result<PeerResponse, Refusal> {
     let round_trip = async {
-        let (mut sender, mut receiver) = connection.open(Channel::Agent).await?;
+        let (mut sender, mut receiver) = connection.open(StreamKind::Agent).await?;
         exchange::send(&mut sender, request, Encoding::for_peer(connection.version())).await?;
         sender.finish();
         exchange::recv_reply(&mut receiver).await
@@ -77,10 +77,10 @@ pub(in crate::agent) async fn serve(
             (consensus.clone(), events.clone(), admitted_serial.clone());
         let read_permits = Arc::clone(&read_permits);
         tokio::spawn(async move {
-            if channel == Channel::Cluster && admitted_serial.wait_for(Option::is_some).await.is_ok() {
+            if channel == StreamKind::Cluster && admitted_serial.wait_for(Option::is_some).await.is_ok() {
                 return consensus.serve_stream(id, sender, receiver).await;
             }
-            if channel != Channel::Agent {
+            if channel != StreamKind::Agent {
                 return sender.reset(CLOSE_NORMAL);
             }
             let read_request = async {

@@ -9,7 +9,7 @@ use protocol::control::GuestCpuTime;
 use protocol::peer::GuestUsage;
 use transport::{NodeId, ProcessId};
 
-use super::Programs;
+use super::ProcessRegistry;
 use super::families::{Families, Family};
 use crate::agent::background::BackgroundMeasurement;
 
@@ -133,7 +133,7 @@ impl AwayUsageLedger {
     }
 }
 
-impl Programs {
+impl ProcessRegistry {
     /// Adds the CPU time and memory that a guest has reported to the totals of this home's families.
     pub(in crate::agent) fn on_guest_usage(&mut self, guest: NodeId, name: &str, stays: &[GuestUsage]) {
         for stay in stays {

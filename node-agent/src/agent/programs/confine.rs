@@ -11,9 +11,9 @@ use machine::procfs::Process;
 use protocol::view::{Confinement, View};
 use wardens::confined;
 
-use super::Programs;
+use super::ProcessRegistry;
 
-impl Programs {
+impl ProcessRegistry {
     /// Confines a process before it executes its program.
     ///
     /// # Errors
@@ -56,7 +56,7 @@ impl Programs {
     }
 
     /// Adds the confinement of this node's processes to a view.
-    pub(in crate::agent) fn add_confinement(&self, view: &mut View) {
+    pub(in crate::agent) fn add_confinement_to_view(&self, view: &mut View) {
         if !confined::any_policy_exists(&self.supervisor.sockets_dir) {
             return;
         }

@@ -14,7 +14,7 @@ use machine::mark::RunMark;
 use machine::procfs::{self, Process};
 use wardens::confined;
 
-use super::Programs;
+use super::ProcessRegistry;
 use super::managed::ManagementLimit;
 use super::runs::{Attempt, Run};
 use crate::agent::is_recent;
@@ -23,7 +23,7 @@ use crate::agent::is_recent;
 #[derive(Debug, Default)]
 pub(in crate::agent) struct ProcScanner {
     last_allocated_pid: Option<String>,
-    entries: HashMap<u32, ProcEntry>,
+    entries_by_pid: HashMap<u32, ProcEntry>,
     last_new_process_at: Option<Instant>,
 }
 
@@ -55,12 +55,12 @@ impl ProcScanner {
             return;
         }
         self.last_allocated_pid = last_pid;
-        let mut previous = std::mem::take(&mut self.entries);
+        let mut previous = std::mem::take(&mut self.entries_by_pid);
         for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
             let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
             let same = previous.remove(&pid).filter(|previous| previous.inode == entry.ino());
             let read = || ProcEntry { inode: entry.ino(), ancestry: Ancestry::read(pid) };
-            self.entries.insert(pid, same.unwrap_or_else(read));
+            self.entries_by_pid.insert(pid, same.unwrap_or_else(read));
         }
     }
 }
@@ -72,7 +72,7 @@ impl Ancestry {
     }
 }
 
-impl Programs {
+impl ProcessRegistry {
     /// Starts a run for a process that is about to execute its program. Returns the mark, a resource limit value that
     /// its descendants inherit, which the process must set on itself. If a limit is returned too, no run was started.
     ///
@@ -135,13 +135,13 @@ impl Programs {
     /// Scans `/proc` for new descendants of runs, and starts managing them.
     pub(in crate::agent) fn manage_new_descendants(&mut self) {
         if self.runs.is_empty() {
-            self.scanner = ProcScanner::default();
+            self.proc_scanner = ProcScanner::default();
             return;
         }
-        self.scanner.refresh();
+        self.proc_scanner.refresh();
         let subreaper = |(mark, run): (RunMark, &Run)| Some((run.attempt.as_ref()?.subreaper?.0, mark));
         let subreapers: HashMap<u32, RunMark> = self.runs.iter().filter_map(subreaper).collect();
-        let entries = self.scanner.entries.iter().filter(|(pid, _)| self.run_of(**pid).is_none());
+        let entries = self.proc_scanner.entries_by_pid.iter().filter(|(pid, _)| self.run_of(**pid).is_none());
         let mut unclaimed: Vec<(u32, Ancestry)> =
             entries.filter_map(|(pid, entry)| Some((*pid, entry.ancestry?))).collect();
         // Parents first: a child without the mark is found through its parent.
@@ -167,7 +167,7 @@ impl Programs {
             });
             let is_managed =
                 process.zip(run).is_some_and(|(process, run)| self.manage_descendant(&process, run));
-            if let Some(entry) = self.scanner.entries.get_mut(&pid).filter(|_| !is_managed) {
+            if let Some(entry) = self.proc_scanner.entries_by_pid.get_mut(&pid).filter(|_| !is_managed) {
                 entry.ancestry = None;
             }
         }
@@ -196,7 +196,7 @@ impl Programs {
             return false;
         }
         self.families.add_deputy(process);
-        self.scanner.last_new_process_at = Some(Instant::now());
+        self.proc_scanner.last_new_process_at = Some(Instant::now());
         self.managed.manage_descendant(process, run)
     }
 }

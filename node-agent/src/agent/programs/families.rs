@@ -21,9 +21,9 @@ pub(in crate::agent) struct Family {
     /// Payload bytes of forwarded calls per second.
     pub(in crate::agent) call_bytes_per_s: f32,
     /// At a guest: the nodes at the other ends of the family's direct channels, each with its round trips per second.
-    pub(in crate::agent) direct_channel_nodes: Vec<(String, f64)>,
+    pub(in crate::agent) direct_channel_rates: Vec<(String, f64)>,
     /// At home: whether the warden was last told that the family's processes may separate and migrate one by one.
-    may_split: Option<bool>,
+    may_separate: Option<bool>,
     sampled_at: Instant,
 }
 
@@ -48,8 +48,8 @@ impl Families {
                 status,
                 calls_per_s: 0.0,
                 call_bytes_per_s: 0.0,
-                direct_channel_nodes: Vec::new(),
-                may_split: None,
+                direct_channel_rates: Vec::new(),
+                may_separate: None,
                 sampled_at: now,
             };
             self.0.insert(socket.to_owned(), family);
@@ -60,7 +60,7 @@ impl Families {
             return false;
         }
         let elapsed = now.duration_since(family.sampled_at).as_secs_f32();
-        if elapsed >= RATE_INTERVAL_MIN_S {
+        if elapsed >= CALL_RATE_INTERVAL_MIN_S {
             family.calls_per_s = rate_per_second(family.status.calls, status.calls, elapsed);
             family.call_bytes_per_s = rate_per_second(family.status.call_bytes, status.call_bytes, elapsed);
             family.sampled_at = now;
@@ -99,22 +99,22 @@ impl Families {
         }
     }
 
-    pub(in crate::agent) fn set_direct_channel_nodes(&mut self, socket: &Path, partners: Vec<(String, f64)>) {
+    pub(in crate::agent) fn set_direct_channel_rates(&mut self, socket: &Path, partners: Vec<(String, f64)>) {
         if let Some(family) = self.0.get_mut(socket) {
-            family.direct_channel_nodes = partners;
+            family.direct_channel_rates = partners;
         }
     }
 
     /// Records whether the processes of the family at this socket may separate and migrate one by one. Returns whether
     /// its warden still has to be sent this value.
-    pub(in crate::agent) fn set_may_split(&mut self, socket: &Path, may_split: bool) -> bool {
-        self.0.get_mut(socket).is_none_or(|family| family.may_split.replace(may_split) != Some(may_split))
+    pub(in crate::agent) fn set_may_migrate_apart(&mut self, socket: &Path, may_split: bool) -> bool {
+        self.0.get_mut(socket).is_none_or(|family| family.may_separate.replace(may_split) != Some(may_split))
     }
 
     /// Adds a process to the family whose home warden traces it. The warden itself lists a new child only in its next
     /// status.
     pub(in crate::agent) fn add_deputy(&mut self, process: &Process) {
-        let Process { pid, tracer, threads, .. } = *process;
+        let Process { pid, tracer, thread_count: threads, .. } = *process;
         let family = self.with_home_warden_mut().find(|family| tracer != 0 && family.status.pid == tracer);
         if let Some(family) = family.filter(|family| !family.contains(pid)) {
             let command = process.comm.clone();
@@ -196,7 +196,7 @@ fn rate_per_second(before: u64, after: u64, elapsed_s: f32) -> f32 {
 }
 
 /// Minimum interval for computing a rate. Shorter ones are dominated by noise.
-const RATE_INTERVAL_MIN_S: f32 = 0.5;
+const CALL_RATE_INTERVAL_MIN_S: f32 = 0.5;
 
 #[cfg(test)]
 mod tests {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use machine::procfs::{self, Process, ProcessMemory};
 use migration::leave::{obstacles, sharers};
-use migration::travel::layout::{self, ProcessSite};
+use migration::travel::layout::{self, InspectedAt};
 use transport::text::Text;
 
 use crate::agent::background::BackgroundMeasurement;
@@ -14,34 +14,34 @@ use crate::agent::background::BackgroundMeasurement;
 /// Inspects the processes at home in the background for obstacles to migration and for shared memory, and keeps the
 /// latest results.
 #[derive(Debug, Default)]
-pub(in crate::agent) struct Inspector {
-    pending_by_uid: HashMap<u32, BackgroundMeasurement<Inspection>>,
-    inspections: HashMap<u32, Inspection>,
+pub(in crate::agent) struct ProcessInspector {
+    pending_by_uid: HashMap<u32, BackgroundMeasurement<ProcessInspection>>,
+    inspections: HashMap<u32, ProcessInspection>,
     /// For each PID, why the home warden refused its last migration. The warden checks more than an inspection does.
-    refusals: HashMap<u32, WardenRefusal>,
+    refusals: HashMap<u32, MigrationRefusal>,
     /// Processes that may have started or stopped sharing memory since their last inspection.
-    pids_with_stale_sharing: HashSet<u32>,
+    pids_with_stale_memory_sharing: HashSet<u32>,
 }
 
 #[derive(Debug)]
-struct Inspection {
+struct ProcessInspection {
     /// Snapshot of the process from the start of this search for migration obstacles.
     process: Process,
     inspected_at: Instant,
     obstacle: Option<String>,
-    memory_ids: Vec<u64>,
+    shared_memory_ids: Vec<u64>,
     memory: ProcessMemory,
     is_outdated: bool,
 }
 
 #[derive(Debug)]
-struct WardenRefusal {
+struct MigrationRefusal {
     process: Process,
     at: Instant,
     reason: String,
 }
 
-impl Inspector {
+impl ProcessInspector {
     /// Collects finished inspections and starts those that are due. `at_home` holds every managed process that runs at
     /// home.
     pub(in crate::agent) fn tick(&mut self, at_home: &HashMap<u32, &Process>) {
@@ -55,7 +55,7 @@ impl Inspector {
         let gone = gone.filter(|(_, inspection)| inspection.memory.shared_bytes >= SHARED_BYTES_MIN);
         let users: HashSet<u32> = gone.map(|(_, inspection)| inspection.process.uids[0]).collect();
         // When a process exits, the remaining processes' proportional share of its shared pages grows.
-        for Inspection { process, memory, is_outdated, .. } in self.inspections.values_mut() {
+        for ProcessInspection { process, memory, is_outdated, .. } in self.inspections.values_mut() {
             *is_outdated |= users.contains(&process.uids[0]) && memory.shared_bytes >= SHARED_BYTES_MIN;
         }
         self.refusals.retain(|_, refusal| is_same(&refusal.process) && refusal.at.elapsed() < REFUSAL_TTL);
@@ -67,7 +67,7 @@ impl Inspector {
             Some(inspection) => has_shmem(process.pid) != (inspection.process.shmem_bytes > 0),
         };
         let unknown = at_home.values().filter(|process| is_sharing_unknown(process));
-        self.pids_with_stale_sharing = unknown.map(|process| process.pid).collect();
+        self.pids_with_stale_memory_sharing = unknown.map(|process| process.pid).collect();
 
         let mut due: HashMap<u32, Vec<&Process>> = HashMap::new();
         for process in at_home.values().filter(|process| self.needs_inspection(process)) {
@@ -76,7 +76,7 @@ impl Inspector {
         self.pending_by_uid
             .retain(|uid, background| due.contains_key(uid) || !background.may_start(CPU_BUDGET_DIVISOR));
         for (uid, mut batch) in due {
-            let is_urgent = |process: &Process| self.pids_with_stale_sharing.contains(&process.pid);
+            let is_urgent = |process: &Process| self.pids_with_stale_memory_sharing.contains(&process.pid);
             batch.sort_by_key(|process| {
                 (!is_urgent(process), self.inspections.get(&process.pid).map(|known| known.inspected_at))
             });
@@ -90,8 +90,8 @@ impl Inspector {
     }
 
     /// Records that a migration was refused because of a property of the process itself.
-    pub(in crate::agent) fn record_refusal(&mut self, process: Process, reason: String) {
-        self.refusals.insert(process.pid, WardenRefusal { process, at: Instant::now(), reason });
+    pub(in crate::agent) fn record_migration_refusal(&mut self, process: Process, reason: String) {
+        self.refusals.insert(process.pid, MigrationRefusal { process, at: Instant::now(), reason });
     }
 
     /// Returns why a process cannot leave home, if that is known. `is_home_warden` identifies the tracers that do not
@@ -115,34 +115,34 @@ impl Inspector {
     }
 
     /// Returns whether it is known which processes share memory with this one, and would therefore migrate with it.
-    pub(in crate::agent) fn is_sharing_known(&self, pid: u32) -> bool {
-        !self.pids_with_stale_sharing.contains(&pid)
+    pub(in crate::agent) fn is_memory_sharing_known(&self, pid: u32) -> bool {
+        !self.pids_with_stale_memory_sharing.contains(&pid)
     }
 
     /// Returns by how much [`Process::non_file_bytes`] exceeds a process's proportional set size (PSS), once it has
     /// been inspected.
     pub(in crate::agent) fn bytes_above_pss(&self, pid: u32) -> Option<u64> {
-        let Inspection { process, memory, .. } = self.inspections.get(&pid)?;
+        let ProcessInspection { process, memory, .. } = self.inspections.get(&pid)?;
         Some(process.non_file_bytes().saturating_sub(memory.proportional_bytes))
     }
 
     /// Returns the groups of two or more processes that share memory, each with its oldest process first.
     pub(in crate::agent) fn memory_sharing_groups(&self) -> Vec<Vec<u32>> {
-        let sharing = self.inspections.values().filter(|inspection| !inspection.memory_ids.is_empty());
+        let sharing = self.inspections.values().filter(|inspection| !inspection.shared_memory_ids.is_empty());
         let by_age: BTreeMap<_, _> =
             sharing.map(|entry| ((entry.process.start_ticks, entry.process.pid), entry)).collect();
         // Processes of different users never migrate together.
         let keyed = by_age.into_values().map(|inspection| {
             let Process { pid, uids, .. } = &inspection.process;
-            (*pid, inspection.memory_ids.iter().map(|id| (uids[0], *id)).collect())
+            (*pid, inspection.shared_memory_ids.iter().map(|id| (uids[0], *id)).collect())
         });
         connected_components(&keyed.collect::<Vec<_>>())
     }
 
     fn needs_inspection(&self, process: &Process) -> bool {
         match self.inspections.get(&process.pid) {
-            _ if self.pids_with_stale_sharing.contains(&process.pid) => true,
-            None => procfs::age(process.start_ticks).is_some_and(|age| age >= FIRST_INSPECTION_AGE),
+            _ if self.pids_with_stale_memory_sharing.contains(&process.pid) => true,
+            None => procfs::process_age(process.start_ticks).is_some_and(|age| age >= FIRST_INSPECTION_AGE),
             Some(inspection) if inspection.is_outdated || inspection.process.tracer != process.tracer => true,
             Some(inspection) => {
                 inspection.inspected_at.elapsed() >= REINSPECTION_INTERVAL
@@ -152,18 +152,18 @@ impl Inspector {
     }
 }
 
-fn inspect(process: Process) -> Inspection {
+fn inspect(process: Process) -> ProcessInspection {
     let pid = process.pid;
     // `obstacles::find` would compare the process with every other one of the node.
     let first_obstacle = || obstacles::find_while_frozen(pid).ok()?.into_iter().next();
-    let unsupported_mapping = || Some(layout::read(pid, &ProcessSite::Home).ok()?.1.first()?.to_string());
-    // `Inspector::obstacle` reports a tracer, for as long as it is attached.
+    let unsupported_mapping = || Some(layout::read(pid, &InspectedAt::Home).ok()?.1.first()?.to_string());
+    // `ProcessInspector::obstacle` reports a tracer, for as long as it is attached.
     let obstacle = if process.tracer == 0 { first_obstacle().or_else(unsupported_mapping) } else { None };
-    Inspection {
+    ProcessInspection {
         process,
         inspected_at: Instant::now(),
         obstacle: obstacle.map(|obstacle| Text::from(obstacle).into()),
-        memory_ids: sharers::shared_memory_ids(pid).unwrap_or_default(),
+        shared_memory_ids: sharers::shared_memory_ids(pid).unwrap_or_default(),
         memory: ProcessMemory::measure(pid).unwrap_or_default(),
         is_outdated: false,
     }
@@ -222,7 +222,7 @@ mod tests {
     fn a_tracer_that_has_detached_is_no_obstacle() {
         let pid = std::process::id();
         let while_traced = Process { tracer: 1, ..procfs::process(pid).unwrap() };
-        let mut inspector = Inspector::default();
+        let mut inspector = ProcessInspector::default();
         inspector.inspections.insert(pid, inspect(while_traced));
         assert_eq!(inspector.obstacle(pid, |_| false), None);
     }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 /// The managed processes of a node. They are saved in the run directory, so that a restarted agent knows them.
 #[derive(Debug)]
 pub(in crate::agent) struct ManagedProcesses {
-    file: PathBuf,
+    state_file: PathBuf,
     processes: BTreeMap<u32, ManagedProcess>,
     count_by_user: HashMap<u32, usize>,
     poll_count: u32,
@@ -92,7 +92,7 @@ impl ManagedProcesses {
         let processes: BTreeMap<u32, ManagedProcess> = config::read_json(&file)?.unwrap_or_default();
         let count_by_user = HashMap::new();
         let mut managed =
-            ManagedProcesses { file, processes, count_by_user, poll_count: 0, is_unsaved: false };
+            ManagedProcesses { state_file: file, processes, count_by_user, poll_count: 0, is_unsaved: false };
         managed.poll();
         for (pid, entry) in &mut managed.processes {
             entry.command_line =
@@ -254,7 +254,7 @@ impl ManagedProcesses {
         self.is_unsaved = false;
         let saved: BTreeMap<u32, &ManagedProcess> =
             self.iter().filter(|(_, entry)| !entry.is_found_by_scan).collect();
-        if let Err(error) = config::write_json(&self.file, &saved) {
+        if let Err(error) = config::write_json(&self.state_file, &saved) {
             tracing::warn!(
                 "cannot save the list of managed processes, so it will be lost on restart: {error}"
             );
@@ -272,7 +272,7 @@ impl ManagedProcess {
     fn poll(&mut self, pid: u32, poll_number: u32) -> bool {
         if let Some(reading) = self.reading.as_mut().filter(|reading| {
             reading.idle_polls >= IDLE_POLLS_BEFORE_BACKOFF
-                && !poll_number.is_multiple_of(IDLE_READ_EVERY_POLLS)
+                && !poll_number.is_multiple_of(POLLS_PER_IDLE_READ)
         }) {
             reading.idle_polls += 1;
             return true;
@@ -314,7 +314,7 @@ fn is_runnable(stat: &str) -> bool {
 const IDLE_POLLS_BEFORE_BACKOFF: u32 = 10;
 
 /// A long-idle process is read only once in this many polls.
-const IDLE_READ_EVERY_POLLS: u32 = 4;
+const POLLS_PER_IDLE_READ: u32 = 4;
 
 /// A process is read in full once in this many polls: it can change its user ID in less than a clock tick, which `stat`
 /// does not show.

@@ -18,7 +18,7 @@ use crate::agent::supervisor::WardenSupervisor;
 use away_usage::{AwayUsageLedger, GuestUsageMeter};
 use descendants::ProcScanner;
 use families::{Families, Family};
-use inspection::Inspector;
+use inspection::ProcessInspector;
 use managed::ManagedProcesses;
 use runs::Runs;
 
@@ -35,13 +35,13 @@ pub(super) mod warden_events;
 
 /// The agent's state about all local and guest programs.
 #[derive(Debug)]
-pub(super) struct Programs {
+pub(super) struct ProcessRegistry {
     pub(super) managed: ManagedProcesses,
     pub(super) runs: Runs,
-    pub(super) scanner: ProcScanner,
-    pub(super) inspector: Inspector,
+    pub(super) proc_scanner: ProcScanner,
+    pub(super) inspector: ProcessInspector,
     pub(super) away_usage: AwayUsageLedger,
-    pub(super) guest_meter: GuestUsageMeter,
+    pub(super) guest_usage_meter: GuestUsageMeter,
     /// Users for whom the event log already says that they have reached the limit on managed processes.
     users_at_limit: HashSet<u32>,
     /// The families that have a warden on this node.
@@ -50,16 +50,16 @@ pub(super) struct Programs {
     pub(super) supervisor: Arc<WardenSupervisor>,
 }
 
-impl Programs {
+impl ProcessRegistry {
     /// Loads the managed processes and the runs that a previous agent saved in `run_dir` during this boot.
-    pub(super) fn load(supervisor: WardenSupervisor, run_dir: &Path) -> Result<Programs, ConfigError> {
-        Ok(Programs {
+    pub(super) fn load(supervisor: WardenSupervisor, run_dir: &Path) -> Result<ProcessRegistry, ConfigError> {
+        Ok(ProcessRegistry {
             managed: ManagedProcesses::load(run_dir.join("care.json"))?,
             runs: Runs::load(run_dir.join("runs"))?,
-            scanner: ProcScanner::default(),
-            inspector: Inspector::default(),
+            proc_scanner: ProcScanner::default(),
+            inspector: ProcessInspector::default(),
             away_usage: AwayUsageLedger::default(),
-            guest_meter: GuestUsageMeter::default(),
+            guest_usage_meter: GuestUsageMeter::default(),
             users_at_limit: HashSet::new(),
             families: Families::default(),
             supervisor: Arc::new(supervisor),

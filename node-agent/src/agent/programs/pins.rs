@@ -4,9 +4,9 @@
 use machine::mark::RunMark;
 use transport::ProcessId;
 
-use super::Programs;
+use super::ProcessRegistry;
 
-impl Programs {
+impl ProcessRegistry {
     /// Returns whether a family is excluded from load balancing.
     pub(in crate::agent) fn is_pinned(&self, first: &ProcessId) -> bool {
         self.managed_members(first).into_iter().any(|pid| self.is_process_pinned(pid))
@@ -50,7 +50,7 @@ impl Programs {
     }
 
     /// Returns whether a family's processes may separate, so that each is load-balanced on its own.
-    pub(in crate::agent) fn may_split_family(&self, first: &ProcessId) -> bool {
+    pub(in crate::agent) fn may_members_migrate_apart(&self, first: &ProcessId) -> bool {
         let Some(mark) = self.run_of_family(first) else { return false };
         // A confined process never comes home, and splitting goes through home.
         self.runs.get(mark).is_some_and(|run| !run.is_alone)
@@ -64,7 +64,7 @@ impl Programs {
 
     fn pinning_ancestors(&self, pid: u32) -> impl Iterator<Item = u32> {
         let parent = |child: &u32| Some(self.managed.last_reading(*child)?.process.parent);
-        let ancestry = std::iter::successors(Some(pid), parent).take(ANCESTORS_MAX);
+        let ancestry = std::iter::successors(Some(pid), parent).take(PIN_ANCESTORS_MAX);
         ancestry.filter_map(move |child| {
             let ancestor = parent(&child)?;
             let (parent_entry, child_entry) = (self.managed.get(ancestor)?, self.managed.get(child)?);
@@ -77,4 +77,4 @@ impl Programs {
 
 /// Maximum number of ancestors that are checked for a pin. Parent PIDs are read at different times, so a reused PID
 /// could make the chain a cycle.
-const ANCESTORS_MAX: usize = 64;
+const PIN_ANCESTORS_MAX: usize = 64;

@@ -8,18 +8,18 @@ use crate::agent::supervisor::{self, WardenError};
 
 impl Agent {
     /// Tells the home warden of each family that is away whether its processes may separate and migrate one by one.
-    pub(in crate::agent) fn send_split_permissions(&mut self) {
+    pub(in crate::agent) fn send_may_migrate_apart_to_all(&mut self) {
         let families: Vec<ProcessId> =
             self.programs.families.away_or_moving().map(|family| family.status.process).collect();
-        families.into_iter().for_each(|first| self.send_split_permission(first));
+        families.into_iter().for_each(|first| self.send_may_migrate_apart(first));
     }
 
-    pub(in crate::agent) fn send_split_permission(&mut self, first: ProcessId) {
+    pub(in crate::agent) fn send_may_migrate_apart(&mut self, first: ProcessId) {
         // Splitting goes through home, so home must be allowed to send the processes out again.
         let may_send = self.with_balancer(|balancer, context| balancer.can_rebalance_from_home(context));
-        let may_split = may_send && self.programs.may_split_family(&first);
+        let may_split = may_send && self.programs.may_members_migrate_apart(&first);
         let socket = self.programs.supervisor.home_socket(first.pid, first.start_ticks);
-        if !self.programs.families.set_may_split(&socket, may_split) {
+        if !self.programs.families.set_may_migrate_apart(&socket, may_split) {
             return;
         }
         tokio::spawn(async move {

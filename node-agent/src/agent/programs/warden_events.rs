@@ -23,8 +23,8 @@ use crate::agent::supervisor::{self, WardenError};
 use crate::agent::{Agent, Event};
 
 /// Requests the first status of a newly started warden, so that the agent can watch for its exit.
-pub(in crate::agent) async fn fetch_first_status(socket: PathBuf, events: mpsc::Sender<Event>) {
-    for _ in 0..FIRST_STATUS_ATTEMPTS {
+pub(in crate::agent) async fn fetch_new_warden_status(socket: PathBuf, events: mpsc::Sender<Event>) {
+    for _ in 0..WARDEN_STATUS_ATTEMPTS {
         match supervisor::fetch_status(&socket).await {
             Err(WardenError::Gone) => return,
             // A guest warden replies only once the home warden has connected.
@@ -184,7 +184,7 @@ impl Agent {
             let text = format!("{}: its guest warden at {node} is gone; the process {outcome}", process.pid);
             self.log_process_event(EventLevel::Warning, EventKind::WardenDied, process.pid, text);
         }
-        notify_wardens(self.programs.supervisor.sockets_of(process), &ToWarden::PeerGone { key });
+        notify_wardens(self.programs.supervisor.family_warden_sockets(process), &ToWarden::PeerGone { key });
     }
 
     /// Handles a node that is back after losing power or otherwise losing all its processes. Nothing that ran there
@@ -221,4 +221,4 @@ fn notify_wardens(sockets: Vec<PathBuf>, message: &ToWarden) {
 }
 
 /// Maximum number of requests for a new warden's first status. Each waits at most a second.
-const FIRST_STATUS_ATTEMPTS: u32 = 10;
+const WARDEN_STATUS_ATTEMPTS: u32 = 10;

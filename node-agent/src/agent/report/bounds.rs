@@ -2,62 +2,65 @@
 //! programs, guest processes and users there are and however long their names are.
 
 use protocol::exchange::Message;
-use protocol::peer::{Accounting, PeerRequest, Report};
+use protocol::peer::{PeerRequest, Report, UsageReport};
 use protocol::view::{EventKind, Flow, LoggedEvent, MoveInProgress, Process, ProcessRef};
 use transport::text::{Text, truncate};
 
 use crate::agent::log::REPORTED_EVENTS_MAX;
-use crate::view::PROCESSES_MAX;
+use crate::view::VIEW_PROCESSES_MAX;
 
 /// Returns the request that sends a status report to a peer. Rows are dropped from the report until it fits in one
 /// message.
 pub(in crate::agent) fn bounded_report_request(report: Report) -> PeerRequest {
     let mut request = PeerRequest::Report(Box::new(truncate_report(report)));
-    while may_be_too_long(&request) && !request.fits_size_limit() {
+    while may_exceed_size_limit(&request) && !request.fits_size_limit() {
         let PeerRequest::Report(report) = &mut request else { break };
         report.processes.truncate(report.processes.len() * 3 / 4);
-        report.accounting.iter_mut().for_each(|Accounting { tasks, .. }| tasks.truncate(tasks.len() * 3 / 4));
+        report
+            .accounting
+            .iter_mut()
+            .for_each(|UsageReport { tasks, .. }| tasks.truncate(tasks.len() * 3 / 4));
     }
     request
 }
 
 /// Returns whether a status report might exceed the message size limit. Ruling that out cheaply saves encoding it
 /// twice.
-fn may_be_too_long(request: &PeerRequest) -> bool {
+fn may_exceed_size_limit(request: &PeerRequest) -> bool {
     let PeerRequest::Report(report) = request else { return false };
     report.processes.len() + report.accounting.as_ref().map_or(0, |accounting| accounting.tasks.len())
-        > ROWS_THAT_ALWAYS_FIT
+        > REPORT_ROWS_THAT_ALWAYS_FIT
 }
 
 /// Truncates all lists and names in the report to their limits.
 #[must_use]
 pub(in crate::agent) fn truncate_report(mut report: Report) -> Report {
-    report.processes.truncate(PROCESSES_MAX);
-    report.bodies.truncate(BODIES_MAX);
-    report.flows.truncate(FLOWS_MAX);
-    report.moves.truncate(MOVES_MAX);
+    report.processes.truncate(VIEW_PROCESSES_MAX);
+    report.bodies.truncate(REPORTED_BODIES_MAX);
+    report.flows.truncate(REPORTED_FLOWS_MAX);
+    report.moves.truncate(REPORTED_MOVES_MAX);
     // The newest events are at the end, so drop from the front.
     let excess_events = report.events.len().saturating_sub(REPORTED_EVENTS_MAX);
     report.events.drain(..excess_events);
     for Process { command, user, home, at, lineage, confinement, .. } in &mut report.processes {
         *confinement = None;
         if let Some(lineage) = lineage {
-            lineage.job.iter_mut().for_each(|job| truncate(job, LABEL_BYTES_MAX));
+            lineage.job.iter_mut().for_each(|job| truncate(job, JOB_LABEL_BYTES_MAX));
             lineage.obstacle = lineage.obstacle.take().map(|_| String::new());
         }
-        [command, user, home, at].into_iter().for_each(|name| truncate(name, NAME_BYTES_MAX));
+        [command, user, home, at].into_iter().for_each(|name| truncate(name, REPORT_NAME_BYTES_MAX));
     }
     for Flow { from, to, .. } in &mut report.flows {
-        [from, to].into_iter().for_each(|name| truncate(name, NAME_BYTES_MAX));
+        [from, to].into_iter().for_each(|name| truncate(name, REPORT_NAME_BYTES_MAX));
     }
     for MoveInProgress { process, from, to, .. } in &mut report.moves {
-        [&mut process.home, from, to].into_iter().for_each(|name| truncate(name, NAME_BYTES_MAX));
+        [&mut process.home, from, to].into_iter().for_each(|name| truncate(name, REPORT_NAME_BYTES_MAX));
     }
-    if let Some(Accounting { tasks, immobile, guest_usage }) = &mut report.accounting {
-        tasks.truncate(TASKS_MAX);
+    if let Some(UsageReport { tasks, immobile, guest_usage }) = &mut report.accounting {
+        tasks.truncate(REPORTED_TASKS_MAX);
         tasks.iter_mut().for_each(|task| task.nodes.truncate(NODES_PER_TASK_MAX));
         immobile.truncate(UNMOVABLE_JOBS_MAX);
-        immobile.iter_mut().for_each(|(_, reason)| truncate(reason, REASON_BYTES_MAX));
+        immobile.iter_mut().for_each(|(_, reason)| truncate(reason, UNMOVABLE_REASON_BYTES_MAX));
         guest_usage.truncate(GUEST_USAGES_MAX);
     }
     report.events =
@@ -71,10 +74,10 @@ pub(in crate::agent) fn truncate_event(mut event: LoggedEvent) -> LoggedEvent {
     | EventKind::Migrated { from, to, .. }
     | EventKind::MigrationFailed { from, to } = &mut event.kind
     {
-        [from, to].into_iter().for_each(|name| truncate(name, NAME_BYTES_MAX));
+        [from, to].into_iter().for_each(|name| truncate(name, REPORT_NAME_BYTES_MAX));
     }
     let truncate_name = |mut name: String| {
-        truncate(&mut name, NAME_BYTES_MAX);
+        truncate(&mut name, REPORT_NAME_BYTES_MAX);
         name
     };
     let process = event.process.map(|ProcessRef { home, pid }| ProcessRef { home: truncate_name(home), pid });
@@ -82,18 +85,18 @@ pub(in crate::agent) fn truncate_event(mut event: LoggedEvent) -> LoggedEvent {
 }
 
 /// Maximum length of a name in a report. All node names and most user names are shorter.
-const NAME_BYTES_MAX: usize = 64;
+const REPORT_NAME_BYTES_MAX: usize = 64;
 
 /// Maximum number of guest processes in a report.
-const BODIES_MAX: usize = 2048;
+const REPORTED_BODIES_MAX: usize = 2048;
 
 /// Maximum number of entries for traffic between nodes in a status report.
-const FLOWS_MAX: usize = 256;
+const REPORTED_FLOWS_MAX: usize = 256;
 
 /// Maximum number of migrations in progress in a report.
-const MOVES_MAX: usize = 256;
+const REPORTED_MOVES_MAX: usize = 256;
 
-const TASKS_MAX: usize = 2000;
+const REPORTED_TASKS_MAX: usize = 2000;
 
 const NODES_PER_TASK_MAX: usize = 32;
 
@@ -102,19 +105,19 @@ const UNMOVABLE_JOBS_MAX: usize = 256;
 const GUEST_USAGES_MAX: usize = 2048;
 
 /// Maximum length of the label of a job or task.
-const LABEL_BYTES_MAX: usize = 32;
+const JOB_LABEL_BYTES_MAX: usize = 32;
 
-const REASON_BYTES_MAX: usize = 400;
+const UNMOVABLE_REASON_BYTES_MAX: usize = 400;
 
 /// Number of processes and tasks that fit in a status report's message even if all its other lists are full.
-const ROWS_THAT_ALWAYS_FIT: usize = 100;
+const REPORT_ROWS_THAT_ALWAYS_FIT: usize = 100;
 
 #[cfg(test)]
 mod tests {
     use cluster::queue::TaskId;
     use policy::balance::NodeNumber;
     use protocol::peer::{BodySample, GuestUsage, NodeLoadSample, TaskUsage};
-    use protocol::view::{EventLevel, FlowKind, Lineage, ProcessState};
+    use protocol::view::{EventLevel, FlowKind, ProcessDetails, ProcessState};
     use transport::wire::extensible;
     use transport::{NodeId, ProcessId, wire};
 
@@ -141,7 +144,7 @@ mod tests {
             epoch: u64::MAX,
             last_pause_us: Some(u64::MAX),
             moves: u32::MAX,
-            lineage: Some(Lineage {
+            lineage: Some(ProcessDetails {
                 parent: Some(u32::MAX),
                 job: Some(long()),
                 obstacle: Some(long()),
@@ -192,7 +195,7 @@ mod tests {
             nodes: vec![NodeNumber(u32::MAX); 100],
         };
         let stay = GuestUsage { family, warden: u32::MAX, cpu_ms: u64::MAX, memory_bytes: Some(u64::MAX) };
-        let accounting = Accounting {
+        let accounting = UsageReport {
             tasks: vec![task; 5000],
             immobile: vec![(u64::MAX, long()); 1000],
             guest_usage: vec![stay; 5000],
@@ -200,7 +203,7 @@ mod tests {
         let report = Report {
             incarnation: u64::MAX,
             sample: NodeLoadSample::default(),
-            processes: vec![process; PROCESSES_MAX + 1],
+            processes: vec![process; VIEW_PROCESSES_MAX + 1],
             bodies: vec![body; 20_000],
             flows: vec![flow; 1000],
             moves: vec![moving; 1000],
@@ -211,7 +214,7 @@ mod tests {
         assert_eq!(truncated.events.last().map(|(number, _)| *number), Some(99));
         wire::check_round_trip(&PeerRequest::Report(Box::new(truncated.clone()))).unwrap();
         let request = bounded_report_request(truncated);
-        assert!(may_be_too_long(&request), "a report with `ROWS_THAT_ALWAYS_FIT` rows must fit");
+        assert!(may_exceed_size_limit(&request), "a report with `ROWS_THAT_ALWAYS_FIT` rows must fit");
         extensible::decode::<PeerRequest>(&extensible::encode(&request).unwrap()).unwrap();
     }
 }

@@ -8,40 +8,40 @@ use machine::procfs;
 use protocol::peer::{BodySample, NodeLoadSample, Report};
 use protocol::view::{ClosedReason, Flow, FlowKind, LoggedEvent, Process, ProcessState};
 
-use super::moves::Moves;
+use super::moves::ActiveMoves;
 use super::permissions::{Action, CallerRole};
-use super::programs::Programs;
+use super::programs::ProcessRegistry;
 use super::programs::families::Family;
 use crate::view;
-use sample::Sampler;
+use sample::LoadSampler;
 
 pub(super) mod bounds;
 mod sample;
 
 /// Builds this node's status reports.
 #[derive(Debug)]
-pub(super) struct Reporter {
-    pub(super) sampler: Sampler,
+pub(super) struct NodeStatusReporter {
+    pub(super) sampler: LoadSampler,
     /// The most recent status report of this node.
     pub(super) report: Report,
     pub(super) load_history: Vec<f32>,
 }
 
-impl Reporter {
+impl NodeStatusReporter {
     /// Creates a reporter for an agent whose start time is `incarnation`.
     ///
     /// # Errors
     /// If `/proc` cannot be read.
-    pub(super) fn new(incarnation: u64) -> Result<Reporter, sysinfo::Error> {
+    pub(super) fn new(incarnation: u64) -> Result<NodeStatusReporter, sysinfo::Error> {
         let report = Report { incarnation, ..Report::default() };
-        Ok(Reporter { sampler: Sampler::new()?, report, load_history: Vec::new() })
+        Ok(NodeStatusReporter { sampler: LoadSampler::new()?, report, load_history: Vec::new() })
     }
 
     /// Builds a new report from the current state of the node.
     pub(super) fn build_report(
         &mut self,
-        programs: &mut Programs,
-        moves: &Moves,
+        programs: &mut ProcessRegistry,
+        moves: &ActiveMoves,
         closed: Option<ClosedReason>,
         disk_fails: bool,
         events: Vec<(u64, LoggedEvent)>,
@@ -49,7 +49,7 @@ impl Reporter {
         let now = Instant::now();
         let sample = NodeLoadSample { closed, disk_fails, ..self.sampler.sample_node() };
         let pids = pids_to_report(programs).into_iter();
-        let processes = pids.filter_map(|pid| self.own_process_row(programs, moves, pid, now)).collect();
+        let processes = pids.filter_map(|pid| self.home_process_row(programs, moves, pid, now)).collect();
         let flows = programs.families.running_away();
         let flows = view::sum_flows(flows.map(|family| forwarded_call_flow(programs, family)));
         Report {
@@ -68,8 +68,8 @@ impl Reporter {
     /// migration shows its result.
     pub(super) fn updated_report(
         &mut self,
-        programs: &mut Programs,
-        moves: &Moves,
+        programs: &mut ProcessRegistry,
+        moves: &ActiveMoves,
         closed: Option<ClosedReason>,
     ) -> Report {
         let mut report = self.report.clone();
@@ -81,16 +81,16 @@ impl Reporter {
         let (now, old) =
             (Instant::now(), report.processes.iter().map(|process| process.pid).collect::<HashSet<_>>());
         let new = pids_to_report(programs).into_iter().filter(|pid| !old.contains(pid));
-        report.processes.extend(new.filter_map(|pid| self.own_process_row(programs, moves, pid, now)));
-        report.processes.truncate(view::PROCESSES_MAX);
+        report.processes.extend(new.filter_map(|pid| self.home_process_row(programs, moves, pid, now)));
+        report.processes.truncate(view::VIEW_PROCESSES_MAX);
         report
     }
 
     /// Builds the row for a process whose home is this node.
-    fn own_process_row(
+    fn home_process_row(
         &mut self,
-        programs: &mut Programs,
-        moves: &Moves,
+        programs: &mut ProcessRegistry,
+        moves: &ActiveMoves,
         pid: u32,
         now: Instant,
     ) -> Option<Process> {
@@ -115,7 +115,7 @@ impl Reporter {
             home: programs.supervisor.node_name.clone(),
             state,
             cpu_percent: is_at_home.then(|| self.sampler.cpu_percent(&process, read_at)),
-            threads: process.threads,
+            threads: process.thread_count,
             rss_bytes: is_at_home.then_some(process.rss_bytes),
             calls_per_s: calls.map_or(0.0, |(calls, _)| calls),
             call_bytes_per_s: calls.map_or(0.0, |(_, bytes)| bytes),
@@ -129,13 +129,13 @@ impl Reporter {
         })
     }
 
-    fn sample_guest_processes(&mut self, programs: &Programs, now: Instant) -> Vec<BodySample> {
+    fn sample_guest_processes(&mut self, programs: &ProcessRegistry, now: Instant) -> Vec<BodySample> {
         let mut samples = Vec::new();
         for status in programs.families.hosted().map(|family| &family.status) {
             for body in &status.processes {
                 let Some(process) = procfs::process(body.local_pid) else { continue };
                 let cpu_percent = self.sampler.cpu_percent(&process, now);
-                let (family, rss_bytes, threads) = (status.process, process.rss_bytes, process.threads);
+                let (family, rss_bytes, threads) = (status.process, process.rss_bytes, process.thread_count);
                 samples.push(BodySample { family, pid: body.pid, cpu_percent, rss_bytes, threads });
             }
         }
@@ -144,12 +144,12 @@ impl Reporter {
 }
 
 /// Returns the PIDs of the managed processes, and of the children in families that are away, which count as managed
-/// while their warden lists them. Returns at most [`view::PROCESSES_MAX`].
-fn pids_to_report(programs: &Programs) -> Vec<u32> {
+/// while their warden lists them. Returns at most [`view::VIEW_PROCESSES_MAX`].
+fn pids_to_report(programs: &ProcessRegistry) -> Vec<u32> {
     let members = programs.families.away_or_moving().flat_map(Family::pids);
     let others = members.filter(|pid| programs.managed.get(*pid).is_none());
     let mut pids: Vec<u32> = programs.managed.pids().into_iter().chain(others).collect();
-    if pids.len() > view::PROCESSES_MAX {
+    if pids.len() > view::VIEW_PROCESSES_MAX {
         // The list will be truncated, so interleave the users to give each a fair share.
         let mut counts = HashMap::new();
         let mut next_rank = |pid| {
@@ -158,13 +158,13 @@ fn pids_to_report(programs: &Programs) -> Vec<u32> {
         };
         let mut ranked: Vec<(u32, u32)> = pids.iter().map(|pid| (next_rank(*pid), *pid)).collect();
         ranked.sort_unstable();
-        pids = ranked.into_iter().take(view::PROCESSES_MAX).map(|(_, pid)| pid).collect();
+        pids = ranked.into_iter().take(view::VIEW_PROCESSES_MAX).map(|(_, pid)| pid).collect();
     }
     pids
 }
 
 /// Returns the location of a process of this node, as last reported by its warden.
-fn locate_process(programs: &Programs, moves: &Moves, pid: u32) -> ProcessLocation {
+fn locate_process(programs: &ProcessRegistry, moves: &ActiveMoves, pid: u32) -> ProcessLocation {
     let family = programs.families.by_home_pid(pid);
     let at = family.map_or(&programs.supervisor.node_name, |family| &family.status.at).clone();
     let first = family.map_or(pid, |family| family.status.process.pid);
@@ -177,7 +177,7 @@ fn locate_process(programs: &Programs, moves: &Moves, pid: u32) -> ProcessLocati
     ProcessLocation { node_name: at, state, epoch: family.map_or(0, |family| family.status.epoch.0) }
 }
 
-fn forwarded_call_flow(programs: &Programs, family: &Family) -> Flow {
+fn forwarded_call_flow(programs: &ProcessRegistry, family: &Family) -> Flow {
     Flow {
         from: family.status.at.clone(),
         to: programs.supervisor.node_name.clone(),

@@ -9,7 +9,7 @@ use sysinfo::{MemoryRefreshKind, System};
 
 /// Keeps the previous samples, since CPU usage is computed from the difference between two.
 #[derive(Debug)]
-pub(in crate::agent) struct Sampler {
+pub(in crate::agent) struct LoadSampler {
     system: System,
     last_samples: HashMap<(u32, u64), CpuSample>,
     node_sample_count: u64,
@@ -23,15 +23,15 @@ struct CpuSample {
     node_sample_number: u64,
 }
 
-impl Sampler {
+impl LoadSampler {
     /// Creates a sampler and takes the first sample.
     ///
     /// # Errors
     /// If `/proc` cannot be read.
-    pub(in crate::agent) fn new() -> Result<Sampler, sysinfo::Error> {
+    pub(in crate::agent) fn new() -> Result<LoadSampler, sysinfo::Error> {
         let mut system = System::new()?;
         system.refresh_cpu_usage();
-        Ok(Sampler { system, last_samples: HashMap::new(), node_sample_count: 0 })
+        Ok(LoadSampler { system, last_samples: HashMap::new(), node_sample_count: 0 })
     }
 
     /// Measures the load and memory of the whole node. Called once a second.
@@ -41,7 +41,7 @@ impl Sampler {
         self.node_sample_count += 1;
         // A process that was not sampled in the last few rounds has exited.
         self.last_samples
-            .retain(|_, last| last.node_sample_number + SAMPLE_ROUNDS_KEPT > self.node_sample_count);
+            .retain(|_, last| last.node_sample_number + CPU_SAMPLE_TTL_S > self.node_sample_count);
         let total = self.system.total_memory();
         NodeLoadSample {
             cpu_percent: self.system.global_cpu_usage(),
@@ -61,7 +61,7 @@ impl Sampler {
         let last = self.last_samples.entry((process.pid, process.start_ticks)).or_insert(first);
         last.node_sample_number = node_sample_number;
         let elapsed = now.duration_since(last.sampled_at).as_secs_f32();
-        if elapsed >= SAMPLE_INTERVAL_MIN_S {
+        if elapsed >= CPU_SAMPLE_INTERVAL_MIN_S {
             let ticks = cpu_ticks.saturating_sub(last.cpu_ticks);
             #[expect(clippy::cast_precision_loss, reason = "a percentage needs no more than 24 bits")]
             let cpu_s = ticks as f32 / TICKS_PER_S as f32;
@@ -73,11 +73,11 @@ impl Sampler {
 }
 
 /// Minimum interval between two CPU usage samples of a process. Below it, a single clock tick would distort the result.
-const SAMPLE_INTERVAL_MIN_S: f32 = 0.5;
+const CPU_SAMPLE_INTERVAL_MIN_S: f32 = 0.5;
 
 /// Number of seconds, counted in calls of `sample_node`, for which a process's last CPU usage sample is kept without
 /// being refreshed.
-const SAMPLE_ROUNDS_KEPT: u64 = 3;
+const CPU_SAMPLE_TTL_S: u64 = 3;
 
 #[cfg(test)]
 mod tests {
@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn cpu_usage_is_ticks_divided_by_elapsed_time() {
-        let mut sampler = Sampler::new().unwrap();
+        let mut sampler = LoadSampler::new().unwrap();
         let mut process = procfs::process(std::process::id()).unwrap();
         let start = Instant::now();
         assert_eq!(sampler.cpu_percent(&process, start), 0.0);
@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn node_sample_has_memory_and_cpus() {
-        let sample = Sampler::new().unwrap().sample_node();
+        let sample = LoadSampler::new().unwrap().sample_node();
         assert!(sample.cpus > 0 && sample.mem_used_bytes > 0);
         assert!(sample.mem_used_bytes < sample.mem_total_bytes);
     }

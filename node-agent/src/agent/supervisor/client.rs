@@ -30,7 +30,7 @@ impl WardenConnection {
 
     pub(in crate::agent) async fn recv(&mut self) -> Result<FromWarden, WardenError> {
         let message = exchange::recv_reply(&mut self.reader).await.map_err(WardenError::Transport)?;
-        message.ok_or(WardenError::Closed)
+        message.ok_or(WardenError::ConnectionClosed)
     }
 }
 
@@ -102,7 +102,7 @@ async fn send_request(socket: &Path, request: &ToWarden) -> Result<FromWarden, W
         connection.send(request).await?;
         connection.recv().await
     };
-    timeout_at(Instant::now() + REQUEST_TIMEOUT, exchange).await.unwrap_or(Err(WardenError::Timeout))
+    timeout_at(Instant::now() + WARDEN_REQUEST_TIMEOUT, exchange).await.unwrap_or(Err(WardenError::Timeout))
 }
 
 /// A failure to start a warden or to communicate with it.
@@ -127,10 +127,10 @@ pub(in crate::agent) enum WardenError {
     #[error("cannot communicate with the warden")]
     Transport(#[source] FrameError),
     #[error("the warden closed the connection")]
-    Closed,
+    ConnectionClosed,
     #[error("the warden sent an unexpected reply")]
     UnexpectedReply,
 }
 
 /// Timeout for a request to a warden. It is shorter than the interval at which the agent polls the status.
-const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
+const WARDEN_REQUEST_TIMEOUT: Duration = Duration::from_millis(900);

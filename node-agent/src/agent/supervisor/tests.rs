@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 
 use migration::cpu::CpuFeatures;
-use protocol::control::Needs;
+use protocol::control::ResourceNeeds;
 use transport::{Epoch, KeyHash};
 
 use super::*;
@@ -26,7 +26,7 @@ fn supervisor_with_script(dir: &Path, script: &str) -> WardenSupervisor {
         node_id: NodeId([1; 32]),
         allow_root: false,
         lease_s: 120,
-        withheld_resources: GuestRestrictions::default(),
+        withheld_resources: WithheldResources::default(),
         family_memory_limit: 1 << 30,
         self_test: SelfTestStatus::default(),
         home_warden_locks: Default::default(),
@@ -36,8 +36,14 @@ fn supervisor_with_script(dir: &Path, script: &str) -> WardenSupervisor {
 
 fn offer() -> Offer {
     let process = ProcessId { home: NodeId([1; 32]), pid: 7, start_ticks: 5 };
-    let needs =
-        Needs { memory_bytes: 0, processes: 1, threads: 1, uid: 1000, nice: 0, cpu: CpuFeatures::default() };
+    let needs = ResourceNeeds {
+        memory_bytes: 0,
+        processes: 1,
+        threads: 1,
+        uid: 1000,
+        nice: 0,
+        cpu: CpuFeatures::default(),
+    };
     let (home_name, command) = ("alpha".into(), "sim".into());
     Offer { process, home_name, command, epoch: Epoch(1), home_key: KeyHash([2; 32]), needs }
 }
@@ -121,7 +127,7 @@ async fn abandoned_guest_warden_does_not_block_the_next_one() {
     let first = supervisor.guest_warden_socket(offer().process, 3);
     let listener = tokio::net::UnixListener::bind(&first).unwrap();
     let second = supervisor.guest_warden_socket(offer().process, 3);
-    assert!(second != first && supervisor.sockets_of(offer().process).contains(&first));
+    assert!(second != first && supervisor.family_warden_sockets(offer().process).contains(&first));
     drop(listener);
     assert_eq!(supervisor.guest_warden_socket(offer().process, 3), first);
 }

@@ -2,12 +2,12 @@
 
 use machine::accounts::user_name;
 use machine::config::UdpPortRange;
-use machine::shares::{Claim, ShareExceeded, Shares};
+use machine::shares::{QuotaClaim, QuotaExceeded, Quotas};
 use thiserror::Error;
 
 /// Per-user count of the UDP ports used by the wardens that this agent has started.
 #[derive(Debug)]
-pub(in crate::agent) struct UdpPortQuota(Shares);
+pub(in crate::agent) struct UdpPortQuota(Quotas);
 
 /// No warden can be started for a user, whose families already occupy as many UDP ports as one user may.
 #[derive(Debug, Error)]
@@ -27,21 +27,21 @@ impl NoUdpPorts {
 
 impl UdpPortQuota {
     pub(in crate::agent) fn new(range: &UdpPortRange) -> UdpPortQuota {
-        UdpPortQuota(Shares::new(range.0.len() as u64, u64::MAX))
+        UdpPortQuota(Quotas::new(range.0.len() as u64, u64::MAX))
     }
 
     /// Counts the UDP ports of one warden against the quota of user `uid`, until the result is dropped.
-    pub(in crate::agent) fn claim(&self, uid: u32) -> Result<Claim, NoUdpPorts> {
-        let refusal = |ShareExceeded { held, .. }| NoUdpPorts {
+    pub(in crate::agent) fn claim(&self, uid: u32) -> Result<QuotaClaim, NoUdpPorts> {
+        let refusal = |QuotaExceeded { held_units: held, .. }| NoUdpPorts {
             user: user_name(uid),
-            family_count: held / PORTS_PER_WARDEN,
+            family_count: held / UDP_PORTS_PER_WARDEN,
         };
-        self.0.claim(uid, PORTS_PER_WARDEN).map_err(refusal)
+        self.0.claim(uid, UDP_PORTS_PER_WARDEN).map_err(refusal)
     }
 }
 
 /// UDP ports per warden: one for system calls and one for memory transfers.
-const PORTS_PER_WARDEN: u64 = 2;
+const UDP_PORTS_PER_WARDEN: u64 = 2;
 
 #[cfg(test)]
 mod tests {

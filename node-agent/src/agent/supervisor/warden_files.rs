@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use machine::config::{CAME_HOME_EXTENSION, CPU_TIME_FILE, LOSS_REPORTED_EXTENSION, LOST_EXTENSION};
+use machine::config::{CAME_HOME_EXTENSION, CPU_TIME_EXTENSION, LOSS_REPORTED_EXTENSION, LOST_EXTENSION};
 use machine::procfs;
 use protocol::control::{CameHomeRecord, GuestCpuTime};
 use transport::wire;
@@ -32,7 +32,7 @@ impl WardenSupervisor {
     /// Returns the CPU time of each guest family, as its warden has written it to a file, and whether it is final
     /// because the family has left. A final time is returned only once.
     #[must_use]
-    pub(in crate::agent) fn published_cpu_times(&self) -> Vec<(GuestCpuTime, bool)> {
+    pub(in crate::agent) fn read_guest_cpu_times(&self) -> Vec<(GuestCpuTime, bool)> {
         let read = |path: PathBuf| {
             // A warden writes the file for the last time before it removes its socket.
             let is_final = !path.with_extension("sock").exists();
@@ -42,7 +42,7 @@ impl WardenSupervisor {
             }
             Some((wire::decode(&bytes).ok()?, is_final))
         };
-        self.files_with_extension(CPU_TIME_FILE).filter_map(read).collect()
+        self.files_with_extension(CPU_TIME_EXTENSION).filter_map(read).collect()
     }
 
     /// Returns the families that came home without a request from the agent since the last call, by PID. Each is

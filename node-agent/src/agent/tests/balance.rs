@@ -2,7 +2,7 @@
 
 use cluster::membership::node_number;
 use policy::balance::reservations::Refusal;
-use policy::balance::{Cause, NodeLoad, NodeNumber, Tunables, UniformDistance, placement};
+use policy::balance::{Cause, NodeLoad, NodeNumber, Tunables, UniformRtt, placement};
 use policy::gossip::LoadEntry;
 use protocol::balance::{CapacityReply, CapacityRequest, FamilyUsage, RebalanceRequest};
 
@@ -99,7 +99,7 @@ async fn home_computes_with_the_rounded_load_that_it_reports() {
         let facts = reported_load(agent.node.me.id, 7);
         agent.with_balancer(|balancer, _| balancer.placement_request(&here, &[there], facts)).unwrap()
     };
-    let (tunables, distance) = (Tunables::default(), UniformDistance(0.0));
+    let (tunables, distance) = (Tunables::default(), UniformRtt(0.0));
     let reported_cost = placement::cost(
         &proposal.usage.as_placement_input(),
         &proposal.source.load().unwrap(),

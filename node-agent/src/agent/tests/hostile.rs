@@ -6,10 +6,10 @@ use cluster::membership::{Node, Role};
 use cluster::{State, member};
 use machine::config::write_json;
 use protocol::api::client::Client;
-use protocol::peer::{Hello, Machine, NodeLoadSample, Report};
+use protocol::peer::{Hello, NodeBoot, NodeLoadSample, Report};
 use protocol::view::LoggedEvent;
 use tokio::task::JoinHandle;
-use transport::channel::Channel;
+use transport::channel::StreamKind;
 use transport::endpoint::Connection;
 use transport::identity::{CaPin, TokenStore};
 use transport::join::join;
@@ -42,7 +42,7 @@ impl Fixture {
 
     async fn start_as(server: bool) -> (Fixture, Connection) {
         let dir = tempfile::tempdir().unwrap();
-        let dirs = Dirs { state_dir: dir.path().join("state"), run_dir: dir.path().join("run") };
+        let dirs = NodeDirs { state_dir: dir.path().join("state"), run_dir: dir.path().join("run") };
         dirs.create_state_dirs().unwrap();
         let ca = CertificateAuthority::create("lab", SystemTime::now()).unwrap();
         let identity = ca.issue("alpha", SystemTime::now()).unwrap();
@@ -64,11 +64,11 @@ impl Fixture {
         write_json(&dirs.node_file(), &node).unwrap();
         drop(free);
         let socket = dirs.agent_socket();
-        let options = Options {
-            withheld_resources: GuestRestrictions::default(),
+        let options = AgentOptions {
+            withheld_resources: WithheldResources::default(),
             protocol_versions: Versions::default(),
             balancing: BalancingOptions::default(),
-            socket: socket.clone(),
+            agent_socket: socket.clone(),
             listen_addr: None,
             advertised_addr: None,
             dirs,
@@ -101,7 +101,7 @@ impl Fixture {
         timeout(TEST_TIMEOUT, dialling).await.unwrap()
     }
 
-    fn offer(&self, home: NodeId, needs: Needs) -> Box<Offer> {
+    fn offer(&self, home: NodeId, needs: ResourceNeeds) -> Box<Offer> {
         Box::new(Offer {
             process: ProcessId { home, pid: 4711, start_ticks: 7 },
             home_name: "mallory".into(),
@@ -132,9 +132,9 @@ impl Drop for Fixture {
 async fn member_may_offer_only_its_own_families() {
     let (fixture, connection) = Fixture::start().await;
     let (alpha, mallory, third) = (fixture.alpha.id, fixture.mallory.id, NodeId([9; 32]));
-    let user = Needs { uid: 1000, ..needs() };
-    let huge = Needs { memory_bytes: 1 << 60, ..user.clone() };
-    let too_many_threads = Needs { threads: u32::MAX, ..user.clone() };
+    let user = ResourceNeeds { uid: 1000, ..needs() };
+    let huge = ResourceNeeds { memory_bytes: 1 << 60, ..user.clone() };
+    let too_many_threads = ResourceNeeds { threads: u32::MAX, ..user.clone() };
     let table = [
         (alpha, user.clone(), "does not come from the home"),
         (third, user, "does not come from the home"),
@@ -159,7 +159,7 @@ async fn member_may_offer_only_its_own_families() {
 #[tokio::test]
 async fn member_cannot_impersonate_other_nodes() {
     let (fixture, connection) = Fixture::start().await;
-    let machine = Machine::current().unwrap();
+    let machine = NodeBoot::current().unwrap();
     let forged_identities = [
         Member { name: "bravo".into(), ..fixture.mallory.clone() },
         Member { id: fixture.alpha.id, ..fixture.mallory.clone() },
@@ -183,7 +183,7 @@ async fn member_cannot_impersonate_other_nodes() {
 async fn member_cannot_add_members() {
     let (fixture, connection) = Fixture::start_server().await;
     let ghost = Member { id: NodeId([7; 32]), name: "ghost".into(), ..fixture.mallory.clone() };
-    let machine = Machine::current().unwrap();
+    let machine = NodeBoot::current().unwrap();
     let hello = Hello { member: fixture.mallory.clone(), machine, members: vec![ghost], has_ca_key: true };
     assert!(matches!(
         send_request(&connection, &PeerRequest::Hello(hello.clone())).await,
@@ -204,7 +204,7 @@ async fn oversized_texts_do_not_break_connections() {
     let (fixture, connection) = Fixture::start_server().await;
     let hello = Hello {
         member: fixture.mallory.clone(),
-        machine: Machine::current().unwrap(),
+        machine: NodeBoot::current().unwrap(),
         members: Vec::new(),
         has_ca_key: false,
     };
@@ -265,13 +265,13 @@ async fn oversized_texts_do_not_break_connections() {
 #[tokio::test]
 async fn a_member_cannot_exhaust_an_agent() {
     let (fixture, first) = Fixture::start().await;
-    let (mut sender, mut receiver) = first.open(Channel::Agent).await.unwrap();
+    let (mut sender, mut receiver) = first.open(StreamKind::Agent).await.unwrap();
     sender.send(&(99u32, "token create"), &[]).await.unwrap();
     let response = timeout(TEST_TIMEOUT, receiver.recv::<PeerResponse>()).await.unwrap();
     assert!(!matches!(response, Ok(Some(_))), "{response:?}");
 
     let mut open = Vec::new();
-    while let Ok(stream) = timeout(OPEN_TIMEOUT, first.open(Channel::Agent)).await {
+    while let Ok(stream) = timeout(OPEN_TIMEOUT, first.open(StreamKind::Agent)).await {
         open.push(stream.unwrap());
         assert!(open.len() <= STREAMS_MAX, "the number of streams is not limited");
     }

@@ -44,13 +44,13 @@ pub struct AgentArgs {
     #[arg(long)]
     pub no_balance: bool,
     /// Number of CPUs that programs may use on this node, such as 4 or 0.5 [default: the limit of the node's cgroup]
-    #[arg(long, value_name = "N", value_parser = values::parse_cpu_number)]
+    #[arg(long, value_name = "N", value_parser = values::parse_cpu_count_or_speed)]
     pub cpus: Option<f64>,
     /// Ignore the machine-wide load, because several nodes share this machine
     #[arg(long, hide = true)]
     pub part: bool,
     /// Relative speed of one core, where 1 is a server core from 2023 [default: measured at startup]
-    #[arg(long, value_name = "S", value_parser = values::parse_cpu_number)]
+    #[arg(long, value_name = "S", value_parser = values::parse_cpu_count_or_speed)]
     pub speed: Option<f64>,
     /// Owner of this machine, by user name or UID. Guest processes are evicted as soon as this user types on it or
     /// their programs use the CPU. Can be given several times

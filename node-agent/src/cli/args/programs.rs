@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use ipc_home::confinement::Profile;
-use migration::cpu::Level;
+use migration::cpu::MicroarchLevel;
 
 use crate::cli::values;
 
@@ -22,7 +22,7 @@ pub struct RunArgs {
     /// This covers the C library and code that relies on it, but not static programs. Code that queries CPUID itself
     /// (OpenSSL, numpy, Go, Java) needs its own setting, or it may die of SIGILL there
     #[arg(long, value_name = "LEVEL", value_parser = values::parse_cpu_level)]
-    pub cpu_baseline: Option<Level>,
+    pub cpu_baseline: Option<MicroarchLevel>,
     /// Manage this one process only, not the processes that it starts
     #[arg(long)]
     pub alone: bool,

@@ -4,12 +4,12 @@ use super::*;
 
 #[test]
 fn clap_definition_is_consistent() {
-    Cli::command().debug_assert();
+    CliArgs::command().debug_assert();
 }
 
 #[test]
 fn valid_command_lines_parse_and_invalid_ones_fail() {
-    let parse = |line: &str| Cli::try_parse_from(line.split_whitespace());
+    let parse = |line: &str| CliArgs::try_parse_from(line.split_whitespace());
     for good in [
         "homing init --name alpha --listen 10.0.0.1:7749",
         "homing join 10.0.0.1 HM1-a-b-c",
@@ -119,16 +119,16 @@ fn mistyped_option_is_not_taken_as_the_program() {
         ("run --confined files ls", "--confined", "--confine"),
         ("run --json ls", "--json", "-- --json"),
     ] {
-        let parsed = Cli::try_parse_from(["homing"].into_iter().chain(line.split(' ')));
+        let parsed = CliArgs::try_parse_from(["homing"].into_iter().chain(line.split(' ')));
         let message = parsed.unwrap_err().to_string();
         assert!(
             message.contains(&format!("'{wrong}'")) && message.contains(&format!("'{right}'")),
             "{line}: {message}"
         );
     }
-    let command = |line: &str| match Cli::try_parse_from(["homing"].into_iter().chain(line.split(' '))) {
-        Ok(Cli { verb: Verb::Submit(submit), .. }) => submit.command,
-        Ok(Cli { verb: Verb::Run(run), .. }) => run.command,
+    let command = |line: &str| match CliArgs::try_parse_from(["homing"].into_iter().chain(line.split(' '))) {
+        Ok(CliArgs { verb: Verb::Submit(submit), .. }) => submit.command,
+        Ok(CliArgs { verb: Verb::Run(run), .. }) => run.command,
         other => panic!("{line}: {other:?}"),
     };
     for (line, expected) in [
@@ -144,7 +144,7 @@ fn mistyped_option_is_not_taken_as_the_program() {
 
 #[test]
 fn a_program_keeps_its_own_flags() {
-    let cli = Cli::try_parse_from(["homing", "run", "--", "grep", "--json", "-q", "--", "x"]).unwrap();
+    let cli = CliArgs::try_parse_from(["homing", "run", "--", "grep", "--json", "-q", "--", "x"]).unwrap();
     let Verb::Run(run) = cli.verb else { panic!("expected the run verb") };
     assert_eq!(run.command, ["grep", "--json", "-q", "--", "x"]);
 }

@@ -1,6 +1,6 @@
 //! Batch files: one shell command per line, as accepted by `mosrun -S`.
 
-use cluster::queue::{ARRAY_TASKS_MAX, Bytes, TaskArray};
+use cluster::queue::{ARRAY_TASKS_MAX, OsBytes, TaskArray};
 
 /// Why a batch file is invalid.
 #[derive(Debug, thiserror::Error)]
@@ -14,13 +14,13 @@ pub(super) enum BatchError {
 }
 
 /// Parses a batch file into its commands and an array with one task per command. Empty lines and comments are skipped.
-pub(super) fn parse(text: &[u8], at_most: Option<u32>) -> Result<(Vec<Bytes>, TaskArray), BatchError> {
+pub(super) fn parse(text: &[u8], at_most: Option<u32>) -> Result<(Vec<OsBytes>, TaskArray), BatchError> {
     if let Some(line) = text.split(|byte| *byte == b'\n').position(|line| line.contains(&0)) {
         return Err(BatchError::NulByte { line: line + 1 });
     }
     let is_command = |line: &&[u8]| !line.is_empty() && !line.starts_with(b"#");
     let trimmed = text.split(|byte| *byte == b'\n').map(|line| line.trim_ascii());
-    let lines: Vec<Bytes> = trimmed.filter(is_command).map(<[u8]>::to_vec).collect();
+    let lines: Vec<OsBytes> = trimmed.filter(is_command).map(<[u8]>::to_vec).collect();
     if lines.is_empty() {
         return Err(BatchError::Empty);
     }

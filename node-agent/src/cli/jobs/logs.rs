@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use machine::accounts::user_name;
 use machine::exit::{ExitCode, Failure};
-use protocol::api::jobs::{JobRequest, JobResponse, JobRow, Output};
+use protocol::api::jobs::{JobRequest, JobResponse, JobRow, TaskOutput};
 use tokio::time::sleep;
 use tui::escape;
 
@@ -102,7 +102,7 @@ async fn show_attempt(
             return Ok(will_retry);
         }
         if !has_new_output {
-            sleep(FOLLOW_INTERVAL).await;
+            sleep(OUTPUT_POLL_INTERVAL).await;
         }
     }
 }
@@ -145,7 +145,7 @@ impl<'a> OutputReader<'a> {
         agent: &mut RetryingClient<'_>,
         attempt: Option<u32>,
         offset: u64,
-    ) -> Result<Output, Failure> {
+    ) -> Result<TaskOutput, Failure> {
         let request = JobRequest::Output { job: self.job.to_owned(), attempt, stream: self.stream, offset };
         match agent.request(&request).await? {
             JobResponse::Output(output) => Ok(*output),
@@ -154,8 +154,8 @@ impl<'a> OutputReader<'a> {
     }
 
     /// Prints the next chunk of the job's output. Returns whether it contained any bytes.
-    fn print_chunk(&mut self, common: &CommonArgs, output: Output) -> Result<bool, Failure> {
-        let Output { chunk, is_finished, file, dropped_bytes, .. } = output;
+    fn print_chunk(&mut self, common: &CommonArgs, output: TaskOutput) -> Result<bool, Failure> {
+        let TaskOutput { chunk, is_finished, file, dropped_bytes, .. } = output;
         if let Some(path) = file.filter(|_| self.should_note_redirect) {
             let path = String::from_utf8_lossy(&path);
             print_status(common, &format!("{} goes to {path}", self.stream_name()));
@@ -176,7 +176,7 @@ impl<'a> OutputReader<'a> {
     }
 
     fn write(&self, bytes: &[u8]) -> Result<(), Failure> {
-        let escaped = self.escapes_controls.then(|| escape::multi_line(&String::from_utf8_lossy(bytes)));
+        let escaped = self.escapes_controls.then(|| escape::sanitize_lines(&String::from_utf8_lossy(bytes)));
         let bytes = escaped.as_ref().map_or(bytes, String::as_bytes);
         let written = match self.stream {
             Stream::Out => std::io::stdout().write_all(bytes).and_then(|()| std::io::stdout().flush()),
@@ -194,4 +194,4 @@ impl<'a> OutputReader<'a> {
 }
 
 /// Interval between polls for more output.
-const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
+const OUTPUT_POLL_INTERVAL: Duration = Duration::from_millis(100);

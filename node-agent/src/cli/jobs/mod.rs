@@ -28,7 +28,7 @@ mod targets;
 
 pub(super) use logs::print_job_output;
 pub(super) use submit::submit_job;
-use targets::{Reversibility, apply_to_jobs, describe_job};
+use targets::{VerbReversibility, apply_to_jobs, describe_job};
 
 pub(super) fn list_jobs(common: &CommonArgs, args: &JobsArgs) -> Result<(), Failure> {
     run_or_repeat_verb(common, args.watch.then_some(WATCH_INTERVAL), async || {
@@ -54,19 +54,19 @@ pub(super) async fn signal_jobs(common: &CommonArgs, args: KillArgs) -> Result<(
     if pid {
         return targets::kill_processes(common, &jobs, signal).await;
     }
-    apply_to_jobs(common, jobs, Reversibility::Irreversible, |job| JobRequest::Kill { job, signal }).await
+    apply_to_jobs(common, jobs, VerbReversibility::Irreversible, |job| JobRequest::Kill { job, signal }).await
 }
 
 pub(super) async fn hold_jobs(common: &CommonArgs, args: JobListArgs) -> Result<(), Failure> {
-    apply_to_jobs(common, args.jobs, Reversibility::Reversible, |job| JobRequest::Hold { job }).await
+    apply_to_jobs(common, args.jobs, VerbReversibility::Reversible, |job| JobRequest::Hold { job }).await
 }
 
 pub(super) async fn resume_jobs(common: &CommonArgs, args: JobListArgs) -> Result<(), Failure> {
-    apply_to_jobs(common, args.jobs, Reversibility::Reversible, |job| JobRequest::Resume { job }).await
+    apply_to_jobs(common, args.jobs, VerbReversibility::Reversible, |job| JobRequest::Resume { job }).await
 }
 
 pub(super) async fn cancel_jobs(common: &CommonArgs, args: JobListArgs) -> Result<(), Failure> {
-    apply_to_jobs(common, args.jobs, Reversibility::Irreversible, |job| JobRequest::Cancel { job }).await
+    apply_to_jobs(common, args.jobs, VerbReversibility::Irreversible, |job| JobRequest::Cancel { job }).await
 }
 
 /// Returns the ID and the program's PID of each running task of `job` whose home is this node.
@@ -196,13 +196,13 @@ impl<'a> RetryingClient<'a> {
 
     /// Looks up a job, passes it to `on_found`, and waits for it to finish.
     async fn wait_for_job(&mut self, job: &str, on_found: impl FnOnce(&JobRow)) -> Result<JobRow, Failure> {
-        let mut pause = WAIT_POLL_MIN;
+        let mut pause = JOB_POLL_INTERVAL_MIN;
         let mut row = self.find_job(job).await?;
         on_found(&row);
         let mut last_reply = Instant::now();
         while row.code.is_none() {
             sleep(pause).await;
-            pause = (pause * 2).min(WAIT_POLL_MAX);
+            pause = (pause * 2).min(JOB_POLL_INTERVAL_MAX);
             // Poll by ID, since the name may have been reused by another job.
             match self.find_job(&row.id).await {
                 Ok(now) => (row, last_reply) = (now, Instant::now()),
@@ -218,7 +218,7 @@ impl<'a> RetryingClient<'a> {
 
 /// Parses a job file for the fuzzer. The error is dropped because its text quotes the input.
 #[cfg(test)]
-pub(crate) fn read_job_file(text: &str) -> Result<(), ()> {
+pub(crate) fn fuzz_job_file(text: &str) -> Result<(), ()> {
     file::parse(text).map(drop).map_err(drop)
 }
 
@@ -234,9 +234,9 @@ fn unexpected_reply(response: &JobResponse) -> Failure {
 }
 
 /// Initial interval for polling a job. It is short, so that short jobs are noticed quickly.
-const WAIT_POLL_MIN: Duration = Duration::from_millis(10);
+const JOB_POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
-const WAIT_POLL_MAX: Duration = Duration::from_millis(250);
+const JOB_POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
 /// How long to wait for an agent that has gone away to come back.
 const AGENT_RESTART_TIMEOUT: Duration = Duration::from_secs(60);

@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-use cluster::queue::{Bytes, ExecEnvironment, Home, JobOwner, JobSpec, ProgramSpec};
+use cluster::queue::{ExecEnvironment, Home, JobOwner, JobSpec, OsBytes, ProgramSpec};
 use itertools::Itertools;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::jobs::{JobRequest, JobResponse, NewJob};
@@ -18,7 +18,7 @@ use crate::cli::args::CommonArgs;
 use crate::cli::{OrFail, print, print_status, values};
 
 /// Environment variables, as names and values.
-type EnvVars = Vec<(Bytes, Bytes)>;
+type EnvVars = Vec<(OsBytes, OsBytes)>;
 
 pub(in crate::cli) async fn submit_job(common: &CommonArgs, args: SubmitArgs) -> Result<(), Failure> {
     let job = Box::new(build_job(common, args)?);

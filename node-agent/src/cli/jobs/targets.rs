@@ -24,7 +24,7 @@ pub(super) fn describe_job(row: &JobRow) -> String {
 
 /// Whether a verb's effect on a job can be undone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Reversibility {
+pub(super) enum VerbReversibility {
     Reversible,
     /// The command cannot be undone. If the job's number is also the PID of a managed process, a user on a terminal
     /// must confirm that the job is meant.
@@ -36,20 +36,20 @@ pub(super) enum Reversibility {
 pub(super) async fn apply_to_jobs(
     common: &CommonArgs,
     jobs: Vec<String>,
-    effect: Reversibility,
+    effect: VerbReversibility,
     request: impl Fn(String) -> JobRequest,
 ) -> Result<(), Failure> {
     let mut client = connect(common).await?;
     let mut result = Ok(());
     for job in jobs {
         let applied = apply_to_job(common, &mut client, &job, effect, &request).await;
-        applied.unwrap_or_else(|failure| replace_failure(common, &mut result, failure));
+        applied.unwrap_or_else(|failure| print_and_replace_failure(common, &mut result, failure));
     }
     result
 }
 
 /// Makes `failure` the command's result. An earlier failure is printed now, since only the last one is printed at exit.
-fn replace_failure(common: &CommonArgs, result: &mut Result<(), Failure>, failure: Failure) {
+fn print_and_replace_failure(common: &CommonArgs, result: &mut Result<(), Failure>, failure: Failure) {
     if let Err(earlier) = std::mem::replace(result, Err(failure)) {
         warn(common, &earlier);
     }
@@ -59,24 +59,24 @@ async fn apply_to_job(
     common: &CommonArgs,
     client: &mut Client,
     job: &str,
-    effect: Reversibility,
+    effect: VerbReversibility,
     request: impl Fn(String) -> JobRequest,
 ) -> Result<(), Failure> {
     let row = match send_job_request(client, JobRequest::Find { job: job.to_owned() }).await {
         Ok(JobResponse::Row(row)) => *row,
         Ok(other) => return Err(unexpected_reply(&other)),
-        Err(failure) if failure.code == ExitCode::NotFound && effect == Reversibility::Irreversible => {
-            let Some(process) = process_with_job_number(client, job).await? else { return Err(failure) };
+        Err(failure) if failure.code == ExitCode::NotFound && effect == VerbReversibility::Irreversible => {
+            let Some(process) = describe_process_with_pid(client, job).await? else { return Err(failure) };
             let next = format!("{job} is the PID of {process}; to signal it: homing kill --pid {job}");
             return Err(failure.with_advice(next));
         }
         Err(failure) => return Err(failure),
     };
     let description = describe_job(&row);
-    if effect == Reversibility::Irreversible
+    if effect == VerbReversibility::Irreversible
         && std::io::stdin().is_terminal()
         && std::io::stderr().is_terminal()
-        && let Some(process) = process_with_job_number(client, job).await?
+        && let Some(process) = describe_process_with_pid(client, job).await?
         && !confirm(&format!("{job} is {description}, and also {process}. Do you mean the job?"))
     {
         let failure =
@@ -90,7 +90,7 @@ async fn apply_to_job(
 }
 
 /// Describes the managed process of this node whose PID equals the job number, if there is one.
-async fn process_with_job_number(client: &mut Client, job: &str) -> Result<Option<String>, Failure> {
+async fn describe_process_with_pid(client: &mut Client, job: &str) -> Result<Option<String>, Failure> {
     let Ok(pid) = job.parse::<u32>() else { return Ok(None) };
     let view = show::request_view(client, false).await?;
     let process = view.processes.iter().find(|process| process.pid == pid && process.home == view.node);
@@ -112,7 +112,7 @@ pub(super) async fn kill_processes(common: &CommonArgs, pids: &[String], signal:
         };
         match killed {
             Ok(description) => print_status(common, &description),
-            Err(failure) => replace_failure(common, &mut result, failure),
+            Err(failure) => print_and_replace_failure(common, &mut result, failure),
         }
     }
     result

@@ -130,7 +130,7 @@ fn retry<T>(retry_timeout: Duration, attempt: impl Fn() -> io::Result<T>) -> io:
     let started = Instant::now();
     loop {
         match attempt() {
-            Err(_) if started.elapsed() < retry_timeout => thread::sleep(RETRY_INTERVAL),
+            Err(_) if started.elapsed() < retry_timeout => thread::sleep(PORT_RETRY_INTERVAL),
             last => return last,
         }
     }
@@ -171,4 +171,4 @@ fn stdin_failure(error: io::Error) -> Failure {
 /// How long a change to a port may take to reach this node.
 const PORT_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 const RELAY_START_TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY_INTERVAL: Duration = Duration::from_millis(10);
+const PORT_RETRY_INTERVAL: Duration = Duration::from_millis(10);

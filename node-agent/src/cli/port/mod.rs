@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use homing_port::Listener;
 use machine::exit::{ExitCode, Failure};
 use machine::{cgroup, priority};
-use ports::relay::Settings;
+use ports::relay::RelaySettings;
 use ports::servers::{self, queue::QueueLimits};
 use protocol::api::Request;
 
@@ -14,7 +14,7 @@ use super::args::CommonArgs;
 use super::{OrFail, block_on, print, request_agent, run_verb, start_logging};
 use crate::hardening;
 use args::PortVerb;
-use publish::OwnPort;
+use publish::UserPort;
 
 pub mod args;
 mod inspect;
@@ -27,18 +27,18 @@ pub(super) fn run_port_verb(common: &CommonArgs, verb: PortVerb) -> Result<(), F
         PortVerb::Who { port, json } => run_verb(common, inspect::run_who(common, port.as_deref(), json)),
         PortVerb::Dir => print(&format!("{}\n", ports_root(common).join(own_ports_dir(common)?).display())),
         PortVerb::Share { server, name, options } => {
-            OwnPort::new(common, &name)?.share(common, &server, &options)
+            UserPort::new(common, &name)?.publish_server(common, &server, &options)
         }
         PortVerb::Open { port, tcp } => publish::forward_tcp(common, &port, tcp),
         PortVerb::Serve { name, max_concurrent, options, command } => {
             let serve =
                 move |root: &Path, listener: &Listener| servers::command::serve(root, listener, &command);
-            OwnPort::new(common, &name)?.serve_on_threads(&options, max_concurrent, serve)
+            UserPort::new(common, &name)?.serve_on_threads(&options, max_concurrent, serve)
         }
         PortVerb::Queue { name, max_messages, memory, options } => {
-            let limits = QueueLimits { messages: max_messages.unwrap_or(u64::MAX), bytes: memory };
+            let limits = QueueLimits { messages_max: max_messages.unwrap_or(u64::MAX), bytes_max: memory };
             let serve = move |root: &Path, listener: &Listener| servers::queue::serve(root, listener, limits);
-            OwnPort::new(common, &name)?.serve_on_threads(&options, 1, serve)
+            UserPort::new(common, &name)?.serve_on_threads(&options, 1, serve)
         }
         PortVerb::Call { port, request } => messaging::run_call(common, &port, request.unwrap_or_default()),
         PortVerb::Send(args) => messaging::send_to_queue(common, args),
@@ -52,7 +52,7 @@ pub(super) fn run_relay(settings: &str) -> Result<(), Failure> {
     start_logging(false, true);
     priority::reset();
     let run = || {
-        let settings: Settings = serde_json::from_str(settings)?;
+        let settings: RelaySettings = serde_json::from_str(settings)?;
         rustix::process::setsid()?;
         hardening::harden_warden()?;
         let _cgroup_guard = cgroup::leave_agent_cgroup(&settings.state_dir);

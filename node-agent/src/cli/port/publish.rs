@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use homing_port::Listener;
 use machine::exit::{ExitCode, Failure};
-use ports::names::{HOME_LINK, NODE_INFO_DIR, PATH_BYTES_MAX, PortName};
+use ports::names::{HOME_SYMLINK_NAME, NODE_INFO_DIR, PATH_BYTES_MAX, PortName};
 use ports::publisher::check_limits;
 use ports::servers::tcp;
 use rustix::fs::Mode;
@@ -51,7 +51,7 @@ pub(super) fn remove_port(common: &CommonArgs, name: &PortName) -> Result<(), Fa
     if ports_root(common).join(&own_dir).join(name.path()).symlink_metadata().is_err() {
         reject_home_prefix(common, &own_dir, name)?;
     }
-    let OwnPort { name, path, .. } = OwnPort::new(common, name)?;
+    let UserPort { name, path, .. } = UserPort::new(common, name)?;
     let removed = match find_postgres_socket(&path) {
         Some(link) => fs::remove_file(link).and_then(|()| fs::remove_dir(path)),
         None if path.symlink_metadata().is_ok_and(|file| file.is_file() || file.is_dir()) => {
@@ -83,7 +83,7 @@ fn reject_home_prefix(common: &CommonArgs, own_dir: &Path, name: &PortName) -> R
 }
 
 /// The name and paths of one of the caller's ports.
-pub(super) struct OwnPort {
+pub(super) struct UserPort {
     /// The port's full name, `HOME/NAME`.
     name: String,
     path: PathBuf,
@@ -93,8 +93,8 @@ pub(super) struct OwnPort {
     relative_name: PortName,
 }
 
-impl OwnPort {
-    pub(super) fn new(common: &CommonArgs, name: &PortName) -> Result<OwnPort, Failure> {
+impl UserPort {
+    pub(super) fn new(common: &CommonArgs, name: &PortName) -> Result<UserPort, Failure> {
         let (root, full_name) = (ports_root(common), own_ports_dir(common)?.join(name.path()));
         let (path, relative_name) = (root.join(&full_name), full_name.iter().skip(1).collect::<PathBuf>());
         let why = match PortName::try_from(relative_name.display().to_string()) {
@@ -106,7 +106,7 @@ impl OwnPort {
                 format!("the path of a socket can have at most {PATH_BYTES_MAX} bytes")
             }
             Ok(relative_name) => {
-                return Ok(OwnPort { name: full_name.display().to_string(), path, root, relative_name });
+                return Ok(UserPort { name: full_name.display().to_string(), path, root, relative_name });
             }
         };
         Err(Failure::new(ExitCode::Usage, format!("{} cannot be a port", path.display()), why))
@@ -115,7 +115,7 @@ impl OwnPort {
     /// Removes the newly created port file if its directory has too many ports or files, since other nodes would not
     /// mirror it. Checking before creation would let concurrent commands pass together.
     fn remove_if_over_quota(&self, created: &Path) -> Result<(), Failure> {
-        check_limits(&self.root.join(HOME_LINK), &self.relative_name).map_err(|excess| {
+        check_limits(&self.root.join(HOME_SYMLINK_NAME), &self.relative_name).map_err(|excess| {
             // The owner may have removed the file already.
             let _ = fs::remove_file(created);
             Failure::new(ExitCode::Failed, format!("cannot create {}", self.name), excess)
@@ -145,14 +145,14 @@ impl OwnPort {
     }
 
     /// Runs `homing port share`: publishes `server`, which is a TCP address or the path of a Unix socket, as this port.
-    pub(super) fn share(
+    pub(super) fn publish_server(
         &self,
         common: &CommonArgs,
         server: &OsStr,
         options: &ServeOptions,
     ) -> Result<(), Failure> {
         let Some(address) = server.to_str().and_then(|server| server.parse().ok()) else {
-            return self.share_socket(server.as_ref(), options);
+            return self.publish_unix_socket(server.as_ref(), options);
         };
         start_logging(common.verbose, common.quiet);
         let work = async |listener: UnixListener| {
@@ -164,7 +164,7 @@ impl OwnPort {
     }
 
     /// Publishes an existing Unix socket as this port, by creating a symlink to it.
-    fn share_socket(&self, socket: &Path, options: &ServeOptions) -> Result<(), Failure> {
+    fn publish_unix_socket(&self, socket: &Path, options: &ServeOptions) -> Result<(), Failure> {
         let refuse = |code, why: &str| Failure::new(code, format!("cannot share {}", socket.display()), why);
         let file = socket.metadata().ok().filter(|file| file.file_type().is_socket());
         let file = file.ok_or_else(|| refuse(ExitCode::NotFound, "it is neither a socket nor IP:PORT"))?;

@@ -12,15 +12,15 @@ use transport::frame::Writer;
 use super::protocol::{FromDaemon, ToDaemon, spawn_receiver};
 
 #[derive(Debug)]
-pub(super) struct Frontend {
+pub(super) struct CliConnection {
     pub(super) pid: u32,
     requests: mpsc::Receiver<ToDaemon>,
     outgoing: mpsc::Sender<FromDaemon>,
     writer_task: JoinHandle<()>,
 }
 
-impl Frontend {
-    pub(super) fn new(stream: UnixStream) -> io::Result<Frontend> {
+impl CliConnection {
+    pub(super) fn new(stream: UnixStream) -> io::Result<CliConnection> {
         let pid = stream.peer_cred()?.pid().and_then(|pid| u32::try_from(pid).ok()).unwrap_or(0);
         let (reader, writer) = stream.into_split();
         let (requests, mut writer) = (spawn_receiver(reader, QUEUED_REQUESTS_MAX), Writer::new(writer));
@@ -30,7 +30,7 @@ impl Frontend {
                 && writer.send::<FromDaemon>(&message, &[]).await.is_ok()
             {}
         });
-        Ok(Frontend { pid, requests, outgoing, writer_task })
+        Ok(CliConnection { pid, requests, outgoing, writer_task })
     }
 
     /// Receives the next request of the connected `homing dev` command, or `None` once it has disconnected.
@@ -50,10 +50,10 @@ impl Frontend {
         self.send(message);
         drop(self.outgoing);
         // Give up if the frontend is not reading.
-        let _ = timeout(FLUSH_TIMEOUT, self.writer_task).await;
+        let _ = timeout(FINAL_MESSAGE_TIMEOUT, self.writer_task).await;
     }
 }
 
 const QUEUED_REQUESTS_MAX: usize = 4;
 const QUEUED_MESSAGES_MAX: usize = 1024;
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+const FINAL_MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -27,7 +27,7 @@ use tokio::time::interval;
 use super::cluster::Cluster;
 use super::paths::{DevPaths, FIRST_NODE};
 use crate::failure::OrFail;
-use frontend::Frontend;
+use frontend::CliConnection;
 use protocol::{FromDaemon, ToDaemon};
 
 mod frontend;
@@ -38,8 +38,8 @@ mod recall;
 ///
 /// Errors are sent to the frontend, so standard error is not needed.
 pub async fn run(paths: &DevPaths, count: u8, balance: bool) -> ExitCode {
-    let Ok(frontend) = stdin_connection().and_then(Frontend::new) else { return ExitCode::Failed };
-    match Daemon::start(paths, count, balance).await {
+    let Ok(frontend) = stdin_connection().and_then(CliConnection::new) else { return ExitCode::Failed };
+    match DevClusterDaemon::start(paths, count, balance).await {
         Ok(daemon) => {
             frontend.send(FromDaemon::Ready);
             daemon.serve(paths, frontend).await;
@@ -55,26 +55,26 @@ pub async fn run(paths: &DevPaths, count: u8, balance: bool) -> ExitCode {
 }
 
 /// The background process of `homing dev`: its running nodes, and the socket and signal that can stop them.
-struct Daemon {
+struct DevClusterDaemon {
     cluster: Cluster,
     listener: UnixListener,
     sigterm: Signal,
 }
 
-impl Daemon {
-    async fn start(paths: &DevPaths, count: u8, balance: bool) -> Result<Daemon, Box<dyn Error>> {
+impl DevClusterDaemon {
+    async fn start(paths: &DevPaths, count: u8, balance: bool) -> Result<DevClusterDaemon, Box<dyn Error>> {
         rustix::process::setsid().or_fail("cannot leave the terminal's session")?;
         let program = std::env::current_exe().or_fail("cannot find the homing program")?;
         let sigterm = signal(SignalKind::terminate()).or_fail("cannot run the dev daemon's event loop")?;
         let mut cluster = Cluster::start(&program, paths, count, balance)?;
         cluster.wait_until_ready().await?;
         let listener = listen(&paths.daemon_socket()).or_fail("cannot listen for the next `homing dev`")?;
-        Ok(Daemon { cluster, listener, sigterm })
+        Ok(DevClusterDaemon { cluster, listener, sigterm })
     }
 
     /// Serves `homing dev` commands until a request to stop or SIGTERM arrives, then brings all processes home and
     /// stops the nodes.
-    async fn serve(mut self, paths: &DevPaths, frontend: Frontend) {
+    async fn serve(mut self, paths: &DevPaths, frontend: CliConnection) {
         let mut frontend = Some(frontend);
         let mut ticker = interval(Duration::from_secs(1));
         loop {
@@ -85,7 +85,7 @@ impl Daemon {
                 },
                 Ok((stream, _)) = self.listener.accept() => {
                     // This fails only if the new frontend has already disconnected.
-                    let Ok(new_frontend) = Frontend::new(stream) else { continue };
+                    let Ok(new_frontend) = CliConnection::new(stream) else { continue };
                     match &frontend {
                         Some(current) => new_frontend.send(FromDaemon::InUse { pid: current.pid }),
                         None => frontend.insert(new_frontend).send(FromDaemon::Orphaned),
@@ -97,7 +97,7 @@ impl Daemon {
                 _ = self.sigterm.recv() => break,
             }
         }
-        let wardens = paths.node(FIRST_NODE).wardens_dir();
+        let wardens = paths.node_dirs(FIRST_NODE).wardens_dir();
         recall::recall_all_families(&wardens, |text| send_notice(frontend.as_ref(), text)).await;
         // Release everything before sending `Stopped`: its receiver may start the next daemon immediately.
         drop(self);
@@ -107,14 +107,14 @@ impl Daemon {
     }
 }
 
-async fn next_request(frontend: Option<&mut Frontend>) -> Option<ToDaemon> {
+async fn next_request(frontend: Option<&mut CliConnection>) -> Option<ToDaemon> {
     match frontend {
         Some(frontend) => frontend.recv().await,
         None => std::future::pending().await,
     }
 }
 
-fn send_notice(frontend: Option<&Frontend>, text: String) {
+fn send_notice(frontend: Option<&CliConnection>, text: String) {
     frontend.inspect(|frontend| frontend.send(FromDaemon::Notice(text)));
 }
 

@@ -13,13 +13,13 @@ pub(super) struct WorkAssignments {
     /// Every number below this one has been assigned to a worker to test whether it is prime.
     first_unassigned: u64,
     workers: BTreeMap<u32, Worker>,
-    results: u64,
-    totals_lines: Vec<String>,
+    result_count: u64,
+    worker_total_lines: Vec<String>,
 }
 
 #[derive(Debug, Default)]
 struct Worker {
-    assigned_ranges: u64,
+    assigned_range_count: u64,
     primes: usize,
     largest_prime: u64,
     gets_no_more_ranges: bool,
@@ -44,7 +44,7 @@ impl WorkAssignments {
         let primes = sieve(from..self.first_unassigned);
         let expected = format!("worker {pid}: {} primes from {from} to {to}", primes.len());
         let worker = self.workers.entry(pid).or_default();
-        worker.assigned_ranges += 1;
+        worker.assigned_range_count += 1;
         worker.primes += primes.len();
         worker.largest_prime = primes.last().copied().unwrap_or(worker.largest_prime);
         worker.expected_lines.push_back(expected.clone());
@@ -54,7 +54,7 @@ impl WorkAssignments {
     /// Records that a worker gets no more ranges of numbers, so that it must write its totals after its last result.
     pub(super) fn stop_assigning(&mut self, pid: u32) {
         let worker = self.workers.entry(pid).or_default();
-        let Worker { assigned_ranges: ranges, primes, largest_prime: largest, .. } = *worker;
+        let Worker { assigned_range_count: ranges, primes, largest_prime: largest, .. } = *worker;
         worker.gets_no_more_ranges = true;
         let totals = format!("worker {pid}: {primes} primes in {ranges} ranges, the largest is {largest}");
         worker.expected_lines.push_back(totals);
@@ -66,9 +66,9 @@ impl WorkAssignments {
         let Some(worker) = self.workers.values_mut().find(is_next) else { return false };
         worker.expected_lines.pop_front();
         if worker.gets_no_more_ranges && worker.expected_lines.is_empty() {
-            self.totals_lines.push(line.to_owned());
+            self.worker_total_lines.push(line.to_owned());
         } else {
-            self.results += 1;
+            self.result_count += 1;
         }
         true
     }
@@ -80,20 +80,20 @@ impl WorkAssignments {
 
     /// Returns the number of results (one line per searched range) that the workers have written to standard output.
     pub(super) fn result_count(&self) -> u64 {
-        self.results
+        self.result_count
     }
 
     /// Returns the number of workers whose output is complete.
     pub(super) fn finished_worker_count(&self) -> usize {
-        self.totals_lines.len()
+        self.worker_total_lines.len()
     }
 
     /// Returns the demo's summary, once all workers have finished. `moves` is the number of completed migrations.
     pub(super) fn into_summary(mut self, moves: u32) -> Summary {
-        self.totals_lines.sort();
+        self.worker_total_lines.sort();
         let primes = self.workers.values().map(|worker| worker.primes).sum();
         let searched_below = self.first_unassigned;
-        Summary { output: self.totals_lines, primes, searched_below, results: self.results, moves }
+        Summary { output: self.worker_total_lines, primes, searched_below, results: self.result_count, moves }
     }
 }
 

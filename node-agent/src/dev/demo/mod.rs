@@ -91,7 +91,7 @@ async fn report_progress(
                 report(&tui::escape::line(&event.text));
             }
         }
-        if last_status.elapsed() >= STATUS_INTERVAL
+        if last_status.elapsed() >= PROGRESS_INTERVAL
             && let Some(Response::View(view)) = query_agent(socket, Request::View { all: false }).await
         {
             last_status = Instant::now();
@@ -106,7 +106,7 @@ async fn report_progress(
 }
 
 /// How long the demo runs without `--for`.
-pub const DEFAULT_DURATION: Duration = Duration::from_secs(20);
+pub const DEFAULT_DEMO_DURATION: Duration = Duration::from_secs(20);
 
 const EVENT_POLL_INTERVAL: Duration = Duration::from_millis(250);
-const STATUS_INTERVAL: Duration = Duration::from_secs(3);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);

@@ -32,7 +32,7 @@ impl Script {
     /// Starts the script with `homing run`, as a user would.
     pub(super) async fn start(homing: &Path, paths: &DevPaths, workers: usize) -> io::Result<Script> {
         let directory = paths.cluster_dir();
-        for (name, text) in [("workers.sh", SCRIPT), ("primes.pl", WORKER_PROGRAM)] {
+        for (name, text) in [("workers.sh", LAUNCHER_SCRIPT), ("primes.pl", WORKER_PROGRAM)] {
             fs::write(directory.join(name), text)?;
         }
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
@@ -81,7 +81,7 @@ pub(super) enum ScriptError {
     WorkerExited,
     #[error("I/O failed on the output pipe or a TCP connection of the demo's workers")]
     WorkerIo(#[source] io::Error),
-    #[error("a worker of the demo did not respond for {} s", RESPONSE_TIMEOUT.as_secs())]
+    #[error("a worker of the demo did not respond for {} s", WORKER_RESPONSE_TIMEOUT.as_secs())]
     Timeout,
     #[error("expected `{expected}` from a worker of the demo over TCP, received `{received}`")]
     WrongReply { expected: String, received: String },
@@ -135,11 +135,11 @@ async fn check_worker_output(
 }
 
 async fn with_timeout<T>(operation: impl Future<Output = io::Result<T>>) -> Result<T, ScriptError> {
-    let result = timeout(RESPONSE_TIMEOUT, operation).await.map_err(|_| ScriptError::Timeout)?;
+    let result = timeout(WORKER_RESPONSE_TIMEOUT, operation).await.map_err(|_| ScriptError::Timeout)?;
     result.map_err(ScriptError::WorkerIo)
 }
 
-const SCRIPT: &str = r#"for _ in $(seq "$WORKERS"); do
+const LAUNCHER_SCRIPT: &str = r#"for _ in $(seq "$WORKERS"); do
     perl primes.pl &
 done
 wait
@@ -149,4 +149,4 @@ const WORKER_PROGRAM: &str = include_str!("primes.pl");
 
 /// Timeout for a worker's response. It is longer than searching one range for primes plus one migration, even on an
 /// emulated machine.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+const WORKER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);

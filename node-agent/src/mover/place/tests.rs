@@ -6,52 +6,54 @@ fn cpu(flags: &[&str], xsave_bytes: u32, xfeatures: u64) -> CpuFeatures {
     CpuFeatures { flags: flags.iter().map(|&flag| flag.into()).collect(), xsave_bytes, xfeatures }
 }
 
-fn needs() -> Needs {
+fn needs() -> ResourceNeeds {
     let cpu = cpu(&["avx", "sse"], 832, 7);
-    Needs { memory_bytes: 100 << 20, processes: 1, threads: 2, uid: 1000, nice: 0, cpu }
+    ResourceNeeds { memory_bytes: 100 << 20, processes: 1, threads: 2, uid: 1000, nice: 0, cpu }
 }
 
-fn capacity() -> Capacity {
+fn capacity() -> HostingCapacity {
     let cpu = cpu(&["sse", "avx", "avx2"], 2432, 0xe7);
-    Capacity { cpu, memory_free_bytes: 164 << 20, hosted_families: 0, allow_root: false }
+    HostingCapacity { cpu_features: cpu, memory_free_bytes: 164 << 20, hosted_families: 0, allow_root: false }
 }
 
 #[test]
 fn node_that_meets_all_needs_accepts() {
     assert_eq!(check_admission(&needs(), &capacity()), []);
-    let root = Needs { uid: 0, ..needs() };
-    assert_eq!(check_admission(&root, &Capacity { allow_root: true, ..capacity() }), []);
+    let root = ResourceNeeds { uid: 0, ..needs() };
+    assert_eq!(check_admission(&root, &HostingCapacity { allow_root: true, ..capacity() }), []);
 }
 
 #[test]
 fn a_node_takes_the_1024th_family_and_no_more() {
-    assert_eq!(check_admission(&needs(), &Capacity { hosted_families: 1023, ..capacity() }), []);
+    assert_eq!(check_admission(&needs(), &HostingCapacity { hosted_families: 1023, ..capacity() }), []);
     assert_eq!(
-        check_admission(&needs(), &Capacity { hosted_families: 1024, ..capacity() }),
+        check_admission(&needs(), &HostingCapacity { hosted_families: 1024, ..capacity() }),
         [Refusal::Families]
     );
 }
 
 #[test]
 fn each_refusal_has_its_message_and_exit_code() {
-    let check = |needs: Needs, capacity: Capacity| match check_admission(&needs, &capacity).as_slice() {
+    let check = |needs: ResourceNeeds, capacity: HostingCapacity| match check_admission(&needs, &capacity)
+        .as_slice()
+    {
         [one] => (one.exit_code(), one.to_string()),
         other => panic!("{other:?}"),
     };
-    let (code, text) = check(Needs { uid: 0, ..needs() }, capacity());
+    let (code, text) = check(ResourceNeeds { uid: 0, ..needs() }, capacity());
     assert_eq!((code, text.as_str()), (ExitCode::NotAllowed, "the node accepts no processes of uid 0"));
-    let (code, text) = check(Needs { cpu: cpu(&["amx_tile"], 0, 0), ..needs() }, capacity());
+    let (code, text) = check(ResourceNeeds { cpu: cpu(&["amx_tile"], 0, 0), ..needs() }, capacity());
     assert_eq!((code, text.as_str()), (ExitCode::Refused, "the node's CPU lacks amx_tile"));
-    let (code, text) = check(Needs { cpu: cpu(&[], 0, 0x2_0000), ..needs() }, capacity());
+    let (code, text) = check(ResourceNeeds { cpu: cpu(&[], 0, 0x2_0000), ..needs() }, capacity());
     assert!(code == ExitCode::Refused && text.contains("AMX"), "{text}");
-    let (code, text) = check(Needs { memory_bytes: (100 << 20) + 1, ..needs() }, capacity());
+    let (code, text) = check(ResourceNeeds { memory_bytes: (100 << 20) + 1, ..needs() }, capacity());
     assert_eq!(
         (code, text.as_str()),
         (ExitCode::Refused, "the node has 164 MiB free, the program needs 165 MiB")
     );
-    let (code, _) = check(Needs { threads: 4097, ..needs() }, capacity());
+    let (code, _) = check(ResourceNeeds { threads: 4097, ..needs() }, capacity());
     assert_eq!(code, ExitCode::Refused);
-    let (code, _) = check(needs(), Capacity { hosted_families: FAMILIES_MAX, ..capacity() });
+    let (code, _) = check(needs(), HostingCapacity { hosted_families: GUEST_FAMILIES_MAX, ..capacity() });
     assert_eq!(code, ExitCode::Refused);
 }
 
@@ -66,13 +68,14 @@ fn compatibility_of_every_pair_of_flags() {
     };
     for used in pairs() {
         let cpu = CpuFeatures { flags: used.map(Clone::clone).to_vec(), ..all.clone() };
-        let needs = Needs { cpu, ..needs() };
+        let needs = ResourceNeeds { cpu, ..needs() };
         // Two unrelated features represent all the others.
         let others: Vec<&String> = all.flags.iter().filter(|flag| !used.contains(flag)).take(2).collect();
         for absent in [vec![], vec![used[0]], vec![used[1]], used.to_vec(), others.clone()] {
             let flags = used.into_iter().chain(others.iter().copied());
             let flags = flags.filter(|flag| !absent.contains(flag)).cloned().collect();
-            let capacity = Capacity { cpu: CpuFeatures { flags, ..all.clone() }, ..capacity() };
+            let capacity =
+                HostingCapacity { cpu_features: CpuFeatures { flags, ..all.clone() }, ..capacity() };
             let missing: Vec<String> =
                 used.into_iter().filter(|flag| absent.contains(flag)).cloned().collect();
             let refusals = check_admission(&needs, &capacity);
@@ -88,7 +91,10 @@ fn compatibility_of_every_pair_of_flags() {
 #[test]
 fn compatibility_of_every_pair_of_state_layouts() {
     let capacity = |cpu| {
-        check_admission(&Needs { cpu: self::cpu(&[], 832, 7), ..needs() }, &Capacity { cpu, ..capacity() })
+        check_admission(
+            &ResourceNeeds { cpu: self::cpu(&[], 832, 7), ..needs() },
+            &HostingCapacity { cpu_features: cpu, ..capacity() },
+        )
     };
     for bits in 0..1 << 10 {
         let missing = 7 & !bits;
@@ -109,7 +115,7 @@ fn compatibility_of_every_pair_of_state_layouts() {
 fn kernel_only_features_do_not_cause_a_refusal() {
     let flags = ["avx", "cr8_legacy", "hypervisor", "nx", "pti", "sse", "svm", "vmmcall"];
     // The state includes the MPX bounds registers, which kernels have not enabled for years.
-    let needs = Needs { cpu: cpu(&flags, 2696, 0x1f), ..needs() };
+    let needs = ResourceNeeds { cpu: cpu(&flags, 2696, 0x1f), ..needs() };
     assert_eq!(check_admission(&needs, &capacity()), []);
 }
 
@@ -126,11 +132,11 @@ fn fix_suggests_a_cpu_baseline_if_one_would_help() {
 
 #[test]
 fn reserved_resources_are_not_offered() {
-    let reserving = |cpu_flags: &[&str], guest_memory_bytes| GuestRestrictions {
+    let reserving = |cpu_flags: &[&str], guest_memory_bytes| WithheldResources {
         hidden_cpu_flags: cpu_flags.iter().map(|&flag| flag.into()).collect(),
         memory_limit_bytes: guest_memory_bytes,
     };
-    let offered = |reserve: GuestRestrictions, guests_bytes| {
+    let offered = |reserve: WithheldResources, guests_bytes| {
         check_admission(&needs(), &reserve.capacity_for_guests(capacity(), guests_bytes))
     };
     assert_eq!(offered(reserving(&[], None), u64::MAX), []);
@@ -145,13 +151,13 @@ fn reserved_resources_are_not_offered() {
 
 #[test]
 fn family_memory_limit_follows_the_guest_limit() {
-    let offered = GuestRestrictions { memory_limit_bytes: Some(100 << 20), ..GuestRestrictions::default() };
+    let offered = WithheldResources { memory_limit_bytes: Some(100 << 20), ..WithheldResources::default() };
     assert_eq!(offered.family_memory_limit(1 << 40), 164 << 20);
-    assert_eq!(GuestRestrictions::default().family_memory_limit(1000), 900);
+    assert_eq!(WithheldResources::default().family_memory_limit(1000), 900);
 }
 
 #[test]
 fn huge_memory_need_does_not_overflow() {
-    let all = Needs { memory_bytes: u64::MAX, ..needs() };
+    let all = ResourceNeeds { memory_bytes: u64::MAX, ..needs() };
     assert!(matches!(check_admission(&all, &capacity()).as_slice(), [Refusal::Memory { .. }]));
 }

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use super::{LOOPBACK, with_timeout};
 use crate::addr::{KeyHash, sha256};
-use crate::channel::Channel;
+use crate::channel::StreamKind;
 use crate::endpoint::admission::VALIDATED_PER_ADDRESS_MAX;
 use crate::endpoint::listener::HANDSHAKE_TIMEOUT;
 use crate::endpoint::{
@@ -63,11 +63,11 @@ async fn exchange_pings(home: WardenEndpoint, guest: WardenEndpoint) {
     assert_eq!(*accepted.peer(), Peer::Warden(home.key_hash()));
     assert_eq!((dialled.version(), accepted.version()), (1, 1));
 
-    let (mut sender, mut receiver) = dialled.open(Channel::Calls).await.unwrap();
+    let (mut sender, mut receiver) = dialled.open(StreamKind::Calls).await.unwrap();
     sender.send(&Ping(7), b"there").await.unwrap();
     sender.finish();
     let (channel, mut peer_sender, mut peer_receiver) = with_timeout(accepted.accept()).await.unwrap();
-    assert_eq!(channel, Channel::Calls);
+    assert_eq!(channel, StreamKind::Calls);
     assert_eq!(peer_receiver.recv().await.unwrap().unwrap(), (Ping(7), Bytes::from_static(b"there")));
     assert!(peer_receiver.recv::<Ping>().await.unwrap().is_none());
     peer_sender.send_bytes(&Ping(8), Bytes::from(vec![1; 100_000])).await.unwrap();
@@ -92,7 +92,7 @@ struct EchoStream {
 
 impl EchoStream {
     async fn open(dialled: &Connection, accepted: &Connection) -> EchoStream {
-        let (mut sender, receiver) = dialled.open(Channel::Calls).await.unwrap();
+        let (mut sender, receiver) = dialled.open(StreamKind::Calls).await.unwrap();
         sender.send(&Ping(0), b"").await.unwrap();
         let (_, peer_sender, mut peer_receiver) = with_timeout(accepted.accept()).await.unwrap();
         assert_eq!(with_timeout(peer_receiver.recv::<Ping>()).await.unwrap().unwrap().0, Ping(0));
@@ -150,7 +150,7 @@ async fn a_thousand_ping_pongs() {
         sender.finish();
         accepted.closed().await
     });
-    let (mut sender, mut receiver) = dialled.open(Channel::Calls).await.unwrap();
+    let (mut sender, mut receiver) = dialled.open(StreamKind::Calls).await.unwrap();
     for n in 0..1000 {
         sender.send(&Ping(n), &[3; 64]).await.unwrap();
         let (reply, tail) = with_timeout(receiver.recv::<Ping>()).await.unwrap().unwrap();
@@ -168,7 +168,7 @@ async fn a_connection_outlives_its_endpoints() {
     let (dialled, accepted) = connect_pair(&home, &guest).await;
     let (home_addr, home_key) = (home.local_addr(), home.key_hash());
     drop((home, guest));
-    let (mut sender, _receiver) = dialled.open(Channel::Control).await.unwrap();
+    let (mut sender, _receiver) = dialled.open(StreamKind::Control).await.unwrap();
     sender.send(&Ping(5), b"").await.unwrap();
     let (_, _sender, mut receiver) = with_timeout(accepted.accept()).await.unwrap();
     assert_eq!(with_timeout(receiver.recv::<Ping>()).await.unwrap().unwrap().0, Ping(5));
@@ -194,7 +194,7 @@ async fn bulk_arrives_bit_exact() {
         sender.finish();
         accepted.closed().await;
     });
-    let (mut sender, mut receiver) = dialled.open(Channel::Pages).await.unwrap();
+    let (mut sender, mut receiver) = dialled.open(StreamKind::Pages).await.unwrap();
     let mut sent = Vec::new();
     for n in 0..BATCHES {
         sent.extend_from_slice(&batch(n));
@@ -233,7 +233,7 @@ async fn a_key_that_was_not_announced_is_refused_by_either_side() {
 
 #[tokio::test]
 async fn a_version_mismatch_error_lists_both_sides_versions() {
-    let newer = warden_with(Options { versions: Versions::as_of_version(3), ..Options::default() });
+    let newer = warden_with(Options { versions: Versions::simulating_newest(3), ..Options::default() });
     let guest = warden();
     guest.allow_peer(newer.key_hash());
     let error = newer.connect(guest.local_addr(), guest.key_hash()).await.unwrap_err();
@@ -243,7 +243,7 @@ async fn a_version_mismatch_error_lists_both_sides_versions() {
 
 #[tokio::test]
 async fn the_newest_common_version_is_negotiated() {
-    let newer = warden_with(Options { versions: Versions::as_of_version(2), ..Options::default() });
+    let newer = warden_with(Options { versions: Versions::simulating_newest(2), ..Options::default() });
     let (dialled, accepted) = connect_pair(&newer, &warden()).await;
     assert_eq!((dialled.version(), accepted.version()), (1, 1));
 }
@@ -275,7 +275,7 @@ async fn garbage_datagrams_do_not_disturb_connections() {
         datagram[1..5].copy_from_slice(&[0, 0, 0, 1]);
         garbage_sender.send_to(&datagram, guest.local_addr()).unwrap();
     }
-    let (mut sender, _) = dialled.open(Channel::Control).await.unwrap();
+    let (mut sender, _) = dialled.open(StreamKind::Control).await.unwrap();
     sender.send(&Ping(1), b"").await.unwrap();
     assert!(with_timeout(accepted.accept()).await.is_some());
     connect_pair(&warden(), &guest).await;
@@ -300,7 +300,7 @@ async fn connect_raw(guest: &WardenEndpoint) -> (quinn::Connection, Connection) 
 async fn an_unknown_channel_resets_only_its_stream() {
     let guest = warden();
     let (raw, accepted) = connect_raw(&guest).await;
-    let next = (1..=u8::MAX).find(|byte| Channel::from_repr(*byte).is_none()).unwrap();
+    let next = (1..=u8::MAX).find(|byte| StreamKind::from_repr(*byte).is_none()).unwrap();
     for byte in [0, next, 255] {
         let (mut sender, mut receiver) = raw.open_bi().await.unwrap();
         sender.write_all(&[byte]).await.unwrap();
@@ -311,8 +311,8 @@ async fn an_unknown_channel_resets_only_its_stream() {
         let reset = with_timeout(receiver.read_chunk(1, true)).await.unwrap_err();
         assert_eq!(reset, quinn::ReadError::Reset(RESET_UNKNOWN_CHANNEL.into()));
         let (mut sender, _receiver) = raw.open_bi().await.unwrap();
-        sender.write_all(&[Channel::Pages as u8]).await.unwrap();
-        assert_eq!(with_timeout(skipping).await.unwrap(), Some(Channel::Pages));
+        sender.write_all(&[StreamKind::Pages as u8]).await.unwrap();
+        assert_eq!(with_timeout(skipping).await.unwrap(), Some(StreamKind::Pages));
     }
 }
 
@@ -323,12 +323,12 @@ async fn a_silent_stream_does_not_block_others_and_is_accepted_later() {
     let (mut silent, _receiver) = raw.open_bi().await.unwrap();
     // The peer sees a stream only once data is sent on it or on a later stream, so the second stream reveals the first.
     let (mut second, _receiver) = raw.open_bi().await.unwrap();
-    second.write_all(&[Channel::Calls as u8]).await.unwrap();
+    second.write_all(&[StreamKind::Calls as u8]).await.unwrap();
     // Flow control may block the first stream until the second one is read.
-    assert_eq!(with_timeout(accepted.accept()).await.unwrap().0, Channel::Calls);
+    assert_eq!(with_timeout(accepted.accept()).await.unwrap().0, StreamKind::Calls);
     assert!(timeout(Duration::from_millis(50), accepted.accept()).await.is_err());
-    silent.write_all(&[Channel::Control as u8]).await.unwrap();
-    assert_eq!(with_timeout(accepted.accept()).await.unwrap().0, Channel::Control);
+    silent.write_all(&[StreamKind::Control as u8]).await.unwrap();
+    assert_eq!(with_timeout(accepted.accept()).await.unwrap().0, StreamKind::Control);
 }
 
 #[tokio::test]
@@ -336,7 +336,7 @@ async fn a_frame_beyond_the_limit_ends_the_stream_and_not_the_connection() {
     let guest = warden();
     let (raw, accepted) = connect_raw(&guest).await;
     let (mut sender, _receiver) = raw.open_bi().await.unwrap();
-    sender.write_all(&[Channel::Calls as u8, 255, 255, 255, 255, 0, 0, 0, 0]).await.unwrap();
+    sender.write_all(&[StreamKind::Calls as u8, 255, 255, 255, 255, 0, 0, 0, 0]).await.unwrap();
     let (_, _sender, mut receiver) = with_timeout(accepted.accept()).await.unwrap();
     assert!(matches!(with_timeout(receiver.recv::<Ping>()).await, Err(FrameError::HeaderTooLong(_))));
     drop(receiver);

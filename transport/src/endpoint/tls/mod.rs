@@ -18,7 +18,7 @@ use rustls_pki_types::CertificateDer;
 pub(super) use cluster::{NodeVerifier, TrustAnchor, check_signed_by_ca, member_or_joiner_verifier};
 pub(super) use pinned::PinnedKeys;
 
-use super::config::INCOMING_ATTEMPTS_MAX;
+use super::config::PENDING_CONNECTIONS_MAX;
 use crate::identity::Credentials;
 
 /// Builds the configuration for incoming QUIC connections.
@@ -37,7 +37,7 @@ pub(super) fn server_config(
     config.send_tls13_tickets = 0;
     let crypto = QuicServerConfig::try_from(config).map_err(missing_cipher_error)?;
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(crypto));
-    config.transport_config(transport).max_incoming(INCOMING_ATTEMPTS_MAX);
+    config.transport_config(transport).max_incoming(PENDING_CONNECTIONS_MAX);
     Ok(config)
 }
 

@@ -2,7 +2,7 @@ use super::*;
 
 const E1: Epoch = Epoch(1);
 const E2: Epoch = Epoch(2);
-const DIGEST: Digest = Digest(7);
+const DIGEST: StateDigest = StateDigest(7);
 const LEASE: Duration = Duration::from_secs(100);
 
 impl GuestMachine {
@@ -36,7 +36,7 @@ fn running() -> GuestMachine {
     let mut guest = prepared();
     request(&mut guest, HandoffRequest::Accept(E1, DIGEST));
     request(&mut guest, HandoffRequest::Start(E1));
-    assert!(guest.is_executing() && !guest.is_moving());
+    assert!(guest.is_executing() && !guest.is_migrating());
     guest
 }
 
@@ -92,7 +92,7 @@ fn stopping_family_is_not_also_paused() {
         [GuestAction::Execute(HandoffRequest::Stop(E1))]
     );
     silent(&mut guest, 80);
-    assert!(guest.is_moving() && !guest.is_pause_due());
+    assert!(guest.is_migrating() && !guest.is_pause_due());
     guest.step(GuestEvent::RequestCompleted(HandoffRequest::Stop(E1), None));
     assert!(!guest.is_pause_due() && !guest.is_executing());
     assert_eq!(
@@ -118,8 +118,8 @@ fn any_request_except_discard_unpauses_the_family() {
 #[test]
 fn guest_exits_only_once() {
     let mut guest = running();
-    assert_eq!(guest.step(GuestEvent::Fenced(E2)), [], "fencing another epoch must have no effect");
-    assert_eq!(guest.step(GuestEvent::Fenced(E1)), [GuestAction::Exit(ExitReason::DiscardedByHome)]);
+    assert_eq!(guest.step(GuestEvent::EpochFenced(E2)), [], "fencing another epoch must have no effect");
+    assert_eq!(guest.step(GuestEvent::EpochFenced(E1)), [GuestAction::Exit(ExitReason::DiscardedByHome)]);
     assert_eq!(silent(&mut guest, 100), []);
     assert_eq!(
         running().step(GuestEvent::HomeWardenExited),
@@ -142,13 +142,13 @@ fn failed_step_is_reported_to_home() {
 fn family_stays_paused_until_home_responds() {
     let mut guest = GuestMachine::default();
     assert_eq!(
-        [LinkHealth::Quiet, LinkHealth::Suspect].map(|contact| guest.on_link_health(contact)),
+        [LinkHealth::NeedsProbe, LinkHealth::Suspect].map(|contact| guest.on_link_health(contact)),
         [vec![], vec![]]
     );
     assert_eq!(guest.on_link_health(LinkHealth::Lost), [GuestAction::Pause]);
     guest.pause_state = PauseState::Paused;
     assert_eq!(
-        [LinkHealth::Expired, LinkHealth::Quiet].map(|contact| guest.on_link_health(contact)),
+        [LinkHealth::Expired, LinkHealth::NeedsProbe].map(|contact| guest.on_link_health(contact)),
         [vec![], vec![]]
     );
     assert_eq!(guest.on_link_health(LinkHealth::Alive), [GuestAction::Unpause]);

@@ -22,9 +22,9 @@ mod state;
 #[derive(Clone, Copy, Debug)]
 pub struct QueueLimits {
     /// Maximum number of stored messages. Further senders block; with 0, each sender waits for a receiver.
-    pub messages: u64,
+    pub messages_max: u64,
     /// Maximum total size in bytes. Messages beyond it are refused.
-    pub bytes: u64,
+    pub bytes_max: u64,
 }
 
 struct QueueServer {

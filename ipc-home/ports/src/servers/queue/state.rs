@@ -63,7 +63,7 @@ impl<T> Queue<T> {
     }
 
     pub(super) fn put(&mut self, client: ClientId, message: QueuedMessage<T>) {
-        if self.bytes + message.bytes > self.limits.bytes {
+        if self.bytes + message.bytes > self.limits.bytes_max {
             return self.replies.push_back((client, QueueReply::NoMemory));
         }
         (self.bytes, self.serial) = (self.bytes + message.bytes, self.serial + 1);
@@ -134,7 +134,7 @@ impl<T> Queue<T> {
 
     /// Stores the messages of blocked senders while there is capacity, and delivers messages to waiting receivers.
     fn dispatch(&mut self) {
-        while self.used_capacity < self.limits.messages
+        while self.used_capacity < self.limits.messages_max
             && let Some(mut entry) = self.blocked.pop_front()
         {
             self.used_capacity += 1;
@@ -178,7 +178,7 @@ mod tests {
             messages in 0..3u64,
             steps in prop::collection::vec((0..5u8, 0..6u64), 200),
         ) {
-            let mut queue = Queue::new(QueueLimits { messages, bytes: 8 });
+            let mut queue = Queue::new(QueueLimits { messages_max: messages, bytes_max: 8 });
             let (mut senders, mut receivers, mut delivered) = (0u64, 0u64, BTreeSet::new());
             for (step, age) in steps {
                 let receiver = receivers.saturating_sub(age) * 2 + 1;

@@ -11,10 +11,10 @@ use machine::sys::seccomp::{self, Notification, NotificationReply};
 use super::{Handler, Verdict};
 use crate::guest::bodies::Bodies;
 use crate::guest::low_i32;
-use crate::guest::memory::MemoryView;
+use crate::guest::memory::BodyMemory;
 use crate::guest::state::PendingCall;
 use crate::syscall::marshal::Memory;
-use crate::syscall::vocabulary::{Class, Special};
+use crate::syscall::vocabulary::{Route, Special};
 
 /// The process or thread whose CPU time a clock measures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub(in crate::guest) struct CpuClockHandler;
 
 impl Handler for CpuClockHandler {
     fn on_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall) -> Option<Verdict> {
-        (call.class == Class::Special(Special::Clock)).then(|| read_cpu_clock(bodies, call.tid, &call.args))
+        (call.class == Route::Special(Special::Clock)).then(|| read_cpu_clock(bodies, call.tid, &call.args))
     }
 }
 
@@ -68,7 +68,7 @@ fn read_cpu_clock(bodies: &Bodies, tid: HomePid, args: &[u64; 6]) -> Verdict {
 /// cannot read itself.
 pub(in crate::guest) fn answer_vdso_clock_call(bodies: &Bodies, tid: HomePid, call: Notification) {
     let Some(process) = bodies.process_of(tid) else { return };
-    let is_written = write_cpu_time(bodies, tid, &call.args, &MemoryView::new(process));
+    let is_written = write_cpu_time(bodies, tid, &call.args, &BodyMemory::new(process));
     let response = if is_written { NotificationReply::Return(0) } else { NotificationReply::Continue };
     // ENOENT means that the caller was killed. Its exit is reported separately.
     let _ = seccomp::reply(process.listener.as_fd(), call.id, response);
@@ -76,7 +76,7 @@ pub(in crate::guest) fn answer_vdso_clock_call(bodies: &Bodies, tid: HomePid, ca
 
 /// Writes the corrected CPU time to the program's buffer. Returns false for other clocks and for all errors, which
 /// are left to the local kernel.
-fn write_cpu_time(bodies: &Bodies, tid: HomePid, args: &[u64; 6], view: &MemoryView<'_>) -> bool {
+fn write_cpu_time(bodies: &Bodies, tid: HomePid, args: &[u64; 6], view: &BodyMemory<'_>) -> bool {
     total_cpu_time_ns(bodies, tid, args[0]).is_some_and(|ns| {
         let time = [ns / NANOS_PER_SECOND, ns % NANOS_PER_SECOND].map(u64::to_le_bytes);
         let (addr, time) = (RemoteAddr::new(args[1]), time.as_flattened());
@@ -94,13 +94,13 @@ fn total_cpu_time_ns(bodies: &Bodies, tid: HomePid, clock: u64) -> Option<u64> {
         ClockOwner::Process(pid) => {
             let process = bodies.processes.get(&pid)?;
             let local_ns = clock::cpu_time_ns(process.outer_pid).ok()?.unsigned_abs();
-            (process.cpu_account.at_home + process.cpu_account.away, local_ns)
+            (process.cpu_account.cpu_at_home + process.cpu_account.away, local_ns)
         }
         ClockOwner::Thread(target_tid) => {
             let pid = bodies.pid_of(tid)?;
             let thread = bodies.threads.get(&target_tid).filter(|thread| thread.pid == pid)?;
             let counters = procfs::read_text(format!("/proc/{}/schedstat", thread.outer_tid)).ok()?;
-            (thread.earlier_cpu_time, counters.split(' ').next()?.parse().ok()?)
+            (thread.cpu_on_earlier_nodes, counters.split(' ').next()?.parse().ok()?)
         }
     };
     Some(before.user.saturating_add(before.system).saturating_mul(1000).saturating_add(local_ns))

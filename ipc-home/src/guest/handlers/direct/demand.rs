@@ -5,20 +5,20 @@ use std::time::{Duration, Instant};
 
 use super::transfer::direction;
 use super::usage::descriptor;
-use crate::channels::protocol::Descriptor;
+use crate::channels::protocol::ProcessFd;
 use crate::guest::state::PendingCall;
 
 /// Counts the forwarded reads and writes per descriptor in the current second.
 #[derive(Debug, Default)]
-pub(super) struct ChannelDemand {
-    calls_in_window: HashMap<Descriptor, u32>,
+pub(super) struct FdCallCounter {
+    calls_in_window: HashMap<ProcessFd, u32>,
     window_end: Option<Instant>,
 }
 
-impl ChannelDemand {
+impl FdCallCounter {
     /// Counts a forwarded read or write. Returns its descriptor, for which a direct channel should be requested, when
     /// the count reaches [`OFFLOAD_CALLS_PER_SEC`] and each time it doubles.
-    pub(super) fn count_call(&mut self, call: &PendingCall) -> Option<Descriptor> {
+    pub(super) fn count_call(&mut self, call: &PendingCall) -> Option<ProcessFd> {
         direction(call.nr)?;
         if self.window_end.is_none_or(|window_end| call.started_at >= window_end) {
             self.window_end = Some(call.started_at + Duration::from_secs(1));
@@ -52,8 +52,8 @@ mod tests {
             notification_id: 0,
             nr: libc::SYS_read.try_into().unwrap(),
             args: [3, 0, 0, 0, 0, 0],
-            class: crate::syscall::vocabulary::Class::Home,
-            kind: CallWait::HomeThenLocal,
+            class: crate::syscall::vocabulary::Route::Home,
+            wait_state: CallWait::RunAtHomeThenLocally,
             started_at: start + Duration::from_millis(ms),
             file: None,
             is_restarted: false,
@@ -63,7 +63,7 @@ mod tests {
             transferred: 0,
         };
         for (last_ms, is_busy) in [(999, true), (1000, false)] {
-            let mut demand = ChannelDemand::default();
+            let mut demand = FdCallCounter::default();
             assert!((0..31).all(|ms| demand.count_call(&read_at(ms)).is_none()));
             assert_eq!(demand.count_call(&read_at(last_ms)).is_some(), is_busy);
         }

@@ -14,11 +14,11 @@ use crate::protocol::FromBody;
 
 /// What must happen before the messages of a thread, which are held back, may be sent home.
 #[derive(Debug, Default)]
-pub(super) struct MessageHold {
+pub(super) struct MessageHoldConditions {
     /// The direct channels that must have fallen back.
     awaited_fallbacks: Vec<ChannelId>,
     /// The requests to peer wardens whose acknowledgments confirm that the family's written bytes have been delivered.
-    delivery_probes: Vec<PendingPing>,
+    delivery_pings: Vec<PendingPing>,
 }
 
 impl DirectChannelHandler {
@@ -26,9 +26,9 @@ impl DirectChannelHandler {
     /// among them have fallen back.
     pub(super) fn hold_if_fds_change(&mut self, bodies: &mut Bodies, tid: HomePid, message: &FromBody) {
         match message {
-            FromBody::Spawn { flags, .. } if is_thread(*flags) => {}
+            FromBody::CloneTask { flags, .. } if is_thread(*flags) => {}
             FromBody::ThreadExit(_) => self.hold_until_fallback(bodies, tid, Vec::new(), true),
-            FromBody::Spawn { .. }
+            FromBody::CloneTask { .. }
             | FromBody::Exec { .. }
             | FromBody::ProcessExit(_)
             | FromBody::ProcessKilled(_) => {
@@ -63,7 +63,7 @@ impl DirectChannelHandler {
             let hold = self.message_holds.entry(tid).or_default();
             bodies.outbox.hold_messages(tid);
             hold.awaited_fallbacks.extend(channels);
-            hold.delivery_probes.extend(barrier);
+            hold.delivery_pings.extend(barrier);
         }
     }
 
@@ -71,9 +71,9 @@ impl DirectChannelHandler {
     /// bytes are confirmed as delivered.
     pub(super) fn release_ready_holds(&mut self, outbox: &mut Outbox) {
         let channels = &self.channels;
-        let is_due = |_: &HomePid, hold: &mut MessageHold| {
+        let is_due = |_: &HomePid, hold: &mut MessageHoldConditions| {
             hold.awaited_fallbacks.iter().all(|id| channels.get(*id).is_none())
-                && channels.are_pings_acked(&hold.delivery_probes)
+                && channels.are_pings_acked(&hold.delivery_pings)
         };
         for (tid, _) in self.message_holds.extract_if(.., is_due) {
             outbox.release_messages(tid);

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use machine::pid::HomePid;
 
-use super::polling::{Poll, PollKind};
+use super::polling::{PollArgs, PollKind};
 use super::{DirectChannelHandler, Outcome, Progress};
 use crate::guest::arguments::with_output_buffer;
 use crate::guest::bodies::Bodies;
-use crate::guest::memory::MemoryView;
+use crate::guest::memory::BodyMemory;
 use crate::guest::replies::{Reply, is_interruption};
 use crate::protocol::{CallAttempt, FromBody};
 use crate::syscall::marshal::{OutputDestinations, Request, gather};
@@ -44,7 +44,7 @@ pub(super) struct HomePoll {
     sent_at: Instant,
     /// The output buffers, if the query is an `epoll_wait`. That consumes its events, so unlike a `poll` it cannot be
     /// cancelled and never blocks.
-    scatter: Option<OutputDestinations>,
+    outputs: Option<OutputDestinations>,
 }
 
 /// Home's reply to the `poll` or `epoll_wait` that the guest warden sent for the descriptors at home.
@@ -62,30 +62,30 @@ pub(super) struct HomePollReply {
 pub(super) struct PollCache {
     /// The cached "not ready" reply from home: the polled entries, the counter of activity at home at that time, and
     /// when the reply expires.
-    not_ready: Option<(Vec<PollEntry>, u64, Instant)>,
+    not_ready_reply: Option<(Vec<PollEntry>, u64, Instant)>,
     /// A polled descriptor was ready at home recently, so until this time every poll asks home instead of the cache.
     uncached_until: Option<Instant>,
     /// Whether home's descriptors get the extra event when an odd `maxevents` is divided between them and the direct
     /// channels. It alternates for fairness.
-    home_gets_odd_event: bool,
+    home_gets_extra_event: bool,
     /// Descriptor of the last reported channel event, for round-robin order.
     pub(super) last_reported_fd: i32,
 }
 
 impl HomePollReply {
     /// Returns the number of events that the warden's `epoll_wait` has consumed at home, if any.
-    pub(super) fn consumed_events(&self) -> Option<i64> {
+    pub(super) fn consumed_epoll_events(&self) -> Option<i64> {
         (self.ready_count > 0 && self.revents.is_empty()).then_some((self.ready_count as u64).cast_signed())
     }
 }
 
 impl Progress {
-    pub(super) fn is_consuming_events(&self) -> bool {
-        self.home_poll.as_ref().is_some_and(|query| query.scatter.is_some())
+    pub(super) fn is_epoll_wait_at_home(&self) -> bool {
+        self.home_poll.as_ref().is_some_and(|query| query.outputs.is_some())
     }
 
-    pub(super) fn consumed_events(&self) -> Option<i64> {
-        self.poll_reply.as_ref()?.consumed_events()
+    pub(super) fn consumed_epoll_events(&self) -> Option<i64> {
+        self.poll_reply.as_ref()?.consumed_epoll_events()
     }
 }
 
@@ -97,14 +97,14 @@ impl DirectChannelHandler {
         &mut self,
         bodies: &mut Bodies,
         tid: HomePid,
-        poll: &Poll,
+        poll: &PollArgs,
         (is_ready, should_return): (bool, bool),
         progress: &mut Progress,
     ) -> Result<HomePollReply, Outcome> {
         let (mut blocks, is_epoll) = (!should_return, matches!(poll.kind, PollKind::Epoll(..)));
         match progress.poll_reply.take().filter(|reply| reply.entries == poll.at_home) {
             Some(reply) if reply.has_failed => return Err(Outcome::RunAtHome(poll.channels.clone())),
-            Some(reply) if reply.ready_count > 0 && reply.consumed_events().is_none() && is_epoll => {
+            Some(reply) if reply.ready_count > 0 && reply.consumed_epoll_events().is_none() && is_epoll => {
                 blocks = false
             }
             Some(reply) if reply.ready_count > 0 || should_return => return Ok(reply),
@@ -118,17 +118,17 @@ impl DirectChannelHandler {
         self.cancel_home_poll(bodies, tid, progress);
         let (home_activity, poll_cache) =
             (self.channels.home_clock_version(), self.poll_caches.entry(tid).or_default());
-        poll_cache.not_ready.take_if(|(entries, cached_activity, until)| {
+        poll_cache.not_ready_reply.take_if(|(entries, cached_activity, until)| {
             *entries != poll.at_home || *cached_activity != home_activity || *until <= Instant::now()
         });
-        if poll.at_home.is_empty() || poll_cache.not_ready.is_some() && (blocks || is_ready) {
-            let expiry = poll_cache.not_ready.as_ref().map(|(.., until)| *until);
+        if poll.at_home.is_empty() || poll_cache.not_ready_reply.is_some() && (blocks || is_ready) {
+            let expiry = poll_cache.not_ready_reply.as_ref().map(|(.., until)| *until);
             return if blocks { Err(waiting_outcome(expiry)) } else { Ok(HomePollReply::default()) };
         }
         let (request, image, scatter) = match poll.kind {
             PollKind::Epoll(epoll, max_events) if !blocks => {
-                poll_cache.home_gets_odd_event ^= true;
-                let half = (max_events + usize::from(poll_cache.home_gets_odd_event)) / 2;
+                poll_cache.home_gets_extra_event ^= true;
+                let half = (max_events + usize::from(poll_cache.home_gets_extra_event)) / 2;
                 let home_events = if is_ready { half } else { max_events };
                 if home_events == 0 {
                     return Ok(HomePollReply::default());
@@ -148,7 +148,7 @@ impl DirectChannelHandler {
         };
         bodies.send_call(tid, request, image.into(), CallAttempt::First);
         let (entries, sent_at) = (poll.at_home.clone(), Instant::now());
-        progress.home_poll = Some(HomePoll { entries, blocks, home_activity, sent_at, scatter });
+        progress.home_poll = Some(HomePoll { entries, blocks, home_activity, sent_at, outputs: scatter });
         Err(waiting_outcome(None))
     }
 
@@ -159,7 +159,7 @@ impl DirectChannelHandler {
         if let (Some(_), Some(thread)) = (progress.home_poll.take(), bodies.threads.get_mut(&tid)) {
             let seq = thread.seq;
             thread.seq += 1;
-            bodies.outbox.send(tid, FromBody::Interrupt { seq });
+            bodies.outbox.send(tid, FromBody::InterruptCall { seq });
         }
     }
 
@@ -175,9 +175,9 @@ impl DirectChannelHandler {
         let (Some(query), Some(process)) = (progress.home_poll.take(), bodies.process_of(tid)) else {
             return;
         };
-        let (result, revents) = match &query.scatter {
+        let (result, revents) = match &query.outputs {
             Some(scatter) => {
-                let applied = scatter.write_outputs(result, tail, &MemoryView::new(process));
+                let applied = scatter.write_outputs(result, tail, &BodyMemory::new(process));
                 (applied.unwrap_or(-i64::from(libc::EIO)), Vec::new())
             }
             None => {
@@ -188,10 +188,10 @@ impl DirectChannelHandler {
         let (poll_cache, now) = (self.poll_caches.entry(tid).or_default(), Instant::now());
         if result > 0 {
             poll_cache.uncached_until = Some(now + CACHE_BYPASS_PERIOD);
-            self.channels.on_home_message();
+            self.channels.count_home_message();
         } else if result == 0 && poll_cache.uncached_until.is_none_or(|until| until <= now) {
             let until = now + ((now - query.sent_at) * CACHE_TTL_IN_RTTS).min(POLL_CACHE_TTL_MAX);
-            poll_cache.not_ready = Some((query.entries.clone(), query.home_activity, until));
+            poll_cache.not_ready_reply = Some((query.entries.clone(), query.home_activity, until));
         }
         let ready_count = usize::try_from(result).unwrap_or(0);
         let reply = HomePollReply { entries: query.entries, ready_count, revents, has_failed: result < 0 };

@@ -27,10 +27,10 @@ use crate::channels::protocol::ChannelId;
 use crate::channels::{Channels, PendingPing};
 use crate::guest::Guest;
 use crate::guest::bodies::Bodies;
-use crate::guest::memory::MemoryView;
+use crate::guest::memory::BodyMemory;
 use crate::guest::outbox::Effect;
 use crate::guest::replies::Reply;
-use crate::guest::state::{CallWait, HeldCallState, PendingCall, ThreadState};
+use crate::guest::state::{CallWait, HandlerCallState, PendingCall, ThreadState};
 use crate::guest::thread::Thread;
 use crate::protocol::ToBody;
 use crate::syscall::timeouts::timeout_ms;
@@ -39,11 +39,11 @@ use crate::syscall::timeouts::timeout_ms;
 #[derive(Debug)]
 pub(in crate::guest) struct DirectChannelHandler {
     channels: Channels,
-    demand: demand::ChannelDemand,
+    call_counter: demand::FdCallCounter,
     /// Threads that wait for a channel, each with an optional time at which to retry regardless.
     waiting_threads: BTreeMap<HomePid, Option<Instant>>,
     /// The threads whose messages to home are held back, each with what it waits for.
-    message_holds: BTreeMap<HomePid, gate::MessageHold>,
+    message_holds: BTreeMap<HomePid, gate::MessageHoldConditions>,
     /// Threads whose forwarded calls home was asked to interrupt, so that the calls can continue on a direct channel.
     interrupted_tids: BTreeSet<HomePid>,
     /// The cached poll results from home, by TID, for the threads that have polled a direct channel.
@@ -60,9 +60,9 @@ struct Progress {
     has_slept: bool,
     /// The probes (requests for an acknowledgment from a peer warden) that confirm delivery of everything that the
     /// family had written to direct channels when the call started.
-    delivery_probes: Option<Vec<PendingPing>>,
+    delivery_pings: Option<Vec<PendingPing>>,
     /// Requests to peer wardens for the current free space of direct channels that appeared full.
-    space_probes: Option<Vec<PendingPing>>,
+    free_space_pings: Option<Vec<PendingPing>>,
     /// The call is an `epoll_ctl` on a direct channel whose data flow is paused. It completes when home has recorded
     /// the change, or runs at home if the change came too late.
     has_changed_epoll: bool,
@@ -70,7 +70,7 @@ struct Progress {
     poll_reply: Option<HomePollReply>,
 }
 
-impl HeldCallState for Progress {}
+impl HandlerCallState for Progress {}
 
 /// The result of one attempt to serve a system call on a direct channel.
 enum Outcome {
@@ -89,7 +89,7 @@ impl DirectChannelHandler {
     pub(super) fn new(key: KeyHash) -> DirectChannelHandler {
         DirectChannelHandler {
             channels: Channels::new(key),
-            demand: demand::ChannelDemand::default(),
+            call_counter: demand::FdCallCounter::default(),
             waiting_threads: BTreeMap::new(),
             message_holds: BTreeMap::new(),
             interrupted_tids: BTreeSet::new(),
@@ -101,11 +101,11 @@ impl DirectChannelHandler {
 
     /// Tries once to serve a call on the direct channels.
     fn try_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall, progress: &mut Progress) -> Outcome {
-        if progress.is_consuming_events() {
+        if progress.is_epoll_wait_at_home() {
             return Outcome::AwaitsWarden;
         }
         let Some(process) = bodies.processes.get(&call.pid) else { return Outcome::AwaitsWarden };
-        let (view, channels) = (MemoryView::new(process), &mut self.channels);
+        let (view, channels) = (BodyMemory::new(process), &mut self.channels);
         let outcome = match ChannelUse::classify(channels, call.pid, (call.nr, &call.args), &view) {
             // Home may have executed the call before the last migration.
             usage if call.is_outcome_unknown => Outcome::RunAtHome(usage.channels()),
@@ -113,7 +113,7 @@ impl DirectChannelHandler {
             ChannelUse::EpollCtl(control) => control.try_serve(channels, progress),
             ChannelUse::Poll(poll) => return self.try_poll(bodies, call, &poll, progress),
             ChannelUse::NeedsFallback(channels) => {
-                progress.consumed_events().map_or(Outcome::RunAtHome(channels), Outcome::Done)
+                progress.consumed_epoll_events().map_or(Outcome::RunAtHome(channels), Outcome::Done)
             }
         };
         view.missing_page().map_or(outcome, Outcome::MissingPage)
@@ -124,18 +124,18 @@ impl Handler for DirectChannelHandler {
     /// Serves a call on a direct channel, or prepares the channels for its execution at home and passes it on.
     fn on_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall) -> Option<Verdict> {
         let (pid, tid) = (call.pid, call.tid);
-        let (mut progress, has_waited) = match call.held_state::<Progress>() {
+        let (mut progress, has_waited) = match call.handler_state::<Progress>() {
             Some(progress) => (std::mem::take(progress), true),
             None => (Progress { has_slept: call.is_restarted, ..Progress::default() }, false),
         };
-        call.kind = CallWait::Dispatching;
+        call.wait_state = CallWait::Dispatching;
         let mut outcome = self.try_call(bodies, call, &mut progress);
         progress.has_slept |= matches!(outcome, Outcome::BlocksUntil(_));
         let is_interruptible = match outcome {
             Outcome::Done(_) => false,
             Outcome::RunAtHome(_) | Outcome::MissingPage(_) => has_waited,
             Outcome::BlocksUntil(_) | Outcome::AwaitsWarden => {
-                !progress.is_consuming_events() && !progress.has_changed_epoll
+                !progress.is_epoll_wait_at_home() && !progress.has_changed_epoll
             }
         };
         if is_interruptible && bodies.threads.get(&tid).is_some_and(Thread::is_woken_by_signal) {
@@ -154,13 +154,13 @@ impl Handler for DirectChannelHandler {
                 return Some(Verdict::Return(result));
             }
             Outcome::RunAtHome(channels) => {
-                if has_waited && let Some(deadline) = deadline(call) {
+                if has_waited && let Some(deadline) = call_deadline(call) {
                     call.started_at = Instant::now();
                     let left_ns = (deadline - call.started_at).as_nanos();
                     call.remaining_timeout =
                         RemainingTimeout::Nanos(u64::try_from(left_ns).unwrap_or(u64::MAX));
                 }
-                if let Some(descriptor) = self.demand.count_call(call) {
+                if let Some(descriptor) = self.call_counter.count_call(call) {
                     bodies.outbox.push(Effect::RequestChannel(descriptor));
                 }
                 self.hold_until_fallback(bodies, tid, channels, usage::is_externally_visible(call.nr));
@@ -169,15 +169,15 @@ impl Handler for DirectChannelHandler {
             }
         };
         self.waiting_threads.insert(tid, due);
-        call.kind = CallWait::HeldByHandler(Box::new(progress));
-        Some(Verdict::Wait)
+        call.wait_state = CallWait::HeldByHandler(Box::new(progress));
+        Some(Verdict::StayBlocked)
     }
 
     fn on_reply(&mut self, bodies: &mut Bodies, call: &mut PendingCall, reply: Reply<'_>) -> Option<Verdict> {
         let tid = call.tid;
-        if let Some(progress) = call.held_state() {
+        if let Some(progress) = call.handler_state() {
             self.on_home_poll_reply(bodies, tid, progress, reply);
-            return Some(Verdict::Wait);
+            return Some(Verdict::StayBlocked);
         }
         self.must_redispatch(bodies, call, reply.result).then_some(Verdict::Redispatch)
     }
@@ -191,7 +191,7 @@ impl Handler for DirectChannelHandler {
             FamilyEvent::MessageFromHome(ToBody::ComeHome { .. }) => _ = self.interrupted_tids.remove(&tid),
             // The reply to a query counts only if it reports events.
             FamilyEvent::ReplyArrived if waits_for_channel(bodies, tid) => {}
-            FamilyEvent::ReplyArrived | FamilyEvent::SignalArrived => self.channels.on_home_message(),
+            FamilyEvent::ReplyArrived | FamilyEvent::SignalArrived => self.channels.count_home_message(),
             FamilyEvent::LifecycleMessage(message) => self.hold_if_fds_change(bodies, tid, message),
             FamilyEvent::ThreadExited => _ = self.poll_caches.remove(&tid),
             _ => {}
@@ -244,11 +244,11 @@ impl Guest {
 
 fn waits_for_channel(bodies: &Bodies, tid: HomePid) -> bool {
     let state = bodies.threads.get(&tid).map(|thread| &thread.state);
-    matches!(state, Some(ThreadState::Waiting(_, call)) if call.is_held_with::<Progress>())
+    matches!(state, Some(ThreadState::Waiting(_, call)) if call.has_handler_state::<Progress>())
 }
 
 /// Returns when the call's timeout expires.
-fn deadline(call: &PendingCall) -> Option<Instant> {
+fn call_deadline(call: &PendingCall) -> Option<Instant> {
     let full_timeout = Duration::from_millis(timeout_ms(call.nr.into(), &call.args)?);
     match call.remaining_timeout {
         RemainingTimeout::Nanos(ns) => call.started_at.checked_add(Duration::from_nanos(ns)),

@@ -9,16 +9,16 @@ use machine::remote_addr::RemoteAddr;
 use super::home_query::{HomePollReply, PollEntry};
 use super::usage::{ChannelUse, channels_of, descriptor};
 use super::{DirectChannelHandler, Outcome, Progress};
-use crate::channels::protocol::{ChannelId, Descriptor, EpollWatch};
+use crate::channels::protocol::{ChannelId, EpollWatch, ProcessFd};
 use crate::channels::{Channels, DirectChannel, Phase};
 use crate::guest::bodies::Bodies;
-use crate::guest::memory::MemoryView;
+use crate::guest::memory::BodyMemory;
 use crate::guest::state::PendingCall;
 use crate::guest::{low_i32, low_u32};
 use crate::syscall::marshal::Memory;
 
 /// The decoded arguments of a `poll` or `epoll_wait` that includes direct channels.
-pub(super) struct Poll {
+pub(super) struct PollArgs {
     pub(super) channels: Vec<ChannelId>,
     /// The descriptors to poll at home. An epoll instance is polled as one descriptor, which is readable while it has
     /// events.
@@ -32,10 +32,10 @@ pub(super) enum PollKind {
     /// A `poll`: the program's entries, each with its channel if it has one.
     PollFds(Vec<(PollEntry, Option<ChannelId>)>),
     /// An `epoll_wait`: the epoll instance and the maximum number of events.
-    Epoll(Descriptor, usize),
+    Epoll(ProcessFd, usize),
 }
 
-impl Poll {
+impl PollArgs {
     pub(super) fn from_poll_args(
         channels: &Channels,
         pid: HomePid,
@@ -47,7 +47,7 @@ impl Poll {
         let addr = RemoteAddr::new(args[0]);
         memory.read(addr, raw.as_flattened_mut()).ok()?;
         let with_channel = |entry: PollEntry| {
-            (entry, channels.find(Descriptor { pid: pid.get(), fd: entry.fd }).map(|(id, _)| id))
+            (entry, channels.find(ProcessFd { pid: pid.get(), fd: entry.fd }).map(|(id, _)| id))
         };
         let entries: Vec<_> = raw.into_iter().map(PollEntry::from_bytes).map(with_channel).collect();
         let at_home: Vec<PollEntry> =
@@ -58,7 +58,7 @@ impl Poll {
             return Some(ChannelUse::NeedsFallback([polled_channels, behind_epolls].concat()));
         }
         let kind = PollKind::PollFds(entries);
-        Some(ChannelUse::Poll(Poll { channels: polled_channels, at_home, events_addr: addr, kind }))
+        Some(ChannelUse::Poll(PollArgs { channels: polled_channels, at_home, events_addr: addr, kind }))
     }
 
     pub(super) fn from_epoll_args(channels: &Channels, pid: HomePid, args: &[u64; 6]) -> Option<ChannelUse> {
@@ -68,11 +68,11 @@ impl Poll {
         let at_home = vec![PollEntry { fd: epoll.fd, events: libc::POLLIN.cast_unsigned() }];
         let is_supported = !channels.is_empty() && (1..=EPOLL_EVENTS_MAX).contains(&max_events);
         let (addr, kind) = (RemoteAddr::new(args[1]), PollKind::Epoll(epoll, max_events));
-        is_supported.then_some(ChannelUse::Poll(Poll { channels, at_home, events_addr: addr, kind }))
+        is_supported.then_some(ChannelUse::Poll(PollArgs { channels, at_home, events_addr: addr, kind }))
     }
 
     /// Returns how the call continues if its buffer for the events cannot be accessed.
-    pub(super) fn outcome_after_fault(&self, view: &MemoryView<'_>) -> Outcome {
+    pub(super) fn outcome_after_fault(&self, view: &BodyMemory<'_>) -> Outcome {
         view.missing_page().map_or(Outcome::RunAtHome(self.channels.clone()), Outcome::MissingPage)
     }
 
@@ -96,7 +96,7 @@ fn is_open_or_stalled(channel: &DirectChannel) -> bool {
 /// Returns the watches that an epoll instance has on direct channels.
 fn epoll_watches(
     channels: &Channels,
-    epoll: Descriptor,
+    epoll: ProcessFd,
 ) -> impl Iterator<Item = (&DirectChannel, &EpollWatch)> {
     channels.iter().flat_map(move |(_, channel)| {
         let watches = channel.epoll_watches.iter().filter(move |watch| watch.epoll == epoll);
@@ -110,10 +110,10 @@ impl DirectChannelHandler {
         &mut self,
         bodies: &mut Bodies,
         call: &PendingCall,
-        poll: &Poll,
+        poll: &PollArgs,
         progress: &mut Progress,
     ) -> Outcome {
-        let (tid, deadline) = (call.tid, super::deadline(call));
+        let (tid, deadline) = (call.tid, super::call_deadline(call));
         let channels = &mut self.channels;
         let wanted = poll.requested_events(channels);
         let is_ready = wanted.iter().any(|(channel, events)| channel.ready_events(*events) != 0);
@@ -122,10 +122,10 @@ impl DirectChannelHandler {
         let is_stable = poll.channels.iter().filter_map(|id| channels.get(*id)).all(is_open_or_stalled);
         let is_state_current = is_stable && {
             let send_probes = || full.into_iter().map(|key| channels.send_ping(key)).collect();
-            let probes = progress.space_probes.get_or_insert_with(send_probes);
+            let probes = progress.free_space_pings.get_or_insert_with(send_probes);
             channels.are_pings_acked(probes)
         };
-        if !is_state_current && progress.consumed_events().is_none() {
+        if !is_state_current && progress.consumed_epoll_events().is_none() {
             self.cancel_home_poll(bodies, tid, progress);
             return Outcome::AwaitsWarden;
         }
@@ -138,7 +138,13 @@ impl DirectChannelHandler {
     }
 
     /// Writes the events of the channels and of home to the program's buffer.
-    fn complete_poll(&mut self, bodies: &Bodies, tid: HomePid, poll: &Poll, home: &HomePollReply) -> Outcome {
+    fn complete_poll(
+        &mut self,
+        bodies: &Bodies,
+        tid: HomePid,
+        poll: &PollArgs,
+        home: &HomePollReply,
+    ) -> Outcome {
         let (channels, mut count, mut bytes) = (&self.channels, home.ready_count, Vec::new());
         let Some(view) = bodies.memory_of(tid) else { return Outcome::AwaitsWarden };
         let mut addr = poll.events_addr;
@@ -166,7 +172,7 @@ impl DirectChannelHandler {
                 }
             }
         }
-        match (view.store(addr, &bytes), home.consumed_events()) {
+        match (view.store(addr, &bytes), home.consumed_epoll_events()) {
             (Ok(()), _) => Outcome::Done((count as u64).cast_signed()),
             (Err(_), Some(taken)) => Outcome::Done(taken),
             (Err(_), None) => poll.outcome_after_fault(&view),
@@ -175,19 +181,19 @@ impl DirectChannelHandler {
 }
 
 /// An `epoll_ctl` call on a direct channel.
-pub(super) struct EpollControl {
+pub(super) struct EpollCtlArgs {
     pub(super) channel: ChannelId,
     operation: i32,
     watch: EpollWatch,
 }
 
-impl EpollControl {
+impl EpollCtlArgs {
     pub(super) fn from_args(
         channels: &Channels,
         pid: HomePid,
         args: &[u64; 6],
         memory: &impl Memory,
-    ) -> Option<EpollControl> {
+    ) -> Option<EpollCtlArgs> {
         let (epoll, operation, watched) =
             (descriptor(pid, args[0]), low_i32(args[1]), descriptor(pid, args[2]));
         let (channel, _) =
@@ -202,7 +208,7 @@ impl EpollControl {
         }
         let events = u16::try_from(u32::from_le_bytes(*event.first_chunk()?)).ok()?;
         let data = u64::from_le_bytes(*event.last_chunk()?);
-        Some(EpollControl { channel, operation, watch: EpollWatch { epoll, fd: watched.fd, events, data } })
+        Some(EpollCtlArgs { channel, operation, watch: EpollWatch { epoll, fd: watched.fd, events, data } })
     }
 
     pub(super) fn try_serve(&self, channels: &mut Channels, progress: &mut Progress) -> Outcome {

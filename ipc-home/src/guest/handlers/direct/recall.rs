@@ -10,9 +10,9 @@ use super::{DirectChannelHandler, Progress};
 use crate::channels::Phase;
 use crate::channels::protocol::ChannelId;
 use crate::guest::bodies::Bodies;
-use crate::guest::memory::MemoryView;
+use crate::guest::memory::BodyMemory;
 use crate::guest::replies::is_interruption;
-use crate::guest::state::{CallWait, PendingCall, ThreadState, TrapWait};
+use crate::guest::state::{CallWait, PendingCall, StopWait, ThreadState};
 use crate::guest::thread::Thread;
 use crate::protocol::FromBody;
 
@@ -37,7 +37,7 @@ impl DirectChannelHandler {
                 if !can_continue_locally {
                     self.channels.fall_back(id);
                 } else if self.interrupted_tids.insert(tid) {
-                    bodies.outbox.send(tid, FromBody::Interrupt { seq });
+                    bodies.outbox.send(tid, FromBody::InterruptCall { seq });
                 }
             }
         }
@@ -50,9 +50,9 @@ impl DirectChannelHandler {
     fn channel_use_at_home(&self, bodies: &Bodies, thread: &Thread, is_freezing: bool) -> Option<ChannelUse> {
         let (channels, process) = (&self.channels, bodies.processes.get(&thread.pid)?);
         let usage =
-            |nr, args| ChannelUse::classify(channels, thread.pid, (nr, args), &MemoryView::new(process));
+            |nr, args| ChannelUse::classify(channels, thread.pid, (nr, args), &BodyMemory::new(process));
         let copies_or_closes =
-            matches!(thread.state, ThreadState::Trapped(_, TrapWait::Clone(_) | TrapWait::Exec));
+            matches!(thread.state, ThreadState::Trapped(_, StopWait::Clone(_) | StopWait::ExecReply));
         match &thread.state {
             _ if copies_or_closes || process.is_exiting || is_freezing => {
                 Some(ChannelUse::NeedsFallback(channels_of(channels, thread.pid, |_| true)))
@@ -63,7 +63,7 @@ impl DirectChannelHandler {
             {
                 Some(ChannelUse::NeedsFallback(usage(call.nr, &call.args).channels()))
             }
-            ThreadState::Waiting(_, call @ PendingCall { kind: CallWait::Forwarded { .. }, .. }) => {
+            ThreadState::Waiting(_, call @ PendingCall { wait_state: CallWait::Forwarded { .. }, .. }) => {
                 Some(usage(call.nr, &call.args))
             }
             _ => thread
@@ -87,9 +87,9 @@ impl DirectChannelHandler {
             && buffers.is_some_and(|buffers| moved < buffers.total_bytes());
         if is_short_write || is_interruption(result) {
             let has_slept = call.is_restarted || result != ERESTARTNOINTR;
-            (call.transferred, call.kind) =
+            (call.transferred, call.wait_state) =
                 (moved, CallWait::HeldByHandler(Box::new(Progress { has_slept, ..Progress::default() })));
         }
-        call.is_held_with::<Progress>()
+        call.has_handler_state::<Progress>()
     }
 }

@@ -12,9 +12,9 @@ use crate::channels::queue::Capacity;
 use crate::channels::{Channels, Phase};
 use crate::guest::arguments::read_words;
 use crate::guest::low_i32;
-use crate::guest::memory::MemoryView;
+use crate::guest::memory::BodyMemory;
 use crate::syscall::marshal::vector::{self, Segment};
-use crate::syscall::marshal::{Fault, Memory};
+use crate::syscall::marshal::{MemFault, Memory};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Direction {
@@ -73,7 +73,7 @@ impl IoArgs {
 
     /// Locates `bytes` bytes of the call's buffers, starting at offset `skip`. Yields the address of each contiguous
     /// part in the body, and its range within those bytes.
-    fn pieces(&self, skip: u64, bytes: usize) -> impl Iterator<Item = (RemoteAddr, std::ops::Range<usize>)> {
+    fn ranges(&self, skip: u64, bytes: usize) -> impl Iterator<Item = (RemoteAddr, std::ops::Range<usize>)> {
         vector::slice(&self.segments, skip, bytes as u64).into_iter().scan(0, |end, Segment { addr, len }| {
             let start = std::mem::replace(end, *end + to_usize(len));
             Some((addr, start..*end))
@@ -118,7 +118,7 @@ impl ChannelIo {
     pub(super) fn try_serve(
         &self,
         channels: &mut Channels,
-        view: &MemoryView<'_>,
+        view: &BodyMemory<'_>,
         moved: &mut u64,
         progress: &mut Progress,
     ) -> Outcome {
@@ -139,21 +139,21 @@ impl ChannelIo {
         }
     }
 
-    fn read(&self, channels: &mut Channels, view: &MemoryView<'_>) -> Result<Outcome, Fault> {
+    fn read(&self, channels: &mut Channels, view: &BodyMemory<'_>) -> Result<Outcome, MemFault> {
         let Some(channel) = channels.get(self.channel) else { return Ok(self.would_block(0)) };
         let Some(front) = channel.inbound.front() else { return Ok(self.would_block(0)) };
         let bytes = front.len().min(to_usize(self.buffers.total_bytes()));
-        self.buffers.pieces(0, bytes).try_for_each(|(addr, piece)| view.store(addr, &front[piece]))?;
+        self.buffers.ranges(0, bytes).try_for_each(|(addr, piece)| view.store(addr, &front[piece]))?;
         if let Some((header, name)) = self.buffers.msghdr {
             if !name.addr.is_null() {
-                let sender = &channel.end.sender;
+                let sender = &channel.end.peer_addr;
                 view.store(name.addr, &sender[..sender.len().min(to_usize(name.len))])?;
-                view.store(header + NAMELEN_OFFSET, &sender.len().to_le_bytes()[..4])?;
+                view.store(header + MSG_NAMELEN_OFFSET, &sender.len().to_le_bytes()[..4])?;
             }
             let is_truncated = bytes < front.len() && matches!(channel.end.inbound, Capacity::Packets(_));
             let flags =
                 self.buffers.flags.unwrap_or(0) & MSG_CMSG_CLOEXEC | if is_truncated { MSG_TRUNC } else { 0 };
-            view.store(header + CONTROLLEN_OFFSET, &[&[0; 8][..], &flags.to_le_bytes()].concat())?;
+            view.store(header + MSG_CONTROLLEN_OFFSET, &[&[0; 8][..], &flags.to_le_bytes()].concat())?;
         }
         let result = if self.buffers.has_flag(MSG_TRUNC) { front.len() } else { bytes };
         if !self.buffers.has_flag(MSG_PEEK) {
@@ -165,24 +165,24 @@ impl ChannelIo {
     fn write(
         &self,
         channels: &mut Channels,
-        view: &MemoryView<'_>,
+        view: &BodyMemory<'_>,
         moved: &mut u64,
         progress: &mut Progress,
-    ) -> Result<Outcome, Fault> {
+    ) -> Result<Outcome, MemFault> {
         let Some(channel) = channels.get(self.channel) else { return Ok(Outcome::AwaitsWarden) };
         let wanted = to_usize(self.buffers.total_bytes().saturating_sub(*moved));
         let (key, accepted) = (channel.other_end.key, channel.outbound.writable_len(wanted));
         if accepted < wanted && !self.blocks && !channel.outbound.unread().is_empty() {
-            progress.space_probes.get_or_insert_with(|| vec![channels.send_ping(key)]);
+            progress.free_space_pings.get_or_insert_with(|| vec![channels.send_ping(key)]);
         }
-        progress.delivery_probes.get_or_insert_with(|| channels.write_barrier(Some(key)));
-        let mut all_probes = progress.delivery_probes.iter().chain(&progress.space_probes);
+        progress.delivery_pings.get_or_insert_with(|| channels.write_barrier(Some(key)));
+        let mut all_probes = progress.delivery_pings.iter().chain(&progress.free_space_pings);
         if !all_probes.all(|probes| channels.are_pings_acked(probes)) {
             return Ok(Outcome::AwaitsWarden);
         }
         if accepted > 0 {
             let mut bytes = vec![0; accepted];
-            let mut pieces = self.buffers.pieces(*moved, accepted);
+            let mut pieces = self.buffers.ranges(*moved, accepted);
             pieces.try_for_each(|(addr, piece)| view.read(addr, &mut bytes[piece]))?;
             channels.write(self.channel, bytes);
             *moved += accepted as u64;
@@ -199,5 +199,5 @@ fn to_usize(bytes: u64) -> usize {
 const IO_BYTES_MAX: u64 = 1 << 30;
 
 // Offsets of `msg_namelen` and `msg_controllen` in a `msghdr`. `msg_flags` follows the latter.
-const NAMELEN_OFFSET: u64 = 8;
-const CONTROLLEN_OFFSET: u64 = 40;
+const MSG_NAMELEN_OFFSET: u64 = 8;
+const MSG_CONTROLLEN_OFFSET: u64 = 40;

@@ -3,13 +3,13 @@
 
 use machine::pid::HomePid;
 
-use super::polling::{EpollControl, Poll};
+use super::polling::{EpollCtlArgs, PollArgs};
 use super::transfer::ChannelIo;
 use crate::channels::Channels;
-use crate::channels::protocol::{ChannelId, Descriptor};
+use crate::channels::protocol::{ChannelId, ProcessFd};
 use crate::guest::arguments::read_words;
 use crate::guest::{low_i32, low_u32};
-use crate::syscall::at_home::{Reach, call_properties, has_side_effects};
+use crate::syscall::at_home::{Scope, call_properties, has_side_effects};
 use crate::syscall::marshal::Memory;
 use crate::syscall::row;
 use crate::syscall::vocabulary::Arg;
@@ -17,8 +17,8 @@ use crate::syscall::vocabulary::Arg;
 /// How a system call uses the family's direct channels.
 pub(super) enum ChannelUse {
     Io(ChannelIo),
-    Poll(Poll),
-    EpollCtl(EpollControl),
+    Poll(PollArgs),
+    EpollCtl(EpollCtlArgs),
     /// The call must run at home, and these channels must fall back first.
     NeedsFallback(Vec<ChannelId>),
 }
@@ -34,13 +34,13 @@ impl ChannelUse {
             return ChannelUse::NeedsFallback(Vec::new());
         }
         let supported = match i64::from(nr) {
-            libc::SYS_poll => Poll::from_poll_args(channels, pid, args, memory),
-            libc::SYS_ppoll => Poll::from_poll_args(channels, pid, args, memory)
+            libc::SYS_poll => PollArgs::from_poll_args(channels, pid, args, memory),
+            libc::SYS_ppoll => PollArgs::from_poll_args(channels, pid, args, memory)
                 .map(|usage| ChannelUse::NeedsFallback(usage.channels())),
-            libc::SYS_epoll_wait => Poll::from_epoll_args(channels, pid, args),
-            libc::SYS_epoll_pwait if args[4] == 0 => Poll::from_epoll_args(channels, pid, args),
+            libc::SYS_epoll_wait => PollArgs::from_epoll_args(channels, pid, args),
+            libc::SYS_epoll_pwait if args[4] == 0 => PollArgs::from_epoll_args(channels, pid, args),
             libc::SYS_epoll_ctl => {
-                EpollControl::from_args(channels, pid, args, memory).map(ChannelUse::EpollCtl)
+                EpollCtlArgs::from_args(channels, pid, args, memory).map(ChannelUse::EpollCtl)
             }
             _ => ChannelIo::from_args(channels, pid, (nr, args), memory).map(ChannelUse::Io),
         };
@@ -52,8 +52,8 @@ impl ChannelUse {
     pub(super) fn channels(self) -> Vec<ChannelId> {
         match self {
             ChannelUse::Io(ChannelIo { channel, .. })
-            | ChannelUse::EpollCtl(EpollControl { channel, .. }) => vec![channel],
-            ChannelUse::Poll(Poll { channels, .. }) | ChannelUse::NeedsFallback(channels) => channels,
+            | ChannelUse::EpollCtl(EpollCtlArgs { channel, .. }) => vec![channel],
+            ChannelUse::Poll(PollArgs { channels, .. }) | ChannelUse::NeedsFallback(channels) => channels,
         }
     }
 }
@@ -68,9 +68,9 @@ fn conflicting_channels(
     let [first, second, third, ..] = args.map(low_i32);
     let has_control =
         || read_words::<6>(memory, args[1]).is_none_or(|[.., control_bytes]| control_bytes != 0);
-    let reach = call_properties(nr).map(|call| call.reach);
+    let reach = call_properties(nr).map(|call| call.scope);
     let signals_another =
-        matches!(reach, Some(Reach::Signal(target_arg)) if low_u32(args[target_arg]) != pid.get());
+        matches!(reach, Some(Scope::Signal(target_arg)) if low_u32(args[target_arg]) != pid.get());
     let keeps_channel = matches!(second, libc::F_GETFD | libc::F_SETFD | libc::F_GETFL | libc::F_GETPIPE_SZ);
     match i64::from(nr) {
         // Bytes that are written after a signal must not arrive before it.
@@ -123,6 +123,6 @@ pub(super) fn is_externally_visible(nr: u32) -> bool {
     has_side_effects(nr.into()) && !matches!(i64::from(nr), libc::SYS_read | libc::SYS_readv)
 }
 
-pub(super) fn descriptor(pid: HomePid, argument: u64) -> Descriptor {
-    Descriptor { pid: pid.get(), fd: low_i32(argument) }
+pub(super) fn descriptor(pid: HomePid, argument: u64) -> ProcessFd {
+    ProcessFd { pid: pid.get(), fd: low_i32(argument) }
 }

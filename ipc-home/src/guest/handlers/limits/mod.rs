@@ -11,7 +11,7 @@ use crate::guest::arguments::read_words;
 use crate::guest::bodies::Bodies;
 use crate::guest::state::PendingCall;
 use crate::protocol::FromBody;
-use crate::syscall::vocabulary::{Class, Special};
+use crate::syscall::vocabulary::{Route, Special};
 
 /// The memory limits of each process. They are kept across an exec.
 #[derive(Debug, Default)]
@@ -22,7 +22,7 @@ pub(in crate::guest) struct MemoryLimits {
 impl Handler for MemoryLimits {
     /// Brings the family home for a call that locks more memory than this guest allows, if home's limit is higher.
     fn on_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall) -> Option<Verdict> {
-        if call.class != Class::Special(Special::MemLock) {
+        if call.class != Route::Special(Special::MemLock) {
             return None;
         }
         let bytes = if i64::from(call.nr) == libc::SYS_mlockall { u64::MAX } else { call.args[1] };

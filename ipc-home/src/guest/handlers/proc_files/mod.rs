@@ -29,7 +29,7 @@ impl Handler for ProcFilesHandler {
         (nr, args): (u32, &[u64; 6]),
         reply: Reply<'_>,
     ) -> Option<(i64, Bytes)> {
-        let FileClass::Counters(pid, counters) = reply.file else { return None };
+        let FileClass::ProcUsage(pid, counters) = reply.file else { return None };
         let process = bodies.processes.get(&pid)?;
         let deputy_text = str::from_utf8(reply.tail.get(size_of::<u32>()..)?).ok()?;
         let body_text = procfs::read_text(format!("/proc/{}/{}", process.outer_pid, counters.name())).ok()?;
@@ -54,7 +54,7 @@ fn prepare_proc_file(bodies: &mut Bodies, call: &PendingCall, image: &[u8]) -> O
     let (pid, name) = proc_files::parse_path(path, call.pid).unwrap_or((call.pid, path));
     let process = bodies.processes.get(&pid)?;
     if !mappings::MAPS_FILE_NAMES.contains(&name) {
-        return (path != name && PER_PAGE_FILES.contains(&name))
+        return (path != name && PER_PAGE_PROC_FILES.contains(&name))
             .then_some("opening its pagemap, numa_maps or clear_refs in /proc");
     }
     let source_name = if name == "maps" { "smaps" } else { name };
@@ -67,12 +67,12 @@ fn prepare_proc_file(bodies: &mut Bodies, call: &PendingCall, image: &[u8]) -> O
     if text.len() > MAPS_TEXT_BYTES_MAX {
         return Some("reading a /proc list of its mappings that is too long to send");
     }
-    bodies.outbox.send_with_tail(call.tid, FromBody::Mappings(pid), text.into());
+    bodies.outbox.send_with_tail(call.tid, FromBody::ProcMaps(pid), text.into());
     None
 }
 
 /// The files in `/proc/PID` that concern individual pages, which the deputy's files cannot stand in for.
-const PER_PAGE_FILES: [&str; 3] = ["pagemap", "numa_maps", "clear_refs"];
+const PER_PAGE_PROC_FILES: [&str; 3] = ["pagemap", "numa_maps", "clear_refs"];
 
 /// Maximum size of a mapping list that home stores for one thread: about 10,000 lines of `maps`.
 const MAPS_TEXT_BYTES_MAX: usize = 2 * SLOT_BYTES as usize;

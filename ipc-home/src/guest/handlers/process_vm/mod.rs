@@ -7,11 +7,11 @@ use machine::remote_addr::RemoteAddr;
 use super::{Handler, Verdict};
 use crate::guest::bodies::Bodies;
 use crate::guest::low_u32;
-use crate::guest::memory::MemoryView;
+use crate::guest::memory::BodyMemory;
 use crate::guest::state::PendingCall;
 use crate::syscall::marshal::Memory;
 use crate::syscall::name;
-use crate::syscall::vocabulary::{Class, Special};
+use crate::syscall::vocabulary::{Route, Special};
 
 /// A range of memory, decoded from a `struct iovec`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,14 +27,14 @@ pub(in crate::guest) struct ProcessVmHandler;
 
 impl Handler for ProcessVmHandler {
     fn on_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall) -> Option<Verdict> {
-        if call.class != Class::Special(Special::ProcessVm) {
+        if call.class != Route::Special(Special::ProcessVm) {
             return None;
         }
         let come_home = Some(Verdict::ComeHome(name(call.nr), libc::ENOSYS));
         let other_pid = HomePid::new(low_u32(call.args[0]));
         let other = bodies.processes.get(&other_pid).filter(|_| bodies.permissions.allows_process_vm);
         let (Some(own), Some(other)) = (bodies.process_of(call.tid), other) else { return come_home };
-        let (own, other) = (MemoryView::new(own), MemoryView::new(other));
+        let (own, other) = (BodyMemory::new(own), BodyMemory::new(other));
         let result = copy_between_processes(&own, &other, call);
         if own.missing_page().or(other.missing_page()).is_some() {
             return come_home;
@@ -55,7 +55,7 @@ fn copy_between_processes(own: &impl Memory, other: &impl Memory, call: &Pending
     let (mut buffer, mut done) = (Vec::new(), 0);
     let (mut local_range, mut remote_range) = (local_ranges.next(), remote_ranges.next());
     while let (Some(local), Some(remote)) = (&mut local_range, &mut remote_range) {
-        let bytes = local.bytes.min(remote.bytes).min(CHUNK_BYTES);
+        let bytes = local.bytes.min(remote.bytes).min(COPY_CHUNK_BYTES);
         buffer.resize(usize::try_from(bytes).unwrap_or(0), 0);
         let copied = match reads {
             true => other.read(remote.start, &mut buffer).and_then(|()| own.write(local.start, &buffer)),
@@ -95,6 +95,6 @@ fn read_iovecs(memory: &impl Memory, address: RemoteAddr, count: u64) -> Result<
 }
 
 /// Maximum number of bytes copied in one step.
-const CHUNK_BYTES: u64 = 1 << 20;
+const COPY_CHUNK_BYTES: u64 = 1 << 20;
 /// The kernel's `UIO_MAXIOV`.
 const IOVECS_MAX: u64 = 1024;

@@ -10,7 +10,7 @@ use super::{Handler, Verdict};
 use crate::guest::bodies::Bodies;
 use crate::guest::mapping::is_mapped_at_home;
 use crate::guest::state::PendingCall;
-use crate::syscall::vocabulary::{Class, Special};
+use crate::syscall::vocabulary::{Route, Special};
 
 /// Decides whether an `mremap` runs on the guest or brings the family home.
 #[derive(Debug, Default)]
@@ -18,7 +18,7 @@ pub(in crate::guest) struct MremapHandler;
 
 impl Handler for MremapHandler {
     fn on_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall) -> Option<Verdict> {
-        if call.class != Class::Special(Special::Mremap) {
+        if call.class != Route::Special(Special::Mremap) {
             return None;
         }
         let [start, length, new_length, ..] = call.args;
@@ -29,10 +29,10 @@ impl Handler for MremapHandler {
         // Tracked memory that grows in place stays registered, so it would accept the pages of a file that was unmapped
         // there.
         if let Some(process) = bodies.process_of_mut(call.tid)
-            && process.mappings.fetches.overlaps(&growth)
+            && process.home_mappings.page_fetches.overlaps(&growth)
             && is_unmapped(process.outer_pid, &growth)
         {
-            process.mappings.fetches.mark_outdated(growth);
+            process.home_mappings.page_fetches.mark_outdated(growth);
         }
         Some(Verdict::RunLocally)
     }

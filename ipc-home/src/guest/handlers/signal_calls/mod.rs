@@ -10,13 +10,13 @@ use super::{Handler, Verdict};
 use crate::guest::arguments::read_words;
 use crate::guest::bodies::{Bodies, wait_until_asleep};
 use crate::guest::low_i32;
-use crate::guest::masks::{mirror_mask, on_signal_discarded, request_pending_signals, signal_sets};
-use crate::guest::memory::MemoryView;
+use crate::guest::masks::{on_signal_discarded, request_pending_signals, signal_sets, sync_mask_to_home};
+use crate::guest::memory::BodyMemory;
 use crate::guest::replies::{Reply, is_restart};
-use crate::guest::state::{CallWait, HeldCallState, PendingCall};
+use crate::guest::state::{CallWait, HandlerCallState, PendingCall};
 use crate::protocol::FromBody;
 use crate::syscall::marshal::Memory;
-use crate::syscall::vocabulary::{Class, Special};
+use crate::syscall::vocabulary::{Route, Special};
 
 /// Sends the program's changes of signal actions and masks to its deputy, before the guest's kernel applies them.
 #[derive(Debug, Default)]
@@ -26,25 +26,25 @@ pub(in crate::guest) struct SignalCallHandler;
 #[derive(Debug)]
 struct AwaitingSignals;
 
-impl HeldCallState for AwaitingSignals {}
+impl HandlerCallState for AwaitingSignals {}
 
 impl Handler for SignalCallHandler {
     fn on_call(&mut self, bodies: &mut Bodies, call: &mut PendingCall) -> Option<Verdict> {
         match call.class {
-            Class::Special(Special::SigAction) => Some(on_sigaction(bodies, call)),
-            Class::Special(Special::SigMask) => Some(on_sigprocmask(bodies, call)),
+            Route::Special(Special::SigAction) => Some(on_sigaction(bodies, call)),
+            Route::Special(Special::SigMask) => Some(on_sigprocmask(bodies, call)),
             _ => None,
         }
     }
 
     fn on_reply(&mut self, bodies: &mut Bodies, call: &mut PendingCall, reply: Reply<'_>) -> Option<Verdict> {
-        call.held_state::<AwaitingSignals>()?;
+        call.handler_state::<AwaitingSignals>()?;
         if !is_restart(reply.result) {
             return Some(Verdict::RunLocally);
         }
         // A signal interrupted the check. It is queued now, but there may be more, so check again.
         request_pending_signals(bodies, call.tid);
-        Some(Verdict::Wait)
+        Some(Verdict::StayBlocked)
     }
 }
 
@@ -63,7 +63,7 @@ fn on_sigaction(bodies: &mut Bodies, call: &PendingCall) -> Verdict {
                 return Verdict::ThreadLost;
             }
             wait_until_asleep(thread.outer_tid);
-            thread.signals.old_sigtrap_action_at = Some(RemoteAddr::new(former_at));
+            thread.signals.old_sigtrap_action_ptr = Some(RemoteAddr::new(former_at));
         }
         if let Some(action) = action {
             process.ignored_sigtrap = Some(action).filter(SignalAction::is_ignored);
@@ -77,7 +77,7 @@ fn send_action_home(bodies: &mut Bodies, tid: HomePid, args: &[u64; 6]) -> Optio
     let is_valid = signal::is_catchable(low_i32(args[0])) && args[3] == 8;
     let process = bodies.process_of(tid).filter(|_| args[1] != 0 && is_valid)?;
     let mut raw = [0; 32];
-    MemoryView::new(process).read(RemoteAddr::new(args[1]), &mut raw).ok()?;
+    BodyMemory::new(process).read(RemoteAddr::new(args[1]), &mut raw).ok()?;
     let action = SignalAction::from_bytes(&raw);
     bodies.outbox.send(tid, FromBody::SignalAction(low_i32(args[0]), action));
     if action.is_ignored() {
@@ -95,7 +95,7 @@ fn on_sigprocmask(bodies: &mut Bodies, call: &mut PendingCall) -> Verdict {
     if set == 0 || !is_valid {
         return Verdict::RunLocally;
     }
-    let Some([given]) = read_words::<1>(&MemoryView::new(process), set) else { return Verdict::RunLocally };
+    let Some([given]) = read_words::<1>(&BodyMemory::new(process), set) else { return Verdict::RunLocally };
     let Some(thread) = bodies.threads.get(&call.tid) else { return Verdict::ThreadLost };
     let blocked = signal_sets(thread.outer_tid).blocked;
     let wanted = match low_i32(how) {
@@ -103,15 +103,15 @@ fn on_sigprocmask(bodies: &mut Bodies, call: &mut PendingCall) -> Verdict {
         libc::SIG_UNBLOCK => blocked & !given,
         _ => given,
     };
-    let sent = thread.signals.sent_mask.unwrap_or(blocked) | thread.signals.blocked_at_home;
+    let sent = thread.signals.home_mask.unwrap_or(blocked) | thread.signals.blocked_at_home;
     if wanted == blocked && wanted == sent {
         return Verdict::RunLocally;
     }
-    mirror_mask(bodies, call.tid, wanted);
+    sync_mask_to_home(bodies, call.tid, wanted);
     if (blocked | sent) & !wanted == 0 {
         return Verdict::RunLocally;
     }
     request_pending_signals(bodies, call.tid);
-    call.kind = CallWait::HeldByHandler(Box::new(AwaitingSignals));
-    Verdict::Wait
+    call.wait_state = CallWait::HeldByHandler(Box::new(AwaitingSignals));
+    Verdict::StayBlocked
 }

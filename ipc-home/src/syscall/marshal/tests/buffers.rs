@@ -241,7 +241,10 @@ fn unknown_ioctls_use_their_encoded_size_and_direction() {
     for unsupported_command in [0x7a01, 0xc020_660b, 0x4004_ae01] {
         let args = [0, unsupported_command, arg, 0, 0, 0];
         let refused = gather(16, &args, &body).unwrap_err();
-        assert!(matches!(refused, GatherError::Refused(libc::ENOTTY | libc::EOPNOTSUPP)), "{refused:?}");
+        assert!(
+            matches!(refused, GatherError::RefusedWithErrno(libc::ENOTTY | libc::EOPNOTSUPP)),
+            "{refused:?}"
+        );
     }
 }
 

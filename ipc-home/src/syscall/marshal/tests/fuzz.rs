@@ -22,32 +22,32 @@ pub(super) struct FuzzMemory {
 const BASE: u64 = 0x1_0000;
 
 impl FuzzMemory {
-    fn range(&self, addr: RemoteAddr, len: usize) -> Result<std::ops::Range<usize>, Fault> {
+    fn range(&self, addr: RemoteAddr, len: usize) -> Result<std::ops::Range<usize>, MemFault> {
         let start = addr
             .get()
             .checked_sub(BASE)
             .and_then(|start| usize::try_from(start).ok())
-            .ok_or(Fault { addr })?;
+            .ok_or(MemFault { addr })?;
         let end = start.checked_add(len).filter(|end| *end <= self.bytes.borrow().len());
-        end.map(|end| start..end).ok_or(Fault { addr })
+        end.map(|end| start..end).ok_or(MemFault { addr })
     }
 }
 
 impl Memory for FuzzMemory {
-    fn read(&self, addr: RemoteAddr, buf: &mut [u8]) -> Result<(), Fault> {
+    fn read(&self, addr: RemoteAddr, buf: &mut [u8]) -> Result<(), MemFault> {
         let range = self.range(addr, buf.len())?;
         buf.copy_from_slice(&self.bytes.borrow()[range]);
         Ok(())
     }
 
-    fn write(&self, addr: RemoteAddr, data: &[u8]) -> Result<(), Fault> {
+    fn write(&self, addr: RemoteAddr, data: &[u8]) -> Result<(), MemFault> {
         let range = self.range(addr, data.len())?;
         self.written.set(self.written.get() + data.len());
         self.bytes.borrow_mut()[range].copy_from_slice(data);
         Ok(())
     }
 
-    fn writable_len(&self, addr: RemoteAddr, len: u64) -> Result<u64, Fault> {
+    fn writable_len(&self, addr: RemoteAddr, len: u64) -> Result<u64, MemFault> {
         let end = BASE + self.bytes.borrow().len() as u64;
         Ok(if addr.get() < BASE { 0 } else { end.saturating_sub(addr.get()).min(len) })
     }
@@ -158,7 +158,7 @@ fn fuzz_call_arguments_and_replies() {
         assert!(applied == result || applied == -i64::from(libc::EFAULT));
         assert!(body.written.get() <= 2 * SLOT_BYTES as usize);
         if let Some(split) = plan.split {
-            let _ = [FileClass::Regular, FileClass::Stream].map(|file| split.next_step(result, file));
+            let _ = [FileClass::Regular, FileClass::StreamSocket].map(|file| split.next_step(result, file));
         }
         Outcome::accepted(&(crate::syscall::name(nr).len(), kinds, hostile.is_ok(), applied == result))
     });
@@ -200,12 +200,12 @@ fn fuzz_guest_requests() {
         let collected = placed.collect_outputs(i64::from_le_bytes(*result), |offset, part| {
             reads += 1;
             assert!(offset as usize + part.len() <= SLOT_BYTES as usize, "collect read outside the slot");
-            let _ = placed.mirrored_buffer.and_then(|anchor| anchor.program_address(offset, part.len()));
+            let _ = placed.restart_buffer.and_then(|anchor| anchor.program_address(offset, part.len()));
             part.fill(*noise);
             Ok::<(), std::convert::Infallible>(())
         });
         assert!(collected.unwrap().len() <= SLOT_BYTES as usize + 4 * 8192);
-        Outcome::accepted(&(placed.mirrored_buffer.is_some(), vec![Some(()); reads.min(6)]))
+        Outcome::accepted(&(placed.restart_buffer.is_some(), vec![Some(()); reads.min(6)]))
     });
 }
 
@@ -215,18 +215,18 @@ fn fuzz_thread_messages() {
         let plan = gather(7, &[BASE + 256, 2, 100, 0, 0, 0], &fuzz_memory(&memory())).unwrap();
         let action = migration::travel::image::SignalAction { handler: 0x5555, ..Default::default() };
         let from = [
-            FromBody::Attach { pid: HomePid::new(7), tid: HomePid::new(8), epoch: transport::Epoch(3) },
+            FromBody::AttachThread { pid: HomePid::new(7), tid: HomePid::new(8), epoch: transport::Epoch(3) },
             FromBody::Call { seq: 1, request: plan.request.clone(), attempt: CallAttempt::Retry },
             FromBody::MapFile { seq: 2, args: [0x7f00, 4096, 1, 18, 3, 0] },
-            FromBody::Spawn { seq: 3, flags: 0x1200_0000, exit_signal: 17 },
+            FromBody::CloneTask { seq: 3, flags: 0x1200_0000, exit_signal: 17 },
             FromBody::Exec { seq: 4, request: plan.request },
             FromBody::SignalMask(u64::MAX),
             FromBody::SignalAction(10, action),
             FromBody::ProcessExit(-1),
-            FromBody::FinishPending { seq: 5 },
+            FromBody::FinishPendingCall { seq: 5 },
         ];
         let to = [
-            ToBody::Return { seq: 1, result: -516, file: FileClass::Stream },
+            ToBody::CallResult { seq: 1, result: -516, file: FileClass::StreamSocket },
             ToBody::Signal { number: 1, info: vec![1; 128] },
             ToBody::Stop,
         ];

@@ -4,15 +4,15 @@ use proptest::prelude::*;
 use super::*;
 use crate::syscall::table::NR_END;
 
-fn request(outputs: Vec<Output>, fixups: Vec<Fixup>) -> Request {
-    Request { nr: 0, args: [0; 6], fixups, slot_bytes: 4096, outputs, mirrored_buffer: None }
+fn request(outputs: Vec<OutputBuf>, fixups: Vec<Fixup>) -> Request {
+    Request { nr: 0, args: [0; 6], fixups, slot_bytes: 4096, outputs, restart_buffer: None }
 }
 
-fn output(offset: u32, capacity: u32) -> Output {
-    Output { offset, capacity, length: OutputLength::Whole, when: OutputCondition::Always }
+fn output(offset: u32, capacity: u32) -> OutputBuf {
+    OutputBuf { offset, capacity, length: OutputLength::Whole, sent_when: OutputCondition::Always }
 }
 
-fn refusal(request: Request) -> BadRequest {
+fn refusal(request: Request) -> BadCallRequest {
     relocate(request, &[0; 64], RemoteAddr::new(SLOT_BASE), SLOT_BYTES).unwrap_err()
 }
 
@@ -22,18 +22,18 @@ fn calls_that_stay_at_the_guest_are_not_executed_at_home() {
         [(101, 0), (317, 0), (9, 0), (56, 0), (202, 0), (157, 22), (500, 0), (321, 0), (15, 0)]
     {
         let refused = Request { nr, args: [first_arg, 0, 0, 0, 0, 0], ..request(vec![], vec![]) };
-        assert_eq!(refusal(refused), BadRequest::NotForwarded(nr));
+        assert_eq!(refusal(refused), BadCallRequest::NotForwarded(nr));
     }
 }
 
 #[test]
 fn pointers_stay_in_the_slot() {
-    let fixup = |place, target| request(vec![], vec![Fixup { place, target }]);
+    let fixup = |place, points_to| request(vec![], vec![Fixup { place, points_to }]);
     assert!(
         relocate(fixup(PointerSite::InputOffset(56), 4096), &[0; 64], RemoteAddr::new(SLOT_BASE), SLOT_BYTES)
             .is_ok()
     );
-    let outside = BadRequest::FixupOutsideSlot(0);
+    let outside = BadCallRequest::FixupOutsideSlot(0);
     for place in [
         PointerSite::InputOffset(57),
         PointerSite::InputOffset(u32::MAX),
@@ -47,22 +47,22 @@ fn pointers_stay_in_the_slot() {
 
 #[test]
 fn outputs_stay_in_the_slot_and_within_its_size() {
-    let outside = |index| BadRequest::OutputOutsideSlot(index);
+    let outside = |index| BadCallRequest::OutputOutsideSlot(index);
     assert_eq!(refusal(request(vec![output(4000, 97)], vec![])), outside(0));
     assert_eq!(refusal(request(vec![output(u32::MAX, 2)], vec![])), outside(0));
     assert_eq!(refusal(request(vec![output(0, 4096), output(0, 1)], vec![])), outside(1));
-    let cell = Output { length: OutputLength::LengthField { offset: 4093 }, ..output(0, 8) };
+    let cell = OutputBuf { length: OutputLength::LengthField { offset: 4093 }, ..output(0, 8) };
     assert_eq!(refusal(request(vec![cell], vec![])), outside(0));
 }
 
 #[test]
 fn sizes_are_bounded() {
     let large = Request { slot_bytes: SLOT_BYTES + 1, ..request(vec![], vec![]) };
-    assert!(matches!(refusal(large), BadRequest::SlotTooSmall { .. }));
+    assert!(matches!(refusal(large), BadCallRequest::SlotTooSmall { .. }));
     let small = Request { slot_bytes: 63, ..request(vec![], vec![]) };
-    assert_eq!(refusal(small), BadRequest::InputTooLong { len: 64, declared: 63 });
+    assert_eq!(refusal(small), BadCallRequest::InputTooLong { len: 64, declared: 63 });
     let many = request(vec![output(0, 0); 8193], vec![]);
-    assert_eq!(refusal(many), BadRequest::TooManyEntries(8193));
+    assert_eq!(refusal(many), BadCallRequest::TooManyEntries(8193));
 }
 
 #[test]
@@ -106,7 +106,7 @@ fn number() -> impl Strategy<Value = u32> {
     prop_oneof![0..5000u32, any::<u32>()]
 }
 
-fn any_output() -> impl Strategy<Value = Output> {
+fn any_output() -> impl Strategy<Value = OutputBuf> {
     let filled = prop_oneof![
         Just(OutputLength::Whole),
         (number(), number()).prop_map(|(unit, plus)| OutputLength::FromResult { unit, plus }),
@@ -118,11 +118,11 @@ fn any_output() -> impl Strategy<Value = Output> {
         Just(OutputCondition::Always),
         any::<u32>().prop_map(OutputCondition::ResultAbove)
     ];
-    (number(), number(), filled, when).prop_map(|(offset, capacity, filled, when)| Output {
+    (number(), number(), filled, when).prop_map(|(offset, capacity, filled, when)| OutputBuf {
         offset,
         capacity,
         length: filled,
-        when,
+        sent_when: when,
     })
 }
 
@@ -164,8 +164,8 @@ proptest! {
         image_len in 0..6000usize,
         result in any::<i64>(),
     ) {
-        let fixups = fixups.into_iter().map(|(place, target)| Fixup { place, target }).collect();
-        let request = Request { nr, args: [1; 6], fixups, slot_bytes, outputs, mirrored_buffer: None };
+        let fixups = fixups.into_iter().map(|(place, points_to)| Fixup { place, points_to }).collect();
+        let request = Request { nr, args: [1; 6], fixups, slot_bytes, outputs, restart_buffer: None };
         if let Ok(placed) = relocate(request, &vec![0; image_len], RemoteAddr::new(SLOT_BASE), 4096) {
             prop_assert!(placed.input.len() <= 4096);
             let reply = placed.collect_outputs(result, |offset, buf: &mut [u8]| {

@@ -16,9 +16,9 @@ fn run_split_call(nr: i64, args: [u64; 6], body: &Body, file: FileClass, limit: 
             moved += len;
             if len == 0 { -i64::from(libc::ENOSPC) } else { len.cast_signed() }
         });
-        match split.map_or(NextStep::Done(result), |split| split.next_step(result, file)) {
-            NextStep::Done(result) => return (result, seen),
-            NextStep::ContinueAt(next) => from = next,
+        match split.map_or(AfterPiece::Done(result), |split| split.next_step(result, file)) {
+            AfterPiece::Done(result) => return (result, seen),
+            AfterPiece::ContinueAt(next) => from = next,
         }
     }
 }
@@ -60,7 +60,7 @@ fn read_continues_only_if_it_cannot_block() {
     let args = [0, BODY_BASE, LARGE_BYTES as u64, 0, 0, 0];
     let read = |file| run_split_call(libc::SYS_read, args, &body, file, u64::MAX).0;
     assert_eq!(read(FileClass::Regular), LARGE_BYTES as i64);
-    assert_eq!(read(FileClass::Stream), 262_144);
+    assert_eq!(read(FileClass::StreamSocket), 262_144);
     assert_eq!(read(FileClass::Other), 262_144);
 }
 
@@ -69,17 +69,17 @@ fn a_large_message_is_split_on_streams_only() {
     let body = Body::new();
     let args = [3, BODY_BASE, LARGE_BYTES as u64, 0, 0, 0];
     let split = gather(44, &args, &body).unwrap().split.unwrap();
-    assert_eq!(split.kind, crate::syscall::marshal::SplitKind::Send);
+    assert_eq!(split.kind, crate::syscall::marshal::PiecewiseKind::Send);
     assert_eq!(
-        run_split_call(libc::SYS_sendto, args, &body, FileClass::Stream, u64::MAX).0,
+        run_split_call(libc::SYS_sendto, args, &body, FileClass::StreamSocket, u64::MAX).0,
         LARGE_BYTES as i64
     );
     let wait_all = [3, BODY_BASE, LARGE_BYTES as u64, 0x100, 0, 0];
     assert_eq!(
-        run_split_call(libc::SYS_recvfrom, wait_all, &body, FileClass::Stream, u64::MAX).0,
+        run_split_call(libc::SYS_recvfrom, wait_all, &body, FileClass::StreamSocket, u64::MAX).0,
         LARGE_BYTES as i64
     );
-    assert_eq!(run_split_call(libc::SYS_recvfrom, args, &body, FileClass::Stream, u64::MAX).0, 262_144);
+    assert_eq!(run_split_call(libc::SYS_recvfrom, args, &body, FileClass::StreamSocket, u64::MAX).0, 262_144);
 }
 
 #[test]

@@ -30,7 +30,7 @@ fn valid() -> Vec<(&'static str, Vec<u8>)> {
     let frames = [
         (
             "batch",
-            MemoryMessage::Batch {
+            MemoryMessage::PageBatch {
                 transfer: 1,
                 pid: HomePid::new(77),
                 runs,
@@ -41,8 +41,8 @@ fn valid() -> Vec<(&'static str, Vec<u8>)> {
             packed,
         ),
         ("layout", MemoryMessage::Layout { transfer: 1, pid: HomePid::new(77), plan }, Vec::new()),
-        ("mark", MemoryMessage::Mark { transfer: 1, number: 2 }, Vec::new()),
-        ("complete", MemoryMessage::Complete { transfer: 1, number: 3 }, Vec::new()),
+        ("mark", MemoryMessage::Barrier { transfer: 1, number: 2 }, Vec::new()),
+        ("complete", MemoryMessage::FinalBarrier { transfer: 1, number: 3 }, Vec::new()),
     ];
     let inputs = frames.map(|(name, frame, tail)| {
         let header = encoded(&frame).unwrap();
@@ -65,7 +65,7 @@ fn fuzz_memory_frames() {
             Ok(frame) => frame,
             Err(error) => return Outcome::refused(&error),
         };
-        let MemoryMessage::Batch { pid, runs, unpacked_bytes, digest, .. } = &frame else {
+        let MemoryMessage::PageBatch { pid, runs, unpacked_bytes, digest, .. } = &frame else {
             return Outcome::accepted(&frame);
         };
         if !is_valid_batch(runs) {

@@ -46,7 +46,7 @@ fn capacity_if_default_options(socket: &OwnedFd) -> Option<Capacity> {
 }
 
 fn socket_capacity(socket: &OwnedFd) -> Option<Capacity> {
-    let size = socket_send_buffer_size(socket).ok().filter(|size| can_refill_socket(*size))?;
+    let size = socket_send_buffer_size(socket).ok().filter(|size| can_restore_unread(*size))?;
     match socket_type(socket).ok()? {
         SocketType::STREAM => Some(Capacity::Stream(size)),
         SocketType::SEQPACKET => Some(Capacity::Packets(size)),
@@ -56,7 +56,7 @@ fn socket_capacity(socket: &OwnedFd) -> Option<Capacity> {
 
 /// Returns whether a direct channel's unread bytes could be written back to a socket with this send buffer size. That
 /// may need twice the buffer, and even root has limits in a container.
-fn can_refill_socket(size: usize) -> bool {
+fn can_restore_unread(size: usize) -> bool {
     let Ok((trial, _peer)) = fds::socket_pair() else { return false };
     set_send_buffer(&trial, 2 * size).is_ok()
         && socket_send_buffer_size(&trial) == Ok(2 * size)
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn queue_holds_at_least_as_much_as_the_kernel_and_can_be_restored() {
-        if !can_refill_socket(212_992) {
+        if !can_restore_unread(212_992) {
             return println!("skipped: this test needs root");
         }
         for kind in [SocketType::STREAM, SocketType::SEQPACKET] {

@@ -14,7 +14,7 @@ use std::os::fd::OwnedFd;
 use std::rc::Rc;
 
 use handoff::Incarnation;
-use ipc_home::channels::protocol::{ChannelId, ChannelReport, Descriptor, EpollWatch, PartnerMessage};
+use ipc_home::channels::protocol::{ChannelId, ChannelReport, EpollWatch, PartnerMessage, ProcessFd};
 use ipc_home::channels::{Channels, Offload, OffloadAction, OffloadEvent, partner};
 use machine::config::LOST_EXTENSION;
 use rustix::event::{Timespec, epoll};
@@ -33,10 +33,10 @@ use super::event_loop::EventSender;
 use super::events::Event;
 use super::guests::Guests;
 use super::identity::WardenContext;
-use super::program::PendingPrograms;
+use super::program::PendingExecs;
 use super::replies::STEP_TIMEOUT;
 use crate::messages::ToGuest;
-use crate::readiness::{DrainState, watch};
+use crate::readiness::{DrainState, watch_readable};
 
 pub(super) enum ChannelEvent {
     /// The home warden with this PID has connected, to set up a direct channel with this family.
@@ -51,7 +51,7 @@ pub(super) enum ChannelEvent {
 }
 
 /// The ends of pipes and sockets that this family has offloaded to direct channels.
-pub(super) struct Offloads {
+pub(super) struct OffloadedEnds {
     context: Rc<WardenContext>,
     events: EventSender,
     last_channel_id: ChannelId,
@@ -73,19 +73,19 @@ struct OffloadedEnd {
     partner_warden_pid: u32,
     to_partner: mpsc::UnboundedSender<PartnerMessage>,
     /// A descriptor that refers to this end of the pipe or socket, and its inode.
-    descriptor: Option<(Descriptor, u64)>,
+    descriptor: Option<(ProcessFd, u64)>,
     candidate: Option<OffloadCandidate>,
     kernel_object: Option<HeldPipeOrSocket>,
     served_calls: u64,
     /// The pending actions of this end's offload state machine. They stay queued, in order, while the fallback [waits
     /// for other writers of the pipe](outsiders).
     pending_actions: VecDeque<OffloadAction>,
-    outsiders: OutsideWriterWait,
+    writer_wait: OutsideWriterWait,
 }
 
-impl Offloads {
-    pub(super) fn new(context: Rc<WardenContext>, events: EventSender) -> Offloads {
-        Offloads {
+impl OffloadedEnds {
+    pub(super) fn new(context: Rc<WardenContext>, events: EventSender) -> OffloadedEnds {
+        OffloadedEnds {
             context,
             events,
             last_channel_id: 0,
@@ -106,7 +106,7 @@ impl Offloads {
         partner::listen(self.context.settings.node_id, move |stream, pid| {
             drop(connection_events.send(Event::DirectChannel(ChannelEvent::Connected(stream, pid))))
         })?;
-        watch(&fallback_epoll, move |_| {
+        watch_readable(&fallback_epoll, move |_| {
             drop(events.send(Event::DirectChannel(ChannelEvent::FallbackTriggered)));
             DrainState::Drained
         })?;
@@ -120,7 +120,7 @@ impl Offloads {
         event: ChannelEvent,
         target: Option<Incarnation>,
         guests: &Guests,
-        programs: &PendingPrograms,
+        programs: &PendingExecs,
     ) {
         match event {
             ChannelEvent::Connected(stream, warden) => drop(self.begin_offload(stream, warden, target)),
@@ -137,7 +137,7 @@ impl Offloads {
             ChannelEvent::FallbackTriggered => drop(self.poll_fallbacks(guests)),
             ChannelEvent::OutsideWaitEnded(channel, outsiders) => {
                 if let Some(end) = self.ends.remove(&channel) {
-                    self.run_offload_actions(channel, OffloadedEnd { outsiders, ..end }, guests);
+                    self.run_offload_actions(channel, OffloadedEnd { writer_wait: outsiders, ..end }, guests);
                 }
             }
         }
@@ -153,7 +153,7 @@ impl Offloads {
         guests: &Guests,
     ) {
         let Some(end) = self.ends.get_mut(&channel).filter(|end| end.guest == guest) else { return };
-        if let ChannelReport::Remainder { calls, .. } = report {
+        if let ChannelReport::FallbackContent { calls, .. } = report {
             end.served_calls = calls;
         }
         self.step_offload(channel, OffloadEvent::FromGuest(Some(report)), guests);
@@ -169,7 +169,7 @@ impl Offloads {
     /// Starts the fallback of any channel that a new descriptor of the family refers to, and returns those channels.
     pub(super) fn fall_back_for_descriptor(
         &mut self,
-        descriptor: Descriptor,
+        descriptor: ProcessFd,
         guests: &Guests,
     ) -> Vec<ChannelId> {
         let open = if self.ends.is_empty() { None } else { fd_target(descriptor) };
@@ -222,9 +222,9 @@ impl Offloads {
                     drop(guests.send(end.guest, ToGuest::DirectChannel(channel, command)))
                 }
                 OffloadAction::ToOtherHome(message) => drop(end.to_partner.send(message)),
-                OffloadAction::Drain => self.awaiting_scan.push(channel),
-                OffloadAction::Restore(bytes, watches) => self.restore_unread(&mut end, bytes, &watches),
-                OffloadAction::Forget => {
+                OffloadAction::DrainKernelBuffer => self.awaiting_scan.push(channel),
+                OffloadAction::RestoreEnd(bytes, watches) => self.restore_unread(&mut end, bytes, &watches),
+                OffloadAction::DropState => {
                     tracing::debug!(channel, end.served_calls, "a direct channel was closed");
                     if let Some(candidate) = &end.candidate {
                         self.requests.record_served_calls(candidate.this_end, end.served_calls);
@@ -240,7 +240,7 @@ impl Offloads {
     /// killed.
     fn restore_unread(&self, end: &mut OffloadedEnd, bytes: Vec<u8>, watches: &[EpollWatch]) {
         let Some(object) = end.kernel_object.take() else { return };
-        if let Err(error) = object.restore(bytes, watches, end.outsiders) {
+        if let Err(error) = object.restore_unread(bytes, watches, end.writer_wait) {
             tracing::error!(%error, "cannot restore the unread data of a direct channel");
             let what = "killed, because a direct channel's unread data could not be restored at home";
             self.context.write_report_file(LOST_EXTENSION, &format!("{what}: {error}"));

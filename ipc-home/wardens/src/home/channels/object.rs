@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
-use ipc_home::channels::protocol::{ChannelId, Descriptor, EpollWatch};
+use ipc_home::channels::protocol::{ChannelId, EpollWatch, ProcessFd};
 use ipc_home::channels::queue::Capacity;
 use machine::sockets::FdTarget;
 use machine::sys::epoll::edit_entry_for_fd_number;
@@ -85,14 +85,14 @@ impl HeldPipeOrSocket {
     ///
     /// # Errors
     /// Returns the kernel's error. The processes that hold the end must not continue in that case.
-    pub(super) fn restore(
+    pub(super) fn restore_unread(
         &self,
         mut bytes: Vec<u8>,
         watches: &[EpollWatch],
         outsiders: OutsideWriterWait,
     ) -> io::Result<()> {
         let capacity = self.candidate.config.inbound;
-        if outsiders == OutsideWriterWait::Closed && self.has_outside_writes() {
+        if outsiders == OutsideWriterWait::WritersClosed && self.has_outside_writes() {
             bytes.extend(kinds::drain_unread(&self.read_fd, capacity));
         }
         kinds::restore_unread(&self.write_fd, capacity, &bytes)?;
@@ -108,7 +108,7 @@ impl HeldPipeOrSocket {
 
     fn restore_watches(&self, watches: &[EpollWatch]) -> io::Result<()> {
         for watch in watches {
-            let watched = Descriptor { fd: watch.fd, ..watch.epoll };
+            let watched = ProcessFd { fd: watch.fd, ..watch.epoll };
             let is_held = self.candidate.holders().any(|holder| *holder == watched);
             if is_held && self.candidate.config.epolls.contains(&watch.epoll) {
                 self.update_epoll_watch(watch, Some((watch.events.into(), watch.data)))?;
@@ -138,6 +138,6 @@ impl HeldPipeOrSocket {
     }
 }
 
-fn descriptor_in_warden(file: &OwnedFd) -> Descriptor {
-    Descriptor { pid: std::process::id(), fd: file.as_raw_fd() }
+fn descriptor_in_warden(file: &OwnedFd) -> ProcessFd {
+    ProcessFd { pid: std::process::id(), fd: file.as_raw_fd() }
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use handoff::Incarnation;
-use ipc_home::channels::protocol::{ChannelId, Descriptor, OtherEnd, PartnerMessage};
+use ipc_home::channels::protocol::{ChannelId, OtherEnd, PartnerMessage, ProcessFd};
 use ipc_home::channels::{Channels, Offload, OffloadEvent, partner};
 use machine::pid::LocalPid;
 use machine::sockets::FdTarget;
@@ -14,26 +14,26 @@ use tokio::net::UnixStream;
 
 use super::object::HeldPipeOrSocket;
 use super::scan::{DescriptorScan, OffloadCandidate, fd_target};
-use super::{ChannelEvent, OffloadedEnd, Offloads};
+use super::{ChannelEvent, OffloadedEnd, OffloadedEnds};
 use crate::home::events::Event;
 use crate::home::guests::Guests;
-use crate::home::program::PendingPrograms;
+use crate::home::program::PendingExecs;
 
 /// A completed scan of the descriptors in `/proc`, with the requests and channels that were waiting for it when it
 /// started.
 pub(in crate::home) struct ScanResult {
     scan: DescriptorScan,
     duration: Duration,
-    requests: BTreeSet<Descriptor>,
+    requests: BTreeSet<ProcessFd>,
     channels: Vec<ChannelId>,
 }
 
-impl Offloads {
+impl OffloadedEnds {
     fn accepts_more_ends(&self) -> bool {
         self.fallback_epoll.is_some() && self.ends.len() < Channels::CHANNELS_MAX && !self.is_shutting_down
     }
 
-    pub(in crate::home) fn on_request(&mut self, descriptor: Descriptor, target: Option<Incarnation>) {
+    pub(in crate::home) fn on_request(&mut self, descriptor: ProcessFd, target: Option<Incarnation>) {
         if target.is_some() && self.accepts_more_ends() {
             self.requests.add(descriptor);
             self.scan_if_due();
@@ -62,7 +62,7 @@ impl Offloads {
             kernel_object: None,
             served_calls: 0,
             pending_actions: VecDeque::new(),
-            outsiders: super::OutsideWriterWait::Unchecked,
+            writer_wait: super::OutsideWriterWait::Unchecked,
         };
         self.ends.insert(channel, end);
         Some(channel)
@@ -91,14 +91,14 @@ impl Offloads {
         ScanResult { scan, duration, requests, channels }: &ScanResult,
         target: Option<Incarnation>,
         guests: &Guests,
-        programs: &PendingPrograms,
+        programs: &PendingExecs,
     ) {
         self.is_scanning = false;
         for channel in channels {
             let event = self.offer_or_drain_end(scan, *channel, guests, programs);
             self.step_offload(*channel, event.unwrap_or(OffloadEvent::FallBack), guests);
         }
-        let grant = |descriptor: &Descriptor| self.grant_offload_request(scan, *descriptor, target, guests);
+        let grant = |descriptor: &ProcessFd| self.grant_offload_request(scan, *descriptor, target, guests);
         let granted = requests.iter().filter_map(grant).count();
         if channels.is_empty() {
             self.requests.delay_next_scan(*duration, granted > 0);
@@ -108,7 +108,7 @@ impl Offloads {
     fn grant_offload_request(
         &mut self,
         scan: &DescriptorScan,
-        descriptor: Descriptor,
+        descriptor: ProcessFd,
         target: Option<Incarnation>,
         guests: &Guests,
     ) -> Option<()> {
@@ -138,7 +138,7 @@ impl Offloads {
     fn offer_end(
         &mut self,
         channel: ChannelId,
-        descriptor: Descriptor,
+        descriptor: ProcessFd,
         candidate: OffloadCandidate,
         guests: &Guests,
     ) -> Option<OffloadEvent> {
@@ -163,7 +163,7 @@ impl Offloads {
         scan: &DescriptorScan,
         channel: ChannelId,
         guests: &Guests,
-        programs: &PendingPrograms,
+        programs: &PendingExecs,
     ) -> Option<OffloadEvent> {
         let end = self.ends.get_mut(&channel)?;
         let (descriptor, inode) = end.descriptor?;
@@ -183,7 +183,7 @@ impl Offloads {
                 let bytes = object.drain(&watches)?;
                 tracing::debug!(channel, ?descriptor, "offloaded a pipe or socket end to a direct channel");
                 end.kernel_object = Some(object);
-                Some(OffloadEvent::Drained(bytes, watches))
+                Some(OffloadEvent::KernelDrained(bytes, watches))
             }
             Some(_) => None,
         }

@@ -8,12 +8,12 @@
 use std::time::Duration;
 
 use ipc_home::channels::OffloadAction;
-use ipc_home::channels::protocol::{ChannelId, Descriptor};
+use ipc_home::channels::protocol::{ChannelId, ProcessFd};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::scan::{DescriptorScan, OffloadCandidate, fd_target};
-use super::{ChannelEvent, OffloadedEnd, Offloads};
+use super::{ChannelEvent, OffloadedEnd, OffloadedEnds};
 use crate::home::events::Event;
 
 /// The state of a fallback's wait for outside writers to close an offloaded pipe. Outside writers are processes that
@@ -22,17 +22,17 @@ use crate::home::events::Event;
 pub(in crate::home) enum OutsideWriterWait {
     #[default]
     Unchecked,
-    Awaited,
-    Closed,
+    Waiting,
+    WritersClosed,
     StillOpen,
 }
 
-impl Offloads {
+impl OffloadedEnds {
     /// Returns whether the fallback of a direct channel has to wait for third processes to close the pipe. If so,
     /// [`ChannelEvent::OutsideWaitEnded`] ends the wait.
     pub(super) fn awaits_outside_writers(&self, channel: ChannelId, end: &mut OffloadedEnd) -> bool {
-        if let (OutsideWriterWait::Unchecked, Some(OffloadAction::Restore(bytes, _)), Some(object)) =
-            (end.outsiders, end.pending_actions.front(), &end.kernel_object)
+        if let (OutsideWriterWait::Unchecked, Some(OffloadAction::RestoreEnd(bytes, _)), Some(object)) =
+            (end.writer_wait, end.pending_actions.front(), &end.kernel_object)
             && !bytes.is_empty()
             && object.has_outside_writes()
         {
@@ -41,9 +41,9 @@ impl Offloads {
                 let outsiders = wait_until_closed(&candidate).await;
                 drop(events.send(Event::DirectChannel(ChannelEvent::OutsideWaitEnded(channel, outsiders))));
             });
-            end.outsiders = OutsideWriterWait::Awaited;
+            end.writer_wait = OutsideWriterWait::Waiting;
         }
-        end.outsiders == OutsideWriterWait::Awaited
+        end.writer_wait == OutsideWriterWait::Waiting
     }
 }
 
@@ -53,7 +53,7 @@ async fn wait_until_closed(candidate: &OffloadCandidate) -> OutsideWriterWait {
     // Only a scan that finds nobody counts, because an outsider may pass its descriptor on before closing it.
     while let Some(outsiders) = find_outside_writers(candidate).await {
         if outsiders.is_empty() {
-            return OutsideWriterWait::Closed;
+            return OutsideWriterWait::WritersClosed;
         }
         let is_open = || outsiders.iter().any(|file| fd_target(*file) == Some(candidate.other_end));
         // The kernel reports the closing of the last writer only, and the warden is one.
@@ -70,7 +70,7 @@ async fn wait_until_closed(candidate: &OffloadCandidate) -> OutsideWriterWait {
 
 /// Returns the descriptors for the pipe's other end that were opened after this end was offloaded. The scan of `/proc`
 /// takes as long as other users make it, so it runs on another thread, and for one end at a time.
-async fn find_outside_writers(candidate: &OffloadCandidate) -> Option<Vec<Descriptor>> {
+async fn find_outside_writers(candidate: &OffloadCandidate) -> Option<Vec<ProcessFd>> {
     static PROC_SCAN_LOCK: Mutex<()> = Mutex::const_new(());
     let _scanning = PROC_SCAN_LOCK.lock().await;
     let scan = tokio::task::spawn_blocking(DescriptorScan::read_proc).await.ok()?;

@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use ipc_home::channels::Channels;
 use ipc_home::channels::partner::tracer_pid;
-use ipc_home::channels::protocol::Descriptor;
+use ipc_home::channels::protocol::ProcessFd;
 use machine::sockets::FdTarget;
 
 use super::scan::{fd_target, opposite_end};
 
 #[derive(Debug, Default)]
 pub(super) struct ChannelRequests {
-    queued: BTreeSet<Descriptor>,
+    queued: BTreeSet<ProcessFd>,
     next_scan_at: Option<Instant>,
     failures: BTreeMap<FdTarget, OffloadFailure>,
 }
@@ -21,7 +21,7 @@ pub(super) struct ChannelRequests {
 #[derive(Debug)]
 enum OffloadFailure {
     /// A process at home holds the pipe or socket. Retrying is pointless while it keeps this descriptor.
-    HeldAtHome(Descriptor, FdTarget),
+    HeldAtHome(ProcessFd, FdTarget),
     /// The last attempt to offload the end failed or served too few calls. Holds its time and the backoff before the
     /// next one.
     Backoff(Instant, Duration),
@@ -30,7 +30,7 @@ enum OffloadFailure {
 impl ChannelRequests {
     /// Queues a request for a direct channel, unless an earlier failure shows that it would fail too. For a pipe, only
     /// the reader's request counts.
-    pub(super) fn add(&mut self, descriptor: Descriptor) {
+    pub(super) fn add(&mut self, descriptor: ProcessFd) {
         let Some(open) = fd_target(descriptor) else { return };
         let is_hopeless = self.failures.get(&open).is_some_and(|failure| match *failure {
             OffloadFailure::HeldAtHome(holder, held) => {
@@ -48,7 +48,7 @@ impl ChannelRequests {
     }
 
     /// Takes the queued requests for direct channels if a scan of `/proc` is due, or if one is starting anyway.
-    pub(super) fn take_due(&mut self, is_scan_starting: bool) -> BTreeSet<Descriptor> {
+    pub(super) fn take_due(&mut self, is_scan_starting: bool) -> BTreeSet<ProcessFd> {
         let is_due = is_scan_starting || self.next_scan_at.is_none_or(|time| time <= Instant::now());
         if is_due { std::mem::take(&mut self.queued) } else { BTreeSet::new() }
     }
@@ -59,13 +59,13 @@ impl ChannelRequests {
         self.next_scan_at = Some(Instant::now() + duration * if was_useful { 5 } else { 50 });
     }
 
-    pub(super) fn record_failure(&mut self, open: FdTarget, local_holder: Option<(Descriptor, FdTarget)>) {
+    pub(super) fn record_failure(&mut self, open: FdTarget, local_holder: Option<(ProcessFd, FdTarget)>) {
         let failure = match (local_holder, self.failures.get(&open)) {
             (Some((holder, held)), _) => OffloadFailure::HeldAtHome(holder, held),
             (None, Some(OffloadFailure::Backoff(_, pause))) => {
-                OffloadFailure::Backoff(Instant::now(), BACKOFF_MAX.min(*pause * 2))
+                OffloadFailure::Backoff(Instant::now(), OFFLOAD_BACKOFF_MAX.min(*pause * 2))
             }
-            (None, _) => OffloadFailure::Backoff(Instant::now(), BACKOFF_MIN),
+            (None, _) => OffloadFailure::Backoff(Instant::now(), OFFLOAD_BACKOFF_MIN),
         };
         self.failures.insert(open, failure);
         if self.failures.len() > REMEMBERED_FAILURES_MAX {
@@ -84,7 +84,7 @@ impl ChannelRequests {
     }
 }
 
-const BACKOFF_MIN: Duration = Duration::from_millis(20);
-const BACKOFF_MAX: Duration = Duration::from_secs(30);
+const OFFLOAD_BACKOFF_MIN: Duration = Duration::from_millis(20);
+const OFFLOAD_BACKOFF_MAX: Duration = Duration::from_secs(30);
 const USEFUL_CHANNEL_CALLS_MIN: u64 = 100;
 const REMEMBERED_FAILURES_MAX: usize = 4096;

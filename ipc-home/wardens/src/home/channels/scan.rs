@@ -5,7 +5,7 @@ use std::fs;
 use std::os::fd::{AsFd, OwnedFd};
 
 use ipc_home::channels::partner::{is_relay, tracer_pid};
-use ipc_home::channels::protocol::{Descriptor, EndConfig, EpollWatch};
+use ipc_home::channels::protocol::{EndConfig, EpollWatch, ProcessFd};
 use machine::procfs;
 use machine::sockets::{self, FdTarget};
 use machine::sys::{kcmp, pidfd};
@@ -17,8 +17,8 @@ use super::kinds;
 /// The result of one scan of all descriptors in `/proc`.
 #[derive(Debug, Default)]
 pub(in crate::home) struct DescriptorScan {
-    holders: BTreeMap<FdTarget, Vec<Descriptor>>,
-    epolls: Vec<Descriptor>,
+    holders: BTreeMap<FdTarget, Vec<ProcessFd>>,
+    epolls: Vec<ProcessFd>,
     /// Whether any socket has passed descriptors queued. They cannot be identified, so any object may have another
     /// holder.
     has_fds_in_flight: bool,
@@ -31,14 +31,14 @@ pub(super) struct OffloadCandidate {
     pub(super) this_end: FdTarget,
     pub(super) config: EndConfig,
     pub(super) other_end: FdTarget,
-    pub(super) opposite_holders: Vec<Descriptor>,
+    pub(super) opposite_holders: Vec<ProcessFd>,
     /// PID of the other end's home warden, or of the relay if it holds that end.
     pub(super) partner_pid: u32,
 }
 
 impl OffloadCandidate {
     /// Returns the family's descriptors for this end of the pipe or socket.
-    pub(super) fn holders(&self) -> impl Iterator<Item = &Descriptor> {
+    pub(super) fn holders(&self) -> impl Iterator<Item = &ProcessFd> {
         self.config.holders.iter().map(|(holder, _)| holder)
     }
 }
@@ -49,7 +49,7 @@ impl DescriptorScan {
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         for pid in entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()) {
             for (fd, open) in sockets::fd_targets(pid) {
-                let descriptor = Descriptor { pid, fd };
+                let descriptor = ProcessFd { pid, fd };
                 scan.has_fds_in_flight |= matches!(open, FdTarget::Socket(_)) && has_queued_fds(descriptor);
                 match open {
                     FdTarget::Epoll => scan.epolls.push(descriptor),
@@ -61,14 +61,14 @@ impl DescriptorScan {
     }
 
     /// Returns the descriptors that refer to a pipe end or socket, except those of the channel's two wardens.
-    pub(super) fn holders(&self, open: FdTarget, partner: Option<u32>) -> Vec<Descriptor> {
+    pub(super) fn holders(&self, open: FdTarget, partner: Option<u32>) -> Vec<ProcessFd> {
         let partner = partner.filter(|partner| !is_relay(*partner));
         let all = self.holders.get(&open).into_iter().flatten().copied();
         all.filter(|holder| holder.pid != std::process::id() && Some(holder.pid) != partner).collect()
     }
 
     /// Returns a descriptor for either end of a pipe or socket that a process running at home holds.
-    pub(super) fn holder_at_home(&self, descriptor: Descriptor) -> Option<(Descriptor, FdTarget)> {
+    pub(super) fn holder_at_home(&self, descriptor: ProcessFd) -> Option<(ProcessFd, FdTarget)> {
         let open = fd_target(descriptor)?;
         [open, opposite_end(descriptor, open)?].into_iter().find_map(|open| {
             let mut holders = self.holders(open, None).into_iter();
@@ -80,7 +80,7 @@ impl DescriptorScan {
     /// offloaded.
     pub(super) fn find_candidate(
         &self,
-        descriptor: Descriptor,
+        descriptor: ProcessFd,
         partner: Option<u32>,
     ) -> Option<(OffloadCandidate, Vec<EpollWatch>)> {
         let target = fd_target(descriptor).filter(|_| !self.has_fds_in_flight)?;
@@ -94,7 +94,7 @@ impl DescriptorScan {
         let holders =
             own.iter().map(|holder| Some((*holder, is_blocking(*holder, target)?))).collect::<Option<_>>()?;
         let (epolls, watches) = self.epoll_watches(&own, target)?;
-        let config = EndConfig { holders, epolls, inbound, outbound, sender: kinds::peer_address(&file) };
+        let config = EndConfig { holders, epolls, inbound, outbound, peer_addr: kinds::peer_address(&file) };
         let candidate =
             OffloadCandidate { this_end: target, config, other_end: opposite, opposite_holders, partner_pid };
         Some((candidate, watches))
@@ -104,16 +104,16 @@ impl DescriptorScan {
     /// be emulated.
     fn epoll_watches(
         &self,
-        holders: &[Descriptor],
+        holders: &[ProcessFd],
         open: FdTarget,
-    ) -> Option<(Vec<Descriptor>, Vec<EpollWatch>)> {
+    ) -> Option<(Vec<ProcessFd>, Vec<EpollWatch>)> {
         let instances =
             self.epolls.iter().filter(|epoll| holders.iter().any(|holder| holder.pid == epoll.pid));
         let instances: Vec<_> =
             instances.map(|epoll| Some((*epoll, read_epoll_entries(*epoll)?))).collect::<Option<_>>()?;
         let (mut plain, mut watches) = (Vec::new(), Vec::new());
         for (epoll, entries) in &instances {
-            let is_same = |other: &Descriptor| {
+            let is_same = |other: &ProcessFd| {
                 other != epoll && kcmp::may_be_same_file((epoll.pid, epoll.fd), (other.pid, other.fd))
             };
             let is_nested = instances.iter().any(|(outer, entries)| {
@@ -123,7 +123,7 @@ impl DescriptorScan {
             plain.extend(is_plain.then_some(*epoll));
             let on_this_inode = entries.iter().filter(|entry| Some(entry.inode) == open.inode());
             for EpollEntry { fd, events, data, .. } in on_this_inode {
-                let watched = Descriptor { pid: epoll.pid, fd: *fd };
+                let watched = ProcessFd { pid: epoll.pid, fd: *fd };
                 // Both ends of a pipe have the same inode.
                 if holders.contains(&watched) || fd_target(watched)?.inode() != open.inode() {
                     let events =
@@ -144,7 +144,7 @@ struct EpollEntry {
 }
 
 /// Parses an epoll instance's fdinfo lines, such as `tfd: 5 events: 19 data: 5  pos:0 ino:1c2f sdev:8`.
-fn read_epoll_entries(epoll: Descriptor) -> Option<Vec<EpollEntry>> {
+fn read_epoll_entries(epoll: ProcessFd) -> Option<Vec<EpollEntry>> {
     let entry = |line: &str| {
         let value = |key: &str| line.split_once(key)?.1.split_whitespace().next();
         let hex = |key| u64::from_str_radix(value(key)?, 16).ok();
@@ -156,7 +156,7 @@ fn read_epoll_entries(epoll: Descriptor) -> Option<Vec<EpollEntry>> {
 
 /// Returns whether a descriptor is blocking. Returns `None` if it has flags that a channel does not support, or a
 /// number too high for this process to restore its watches.
-fn is_blocking(holder: Descriptor, open: FdTarget) -> Option<bool> {
+fn is_blocking(holder: ProcessFd, open: FdTarget) -> Option<bool> {
     let flags = fcntl_getfl(duplicate_fd(holder)?).ok()?;
     let is_both_ends = matches!(open, FdTarget::Pipe(..)) && flags.contains(OFlags::RDWR);
     let is_too_high =
@@ -166,7 +166,7 @@ fn is_blocking(holder: Descriptor, open: FdTarget) -> Option<bool> {
     (!is_unusual).then_some(!flags.contains(OFlags::NONBLOCK))
 }
 
-pub(super) fn opposite_end(descriptor: Descriptor, open: FdTarget) -> Option<FdTarget> {
+pub(super) fn opposite_end(descriptor: ProcessFd, open: FdTarget) -> Option<FdTarget> {
     match open {
         FdTarget::Pipe(inode, writes) => Some(FdTarget::Pipe(inode, !writes)),
         FdTarget::Socket(_) => {
@@ -176,7 +176,7 @@ pub(super) fn opposite_end(descriptor: Descriptor, open: FdTarget) -> Option<FdT
     }
 }
 
-fn common_warden_or_relay(holders: &[Descriptor]) -> Option<u32> {
+fn common_warden_or_relay(holders: &[ProcessFd]) -> Option<u32> {
     let first =
         warden_or_relay_of(holders.first()?.pid).filter(|_| holders.len() <= DESCRIPTORS_PER_END_MAX)?;
     holders.iter().all(|holder| warden_or_relay_of(holder.pid) == Some(first)).then_some(first)
@@ -188,21 +188,21 @@ fn warden_or_relay_of(pid: u32) -> Option<u32> {
     tracer_pid(pid).or_else(|| is_relay(pid).then_some(pid))
 }
 
-pub(super) fn fd_target(Descriptor { pid, fd }: Descriptor) -> Option<FdTarget> {
+pub(super) fn fd_target(ProcessFd { pid, fd }: ProcessFd) -> Option<FdTarget> {
     FdTarget::from_proc_link(format!("/proc/{pid}/fd/{fd}").as_ref())
 }
 
-pub(super) fn duplicate_fd(Descriptor { pid, fd }: Descriptor) -> Option<OwnedFd> {
+pub(super) fn duplicate_fd(ProcessFd { pid, fd }: ProcessFd) -> Option<OwnedFd> {
     pidfd::get_fd(pidfd::open(pid).ok()?.as_fd(), fd).ok()
 }
 
 /// Returns whether passed descriptors (SCM_RIGHTS) are queued in this socket.
-pub(super) fn has_queued_fds(socket: Descriptor) -> bool {
+pub(super) fn has_queued_fds(socket: ProcessFd) -> bool {
     read_fdinfo(socket)
         .is_some_and(|info| procfs::parse_status(&info, "scm_fds").is_some_and(|count| count != "0"))
 }
 
-fn read_fdinfo(Descriptor { pid, fd }: Descriptor) -> Option<String> {
+fn read_fdinfo(ProcessFd { pid, fd }: ProcessFd) -> Option<String> {
     fs::read_to_string(format!("/proc/{pid}/fdinfo/{fd}")).ok()
 }
 

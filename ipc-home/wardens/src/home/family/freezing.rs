@@ -4,7 +4,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
 use machine::pid::LocalPid;
-use migration::back::timeouts::{self, TimedWait};
+use migration::back::timeouts::{self, TimedCall};
 use migration::leave::freeze::FrozenProcess;
 use migration::leave::write_tracking;
 use migration::process::call_site::RecoveryArea;
@@ -58,12 +58,12 @@ pub(in crate::home) fn thaw(frozen: FrozenProcess) {
 }
 
 /// Starts the helper process that ends these blocked calls at their deadlines. It may outlive the warden.
-pub(super) fn spawn_deadline_helper(waits: &[TimedWait]) {
+pub(super) fn spawn_deadline_helper(waits: &[TimedCall]) {
     if waits.is_empty() {
         return;
     }
     let mut command = Command::new("/proc/self/exe");
-    command.arg0("homing").arg(timeouts::END_WAITS_SUBCOMMAND).args(waits.iter().map(TimedWait::to_string));
+    command.arg0("homing").arg(timeouts::END_WAITS_SUBCOMMAND).args(waits.iter().map(TimedCall::to_string));
     if let Err(error) = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn() {
         tracing::warn!(%error, "cannot start the timeout helper; blocked system calls restart with their full timeout");
     }

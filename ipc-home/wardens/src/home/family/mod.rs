@@ -16,8 +16,8 @@ use machine::pid::LocalPid;
 use machine::sys::signal;
 use migration::arrive::stub::BuildError;
 use migration::back::{return_home, timeouts};
-use migration::cpu::Level;
-use migration::leave::sharers::SharingGroup;
+use migration::cpu::MicroarchLevel;
+use migration::leave::sharers::MemorySharers;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{TraceError, Waiter};
 use migration::travel::image::{FamilyImage, ProcessImage};
@@ -42,20 +42,20 @@ pub(super) struct Family {
     pub(super) deputy: Option<Deputy>,
     pub(super) reserved_region: Option<ReservedRegion>,
     /// The processes that share memory with the family's first process, and therefore leave home with it.
-    pub(super) memory_sharers: SharingGroup,
+    pub(super) memory_sharers: MemorySharers,
     /// File leases on the program's mapped files, until the deputies take them over.
     file_leases: FileLeases,
     /// The family's shared memory, until the deputies take it over.
     shared: SharedMemory,
     shm_open_watcher: Option<ShmOpenWatcher>,
     /// The CPU feature level that the migrated program is limited to, if it was started with one.
-    cpu_level: Option<Level>,
+    cpu_level: Option<MicroarchLevel>,
     /// Size of the largest rseq(2) area among the family's threads when it left home.
     pub(super) rseq_bytes: u32,
     /// Number of calls with lasting side effects that were executed before the last migration.
-    pub(super) side_effects_at_last_move: u64,
+    pub(super) effectful_calls_at_move: u64,
     /// Whether the agent wants new processes to leave the family while it is away, so that they can migrate separately.
-    pub(super) splits_new_processes: bool,
+    pub(super) detaches_new_processes: bool,
 }
 
 impl Family {
@@ -67,14 +67,14 @@ impl Family {
             program_uid: None,
             deputy: None,
             reserved_region: None,
-            memory_sharers: SharingGroup::default(),
+            memory_sharers: MemorySharers::default(),
             file_leases: FileLeases::default(),
             shared: SharedMemory::default(),
             shm_open_watcher: None,
             cpu_level: None,
             rseq_bytes: 0,
-            side_effects_at_last_move: 0,
-            splits_new_processes: false,
+            effectful_calls_at_move: 0,
+            detaches_new_processes: false,
         }
     }
 
@@ -94,11 +94,8 @@ impl Family {
     }
 
     /// Returns the number of calls with lasting side effects since the last migration.
-    pub(super) fn side_effects_since_move(&self) -> u64 {
-        self.deputy
-            .as_ref()
-            .map_or(0, Deputy::side_effect_calls)
-            .saturating_sub(self.side_effects_at_last_move)
+    pub(super) fn effectful_calls_since_move(&self) -> u64 {
+        self.deputy.as_ref().map_or(0, Deputy::side_effect_calls).saturating_sub(self.effectful_calls_at_move)
     }
 
     /// Returns whether the family may come home on its own request. A confined family may not, because nothing would
@@ -157,7 +154,7 @@ impl Family {
         let images = family.processes.into_iter();
         for mut image in images.filter(|image| unrestored.remove(&image.pid.to_local_at_home())) {
             self.deputy.iter().for_each(|deputy| deputy.copy_deadlines_to(&mut image));
-            waits.extend(timeouts::tag_with_deadlines(&mut image));
+            waits.extend(timeouts::tag_calls_with_deadlines(&mut image));
             self.restore_process(image, reserved_region);
         }
         spawn_deadline_helper(&waits);
@@ -174,7 +171,7 @@ impl Family {
         match return_home::restore_and_detach(image, threads, reserved_region, &self.waiter) {
             Ok(()) => {}
             // The process was killed just now.
-            Err(BuildError::Trace(TraceError::Died(_))) if describe_exit(pid).is_some() => {}
+            Err(BuildError::Ptrace(TraceError::Died(_))) if describe_exit(pid).is_some() => {}
             Err(error) => {
                 let error = describe(error);
                 tracing::error!(%pid, error, "cannot restore the process at home; killing it");
@@ -193,8 +190,8 @@ impl Family {
 }
 
 /// Returns the CPU level that the processes were started with, if it is the same for all.
-fn common_cpu_level(pids: &[LocalPid]) -> io::Result<Option<Level>> {
-    let mut levels = pids.iter().map(|pid| Level::for_process(*pid));
+fn common_cpu_level(pids: &[LocalPid]) -> io::Result<Option<MicroarchLevel>> {
+    let mut levels = pids.iter().map(|pid| MicroarchLevel::for_process(*pid));
     let first = levels.next().transpose()?.flatten();
     for level in levels {
         if level? != first {

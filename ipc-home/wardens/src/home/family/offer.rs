@@ -7,8 +7,8 @@ use machine::pid::LocalPid;
 use machine::procfs;
 use migration::cpu::CpuFeatures;
 use migration::leave::obstacles;
-use migration::leave::sharers::SharingGroup;
-use migration::travel::layout::{self, ProcessSite};
+use migration::leave::sharers::MemorySharers;
+use migration::travel::layout::{self, InspectedAt};
 use rustix::process::{Pid, getpriority_process};
 use transport::Epoch;
 use transport::text::truncate_reasons;
@@ -16,7 +16,7 @@ use transport::text::truncate_reasons;
 use super::mapped_files::mapped_file_obstacle;
 use super::shared_opens::confined_shm_obstacle;
 use super::{Family, common_cpu_level};
-use crate::control::{FromWarden, Needs, Offer};
+use crate::control::{FromWarden, Offer, ResourceNeeds};
 use crate::describe;
 use crate::home::footprint::Footprint;
 use crate::home::status::explain_failure;
@@ -24,18 +24,18 @@ use crate::home::{claims, cooldown};
 
 /// Why the family cannot be offered to another node for migration.
 #[derive(Debug, thiserror::Error)]
-enum Refusal {
+enum OfferError {
     #[error(transparent)]
-    Unreadable(#[from] io::Error),
+    ProcessUnreadable(#[from] io::Error),
     #[error(transparent)]
     AlreadyMigrating(#[from] claims::AlreadyMigrating),
     #[error("{}", .0.join("; "))]
     Obstacles(Vec<String>),
 }
 
-impl Refusal {
+impl OfferError {
     fn is_transient(&self) -> bool {
-        matches!(self, Refusal::Obstacles(all) if all.iter().all(|reason| obstacles::is_transient(reason)))
+        matches!(self, OfferError::Obstacles(all) if all.iter().all(|reason| obstacles::is_transient(reason)))
     }
 }
 
@@ -45,7 +45,7 @@ impl Family {
     pub(in crate::home) async fn make_offer(&mut self, epoch: Epoch) -> FromWarden {
         let deadline = Instant::now() + VFORK_TIMEOUT;
         let mut needs = self.inspect_resource_needs().await;
-        while needs.as_ref().is_err_and(Refusal::is_transient) && Instant::now() < deadline {
+        while needs.as_ref().is_err_and(OfferError::is_transient) && Instant::now() < deadline {
             tokio::time::sleep(VFORK_POLL_INTERVAL).await;
             needs = self.inspect_resource_needs().await;
         }
@@ -63,20 +63,20 @@ impl Family {
                 needs,
             }),
             Err(refusal) => FromWarden::Refused(truncate_reasons(match refusal {
-                Refusal::Unreadable(error) => {
+                OfferError::ProcessUnreadable(error) => {
                     vec![explain_failure(self.representative_pid(), describe(error))]
                 }
-                Refusal::AlreadyMigrating(busy) => vec![busy.to_string()],
-                Refusal::Obstacles(reasons) => reasons,
+                OfferError::AlreadyMigrating(busy) => vec![busy.to_string()],
+                OfferError::Obstacles(reasons) => reasons,
             })),
         }
     }
 
     /// Returns the family's resource needs, or the reasons why it cannot migrate. No process is stopped for this.
-    async fn inspect_resource_needs(&mut self) -> Result<Needs, Refusal> {
+    async fn inspect_resource_needs(&mut self) -> Result<ResourceNeeds, OfferError> {
         let pid = self.representative_pid();
         let uid = procfs::real_uid(pid)?;
-        let mut needs = Needs {
+        let mut needs = ResourceNeeds {
             memory_bytes: Footprint::read(pid)?.total_bytes,
             processes: 1,
             threads: u32::try_from(procfs::threads(pid)?.len()).unwrap_or(u32::MAX),
@@ -89,7 +89,7 @@ impl Family {
             needs.processes = u32::try_from(deputy.pids().count()).unwrap_or(u32::MAX);
             return Ok(needs);
         }
-        let sharers = SharingGroup::for_process(pid)?;
+        let sharers = MemorySharers::for_process(pid)?;
         claims::check_unlocked(&sharers.pids)?;
         let mut reasons = self.process_obstacles(pid).await?;
         reasons.extend(cooldown::describe_remaining(self.context.wardens_dir(), self.context.pid));
@@ -100,7 +100,7 @@ impl Family {
                 // A process that has exited no longer shares anything.
                 Err(_) => continue,
             };
-            if !found.is_empty() && self.context.is_exiting_sharer(other) {
+            if !found.is_empty() && self.context.is_exiting_memory_sharer(other) {
                 continue;
             }
             reasons.extend(found.iter().map(|reason| self.context.name_process_in_obstacle(other, reason)));
@@ -121,7 +121,7 @@ impl Family {
             claims::check_unlocked(&sharers.pids)?;
         }
         self.memory_sharers = sharers;
-        if reasons.is_empty() { Ok(needs) } else { Err(Refusal::Obstacles(reasons)) }
+        if reasons.is_empty() { Ok(needs) } else { Err(OfferError::Obstacles(reasons)) }
     }
 
     /// Returns the reasons why one process cannot leave home.
@@ -133,7 +133,7 @@ impl Family {
             reasons.extend(policy.obstacles(pid)?);
             reasons.extend(confined_shm_obstacle(pid)?);
         }
-        reasons.extend(self.context.obstacles_to_joining(pid)?);
+        reasons.extend(self.context.obstacles_to_joining_family(pid)?);
         Ok(reasons)
     }
 
@@ -149,7 +149,7 @@ impl Family {
 
 fn inspect_obstacles(pid: LocalPid) -> io::Result<Vec<String>> {
     let mut reasons = obstacles::find(pid)?;
-    reasons.extend(layout::read(pid, &ProcessSite::Home)?.1.iter().map(ToString::to_string));
+    reasons.extend(layout::read(pid, &InspectedAt::Home)?.1.iter().map(ToString::to_string));
     // A file with a writable shared mapping has already been reported above.
     if reasons.is_empty() {
         reasons.extend(mapped_file_obstacle(pid)?);
@@ -170,8 +170,8 @@ const VFORK_POLL_INTERVAL: Duration = Duration::from_millis(5);
 fn guest_nice_value(pid: LocalPid) -> u8 {
     let process = i32::try_from(pid.get()).ok().and_then(Pid::from_raw);
     let nice = process.and_then(|process| getpriority_process(Some(process)).ok());
-    nice.and_then(|nice| u8::try_from(nice).ok()).unwrap_or(0).min(NICE_MAX)
+    nice.and_then(|nice| u8::try_from(nice).ok()).unwrap_or(0).min(GUEST_NICE_MAX)
 }
 
 /// Highest nice value for a guest process. Nice 19 is reserved for when the node's owner wants the machine back.
-const NICE_MAX: u8 = 18;
+const GUEST_NICE_MAX: u8 = 18;

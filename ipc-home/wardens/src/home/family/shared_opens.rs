@@ -19,7 +19,7 @@ use crate::home::error::MoveError;
 use crate::home::events::Event;
 use crate::home::guests::Guest;
 use crate::messages::ToGuest;
-use crate::readiness::{DrainState, watch};
+use crate::readiness::{DrainState, watch_readable};
 
 /// Handle to the task that watches for opens of the family's shared memory. Dropping it stops the task.
 #[derive(Debug)]
@@ -82,7 +82,7 @@ impl Family {
         }
         let events = self.events.clone();
         let Some(notifications) = self.shared_memory().blocked_open_notifier() else { return };
-        let task = watch(notifications, move |notifications| {
+        let task = watch_readable(notifications, move |notifications| {
             machine::sys::signal::drain_signalfd(notifications.as_fd());
             drop(events.send(Event::SharedMemoryOpen));
             DrainState::Drained

@@ -11,7 +11,7 @@ use std::sync::OnceLock;
 use super::{Errno, check, kernel};
 
 /// The page was written since it was last write-protected; always set for an unpopulated one.
-pub const WRITTEN: u64 = 1 << 1;
+pub const PAGE_IS_WRITTEN: u64 = 1 << 1;
 /// The page belongs to a file (page cache), so it is not a private copy.
 pub const FILE: u64 = 1 << 2;
 /// The page is in memory.
@@ -23,18 +23,18 @@ pub const ZERO: u64 = 1 << 5;
 
 /// The page is a guard page from `madvise(MADV_GUARD_INSTALL)` (reported since Linux 6.16). It appears as swapped and
 /// cannot be read. From glibc 2.42 on, thread stacks end with such pages.
-const GUARD_PAGE: u64 = 1 << 8;
+const PAGE_IS_GUARD: u64 = 1 << 8;
 
 /// Returns the category bit for guard pages, or 0 if the kernel does not report them.
 #[must_use]
 pub fn guard_category() -> u64 {
-    static IS_SUPPORTED: OnceLock<bool> = OnceLock::new();
-    let is_supported = *IS_SUPPORTED.get_or_init(|| {
-        let here = &raw const IS_SUPPORTED as u64 & !0xfff;
-        let probe = Query { any_of: GUARD_PAGE, ..Query::default() };
+    static REPORTS_GUARD_PAGES: OnceLock<bool> = OnceLock::new();
+    let is_supported = *REPORTS_GUARD_PAGES.get_or_init(|| {
+        let here = &raw const REPORTS_GUARD_PAGES as u64 & !0xfff;
+        let probe = Query { any_of: PAGE_IS_GUARD, ..Query::default() };
         File::open("/proc/self/pagemap").is_ok_and(|own| scan(&own, here, here + 0x1000, probe).is_ok())
     });
-    if is_supported && kernel::has_async_write_tracking() { GUARD_PAGE } else { 0 }
+    if is_supported && kernel::has_async_write_tracking() { PAGE_IS_GUARD } else { 0 }
 }
 
 /// Returns the query changed to exclude guard pages.
@@ -52,7 +52,7 @@ pub struct Region {
     pub start: u64,
     /// End address (exclusive).
     pub end: u64,
-    /// The categories of the pages, limited to those in [`Query::returned`].
+    /// The categories of the pages, limited to those in [`Query::return_mask`].
     pub categories: u64,
 }
 
@@ -67,7 +67,7 @@ pub struct Query<'a> {
     /// Categories of which at least one must be set; zero means no such condition.
     pub any_of: u64,
     /// Categories to report. Regions are split where these differ.
-    pub returned: u64,
+    pub return_mask: u64,
     /// If set, write-protects the matching pages in the same pass, using this userfaultfd. The scan then fails if the
     /// range is not tracked, so that a dirty but untracked page cannot be overlooked.
     pub write_protect: Option<BorrowedFd<'a>>,
@@ -111,7 +111,7 @@ pub fn scan(pagemap: &File, start: u64, end: u64, query: Query<'_>) -> Result<Ve
 /// Returns the first guard page in `[start, end)`. Fast enough to run for every buffer of a forwarded call.
 #[must_use]
 pub fn first_guard_page(pagemap: &File, start: u64, end: u64) -> Option<u64> {
-    let query = Query { all_of: GUARD_PAGE, returned: GUARD_PAGE, ..Query::default() };
+    let query = Query { all_of: PAGE_IS_GUARD, return_mask: PAGE_IS_GUARD, ..Query::default() };
     Some(scan_with_ioctl::<1>(pagemap, start, end, query).ok()?.first()?.start)
 }
 
@@ -127,7 +127,7 @@ fn scan_with_ioctl<const REGIONS: usize>(
     while at < end {
         let mut arg = PagemapScanArg {
             size: mem::size_of::<PagemapScanArg>() as u64,
-            flags: if query.write_protect.is_some() { WP_MATCHING | CHECK_WP_ASYNC } else { 0 },
+            flags: if query.write_protect.is_some() { PM_SCAN_WP_MATCHING | CHECK_WP_ASYNC } else { 0 },
             start: at,
             end,
             walk_end: 0,
@@ -137,7 +137,7 @@ fn scan_with_ioctl<const REGIONS: usize>(
             category_inverted: query.inverted,
             category_mask: query.all_of,
             category_anyof_mask: query.any_of,
-            return_mask: query.returned,
+            return_mask: query.return_mask,
         };
         // SAFETY: `arg` and the region array are live locals of the stated sizes.
         let count = check(unsafe { libc::ioctl(pagemap.as_raw_fd(), PAGEMAP_SCAN, &raw mut arg) })?;
@@ -153,6 +153,6 @@ fn scan_with_ioctl<const REGIONS: usize>(
 
 /// `_IOWR('f', 16, struct pm_scan_arg)`.
 const PAGEMAP_SCAN: u64 = 0xc060_6610;
-const WP_MATCHING: u64 = 1;
+const PM_SCAN_WP_MATCHING: u64 = 1;
 const CHECK_WP_ASYNC: u64 = 2;
 const REGIONS_PER_CALL: usize = 1024;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BinaryHeap, HashSet};
 use std::time::Duration;
 
 use policy::balance::{NodeNumber, Random};
-use policy::gossip::MESSAGE_BYTES;
+use policy::gossip::MESSAGE_BYTES_MAX;
 
 use crate::swim::{Action, Datagram, Event, Liveness, MemberId, Swim};
 
@@ -54,7 +54,7 @@ impl Net {
     pub(super) fn start(&mut self, node: usize, incarnation: u32) {
         let me = MemberId { node: self.members[node], incarnation };
         let mut swim = Swim::new(me, self.now, self.random.next_bits());
-        swim.step(Event::Members(&self.members));
+        swim.step(Event::MemberList(&self.members));
         self.nodes[node] = Some(swim);
         self.schedule_tick(node);
     }
@@ -133,7 +133,7 @@ impl Net {
     }
 
     fn send(&mut self, from: usize, to: usize, bytes: Vec<u8>) {
-        assert!(bytes.len() <= MESSAGE_BYTES);
+        assert!(bytes.len() <= MESSAGE_BYTES_MAX);
         self.bytes_sent += bytes.len();
         if self.random.next_fraction() >= self.loss_rate
             && !self.blocked_links.contains(&(from.min(to), from.max(to)))

@@ -39,7 +39,7 @@ proptest! {
             prop_assert!(proposal.estimate.benefit_s > proposal.estimate.threshold_s);
             let claim = ReservationRequest { key: (NodeNumber(1), 1), demand: 1.0, mem_mib, now: seconds(9.0) };
             let mut reservations = Reservations::default();
-            let answer = migration::admit(
+            let answer = migration::admit_process(
                 &mut reservations, &claim, &actual_load, &process, &here, &LAN_DISTANCE, tunables.benefit_min_s, &tunables,
             );
             if let Ok(confirmed) = answer {

@@ -6,14 +6,14 @@ use transport::NodeId;
 
 use super::*;
 
-fn metered_family(pids: Vec<u32>) -> MeteredFamily {
+fn metered_family(pids: Vec<u32>) -> FamilyToMeasure {
     let process = ProcessId { home: NodeId([1; 32]), pid: pids[0], start_ticks: 1 };
-    MeteredFamily {
+    FamilyToMeasure {
         process,
         pids,
         calls_per_s: None,
         previous_node_usage: None,
-        lifetime: None,
+        process_age: None,
         is_idle: false,
         idle_ended_at: None,
     }
@@ -73,8 +73,8 @@ fn new_process_is_estimated_from_its_lifetime_counters() {
     }
     let mut meter = Meter::default();
     let lifetime = Some(start.elapsed());
-    let families =
-        [&busy, &idle].map(|program| MeteredFamily { lifetime, ..metered_family(vec![program.0.id()]) });
+    let families = [&busy, &idle]
+        .map(|program| FamilyToMeasure { process_age: lifetime, ..metered_family(vec![program.0.id()]) });
     meter.measure(Duration::from_secs(1), &families);
     let [busy, idle] = families.map(|subject| meter.get(&subject.process).unwrap().demand);
     assert!(busy > 0.6 && idle < 0.3, "{busy} {idle}");
@@ -84,7 +84,7 @@ fn new_process_is_estimated_from_its_lifetime_counters() {
 fn new_arrival_uses_the_reported_demand() {
     let idle = shell("read x");
     let reported = Some(Measurement::from_report(1.0, 30.0));
-    let subject = MeteredFamily { previous_node_usage: reported, ..metered_family(vec![idle.0.id()]) };
+    let subject = FamilyToMeasure { previous_node_usage: reported, ..metered_family(vec![idle.0.id()]) };
     let mut meter = Meter::default();
     meter.measure(Duration::from_secs(1), std::slice::from_ref(&subject));
     assert_eq!(meter.total_demand(), 1.0);
@@ -102,7 +102,7 @@ fn waiting_for_forwarded_calls_is_not_counted_as_idle() {
     }
     let demand = |calls_per_s, reported| {
         let reported = Some(Measurement::from_report(reported, 30.0));
-        let subject = MeteredFamily {
+        let subject = FamilyToMeasure {
             previous_node_usage: reported,
             calls_per_s: Some(calls_per_s),
             ..metered_family(vec![idle.0.id()])
@@ -121,7 +121,7 @@ fn waiting_for_forwarded_calls_is_not_counted_as_idle() {
 #[test]
 fn activity_after_idling_is_counted_from_the_wakeup() {
     let busy = shell("read x; while :; do :; done");
-    let subject = |is_idle, idle_until| MeteredFamily {
+    let subject = |is_idle, idle_until| FamilyToMeasure {
         is_idle,
         idle_ended_at: idle_until,
         ..metered_family(vec![busy.0.id()])
@@ -143,7 +143,7 @@ fn activity_after_idling_is_counted_from_the_wakeup() {
 #[test]
 fn measuring_100_families_costs_under_one_percent_of_a_core() {
     let programs: Vec<ChildGuard> = (0..100).map(|_| shell("read x")).collect();
-    let families: Vec<MeteredFamily> =
+    let families: Vec<FamilyToMeasure> =
         programs.iter().map(|program| metered_family(vec![program.0.id()])).collect();
     let mut meter = Meter::default();
     let mut costs = Vec::new();

@@ -3,23 +3,23 @@ use cluster::in_memory::spawn;
 use cluster::membership::Node;
 use transport::identity::JoinToken;
 
-fn admitter(dir: &std::path::Path) -> Admitter {
-    let dirs = Dirs { state_dir: dir.to_owned(), run_dir: dir.to_owned() };
+fn admitter(dir: &std::path::Path) -> JoinAuthority {
+    let dirs = NodeDirs { state_dir: dir.to_owned(), run_dir: dir.to_owned() };
     CertificateAuthority::create("lab", SystemTime::now()).unwrap().save(&dirs.ca_dir()).unwrap();
     let me = Member { id: NodeId([1; 32]), name: "alpha".into(), addr: ([127, 0, 0, 1], 1).into() };
     let node = Node { name: me.name.clone(), addr: Some(me.addr), role: Role::Server };
     let state = State::bootstrap(vec![(me.id, node)], Vec::new());
-    Admitter::load(&dirs, "lab", me, spawn(state)).unwrap()
+    JoinAuthority::load(&dirs, "lab", me, spawn(state)).unwrap()
 }
 
-async fn join_request(admitter: &Admitter, name: &str, server: bool) -> JoinRequest {
+async fn join_request(admitter: &JoinAuthority, name: &str, server: bool) -> JoinRequest {
     let response = admitter.create_token(Duration::from_secs(60), server).await.unwrap();
     let Response::Token { token, .. } = response else { panic!("expected a token response") };
     let (_, request_der) = NodeIdentity::generate_key_and_csr().unwrap();
     JoinRequest { token: token.parse().unwrap(), name: name.into(), request_der }
 }
 
-fn tokens(admitter: &Admitter) -> Vec<TokenInfo> {
+fn tokens(admitter: &JoinAuthority) -> Vec<TokenInfo> {
     let Response::Tokens(tokens) = admitter.list_tokens().unwrap() else {
         panic!("expected a token list response")
     };
@@ -32,7 +32,7 @@ async fn joiner_receives_the_members_and_its_role() {
     let admitter = admitter(dir.path());
     let grant = admitter.handle_join(&join_request(&admitter, "bravo", false).await).await.unwrap();
     let welcome = JoinInfo::parse(&grant.peers);
-    assert_eq!((welcome.cluster.as_str(), welcome.is_raft_server), ("lab", false));
+    assert_eq!((welcome.cluster_name.as_str(), welcome.is_raft_server), ("lab", false));
     assert_eq!(welcome.members.len(), 1);
     assert_eq!(welcome.members[0].name, "alpha");
     let grant = admitter.handle_join(&join_request(&admitter, "charlie", true).await).await.unwrap();
@@ -122,7 +122,7 @@ async fn a_revoked_token_is_unknown() {
 #[tokio::test]
 async fn only_the_ca_node_creates_tokens() {
     let dir = tempfile::tempdir().unwrap();
-    let admitter = Admitter { ca_keys: None, ..admitter(dir.path()) };
+    let admitter = JoinAuthority { ca_keys: None, ..admitter(dir.path()) };
     let failure = admitter.create_token(Duration::from_secs(1), false).await.unwrap_err();
     assert_eq!(failure.code, ExitCode::NotAllowed);
 }
