@@ -46,7 +46,7 @@ pub(super) async fn drain_node(common: &CommonArgs, name: &str, no_wait: bool) -
 
 pub(super) async fn undrain_node(common: &CommonArgs, node: &str) -> Result<(), Failure> {
     let request = Request::Drain { node: node.to_owned(), drains: false };
-    request_and_print(common, &request, &format!("{node} accepts programs again")).await
+    request_and_print(common, &request, &format!("{node} accepts guest processes again")).await
 }
 
 pub(super) async fn evict_guests(common: &CommonArgs) -> Result<(), Failure> {

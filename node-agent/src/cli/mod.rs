@@ -202,7 +202,7 @@ fn run_verb<T>(common: &CommonArgs, verb: impl Future<Output = Result<T, Failure
         tokio::time::timeout(limit, verb).await.unwrap_or_else(|_| {
             let why = format!("--timeout of {} has expired", format_duration(limit));
             let failure = Failure::new(ExitCode::UnderWay, "the operation is still under way", why);
-            Err(failure.with_advice("the operation may continue; check with: homing ps, homing events"))
+            Err(failure.with_advice("check its progress with: homing ps, homing jobs, homing events"))
         })
     })?
 }

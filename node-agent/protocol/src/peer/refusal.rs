@@ -127,7 +127,7 @@ impl Refusal {
             Refusal::Rseq { .. } => Some(
                 "choose a node with Linux 6.3 or newer, or start the program with GLIBC_TUNABLES=glibc.pthread.rseq=0",
             ),
-            Refusal::Closed => Some("choose another node, or reopen this one: homing undrain"),
+            Refusal::Closed => Some("choose another node; `homing nodes` shows why this one is closed"),
         };
         RefusalReason { text: Text::from(self.to_string()).into(), fix: fix.map(Into::into) }
     }
