@@ -38,7 +38,7 @@ pub enum Bug {
     /// A delayed stop request is obeyed regardless of its epoch.
     LateStopIsObeyed,
     /// Messages for a dead warden are delivered to the next warden on that node.
-    AnyIncarnationHears,
+    AnyIncarnationReceives,
     /// Calls in progress are dropped in a migration.
     CallsStayBehind,
     /// Call sequence numbers restart after a migration.
@@ -66,7 +66,7 @@ pub enum Bug {
     /// A restarted agent loses the task records of its predecessor.
     RecordsDieWithAgent,
     /// The result of a task is never reported to the queue.
-    EndsAreNotTold,
+    EndsAreNotReported,
     /// A client that retries a request gives it a new ID.
     RepeatsAreNew,
 }
@@ -91,7 +91,7 @@ impl Bug {
         Bug::OneThreadRunsOn,
         Bug::DamageIsAccepted,
         Bug::LateStopIsObeyed,
-        Bug::AnyIncarnationHears,
+        Bug::AnyIncarnationReceives,
         Bug::CallsStayBehind,
         Bug::SeqRestarts,
         Bug::LeaseIsTooLong,
@@ -105,7 +105,7 @@ impl Bug {
         Bug::CommitBeforeAccepted,
         Bug::TasksAreNotAskedFor,
         Bug::RecordsDieWithAgent,
-        Bug::EndsAreNotTold,
+        Bug::EndsAreNotReported,
         Bug::RepeatsAreNew,
     ];
 }

@@ -155,7 +155,7 @@ impl Cluster {
             }
             AttemptAction::Wait => return None,
             AttemptAction::ReportStart => queue::Command::Started { task, attempt: number, node, pid: 7 },
-            AttemptAction::ReportEnd(_) if ctx.has_bug(Bug::EndsAreNotTold) => return None,
+            AttemptAction::ReportEnd(_) if ctx.has_bug(Bug::EndsAreNotReported) => return None,
             AttemptAction::ReportEnd(end) => {
                 queue::Command::Ended { task, attempt: number, node, end, at_unix_ms }
             }

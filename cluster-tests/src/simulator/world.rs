@@ -202,10 +202,10 @@ impl World {
         self.check_invariants(to);
     }
 
-    /// Injects [`Bug::AnyIncarnationHears`]: redirects a message for a dead warden to a live one on the same node.
+    /// Injects [`Bug::AnyIncarnationReceives`]: redirects a message for a dead warden to a live one on the same node.
     fn apply_misdelivery_bug(&self, to: Address) -> Address {
         let Address::Guest(incarnation) = to else { return to };
-        if !self.ctx.has_bug(Bug::AnyIncarnationHears) || self.generation(to).is_some() {
+        if !self.ctx.has_bug(Bug::AnyIncarnationReceives) || self.generation(to).is_some() {
             return to;
         }
         let node = self.ctx.nodes_of_guests[&incarnation];

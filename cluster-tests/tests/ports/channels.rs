@@ -138,7 +138,7 @@ pub(crate) fn slow_outsiders() {
     let lab = lab(4);
     let lines: Vec<_> = (0..3000).map(|number| format!("{number:9}")).collect();
     for stays in [false, true] {
-        let mut pipeline = Pipeline::ending_in(&lab, "grep", "-aoE 'outsider| {5,8}[0-9]+' > /tmp/heard");
+        let mut pipeline = Pipeline::ending_in(&lab, "grep", "-aoE 'outsider| {5,8}[0-9]+' > /tmp/received");
         let [writer, reader, _] = pipeline.stages;
         let mut outsider = start(
             lab.node(1),
@@ -157,11 +157,11 @@ pub(crate) fn slow_outsiders() {
         drop(pipeline.commands);
         assert!(finish(pipeline.shell).1.ends_with("0 0 0"));
 
-        let heard = output(lab.node(1), "echo begin; cat /tmp/heard");
-        let mut heard: Vec<_> = heard.lines().skip(1).collect();
-        let position = heard.iter().position(|line| *line == "outsider").unwrap();
-        heard.remove(position);
-        assert_eq!(heard, lines);
+        let received = output(lab.node(1), "echo begin; cat /tmp/received");
+        let mut received: Vec<_> = received.lines().skip(1).collect();
+        let position = received.iter().position(|line| *line == "outsider").unwrap();
+        received.remove(position);
+        assert_eq!(received, lines);
         assert!(stays || position == lines.len(), "the outsider's line is at {position}");
     }
 }
@@ -225,8 +225,8 @@ pub(crate) fn a_server_with_direct_channels_survives_an_unreachable_client() {
     await_progress(&near);
     assert_eq!(output(lab.node(1), "redis-cli -s $P/n1/worker/cache ping"), "PONG");
     restore_network(lab.node(3));
-    output(lab.node(1), "redis-cli -s $P/n1/worker/cache echo mended");
-    await_output(&monitor, "mended");
+    output(lab.node(1), "redis-cli -s $P/n1/worker/cache echo restored");
+    await_output(&monitor, "restored");
     for client in [near, far] {
         await_progress(&client);
         let all = output_text(&client);

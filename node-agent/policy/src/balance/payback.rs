@@ -55,7 +55,7 @@ pub const RUNNABLE_TO_CPU_TIME_RATIO: f64 = 4.0;
 /// CPU-seconds that any migration costs home.
 const MIGRATION_FIXED_COST_S: f64 = 0.02;
 
-/// CPU-seconds that home spends on sending each of a process's first [`ASSUMED_LIBRARY_MIB`].
+/// CPU-seconds that home spends to send one MiB of a process's libraries, whose size is [`ASSUMED_LIBRARY_MIB`].
 const LIBRARY_SEND_CPU_S_PER_MIB: f64 = 0.005;
 
 /// Amount of a process's memory, in MiB, that is assumed to be scattered pages of programs and libraries, which are
