@@ -72,7 +72,7 @@ async fn show_attempts(
             return missing.map_or(Ok(()), Err);
         }
         (attempt, offset) = (attempt + 1, 0);
-        print_status(common, &format!("the output of {} continues with retry {attempt}", row.id));
+        print_status(common, &format!("{} is being retried: attempt {attempt}", row.id));
     }
 }
 
