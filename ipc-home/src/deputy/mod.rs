@@ -171,6 +171,12 @@ impl Deputy {
         self.processes.keys().copied()
     }
 
+    /// Returns whether the shadow threads have stopped executing calls because the family is coming home.
+    #[must_use]
+    pub fn is_recalled(&self) -> bool {
+        self.is_recalled
+    }
+
     /// Returns the number of threads in all processes.
     #[must_use]
     pub fn thread_count(&self) -> usize {

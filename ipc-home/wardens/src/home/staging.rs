@@ -2,7 +2,9 @@
 
 use std::collections::HashMap;
 use std::fs::File;
+use std::io;
 
+use ipc_home::deputy::Deputy;
 use machine::pid::LocalPid;
 use migration::arrive::stub::BuildError;
 use migration::back::return_home;
@@ -33,8 +35,9 @@ impl StagingMappings {
         family: &mut Family,
         programs: &PendingExecs,
     ) {
-        let target = if !is_coming_home {
-            // The request belongs to an aborted migration, and the deputies are executing calls again.
+        let is_recalled = family.deputy.as_ref().is_some_and(Deputy::is_recalled);
+        let target = if !is_coming_home || plan.is_frozen && !is_recalled {
+            // The deputies are executing calls: the request belongs to an aborted migration, or the guest is lying.
             Err(MoveError::NotComingHome)
         } else if let Some((memory, _)) = plan.announced_shared_object() {
             let empty_pages: Vec<_> = plan.empty_pages.iter().map(|run| run.start..run.end()).collect();
@@ -72,7 +75,10 @@ impl StagingMappings {
         let reserved_region = family.reserved_region.ok_or(MoveError::AlreadyHome)?;
         let (staging, waiter) = (self.0.entry(pid).or_default(), &family.waiter);
         let deputy = family.deputy.as_mut().ok_or(MoveError::NoDeputies)?;
+        let mut memory = Err(io::ErrorKind::NotFound.into());
         deputy.with_any_thread_stopped::<BuildError>(pid, |task| {
+            // Once the thread runs again, it may execute a setuid program, whose memory the guest must not write.
+            memory = File::options().read(true).write(true).open(format!("/proc/{pid}/mem"));
             let mut remote = Injector::with_trap_code(waiter, task, reserved_region.code_address())?;
             if *is_new_program {
                 staging.clear(&mut remote)?;
@@ -85,8 +91,7 @@ impl StagingMappings {
             return_home::apply_layout(pid, task, (layout, empty_pages), reserved_region, staging, waiter)
         })?;
         let staged = (!is_frozen).then(|| staging.ranges());
-        let memory = File::options().read(true).write(true).open(format!("/proc/{pid}/mem"))?;
-        Ok(PageSink { memory, uffd: None, staging: staged })
+        Ok(PageSink { memory: memory?, uffd: None, staging: staged })
     }
 
     /// Drops the record of the temporary mappings of a process that has exited or called `execve`.
