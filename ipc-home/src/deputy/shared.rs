@@ -188,9 +188,9 @@ impl SharedMemory {
         }
     }
 
-    /// Returns the file that receives the content of a returning object, after freeing the `discarded` ranges, or
-    /// everything if `is_fresh`. Returns `None` if the family may only read the object; the data from the guest is then
-    /// dropped.
+    /// Returns the file that receives the content of a returning object and its size in whole pages, after freeing the
+    /// `discarded` ranges, or everything if `is_fresh`. Returns `None` if the family may only read the object; the data
+    /// from the guest is then dropped.
     ///
     /// # Errors
     /// Fails if home does not know the object or a system call fails.
@@ -199,17 +199,16 @@ impl SharedMemory {
         id: u64,
         is_fresh: bool,
         discarded: &[Range<u64>],
-    ) -> io::Result<Option<File>> {
+    ) -> io::Result<Option<(File, u64)>> {
         self.join_freeing_thread();
         let unknown = || io::Error::other("the guest sent a shared memory object that home does not know");
-        let MemoryObject { file, is_writable: true, .. } = self.objects.get(&id).ok_or_else(unknown)? else {
-            return Ok(None);
-        };
+        let object = self.objects.get(&id).ok_or_else(unknown)?;
+        let MemoryObject { file, bytes, is_writable: true, .. } = object else { return Ok(None) };
         if is_fresh {
             shared::punch_hole(file, WHOLE_FILE)?;
         }
         discarded.iter().try_for_each(|part| shared::punch_hole(file, part.clone()))?;
-        file.try_clone().map(Some)
+        Ok(Some((file.try_clone()?, bytes.next_multiple_of(PAGE).max(PAGE))))
     }
 
     /// Truncates the restored shared memory objects to their original sizes, which whole-page writes may have exceeded.

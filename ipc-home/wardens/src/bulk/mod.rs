@@ -75,6 +75,14 @@ pub(super) struct PageSink {
     pub staging: Option<Vec<StagedRange>>,
 }
 
+impl PageSink {
+    /// Returns the sink for a shared memory object of `bytes` at `offset` in a file. It rejects pages beyond the object.
+    pub(super) fn for_object(memory: File, bytes: u64, offset: u64) -> PageSink {
+        let object = StagedRange { start: 0, end: bytes, staged_at: offset };
+        PageSink { memory, uffd: None, staging: Some(vec![object]) }
+    }
+}
+
 /// An operation for the thread that sends and receives memory pages. Commands run in the order in which they were sent.
 type PagesCommand = Box<dyn FnOnce(&mut PagesThread) + Send>;
 

@@ -3,7 +3,6 @@
 
 use std::io;
 
-use migration::back::staging::StagedRange;
 use migration::travel::image::{Backing, FamilyImage};
 use migration::travel::shared;
 
@@ -40,8 +39,7 @@ impl Family {
         }
         let mut holes = plan.empty_pages.iter().map(|run| range.start + run.start..range.start + run.end());
         holes.try_for_each(|part| shared::punch_hole(store.file(), part))?;
-        let staged = Some(vec![StagedRange { start: 0, end: bytes, staged_at: range.start }]);
-        Ok(PageSink { memory: store.file().try_clone()?, uffd: None, staging: staged })
+        Ok(PageSink::for_object(store.file().try_clone()?, bytes, range.start))
     }
 
     /// Frees shared memory objects that were unmapped after their transfer from home began, and that therefore stayed

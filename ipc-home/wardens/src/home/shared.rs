@@ -26,7 +26,7 @@ impl HomeWarden {
     }
 
     async fn fetch_object(&mut self, guest: Incarnation, memory: u64, bytes: u64) -> Result<(), MoveError> {
-        let Some(file) = self.family.shared_memory().prepare_restore(memory, false, &[])? else {
+        let Some((file, _)) = self.family.shared_memory().prepare_restore(memory, false, &[])? else {
             return Ok(());
         };
         let match_chunk = |message: &ToHome| match message {

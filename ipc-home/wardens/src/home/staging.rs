@@ -42,7 +42,7 @@ impl StagingMappings {
         } else if let Some((memory, _)) = plan.announced_shared_object() {
             let empty_pages: Vec<_> = plan.empty_pages.iter().map(|run| run.start..run.end()).collect();
             let file = family.shared_memory().prepare_restore(memory, plan.is_new_program, &empty_pages);
-            file.map(|file| file.map(|memory| PageSink { memory, uffd: None, staging: None }))
+            file.map(|file| file.map(|(file, bytes)| PageSink::for_object(file, bytes, 0)))
                 .map_err(Into::into)
         } else {
             let pid = pid.to_local_at_home();
@@ -103,6 +103,7 @@ impl StagingMappings {
     pub(super) fn free_all(&mut self, family: &mut Family, transfers: &Transfers) {
         let Some(reserved_region) = family.reserved_region else { return };
         transfers.stop_receiving();
+        family.shared_memory().restore_original_sizes();
         family.shared_memory().free_stale_content();
         for (pid, mut staging) in std::mem::take(&mut self.0) {
             let Some(deputy) = &mut family.deputy else { return };
