@@ -133,7 +133,10 @@ impl Offload {
                 self.has_guest_finished = true;
                 match last {
                     Some(ChannelReport::FallbackContent { content: Some(content), .. }) if is_offloaded => {
-                        self.content = Some(content)
+                        // No honest guest comes near this limit, which bounds the kernel memory of the restored end.
+                        let capacity = self.end.as_ref()?.inbound;
+                        let cost = capacity.kernel_buffer_cost(&content.inbound.bytes);
+                        self.content = (cost <= 4 * capacity.bytes_max()).then_some(content);
                     }
                     // The guest is gone, so the read position is unknown and no process will read further.
                     None if is_offloaded => self.content = None,

@@ -108,7 +108,7 @@ pub enum ChannelReport {
         calls: u64,
     },
     /// The program has changed the epoll entries for this end during the fallback. These replace the ones sent with
-    /// `Remainder`, unless home has already restored those.
+    /// `FallbackContent`, unless home has already restored those.
     Watches(Vec<EpollWatch>),
 }
 

@@ -147,6 +147,7 @@ impl Deputy {
         self.add_ignored_sigtrap(image.pid.to_local_at_home(), &mut image.actions);
         let is_single_threaded = image.threads.len() == 1;
         for thread in &mut image.threads {
+            thread.pending_signals.retain(|info| SigInfo::from_bytes(info).is_some());
             let tid = thread.tid.to_local_at_home();
             let unacked = self.threads.get_mut(&tid).map(|shadow| mem::take(&mut shadow.signals.unacked));
             let held = self.signals_during_recall.remove(&tid).unwrap_or_default();
