@@ -133,10 +133,12 @@ impl Offload {
                 self.has_guest_finished = true;
                 match last {
                     Some(ChannelReport::FallbackContent { content: Some(content), .. }) if is_offloaded => {
-                        // No honest guest comes near this limit, which bounds the kernel memory of the restored end.
+                        // An honest guest holds at most what home gave it and one buffer more. This limits the kernel
+                        // memory of the restored end.
                         let capacity = self.end.as_ref()?.inbound;
-                        let cost = capacity.kernel_buffer_cost(&content.inbound.bytes);
-                        self.content = (cost <= 4 * capacity.bytes_max()).then_some(content);
+                        let cost = |end: &EndContent| capacity.kernel_buffer_cost(&end.inbound.bytes);
+                        let cost_max = self.content.as_ref().map_or(0, cost) + 2 * capacity.bytes_max();
+                        self.content = Some(content).filter(|content| cost(content) <= cost_max);
                     }
                     // The guest is gone, so the read position is unknown and no process will read further.
                     None if is_offloaded => self.content = None,

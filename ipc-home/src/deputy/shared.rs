@@ -214,7 +214,8 @@ impl SharedMemory {
     /// Truncates the restored shared memory objects to their original sizes, which whole-page writes may have exceeded.
     pub fn restore_original_sizes(&mut self) {
         for MemoryObject { file, bytes, .. } in self.objects.values().filter(|memory| memory.is_writable) {
-            if file.metadata().is_ok_and(|file| file.len() != *bytes)
+            // Any other size was set by a process outside the family.
+            if file.metadata().is_ok_and(|file| file.len() == bytes.next_multiple_of(PAGE))
                 && let Err(error) = file.set_len(*bytes)
             {
                 tracing::warn!(%error, "cannot truncate shared memory to its original size");
