@@ -78,6 +78,11 @@ fn main() -> ExitCode {
         )
         .on(
             Backend::Namespaces,
+            "shared_memory_that_grows_during_a_migration_keeps_its_content",
+            shared::shared_memory_that_grows_during_a_migration_keeps_its_content,
+        )
+        .on(
+            Backend::Namespaces,
             "opening_shared_memory_at_home_returns_its_current_content",
             shared::opening_shared_memory_at_home_returns_its_current_content,
         )

@@ -84,6 +84,30 @@ pub(crate) fn opening_shared_memory_at_home_returns_its_current_content(backend:
     assert_eq!(running.finish(Duration::from_secs(20)).unwrap().code, 0);
 }
 
+/// The program appends to its shared memory throughout the pre-copy. Its first append at the guest brings it home.
+pub(crate) fn shared_memory_that_grows_during_a_migration_keeps_its_content(backend: Backend) {
+    let lab = cluster(backend, 2);
+    let mut running = lab.node(1).exec(&Program::new("python3").args(&["-c", GROWING_SCRIPT])).unwrap();
+    running.wait_for_output(WAIT_TIMEOUT, |output| output == b"there\n").unwrap();
+    migrate(&lab, running.pid(), "n2");
+    wait_for("the program to come home", || no_process_is_away(&lab));
+    writeln!(running.stdin().unwrap(), "end").unwrap();
+    assert_eq!(running.finish(WAIT_TIMEOUT).unwrap().text(), "there\n0 bytes differ");
+}
+
+const GROWING_SCRIPT: &str = r#"
+import mmap, os, select, sys
+ballast, page = os.urandom(32 << 20), b"x" * 4096
+fd = os.open("/dev/shm/log", os.O_RDWR | os.O_CREAT)
+os.unlink("/dev/shm/log")
+size = os.write(fd, page)
+mapped = mmap.mmap(fd, size)
+print("there", flush=True)
+while not select.select([sys.stdin], [], [], 0.005)[0]:
+    size += os.write(fd, page)
+print(size - os.pread(fd, size, 0).count(b"x"), "bytes differ")
+"#;
+
 const MULTIPROCESSING: &str = r#"
 import multiprocessing, os, sys
 from multiprocessing import shared_memory

@@ -58,12 +58,13 @@ impl SharedMemory {
         }
         for vma in &layout.vmas {
             let Backing::Shared { memory: number, .. } = vma.backing else { continue };
-            if self.contains(number) {
-                continue;
+            if !self.contains(number) {
+                self.add(number, shared::open(host_pid, vma.start..vma.end, number, false)?, 0..0);
             }
-            let file = shared::open(host_pid, vma.start..vma.end, number, false)?;
-            let bytes = file.metadata()?.len();
-            self.add(number, file, 0..bytes);
+        }
+        // The program can resize an object at any time until it is frozen.
+        for object in &mut self.0 {
+            object.range.end = object.file.metadata()?.len();
         }
         Ok(())
     }
