@@ -96,7 +96,9 @@ func tick() *int64 {
 	ticks := new(int64)
 	go func() {
 		last := time.Now()
-		for now := range time.Tick(5 * time.Millisecond) {
+		for range time.Tick(5 * time.Millisecond) {
+			// The runtime can deliver its own timestamps out of order if a thread pauses while it sends one.
+			now := time.Now()
 			if step := now.Sub(last); step < 0 || step > 30*time.Second {
 				fail(fmt.Sprint("a clock stepped by ", step))
 			}
