@@ -206,6 +206,9 @@ int main(int argc, char **argv)
         pthread_create(&readers[i], NULL, read_on, NULL);
     pthread_create(&pest, NULL, pester, readers);
     read_on(argv);
+    /* On a busy machine a short run can end before the thread that sends the signals has started. */
+    for (int waited_ms = 0; !interrupted && waited_ms < 10000; waited_ms++)
+        usleep(1000);
     over = 1;
     pthread_join(pest, NULL);
     for (int i = 1; i < READERS; i++)
