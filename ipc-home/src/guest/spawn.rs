@@ -224,7 +224,7 @@ fn request_pidfd(bodies: &mut Bodies, trap: Trap, clone: PendingClone) -> NextSt
     call_at_home(bodies, trap, request, StopWait::Clone(Box::new(clone)))
 }
 
-/// Has the shadow thread execute a system call that a clone needs, and keeps the thread stopped until the reply.
+/// Makes the shadow thread execute a system call that a clone needs, and keeps the thread stopped until the reply.
 fn call_at_home(bodies: &mut Bodies, trap: Trap, request: Request, awaited: StopWait) -> NextState {
     let seq = bodies.next_seq(trap.tid)?;
     bodies.outbox.send(trap.tid, FromBody::Call { seq, request, attempt: CallAttempt::First });

@@ -312,7 +312,7 @@ fn empty_page_runs_max(layout: &Layout) -> usize {
     ((MESSAGE_BYTES_MAX - 4096).saturating_sub(used_bytes) / run_bytes).min(ITEMS_MAX - DISCARDED_RUNS_MAX)
 }
 
-/// Maximum number of empty address ranges that the receiver is told to discard, since each costs it a system call.
+/// Maximum number of empty address ranges that the receiver must discard, since each costs it a system call.
 const DISCARDED_RUNS_MAX: usize = 128;
 
 /// Maximum number of guard page runs to announce. Each costs the receiver a system call, and a program has a few per

@@ -184,7 +184,7 @@ impl Family {
     }
 
     /// Freezes the family as soon as it can be frozen. Returns whether every thread has stopped. `since` is when the
-    /// wait began, and is reset when the threads are told to stop.
+    /// wait began, and is reset when the warden starts to stop the threads.
     fn try_freeze(
         &mut self,
         to_home: bool,

@@ -44,7 +44,7 @@ impl HomeWarden {
         Ok(success_reply(request))
     }
 
-    /// Has this guest warden execute a migration step. Returns `None` if the step has no reply.
+    /// Requests a migration step from this guest warden. Returns `None` if the step has no reply.
     pub(super) async fn step_at_guest(
         &mut self,
         guest: Incarnation,
