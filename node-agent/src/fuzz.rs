@@ -369,7 +369,7 @@ fn messages_of_users_and_answers_to_them() {
         };
         let responses = [
             Response::View(Box::default()),
-            Response::Progress { round: 1, bytes_sent: 2 },
+            Response::Progress { round: 1, bytes_sent: 2, bytes_total: Some(3) },
             Response::Moved { from: "alpha".into(), report: MoveReport::default() },
             Response::Why(why),
             Response::Failed(Failure::new(ExitCode::Failed, "cannot", "because").with_advice("try")),
@@ -439,7 +439,7 @@ fn messages_between_agent_and_warden() {
         let replies = [
             FromWarden::Offer(offer()),
             FromWarden::Refused(vec!["a reason".into()]),
-            FromWarden::Progress { round: 1, bytes: 2 },
+            FromWarden::Progress { round: 1, bytes: 2, bytes_total: Some(3) },
             FromWarden::Moved(MoveReport::default()),
             FromWarden::Failed { reason: "no".into(), still_runs: true },
             FromWarden::Status(status),

@@ -91,24 +91,28 @@ pub(crate) fn a_setuid_exec_during_migration_aborts_the_move(backend: Backend) {
     }
 }
 
-/// A seccomp filter or CPU limit that a program sets while its memory is being copied still prevents the migration.
+/// A seccomp filter or CPU limit that a program sets while its memory is being copied still prevents the migration. On
+/// a terminal, the error replaces the progress bar.
 pub(crate) fn a_filter_or_cpu_limit_set_during_migration_aborts_the_move(backend: Backend) {
     let lab = Lab::new(backend, 2).unwrap();
     lab.start_untrusted_cluster(&[("HOMING_FAIL", "home.to copy:stop")]).unwrap();
     let home = lab.node(1);
+    let mut terminal = home.terminal(User::Root).unwrap();
+    let homing = home.homing_path().unwrap().display().to_string();
     for (script, expected) in [(FILTERS_ITSELF, "seccomp"), (LIMITS_ITSELF, "ulimit -t")] {
         let mut running =
             home.exec(&Program::new("python3").args(&["-c", script]).user(User::Worker)).unwrap();
         let mut stdin = running.stdin().unwrap();
-        let move_command = home.start_homing(&["move", &running.pid().to_string(), "n2"]).unwrap();
+        terminal.type_line(&format!("TERM=xterm {homing} move {} n2 || echo failed", running.pid()));
+        terminal.wait_text(&format!("moving {}\x1b[K", running.pid())).unwrap();
         let stopped = || home.home_wardens().into_iter().find(|warden| is_suspended(*warden));
         wait_for("the home warden to pause before inspecting the program", || stopped().is_some());
         writeln!(stdin, "go").unwrap();
         running.wait_for_output(WAIT_TIMEOUT, |output| output == b"there\n").unwrap();
         resume(stopped().unwrap());
-        let finished = move_command.finish(WAIT_TIMEOUT).unwrap();
-        let reason = String::from_utf8_lossy(&finished.stderr).into_owned();
-        assert_ne!(finished.code, 0, "{}", home.logs());
+        let reason = terminal.wait_prompt().unwrap();
+        assert!(reason.ends_with("\nfailed\n"), "{reason}\n{}", home.logs());
+        assert!(reason.contains("\x1b[Khoming: "), "the progress bar was not erased: {reason:?}");
         assert!(reason.contains(expected) && reason.contains("continues at n1"), "{reason}");
         writeln!(stdin, "on").unwrap();
         running.wait_for_output(WAIT_TIMEOUT, |output| output == b"there\non\n").unwrap();

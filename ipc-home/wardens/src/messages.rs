@@ -51,7 +51,7 @@ use strum::IntoStaticStr;
 use transport::text::Text;
 use transport::{Epoch, KeyHash};
 
-use super::bulk::TransferStats;
+use super::bulk::{ProgressSnapshot, TransferStats};
 use super::clocks::Clocks;
 use super::parts::MessagePart;
 
@@ -286,8 +286,9 @@ pub(super) enum ToHome {
     DirectChannel(ChannelId, ChannelReport),
     /// One piece of a control message that is too large for a single frame.
     Part(MessagePart),
-    /// The current migration step is still transferring memory, so home should not time it out.
-    Progress,
+    /// The current migration step is still transferring memory, so home should not time it out. The counters
+    /// are only shown to the user.
+    Progress(ProgressSnapshot),
 }
 
 /// A chunk of shared memory. The bytes between the requested offset and `start` are zero.

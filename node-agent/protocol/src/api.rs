@@ -228,6 +228,9 @@ pub enum Response {
         round: u32,
         /// Bytes sent so far.
         bytes_sent: u64,
+        /// Bytes that will have been sent after the current round, if known. It grows with each round.
+        #[serde(default, with = "added")]
+        bytes_total: Option<u64>,
     },
     /// Reply to `Move`: the migration has completed.
     Moved {

@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use migration::cpu::CpuFeatures;
 use serde::{Deserialize, Serialize};
 use transport::text::Text;
-use transport::wire::extensible;
+use transport::wire::{added, extensible};
 use transport::{Epoch, KeyHash, ProcessId};
 
 use crate::legacy;
@@ -175,6 +175,9 @@ pub enum FromWarden {
         round: u32,
         /// Bytes sent so far.
         bytes: u64,
+        /// Bytes that will have been sent after the current round, if known. It grows with each round.
+        #[serde(default, with = "added")]
+        bytes_total: Option<u64>,
     },
     /// The migration succeeded.
     Moved(MoveReport),

@@ -127,6 +127,31 @@ fn a_status_can_gain_a_field() {
 }
 
 #[test]
+fn progress_is_readable_with_and_without_its_total() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    enum Older {
+        Progress { round: u32, bytes: u64 },
+    }
+    let older = Older::Progress { round: 1, bytes: 2 };
+    let from_agent = Response::Progress { round: 1, bytes_sent: 2, bytes_total: Some(3) };
+    let from_warden = FromWarden::Progress { round: 1, bytes: 2, bytes_total: Some(3) };
+    for legacy in [from_agent.encode_legacy(), from_warden.encode_legacy()] {
+        assert_eq!(legacy.unwrap(), [2, 1, 2]);
+    }
+    let newer = extensible::encode(&from_agent).unwrap();
+    assert_eq!(extensible::encode(&from_warden).unwrap(), newer);
+    assert_eq!(extensible::decode::<Older>(&newer).unwrap(), older);
+    for (bytes, total) in [(newer, Some(3)), (extensible::encode(&older).unwrap(), None)] {
+        let (response, report): (Response, FromWarden) =
+            (extensible::decode(&bytes).unwrap(), extensible::decode(&bytes).unwrap());
+        assert!(
+            matches!(response, Response::Progress { bytes_sent: 2, bytes_total, .. } if bytes_total == total)
+        );
+        assert!(matches!(report, FromWarden::Progress { bytes: 2, bytes_total, .. } if bytes_total == total));
+    }
+}
+
+#[test]
 fn an_event_of_an_unknown_kind_keeps_its_text() {
     let known = event("n1 restarted", EventKind::NodeRestarted);
     let mut bytes = extensible::encode(&known).unwrap();

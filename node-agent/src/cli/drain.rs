@@ -1,5 +1,6 @@
 //! The verbs `drain`, `undrain`, `block`, `unblock`, `reclaim`, `bring` and `best`.
 
+use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
 use machine::exit::{ExitCode, Failure};
@@ -8,6 +9,7 @@ use protocol::api::{MoveRequest, Request, Response, Target};
 use protocol::view::{ClosedReason, NodeState, Process, View};
 
 use super::args::CommonArgs;
+use super::progress::{self, DrainProgress, Progress};
 use super::values::MemorySize;
 use super::{connect, fetch_view, print, print_status, request_agent, request_and_print, show};
 
@@ -18,6 +20,19 @@ pub(super) async fn drain_node(common: &CommonArgs, name: &str, no_wait: bool) -
     if no_wait {
         return Ok(());
     }
+    let shown = RefCell::new(None);
+    let view = progress::show_during(common, &shown, wait_until_empty(common, name, &shown)).await?;
+    drained_message(&view, name).lines().for_each(|line| print_status(common, line));
+    Ok(())
+}
+
+/// Waits until a draining node has no guest processes, and keeps `shown` up to date. Returns the last view.
+async fn wait_until_empty(
+    common: &CommonArgs,
+    name: &str,
+    shown: &RefCell<Option<Progress>>,
+) -> Result<View, Failure> {
+    let mut drain = DrainProgress::default();
     let mut was_drained = false;
     let mut empty_since = None;
     loop {
@@ -34,11 +49,11 @@ pub(super) async fn drain_node(common: &CommonArgs, name: &str, no_wait: bool) -
             let what = format!("{name} is not empty yet");
             return Err(Failure::new(ExitCode::Failed, what, "the drain was cancelled by `homing undrain`"));
         }
-        empty_since = (is_confirmed && count_guests(&view, name) == 0)
-            .then(|| empty_since.unwrap_or_else(Instant::now));
+        let guests_left = count_guests(&view, name);
+        shown.replace(drain.update(&view, name, guests_left));
+        empty_since = (is_confirmed && guests_left == 0).then(|| empty_since.unwrap_or_else(Instant::now));
         if empty_since.is_some_and(|since| since.elapsed() > max_report_age(&view)) {
-            drained_message(&view, name).lines().for_each(|line| print_status(common, line));
-            return Ok(());
+            return Ok(view);
         }
         tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
     }
@@ -80,7 +95,7 @@ pub(super) async fn bring_all_home(common: &CommonArgs) -> Result<(), Failure> {
     let away = view.processes.iter().filter(|one| one.home == view.node && one.at != view.node);
     for pid in away.map(|process| process.pid) {
         let request = MoveRequest { pid, to: Target::Home, dry_run: false, wait: true };
-        match client.request(&Request::Move(request), |_, _| {}).await {
+        match progress::request_move(common, &mut client, request).await {
             Ok(Response::Moved { from, .. }) => {
                 print_status(common, &format!("{pid} is home again from {from}"))
             }

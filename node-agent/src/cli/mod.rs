@@ -39,6 +39,7 @@ mod movement;
 mod output;
 pub mod port;
 mod process_tree;
+mod progress;
 mod run;
 mod show;
 mod table;

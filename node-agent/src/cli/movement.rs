@@ -1,6 +1,5 @@
 //! The verbs `move`, `pin`, `unpin` and `why`.
 
-use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
 use machine::exit::{ExitCode, Failure};
@@ -11,7 +10,7 @@ use tui::escape;
 
 use super::args::{CommonArgs, MoveArgs, WhyArgs};
 use super::table::{format_bytes, format_count, format_duration};
-use super::{OrFail, connect, move_job, print, print_json, print_status, request_agent};
+use super::{OrFail, connect, move_job, print, print_json, print_status, progress, request_agent};
 
 pub(super) async fn migrate(common: &CommonArgs, args: &MoveArgs) -> Result<(), Failure> {
     if args.job {
@@ -32,22 +31,8 @@ pub(super) async fn migrate_one(
     args: &MoveArgs,
 ) -> Result<(), Failure> {
     let to = Target::parse(&args.to);
-    let request = Request::Move(MoveRequest { pid, to, dry_run: args.dry_run, wait: !args.no_wait });
-    let shows_progress = !common.quiet && std::io::stderr().is_terminal();
-    let mut progress_shown = false;
-    let response = client.request(&request, |round, bytes_sent| {
-        if shows_progress {
-            progress_shown = true;
-            // There is no way to report a failure to write to standard error.
-            let _ = write!(std::io::stderr(), "\rround {round}, {} sent \x1b[K", format_bytes(bytes_sent));
-        }
-    });
-    let response = response.await;
-    if progress_shown {
-        // Erase the progress line before printing the result.
-        let _ = write!(std::io::stderr(), "\r\x1b[K");
-    }
-    match response? {
+    let request = MoveRequest { pid, to, dry_run: args.dry_run, wait: !args.no_wait };
+    match progress::request_move(common, client, request).await? {
         Response::Moved { from, report } => print(&format_move_report(pid, &from, &report))?,
         Response::AlreadyThere { at } => print_status(common, &format!("{pid} is at {at} already")),
         Response::Plan(plan) => print(&format_plan(pid, &plan))?,

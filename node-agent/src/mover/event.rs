@@ -68,6 +68,8 @@ pub enum Action {
         round: u32,
         /// Bytes sent so far.
         bytes_sent: u64,
+        /// Bytes that will have been sent after the current round, if known.
+        bytes_total: Option<u64>,
     },
     /// Report the outcome to the waiting client.
     Finish(MoveOutcome),

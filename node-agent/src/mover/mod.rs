@@ -130,9 +130,9 @@ impl Mover {
             (State::InspectingProcess | State::Moving, FromWarden::Refused(reasons)) => {
                 self.fail(ExitCode::Refused, reasons, &format!("homing why {}", self.command.pid))
             }
-            (State::Moving, FromWarden::Progress { round, bytes }) => {
+            (State::Moving, FromWarden::Progress { round, bytes, bytes_total }) => {
                 self.deadline = now + PROGRESS_TIMEOUT;
-                vec![Action::ReportProgress { round, bytes_sent: bytes }]
+                vec![Action::ReportProgress { round, bytes_sent: bytes, bytes_total }]
             }
             (State::Moving, FromWarden::Moved(report)) => self.finish(MoveOutcome::Moved(report)),
             (_, FromWarden::Failed { reason, still_runs }) => self.on_warden_failure(&reason, still_runs),

@@ -59,7 +59,9 @@ fn describe(action: &Action) -> String {
         Action::SendToWarden(ToWarden::NodeAt { .. }) => "at".into(),
         Action::StartGuestWarden { node, .. } => format!("place {node}"),
         Action::CheckAdmission { node, .. } => format!("check {node}"),
-        Action::ReportProgress { round, bytes_sent } => format!("round {round} {bytes_sent}"),
+        Action::ReportProgress { round, bytes_sent, bytes_total } => {
+            format!("round {round} {bytes_sent}/{}", bytes_total.unwrap_or(0))
+        }
         Action::Finish(MoveOutcome::Moved(report)) => format!("moved {}", report.at),
         Action::Finish(MoveOutcome::DryRunPassed(plan)) => format!("possible {} to {}", plan.from, plan.to),
         Action::Finish(MoveOutcome::Failed(failure)) => {
@@ -77,11 +79,11 @@ fn move_prepares_both_sides_and_then_starts_the_transfer() {
             Event::HomeWardenConnected,
             from_warden(FromWarden::Offer(offer())),
             Event::GuestWardenStarted(accept()),
-            from_warden(FromWarden::Progress { round: 1, bytes: 9 }),
+            from_warden(FromWarden::Progress { round: 1, bytes: 9, bytes_total: Some(12) }),
             from_warden(FromWarden::Moved(report)),
         ],
     );
-    assert_eq!(actions, ["find", "prepare", "place bravo", "move bravo", "round 1 9", "moved bravo"]);
+    assert_eq!(actions, ["find", "prepare", "place bravo", "move bravo", "round 1 9/12", "moved bravo"]);
 }
 
 #[test]
@@ -193,7 +195,10 @@ fn progress_extends_the_deadline() {
         mover.step(T0, event);
     }
     let before = mover.deadline();
-    mover.step(T0 + Duration::from_secs(30), from_warden(FromWarden::Progress { round: 2, bytes: 7 }));
+    mover.step(
+        T0 + Duration::from_secs(30),
+        from_warden(FromWarden::Progress { round: 2, bytes: 7, bytes_total: None }),
+    );
     assert_eq!(mover.deadline(), before + Duration::from_secs(30));
 }
 

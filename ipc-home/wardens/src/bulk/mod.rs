@@ -41,7 +41,7 @@ use error::ReceiveError;
 pub(super) use error::{MappingError, TransferError};
 use inflow::{MemoryReceiver, accept_connections};
 use outflow::{ReplySender, SendJob, SendTask};
-pub(super) use progress::TransferProgress;
+pub(super) use progress::{ProgressSnapshot, TransferProgress};
 use protected::Tracer;
 pub(super) use source::{FinalRoundSummary, Source, TransferStats};
 pub(super) use waiting::{await_reply, timeout_unless_progressing};

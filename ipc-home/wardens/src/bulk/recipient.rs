@@ -119,6 +119,7 @@ impl MemorySender {
                 break;
             }
             self.progress.next_round();
+            self.progress.announce_bytes(bytes);
             let started = Instant::now();
             for (pid, changes) in &dirty {
                 sent += self.send_pages(*pid, &changes.send, SendAttempt::First).await?;
@@ -166,6 +167,7 @@ impl MemorySender {
             layout.guards = std::mem::take(&mut changes.guards);
             empty_pages.extend(changes.huge_page_holes.iter().take(empty_page_runs_max(&layout)));
             self.send_layout_if_changed(pid, layout, empty_pages).await?;
+            self.progress.announce_bytes(changes.bytes());
             sent += self.send_pages(pid, &changes.send, SendAttempt::First).await?;
         }
         self.page_stream.send_barrier(self.transfer).await?;

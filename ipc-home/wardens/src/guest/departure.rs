@@ -117,7 +117,7 @@ impl Departure {
             image.processes.push(family.capture_body(pid, layout)?);
         }
         self.captured_image = Some((epoch, transfer, image));
-        family.watch_transfer(final_pass, move |sent| Event::FinalRoundSent(transfer, sent));
+        family.watch_transfer(await_reply(final_pass), move |sent| Event::FinalRoundSent(transfer, sent));
         Ok(())
     }
 
@@ -161,6 +161,7 @@ impl Family {
         transfer: u64,
         rounds: bool,
     ) {
+        self.transfer_progress.reset();
         let dialled = self.transfer_thread.dial(pages, key);
         let copied = rounds.then(|| {
             let (mut sources, processes) = (self.memory_sources(), self.body_supervisor.processes());
@@ -170,16 +171,15 @@ impl Family {
             });
             self.transfer_thread.send_precopy_rounds(transfer, sources)
         });
-        let events = self.events.clone();
-        tokio::task::spawn_local(async move {
-            let sent = async {
-                await_reply(dialled).await?;
-                match copied {
-                    Some(copied) => await_reply(copied).await,
-                    None => Ok(TransferStats::default()),
-                }
-            };
-            drop(events.send(Event::PrecopyFinished(HandoffRequest::Copy(epoch), transfer, sent.await)));
+        let sent = async move {
+            await_reply(dialled).await?;
+            match copied {
+                Some(copied) => await_reply(copied).await,
+                None => Ok(TransferStats::default()),
+            }
+        };
+        self.watch_transfer(sent, move |sent| {
+            Event::PrecopyFinished(HandoffRequest::Copy(epoch), transfer, sent)
         });
     }
 

@@ -60,7 +60,7 @@ use self::identity::WardenContext;
 use self::preparation::FamilySetup;
 use self::reports::CountsSentHome;
 use crate::backlog::BacklogReservation;
-use crate::bulk::{FinalRoundSummary, MappingSetupRequest, TransferError, TransferStats};
+use crate::bulk::{FinalRoundSummary, MappingSetupRequest, ProgressSnapshot, TransferError, TransferStats};
 use crate::control::{FromWarden, ToWarden};
 use crate::control_socket::AgentRequest;
 use crate::describe;
@@ -86,7 +86,7 @@ enum Event {
     /// The final pass of this transfer has been sent, or has failed.
     FinalRoundSent(u64, Result<FinalRoundSummary, TransferError>),
     /// The memory transfer of a migration step that home is waiting for has advanced.
-    TransferProgress,
+    TransferProgress(ProgressSnapshot),
     /// Incoming pages cannot be written until these mappings have been set up.
     MappingRequest(MappingSetupRequest),
     /// All memory of a family or of a new program has arrived, or its transfer has failed.
@@ -200,7 +200,7 @@ impl GuestWarden {
                     self.finish_step(request, result.map(Some));
                 }
             }
-            (Event::TransferProgress, _) => self.home.send(ToHome::Progress),
+            (Event::TransferProgress(progress), _) => self.home.send(ToHome::Progress(progress)),
             (Event::MappingRequest(request), _) => self.arrivals.mapping_requests.push_back(request),
             (Event::MemoryReceived(arrival, memory), _) => self.on_memory_received(arrival, memory).await,
             (Event::AgentRequest(request), _) => self.serve_agent(&request)?,

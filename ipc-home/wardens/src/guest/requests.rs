@@ -14,7 +14,7 @@ use super::error::StepError;
 use super::family::FamilyStage;
 use super::preparation::PrepareRequest;
 use super::{Event, GuestWarden};
-use crate::bulk::TransferError;
+use crate::bulk::{TransferError, await_reply};
 use crate::clocks::Clocks;
 use crate::describe;
 use crate::endpoints::reachable_address;
@@ -148,7 +148,7 @@ impl GuestWarden {
     fn await_memory(&mut self, arrival: ArrivingImage, transfer: u64) {
         let Some(family) = self.stage.family() else { return };
         let received = family.transfer_thread.wait_complete(transfer);
-        family.watch_transfer(received, |memory| Event::MemoryReceived(arrival, memory));
+        family.watch_transfer(await_reply(received), |memory| Event::MemoryReceived(arrival, memory));
     }
 
     /// Builds the bodies of a family or of a new program, unless their digest differs from the source's.

@@ -127,7 +127,10 @@ impl HomeWarden {
                 self.offloads.on_guest_report(incarnation, channel, report, &self.guests)
             }
 
-            ToHome::Progress => {
+            ToHome::Progress(progress) => {
+                if is_current {
+                    self.transfers.on_source_progress(progress);
+                }
                 if let Some(guest) = self.guests.get_mut(incarnation) {
                     guest.progress_report_count += 1;
                 }

@@ -1,5 +1,6 @@
 //! The home warden's side of memory transfers: their IDs, and the thread that sends and receives the pages.
 
+use std::cell::Cell;
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use tokio::time::sleep;
 use super::event_loop::EventSender;
 use super::events::Event;
 use super::identity::WardenContext;
-use crate::bulk::{PagesThreadHandle, TransferProgress};
+use crate::bulk::{PagesThreadHandle, ProgressSnapshot, TransferProgress};
 use crate::control::FromWarden;
 
 pub(super) struct Transfers {
@@ -21,12 +22,21 @@ pub(super) struct Transfers {
     /// The memory transfer thread, once a transfer has needed it.
     pub(super) pages_thread: Option<PagesThreadHandle>,
     pub(super) progress: Arc<TransferProgress>,
+    /// The latest counters of the guest that the family is leaving.
+    source_progress: Rc<Cell<Option<ProgressSnapshot>>>,
     last_id: u64,
 }
 
 impl Transfers {
     pub(super) fn new(context: Rc<WardenContext>, events: EventSender) -> Transfers {
-        Transfers { context, events, pages_thread: None, progress: Arc::default(), last_id: 0 }
+        Transfers {
+            context,
+            events,
+            pages_thread: None,
+            progress: Arc::default(),
+            source_progress: Rc::default(),
+            last_id: 0,
+        }
     }
 
     /// Returns the memory transfer thread, and starts it if necessary.
@@ -64,18 +74,29 @@ impl Transfers {
         }
     }
 
-    /// Reports progress once a second until the result is dropped. Large transfers take time, and the agent needs to
+    /// Records the counters of the guest where the family runs. Without a total, they are those of a new program that
+    /// the guest is receiving, and not of a migration.
+    pub(super) fn on_source_progress(&self, progress: ProgressSnapshot) {
+        if progress.bytes_total.is_some() {
+            self.source_progress.set(Some(progress));
+        }
+    }
+
+    /// Reports progress periodically until the result is dropped. Large transfers take time, and the agent needs to
     /// know that this warden is alive.
     pub(super) fn report_progress(&self, replies: &mpsc::UnboundedSender<FromWarden>) -> JoinSet<()> {
         self.progress.reset();
+        self.source_progress.set(None);
+        let source_progress = Rc::clone(&self.source_progress);
         let (progress, replies) = (Arc::clone(&self.progress), replies.clone());
         let mut reporter = JoinSet::new();
         reporter.spawn_local(async move {
             loop {
                 sleep(PROGRESS_REPORT_INTERVAL).await;
-                let (round, bytes) = progress.round_and_bytes();
+                let ProgressSnapshot { round, bytes, bytes_total } =
+                    source_progress.get().unwrap_or_else(|| progress.snapshot());
                 // Ignore the error if the agent has disconnected.
-                let _ = replies.send(FromWarden::Progress { round, bytes });
+                let _ = replies.send(FromWarden::Progress { round, bytes, bytes_total });
             }
         });
         reporter
@@ -83,4 +104,4 @@ impl Transfers {
 }
 
 /// Interval between progress reports during a migration.
-const PROGRESS_REPORT_INTERVAL: Duration = Duration::from_secs(1);
+const PROGRESS_REPORT_INTERVAL: Duration = Duration::from_millis(200);

@@ -91,7 +91,8 @@ impl Client {
         Ok(Some(Client { encoding, ..client }))
     }
 
-    /// Sends a request and returns its final response. `Progress` responses are passed to `on_progress`.
+    /// Sends a request and returns its final response. For each `Progress` response, `on_progress` gets the bytes sent
+    /// and their total.
     ///
     /// # Errors
     /// The failure that the agent reports, `NoAgent` if the connection is lost, or `Version` if the agent is
@@ -99,7 +100,7 @@ impl Client {
     pub async fn request(
         &mut self,
         request: &Request,
-        mut on_progress: impl FnMut(u32, u64),
+        mut on_progress: impl FnMut(u64, Option<u64>),
     ) -> Result<Response, Failure> {
         if self.encoding == Encoding::LegacyBincode
             && let Some(option) = legacy::unsupported_option(request)
@@ -113,7 +114,9 @@ impl Client {
         sent.map_err(|error| connection_failure(&self.socket, error_chain(&error)))?;
         let result = loop {
             match exchange::recv_reply(&mut self.reader).await {
-                Ok(Some(Response::Progress { round, bytes_sent })) => on_progress(round, bytes_sent),
+                Ok(Some(Response::Progress { bytes_sent, bytes_total, .. })) => {
+                    on_progress(bytes_sent, bytes_total)
+                }
                 Ok(Some(Response::Failed(failure))) => break Err(failure),
                 Ok(Some(response)) => break Ok(request.legacy_reply_converter(self.encoding)(response)),
                 Ok(None) => return Err(connection_failure(&self.socket, "the agent closed the connection")),

@@ -158,7 +158,9 @@ impl Agent {
                 Action::CheckAdmission { node, offer } => {
                     self.send_offer_to_target(move_id, &node, offer, PeerRequest::Check)
                 }
-                Action::ReportProgress { round, bytes_sent } => active.report_progress(round, bytes_sent),
+                Action::ReportProgress { round, bytes_sent, bytes_total } => {
+                    active.report_progress(round, bytes_sent, bytes_total)
+                }
                 Action::Finish(outcome) => self.finish_move(move_id, outcome),
             }
         }

@@ -98,10 +98,14 @@ impl ActiveMove {
         let _ = self.to_warden.as_ref().map(|warden| warden.try_send(message));
     }
 
-    fn report_progress(&mut self, round: u32, bytes_sent: u64) {
+    fn report_progress(&mut self, round: u32, bytes_sent: u64, bytes_total: Option<u64>) {
         (self.progress.round, self.progress.bytes_sent) = (round, bytes_sent);
-        if let Some(reply) = self.origin.reply.as_ref().filter(|_| self.origin.client_waits) {
-            send_response(reply, Response::Progress { round, bytes_sent });
+        self.progress.bytes_total = bytes_total.or(self.progress.bytes_total);
+        // Leave room for the final response if the client is slow to read.
+        if let Some(reply) =
+            self.origin.reply.as_ref().filter(|reply| self.origin.client_waits && reply.capacity() > 1)
+        {
+            send_response(reply, Response::Progress { round, bytes_sent, bytes_total });
         }
     }
 }

@@ -1,0 +1,88 @@
+//! The progress bar that a verb shows on a terminal while it waits for migrations.
+
+use std::cell::RefCell;
+use std::convert::Infallible;
+use std::io::{self, IsTerminal};
+use std::time::{Duration, Instant};
+
+use machine::exit::Failure;
+use protocol::api::client::Client;
+use protocol::api::{MoveRequest, Request, Response};
+use tokio::time::sleep;
+
+use super::args::CommonArgs;
+use rate::RateEstimate;
+use status_line::StatusLine;
+
+mod drain;
+mod rate;
+mod render;
+mod status_line;
+
+pub(super) use drain::DrainProgress;
+
+/// The state that a progress bar shows.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Progress {
+    /// What the verb is waiting for. It is ASCII, and contains no text of users.
+    label: String,
+    bytes_sent: u64,
+    bytes_total: Option<u64>,
+}
+
+/// Requests a migration, and shows its progress until the final response.
+pub(super) async fn request_move(
+    common: &CommonArgs,
+    client: &mut Client,
+    request: MoveRequest,
+) -> Result<Response, Failure> {
+    let (pid, awaits_migration) = (request.pid, request.wait && !request.dry_run);
+    let progress = |bytes_sent, bytes_total| {
+        awaits_migration.then(|| Progress { label: format!("moving {pid}"), bytes_sent, bytes_total })
+    };
+    let (shown, request) = (RefCell::new(progress(0, None)), Request::Move(request));
+    let response = client.request(&request, |sent, total| *shown.borrow_mut() = progress(sent, total));
+    show_during(common, &shown, response).await
+}
+
+/// Runs `work`, which must not print anything, and shows `progress` meanwhile unless it is `None`. The bar is erased
+/// when `work` ends or is cancelled.
+pub(super) async fn show_during<T>(
+    common: &CommonArgs,
+    progress: &RefCell<Option<Progress>>,
+    work: impl Future<Output = T>,
+) -> T {
+    let is_dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
+    if common.quiet || is_dumb || !io::stderr().is_terminal() {
+        return work.await;
+    }
+    tokio::select! {
+        biased;
+        result = work => result,
+        never = keep_drawing(progress) => match never {},
+    }
+}
+
+async fn keep_drawing(progress: &RefCell<Option<Progress>>) -> Infallible {
+    sleep(FIRST_DRAW_DELAY).await;
+    let (started, mut rate) = (Instant::now(), RateEstimate::default());
+    let mut line: Option<StatusLine> = None;
+    loop {
+        // Dropping the line erases it, and then lets the signal take effect.
+        drop(line.take_if(|line| line.has_pending_signal()));
+        match progress.borrow().as_ref().filter(|_| !status_line::is_in_background()) {
+            Some(progress) => {
+                let bytes_per_s = rate.update(started.elapsed(), progress.bytes_sent);
+                let text = render::render(progress, bytes_per_s, status_line::usable_columns());
+                line.get_or_insert_with(StatusLine::open).draw(text);
+            }
+            None => line = None,
+        }
+        sleep(REDRAW_INTERVAL).await;
+    }
+}
+
+/// Most migrations end within this time, and a bar would only flicker.
+const FIRST_DRAW_DELAY: Duration = Duration::from_millis(300);
+
+const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
