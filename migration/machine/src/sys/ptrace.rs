@@ -4,7 +4,7 @@ use std::mem;
 
 use serde::{Deserialize, Serialize};
 
-use super::signal::bit;
+use super::signal::{self, bit};
 use super::{Errno, check};
 use crate::pid::LocalPid;
 
@@ -82,7 +82,7 @@ impl SigInfo {
     /// Parses the wire form. Returns `None` unless it has the right length and a valid signal number.
     #[must_use]
     pub fn from_bytes(raw: &[u8]) -> Option<SigInfo> {
-        raw.try_into().ok().map(SigInfo).filter(|info| (1..=64).contains(&info.signo()))
+        raw.try_into().ok().map(SigInfo).filter(|info| signal::is_valid(info.signo()))
     }
 
     /// Returns the signal number.

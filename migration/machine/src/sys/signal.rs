@@ -32,16 +32,21 @@ pub const CORE_DUMP_SIGNALS: u64 = bit(libc::SIGQUIT)
     | bit(libc::SIGXFSZ)
     | bit(libc::SIGSYS);
 
+/// Returns whether a signal with this number exists.
+pub(super) fn is_valid(number: i32) -> bool {
+    (1..=64).contains(&number)
+}
+
 /// Returns whether a process can set the action of this signal; false for an invalid signal number.
 #[must_use]
 pub fn is_catchable(number: i32) -> bool {
-    (1..=64).contains(&number) && number != libc::SIGKILL && number != libc::SIGSTOP
+    is_valid(number) && number != libc::SIGKILL && number != libc::SIGSTOP
 }
 
 /// Returns whether a signal is in a set; false for an invalid signal number.
 #[must_use]
 pub fn in_set(set: u64, number: i32) -> bool {
-    (1..=64).contains(&number) && set & bit(number) != 0
+    is_valid(number) && set & bit(number) != 0
 }
 
 /// Blocks SIGCHLD for this thread (and those it starts) and returns a signalfd that is readable when one is pending.
