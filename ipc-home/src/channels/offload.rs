@@ -33,6 +33,9 @@ pub enum OffloadAction {
     DrainKernelBuffer,
     /// Put these unread bytes and epoll entries back into home's kernel, and release the pipe or socket.
     RestoreEnd(Vec<u8>, Vec<EpollWatch>),
+    /// The guest has returned more unread bytes than the end can hold, so they are lost. Kill the processes that would
+    /// miss them.
+    KillHolders,
     /// The offload is finished, and its state can be dropped.
     DropState,
 }
@@ -139,6 +142,7 @@ impl Offload {
                         let cost = |end: &EndContent| capacity.kernel_buffer_cost(&end.inbound.bytes);
                         let cost_max = self.content.as_ref().map_or(0, cost) + 2 * capacity.bytes_max();
                         self.content = Some(content).filter(|content| cost(content) <= cost_max);
+                        return self.content.is_none().then_some(OffloadAction::KillHolders);
                     }
                     // The guest is gone, so the read position is unknown and no process will read further.
                     None if is_offloaded => self.content = None,

@@ -9,7 +9,8 @@ use proptest::test_runner::{RngAlgorithm, TestRng};
 use transport::KeyHash;
 
 use super::protocol::{
-    ChannelCommand, ChannelId, ChannelReport, EndConfig, LinkMessage, OtherEnd, PartnerMessage, ProcessFd,
+    ChannelCommand, ChannelId, ChannelReport, EndConfig, EndContent, LinkMessage, OtherEnd, PartnerMessage,
+    ProcessFd,
 };
 use super::queue::Capacity;
 use super::{ChannelAction, Channels, Offload, OffloadAction, OffloadEvent, PendingPing, Phase};
@@ -101,6 +102,7 @@ impl World {
                     other.partner_messages.push_back((channel, Some(message)))
                 }
                 OffloadAction::DrainKernelBuffer => {}
+                OffloadAction::KillHolders => panic!("the content of an honest guest was rejected"),
                 OffloadAction::RestoreEnd(bytes, _) => own.kernel.extend(bytes),
                 OffloadAction::DropState => {
                     other.partner_messages.extend(own.offloads.remove(&channel).map(|_| (channel, None)))
@@ -310,6 +312,35 @@ fn only_buffers_of_the_documented_sizes_get_a_way() {
     check(Capacity::Pipe, 64 << 10, 512 << 10);
     check(Capacity::Stream, 128 << 10, 440 << 10);
     check(Capacity::Packets, 128 << 10, 240 << 10);
+}
+
+#[test]
+fn oversized_fallback_content_kills_the_holders_before_the_end_is_restored() {
+    for (bytes, is_oversized) in [(2 * CAPACITY.bytes_max(), false), (2 * CAPACITY.bytes_max() + 1, true)] {
+        let mut world = World::new();
+        world.offer();
+        let side = &mut world.sides[0];
+        let (channel, offer) = side.partner_messages.pop_front().unwrap();
+        let offload = side.offloads.get_mut(&channel).unwrap();
+        let empty = EndContent::default();
+        for event in [
+            OffloadEvent::FromOtherHome(offer),
+            OffloadEvent::FromGuest(Some(ChannelReport::CallsPaused)),
+            OffloadEvent::FromOtherHome(Some(PartnerMessage::CallsPaused)),
+            OffloadEvent::KernelDrained(Vec::new(), Vec::new()),
+            OffloadEvent::FromOtherHome(Some(PartnerMessage::DrainedData(empty.outbound.clone()))),
+            OffloadEvent::FromOtherHome(None),
+        ] {
+            offload.step(event);
+        }
+        let mut content = empty;
+        content.inbound.bytes = vec![7; bytes];
+        let report = ChannelReport::FallbackContent { content: Some(content), calls: 0 };
+        let actions = offload.step(OffloadEvent::FromGuest(Some(report)));
+        assert_eq!(actions[0] == OffloadAction::KillHolders, is_oversized);
+        let restored = vec![7; if is_oversized { 0 } else { bytes }];
+        assert!(actions.contains(&OffloadAction::RestoreEnd(restored, Vec::new())));
+    }
 }
 
 fn byte(position: usize) -> u8 {

@@ -8,6 +8,7 @@ mod requests;
 mod scan;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Display;
 use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
@@ -224,6 +225,11 @@ impl OffloadedEnds {
                 OffloadAction::ToOtherHome(message) => drop(end.to_partner.send(message)),
                 OffloadAction::DrainKernelBuffer => self.awaiting_scan.push(channel),
                 OffloadAction::RestoreEnd(bytes, watches) => self.restore_unread(&mut end, bytes, &watches),
+                OffloadAction::KillHolders => {
+                    if let Some(object) = &end.kernel_object {
+                        self.kill_for_lost_data(object, "the guest returned more than the buffer can hold");
+                    }
+                }
                 OffloadAction::DropState => {
                     tracing::debug!(channel, end.served_calls, "a direct channel was closed");
                     if let Some(candidate) = &end.candidate {
@@ -241,11 +247,16 @@ impl OffloadedEnds {
     fn restore_unread(&self, end: &mut OffloadedEnd, bytes: Vec<u8>, watches: &[EpollWatch]) {
         let Some(object) = end.kernel_object.take() else { return };
         if let Err(error) = object.restore_unread(bytes, watches, end.writer_wait) {
-            tracing::error!(%error, "cannot restore the unread data of a direct channel");
-            let what = "killed, because a direct channel's unread data could not be restored at home";
-            self.context.write_report_file(LOST_EXTENSION, &format!("{what}: {error}"));
-            object.kill_holders();
+            self.kill_for_lost_data(&object, error);
         }
+    }
+
+    /// Kills the processes that hold an end whose unread bytes are lost, and reports why.
+    fn kill_for_lost_data(&self, object: &HeldPipeOrSocket, error: impl Display) {
+        tracing::error!(%error, "cannot restore the unread data of a direct channel");
+        let what = "killed, because a direct channel's unread data could not be restored at home";
+        self.context.write_report_file(LOST_EXTENSION, &format!("{what}: {error}"));
+        object.kill_holders();
     }
 }
 
