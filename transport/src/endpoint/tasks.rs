@@ -4,10 +4,12 @@ use std::io;
 use std::net::UdpSocket;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime};
 use tokio::task::JoinSet;
+use tokio::time::{Sleep, sleep_until};
 
 /// The executor on which an endpoint's tasks run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -33,7 +35,7 @@ impl Executor {
 
 impl Runtime for Executor {
     fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
-        TokioRuntime.new_timer(at)
+        Box::pin(LazyTimer { sleep: Box::pin(sleep_until(at.into())), deadline: at.into() })
     }
 
     fn spawn(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>) {
@@ -49,5 +51,33 @@ impl Runtime for Executor {
 
     fn now(&self) -> Instant {
         TokioRuntime.now()
+    }
+}
+
+/// A timer that stays armed for an earlier time when its deadline is postponed. QUIC moves its deadline back and forth
+/// with every packet, and each move forward would take the runtime's lock and a system call.
+#[derive(Debug)]
+struct LazyTimer {
+    sleep: Pin<Box<Sleep>>,
+    deadline: tokio::time::Instant,
+}
+
+impl AsyncTimer for LazyTimer {
+    fn reset(mut self: Pin<&mut Self>, at: Instant) {
+        self.deadline = at.into();
+        if self.deadline < self.sleep.deadline() {
+            self.sleep.as_mut().reset(at.into());
+        }
+    }
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        let deadline = self.deadline;
+        loop {
+            ready!(Future::poll(self.sleep.as_mut(), cx));
+            if self.sleep.deadline() >= deadline {
+                return Poll::Ready(());
+            }
+            self.sleep.as_mut().reset(deadline);
+        }
     }
 }

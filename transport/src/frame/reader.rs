@@ -78,8 +78,10 @@ impl<R: AsyncRead + Unpin> Reader<R> {
 
     /// Reads more of a frame of `needed` bytes. Returns false if the stream ends before the frame's first byte.
     async fn read_more(&mut self, needed: usize) -> Result<bool, FrameError> {
-        // Read ahead, so that one read can fetch several small frames.
-        self.buffer.reserve((needed - self.buffer.len()).max(READ_AHEAD_BYTES));
+        // Growing the buffer copies its content, so it grows only once for a frame.
+        if self.buffer.capacity() < needed {
+            self.buffer.reserve(needed - self.buffer.len() + READ_AHEAD_BYTES);
+        }
         let read = self.stream.read_buf(&mut self.buffer).await.map_err(FrameError::Read)?;
         match self.buffer.len() {
             _ if read > 0 => Ok(true),
@@ -89,5 +91,5 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 }
 
-/// Minimum free buffer space for a read, which allows reading past the current frame.
+/// Buffer space beyond the current frame, so that one read can fetch several small frames.
 const READ_AHEAD_BYTES: usize = 8 * 1024;
