@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use handoff::lease::keep_alive;
 use machine::address;
-use transport::endpoint::{Connection, Executor, Liveness, Options, WardenEndpoint};
+use transport::endpoint::{Connection, Executor, Liveness, Options, PacketSize, WardenEndpoint};
 use transport::version::Versions;
 
 use crate::describe;
@@ -14,7 +14,13 @@ use crate::describe;
 #[must_use]
 pub(super) fn call_connection_options(lease: Duration) -> Options {
     let liveness = Liveness { keep_alive: keep_alive(lease), idle_timeout: lease };
-    Options { executor: Executor::Local, liveness, versions: Versions::for_family(), ..Options::default() }
+    Options {
+        executor: Executor::Local,
+        liveness,
+        versions: Versions::for_family(),
+        packet_size: PacketSize::Large,
+        ..Options::default()
+    }
 }
 
 /// Rebinds the endpoint if this node's address has changed. Returns whether it did.

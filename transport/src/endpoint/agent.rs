@@ -9,7 +9,7 @@ use rustls_pki_types::UnixTime;
 use tokio::sync::{Mutex, mpsc};
 use tokio::task::JoinSet;
 
-use super::config::{agent_transport, endpoint_config};
+use super::config::{PacketSize, agent_transport, endpoint_config};
 use super::connection::{Connection, Peer};
 use super::dial::{dial, negotiated_protocol};
 use super::join_limit::JoinRateLimiter;
@@ -179,7 +179,7 @@ fn client_endpoint(addr: SocketAddr) -> Result<Endpoint, EndpointError> {
 }
 
 fn bind_endpoint(addr: SocketAddr, server: Option<quinn::ServerConfig>) -> Result<Endpoint, EndpointError> {
-    Endpoint::new(endpoint_config(), server, socket::bind(addr)?, Arc::new(TokioRuntime))
+    Endpoint::new(endpoint_config(PacketSize::PathMtu), server, socket::bind(addr)?, Arc::new(TokioRuntime))
         .map_err(|source| EndpointError::Bind { addr, source })
 }
 

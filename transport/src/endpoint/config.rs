@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use quinn::{AckFrequencyConfig, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
 
+use super::fragments;
 use super::low_delay::LowDelayControllerFactory;
 use super::tasks::Executor;
 use crate::version::Versions;
@@ -21,11 +22,34 @@ pub enum TrafficProfile {
     Relay,
 }
 
+/// How large the packets of an endpoint are. Both sides of a connection must use the same setting.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum PacketSize {
+    /// As large as one datagram on the path.
+    #[default]
+    PathMtu,
+    /// About 15 KiB, sent as several datagrams, which takes a fraction of the CPU time.
+    Large,
+}
+
+impl PacketSize {
+    fn bytes_max(self) -> u16 {
+        match self {
+            PacketSize::PathMtu => MTU_BYTES_MAX,
+            PacketSize::Large => {
+                u16::try_from(fragments::PACKET_BYTES_MAX).expect("a packet is below 64 KiB")
+            }
+        }
+    }
+}
+
 /// Settings of a warden's or relay's endpoint.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
     /// The kind of traffic to tune for.
     pub profile: TrafficProfile,
+    /// The size of the packets.
+    pub packet_size: PacketSize,
     /// The protocol versions to offer.
     pub versions: Versions,
     /// The executor on which the endpoint's async tasks run.
@@ -78,15 +102,17 @@ impl FlowControlLimits {
 }
 
 /// Returns the UDP-level endpoint configuration.
-pub(super) fn endpoint_config() -> EndpointConfig {
+pub(super) fn endpoint_config(packet_size: PacketSize) -> EndpointConfig {
     let mut config = EndpointConfig::default();
-    config.max_udp_payload_size(MTU_BYTES_MAX).expect("the MTU is in the range that QUIC allows");
+    config.max_udp_payload_size(packet_size.bytes_max()).expect("the size is in the range that QUIC allows");
+    // The fixed bit distinguishes packets from fragments.
+    config.grease_quic_bit(packet_size == PacketSize::PathMtu);
     config
 }
 
 /// Returns the QUIC settings of an agent's connections, including those of joining nodes.
 pub(super) fn agent_transport() -> Arc<TransportConfig> {
-    transport_config(TrafficProfile::LowLatency, FlowControlLimits::AGENT, Liveness::default())
+    transport_config(&Options::default(), FlowControlLimits::AGENT)
 }
 
 /// Returns the QUIC settings of a warden's or relay's connections.
@@ -95,20 +121,19 @@ pub(super) fn warden_transport(options: &Options) -> Arc<TransportConfig> {
         TrafficProfile::LowLatency | TrafficProfile::Bulk => FlowControlLimits::WARDEN,
         TrafficProfile::Relay => FlowControlLimits::RELAY,
     };
-    transport_config(options.profile, limits, options.liveness)
+    transport_config(options, limits)
 }
 
-fn transport_config(
-    profile: TrafficProfile,
-    limits: FlowControlLimits,
-    liveness: Liveness,
-) -> Arc<TransportConfig> {
+fn transport_config(options: &Options, limits: FlowControlLimits) -> Arc<TransportConfig> {
+    let Options { profile, packet_size, liveness, .. } = *options;
     let (target_queue_delay, ack_threshold) = match profile {
         TrafficProfile::LowLatency => (LATENCY_QUEUE_DELAY_TARGET, 1),
         TrafficProfile::Bulk | TrafficProfile::Relay => (BULK_QUEUE_DELAY_TARGET, BULK_ACK_THRESHOLD),
     };
+    let ack_threshold =
+        if packet_size == PacketSize::Large { LARGE_PACKET_ACK_THRESHOLD } else { ack_threshold };
     let mut mtu = MtuDiscoveryConfig::default();
-    mtu.upper_bound(MTU_BYTES_MAX);
+    mtu.upper_bound(packet_size.bytes_max());
     let mut acks = AckFrequencyConfig::default();
     acks.max_ack_delay(Some(ACK_DELAY_MAX)).ack_eliciting_threshold(VarInt::from_u32(ack_threshold));
     let idle = IdleTimeout::try_from(liveness.idle_timeout).unwrap_or(VarInt::MAX.into());
@@ -126,6 +151,10 @@ fn transport_config(
         .mtu_discovery_config(Some(mtu))
         .congestion_controller_factory(Arc::new(LowDelayControllerFactory { target_queue_delay }))
         .ack_frequency_config(Some(acks));
+    if packet_size == PacketSize::Large {
+        // Fragments pass every path, so there is nothing to discover until losses have lowered the size.
+        config.initial_mtu(packet_size.bytes_max());
+    }
     Arc::new(config)
 }
 
@@ -154,3 +183,7 @@ const BULK_QUEUE_DELAY_TARGET: Duration = Duration::from_millis(3);
 
 /// Number of packets that a bulk receiver may leave unacknowledged.
 const BULK_ACK_THRESHOLD: u32 = 10;
+
+/// Number of large packets that a receiver may leave unacknowledged. It is enough for a call with 64 KiB, whose reply
+/// then carries the acknowledgement, and less than the smallest congestion window.
+const LARGE_PACKET_ACK_THRESHOLD: u32 = 5;

@@ -23,8 +23,10 @@ pub(super) struct LowDelayControllerFactory {
 }
 
 impl ControllerFactory for LowDelayControllerFactory {
-    fn build(self: Arc<Self>, now: Instant, _mtu_bytes: u16) -> Box<dyn Controller> {
-        Box::new(LowDelayController::new(self.target_queue_delay, now))
+    fn build(self: Arc<Self>, now: Instant, mtu_bytes: u16) -> Box<dyn Controller> {
+        let mut controller = LowDelayController::new(self.target_queue_delay, now);
+        controller.on_mtu_update(mtu_bytes);
+        Box::new(controller)
     }
 }
 
@@ -35,6 +37,8 @@ pub(super) struct LowDelayController {
     target_queue_delay: Duration,
     /// Congestion window: the number of bytes that may be in flight.
     window_bytes: u64,
+    /// The smallest window for the current packet size.
+    window_bytes_min: u64,
     /// Whether the window still doubles every round trip. Slow start ends at the first sign of a queue.
     is_slow_start: bool,
     /// Minimum RTT of the path.
@@ -65,6 +69,7 @@ impl LowDelayController {
         LowDelayController {
             target_queue_delay,
             window_bytes: WINDOW_BYTES_MIN,
+            window_bytes_min: WINDOW_BYTES_MIN,
             is_slow_start: true,
             base_rtt: Duration::MAX,
             round_trip: RoundTripStats::new(now),
@@ -118,7 +123,7 @@ impl LowDelayController {
     }
 
     fn set_window(&mut self, bytes: u64) {
-        self.window_bytes = bytes.clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);
+        self.window_bytes = bytes.clamp(self.window_bytes_min, WINDOW_BYTES_MAX);
     }
 }
 
@@ -135,7 +140,7 @@ impl Controller for LowDelayController {
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, persistent: bool, _lost_bytes: u64) {
         if persistent {
-            self.window_bytes = WINDOW_BYTES_MIN;
+            self.window_bytes = self.window_bytes_min;
         } else if sent > self.recovery_start {
             self.scale_window(WINDOW_FACTOR_ON_LOSS);
         } else {
@@ -145,7 +150,10 @@ impl Controller for LowDelayController {
         self.recovery_start = now;
     }
 
-    fn on_mtu_update(&mut self, _mtu_bytes: u16) {}
+    fn on_mtu_update(&mut self, mtu_bytes: u16) {
+        self.window_bytes_min = WINDOW_BYTES_MIN.max(WINDOW_PACKETS_MIN * u64::from(mtu_bytes));
+        self.set_window(self.window_bytes);
+    }
 
     fn window(&self) -> u64 {
         self.window_bytes
@@ -156,7 +164,7 @@ impl Controller for LowDelayController {
     }
 
     fn initial_window(&self) -> u64 {
-        WINDOW_BYTES_MIN
+        self.window_bytes_min
     }
 
     fn into_any(self: Box<Self>) -> Box<dyn Any> {
@@ -167,6 +175,9 @@ impl Controller for LowDelayController {
 /// Initial congestion window of a path, and the minimum that a connection keeps when it competes with flows that fill
 /// every buffer.
 const WINDOW_BYTES_MIN: u64 = 64 * 1024;
+
+/// Minimum number of packets in the window. With fewer, a loss is often detected only by a timer.
+const WINDOW_PACKETS_MIN: u64 = 8;
 
 /// Maximum congestion window. Without it, the window on a link that never fills (such as loopback) would keep growing,
 /// and the first path change would cause a huge burst.

@@ -16,7 +16,9 @@ mod connection;
 mod datagrams;
 mod dial;
 mod error;
+mod fragments;
 mod join_limit;
+mod large_packets;
 mod listener;
 mod low_delay;
 mod paths;
@@ -27,7 +29,7 @@ mod tls;
 mod warden;
 
 pub use agent::{AgentEndpoint, JoinListener};
-pub use config::{Liveness, Options, TrafficProfile};
+pub use config::{Liveness, Options, PacketSize, TrafficProfile};
 pub use connection::{Closed, Connection, Peer};
 pub use error::{CertificateProblem, EndpointError};
 pub use tasks::Executor;

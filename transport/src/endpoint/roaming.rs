@@ -14,7 +14,10 @@ use quinn::{AsyncUdpSocket, ConnectionId, ConnectionIdGenerator, UdpPoller};
 use quinn_proto::HashedConnectionIdGenerator;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
+use super::config::PacketSize;
 use super::datagrams::DatagramSocket;
+use super::fragments::LONG_HEADER_BIT;
+use super::large_packets::{PACKETS_PER_BATCH_MAX, PacketReceiver, PacketSender};
 use super::paths::PeerAddrTable;
 use super::socket;
 
@@ -56,6 +59,8 @@ impl RoamingState {
 #[derive(Debug)]
 pub(super) struct RoamingSocket {
     socket: Arc<DatagramSocket>,
+    /// The state of fragmentation, if the endpoint uses [`PacketSize::Large`].
+    large_packets: Option<Mutex<(PacketSender, PacketReceiver)>>,
     state: RoamingState,
     /// The source address that QUIC uses for replies, if it differs from the bound address.
     reply_source_ip: OnceLock<IpAddr>,
@@ -66,16 +71,28 @@ pub(super) struct RoamingSocket {
 }
 
 impl RoamingSocket {
-    pub(super) fn new(socket: UdpSocket, state: RoamingState) -> io::Result<RoamingSocket> {
+    pub(super) fn new(
+        socket: UdpSocket,
+        state: RoamingState,
+        packet_size: PacketSize,
+    ) -> io::Result<RoamingSocket> {
+        let large_packets = (packet_size == PacketSize::Large).then(Mutex::default);
         let is_ipv6 = socket.local_addr()?.is_ipv6();
         let datagrams = Arc::new(DatagramSocket::new(socket)?);
         let (reply_source_ip, kernel_chooses_source) = (OnceLock::new(), AtomicBool::new(false));
-        Ok(RoamingSocket { socket: datagrams, state, reply_source_ip, kernel_chooses_source, is_ipv6 })
+        Ok(RoamingSocket {
+            socket: datagrams,
+            large_packets,
+            state,
+            reply_source_ip,
+            kernel_chooses_source,
+            is_ipv6,
+        })
     }
 
     /// Creates a new socket with the same UDP port, bound to all current addresses of this machine. Keeping the port
     /// means that a peer only needs to learn the new IP address.
-    pub(super) fn rebind(&self) -> io::Result<RoamingSocket> {
+    pub(super) fn rebind(&self, packet_size: PacketSize) -> io::Result<RoamingSocket> {
         let old_socket = self.socket.socket();
         let bound = old_socket.local_addr()?;
         let family = if self.is_ipv6 { AddressFamily::INET6 } else { AddressFamily::INET };
@@ -88,7 +105,7 @@ impl RoamingSocket {
         sockopt::set_socket_reuseaddr(&next, false)?;
         let next = UdpSocket::from(next);
         socket::enlarge_buffers(&next);
-        let next = RoamingSocket::new(next, self.state.clone())?;
+        let next = RoamingSocket::new(next, self.state.clone(), packet_size)?;
         next.let_kernel_choose_source();
         Ok(next)
     }
@@ -115,6 +132,10 @@ impl RoamingSocket {
         }
     }
 
+    fn large_packets(&self) -> Option<MutexGuard<'_, (PacketSender, PacketReceiver)>> {
+        Some(self.large_packets.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
     /// Lets the kernel choose the source address by the route to each peer.
     pub(super) fn let_kernel_choose_source(&self) {
         self.kernel_chooses_source.store(true, Ordering::Relaxed);
@@ -134,7 +155,11 @@ impl AsyncUdpSocket for RoamingSocket {
         let src_ip = transmit.src_ip.filter(|_| !self.kernel_chooses_source.load(Ordering::Relaxed));
         let send = |destination| {
             let destination = self.to_address_family(destination);
-            self.socket.try_send(&Transmit { destination, ecn, contents, segment_size, src_ip })
+            let transmit = Transmit { destination, ecn, contents, segment_size, src_ip };
+            match self.large_packets() {
+                Some(mut large) => large.0.try_send(&self.socket, &transmit),
+                None => self.socket.try_send(&transmit),
+            }
         };
         let (current, candidates) = self.state.paths().destinations(canonical_addr(transmit.destination));
         for candidate in candidates {
@@ -150,11 +175,15 @@ impl AsyncUdpSocket for RoamingSocket {
         buffers: &mut [IoSliceMut<'_>],
         metas: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        let received = ready!(self.socket.poll_recv(cx, buffers, metas))?;
+        let is_ours = |datagram: &[u8]| self.state.has_our_connection_id(datagram);
+        let received = ready!(match self.large_packets() {
+            Some(mut large) => large.1.poll_recv(cx, &self.socket, (buffers, metas), is_ours),
+            None => self.socket.poll_recv(cx, buffers, metas),
+        })?;
         let mut paths = self.state.paths();
         for (meta, buffer) in metas.iter_mut().zip(buffers).take(received) {
             let from = canonical_addr(meta.addr);
-            if !paths.needs_no_translation(from) && self.state.has_our_connection_id(buffer) {
+            if !paths.needs_no_translation(from) && is_ours(buffer) {
                 meta.addr = self.to_address_family(paths.on_datagram(from, Instant::now()));
             }
         }
@@ -166,11 +195,12 @@ impl AsyncUdpSocket for RoamingSocket {
     }
 
     fn max_transmit_segments(&self) -> usize {
-        self.socket.udp_state.max_gso_segments()
+        let segments = self.socket.udp_state.max_gso_segments();
+        if self.large_packets.is_some() { segments.min(PACKETS_PER_BATCH_MAX) } else { segments }
     }
 
     fn max_receive_segments(&self) -> usize {
-        self.socket.udp_state.gro_segments()
+        if self.large_packets.is_some() { 1 } else { self.socket.udp_state.gro_segments() }
     }
 
     fn may_fragment(&self) -> bool {
@@ -182,6 +212,3 @@ impl AsyncUdpSocket for RoamingSocket {
 pub(super) fn canonical_addr(addr: SocketAddr) -> SocketAddr {
     SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }
-
-/// The long-header bit, set in the first byte of handshake packets (RFC 9000, section 17.2).
-const LONG_HEADER_BIT: u8 = 0x80;

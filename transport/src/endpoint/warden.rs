@@ -62,8 +62,10 @@ impl WardenEndpoint {
         let addr = socket.local_addr().unwrap_or(SocketAddr::new(ip, 0));
         let bind_error = |source| EndpointError::Bind { addr, source };
         let roaming_state = RoamingState::new();
-        let socket = Arc::new(RoamingSocket::new(socket, roaming_state.clone()).map_err(bind_error)?);
-        let mut settings = endpoint_config();
+        let socket = Arc::new(
+            RoamingSocket::new(socket, roaming_state.clone(), options.packet_size).map_err(bind_error)?,
+        );
+        let mut settings = endpoint_config(options.packet_size);
         let id_source = roaming_state.clone();
         settings.cid_generator(move || Box::new(id_source.connection_id_generator()));
         let (quic_socket, runtime) = (Arc::clone(&socket), Arc::new(options.executor));
@@ -113,7 +115,7 @@ impl WardenEndpoint {
     pub(super) fn rebind(&self) -> Result<(), EndpointError> {
         let mut socket = self.socket.lock().unwrap_or_else(PoisonError::into_inner);
         let bind_error = |source| EndpointError::Bind { addr: self.local_addr, source };
-        let new_socket = Arc::new(socket.rebind().map_err(bind_error)?);
+        let new_socket = Arc::new(socket.rebind(self.options.packet_size).map_err(bind_error)?);
         self.endpoint.rebind_abstract(Arc::clone(&new_socket) as _).map_err(bind_error)?;
         *socket = new_socket;
         Ok(())

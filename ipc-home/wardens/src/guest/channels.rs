@@ -15,7 +15,7 @@ use tokio::time::sleep_until;
 use transport::KeyHash;
 use transport::channel::StreamKind;
 use transport::endpoint::{
-    CLOSE_NORMAL, Connection, EndpointError, Options, Peer, TrafficProfile, WardenEndpoint,
+    CLOSE_NORMAL, Connection, EndpointError, Options, PacketSize, Peer, TrafficProfile, WardenEndpoint,
 };
 use transport::frame::{FrameReceiver, FrameSender};
 use transport::version::Versions;
@@ -136,8 +136,14 @@ impl PeerGuestLinks {
         if self.endpoint.is_none() {
             let WardenContext { settings, key, .. } = &*self.context;
             let versions = Versions::for_direct_channels();
-            let options =
-                Options { profile: TrafficProfile::Bulk, versions, ..call_connection_options(IDLE_TIMEOUT) };
+            // The peer may be a warden of an earlier version, which cannot reassemble large packets.
+            let packet_size = PacketSize::PathMtu;
+            let options = Options {
+                profile: TrafficProfile::Bulk,
+                versions,
+                packet_size,
+                ..call_connection_options(IDLE_TIMEOUT)
+            };
             // These UDP ports count towards no user's quota, so they are limited to the last fifth of a large range.
             let (all, last) = (&settings.udp_ports, *settings.udp_ports.end());
             let first = all.clone().nth_back((all.len() / 5).max(UDP_PORTS_MIN) - 1).unwrap_or(*all.start());
