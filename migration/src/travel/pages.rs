@@ -99,6 +99,11 @@ pub fn batches(runs: &[PageRun], pages_max: u32) -> impl Iterator<Item = Vec<Pag
 /// # Errors
 /// Fails if the process has exited or a page is no longer mapped.
 pub fn read(pid: LocalPid, memory: &File, runs: &[PageRun]) -> io::Result<Vec<u8>> {
+    if let Ok(data) =
+        procvm::read_ranges(pid, runs.iter().map(|run| (RemoteAddr::new(run.start), run.bytes())))
+    {
+        return Ok(data);
+    }
     // process_vm_readv is faster but respects page protection, so fall back to /proc/PID/mem for unreadable pages.
     read_runs_with(runs, |start, part| {
         procvm::read(pid, RemoteAddr::new(start), part).or_else(|_| memory.read_exact_at(part, start))

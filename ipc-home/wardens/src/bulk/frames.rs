@@ -20,12 +20,21 @@ pub(super) struct PageStream {
     /// Whether the program is frozen. While it runs, it may change its pages, and a slow transfer causes no downtime.
     pub(super) is_program_frozen: bool,
     last_barrier: u64,
+    /// The value that the connection's count of sent bytes will have when all frames so far have left.
+    drained_at_bytes: u64,
 }
 
 impl PageStream {
     pub(super) async fn open(connection: Connection) -> Result<PageStream, TransferError> {
         let (sender, acks) = connection.open(StreamKind::Pages).await?;
-        Ok(PageStream { connection, sender, acks, is_program_frozen: true, last_barrier: 0 })
+        Ok(PageStream {
+            connection,
+            sender,
+            acks,
+            is_program_frozen: true,
+            last_barrier: 0,
+            drained_at_bytes: 0,
+        })
     }
 
     /// Sends a barrier message that the receiver acknowledges once it has written all earlier pages.
@@ -57,7 +66,14 @@ impl PageStream {
         }
     }
 
+    /// Returns whether earlier pages are still waiting to be sent, because the link or the receiver is slower than this
+    /// thread.
+    pub(super) fn is_backlogged(&self) -> bool {
+        self.drained_at_bytes > self.connection.bytes_sent() + BACKLOG_BYTES_MIN
+    }
+
     pub(super) async fn send(&mut self, frame: &MemoryMessage, tail: Bytes) -> Result<(), TransferError> {
+        self.drained_at_bytes = self.drained_at_bytes.max(self.connection.bytes_sent()) + tail.len() as u64;
         let bytes_sent = progress_counter(&self.connection, self.is_program_frozen);
         let sent = self.sender.send_bytes(frame, tail);
         let sent = timeout_unless_progressing(FRAME_SEND_TIMEOUT, PROGRESS_BYTES_MIN, bytes_sent, sent).await;
@@ -73,6 +89,9 @@ fn progress_counter(connection: &Connection, is_frozen: bool) -> impl Fn() -> u6
 
 /// Minimum traffic within one timeout period that counts as progress. It is more than keep-alives alone produce.
 const PROGRESS_BYTES_MIN: u64 = 64 << 10;
+
+/// Number of unsent bytes from which the stream counts as backlogged.
+const BACKLOG_BYTES_MIN: u64 = 128 << 10;
 
 /// Timeout for sending one frame.
 const FRAME_SEND_TIMEOUT: Duration = Duration::from_secs(10);

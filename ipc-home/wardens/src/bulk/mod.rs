@@ -257,6 +257,6 @@ fn is_valid_batch(runs: &[PageRun]) -> bool {
     runs.iter().map(|run| u64::from(run.pages)).sum::<u64>() <= u64::from(PAGES_PER_BATCH)
 }
 
-/// Pages per batch (64 KiB): small enough to compress and encrypt within the CPU cache, and to write while the next
+/// Pages per batch (256 KiB): small enough to compress and encrypt within the CPU cache, and to write while the next
 /// batches arrive.
-const PAGES_PER_BATCH: u32 = 16;
+const PAGES_PER_BATCH: u32 = 64;

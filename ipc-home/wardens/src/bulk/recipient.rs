@@ -265,11 +265,13 @@ impl MemorySender {
             if !is_resend {
                 self.running_digest.add_batch(digest);
             }
-            let (mut tail, unpacked_bytes) = self.compressor.compress(data);
+            let (mut tail, unpacked_bytes) = self.compressor.compress(data, self.page_stream.is_backlogged());
             failpoints::corrupt_batch(&mut tail);
             sent.wire_bytes += tail.len() as u64;
             let batch = MemoryMessage::PageBatch { transfer, pid, runs, unpacked_bytes, digest, is_resend };
             self.page_stream.send(&batch, tail.into()).await?;
+            // Let the connection encrypt the batch while it is still in the CPU cache.
+            tokio::task::yield_now().await;
         }
         Ok(sent)
     }

@@ -41,6 +41,32 @@ pub fn read(pid: LocalPid, addr: RemoteAddr, buffer: &mut [u8]) -> Result<(), Er
     if done == buffer.len() as u64 { Ok(()) } else { Err(Errno(libc::EFAULT)) }
 }
 
+/// Reads several ranges of another process's memory, each given by its address and length, into one new buffer. Like
+/// [`read`], it honours page protection and blocks on missing pages.
+///
+/// # Errors
+/// The errno of process_vm_readv(2), which takes at most 1024 ranges; EFAULT after a partial read.
+pub fn read_ranges(
+    pid: LocalPid,
+    ranges: impl Iterator<Item = (RemoteAddr, usize)>,
+) -> Result<Vec<u8>, Errno> {
+    let to_iovec = |(addr, iov_len): (RemoteAddr, _)| libc::iovec { iov_base: addr.get() as *mut _, iov_len };
+    let remote: Vec<libc::iovec> = ranges.map(to_iovec).collect();
+    let length = remote.iter().map(|range| range.iov_len).sum();
+    let mut data = Vec::<u8>::with_capacity(length);
+    let local = libc::iovec { iov_base: data.as_mut_ptr().cast(), iov_len: length };
+    // SAFETY: `local` lies within the capacity of `data`; `remote` is only interpreted in the other process.
+    let done = check(unsafe {
+        libc::process_vm_readv(pid.raw(), &local, 1, remote.as_ptr(), remote.len() as u64, 0)
+    })?;
+    if done != length as u64 {
+        return Err(Errno(libc::EFAULT));
+    }
+    // SAFETY: the kernel has just written all these bytes.
+    unsafe { data.set_len(length) };
+    Ok(data)
+}
+
 /// Writes another process's memory, honouring its page protection: EFAULT where it has no write permission.
 ///
 /// # Errors
