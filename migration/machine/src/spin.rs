@@ -1,9 +1,13 @@
 //! Adaptive waiting for the next event: spins briefly if one is likely to arrive soon, and sleeps otherwise.
 //!
-//! A forwarded system call passes through four sleeping threads on two machines. Waking one takes the kernel longer
-//! than all of homing's work on the call, especially on an idle CPU: on two idle virtual CPUs, a `getppid` takes 145 us
-//! if every thread sleeps immediately and 52 us if both wardens spin.
+//! Waking a thread on an idle CPU takes the kernel longer than all of homing's work on a forwarded call. Spinning avoids
+//! that, but only helps on a core that nothing else needs. It does not yield the CPU, because the scheduler may ignore
+//! `sched_yield` many times in a row. It stops instead while the machine has more runnable threads than cores, and when
+//! it turns out to have delayed the event.
 
+use std::fs;
+use std::sync::LazyLock;
+use std::thread::available_parallelism;
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -13,12 +17,12 @@ use tokio::sync::mpsc::UnboundedReceiver;
 pub struct AdaptiveSpin {
     /// Moving average of recent waits, each capped at [`WAIT_SAMPLE_MAX`].
     mean_wait: Duration,
-    /// Spinning is suspended until this time, because other processes need the CPU.
-    suspended_until: Option<Instant>,
-    /// How long spinning is suspended the next time that other processes need the CPU.
+    /// Whether a core was idle at the last check, and when the next check is due.
+    idle_core: Option<(bool, Instant)>,
+    /// How long spinning is suspended the next time that it delays an event.
     backoff: Duration,
-    /// Number of spin waits since the last suspension during which no other process wanted the CPU.
-    uncontended_waits: u32,
+    /// Number of waits since the last suspension that ended while spinning.
+    successful_spins: u32,
 }
 
 impl Default for AdaptiveSpin {
@@ -26,9 +30,9 @@ impl Default for AdaptiveSpin {
     fn default() -> AdaptiveSpin {
         AdaptiveSpin {
             mean_wait: WAIT_SAMPLE_MAX,
-            suspended_until: None,
+            idle_core: None,
             backoff: BACKOFF_MIN,
-            uncontended_waits: 0,
+            successful_spins: 0,
         }
     }
 }
@@ -36,24 +40,51 @@ impl Default for AdaptiveSpin {
 impl AdaptiveSpin {
     /// Waits for the next event. Returns `None` when all senders are dropped.
     pub async fn next_event<T>(&mut self, inbox: &mut UnboundedReceiver<T>) -> Option<T> {
+        if let Ok(event) = inbox.try_recv() {
+            return Some(event);
+        }
         let started = Instant::now();
-        let event = match self.spin(inbox, started).await {
-            Some(event) => Some(event),
-            None => inbox.recv().await,
-        };
-        self.record_wait(started.elapsed());
+        let spins = self.mean_wait <= SPIN_MEAN_WAIT_MAX && self.has_idle_core(started);
+        while spins && started.elapsed() < SPIN_TIME_MAX {
+            // Let the event loop poll its descriptors. An event ends the wait before they are polled again.
+            tokio::select! {
+                biased;
+                event = inbox.recv() => {
+                    self.record_success();
+                    self.record_wait(started.elapsed());
+                    return event;
+                }
+                () = tokio::task::yield_now() => {}
+            }
+        }
+        let event = inbox.recv().await;
+        let wait = started.elapsed();
+        // An event soon after the end of the spinning probably comes from a thread that was waiting for this core.
+        if spins && wait < SPIN_TIME_MAX + SPIN_MEAN_WAIT_MAX {
+            self.idle_core = Some((false, started + wait + self.back_off()));
+        }
+        self.record_wait(wait);
         event
     }
 
-    fn record_uncontended(&mut self) {
-        self.uncontended_waits += 1;
-        if self.uncontended_waits >= WAITS_TO_RESET_BACKOFF {
+    fn has_idle_core(&mut self, now: Instant) -> bool {
+        if self.idle_core.is_none_or(|(_, due)| due <= now) {
+            let loadavg = fs::read_to_string("/proc/loadavg").unwrap_or_default();
+            let is_idle = runnable_threads(&loadavg).is_some_and(|threads| threads <= *CORES);
+            self.idle_core = Some((is_idle, now + IDLE_CHECK_INTERVAL));
+        }
+        self.idle_core.is_some_and(|(is_idle, _)| is_idle)
+    }
+
+    fn record_success(&mut self) {
+        self.successful_spins = self.successful_spins.saturating_add(1);
+        if self.successful_spins >= SPINS_TO_RESET_BACKOFF {
             self.backoff = BACKOFF_MIN;
         }
     }
 
     fn back_off(&mut self) -> Duration {
-        self.uncontended_waits = 0;
+        self.successful_spins = 0;
         let backoff = self.backoff;
         self.backoff = (backoff * 2).min(BACKOFF_MAX);
         backoff
@@ -62,32 +93,15 @@ impl AdaptiveSpin {
     fn record_wait(&mut self, wait: Duration) {
         self.mean_wait = (self.mean_wait * 7 + wait.min(WAIT_SAMPLE_MAX)) / 8;
     }
-
-    /// Polls repeatedly and yields the CPU between polls, so that threads that share it, usually the body or the shadow
-    /// thread, run first.
-    async fn spin<T>(&mut self, inbox: &mut UnboundedReceiver<T>, started: Instant) -> Option<T> {
-        if self.mean_wait > SPIN_MEAN_WAIT_MAX || self.suspended_until.is_some_and(|until| started < until) {
-            return None;
-        }
-        let mut now = started;
-        while now - started < SPIN_TIME_MAX {
-            if let Ok(event) = inbox.try_recv() {
-                self.record_uncontended();
-                return Some(event);
-            }
-            let yielded_at = Instant::now();
-            std::thread::yield_now();
-            now = Instant::now();
-            if now - yielded_at > CONTENDED_YIELD_MIN {
-                self.suspended_until = Some(now + self.back_off());
-                break;
-            }
-            // Let the event loop poll its descriptors.
-            tokio::task::yield_now().await;
-        }
-        None
-    }
 }
+
+/// Returns the number of runnable threads on the machine, including the caller, from the text of `/proc/loadavg`.
+fn runnable_threads(loadavg: &str) -> Option<usize> {
+    loadavg.split_whitespace().nth(3)?.split_once('/')?.0.parse().ok()
+}
+
+/// The number of cores that this process may use, within its affinity and its cgroup's quota.
+static CORES: LazyLock<usize> = LazyLock::new(|| available_parallelism().map_or(1, usize::from));
 
 /// Mean wait above which there is no spinning, because the CPU time then matters more than the wake-up latency.
 const SPIN_MEAN_WAIT_MAX: Duration = Duration::from_micros(150);
@@ -98,18 +112,17 @@ const SPIN_TIME_MAX: Duration = Duration::from_micros(250);
 /// Cap on one sample in the moving average of event wait times, so that a long pause counts only as this much.
 const WAIT_SAMPLE_MAX: Duration = Duration::from_millis(1);
 
-/// A yield that takes longer than this means that unrelated work wants the CPU. Normally it returns at once, or after
-/// the body, shadow thread or other warden has done its part of the call.
-const CONTENDED_YIELD_MIN: Duration = Duration::from_micros(200);
+/// Interval between checks for an idle core, while events are frequent enough for spinning.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(4);
 
-/// Initial suspension of spinning after CPU contention. It doubles each time the contention recurs.
+/// Initial suspension of spinning after it has delayed an event. It doubles each time that recurs.
 const BACKOFF_MIN: Duration = Duration::from_millis(2);
 
 /// Maximum suspension of spinning.
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
-/// Number of spin waits without CPU contention after which the suspension of spinning returns to its minimum length.
-const WAITS_TO_RESET_BACKOFF: u32 = 200;
+/// Number of successful spins after which the suspension of spinning returns to its minimum length.
+const SPINS_TO_RESET_BACKOFF: u32 = 200;
 
 #[cfg(test)]
 mod tests {
@@ -129,10 +142,16 @@ mod tests {
         let mut spinner = AdaptiveSpin::default();
         let backoffs: Vec<Duration> = (0..12).map(|_| spinner.back_off()).collect();
         assert_eq!((backoffs[0], backoffs[1], backoffs[11]), (BACKOFF_MIN, BACKOFF_MIN * 2, BACKOFF_MAX));
-        (1..WAITS_TO_RESET_BACKOFF).for_each(|_| spinner.record_uncontended());
+        (1..SPINS_TO_RESET_BACKOFF).for_each(|_| spinner.record_success());
         assert_eq!(spinner.backoff, BACKOFF_MAX);
-        spinner.record_uncontended();
+        spinner.record_success();
         assert_eq!(spinner.back_off(), BACKOFF_MIN);
+    }
+
+    #[test]
+    fn runnable_threads_are_read_from_loadavg() {
+        assert_eq!(runnable_threads("0.52 0.58 0.59 3/467 12345\n"), Some(3));
+        assert_eq!(runnable_threads(""), None);
     }
 
     #[test]

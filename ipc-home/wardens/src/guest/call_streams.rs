@@ -33,6 +33,7 @@ pub(super) struct CallStreams {
     events: EventSender,
     page_fetch_stream: Option<Outbox<PageFetchRequest>>,
     by_thread: HashMap<HomePid, CallStream>,
+    has_sent: bool,
 }
 
 /// A thread's stream, shared with the task that reads it. It is `None` once the thread has exited, and late replies are
@@ -42,12 +43,25 @@ type CallStream = Rc<RefCell<Option<Outbox<FromBody>>>>;
 impl CallStreams {
     pub(super) fn new(home: &HomeLink, events: EventSender) -> CallStreams {
         let (connection, backlog) = (home.connection.clone(), Arc::clone(&home.backlog));
-        CallStreams { connection, backlog, events, page_fetch_stream: None, by_thread: HashMap::new() }
+        CallStreams {
+            connection,
+            backlog,
+            events,
+            page_fetch_stream: None,
+            by_thread: HashMap::new(),
+            has_sent: false,
+        }
+    }
+
+    /// Returns whether a call or a request for pages was sent home since this was last called.
+    pub(super) fn take_has_sent(&mut self) -> bool {
+        std::mem::take(&mut self.has_sent)
     }
 
     /// Performs one I/O action that the bodies need, such as forwarding a call to home. `epoch` is the family's current
     /// epoch.
     pub(super) fn perform_body_io(&mut self, effect: Effect, epoch: Epoch, home: &HomeLink) {
+        self.has_sent |= matches!(effect, Effect::Send { .. } | Effect::FetchPages { .. });
         match effect {
             Effect::OpenStream { pid, tid } => self.open_call_stream(pid, tid, epoch),
             Effect::Send { tid, message, tail } => {

@@ -131,7 +131,8 @@ impl GuestWarden {
             drop(events.send(Event::Sigchld));
             DrainState::Drained
         })?;
-        let mut spinner = AdaptiveSpin::default();
+        // Spinning helps or hinders depending on whether the warden waits for home or for a body on its own core.
+        let (mut spin_for_home, mut spin_for_body) = (AdaptiveSpin::default(), AdaptiveSpin::default());
         loop {
             // Poll, because a pending step may be blocked by something that produces no event.
             let must_poll = self.departure.pending_step().is_some()
@@ -143,7 +144,8 @@ impl GuestWarden {
             };
             let event = match wait_max {
                 _ if self.waiter.may_have_missed_events() => Some(Event::Sigchld),
-                None => spinner.next_event(&mut inbox).await,
+                None if self.call_streams.take_has_sent() => spin_for_home.next_event(&mut inbox).await,
+                None => spin_for_body.next_event(&mut inbox).await,
                 Some(limit) => timeout(limit, inbox.recv()).await.unwrap_or(Some(Event::Sigchld)),
             };
             let Some(event) = event else { return Ok(()) };

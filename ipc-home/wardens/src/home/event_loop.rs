@@ -20,13 +20,25 @@ pub(super) struct Inbox {
     pub(super) receiver: mpsc::UnboundedReceiver<Event>,
     /// Timer for the next check for idle shadow threads.
     shadow_idle_timer: Option<Pin<Box<Sleep>>>,
-    adaptive_spin: AdaptiveSpin,
+    /// Whether the last event led to a message to a body, so that the next one probably comes from the guest.
+    pub(super) has_replied: bool,
+    /// Spinning helps or hinders depending on whether the warden waits for the guest or for a shadow thread.
+    spin_for_guest: AdaptiveSpin,
+    spin_for_shadow: AdaptiveSpin,
 }
 
 impl Inbox {
     pub(super) fn new() -> Inbox {
         let (sender, receiver) = mpsc::unbounded_channel();
-        Inbox { sender, receiver, shadow_idle_timer: None, adaptive_spin: AdaptiveSpin::default() }
+        let (spin_for_guest, spin_for_shadow) = Default::default();
+        Inbox {
+            sender,
+            receiver,
+            shadow_idle_timer: None,
+            has_replied: false,
+            spin_for_guest,
+            spin_for_shadow,
+        }
     }
 }
 
@@ -103,13 +115,15 @@ impl HomeWarden {
                     continue;
                 }
             }
-            let Some(idle_timer) = &mut self.inbox.shadow_idle_timer else {
-                return self.inbox.adaptive_spin.next_event(&mut self.inbox.receiver).await;
+            let inbox = &mut self.inbox;
+            let spin = if inbox.has_replied { &mut inbox.spin_for_guest } else { &mut inbox.spin_for_shadow };
+            let Some(idle_timer) = &mut inbox.shadow_idle_timer else {
+                return spin.next_event(&mut inbox.receiver).await;
             };
             tokio::select! {
                 biased;
-                () = idle_timer => self.inbox.shadow_idle_timer = None,
-                event = self.inbox.adaptive_spin.next_event(&mut self.inbox.receiver) => return event,
+                () = idle_timer => inbox.shadow_idle_timer = None,
+                event = spin.next_event(&mut inbox.receiver) => return event,
             }
         }
     }

@@ -51,6 +51,7 @@ pub(super) enum Event {
 impl HomeWarden {
     /// Handles one event without waiting.
     pub(super) fn handle(&mut self, event: Event) {
+        self.inbox.has_replied = matches!(event, Event::FetchFilePages(..));
         match event {
             Event::WaitStatusReady => self.family.collect_wait_statuses(),
             Event::AgentConnection(change) => self.agents.on_connection(change),
@@ -163,6 +164,7 @@ impl HomeWarden {
             match effect {
                 Effect::SendToBody { tid, message, tail } => {
                     self.calls.forwarded_bytes += tail.len() as u64;
+                    self.inbox.has_replied = true;
                     let target = self.guests.call_reply_target(&self.handoff_state);
                     for channel in self.offloads.poll_fallbacks(&self.guests) {
                         self.calls.send_to_thread(target, tid, ToBody::FallBack(channel), Bytes::new());
