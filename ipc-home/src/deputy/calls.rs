@@ -9,6 +9,7 @@ use machine::pid::LocalPid;
 use machine::sys::ptrace::ERESTARTNOINTR;
 use migration::process::deadline::CallExpiry;
 
+use super::in_warden::Answer;
 use super::state::{Effect, Effects};
 use super::work::Work;
 use crate::protocol::{FileClass, ToBody};
@@ -101,6 +102,12 @@ impl ThreadCalls {
     /// Replies with the return value of a call that has no output buffers.
     pub(super) fn reply_result(&mut self, effects: &mut Effects, seq: u64, result: i64) {
         self.reply(effects, seq, ToBody::CallResult { seq, result, file: FileClass::Other }, Bytes::new());
+    }
+
+    /// Replies with the outcome of a call that the warden has executed.
+    pub(super) fn reply_answer(&mut self, effects: &mut Effects, seq: u64, answer: Answer) {
+        let Answer { result, file, outputs } = answer;
+        self.reply(effects, seq, ToBody::CallResult { seq, result, file }, outputs.into());
     }
 
     /// Replies that a call fails with this positive errno.

@@ -1,7 +1,8 @@
 //! The steps of a forwarded call that do not depend on how it is executed.
 //!
 //! 1. [`Deputy::start_work`] interrupts a call that has raced with a forwarded signal, and chooses the [`CallExecutor`].
-//! 2. [`Deputy::start_call`] validates the request, applies confinement and hands the call to the executor.
+//! 2. [`Deputy::start_call`] validates the request and applies confinement. It executes a simple call
+//!    [in the warden](super::in_warden), and hands any other to the executor.
 //! 3. When the call has ended, [`Deputy::finish_call`] collects its outputs and replies.
 
 use machine::pid::LocalPid;
@@ -33,6 +34,12 @@ pub(super) trait CallExecutor {
 
     /// Starts a call. Returns the number of the system call that runs, which differs for `restart_syscall`.
     fn start(&mut self, call: AuthorizedCall, process: Option<&mut Process>) -> Result<i64, Self::Error>;
+
+    /// Returns whether the program has a signal to receive before it learns the result of its current call.
+    fn has_pending_signal(&self) -> bool;
+
+    /// Receives the pending signals, and then ends `call`, which has already been executed.
+    fn receive_signals(&mut self, call: Call) -> Result<(), Self::Error>;
 
     /// Returns the call that has started and not yet ended.
     fn current_call(&self) -> Option<&Call>;
@@ -145,6 +152,18 @@ impl Deputy {
             calls.reply_come_home(&mut self.effects, seq);
             return Ok(());
         }
+        let process = self.processes.get_mut(&pid);
+        if let Some(answer) = process.and_then(|it| it.in_warden.execute((pid, calls.tid), nr, &placed, base))
+        {
+            self.on_call_started(calls, nr.into());
+            // The result may reveal something that happened after a signal was sent, so that signal must arrive first.
+            if executor.has_pending_signal() {
+                return executor
+                    .receive_signals(Call { answer: Some(answer), ..Call::without_buffers(seq, nr, 0) });
+            }
+            calls.reply_answer(&mut self.effects, seq, answer);
+            return Ok(());
+        }
         let deadline =
             calls.deadline.filter(|deadline| attempt != CallAttempt::First && deadline.nr == u64::from(nr));
         let call = AuthorizedCall { seq, nr, attempt, deadline, placed, wanted_original_address };
@@ -177,6 +196,9 @@ impl Deputy {
         result: i64,
     ) {
         let (tid, seq) = (calls.tid, call.seq);
+        if let Some(answer) = call.answer {
+            return calls.reply_answer(&mut self.effects, seq, answer);
+        }
         if call.removes_shared_mapping {
             self.release_unmapped_files();
         }

@@ -14,6 +14,7 @@ mod descriptors;
 mod execute;
 pub mod files;
 mod guard;
+mod in_warden;
 mod leases;
 mod mapped;
 mod name_caches;
@@ -120,7 +121,7 @@ impl Deputy {
         let pid = image.pid.to_local_at_home();
         let actions = image.actions.iter().copied().collect();
         let memory = DeputyMemory::open(pid, u32::try_from(shadows.len()).unwrap_or(u32::MAX), unused)?;
-        self.processes.insert(pid, Process { memory, actions, is_vfork_child: false });
+        self.processes.insert(pid, Process::new(memory, actions, false));
         for (slot, ShadowThread { tid, task }) in (0..).zip(shadows) {
             let thread_image = image.threads.iter().find(|thread| thread.tid == tid.to_home_pid_at_home());
             let mask = thread_image.map_or(0, |thread_image| thread_image.signal_mask);

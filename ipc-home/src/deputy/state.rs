@@ -9,6 +9,7 @@ use migration::travel::image::SignalAction;
 
 use super::calls::ThreadCalls;
 use super::execute::CallExecutor;
+use super::in_warden::WardenExecutor;
 use super::ptrace::{DeputyMemory, Shadow};
 use super::signals::ForwardedSignals;
 use crate::channels::protocol::ProcessFd;
@@ -24,6 +25,13 @@ pub(super) struct Process {
     pub(super) actions: SignalActions,
     /// The body is a `vfork` child that has not called exec yet, so it cannot come home.
     pub(super) is_vfork_child: bool,
+    pub(super) in_warden: WardenExecutor,
+}
+
+impl Process {
+    pub(super) fn new(memory: DeputyMemory, actions: SignalActions, is_vfork_child: bool) -> Process {
+        Process { memory, actions, is_vfork_child, in_warden: WardenExecutor::default() }
+    }
 }
 
 /// Home's state for one thread of the family.

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use migration::process::deadline::CallExpiry;
 use migration::travel::image::SignalAction;
 
+use super::in_warden::Answer;
 use crate::protocol::CallAttempt;
 use crate::syscall::marshal::{RelocatedCall, Request, RestartBuffer};
 
@@ -37,6 +38,8 @@ pub(crate) struct Call {
     pub creates_shared_mapping: bool,
     /// The call removes a shared mapping.
     pub removes_shared_mapping: bool,
+    /// The outcome of a call that the warden has already executed. The shadow thread then runs only to receive signals.
+    pub answer: Option<Answer>,
 }
 
 impl Call {
@@ -54,6 +57,7 @@ impl Call {
             is_past_deadline: false,
             creates_shared_mapping: false,
             removes_shared_mapping: false,
+            answer: None,
         }
     }
 }

@@ -88,7 +88,8 @@ impl Deputy {
             }
             let Some(mut thread) = self.threads.remove(&tid) else { return };
             match self.start_work(&mut thread, work) {
-                Ok(()) if thread.shadow.is_parked() => thread.shadow.on_parked(),
+                // The thread goes idle on time however much work it gets, because it receives no signals while parked.
+                Ok(()) if thread.shadow.is_parked() => thread.shadow.is_wake_requested = false,
                 Ok(()) => {}
                 Err(_) => thread.shadow.state = ShadowState::Lost,
             }

@@ -4,7 +4,8 @@ use std::time::Instant;
 
 use machine::pid::LocalPid;
 use machine::remote_addr::RemoteAddr;
-use machine::sys::ptrace::{Registers, ResumeMode};
+use machine::sys::ptrace::{Registers, ResumeMode, SignalQueue, pending_signals};
+use machine::sys::signal::in_set;
 use machine::sys::wait::Event;
 use machine::sys::{Errno, procvm};
 use migration::leave::deputize::map_slot;
@@ -208,6 +209,18 @@ impl CallExecutor for Shadow {
         Ok(executed)
     }
 
+    fn has_pending_signal(&self) -> bool {
+        [SignalQueue::Process, SignalQueue::Thread].into_iter().any(|queue| {
+            let Ok(pending) = pending_signals(self.tid, queue, PEEKED_SIGNALS_MAX) else { return true };
+            pending.len() == PEEKED_SIGNALS_MAX
+                || pending.iter().any(|info| !in_set(self.signal_mask, info.signo()))
+        })
+    }
+
+    fn receive_signals(&mut self, call: Call) -> TraceResult {
+        self.run_syscall(libc::SYS_getpid, [0; 6], call)
+    }
+
     fn current_call(&self) -> Option<&Call> {
         match &self.state {
             ShadowState::InCall(_, call) => Some(call),
@@ -230,3 +243,6 @@ impl CallExecutor for Shadow {
         procvm::read(self.tid, anchored.unwrap_or(self.slot_address() + u64::from(offset)), output)
     }
 }
+
+/// Number of pending signals that are inspected. Any further one is assumed not to be blocked.
+const PEEKED_SIGNALS_MAX: usize = 4;

@@ -115,6 +115,13 @@ impl RelocatedCall {
         ends.fold(self.input.len(), usize::max)
     }
 
+    /// Returns the capacity of the call's output, if it has only one and that is at `address`. The argument buffer is at
+    /// `slot`.
+    pub(crate) fn sole_output_bytes(&self, slot: RemoteAddr, address: u64) -> Option<usize> {
+        let [output] = self.outputs[..] else { return None };
+        ((slot + u64::from(output.offset)).get() == address).then_some(output.capacity as usize)
+    }
+
     /// Reads the outputs of a finished call from the argument buffer. Each output that applies is encoded as a `u32`
     /// length followed by its bytes.
     ///

@@ -26,6 +26,7 @@ pub mod seccomp;
 pub mod signal;
 pub mod sockopt;
 pub mod spawn;
+pub mod stat;
 pub mod uffd;
 pub mod untrusted;
 pub mod wait;

@@ -33,3 +33,38 @@ pub fn send_signal(pidfd: BorrowedFd<'_>, signal: i32) -> Result<(), Errno> {
     check(unsafe { libc::syscall(libc::SYS_pidfd_send_signal, pidfd.as_raw_fd(), signal, no_info, 0) })
         .map(drop)
 }
+
+/// The parent and the IDs of a process, in the caller's namespaces: the first version of `struct pidfd_info`.
+#[derive(Clone, Copy, Debug, Default)]
+#[repr(C)]
+pub struct ProcessInfo {
+    mask: u64,
+    cgroup_id: u64,
+    pid: u32,
+    tgid: u32,
+    /// The PID of the parent.
+    pub ppid: u32,
+    /// The real user ID.
+    pub uid: u32,
+    /// The real group ID.
+    pub gid: u32,
+    /// The effective user ID.
+    pub euid: u32,
+    /// The effective group ID.
+    pub egid: u32,
+    rest: [u32; 5],
+}
+
+/// Returns the parent of a process, and the IDs of its main thread.
+///
+/// # Errors
+/// The errno of `PIDFD_GET_INFO`; ENOTTY before Linux 6.13.
+pub fn info(pidfd: BorrowedFd<'_>) -> Result<ProcessInfo, Errno> {
+    const { assert!(size_of::<ProcessInfo>() == 64) };
+    let mut info = ProcessInfo::default();
+    // SAFETY: the kernel reads and writes the 64 bytes that the request encodes.
+    check(unsafe { libc::ioctl(pidfd.as_raw_fd(), PIDFD_GET_INFO, &raw mut info) })?;
+    Ok(info)
+}
+
+const PIDFD_GET_INFO: u64 = 0xc040_ff0b;

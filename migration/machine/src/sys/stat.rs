@@ -1,0 +1,67 @@
+//! Inspects files and their mounts.
+
+use std::ffi::CStr;
+use std::os::fd::{AsRawFd, BorrowedFd};
+
+use super::{Errno, check};
+
+/// The attributes of a file that the kernel knows without asking its file system.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CachedStat {
+    /// Whether it is a regular file.
+    pub is_regular: bool,
+    /// The ID of its mount, which is never reused.
+    pub mount_id: u64,
+}
+
+/// Returns the cached attributes of the file at `path` below `base`, or of `base` itself if the path is empty. It follows
+/// a final symbolic link, and never waits for a file server.
+///
+/// # Errors
+/// The errno of statx(2); ENOSYS before Linux 6.8, which has no unique mount IDs.
+pub fn cached_stat(base: BorrowedFd<'_>, path: &CStr) -> Result<CachedStat, Errno> {
+    // SAFETY: plain data.
+    let mut stat: libc::statx = unsafe { std::mem::zeroed() };
+    let flags = libc::AT_EMPTY_PATH | libc::AT_STATX_DONT_SYNC | libc::AT_NO_AUTOMOUNT;
+    let mask = libc::STATX_TYPE | STATX_MNT_ID_UNIQUE;
+    // SAFETY: the path is terminated, and the kernel writes one statx to the local.
+    check(unsafe { libc::statx(base.as_raw_fd(), path.as_ptr(), flags, mask, &raw mut stat) })?;
+    if stat.stx_mask & mask != mask {
+        return Err(Errno(libc::ENOSYS));
+    }
+    Ok(CachedStat {
+        is_regular: u32::from(stat.stx_mode) & libc::S_IFMT == libc::S_IFREG,
+        mount_id: stat.stx_mnt_id,
+    })
+}
+
+/// Returns the magic number of a mount's file system. Unlike statfs(2), it never waits for a file server.
+///
+/// # Errors
+/// The errno of statmount(2): ENOENT if the mount is not in this process's namespace.
+pub fn file_system_magic(mount_id: u64) -> Result<u64, Errno> {
+    // `struct mnt_id_req` starts with its own size, and `sb_magic` is the fourth word of `struct statmount`.
+    let request = [24, mount_id, STATMOUNT_SB_BASIC];
+    let mut reply = [0u64; 128];
+    // SAFETY: the kernel reads the request and writes at most the given size to the reply.
+    check(unsafe {
+        libc::syscall(SYS_STATMOUNT, request.as_ptr(), reply.as_mut_ptr(), size_of_val(&reply), 0)
+    })?;
+    Ok(reply[3])
+}
+
+/// Returns the result of fstat(2) in the kernel's own layout.
+///
+/// # Errors
+/// The errno of the call.
+pub fn fstat_bytes(fd: BorrowedFd<'_>) -> Result<[u8; size_of::<libc::stat>()], Errno> {
+    let mut stat = [0; size_of::<libc::stat>()];
+    // SAFETY: the kernel writes one `struct stat` to the local, and needs no alignment.
+    check(unsafe { libc::syscall(libc::SYS_fstat, fd.as_raw_fd(), stat.as_mut_ptr()) })?;
+    Ok(stat)
+}
+
+/// From `linux/stat.h`, `linux/mount.h` and `asm/unistd_64.h` of Linux 6.8.
+const STATX_MNT_ID_UNIQUE: u32 = 0x4000;
+const STATMOUNT_SB_BASIC: u64 = 1;
+const SYS_STATMOUNT: i64 = 457;
