@@ -13,6 +13,7 @@ use crate::arrive::restorer::ProcessRestorer;
 use crate::arrive::sharing::SharedMemory;
 use crate::arrive::stub::{BuildError, Stub, take_fd};
 use crate::cpu;
+use crate::process::batch::SyscallBatch;
 use crate::process::memory::{read_words, write_words};
 use crate::process::remote::Injector;
 use crate::process::tracee::{Running, Stopped, Waiter};
@@ -161,7 +162,10 @@ impl ProcessRestorer<'_> {
         self.write_scratch(BPF_SCRATCH_OFFSET, &code)?;
         let args = [seccomp::SET_MODE_FILTER, seccomp::NEW_LISTENER_FLAGS, scratch];
         let remote_fd = self.remote.call_checked("installing the seccomp filter", libc::SYS_seccomp, args)?;
-        take_fd(&mut self.remote, pidfd, remote_fd)
+        let mut batch = SyscallBatch::default();
+        let listener = take_fd(&mut batch, pidfd, remote_fd)?;
+        batch.run(&mut self.remote)?;
+        Ok(listener)
     }
 
     fn spawn_thread(&mut self, tid: HomePid) -> Result<(), BuildError> {

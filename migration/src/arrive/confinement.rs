@@ -8,41 +8,38 @@ use std::fs::File;
 use std::os::fd::RawFd;
 use std::os::unix::fs::FileExt;
 
-use machine::sys::Errno;
-
 use crate::arrive::stub::BuildError;
+use crate::process::batch::SyscallBatch;
 use crate::process::remote::Injector;
 use crate::process::reserved_region::ReservedRegion;
 
 /// The descriptor number under which a stub process inherits the family's user namespace.
 pub(crate) const FAMILY_USERNS_FD: RawFd = 0;
 
-/// Drops all privileges that a body must not have.
+/// Drops all privileges that a body must not have, after the calls that are already in `batch`.
 ///
 /// # Errors
-/// Fails if the kernel refuses a step or the process dies.
+/// Fails if the kernel refuses a step or the process dies. The later steps are executed anyway, and the process may
+/// keep any privilege, so nothing of a program may be placed in it.
 pub(crate) fn drop_privileges(
     remote: &mut Injector<'_>,
+    mut batch: SyscallBatch,
     (memory, reserved_region): (&File, ReservedRegion),
     user: u32,
 ) -> Result<(), BuildError> {
     let (userns_fd, id) = (u64::from(FAMILY_USERNS_FD.unsigned_abs()), u64::from(user));
     let enter = [userns_fd, libc::CLONE_NEWUSER.unsigned_abs().into()];
-    remote.call_checked("entering the family's user namespace", libc::SYS_setns, enter)?;
-    remote.call_checked("closing the user namespace descriptor", libc::SYS_close, [userns_fd])?;
-    remote.call_checked("dropping supplementary groups", libc::SYS_setgroups, [0, 0])?;
-    remote.call_checked("switching to the family's group ID", libc::SYS_setresgid, [id; 3])?;
-    remote.call_checked("switching to the family's user ID", libc::SYS_setresuid, [id; 3])?;
+    batch.push_required("entering the family's user namespace", libc::SYS_setns, enter);
+    batch.push_required("closing the user namespace descriptor", libc::SYS_close, [userns_fd]);
+    batch.push_required("dropping supplementary groups", libc::SYS_setgroups, [0, 0]);
+    batch.push_required("switching to the family's group ID", libc::SYS_setresgid, [id; 3]);
+    batch.push_required("switching to the family's user ID", libc::SYS_setresuid, [id; 3]);
     let args = [libc::PR_SET_SECUREBITS as u64, SECURE_BITS];
-    remote.call_checked("locking the securebits", libc::SYS_prctl, args)?;
+    batch.push_required("locking the securebits", libc::SYS_prctl, args);
     for capability in (0..=CAPABILITY_MAX).filter(|capability| *capability != CAP_CHECKPOINT_RESTORE) {
         let args = [libc::PR_CAPBSET_DROP as u64, u64::from(capability)];
-        match remote.call(libc::SYS_prctl, args)? {
-            Ok(_) => {}
-            // This kernel has no further capabilities.
-            Err(Errno(libc::EINVAL)) => break,
-            Err(errno) => return Err(BuildError::FdOperation(errno)),
-        }
+        // EINVAL means that this kernel has no such capability.
+        batch.push_tolerating(libc::EINVAL, "reducing the capability bounding set", libc::SYS_prctl, args);
     }
     // `struct __user_cap_header_struct`, followed by two data structs (effective, permitted, inheritable): one for
     // capabilities 0 to 31 and one for the rest.
@@ -51,11 +48,11 @@ pub(crate) fn drop_privileges(
     let scratch = reserved_region.scratch_address();
     memory.write_all_at(&words.map(u32::to_le_bytes).concat(), scratch)?;
     let args = [scratch, scratch + CAPABILITY_HEADER_BYTES];
-    remote.call_checked("dropping capabilities", libc::SYS_capset, args)?;
+    batch.push_required("dropping capabilities", libc::SYS_capset, args);
     // This must follow the change of user, which resets the dumpable flag.
     let args = [libc::PR_SET_DUMPABLE as u64, 0];
-    remote.call_checked("clearing the dumpable flag", libc::SYS_prctl, args)?;
-    Ok(())
+    batch.push_required("clearing the dumpable flag", libc::SYS_prctl, args);
+    Ok(batch.run(remote)?)
 }
 
 /// `CAP_CHECKPOINT_RESTORE` from `linux/capability.h`.

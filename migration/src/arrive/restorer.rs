@@ -13,7 +13,7 @@ use crate::process::batch::SyscallBatch;
 use crate::process::memory::write_words;
 use crate::process::remote::Injector;
 use crate::process::reserved_region::ReservedRegion;
-use crate::travel::image::{MmFields, ProcessImage, SignalAction, ThreadImage};
+use crate::travel::image::{MmFields, NO_ALTERNATE_STACK, ProcessImage, SignalAction, ThreadImage};
 
 /// Restores kernel state with calls injected into a traced process, using scratch memory for their arguments.
 #[derive(Debug)]
@@ -30,8 +30,8 @@ impl ProcessRestorer<'_> {
     /// Restores the process-wide state; call it on the thread group leader. The actions of the signals in `kept` are
     /// not changed.
     pub(crate) fn restore_process(&mut self, image: &ProcessImage, kept: u64) -> Result<(), BuildError> {
-        self.restore_mm_and_name(&image.mm_fields, &image.command)?;
         let mut batch = SyscallBatch::default();
+        self.restore_mm_and_name(&mut batch, &image.mm_fields, &image.command)?;
         self.restore_signal_actions(&mut batch, &image.actions, kept)?;
         // Registrations belong to the address space, which is new.
         for command in MEMBARRIER_REGISTRATIONS {
@@ -49,8 +49,14 @@ impl ProcessRestorer<'_> {
     }
 
     /// Restores the program break, and the addresses and command name that `/proc` and `ps` show.
-    fn restore_mm_and_name(&mut self, mm: &MmFields, command: &str) -> Result<(), BuildError> {
-        let auxv_at = self.reserved_region.scratch_address() + AUXV_SCRATCH_OFFSET;
+    fn restore_mm_and_name(
+        &self,
+        batch: &mut SyscallBatch,
+        mm: &MmFields,
+        command: &str,
+    ) -> Result<(), BuildError> {
+        let scratch = self.reserved_region.scratch_address();
+        let auxv_at = scratch + AUXV_SCRATCH_OFFSET;
         let fields = [
             mm.start_code,
             mm.end_code,
@@ -66,17 +72,16 @@ impl ProcessRestorer<'_> {
             auxv_at,
             mm.auxv.len() as u64 | NO_EXE_FD,
         ];
-        self.write_scratch_words(&fields)?;
+        write_words(&self.memory, scratch + MM_MAP_SCRATCH_OFFSET, &fields)?;
         self.write_scratch(AUXV_SCRATCH_OFFSET, &mm.auxv)?;
-        let scratch = self.reserved_region.scratch_address();
-        let args = [PR_SET_MM, PR_SET_MM_MAP, scratch, MM_MAP_BYTES];
-        self.remote.call_checked("restoring the memory map fields (PR_SET_MM_MAP)", libc::SYS_prctl, args)?;
+        let args = [PR_SET_MM, PR_SET_MM_MAP, scratch + MM_MAP_SCRATCH_OFFSET, MM_MAP_BYTES];
+        batch.push_required("restoring the memory map fields (PR_SET_MM_MAP)", libc::SYS_prctl, args);
         let mut name = command.as_bytes().to_vec();
         name.truncate(COMM_BYTES_MAX);
         name.push(0);
-        self.write_scratch(0, &name)?;
-        let args = [libc::PR_SET_NAME as u64, scratch];
-        self.remote.call_checked("setting the process name", libc::SYS_prctl, args)?;
+        self.write_scratch(NAME_SCRATCH_OFFSET, &name)?;
+        let args = [libc::PR_SET_NAME as u64, scratch + NAME_SCRATCH_OFFSET];
+        batch.push_required("setting the process name", libc::SYS_prctl, args);
         Ok(())
     }
 
@@ -114,24 +119,29 @@ impl ProcessRestorer<'_> {
         Ok(())
     }
 
-    /// Restores a thread's kernel registrations and pending signals.
+    /// Restores a thread's kernel registrations and pending signals. The thread must have no registrations, like a new
+    /// thread or a shadow thread.
     pub(crate) fn restore_thread(&mut self, pid: HomePid, thread: &ThreadImage) -> Result<(), BuildError> {
+        let mut batch = SyscallBatch::default();
+        let (head, length) = thread.robust_list;
+        if head != 0 {
+            batch.push_required("setting the robust futex list", libc::SYS_set_robust_list, [head, length]);
+        }
+        // This call is always made, because it also consumes a trap that is still pending from an earlier one.
+        batch.push_required("setting clear_child_tid", libc::SYS_set_tid_address, [thread.clear_child_tid]);
+        if thread.alternate_stack != NO_ALTERNATE_STACK {
+            let (pointer, flags, size) = thread.alternate_stack;
+            self.write_scratch_words(&[pointer, u64::from(flags.unsigned_abs()), size])?;
+            let args = [self.reserved_region.scratch_address(), 0];
+            batch.push_required("setting the alternate signal stack", libc::SYS_sigaltstack, args);
+        }
+        // This comes last, because the kernel then writes to an address from the image, which could lie in the batch.
         let rseq = thread.rseq;
         if rseq.pointer != 0 {
             let args = [rseq.pointer, u64::from(rseq.size), 0, u64::from(rseq.signature)];
-            self.remote.call_checked("registering rseq", libc::SYS_rseq, args)?;
+            batch.push_required("registering rseq", libc::SYS_rseq, args);
         }
-        let (head, length) = thread.robust_list;
-        if head != 0 {
-            let args = [head, length];
-            self.remote.call_checked("setting the robust futex list", libc::SYS_set_robust_list, args)?;
-        }
-        let args = [thread.clear_child_tid];
-        self.remote.call_checked("setting clear_child_tid", libc::SYS_set_tid_address, args)?;
-        let (pointer, flags, size) = thread.alternate_stack;
-        self.write_scratch_words(&[pointer, u64::from(flags.unsigned_abs()), size])?;
-        let args = [self.reserved_region.scratch_address(), 0];
-        self.remote.call_checked("setting the alternate signal stack", libc::SYS_sigaltstack, args)?;
+        batch.run(&mut self.remote)?;
         let target_ids = [pid, thread.tid].map(|id| id.get().into());
         self.queue_signals(libc::SYS_rt_tgsigqueueinfo, &target_ids, &thread.pending_signals)
     }
@@ -147,7 +157,10 @@ impl ProcessRestorer<'_> {
     }
 }
 
-const AUXV_SCRATCH_OFFSET: u64 = 512;
+/// Offsets of arguments in the first scratch page, which begins with up to 64 signal actions of 32 bytes.
+const MM_MAP_SCRATCH_OFFSET: u64 = 2048;
+const NAME_SCRATCH_OFFSET: u64 = 2304;
+const AUXV_SCRATCH_OFFSET: u64 = 2560;
 const COMM_BYTES_MAX: usize = 15;
 const PR_SET_MM: u64 = 35;
 const PR_SET_MM_MAP: u64 = 14;

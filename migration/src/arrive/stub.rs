@@ -108,14 +108,17 @@ impl Stub {
         let memory = open_memory(outer_pid)?;
         task = bootstrap_reserved_region(waiter, task, &memory, reserved_region)?;
         let mut remote = Injector::with_trap_code(waiter, task, reserved_region.code_address())?;
-        unmap_all(&mut remote, outer_pid, reserved_region)?;
         let special = &layout.special_vmas;
-        let vdso = place_kernel_mappings(&mut remote, outer_pid, &memory, reserved_region, special, home)?;
+        let vdso = clear_address_space(&mut remote, outer_pid, &memory, reserved_region, special, home)?;
         let mut batch = SyscallBatch::default();
         layout.vmas.iter().for_each(|vma| map_vma(&mut batch, vma, init.shared()));
-        batch.run(&mut remote)?;
-        let uffd = open_uffd(&mut remote, &pidfd)?;
-        drop_privileges(&mut remote, (&memory, reserved_region), init.uid())?;
+        let flags = (libc::O_CLOEXEC | libc::O_NONBLOCK) as u64;
+        let remote_uffd =
+            batch.run_ending_with(&mut remote, "opening a userfaultfd", libc::SYS_userfaultfd, [flags])?;
+        let mut batch = SyscallBatch::default();
+        let uffd = take_fd(&mut batch, &pidfd, remote_uffd)?;
+        uffd::enable_features(uffd.as_fd(), uffd::UffdUse::ServePages).map_err(BuildError::FdOperation)?;
+        drop_privileges(&mut remote, batch, (&memory, reserved_region), init.uid())?;
         register_file_mappings(&uffd, &layout.vmas)?;
         init.hold_fd_open(uffd.as_fd()).map_err(BuildError::FdOperation)?;
         // A process that was created during the last round gets its layout only once, so install its guard pages now.
@@ -186,9 +189,8 @@ impl Stub {
     ) -> Result<Stub, BuildError> {
         let Stub { outer_pid, reserved_region, .. } = self;
         let mut remote = Injector::with_trap_code(waiter, self.leader, reserved_region.code_address())?;
-        unmap_all(&mut remote, outer_pid, reserved_region)?;
         self.vdso =
-            place_kernel_mappings(&mut remote, outer_pid, &self.memory, reserved_region, special, home)?;
+            clear_address_space(&mut remote, outer_pid, &self.memory, reserved_region, special, home)?;
         self.layout = Layout { special_vmas: special.to_vec(), ..Layout::default() };
         self.leader = remote.into_thread()?;
         Ok(self)
@@ -278,33 +280,33 @@ pub(crate) fn map_reserved_region(
     Ok(())
 }
 
-/// Unmaps everything except the reserved region and the kernel's own mappings.
-fn unmap_all(remote: &mut Injector<'_>, outer_pid: LocalPid, kept: ReservedRegion) -> Result<(), BuildError> {
-    for map in procfs::maps(outer_pid)? {
-        if !map.is_vdso_related() && !kept.range().contains(&map.start) {
-            let args = [map.start, map.end - map.start];
-            remote.call_checked("emptying the stub process's memory", libc::SYS_munmap, args)?;
-        }
-    }
-    Ok(())
-}
-
-fn open_uffd(remote: &mut Injector<'_>, pidfd: &OwnedFd) -> Result<OwnedFd, BuildError> {
-    let flags = (libc::O_CLOEXEC | libc::O_NONBLOCK) as u64;
-    let remote_fd = remote.call_checked("opening a userfaultfd", libc::SYS_userfaultfd, [flags])?;
-    let fd = take_fd(remote, pidfd, remote_fd)?;
-    uffd::enable_features(fd.as_fd(), uffd::UffdUse::ServePages).map_err(BuildError::FdOperation)?;
-    Ok(fd)
-}
-
-/// Moves a descriptor out of the traced process: duplicates it into this process and closes it there.
-pub(crate) fn take_fd(
+/// Unmaps everything except the reserved region and the kernel's own mappings, and moves those to where the program
+/// expects them.
+fn clear_address_space(
     remote: &mut Injector<'_>,
+    outer_pid: LocalPid,
+    memory: &File,
+    kept: ReservedRegion,
+    special: &[SpecialVma],
+    home: Option<&vdso::Image>,
+) -> Result<Vdso, BuildError> {
+    let (maps, mut batch) = (procfs::maps(outer_pid)?, SyscallBatch::default());
+    for map in maps.iter().filter(|map| !map.is_vdso_related() && !kept.range().contains(&map.start)) {
+        let args = [map.start, map.end - map.start];
+        batch.push_required("emptying the stub process's memory", libc::SYS_munmap, args);
+    }
+    place_kernel_mappings(remote, batch, maps, memory, kept, special, home)
+}
+
+/// Moves a descriptor out of the traced process: duplicates it into this process, and adds the call that closes it
+/// there to `batch`.
+pub(crate) fn take_fd(
+    batch: &mut SyscallBatch,
     pidfd: &OwnedFd,
     remote_fd: u64,
 ) -> Result<OwnedFd, BuildError> {
     let raw = RawFd::try_from(remote_fd).map_err(|_| BuildError::FdOperation(Errno(libc::EBADF)))?;
     let fd = pidfd::get_fd(pidfd.as_fd(), raw).map_err(BuildError::FdOperation)?;
-    remote.call_checked("closing a descriptor", libc::SYS_close, [remote_fd])?;
+    batch.push_required("closing a descriptor", libc::SYS_close, [remote_fd]);
     Ok(fd)
 }

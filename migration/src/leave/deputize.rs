@@ -19,7 +19,7 @@ use crate::process::memory::open_memory;
 use crate::process::remote::Injector;
 use crate::process::reserved_region::{ReservedRegion, SLOT_BYTES};
 use crate::process::tracee::{Stopped, TraceError, Waiter};
-use crate::travel::image::{ProcessImage, SignalAction, ThreadImage};
+use crate::travel::image::{NO_ALTERNATE_STACK, ProcessImage, SignalAction, ThreadImage};
 use crate::travel::pages::PAGE;
 
 /// A shadow thread that is stopped and has not made its first call yet.
@@ -62,11 +62,13 @@ pub fn turn_into_deputy(
         let remote = Injector::with_trap_code(waiter, task, reserved_region.code_address())?;
         let mut restorer = ProcessRestorer { remote, memory: open_memory(pid)?, reserved_region };
         let captured = images.get(&tid).ok_or(TraceError::Died(tid))?;
-        restorer.unregister_thread_areas(captured)?;
-        map_slot(&mut restorer.remote, reserved_region, u32::try_from(index).unwrap_or(u32::MAX))?;
+        let mut batch = SyscallBatch::default();
+        restorer.unregister_thread_areas(&mut batch, captured)?;
+        add_slot_mapping(&mut batch, reserved_region, u32::try_from(index).unwrap_or(u32::MAX));
         if index == 0 {
-            restorer.reset_handlers(image)?;
+            restorer.reset_handlers(&mut batch, image)?;
         }
+        batch.run(&mut restorer.remote)?;
         let task = restorer.remote.into_thread()?;
         task.set_signal_mask(captured.signal_mask)?;
         shadows.push(ShadowThread { tid, task });
@@ -93,14 +95,18 @@ pub fn turn_into_deputy(
 /// # Errors
 /// Fails if the thread dies.
 pub fn map_slot(remote: &mut Injector<'_>, region: ReservedRegion, index: u32) -> Result<(), TraceError> {
+    // A single call does not use the batch loop, so other threads may be running.
+    let mut batch = SyscallBatch::default();
+    add_slot_mapping(&mut batch, region, index);
+    batch.run(remote)
+}
+
+fn add_slot_mapping(batch: &mut SyscallBatch, region: ReservedRegion, index: u32) {
     let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE | libc::MAP_NORESERVE;
     let protection = (libc::PROT_READ | libc::PROT_WRITE) as u64;
     let args = [region.slot(index).get(), SLOT_BYTES, protection, flags as u64, u64::MAX, 0];
-    match remote.call(libc::SYS_mmap, args)? {
-        // A slot left by an earlier thread with this index can be reused.
-        Ok(_) | Err(machine::sys::Errno(libc::EEXIST)) => Ok(()),
-        Err(errno) => Err(TraceError::Kernel { what: "mapping a call buffer", tid: LocalPid::new(0), errno }),
-    }
+    // A slot left by an earlier thread with this index can be reused.
+    batch.push_tolerating(libc::EEXIST, "mapping a call buffer", libc::SYS_mmap, args);
 }
 
 /// Releases private memory and the private copies of file pages. File mappings stay, and so do the pages with the
@@ -147,29 +153,42 @@ pub fn deputy_sigaction(number: i32, action: SignalAction) -> SignalAction {
 impl ProcessRestorer<'_> {
     /// Unregisters the addresses that the kernel writes to, because their memory is about to be unmapped. With rseq
     /// still registered, the thread would get SIGSEGV at its next return to user mode.
-    fn unregister_thread_areas(&mut self, thread: &ThreadImage) -> Result<(), BuildError> {
+    fn unregister_thread_areas(
+        &mut self,
+        batch: &mut SyscallBatch,
+        thread: &ThreadImage,
+    ) -> Result<(), BuildError> {
         let rseq = thread.rseq;
         if rseq.pointer != 0 {
             let args = [rseq.pointer, u64::from(rseq.size), RSEQ_UNREGISTER, u64::from(rseq.signature)];
-            self.remote.call_checked("unregistering rseq", libc::SYS_rseq, args)?;
+            batch.push_required("unregistering rseq", libc::SYS_rseq, args);
         }
         if thread.robust_list.0 != 0 {
-            self.remote.call_checked("clearing the robust futex list", libc::SYS_set_robust_list, [0, 24])?;
+            batch.push_required("clearing the robust futex list", libc::SYS_set_robust_list, [0, 24]);
         }
-        self.remote.call_checked("resetting clear_child_tid", libc::SYS_set_tid_address, [0; 6])?;
+        if thread.clear_child_tid != 0 {
+            batch.push_required("resetting clear_child_tid", libc::SYS_set_tid_address, [0]);
+        }
         self.remote.clear_stack_pointer();
-        self.write_scratch_words(&[0, libc::SS_DISABLE as u64, 0])?;
-        let args = [self.reserved_region.scratch_address()];
-        self.remote.call_checked("disabling the alternate signal stack", libc::SYS_sigaltstack, args)?;
+        if thread.alternate_stack != NO_ALTERNATE_STACK {
+            self.write_scratch_words(&[0, libc::SS_DISABLE as u64, 0])?;
+            let args = [self.reserved_region.scratch_address()];
+            batch.push_required("disabling the alternate signal stack", libc::SYS_sigaltstack, args);
+        }
         Ok(())
     }
 
     /// Replaces the program's signal handlers, which cannot run once its memory is gone.
-    fn reset_handlers(&mut self, image: &ProcessImage) -> Result<(), BuildError> {
+    fn reset_handlers(&self, batch: &mut SyscallBatch, image: &ProcessImage) -> Result<(), BuildError> {
+        let mut encoded = Vec::new();
         for (signal, action) in image.actions.iter().filter(|(_, action)| action.is_caught()) {
-            self.set_sigaction(*signal, deputy_sigaction(*signal, *action))?;
+            let action_at =
+                self.reserved_region.scratch_address() + ACTIONS_SCRATCH_OFFSET + encoded.len() as u64;
+            let args = [u64::from(signal.unsigned_abs()), action_at, 0, 8];
+            batch.push_required("setting a signal action", libc::SYS_rt_sigaction, args);
+            encoded.extend(deputy_sigaction(*signal, *action).to_bytes());
         }
-        Ok(())
+        self.write_scratch(ACTIONS_SCRATCH_OFFSET, &encoded)
     }
 
     /// Sets one signal action.
@@ -184,6 +203,8 @@ impl ProcessRestorer<'_> {
     }
 }
 
+/// Offset of the signal actions in the first scratch page, after the `stack_t` of the same batch.
+const ACTIONS_SCRATCH_OFFSET: u64 = 32;
 const RSEQ_UNREGISTER: u64 = 1;
 const SIG_IGN_HANDLER: u64 = 1;
 const DUMMY_HANDLER: u64 = 2;

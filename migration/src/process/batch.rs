@@ -19,6 +19,8 @@ pub(crate) struct SyscallBatch(Vec<InjectedCall>);
 struct InjectedCall {
     /// Description for the error message if the call must succeed; `None` if it may fail.
     error_context: Option<&'static str>,
+    /// An error that does not fail the batch although the call must succeed otherwise.
+    tolerated_error: Option<Errno>,
     nr: i64,
     args: [u64; 6],
 }
@@ -26,12 +28,29 @@ struct InjectedCall {
 impl SyscallBatch {
     /// Adds a call that must succeed. Later calls are executed even if it fails.
     pub(crate) fn push_required<const N: usize>(&mut self, what: &'static str, nr: i64, args: [u64; N]) {
-        self.0.push(InjectedCall { error_context: Some(what), nr, args: pad_args(args) });
+        self.0.push(InjectedCall {
+            error_context: Some(what),
+            tolerated_error: None,
+            nr,
+            args: pad_args(args),
+        });
+    }
+
+    /// Adds a call that must either succeed or fail with `errno`.
+    pub(crate) fn push_tolerating<const N: usize>(
+        &mut self,
+        errno: i32,
+        what: &'static str,
+        nr: i64,
+        args: [u64; N],
+    ) {
+        let tolerated_error = Some(Errno(errno));
+        self.0.push(InjectedCall { error_context: Some(what), tolerated_error, nr, args: pad_args(args) });
     }
 
     /// Adds a system call whose failure does not fail the batch.
     pub(crate) fn push_optional<const N: usize>(&mut self, nr: i64, args: [u64; N]) {
-        self.0.push(InjectedCall { error_context: None, nr, args: pad_args(args) });
+        self.0.push(InjectedCall { error_context: None, tolerated_error: None, nr, args: pad_args(args) });
     }
 
     /// Injects the system calls into a thread, using the `syscall` instruction in the reserved region. For all but the
@@ -40,11 +59,33 @@ impl SyscallBatch {
         self.run_reporting(remote, |_| ())
     }
 
+    /// Like [`SyscallBatch::run`], but ends with one more call that must succeed, and returns the result of that call.
+    pub(crate) fn run_ending_with<const N: usize>(
+        mut self,
+        remote: &mut Injector<'_>,
+        what: &'static str,
+        nr: i64,
+        args: [u64; N],
+    ) -> Result<u64, TraceError> {
+        self.push_required(what, nr, args);
+        let mut last = 0;
+        self.execute(remote, |result| last = result.unwrap_or(0))?;
+        Ok(last)
+    }
+
     /// Like [`SyscallBatch::run`], but also reports to `on_result`, in order, whether each call succeeded.
     pub(crate) fn run_reporting(
         self,
         remote: &mut Injector<'_>,
         mut on_result: impl FnMut(bool),
+    ) -> Result<(), TraceError> {
+        self.execute(remote, |result| on_result(result.is_ok()))
+    }
+
+    fn execute(
+        self,
+        remote: &mut Injector<'_>,
+        mut on_result: impl FnMut(Result<u64, Errno>),
     ) -> Result<(), TraceError> {
         let (tid, mut failure) = (remote.tid(), None);
         for calls in self.0.chunks(SYSCALL_LOOP_CALLS_MAX) {
@@ -53,8 +94,9 @@ impl SyscallBatch {
                 _ => run_in_injected_loop(remote, calls),
             };
             for (call, result) in calls.iter().zip(results?) {
-                on_result(result.is_ok());
-                failure = failure.or(call.error_context.zip(result.err()));
+                on_result(result);
+                let error = result.err().filter(|errno| Some(*errno) != call.tolerated_error);
+                failure = failure.or(call.error_context.zip(error));
             }
         }
         failure.map_or(Ok(()), |(what, errno)| Err(TraceError::Kernel { what, tid, errno }))

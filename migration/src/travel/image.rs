@@ -357,6 +357,9 @@ pub enum RemainingTimeout {
     Nanos(u64),
 }
 
+/// The [`ThreadImage::alternate_stack`] of a thread that has none.
+pub(crate) const NO_ALTERNATE_STACK: (u64, i32, u64) = (0, libc::SS_DISABLE, 0);
+
 /// Upper bound of user-space addresses (with five-level page tables).
 const USER_ADDRESS_END: u64 = 1 << 56;
 

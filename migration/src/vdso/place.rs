@@ -3,33 +3,34 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
-use machine::pid::LocalPid;
-use machine::procfs::{self, MapLine};
+use machine::procfs::MapLine;
 
 use super::bridge::PatchedVdso;
 use super::data::VVAR_NAME as DATA_NAME;
 use super::{Image, NAME, Vdso};
 use crate::addresses::VDSO_TEMP_ADDRESS;
 use crate::arrive::stub::BuildError;
+use crate::process::batch::SyscallBatch;
 use crate::process::remote::{Injector, mremap_args};
 use crate::process::reserved_region::ReservedRegion;
 use crate::travel::image::SpecialVma;
 
 /// Moves this kernel's special mappings to home's addresses if both kernels are the same build. Otherwise moves them
 /// into the reserved region and installs a copy of home's vDSO that is patched to jump there. `home_image` is `None` if
-/// home did not send its vDSO; then only the sizes are compared.
+/// home did not send its vDSO; then only the sizes are compared. `local_maps` are the mappings of the process. The
+/// calls that are already in `batch` are executed first.
 ///
 /// # Errors
 /// Fails if the process dies, or if home runs a different kernel and did not send its vDSO.
 pub(crate) fn place_kernel_mappings(
     remote: &mut Injector<'_>,
-    outer_pid: LocalPid,
+    mut batch: SyscallBatch,
+    mut local_maps: Vec<MapLine>,
     memory: &File,
     reserved_region: ReservedRegion,
     special: &[SpecialVma],
     home_image: Option<&Image>,
 ) -> Result<Vdso, BuildError> {
-    let mut local_maps = procfs::maps(outer_pid)?;
     local_maps.retain(|map| map.is_vdso_related() && map.name != VSYSCALL);
     let size = |vma: &SpecialVma| vma.end - vma.start;
     let local_match = |vma: &SpecialVma| {
@@ -39,11 +40,13 @@ pub(crate) fn place_kernel_mappings(
     let is_same = home_image.is_none_or(|home_image| home_image.is_same_build(Image::local()));
     if unmatched.is_none() && is_same && local_maps.len() == special.len() {
         let moves = special.iter().filter_map(|vma| local_match(vma).map(|map| (map, vma.start)));
-        move_mappings(remote, moves.collect())?;
+        move_mappings(&mut batch, moves.collect());
+        batch.run(remote)?;
         return Ok(Vdso::from_mappings(special));
     }
-    let own = move_to_reserved_region(remote, reserved_region, &local_maps)?;
+    let own = move_to_reserved_region(&mut batch, reserved_region, &local_maps);
     let Some(home_vdso) = special.iter().find(|vma| vma.name == NAME) else {
+        batch.run(remote)?;
         return Ok(Vdso { local_vdso_range: Some(own), ..Vdso::default() });
     };
     let home_image = home_image.filter(|home_image| home_image.bytes().len() as u64 == size(home_vdso));
@@ -53,8 +56,9 @@ pub(crate) fn place_kernel_mappings(
         let readable = if vma.name == NAME { libc::PROT_READ | libc::PROT_EXEC } else { libc::PROT_READ };
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE;
         let args = [vma.start, size(vma), readable as u64, flags as u64, u64::MAX, 0];
-        remote.call_checked("mapping home's vdso", libc::SYS_mmap, args)?;
+        batch.push_required("mapping home's vdso", libc::SYS_mmap, args);
     }
+    batch.run(remote)?;
     let bridge = PatchedVdso::new(home_image, Image::local(), own.start);
     memory.write_all_at(&bridge.code, home_vdso.start)?;
     // Without a `[vvar]` mapping the data address is never used.
@@ -65,36 +69,35 @@ pub(crate) fn place_kernel_mappings(
 /// Moves this kernel's special mappings into the reserved region and returns the range of the vDSO. Their relative
 /// positions are kept, because the vDSO addresses its data relative to its code.
 fn move_to_reserved_region(
-    remote: &mut Injector<'_>,
+    batch: &mut SyscallBatch,
     reserved_region: ReservedRegion,
     local_maps: &[MapLine],
-) -> Result<std::ops::Range<u64>, BuildError> {
+) -> std::ops::Range<u64> {
     let first = local_maps.iter().map(|map| map.start).min().unwrap_or(0);
     let new_address = |map: &MapLine| reserved_region.guest_vdso_address() + (map.start - first);
-    move_mappings(remote, local_maps.iter().map(|map| (map, new_address(map))).collect())?;
+    move_mappings(batch, local_maps.iter().map(|map| (map, new_address(map))).collect());
     let code = local_maps.iter().find(|map| map.name == NAME);
-    Ok(code.map_or(0..0, |map| new_address(map)..new_address(map) + (map.end - map.start)))
+    code.map_or(0..0, |map| new_address(map)..new_address(map) + (map.end - map.start))
 }
 
 /// Moves mappings via a temporary free range, because the old and new addresses may overlap.
-fn move_mappings(remote: &mut Injector<'_>, moves: Vec<(&MapLine, u64)>) -> Result<(), BuildError> {
+fn move_mappings(batch: &mut SyscallBatch, moves: Vec<(&MapLine, u64)>) {
     if moves.iter().all(|(map, to)| map.start == *to) {
-        return Ok(());
+        return;
     }
     let mut parked = VDSO_TEMP_ADDRESS;
     let mut waiting = Vec::new();
     for (map, to) in moves {
         let bytes = map.end - map.start;
         let args = mremap_args(map.start, bytes, parked);
-        remote.call_checked("moving the vDSO to a temporary address", libc::SYS_mremap, args)?;
+        batch.push_required("moving the vDSO to a temporary address", libc::SYS_mremap, args);
         waiting.push((parked, bytes, to));
         parked += bytes;
     }
     for (from, bytes, to) in waiting {
         let args = mremap_args(from, bytes, to);
-        remote.call_checked("moving the vDSO to its final address", libc::SYS_mremap, args)?;
+        batch.push_required("moving the vDSO to its final address", libc::SYS_mremap, args);
     }
-    Ok(())
 }
 
 /// The `[vsyscall]` page is at a kernel address and cannot be moved.
