@@ -402,7 +402,7 @@ fn round_trip(shell: &Child) {
         .collect();
     println!("migration out took {:?}", started.elapsed());
     confined::check(body.process.outer_pid, family.uid());
-    let (shadows, _) = turn_into_deputy(frozen, &image, &area, reserved_region, &waiter)
+    let (shadows, _) = turn_into_deputy(frozen, &image, Some(&area), reserved_region, &waiter)
         .expect("cannot turn the process into a deputy");
     let rss = procfs::status_value(&pid.to_string(), "VmRSS").expect("cannot read VmRSS");
     println!("deputy: VmRSS {rss}");

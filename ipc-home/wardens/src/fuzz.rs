@@ -13,6 +13,7 @@ use machine::pid::HomePid;
 use migration::process::reserved_region::ReservedRegion;
 use migration::travel::image::{FamilyImage, Layout, ProcessImage, ThreadImage};
 use migration::travel::pages::PageRun;
+use migration::travel::program::ProgramImage;
 use transport::wire::MESSAGE_BYTES_MAX;
 use transport::{Epoch, KeyHash};
 
@@ -35,6 +36,11 @@ fn family() -> FamilyImage {
         ..Default::default()
     };
     FamilyImage { processes: vec![process] }
+}
+
+fn program() -> ProgramImage {
+    let written_pages = vec![PageRun { start: 0x5555_0000_0000, pages: 1 }];
+    ProgramImage { process: family().processes.remove(0), written_pages, content: vec![7; 16] }
 }
 
 #[test]
@@ -114,8 +120,8 @@ fn fuzz_migration_messages() {
             ToGuest::Copy { epoch, pages, key: KeyHash([1; 32]), transfer: 2, rounds: true },
             ToGuest::Stop { epoch, to_home: true },
             ToGuest::Resume { former: Epoch(1), epoch },
-            ToGuest::NewProgram { image: Box::new(family().processes.remove(0)), transfer: 3, digest },
-            ToGuest::KillBody { pid: HomePid::new(77), transfer: Some(3) },
+            ToGuest::NewProgram { id: 3, program: Box::new(program()), digest },
+            ToGuest::KillBody { pid: HomePid::new(77) },
             ToGuest::Clocks { query_id: 1, clocks: Clocks { monotonic_ns: -1, boottime_ns: 5 } },
             ToGuest::Hello { version: "1.0".into(), terms: Default::default(), vdso: Default::default() },
         ];
@@ -123,7 +129,7 @@ fn fuzz_migration_messages() {
             ToHome::Prepared { epoch, pages },
             ToHome::Copied { epoch, transfer: 1, sent },
             ToHome::Taken { epoch, digest, family: family(), sent },
-            ToHome::ProgramFailed { transfer: 3, reason: "no".into() },
+            ToHome::ProgramFailed { id: 3, reason: "no".into() },
             ToHome::Refused(vec![("shmget".into(), 3)]),
             ToHome::Failed { request: HandoffRequest::Accept(epoch, digest), reason: "no".into() },
             ToHome::OutOfMemory,

@@ -44,7 +44,8 @@ use ipc_home::channels::protocol::{ChannelCommand, ChannelId, ChannelReport, Pro
 use ipc_home::guest::FamilyPermissions;
 use machine::pid::HomePid;
 use migration::process::reserved_region::ReservedRegion;
-use migration::travel::image::{BodyRestrictions, FamilyImage, ProcessImage};
+use migration::travel::image::{BodyRestrictions, FamilyImage};
+use migration::travel::program::ProgramImage;
 use migration::vdso;
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
@@ -134,20 +135,18 @@ pub(super) enum ToGuest {
     /// A process of the family has called `execve`: replace its body with this one.
     #[strum(serialize = "new program")]
     NewProgram {
-        /// The captured state of the new program.
-        image: Box<ProcessImage>,
-        /// ID of the transfer that carries the memory.
-        transfer: u64,
+        /// The number by which the reply refers to this message.
+        id: u64,
+        /// The captured state and the written pages of the new program.
+        program: Box<ProgramImage>,
         /// Expected digest of the image and its memory.
         digest: StateDigest,
     },
-    /// Kill one body, because its process has exited or now runs at home.
+    /// Kill one body, because its process has exited or now runs at home. A new program of that process is not started.
     #[strum(serialize = "kill body")]
     KillBody {
         /// PID of the process.
         pid: HomePid,
-        /// The transfer of a new program that will no longer run at the guest, if any.
-        transfer: Option<u64>,
     },
     /// The reply to `Ping`. Home also sends it to probe a silent link.
     Pong,
@@ -237,14 +236,14 @@ pub(super) enum ToHome {
     /// A new program has started at the guest.
     #[strum(serialize = "program runs")]
     ProgramRuns {
-        /// ID of the transfer that carried the program.
-        transfer: u64,
+        /// The ID from `NewProgram`.
+        id: u64,
     },
     /// A new program could not be built at the guest.
     #[strum(serialize = "program failed")]
     ProgramFailed {
-        /// ID of the transfer that carried the program.
-        transfer: u64,
+        /// The ID from `NewProgram`.
+        id: u64,
         /// Why it failed, as text for the user.
         reason: Text,
     },
@@ -298,3 +297,6 @@ pub(super) struct SharedMemoryChunk {
     #[serde(with = "transport::wire::bytes")]
     pub(super) content: Vec<u8>,
 }
+
+/// Maximum number of `NewProgram` messages that a guest has not answered yet.
+pub(super) const PROGRAMS_IN_FLIGHT_MAX: usize = 8;

@@ -50,6 +50,9 @@ pub enum BuildError {
     /// An injected system call failed.
     #[error("restoring the state of the migrated process")]
     Ptrace(#[from] TraceError),
+    /// The process has no `syscall` instruction at which calls could be injected.
+    #[error("the process has no vDSO through which system calls could be injected")]
+    NoCallSite,
     /// An operation on a descriptor of the new process failed.
     #[error("accessing a file descriptor of the process being restored")]
     FdOperation(#[source] Errno),

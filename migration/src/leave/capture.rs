@@ -8,6 +8,7 @@ use std::os::unix::fs::FileExt;
 use machine::pid::{HomePid, LocalPid};
 use machine::procfs;
 use machine::sys::ptrace::{self, Registers, RseqArea, SigInfo, SignalQueue};
+use machine::sys::signal::in_set;
 
 use crate::cpu::tiles;
 use crate::leave::freeze::{FrozenProcess, FrozenThread};
@@ -18,7 +19,7 @@ use crate::process::memory::{open_memory, read_words};
 use crate::process::remote::Injector;
 use crate::process::scratch;
 use crate::process::tracee::{Stopped, TraceError, Waiter};
-use crate::travel::image::{Layout, MmFields, ProcessImage, SignalAction, ThreadImage};
+use crate::travel::image::{Layout, MmFields, NO_ALTERNATE_STACK, ProcessImage, SignalAction, ThreadImage};
 use crate::travel::usage::CpuUsage;
 
 /// An error from capturing a process.
@@ -142,6 +143,39 @@ pub fn capture(
         }
     }
     Ok(image)
+}
+
+/// Captures a deputy that has called `execve` and not executed any instruction since. No call is injected, because
+/// `execve` resets everything that only the process itself could query, except CPU-time interval timers, which a deputy
+/// never has. Pending signals stay queued at home. The image has no resource usage, because the guest continues the
+/// account of the previous program.
+///
+/// # Errors
+/// Fails if the process dies or `/proc` has unexpected content.
+pub fn capture_new_program(frozen: &FrozenProcess, layout: Layout) -> Result<ProcessImage, CaptureError> {
+    let pid = frozen.pid;
+    let proc = |error| CaptureError::ReadProcfs(pid, error);
+    let task = &frozen.threads.first().ok_or(TraceError::Died(pid))?.task;
+    let thread = ThreadImage {
+        tid: pid.to_home_pid_at_home(),
+        registers: task.registers()?,
+        xstate: task.xstate()?,
+        signal_mask: task.signal_mask()?,
+        alternate_stack: NO_ALTERNATE_STACK,
+        ..ThreadImage::default()
+    };
+    let ignored = procfs::signals(pid).map_err(proc)?.ignored;
+    let ignore = SignalAction { handler: libc::SIG_IGN as u64, ..SignalAction::default() };
+    let mm_fields = read_mm_fields(pid).map_err(proc)?;
+    Ok(ProcessImage {
+        pid: thread.tid,
+        command: procfs::command(pid).map_err(proc)?,
+        layout,
+        mm_fields: MmFields { brk: mm_fields.start_brk, ..mm_fields },
+        actions: (1..=64).filter(|signal| in_set(ignored, *signal)).map(|signal| (signal, ignore)).collect(),
+        threads: vec![thread],
+        ..ProcessImage::default()
+    })
 }
 
 /// Reads the state that only the process itself can query, using injected calls.

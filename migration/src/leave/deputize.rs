@@ -21,6 +21,7 @@ use crate::process::reserved_region::{ReservedRegion, SLOT_BYTES};
 use crate::process::tracee::{Stopped, TraceError, Waiter};
 use crate::travel::image::{NO_ALTERNATE_STACK, ProcessImage, SignalAction, ThreadImage};
 use crate::travel::pages::PAGE;
+use crate::vdso::Vdso;
 
 /// A shadow thread that is stopped and has not made its first call yet.
 #[derive(Debug)]
@@ -32,14 +33,15 @@ pub struct ShadowThread {
 }
 
 /// Turns the frozen process into a deputy and maps call buffer slot n for its n-th thread. Its private memory is moved
-/// aside and returned, for the caller to free gradually.
+/// aside and returned, for the caller to free gradually. Without an `area`, the first calls are injected at a `syscall`
+/// instruction of the vDSO.
 ///
 /// # Errors
 /// Fails if a thread dies in the meantime. The body then has no deputy and must be killed.
 pub fn turn_into_deputy(
     frozen: FrozenProcess,
     image: &ProcessImage,
-    area: &RecoveryArea,
+    area: Option<&RecoveryArea>,
     reserved_region: ReservedRegion,
     waiter: &Waiter,
 ) -> Result<(Vec<ShadowThread>, DeferredUnmaps), BuildError> {
@@ -54,7 +56,13 @@ pub fn turn_into_deputy(
         uncaught.extend(signal.map(|signal| (task.tid(), signal)));
         task.set_options(BASE_PTRACE_OPTIONS | EXIT_KILL)?;
         if index == 0 {
-            let mut remote = Injector::with_recovery(waiter, task, area)?;
+            let mut remote = match area {
+                Some(area) => Injector::with_recovery(waiter, task, area)?,
+                None => {
+                    let syscall_at = Vdso::from_mappings(&image.layout.special_vmas).syscall_address();
+                    Injector::with_bare_syscall(waiter, task, syscall_at.ok_or(BuildError::NoCallSite)?)?
+                }
+            };
             map_reserved_region(&mut remote, &open_memory(pid)?, reserved_region)?;
             task = remote.into_thread()?;
         }
@@ -114,7 +122,7 @@ fn add_slot_mapping(batch: &mut SyscallBatch, region: ReservedRegion, index: u32
 fn release_memory(
     remote: &mut Injector<'_>,
     image: &ProcessImage,
-    area: &RecoveryArea,
+    area: Option<&RecoveryArea>,
     unused: &mut DeferredUnmaps,
 ) -> Result<(), TraceError> {
     let arguments = image.mm_fields.arg_start & !(PAGE - 1);
@@ -129,7 +137,7 @@ fn release_memory(
             unused.defer_unmap(remote, &mut batch, vma.start..arguments)?;
         }
     }
-    for page in area.dirtied_pages() {
+    for page in area.into_iter().flat_map(RecoveryArea::dirtied_pages) {
         // Errors are ignored: in a file mapping the page was discarded above, and an earlier one may no longer be
         // mapped.
         batch.push_optional(libc::SYS_madvise, [page, PAGE, libc::MADV_DONTNEED as u64]);

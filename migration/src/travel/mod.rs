@@ -8,6 +8,7 @@ pub mod image;
 pub mod layout;
 pub mod pages;
 pub mod precopy;
+pub mod program;
 pub mod shared;
 pub mod tracking;
 pub mod uffd_events;

@@ -67,8 +67,6 @@ pub(crate) enum TransferError {
 /// Why an incoming transfer failed.
 #[derive(Debug, Error)]
 pub(crate) enum ReceiveError {
-    #[error("the memory transfer is no longer needed")]
-    Obsolete,
     #[error("cannot set up the memory mappings of process {pid:?}")]
     SetUpMappings { pid: HomePid, source: MappingError },
     #[error("received a batch of more than {PAGES_PER_BATCH} memory pages")]

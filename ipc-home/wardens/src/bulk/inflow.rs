@@ -104,7 +104,7 @@ impl MemoryReceiver {
             MemoryMessage::Layout { pid, plan, .. } => {
                 self.update_digest(transfer, |running_digest| running_digest.add_mapping_update(pid, &plan))?;
                 let (done, reply) = oneshot::channel();
-                let requested = self.mapping_requests.send(MappingSetupRequest { transfer, pid, plan, done });
+                let requested = self.mapping_requests.send(MappingSetupRequest { pid, plan, done });
                 requested.map_err(|_| PageStreamError::ShuttingDown)?;
                 let dropped = "the warden dropped the request to set up the mappings";
                 match reply.await.unwrap_or_else(|_| Err(dropped.into())) {
@@ -289,7 +289,7 @@ mod tests {
         let inflow = MemoryReceiver::new(mpsc::unbounded_channel().0, Arc::default(), Tracer::channel().0);
         let open = || inflow.state.borrow().open_entry_count();
         (0..10).for_each(|transfer| inflow.record_corrupted_batch(transfer, HomePid::new(7), Vec::new()));
-        (5..20).for_each(|transfer| inflow.fail_transfer(transfer, ReceiveError::Obsolete));
+        (5..20).for_each(|transfer| inflow.fail_transfer(transfer, ReceiveError::BatchTooLarge));
         assert_eq!(open(), 5);
         inflow.ignore_transfers_before(20);
         assert_eq!(open(), 0);

@@ -37,7 +37,6 @@ use transport::KeyHash;
 use transport::endpoint::{Options, TrafficProfile, WardenEndpoint};
 use transport::identity::WardenKey;
 
-use error::ReceiveError;
 pub(super) use error::{MappingError, TransferError};
 use inflow::{MemoryReceiver, accept_connections};
 use outflow::{ReplySender, SendJob, SendTask};
@@ -53,8 +52,6 @@ use crate::endpoints::{call_connection_options, rebind_if_ip_changed};
 /// may change mappings.
 #[derive(Debug)]
 pub(super) struct MappingSetupRequest {
-    /// ID of the memory transfer that needs the mappings.
-    pub transfer: u64,
     /// PID of the process at home.
     pub pid: HomePid,
     /// The mappings to set up.
@@ -117,8 +114,6 @@ impl PagesThreadHandle {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let Ok(runtime) = runtime else { return };
             LocalSet::new().block_on(&runtime, async move {
-                // The family may call `execve` at any time in its life, and the new program's memory also uses this
-                // endpoint.
                 let options = Options { profile: TrafficProfile::Bulk, ..call_connection_options(lease) };
                 let endpoint = match WardenEndpoint::bind(&key, ip, ports, options) {
                     Ok(endpoint) => Rc::new(endpoint),
@@ -186,11 +181,6 @@ impl PagesThreadHandle {
     /// Ignores all incoming transfers with an ID lower than this one.
     pub(super) fn ignore_transfers_before(&self, transfer: u64) {
         self.send_command(move |thread| thread.receiver.ignore_transfers_before(transfer));
-    }
-
-    /// Fails this incoming transfer, and ignores the rest of its pages.
-    pub(super) fn cancel_incoming(&self, transfer: u64) {
-        self.send_command(move |thread| thread.receiver.fail_transfer(transfer, ReceiveError::Obsolete));
     }
 
     /// Resolves to the transfer's digest once all its pages have been written.

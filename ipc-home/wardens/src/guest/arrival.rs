@@ -1,86 +1,108 @@
-//! Incoming memory transfers: that of the migrating family, and later those of the programs that it executes.
-
-use std::collections::VecDeque;
+//! What arrives at this guest: the memory of the migrating family, and later the programs that it executes.
 
 use handoff::StateDigest;
 use machine::pid::HomePid;
 use migration::travel::digest::Transfer;
-use migration::travel::image::{FamilyImage, ProcessImage};
-use serde::Serialize;
+use migration::travel::image::FamilyImage;
+use migration::travel::program::ProgramImage;
 use transport::Epoch;
 
 use super::error::StepError;
 use super::family::FamilyStage;
+use super::home_link::HomeLink;
 use crate::bulk::{MappingSetupRequest, TransferError};
+use crate::describe;
+use crate::messages::{PROGRAMS_IN_FLIGHT_MAX, ToHome};
 
-/// The captured state of a family or newly executed program whose memory is arriving at this guest. `digest` is the
-/// expected digest of the image and the memory together.
-pub(super) enum ArrivingImage {
-    Family { image: FamilyImage, epoch: Epoch, digest: StateDigest },
-    Program { image: Box<ProcessImage>, transfer: u64, digest: StateDigest },
+/// The captured state of a family whose memory is arriving at this guest.
+pub(super) struct ArrivingImage {
+    pub(super) image: FamilyImage,
+    pub(super) epoch: Epoch,
+    /// The expected digest of the image and the memory together.
+    pub(super) digest: StateDigest,
 }
 
-/// Sets up the processes whose memory is arriving at this guest.
+/// Starts the programs that the family has executed.
 #[derive(Default)]
 pub(super) struct Arrivals {
-    /// Queued requests to set up mappings for incoming pages. The first may have to wait for an old body to exit.
-    pub(super) mapping_requests: VecDeque<MappingSetupRequest>,
-    /// IDs of the latest transfers of newly executed programs that home cancelled. Their remaining frames are ignored.
-    cancelled_transfers: VecDeque<u64>,
+    /// The programs that wait for the previous body of their process to exit and free its PID, with their IDs.
+    programs: Vec<(u64, Box<ProgramImage>)>,
 }
 
 impl Arrivals {
-    /// Creates the mappings that incoming pages need, serving the queued requests in order until one has to wait.
-    pub(super) fn serve_mapping_requests(&mut self, stage: &mut FamilyStage) {
-        while let Some(request) = self.mapping_requests.pop_front() {
-            if self.cancelled_transfers.contains(&request.transfer) {
-                let _ = request.done.send(Err(StepError::ProgramTransferCancelled.into()));
-                continue;
-            }
-            let Some(family) = stage.family() else { return };
-            let target = match request.plan.announced_shared_object() {
-                Some((memory, bytes)) => {
-                    family.allocate_shared(memory, bytes, &request.plan).map_err(StepError::Io)
-                }
-                None if family.body_supervisor.processes().contains_key(&request.pid) => {
-                    // The process has called `execve`. Its old body must exit first, which arrives as an event.
-                    family.body_supervisor.kill_process(request.pid);
-                    return self.mapping_requests.push_front(request);
-                }
-                None => family.prepare_stub(request.pid, request.plan),
-            };
-            // The receiver is gone if the transfer was cancelled.
-            let _ = request.done.send(target.map(Some).map_err(Into::into));
-        }
+    /// Returns whether a process that has called `execve` still waits for its new body.
+    pub(super) fn has_waiting_program(&self) -> bool {
+        !self.programs.is_empty()
     }
 
-    /// Kills a body, and cancels the transfer of its new program if one is given.
-    pub(super) fn kill_body(&mut self, stage: &mut FamilyStage, pid: HomePid, transfer: Option<u64>) {
-        self.mapping_requests.retain(|request| request.pid != pid);
-        let Some(family) = stage.family() else { return };
-        if let Some(transfer) = transfer {
-            // Its memory may still be in flight, and its mappings must not be created.
-            family.transfer_thread.cancel_incoming(transfer);
-            self.cancelled_transfers.push_back(transfer);
-            if self.cancelled_transfers.len() > CANCELLED_TRANSFERS_MAX {
-                self.cancelled_transfers.pop_front();
-            }
+    /// Accepts a new program, and kills the body that has executed it.
+    pub(super) fn add_program(
+        &mut self,
+        stage: &mut FamilyStage,
+        id: u64,
+        program: Box<ProgramImage>,
+        digest: StateDigest,
+    ) -> Result<(), StepError> {
+        if StateDigest(program.digest()?) != digest {
+            return Err(TransferError::DigestMismatch.into());
         }
-        family.body_supervisor.kill_process(pid);
-        if let Some(stub) = family.stubs.remove(&pid) {
-            stub.kill();
+        if self.programs.len() >= PROGRAMS_IN_FLIGHT_MAX {
+            return Err(StepError::TooManyPrograms);
+        }
+        let bodies = &mut stage.active_family()?.body_supervisor;
+        if bodies.processes().contains_key(&program.process.pid) {
+            bodies.kill_process(program.process.pid);
+        }
+        self.programs.push((id, program));
+        Ok(())
+    }
+
+    /// Starts the programs whose previous body has exited, and reports the results to home.
+    pub(super) fn start_programs(&mut self, stage: &mut FamilyStage, home: &HomeLink) {
+        let Ok(family) = stage.active_family() else { return };
+        self.programs.retain(|(id, program)| {
+            let must_wait = family.body_supervisor.processes().contains_key(&program.process.pid);
+            if !must_wait {
+                home.send(program_reply(*id, family.start_program(program)));
+            }
+            must_wait
+        });
+    }
+
+    /// Kills a body, and drops the new program of its process if one is waiting.
+    pub(super) fn kill_body(&mut self, stage: &mut FamilyStage, pid: HomePid) {
+        self.programs.retain(|(_, program)| program.process.pid != pid);
+        if let Some(bodies) = stage.supervisor() {
+            bodies.kill_process(pid);
         }
     }
+}
+
+/// Returns the message that tells home whether a new program has started.
+pub(super) fn program_reply(id: u64, result: Result<(), StepError>) -> ToHome {
+    match result {
+        Ok(()) => ToHome::ProgramRuns { id },
+        Err(error) => ToHome::ProgramFailed { id, reason: describe(error).into() },
+    }
+}
+
+/// Creates the mappings that the incoming pages of the family need.
+pub(super) fn set_up_mappings(stage: &mut FamilyStage, request: MappingSetupRequest) {
+    let target = match (stage, request.plan.announced_shared_object()) {
+        (FamilyStage::Building(family), Some((memory, bytes))) => {
+            family.allocate_shared(memory, bytes, &request.plan).map_err(StepError::Io)
+        }
+        (FamilyStage::Building(family), None) => family.prepare_stub(request.pid, request.plan),
+        _ => Err(StepError::UnexpectedMemory),
+    };
+    // The receiver is gone if the transfer was cancelled.
+    let _ = request.done.send(target.map(Some).map_err(Into::into));
 }
 
 /// Returns the digest of an image and of the memory that was received for it.
 pub(super) fn combined_digest(
     memory: Result<Transfer, TransferError>,
-    image: &impl Serialize,
+    image: &FamilyImage,
 ) -> Result<StateDigest, StepError> {
     Ok(StateDigest(memory?.finish_with(image)?))
 }
-
-/// Number of cancelled transfers to remember. It exceeds what can be in flight, because home sends programs one at a
-/// time.
-const CANCELLED_TRANSFERS_MAX: usize = 64;

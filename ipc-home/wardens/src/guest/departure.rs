@@ -54,14 +54,13 @@ impl Departure {
     pub(super) fn advance_pending_step(
         &mut self,
         stage: &mut FamilyStage,
-        has_mapping_requests: bool,
+        is_mid_exec: bool,
     ) -> Option<(HandoffRequest, Result<(), StepError>)> {
         let (step, since) = self.pending_step.as_mut()?;
         match *step {
             PendingStep::Freeze { epoch, to_home } => {
                 let family = stage.active_family();
-                let stopped =
-                    family.and_then(|family| family.try_freeze(to_home, has_mapping_requests, since));
+                let stopped = family.and_then(|family| family.try_freeze(to_home, is_mid_exec, since));
                 match stopped {
                     Ok(false) => return None,
                     Ok(true) => self.pending_step = None,
@@ -188,7 +187,7 @@ impl Family {
     fn try_freeze(
         &mut self,
         to_home: bool,
-        has_mapping_requests: bool,
+        is_mid_exec: bool,
         since: &mut Instant,
     ) -> Result<bool, StepError> {
         let guest = &self.body_supervisor;
@@ -200,7 +199,7 @@ impl Family {
             is_freezing: guest.is_freezing(),
             is_in_unmovable_call: guest.must_delay_freeze(),
             // During an `execve` the process has neither its old body nor its new one.
-            is_mid_exec: !self.stubs.is_empty() || has_mapping_requests,
+            is_mid_exec,
             piecewise_io: guest.piecewise_io(),
         };
         let mut waited = since.elapsed();

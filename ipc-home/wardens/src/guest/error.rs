@@ -69,8 +69,10 @@ pub(super) enum StepError {
     StartInit(#[from] InitError),
     #[error(transparent)]
     Build(#[from] BuildError),
-    #[error("the home node cancelled the transfer of this program")]
-    ProgramTransferCancelled,
+    #[error("too many new programs are waiting to start")]
+    TooManyPrograms,
+    #[error("received memory although no family is arriving")]
+    UnexpectedMemory,
     #[error("received a family's image before home's request to prepare for that family")]
     NotPrepared,
     #[error("received registers for a process whose memory has not arrived")]

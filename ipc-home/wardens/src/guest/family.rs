@@ -1,11 +1,13 @@
 //! The family at this guest: its namespaces, its stub processes, and the bodies that they become.
 
 use std::collections::HashMap;
+use std::os::fd::AsFd;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use ipc_home::guest::{Guest, ReadOnlyMappings};
 use machine::pid::HomePid;
+use machine::sys::pidfd;
 use migration::arrive::body::Body;
 use migration::arrive::init::FamilyInitProcess;
 use migration::arrive::stub::Stub;
@@ -15,7 +17,8 @@ use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::Waiter;
 use migration::travel::image::{FamilyImage, Layout, ProcessImage};
 use migration::travel::layout;
-use migration::travel::pages::DirtyCriterion;
+use migration::travel::pages::{self, DirtyCriterion};
+use migration::travel::program::ProgramImage;
 use migration::vdso;
 
 use super::EventSender;
@@ -59,7 +62,8 @@ impl FamilyStage {
             return Err(StepError::NotPrepared);
         };
         for process in &image.processes {
-            family.complete_body(process)?;
+            let stub = family.stubs.remove(&process.pid).ok_or(StepError::MemoryNotReceived)?;
+            family.complete_body(stub, process)?;
         }
         // Discard the stubs of processes that exited after their memory transfer began.
         family.stubs.drain().for_each(|(_, stub)| stub.kill());
@@ -109,9 +113,20 @@ impl Family {
         Ok(PageSink { memory: stub.memory.try_clone()?, uffd: Some(stub.uffd.try_clone()?), staging: None })
     }
 
-    /// Completes the body of a process that has called `execve`.
-    pub(super) fn start_program(&mut self, image: &ProcessImage) -> Result<(), StepError> {
-        self.complete_body(image)?;
+    /// Builds and starts the body of a process that has called `execve`. Its previous body must have exited.
+    pub(super) fn start_program(&mut self, program: &ProgramImage) -> Result<(), StepError> {
+        let (image, vdso) = (&program.process, self.home_vdso.as_ref());
+        let layout = image.layout.clone();
+        let stub = Stub::build(&self.init, &self.waiter, image.pid, layout, self.reserved_region, vdso)?;
+        let pidfd = stub.pidfd.try_clone()?;
+        let built = pages::write(&stub.memory, Some(&stub.uffd), &program.written_pages, &program.content)
+            .map_err(StepError::Io)
+            .and_then(|()| self.complete_body(stub, image));
+        if built.is_err() {
+            // Free the PID. This fails only if the process has already exited.
+            let _ = pidfd::send_signal(pidfd.as_fd(), libc::SIGKILL);
+        }
+        built?;
         // A frozen family is resumed as a whole later.
         if !self.body_supervisor.is_freezing() {
             self.body_supervisor.resume_all();
@@ -120,8 +135,7 @@ impl Family {
     }
 
     /// Turns a stub process whose memory is complete into a body.
-    fn complete_body(&mut self, image: &ProcessImage) -> Result<(), StepError> {
-        let stub = self.stubs.remove(&image.pid).ok_or(StepError::MemoryNotReceived)?;
+    fn complete_body(&mut self, stub: Stub, image: &ProcessImage) -> Result<(), StepError> {
         self.body_supervisor.set_limits(image.pid, stub.outer_pid, image.restrictions.limits);
         let filter = ReadOnlyMappings::from_image(image).seccomp_filter();
         let body = Body::from_stub(stub, image, &filter, &self.init, &self.waiter)?;

@@ -1,14 +1,14 @@
 //! The guest warden, which supervises the bodies of one family on this node.
 //!
 //! [`GuestWarden`] only connects parts that own their state. A family passes through them in this order:
-//! [`FamilySetup`] creates it, [`Arrivals`] builds its processes, [`CallStreams`] and [`PeerGuestLinks`] carry its
+//! [`FamilySetup`] creates it, [`arrival`] builds its processes, [`CallStreams`] and [`PeerGuestLinks`] carry its
 //! calls, and [`Departure`] freezes it and sends it on. [`requests`] routes home's messages to these parts.
 //!
 //! Each turn of the event loop calls them in this order:
 //!
 //! 1. [`CountsSentHome`] sends the counts of refused calls, if they are due.
 //! 2. One [`Event`] goes to the part that it concerns. The warden exits here if it must.
-//! 3. [`Arrivals`] serves the mapping requests that can be served now.
+//! 3. [`Arrivals`] starts the new programs whose previous body has exited.
 //! 4. [`PeerGuestLinks`] and then [`CallStreams`] carry out what the bodies have asked for.
 //! 5. The family is paused if home has been unreachable for too long.
 //! 6. [`Departure`] advances the pending handoff step.
@@ -89,7 +89,7 @@ enum Event {
     TransferProgress(ProgressSnapshot),
     /// Incoming pages cannot be written until these mappings have been set up.
     MappingRequest(MappingSetupRequest),
-    /// All memory of a family or of a new program has arrived, or its transfer has failed.
+    /// All memory of the family has arrived, or its transfer has failed.
     MemoryReceived(ArrivingImage, Result<Transfer, TransferError>),
     AgentRequest(AgentRequest),
     /// The link to home has gone silent or has recovered.
@@ -157,7 +157,7 @@ impl GuestWarden {
                 Some(ExitReason::StartTimedOut) => return Err(GuestError::HomeLostBeforeStart),
                 Some(ExitReason::HomeWardenExited) => return Err(GuestError::ConnectionClosed),
             }
-            self.arrivals.serve_mapping_requests(&mut self.stage);
+            self.arrivals.start_programs(&mut self.stage, &self.home);
             self.perform_body_io();
             self.pause_if_home_silent();
             // A freeze may find all threads already stopped, so check again right after starting it.
@@ -203,7 +203,7 @@ impl GuestWarden {
                 }
             }
             (Event::TransferProgress(progress), _) => self.home.send(ToHome::Progress(progress)),
-            (Event::MappingRequest(request), _) => self.arrivals.mapping_requests.push_back(request),
+            (Event::MappingRequest(request), _) => arrival::set_up_mappings(&mut self.stage, request),
             (Event::MemoryReceived(arrival, memory), _) => self.on_memory_received(arrival, memory).await,
             (Event::AgentRequest(request), _) => self.serve_agent(&request)?,
             (Event::FromHome(None), _) if self.home.connection.close_reason() == Some(Closed::TimedOut) => {
@@ -261,8 +261,7 @@ impl GuestWarden {
 
     /// Advances the pending `Stop` or `Take` step of a migration away from here, and reports its result if it ends.
     fn advance_departure(&mut self) {
-        let has_mapping_requests = !self.arrivals.mapping_requests.is_empty();
-        let ended = self.departure.advance_pending_step(&mut self.stage, has_mapping_requests);
+        let ended = self.departure.advance_pending_step(&mut self.stage, self.arrivals.has_waiting_program());
         if let Some((request, result)) = ended {
             self.finish_step(request, result.map(|()| None));
         }

@@ -7,7 +7,7 @@ use machine::priority;
 use migration::travel::digest::Transfer;
 use migration::travel::image::FamilyImage;
 
-use super::arrival::{ArrivingImage, combined_digest};
+use super::arrival::{ArrivingImage, combined_digest, program_reply};
 use super::clocks::OffsetEstimate;
 use super::departure::PendingStep;
 use super::error::StepError;
@@ -54,10 +54,12 @@ impl GuestWarden {
                 let result = family.map(|family| self.stage = FamilyStage::Building(family));
                 self.finish_step(request, result.map(|()| None));
             }
-            ToGuest::NewProgram { image, transfer, digest } => {
-                self.await_memory(ArrivingImage::Program { image, transfer, digest }, transfer);
+            ToGuest::NewProgram { id, program, digest } => {
+                if let Err(error) = self.arrivals.add_program(&mut self.stage, id, program, digest) {
+                    self.home.send(program_reply(id, Err(error)));
+                }
             }
-            ToGuest::KillBody { pid, transfer } => self.arrivals.kill_body(&mut self.stage, pid, transfer),
+            ToGuest::KillBody { pid } => self.arrivals.kill_body(&mut self.stage, pid),
             // Home may send this even though it receives nothing from here, so only its acknowledgements prove that the
             // link works.
             ToGuest::Pong => self.home.monitor.iter().for_each(|monitor| monitor.check_now()),
@@ -106,7 +108,7 @@ impl GuestWarden {
                 for (process, restrictions) in image.processes.iter_mut().zip(restrictions) {
                     process.restrictions = restrictions;
                 }
-                self.await_memory(ArrivingImage::Family { image, epoch, digest }, transfer);
+                self.await_memory(ArrivingImage { image, epoch, digest }, transfer);
             }
             ToGuest::Start { .. } => {
                 priority::reset();
@@ -151,32 +153,19 @@ impl GuestWarden {
         family.watch_transfer(await_reply(received), |memory| Event::MemoryReceived(arrival, memory));
     }
 
-    /// Builds the bodies of a family or of a new program, unless their digest differs from the source's.
+    /// Builds the bodies of a family, unless their digest differs from the source's.
     pub(super) async fn on_memory_received(
         &mut self,
         arrival: ArrivingImage,
         memory: Result<Transfer, TransferError>,
     ) {
-        match arrival {
-            ArrivingImage::Family { image, epoch, digest: expected } => {
-                let result = match combined_digest(memory, &image) {
-                    Ok(digest) if digest == expected => self.activate_family(&image).await.map(|()| digest),
-                    // The state machine rejects a digest that does not match.
-                    other => other,
-                };
-                self.finish_step(HandoffRequest::Accept(epoch, expected), result.map(Some));
-            }
-            ArrivingImage::Program { image, transfer, digest: expected } => {
-                let result = combined_digest(memory, &image).and_then(|digest| match digest == expected {
-                    true => self.stage.active_family()?.start_program(&image),
-                    false => Err(TransferError::DigestMismatch.into()),
-                });
-                self.home.send(match result {
-                    Ok(()) => ToHome::ProgramRuns { transfer },
-                    Err(error) => ToHome::ProgramFailed { transfer, reason: describe(error).into() },
-                });
-            }
-        }
+        let ArrivingImage { image, epoch, digest: expected } = arrival;
+        let result = match combined_digest(memory, &image) {
+            Ok(digest) if digest == expected => self.activate_family(&image).await.map(|()| digest),
+            // The state machine rejects a digest that does not match.
+            other => other,
+        };
+        self.finish_step(HandoffRequest::Accept(epoch, expected), result.map(Some));
     }
 
     /// Turns the stub processes into frozen bodies, and opens their streams to home.

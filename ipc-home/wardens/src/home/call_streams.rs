@@ -183,7 +183,7 @@ impl CallStreams {
     pub(super) fn kill_exited_bodies(&mut self, running_at: Option<&Guest>) {
         if let Some(guest) = running_at {
             for pid in self.exited_pids.drain(..) {
-                guest.send(ToGuest::KillBody { pid: pid.to_home_pid_at_home(), transfer: None });
+                guest.send(ToGuest::KillBody { pid: pid.to_home_pid_at_home() });
             }
         }
     }

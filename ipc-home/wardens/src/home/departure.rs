@@ -189,7 +189,7 @@ impl Departure {
         let mut deputy = family.new_deputy(reserved_region);
         for DepartingProcess { frozen, image, recovery_area: area, .. } in processes {
             let ((frozen, image), area) = frozen.zip(image).zip(area).ok_or(MoveError::NotCaptured)?;
-            let shadows = turn_into_deputy(frozen, &image, &area, reserved_region, &family.waiter)?;
+            let shadows = turn_into_deputy(frozen, &image, Some(&area), reserved_region, &family.waiter)?;
             deputy.adopt_process(&image, shadows)?;
         }
         if let Some(policy) = self.confinement.take() {
@@ -221,11 +221,7 @@ pub(super) fn read_movable_layout(pid: LocalPid, side: &InspectedAt) -> Result<L
 }
 
 /// Describes a process at home for the thread that sends its memory.
-pub(super) fn memory_source(
-    pid: LocalPid,
-    area: Option<&RecoveryArea>,
-    uffd_events: Option<UffdEvents>,
-) -> Source {
+fn memory_source(pid: LocalPid, area: Option<&RecoveryArea>, uffd_events: Option<UffdEvents>) -> Source {
     Source {
         pid: pid.to_home_pid_at_home(),
         local_pid: pid,

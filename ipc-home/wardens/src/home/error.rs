@@ -13,6 +13,7 @@ use migration::leave::capture::CaptureError;
 use migration::leave::freeze::FreezeError;
 use migration::process::tracee::TraceError;
 use migration::travel::layout::MappingObstacle;
+use migration::travel::program::ProgramReadError;
 use transport::endpoint::EndpointError;
 use transport::frame::FrameError;
 use transport::identity::IdentityError;
@@ -144,6 +145,8 @@ pub(super) enum MoveError {
     Freeze(#[from] FreezeError),
     #[error(transparent)]
     Capture(#[from] CaptureError),
+    #[error(transparent)]
+    ReadProgram(#[from] ProgramReadError),
     #[error(transparent)]
     BuildBody(#[from] BuildError),
     #[error(transparent)]

@@ -81,10 +81,7 @@ impl HomeWarden {
             Event::DirectChannel(event) => {
                 self.offloads.on_event(event, self.guest_for_offloads(), &self.guests, &self.execs)
             }
-            Event::LinkState(guest, health) => {
-                let is_sending = self.current_move.is_some() || self.execs.is_sending();
-                self.guests.on_link_state(guest, health, &self.transfers, &self.handoff_state, is_sending);
-            }
+            Event::LinkState(guest, health) => self.guests.on_link_state(guest, health, &self.transfers),
             Event::MappingRequest(request) => {
                 let is_coming_home = self.handoff_state.is_coming_home();
                 self.staging.set_up_mappings(request, is_coming_home, &mut self.family, &self.execs);
@@ -210,7 +207,7 @@ impl HomeWarden {
         let conditions = CallHandlingFlags {
             // After a failed recall a fork no longer waits for one, since it also works at the guest.
             recalls_on_fork: self.family.detaches_new_processes && !self.auto_recall.has_failed(),
-            expects_new_threads: self.execs.is_sending() || self.current_move.is_some(),
+            expects_new_threads: self.execs.contains(stream.tid) || self.current_move.is_some(),
         };
         self.calls.on_call(stream, frame, conditions, &mut self.handoff_state, &mut self.family);
     }

@@ -11,7 +11,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::HomeWarden;
 use super::guests::{Guest, Guests};
-use super::ownership::HandoffState;
 use super::transfers::Transfers;
 use crate::endpoints::rebind_if_ip_changed;
 use crate::messages::ToGuest;
@@ -38,15 +37,11 @@ impl Guests {
         incarnation: Incarnation,
         contact: LinkHealth,
         transfers: &Transfers,
-        ownership: &HandoffState,
-        is_transferring: bool,
     ) {
         if contact != LinkHealth::Alive {
             self.rebind_if_ip_changed(transfers);
             // The message has no content, but forces an acknowledgement. Ignore the error for a dismissed guest warden.
             let _ = self.send(incarnation, ToGuest::Pong);
-        } else if !is_transferring {
-            self.reconnect_transfers(incarnation, transfers, ownership);
         }
         let silence = self.get(incarnation).map_or(Duration::ZERO, |guest| guest.link.silence_duration());
         if silence >= body_lost_timeout(self.lease) {
@@ -61,18 +56,6 @@ impl Guests {
             && let Some(bulk) = &transfers.pages_thread
         {
             bulk.rebind_if_ip_changed();
-        }
-    }
-
-    /// Reopens the memory connection to a guest that is reachable again, possibly at a new address, so that new
-    /// programs can follow the family.
-    fn reconnect_transfers(&self, incarnation: Incarnation, transfers: &Transfers, ownership: &HandoffState) {
-        if let (Some(bulk), Some(guest)) = (&transfers.pages_thread, self.holding_family(ownership))
-            && guest.incarnation == incarnation
-            && let Some(address) = guest.reachable_transfer_address()
-        {
-            // A failure is reported when the connection is next used.
-            drop(bulk.dial(address, guest.key_hash));
         }
     }
 

@@ -1,13 +1,17 @@
 //! Handles `execve` while away: the deputy executes the new program, whose image is then sent to the family's guest.
+//!
+//! The process at home stays unchanged until the guest reports that the program runs, and the calls of the new body
+//! wait for that report. Until then the program can therefore still start at home instead.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
-use handoff::StateDigest;
+use handoff::{Incarnation, StateDigest};
 use machine::pid::LocalPid;
 use machine::sys::signal;
 use migration::arrive::stub::wait_for_interrupt_stop;
 use migration::back::signals;
-use migration::leave::capture::{InjectionMethod, capture};
+use migration::leave::capture::capture_new_program;
 use migration::leave::deputize::turn_into_deputy;
 use migration::leave::freeze::FrozenProcess;
 use migration::leave::waits::Waits;
@@ -16,21 +20,56 @@ use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::Stopped;
 use migration::travel::image::ProcessImage;
 use migration::travel::layout::InspectedAt;
+use migration::travel::program::ProgramImage;
+use migration::vdso::Vdso;
+use tokio::time::Instant;
 
 use super::HomeWarden;
-use super::departure::{memory_source, read_movable_layout};
+use super::departure::read_movable_layout;
 use super::error::MoveError;
 use super::replies::STEP_TIMEOUT;
 use crate::control::RecallCause;
 use crate::describe;
-use crate::messages::{ToGuest, ToHome};
+use crate::messages::{PROGRAMS_IN_FLIGHT_MAX, ToGuest, ToHome};
 
 /// Processes of the family that have called `execve` and whose new program has not started yet.
 #[derive(Default)]
 pub(super) struct PendingExecs {
     awaiting_send: VecDeque<(LocalPid, Stopped)>,
-    /// PID of the program being sent to the guest, and its transfer ID once sending has begun.
-    being_sent: Option<(LocalPid, Option<u64>)>,
+    /// The processes whose program has been sent to the guest, which has not replied yet.
+    in_flight: Vec<(FrozenProcess, SentProgram)>,
+    last_id: u64,
+}
+
+/// What home keeps of a new program until the guest replies.
+struct SentProgram {
+    id: u64,
+    guest: Incarnation,
+    image: ProcessImage,
+    /// Space for injected code, if the process needs any.
+    recovery_area: Option<RecoveryArea>,
+    reserved_region: ReservedRegion,
+    /// Size of the pages that were sent.
+    bytes: usize,
+    sent_at: Instant,
+}
+
+impl SentProgram {
+    /// Returns how long the guest may take to reply. The time grows with the size, because the link may be slow.
+    fn timeout(&self) -> Duration {
+        STEP_TIMEOUT * u32::try_from(1 + self.bytes / PROGRAM_BYTES_IN_FLIGHT_MAX).unwrap_or(1)
+    }
+
+    /// Returns the outcome that a message reports, if it is the reply about this program.
+    fn outcome_in(&self, message: &ToHome) -> Option<Result<(), MoveError>> {
+        match message {
+            ToHome::ProgramRuns { id } if *id == self.id => Some(Ok(())),
+            ToHome::ProgramFailed { id, reason } if *id == self.id => {
+                Some(Err(MoveError::GuestFailed(reason.clone())))
+            }
+            _ => None,
+        }
+    }
 }
 
 impl PendingExecs {
@@ -42,67 +81,79 @@ impl PendingExecs {
         !self.awaiting_send.is_empty()
     }
 
-    pub(super) fn is_sending(&self) -> bool {
-        self.being_sent.is_some()
-    }
-
     /// Returns whether this process has a new program that has not started yet.
     pub(super) fn contains(&self, pid: LocalPid) -> bool {
-        self.being_sent.is_some_and(|(starting, _)| starting == pid)
+        self.in_flight.iter().any(|(frozen, _)| frozen.pid == pid)
             || self.awaiting_send.iter().any(|(waiting, _)| *waiting == pid)
     }
 
     /// Returns whether home may be waiting for this reply from a guest warden. A reply about a newly executed program
-    /// must match the one being sent.
+    /// must match one that is in flight.
     pub(super) fn may_expect_reply(&self, reply: &ToHome) -> bool {
         match reply {
-            ToHome::ProgramRuns { transfer } | ToHome::ProgramFailed { transfer, .. } => {
-                self.being_sent.is_some_and(|(_, starting)| starting == Some(*transfer))
+            ToHome::ProgramRuns { id } | ToHome::ProgramFailed { id, .. } => {
+                self.in_flight.iter().any(|(_, sent)| sent.id == *id)
             }
             _ => true,
         }
     }
+
+    /// Returns whether a program waits to be sent, and the limits allow that now.
+    fn can_send_next(&self) -> bool {
+        let bytes: usize = self.in_flight.iter().map(|(_, sent)| sent.bytes).sum();
+        self.has_waiting()
+            && self.in_flight.len() < PROGRAMS_IN_FLIGHT_MAX
+            && bytes < PROGRAM_BYTES_IN_FLIGHT_MAX
+    }
 }
 
-/// Where the new program starts running after a process of a migrated family has called `execve`.
-enum StartLocation {
-    AtGuest,
-    /// At home, as a native process that has left the family.
-    AtHome,
+/// The event that ends a wait for the programs in flight.
+enum Progress {
+    /// The program with this index in [`PendingExecs::in_flight`] runs at the guest, or never will.
+    Settled(usize, Result<(), MoveError>),
+    CanSendNext,
 }
 
 impl HomeWarden {
-    /// Sends pending new programs to the family's guest. A program stays at home if it cannot be sent, or if the agent
-    /// wants new programs to leave the family so that they can migrate separately.
+    /// Sends pending new programs to the family's guest, and returns once each has started. A program stays at home if
+    /// it cannot be sent, or if the agent wants new programs to leave the family so that they can migrate separately.
     pub(super) async fn send_new_programs(&mut self) {
-        while let Some((pid, task)) = self.execs.awaiting_send.pop_front() {
-            self.execs.being_sent = Some((pid, None));
-            let sent = self.send_new_program(pid, task).await;
-            let transfer = self.execs.being_sent.take().and_then(|(_, transfer)| transfer);
-            match sent {
-                Ok(StartLocation::AtGuest) => continue,
-                Ok(StartLocation::AtHome) => {
-                    tracing::debug!(%pid, "the newly executed program leaves its family and stays at home")
-                }
-                Err(reason) => {
-                    tracing::info!(
-                        %pid,
-                        reason = describe(&reason),
-                        "the newly executed program cannot follow its family and continues at home"
-                    );
-                    if self.family.shared_memory().is_open_in_process(pid) {
-                        let need = "shared memory used by a program that stayed at home";
-                        self.auto_recall.request(RecallCause::Need(need.into()), &self.family);
-                    }
+        loop {
+            while self.execs.can_send_next()
+                && let Some((pid, task)) = self.execs.awaiting_send.pop_front()
+            {
+                if let Err(reason) = self.send_new_program(pid, task) {
+                    self.on_program_not_at_guest(pid, &reason);
                 }
             }
-            if let Some(guest) = self.guests.where_family_runs(&self.handoff_state) {
-                guest.send(ToGuest::KillBody { pid: pid.to_home_pid_at_home(), transfer });
+            // Only the oldest program's deadline counts, because the others are behind it on the same stream.
+            let Some((_, oldest)) = self.execs.in_flight.first() else { return };
+            let (deadline, timeout) = (oldest.sent_at + oldest.timeout(), oldest.timeout());
+            match self.run_until_deadline(deadline, HomeWarden::poll_programs).await {
+                Some(Progress::Settled(index, outcome)) => self.settle_program(index, outcome),
+                Some(Progress::CanSendNext) => {}
+                None => self.settle_program(0, Err(MoveError::NoAnswer(timeout))),
             }
         }
     }
 
-    async fn send_new_program(&mut self, pid: LocalPid, task: Stopped) -> Result<StartLocation, MoveError> {
+    fn poll_programs(&mut self) -> Option<Progress> {
+        let is_lost = self.handoff_state.placement().is_lost();
+        for (index, (_, sent)) in self.execs.in_flight.iter().enumerate() {
+            if let Some(outcome) =
+                self.guests.replies.take_matching(sent.guest, |reply| sent.outcome_in(reply))
+            {
+                return Some(Progress::Settled(index, outcome));
+            }
+            if is_lost || !self.handoff_state.is_active_guest(sent.guest) {
+                return Some(Progress::Settled(index, Err(MoveError::GuestGone)));
+            }
+        }
+        self.execs.can_send_next().then_some(Progress::CanSendNext)
+    }
+
+    /// Sends a program to the guest, or lets it run at home if the agent wants that. An error also leaves it there.
+    fn send_new_program(&mut self, pid: LocalPid, task: Stopped) -> Result<(), MoveError> {
         let moving = self.current_move.is_some();
         tracing::debug!(%pid, moving, "a process of the family executed a new program");
         let ignores_trap = self.family.deputy.as_ref().is_some_and(|deputy| deputy.ignores_sigtrap(pid));
@@ -113,7 +164,7 @@ impl HomeWarden {
         if ignores_trap {
             thread.task = signals::ignore_sigtrap(thread.task, &self.family.waiter)?;
         }
-        let mut frozen = FrozenProcess { pid, threads: vec![thread], blocked_calls: Waits::default() };
+        let frozen = FrozenProcess { pid, threads: vec![thread], blocked_calls: Waits::default() };
         let Some(reserved_region) = self.family.reserved_region else {
             frozen.thaw();
             return Err(MoveError::AlreadyHome);
@@ -123,34 +174,30 @@ impl HomeWarden {
         if may_split && self.family.deputy.as_ref().is_some_and(|deputy| deputy.may_stay_home_after_exec(pid))
         {
             release_from_family(frozen);
-            return Ok(StartLocation::AtHome);
+            tracing::debug!(%pid, "the newly executed program leaves its family and stays at home");
+            self.kill_body(pid);
+            return Ok(());
         }
-        let (image, area) = match self.start_program_at_guest(&mut frozen, reserved_region).await {
-            Ok(started) => started,
+        match self.capture_and_send(&frozen, reserved_region, ignores_trap) {
+            Ok(sent) => {
+                self.execs.in_flight.push((frozen, sent));
+                Ok(())
+            }
             Err(reason) => {
                 release_from_family(frozen);
-                return Err(reason);
+                Err(reason)
             }
-        };
-        let shadows = turn_into_deputy(frozen, &image, &area, reserved_region, &self.family.waiter);
-        let deputized = shadows.map_err(MoveError::from).and_then(|shadows| match &mut self.family.deputy {
-            Some(deputy) => deputy.adopt_process(&image, shadows).map_err(MoveError::from),
-            None => Ok(()),
-        });
-        if deputized.is_err() {
-            // The body already runs at the guest, so the process here must not continue. It may have exited already.
-            let _ = signal::kill(pid, libc::SIGKILL);
         }
-        self.replay_deferred_calls();
-        deputized.map(|()| StartLocation::AtGuest)
     }
 
-    /// Captures a newly executed program, sends it to the family's guest, and waits until it runs there.
-    async fn start_program_at_guest(
+    /// Checks that a newly executed program may leave home, and sends it to the family's guest. `has_injected_code`
+    /// says whether a call has been injected into it.
+    fn capture_and_send(
         &mut self,
-        frozen: &mut FrozenProcess,
+        frozen: &FrozenProcess,
         reserved_region: ReservedRegion,
-    ) -> Result<(ProcessImage, RecoveryArea), MoveError> {
+        has_injected_code: bool,
+    ) -> Result<SentProgram, MoveError> {
         let pid = frozen.pid;
         self.family.check_frozen_can_leave(frozen)?;
         let layout = read_movable_layout(pid, &InspectedAt::Home)?;
@@ -158,29 +205,69 @@ impl HomeWarden {
         if layout.vmas.iter().any(|vma| vma.start < reserved.end && reserved.start < vma.end) {
             return Err(MoveError::ProgramInReservedRegion);
         }
-        let area = RecoveryArea::find(pid)?;
-        let transfer = self.transfers.next_id();
-        self.execs.being_sent = Some((pid, Some(transfer)));
-        let memory = vec![(memory_source(pid, Some(&area), None), layout.clone())];
-        let final_pass = self.transfers.ensure_thread()?.send_final_round(transfer, memory);
-        let mut image = capture(frozen, layout, InjectionMethod::Recoverable(&area), &self.family.waiter)?;
-        // The guest continues the account of the previous program.
-        image.resource_usage = Default::default();
-        let guest =
-            self.guests.where_family_runs(&self.handoff_state).ok_or(MoveError::NotAtGuest)?.incarnation;
-        let (_, memory_digest) = self.wait_for_transfer(final_pass).await?;
-        self.transfers.ensure_thread()?.stop_dirty_tracking();
-        let digest = memory_digest.finish_with(&image).map(StateDigest)?;
-        self.guests.send(guest, ToGuest::NewProgram { image: Box::new(image.clone()), transfer, digest })?;
-        self.wait_for_message(guest, STEP_TIMEOUT, move |message| match message {
-            ToHome::ProgramRuns { transfer: id } if *id == transfer => Some(Ok(())),
-            ToHome::ProgramFailed { transfer: id, reason } if *id == transfer => {
-                Some(Err(MoveError::GuestFailed(reason.clone())))
+        let has_call_site = Vdso::from_mappings(&layout.special_vmas).syscall_address().is_some();
+        let recovery_area =
+            (has_injected_code || !has_call_site).then(|| RecoveryArea::find(pid)).transpose()?;
+        let image = capture_new_program(frozen, layout)?;
+        let program = Box::new(ProgramImage::read(pid, image.clone(), recovery_area.as_ref())?);
+        let (digest, bytes) = (StateDigest(program.digest()?), program.content.len());
+        let guest = self.guests.where_family_runs(&self.handoff_state).ok_or(MoveError::NotAtGuest)?;
+        self.execs.last_id += 1;
+        let id = self.execs.last_id;
+        guest.send_large(ToGuest::NewProgram { id, program, digest })?;
+        let (guest, sent_at) = (guest.incarnation, Instant::now());
+        Ok(SentProgram { id, guest, image, recovery_area, reserved_region, bytes, sent_at })
+    }
+
+    /// Turns the process of a program in flight into a deputy if the program runs at the guest. Otherwise starts the
+    /// program at home.
+    fn settle_program(&mut self, index: usize, outcome: Result<(), MoveError>) {
+        let (frozen, sent) = self.execs.in_flight.remove(index);
+        let pid = frozen.pid;
+        let deputized = match outcome {
+            Ok(()) => self.deputize_program(frozen, &sent),
+            Err(reason) => {
+                release_from_family(frozen);
+                Err(reason)
             }
-            _ => None,
-        })
-        .await?;
-        Ok((image, area))
+        };
+        if let Err(reason) = deputized {
+            self.on_program_not_at_guest(pid, &reason);
+        }
+        self.replay_deferred_calls();
+    }
+
+    fn deputize_program(&mut self, frozen: FrozenProcess, sent: &SentProgram) -> Result<(), MoveError> {
+        let (pid, image, area) = (frozen.pid, &sent.image, sent.recovery_area.as_ref());
+        let shadows = turn_into_deputy(frozen, image, area, sent.reserved_region, &self.family.waiter);
+        let deputized = shadows.map_err(MoveError::from).and_then(|shadows| match &mut self.family.deputy {
+            Some(deputy) => deputy.adopt_process(image, shadows).map_err(MoveError::from),
+            None => Ok(()),
+        });
+        if deputized.is_err() {
+            // The body already runs at the guest, so the process here must not continue. It may have exited already.
+            let _ = signal::kill(pid, libc::SIGKILL);
+        }
+        deputized
+    }
+
+    fn on_program_not_at_guest(&mut self, pid: LocalPid, reason: &MoveError) {
+        tracing::info!(
+            %pid,
+            reason = describe(reason),
+            "the newly executed program cannot follow its family and continues at home"
+        );
+        if self.family.shared_memory().is_open_in_process(pid) {
+            let need = "shared memory used by a program that stayed at home";
+            self.auto_recall.request(RecallCause::Need(need.into()), &self.family);
+        }
+        self.kill_body(pid);
+    }
+
+    fn kill_body(&self, pid: LocalPid) {
+        if let Some(guest) = self.guests.where_family_runs(&self.handoff_state) {
+            guest.send(ToGuest::KillBody { pid: pid.to_home_pid_at_home() });
+        }
     }
 }
 
@@ -192,3 +279,6 @@ fn release_from_family(frozen: FrozenProcess) {
     }
     frozen.thaw();
 }
+
+/// No further program is sent while the pages of those in flight have this size.
+const PROGRAM_BYTES_IN_FLIGHT_MAX: usize = 1 << 20;

@@ -48,7 +48,7 @@ impl HomeWarden {
         self.family.collect_wait_statuses();
         self.apply_deputy_effects();
         for pid in std::mem::take(&mut self.calls.exited_pids) {
-            self.guests.send(guest, ToGuest::KillBody { pid: pid.to_home_pid_at_home(), transfer: None })?;
+            self.guests.send(guest, ToGuest::KillBody { pid: pid.to_home_pid_at_home() })?;
         }
         Ok(())
     }

@@ -22,8 +22,6 @@ use crate::{describe, failpoints};
 /// The data of a migration in progress. Which step comes next is kept in the placement.
 #[derive(Default)]
 pub(super) struct Migration {
-    /// Whether the source is a guest rather than home.
-    is_from_guest: bool,
     /// Whether the destination is home. Unlike the placement's destination, this stays set during a rollback.
     pub(super) is_to_home: bool,
     /// Transfer ID, included in every memory frame.
@@ -57,8 +55,7 @@ impl HomeWarden {
     ) -> Result<MoveReport, MoveError> {
         let _priority_boost = PriorityBoost::start();
         let (started, transfer) = (Instant::now(), self.transfers.next_id());
-        let (is_from_guest, is_to_home) = (self.handoff_state.is_away(), to.is_none());
-        self.current_move = Some(Migration { is_from_guest, is_to_home, transfer, ..Migration::default() });
+        self.current_move = Some(Migration { is_to_home: to.is_none(), transfer, ..Migration::default() });
         let moved = self.connect_and_migrate(to).await;
         // Any other guest warden that was not dismissed has died.
         self.guests.retain_only(self.current_incarnation());
@@ -117,7 +114,7 @@ impl HomeWarden {
                         self.clear_migration_state();
                     }
                 }
-                HomeAction::Migrated => outcome = Some(self.finish_move().await),
+                HomeAction::Migrated => outcome = Some(self.finish_move()),
                 HomeAction::MigrationRefused(reason)
                 | HomeAction::NotMigrated(reason)
                 | HomeAction::FamilyLost(reason) => {
@@ -171,10 +168,9 @@ impl HomeWarden {
     }
 
     /// Returns whether the current operation is cancelled, because the body is lost or the migration step was
-    /// superseded. A superseded step does not cancel a new program that is being sent.
+    /// superseded.
     pub(super) fn is_cancelled(&self) -> bool {
         let step = self.current_move.as_ref().and_then(|moving| moving.awaited_step);
-        let step = step.filter(|_| !self.execs.is_sending());
         self.handoff_state.placement().is_lost()
             || step.is_some_and(|(location, request)| !self.handoff_state.awaits_reply(location, request))
     }
@@ -192,25 +188,12 @@ impl HomeWarden {
     }
 
     /// Completes a migration once the family runs at the destination and the source has been released.
-    async fn finish_move(&mut self) -> Result<(), MoveError> {
-        let Migration { is_from_guest, side_effects_at_commit, .. } = *self.current_move()?;
-        self.family.effectful_calls_at_move = side_effects_at_commit;
-        let Some(guest) = self.current_guest() else {
+    fn finish_move(&mut self) -> Result<(), MoveError> {
+        self.family.effectful_calls_at_move = self.current_move()?.side_effects_at_commit;
+        if self.current_guest().is_some() {
+            self.on_running_at_guest();
+        } else {
             self.finish_homecoming();
-            return Ok(());
-        };
-        let (key, pages) = (guest.key_hash, guest.reachable_transfer_address());
-        self.on_running_at_guest();
-        // Connect for sending new programs. After a migration from home, that connection already exists.
-        if is_from_guest && let Some(pages) = pages {
-            let dialled = self.transfers.ensure_thread()?.dial(pages, key);
-            if let Err(reason) = self.wait_for_transfer(dialled).await {
-                tracing::warn!(
-                    reason = describe(&reason),
-                    "cannot open the memory connection to the guest; programs that the family executes \
-                 will stay at home"
-                );
-            }
         }
         Ok(())
     }

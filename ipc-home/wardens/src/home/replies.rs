@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::HomeWarden;
 use super::error::MoveError;
-use crate::messages::ToHome;
+use crate::messages::{PROGRAMS_IN_FLIGHT_MAX, ToHome};
 use crate::{failpoints, freezing};
 
 /// The replies of guest wardens that no migration step has consumed yet, each with its sender.
@@ -37,7 +37,11 @@ impl ReplyQueue {
     }
 
     /// Removes the first reply of this guest warden that `matcher` accepts.
-    fn take_matching<T>(&mut self, sender: Incarnation, matcher: impl Fn(&ToHome) -> Option<T>) -> Option<T> {
+    pub(super) fn take_matching<T>(
+        &mut self,
+        sender: Incarnation,
+        matcher: impl Fn(&ToHome) -> Option<T>,
+    ) -> Option<T> {
         let mut replies = self.0.iter().enumerate().filter(|(_, (guest, _))| *guest == sender);
         let (index, found) = replies.find_map(|(index, (_, message))| Some((index, matcher(message)?)))?;
         self.0.remove(index);
@@ -107,13 +111,12 @@ impl HomeWarden {
                 }
                 // A guest that was asked to stop first waits for the programs that its family is starting, so send
                 // those.
-                let has_program = !home.execs.is_sending() && home.execs.has_waiting();
-                has_program.then_some(WaitOutcome::NewProgramPending)
+                home.execs.has_waiting().then_some(WaitOutcome::NewProgramPending)
             };
             let next_poll = deadline.min(Instant::now() + PROGRESS_POLL_INTERVAL);
             match self.run_until_deadline(next_poll, check).await {
                 Some(WaitOutcome::Reply(reply)) => return reply,
-                Some(WaitOutcome::NewProgramPending) => Box::pin(self.send_new_programs()).await,
+                Some(WaitOutcome::NewProgramPending) => self.send_new_programs().await,
                 None if self.transfer_progress(incarnation) != progress => {
                     progress = self.transfer_progress(incarnation);
                     deadline = (Instant::now() + limit).min(began + PRECOPY_TIMEOUT);
@@ -140,8 +143,8 @@ enum WaitOutcome<T> {
     NewProgramPending,
 }
 
-/// Maximum number of queued replies per guest warden. Home waits for at most one step and one new program at a time.
-const QUEUED_REPLIES_MAX: usize = 16;
+/// Maximum number of queued replies per guest warden. Home waits for at most one step and the new programs in flight.
+const QUEUED_REPLIES_MAX: usize = 16 + PROGRAMS_IN_FLIGHT_MAX;
 
 /// Interval between checks for memory transfer progress.
 const PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -30,7 +30,7 @@ impl StagingMappings {
     /// body's own mappings once it is frozen.
     pub(super) fn set_up_mappings(
         &mut self,
-        MappingSetupRequest { pid, plan, done, .. }: MappingSetupRequest,
+        MappingSetupRequest { pid, plan, done }: MappingSetupRequest,
         is_coming_home: bool,
         family: &mut Family,
         programs: &PendingExecs,
