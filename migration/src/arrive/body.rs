@@ -92,7 +92,7 @@ impl Body {
         let mut restorer = ProcessRestorer { remote, memory, reserved_region };
         restorer.restore_process(image, 0)?;
         let listener = restorer.install_seccomp(filter, &pidfd)?;
-        init.hold_fd_open(listener.as_fd()).map_err(BuildError::FdOperation)?;
+        init.hold_fds_open(uffd.as_fd(), listener.as_fd()).map_err(BuildError::FdOperation)?;
         // This is only a scheduler hint, which older kernels do not support.
         let _ = seccomp::enable_sync_wakeup(listener.as_fd());
         for thread in image.threads.iter().skip(1) {

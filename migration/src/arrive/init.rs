@@ -22,6 +22,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use machine::pid::HomePid;
 use machine::sys::namespaces::{self, NamespaceError};
 use machine::sys::{Errno, fds, signal, spawn};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::arrive::cgroups::FamilyCgroups;
 use crate::arrive::sharing::SharedMemory;
@@ -120,12 +121,14 @@ impl FamilyInitProcess {
         }
     }
 
-    /// Passes a duplicate of a descriptor to the init, which holds it open as long as the family exists.
+    /// Passes duplicates of a body's userfaultfd and seccomp listener to the init, which holds them open as long as any
+    /// process has that seccomp filter.
     ///
     /// # Errors
-    /// Fails if the descriptor cannot be sent.
-    pub fn hold_fd_open(&self, fd: BorrowedFd<'_>) -> Result<(), Errno> {
-        fds::send(self.init_socket.as_fd(), &[HOLD_FD_COMMAND], Some(fd))
+    /// Fails if a descriptor cannot be sent.
+    pub fn hold_fds_open(&self, uffd: BorrowedFd<'_>, listener: BorrowedFd<'_>) -> Result<(), Errno> {
+        fds::send(self.init_socket.as_fd(), &[HOLD_UFFD_COMMAND], Some(uffd))?;
+        fds::send(self.init_socket.as_fd(), &[HOLD_LISTENER_COMMAND], Some(listener))
     }
 
     /// Returns the family's shared memory.
@@ -165,17 +168,34 @@ fn run_init(socket: BorrowedFd<'_>) -> i32 {
     if spawn::close_fds_except(&[socket.as_raw_fd()]).is_err() {
         return 1;
     }
-    let mut held_fds = Vec::new();
+    let (mut held_fds, mut uffd) = (Vec::new(), None);
     let mut command = [0; 1];
     loop {
         match fds::receive(socket, &mut command) {
-            Ok((1, Some(fd))) => held_fds.push(fd),
+            Ok((1, Some(fd))) if command == [HOLD_UFFD_COMMAND] => uffd = Some(fd),
+            Ok((1, Some(listener))) => {
+                close_unused(&mut held_fds);
+                held_fds.push((listener, uffd.take()));
+            }
             Err(Errno(libc::EINTR)) => {}
             _ => break,
         }
     }
     signal::kill_pid_namespace();
     0
+}
+
+/// Closes the seccomp listeners whose filter no process has any more, each with its userfaultfd. Every `execve` adds a
+/// pair, so the init would otherwise run out of descriptors.
+fn close_unused(held_fds: &mut Vec<(OwnedFd, Option<OwnedFd>)>) {
+    let mut polled: Vec<_> =
+        held_fds.iter().map(|(listener, _)| PollFd::new(listener, PollFlags::empty())).collect();
+    if poll(&mut polled, Some(&Timespec { tv_sec: 0, tv_nsec: 0 })).is_err() {
+        return;
+    }
+    let in_use: Vec<bool> = polled.into_iter().map(|fd| !fd.revents().contains(PollFlags::HUP)).collect();
+    let mut in_use = in_use.into_iter();
+    held_fds.retain(|_| in_use.next().unwrap_or(true));
 }
 
 /// Main loop of the spawner, which starts the family's stub processes as its children. Their exit statuses are ignored.
@@ -207,11 +227,22 @@ const LOCAL_UIDS_END: u64 = 1 << 20;
 const PID_MAX_LIMIT: u64 = 1 << 22;
 /// Number of IDs at the end of a container's small UID range from which the UIDs of families are chosen.
 const CONTAINER_FAMILY_UIDS: u64 = 4096;
-const HOLD_FD_COMMAND: u8 = 1;
+const HOLD_UFFD_COMMAND: u8 = 1;
+const HOLD_LISTENER_COMMAND: u8 = 2;
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_descriptors_that_report_a_hangup_are_closed() {
+        let pipe = || io::pipe().expect("cannot create a pipe");
+        let ((unused, _), (used, _writer)) = (pipe(), pipe());
+        let kept = used.as_raw_fd();
+        let mut held_fds = vec![(unused.into(), None), (used.into(), None)];
+        close_unused(&mut held_fds);
+        assert_eq!(held_fds.iter().map(|(fd, _)| fd.as_raw_fd()).collect::<Vec<_>>(), [kept]);
+    }
 
     #[test]
     fn a_family_has_a_user_of_its_own() {

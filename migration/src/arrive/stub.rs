@@ -123,7 +123,6 @@ impl Stub {
         uffd::enable_features(uffd.as_fd(), uffd::UffdUse::ServePages).map_err(BuildError::FdOperation)?;
         drop_privileges(&mut remote, batch, (&memory, reserved_region), init.uid())?;
         register_file_mappings(&uffd, &layout.vmas)?;
-        init.hold_fd_open(uffd.as_fd()).map_err(BuildError::FdOperation)?;
         // A process that was created during the last round gets its layout only once, so install its guard pages now.
         install_guard_pages(&mut remote, &layout)?;
         let leader = remote.into_thread()?;

@@ -13,6 +13,7 @@ use machine::pid::HomePid;
 use machine::sys::seccomp;
 use migration::travel::pages::PageRun;
 use migration::travel::uffd_events::UffdEvents;
+use tokio::task::JoinHandle;
 use transport::Epoch;
 use transport::channel::StreamKind;
 use transport::endpoint::Connection;
@@ -34,6 +35,8 @@ pub(super) struct CallStreams {
     page_fetch_stream: Option<Outbox<PageFetchRequest>>,
     by_thread: HashMap<HomePid, CallStream>,
     has_sent: bool,
+    /// The task that watches each process's userfaultfd. It must be ended, because the descriptor reports no exit.
+    fault_watchers: HashMap<HomePid, JoinHandle<()>>,
 }
 
 /// A thread's stream, shared with the task that reads it. It is `None` once the thread has exited, and late replies are
@@ -50,6 +53,7 @@ impl CallStreams {
             page_fetch_stream: None,
             by_thread: HashMap::new(),
             has_sent: false,
+            fault_watchers: HashMap::new(),
         }
     }
 
@@ -84,7 +88,11 @@ impl CallStreams {
             Effect::ThreadExited { tid } => {
                 drop(self.by_thread.remove(&tid).and_then(|stream| stream.take()))
             }
-            Effect::ProcessExited { .. } => {}
+            Effect::ProcessExited { pid } => {
+                if let Some(watcher) = self.fault_watchers.remove(&pid) {
+                    watcher.abort();
+                }
+            }
         }
     }
 
@@ -132,7 +140,7 @@ impl CallStreams {
         }
     }
 
-    fn watch_faults(&self, pid: HomePid, uffd_events: &UffdEvents) {
+    fn watch_faults(&mut self, pid: HomePid, uffd_events: &UffdEvents) {
         let events = self.events.clone();
         let watched = uffd_events.poll_fd().try_clone_to_owned().and_then(|readiness| {
             watch_readable(&readiness, move |readiness| {
@@ -143,8 +151,9 @@ impl CallStreams {
                 }
             })
         });
-        if let Err(error) = watched {
-            tracing::error!(%error, "cannot watch for page faults");
+        match watched {
+            Ok(watcher) => drop(self.fault_watchers.insert(pid, watcher)),
+            Err(error) => tracing::error!(%error, "cannot watch for page faults"),
         }
     }
 
