@@ -2,12 +2,15 @@
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
 use machine::pid::LocalPid;
-use machine::procfs;
+use machine::procfs::{self, MapLine};
+use machine::sys::kernel;
+use machine::sys::procmap::{self, FileMapping};
 use migration::pinned::PinnedFile;
 use migration::travel::pages::PageRun;
 use migration::travel::shared;
@@ -18,16 +21,22 @@ use super::name_caches::NssCache;
 /// Maximum number of attempts to read pages while the deputy's mappings keep changing.
 const PAGE_READ_ATTEMPTS_MAX: u32 = 100;
 
+/// Returns whether this warden traces the process. This is the slow way to tell that it belongs to the family, for the
+/// moments in which no [`Deputy`](super::Deputy) lists it.
+#[must_use]
+pub fn is_traced_by_warden(pid: LocalPid) -> bool {
+    procfs::status_value(&pid.to_string(), "TracerPid")
+        .is_ok_and(|tracer| Path::new("/proc/self/task").join(tracer).exists())
+}
+
 /// Reads pages of the files that a deputy has mapped at these addresses. Bytes past the end of a file read as zero.
 ///
+/// The caller must check that `pid` belongs to the family, because a guest must not read the mappings of other
+/// processes at home.
+///
 /// # Errors
-/// Fails if the deputy has no file mapped there or the file cannot be read. Returns `PermissionDenied` if this process
-/// does not trace `pid`, because a guest must not read the mappings of other processes at home.
+/// Fails if the process has exited or the file cannot be read.
 pub fn read_mapped_pages(pid: LocalPid, pages: PageRun, leases: &FileLeases) -> io::Result<Vec<u8>> {
-    let tracer = procfs::status_value(&pid.to_string(), "TracerPid")?;
-    if !Path::new("/proc/self/task").join(tracer).exists() {
-        return Err(io::ErrorKind::PermissionDenied.into());
-    }
     // Another thread's `mmap` or `munmap` can split a mapping between listing and opening it.
     let mut attempts = (0..PAGE_READ_ATTEMPTS_MAX).map(|_| try_read_pages(pid, pages, leases));
     let is_final =
@@ -38,15 +47,12 @@ pub fn read_mapped_pages(pid: LocalPid, pages: PageRun, leases: &FileLeases) -> 
 fn try_read_pages(pid: LocalPid, pages: PageRun, leases: &FileLeases) -> io::Result<Vec<u8>> {
     let (start, end) = (pages.start, pages.end());
     let mut data = vec![0; pages.bytes()];
-    for map in procfs::maps(pid)?.iter().filter(|map| map.inode != 0) {
-        let (from, to) = (map.start.max(start), map.end.min(end));
-        if from >= to {
-            continue;
-        }
-        let inode = PinnedFile::from_mapping(pid, map.start..map.end)?;
+    for map in file_mappings(pid, start..end)? {
+        let (from, to) = (map.range.start.max(start), map.range.end.min(end));
+        let inode = PinnedFile::from_mapping(pid, map.range.clone())?;
         let metadata = inode.metadata()?;
         let (part, offset) =
-            (&mut data[to_usize(from - start)..to_usize(to - start)], map.offset + (from - map.start));
+            (&mut data[to_usize(from - start)..to_usize(to - start)], map.offset + (from - map.range.start));
         match leases.leased_file(file_id(&metadata)).map_or_else(|| inode.open(false).map(Arc::new), Ok) {
             Ok(file) => shared::read(&file, offset, part)?,
             // This happens on NFS with `root_squash`. A page fault instead reads with the credentials of the process
@@ -57,11 +63,48 @@ fn try_read_pages(pid: LocalPid, pages: PageRun, leases: &FileLeases) -> io::Res
             }
             Err(error) => return Err(error),
         }
-        if let Some(cache) = NssCache::from_path(&map.name).filter(|_| map.shared && offset == 0) {
+        if map.is_shared
+            && offset == 0
+            && let Some(cache) = NssCache::from_path(&inode.name()?)
+        {
             cache.mark_header_unusable(part);
         }
     }
     Ok(data)
+}
+
+/// Returns the file mappings of a process that overlap `range`, in ascending order.
+pub(super) fn file_mappings(pid: LocalPid, range: Range<u64>) -> io::Result<Vec<FileMapping>> {
+    query_file_mappings(pid, &range).map_or_else(|| parse_file_mappings(pid, &range), Ok)
+}
+
+/// Returns `None` if the kernel lacks `PROCMAP_QUERY` (Linux 6.11) or the process has exited.
+fn query_file_mappings(pid: LocalPid, range: &Range<u64>) -> Option<Vec<FileMapping>> {
+    if !kernel::has_async_write_tracking() {
+        return None;
+    }
+    let maps = File::open(format!("/proc/{pid}/maps")).ok()?;
+    let (mut found, mut at) = (Vec::new(), range.start);
+    while at < range.end
+        && let Some(map) =
+            procmap::next_file_mapping(&maps, at).ok()?.filter(|map| map.range.start < range.end)
+    {
+        at = map.range.end;
+        found.extend(Some(map).filter(|map| map.inode != 0));
+    }
+    Some(found)
+}
+
+fn parse_file_mappings(pid: LocalPid, range: &Range<u64>) -> io::Result<Vec<FileMapping>> {
+    let files = procfs::maps(pid)?.into_iter().filter(|map| map.inode != 0);
+    let overlapping = files.filter(|map| map.start.max(range.start) < map.end.min(range.end));
+    let convert = |map: MapLine| FileMapping {
+        range: map.start..map.end,
+        offset: map.offset,
+        inode: map.inode,
+        is_shared: map.shared,
+    };
+    Ok(overlapping.map(convert).collect())
 }
 
 fn to_usize(bytes: u64) -> usize {
@@ -78,7 +121,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_traced_process_can_be_read() {
+    fn queried_mappings_equal_the_parsed_ones() {
+        let pid = LocalPid::own();
+        let all = parse_file_mappings(pid, &(0..u64::MAX)).unwrap();
+        assert_eq!(file_mappings(pid, 0..u64::MAX).unwrap(), all);
+        assert_eq!(file_mappings(pid, all[1].range.clone()).unwrap(), all[1..2]);
+    }
+
+    #[test]
+    fn a_traced_process_is_recognized_and_can_be_read() {
         let mut child = Command::new("/bin/sleep").arg("60").spawn().unwrap();
         let pid = LocalPid::new(child.id());
         // `spawn` returns as soon as the child has its own address space, which may be before the executable is mapped.
@@ -90,12 +141,12 @@ mod tests {
             std::thread::yield_now();
         };
         let first = PageRun { start: program.start, pages: 1 };
-        let untraced_result = read_mapped_pages(pid, first, &FileLeases::default());
+        assert!(!is_traced_by_warden(pid));
         let _traced = Running::seize(pid, 0).unwrap();
+        assert!(is_traced_by_warden(pid));
         let traced_result = read_mapped_pages(pid, first, &FileLeases::default());
         child.kill().unwrap();
         child.wait().unwrap();
-        assert_eq!(untraced_result.unwrap_err().kind(), io::ErrorKind::PermissionDenied);
         // Only root may open /proc/PID/map_files.
         if std::fs::metadata("/proc/self").unwrap().uid() == 0 {
             assert!(traced_result.unwrap().starts_with(b"\x7fELF"));

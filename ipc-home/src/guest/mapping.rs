@@ -133,29 +133,50 @@ pub(super) fn on_map_reply(bodies: &mut Bodies, trap: Trap, map: PendingMmap, re
     if is_refused && !map.is_reserved {
         return trap.skip_call(reply.result);
     }
-    let (Trap { tid, task, registers }, PendingMmap { addr, length, is_reserved }) = (trap, map);
-    let waiter = Rc::clone(&bodies.waiter);
-    let mut remote = Injector::with_trap_code(&waiter, task, bodies.reserved_region.code_address())?;
+    let PendingMmap { addr, length, is_reserved } = map;
     if is_refused {
-        unmap_placeholder(&mut remote, map)?;
-        return Trap { tid, task: remote.restore()?, registers }.skip_call(reply.result);
+        let (trap, _) = inject(bodies, trap, |_, remote| unmap_placeholder(remote, map))?;
+        return trap.skip_call(reply.result);
     }
-    if !is_reserved {
-        let args = [addr, length, registers.rdx, MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED, u64::MAX, 0];
-        remote.call_checked("mapping memory for a file", libc::SYS_mmap, args)?;
-    }
-    let is_read_only = registers.r10 & MAP_SHARED != 0 && registers.rdx & PROT_WRITE == 0;
-    let is_registered = register_with_uffd(bodies, tid, addr, length)
-        && record_file_mapping(bodies, tid, &mut remote, addr..addr + length, is_read_only);
+    let (tid, protection, range) = (trap.tid, trap.registers.rdx, addr..addr + length);
+    let is_read_only = trap.registers.r10 & MAP_SHARED != 0 && protection & PROT_WRITE == 0;
+    let (mut trap, is_registered) = if is_reserved && !is_read_only {
+        bodies.process_of_mut(tid).ok_or(ThreadLost)?.home_mappings.read_only.remove_range(range.clone());
+        (trap, register_with_uffd(bodies, tid, addr, length))
+    } else {
+        inject(bodies, trap, |bodies, remote| {
+            if !is_reserved {
+                let args = [addr, length, protection, MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED, u64::MAX, 0];
+                remote.call_checked("mapping memory for a file", libc::SYS_mmap, args)?;
+            }
+            Ok(register_with_uffd(bodies, tid, addr, length)
+                && record_file_mapping(bodies, tid, remote, range.clone(), is_read_only))
+        })?
+    };
     // A migration may just have read this range of the body, which leaves zero pages that would hide the file's
-    // content.
-    let args = [addr, length, MADV_DONTNEED, 0, 0, 0];
-    remote.call_checked("discarding the pages of a new file mapping", libc::SYS_madvise, args)?;
-    let trap = Trap { tid, task: remote.restore()?, registers };
+    // content. Once the range is registered, no more can appear.
+    if !bodies.process_of(tid).is_some_and(|process| process.is_unpopulated(&range)) {
+        let args = [addr, length, MADV_DONTNEED, 0, 0, 0];
+        (trap, _) = inject(bodies, trap, |_, remote| {
+            remote.call_checked("discarding the pages of a new file mapping", libc::SYS_madvise, args)
+        })?;
+    }
     if !is_registered {
         return trap.skip_call(-i64::from(libc::ENOMEM));
     }
     if is_reserved { trap.resume() } else { trap.skip_call(reply.result) }
+}
+
+/// Lets `calls` inject system calls into a trapped thread, and restores the thread's registers afterwards.
+fn inject<T>(
+    bodies: &mut Bodies,
+    Trap { tid, task, registers }: Trap,
+    calls: impl FnOnce(&mut Bodies, &mut Injector<'_>) -> Result<T, TraceError>,
+) -> Result<(Trap, T), TraceError> {
+    let waiter = Rc::clone(&bodies.waiter);
+    let mut remote = Injector::with_trap_code(&waiter, task, bodies.reserved_region.code_address())?;
+    let result = calls(bodies, &mut remote)?;
+    Ok((Trap { tid, task: remote.restore()?, registers }, result))
 }
 
 /// Maps the family's local copy of a shared memory object that home has just mapped.

@@ -172,40 +172,56 @@ impl Guest {
 
     /// Installs pages that home has sent, and retries the calls that were waiting for them.
     pub fn on_pages_fetched(&mut self, pid: HomePid, start: u64, data: &[u8]) {
+        self.complete_fetch(pid, start, start, data);
+    }
+
+    /// Ends the pending fetch at `fetch_start` by installing `data` at `start`. Waiting threads are woken and waiting
+    /// calls are retried. They fault again if their page is still missing.
+    pub(super) fn complete_fetch(&mut self, pid: HomePid, fetch_start: u64, start: u64, data: &[u8]) {
         let Some(process) = self.bodies.processes.get_mut(&pid) else { return };
         let Some(end) = start.checked_add(data.len() as u64) else { return };
-        let fetch = process.home_mappings.page_fetches.take_fetch(start);
-        let outdated = fetch.is_none_or(|fetch| fetch.is_outdated);
-        let awaited_end = fetch.map_or(end, |fetch| fetch.end.max(end));
-        let mut pages = data.chunks_exact(PAGE_BYTES).zip((start..).step_by(PAGE_BYTES)).peekable();
-        while let Some(&(page, addr)) = pages.peek() {
-            let Some(process) = self.bodies.processes.get(&pid) else { return };
-            // Skip a page that is already present, is unmapped, or belonged to an earlier mapping at this address.
-            // Waiting threads are woken and fault again if necessary.
-            let mut copied = Ok(());
-            let supplied = !outdated
-                && process.write_history.install_page(addr..addr + PAGE, || {
-                    if !lacks_page(&process.files.memory, addr) {
-                        return false;
-                    }
-                    copied = uffd::copy_pages(process.uffd_events.uffd(), addr, page, true);
-                    copied.is_ok()
-                });
-            if copied == Err(Errno(libc::EAGAIN)) {
-                // The process is forking and is blocked until we read the fork event.
-                self.handle_uffd_events(pid);
-                continue;
-            }
-            if !supplied {
-                let _ = uffd::wake(process.uffd_events.uffd(), addr, PAGE);
-            }
-            pages.next();
-        }
-        if let Some(process) = self.bodies.processes.get(&pid).filter(|_| end < awaited_end) {
-            let _ = uffd::wake(process.uffd_events.uffd(), end, awaited_end - end);
+        let fetch = process.home_mappings.page_fetches.take_fetch(fetch_start);
+        let awaited = fetch_start.min(start)..fetch.map_or(end, |fetch| fetch.end.max(end));
+        // The pages of an outdated fetch may belong to an earlier mapping at this address.
+        let is_current = fetch.is_some_and(|fetch| !fetch.is_outdated);
+        let installed = if is_current { self.install_missing_pages(pid, start, data) } else { 0 };
+        let awaited_bytes = awaited.end - awaited.start;
+        if let Some(process) = self.bodies.processes.get(&pid).filter(|_| installed < awaited_bytes) {
+            let _ = uffd::wake(process.uffd_events.uffd(), awaited.start, awaited_bytes);
         }
         self.count_fetched_bytes(pid, end - start);
-        self.retry_calls_in_range(pid, start..awaited_end);
+        self.retry_calls_in_range(pid, awaited);
+    }
+
+    /// Installs those pages of `data` that are missing from a file mapping, and returns their size in bytes.
+    fn install_missing_pages(&mut self, pid: HomePid, start: u64, data: &[u8]) -> u64 {
+        let pages = data.len() / PAGE_BYTES;
+        let (mut next, mut run_max, mut installed) = (0, pages, 0);
+        while next < pages {
+            let Some(process) = self.bodies.processes.get(&pid) else { break };
+            let (addr, count) = (start + next as u64 * PAGE, run_max.min(pages - next));
+            let run = &data[next * PAGE_BYTES..(next + count) * PAGE_BYTES];
+            // One copy never leaves a mapping and stops at a present page, so checking its first page is enough.
+            let copied = process.write_history.install_pages(addr, || {
+                if !lacks_page(&process.files.memory, addr) {
+                    return Err(Errno(libc::EEXIST));
+                }
+                uffd::copy_clean_run(process.uffd_events.uffd(), addr, run)
+            });
+            match copied {
+                Ok(bytes) => {
+                    (next, run_max) = (next + bytes / PAGE_BYTES, pages);
+                    installed += bytes as u64;
+                }
+                // The process is forking and is blocked until we read the fork event.
+                Err(Errno(libc::EAGAIN)) => self.handle_uffd_events(pid),
+                // The run may cross the end of its mapping.
+                Err(Errno(libc::ENOENT)) if count > 1 => run_max = count / 2,
+                // The page is present or unmapped.
+                Err(_) => next += 1,
+            }
+        }
+        installed
     }
 
     /// Retries the calls of a process that wait for a page in this range.

@@ -4,6 +4,7 @@ use std::cell::OnceCell;
 use std::fs::File;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::FileExt;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -13,6 +14,7 @@ use migration::arrive::sharing::SharedMemory;
 use migration::process::reserved_region::ReservedRegion;
 use migration::travel::image::{Backing, SignalAction, SpecialVma, Vma};
 use migration::travel::layout::InspectedAt;
+use migration::travel::pages::PAGE;
 use migration::travel::tracking::SharedWriteHistory;
 use migration::travel::uffd_events::UffdEvents;
 use migration::travel::usage::PastUsage;
@@ -63,8 +65,28 @@ impl BodyProcess {
     /// Returns the process's `/proc/PID/pagemap`, for finding guard pages, or `None` if the kernel does not report
     /// them.
     pub(super) fn pagemap(&self) -> Option<&File> {
-        let open = || File::open(format!("/proc/{}/pagemap", self.outer_pid)).ok();
-        self.files.pagemap.get_or_init(|| (guard_category() != 0).then(open).flatten()).as_ref()
+        if guard_category() == 0 { None } else { self.open_pagemap() }
+    }
+
+    fn open_pagemap(&self) -> Option<&File> {
+        self.files
+            .pagemap
+            .get_or_init(|| File::open(format!("/proc/{}/pagemap", self.outer_pid)).ok())
+            .as_ref()
+    }
+
+    /// Returns whether the range certainly has no pages, neither present nor swapped, and no markers in their place.
+    pub(super) fn is_unpopulated(&self, range: &Range<u64>) -> bool {
+        let pages = usize::try_from((range.end - range.start) / PAGE).ok();
+        let Some(pages) = pages.filter(|pages| *pages <= PAGEMAP_READ_PAGES_MAX) else { return false };
+        let mut entries = vec![0; pages * 8];
+        let read = |pagemap: &File| pagemap.read_exact_at(&mut entries, range.start / PAGE * 8).is_ok();
+        self.open_pagemap().is_some_and(read)
+            && entries
+                .as_chunks::<8>()
+                .0
+                .iter()
+                .all(|entry| u64::from_ne_bytes(*entry) & !PAGEMAP_SOFT_DIRTY == 0)
     }
 
     /// Returns what is needed to interpret this body's memory layout, such as the mappings that are homing's or the
@@ -147,3 +169,9 @@ impl HomeMappings {
 pub(super) fn overlaps(first: &Range<u64>, second: &Range<u64>) -> bool {
     first.start < second.end && second.start < first.end
 }
+
+/// Maximum number of pages for which reading the pagemap is cheaper than injecting a call that discards them.
+const PAGEMAP_READ_PAGES_MAX: usize = 4096;
+
+/// The bit of a pagemap entry that a new mapping has even where it has no page.
+const PAGEMAP_SOFT_DIRTY: u64 = 1 << 55;

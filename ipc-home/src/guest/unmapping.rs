@@ -68,8 +68,13 @@ pub(super) fn on_home_mappings_replaced(
 ) -> NextState {
     // A child that the kernel may already have created has these mappings, and has yet to inherit the lists.
     let is_forking = bodies.is_forking(tid);
-    if let Some(process) = bodies.process_of_mut(tid).filter(|_| !is_forking) {
-        parts.iter().for_each(|part| process.home_mappings.remove_range(part));
+    if let Some(process) = bodies.process_of_mut(tid) {
+        for part in &parts {
+            process.home_mappings.page_fetches.mark_outdated(part.clone());
+            if !is_forking {
+                process.home_mappings.remove_range(part);
+            }
+        }
     }
     unmap_at_home(bodies, tid, task, parts)
 }

@@ -103,18 +103,25 @@ impl SharedWriteHistory {
         }
     }
 
-    /// Installs a missing page from home by calling `copy`, which returns whether the page was missing. If it was,
-    /// earlier writes to it were discarded and are forgotten. The lock keeps a scan from running in between and
+    /// Installs missing pages from `start` on by calling `copy`, which returns how many bytes it has installed. Earlier
+    /// writes to those pages were discarded and are forgotten. The lock keeps a scan from running in between and
     /// mistaking a write after the copy for one before it. It also keeps memory from being registered for tracking, so
     /// `copy` can check what is mapped and rely on the result.
-    pub fn install_page(&self, page: Range<u64>, copy: impl FnOnce() -> bool) -> bool {
+    ///
+    /// # Errors
+    /// Returns the error of `copy`, which must then have installed nothing.
+    pub fn install_pages(
+        &self,
+        start: u64,
+        copy: impl FnOnce() -> Result<usize, Errno>,
+    ) -> Result<usize, Errno> {
         let mut written = self.lock();
-        let installed = copy();
-        if installed {
-            written.written.remove(page.clone());
-            written.remapped_ranges.insert(page);
+        let bytes = copy()?;
+        if bytes > 0 {
+            written.written.remove(start..start + bytes as u64);
+            written.remapped_ranges.insert(start..start + bytes as u64);
         }
-        installed
+        Ok(bytes)
     }
 
     /// Returns the pages in a file mapping of a body that are present and were never written since they were fetched.
@@ -276,7 +283,7 @@ impl DirtyTracker {
             skipped.extend(files.map(|vma| (vma.start, vma.end)));
         }
         skipped.push((USER_SPACE_END, USER_SPACE_END));
-        // Registered memory accepts pages from home, so hold the lock: see `SharedWriteHistory::install_page`.
+        // Registered memory accepts pages from home, so hold the lock: see `SharedWriteHistory::install_pages`.
         let mut written = self.write_history.lock();
         // If the layout is older than such a mapping, registering around the files that it shows would split it.
         let replaced = std::mem::take(&mut written.replaced_file_ranges);

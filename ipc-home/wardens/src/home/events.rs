@@ -62,17 +62,7 @@ impl HomeWarden {
                 self.calls.forwarded_bytes += frame.1.len() as u64;
                 self.on_call(stream, frame);
             }
-            Event::FetchFilePages(PageFetchRequest { pid, pages }, replies, _charge) => {
-                let start = pages.start;
-                match files::read_mapped_pages(pid.to_local_at_home(), pages, self.family.file_leases()) {
-                    Ok(data) => replies.send(PageFetchReply { pid, start }, data.into()),
-                    Err(error) => {
-                        tracing::error!(?pid, start, %error, "cannot read a page of a mapped file");
-                        self.family.on_unreadable_page(pid.to_local_at_home(), &mut self.auto_recall);
-                    }
-                }
-            }
-
+            Event::FetchFilePages(request, replies, _charge) => self.on_page_fetch(request, &replies),
             Event::FromGuest(guest, Some((message, _charge))) => self.on_guest_message(guest, message),
             Event::FromGuest(incarnation, None) => {
                 self.offloads.on_guest_gone(incarnation, &self.guests);
@@ -101,6 +91,25 @@ impl HomeWarden {
         }
         self.apply_deputy_effects();
         self.rescale_backlog_limits();
+    }
+
+    /// Sends a guest the pages of mapped files that it has requested, if the process belongs to the family.
+    fn on_page_fetch(&mut self, request: PageFetchRequest, replies: &Outbox<PageFetchReply>) {
+        let PageFetchRequest { pid, pages } = request;
+        let (local_pid, start) = (pid.to_local_at_home(), pages.start);
+        let is_member = self.family.deputy.as_ref().is_some_and(|deputy| deputy.is_alive(local_pid))
+            || self.execs.contains(local_pid)
+            || files::is_traced_by_warden(local_pid);
+        if !is_member {
+            return tracing::debug!(?pid, start, "ignoring a page fetch for a process outside the family");
+        }
+        match files::read_mapped_pages(local_pid, pages, self.family.file_leases()) {
+            Ok(data) => replies.send(PageFetchReply { pid, start }, data.into()),
+            Err(error) => {
+                tracing::error!(?pid, start, %error, "cannot read a page of a mapped file");
+                self.family.on_unreadable_page(local_pid, &mut self.auto_recall);
+            }
+        }
     }
 
     /// Handles a control message from a guest warden. Requests are served at once, and replies are queued for the step

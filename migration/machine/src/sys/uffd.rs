@@ -116,6 +116,21 @@ pub fn copy_pages(fd: BorrowedFd<'_>, addr: u64, data: &[u8], clean: bool) -> Re
     Ok(())
 }
 
+/// Copies write-protected pages into one mapping up to the first page that is present, and wakes the tasks that wait
+/// for them. Returns the number of bytes copied.
+///
+/// # Errors
+/// Returns the errno of the ioctl if nothing was copied, as for [`copy_pages`]. ENOENT also means that the range is not
+/// within one mapping.
+pub fn copy_clean_run(fd: BorrowedFd<'_>, addr: u64, data: &[u8]) -> Result<usize, Errno> {
+    let (src, len) = (data.as_ptr() as u64, data.len() as u64);
+    let mut arg = UffdioCopy { dst: addr, src, len, mode: COPY_MODE_WP, copied: 0 };
+    match ioctl(fd, UFFDIO_COPY, &mut arg) {
+        Ok(()) => Ok(data.len()),
+        Err(errno) => usize::try_from(arg.copied).ok().filter(|copied| *copied > 0).ok_or(errno),
+    }
+}
+
 /// Write-protects pages of one mapping, or removes the protection and wakes blocked writers. Used only if the kernel
 /// does not [track writes](kernel::has_async_write_tracking) asynchronously.
 ///
