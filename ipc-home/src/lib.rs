@@ -8,4 +8,5 @@ pub mod deputy;
 pub mod guest;
 pub mod proc_files;
 pub mod protocol;
+pub mod store;
 pub mod syscall;

@@ -13,6 +13,7 @@ mod recall;
 mod refused;
 mod secrets;
 mod shared;
+mod stored_pages;
 
 use std::process::ExitCode;
 
@@ -140,6 +141,11 @@ fn main() -> ExitCode {
             Backend::Namespaces,
             "a_programs_secrets_appear_in_no_log_or_output",
             secrets::a_programs_secrets_appear_in_no_log_or_output,
+        )
+        .on(
+            Backend::Namespaces,
+            "a_library_is_fetched_once_until_it_changes",
+            stored_pages::a_library_is_fetched_once_until_it_changes,
         )
         .run()
 }

@@ -16,7 +16,7 @@ use super::mapped::MappingKind;
 use super::ptrace::deputy_clone_flags;
 use super::restart::restart_code_for_signal;
 use super::state::{Effect, Process, Thread};
-use super::work::{CLONE_NR, Call, QueuedCall, Work};
+use super::work::{CLONE_NR, Call, MMAP_NR, QueuedCall, Work};
 use super::{Deputy, TraceResult};
 use crate::protocol::{CallAttempt, FileClass, ToBody};
 use crate::syscall::at_home::has_side_effects;
@@ -222,6 +222,9 @@ impl Deputy {
         let (file, tail) = match mapped {
             MappingKind::Shared(mapping) => (FileClass::Other, mapping.encode()),
             MappingKind::UnusableOnGuest => return calls.reply_come_home(&mut self.effects, seq),
+            MappingKind::File if call.nr == MMAP_NR => {
+                (FileClass::Other, self.describe_new_mapping(pid, result))
+            }
             MappingKind::File if result >= IO_PIECE_BYTES_MIN => (file_class(pid, call.first_arg), outputs),
             MappingKind::File => {
                 (self.classify_proc_stats_read(pid, &call, &outputs).unwrap_or_default(), outputs)

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
@@ -15,14 +16,31 @@ use migration::pinned::PinnedFile;
 use migration::travel::pages::PageRun;
 use migration::travel::shared;
 
+use super::Deputy;
+use super::content_keys::ContentKeys;
 use super::leases::{FileLeases, file_id};
 use super::name_caches::NssCache;
+use crate::store::{FetchedContents, MappedContent};
 
 /// Maximum number of attempts to read pages while the deputy's mappings keep changing.
 const PAGE_READ_ATTEMPTS_MAX: u32 = 100;
 
+/// The state of a family at home that is needed to read its mapped files.
+#[derive(Clone, Copy, Debug)]
+pub enum PageSource<'a> {
+    /// The family is away.
+    Deputy(&'a Deputy),
+    /// The family has started at its guest, but has no deputies yet.
+    Leaving {
+        /// The file leases that the deputies will take over.
+        leases: &'a FileLeases,
+        /// Whether the family will be confined, in which case its files get no keys.
+        is_confined: bool,
+    },
+}
+
 /// Returns whether this warden traces the process. This is the slow way to tell that it belongs to the family, for the
-/// moments in which no [`Deputy`](super::Deputy) lists it.
+/// moments in which no [`Deputy`] lists it.
 #[must_use]
 pub fn is_traced_by_warden(pid: LocalPid) -> bool {
     procfs::status_value(&pid.to_string(), "TracerPid")
@@ -30,21 +48,44 @@ pub fn is_traced_by_warden(pid: LocalPid) -> bool {
 }
 
 /// Reads pages of the files that a deputy has mapped at these addresses. Bytes past the end of a file read as zero.
+/// Also returns their keys for the page store, and with a request number in `describe` those of all its mappings.
 ///
 /// The caller must check that `pid` belongs to the family, because a guest must not read the mappings of other
 /// processes at home.
 ///
 /// # Errors
 /// Fails if the process has exited or the file cannot be read.
-pub fn read_mapped_pages(pid: LocalPid, pages: PageRun, leases: &FileLeases) -> io::Result<Vec<u8>> {
+pub fn read_mapped_pages(
+    pid: LocalPid,
+    pages: PageRun,
+    describe: Option<u64>,
+    source: PageSource<'_>,
+) -> io::Result<(Vec<u8>, FetchedContents)> {
+    let mut own_keys = None;
+    let (leases, keys) = match source {
+        PageSource::Deputy(deputy) => (&deputy.mapped_objects.leases, deputy.content_keys()),
+        PageSource::Leaving { leases, is_confined: true } => (leases, None),
+        PageSource::Leaving { leases, is_confined: false } => {
+            (leases, Some(&*own_keys.insert(ContentKeys::new())))
+        }
+    };
     // Another thread's `mmap` or `munmap` can split a mapping between listing and opening it.
-    let mut attempts = (0..PAGE_READ_ATTEMPTS_MAX).map(|_| try_read_pages(pid, pages, leases));
+    let mut attempts = (0..PAGE_READ_ATTEMPTS_MAX).map(|_| try_read_pages(pid, pages, leases, keys));
     let is_final =
         |read: &io::Result<_>| !read.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
-    attempts.find(is_final).unwrap_or_else(|| Err(io::ErrorKind::NotFound.into()))
+    let (data, verified) = attempts.find(is_final).unwrap_or_else(|| Err(io::ErrorKind::NotFound.into()))?;
+    let describe_all = |keys: &ContentKeys| keys.describe(pid, 0..u64::MAX);
+    let description = describe.map(|number| (number, keys.map(describe_all).unwrap_or_default()));
+    Ok((data, FetchedContents { verified, description }))
 }
 
-fn try_read_pages(pid: LocalPid, pages: PageRun, leases: &FileLeases) -> io::Result<Vec<u8>> {
+fn try_read_pages(
+    pid: LocalPid,
+    pages: PageRun,
+    leases: &FileLeases,
+    keys: Option<&ContentKeys>,
+) -> io::Result<(Vec<u8>, Vec<MappedContent>)> {
+    let mut verified = Vec::new();
     let (start, end) = (pages.start, pages.end());
     let mut data = vec![0; pages.bytes()];
     for map in file_mappings(pid, start..end)? {
@@ -54,7 +95,13 @@ fn try_read_pages(pid: LocalPid, pages: PageRun, leases: &FileLeases) -> io::Res
         let (part, offset) =
             (&mut data[to_usize(from - start)..to_usize(to - start)], map.offset + (from - map.range.start));
         match leases.leased_file(file_id(&metadata)).map_or_else(|| inode.open(false).map(Arc::new), Ok) {
-            Ok(file) => shared::read(&file, offset, part)?,
+            Ok(file) => {
+                let keys = keys.filter(|_| !map.is_shared);
+                let key = keys.and_then(|keys| keys.key_of(&inode, &metadata, SystemTime::now()));
+                shared::read(&file, offset, part)?;
+                let key = key.filter(|key| keys.is_some_and(|keys| keys.is_current(&inode, key)));
+                verified.extend(key.map(|key| MappedContent { range: from..to, key, offset }));
+            }
             // This happens on NFS with `root_squash`. A page fault instead reads with the credentials of the process
             // that opened the file.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
@@ -70,7 +117,7 @@ fn try_read_pages(pid: LocalPid, pages: PageRun, leases: &FileLeases) -> io::Res
             cache.mark_header_unusable(part);
         }
     }
-    Ok(data)
+    Ok((data, verified))
 }
 
 /// Returns the file mappings of a process that overlap `range`, in ascending order.
@@ -144,12 +191,13 @@ mod tests {
         assert!(!is_traced_by_warden(pid));
         let _traced = Running::seize(pid, 0).unwrap();
         assert!(is_traced_by_warden(pid));
-        let traced_result = read_mapped_pages(pid, first, &FileLeases::default());
+        let source = PageSource::Leaving { leases: &FileLeases::default(), is_confined: true };
+        let traced_result = read_mapped_pages(pid, first, None, source);
         child.kill().unwrap();
         child.wait().unwrap();
         // Only root may open /proc/PID/map_files.
         if std::fs::metadata("/proc/self").unwrap().uid() == 0 {
-            assert!(traced_result.unwrap().starts_with(b"\x7fELF"));
+            assert!(traced_result.unwrap().0.starts_with(b"\x7fELF"));
         }
     }
 }

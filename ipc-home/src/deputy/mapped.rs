@@ -10,7 +10,9 @@ use migration::pinned::PinnedFile;
 use migration::travel::layout::is_jvm_perf_data;
 use migration::travel::pages::{PAGE, PAGE_BYTES};
 use migration::travel::shared;
+use transport::wire;
 
+use super::content_keys::ContentKeys;
 use super::name_caches::NssCache;
 use super::state::Thread;
 use super::work::{Call, MMAP_NR};
@@ -41,14 +43,19 @@ enum MmapPlan {
     Refuse,
 }
 
-/// The shared memory and the shared file mappings of a family, whose pages exist both at home and on the guest.
+/// The shared memory and the file mappings of a family, whose pages exist both at home and on the guest.
 #[derive(Debug)]
 pub(super) struct MappedObjects {
     pub(super) shared: SharedMemory,
     pub(super) leases: FileLeases,
+    keys: ContentKeys,
 }
 
 impl MappedObjects {
+    pub(super) fn new(shared: SharedMemory, leases: FileLeases) -> MappedObjects {
+        MappedObjects { shared, leases, keys: ContentKeys::new() }
+    }
+
     /// Decides how to serve an `mmap`. This leases the file before the body can see any page of it.
     fn plan_mmap(&mut self, pid: LocalPid, args: &[u64; 6], is_confined: bool) -> MmapPlan {
         let [_, length, _, flags, fd, _] = *args;
@@ -128,11 +135,29 @@ impl Deputy {
         result == -i64::from(libc::EAGAIN) && descriptors::is_open_call(nr) && self.can_come_home(pid)
     }
 
+    /// Returns the source of keys for the page store. A confined family has none, so its guest learns nothing about
+    /// files beyond the pages that it may read.
+    pub(super) fn content_keys(&self) -> Option<&ContentKeys> {
+        (!self.is_confined()).then_some(&self.mapped_objects.keys)
+    }
+
+    /// Returns the tail of the reply to an `mmap` of a file with this result: the mapping's content, if it has a key.
+    pub(super) fn describe_new_mapping(&self, pid: LocalPid, result: i64) -> Vec<u8> {
+        let mut tail = Vec::new();
+        if let (Some(keys), Ok(address)) = (self.content_keys(), u64::try_from(result))
+            && let Some(content) = keys.describe(pid, address..address + PAGE).first()
+        {
+            // After an error the tail is still empty, and the guest fetches the pages.
+            let _ = wire::encode(content, &mut tail);
+        }
+        tail
+    }
+
     /// Classifies the mapping that the deputy has made at this address for its body.
     pub(super) fn classify_mapping(&mut self, pid: LocalPid, address: i64) -> MappingKind {
         let family: Vec<LocalPid> = self.pids().collect();
         let is_confined = self.is_confined();
-        let MappedObjects { shared, leases } = &mut self.mapped_objects;
+        let MappedObjects { shared, leases, .. } = &mut self.mapped_objects;
         let mapped = shared.classify_mapping(pid, address.cast_unsigned(), &family, leases, is_confined);
         mapped.unwrap_or_else(|error| {
             tracing::warn!(%pid, %error, "cannot use this shared memory on a guest; the family must come home");

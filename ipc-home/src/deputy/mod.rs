@@ -10,6 +10,7 @@
 
 mod calls;
 mod confined;
+mod content_keys;
 mod descriptors;
 mod execute;
 pub mod files;
@@ -95,7 +96,7 @@ impl Deputy {
     ) -> Deputy {
         Deputy {
             tracer: Tracer { reserved_region, waiter },
-            mapped_objects: MappedObjects { shared, leases },
+            mapped_objects: MappedObjects::new(shared, leases),
             processes: BTreeMap::new(),
             threads: HashMap::new(),
             stopped_before_clone_event: HashSet::new(),

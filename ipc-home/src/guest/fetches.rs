@@ -42,6 +42,11 @@ impl PendingPageFetches {
         }
     }
 
+    /// Returns whether a request is pending at this address and is not outdated.
+    pub(super) fn is_current(&self, start: u64) -> bool {
+        self.0.get(&start).is_some_and(|fetch| !fetch.is_outdated)
+    }
+
     /// Removes and returns the request that a reply belongs to.
     pub(super) fn take_fetch(&mut self, start: u64) -> Option<PageFetch> {
         self.0.remove(&start)

@@ -23,6 +23,7 @@ use super::process::overlaps;
 use super::read_only::record_file_mapping;
 use super::replies::Reply;
 use super::state::{NextState, PendingMmap, StopWait, ThreadLost, ThreadState};
+use super::stored_pages::record_content;
 use super::trap::Trap;
 use super::unmapping::{on_home_mappings_replaced, ranges_mapped_at_home};
 use crate::protocol::{FromBody, SharedMapping};
@@ -127,7 +128,13 @@ pub(super) fn on_map_reply(bodies: &mut Bodies, trap: Trap, map: PendingMmap, re
     // Home has refused a length that overflows.
     let map = PendingMmap { length: map.length.checked_next_multiple_of(PAGE).unwrap_or(map.length), ..map };
     let is_refused = (-4095..0).contains(&reply.result);
-    if let Some(shared) = SharedMapping::decode(reply.tail).filter(|_| !is_refused) {
+    let is_shared = trap.registers.r10 & MAP_SHARED != 0;
+    if !is_refused {
+        // Only the tail for a private mapping describes the content of a file.
+        let tail: &[u8] = if is_shared { &[] } else { reply.tail };
+        record_content(bodies, trap.tid, &(map.addr..map.addr.saturating_add(map.length)), tail);
+    }
+    if let Some(shared) = SharedMapping::decode(reply.tail).filter(|_| is_shared && !is_refused) {
         return map_shared_memory(bodies, Trap::new(trap.tid, trap.task)?, map, shared);
     }
     if is_refused && !map.is_reserved {
@@ -139,7 +146,7 @@ pub(super) fn on_map_reply(bodies: &mut Bodies, trap: Trap, map: PendingMmap, re
         return trap.skip_call(reply.result);
     }
     let (tid, protection, range) = (trap.tid, trap.registers.rdx, addr..addr + length);
-    let is_read_only = trap.registers.r10 & MAP_SHARED != 0 && protection & PROT_WRITE == 0;
+    let is_read_only = is_shared && protection & PROT_WRITE == 0;
     let (mut trap, is_registered) = if is_reserved && !is_read_only {
         bodies.process_of_mut(tid).ok_or(ThreadLost)?.home_mappings.read_only.remove_range(range.clone());
         (trap, register_with_uffd(bodies, tid, addr, length))

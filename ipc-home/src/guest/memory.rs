@@ -13,7 +13,7 @@ use migration::travel::pages::{PAGE, PAGE_BYTES};
 
 use super::Guest;
 use super::bodies::Bodies;
-use super::outbox::Effect;
+use super::outbox::MissingPage;
 use super::process::{BodyProcess, overlaps};
 use super::protection::{self, Access};
 use super::state::{CallWait, PendingCall, StopWait, ThreadState};
@@ -170,31 +170,30 @@ impl Guest {
         }
     }
 
-    /// Installs pages that home has sent, and retries the calls that were waiting for them.
-    pub fn on_pages_fetched(&mut self, pid: HomePid, start: u64, data: &[u8]) {
-        self.complete_fetch(pid, start, start, data);
+    /// Returns whether a fetch is pending at this address, and its range has not been remapped since the request.
+    pub(super) fn is_fetch_current(&self, pid: HomePid, start: u64) -> bool {
+        self.bodies
+            .processes
+            .get(&pid)
+            .is_some_and(|process| process.home_mappings.page_fetches.is_current(start))
     }
 
-    /// Ends the pending fetch at `fetch_start` by installing `data` at `start`. Waiting threads are woken and waiting
-    /// calls are retried. They fault again if their page is still missing.
-    pub(super) fn complete_fetch(&mut self, pid: HomePid, fetch_start: u64, start: u64, data: &[u8]) {
+    /// Ends the pending fetch at `start`, after `installed` bytes of the `supplied` range were installed. Waiting
+    /// threads are woken and waiting calls are retried. They fault again if their page is still missing.
+    pub(super) fn finish_fetch(&mut self, pid: HomePid, start: u64, supplied: Range<u64>, installed: u64) {
         let Some(process) = self.bodies.processes.get_mut(&pid) else { return };
-        let Some(end) = start.checked_add(data.len() as u64) else { return };
-        let fetch = process.home_mappings.page_fetches.take_fetch(fetch_start);
-        let awaited = fetch_start.min(start)..fetch.map_or(end, |fetch| fetch.end.max(end));
-        // The pages of an outdated fetch may belong to an earlier mapping at this address.
-        let is_current = fetch.is_some_and(|fetch| !fetch.is_outdated);
-        let installed = if is_current { self.install_missing_pages(pid, start, data) } else { 0 };
-        let awaited_bytes = awaited.end - awaited.start;
-        if let Some(process) = self.bodies.processes.get(&pid).filter(|_| installed < awaited_bytes) {
-            let _ = uffd::wake(process.uffd_events.uffd(), awaited.start, awaited_bytes);
+        let fetch = process.home_mappings.page_fetches.take_fetch(start);
+        let awaited =
+            start.min(supplied.start)..fetch.map_or(supplied.end, |fetch| fetch.end.max(supplied.end));
+        if installed < awaited.end - awaited.start {
+            let _ = uffd::wake(process.uffd_events.uffd(), awaited.start, awaited.end - awaited.start);
         }
-        self.count_fetched_bytes(pid, end - start);
+        self.count_fetched_bytes(pid, installed);
         self.retry_calls_in_range(pid, awaited);
     }
 
     /// Installs those pages of `data` that are missing from a file mapping, and returns their size in bytes.
-    fn install_missing_pages(&mut self, pid: HomePid, start: u64, data: &[u8]) -> u64 {
+    pub(super) fn install_missing_pages(&mut self, pid: HomePid, start: u64, data: &[u8]) -> u64 {
         let pages = data.len() / PAGE_BYTES;
         let (mut next, mut run_max, mut installed) = (0, pages, 0);
         while next < pages {
@@ -242,7 +241,7 @@ impl Guest {
     }
 }
 
-/// Requests a missing page from home for a body thread or one of its calls.
+/// Requests a missing page from the page store or from home, for a body thread or one of its calls.
 pub(super) fn request_page(bodies: &mut Bodies, pid: HomePid, addr: RemoteAddr) {
     let Some(process) = bodies.processes.get_mut(&pid) else { return };
     let page = addr.get() & !(PAGE - 1);
@@ -255,11 +254,9 @@ pub(super) fn request_page(bodies: &mut Bodies, pid: HomePid, addr: RemoteAddr) 
     // pages.
     let start = (page & !(FAULT_AROUND_BYTES - 1)).max(range.start);
     let end = ((page & !(FAULT_AROUND_BYTES - 1)) + FAULT_AROUND_BYTES).min(range.end);
-    if !process.home_mappings.page_fetches.record_waiting_range(start..end) {
-        return;
+    if process.home_mappings.page_fetches.record_waiting_range(start..end) {
+        bodies.outbox.missing_pages.push_back(MissingPage { pid, page, block: start..end });
     }
-    let pages = u32::try_from((end - start) / PAGE).unwrap_or(1);
-    bodies.outbox.push(Effect::FetchPages { pid, start, pages });
 }
 
 /// Returns whether the kernel would report this page as missing, or has nothing mapped there.
@@ -267,7 +264,7 @@ pub(super) fn request_page(bodies: &mut Bodies, pid: HomePid, addr: RemoteAddr) 
 /// `UFFDIO_COPY` alone does not tell: it also fills untouched anonymous memory that a migration has registered to track
 /// writes, and such memory may have replaced a file mapping. Through `/proc/PID/mem` it reads as zeros, whereas a
 /// missing page fails.
-fn lacks_page(memory: &File, page: u64) -> bool {
+pub(super) fn lacks_page(memory: &File, page: u64) -> bool {
     memory.read_exact_at(&mut [0], page).is_err()
 }
 

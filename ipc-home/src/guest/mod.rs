@@ -18,6 +18,7 @@ mod bodies;
 mod calls;
 mod clone;
 mod come_home;
+mod contents;
 mod crashes;
 mod events;
 mod fetches;
@@ -38,6 +39,7 @@ mod signals;
 mod spawn;
 mod state;
 mod stepping;
+mod stored_pages;
 mod thread;
 mod trap;
 mod unmapping;
@@ -76,6 +78,7 @@ use self::replies::Reply;
 use self::signals::QueuedSignals;
 use self::spawn::CloneTracker;
 use self::state::{InterruptedCall, NextState, ThreadState};
+use self::stored_pages::StoredPages;
 use self::thread::Thread;
 use self::trap::resume;
 use crate::protocol::{FromBody, ToBody};
@@ -92,6 +95,7 @@ pub struct Guest {
     clones: CloneTracker,
     cpu_accounts: CpuAccounts,
     pressure: MemoryPressure,
+    stored_pages: Option<StoredPages>,
 }
 
 impl Guest {
@@ -120,11 +124,13 @@ impl Guest {
             clones: CloneTracker::default(),
             cpu_accounts: CpuAccounts::default(),
             pressure: MemoryPressure::default(),
+            stored_pages: None,
         }
     }
 
     /// Returns the next message for home or request to the warden. Order is preserved for each thread.
     pub fn next_effect(&mut self) -> Option<Effect> {
+        self.serve_missing_pages();
         self.bodies.outbox.pop()
     }
 

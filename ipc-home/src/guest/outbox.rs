@@ -1,6 +1,7 @@
 //! The queue of messages for home and of requests to the guest warden.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -53,6 +54,8 @@ pub enum Effect {
         start: u64,
         /// The number of pages to fetch.
         pages: u32,
+        /// Also ask for the keys of all mappings of the process, with this request number.
+        describe: Option<u64>,
     },
     /// Request a direct channel for this descriptor from home.
     RequestChannel(ProcessFd),
@@ -73,11 +76,21 @@ pub enum Effect {
     },
 }
 
+/// A page that a process lacks, and that has yet to be looked up in the page store or requested from home.
+#[derive(Debug)]
+pub(super) struct MissingPage {
+    pub(super) pid: HomePid,
+    pub(super) page: u64,
+    /// The pages around it that a fetch would bring. They are recorded as a pending fetch.
+    pub(super) block: Range<u64>,
+}
+
 /// The queue of messages for home and requests that the guest warden has yet to handle, and its statistics on system
 /// calls.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     effects: VecDeque<Effect>,
+    pub(super) missing_pages: VecDeque<MissingPage>,
     /// The effects of threads whose messages are held back, by TID.
     held: BTreeMap<HomePid, Vec<Effect>>,
     /// The number of calls forwarded home.

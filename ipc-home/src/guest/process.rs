@@ -20,6 +20,7 @@ use migration::travel::uffd_events::UffdEvents;
 use migration::travel::usage::PastUsage;
 use migration::vdso::Vdso;
 
+use super::contents::MappedContents;
 use super::fetches::PendingPageFetches;
 use super::read_only::ReadOnlyMappings;
 
@@ -128,6 +129,8 @@ pub(super) struct HomeMappings {
     pub(super) read_only: ReadOnlyMappings,
     /// Page requests that are pending at home.
     pub(super) page_fetches: PendingPageFetches,
+    /// The keys under which the page store may have the pages of `file_ranges`.
+    pub(super) contents: MappedContents,
 }
 
 impl HomeMappings {
@@ -151,11 +154,13 @@ impl HomeMappings {
             shared_ranges: self.shared_ranges.clone(),
             read_only: self.read_only.clone(),
             page_fetches: PendingPageFetches::default(),
+            contents: self.contents.for_child(),
         }
     }
 
     /// Records that home no longer has a mapping in this range.
     pub(super) fn remove_range(&mut self, unmapped: &Range<u64>) {
+        self.contents.remove(unmapped);
         for ranges in [&mut self.file_ranges, &mut self.shared_ranges] {
             let overlapping: Vec<_> = ranges.extract_if(.., |range| overlaps(range, unmapped)).collect();
             let outside = |range: Range<u64>| [range.start..unmapped.start, unmapped.end..range.end];

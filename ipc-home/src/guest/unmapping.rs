@@ -71,7 +71,9 @@ pub(super) fn on_home_mappings_replaced(
     if let Some(process) = bodies.process_of_mut(tid) {
         for part in &parts {
             process.home_mappings.page_fetches.mark_outdated(part.clone());
-            if !is_forking {
+            if is_forking {
+                process.home_mappings.contents.replace(part, None);
+            } else {
                 process.home_mappings.remove_range(part);
             }
         }

@@ -143,8 +143,12 @@ fn fuzz_migration_messages() {
         [
             valid_inputs(0, "to-guest", &to_guest),
             valid_inputs(1, "to-home", &to_home),
-            valid_inputs(2, "fetch", &[PageFetchRequest { pid: HomePid::new(77), pages }]),
-            valid_inputs(3, "fetched", &[PageFetchReply { pid: HomePid::new(77), start: pages.start }]),
+            valid_inputs(2, "fetch", &[PageFetchRequest { pid: HomePid::new(77), pages, describe: None }]),
+            valid_inputs(
+                3,
+                "fetched",
+                &[PageFetchReply { pid: HomePid::new(77), start: pages.start, contents: Default::default() }],
+            ),
             valid_inputs(4, "placed", &[placed]),
         ]
         .concat()

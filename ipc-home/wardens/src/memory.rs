@@ -2,6 +2,7 @@
 //!
 //! Mappings and pages share one stream, so that a page always arrives after the mapping that contains it.
 
+use ipc_home::store::FetchedContents;
 use machine::pid::HomePid;
 use migration::travel::image::{Backing, Layout, Vma};
 use migration::travel::pages::PageRun;
@@ -17,15 +18,19 @@ pub(super) struct PageFetchRequest {
     pub pid: HomePid,
     /// The requested page range.
     pub pages: PageRun,
+    /// Also asks for the keys of all mappings of the process. The reply repeats this number.
+    pub describe: Option<u64>,
 }
 
 /// Home's reply to a fetch request. The pages are in the frame's tail.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct PageFetchReply {
     /// PID of the process that requested the pages.
     pub pid: HomePid,
     /// Address of the first requested page.
     pub start: u64,
+    /// The keys for the page store.
+    pub contents: FetchedContents,
 }
 
 /// A message on the connection that carries the memory of a transfer.

@@ -52,6 +52,7 @@ mod log;
 mod moves;
 mod node;
 mod overview;
+mod page_store;
 mod peers;
 mod permissions;
 mod ports;

@@ -77,9 +77,12 @@ impl CallStreams {
             }
             Effect::WatchSeccomp { listener, .. } => self.watch_trapped_calls(listener),
             Effect::WatchUffd { pid, uffd_events } => self.watch_faults(pid, &uffd_events),
-            Effect::FetchPages { pid, start, pages } => {
+            Effect::FetchPages { pid, start, pages, describe } => {
                 if let Some(stream) = &self.page_fetch_stream {
-                    stream.send(PageFetchRequest { pid, pages: PageRun { start, pages } }, Bytes::new());
+                    stream.send(
+                        PageFetchRequest { pid, pages: PageRun { start, pages }, describe },
+                        Bytes::new(),
+                    );
                 }
             }
             Effect::ComeHome { reason } => home.send(ToHome::ComeHome { what: reason.into() }),

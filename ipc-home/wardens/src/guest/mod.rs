@@ -179,8 +179,8 @@ impl GuestWarden {
             (Event::CallMessage(tid, (message, tail, _charge)), Some(guest)) => {
                 guest.on_home_message(tid, message, &tail);
             }
-            (Event::PagesFetched((PageFetchReply { pid, start }, data, _charge)), Some(guest)) => {
-                guest.on_pages_fetched(pid, start, &data);
+            (Event::PagesFetched((PageFetchReply { pid, start, contents }, data, _charge)), Some(guest)) => {
+                guest.on_pages_fetched(pid, start, &data, &contents);
             }
             (
                 Event::TrappedCall(_) | Event::PageFault(_) | Event::CallMessage(..) | Event::PagesFetched(_),

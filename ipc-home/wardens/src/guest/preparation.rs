@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use handoff::HandoffRequest;
 use ipc_home::guest::{FamilyPermissions, Guest};
+use ipc_home::store::{FamilyStore, PageStore};
 use migration::arrive::cgroups::{self, FamilyCgroups};
 use migration::arrive::init::FamilyInitProcess;
 use migration::process::reserved_region::ReservedRegion;
@@ -122,6 +123,12 @@ impl FamilySetup {
         home.start_monitor(lease, self.events.clone());
         let mut guest = Guest::new(reserved_region, Rc::clone(&self.waiter), self.permissions, key.hash());
         guest.limit_memory(memory_limit.min(cgroups::memory_left_bytes().unwrap_or(u64::MAX)));
+        // The agent has checked that the offer comes from the node that it names as home.
+        match settings.control_socket.parent().map(PageStore::open) {
+            Some(Ok(store)) => guest.use_store(FamilyStore::new(store, offer.process.home, offer.needs.uid)),
+            Some(Err(error)) => tracing::debug!(%error, "cannot use the page store"),
+            None => {}
+        }
         Ok(Family {
             events: self.events.clone(),
             init,

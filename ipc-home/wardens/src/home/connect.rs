@@ -9,6 +9,7 @@ use handoff::decide::HomeEvent;
 use handoff::{Incarnation, Location};
 use ipc_home::guest::FamilyPermissions;
 use ipc_home::protocol::FromBody;
+use ipc_home::store::{DESCRIBED_MAPPINGS_MAX, MappedContent};
 use transport::KeyHash;
 use transport::channel::StreamKind;
 use transport::endpoint::{CLOSE_NORMAL, Connection, Peer as Caller, WardenEndpoint};
@@ -185,7 +186,7 @@ fn serve_page_fetches(
         if let Some((mut fetch, _, mut charge)) = frame {
             fetch.pages.pages = fetch.pages.pages.min(PAGES_PER_FETCH_MAX);
             // A small request causes a large reply, so charge for the reply now.
-            charge.add(fetch.pages.bytes());
+            charge.add(fetch.pages.bytes() + fetch.describe.map_or(0, |_| DESCRIPTION_BYTES_MAX));
             drop(events.send(Event::FetchFilePages(fetch, Rc::clone(&replies), charge)));
         }
     });
@@ -193,3 +194,6 @@ fn serve_page_fetches(
 
 /// Maximum number of pages of a mapped file that a guest gets for one request. A guest normally requests sixteen.
 const PAGES_PER_FETCH_MAX: u32 = 256;
+
+/// Size of the longest description of a process's mappings in a reply.
+const DESCRIPTION_BYTES_MAX: usize = DESCRIBED_MAPPINGS_MAX * size_of::<MappedContent>();

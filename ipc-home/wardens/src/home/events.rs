@@ -95,7 +95,7 @@ impl HomeWarden {
 
     /// Sends a guest the pages of mapped files that it has requested, if the process belongs to the family.
     fn on_page_fetch(&mut self, request: PageFetchRequest, replies: &Outbox<PageFetchReply>) {
-        let PageFetchRequest { pid, pages } = request;
+        let PageFetchRequest { pid, pages, describe } = request;
         let (local_pid, start) = (pid.to_local_at_home(), pages.start);
         let is_member = self.family.deputy.as_ref().is_some_and(|deputy| deputy.is_alive(local_pid))
             || self.execs.contains(local_pid)
@@ -103,8 +103,8 @@ impl HomeWarden {
         if !is_member {
             return tracing::debug!(?pid, start, "ignoring a page fetch for a process outside the family");
         }
-        match files::read_mapped_pages(local_pid, pages, self.family.file_leases()) {
-            Ok(data) => replies.send(PageFetchReply { pid, start }, data.into()),
+        match files::read_mapped_pages(local_pid, pages, describe, self.family.page_source()) {
+            Ok((data, contents)) => replies.send(PageFetchReply { pid, start, contents }, data.into()),
             Err(error) => {
                 tracing::error!(?pid, start, %error, "cannot read a page of a mapped file");
                 self.family.on_unreadable_page(local_pid, &mut self.auto_recall);

@@ -4,6 +4,7 @@
 use std::collections::HashSet;
 use std::io;
 
+use ipc_home::deputy::files::PageSource;
 use ipc_home::deputy::{Deputy, FileLeases};
 use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
@@ -47,6 +48,14 @@ impl Family {
     /// Returns the family's file leases, which its deputies take over when it leaves.
     pub(in crate::home) fn file_leases(&mut self) -> &mut FileLeases {
         self.deputy.as_mut().map_or(&mut self.file_leases, Deputy::leases)
+    }
+
+    /// Returns what is needed to read the family's mapped files for a guest.
+    pub(in crate::home) fn page_source(&self) -> PageSource<'_> {
+        match &self.deputy {
+            Some(deputy) => PageSource::Deputy(deputy),
+            None => PageSource::Leaving { leases: &self.file_leases, is_confined: !self.may_come_home() },
+        }
     }
 
     /// Starts listening for SIGIO, which signals that a process wants to write a leased file.

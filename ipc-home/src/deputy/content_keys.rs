@@ -1,0 +1,208 @@
+//! Decides which mapped files a guest may keep in its [page store](crate::store), and names their content.
+//!
+//! A key contains the file's ctime. It is given only to a file that has no writer and whose ctime is older than the
+//! granularity of any timestamp. Whoever writes the file later must open it first, and the kernel then sets a new ctime
+//! before it changes a byte.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::fs::Metadata;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::ops::Range;
+use std::os::fd::AsFd;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use machine::pid::LocalPid;
+use machine::procfs;
+use machine::sys::lease;
+use migration::pinned::PinnedFile;
+use rustix::fs::{StatVfsMountFlags, fstatfs, fstatvfs};
+
+use super::files::file_mappings;
+use crate::store::{ContentKey, DESCRIBED_MAPPINGS_MAX, FileVersion, MappedContent};
+
+/// Gives keys to the files that a family maps.
+#[derive(Debug)]
+pub(super) struct ContentKeys {
+    boot: u64,
+    /// The versions that have been examined, with their keys if they may be stored.
+    examined: RefCell<HashMap<FileVersion, Option<ContentKey>>>,
+}
+
+/// The properties of a file that decide whether it may be stored, and for whom.
+#[derive(Clone, Copy, Debug)]
+struct FileTraits {
+    file_system: i64,
+    is_nosuid: bool,
+    owner: u32,
+    mode: u32,
+}
+
+impl ContentKeys {
+    pub(super) fn new() -> ContentKeys {
+        let mut boot = DefaultHasher::new();
+        procfs::boot_id().hash(&mut boot);
+        ContentKeys { boot: boot.finish(), examined: RefCell::default() }
+    }
+
+    /// Returns the private mappings of a process that overlap `range` and whose files have a key.
+    pub(super) fn describe(&self, pid: LocalPid, range: Range<u64>) -> Vec<MappedContent> {
+        let private = file_mappings(pid, range).unwrap_or_default().into_iter().filter(|map| !map.is_shared);
+        let described = private.take(DESCRIBED_MAPPINGS_MAX).filter_map(|map| {
+            let inode = PinnedFile::from_mapping(pid, map.range.clone()).ok()?;
+            let key = self.key_of(&inode, &inode.metadata().ok()?, SystemTime::now())?;
+            Some(MappedContent { range: map.range, key, offset: map.offset })
+        });
+        described.collect()
+    }
+
+    /// Returns the key of the version of a file that `metadata` describes, if it may be stored.
+    pub(super) fn key_of(
+        &self,
+        inode: &PinnedFile,
+        metadata: &Metadata,
+        now: SystemTime,
+    ) -> Option<ContentKey> {
+        let version = self.version(metadata)?;
+        if let Some(key) = self.examined.borrow().get(&version) {
+            return *key;
+        }
+        let age = now.duration_since(UNIX_EPOCH + Duration::from_nanos(version.changed_ns)).ok()?;
+        if age < UNCHANGED_TIME_MIN {
+            return None;
+        }
+        let traits = FileTraits {
+            file_system: fstatfs(inode).ok()?.f_type,
+            is_nosuid: fstatvfs(inode).ok()?.f_flag.contains(StatVfsMountFlags::NOSUID),
+            owner: metadata.uid(),
+            mode: metadata.mode(),
+        };
+        let mut key = None;
+        if traits.has_reliable_ctime() {
+            let (file, mut magic) = (inode.open(false).ok()?, [0; 4]);
+            if traits.only_root_writes() || file.read_exact_at(&mut magic, 0).is_ok() && magic == *b"\x7fELF"
+            {
+                // The kernel grants a read lease only if the file has no writer.
+                lease::take_read_lease(file.as_fd()).ok()?;
+                lease::release(file.as_fd());
+                key = Some(ContentKey { version, is_public: traits.is_public() });
+            }
+        }
+        if key.is_some_and(|key| !self.is_current(inode, &key)) {
+            return None;
+        }
+        let mut examined = self.examined.borrow_mut();
+        if examined.len() >= EXAMINED_VERSIONS_MAX {
+            examined.clear();
+        }
+        examined.insert(version, key);
+        key
+    }
+
+    /// Returns whether a file still has this key.
+    pub(super) fn is_current(&self, inode: &PinnedFile, key: &ContentKey) -> bool {
+        inode.metadata().is_ok_and(|metadata| self.version(&metadata) == Some(key.version))
+    }
+
+    /// Returns the version of a regular file.
+    fn version(&self, metadata: &Metadata) -> Option<FileVersion> {
+        let born = metadata.created().ok().and_then(|born| born.duration_since(UNIX_EPOCH).ok());
+        let changed_ns = metadata.ctime().checked_mul(1_000_000_000)?.checked_add(metadata.ctime_nsec())?;
+        metadata.is_file().then_some(FileVersion {
+            boot: self.boot,
+            device: metadata.dev(),
+            inode: metadata.ino(),
+            born_ns: u64::try_from(born.unwrap_or_default().as_nanos()).ok()?,
+            changed_ns: u64::try_from(changed_ns).ok()?,
+            bytes: metadata.len(),
+        })
+    }
+}
+
+impl FileTraits {
+    /// The group bits are also the upper limit (mask) of an ACL.
+    fn only_root_writes(self) -> bool {
+        self.owner == 0 && self.mode & (libc::S_IWGRP | libc::S_IWOTH) == 0
+    }
+
+    /// On tmpfs, a write through a mapping can leave the ctime unchanged. On overlayfs, a lease does not reveal a
+    /// writable mapping whose descriptor is closed, so only files that no user can write qualify.
+    fn has_reliable_ctime(self) -> bool {
+        self.file_system == libc::EXT4_SUPER_MAGIC
+            || self.file_system == libc::OVERLAYFS_SUPER_MAGIC && self.only_root_writes()
+    }
+
+    /// A user can forge all attributes on an overlay of their own or on removable media, which are mounted `nosuid`.
+    /// Such files must not reach other users.
+    fn is_public(self) -> bool {
+        self.file_system == libc::EXT4_SUPER_MAGIC
+            && !self.is_nosuid
+            && self.only_root_writes()
+            && self.mode & libc::S_IROTH != 0
+    }
+}
+
+/// Minimum time since the last change of a file that gets a key. Some file systems count whole seconds.
+const UNCHANGED_TIME_MIN: Duration = Duration::from_secs(2);
+
+/// Maximum number of file versions that a warden remembers.
+const EXAMINED_VERSIONS_MAX: usize = 4096;
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, File};
+    use std::os::fd::AsRawFd;
+    use std::path::Path;
+
+    use super::*;
+
+    fn pin(path: &Path) -> PinnedFile {
+        let file = File::open(path).unwrap();
+        PinnedFile::from_descriptor(LocalPid::own(), file.as_raw_fd().unsigned_abs().into()).unwrap()
+    }
+
+    #[test]
+    fn only_roots_readable_files_on_trusted_mounts_are_public() {
+        let library =
+            FileTraits { file_system: libc::EXT4_SUPER_MAGIC, is_nosuid: false, owner: 0, mode: 0o644 };
+        let layer = FileTraits { file_system: libc::OVERLAYFS_SUPER_MAGIC, ..library };
+        assert!(library.has_reliable_ctime() && library.is_public());
+        for private in [
+            layer,
+            FileTraits { is_nosuid: true, ..library },
+            FileTraits { owner: 7, ..library },
+            FileTraits { mode: 0o664, ..library },
+            FileTraits { mode: 0o640, ..library },
+        ] {
+            assert!(private.has_reliable_ctime() && !private.is_public(), "{private:?}");
+        }
+        assert!(!FileTraits { owner: 7, ..layer }.has_reliable_ctime());
+        assert!(!FileTraits { file_system: libc::TMPFS_MAGIC, ..library }.has_reliable_ctime());
+    }
+
+    #[test]
+    fn a_key_needs_an_old_file_without_writers_and_ends_with_a_change() {
+        // The directory of the build is more likely than /tmp to be on a disk.
+        let dir = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
+        let (path, keys) = (dir.path().join("library"), ContentKeys::new());
+        fs::write(&path, b"\x7fELF").unwrap();
+        let (inode, later) = (pin(&path), SystemTime::now() + 2 * UNCHANGED_TIME_MIN);
+        let metadata = inode.metadata().unwrap();
+        assert_eq!(keys.key_of(&inode, &metadata, metadata.modified().unwrap()), None);
+        let writer = File::options().write(true).open(&path).unwrap();
+        assert_eq!(keys.key_of(&inode, &metadata, later), None);
+        drop(writer);
+
+        let file_system = fstatfs(&inode).unwrap().f_type;
+        let traits =
+            FileTraits { file_system, is_nosuid: false, owner: metadata.uid(), mode: metadata.mode() };
+        let key = keys.key_of(&inode, &metadata, later);
+        assert_eq!(key.is_some(), traits.has_reliable_ctime());
+        if let Some(key) = key {
+            assert!(keys.is_current(&inode, &key));
+            fs::write(&path, b"\x7fELF, second edition").unwrap();
+            assert!(!keys.is_current(&inode, &key));
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! Serves missing pages from the node's [page store](crate::store) or requests them from home, and stores what home
+//! sends.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use machine::pid::HomePid;
+use machine::sys::{kernel, procmap};
+use migration::travel::pages::PAGE;
+use transport::wire;
+
+use super::Guest;
+use super::bodies::Bodies;
+use super::memory::lacks_page;
+use super::outbox::{Effect, MissingPage};
+use super::process::BodyProcess;
+use super::state::{StopWait, ThreadState};
+use crate::store::{DESCRIBED_MAPPINGS_MAX, FamilyStore, FetchedContents, MappedContent};
+
+/// A family's access to the page store.
+#[derive(Debug)]
+pub(super) struct StoredPages {
+    store: FamilyStore,
+    /// The number of the next request for a description of a process's mappings.
+    next_description: u64,
+}
+
+impl Guest {
+    /// Lets the family use these parts of the page store.
+    pub fn use_store(&mut self, store: FamilyStore) {
+        self.stored_pages = Some(StoredPages { store, next_description: 0 });
+    }
+
+    /// Installs pages that home has sent, retries the calls that were waiting for them, and stores them if home allows.
+    pub fn on_pages_fetched(&mut self, pid: HomePid, start: u64, data: &[u8], contents: &FetchedContents) {
+        let Some(end) = start.checked_add(data.len() as u64) else { return };
+        if let Some((number, mappings)) = &contents.description {
+            // The description may show a mapping that the parent got after its deputy had forked.
+            let is_usable = !is_cloning(&self.bodies, pid) && mappings.len() <= DESCRIBED_MAPPINGS_MAX;
+            if let Some(process) = self.bodies.processes.get_mut(&pid) {
+                let usable = is_usable.then_some(mappings.as_slice());
+                process.home_mappings.contents.finish_description(*number, usable);
+            }
+        }
+        let is_current = self.is_fetch_current(pid, start);
+        let installed = if is_current { self.install_missing_pages(pid, start, data) } else { 0 };
+        self.finish_fetch(pid, start, start..end, installed);
+
+        let Some(StoredPages { store, .. }) = &self.stored_pages else { return };
+        let mut stored_end = start;
+        for MappedContent { range, key, offset } in contents.verified.iter().filter(|part| part.is_valid()) {
+            let index = |addr: u64| usize::try_from(addr - start).unwrap_or(usize::MAX);
+            if range.start < stored_end || end < range.end {
+                return;
+            }
+            stored_end = range.end;
+            if let Err(error) = store.write(key, *offset, &data[index(range.start)..index(range.end)]) {
+                tracing::debug!(%error, "cannot keep fetched pages in the page store");
+            }
+        }
+    }
+
+    /// Serves the pages that were found missing while the last event was handled. By now the calls that need them are
+    /// waiting, so they can be retried.
+    pub(super) fn serve_missing_pages(&mut self) {
+        while let Some(missing) = self.bodies.outbox.missing_pages.pop_front() {
+            if !self.install_from_store(&missing) {
+                self.fetch_from_home(missing);
+            }
+        }
+    }
+
+    /// Returns false unless the store has the page and the process gains by it, so that a call is not retried forever.
+    fn install_from_store(&mut self, MissingPage { pid, page, block }: &MissingPage) -> bool {
+        let stored = self.stored_pages.as_ref().zip(self.bodies.processes.get(pid));
+        let stored = stored.filter(|_| self.is_fetch_current(*pid, block.start));
+        let Some((start, data)) =
+            stored.and_then(|(pages, process)| read_around(&pages.store, process, *page))
+        else {
+            return false;
+        };
+        let installed = self.install_missing_pages(*pid, start, &data);
+        let lacks = |process: &BodyProcess| lacks_page(&process.files.memory, *page);
+        if installed == 0 && self.bodies.processes.get(pid).is_none_or(lacks) {
+            return false;
+        }
+        self.finish_fetch(*pid, block.start, start..start + data.len() as u64, installed);
+        true
+    }
+
+    fn fetch_from_home(&mut self, MissingPage { pid, page, block }: MissingPage) {
+        let mut describe = None;
+        if let Some(stored) = &mut self.stored_pages
+            && !is_cloning(&self.bodies, pid)
+            && let Some(process) = self.bodies.processes.get_mut(&pid)
+            && process.home_mappings.contents.start_description(page, stored.next_description)
+        {
+            describe = Some(stored.next_description);
+            stored.next_description += 1;
+        }
+        // With the description the store can probably supply the rest, when the thread faults again.
+        let pages =
+            if describe.is_some() { 1 } else { u32::try_from((block.end - block.start) / PAGE).unwrap_or(1) };
+        self.bodies.outbox.push(Effect::FetchPages { pid, start: block.start, pages, describe });
+    }
+}
+
+/// Records the content of a new file mapping, from the tail of home's reply to `mmap`.
+pub(super) fn record_content(bodies: &mut Bodies, tid: HomePid, range: &Range<u64>, reply_tail: &[u8]) {
+    let (Some(pid), Some(process)) = (bodies.pid_of(tid), bodies.process_of(tid)) else { return };
+    let address_space = Arc::clone(&process.uffd_events);
+    let shares_memory = |process: &BodyProcess| Arc::ptr_eq(&process.uffd_events, &address_space);
+    // A child that is being created inherits this record, but may have the previous mapping. Processes that share
+    // their memory have separate records.
+    let is_certain = !is_cloning(bodies, pid)
+        && bodies.processes.values().filter(|process| shares_memory(process)).count() == 1;
+    let content = wire::decode::<MappedContent>(reply_tail).ok().filter(|_| is_certain);
+    for process in bodies.processes.values_mut().filter(|process| shares_memory(process)) {
+        process.home_mappings.contents.replace(range, content.as_ref());
+    }
+}
+
+/// Returns whether a thread of the process has started a clone, at home or here, whose child has yet to inherit the
+/// process's records.
+fn is_cloning(bodies: &Bodies, pid: HomePid) -> bool {
+    bodies.threads_of(pid).any(|(_, thread)| {
+        thread.pending_clone.is_some() || matches!(thread.state, ThreadState::Trapped(_, StopWait::Clone(_)))
+    })
+}
+
+/// Reads a page and its stored neighbours in the same mapping, and returns them with the address of the first.
+fn read_around(store: &FamilyStore, process: &BodyProcess, page: u64) -> Option<(u64, Vec<u8>)> {
+    let content = process.home_mappings.contents.at(page)?;
+    let file_range = process.home_mappings.file_ranges.iter().find(|range| range.contains(&page))?;
+    let maps = process.maps().filter(|_| kernel::has_async_write_tracking());
+    let mapping = maps.and_then(|maps| procmap::find_mapping(maps, page).ok().flatten());
+    let block_start = page & !(STORE_AROUND_BYTES - 1);
+    let limits = [&content.range, file_range].into_iter().chain(mapping.as_ref().map(|(range, _)| range));
+    let window = limits.fold(block_start..block_start + STORE_AROUND_BYTES, |window, limit| {
+        window.start.max(limit.start)..window.end.min(limit.end)
+    });
+    let offset_of = |addr: u64| content.offset.checked_add(addr - content.range.start);
+    let (offset, data) =
+        store.read(&content.key, offset_of(page)?, offset_of(window.start)?..offset_of(window.end)?)?;
+    Some((content.range.start + (offset - content.offset), data))
+}
+
+/// Size of the aligned block whose stored pages are installed on a fault. It is larger than that of a fetch, because
+/// the store has only blocks that some program has needed.
+const STORE_AROUND_BYTES: u64 = 64 * PAGE;

@@ -1,0 +1,102 @@
+//! Reads and writes the entries of one family's parts.
+//!
+//! An entry is a sparse file. It starts with one byte for each page of the original, and the pages follow. A page's
+//! byte is set only after the page is complete, so a writer may be killed at any moment. Concurrent writers write the
+//! same bytes. No descriptor stays open, so removing an entry frees its memory.
+
+use std::fs::File;
+use std::ops::Range;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use migration::travel::pages::{PAGE, PAGE_BYTES};
+use transport::NodeId;
+
+use super::{ContentKey, PageStore, StoreError};
+
+/// The parts of the page store that one family uses.
+#[derive(Debug)]
+pub struct FamilyStore {
+    store: PageStore,
+    user_part: PathBuf,
+    public_part: PathBuf,
+}
+
+impl FamilyStore {
+    /// Selects the parts of a user. `home` must be the node that this node's agent has authenticated, because that is
+    /// all that separates the homes.
+    #[must_use]
+    pub fn new(store: PageStore, home: NodeId, uid: u32) -> FamilyStore {
+        let home = home.to_hex();
+        let user_part = store.root.join(format!("{home}-{uid}"));
+        let public_part = store.root.join(format!("{home}-all"));
+        FamilyStore { store, user_part, public_part }
+    }
+
+    /// Returns the longest run of stored pages that contains the page at `offset` and lies within `window`, with the
+    /// offset of its first page. All offsets are those of pages in the original file.
+    #[must_use]
+    pub fn read(&self, key: &ContentKey, offset: u64, window: Range<u64>) -> Option<(u64, Vec<u8>)> {
+        let pages = storable_pages(key);
+        let (first, end) = (window.start / PAGE, (window.end / PAGE).min(pages));
+        let wanted = usize::try_from((offset / PAGE).checked_sub(first)?).ok()?;
+        let mut marks = vec![0; usize::try_from(end.checked_sub(first)?).ok()?];
+        let entry = File::open(self.part(key).join(key.entry_name())).ok()?;
+        entry.read_exact_at(&mut marks, first).ok()?;
+        if marks.get(wanted) != Some(&PRESENT) {
+            return None;
+        }
+        let before = marks[..wanted].iter().rev().take_while(|mark| **mark == PRESENT).count();
+        let from_wanted = marks[wanted..].iter().take_while(|mark| **mark == PRESENT).count();
+        let start = offset - before as u64 * PAGE;
+        let mut data = vec![0; (before + from_wanted) * PAGE_BYTES];
+        entry.read_exact_at(&mut data, marks_bytes(pages) + start).ok()?;
+        // The modification time records the last use. If it cannot be set, the entry is merely removed earlier.
+        let _ = entry.set_modified(SystemTime::now());
+        Some((start, data))
+    }
+
+    /// Stores whole pages of a file, from the page at `offset` on. Pages past the end of the file are left out.
+    ///
+    /// # Errors
+    /// Fails if the part has reached its limit or the entry cannot be written.
+    pub fn write(&self, key: &ContentKey, offset: u64, data: &[u8]) -> Result<(), StoreError> {
+        let (pages, first) = (storable_pages(key), offset / PAGE);
+        let in_file = usize::try_from(pages.saturating_sub(first)).unwrap_or(usize::MAX);
+        let count = in_file.min(data.len() / PAGE_BYTES);
+        if count == 0 {
+            return Ok(());
+        }
+        let part = self.part(key);
+        self.store.reserve(part, count + OVERHEAD_PAGES_PER_WRITE)?;
+        let mut options = File::options();
+        options.write(true).create(true).truncate(false).mode(0o600);
+        let entry = options.open(part.join(key.entry_name()))?;
+        entry.write_all_at(&data[..count * PAGE_BYTES], marks_bytes(pages) + first * PAGE)?;
+        Ok(entry.write_all_at(&vec![PRESENT; count], first)?)
+    }
+
+    fn part(&self, key: &ContentKey) -> &Path {
+        if key.is_public { &self.public_part } else { &self.user_part }
+    }
+}
+
+/// Returns the number of pages at the start of a file that can be stored.
+fn storable_pages(key: &ContentKey) -> u64 {
+    key.version.bytes.min(STORED_FILE_BYTES_MAX).div_ceil(PAGE)
+}
+
+/// Returns the size of the marks at the start of an entry for this many pages.
+fn marks_bytes(pages: u64) -> u64 {
+    pages.next_multiple_of(PAGE)
+}
+
+/// The mark of a page that is complete.
+const PRESENT: u8 = 1;
+
+/// Only this much of the start of a file is stored.
+const STORED_FILE_BYTES_MAX: u64 = 16 << 30;
+
+/// The pages of marks that one write may add.
+const OVERHEAD_PAGES_PER_WRITE: usize = 2;

@@ -1,0 +1,110 @@
+//! The page store, in which a guest keeps the pages of programs and libraries, so that they cross the network once.
+//!
+//! It is a directory on tmpfs that all guest wardens of a node use at the same time, without locks:
+//!
+//! ```text
+//! usage                  the length of this file is the number of pages that the store holds
+//! HOME-UID/, HOME-all/   the *part* of one user of one home, and that of the home's public files
+//!     usage              the same count for the part
+//!     KEY                an *entry*: some pages of one version of a file
+//! ```
+//!
+//! Wardens add to the counts before they write, so the limits hold without an agent. The agent removes entries and
+//! corrects the counts.
+
+mod entries;
+mod key;
+mod sweep;
+#[cfg(test)]
+mod tests;
+
+pub use entries::FamilyStore;
+pub use key::{ContentKey, DESCRIBED_MAPPINGS_MAX, FetchedContents, FileVersion, MappedContent};
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use machine::procfs;
+use migration::travel::pages::PAGE;
+use rustix::fs::{statfs, statvfs};
+
+/// A node's page store.
+#[derive(Clone, Debug)]
+pub struct PageStore {
+    root: PathBuf,
+    limit_pages: u64,
+}
+
+/// The reason why the store does not keep pages.
+#[derive(Debug, thiserror::Error)]
+pub enum StoreError {
+    /// On a disk, a crash could leave an entry with pages that are marked as present but were never written.
+    #[error("the run directory is not on tmpfs")]
+    NotInMemory,
+    /// The part may not grow until the agent has removed entries.
+    #[error("the user's share of the page store is full")]
+    Full,
+    /// A file operation failed.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl PageStore {
+    /// Opens the store in the directory of a node's wardens, and creates it if necessary. It may hold a tenth of the
+    /// machine's memory, and at most half of its file system.
+    ///
+    /// # Errors
+    /// Fails if the directory is not on tmpfs or cannot be written.
+    pub fn open(wardens_dir: &Path) -> Result<PageStore, StoreError> {
+        if statfs(wardens_dir).map_err(io::Error::from)?.f_type != libc::TMPFS_MAGIC {
+            return Err(StoreError::NotInMemory);
+        }
+        let space = statvfs(wardens_dir).map_err(io::Error::from)?;
+        // A tmpfs without a size limit reports no blocks.
+        let size = if space.f_blocks == 0 { u64::MAX } else { space.f_blocks.saturating_mul(space.f_frsize) };
+        let root = wardens_dir.join(STORE_DIR);
+        create_private_dir(&root)?;
+        Ok(PageStore { root, limit_pages: (procfs::memory_bytes() / 10).min(size / 2) / PAGE })
+    }
+
+    /// Returns how many pages a part may hold: two thirds of what the other parts leave, as in [`machine::shares`].
+    fn allowed_pages(&self, part_pages: u64, total_pages: u64) -> u64 {
+        self.limit_pages.saturating_sub(total_pages.saturating_sub(part_pages)) / 3 * 2
+    }
+
+    /// Counts pages that are about to be written to a part. Wardens that do so at the same moment can exceed the part's
+    /// share by one write each.
+    fn reserve(&self, part: &Path, pages: usize) -> Result<(), StoreError> {
+        let held = |dir: &Path| fs::metadata(dir.join(USAGE_FILE)).map_or(0, |usage| usage.len());
+        let part_pages = held(part);
+        if part_pages + pages as u64 > self.allowed_pages(part_pages, held(&self.root)) {
+            return Err(StoreError::Full);
+        }
+        if part_pages == 0 {
+            create_private_dir(part)?;
+        }
+        // Appending is atomic, so no warden's pages go uncounted.
+        for dir in [self.root.as_path(), part] {
+            open_usage(dir)?.write_all(&vec![0; pages])?;
+        }
+        Ok(())
+    }
+}
+
+fn open_usage(dir: &Path) -> io::Result<File> {
+    File::options().append(true).create(true).open(dir.join(USAGE_FILE))
+}
+
+fn create_private_dir(path: &Path) -> io::Result<()> {
+    match DirBuilder::new().mode(0o700).create(path) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        created => created,
+    }
+}
+
+/// Name of the store's directory. Wardens of different versions share it, so another format needs another name.
+const STORE_DIR: &str = "pages";
+
+const USAGE_FILE: &str = "usage";

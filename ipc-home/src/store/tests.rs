@@ -1,0 +1,124 @@
+//! Tests of the page store's entries, parts and limits.
+
+use std::time::{Duration, SystemTime};
+
+use migration::travel::pages::PAGE_BYTES;
+use tempfile::TempDir;
+use transport::NodeId;
+
+use super::*;
+
+fn store(limit_pages: u64) -> (TempDir, PageStore) {
+    let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+    let store = PageStore { limit_pages, ..PageStore::open(dir.path()).unwrap() };
+    (dir, store)
+}
+
+fn family(store: &PageStore, home: u8, uid: u32) -> FamilyStore {
+    FamilyStore::new(store.clone(), NodeId([home; 32]), uid)
+}
+
+/// Returns the key of a file that ends in its tenth page.
+fn key(inode: u64) -> ContentKey {
+    let version = FileVersion { boot: 1, device: 2, inode, born_ns: 3, changed_ns: 4, bytes: 9 * PAGE + 1 };
+    ContentKey { version, is_public: false }
+}
+
+fn pages(fills: &[u8]) -> Vec<u8> {
+    fills.iter().flat_map(|fill| [*fill; PAGE_BYTES]).collect()
+}
+
+fn has(family: &FamilyStore, key: &ContentKey) -> bool {
+    family.read(key, 0, 0..PAGE).is_some()
+}
+
+fn entry_path(store: &PageStore, uid: u32, key: &ContentKey) -> PathBuf {
+    store.root.join(format!("{}-{uid}", NodeId([1; 32]).to_hex())).join(key.entry_name())
+}
+
+/// Adds files until the user's share is full, and returns how many fitted.
+fn fill(family: &FamilyStore) -> u64 {
+    (0..1000).find(|inode| family.write(&key(*inode), 0, &pages(&[1; 10])).is_err()).unwrap()
+}
+
+#[test]
+fn a_read_returns_the_stored_run_around_a_page() {
+    let (_dir, store) = store(1000);
+    let (family, key, all) = (family(&store, 1, 7), key(1), 0..64 * PAGE);
+    family.write(&key, 2 * PAGE, &pages(&[2, 3])).unwrap();
+    family.write(&key, 4 * PAGE, &pages(&[4])).unwrap();
+    family.write(&key, 9 * PAGE, &pages(&[9, 10])).unwrap();
+    assert_eq!(family.read(&key, 3 * PAGE, all.clone()), Some((2 * PAGE, pages(&[2, 3, 4]))));
+    assert_eq!(family.read(&key, 3 * PAGE, 3 * PAGE..4 * PAGE), Some((3 * PAGE, pages(&[3]))));
+    assert_eq!(family.read(&key, 9 * PAGE, all.clone()), Some((9 * PAGE, pages(&[9]))));
+    for missing in [1, 5, 10, 63] {
+        assert_eq!(family.read(&key, missing * PAGE, all.clone()), None);
+    }
+}
+
+#[test]
+fn the_pages_of_a_killed_writer_are_not_read() {
+    use std::os::unix::fs::FileExt;
+
+    let (_dir, store) = store(1000);
+    let (family, key) = (family(&store, 1, 7), key(1));
+    family.write(&key, 0, &pages(&[1])).unwrap();
+    let entry = File::options().write(true).open(entry_path(&store, 7, &key)).unwrap();
+    entry.write_all_at(&[2; PAGE_BYTES + 100], 2 * PAGE).unwrap();
+    assert_eq!(family.read(&key, 0, 0..8 * PAGE), Some((0, pages(&[1]))));
+    assert_eq!(family.read(&key, PAGE, 0..8 * PAGE), None);
+}
+
+#[test]
+fn users_share_only_public_files_and_homes_share_nothing() {
+    let (_dir, store) = store(1000);
+    let (owner, colleague, stranger) = (family(&store, 1, 7), family(&store, 1, 8), family(&store, 2, 7));
+    let (private, public) = (key(1), ContentKey { is_public: true, ..key(2) });
+    for key in [private, public] {
+        owner.write(&key, 0, &pages(&[1])).unwrap();
+        assert!(has(&owner, &key) && !has(&stranger, &key));
+        assert_eq!(has(&colleague, &key), key.is_public);
+    }
+    let changed = ContentKey { version: FileVersion { changed_ns: 5, ..private.version }, ..private };
+    assert!(!has(&owner, &changed));
+}
+
+#[test]
+fn without_sweeps_each_user_leaves_a_third() {
+    let (_dir, store) = store(360);
+    // Each file counts as twelve pages.
+    assert_eq!([7, 8, 9].map(|uid| fill(&family(&store, 1, uid))), [20, 6, 2]);
+}
+
+#[test]
+fn a_sweep_removes_the_oldest_entries_of_the_largest_part() {
+    let (_dir, store) = store(360);
+    let (modest, greedy, now) = (family(&store, 1, 7), family(&store, 1, 8), SystemTime::now());
+    let set_age = |uid, inode, seconds| {
+        let entry = File::open(entry_path(&store, uid, &key(inode))).unwrap();
+        entry.set_modified(now - Duration::from_secs(seconds)).unwrap();
+    };
+    modest.write(&key(0), 0, &pages(&[1])).unwrap();
+    let count = fill(&greedy);
+    set_age(7, 0, 3000);
+    (0..count).for_each(|inode| set_age(8, inode, 1000 - inode));
+    assert!(has(&greedy, &key(0)));
+
+    store.sweep(now).unwrap();
+    assert!(has(&modest, &key(0)) && has(&greedy, &key(0)) && has(&greedy, &key(count - 1)));
+    assert!(!has(&greedy, &key(1)));
+    greedy.write(&key(count), 0, &pages(&[1; 10])).unwrap();
+
+    store.sweep(SystemTime::now() + Duration::from_secs(3601)).unwrap();
+    let left: Vec<_> = fs::read_dir(&store.root).unwrap().map(|file| file.unwrap().file_name()).collect();
+    assert_eq!(left, [USAGE_FILE]);
+    assert_eq!(fill(&greedy), 20);
+}
+
+#[test]
+fn malformed_ranges_from_home_are_invalid() {
+    let is_valid = |start, end, offset| MappedContent { range: start..end, key: key(1), offset }.is_valid();
+    assert!(is_valid(PAGE, 3 * PAGE, PAGE));
+    assert!(!is_valid(PAGE, PAGE, 0) && !is_valid(2 * PAGE, PAGE, 0) && !is_valid(0, PAGE, 1));
+    assert!(!is_valid(0, 2 * PAGE, u64::MAX - PAGE + 1));
+}
