@@ -1,26 +1,52 @@
 /* Makes system calls of one kind and reports their latency.
  *
  * usage: calls FILE
- * Prints "ready". Each input line is "KIND COUNT"; each reply is "TOTAL_NS P50_NS P99_NS". Kinds: getppid; read64, which reads
- * 64 KiB of FILE and wraps around at its end; pipe, which sends one byte through a pipe; write4, which writes 4 KiB to
- * FILE.new.
+ * Prints "ready". Each input line is "KIND COUNT"; each reply is "TOTAL_NS P50_NS P99_NS". Kinds: getppid; lseek and fstat
+ * of FILE; stat of its path; read64, which reads 64 KiB of FILE and wraps around at its end; pipe, which sends one byte
+ * through a pipe; write4 and write64, which write 4 and 64 KiB to FILE.new; fork, which waits for a child that exits at
+ * once; exec, whose child executes /bin/true.
  */
 #include <fcntl.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/stat.h>
 #include <sys/syscall.h>
+#include <sys/wait.h>
 #include <time.h>
 #include <unistd.h>
 
-enum { READ_BYTES = 64 * 1024, WRITE_BYTES = 4096, COUNT_MAX = 1000000 };
+enum { READ_BYTES = 64 * 1024, WRITE_BYTES = 4096, WRITES_PER_PASS = 32, COUNT_MAX = 1000000 };
 
 static char buffer[READ_BYTES];
 static int file, copy, ends[2];
+static const char *path;
 
 static void getppid_once(void)
 {
     syscall(SYS_getppid);
+}
+
+static void lseek_once(void)
+{
+    if (lseek(file, 0, SEEK_SET) != 0)
+        exit(1);
+}
+
+static void fstat_once(void)
+{
+    struct stat status;
+
+    if (syscall(SYS_fstat, file, &status) != 0)
+        exit(1);
+}
+
+static void stat_once(void)
+{
+    struct stat status;
+
+    if (stat(path, &status) != 0)
+        exit(1);
 }
 
 static void read64_once(void)
@@ -47,14 +73,59 @@ static void write4_once(void)
         exit(1);
 }
 
+/* Overwrites the same pages, so that the time to allocate new ones does not count. */
+static void write64_once(void)
+{
+    static unsigned writes;
+
+    if (++writes % WRITES_PER_PASS == 0 && lseek(copy, 0, SEEK_SET) != 0)
+        exit(1);
+    if (write(copy, buffer, READ_BYTES) != READ_BYTES)
+        exit(1);
+}
+
+static void wait_for(pid_t child)
+{
+    int status;
+
+    if (child < 0 || waitpid(child, &status, 0) != child || status != 0)
+        exit(1);
+}
+
+static void fork_once(void)
+{
+    pid_t child = fork();
+
+    if (child == 0)
+        _exit(0);
+    wait_for(child);
+}
+
+static void exec_once(void)
+{
+    pid_t child = fork();
+
+    if (child == 0) {
+        execl("/bin/true", "true", (char *)NULL);
+        _exit(1);
+    }
+    wait_for(child);
+}
+
 static const struct {
     const char *name;
     void (*once)(void);
 } kinds[] = {
     { "getppid", getppid_once },
+    { "lseek", lseek_once },
+    { "fstat", fstat_once },
+    { "stat", stat_once },
     { "read64", read64_once },
     { "pipe", pipe_once },
     { "write4", write4_once },
+    { "write64", write64_once },
+    { "fork", fork_once },
+    { "exec", exec_once },
 };
 
 static long long now(void)
@@ -81,7 +152,8 @@ int main(int argc, char **argv)
 
     if (argc != 2 || snprintf(name, sizeof name, "%s.new", argv[1]) >= (int)sizeof name)
         return 2;
-    file = open(argv[1], O_RDONLY);
+    path = argv[1];
+    file = open(path, O_RDONLY);
     copy = open(name, O_WRONLY | O_CREAT | O_TRUNC, 0600);
     if (file < 0 || copy < 0 || pipe(ends) != 0)
         return 1;

@@ -160,12 +160,19 @@ pub enum BenchProgram {
     Calls,
     /// Runs another program with its system calls trapped.
     Traps,
+    /// Delays the packets between two nodes.
+    Delay,
 }
 
 impl BenchProgram {
     /// All benchmark programs.
-    pub const ALL: [BenchProgram; 4] =
-        [BenchProgram::Work, BenchProgram::Ticks, BenchProgram::Calls, BenchProgram::Traps];
+    pub const ALL: [BenchProgram; 5] = [
+        BenchProgram::Work,
+        BenchProgram::Ticks,
+        BenchProgram::Calls,
+        BenchProgram::Traps,
+        BenchProgram::Delay,
+    ];
 
     /// Returns the program's file name.
     #[must_use]
@@ -175,6 +182,7 @@ impl BenchProgram {
             BenchProgram::Ticks => "ticks",
             BenchProgram::Calls => "calls",
             BenchProgram::Traps => "traps",
+            BenchProgram::Delay => "delay",
         }
     }
 

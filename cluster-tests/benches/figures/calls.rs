@@ -1,4 +1,4 @@
-//! Measures the cost of a forwarded system call, compared with a TCP round trip between two processes.
+//! Measures the cost of a forwarded system call, compared with a round trip through TCP with TLS between the same nodes.
 
 use cluster_tests::programs::BenchProgram;
 
@@ -7,48 +7,74 @@ use crate::peers;
 use crate::sample::Sample;
 use crate::table::{Goal, Row, Section, Unit};
 
-/// Collects the program's own call timings, away and at home, alternating with the TCP ping-pong.
+/// Collects the program's own call timings, away and at home.
 pub(crate) fn section(bench: &Bench) -> Result<Section> {
-    bench.lab.node(1).write_file(FILE, &vec![b'x'; FILE_BYTES])?;
-    let mut native = bench.start(BenchProgram::Calls, &[FILE])?;
-    let mut away = bench.start_managed(BenchProgram::Calls, &[FILE])?;
-    bench.migrate(&away, "n2")?;
-    let mut returned = bench.start_managed(BenchProgram::Calls, &[FILE])?;
-    bench.migrate(&returned, "n2")?;
+    let (mut native, mut away, mut returned) = (start(bench)?, start_away(bench)?, start_away(bench)?);
     bench.migrate(&returned, "home")?;
-
-    let mut tcp = LatencySamples::default();
-    let mut kinds: Vec<(CallKind, LatencySamples, LatencySamples)> =
-        KINDS.iter().map(|kind| (*kind, LatencySamples::default(), LatencySamples::default())).collect();
-    let mut plain = [Sample::default(), Sample::default()];
-    for _ in 0..bench.pick(3, 9) {
-        tcp.add(peers::ping_pong(bench.pick(5_000, 20_000))?);
-        for (kind, at_guest, at_home) in &mut kinds {
-            at_guest.add(time_calls(&mut away, *kind, bench.pick(kind.count / 5, kind.count))?);
-            at_home.add(time_calls(&mut native, *kind, kind.count)?);
-        }
-        plain[0].push(time_calls(&mut native, NATIVE_GETPPID, NATIVE_GETPPID.count)?.mean_us);
-        plain[1].push(time_calls(&mut returned, NATIVE_GETPPID, NATIVE_GETPPID.count)?.mean_us);
-    }
     let mut rows = Vec::new();
-    for (kind, at_guest, at_home) in &kinds {
-        let row = Row::new(kind.label, Unit::Micros, at_guest.p50_us.clone());
-        if kind.name == "getppid" {
-            rows.push(row.against("TCP ping-pong", &tcp.p50_us).goal(Goal::AtMost(3.0)));
-            let p99 = Row::new("  99th percentile", Unit::Micros, at_guest.p99_us.clone());
-            rows.push(p99.against("TCP ping-pong", &tcp.p99_us));
-        } else {
-            rows.push(row.against("native", &at_home.p50_us));
-        }
-        if kind.bytes > 0 {
-            let rate = |times: &LatencySamples| times.mean_us.inverse().scaled(kind.bytes as f64);
-            let row = Row::new("  throughput", Unit::MegabytesPerSecond, rate(at_guest));
-            rows.push(row.against("native", &rate(at_home)));
-        }
+    for kind in [GETPPID, LSEEK, FSTAT, STAT, READ, WRITE] {
+        rows.extend(against_tls(bench, &mut away, kind, bench.pick(kind.count / 5, kind.count))?);
     }
-    let [before, after] = plain;
+    for kind in [PIPE, SMALL_WRITE] {
+        rows.push(against_native(bench, &mut away, &mut native, kind)?);
+    }
+    let (mut before, mut after) = (Sample::default(), Sample::default());
+    for _ in 0..bench.pick(3, 9) {
+        before.push(time_calls(&mut native, GETPPID, NATIVE_COUNT)?.mean_us);
+        after.push(time_calls(&mut returned, GETPPID, NATIVE_COUNT)?.mean_us);
+    }
     rows.push(Row::new("getppid after returning home", Unit::Micros, after).against("native", &before));
     Ok(Section { name: "Forwarded system calls", rows })
+}
+
+/// Starts the program that makes the calls, at home.
+pub(crate) fn start(bench: &Bench) -> Result<MeasuredProgram> {
+    bench.lab.node(1).write_file(FILE, &vec![b'x'; FILE_BYTES])?;
+    bench.start(BenchProgram::Calls, &[FILE])
+}
+
+/// Starts the program that makes the calls, and migrates it to `n2`.
+pub(crate) fn start_away(bench: &Bench) -> Result<MeasuredProgram> {
+    let program = start(bench)?;
+    bench.migrate_via_cli(&program, "n2")?;
+    Ok(program)
+}
+
+/// Alternates batches of `count` calls with as many round trips that carry the same bytes. Returns the rows of the
+/// median and of the 99th percentile.
+pub(crate) fn against_tls(
+    bench: &Bench,
+    away: &mut MeasuredProgram,
+    kind: CallKind,
+    count: u32,
+) -> Result<[Row; 2]> {
+    let (mut calls, mut tls) = (LatencySamples::default(), LatencySamples::default());
+    for _ in 0..bench.pick(3, 9) {
+        tls.add(peers::ping_pong(bench, kind.request_bytes, kind.reply_bytes, count)?);
+        calls.add(time_calls(away, kind, count)?);
+    }
+    Ok([
+        Row::new(kind.label, Unit::Micros, calls.p50_us)
+            .against("TCP with TLS", &tls.p50_us)
+            .goal(Goal::AtMost(1.5)),
+        Row::new("  99th percentile", Unit::Micros, calls.p99_us).against("TCP with TLS", &tls.p99_us),
+    ])
+}
+
+/// Alternates batches of calls away and at home.
+pub(crate) fn against_native(
+    bench: &Bench,
+    away: &mut MeasuredProgram,
+    native: &mut MeasuredProgram,
+    kind: CallKind,
+) -> Result<Row> {
+    let count = bench.pick(kind.count / 3, kind.count);
+    let (mut at_guest, mut at_home) = (Sample::default(), Sample::default());
+    for _ in 0..bench.pick(3, 9) {
+        at_guest.push(time_calls(away, kind, count)?.p50_us);
+        at_home.push(time_calls(native, kind, count)?.p50_us);
+    }
+    Ok(Row::new(kind.label, Unit::Micros, at_guest).against("native", &at_home))
 }
 
 /// Latency statistics of one batch of calls.
@@ -60,14 +86,12 @@ pub(crate) struct Latency {
 
 #[derive(Default)]
 struct LatencySamples {
-    mean_us: Sample,
     p50_us: Sample,
     p99_us: Sample,
 }
 
 impl LatencySamples {
     fn add(&mut self, latency: Latency) {
-        self.mean_us.push(latency.mean_us);
         self.p50_us.push(latency.p50_us);
         self.p99_us.push(latency.p99_us);
     }
@@ -85,18 +109,36 @@ pub(crate) struct CallKind {
     name: &'static str,
     pub(crate) label: &'static str,
     pub(crate) count: u32,
-    bytes: u32,
+    /// Size of the baseline's request.
+    request_bytes: usize,
+    /// Size of the baseline's reply.
+    reply_bytes: usize,
 }
 
-pub(crate) const KINDS: [CallKind; 4] = [
-    CallKind { name: "getppid", label: "getppid", count: 10_000, bytes: 0 },
-    CallKind { name: "read64", label: "read of 64 KiB from a file", count: 2_000, bytes: 64 << 10 },
-    CallKind { name: "pipe", label: "1-byte pipe write and read (two calls)", count: 2_000, bytes: 0 },
-    CallKind { name: "write4", label: "write of 4 KiB to a file", count: 2_000, bytes: 4 << 10 },
-];
+impl CallKind {
+    const fn new(name: &'static str, label: &'static str, count: u32) -> CallKind {
+        CallKind { name, label, count, request_bytes: MESSAGE_BYTES, reply_bytes: MESSAGE_BYTES }
+    }
+}
 
-/// The call that is timed at home, with a higher count because it is a thousand times faster there.
-const NATIVE_GETPPID: CallKind = CallKind { name: "getppid", label: "", count: 200_000, bytes: 0 };
+pub(crate) const GETPPID: CallKind = CallKind::new("getppid", "getppid", 5_000);
+pub(crate) const LSEEK: CallKind = CallKind::new("lseek", "lseek", 2_000);
+const FSTAT: CallKind = CallKind::new("fstat", "fstat", 2_000);
+const STAT: CallKind = CallKind::new("stat", "stat of a path", 2_000);
+pub(crate) const READ: CallKind =
+    CallKind { reply_bytes: 64 << 10, ..CallKind::new("read64", "read of 64 KiB from a file", 1_000) };
+pub(crate) const WRITE: CallKind =
+    CallKind { request_bytes: 64 << 10, ..CallKind::new("write64", "write of 64 KiB to a file", 1_000) };
+pub(crate) const PIPE: CallKind = CallKind::new("pipe", "1-byte pipe write and read (two calls)", 1_000);
+const SMALL_WRITE: CallKind = CallKind::new("write4", "write of 4 KiB to a file", 1_000);
+pub(crate) const FORK: CallKind = CallKind::new("fork", "fork and wait", 30);
+pub(crate) const EXEC: CallKind = CallKind::new("exec", "fork, exec of /bin/true and wait", 30);
 
-pub(crate) const FILE: &str = "/tmp/data";
-pub(crate) const FILE_BYTES: usize = 16 << 20;
+/// Roughly the size of a forwarded call without buffers.
+pub(crate) const MESSAGE_BYTES: usize = 64;
+
+/// Calls in a batch at home, where they are a thousand times faster.
+const NATIVE_COUNT: u32 = 200_000;
+
+const FILE: &str = "/tmp/data";
+const FILE_BYTES: usize = 16 << 20;

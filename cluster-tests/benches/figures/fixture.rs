@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::ChildStdin;
 use std::time::{Duration, Instant};
 
-use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User};
+use cluster_tests::lab::{Backend, Lab, LabNode, Program, RunningProgram, User};
 use cluster_tests::programs::BenchProgram;
 use cluster_tests::support::try_to_migrate;
 use protocol::api::client::Client;
@@ -16,7 +16,7 @@ use protocol::control::MoveReport;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-/// Result type of the benchmarks; any error aborts the run.
+/// Result type of the benchmarks; any error aborts its section.
 pub(crate) type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 /// The benchmark cluster, and whether to run in quick mode.
@@ -78,9 +78,13 @@ impl Bench {
 
     /// Migrates a program to `n2`, `n3` or home through the agent's API, and returns the report.
     pub(crate) fn migrate(&self, measured: &MeasuredProgram, to: &str) -> Result<MoveReport> {
-        let socket = PathBuf::from(format!("/proc/{}/root{AGENT_SOCKET}", self.lab.node(1).init_pid()));
-        let request =
-            MoveRequest { pid: measured.running.pid(), to: Target::parse(to), dry_run: false, wait: true };
+        self.migrate_pid(measured.pid(), to)
+    }
+
+    /// Like [`Bench::migrate`], for any process of the home node.
+    pub(crate) fn migrate_pid(&self, pid: u32, to: &str) -> Result<MoveReport> {
+        let socket = host_path(self.lab.node(1), AGENT_SOCKET);
+        let request = MoveRequest { pid, to: Target::parse(to), dry_run: false, wait: true };
         self.runtime.block_on(async {
             let mut client = Client::connect(&socket).await?;
             match client.request(&Request::Move(request), |_, _| {}).await? {
@@ -99,6 +103,11 @@ pub(crate) struct MeasuredProgram {
 }
 
 impl MeasuredProgram {
+    /// Returns the program's PID on its home node.
+    pub(crate) fn pid(&self) -> u32 {
+        self.running.pid()
+    }
+
     /// Sends the program a line of input and parses its reply as numbers.
     pub(crate) fn query(&mut self, line: &str) -> Result<Vec<f64>> {
         let stdin = self.stdin.as_mut().ok_or("the program's stdin is closed")?;
@@ -172,7 +181,7 @@ pub(crate) struct Gaps {
 impl Gaps {
     /// Parses the `gap` lines that a program prints for gaps of at least a millisecond, and returns their maximum and
     /// sum.
-    fn parse(output: &[u8]) -> Gaps {
+    pub(crate) fn parse(output: &[u8]) -> Gaps {
         let output = String::from_utf8_lossy(output);
         let gaps = output.lines().filter_map(|line| line.strip_prefix("gap ")?.parse::<f64>().ok());
         gaps.fold(Gaps::default(), |gaps, us| Gaps {
@@ -201,7 +210,13 @@ fn nth_line(output: &[u8], number: usize) -> Option<String> {
         .map(|line| String::from_utf8_lossy(line).into_owned())
 }
 
-fn path(program: BenchProgram) -> String {
+/// Returns the path under which this process sees a node's file.
+pub(crate) fn host_path(node: &LabNode, path: &str) -> PathBuf {
+    PathBuf::from(format!("/proc/{}/root{path}", node.init_pid()))
+}
+
+/// Returns the path of a benchmark program on the home node.
+pub(crate) fn path(program: BenchProgram) -> String {
     Path::new("/tmp").join(program.name()).to_string_lossy().into_owned()
 }
 

@@ -73,5 +73,4 @@ impl Leg {
 pub(crate) const LEGS: [(&str, &str); 3] = [("home -> B", "n2"), ("B -> C", "n3"), ("C -> home", "home")];
 
 /// The heaps to test: size in MiB, and dirtying rate in MB/s.
-const HEAPS: [(usize, u32); 7] =
-    [(16, 0), (16, 100), (256, 0), (256, 80), (256, 100), (1024, 0), (1024, 100)];
+const HEAPS: [(usize, u32); 4] = [(16, 0), (256, 0), (256, 80), (1024, 0)];

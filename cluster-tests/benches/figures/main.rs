@@ -1,25 +1,32 @@
 //! Benchmarks of homing's overhead on this machine, compared with alternatives measured in the same run.
 //!
 //! As root, `cargo bench -p cluster-tests` measures everything in under 15 minutes, and `-- --quick` a subset in about
-//! a minute. `-- --json` prints the results as one JSON object. Other arguments select sections: `computing`, `calls`,
-//! `freezes`, `families`, `bulk`, `programs`, `failures`, `jobs`, `ports`, `ways` (direct channels), `versions`.
+//! two minutes. `-- --json` prints the results as one JSON object. Other arguments select sections: `computing`, `calls`,
+//! `spawn`, `freezes`, `families`, `bulk`, `criu`, `link`, `delay`, `programs`, `failures`, `jobs`, `ports`, `ways`
+//! (direct channels), `versions`. If a section fails, the others still run, and the exit code is 1.
 //!
-//! The group `workers` needs Docker and a quarter of an hour, so it runs only when it is named. Its sections can be named
-//! alone: `workers-xargs`, `workers-spread`, `workers-make`, `workers-forks`.
+//! Two groups run only when they or their sections are named. `scale` needs 16 GiB of memory: `scale-memory`,
+//! `scale-idle`. `workers` needs Docker and a quarter of an hour: `workers-xargs`, `workers-spread`, `workers-make`,
+//! `workers-forks`.
 #![allow(clippy::cast_precision_loss, reason = "all values are far below 2^52")]
 
 mod bulk;
 mod calls;
 mod computing;
+mod criu;
+mod delay;
 mod failures;
 mod families;
 mod fixture;
 mod freezes;
 mod jobs;
+mod link;
 mod peers;
 mod ports;
 mod programs;
 mod sample;
+mod scale;
+mod spawn;
 mod table;
 mod versions;
 mod ways;
@@ -27,6 +34,7 @@ mod workers;
 
 use std::env;
 use std::fs;
+use std::panic::{self, AssertUnwindSafe};
 use std::process::ExitCode;
 use std::time::Instant;
 
@@ -42,12 +50,15 @@ fn main() -> ExitCode {
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            let causes =
-                std::iter::successors(Some(&*error as &dyn std::error::Error), |error| error.source());
-            eprintln!("{}", causes.map(ToString::to_string).collect::<Vec<_>>().join(": "));
+            eprintln!("{}", describe_error(&*error));
             ExitCode::FAILURE
         }
     }
+}
+
+fn describe_error(error: &dyn std::error::Error) -> String {
+    let causes = std::iter::successors(Some(error), |&error| error.source());
+    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
 fn measure(args: &[String]) -> Result<()> {
@@ -59,18 +70,28 @@ fn measure(args: &[String]) -> Result<()> {
     }
     let started = Instant::now();
     let bench = Bench::new(is_quick)?;
-    let mut report = Report { about: describe_machine(), sections: Vec::new() };
+    let mut report = Report { about: describe_machine(), ..Report::default() };
     if !is_json {
         println!("{}\n\n{}", report.about.join("\n"), table::header());
     }
     for (name, section) in SECTIONS {
-        let is_default = named.is_empty() && !selects("workers", name);
+        let is_default = named.is_empty() && !selects("workers", name) && !selects("scale", name);
         if is_default || named.iter().any(|word| selects(word, name)) {
-            let section = section(&bench)?;
-            if !is_json {
-                print!("{}", section.text());
+            let section_started = Instant::now();
+            let outcome = panic::catch_unwind(AssertUnwindSafe(|| section(&bench)));
+            match outcome.unwrap_or_else(|_| Err("panicked".into())) {
+                Ok(section) => {
+                    if !is_json {
+                        println!("{}  ({name} took {:.0?})", section.text(), section_started.elapsed());
+                    }
+                    report.sections.push(section);
+                }
+                Err(error) => {
+                    let failure = format!("{name}: {}", describe_error(&*error));
+                    eprintln!("\nFAILED {failure}");
+                    report.failures.push(failure);
+                }
             }
-            report.sections.push(section);
         }
     }
     report.about.push(format!(
@@ -83,7 +104,10 @@ fn measure(args: &[String]) -> Result<()> {
     } else {
         println!("\n{}", report.about.last().map_or("", String::as_str));
     }
-    Ok(())
+    match report.failures.len() {
+        0 => Ok(()),
+        count => Err(format!("{count} of the sections failed").into()),
+    }
 }
 
 /// Returns whether a command-line argument names a section or its group, which is the part before the hyphen.
@@ -111,18 +135,24 @@ fn load_averages() -> String {
 
 type Measure = fn(&Bench) -> Result<Section>;
 
-const SECTIONS: [(&str, Measure); 15] = [
+const SECTIONS: [(&str, Measure); 21] = [
     ("computing", computing::section),
     ("calls", calls::section),
+    ("spawn", spawn::section),
     ("freezes", freezes::section),
     ("families", families::section),
     ("bulk", bulk::section),
+    ("criu", criu::section),
+    ("link", link::section),
+    ("delay", delay::section),
     ("programs", programs::section),
     ("failures", failures::section),
     ("jobs", jobs::section),
     ("ports", ports::section),
     ("ways", ways::section),
     ("versions", versions::section),
+    ("scale-memory", scale::memory),
+    ("scale-idle", scale::idle),
     ("workers-xargs", workers::xargs),
     ("workers-spread", workers::spread),
     ("workers-make", workers::make),

@@ -47,6 +47,8 @@ pub(crate) enum Unit {
     MegabytesPerSecond,
     #[serde(rename = "MB")]
     Megabytes,
+    #[serde(rename = "MiB")]
+    Mebibytes,
     #[serde(rename = "%")]
     Percent,
 }
@@ -107,6 +109,8 @@ impl Row {
 pub(crate) struct Report {
     pub(crate) about: Vec<String>,
     pub(crate) sections: Vec<Section>,
+    /// The name and the error of each section that failed.
+    pub(crate) failures: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -142,6 +146,7 @@ impl Unit {
             Unit::Millis => "ms",
             Unit::MegabytesPerSecond => "MB/s",
             Unit::Megabytes => "MB",
+            Unit::Mebibytes => "MiB",
             Unit::Percent => "%",
         }
     }
@@ -166,5 +171,5 @@ fn format_number(value: f64) -> String {
     }
 }
 
-const LABEL_WIDTH: usize = 44;
+const LABEL_WIDTH: usize = 52;
 const BASELINE_WIDTH: usize = 26;

@@ -2,18 +2,17 @@
 //! alternately.
 
 use std::path::Path;
-use std::time::Instant;
 use std::{env, fs};
 
 use cluster_tests::lab::{self, Program};
 use cluster_tests::programs::BenchProgram;
 use tempfile::TempPath;
 
-use crate::calls::{self, KINDS};
-use crate::fixture::{Bench, Result, prefault_memory};
+use crate::calls::{self, EXEC, GETPPID, PIPE, READ, WRITE};
+use crate::fixture::{Bench, MeasuredProgram, Result, prefault_memory};
 use crate::freezes::LEGS;
 use crate::sample::Sample;
-use crate::table::{Row, Section, Unit};
+use crate::table::{Goal, Row, Section, Unit};
 
 pub(crate) fn section(bench: &Bench) -> Result<Section> {
     let Some(program) = env::var_os("HOMING_ANOTHER_VERSION") else {
@@ -27,8 +26,15 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
     fs::copy(Path::new(&program), &shared)?;
     let other = Bench::with_binary(&shared, bench.is_quick)?;
     let mut figures = [Figures::default(), Figures::default()];
-    for measure in [forwarded_calls, statements, moves] {
-        for round in 0..bench.pick(3, 9) {
+    let steps: [(Step, usize); 5] = [
+        (forwarded_calls, bench.pick(1, 5)),
+        (statements, bench.pick(1, 5)),
+        (known_program, bench.pick(3, 9)),
+        (moves, bench.pick(1, 3)),
+        (dirtied_heap, bench.pick(1, 5)),
+    ];
+    for (measure, rounds) in steps {
+        for round in 0..rounds {
             for side in [round % 2, 1 - round % 2] {
                 measure([bench, &other][side], &mut figures[side])?;
             }
@@ -42,23 +48,25 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
     Ok(Section { name: "Compared with another version", rows: rows.collect() })
 }
 
+type Step = fn(&Bench, &mut Figures) -> Result<()>;
+
 #[derive(Default)]
 struct Figures(Vec<Row>);
 
 impl Figures {
-    fn add(&mut self, label: &str, unit: Unit, value: f64) {
-        if self.0.iter().all(|row| row.what != label) {
+    fn add(&mut self, label: &str, unit: Unit, value: f64) -> &mut Row {
+        let index = self.0.iter().position(|row| row.what == label).unwrap_or(self.0.len());
+        if index == self.0.len() {
             self.0.push(Row::new(label, unit, Sample::default()));
         }
-        self.0.iter_mut().filter(|row| row.what == label).for_each(|row| row.values.push(value));
+        self.0[index].values.push(value);
+        &mut self.0[index]
     }
 }
 
 fn forwarded_calls(bench: &Bench, figures: &mut Figures) -> Result<()> {
-    bench.lab.node(1).write_file(calls::FILE, &vec![b'x'; calls::FILE_BYTES])?;
-    let mut program = bench.start(BenchProgram::Calls, &[calls::FILE])?;
-    bench.migrate_via_cli(&program, "n2")?;
-    for kind in KINDS {
+    let mut program = calls::start_away(bench)?;
+    for kind in [GETPPID, READ, WRITE, PIPE, EXEC] {
         figures.add(kind.label, Unit::Micros, calls::time_calls(&mut program, kind, kind.count / 2)?.p50_us);
     }
     Ok(())
@@ -77,22 +85,60 @@ fn statements(bench: &Bench, figures: &mut Figures) -> Result<()> {
     Ok(())
 }
 
+/// Migrates a perl program to a node where another process of the same program has run.
+fn known_program(bench: &Bench, figures: &mut Figures) -> Result<()> {
+    let perl = Program::new("perl").args(&["-e", PERL]);
+    bench.migrate_via_cli(&bench.run(&perl)?, "n2")?;
+    let whole_ms = time_move(bench, &bench.run(&perl)?, "n2")?;
+    figures.add("whole migration of perl, to a node that has had it", Unit::Millis, whole_ms).goal =
+        Some(Goal::AtMost(0.2));
+    Ok(())
+}
+
 fn moves(bench: &Bench, figures: &mut Figures) -> Result<()> {
-    for mebibytes in [16, 256] {
+    for &mebibytes in bench.pick(&[16][..], &[16, 256]) {
         prefault_memory(mebibytes * 3);
         let program = bench.start(BenchProgram::Ticks, &[&mebibytes.to_string(), "0"])?;
         for (leg, to) in LEGS {
-            let mut whole_ms = 0.0;
-            let gaps = program.gaps_while(|| {
-                let started = Instant::now();
-                bench.migrate_via_cli(&program, to).map(|()| whole_ms = started.elapsed().as_secs_f64() * 1e3)
-            })?;
-            figures.add(&format!("freeze, {mebibytes} MiB, {leg}"), Unit::Millis, gaps.longest_ms);
+            let (freeze_ms, whole_ms) = freeze_and_whole(bench, &program, to)?;
+            figures.add(&format!("freeze, {mebibytes} MiB, {leg}"), Unit::Millis, freeze_ms);
             figures.add(&format!("whole migration, {mebibytes} MiB, {leg}"), Unit::Millis, whole_ms);
         }
     }
     Ok(())
 }
+
+fn dirtied_heap(bench: &Bench, figures: &mut Figures) -> Result<()> {
+    let mebibytes: usize = bench.pick(128, 1024);
+    prefault_memory(mebibytes * 2);
+    let program = bench.start(BenchProgram::Ticks, &[&mebibytes.to_string(), "80"])?;
+    let (freeze_ms, whole_ms) = freeze_and_whole(bench, &program, "n2")?;
+    figures.add(&format!("freeze, {mebibytes} MiB, 80 MB/s"), Unit::Millis, freeze_ms).goal =
+        Some(Goal::AtMost(0.5));
+    figures.add(&format!("whole migration, {mebibytes} MiB, 80 MB/s"), Unit::Millis, whole_ms);
+    Ok(())
+}
+
+/// Migrates a program, and returns its longest gap and the time of the whole migration in milliseconds.
+fn freeze_and_whole(bench: &Bench, program: &MeasuredProgram, to: &str) -> Result<(f64, f64)> {
+    let mut whole_ms = 0.0;
+    let gaps = program.gaps_while(|| time_move(bench, program, to).map(|ms| whole_ms = ms))?;
+    Ok((gaps.longest_ms, whole_ms))
+}
+
+/// Returns the milliseconds that `homing move` takes. A shell on the node times it, because entering the node takes as
+/// long as a small migration.
+fn time_move(bench: &Bench, program: &MeasuredProgram, to: &str) -> Result<f64> {
+    let home = bench.lab.node(1);
+    let script = r#"began=${EPOCHREALTIME/./}; "$0" move "$@" >&2 && echo $((${EPOCHREALTIME/./} - began))"#;
+    let (homing, pid) = (home.homing_path()?, program.pid().to_string());
+    let micros: f64 =
+        home.run(&["bash", "-c", script, &homing.to_string_lossy(), &pid, to])?.text().parse()?;
+    Ok(micros / 1e3)
+}
+
+/// A busy loop with about 2 MB of data.
+const PERL: &str = r#"my %kept = map { $_ => $_ } 1 .. 10000; $| = 1; print "ready\n"; my $n; $n++ while 1"#;
 
 /// Python script that runs each input line as a statement and prints its median time in microseconds.
 const TIMER: &str = "import os, sys, threading, time, timeit

@@ -1,20 +1,23 @@
-//! Baseline for latency: TCP round trips between two tokio processes on loopback.
+//! Baseline for latency: requests from `n2` and replies from `n1`, like the calls of a migrated program.
 
-use std::net::SocketAddr;
+use std::io::{Read, Write};
 use std::time::Instant;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
-
-use super::LocalPeer;
+use super::tls::run_pair;
 use crate::calls::Latency;
-use crate::fixture::Result;
+use crate::fixture::{Bench, Result};
+use crate::sample::Sample;
 
-/// Measures `count` round trips between two new processes.
-pub(crate) fn ping_pong(count: u32) -> Result<Latency> {
-    let mut echo = LocalPeer::start(&["echo"])?;
-    let addr = echo.line()?;
-    let output = LocalPeer::start(&["ping", &addr, &count.to_string()])?.line()?;
+/// Measures `count` round trips through TCP with TLS between two new processes.
+pub(crate) fn ping_pong(
+    bench: &Bench,
+    request_bytes: usize,
+    reply_bytes: usize,
+    count: u32,
+) -> Result<Latency> {
+    let (request, reply, count) = (request_bytes.to_string(), reply_bytes.to_string(), count.to_string());
+    let (home, guest) = (bench.lab.node(1), bench.lab.node(2));
+    let output = run_pair(home, &["echo", &request, &reply], guest, &["ping", &request, &reply, &count])?;
     let numbers: Vec<f64> = output.split_whitespace().filter_map(|word| word.parse().ok()).collect();
     let [mean_us, p50_us, p99_us] = numbers[..] else {
         return Err(format!("unexpected output from the ping process: {output}").into());
@@ -22,41 +25,36 @@ pub(crate) fn ping_pong(count: u32) -> Result<Latency> {
     Ok(Latency { mean_us, p50_us, p99_us })
 }
 
-/// Prints its address and echoes the messages of one connection.
-pub(super) fn echo() -> Result<()> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let listener = TcpListener::bind("127.0.0.1:0").await?;
-        println!("{}", listener.local_addr()?);
-        let (mut stream, _) = listener.accept().await?;
-        stream.set_nodelay(true)?;
-        let mut message = [0; MESSAGE_BYTES];
-        while stream.read_exact(&mut message).await.is_ok() {
-            stream.write_all(&message).await?;
-        }
-        Ok(())
-    })
+/// Replies to each request until the connection closes.
+pub(super) fn echo(mut stream: impl Read + Write, request_bytes: usize, reply_bytes: usize) -> Result<()> {
+    let (mut request, reply) = (vec![0; request_bytes], vec![7; reply_bytes]);
+    while stream.read_exact(&mut request).is_ok() {
+        stream.write_all(&reply)?;
+        stream.flush()?;
+    }
+    Ok(())
 }
 
 /// Prints the mean, median and 99th percentile of the round-trip times.
-pub(super) fn ping(addr: SocketAddr, count: u32) -> Result<()> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let mut stream = TcpStream::connect(addr).await?;
-        stream.set_nodelay(true)?;
-        let mut message = [7; MESSAGE_BYTES];
-        let mut times = Vec::with_capacity(count as usize);
-        let started = Instant::now();
-        for _ in 0..count {
-            let before = Instant::now();
-            stream.write_all(&message).await?;
-            stream.read_exact(&mut message).await?;
-            times.push(before.elapsed().as_secs_f64() * 1e6);
-        }
-        let mean = started.elapsed().as_secs_f64() * 1e6 / f64::from(count);
-        times.sort_by(f64::total_cmp);
-        println!("{mean} {} {}", times[times.len() / 2], times[times.len() - 1 - times.len() / 100]);
-        Ok(())
-    })
+pub(super) fn ping(
+    mut stream: impl Read + Write,
+    request_bytes: usize,
+    reply_bytes: usize,
+    count: u32,
+) -> Result<()> {
+    let (request, mut reply) = (vec![7; request_bytes], vec![0; reply_bytes]);
+    let mut round_trip = || -> Result<f64> {
+        let before = Instant::now();
+        stream.write_all(&request)?;
+        stream.flush()?;
+        stream.read_exact(&mut reply)?;
+        Ok(before.elapsed().as_secs_f64() * 1e6)
+    };
+    // Exclude the handshake from the measurement.
+    round_trip()?;
+    let started = Instant::now();
+    let times = (0..count).map(|_| round_trip()).collect::<Result<Sample>>()?;
+    let mean = started.elapsed().as_secs_f64() * 1e6 / f64::from(count);
+    println!("{mean} {} {}", times.median(), times.quantile(0.99));
+    Ok(())
 }
-
-/// Roughly the size of a forwarded call without buffers.
-const MESSAGE_BYTES: usize = 64;

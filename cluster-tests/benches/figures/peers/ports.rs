@@ -12,7 +12,8 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-use super::bulk::{TLS_SERVER_NAME, provider, receive_bulk, send_bulk};
+use super::bulk::{receive_bulk, send_bulk};
+use super::tls::{TLS_SERVER_NAME, provider};
 use crate::fixture::Result;
 
 /// Runs the selected peer. Servers run forever; clients print one measurement.
