@@ -178,7 +178,7 @@ impl HomeWarden {
             self.kill_body(pid);
             return Ok(());
         }
-        match self.capture_and_send(&frozen, reserved_region, ignores_trap) {
+        match self.capture_and_send_program(&frozen, reserved_region, ignores_trap) {
             Ok(sent) => {
                 self.execs.in_flight.push((frozen, sent));
                 Ok(())
@@ -192,7 +192,7 @@ impl HomeWarden {
 
     /// Checks that a newly executed program may leave home, and sends it to the family's guest. `has_injected_code`
     /// says whether a call has been injected into it.
-    fn capture_and_send(
+    fn capture_and_send_program(
         &mut self,
         frozen: &FrozenProcess,
         reserved_region: ReservedRegion,
