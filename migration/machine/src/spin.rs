@@ -60,7 +60,7 @@ impl AdaptiveSpin {
         let event = inbox.recv().await;
         let wait = started.elapsed();
         // An event soon after the end of the spinning probably comes from a thread that was waiting for this core.
-        if spins && wait < SPIN_TIME_MAX + SPIN_MEAN_WAIT_MAX {
+        if spins && wait < SPIN_TIME_MAX * 3 / 2 {
             self.idle_core = Some((false, started + wait + self.back_off()));
         }
         self.record_wait(wait);
@@ -104,10 +104,10 @@ fn runnable_threads(loadavg: &str) -> Option<usize> {
 static CORES: LazyLock<usize> = LazyLock::new(|| available_parallelism().map_or(1, usize::from));
 
 /// Mean wait above which there is no spinning, because the CPU time then matters more than the wake-up latency.
-const SPIN_MEAN_WAIT_MAX: Duration = Duration::from_micros(150);
+const SPIN_MEAN_WAIT_MAX: Duration = Duration::from_micros(350);
 
 /// Maximum spin time for one event: a call and its reply between two machines on a LAN.
-const SPIN_TIME_MAX: Duration = Duration::from_micros(250);
+const SPIN_TIME_MAX: Duration = Duration::from_micros(500);
 
 /// Cap on one sample in the moving average of event wait times, so that a long pause counts only as this much.
 const WAIT_SAMPLE_MAX: Duration = Duration::from_millis(1);
