@@ -6,10 +6,14 @@
 //! at the same addresses) fails with EPERM. The mapping is then registered and all of it counts as dirty, so no page is
 //! assumed to be clean without a scan.
 
+mod history;
+
+pub use history::SharedWriteHistory;
+
 use std::fs::File;
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use machine::sys::pagemap::{
     self, FILE, PAGE_IS_WRITTEN, PRESENT, Query, Region, SWAPPED, ZERO, guard_category, without_guard_pages,
@@ -53,95 +57,6 @@ impl PageChanges {
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.send.iter().map(|run| run.bytes() as u64).sum()
-    }
-}
-
-/// Remembers which pages of a body's file mappings were ever written. Scans clear the kernel's written bits, but such
-/// pages still differ from the file at home.
-#[derive(Debug, Default)]
-struct WriteHistory {
-    /// Pages that a scan has found to be written since they were fetched.
-    written: RangeSet<u64>,
-    /// Ranges that were remapped since the last scan.
-    remapped_ranges: RangeSet<u64>,
-    /// Ranges with file mappings that a call in progress replaces with anonymous memory.
-    file_ranges_being_replaced: RangeSet<u64>,
-    /// Ranges in which anonymous memory has replaced file mappings since memory was last registered with the
-    /// userfaultfd for write tracking.
-    replaced_file_ranges: RangeSet<u64>,
-}
-
-/// A write history shared between the code that maps files for a body and the code that scans its pages.
-#[derive(Clone, Debug, Default)]
-pub struct SharedWriteHistory(Arc<Mutex<WriteHistory>>);
-
-impl SharedWriteHistory {
-    /// Records that `range` now holds a different mapping.
-    pub fn mark_remapped(&self, range: Range<u64>) {
-        if range.is_empty() {
-            return;
-        }
-        let mut written = self.lock();
-        written.written.remove(range.clone());
-        written.remapped_ranges.insert(range);
-    }
-
-    /// Records that anonymous memory is about to be mapped over `range`, which has file mappings.
-    pub fn begin_file_replacement(&self, range: Range<u64>) {
-        if !range.is_empty() {
-            self.lock().file_ranges_being_replaced.insert(range);
-        }
-    }
-
-    /// Records that the `mmap` announced by [`SharedWriteHistory::begin_file_replacement`] has returned, so anonymous
-    /// memory may now have replaced the file mappings in `range`.
-    pub fn end_file_replacement(&self, range: Range<u64>) {
-        if !range.is_empty() {
-            let mut history = self.lock();
-            history.file_ranges_being_replaced.remove(range.clone());
-            history.replaced_file_ranges.insert(range);
-        }
-    }
-
-    /// Installs missing pages from `start` on by calling `copy`, which returns how many bytes it has installed. Earlier
-    /// writes to those pages were discarded and are forgotten. The lock keeps a scan from running in between and
-    /// mistaking a write after the copy for one before it. It also keeps memory from being registered for tracking, so
-    /// `copy` can check what is mapped and rely on the result.
-    ///
-    /// # Errors
-    /// Returns the error of `copy`, which must then have installed nothing.
-    pub fn install_pages(
-        &self,
-        start: u64,
-        copy: impl FnOnce() -> Result<usize, Errno>,
-    ) -> Result<usize, Errno> {
-        let mut written = self.lock();
-        let bytes = copy()?;
-        if bytes > 0 {
-            written.written.remove(start..start + bytes as u64);
-            written.remapped_ranges.insert(start..start + bytes as u64);
-        }
-        Ok(bytes)
-    }
-
-    /// Returns the pages in a file mapping of a body that are present and were never written since they were fetched.
-    pub(crate) fn clean_ranges(&self, pagemap: &File, range: Range<u64>) -> Result<Vec<Range<u64>>, Errno> {
-        // A scan that protects written pages records them under this lock.
-        let written = self.lock();
-        let protected = excluding_category(PAGE_IS_WRITTEN, Query { all_of: PRESENT, ..Query::default() });
-        let regions = pagemap::scan(pagemap, range.start, range.end, protected)?;
-        Ok(regions.iter().flat_map(|region| gaps_in(&written.written, &(region.start..region.end))).collect())
-    }
-
-    /// Returns a copy of the history for a forked child.
-    #[must_use]
-    pub fn clone_for_child(&self) -> SharedWriteHistory {
-        let pages = self.lock().written.clone();
-        SharedWriteHistory(Arc::new(Mutex::new(WriteHistory { written: pages, ..WriteHistory::default() })))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, WriteHistory> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

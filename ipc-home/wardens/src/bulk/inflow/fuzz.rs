@@ -18,7 +18,7 @@ fn valid() -> Vec<(&'static str, Vec<u8>)> {
     let runs = vec![PageRun { start: 0x1000, pages: 1 }, PageRun { start: 0x4000, pages: 1 }];
     let data = vec![7; 2 * pages::PAGE_BYTES];
     let digest = digest::batch(HomePid::new(77), &runs, &data);
-    let (packed, unpacked_bytes) = Compressor::default().compress(data);
+    let (packed, unpacked_bytes) = Compressor::default().compress(data, true);
     let (start, end) = (0x1000, 0x5000);
     let vma = Vma { start, end, protection: 3, backing: Backing::Anonymous, advice: Advice::default() };
     let layout = Layout {
