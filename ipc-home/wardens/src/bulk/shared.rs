@@ -31,6 +31,8 @@ pub(super) struct SharedObject {
     /// The file that holds the object's content, in the byte range `range`.
     file: File,
     range: Range<u64>,
+    /// Whether `range` follows the size of the file, which the program can change until it is frozen.
+    is_whole_file: bool,
     digests: PageDigests,
     /// The single-mapping layout with which this shared memory object was last announced to the receiver.
     layout: Option<Layout>,
@@ -51,7 +53,7 @@ impl SharedMemory {
         if let InspectedAt::Guest { shared, .. } = side {
             for number in shared.object_ids() {
                 if let Some(range) = shared.range_of(number).filter(|_| !self.contains(number)) {
-                    self.add(number, shared.file().try_clone()?, range);
+                    self.add(number, shared.file().try_clone()?, Some(range));
                 }
             }
             return Ok(());
@@ -59,12 +61,8 @@ impl SharedMemory {
         for vma in &layout.vmas {
             let Backing::Shared { memory: number, .. } = vma.backing else { continue };
             if !self.contains(number) {
-                self.add(number, shared::open(host_pid, vma.start..vma.end, number, false)?, 0..0);
+                self.add(number, shared::open(host_pid, vma.start..vma.end, number, false)?, None);
             }
-        }
-        // The program can resize an object at any time until it is frozen.
-        for object in &mut self.0 {
-            object.range.end = object.file.metadata()?.len();
         }
         Ok(())
     }
@@ -73,8 +71,16 @@ impl SharedMemory {
         self.0.iter().any(|object| object.id == number)
     }
 
-    fn add(&mut self, number: u64, file: File, range: Range<u64>) {
-        self.0.push(SharedObject { id: number, file, range, digests: PageDigests::default(), layout: None });
+    fn add(&mut self, number: u64, file: File, range: Option<Range<u64>>) {
+        let (is_whole_file, range) = (range.is_none(), range.unwrap_or(0..0));
+        self.0.push(SharedObject {
+            id: number,
+            file,
+            range,
+            is_whole_file,
+            digests: PageDigests::default(),
+            layout: None,
+        });
     }
 
     /// Returns the object with this wire ID, the number that stands in for a PID in memory messages.
@@ -94,6 +100,9 @@ impl SharedObject {
     /// # Errors
     /// Fails if the object's file cannot be read.
     pub(super) fn scan_changes(&mut self, is_frozen: bool) -> io::Result<(Option<LayoutPlan>, PageChanges)> {
+        if self.is_whole_file {
+            self.range.end = self.file.metadata()?.len();
+        }
         let Range { start: base, end } = self.range;
         let bytes = (end - base).next_multiple_of(PAGE);
         let written = shared::data_ranges(&self.file, self.range.clone())?;
@@ -215,8 +224,14 @@ mod tests {
         let file = tempfile::tempfile_in("/dev/shm").unwrap();
         file.set_len(8 * PAGE).unwrap();
         file.write_all_at(&[1; 2 * PAGE_BYTES], 2 * PAGE).unwrap();
-        let mut memory =
-            SharedObject { id: 7, file, range: 0..8 * PAGE, digests: PageDigests::default(), layout: None };
+        let mut memory = SharedObject {
+            id: 7,
+            file,
+            is_whole_file: false,
+            range: 0..8 * PAGE,
+            digests: PageDigests::default(),
+            layout: None,
+        };
         let (plan, changes) = memory.scan_changes(false).unwrap();
         assert_eq!(plan.as_ref().and_then(LayoutPlan::announced_shared_object), Some((7, 8 * PAGE)));
         assert_eq!(changes.send, [PageRun { start: 2 * PAGE, pages: 2 }]);
