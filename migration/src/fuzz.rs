@@ -123,7 +123,7 @@ fn packed_pages() {
         let steps = (0..=250).flat_map(|step| [step; 16]).collect();
         [("steps", steps), ("even", vec![7; BYTES_MAX])]
             .map(|(name, data)| {
-                let (packed, size) = compression::Compressor::default().compress(data);
+                let (packed, size) = compression::Compressor::default().compress(data, true);
                 (name, [&size.to_le_bytes(), &packed[..]].concat())
             })
             .to_vec()

@@ -5,6 +5,7 @@ mod advice;
 pub mod body;
 pub mod cgroups;
 pub(crate) mod confinement;
+pub mod filler;
 pub(crate) mod huge_pages;
 pub mod init;
 pub(crate) mod mappings;

@@ -30,12 +30,21 @@ pub fn start_write_tracking(
         if !kernel::has_async_write_tracking() {
             return open_uffd_by_device(remote, pid);
         }
-        // A user-mode-only userfaultfd needs no privileges, and still tracks writes by the kernel.
-        let flags = libc::O_CLOEXEC | libc::O_NONBLOCK | uffd::USER_MODE_ONLY;
-        inject_fd_call(remote, pid, libc::SYS_userfaultfd, [flags as u64, 0, 0])
+        // It still tracks writes by the kernel.
+        open_user_mode_uffd(remote, pid)
     })?;
     let enabled = opened.filter(|fd| uffd::enable_features(fd.as_fd(), uffd::UffdUse::TrackWrites).is_ok());
     Ok(enabled.and_then(|fd| UffdEvents::new(fd).ok()))
+}
+
+/// Opens a userfaultfd for a process's memory that handles only faults in user mode, and so needs no privileges. The
+/// process briefly has a descriptor for it.
+///
+/// # Errors
+/// Fails if the process dies.
+pub fn open_user_mode_uffd(remote: &mut Injector<'_>, pid: LocalPid) -> Result<Option<OwnedFd>, TraceError> {
+    let flags = libc::O_CLOEXEC | libc::O_NONBLOCK | uffd::USER_MODE_ONLY;
+    inject_fd_call(remote, pid, libc::SYS_userfaultfd, [flags as u64, 0, 0])
 }
 
 /// Injects a call that returns a descriptor, and moves that descriptor from the program into this process.

@@ -76,7 +76,12 @@ pub struct DirtyTracker {
     sent_pages: RangeSet<u64>,
     /// Pages that were up to date at the receiver at the last scan and are not known to have been written since.
     synced_pages: RangeSet<u64>,
+    /// The mappings that [`DirtyTracker::scan_ahead`] has scanned, for the final scan.
+    scanned_ahead: Vec<(Vma, VmaContent)>,
 }
+
+/// The pages of a mapping whose content the receiver cannot get elsewhere, and the mapping's guard pages.
+type VmaContent = (RangeSet<u64>, Vec<Range<u64>>);
 
 impl DirtyTracker {
     /// Creates a tracker for a new transfer. `excluded_pages` are never sent; they hold homing's injected code.
@@ -99,6 +104,7 @@ impl DirtyTracker {
             receiver_layout: Layout::default(),
             sent_pages: RangeSet::new(),
             synced_pages: RangeSet::new(),
+            scanned_ahead: Vec::new(),
         }
     }
 
@@ -107,9 +113,8 @@ impl DirtyTracker {
     /// # Errors
     /// Returns the errno of the pagemap scan if the process has exited.
     pub fn scan(&mut self, layout: &Layout, phase: ScanPhase) -> Result<PageChanges, Errno> {
-        for range in std::mem::take(&mut self.write_history.lock().remapped_ranges) {
-            self.synced_pages.remove(range);
-        }
+        self.mark_remapped_stale();
+        let mut scanned_ahead = std::mem::take(&mut self.scanned_ahead);
         self.update_layout(layout);
         if phase == ScanPhase::Running {
             self.register_all_vmas(layout);
@@ -122,14 +127,12 @@ impl DirtyTracker {
             if phase == ScanPhase::Running && vma.backing != Backing::Anonymous {
                 continue;
             }
-            let is_tracked = self.mark_written_stale(vma);
-            if !is_tracked {
-                self.synced_pages.remove(vma.start..vma.end);
-                if phase != ScanPhase::Frozen {
-                    continue;
-                }
-            }
-            let (mut content, guards) = self.pages_to_send(vma)?;
+            let ahead = scanned_ahead.iter().position(|(scanned, _)| scanned == vma);
+            let scanned = match ahead.filter(|_| phase == ScanPhase::Frozen) {
+                Some(index) => Some(scanned_ahead.swap_remove(index).1),
+                None => self.scan_vma(vma, phase)?,
+            };
+            let Some((mut content, guards)) = scanned else { continue };
             append_runs(&mut changes.send, content.iter().flat_map(|part| gaps_in(&self.synced_pages, part)));
             if vma.backing != Backing::HomeFile {
                 find_holes(&mut changes.huge_page_holes, vma, &content, &self.sent_pages);
@@ -138,12 +141,32 @@ impl DirtyTracker {
                 // Guard pages lose their content anyway, so they need not be listed as discarded.
                 content.extend(guards.iter().cloned());
                 append_runs(&mut changes.guards, guards);
-                let sent = self.sent_pages.overlapping(vma.start..vma.end);
-                let sent = sent.map(|part| part.start.max(vma.start)..part.end.min(vma.end));
+                let sent = overlaps_with(&self.sent_pages, &(vma.start..vma.end));
                 append_runs(&mut changes.discarded, sent.flat_map(|part| gaps_in(&content, &part)));
             }
         }
         Ok(changes)
+    }
+
+    /// Begins the final scan of a frozen process before its final layout is known, because reading that takes as long as
+    /// the scan. It covers the large anonymous mappings that the receiver already has, and returns their pages to send.
+    /// The final scan reuses the results for mappings that have not changed, so they must not be written in between.
+    pub fn scan_ahead(&mut self) -> Vec<PageRun> {
+        self.mark_remapped_stale();
+        let is_large = |vma: &&Vma| vma.backing == Backing::Anonymous && vma.len() >= SCAN_AHEAD_BYTES_MIN;
+        let large: Vec<Vma> = self.receiver_layout.vmas.iter().filter(is_large).cloned().collect();
+        let (mut send, mut scanned) = (Vec::new(), Vec::new());
+        for vma in large {
+            let Some((content, guards)) = self.scan_tracked_anonymous(&vma, ScanPhase::Frozen) else {
+                continue;
+            };
+            // New pages wait for the layout, which must first keep sparse blocks from becoming huge pages.
+            let sent = content.iter().flat_map(|part| overlaps_with(&self.sent_pages, part));
+            append_runs(&mut send, sent.flat_map(|part| gaps_in(&self.synced_pages, &part)));
+            scanned.push((vma, (content, guards)));
+        }
+        self.scanned_ahead = scanned;
+        send
     }
 
     /// Records that these pages were read after the last scan and sent to the receiver.
@@ -159,6 +182,67 @@ impl DirtyTracker {
         for run in runs {
             self.synced_pages.remove(run.start..run.end());
         }
+    }
+
+    fn mark_remapped_stale(&mut self) {
+        for range in std::mem::take(&mut self.write_history.lock().remapped_ranges) {
+            self.synced_pages.remove(range);
+        }
+    }
+
+    /// Marks the written pages of a mapping as stale, and returns its content. Returns `None` for a mapping of a running
+    /// process whose writes are not tracked.
+    fn scan_vma(&mut self, vma: &Vma, phase: ScanPhase) -> Result<Option<VmaContent>, Errno> {
+        if let Some(content) = self.scan_tracked_anonymous(vma, phase) {
+            return Ok(Some(content));
+        }
+        if !self.mark_written_stale(vma) {
+            self.synced_pages.remove(vma.start..vma.end);
+            if phase == ScanPhase::Running {
+                return Ok(None);
+            }
+        }
+        self.pages_to_send(vma).map(Some)
+    }
+
+    /// Does the work of [`DirtyTracker::scan_vma`] in one pass over the page tables, if the mapping is anonymous and the
+    /// kernel tracks its writes by itself.
+    fn scan_tracked_anonymous(&mut self, vma: &Vma, phase: ScanPhase) -> Option<VmaContent> {
+        let is_supported = vma.backing == Backing::Anonymous && kernel::has_async_write_tracking();
+        let uffd = self.uffd_events.as_deref().filter(|_| is_supported)?.uffd();
+        let populated = Query { return_mask: PAGE_IS_WRITTEN | guard_category(), ..populated_except(ZERO) };
+        let query = match phase {
+            ScanPhase::Running => without_guard_pages(Query { write_protect: Some(uffd), ..populated }),
+            ScanPhase::Frozen if is_uffd_registered(&self.pagemap, uffd, vma.start..vma.end) => populated,
+            ScanPhase::Frozen => return None,
+        };
+        // The lock is held for the same reason as in `mark_written_stale`.
+        let mut history = self.write_history.lock();
+        let Ok(regions) = pagemap::scan(&self.pagemap, vma.start, vma.end, query) else {
+            // The scan may have protected written pages before it failed.
+            self.synced_pages.remove(vma.start..vma.end);
+            return None;
+        };
+        let (mut populated, mut guards) = (Vec::<Range<u64>>::new(), Vec::new());
+        for Region { start, end, categories } in regions {
+            if categories & guard_category() != 0 {
+                guards.push(start..end);
+                continue;
+            }
+            match populated.last_mut() {
+                Some(last) if last.end == start => last.end = end,
+                _ => populated.push(start..end),
+            }
+            if categories & PAGE_IS_WRITTEN != 0 {
+                self.synced_pages.remove(start..end);
+                if self.dirty_criterion == DirtyCriterion::WrittenSinceFetch && phase == ScanPhase::Running {
+                    history.written.insert(start..end);
+                }
+            }
+        }
+        let mut content: RangeSet<u64> = populated.into_iter().collect();
+        self.excluded_pages.iter().for_each(|page| content.remove(*page..page + PAGE));
+        Some((content, guards))
     }
 
     /// Adopts a new layout and marks as stale every range that the receiver will unmap for it. That can include
@@ -177,7 +261,7 @@ impl DirtyTracker {
         let Some(uffd) = self.uffd_events.as_deref().map(UffdEvents::uffd) else { return };
         let mut is_complete = true;
         for vma in layout.vmas.iter().filter(|vma| !vma.is_shared()) {
-            if !is_uffd_registered(&self.pagemap, uffd, vma.start) {
+            if !is_uffd_registered(&self.pagemap, uffd, vma.start..vma.start + PAGE) {
                 self.synced_pages.remove(vma.start..vma.end);
                 is_complete = false;
             }
@@ -234,8 +318,7 @@ impl DirtyTracker {
         true
     }
 
-    /// Returns the pages of a mapping whose content the receiver cannot get elsewhere, and the mapping's guard pages.
-    fn pages_to_send(&mut self, vma: &Vma) -> Result<(RangeSet<u64>, Vec<Range<u64>>), Errno> {
+    fn pages_to_send(&mut self, vma: &Vma) -> Result<VmaContent, Errno> {
         let scan = |query| pagemap::scan(&self.pagemap, vma.start, vma.end, query);
         let in_memory = without_guard_pages(Query { any_of: PRESENT | SWAPPED, ..Query::default() });
         let mut content = RangeSet::new();
@@ -308,15 +391,12 @@ fn excluding_category(category: u64, query: Query<'_>) -> Query<'_> {
     Query { inverted: query.inverted | category, all_of: query.all_of | category, ..query }
 }
 
-/// Returns whether the mapping at `start` is registered with the userfaultfd. The check does not protect any page.
-fn is_uffd_registered(pagemap: &File, uffd: BorrowedFd<'_>, start: u64) -> bool {
+/// Returns whether the mappings in a range are registered with the userfaultfd. The check does not protect any page.
+fn is_uffd_registered(pagemap: &File, uffd: BorrowedFd<'_>, Range { start, end }: Range<u64>) -> bool {
     if !kernel::has_async_write_tracking() {
-        return uffd::write_protect(uffd, start, PAGE, false).is_ok();
+        return uffd::write_protect(uffd, start, end - start, false).is_ok();
     }
-    // The query matches no page. It only tests whether the kernel accepts it.
-    let mask = PRESENT | SWAPPED | FILE | ZERO;
-    let probe = Query { all_of: mask, write_protect: Some(uffd), ..Query::default() };
-    pagemap::scan(pagemap, start, start + PAGE, probe).is_ok()
+    pagemap::is_write_tracked(pagemap, start, end)
 }
 
 /// Registers a range that contains `vmas` for write tracking. The kernel rejects the whole range if one mapping can
@@ -336,6 +416,18 @@ fn register_range(uffd: BorrowedFd<'_>, range: Range<u64>, vmas: &[Vma]) {
 
 /// End of user space on x86_64 with four-level page tables, minus the last page.
 const USER_SPACE_END: u64 = 0x7fff_ffff_f000;
+
+/// Size from which a mapping is worth [scanning ahead](DirtyTracker::scan_ahead).
+const SCAN_AHEAD_BYTES_MIN: u64 = 16 << 20;
+
+/// Returns the parts of `range` that are in `set`.
+fn overlaps_with<'s>(
+    set: &'s RangeSet<u64>,
+    range: &Range<u64>,
+) -> impl Iterator<Item = Range<u64>> + use<'s> {
+    let Range { start, end } = *range;
+    set.overlapping(start..end).map(move |part| part.start.max(start)..part.end.min(end))
+}
 
 /// Returns the parts of `range` that are not in `set`.
 fn gaps_in(set: &RangeSet<u64>, range: &Range<u64>) -> Vec<Range<u64>> {

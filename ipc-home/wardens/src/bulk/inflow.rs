@@ -20,7 +20,7 @@ use transport::endpoint::{Connection, Peer, WardenEndpoint};
 use transport::frame::{FrameReceiver, FrameSender};
 
 use super::error::{PageStreamError, ReceiveError};
-use super::place::{decompress_tail, write_pages};
+use super::place::{decompress_tail, fill_pages, write_pages};
 use super::protected::Tracer;
 use super::transfers::IncomingTransfers;
 use super::{MappingSetupRequest, TransferError, TransferProgress, is_valid_batch};
@@ -99,16 +99,20 @@ impl MemoryReceiver {
         if self.state.borrow().open_entry_count() > OPEN_TRANSFERS_MAX {
             return Err(PageStreamError::TooManyTransfers(OPEN_TRANSFERS_MAX));
         }
+        if matches!(frame, MemoryMessage::Barrier { .. } | MemoryMessage::FinalBarrier { .. }) {
+            self.state.borrow_mut().fillers.clear();
+        }
         match frame {
             MemoryMessage::Layout { .. } | MemoryMessage::PageBatch { .. } if self.has_failed(transfer) => {}
             MemoryMessage::Layout { pid, plan, .. } => {
                 self.update_digest(transfer, |running_digest| running_digest.add_mapping_update(pid, &plan))?;
+                self.state.borrow_mut().fillers.remove(&pid);
                 let (done, reply) = oneshot::channel();
                 let requested = self.mapping_requests.send(MappingSetupRequest { pid, plan, done });
                 requested.map_err(|_| PageStreamError::ShuttingDown)?;
                 let dropped = "the warden dropped the request to set up the mappings";
                 match reply.await.unwrap_or_else(|_| Err(dropped.into())) {
-                    Ok(target) => drop(self.state.borrow_mut().targets.insert(pid, target.map(Arc::new))),
+                    Ok(target) => self.state.borrow_mut().set_target(pid, target),
                     Err(source) => self.fail_transfer(transfer, ReceiveError::SetUpMappings { pid, source }),
                 }
             }
@@ -156,6 +160,13 @@ impl MemoryReceiver {
             target.ok_or_else(|| io::Error::other("pages arrived before the process's memory layout"))?;
         // The pages of a process that has exited are dropped.
         let Some(target) = target else { return Ok(()) };
+        if let Some(filler) = self.state.borrow().fillers.get(&pid)
+            && fill_pages(filler, &target, &runs, &data).is_ok()
+        {
+            return Ok(());
+        }
+        // The ordinary way cannot write missing pages while they are registered.
+        self.state.borrow_mut().fillers.remove(&pid);
         if write_pages(pid, &target, &runs, &data).is_ok() {
             return Ok(());
         }

@@ -27,6 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use machine::pid::HomePid;
+use migration::arrive::filler::MemoryFiller;
 use migration::back::staging::StagedRange;
 use migration::travel::digest;
 use migration::travel::image::Layout;
@@ -70,13 +71,15 @@ pub(super) struct PageSink {
     /// If the pages cannot be written at their own addresses, the ranges of `memory` that hold them instead: temporary
     /// mappings in a deputy, or a part of the shared memory file at a guest.
     pub staging: Option<Vec<StagedRange>>,
+    /// A faster way to write the first round of pages. It is dropped before the mappings change again.
+    pub filler: Option<MemoryFiller>,
 }
 
 impl PageSink {
     /// Returns the sink for a shared memory object of `bytes` at `offset` in a file. It rejects pages beyond the object.
     pub(super) fn for_object(memory: File, bytes: u64, offset: u64) -> PageSink {
         let object = StagedRange { start: 0, end: bytes, staged_at: offset };
-        PageSink { memory, uffd: None, staging: Some(vec![object]) }
+        PageSink { memory, uffd: None, staging: Some(vec![object]), filler: None }
     }
 }
 
@@ -156,6 +159,12 @@ impl PagesThreadHandle {
         sources: Vec<Source>,
     ) -> PendingReply<TransferStats> {
         self.request(move |thread, done| thread.submit(SendJob::PrecopyRounds { transfer, sources, done }))
+    }
+
+    /// Begins the final round of frozen processes, whose memory must not be written from now on. The caller meanwhile
+    /// reads their layouts, which walks every page too.
+    pub(super) fn begin_final_round(&self, transfer: u64) {
+        self.send_command(move |thread| thread.submit(SendJob::SendAhead { transfer }));
     }
 
     /// Sends the final mappings and all remaining pages of frozen processes. Returns the statistics of this last step

@@ -21,6 +21,7 @@ pub(super) type ReplySender<T> = oneshot::Sender<Result<T, TransferError>>;
 /// An operation that sends memory to the current receiver. Jobs run in the order in which they were submitted.
 pub(super) enum SendJob {
     PrecopyRounds { transfer: u64, sources: Vec<Source>, done: ReplySender<TransferStats> },
+    SendAhead { transfer: u64 },
     FinalRound { transfer: u64, sources: Vec<(Source, Layout)>, done: ReplySender<FinalRoundSummary> },
     StopDirtyTracking,
 }
@@ -31,7 +32,7 @@ impl SendJob {
         match self {
             SendJob::PrecopyRounds { done, .. } => drop(done.send(Err(error))),
             SendJob::FinalRound { done, .. } => drop(done.send(Err(error))),
-            SendJob::StopDirtyTracking => {}
+            SendJob::SendAhead { .. } | SendJob::StopDirtyTracking => {}
         }
     }
 }
@@ -68,13 +69,18 @@ impl SendTask {
             // The peer may also send memory back over this connection.
             let mut receive_task = JoinSet::new();
             receive_task.spawn_local(receive_streams(sender.page_stream.connection.clone(), inflow));
+            let mut sent_ahead = Ok(());
             while let Some(job) = inbox.recv().await {
                 match job {
                     SendJob::PrecopyRounds { transfer, sources, done } => {
                         let _ = done.send(sender.send_rounds(transfer, sources).await);
                     }
+                    SendJob::SendAhead { transfer } => sent_ahead = sender.send_ahead(transfer).await,
                     SendJob::FinalRound { transfer, sources, done } => {
-                        let sent = sender.send_final_round(transfer, sources).await;
+                        let sent = match std::mem::replace(&mut sent_ahead, Ok(())) {
+                            Ok(()) => sender.send_final_round(transfer, sources).await,
+                            Err(error) => Err(error),
+                        };
                         let is_sent = sent.is_ok();
                         // The caller need not wait for the acknowledgement, because the receiver does not start the
                         // family until the memory is complete.

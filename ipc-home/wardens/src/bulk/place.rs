@@ -5,6 +5,7 @@ use std::io;
 
 use bytes::Bytes;
 use machine::pid::HomePid;
+use migration::arrive::filler::MemoryFiller;
 use migration::back::staging::StagedRange;
 use migration::back::truncated;
 use migration::travel::compression;
@@ -29,6 +30,30 @@ pub(super) fn write_pages(pid: HomePid, target: &PageSink, runs: &[PageRun], dat
             pages::write(&target.memory, None, &runs, data)
         }
     }
+}
+
+/// Writes pages that the target process does not have yet.
+///
+/// # Errors
+/// Fails if it has one of them, and like [`write_pages`].
+pub(super) fn fill_pages(
+    filler: &MemoryFiller,
+    target: &PageSink,
+    runs: &[PageRun],
+    data: &[u8],
+) -> io::Result<()> {
+    let staged = target
+        .staging
+        .as_ref()
+        .map(|ranges| to_staged_addresses(runs, ranges).ok_or(io::ErrorKind::NotFound));
+    let mut rest = data;
+    for run in staged.transpose()?.as_deref().unwrap_or(runs) {
+        let content = rest.split_off(..run.bytes()).ok_or(io::ErrorKind::InvalidData)?;
+        if !filler.fill(*run, content)? {
+            pages::write(&target.memory, target.uffd.as_ref(), &[*run], content)?;
+        }
+    }
+    if rest.is_empty() { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) }
 }
 
 /// Translates page runs to their addresses in the temporary mappings that hold them. Returns `None` if a page is not

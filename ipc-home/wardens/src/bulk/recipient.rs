@@ -36,6 +36,8 @@ pub(super) struct MemorySender {
     processes: HashMap<HomePid, TrackedProcess>,
     shared_objects: SharedMemory,
     compressor: Compressor,
+    /// Statistics of the pages that were sent after the freeze and before the final round.
+    sent_ahead: TransferStats,
 }
 
 /// Whether pages are sent for the first time, or again because they arrived corrupted.
@@ -61,6 +63,7 @@ impl MemorySender {
             processes: HashMap::new(),
             shared_objects: SharedMemory::default(),
             compressor: Compressor::default(),
+            sent_ahead: TransferStats::default(),
         })
     }
 
@@ -134,6 +137,17 @@ impl MemorySender {
         Ok(sent)
     }
 
+    /// Sends what is known to remain of the pre-copied memory of frozen processes, while their layouts are being read.
+    pub(super) async fn send_ahead(&mut self, transfer: u64) -> Result<(), TransferError> {
+        self.start_transfer(transfer);
+        let scan = |(pid, process): (&HomePid, &mut TrackedProcess)| (*pid, process.tracking.scan_ahead());
+        for (pid, runs) in self.processes.iter_mut().map(scan).collect::<Vec<_>>() {
+            let sent = self.send_pages(pid, &runs, SendAttempt::First).await?;
+            self.sent_ahead += sent;
+        }
+        Ok(())
+    }
+
     /// Sends the remaining memory of frozen processes.
     pub(super) async fn send_final_round(
         &mut self,
@@ -142,7 +156,7 @@ impl MemorySender {
     ) -> Result<FinalRoundSummary, TransferError> {
         self.start_transfer(transfer);
         self.page_stream.is_program_frozen = true;
-        let mut sent = TransferStats::default();
+        let mut sent = std::mem::take(&mut self.sent_ahead);
         for (source, layout) in &sources {
             let opened = self.shared_objects.discover_objects(source.local_pid, &source.site, layout);
             opened.map_err(|error| TransferError::OpenSharedMemory { pid: source.pid, source: error })?;
@@ -179,6 +193,7 @@ impl MemorySender {
         if self.transfer != transfer {
             self.transfer = transfer;
             self.running_digest = digest::Transfer::default();
+            self.sent_ahead = TransferStats::default();
             self.stop_dirty_tracking();
         }
     }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use machine::pid::HomePid;
+use migration::arrive::filler::MemoryFiller;
 use migration::travel::digest;
 use migration::travel::pages::PageRun;
 
@@ -19,6 +20,8 @@ pub(super) struct IncomingTransfers {
     pub(super) lowest_accepted_id: u64,
     /// Destination of each process's pages, or `None` if the process has exited.
     pub(super) targets: HashMap<HomePid, Option<Arc<PageSink>>>,
+    /// The faster way to write each process's pages, until the first round has ended.
+    pub(super) fillers: HashMap<HomePid, MemoryFiller>,
     /// Running digest of each transfer in progress.
     pub(super) digests: HashMap<u64, digest::Transfer>,
     /// The transfers whose pages have all been written.
@@ -52,6 +55,12 @@ impl IncomingTransfers {
         self.partial_layout.1.add(&part)
     }
 
+    /// Records where the pages of a process go from now on. `None` means that it has exited.
+    pub(super) fn set_target(&mut self, pid: HomePid, mut target: Option<PageSink>) {
+        self.fillers.extend(target.as_mut().and_then(|target| Some((pid, target.filler.take()?))));
+        self.targets.insert(pid, target.map(Arc::new));
+    }
+
     /// Returns the digest or the error of a transfer that has ended, or `None` while it is in progress.
     pub(super) fn take_result(&mut self, transfer: u64) -> Option<Result<digest::Transfer, TransferError>> {
         let result = match self.failures.get(&transfer) {
@@ -66,6 +75,7 @@ impl IncomingTransfers {
 
     /// Drops the state of a finished transfer. A failure stays recorded, because more of its frames may arrive.
     pub(super) fn remove_finished(&mut self, transfer: u64) {
+        self.fillers.clear();
         self.digests.remove(&transfer);
         self.completed_ids.remove(&transfer);
         self.corrupted_batches.remove(&transfer);

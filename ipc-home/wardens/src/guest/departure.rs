@@ -102,9 +102,13 @@ impl Departure {
             // Home fetches the shared memory that outlives the family separately.
             return Err(StepError::AllExited);
         }
+        family.transfer_thread.begin_final_round(transfer);
         let mut memory = Vec::new();
         for source in family.memory_sources() {
-            let (layout, _) = layout::read(source.local_pid, &source.site)?;
+            let (layout, obstacles) = layout::read(source.local_pid, &source.site)?;
+            if let Some(obstacle) = obstacles.into_iter().next() {
+                return Err(StepError::UnmovableMapping { pid: source.pid, obstacle });
+            }
             memory.push((source, layout));
         }
         let layouts: Vec<(HomePid, Layout)> =
@@ -209,7 +213,7 @@ impl Family {
         }
         match freezing::next_freeze_step(threads_state, to_home, waited) {
             FreezeStep::Wait => Ok(false),
-            FreezeStep::Done => self.check_mappings_movable().map(|()| true),
+            FreezeStep::Done => Ok(true),
             FreezeStep::TimedOut => Err(StepError::FreezeTimeout),
             FreezeStep::Freeze => {
                 *since = Instant::now();

@@ -9,14 +9,13 @@ use ipc_home::guest::{Guest, ReadOnlyMappings};
 use machine::pid::HomePid;
 use machine::sys::pidfd;
 use migration::arrive::body::Body;
+use migration::arrive::filler::MemoryFiller;
 use migration::arrive::init::FamilyInitProcess;
 use migration::arrive::stub::Stub;
 use migration::leave::capture::{InjectionMethod, capture};
-use migration::leave::sharers;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::Waiter;
-use migration::travel::image::{FamilyImage, Layout, ProcessImage};
-use migration::travel::layout;
+use migration::travel::image::{Backing, FamilyImage, Layout, ProcessImage, Vma};
 use migration::travel::pages::{self, DirtyCriterion};
 use migration::travel::program::ProgramImage;
 use migration::vdso;
@@ -110,7 +109,17 @@ impl Family {
             }
         };
         let stub = self.stubs.entry(pid).or_insert(stub);
-        Ok(PageSink { memory: stub.memory.try_clone()?, uffd: Some(stub.uffd.try_clone()?), staging: None })
+        let is_plain = |vma: &&Vma| vma.backing == Backing::Anonymous && !vma.advice.huge;
+        let anonymous = stub.layout.vmas.iter().filter(is_plain).map(|vma| vma.start..vma.end);
+        let has_rounds = is_new_program && !is_frozen;
+        let filler =
+            has_rounds.then(|| MemoryFiller::new(anonymous, || stub.uffd.try_clone().ok())).flatten();
+        Ok(PageSink {
+            memory: stub.memory.try_clone()?,
+            uffd: Some(stub.uffd.try_clone()?),
+            staging: None,
+            filler,
+        })
     }
 
     /// Builds and starts the body of a process that has called `execve`. Its previous body must have exited.
@@ -156,21 +165,6 @@ impl Family {
             reader_uid: None,
         });
         sources.collect()
-    }
-
-    /// Fails if the frozen family has created a mapping that cannot be migrated.
-    pub(super) fn check_mappings_movable(&self) -> Result<(), StepError> {
-        for (pid, process) in self.body_supervisor.processes() {
-            let read = layout::read(process.outer_pid, &process.layout_context(self.reserved_region));
-            if read.is_err() && sharers::is_exiting(process.outer_pid) {
-                continue;
-            }
-            let (_, obstacles) = read?;
-            if let Some(obstacle) = obstacles.into_iter().next() {
-                return Err(StepError::UnmovableMapping { pid: *pid, obstacle });
-            }
-        }
-        Ok(())
     }
 
     /// Captures the registers and the other state of one frozen process.

@@ -126,13 +126,16 @@ impl Departure {
     ) -> Result<oneshot::Receiver<Result<FinalRoundSummary, TransferError>>, MoveError> {
         family.lease_mapped_files()?;
         let reserved = family.reserved_region.ok_or(MoveError::NoReservedRegion)?.range();
+        for process in &self.processes {
+            linker::enlarge_xsave_area(process.pid)?;
+        }
+        transfers.ensure_thread()?.begin_final_round(transfer);
         let mut memory = Vec::new();
         for DepartingProcess { pid, recovery_area: area, .. } in &self.processes {
             let layout = read_movable_layout(*pid, &InspectedAt::HomeWriteTracked)?;
             if layout.vmas.iter().any(|vma| vma.start < reserved.end && reserved.start < vma.end) {
                 return Err(MoveError::ReservedRegionOccupied);
             }
-            linker::enlarge_xsave_area(*pid)?;
             family.shared_memory().open_mapped_objects(*pid, &layout)?;
             memory.push((memory_source(*pid, area.as_ref(), None), layout));
         }

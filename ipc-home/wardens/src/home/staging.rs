@@ -3,12 +3,16 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::io;
+use std::os::fd::AsFd;
 
 use ipc_home::deputy::Deputy;
 use machine::pid::LocalPid;
+use machine::sys::uffd::{self, UffdUse};
+use migration::arrive::filler::MemoryFiller;
 use migration::arrive::stub::BuildError;
 use migration::back::return_home;
 use migration::back::staging::StagingMap;
+use migration::leave::write_tracking::open_user_mode_uffd;
 use migration::process::remote::Injector;
 use migration::process::tracee::TraceError;
 
@@ -76,6 +80,8 @@ impl StagingMappings {
         let (staging, waiter) = (self.0.entry(pid).or_default(), &family.waiter);
         let deputy = family.deputy.as_mut().ok_or(MoveError::NoDeputies)?;
         let mut memory = Err(io::ErrorKind::NotFound.into());
+        // Another thread could notice the descriptor that the deputy briefly needs for a userfaultfd.
+        let (is_only_thread, mut filler) = (deputy.thread_count() == 1, None);
         deputy.with_any_thread_stopped::<BuildError>(pid, |task| {
             // Once the thread runs again, it may execute a setuid program, whose memory the guest must not write.
             memory = File::options().read(true).write(true).open(format!("/proc/{pid}/mem"));
@@ -85,13 +91,16 @@ impl StagingMappings {
             }
             if !is_frozen {
                 staging.map_missing(&mut remote, layout, empty_pages)?;
+                if *is_new_program && is_only_thread {
+                    filler = fill_with_uffd(&mut remote, pid, staging);
+                }
                 return Ok(remote.into_thread()?);
             }
             let task = remote.into_thread()?;
             return_home::apply_layout(pid, task, (layout, empty_pages), reserved_region, staging, waiter)
         })?;
         let staged = (!is_frozen).then(|| staging.ranges());
-        Ok(PageSink { memory: memory?, uffd: None, staging: staged })
+        Ok(PageSink { memory: memory?, uffd: None, staging: staged, filler })
     }
 
     /// Drops the record of the temporary mappings of a process that has exited or called `execve`.
@@ -119,6 +128,17 @@ impl StagingMappings {
             }
         }
     }
+}
+
+fn fill_with_uffd(remote: &mut Injector<'_>, pid: LocalPid, staging: &StagingMap) -> Option<MemoryFiller> {
+    let ranges = staging
+        .ranges()
+        .into_iter()
+        .map(|range| range.staged_at..range.staged_at + (range.end - range.start));
+    MemoryFiller::new(ranges, || {
+        let fd = open_user_mode_uffd(remote, pid).ok()??;
+        uffd::enable_features(fd.as_fd(), UffdUse::TrackWrites).ok().map(|()| fd)
+    })
 }
 
 /// Returns whether a process of the family has exited. One that is in the middle of `execve` has not.

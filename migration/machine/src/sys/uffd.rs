@@ -18,6 +18,8 @@ pub enum UffdUse {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u64)]
 pub enum RegisterMode {
+    /// Missing-page faults.
+    Missing = MODE_MISSING,
     /// Write tracking.
     WriteProtect = MODE_WP,
     /// Missing-page faults and write tracking.

@@ -10,6 +10,8 @@ use std::sync::OnceLock;
 
 use super::{Errno, check, kernel};
 
+/// The mapping of the page is registered for asynchronous write tracking.
+const PAGE_IS_WPALLOWED: u64 = 1;
 /// The page was written since it was last write-protected; always set for an unpopulated one.
 pub const PAGE_IS_WRITTEN: u64 = 1 << 1;
 /// The page belongs to a file (page cache), so it is not a private copy.
@@ -113,6 +115,14 @@ pub fn scan(pagemap: &File, start: u64, end: u64, query: Query<'_>) -> Result<Ve
 pub fn first_guard_page(pagemap: &File, start: u64, end: u64) -> Option<u64> {
     let query = Query { all_of: PAGE_IS_GUARD, return_mask: PAGE_IS_GUARD, ..Query::default() };
     Some(scan_with_ioctl::<1>(pagemap, start, end, query).ok()?.first()?.start)
+}
+
+/// Returns whether the kernel tracks writes to all mappings in `[start, end)` by itself. It does not walk their pages.
+#[must_use]
+pub fn is_write_tracked(pagemap: &File, start: u64, end: u64) -> bool {
+    // The kernel skips a tracked mapping as a whole, and reports the first page of any other.
+    let untracked = Query { inverted: PAGE_IS_WPALLOWED, all_of: PAGE_IS_WPALLOWED, ..Query::default() };
+    scan_with_ioctl::<1>(pagemap, start, end, untracked).is_ok_and(|regions| regions.is_empty())
 }
 
 fn scan_with_ioctl<const REGIONS: usize>(
