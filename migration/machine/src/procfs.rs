@@ -6,6 +6,7 @@ mod process;
 mod signals;
 mod stat;
 mod status;
+mod stopped;
 #[cfg(test)]
 mod tests;
 
@@ -29,17 +30,29 @@ pub use stat::{
 pub use status::{
     parse_status, peak_rss_kib, real_uid, state_letter, status_bytes, status_value, voluntary_switches,
 };
+pub use stopped::StoppedProcess;
 
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::Path;
+
+/// Reads a whole kernel file. Such files report a size of zero, so [`fs::read`] would start with many tiny reads.
+///
+/// # Errors
+/// Fails if the file cannot be read.
+pub fn read_bytes(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::with_capacity(FIRST_READ_BYTES);
+    // `take` keeps `read_to_end` from querying the file's size and position.
+    File::open(path)?.take(u64::MAX).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
 
 /// Reads a file as text, replacing invalid UTF-8, since names chosen by programs may contain any bytes.
 ///
 /// # Errors
 /// Fails if the file cannot be read.
 pub fn read_text(path: impl AsRef<Path>) -> io::Result<String> {
-    let text = String::from_utf8(fs::read(path)?);
+    let text = String::from_utf8(read_bytes(path)?);
     Ok(text.unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()))
 }
 
@@ -60,6 +73,9 @@ pub fn boot_id() -> String {
 fn malformed() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "unexpected format of a /proc file")
 }
+
+/// Size of the first read of a kernel file. The kernel usually returns at most a page at a time.
+const FIRST_READ_BYTES: usize = 4096;
 
 /// Buffer size for small kernel files, larger than any `stat` line.
 const SMALL_FILE_BYTES_MAX: usize = 2048;

@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 
 use machine::pid::{HomePid, LocalPid};
-use machine::procfs;
+use machine::procfs::{self, StoppedProcess};
 use machine::sys::ptrace::{self, Registers, RseqArea, SigInfo, SignalQueue};
 use machine::sys::signal::in_set;
 
@@ -86,7 +86,7 @@ pub fn capture(
         pid: injection.home_pid(pid)?,
         command: procfs::command(pid).map_err(proc)?,
         layout,
-        mm_fields: read_mm_fields(pid).map_err(proc)?,
+        mm_fields: read_mm_fields(pid, &procfs::stat_numbers(pid).map_err(proc)?).map_err(proc)?,
         ..ProcessImage::default()
     };
     let mut reader = StateReader { pid, cpu_timer_on: false, scratch: 0, memory: &memory, image: &mut image };
@@ -152,7 +152,11 @@ pub fn capture(
 ///
 /// # Errors
 /// Fails if the process dies or `/proc` has unexpected content.
-pub fn capture_new_program(frozen: &FrozenProcess, layout: Layout) -> Result<ProcessImage, CaptureError> {
+pub fn capture_new_program(
+    frozen: &FrozenProcess,
+    state: &StoppedProcess,
+    layout: Layout,
+) -> Result<ProcessImage, CaptureError> {
     let pid = frozen.pid;
     let proc = |error| CaptureError::ReadProcfs(pid, error);
     let task = &frozen.threads.first().ok_or(TraceError::Died(pid))?.task;
@@ -164,12 +168,12 @@ pub fn capture_new_program(frozen: &FrozenProcess, layout: Layout) -> Result<Pro
         alternate_stack: NO_ALTERNATE_STACK,
         ..ThreadImage::default()
     };
-    let ignored = procfs::signals(pid).map_err(proc)?.ignored;
+    let ignored = state.signals.ignored;
     let ignore = SignalAction { handler: libc::SIG_IGN as u64, ..SignalAction::default() };
-    let mm_fields = read_mm_fields(pid).map_err(proc)?;
+    let mm_fields = read_mm_fields(pid, &state.stat_numbers).map_err(proc)?;
     Ok(ProcessImage {
         pid: thread.tid,
-        command: procfs::command(pid).map_err(proc)?,
+        command: state.process.comm.trim_end().to_owned(),
         layout,
         mm_fields: MmFields { brk: mm_fields.start_brk, ..mm_fields },
         actions: (1..=64).filter(|signal| in_set(ignored, *signal)).map(|signal| (signal, ignore)).collect(),
@@ -287,9 +291,8 @@ fn read_pending_signals(tid: LocalPid, queue: SignalQueue) -> Result<Vec<Vec<u8>
     Ok(signals.into_iter().map(|info| info.0.to_vec()).collect())
 }
 
-fn read_mm_fields(pid: LocalPid) -> io::Result<MmFields> {
-    let numbers = procfs::stat_numbers(pid)?;
-    let field = |number: usize| numbers.get(number - 4).copied().unwrap_or(0);
+fn read_mm_fields(pid: LocalPid, stat_numbers: &[u64]) -> io::Result<MmFields> {
+    let field = |number: usize| stat_numbers.get(number - 4).copied().unwrap_or(0);
     Ok(MmFields {
         start_code: field(26),
         end_code: field(27),
@@ -302,7 +305,7 @@ fn read_mm_fields(pid: LocalPid) -> io::Result<MmFields> {
         arg_end: field(49),
         env_start: field(50),
         env_end: field(51),
-        auxv: std::fs::read(format!("/proc/{pid}/auxv"))?,
+        auxv: procfs::read_bytes(format!("/proc/{pid}/auxv"))?,
     })
 }
 

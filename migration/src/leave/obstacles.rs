@@ -56,6 +56,21 @@ pub fn find_while_frozen(pid: impl KernelPid) -> io::Result<Vec<String>> {
     Ok(reasons)
 }
 
+/// Returns the obstacles of a deputy that has called `execve` and not executed any instruction since. `status` is the
+/// text of its `status` file.
+///
+/// The other checks of [`find_while_frozen`] do not apply. `execve` leaves one thread, no POSIX timers, and a new
+/// address space that no process shares, that has no I/O rings, and to which no open `/proc/PID/mem` refers. The
+/// remaining descriptors were already open while the previous program was away.
+///
+/// # Errors
+/// See [`find`].
+pub fn find_after_exec(pid: LocalPid, status: &str) -> io::Result<Vec<String>> {
+    let mut reasons: Vec<String> = thread_obstacles(status).into_iter().map(str::to_owned).collect();
+    reasons.extend(process_obstacles(pid, status)?.into_iter().map(str::to_owned));
+    Ok(reasons)
+}
+
 fn clone_vm_reason(sibling: LocalPid) -> String {
     format!("process {sibling} shares its address space (clone with CLONE_VM)")
 }
@@ -64,28 +79,16 @@ fn clone_vm_reason(sibling: LocalPid) -> String {
 fn self_imposed_obstacles(pid: LocalPid) -> io::Result<Vec<String>> {
     let task = pid.to_string();
     let mut reasons = Vec::new();
+    let status = procfs::read_text(format!("/proc/{pid}/status"))?;
     let threads = procfs::threads(pid)?;
     // Skip threads that have exited.
     let statuses =
         threads.iter().filter_map(|tid| procfs::read_text(format!("/proc/{pid}/task/{tid}/status")).ok());
     let thread_reasons: BTreeSet<&str> = statuses.flat_map(|status| thread_obstacles(&status)).collect();
     reasons.extend(thread_reasons.into_iter().map(str::to_owned));
-    if is_32_bit(pid) {
-        reasons.push("it is a 32-bit program; only 64-bit ones can be moved".to_owned());
-    }
-    if procfs::status_value(&task, "NSpid")?.split_whitespace().count() > 1 {
-        reasons.push("it runs in a container with its own PID namespace; start it outside".to_owned());
-    } else if has_new_pid_namespace_for_children(pid) {
-        reasons.push(
-            "its next child will be the first process of a container (a new PID namespace); start it outside"
-                .to_owned(),
-        );
-    }
+    reasons.extend(process_obstacles(pid, &status)?.into_iter().map(str::to_owned));
     if has_cpu_time_timer(pid) {
         reasons.push("it has a timer that counts its CPU time (timer_create)".to_owned());
-    }
-    if has_cpu_time_limit(pid)? {
-        reasons.push("its CPU time is limited (ulimit -t); start it without the limit".to_owned());
     }
     if procfs::state_letter(&format!("{task}/task/{task}"))? == 'Z' {
         reasons.push("its main thread has ended while other threads still run".to_owned());
@@ -106,6 +109,26 @@ fn self_imposed_obstacles(pid: LocalPid) -> io::Result<Vec<String>> {
              reach the moved process"
                 .to_owned(),
         );
+    }
+    Ok(reasons)
+}
+
+/// Returns the process-wide obstacles that `execve` keeps or creates, given the process's `status` file.
+fn process_obstacles(pid: LocalPid, status: &str) -> io::Result<Vec<&'static str>> {
+    let mut reasons = Vec::new();
+    if is_32_bit(pid) {
+        reasons.push("it is a 32-bit program; only 64-bit ones can be moved");
+    }
+    let pids = procfs::parse_status(status, "NSpid").ok_or(io::ErrorKind::InvalidData)?;
+    if pids.split_whitespace().count() > 1 {
+        reasons.push("it runs in a container with its own PID namespace; start it outside");
+    } else if has_new_pid_namespace_for_children(pid) {
+        reasons.push(
+            "its next child will be the first process of a container (a new PID namespace); start it outside",
+        );
+    }
+    if has_cpu_time_limit(pid)? {
+        reasons.push("its CPU time is limited (ulimit -t); start it without the limit");
     }
     Ok(reasons)
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use handoff::{Incarnation, StateDigest};
 use machine::pid::LocalPid;
+use machine::procfs::StoppedProcess;
 use machine::sys::signal;
 use migration::arrive::stub::wait_for_interrupt_stop;
 use migration::back::signals;
@@ -199,7 +200,8 @@ impl HomeWarden {
         has_injected_code: bool,
     ) -> Result<SentProgram, MoveError> {
         let pid = frozen.pid;
-        self.family.check_frozen_can_leave(frozen)?;
+        let state = StoppedProcess::read(pid).ok_or(MoveError::ProcessExited)?;
+        self.family.check_new_program_can_leave(pid, &state)?;
         let layout = read_movable_layout(pid, &InspectedAt::Home)?;
         let reserved = reserved_region.range();
         if layout.vmas.iter().any(|vma| vma.start < reserved.end && reserved.start < vma.end) {
@@ -208,7 +210,7 @@ impl HomeWarden {
         let has_call_site = Vdso::from_mappings(&layout.special_vmas).syscall_address().is_some();
         let recovery_area =
             (has_injected_code || !has_call_site).then(|| RecoveryArea::find(pid)).transpose()?;
-        let image = capture_new_program(frozen, layout)?;
+        let image = capture_new_program(frozen, &state, layout)?;
         let program = Box::new(ProgramImage::read(pid, image.clone(), recovery_area.as_ref())?);
         let (digest, bytes) = (StateDigest(program.digest()?), program.content.len());
         let guest = self.guests.where_family_runs(&self.handoff_state).ok_or(MoveError::NotAtGuest)?;

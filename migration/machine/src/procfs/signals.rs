@@ -39,9 +39,12 @@ impl SignalSets {
 /// # Errors
 /// Fails if the thread has exited.
 pub fn signals(tid: impl KernelPid) -> io::Result<SignalSets> {
-    let status = read_text(format!("/proc/{tid}/status"))?;
+    parse_signals(&read_text(format!("/proc/{tid}/status"))?)
+}
+
+pub(super) fn parse_signals(status: &str) -> io::Result<SignalSets> {
     let set = |key| {
-        parse_status(&status, key).and_then(|set| u64::from_str_radix(set, 16).ok()).ok_or_else(malformed)
+        parse_status(status, key).and_then(|set| u64::from_str_radix(set, 16).ok()).ok_or_else(malformed)
     };
     Ok(SignalSets {
         thread_pending: set("SigPnd")?,

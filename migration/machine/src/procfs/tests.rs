@@ -104,3 +104,12 @@ fn this_process_reads_itself() {
     assert!(threads(pid).expect("cannot list this process's threads").contains(&pid));
     assert!(stat_field(pid, 22).expect("cannot read this process's start time") > 0);
 }
+
+#[test]
+fn files_around_the_size_of_the_first_read_are_read_completely() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for length in [0, FIRST_READ_BYTES, FIRST_READ_BYTES + 1, 5 * FIRST_READ_BYTES] {
+        fs::write(file.path(), vec![7; length]).unwrap();
+        assert_eq!(read_bytes(file.path()).unwrap(), vec![7; length]);
+    }
+}

@@ -2,7 +2,8 @@
 //! once the program is frozen. Until then it can sandbox itself, or execute a file that grants more privileges than its
 //! user has.
 
-use machine::procfs;
+use machine::pid::LocalPid;
+use machine::procfs::{self, Process, StoppedProcess};
 use migration::leave::freeze::FrozenProcess;
 use migration::leave::obstacles;
 
@@ -19,13 +20,21 @@ impl Family {
     pub(in crate::home) fn check_frozen_can_leave(&self, frozen: &FrozenProcess) -> Result<(), MoveError> {
         self.check_privileges(frozen)?;
         let mut reasons = obstacles::find_while_frozen(frozen.pid)?;
-        // Restrictions are looked up through the first process, which may have exited while the family is away.
-        // Confined families cannot call `execve`, so they need no check then.
-        if self.deputy.is_none()
-            && let Some(policy) = self.context.confinement()?
-        {
+        if let Some(policy) = self.context.confinement()? {
             reasons.extend(policy.obstacles(frozen.pid)?);
         }
+        reasons.into_iter().next().map_or(Ok(()), |reason| Err(MoveError::Obstacle(reason)))
+    }
+
+    /// Like [`Family::check_frozen_can_leave`], for a deputy that has just executed a new program. Confined
+    /// families cannot call `execve`, so there is no profile to check.
+    pub(in crate::home) fn check_new_program_can_leave(
+        &self,
+        pid: LocalPid,
+        state: &StoppedProcess,
+    ) -> Result<(), MoveError> {
+        self.check_thread_privileges(pid, &state.process)?;
+        let reasons = obstacles::find_after_exec(pid, &state.status)?;
         reasons.into_iter().next().map_or(Ok(()), |reason| Err(MoveError::Obstacle(reason)))
     }
 
@@ -35,14 +44,19 @@ impl Family {
         // Credentials are per thread, while the other fields are per process.
         for thread in &frozen.threads {
             let info = procfs::process_from_stat(thread.task.tid(), &stat).ok_or(MoveError::ProcessExited)?;
-            if pid == self.context.pid && info.start_ticks != self.context.first_process.start_ticks {
-                return Err(MoveError::PidReused(pid));
-            }
-            if !self.context.settings.allow_root
-                && let Some(privileges) = extra_privileges(self.program_uid, &info)
-            {
-                return Err(MoveError::ExtraPrivileges(privileges));
-            }
+            self.check_thread_privileges(pid, &info)?;
+        }
+        Ok(())
+    }
+
+    fn check_thread_privileges(&self, pid: LocalPid, info: &Process) -> Result<(), MoveError> {
+        if pid == self.context.pid && info.start_ticks != self.context.first_process.start_ticks {
+            return Err(MoveError::PidReused(pid));
+        }
+        if !self.context.settings.allow_root
+            && let Some(privileges) = extra_privileges(self.program_uid, info)
+        {
+            return Err(MoveError::ExtraPrivileges(privileges));
         }
         Ok(())
     }
