@@ -37,7 +37,10 @@ impl BodyProcess {
     pub(super) fn cpu_time_away(&self) -> CpuUsage {
         // For another process the kernel gives the total exactly, but the user/system split only in ticks.
         let total = clock::cpu_time_ns(self.outer_pid).map_or(0, |ns| ns.unsigned_abs() / 1000);
-        let system = procfs::stat_field(self.outer_pid, STAT_STIME_FIELD).unwrap_or(0) * MICROS_PER_TICK;
+        let system = match total {
+            ..MICROS_PER_TICK => 0,
+            _ => procfs::stat_field(self.outer_pid, STAT_STIME_FIELD).unwrap_or(0) * MICROS_PER_TICK,
+        };
         self.cpu_account.away + CpuUsage { user: total.saturating_sub(system), system }
     }
 
