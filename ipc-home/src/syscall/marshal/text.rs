@@ -1,11 +1,14 @@
 //! Marshals string arguments.
 
+use std::cell::RefCell;
+
 use machine::remote_addr::RemoteAddr;
+use migration::travel::pages::{PAGE, PAGE_BYTES};
 
 use super::SLOT_BYTES;
 use super::gather::{ArgGatherer, GatherError};
 use super::layout::SlotPosition;
-use super::memory::{Memory, read_bytes, read_pointer, read_string};
+use super::memory::{MemFault, Memory, read_bytes, read_pointer, read_string};
 use super::request::{FIXUPS_MAX, PointerSite};
 
 impl<M: Memory> ArgGatherer<'_, M> {
@@ -27,15 +30,15 @@ impl<M: Memory> ArgGatherer<'_, M> {
 
     /// Marshals a null-terminated array of strings.
     pub(super) fn gather_string_array(&mut self, i: usize, addr: RemoteAddr) -> Result<(), GatherError> {
+        let memory = PageCache { memory: self.memory, pages: RefCell::default() };
         let mut strings = Vec::new();
         let mut bytes = 0;
         loop {
-            let pointer = read_pointer(self.memory, addr.wrapping_add(8 * strings.len() as u64))?;
+            let pointer = read_pointer(&memory, addr.wrapping_add(8 * strings.len() as u64))?;
             if pointer.is_null() {
                 break;
             }
-            let mut text =
-                read_string(self.memory, pointer, EXEC_ARG_BYTES_MAX)?.ok_or(GatherError::TooLarge)?;
+            let mut text = read_string(&memory, pointer, EXEC_ARG_BYTES_MAX)?.ok_or(GatherError::TooLarge)?;
             text.push(0);
             bytes += text.len();
             strings.push(text);
@@ -52,6 +55,51 @@ impl<M: Memory> ArgGatherer<'_, M> {
         Ok(())
     }
 }
+
+/// Serves small reads from copies of whole pages, because each read of a body's memory is a system call. Memory is
+/// accessible or missing in whole pages, so the same reads fail as without it.
+struct PageCache<'m, M> {
+    memory: &'m M,
+    /// The content of recently read pages, by start address.
+    pages: RefCell<Vec<(RemoteAddr, Vec<u8>)>>,
+}
+
+impl<M: Memory> Memory for PageCache<'_, M> {
+    fn read(&self, addr: RemoteAddr, buf: &mut [u8]) -> Result<(), MemFault> {
+        let start = RemoteAddr::new(addr.get() - addr.offset_in(PAGE));
+        let offset = usize::try_from(addr.offset_in(PAGE)).map_err(|_| MemFault { addr })?;
+        let wanted = offset..offset + buf.len();
+        if wanted.end > PAGE_BYTES {
+            return self.memory.read(addr, buf);
+        }
+        let mut pages = self.pages.borrow_mut();
+        if let Some((_, page)) = pages.iter().find(|(cached, _)| *cached == start) {
+            buf.copy_from_slice(&page[wanted]);
+            return Ok(());
+        }
+        let Ok(page) = read_bytes(self.memory, start, PAGE_BYTES) else { return self.memory.read(addr, buf) };
+        buf.copy_from_slice(&page[wanted]);
+        pages.truncate(CACHED_PAGES_MAX - 1);
+        pages.insert(0, (start, page));
+        Ok(())
+    }
+
+    fn write(&self, addr: RemoteAddr, data: &[u8]) -> Result<(), MemFault> {
+        self.pages.borrow_mut().clear();
+        self.memory.write(addr, data)
+    }
+
+    fn writable_len(&self, addr: RemoteAddr, len: u64) -> Result<u64, MemFault> {
+        self.memory.writable_len(addr, len)
+    }
+
+    fn is_waiting_for_page(&self) -> bool {
+        self.memory.is_waiting_for_page()
+    }
+}
+
+/// Maximum number of pages in a [`PageCache`].
+const CACHED_PAGES_MAX: usize = 16;
 
 /// Maximum size of a path including its NUL (the kernel's `PATH_MAX`).
 pub(super) const PATH_BYTES_MAX: usize = 4096;

@@ -217,6 +217,19 @@ fn execve_forwards_argv_and_envp() {
 }
 
 #[test]
+fn execve_arguments_may_cross_pages_and_end_with_the_mapping() {
+    let body = Body::new();
+    let (crossing, last) = (body.put(4094, b"abcd\0"), body.put(BODY_BYTES - 3, b"-l\0"));
+    let argv = body.put(3 * 4096 - 12, &words(&[crossing, last, 0]));
+    forward(libc::SYS_execve, [crossing, argv, argv, 0, 0, 0], &body, |args, slot| {
+        assert_eq!(slot.read(slot.u64(args[1]), 5), b"abcd\0");
+        assert_eq!(slot.read(slot.u64(args[1] + 8), 3), b"-l\0");
+        assert_eq!(slot.u64(args[1] + 16), 0);
+        -2
+    });
+}
+
+#[test]
 fn tcgets_copies_back_36_bytes() {
     let body = Body::new();
     let termios = body.put(0, &[]);
