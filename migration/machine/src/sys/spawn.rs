@@ -1,5 +1,6 @@
 //! Spawns stub processes: children with a chosen PID that contain only a `pause` loop, in which bodies are later built.
 
+use std::arch::asm;
 use std::fs::File;
 use std::io::Write;
 use std::mem;
@@ -82,7 +83,8 @@ pub fn stub_with_pid(executable: BorrowedFd<'_>, pid: HomePid) -> Result<OwnedFd
     let mut pidfd: RawFd = -1;
     let set_tid = [pid.get().cast_signed()];
     let args = libc::clone_args {
-        flags: (libc::CLONE_VFORK | libc::CLONE_PIDFD) as u64,
+        // Sharing the memory saves copying the caller's page tables and freeing them again.
+        flags: (libc::CLONE_VM | libc::CLONE_VFORK | libc::CLONE_PIDFD) as u64 | CLONE_CLEAR_SIGHAND,
         pidfd: (&raw mut pidfd) as u64,
         exit_signal: libc::SIGCHLD as u64,
         set_tid: set_tid.as_ptr() as u64,
@@ -90,24 +92,44 @@ pub fn stub_with_pid(executable: BorrowedFd<'_>, pid: HomePid) -> Result<OwnedFd
         // SAFETY: the structure consists of integers, and zero leaves each feature unused.
         ..unsafe { mem::zeroed() }
     };
-    let size = mem::size_of::<libc::clone_args>();
-    // SAFETY: like fork: the child has its own copy of this memory and calls nothing but execveat and _exit.
-    let child = check(unsafe { libc::syscall(libc::SYS_clone3, &raw const args, size) })?;
-    if child == 0 {
-        exec_stub(executable);
+    let empty_list = [std::ptr::null::<libc::c_char>()];
+    let result: i64;
+    // SAFETY: all pointers are to live data, and the caller sleeps until the child has called exec or exited. The child
+    // shares this memory and stack but writes to neither: it never leaves this block and has no signal handlers.
+    unsafe {
+        asm!(
+            "syscall",
+            "test rax, rax",
+            "jnz 2f",
+            "mov eax, {execveat}",
+            "mov rdi, r12",
+            "mov rsi, r13",
+            "syscall",
+            "mov eax, {exit}",
+            "mov edi, 127",
+            "syscall",
+            "2:",
+            execveat = const libc::SYS_execveat,
+            exit = const libc::SYS_exit,
+            inlateout("rax") libc::SYS_clone3 => result,
+            in("rdi") &raw const args,
+            in("rsi") mem::size_of::<libc::clone_args>(),
+            // The arguments of execveat: descriptor, path, argv, envp and flags.
+            in("r12") i64::from(executable.as_raw_fd()),
+            in("r13") c"".as_ptr(),
+            in("rdx") empty_list.as_ptr(),
+            in("r10") empty_list.as_ptr(),
+            in("r8") i64::from(libc::AT_EMPTY_PATH),
+            out("rcx") _,
+            out("r11") _,
+            options(nostack),
+        );
+    }
+    if result < 0 {
+        return Err(Errno(i32::try_from(-result).unwrap_or(libc::EIO)));
     }
     // SAFETY: clone3 has stored a new descriptor in `pidfd`.
     Ok(unsafe { OwnedFd::from_raw_fd(pidfd) })
-}
-
-fn exec_stub(executable: BorrowedFd<'_>) -> ! {
-    let (fd, path) = (executable.as_raw_fd(), c"".as_ptr());
-    let empty_list = [std::ptr::null::<libc::c_char>()];
-    let (argv, envp) = (empty_list.as_ptr(), empty_list.as_ptr());
-    // SAFETY: all pointers are to live NUL-terminated data; on success this image is gone.
-    unsafe { libc::syscall(libc::SYS_execveat, fd, path, argv, envp, libc::AT_EMPTY_PATH) };
-    // SAFETY: terminates only this child, without running destructors on its copy of the parent's memory.
-    unsafe { libc::_exit(127) }
 }
 
 /// Closes every descriptor except `keep`.
@@ -159,3 +181,5 @@ fn stub_elf_bytes() -> Vec<u8> {
 }
 
 const ELF_HEADERS_BYTES: u64 = 64 + 56;
+/// From linux/sched.h. The libc crate's constant is an `int`, which cannot hold it.
+const CLONE_CLEAR_SIGHAND: u64 = 1 << 32;
