@@ -10,6 +10,7 @@
 //! filter for the one stopped thread. The body cannot do that itself.
 
 use std::ops::Range;
+use std::sync::LazyLock;
 
 use libc::{
     SECCOMP_RET_ALLOW, SECCOMP_RET_DATA, SECCOMP_RET_ERRNO, SECCOMP_RET_KILL_PROCESS, SECCOMP_RET_TRACE,
@@ -41,8 +42,16 @@ pub fn seccomp_filter() -> Vec<Instruction> {
 /// Builds the filter for a body that must not make these ranges writable.
 #[must_use]
 pub fn filter_guarding_ranges(read_only: &[Range<u64>]) -> Vec<Instruction> {
+    static RULES_BY_NUMBER: LazyLock<Vec<Instruction>> = LazyLock::new(compile_table);
     let mut code = arch_check().to_vec();
     code.extend(read_only::mprotect_rule(read_only));
+    code.extend_from_slice(&RULES_BY_NUMBER);
+    code
+}
+
+/// Compiles the part of the filter that is the same for every body.
+fn compile_table() -> Vec<Instruction> {
+    let mut code = Vec::new();
     let first = range_search(&equal_value_runs(allowed_by_number), |allowed| {
         if allowed { vec![return_value(SECCOMP_RET_ALLOW)] } else { vec![JUMP_PAST_SEARCH] }
     });

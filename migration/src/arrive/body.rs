@@ -6,6 +6,7 @@ use std::os::fd::{AsFd, OwnedFd};
 
 use machine::pid::{HomePid, LocalPid};
 use machine::procfs;
+use machine::sys::signal::bit;
 use machine::sys::{Errno, seccomp};
 
 use crate::arrive::init::FamilyInitProcess;
@@ -90,7 +91,9 @@ impl Body {
         let Stub { pid, outer_pid, pidfd, memory, uffd, reserved_region, leader, vdso, shared, .. } = stub;
         let remote = Injector::without_seccomp(waiter, leader, (&memory, reserved_region.code_address()))?;
         let mut restorer = ProcessRestorer { remote, memory, reserved_region };
-        restorer.restore_process(image, 0)?;
+        let listed = (1..=64).filter(|signal| image.actions.iter().any(|(number, _)| number == signal));
+        let unchanged = listed.fold(init.default_signals(), |set, signal| set & !bit(signal));
+        restorer.restore_process(image, unchanged)?;
         let listener = restorer.install_seccomp(filter, &pidfd)?;
         init.hold_fds_open(uffd.as_fd(), listener.as_fd()).map_err(BuildError::FdOperation)?;
         // This is only a scheduler hint, which older kernels do not support.

@@ -20,6 +20,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use machine::pid::HomePid;
+use machine::procfs;
 use machine::sys::namespaces::{self, NamespaceError};
 use machine::sys::{Errno, fds, signal, spawn};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -66,6 +67,8 @@ pub struct FamilyInitProcess {
     stub_spawner_socket: OwnedFd,
     init_socket: OwnedFd,
     uid: u32,
+    /// The signals that the spawner ignores, and therefore every new stub process.
+    ignored_signals: u64,
     shared: SharedMemory,
 }
 
@@ -104,7 +107,15 @@ impl FamilyInitProcess {
         })?;
         drop((spawner_end, init_end));
         status::wait_for_success(spawner.as_fd(), spawner_pid, "creating the family's namespaces")?;
-        Ok(FamilyInitProcess { stub_spawner_socket: spawner, init_socket: init, uid: user, shared })
+        let signals =
+            procfs::signals(spawner_pid).map_err(setup_error("reading the helper's signal actions"))?;
+        Ok(FamilyInitProcess {
+            stub_spawner_socket: spawner,
+            init_socket: init,
+            uid: user,
+            ignored_signals: signals.ignored,
+            shared,
+        })
     }
 
     /// Starts a stub process with the given PID and returns its pidfd. The stub still has all privileges of the caller.
@@ -129,6 +140,11 @@ impl FamilyInitProcess {
     pub fn hold_fds_open(&self, uffd: BorrowedFd<'_>, listener: BorrowedFd<'_>) -> Result<(), Errno> {
         fds::send(self.init_socket.as_fd(), &[HOLD_UFFD_COMMAND], Some(uffd))?;
         fds::send(self.init_socket.as_fd(), &[HOLD_LISTENER_COMMAND], Some(listener))
+    }
+
+    /// Returns the set of signals that have the default action in a new stub process.
+    pub(crate) fn default_signals(&self) -> u64 {
+        !self.ignored_signals
     }
 
     /// Returns the family's shared memory.
