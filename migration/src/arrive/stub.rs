@@ -107,13 +107,13 @@ impl Stub {
         let outer_pid = pid_of_pidfd(&pidfd)?;
         let task = Running::seize(outer_pid, BASE_PTRACE_OPTIONS | EXIT_KILL)?;
         task.interrupt()?;
-        let mut task = wait_for_interrupt_stop(waiter, task)?.task;
+        let task = wait_for_interrupt_stop(waiter, task)?.task;
         let memory = open_memory(outer_pid)?;
-        task = bootstrap_reserved_region(waiter, task, &memory, reserved_region)?;
+        let (task, mut batch) = bootstrap_reserved_region(waiter, task, &memory, reserved_region)?;
         let mut remote = Injector::with_trap_code(waiter, task, reserved_region.code_address())?;
         let special = &layout.special_vmas;
-        let vdso = clear_address_space(&mut remote, outer_pid, &memory, reserved_region, special, home)?;
-        let mut batch = SyscallBatch::default();
+        let vdso =
+            clear_address_space(&mut remote, &mut batch, outer_pid, &memory, reserved_region, special, home)?;
         layout.vmas.iter().for_each(|vma| map_vma(&mut batch, vma, init.shared()));
         let flags = (libc::O_CLOEXEC | libc::O_NONBLOCK) as u64;
         let remote_uffd =
@@ -191,8 +191,10 @@ impl Stub {
     ) -> Result<Stub, BuildError> {
         let Stub { outer_pid, reserved_region, .. } = self;
         let mut remote = Injector::with_trap_code(waiter, self.leader, reserved_region.code_address())?;
+        let (memory, mut batch) = (&self.memory, SyscallBatch::default());
         self.vdso =
-            clear_address_space(&mut remote, outer_pid, &self.memory, reserved_region, special, home)?;
+            clear_address_space(&mut remote, &mut batch, outer_pid, memory, reserved_region, special, home)?;
+        batch.run(&mut remote)?;
         self.layout = Layout { special_vmas: special.to_vec(), ..Layout::default() };
         self.leader = remote.into_thread()?;
         Ok(self)
@@ -245,24 +247,25 @@ pub fn wait_for_interrupt_stop(waiter: &Waiter, mut task: Running) -> Result<Fro
     }
 }
 
-/// Maps the reserved region (code page and scratch area), using code placed in the stub's only page.
+/// Calls [`map_reserved_region`] using code placed in the stub's only page.
 fn bootstrap_reserved_region(
     waiter: &Waiter,
     task: Stopped,
     memory: &File,
     reserved_region: ReservedRegion,
-) -> Result<Stopped, BuildError> {
+) -> Result<(Stopped, SyscallBatch), BuildError> {
     let bootstrap_code = spawn::STUB_ADDRESS + spawn::STUB_BYTES / 2;
     memory.write_all_at(&SYSCALL_INT3_CODE, bootstrap_code)?;
     // The stub is blocked in pause(2). Clear the call number, or the kernel would restart the call with the injected
     // registers.
     task.set_registers(&Registers { orig_rax: NO_CALL, ..task.registers()? })?;
     let mut remote = Injector::with_trap_code(waiter, task, bootstrap_code)?;
-    map_reserved_region(&mut remote, memory, reserved_region)?;
-    Ok(remote.into_thread()?)
+    let batch = map_reserved_region(&mut remote, memory, reserved_region)?;
+    Ok((remote.into_thread()?, batch))
 }
 
-/// Maps homing's code page and scratch area in a process and writes the code.
+/// Maps homing's code page and scratch area in a process and writes the code. Returns the start of the batch that must
+/// run next: its first call makes the scratch area writable, before any result is stored there.
 ///
 /// # Errors
 /// Fails if the address range is in use or the process dies.
@@ -270,29 +273,31 @@ pub(crate) fn map_reserved_region(
     remote: &mut Injector<'_>,
     memory: &File,
     reserved_region: ReservedRegion,
-) -> Result<(), BuildError> {
+) -> Result<SyscallBatch, BuildError> {
     let fixed = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE) as u64;
     let code = (libc::PROT_READ | libc::PROT_EXEC) as u64;
     let data = (libc::PROT_READ | libc::PROT_WRITE) as u64;
-    let args = [reserved_region.code_address(), PAGE, code, fixed, u64::MAX, 0];
-    remote.call_checked("mapping the reserved region's code", libc::SYS_mmap, args)?;
-    let args = [reserved_region.scratch_address(), SCRATCH_BYTES, data, fixed, u64::MAX, 0];
-    remote.call_checked("mapping memory for call arguments", libc::SYS_mmap, args)?;
+    let args = [reserved_region.code_address(), PAGE + SCRATCH_BYTES, code, fixed, u64::MAX, 0];
+    remote.call_checked("mapping the reserved region", libc::SYS_mmap, args)?;
     memory.write_all_at(&SYSCALL_INT3_CODE, reserved_region.code_address())?;
-    Ok(())
+    let mut batch = SyscallBatch::default();
+    let args = [reserved_region.scratch_address(), SCRATCH_BYTES, data];
+    batch.push_required("making the memory for call arguments writable", libc::SYS_mprotect, args);
+    Ok(batch)
 }
 
 /// Unmaps everything except the reserved region and the kernel's own mappings, and moves those to where the program
-/// expects them.
+/// expects them. The caller must run the calls that remain in `batch`.
 fn clear_address_space(
     remote: &mut Injector<'_>,
+    batch: &mut SyscallBatch,
     outer_pid: LocalPid,
     memory: &File,
     kept: ReservedRegion,
     special: &[SpecialVma],
     home: Option<&vdso::Image>,
 ) -> Result<Vdso, BuildError> {
-    let (maps, mut batch) = (procfs::maps(outer_pid)?, SyscallBatch::default());
+    let maps = procfs::maps(outer_pid)?;
     for map in maps.iter().filter(|map| !map.is_vdso_related() && !kept.range().contains(&map.start)) {
         let args = [map.start, map.end - map.start];
         batch.push_required("emptying the stub process's memory", libc::SYS_munmap, args);

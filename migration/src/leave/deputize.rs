@@ -50,11 +50,15 @@ pub fn turn_into_deputy(
         image.threads.iter().map(|captured| (captured.tid.to_local_at_home(), captured)).collect();
     let mut shadows = Vec::new();
     let mut uncaught = Vec::new();
+    let mut unused = DeferredUnmaps::for_layout(&image.layout, reserved_region);
+    // Memory may be released only once no thread has an rseq area in it.
+    let releases_at_once = matches!(image.threads.as_slice(), [only] if only.rseq.pointer == 0);
     for (index, thread) in frozen.threads.into_iter().enumerate() {
         let mut task = thread.task;
         let signal = thread.signal.map(|info| info.signo()).filter(|signal| !image.has_handler(*signal));
         uncaught.extend(signal.map(|signal| (task.tid(), signal)));
         task.set_options(BASE_PTRACE_OPTIONS | EXIT_KILL)?;
+        let (memory, mut batch) = (open_memory(pid)?, SyscallBatch::default());
         if index == 0 {
             let mut remote = match area {
                 Some(area) => Injector::with_recovery(waiter, task, area)?,
@@ -63,30 +67,32 @@ pub fn turn_into_deputy(
                     Injector::with_bare_syscall(waiter, task, syscall_at.ok_or(BuildError::NoCallSite)?)?
                 }
             };
-            map_reserved_region(&mut remote, &open_memory(pid)?, reserved_region)?;
+            batch = map_reserved_region(&mut remote, &memory, reserved_region)?;
             task = remote.into_thread()?;
         }
         let tid = task.tid();
         let remote = Injector::with_trap_code(waiter, task, reserved_region.code_address())?;
-        let mut restorer = ProcessRestorer { remote, memory: open_memory(pid)?, reserved_region };
+        let mut restorer = ProcessRestorer { remote, memory, reserved_region };
         let captured = images.get(&tid).ok_or(TraceError::Died(tid))?;
-        let mut batch = SyscallBatch::default();
         restorer.unregister_thread_areas(&mut batch, captured)?;
         add_slot_mapping(&mut batch, reserved_region, u32::try_from(index).unwrap_or(u32::MAX));
         if index == 0 {
             restorer.reset_handlers(&mut batch, image)?;
         }
-        batch.run(&mut restorer.remote)?;
+        if releases_at_once {
+            release_memory(&mut restorer.remote, batch, image, area, &mut unused)?;
+        } else {
+            batch.run(&mut restorer.remote)?;
+        }
         let task = restorer.remote.into_thread()?;
         task.set_signal_mask(captured.signal_mask)?;
         shadows.push(ShadowThread { tid, task });
     }
-    let mut unused = DeferredUnmaps::for_layout(&image.layout, reserved_region);
-    if !shadows.is_empty() {
+    if !releases_at_once && !shadows.is_empty() {
         let ShadowThread { tid, task } = shadows.remove(0);
         let mask = task.signal_mask()?;
         let mut remote = Injector::with_trap_code(waiter, task, reserved_region.code_address())?;
-        release_memory(&mut remote, image, area, &mut unused)?;
+        release_memory(&mut remote, SyscallBatch::default(), image, area, &mut unused)?;
         let task = remote.into_thread()?;
         task.set_signal_mask(mask)?;
         shadows.insert(0, ShadowThread { tid, task });
@@ -118,15 +124,15 @@ fn add_slot_mapping(batch: &mut SyscallBatch, region: ReservedRegion, index: u32
 }
 
 /// Releases private memory and the private copies of file pages. File mappings stay, and so do the pages with the
-/// command line, for `ps`.
+/// command line, for `ps`. The calls that are already in `batch` are executed too.
 fn release_memory(
     remote: &mut Injector<'_>,
+    mut batch: SyscallBatch,
     image: &ProcessImage,
     area: Option<&RecoveryArea>,
     unused: &mut DeferredUnmaps,
 ) -> Result<(), TraceError> {
     let arguments = image.mm_fields.arg_start & !(PAGE - 1);
-    let mut batch = SyscallBatch::default();
     for vma in &image.layout.vmas {
         if vma.is_file_backed() {
             // A locked mapping refuses the advice and keeps its copies, which only costs memory.

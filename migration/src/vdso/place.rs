@@ -18,13 +18,13 @@ use crate::travel::image::SpecialVma;
 /// Moves this kernel's special mappings to home's addresses if both kernels are the same build. Otherwise moves them
 /// into the reserved region and installs a copy of home's vDSO that is patched to jump there. `home_image` is `None` if
 /// home did not send its vDSO; then only the sizes are compared. `local_maps` are the mappings of the process. The
-/// calls that are already in `batch` are executed first.
+/// calls that are already in `batch` are executed first. The caller must run those that remain in it.
 ///
 /// # Errors
 /// Fails if the process dies, or if home runs a different kernel and did not send its vDSO.
 pub(crate) fn place_kernel_mappings(
     remote: &mut Injector<'_>,
-    mut batch: SyscallBatch,
+    batch: &mut SyscallBatch,
     mut local_maps: Vec<MapLine>,
     memory: &File,
     reserved_region: ReservedRegion,
@@ -40,13 +40,11 @@ pub(crate) fn place_kernel_mappings(
     let is_same = home_image.is_none_or(|home_image| home_image.is_same_build(Image::local()));
     if unmatched.is_none() && is_same && local_maps.len() == special.len() {
         let moves = special.iter().filter_map(|vma| local_match(vma).map(|map| (map, vma.start)));
-        move_mappings(&mut batch, moves.collect());
-        batch.run(remote)?;
+        move_mappings(batch, moves.collect());
         return Ok(Vdso::from_mappings(special));
     }
-    let own = move_to_reserved_region(&mut batch, reserved_region, &local_maps);
+    let own = move_to_reserved_region(batch, reserved_region, &local_maps);
     let Some(home_vdso) = special.iter().find(|vma| vma.name == NAME) else {
-        batch.run(remote)?;
         return Ok(Vdso { local_vdso_range: Some(own), ..Vdso::default() });
     };
     let home_image = home_image.filter(|home_image| home_image.bytes().len() as u64 == size(home_vdso));
@@ -58,7 +56,7 @@ pub(crate) fn place_kernel_mappings(
         let args = [vma.start, size(vma), readable as u64, flags as u64, u64::MAX, 0];
         batch.push_required("mapping home's vdso", libc::SYS_mmap, args);
     }
-    batch.run(remote)?;
+    std::mem::take(batch).run(remote)?;
     let bridge = PatchedVdso::new(home_image, Image::local(), own.start);
     memory.write_all_at(&bridge.code, home_vdso.start)?;
     // Without a `[vvar]` mapping the data address is never used.
