@@ -89,7 +89,7 @@ impl Body {
         waiter: &Waiter,
     ) -> Result<Body, BuildError> {
         let Stub { pid, outer_pid, pidfd, memory, uffd, reserved_region, leader, vdso, shared, .. } = stub;
-        let remote = Injector::without_seccomp(waiter, leader, (&memory, reserved_region.code_address()))?;
+        let remote = Injector::in_new_body(waiter, leader, (&memory, reserved_region.code_address()))?;
         let mut restorer = ProcessRestorer { remote, memory, reserved_region };
         let listed = (1..=64).filter(|signal| image.actions.iter().any(|(number, _)| number == signal));
         let unchanged = listed.fold(init.default_signals(), |set, signal| set & !bit(signal));
@@ -112,7 +112,7 @@ impl Body {
                 let outer_tid = local_tids.get(&thread.tid).ok_or(BuildError::MissingThread(thread.tid))?;
                 waiter.wait_for_stop(Running::attached(*outer_tid))?.0
             };
-            let remote = Injector::without_seccomp(waiter, task, (&memory, reserved_region.code_address()))?;
+            let remote = Injector::in_new_body(waiter, task, (&memory, reserved_region.code_address()))?;
             let mut restorer = ProcessRestorer { remote, memory, reserved_region };
             restorer.restore_thread(pid, thread)?;
             if !vdso.is_unpatched() {

@@ -138,6 +138,11 @@ impl ProcessRestorer<'_> {
         // This comes last, because the kernel then writes to an address from the image, which could lie in the batch.
         let rseq = thread.rseq;
         if rseq.pointer != 0 {
+            if self.remote.is_unrestricted() {
+                // From the registration on, an rseq section in the program's memory can redirect the thread.
+                std::mem::take(&mut batch).run(&mut self.remote)?;
+                self.remote.check_further_calls();
+            }
             let args = [rseq.pointer, u64::from(rseq.size), 0, u64::from(rseq.signature)];
             batch.push_required("registering rseq", libc::SYS_rseq, args);
         }

@@ -89,9 +89,10 @@ impl SyscallBatch {
     ) -> Result<(), TraceError> {
         let (tid, mut failure) = (remote.tid(), None);
         for calls in self.0.chunks(SYSCALL_LOOP_CALLS_MAX) {
-            let results = match calls.len() {
-                ..LOOP_CALLS_MIN => calls.iter().map(|call| remote.call(call.nr, call.args)).collect(),
-                _ => run_in_injected_loop(remote, calls),
+            let results = if calls.len() < LOOP_CALLS_MIN || remote.checks_calls() {
+                calls.iter().map(|call| remote.call(call.nr, call.args)).collect()
+            } else {
+                run_in_injected_loop(remote, calls)
             };
             for (call, result) in calls.iter().zip(results?) {
                 on_result(result);

@@ -6,11 +6,15 @@ use std::os::unix::fs::FileExt;
 
 use machine::pid::LocalPid;
 use machine::sys::Errno;
-use machine::sys::ptrace::{BASE_PTRACE_OPTIONS, EXIT_KILL, NO_CALL, Registers, ResumeMode, SUSPEND_SECCOMP};
+use machine::sys::ptrace::{
+    BASE_PTRACE_OPTIONS, EXIT_KILL, NO_CALL, Registers, ResumeMode, SUSPEND_SECCOMP, SyscallEntry,
+};
 use machine::sys::signal::{self, bit};
 use machine::sys::wait::Event;
 
-use crate::process::call_site::{InjectionSite, RecoveryArea, SYSCALL_INT3_BYTES, SYSCALL_INT3_CODE};
+use crate::process::call_site::{
+    InjectionSite, RecoveryArea, SYSCALL_INT3_BYTES, SYSCALL_INT3_CODE, SYSCALL_OPCODE,
+};
 use crate::process::tracee::{Stopped, TraceError, Waiter};
 
 /// A stopped thread into which system calls can be injected.
@@ -26,12 +30,21 @@ pub struct Injector<'w> {
     call_site: InjectionSite,
     /// Address of the recovery code that restores the thread if the tracer dies, if there is any.
     restore_code_at: Option<u64>,
-    /// Whether the thread's seccomp filter is suspended until it is released.
-    is_seccomp_suspended: bool,
+    filter: FilterState,
     registers: Registers,
     saved_signal_mask: u64,
     /// Signals that were intercepted during injection and must be resent; bit n-1 stands for signal n.
     deferred_signals: u64,
+}
+
+/// Whether the thread's seccomp filter is suspended until the thread is released.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FilterState {
+    Unchanged,
+    /// The program has had no way to influence which code the thread executes.
+    Suspended,
+    /// The thread stops before every system call, and is killed unless that is the injected one.
+    SuspendedAndChecked,
 }
 
 impl<'w> Injector<'w> {
@@ -55,13 +68,26 @@ impl<'w> Injector<'w> {
     /// Takes over a thread of a body and suspends the seccomp filter for that thread (`PTRACE_O_SUSPEND_SECCOMP`) until
     /// it is released. The filter therefore needs no exempt address that the body could jump to.
     ///
-    /// The trap code is rewritten, since the body may have replaced it. Every thread that could write there must be
-    /// stopped.
+    /// The trap code is rewritten, since the body may have replaced it. The body can still make the thread execute
+    /// other code: with an rseq section that covers the trap code, or by mapping the code page and the scratch page to
+    /// the same memory. Every system call of the thread is therefore compared with the injected one before it executes.
     ///
     /// # Errors
     /// Fails if the thread dies, the body has unmapped the code page, or the kernel does not let this process suspend
     /// filters.
     pub fn without_seccomp(
+        waiter: &'w Waiter,
+        task: Stopped,
+        (memory, syscall_at): (&File, u64),
+    ) -> Result<Injector<'w>, TraceError> {
+        let mut remote = Injector::in_new_body(waiter, task, (memory, syscall_at))?;
+        remote.check_further_calls();
+        Ok(remote)
+    }
+
+    /// Like [`Injector::without_seccomp`], for a thread of a body that has not run yet. Its calls are not checked until
+    /// [`Injector::check_further_calls`].
+    pub(crate) fn in_new_body(
         waiter: &'w Waiter,
         task: Stopped,
         (memory, syscall_at): (&File, u64),
@@ -72,7 +98,7 @@ impl<'w> Injector<'w> {
             errno: error.into(),
         })?;
         task.set_options(BASE_PTRACE_OPTIONS | EXIT_KILL | SUSPEND_SECCOMP)?;
-        Ok(Injector { is_seccomp_suspended: true, ..Injector::with_trap_code(waiter, task, syscall_at)? })
+        Ok(Injector { filter: FilterState::Suspended, ..Injector::with_trap_code(waiter, task, syscall_at)? })
     }
 
     /// Prepares to inject system calls into a thread through a `syscall` instruction in its own program text.
@@ -107,7 +133,7 @@ impl<'w> Injector<'w> {
             task: Some(task),
             call_site,
             restore_code_at: area.map(RecoveryArea::restore_code_at),
-            is_seccomp_suspended: false,
+            filter: FilterState::Unchanged,
             registers,
             saved_signal_mask: mask,
             deferred_signals: 0,
@@ -119,6 +145,23 @@ impl<'w> Injector<'w> {
     /// a handler.
     pub(crate) fn clear_stack_pointer(&mut self) {
         self.registers.rsp = 0;
+    }
+
+    /// Returns whether the thread could make any system call: its filter is suspended, and its calls are not checked.
+    pub(crate) fn is_unrestricted(&self) -> bool {
+        self.filter == FilterState::Suspended
+    }
+
+    /// Checks every further system call of the thread, if its filter is suspended.
+    pub(crate) fn check_further_calls(&mut self) {
+        if self.is_unrestricted() {
+            self.filter = FilterState::SuspendedAndChecked;
+        }
+    }
+
+    /// Returns whether every system call is checked, which rules out [`Injector::run_code`].
+    pub(super) fn checks_calls(&self) -> bool {
+        self.filter == FilterState::SuspendedAndChecked
     }
 
     /// Returns the thread ID in the tracer's namespace.
@@ -142,6 +185,9 @@ impl<'w> Injector<'w> {
         let entered = Registers { rax, rdi, rsi, rdx, r10, r8, r9, rip, orig_rax: NO_CALL, ..self.registers };
         task.set_registers(&entered)?;
         let task = match self.call_site {
+            _ if self.checks_calls() => {
+                self.run_only(task, SyscallEntry { is_x86_64: true, nr: rax, args: entered.arguments() })?
+            }
             InjectionSite::BareSyscall(_) => {
                 let task = self.resume_until(task, ResumeMode::Syscall, Event::Syscall)?;
                 self.resume_until(task, ResumeMode::Syscall, Event::Syscall)?
@@ -153,6 +199,25 @@ impl<'w> Injector<'w> {
         let result = task.registers()?.rax.cast_signed();
         self.task = Some(task);
         Ok(syscall_result(result))
+    }
+
+    /// Runs the thread to the end of its next system call. Kills it instead if that is not the `wanted` call.
+    fn run_only(&mut self, mut task: Stopped, wanted: SyscallEntry) -> Result<Stopped, TraceError> {
+        let entry = loop {
+            task = self.resume_until(task, ResumeMode::Syscall, Event::Syscall)?;
+            // A thread that was frozen inside a call reports the end of that call first.
+            if let Some(entry) = task.syscall_entry()? {
+                break entry;
+            }
+        };
+        if entry != wanted {
+            let tid = task.tid();
+            // The kernel skips the call of a killed thread. This fails only if the thread has exited.
+            let _ = signal::tkill(tid, libc::SIGKILL);
+            let what = "an injected call that the program has tampered with";
+            return Err(TraceError::Kernel { what, tid, errno: Errno(libc::EPERM) });
+        }
+        self.resume_until(task, ResumeMode::Syscall, Event::Syscall)
     }
 
     /// Returns the address of the `syscall` instruction used for injected calls.
@@ -194,7 +259,7 @@ impl<'w> Injector<'w> {
         if let Some(rip) = self.restore_code_at {
             task.set_registers(&Registers { rip, orig_rax: NO_CALL, ..self.registers })?;
         }
-        self.reenable_seccomp(&task)?;
+        let task = self.reenable_seccomp(task)?;
         task.set_signal_mask(self.saved_signal_mask)?;
         task.set_registers(&self.registers)?;
         self.resend_deferred_signals(&task);
@@ -208,13 +273,22 @@ impl<'w> Injector<'w> {
     /// Fails if the thread was lost during an earlier call.
     pub fn into_thread(mut self) -> Result<Stopped, TraceError> {
         let task = self.task.take().ok_or(TraceError::Died(UNKNOWN_TID))?;
-        self.reenable_seccomp(&task)?;
+        let task = self.reenable_seccomp(task)?;
         self.resend_deferred_signals(&task);
         Ok(task)
     }
 
-    fn reenable_seccomp(&self, task: &Stopped) -> Result<(), TraceError> {
-        if self.is_seccomp_suspended { task.set_options(BASE_PTRACE_OPTIONS | EXIT_KILL) } else { Ok(()) }
+    fn reenable_seccomp(&mut self, task: Stopped) -> Result<Stopped, TraceError> {
+        if self.filter != FilterState::Unchanged {
+            task.set_options(BASE_PTRACE_OPTIONS | EXIT_KILL)?;
+        }
+        if !self.checks_calls() {
+            return Ok(task);
+        }
+        // Run into the trap, because only from a signal stop does the kernel deliver a signal or restart a call.
+        let rip = self.call_site_address() + SYSCALL_OPCODE.len() as u64;
+        task.set_registers(&Registers { rip, orig_rax: NO_CALL, ..self.registers })?;
+        self.resume_until(task, ResumeMode::Cont, Event::Signal(libc::SIGTRAP))
     }
 
     fn resend_deferred_signals(&self, task: &Stopped) {
@@ -232,7 +306,7 @@ impl<'w> Injector<'w> {
             let (stopped, event) = self.waiter.wait_for_stop(task)?;
             // The trap may be left over from an earlier call, if it was still pending when the thread was stopped.
             let is_ours = match self.call_site {
-                InjectionSite::SyscallThenTrap(start) if event == wanted => {
+                InjectionSite::SyscallThenTrap(start) if event == wanted && wanted != Event::Syscall => {
                     stopped.registers()?.rip == start + SYSCALL_INT3_BYTES
                 }
                 _ => true,
@@ -287,4 +361,40 @@ const ALL_SIGNALS: u64 = u64::MAX;
 pub(crate) fn mremap_args(from: u64, size: u64, to: u64) -> [u64; 6] {
     let flags = (libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED) as u64;
     [from, size, size, flags, to, 0]
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt;
+    use std::process::{Command, Stdio};
+
+    use super::*;
+    use crate::arrive::stub::wait_for_interrupt_stop;
+    use crate::process::memory::open_memory;
+    use crate::process::tracee::Running;
+
+    #[test]
+    fn a_checked_thread_is_killed_if_it_makes_another_call() {
+        let waiter = Waiter::new().expect("cannot create the waiter");
+        let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().expect("cat");
+        let pid = LocalPid::new(child.id());
+        let task = Running::seize(pid, BASE_PTRACE_OPTIONS | EXIT_KILL).expect("cannot attach");
+        task.interrupt().expect("cannot interrupt");
+        let task = wait_for_interrupt_stop(&waiter, task).expect("the child did not stop").task;
+        let site = task.registers().expect("cannot read the registers").rip & !0xfff;
+        let memory = open_memory(pid).expect("cannot open the memory");
+        memory.write_all_at(&SYSCALL_INT3_CODE, site).expect("cannot write the code");
+        let checked = |task| Injector {
+            filter: FilterState::SuspendedAndChecked,
+            ..Injector::with_trap_code(&waiter, task, site).expect("cannot take over the thread")
+        };
+        let mut remote = checked(task);
+        assert_eq!(remote.call(libc::SYS_getpid, [0]), Ok(Ok(u64::from(child.id()))));
+        let mut remote = checked(remote.restore().expect("cannot restore the thread"));
+        // `inc eax; syscall`
+        memory.write_all_at(&[0xff, 0xc0, 0x0f, 0x05], site).expect("cannot write the code");
+        let result = remote.call(libc::SYS_getpid, [0]);
+        assert!(matches!(result, Err(TraceError::Kernel { errno: Errno(libc::EPERM), .. })), "{result:?}");
+        assert_eq!(child.wait().expect("cannot reap the child").signal(), Some(libc::SIGKILL));
+    }
 }

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use machine::pid::LocalPid;
 use machine::procfs;
-use machine::sys::ptrace::{self, Registers, ResumeMode, SigInfo, SignalQueue};
+use machine::sys::ptrace::{self, Registers, ResumeMode, SigInfo, SignalQueue, SyscallEntry};
 use machine::sys::wait::{self, Event};
 use machine::sys::{Errno, signal};
 
@@ -116,6 +116,11 @@ impl Stopped {
     /// Fails if the task has died.
     pub fn set_registers(&self, registers: &Registers) -> Result<(), TraceError> {
         ptrace::set_registers(self.0, registers).map_err(trace_error("setting registers", self.0))
+    }
+
+    /// Returns the system call that the task is about to execute, if this is a syscall-enter-stop.
+    pub(crate) fn syscall_entry(&self) -> Result<Option<SyscallEntry>, TraceError> {
+        ptrace::syscall_entry(self.0).map_err(trace_error("reading the system call", self.0))
     }
 
     /// Sets a hardware breakpoint at an address, or clears it with `None`.

@@ -392,6 +392,34 @@ pub fn pending_signals(tid: LocalPid, queue: SignalQueue, count_max: usize) -> R
     Ok(found)
 }
 
+/// A system call that a task is about to execute.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SyscallEntry {
+    /// Whether it is a 64-bit call. The numbers of 32-bit calls have other meanings.
+    pub is_x86_64: bool,
+    /// The call's number.
+    pub nr: u64,
+    /// The call's arguments.
+    pub args: [u64; 6],
+}
+
+/// Returns the call of a task in a syscall-enter-stop, or `None` in any other stop.
+///
+/// # Errors
+/// The errno of ptrace(2).
+pub fn syscall_entry(tid: LocalPid) -> Result<Option<SyscallEntry>, Errno> {
+    // `struct ptrace_syscall_info`. The kernel writes no more than the size that it is given.
+    let mut info = [0u64; 10];
+    ptrace(PTRACE_GET_SYSCALL_INFO, tid, size_of_val(&info) as u64, (&raw mut info) as u64)?;
+    let [op_and_arch, _rip, _rsp, nr, args @ ..] = info;
+    let entry = SyscallEntry { is_x86_64: op_and_arch >> 32 == AUDIT_ARCH_X86_64, nr, args };
+    Ok((op_and_arch & 0xff == PTRACE_SYSCALL_INFO_ENTRY).then_some(entry))
+}
+
+const PTRACE_GET_SYSCALL_INFO: u32 = 0x420e;
+const PTRACE_SYSCALL_INFO_ENTRY: u64 = 1;
+const AUDIT_ARCH_X86_64: u64 = 0xc000_003e;
+
 /// Reads the rseq registration of a stopped task.
 ///
 /// # Errors
