@@ -13,7 +13,7 @@ use std::time::SystemTime;
 use migration::travel::pages::{PAGE, PAGE_BYTES};
 use transport::NodeId;
 
-use super::{ContentKey, PageStore, StoreError};
+use super::{ADDED_FILE_PREFIX, ContentKey, PageStore, StoreError};
 
 /// The parts of the page store that one family uses.
 #[derive(Debug)]
@@ -21,6 +21,8 @@ pub struct FamilyStore {
     store: PageStore,
     user_part: PathBuf,
     public_part: PathBuf,
+    /// The count of the pages that the user has added to the public part.
+    added_count: PathBuf,
 }
 
 impl FamilyStore {
@@ -31,7 +33,8 @@ impl FamilyStore {
         let home = home.to_hex();
         let user_part = store.root.join(format!("{home}-{uid}"));
         let public_part = store.root.join(format!("{home}-all"));
-        FamilyStore { store, user_part, public_part }
+        let added_count = public_part.join(format!("{ADDED_FILE_PREFIX}{uid}"));
+        FamilyStore { store, user_part, public_part, added_count }
     }
 
     /// Returns the longest run of stored pages that contains the page at `offset` and lies within `window`, with the
@@ -69,10 +72,18 @@ impl FamilyStore {
             return Ok(());
         }
         let part = self.part(key);
-        self.store.reserve(part, count + OVERHEAD_PAGES_PER_WRITE)?;
+        let (path, mut marks) = (part.join(key.entry_name()), vec![0; count]);
+        // Programs that start together fetch the same pages, which must be counted only once.
+        if File::open(&path).and_then(|entry| entry.read_exact_at(&mut marks, first)).is_ok()
+            && marks.iter().all(|mark| *mark == PRESENT)
+        {
+            return Ok(());
+        }
+        let added = key.is_public.then_some(self.added_count.as_path());
+        self.store.reserve(part, added, count + OVERHEAD_PAGES_PER_WRITE)?;
         let mut options = File::options();
         options.write(true).create(true).truncate(false).mode(0o600);
-        let entry = options.open(part.join(key.entry_name()))?;
+        let entry = options.open(path)?;
         entry.write_all_at(&data[..count * PAGE_BYTES], marks_bytes(pages) + first * PAGE)?;
         Ok(entry.write_all_at(&vec![PRESENT; count], first)?)
     }

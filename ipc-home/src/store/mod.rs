@@ -6,6 +6,7 @@
 //! usage                  the length of this file is the number of pages that the store holds
 //! HOME-UID/, HOME-all/   the *part* of one user of one home, and that of the home's public files
 //!     usage              the same count for the part
+//!     added-UID          in a public part, the pages that this user has added since the last sweep
 //!     KEY                an *entry*: some pages of one version of a file
 //! ```
 //!
@@ -71,30 +72,38 @@ impl PageStore {
 
     /// Returns how many pages a part may hold: two thirds of what the other parts leave, as in [`machine::shares`].
     fn allowed_pages(&self, part_pages: u64, total_pages: u64) -> u64 {
-        self.limit_pages.saturating_sub(total_pages.saturating_sub(part_pages)) / 3 * 2
+        share(self.limit_pages, part_pages, total_pages)
     }
 
     /// Counts pages that are about to be written to a part. Wardens that do so at the same moment can exceed the part's
-    /// share by one write each.
-    fn reserve(&self, part: &Path, pages: usize) -> Result<(), StoreError> {
-        let held = |dir: &Path| fs::metadata(dir.join(USAGE_FILE)).map_or(0, |usage| usage.len());
-        let part_pages = held(part);
-        if part_pages + pages as u64 > self.allowed_pages(part_pages, held(&self.root)) {
+    /// share by one write each. In a public part, `added` is the user's own count, by which the users share its room.
+    fn reserve(&self, part: &Path, added: Option<&Path>, pages: usize) -> Result<(), StoreError> {
+        let count = |path: &Path| fs::metadata(path).map_or(0, |count| count.len());
+        let (total_usage, part_usage) = (self.root.join(USAGE_FILE), part.join(USAGE_FILE));
+        let part_pages = count(&part_usage);
+        let allowed = self.allowed_pages(part_pages, count(&total_usage));
+        let exceeds_own_share = |own: u64| own + pages as u64 > share(allowed, own, part_pages);
+        if part_pages + pages as u64 > allowed || added.map(count).is_some_and(exceeds_own_share) {
             return Err(StoreError::Full);
         }
         if part_pages == 0 {
             create_private_dir(part)?;
         }
         // Appending is atomic, so no warden's pages go uncounted.
-        for dir in [self.root.as_path(), part] {
-            open_usage(dir)?.write_all(&vec![0; pages])?;
+        for path in [total_usage.as_path(), part_usage.as_path()].into_iter().chain(added) {
+            open_count(path)?.write_all(&vec![0; pages])?;
         }
         Ok(())
     }
 }
 
-fn open_usage(dir: &Path) -> io::Result<File> {
-    File::options().append(true).create(true).open(dir.join(USAGE_FILE))
+/// Returns two thirds of what the others leave of `limit`, when `own` of the `total` pages are not theirs.
+fn share(limit: u64, own: u64, total: u64) -> u64 {
+    limit.saturating_sub(total.saturating_sub(own)) / 3 * 2
+}
+
+fn open_count(path: &Path) -> io::Result<File> {
+    File::options().append(true).create(true).open(path)
 }
 
 fn create_private_dir(path: &Path) -> io::Result<()> {
@@ -108,3 +117,5 @@ fn create_private_dir(path: &Path) -> io::Result<()> {
 const STORE_DIR: &str = "pages";
 
 const USAGE_FILE: &str = "usage";
+
+const ADDED_FILE_PREFIX: &str = "added-";

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use migration::travel::pages::PAGE;
 
-use super::{PageStore, USAGE_FILE, open_usage};
+use super::{ADDED_FILE_PREFIX, PageStore, USAGE_FILE, open_count};
 
 struct Part {
     dir: PathBuf,
@@ -48,14 +48,19 @@ impl PageStore {
         }
         // Pages that were written since the listing are counted by the next sweep.
         parts.iter().try_for_each(Part::save_usage)?;
-        open_usage(&self.root)?.set_len(total)
+        open_count(&self.root.join(USAGE_FILE))?.set_len(total)
     }
 }
 
 impl Part {
+    /// Lists the entries of a part, and resets the counts of what its users have added.
     fn list(dir: PathBuf) -> io::Result<Part> {
         let mut entries = Vec::new();
         for file in fs::read_dir(&dir)?.flatten().filter(|file| file.file_name() != USAGE_FILE) {
+            if file.file_name().to_string_lossy().starts_with(ADDED_FILE_PREFIX) {
+                fs::remove_file(file.path())?;
+                continue;
+            }
             let metadata = file.metadata()?;
             let pages = (metadata.blocks() * STAT_BLOCK_BYTES).div_ceil(PAGE).max(1);
             entries.push(Entry { path: file.path(), used_at: metadata.modified()?, pages });
@@ -75,7 +80,7 @@ impl Part {
     /// Corrects the part's count of pages, or removes the part if it is empty.
     fn save_usage(&self) -> io::Result<()> {
         if !self.entries.is_empty() {
-            return open_usage(&self.dir)?.set_len(self.pages);
+            return open_count(&self.dir.join(USAGE_FILE))?.set_len(self.pages);
         }
         // Either step can fail if a warden is just adding an entry.
         let _ = fs::remove_file(self.dir.join(USAGE_FILE));

@@ -91,6 +91,27 @@ fn without_sweeps_each_user_leaves_a_third() {
 }
 
 #[test]
+fn one_user_cannot_fill_the_public_part() {
+    let (_dir, store) = store(360);
+    let fill_public = |uid: u32, first: u64| {
+        let (family, data) = (family(&store, 1, uid), pages(&[1; 10]));
+        let public = |index: u64| ContentKey { is_public: true, ..key(first + index) };
+        (0..100).find(|index| family.write(&public(*index), 0, &data).is_err()).unwrap()
+    };
+    assert_eq!([fill_public(7, 0), fill_public(8, 100), fill_public(7, 200)], [13, 4, 0]);
+    store.sweep(SystemTime::now()).unwrap();
+    assert!(fill_public(7, 200) > 0);
+}
+
+#[test]
+fn pages_that_are_written_again_are_counted_once() {
+    let (_dir, store) = store(360);
+    let family = family(&store, 1, 7);
+    (0..30).for_each(|_| family.write(&key(0), 0, &pages(&[1; 10])).unwrap());
+    assert_eq!(fill(&family), 20);
+}
+
+#[test]
 fn a_sweep_removes_the_oldest_entries_of_the_largest_part() {
     let (_dir, store) = store(360);
     let (modest, greedy, now) = (family(&store, 1, 7), family(&store, 1, 8), SystemTime::now());
