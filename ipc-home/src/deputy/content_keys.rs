@@ -126,17 +126,22 @@ impl FileTraits {
         self.owner == 0 && self.mode & (libc::S_IWGRP | libc::S_IWOTH) == 0
     }
 
+    /// These file systems set the ctime before a write, a clone or the first store through a mapping, and their leases
+    /// see every writer.
+    fn is_on_local_disk(self) -> bool {
+        matches!(self.file_system, libc::EXT4_SUPER_MAGIC | libc::XFS_SUPER_MAGIC | libc::BTRFS_SUPER_MAGIC)
+    }
+
     /// On tmpfs, a write through a mapping can leave the ctime unchanged. On overlayfs, a lease does not reveal a
     /// writable mapping whose descriptor is closed, so only files that no user can write qualify.
     fn has_reliable_ctime(self) -> bool {
-        self.file_system == libc::EXT4_SUPER_MAGIC
-            || self.file_system == libc::OVERLAYFS_SUPER_MAGIC && self.only_root_writes()
+        self.is_on_local_disk() || self.file_system == libc::OVERLAYFS_SUPER_MAGIC && self.only_root_writes()
     }
 
     /// A user can forge all attributes on an overlay of their own or on removable media, which are mounted `nosuid`.
     /// Such files must not reach other users.
     fn is_public(self) -> bool {
-        self.file_system == libc::EXT4_SUPER_MAGIC
+        self.is_on_local_disk()
             && !self.is_nosuid
             && self.only_root_writes()
             && self.mode & libc::S_IROTH != 0
@@ -167,7 +172,10 @@ mod tests {
         let library =
             FileTraits { file_system: libc::EXT4_SUPER_MAGIC, is_nosuid: false, owner: 0, mode: 0o644 };
         let layer = FileTraits { file_system: libc::OVERLAYFS_SUPER_MAGIC, ..library };
-        assert!(library.has_reliable_ctime() && library.is_public());
+        for file_system in [libc::EXT4_SUPER_MAGIC, libc::XFS_SUPER_MAGIC, libc::BTRFS_SUPER_MAGIC] {
+            let library = FileTraits { file_system, ..library };
+            assert!(library.has_reliable_ctime() && library.is_public());
+        }
         for private in [
             layer,
             FileTraits { is_nosuid: true, ..library },
