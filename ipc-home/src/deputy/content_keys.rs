@@ -17,6 +17,7 @@ use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::lease;
 use migration::pinned::PinnedFile;
+use migration::travel::pages::PAGE;
 use rustix::fs::{StatVfsMountFlags, fstatfs, fstatvfs};
 
 use super::files::file_mappings;
@@ -55,6 +56,24 @@ impl ContentKeys {
             Some(MappedContent { range: map.range, key, offset: map.offset })
         });
         described.collect()
+    }
+
+    /// Returns the content of a mapping of this `part` of a file, which the process has just created at `address`.
+    ///
+    /// The call's descriptor cannot identify the file, because another thread may have replaced it since.
+    pub(super) fn describe_new(
+        &self,
+        pid: LocalPid,
+        address: u64,
+        part: &Range<u64>,
+    ) -> Option<MappedContent> {
+        let range = address..address.checked_add(part.end - part.start)?.checked_next_multiple_of(PAGE)?;
+        let Ok(inode) = PinnedFile::from_mapping(pid, range.clone()) else {
+            // The kernel has merged the mapping with a neighbour.
+            return self.describe(pid, address..address + PAGE).pop();
+        };
+        let key = self.key_of(&inode, &inode.metadata().ok()?, SystemTime::now())?;
+        Some(MappedContent { range, key, offset: part.start })
     }
 
     /// Returns the key of the version of a file that `metadata` describes, if it may be stored.

@@ -223,7 +223,7 @@ impl Deputy {
             MappingKind::Shared(mapping) => (FileClass::Other, mapping.encode()),
             MappingKind::UnusableOnGuest => return calls.reply_come_home(&mut self.effects, seq),
             MappingKind::File if call.nr == MMAP_NR => {
-                (FileClass::Other, self.describe_new_mapping(pid, result))
+                (FileClass::Other, self.describe_new_mapping(pid, &call, result))
             }
             MappingKind::File if result >= IO_PIECE_BYTES_MIN => (file_class(pid, call.first_arg), outputs),
             MappingKind::File => {

@@ -119,10 +119,12 @@ impl Deputy {
             MmapPlan::ComeHome => thread.calls.reply_come_home(&mut self.effects, seq),
             MmapPlan::Refuse => thread.calls.reply_error(&mut self.effects, seq, libc::ENODEV),
             MmapPlan::MapInDeputy => {
-                let [address, length, _, flags, fd, _] = args;
+                let [address, length, _, flags, fd, offset] = args;
                 self.free_if_overlapping(thread, &(address..address.saturating_add(length)))?;
                 let mut call = Call::without_buffers(seq, MMAP_NR, fd);
                 call.creates_shared_mapping = flags & MAP_SHARED != 0;
+                call.private_file_part =
+                    (flags & MAP_SHARED == 0).then(|| offset..offset.saturating_add(length));
                 return self.run_in_shadow(thread, args, call);
             }
         }
@@ -142,13 +144,14 @@ impl Deputy {
     }
 
     /// Returns the tail of the reply to an `mmap` of a file with this result: the mapping's content, if it has a key.
-    pub(super) fn describe_new_mapping(&self, pid: LocalPid, result: i64) -> Vec<u8> {
+    pub(super) fn describe_new_mapping(&self, pid: LocalPid, call: &Call, result: i64) -> Vec<u8> {
         let mut tail = Vec::new();
         if let (Some(keys), Ok(address)) = (self.content_keys(), u64::try_from(result))
-            && let Some(content) = keys.describe(pid, address..address + PAGE).first()
+            && let Some(part) = &call.private_file_part
+            && let Some(content) = keys.describe_new(pid, address, part)
         {
             // After an error the tail is still empty, and the guest fetches the pages.
-            let _ = wire::encode(content, &mut tail);
+            let _ = wire::encode(&content, &mut tail);
         }
         tail
     }

@@ -36,6 +36,8 @@ pub(crate) struct Call {
     pub is_past_deadline: bool,
     /// The call is an `mmap` with `MAP_SHARED`.
     pub creates_shared_mapping: bool,
+    /// The part of the file that an `mmap` with `MAP_PRIVATE` maps, in bytes.
+    pub private_file_part: Option<Range<u64>>,
     /// The call removes a shared mapping.
     pub removes_shared_mapping: bool,
     /// The outcome of a call that the warden has already executed. The shadow thread then runs only to receive signals.
@@ -56,6 +58,7 @@ impl Call {
             deadline: None,
             is_past_deadline: false,
             creates_shared_mapping: false,
+            private_file_part: None,
             removes_shared_mapping: false,
             answer: None,
         }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::os::fd::AsFd;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -92,6 +93,14 @@ impl Bodies {
     pub(super) fn is_forking(&self, tid: HomePid) -> bool {
         let pid = self.pid_of(tid);
         self.threads.values().any(|thread| Some(thread.pid) == pid && thread.pending_clone.is_some())
+    }
+
+    /// Returns whether no other thread or process uses this thread's address space.
+    pub(super) fn is_alone_in_memory(&self, tid: HomePid) -> bool {
+        let (Some(pid), Some(own)) = (self.pid_of(tid), self.process_of(tid)) else { return false };
+        let sharers =
+            self.processes.values().filter(|other| Arc::ptr_eq(&other.uffd_events, &own.uffd_events));
+        self.thread_count(pid) == 1 && !own.shares_parent_memory && sharers.count() == 1
     }
 
     /// Returns whether this thread may bring the family home. A `vfork` child may not, because its parent is blocked

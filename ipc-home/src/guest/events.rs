@@ -10,7 +10,7 @@ use super::calls::restart_unread_call;
 use super::come_home::{come_home_for_trap, hold_until_home, try_come_home};
 use super::handlers::FamilyEvent;
 use super::ignored_sigtrap::correct_old_sigtrap_action;
-use super::mapping::{on_local_mmap_exit, on_mmap, run_local_mmap};
+use super::mapping::{on_mmap, run_local_mmap};
 use super::outbox::Effect;
 use super::read_only::on_mprotect;
 use super::signals::{on_interrupt_stop, on_signal_handler_entry, on_sigreturn};
@@ -44,9 +44,7 @@ impl Guest {
             ThreadState::InMmap(task, args) if event != Event::Syscall => {
                 run_local_mmap(task.stopped(), args)
             }
-            ThreadState::InMmap(task, args) => {
-                on_local_mmap_exit(&mut self.bodies, tid, task.stopped(), args)
-            }
+            ThreadState::InMmap(task, args) => self.on_mapping_call_exit(tid, task.stopped(), args),
             ThreadState::InGetrusage(task) => self.on_getrusage_exit(tid, task.stopped(), event),
             ThreadState::EnteringSigHandler(task, mask) => on_signal_handler_entry(task.stopped(), mask),
             ThreadState::New(task) => on_first_stop(&mut self.bodies, tid, task.stopped()),

@@ -25,7 +25,7 @@ use super::replies::Reply;
 use super::state::{NextState, PendingMmap, StopWait, ThreadLost, ThreadState};
 use super::stored_pages::record_content;
 use super::trap::Trap;
-use super::unmapping::{on_home_mappings_replaced, ranges_mapped_at_home};
+use super::unmapping::{on_home_mappings_replaced, on_local_munmap_exit, ranges_mapped_at_home};
 use crate::protocol::{FromBody, SharedMapping};
 
 impl Guest {
@@ -38,6 +38,27 @@ impl Guest {
         }
         // A child that is being created may have a mapping that its parent has since removed.
         (!self.bodies.has_clone_in_progress()).then_some(mapped)
+    }
+
+    /// Handles the completion of a call that [`run_local_mmap`] has started.
+    pub(super) fn on_mapping_call_exit(&mut self, tid: HomePid, task: Stopped, args: [u64; 6]) -> NextState {
+        let trap = Trap::new(tid, task)?;
+        if trap.registers.orig_rax.cast_signed() == libc::SYS_munmap {
+            return on_local_munmap_exit(&mut self.bodies, trap);
+        }
+        let [addr, length, _, flags, fd, offset] = args;
+        // Restore the argument registers, so that the program does not see the changes.
+        let registers = Registers { r10: flags, r8: fd, r9: offset, ..trap.registers };
+        trap.task.set_registers(&registers)?;
+        let trap = Trap { registers, ..trap };
+        if is_private_memory(flags) || !replaces_mappings(flags) {
+            return on_local_mmap_exit(&mut self.bodies, trap, args);
+        }
+        // Home has mapped the file already, so the length is valid.
+        let length = length.next_multiple_of(PAGE);
+        let map = PendingMmap { addr, length, is_reserved: trap.registers.rax == addr };
+        let (trap, is_registered) = set_up_file_mapping(&mut self.bodies, trap, map)?;
+        return_from_mmap(trap, map, is_registered)
     }
 }
 
@@ -58,7 +79,7 @@ pub(super) fn on_mmap(bodies: &mut Bodies, trap: Trap) -> NextState {
         }
         return run_local_mmap(trap.task, args);
     }
-    if flags & MAP_FIXED != 0 && flags & MAP_FIXED_NOREPLACE != MAP_FIXED_NOREPLACE {
+    if replaces_mappings(flags) {
         // The existing mapping must survive if home refuses, so map at home first.
         return map_at_home(bodies, trap, PendingMmap { addr, length, is_reserved: false }, args);
     }
@@ -68,26 +89,20 @@ pub(super) fn on_mmap(bodies: &mut Bodies, trap: Trap) -> NextState {
     run_local_mmap(trap.task, args)
 }
 
-/// Resumes a thread until its `mmap` returns from the guest's kernel. `args` are the program's original arguments.
+/// Resumes a thread until its `mmap` or `munmap` returns from the guest's kernel. `args` are the program's original
+/// arguments.
 pub(super) fn run_local_mmap(task: Stopped, args: [u64; 6]) -> NextState {
     Ok(ThreadState::InMmap(task.resume(ResumeMode::Syscall, 0)?, args))
 }
 
 /// Handles the completion of the local `mmap`, which has chosen an address or failed.
-pub(super) fn on_local_mmap_exit(
-    bodies: &mut Bodies,
-    tid: HomePid,
-    task: Stopped,
-    args: [u64; 6],
-) -> NextState {
-    let trap = Trap::new(tid, task)?;
+fn on_local_mmap_exit(bodies: &mut Bodies, trap: Trap, args: [u64; 6]) -> NextState {
+    let tid = trap.tid;
     let [addr, length, _, flags, fd, offset] = args;
     if let Some(process) = bodies.process_of(tid).filter(|_| is_private_memory(flags)) {
         // The range is valid, because it had parts at home.
         process.write_history.end_file_replacement(addr..addr + length.next_multiple_of(PAGE));
     }
-    // Restore the argument registers, so that the program does not see the changes.
-    trap.task.set_registers(&Registers { r10: flags, r8: fd, r9: offset, ..trap.registers })?;
     let addr = trap.registers.rax;
     match addr.cast_signed() {
         ..0 if flags & MAP_ANONYMOUS != 0 => trap.resume(),
@@ -140,13 +155,30 @@ pub(super) fn on_map_reply(bodies: &mut Bodies, trap: Trap, map: PendingMmap, re
     if is_refused && !map.is_reserved {
         return trap.skip_call(reply.result);
     }
-    let PendingMmap { addr, length, is_reserved } = map;
     if is_refused {
         let (trap, _) = inject(bodies, trap, |_, remote| unmap_placeholder(remote, map))?;
         return trap.skip_call(reply.result);
     }
+    // The thread's own call is cheaper than an injected one. But the memory reads as zeros until its end is handled,
+    // which another thread could see or copy with a fork.
+    if !map.is_reserved && !is_shared && bodies.is_alone_in_memory(trap.tid) {
+        let flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED;
+        trap.task.set_registers(&Registers { r10: flags, r8: u64::MAX, r9: 0, ..trap.registers })?;
+        return run_local_mmap(trap.task, trap.registers.arguments());
+    }
+    let (trap, is_registered) = set_up_file_mapping(bodies, trap, map)?;
+    return_from_mmap(trap, map, is_registered)
+}
+
+/// Prepares the body's memory for the pages of a file that home has mapped. Also returns whether that has succeeded.
+fn set_up_file_mapping(
+    bodies: &mut Bodies,
+    trap: Trap,
+    map: PendingMmap,
+) -> Result<(Trap, bool), ThreadLost> {
+    let PendingMmap { addr, length, is_reserved } = map;
     let (tid, protection, range) = (trap.tid, trap.registers.rdx, addr..addr + length);
-    let is_read_only = is_shared && protection & PROT_WRITE == 0;
+    let is_read_only = trap.registers.r10 & MAP_SHARED != 0 && protection & PROT_WRITE == 0;
     let (mut trap, is_registered) = if is_reserved && !is_read_only {
         bodies.process_of_mut(tid).ok_or(ThreadLost)?.home_mappings.read_only.remove_range(range.clone());
         (trap, register_with_uffd(bodies, tid, addr, length))
@@ -168,10 +200,14 @@ pub(super) fn on_map_reply(bodies: &mut Bodies, trap: Trap, map: PendingMmap, re
             remote.call_checked("discarding the pages of a new file mapping", libc::SYS_madvise, args)
         })?;
     }
+    Ok((trap, is_registered))
+}
+
+fn return_from_mmap(trap: Trap, map: PendingMmap, is_registered: bool) -> NextState {
     if !is_registered {
         return trap.skip_call(-i64::from(libc::ENOMEM));
     }
-    if is_reserved { trap.resume() } else { trap.skip_call(reply.result) }
+    if map.is_reserved { trap.resume() } else { trap.skip_call(map.addr.cast_signed()) }
 }
 
 /// Lets `calls` inject system calls into a trapped thread, and restores the thread's registers afterwards.
@@ -241,6 +277,10 @@ fn register_with_uffd(bodies: &mut Bodies, tid: HomePid, addr: u64, length: u64)
     }
     process.write_history.mark_remapped(addr..addr + length);
     registered.is_ok()
+}
+
+fn replaces_mappings(flags: u64) -> bool {
+    flags & (MAP_FIXED | MAP_FIXED_NOREPLACE) == MAP_FIXED
 }
 
 fn is_private_memory(flags: u64) -> bool {

@@ -26,7 +26,7 @@ pub(super) enum ThreadState {
     Waiting(Running, PendingCall),
     /// In a ptrace stop, waiting for home.
     Trapped(Stopped, StopWait),
-    /// Running a local `mmap` that reserves addresses for a file mapping or replaces one, until the call returns.
+    /// Running a local `mmap` or `munmap` that creates, replaces or removes a file mapping, until the call returns.
     InMmap(Running, [u64; 6]),
     /// Running a local `getrusage`, until the call returns.
     InGetrusage(Running),

@@ -2,6 +2,10 @@
 //!
 //! The mapping is replaced in the body first, so that no fork can copy a mapping whose file home has dropped. The
 //! addresses stay reserved until home replies, so that no other thread can map a file there that home would then unmap.
+//! A thread that is alone in its address space needs no such reservation.
+//!
+//! The thread always waits for the reply. The last mapping of a file holds its locks, and a direct channel could
+//! otherwise tell another process of the unmapping before home has released them.
 
 use std::ops::Range;
 
@@ -12,18 +16,22 @@ use migration::travel::pages::PAGE;
 use rangemap::RangeSet;
 
 use super::bodies::Bodies;
+use super::mapping::run_local_mmap;
 use super::state::{NextState, StopWait, ThreadState};
 use super::trap::{Trap, resume};
 use crate::protocol::FromBody;
 
-/// Handles a thread stopped before `munmap`. The call is restarted once home has unmapped its parts of the range.
+/// Handles a thread stopped before `munmap`. The call returns once home has unmapped its parts of the range.
 pub(super) fn on_munmap(bodies: &mut Bodies, trap: Trap) -> NextState {
     let (tid, start, length) = (trap.tid, trap.registers.rdi, trap.registers.rsi);
     let parts = ranges_mapped_at_home(bodies, tid, start, length);
-    let is_forking = bodies.is_forking(tid);
+    let (is_forking, is_alone) = (bodies.is_forking(tid), bodies.is_alone_in_memory(tid));
     let thread = bodies.thread_mut(tid)?;
     if thread.munmap_done_at_home.take() == Some((start, length)) || parts.is_empty() {
         return trap.resume();
+    }
+    if is_alone {
+        return run_local_mmap(trap.task, trap.registers.arguments());
     }
     // During a fork the parts stay in the lists, so without this record the restarted call would be sent home
     // forever.
@@ -43,6 +51,15 @@ pub(super) fn on_munmap(bodies: &mut Bodies, trap: Trap) -> NextState {
     on_home_mappings_replaced(bodies, tid, task, replaced)
 }
 
+/// Handles the completion of the `munmap` of a thread that is alone in its address space.
+pub(super) fn on_local_munmap_exit(bodies: &mut Bodies, trap: Trap) -> NextState {
+    if trap.registers.rax != 0 {
+        return trap.resume();
+    }
+    let parts = ranges_mapped_at_home(bodies, trap.tid, trap.registers.rdi, trap.registers.rsi);
+    on_home_mappings_replaced(bodies, trap.tid, trap.task, parts)
+}
+
 /// Returns the parts of an address range that the deputy has mapped too. It is empty if the kernel will reject the
 /// range.
 pub(super) fn ranges_mapped_at_home(
@@ -58,8 +75,8 @@ pub(super) fn ranges_mapped_at_home(
     parts.filter(|part| !part.is_empty()).collect::<RangeSet<u64>>().into_iter().collect()
 }
 
-/// Handles ranges of the deputy's mappings that the body has replaced with anonymous memory. The thread resumes
-/// when home has unmapped them.
+/// Handles ranges of the deputy's mappings that the body has unmapped or replaced with anonymous memory. The thread
+/// resumes when home has unmapped them.
 pub(super) fn on_home_mappings_replaced(
     bodies: &mut Bodies,
     tid: HomePid,
