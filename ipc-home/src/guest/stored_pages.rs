@@ -23,12 +23,14 @@ pub(super) struct StoredPages {
     store: FamilyStore,
     /// The number of the next request for a description of a process's mappings.
     next_description: u64,
+    /// Holds pages on their way from the store to a body.
+    buffer: Vec<u8>,
 }
 
 impl Guest {
     /// Lets the family use these parts of the page store.
     pub fn use_store(&mut self, store: FamilyStore) {
-        self.stored_pages = Some(StoredPages { store, next_description: 0 });
+        self.stored_pages = Some(StoredPages { store, next_description: 0, buffer: Vec::new() });
     }
 
     /// Installs pages that home has sent, retries the calls that were waiting for them, and stores them if home allows.
@@ -72,20 +74,51 @@ impl Guest {
 
     /// Returns false unless the store has the page and the process gains by it, so that a call is not retried forever.
     fn install_from_store(&mut self, MissingPage { pid, page, block }: &MissingPage) -> bool {
-        let stored = self.stored_pages.as_ref().zip(self.bodies.processes.get(pid));
-        let stored = stored.filter(|_| self.is_fetch_current(*pid, block.start));
-        let Some((start, data)) =
-            stored.and_then(|(pages, process)| read_around(&pages.store, process, *page))
+        let process = self.bodies.processes.get(pid).filter(|_| self.is_fetch_current(*pid, block.start));
+        let window = process.and_then(|process| window_around(process, *page));
+        let Some((supplied, installed)) =
+            window.and_then(|window| self.install_stored_run(*pid, *page, window))
         else {
             return false;
         };
-        let installed = self.install_missing_pages(*pid, start, &data);
         let lacks = |process: &BodyProcess| lacks_page(&process.files.memory, *page);
         if installed == 0 && self.bodies.processes.get(pid).is_none_or(lacks) {
             return false;
         }
-        self.finish_fetch(*pid, block.start, start..start + data.len() as u64, installed);
+        self.finish_fetch(*pid, block.start, supplied, installed);
         true
+    }
+
+    /// Installs the stored pages at the start of a new mapping if it is small, since a fault costs more than copying
+    /// them. No thread may have run since the mapping was created.
+    pub(super) fn install_ahead(&mut self, pid: HomePid, mapping: Range<u64>) {
+        if mapping.end - mapping.start <= STORE_AROUND_BYTES
+            && let Some((_, installed)) = self.install_stored_run(pid, mapping.start, mapping)
+        {
+            self.count_fetched_bytes(pid, installed);
+        }
+    }
+
+    /// Installs a page and its stored neighbours within `window`. Returns their range, and how many bytes were missing.
+    fn install_stored_run(
+        &mut self,
+        pid: HomePid,
+        page: u64,
+        window: Range<u64>,
+    ) -> Option<(Range<u64>, u64)> {
+        let content = self.bodies.processes.get(&pid)?.home_mappings.contents.at(page)?;
+        let offset_of = |addr: u64| content.offset.checked_add(addr - content.range.start);
+        let (start, end) = (window.start.max(content.range.start), window.end.min(content.range.end));
+        let (wanted, window) = (offset_of(page)?, offset_of(start)?..offset_of(end)?);
+        let stored = self.stored_pages.as_mut()?;
+        let mut buffer = std::mem::take(&mut stored.buffer);
+        let run = stored.store.read(&content.key, wanted, window, &mut buffer);
+        let supplied = run.map(|(offset, data)| {
+            let start = content.range.start + (offset - content.offset);
+            (start..start + data.len() as u64, self.install_missing_pages(pid, start, data))
+        });
+        self.stored_pages.as_mut()?.buffer = buffer;
+        supplied
     }
 
     fn fetch_from_home(&mut self, MissingPage { pid, page, block }: MissingPage) {
@@ -128,21 +161,16 @@ fn is_cloning(bodies: &Bodies, pid: HomePid) -> bool {
     })
 }
 
-/// Reads a page and its stored neighbours in the same mapping, and returns them with the address of the first.
-fn read_around(store: &FamilyStore, process: &BodyProcess, page: u64) -> Option<(u64, Vec<u8>)> {
-    let content = process.home_mappings.contents.at(page)?;
+/// Returns the addresses around a page, in the same mapping, whose stored pages are installed with it.
+fn window_around(process: &BodyProcess, page: u64) -> Option<Range<u64>> {
     let file_range = process.home_mappings.file_ranges.iter().find(|range| range.contains(&page))?;
     let maps = process.maps().filter(|_| kernel::has_async_write_tracking());
     let mapping = maps.and_then(|maps| procmap::find_mapping(maps, page).ok().flatten());
     let block_start = page & !(STORE_AROUND_BYTES - 1);
-    let limits = [&content.range, file_range].into_iter().chain(mapping.as_ref().map(|(range, _)| range));
-    let window = limits.fold(block_start..block_start + STORE_AROUND_BYTES, |window, limit| {
+    let limits = std::iter::once(file_range).chain(mapping.as_ref().map(|(range, _)| range));
+    Some(limits.fold(block_start..block_start + STORE_AROUND_BYTES, |window, limit| {
         window.start.max(limit.start)..window.end.min(limit.end)
-    });
-    let offset_of = |addr: u64| content.offset.checked_add(addr - content.range.start);
-    let (offset, data) =
-        store.read(&content.key, offset_of(page)?, offset_of(window.start)?..offset_of(window.end)?)?;
-    Some((content.range.start + (offset - content.offset), data))
+    }))
 }
 
 /// Size of the aligned block whose stored pages are installed on a fault. It is larger than that of a fetch, because

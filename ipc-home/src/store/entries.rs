@@ -2,13 +2,16 @@
 //!
 //! An entry is a sparse file. It starts with one byte for each page of the original, and the pages follow. A page's
 //! byte is set only after the page is complete, so a writer may be killed at any moment. Concurrent writers write the
-//! same bytes. No descriptor stays open, so removing an entry frees its memory.
+//! same bytes. An open entry keeps its memory after it was removed, so a family keeps only a few small ones open.
 
+use std::cell::RefCell;
+use std::collections::VecDeque;
 use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::rc::Rc;
+use std::time::{Duration, Instant, SystemTime};
 
 use migration::travel::pages::{PAGE, PAGE_BYTES};
 use transport::NodeId;
@@ -23,6 +26,15 @@ pub struct FamilyStore {
     public_part: PathBuf,
     /// The count of the pages that the user has added to the public part.
     added_count: PathBuf,
+    /// The entries that were read recently, in the order in which they were opened.
+    open_entries: RefCell<VecDeque<OpenEntry>>,
+}
+
+#[derive(Debug)]
+struct OpenEntry {
+    key: ContentKey,
+    file: Rc<File>,
+    opened_at: Instant,
 }
 
 impl FamilyStore {
@@ -34,18 +46,25 @@ impl FamilyStore {
         let user_part = store.root.join(format!("{home}-{uid}"));
         let public_part = store.root.join(format!("{home}-all"));
         let added_count = public_part.join(format!("{ADDED_FILE_PREFIX}{uid}"));
-        FamilyStore { store, user_part, public_part, added_count }
+        FamilyStore { store, user_part, public_part, added_count, open_entries: RefCell::default() }
     }
 
     /// Returns the longest run of stored pages that contains the page at `offset` and lies within `window`, with the
-    /// offset of its first page. All offsets are those of pages in the original file.
+    /// offset of its first page. All offsets are those of pages in the original file. The pages are read into
+    /// `buffer`, which grows as needed.
     #[must_use]
-    pub fn read(&self, key: &ContentKey, offset: u64, window: Range<u64>) -> Option<(u64, Vec<u8>)> {
+    pub fn read<'b>(
+        &self,
+        key: &ContentKey,
+        offset: u64,
+        window: Range<u64>,
+        buffer: &'b mut Vec<u8>,
+    ) -> Option<(u64, &'b [u8])> {
         let pages = storable_pages(key);
         let (first, end) = (window.start / PAGE, (window.end / PAGE).min(pages));
         let wanted = usize::try_from((offset / PAGE).checked_sub(first)?).ok()?;
         let mut marks = vec![0; usize::try_from(end.checked_sub(first)?).ok()?];
-        let entry = File::open(self.part(key).join(key.entry_name())).ok()?;
+        let entry = self.open_entry(key)?;
         entry.read_exact_at(&mut marks, first).ok()?;
         if marks.get(wanted) != Some(&PRESENT) {
             return None;
@@ -53,11 +72,31 @@ impl FamilyStore {
         let before = marks[..wanted].iter().rev().take_while(|mark| **mark == PRESENT).count();
         let from_wanted = marks[wanted..].iter().take_while(|mark| **mark == PRESENT).count();
         let start = offset - before as u64 * PAGE;
-        let mut data = vec![0; (before + from_wanted) * PAGE_BYTES];
-        entry.read_exact_at(&mut data, marks_bytes(pages) + start).ok()?;
+        let bytes = (before + from_wanted) * PAGE_BYTES;
+        buffer.resize(bytes.max(buffer.len()), 0);
+        entry.read_exact_at(&mut buffer[..bytes], marks_bytes(pages) + start).ok()?;
+        Some((start, &buffer[..bytes]))
+    }
+
+    /// Opens an entry for reading and records its use, unless that was done recently.
+    fn open_entry(&self, key: &ContentKey) -> Option<Rc<File>> {
+        let (mut open, now) = (self.open_entries.borrow_mut(), Instant::now());
+        open.retain(|entry| now.duration_since(entry.opened_at) < REOPEN_INTERVAL);
+        if let Some(entry) = open.iter().find(|entry| entry.key == *key) {
+            return Some(Rc::clone(&entry.file));
+        }
+        let file = Rc::new(File::open(self.part(key).join(key.entry_name())).ok()?);
         // The modification time records the last use. If it cannot be set, the entry is merely removed earlier.
-        let _ = entry.set_modified(SystemTime::now());
-        Some((start, data))
+        let _ = file.set_modified(SystemTime::now());
+        if key.version.bytes <= OPEN_FILE_BYTES_MAX {
+            open.push_back(OpenEntry { key: *key, file: Rc::clone(&file), opened_at: now });
+            while open.len() > OPEN_ENTRIES_MAX
+                || open.iter().map(|entry| entry.key.version.bytes).sum::<u64>() > OPEN_FILE_BYTES_MAX
+            {
+                open.pop_front();
+            }
+        }
+        Some(file)
     }
 
     /// Stores whole pages of a file, from the page at `offset` on. Pages past the end of the file are left out.
@@ -71,6 +110,8 @@ impl FamilyStore {
         if count == 0 {
             return Ok(());
         }
+        // The open entry may have been removed, and would then never get these pages.
+        self.open_entries.borrow_mut().retain(|entry| entry.key != *key);
         let part = self.part(key);
         let (path, mut marks) = (part.join(key.entry_name()), vec![0; count]);
         // Programs that start together fetch the same pages, which must be counted only once.
@@ -108,6 +149,15 @@ const PRESENT: u8 = 1;
 
 /// Only this much of the start of a file is stored.
 const STORED_FILE_BYTES_MAX: u64 = 16 << 30;
+
+/// Maximum number of entries that a family keeps open.
+const OPEN_ENTRIES_MAX: usize = 32;
+
+/// Maximum total size of the files whose entries a family keeps open.
+const OPEN_FILE_BYTES_MAX: u64 = 16 << 20;
+
+/// Time after which an entry is opened again, which records its use and notices its removal.
+const REOPEN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The pages of marks that one write may add.
 const OVERHEAD_PAGES_PER_WRITE: usize = 2;

@@ -1,5 +1,6 @@
 //! Tests of the page store's entries, parts and limits.
 
+use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
 use migration::travel::pages::PAGE_BYTES;
@@ -28,8 +29,12 @@ fn pages(fills: &[u8]) -> Vec<u8> {
     fills.iter().flat_map(|fill| [*fill; PAGE_BYTES]).collect()
 }
 
+fn read(family: &FamilyStore, key: &ContentKey, offset: u64, window: Range<u64>) -> Option<(u64, Vec<u8>)> {
+    family.read(key, offset, window, &mut pages(&[0xff; 2])).map(|(start, data)| (start, data.to_vec()))
+}
+
 fn has(family: &FamilyStore, key: &ContentKey) -> bool {
-    family.read(key, 0, 0..PAGE).is_some()
+    read(family, key, 0, 0..PAGE).is_some()
 }
 
 fn entry_path(store: &PageStore, uid: u32, key: &ContentKey) -> PathBuf {
@@ -48,11 +53,11 @@ fn a_read_returns_the_stored_run_around_a_page() {
     family.write(&key, 2 * PAGE, &pages(&[2, 3])).unwrap();
     family.write(&key, 4 * PAGE, &pages(&[4])).unwrap();
     family.write(&key, 9 * PAGE, &pages(&[9, 10])).unwrap();
-    assert_eq!(family.read(&key, 3 * PAGE, all.clone()), Some((2 * PAGE, pages(&[2, 3, 4]))));
-    assert_eq!(family.read(&key, 3 * PAGE, 3 * PAGE..4 * PAGE), Some((3 * PAGE, pages(&[3]))));
-    assert_eq!(family.read(&key, 9 * PAGE, all.clone()), Some((9 * PAGE, pages(&[9]))));
+    assert_eq!(read(&family, &key, 3 * PAGE, all.clone()), Some((2 * PAGE, pages(&[2, 3, 4]))));
+    assert_eq!(read(&family, &key, 3 * PAGE, 3 * PAGE..4 * PAGE), Some((3 * PAGE, pages(&[3]))));
+    assert_eq!(read(&family, &key, 9 * PAGE, all.clone()), Some((9 * PAGE, pages(&[9]))));
     for missing in [1, 5, 10, 63] {
-        assert_eq!(family.read(&key, missing * PAGE, all.clone()), None);
+        assert_eq!(read(&family, &key, missing * PAGE, all.clone()), None);
     }
 }
 
@@ -65,8 +70,19 @@ fn the_pages_of_a_killed_writer_are_not_read() {
     family.write(&key, 0, &pages(&[1])).unwrap();
     let entry = File::options().write(true).open(entry_path(&store, 7, &key)).unwrap();
     entry.write_all_at(&[2; PAGE_BYTES + 100], 2 * PAGE).unwrap();
-    assert_eq!(family.read(&key, 0, 0..8 * PAGE), Some((0, pages(&[1]))));
-    assert_eq!(family.read(&key, PAGE, 0..8 * PAGE), None);
+    assert_eq!(read(&family, &key, 0, 0..8 * PAGE), Some((0, pages(&[1]))));
+    assert_eq!(read(&family, &key, PAGE, 0..8 * PAGE), None);
+}
+
+#[test]
+fn an_open_entry_that_was_removed_does_not_hide_its_successor() {
+    let (_dir, store) = store(1000);
+    let (family, key) = (family(&store, 1, 7), key(1));
+    family.write(&key, 0, &pages(&[1])).unwrap();
+    assert!(has(&family, &key));
+    fs::remove_file(entry_path(&store, 7, &key)).unwrap();
+    family.write(&key, PAGE, &pages(&[2])).unwrap();
+    assert_eq!(read(&family, &key, PAGE, 0..8 * PAGE), Some((PAGE, pages(&[2]))));
 }
 
 #[test]
