@@ -18,7 +18,7 @@ use machine::procfs;
 use machine::sys::lease;
 use migration::pinned::PinnedFile;
 use migration::travel::pages::PAGE;
-use rustix::fs::{StatVfsMountFlags, fstatfs, fstatvfs};
+use rustix::fs::{StatVfsMountFlags, fstatfs, fstatvfs, major, minor};
 
 use super::files::file_mappings;
 use crate::store::{ContentKey, DESCRIBED_MAPPINGS_MAX, FileVersion, MappedContent};
@@ -50,9 +50,19 @@ impl ContentKeys {
     /// Returns the private mappings of a process that overlap `range` and whose files have a key.
     pub(super) fn describe(&self, pid: LocalPid, range: Range<u64>) -> Vec<MappedContent> {
         let private = file_mappings(pid, range).unwrap_or_default().into_iter().filter(|map| !map.is_shared);
+        let mut previous: Option<ContentKey> = None;
         let described = private.take(DESCRIBED_MAPPINGS_MAX).filter_map(|map| {
-            let inode = PinnedFile::from_mapping(pid, map.range.clone()).ok()?;
-            let key = self.key_of(&inode, &inode.metadata().ok()?, SystemTime::now())?;
+            // The segments of a file are neighbours. The listed numbers are not unique among the subvolumes of btrfs or
+            // the layers of an overlay, but there they also differ from those in the key.
+            let is_same_file = |key: &ContentKey| {
+                let FileVersion { device, inode, .. } = key.version;
+                [major(device), minor(device)] == map.device && inode == map.inode
+            };
+            let key = previous.filter(is_same_file).or_else(|| {
+                let inode = PinnedFile::from_mapping(pid, map.range.clone()).ok()?;
+                self.key_of(&inode, &inode.metadata().ok()?, SystemTime::now())
+            })?;
+            previous = Some(key);
             Some(MappedContent { range: map.range, key, offset: map.offset })
         });
         described.collect()

@@ -39,6 +39,19 @@ pub enum PageSource<'a> {
     },
 }
 
+impl PageSource<'_> {
+    /// Returns those mappings of a process of the family whose files have a key for the page store.
+    #[must_use]
+    pub fn describe_mappings(self, pid: LocalPid) -> Vec<MappedContent> {
+        let describe = |keys: &ContentKeys| keys.describe(pid, 0..u64::MAX);
+        match self {
+            PageSource::Deputy(deputy) => deputy.content_keys().map(describe).unwrap_or_default(),
+            PageSource::Leaving { is_confined: true, .. } => Vec::new(),
+            PageSource::Leaving { is_confined: false, .. } => describe(&ContentKeys::new()),
+        }
+    }
+}
+
 /// Returns whether this warden traces the process. This is the slow way to tell that it belongs to the family, for the
 /// moments in which no [`Deputy`] lists it.
 #[must_use]
@@ -74,8 +87,7 @@ pub fn read_mapped_pages(
     let is_final =
         |read: &io::Result<_>| !read.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
     let (data, verified) = attempts.find(is_final).unwrap_or_else(|| Err(io::ErrorKind::NotFound.into()))?;
-    let describe_all = |keys: &ContentKeys| keys.describe(pid, 0..u64::MAX);
-    let description = describe.map(|number| (number, keys.map(describe_all).unwrap_or_default()));
+    let description = describe.map(|number| (number, source.describe_mappings(pid)));
     Ok((data, FetchedContents { verified, description }))
 }
 
@@ -148,10 +160,16 @@ fn parse_file_mappings(pid: LocalPid, range: &Range<u64>) -> io::Result<Vec<File
     let convert = |map: MapLine| FileMapping {
         range: map.start..map.end,
         offset: map.offset,
+        device: parse_device(&map.device).unwrap_or_default(),
         inode: map.inode,
         is_shared: map.shared,
     };
     Ok(overlapping.map(convert).collect())
+}
+
+fn parse_device(text: &str) -> Option<[u32; 2]> {
+    let (major, minor) = text.split_once(':')?;
+    Some([u32::from_str_radix(major, 16).ok()?, u32::from_str_radix(minor, 16).ok()?])
 }
 
 fn to_usize(bytes: u64) -> usize {

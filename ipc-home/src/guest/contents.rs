@@ -1,8 +1,8 @@
 //! What the guest knows about the content of one process's file mappings.
 //!
-//! Home describes each new mapping in its reply to `mmap`. It describes those that came with a migration or an exec all
-//! at once, on request. That description uses another stream and may be older than a reply to `mmap`, so it only fills
-//! gaps. The knowledge is valid only within the process's `file_ranges`.
+//! Home describes each new mapping in its reply to `mmap`. Those of a new program are described with its image, and
+//! those that came with a migration all at once, on request. That description uses another stream and may be older than
+//! a reply to `mmap`, so it only fills gaps. The knowledge is valid only within the process's `file_ranges`.
 
 use std::ops::Range;
 
@@ -29,6 +29,15 @@ enum Description {
 }
 
 impl MappedContents {
+    /// Returns the knowledge about a program that has not started, from home's description of all its mappings.
+    pub(super) fn of_new_program(contents: &[MappedContent]) -> MappedContents {
+        let mut known = MappedContents { ranges: RangeMap::new(), description: Description::Received };
+        for content in contents.iter().filter(|content| content.is_valid()) {
+            known.insert(content.range.clone(), content);
+        }
+        known
+    }
+
     /// Returns the content of the range around an address.
     pub(super) fn at(&self, addr: u64) -> Option<MappedContent> {
         let (range, content) = self.ranges.get_key_value(&addr)?;
@@ -113,6 +122,14 @@ mod tests {
         contents.remove(&(0x4000..0x5000));
         assert_eq!(contents.at(0x4000), None);
         assert_eq!(contents.for_child().at(0x5000), Some(content(0x5000..0x6000, 1, 0x4000)));
+    }
+
+    #[test]
+    fn a_new_program_needs_no_request() {
+        let valid = content(0x1000..0x3000, 1, 0x1000);
+        let mut contents = MappedContents::of_new_program(&[valid.clone(), content(0x3000..0x4000, 2, 1)]);
+        assert_eq!((contents.at(0x2000), contents.at(0x3000)), (Some(valid), None));
+        assert!(!contents.start_description(0x3000, 1));
     }
 
     #[test]

@@ -11,6 +11,7 @@ use transport::wire;
 
 use super::Guest;
 use super::bodies::Bodies;
+use super::contents::MappedContents;
 use super::memory::lacks_page;
 use super::outbox::{Effect, MissingPage};
 use super::process::BodyProcess;
@@ -31,6 +32,16 @@ impl Guest {
     /// Lets the family use these parts of the page store.
     pub fn use_store(&mut self, store: FamilyStore) {
         self.stored_pages = Some(StoredPages { store, next_description: 0, buffer: Vec::new() });
+    }
+
+    /// Records the content of the mappings of a new program, and fills the small ones. Its body must not have run yet.
+    pub fn describe_new_program(&mut self, pid: HomePid, contents: &[MappedContent]) {
+        let Some(process) = self.bodies.processes.get_mut(&pid) else { return };
+        let contents = &contents[..contents.len().min(DESCRIBED_MAPPINGS_MAX)];
+        process.home_mappings.contents = MappedContents::of_new_program(contents);
+        for content in contents.iter().filter(|content| content.is_valid()).take(FILLED_SEGMENTS_MAX) {
+            self.install_ahead(pid, content.range.clone());
+        }
     }
 
     /// Installs pages that home has sent, retries the calls that were waiting for them, and stores them if home allows.
@@ -172,6 +183,9 @@ fn window_around(process: &BodyProcess, page: u64) -> Option<Range<u64>> {
         window.start.max(limit.start)..window.end.min(limit.end)
     }))
 }
+
+/// Maximum number of mappings of a new program that are filled before it starts.
+const FILLED_SEGMENTS_MAX: usize = 16;
 
 /// Size of the aligned block whose stored pages are installed on a fault. It is larger than that of a fetch, because
 /// the store has only blocks that some program has needed.

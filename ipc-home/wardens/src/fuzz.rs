@@ -120,7 +120,7 @@ fn fuzz_migration_messages() {
             ToGuest::Copy { epoch, pages, key: KeyHash([1; 32]), transfer: 2, rounds: true },
             ToGuest::Stop { epoch, to_home: true },
             ToGuest::Resume { former: Epoch(1), epoch },
-            ToGuest::NewProgram { id: 3, program: Box::new(program()), digest },
+            ToGuest::NewProgram { id: 3, program: Box::new(program()), digest, contents: Vec::new() },
             ToGuest::KillBody { pid: HomePid::new(77) },
             ToGuest::Clocks { query_id: 1, clocks: Clocks { monotonic_ns: -1, boottime_ns: 5 } },
             ToGuest::Hello { version: "1.0".into(), terms: Default::default(), vdso: Default::default() },

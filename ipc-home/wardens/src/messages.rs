@@ -42,6 +42,7 @@ use std::time::Duration;
 use handoff::{HandoffRequest, StateDigest};
 use ipc_home::channels::protocol::{ChannelCommand, ChannelId, ChannelReport, ProcessFd};
 use ipc_home::guest::FamilyPermissions;
+use ipc_home::store::MappedContent;
 use machine::pid::HomePid;
 use migration::process::reserved_region::ReservedRegion;
 use migration::travel::image::{BodyRestrictions, FamilyImage};
@@ -141,6 +142,8 @@ pub(super) enum ToGuest {
         program: Box<ProgramImage>,
         /// Expected digest of the image and its memory.
         digest: StateDigest,
+        /// The program's mappings whose pages the guest's page store may have.
+        contents: Vec<MappedContent>,
     },
     /// Kill one body, because its process has exited or now runs at home. A new program of that process is not started.
     #[strum(serialize = "kill body")]

@@ -1,6 +1,7 @@
 //! What arrives at this guest: the memory of the migrating family, and later the programs that it executes.
 
 use handoff::StateDigest;
+use ipc_home::store::MappedContent;
 use machine::pid::HomePid;
 use migration::travel::digest::Transfer;
 use migration::travel::image::FamilyImage;
@@ -26,7 +27,7 @@ pub(super) struct ArrivingImage {
 #[derive(Default)]
 pub(super) struct Arrivals {
     /// The programs that wait for the previous body of their process to exit and free its PID, with their IDs.
-    programs: Vec<(u64, Box<ProgramImage>)>,
+    programs: Vec<(u64, Box<ProgramImage>, Vec<MappedContent>)>,
 }
 
 impl Arrivals {
@@ -42,6 +43,7 @@ impl Arrivals {
         id: u64,
         program: Box<ProgramImage>,
         digest: StateDigest,
+        contents: Vec<MappedContent>,
     ) -> Result<(), StepError> {
         if StateDigest(program.digest()?) != digest {
             return Err(TransferError::DigestMismatch.into());
@@ -53,17 +55,17 @@ impl Arrivals {
         if bodies.processes().contains_key(&program.process.pid) {
             bodies.kill_process(program.process.pid);
         }
-        self.programs.push((id, program));
+        self.programs.push((id, program, contents));
         Ok(())
     }
 
     /// Starts the programs whose previous body has exited, and reports the results to home.
     pub(super) fn start_programs(&mut self, stage: &mut FamilyStage, home: &HomeLink) {
         let Ok(family) = stage.active_family() else { return };
-        self.programs.retain(|(id, program)| {
+        self.programs.retain(|(id, program, contents)| {
             let must_wait = family.body_supervisor.processes().contains_key(&program.process.pid);
             if !must_wait {
-                home.send(program_reply(*id, family.start_program(program)));
+                home.send(program_reply(*id, family.start_program(program, contents)));
             }
             must_wait
         });
@@ -71,7 +73,7 @@ impl Arrivals {
 
     /// Kills a body, and drops the new program of its process if one is waiting.
     pub(super) fn kill_body(&mut self, stage: &mut FamilyStage, pid: HomePid) {
-        self.programs.retain(|(_, program)| program.process.pid != pid);
+        self.programs.retain(|(_, program, _)| program.process.pid != pid);
         if let Some(bodies) = stage.supervisor() {
             bodies.kill_process(pid);
         }

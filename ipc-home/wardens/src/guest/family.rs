@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ipc_home::guest::{Guest, ReadOnlyMappings};
+use ipc_home::store::MappedContent;
 use machine::pid::HomePid;
 use machine::sys::pidfd;
 use migration::arrive::body::Body;
@@ -123,7 +124,11 @@ impl Family {
     }
 
     /// Builds and starts the body of a process that has called `execve`. Its previous body must have exited.
-    pub(super) fn start_program(&mut self, program: &ProgramImage) -> Result<(), StepError> {
+    pub(super) fn start_program(
+        &mut self,
+        program: &ProgramImage,
+        contents: &[MappedContent],
+    ) -> Result<(), StepError> {
         let (image, vdso) = (&program.process, self.home_vdso.as_ref());
         let layout = image.layout.clone();
         let stub = Stub::build(&self.init, &self.waiter, image.pid, layout, self.reserved_region, vdso)?;
@@ -136,6 +141,7 @@ impl Family {
             let _ = pidfd::send_signal(pidfd.as_fd(), libc::SIGKILL);
         }
         built?;
+        self.body_supervisor.describe_new_program(image.pid, contents);
         // A frozen family is resumed as a whole later.
         if !self.body_supervisor.is_freezing() {
             self.body_supervisor.resume_all();

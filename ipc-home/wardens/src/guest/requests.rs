@@ -54,8 +54,9 @@ impl GuestWarden {
                 let result = family.map(|family| self.stage = FamilyStage::Building(family));
                 self.finish_step(request, result.map(|()| None));
             }
-            ToGuest::NewProgram { id, program, digest } => {
-                if let Err(error) = self.arrivals.add_program(&mut self.stage, id, program, digest) {
+            ToGuest::NewProgram { id, program, digest, contents } => {
+                if let Err(error) = self.arrivals.add_program(&mut self.stage, id, program, digest, contents)
+                {
                     self.home.send(program_reply(id, Err(error)));
                 }
             }

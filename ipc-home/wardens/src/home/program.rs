@@ -213,10 +213,11 @@ impl HomeWarden {
         let image = capture_new_program(frozen, &state, layout)?;
         let program = Box::new(ProgramImage::read(pid, image.clone(), recovery_area.as_ref())?);
         let (digest, bytes) = (StateDigest(program.digest()?), program.content.len());
+        let contents = self.family.page_source().describe_mappings(pid);
         let guest = self.guests.where_family_runs(&self.handoff_state).ok_or(MoveError::NotAtGuest)?;
         self.execs.last_id += 1;
         let id = self.execs.last_id;
-        guest.send_large(ToGuest::NewProgram { id, program, digest })?;
+        guest.send_large(ToGuest::NewProgram { id, program, digest, contents })?;
         let (guest, sent_at) = (guest.incarnation, Instant::now());
         Ok(SentProgram { id, guest, image, recovery_area, reserved_region, bytes, sent_at })
     }

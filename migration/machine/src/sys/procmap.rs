@@ -24,6 +24,8 @@ pub struct FileMapping {
     pub range: Range<u64>,
     /// Offset of the first page in the file.
     pub offset: u64,
+    /// Major and minor number of the device, as `/proc/PID/maps` shows them.
+    pub device: [u32; 2],
     /// Inode number, as `/proc/PID/maps` shows it.
     pub inode: u64,
     /// Whether it was mapped with `MAP_SHARED`.
@@ -38,6 +40,7 @@ pub fn next_file_mapping(maps: &File, addr: u64) -> Result<Option<FileMapping>, 
     Ok(query(maps, addr, COVERING_OR_NEXT_VMA | FILE_BACKED_VMA)?.map(|found| FileMapping {
         range: found.start..found.end,
         offset: found.offset,
+        device: found.device,
         inode: found.inode,
         is_shared: found.vma_flags & VMA_SHARED != 0,
     }))
