@@ -41,6 +41,9 @@ pub enum BuildError {
         #[source]
         errno: Errno,
     },
+    /// The image has a mapping or a page where homing keeps its own code.
+    #[error("the program's memory overlaps the addresses that homing reserves")]
+    InReservedRegion,
     /// The image has a thread, given by its home TID, that the body lacks.
     #[error("thread {0:?} of the new process has died")]
     MissingThread(HomePid),
@@ -297,6 +300,9 @@ fn clear_address_space(
     special: &[SpecialVma],
     home: Option<&vdso::Image>,
 ) -> Result<Vdso, BuildError> {
+    if special.iter().any(|vma| kept.overlaps(vma.start..vma.end)) {
+        return Err(BuildError::InReservedRegion);
+    }
     let maps = procfs::maps(outer_pid)?;
     for map in maps.iter().filter(|map| !map.is_vdso_related() && !kept.range().contains(&map.start)) {
         let args = [map.start, map.end - map.start];

@@ -68,6 +68,13 @@ impl ReservedRegion {
         self.slot(0).get()
     }
 
+    /// Returns whether a range that a peer has named touches the region. Homing runs the code there without a seccomp
+    /// filter, and in a new stub process as root.
+    #[must_use]
+    pub fn overlaps(self, range: Range<u64>) -> bool {
+        range.start < self.range().end && self.base < range.end
+    }
+
     /// Returns the address range of the whole region.
     #[must_use]
     pub fn range(self) -> Range<u64> {

@@ -160,6 +160,9 @@ impl MemoryReceiver {
             target.ok_or_else(|| io::Error::other("pages arrived before the process's memory layout"))?;
         // The pages of a process that has exited are dropped.
         let Some(target) = target else { return Ok(()) };
+        if !target.accepts(&runs) {
+            return Err(io::Error::other("received pages in the addresses that homing reserves"));
+        }
         if let Some(filler) = self.state.borrow().fillers.get(&pid)
             && fill_pages(filler, &target, &runs, &data).is_ok()
         {

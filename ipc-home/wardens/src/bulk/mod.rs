@@ -29,6 +29,7 @@ use std::time::Duration;
 use machine::pid::HomePid;
 use migration::arrive::filler::MemoryFiller;
 use migration::back::staging::StagedRange;
+use migration::process::reserved_region::ReservedRegion;
 use migration::travel::digest;
 use migration::travel::image::Layout;
 use migration::travel::pages::PageRun;
@@ -71,15 +72,23 @@ pub(super) struct PageSink {
     /// If the pages cannot be written at their own addresses, the ranges of `memory` that hold them instead: temporary
     /// mappings in a deputy, or a part of the shared memory file at a guest.
     pub staging: Option<Vec<StagedRange>>,
+    /// The reserved region of the process, which the sender must not write.
+    pub reserved_region: Option<ReservedRegion>,
     /// A faster way to write the first round of pages. It is dropped before the mappings change again.
     pub filler: Option<MemoryFiller>,
 }
 
 impl PageSink {
+    /// Returns whether the sender may write these pages.
+    fn accepts(&self, runs: &[PageRun]) -> bool {
+        self.reserved_region
+            .is_none_or(|region| !runs.iter().any(|run| region.overlaps(run.start..run.end())))
+    }
+
     /// Returns the sink for a shared memory object of `bytes` at `offset` in a file. It rejects pages beyond the object.
     pub(super) fn for_object(memory: File, bytes: u64, offset: u64) -> PageSink {
         let object = StagedRange { start: 0, end: bytes, staged_at: offset };
-        PageSink { memory, uffd: None, staging: Some(vec![object]), filler: None }
+        PageSink { memory, uffd: None, staging: Some(vec![object]), reserved_region: None, filler: None }
     }
 }
 

@@ -12,7 +12,7 @@ use machine::sys::pidfd;
 use migration::arrive::body::Body;
 use migration::arrive::filler::MemoryFiller;
 use migration::arrive::init::FamilyInitProcess;
-use migration::arrive::stub::Stub;
+use migration::arrive::stub::{BuildError, Stub};
 use migration::leave::capture::{InjectionMethod, capture};
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::Waiter;
@@ -119,6 +119,7 @@ impl Family {
             memory: stub.memory.try_clone()?,
             uffd: Some(stub.uffd.try_clone()?),
             staging: None,
+            reserved_region: Some(self.reserved_region),
             filler,
         })
     }
@@ -130,6 +131,9 @@ impl Family {
         contents: &[MappedContent],
     ) -> Result<(), StepError> {
         let (image, vdso) = (&program.process, self.home_vdso.as_ref());
+        if program.written_pages.iter().any(|run| self.reserved_region.overlaps(run.start..run.end())) {
+            return Err(BuildError::InReservedRegion.into());
+        }
         let layout = image.layout.clone();
         let stub = Stub::build(&self.init, &self.waiter, image.pid, layout, self.reserved_region, vdso)?;
         let pidfd = stub.pidfd.try_clone()?;

@@ -125,7 +125,7 @@ impl Departure {
         transfer: u64,
     ) -> Result<oneshot::Receiver<Result<FinalRoundSummary, TransferError>>, MoveError> {
         family.lease_mapped_files()?;
-        let reserved = family.reserved_region.ok_or(MoveError::NoReservedRegion)?.range();
+        let reserved = family.reserved_region.ok_or(MoveError::NoReservedRegion)?;
         for process in &self.processes {
             linker::enlarge_xsave_area(process.pid)?;
         }
@@ -133,7 +133,7 @@ impl Departure {
         let mut memory = Vec::new();
         for DepartingProcess { pid, recovery_area: area, .. } in &self.processes {
             let layout = read_movable_layout(*pid, &InspectedAt::HomeWriteTracked)?;
-            if layout.vmas.iter().any(|vma| vma.start < reserved.end && reserved.start < vma.end) {
+            if layout.vmas.iter().any(|vma| reserved.overlaps(vma.start..vma.end)) {
                 return Err(MoveError::ReservedRegionOccupied);
             }
             family.shared_memory().open_mapped_objects(*pid, &layout)?;

@@ -203,8 +203,7 @@ impl HomeWarden {
         let state = StoppedProcess::read(pid).ok_or(MoveError::ProcessExited)?;
         self.family.check_new_program_can_leave(pid, &state)?;
         let layout = read_movable_layout(pid, &InspectedAt::Home)?;
-        let reserved = reserved_region.range();
-        if layout.vmas.iter().any(|vma| vma.start < reserved.end && reserved.start < vma.end) {
+        if layout.vmas.iter().any(|vma| reserved_region.overlaps(vma.start..vma.end)) {
             return Err(MoveError::ProgramInReservedRegion);
         }
         let has_call_site = Vdso::from_mappings(&layout.special_vmas).syscall_address().is_some();

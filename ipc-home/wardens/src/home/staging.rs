@@ -100,7 +100,13 @@ impl StagingMappings {
             return_home::apply_layout(pid, task, (layout, empty_pages), reserved_region, staging, waiter)
         })?;
         let staged = (!is_frozen).then(|| staging.ranges());
-        Ok(PageSink { memory: memory?, uffd: None, staging: staged, filler })
+        Ok(PageSink {
+            memory: memory?,
+            uffd: None,
+            staging: staged,
+            reserved_region: Some(reserved_region),
+            filler,
+        })
     }
 
     /// Drops the record of the temporary mappings of a process that has exited or called `execve`.
