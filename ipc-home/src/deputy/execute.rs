@@ -17,7 +17,7 @@ use super::ptrace::deputy_clone_flags;
 use super::restart::restart_code_for_signal;
 use super::state::{Effect, Process, Thread};
 use super::work::{CLONE_NR, Call, MMAP_NR, QueuedCall, Work};
-use super::{Deputy, TraceResult};
+use super::{Deputy, TraceResult, in_warden};
 use crate::protocol::{CallAttempt, FileClass, ToBody};
 use crate::syscall::at_home::has_side_effects;
 use crate::syscall::commands::ioctl_name;
@@ -152,17 +152,23 @@ impl Deputy {
             calls.reply_come_home(&mut self.effects, seq);
             return Ok(());
         }
-        let process = self.processes.get_mut(&pid);
-        if let Some(answer) = process.and_then(|it| it.in_warden.execute((pid, calls.tid), nr, &placed, base))
+        // Pending signals must arrive before the result, which may reveal something that happened after they were sent.
+        // Only the executor can receive them, so it repeats the call if it can.
+        let is_repeatable = !in_warden::moves_file_offset(nr);
+        if let Some(process) = self.processes.get_mut(&pid)
+            && (is_repeatable || !executor.has_pending_signal())
+            && let Some(answer) = process.in_warden.execute((pid, calls.tid), nr, &placed, base)
         {
-            self.on_call_started(calls, nr.into());
-            // The result may reveal something that happened after a signal was sent, so that signal must arrive first.
-            if executor.has_pending_signal() {
+            if !executor.has_pending_signal() {
+                self.on_call_started(calls, nr.into());
+                calls.reply_answer(&mut self.effects, seq, answer);
+                return Ok(());
+            }
+            if !is_repeatable {
+                self.on_call_started(calls, nr.into());
                 return executor
                     .receive_signals(Call { answer: Some(answer), ..Call::without_buffers(seq, nr, 0) });
             }
-            calls.reply_answer(&mut self.effects, seq, answer);
-            return Ok(());
         }
         let deadline =
             calls.deadline.filter(|deadline| attempt != CallAttempt::First && deadline.nr == u64::from(nr));

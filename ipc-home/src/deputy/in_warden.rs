@@ -36,6 +36,11 @@ pub(crate) struct Answer {
     pub(super) outputs: Vec<u8>,
 }
 
+/// Returns whether a call that the warden executes has an effect, so that its result cannot be discarded.
+pub(super) fn moves_file_offset(nr: u32) -> bool {
+    matches!(i64::from(nr), libc::SYS_read | libc::SYS_lseek)
+}
+
 /// Executes calls for one process in the warden.
 #[derive(Debug, Default)]
 pub(super) struct WardenExecutor {
