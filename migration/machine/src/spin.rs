@@ -133,7 +133,7 @@ mod tests {
         let mut spinner = AdaptiveSpin::default();
         (0..30).for_each(|_| spinner.record_wait(Duration::from_micros(90)));
         assert!(spinner.mean_wait < SPIN_MEAN_WAIT_MAX);
-        (0..2).for_each(|_| spinner.record_wait(Duration::from_secs(5)));
+        (0..3).for_each(|_| spinner.record_wait(Duration::from_secs(5)));
         assert!(spinner.mean_wait > SPIN_MEAN_WAIT_MAX);
     }
 

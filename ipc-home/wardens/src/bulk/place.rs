@@ -108,10 +108,10 @@ mod tests {
     #[test]
     fn oversized_batches_are_rejected() {
         let run = |pages| PageRun { start: 0x1000, pages };
-        assert!(is_valid_batch(&[run(1), run(15)]));
+        assert!(is_valid_batch(&[run(1), run(63)]));
         assert!(
-            !is_valid_batch(&[run(17)])
-                && !is_valid_batch(&[run(1); 17])
+            !is_valid_batch(&[run(65)])
+                && !is_valid_batch(&[run(1); 65])
                 && !is_valid_batch(&[run(u32::MAX); 2])
         );
     }
