@@ -155,9 +155,9 @@ impl Deputy {
         // Pending signals must arrive before the result, which may reveal something that happened after they were sent.
         // Only the executor can receive them, so it repeats the call if it can.
         let is_repeatable = !in_warden::moves_file_offset(nr);
-        if let Some(process) = self.processes.get_mut(&pid)
+        if let Some(process) = self.processes.get_mut(&pid).filter(|_| calls.tid == pid)
             && (is_repeatable || !executor.has_pending_signal())
-            && let Some(answer) = process.in_warden.execute((pid, calls.tid), nr, &placed, base)
+            && let Some(answer) = process.in_warden.execute(pid, nr, &placed, base)
         {
             if !executor.has_pending_signal() {
                 self.on_call_started(calls, nr.into());

@@ -3,26 +3,26 @@
 //! The warden is root and has its own limits and cgroup. It therefore takes only calls that check no permission, consume
 //! no quota, raise no signal and do not wait:
 //!
-//! - `getppid`, and the user and group IDs of a main thread;
+//! - `getppid` and the user and group IDs;
 //! - `fstat`, `lseek` and reads of cached data, on a regular file of a local file system.
 //!
+//! It takes them only from a main thread, because other threads can have their own IDs, label and descriptor table.
 //! An attempt that fails has no effect. The shadow thread then executes the call, so every error is the program's own.
 
 use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::ffi::CString;
 use std::fs::{self, File};
-use std::io::{IoSliceMut, Read, Seek, SeekFrom};
+use std::io::{Read, Seek, SeekFrom};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
 use std::sync::LazyLock;
 
 use machine::pid::LocalPid;
 use machine::remote_addr::RemoteAddr;
 use machine::sys::stat::{self, CachedStat};
 use machine::sys::{kernel, pidfd};
-use rustix::io::{ReadWriteFlags, preadv2};
+use rustix::fs::{OFlags, fcntl_getfl};
 
 use crate::protocol::FileClass;
 use crate::syscall::marshal::RelocatedCall;
@@ -45,12 +45,20 @@ pub(super) fn moves_file_offset(nr: u32) -> bool {
 #[derive(Debug, Default)]
 pub(super) struct WardenExecutor {
     /// The process, or `None` if the kernel would answer the warden differently.
-    pidfd: OnceCell<Option<OwnedFd>>,
+    process: OnceCell<Option<ProcessHandles>>,
     /// The kinds of the file systems seen so far, by mount ID.
     mounts: HashMap<u64, Option<LocalFileSystem>>,
 }
 
-/// A file system on which access to an open file does not depend on the caller's credentials.
+#[derive(Debug)]
+struct ProcessHandles {
+    pidfd: OwnedFd,
+    /// The file with the process's label, if a security module is active.
+    label: Option<File>,
+}
+
+/// A file system on which a read of an open file depends neither on the caller's credentials nor on a lock that a writer
+/// holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LocalFileSystem {
     Memory,
@@ -58,10 +66,10 @@ enum LocalFileSystem {
 }
 
 impl WardenExecutor {
-    /// Executes a call of a thread whose buffers would be at `slot`. Returns `None` if its shadow thread must do that.
+    /// Executes a call of the main thread whose buffers would be at `slot`. Returns `None` if its shadow thread must do that.
     pub(super) fn execute(
         &mut self,
-        (pid, tid): (LocalPid, LocalPid),
+        pid: LocalPid,
         nr: u32,
         call: &RelocatedCall,
         slot: RemoteAddr,
@@ -71,10 +79,10 @@ impl WardenExecutor {
         let id = |id: u32| Answer { result: id.into(), file: FileClass::Other, outputs: Vec::new() };
         match i64::from(nr) {
             libc::SYS_getppid => Some(id(self.info(pid)?.ppid)),
-            libc::SYS_getuid if tid == pid => Some(id(self.info(pid)?.uid)),
-            libc::SYS_geteuid if tid == pid => Some(id(self.info(pid)?.euid)),
-            libc::SYS_getgid if tid == pid => Some(id(self.info(pid)?.gid)),
-            libc::SYS_getegid if tid == pid => Some(id(self.info(pid)?.egid)),
+            libc::SYS_getuid => Some(id(self.info(pid)?.uid)),
+            libc::SYS_geteuid => Some(id(self.info(pid)?.euid)),
+            libc::SYS_getgid => Some(id(self.info(pid)?.gid)),
+            libc::SYS_getegid => Some(id(self.info(pid)?.egid)),
             libc::SYS_fstat => self.fstat(pid, fd, output_bytes(second)?),
             libc::SYS_newfstatat if fourth == libc::AT_EMPTY_PATH as u64 => {
                 let path_offset = usize::try_from(second.checked_sub(slot.get())?).ok()?;
@@ -88,7 +96,13 @@ impl WardenExecutor {
                     libc::SEEK_END => SeekFrom::End(second.cast_signed()),
                     _ => return None,
                 };
-                let result = self.open_file(pid, fd)?.0.seek(target).ok()?.cast_signed();
+                let result = self
+                    .open_file(pid, fd)
+                    .filter(|(file, _)| is_read_only(file))?
+                    .0
+                    .seek(target)
+                    .ok()?
+                    .cast_signed();
                 Some(Answer { result, file: FileClass::Other, outputs: Vec::new() })
             }
             libc::SYS_read | libc::SYS_pread64 => {
@@ -100,7 +114,7 @@ impl WardenExecutor {
     }
 
     fn info(&self, pid: LocalPid) -> Option<pidfd::ProcessInfo> {
-        pidfd::info(self.pidfd(pid)?.as_fd()).ok()
+        pidfd::info(self.process(pid)?.pidfd.as_fd()).ok()
     }
 
     fn fstat(&mut self, pid: LocalPid, fd: u64, capacity: usize) -> Option<Answer> {
@@ -115,15 +129,15 @@ impl WardenExecutor {
 
     fn read(&mut self, pid: LocalPid, fd: u64, count: usize, offset: Option<u64>) -> Option<Answer> {
         let (mut file, file_system) = self.open_file(pid, fd)?;
-        if file_system == LocalFileSystem::Disk {
-            let start = offset.or_else(|| file.stream_position().ok())?;
-            // Reading the whole range with RWF_NOWAIT could return part of it, and would have moved the offset by then.
-            let end = start.checked_add(count as u64)?.min(file.metadata().ok()?.len());
-            let is_cached =
-                |at| preadv2(&file, &mut [IoSliceMut::new(&mut [0])], at, ReadWriteFlags::NOWAIT) == Ok(1);
-            if start < end && !(is_cached(start) && is_cached(end - 1)) {
-                return None;
-            }
+        let start = offset.or_else(|| is_read_only(&file).then(|| file.stream_position().ok())?)?;
+        let rest = file.metadata().ok()?.len().saturating_sub(start);
+        let checked = match file_system {
+            LocalFileSystem::Memory => rest.min(count as u64),
+            // A read can start readahead, which would be charged to the warden, unless the rest of the file is cached.
+            LocalFileSystem::Disk => Some(rest).filter(|rest| *rest <= DISK_FILE_REST_BYTES_MAX)?,
+        };
+        if checked > 0 && !stat::is_cached(file.as_fd(), start..start + checked) {
+            return None;
         }
         let mut outputs = vec![0; LENGTH_BYTES + count];
         let buffer = &mut outputs[LENGTH_BYTES..];
@@ -144,7 +158,12 @@ impl WardenExecutor {
         let path = CString::new(format!("/proc/{pid}/fd/{fd}")).ok()?;
         let expected = stat::cached_stat(rustix::fs::CWD, &path).ok()?;
         let file_system = self.file_system_of(expected)?;
-        let file = pidfd::get_fd(self.pidfd(pid)?.as_fd(), fd).ok()?;
+        let process = self.process(pid)?;
+        // A security module may recheck open files, and the program can change its label at any time.
+        if process.label.as_ref().and_then(read_label) != *OWN_LABEL {
+            return None;
+        }
+        let file = pidfd::get_fd(process.pidfd.as_fd(), fd).ok()?;
         // Another thread may have replaced the descriptor, for example with a file in /proc that shows more to root.
         (stat::cached_stat(file.as_fd(), c"") == Ok(expected)).then(|| (file.into(), file_system))
     }
@@ -158,31 +177,86 @@ impl WardenExecutor {
         }
         let look_up = || match stat::file_system_magic(file.mount_id).ok()?.cast_signed() {
             libc::TMPFS_MAGIC => Some(LocalFileSystem::Memory),
-            libc::EXT4_SUPER_MAGIC | libc::XFS_SUPER_MAGIC | libc::BTRFS_SUPER_MAGIC => {
-                Some(LocalFileSystem::Disk)
-            }
+            libc::EXT4_SUPER_MAGIC | libc::BTRFS_SUPER_MAGIC => Some(LocalFileSystem::Disk),
             _ => None,
         };
         *self.mounts.entry(file.mount_id).or_insert_with(look_up)
     }
 
-    fn pidfd(&self, pid: LocalPid) -> Option<&OwnedFd> {
-        static OWN_CONTEXT: LazyLock<SecurityContext> = LazyLock::new(|| security_context(LocalPid::own()));
-        // The first condition lets tests simulate an old kernel.
-        let is_equivalent = || kernel::has_async_write_tracking() && security_context(pid) == *OWN_CONTEXT;
-        self.pidfd.get_or_init(|| is_equivalent().then(|| pidfd::open(pid).ok()).flatten()).as_ref()
+    fn process(&self, pid: LocalPid) -> Option<&ProcessHandles> {
+        let open = || {
+            // A user namespace translates IDs. The first condition lets tests simulate an old kernel.
+            let user_namespace = |pid| fs::read_link(format!("/proc/{pid}/ns/user")).ok();
+            (kernel::has_async_write_tracking() && user_namespace(pid) == user_namespace(LocalPid::own()))
+                .then(|| Some(ProcessHandles { pidfd: pidfd::open(pid).ok()?, label: open_label(pid) }))?
+        };
+        self.process.get_or_init(open).as_ref()
     }
 }
 
-/// A process's user namespace, which translates IDs, and its label of a security module, which may recheck open files.
-type SecurityContext = (Option<PathBuf>, Option<Vec<u8>>);
-
-fn security_context(pid: LocalPid) -> SecurityContext {
-    (fs::read_link(format!("/proc/{pid}/ns/user")).ok(), fs::read(format!("/proc/{pid}/attr/current")).ok())
+/// Returns whether a file is not open for writing. Otherwise a blocked writer may hold the lock on its offset.
+fn is_read_only(file: &File) -> bool {
+    fcntl_getfl(file).is_ok_and(|flags| flags & OFlags::ACCMODE == OFlags::RDONLY)
 }
+
+fn open_label(pid: LocalPid) -> Option<File> {
+    File::open(format!("/proc/{pid}/attr/current")).ok().filter(|file| read_label(file).is_some())
+}
+
+fn read_label(file: &File) -> Option<Vec<u8>> {
+    let mut label = vec![0; LABEL_BYTES_MAX];
+    let length = file.read_at(&mut label, 0).ok()?;
+    label.truncate(length);
+    Some(label)
+}
+
+static OWN_LABEL: LazyLock<Option<Vec<u8>>> = LazyLock::new(|| read_label(&open_label(LocalPid::own())?));
+
+/// Maximum size of a security label that is compared.
+const LABEL_BYTES_MAX: usize = 256;
+
+/// Maximum number of bytes between a read and the end of a file on disk, which must all be checked.
+const DISK_FILE_REST_BYTES_MAX: u64 = 2 << 20;
 
 /// Size of the length that precedes each output of a call.
 const LENGTH_BYTES: usize = size_of::<u32>();
 
 /// Maximum number of mounts whose kind is remembered for one process.
 const KNOWN_MOUNTS_MAX: usize = 64;
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+    use std::os::fd::AsRawFd;
+
+    use super::*;
+
+    fn number(file: &impl AsRawFd) -> u64 {
+        file.as_raw_fd().unsigned_abs().into()
+    }
+
+    #[test]
+    fn only_reads_that_cannot_wait_or_depend_on_the_reader_are_executed() {
+        let (mut executor, pid) = (WardenExecutor::default(), LocalPid::own());
+        let mut written = tempfile::NamedTempFile::new_in("/dev/shm").unwrap();
+        written.write_all(b"abcdef").unwrap();
+        written.as_file().set_len(1 << 20).unwrap();
+        let mut file = File::open(written.path()).unwrap();
+        let (pipe, mut pipe_input) = std::io::pipe().unwrap();
+        pipe_input.write_all(b"x").unwrap();
+        let status = File::open("/proc/self/status").unwrap();
+        for refused in [number(&pipe), number(&status), number(written.as_file()), 1 << 20] {
+            assert_eq!(executor.read(pid, refused, 1, None), None);
+        }
+        assert_eq!(executor.read(pid, number(&file), 4, Some(1 << 19)), None, "this page is not cached");
+
+        let is_supported = stat::cached_stat(file.as_fd(), c"")
+            .and_then(|stat| stat::file_system_magic(stat.mount_id))
+            .is_ok();
+        let mut read = |offset| executor.read(pid, number(&file), 4, offset).map(|answer| answer.outputs);
+        assert_eq!(read(None), is_supported.then(|| b"\x04\0\0\0abcd".to_vec()));
+        assert_eq!(read(Some(1)), is_supported.then(|| b"\x04\0\0\0bcde".to_vec()));
+        assert_eq!(read(Some(1 << 20)), is_supported.then(|| vec![0; 4]));
+        assert_eq!(file.stream_position().unwrap(), if is_supported { 4 } else { 0 });
+    }
+}

@@ -1,6 +1,7 @@
 //! Inspects files and their mounts.
 
 use std::ffi::CStr;
+use std::ops::Range;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use super::{Errno, check};
@@ -61,7 +62,22 @@ pub fn fstat_bytes(fd: BorrowedFd<'_>) -> Result<[u8; size_of::<libc::stat>()], 
     Ok(stat)
 }
 
+/// Returns whether all of a non-empty byte range of a file is in the page cache. It starts no I/O.
+#[must_use]
+pub fn is_cached(fd: BorrowedFd<'_>, Range { start, end }: Range<u64>) -> bool {
+    // `struct cachestat_range`, and `struct cachestat`, which starts with the number of cached pages.
+    let (range, mut counts) = ([start, end - start], [0u64; 5]);
+    // SAFETY: the kernel reads the range and writes the counts, which have the sizes of its structs.
+    let result = check(unsafe {
+        libc::syscall(SYS_CACHESTAT, fd.as_raw_fd(), range.as_ptr(), counts.as_mut_ptr(), 0)
+    });
+    result.is_ok() && counts[0] == end.div_ceil(PAGE_BYTES) - start / PAGE_BYTES
+}
+
+const PAGE_BYTES: u64 = 4096;
+
 /// From `linux/stat.h`, `linux/mount.h` and `asm/unistd_64.h` of Linux 6.8.
 const STATX_MNT_ID_UNIQUE: u32 = 0x4000;
 const STATMOUNT_SB_BASIC: u64 = 1;
+const SYS_CACHESTAT: i64 = 451;
 const SYS_STATMOUNT: i64 = 457;
