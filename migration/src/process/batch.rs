@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 
 use machine::sys::Errno;
+use machine::sys::ptrace::SyscallEntry;
 
 use crate::process::memory::open_memory;
 use crate::process::remote::{Injector, pad_args, syscall_result};
@@ -123,7 +124,10 @@ fn run_in_injected_loop(
     let records_address = remote.call_site_address() + CALL_RECORDS_OFFSET;
     memory.write_all_at(&SYSCALL_LOOP_CODE, code).map_err(failed)?;
     memory.write_all_at(&records, records_address).map_err(failed)?;
-    remote.run_code(code, records_address..records_address + records.len() as u64)?;
+    let entry =
+        |call: &InjectedCall| SyscallEntry { is_x86_64: true, nr: call.nr.cast_unsigned(), args: call.args };
+    let entries: Vec<SyscallEntry> = calls.iter().map(entry).collect();
+    remote.run_code(code, records_address..records_address + records.len() as u64, &entries)?;
     memory.read_exact_at(&mut records, records_address).map_err(failed)?;
     let results = records.as_chunks::<8>().0.iter().step_by(CALL_RECORD_WORDS);
     Ok(results.map(|word| syscall_result(i64::from_le_bytes(*word))).collect())

@@ -57,7 +57,8 @@ impl<'w> Injector<'w> {
     }
 
     /// Prepares to inject system calls through the `syscall; int3` code at `syscall_at`, into a thread of a process
-    /// that dies with its tracer: a deputy, or a body that is being built.
+    /// that dies with its tracer: a deputy or a body. The seccomp filter of a body stays in force, and the thread is
+    /// killed if the filter stops it for any call but the injected one.
     ///
     /// # Errors
     /// Fails if the thread dies.
@@ -184,40 +185,33 @@ impl<'w> Injector<'w> {
         let rax = nr.cast_unsigned();
         let entered = Registers { rax, rdi, rsi, rdx, r10, r8, r9, rip, orig_rax: NO_CALL, ..self.registers };
         task.set_registers(&entered)?;
+        let calls = [SyscallEntry { is_x86_64: true, nr: rax, args: entered.arguments() }];
         let task = match self.call_site {
-            _ if self.checks_calls() => {
-                self.run_only(task, SyscallEntry { is_x86_64: true, nr: rax, args: entered.arguments() })?
-            }
+            _ if self.checks_calls() => self.run_only(task, &calls)?,
             InjectionSite::BareSyscall(_) => {
-                let task = self.resume_until(task, ResumeMode::Syscall, Event::Syscall)?;
-                self.resume_until(task, ResumeMode::Syscall, Event::Syscall)?
+                let task = self.resume_until(task, ResumeMode::Syscall, Event::Syscall, &calls)?;
+                self.resume_until(task, ResumeMode::Syscall, Event::Syscall, &calls)?
             }
-            InjectionSite::SyscallThenTrap(_) => {
-                self.resume_until(task, ResumeMode::Cont, Event::Signal(libc::SIGTRAP))?
-            }
+            InjectionSite::SyscallThenTrap(_) => self.resume_until(task, ResumeMode::Cont, TRAP, &calls)?,
         };
         let result = task.registers()?.rax.cast_signed();
         self.task = Some(task);
         Ok(syscall_result(result))
     }
 
-    /// Runs the thread to the end of its next system call. Kills it instead if that is not the `wanted` call.
-    fn run_only(&mut self, mut task: Stopped, wanted: SyscallEntry) -> Result<Stopped, TraceError> {
+    /// Runs the thread to the end of its next system call. Kills it instead if that is not one of `calls`.
+    fn run_only(&mut self, mut task: Stopped, calls: &[SyscallEntry]) -> Result<Stopped, TraceError> {
         let entry = loop {
-            task = self.resume_until(task, ResumeMode::Syscall, Event::Syscall)?;
+            task = self.resume_until(task, ResumeMode::Syscall, Event::Syscall, calls)?;
             // A thread that was frozen inside a call reports the end of that call first.
             if let Some(entry) = task.syscall_entry()? {
                 break entry;
             }
         };
-        if entry != wanted {
-            let tid = task.tid();
-            // The kernel skips the call of a killed thread. This fails only if the thread has exited.
-            let _ = signal::tkill(tid, libc::SIGKILL);
-            let what = "an injected call that the program has tampered with";
-            return Err(TraceError::Kernel { what, tid, errno: Errno(libc::EPERM) });
+        if !calls.contains(&entry) {
+            return Err(kill_for_tampering(&task));
         }
-        self.resume_until(task, ResumeMode::Syscall, Event::Syscall)
+        self.resume_until(task, ResumeMode::Syscall, Event::Syscall, calls)
     }
 
     /// Returns the address of the `syscall` instruction used for injected calls.
@@ -227,12 +221,17 @@ impl<'w> Injector<'w> {
     }
 
     /// Runs injected code at `rip` until it reaches the `int3` that ends injected system calls. The code gets the start
-    /// and end of `data` in `rbx` and `rbp`.
-    pub(crate) fn run_code(&mut self, rip: u64, data: Range<u64>) -> Result<(), TraceError> {
+    /// and end of `data` in `rbx` and `rbp`, and makes the system calls in `calls`.
+    pub(crate) fn run_code(
+        &mut self,
+        rip: u64,
+        data: Range<u64>,
+        calls: &[SyscallEntry],
+    ) -> Result<(), TraceError> {
         let task = self.task.take().ok_or(TraceError::Died(UNKNOWN_TID))?;
         let Range { start: rbx, end: rbp } = data;
         task.set_registers(&Registers { rip, rbx, rbp, orig_rax: NO_CALL, ..self.registers })?;
-        self.task = Some(self.resume_until(task, ResumeMode::Cont, Event::Signal(libc::SIGTRAP))?);
+        self.task = Some(self.resume_until(task, ResumeMode::Cont, TRAP, calls)?);
         Ok(())
     }
 
@@ -288,7 +287,9 @@ impl<'w> Injector<'w> {
         // Run into the trap, because only from a signal stop does the kernel deliver a signal or restart a call.
         let rip = self.call_site_address() + SYSCALL_OPCODE.len() as u64;
         task.set_registers(&Registers { rip, orig_rax: NO_CALL, ..self.registers })?;
-        self.resume_until(task, ResumeMode::Cont, Event::Signal(libc::SIGTRAP))
+        // An rseq section can divert the thread on its way there, so it must not get past the entry of any call.
+        // Otherwise it could remap the reserved region, which threads with unchecked calls rely on.
+        self.resume_until(task, ResumeMode::Syscall, TRAP, &[])
     }
 
     fn resend_deferred_signals(&self, task: &Stopped) {
@@ -300,7 +301,32 @@ impl<'w> Injector<'w> {
         }
     }
 
-    fn resume_until(&mut self, task: Stopped, how: ResumeMode, wanted: Event) -> Result<Stopped, TraceError> {
+    /// Runs the thread until the `wanted` stop. Kills it if it stops earlier for a system call that is not one of
+    /// `calls`: a body can divert a thread from the injected code, and that call would escape supervision.
+    fn resume_until(
+        &mut self,
+        task: Stopped,
+        how: ResumeMode,
+        wanted: Event,
+        calls: &[SyscallEntry],
+    ) -> Result<Stopped, TraceError> {
+        let tid = task.tid();
+        let result = self.skip_unrelated_stops(task, how, wanted, calls);
+        if self.checks_calls() && matches!(result, Err(TraceError::TimedOut(..) | TraceError::Kernel { .. }))
+        {
+            // The thread's registers are lost, and its filter may still be suspended. This fails only if it has exited.
+            let _ = signal::tkill(tid, libc::SIGKILL);
+        }
+        result
+    }
+
+    fn skip_unrelated_stops(
+        &mut self,
+        task: Stopped,
+        how: ResumeMode,
+        wanted: Event,
+        calls: &[SyscallEntry],
+    ) -> Result<Stopped, TraceError> {
         let mut task = task.resume(how, 0)?;
         for _ in 0..UNRELATED_STOPS_MAX {
             let (stopped, event) = self.waiter.wait_for_stop(task)?;
@@ -318,6 +344,9 @@ impl<'w> Injector<'w> {
                 // Another thread has called execve, and the new program has taken over this thread ID.
                 return Err(self.waiter.save_event(stopped.tid(), event));
             }
+            if call_at_stop(&stopped, event)?.is_some_and(|call| !calls.contains(&call)) {
+                return Err(kill_for_tampering(&stopped));
+            }
             match event {
                 Event::Signal(libc::SIGSTOP) => self.deferred_signals |= bit(libc::SIGSTOP),
                 // A SIGTRAP from the kernel comes from `int3`; one sent by a process is meant for the program.
@@ -334,6 +363,27 @@ impl<'w> Injector<'w> {
     }
 }
 
+/// Returns the system call that a thread would execute if it were resumed from this stop.
+fn call_at_stop(task: &Stopped, event: Event) -> Result<Option<SyscallEntry>, TraceError> {
+    match event {
+        Event::Syscall => task.syscall_entry(),
+        Event::Seccomp => {
+            let registers = task.registers()?;
+            Ok(Some(SyscallEntry { is_x86_64: true, nr: registers.orig_rax, args: registers.arguments() }))
+        }
+        _ => Ok(None),
+    }
+}
+
+/// Kills a thread that is about to make a call that was not injected, and returns the error to report.
+fn kill_for_tampering(task: &Stopped) -> TraceError {
+    let tid = task.tid();
+    // The kernel skips the call of a killed thread. This fails only if the thread has exited.
+    let _ = signal::tkill(tid, libc::SIGKILL);
+    let what = "an injected call that the program has tampered with";
+    TraceError::Kernel { what, tid, errno: Errno(libc::EPERM) }
+}
+
 /// Extends the arguments of a system call with zeros to fill all six argument registers.
 pub(super) fn pad_args<const N: usize>(args: [u64; N]) -> [u64; 6] {
     const { assert!(N <= 6) };
@@ -347,6 +397,9 @@ pub(crate) fn syscall_result(result: i64) -> Result<u64, Errno> {
         value => Ok(value.cast_unsigned()),
     }
 }
+
+/// The stop at the `int3` that ends injected code.
+const TRAP: Event = Event::Signal(libc::SIGTRAP);
 
 /// Maximum number of unrelated stops during one call, such as those for job control and debugger signals.
 const UNRELATED_STOPS_MAX: u32 = 10_000;
@@ -375,6 +428,20 @@ mod tests {
 
     #[test]
     fn a_checked_thread_is_killed_if_it_makes_another_call() {
+        // `inc eax; syscall`
+        assert_killed_with_code([0xff, 0xc0, 0x0f, 0x05], |mut remote| {
+            remote.call(libc::SYS_getpid, [0]).map(drop)
+        });
+    }
+
+    #[test]
+    fn a_checked_thread_is_killed_if_it_makes_a_call_while_it_is_released() {
+        // `syscall; syscall`
+        assert_killed_with_code([0x0f, 0x05, 0x0f, 0x05], |remote| remote.restore().map(drop));
+    }
+
+    /// Replaces the trap code of a checked thread with `code`, and asserts that `action` then kills the thread.
+    fn assert_killed_with_code(code: [u8; 4], action: fn(Injector<'_>) -> Result<(), TraceError>) {
         let waiter = Waiter::new().expect("cannot create the waiter");
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().expect("cat");
         let pid = LocalPid::new(child.id());
@@ -390,10 +457,9 @@ mod tests {
         };
         let mut remote = checked(task);
         assert_eq!(remote.call(libc::SYS_getpid, [0]), Ok(Ok(u64::from(child.id()))));
-        let mut remote = checked(remote.restore().expect("cannot restore the thread"));
-        // `inc eax; syscall`
-        memory.write_all_at(&[0xff, 0xc0, 0x0f, 0x05], site).expect("cannot write the code");
-        let result = remote.call(libc::SYS_getpid, [0]);
+        let remote = checked(remote.restore().expect("cannot restore the thread"));
+        memory.write_all_at(&code, site).expect("cannot write the code");
+        let result = action(remote);
         assert!(matches!(result, Err(TraceError::Kernel { errno: Errno(libc::EPERM), .. })), "{result:?}");
         assert_eq!(child.wait().expect("cannot reap the child").signal(), Some(libc::SIGKILL));
     }
