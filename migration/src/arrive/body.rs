@@ -80,7 +80,7 @@ impl Body {
     /// thread is resumed.
     ///
     /// # Errors
-    /// Fails if any restore step fails.
+    /// Fails, and kills the process, if any restore step fails.
     pub fn from_stub(
         stub: Stub,
         image: &ProcessImage,
@@ -128,6 +128,7 @@ impl Body {
             threads.push(BodyThread { tid: thread.tid, task });
         }
         let reports = UffdEvents::new(uffd)?;
+        let pidfd = pidfd.release()?;
         let process = RestoredProcess { pid, outer_pid, pidfd, memory, uffd_events: reports, vdso, shared };
         Ok(Body { process, listener, threads })
     }
@@ -158,7 +159,11 @@ impl ProcessRestorer<'_> {
     }
 
     /// Installs the seccomp filter and returns its listener. The process does not keep the listener's descriptor.
-    fn install_seccomp(&mut self, filter: &[BpfInstruction], pidfd: &OwnedFd) -> Result<OwnedFd, BuildError> {
+    fn install_seccomp(
+        &mut self,
+        filter: &[BpfInstruction],
+        pidfd: &impl AsFd,
+    ) -> Result<OwnedFd, BuildError> {
         let scratch = self.reserved_region.scratch_address();
         let code: Vec<u8> = filter.iter().flat_map(|step| step.to_bytes()).collect();
         self.write_scratch_words(&[filter.len() as u64, scratch + BPF_SCRATCH_OFFSET])?;

@@ -21,6 +21,7 @@ use crate::cpu::UnsupportedRegisters;
 use crate::leave::freeze::FrozenThread;
 use crate::process::batch::SyscallBatch;
 use crate::process::call_site::SYSCALL_INT3_CODE;
+use crate::process::kill_guard::KillGuard;
 use crate::process::memory::open_memory;
 use crate::process::remote::Injector;
 use crate::process::reserved_region::{ReservedRegion, SCRATCH_BYTES};
@@ -70,15 +71,15 @@ pub enum BuildError {
     Cpu(#[from] UnsupportedRegisters),
 }
 
-/// A process that has its PID, mappings and userfaultfd, and a single stopped thread.
+/// A process that has its PID, mappings and userfaultfd, and a single stopped thread. It is killed when this is
+/// dropped, and so by every step that fails.
 #[derive(Debug)]
 pub struct Stub {
     /// The PID at home.
     pub pid: HomePid,
     /// The PID in the warden's namespace.
     pub outer_pid: LocalPid,
-    /// A pidfd, which refers to the process without the risk of PID reuse.
-    pub pidfd: OwnedFd,
+    pub(crate) pidfd: KillGuard,
     /// The open `/proc/PID/mem` of the process.
     pub memory: File,
     /// The userfaultfd that serves missing pages and tracks writes.
@@ -107,6 +108,7 @@ impl Stub {
         home: Option<&vdso::Image>,
     ) -> Result<Stub, BuildError> {
         let pidfd = init.spawn_stub(pid).map_err(|errno| BuildError::Spawn { pid, errno })?;
+        let pidfd = KillGuard::new(pidfd);
         let outer_pid = pid_of_pidfd(&pidfd)?;
         let task = Running::seize(outer_pid, BASE_PTRACE_OPTIONS | EXIT_KILL)?;
         task.interrupt()?;
@@ -202,12 +204,6 @@ impl Stub {
         self.leader = remote.into_thread()?;
         Ok(self)
     }
-
-    /// Kills a stub process that is no longer needed.
-    pub fn kill(self) {
-        // This fails only if the process has already exited.
-        let _ = pidfd::send_signal(self.pidfd.as_fd(), libc::SIGKILL);
-    }
 }
 
 /// Maps one VMA according to its backing.
@@ -228,8 +224,8 @@ fn register_file_mappings(uffd: &OwnedFd, vmas: &[Vma]) -> Result<(), BuildError
 }
 
 /// Returns the PID that a pidfd refers to, in this process's namespace.
-fn pid_of_pidfd(pidfd: &OwnedFd) -> io::Result<LocalPid> {
-    let text = fs::read_to_string(format!("/proc/self/fdinfo/{}", pidfd.as_raw_fd()))?;
+fn pid_of_pidfd(pidfd: &KillGuard) -> io::Result<LocalPid> {
+    let text = fs::read_to_string(format!("/proc/self/fdinfo/{}", pidfd.as_fd().as_raw_fd()))?;
     text.lines()
         .find_map(|line| line.strip_prefix("Pid:")?.trim().parse().ok())
         .ok_or_else(|| io::Error::other("the fdinfo of the pidfd has no Pid field"))
@@ -315,7 +311,7 @@ fn clear_address_space(
 /// there to `batch`.
 pub(crate) fn take_fd(
     batch: &mut SyscallBatch,
-    pidfd: &OwnedFd,
+    pidfd: &impl AsFd,
     remote_fd: u64,
 ) -> Result<OwnedFd, BuildError> {
     let raw = RawFd::try_from(remote_fd).map_err(|_| BuildError::FdOperation(Errno(libc::EBADF)))?;

@@ -1,14 +1,12 @@
 //! The family at this guest: its namespaces, its stub processes, and the bodies that they become.
 
 use std::collections::HashMap;
-use std::os::fd::AsFd;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use ipc_home::guest::{Guest, ReadOnlyMappings};
 use ipc_home::store::MappedContent;
 use machine::pid::HomePid;
-use machine::sys::pidfd;
 use migration::arrive::body::Body;
 use migration::arrive::filler::MemoryFiller;
 use migration::arrive::init::FamilyInitProcess;
@@ -65,8 +63,8 @@ impl FamilyStage {
             let stub = family.stubs.remove(&process.pid).ok_or(StepError::MemoryNotReceived)?;
             family.complete_body(stub, process)?;
         }
-        // Discard the stubs of processes that exited after their memory transfer began.
-        family.stubs.drain().for_each(|(_, stub)| stub.kill());
+        // Kill the stubs of processes that exited after their memory transfer began.
+        family.stubs.clear();
         family.free_stale_shared_copies(image)?;
         *self = FamilyStage::Active(family);
         Ok(())
@@ -136,15 +134,9 @@ impl Family {
         }
         let layout = image.layout.clone();
         let stub = Stub::build(&self.init, &self.waiter, image.pid, layout, self.reserved_region, vdso)?;
-        let pidfd = stub.pidfd.try_clone()?;
-        let built = pages::write(&stub.memory, Some(&stub.uffd), &program.written_pages, &program.content)
-            .map_err(StepError::Io)
-            .and_then(|()| self.complete_body(stub, image));
-        if built.is_err() {
-            // Free the PID. This fails only if the process has already exited.
-            let _ = pidfd::send_signal(pidfd.as_fd(), libc::SIGKILL);
-        }
-        built?;
+        pages::write(&stub.memory, Some(&stub.uffd), &program.written_pages, &program.content)
+            .map_err(StepError::Io)?;
+        self.complete_body(stub, image)?;
         self.body_supervisor.describe_new_program(image.pid, contents);
         // A frozen family is resumed as a whole later.
         if !self.body_supervisor.is_freezing() {
