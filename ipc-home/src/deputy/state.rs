@@ -135,4 +135,9 @@ pub enum Effect {
         /// The process that has exited.
         pid: LocalPid,
     },
+    /// A task that belongs to no deputy has exited, such as a process whose new program is being sent to the guest.
+    OtherTraceeExited {
+        /// The ID that the task had.
+        tid: LocalPid,
+    },
 }

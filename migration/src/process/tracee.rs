@@ -50,6 +50,15 @@ fn trace_error(what: &'static str, tid: LocalPid) -> impl Fn(Errno) -> TraceErro
     }
 }
 
+/// Kills a process if the calling thread traces it. Only the tracer can reap a tracee, so unlike a plain `kill` this
+/// cannot hit another process that has reused the PID, and unlike a pidfd it needs no free descriptor.
+pub fn kill_tracee(pid: LocalPid) {
+    if ptrace::interrupt(pid).is_ok() {
+        // This fails only if the process has already exited.
+        let _ = signal::kill(pid, libc::SIGKILL);
+    }
+}
+
 /// A traced task that is running.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Running(LocalPid);
@@ -357,3 +366,26 @@ const NO_XSAVE_ERRNO: Errno = Errno(libc::ENODEV);
 
 /// Timeout for one ptrace step. A busy machine needs milliseconds, but a task in uninterruptible sleep may never stop.
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt;
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    #[test]
+    fn kill_tracee_spares_a_process_that_is_not_traced() {
+        for is_traced in [false, true] {
+            let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().expect("cat");
+            let pid = LocalPid::new(child.id());
+            if is_traced {
+                Running::seize(pid, 0).expect("cannot attach");
+            }
+            kill_tracee(pid);
+            // Waiting closes the pipe, which ends a `cat` that is still alive.
+            let signal = child.wait().expect("cannot reap the child").signal();
+            assert_eq!(signal, is_traced.then_some(libc::SIGKILL));
+        }
+    }
+}

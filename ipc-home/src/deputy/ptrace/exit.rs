@@ -30,6 +30,9 @@ impl Deputy {
         self.stopped_before_clone_event.remove(&tid);
         // The kernel reports the leader's exit last, so that event marks the exit of the process.
         let is_process = self.processes.remove(&tid).is_some();
+        if !is_process && !self.threads.contains_key(&tid) {
+            self.effects.push_back(Effect::OtherTraceeExited { tid });
+        }
         let has_exited = |id: &LocalPid, thread: &mut Thread| *id == tid || is_process && thread.pid == tid;
         for (tid, thread) in self.threads.extract_if(has_exited) {
             if let Some(process) = self.processes.get_mut(&thread.pid) {

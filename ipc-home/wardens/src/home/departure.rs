@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use ipc_home::confinement::ConfinementPolicy;
 use machine::pid::LocalPid;
-use machine::sys::signal;
 use migration::cpu::linker;
 use migration::leave::capture::{InjectionMethod, capture};
 use migration::leave::deputize::turn_into_deputy;
@@ -12,6 +11,7 @@ use migration::leave::freeze::FrozenProcess;
 use migration::leave::sharers::MemorySharers;
 use migration::process::call_site::RecoveryArea;
 use migration::process::reserved_region::ReservedRegion;
+use migration::process::tracee::kill_tracee;
 use migration::travel::image::{FamilyImage, Layout, ProcessImage};
 use migration::travel::layout::{self, InspectedAt};
 use migration::travel::pages::DirtyCriterion;
@@ -179,10 +179,7 @@ impl Departure {
         self.try_become_deputies(family).inspect_err(|reason| {
             let reason = describe(reason);
             tracing::error!(reason, "cannot turn the process at home into a deputy; terminating its family");
-            for pid in pids {
-                // The process may have exited already.
-                let _ = signal::kill(pid, libc::SIGKILL);
-            }
+            pids.into_iter().for_each(kill_tracee);
         })
     }
 

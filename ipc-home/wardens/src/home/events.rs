@@ -202,14 +202,26 @@ impl HomeWarden {
                     self.auto_recall.request(RecallCause::Fork(pid.get()), &self.family)
                 }
                 Effect::ThreadExited { tid } => self.calls.on_thread_exit(tid, &mut self.guests),
-                Effect::ProcessExited { pid } => {
-                    self.staging.remove_process(pid);
-                    self.family.release_file_leases();
-                    self.calls.exited_pids.push(pid);
-                    self.calls.kill_exited_bodies(self.guests.where_family_runs(&self.handoff_state));
+                Effect::ProcessExited { pid } => self.on_process_exit(pid),
+                Effect::OtherTraceeExited { tid } if self.execs.contains(tid) => {
+                    self.calls.on_thread_exit(tid, &mut self.guests);
+                    self.on_process_exit(tid);
                 }
+                Effect::OtherTraceeExited { .. } => {}
             }
         }
+    }
+
+    /// Forgets a process that has been reaped, since its PID can now be reused, and has its body killed.
+    fn on_process_exit(&mut self, pid: LocalPid) {
+        if self.execs.contains(pid) {
+            self.execs.remove(pid, &mut self.guests.replies);
+            self.calls.deferred_from_body.retain(|(stream, _)| stream.tid != pid);
+        }
+        self.staging.remove_process(pid);
+        self.family.release_file_leases();
+        self.calls.exited_pids.push(pid);
+        self.calls.kill_exited_bodies(self.guests.where_family_runs(&self.handoff_state));
     }
 
     fn on_call(&mut self, stream: StreamId, frame: Frame<FromBody>) {

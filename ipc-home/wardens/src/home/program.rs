@@ -9,7 +9,6 @@ use std::time::Duration;
 use handoff::{Incarnation, StateDigest};
 use machine::pid::LocalPid;
 use machine::procfs::StoppedProcess;
-use machine::sys::signal;
 use migration::arrive::stub::wait_for_interrupt_stop;
 use migration::back::signals;
 use migration::leave::capture::capture_new_program;
@@ -18,7 +17,7 @@ use migration::leave::freeze::FrozenProcess;
 use migration::leave::waits::Waits;
 use migration::process::call_site::RecoveryArea;
 use migration::process::reserved_region::ReservedRegion;
-use migration::process::tracee::Stopped;
+use migration::process::tracee::{Stopped, kill_tracee};
 use migration::travel::image::ProcessImage;
 use migration::travel::layout::InspectedAt;
 use migration::travel::program::ProgramImage;
@@ -28,7 +27,7 @@ use tokio::time::Instant;
 use super::HomeWarden;
 use super::departure::read_movable_layout;
 use super::error::MoveError;
-use super::replies::STEP_TIMEOUT;
+use super::replies::{ReplyQueue, STEP_TIMEOUT};
 use crate::control::RecallCause;
 use crate::describe;
 use crate::messages::{PROGRAMS_IN_FLIGHT_MAX, ToGuest, ToHome};
@@ -78,6 +77,14 @@ impl PendingExecs {
         self.awaiting_send.push_back((pid, task));
     }
 
+    /// Forgets a process that has exited, and the guest's reply about its program if that has arrived.
+    pub(super) fn remove(&mut self, pid: LocalPid, replies: &mut ReplyQueue) {
+        self.awaiting_send.retain(|(waiting, _)| *waiting != pid);
+        for (_, sent) in self.in_flight.extract_if(.., |(frozen, _)| frozen.pid == pid) {
+            drop(replies.take_matching(sent.guest, |reply| sent.outcome_in(reply)));
+        }
+    }
+
     pub(super) fn has_waiting(&self) -> bool {
         !self.awaiting_send.is_empty()
     }
@@ -113,6 +120,8 @@ enum Progress {
     /// The program with this index in [`PendingExecs::in_flight`] runs at the guest, or never will.
     Settled(usize, Result<(), MoveError>),
     CanSendNext,
+    /// The process of the oldest program has exited, so its deadline no longer applies.
+    OldestExited,
 }
 
 impl HomeWarden {
@@ -130,15 +139,19 @@ impl HomeWarden {
             // Only the oldest program's deadline counts, because the others are behind it on the same stream.
             let Some((_, oldest)) = self.execs.in_flight.first() else { return };
             let (deadline, timeout) = (oldest.sent_at + oldest.timeout(), oldest.timeout());
-            match self.run_until_deadline(deadline, HomeWarden::poll_programs).await {
+            let oldest_id = oldest.id;
+            match self.run_until_deadline(deadline, |home| home.poll_programs(oldest_id)).await {
                 Some(Progress::Settled(index, outcome)) => self.settle_program(index, outcome),
-                Some(Progress::CanSendNext) => {}
+                Some(Progress::CanSendNext | Progress::OldestExited) => {}
                 None => self.settle_program(0, Err(MoveError::NoAnswer(timeout))),
             }
         }
     }
 
-    fn poll_programs(&mut self) -> Option<Progress> {
+    fn poll_programs(&mut self, oldest_id: u64) -> Option<Progress> {
+        if self.execs.in_flight.first().is_none_or(|(_, sent)| sent.id != oldest_id) {
+            return Some(Progress::OldestExited);
+        }
         let is_lost = self.handoff_state.placement().is_lost();
         for (index, (_, sent)) in self.execs.in_flight.iter().enumerate() {
             if let Some(outcome) =
@@ -247,8 +260,8 @@ impl HomeWarden {
             None => Ok(()),
         });
         if deputized.is_err() {
-            // The body already runs at the guest, so the process here must not continue. It may have exited already.
-            let _ = signal::kill(pid, libc::SIGKILL);
+            // The body already runs at the guest, so the process here must not continue.
+            kill_tracee(pid);
         }
         deputized
     }
@@ -259,7 +272,8 @@ impl HomeWarden {
             reason = describe(reason),
             "the newly executed program cannot follow its family and continues at home"
         );
-        if self.family.shared_memory().is_open_in_process(pid) {
+        let is_reaped = self.family.waiter.has_saved_event(pid);
+        if !is_reaped && self.family.shared_memory().is_open_in_process(pid) {
             let need = "shared memory used by a program that stayed at home";
             self.auto_recall.request(RecallCause::Need(need.into()), &self.family);
         }

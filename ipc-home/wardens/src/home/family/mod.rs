@@ -9,17 +9,18 @@ mod shared_opens;
 
 use std::collections::HashSet;
 use std::io;
+use std::os::fd::AsFd;
 use std::rc::Rc;
 
 use ipc_home::deputy::{Deputy, FileLeases, SharedMemory};
 use machine::pid::LocalPid;
-use machine::sys::signal;
+use machine::sys::pidfd;
 use migration::arrive::stub::BuildError;
 use migration::back::{return_home, timeouts};
 use migration::cpu::MicroarchLevel;
 use migration::leave::sharers::MemorySharers;
 use migration::process::reserved_region::ReservedRegion;
-use migration::process::tracee::{TraceError, Waiter};
+use migration::process::tracee::{TraceError, Waiter, kill_tracee};
 use migration::travel::image::{FamilyImage, ProcessImage};
 
 use self::freezing::spawn_deadline_helper;
@@ -168,6 +169,8 @@ impl Family {
         let pid = image.pid.to_local_at_home();
         let threads = deputy.take_threads(pid);
         deputy.move_signals_to_image(&mut image);
+        // After a failure the process may be detached or reaped, so that its PID no longer identifies it.
+        let handle = pidfd::open(pid);
         match return_home::restore_and_detach(image, threads, reserved_region, &self.waiter) {
             Ok(()) => {}
             // The process was killed just now.
@@ -175,8 +178,11 @@ impl Family {
             Err(error) => {
                 let error = describe(error);
                 tracing::error!(%pid, error, "cannot restore the process at home; killing it");
-                // The process may have exited already.
-                let _ = signal::kill(pid, libc::SIGKILL);
+                match handle {
+                    // The process may have exited already.
+                    Ok(handle) => _ = pidfd::send_signal(handle.as_fd(), libc::SIGKILL),
+                    Err(_) => kill_tracee(pid),
+                }
             }
         }
     }
