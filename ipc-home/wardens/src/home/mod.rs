@@ -157,8 +157,11 @@ impl HomeWarden {
             tracing::warn!(%error, "cannot set up direct channels; this family's pipes and sockets will go through home");
         }
         loop {
-            match self.run_until(pending(), HomeWarden::next_action).await {
-                NextAction::SendNewPrograms => self.send_new_programs().await,
+            match self.run_until(pending(), |home| home.next_action()).await {
+                NextAction::SendNewPrograms => {
+                    self.send_new_programs(|home| home.next_action() != Some(NextAction::SendNewPrograms))
+                        .await;
+                }
                 NextAction::Recall => self.perform_recall().await,
                 NextAction::TerminateFamily => {
                     let error = self.terminate_family().await;
@@ -189,7 +192,7 @@ impl HomeWarden {
 
     /// Returns what the warden should do next, such as a recall or an agent's request, or `None` if it should keep
     /// waiting.
-    fn next_action(&mut self) -> Option<NextAction> {
+    fn next_action(&self) -> Option<NextAction> {
         schedule::choose_action(schedule::WardenState {
             has_pending_exec: self.execs.has_waiting(),
             is_lost: self.handoff_state.placement().is_lost(),

@@ -127,9 +127,13 @@ enum Progress {
 impl HomeWarden {
     /// Sends pending new programs to the family's guest, and returns once each has started. A program stays at home if
     /// it cannot be sent, or if the agent wants new programs to leave the family so that they can migrate separately.
-    pub(super) async fn send_new_programs(&mut self) {
+    ///
+    /// While `has_other_work` holds, further programs keep waiting, and this returns once none is in flight. A family
+    /// whose programs overlap would otherwise keep the warden here indefinitely.
+    pub(super) async fn send_new_programs(&mut self, has_other_work: impl Fn(&HomeWarden) -> bool) {
+        let may_send = |home: &HomeWarden| home.execs.can_send_next() && !has_other_work(home);
         loop {
-            while self.execs.can_send_next()
+            while may_send(self)
                 && let Some((pid, task)) = self.execs.awaiting_send.pop_front()
             {
                 if let Err(reason) = self.send_new_program(pid, task) {
@@ -140,7 +144,10 @@ impl HomeWarden {
             let Some((_, oldest)) = self.execs.in_flight.first() else { return };
             let (deadline, timeout) = (oldest.sent_at + oldest.timeout(), oldest.timeout());
             let oldest_id = oldest.id;
-            match self.run_until_deadline(deadline, |home| home.poll_programs(oldest_id)).await {
+            let check = |home: &mut HomeWarden| {
+                home.poll_programs(oldest_id).or_else(|| may_send(home).then_some(Progress::CanSendNext))
+            };
+            match self.run_until_deadline(deadline, check).await {
                 Some(Progress::Settled(index, outcome)) => self.settle_program(index, outcome),
                 Some(Progress::CanSendNext | Progress::OldestExited) => {}
                 None => self.settle_program(0, Err(MoveError::NoAnswer(timeout))),
@@ -163,7 +170,7 @@ impl HomeWarden {
                 return Some(Progress::Settled(index, Err(MoveError::GuestGone)));
             }
         }
-        self.execs.can_send_next().then_some(Progress::CanSendNext)
+        None
     }
 
     /// Sends a program to the guest, or lets it run at home if the agent wants that. An error also leaves it there.

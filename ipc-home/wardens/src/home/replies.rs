@@ -48,6 +48,10 @@ impl ReplyQueue {
         Some(found)
     }
 
+    fn has_matching<T>(&self, sender: Incarnation, matcher: impl Fn(&ToHome) -> Option<T>) -> bool {
+        self.0.iter().any(|(guest, message)| *guest == sender && matcher(message).is_some())
+    }
+
     /// Drops this guest warden's replies to migration steps, but not those about new programs.
     pub(super) fn drop_step_replies(&mut self, incarnation: Incarnation) {
         self.0.retain(|(guest, message)| *guest != incarnation || message.handoff_reply().is_none());
@@ -91,6 +95,11 @@ impl HomeWarden {
         (bytes, self.guests.get(incarnation).map(|guest| guest.progress_report_count))
     }
 
+    /// Returns whether the current operation is cancelled or this guest warden will not reply any more.
+    fn is_wait_futile(&self, incarnation: Incarnation) -> bool {
+        self.is_cancelled() || !self.handoff_state.is_active_guest(incarnation)
+    }
+
     /// Waits for a matching message from a guest warden. The timeout restarts whenever memory is transferred, up to
     /// [`PRECOPY_TIMEOUT`].
     pub(super) async fn wait_for_message<T>(
@@ -106,7 +115,7 @@ impl HomeWarden {
                 if let Some(result) = home.guests.replies.take_matching(incarnation, &matcher) {
                     return Some(WaitOutcome::Reply(result));
                 }
-                if home.is_cancelled() || !home.handoff_state.is_active_guest(incarnation) {
+                if home.is_wait_futile(incarnation) {
                     return Some(WaitOutcome::Reply(Err(MoveError::GuestGone)));
                 }
                 // A guest that was asked to stop first waits for the programs that its family is starting, so send
@@ -116,7 +125,13 @@ impl HomeWarden {
             let next_poll = deadline.min(Instant::now() + PROGRESS_POLL_INTERVAL);
             match self.run_until_deadline(next_poll, check).await {
                 Some(WaitOutcome::Reply(reply)) => return reply,
-                Some(WaitOutcome::NewProgramPending) => self.send_new_programs().await,
+                Some(WaitOutcome::NewProgramPending) => {
+                    let is_wait_over = |home: &HomeWarden| {
+                        home.guests.replies.has_matching(incarnation, &matcher)
+                            || home.is_wait_futile(incarnation)
+                    };
+                    self.send_new_programs(is_wait_over).await;
+                }
                 None if self.transfer_progress(incarnation) != progress => {
                     progress = self.transfer_progress(incarnation);
                     deadline = (Instant::now() + limit).min(began + PRECOPY_TIMEOUT);

@@ -36,13 +36,16 @@ pub(crate) enum NextAction {
 
 /// Returns the most urgent thing for a home warden to do, or `None` to keep waiting.
 pub(crate) fn choose_action(state: WardenState) -> Option<NextAction> {
+    let must_recall = state.needs_recall && !state.has_family_exited;
+    // A parallel build may always have a program waiting. A migration sends those while it waits for a guest.
+    let defers_programs = state.is_away && !state.is_lost && (must_recall || state.has_agent_requests);
     match () {
         // A process that has just called `execve` has its program at home, where it can continue even if the body is
         // lost.
-        () if state.has_pending_exec => Some(NextAction::SendNewPrograms),
+        () if state.has_pending_exec && !defers_programs => Some(NextAction::SendNewPrograms),
         () if state.is_lost => Some(NextAction::TerminateFamily),
         // A thread of the family is blocked until the recall.
-        () if state.needs_recall && !state.has_family_exited => Some(NextAction::Recall),
+        () if must_recall => Some(NextAction::Recall),
         () if state.has_agent_requests => Some(NextAction::ServeRequest),
         () if state.is_away => state.has_family_exited.then_some(NextAction::Exit),
         () => state.agents_disconnected.then_some(NextAction::Exit),
@@ -78,6 +81,16 @@ mod tests {
         assert_eq!(choose_action(all), Some(NextAction::ServeRequest));
         all.has_agent_requests = false;
         assert_eq!(choose_action(all), Some(NextAction::Exit));
+    }
+
+    #[test]
+    fn new_programs_do_not_starve_recalls_and_requests() {
+        let busy = WardenState { has_pending_exec: true, is_away: true, ..WardenState::default() };
+        assert_eq!(choose_action(busy), Some(NextAction::SendNewPrograms));
+        assert_eq!(choose_action(WardenState { needs_recall: true, ..busy }), Some(NextAction::Recall));
+        let asked = WardenState { has_agent_requests: true, ..busy };
+        assert_eq!(choose_action(asked), Some(NextAction::ServeRequest));
+        assert_eq!(choose_action(WardenState { is_away: false, ..asked }), Some(NextAction::SendNewPrograms));
     }
 
     #[test]
