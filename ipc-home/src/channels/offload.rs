@@ -33,8 +33,8 @@ pub enum OffloadAction {
     DrainKernelBuffer,
     /// Put these unread bytes and epoll entries back into home's kernel, and release the pipe or socket.
     RestoreEnd(Vec<u8>, Vec<EpollWatch>),
-    /// The guest has returned more unread bytes than the end can hold, so they are lost. Kill the processes that would
-    /// miss them.
+    /// A guest has returned more unread bytes than the end can hold, or has left a gap, so bytes are lost. Kill the
+    /// processes that would miss them.
     KillHolders,
     /// The offload is finished, and its state can be dropped.
     DropState,
@@ -198,7 +198,9 @@ impl Offload {
             }
             Phase::AwaitingPartner => {
                 let (written, capacity) = (self.partner_final_data.as_ref()?, self.end.as_ref()?.inbound);
-                self.content.iter_mut().for_each(|content| content.inbound.extend(written, capacity));
+                if self.content.as_mut().is_some_and(|content| !content.inbound.extend(written, capacity)) {
+                    actions.push(OffloadAction::KillHolders);
+                }
                 let EndContent { inbound, watches, .. } = self.content.take().unwrap_or_default();
                 actions.push(OffloadAction::RestoreEnd(inbound.bytes, watches));
                 (OffloadAction::ToOtherHome(PartnerMessage::FallbackDone), Phase::RestoredToKernel)

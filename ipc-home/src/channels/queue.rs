@@ -60,13 +60,23 @@ pub struct StreamChunk {
 }
 
 impl StreamChunk {
-    /// Appends the part of `later` that follows this chunk, unless the total exceeds what any writer could have queued.
-    pub(super) fn extend(&mut self, later: &StreamChunk, capacity: Capacity) {
-        let overlap = self.position.saturating_add(self.bytes.len() as u64).checked_sub(later.position);
-        let new = overlap.and_then(|overlap| later.bytes.get(usize::try_from(overlap).ok()?..));
+    /// Appends the part of `later` that follows this chunk. Returns false if bytes are lost instead, because `later`
+    /// leaves a gap or the total exceeds what any writer could have queued.
+    #[must_use]
+    pub(super) fn extend(&mut self, later: &StreamChunk, capacity: Capacity) -> bool {
+        let end = self.position.saturating_add(self.bytes.len() as u64);
+        let Some(overlap) = end.checked_sub(later.position) else { return false };
+        let new = later.bytes.get(usize::try_from(overlap).unwrap_or(usize::MAX)..).unwrap_or_default();
         let cost = |bytes: &[u8]| capacity.kernel_buffer_cost(bytes);
-        let fits = |new: &&[u8]| cost(&self.bytes) + cost(new) <= capacity.bytes_max();
-        self.bytes.extend_from_slice(new.filter(fits).unwrap_or_default());
+        // A queue that is almost full accepts a packet of the largest size, whose overhead comes on top.
+        let overhead =
+            if let Capacity::Packets(_) = capacity { PACKET_PREFIX_BYTES + PACKET_OVERHEAD_BYTES } else { 0 };
+        let cost_max = capacity.bytes_max() + overhead;
+        let fits = new.is_empty() || cost(&self.bytes) + cost(new) <= cost_max;
+        if fits {
+            self.bytes.extend_from_slice(new);
+        }
+        fits
     }
 }
 
@@ -189,3 +199,21 @@ const SNDBUF_OVERSHOOT_BYTES: usize = 40 << 10;
 
 /// The kernel's minimum overhead per packet. It charges at most twice the sum of this and the packet's length.
 const PACKET_OVERHEAD_BYTES: usize = 572;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn extending_a_chunk_reports_lost_bytes() {
+        let extend = |position, length, capacity| {
+            let mut chunk = StreamChunk { position: 10, bytes: vec![1; 4] };
+            let later = StreamChunk { position, bytes: vec![2; length] };
+            (chunk.extend(&later, Capacity::Pipe(capacity)), chunk.bytes.len())
+        };
+        assert_eq!(extend(12, 6, 8), (true, 8));
+        assert_eq!(extend(0, 0, 2), (true, 4), "a large backlog loses nothing if nothing is added");
+        assert_eq!(extend(12, 7, 8), (false, 4), "too much data");
+        assert_eq!(extend(15, 1, 8), (false, 4), "a gap");
+    }
+}

@@ -227,7 +227,7 @@ impl OffloadedEnds {
                 OffloadAction::RestoreEnd(bytes, watches) => self.restore_unread(&mut end, bytes, &watches),
                 OffloadAction::KillHolders => {
                     if let Some(object) = &end.kernel_object {
-                        self.kill_for_lost_data(object, "the guest returned more than the buffer can hold");
+                        self.kill_for_lost_data(object, "a guest returned too much data, or left a gap");
                     }
                 }
                 OffloadAction::DropState => {
