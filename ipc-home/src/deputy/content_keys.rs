@@ -21,12 +21,14 @@ use migration::travel::pages::PAGE;
 use rustix::fs::{StatVfsMountFlags, fstatfs, fstatvfs, major, minor};
 
 use super::files::file_mappings;
+use super::mounts::Mounts;
 use crate::store::{ContentKey, DESCRIBED_MAPPINGS_MAX, FileVersion, MappedContent};
 
 /// Gives keys to the files that a family maps.
 #[derive(Debug)]
 pub(super) struct ContentKeys {
     boot: u64,
+    mounts: Mounts,
     /// The versions that have been examined, with their keys if they may be stored.
     examined: RefCell<HashMap<FileVersion, Option<ContentKey>>>,
 }
@@ -44,7 +46,7 @@ impl ContentKeys {
     pub(super) fn new() -> ContentKeys {
         let mut boot = DefaultHasher::new();
         procfs::boot_id().hash(&mut boot);
-        ContentKeys { boot: boot.finish(), examined: RefCell::default() }
+        ContentKeys { boot: boot.finish(), mounts: Mounts::default(), examined: RefCell::default() }
     }
 
     /// Returns the private mappings of a process that overlap `range` and whose files have a key.
@@ -60,7 +62,7 @@ impl ContentKeys {
             };
             let key = previous.filter(is_same_file).or_else(|| {
                 let inode = PinnedFile::from_mapping(pid, map.range.clone()).ok()?;
-                self.key_of(&inode, &inode.metadata().ok()?, SystemTime::now())
+                self.key_of(pid, &inode, SystemTime::now())
             })?;
             previous = Some(key);
             Some(MappedContent { range: map.range, key, offset: map.offset })
@@ -82,18 +84,16 @@ impl ContentKeys {
             // The kernel has merged the mapping with a neighbour.
             return self.describe(pid, address..address + PAGE).pop();
         };
-        let key = self.key_of(&inode, &inode.metadata().ok()?, SystemTime::now())?;
+        let key = self.key_of(pid, &inode, SystemTime::now())?;
         Some(MappedContent { range, key, offset: part.start })
     }
 
-    /// Returns the key of the version of a file that `metadata` describes, if it may be stored.
-    pub(super) fn key_of(
-        &self,
-        inode: &PinnedFile,
-        metadata: &Metadata,
-        now: SystemTime,
-    ) -> Option<ContentKey> {
-        let version = self.version(metadata)?;
+    /// Returns the key of the current version of a file that the process maps, if it may be stored.
+    pub(super) fn key_of(&self, pid: LocalPid, inode: &PinnedFile, now: SystemTime) -> Option<ContentKey> {
+        // This comes first, because all other calls can wait for a file server.
+        self.mounts.kind_of(pid, inode)?;
+        let metadata = inode.metadata().ok()?;
+        let version = self.version(&metadata)?;
         if let Some(key) = self.examined.borrow().get(&version) {
             return *key;
         }
@@ -226,15 +226,15 @@ mod tests {
         fs::write(&path, b"\x7fELF").unwrap();
         let (inode, later) = (pin(&path), SystemTime::now() + 2 * UNCHANGED_TIME_MIN);
         let metadata = inode.metadata().unwrap();
-        assert_eq!(keys.key_of(&inode, &metadata, metadata.modified().unwrap()), None);
+        assert_eq!(keys.key_of(LocalPid::own(), &inode, metadata.modified().unwrap()), None);
         let writer = File::options().write(true).open(&path).unwrap();
-        assert_eq!(keys.key_of(&inode, &metadata, later), None);
+        assert_eq!(keys.key_of(LocalPid::own(), &inode, later), None);
         drop(writer);
 
         let file_system = fstatfs(&inode).unwrap().f_type;
         let traits =
             FileTraits { file_system, is_nosuid: false, owner: metadata.uid(), mode: metadata.mode() };
-        let key = keys.key_of(&inode, &metadata, later);
+        let key = keys.key_of(LocalPid::own(), &inode, later);
         assert_eq!(key.is_some(), traits.has_reliable_ctime());
         if let Some(key) = key {
             assert!(keys.is_current(&inode, &key));

@@ -109,7 +109,7 @@ fn try_read_pages(
         match leases.leased_file(file_id(&metadata)).map_or_else(|| inode.open(false).map(Arc::new), Ok) {
             Ok(file) => {
                 let keys = keys.filter(|_| !map.is_shared);
-                let key = keys.and_then(|keys| keys.key_of(&inode, &metadata, SystemTime::now()));
+                let key = keys.and_then(|keys| keys.key_of(pid, &inode, SystemTime::now()));
                 shared::read(&file, offset, part)?;
                 let key = key.filter(|key| keys.is_some_and(|keys| keys.is_current(&inode, key)));
                 verified.extend(key.map(|key| MappedContent { range: from..to, key, offset }));

@@ -18,6 +18,7 @@ mod guard;
 mod in_warden;
 mod leases;
 mod mapped;
+mod mounts;
 mod name_caches;
 mod passed_fds;
 mod ptrace;

@@ -1,0 +1,93 @@
+//! Finds the kind of file system that holds a mapped file, without asking that file system.
+//!
+//! fstat(2) and statfs(2) wait for the server of an NFS or FUSE mount, which would stop the warden's event loop.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::{BufRead, BufReader, Read};
+use std::time::{Duration, Instant};
+
+use machine::pid::LocalPid;
+use migration::pinned::PinnedFile;
+use rustix::fs::{AtFlags, StatxFlags, statx};
+
+/// A kind of mount whose files can have keys for the page store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum MountKind {
+    Disk,
+    Overlay,
+}
+
+/// The mounts that were looked up recently.
+#[derive(Debug, Default)]
+pub(super) struct Mounts {
+    known: RefCell<HashMap<MountKey, (Instant, Option<MountKind>)>>,
+}
+
+/// The kernel reuses mount IDs. The device number tells most successors apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct MountKey {
+    id: u64,
+    device: [u32; 2],
+}
+
+impl Mounts {
+    /// Returns the kind of a file's mount, or `None` if it is of another kind or the process does not see it.
+    pub(super) fn kind_of(&self, pid: LocalPid, inode: &PinnedFile) -> Option<MountKind> {
+        let stat =
+            statx(inode, c"", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::MNT_ID).ok()?;
+        let key = MountKey { id: stat.stx_mnt_id, device: [stat.stx_dev_major, stat.stx_dev_minor] };
+        let (mut known, now) = (self.known.borrow_mut(), Instant::now());
+        if let Some((read_at, kind)) = known.get(&key)
+            && now.duration_since(*read_at) < REREAD_INTERVAL
+        {
+            return *kind;
+        }
+        // The pinned file keeps its mount's ID from being reused meanwhile.
+        let table = File::open(format!("/proc/{pid}/mountinfo")).ok()?;
+        let kind = find_kind(BufReader::new(table.take(MOUNT_TABLE_BYTES_MAX)), key.id);
+        if known.len() >= KNOWN_MOUNTS_MAX {
+            known.clear();
+        }
+        known.insert(key, (now, kind));
+        kind
+    }
+}
+
+/// Reads a table in the format of proc_pid_mountinfo(5) up to the mount with this ID.
+fn find_kind(table: impl BufRead, id: u64) -> Option<MountKind> {
+    let start = format!("{id} ");
+    let line = table.split(b'\n').map_while(Result::ok).find(|line| line.starts_with(start.as_bytes()))?;
+    let line = String::from_utf8_lossy(&line);
+    let (_, file_system) = line.split_once(" - ")?;
+    match file_system.split_once(' ')?.0 {
+        "ext2" | "ext3" | "ext4" | "xfs" | "btrfs" => Some(MountKind::Disk),
+        "overlay" => Some(MountKind::Overlay),
+        _ => None,
+    }
+}
+
+/// Time after which a mount is looked up again, because another one may have both its ID and its device number.
+const REREAD_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maximum number of mounts that a warden remembers.
+const KNOWN_MOUNTS_MAX: usize = 256;
+
+/// Only this much of a process's table of mounts is searched.
+const MOUNT_TABLE_BYTES_MAX: u64 = 1 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_disks_and_overlays_have_a_kind() {
+        let table: &[u8] = b"10 1 0:40 / /net\xff rw - nfs4 server:/ rw\n\
+            1 1 254:0 / / rw shared:1 - ext4 /dev/vda rw\n\
+            2 1 0:41 / /merged rw - overlay overlay rw\n\
+            3 1 0:42 / /a\\040-\\040ext4 rw - fuse.ext4 ext4 rw\n";
+        assert_eq!([1, 2].map(|id| find_kind(table, id)), [Some(MountKind::Disk), Some(MountKind::Overlay)]);
+        assert_eq!([3, 4, 10].map(|id| find_kind(table, id)), [None; 3]);
+    }
+}
