@@ -15,13 +15,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use machine::pid::LocalPid;
 use machine::procfs;
-use machine::sys::lease;
+use machine::sys::{lease, stat};
 use migration::pinned::PinnedFile;
 use migration::travel::pages::PAGE;
 use rustix::fs::{StatVfsMountFlags, fstatfs, fstatvfs, major, minor};
 
 use super::files::file_mappings;
-use super::mounts::Mounts;
+use super::mounts::{MountKind, Mounts};
 use crate::store::{ContentKey, DESCRIBED_MAPPINGS_MAX, FileVersion, MappedContent};
 
 /// Gives keys to the files that a family maps.
@@ -38,6 +38,7 @@ pub(super) struct ContentKeys {
 struct FileTraits {
     file_system: i64,
     is_nosuid: bool,
+    has_birth_time: bool,
     owner: u32,
     mode: u32,
 }
@@ -91,9 +92,14 @@ impl ContentKeys {
     /// Returns the key of the current version of a file that the process maps, if it may be stored.
     pub(super) fn key_of(&self, pid: LocalPid, inode: &PinnedFile, now: SystemTime) -> Option<ContentKey> {
         // This comes first, because all other calls can wait for a file server.
-        self.mounts.kind_of(pid, inode)?;
+        let mount_id = match self.mounts.kind_of(pid, inode)? {
+            MountKind::Disk => 0,
+            // The next overlay can get the same device number, with other images as its layers. Linux before 6.8 has
+            // no unique mount IDs.
+            MountKind::Overlay => stat::cached_stat(inode.as_fd(), c"").map_or(0, |file| file.mount_id),
+        };
         let metadata = inode.metadata().ok()?;
-        let version = self.version(&metadata)?;
+        let version = Self::version(self.boot.wrapping_add(mount_id), &metadata)?;
         if let Some(key) = self.examined.borrow().get(&version) {
             return *key;
         }
@@ -104,6 +110,7 @@ impl ContentKeys {
         let traits = FileTraits {
             file_system: fstatfs(inode).ok()?.f_type,
             is_nosuid: fstatvfs(inode).ok()?.f_flag.contains(StatVfsMountFlags::NOSUID),
+            has_birth_time: version.born_ns != 0,
             owner: metadata.uid(),
             mode: metadata.mode(),
         };
@@ -131,15 +138,15 @@ impl ContentKeys {
 
     /// Returns whether a file still has this key.
     pub(super) fn is_current(&self, inode: &PinnedFile, key: &ContentKey) -> bool {
-        inode.metadata().is_ok_and(|metadata| self.version(&metadata) == Some(key.version))
+        inode.metadata().is_ok_and(|metadata| Self::version(key.version.boot, &metadata) == Some(key.version))
     }
 
     /// Returns the version of a regular file.
-    fn version(&self, metadata: &Metadata) -> Option<FileVersion> {
+    fn version(boot: u64, metadata: &Metadata) -> Option<FileVersion> {
         let born = metadata.created().ok().and_then(|born| born.duration_since(UNIX_EPOCH).ok());
         let changed_ns = metadata.ctime().checked_mul(1_000_000_000)?.checked_add(metadata.ctime_nsec())?;
         metadata.is_file().then_some(FileVersion {
-            boot: self.boot,
+            boot,
             device: metadata.dev(),
             inode: metadata.ino(),
             born_ns: u64::try_from(born.unwrap_or_default().as_nanos()).ok()?,
@@ -162,9 +169,13 @@ impl FileTraits {
     }
 
     /// On tmpfs, a write through a mapping can leave the ctime unchanged. On overlayfs, a lease does not reveal a
-    /// writable mapping whose descriptor is closed, so only files that no user can write qualify.
+    /// writable mapping whose descriptor is closed, so only files that no user can write qualify. A layer without birth
+    /// times is an image such as squashfs or erofs, whose timestamps are often fixed.
     fn has_reliable_ctime(self) -> bool {
-        self.is_on_local_disk() || self.file_system == libc::OVERLAYFS_SUPER_MAGIC && self.only_root_writes()
+        self.is_on_local_disk()
+            || self.file_system == libc::OVERLAYFS_SUPER_MAGIC
+                && self.only_root_writes()
+                && self.has_birth_time
     }
 
     /// A user can forge all attributes on an overlay of their own or on removable media, which are mounted `nosuid`.
@@ -198,8 +209,13 @@ mod tests {
 
     #[test]
     fn only_roots_readable_files_on_trusted_mounts_are_public() {
-        let library =
-            FileTraits { file_system: libc::EXT4_SUPER_MAGIC, is_nosuid: false, owner: 0, mode: 0o644 };
+        let library = FileTraits {
+            file_system: libc::EXT4_SUPER_MAGIC,
+            is_nosuid: false,
+            has_birth_time: true,
+            owner: 0,
+            mode: 0o644,
+        };
         let layer = FileTraits { file_system: libc::OVERLAYFS_SUPER_MAGIC, ..library };
         for file_system in [libc::EXT4_SUPER_MAGIC, libc::XFS_SUPER_MAGIC, libc::BTRFS_SUPER_MAGIC] {
             let library = FileTraits { file_system, ..library };
@@ -215,6 +231,7 @@ mod tests {
             assert!(private.has_reliable_ctime() && !private.is_public(), "{private:?}");
         }
         assert!(!FileTraits { owner: 7, ..layer }.has_reliable_ctime());
+        assert!(!FileTraits { has_birth_time: false, ..layer }.has_reliable_ctime());
         assert!(!FileTraits { file_system: libc::TMPFS_MAGIC, ..library }.has_reliable_ctime());
     }
 
@@ -232,10 +249,16 @@ mod tests {
         drop(writer);
 
         let file_system = fstatfs(&inode).unwrap().f_type;
-        let traits =
-            FileTraits { file_system, is_nosuid: false, owner: metadata.uid(), mode: metadata.mode() };
+        let traits = FileTraits {
+            file_system,
+            is_nosuid: false,
+            has_birth_time: metadata.created().is_ok(),
+            owner: metadata.uid(),
+            mode: metadata.mode(),
+        };
         let key = keys.key_of(LocalPid::own(), &inode, later);
-        assert_eq!(key.is_some(), traits.has_reliable_ctime());
+        let is_on_known_mount = keys.mounts.kind_of(LocalPid::own(), &inode).is_some();
+        assert_eq!(key.is_some(), is_on_known_mount && traits.has_reliable_ctime());
         if let Some(key) = key {
             assert!(keys.is_current(&inode, &key));
             fs::write(&path, b"\x7fELF, second edition").unwrap();

@@ -60,9 +60,13 @@ fn find_kind(table: impl BufRead, id: u64) -> Option<MountKind> {
     let start = format!("{id} ");
     let line = table.split(b'\n').map_while(Result::ok).find(|line| line.starts_with(start.as_bytes()))?;
     let line = String::from_utf8_lossy(&line);
-    let (_, file_system) = line.split_once(" - ")?;
-    match file_system.split_once(' ')?.0 {
-        "ext2" | "ext3" | "ext4" | "xfs" | "btrfs" => Some(MountKind::Disk),
+    let (mount, file_system) = line.split_once(" - ")?;
+    let (name, source) = file_system.split_once(' ')?;
+    // The next image on a loop device can repeat all attributes of a file. Loop devices have the major number 7, but
+    // their partitions and btrfs show other numbers.
+    let is_loop = mount.split(' ').nth(2)?.starts_with("7:") || source.starts_with("/dev/loop");
+    match name {
+        "ext2" | "ext3" | "ext4" | "xfs" | "btrfs" if !is_loop => Some(MountKind::Disk),
         "overlay" => Some(MountKind::Overlay),
         _ => None,
     }
@@ -89,5 +93,16 @@ mod tests {
             3 1 0:42 / /a\\040-\\040ext4 rw - fuse.ext4 ext4 rw\n";
         assert_eq!([1, 2].map(|id| find_kind(table, id)), [Some(MountKind::Disk), Some(MountKind::Overlay)]);
         assert_eq!([3, 4, 10].map(|id| find_kind(table, id)), [None; 3]);
+    }
+
+    #[test]
+    fn images_on_loop_devices_have_no_kind() {
+        for line in [
+            "1 1 7:0 / /image ro - ext4 /dev/disk/by-label/image ro",
+            "1 1 259:3 / /image ro - xfs /dev/loop0p1 ro",
+            "1 1 0:50 / /image ro - btrfs /dev/loop1 ro",
+        ] {
+            assert_eq!(find_kind(line.as_bytes(), 1), None, "{line}");
+        }
     }
 }

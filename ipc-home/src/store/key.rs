@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 /// The attributes that distinguish one version of a file from all other versions and files at its home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct FileVersion {
-    /// Identifies the boot of home's kernel, since a disk can change while the machine is off.
+    /// Identifies the boot of home's kernel, since a disk can change while the machine is off. On overlayfs it also
+    /// identifies the mount.
     pub boot: u64,
     /// The device number of the file system.
     pub device: u64,
