@@ -22,6 +22,7 @@ use super::{ADDED_FILE_PREFIX, ContentKey, PageStore, StoreError};
 #[derive(Debug)]
 pub struct FamilyStore {
     store: PageStore,
+    home_dir: PathBuf,
     user_part: PathBuf,
     public_part: PathBuf,
     /// The count of the pages that the user has added to the public part.
@@ -42,11 +43,11 @@ impl FamilyStore {
     /// all that separates the homes.
     #[must_use]
     pub fn new(store: PageStore, home: NodeId, uid: u32) -> FamilyStore {
-        let home = home.to_hex();
-        let user_part = store.root.join(format!("{home}-{uid}"));
-        let public_part = store.root.join(format!("{home}-all"));
+        let home_dir = store.root.join(home.to_hex());
+        let user_part = home_dir.join(uid.to_string());
+        let public_part = home_dir.join("all");
         let added_count = public_part.join(format!("{ADDED_FILE_PREFIX}{uid}"));
-        FamilyStore { store, user_part, public_part, added_count, open_entries: RefCell::default() }
+        FamilyStore { store, home_dir, user_part, public_part, added_count, open_entries: RefCell::default() }
     }
 
     /// Returns the longest run of stored pages that contains the page at `offset` and lies within `window`, with the
@@ -121,7 +122,7 @@ impl FamilyStore {
             return Ok(());
         }
         let added = key.is_public.then_some(self.added_count.as_path());
-        self.store.reserve(part, added, count + OVERHEAD_PAGES_PER_WRITE)?;
+        self.store.reserve(&self.home_dir, part, added, count + OVERHEAD_PAGES_PER_WRITE)?;
         let mut options = File::options();
         options.write(true).create(true).truncate(false).mode(0o600);
         let entry = options.open(path)?;

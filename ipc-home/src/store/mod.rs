@@ -4,10 +4,12 @@
 //!
 //! ```text
 //! usage                  the length of this file is the number of pages that the store holds
-//! HOME-UID/, HOME-all/   the *part* of one user of one home, and that of the home's public files
-//!     usage              the same count for the part
-//!     added-UID          in a public part, the pages that this user has added since the last sweep
-//!     KEY                an *entry*: some pages of one version of a file
+//! HOME/                  everything from one home
+//!     usage              the same count for the home
+//!     UID/, all/         the *part* of one user, and that of the home's public files
+//!         usage          the same count for the part
+//!         added-UID      in a public part, the pages that this user has added since the last sweep
+//!         KEY            an *entry*: some pages of one version of a file
 //! ```
 //!
 //! Wardens add to the counts before they write, so the limits hold without an agent. The agent removes entries and
@@ -70,27 +72,35 @@ impl PageStore {
         Ok(PageStore { root, limit_pages: (procfs::memory_bytes() / 10).min(size / 2) / PAGE })
     }
 
-    /// Returns how many pages a part may hold: two thirds of what the other parts leave, as in [`machine::shares`].
-    fn allowed_pages(&self, part_pages: u64, total_pages: u64) -> u64 {
-        share(self.limit_pages, part_pages, total_pages)
+    /// Returns how many pages a home may hold: two thirds of what the other homes leave, as in [`machine::shares`].
+    /// Its parts divide that in the same way, so a home gains nothing by naming more users.
+    fn allowed_pages(&self, home_pages: u64, total_pages: u64) -> u64 {
+        share(self.limit_pages, home_pages, total_pages)
     }
 
     /// Counts pages that are about to be written to a part. Wardens that do so at the same moment can exceed the part's
     /// share by one write each. In a public part, `added` is the user's own count, by which the users share its room.
-    fn reserve(&self, part: &Path, added: Option<&Path>, pages: usize) -> Result<(), StoreError> {
+    fn reserve(
+        &self,
+        home: &Path,
+        part: &Path,
+        added: Option<&Path>,
+        pages: usize,
+    ) -> Result<(), StoreError> {
         let count = |path: &Path| fs::metadata(path).map_or(0, |count| count.len());
-        let (total_usage, part_usage) = (self.root.join(USAGE_FILE), part.join(USAGE_FILE));
-        let part_pages = count(&part_usage);
-        let allowed = self.allowed_pages(part_pages, count(&total_usage));
+        let usages = [self.root.as_path(), home, part].map(|dir| dir.join(USAGE_FILE));
+        let [total_pages, home_pages, part_pages] = usages.each_ref().map(|usage| count(usage));
+        let allowed = share(self.allowed_pages(home_pages, total_pages), part_pages, home_pages);
         let exceeds_own_share = |own: u64| own + pages as u64 > share(allowed, own, part_pages);
         if part_pages + pages as u64 > allowed || added.map(count).is_some_and(exceeds_own_share) {
             return Err(StoreError::Full);
         }
         if part_pages == 0 {
+            create_private_dir(home)?;
             create_private_dir(part)?;
         }
         // Appending is atomic, so no warden's pages go uncounted.
-        for path in [total_usage.as_path(), part_usage.as_path()].into_iter().chain(added) {
+        for path in usages.iter().map(PathBuf::as_path).chain(added) {
             open_count(path)?.write_all(&vec![0; pages])?;
         }
         Ok(())

@@ -4,12 +4,17 @@ use std::cmp::Reverse;
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use migration::travel::pages::PAGE;
 
-use super::{ADDED_FILE_PREFIX, PageStore, USAGE_FILE, open_count};
+use super::{ADDED_FILE_PREFIX, PageStore, USAGE_FILE, open_count, share};
+
+struct Home {
+    dir: PathBuf,
+    parts: Vec<Part>,
+}
 
 struct Part {
     dir: PathBuf,
@@ -26,29 +31,55 @@ struct Entry {
 
 impl PageStore {
     /// Removes the entries that have not been used for an hour. Then removes the least recently used entries of the
-    /// largest parts until every part has an eighth of its share free, and corrects the counts of pages.
+    /// largest parts of the largest homes until every home and part has an eighth of its share free, and corrects the
+    /// counts of pages.
     ///
     /// # Errors
     /// Fails if a directory cannot be listed, or a file cannot be removed or written.
     pub fn sweep(&self, now: SystemTime) -> io::Result<()> {
-        let dirs = fs::read_dir(&self.root)?.flatten().filter(|dir| dir.file_name() != USAGE_FILE);
-        let mut parts = dirs.map(|dir| Part::list(dir.path())).collect::<io::Result<Vec<Part>>>()?;
+        let mut homes = subdirectories(&self.root)?.map(Home::list).collect::<io::Result<Vec<Home>>>()?;
         let is_expired =
             |entry: &Entry| now.duration_since(entry.used_at).is_ok_and(|age| age >= UNUSED_TIME_MAX);
-        for part in &mut parts {
+        for part in homes.iter_mut().flat_map(|home| &mut home.parts) {
             while part.entries.last().is_some_and(is_expired) {
                 part.remove_oldest()?;
             }
         }
-        let mut total: u64 = parts.iter().map(|part| part.pages).sum();
-        while let Some(largest) = parts.iter_mut().max_by_key(|part| part.pages)
-            && largest.pages > self.allowed_pages(largest.pages, total) / 8 * 7
-        {
-            total -= largest.remove_oldest()?;
+        let mut total: u64 = homes.iter().map(Home::pages).sum();
+        loop {
+            let crowded =
+                homes.iter_mut().filter(|home| home.is_crowded(self.allowed_pages(home.pages(), total)));
+            let home = crowded.max_by_key(|home| home.pages());
+            let Some(part) = home.and_then(|home| home.parts.iter_mut().max_by_key(|part| part.pages)) else {
+                break;
+            };
+            total -= part.remove_oldest()?;
         }
         // Pages that were written since the listing are counted by the next sweep.
-        parts.iter().try_for_each(Part::save_usage)?;
+        for home in &homes {
+            home.parts.iter().try_for_each(|part| save_usage(&part.dir, part.pages))?;
+            save_usage(&home.dir, home.pages())?;
+        }
         open_count(&self.root.join(USAGE_FILE))?.set_len(total)
+    }
+}
+
+impl Home {
+    fn list(dir: PathBuf) -> io::Result<Home> {
+        let parts = subdirectories(&dir)?.map(Part::list).collect::<io::Result<Vec<Part>>>()?;
+        Ok(Home { dir, parts })
+    }
+
+    fn pages(&self) -> u64 {
+        self.parts.iter().map(|part| part.pages).sum()
+    }
+
+    /// Returns whether the home, which may hold `allowed` pages, or one of its parts has less than an eighth of its
+    /// share free.
+    fn is_crowded(&self, allowed: u64) -> bool {
+        let pages = self.pages();
+        pages > allowed / 8 * 7
+            || self.parts.iter().any(|part| part.pages > share(allowed, part.pages, pages) / 8 * 7)
     }
 }
 
@@ -76,17 +107,21 @@ impl Part {
         self.pages -= entry.pages;
         Ok(entry.pages)
     }
+}
 
-    /// Corrects the part's count of pages, or removes the part if it is empty.
-    fn save_usage(&self) -> io::Result<()> {
-        if !self.entries.is_empty() {
-            return open_count(&self.dir.join(USAGE_FILE))?.set_len(self.pages);
-        }
-        // Either step can fail if a warden is just adding an entry.
-        let _ = fs::remove_file(self.dir.join(USAGE_FILE));
-        let _ = fs::remove_dir(&self.dir);
-        Ok(())
+fn subdirectories(dir: &Path) -> io::Result<impl Iterator<Item = PathBuf>> {
+    Ok(fs::read_dir(dir)?.flatten().filter(|file| file.file_name() != USAGE_FILE).map(|file| file.path()))
+}
+
+/// Corrects the count of pages of a home or a part, or removes its directory if it is empty.
+fn save_usage(dir: &Path, pages: u64) -> io::Result<()> {
+    if pages > 0 {
+        return open_count(&dir.join(USAGE_FILE))?.set_len(pages);
     }
+    // Either step can fail if a warden is just adding an entry.
+    let _ = fs::remove_file(dir.join(USAGE_FILE));
+    let _ = fs::remove_dir(dir);
+    Ok(())
 }
 
 /// Time after which an unused entry is removed.

@@ -38,7 +38,7 @@ fn has(family: &FamilyStore, key: &ContentKey) -> bool {
 }
 
 fn entry_path(store: &PageStore, uid: u32, key: &ContentKey) -> PathBuf {
-    store.root.join(format!("{}-{uid}", NodeId([1; 32]).to_hex())).join(key.entry_name())
+    store.root.join(NodeId([1; 32]).to_hex()).join(uid.to_string()).join(key.entry_name())
 }
 
 /// Adds files until the user's share is full, and returns how many fitted.
@@ -101,14 +101,25 @@ fn users_share_only_public_files_and_homes_share_nothing() {
 
 #[test]
 fn without_sweeps_each_user_leaves_a_third() {
-    let (_dir, store) = store(360);
-    // Each file counts as twelve pages.
+    let (_dir, store) = store(540);
+    // The home may hold 360 pages, and each file counts as twelve pages.
     assert_eq!([7, 8, 9].map(|uid| fill(&family(&store, 1, uid))), [20, 6, 2]);
 }
 
 #[test]
+fn a_home_with_many_users_leaves_room_for_other_homes() {
+    let (_dir, store) = store(540);
+    assert_eq!((0..20).map(|uid| fill(&family(&store, 1, uid))).sum::<u64>(), 29);
+    let other = family(&store, 2, 7);
+    assert_eq!(fill(&other), 7);
+    store.sweep(SystemTime::now()).unwrap();
+    assert!((0..7).all(|inode| has(&other, &key(inode))));
+    assert!(fill(&other) > 7);
+}
+
+#[test]
 fn one_user_cannot_fill_the_public_part() {
-    let (_dir, store) = store(360);
+    let (_dir, store) = store(540);
     let fill_public = |uid: u32, first: u64| {
         let (family, data) = (family(&store, 1, uid), pages(&[1; 10]));
         let public = |index: u64| ContentKey { is_public: true, ..key(first + index) };
@@ -121,7 +132,7 @@ fn one_user_cannot_fill_the_public_part() {
 
 #[test]
 fn pages_that_are_written_again_are_counted_once() {
-    let (_dir, store) = store(360);
+    let (_dir, store) = store(540);
     let family = family(&store, 1, 7);
     (0..30).for_each(|_| family.write(&key(0), 0, &pages(&[1; 10])).unwrap());
     assert_eq!(fill(&family), 20);
@@ -129,7 +140,7 @@ fn pages_that_are_written_again_are_counted_once() {
 
 #[test]
 fn a_sweep_removes_the_oldest_entries_of_the_largest_part() {
-    let (_dir, store) = store(360);
+    let (_dir, store) = store(540);
     let (modest, greedy, now) = (family(&store, 1, 7), family(&store, 1, 8), SystemTime::now());
     let set_age = |uid, inode, seconds| {
         let entry = File::open(entry_path(&store, uid, &key(inode))).unwrap();
