@@ -1,9 +1,9 @@
 //! Adaptive waiting for the next event: spins briefly if one is likely to arrive soon, and sleeps otherwise.
 //!
 //! Waking a thread on an idle CPU takes the kernel longer than all of homing's work on a forwarded call. Spinning avoids
-//! that, but only helps on a core that nothing else needs. It does not yield the CPU, because the scheduler may ignore
-//! `sched_yield` many times in a row. It stops instead while the machine has more runnable threads than cores, and when
-//! it turns out to have delayed the event.
+//! that, but only helps on a core that nothing else needs. It stops while the machine has more runnable threads than
+//! cores, and when it turns out to have delayed the event. `sched_yield` cannot replace these checks, because the
+//! scheduler may ignore it many times in a row.
 
 use std::fs;
 use std::sync::LazyLock;
@@ -23,6 +23,8 @@ pub struct AdaptiveSpin {
     backoff: Duration,
     /// Number of waits since the last suspension that ended while spinning.
     successful_spins: u32,
+    /// Whether the event comes from a thread that the waiter has just woken, and that may be queued on its core.
+    yields: bool,
 }
 
 impl Default for AdaptiveSpin {
@@ -33,11 +35,17 @@ impl Default for AdaptiveSpin {
             idle_core: None,
             backoff: BACKOFF_MIN,
             successful_spins: 0,
+            yields: false,
         }
     }
 }
 
 impl AdaptiveSpin {
+    /// Creates a waiter for events from a local thread, to which it yields its core while it spins.
+    pub fn for_local_thread() -> AdaptiveSpin {
+        AdaptiveSpin { yields: true, ..AdaptiveSpin::default() }
+    }
+
     /// Waits for the next event. Returns `None` when all senders are dropped.
     pub async fn next_event<T>(&mut self, inbox: &mut UnboundedReceiver<T>) -> Option<T> {
         if let Ok(event) = inbox.try_recv() {
@@ -46,6 +54,9 @@ impl AdaptiveSpin {
         let started = Instant::now();
         let spins = self.mean_wait <= SPIN_MEAN_WAIT_MAX && self.has_idle_core(started);
         while spins && started.elapsed() < SPIN_TIME_MAX {
+            if self.yields {
+                std::thread::yield_now();
+            }
             // Let the event loop poll its descriptors. An event ends the wait before they are polled again.
             tokio::select! {
                 biased;

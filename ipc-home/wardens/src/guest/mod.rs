@@ -132,7 +132,8 @@ impl GuestWarden {
             DrainState::Drained
         })?;
         // Spinning helps or hinders depending on whether the warden waits for home or for a body on its own core.
-        let (mut spin_for_home, mut spin_for_body) = (AdaptiveSpin::default(), AdaptiveSpin::default());
+        let (mut spin_for_home, mut spin_for_body) =
+            (AdaptiveSpin::default(), AdaptiveSpin::for_local_thread());
         loop {
             // Poll, because a pending step may be blocked by something that produces no event.
             let must_poll = self.departure.pending_step().is_some()

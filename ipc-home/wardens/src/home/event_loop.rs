@@ -30,14 +30,13 @@ pub(super) struct Inbox {
 impl Inbox {
     pub(super) fn new() -> Inbox {
         let (sender, receiver) = mpsc::unbounded_channel();
-        let (spin_for_guest, spin_for_shadow) = Default::default();
         Inbox {
             sender,
             receiver,
             shadow_idle_timer: None,
             has_replied: false,
-            spin_for_guest,
-            spin_for_shadow,
+            spin_for_guest: AdaptiveSpin::default(),
+            spin_for_shadow: AdaptiveSpin::for_local_thread(),
         }
     }
 }
