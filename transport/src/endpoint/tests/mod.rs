@@ -1,6 +1,7 @@
 //! Endpoint tests over loopback.
 
 mod agents;
+mod large_packets;
 mod wardens;
 
 use std::net::{IpAddr, Ipv4Addr};
