@@ -1,7 +1,7 @@
 //! Decides which mapped files a guest may keep in its [page store](crate::store), and names their content.
 //!
 //! A key contains the file's ctime. It is given only to a file that has no writer and whose ctime is older than the
-//! granularity of any timestamp. Whoever writes the file later must open it first, and the kernel then sets a new ctime
+//! granularity of any timestamp. A later writer of the file must open it first, and the kernel then sets a new ctime
 //! before it changes a byte.
 
 use std::cell::RefCell;

@@ -1,4 +1,4 @@
-//! What the guest knows about the content of one process's file mappings.
+//! The guest's record of the content of one process's file mappings.
 //!
 //! Home describes each new mapping in its reply to `mmap`. Those of a new program are described with its image, and
 //! those that came with a migration all at once, on request. That description uses another stream and may be older than

@@ -1,4 +1,4 @@
-//! What arrives at this guest: the memory of the migrating family, and later the programs that it executes.
+//! Receives the memory of a family that migrates to this guest, and later the programs that it executes.
 
 use handoff::StateDigest;
 use ipc_home::store::MappedContent;

@@ -41,7 +41,7 @@ pub(super) struct PendingExecs {
     last_id: u64,
 }
 
-/// What home keeps of a new program until the guest replies.
+/// The state of a new program that home keeps until the guest replies.
 struct SentProgram {
     id: u64,
     guest: Incarnation,

@@ -6,7 +6,7 @@ use super::signals::{SignalSets, parse_signals};
 use super::stat::{parse_stat, stat};
 use crate::pid::LocalPid;
 
-/// What `/proc` shows about a single-threaded process that cannot change its own state, because it is stopped.
+/// The `/proc` data of a single-threaded process that cannot change its own state, because it is stopped.
 #[derive(Clone, Debug)]
 pub struct StoppedProcess {
     /// Its name, credentials and start time.

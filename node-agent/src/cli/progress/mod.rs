@@ -24,7 +24,7 @@ pub(super) use drain::DrainProgress;
 /// The state that a progress bar shows.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Progress {
-    /// What the verb is waiting for. It is ASCII, and contains no text of users.
+    /// The activity that the verb waits for. It is ASCII, and contains no text of users.
     label: String,
     bytes_sent: u64,
     bytes_total: Option<u64>,
