@@ -3,7 +3,7 @@
 mod common;
 
 use std::fs::File;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 
@@ -23,9 +23,10 @@ fn main() {
     common::run(&TESTS);
 }
 
-const TESTS: [(&str, fn()); 3] = [
+const TESTS: [(&str, fn()); 4] = [
     ("an_untrackable_mapping_does_not_prevent_tracking_of_others", with_untrackable_mapping),
     ("tracking_does_not_split_memory_that_was_mapped_over_a_file", with_stale_layout),
+    ("writes_are_found_after_mremap_has_merged_two_mappings", with_merging_mremap),
     ("older_kernels_track_writes_too", with_older_kernel_emulation),
 ];
 
@@ -33,6 +34,7 @@ const TESTS: [(&str, fn()); 3] = [
 fn with_older_kernel_emulation() {
     kernel::simulate_old_kernel();
     with_untrackable_mapping();
+    with_merging_mremap();
 }
 
 /// Tracks a program with a shared read-only file mapping, like Java's modules file or glibc's gconv cache.
@@ -74,6 +76,38 @@ fn with_stale_layout() {
     assert!(layout.vmas.contains(&heap), "the heap was split, so mremap would fail");
 }
 
+/// The upper half of a mapping moves back beside the lower half, which the kernel then unregisters too.
+fn with_merging_mremap() {
+    let mut command = Command::new("python3");
+    let python = command.args(["-c", EVALUATOR]).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut python = python.spawn().expect("cannot start python3");
+    let mut input = python.stdin.take().expect("stdin should be piped");
+    let mut output = BufReader::new(python.stdout.take().expect("stdout should be piped")).lines();
+    let mut evaluate = |expression: &str| -> u64 {
+        writeln!(input, "{expression}").expect("cannot write to python");
+        let line = output.next().expect("python has exited").expect("cannot read python's output");
+        line.parse().expect("the result should be a number")
+    };
+    evaluate("move(upper, elsewhere)");
+    let pid = LocalPid::new(python.id());
+    let mut tracking = track(pid, DirtyCriterion::CopyOnWrite, SharedWriteHistory::default());
+    let mut scan = || {
+        let (layout, _) = layout::read(pid, &InspectedAt::HomeWriteTracked).expect("cannot read the layout");
+        let changes = tracking.scan(&layout, ScanPhase::Running).expect("cannot scan for dirty pages");
+        tracking.mark_sent(&changes.send);
+        changes
+    };
+    scan();
+    evaluate("move(elsewhere, upper)");
+    evaluate("write(lower + 8192)");
+    let resent = scan().bytes();
+    let written = evaluate("write(lower + 8192)");
+    let found = scan().send;
+    python.kill().and_then(|()| python.wait()).expect("cannot kill and reap python");
+    assert!(found.iter().any(|run| (run.start..run.end()).contains(&written)), "a write was missed");
+    assert!(resent < HEAP_BYTES, "{resent} bytes were resent, although the heap has not changed");
+}
+
 fn track(pid: LocalPid, criterion: DirtyCriterion, history: SharedWriteHistory) -> DirtyTracker {
     let waiter = Waiter::new().expect("cannot create the waiter");
     let mut frozen = FrozenProcess::new(pid, &waiter).expect("cannot freeze the program");
@@ -110,3 +144,18 @@ fn spawn_with_shared_read_only_mapping() -> Child {
 }
 
 const HEAP_BYTES: u64 = 8 << 20;
+
+/// Prints the value of each Python expression on its input. It has a heap of 16 MiB, and one mapping of two halves.
+const EVALUATOR: &str = "
+import ctypes, mmap, sys
+from ctypes import c_long
+heap, half, libc = bytearray(b'x' * (16 << 20)), 1 << 16, ctypes.CDLL(None)
+libc.mmap.restype = libc.mremap.restype = c_long
+lower = libc.mmap(None, c_long(6 * half), 0, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, -1, c_long(0)) + half
+upper, elsewhere = lower + half, lower + 3 * half
+libc.mprotect(c_long(lower), c_long(2 * half), mmap.PROT_READ | mmap.PROT_WRITE)
+ctypes.memset(lower, 1, 2 * half)
+def move(source, target): return libc.mremap(c_long(source), c_long(half), c_long(half), 3, c_long(target))
+def write(address): return ctypes.memset(address, 2, 1)
+for line in sys.stdin: print(eval(line), flush=True)
+";

@@ -7,18 +7,17 @@
 //! assumed to be clean without a scan.
 
 mod history;
+mod registration;
 
 pub use history::SharedWriteHistory;
 
 use std::fs::File;
 use std::ops::Range;
-use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 
 use machine::sys::pagemap::{
     self, FILE, PAGE_IS_WRITTEN, PRESENT, Query, Region, SWAPPED, ZERO, guard_category, without_guard_pages,
 };
-use machine::sys::uffd::{self, RegisterMode};
 use machine::sys::{Errno, kernel};
 use rangemap::RangeSet;
 
@@ -27,6 +26,7 @@ use crate::travel::holes::find_holes;
 use crate::travel::image::{Backing, Layout, Vma};
 use crate::travel::pages::{DirtyCriterion, PAGE, PageRun, append_range, populated_except};
 use crate::travel::uffd_events::UffdEvents;
+use registration::{USER_SPACE_END, is_uffd_registered};
 
 /// Whether the process is running, which determines what a round may send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,6 +76,8 @@ pub struct DirtyTracker {
     sent_pages: RangeSet<u64>,
     /// Pages that were up to date at the receiver at the last scan and are not known to have been written since.
     synced_pages: RangeSet<u64>,
+    /// Ranges whose write protection must be [reset](registration) before it can be trusted. No page in them is synced.
+    untrusted: RangeSet<u64>,
     /// The mappings that [`DirtyTracker::scan_ahead`] has scanned, for the final scan.
     scanned_ahead: Vec<(Vma, VmaContent)>,
 }
@@ -104,6 +106,8 @@ impl DirtyTracker {
             receiver_layout: Layout::default(),
             sent_pages: RangeSet::new(),
             synced_pages: RangeSet::new(),
+            // An earlier transfer may have ended between registering a range and resetting it.
+            untrusted: std::iter::once(0..USER_SPACE_END).collect(),
             scanned_ahead: Vec::new(),
         }
     }
@@ -117,7 +121,7 @@ impl DirtyTracker {
         let mut scanned_ahead = std::mem::take(&mut self.scanned_ahead);
         self.update_layout(layout);
         if phase == ScanPhase::Running {
-            self.register_all_vmas(layout);
+            self.register_new_vmas(layout);
         }
         let mut changes = PageChanges::default();
         if phase == ScanPhase::Frozen {
@@ -193,6 +197,9 @@ impl DirtyTracker {
     /// Marks the written pages of a mapping as stale, and returns its content. Returns `None` for a mapping of a running
     /// process whose writes are not tracked.
     fn scan_vma(&mut self, vma: &Vma, phase: ScanPhase) -> Result<Option<VmaContent>, Errno> {
+        if phase == ScanPhase::Running && !self.reset_untrusted(vma) {
+            return Ok(None);
+        }
         if let Some(content) = self.scan_tracked_anonymous(vma, phase) {
             return Ok(Some(content));
         }
@@ -254,50 +261,6 @@ impl DirtyTracker {
             }
         }
         self.receiver_layout.clone_from(layout);
-    }
-
-    /// Registers all mappings with the userfaultfd if any is unregistered, and marks the unregistered ones as stale.
-    fn register_all_vmas(&mut self, layout: &Layout) {
-        let Some(uffd) = self.uffd_events.as_deref().map(UffdEvents::uffd) else { return };
-        let mut is_complete = true;
-        for vma in layout.vmas.iter().filter(|vma| !vma.is_shared()) {
-            if !is_uffd_registered(&self.pagemap, uffd, vma.start..vma.start + PAGE) {
-                self.synced_pages.remove(vma.start..vma.end);
-                is_complete = false;
-            }
-        }
-        if is_complete {
-            return;
-        }
-        // Register large ranges, never a single mapping: the program may have resized it, and a partly registered
-        // mapping is split in two, which makes mremap fail. The kernel's special mappings cannot be registered. A
-        // body's file mappings already are: registering them again for writes only makes an old kernel (such as 6.1)
-        // stop reporting their missing pages, which would then read as zeros. At home, such a kernel forbids writes to
-        // a protected page from another process, and homing's injected code is in a private copy of a file page.
-        let mut start = 0;
-        let mut skipped: Vec<_> = layout.special_vmas.iter().map(|vma| (vma.start, vma.end)).collect();
-        skipped.extend(layout.vmas.iter().filter(|vma| vma.is_shared()).map(|vma| (vma.start, vma.end)));
-        if self.dirty_criterion == DirtyCriterion::WrittenSinceFetch || !kernel::has_async_write_tracking() {
-            let files = layout.vmas.iter().filter(|vma| vma.backing == Backing::HomeFile);
-            skipped.extend(files.map(|vma| (vma.start, vma.end)));
-        }
-        skipped.push((USER_SPACE_END, USER_SPACE_END));
-        // Registered memory accepts pages from home, so hold the lock: see `SharedWriteHistory::install_pages`.
-        let mut written = self.write_history.lock();
-        // If the layout is older than such a mapping, registering around the files that it shows would split it.
-        let replaced = std::mem::take(&mut written.replaced_file_ranges);
-        for range in replaced.iter().chain(written.file_ranges_being_replaced.iter()) {
-            if layout.vmas_in(range.clone()).any(Vma::is_file_backed) {
-                skipped.push((range.start, range.end));
-            }
-        }
-        skipped.sort_unstable();
-        for (end, next) in skipped {
-            let first = layout.vmas.partition_point(|vma| vma.start < start);
-            let past_last = layout.vmas.partition_point(|vma| vma.start < end);
-            register_range(uffd, start..end, layout.vmas.get(first..past_last).unwrap_or_default());
-            start = start.max(next);
-        }
     }
 
     /// Marks written pages as stale and write-protects them again. Returns false if the mapping is not registered.
@@ -390,32 +353,6 @@ impl DirtyTracker {
 fn excluding_category(category: u64, query: Query<'_>) -> Query<'_> {
     Query { inverted: query.inverted | category, all_of: query.all_of | category, ..query }
 }
-
-/// Returns whether the mappings in a range are registered with the userfaultfd. The check does not protect any page.
-fn is_uffd_registered(pagemap: &File, uffd: BorrowedFd<'_>, Range { start, end }: Range<u64>) -> bool {
-    if !kernel::has_async_write_tracking() {
-        return uffd::write_protect(uffd, start, end - start, false).is_ok();
-    }
-    pagemap::is_write_tracked(pagemap, start, end)
-}
-
-/// Registers a range that contains `vmas` for write tracking. The kernel rejects the whole range if one mapping can
-/// never be written, such as a shared mapping of a read-only file. The range is then bisected to register as much as
-/// possible. The scan detects mappings that remain unregistered.
-fn register_range(uffd: BorrowedFd<'_>, range: Range<u64>, vmas: &[Vma]) {
-    let Range { start, end } = range;
-    if start >= end || uffd::register(uffd, start, end - start, RegisterMode::WriteProtect).is_ok() {
-        return;
-    }
-    let (left, right) = vmas.split_at(vmas.len() / 2);
-    if let (Some(_), Some(first)) = (left.first(), right.first()) {
-        register_range(uffd, start..first.start, left);
-        register_range(uffd, first.start..end, right);
-    }
-}
-
-/// End of user space on x86_64 with four-level page tables, minus the last page.
-const USER_SPACE_END: u64 = 0x7fff_ffff_f000;
 
 /// Size from which a mapping is worth [scanning ahead](DirtyTracker::scan_ahead).
 const SCAN_AHEAD_BYTES_MIN: u64 = 16 << 20;

@@ -133,8 +133,7 @@ pub fn copy_clean_run(fd: BorrowedFd<'_>, addr: u64, data: &[u8]) -> Result<usiz
     }
 }
 
-/// Write-protects pages of one mapping, or removes the protection and wakes blocked writers. Used only if the kernel
-/// does not [track writes](kernel::has_async_write_tracking) asynchronously.
+/// Write-protects pages of one mapping, or removes the protection and wakes blocked writers.
 ///
 /// # Errors
 /// Returns the errno of the ioctl: ENOENT if the range is not within one registered mapping.
