@@ -21,6 +21,7 @@ fn main() -> ExitCode {
             "ctrl_c_brings_processes_home_and_leaves_nothing",
             ctrl_c_brings_processes_home_and_leaves_nothing,
         )
+        .on_namespaces("bring_waits_for_a_migration_in_progress", bring_waits_for_a_migration_in_progress)
         .on_namespaces("a_second_instance_is_refused", a_second_instance_is_refused)
         .on_namespaces(
             "the_next_instance_cleans_up_after_a_killed_one",
@@ -66,6 +67,30 @@ fn ctrl_c_brings_processes_home_and_leaves_nothing() {
     dev.assert_brought_home(&counters, "n2");
     dev_env.assert_nothing_left(&interface);
     assert_running_natively(&counters);
+}
+
+fn bring_waits_for_a_migration_in_progress() {
+    let dev_env = DevEnv::new();
+    let mut dev = dev_env.start_dev_and_wait(&["--nodes", "3"]);
+    let interface = dev_env.interface();
+    let counters = dev_env.counters_at("n2");
+    let homing = |args: &[&str]| {
+        let output = dev_env.command_of(0, args).output().unwrap();
+        assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap()
+    };
+    // The first migration starts at a guest, and the second at home.
+    for _ in 0..2 {
+        homing(&["move", "--no-wait", &counters[0].pid().to_string(), "n3"]);
+        homing(&["bring"]);
+        let view: serde_json::Value = serde_json::from_str(&homing(&["ps", "--json"])).unwrap();
+        let states: Vec<_> = view["processes"].as_array().unwrap().iter().map(|row| &row["state"]).collect();
+        assert_eq!(states, ["home", "home"], "{view}");
+    }
+    assert_running_natively(&counters);
+    dev.interrupt();
+    assert_eq!(dev.finish(), 0, "{}", dev.output());
+    dev_env.assert_nothing_left(&interface);
 }
 
 fn a_second_instance_is_refused() {

@@ -4,9 +4,9 @@ use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
 use machine::exit::{ExitCode, Failure};
-use protocol::api::client::unexpected_reply;
+use protocol::api::client::{Client, unexpected_reply};
 use protocol::api::{MoveRequest, Request, Response, Target};
-use protocol::view::{ClosedReason, NodeState, Process, View};
+use protocol::view::{ClosedReason, NodeState, Process, ProcessState, View};
 
 use super::args::CommonArgs;
 use super::progress::{self, DrainProgress, Progress};
@@ -92,19 +92,42 @@ pub(super) async fn bring_all_home(common: &CommonArgs) -> Result<(), Failure> {
     let mut client = connect(common).await?;
     let view = show::request_view(&mut client, false).await?;
     let mut result = Ok(());
-    let away = view.processes.iter().filter(|one| one.home == view.node && one.at != view.node);
-    for pid in away.map(|process| process.pid) {
-        let request = MoveRequest { pid, to: Target::Home, dry_run: false, wait: true };
-        match progress::request_move(common, &mut client, request).await {
-            Ok(Response::Moved { from, .. }) => {
-                print_status(common, &format!("{pid} is home again from {from}"))
-            }
-            Ok(Response::AlreadyThere { .. }) => {}
-            Ok(other) => return Err(unexpected_reply(&other)),
-            Err(failure) => result = result.and(Err(failure)),
-        }
+    for process in view.processes.iter().filter(|one| is_away_or_moving(&view, one)) {
+        result = result.and(bring_home(common, &mut client, process.pid).await);
     }
     result
+}
+
+/// Migrates a process home, after any migration that is in progress. A process that has exited is no failure.
+async fn bring_home(common: &CommonArgs, client: &mut Client, pid: u32) -> Result<(), Failure> {
+    let request = || MoveRequest { pid, to: Target::Home, dry_run: false, wait: true };
+    let mut response = progress::request_move(common, client, request()).await;
+    if response.as_ref().is_err_and(|failure| failure.code == ExitCode::Refused) {
+        wait_while_moving(client, pid).await?;
+        response = progress::request_move(common, client, request()).await;
+    }
+    match response {
+        Ok(Response::Moved { from, .. }) => print_status(common, &format!("{pid} is home again from {from}")),
+        Ok(Response::AlreadyThere { .. }) | Err(Failure { code: ExitCode::NotFound, .. }) => {}
+        Ok(other) => return Err(unexpected_reply(&other)),
+        Err(failure) => return Err(failure),
+    }
+    Ok(())
+}
+
+async fn wait_while_moving(client: &mut Client, pid: u32) -> Result<(), Failure> {
+    loop {
+        let view = show::request_view(client, false).await?;
+        let process = view.processes.iter().find(|one| one.home == view.node && one.pid == pid);
+        if process.is_none_or(|process| process.state != ProcessState::Moving) {
+            return Ok(());
+        }
+        tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+    }
+}
+
+fn is_away_or_moving(view: &View, process: &Process) -> bool {
+    process.home == view.node && (process.at != view.node || process.state == ProcessState::Moving)
 }
 
 /// Counts the guest processes that are on `node` or migrating to it, according to their homes or the node
@@ -142,8 +165,6 @@ fn max_report_age(view: &View) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use protocol::view::ProcessState;
-
     use super::*;
 
     #[test]

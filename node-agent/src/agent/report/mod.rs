@@ -64,7 +64,7 @@ impl NodeStatusReporter {
         }
     }
 
-    /// Returns the last report, updated with new processes and current locations, so that a query right after a
+    /// Returns the last report, updated with new processes, locations and migrations, so that a query right after a
     /// migration shows its result.
     pub(super) fn updated_report(
         &mut self,
@@ -74,6 +74,7 @@ impl NodeStatusReporter {
     ) -> Report {
         let mut report = self.report.clone();
         report.sample.closed = closed;
+        report.moves = moves.progress();
         for process in &mut report.processes {
             ProcessLocation { node_name: process.at, state: process.state, epoch: process.epoch } =
                 locate_process(programs, moves, process.pid);
