@@ -244,7 +244,7 @@ impl Agent {
         if let Some(reply) = origin.reply.filter(|_| origin.client_waits || order.dry_run) {
             send_response(&reply, response);
         }
-        self.poll_wardens();
+        self.poll_wardens_after_move(process);
     }
 }
 

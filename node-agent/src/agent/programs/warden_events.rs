@@ -37,6 +37,20 @@ pub(in crate::agent) async fn fetch_new_warden_status(socket: PathBuf, events: m
 impl Agent {
     /// Requests the status of every warden that has a socket, including those that a previous agent started.
     pub(in crate::agent) fn poll_wardens(&mut self) {
+        self.poll_wardens_except(|_| false);
+    }
+
+    /// Requests the status of the warden of a family that has migrated, and of new wardens. Asking all of them would make
+    /// a series of migrations take quadratic time.
+    pub(in crate::agent) fn poll_wardens_after_move(&mut self, first_process: ProcessId) {
+        // A family from which this one has just split still lists it.
+        let lists_it =
+            |status: &WardenStatus| status.processes.iter().any(|one| one.pid == first_process.pid);
+        self.poll_wardens_except(|status| status.process != first_process && !lists_it(status));
+    }
+
+    /// Requests the status of every warden, unless `is_skipped` accepts its last one.
+    fn poll_wardens_except(&mut self, is_skipped: impl Fn(&WardenStatus) -> bool) {
         for (pid, reason) in self.programs.supervisor.take_lost_families() {
             let text = format!("{pid}: {reason}");
             self.log_process_event(EventLevel::Error, EventKind::ProcessLost, pid, text);
@@ -48,6 +62,9 @@ impl Agent {
             self.programs.supervisor.remove_dead_warden_files(&socket);
         }
         for socket in sockets {
+            if self.programs.families.status(&socket).is_some_and(&is_skipped) {
+                continue;
+            }
             let events = self.events.clone();
             tokio::spawn(async move {
                 let status = supervisor::fetch_status(&socket).await;
