@@ -78,6 +78,11 @@ fn with_stale_layout() {
 
 /// The upper half of a mapping moves back beside the lower half, which the kernel then unregisters too.
 fn with_merging_mremap() {
+    merge_and_scan(ScanPhase::Running);
+    merge_and_scan(ScanPhase::Frozen);
+}
+
+fn merge_and_scan(last_phase: ScanPhase) {
     let mut command = Command::new("python3");
     let python = command.args(["-c", EVALUATOR]).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut python = python.spawn().expect("cannot start python3");
@@ -91,18 +96,18 @@ fn with_merging_mremap() {
     evaluate("move(upper, elsewhere)");
     let pid = LocalPid::new(python.id());
     let mut tracking = track(pid, DirtyCriterion::CopyOnWrite, SharedWriteHistory::default());
-    let mut scan = || {
+    let mut scan = |phase| {
         let (layout, _) = layout::read(pid, &InspectedAt::HomeWriteTracked).expect("cannot read the layout");
-        let changes = tracking.scan(&layout, ScanPhase::Running).expect("cannot scan for dirty pages");
+        let changes = tracking.scan(&layout, phase).expect("cannot scan for dirty pages");
         tracking.mark_sent(&changes.send);
         changes
     };
-    scan();
+    scan(ScanPhase::Running);
     evaluate("move(elsewhere, upper)");
     evaluate("write(lower + 8192)");
-    let resent = scan().bytes();
+    let resent = if last_phase == ScanPhase::Running { scan(ScanPhase::Running).bytes() } else { 0 };
     let written = evaluate("write(lower + 8192)");
-    let found = scan().send;
+    let found = scan(last_phase).send;
     python.kill().and_then(|()| python.wait()).expect("cannot kill and reap python");
     assert!(found.iter().any(|run| (run.start..run.end()).contains(&written)), "a write was missed");
     assert!(resent < HEAP_BYTES, "{resent} bytes were resent, although the heap has not changed");
@@ -154,7 +159,7 @@ libc.mmap.restype = libc.mremap.restype = c_long
 lower = libc.mmap(None, c_long(6 * half), 0, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, -1, c_long(0)) + half
 upper, elsewhere = lower + half, lower + 3 * half
 libc.mprotect(c_long(lower), c_long(2 * half), mmap.PROT_READ | mmap.PROT_WRITE)
-ctypes.memset(lower, 1, 2 * half)
+ctypes.memset(lower, 1, half)
 def move(source, target): return libc.mremap(c_long(source), c_long(half), c_long(half), 3, c_long(target))
 def write(address): return ctypes.memset(address, 2, 1)
 for line in sys.stdin: print(eval(line), flush=True)

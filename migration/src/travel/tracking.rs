@@ -97,6 +97,7 @@ impl DirtyTracker {
     ) -> DirtyTracker {
         // Every layout of this transfer is newer than these mappings.
         written.lock().replaced_file_ranges.clear();
+        written.lock().remapped_ranges.clear();
         DirtyTracker {
             pagemap,
             dirty_criterion: criterion,
@@ -117,11 +118,12 @@ impl DirtyTracker {
     /// # Errors
     /// Returns the errno of the pagemap scan if the process has exited.
     pub fn scan(&mut self, layout: &Layout, phase: ScanPhase) -> Result<PageChanges, Errno> {
-        self.mark_remapped_stale();
+        let remapped = self.mark_remapped_stale();
         let mut scanned_ahead = std::mem::take(&mut self.scanned_ahead);
         self.update_layout(layout);
         if phase == ScanPhase::Running {
             self.register_new_vmas(layout);
+            self.reset_untrusted(layout, &remapped);
         }
         let mut changes = PageChanges::default();
         if phase == ScanPhase::Frozen {
@@ -177,7 +179,7 @@ impl DirtyTracker {
     pub fn mark_sent(&mut self, runs: &[PageRun]) {
         for run in runs {
             self.sent_pages.insert(run.start..run.end());
-            self.synced_pages.insert(run.start..run.end());
+            self.synced_pages.extend(self.untrusted.gaps(&(run.start..run.end())));
         }
     }
 
@@ -188,28 +190,36 @@ impl DirtyTracker {
         }
     }
 
-    fn mark_remapped_stale(&mut self) {
-        for range in std::mem::take(&mut self.write_history.lock().remapped_ranges) {
-            self.synced_pages.remove(range);
-        }
+    /// Marks the ranges that were remapped since the last call as stale, and returns them.
+    fn mark_remapped_stale(&mut self) -> RangeSet<u64> {
+        let remapped = std::mem::take(&mut self.write_history.lock().remapped_ranges);
+        remapped.iter().for_each(|range| self.synced_pages.remove(range.clone()));
+        remapped
     }
 
     /// Marks the written pages of a mapping as stale, and returns its content. Returns `None` for a mapping of a running
     /// process whose writes are not tracked.
     fn scan_vma(&mut self, vma: &Vma, phase: ScanPhase) -> Result<Option<VmaContent>, Errno> {
-        if phase == ScanPhase::Running && !self.reset_untrusted(vma) {
-            return Ok(None);
-        }
         if let Some(content) = self.scan_tracked_anonymous(vma, phase) {
             return Ok(Some(content));
         }
-        if !self.mark_written_stale(vma) {
+        if self.has_lost_registration(vma, phase) || !self.mark_written_stale(vma) {
             self.synced_pages.remove(vma.start..vma.end);
             if phase == ScanPhase::Running {
                 return Ok(None);
             }
         }
         self.pages_to_send(vma).map(Some)
+    }
+
+    /// Returns whether a frozen process has an anonymous mapping that is no longer registered, on an older kernel. A scan
+    /// there fails only if it finds a page to protect.
+    fn has_lost_registration(&self, vma: &Vma, phase: ScanPhase) -> bool {
+        let Some(uffd) = self.uffd_events.as_deref().map(UffdEvents::uffd) else { return false };
+        phase == ScanPhase::Frozen
+            && vma.backing == Backing::Anonymous
+            && !kernel::has_async_write_tracking()
+            && !is_uffd_registered(&self.pagemap, uffd, vma.start..vma.start + PAGE)
     }
 
     /// Does the work of [`DirtyTracker::scan_vma`] in one pass over the page tables, if the mapping is anonymous and the

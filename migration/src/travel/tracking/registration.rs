@@ -14,7 +14,7 @@ use machine::sys::{kernel, pagemap};
 use rangemap::RangeSet;
 
 use super::history::WriteHistory;
-use super::{DirtyTracker, overlaps_with};
+use super::{DirtyTracker, gaps_in, overlaps_with};
 use crate::travel::image::{Backing, Layout, Vma};
 use crate::travel::pages::{DirtyCriterion, PAGE};
 use crate::travel::uffd_events::UffdEvents;
@@ -64,17 +64,23 @@ impl DirtyTracker {
         }
     }
 
-    /// Removes the untrusted write protection from an anonymous mapping. Returns false if part of it is not registered.
-    pub(super) fn reset_untrusted(&mut self, vma: &Vma) -> bool {
-        let Some(uffd) = self.uffd_events.as_deref().map(UffdEvents::uffd) else { return false };
-        for part in overlaps_with(&self.untrusted, &(vma.start..vma.end)).collect::<Vec<_>>() {
-            if uffd::write_protect(uffd, part.start, part.end - part.start, false).is_err() {
-                self.synced_pages.remove(vma.start..vma.end);
-                return false;
+    /// Removes the untrusted write protection from the anonymous mappings of `layout`, as far as they are registered.
+    /// `remapped` must have the ranges that were taken from the history since the layout was read.
+    pub(super) fn reset_untrusted(&mut self, layout: &Layout, remapped: &RangeSet<u64>) {
+        let Some(uffd) = self.uffd_events.as_deref().map(UffdEvents::uffd) else { return };
+        for vma in layout.vmas.iter().filter(|vma| vma.backing == Backing::Anonymous) {
+            // A file may be mapped there by now, whose pages would count as written if they lost their protection.
+            let history = self.write_history.lock();
+            let parts: Vec<_> = overlaps_with(&self.untrusted, &(vma.start..vma.end))
+                .flat_map(|part| gaps_in(remapped, &part))
+                .flat_map(|part| gaps_in(&history.remapped_ranges, &part))
+                .collect();
+            for part in parts {
+                if uffd::write_protect(uffd, part.start, part.end - part.start, false).is_ok() {
+                    self.untrusted.remove(part);
+                }
             }
-            self.untrusted.remove(part);
         }
-        true
     }
 }
 
