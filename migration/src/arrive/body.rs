@@ -93,7 +93,7 @@ impl Body {
         let mut restorer = ProcessRestorer { remote, memory, reserved_region };
         let listed = (1..=64).filter(|signal| image.actions.iter().any(|(number, _)| number == signal));
         let unchanged = listed.fold(init.default_signals(), |set, signal| set & !bit(signal));
-        restorer.restore_process(image, unchanged)?;
+        restorer.restore_process(image, Some(&image.command), unchanged)?;
         let listener = restorer.install_seccomp(filter, &pidfd)?;
         init.hold_fds_open(uffd.as_fd(), listener.as_fd()).map_err(BuildError::FdOperation)?;
         // This is only a scheduler hint, which older kernels do not support.

@@ -28,10 +28,18 @@ pub struct ProcessRestorer<'w> {
 
 impl ProcessRestorer<'_> {
     /// Restores the process-wide state; call it on the thread group leader. The actions of the signals in `kept` are
-    /// not changed.
-    pub(crate) fn restore_process(&mut self, image: &ProcessImage, kept: u64) -> Result<(), BuildError> {
+    /// not changed, nor is the command name unless `name` is given.
+    pub(crate) fn restore_process(
+        &mut self,
+        image: &ProcessImage,
+        name: Option<&str>,
+        kept: u64,
+    ) -> Result<(), BuildError> {
         let mut batch = SyscallBatch::default();
-        self.restore_mm_and_name(&mut batch, &image.mm_fields, &image.command)?;
+        self.restore_mm_fields(&mut batch, &image.mm_fields)?;
+        if let Some(name) = name {
+            self.restore_name(&mut batch, name)?;
+        }
         self.restore_signal_actions(&mut batch, &image.actions, kept)?;
         // Registrations belong to the address space, which is new.
         for command in MEMBARRIER_REGISTRATIONS {
@@ -48,13 +56,8 @@ impl ProcessRestorer<'_> {
         self.queue_signals(libc::SYS_rt_sigqueueinfo, &[image.pid.get().into()], &image.pending_signals)
     }
 
-    /// Restores the program break, and the addresses and command name that `/proc` and `ps` show.
-    fn restore_mm_and_name(
-        &self,
-        batch: &mut SyscallBatch,
-        mm: &MmFields,
-        command: &str,
-    ) -> Result<(), BuildError> {
+    /// Restores the program break, and the addresses that `/proc` and `ps` show.
+    fn restore_mm_fields(&self, batch: &mut SyscallBatch, mm: &MmFields) -> Result<(), BuildError> {
         let scratch = self.reserved_region.scratch_address();
         let auxv_at = scratch + AUXV_SCRATCH_OFFSET;
         let fields = [
@@ -76,6 +79,11 @@ impl ProcessRestorer<'_> {
         self.write_scratch(AUXV_SCRATCH_OFFSET, &mm.auxv)?;
         let args = [PR_SET_MM, PR_SET_MM_MAP, scratch + MM_MAP_SCRATCH_OFFSET, MM_MAP_BYTES];
         batch.push_required("restoring the memory map fields (PR_SET_MM_MAP)", libc::SYS_prctl, args);
+        Ok(())
+    }
+
+    fn restore_name(&self, batch: &mut SyscallBatch, command: &str) -> Result<(), BuildError> {
+        let scratch = self.reserved_region.scratch_address();
         let mut name = command.as_bytes().to_vec();
         name.truncate(COMM_BYTES_MAX);
         name.push(0);

@@ -123,7 +123,8 @@ pub fn restore_and_detach(
         let remote = Injector::with_trap_code(waiter, task, reserved_region.code_address())?;
         let mut restorer = ProcessRestorer { remote, memory: open_memory(pid)?, reserved_region };
         if tid == pid {
-            restorer.restore_process(&image, signals::signals_with_unchanged_action(&image)?)?;
+            // The deputy keeps its name, because the body does not see writes to `/proc/PID/comm`.
+            restorer.restore_process(&image, None, signals::signals_with_unchanged_action(&image)?)?;
         }
         let thread = &mut image.threads[*indices.get(&tid).ok_or(TraceError::Died(tid))?];
         signals::dequeue_newer_signals(&mut restorer, thread)?;
