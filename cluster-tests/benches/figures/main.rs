@@ -38,6 +38,8 @@ use std::panic::{self, AssertUnwindSafe};
 use std::process::ExitCode;
 use std::time::Instant;
 
+use machine::exit::error_chain;
+
 use fixture::{Bench, Result};
 use table::{Report, Section};
 
@@ -50,15 +52,10 @@ fn main() -> ExitCode {
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("{}", describe_error(&*error));
+            eprintln!("{}", error_chain(&*error));
             ExitCode::FAILURE
         }
     }
-}
-
-fn describe_error(error: &dyn std::error::Error) -> String {
-    let causes = std::iter::successors(Some(error), |&error| error.source());
-    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
 fn measure(args: &[String]) -> Result<()> {
@@ -87,7 +84,7 @@ fn measure(args: &[String]) -> Result<()> {
                     report.sections.push(section);
                 }
                 Err(error) => {
-                    let failure = format!("{name}: {}", describe_error(&*error));
+                    let failure = format!("{name}: {}", error_chain(&*error));
                     eprintln!("\nFAILED {failure}");
                     report.failures.push(failure);
                 }
