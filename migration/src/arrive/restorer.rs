@@ -100,16 +100,33 @@ impl ProcessRestorer<'_> {
         actions: &[(i32, SignalAction)],
         kept: u64,
     ) -> Result<(), BuildError> {
-        let mut encoded = Vec::new();
         let kept = kept | bit(libc::SIGKILL) | bit(libc::SIGSTOP);
-        for signal in (1..=64).filter(|signal| kept & bit(*signal) == 0) {
-            let action_at = self.reserved_region.scratch_address() + encoded.len() as u64;
+        let with_action = |signal| {
+            let listed = actions.iter().find(|(number, _)| *number == signal);
+            (signal, listed.map(|(_, action)| *action).unwrap_or_default())
+        };
+        self.push_signal_actions(
+            batch,
+            0,
+            (1..=64).filter(|signal| kept & bit(*signal) == 0).map(with_action),
+        )
+    }
+
+    /// Adds the calls that set these signal actions to `batch`, and writes the actions at `offset` in the scratch area.
+    pub(crate) fn push_signal_actions(
+        &self,
+        batch: &mut SyscallBatch,
+        offset: u64,
+        actions: impl Iterator<Item = (i32, SignalAction)>,
+    ) -> Result<(), BuildError> {
+        let mut encoded = Vec::new();
+        for (signal, action) in actions {
+            let action_at = self.reserved_region.scratch_address() + offset + encoded.len() as u64;
             let args = [signal.unsigned_abs().into(), action_at, 0, 8];
             batch.push_required("setting a signal action", libc::SYS_rt_sigaction, args);
-            let action = actions.iter().find(|(number, _)| *number == signal);
-            encoded.extend(action.map(|(_, action)| *action).unwrap_or_default().to_bytes());
+            encoded.extend(action.to_bytes());
         }
-        self.write_scratch(0, &encoded)
+        self.write_scratch(offset, &encoded)
     }
 
     /// Queues signals to the thread or its process. The thread sends them itself, because only then is every `si_code`

@@ -194,15 +194,9 @@ impl ProcessRestorer<'_> {
 
     /// Replaces the program's signal handlers, which cannot run once its memory is gone.
     fn reset_handlers(&self, batch: &mut SyscallBatch, image: &ProcessImage) -> Result<(), BuildError> {
-        let mut encoded = Vec::new();
-        for (signal, action) in image.actions.iter().filter(|(_, action)| action.is_caught()) {
-            let action_at =
-                self.reserved_region.scratch_address() + ACTIONS_SCRATCH_OFFSET + encoded.len() as u64;
-            let args = [u64::from(signal.unsigned_abs()), action_at, 0, 8];
-            batch.push_required("setting a signal action", libc::SYS_rt_sigaction, args);
-            encoded.extend(deputy_sigaction(*signal, *action).to_bytes());
-        }
-        self.write_scratch(ACTIONS_SCRATCH_OFFSET, &encoded)
+        let caught = image.actions.iter().filter(|(_, action)| action.is_caught());
+        let replacements = caught.map(|&(signal, action)| (signal, deputy_sigaction(signal, action)));
+        self.push_signal_actions(batch, ACTIONS_SCRATCH_OFFSET, replacements)
     }
 
     /// Sets one signal action.
