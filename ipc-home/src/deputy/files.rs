@@ -43,13 +43,20 @@ impl PageSource<'_> {
     /// Returns those mappings of a process of the family whose files have a key for the page store.
     #[must_use]
     pub fn describe_mappings(self, pid: LocalPid) -> Vec<MappedContent> {
-        let describe = |keys: &ContentKeys| keys.describe(pid, 0..u64::MAX);
+        self.with_keys(|keys| describe_all(keys, pid))
+    }
+
+    /// Calls `work` with the source of the family's keys, or with `None` if it is confined.
+    fn with_keys<T>(self, work: impl FnOnce(Option<&ContentKeys>) -> T) -> T {
         match self {
-            PageSource::Deputy(deputy) => deputy.content_keys().map(describe).unwrap_or_default(),
-            PageSource::Leaving { is_confined: true, .. } => Vec::new(),
-            PageSource::Leaving { is_confined: false, .. } => describe(&ContentKeys::new()),
+            PageSource::Deputy(deputy) => work(deputy.content_keys()),
+            PageSource::Leaving { is_confined, .. } => work((!is_confined).then(ContentKeys::new).as_ref()),
         }
     }
+}
+
+fn describe_all(keys: Option<&ContentKeys>, pid: LocalPid) -> Vec<MappedContent> {
+    keys.map(|keys| keys.describe(pid, 0..u64::MAX)).unwrap_or_default()
 }
 
 /// Returns whether this warden traces the process. This is the slow way to tell that it belongs to the family, for the
@@ -74,21 +81,20 @@ pub fn read_mapped_pages(
     describe: Option<u64>,
     source: PageSource<'_>,
 ) -> io::Result<(Vec<u8>, FetchedContents)> {
-    let mut own_keys = None;
-    let (leases, keys) = match source {
-        PageSource::Deputy(deputy) => (&deputy.mapped_objects.leases, deputy.content_keys()),
-        PageSource::Leaving { leases, is_confined: true } => (leases, None),
-        PageSource::Leaving { leases, is_confined: false } => {
-            (leases, Some(&*own_keys.insert(ContentKeys::new())))
-        }
+    let leases = match source {
+        PageSource::Deputy(deputy) => &deputy.mapped_objects.leases,
+        PageSource::Leaving { leases, .. } => leases,
     };
-    // Another thread's `mmap` or `munmap` can split a mapping between listing and opening it.
-    let mut attempts = (0..PAGE_READ_ATTEMPTS_MAX).map(|_| try_read_pages(pid, pages, leases, keys));
-    let is_final =
-        |read: &io::Result<_>| !read.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
-    let (data, verified) = attempts.find(is_final).unwrap_or_else(|| Err(io::ErrorKind::NotFound.into()))?;
-    let description = describe.map(|number| (number, source.describe_mappings(pid)));
-    Ok((data, FetchedContents { verified, description }))
+    source.with_keys(|keys| {
+        // Another thread's `mmap` or `munmap` can split a mapping between listing and opening it.
+        let mut attempts = (0..PAGE_READ_ATTEMPTS_MAX).map(|_| try_read_pages(pid, pages, leases, keys));
+        let is_final =
+            |read: &io::Result<_>| !read.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+        let (data, verified) =
+            attempts.find(is_final).unwrap_or_else(|| Err(io::ErrorKind::NotFound.into()))?;
+        let description = describe.map(|number| (number, describe_all(keys, pid)));
+        Ok((data, FetchedContents { verified, description }))
+    })
 }
 
 fn try_read_pages(
