@@ -98,9 +98,14 @@ impl Bodies {
     /// Returns whether no other thread or process uses this thread's address space.
     pub(super) fn is_alone_in_memory(&self, tid: HomePid) -> bool {
         let (Some(pid), Some(own)) = (self.pid_of(tid), self.process_of(tid)) else { return false };
+        self.thread_count(pid) == 1 && !own.shares_parent_memory && self.memory_sharers(own).count() == 1
+    }
+
+    /// Returns the PIDs of the processes that use the address space of `process`, including its own.
+    pub(super) fn memory_sharers(&self, process: &BodyProcess) -> impl Iterator<Item = HomePid> {
         let sharers =
-            self.processes.values().filter(|other| Arc::ptr_eq(&other.uffd_events, &own.uffd_events));
-        self.thread_count(pid) == 1 && !own.shares_parent_memory && sharers.count() == 1
+            self.processes.iter().filter(|(_, other)| Arc::ptr_eq(&other.uffd_events, &process.uffd_events));
+        sharers.map(|(pid, _)| *pid)
     }
 
     /// Returns whether this thread may bring the family home. A `vfork` child may not, because its parent is blocked

@@ -2,7 +2,6 @@
 //! sends.
 
 use std::ops::Range;
-use std::sync::Arc;
 
 use machine::pid::HomePid;
 use machine::sys::{kernel, procmap};
@@ -152,14 +151,12 @@ impl Guest {
 /// Records the content of a new file mapping, from the tail of home's reply to `mmap`.
 pub(super) fn record_content(bodies: &mut Bodies, tid: HomePid, range: &Range<u64>, reply_tail: &[u8]) {
     let (Some(pid), Some(process)) = (bodies.pid_of(tid), bodies.process_of(tid)) else { return };
-    let address_space = Arc::clone(&process.uffd_events);
-    let shares_memory = |process: &BodyProcess| Arc::ptr_eq(&process.uffd_events, &address_space);
+    let sharers: Vec<HomePid> = bodies.memory_sharers(process).collect();
     // A child that is being created inherits this record, but may have the previous mapping. Processes that share
     // their memory have separate records.
-    let is_certain = !is_cloning(bodies, pid)
-        && bodies.processes.values().filter(|process| shares_memory(process)).count() == 1;
+    let is_certain = !is_cloning(bodies, pid) && sharers.len() == 1;
     let content = wire::decode::<MappedContent>(reply_tail).ok().filter(|_| is_certain);
-    for process in bodies.processes.values_mut().filter(|process| shares_memory(process)) {
+    for (_, process) in bodies.processes.iter_mut().filter(|(pid, _)| sharers.contains(pid)) {
         process.home_mappings.contents.replace(range, content.as_ref());
     }
 }
