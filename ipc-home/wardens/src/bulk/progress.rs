@@ -45,13 +45,8 @@ impl TransferProgress {
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Returns the current round (starting at 1) and the bytes transferred so far.
-    pub(crate) fn round_and_bytes(&self) -> (u32, u64) {
-        (self.round.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed))
-    }
-
     pub(crate) fn snapshot(&self) -> ProgressSnapshot {
-        let (round, bytes) = self.round_and_bytes();
+        let (round, bytes) = (self.round.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed));
         let announced = self.announced_total.load(Ordering::Relaxed);
         // Pages that are sent again after corruption were not announced.
         ProgressSnapshot { round, bytes, bytes_total: (announced > 0).then_some(announced.max(bytes)) }

@@ -62,7 +62,7 @@ impl HomeWarden {
         // Use a timeout, because nothing else detects a broken memory connection while the guest warden is alive.
         let (progress, received) = (Arc::clone(&self.transfers.progress), self.wait_for_transfer(received));
         let received =
-            timeout_unless_progressing(STEP_TIMEOUT, 1, || progress.round_and_bytes().1, received).await;
+            timeout_unless_progressing(STEP_TIMEOUT, 1, || progress.snapshot().bytes, received).await;
         let memory_digest = received.ok_or(MoveError::NoMemoryArrived)??;
         if memory_digest.finish_with(&family).map(StateDigest)? != expected_digest {
             return Err(TransferError::DigestMismatch.into());

@@ -91,7 +91,7 @@ impl HomeWarden {
 
     /// Returns a value that changes while memory is transferred to or from this guest.
     fn transfer_progress(&self, incarnation: Incarnation) -> (u64, Option<u64>) {
-        let (_, bytes) = self.transfers.progress.round_and_bytes();
+        let bytes = self.transfers.progress.snapshot().bytes;
         (bytes, self.guests.get(incarnation).map(|guest| guest.progress_report_count))
     }
 

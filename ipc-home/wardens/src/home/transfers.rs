@@ -74,8 +74,8 @@ impl Transfers {
         }
     }
 
-    /// Records the counters of the guest where the family runs. Without a total, they are those of a new program that
-    /// the guest is receiving, and not of a migration.
+    /// Records the counters of the guest where the family runs. Only a sender announces a total, so counters
+    /// without one are ignored.
     pub(super) fn on_source_progress(&self, progress: ProgressSnapshot) {
         if progress.bytes_total.is_some() {
             self.source_progress.set(Some(progress));
