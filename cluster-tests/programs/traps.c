@@ -1,5 +1,5 @@
-/* Runs a program at home, traps the calls that a direct channel would serve, and lets the kernel continue each immediately.
- * This gives the base cost of a trap, to which any handling adds.
+/* Runs a program at home, traps getppid and the calls that a direct channel would serve, and lets the kernel continue each
+ * immediately. This gives the base cost of a trap, to which any handling adds.
  *
  * usage: traps PROGRAM [ARGUMENT...]
  */
@@ -45,6 +45,7 @@ int main(int argc, char **argv)
         TRAP(SYS_sendto),
         TRAP(SYS_epoll_ctl),
         TRAP(SYS_epoll_wait),
+        TRAP(SYS_getppid),
         BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ALLOW),
     };
     struct sock_fprog filter = {sizeof steps / sizeof *steps, steps};

@@ -2,7 +2,7 @@
 
 use cluster_tests::programs::BenchProgram;
 
-use crate::fixture::{Bench, MeasuredProgram, Result};
+use crate::fixture::{Bench, MeasuredProgram, Result, path};
 use crate::peers;
 use crate::sample::Sample;
 use crate::table::{Goal, Row, Section, Unit};
@@ -14,6 +14,9 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
     let mut rows = Vec::new();
     for kind in [GETPPID, LSEEK, FSTAT, STAT, READ, WRITE] {
         rows.extend(against_tls(bench, &mut away, kind, bench.pick(kind.count / 5, kind.count))?);
+    }
+    for kind in [GETPPID, READ, WRITE] {
+        rows.push(lower_bound(bench, kind)?);
     }
     for kind in [PIPE, SMALL_WRITE] {
         rows.push(against_native(bench, &mut away, &mut native, kind)?);
@@ -59,6 +62,20 @@ pub(crate) fn against_tls(
             .goal(Goal::AtMost(1.5)),
         Row::new("  99th percentile", Unit::Micros, calls.p99_us).against("TCP with TLS", &tls.p99_us),
     ])
+}
+
+/// Adds up what any forwarding of a call over QUIC must spend: the trapped call itself, and a round trip with its bytes.
+fn lower_bound(bench: &Bench, kind: CallKind) -> Result<Row> {
+    let mut trapped = bench.start(BenchProgram::Traps, &[&path(BenchProgram::Calls), FILE])?;
+    let (mut bound, mut tls) = (Sample::default(), Sample::default());
+    let CallKind { request_bytes, reply_bytes, count, .. } = kind;
+    for _ in 0..bench.pick(3, 9) {
+        tls.push(peers::ping_pong(bench, request_bytes, reply_bytes, count)?.p50_us);
+        let quic_us = peers::quic_ping_pong(bench, request_bytes, reply_bytes, count)?;
+        bound.push(quic_us + time_calls(&mut trapped, kind, count)?.p50_us);
+    }
+    Ok(Row::new(format!("trap and QUIC alone: {}", kind.label), Unit::Micros, bound)
+        .against("TCP with TLS", &tls))
 }
 
 /// Alternates batches of calls away and at home.

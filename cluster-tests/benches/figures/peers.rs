@@ -1,15 +1,17 @@
-//! Baselines for comparison: processes that exchange messages or bytes over TCP on the same machine.
+//! Baselines for comparison: processes that exchange messages or bytes over TCP or QUIC on the same machine.
 //!
 //! Each is this same executable, started again with [`PEER`] as its first argument.
 
 mod bulk;
 mod ping;
 mod ports;
+mod quic;
 mod tls;
 
 pub(crate) use bulk::bulk;
 pub(crate) use ping::ping_pong;
 pub(crate) use ports::CERTIFICATE;
+pub(crate) use quic::quic_ping_pong;
 pub(crate) use tls::TLS_SERVER_NAME;
 
 use crate::fixture::Result;
@@ -25,6 +27,8 @@ pub(crate) fn run_peer(args: &[String]) -> Result<()> {
         ["ping", request, reply, count, addr, certificate] => {
             ping::ping(tls::connect(addr, certificate)?, request.parse()?, reply.parse()?, count.parse()?)
         }
+        ["quic-echo", reply, ip] => quic::echo(ip, reply.parse()?),
+        ["quic-ping", request, count, ip] => quic::ping(ip, request.parse()?, count.parse()?),
         ["tls-sink", ip] => bulk::receive_bulk(tls::accept(ip)?),
         ["tls-source", bytes, addr, certificate] => {
             bulk::send_bulk(tls::connect(addr, certificate)?, bytes.parse()?)
