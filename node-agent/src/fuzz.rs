@@ -142,6 +142,7 @@ fn report() -> Report {
     };
     Report {
         incarnation: 1,
+        repeats_rows: false,
         sample: NodeLoadSample {
             cpu_percent: 5.0,
             cpus: 2,

@@ -211,6 +211,7 @@ mod tests {
             moves: vec![],
             events: vec![],
             accounting: None,
+            repeats_rows: false,
         }
     }
 

@@ -124,7 +124,12 @@ fn frames_decode_the_same_in_any_chunk_size() {
 #[test]
 fn join_messages() {
     let valid = || {
-        let request = JoinRequest { token: token(), name: "bravo".into(), request_der: vec![0x30; 40] };
+        let request = JoinRequest {
+            token: token(),
+            name: "bravo".into(),
+            request_der: vec![0x30; 40],
+            format: Default::default(),
+        };
         let grant = JoinGrant {
             certificate_pem: "-----BEGIN".into(),
             authorities_pem: "-----BEGIN".into(),

@@ -21,6 +21,7 @@ use crate::channel::StreamKind;
 use crate::endpoint::{CLOSE_NORMAL, Connection, EndpointError, close_endpoint, dial_to_join};
 use crate::frame::FrameError;
 use crate::identity::{CaPin, IdentityError, JoinToken, NodeIdentity, TokenError};
+use crate::wire::stored::StorageFormat;
 
 /// The request of a joining node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +32,10 @@ pub struct JoinRequest {
     pub name: String,
     /// The node's certificate signing request, in DER.
     pub request_der: Vec<u8>,
+    /// The newest storage format that the node supports. Its number is sent as the frame's tail, which releases that
+    /// know only format 1 omit and ignore.
+    #[serde(skip)]
+    pub format: StorageFormat,
 }
 
 /// The reply to a [`JoinRequest`].
@@ -107,7 +112,12 @@ pub struct JoinOutcome {
 pub async fn join(addr: SocketAddr, token: &JoinToken, name: &str) -> Result<JoinOutcome, JoinError> {
     let (key, request_der) = NodeIdentity::generate_key_and_csr()?;
     let dialled = dial_to_join(addr, token.ca_pin()).await?;
-    let request = JoinRequest { token: token.clone(), name: name.to_owned(), request_der };
+    let request = JoinRequest {
+        token: token.clone(),
+        name: name.to_owned(),
+        request_der,
+        format: StorageFormat::NEWEST,
+    };
     let JoinGrant { certificate_pem, authorities_pem, peers } = request_grant(dialled, &request).await?;
     Ok(JoinOutcome { identity: key.into_identity(certificate_pem, &authorities_pem)?, peers })
 }
@@ -130,7 +140,8 @@ pub async fn renew_expired_certificate(
         match dial_to_join(addr, pin).await {
             Ok(dialled) => {
                 let (token, name) = (JoinToken::for_renewal(pin), member.name().to_owned());
-                return request_grant(dialled, &JoinRequest { token, name, request_der }).await;
+                let request = JoinRequest { token, name, request_der, format: StorageFormat::NEWEST };
+                return request_grant(dialled, &request).await;
             }
             Err(error) => last_error = error.into(),
         }
@@ -162,8 +173,9 @@ pub async fn serve_request(
             if receiver.peek_frame_len().await?.is_none_or(|bytes| bytes > JOIN_REQUEST_BYTES_MAX) {
                 return Err(JoinError::NoReply);
             }
-            let (request, _) = receiver.recv::<JoinRequest>().await?.ok_or(JoinError::NoReply)?;
-            Ok::<_, JoinError>((sender, request))
+            let (request, tail) = receiver.recv::<JoinRequest>().await?.ok_or(JoinError::NoReply)?;
+            let format = tail.first().copied().map_or(StorageFormat::V1, StorageFormat::shared_with);
+            Ok::<_, JoinError>((sender, JoinRequest { format, ..request }))
         };
         let (mut sender, request) =
             timeout(JOIN_REQUEST_TIMEOUT, incoming_request).await.map_err(|_| JoinError::NoReply)??;
@@ -187,7 +199,7 @@ async fn request_grant(
 ) -> Result<JoinGrant, JoinError> {
     let exchange = async {
         let (mut sender, mut receiver) = connection.open(StreamKind::Agent).await?;
-        sender.send(request, &[]).await?;
+        sender.send(request, &[request.format.number()]).await?;
         sender.finish();
         receiver.recv().await
     };

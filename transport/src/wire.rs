@@ -13,6 +13,7 @@ pub mod added;
 mod bounds;
 pub mod bytes;
 pub mod extensible;
+pub mod stored;
 
 use std::marker::PhantomData;
 
@@ -55,6 +56,9 @@ pub enum WireError {
     /// Extra bytes follow a complete message.
     #[error("{0} unexpected bytes after the end of the message")]
     TrailingBytes(usize),
+    /// The data is in a [storage format](stored) that this build does not know.
+    #[error("the data is in storage format {0}, which needs a newer version of homing")]
+    UnknownFormat(u8),
 }
 
 /// Appends the encoded message to `bytes`; leaves `bytes` as it was on an error.

@@ -40,14 +40,16 @@ fn escape(text: &str, replace: impl Fn(char, &mut String)) -> String {
     escaped
 }
 
-/// Returns whether a character can control a terminal, reorder a line or hide in it: the C0 and C1 controls, and the
-/// invisible formatting characters.
+/// Returns whether a character can control a terminal, reorder a line or hide in it: the C0 and C1 controls, the line
+/// and paragraph separators, the invisible formatting characters, and Unicode's default ignorable code points.
 fn is_control_or_invisible(character: char) -> bool {
     character.is_control()
         || matches!(character,
-            '\u{ad}' | '\u{61c}' | '\u{180e}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
-            | '\u{2060}'..='\u{206f}' | '\u{fe00}'..='\u{fe0f}' | '\u{feff}' | '\u{fff9}'..='\u{fffb}'
-            | '\u{e0000}'..='\u{e0fff}')
+            '\u{ad}' | '\u{34f}' | '\u{61c}' | '\u{115f}'..='\u{1160}' | '\u{17b4}'..='\u{17b5}'
+            | '\u{180b}'..='\u{180f}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
+            | '\u{2060}'..='\u{206f}' | '\u{3164}' | '\u{fe00}'..='\u{fe0f}' | '\u{feff}' | '\u{ffa0}'
+            | '\u{fff0}'..='\u{fffb}' | '\u{13430}'..='\u{1343f}' | '\u{1bca0}'..='\u{1bca3}'
+            | '\u{1d173}'..='\u{1d17a}' | '\u{e0000}'..='\u{e0fff}')
 }
 
 #[cfg(test)]
@@ -59,6 +61,11 @@ mod tests {
         let text = "é\x1b[2J\u{9b}\u{202e}\r\n\t日本";
         assert_eq!(line(text), "é?[2J?????日本");
         assert_eq!(sanitize_lines(text), "é?[2J???\n\t日本");
+    }
+
+    #[test]
+    fn blank_letters_are_escaped_but_accents_are_not() {
+        assert_eq!(line("a\u{3164}\u{34f}\u{1d173}e\u{301}"), "a???e\u{301}");
     }
 
     #[test]

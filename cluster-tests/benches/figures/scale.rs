@@ -54,6 +54,7 @@ pub(crate) fn idle(bench: &Bench) -> Result<Section> {
     let nodes = [("home", bench.lab.node(1)), ("guest", bench.lab.node(2))];
     let empty = nodes.map(|(_, node)| private_mebibytes(node));
     let count: usize = bench.pick(40, 500);
+    let empty_shares = cpu_shares(&bench, nodes.map(|(_, node)| node))?;
     // One user may have only two thirds of them.
     for user in User::UNPRIVILEGED {
         let script = format!("for _ in $(seq {}); do sleep 1d >/dev/null 2>&1 & echo $!; done", count / 2);
@@ -62,28 +63,35 @@ pub(crate) fn idle(bench: &Bench) -> Result<Section> {
             bench.migrate_pid(pid.parse()?, "n2")?;
         }
     }
-    let interval = Duration::from_secs(bench.pick(2, 10));
-    // The wardens clean up after their migrations.
-    thread::sleep(interval);
-    let mut shares = [Sample::default(), Sample::default()];
-    for _ in 0..bench.pick(1, 3) {
-        let before = nodes.map(|(_, node)| (Instant::now(), cpu_seconds(node)));
-        thread::sleep(interval);
-        for ((share, (_, node)), (started, used)) in shares.iter_mut().zip(nodes).zip(before) {
-            let elapsed = started.elapsed().as_secs_f64();
-            share.push(100.0 * (cpu_seconds(node)? - used?) / elapsed);
-        }
-    }
+    let shares = cpu_shares(&bench, nodes.map(|(_, node)| node))?;
     let mut rows = Vec::new();
-    for (((name, node), share), empty) in nodes.into_iter().zip(shares).zip(empty) {
-        let each = Sample::from_iter([(private_mebibytes(node) - empty) / count as f64]);
-        let cpu = Row::new(format!("{count} processes, {name}: share of a core"), Unit::Percent, share);
+    for (index, (name, node)) in nodes.into_iter().enumerate() {
+        let each = Sample::from_iter([(private_mebibytes(node) - empty[index]) / count as f64]);
+        let added = Sample::from_iter([shares[index] - empty_shares[index]]);
+        rows.push(Row::new(
+            format!("no process, {name}: share of a core"),
+            Unit::Percent,
+            Sample::from_iter([empty_shares[index]]),
+        ));
+        let cpu = Row::new(format!("  added by {count} processes"), Unit::Percent, added);
         rows.push(cpu.goal(Goal::AtMost(1.0)));
         rows.push(
             Row::new("  private memory for each process", Unit::Mebibytes, each).goal(Goal::AtMost(4.0)),
         );
     }
     Ok(Section { name: "Idle migrated processes", rows })
+}
+
+/// Lets the nodes settle, and returns the percentage of a core that each then uses over two heartbeats of idle wardens.
+fn cpu_shares(bench: &Bench, nodes: [&LabNode; 2]) -> Result<Vec<f64>> {
+    thread::sleep(Duration::from_secs(bench.pick(4, 10)));
+    let before = nodes.map(|node| (Instant::now(), cpu_seconds(node)));
+    thread::sleep(Duration::from_secs(bench.pick(2, 40)));
+    let share = |(node, (started, used)): (&LabNode, (Instant, Result<f64>))| {
+        let elapsed = started.elapsed().as_secs_f64();
+        Ok(100.0 * (cpu_seconds(node)? - used?) / elapsed)
+    };
+    nodes.into_iter().zip(before).map(share).collect()
 }
 
 /// Returns the CPU time of the node's threads. It comes from `schedstat`, because each uses less than a clock tick.

@@ -118,7 +118,8 @@ pub(super) fn exists(name: &str) -> bool {
     docker("inspect", Command::new("docker").args(["inspect", name])).is_ok()
 }
 
-fn docker(verb: &str, command: &mut Command) -> Result<Output, LabError> {
+/// Runs a Docker command, and fails with its message if it does not succeed.
+pub(super) fn docker(verb: &str, command: &mut Command) -> Result<Output, LabError> {
     let failed = |reason| LabError::Docker { verb: verb.to_owned(), reason };
     let output = command.stderr(Stdio::piped()).output().map_err(|error| failed(error.to_string()))?;
     if output.status.success() {

@@ -19,6 +19,7 @@ mod power;
 mod process;
 mod stay;
 mod stream;
+pub mod systemd;
 mod terminal;
 mod unit;
 

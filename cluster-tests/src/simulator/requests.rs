@@ -41,6 +41,7 @@ impl Home {
                 Location::Guest(Incarnation(incarnation))
             }
             ToWarden::Status
+            | ToWarden::Watch
             | ToWarden::Partners
             | ToWarden::Split(_)
             | ToWarden::Requirements { .. }

@@ -16,6 +16,7 @@ mod during_migration;
 mod exhaustion;
 mod fixture;
 mod identity;
+mod idle;
 mod kill_case;
 mod members;
 mod network;
@@ -291,6 +292,12 @@ fn main() -> ExitCode {
         COMPILER_TOOLS,
         "a_signal_flood_is_delivered_during_migration",
         busy_programs::a_signal_flood_is_delivered_during_migration,
+    );
+    let tests = add(
+        tests,
+        &["perl"],
+        "an_idle_family_wakes_no_warden_until_it_runs",
+        idle::an_idle_family_wakes_no_warden_until_it_runs,
     );
     tests.run()
 }

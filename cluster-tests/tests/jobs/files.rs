@@ -1,6 +1,6 @@
 //! Job files, batch files, refused commands and a full disk.
 
-use cluster_tests::lab::{Backend, User};
+use cluster_tests::lab::{Backend, User, homing};
 use cluster_tests::support::wait_for;
 
 use crate::session::{LONG_SLEEP, UserSession};
@@ -77,7 +77,37 @@ pub(crate) fn jobs_wait_with_a_reason_while_the_disk_is_full(backend: Backend) {
 }
 
 pub(crate) fn job_files_and_batch_files_are_run(backend: Backend) {
-    UserSession::new(backend, 1).for_both_users(check_batches);
+    let session = UserSession::new(backend, 1);
+    session.for_both_users(check_batches);
+    check_files_saved_on_other_systems(&session);
+    check_table_widths(&session);
+}
+
+fn check_files_saved_on_other_systems(session: &UserSession) {
+    let json = |line: &str| serde_json::from_str::<serde_json::Value>(&session.homing_ok(line)).unwrap();
+    let batch: Vec<u8> =
+        "\u{feff}echo one \\\r\n  größe\r\necho two\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    session.node().write_file("/tmp/windows.txt", &batch).unwrap();
+    let first = json("submit --json --batch /tmp/windows.txt")["id"].as_str().unwrap().to_owned();
+    assert_eq!(json(&format!("wait --json {first}"))["job"]["done"], 2);
+    assert_eq!(session.homing_ok(&format!("logs {first}_0")), "one größe");
+
+    let file = format!(
+        "command = 'echo $N'\rafter = {first}\rnode = 'n1'\rtime_limit = 600\rstdout = '~/o.log'\renv = {{ N = 3.10 }}\r"
+    );
+    session.write("job.TOML", &file);
+    let submit = format!("env HOME={} {} submit job.TOML", session.user.home(), homing().unwrap().display());
+    assert_eq!(session.wait(&session.run_as(session.user, &submit).text()), 0);
+    assert_eq!(session.read_file("o.log"), "3.10\n");
+}
+
+fn check_table_widths(session: &UserSession) {
+    let command = format!("true{}", " argument".repeat(10));
+    assert_eq!(session.wait(&session.submit(&command)), 0);
+    assert!(session.homing_ok("jobs --all").contains(&command), "a pipe should get the whole command");
+    let mut terminal = session.node().terminal(session.user).unwrap();
+    let shown = terminal.run(&format!("{} jobs --all", homing().unwrap().display())).unwrap();
+    assert!(shown.contains("true arg") && shown.lines().all(|line| line.chars().count() <= 80), "{shown}");
 }
 
 fn check_batches(session: &UserSession) {

@@ -10,6 +10,7 @@ use cluster_tests::harness::{BACKEND_VARIABLE, Tests};
 use cluster_tests::lab::Backend;
 use cluster_tests::support::{is_full, on_backends};
 
+mod any_node;
 mod deaths;
 mod files;
 mod guards;
@@ -77,6 +78,8 @@ fn main() -> ExitCode {
         ),
     ];
     let tests = tests.into_iter().fold(Tests::new(), |all, (name, run)| on_backends(all, &[], name, run));
+    let name = "processes_and_jobs_are_controlled_from_any_node";
+    let tests = on_backends(tests, &[], name, any_node::processes_and_jobs_are_controlled_from_any_node);
     // This test runs in containers by default, and on namespaces only in a full run or if `HOMING_LAB` selects them.
     let name = "five_raft_servers_stay_consistent_under_faults";
     let tests = tests.on_if_installed(

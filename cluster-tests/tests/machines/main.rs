@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 mod node;
+mod package;
 mod round_trip;
 mod systemd;
 
@@ -44,6 +45,12 @@ fn main() -> ExitCode {
         }
         None => tests,
     };
+    let tests = tests.on_if_installed(
+        &["systemctl", "dpkg-shlibdeps"],
+        Backend::Containers,
+        "the_package_is_installed_upgraded_under_load_and_purged",
+        package::install_upgrade_and_purge,
+    );
     if !is_full() {
         return tests.run();
     }

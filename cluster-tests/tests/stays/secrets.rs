@@ -70,7 +70,8 @@ fn outsider_output(lab: &Lab, pid: &str) -> String {
             &["events", "--json"],
             &["why", pid, "--json"],
         ] {
-            let user = if node.name() == "n1" { "1234" } else { "0" };
+            // Root of another node gets arguments from `ps` on request, but nothing from its agent's own state.
+            let user = if node.name() == "n1" || verb[0] == "ps" { "1234" } else { "0" };
             let (user, group) = (format!("--reuid={user}"), format!("--regid={user}"));
             let homing = homing().unwrap();
             let as_user = Program::new("setpriv").args(&[

@@ -61,7 +61,8 @@ pub fn link_check_interval(contact: LinkHealth, lease: Duration) -> Duration {
     }
 }
 
-/// Returns the keep-alive interval of an idle connection for this lease.
+/// Returns the silence after which an active family's warden probes its peer. An idle family
+/// [rests](crate::heartbeat) in addition.
 #[must_use]
 pub fn keep_alive(lease: Duration) -> Duration {
     KEEP_ALIVE_INTERVAL.min(lease / 6)
@@ -77,7 +78,7 @@ const FAMILY_START_TIMEOUT: Duration = Duration::from_secs(10);
 /// window was full when the link failed.
 pub const HOME_PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Keep-alive interval of an idle connection, unless the lease is short.
+/// Keep-alive interval of an active family, unless the lease is short.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[cfg(test)]

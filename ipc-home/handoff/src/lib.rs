@@ -35,6 +35,7 @@ pub mod decide;
 #[cfg(test)]
 mod fixtures;
 mod guest_side;
+pub mod heartbeat;
 pub mod lease;
 pub mod placement;
 pub mod replies;

@@ -116,7 +116,9 @@ impl FromStr for TrustRule {
     }
 }
 
-pub(crate) fn is_human_uid(uid: u32) -> bool {
+/// Returns whether a uid is in the ranges of human users, as opposed to root and system users.
+#[must_use]
+pub fn is_human_uid(uid: u32) -> bool {
     HUMAN_UIDS.iter().any(|uids| uids.contains(&uid))
 }
 

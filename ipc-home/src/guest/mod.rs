@@ -21,6 +21,7 @@ mod come_home;
 mod contents;
 mod crashes;
 mod events;
+mod exec;
 mod fetches;
 mod freeze;
 mod handlers;
@@ -43,6 +44,7 @@ mod stored_pages;
 mod thread;
 mod trap;
 mod unmapping;
+mod used_pages;
 
 pub use come_home::FamilyPermissions;
 pub use freeze::PiecewiseIoState;
@@ -258,6 +260,12 @@ impl Guest {
     #[must_use]
     pub fn has_exiting_process(&self) -> bool {
         self.bodies.processes.values().any(|process| process.is_exiting)
+    }
+
+    /// Returns whether this task is the leader of a process whose exit is expected.
+    #[must_use]
+    pub fn is_exit_expected(&self, outer_tid: LocalPid) -> bool {
+        self.bodies.processes.values().any(|process| process.outer_pid == outer_tid && process.is_exiting)
     }
 
     /// Handles a message from a shadow thread.

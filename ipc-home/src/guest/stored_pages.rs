@@ -15,6 +15,7 @@ use super::memory::lacks_page;
 use super::outbox::{Effect, MissingPage};
 use super::process::BodyProcess;
 use super::state::{StopWait, ThreadState};
+use super::used_pages::UsedPages;
 use crate::store::{DESCRIBED_MAPPINGS_MAX, FamilyStore, FetchedContents, MappedContent};
 
 /// A family's access to the page store.
@@ -25,15 +26,17 @@ pub(super) struct StoredPages {
     next_description: u64,
     /// Holds pages on their way from the store to a body.
     buffer: Vec<u8>,
+    used: UsedPages,
 }
 
 impl Guest {
     /// Lets the family use these parts of the page store.
     pub fn use_store(&mut self, store: FamilyStore) {
-        self.stored_pages = Some(StoredPages { store, next_description: 0, buffer: Vec::new() });
+        let (buffer, used) = (Vec::new(), UsedPages::default());
+        self.stored_pages = Some(StoredPages { store, next_description: 0, buffer, used });
     }
 
-    /// Records the content of the mappings of a new program, and fills the small ones. Its body must not have run yet.
+    /// Records the content of the mappings of a new program, and fills them ahead. Its body must not have run yet.
     pub fn describe_new_program(&mut self, pid: HomePid, contents: &[MappedContent]) {
         let Some(process) = self.bodies.processes.get_mut(&pid) else { return };
         let contents = &contents[..contents.len().min(DESCRIBED_MAPPINGS_MAX)];
@@ -84,8 +87,10 @@ impl Guest {
 
     /// Returns false unless the store has the page and the process gains by it, so that a call is not retried forever.
     fn install_from_store(&mut self, MissingPage { pid, page, block }: &MissingPage) -> bool {
-        let process = self.bodies.processes.get(pid).filter(|_| self.is_fetch_current(*pid, block.start));
-        let window = process.and_then(|process| window_around(process, *page));
+        if !self.is_fetch_current(*pid, block.start) {
+            return false;
+        }
+        let window = self.choose_window(*pid, *page);
         let Some((supplied, installed)) =
             window.and_then(|window| self.install_stored_run(*pid, *page, window))
         else {
@@ -99,14 +104,38 @@ impl Guest {
         true
     }
 
-    /// Installs the stored pages at the start of a new mapping if it is small, since a fault costs more than copying
-    /// them. No thread may have run since the mapping was created.
+    /// Returns the addresses whose stored pages are installed for a fault on `page`.
+    fn choose_window(&mut self, pid: HomePid, page: u64) -> Option<Range<u64>> {
+        let process = self.bodies.processes.get(&pid)?;
+        let (window, content) = (window_around(process, page)?, process.home_mappings.contents.at(page)?);
+        let offset = content.offset.checked_add(page - content.range.start)?;
+        let is_recorded = self.stored_pages.as_mut()?.used.record_fault(content.key.version, offset);
+        Some(if is_recorded { page..page + PAGE } else { window })
+    }
+
+    /// Installs stored pages in a new mapping, since a fault costs more than copying them: those at its start if it is
+    /// small, and otherwise those that the family has used before. No thread may have run since it was created.
     pub(super) fn install_ahead(&mut self, pid: HomePid, mapping: Range<u64>) {
-        if mapping.end - mapping.start <= STORE_AROUND_BYTES
-            && let Some((_, installed)) = self.install_stored_run(pid, mapping.start, mapping)
-        {
-            self.count_fetched_bytes(pid, installed);
+        let runs = if mapping.end - mapping.start <= STORE_AROUND_BYTES {
+            vec![mapping]
+        } else {
+            self.used_runs(pid, &mapping).unwrap_or_default()
+        };
+        for run in runs {
+            if let Some((_, installed)) = self.install_stored_run(pid, run.start, run) {
+                self.count_fetched_bytes(pid, installed);
+            }
         }
+    }
+
+    /// Records a new mapping, and returns the addresses of its pages that earlier mappings of the file have used.
+    fn used_runs(&mut self, pid: HomePid, mapping: &Range<u64>) -> Option<Vec<Range<u64>>> {
+        let content = self.bodies.processes.get(&pid)?.home_mappings.contents.at(mapping.start)?;
+        let first = content.offset.checked_add(mapping.start - content.range.start)?;
+        let offsets = first..first.checked_add(mapping.end.min(content.range.end) - mapping.start)?;
+        let used = self.stored_pages.as_mut()?.used.on_mapping(content.key.version, offsets);
+        let address_of = |offset: u64| mapping.start + (offset - first);
+        Some(used.into_iter().map(|run| address_of(run.start)..address_of(run.end)).collect())
     }
 
     /// Installs a page and its stored neighbours within `window`. Returns their range, and how many bytes were missing.

@@ -86,7 +86,8 @@ fn parse_policy(text: &[u8]) -> io::Result<ConfinementPolicy> {
     Ok(ConfinementPolicy { profile, start_dir: OsStr::from_bytes(directory).into() })
 }
 
-const POLICY_EXTENSION: &str = "confined";
+/// Extension of the file with the restrictions of one process.
+pub const POLICY_EXTENSION: &str = "confined";
 
 /// Number of the `starttime` field in `/proc/PID/stat`, as in proc(5).
 const START_TICKS_FIELD: usize = 22;

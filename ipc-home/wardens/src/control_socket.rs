@@ -20,6 +20,33 @@ pub(super) struct AgentRequest {
     pub replies: mpsc::UnboundedSender<FromWarden>,
 }
 
+impl AgentRequest {
+    /// Returns whether the request only asks about the family, and so does not count as its activity.
+    pub(super) fn is_query(&self) -> bool {
+        matches!(self.request, ToWarden::Status | ToWarden::Partners | ToWarden::Watch)
+    }
+}
+
+/// The agent that waits for the family's next activity, if any. See [`ToWarden::Watch`].
+#[derive(Debug, Default)]
+pub(super) struct ActivityWatcher(Option<mpsc::UnboundedSender<FromWarden>>);
+
+impl ActivityWatcher {
+    /// Keeps a request open until the next activity. It ends the previous one, whose agent has probably exited.
+    pub(super) fn replace(&mut self, replies: mpsc::UnboundedSender<FromWarden>) {
+        self.notify();
+        self.0 = Some(replies);
+    }
+
+    /// Completes the open request, if there is one.
+    pub(super) fn notify(&mut self) {
+        if let Some(replies) = self.0.take() {
+            // Ignore the error if the agent has disconnected.
+            let _ = replies.send(FromWarden::Active);
+        }
+    }
+}
+
 /// A change in the state of an agent's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AgentConnection {

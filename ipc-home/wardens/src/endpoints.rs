@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use handoff::heartbeat::{idle_probe_interval, rest_max};
 use handoff::lease::keep_alive;
 use machine::address;
 use transport::endpoint::{Connection, Executor, Liveness, Options, PacketSize, WardenEndpoint};
@@ -10,7 +11,19 @@ use transport::version::Versions;
 
 use crate::describe;
 
-/// Returns the options for a warden's system call connection. Its idle timeout is the lease of the family's home.
+/// Returns the options for the connection between a family's home and guest wardens. The wardens probe it themselves.
+#[must_use]
+pub(super) fn monitored_connection_options(lease: Duration) -> Options {
+    let (options, rest) = (call_connection_options(lease), rest_max(lease));
+    if rest.is_zero() {
+        return options;
+    }
+    // QUIC's own keep-alive timer is so late that it never wakes an idle warden.
+    let liveness = Liveness { keep_alive: idle_probe_interval(lease) * 3 / 2, idle_timeout: lease + rest };
+    Options { liveness, ..options }
+}
+
+/// Returns the options for a connection between wardens that QUIC keeps alive, with the lease as its idle timeout.
 #[must_use]
 pub(super) fn call_connection_options(lease: Duration) -> Options {
     let liveness = Liveness { keep_alive: keep_alive(lease), idle_timeout: lease };

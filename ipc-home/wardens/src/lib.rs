@@ -34,6 +34,7 @@ mod privileges;
 mod readiness;
 mod settings;
 mod streams;
+mod timer;
 
 pub use settings::{WardenKind, WardenSettings};
 

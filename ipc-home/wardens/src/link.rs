@@ -4,65 +4,113 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use handoff::heartbeat::{Heartbeat, Side};
+use handoff::lease::LinkHealth;
 use tokio::sync::Notify;
-use tokio::time::sleep;
 use transport::endpoint::{Connection, WardenEndpoint};
 
-use handoff::lease::{self, LinkHealth};
+use crate::timer::Timer;
 
-/// Handle to the task that periodically checks the link to the other warden.
-#[derive(Clone, Debug)]
+/// Handle to the task that checks the link to the other warden.
+#[derive(Debug)]
 pub(super) struct LinkMonitor {
-    /// Send time of the most recent probe that was acknowledged.
-    last_acked: Rc<Cell<Instant>>,
-    recheck: Rc<Notify>,
+    link: Rc<Link>,
     /// How long the family survives without a reply from the peer.
     pub(super) lease: Duration,
 }
 
+#[derive(Debug)]
+struct Link {
+    endpoint: Rc<WardenEndpoint>,
+    connection: Connection,
+    heartbeat: Cell<Heartbeat>,
+    recheck: Notify,
+}
+
 impl LinkMonitor {
-    /// Starts a task that checks the link until the connection closes: occasionally while it is healthy, and every 250
-    /// ms while it is not. `report` receives the link state and is responsible for sending probes.
+    /// Starts a task that checks the link whenever its [`Heartbeat`] says so, until the connection closes. `report`
+    /// receives the link state and is responsible for sending probes.
     pub(super) fn watch(
+        side: Side,
         endpoint: Rc<WardenEndpoint>,
         connection: Connection,
         lease: Duration,
         report: impl Fn(LinkHealth) + 'static,
     ) -> LinkMonitor {
-        let link =
-            LinkMonitor { last_acked: Rc::new(Cell::new(Instant::now())), recheck: Rc::default(), lease };
-        let LinkMonitor { last_acked, recheck, .. } = link.clone();
-        tokio::task::spawn_local(async move {
-            let (mut previous, mut was_suspect) = (LinkHealth::Alive, false);
-            let closed = connection.closed();
-            tokio::pin!(closed);
-            loop {
-                tokio::select! {
-                    _ = &mut closed => return,
-                    () = sleep(lease::link_check_interval(previous, lease)) => {}
-                    () = recheck.notified() => {}
-                }
-                // A new network path has no acknowledgement yet, so keep the previous time.
-                let last = endpoint.poll_last_acked_send_time(&connection).unwrap_or(last_acked.get());
-                last_acked.set(last.max(last_acked.get()));
-                let contact = LinkHealth::from_silence(last_acked.get().elapsed(), lease);
-                if contact != LinkHealth::Alive || was_suspect {
-                    report(contact);
-                }
-                was_suspect = contact >= LinkHealth::Suspect || was_suspect && contact != LinkHealth::Alive;
-                previous = contact;
-            }
-        });
-        link
+        let heartbeat = Cell::new(Heartbeat::new(side, lease, Instant::now()));
+        let link = Rc::new(Link { endpoint, connection, heartbeat, recheck: Notify::new() });
+        tokio::task::spawn_local(check_until_closed(Rc::clone(&link), report));
+        LinkMonitor { link, lease }
     }
 
     /// Triggers an immediate check, because a reply may have arrived.
     pub(super) fn check_now(&self) {
-        self.recheck.notify_one();
+        self.link.recheck.notify_one();
     }
 
-    /// Returns the time since the last acknowledged probe was sent.
+    /// Records that the family may need the link, so that a failure must be detected promptly.
+    pub(super) fn on_activity(&self) {
+        let now = Instant::now();
+        if self.link.heartbeat.get().is_idle(now) {
+            self.link.collect_ack();
+            self.check_now();
+        }
+        self.link.update(|heartbeat| heartbeat.on_activity(now));
+    }
+
+    /// Records that this warden has replied to the peer's probe, which postpones the next check of a healthy link.
+    pub(super) fn on_probe_answered(&self) {
+        let now = Instant::now();
+        self.link.collect_ack();
+        self.link.update(|heartbeat| heartbeat.on_probe_answered(now));
+        // On any other link the check would send a probe, and the wardens would answer each other without pause.
+        if self.link.heartbeat.get().health(now) == LinkHealth::Alive {
+            self.check_now();
+        }
+    }
+
+    /// Returns the peer's silence, as it counts against the lease.
     pub(super) fn silence_duration(&self) -> Duration {
-        self.last_acked.get().elapsed()
+        self.link.heartbeat.get().silence(Instant::now())
+    }
+}
+
+impl Link {
+    fn collect_ack(&self) {
+        // A new network path has no acknowledgement yet.
+        if let Some(sent) = self.endpoint.poll_last_acked_send_time(&self.connection) {
+            self.update(|heartbeat| heartbeat.on_ack(sent));
+        }
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Heartbeat)) {
+        let mut heartbeat = self.heartbeat.get();
+        change(&mut heartbeat);
+        self.heartbeat.set(heartbeat);
+    }
+}
+
+async fn check_until_closed(link: Rc<Link>, report: impl Fn(LinkHealth)) {
+    let (timer, mut was_suspect) = (Timer::new(), false);
+    // The peer's datagrams serve only to be acknowledged.
+    let closed = async { while link.connection.recv_datagram().await.is_some() {} };
+    tokio::pin!(closed);
+    loop {
+        let wait = link.heartbeat.get().next_check_in(Instant::now());
+        tokio::select! {
+            () = &mut closed => return,
+            () = timer.sleep(wait) => {}
+            () = link.recheck.notified() => {}
+        }
+        link.collect_ack();
+        let contact = link.heartbeat.get().health(Instant::now());
+        if contact >= LinkHealth::Suspect {
+            // Flow control can hold back the probes on the control stream, but not a datagram.
+            link.connection.send_datagram(vec![0]);
+        }
+        if contact != LinkHealth::Alive || was_suspect {
+            report(contact);
+        }
+        was_suspect = contact >= LinkHealth::Suspect || was_suspect && contact != LinkHealth::Alive;
     }
 }

@@ -184,6 +184,13 @@ pub(super) enum ToGuest {
     DirectChannel(ChannelId, ChannelCommand),
     /// One piece of a control message that is too large for a single frame.
     Part(MessagePart),
+    /// A process has executed a new program, so the guest may begin to replace its body. The next message is
+    /// `NewProgram` or `KillBody` for this process.
+    #[strum(serialize = "expect program")]
+    ExpectProgram {
+        /// PID of the process.
+        pid: HomePid,
+    },
 }
 
 /// A control message from a guest warden to the home warden.

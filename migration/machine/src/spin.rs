@@ -5,7 +5,8 @@
 //! cores, and when it turns out to have delayed the event. `sched_yield` cannot replace these checks, because the
 //! scheduler may ignore it many times in a row.
 
-use std::fs;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::sync::LazyLock;
 use std::thread::available_parallelism;
 use std::time::{Duration, Instant};
@@ -80,8 +81,7 @@ impl AdaptiveSpin {
 
     fn has_idle_core(&mut self, now: Instant) -> bool {
         if self.idle_core.is_none_or(|(_, due)| due <= now) {
-            let loadavg = fs::read_to_string("/proc/loadavg").unwrap_or_default();
-            let is_idle = runnable_threads(&loadavg).is_some_and(|threads| threads <= *CORES);
+            let is_idle = read_runnable_threads().is_some_and(|threads| threads <= *CORES);
             self.idle_core = Some((is_idle, now + IDLE_CHECK_INTERVAL));
         }
         self.idle_core.is_some_and(|(is_idle, _)| is_idle)
@@ -104,6 +104,14 @@ impl AdaptiveSpin {
     fn record_wait(&mut self, wait: Duration) {
         self.mean_wait = (self.mean_wait * 7 + wait.min(WAIT_SAMPLE_MAX)) / 8;
     }
+}
+
+/// Reads the number of runnable threads. The file stays open, because opening it costs more than reading it.
+fn read_runnable_threads() -> Option<usize> {
+    static LOADAVG: LazyLock<Option<File>> = LazyLock::new(|| File::open("/proc/loadavg").ok());
+    let mut text = [0; 128];
+    let length = LOADAVG.as_ref()?.read_at(&mut text, 0).ok()?;
+    runnable_threads(str::from_utf8(&text[..length]).ok()?)
 }
 
 /// Returns the number of runnable threads on the machine, including the caller, from the text of `/proc/loadavg`.
@@ -163,6 +171,7 @@ mod tests {
     fn runnable_threads_are_read_from_loadavg() {
         assert_eq!(runnable_threads("0.52 0.58 0.59 3/467 12345\n"), Some(3));
         assert_eq!(runnable_threads(""), None);
+        assert!(read_runnable_threads().is_some() && read_runnable_threads().is_some());
     }
 
     #[test]

@@ -2,6 +2,7 @@
 //! limits its resources.
 
 mod advice;
+pub mod blank;
 pub mod body;
 pub mod cgroups;
 pub(crate) mod confinement;

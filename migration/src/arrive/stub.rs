@@ -1,16 +1,16 @@
 //! The stub process: an empty process with the right PID, in which the mappings of a body are recreated.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, OwnedFd, RawFd};
 use std::os::unix::fs::FileExt;
 
 use machine::pid::{HomePid, LocalPid};
 use machine::procfs;
-use machine::sys::ptrace::{BASE_PTRACE_OPTIONS, EXIT_KILL, NO_CALL, Registers};
 use machine::sys::wait::Event;
-use machine::sys::{Errno, pidfd, spawn, uffd};
+use machine::sys::{Errno, pidfd, uffd};
 
+use crate::arrive::blank::BlankProcess;
 use crate::arrive::confinement::drop_privileges;
 use crate::arrive::init::FamilyInitProcess;
 use crate::arrive::mappings::{apply_madvise, discard_pages, install_guard_pages, map_anonymous};
@@ -22,7 +22,6 @@ use crate::leave::freeze::FrozenThread;
 use crate::process::batch::SyscallBatch;
 use crate::process::call_site::SYSCALL_INT3_CODE;
 use crate::process::kill_guard::KillGuard;
-use crate::process::memory::open_memory;
 use crate::process::remote::Injector;
 use crate::process::reserved_region::{ReservedRegion, SCRATCH_BYTES};
 use crate::process::tracee::{Running, Stopped, TraceError, Waiter};
@@ -107,14 +106,21 @@ impl Stub {
         reserved_region: ReservedRegion,
         home: Option<&vdso::Image>,
     ) -> Result<Stub, BuildError> {
-        let pidfd = init.spawn_stub(pid).map_err(|errno| BuildError::Spawn { pid, errno })?;
-        let pidfd = KillGuard::new(pidfd);
-        let outer_pid = pid_of_pidfd(&pidfd)?;
-        let task = Running::seize(outer_pid, BASE_PTRACE_OPTIONS | EXIT_KILL)?;
-        task.interrupt()?;
-        let task = wait_for_interrupt_stop(waiter, task)?.task;
-        let memory = open_memory(outer_pid)?;
-        let (task, mut batch) = bootstrap_reserved_region(waiter, task, &memory, reserved_region)?;
+        Stub::from_blank(BlankProcess::spawn(init, waiter, pid, reserved_region)?, init, waiter, layout, home)
+    }
+
+    /// Like [`Stub::build`], for a process that has been started already.
+    ///
+    /// # Errors
+    /// Fails if any step fails.
+    pub fn from_blank(
+        blank: BlankProcess,
+        init: &FamilyInitProcess,
+        waiter: &Waiter,
+        layout: Layout,
+        home: Option<&vdso::Image>,
+    ) -> Result<Stub, BuildError> {
+        let BlankProcess { pid, outer_pid, pidfd, memory, reserved_region, task, mut batch } = blank;
         let mut remote = Injector::with_trap_code(waiter, task, reserved_region.code_address())?;
         let special = &layout.special_vmas;
         let vdso =
@@ -223,14 +229,6 @@ fn register_file_mappings(uffd: &OwnedFd, vmas: &[Vma]) -> Result<(), BuildError
     Ok(())
 }
 
-/// Returns the PID that a pidfd refers to, in this process's namespace.
-fn pid_of_pidfd(pidfd: &KillGuard) -> io::Result<LocalPid> {
-    let text = fs::read_to_string(format!("/proc/self/fdinfo/{}", pidfd.as_fd().as_raw_fd()))?;
-    text.lines()
-        .find_map(|line| line.strip_prefix("Pid:")?.trim().parse().ok())
-        .ok_or_else(|| io::Error::other("the fdinfo of the pidfd has no Pid field"))
-}
-
 /// Waits for the stop that follows an interrupt. An exec event is skipped, because there the result of execve would
 /// still overwrite `rax`. A signal-delivery stop also counts, and its signal is returned so that it is not lost.
 ///
@@ -244,23 +242,6 @@ pub fn wait_for_interrupt_stop(waiter: &Waiter, mut task: Running) -> Result<Fro
             (other_stop, _) => task = other_stop.resume_to_stop()?,
         }
     }
-}
-
-/// Calls [`map_reserved_region`] using code placed in the stub's only page.
-fn bootstrap_reserved_region(
-    waiter: &Waiter,
-    task: Stopped,
-    memory: &File,
-    reserved_region: ReservedRegion,
-) -> Result<(Stopped, SyscallBatch), BuildError> {
-    let bootstrap_code = spawn::STUB_ADDRESS + spawn::STUB_BYTES / 2;
-    memory.write_all_at(&SYSCALL_INT3_CODE, bootstrap_code)?;
-    // The stub is blocked in pause(2). Clear the call number, or the kernel would restart the call with the injected
-    // registers.
-    task.set_registers(&Registers { orig_rax: NO_CALL, ..task.registers()? })?;
-    let mut remote = Injector::with_trap_code(waiter, task, bootstrap_code)?;
-    let batch = map_reserved_region(&mut remote, memory, reserved_region)?;
-    Ok((remote.into_thread()?, batch))
 }
 
 /// Maps homing's code page and scratch area in a process and writes the code. Returns the start of the batch that must

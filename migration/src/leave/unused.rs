@@ -1,8 +1,9 @@
 //! Frees a deputy's copy of migrated memory: it is moved aside at once and then unmapped gradually.
 //!
 //! The kernel takes about 0.09 ms to free a mebibyte, and the deputy cannot execute forwarded calls during that time.
-//! Moving the memory takes only about 0.1 ms in total, since only page tables move. No child inherits the moved memory,
-//! and a return home unmaps it like everything else that does not belong to the program.
+//! Moving a gibibyte takes 0.3 ms if whole page tables move, and 4 ms if the kernel has to clear the write tracking of
+//! each page. No child inherits the moved memory, and a return home unmaps it like everything else that does not belong
+//! to the program.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -37,7 +38,9 @@ impl DeferredUnmaps {
     /// Chooses an address range next to the reserved region that can hold all private memory of the layout. The range
     /// is empty if the address space is full.
     pub(crate) fn for_layout(layout: &Layout, reserved_region: ReservedRegion) -> DeferredUnmaps {
-        let bytes = layout.vmas.iter().map(|vma| vma.end - vma.start).sum();
+        let padded =
+            |size: u64| if size < DEFERRED_UNMAP_BYTES_MIN { size } else { size + PAGE_TABLE_SPAN_BYTES };
+        let bytes = layout.vmas.iter().map(|vma| padded(vma.end - vma.start)).sum();
         let start = free_range_excluding(layout, &reserved_region.range(), bytes);
         let free_space = start
             .map(|start| start..start.saturating_add(bytes))
@@ -54,11 +57,12 @@ impl DeferredUnmaps {
         from: Range<u64>,
     ) -> Result<(), TraceError> {
         let size = from.end - from.start;
-        if size < DEFERRED_UNMAP_BYTES_MIN || self.spare_addresses.end - self.spare_addresses.start < size {
+        let start = align_like(self.spare_addresses.start, from.start);
+        if size < DEFERRED_UNMAP_BYTES_MIN || self.spare_addresses.end.saturating_sub(start) < size {
             batch.push_optional(libc::SYS_munmap, [from.start, size]);
             return Ok(());
         }
-        let moved_range = self.spare_addresses.start..self.spare_addresses.start + size;
+        let moved_range = start..start + size;
         let moved = remote.call(libc::SYS_mremap, mremap_args(from.start, size, moved_range.start))?;
         if moved.is_err() {
             return unmap(remote, &from);
@@ -107,6 +111,12 @@ impl DeferredUnmaps {
     }
 }
 
+/// Returns the first address from `lowest` on that has the same position in its page table as `model`. Only then can
+/// `mremap` move page tables and huge pages whole.
+fn align_like(lowest: u64, model: u64) -> u64 {
+    lowest + model.wrapping_sub(lowest) % PAGE_TABLE_SPAN_BYTES
+}
+
 /// Splits at most `bytes` bytes off the end of a range.
 fn split_off_end(moved_range: &mut Range<u64>, bytes: u64) -> Range<u64> {
     let start = moved_range.start.max(moved_range.end.saturating_sub(bytes));
@@ -123,6 +133,9 @@ fn unmap(remote: &mut Injector<'_>, range: &Range<u64>) -> Result<(), TraceError
     }
     Ok(())
 }
+
+/// The range of addresses that one page table maps.
+const PAGE_TABLE_SPAN_BYTES: u64 = 2 << 20;
 
 /// Minimum size of an unused range that is moved to another address and unmapped later. Smaller ones take at most half
 /// a millisecond to unmap.
@@ -159,7 +172,10 @@ mod tests {
         let layout = layout(&[0x40_0000..0x4040_0000, 0x7f00_0000_0000..0x7f20_0000_0000]);
         let reserved_region = ReservedRegion::find(&layout).expect("no space for the reserved region");
         let unused = DeferredUnmaps::for_layout(&layout, reserved_region);
-        assert_eq!(unused.spare_addresses.end - unused.spare_addresses.start, 0x4000_0000 + 0x20_0000_0000);
+        assert_eq!(
+            unused.spare_addresses.end - unused.spare_addresses.start,
+            0x4000_0000 + 0x20_0000_0000 + 2 * PAGE_TABLE_SPAN_BYTES
+        );
         assert!(
             unused.spare_addresses.start >= reserved_region.range().end
                 || unused.spare_addresses.end <= reserved_region.range().start
@@ -171,6 +187,13 @@ mod tests {
         let layout = layout(&[0x40_0000..0x50_0000, 0x10_0000_0000..0x300_0000_0000]);
         let reserved_region = ReservedRegion::find(&layout).expect("no space for the reserved region");
         assert!(DeferredUnmaps::for_layout(&layout, reserved_region).spare_addresses.is_empty());
+    }
+
+    #[test]
+    fn moved_memory_keeps_its_position_in_the_page_table() {
+        assert_eq!(align_like(0x40_0000, 0x7f00_0020_0000), 0x40_0000);
+        assert_eq!(align_like(0x40_0000, 0x7f00_0020_3000), 0x40_3000);
+        assert_eq!(align_like(0x40_5000, 0x3000), 0x60_3000);
     }
 
     #[test]

@@ -6,7 +6,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use serde::{Deserialize, Serialize};
 use transport::NodeId;
 use transport::endpoint::Connection;
+use transport::frame::{FrameError, FrameReceiver, FrameSender};
+use transport::wire::{WireError, stored};
 
+use super::format::StorageFormat;
 use super::membership::raft_id;
 use super::raft_types::Message;
 use super::request::Proposal;
@@ -14,7 +17,7 @@ use super::state::Outcome;
 
 /// A message on a [`StreamKind::Cluster`](transport::channel::StreamKind) stream. The first frame selects one of three
 /// exchanges: Raft messages, a proposal, or following the log.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum ConsensusMessage {
     /// A Raft message between servers; more follow on the same stream. A snapshot has its own stream: its state is in
     /// the tails of this frame and the following ones, and the receiver replies `SnapshotEnd` when it has all of it.
@@ -38,6 +41,31 @@ pub(super) enum ConsensusMessage {
     State(u64),
     /// The next committed entry, with its index.
     Entry(u64, Option<Box<Proposal>>),
+}
+
+impl ConsensusMessage {
+    /// Encodes the message in the oldest storage format that can express it.
+    pub(super) fn encode(&self) -> Result<Vec<u8>, WireError> {
+        let format = match self {
+            ConsensusMessage::Propose(proposal) | ConsensusMessage::Entry(_, Some(proposal)) => {
+                proposal.command.required_format()
+            }
+            ConsensusMessage::Outcome(outcome) => StorageFormat::for_fields_of(outcome),
+            _ => StorageFormat::V1,
+        };
+        stored::encode(self, format)
+    }
+
+    /// Sends the message as one frame. [`FrameSender::send`] would drop the added fields of a proposal or an outcome.
+    pub(super) async fn send(&self, sender: &mut FrameSender) -> Result<(), FrameError> {
+        sender.send_raw(&self.encode().map_err(FrameError::HeaderEncoding)?, &[]).await
+    }
+
+    /// Receives a message in any storage format, or `None` at a clean end of stream. Cancel-safe.
+    pub(super) async fn recv(receiver: &mut FrameReceiver) -> Result<Option<ConsensusMessage>, FrameError> {
+        let Some((header, _)) = receiver.recv_raw().await? else { return Ok(None) };
+        stored::decode(&header).map(Some).map_err(FrameError::HeaderEncoding)
+    }
 }
 
 /// This node's connections to other agents. Clones share the same map.

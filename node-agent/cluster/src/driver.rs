@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
-use transport::wire;
+use transport::wire::stored;
 
 use super::handle::{
     self, COMMAND_BYTES_MAX, DriverChannels, PROPOSE_TIMEOUT, ProposalRequest, ProposeError,
@@ -143,15 +143,13 @@ impl RaftDriver {
             let _ = reply.send(Ok(outcome));
             return;
         }
-        let mut encoded = Vec::new();
         // Check that the proposal can be decoded: an unreadable log entry would stop consensus permanently.
-        if wire::encode(&proposal, &mut encoded).is_err()
-            || encoded.len() > COMMAND_BYTES_MAX
-            || wire::decode::<Proposal>(&encoded).is_err()
-        {
+        let is_usable =
+            |bytes: &Vec<u8>| bytes.len() <= COMMAND_BYTES_MAX && stored::decode::<Proposal>(bytes).is_ok();
+        let Some(encoded) = proposal.encode().ok().filter(is_usable) else {
             let _ = reply.send(Err(ProposeError::TooLarge));
             return;
-        }
+        };
         let now = Instant::now();
         self.raft.propose(encoded.clone());
         let fresh = PendingProposal { encoded, replies: Vec::new(), retry_at: now, deadline: now };

@@ -67,7 +67,7 @@ async fn follow_server(
     let (mut sender, mut receiver) = connection.open(StreamKind::Cluster).await?;
     sender.send(&ConsensusMessage::FollowLog, &[]).await?;
     let mut state = State::default();
-    while let Some((message, _)) = receiver.recv::<ConsensusMessage>().await? {
+    while let Some(message) = ConsensusMessage::recv(&mut receiver).await? {
         match message {
             ConsensusMessage::State(index) => {
                 let bytes = receive_chunks(&mut receiver).await?;
@@ -100,13 +100,13 @@ pub(super) async fn forward_proposal(
             let remaining = deadline.saturating_duration_since(Instant::now());
             let exchange = async {
                 let (mut sender, mut receiver) = connection.open(StreamKind::Cluster).await?;
-                sender.send(&ConsensusMessage::Propose(Box::new(proposal.clone())), &[]).await?;
+                ConsensusMessage::Propose(Box::new(proposal.clone())).send(&mut sender).await?;
                 sender.finish();
-                receiver.recv::<ConsensusMessage>().await
+                ConsensusMessage::recv(&mut receiver).await
             };
             match timeout(remaining.min(PROPOSAL_REPLY_TIMEOUT), exchange).await {
-                Ok(Ok(Some((ConsensusMessage::Outcome(outcome), _)))) => return Ok(outcome),
-                Ok(Ok(Some((ConsensusMessage::NoQuorum(why), _)))) => reason = why,
+                Ok(Ok(Some(ConsensusMessage::Outcome(outcome)))) => return Ok(outcome),
+                Ok(Ok(Some(ConsensusMessage::NoQuorum(why)))) => reason = why,
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => reason = format!("server {id}: {error}"),
                 Err(_) => reason = format!("server {id} did not reply"),

@@ -1,11 +1,12 @@
 //! Fuzzes the consensus streams, and applies the inputs that can be decoded.
 
 use fuzzing::messages::messages;
-use fuzzing::{codec, target};
+use fuzzing::{Outcome, codec, target};
 use transport::NodeId;
-use transport::wire::{self, LARGE_VALUE_BYTES_MAX, MESSAGE_BYTES_MAX};
+use transport::wire::{self, LARGE_VALUE_BYTES_MAX, MESSAGE_BYTES_MAX, WireError, stored};
 
 use super::connections::ConsensusMessage;
+use super::format::{Raise, StorageFormat};
 use super::membership::{self, Node, Role, RotationStep};
 use super::raft_types::{Entry, EntryKind, Message, Snapshot, VoterConfig};
 use super::{Command, Proposal, ProposalId, State, drain};
@@ -34,7 +35,27 @@ fn commands() -> Vec<Command> {
     ];
     let queue = queue.into_iter().map(Command::Queue);
     let drain = Command::Drain(drain::Command::Stop { node: NODES[1] });
-    queue.chain(membership.into_iter().map(Command::Membership)).chain([drain]).collect()
+    queue.chain(membership.into_iter().map(Command::Membership)).chain([drain, raise()]).collect()
+}
+
+fn raise() -> Command {
+    Command::RaiseFormat(Raise { format: StorageFormat::NEWEST, supported_by: NODES.into() })
+}
+
+/// Checks that a value decoded from format 2 survives a round trip. It may grow by the fields that the input omitted.
+fn check_format_2<T: PartialEq>(
+    input: &[u8],
+    decode: impl Fn(&[u8]) -> Result<T, WireError>,
+    encode: impl Fn(&T) -> Result<Vec<u8>, WireError>,
+) -> Outcome {
+    // Classify the error without its text, which can quote the input.
+    let decoded = decode(input).map_err(|error| std::mem::discriminant(&error));
+    if let Ok(value) = &decoded
+        && let Ok(bytes) = encode(value)
+    {
+        assert!(decode(&bytes).unwrap() == *value, "the value changed in a round trip");
+    }
+    Outcome::from_result(&decoded.map(drop))
 }
 
 fn proposal(number: u64, command: Command) -> Proposal {
@@ -48,17 +69,20 @@ fn initial_state() -> State {
 
 /// Applies a hostile proposal between valid ones, as a follower would, and checks that the state still round-trips.
 fn apply_hostile(hostile: Proposal) {
-    let (mut state, mut hostile) = (initial_state(), Some(hostile));
+    let mut state = initial_state();
+    if hostile.command.required_format() > state.format() {
+        state.apply(2, proposal(1, raise())).unwrap();
+    }
+    let mut hostile = Some(hostile);
     for (number, command) in (2..).zip(commands()) {
         let _ = state.apply(state.applied() + 1, proposal(number, command));
         if number == 3 {
             hostile.take().map(|hostile| state.apply(state.applied() + 1, hostile));
         }
     }
-    let mut encoded = Vec::new();
-    wire::encode_large(&state, &mut encoded).unwrap();
+    let encoded = state.encode().unwrap();
     assert!(
-        wire::decode_large::<State>(&encoded).unwrap() == state,
+        stored::decode_large::<State>(&encoded).unwrap() == state,
         "the state changed in a snapshot round trip"
     );
 }
@@ -97,40 +121,42 @@ fn consensus_messages_survive_fuzzing() {
         ]);
         let named = cluster_message.iter().enumerate();
         named
-            .map(|(n, cluster_message)| {
-                (format!("talk-{n}"), fuzzing::messages::encoded(cluster_message).unwrap())
-            })
+            .map(|(n, cluster_message)| (format!("talk-{n}"), cluster_message.encode().unwrap()))
             .collect::<Vec<_>>()
     };
     let mut read = messages::<ConsensusMessage>();
     target!("agreement").valid_inputs(valid).length_max(MESSAGE_BYTES_MAX).run(move |input: &[u8]| {
         if let Ok(ConsensusMessage::Entry(_, Some(proposal)) | ConsensusMessage::Propose(proposal)) =
-            wire::decode(input)
+            stored::decode(input)
         {
             apply_hostile(*proposal);
         }
-        read(input)
+        match stored::has_marker(input) {
+            true => check_format_2(input, stored::decode::<ConsensusMessage>, ConsensusMessage::encode),
+            false => read(input),
+        }
     });
 }
 
 #[test]
 fn state_snapshots_survive_fuzzing() {
-    let encoded = |state: &State| {
-        let mut bytes = Vec::new();
-        wire::encode_large(state, &mut bytes).map(|()| bytes)
-    };
     let valid = || {
         let mut state = initial_state();
-        let mut snapshots = vec![("founded".to_owned(), encoded(&state).unwrap())];
+        let mut snapshots = vec![("founded".to_owned(), state.encode().unwrap())];
         for (number, command) in (2..).zip(commands()) {
             let _ = state.apply(number, proposal(number, command));
-            snapshots.push((format!("after-{number}"), encoded(&state).unwrap()));
+            snapshots.push((format!("after-{number}"), state.encode().unwrap()));
         }
         snapshots
     };
     // A string's claimed length is allocated before it is read, and the state is encoded and decoded once more.
     let target = target!("states").valid_inputs(valid).length_max(64 << 10).allocated_max(ALLOCATED_MAX);
-    target.run(codec(wire::decode_large::<State>, encoded));
+    let mut read = codec(wire::decode_large::<State>, State::encode);
+    let encode = |state: &State| stored::encode_large(state, StorageFormat::V2);
+    target.run(move |input: &[u8]| match stored::has_marker(input) {
+        true => check_format_2(input, stored::decode_large::<State>, encode),
+        false => read(input),
+    });
 }
 
 /// Allocation limit: three states of the maximum size.

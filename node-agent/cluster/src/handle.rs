@@ -7,6 +7,8 @@ use thiserror::Error;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
+use super::format::{NodeFormats, StorageFormat};
+use super::queue;
 use super::request::{Proposal, ProposalId};
 use super::state::{Command, Outcome, Refused, Reply, State};
 
@@ -15,6 +17,9 @@ use super::state::{Command, Outcome, Refused, Reply, State};
 pub struct ClusterHandle {
     proposals: mpsc::Sender<ProposalRequest>,
     state: watch::Receiver<Arc<State>>,
+    node_formats: NodeFormats,
+    /// Whether proposals go into this node's own log. Otherwise the Raft server that receives them raises the format.
+    pub(super) is_server: bool,
 }
 
 /// A request to the driver to commit a proposal and return its outcome.
@@ -67,7 +72,7 @@ impl ClusterHandle {
         let (proposals, proposal_receiver) = mpsc::channel(PROPOSAL_QUEUE_CAPACITY);
         let (state_sender, state) = watch::channel(Arc::new(state));
         let channels = DriverChannels { proposals: proposal_receiver, state: state_sender };
-        (ClusterHandle { proposals, state }, channels)
+        (ClusterHandle { proposals, state, node_formats: NodeFormats::default(), is_server: false }, channels)
     }
 
     /// Proposes a command and waits until it is committed and applied, though not necessarily on this node.
@@ -97,9 +102,44 @@ impl ClusterHandle {
 
     /// Proposes a command with an idempotency key. However often this is called, the command is applied once.
     ///
+    /// The storage format is raised first if the command needs that. It is also raised, if possible, before a job is
+    /// submitted, so that the job is accounted for.
+    ///
     /// # Errors
     /// See [`ProposeError`].
     pub async fn propose_with_id(&self, id: ProposalId, command: Command) -> Result<Reply, ProposeError> {
+        if self.format() < StorageFormat::NEWEST {
+            self.require_format(command.required_format()).await?;
+            if matches!(command, Command::Queue(queue::Command::Submit(_))) {
+                match self.require_format(StorageFormat::NEWEST).await {
+                    Ok(()) | Err(ProposeError::Refused(_)) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        self.send_to_driver(id, command).await
+    }
+
+    /// Raises the storage format to `format` if this node is a Raft server. Any other node only checks that it will not
+    /// send a proposal to a server that cannot decode it.
+    pub(super) async fn require_format(&self, format: StorageFormat) -> Result<(), ProposeError> {
+        if format <= self.format() {
+            return Ok(());
+        }
+        // This waits until the members are known.
+        let id = self.new_proposal_id().await?;
+        let state = self.state.borrow().clone();
+        if format <= state.format() {
+            return Ok(());
+        }
+        if !self.is_server {
+            return Ok(self.node_formats.check_none_outdated(format, &state.membership)?);
+        }
+        let raise = self.node_formats.raise_to(format, &state.membership)?;
+        self.send_to_driver(id, Command::RaiseFormat(raise)).await.map(drop)
+    }
+
+    async fn send_to_driver(&self, id: ProposalId, command: Command) -> Result<Reply, ProposeError> {
         let (reply, outcome) = oneshot::channel();
         let proposal_request = ProposalRequest { proposal: Proposal { request: id, command }, reply };
         let exchange = async {
@@ -126,9 +166,13 @@ impl ClusterHandle {
         let result = self.propose_with_id(id, command).await;
         let is_committed = match &result {
             Ok(_) => true,
-            Err(ProposeError::Refused(refused)) => {
-                !matches!(refused, Refused::NotAllowed | Refused::RetriedTooLate)
-            }
+            Err(ProposeError::Refused(refused)) => !matches!(
+                refused,
+                Refused::NotAllowed
+                    | Refused::RetriedTooLate
+                    | Refused::OutdatedNodes { .. }
+                    | Refused::FormatNotInForce(_)
+            ),
             Err(_) => false,
         };
         if is_committed {
@@ -137,6 +181,18 @@ impl ClusterHandle {
             let _ = timeout(PROPOSE_TIMEOUT, state.wait_for(|state| state.outcome(&id).is_some())).await;
         }
         result
+    }
+
+    /// Returns the storage format in force, according to this node's copy of the replicated state. It never decreases.
+    #[must_use]
+    pub fn format(&self) -> StorageFormat {
+        self.state.borrow().format()
+    }
+
+    /// Returns the map in which the agent records the storage formats that the nodes support.
+    #[must_use]
+    pub fn node_formats(&self) -> &NodeFormats {
+        &self.node_formats
     }
 
     /// Returns a receiver for this node's latest copy of the replicated state.

@@ -2,15 +2,21 @@
 
 use std::sync::Arc;
 
+use super::format::StorageFormat;
 use super::handle::{ClusterHandle, DriverChannels};
 use super::state::State;
 
-/// Returns a handle to a state that exists only in this process. Must be called within a tokio runtime.
+/// Returns a handle to a state that exists only in this process. Its members support the newest storage format.
+/// Must be called within a tokio runtime.
 #[must_use]
 pub fn spawn(mut state: State) -> ClusterHandle {
     // Advance the index, because a state with no applied entry counts as not yet known.
     state.set_applied_index(state.applied() + 1);
-    let (handle, DriverChannels { mut proposals, state: state_sender }) = ClusterHandle::new(state);
+    let (mut handle, DriverChannels { mut proposals, state: state_sender }) = ClusterHandle::new(state);
+    handle.is_server = true;
+    for id in state_sender.borrow().membership.nodes().keys() {
+        handle.node_formats().set(*id, StorageFormat::NEWEST);
+    }
     tokio::spawn(async move {
         while let Some(pending) = proposals.recv().await {
             let mut state = State::clone(&state_sender.borrow());

@@ -15,6 +15,7 @@ pub mod connections;
 pub mod drain;
 mod driver;
 mod follow;
+pub mod format;
 pub mod handle;
 pub mod in_memory;
 pub mod member;
@@ -31,6 +32,7 @@ pub mod storage;
 pub mod swim;
 
 pub use connections::PeerConnections;
+pub use format::StorageFormat;
 pub use handle::{ClusterHandle, ProposeError};
 pub use member::Participant;
 pub use raft::CAUGHT_UP_LAG_ENTRIES;

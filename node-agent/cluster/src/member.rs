@@ -10,6 +10,7 @@ use transport::frame::{FrameReceiver, FrameSender};
 
 use super::connections::PeerConnections;
 use super::driver::RaftDriver;
+use super::format::StorageFormat;
 use super::handle::{ClusterHandle, ProposeError};
 use super::membership::raft_id;
 use super::raft::{ELECTION_TICKS, FatalError, RaftCore, ServerStatus, bootstrap_batch};
@@ -84,7 +85,9 @@ impl Participant {
 
     fn start_server(id: NodeId, log: &Path) -> Result<Participant, OpenLogError> {
         let (raft, storage) = open_log(raft_id(id), log)?;
-        let (handle, channels) = ClusterHandle::new(raft.state().clone());
+        let (mut handle, channels) = ClusterHandle::new(raft.state().clone());
+        handle.is_server = true;
+        handle.node_formats().set(id, StorageFormat::NEWEST);
         let (driver_inputs, inputs) = mpsc::channel(INCOMING_MESSAGES_MAX);
         let (outgoing, message_receiver) = mpsc::channel(OUTGOING_MESSAGES_MAX);
         let (committed, _) = broadcast::channel(SUBSCRIBER_LAG_ENTRIES_MAX);

@@ -7,8 +7,9 @@ use policy::balance::NodeNumber;
 use serde::{Deserialize, Serialize};
 use transport::NodeId;
 use transport::identity::TokenRecord;
+use transport::wire::added;
 
-use crate::PEERS_MAX;
+use crate::{PEERS_MAX, StorageFormat};
 pub use rotation::{CaRotation, RotationStep};
 
 /// A node's role in the cluster.
@@ -51,6 +52,9 @@ pub struct Membership {
     removed: BTreeSet<NodeId>,
     /// The latest CA rotation; `None` if the first CA has never been replaced.
     rotation: Option<CaRotation>,
+    /// The storage format in force, which every member must support.
+    #[serde(default, with = "added")]
+    format: StorageFormat,
 }
 
 impl Membership {
@@ -58,6 +62,17 @@ impl Membership {
     #[must_use]
     pub fn nodes(&self) -> &BTreeMap<NodeId, Node> {
         &self.nodes
+    }
+
+    /// Returns the storage format in force, on which the effect of a command may depend.
+    #[must_use]
+    pub fn format(&self) -> StorageFormat {
+        self.format
+    }
+
+    /// Switches to `format`, unless a later one is in force.
+    pub(crate) fn raise_format(&mut self, format: StorageFormat) {
+        self.format = self.format.max(format);
     }
 
     /// Returns the stored join tokens, including used ones.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use rustix::rand::{GetRandomFlags, getrandom};
 use serde::{Deserialize, Serialize};
+use transport::wire::{WireError, stored};
 
 use super::state::{Command, Outcome};
 
@@ -24,6 +25,16 @@ pub struct Proposal {
     pub request: ProposalId,
     /// Command to apply to the replicated state.
     pub command: Command,
+}
+
+impl Proposal {
+    /// Encodes the proposal for a log entry, in the oldest storage format that can express it.
+    ///
+    /// # Errors
+    /// Fails if the proposal is too large.
+    pub fn encode(&self) -> Result<Vec<u8>, WireError> {
+        stored::encode(self, self.command.required_format())
+    }
 }
 
 impl ProposalId {

@@ -8,7 +8,7 @@ use tokio::time::{sleep, timeout};
 use transport::NodeId;
 use transport::endpoint::CLOSE_NORMAL;
 use transport::frame::{FrameError, FrameReceiver, FrameSender};
-use transport::wire::{self, LARGE_VALUE_BYTES_MAX};
+use transport::wire::stored::LARGE_BYTES_MAX;
 
 use super::connections::ConsensusMessage;
 use super::driver::RaftInput;
@@ -43,7 +43,7 @@ pub(super) async fn serve(
     mut receiver: FrameReceiver,
     server: Option<ServerContext>,
 ) {
-    let Ok(Ok(Some((first, _)))) = timeout(FIRST_FRAME_TIMEOUT, receiver.recv::<ConsensusMessage>()).await
+    let Ok(Ok(Some(first))) = timeout(FIRST_FRAME_TIMEOUT, ConsensusMessage::recv(&mut receiver)).await
     else {
         return sender.reset(CLOSE_NORMAL);
     };
@@ -58,7 +58,7 @@ pub(super) async fn serve(
         }
         ConsensusMessage::Propose(proposal) => {
             let reply = server.propose(from, *proposal).await;
-            sender.send(&reply, &[]).await.map(|()| StreamEnd::Finish)
+            reply.send(&mut sender).await.map(|()| StreamEnd::Finish)
         }
         ConsensusMessage::FollowLog => server.stream_commits(from, &mut sender).await,
         _ => Ok(StreamEnd::Reset),
@@ -161,8 +161,7 @@ impl ServerContext {
             if state.membership.removed().contains(&from) {
                 return Ok(StreamEnd::Reset);
             }
-            let mut bytes = Vec::new();
-            wire::encode_large(&*state, &mut bytes).map_err(FrameError::HeaderEncoding)?;
+            let bytes = state.encode().map_err(FrameError::HeaderEncoding)?;
             let mut sent_index = state.applied();
             sender.send(&ConsensusMessage::State(sent_index), &[]).await?;
             send_chunks(sender, &bytes).await?;
@@ -182,7 +181,7 @@ impl ServerContext {
                     Ok(next) if next.index == sent_index + 1 => {
                         sent_index = next.index;
                         let proposal = next.proposal.clone().map(Box::new);
-                        sender.send(&ConsensusMessage::Entry(sent_index, proposal), &[]).await?;
+                        ConsensusMessage::Entry(sent_index, proposal).send(sender).await?;
                     }
                     // The subscriber is too slow, or this server has installed a snapshot: send the whole state again.
                     Ok(_) | Err(broadcast::error::RecvError::Lagged(_)) => continue 'resend_state,
@@ -198,9 +197,7 @@ pub(super) async fn receive_chunks(receiver: &mut FrameReceiver) -> Result<Vec<u
     let mut all = Vec::new();
     loop {
         match receiver.recv::<ConsensusMessage>().await? {
-            Some((ConsensusMessage::SnapshotChunk, tail))
-                if all.len() + tail.len() <= LARGE_VALUE_BYTES_MAX =>
-            {
+            Some((ConsensusMessage::SnapshotChunk, tail)) if all.len() + tail.len() <= LARGE_BYTES_MAX => {
                 all.extend_from_slice(&tail)
             }
             Some((ConsensusMessage::SnapshotEnd, _)) => return Ok(all),

@@ -287,8 +287,7 @@ impl Simulation {
         for (request, command) in due {
             if self.random.with_probability(400) {
                 self.pending.get_mut(&request).unwrap().1 = self.now_ms + 500;
-                let mut bytes = Vec::new();
-                transport::wire::encode(&Proposal { request, command }, &mut bytes).unwrap();
+                let bytes = Proposal { request, command }.encode().unwrap();
                 self.servers.get_mut(&id).unwrap().core.as_mut().unwrap().propose(bytes);
             }
         }

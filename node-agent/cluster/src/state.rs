@@ -3,8 +3,10 @@
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use transport::NodeId;
+use transport::wire::{WireError, stored};
 
 use super::drain::{self, DrainingNodes};
+use super::format::{Raise, StorageFormat};
 use super::membership::{self, Membership, Node, Role, Token};
 use super::request::{Proposal, ProposalId, RecentOutcomes};
 use crate::queue::{self, Queue};
@@ -33,6 +35,8 @@ pub enum Command {
     Drain(drain::Command),
     /// A change to the job queue.
     Queue(queue::Command),
+    /// The switch to a later storage format.
+    RaiseFormat(Raise),
 }
 
 /// Result of a successful command. Keep it small: it is stored for deduplication.
@@ -60,6 +64,21 @@ pub enum Refused {
     #[error("the command was retried too late to determine whether it had already been applied")]
     #[serde(rename = "Late")]
     RetriedTooLate,
+    /// The command needs a storage format that some members do not support, or are not known to.
+    #[error(
+        "this needs storage format {format}, but these nodes run an older version of homing or have not been \
+         reachable: {}",
+        .nodes.join(", ")
+    )]
+    OutdatedNodes {
+        /// The format that the command needs.
+        format: StorageFormat,
+        /// Names of the nodes.
+        nodes: Vec<String>,
+    },
+    /// The command reached the log before the storage format that it needs was in force.
+    #[error("this needs storage format {0}, which the cluster does not use yet")]
+    FormatNotInForce(StorageFormat),
 }
 
 /// Result of applying a command to the replicated state.
@@ -83,6 +102,20 @@ impl State {
         self.applied
     }
 
+    /// Returns the storage format in force.
+    #[must_use]
+    pub fn format(&self) -> StorageFormat {
+        self.membership.format()
+    }
+
+    /// Encodes the state for a snapshot, in the format in force.
+    ///
+    /// # Errors
+    /// Fails if the state is too large.
+    pub fn encode(&self) -> Result<Vec<u8>, WireError> {
+        stored::encode_large(self, self.format())
+    }
+
     /// Applies the log entry at `index`. A duplicate proposal changes nothing and returns the original result.
     ///
     /// # Errors
@@ -95,6 +128,8 @@ impl State {
         if request.is_expired_at(index) {
             return Err(Refused::RetriedTooLate);
         }
+        // Such a refusal is not remembered, because a snapshot in format 1 cannot contain it.
+        self.check_format(&command)?;
         let outcome = self.execute_command(command);
         self.recent.insert(index, request, outcome.clone());
         outcome
@@ -122,7 +157,7 @@ impl State {
                     | membership::Command::Retire { id }
                     | membership::Command::ConfirmRotationStep { id, .. },
                 ) => *id == from,
-                Command::Membership(_) => false,
+                Command::Membership(_) | Command::RaiseFormat(_) => false,
                 Command::Drain(drain::Command::Start { node, .. } | drain::Command::Stop { node }) => {
                     *node == from
                 }
@@ -136,6 +171,17 @@ impl State {
         self.recent.get(request).cloned()
     }
 
+    fn check_format(&self, command: &Command) -> Result<(), Refused> {
+        if self.format() == StorageFormat::NEWEST {
+            return Ok(());
+        }
+        match (command, command.required_format()) {
+            (Command::RaiseFormat(raise), _) => raise.check(&self.membership),
+            (_, required) if required > self.format() => Err(Refused::FormatNotInForce(required)),
+            _ => Ok(()),
+        }
+    }
+
     fn execute_command(&mut self, command: Command) -> Outcome {
         match command {
             Command::Membership(command @ membership::Command::Remove { id }) => {
@@ -145,6 +191,10 @@ impl State {
             }
             Command::Membership(command) => self.membership.apply(command).map_err(Refused::Membership)?,
             Command::Drain(command) => self.drains.apply(command),
+            Command::RaiseFormat(Raise { format, .. }) => {
+                self.membership.raise_format(format);
+                self.queue.raise_format(format);
+            }
             // A leader keeps running briefly after its removal. If it took a task then, the task's result would never
             // be reported.
             Command::Queue(queue::Command::Claim { node, .. })

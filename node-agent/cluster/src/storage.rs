@@ -11,7 +11,7 @@ use rustix::fs::{Advice, fadvise};
 use serde::Serialize;
 use transport::wire;
 
-use super::raft_types::{Entry, LogWriter, StoredLog, WriteBatch};
+use super::raft_types::{Entry, LogWriter, Snapshot, StoredLog, WriteBatch};
 
 /// A server's on-disk Raft log.
 #[derive(Debug)]
@@ -100,7 +100,11 @@ impl LogStorage {
             saved.compacted_index_and_term = wire::decode(bytes.value()).map_err(corrupt)?;
         }
         if let Some(bytes) = meta.get(SNAPSHOT_KEY)? {
-            saved.snapshot = Some(wire::decode_large(bytes.value()).map_err(corrupt)?);
+            let mut snapshot: Snapshot = wire::decode_large(bytes.value()).map_err(corrupt)?;
+            if let Some(state) = meta.get(SNAPSHOT_STATE_KEY)? {
+                snapshot.state = state.value().to_vec();
+            }
+            saved.snapshot = Some(snapshot);
         }
         for row in transaction.open_table(LOG_TABLE)?.iter()? {
             let (_, bytes) = row?;
@@ -123,7 +127,14 @@ impl LogStorage {
             }
             if let Some(snapshot) = &batch.snapshot {
                 let mut bytes = Vec::new();
-                wire::encode_large(snapshot, &mut bytes).map_err(io::Error::other)?;
+                if wire::stored::has_marker(&snapshot.state) {
+                    let (index, term, conf) = (snapshot.index, snapshot.term, snapshot.conf.clone());
+                    bytes = encode_row(&Snapshot { index, term, conf, state: Vec::new() })?;
+                    meta.insert(SNAPSHOT_STATE_KEY, snapshot.state.as_slice())?;
+                } else {
+                    wire::encode_large(snapshot, &mut bytes).map_err(io::Error::other)?;
+                    meta.remove(SNAPSHOT_STATE_KEY)?;
+                }
                 meta.insert(SNAPSHOT_KEY, bytes.as_slice())?;
             }
             if let Some(start) = batch.compact_through {
@@ -180,6 +191,8 @@ const META_TABLE: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta"
 const HARD_STATE_KEY: &str = "hard";
 const LOG_START_KEY: &str = "start";
 const SNAPSHOT_KEY: &str = "snapshot";
+/// From storage format 2 on, the snapshot's state has its own row, because it may exceed the limit of a bincode value.
+const SNAPSHOT_STATE_KEY: &str = "snapshot state";
 
 #[cfg(test)]
 mod tests;

@@ -5,7 +5,7 @@
 //!
 //! | file | written by | contents |
 //! |---|---|---|
-//! | `launch` | the agent, before it [claims the task](super::step) | what to start |
+//! | `launch` | the agent, before it [claims the task](super::step) | what to start, in the oldest [storage format](stored) that can express it |
 //! | `lock` | | only its holder may start the program or declare that it will never start |
 //! | `program` | the parent, before the program's first instruction | the program's PID |
 //! | `unwanted` | the agent, before it kills the program | a request to kill all processes; empty, or the result to record |
@@ -24,7 +24,7 @@ use cluster::queue::{AttemptEnd, TaskId};
 use rustix::fs::FlockOperation;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use transport::wire;
+use transport::wire::stored::{self, StorageFormat};
 
 use crate::launch::Launch;
 use crate::step::RecordPhase;
@@ -144,8 +144,8 @@ impl TaskRecord {
         remove_dir_if_exists(&new)?;
         let build = || {
             DirBuilder::new().mode(0o700).create(&new)?;
-            let mut bytes = Vec::new();
-            wire::encode(launch, &mut bytes).map_err(io::Error::other)?;
+            let bytes =
+                stored::encode(launch, StorageFormat::for_fields_of(launch)).map_err(io::Error::other)?;
             write_new_file(&new.join(LAUNCH_FILE), &bytes)?;
             write_new_file(&new.join(LOCK_FILE), &[])?;
             for name in [STARTED_PROCESS_FILE, STATUS_FILE] {
@@ -214,7 +214,7 @@ impl TaskRecord {
     /// # Errors
     /// Fails if the file is unreadable or corrupt.
     pub(crate) fn read_launch(&self) -> io::Result<Launch> {
-        wire::decode(&fs::read(self.dir.join(LAUNCH_FILE))?).map_err(io::Error::other)
+        stored::decode(&fs::read(self.dir.join(LAUNCH_FILE))?).map_err(io::Error::other)
     }
 
     /// Reads the identity of the started process, if there is one.
@@ -330,5 +330,7 @@ const TEMP_EXTENSION: &str = "new";
 /// reason needs.
 const PREALLOCATED_BYTES: usize = 8192;
 
+#[cfg(test)]
+mod released;
 #[cfg(test)]
 mod tests;

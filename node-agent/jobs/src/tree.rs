@@ -81,7 +81,10 @@ pub(crate) fn signal_tree(started: &StartedProcess, all: &[Process], signal: Sig
 }
 
 /// Signals exactly this process, never a later one with the same PID.
-pub(crate) fn signal_process(process: &Process, signal: Signal) -> Result<(), Errno> {
+///
+/// # Errors
+/// Fails if the kernel refuses. A process that has exited is no error.
+pub fn signal_process(process: &Process, signal: Signal) -> Result<(), Errno> {
     let sent = pidfd::open(process.pid).and_then(|target| {
         let is_same = procfs::process(process.pid).is_some_and(|now| now.start_ticks == process.start_ticks);
         if is_same { pidfd::send_signal(target.as_fd(), signal.as_raw()) } else { Ok(()) }

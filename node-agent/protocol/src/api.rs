@@ -18,9 +18,11 @@ use crate::view::{LoggedEvent, View};
 use jobs::{JobRequest, JobResponse};
 
 pub mod client;
+mod forward;
 pub mod jobs;
 mod report;
 
+pub use forward::{ForwardedRequest, PrivateDetails};
 pub use report::{
     CaReport, Connection, ConnectivityReport, Gain, MigrationPlan, NodeEligibility, RaftReport, Reachability,
     RefusalReason, RotationReport, TokenInfo, WhyReport,
@@ -162,6 +164,23 @@ pub enum Request {
     Connections,
     /// Asks which ends of pipes and connections are offloaded to direct channels. Reply: `OffloadedEnds`.
     OffloadedEnds,
+    /// Forwards a request to another node on behalf of the caller. Reply: that of the request.
+    AtNode {
+        /// Name of the node, usually the home of a process.
+        node: String,
+        /// The request, which must be [forwardable](Request::is_forwardable).
+        request: Box<Request>,
+    },
+    /// Sends a signal to a process. It is accepted only from another node. Reply: `Signalled`.
+    Signal {
+        /// PID at home of the process.
+        pid: u32,
+        /// Signal number, as in signal(7).
+        signal: i32,
+    },
+    /// Requests the details that the caller may read of the processes of other homes than the caller's node. Reply:
+    /// `PrivateDetails`.
+    PrivateDetails,
 }
 
 impl Request {
@@ -299,4 +318,11 @@ pub enum Response {
     Connections(Vec<Connection>),
     /// Reply to `OffloadedEnds`: for each home, the inode numbers of the pipes and sockets that use direct channels.
     OffloadedEnds(Vec<(String, Vec<u64>)>),
+    /// Reply to `Signal`.
+    Signalled {
+        /// Command line of the process that was signalled.
+        command: String,
+    },
+    /// Reply to the `PrivateDetails` request. It omits the homes that do not reply in time.
+    PrivateDetails(Vec<PrivateDetails>),
 }

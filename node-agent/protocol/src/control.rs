@@ -107,6 +107,10 @@ pub enum ToWarden {
         /// Whether to find out the size of the rseq area, for which a process at home is stopped briefly.
         with_rseq: bool,
     },
+    /// Asks a home or guest warden to report its family's next activity, so that an idle one need not be polled. The
+    /// replies are `Status` immediately, and `Active` once the status may have changed. Computation without forwarded
+    /// calls is not reported. Older wardens close the connection.
+    Watch,
 }
 
 /// A family's requirements on the guest's kernel, in addition to its [`ResourceNeeds`].
@@ -195,6 +199,8 @@ pub enum FromWarden {
     Partners(Vec<(String, f64)>),
     /// Reply to `Requirements`.
     Requirements(KernelRequirements),
+    /// Last reply to `Watch`.
+    Active,
 }
 
 /// Statistics of one completed migration.
@@ -219,7 +225,7 @@ pub struct MoveReport {
 }
 
 /// The state of a warden and its family, from which the agent builds `homing ps`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WardenStatus {
     /// PID of the warden.
     pub pid: u32,
@@ -251,7 +257,7 @@ pub struct WardenStatus {
 }
 
 /// One process of a family.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessStatus {
     /// PID of the process at home.
     pub pid: u32,

@@ -15,6 +15,7 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncWrite};
 use transport::frame::{FrameError, Reader, Writer};
 use transport::version::FIRST_MSGPACK_VERSION;
+use transport::wire::stored::{self, StorageFormat};
 use transport::wire::{self, WireError, extensible};
 
 use crate::control::ToWarden;
@@ -82,6 +83,16 @@ pub async fn send(
     }
 }
 
+/// Sends a request with the marker of a storage format after the first. A receiver that does not know that format
+/// replies "unsupported", instead of skipping the fields that it does not know.
+pub(crate) async fn send_in_format(
+    writer: &mut Writer<impl AsyncWrite + Unpin>,
+    request: &impl Message,
+    format: StorageFormat,
+) -> Result<(), FrameError> {
+    writer.send_raw(&[], &stored::encode(request, format).map_err(FrameError::HeaderEncoding)?).await
+}
+
 /// Sends a request to a warden in both encodings, because a warden may be older than its agent and sends no greeting.
 ///
 /// # Errors
@@ -120,7 +131,8 @@ pub async fn recv_request<T: Message>(
         if current.is_empty() {
             return Some((T::decode_legacy(&legacy).ok()?, Encoding::LegacyBincode));
         }
-        if let Ok(request) = extensible::decode(&current) {
+        let decode = if stored::has_marker(&current) { stored::decode::<T> } else { extensible::decode::<T> };
+        if let Ok(request) = decode(&current) {
             return Some((request, Encoding::MessagePack));
         }
         writer.send_raw(&[], &[]).await.ok()?;

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
+use transport::wire::stored::StorageFormat;
 use transport::wire::{self, WireError};
 
 use crate::api::jobs::JobRequest;
@@ -76,11 +77,29 @@ pub(crate) fn convert_confine_reply(response: Response) -> Response {
     }
 }
 
-/// Returns the name of a command-line option in `request` that an agent of an earlier release would silently ignore, if
-/// there is one.
-pub(crate) fn unsupported_option(request: &Request) -> Option<&'static str> {
-    let Request::Job(JobRequest::Submit { job, .. }) = request else { return None };
-    job.memory_limit_bytes.is_some().then_some("--mem-limit")
+/// Returns the oldest storage format whose agents understand all of `request`. An older agent would silently ignore the
+/// fields that it does not know.
+pub(crate) fn required_format(request: &Request) -> StorageFormat {
+    match request {
+        // An agent that ignores `alone` manages no descendants anyway.
+        Request::Register { .. } => StorageFormat::V1,
+        Request::AtNode { .. } | Request::Signal { .. } | Request::PrivateDetails => StorageFormat::V2,
+        Request::Job(JobRequest::Submit { job, .. }) => {
+            StorageFormat::for_fields_of(request).max(job.spec.required_format())
+        }
+        _ => StorageFormat::for_fields_of(request),
+    }
+}
+
+/// Names what an agent of an earlier release does not support in a request that needs a later format.
+pub(crate) fn unsupported_option(request: &Request) -> &'static str {
+    match request {
+        Request::Job(JobRequest::Submit { job, .. }) if job.memory_limit_bytes.is_some() => "--mem-limit",
+        Request::AtNode { .. } | Request::Signal { .. } | Request::PrivateDetails => {
+            "requests to other nodes"
+        }
+        _ => "an option of this command",
+    }
 }
 
 /// Sets the kind of an event from a legacy release, which sends only text, if it reports an automatic migration home.

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use transport::wire::added;
 use transport::{Capabilities, KeyHash, NodeId, ProcessId};
 
+use crate::api::ForwardedRequest;
 use crate::balance::{CapacityReply, CapacityRequest, RebalanceRequest};
 use crate::control::{GuestWardenEndpoint, Offer};
 use crate::view::{ClosedReason, Flow, LoggedEvent, MoveInProgress, Process};
@@ -103,6 +104,9 @@ pub enum PeerRequest {
         /// User ID of the requester.
         uid: u32,
     },
+    /// A request of one of the sender's users. The replies are not a `PeerResponse`, but the
+    /// [responses](crate::api::Response) that a local client would get. Sent only in the current encoding.
+    Forwarded(Box<ForwardedRequest>),
 }
 
 /// The response to a [`PeerRequest`].
@@ -217,6 +221,10 @@ pub struct Report {
     /// Resource usage of tasks and guest families. `None` means that the previous report's figures still apply.
     #[serde(default, with = "added")]
     pub accounting: Option<UsageReport>,
+    /// Whether `processes`, `bodies` and the usage of guest families are left out, because those of the previous report
+    /// still apply. Set only for nodes that advertise this capability.
+    #[serde(default, with = "added")]
+    pub repeats_rows: bool,
 }
 
 /// A node's load.

@@ -52,11 +52,13 @@ fn the_messages_of_earlier_versions_keep_their_meaning() {
 fn variants_keep_their_names_and_order() {
     assert_variants::<api::Request>(
         "View Register Move Why Events TokenCreate TokenList TokenRevoke NodeRevoke RaftStatus Leave Pin Job \
-         Confine Drain Reclaim BestNodes Block CaStatus RotateCa Connectivity Connections OffloadedEnds",
+         Confine Drain Reclaim BestNodes Block CaStatus RotateCa Connectivity Connections OffloadedEnds \
+         AtNode Signal PrivateDetails",
     );
     assert_variants::<api::Response>(
         "View Registered Progress Moved AlreadyThere Plan Started Why Events Token Tokens Revoked RaftStatus \
-         Pinned Failed Job Ack BestNodes CaStatus Connectivity Connections OffloadedEnds",
+         Pinned Failed Job Ack BestNodes CaStatus Connectivity Connections OffloadedEnds Signalled \
+         PrivateDetails",
     );
     assert_variants::<api::Target>("Home Node");
     assert_variants::<api::Reachability>("Open WardenPortsBlocked Unreachable Unknown");
@@ -65,16 +67,16 @@ fn variants_keep_their_names_and_order() {
     );
     assert_variants::<api::jobs::JobResponse>("SubmissionId Submitted Rows Row Output Done");
     assert_variants::<control::ToWarden>(
-        "Prepare Move Recall Status PeerGone NodeGone NodeAt Partners Split Requirements",
+        "Prepare Move Recall Status PeerGone NodeGone NodeAt Partners Split Requirements Watch",
     );
     assert_variants::<control::FromWarden>(
-        "Offer Refused Progress Moved Failed Status Partners Requirements",
+        "Offer Refused Progress Moved Failed Status Partners Requirements Active",
     );
     assert_variants::<control::WardenRole>("Home Guest");
     assert_variants::<control::RecallCause>("Need Fork");
     assert_variants::<peer::PeerRequest>(
         "Hello Report Check Place WardenGone Certify ProposeMove Capacity Output Signal Capabilities Echo \
-         Ports OpenEnds OffloadedEnds KillLeftovers",
+         Ports OpenEnds OffloadedEnds KillLeftovers Forwarded",
     );
     assert_variants::<peer::PeerResponse>(
         "Hello Ack Accepted Refused Certified Decided Capacity Output Signalled Capabilities Echo OpenEnds \

@@ -7,22 +7,29 @@ use std::path::Path;
 use machine::accounts::{is_in_group, user_name};
 use machine::exit::{ExitCode, Failure};
 use machine::procfs::{self, Process};
+use transport::NodeId;
 
 use super::permissions::{Action, CallerRole, HOMING_GROUP};
 
-/// Credentials of the client on the local socket, as reported by the kernel.
+/// Credentials of the client on the local socket, as reported by the kernel, or those that another node has forwarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Caller {
     /// Effective user ID.
     pub(super) uid: u32,
     /// PID in the agent's PID namespace; `None` if the client is not visible there.
     pub(super) pid: Option<u32>,
+    /// The node that has forwarded the request; `None` for a local client.
+    pub(super) via: Option<NodeId>,
 }
 
 impl Caller {
     /// Returns whether the caller may perform `action` on something that belongs to user `owner`.
     #[must_use]
     pub(super) fn is_allowed(&self, action: Action, owner: u32) -> bool {
+        // Another node can claim any user ID, so what belongs to root is out of its reach.
+        if self.via.is_some() && owner == 0 {
+            return action.is_allowed(CallerRole::PeerNode);
+        }
         // Group lookup reads files, which is too slow for every row of a listing, so do it only if it affects the
         // result.
         let group_matters =
@@ -36,6 +43,13 @@ impl Caller {
     #[must_use]
     pub(super) fn may_migrate(&self, uid: u32) -> bool {
         self.is_allowed(Action::Migrate, uid)
+    }
+
+    /// Returns the user with whose permissions the caller signals a job of `owner`. Root of another node gets the
+    /// owner's, because the job may contain processes of root.
+    #[must_use]
+    pub(super) fn signalling_uid(&self, owner: u32) -> u32 {
+        if self.via.is_some() && self.uid == 0 { owner } else { self.uid }
     }
 
     /// Fails unless the caller is root, as required for managing tokens and members. `summary` is the first line of the
@@ -78,6 +92,9 @@ pub(super) fn find_process(
         let reason = format!("{} is a kernel thread", process.comm);
         return Err(Failure::new(ExitCode::Refused, summary(), reason));
     }
+    if caller.via.is_some() && process.uids.contains(&0) {
+        return Err(home_only_failure(pid, node, "a process of root"));
+    }
     if !process.uids.iter().all(|&owner| caller.may_migrate(owner)) {
         let reason = format!("it belongs to {}", user_name(process.uids[0]));
         return Err(Failure::new(ExitCode::NotAllowed, summary(), reason)
@@ -104,6 +121,13 @@ pub(super) fn find_process(
         ),
     };
     Err(Failure::new(ExitCode::NotFound, summary(), reason).with_advice(hint))
+}
+
+/// Returns the failure for a forwarded request about a `kind` of process that only local callers may use.
+pub(super) fn home_only_failure(pid: u32, node: &str, kind: &str) -> Failure {
+    let reason = format!("it is {kind}, which cannot be used from another node");
+    Failure::new(ExitCode::NotAllowed, format!("cannot use process {pid} at {node}"), reason)
+        .with_advice(format!("run the command at {node}"))
 }
 
 /// Refuses to migrate agents and wardens, which perform the migrations. `homing testload` is exempt, because it is
@@ -143,8 +167,8 @@ pub(super) fn check_unprivileged(process: &Process, node: &str, allow_root: bool
 mod tests {
     use super::*;
 
-    const ROOT: Caller = Caller { uid: 0, pid: None };
-    const OTHER_USER: Caller = Caller { uid: 64_123, pid: None };
+    const ROOT: Caller = Caller { uid: 0, pid: None, via: None };
+    const OTHER_USER: Caller = Caller { uid: 64_123, pid: None, via: None };
 
     fn code(result: Result<Process, Failure>) -> ExitCode {
         result.unwrap_err().code

@@ -29,9 +29,10 @@ impl Agent {
     /// Collects the CPU and memory usage of this node's tasks and of the families that it hosts, for its next status
     /// report.
     pub(super) fn own_usage_report(&mut self) -> UsageReport {
+        let families = &self.programs.families;
         let guest_usage = self.programs.guest_usage_meter.measure(
-            &self.programs.families,
-            self.programs.supervisor.read_guest_cpu_times(),
+            families,
+            self.programs.supervisor.read_guest_cpu_times(|socket| families.is_idle(socket)),
             self.peers.usage_report_ttl(),
         );
         let immobile = self.jobs.usage.unmovable_jobs.clone().into_iter().collect();

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use cluster::queue::TaskId;
 use cluster::swim::Datagram;
-use protocol::api::{Request, Response};
+use protocol::api::{ForwardedRequest, Request, Response};
 use protocol::control::WardenStatus;
 use protocol::peer::{Hello, PeerRequest, PeerResponse};
 use tokio::sync::{mpsc, oneshot};
@@ -16,6 +16,7 @@ use transport::{Capabilities, NodeId};
 use super::access::Caller;
 use super::balance::BalancerMessage;
 use super::credentials::certificate::RenewalResult;
+use super::forward::PendingResponses;
 use super::jobs::ReconcileResult;
 use super::peers::DialError;
 use super::peers::newcomers::IdentityCheckResult;
@@ -52,10 +53,15 @@ pub(super) enum Event {
     OneWayReachable { id: NodeId, advertised: SocketAddr, from: IpAddr },
     /// A member has sent a request.
     PeerRequested { id: NodeId, request: PeerRequest, reply: oneshot::Sender<PeerResponse> },
+    /// A member has forwarded a request of one of its users.
+    RequestForwarded { id: NodeId, request: Box<ForwardedRequest>, reply: oneshot::Sender<PendingResponses> },
     /// A join or certificate renewal request was granted, or refused with this reason.
     JoinHandled { name: String, is_renewal: bool, from: SocketAddr, refusal: Option<Text> },
     /// The result of a status request to a warden.
     WardenStatusReceived { socket: PathBuf, status: Result<WardenStatus, WardenError> },
+    /// An idle family has become active, or its warden cannot report that. `is_supported` is false for a warden of an
+    /// older release.
+    WardenWatchEnded { socket: PathBuf, is_supported: bool },
     /// A guest warden has reported the traffic on its direct channels.
     DirectChannelTraffic { socket: PathBuf, round_trips_per_s: Vec<(String, f64)> },
     /// A warden process has exited.

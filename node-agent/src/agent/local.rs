@@ -97,7 +97,7 @@ async fn serve_client(
             _ => None,
         };
         let convert = request.legacy_reply_converter(encoding);
-        let caller = Caller { uid: owner.uid, pid: client.pid() };
+        let caller = Caller { uid: owner.uid, pid: client.pid(), via: None };
         let is_sent = match refusal {
             Some(failure) => reply.send(Response::Failed(failure)).await.is_ok(),
             None => events.send(Event::ClientRequest { caller, request, reply }).await.is_ok(),

@@ -13,11 +13,10 @@ use machine::clock::unix_ms;
 use machine::exit::Failure;
 use machine::procfs::Process;
 use policy::balance::NodeNumber;
-use protocol::peer::Report;
-use protocol::view::{EventKind, EventLevel, ProcessDetails};
+use protocol::view::{EventKind, EventLevel};
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
-use transport::endpoint::{AgentEndpoint, CLOSE_NORMAL};
+use transport::endpoint::AgentEndpoint;
 use transport::text::Text;
 use wardens::confined;
 
@@ -26,6 +25,7 @@ use balance::Balancer;
 use consensus::Consensus;
 use credentials::Credentials;
 use event::{Event, ReplySender};
+use forward::ForwardingQuotas;
 use jobs::Jobs;
 use log::{EventLog, EventSubject, Notice};
 use moves::ActiveMoves;
@@ -34,7 +34,6 @@ use node::cloned::probe_original;
 use peers::{Peers, push_load_sample};
 use programs::ProcessRegistry;
 use report::NodeStatusReporter;
-use report::bounds::bounded_report_request;
 
 mod access;
 mod accounting;
@@ -45,6 +44,7 @@ mod credentials;
 mod error;
 mod event;
 mod flows;
+mod forward;
 pub(crate) mod identity;
 mod jobs;
 mod local;
@@ -88,6 +88,7 @@ pub struct Agent {
     moves: ActiveMoves,
     balancer: Balancer,
     jobs: Jobs,
+    forwarding_quotas: ForwardingQuotas,
     /// The state for publishing this node's ports; `None` if the directory for ports could not be created.
     ports: Option<ports::Ports>,
     log: EventLog,
@@ -149,7 +150,9 @@ impl Agent {
                 self.forget_node_loads(dead);
             }
             Event::ClientRequest { caller, request, reply } => {
-                self.ports.iter().for_each(|ports| ports.publisher.ensure_user_dir(caller.uid));
+                if caller.via.is_none() {
+                    self.ports.iter().for_each(|ports| ports.publisher.ensure_user_dir(caller.uid));
+                }
                 self.handle_local_request(caller, request, reply);
             }
             Event::PeerConnected { connection, dialled } => self.on_peer_connected(&connection, dialled),
@@ -164,6 +167,10 @@ impl Agent {
                 let _ = reply.send(self.answer_unverified_peer(&request));
             }
             Event::PeerRequested { id, request, reply } => self.on_peer_request(id, request, reply),
+            Event::RequestForwarded { id, request, reply } => {
+                // The stream's task waits for this unless the agent is shutting down.
+                let _ = reply.send(self.on_forwarded_request(id, *request));
+            }
             Event::JoinHandled { name, is_renewal, from, refusal } => {
                 self.on_join_handled(&name, is_renewal, from, refusal);
             }
@@ -171,6 +178,9 @@ impl Agent {
                 self.programs.families.set_direct_channel_rates(&socket, round_trips_per_s)
             }
             Event::WardenStatusReceived { socket, status } => self.on_warden_status(&socket, status),
+            Event::WardenWatchEnded { socket, is_supported } => {
+                self.programs.families.on_watch_ended(&socket, is_supported)
+            }
             Event::WardenExited { socket, pid } => self.on_warden_exited(&socket, pid),
             Event::SharedMemoryMeasured(copies) => {
                 for (pid, bytes) in copies {
@@ -210,6 +220,7 @@ impl Agent {
         let dead = self.peers.sync_swim_members();
         self.forget_node_loads(dead);
         self.check_own_address();
+        self.check_peer_formats();
         if std::mem::take(&mut self.peers.has_unsaved_members) {
             self.save_members();
         }
@@ -218,7 +229,9 @@ impl Agent {
         let raft_notice = self.consensus.poll_raft_health(&self.node.me.name);
         self.log_notices(raft_notice);
         self.with_balancer(Balancer::persist_drain);
-        confined::remove_stale(&self.programs.supervisor.sockets_dir);
+        if !self.programs.supervisor.files_with_extension(confined::POLICY_EXTENSION).is_empty() {
+            confined::remove_stale(&self.programs.supervisor.sockets_dir);
+        }
         self.poll_wardens();
         self.send_may_migrate_apart_to_all();
         self.update_ports();
@@ -232,27 +245,6 @@ impl Agent {
         self.with_jobs(Jobs::on_second);
         self.update_job_usage();
         self.send_reports();
-    }
-
-    fn send_reports(&mut self) {
-        let mut report = self.reporter.report.clone();
-        for process in &mut report.processes {
-            process.lineage =
-                Some(self.lineage(process.pid)).filter(|lineage| *lineage != ProcessDetails::default());
-        }
-        let accounting = self.own_usage_report();
-        for (id, connection) in self.peers.next_report_recipients() {
-            let mut accounting = accounting.clone();
-            accounting.guest_usage.retain(|stay| stay.family.home == id);
-            let request = bounded_report_request(Report { accounting: Some(accounting), ..report.clone() });
-            tokio::spawn(async move {
-                // A peer that does not even acknowledge a report is dead or unreachable. Close the connection, so that
-                // it is redialled.
-                if peers::send_request(&connection, &request).await.is_err() {
-                    connection.close(CLOSE_NORMAL, "status report was not acknowledged");
-                }
-            });
-        }
     }
 
     /// Performs the steps of a CA rotation that have been committed.

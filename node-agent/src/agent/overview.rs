@@ -80,8 +80,8 @@ impl Agent {
             if !managed.is_some_and(|managed| caller.is_allowed(Action::ReadCommandLine, managed.uid))
                 && let Some(ProcessDetails { obstacle: Some(obstacle), .. }) = &mut process.lineage
             {
-                *obstacle =
-                    format!("the process's owner can see the reason with `homing why` at {}", process.home);
+                let (home, pid) = (&process.home, process.pid);
+                *obstacle = format!("the process's owner can see the reason with `homing why {home}/{pid}`");
             }
         }
     }

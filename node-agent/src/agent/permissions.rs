@@ -38,6 +38,8 @@ pub(super) enum Action {
     List,
     /// Read the arguments of a process, which can contain secrets.
     ReadCommandLine,
+    /// Send a signal to a process.
+    Signal,
     /// Create, list and revoke tokens, and remove nodes.
     Administer,
 }
@@ -48,7 +50,7 @@ impl Action {
         match self {
             Action::Migrate => matches!(role, Owner | HomingGroupMember | Root),
             Action::List => matches!(role, Owner | UnrelatedUser | HomingGroupMember | Root | PeerNode),
-            Action::ReadCommandLine => matches!(role, Owner | Root),
+            Action::ReadCommandLine | Action::Signal => matches!(role, Owner | Root),
             Action::Administer => matches!(role, Root),
         }
     }

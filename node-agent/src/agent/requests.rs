@@ -1,4 +1,4 @@
-//! Handles the requests of clients on the local socket.
+//! Handles the requests of clients on the local socket, and those that other nodes forward.
 
 use std::sync::Arc;
 
@@ -37,8 +37,13 @@ impl Agent {
                 self.handle_move_request(caller, &request, reply);
                 return Ok(());
             }
-            Request::Job(request) => {
-                self.with_jobs(|jobs, context| jobs.handle_request(context, caller, request, reply));
+            Request::Job(request) => return self.route_job_request(caller, request, reply),
+            Request::AtNode { node, request } => {
+                return self.handle_request_at_node(caller, &node, *request, reply);
+            }
+            Request::Signal { pid, signal } => self.signal_process(caller, pid, signal)?,
+            Request::PrivateDetails => {
+                self.reply_with_private_details(caller, reply);
                 return Ok(());
             }
             Request::Why { pid, node } => {

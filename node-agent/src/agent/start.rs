@@ -25,6 +25,7 @@ use super::balance::{Balancer, BalancingOptions};
 use super::consensus::{self, Consensus};
 use super::credentials::Credentials;
 use super::credentials::admission::{self, JoinAuthority};
+use super::forward::ForwardingQuotas;
 use super::identity::MachineIdentity;
 use super::jobs::Jobs;
 use super::log::EventLog;
@@ -149,6 +150,7 @@ pub(super) fn build_agent(
     let supervisor = WardenSupervisor {
         homing_exe: options.homing_exe.clone(),
         sockets_dir: dirs.wardens_dir(),
+        sockets_dir_listing: super::supervisor::DirListing::default(),
         advertised_ip: std::sync::RwLock::new(node.listen.ip()),
         wildcard_ip: node.everywhere.then_some(bound),
         external_ip: node.announce.map(|announce_addr| announce_addr.ip()),
@@ -182,6 +184,7 @@ pub(super) fn build_agent(
         balancer: Balancer::new(me.id, options.balancing.clone(), &dirs),
         moves: ActiveMoves::default(),
         jobs,
+        forwarding_quotas: ForwardingQuotas::default(),
         ports: None,
         log: EventLog::default(),
         reporter: NodeStatusReporter::new(started_unix_ms).map_err(AgentError::ReadLoad)?,

@@ -8,7 +8,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::PoisonError;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use machine::address;
@@ -16,9 +16,10 @@ use machine::config::{HOME_UNREACHABLE_EXTENSION, UdpPortRange, home_warden_file
 use machine::procfs;
 use machine::shares::QuotaClaim;
 use protocol::control::{GuestWardenEndpoint, Offer};
+use tokio::io::AsyncReadExt;
 use tokio::process::{Child, Command};
 use tokio::sync::{Mutex, RwLock};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use transport::frame::{Reader, Writer};
 use transport::{NodeId, ProcessId};
 
@@ -27,13 +28,15 @@ use crate::self_test::SelfTestStatus;
 use client::connect_if_alive;
 
 mod client;
+mod listing;
 mod udp_ports;
 mod warden_files;
 
 pub(super) use client::{
     WardenConnection, WardenError, fetch_direct_channel_nodes, fetch_requirements, fetch_status,
-    is_listening, notify,
+    is_listening, notify, start_watching,
 };
+pub(super) use listing::DirListing;
 pub(super) use udp_ports::{NoUdpPorts, UdpPortQuota};
 
 /// Starts and finds this node's wardens, and holds the settings that they are started with.
@@ -43,6 +46,7 @@ pub(super) struct WardenSupervisor {
     pub(super) homing_exe: PathBuf,
     /// Directory of the wardens' control sockets.
     pub(super) sockets_dir: PathBuf,
+    pub(super) sockets_dir_listing: DirListing,
     /// The IP address that is advertised to peers.
     pub(super) advertised_ip: std::sync::RwLock<IpAddr>,
     /// Wildcard address to which wardens bind their UDP sockets, if no address was configured.
@@ -134,7 +138,7 @@ impl WardenSupervisor {
         let ports = self.udp_port_quota.claim(procfs::process(pid).map_or(0, |process| process.uids[0]))?;
         let start = async || {
             let mut command = self.warden_command("home", &socket)?;
-            command.args(["--pid", &pid.to_string()]).stdin(Stdio::null()).stdout(Stdio::null());
+            command.args(["--pid", &pid.to_string()]).stdin(Stdio::null()).stdout(Stdio::piped());
             spawn_warden(command).await
         };
         let mut child = start().await?;
@@ -160,7 +164,7 @@ impl WardenSupervisor {
             if Instant::now() >= deadline {
                 break WardenError::Timeout;
             }
-            sleep(CONNECT_RETRY_DELAY).await;
+            wait_before_connecting(&mut child).await;
         };
         kill_unused_warden(child, &socket).await;
         Err(error)
@@ -229,14 +233,12 @@ impl WardenSupervisor {
     /// Returns the socket paths of all wardens.
     #[must_use]
     pub(super) fn sockets(&self) -> Vec<PathBuf> {
-        self.files_with_extension("sock").collect()
+        self.files_with_extension("sock").to_vec()
     }
 
     /// Returns the files with this extension in the wardens' directory.
-    fn files_with_extension(&self, wanted_extension: &'static str) -> impl Iterator<Item = PathBuf> {
-        let entries =
-            fs::read_dir(&self.sockets_dir).into_iter().flatten().flatten().map(|entry| entry.path());
-        entries.filter(move |path| path.extension().is_some_and(|extension| extension == wanted_extension))
+    pub(super) fn files_with_extension(&self, extension: &str) -> Arc<Vec<PathBuf>> {
+        self.sockets_dir_listing.files(&self.sockets_dir, extension)
     }
 
     fn warden_command(&self, role: &str, socket: &Path) -> Result<Command, WardenError> {
@@ -260,6 +262,17 @@ impl WardenSupervisor {
 async fn spawn_warden(mut command: Command) -> Result<Child, WardenError> {
     let spawned = tokio::task::spawn_blocking(move || command.spawn()).await;
     spawned.map_err(io::Error::other).and_then(|child| child).map_err(WardenError::Spawn)
+}
+
+/// Waits until a new home warden reports on its standard output that it listens, or for [`CONNECT_RETRY_DELAY`]. The
+/// binary may have been replaced by a release that reports nothing.
+async fn wait_before_connecting(warden: &mut Child) {
+    let Some(stdout) = &mut warden.stdout else { return sleep(CONNECT_RETRY_DELAY).await };
+    let has_reported = timeout(CONNECT_RETRY_DELAY, stdout.read_u8()).await.is_ok();
+    if has_reported {
+        // Read only once, because the pipe of a warden that has exited is always readable.
+        warden.stdout = None;
+    }
 }
 
 /// Removes the socket, log and other files of a warden, unless it is still listening.

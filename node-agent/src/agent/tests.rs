@@ -29,10 +29,11 @@ use crate::mover::Refusal;
 use crate::mover::place::WithheldResources;
 
 mod balance;
+mod forward;
 mod hostile;
 mod permissions;
 
-const ROOT: Caller = Caller { uid: 0, pid: None };
+const ROOT: Caller = Caller { uid: 0, pid: None, via: None };
 
 struct TestAgent {
     agent: Agent,
@@ -127,6 +128,7 @@ impl TestAgent {
                             | ToWarden::NodeAt { .. }
                             | ToWarden::Split(_)
                             | ToWarden::Requirements { .. }
+                            | ToWarden::Watch
                             | ToWarden::Partners => return,
                         };
                         let Some(reply) = &replies[index] else { return };

@@ -129,6 +129,9 @@ pub enum Verb {
         /// Do not wait until the node has no guest processes
         #[arg(long)]
         no_wait: bool,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
     },
     /// Let a drained node accept processes again
     Undrain {
@@ -142,13 +145,23 @@ pub enum Verb {
     Block,
     /// Accept guest processes on this node again
     Unblock,
-    /// Migrate all of this node's processes back home, and pin them there
-    Bring,
+    /// Migrate all of a node's processes back home, and pin them there
+    Bring {
+        /// The home of the processes [default: this node]
+        #[arg(value_parser = values::parse_node)]
+        home: Option<String>,
+        /// Print one JSON object for each process
+        #[arg(long)]
+        json: bool,
+    },
     /// Print the node where a new program would run fastest
     Best {
         /// Memory that the program needs, such as 512M or 2G
         #[arg(long, value_name = "SIZE")]
         mem: Option<MemorySize>,
+        /// Print JSON that lists all suitable nodes, best first
+        #[arg(long)]
+        json: bool,
     },
     /// Show where a process can migrate, the expected gain, and any obstacles
     Why(WhyArgs),
@@ -169,6 +182,9 @@ pub enum Verb {
         /// The jobs or tasks to wait for
         #[arg(required = true, value_parser = values::parse_job)]
         jobs: Vec<String>,
+        /// Print each finished job as JSON, one object per line
+        #[arg(long)]
+        json: bool,
     },
     /// Send a signal to a job's running tasks, or with --pid to a process
     Kill(KillArgs),
@@ -212,6 +228,18 @@ pub enum Verb {
     /// Show the status of Raft, which replicates the cluster's state
     #[command(subcommand)]
     Raft(RaftVerb),
+    /// Print the script that completes verbs and flags in a shell
+    Completions {
+        /// The shell
+        #[arg(value_enum)]
+        shell: clap_complete::Shell,
+    },
+    /// Write the man pages; used by the packaging script
+    #[command(hide = true)]
+    ManPages {
+        /// Directory for the pages, such as /usr/local/share/man/man1
+        directory: PathBuf,
+    },
     /// Run the warden of one family on this node; started by an agent
     #[command(hide = true, subcommand)]
     Warden(WardenSubcommand),
@@ -266,7 +294,7 @@ pub enum Verb {
     },
 }
 
-/// Options of a read-only verb.
+/// Options of a verb whose only flag is `--json`.
 #[derive(Debug, Args)]
 pub struct JsonFlag {
     /// Print JSON
@@ -274,5 +302,7 @@ pub struct JsonFlag {
     pub json: bool,
 }
 
+#[cfg(test)]
+mod json_tests;
 #[cfg(test)]
 mod tests;

@@ -16,12 +16,12 @@ pub(super) async fn show_ca(common: &CommonArgs, json: bool) -> Result<(), Failu
     if json { print_json(&json!({ "v": 1, "ca": report })) } else { print(&format_ca_report(&report)) }
 }
 
-pub(super) async fn rotate_ca(common: &CommonArgs, no_wait: bool) -> Result<(), Failure> {
+pub(super) async fn rotate_ca(common: &CommonArgs, no_wait: bool, json: bool) -> Result<(), Failure> {
     let message =
         "CA rotation started; unused join tokens become invalid as soon as every node trusts the new CA";
     request_and_print(common, &Request::RotateCa, message).await?;
     if no_wait {
-        return Ok(());
+        return if json { show_ca(common, json).await } else { Ok(()) };
     }
     let mut last_progress = String::new();
     while let Some(rotation) = fetch_ca_report(common).await?.rotation {
@@ -34,7 +34,7 @@ pub(super) async fn rotate_ca(common: &CommonArgs, no_wait: bool) -> Result<(), 
     }
     let message = "done: every node has a certificate from the new CA and no longer trusts the old one";
     print_status(common, message);
-    Ok(())
+    if json { show_ca(common, json).await } else { Ok(()) }
 }
 
 async fn fetch_ca_report(common: &CommonArgs) -> Result<CaReport, Failure> {

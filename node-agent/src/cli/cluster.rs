@@ -19,7 +19,8 @@ use transport::join::{JoinError, JoinOutcome, JoinRefusal};
 use super::args::{CommonArgs, InitArgs, JoinArgs, NodeVerb, TokenRole, TokenVerb};
 use super::table::{self, Align, Column, format_duration, format_time_until};
 use super::{
-    connect, doctor, print, print_json, print_status, read_node_file, request_agent, token, use_colour,
+    connect, doctor, print, print_json, print_report, print_status, read_node_file, request_agent, systemd,
+    token, use_colour,
 };
 use crate::agent::JoinInfo;
 use crate::doctor::run_checks;
@@ -52,12 +53,18 @@ pub(super) fn init_cluster(common: &CommonArgs, args: InitArgs) -> Result<(), Fa
 
     print_status(common, &created);
     addresses.alternatives_hint(advertised).into_iter().for_each(|line| print_status(common, &line));
+    // The cluster exists even if the agent does not start, so its token is printed in any case.
+    let started = systemd::start_agent(common, args.no_service);
     print_status(common, &doctor::format_summary(&run_checks(&doctor::find_installation(common)?)));
-    print_status(common, "start this node's agent:");
-    print_status(common, "  homing agent");
     let ttl = format_duration(args.ttl);
     print_status(common, &format!("to add a machine, run this on it (single use, valid for {ttl}):"));
-    print(&format!("homing join {advertised} {token}\n"))
+    print_join_command(&advertised.to_string(), &token.to_string(), args.json).and(started)
+}
+
+fn print_join_command(address: &str, token: &str, json: bool) -> Result<(), Failure> {
+    let command = format!("homing join {address} {token}");
+    let report = json!({ "v": 1, "address": address, "token": token, "command": command });
+    print_report(json, &report, command + "\n")
 }
 
 pub(super) async fn join_cluster(common: &CommonArgs, args: JoinArgs) -> Result<(), Failure> {
@@ -93,9 +100,10 @@ pub(super) async fn join_cluster(common: &CommonArgs, args: JoinArgs) -> Result<
 
     print_status(common, &format!("joined {} as {} ({advertised}); {nodes} nodes", node.cluster, node.name));
     addresses.alternatives_hint(advertised).into_iter().for_each(|line| print_status(common, &line));
-    print_status(common, "start this node's agent:");
-    print_status(common, "  homing agent");
-    Ok(())
+    if args.json {
+        print_json(&json!({ "v": 1, "cluster": node.cluster, "node": node.name, "address": advertised }))?;
+    }
+    systemd::start_agent(common, args.no_service)
 }
 
 pub(super) async fn leave_cluster(common: &CommonArgs, force: bool) -> Result<(), Failure> {
@@ -121,13 +129,13 @@ pub(super) async fn leave_cluster(common: &CommonArgs, force: bool) -> Result<()
 
 pub(super) async fn run_token_verb(common: &CommonArgs, verb: TokenVerb) -> Result<(), Failure> {
     match verb {
-        TokenVerb::Create { ttl, role } => {
+        TokenVerb::Create { ttl, role, json } => {
             let request = Request::TokenCreate { ttl, server: role == TokenRole::Server };
             let response = request_agent(common, &request).await?;
             let Response::Token { token, addr } = response else { return Err(unexpected_reply(&response)) };
             let ttl = format_duration(ttl);
             print_status(common, &format!("run this on the new machine (single use, valid for {ttl}):"));
-            print(&format!("homing join {addr} {token}\n"))
+            print_join_command(&addr, &token, json)
         }
         TokenVerb::List(args) => {
             let response = request_agent(common, &Request::TokenList).await?;

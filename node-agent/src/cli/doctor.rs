@@ -9,7 +9,7 @@ use protocol::api::{ConnectivityReport, Request, Response};
 use tokio::time::timeout;
 
 use super::args::CommonArgs;
-use super::table::{self, Align, Column};
+use super::table::{self, Align, Column, Narrowing};
 use super::{block_on, connect, print, print_json, print_status, read_node_file, use_colour};
 use crate::doctor::{Check, CheckStatus, NodeSetup, connectivity_checks, run_checks};
 use crate::self_test;
@@ -32,7 +32,7 @@ pub(super) fn run_doctor(common: &CommonArgs, json: bool) -> Result<(), Failure>
             let fix = check.fix.as_ref().map(|fix| vec![String::new(), String::new(), format!("fix: {fix}")]);
             std::iter::once(result).chain(fix)
         });
-        print(&table::render(CHECK_COLUMNS, rows, use_colour(common.color)))?;
+        print(&table::render(CHECK_COLUMNS, rows, use_colour(common.color)).with_narrowing(CHECK_NARROWING))?;
         print_status(common, &format_summary(&checks));
     }
     let failing =
@@ -88,3 +88,5 @@ fn describe_failure(check: &Check) -> String {
 const CONNECTIVITY_TIMEOUT: Duration = Duration::from_secs(10);
 
 const CHECK_COLUMNS: &[Column] = &[("CHECK", Align::Left), ("STATE", Align::Left), ("SEEN", Align::Left)];
+
+const CHECK_NARROWING: &[Narrowing] = &[Narrowing::Wrap("SEEN", 20)];

@@ -7,23 +7,33 @@ use machine::exit::{ExitCode, Failure};
 use protocol::api::client::{Client, unexpected_reply};
 use protocol::api::{MoveRequest, Request, Response, Target};
 use protocol::view::{ClosedReason, NodeState, Process, ProcessState, View};
+use serde_json::json;
 
 use super::args::CommonArgs;
+use super::process_name::ProcessName;
 use super::progress::{self, DrainProgress, Progress};
+use super::remote::connect_to_home;
 use super::values::MemorySize;
-use super::{connect, fetch_view, print, print_status, request_agent, request_and_print, show};
+use super::{
+    fetch_view, move_json, print_json, print_report, print_status, request_agent, request_and_print, show,
+};
 
-pub(super) async fn drain_node(common: &CommonArgs, name: &str, no_wait: bool) -> Result<(), Failure> {
+pub(super) async fn drain_node(
+    common: &CommonArgs,
+    name: &str,
+    no_wait: bool,
+    json: bool,
+) -> Result<(), Failure> {
     let effect = "it accepts no new guest processes, and the current ones are leaving";
     let request = Request::Drain { node: name.to_owned(), drains: true };
     request_and_print(common, &request, &format!("{name} is draining: {effect}")).await?;
     if no_wait {
-        return Ok(());
+        return if json { print_json(&drain_json(&fetch_view(common).await?, name)) } else { Ok(()) };
     }
     let shown = RefCell::new(None);
     let view = progress::show_during(common, &shown, wait_until_empty(common, name, &shown)).await?;
     drained_message(&view, name).lines().for_each(|line| print_status(common, line));
-    Ok(())
+    if json { print_json(&drain_json(&view, name)) } else { Ok(()) }
 }
 
 /// Waits until a draining node has no guest processes, and keeps `shown` up to date. Returns the last view.
@@ -75,7 +85,11 @@ pub(super) async fn set_guests_blocked(common: &CommonArgs, blocks: bool) -> Res
     request_and_print(common, &Request::Block { blocks }, &format!("this node accepts {accepts}")).await
 }
 
-pub(super) async fn print_best_node(common: &CommonArgs, memory: Option<MemorySize>) -> Result<(), Failure> {
+pub(super) async fn print_best_node(
+    common: &CommonArgs,
+    memory: Option<MemorySize>,
+    json: bool,
+) -> Result<(), Failure> {
     let memory_bytes = memory.map(|memory| memory.bytes_with_warning(common));
     let response = request_agent(common, &Request::BestNodes { memory_bytes }).await?;
     let Response::BestNodes { nodes } = response else { return Err(unexpected_reply(&response)) };
@@ -84,22 +98,34 @@ pub(super) async fn print_best_node(common: &CommonArgs, memory: Option<MemorySi
         let failure = Failure::new(ExitCode::Refused, "cannot recommend a node", why);
         return Err(failure.with_advice("homing nodes"));
     };
-    print(&format!("{node}\n"))
+    print_report(json, &json!({ "v": 1, "node": node, "nodes": nodes }), format!("{node}\n"))
 }
 
-/// Migrates this node's processes home one at a time, and reports the first failure only after trying them all.
-pub(super) async fn bring_all_home(common: &CommonArgs) -> Result<(), Failure> {
-    let mut client = connect(common).await?;
+/// Migrates the processes of `home`, or of this node, home one at a time. Reports the first failure only after trying
+/// them all.
+pub(super) async fn bring_all_home(
+    common: &CommonArgs,
+    home: Option<&str>,
+    json: bool,
+) -> Result<(), Failure> {
+    let mut client = connect_to_home(common, home).await?;
     let view = show::request_view(&mut client, false).await?;
     let mut result = Ok(());
     for process in view.processes.iter().filter(|one| is_away_or_moving(&view, one)) {
-        result = result.and(bring_home(common, &mut client, process.pid).await);
+        let process = ProcessName { home: home.map(str::to_owned), pid: process.pid };
+        result = result.and(bring_home(common, &mut client, &process, json).await);
     }
     result
 }
 
 /// Migrates a process home, after any migration that is in progress. A process that has exited is no failure.
-async fn bring_home(common: &CommonArgs, client: &mut Client, pid: u32) -> Result<(), Failure> {
+async fn bring_home(
+    common: &CommonArgs,
+    client: &mut Client,
+    process: &ProcessName,
+    json: bool,
+) -> Result<(), Failure> {
+    let pid = process.pid;
     let request = || MoveRequest { pid, to: Target::Home, dry_run: false, wait: true };
     let mut response = progress::request_move(common, client, request()).await;
     if response.as_ref().is_err_and(|failure| failure.code == ExitCode::Refused) {
@@ -107,7 +133,10 @@ async fn bring_home(common: &CommonArgs, client: &mut Client, pid: u32) -> Resul
         response = progress::request_move(common, client, request()).await;
     }
     match response {
-        Ok(Response::Moved { from, .. }) => print_status(common, &format!("{pid} is home again from {from}")),
+        Ok(response) if json => move_json::print_move(pid, &response)?,
+        Ok(Response::Moved { from, .. }) => {
+            print_status(common, &format!("{process} is home again from {from}"))
+        }
         Ok(Response::AlreadyThere { .. }) | Err(Failure { code: ExitCode::NotFound, .. }) => {}
         Ok(other) => return Err(unexpected_reply(&other)),
         Err(failure) => return Err(failure),
@@ -153,6 +182,12 @@ fn drained_message(view: &View, node: &str) -> String {
         return format!("{node} is empty");
     }
     format!("{node} has no guest processes left; these programs have their home there and end with it:{list}")
+}
+
+/// Returns what is left on a draining node: the number of guest processes, and the processes whose home it is.
+fn drain_json(view: &View, node: &str) -> serde_json::Value {
+    let own: Vec<&Process> = view.processes.iter().filter(|process| process.home == node).collect();
+    json!({ "v": 1, "node": node, "guests": count_guests(view, node), "processes": own })
 }
 
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(250);

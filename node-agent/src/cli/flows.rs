@@ -13,7 +13,7 @@ use protocol::view::{Conversation, ConversationEnd, Process};
 use serde_json::json;
 
 use super::args::CommonArgs;
-use super::table::{self, Align, Column, format_bytes};
+use super::table::{self, Align, Column, Narrowing, format_bytes};
 use super::{connect, print, print_json, show, use_colour};
 
 pub(super) async fn list_flows(common: &CommonArgs, is_json: bool) -> Result<(), Failure> {
@@ -31,7 +31,7 @@ pub(super) async fn list_flows(common: &CommonArgs, is_json: bool) -> Result<(),
         let (from, to) = (flow.from.to_string(), flow.to.to_string());
         vec![from, to, flow.kind_label(), flow.connections.to_string(), crosses.into(), rate]
     });
-    print(&table::render(FLOW_COLUMNS, rows, use_colour(common.color)))
+    print(&table::render(FLOW_COLUMNS, rows, use_colour(common.color)).with_narrowing(FLOW_NARROWING))
 }
 
 /// Computes transfer rates from the byte counters of consecutive samples.
@@ -154,6 +154,15 @@ const FLOW_COLUMNS: &[Column] = &[
     ("COUNT", Align::Right),
     ("CROSSES", Align::Left),
     ("BYTES/s", Align::Right),
+];
+
+/// Cells are wrapped rather than cut, because they end with a process ID or are the name of a port.
+const FLOW_NARROWING: &[Narrowing] = &[
+    Narrowing::Wrap("PROGRAM", 24),
+    Narrowing::Wrap("TALKS TO", 24),
+    Narrowing::Hide("COUNT"),
+    Narrowing::Hide("CROSSES"),
+    Narrowing::Wrap("BY", 12),
 ];
 
 const FLOW_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);

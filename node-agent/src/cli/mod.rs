@@ -22,7 +22,7 @@ use crate::failure::OrFail;
 use crate::mover::place::WithheldResources;
 use crate::{hardening, self_test, service};
 use args::{AgentArgs, CaVerb, CliArgs, CommonArgs, RaftVerb, Verb};
-use output::{print, print_json, print_status, print_table, start_logging, use_colour};
+use output::{print, print_json, print_report, print_status, print_table, start_logging, use_colour};
 use table::format_duration;
 use warden_args::WardenSubcommand;
 
@@ -33,32 +33,45 @@ mod dev;
 mod doctor;
 mod drain;
 mod flows;
+mod help;
 pub mod jobs;
 mod move_job;
+mod move_json;
 mod movement;
 mod output;
 pub mod port;
+pub mod process_name;
 mod process_tree;
 mod progress;
+mod remote;
 mod run;
 mod show;
+mod systemd;
 mod table;
 mod testload;
+mod text_file;
+mod tilde;
 mod token;
 mod top;
 mod usage;
 mod values;
 pub mod warden_args;
 
-/// Runs `homing` with these arguments, starting with the program name, and returns the exit code.
-pub fn main(args: impl IntoIterator<Item = OsString>) -> process::ExitCode {
+/// Runs `homing` with these arguments, starting with the program name, and returns the exit code. `version`
+/// is what `--version` prints.
+pub fn main(args: impl IntoIterator<Item = OsString>, version: &'static str) -> process::ExitCode {
     let args: Vec<OsString> = args.into_iter().collect();
-    let CliArgs { common, verb } = match CliArgs::try_parse_from(&args) {
-        Ok(cli) => cli,
-        Err(error) => return usage::report_parse_error(&error, &args).into(),
+    let status = match WardenSubcommand::parse_alone(&args) {
+        Some(side) => run_warden(side).map(|()| ExitCode::Done as u8),
+        None => match CliArgs::try_parse_from(&args) {
+            Ok(CliArgs { common, verb }) => dispatch_verb(&common, verb),
+            Err(error) => {
+                let documented = help::documented_command(version).try_get_matches_from(&args).err();
+                return usage::report_parse_error(&documented.unwrap_or(error), &args).into();
+            }
+        },
     };
-    let status = dispatch_verb(&common, verb).inspect_err(output::print_failure);
-    status.unwrap_or_else(|failure| failure.code as u8).into()
+    status.inspect_err(output::print_failure).unwrap_or_else(|failure| failure.code as u8).into()
 }
 
 /// Runs a verb and returns the exit status. That is a number because it may be a job's, which `ExitCode` cannot
@@ -68,6 +81,7 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Init(args) => cluster::init_cluster(common, args),
         Verb::Join(args) => run_verb(common, cluster::join_cluster(common, args)),
         Verb::Leave { force } => run_verb(common, cluster::leave_cluster(common, force)),
+        Verb::Agent(_) if systemd::is_agent_running(common) => systemd::report_running_agent(common),
         Verb::Agent(args) => run_agent(common, args),
         Verb::Run(args) => {
             let registered = run_verb(common, run::register_run(common, &args));
@@ -77,21 +91,23 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Ps(args) => show::list_processes(common, &args),
         Verb::Nodes(args) => run_verb(common, show::list_nodes(common, args.json)),
         Verb::Move(args) => run_verb(common, movement::migrate(common, &args)),
-        Verb::Pin(args) => run_verb(common, movement::set_pinned(common, args.pid, true)),
-        Verb::Unpin(args) => run_verb(common, movement::set_pinned(common, args.pid, false)),
-        Verb::Drain { node, no_wait } => run_verb(common, drain::drain_node(common, &node, no_wait)),
+        Verb::Pin(args) => run_verb(common, movement::set_pinned(common, &args.process, true)),
+        Verb::Unpin(args) => run_verb(common, movement::set_pinned(common, &args.process, false)),
+        Verb::Drain { node, no_wait, json } => {
+            run_verb(common, drain::drain_node(common, &node, no_wait, json))
+        }
         Verb::Undrain { node } => run_verb(common, drain::undrain_node(common, &node)),
         Verb::Reclaim => run_verb(common, drain::evict_guests(common)),
         Verb::Block => run_verb(common, drain::set_guests_blocked(common, true)),
         Verb::Unblock => run_verb(common, drain::set_guests_blocked(common, false)),
-        Verb::Bring => run_verb(common, drain::bring_all_home(common)),
-        Verb::Best { mem } => run_verb(common, drain::print_best_node(common, mem)),
+        Verb::Bring { home, json } => run_verb(common, drain::bring_all_home(common, home.as_deref(), json)),
+        Verb::Best { mem, json } => run_verb(common, drain::print_best_node(common, mem, json)),
         Verb::Why(args) => run_verb(common, movement::explain_placement(common, &args)),
         Verb::Submit(args) => run_verb(common, jobs::submit_job(common, *args)),
         Verb::Jobs(args) => jobs::list_jobs(common, &args),
         Verb::Logs(args) => run_verb(common, jobs::print_job_output(common, args)),
         Verb::Attach { job } => return run_verb(common, jobs::attach_to_job(common, &job)),
-        Verb::Wait { jobs } => return run_verb(common, jobs::wait_for_jobs(common, jobs)),
+        Verb::Wait { jobs, json } => return run_verb(common, jobs::wait_for_jobs(common, jobs, json)),
         Verb::Kill(args) => run_verb(common, jobs::signal_jobs(common, args)),
         Verb::Hold(args) => run_verb(common, jobs::hold_jobs(common, args)),
         Verb::Resume(args) => run_verb(common, jobs::resume_jobs(common, args)),
@@ -111,9 +127,11 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Token(verb) => run_verb(common, cluster::run_token_verb(common, verb)),
         Verb::Node(verb) => run_verb(common, cluster::run_node_verb(common, verb)),
         Verb::Ca(CaVerb::Show(args)) => run_verb(common, ca::show_ca(common, args.json)),
-        Verb::Ca(CaVerb::Rotate { no_wait }) => run_verb(common, ca::rotate_ca(common, no_wait)),
+        Verb::Ca(CaVerb::Rotate { no_wait, json }) => run_verb(common, ca::rotate_ca(common, no_wait, json)),
         Verb::Raft(RaftVerb::Status(args)) => run_verb(common, cluster::show_raft_status(common, args.json)),
         Verb::Port(verb) => port::run_port_verb(common, verb),
+        Verb::Completions { shell } => help::print_completions(shell),
+        Verb::ManPages { directory } => help::write_man_pages(&directory),
         Verb::Relay { settings } => port::run_relay(&settings),
         Verb::PortWorker => ports::worker::main().or_fail("the relay's port worker failed"),
         Verb::Warden(side) => run_warden(side),

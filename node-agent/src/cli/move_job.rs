@@ -11,13 +11,34 @@ use tokio::time::sleep;
 
 use super::args::{CommonArgs, MoveArgs};
 use super::movement::migrate_one;
+use super::output::warn;
+use super::process_name::ProcessName;
+use super::remote::connect_to_home;
 use super::{connect, jobs, show, values};
 
 /// Migrates as many of the job's processes as possible, and returns the first failure.
 pub(super) async fn migrate_job(common: &CommonArgs, args: &MoveArgs) -> Result<(), Failure> {
-    let mut client = connect(common).await?;
     let Ok(job) = values::parse_job(&args.what);
-    let tasks = jobs::running_tasks_with_home_here(common, &mut client, &job).await?;
+    let tasks_by_home = jobs::running_tasks_by_home(common, &mut connect(common).await?, &job).await?;
+    let mut result = Ok(());
+    for (home, tasks) in &tasks_by_home {
+        match migrate_tasks(common, home.as_deref(), tasks, args).await {
+            Err(failure) if result.is_err() => warn(common, &failure),
+            moved => result = result.and(moved),
+        }
+    }
+    result
+}
+
+/// Migrates the processes of tasks that have the same home, which is this node if `home` is `None`.
+async fn migrate_tasks(
+    common: &CommonArgs,
+    home: Option<&str>,
+    tasks: &[(String, u32)],
+    args: &MoveArgs,
+) -> Result<(), Failure> {
+    // The views come from the home too: its status reports are too old to show a migration that has just ended.
+    let mut client = connect_to_home(common, home).await?;
     let (mut result, mut handled) = (Ok(()), HashSet::new());
     // Migrate each task's main process first, so that its next children are forked at the target.
     let mut pids: Vec<u32> = tasks.iter().map(|(_, pid)| *pid).collect();
@@ -27,12 +48,13 @@ pub(super) async fn migrate_job(common: &CommonArgs, args: &MoveArgs) -> Result<
             // Request the migration even for a descendant that is already at the target, because that pins it.
             let is_there = is_at_target(&mut client, pid, args).await? && pass > 1;
             let common = CommonArgs { quiet: common.quiet || is_there, ..common.clone() };
-            let moved = migrate_one(&common, &mut client, pid, args).await;
+            let process = ProcessName { home: home.map(str::to_owned), pid };
+            let moved = migrate_one(&common, &mut client, &process, args).await;
             if moved.is_err() && !is_there && (pass == 1 || !has_ended(&mut client, pid).await) {
                 result = result.and(moved);
             }
         }
-        pids = task_pids_by_cpu_usage(&show::request_view(&mut client, false).await?, &tasks);
+        pids = task_pids_by_cpu_usage(&show::request_view(&mut client, false).await?, tasks);
         pids.retain(|pid| !handled.contains(pid));
     }
     result

@@ -9,52 +9,61 @@ use protocol::control::MoveReport;
 use tui::escape;
 
 use super::args::{CommonArgs, MoveArgs, WhyArgs};
+use super::process_name::ProcessName;
+use super::remote::{connect_to_home, request_home};
 use super::table::{format_bytes, format_count, format_duration};
-use super::{OrFail, connect, move_job, print, print_json, print_status, progress, request_agent};
+use super::{OrFail, move_job, print, print_json, print_status, progress};
 
 pub(super) async fn migrate(common: &CommonArgs, args: &MoveArgs) -> Result<(), Failure> {
     if args.job {
         return move_job::migrate_job(common, args).await;
     }
-    let pid = args.what.parse().map_err(|_| {
-        let what = format!("cannot move {}", args.what);
-        let failure = Failure::new(ExitCode::Usage, what, "the argument is not a PID");
+    let process = args.what.parse::<ProcessName>().map_err(|error| {
+        let failure = Failure::new(ExitCode::Usage, format!("cannot move {}", args.what), error);
         failure.with_advice("find the PID with `homing ps`, or use -j for a submitted job")
     })?;
-    migrate_one(common, &mut connect(common).await?, pid, args).await
+    migrate_one(common, &mut connect_to_home(common, process.home.as_deref()).await?, &process, args).await
 }
 
+/// Migrates one process. `client` must send its requests to the process's home.
 pub(super) async fn migrate_one(
     common: &CommonArgs,
     client: &mut Client,
-    pid: u32,
+    process: &ProcessName,
     args: &MoveArgs,
 ) -> Result<(), Failure> {
     let to = Target::parse(&args.to);
-    let request = MoveRequest { pid, to, dry_run: args.dry_run, wait: !args.no_wait };
+    let request = MoveRequest { pid: process.pid, to, dry_run: args.dry_run, wait: !args.no_wait };
     match progress::request_move(common, client, request).await? {
-        Response::Moved { from, report } => print(&format_move_report(pid, &from, &report))?,
-        Response::AlreadyThere { at } => print_status(common, &format!("{pid} is at {at} already")),
-        Response::Plan(plan) => print(&format_plan(pid, &plan))?,
-        Response::Started { from, to } => print_status(common, &format!("{pid} is moving {from} -> {to}")),
+        response if args.json => super::move_json::print_move(process.pid, &response)?,
+        Response::Moved { from, report } => print(&format_move_report(process, &from, &report))?,
+        Response::AlreadyThere { at } => print_status(common, &format!("{process} is at {at} already")),
+        Response::Plan(plan) => print(&format_plan(process, &plan))?,
+        Response::Started { from, to } => {
+            print_status(common, &format!("{process} is moving {from} -> {to}"))
+        }
         other => return Err(unexpected_reply(&other)),
     }
     Ok(())
 }
 
-pub(super) async fn set_pinned(common: &CommonArgs, pid: u32, pinned: bool) -> Result<(), Failure> {
-    let response = request_agent(common, &Request::Pin { pid, pinned }).await?;
+pub(super) async fn set_pinned(
+    common: &CommonArgs,
+    process: &ProcessName,
+    pinned: bool,
+) -> Result<(), Failure> {
+    let response = request_home(common, process, &Request::Pin { pid: process.pid, pinned }).await?;
     let Response::Pinned { at } = response else { return Err(unexpected_reply(&response)) };
     match pinned {
-        true => print_status(common, &format!("{pid} stays at {at}")),
-        false => print_status(common, &format!("{pid} is at {at} and is load-balanced again")),
+        true => print_status(common, &format!("{process} stays at {at}")),
+        false => print_status(common, &format!("{process} is at {at} and is load-balanced again")),
     }
     Ok(())
 }
 
 pub(super) async fn explain_placement(common: &CommonArgs, args: &WhyArgs) -> Result<(), Failure> {
-    let request = Request::Why { pid: args.pid, node: args.node.clone() };
-    match request_agent(common, &request).await? {
+    let request = Request::Why { pid: args.process.pid, node: args.node.clone() };
+    match request_home(common, &args.process, &request).await? {
         Response::Why(report) if args.json => {
             let mut json = serde_json::to_value(report).or_fail("cannot print JSON")?;
             json["v"] = 1.into();
@@ -74,7 +83,9 @@ pub(super) fn format_why_report(report: &WhyReport) -> String {
         text.push_str(&format!("  held: {}\n", reason_line(reason)));
     }
     if report.pinned {
-        text.push_str(&format!("  stays: it is pinned, or was moved by hand; fix: homing unpin {pid}\n"));
+        text.push_str(&format!(
+            "  stays: it is pinned, or was moved by hand; fix: homing unpin {home}/{pid}\n"
+        ));
     }
     let width = report.nodes.iter().map(|node| node.node.len()).max().unwrap_or(0);
     for node in &report.nodes {
@@ -104,16 +115,16 @@ fn reason_line(reason: &RefusalReason) -> String {
     reason.fix.as_ref().map(|fix| format!("{text}; fix: {}", escape::line(fix))).unwrap_or(text)
 }
 
-fn format_move_report(pid: u32, from: &str, report: &MoveReport) -> String {
+fn format_move_report(process: &ProcessName, from: &str, report: &MoveReport) -> String {
     let MoveReport { at, epoch, .. } = report;
     let sent = format_bytes(report.bytes_sent);
     let [total, pause] =
         [report.total_us, report.pause_us].map(|us| format_duration(Duration::from_micros(us)));
-    format!("moved {pid} {from} -> {at}  epoch {epoch}  sent {sent} in {total}  pause {pause}\n")
+    format!("moved {process} {from} -> {at}  epoch {epoch}  sent {sent} in {total}  pause {pause}\n")
 }
 
-fn format_plan(pid: u32, plan: &MigrationPlan) -> String {
-    let mut text = format!("would move {pid} {} -> {}", plan.from, plan.to);
+fn format_plan(process: &ProcessName, plan: &MigrationPlan) -> String {
+    let mut text = format!("would move {process} {} -> {}", plan.from, plan.to);
     if let (Some(memory), Some(processes), Some(threads)) = (plan.memory_bytes, plan.processes, plan.threads)
     {
         let (processes, threads) =
@@ -140,7 +151,7 @@ mod tests {
             pause_us: 12_000,
             ..MoveReport::default()
         };
-        let line = format_move_report(71, "alpha", &report);
+        let line = format_move_report(&ProcessName { home: None, pid: 71 }, "alpha", &report);
         assert_eq!(line, "moved 71 alpha -> bravo  epoch 1  sent 212 MiB in 1.9 s  pause 12 ms\n");
     }
 
@@ -169,7 +180,7 @@ mod tests {
         assert_eq!(
             format_why_report(&report),
             "71 sim is at home, alpha\n\x20 stays: it is pinned, or was moved by hand; fix: homing \
-             unpin 71\n\x20 bravo    can: yes  migrating would lose 1.2 s; the load balancer requires \
+             unpin alpha/71\n\x20 bravo    can: yes  migrating would lose 1.2 s; the load balancer requires \
              a saving of 0.6 s\n\x20 charlie  can: no\n\x20            too little memory; fix: free \
              some\n\x20 confined away from home to compute: what it has open\n\x20 refused away from \
              home: io_uring_setup, 2 times\n"

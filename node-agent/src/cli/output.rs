@@ -5,6 +5,7 @@ use std::fmt;
 use std::io::{IsTerminal, Write};
 
 use machine::exit::Failure;
+use rustix::termios::tcgetwinsize;
 use tracing_subscriber::Layer;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::Targets;
@@ -54,6 +55,20 @@ pub(super) fn print_json(value: &impl serde::Serialize) -> Result<(), Failure> {
     let text = serde_json::to_string(value).or_fail("cannot print JSON")?;
     print_bytes((escape::sanitize_json(&text) + "\n").as_bytes())
 }
+
+/// Prints a verb's result: `json` if `--json` is given, and otherwise `text`.
+pub(super) fn print_report(is_json: bool, json: &serde_json::Value, text: String) -> Result<(), Failure> {
+    if is_json { print_json(json) } else { print(&text) }
+}
+
+/// Returns the number of columns of the terminal, or `None` if standard output is not a terminal.
+pub(super) fn terminal_width() -> Option<usize> {
+    let columns = tcgetwinsize(std::io::stdout()).ok()?.ws_col;
+    Some(usize::from(if columns == 0 { DEFAULT_TERMINAL_WIDTH } else { columns }))
+}
+
+/// The width of a terminal that does not report one, such as a serial line.
+pub(super) const DEFAULT_TERMINAL_WIDTH: u16 = 80;
 
 /// Prints one line to standard error, unless `--quiet` is given.
 pub(super) fn print_status(common: &CommonArgs, line: &str) {

@@ -13,8 +13,12 @@ use time::{OffsetDateTime, UtcOffset};
 use tui::escape;
 
 use super::args::{CommonArgs, PsArgs};
+use super::process_name::ProcessName;
 use super::process_tree::in_tree_order;
-use super::table::{self, Align, Column, format_bytes, format_count, format_duration, format_time_of_day};
+use super::remote::request_detailed_view;
+use super::table::{
+    self, Align, Column, Narrowing, format_bytes, format_count, format_duration, format_time_of_day,
+};
 use super::{
     WATCH_INTERVAL, connect, fetch_view, print, print_json, print_table, request_agent, run_or_repeat_verb,
     use_colour,
@@ -22,13 +26,14 @@ use super::{
 
 pub(super) fn list_processes(common: &CommonArgs, args: &PsArgs) -> Result<(), Failure> {
     run_or_repeat_verb(common, args.watch.then_some(WATCH_INTERVAL), async || {
-        let view = request_view(&mut connect(common).await?, args.all).await?;
+        let view = request_detailed_view(&mut connect(common).await?, args.all).await?;
         if args.json {
             return print_json(&view.as_json());
         }
         let rows =
             in_tree_order(&view).into_iter().map(|(process, depth)| process_row(&view, process, depth));
-        print_table(common, args.watch, &table::render(PROCESS_COLUMNS, rows, use_colour(common.color)))
+        let table = table::render(PROCESS_COLUMNS, rows, use_colour(common.color));
+        print_table(common, args.watch, &table.with_narrowing(PROCESS_NARROWING))
     })
 }
 
@@ -37,7 +42,18 @@ pub(super) async fn list_nodes(common: &CommonArgs, json: bool) -> Result<(), Fa
     if json {
         return print_json(&view.as_json());
     }
-    print(&table::render(NODE_COLUMNS, view.nodes.iter().map(node_row), use_colour(common.color)))
+    let rows = view.nodes.iter().sorted_by_key(|node| name_order(&node.name)).map(node_row);
+    print(&table::render(NODE_COLUMNS, rows, use_colour(common.color)).with_narrowing(NODE_NARROWING))
+}
+
+/// Returns a sort key under which numbers in names compare by value, so that `n2` comes before `n10`.
+fn name_order(name: &str) -> (Vec<Vec<u8>>, String) {
+    let parts = name.as_bytes().chunk_by(|one, next| one.is_ascii_digit() == next.is_ascii_digit());
+    let padded = parts.map(|part| {
+        let zeros = if part[0].is_ascii_digit() { NAME_DIGITS_MAX.saturating_sub(part.len()) } else { 0 };
+        std::iter::repeat_n(b'0', zeros).chain(part.iter().copied()).collect()
+    });
+    (padded.collect(), name.to_owned())
 }
 
 pub(super) fn print_events(common: &CommonArgs, follow: bool, json: bool) -> Result<(), Failure> {
@@ -89,8 +105,8 @@ fn process_row(view: &View, process: &Process, depth: usize) -> Vec<String> {
     let indent = "  ".repeat(depth.min(TREE_DEPTH_MAX));
     let away = process.state != ProcessState::Home;
     vec![
-        process.pid.to_string(),
-        indent.chars().chain(process.command.chars()).take(COMMAND_CHARS_MAX).collect(),
+        ProcessName::seen_from(&view.node, &process.id()).to_string(),
+        format!("{indent}{}", process.command),
         process.user.clone(),
         process.home.clone(),
         at,
@@ -152,11 +168,55 @@ const NODE_COLUMNS: &[Column] = &[
     ("RTT", Align::Right),
 ];
 
-/// Maximum number of characters of a command in the table.
-const COMMAND_CHARS_MAX: usize = 40;
+const PROCESS_NARROWING: &[Narrowing] = &[
+    Narrowing::Shorten("COMMAND", 40),
+    Narrowing::Shorten("NOTE", 30),
+    Narrowing::Shorten("COMMAND", 24),
+    Narrowing::Hide("EFFECTS"),
+    Narrowing::Hide("THR"),
+    Narrowing::Shorten("NOTE", 15),
+    Narrowing::Hide("CALLS/s"),
+    Narrowing::Shorten("COMMAND", 12),
+    Narrowing::Hide("RSS"),
+    Narrowing::Shorten("NOTE", 7),
+    Narrowing::Hide("CPU"),
+    Narrowing::Hide("NOTE"),
+];
+
+const NODE_NARROWING: &[Narrowing] =
+    &[Narrowing::Hide("RTT"), Narrowing::Hide("MEMORY"), Narrowing::Hide("CPUS")];
+
+/// Length to which numbers in names are padded for sorting. No node name is longer.
+const NAME_DIGITS_MAX: usize = 64;
 
 /// Maximum indentation depth in the process tree.
 const TREE_DEPTH_MAX: usize = 8;
 
 /// Poll interval of `homing events -f`.
 const EVENT_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_are_sorted_with_numbers_by_value() {
+        let names = ["n10", "bravo", "n2", "n", "r2-n1", "alpha", "r10-n1", "n02"];
+        let sorted = names.into_iter().sorted_by_key(|name| name_order(name)).join(" ");
+        assert_eq!(sorted, "alpha bravo n n02 n2 n10 r2-n1 r10-n1");
+    }
+
+    #[test]
+    fn a_process_takes_one_line_of_80_columns() {
+        let cell = |title: &str| match title {
+            "COMMAND" | "NOTE" => "text ".repeat(100),
+            "PID" => "4194303".to_owned(),
+            _ => "charlie".to_owned(),
+        };
+        let row: Vec<String> = PROCESS_COLUMNS.iter().map(|(title, _)| cell(title)).collect();
+        let text =
+            table::render(PROCESS_COLUMNS, [row], false).with_narrowing(PROCESS_NARROWING).to_text(Some(80));
+        assert!(text.lines().count() == 2 && text.lines().all(|line| line.chars().count() <= 80), "{text}");
+        assert!(text.contains("4194303  text") && text.contains("JOB"), "{text}");
+    }
+}

@@ -5,22 +5,56 @@ use std::time::Duration;
 use time::{OffsetDateTime, UtcOffset};
 use tui::escape;
 
-use super::output::Printable;
+use super::output::{Printable, terminal_width};
+use layout::Layout;
 
-/// A table as text. Its cells are already escaped, and its only escape sequences are those of the column titles.
+mod layout;
+
+pub(super) use layout::Narrowing;
+
+/// A table that is ready to print. Its cells are already escaped, and its only escape sequences are those of the column
+/// titles.
 #[derive(Debug, Default)]
-pub(super) struct RenderedTable(String);
+pub(super) struct RenderedTable {
+    heading: Option<String>,
+    columns: Vec<Column>,
+    /// The titles, followed by the rows.
+    rows: Vec<Vec<String>>,
+    narrowing: &'static [Narrowing],
+    is_bold: bool,
+}
 
 impl RenderedTable {
     /// Prepends a heading line to the table.
     pub(super) fn with_heading(self, heading: &str) -> RenderedTable {
-        RenderedTable(format!("{}\n{}", escape::line(heading), self.0))
+        RenderedTable { heading: Some(escape::line(heading)), ..self }
+    }
+
+    /// Sets the steps that fit the table into a narrow terminal, starting with the one that loses least.
+    pub(super) fn with_narrowing(self, narrowing: &'static [Narrowing]) -> RenderedTable {
+        RenderedTable { narrowing, ..self }
+    }
+
+    /// Returns the text for a terminal of this width. Without one, every cell is whole, since scripts read it.
+    pub(super) fn to_text(&self, terminal_width: Option<usize>) -> String {
+        let layout = match terminal_width {
+            Some(width) => Layout::fitted(&self.columns, &self.rows, self.narrowing, width),
+            None => Layout::whole(&self.columns, &self.rows),
+        };
+        let lines = self.rows.iter().flat_map(|row| layout.format_row(row)).enumerate();
+        let lines =
+            lines.map(
+                |(number, line)| {
+                    if self.is_bold && number == 0 { format!("\x1b[1m{line}\x1b[0m") } else { line }
+                },
+            );
+        self.heading.iter().cloned().chain(lines).map(|line| line + "\n").collect()
     }
 }
 
 impl Printable for RenderedTable {
     fn escaped(&self) -> String {
-        self.0.clone()
+        self.to_text(terminal_width())
     }
 }
 
@@ -33,8 +67,8 @@ pub(super) enum Align {
     Right,
 }
 
-/// Renders a table that is as wide as its content, with bold titles if `is_bold`. The cells are escaped, since users
-/// choose the names of their programs.
+/// Renders a table, with bold titles if `is_bold`. The cells are escaped, since users choose the names of their
+/// programs.
 pub(super) fn render(
     columns: &[Column],
     rows: impl IntoIterator<Item = Vec<String>>,
@@ -42,17 +76,7 @@ pub(super) fn render(
 ) -> RenderedTable {
     let mut lines: Vec<Vec<String>> = vec![columns.iter().map(|(title, _)| (*title).to_owned()).collect()];
     lines.extend(rows.into_iter().map(|row| row.iter().map(|cell| escape::line(cell)).collect()));
-    let width = |index: usize| lines.iter().map(|line| line[index].chars().count()).max().unwrap_or(0);
-    let widths: Vec<usize> = (0..columns.len()).map(width).collect();
-    let format_line = |(number, cells): (usize, &Vec<String>)| {
-        let padded = columns.iter().zip(cells).zip(&widths).map(|(((_, align), cell), &width)| match align {
-            Align::Left => format!("{cell:<width$}"),
-            Align::Right => format!("{cell:>width$}"),
-        });
-        let line = padded.collect::<Vec<_>>().join("  ").trim_end().to_owned();
-        if is_bold && number == 0 { format!("\x1b[1m{line}\x1b[0m\n") } else { line + "\n" }
-    };
-    RenderedTable(lines.iter().enumerate().map(format_line).collect())
+    RenderedTable { heading: None, columns: columns.to_vec(), rows: lines, narrowing: &[], is_bold }
 }
 
 /// Formats an optional value as a table cell, which is `-` for `None`.
@@ -90,7 +114,7 @@ pub(super) fn format_count(number: impl Into<u64>, noun: &str, plural_suffix: &s
     format!("{number} {noun}{}", if number == 1 { "" } else { plural_suffix })
 }
 
-/// Formats a duration, such as `12 ms`, `1.9 s`, `2 m 03 s` or `1 h 05 m`.
+/// Formats a duration, such as `12 ms`, `1.9 s`, `2 m 03 s`, `1 h 05 m` or `3 d 04 h`.
 pub(super) fn format_duration(time: Duration) -> String {
     let seconds = time.as_secs();
     match seconds {
@@ -98,7 +122,8 @@ pub(super) fn format_duration(time: Duration) -> String {
         0 => format!("{} ms", time.as_millis()),
         1..=59 => format!("{:.1} s", time.as_secs_f64()),
         60..=3599 => format!("{} m {:02} s", seconds / 60, seconds % 60),
-        _ => format!("{} h {:02} m", seconds / 3600, seconds % 3600 / 60),
+        3600..=172_799 => format!("{} h {:02} m", seconds / 3600, seconds % 3600 / 60),
+        _ => format!("{} d {:02} h", seconds / 86_400, seconds % 86_400 / 3600),
     }
 }
 
@@ -110,8 +135,20 @@ mod tests {
     fn columns_are_as_wide_as_their_content() {
         let columns = [("PID", Align::Right), ("COMMAND", Align::Left)];
         let rows = [vec!["7".into(), "ls".into()], vec!["12345".into(), "evil\x1b[2J".into()]];
-        assert_eq!(render(&columns, rows.clone(), false).0, "  PID  COMMAND\n    7  ls\n12345  evil?[2J\n");
-        assert!(render(&columns, rows, true).0.starts_with("\x1b[1m  PID"));
+        assert_eq!(
+            render(&columns, rows.clone(), false).to_text(None),
+            "  PID  COMMAND\n    7  ls\n12345  evil?[2J\n"
+        );
+        assert!(render(&columns, rows, true).to_text(None).starts_with("\x1b[1m  PID"));
+    }
+
+    #[test]
+    fn only_a_terminal_shortens_cells() {
+        let columns = [("COMMAND", Align::Left), ("PID", Align::Right)];
+        let rows = [vec!["./日本語 -x".into(), "7".into()]];
+        let table = render(&columns, rows, false).with_narrowing(&[Narrowing::Shorten("COMMAND", 1)]);
+        assert_eq!(table.to_text(None), "COMMAND      PID\n./日本語 -x    7\n");
+        assert_eq!(table.to_text(Some(13)), "COMMAND   PID\n./日本…     7\n");
     }
 
     #[test]
@@ -126,5 +163,6 @@ mod tests {
         {
             assert_eq!(format_duration(Duration::from_millis(millis)), text);
         }
+        assert_eq!(format_duration(Duration::from_secs(3650 * 86_400 - 1)), "3649 d 23 h");
     }
 }

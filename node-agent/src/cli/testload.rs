@@ -15,7 +15,7 @@ use rustix::thread::set_name;
 
 use super::args::TestloadArgs;
 use super::table::{format_bytes, format_duration};
-use super::{OrFail, print};
+use super::{OrFail, print_report};
 use crate::agent::TESTLOAD_COMM;
 
 pub(super) fn run_testload(args: &TestloadArgs) -> Result<(), Failure> {
@@ -57,7 +57,16 @@ pub(super) fn run_testload(args: &TestloadArgs) -> Result<(), Failure> {
         memory.check_next_pages()?;
     }
     (0..memory.page_count()).try_for_each(|page| memory.check_page(page))?;
-    print(&format!(
+    let report = serde_json::json!({
+        "v": 1,
+        "work_s": computed.as_secs_f64(),
+        "elapsed_s": started.elapsed().as_secs_f64(),
+        "changed_bytes": changed,
+        "read_bytes": read,
+        "written_bytes": written,
+        "verified_bytes": args.mem,
+    });
+    let text = format!(
         "work of {} in {}; changed {} of memory, read {}, wrote {}; all {} of memory verified\n",
         format_duration(computed),
         format_duration(started.elapsed()),
@@ -65,7 +74,8 @@ pub(super) fn run_testload(args: &TestloadArgs) -> Result<(), Failure> {
         format_bytes(read),
         format_bytes(written),
         format_bytes(args.mem),
-    ))
+    );
+    print_report(args.json, &report, text)
 }
 
 /// Test memory in which every word encodes its page number and how often that page was changed.

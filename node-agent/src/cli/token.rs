@@ -1,12 +1,13 @@
 //! Reads a join token. A file or standard input is safer than an argument, which every user of the machine can see.
 
 use std::fs::File;
-use std::io::{BufRead, BufReader, IsTerminal, Read, Write};
+use std::io::{BufRead, BufReader, Cursor, IsTerminal, Read, Write};
 use std::path::Path;
 
 use machine::exit::{ExitCode, Failure};
 
 use super::cluster::TOKEN_HINT;
+use super::text_file::{self, TextError};
 
 /// Returns the token from the argument, from a file or from standard input.
 pub(super) fn read_join_token(
@@ -16,6 +17,13 @@ pub(super) fn read_join_token(
 ) -> Result<String, Failure> {
     let (from, source): (&str, Box<dyn Read>) = match (given, file) {
         (Some(token), _) if token != "-" => return Ok(token),
+        // A pipe or a terminal is not read to its end, because its writer may keep it open.
+        (_, Some(path)) if path.is_file() => {
+            let text = text_file::parse_file(path, TOKEN_FILE_BYTES_MAX, |text| {
+                Ok::<_, TextError>(text.as_bytes().trim_ascii_start().to_vec())
+            })?;
+            ("the file", Box::new(Cursor::new(text)))
+        }
         (_, Some(path)) => {
             let file = File::open(path).map_err(|error| {
                 Failure::new(ExitCode::Failed, what, format!("cannot read {}: {error}", path.display()))
@@ -42,3 +50,5 @@ pub(super) fn read_join_token(
 
 /// Maximum length of the line from which a join token is read. Any printed `homing join` command is shorter.
 const TOKEN_LINE_BYTES_MAX: u64 = 4096;
+
+const TOKEN_FILE_BYTES_MAX: u64 = 1 << 20;

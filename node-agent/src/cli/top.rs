@@ -7,7 +7,6 @@ use std::time::Duration;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::client::unexpected_reply;
 use protocol::api::{MoveRequest, Request, Response, Target};
-use protocol::view::ProcessRef;
 use rustix::process::{Pid, Signal, kill_process};
 use time::UtcOffset;
 use tokio::signal::unix::{SignalKind, signal};
@@ -18,8 +17,9 @@ use tui::{App, Event, Request as DashboardCommand, RequestOutcome, Theme};
 use super::args::{Color, CommonArgs};
 use super::flows::FlowMeter;
 use super::movement::format_why_report;
-use super::show::request_view;
-use super::{OrFail, block_on, connect, fetch_view, request_agent};
+use super::process_name::ProcessName;
+use super::remote::{request_detailed_view, request_home, signal_remote_process};
+use super::{OrFail, block_on, connect, fetch_view};
 
 pub(super) fn run_top(common: &CommonArgs) -> Result<(), Failure> {
     // The local UTC offset can be read only while the process is single-threaded.
@@ -92,7 +92,7 @@ fn feed_views(common: &CommonArgs, stop: impl Future<Output = ()>, events: &mpsc
                     Some(connected) => connected,
                     None => connect(common).await?,
                 };
-                request_view(client.insert(connected), false).await
+                request_detailed_view(client.insert(connected), false).await
             });
             let event = match fetched.await {
                 Ok(Ok(view)) => Event::View(view),
@@ -128,28 +128,24 @@ async fn feed_conversations(common: &CommonArgs, events: &mpsc::Sender<Event>) {
 
 /// Executes a command that the user has given in the dashboard on `node`. Returns the text to show as its result.
 fn execute_command(common: &CommonArgs, node: &str, command: &DashboardCommand) -> Result<String, Failure> {
-    let what = format!("cannot execute the command: {command}");
-    let local_pid = |process: &ProcessRef| {
-        if process.home == node {
-            return Ok(process.pid);
-        }
-        let why = format!("its home is {}, but this node is {node}", process.home);
-        Err(Failure::new(ExitCode::NotFound, &what, why)
-            .with_advice(format!("run `homing top` at {}", process.home)))
-    };
-    let request = match command {
+    let (process, request) = match command {
         DashboardCommand::Move { process, node } => {
-            move_request(local_pid(process)?, Target::Node(node.clone()))
+            (process, move_request(process.pid, Target::Node(node.clone())))
         }
-        DashboardCommand::Home { process } => move_request(local_pid(process)?, Target::Home),
-        DashboardCommand::Why { process } => Request::Why { pid: local_pid(process)?, node: None },
+        DashboardCommand::Home { process } => (process, move_request(process.pid, Target::Home)),
+        DashboardCommand::Why { process } => (process, Request::Why { pid: process.pid, node: None }),
         DashboardCommand::Signal { process, signal } => {
-            return send_signal(local_pid(process)?, signal.number(), &what)
-                .map(|()| format!("done: {command}"));
+            let process = ProcessName::seen_from(node, process);
+            if process.home.is_some() {
+                block_on(signal_remote_process(common, &process, signal.number()))??;
+            } else {
+                send_signal(process.pid, signal.number(), &format!("cannot execute the command: {command}"))?;
+            }
+            return Ok(format!("done: {command}"));
         }
         DashboardCommand::Quit => return Ok(String::new()),
     };
-    match block_on(request_agent(common, &request))?? {
+    match block_on(request_home(common, &ProcessName::seen_from(node, process), &request))?? {
         Response::Moved { from, report } => {
             Ok(format!("moved {from} -> {}, epoch {}", report.at, report.epoch))
         }

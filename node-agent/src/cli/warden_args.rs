@@ -1,10 +1,11 @@
 //! Arguments of the hidden verb `warden`, with which an agent starts its wardens.
 
+use std::ffi::OsString;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::{Args, Command, FromArgMatches, Subcommand};
 use machine::config::{self, UdpPortRange};
 use transport::NodeId;
 use wardens::{WardenKind, WardenSettings};
@@ -12,7 +13,8 @@ use wardens::{WardenKind, WardenSettings};
 /// Subcommands of `homing warden`: whether to run the home warden or the guest warden of a family.
 #[derive(Clone, Debug, Subcommand)]
 pub enum WardenSubcommand {
-    /// Run a home warden, which traces the deputies and grants epochs
+    /// Run a home warden, which traces the deputies and grants epochs. It writes a newline to standard output once it
+    /// listens on its control socket
     Home {
         /// PID of the family's first process
         #[arg(long)]
@@ -60,6 +62,15 @@ pub struct CommonWardenArgs {
 }
 
 impl WardenSubcommand {
+    /// Parses a valid command line of `homing warden`, and returns `None` for any other. Building the parser for all
+    /// verbs would delay each of a migration's two wardens by more than a millisecond.
+    pub(super) fn parse_alone(args: &[OsString]) -> Option<WardenSubcommand> {
+        let args = args.get(1..).filter(|args| args.first().is_some_and(|verb| verb == "warden"))?;
+        let matches =
+            WardenSubcommand::augment_subcommands(Command::new("warden")).try_get_matches_from(args).ok()?;
+        WardenSubcommand::from_arg_matches(&matches).ok()
+    }
+
     /// Converts the command line of `homing warden` to the warden's role (home or guest) and its settings.
     pub(super) fn into_settings(self) -> (WardenKind, WardenSettings) {
         let (side, common) = match self {
@@ -99,5 +110,23 @@ mod tests {
         };
         assert_eq!(common.node_id.0, [0xab; 32]);
         assert!(!common.allow_root);
+    }
+
+    #[test]
+    fn only_valid_warden_arguments_bypass_the_full_parser() {
+        let parse = |line: &str| {
+            let args: Vec<OsString> = line.split_whitespace().map(OsString::from).collect();
+            WardenSubcommand::parse_alone(&args)
+        };
+        let options =
+            format!("--control /r/7.sock --ip 10.0.0.1 --node-name a --node-id {}", "ab".repeat(32));
+        let guest = parse(&format!("homing warden guest {options}"));
+        assert!(
+            matches!(guest, Some(WardenSubcommand::Guest { common }) if common.lease == config::DEFAULT_LEASE_S)
+        );
+        assert!(parse(&format!("homing run guest {options}")).is_none());
+        for line in ["", "homing", "homing warden", "homing warden guest", "homing warden --help"] {
+            assert!(parse(line).is_none(), "{line}");
+        }
     }
 }

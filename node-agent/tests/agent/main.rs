@@ -3,6 +3,7 @@
 
 mod cluster;
 mod consensus;
+mod format;
 mod membership;
 mod support;
 mod users;

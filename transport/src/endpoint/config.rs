@@ -77,7 +77,7 @@ impl Default for Liveness {
 /// this side use.
 #[derive(Clone, Copy)]
 pub(super) struct FlowControlLimits {
-    /// Maximum number of concurrent streams.
+    /// Maximum number of concurrent streams on a new connection.
     streams_max: u32,
     /// Maximum unread bytes per stream.
     stream_bytes: u32,
@@ -86,10 +86,13 @@ pub(super) struct FlowControlLimits {
 }
 
 impl FlowControlLimits {
-    /// Flow-control limits between wardens: a stream for each of a family's 4,096 threads, one for page fetches, and a
-    /// margin because QUIC returns the credit of closed streams in batches. 8 MiB are enough for 1 GiB/s at 8 ms.
-    pub(super) const WARDEN: FlowControlLimits =
-        FlowControlLimits { streams_max: 5_120, stream_bytes: 8 * MIB, connection_bytes: 16 * MIB };
+    /// Flow-control limits between wardens. 8 MiB are enough for 1 GiB/s at 8 ms. QUIC allocates state for every stream
+    /// that the peer may open, so the limit rises to [`WARDEN_STREAMS_MAX`] only for a peer that opens many.
+    pub(super) const WARDEN: FlowControlLimits = FlowControlLimits {
+        streams_max: WARDEN_STREAMS_INITIAL,
+        stream_bytes: 8 * MIB,
+        connection_bytes: 16 * MIB,
+    };
 
     /// Limits between relays. The connection window covers full stream windows in both directions, so unread streams
     /// cannot block others.
@@ -159,6 +162,13 @@ fn transport_config(options: &Options, limits: FlowControlLimits) -> Arc<Transpo
 }
 
 const MIB: u32 = 1024 * 1024;
+
+/// Maximum number of concurrent streams on a new connection between wardens.
+pub(super) const WARDEN_STREAMS_INITIAL: u32 = 64;
+
+/// Maximum number of concurrent streams between wardens: one for each of a family's 4,096 threads, one for page fetches,
+/// and a margin because QUIC returns the credit of closed streams in batches.
+pub(super) const WARDEN_STREAMS_MAX: u32 = 5_120;
 
 /// Largest UDP payload that path MTU discovery tries. The kernel takes at most 65,507 bytes in one segmented (GSO)
 /// send, and quinn passes ten packets at a time, so batches of larger packets would be silently dropped.

@@ -12,6 +12,7 @@ use quinn::{ConnectionError, RecvStream, SendStream};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
+use super::config::{WARDEN_STREAMS_INITIAL, WARDEN_STREAMS_MAX};
 use super::low_delay::LowDelayController;
 use super::roaming::canonical_addr;
 use super::{RESET_UNKNOWN_CHANNEL, tls};
@@ -26,6 +27,8 @@ use crate::identity::NodeCertificate;
 pub struct Connection {
     quic: quinn::Connection,
     state: Arc<ConnectionState>,
+    /// Whether the peer's stream limit rises once it has opened half of [`WARDEN_STREAMS_INITIAL`].
+    raises_stream_limit: bool,
 }
 
 #[derive(Debug)]
@@ -88,7 +91,12 @@ pub enum Closed {
 impl Connection {
     pub(super) fn new(quic: quinn::Connection, peer: Peer, version: u16) -> Connection {
         let shared = Arc::new(ConnectionState { peer, version, unidentified_streams: Mutex::default() });
-        Connection { quic, state: shared }
+        Connection { quic, state: shared, raises_stream_limit: false }
+    }
+
+    /// Lets a warden that opens many streams have up to [`WARDEN_STREAMS_MAX`] of them.
+    pub(super) fn with_rising_stream_limit(self) -> Connection {
+        Connection { raises_stream_limit: true, ..self }
     }
 
     /// Opens a stream for `channel`, waiting while the peer's stream limit is reached. If a frame is sent immediately,
@@ -113,6 +121,10 @@ impl Connection {
                 ready = next_stream_type_byte(&mut pending_streams) => ready,
                 opened = self.quic.accept_bi() => {
                     let ((sender, receiver), deadline) = (opened.ok()?, Instant::now() + STREAM_TYPE_TIMEOUT);
+                    // QUIC hands out every stream in order, so each index occurs exactly once.
+                    if self.raises_stream_limit && sender.id().index() == u64::from(WARDEN_STREAMS_INITIAL / 2) {
+                        self.quic.set_max_concurrent_bi_streams(WARDEN_STREAMS_MAX.into());
+                    }
                     pending_streams.push_back(UnidentifiedStream { sender, receiver, deadline });
                     continue;
                 }

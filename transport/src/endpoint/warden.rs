@@ -9,7 +9,7 @@ use quinn::Endpoint;
 use tokio::sync::{Mutex, mpsc};
 use tokio::task::JoinSet;
 
-use super::config::{Options, endpoint_config, warden_transport};
+use super::config::{Options, TrafficProfile, endpoint_config, warden_transport};
 use super::connection::{Connection, Peer};
 use super::dial::{dial, negotiated_protocol};
 use super::listener::{ACCEPT_BACKLOG, IdentifiedPeer, IdentifyPeer, Rejection, spawn_listener};
@@ -40,7 +40,7 @@ impl WardenEndpoint {
     /// Binds to a free UDP port in the range. Must be called within a tokio runtime, which may be single-threaded.
     ///
     /// The sender of memory pages connects from a second endpoint with
-    /// [`TrafficProfile::Bulk`](super::TrafficProfile::Bulk), because only a separate connection keeps pages from
+    /// [`TrafficProfile::Bulk`], because only a separate connection keeps pages from
     /// delaying system calls.
     ///
     /// # Errors
@@ -177,12 +177,20 @@ impl WardenEndpoint {
         let alpn_ids = self.options.versions.alpn_ids(&[Protocol::Warden]);
         let client = tls::client_config(credentials, verifier, alpn_ids, warden_transport(&self.options))?;
         let (connection, version) = dial(&self.endpoint, client, addr, &self.options.versions).await?;
-        Ok(Connection::new(connection, Peer::Warden(key), version))
+        Ok(self.apply_stream_policy(Connection::new(connection, Peer::Warden(key), version)))
     }
 
     /// Returns the next incoming connection from an allowed warden, or `None` once the endpoint is closed. Cancel-safe.
     pub async fn accept(&self) -> Option<Connection> {
-        self.accept_queue.lock().await.recv().await
+        let connection = self.accept_queue.lock().await.recv().await?;
+        Some(self.apply_stream_policy(connection))
+    }
+
+    fn apply_stream_policy(&self, connection: Connection) -> Connection {
+        match self.options.profile {
+            TrafficProfile::LowLatency | TrafficProfile::Bulk => connection.with_rising_stream_limit(),
+            TrafficProfile::Relay => connection,
+        }
     }
 
     /// Closes all connections and waits up to a second for the peers to be notified.

@@ -125,7 +125,11 @@ fn the_join_message_encoding_is_stable() {
     let token: JoinToken =
         format!("HM1-{}-{}-{}", "01".repeat(4), "02".repeat(16), "03".repeat(16)).parse().unwrap();
     let mut request = Vec::new();
-    wire::encode(&JoinRequest { token, name: "n".into(), request_der: vec![9] }, &mut request).unwrap();
+    wire::encode(
+        &JoinRequest { token, name: "n".into(), request_der: vec![9], format: StorageFormat::NEWEST },
+        &mut request,
+    )
+    .unwrap();
     assert_eq!(request, [&[1; 4][..], &[2; 16], &[3; 16], &[1, b'n'], &[1, 9]].concat());
 }
 

@@ -20,7 +20,7 @@ use super::{DECODED_INT_BYTES_MAX, MESSAGE_BYTES_MAX, NESTING_MAX, WireError, bo
 pub fn encode<T: Serialize + ?Sized>(message: &T) -> Result<Vec<u8>, WireError> {
     let bytes = with_msgpack_flag(|| rmp_serde::to_vec(message)).map_err(WireError::EncodeExtensible)?;
     if bytes.len() * (DECODED_INT_BYTES_MAX + 1) > MESSAGE_BYTES_MAX {
-        check_size_and_depth(&bytes)?;
+        check_size_and_depth(&bytes, MESSAGE_BYTES_MAX)?;
     }
     Ok(bytes)
 }
@@ -30,10 +30,40 @@ pub fn encode<T: Serialize + ?Sized>(message: &T) -> Result<Vec<u8>, WireError> 
 /// # Errors
 /// [`WireError::TooLong`], [`WireError::DecodeExtensible`] and [`WireError::TrailingBytes`].
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
-    check_size_and_depth(bytes)?;
+    check_size_and_depth(bytes, MESSAGE_BYTES_MAX)?;
     let mut decoder = rmp_serde::Deserializer::from_read_ref(bytes);
     with_msgpack_flag(|| bounds::limited_seed::<T>().deserialize(&mut decoder))
         .map_err(WireError::DecodeExtensible)
+}
+
+/// Appends a large value that takes at most `bytes_max` bytes. It fails unless [`decode_large`] accepts the result.
+pub(super) fn encode_large<T: Serialize + ?Sized>(
+    value: &T,
+    bytes: &mut Vec<u8>,
+    bytes_max: usize,
+) -> Result<(), WireError> {
+    let start = bytes.len();
+    with_msgpack_flag(|| rmp_serde::encode::write(&mut *bytes, value))
+        .map_err(WireError::EncodeExtensible)?;
+    if (bytes.len() - start) * (DECODED_INT_BYTES_MAX + 1) > bytes_max {
+        check_large(&bytes[start..], bytes_max)?;
+    }
+    Ok(())
+}
+
+/// Decodes a value written by [`encode_large`]. Its strings and lists are limited only by its total size, and a field
+/// that the reader does not know is an error.
+pub(super) fn decode_large<T: DeserializeOwned>(bytes: &[u8], bytes_max: usize) -> Result<T, WireError> {
+    check_large(bytes, bytes_max)?;
+    with_msgpack_flag(|| rmp_serde::from_slice(bytes)).map_err(WireError::DecodeExtensible)
+}
+
+fn check_large(bytes: &[u8], bytes_max: usize) -> Result<(), WireError> {
+    if bytes.len() > bytes_max {
+        return Err(WireError::TooLong);
+    }
+    // As with bincode, leave room for the eight bytes that each string and list counts.
+    check_size_and_depth(bytes, 2 * bytes_max)
 }
 
 thread_local! {
@@ -64,15 +94,15 @@ fn with_msgpack_flag<T>(run: impl FnOnce() -> T) -> T {
 
 /// Checks that `bytes` hold exactly one value within the limits on size and depth, including the fields that the reader
 /// will skip. As with bincode, each string and list counts eight bytes more, which bounds the decoded size in memory.
-fn check_size_and_depth(bytes: &[u8]) -> Result<(), WireError> {
-    if bytes.len() > MESSAGE_BYTES_MAX {
+fn check_size_and_depth(bytes: &[u8], size_max: usize) -> Result<(), WireError> {
+    if bytes.len() > size_max {
         return Err(WireError::TooLong);
     }
     let mut decoder = rmp_serde::Deserializer::new(Cursor::new(bytes));
     decoder.set_max_depth(MSGPACK_DEPTH_MAX);
     let size = DecodedSizeVisitor.deserialize(&mut decoder).map_err(WireError::DecodeExtensible)?;
     match bytes.len() - usize::try_from(decoder.position()).unwrap_or(bytes.len()) {
-        0 if size > MESSAGE_BYTES_MAX => Err(WireError::TooLong),
+        0 if size > size_max => Err(WireError::TooLong),
         0 => Ok(()),
         trailing => Err(WireError::TrailingBytes(trailing)),
     }

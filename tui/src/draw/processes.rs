@@ -11,12 +11,11 @@ use crate::draw::{PaneFrame, draw_placeholder};
 use crate::theme::PLAIN;
 
 const COLUMNS: &[Column] = &[
-    Column::fit_up_to("PID", 7, 0).align_right(),
+    Column::fit_up_to("PROCESS", 32, 0),
     Column::flexible("COMMAND", 12, 24),
     Column::fit_up_to("USER", 8, 6),
-    Column::fit_up_to("HOME", 10, 5),
     Column::fit_up_to("AT", 11, 0),
-    Column::fixed("STATE", 10, 0),
+    Column::fixed("STATE", 10, 1),
     Column::fixed("CPU%", 4, 1).align_right(),
     Column::fixed("RSS", 4, 3).align_right(),
     Column::fixed("CALLS/s", 7, 2).align_right(),
@@ -78,10 +77,9 @@ fn process_row(process: &Process, view: &View, app: &App) -> Vec<Cell> {
     // A process at home forwards no calls, so show a dash rather than a zero.
     let forwards = process.state != ProcessState::Home;
     vec![
-        (process.pid.to_string(), PLAIN),
+        (format!("{}/{}", process.home, process.pid), PLAIN),
         (process.command.clone(), PLAIN),
         (process.user.clone(), PLAIN),
-        (process.home.clone(), PLAIN),
         (location_text(process, view), state_style),
         (state_text(process, view), state_style),
         optional_cell(process.cpu_percent.map(|percent| format!("{percent:.0}"))),

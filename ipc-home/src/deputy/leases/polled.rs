@@ -23,7 +23,12 @@ const FILE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The mapped files that cannot be leased, and that a thread therefore polls for changes. The thread starts with the
 /// first file, and ends when this is dropped.
 #[derive(Debug, Default)]
-pub(super) struct PolledFiles(Option<Arc<PollTable>>);
+pub(super) struct PolledFiles {
+    table: Option<Arc<PollTable>>,
+    /// The files that need no polling, because they are [never written](is_never_written). They stay open so that their
+    /// inode numbers are not reused.
+    constant: HashMap<FileId, PinnedFile>,
+}
 
 type PollTable = Mutex<HashMap<FileId, Arc<PolledFile>>>;
 
@@ -44,24 +49,30 @@ impl PolledFiles {
     /// # Errors
     /// EAGAIN if the thread cannot be started.
     pub(super) fn add(&mut self, inode: PinnedFile, metadata: &Metadata) -> io::Result<()> {
-        let table = self.0.take().map_or_else(start_polling_thread, Ok)?;
+        if inode.name().is_ok_and(|name| is_never_written(&name, metadata.uid(), metadata.mode())) {
+            self.constant.insert(file_id(metadata), inode);
+            return Ok(());
+        }
+        let table = self.table.take().map_or_else(start_polling_thread, Ok)?;
         let entry =
             PolledFile { inode, version: content_version(metadata), has_changed: AtomicBool::new(false) };
-        lock(self.0.insert(table).as_ref()).insert(file_id(metadata), Arc::new(entry));
+        lock(self.table.insert(table).as_ref()).insert(file_id(metadata), Arc::new(entry));
         Ok(())
     }
 
     pub(super) fn contains(&self, id: FileId) -> bool {
-        self.0.as_ref().is_some_and(|table| lock(table).contains_key(&id))
+        self.constant.contains_key(&id)
+            || self.table.as_ref().is_some_and(|table| lock(table).contains_key(&id))
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.0.as_ref().is_none_or(|table| lock(table).is_empty())
+        self.constant.is_empty() && self.table.as_ref().is_none_or(|table| lock(table).is_empty())
     }
 
     /// Stops polling the files for which `keeps` returns false.
     pub(super) fn retain(&mut self, keeps: impl Fn(FileId) -> bool) {
-        if let Some(table) = &self.0 {
+        self.constant.retain(|id, _| keeps(*id));
+        if let Some(table) = &self.table {
             lock(table).retain(|id, _| keeps(*id));
         }
     }
@@ -69,8 +80,14 @@ impl PolledFiles {
     /// Returns whether the polling thread has detected a change in any file.
     pub(super) fn has_changed(&self) -> bool {
         let has_changed = |entry: &Arc<PolledFile>| entry.has_changed.load(Ordering::Acquire);
-        self.0.as_ref().is_some_and(|table| lock(table).values().any(has_changed))
+        self.table.as_ref().is_some_and(|table| lock(table).values().any(has_changed))
     }
+}
+
+/// Returns whether a file is the system's cache of character sets. glibc maps it into nearly every program that sets a
+/// locale, and iconvconfig(8) replaces it by renaming a new file.
+fn is_never_written(name: &str, owner: u32, mode: u32) -> bool {
+    name.ends_with("/gconv/gconv-modules.cache") && owner == 0 && mode & (libc::S_IWGRP | libc::S_IWOTH) == 0
 }
 
 fn start_polling_thread() -> io::Result<Arc<PollTable>> {
@@ -95,4 +112,17 @@ fn poll_until_dropped(table: &Weak<PollTable>) {
 
 fn content_version(file: &Metadata) -> ContentVersion {
     (file.len(), file.mtime(), file.mtime_nsec())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_roots_gconv_cache_is_exempt_from_polling() {
+        let cache = "/usr/lib/x86_64-linux-gnu/gconv/gconv-modules.cache";
+        assert!(is_never_written(cache, 0, 0o644));
+        assert!(!is_never_written(cache, 1000, 0o644) && !is_never_written(cache, 0, 0o664));
+        assert!(!is_never_written("/usr/share/data.cache", 0, 0o644));
+    }
 }

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io;
 
 use machine::pid::LocalPid;
+use machine::procfs::{self, MapLine};
 use migration::travel::image::Layout;
 use migration::travel::layout;
 use migration::travel::pages::{self, PageRun};
@@ -36,6 +37,8 @@ pub(super) struct TrackedProcess {
     memory: File,
     pub(super) tracking: DirtyTracker,
     pub(super) layout: Option<Layout>,
+    /// At home, the last layout that was read, and the process's mappings just before that.
+    last_read: Option<(Vec<MapLine>, Layout)>,
     /// UID that must be allowed to read the process's memory, if it runs at home.
     reader_uid: Option<u32>,
 }
@@ -52,7 +55,14 @@ impl TrackedProcess {
         let pagemap = open("pagemap")?;
         let tracking =
             DirtyTracker::new(pagemap, dirty_criterion, uffd_events, write_history, source.excluded_pages);
-        Ok(TrackedProcess { local_pid: host_pid, memory: open("mem")?, tracking, layout: None, reader_uid })
+        Ok(TrackedProcess {
+            local_pid: host_pid,
+            memory: open("mem")?,
+            tracking,
+            layout: None,
+            last_read: None,
+            reader_uid,
+        })
     }
 
     /// Reads pages whose protection forbids reading, such as `PROT_NONE` pages, on the thread that traces the process.
@@ -63,12 +73,28 @@ impl TrackedProcess {
 
     /// Returns the process's mappings and the pages that changed since the last scan.
     pub(super) fn scan_changes(&mut self, side: &layout::InspectedAt) -> io::Result<(Layout, PageChanges)> {
-        let (layout, _) = layout::read(self.local_pid, side)?;
+        let layout = self.read_running_layout(side)?;
         if !self.is_accessible() {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
         let changes = self.tracking.scan(&layout, ScanPhase::Running)?;
         Ok((layout, changes))
+    }
+
+    /// Returns the layout of the running process. Reading it takes 10 ms per GiB, and what the program writes in that
+    /// time is left for the freeze, so the last one is reused while `/proc/PID/maps` is unchanged. Only its flags can be
+    /// outdated then, and the final layout is always read afresh. At a guest, the flags also identify file mappings.
+    fn read_running_layout(&mut self, side: &layout::InspectedAt) -> io::Result<Layout> {
+        let is_at_guest = matches!(side, layout::InspectedAt::Guest { .. });
+        let maps = if is_at_guest { None } else { procfs::maps(self.local_pid).ok() };
+        if let Some((last_maps, layout)) = &self.last_read
+            && maps.as_ref() == Some(last_maps)
+        {
+            return Ok(layout.clone());
+        }
+        let (layout, _) = layout::read(self.local_pid, side)?;
+        self.last_read = maps.map(|maps| (maps, layout.clone()));
+        Ok(layout)
     }
 }
 

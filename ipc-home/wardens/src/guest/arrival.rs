@@ -3,6 +3,8 @@
 use handoff::StateDigest;
 use ipc_home::store::MappedContent;
 use machine::pid::HomePid;
+use migration::arrive::blank::BlankProcess;
+use migration::arrive::stub::BuildError;
 use migration::travel::digest::Transfer;
 use migration::travel::image::FamilyImage;
 use migration::travel::program::ProgramImage;
@@ -28,12 +30,32 @@ pub(super) struct ArrivingImage {
 pub(super) struct Arrivals {
     /// The programs that wait for the previous body of their process to exit and free its PID, with their IDs.
     programs: Vec<(u64, Box<ProgramImage>, Vec<MappedContent>)>,
+    /// The program that home has announced, until it is built or given up.
+    expected: Option<ExpectedProgram>,
+}
+
+/// A process whose body was killed before its new program arrived.
+struct ExpectedProgram {
+    pid: HomePid,
+    /// The result of starting its next process, once the previous body has exited.
+    blank: Option<Result<BlankProcess, BuildError>>,
 }
 
 impl Arrivals {
     /// Returns whether a process that has called `execve` still waits for its new body.
     pub(super) fn has_waiting_program(&self) -> bool {
-        !self.programs.is_empty()
+        !self.programs.is_empty() || self.expected.is_some()
+    }
+
+    /// Kills the body of a process whose new program home is about to send, unless the family might miss it.
+    pub(super) fn expect_program(&mut self, stage: &mut FamilyStage, pid: HomePid) {
+        if !self.has_waiting_program()
+            && let Some(bodies) = stage.supervisor()
+            && bodies.can_spare_body(pid)
+        {
+            bodies.kill_process(pid);
+            self.expected = Some(ExpectedProgram { pid, blank: None });
+        }
     }
 
     /// Accepts a new program, and kills the body that has executed it.
@@ -60,20 +82,50 @@ impl Arrivals {
     }
 
     /// Starts the programs whose previous body has exited, and reports the results to home.
-    pub(super) fn start_programs(&mut self, stage: &mut FamilyStage, home: &HomeLink) {
+    pub(super) async fn start_programs(&mut self, stage: &mut FamilyStage, home: &HomeLink) {
         let Ok(family) = stage.active_family() else { return };
-        self.programs.retain(|(id, program, contents)| {
-            let must_wait = family.body_supervisor.processes().contains_key(&program.process.pid);
-            if !must_wait {
-                home.send(program_reply(*id, family.start_program(program, contents)));
+        if let Some(ExpectedProgram { pid, blank }) = &mut self.expected
+            && blank.is_none()
+            && !family.body_supervisor.processes().contains_key(&*pid)
+        {
+            *blank = Some(family.spawn_blank(*pid));
+        }
+        let mut built = Vec::new();
+        for (id, program, contents) in std::mem::take(&mut self.programs) {
+            let pid = program.process.pid;
+            if family.body_supervisor.processes().contains_key(&pid) {
+                self.programs.push((id, program, contents));
+                continue;
             }
-            must_wait
-        });
+            let prepared = self.expected.take_if(|expected| expected.pid == pid);
+            let blank =
+                prepared.and_then(|expected| expected.blank).unwrap_or_else(|| family.spawn_blank(pid));
+            let result =
+                blank.map_err(StepError::Build).and_then(|blank| family.build_program(blank, &program));
+            if result.is_ok() {
+                built.push((pid, contents));
+            }
+            home.send(program_reply(id, result));
+        }
+        if built.is_empty() {
+            return;
+        }
+        // The rest cannot fail. Let the connection send the replies first, so that home makes the deputies meanwhile.
+        tokio::task::yield_now().await;
+        let bodies = &mut family.body_supervisor;
+        for (pid, contents) in built {
+            bodies.describe_new_program(pid, &contents);
+        }
+        // A frozen family is resumed as a whole later.
+        if !bodies.is_freezing() {
+            bodies.resume_all();
+        }
     }
 
     /// Kills a body, and drops the new program of its process if one is waiting.
     pub(super) fn kill_body(&mut self, stage: &mut FamilyStage, pid: HomePid) {
         self.programs.retain(|(_, program, _)| program.process.pid != pid);
+        self.expected.take_if(|expected| expected.pid == pid);
         if let Some(bodies) = stage.supervisor() {
             bodies.kill_process(pid);
         }

@@ -56,8 +56,11 @@ impl OffsetEstimate {
             self.fastest_sample = Some(ClockSample { round_trip_ns, home_ahead_by: home_lead });
         }
         self.total_round_trip_ns += round_trip_ns;
-        self.query_count < CLOCK_QUERIES_MIN
-            || self.query_count < CLOCK_QUERIES_MAX && self.total_round_trip_ns < CLOCK_QUERY_BUDGET_NS
+        let is_precise =
+            self.fastest_sample.is_some_and(|fastest| fastest.round_trip_ns < PRECISE_ROUND_TRIP_NS);
+        let has_budget =
+            self.query_count < CLOCK_QUERIES_MAX && self.total_round_trip_ns < CLOCK_QUERY_BUDGET_NS;
+        self.query_count < CLOCK_QUERIES_MIN || !is_precise && has_budget
     }
 
     /// Converts a reading of this node's clocks into the family's clocks.
@@ -104,6 +107,9 @@ const CLOCK_QUERIES_MIN: u64 = 4;
 
 const CLOCK_QUERIES_MAX: u64 = 16;
 
+/// Round trip below which further queries are pointless. The error is then under 0.1 ms, far less than any pause.
+const PRECISE_ROUND_TRIP_NS: i64 = 200_000;
+
 /// Time budget for the clock queries, so that they do not dominate a migration over a high-latency link.
 const CLOCK_QUERY_BUDGET_NS: i64 = 20_000_000;
 
@@ -149,12 +155,13 @@ mod tests {
     }
 
     #[test]
-    fn fewer_exchanges_are_made_on_a_slow_link() {
+    fn fewer_exchanges_are_made_on_a_slow_or_very_fast_link() {
         let exchanges = |one_way_ns| {
             let (mut estimate, mut now_ns) = (OffsetEstimate::default(), 0);
             while exchange(&mut estimate, &mut now_ns, one_way_ns, one_way_ns) {}
             estimate.query_count
         };
+        assert_eq!(exchanges(60_000), CLOCK_QUERIES_MIN);
         assert_eq!(exchanges(100_000), CLOCK_QUERIES_MAX);
         assert_eq!(exchanges(50_000_000), CLOCK_QUERIES_MIN);
     }

@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ipc_home::guest::{Guest, ReadOnlyMappings};
-use ipc_home::store::MappedContent;
 use machine::pid::HomePid;
+use migration::arrive::blank::BlankProcess;
 use migration::arrive::body::Body;
 use migration::arrive::filler::MemoryFiller;
 use migration::arrive::init::FamilyInitProcess;
@@ -122,27 +122,26 @@ impl Family {
         })
     }
 
-    /// Builds and starts the body of a process that has called `execve`. Its previous body must have exited.
-    pub(super) fn start_program(
+    /// Starts the process for the next body of `pid`. Its previous body must have exited.
+    pub(super) fn spawn_blank(&self, pid: HomePid) -> Result<BlankProcess, BuildError> {
+        BlankProcess::spawn(&self.init, &self.waiter, pid, self.reserved_region)
+    }
+
+    /// Builds the frozen body of a process that has called `execve`, in `blank`, which has its PID.
+    pub(super) fn build_program(
         &mut self,
+        blank: BlankProcess,
         program: &ProgramImage,
-        contents: &[MappedContent],
     ) -> Result<(), StepError> {
         let (image, vdso) = (&program.process, self.home_vdso.as_ref());
         if program.written_pages.iter().any(|run| self.reserved_region.overlaps(run.start..run.end())) {
             return Err(BuildError::InReservedRegion.into());
         }
         let layout = image.layout.clone();
-        let stub = Stub::build(&self.init, &self.waiter, image.pid, layout, self.reserved_region, vdso)?;
+        let stub = Stub::from_blank(blank, &self.init, &self.waiter, layout, vdso)?;
         pages::write(&stub.memory, Some(&stub.uffd), &program.written_pages, &program.content)
             .map_err(StepError::Io)?;
-        self.complete_body(stub, image)?;
-        self.body_supervisor.describe_new_program(image.pid, contents);
-        // A frozen family is resumed as a whole later.
-        if !self.body_supervisor.is_freezing() {
-            self.body_supervisor.resume_all();
-        }
-        Ok(())
+        self.complete_body(stub, image)
     }
 
     /// Turns a stub process whose memory is complete into a body.

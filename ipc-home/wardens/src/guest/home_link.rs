@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use handoff::heartbeat::Side;
 use transport::KeyHash;
 use transport::channel::StreamKind;
 use transport::endpoint::{Connection, WardenEndpoint};
@@ -79,8 +80,13 @@ impl HomeLink {
     /// responds again.
     pub(super) fn start_monitor(&mut self, lease: Duration, events: EventSender) {
         let report = move |_| drop(events.send(Event::LinkHealthChanged));
-        self.monitor =
-            Some(LinkMonitor::watch(Rc::clone(&self.endpoint), self.connection.clone(), lease, report));
+        self.monitor = Some(LinkMonitor::watch(
+            Side::Guest,
+            Rc::clone(&self.endpoint),
+            self.connection.clone(),
+            lease,
+            report,
+        ));
     }
 
     /// Pings home. If this node's address has changed, first rebinds this socket and that of the memory transfer

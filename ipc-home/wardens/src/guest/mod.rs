@@ -62,7 +62,7 @@ use self::reports::CountsSentHome;
 use crate::backlog::BacklogReservation;
 use crate::bulk::{FinalRoundSummary, MappingSetupRequest, ProgressSnapshot, TransferError, TransferStats};
 use crate::control::{FromWarden, ToWarden};
-use crate::control_socket::AgentRequest;
+use crate::control_socket::{ActivityWatcher, AgentRequest};
 use crate::describe;
 use crate::memory::PageFetchReply;
 use crate::messages::{ToGuest, ToHome};
@@ -97,6 +97,17 @@ enum Event {
     DirectChannel(ChannelEvent),
 }
 
+impl Event {
+    /// Returns whether the event also occurs while the family is idle.
+    fn is_routine(&self) -> bool {
+        match self {
+            Event::LinkHealthChanged | Event::FromHome(Some((ToGuest::Pong, _))) => true,
+            Event::AgentRequest(request) => request.is_query(),
+            _ => false,
+        }
+    }
+}
+
 type EventSender = mpsc::UnboundedSender<Event>;
 
 /// Supervises the bodies of one family on this node. The fields are dropped in this order: the family must be
@@ -112,6 +123,7 @@ struct GuestWarden {
     departure: Departure,
     arrivals: Arrivals,
     reported_counts: CountsSentHome,
+    activity_watcher: ActivityWatcher,
     /// The handoff state machine, which decides when the family starts, pauses, resumes or is discarded on this guest.
     state_machine: decide::GuestMachine,
     /// The error of the migration step that has just failed, kept for the `Failed` reply to home.
@@ -150,7 +162,12 @@ impl GuestWarden {
                 Some(limit) => timeout(limit, inbox.recv()).await.unwrap_or(Some(Event::Sigchld)),
             };
             let Some(event) = event else { return Ok(()) };
+            let is_routine = event.is_routine();
             self.handle_event(event).await?;
+            if !is_routine || self.state_machine.is_migrating() {
+                self.activity_watcher.notify();
+                self.home.monitor.iter().for_each(|monitor| monitor.on_activity());
+            }
             match self.exit_reason {
                 None => {}
                 Some(ExitReason::DiscardedByHome) => return Ok(()),
@@ -158,7 +175,7 @@ impl GuestWarden {
                 Some(ExitReason::StartTimedOut) => return Err(GuestError::HomeLostBeforeStart),
                 Some(ExitReason::HomeWardenExited) => return Err(GuestError::ConnectionClosed),
             }
-            self.arrivals.start_programs(&mut self.stage, &self.home);
+            self.arrivals.start_programs(&mut self.stage, &self.home).await;
             self.perform_body_io();
             self.pause_if_home_silent();
             // A freeze may find all threads already stopped, so check again right after starting it.
@@ -232,7 +249,10 @@ impl GuestWarden {
         loop {
             match self.waiter.poll_any() {
                 Ok(Some((host_pid, event))) => {
-                    if event == wait::Event::Killed(libc::SIGKILL) {
+                    // The warden itself kills a body for every `execve`.
+                    if event == wait::Event::Killed(libc::SIGKILL)
+                        && !self.stage.supervisor().is_some_and(|guest| guest.is_exit_expected(host_pid))
+                    {
                         self.reported_counts.send_oom_kills(&self.family_setup.cgroups, &self.home);
                     }
                     if let Some(guest) = self.stage.supervisor() {
@@ -274,11 +294,13 @@ impl GuestWarden {
         match request {
             ToWarden::NodeAt { node, ip } if *node == offer.home_name => self.home.add_candidate_address(*ip),
             ToWarden::Status => self.context.publish_cpu_time(self.stage.supervisor()),
+            ToWarden::Watch => self.activity_watcher.replace(replies.clone()),
             _ => {}
         }
         let reply = match request {
             ToWarden::NodeAt { .. }
             | ToWarden::Status
+            | ToWarden::Watch
             | ToWarden::PeerGone { .. }
             | ToWarden::NodeGone { .. } => {
                 let (epoch, is_moving) = (self.epoch(), self.state_machine.is_migrating());

@@ -54,6 +54,7 @@ impl GuestWarden {
                 let result = family.map(|family| self.stage = FamilyStage::Building(family));
                 self.finish_step(request, result.map(|()| None));
             }
+            ToGuest::ExpectProgram { pid } => self.arrivals.expect_program(&mut self.stage, pid),
             ToGuest::NewProgram { id, program, digest, contents } => {
                 if let Err(error) = self.arrivals.add_program(&mut self.stage, id, program, digest, contents)
                 {

@@ -19,8 +19,8 @@ use super::{
     GuestWarden, HomeLink, PeerGuestLinks, WardenContext,
 };
 use crate::control::{GuestWardenEndpoint, Offer};
-use crate::control_socket::listen;
-use crate::endpoints::call_connection_options;
+use crate::control_socket::{ActivityWatcher, listen};
+use crate::endpoints::monitored_connection_options;
 use crate::settings::WardenSettings;
 
 /// Runs the guest warden until its family has exited or migrated away.
@@ -32,7 +32,7 @@ pub(crate) async fn run(settings: &WardenSettings) -> Result<(), GuestError> {
     let offer = read_offer().await?;
     let key = Arc::new(WardenKey::generate()?);
     // Home's lease applies, regardless of the lease that this node uses for its own families.
-    let (ports, options) = (settings.udp_ports.clone(), call_connection_options(LEASE_MAX));
+    let (ports, options) = (settings.udp_ports.clone(), monitored_connection_options(LEASE_MAX));
     let endpoint = Rc::new(WardenEndpoint::bind(&key, settings.ip, ports, options)?);
     endpoint.allow_peer(offer.home_key);
     let (events, inbox) = mpsc::unbounded_channel();
@@ -53,6 +53,7 @@ pub(crate) async fn run(settings: &WardenSettings) -> Result<(), GuestError> {
         departure: Departure::default(),
         arrivals: Arrivals::default(),
         reported_counts: CountsSentHome::default(),
+        activity_watcher: ActivityWatcher::default(),
         state_machine: decide::GuestMachine::default(),
         step_error: None,
         exit_reason: None,

@@ -10,7 +10,7 @@ use super::HomeWarden;
 use super::error::MoveError;
 use crate::bulk::TransferStats;
 use crate::control::{FromWarden, GuestWardenEndpoint, ToWarden};
-use crate::control_socket::{AgentConnection, AgentRequest};
+use crate::control_socket::{ActivityWatcher, AgentConnection, AgentRequest};
 use crate::describe;
 
 /// The agents that are connected to this warden, and their requests.
@@ -18,6 +18,7 @@ use crate::describe;
 pub(super) struct Agents {
     /// Long-running requests that are waiting to be served.
     pub(super) queued_requests: VecDeque<AgentRequest>,
+    pub(super) activity_watcher: ActivityWatcher,
     open_connections: usize,
     /// Whether any agent has connected yet. The first is the agent that started this warden.
     has_had_connection: bool,
@@ -48,6 +49,10 @@ impl HomeWarden {
                 }
                 self.failure_reply(MoveError::MigrationInProgress)
             }
+            ToWarden::Watch => {
+                self.agents.activity_watcher.replace(agent_request.replies.clone());
+                FromWarden::Status(self.status())
+            }
             request => self.apply_agent_update(request),
         };
         // Ignore the error if the agent has disconnected.
@@ -62,6 +67,7 @@ impl HomeWarden {
             ToWarden::NodeAt { node, ip } => self.guests.on_node_address(node, *ip),
             ToWarden::Split(may_split) => self.family.detaches_new_processes = *may_split,
             ToWarden::Status
+            | ToWarden::Watch
             | ToWarden::Partners
             | ToWarden::Prepare
             | ToWarden::Requirements { .. }

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use handoff::decide::HomeEvent;
+use handoff::heartbeat::Side;
 use handoff::{Incarnation, Location};
 use ipc_home::guest::FamilyPermissions;
 use ipc_home::protocol::FromBody;
@@ -104,7 +105,13 @@ impl Guests {
             key_hash: key,
             progress_report_count: 0,
             clocks_at_freeze: None,
-            link: LinkMonitor::watch(Rc::clone(&self.endpoint), connection.clone(), self.lease, on_contact),
+            link: LinkMonitor::watch(
+                Side::Home,
+                Rc::clone(&self.endpoint),
+                connection.clone(),
+                self.lease,
+                on_contact,
+            ),
             connection,
             control_outbox: Outbox::new(sender, control),
             backlog,

@@ -48,10 +48,24 @@ pub(super) enum Event {
     DirectChannel(ChannelEvent),
 }
 
+impl Event {
+    /// Returns whether the event also occurs while the family is idle.
+    fn is_routine(&self) -> bool {
+        match self {
+            Event::LinkState(..)
+            | Event::AgentConnection(_)
+            | Event::FromGuest(_, Some((ToHome::Ping, _))) => true,
+            Event::AgentRequest(request) => request.is_query(),
+            _ => false,
+        }
+    }
+}
+
 impl HomeWarden {
     /// Handles one event without waiting.
     pub(super) fn handle(&mut self, event: Event) {
         self.inbox.has_replied = matches!(event, Event::FetchFilePages(..));
+        let is_routine = event.is_routine();
         match event {
             Event::WaitStatusReady => self.family.collect_wait_statuses(),
             Event::AgentConnection(change) => self.agents.on_connection(change),
@@ -91,6 +105,11 @@ impl HomeWarden {
         }
         self.apply_deputy_effects();
         self.rescale_backlog_limits();
+        // A family at home is never watched, because the agent's connection would keep this warden from exiting.
+        if !is_routine || self.current_move.is_some() || !self.handoff_state.is_away() {
+            self.agents.activity_watcher.notify();
+            self.guests.iter().for_each(|guest| guest.link.on_activity());
+        }
     }
 
     /// Sends a guest the pages of mapped files that it has requested, if the process belongs to the family.
@@ -143,8 +162,7 @@ impl HomeWarden {
                 }
             }
 
-            // Ignore the error if the guest warden has been dismissed.
-            ToHome::Ping => drop(self.guests.send(incarnation, ToGuest::Pong)),
+            ToHome::Ping => self.guests.answer_probe(incarnation),
             ToHome::AskClocks(query_id) => {
                 failpoints::trigger_if_set("home", "ask clocks");
                 match Clocks::now() {

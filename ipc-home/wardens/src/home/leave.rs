@@ -1,5 +1,7 @@
 //! The steps by which a program migrates away from home.
 
+use std::time::{Duration, Instant};
+
 use handoff::StateDigest;
 use tokio::time::timeout;
 
@@ -15,9 +17,10 @@ impl HomeWarden {
         let next = self.guests.at_location(self.handoff_state.placement().destination());
         let next = next.ok_or(MoveError::NoDestination)?;
         let dialled = self.transfers.ensure_thread()?.dial(next.reachable_address(pages), next.key_hash);
-        self.wait_for_transfer(dialled).await?;
+        // The pages thread connects while this one sets up the tracking.
         let moving = self.current_move.as_mut().ok_or(MoveError::NoMigration)?;
         let sources = moving.departure.start_write_tracking(&self.family).await?;
+        self.wait_for_transfer(dialled).await?;
         let copied = self.transfers.ensure_thread()?.send_precopy_rounds(transfer, sources);
         let sent = timeout(PRECOPY_TIMEOUT, self.wait_for_transfer(copied)).await;
         self.current_move()?.transfer_stats += sent.map_err(|_| MoveError::CopyTimeout)??;
@@ -34,6 +37,25 @@ impl HomeWarden {
         let moving = self.current_move()?;
         moving.transfer_stats += sent;
         memory_digest.finish_with(&moving.image).map(StateDigest).map_err(MoveError::from)
+    }
+
+    /// Serves the first page faults of a large family that has just started at its guest, until it sends a call.
+    ///
+    /// A new body has no pages of its code, and home serves none while it turns the processes into deputies, which takes
+    /// longer the more memory they have. To the handoff, this only delays the guest's report that the family runs.
+    pub(super) async fn serve_first_page_faults(&mut self) -> Result<(), MoveError> {
+        let is_leaving_home = self.family.deputy.is_none();
+        let moving = self.current_move()?;
+        if !is_leaving_home || moving.transfer_stats.raw_bytes < FIRST_FAULTS_BYTES_MIN {
+            return Ok(());
+        }
+        let now = Instant::now();
+        moving.resumed_at = Some(now);
+        let is_over = |home: &mut HomeWarden| {
+            (home.is_cancelled() || !home.calls.deferred_from_body.is_empty()).then_some(())
+        };
+        self.run_until_deadline((now + FIRST_FAULTS_TIME).into(), is_over).await;
+        if self.is_cancelled() { Err(MoveError::GuestGone) } else { Ok(()) }
     }
 
     /// Resumes the processes at home and discards all state of the aborted migration.
@@ -71,3 +93,9 @@ impl HomeWarden {
         Ok(())
     }
 }
+
+/// Amount of sent memory from which turning the processes into deputies takes more than about 2 ms.
+const FIRST_FAULTS_BYTES_MIN: u64 = 256 << 20;
+
+/// How long home serves only page faults of a new body: a few round trips on a LAN.
+const FIRST_FAULTS_TIME: Duration = Duration::from_millis(5);

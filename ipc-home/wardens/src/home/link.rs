@@ -5,7 +5,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use handoff::Incarnation;
-use handoff::lease::{LinkHealth, body_lost_timeout};
+use handoff::heartbeat::give_up_timeout;
+use handoff::lease::LinkHealth;
 use machine::exit::JOB_LOST_STATUS;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -44,10 +45,18 @@ impl Guests {
             let _ = self.send(incarnation, ToGuest::Pong);
         }
         let silence = self.get(incarnation).map_or(Duration::ZERO, |guest| guest.link.silence_duration());
-        if silence >= body_lost_timeout(self.lease) {
+        if silence >= give_up_timeout(self.lease) {
             tracing::warn!(?incarnation, ?silence, "giving up on an unresponsive guest warden");
             self.last_timed_out = Some(incarnation);
             self.declare_gone(incarnation);
+        }
+    }
+
+    /// Replies to a guest warden's probe, unless it has been dismissed.
+    pub(super) fn answer_probe(&self, incarnation: Incarnation) {
+        if let Some(guest) = self.get(incarnation) {
+            guest.send(ToGuest::Pong);
+            guest.link.on_probe_answered();
         }
     }
 

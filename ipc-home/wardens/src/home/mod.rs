@@ -45,6 +45,7 @@ mod steps;
 mod transfers;
 
 use std::future::pending;
+use std::io::Write;
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::rc::Rc;
@@ -77,7 +78,7 @@ use self::schedule::NextAction;
 use self::staging::StagingMappings;
 use self::transfers::Transfers;
 use crate::control_socket::listen;
-use crate::endpoints::call_connection_options;
+use crate::endpoints::monitored_connection_options;
 use crate::readiness::{DrainState, watch_readable};
 use crate::settings::WardenSettings;
 
@@ -110,7 +111,7 @@ pub(super) async fn run(pid: LocalPid, settings: &WardenSettings) -> Result<(), 
         return Err(HomeError::PidReused(pid));
     }
     let key = Arc::new(WardenKey::generate()?);
-    let (ports, options) = (settings.udp_ports.clone(), call_connection_options(settings.lease));
+    let (ports, options) = (settings.udp_ports.clone(), monitored_connection_options(settings.lease));
     let endpoint = WardenEndpoint::bind(&key, settings.ip, ports, options)?;
     let inbox = Inbox::new();
     let events = inbox.sender.clone();
@@ -121,6 +122,8 @@ pub(super) async fn run(pid: LocalPid, settings: &WardenSettings) -> Result<(), 
         move |change| drop(connection_events.send(Event::AgentConnection(change))),
     )
     .map_err(|source| HomeError::Listen { path: settings.control_socket.clone(), source })?;
+    // This spares the agent the wait for its next attempt to connect, so a failure is harmless.
+    let _ = std::io::stdout().write_all(b"\n");
     let process = ProcessId { home: settings.node_id, pid: pid.get(), start_ticks };
     let context = Rc::new(WardenContext { pid, first_process: process, settings: settings.clone(), key });
     let mut warden = HomeWarden {

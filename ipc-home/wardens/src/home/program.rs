@@ -133,9 +133,9 @@ impl HomeWarden {
     pub(super) async fn send_new_programs(&mut self, has_other_work: impl Fn(&HomeWarden) -> bool) {
         let may_send = |home: &HomeWarden| home.execs.can_send_next() && !has_other_work(home);
         loop {
-            while may_send(self)
-                && let Some((pid, task)) = self.execs.awaiting_send.pop_front()
-            {
+            while may_send(self) {
+                self.announce_next_program().await;
+                let Some((pid, task)) = self.execs.awaiting_send.pop_front() else { break };
                 if let Err(reason) = self.send_new_program(pid, task) {
                     self.on_program_not_at_guest(pid, &reason);
                 }
@@ -152,6 +152,23 @@ impl HomeWarden {
                 Some(Progress::CanSendNext | Progress::OldestExited) => {}
                 None => self.settle_program(0, Err(MoveError::NoAnswer(timeout))),
             }
+        }
+    }
+
+    /// Lets the guest start the process for the next program while home captures that program. No event may be handled
+    /// until it has been sent or its body has been given up.
+    async fn announce_next_program(&self) {
+        // Otherwise the program probably stays at home, or the guest is busy anyway.
+        let is_useful = !self.family.detaches_new_processes
+            && self.current_move.is_none()
+            && self.execs.in_flight.is_empty();
+        if is_useful
+            && let Some((pid, _)) = self.execs.awaiting_send.front()
+            && let Some(guest) = self.guests.where_family_runs(&self.handoff_state)
+        {
+            guest.send(ToGuest::ExpectProgram { pid: pid.to_home_pid_at_home() });
+            // The connection sends only when this task yields.
+            tokio::task::yield_now().await;
         }
     }
 

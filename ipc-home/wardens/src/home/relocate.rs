@@ -44,7 +44,7 @@ pub(super) struct Migration {
     /// When the freezing of the family started.
     frozen_at: Option<Instant>,
     /// When the family resumed running after it was frozen for this migration.
-    resumed_at: Option<Instant>,
+    pub(super) resumed_at: Option<Instant>,
 }
 
 impl HomeWarden {
@@ -59,6 +59,12 @@ impl HomeWarden {
         let moved = self.connect_and_migrate(to).await;
         // Any other guest warden that was not dismissed has died.
         self.guests.retain_only(self.current_incarnation());
+        // The next migration dials again, and until then the connection's keep-alives would wake both wardens.
+        if self.current_guest().is_some()
+            && let Some(bulk) = &self.transfers.pages_thread
+        {
+            bulk.stop_sending();
+        }
         let done = self.current_move.take();
         self.replay_deferred_calls();
         moved?;
@@ -149,7 +155,7 @@ impl HomeWarden {
             Ok(None) => {}
             Ok(Some(reply)) => {
                 if let HandoffReply::Running(_) = reply {
-                    self.current_move()?.resumed_at = Some(Instant::now());
+                    self.current_move()?.resumed_at.get_or_insert_with(Instant::now);
                 }
                 self.handoff_state.decide(HomeEvent::Replied(location, reply));
             }

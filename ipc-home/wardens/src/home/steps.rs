@@ -64,6 +64,7 @@ impl HomeWarden {
             HandoffRequest::Start(epoch) => {
                 self.guests.send(guest, ToGuest::Start { epoch })?;
                 self.wait_for_reply(guest, request).await?;
+                self.serve_first_page_faults().await?;
             }
             HandoffRequest::Resume { former, epoch } => self.resume_at_guest(guest, former, epoch).await?,
             // A guest warden is discarded by dismissing it.

@@ -181,10 +181,11 @@ impl Submission {
     pub(super) fn spec_and_job_bytes(&self) -> Result<(usize, usize), Refused> {
         let mut bytes = Vec::new();
         let encoded = wire::encode(&(&self.spec, &self.owner.groups), &mut bytes);
-        if encoded.is_err() || bytes.len() > SPEC_BYTES_MAX {
-            return Err(Refused::TooLong { bytes: bytes.len() });
+        // A description without added fields has the same size in every format, and for every release.
+        match encoded.and_then(|()| wire::stored::added_bytes(&self.spec)).map(|added| bytes.len() + added) {
+            Ok(size) if size <= SPEC_BYTES_MAX => Ok((size, job_bytes_max(size, self.spec.task_count()))),
+            size => Err(Refused::TooLong { bytes: size.unwrap_or(bytes.len()) }),
         }
-        Ok((bytes.len(), job_bytes_max(bytes.len(), self.spec.task_count())))
     }
 }
 

@@ -24,6 +24,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use transport::NodeId;
+use transport::wire::added;
+
+use crate::StorageFormat;
 
 mod arc_map;
 mod array;
@@ -66,6 +69,9 @@ pub struct Queue {
     dependents: BTreeMap<u64, BTreeSet<u64>>,
     /// The accounting of each user that has submitted a job, by user ID.
     users: BTreeMap<u32, UserJobs>,
+    /// The storage format in force.
+    #[serde(default, with = "added")]
+    format: StorageFormat,
 }
 
 /// Accounting of one user's jobs in the queue.
@@ -106,6 +112,17 @@ impl Queue {
             Command::Cancel { job, index, by, at_unix_ms } => self.cancel(job, index, by, at_unix_ms)?,
         }
         Ok(Reply::Done)
+    }
+
+    /// Returns the storage format in force, on which the effect of a command may depend.
+    #[must_use]
+    pub fn format(&self) -> StorageFormat {
+        self.format
+    }
+
+    /// Switches to `format`, unless a later one is in force.
+    pub(crate) fn raise_format(&mut self, format: StorageFormat) {
+        self.format = self.format.max(format);
     }
 
     /// Looks up a job by number.
@@ -221,7 +238,8 @@ pub const SPEC_BYTES_MAX: usize = 256 * 1024;
 /// Maximum total size of one user's jobs. Finished jobs are evicted to make space for new ones.
 pub const BYTES_PER_UID_MAX: usize = 32 * 1024 * 1024;
 
-/// Maximum total size of all jobs. It is below the snapshot limit, because a snapshot holds more than jobs.
+/// Maximum total size of all jobs. It is below the snapshot limit, because a snapshot holds more than jobs. Sizes are
+/// counted in format 1, plus the added fields in use; the snapshot limit of format 2 allows for its longer encoding.
 pub const BYTES_MAX: usize = 48 * 1024 * 1024;
 
 /// Maximum number of jobs that one job may depend on.

@@ -123,8 +123,8 @@ pub struct ResourceLimit {
     pub hard: Option<u64>,
 }
 
-/// The pseudo rlimit number under which a task's memory limit is stored. `JobSpec` is replicated and stored, so it
-/// cannot gain a field, and every release skips rlimit numbers that the kernel does not have.
+/// The pseudo rlimit number under which a task's memory limit is stored. Storage format 1 has no field for it,
+/// and every release skips rlimit numbers that the kernel does not have.
 const TASK_MEMORY_PSEUDO_RLIMIT: u32 = 1 << 16;
 
 impl JobSpec {

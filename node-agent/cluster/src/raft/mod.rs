@@ -283,7 +283,7 @@ impl RaftCore {
         match entry.get_entry_type() {
             EntryType::EntryNormal if entry.data.is_empty() => {}
             EntryType::EntryNormal => {
-                let proposal: Proposal = transport::wire::decode(&entry.data)?;
+                let proposal: Proposal = transport::wire::stored::decode(&entry.data)?;
                 let outcome = Some((proposal.request, self.state.apply(index, proposal.clone())));
                 return Ok(CommittedEntry { index, proposal: Some(proposal), outcome });
             }

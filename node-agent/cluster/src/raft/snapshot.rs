@@ -1,8 +1,10 @@
 //! Raft snapshots: creation, installation, log compaction, and validation of the stored log.
 
+use transport::wire::{WireError, stored};
+
 use super::{FatalError, RaftCore};
 use crate::raft_types::{LogWriter, Snapshot, StoredHardState, StoredLog, VoterConfig, WriteBatch};
-use crate::state::State;
+use crate::{State, StorageFormat};
 
 impl RaftCore {
     /// Installs a snapshot from the leader, replacing the whole log. Returns the batch that does the same on disk.
@@ -40,13 +42,12 @@ impl RaftCore {
     /// Returns a snapshot of the replicated state, or `None` if the state is too large to encode.
     pub(super) fn create_snapshot(&self) -> Result<Option<Snapshot>, FatalError> {
         let index = self.state.applied();
-        let mut state = Vec::new();
-        if let Err(error) = transport::wire::encode_large(&self.state, &mut state) {
+        let encoded = self.state.encode().inspect_err(|error| {
             tracing::error!(
                 "replicated state is too large for a snapshot, so the Raft log cannot be compacted: {error}"
             );
-            return Ok(None);
-        }
+        });
+        let Ok(state) = encoded else { return Ok(None) };
         let missing = || FatalError::Corrupt(format!("log entry {index} is missing"));
         let term = self.node.store().term_at(index).ok_or_else(missing)?;
         Ok(Some(Snapshot { index, term, conf: self.conf.clone(), state }))
@@ -61,9 +62,7 @@ impl RaftCore {
 /// Fails if the state cannot be encoded.
 pub fn bootstrap_batch(id: u64, state: &State) -> Result<WriteBatch, FatalError> {
     let (index, term) = (state.applied(), 1);
-    let mut encoded = Vec::new();
-    transport::wire::encode_large(state, &mut encoded)
-        .map_err(|error| FatalError::Disk(error.to_string()))?;
+    let encoded = state.encode().map_err(|error| FatalError::Disk(error.to_string()))?;
     let conf = VoterConfig { voters: vec![id], ..VoterConfig::default() };
     let hard_state = Some(StoredHardState { term, vote: 0, commit: index });
     let snapshot = Some(Snapshot { index, term, conf, state: encoded });
@@ -75,8 +74,12 @@ pub fn bootstrap_batch(id: u64, state: &State) -> Result<WriteBatch, FatalError>
 /// # Errors
 /// [`FatalError::UndecodableData`] if the state is malformed or belongs to another index.
 pub fn decode_state(index: u64, encoded: &[u8]) -> Result<State, FatalError> {
-    let state: State = transport::wire::decode_large(encoded)
-        .map_err(|error| FatalError::UndecodableData { index, reason: error.to_string() })?;
+    let undecodable = |error: WireError| FatalError::UndecodableData { index, reason: error.to_string() };
+    let state: State = stored::decode_large(encoded).map_err(undecodable)?;
+    if state.format() != StorageFormat::of_encoded(encoded).map_err(undecodable)? {
+        let reason = format!("the snapshot is not encoded in its state's storage format {}", state.format());
+        return Err(FatalError::UndecodableData { index, reason });
+    }
     if state.applied() != index {
         let reason = format!("snapshot at index {index} contains the state at index {}", state.applied());
         return Err(FatalError::UndecodableData { index, reason });

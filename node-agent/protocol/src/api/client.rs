@@ -11,6 +11,7 @@ use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::time::{sleep, timeout};
 use transport::frame::{FrameError, Reader, Writer};
+use transport::wire::stored::StorageFormat;
 
 use super::{Greeting, Request, Response, VERSION};
 use crate::exchange::{self, Encoding};
@@ -23,6 +24,8 @@ pub struct Client {
     /// PID of the agent in the client's PID namespace.
     agent_pid: Option<u32>,
     is_reply_pending: bool,
+    /// The node that handles the requests, unless the agent does so itself.
+    forwards_to: Option<String>,
     /// The encoding that the agent has announced in its greeting.
     encoding: Encoding,
     reader: Reader<OwnedReadHalf>,
@@ -63,6 +66,7 @@ impl Client {
             socket: socket.to_owned(),
             agent_pid,
             is_reply_pending: false,
+            forwards_to: None,
             encoding: offered,
             reader: Reader::new(reader),
             writer: Writer::new(writer),
@@ -91,6 +95,12 @@ impl Client {
         Ok(Some(Client { encoding, ..client }))
     }
 
+    /// Sets the node to which the agent forwards all further requests. With `None`, it handles them itself.
+    #[must_use]
+    pub fn forwarding_to(self, node: Option<&str>) -> Client {
+        Client { forwards_to: node.map(str::to_owned), ..self }
+    }
+
     /// Sends a request and returns its final response. For each `Progress` response, `on_progress` gets the bytes sent
     /// and their total.
     ///
@@ -102,15 +112,21 @@ impl Client {
         request: &Request,
         mut on_progress: impl FnMut(u64, Option<u64>),
     ) -> Result<Response, Failure> {
-        if self.encoding == Encoding::LegacyBincode
-            && let Some(option) = legacy::unsupported_option(request)
-        {
+        let forwarded =
+            self.forwards_to.clone().map(|node| Request::AtNode { node, request: Box::new(request.clone()) });
+        let request = forwarded.as_ref().unwrap_or(request);
+        let format = legacy::required_format(request);
+        if self.encoding == Encoding::LegacyBincode && format > StorageFormat::V1 {
+            let option = legacy::unsupported_option(request);
             let why = format!("the agent's version of homing does not support {option}");
             return Err(self.version_failure(why));
         }
         // Stays set if the connection is lost before the final response.
         self.is_reply_pending = true;
-        let sent = exchange::send(&mut self.writer, request, self.encoding).await;
+        let sent = match format {
+            StorageFormat::V1 => exchange::send(&mut self.writer, request, self.encoding).await,
+            _ => exchange::send_in_format(&mut self.writer, request, format).await,
+        };
         sent.map_err(|error| connection_failure(&self.socket, error_chain(&error)))?;
         let result = loop {
             match exchange::recv_reply(&mut self.reader).await {

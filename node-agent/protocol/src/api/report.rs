@@ -131,6 +131,9 @@ pub struct RaftReport {
     pub applied: u64,
     /// Names of the Raft servers, by Raft ID.
     pub servers: std::collections::BTreeMap<u64, String>,
+    /// Number of the storage format in force; `None` if the agent knows only format 1.
+    #[serde(default, with = "transport::wire::added")]
+    pub storage_format: Option<u8>,
 }
 
 /// A join token without its secret.

@@ -96,7 +96,7 @@ impl Agent {
         let target = Target::Node(self.peers.name_of_number(to));
         let Some(pid) = self.programs.representative_pid(&process) else { return false };
         let request = MoveRequest { pid, to: target, dry_run: false, wait: false };
-        match self.check_move(Caller { uid: 0, pid: None }, &request) {
+        match self.check_move(Caller { uid: 0, pid: None, via: None }, &request) {
             Ok(Some((program, order))) => {
                 if to == node_number(self.node.me.id) {
                     self.balancer.on_transfer_started(process, self.started_at.elapsed());

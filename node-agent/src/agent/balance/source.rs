@@ -188,8 +188,7 @@ impl Balancer {
             return self.may_migrate(context, process, cause)
                 && context.programs.inspector.is_memory_sharing_known(process.pid);
         }
-        let mut guests = context.programs.families.hosted();
-        guests.find(|family| family.status.process == *process).is_some_and(|family| !family.status.moving)
+        context.programs.families.hosted_by_first_process(process).is_some_and(|family| !family.status.moving)
     }
 }
 

@@ -71,7 +71,8 @@ impl Balancer {
         self.rtt_estimates
             .update(connections.map(|(id, connection)| (node_number(id), connection.rtt().as_secs_f64())));
         self.meter.measure(now, &families);
-        let guests = context.programs.families.hosted();
+        let guests =
+            context.programs.families.hosted().filter(|family| !family.direct_channel_rates.is_empty());
         let peers_of = |family: &Family| {
             let process = family.status.process;
             let measurement = self.meter.get(&process)?;
@@ -123,8 +124,11 @@ impl Balancer {
             calls_per_s: Some(f64::from(family.calls_per_s)),
             previous_node_usage: reported(&family.status.process),
             process_age: None,
-            is_idle: false,
-            idle_ended_at: None,
+            is_idle: family.activity.is_idle(),
+            idle_ended_at: family
+                .activity
+                .last_idle_at
+                .map(|until| until.saturating_duration_since(context.started_at)),
         });
         local_families.chain(guests).collect()
     }

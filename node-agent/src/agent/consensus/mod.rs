@@ -97,3 +97,7 @@ async fn publish_address(handle: ClusterHandle, me: Member, events: mpsc::Sender
 pub(super) fn set_address_command(me: &Member) -> Command {
     Command::Membership(membership::Command::SetAddress { id: me.id, addr: me.addr })
 }
+
+/// Advice for a command that is refused because some nodes do not support the storage format that it needs.
+pub(super) const OUTDATED_NODES_HINT: &str =
+    "upgrade homing on those nodes and start their agents, or remove them: homing node revoke NAME";

@@ -19,7 +19,13 @@ pub(in crate::agent) async fn raft_status(participant: &cluster::Participant) ->
     let status = participant.status().await.map_err(|error| proposal_failure(summary, &error))?;
     let state = participant.handle().state().borrow().clone();
     let names = state.membership.servers().map(|(id, node)| (raft_id(id), node.name.clone())).collect();
-    Ok(Response::RaftStatus(Box::new(RaftReport { status, applied: state.applied(), servers: names })))
+    let storage_format = Some(state.format().number());
+    Ok(Response::RaftStatus(Box::new(RaftReport {
+        status,
+        applied: state.applied(),
+        servers: names,
+        storage_format,
+    })))
 }
 
 /// Permanently removes a node from the cluster.
@@ -141,6 +147,9 @@ fn proposal_failure(summary: &str, error: &ProposeError) -> Failure {
         ProposeError::Refused(Refused::Membership(Why::UnknownNode)) => (ExitCode::NotFound, "homing nodes"),
         ProposeError::Refused(Refused::NotAllowed) => {
             (ExitCode::NotAllowed, "run this on a Raft server; list them with: homing raft status")
+        }
+        ProposeError::Refused(Refused::OutdatedNodes { .. }) => {
+            (ExitCode::Version, super::OUTDATED_NODES_HINT)
         }
         ProposeError::Refused(_) | ProposeError::TooLarge => (ExitCode::Failed, ""),
         ProposeError::NoQuorum { .. } | ProposeError::RaftStopped(_) => {

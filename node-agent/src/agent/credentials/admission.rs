@@ -154,6 +154,14 @@ impl JoinAuthority {
         let now = SystemTime::now();
         let tokens = token_store(&self.state().membership);
         tokens.check(&request.token, now).map_err(JoinRefusal::Token)?;
+        let format = self.cluster_handle.format();
+        if request.format < format {
+            // Every release can decode this variant, and prints its text.
+            return Err(JoinRefusal::Signing(format!(
+                "the cluster uses storage format {format}, which the joining machine's version of homing does \
+                 not support; upgrade homing there, and join with the same token"
+            )));
+        }
         config::parse_node_name(&request.name)
             .map_err(|reason| JoinRefusal::Signing(Text::from(reason.to_string()).into()))?;
 
@@ -164,6 +172,7 @@ impl JoinAuthority {
         let id = NodeIdentity::id_from_certificate(&sign()?).map_err(signing_refusal)?;
         let admit = membership::Command::Admit { token: request.token.id(), id, name: request.name.clone() };
         self.cluster_handle.propose(Command::Membership(admit)).await.map_err(join_refusal)?;
+        self.cluster_handle.node_formats().set(id, request.format);
         let server = self.state().membership.nodes().get(&id).is_some_and(|node| node.role == Role::Server);
         let peers = self.join_info(server).to_lines();
         // Sign again: the CA may have been rotated before the commit. Any later rotation step waits for the new node.

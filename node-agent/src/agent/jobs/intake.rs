@@ -12,6 +12,7 @@ use super::requests::JobResult;
 use super::{Context, Jobs};
 use crate::agent::access::Caller;
 use crate::agent::accounting::CAPABILITY_PROCESS_TREES;
+use crate::agent::consensus::OUTDATED_NODES_HINT;
 
 impl Jobs {
     /// Validates a new job and completes it into a submission, resolving its dependencies and its home.
@@ -126,6 +127,9 @@ pub(super) fn proposal_failure(summary: &str, error: &ProposeError) -> Failure {
             ExitCode::NotAllowed,
             "run this on the node where the job was submitted, or on a Raft server: homing raft status",
         ),
+        ProposeError::Refused(cluster::Refused::OutdatedNodes { .. }) => {
+            (ExitCode::Version, OUTDATED_NODES_HINT)
+        }
         ProposeError::NoQuorum { .. } | ProposeError::RaftStopped(_) => (
             ExitCode::NoAgent,
             "the command may still take effect when Raft has a quorum again: check homing jobs before \

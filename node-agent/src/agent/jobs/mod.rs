@@ -45,6 +45,7 @@ mod memory_credit;
 mod memory_limit;
 mod output;
 mod requests;
+mod route;
 mod rows;
 mod usage;
 

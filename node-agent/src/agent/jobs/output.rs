@@ -23,9 +23,9 @@ use jobs::signal;
 /// The attempt of a task whose output is being read.
 pub(super) struct AttemptToRead {
     task: TaskId,
-    number: u32,
+    pub(super) number: u32,
     /// Home node of the attempt, which has its output; `None` if it has not started.
-    home: Option<NodeId>,
+    pub(super) home: Option<NodeId>,
     is_over: bool,
     has_next_attempt: bool,
 }

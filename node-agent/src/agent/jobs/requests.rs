@@ -85,7 +85,8 @@ impl Jobs {
             }
             JobRequest::Kill { job, signal } => {
                 let (job, index) = self.find_accessible_job(caller, &job)?;
-                respond_later(reply, self.signal_tasks(context, caller.uid, &job, index, signal)?);
+                let uid = caller.signalling_uid(job.owner.uid);
+                respond_later(reply, self.signal_tasks(context, uid, &job, index, signal)?);
             }
             JobRequest::Hold { job } => {
                 let summary = format!("cannot hold {job}");
@@ -138,15 +139,23 @@ impl Jobs {
     }
 
     /// Like `find_job`, but fails unless the caller may access the job.
-    fn find_accessible_job(&self, caller: Caller, text: &str) -> Result<(Arc<Job>, Option<u32>), Failure> {
+    pub(super) fn find_accessible_job(
+        &self,
+        caller: Caller,
+        text: &str,
+    ) -> Result<(Arc<Job>, Option<u32>), Failure> {
         let (job, index) = self.find_job(caller, text)?;
         // Output can contain secrets, so it needs the same permission as the command line.
         if caller.is_allowed(Action::ReadCommandLine, job.owner.uid) {
             return Ok((job, index));
         }
         let reason = format!("it belongs to {}", machine::accounts::user_name(job.owner.uid));
-        Err(Failure::new(ExitCode::NotAllowed, format!("cannot use job {text}"), reason)
-            .with_advice("ask its owner or root"))
+        let hint = match caller.uid {
+            // Root is refused only if the request was forwarded.
+            0 => "run this on the node where the job was submitted, or on a Raft server: homing raft status",
+            _ => "ask its owner or root",
+        };
+        Err(Failure::new(ExitCode::NotAllowed, format!("cannot use job {text}"), reason).with_advice(hint))
     }
 
     /// Resolves `text` to a single task of a job that the caller may access.

@@ -130,11 +130,13 @@ impl AwayUsage {
         let tree: HashSet<u32> = pids.iter().copied().collect();
         let copied = |pid| programs.managed.get(pid).map_or(0, |managed| managed.copied_bytes);
         let mut away = AwayUsage::default();
-        for family in programs.families.running_away() {
+        let families = pids.iter().filter_map(|pid| programs.families.by_home_pid(*pid));
+        let mut counted = HashSet::new();
+        for family in families.filter(|family| family.status.at != family.status.home_name) {
             let all = || family.pids();
             // Tasks that share memory with each other migrate as one family.
             let is_in_other_task = |pid: &u32| !tree.contains(pid) && programs.managed.get(*pid).is_some();
-            if !all().any(|pid| tree.contains(&pid)) {
+            if !counted.insert(family.status.process) {
                 continue;
             }
             away.pids.extend(all());

@@ -126,6 +126,9 @@ impl Agent {
             }
             IdentityVerdict::Same | IdentityVerdict::Rebooted => {}
         }
+        if !self.check_peer_format(id, &new_peer.connection, &capabilities) {
+            return;
+        }
         self.peers.entry(id).machine = Some(identity.machine);
         self.peers.set_capabilities(id, capabilities);
         self.admit(new_peer);

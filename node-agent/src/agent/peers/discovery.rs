@@ -2,13 +2,14 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use cluster::PEERS_MAX;
 use cluster::membership::{Membership, Role, node_number};
+use cluster::{PEERS_MAX, StorageFormat};
 use protocol::peer::{Hello, PeerRequest, PeerResponse};
 use protocol::view::{EventKind, EventLevel};
 use transport::endpoint::{CLOSE_NORMAL, Connection};
 use transport::{Capabilities, NodeId};
 
+use super::formats::STORAGE_FORMAT_KEY;
 use super::probe::ECHO_CAPABILITY;
 use super::{DialError, NODE_REMOVED_REASON, Peer, capabilities, send_request};
 use crate::agent::accounting::CAPABILITY_PROCESS_TREES;
@@ -19,6 +20,7 @@ use crate::agent::jobs::Jobs;
 use crate::agent::log::EventSubject;
 use crate::agent::ports::PORTS_CAPABILITY;
 use crate::agent::report::bounds::bounded_report_request;
+use crate::agent::report::send::CAPABILITY_REPEATED_ROWS;
 use crate::agent::{Agent, Event};
 use crate::members::Member;
 use crate::mover::limits::NodeLimits;
@@ -56,7 +58,7 @@ impl Agent {
     /// Exchanges `Hello` messages with a peer, fetches its capabilities and sends it the latest report.
     pub(in crate::agent) fn send_hello(&self, id: NodeId, connection: Connection) {
         let (hello, events) = (PeerRequest::Hello(self.own_hello()), self.events.clone());
-        let report = bounded_report_request(self.reporter.report.clone());
+        let report = bounded_report_request(self.report_for_peers());
         tokio::spawn(async move {
             if let Ok(PeerResponse::Hello(hello)) = send_request(&connection, &hello).await {
                 Event::PeerGreeted { id, hello }.send_to(&events).await;
@@ -80,11 +82,13 @@ impl Agent {
         let capabilities = self.node.machine_identity.add_to_capabilities(limits);
         capabilities
             .with(OTHER_ADDRESSES_KEY, &self.node.addresses.alternative_addrs())
+            .with(STORAGE_FORMAT_KEY, &StorageFormat::NEWEST.number())
             .with(ECHO_CAPABILITY, &true)
             .with(PORTS_CAPABILITY, &true)
             .with(CAPABILITY_OPEN_ENDS, &true)
             .with(CAPABILITY_OFFLOADED_ENDS, &true)
             .with(CAPABILITY_PROCESS_TREES, &true)
+            .with(CAPABILITY_REPEATED_ROWS, &true)
     }
 
     pub(in crate::agent) fn on_hello(&mut self, id: NodeId, hello: Hello) {
@@ -131,6 +135,9 @@ impl Agent {
         }
         for addr in capabilities.get::<Vec<SocketAddr>>(OTHER_ADDRESSES_KEY).into_iter().flatten() {
             self.peers.members.add_alternative_addr(id, addr);
+        }
+        if let Ok(connection) = self.peers.connection(id) {
+            self.check_peer_format(id, &connection, &capabilities);
         }
         self.peers.set_capabilities(id, capabilities);
         self.peers.probe_advertised_address(id, &self.events);
@@ -201,6 +208,8 @@ impl Agent {
         self.log_notices([notice]);
         let Some(ip) = new_ip else { return };
         self.programs.supervisor.set_advertised_ip(ip);
+        // An idle warden would notice the change only at its next probe.
+        self.notify_node_address(&self.node.me.name, ip);
         // Peers that dialled this node know only the old address. Close their connections, so that this node redials
         // them from the new one.
         for (id, connection, dialled) in self.peers.connections_with_direction() {

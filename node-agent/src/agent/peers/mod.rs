@@ -20,6 +20,7 @@ pub(super) mod capabilities;
 mod datagrams;
 mod dialling;
 mod discovery;
+mod formats;
 mod liveness;
 mod names;
 pub(super) mod newcomers;

@@ -68,7 +68,10 @@ impl RedialTimer {
 }
 
 impl Peer {
-    pub(in crate::agent) fn record_report(&mut self, report: Report, unix_ms: u64) {
+    pub(in crate::agent) fn record_report(&mut self, mut report: Report, unix_ms: u64) {
+        if let Some(previous) = self.report.take().filter(|_| report.repeats_rows) {
+            (report.processes, report.bodies) = (previous.processes, previous.bodies);
+        }
         self.last_report_at = Some(Instant::now());
         self.last_report_unix_ms = Some(unix_ms);
         push_load_sample(&mut self.load_history, report.sample.cpu_percent);

@@ -51,6 +51,8 @@ impl Agent {
                 let killed = async move { killed.await.map_err(|error| error.to_string().into()) };
                 return reply_later(reply, killed.map(PeerResponse::LeftoversKilled));
             }
+            // It has several responses, so `rpc::serve` passes it on as another event.
+            PeerRequest::Forwarded(_) => return,
             PeerRequest::Ports(port_list) => {
                 if let Some(ports) = &self.ports {
                     ports.publisher.on_port_list(id, port_list);

@@ -15,7 +15,7 @@ use transport::endpoint::{CLOSE_NORMAL, Connection};
 use transport::frame::FrameError;
 use transport::text::Text;
 
-use crate::agent::Event;
+use crate::agent::{Event, forward};
 use crate::mover::Refusal;
 
 /// Sends a request to another agent and returns its response.
@@ -89,6 +89,12 @@ pub(in crate::agent) async fn serve(
             };
             // Finish the stream, because a reset could discard the reply "unsupported".
             let Some((request, encoding)) = read_request.await else { return sender.finish() };
+            if let PeerRequest::Forwarded(forwarded) = request {
+                if admitted_serial.wait_for(Option::is_some).await.is_ok() {
+                    forward::serve_stream(id, forwarded, &mut sender, encoding, &events).await;
+                }
+                return sender.finish();
+            }
             let (reply, response) = oneshot::channel();
             let is_introduction = matches!(request, PeerRequest::Hello(_) | PeerRequest::Capabilities);
             let event = if is_introduction && admitted_serial.borrow().is_none() {

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use machine::mark::RunMark;
-use machine::procfs::{self, ProcessMemory};
+use machine::procfs::ProcessMemory;
 use protocol::control::GuestCpuTime;
 use protocol::peer::GuestUsage;
 use transport::{NodeId, ProcessId};
@@ -19,6 +19,8 @@ pub(in crate::agent) struct GuestUsageMeter {
     measurements_by_home: HashMap<NodeId, BackgroundMeasurement<(u32, MemorySample)>>,
     /// The last memory measurement of each guest family, keyed by the PID of its guest warden.
     memory_by_warden: HashMap<u32, MemorySample>,
+    /// The last CPU time that each guest warden has published, keyed by its PID.
+    cpu_ms_by_warden: HashMap<u32, u64>,
     /// Final CPU times of the guest families that have left, and when they did. They are repeated until every home has
     /// been sent a report.
     final_usages: Vec<(GuestUsage, Instant)>,
@@ -32,41 +34,42 @@ impl GuestUsageMeter {
         published: Vec<(GuestCpuTime, bool)>,
         repeat_for: Duration,
     ) -> Vec<GuestUsage> {
-        let mut cpu_ms = HashMap::new();
         for (time, is_final) in published {
             let GuestCpuTime { family, warden, .. } = time;
-            cpu_ms.insert(warden, time.cpu_ms);
+            self.cpu_ms_by_warden.insert(warden, time.cpu_ms);
             if is_final {
                 let usage = GuestUsage { family, warden, cpu_ms: time.cpu_ms, memory_bytes: None };
                 self.final_usages.push((usage, Instant::now()));
             }
         }
-        self.measure_memory(families);
+        let wardens: HashSet<u32> = families.hosted().map(|family| family.status.pid).collect();
+        self.cpu_ms_by_warden.retain(|warden, _| wardens.contains(warden));
+        self.measure_memory(families, &wardens);
         self.final_usages.retain(|(_, at)| at.elapsed() < repeat_for);
         let current = families.hosted().map(|family| GuestUsage {
             family: family.status.process,
             warden: family.status.pid,
-            cpu_ms: cpu_ms.get(&family.status.pid).copied().unwrap_or(0),
+            cpu_ms: self.cpu_ms_by_warden.get(&family.status.pid).copied().unwrap_or(0),
             memory_bytes: self.memory_by_warden.get(&family.status.pid).map(|measured| measured.pss_bytes),
         });
         current.chain(self.final_usages.iter().map(|(stay, _)| *stay)).collect()
     }
 
-    fn measure_memory(&mut self, families: &Families) {
+    fn measure_memory(&mut self, families: &Families, wardens: &HashSet<u32>) {
         self.memory_by_warden
             .extend(self.measurements_by_home.values_mut().flat_map(BackgroundMeasurement::take_results));
-        let wardens: HashSet<u32> = families.hosted().map(|family| family.status.pid).collect();
         self.memory_by_warden.retain(|warden, _| wardens.contains(warden));
         let mut due: HashMap<NodeId, Vec<(u32, u64, Vec<u32>)>> = HashMap::new();
-        for Family { status, .. } in families.hosted().filter(|family| !family.status.processes.is_empty()) {
-            let pids: Vec<u32> = status.processes.iter().map(|body| body.local_pid).collect();
-            let resident_bytes: u64 =
-                pids.iter().filter_map(|pid| procfs::process(*pid)).map(|body| body.rss_bytes).sum();
+        let hosted = families.hosted().filter(|family| !family.status.processes.is_empty());
+        for Family { status, bodies, activity, .. } in hosted {
+            let resident_bytes = bodies.resident_bytes();
             // Among several processes, a write can turn a shared page into two without changing any resident size.
             let is_unchanged = |last: &MemorySample| {
-                pids.len() == 1 && last.resident_bytes.abs_diff(resident_bytes) <= resident_bytes / 100
+                (status.processes.len() == 1 || activity.is_idle_since(last.started_at))
+                    && last.resident_bytes.abs_diff(resident_bytes) <= resident_bytes / 100
             };
             if !self.memory_by_warden.get(&status.pid).is_some_and(is_unchanged) {
+                let pids = status.processes.iter().map(|body| body.local_pid).collect();
                 due.entry(status.process.home).or_default().push((status.pid, resident_bytes, pids));
             }
         }
@@ -76,8 +79,9 @@ impl GuestUsageMeter {
             let background = self.measurements_by_home.entry(home).or_default();
             if background.may_start(CPU_BUDGET_DIVISOR) {
                 background.start(stays, |(warden, resident_bytes, pids)| {
+                    let started_at = Instant::now();
                     let bytes = pids.into_iter().filter_map(ProcessMemory::body_pss_bytes).sum();
-                    (warden, MemorySample { resident_bytes, pss_bytes: bytes })
+                    (warden, MemorySample { started_at, resident_bytes, pss_bytes: bytes })
                 });
             }
         }
@@ -86,6 +90,7 @@ impl GuestUsageMeter {
 
 #[derive(Debug)]
 struct MemorySample {
+    started_at: Instant,
     /// The family's resident size at the time of the measurement.
     resident_bytes: u64,
     pss_bytes: u64,

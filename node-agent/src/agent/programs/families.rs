@@ -1,6 +1,7 @@
 //! The families that have a warden on this node, as last reported by those wardens.
 
-use std::collections::BTreeMap;
+use std::collections::HashSet;
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -8,9 +9,13 @@ use machine::procfs::Process;
 use protocol::control::{ProcessStatus, WardenRole, WardenStatus};
 use transport::ProcessId;
 
+use super::activity::{Activity, Query};
+use super::bodies::Bodies;
+use super::family_table::FamilyTable;
+
 /// Families, keyed by the path of their warden's socket.
 #[derive(Debug, Default)]
-pub(in crate::agent) struct Families(BTreeMap<PathBuf, Family>);
+pub(in crate::agent) struct Families(FamilyTable);
 
 /// The status and traffic rates of one family.
 #[derive(Debug)]
@@ -22,8 +27,11 @@ pub(in crate::agent) struct Family {
     pub(in crate::agent) call_bytes_per_s: f32,
     /// At a guest: the nodes at the other ends of the family's direct channels, each with its round trips per second.
     pub(in crate::agent) direct_channel_rates: Vec<(String, f64)>,
+    pub(in crate::agent) activity: Activity,
+    /// At a guest: the family's processes.
+    pub(in crate::agent) bodies: Bodies,
     /// At home: whether the warden was last told that the family's processes may separate and migrate one by one.
-    may_separate: Option<bool>,
+    pub(super) may_separate: Option<bool>,
     sampled_at: Instant,
 }
 
@@ -31,6 +39,12 @@ impl Family {
     /// Iterates over the PIDs that the family's processes have at home.
     pub(in crate::agent) fn pids(&self) -> impl Iterator<Item = u32> {
         self.status.processes.iter().map(|process| process.pid)
+    }
+
+    /// Returns whether the family's home is this node, and it is away or migrating.
+    pub(super) fn is_away_or_moving(&self) -> bool {
+        self.status.role == WardenRole::Home
+            && (self.status.moving || self.status.at != self.status.home_name)
     }
 
     /// Returns whether the family has a process with this PID at home.
@@ -49,6 +63,8 @@ impl Families {
                 calls_per_s: 0.0,
                 call_bytes_per_s: 0.0,
                 direct_channel_rates: Vec::new(),
+                activity: Activity::new(now),
+                bodies: Bodies::default(),
                 may_separate: None,
                 sampled_at: now,
             };
@@ -58,6 +74,9 @@ impl Families {
         // Stale status: it was requested before a migration that has since completed.
         if status.epoch < family.status.epoch {
             return false;
+        }
+        if status != family.status {
+            family.activity.on_change(now);
         }
         let elapsed = now.duration_since(family.sampled_at).as_secs_f32();
         if elapsed >= CALL_RATE_INTERVAL_MIN_S {
@@ -71,6 +90,38 @@ impl Families {
             family.status = WardenStatus { calls, call_bytes, ..status };
         }
         false
+    }
+
+    /// Samples the bodies on this node, and returns the wardens that must be queried. Called once a second.
+    pub(super) fn poll(&mut self, now: Instant) -> Vec<(PathBuf, Query)> {
+        let mut queries = Vec::new();
+        for (socket, family) in self.0.iter_mut() {
+            let is_hosted = family.status.role == WardenRole::Guest;
+            let has_run =
+                is_hosted && family.bodies.refresh(&family.status.processes, family.activity.is_idle(), now);
+            // Only a family that stays at a guest can be idle.
+            if has_run || family.status.moving || !is_hosted && !family.is_away_or_moving() {
+                family.activity.on_change(now);
+            }
+            match family.activity.next_query(now) {
+                Some(query) => queries.push((socket.clone(), query)),
+                // The counters are known to be unchanged, so the next rate must not be averaged over the idle time.
+                None => family.sampled_at = now,
+            }
+        }
+        queries
+    }
+
+    /// Records that the warden at this socket no longer waits to report activity.
+    pub(in crate::agent) fn on_watch_ended(&mut self, socket: &Path, is_supported: bool) {
+        if let Some(family) = self.0.get_mut(socket) {
+            family.activity.on_watch_ended(is_supported, Instant::now());
+        }
+    }
+
+    /// Returns whether the family of the warden at this socket is known to be idle.
+    pub(in crate::agent) fn is_idle(&self, socket: &Path) -> bool {
+        self.0.get(socket).is_some_and(|family| family.activity.is_idle())
     }
 
     /// Records a completed migration of a family whose home is this node. It replaces the stale cached status, since a
@@ -140,17 +191,26 @@ impl Families {
     /// Removes the families whose warden's socket is not in `sockets`, and returns their socket paths. A warden that
     /// exits cleanly deletes its socket.
     pub(in crate::agent) fn retain_sockets(&mut self, sockets: &[PathBuf]) -> Vec<PathBuf> {
-        self.0.extract_if(.., |socket, _| !sockets.contains(socket)).map(|(socket, _)| socket).collect()
+        let kept: HashSet<&OsStr> = sockets.iter().map(|socket| socket.as_os_str()).collect();
+        let known = self.0.iter().map(|(socket, _)| socket);
+        let gone: Vec<PathBuf> = known.filter(|socket| !kept.contains(socket.as_os_str())).cloned().collect();
+        gone.iter().for_each(|socket| self.0.remove(socket));
+        gone
     }
 
     /// Returns the family that contains the process with this PID, among those whose home is this node.
     pub(in crate::agent) fn by_home_pid(&self, pid: u32) -> Option<&Family> {
-        self.away_or_moving().find(|family| family.contains(pid))
+        self.0.away_by_pid(pid)
     }
 
     /// Returns the family of this node whose first process is `first`. That process may have exited before the others.
     pub(in crate::agent) fn by_first_process(&self, first: &ProcessId) -> Option<&Family> {
-        self.away_or_moving().find(|family| family.status.process == *first)
+        self.0.away_by_first_process(first)
+    }
+
+    /// Returns the family of another home whose first process is `first`.
+    pub(in crate::agent) fn hosted_by_first_process(&self, first: &ProcessId) -> Option<&Family> {
+        self.0.hosted_by_first_process(first)
     }
 
     /// Returns the PIDs in the family of this node whose first process is `first`, or only `first` if there is no such
@@ -169,9 +229,7 @@ impl Families {
     /// Iterates over the families whose home is this node and that are away or migrating. A process that is back home
     /// is an ordinary process again, even while its warden is still exiting.
     pub(in crate::agent) fn away_or_moving(&self) -> impl Iterator<Item = &Family> {
-        let is_back_home = |status: &WardenStatus| status.at == status.home_name && !status.moving;
-        let homes = self.0.values().filter(|family| family.status.role == WardenRole::Home);
-        homes.filter(move |family| !is_back_home(&family.status))
+        self.0.values().filter(|family| family.is_away_or_moving())
     }
 
     /// Iterates over the families whose home is this node and that run on a guest.
@@ -181,7 +239,7 @@ impl Families {
 
     /// Iterates over the families that have a home warden on this node, including those that are back home.
     fn with_home_warden_mut(&mut self) -> impl Iterator<Item = &mut Family> {
-        self.0.values_mut().filter(|family| family.status.role == WardenRole::Home)
+        self.0.iter_mut().map(|(_, family)| family).filter(|family| family.status.role == WardenRole::Home)
     }
 
     /// Iterates over the families that this node hosts for other homes.
@@ -199,87 +257,4 @@ fn rate_per_second(before: u64, after: u64, elapsed_s: f32) -> f32 {
 const CALL_RATE_INTERVAL_MIN_S: f32 = 0.5;
 
 #[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use transport::{Epoch, KeyHash, NodeId, ProcessId};
-
-    use super::*;
-
-    fn status(role: WardenRole, calls: u64) -> WardenStatus {
-        WardenStatus {
-            pid: 100,
-            key: KeyHash([3; 32]),
-            role,
-            process: ProcessId { home: NodeId([1; 32]), pid: 7, start_ticks: 1 },
-            home_name: "alpha".into(),
-            at: "bravo".into(),
-            epoch: Epoch(1),
-            moving: false,
-            processes: vec![ProcessStatus { pid: 7, local_pid: 70, command: "sim".into(), threads: 1 }],
-            calls,
-            call_bytes: 10 * calls,
-            effects: 0,
-            refused_calls: vec![],
-        }
-    }
-
-    #[test]
-    fn rate_is_calls_divided_by_elapsed_time() {
-        let (mut families, start) = (Families::default(), Instant::now());
-        let socket = Path::new("/r/home-7-1.sock");
-        assert!(families.update(socket, status(WardenRole::Home, 100), start));
-        assert!(!families.update(socket, status(WardenRole::Home, 150), start + Duration::from_millis(10)));
-        families.update(socket, status(WardenRole::Home, 300), start + Duration::from_secs(2));
-        let family = families.by_home_pid(7).unwrap();
-        assert_eq!((family.calls_per_s, family.call_bytes_per_s), (100.0, 1000.0));
-        families.remove(socket);
-        assert!(families.by_home_pid(7).is_none());
-    }
-
-    #[test]
-    fn failed_migration_clears_the_moving_flag() {
-        let (mut families, socket) = (Families::default(), Path::new("/r/home-7-1.sock"));
-        families.update(socket, WardenStatus { moving: true, ..status(WardenRole::Home, 0) }, Instant::now());
-        families.record_failed_migration(8);
-        assert!(families.by_home_pid(7).unwrap().status.moving);
-        families.record_failed_migration(7);
-        assert!(!families.by_home_pid(7).unwrap().status.moving);
-    }
-
-    #[test]
-    fn migration_applies_immediately_and_stale_status_is_ignored() {
-        let (mut families, socket) = (Families::default(), Path::new("/r/home-7-1.sock"));
-        let status_at = |at: &str, epoch| WardenStatus {
-            at: at.into(),
-            epoch: Epoch(epoch),
-            ..status(WardenRole::Home, 0)
-        };
-        families.record_migration(socket, status_at("bravo", 1));
-        assert_eq!(families.by_home_pid(7).unwrap().status.at, "bravo");
-        families.record_migration(socket, status_at("alpha", 2));
-        assert!(families.by_home_pid(7).is_none());
-        families.update(socket, status_at("bravo", 1), Instant::now());
-        assert!(families.by_home_pid(7).is_none());
-        families.update(socket, status_at("charlie", 3), Instant::now());
-        assert_eq!(families.by_home_pid(7).unwrap().status.at, "charlie");
-    }
-
-    #[test]
-    fn family_is_removed_when_its_socket_disappears() {
-        let (mut families, socket) = (Families::default(), PathBuf::from("/r/home-7-1.sock"));
-        families.update(&socket, status(WardenRole::Home, 0), Instant::now());
-        assert!(families.retain_sockets(std::slice::from_ref(&socket)).is_empty());
-        assert_eq!(families.retain_sockets(&[]), [socket]);
-        assert!(families.by_home_pid(7).is_none());
-    }
-
-    #[test]
-    fn home_and_guest_families_are_distinguished() {
-        let (mut families, now) = (Families::default(), Instant::now());
-        families.update(Path::new("/r/guest.sock"), status(WardenRole::Guest, 0), now);
-        assert!(families.by_home_pid(7).is_none());
-        assert!(families.by_body_pid(7).is_none());
-        assert_eq!(families.by_body_pid(70).unwrap().status.home_name, "alpha");
-    }
-}
+mod tests;

@@ -7,6 +7,7 @@ use std::time::Instant;
 use machine::config::{self, ConfigError};
 use machine::mark::RunMark;
 use machine::procfs::{self, Process};
+use machine::sys::clock;
 use serde::{Deserialize, Serialize};
 
 /// The managed processes of a node. They are saved in the run directory, so that a restarted agent knows them.
@@ -66,6 +67,8 @@ pub(in crate::agent) struct ManagedProcess {
 pub(in crate::agent) struct ProcReading {
     /// Contents of `/proc/PID/stat`. While they are unchanged, the process's other `/proc` files are not reread.
     stat: String,
+    /// The CPU clock before `stat` was read. While it is unchanged, the process has not run.
+    cpu_ns: Option<i64>,
     pub(in crate::agent) process: Process,
     pub(in crate::agent) read_at: Instant,
     /// Number of consecutive polls in which the process's `/proc` entry was unchanged.
@@ -277,12 +280,23 @@ impl ManagedProcess {
             reading.idle_polls += 1;
             return true;
         }
+        let (cpu_ns, read_at) = (clock::cpu_time_ns(pid).ok(), Instant::now());
+        if let Some(reading) = self.reading.as_mut().filter(|reading| {
+            reading.idle_polls >= IDLE_POLLS_BEFORE_BACKOFF
+                && cpu_ns.is_some()
+                && reading.cpu_ns == cpu_ns
+                && !poll_number.is_multiple_of(FULL_POLL_PERIOD)
+        }) {
+            (reading.idle_polls, reading.read_at, reading.last_idle_at) =
+                (reading.idle_polls + 1, read_at, Some(read_at));
+            return true;
+        }
         let Some(stat) = procfs::stat(pid) else { return false };
-        let read_at = Instant::now();
         // A runnable process that is waiting for a CPU is not idle.
         let mut unchanged =
             self.reading.as_mut().filter(|reading| reading.stat == stat && !is_runnable(&stat));
         if let Some(reading) = unchanged.as_mut().filter(|_| !poll_number.is_multiple_of(FULL_POLL_PERIOD)) {
+            reading.cpu_ns = cpu_ns;
             (reading.idle_polls, reading.read_at, reading.last_idle_at) =
                 (reading.idle_polls + 1, read_at, Some(read_at));
             return true;
@@ -301,7 +315,8 @@ impl ManagedProcess {
         }
         let before = self.reading.as_ref().map_or(0, |reading| reading.busy_polls);
         let busy_polls = if is_runnable(&stat) { before.saturating_add(1) } else { 0 };
-        self.reading = Some(ProcReading { stat, process, read_at, idle_polls, busy_polls, last_idle_at });
+        self.reading =
+            Some(ProcReading { stat, cpu_ns, process, read_at, idle_polls, busy_polls, last_idle_at });
         true
     }
 }

@@ -9,6 +9,7 @@ use std::time::Instant;
 use machine::config::ConfigError;
 use machine::exit::{ExitCode, Failure};
 use machine::procfs::Process;
+use ports::users::is_human_uid;
 use protocol::control::{MoveReport, ProcessStatus, WardenRole, WardenStatus};
 use transport::{KeyHash, ProcessId};
 
@@ -22,10 +23,13 @@ use inspection::ProcessInspector;
 use managed::ManagedProcesses;
 use runs::Runs;
 
+mod activity;
 pub(super) mod away_usage;
+mod bodies;
 pub(super) mod confine;
 pub(super) mod descendants;
 pub(super) mod families;
+mod family_table;
 pub(super) mod inspection;
 pub(super) mod managed;
 mod pins;
@@ -113,7 +117,8 @@ impl ProcessRegistry {
     /// in a given network namespace of this machine.
     ///
     /// # Errors
-    /// The errors of [`access::find_process`], and `NotFound` if the PID is a guest process of another home.
+    /// The errors of [`access::find_process`], `NotFound` if the PID is a guest process of another home, and
+    /// `NotAllowed` for a forwarded request about a system service.
     pub(super) fn find_process(
         &self,
         pid: u32,
@@ -125,10 +130,17 @@ impl ProcessRegistry {
             let (home, first) = (&family.status.home_name, family.status.process.pid);
             let what = format!("cannot use process {pid} at {node_name}");
             let why = format!("it is a guest process, in the family of process {first} of {home}");
-            let next = format!("run the command at {home}, where its PID is {first}");
+            let next = format!("name it by its home and its PID there: {home}/{first}");
             return Err(Failure::new(ExitCode::NotFound, what, why).with_advice(next));
         }
-        access::find_process(pid, caller, node_name, name_of_node)
+        let process = access::find_process(pid, caller, node_name, name_of_node)?;
+        // A service that root has started can hold groups and descriptors that its user alone would not get.
+        let is_managed = self.managed.get(pid).is_some_and(|entry| entry.start_ticks == process.start_ticks)
+            || self.families.by_home_pid(pid).is_some();
+        if caller.via.is_some() && !is_managed && !process.uids.into_iter().all(is_human_uid) {
+            return Err(access::home_only_failure(pid, node_name, "an unmanaged process of a system user"));
+        }
+        Ok(process)
     }
 
     /// Returns the name of the node where a process of this home currently runs.

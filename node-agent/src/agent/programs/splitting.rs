@@ -9,8 +9,11 @@ use crate::agent::supervisor::{self, WardenError};
 impl Agent {
     /// Tells the home warden of each family that is away whether its processes may separate and migrate one by one.
     pub(in crate::agent) fn send_may_migrate_apart_to_all(&mut self) {
-        let families: Vec<ProcessId> =
-            self.programs.families.away_or_moving().map(|family| family.status.process).collect();
+        let may_send = self.with_balancer(|balancer, context| balancer.can_rebalance_from_home(context));
+        let may_split = |first: &ProcessId| may_send && self.programs.may_members_migrate_apart(first);
+        let away = self.programs.families.away_or_moving();
+        let outdated = away.filter(|family| family.may_separate != Some(may_split(&family.status.process)));
+        let families: Vec<ProcessId> = outdated.map(|family| family.status.process).collect();
         families.into_iter().for_each(|first| self.send_may_migrate_apart(first));
     }
 

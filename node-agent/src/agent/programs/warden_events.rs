@@ -17,6 +17,7 @@ use protocol::view::{EventKind, EventLevel, came_home_text};
 use tokio::sync::mpsc;
 use transport::{KeyHash, NodeId, ProcessId};
 
+use super::activity::Query;
 use crate::agent::log::EventSubject;
 use crate::agent::peers;
 use crate::agent::supervisor::{self, WardenError};
@@ -34,10 +35,40 @@ pub(in crate::agent) async fn fetch_new_warden_status(socket: PathBuf, events: m
     }
 }
 
+async fn poll_warden(socket: PathBuf, events: mpsc::Sender<Event>) {
+    let status = supervisor::fetch_status(&socket).await;
+    let is_guest = status.as_ref().is_ok_and(|status| status.role == WardenRole::Guest);
+    Event::WardenStatusReceived { socket: socket.clone(), status }.send_to(&events).await;
+    if is_guest {
+        let round_trips_per_s = supervisor::fetch_direct_channel_nodes(&socket).await;
+        Event::DirectChannelTraffic { socket, round_trips_per_s }.send_to(&events).await;
+    }
+}
+
+/// Requests a warden's status, and then waits for its family's next activity.
+async fn wait_for_activity(socket: PathBuf, events: mpsc::Sender<Event>) {
+    let is_supported = match supervisor::start_watching(&socket).await {
+        Ok((status, mut connection)) => {
+            Event::WardenStatusReceived { socket: socket.clone(), status: Ok(status) }.send_to(&events).await;
+            // After an error, too, the next poll shows what has happened.
+            let _ = connection.recv().await;
+            true
+        }
+        Err(error) => !error.is_unknown_request(),
+    };
+    Event::WardenWatchEnded { socket, is_supported }.send_to(&events).await;
+}
+
 impl Agent {
-    /// Requests the status of every warden that has a socket, including those that a previous agent started.
+    /// Requests the status of every warden whose family is not idle, including those that a previous agent started.
     pub(in crate::agent) fn poll_wardens(&mut self) {
-        self.poll_wardens_except(|_| false);
+        self.poll_new_wardens_and(|_| false);
+        for (socket, query) in self.programs.families.poll(Instant::now()) {
+            match query {
+                Query::Status => drop(tokio::spawn(poll_warden(socket, self.events.clone()))),
+                Query::Watch => drop(tokio::spawn(wait_for_activity(socket, self.events.clone()))),
+            }
+        }
     }
 
     /// Requests the status of the warden of a family that has migrated, and of new wardens. Asking all of them would make
@@ -46,35 +77,25 @@ impl Agent {
         // A family from which this one has just split still lists it.
         let lists_it =
             |status: &WardenStatus| status.processes.iter().any(|one| one.pid == first_process.pid);
-        self.poll_wardens_except(|status| status.process != first_process && !lists_it(status));
+        self.poll_new_wardens_and(|status| status.process == first_process || lists_it(status));
     }
 
-    /// Requests the status of every warden, unless `is_skipped` accepts its last one.
-    fn poll_wardens_except(&mut self, is_skipped: impl Fn(&WardenStatus) -> bool) {
+    /// Requests the status of every warden that has not reported one yet, or whose last one `is_due` accepts.
+    fn poll_new_wardens_and(&mut self, is_due: impl Fn(&WardenStatus) -> bool) {
         for (pid, reason) in self.programs.supervisor.take_lost_families() {
             let text = format!("{pid}: {reason}");
             self.log_process_event(EventLevel::Error, EventKind::ProcessLost, pid, text);
         }
 
         self.record_homecomings();
-        let sockets = self.programs.supervisor.sockets();
+        let sockets = self.programs.supervisor.files_with_extension("sock");
         for socket in self.programs.families.retain_sockets(&sockets) {
             self.programs.supervisor.remove_dead_warden_files(&socket);
         }
-        for socket in sockets {
-            if self.programs.families.status(&socket).is_some_and(&is_skipped) {
-                continue;
-            }
-            let events = self.events.clone();
-            tokio::spawn(async move {
-                let status = supervisor::fetch_status(&socket).await;
-                let is_guest = status.as_ref().is_ok_and(|status| status.role == WardenRole::Guest);
-                Event::WardenStatusReceived { socket: socket.clone(), status }.send_to(&events).await;
-                if is_guest {
-                    let round_trips_per_s = supervisor::fetch_direct_channel_nodes(&socket).await;
-                    Event::DirectChannelTraffic { socket, round_trips_per_s }.send_to(&events).await;
-                }
-            });
+        for socket in
+            sockets.iter().filter(|socket| self.programs.families.status(socket).is_none_or(&is_due))
+        {
+            tokio::spawn(poll_warden(socket.clone(), self.events.clone()));
         }
     }
 

@@ -209,6 +209,7 @@ mod tests {
             moves: vec![moving; 1000],
             events: (0..100).map(event).collect(),
             accounting: Some(accounting),
+            repeats_rows: false,
         };
         let truncated = truncate_report(report);
         assert_eq!(truncated.events.last().map(|(number, _)| *number), Some(99));

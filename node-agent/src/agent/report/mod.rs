@@ -14,9 +14,11 @@ use super::programs::ProcessRegistry;
 use super::programs::families::Family;
 use crate::view;
 use sample::LoadSampler;
+use send::SentRows;
 
 pub(super) mod bounds;
 mod sample;
+pub(super) mod send;
 
 /// Builds this node's status reports.
 #[derive(Debug)]
@@ -25,6 +27,7 @@ pub(super) struct NodeStatusReporter {
     /// The most recent status report of this node.
     pub(super) report: Report,
     pub(super) load_history: Vec<f32>,
+    sent_rows: SentRows,
 }
 
 impl NodeStatusReporter {
@@ -34,7 +37,12 @@ impl NodeStatusReporter {
     /// If `/proc` cannot be read.
     pub(super) fn new(incarnation: u64) -> Result<NodeStatusReporter, sysinfo::Error> {
         let report = Report { incarnation, ..Report::default() };
-        Ok(NodeStatusReporter { sampler: LoadSampler::new()?, report, load_history: Vec::new() })
+        Ok(NodeStatusReporter {
+            sampler: LoadSampler::new()?,
+            report,
+            load_history: Vec::new(),
+            sent_rows: SentRows::default(),
+        })
     }
 
     /// Builds a new report from the current state of the node.
@@ -61,6 +69,7 @@ impl NodeStatusReporter {
             moves: moves.progress(),
             events,
             accounting: None,
+            repeats_rows: false,
         }
     }
 
@@ -132,12 +141,11 @@ impl NodeStatusReporter {
 
     fn sample_guest_processes(&mut self, programs: &ProcessRegistry, now: Instant) -> Vec<BodySample> {
         let mut samples = Vec::new();
-        for status in programs.families.hosted().map(|family| &family.status) {
-            for body in &status.processes {
-                let Some(process) = procfs::process(body.local_pid) else { continue };
-                let cpu_percent = self.sampler.cpu_percent(&process, now);
+        for Family { status, bodies, .. } in programs.families.hosted() {
+            for (pid, process) in &bodies.snapshots {
+                let cpu_percent = self.sampler.cpu_percent(process, now);
                 let (family, rss_bytes, threads) = (status.process, process.rss_bytes, process.thread_count);
-                samples.push(BodySample { family, pid: body.pid, cpu_percent, rss_bytes, threads });
+                samples.push(BodySample { family, pid: *pid, cpu_percent, rss_bytes, threads });
             }
         }
         samples

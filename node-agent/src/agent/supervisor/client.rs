@@ -69,6 +69,20 @@ pub(in crate::agent) async fn fetch_status(socket: &Path) -> Result<WardenStatus
     }
 }
 
+/// Asks a warden to report its family's next activity. Returns the current status, and the connection on which the
+/// report will arrive.
+///
+/// # Errors
+/// The same errors as [`fetch_status`], and one that [`WardenError::is_unknown_request`] accepts for an older warden.
+pub(in crate::agent) async fn start_watching(
+    socket: &Path,
+) -> Result<(WardenStatus, WardenConnection), WardenError> {
+    match connect_and_request(socket, &ToWarden::Watch).await? {
+        (FromWarden::Status(status), connection) => Ok((status, connection)),
+        _ => Err(WardenError::UnexpectedReply),
+    }
+}
+
 /// Asks a guest warden which nodes its family has direct channels to. Returns an empty list if it does not reply.
 pub(in crate::agent) async fn fetch_direct_channel_nodes(socket: &Path) -> Vec<(String, f64)> {
     match send_request(socket, &ToWarden::Partners).await {
@@ -94,13 +108,21 @@ pub(in crate::agent) async fn notify(socket: &Path, message: &ToWarden) -> Resul
 }
 
 async fn send_request(socket: &Path, request: &ToWarden) -> Result<FromWarden, WardenError> {
+    connect_and_request(socket, request).await.map(|(reply, _)| reply)
+}
+
+async fn connect_and_request(
+    socket: &Path,
+    request: &ToWarden,
+) -> Result<(FromWarden, WardenConnection), WardenError> {
     let exchange = async {
         let mut connection = WardenConnection::connect(socket).await.map_err(|error| match error.kind() {
             io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => WardenError::Gone,
             _ => WardenError::Connect(error),
         })?;
         connection.send(request).await?;
-        connection.recv().await
+        let reply = connection.recv().await;
+        reply.map(|reply| (reply, connection))
     };
     timeout_at(Instant::now() + WARDEN_REQUEST_TIMEOUT, exchange).await.unwrap_or(Err(WardenError::Timeout))
 }
@@ -130,6 +152,13 @@ pub(in crate::agent) enum WardenError {
     ConnectionClosed,
     #[error("the warden sent an unexpected reply")]
     UnexpectedReply,
+}
+
+impl WardenError {
+    /// Returns whether this is how a warden of an older release reacts to a request that it does not know.
+    pub(in crate::agent) fn is_unknown_request(&self) -> bool {
+        matches!(self, WardenError::ConnectionClosed | WardenError::Transport(FrameError::UnsupportedRequest))
+    }
 }
 
 /// Timeout for a request to a warden. It is shorter than the interval at which the agent polls the status.

@@ -17,6 +17,7 @@ fn supervisor_with_script(dir: &Path, script: &str) -> WardenSupervisor {
     WardenSupervisor {
         homing_exe: program,
         sockets_dir: dir.to_owned(),
+        sockets_dir_listing: DirListing::default(),
         advertised_ip: std::net::IpAddr::from([127, 0, 0, 1]).into(),
         wildcard_ip: None,
         external_ip: None,

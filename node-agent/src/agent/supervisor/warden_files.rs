@@ -15,46 +15,51 @@ impl WardenSupervisor {
     /// loss is returned once, even if no agent was running when it happened.
     #[must_use]
     pub(in crate::agent) fn take_lost_families(&self) -> Vec<(u32, String)> {
-        let take = |path: PathBuf| {
-            let (pid, start_ticks) = parse_file_name(&path)?;
+        let take = |path: &PathBuf| {
+            let (pid, start_ticks) = parse_file_name(path)?;
             // Keep the file while the process exists: a process that waits for it reads the reason first.
             if procfs::process(pid).is_some_and(|process| process.start_ticks == start_ticks) {
                 return None;
             }
-            let reason = fs::read_to_string(&path).ok()?;
-            fs::remove_file(&path).ok()?;
+            let reason = fs::read_to_string(path).ok()?;
+            fs::remove_file(path).ok()?;
             Some((pid, reason))
         };
-        self.files_with_extension(LOSS_REPORTED_EXTENSION).filter_map(take).for_each(drop);
-        self.files_with_extension(LOST_EXTENSION).filter_map(take).collect()
+        self.files_with_extension(LOSS_REPORTED_EXTENSION).iter().filter_map(take).for_each(drop);
+        self.files_with_extension(LOST_EXTENSION).iter().filter_map(take).collect()
     }
 
     /// Returns the CPU time of each guest family, as its warden has written it to a file, and whether it is final
-    /// because the family has left. A final time is returned only once.
+    /// because the family has left. A final time is returned only once. Wardens whose socket `is_idle` accepts are
+    /// left out.
     #[must_use]
-    pub(in crate::agent) fn read_guest_cpu_times(&self) -> Vec<(GuestCpuTime, bool)> {
-        let read = |path: PathBuf| {
+    pub(in crate::agent) fn read_guest_cpu_times(
+        &self,
+        is_idle: impl Fn(&Path) -> bool,
+    ) -> Vec<(GuestCpuTime, bool)> {
+        let read = |path: &PathBuf| {
+            let socket = Some(path.with_extension("sock")).filter(|socket| !is_idle(socket))?;
             // A warden writes the file for the last time before it removes its socket.
-            let is_final = !path.with_extension("sock").exists();
-            let bytes = fs::read(&path).ok()?;
+            let is_final = !socket.exists();
+            let bytes = fs::read(path).ok()?;
             if is_final {
-                fs::remove_file(&path).ok()?;
+                fs::remove_file(path).ok()?;
             }
             Some((wire::decode(&bytes).ok()?, is_final))
         };
-        self.files_with_extension(CPU_TIME_EXTENSION).filter_map(read).collect()
+        self.files_with_extension(CPU_TIME_EXTENSION).iter().filter_map(read).collect()
     }
 
     /// Returns the families that came home without a request from the agent since the last call, by PID. Each is
     /// returned once, even if no agent was running at the time.
     #[must_use]
     pub(in crate::agent) fn take_homecomings(&self) -> Vec<(u32, CameHomeRecord)> {
-        let take = |path: PathBuf| {
-            let bytes = fs::read(&path).ok()?;
-            fs::remove_file(&path).ok()?;
-            Some((parse_file_name(&path)?.0, CameHomeRecord::decode(&bytes)?))
+        let take = |path: &PathBuf| {
+            let bytes = fs::read(path).ok()?;
+            fs::remove_file(path).ok()?;
+            Some((parse_file_name(path)?.0, CameHomeRecord::decode(&bytes)?))
         };
-        self.files_with_extension(CAME_HOME_EXTENSION).filter_map(take).collect()
+        self.files_with_extension(CAME_HOME_EXTENSION).iter().filter_map(take).collect()
     }
 }
 

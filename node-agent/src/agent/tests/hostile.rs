@@ -236,6 +236,7 @@ async fn oversized_texts_do_not_break_connections() {
         moves: Vec::new(),
         events: (1..15).map(event).collect(),
         accounting: None,
+        repeats_rows: false,
     };
     for incarnation in 1..4 {
         let report = Box::new(Report { incarnation, ..report.clone() });

@@ -23,7 +23,7 @@ async fn every_request_follows_the_permission_table() {
     let mut results = Vec::new();
     for (role, uid) in [(CallerRole::Owner, OWNER), (CallerRole::UnrelatedUser, OTHER), (CallerRole::Root, 0)]
     {
-        let caller = Caller { uid, pid: Some(pid) };
+        let caller = Caller { uid, pid: Some(pid), via: None };
         let to = Target::Node("bravo".into());
         let requests = [
             (Action::Migrate, Request::Move(MoveRequest { pid, to, dry_run: true, wait: true })),

@@ -17,6 +17,9 @@ pub struct InitArgs {
     /// This node's name [default: the host name]
     #[arg(long, value_parser = config::parse_node_name)]
     pub name: Option<String>,
+    /// Do not enable and start homing.service
+    #[arg(long)]
+    pub no_service: bool,
     /// The cluster's name
     #[arg(long, default_value = "lab", value_parser = config::parse_node_name)]
     pub cluster: String,
@@ -29,6 +32,9 @@ pub struct InitArgs {
     /// How long the printed join token is valid
     #[arg(long, value_name = "TIME", value_parser = values::parse_duration, default_value = "1h")]
     pub ttl: Duration,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
 }
 
 /// Arguments of `homing join`.
@@ -53,6 +59,12 @@ pub struct JoinArgs {
     /// Address to advertise to other nodes instead, such as that of a NAT router that forwards this node's UDP ports
     #[arg(long, value_name = "IP:PORT", value_parser = values::parse_listen_address)]
     pub announce: Option<SocketAddr>,
+    /// Do not enable and start homing.service
+    #[arg(long)]
+    pub no_service: bool,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
 }
 
 /// Subcommands of `homing token`.
@@ -66,6 +78,9 @@ pub enum TokenVerb {
         /// Role of the machine that joins with this token
         #[arg(long, value_enum, default_value_t = TokenRole::Node)]
         role: TokenRole,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
     },
     /// List the tokens that are still valid
     List(JsonFlag),
@@ -110,6 +125,9 @@ pub enum CaVerb {
         /// Do not wait until every node has switched to the new CA
         #[arg(long)]
         no_wait: bool,
+        /// Print the resulting state of the CA as JSON
+        #[arg(long)]
+        json: bool,
     },
 }
 

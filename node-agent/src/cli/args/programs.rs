@@ -7,6 +7,7 @@ use clap::Args;
 use ipc_home::confinement::Profile;
 use migration::cpu::MicroarchLevel;
 
+use crate::cli::process_name::ProcessName;
 use crate::cli::values;
 
 /// Arguments of `homing run`.
@@ -48,8 +49,8 @@ pub struct PsArgs {
 /// Arguments of `homing move`.
 #[derive(Debug, Args)]
 pub struct MoveArgs {
-    /// PID of the process at its home, or with -j the number or name of a job
-    #[arg(value_name = "PID|JOB")]
+    /// The process, as `homing ps` names it, or with -j the number or name of a job
+    #[arg(value_name = "[HOME/]PID|JOB")]
     pub what: String,
     /// Name of the destination node, or `home`
     #[arg(value_name = "NODE|home", value_parser = values::parse_node)]
@@ -63,6 +64,9 @@ pub struct MoveArgs {
     /// Migrate all processes of a submitted job
     #[arg(short, long)]
     pub job: bool,
+    /// Print JSON, one object per line for each process
+    #[arg(long)]
+    pub json: bool,
 }
 
 /// Arguments of `homing testload`.
@@ -86,20 +90,25 @@ pub struct TestloadArgs {
     /// Write this much to a file each second
     #[arg(long, value_name = "SIZE", value_parser = values::parse_byte_size, default_value = "0")]
     pub write: u64,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
 }
 
 /// Arguments of `homing pin` and `homing unpin`.
 #[derive(Debug, Args)]
 pub struct PinArgs {
-    /// PID at home of any process of the run or job
-    pub pid: u32,
+    /// Any process of the run or job, as `homing ps` names it
+    #[arg(value_name = "[HOME/]PID")]
+    pub process: ProcessName,
 }
 
 /// Arguments of `homing why`.
 #[derive(Debug, Args)]
 pub struct WhyArgs {
-    /// PID of the process at its home
-    pub pid: u32,
+    /// The process, as `homing ps` names it
+    #[arg(value_name = "[HOME/]PID")]
+    pub process: ProcessName,
     /// Check only this node
     #[arg(value_parser = values::parse_node)]
     pub node: Option<String>,

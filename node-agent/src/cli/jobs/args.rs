@@ -82,6 +82,9 @@ pub struct SubmitArgs {
     /// Maximum number of --batch lines to run at a time
     #[arg(long, value_name = "N", requires = "batch", conflicts_with = "command", value_parser = clap::value_parser!(u32).range(1..))]
     pub at_most: Option<u32>,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
     /// The program and its arguments, or a job file whose name ends in .toml
     #[arg(trailing_var_arg = true, value_name = "CMD|FILE.toml")]
     pub command: Vec<OsString>,
@@ -124,11 +127,11 @@ pub struct KillArgs {
     /// Signal to send, by name or number; the form `-9` also works
     #[arg(short, long, value_name = "SIGNAL", default_value = "TERM", value_parser = parse_signal)]
     pub signal: i32,
-    /// Treat the arguments as PIDs of this node's processes, as shown by `homing ps`
+    /// Treat the arguments as processes, as `homing ps` names them; HOME/PID is always a process
     #[arg(long)]
     pub pid: bool,
     /// The jobs or tasks to signal, or with --pid the processes
-    #[arg(required = true, value_name = "JOB|PID", value_parser = values::parse_job, allow_negative_numbers = true)]
+    #[arg(required = true, value_name = "JOB|[HOME/]PID", value_parser = values::parse_job, allow_negative_numbers = true)]
     pub jobs: Vec<String>,
 }
 

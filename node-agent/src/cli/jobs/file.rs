@@ -1,18 +1,25 @@
 //! Job files in TOML, whose keys are the flags of `homing submit`. Every error includes a line and column.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fmt;
 use std::path::Path;
 use std::time::Duration;
 
 use cluster::queue::{self, PRIORITY_MAX, RETRIES_MAX, Restart, SpecError, TaskArray};
 use machine::config;
+use machine::exit::{ExitCode, Failure};
+use rustix::fs::{Access, access};
 use serde::{Deserialize, Deserializer};
 use toml::Spanned;
+use toml::de::DeTable;
 
+use crate::cli::text_file::{self, Position};
 use crate::cli::values::{self, MemorySize, ValueError};
 
-/// The contents of a job file.
+mod spelling;
+
+/// The contents of a job file. [`spelling`] lists the other ways to write its keys and values.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(super) struct JobFile {
@@ -41,6 +48,8 @@ pub(super) struct JobFile {
     pub(super) stderr: Option<Spanned<NulFreeString>>,
     #[serde(default)]
     pub(super) env: BTreeMap<VariableName, NulFreeString>,
+    #[serde(default)]
+    pub(super) env_all: bool,
 }
 
 /// An error in a job file, with its position.
@@ -52,10 +61,20 @@ pub(super) struct JobFileError {
     pub(super) message: String,
 }
 
-/// Parses and validates a job file.
+/// Reads and validates a job file.
+pub(super) fn read(path: &Path) -> Result<JobFile, Failure> {
+    let text = text_file::parse_file(path, JOB_FILE_BYTES_MAX, |text| text.to_str().map(str::to_owned))?;
+    parse(&text).map_err(|why| text_file::invalid_file(path, &why))
+}
+
+/// Parses and validates the text of a job file.
 pub(super) fn parse(text: &str) -> Result<JobFile, JobFileError> {
-    let file: JobFile = toml::from_str(text)
-        .map_err(|error| error_at_offset(text, error.span().map_or(0, |span| span.start), error.message()))?;
+    let locate = |error: toml::de::Error| {
+        error_at_offset(text, error.span().map_or(0, |span| span.start), error.message())
+    };
+    let table = DeTable::parse(text).map_err(|error| name_pasted_character(text, locate(error)))?;
+    let table = Spanned::new(table.span(), spelling::normalize(text, table.into_inner())?);
+    let file = JobFile::deserialize(toml::de::Deserializer::from(table)).map_err(locate)?;
     for output in [&file.stdout, &file.stderr].into_iter().flatten() {
         let path = &output.get_ref().0;
         if file.array.is_some() && !path.contains("%a") && !super::outputs::is_shared_device(path.as_ref()) {
@@ -79,18 +98,48 @@ pub(super) fn parse(text: &str) -> Result<JobFile, JobFileError> {
 }
 
 /// Returns whether a command consists only of the name of a job file.
-pub(super) fn is_job_file(command: &[std::ffi::OsString]) -> bool {
-    matches!(command, [only] if Path::new(only).extension().is_some_and(|extension| extension == "toml"))
+///
+/// # Errors
+/// Fails if flags follow the name of a job file, which would otherwise be run as a program.
+pub(super) fn is_job_file(command: &[OsString]) -> Result<bool, Failure> {
+    let is_toml = |name: &OsString| {
+        Path::new(name).extension().is_some_and(|extension| extension.eq_ignore_ascii_case("toml"))
+    };
+    let is_executable = |name: &OsString| access(Path::new(name), Access::EXEC_OK).is_ok();
+    match command {
+        [only] => Ok(is_toml(only)),
+        [file, flag, ..]
+            if is_toml(file) && flag.as_encoded_bytes().starts_with(b"-") && !is_executable(file) =>
+        {
+            let why = format!("{} follows the job file {}", flag.display(), file.display());
+            Err(Failure::new(ExitCode::Usage, "cannot submit", why)
+                .with_advice("put the flags before the file"))
+        }
+        _ => Ok(false),
+    }
 }
 
 /// Creates an error with the line and column of byte offset `at` in the job file `text`.
-pub(super) fn error_at_offset(text: impl AsRef<[u8]>, at: usize, message: &str) -> JobFileError {
-    let text = text.as_ref();
-    let before = &text[..at.min(text.len())];
-    let line_start = before.iter().rposition(|byte| *byte == b'\n').map_or(0, |newline| newline + 1);
-    let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
-    let column = 1 + String::from_utf8_lossy(&before[line_start..]).chars().count();
+fn error_at_offset(text: &str, at: usize, message: &str) -> JobFileError {
+    let Position { line, column } = Position::of_offset(text.as_bytes(), at);
     JobFileError { line, column, message: message.lines().collect::<Vec<_>>().join(" ") }
+}
+
+/// Adds the likely cause to a syntax error in a line that was copied from a web page or a document, since an editor
+/// hardly shows the difference.
+fn name_pasted_character(text: &str, mut error: JobFileError) -> JobFileError {
+    let line = text.lines().nth(error.line - 1).unwrap_or_default();
+    let cause = if line.starts_with("```") {
+        "a Markdown code fence"
+    } else if line.contains(['\u{a0}', '\u{202f}']) {
+        "a no-break space"
+    } else if line.contains(['\u{2018}', '\u{2019}', '\u{201c}', '\u{201d}', '\u{201e}']) {
+        "typographic quotes"
+    } else {
+        return error;
+    };
+    error.message.push_str(&format!("; the line contains {cause}"));
+    error
 }
 
 /// A program with its arguments, or a line for the shell.
@@ -167,6 +216,8 @@ impl<'de, const MAX: u32> Deserialize<'de> for BoundedU32<MAX> {
     }
 }
 
+const JOB_FILE_BYTES_MAX: u64 = 256 << 10;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -205,10 +256,38 @@ mod tests {
             ("command = \"a\"\ntime-limit = \"soon\"", 2, 14, "time"),
             ("command = \"a\"\nhome = \"A B\"", 2, 8, "node name"),
             ("command = \"a\"\nnode = [\"n1\", \"N2\"]", 2, 8, "node name"),
+            ("command = \"a\"\nname = \"größe\"", 2, 8, "a-z, A-Z, 0-9"),
+            ("command = \"a\"\ntime_limit = 1\ntime-limit = 2", 3, 1, "twice"),
+            ("command = \"a\"\narray = 10", 2, 9, "count or an index"),
+            ("command = \"a\"\nstdout = 2", 2, 10, "string"),
+            ("command = \"a\"\nstdout = \"~no-such-user/a\"", 2, 10, "home directory"),
         ] {
             let error = parse(text).unwrap_err();
             assert_eq!((error.line, error.column), (line, column), "{text}: {error}");
             assert!(error.message.contains(expected), "{text}: {error}");
         }
+    }
+
+    #[test]
+    fn a_syntax_error_names_pasted_characters() {
+        for (text, expected) in [
+            ("cpus = 1\ncommand\u{a0}= 'a'", "no-break space"),
+            ("cpus = 1\ncommand = \u{201c}a\u{201d}", "typographic quotes"),
+            ("cpus = 1\n```", "code fence"),
+        ] {
+            let error = parse(text).unwrap_err();
+            assert!(error.line == 2 && error.message.contains(expected), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_job_file_is_named_alone_and_in_any_case() {
+        let check = |line: &str| {
+            let command: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+            is_job_file(&command).map_err(|failure| failure.code)
+        };
+        assert_eq!(["job.toml", "dir/JOB.TOML"].map(check), [Ok(true); 2]);
+        assert_eq!(["toml", "cat job.toml", "job.toml.sh -x"].map(check), [Ok(false); 3]);
+        assert_eq!(check("no-such-job.toml --cpus 2"), Err(ExitCode::Usage));
     }
 }

@@ -1,5 +1,6 @@
 //! The verbs for submitted jobs.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use machine::exit::{ExitCode, Failure};
@@ -51,10 +52,19 @@ pub(super) async fn signal_jobs(common: &CommonArgs, args: KillArgs) -> Result<(
         Failure::new(ExitCode::Usage, "cannot send a signal", why).with_advice("see homing kill --help")
     };
     let KillArgs { signal, pid, jobs } = args.with_leading_signal().map_err(invalid)?;
-    if pid {
-        return targets::kill_processes(common, &jobs, signal).await;
+    // The name of a job has no slash, so `HOME/PID` needs no `--pid`.
+    let (processes, jobs): (Vec<String>, Vec<String>) =
+        jobs.into_iter().partition(|name| pid || name.contains('/'));
+    let mut result = Ok(());
+    if !processes.is_empty() {
+        result = targets::kill_processes(common, &processes, signal).await;
     }
-    apply_to_jobs(common, jobs, VerbReversibility::Irreversible, |job| JobRequest::Kill { job, signal }).await
+    if !jobs.is_empty() {
+        let request = |job| JobRequest::Kill { job, signal };
+        let killed = apply_to_jobs(common, jobs, VerbReversibility::Irreversible, request).await;
+        killed.unwrap_or_else(|failure| targets::print_and_replace_failure(common, &mut result, failure));
+    }
+    result
 }
 
 pub(super) async fn hold_jobs(common: &CommonArgs, args: JobListArgs) -> Result<(), Failure> {
@@ -69,46 +79,46 @@ pub(super) async fn cancel_jobs(common: &CommonArgs, args: JobListArgs) -> Resul
     apply_to_jobs(common, args.jobs, VerbReversibility::Irreversible, |job| JobRequest::Cancel { job }).await
 }
 
-/// Returns the ID and the program's PID of each running task of `job` whose home is this node.
-pub(super) async fn running_tasks_with_home_here(
+/// The ID and the program's PID of running tasks, by their home. `None` is this node.
+type TasksByHome = BTreeMap<Option<String>, Vec<(String, u32)>>;
+
+/// Returns the running tasks of `job`, which must have some.
+pub(super) async fn running_tasks_by_home(
     common: &CommonArgs,
     client: &mut Client,
     job: &str,
-) -> Result<Vec<(String, u32)>, Failure> {
+) -> Result<TasksByHome, Failure> {
     let here = super::show::request_view(client, false).await?.node;
     let response =
         send_job_request(client, JobRequest::List { job: Some(job.to_owned()), all: false }).await?;
     let JobResponse::Rows { rows, more } = response else { return Err(unexpected_reply(&response)) };
-    let running: Vec<&JobRow> = rows.iter().filter(|row| row.pid.is_some()).collect();
-    let own = running.iter().filter(|row| row.home.as_ref() == Some(&here));
-    let pids: Vec<(String, u32)> = own.filter_map(|row| Some((row.id.clone(), row.pid?))).collect();
     if more > 0 {
         let advice = format!("name them individually, such as {job}_7");
         print_status(common, &format!("{more} more tasks of {job} were not checked; {advice}"));
     }
-    if !pids.is_empty() {
-        if running.len() > pids.len() {
-            let elsewhere = running.len() - pids.len();
-            let message = format!("{elsewhere} tasks of {job} have another home; see homing jobs {job}");
-            print_status(common, &message);
-        }
-        return Ok(pids);
+    let mut tasks = TasksByHome::new();
+    for row in rows {
+        let (Some(home), Some(pid)) = (row.home, row.pid) else { continue };
+        tasks.entry((home != here).then_some(home)).or_default().push((row.id, pid));
     }
-    let what = format!("cannot move job {job} from {here}");
-    let Some(home) = running.first().and_then(|row| row.home.as_ref()) else {
+    if tasks.is_empty() {
+        let what = format!("cannot move job {job}");
         let failure = Failure::new(ExitCode::NotFound, what, "none of its tasks is running");
         return Err(failure.with_advice("homing jobs"));
-    };
-    let failure = Failure::new(ExitCode::NotFound, what, format!("the job's home is {home}"));
-    Err(failure.with_advice(format!("run on that node: homing move -j {job} NODE")))
+    }
+    Ok(tasks)
 }
 
 /// Waits for jobs to finish. Returns the exit status of the first one that failed, or 0.
-pub(super) async fn wait_for_jobs(common: &CommonArgs, jobs: Vec<String>) -> Result<u8, Failure> {
+pub(super) async fn wait_for_jobs(common: &CommonArgs, jobs: Vec<String>, json: bool) -> Result<u8, Failure> {
     let mut agent = RetryingClient::new(common).await?;
     let mut status = 0;
     for job in jobs {
-        let code = match agent.wait_for_job(&job, |row| print_status(common, &describe_job(row))).await {
+        let finished = agent.wait_for_job(&job, |row| print_status(common, &describe_job(row))).await;
+        if json && let Ok(row) = &finished {
+            print_json(&serde_json::json!({ "v": 1, "job": row }))?;
+        }
+        let code = match finished {
             Ok(JobRow { code: None | Some(0), .. }) => 0,
             Ok(JobRow { code: Some(code), id, state, note, .. }) => {
                 print_status(common, &format!("{id} {state}: {note}"));

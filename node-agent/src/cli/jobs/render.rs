@@ -6,11 +6,12 @@ use itertools::Itertools;
 use machine::clock::unix_ms;
 use protocol::api::jobs::JobRow;
 
-use crate::cli::table::{self, Align, Column, format_bytes, format_duration};
+use crate::cli::table::{self, Align, Column, Narrowing, format_bytes, format_duration};
 
 pub(super) fn render_jobs(rows: &[JobRow], colourful: bool) -> table::RenderedTable {
     let now = unix_ms();
     table::render(JOB_COLUMNS, rows.iter().map(|row| job_row(row, now)), colourful)
+        .with_narrowing(JOB_NARROWING)
 }
 
 fn job_row(row: &JobRow, now_unix_ms: u64) -> Vec<String> {
@@ -23,7 +24,7 @@ fn job_row(row: &JobRow, now_unix_ms: u64) -> Vec<String> {
     let notes = [tasks.unwrap_or_default(), row.note.clone()];
     vec![
         id,
-        name.chars().chain(row.command.chars()).take(COMMAND_CHARS_MAX).collect(),
+        format!("{name}{}", row.command),
         row.user.clone(),
         table::cell(row.home.as_ref()),
         nodes_cell(row),
@@ -66,5 +67,18 @@ const JOB_COLUMNS: &[Column] = &[
     ("NOTE", Align::Left),
 ];
 
-/// Maximum number of characters of a command in the table.
-const COMMAND_CHARS_MAX: usize = 40;
+/// The note is wrapped rather than cut, because it explains why a job waits or has failed.
+const JOB_NARROWING: &[Narrowing] = &[
+    Narrowing::Shorten("COMMAND", 40),
+    Narrowing::Wrap("NOTE", 40),
+    Narrowing::Shorten("COMMAND", 20),
+    Narrowing::Hide("PRI"),
+    Narrowing::Hide("PID"),
+    Narrowing::Hide("MEM"),
+    Narrowing::Hide("CPU"),
+    Narrowing::Wrap("NOTE", 20),
+    Narrowing::Shorten("COMMAND", 12),
+    Narrowing::Hide("HOME"),
+    Narrowing::Hide("FOR"),
+    Narrowing::Hide("AT"),
+];

@@ -1,7 +1,6 @@
 //! `homing submit`: builds a job from flags, a job file or a batch file.
 
 use std::ffi::{OsStr, OsString};
-use std::fs;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
@@ -15,12 +14,13 @@ use super::args::SubmitArgs;
 use super::file::{self, CommandLine, JobFile};
 use super::{RetryingClient, batch, outputs};
 use crate::cli::args::CommonArgs;
-use crate::cli::{OrFail, print, print_status, values};
+use crate::cli::{OrFail, print_report, print_status, values};
 
 /// Environment variables, as names and values.
 type EnvVars = Vec<(OsBytes, OsBytes)>;
 
 pub(in crate::cli) async fn submit_job(common: &CommonArgs, args: SubmitArgs) -> Result<(), Failure> {
+    let is_json = args.json;
     let job = Box::new(build_job(common, args)?);
     // Check the size first: an agent closes the connection on an oversized request, which looks like a killed agent.
     let encoded =
@@ -38,21 +38,19 @@ pub(in crate::cli) async fn submit_job(common: &CommonArgs, args: SubmitArgs) ->
     // job is queued only once.
     let response = agent.request(&JobRequest::Submit { submission_id, job }).await?;
     let JobResponse::Submitted { job } = response else { return Err(super::unexpected_reply(&response)) };
-    print(&format!("{job}\n"))
+    print_report(is_json, &serde_json::json!({ "v": 1, "id": job.to_string() }), format!("{job}\n"))
 }
 
 fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<NewJob, Failure> {
     let current_dir = std::env::current_dir().or_fail("cannot determine the working directory")?;
     let (program, file_env) = match &args.batch {
         Some(path) => {
-            let text = fs::read(path).or_fail(format!("cannot read {}", path.display()))?;
-            let (lines, array) = batch::parse(&text, args.at_most).map_err(|why| invalid_file(path, &why))?;
+            let (lines, array) = batch::read(path, args.at_most)?;
             args.array = Some(array);
             (ProgramSpec::Lines(lines), Vec::new())
         }
-        None if file::is_job_file(&args.command) => {
-            let path = PathBuf::from(&args.command[0]);
-            let file = file::parse(&read_job_file(&path)?).map_err(|why| invalid_file(&path, &why))?;
+        None if file::is_job_file(&args.command)? => {
+            let file = file::read(Path::new(&args.command[0]))?;
             merge_job_file(&mut args, file)
         }
         None => (ProgramSpec::Command(args.command.drain(..).map(OsString::into_vec).collect()), Vec::new()),
@@ -124,6 +122,7 @@ fn merge_job_file(args: &mut SubmitArgs, file: JobFile) -> (ProgramSpec, EnvVars
     args.stdin = args.stdin.take().or(file.stdin.map(|path| path.0.into()));
     args.stdout = args.stdout.take().or(file.stdout.map(|path| path.into_inner().0.into()));
     args.stderr = args.stderr.take().or(file.stderr.map(|path| path.into_inner().0.into()));
+    args.env_all |= file.env_all;
     let fill_if_empty = |flags: &mut Vec<String>, names: Vec<String>| {
         if flags.is_empty() {
             *flags = names;
@@ -162,24 +161,6 @@ fn job_environment(all: bool, file_env: EnvVars, flags: &[OsString]) -> Result<E
     Ok((0..env.len()).filter(is_last).map(|at| env[at].clone()).collect())
 }
 
-fn read_job_file(path: &Path) -> Result<String, Failure> {
-    let length = fs::metadata(path).or_fail(format!("cannot read {}", path.display()))?.len();
-    if length > JOB_FILE_BYTES_MAX {
-        let why = format!("line 1, column 1: a job file must have at most {JOB_FILE_BYTES_MAX} bytes");
-        return Err(invalid_file(path, &why));
-    }
-    let bytes = fs::read(path).or_fail(format!("cannot read {}", path.display()))?;
-    String::from_utf8(bytes).map_err(|error| {
-        let at = error.utf8_error().valid_up_to();
-        invalid_file(path, &file::error_at_offset(error.as_bytes(), at, "the file is not valid UTF-8"))
-    })
-}
-
-fn invalid_file(path: &Path, why: &impl std::fmt::Display) -> Failure {
-    Failure::new(ExitCode::Usage, format!("cannot parse {}", path.display()), why)
-        .with_advice("fix the file; nothing was submitted")
-}
-
 /// Returns this process's umask, which can be read only by setting it.
 fn own_umask() -> u32 {
     let mask = rustix::process::umask(Mode::empty());
@@ -189,5 +170,3 @@ fn own_umask() -> u32 {
 
 /// Variables that a job inherits from the submitter by default, besides `LC_*`.
 const INHERITED_VARIABLES: [&str; 8] = ["PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LANGUAGE", "TZ"];
-
-const JOB_FILE_BYTES_MAX: u64 = 256 << 10;

@@ -14,6 +14,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::{send_job_request, unexpected_reply};
 use crate::cli::args::CommonArgs;
 use crate::cli::output::{confirm, warn};
+use crate::cli::process_name::ProcessName;
+use crate::cli::remote::signal_remote_process;
 use crate::cli::{connect, print_status, show};
 
 /// Describes a job in one line, for messages to the user.
@@ -49,7 +51,11 @@ pub(super) async fn apply_to_jobs(
 }
 
 /// Makes `failure` the command's result. An earlier failure is printed now, since only the last one is printed at exit.
-fn print_and_replace_failure(common: &CommonArgs, result: &mut Result<(), Failure>, failure: Failure) {
+pub(super) fn print_and_replace_failure(
+    common: &CommonArgs,
+    result: &mut Result<(), Failure>,
+    failure: Failure,
+) {
     if let Err(earlier) = std::mem::replace(result, Err(failure)) {
         warn(common, &earlier);
     }
@@ -97,18 +103,37 @@ async fn describe_process_with_pid(client: &mut Client, job: &str) -> Result<Opt
     Ok(process.map(|process| format!("process {pid}, {}", process.command)))
 }
 
-/// Sends a signal to processes of this node, with the caller's own permissions.
-pub(super) async fn kill_processes(common: &CommonArgs, pids: &[String], signal: i32) -> Result<(), Failure> {
+/// Sends a signal to processes, with the caller's own permissions.
+pub(super) async fn kill_processes(
+    common: &CommonArgs,
+    names: &[String],
+    signal: i32,
+) -> Result<(), Failure> {
     let mut client = connect(common).await?;
     let node = show::request_view(&mut client, false).await?.node;
+    let shares_pid_namespace = client.shares_pid_namespace();
+    // Each forwarded signal has a connection of its own, and a user's connections are limited.
+    drop(client);
     let mut result = Ok(());
-    for pid in pids {
-        let what = format!("cannot send a signal to process {pid} of {node}");
-        let killed = if client.shares_pid_namespace() {
-            signal_local_process(pid, signal, &what)
-        } else {
-            let why = "its PID is different here, because the node runs in a separate PID namespace";
-            Err(Failure::new(ExitCode::NotFound, what, why).with_advice("run the command on that node"))
+    for name in names {
+        let what = |pid: u32| format!("cannot send a signal to process {pid} of {node}");
+        let killed = match name.parse::<ProcessName>() {
+            Err(error) => {
+                let what = format!("cannot send a signal to process {name}");
+                Err(Failure::new(ExitCode::Usage, what, error).with_advice("homing ps"))
+            }
+            Ok(process) if process.home.as_ref().is_some_and(|home| *home != node) => {
+                let command = signal_remote_process(common, &process, signal).await;
+                command.map(|command| format!("process {process}, {command}"))
+            }
+            Ok(process) if shares_pid_namespace => {
+                signal_local_process(process.pid, signal, &what(process.pid))
+            }
+            Ok(process) => {
+                let why = "its PID is different here, because the node runs in a separate PID namespace";
+                let failure = Failure::new(ExitCode::NotFound, what(process.pid), why);
+                Err(failure.with_advice("run the command on that node"))
+            }
         };
         match killed {
             Ok(description) => print_status(common, &description),
@@ -119,16 +144,13 @@ pub(super) async fn kill_processes(common: &CommonArgs, pids: &[String], signal:
 }
 
 /// Sends a signal to a local process and returns a description of that process.
-fn signal_local_process(pid: &str, signal: i32, what: &str) -> Result<String, Failure> {
+fn signal_local_process(pid: u32, signal: i32, what: &str) -> Result<String, Failure> {
     let failed = |code, why: &str| Failure::new(code, what, why);
     let advice = "list all processes: homing ps --all";
     let missing = || failed(ExitCode::NotFound, "there is no such process").with_advice(advice);
-    let Ok(number) = pid.parse::<u32>() else {
-        return Err(failed(ExitCode::Usage, "the argument is not a PID").with_advice("homing ps"));
-    };
-    let process = procfs::process(number).filter(|process| !process.zombie).ok_or_else(missing)?;
+    let process = procfs::process(pid).filter(|process| !process.zombie).ok_or_else(missing)?;
     let description = format!("process {pid}, {}", procfs::command_line(&process));
-    let target = i32::try_from(number).ok().and_then(Pid::from_raw).ok_or_else(missing)?;
+    let target = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or_else(missing)?;
     let signal =
         Signal::from_named_raw(signal).ok_or_else(|| failed(ExitCode::Usage, "there is no such signal"))?;
     match kill_process(target, signal) {

@@ -24,7 +24,7 @@ pub enum PortVerb {
         json: bool,
     },
     /// Print your port directory; any socket that you create in it is a port
-    Dir,
+    Dir(JsonFlag),
     /// Publish an existing Unix socket as a port, or a TCP server for as long as this command runs
     Share {
         /// Path of the Unix socket, or IP:PORT of the TCP server
@@ -43,6 +43,9 @@ pub enum PortVerb {
         /// TCP address to listen on
         #[arg(long, value_name = "IP:PORT")]
         tcp: SocketAddr,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
     },
     /// Serve a port by running a program for each call, with the request as its standard input and its standard output
     /// as the reply
@@ -104,6 +107,9 @@ pub struct ServeOptions {
     /// Keep running in the background until `homing port rm`
     #[arg(long)]
     pub keep: bool,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
     /// Run as the background process that --keep starts
     #[arg(long = "kept", hide = true)]
     pub is_background_child: bool,

@@ -13,7 +13,7 @@ use serde_json::json;
 
 use super::{port_failure, ports_root};
 use crate::cli::args::CommonArgs;
-use crate::cli::table::{self, Align, Column, cell};
+use crate::cli::table::{self, Align, Column, Narrowing, cell};
 use crate::cli::{fetch_view, print, print_json, use_colour};
 
 /// One port in the output of `homing port ls`.
@@ -67,7 +67,8 @@ pub(super) async fn list_ports(common: &CommonArgs, is_json: bool) -> Result<(),
         let kind = kind.unwrap_or("dead").to_owned();
         vec![name, kind, owner, mode, cell(at), cell(connections), cell(messages_per_s), cell(server)]
     };
-    print(&table::render(PORT_COLUMNS, entries.into_iter().map(row), use_colour(common.color)))
+    let table = table::render(PORT_COLUMNS, entries.into_iter().map(row), use_colour(common.color));
+    print(&table.with_narrowing(PORT_NARROWING))
 }
 
 /// Runs `homing port who`: prints the clients of `port` or, without one, the peer of standard input.
@@ -86,7 +87,8 @@ pub(super) async fn run_who(common: &CommonArgs, port: Option<&str>, is_json: bo
         return print_json(&json!({ "v": 1, "clients": clients }));
     }
     let row = |PeerEntry { home, pid, user, at, command }| vec![home, pid.to_string(), user, at, command];
-    print(&table::render(CLIENT_COLUMNS, clients.into_iter().map(row), use_colour(common.color)))
+    let table = table::render(CLIENT_COLUMNS, clients.into_iter().map(row), use_colour(common.color));
+    print(&table.with_narrowing(&[Narrowing::Shorten("COMMAND", 12)]))
 }
 
 async fn fetch_clients(common: &CommonArgs, port: &str) -> Result<Vec<PeerProcess>, Failure> {
@@ -122,6 +124,15 @@ const PORT_COLUMNS: &[Column] = &[
     ("CLIENTS", Align::Right),
     ("RELAYED/s", Align::Right),
     ("SERVER", Align::Left),
+];
+
+/// The server's cell starts with its PID, for which the width is enough.
+const PORT_NARROWING: &[Narrowing] = &[
+    Narrowing::Shorten("SERVER", 16),
+    Narrowing::Hide("RELAYED/s"),
+    Narrowing::Hide("MODE"),
+    Narrowing::Hide("CLIENTS"),
+    Narrowing::Hide("SERVER"),
 ];
 
 const CLIENT_COLUMNS: &[Column] = &[

@@ -11,7 +11,7 @@ use ports::servers::{self, queue::QueueLimits};
 use protocol::api::Request;
 
 use super::args::CommonArgs;
-use super::{OrFail, block_on, print, request_agent, run_verb, start_logging};
+use super::{OrFail, block_on, print_report, request_agent, run_verb, start_logging};
 use crate::hardening;
 use args::PortVerb;
 use publish::UserPort;
@@ -25,11 +25,14 @@ pub(super) fn run_port_verb(common: &CommonArgs, verb: PortVerb) -> Result<(), F
     match verb {
         PortVerb::Ls(args) => run_verb(common, inspect::list_ports(common, args.json)),
         PortVerb::Who { port, json } => run_verb(common, inspect::run_who(common, port.as_deref(), json)),
-        PortVerb::Dir => print(&format!("{}\n", ports_root(common).join(own_ports_dir(common)?).display())),
+        PortVerb::Dir(args) => {
+            let dir = ports_root(common).join(own_ports_dir(common)?).display().to_string();
+            print_report(args.json, &serde_json::json!({ "v": 1, "dir": dir }), format!("{dir}\n"))
+        }
         PortVerb::Share { server, name, options } => {
             UserPort::new(common, &name)?.publish_server(common, &server, &options)
         }
-        PortVerb::Open { port, tcp } => publish::forward_tcp(common, &port, tcp),
+        PortVerb::Open { port, tcp, json } => publish::forward_tcp(common, &port, tcp, json),
         PortVerb::Serve { name, max_concurrent, options, command } => {
             let serve =
                 move |root: &Path, listener: &Listener| servers::command::serve(root, listener, &command);

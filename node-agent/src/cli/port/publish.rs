@@ -18,6 +18,7 @@ use ports::publisher::check_limits;
 use ports::servers::tcp;
 use rustix::fs::Mode;
 use rustix::process::{geteuid, setsid, umask};
+use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -27,10 +28,15 @@ use super::{own_ports_dir, port_failure, ports_root};
 use crate::cli::args::CommonArgs;
 use crate::cli::dev::stop_on_signals;
 use crate::cli::output::print_bytes;
-use crate::cli::{block_on, print, start_logging};
+use crate::cli::{block_on, print_json, print_report, start_logging};
 
 /// Runs `homing port open`: listens on a TCP address and proxies its connections to a port.
-pub(super) fn forward_tcp(common: &CommonArgs, port: &str, address: SocketAddr) -> Result<(), Failure> {
+pub(super) fn forward_tcp(
+    common: &CommonArgs,
+    port: &str,
+    address: SocketAddr,
+    json: bool,
+) -> Result<(), Failure> {
     let path = ports_root(common).join(port);
     let path = find_postgres_socket(&path).unwrap_or(path);
     if !path.metadata().is_ok_and(|file| file.file_type().is_socket()) {
@@ -40,7 +46,8 @@ pub(super) fn forward_tcp(common: &CommonArgs, port: &str, address: SocketAddr) 
     block_on(async {
         let failed = |error| Failure::new(ExitCode::Failed, format!("cannot listen on {address}"), error);
         let listener = TcpListener::bind(address).await.map_err(failed)?;
-        print(&format!("{}\n", listener.local_addr().map_err(failed)?))?;
+        let bound = listener.local_addr().map_err(failed)?;
+        print_report(json, &json!({ "v": 1, "address": bound }), format!("{bound}\n"))?;
         tcp::proxy_tcp_to_port(listener, path).await;
         Ok(())
     })?
@@ -180,6 +187,13 @@ impl UserPort {
         let created = create_parent_dirs(&link).and_then(|()| symlink(std::path::absolute(socket)?, &link));
         created.map_err(|error| port_failure(format!("cannot create {}", self.name), &error))?;
         self.remove_if_over_quota(&link)?;
+        self.print_name(options)
+    }
+
+    fn print_name(&self, options: &ServeOptions) -> Result<(), Failure> {
+        if options.json {
+            return print_json(&json!({ "v": 1, "name": self.name, "path": self.path.to_string_lossy() }));
+        }
         print_bytes(format!("{}\n", self.name).as_bytes())
     }
 
@@ -203,7 +217,7 @@ impl UserPort {
             self.remove_if_over_quota(&self.path)?;
             let inode = || self.path.symlink_metadata().map(|file| file.ino()).ok();
             let (own_inode, mut stopped) = (inode(), stop.subscribe());
-            print_bytes(format!("{}\n", self.name).as_bytes())?;
+            self.print_name(options)?;
             options.is_background_child.then(detach_from_terminal).transpose().map_err(failed)?;
             let result = tokio::select! {
                 result = work(listener) => result,

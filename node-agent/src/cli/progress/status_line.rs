@@ -8,6 +8,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::getpgrp;
 use rustix::termios::{tcgetpgrp, tcgetwinsize};
 
+use crate::cli::output::DEFAULT_TERMINAL_WIDTH;
+
 /// A line that is erased when it is dropped. Until then it blocks the signals that end or stop the command, so its
 /// owner must poll [`StatusLine::has_pending_signal`]. Unlike a handler, this leaves the signals' actions unchanged.
 pub(super) struct StatusLine {
@@ -60,13 +62,10 @@ pub(super) fn is_in_background() -> bool {
 /// wrapped cannot be erased.
 pub(super) fn usable_columns() -> usize {
     let columns = tcgetwinsize(io::stderr()).ok().map(|size| size.ws_col).filter(|columns| *columns > 0);
-    usize::from(columns.unwrap_or(DEFAULT_COLUMNS)).saturating_sub(3)
+    usize::from(columns.unwrap_or(DEFAULT_TERMINAL_WIDTH)).saturating_sub(3)
 }
 
 fn overwrite_line(text: &str) {
     // There is no way to report a failure to write to standard error.
     let _ = io::stderr().write_all(format!("\r{text}\x1b[K").as_bytes());
 }
-
-/// The width of a terminal that does not report one, such as a serial line.
-const DEFAULT_COLUMNS: u16 = 80;

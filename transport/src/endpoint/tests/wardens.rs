@@ -57,6 +57,19 @@ async fn wardens_exchange_frames_on_a_local_set() {
     tokio::task::LocalSet::new().run_until(async { exchange_pings(local(), local()).await }).await;
 }
 
+#[tokio::test]
+async fn either_side_can_exceed_the_initial_stream_limit() {
+    let (home, guest) = (warden(), warden());
+    let (dialled, accepted) = connect_pair(&home, &guest).await;
+    let mut open_streams = Vec::new();
+    for (opener, acceptor) in [(&dialled, &accepted), (&accepted, &dialled)] {
+        for _ in 0..4 * config::WARDEN_STREAMS_INITIAL {
+            let opened = with_timeout(opener.open(StreamKind::Calls)).await.unwrap();
+            open_streams.push((opened, with_timeout(acceptor.accept()).await.unwrap()));
+        }
+    }
+}
+
 async fn exchange_pings(home: WardenEndpoint, guest: WardenEndpoint) {
     let (dialled, accepted) = connect_pair(&home, &guest).await;
     assert_eq!(*dialled.peer(), Peer::Warden(guest.key_hash()));

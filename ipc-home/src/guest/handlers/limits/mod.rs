@@ -69,11 +69,14 @@ impl MemoryLimits {
         };
         let Some(caller_pid) = bodies.pid_of(tid) else { return };
         let pid = u32::try_from(target_pid).ok().filter(|pid| *pid != 0).map_or(caller_pid, HomePid::new);
-        let Some(process) = bodies.processes.get(&pid).filter(|_| new != 0) else { return };
-        let Some(words) = bodies.memory_of(tid).and_then(|view| read_words::<2>(&view, new)) else { return };
+        let Some(view) = bodies.memory_of(tid).filter(|_| new != 0) else { return };
+        let Some(words) = read_words::<2>(&view, new) else { return };
         let [soft, hard] = words.map(|limit| (limit != libc::RLIM_INFINITY).then_some(limit));
         if let Some(limits) = self.by_pid.get_mut(&pid) {
             limits.set(resource, (soft, hard));
+        }
+        // During an `execve` the process may have no body. The next one then gets the recorded limits.
+        if let Some(process) = bodies.processes.get(&pid) {
             self.impose_limits(pid, process.outer_pid);
         }
     }

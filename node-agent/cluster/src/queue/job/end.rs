@@ -39,7 +39,7 @@ pub enum AttemptEnd {
 impl AttemptEnd {
     /// Returns the result of an attempt that exceeded its memory limit.
     ///
-    /// This type is replicated and stored, so it cannot gain a variant. `NotStarted` is the one that carries a status
+    /// Storage format 1 has no variant for it. `NotStarted` is the one that carries a status
     /// and a reason and counts as a failure in every release.
     #[must_use]
     pub fn out_of_memory(used_bytes: u64, limit_bytes: u64) -> AttemptEnd {

@@ -1,4 +1,5 @@
 use super::*;
+use cluster::format::{Raise, StorageFormat};
 use cluster::in_memory::spawn;
 use cluster::membership::Node;
 use transport::identity::JoinToken;
@@ -16,7 +17,12 @@ async fn join_request(admitter: &JoinAuthority, name: &str, server: bool) -> Joi
     let response = admitter.create_token(Duration::from_secs(60), server).await.unwrap();
     let Response::Token { token, .. } = response else { panic!("expected a token response") };
     let (_, request_der) = NodeIdentity::generate_key_and_csr().unwrap();
-    JoinRequest { token: token.parse().unwrap(), name: name.into(), request_der }
+    JoinRequest {
+        token: token.parse().unwrap(),
+        name: name.into(),
+        request_der,
+        format: StorageFormat::NEWEST,
+    }
 }
 
 fn tokens(admitter: &JoinAuthority) -> Vec<TokenInfo> {
@@ -38,6 +44,18 @@ async fn joiner_receives_the_members_and_its_role() {
     let grant = admitter.handle_join(&join_request(&admitter, "charlie", true).await).await.unwrap();
     assert!(JoinInfo::parse(&grant.peers).is_raft_server);
     assert_eq!(admitter.state().membership.servers().count(), 2);
+}
+
+#[tokio::test]
+async fn an_older_version_cannot_join_after_a_raise_and_keeps_its_token() {
+    let dir = tempfile::tempdir().unwrap();
+    let admitter = admitter(dir.path());
+    let raise = Raise { format: StorageFormat::V2, supported_by: [admitter.me.id].into() };
+    admitter.cluster_handle.propose(Command::RaiseFormat(raise)).await.unwrap();
+    let request = join_request(&admitter, "bravo", false).await;
+    let refused = admitter.handle_join(&JoinRequest { format: StorageFormat::V1, ..request.clone() }).await;
+    assert!(matches!(refused, Err(JoinRefusal::Signing(why)) if why.contains("upgrade homing")));
+    admitter.handle_join(&request).await.unwrap();
 }
 
 #[tokio::test]
@@ -99,7 +117,12 @@ async fn member_with_expired_certificate_renews_by_key() {
     let (_, stranger_der) = NodeIdentity::generate_key_and_csr().unwrap();
     let rejoin_request = |request_der| {
         let pin = admitter.require_current_ca("").unwrap().pin();
-        JoinRequest { token: JoinToken::for_renewal(pin), name: "bravo".into(), request_der }
+        JoinRequest {
+            token: JoinToken::for_renewal(pin),
+            name: "bravo".into(),
+            request_der,
+            format: StorageFormat::NEWEST,
+        }
     };
     let refused = admitter.handle_join(&rejoin_request(stranger_der)).await;
     assert!(matches!(refused, Err(JoinRefusal::Signing(why)) if why.contains("does not belong")));

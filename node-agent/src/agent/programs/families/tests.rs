@@ -1,0 +1,91 @@
+use std::time::Duration;
+
+use transport::{Epoch, KeyHash, NodeId, ProcessId};
+
+use super::*;
+
+fn status(role: WardenRole, calls: u64) -> WardenStatus {
+    WardenStatus {
+        pid: 100,
+        key: KeyHash([3; 32]),
+        role,
+        process: ProcessId { home: NodeId([1; 32]), pid: 7, start_ticks: 1 },
+        home_name: "alpha".into(),
+        at: "bravo".into(),
+        epoch: Epoch(1),
+        moving: false,
+        processes: vec![ProcessStatus { pid: 7, local_pid: 70, command: "sim".into(), threads: 1 }],
+        calls,
+        call_bytes: 10 * calls,
+        effects: 0,
+        refused_calls: vec![],
+    }
+}
+
+#[test]
+fn rate_is_calls_divided_by_elapsed_time() {
+    let (mut families, start) = (Families::default(), Instant::now());
+    let socket = Path::new("/r/home-7-1.sock");
+    assert!(families.update(socket, status(WardenRole::Home, 100), start));
+    assert!(!families.update(socket, status(WardenRole::Home, 150), start + Duration::from_millis(10)));
+    families.update(socket, status(WardenRole::Home, 300), start + Duration::from_secs(2));
+    let family = families.by_home_pid(7).unwrap();
+    assert_eq!((family.calls_per_s, family.call_bytes_per_s), (100.0, 1000.0));
+    families.remove(socket);
+    assert!(families.by_home_pid(7).is_none());
+}
+
+#[test]
+fn failed_migration_clears_the_moving_flag() {
+    let (mut families, socket) = (Families::default(), Path::new("/r/home-7-1.sock"));
+    families.update(socket, WardenStatus { moving: true, ..status(WardenRole::Home, 0) }, Instant::now());
+    families.record_failed_migration(8);
+    assert!(families.by_home_pid(7).unwrap().status.moving);
+    families.record_failed_migration(7);
+    assert!(!families.by_home_pid(7).unwrap().status.moving);
+}
+
+#[test]
+fn migration_applies_immediately_and_stale_status_is_ignored() {
+    let (mut families, socket) = (Families::default(), Path::new("/r/home-7-1.sock"));
+    let status_at =
+        |at: &str, epoch| WardenStatus { at: at.into(), epoch: Epoch(epoch), ..status(WardenRole::Home, 0) };
+    families.record_migration(socket, status_at("bravo", 1));
+    assert_eq!(families.by_home_pid(7).unwrap().status.at, "bravo");
+    families.record_migration(socket, status_at("alpha", 2));
+    assert!(families.by_home_pid(7).is_none());
+    families.update(socket, status_at("bravo", 1), Instant::now());
+    assert!(families.by_home_pid(7).is_none());
+    families.update(socket, status_at("charlie", 3), Instant::now());
+    assert_eq!(families.by_home_pid(7).unwrap().status.at, "charlie");
+}
+
+#[test]
+fn family_is_removed_when_its_socket_disappears() {
+    let (mut families, socket) = (Families::default(), PathBuf::from("/r/home-7-1.sock"));
+    families.update(&socket, status(WardenRole::Home, 0), Instant::now());
+    assert!(families.retain_sockets(std::slice::from_ref(&socket)).is_empty());
+    assert_eq!(families.retain_sockets(&[]), [socket]);
+    assert!(families.by_home_pid(7).is_none());
+}
+
+#[test]
+fn home_and_guest_families_are_distinguished() {
+    let (mut families, now) = (Families::default(), Instant::now());
+    families.update(Path::new("/r/guest.sock"), status(WardenRole::Guest, 0), now);
+    assert!(families.by_home_pid(7).is_none());
+    assert!(families.by_body_pid(7).is_none());
+    assert_eq!(families.by_body_pid(70).unwrap().status.home_name, "alpha");
+}
+
+#[test]
+fn rate_after_an_idle_period_covers_only_the_last_second() {
+    let (mut families, start) = (Families::default(), Instant::now());
+    let (socket, at) = (Path::new("/r/home-7-1.sock"), |seconds| start + Duration::from_secs(seconds));
+    families.update(socket, status(WardenRole::Home, 100), start);
+    assert_eq!(families.poll(at(3)), [(socket.to_owned(), Query::Watch)]);
+    assert!(families.poll(at(1000)).is_empty() && families.is_idle(socket));
+    families.update(socket, status(WardenRole::Home, 150), at(1001));
+    assert_eq!(families.by_home_pid(7).unwrap().calls_per_s, 50.0);
+    assert_eq!(families.poll(at(1002)), [(socket.to_owned(), Query::Status)]);
+}

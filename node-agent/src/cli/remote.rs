@@ -1,0 +1,63 @@
+//! Requests about processes whose home may be another node.
+
+use std::collections::HashMap;
+
+use machine::exit::{ExitCode, Failure};
+use protocol::api::client::{Client, unexpected_reply};
+use protocol::api::{Request, Response};
+use protocol::view::View;
+
+use super::args::CommonArgs;
+use super::connect;
+use super::process_name::ProcessName;
+use super::show::request_view;
+
+/// Connects to this node's agent, for requests that `home` handles. `None` means this node.
+pub(super) async fn connect_to_home(common: &CommonArgs, home: Option<&str>) -> Result<Client, Failure> {
+    Ok(connect(common).await?.forwarding_to(home))
+}
+
+/// Sends one request to the home of a process, on a new connection.
+pub(super) async fn request_home(
+    common: &CommonArgs,
+    process: &ProcessName,
+    request: &Request,
+) -> Result<Response, Failure> {
+    connect_to_home(common, process.home.as_deref()).await?.request(request, |_, _| {}).await
+}
+
+/// Sends a signal to a process of another home, and returns its command line.
+pub(super) async fn signal_remote_process(
+    common: &CommonArgs,
+    process: &ProcessName,
+    signal: i32,
+) -> Result<String, Failure> {
+    match request_home(common, process, &Request::Signal { pid: process.pid, signal }).await? {
+        Response::Signalled { command } => Ok(command),
+        other => Err(unexpected_reply(&other)),
+    }
+}
+
+/// Like [`request_view`], but adds the arguments and obstacles of other homes' processes where the user may read them.
+pub(super) async fn request_detailed_view(client: &mut Client, all: bool) -> Result<View, Failure> {
+    let mut view = request_view(client, all).await?;
+    if view.processes.iter().all(|process| process.home == view.node) {
+        return Ok(view);
+    }
+    let details = match client.request(&Request::PrivateDetails, |_, _| {}).await {
+        Ok(Response::PrivateDetails(details)) => details,
+        Ok(other) => return Err(unexpected_reply(&other)),
+        // An older agent knows only the program names.
+        Err(failure) if failure.code == ExitCode::Version => return Ok(view),
+        Err(failure) => return Err(failure),
+    };
+    let mut details: HashMap<_, _> = details.into_iter().map(|one| (one.process.clone(), one)).collect();
+    for process in &mut view.processes {
+        let Some(details) = details.remove(&process.id()) else { continue };
+        process.command = details.command;
+        if let Some(lineage) = &mut process.lineage {
+            lineage.obstacle = details.obstacle;
+        }
+    }
+    Ok(view)
+}

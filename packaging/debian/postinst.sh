@@ -1,0 +1,47 @@
+#!/bin/sh
+# Runs after an installation or an upgrade. It never enables the service: `homing init` and `homing join` do that.
+set -eu
+
+has_systemd() {
+    [ -d /run/systemd/system ]
+}
+
+create_group_and_directories() {
+    if command -v systemd-sysusers >/dev/null; then
+        systemd-sysusers homing.conf
+    else
+        getent group homing >/dev/null || groupadd --system homing
+    fi
+    if has_systemd; then
+        systemd-tmpfiles --create homing.conf
+    fi
+}
+
+warn_of_manual_installation() {
+    for file in /usr/local/bin/homing /etc/systemd/system/homing.service /etc/systemd/system/homing-guests.service \
+        /usr/local/lib/systemd/system/homing.service /usr/local/lib/systemd/system/homing-guests.service; do
+        if [ -f "$file" ]; then
+            echo "homing: $file overrides the file of this package; see /usr/share/doc/homing/docs/cluster.md" >&2
+        fi
+    done
+}
+
+# Restarts only the agent. Wardens, job parents and the relay outlive it, and homing-guests.service must keep running.
+restart_agent() {
+    if has_systemd; then
+        systemctl daemon-reload
+    fi
+    if has_systemd && ! systemctl show --value --property=ActiveState homing.service | grep -qx -e inactive -e failed; then
+        deb-systemd-invoke try-restart homing.service || echo "homing: the agent did not restart; see: journalctl -u homing" >&2
+    elif [ -S /run/homing/agent.sock ]; then
+        echo "homing: if you have started the agent manually, restart it now" >&2
+    elif has_systemd && [ -e /var/lib/homing/node.json ]; then
+        echo "homing: this machine is a node; start its agent with: systemctl enable --now homing" >&2
+    fi
+}
+
+if [ "$1" = configure ]; then
+    create_group_and_directories
+    warn_of_manual_installation
+    restart_agent
+fi

@@ -1,0 +1,31 @@
+#!/bin/sh
+# A removal keeps the node's state and configuration, so that a later installation continues as the same node. A purge deletes them.
+set -eu
+
+case $1 in
+    remove)
+        rm -rf --one-file-system /run/homing /run/homing-guests
+        ;;
+    purge)
+        if [ -e /var/lib/homing/node.json ]; then
+            echo "homing: if other nodes still list this one, run on one of them: homing node revoke NAME"
+        fi
+        # The state directory may be a mount point, which can only be emptied.
+        rm -rf --one-file-system /var/lib/homing || true
+        rm -rf --one-file-system /etc/homing
+        # What `systemctl edit` and `systemctl set-property` have written.
+        for directory in /etc/systemd/system /etc/systemd/system.control /run/systemd/system.control; do
+            rm -rf "$directory/homing.service.d" "$directory/homing-guests.service.d"
+        done
+        # groupdel fails for a group from a directory service, which is not this package's.
+        if getent group homing >/dev/null; then
+            groupdel homing || true
+        fi
+        ;;
+    *) exit 0 ;;
+esac
+
+if [ -d /run/systemd/system ]; then
+    systemctl daemon-reload
+    systemctl reset-failed homing.service homing-guests.service 2>/dev/null || true
+fi
