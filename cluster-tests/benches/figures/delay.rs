@@ -43,8 +43,11 @@ fn measure(bench: &Bench) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
+/// Returns the lowest of five medians, because other work on the machine only makes a round trip longer.
 fn round_trip_us(bench: &Bench) -> Result<f64> {
-    Ok(peers::ping_pong(bench, MESSAGE_BYTES, MESSAGE_BYTES, 300)?.p50_us)
+    (0..5).try_fold(f64::INFINITY, |lowest, _| {
+        Ok(lowest.min(peers::ping_pong(bench, MESSAGE_BYTES, MESSAGE_BYTES, 300)?.p50_us))
+    })
 }
 
 /// Runs `work` while round trips between `n1` and `n2` take `added_us` longer, and passes it the name of the method.

@@ -6,6 +6,7 @@ use std::{fs, thread};
 
 use cluster_tests::lab::{LabNode, Program, User};
 use cluster_tests::programs::BenchProgram;
+use cluster_tests::support::restart_agents;
 
 use crate::fixture::{Bench, Result, WAIT_TIMEOUT, host_path, prefault_memory};
 use crate::sample::Sample;
@@ -49,13 +50,13 @@ fn migrate_heap(bench: &Bench, mebibytes: usize) -> Result<[f64; 3]> {
 
 /// Migrates sleeping processes to one guest, each as its own family, and measures everything that runs on both nodes.
 pub(crate) fn idle(bench: &Bench) -> Result<Section> {
-    // This many families are all that a node allows, so they need a cluster of their own.
+    // Two users cannot have this many families with the default range of UDP ports.
     let bench = Bench::new(bench.is_quick)?;
+    restart_agents(&bench.lab, 1..=2, &["--ports", "7750-9749"], &[]);
     let nodes = [("home", bench.lab.node(1)), ("guest", bench.lab.node(2))];
     let empty = nodes.map(|(_, node)| private_mebibytes(node));
     let count: usize = bench.pick(40, 500);
     let empty_shares = cpu_shares(&bench, nodes.map(|(_, node)| node))?;
-    // One user may have only two thirds of them.
     for user in User::UNPRIVILEGED {
         let script = format!("for _ in $(seq {}); do sleep 1d >/dev/null 2>&1 & echo $!; done", count / 2);
         let shell = bench.lab.node(1).exec(&Program::new("sh").args(&["-c", &script]).user(user))?;
