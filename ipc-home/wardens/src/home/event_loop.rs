@@ -5,7 +5,7 @@ use std::pin::{Pin, pin};
 use ipc_home::deputy::PARKED_TO_IDLE_DELAY;
 use machine::spin::AdaptiveSpin;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, Sleep, sleep_until};
+use tokio::time::{Instant, Sleep, sleep_until, timeout_at};
 
 use super::HomeWarden;
 use super::error::MoveError;
@@ -17,7 +17,9 @@ pub(super) type EventSender = mpsc::UnboundedSender<Event>;
 /// The sources of the warden's events.
 pub(super) struct Inbox {
     pub(super) sender: EventSender,
-    pub(super) receiver: mpsc::UnboundedReceiver<Event>,
+    receiver: mpsc::UnboundedReceiver<Event>,
+    /// An event that was received too early. It comes before all others.
+    held_back: Option<Event>,
     /// Timer for the next check for idle shadow threads.
     shadow_idle_timer: Option<Pin<Box<Sleep>>>,
     /// Whether the last event led to a message to a body, so that the next one probably comes from the guest.
@@ -33,11 +35,28 @@ impl Inbox {
         Inbox {
             sender,
             receiver,
+            held_back: None,
             shadow_idle_timer: None,
             has_replied: false,
             spin_for_guest: AdaptiveSpin::default(),
             spin_for_shadow: AdaptiveSpin::for_local_thread(),
         }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.held_back.is_none() && self.receiver.is_empty()
+    }
+
+    /// Returns the next event if it arrives before the deadline and `is_wanted` accepts it. Any other stays the next.
+    pub(super) async fn next_if(
+        &mut self,
+        deadline: Instant,
+        is_wanted: fn(&Event) -> bool,
+    ) -> Option<Event> {
+        if self.held_back.is_none() && Instant::now() < deadline {
+            self.held_back = timeout_at(deadline, self.receiver.recv()).await.ok().flatten();
+        }
+        self.held_back.take_if(|event| is_wanted(event))
     }
 }
 
@@ -96,6 +115,9 @@ impl HomeWarden {
 
     /// Returns the next event. While waiting, it puts shadow threads without work into the idle state.
     async fn next_event(&mut self) -> Option<Event> {
+        if let Some(event) = self.inbox.held_back.take() {
+            return Some(event);
+        }
         loop {
             if self.family.waiter.may_have_missed_events() {
                 return Some(Event::WaitStatusReady);
@@ -125,5 +147,27 @@ impl HomeWarden {
                 event = spin.next_event(&mut inbox.receiver) => return event,
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_unwanted_event_is_kept_and_not_overtaken() {
+        let (mut inbox, deadline) = (Inbox::new(), Instant::now() + Duration::from_secs(60));
+        let is_wanted = |event: &Event| matches!(event, Event::FileLeaseBreak);
+        for event in [Event::FileLeaseBreak, Event::SharedMemoryOpen, Event::FileLeaseBreak] {
+            assert!(inbox.sender.send(event).is_ok());
+        }
+        assert!(inbox.next_if(deadline, is_wanted).await.is_some());
+        assert!(inbox.next_if(deadline, is_wanted).await.is_none());
+        assert!(inbox.next_if(deadline, is_wanted).await.is_none());
+        assert!(matches!(inbox.next_if(deadline, |_| true).await, Some(Event::SharedMemoryOpen)));
+        assert!(inbox.next_if(Instant::now(), is_wanted).await.is_none(), "the deadline has passed");
+        assert!(!inbox.is_empty());
     }
 }

@@ -7,6 +7,7 @@ use tokio::time::timeout;
 
 use super::HomeWarden;
 use super::error::MoveError;
+use super::events::Event;
 use super::replies::PRECOPY_TIMEOUT;
 
 impl HomeWarden {
@@ -39,10 +40,11 @@ impl HomeWarden {
         memory_digest.finish_with(&moving.image).map(StateDigest).map_err(MoveError::from)
     }
 
-    /// Serves the first page faults of a large family that has just started at its guest, until it sends a call.
+    /// Serves the first page faults of a large family that has just started at its guest, until anything else happens.
     ///
     /// A new body has no pages of its code, and home serves none while it turns the processes into deputies, which takes
     /// longer the more memory they have. To the handoff, this only delays the guest's report that the family runs.
+    /// Other events must wait for that report: until then a request to come home, for example, would be ignored.
     pub(super) async fn serve_first_page_faults(&mut self) -> Result<(), MoveError> {
         let is_leaving_home = self.family.deputy.is_none();
         let moving = self.current_move()?;
@@ -51,11 +53,12 @@ impl HomeWarden {
         }
         let now = Instant::now();
         moving.resumed_at = Some(now);
-        let is_over = |home: &mut HomeWarden| {
-            (home.is_cancelled() || !home.calls.deferred_from_body.is_empty()).then_some(())
-        };
-        self.run_until_deadline((now + FIRST_FAULTS_TIME).into(), is_over).await;
-        if self.is_cancelled() { Err(MoveError::GuestGone) } else { Ok(()) }
+        let is_for_faults =
+            |event: &Event| matches!(event, Event::FetchFilePages(..) | Event::StreamOpened(..));
+        while let Some(event) = self.inbox.next_if((now + FIRST_FAULTS_TIME).into(), is_for_faults).await {
+            self.handle(event);
+        }
+        Ok(())
     }
 
     /// Resumes the processes at home and discards all state of the aborted migration.

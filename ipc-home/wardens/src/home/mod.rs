@@ -204,7 +204,7 @@ impl HomeWarden {
             is_away: self.current_guest().is_some(),
             has_family_exited: self.family.deputy.as_ref().is_some_and(Deputy::is_empty),
             // An agent that has just connected may still be in the inbox, uncounted.
-            agents_disconnected: self.agents.have_all_disconnected() && self.inbox.receiver.is_empty(),
+            agents_disconnected: self.agents.have_all_disconnected() && self.inbox.is_empty(),
         })
     }
 }
