@@ -71,8 +71,8 @@ pub(crate) fn an_outage_longer_than_the_lease_terminates_the_job(backend: Backen
     assert!(cut_at.elapsed() >= Duration::from_secs(16), "the job was declared lost too early");
     wait_for("the body to exit", || lab.node(2).bodies().unwrap().is_empty());
     println!("the guest was cleaned up {:.1?} after the link was cut", cut_at.elapsed());
-    let reports_loss =
-        |events: &str| events.contains("no sign of life from n2 for 20 s") && events.contains("75");
+    let parts = ["no sign of life from n2 for ", "its lease of 20 s has expired", "75"];
+    let reports_loss = |events: &str| parts.iter().all(|part| events.contains(part));
     wait_for("the loss in the event log", || reports_loss(&lab.node(1).homing(&["events"]).unwrap().text()));
     drop(fault);
     lab.wait_for_members().unwrap();

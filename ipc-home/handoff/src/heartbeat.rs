@@ -80,6 +80,12 @@ impl Heartbeat {
         now.saturating_duration_since(self.silent_from)
     }
 
+    /// Returns how long the peer has acknowledged nothing. Unlike the [silence](Self::silence), this includes a rest.
+    #[must_use]
+    pub fn time_since_ack(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.last_acked)
+    }
+
     /// Returns the state of the link.
     #[must_use]
     pub fn health(&self, now: Instant) -> LinkHealth {
@@ -159,6 +165,7 @@ mod tests {
         assert_eq!(home.next_check_in(probed), SECOND * 20);
         // The reply was never acknowledged, so it has not renewed the lease.
         assert_eq!(home.silence(acked + SECOND * 40), SECOND * 21);
+        assert_eq!(home.time_since_ack(acked + SECOND * 40), SECOND * 40);
     }
 
     #[test]

@@ -73,6 +73,11 @@ impl LinkMonitor {
     pub(super) fn silence_duration(&self) -> Duration {
         self.link.heartbeat.get().silence(Instant::now())
     }
+
+    /// Returns the time since the peer last responded, for messages to the user.
+    pub(super) fn time_since_ack(&self) -> Duration {
+        self.link.heartbeat.get().time_since_ack(Instant::now())
+    }
 }
 
 impl Link {

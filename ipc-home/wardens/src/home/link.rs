@@ -97,14 +97,15 @@ impl HomeWarden {
         if self.run_until(is_reachable, is_gone).await {
             return None;
         }
-        let silence = self.guests.get(incarnation)?.link.silence_duration();
-        let remaining = self.context.settings.lease.saturating_sub(silence);
+        let link = &self.guests.get(incarnation)?.link;
+        let seconds_until = |limit: Duration| limit.saturating_sub(link.silence_duration()).as_secs();
         Some(format!(
-            "its warden at {node} has not answered for {} s; unless it responds within {} s, the \
-             program exits with status {JOB_LOST_STATUS} (check that the machines can reach each other on \
-             the wardens' UDP ports)",
-            silence.as_secs(),
-            remaining.as_secs(),
+            "its warden at {node} has not answered for {} s; unless it responds within {} s, the program is \
+             lost, and exits with status {JOB_LOST_STATUS} in about {} s (check that the machines can reach \
+             each other on the wardens' UDP ports)",
+            link.time_since_ack().as_secs(),
+            seconds_until(link.lease),
+            seconds_until(give_up_timeout(link.lease)),
         ))
     }
 }

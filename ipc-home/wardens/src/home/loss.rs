@@ -17,11 +17,12 @@ use super::guests::Guest;
 pub(crate) enum LossCause {
     #[error(
         "lost with {node} after {} calls forwarded to the home node: no sign of life from {node} for {} s, so its \
-         lease has expired and the process is killed there",
+         lease of {} s has expired and the process is killed there",
         with_thousands_separators(*.calls),
+        .silence.as_secs(),
         .lease.as_secs()
     )]
-    LeaseExpired { node: String, calls: u64, lease: Duration },
+    LeaseExpired { node: String, calls: u64, silence: Duration, lease: Duration },
     #[error("lost with {node} after {} calls forwarded to the home node: {GUEST_EXITED_MESSAGE}", with_thousands_separators(*.calls))]
     GuestExited { node: String, calls: u64 },
     #[error("{GUEST_EXITED_MESSAGE}")]
@@ -82,7 +83,8 @@ impl HomeWarden {
         if self.guests.last_timed_out == Some(guest.incarnation)
             || guest.connection.close_reason() == Some(Closed::TimedOut)
         {
-            LossCause::LeaseExpired { node, calls, lease: self.context.settings.lease }
+            let (silence, lease) = (guest.link.time_since_ack(), guest.link.lease);
+            LossCause::LeaseExpired { node, calls, silence, lease }
         } else {
             LossCause::GuestExited { node, calls }
         }
