@@ -2,12 +2,12 @@
 //!
 //! As root, `cargo bench -p cluster-tests` measures everything in under 15 minutes, and `-- --quick` a subset in about
 //! two minutes. `-- --json` prints the results as one JSON object. Other arguments select sections: `computing`, `calls`,
-//! `spawn`, `freezes`, `families`, `bulk`, `criu`, `link`, `delay`, `programs`, `failures`, `jobs`, `ports`, `ways`
-//! (direct channels), `versions`. If a section fails, the others still run, and the exit code is 1.
+//! `spawn`, `freezes`, `families`, `bulk`, `criu`, `link`, `delay`, `programs`, `failures`, `jobs`, `tasks`, `ports`,
+//! `ways` (direct channels), `versions`. If a section fails, the others still run, and the exit code is 1.
 //!
 //! Two groups run only when they or their sections are named. `scale` needs 16 GiB of memory: `scale-memory`,
-//! `scale-idle`. `workers` needs Docker and a quarter of an hour: `workers-xargs`, `workers-spread`, `workers-make`,
-//! `workers-forks`.
+//! `scale-idle`, `scale-tasks`. `workers` needs Docker and a quarter of an hour: `workers-xargs`, `workers-spread`,
+//! `workers-make`, `workers-forks`.
 #![allow(clippy::cast_precision_loss, reason = "all values are far below 2^52")]
 
 mod bulk;
@@ -28,6 +28,7 @@ mod sample;
 mod scale;
 mod spawn;
 mod table;
+mod tasks;
 mod versions;
 mod ways;
 mod workers;
@@ -132,7 +133,7 @@ fn load_averages() -> String {
 
 type Measure = fn(&Bench) -> Result<Section>;
 
-const SECTIONS: [(&str, Measure); 21] = [
+const SECTIONS: [(&str, Measure); 23] = [
     ("computing", computing::section),
     ("calls", calls::section),
     ("spawn", spawn::section),
@@ -145,11 +146,13 @@ const SECTIONS: [(&str, Measure); 21] = [
     ("programs", programs::section),
     ("failures", failures::section),
     ("jobs", jobs::section),
+    ("tasks", tasks::section),
     ("ports", ports::section),
     ("ways", ways::section),
     ("versions", versions::section),
     ("scale-memory", scale::memory),
     ("scale-idle", scale::idle),
+    ("scale-tasks", tasks::scale),
     ("workers-xargs", workers::xargs),
     ("workers-spread", workers::spread),
     ("workers-make", workers::make),

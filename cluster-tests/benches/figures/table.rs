@@ -51,6 +51,10 @@ pub(crate) enum Unit {
     Mebibytes,
     #[serde(rename = "%")]
     Percent,
+    #[serde(rename = "/s")]
+    PerSecond,
+    #[serde(rename = "B")]
+    Bytes,
 }
 
 impl Row {
@@ -148,6 +152,8 @@ impl Unit {
             Unit::Megabytes => "MB",
             Unit::Mebibytes => "MiB",
             Unit::Percent => "%",
+            Unit::PerSecond => "/s",
+            Unit::Bytes => "B",
         }
     }
 }
