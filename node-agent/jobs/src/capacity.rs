@@ -1,12 +1,14 @@
 //! Tracks node capacity for tasks. This is the only place that chooses a task's home.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use cluster::queue::{Home, JobSpec};
 use machine::units::format_mib;
 use transport::NodeId;
 
 mod cores;
+mod devices;
 mod wait_reason;
 
 pub use cores::{CommandHash, subtract_running_tasks};
@@ -50,6 +52,10 @@ pub struct NodeCapacity {
     pub immobile_programs: Vec<CommandHash>,
     /// Cores reserved by the running tasks that cannot migrate away from this node.
     pub immobile_task_cores: i64,
+    /// Number of the node's devices, by the name of their resource.
+    pub devices: BTreeMap<String, u32>,
+    /// Number of those devices that tasks hold.
+    pub devices_held: BTreeMap<String, u32>,
 }
 
 impl NodeCapacity {
@@ -68,6 +74,8 @@ impl NodeCapacity {
             tasks: 0,
             immobile_programs: Vec::new(),
             immobile_task_cores: 0,
+            devices: BTreeMap::new(),
+            devices_held: BTreeMap::new(),
         }
     }
 
@@ -119,17 +127,15 @@ pub fn reserve_for_task(spec: &JobSpec, nodes: &mut [NodeCapacity]) -> Result<No
     Ok(home)
 }
 
+/// Reserves the capacity of a task at the home that [`find_home`] has chosen.
+pub(crate) fn reserve_at_home(home: NodeId, spec: &JobSpec, nodes: &mut [NodeCapacity]) {
+    cores::subtract_task(home, spec, nodes);
+}
+
 /// Returns whether a task that cannot be placed is only waiting for cores that other tasks use.
 #[must_use]
 pub fn waits_for_cores(spec: &JobSpec, nodes: &[NodeCapacity]) -> bool {
     choose_home_ignoring_cores(spec, nodes).is_ok() && nodes.iter().any(|node| node.could_run_when_idle(spec))
-}
-
-/// Holds back the free cores that a waiting task could use. Otherwise later, smaller tasks would take each core as soon
-/// as it is free.
-pub fn hold_cores_for_waiting_task(spec: &JobSpec, nodes: &mut [NodeCapacity]) {
-    let usable = nodes.iter_mut().filter(|node| node.could_run_when_idle(spec));
-    usable.for_each(|node| node.cores_free = node.cores_free.min(0));
 }
 
 /// Chooses the home of a task without reserving capacity.
@@ -150,7 +156,7 @@ pub fn reasons_job_cannot_run(spec: &JobSpec, nodes: &[NodeCapacity]) -> Vec<Str
     for node in nodes {
         let reasons = unmet_requirements(spec, node);
         if reasons.is_empty() {
-            return home_memory_shortfall(spec, nodes).into_iter().collect();
+            return home_shortfall(spec, nodes).into_iter().collect();
         }
         all.push(format!("{}: {}", node.name, reasons.join(", ")));
     }
@@ -176,6 +182,10 @@ fn choose_home_ignoring_cores(spec: &JobSpec, nodes: &[NodeCapacity]) -> Result<
     } else if free_bytes < needed_bytes {
         Err(WaitReason::HomeLacksMemory { home, free_bytes, needed_bytes })
     } else {
+        node.check_free_devices(spec)?;
+        if !node.has_cores_beside_devices(spec) {
+            return Err(WaitReason::NoCoresBesideDevices(spec.cpus));
+        }
         node.check_cores_left_by_immobile(spec).map(|()| node.id)
     }
 }
@@ -193,17 +203,25 @@ fn choose_any_home(spec: &JobSpec, nodes: &[NodeCapacity]) -> Result<NodeId, Wai
     require(&|node| node.resources.cores >= spec.cpus, WaitReason::NoNodeWithCores(spec.cpus))?;
     require(&|node| node.memory_free_bytes() >= needed_bytes, WaitReason::NoNodeWithMemory(needed_bytes))?;
     require(&|node| !node.resources.is_disk_failing, WaitReason::AllDisksFailing)?;
+    if spec.needs_devices() {
+        let needed: Vec<String> =
+            spec.resources.iter().map(|(name, count)| format!("{name}={count}")).collect();
+        let no_devices = WaitReason::NoNodeWithDevices(needed.join(", "));
+        require(&|node| node.check_free_devices(spec).is_ok(), no_devices)?;
+        require(&|node| node.has_cores_beside_devices(spec), WaitReason::NoCoresBesideDevices(spec.cpus))?;
+    }
     suitable.retain(|node| node.check_cores_left_by_immobile(spec).is_ok());
     // Do not rank by free memory: every node sees different values, and all must choose the same home.
     let best = suitable.iter().max_by_key(|node| (node.cores_free, Reverse(node.id)));
     best.map(|node| node.id).ok_or(WaitReason::AllFullOfImmobileTasks)
 }
 
-/// Returns a message if the home that the job names has too little memory, because a task starts there.
-fn home_memory_shortfall(spec: &JobSpec, nodes: &[NodeCapacity]) -> Option<String> {
+/// Returns a message if the home that the job names has too little memory or too few devices.
+fn home_shortfall(spec: &JobSpec, nodes: &[NodeCapacity]) -> Option<String> {
     let Home::Node(name) = &spec.home else { return None };
     let home = nodes.iter().find(|node| node.name == *name)?;
-    Some(format!("{name}, its home: {}", memory_shortfall(spec, home)?))
+    let shortfall = memory_shortfall(spec, home).or_else(|| home.device_shortfalls(spec).pop())?;
+    Some(format!("{name}, its home: {shortfall}"))
 }
 
 /// Returns the reasons why `node` could not run a task of the job even if it were idle.
@@ -211,7 +229,8 @@ fn unmet_requirements(spec: &JobSpec, node: &NodeCapacity) -> Vec<String> {
     let excluded = (!spec.allows_node(&node.name)).then(|| "the job excludes this node".to_owned());
     let cores = node.resources.cores;
     let too_few = (cores > 0 && cores < spec.cpus).then(|| format!("{cores} cores, it needs {}", spec.cpus));
-    [excluded, too_few, memory_shortfall(spec, node)].into_iter().flatten().collect()
+    let reasons = [excluded, too_few, memory_shortfall(spec, node)].into_iter().flatten();
+    reasons.chain(node.device_shortfalls(spec)).collect()
 }
 
 /// Returns a message if `node` has reported its resources and has less memory in total than one task needs.

@@ -21,6 +21,7 @@ pub mod program;
 pub mod quota;
 pub mod reconcile;
 pub mod record;
+pub mod schedule;
 pub mod signal;
 pub mod start;
 pub mod step;

@@ -6,7 +6,7 @@ use transport::NodeId;
 
 use super::job::{AttemptEnd, JobOwner, TaskId};
 use super::spec::JobSpec;
-use super::{BYTES_PER_UID_MAX, QUEUED_PER_UID_MAX, SPEC_BYTES_MAX};
+use super::{BYTES_PER_UID_MAX, Devices, QUEUED_PER_UID_MAX, SPEC_BYTES_MAX, SettingChange};
 
 /// A command that changes the queue. Timestamps come from the proposing node, in milliseconds since the Unix epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,6 +73,15 @@ pub enum Command {
         by: u32,
         /// Time of the request.
         at_unix_ms: u64,
+    },
+    /// Root changes the settings of the queue.
+    Configure(Vec<SettingChange>),
+    /// A node replaces the list of its devices.
+    DeclareDevices {
+        /// The node that has the devices.
+        node: NodeId,
+        /// All its devices.
+        devices: Devices,
     },
 }
 

@@ -36,6 +36,9 @@ mod job;
 mod lifetime;
 mod progress;
 mod reserve;
+mod resources;
+mod settings;
+mod share;
 mod spec;
 mod spec_error;
 #[cfg(test)]
@@ -48,6 +51,9 @@ pub use job::{
     AttemptEnd, CANCELLED_EXIT_CODE, Job, JobOwner, TIME_LIMIT_EXIT_CODE, Task, TaskId, TaskState,
 };
 pub use reserve::{QueueUsage, leaves_reserved_capacity};
+pub use resources::{DEVICES_MAX, Devices, GPU_RESOURCE, check_devices, check_resource_name};
+pub use settings::{CapKind, QueueOrder, QueueSettings, SettingChange, UNLIMITED, UserLoad};
+pub use share::UserShare;
 pub use spec::check_name;
 pub use spec::{Dependency, ExecEnvironment, Home, JobSpec, OsBytes, ProgramSpec, ResourceLimit, Restart};
 pub use spec_error::SpecError;
@@ -72,6 +78,15 @@ pub struct Queue {
     /// The storage format in force.
     #[serde(default, with = "added")]
     format: StorageFormat,
+    /// The order, the caps and the other settings.
+    #[serde(default, with = "added")]
+    settings: QueueSettings,
+    /// The usage of each user's ended tasks, by user ID.
+    #[serde(default, with = "added")]
+    past_usage: BTreeMap<u32, share::PastUsage>,
+    /// The devices of the nodes, and the tasks that hold them.
+    #[serde(default, with = "added")]
+    devices: resources::DeviceTable,
 }
 
 /// Accounting of one user's jobs in the queue.
@@ -110,6 +125,13 @@ impl Queue {
             Command::Hold { job, by } => self.set_held(job, by, true)?,
             Command::Resume { job, by } => self.set_held(job, by, false)?,
             Command::Cancel { job, index, by, at_unix_ms } => self.cancel(job, index, by, at_unix_ms)?,
+            Command::Configure(changes) => {
+                changes.into_iter().for_each(|change| self.settings.change(change));
+            }
+            Command::DeclareDevices { node, devices } => {
+                check_devices(&devices).map_err(|why| Refused::InvalidSpec(why.to_string()))?;
+                self.devices.declare(node, devices);
+            }
         }
         Ok(Reply::Done)
     }
@@ -182,6 +204,8 @@ impl Queue {
     pub fn may_propose(&self, node: NodeId, name: &str, command: &Command) -> bool {
         match command {
             Command::Submit(submission) => submission.origin == node,
+            Command::Configure(_) => false,
+            Command::DeclareDevices { node: owner, .. } => *owner == node,
             Command::Claim { task, node: home, .. } => {
                 *home == node && self.job(task.job).is_none_or(|job| job.spec.allows_home(name))
             }

@@ -5,7 +5,7 @@ use transport::NodeId;
 use super::command::Refused;
 use super::job::{AttemptEnd, Job, Task, TaskId, TaskState};
 use super::spec::Restart;
-use super::{Queue, RETRIES_MAX};
+use super::{Devices, Queue, RETRIES_MAX};
 
 impl Queue {
     /// Lets a home claim a task. Repeating the claim succeeds, because the home may have restarted or missed the reply.
@@ -27,12 +27,26 @@ impl Queue {
         if !is_next || current_attempt != attempt || !may_start {
             return Err(stale_error(job, id, attempt));
         }
+        let devices = self.devices_for_claim(id, attempt, node)?;
+        self.devices.assign(id, node, devices);
+        let job = self.job_of_task_mut(id)?;
         job.retry_queue.remove(&id.index);
         job.tasks.entry(id.index).or_default().state = TaskState::Running { node, pid: None, at_unix_ms };
         job.active_count += 1;
         job.advance_next_unstarted();
         self.running.insert(id);
         Ok(())
+    }
+
+    /// Chooses the devices of a task that `node` claims. Refuses the claim if the node has too few, or if the task
+    /// would exceed a cap.
+    fn devices_for_claim(&self, id: TaskId, attempt: u32, node: NodeId) -> Result<Devices, Refused> {
+        let job = self.job(id.job).ok_or(Refused::NoSuchJob { job: id.job })?;
+        let refusal = |state: &str| Refused::Stale { task: id, attempt, state: state.into() };
+        if self.would_exceed_cap(job.owner.uid, &job.spec) {
+            return Err(refusal("waiting at its user's cap"));
+        }
+        self.devices.choose(node, &job.spec).ok_or_else(|| refusal("waiting for devices"))
     }
 
     /// Records the PID that a task's home reports for a running attempt.
@@ -55,6 +69,7 @@ impl Queue {
     /// Marks the tasks of a permanently removed node as lost. They are not restarted, because they may still be running
     /// there.
     pub(crate) fn mark_tasks_lost(&mut self, node: NodeId) {
+        self.devices.declare(node, Devices::new());
         let tasks_on_node: Vec<(TaskId, u64)> = self
             .running_tasks()
             .filter_map(|(id, _, task)| match task.state {
@@ -70,6 +85,8 @@ impl Queue {
 
     /// Ends the current attempt of a running task, and queues a retry if `will_retry` is set.
     pub(super) fn end_attempt(&mut self, id: TaskId, end: AttemptEnd, will_retry: bool, at_unix_ms: u64) {
+        self.charge_attempt(id, at_unix_ms);
+        self.devices.release(id);
         let Some(job) = self.job_mut(id.job) else { return };
         let Some(task) = job.tasks.get_mut(&id.index) else { return };
         job.active_count -= 1;

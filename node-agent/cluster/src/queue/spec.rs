@@ -1,5 +1,6 @@
 //! The job description that a user submits.
 
+use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
@@ -42,6 +43,9 @@ pub struct JobSpec {
     pub restart: Restart,
     /// Working directory, environment, standard streams and limits.
     pub setting: ExecEnvironment,
+    /// Number of devices that one task needs at its home, by the name of their resource.
+    #[serde(default, with = "transport::wire::added")]
+    pub resources: BTreeMap<String, u32>,
 }
 
 /// The execution environment in which a job's program starts.
@@ -165,6 +169,7 @@ impl JobSpec {
             retries: 0,
             restart: Restart::Never,
             setting: ExecEnvironment::in_dir(dir),
+            resources: BTreeMap::new(),
         }
     }
 
@@ -201,6 +206,7 @@ impl JobSpec {
         if self.setting.dir.first() != Some(&b'/') {
             return Err(SpecError::RelativeDirectory);
         }
+        self.check_resources()?;
         self.check_strings()
     }
 

@@ -1,6 +1,7 @@
 //! The reasons why a job description is invalid.
 
 use super::array::ArrayError;
+use super::resources::{DEVICE_ID_BYTES_MAX, DEVICES_MAX, RESOURCE_NAME_BYTES_MAX, RESOURCES_MAX};
 use super::{DEPENDENCIES_MAX, JOB_NAME_BYTES_MAX, PRIORITY_MAX, RETRIES_MAX};
 
 /// Why a [`JobSpec`](super::JobSpec), or a part of one, is invalid.
@@ -44,4 +45,18 @@ pub enum SpecError {
     InvalidEnvName(String),
     #[error("the tasks of an array would write over each other's output: put %a into the file name")]
     TasksShareOutputFile,
+    #[error(
+        "a resource name must start with a letter and have at most {RESOURCE_NAME_BYTES_MAX} of a-z, 0-9 and `_`, \
+         not `{0}`"
+    )]
+    InvalidResourceName(String),
+    #[error("there can be at most {RESOURCES_MAX} different resources")]
+    TooManyResources,
+    #[error("the number of devices of resource {0} must be 1 to {DEVICES_MAX}")]
+    InvalidDeviceCount(String),
+    #[error(
+        "a device ID must be unique and have 1 to {DEVICE_ID_BYTES_MAX} letters, digits or characters of `-_.:/`, \
+         unlike `{0}`"
+    )]
+    InvalidDeviceId(String),
 }

@@ -30,7 +30,9 @@ impl CommandHash {
 impl NodeCapacity {
     /// Returns whether tasks of this job's program are known to be unable to migrate away from this node.
     fn cannot_migrate_away(&self, spec: &JobSpec) -> bool {
-        !self.immobile_programs.is_empty() && self.immobile_programs.contains(&CommandHash::from_spec(spec))
+        spec.needs_devices()
+            || !self.immobile_programs.is_empty()
+                && self.immobile_programs.contains(&CommandHash::from_spec(spec))
     }
 
     /// Refuses a task if tasks that cannot migrate already use up this node's cores.
@@ -122,6 +124,7 @@ pub(super) fn subtract_task(home: NodeId, spec: &JobSpec, nodes: &mut [NodeCapac
     let home = &mut nodes[home_index];
     home.memory_reserved_bytes = home.memory_reserved_bytes.saturating_add(spec.memory_bytes);
     home.tasks += 1;
+    home.hold_devices(spec);
     let is_immobile = home.cannot_migrate_away(spec);
     if is_immobile {
         home.immobile_task_cores += needed;

@@ -28,16 +28,13 @@ fn tasks_start_at_their_home_as_long_as_the_cluster_has_cores() {
 }
 
 #[test]
-fn cores_are_held_back_only_for_a_task_that_waits_for_cores() {
+fn a_task_that_cannot_be_placed_anyway_does_not_wait_for_cores() {
     let mut nodes = [capacity(1, 4, 100), capacity(2, 4, 100)];
     reserve_for_task(&spec(1, 0, home_at("n1")), &mut nodes).unwrap();
     for unplaceable in [spec(5, 0, home_at("n1")), spec(4, 200, home_at("n1")), spec(4, 0, home_at("n3"))] {
         assert!(!waits_for_cores(&unplaceable, &nodes));
     }
     assert!(waits_for_cores(&spec(4, 0, home_at("n1")), &nodes));
-    hold_cores_for_waiting_task(&spec(4, 0, home_at("n1")), &mut nodes);
-    assert!(reserve_for_task(&spec(1, 0, home_at("n2")), &mut nodes).is_err());
-    assert!(reserve_for_task(&spec(0, 0, home_at("n2")), &mut nodes).is_ok());
 }
 
 #[test]

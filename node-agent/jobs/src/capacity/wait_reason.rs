@@ -36,6 +36,12 @@ pub enum WaitReason {
     NoNodeWithCores(u32),
     #[error("no reachable node that the task may use has {} free", format_mib(*.0))]
     NoNodeWithMemory(u64),
+    #[error("{free} of resource {name} are free at {home}, it needs {needed}")]
+    HomeLacksDevices { home: String, name: String, free: u32, needed: u32 },
+    #[error("no reachable node that the task may use has {0} free")]
+    NoNodeWithDevices(String),
+    #[error("it needs {0} free cores on the node that has its devices")]
+    NoCoresBesideDevices(u32),
     #[error("{free} of {cores} cores are free, it needs {needed}")]
     TooFewFreeCores { free: i64, cores: u64, needed: i64 },
     #[error("{free} of {cores} cores are free, it needs {needed} on one node")]

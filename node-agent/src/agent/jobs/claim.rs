@@ -1,111 +1,73 @@
 //! Decides which waiting tasks this node claims.
 
-use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use cluster::State as ClusterState;
-use cluster::queue::Job;
+use cluster::queue::{TaskId, TaskState};
 use protocol::peer::NodeLoadSample;
 use protocol::view::NodeState;
 
-use super::{Context, Jobs};
-use jobs::capacity::{self, CommandHash, NodeCapacity, NodeResources};
+use super::{Context, Jobs, LocalTask};
+use jobs::capacity::{CommandHash, NodeCapacity, NodeResources};
+use jobs::schedule::Snapshot;
 use machine::clock::unix_ms;
 
-/// The first job in the queue that has no running task because too few cores are free.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct FirstWaitingJob {
-    /// The job's position in the queue order.
-    queue_position: (Reverse<u8>, u64),
-    /// Whether cores are currently reserved for the job.
-    has_reservation: bool,
-}
-
-impl FirstWaitingJob {
-    /// Returns the ID of this waiting job if cores are reserved for it and `job` is behind it in the queue.
-    pub(super) fn id_if_blocking(self, job: &Job) -> Option<u64> {
-        (self.queue_position < job.sort_key() && self.has_reservation).then_some(self.queue_position.1)
-    }
-}
-
 impl Jobs {
-    /// Asks the queue to assign to this node every waiting task for which it is the best home with free capacity. If
-    /// two nodes claim the same task, the queue assigns it to the first.
+    /// Asks the queue to assign to this node every waiting task that the scheduler starts here. If two nodes claim the
+    /// same task, the queue assigns it to the first.
     pub(super) fn claim_tasks(&mut self, context: &Context<'_>, state: &ClusterState) {
-        self.first_waiting_job = None;
-        let ready = state.queue.startable_jobs();
-        if ready.is_empty() {
+        if state.queue.unfinished_jobs().all(|job| job.waiting_count() == 0) {
             return;
         }
-        let mut capacities = self.node_capacities(context, state);
-        let mut claimed = 0;
-        for (job, count) in ready {
-            for (task, attempt) in job.waiting_tasks().take(usize::try_from(count).unwrap_or(usize::MAX)) {
-                if let Some(local) = self.local_tasks.get_mut(&task).filter(|local| local.is_busy_or_failed())
-                {
-                    // The previous attempt may still be finishing; reconcile this one afterwards.
-                    local.needs_reconciling = true;
-                    continue;
-                }
-                // Also account for the tasks that other nodes will claim, so that higher-priority jobs go first.
-                let Ok(home) = capacity::reserve_for_task(&job.spec, &mut capacities) else {
-                    if self.first_waiting_job.is_none()
-                        && job.running_count() == 0
-                        && capacity::waits_for_cores(&job.spec, &capacities)
-                    {
-                        self.reserve_for_first_waiting_job(job, &mut capacities);
-                    }
-                    break;
-                };
-                if home == self.me.id {
-                    self.reconcile_task(job, task, attempt, None);
-                    claimed += 1;
-                }
-                if claimed == TASK_CLAIMS_PER_PASS_MAX {
-                    return;
-                }
+        for (id, local) in self.local_tasks.iter_mut().filter(|(_, local)| local.is_busy_or_failed()) {
+            // The previous attempt may still be finishing; reconcile the next one afterwards.
+            local.needs_reconciling |= state.queue.job(id.job).is_some_and(|job| {
+                job.stored_task(id.index).is_none_or(|task| task.state == TaskState::Waiting)
+                    && job.task_result(id.index).is_none()
+            });
+        }
+        let plan = self.snapshot(context, state).plan(TASK_CLAIMS_PER_PASS_MAX);
+        for start in plan.starts {
+            if start.home == self.me.id {
+                self.reconcile_task(start.job, start.task, start.attempt, None);
             }
         }
     }
 
-    /// Records `job` as the first in the queue that waits for cores, and reserves cores for it so that later jobs
-    /// cannot take them. The reservation applies only in every second period of `CORE_RESERVATION_PERIOD_MS`, on all
-    /// nodes at once: the cores may be held by a task that waits for a later job.
-    fn reserve_for_first_waiting_job(&mut self, job: &Job, capacities: &mut [NodeCapacity]) {
-        let has_reservation =
-            (unix_ms().saturating_sub(job.at_unix_ms) / CORE_RESERVATION_PERIOD_MS).is_multiple_of(2);
-        if has_reservation {
-            capacity::hold_cores_for_waiting_task(&job.spec, capacities);
-        }
-        self.first_waiting_job = Some(FirstWaitingJob { queue_position: job.sort_key(), has_reservation });
-    }
-
     /// Returns the capacity of every node, minus what its tasks occupy.
     pub(super) fn node_capacities(&self, context: &Context<'_>, state: &ClusterState) -> Vec<NodeCapacity> {
+        self.snapshot(context, state).capacities()
+    }
+
+    /// Collects the input of the scheduler. This node is the first of its nodes.
+    pub(super) fn snapshot<'a>(&self, context: &Context<'_>, state: &'a ClusterState) -> Snapshot<'a> {
         let local = NodeCapacity::new(self.me.id, &self.me.name, true, Some(node_resources(&context.load)));
         let others = context.peers.members.iter().map(|member| {
             let resources = context.peers.report(member.id).map(|report| node_resources(&report.sample));
             let is_up = context.peers.state_of(member.id) == NodeState::Ok;
             NodeCapacity::new(member.id, &member.name, is_up, resources)
         });
-        let mut capacities: Vec<NodeCapacity> = std::iter::once(local).chain(others).collect();
-        for capacity in &mut capacities {
+        let mut idle_nodes: Vec<NodeCapacity> = std::iter::once(local).chain(others).collect();
+        for capacity in &mut idle_nodes {
             capacity.is_drained = state.drains.get(capacity.id).is_some();
+            capacity.devices = state.queue.device_counts(capacity.id);
             let usage = context.peers.reported_usage(capacity.id);
             let reported = usage.into_iter().flat_map(|accounting| &accounting.immobile);
             let local = self.usage.unmovable_jobs.keys().filter(|_| capacity.id == self.me.id);
             let jobs = reported.map(|(job, _)| job).chain(local).filter_map(|job| state.queue.job(*job));
             capacity.immobile_programs = jobs.map(|job| CommandHash::from_spec(&job.spec)).collect();
         }
-        let claimed =
-            state.queue.running_tasks().filter_map(|(_, job, task)| Some((task.state.node()?, &job.spec)));
-        let being_claimed =
-            self.local_tasks.iter().filter(|(_, local)| local.is_reconciling).filter_map(|(id, _)| {
-                let job = state.queue.job(id.job)?;
-                let is_committed = job.stored_task(id.index).is_some_and(|task| task.state.node().is_some());
-                (!is_committed).then_some((self.me.id, &job.spec))
-            });
-        capacity::subtract_running_tasks(claimed.chain(being_claimed).collect(), &mut capacities);
-        capacities
+        let local_tasks = |is_selected: fn(&LocalTask) -> bool| -> BTreeSet<TaskId> {
+            self.local_tasks.iter().filter(|(_, local)| is_selected(local)).map(|(id, _)| *id).collect()
+        };
+        Snapshot {
+            queue: &state.queue,
+            idle_nodes,
+            me: self.me.id,
+            claiming: local_tasks(|local| local.is_reconciling),
+            skipped: local_tasks(|local| local.reconcile_error.is_some()),
+            now_unix_ms: unix_ms(),
+        }
     }
 }
 
@@ -119,9 +81,6 @@ fn node_resources(sample: &NodeLoadSample) -> NodeResources {
         is_disk_failing: sample.disk_fails,
     }
 }
-
-/// Length of the alternating periods in which cores are and are not reserved for the first waiting job.
-const CORE_RESERVATION_PERIOD_MS: u64 = 600_000;
 
 /// Maximum number of waiting tasks that this node claims from the queue at once. The rest follow once these claims are
 /// committed.

@@ -48,10 +48,10 @@ mod requests;
 mod route;
 mod rows;
 mod usage;
+mod waiting;
 
 pub(super) use jobs::reconcile::ReconcileResult;
 
-use claim::FirstWaitingJob;
 use freshness::ReplicaFreshness;
 use memory_limit::MemoryEnforcer;
 pub(super) use output::OutputPosition;
@@ -71,7 +71,6 @@ pub(super) struct Jobs {
     /// The tasks that this node runs or is about to claim.
     local_tasks: BTreeMap<TaskId, LocalTask>,
     uptime_s: u64,
-    first_waiting_job: Option<FirstWaitingJob>,
     pending_submissions: PendingSubmissions,
     pub(super) usage: JobUsage,
     memory_enforcer: MemoryEnforcer,
@@ -138,7 +137,6 @@ impl Jobs {
             replica_freshness: freshness::watch_freshness(handle.clone(), me.clone()),
             local_tasks: BTreeMap::new(),
             uptime_s: 0,
-            first_waiting_job: None,
             pending_submissions: PendingSubmissions::default(),
             usage: JobUsage::default(),
             memory_enforcer: MemoryEnforcer::default(),

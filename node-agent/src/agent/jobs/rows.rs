@@ -1,5 +1,6 @@
 //! Builds the rows that `homing jobs` displays.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -13,11 +14,12 @@ use protocol::peer::TaskUsage;
 use transport::NodeId;
 
 use super::requests::JobResult;
+use super::waiting::WaitingNotes;
 use super::{Context, Jobs};
 use crate::agent::access::Caller;
 use crate::agent::permissions::Action;
 use crate::view;
-use jobs::capacity::{self, NodeCapacity};
+use jobs::capacity::NodeCapacity;
 
 /// Builds job rows for one caller, from one snapshot of the queue, the nodes and the reported usage.
 pub(super) struct JobRowBuilder<'a> {
@@ -26,6 +28,8 @@ pub(super) struct JobRowBuilder<'a> {
     caller: Caller,
     cluster_state: Arc<ClusterState>,
     capacities: Vec<NodeCapacity>,
+    /// Computed for the first row that needs it, because it takes a scheduling pass.
+    waiting_notes: OnceCell<WaitingNotes>,
     /// The reported resource usage of each task. A report is included only if it comes from the task's home, is for its
     /// latest attempt, and agrees with the job queue on whether that attempt has ended.
     usage: BTreeMap<TaskId, &'a TaskUsage>,
@@ -51,7 +55,15 @@ impl<'a> JobRowBuilder<'a> {
             (committed == (Some(home), usage.attempt, usage.is_over)).then_some((usage.task, usage))
         });
         let usage = current.collect();
-        JobRowBuilder { jobs, context, caller, cluster_state, capacities, usage }
+        JobRowBuilder {
+            jobs,
+            context,
+            caller,
+            cluster_state,
+            capacities,
+            waiting_notes: OnceCell::new(),
+            usage,
+        }
     }
 
     /// Returns a row for each job or, if `job` is given, for each of its tasks.
@@ -194,13 +206,8 @@ impl<'a> JobRowBuilder<'a> {
         if job.startable_task_count() == 0 {
             return format!("limited to {} tasks at a time", job.running_count());
         }
-        let first = self.jobs.first_waiting_job.and_then(|head| head.id_if_blocking(job));
-        match (capacity::find_home(&job.spec, &self.capacities), first) {
-            (Err(reason), _) => reason.to_string(),
-            (Ok(_), Some(first)) => format!("the next free cores are reserved for job {first}"),
-            (Ok(home), _) if home == self.jobs.me.id => "about to start".into(),
-            (Ok(home), _) => format!("about to start on {}", self.context.peers.name_of(home)),
-        }
+        let explain = || WaitingNotes::new(&self.jobs.snapshot(self.context, &self.cluster_state));
+        self.waiting_notes.get_or_init(explain).note(job, &self.capacities, self.jobs.me.id)
     }
 
     /// Returns the node on which a process runs, according to its home's last report.

@@ -1,0 +1,196 @@
+//! The scheduler: a pure function from the queue, the nodes and the time to the tasks that should start.
+//!
+//! Every node computes the plan for the whole cluster, and claims the tasks whose home it is. A pass reads each
+//! unfinished job and each running task, and of an array only the tasks that it starts.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use cluster::queue::{CapKind, Job, JobSpec, Queue, QueueOrder, TaskId, TaskState};
+use transport::NodeId;
+
+use crate::capacity::{self, NodeCapacity};
+
+mod backfill;
+mod order;
+#[cfg(test)]
+mod tests;
+
+use backfill::Backfill;
+use order::{Candidate, Line};
+
+/// Everything that a scheduling pass depends on.
+#[derive(Clone, Debug)]
+pub struct Snapshot<'a> {
+    /// The replicated queue.
+    pub queue: &'a Queue,
+    /// The capacity of each node, with no task subtracted.
+    pub idle_nodes: Vec<NodeCapacity>,
+    /// The node that makes the plan.
+    pub me: NodeId,
+    /// Tasks whose claim this node has proposed. Those that the queue still lists as waiting count as running here.
+    pub claiming: BTreeSet<TaskId>,
+    /// Waiting tasks that this node cannot claim now.
+    pub skipped: BTreeSet<TaskId>,
+    /// The current time.
+    pub now_unix_ms: u64,
+}
+
+/// The result of a scheduling pass.
+#[derive(Clone, Debug, Default)]
+pub struct Plan<'a> {
+    /// The tasks to start, in order.
+    pub starts: Vec<Start<'a>>,
+    /// The jobs that have further tasks to start, in the order of the queue, each with the reason why it waits.
+    pub delays: Vec<(u64, Delay)>,
+}
+
+/// A task that should start now.
+#[derive(Clone, Copy, Debug)]
+pub struct Start<'a> {
+    /// The task's job.
+    pub job: &'a Arc<Job>,
+    /// ID of the task.
+    pub task: TaskId,
+    /// Number of the attempt.
+    pub attempt: u32,
+    /// The node that should claim the task.
+    pub home: NodeId,
+}
+
+/// Why the next task of a job does not start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Delay {
+    /// It does not fit. [`capacity::find_home`] gives the reason.
+    NoCapacity,
+    /// It would exceed its user's cap of this kind and value.
+    Cap(CapKind, u64),
+    /// It would delay the job with this number, which is first in line.
+    ReservedFor(u64),
+    /// It reserves no core, and its user runs enough such tasks while the job with this number waits for cores.
+    CorelessBehind(u64),
+}
+
+/// A task that runs, or that this pass has decided to start.
+#[derive(Clone, Copy, Debug)]
+struct ActiveTask<'a> {
+    id: TaskId,
+    job: &'a Job,
+    home: NodeId,
+    since_unix_ms: u64,
+}
+
+impl<'a> Snapshot<'a> {
+    /// Returns the capacity of each node, minus what its tasks occupy.
+    #[must_use]
+    pub fn capacities(&self) -> Vec<NodeCapacity> {
+        subtract_tasks(self.idle_nodes.clone(), self.active_tasks())
+    }
+
+    /// Decides which tasks start. It stops once `own_starts_max` of them have this node as their home.
+    #[must_use]
+    pub fn plan(&self, own_starts_max: usize) -> Plan<'a> {
+        let mut plan = Plan::default();
+        let ready = self.queue.startable_jobs();
+        if ready.is_empty() {
+            return plan;
+        }
+        let active = self.active_tasks();
+        let mut line = Line::new(self, ready, &active);
+        let nodes = subtract_tasks(self.idle_nodes.clone(), active.clone());
+        let mut pass =
+            Pass { snapshot: self, nodes, active, backfill: Backfill::default(), waits_for_cores: None };
+        let mut own_starts = 0;
+        while own_starts < own_starts_max
+            && let Some(candidate) = line.next_candidate()
+        {
+            let Candidate { job, task, attempt, .. } = candidate;
+            match pass.admit(&candidate) {
+                Ok(home) => {
+                    plan.starts.push(Start { job, task, attempt, home });
+                    own_starts += usize::from(home == self.me);
+                    line.on_started(job);
+                }
+                Err(delay) => line.on_delayed(job, |id| plan.delays.push((id, delay))),
+            }
+        }
+        plan
+    }
+
+    fn active_tasks(&self) -> Vec<ActiveTask<'a>> {
+        let queue = self.queue;
+        let running = queue.running_tasks().filter_map(|(id, job, task)| {
+            let TaskState::Running { node, at_unix_ms, .. } = task.state else { return None };
+            Some(ActiveTask { id, job, home: node, since_unix_ms: at_unix_ms })
+        });
+        let claiming = self.uncommitted_claims().map(|(id, job)| ActiveTask {
+            id,
+            job,
+            home: self.me,
+            since_unix_ms: self.now_unix_ms,
+        });
+        running.chain(claiming).collect()
+    }
+
+    fn uncommitted_claims(&self) -> impl Iterator<Item = (TaskId, &'a Job)> {
+        let queue = self.queue;
+        self.claiming.iter().filter_map(move |id| {
+            let job: &'a Job = queue.job(id.job)?;
+            let is_waiting = job.stored_task(id.index).is_none_or(|task| task.state == TaskState::Waiting);
+            is_waiting.then_some((*id, job))
+        })
+    }
+}
+
+/// The state of the cluster during a scheduling pass.
+struct Pass<'s, 'a> {
+    snapshot: &'s Snapshot<'a>,
+    nodes: Vec<NodeCapacity>,
+    active: Vec<ActiveTask<'a>>,
+    backfill: Backfill<'a>,
+    /// The first job that waits only for cores.
+    waits_for_cores: Option<&'a Job>,
+}
+
+impl<'a> Pass<'_, 'a> {
+    /// Reserves capacity for a task and returns its home, if it may start.
+    fn admit(&mut self, candidate: &Candidate<'a>) -> Result<NodeId, Delay> {
+        let job: &'a Job = candidate.job;
+        let (queue, spec, uid) = (self.snapshot.queue, &job.spec, job.owner.uid);
+        if let Some((kind, cap)) = queue.settings().exceeded_cap(uid, candidate.load, spec) {
+            return Err(Delay::Cap(kind, cap));
+        }
+        let Ok(home) = capacity::find_home(spec, &self.nodes) else {
+            self.backfill.on_blocked(job);
+            if self.waits_for_cores.is_none() && capacity::waits_for_cores(spec, &self.nodes) {
+                self.waits_for_cores = Some(job);
+            }
+            return Err(Delay::NoCapacity);
+        };
+        if spec.cpus == 0
+            && candidate.coreless_tasks >= CORELESS_TASKS_WHILE_OTHERS_WAIT
+            && queue.order() == QueueOrder::FairShare
+            && let Some(first) = self.waits_for_cores.filter(|first| first.owner.uid != uid)
+        {
+            return Err(Delay::CorelessBehind(first.id));
+        }
+        let task = ActiveTask { id: candidate.task, job, home, since_unix_ms: self.snapshot.now_unix_ms };
+        if let Some(first) = self.backfill.job_delayed_by(self.snapshot, &self.active, task) {
+            return Err(Delay::ReservedFor(first));
+        }
+        capacity::reserve_at_home(home, spec, &mut self.nodes);
+        self.active.push(task);
+        Ok(home)
+    }
+}
+
+/// Subtracts tasks from idle nodes. The packing depends on their order, so it is the same however they were collected.
+fn subtract_tasks(mut nodes: Vec<NodeCapacity>, mut tasks: Vec<ActiveTask<'_>>) -> Vec<NodeCapacity> {
+    tasks.sort_by_key(|task| task.id);
+    let tasks: Vec<(NodeId, &JobSpec)> = tasks.iter().map(|task| (task.home, &task.job.spec)).collect();
+    capacity::subtract_running_tasks(tasks, &mut nodes);
+    nodes
+}
+
+/// Number of tasks with `--cpus 0` that a user may run while a user who is ahead in line waits for cores.
+const CORELESS_TASKS_WHILE_OTHERS_WAIT: usize = 4;

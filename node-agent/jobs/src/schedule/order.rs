@@ -1,0 +1,143 @@
+//! The order in which the scheduler considers waiting tasks.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use cluster::queue::{DEFAULT_PRIORITY, Job, JobSpec, QueueOrder, TaskId, UserLoad, UserShare};
+
+use super::{ActiveTask, Snapshot};
+
+/// The next task in line.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Candidate<'a> {
+    pub(super) job: &'a Arc<Job>,
+    pub(super) task: TaskId,
+    pub(super) attempt: u32,
+    /// What the job's owner runs already.
+    pub(super) load: UserLoad,
+    /// Number of the owner's running tasks that reserve no core.
+    pub(super) coreless_tasks: usize,
+}
+
+/// The waiting jobs of all users. Each [`Line::next_candidate`] must be followed by [`Line::on_started`] or
+/// [`Line::on_delayed`], which puts its user back in line.
+pub(super) struct Line<'s, 'a> {
+    snapshot: &'s Snapshot<'a>,
+    users: BTreeMap<u32, UserLine<'a>>,
+    /// The users that have a job left, with the first in line first.
+    ranking: BTreeSet<(Rank, u32)>,
+}
+
+/// The position of a user: by the priority that applies across users, then by usage, then by the age of the job.
+type Rank = (Reverse<u8>, u64, u64);
+
+#[derive(Default)]
+struct UserLine<'a> {
+    share: UserShare,
+    coreless_tasks: usize,
+    /// The user's jobs by priority and age, each with the number of tasks that it may start.
+    jobs: VecDeque<(&'a Arc<Job>, u32)>,
+    /// The remaining tasks of the first job, once it has been considered.
+    tasks: Option<Box<dyn Iterator<Item = (TaskId, u32)> + 'a>>,
+}
+
+impl<'s, 'a> Line<'s, 'a> {
+    /// Lines up the `ready` jobs, which must be sorted by priority and age.
+    pub(super) fn new(
+        snapshot: &'s Snapshot<'a>,
+        ready: Vec<(&'a Arc<Job>, u32)>,
+        active: &[ActiveTask<'a>],
+    ) -> Line<'s, 'a> {
+        let mut users: BTreeMap<u32, UserLine<'a>> = BTreeMap::new();
+        for (job, count) in ready {
+            users.entry(job.owner.uid).or_default().jobs.push_back((job, count));
+        }
+        let shares = snapshot.queue.shares(snapshot.now_unix_ms);
+        for (uid, user) in &mut users {
+            user.share.usage_core_ms = shares.get(uid).map_or(0, |share| share.usage_core_ms);
+        }
+        for task in active {
+            if let Some(user) = users.get_mut(&task.job.owner.uid) {
+                user.add_task(&task.job.spec);
+            }
+        }
+        let order = snapshot.queue.order();
+        let ranking = users.iter().filter_map(|(uid, user)| Some((user.rank(order)?, *uid))).collect();
+        Line { snapshot, users, ranking }
+    }
+
+    pub(super) fn next_candidate(&mut self) -> Option<Candidate<'a>> {
+        let Snapshot { claiming, skipped, .. } = self.snapshot;
+        loop {
+            let (_, uid) = self.ranking.pop_first()?;
+            let user = self.users.get_mut(&uid)?;
+            let (job, count) = *user.jobs.front()?;
+            let tasks = user.tasks.get_or_insert_with(|| Box::new(job.waiting_tasks().take(count as usize)));
+            if let Some((task, attempt)) =
+                tasks.find(|(task, _)| !claiming.contains(task) && !skipped.contains(task))
+            {
+                let (load, coreless_tasks) = (user.share.load, user.coreless_tasks);
+                return Some(Candidate { job, task, attempt, load, coreless_tasks });
+            }
+            user.tasks = None;
+            user.jobs.pop_front();
+            self.requeue(uid);
+        }
+    }
+
+    pub(super) fn on_started(&mut self, job: &Job) {
+        if let Some(user) = self.users.get_mut(&job.owner.uid) {
+            user.add_task(&job.spec);
+        }
+        self.requeue(job.owner.uid);
+    }
+
+    /// Removes the job from the line, and with it the user's next jobs that have the same needs and would therefore
+    /// wait for the same reason. Calls `report` with the number of each.
+    pub(super) fn on_delayed(&mut self, job: &Job, mut report: impl FnMut(u64)) {
+        if let Some(user) = self.users.get_mut(&job.owner.uid) {
+            user.tasks = None;
+            while let Some((next, _)) = user.jobs.pop_front_if(|(next, _)| has_same_needs(job, next)) {
+                report(next.id);
+            }
+        }
+        self.requeue(job.owner.uid);
+    }
+
+    fn requeue(&mut self, uid: u32) {
+        let rank = self.users.get(&uid).and_then(|user| user.rank(self.snapshot.queue.order()));
+        self.ranking.extend(rank.map(|rank| (rank, uid)));
+    }
+}
+
+impl UserLine<'_> {
+    fn add_task(&mut self, spec: &JobSpec) {
+        self.share.load = self.share.load.with_task(spec);
+        self.coreless_tasks += usize::from(spec.cpus == 0);
+    }
+
+    fn rank(&self, order: QueueOrder) -> Option<Rank> {
+        let (job, _) = self.jobs.front()?;
+        if order == QueueOrder::Priority {
+            return Some((Reverse(job.spec.priority), 0, job.id));
+        }
+        let priority = if job.owner.uid == 0 { job.spec.priority } else { DEFAULT_PRIORITY };
+        let expected = self.share.load.charged_cores().saturating_mul(EXPECTED_RUN_MS);
+        Some((Reverse(priority), self.share.usage_core_ms.saturating_add(expected), job.id))
+    }
+}
+
+fn has_same_needs(first: &Job, second: &Job) -> bool {
+    let (a, b) = (&first.spec, &second.spec);
+    first.id == second.id
+        || (a.cpus, a.memory_bytes, a.time_limit_ms) == (b.cpus, b.memory_bytes, b.time_limit_ms)
+            && (&a.home, &a.nodes, &a.not_nodes, &a.resources)
+                == (&b.home, &b.nodes, &b.not_nodes, &b.resources)
+            // Whether a task can leave its home depends on its program.
+            && (&a.program, &a.setting.dir) == (&b.program, &b.setting.dir)
+}
+
+/// How much longer a running task is assumed to run when users are ranked. Without it, the user with slightly less
+/// usage would get every free core of a pass.
+const EXPECTED_RUN_MS: u64 = 3_600_000;

@@ -1,0 +1,95 @@
+//! Explains whom or what a job waits for.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use cluster::queue::{CapKind, Job, UserLoad};
+use jobs::capacity::{self, NodeCapacity, WaitReason};
+use jobs::schedule::{Delay, Snapshot};
+use machine::accounts::user_name;
+use machine::units::format_mib;
+use transport::NodeId;
+
+/// The outcome of a scheduling pass, as needed for the notes of `homing jobs`.
+pub(super) struct WaitingNotes {
+    delays: BTreeMap<u64, Delay>,
+    /// For each job with a task that is about to start, the home of that task.
+    homes: BTreeMap<u64, NodeId>,
+    /// The number and owner of the first job that waits for capacity.
+    first: Option<(u64, u32)>,
+    /// What each user runs, with the user who has the most cores first.
+    loads: Vec<(u32, UserLoad)>,
+}
+
+impl WaitingNotes {
+    pub(super) fn new(snapshot: &Snapshot<'_>) -> WaitingNotes {
+        let (plan, nodes) = (snapshot.plan(usize::MAX), snapshot.capacities());
+        let blocked = plan.delays.iter().filter(|(_, delay)| *delay == Delay::NoCapacity);
+        let mut blocked = blocked.filter_map(|(id, _)| snapshot.queue.job(*id));
+        let first = blocked.find(|job| capacity::waits_for_cores(&job.spec, &nodes));
+        let shares = snapshot.queue.shares(snapshot.now_unix_ms).into_iter();
+        let mut loads: Vec<(u32, UserLoad)> = shares.map(|(uid, share)| (uid, share.load)).collect();
+        loads.sort_by_key(|(_, load)| Reverse(load.cpus));
+        WaitingNotes {
+            delays: plan.delays.iter().copied().collect(),
+            homes: plan.starts.iter().map(|start| (start.task.job, start.home)).collect(),
+            first: first.map(|job| (job.id, job.owner.uid)),
+            loads,
+        }
+    }
+
+    /// Returns the note for a job that is allowed to start a task. `me` is this node.
+    pub(super) fn note(&self, job: &Job, nodes: &[NodeCapacity], me: NodeId) -> String {
+        match (self.delays.get(&job.id), capacity::find_home(&job.spec, nodes)) {
+            (Some(Delay::Cap(kind, cap)), _) => {
+                format!("it would exceed its user's cap of {}", describe_cap(*kind, *cap))
+            }
+            (Some(Delay::ReservedFor(first)), _) => {
+                let what = if job.spec.cpus == 0 || job.spec.needs_devices() { "resources" } else { "cores" };
+                format!("the next free {what} are reserved for job {first}")
+            }
+            (Some(Delay::CorelessBehind(first)), _) => {
+                format!("its user runs enough tasks with --cpus 0 while job {first} waits for cores")
+            }
+            (Some(Delay::NoCapacity), Err(reason)) => format!("{reason}{}", self.competitors(job, &reason)),
+            (Some(Delay::NoCapacity), Ok(_)) if !self.homes.contains_key(&job.id) => {
+                "other jobs start first".into()
+            }
+            _ => {
+                let home = self.homes.get(&job.id).filter(|home| **home != me);
+                match nodes.iter().find(|node| Some(&node.id) == home) {
+                    Some(node) => format!("about to start on {}", node.name),
+                    None => "about to start".into(),
+                }
+            }
+        }
+    }
+
+    /// Names the other users who hold the most of what a job waits for, and another user's job that is ahead of it.
+    fn competitors(&self, job: &Job, reason: &WaitReason) -> String {
+        let kind = match reason {
+            WaitReason::TooFewFreeCores { .. } | WaitReason::TooFewCoresOnOneNode { .. } => CapKind::Cpus,
+            WaitReason::HomeLacksDevices { .. } | WaitReason::NoNodeWithDevices(_) => CapKind::Gpus,
+            _ => return String::new(),
+        };
+        let others = self.loads.iter().filter(|(uid, load)| *uid != job.owner.uid && load.amount(kind) > 0);
+        let holders = others.take(USERS_PER_NOTE_MAX).map(|(uid, load)| {
+            format!("; {} has {}", user_name(*uid), describe_cap(kind, load.amount(kind)))
+        });
+        let first = self.first.filter(|(_, uid)| kind == CapKind::Cpus && *uid != job.owner.uid);
+        holders.chain(first.map(|(id, uid)| format!("; job {id} of {} is next", user_name(uid)))).collect()
+    }
+}
+
+/// Formats an amount of what a cap limits.
+pub(super) fn describe_cap(kind: CapKind, amount: u64) -> String {
+    let plural = if amount == 1 { "" } else { "s" };
+    match kind {
+        CapKind::Cpus => format!("{amount} core{plural}"),
+        CapKind::Gpus => format!("{amount} GPU{plural}"),
+        CapKind::Memory => format!("{} of memory", format_mib(amount)),
+    }
+}
+
+/// Maximum number of users that a note names as holders of a resource.
+const USERS_PER_NOTE_MAX: usize = 2;
