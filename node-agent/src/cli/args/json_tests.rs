@@ -23,8 +23,8 @@ const VERBS_WITHOUT_A_REPORT: &[&str] = &[
     "port rm",
 ];
 
-/// Verbs that pass on the bytes of a program unchanged.
-const VERBS_WITH_RAW_OUTPUT: &[&str] = &["run", "logs", "attach", "port call", "port recv"];
+/// Verbs that pass on the bytes of a program unchanged, or print a script.
+const VERBS_WITH_RAW_OUTPUT: &[&str] = &["run", "logs", "attach", "port call", "port recv", "completions"];
 
 /// Verbs that run until they are stopped, and show a log or the dashboard.
 const FOREGROUND_VERBS: &[&str] = &["agent", "dev", "top"];
