@@ -13,6 +13,8 @@ usage: packaging/build.sh [--binary FILE] [--output DIR] [--revision N] [--uncom
   --output DIR     write the packages there [default: target/packages]
   --revision N     the Debian revision, to tell apart packages of one version [default: 1]
   --uncompressed   do not compress, which is faster
+
+DEBFULLNAME and DEBEMAIL name the package's maintainer [default: Local administrator <root@localhost>].
 END
 }
 
@@ -48,15 +50,16 @@ write() {
 }
 
 build_deb() {
-    local root=$work/debian/homing file=$output/homing_$version-${revision}_amd64.deb libraries script
+    local root=$work/debian/homing file=$output/homing_$version-${revision}_amd64.deb libraries control script
+    local maintainer="${DEBFULLNAME:-Local administrator} <${DEBEMAIL:-root@localhost}>"
     stage "$root/usr" /usr vendor-completions
     # dpkg-shlibdeps expects the layout of a source package.
     mkdir "$root/DEBIAN"
     write "$work/debian/control" </dev/null
     libraries=$(cd "$work" && dpkg-shlibdeps -O debian/homing/usr/bin/homing)
-    sed -e "s/@VERSION@/$version-$revision/" -e "s/@LIBRARIES@/${libraries#shlibs:Depends=}/" \
-        -e "s/@SIZE@/$(du -sk --apparent-size "$root" | cut -f 1)/" "$source/packaging/debian/control" |
-        write "$root/DEBIAN/control"
+    control=$(sed -e "s/@VERSION@/$version-$revision/" -e "s/@LIBRARIES@/${libraries#shlibs:Depends=}/" \
+        -e "s/@SIZE@/$(du -sk --apparent-size "$root" | cut -f 1)/" "$source/packaging/debian/control")
+    write "$root/DEBIAN/control" <<<"${control/@MAINTAINER@/"$maintainer"}"
     for script in postinst prerm postrm; do
         install -m 755 "$source/packaging/debian/$script.sh" "$root/DEBIAN/$script"
     done
