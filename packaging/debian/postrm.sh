@@ -7,6 +7,11 @@ case $1 in
         rm -rf --one-file-system /run/homing /run/homing-guests
         ;;
     purge)
+        # The package may be purged long after its removal, when the node runs from the tarball or from `cargo install`.
+        if [ -e /usr/local/bin/homing ]; then
+            echo "homing: keeping /var/lib/homing, /etc/homing, the units' settings and the group for /usr/local/bin/homing"
+            exit 0
+        fi
         if [ -e /var/lib/homing/node.json ]; then
             echo "homing: if other nodes still list this one, run on one of them: homing node revoke NAME"
         fi
