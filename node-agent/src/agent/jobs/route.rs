@@ -60,7 +60,15 @@ impl Jobs {
                 Subject::Homes(selected.home.filter(|_| is_stored(&job, *stream)).into_iter().collect())
             }
             JobRequest::Kill { .. } => Subject::Homes(running_homes(&job, index)),
-            _ => Subject::Queue { runs_here: running_homes(&job, None).contains(&me) },
+            _ => {
+                let runs_here = running_homes(&job, None).contains(&me);
+                // An array outlives its tasks here, and this node's permission may end before a server checks it. So
+                // the request is forwarded if possible, which it is not for a job of root.
+                if runs_here && (job.spec.array.is_none() || job.owner.uid == 0) {
+                    return JobRoute::HERE;
+                }
+                Subject::Queue { runs_here }
+            }
         };
         choose_route(&subject, me, job.origin, &servers)
     }
@@ -86,15 +94,15 @@ fn choose_route(subject: &Subject, me: NodeId, origin: NodeId, servers: &[NodeId
     let only_home = match subject {
         Subject::Homes(homes) if homes.iter().all(|home| *home == me) => return JobRoute::HERE,
         Subject::Homes(homes) => homes.first().copied().filter(|_| homes.len() == 1),
-        Subject::Queue { runs_here: true } => return JobRoute::HERE,
-        Subject::Queue { runs_here: false } => None,
+        Subject::Queue { .. } => None,
     };
     // Even a Raft server prefers to forward to the home, which then compares the user's name.
     if servers.contains(&me) {
         return JobRoute { nodes: only_home.into_iter().collect(), may_act_here: true };
     }
     let nodes = only_home.into_iter().chain([origin]).chain(servers.iter().copied());
-    JobRoute { nodes: nodes.unique().collect(), may_act_here: false }
+    let may_act_here = matches!(subject, Subject::Queue { runs_here: true });
+    JobRoute { nodes: nodes.unique().collect(), may_act_here }
 }
 
 #[cfg(test)]
@@ -111,7 +119,7 @@ mod tests {
             (me, homes(&[home]), vec![home, origin, server], false),
             (me, homes(&[origin]), vec![origin, server], false),
             (me, homes(&[me, home]), vec![origin, server], false),
-            (me, Subject::Queue { runs_here: true }, vec![], true),
+            (me, Subject::Queue { runs_here: true }, vec![origin, server], true),
             (me, Subject::Queue { runs_here: false }, vec![origin, server], false),
             (server, homes(&[home]), vec![home], true),
             (server, homes(&[home, other_home]), vec![], true),
