@@ -57,7 +57,7 @@ fn new_job() -> NewJob {
         },
         ..JobSpec::new(vec![b"sim".to_vec()], b"/tmp".to_vec(), Home::Node("alpha".into()))
     };
-    let owner = JobOwner { uid: 1000, gid: 1000, groups: vec![44] };
+    let owner = JobOwner { uid: 1000, gid: 1000, groups: vec![44], name: None };
     NewJob {
         owner,
         spec,

@@ -94,7 +94,7 @@ impl User {
         };
         let command = vec![b"/bin/sleep".to_vec(), b"100000".to_vec()];
         let spec = JobSpec { cpus, ..JobSpec::new(command, b"/".to_vec(), Home::Any) };
-        let owner = JobOwner { uid: 0, gid: 0, groups: vec![] };
+        let owner = JobOwner { uid: 0, gid: 0, groups: vec![], name: None };
         let job = Box::new(NewJob {
             owner,
             spec,

@@ -60,7 +60,7 @@ impl Cluster {
             restart: if ctx.random.with_permille(500) { Restart::Always } else { Restart::Never },
             ..JobSpec::new(vec![b"x".to_vec()], b"/".to_vec(), Home::Any)
         };
-        let owner = JobOwner { uid: 1000, gid: 1000, groups: vec![] };
+        let owner = JobOwner { uid: 1000, gid: 1000, groups: vec![], name: None };
         let submission = Submission { owner, origin: node_id(0), spec, at_unix_ms: ctx.now / 1000 };
         let request = self.propose(queue::Command::Submit(Box::new(submission)));
         self.submitted.push(request);

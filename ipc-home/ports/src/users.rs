@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::os::fd::AsFd;
 use std::str::FromStr;
 
-use machine::accounts::{allowed_groups, user_id};
+use machine::accounts::{allowed_groups, fetch_allowed_groups, look_up_user_id};
 use machine::config;
 use machine::procfs;
 use machine::user_files::Credentials;
@@ -32,7 +32,15 @@ impl User {
         User { uid, gid, groups: Vec::new() }
     }
 
-    /// Returns the user without the groups that they do not belong to on this machine.
+    /// Waits until the name service has answered what [`User::with_local_groups`] asks, or has timed out.
+    pub(crate) async fn load_local_groups(&self) {
+        let gids: Vec<u32> = self.groups.iter().copied().take(GROUPS_MAX).chain([self.gid]).collect();
+        if let Err(error) = fetch_allowed_groups(self.uid, &gids).await {
+            tracing::debug!(uid = self.uid, %error, "groups that cannot be checked are dropped");
+        }
+    }
+
+    /// Returns the user with only the groups that they are known to be allowed on this machine.
     pub(crate) fn with_local_groups(&self) -> User {
         let gid = allowed_groups(self.uid, &[self.gid]).pop().unwrap_or(User::NOBODY.gid);
         let groups = &self.groups[..self.groups.len().min(GROUPS_MAX)];
@@ -104,7 +112,7 @@ impl FromStr for TrustRule {
 
     fn from_str(text: &str) -> Result<TrustRule, TrustRuleError> {
         let (node, users) = text.split_once(':').map_or((None, text), |(node, users)| (Some(node), users));
-        let single_user = || users.parse().ok().or_else(|| user_id(users)).map(|uid| uid..=uid);
+        let single_user = || users.parse().ok().or_else(|| look_up_user_id(users)).map(|uid| uid..=uid);
         let range =
             users.split_once('-').and_then(|(first, last)| Some(first.parse().ok()?..=last.parse().ok()?));
         let uids = match range.filter(|range| !range.is_empty()).or_else(single_user) {

@@ -16,7 +16,7 @@ const NODES: [NodeId; 2] = [NodeId([1; 32]), NodeId([2; 32])];
 
 /// Returns typical commands of a small cluster, in an order in which each has an effect.
 fn commands() -> Vec<Command> {
-    let owner = JobOwner { uid: 1000, gid: 1000, groups: vec![] };
+    let owner = JobOwner { uid: 1000, gid: 1000, groups: vec![], name: None };
     let spec = JobSpec::new(vec![b"sim".to_vec()], b"/".to_vec(), Home::Any);
     let spec = JobSpec { array: "0-9%2".parse().ok(), ..spec };
     let submission = Submission { owner, origin: NODES[0], spec, at_unix_ms: 1 };

@@ -58,7 +58,8 @@ impl Launch {
             task,
             attempt,
             submitted_unix_ms: job.at_unix_ms,
-            owner: job.owner.clone(),
+            // The name would make the record unreadable to older releases, and the parent does not need it.
+            owner: JobOwner { name: None, ..job.owner.clone() },
             command,
             setting,
             time_limit_ms: spec.time_limit_ms,

@@ -15,6 +15,7 @@ pub mod capacity;
 pub mod launch;
 pub mod limits;
 pub mod output;
+mod owner;
 pub mod parent;
 pub mod pending_submissions;
 pub mod program;

@@ -49,7 +49,7 @@ mod tests {
     use transport::NodeId;
 
     fn submission(uid: u32, bytes: usize) -> Submission {
-        let owner = JobOwner { uid, gid: uid, groups: vec![] };
+        let owner = JobOwner { uid, gid: uid, groups: vec![], name: None };
         let spec = JobSpec::new(vec![b"x".repeat(bytes)], b"/".to_vec(), Home::Any);
         Submission { owner, origin: NodeId([1; 32]), spec, at_unix_ms: 1 }
     }

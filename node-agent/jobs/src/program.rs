@@ -80,7 +80,7 @@ fn prepare_process(dir: &Path, parent: &OwnedFd) -> Result<Launch, Failure> {
         // Without the mark, descendants are still found below the job's parent.
         let _ = RunMark::new(own.pid, own.start_ticks).mark_this_process();
     }
-    let JobOwner { uid, gid, groups } = &launch.owner;
+    let JobOwner { uid, gid, groups, .. } = &launch.owner;
     confine::become_user(*uid, *gid, groups)
         .map_err(setup_failure(format!("cannot become uid {uid}, gid {gid}")))?;
     // From here on the process has only the owner's permissions.

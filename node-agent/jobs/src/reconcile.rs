@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use cluster::queue::{AttemptEnd, Command, Job, TaskId};
 use cluster::{ClusterHandle, ProposeError, Refused};
-use machine::accounts::allowed_groups;
+use machine::accounts::{NoAnswer, fetch_allowed_groups};
 use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure, error_chain};
 use rustix::io::Errno;
@@ -21,7 +21,7 @@ use crate::launch::{Launch, failure_to_attempt_end};
 use crate::parent::PARENT_SUBCOMMAND;
 use crate::record::{FinalStatus, RecordState, StartedProcess, TaskRecord};
 use crate::step::{AttemptAction, DesiredState, next_action};
-use crate::{propose, tree};
+use crate::{owner, propose, tree};
 
 /// Brings one attempt of a task into the state that the job queue wants: claims, starts or stops it, or reports its
 /// result.
@@ -74,6 +74,9 @@ pub enum ReconcileError {
     /// The update was not committed by a Raft quorum.
     #[error("cannot update the cluster's queue: {0}")]
     NotCommitted(String),
+    /// The job's user or groups cannot be checked.
+    #[error("its home node cannot look up its user: {0}")]
+    UserLookup(#[from] NoAnswer),
 }
 
 /// The process that supervises an attempt, as a child of the agent. It can outlive the agent, which must reap it if it
@@ -126,7 +129,7 @@ impl AttemptReconciler {
             match (next_action(desired, state.phase()), program) {
                 (AttemptAction::Start, _) => {
                     drop(state);
-                    let Some(end) = self.reason_to_refuse() else {
+                    let Some(end) = self.reason_to_refuse().await? else {
                         // A resource shortage is temporary, so the task waits here and does not fail.
                         let started =
                             self.start_parent().map_err(|error| classify_error("start it", &error))?;
@@ -194,24 +197,19 @@ impl AttemptReconciler {
         let mut launch =
             Launch::for_attempt(&self.job, task.index, attempt, &self.agent_socket, &self.wardens_dir);
         if self.is_remote_submission {
-            launch.owner.groups = allowed_groups(launch.owner.uid, &launch.owner.groups);
+            launch.owner.groups = fetch_allowed_groups(launch.owner.uid, &launch.owner.groups).await?;
         }
         self.access_record("prepare it", move |record| record.create(&launch)).await?;
         self.propose_update(Command::Claim { task, attempt, node, at_unix_ms: unix_ms() }).await
     }
 
     /// Returns the failure to record if this node must never start the task.
-    fn reason_to_refuse(&self) -> Option<AttemptEnd> {
-        let (uid, gid) = (self.job.owner.uid, self.job.owner.gid);
-        let why = if self.is_remote_submission && uid == 0 {
-            "it would run as root, and was submitted at another node".to_owned()
-        } else if self.is_remote_submission && allowed_groups(uid, &[gid]).is_empty() {
-            format!("uid {uid} is not in group {gid} there, and it was submitted at another node")
-        } else {
-            return None;
-        };
-        let failure = Failure::new(ExitCode::NotStarted, "its home node refuses to start it", why);
-        Some(failure_to_attempt_end(&failure))
+    async fn reason_to_refuse(&self) -> Result<Option<AttemptEnd>, NoAnswer> {
+        let refusal =
+            owner::check(&self.job.owner, self.job.origin == self.node, self.is_remote_submission).await?;
+        let failure =
+            refusal.map(|why| Failure::new(ExitCode::NotStarted, "its home node refuses to start it", why));
+        Ok(failure.as_ref().map(failure_to_attempt_end))
     }
 
     /// Spawns the job's parent process, which starts the program and then notifies the agent.

@@ -4,7 +4,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use machine::accounts::{is_in_group, user_name};
+use machine::accounts::{is_in_group, load_user, user_name};
 use machine::exit::{ExitCode, Failure};
 use machine::procfs::{self, Process};
 use transport::NodeId;
@@ -30,8 +30,7 @@ impl Caller {
         if self.via.is_some() && owner == 0 {
             return action.is_allowed(CallerRole::PeerNode);
         }
-        // Group lookup reads files, which is too slow for every row of a listing, so do it only if it affects the
-        // result.
+        // A group lookup is too slow for every row of a listing, so do it only if it affects the result.
         let group_matters =
             action.is_allowed(CallerRole::HomingGroupMember) != action.is_allowed(CallerRole::UnrelatedUser);
         action.is_allowed(CallerRole::for_user(self.uid, owner, || {
@@ -63,6 +62,14 @@ impl Caller {
         }
         let reason = format!("only root may do this, and you are uid {}", self.uid);
         Err(Failure::new(ExitCode::NotAllowed, summary, reason).with_advice("use sudo"))
+    }
+}
+
+/// Looks up what the event loop needs to know about a caller, since it cannot wait for the name service. Root needs no
+/// lookup, and so is not delayed while that service hangs.
+pub(super) async fn load_caller(uid: u32) {
+    if uid != 0 {
+        load_user(uid, HOMING_GROUP).await;
     }
 }
 

@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use transport::frame::{Reader, Writer};
 
-use super::access::Caller;
+use super::access::{Caller, load_caller};
 use super::{AgentError, Event};
 
 mod client_process;
@@ -89,6 +89,7 @@ async fn serve_client(
         return;
     }
     while let Some((mut request, encoding)) = exchange::recv_request(&mut reader, &mut writer).await {
+        load_caller(owner.uid).await;
         let (reply, mut responses) = mpsc::channel(QUEUED_RESPONSES_MAX);
         let refusal = match &mut request {
             Request::Job(JobRequest::Submit { job, .. }) => {
@@ -144,7 +145,7 @@ fn apply_submitter_credentials(
 /// Returns the client's user and groups, under which its jobs run.
 fn client_credentials(stream: &ClientStream, credentials: &UCred) -> Result<JobOwner, Errno> {
     let groups = peer::groups(stream.as_fd())?;
-    Ok(JobOwner { uid: credentials.uid(), gid: credentials.gid(), groups })
+    Ok(JobOwner { uid: credentials.uid(), gid: credentials.gid(), groups, name: None })
 }
 
 /// Limits the number of clients per user and in total, so that no user can exhaust the descriptors, even with many

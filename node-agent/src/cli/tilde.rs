@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use machine::accounts::{home_directory, user_id};
+use machine::accounts::look_up_home_directory;
 
 /// Why a path that starts with `~` cannot be expanded.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -19,7 +19,7 @@ pub(super) enum TildeError {
 pub(super) fn expand(path: &str) -> Result<String, TildeError> {
     expand_with(path, |user| match user {
         "" => std::env::home_dir(),
-        name => user_id(name).and_then(home_directory),
+        name => look_up_home_directory(name),
     })
 }
 

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
-use machine::accounts::user_id;
+use machine::accounts::look_up_user_id;
 use machine::config::{self, NodeNameError};
 use migration::cpu::MicroarchLevel;
 
@@ -87,9 +87,9 @@ pub(super) fn normalize_job_name(text: &str) -> String {
     text.replace('_', "-")
 }
 
-/// Parses the name or UID of a local user.
+/// Parses the name or UID of a user.
 pub(super) fn parse_user(text: &str) -> Result<u32, ValueError> {
-    text.parse().ok().or_else(|| user_id(text)).ok_or_else(|| ValueError::User(text.to_owned()))
+    text.parse().ok().or_else(|| look_up_user_id(text)).ok_or_else(|| ValueError::User(text.to_owned()))
 }
 
 /// Valid range for a CPU count or a CPU speed.

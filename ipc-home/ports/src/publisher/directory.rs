@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::{PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
-use machine::accounts::{user_name, user_names};
+use machine::accounts::{known_user_name, local_user_ids, user_name};
 
 use super::mounts;
 use crate::names::{HOME_SYMLINK_NAME, NODE_INFO_DIR};
@@ -32,7 +32,7 @@ pub(super) fn create_node_dir(root: &Path, node: &str) -> io::Result<()> {
         let _ = fs::remove_file(root.join(HOME_SYMLINK_NAME));
         symlink(node, root.join(HOME_SYMLINK_NAME))?;
     }
-    let users = user_names().into_keys().filter(|uid| is_human_uid(*uid) || *uid == 0);
+    let users = local_user_ids().into_iter().filter(|uid| is_human_uid(*uid) || *uid == 0);
     // Users without their own tmpfs can fill the shared one. That must not disable ports for all users.
     let has_directory = |uid: &u32| {
         let warn =
@@ -49,6 +49,8 @@ pub(super) fn ensure_user_dir(root: &Path, uid: u32) -> io::Result<()> {
     if root.join(homing_port::user_link(uid)).exists() {
         return Ok(());
     }
+    // The directory would keep a numeric name until the next boot.
+    known_user_name(uid).map_err(io::Error::other)?;
     let home = root.join(HOME_SYMLINK_NAME);
     let path = home.join(user_dir(uid));
     create_user_dir(&path, uid)?;

@@ -8,7 +8,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
-use machine::accounts::groups_of;
+use machine::accounts::look_up_groups;
 use machine::user_files::{Credentials, PathFd};
 use rustix::fs::inotify::{self, WatchFlags};
 
@@ -45,7 +45,7 @@ impl PortTree {
             return (kind.is_socket() || kind.is_fifo()).then_some(entry);
         }
         let credentials =
-            || User { groups: groups_of(uid), ..User::new(uid, gid).with_local_groups() }.into();
+            || User { groups: look_up_groups(uid), ..User::new(uid, gid).with_local_groups() }.into();
         let owner = self.symlink_owners.entry((uid, gid)).or_insert_with(credentials);
         let directory = self.node_dir.open_beneath(Path::new(".").join(name.path()).parent()?).ok()?;
         let socket = directory.resolve_as(owner, &entry.link_target().ok()?).ok()?;

@@ -74,7 +74,7 @@ impl Relay {
 
     /// Creates the context for a client on `node` that connects to the local `port`. Fails unless that node is trusted
     /// to act for the client's user.
-    pub(super) fn incoming_conn_context(
+    pub(super) async fn incoming_conn_context(
         self: &Rc<Relay>,
         port: &str,
         permit: ConnectionPermit,
@@ -89,6 +89,7 @@ impl Relay {
                 self.settings.node_name
             )));
         }
+        client.load_local_groups().await;
         let user = client.with_local_groups();
         self.new_conn_context(port, permit, &user.clone(), user)
     }

@@ -147,7 +147,7 @@ pub(super) async fn serve_at_home(relay: &Rc<Relay>, name: &PortName, uid: Optio
         let listed = home::await_published_port(relay, name, is_requested).await?;
         let owner = User::new(listed.uid, listed.gid);
         let permit = relay.await_permit(owner.uid, QuotaKind::Incoming).await;
-        let _context = relay.incoming_conn_context(&port, permit, &stream.1.link.peer.name, &owner)?;
+        let _context = relay.incoming_conn_context(&port, permit, &stream.1.link.peer.name, &owner).await?;
         let file = find_local_fifo(relay, name, &owner.with_local_groups().into())?;
         if !is_read_remotely(name) {
             return copy_stream_to_fifo(&file, &mut stream).await;

@@ -38,7 +38,7 @@ pub(super) async fn handle_stream(relay: Rc<Relay>, header: StreamHeader, mut st
                 // Wait for a permit and do not refuse, because the client may already have sent its data and exited.
                 let permit = relay.await_permit(client.user.uid, QuotaKind::Incoming).await;
                 let mut context =
-                    relay.incoming_conn_context(&port, permit, relay_conn.peer_name(), &client.user)?;
+                    relay.incoming_conn_context(&port, permit, relay_conn.peer_name(), &client.user).await?;
                 let socket = UntrustedFd::new(unix::socket(kind)?);
                 if has_address {
                     // Autobind, so that the server has an address to reply to.

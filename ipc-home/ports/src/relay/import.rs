@@ -138,7 +138,7 @@ async fn connect_for_each_accept(
             let (relay, node) = (&parent.relay, relay_conn.peer_name());
             let permit = relay.shared.connection_quotas.try_acquire(client.user.uid, QuotaKind::Incoming)?;
             let mut context =
-                relay.incoming_conn_context(&parent.traffic.port_name, permit, node, &client.user)?;
+                relay.incoming_conn_context(&parent.traffic.port_name, permit, node, &client.user).await?;
             context.local_uid = parent.local_uid;
             let socket = UntrustedFd::new(unix::socket(kind)?);
             context.register_client(&socket, client, node)?;

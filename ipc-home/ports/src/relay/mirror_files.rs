@@ -124,6 +124,13 @@ impl MirrorFiles<'_> {
                         Mirror::serve(self.relay, path, (*home, port), socket, worker).map(Some)
                     })
                 }
+                // The mirror would keep the wrong group, so wait for the name service.
+                (_, PortFile::Socket(_, port))
+                    if !machine::accounts::is_group_checked(port.uid, port.gid) =>
+                {
+                    self.failed_at.insert(path.clone(), Instant::now());
+                    continue;
+                }
                 _ => create_file(self.relay, path, file),
             };
             match result {
@@ -172,6 +179,7 @@ async fn prepare_listeners(relay: &Relay, ports: Vec<(PathBuf, Port)>) -> Prepar
     let mut prepared = PreparedListeners::new();
     for (path, port) in ports {
         let listener = async {
+            crate::users::User::new(port.uid, port.gid).load_local_groups().await;
             let (worker, temp_path) = (relay.shared.worker(&Mirror::owner(&port))?, TempPath::new(relay));
             let socket = unix::bind_replacing(port.kind.unwrap_or(SocketKind::Stream), &temp_path.0)?;
             let [] = worker.call(WorkerRequest::Listen, &[&socket]).await?;

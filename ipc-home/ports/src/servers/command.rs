@@ -9,7 +9,7 @@ use std::process::{Command, Output, Stdio};
 use std::thread;
 
 use homing_port::{Listener, Port};
-use machine::accounts::user_name;
+use machine::accounts::look_up_user_name;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::retry_on_intr;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -31,8 +31,10 @@ pub fn serve(root: &Path, listener: &Listener, argv: &[OsString]) -> io::Result<
 }
 
 fn serve_client(root: &Path, client: &Port, argv: &[OsString]) -> io::Result<()> {
-    let (address, user) =
-        (super::client_address(root, client), user_name(PeerProcess::from_socket_peer(client, "")?.user.uid));
+    let (address, user) = (
+        super::client_address(root, client),
+        look_up_user_name(PeerProcess::from_socket_peer(client, "")?.user.uid),
+    );
     let [program, args @ ..] = argv else { return Ok(()) };
     while let Some(request) = client.recv()?.filter(|_| !unix::is_hung_up(client)) {
         let mut command = Command::new(program);

@@ -4,7 +4,6 @@
 //! Constants and layouts that libc lacks come from the kernel's uapi headers, whose names are given next to them.
 #![allow(unsafe_code)]
 
-pub mod accounts;
 pub mod clock;
 pub mod confine;
 pub mod epoll;

@@ -14,7 +14,7 @@ fn two_nodes() -> State {
 }
 
 fn submit() -> Command {
-    let owner = JobOwner { uid: 1000, gid: 1000, groups: vec![] };
+    let owner = JobOwner { uid: 1000, gid: 1000, groups: vec![], name: None };
     let spec = JobSpec::new(vec![b"x\xff".to_vec()], b"/".to_vec(), Home::Any);
     let submission = Submission { owner, origin: NODES[0], spec, at_unix_ms: 1 };
     Command::Queue(queue::Command::Submit(Box::new(submission)))

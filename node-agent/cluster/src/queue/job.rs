@@ -7,6 +7,7 @@ use std::str::FromStr;
 use derive_more::Display;
 use serde::{Deserialize, Serialize};
 use transport::NodeId;
+use transport::text::Text;
 
 use super::spec::JobSpec;
 
@@ -23,6 +24,9 @@ pub struct JobOwner {
     pub gid: u32,
     /// Supplementary group IDs.
     pub groups: Vec<u32>,
+    /// The user's name at the submitting node, or the user ID as text if it has none there. `None` at format 1.
+    #[serde(default, with = "transport::wire::added")]
+    pub name: Option<Text>,
 }
 
 /// Identifies a task of a job. It is displayed as `71_3`; [`Job::task_label`] omits the index for a job that is not an

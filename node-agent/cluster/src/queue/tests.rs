@@ -10,7 +10,7 @@ const NODES: [NodeId; 3] = [NodeId([1; 32]), NodeId([2; 32]), NodeId([3; 32])];
 const ANA: u32 = 1000;
 
 fn submission(spec: JobSpec) -> Submission {
-    let owner = JobOwner { uid: ANA, gid: ANA, groups: vec![] };
+    let owner = JobOwner { uid: ANA, gid: ANA, groups: vec![], name: None };
     Submission { owner, origin: NODES[0], spec, at_unix_ms: 1 }
 }
 

@@ -65,7 +65,7 @@ fn a_removed_node_takes_no_task() {
     let server = |name: &str| Node { name: name.into(), addr: None, role: Role::Server };
     let mut state =
         State::bootstrap(vec![(remaining_node, server("n1")), (removed_node, server("n2"))], vec![]);
-    let owner = JobOwner { uid: 1000, gid: 1000, groups: vec![] };
+    let owner = JobOwner { uid: 1000, gid: 1000, groups: vec![], name: None };
     let spec = JobSpec::new(vec![b"x".to_vec()], b"/".to_vec(), Home::Any);
     let submission = Submission { owner, origin: remaining_node, spec, at_unix_ms: 1 };
     let submit = Command::Queue(queue::Command::Submit(Box::new(submission)));

@@ -8,7 +8,7 @@ fn launch() -> Launch {
     Launch {
         task: TASK,
         attempt: 1,
-        owner: JobOwner { uid: 0, gid: 0, groups: vec![] },
+        owner: JobOwner { uid: 0, gid: 0, groups: vec![], name: None },
         submitted_unix_ms: 7,
         command: vec![b"/bin/true".to_vec()],
         setting: ExecEnvironment::in_dir(b"/".to_vec()),

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use cluster::membership::node_number;
-use machine::accounts::user_name;
+use machine::accounts::{known_user_name, user_name};
+use machine::exit::{ExitCode, Failure};
 use machine::shares::{QuotaClaim, Quotas};
 use protocol::api::{ForwardedRequest, Response};
 use protocol::exchange::{self, Encoding};
@@ -14,7 +15,7 @@ use transport::NodeId;
 use transport::frame::Writer;
 
 use super::ForwardError;
-use crate::agent::access::Caller;
+use crate::agent::access::{Caller, load_caller};
 use crate::agent::moves::send_response;
 use crate::agent::{Agent, Event};
 
@@ -91,6 +92,14 @@ pub(in crate::agent) async fn serve_stream(
     encoding: Encoding,
     events: &mpsc::Sender<Event>,
 ) {
+    load_caller(request.uid).await;
+    // Without the name, the user ID could belong to another user here.
+    if let Err(error) = known_user_name(request.uid) {
+        let failure = Failure::new(ExitCode::Failed, "the receiving node cannot look up your user", error);
+        // The peer may have stopped reading.
+        let _ = timeout(WRITE_TIMEOUT, exchange::send(stream, &Response::Failed(failure), encoding)).await;
+        return;
+    }
     let (reply, started) = oneshot::channel();
     Event::RequestForwarded { id, request, reply }.send_to(events).await;
     let Ok(mut pending) = started.await else { return };

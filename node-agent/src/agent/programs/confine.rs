@@ -23,8 +23,10 @@ impl ProcessRegistry {
         let failed = |error: std::io::Error| Failure::new(ExitCode::NotStarted, what(), error);
         let directory = fs::read_link(format!("/proc/{}/cwd", process.pid)).map_err(failed)?;
         let policy = ConfinementPolicy { profile, start_dir: directory };
-        let home = home_directory(process.uids[0]);
-        if profile == Profile::Files && contains_home_dir(&policy.start_dir, home.as_deref()) {
+        let home = || {
+            home_directory(process.uids[0]).map_err(|error| Failure::new(ExitCode::NotStarted, what(), error))
+        };
+        if profile == Profile::Files && contains_home_dir(&policy.start_dir, home()?.as_deref()) {
             let why = format!(
                 "{} contains files that unconfined programs execute, such as shell startup files",
                 policy.start_dir.display()

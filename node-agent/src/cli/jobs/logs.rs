@@ -4,7 +4,7 @@ use std::io::{IsTerminal, Write};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use machine::accounts::user_name;
+use machine::accounts::look_up_user_name;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::jobs::{JobRequest, JobResponse, JobRow, TaskOutput};
 use tokio::time::sleep;
@@ -136,7 +136,8 @@ impl<'a> OutputReader<'a> {
             stop_offset: None,
             is_done: false,
             should_note_redirect: true,
-            escapes_controls: is_terminal && row.user != user_name(rustix::process::geteuid().as_raw()),
+            escapes_controls: is_terminal
+                && row.user != look_up_user_name(rustix::process::geteuid().as_raw()),
         }
     }
 

@@ -96,7 +96,7 @@ fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<NewJob, Failur
         ..defaults
     };
     // The agent replaces the owner with the credentials that the kernel reports for this process.
-    let owner = JobOwner { uid: 0, gid: 0, groups: Vec::new() };
+    let owner = JobOwner { uid: 0, gid: 0, groups: Vec::new(), name: None };
     let memory_limit_bytes = args.mem_limit.map(|limit| limit.bytes_with_warning(common));
     let (uses_default_home, after, after_any) = (args.home.is_none(), args.after, args.after_any);
     Ok(NewJob { owner, spec, uses_default_home, memory_limit_bytes, after, after_any })

@@ -3,7 +3,7 @@
 
 use std::io::IsTerminal;
 
-use machine::accounts::user_name;
+use machine::accounts::look_up_user_name;
 use machine::exit::{ExitCode, Failure};
 use machine::procfs;
 use protocol::api::client::Client;
@@ -157,7 +157,7 @@ fn signal_local_process(pid: u32, signal: i32, what: &str) -> Result<String, Fai
         Ok(()) => Ok(description),
         Err(Errno::SRCH) => Err(missing()),
         Err(Errno::PERM) => {
-            let why = format!("it belongs to {}", user_name(process.uids[0]));
+            let why = format!("it belongs to {}", look_up_user_name(process.uids[0]));
             Err(failed(ExitCode::NotAllowed, &why).with_advice("ask its owner or root"))
         }
         Err(error) => Err(failed(ExitCode::Failed, &error.to_string())),

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use machine::accounts::user_name;
+use machine::accounts::look_up_user_name;
 use machine::exit::{ExitCode, Failure};
 use ports::control::{self, PortRow};
 use ports::names::NODE_INFO_DIR;
@@ -48,7 +48,7 @@ pub(super) async fn list_ports(common: &CommonArgs, is_json: bool) -> Result<(),
     let entry = |PortRow { home, port, usage }| PortEntry {
         name: format!("{home}/{}", port.name),
         kind: port.kind_name(),
-        owner: user_name(port.uid),
+        owner: look_up_user_name(port.uid),
         mode: format!("{:03o}", port.mode & 0o777),
         home,
         connections: usage.as_ref().map(|usage| usage.clients.len()),
@@ -112,7 +112,7 @@ fn describe_peer(PeerProcess { node, pid, program, user }: PeerProcess, processe
     let home = String::from(node);
     let process = processes.iter().find(|process| process.home == home && process.pid == pid);
     let at = process.map_or(&home, |process| &process.at).clone();
-    PeerEntry { home, pid, user: user_name(user.uid), at, command: program.into() }
+    PeerEntry { home, pid, user: look_up_user_name(user.uid), at, command: program.into() }
 }
 
 const PORT_COLUMNS: &[Column] = &[

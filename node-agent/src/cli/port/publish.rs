@@ -84,7 +84,7 @@ fn reject_home_prefix(common: &CommonArgs, own_dir: &Path, name: &PortName) -> R
     };
     let why = match port.uid() == geteuid().as_raw() {
         true => "`port rm` takes a name relative to your port directory on this node".to_owned(),
-        false => format!("it belongs to {}", machine::accounts::user_name(port.uid())),
+        false => format!("it belongs to {}", machine::accounts::look_up_user_name(port.uid())),
     };
     Err(Failure::new(ExitCode::NotFound, what, why).with_advice(next))
 }

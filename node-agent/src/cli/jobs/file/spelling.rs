@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn paths_may_start_at_a_home_directory() {
-        let home = machine::accounts::home_directory(0).unwrap();
+        let home = machine::accounts::look_up_home_directory("root").unwrap();
         let path = home.join("a").display().to_string();
         let file = parse("command = ['~root/a']\nstdout = '~root/a'").unwrap();
         assert_eq!(file.stdout.unwrap().into_inner().0, path);
