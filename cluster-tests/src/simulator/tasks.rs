@@ -156,9 +156,14 @@ impl Cluster {
             AttemptAction::Wait => return None,
             AttemptAction::ReportStart => queue::Command::Started { task, attempt: number, node, pid: 7 },
             AttemptAction::ReportEnd(_) if ctx.has_bug(Bug::EndsAreNotReported) => return None,
-            AttemptAction::ReportEnd(end) => {
-                queue::Command::Ended { task, attempt: number, node, end, at_unix_ms }
-            }
+            AttemptAction::ReportEnd(end) => queue::Command::Ended {
+                task,
+                attempt: number,
+                node,
+                end,
+                at_unix_ms,
+                usage: Default::default(),
+            },
         };
         let request = self.propose(command);
         self.node_tasks[home].pending.insert(attempt, request);

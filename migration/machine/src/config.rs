@@ -78,6 +78,12 @@ impl NodeDirs {
         self.state_dir.join("jobs")
     }
 
+    /// Returns the path of the file with the agent's event log.
+    #[must_use]
+    pub fn events_file(&self) -> PathBuf {
+        self.state_dir.join("events")
+    }
+
     /// Returns the path of a flag file, which exists while the named condition applies to the node.
     #[must_use]
     pub fn node_flag_file(&self, name: &str) -> PathBuf {
@@ -104,7 +110,7 @@ impl NodeDirs {
     /// # Errors
     /// Fails if a file or directory cannot be removed.
     pub fn remove_node_files(&self) -> Result<(), ConfigError> {
-        let files = [self.node_file(), self.members_file(), self.raft_log_file()];
+        let files = [self.node_file(), self.members_file(), self.raft_log_file(), self.events_file()];
         let removed = files.into_iter().map(|path| (fs::remove_file(&path), path));
         let dirs = [self.identity_dir(), self.ca_dir()];
         for (result, path) in removed.chain(dirs.into_iter().map(|path| (fs::remove_dir_all(&path), path))) {
@@ -222,11 +228,20 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ConfigEr
 pub fn write_json<T: Serialize>(path: &Path, value: &T) -> Result<(), ConfigError> {
     let failed = |source| ConfigError::Write { path: path.to_owned(), source };
     let text = serde_json::to_vec_pretty(value).map_err(|error| failed(error.into()))?;
-    let temp_path = path.with_extension("json.new");
+    write_file(path, &text)
+}
+
+/// Replaces a file atomically. Only its owner can read it.
+///
+/// # Errors
+/// Fails if the file cannot be written.
+pub fn write_file(path: &Path, content: &[u8]) -> Result<(), ConfigError> {
+    let failed = |source| ConfigError::Write { path: path.to_owned(), source };
+    let temp_path = path.with_added_extension("new");
     let mut options = fs::OpenOptions::new();
     let mut file =
         options.write(true).create(true).truncate(true).mode(0o600).open(&temp_path).map_err(failed)?;
-    io::Write::write_all(&mut file, &text).and_then(|()| file.sync_all()).map_err(failed)?;
+    io::Write::write_all(&mut file, content).and_then(|()| file.sync_all()).map_err(failed)?;
     fs::rename(&temp_path, path).map_err(failed)
 }
 

@@ -25,7 +25,14 @@ fn commands() -> Vec<Command> {
         queue::Command::Submit(Box::new(submission)),
         queue::Command::Claim { task, attempt: 0, node, at_unix_ms: 2 },
         queue::Command::Started { task, attempt: 0, node, pid: 77 },
-        queue::Command::Ended { task, attempt: 0, node, end: AttemptEnd::Exit(0), at_unix_ms: 3 },
+        queue::Command::Ended {
+            task,
+            attempt: 0,
+            node,
+            end: AttemptEnd::Exit(0),
+            at_unix_ms: 3,
+            usage: Default::default(),
+        },
         queue::Command::Cancel { job: 1, index: None, by: 1000, at_unix_ms: 4 },
     ];
     let membership = [

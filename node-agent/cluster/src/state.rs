@@ -185,7 +185,11 @@ impl State {
     fn execute_command(&mut self, command: Command) -> Outcome {
         match command {
             Command::Membership(command @ membership::Command::Remove { id }) => {
+                let name = self.membership.nodes().get(&id).map(|node| node.name.clone());
                 self.membership.apply(command).map_err(Refused::Membership)?;
+                if let Some(name) = name {
+                    self.queue.remember_node_name(id, name);
+                }
                 self.drains.apply(drain::Command::Stop { node: id });
                 self.queue.mark_tasks_lost(id);
             }

@@ -27,6 +27,7 @@ pub mod signal;
 pub mod start;
 pub mod step;
 pub mod tree;
+pub mod usage;
 
 /// Proposes a queue command and waits until this node has applied it.
 ///

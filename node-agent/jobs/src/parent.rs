@@ -14,6 +14,7 @@ use std::time::Duration;
 use cluster::queue::TaskId;
 use futures::future::join_all;
 use machine::cgroup;
+use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure};
 use machine::losses::LossReportFile;
 use machine::procfs;
@@ -27,6 +28,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::output::OutputWriter;
 use crate::record::{FinalStatus, RecordLock, TaskRecord};
+use crate::usage::HomeUsage;
 use spawn::{RunningProgram, start_program};
 use supervise::Supervisor;
 
@@ -74,6 +76,7 @@ async fn run_attempt(
     let losses = LossReportFile::create(&launch.wardens, &parent)?;
     rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
     let exits = signal(SignalKind::child())?;
+    let started_unix_ms = unix_ms();
     let program = start_program(record, lock, &launch, &parent).await?;
     let RunningProgram { started, outputs, deadline } = match program {
         Ok(program) => program,
@@ -92,10 +95,12 @@ async fn run_attempt(
     });
     let mut copies = join_all(copies);
     let end = supervisor.wait_for_program(deadline, losses, signals).await;
+    let usage = Some(HomeUsage::of_reaped_children(started_unix_ms));
     // The program's output is already in the pipes, but leftover processes may keep them open for a long time.
     let is_drained = timeout(OUTPUT_DRAIN_TIMEOUT, &mut copies).await.is_ok();
     let (dropped_bytes, has_leftovers) = (dropped.load(Ordering::Relaxed), supervisor.has_processes());
-    write_status_with_retry(&pinned_record, lock, &FinalStatus { end, dropped_bytes, has_leftovers }).await;
+    let status = FinalStatus { end, dropped_bytes, has_leftovers, usage };
+    write_status_with_retry(&pinned_record, lock, &status).await;
     notify_agent().await;
     supervisor.wait_for_descendants().await;
     if !is_drained {

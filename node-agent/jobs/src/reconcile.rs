@@ -7,8 +7,8 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::queue::{AttemptEnd, Command, Job, TaskId};
-use cluster::{ClusterHandle, ProposeError, Refused};
+use cluster::queue::{AttemptEnd, AttemptUsage, Command, Job, TaskId};
+use cluster::{ClusterHandle, ProposeError, Refused, StorageFormat};
 use machine::accounts::{NoAnswer, fetch_allowed_groups};
 use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure, error_chain};
@@ -49,6 +49,8 @@ pub struct AttemptReconciler {
     pub cluster: ClusterHandle,
     /// Whether the job was submitted at another node, whose users must not gain root here.
     pub is_remote_submission: bool,
+    /// The usage that the agent has collected from its samples and from guests.
+    pub sampled_usage: AttemptUsage,
 }
 
 /// What is still running after an attempt of a task was reconciled with the job queue, and any error.
@@ -150,8 +152,7 @@ impl AttemptReconciler {
                 (AttemptAction::RecordEnd(end), _) => self.record_end(state, end).await?,
                 (AttemptAction::ReportEnd(end), _) => {
                     *leftovers = self.stop_unwanted_descendants(&state, desired).await?;
-                    let at_unix_ms = unix_ms();
-                    self.propose_update(Command::Ended { task, attempt, node, end, at_unix_ms }).await?;
+                    self.propose_update(self.end_report(&state, end)).await?;
                     // A cancellation may have been committed just before, while the task still counted as running.
                     if let Some(started) = leftovers.take_if(|_| self.is_cancelled()) {
                         stop_attempt(&self.record, &started).await;
@@ -182,6 +183,18 @@ impl AttemptReconciler {
             return Ok(None);
         }
         Ok(Some(started))
+    }
+
+    /// Returns the command that reports the end of the attempt, with its usage if the cluster can store that.
+    fn end_report(&self, state: &RecordState, end: AttemptEnd) -> Command {
+        let at_home = if let RecordState::Ended(status) = state { status.usage } else { None };
+        let usage = match at_home {
+            _ if self.cluster.format() < StorageFormat::V2 => AttemptUsage::default(),
+            Some(at_home) => at_home.added_to(self.sampled_usage.clone()),
+            None => self.sampled_usage.clone(),
+        };
+        let at_unix_ms = at_home.map_or_else(unix_ms, |at_home| at_home.ended_unix_ms);
+        Command::Ended { task: self.task, attempt: self.attempt, node: self.node, end, at_unix_ms, usage }
     }
 
     fn is_cancelled(&self) -> bool {

@@ -28,6 +28,7 @@ use transport::wire::stored::{self, StorageFormat};
 
 use crate::launch::Launch;
 use crate::step::RecordPhase;
+use crate::usage::HomeUsage;
 
 mod started;
 
@@ -49,12 +50,15 @@ pub struct FinalStatus {
     /// Whether descendants of the program were still running when it ended.
     #[serde(default)]
     pub has_leftovers: bool,
+    /// What the job's parent has measured. Releases up to 162d9ef omit it.
+    #[serde(default)]
+    pub usage: Option<HomeUsage>,
 }
 
 impl FinalStatus {
     /// Returns the status of an attempt that dropped no output and left no process.
     pub(crate) fn from_end(end: AttemptEnd) -> FinalStatus {
-        FinalStatus { end, dropped_bytes: 0, has_leftovers: false }
+        FinalStatus { end, dropped_bytes: 0, has_leftovers: false, usage: None }
     }
 }
 

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use protocol::peer::UsageReport;
+use protocol::view::NodeState;
 use transport::NodeId;
 
 use super::Agent;
@@ -34,6 +35,7 @@ impl Agent {
             families,
             self.programs.supervisor.read_guest_cpu_times(|socket| families.is_idle(socket)),
             self.peers.usage_report_ttl(),
+            |home| self.peers.members.get(home).is_some() && self.peers.state_of(home) != NodeState::Ok,
         );
         let immobile = self.jobs.usage.unmovable_jobs.clone().into_iter().collect();
         UsageReport { tasks: self.jobs.usage.tasks.clone(), immobile, guest_usage }
@@ -42,6 +44,7 @@ impl Agent {
     pub(super) fn on_usage_report(&mut self, id: NodeId, mut accounting: UsageReport) {
         let guest_usage = std::mem::take(&mut accounting.guest_usage);
         self.programs.on_guest_usage(id, &self.peers.name_of(id), &guest_usage);
+        self.jobs.meter_guest_usage(&self.programs, id, &guest_usage);
         self.peers.entry(id).usage_report = Some((accounting, Instant::now()));
     }
 }

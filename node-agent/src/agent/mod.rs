@@ -59,6 +59,7 @@ mod ports;
 mod programs;
 mod report;
 mod requests;
+mod saved;
 mod start;
 mod supervisor;
 mod warden_tasks;

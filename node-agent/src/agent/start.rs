@@ -131,6 +131,7 @@ pub async fn serve(options: AgentOptions) -> Result<(), AgentError> {
         tracing::warn!(%error, "cannot notify the service manager that the agent is ready");
     }
     let result = agent.run(queue, &endpoint).await;
+    agent.jobs.flush_meters().await;
     // A failure is harmless: the next agent also removes a stale socket.
     let _ = std::fs::remove_file(&options.agent_socket);
     endpoint.close().await;

@@ -1,11 +1,14 @@
 //! Queue commands, their replies, and the reasons why they can be refused.
 
+use policy::balance::NodeNumber;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use transport::NodeId;
+use transport::wire::added;
 
 use super::job::{AttemptEnd, JobOwner, TaskId};
 use super::spec::JobSpec;
+use super::usage::AttemptUsage;
 use super::{BYTES_PER_UID_MAX, Devices, QUEUED_PER_UID_MAX, SPEC_BYTES_MAX, SettingChange};
 
 /// A command that changes the queue. Timestamps come from the proposing node, in milliseconds since the Unix epoch.
@@ -46,8 +49,11 @@ pub enum Command {
         node: NodeId,
         /// The exit code, signal or other result.
         end: AttemptEnd,
-        /// Time of the report.
+        /// Time at which the attempt ended or, if that is unknown, of the report.
         at_unix_ms: u64,
+        /// The resources that the attempt has used. It must be the default at storage format 1.
+        #[serde(default, with = "added")]
+        usage: AttemptUsage,
     },
     /// Holds a job, so that no more of its tasks start.
     Hold {
@@ -82,6 +88,17 @@ pub enum Command {
         node: NodeId,
         /// All its devices.
         devices: Devices,
+    },
+    /// The home reports CPU time that guests have reported after the attempt ended.
+    GuestCpu {
+        /// The task that has ended.
+        task: TaskId,
+        /// Attempt number.
+        attempt: u32,
+        /// The task's home node.
+        node: NodeId,
+        /// The attempt's whole CPU time at each guest.
+        cpu_ms: Vec<(NodeNumber, u64)>,
     },
 }
 

@@ -8,8 +8,10 @@ use derive_more::Display;
 use serde::{Deserialize, Serialize};
 use transport::NodeId;
 use transport::text::Text;
+use transport::wire::added;
 
 use super::spec::JobSpec;
+use super::usage::{RecordedAttempt, UsageRecord};
 
 mod end;
 
@@ -76,6 +78,9 @@ pub struct Job {
     pub(super) failed_count: u32,
     /// Encoded size of the job description.
     pub(super) spec_bytes: usize,
+    /// For an array, the usage of all its attempts that have ended.
+    #[serde(default, with = "added")]
+    pub(super) array_usage: Option<Box<UsageRecord>>,
 }
 
 /// The state of one task of a job.
@@ -93,6 +98,9 @@ pub struct Task {
     pub last_end: Option<AttemptEnd>,
     /// The node at which the previous attempt ran.
     pub node_before: Option<NodeId>,
+    /// The usage of the last attempt that has ended.
+    #[serde(default, with = "added")]
+    pub recorded: Option<Box<RecordedAttempt>>,
 }
 
 /// The lifecycle state of a task.

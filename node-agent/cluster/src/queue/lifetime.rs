@@ -43,6 +43,7 @@ impl Queue {
             ended_count: 0,
             failed_count: 0,
             spec_bytes,
+            array_usage: None,
         };
         let user = self.users.entry(job.owner.uid).or_default();
         user.unfinished_count += 1;

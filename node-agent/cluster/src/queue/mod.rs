@@ -33,6 +33,7 @@ mod array;
 mod command;
 mod device;
 mod job;
+mod ledger;
 mod lifetime;
 mod progress;
 mod reserve;
@@ -43,6 +44,7 @@ mod spec;
 mod spec_error;
 #[cfg(test)]
 mod tests;
+mod usage;
 
 pub use array::{ARRAY_TASKS_MAX, ArrayError, TaskArray};
 pub use command::{Command, Refused, Reply, Submission};
@@ -50,6 +52,7 @@ pub use device::SHAREABLE_OUTPUT_PATHS;
 pub use job::{
     AttemptEnd, CANCELLED_EXIT_CODE, Job, JobOwner, TIME_LIMIT_EXIT_CODE, Task, TaskId, TaskState,
 };
+pub use ledger::{Ledger, Totals, hour_start};
 pub use reserve::{QueueUsage, leaves_reserved_capacity};
 pub use resources::{DEVICES_MAX, Devices, GPU_RESOURCE, check_devices, check_resource_name};
 pub use settings::{CapKind, QueueOrder, QueueSettings, SettingChange, UNLIMITED, UserLoad};
@@ -57,6 +60,7 @@ pub use share::UserShare;
 pub use spec::check_name;
 pub use spec::{Dependency, ExecEnvironment, Home, JobSpec, OsBytes, ProgramSpec, ResourceLimit, Restart};
 pub use spec_error::SpecError;
+pub use usage::{AttemptUsage, RecordedAttempt, UsageRecord};
 
 /// All jobs that are stored in the replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,6 +91,9 @@ pub struct Queue {
     /// The devices of the nodes, and the tasks that hold them.
     #[serde(default, with = "added")]
     devices: resources::DeviceTable,
+    /// The usage of all attempts that have ended.
+    #[serde(default, with = "added")]
+    ledger: Ledger,
 }
 
 /// Accounting of one user's jobs in the queue.
@@ -116,11 +123,15 @@ impl Queue {
                 self.claim_task(task, attempt, node, at_unix_ms)?
             }
             Command::Started { task, attempt, node, pid } => self.set_pid(task, attempt, node, pid)?,
-            Command::Ended { task, attempt, node, end, at_unix_ms } => {
+            Command::Ended { task, attempt, node, end, at_unix_ms, usage } => {
                 let job = self.job_of_task_mut(task)?;
                 let will_retry = job.will_retry(job.running_attempt(task, attempt, node)?, &end);
                 let end = end.with_truncated_reason(job.task_count());
+                self.record_usage(task, &end, usage, at_unix_ms);
                 self.end_attempt(task, end, will_retry, at_unix_ms);
+            }
+            Command::GuestCpu { task, attempt, node, cpu_ms } => {
+                self.complete_guest_cpu(task, attempt, node, &cpu_ms)?
             }
             Command::Hold { job, by } => self.set_held(job, by, true)?,
             Command::Resume { job, by } => self.set_held(job, by, false)?,
@@ -209,7 +220,9 @@ impl Queue {
             Command::Claim { task, node: home, .. } => {
                 *home == node && self.job(task.job).is_none_or(|job| job.spec.allows_home(name))
             }
-            Command::Started { node: home, .. } | Command::Ended { node: home, .. } => *home == node,
+            Command::Started { node: home, .. }
+            | Command::Ended { node: home, .. }
+            | Command::GuestCpu { node: home, .. } => *home == node,
             Command::Hold { job, .. } | Command::Resume { job, .. } | Command::Cancel { job, .. } => {
                 let runs_there =
                     |(id, _, task): (TaskId, _, &Task)| id.job == *job && task.state.node() == Some(node);

@@ -5,6 +5,7 @@ use transport::NodeId;
 use super::command::Refused;
 use super::job::{AttemptEnd, Job, Task, TaskId, TaskState};
 use super::spec::Restart;
+use super::usage::AttemptUsage;
 use super::{Devices, Queue, RETRIES_MAX};
 
 impl Queue {
@@ -79,6 +80,7 @@ impl Queue {
             .collect();
         for (id, since_unix_ms) in tasks_on_node {
             let end = AttemptEnd::Lost { reason: "its home node has left the cluster".into() };
+            self.record_usage(id, &end, AttemptUsage::default(), since_unix_ms);
             self.end_attempt(id, end, false, since_unix_ms);
         }
     }

@@ -36,7 +36,14 @@ fn take(queue: &mut Queue, job: u64, index: u32, attempt: u32) -> Result<Reply, 
 
 fn end(queue: &mut Queue, job: u64, index: u32, attempt: u32, end: AttemptEnd) -> Result<Reply, Refused> {
     let task = TaskId { job, index };
-    queue.apply(Command::Ended { task, attempt, node: NODES[0], end, at_unix_ms: 3 })
+    queue.apply(Command::Ended {
+        task,
+        attempt,
+        node: NODES[0],
+        end,
+        at_unix_ms: 3,
+        usage: Default::default(),
+    })
 }
 
 fn cancel(queue: &mut Queue, job: u64, index: Option<u32>) -> Result<Reply, Refused> {
@@ -52,8 +59,14 @@ fn a_job_runs_once_and_its_status_stays() {
     let task = TaskId { job, index: 0 };
     let elsewhere = Command::Claim { task, attempt: 0, node: NODES[1], at_unix_ms: 2 };
     assert!(matches!(queue.apply(elsewhere), Err(Refused::Stale { .. })));
-    let not_home =
-        Command::Ended { task, attempt: 0, node: NODES[1], end: AttemptEnd::Exit(0), at_unix_ms: 2 };
+    let not_home = Command::Ended {
+        task,
+        attempt: 0,
+        node: NODES[1],
+        end: AttemptEnd::Exit(0),
+        at_unix_ms: 2,
+        usage: Default::default(),
+    };
     assert!(matches!(queue.apply(not_home), Err(Refused::Stale { .. })));
     end(&mut queue, job, 0, 0, AttemptEnd::Exit(3)).unwrap();
     assert!(matches!(end(&mut queue, job, 0, 0, AttemptEnd::Exit(0)), Err(Refused::Stale { .. })));
@@ -402,7 +415,7 @@ fn commands() -> impl Strategy<Value = Command> {
         4 => (task.clone(), 0_u32..4, node.clone())
             .prop_map(|(task, attempt, node)| Command::Started { task, attempt, node, pid: 5 }),
         8 => (task.clone(), 0_u32..4, node.clone(), end)
-            .prop_map(|(task, attempt, node, end)| Command::Ended { task, attempt, node, end, at_unix_ms: 4 }),
+            .prop_map(|(task, attempt, node, end)| Command::Ended { task, attempt, node, end, at_unix_ms: 4, usage: Default::default() }),
         1 => (1_u64..8, uid.clone()).prop_map(|(job, by)| Command::Hold { job, by }),
         1 => (1_u64..8, uid.clone()).prop_map(|(job, by)| Command::Resume { job, by }),
         1 => (task, any::<bool>(), uid).prop_map(|(task, whole, by)| {

@@ -49,6 +49,7 @@ impl Agent {
     pub(in crate::agent) fn update_job_usage(&mut self) {
         let (state, balancing_enabled) = (self.jobs.cluster_state(), self.balancer.is_enabled());
         self.jobs.usage.update(&self.programs, &self.peers, &state, balancing_enabled);
+        self.jobs.update_meters(&self.programs, &state);
         for (pid, text) in self.jobs.enforce_memory_limits(&self.programs, &state) {
             self.log_process_event(EventLevel::Warning, EventKind::Other, pid, text);
         }

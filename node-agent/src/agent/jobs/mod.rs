@@ -43,6 +43,7 @@ mod intake;
 mod leftovers;
 mod memory_credit;
 mod memory_limit;
+mod meters;
 mod output;
 mod requests;
 mod route;
@@ -54,6 +55,7 @@ pub(super) use jobs::reconcile::ReconcileResult;
 
 use freshness::ReplicaFreshness;
 use memory_limit::MemoryEnforcer;
+use meters::AttemptMeters;
 pub(super) use output::OutputPosition;
 use usage::JobUsage;
 
@@ -73,6 +75,7 @@ pub(super) struct Jobs {
     uptime_s: u64,
     pending_submissions: PendingSubmissions,
     pub(super) usage: JobUsage,
+    meters: AttemptMeters,
     memory_enforcer: MemoryEnforcer,
     disk_quota: Arc<Mutex<DiskQuota>>,
 }
@@ -139,6 +142,7 @@ impl Jobs {
             uptime_s: 0,
             pending_submissions: PendingSubmissions::default(),
             usage: JobUsage::default(),
+            meters: AttemptMeters::load(options.dirs.run_dir.join("job-usage")),
             memory_enforcer: MemoryEnforcer::default(),
             disk_quota: Arc::new(Mutex::new(DiskQuota::new(options.dirs.jobs_dir()))),
         }
@@ -235,6 +239,7 @@ impl Jobs {
             agent_socket: self.options.agent_socket.clone(),
             wardens_dir: self.options.dirs.wardens_dir(),
             cluster: self.raft.clone(),
+            sampled_usage: self.meters.usage(task, attempt),
             is_remote_submission: job.origin != self.me.id && !self.options.allow_root,
         };
         let events = self.events.clone();

@@ -206,6 +206,7 @@ impl Agent {
             MoveOutcome::Moved(report) => {
                 let members = self.programs.families.member_pids(origin.first_process.pid);
                 self.programs.record_migration(order.pid, origin.first_process, &origin.command, &report);
+                self.jobs.meter_migration(&self.programs, order.pid, Some(process));
                 if order.from != order.home {
                     self.discount_forked_memory(&members, &order.from);
                 }

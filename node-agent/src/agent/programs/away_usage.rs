@@ -27,12 +27,14 @@ pub(in crate::agent) struct GuestUsageMeter {
 }
 
 impl GuestUsageMeter {
-    /// Returns the usage of the current guest families, and of those that left within `repeat_for`.
+    /// Returns the usage of the current guest families, and of those that left within `repeat_for`. That time does
+    /// not run while the agent at the family's home is down.
     pub(in crate::agent) fn measure(
         &mut self,
         families: &Families,
         published: Vec<(GuestCpuTime, bool)>,
         repeat_for: Duration,
+        is_agent_down: impl Fn(NodeId) -> bool,
     ) -> Vec<GuestUsage> {
         for (time, is_final) in published {
             let GuestCpuTime { family, warden, .. } = time;
@@ -45,6 +47,9 @@ impl GuestUsageMeter {
         let wardens: HashSet<u32> = families.hosted().map(|family| family.status.pid).collect();
         self.cpu_ms_by_warden.retain(|warden, _| wardens.contains(warden));
         self.measure_memory(families, &wardens);
+        for (_, at) in self.final_usages.iter_mut().filter(|(stay, _)| is_agent_down(stay.family.home)) {
+            *at = Instant::now();
+        }
         self.final_usages.retain(|(_, at)| at.elapsed() < repeat_for);
         let current = families.hosted().map(|family| GuestUsage {
             family: family.status.process,
@@ -124,6 +129,11 @@ impl AwayUsageLedger {
     /// reports must have arrived.
     pub(in crate::agent) fn remove_expired(&mut self) {
         self.0.retain(|_, account| account.last_away_at.elapsed() < AWAY_USAGE_TTL);
+    }
+
+    /// Returns the run that a family belongs to, if the family is away or was until recently.
+    pub(in crate::agent) fn run_of(&self, family: &ProcessId) -> Option<RunMark> {
+        self.0.get(family)?.run
     }
 
     /// Returns the CPU time that a family has used at guests.

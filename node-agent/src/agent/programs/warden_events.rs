@@ -105,6 +105,7 @@ impl Agent {
         for (pid, CameHomeRecord { command, cause }) in self.programs.supervisor.take_homecomings() {
             let (members, from) = (self.programs.families.member_pids(pid), self.programs.current_node(pid));
             self.programs.families.record_homecoming(pid);
+            self.jobs.meter_migration(&self.programs, pid, None);
             self.discount_forked_memory(&members, &from);
             let text = format!("{pid} {command}: {}", came_home_text(&cause));
             self.log_process_event(EventLevel::Info, EventKind::CameHome { cause }, pid, text);

@@ -76,6 +76,20 @@ impl AttemptEnd {
         }
     }
 
+    /// Returns why the attempt ended, as a keyword for programs to read.
+    #[must_use]
+    pub fn cause(&self) -> &'static str {
+        match self {
+            AttemptEnd::Exit(_) => "exit",
+            AttemptEnd::Signal(_) => "signal",
+            AttemptEnd::TimeLimit => "time_limit",
+            AttemptEnd::NotStarted { code: OOM_EXIT_CODE, .. } => "out_of_memory",
+            AttemptEnd::NotStarted { .. } => "not_started",
+            AttemptEnd::Cancelled { .. } => "cancelled",
+            AttemptEnd::Lost { .. } => "lost",
+        }
+    }
+
     /// Returns the exit status as a shell would report it.
     #[must_use]
     pub fn exit_code(&self) -> u8 {
