@@ -51,6 +51,9 @@ impl Launch {
         if spec.array.is_some() {
             env.push((TASK_INDEX_ENV.into(), index.to_string().into()));
         }
+        if std::mem::take(&mut setting.has_slurm_variables) {
+            setting.env.extend(slurm_variables(job, index, attempt));
+        }
         for path in [&mut setting.stdin, &mut setting.stdout, &mut setting.stderr].into_iter().flatten() {
             *path = expand_placeholders(path, task);
         }
@@ -67,6 +70,18 @@ impl Launch {
             wardens: wardens.to_owned(),
         }
     }
+}
+
+/// Returns those of Slurm's variables that are not known at submission.
+fn slurm_variables(job: &Job, index: u32, attempt: u32) -> Vec<(OsBytes, OsBytes)> {
+    // Scripts name scratch directories after SLURM_JOB_ID, so it must differ between the tasks of an array.
+    let mut variables =
+        vec![("SLURM_JOB_ID", job.task_label(index)), ("SLURM_RESTART_COUNT", attempt.to_string())];
+    if job.spec.array.is_some() {
+        variables.push(("SLURM_ARRAY_JOB_ID", job.id.to_string()));
+        variables.push(("SLURM_ARRAY_TASK_ID", index.to_string()));
+    }
+    variables.into_iter().map(|(name, value)| (name.into(), value.into_bytes())).collect()
 }
 
 /// Converts the failure to start a job's program into the attempt's result, as the job queue stores it.

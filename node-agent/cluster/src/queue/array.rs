@@ -1,29 +1,38 @@
-//! Task arrays in Slurm's syntax, such as `0-99%8`.
+//! Task arrays in Slurm's syntax, such as `0-99%8` or `1,2,5-9`.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use transport::wire::added;
 
-/// The indices of a task array, from `first` to `last` by `step`, with an optional concurrency limit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The indices of a task array, from `first` to `last` by `step` or as a list, with an optional concurrency limit.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskArray {
     first: u32,
     last: u32,
     step: u32,
     max_concurrent: Option<u32>,
+    /// For a list, the first and last index of each run of consecutive indices, in ascending order. Otherwise empty.
+    #[serde(default, with = "added")]
+    runs: Vec<(u32, u32)>,
+    /// The number of indices in `runs`, which the queue needs for every command.
+    #[serde(default, with = "added")]
+    listed_count: u32,
 }
 
 /// Why an [`TaskArray`] is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum ArrayError {
-    #[error("`{0}` is not a valid array such as 5, 1,2,3, 0-99, 0-99%8 or 0-90:10")]
+    #[error("`{0}` is not a valid array such as 5, 1,2,5-9, 0-99, 0-99%8 or 0-90:10")]
     Malformed(String),
-    #[error(
-        "the indices of an array must increase by a constant step, unlike `{0}`; submit it as several arrays"
-    )]
-    UnevenSteps(String),
+    #[error("the index {0} is listed twice")]
+    Duplicate(u32),
+    #[error("the list of indices is empty or not in order")]
+    InvalidList,
+    #[error("a list of indices can have at most {RUNS_MAX} separate ranges; submit it as several arrays")]
+    TooManyRuns,
     #[error("the step of an array must be at least 1")]
     ZeroStep,
     #[error("an array range must be ascending, not from {first} to {last}")]
@@ -38,7 +47,54 @@ impl TaskArray {
     /// Creates an array with the indices 0 to `count` - 1.
     #[must_use]
     pub fn with_count(count: u32, max_concurrent: Option<u32>) -> Option<TaskArray> {
-        TaskArray { first: 0, last: count.checked_sub(1)?, step: 1, max_concurrent }.validated().ok()
+        TaskArray::range(0, count.checked_sub(1)?, 1, max_concurrent).ok()
+    }
+
+    /// Creates an array with these ascending indices. It is a range if they are evenly spaced, because only a range can
+    /// be stored in format 1.
+    ///
+    /// # Errors
+    /// See [`TaskArray::list`].
+    pub fn from_indices(indices: &[u32], max_concurrent: Option<u32>) -> Result<TaskArray, ArrayError> {
+        match indices_as_range(indices) {
+            Some((first, last, step)) => TaskArray::range(first, last, step, max_concurrent),
+            None => TaskArray::list(indices, max_concurrent),
+        }
+    }
+
+    /// Creates a list of these ascending indices.
+    ///
+    /// # Errors
+    /// Fails if there are no indices or too many, or if they do not ascend.
+    pub fn list(indices: &[u32], max_concurrent: Option<u32>) -> Result<TaskArray, ArrayError> {
+        let (&first, &last) = indices.first().zip(indices.last()).ok_or(ArrayError::InvalidList)?;
+        let runs = indices.chunk_by(|index, next| index.checked_add(1) == Some(*next));
+        let runs = runs.map(|run| (run[0], run[run.len() - 1])).collect();
+        let listed_count = u32::try_from(indices.len()).map_err(|_| ArrayError::TooManyTasks)?;
+        let array = TaskArray { first, last, step: 1, max_concurrent, runs, listed_count };
+        array.check().map(|()| array)
+    }
+
+    fn range(first: u32, last: u32, step: u32, max_concurrent: Option<u32>) -> Result<TaskArray, ArrayError> {
+        let array = TaskArray { first, last, step, max_concurrent, runs: Vec::new(), listed_count: 0 };
+        array.check().map(|()| array)
+    }
+
+    /// Returns whether the array is stored as a list, which needs format 2.
+    #[must_use]
+    pub fn is_list(&self) -> bool {
+        !self.runs.is_empty()
+    }
+
+    /// Iterates over the indices in ascending order.
+    pub fn indices(&self) -> impl Iterator<Item = u32> {
+        std::iter::successors(Some(self.first), move |index| self.next(*index))
+    }
+
+    /// Returns an upper bound for the indices.
+    #[must_use]
+    pub fn upper_bound(&self) -> u32 {
+        self.last
     }
 
     /// Returns the index of the first task.
@@ -50,19 +106,29 @@ impl TaskArray {
     /// Returns the index that follows `index`, if there is one.
     #[must_use]
     pub fn next(&self, index: u32) -> Option<u32> {
-        index.checked_add(self.step).filter(|next| *next <= self.last)
+        let next = index.checked_add(self.step).filter(|next| *next <= self.last)?;
+        Some(self.first_listed_from(next).unwrap_or(next))
+    }
+
+    /// Returns the lowest index of a list that is at least `index`.
+    fn first_listed_from(&self, index: u32) -> Option<u32> {
+        let (first, _) = self.runs.get(self.runs.partition_point(|(_, last)| *last < index))?;
+        Some(index.max(*first))
     }
 
     /// Returns whether the array has a task with this index.
     #[must_use]
     pub fn contains(&self, index: u32) -> bool {
+        if self.is_list() {
+            return self.first_listed_from(index) == Some(index);
+        }
         (self.first..=self.last).contains(&index) && (index - self.first).is_multiple_of(self.step)
     }
 
     /// Returns the number of tasks.
     #[must_use]
     pub fn task_count(&self) -> u32 {
-        (self.last - self.first) / self.step + 1
+        if self.is_list() { self.listed_count } else { (self.last - self.first) / self.step + 1 }
     }
 
     /// Returns the maximum number of tasks that may run concurrently.
@@ -71,7 +137,7 @@ impl TaskArray {
         self.max_concurrent
     }
 
-    pub(super) fn validated(self) -> Result<TaskArray, ArrayError> {
+    pub(super) fn check(&self) -> Result<(), ArrayError> {
         if self.step == 0 {
             return Err(ArrayError::ZeroStep);
         }
@@ -81,10 +147,30 @@ impl TaskArray {
         if self.max_concurrent == Some(0) {
             return Err(ArrayError::ZeroConcurrency);
         }
+        if self.is_list() {
+            return self.check_list();
+        }
         if (self.last - self.first) / self.step >= ARRAY_TASKS_MAX {
             return Err(ArrayError::TooManyTasks);
         }
-        Ok(self)
+        Ok(())
+    }
+
+    /// Checks that the fields agree with each other, since a client can send any values.
+    fn check_list(&self) -> Result<(), ArrayError> {
+        if self.runs.len() > RUNS_MAX {
+            return Err(ArrayError::TooManyRuns);
+        }
+        if self.listed_count > ARRAY_TASKS_MAX {
+            return Err(ArrayError::TooManyTasks);
+        }
+        let lengths = self.runs.iter().map(|(first, last)| Some(u64::from(last.checked_sub(*first)?) + 1));
+        let is_valid = self.step == 1
+            && lengths.sum::<Option<u64>>() == Some(u64::from(self.listed_count))
+            && self.runs.windows(2).all(|pair| pair[0].1 < pair[1].0)
+            && self.runs.first().is_some_and(|run| run.0 == self.first)
+            && self.runs.last().is_some_and(|run| run.1 == self.last);
+        if is_valid { Ok(()) } else { Err(ArrayError::InvalidList) }
     }
 }
 
@@ -94,20 +180,34 @@ impl FromStr for TaskArray {
     fn from_str(text: &str) -> Result<TaskArray, ArrayError> {
         let malformed = || ArrayError::Malformed(text.to_owned());
         let number = |digits: &str| parse_number(digits).ok_or_else(malformed);
-        let (range, max_concurrent) = match text.split_once('%') {
-            Some((range, max_concurrent)) => (range, Some(number(max_concurrent)?)),
+        let (items, max_concurrent) = match text.split_once('%') {
+            Some((items, max_concurrent)) => (items, Some(number(max_concurrent)?)),
             None => (text, None),
         };
-        let (range, step) = range.split_once(':').unwrap_or((range, "1"));
-        let (first, last, step) = match (range.split_once('-'), number(step)?) {
-            (Some((first, last)), step) => (number(first)?, number(last)?, step),
-            (None, 1) => {
-                let indices: Vec<u32> = range.split(',').map(number).collect::<Result<_, _>>()?;
-                indices_as_range(&indices).ok_or_else(|| ArrayError::UnevenSteps(range.to_owned()))?
-            }
-            (None, _) => return Err(malformed()),
+        let parse_range = |item: &str| {
+            let (range, step) = item.split_once(':').unwrap_or((item, "1"));
+            let (first, last, step) = match (range.split_once('-'), number(step)?) {
+                (Some((first, last)), step) => (number(first)?, number(last)?, step),
+                (None, 1) => (number(range)?, number(range)?, 1),
+                (None, _) => return Err(malformed()),
+            };
+            TaskArray::range(first, last, step, max_concurrent)
         };
-        TaskArray { first, last, step, max_concurrent }.validated()
+        if !items.contains(',') {
+            return parse_range(items);
+        }
+        let mut indices = Vec::new();
+        for item in items.split(',') {
+            indices.extend(parse_range(item)?.indices());
+            if indices.len() > ARRAY_TASKS_MAX as usize {
+                return Err(ArrayError::TooManyTasks);
+            }
+        }
+        indices.sort_unstable();
+        match indices.windows(2).find(|pair| pair[0] == pair[1]) {
+            Some(pair) => Err(ArrayError::Duplicate(pair[0])),
+            None => TaskArray::from_indices(&indices, max_concurrent),
+        }
     }
 }
 
@@ -119,9 +219,22 @@ fn indices_as_range(indices: &[u32]) -> Option<(u32, u32, u32)> {
     (is_evenly_spaced && step > 0).then_some((first, last, step))
 }
 
+/// The middle of a long list is shown as `...`.
 impl fmt::Display for TaskArray {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.first, self.last)?;
+        let show = |&(first, last): &(u32, u32)| {
+            if first == last { first.to_string() } else { format!("{first}-{last}") }
+        };
+        let mut items: Vec<String> = self.runs.iter().take(RUNS_SHOWN_MAX).map(show).collect();
+        if self.runs.len() > RUNS_SHOWN_MAX {
+            items.pop();
+            items.push("...".into());
+            items.extend(self.runs.last().map(show));
+        }
+        if items.is_empty() {
+            items.push(format!("{}-{}", self.first, self.last));
+        }
+        f.write_str(&items.join(","))?;
         if self.step != 1 {
             write!(f, ":{}", self.step)?;
         }
@@ -136,6 +249,11 @@ fn parse_number(digits: &str) -> Option<u32> {
 
 /// Maximum number of tasks in one array.
 pub const ARRAY_TASKS_MAX: u32 = 100_000;
+
+/// Maximum number of runs in a list, so that it fits in the description of a job.
+const RUNS_MAX: usize = 20_000;
+
+const RUNS_SHOWN_MAX: usize = 6;
 
 #[cfg(test)]
 mod tests {
@@ -159,12 +277,11 @@ mod tests {
             "0-9%0",
             "0-9:0",
             "0-100000",
-            "1,2,5",
-            "3,2,1",
+            "1-5,3",
+            "0-99999,200000",
             "1,1",
             "1,",
             ",1",
-            "1,2-5",
             "1,2:3",
             "5:2",
             "0-9%",
@@ -177,7 +294,47 @@ mod tests {
         for (text, range) in [("5", "5-5"), ("1,2,3", "1-3"), ("0,10,20%2", "0-20:10%2"), ("4,9", "4-9:5")] {
             assert_eq!(text.parse::<TaskArray>().unwrap().to_string(), range);
         }
-        assert!("1,2,5".parse::<TaskArray>().unwrap_err().to_string().contains("several arrays"));
         assert_eq!("0-99999".parse::<TaskArray>().unwrap().task_count(), ARRAY_TASKS_MAX);
+    }
+
+    #[test]
+    fn lists_combine_indices_ranges_and_steps() {
+        for (text, shown, indices) in [
+            ("1,2,5", "1-2,5", &[1, 2, 5][..]),
+            ("9,0-4:2,8%2", "0,2,4,8-9%2", &[0, 2, 4, 8, 9]),
+            ("3,2,1", "1-3", &[1, 2, 3]),
+            ("0,1,4294967295", "0-1,4294967295", &[0, 1, u32::MAX]),
+            ("0-12:2,20", "0,2,4,6,8,...,20", &[0, 2, 4, 6, 8, 10, 12, 20]),
+        ] {
+            let array: TaskArray = text.parse().unwrap();
+            assert_eq!(array.to_string(), shown);
+            assert_eq!(array.indices().collect::<Vec<_>>(), indices);
+            assert_eq!(array.task_count() as usize, indices.len());
+            assert!((0..30).all(|index| array.contains(index) == indices.contains(&index)), "{text}");
+        }
+        assert_eq!("0-60000:2,60003".parse::<TaskArray>(), Err(ArrayError::TooManyRuns));
+    }
+
+    #[test]
+    fn only_an_uneven_list_needs_format_2() {
+        use transport::wire::stored::StorageFormat;
+        let format = |text: &str| StorageFormat::for_fields_of(&text.parse::<TaskArray>().unwrap());
+        assert_eq!(["0-9", "1,3,5-7:2"].map(format), [StorageFormat::V1; 2]);
+        assert_eq!(format("1,2,5"), StorageFormat::V2);
+    }
+
+    #[test]
+    fn an_inconsistent_list_is_refused() {
+        let valid: TaskArray = "1,2,5".parse().unwrap();
+        for invalid in [
+            TaskArray { listed_count: 4, ..valid.clone() },
+            TaskArray { first: 0, ..valid.clone() },
+            TaskArray { last: 6, ..valid.clone() },
+            TaskArray { step: 2, ..valid.clone() },
+            TaskArray { runs: vec![(1, 1), (1, 1), (5, 5)], ..valid.clone() },
+            TaskArray { runs: vec![(1, 0), (3, 5)], ..valid.clone() },
+        ] {
+            assert_eq!(invalid.check(), Err(ArrayError::InvalidList), "{invalid:?}");
+        }
     }
 }

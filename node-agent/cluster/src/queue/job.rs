@@ -145,7 +145,7 @@ impl Job {
     /// Returns whether the job has a task with this index.
     #[must_use]
     pub fn has_task(&self, index: u32) -> bool {
-        self.spec.array.map_or(index == 0, |array| array.contains(index))
+        self.spec.array.as_ref().map_or(index == 0, |array| array.contains(index))
     }
 
     /// Returns the user-facing name of a task: `71`, or `71_3` in an array.
@@ -220,14 +220,14 @@ impl Job {
     /// Returns how many tasks may start now under the array's concurrency limit.
     #[must_use]
     pub fn startable_task_count(&self) -> u32 {
-        let max_concurrent = self.spec.array.and_then(|array| array.max_concurrent()).unwrap_or(u32::MAX);
+        let max_concurrent = self.spec.array.as_ref().and_then(|array| array.max_concurrent()).unwrap_or(u32::MAX);
         max_concurrent.saturating_sub(self.active_count).min(self.waiting_count())
     }
 
     /// Iterates over the waiting tasks in start order, with the number of their next attempt.
     pub fn waiting_tasks(&self) -> impl Iterator<Item = (TaskId, u32)> {
         let retry_queue = self.retry_queue.iter().copied();
-        let next_index = |index: &u32| self.spec.array.and_then(|array| array.next(*index));
+        let next_index = |index: &u32| self.spec.array.as_ref().and_then(|array| array.next(*index));
         let fresh = std::iter::successors(self.next_unstarted, next_index)
             .filter(|index| !self.tasks.contains_key(index));
         retry_queue.chain(fresh).map(|index| {

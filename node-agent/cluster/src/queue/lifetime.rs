@@ -25,7 +25,7 @@ impl Queue {
         for after in &waits_for {
             self.dependents.entry(*after).or_default().insert(id);
         }
-        let next_unstarted = Some(spec.array.map_or(0, |array| array.first()));
+        let next_unstarted = Some(spec.array.as_ref().map_or(0, |array| array.first()));
         let job = Job {
             id,
             owner,

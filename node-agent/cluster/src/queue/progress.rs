@@ -184,7 +184,7 @@ impl Job {
 
     /// Advances to the next task that was never started, if the current one has been started or cancelled.
     fn advance_next_unstarted(&mut self) {
-        let array = self.spec.array;
+        let array = self.spec.array.as_ref();
         while let Some(index) = self.next_unstarted.filter(|index| self.tasks.contains_key(index)) {
             self.next_unstarted = array.and_then(|array| array.next(index));
         }

@@ -65,6 +65,9 @@ pub struct ExecEnvironment {
     pub umask: u32,
     /// Resource limits of the submitting process, as in setrlimit(2).
     pub limits: Vec<ResourceLimit>,
+    /// Whether a task also gets its job number and index in the variables that Slurm uses.
+    #[serde(default, with = "transport::wire::added")]
+    pub has_slurm_variables: bool,
 }
 
 /// The command or commands that a job runs.
@@ -135,7 +138,7 @@ impl JobSpec {
     /// Returns the number of tasks in the job.
     #[must_use]
     pub fn task_count(&self) -> u32 {
-        self.array.map_or(1, |array| array.task_count())
+        self.array.as_ref().map_or(1, |array| array.task_count())
     }
 
     /// Returns the memory that all processes of one task may use together, if that is limited.
@@ -224,13 +227,18 @@ impl JobSpec {
     }
 
     fn check_program(&self) -> Result<(), SpecError> {
-        if let Some(array) = self.array {
-            array.validated()?;
+        if let Some(array) = &self.array {
+            array.check()?;
         }
-        let tasks = self.array.map_or(0, |array| array.task_count());
+        let tasks = self.array.as_ref().map_or(0, |array| array.task_count());
+        // A list selects some of the lines.
+        let has_line_for_each_task = |lines: usize| match &self.array {
+            Some(array) if array.is_list() => (array.upper_bound() as usize) < lines,
+            _ => tasks as usize == lines,
+        };
         match &self.program {
             ProgramSpec::Command(argv) if argv.first().is_none_or(Vec::is_empty) => Err(SpecError::NoProgram),
-            ProgramSpec::Lines(lines) if lines.is_empty() || usize::try_from(tasks) != Ok(lines.len()) => {
+            ProgramSpec::Lines(lines) if lines.is_empty() || !has_line_for_each_task(lines.len()) => {
                 Err(SpecError::LineCountMismatch { lines: lines.len(), tasks })
             }
             _ => Ok(()),
@@ -269,6 +277,7 @@ impl ExecEnvironment {
             env: Vec::new(),
             umask: 0o022,
             limits: Vec::new(),
+            has_slurm_variables: false,
         }
     }
 }

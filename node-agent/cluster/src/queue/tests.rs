@@ -428,8 +428,8 @@ fn commands() -> impl Strategy<Value = Command> {
 fn states(queue: &Queue) -> BTreeMap<TaskId, (u32, TaskState)> {
     let mut states = BTreeMap::new();
     for job in queue.jobs() {
-        let first = job.spec.array.map_or(0, |array| array.first());
-        let next = |index: &u32| job.spec.array.and_then(|array| array.next(*index));
+        let first = job.spec.array.as_ref().map_or(0, |array| array.first());
+        let next = |index: &u32| job.spec.array.as_ref().and_then(|array| array.next(*index));
         for index in std::iter::successors(Some(first), next) {
             let state = match (job.stored_task(index), job.task_result(index)) {
                 (Some(task), _) => (task.attempt, task.state.clone()),
@@ -472,7 +472,7 @@ fn check(queue: &Queue) {
             job.failed_count(),
             count_states(|state| state.result().is_some_and(|end| !end.is_success()))
         );
-        assert!(job.spec.array.and_then(|array| array.max_concurrent()).is_none_or(|limit| active <= limit));
+        assert!(job.spec.array.as_ref().and_then(|array| array.max_concurrent()).is_none_or(|limit| active <= limit));
         let waiting: BTreeSet<u32> = job.waiting_tasks().map(|(task, _)| task.index).collect();
         let expected =
             states.iter().filter(|(id, (_, state))| id.job == job.id && *state == TaskState::Waiting);

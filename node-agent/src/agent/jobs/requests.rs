@@ -161,7 +161,7 @@ impl Jobs {
     /// Resolves `text` to a single task of a job that the caller may access.
     fn find_single_task(&self, caller: Caller, text: &str) -> Result<(Arc<Job>, TaskId), Failure> {
         let (job, index) = self.find_accessible_job(caller, text)?;
-        if let (Some(array), None) = (job.spec.array, index) {
+        if let (Some(array), None) = (&job.spec.array, index) {
             let reason = format!("it is a job array with the indices {array}");
             let hint = format!("name one task, such as {}", job.task_label(array.first()));
             let summary = format!("cannot determine which task of {text} is meant");

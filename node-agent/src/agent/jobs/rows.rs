@@ -80,10 +80,9 @@ impl<'a> JobRowBuilder<'a> {
             }
             Some(text) => {
                 let (job, index) = self.jobs.find_job(self.caller, text)?;
-                match (index, job.spec.array) {
+                match (index, &job.spec.array) {
                     (None, Some(array)) => {
-                        let indices = std::iter::successors(Some(array.first()), |index| array.next(*index));
-                        let rows = indices.take(JOB_ROWS_MAX).map(|index| self.row(&job, Some(index)));
+                        let rows = array.indices().take(JOB_ROWS_MAX).map(|index| self.row(&job, Some(index)));
                         (rows.collect(), job.task_count() as usize)
                     }
                     _ => (vec![self.row(&job, index)], 1),
@@ -132,7 +131,7 @@ impl<'a> JobRowBuilder<'a> {
             home: home.map(|home| peers.name_of(home)),
             at: home.zip(pid).map(location),
             pid,
-            array: job.spec.array.filter(|_| index.is_none()).map(|array| array.to_string()),
+            array: job.spec.array.as_ref().filter(|_| index.is_none()).map(|array| array.to_string()),
             waiting: job.waiting_count(),
             running: job.running_count(),
             done: job.ended_count() - job.failed_count(),

@@ -16,8 +16,8 @@ pub struct SubmitArgs {
     /// Name of the job, usable instead of its number until it finishes; `_` is replaced by `-`
     #[arg(long)]
     pub name: Option<String>,
-    /// Run an array of tasks, such as 0-99, 0-99%8 (8 at a time), 0-90:10 or 1,2,3; each gets its index in HOMING_TASK
-    #[arg(long, value_name = "A-B[:STEP][%N]")]
+    /// Run an array of tasks, such as 0-99, 0-99%8 (8 at a time), 0-90:10 or 1,2,5-9; each gets its index in HOMING_TASK
+    #[arg(long, value_name = "A-B[:STEP],...[%N]")]
     pub array: Option<TaskArray>,
     /// Priority; jobs with a higher value start first [default: 50]
     #[arg(long, value_name = "0-100", value_parser = clap::value_parser!(u8).range(0..=i64::from(PRIORITY_MAX)))]

@@ -38,7 +38,7 @@ pub(super) fn is_shared_device(path: &Path) -> bool {
 /// Refuses an array in which the standard output of one task is the standard error of another.
 pub(super) fn check_no_output_clash(
     dir: &Path,
-    array: TaskArray,
+    array: &TaskArray,
     outputs: &OutputPaths,
 ) -> Result<(), Failure> {
     let [Some(stdout), Some(stderr)] = outputs else { return Ok(()) };
@@ -52,9 +52,8 @@ pub(super) fn check_no_output_clash(
             launch::expand_placeholders(pattern.as_os_str().as_bytes(), TaskId { job: u64::MAX, index });
         dir.join(OsString::from_vec(name))
     };
-    let indices = || std::iter::successors(Some(array.first()), |index| array.next(*index));
-    let writers: HashMap<PathBuf, u32> = indices().map(|index| (file(stdout, index), index)).collect();
-    for index in indices() {
+    let writers: HashMap<PathBuf, u32> = array.indices().map(|index| (file(stdout, index), index)).collect();
+    for index in array.indices() {
         if let Some(other) = writers.get(&file(stderr, index)).filter(|other| **other != index) {
             let why =
                 format!("the --stdout of task {other} and the --stderr of task {index} are the same file");

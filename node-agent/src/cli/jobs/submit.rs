@@ -59,7 +59,7 @@ fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<NewJob, Failur
         args.home.as_deref().filter(|name| *name != "any").map_or(Home::Any, |name| Home::Node(name.into()));
     let dir = args.workdir.map_or_else(|| current_dir.clone(), |dir| current_dir.join(dir));
     let files = outputs::resolve_output_paths(&dir, [args.stdout, args.stderr])?;
-    if let Some(array) = args.array {
+    if let Some(array) = &args.array {
         outputs::check_no_output_clash(&dir, array, &files)?;
     }
     let [stdout, stderr] = files;
@@ -109,7 +109,7 @@ fn merge_job_file(args: &mut SubmitArgs, file: JobFile) -> (ProgramSpec, EnvVars
         CommandLine::Line(line) => vec![b"/bin/sh".to_vec(), b"-c".to_vec(), line.into_bytes()],
     };
     args.name = args.name.take().or(file.name.map(|name| name.0));
-    args.array = args.array.or(file.array.map(|array| array.0));
+    args.array = args.array.take().or(file.array.map(|array| array.0));
     args.priority = args.priority.or(file.priority.and_then(|priority| u8::try_from(priority.0).ok()));
     args.cpus = args.cpus.or(file.cpus);
     args.mem = args.mem.or(file.mem.map(|mem| mem.0));
