@@ -84,6 +84,7 @@ pub(crate) fn required_format(request: &Request) -> StorageFormat {
         // An agent that ignores `alone` manages no descendants anyway.
         Request::Register { .. } => StorageFormat::V1,
         Request::AtNode { .. } | Request::Signal { .. } | Request::PrivateDetails => StorageFormat::V2,
+        Request::Job(JobRequest::Select(_) | JobRequest::Describe { .. }) => StorageFormat::V2,
         Request::Job(JobRequest::Submit { job, .. }) => {
             StorageFormat::for_fields_of(request).max(job.spec.required_format())
         }
@@ -98,6 +99,8 @@ pub(crate) fn unsupported_option(request: &Request) -> &'static str {
         Request::AtNode { .. } | Request::Signal { .. } | Request::PrivateDetails => {
             "requests to other nodes"
         }
+        Request::Job(JobRequest::Select(_)) => "selecting jobs or tasks",
+        Request::Job(JobRequest::Describe { .. }) => "homing rerun",
         _ => "an option of this command",
     }
 }

@@ -10,7 +10,7 @@ use machine::config::{self, NodeDirs};
 use ports::relay::RELAY_SUBCOMMAND;
 use ports::worker::WORKER_SUBCOMMAND;
 
-use super::jobs::args::{JobListArgs, JobsArgs, KillArgs, LogsArgs, SubmitArgs};
+use super::jobs::args::{CancelArgs, JobListArgs, JobsArgs, KillArgs, LogsArgs, RerunArgs, SubmitArgs};
 use super::port::args::PortVerb;
 use super::values::{self, MemorySize};
 use super::warden_args::WardenSubcommand;
@@ -165,7 +165,7 @@ pub enum Verb {
     },
     /// Show where a process can migrate, the expected gain, and any obstacles
     Why(WhyArgs),
-    /// Queue a program, an array of tasks or a file of commands, and print the job number
+    /// Queue a program, a script, an array of tasks or a file of commands, and print the job number
     Submit(Box<SubmitArgs>),
     /// List submitted jobs, and why they are waiting
     Jobs(JobsArgs),
@@ -193,7 +193,9 @@ pub enum Verb {
     /// Let a held job's tasks start again
     Resume(JobListArgs),
     /// Cancel jobs: waiting tasks never start, and running ones are terminated
-    Cancel(JobListArgs),
+    Cancel(CancelArgs),
+    /// Submit a finished job again, or only its failed tasks, and print the new job number
+    Rerun(RerunArgs),
     /// Check that this machine meets the requirements, and suggest fixes
     Doctor(JsonFlag),
     /// Show a live dashboard of nodes, processes and traffic

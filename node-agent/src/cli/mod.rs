@@ -103,7 +103,7 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Bring { home, json } => run_verb(common, drain::bring_all_home(common, home.as_deref(), json)),
         Verb::Best { mem, json } => run_verb(common, drain::print_best_node(common, mem, json)),
         Verb::Why(args) => run_verb(common, movement::explain_placement(common, &args)),
-        Verb::Submit(args) => run_verb(common, jobs::submit_job(common, *args)),
+        Verb::Submit(args) => return run_verb(common, jobs::submit_job(common, *args)),
         Verb::Jobs(args) => jobs::list_jobs(common, &args),
         Verb::Logs(args) => run_verb(common, jobs::print_job_output(common, args)),
         Verb::Attach { job } => return run_verb(common, jobs::attach_to_job(common, &job)),
@@ -112,6 +112,7 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Hold(args) => run_verb(common, jobs::hold_jobs(common, args)),
         Verb::Resume(args) => run_verb(common, jobs::resume_jobs(common, args)),
         Verb::Cancel(args) => run_verb(common, jobs::cancel_jobs(common, args)),
+        Verb::Rerun(args) => return run_verb(common, jobs::rerun_job(common, args)),
         Verb::JobParent { record } => {
             start_logging(false, true);
             priority::reset();

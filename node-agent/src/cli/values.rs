@@ -28,6 +28,8 @@ pub enum ValueError {
         "`{0}` is not a valid time; use a form such as 500ms, 30s, 10m, 1h30m or 1:30:00, up to one year"
     )]
     Duration(String),
+    #[error("`{0}` could mean seconds, or minutes as in Slurm; write {0}s or {0}m")]
+    DurationWithoutUnit(String),
     #[error("`{0}` is not a valid size; use a form such as 512M, 2G or 1.5 GiB")]
     Size(String),
     #[error("`{0}` is not a user on this machine")]

@@ -220,7 +220,8 @@ impl Job {
     /// Returns how many tasks may start now under the array's concurrency limit.
     #[must_use]
     pub fn startable_task_count(&self) -> u32 {
-        let max_concurrent = self.spec.array.as_ref().and_then(|array| array.max_concurrent()).unwrap_or(u32::MAX);
+        let max_concurrent =
+            self.spec.array.as_ref().and_then(|array| array.max_concurrent()).unwrap_or(u32::MAX);
         max_concurrent.saturating_sub(self.active_count).min(self.waiting_count())
     }
 

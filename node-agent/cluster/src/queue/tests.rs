@@ -472,7 +472,13 @@ fn check(queue: &Queue) {
             job.failed_count(),
             count_states(|state| state.result().is_some_and(|end| !end.is_success()))
         );
-        assert!(job.spec.array.as_ref().and_then(|array| array.max_concurrent()).is_none_or(|limit| active <= limit));
+        assert!(
+            job.spec
+                .array
+                .as_ref()
+                .and_then(|array| array.max_concurrent())
+                .is_none_or(|limit| active <= limit)
+        );
         let waiting: BTreeSet<u32> = job.waiting_tasks().map(|(task, _)| task.index).collect();
         let expected =
             states.iter().filter(|(id, (_, state))| id.job == job.id && *state == TaskState::Waiting);

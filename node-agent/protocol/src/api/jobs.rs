@@ -67,6 +67,39 @@ pub enum JobRequest {
         /// The task whose state has changed.
         task: TaskId,
     },
+    /// Lists the jobs, or the tasks of one job, that match a filter. Reply: `Rows`.
+    Select(JobFilter),
+    /// Requests the description that runs a finished job or task of the caller again. Reply: `Description`.
+    Describe {
+        /// The job or task, as the user names it.
+        job: String,
+        /// Whether to omit the tasks that succeeded.
+        only_failed: bool,
+    },
+}
+
+/// Selects jobs, or the tasks of one job. A row must meet every condition, and the default selects all jobs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobFilter {
+    /// The job whose tasks to list, or `None` to list jobs.
+    pub job: Option<String>,
+    /// The owner's user ID.
+    pub uid: Option<u32>,
+    /// The accepted values of [`JobRow::state`]; all if empty.
+    pub states: Vec<String>,
+    /// Whether to omit finished jobs that have no processes left.
+    pub only_active: bool,
+    /// The earliest submission time.
+    pub submitted_since_unix_ms: Option<u64>,
+    /// The latest submission time.
+    pub submitted_before_unix_ms: Option<u64>,
+    /// The earliest time at which the job has finished.
+    pub finished_since_unix_ms: Option<u64>,
+    /// The job number or task index at which the reply starts. Without it, a reply that cannot hold all rows has the
+    /// newest jobs, or the first tasks.
+    pub start: Option<u64>,
+    /// The maximum number of rows, if that is less than [`JOB_ROWS_MAX`].
+    pub rows_max: Option<usize>,
 }
 
 /// A job as a user describes it.
@@ -111,6 +144,8 @@ pub enum JobResponse {
     Output(Box<TaskOutput>),
     /// The command succeeded.
     Done,
+    /// A job that can be submitted.
+    Description(Box<NewJob>),
 }
 
 /// A chunk of a task's output.
@@ -149,7 +184,7 @@ pub struct JobRow {
     pub at: Option<String>,
     /// The PID at home, while the job is running.
     pub pid: Option<u32>,
-    /// The task indices of an array job, as the user wrote them.
+    /// The task indices of an array job, with `...` for the middle of a long list.
     pub array: Option<String>,
     /// Number of waiting tasks.
     pub waiting: u32,

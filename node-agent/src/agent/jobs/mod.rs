@@ -46,6 +46,7 @@ mod memory_limit;
 mod meters;
 mod output;
 mod requests;
+mod rerun;
 mod route;
 mod rows;
 mod usage;

@@ -72,6 +72,14 @@ impl Jobs {
             JobRequest::List { job, all } => {
                 respond(&reply, JobRowBuilder::new(self, context, caller).rows(job.as_deref(), all))
             }
+            JobRequest::Select(filter) => {
+                respond(&reply, JobRowBuilder::new(self, context, caller).select(&filter));
+            }
+            JobRequest::Describe { job, only_failed } => {
+                let (job, index) = self.find_job(caller, &job)?;
+                let new_job = super::rerun::describe(&job, index, only_failed, caller.uid)?;
+                respond(&reply, Ok(JobResponse::Description(Box::new(new_job))));
+            }
             JobRequest::Find { job } => {
                 let (job, index) = self.find_job(caller, &job)?;
                 let row = JobRowBuilder::new(self, context, caller).row(&job, index);

@@ -21,6 +21,8 @@ use crate::agent::permissions::Action;
 use crate::view;
 use jobs::capacity::NodeCapacity;
 
+mod select;
+
 /// Builds job rows for one caller, from one snapshot of the queue, the nodes and the reported usage.
 pub(super) struct JobRowBuilder<'a> {
     jobs: &'a Jobs,
@@ -82,7 +84,8 @@ impl<'a> JobRowBuilder<'a> {
                 let (job, index) = self.jobs.find_job(self.caller, text)?;
                 match (index, &job.spec.array) {
                     (None, Some(array)) => {
-                        let rows = array.indices().take(JOB_ROWS_MAX).map(|index| self.row(&job, Some(index)));
+                        let rows =
+                            array.indices().take(JOB_ROWS_MAX).map(|index| self.row(&job, Some(index)));
                         (rows.collect(), job.task_count() as usize)
                     }
                     _ => (vec![self.row(&job, index)], 1),

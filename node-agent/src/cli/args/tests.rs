@@ -71,6 +71,12 @@ fn valid_command_lines_parse_and_invalid_ones_fail() {
         "homing hold 71",
         "homing resume 71",
         "homing cancel 71 72",
+        "homing cancel --all",
+        "homing cancel --user root --state waiting,held --before 2h",
+        "homing jobs --user 0 --state failed --since 1d",
+        "homing logs --tail 5 71",
+        "homing rerun 71 --failed --wait",
+        "homing submit --wait --sbatch --time 10m --array 1,2,5-9 job.sh",
     ] {
         assert!(parse(good).is_ok(), "{good}: {}", parse(good).unwrap_err());
     }
@@ -91,6 +97,12 @@ fn valid_command_lines_parse_and_invalid_ones_fail() {
         "homing join 10.0.0.1",
         "homing join 10.0.0.1 HM1-a-b-c --token-file /root/token",
         "homing logs",
+        "homing cancel",
+        "homing cancel --all 71",
+        "homing cancel --state running 71",
+        "homing jobs --state sleeping",
+        "homing submit --time 10 ls",
+        "homing submit --time 1h --time-limit 2h ls",
         "homing wait",
         "homing kill -s NONE 71",
         "homing move 71",

@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::{ArgGroup, Args};
 use cluster::queue::{PRIORITY_MAX, RETRIES_MAX, Restart, TaskArray};
 
+use super::filter::FilterArgs;
 use crate::cli::values::{self, MemorySize, ValueError};
 
 /// Arguments of `homing submit`.
@@ -49,6 +50,9 @@ pub struct SubmitArgs {
     /// Terminate a task after this time, such as 30s, 10m, 1h30m or 1:30:00
     #[arg(long, value_name = "TIME", value_parser = values::parse_duration)]
     pub time_limit: Option<Duration>,
+    /// The same as --time-limit, except that a number needs a unit
+    #[arg(long, value_name = "TIME", conflicts_with = "time_limit", value_parser = parse_duration_with_unit)]
+    pub time: Option<Duration>,
     /// Retry a failed task up to this many times
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=i64::from(RETRIES_MAX)))]
     pub retries: Option<u32>,
@@ -82,10 +86,16 @@ pub struct SubmitArgs {
     /// Maximum number of --batch lines to run at a time
     #[arg(long, value_name = "N", requires = "batch", conflicts_with = "command", value_parser = clap::value_parser!(u32).range(1..))]
     pub at_most: Option<u32>,
+    /// Apply the script's #SBATCH lines, and give it the environment and output file that Slurm would
+    #[arg(long)]
+    pub sbatch: bool,
+    /// Wait for the job to finish, and exit with its status
+    #[arg(long)]
+    pub wait: bool,
     /// Print JSON
     #[arg(long)]
     pub json: bool,
-    /// The program and its arguments, or a job file whose name ends in .toml
+    /// The program or script and its arguments, or a job file whose name ends in .toml
     #[arg(trailing_var_arg = true, value_name = "CMD|FILE.toml")]
     pub command: Vec<OsString>,
 }
@@ -99,6 +109,9 @@ pub struct JobsArgs {
     /// Include finished jobs
     #[arg(long)]
     pub all: bool,
+    /// Conditions that the listed jobs must meet.
+    #[command(flatten)]
+    pub filter: FilterArgs,
     /// Print JSON
     #[arg(long)]
     pub json: bool,
@@ -119,6 +132,47 @@ pub struct LogsArgs {
     /// Show only the last attempt of a job that was retried
     #[arg(long)]
     pub last: bool,
+    /// Show only the last N lines of each stream of the last attempt
+    #[arg(short = 'n', long, value_name = "N")]
+    pub tail: Option<usize>,
+}
+
+/// Arguments of `homing cancel`.
+#[derive(Clone, Debug, Args)]
+pub struct CancelArgs {
+    /// Numbers or names of the jobs
+    #[arg(
+        value_parser = values::parse_job,
+        required_unless_present_any = CANCEL_SELECTORS,
+        conflicts_with_all = CANCEL_SELECTORS
+    )]
+    pub jobs: Vec<String>,
+    /// Cancel all your unfinished jobs. Even for root, this and the filters select other users' jobs only with --user
+    #[arg(long)]
+    pub all: bool,
+    /// Conditions that the cancelled jobs must meet.
+    #[command(flatten)]
+    pub filter: FilterArgs,
+}
+
+/// The flags of `homing cancel` that replace the list of jobs.
+const CANCEL_SELECTORS: [&str; 5] = ["all", "user", "state", "since", "before"];
+
+/// Arguments of `homing rerun`.
+#[derive(Clone, Debug, Args)]
+pub struct RerunArgs {
+    /// One of your jobs, or one of its tasks, such as 71_3
+    #[arg(value_parser = values::parse_job)]
+    pub job: String,
+    /// Run only the tasks that failed, were lost or were cancelled
+    #[arg(long)]
+    pub failed: bool,
+    /// Wait for the new job to finish, and exit with its status
+    #[arg(long)]
+    pub wait: bool,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
 }
 
 /// Arguments of `homing kill`.
@@ -159,6 +213,13 @@ pub struct JobListArgs {
     /// Numbers or names of the jobs
     #[arg(required = true, value_parser = values::parse_job)]
     pub jobs: Vec<String>,
+}
+
+fn parse_duration_with_unit(text: &str) -> Result<Duration, ValueError> {
+    if text.trim().parse::<u64>().is_ok() {
+        return Err(ValueError::DurationWithoutUnit(text.trim().to_owned()));
+    }
+    values::parse_duration(text)
 }
 
 fn parse_signal(text: &str) -> Result<i32, ValueError> {

@@ -6,16 +6,19 @@ use std::time::Duration;
 
 use machine::accounts::look_up_user_name;
 use machine::exit::{ExitCode, Failure};
-use protocol::api::jobs::{JobRequest, JobResponse, JobRow, TaskOutput};
+use protocol::api::jobs::{JobFilter, JobRequest, JobResponse, JobRow, TaskOutput};
 use tokio::time::sleep;
 use tui::escape;
 
 use super::args::LogsArgs;
+use super::filter::Pages;
 use super::{RetryingClient, describe_job, unexpected_reply};
 use crate::cli::OrFail;
 use crate::cli::args::CommonArgs;
 use crate::cli::output::{print_status, warn};
-use jobs::output::Stream;
+use jobs::output::{OutputChunk, Stream};
+
+mod tail;
 
 pub(in crate::cli) async fn print_job_output(common: &CommonArgs, args: LogsArgs) -> Result<(), Failure> {
     let mut agent = RetryingClient::new(common).await?;
@@ -24,16 +27,54 @@ pub(in crate::cli) async fn print_job_output(common: &CommonArgs, args: LogsArgs
     if std::io::stderr().is_terminal() {
         print_status(common, &describe_job(&row));
     }
-    let last = last_attempt(&mut agent, &row).await?;
-    let attempts = if args.last { last } else { 0 }..=last;
-    show_attempts(common, &mut agent, &row, attempts, 0, args.follow).await
+    if row.array.is_none() {
+        return show_task(common, &mut agent, &row, &args).await;
+    }
+    let mut pages = Pages::new(JobFilter { job: Some(row.id), ..JobFilter::default() });
+    let mut result = Ok(());
+    while let Some(tasks) = pages.fetch(&mut agent).await? {
+        let has_output =
+            |task: &&JobRow| task.home.is_some() || task.attempt > 0 || (args.follow && task.code.is_none());
+        for task in tasks.iter().filter(has_output) {
+            print_status(common, &format!("==> {} <==", task.id));
+            match show_task(common, &mut agent, task, &args).await {
+                // Output that is gone, or a home that is down, must not hide the other tasks.
+                Err(failure) if matches!(failure.code, ExitCode::NotFound | ExitCode::NoAgent) => {
+                    super::targets::print_and_replace_failure(common, &mut result, failure);
+                }
+                shown => shown?,
+            }
+        }
+    }
+    result
+}
+
+async fn show_task(
+    common: &CommonArgs,
+    agent: &mut RetryingClient<'_>,
+    row: &JobRow,
+    args: &LogsArgs,
+) -> Result<(), Failure> {
+    let last = last_attempt(agent, row).await?;
+    let mut offsets = [0; 2];
+    if let Some(lines) = args.tail {
+        for (offset, stream) in offsets.iter_mut().zip(Stream::ALL) {
+            let reader = OutputReader::new(row, stream, 0);
+            let read = async |offset: u64| -> Result<OutputChunk, Failure> {
+                Ok(reader.fetch(agent, Some(last), offset).await?.chunk)
+            };
+            *offset = tail::find_start(lines, read).await?;
+        }
+    }
+    let first = if args.last || args.tail.is_some() { last } else { 0 };
+    show_attempts(common, agent, row, first..=last, offsets, args.follow).await
 }
 
 /// Shows what a task writes from now on.
 pub(super) async fn follow_new_output(common: &CommonArgs, row: &JobRow) -> Result<(), Failure> {
     let mut agent = RetryingClient::new(common).await?;
     let last = last_attempt(&mut agent, row).await?;
-    show_attempts(common, &mut agent, row, last..=last, u64::MAX, true).await
+    show_attempts(common, &mut agent, row, last..=last, [u64::MAX; 2], true).await
 }
 
 /// Returns the number of a task's last attempt that has started. Each retry of a task is a new attempt.
@@ -41,22 +82,23 @@ async fn last_attempt(agent: &mut RetryingClient<'_>, row: &JobRow) -> Result<u3
     Ok(OutputReader::new(row, Stream::Out, 0).fetch(agent, None, u64::MAX).await?.attempt)
 }
 
-/// Prints the output of `attempts`, starting at byte `offset` of each stream of the first one. With `follow`, also
+/// Prints the output of `attempts`, starting at `offsets` in the streams of the first one. With `follow`, also
 /// prints what the last attempt still writes, and the output of later attempts.
 async fn show_attempts(
     common: &CommonArgs,
     agent: &mut RetryingClient<'_>,
     row: &JobRow,
     attempts: RangeInclusive<u32>,
-    mut offset: u64,
+    mut offsets: [u64; 2],
     follow: bool,
 ) -> Result<(), Failure> {
     let (mut attempt, last) = attempts.into_inner();
     let mut missing = None;
     loop {
         let should_note_redirect = attempt == last;
-        let reader = |stream| OutputReader { should_note_redirect, ..OutputReader::new(row, stream, offset) };
-        let readers = Stream::ALL.map(reader);
+        let reader =
+            |stream, offset| OutputReader { should_note_redirect, ..OutputReader::new(row, stream, offset) };
+        let readers = [reader(Stream::Out, offsets[0]), reader(Stream::Err, offsets[1])];
         let is_retried = match show_attempt(common, agent, readers, attempt, follow).await {
             // The output or the home of an earlier attempt may be gone, which must not hide the later ones.
             Err(failure) if matches!(failure.code, ExitCode::NotFound | ExitCode::NoAgent) => {
@@ -71,7 +113,7 @@ async fn show_attempts(
         if attempt >= last && !(follow && is_retried) {
             return missing.map_or(Ok(()), Err);
         }
-        (attempt, offset) = (attempt + 1, 0);
+        (attempt, offsets) = (attempt + 1, [0; 2]);
         print_status(common, &format!("{} is being retried: attempt {attempt}", row.id));
     }
 }

@@ -15,33 +15,41 @@ use super::output::warn;
 use super::{
     OrFail, WATCH_INTERVAL, connect, print_json, print_status, print_table, run_or_repeat_verb, use_colour,
 };
-use args::{JobListArgs, JobsArgs, KillArgs};
+use args::{CancelArgs, JobListArgs, JobsArgs, KillArgs};
 use render::render_jobs;
 
 pub mod args;
 mod batch;
+mod failures;
 mod file;
+pub mod filter;
 mod logs;
 mod outputs;
+mod preflight;
 mod render;
+mod script;
 mod submit;
 mod targets;
 
 pub(super) use logs::print_job_output;
-pub(super) use submit::submit_job;
+pub(super) use submit::{rerun_job, submit_job};
 use targets::{VerbReversibility, apply_to_jobs, describe_job};
 
 pub(super) fn list_jobs(common: &CommonArgs, args: &JobsArgs) -> Result<(), Failure> {
     run_or_repeat_verb(common, args.watch.then_some(WATCH_INTERVAL), async || {
-        let request = JobRequest::List { job: args.job.clone(), all: args.all };
-        let response = send_job_request(&mut connect(common).await?, request).await?;
+        let mut client = connect(common).await?;
+        let response = send_job_request(&mut client, filter::list_request(args)).await?;
         let JobResponse::Rows { rows, more } = response else { return Err(unexpected_reply(&response)) };
         if args.json {
-            return print_json(&serde_json::json!({ "v": 1, "jobs": rows, "more": more }));
+            print_json(&serde_json::json!({ "v": 1, "jobs": rows, "more": more }))?;
+        } else {
+            print_table(common, args.watch, &render_jobs(&rows, use_colour(common.color)))?;
+            if more > 0 {
+                print_status(common, &format!("and {more} more, not shown"));
+            }
         }
-        print_table(common, args.watch, &render_jobs(&rows, use_colour(common.color)))?;
-        if more > 0 {
-            print_status(common, &format!("and {more} more, not shown"));
+        if args.job.is_none() && !args.all && args.filter.is_empty() {
+            failures::mention_recent(common, &mut client).await;
         }
         Ok(())
     })
@@ -75,7 +83,10 @@ pub(super) async fn resume_jobs(common: &CommonArgs, args: JobListArgs) -> Resul
     apply_to_jobs(common, args.jobs, VerbReversibility::Reversible, |job| JobRequest::Resume { job }).await
 }
 
-pub(super) async fn cancel_jobs(common: &CommonArgs, args: JobListArgs) -> Result<(), Failure> {
+pub(super) async fn cancel_jobs(common: &CommonArgs, args: CancelArgs) -> Result<(), Failure> {
+    if args.jobs.is_empty() {
+        return filter::cancel_matching(common, &args.filter).await;
+    }
     apply_to_jobs(common, args.jobs, VerbReversibility::Irreversible, |job| JobRequest::Cancel { job }).await
 }
 
@@ -120,8 +131,11 @@ pub(super) async fn wait_for_jobs(common: &CommonArgs, jobs: Vec<String>, json: 
         }
         let code = match finished {
             Ok(JobRow { code: None | Some(0), .. }) => 0,
-            Ok(JobRow { code: Some(code), id, state, note, .. }) => {
+            Ok(JobRow { code: Some(code), id, state, note, array, .. }) => {
                 print_status(common, &format!("{id} {state}: {note}"));
+                if array.is_some() {
+                    failures::name_failed_tasks(common, &mut agent, &id).await;
+                }
                 code
             }
             // An unknown job does not stop the wait for the others.

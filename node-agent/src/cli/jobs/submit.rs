@@ -1,4 +1,5 @@
-//! `homing submit`: builds a job from flags, a job file or a batch file.
+//! `homing submit`: builds a job from flags, a script, a job file or a batch file. `homing rerun`
+//! submits the description of an earlier job.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -10,18 +11,52 @@ use machine::exit::{ExitCode, Failure};
 use protocol::api::jobs::{JobRequest, JobResponse, NewJob};
 use rustix::fs::Mode;
 
-use super::args::SubmitArgs;
+use super::args::{RerunArgs, SubmitArgs};
 use super::file::{self, CommandLine, JobFile};
-use super::{RetryingClient, batch, outputs};
+use super::{RetryingClient, batch, outputs, preflight, script};
 use crate::cli::args::CommonArgs;
 use crate::cli::{OrFail, print_report, print_status, values};
 
 /// Environment variables, as names and values.
 type EnvVars = Vec<(OsBytes, OsBytes)>;
 
-pub(in crate::cli) async fn submit_job(common: &CommonArgs, args: SubmitArgs) -> Result<(), Failure> {
-    let is_json = args.json;
-    let job = Box::new(build_job(common, args)?);
+pub(in crate::cli) async fn submit_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<u8, Failure> {
+    let (is_json, waits, is_named_by_flag) = (args.json, args.wait, args.name.is_some());
+    args.time_limit = args.time_limit.or(args.time);
+    let mut job = Box::new(build_job(common, args)?);
+    preflight::warnings(&job.spec).iter().for_each(|warning| print_status(common, warning));
+    if common.timeout.is_some() && job.spec.time_limit_ms.is_none() {
+        let warning = "--timeout limits only how long this command waits; to limit the job, use --time-limit";
+        print_status(common, warning);
+    }
+    if job.spec.setting.has_slurm_variables && !is_named_by_flag {
+        drop_name_if_taken(common, &mut job.spec).await?;
+    }
+    queue_job(common, job, is_json, waits).await
+}
+
+/// Submits an earlier job again. It is an ordinary submission, so it gets the caller's current groups and limits.
+pub(in crate::cli) async fn rerun_job(common: &CommonArgs, args: RerunArgs) -> Result<u8, Failure> {
+    let request = JobRequest::Describe { job: args.job, only_failed: args.failed };
+    let response = RetryingClient::new(common).await?.request(&request).await?;
+    let JobResponse::Description(job) = response else { return Err(super::unexpected_reply(&response)) };
+    queue_job(common, job, args.json, args.wait).await
+}
+
+/// Removes a job's name if an unfinished job has it. Slurm's names need not be unique, so its users submit one script
+/// many times.
+async fn drop_name_if_taken(common: &CommonArgs, spec: &mut JobSpec) -> Result<(), Failure> {
+    let Some(name) = spec.name.clone() else { return Ok(()) };
+    let found = RetryingClient::new(common).await?.find_job(&name).await;
+    if let Some(other) = found.ok().filter(|other| other.code.is_none()) {
+        print_status(common, &format!("the job gets no name, because job {} is named {name}", other.id));
+        spec.name = None;
+    }
+    Ok(())
+}
+
+/// Submits a job and prints its number. Returns 0, or with `waits` the job's exit status.
+async fn queue_job(common: &CommonArgs, job: Box<NewJob>, is_json: bool, waits: bool) -> Result<u8, Failure> {
     // Check the size first: an agent closes the connection on an oversized request, which looks like a killed agent.
     let encoded =
         transport::wire::check_round_trip(&*job).and_then(|()| transport::wire::extensible::encode(&job));
@@ -38,11 +73,17 @@ pub(in crate::cli) async fn submit_job(common: &CommonArgs, args: SubmitArgs) ->
     // job is queued only once.
     let response = agent.request(&JobRequest::Submit { submission_id, job }).await?;
     let JobResponse::Submitted { job } = response else { return Err(super::unexpected_reply(&response)) };
-    print_report(is_json, &serde_json::json!({ "v": 1, "id": job.to_string() }), format!("{job}\n"))
+    print_report(is_json, &serde_json::json!({ "v": 1, "id": job.to_string() }), format!("{job}\n"))?;
+    // A user's connections are limited, and a workflow manager may run many of these commands at once.
+    drop(agent);
+    if waits { super::wait_for_jobs(common, vec![job.to_string()], is_json).await } else { Ok(0) }
 }
 
 fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<NewJob, Failure> {
     let current_dir = std::env::current_dir().or_fail("cannot determine the working directory")?;
+    if args.sbatch && (args.batch.is_some() || file::is_job_file(&args.command)?) {
+        return Err(Failure::new(ExitCode::Usage, "cannot submit", "--sbatch applies only to a script"));
+    }
     let (program, file_env) = match &args.batch {
         Some(path) => {
             let (lines, array) = batch::read(path, args.at_most)?;
@@ -53,7 +94,10 @@ fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<NewJob, Failur
             let file = file::read(Path::new(&args.command[0]))?;
             merge_job_file(&mut args, file)
         }
-        None => (ProgramSpec::Command(args.command.drain(..).map(OsString::into_vec).collect()), Vec::new()),
+        None => {
+            script::apply(&mut args, &current_dir)?.iter().for_each(|warning| print_status(common, warning));
+            (ProgramSpec::Command(args.command.drain(..).map(OsString::into_vec).collect()), Vec::new())
+        }
     };
     let home =
         args.home.as_deref().filter(|name| *name != "any").map_or(Home::Any, |name| Home::Node(name.into()));
@@ -91,6 +135,7 @@ fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<NewJob, Failur
             stderr: path(stderr),
             env: job_environment(args.env_all, file_env, &args.env)?,
             umask: own_umask(),
+            has_slurm_variables: args.sbatch,
             ..defaults.setting
         },
         ..defaults
@@ -169,4 +214,5 @@ fn own_umask() -> u32 {
 }
 
 /// Variables that a job inherits from the submitter by default, besides `LC_*`.
-const INHERITED_VARIABLES: [&str; 8] = ["PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LANGUAGE", "TZ"];
+const INHERITED_VARIABLES: [&str; 10] =
+    ["PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LANGUAGE", "TZ", "VIRTUAL_ENV", "CONDA_PREFIX"];

@@ -55,6 +55,10 @@ pub struct MemorySize {
 }
 
 impl MemorySize {
+    pub(in crate::cli) fn bytes(self) -> u64 {
+        self.bytes
+    }
+
     /// Returns the size in bytes, and prints a warning if the user probably forgot the unit.
     pub(in crate::cli) fn bytes_with_warning(self, common: &CommonArgs) -> u64 {
         self.missing_unit_warning().into_iter().for_each(|warning| print_status(common, &warning));

@@ -1,0 +1,62 @@
+//! `homing rerun`: turns a finished job back into the description that its owner can submit.
+
+use std::fmt::Display;
+
+use cluster::queue::{Job, ProgramSpec, TaskArray};
+use machine::exit::{ExitCode, Failure};
+use protocol::api::jobs::NewJob;
+
+use super::rows::job_or_task_label;
+
+/// Returns the description that runs a job again for user `uid`, or only its task `index`. The tasks keep their indices.
+pub(super) fn describe(
+    job: &Job,
+    index: Option<u32>,
+    only_failed: bool,
+    uid: u32,
+) -> Result<NewJob, Failure> {
+    let label = job_or_task_label(job, index);
+    let refuse = |code, why: &dyn Display| Failure::new(code, format!("cannot rerun {label}"), why);
+    // Root is refused too: the new job would run the owner's command and environment with root's permissions.
+    if uid != job.owner.uid {
+        let advice = "ask its owner, since the new job would run as you";
+        return Err(refuse(ExitCode::NotAllowed, &"it belongs to another user").with_advice(advice));
+    }
+    if !index.map_or(job.is_finished(), |index| job.task_result(index).is_some()) {
+        let advice = format!("wait for it first: homing wait {label}");
+        return Err(refuse(ExitCode::Refused, &"it has not finished").with_advice(advice));
+    }
+    let mut indices: Vec<u32> = match (index, &job.spec.array) {
+        (None, Some(array)) => array.indices().collect(),
+        _ => vec![index.unwrap_or(0)],
+    };
+    indices.retain(|index| !only_failed || job.task_result(*index).is_some_and(|end| !end.is_success()));
+    if indices.is_empty() {
+        let advice = "to run it again anyway, omit --failed";
+        return Err(refuse(ExitCode::Refused, &"none of its tasks has failed").with_advice(advice));
+    }
+    let mut spec = job.spec.clone();
+    if let Some(array) = job.spec.array.as_ref().filter(|_| indices.len() < job.task_count() as usize) {
+        let subset = match spec.program {
+            // Only a list can select some lines of a batch.
+            ProgramSpec::Lines(_) => TaskArray::list(&indices, array.max_concurrent()),
+            ProgramSpec::Command(_) => TaskArray::from_indices(&indices, array.max_concurrent()),
+        };
+        spec.array = Some(subset.map_err(|error| refuse(ExitCode::Refused, &error))?);
+    }
+    // Two unfinished jobs cannot share a name.
+    spec.name.take_if(|_| !job.is_finished());
+    // The dependencies may have failed or been evicted since, and either would refuse the new job.
+    spec.after.clear();
+    // A submission replaces all limits, including those that encode these settings.
+    [spec.setting.stdout, spec.setting.stderr] = job.spec.output_paths();
+    spec.setting.limits.clear();
+    Ok(NewJob {
+        owner: job.owner.clone(),
+        spec,
+        uses_default_home: false,
+        memory_limit_bytes: job.spec.memory_limit_bytes(),
+        after: Vec::new(),
+        after_any: Vec::new(),
+    })
+}

@@ -1,0 +1,78 @@
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::*;
+
+/// Saves `text` as a file that is not executable, and applies it to `args`.
+fn submit(name: &str, text: &str, args: SubmitArgs) -> Result<(SubmitArgs, String), Failure> {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join(name), text).unwrap();
+    let mut args = SubmitArgs { command: vec![name.into(), "x".into()], ..args };
+    let warnings = apply(&mut args, dir.path())?;
+    Ok((args, warnings.join("\n")))
+}
+
+fn with_sbatch() -> SubmitArgs {
+    SubmitArgs { sbatch: true, ..SubmitArgs::default() }
+}
+
+#[test]
+fn a_script_gets_its_interpreter_unless_path_has_its_name() {
+    for (name, text, command) in [
+        ("job", "#! /usr/bin/env -S a b \n", &["/usr/bin/env", "-S a b", "./job", "x"][..]),
+        ("job.sh", "echo\n", &["/bin/sh", "./job.sh", "x"]),
+        ("data.txt", "rm a\n", &["data.txt", "x"]),
+        ("sh", "#!/bin/sh\n#HOMING --no-such-flag\n", &["sh", "x"]),
+    ] {
+        assert_eq!(submit(name, text, SubmitArgs::default()).unwrap().0.command, command);
+    }
+}
+
+#[test]
+fn the_command_line_overrides_the_header_and_later_lines_earlier_ones() {
+    let text = "#!/bin/sh\n#HOMING --cpus 2 --retries 1 --after 1 # why\n\n#HOMING --retries=3 --after 2\n\
+                #HOMING --time 1h --env 'A=b c' --workdir /\n##HOMING --name no\necho\n#HOMING --name late\n";
+    let flags = SubmitArgs { cpus: Some(4), env: vec!["A=d".into()], ..SubmitArgs::default() };
+    let (args, warnings) = submit("job.sh", text, flags).unwrap();
+    assert_eq!((args.cpus, args.retries, args.name), (Some(4), Some(3), None));
+    assert_eq!((args.after.len(), args.time_limit), (2, Some(Duration::from_secs(3600))));
+    assert_eq!(args.env, ["A=b c", "A=d"]);
+    assert!(Path::new(&args.command[1]).is_absolute(), "the script is not in the new working directory");
+    assert!(warnings.contains("line 8 is ignored"), "{warnings}");
+}
+
+#[test]
+fn an_invalid_line_is_named() {
+    for (line, expected) in [
+        ("#HOMING --cpus two", "--cpus"),
+        ("#HOMING --cpu 2", "--cpu"),
+        ("#HOMING cpus 2", "not a flag"),
+        ("#HOMING --name 'a", "quote"),
+        ("#HOMING --wait", "command line"),
+        ("#SBATCH --time=soon", "--time"),
+        ("#SBATCH -c 0", "above 0"),
+        ("#SBATCH --output", "missing"),
+        ("#SBATCH -d singleton", "afterok"),
+    ] {
+        let failure = submit("job.sh", &format!("#!/bin/sh\n{line}\n"), with_sbatch()).unwrap_err();
+        assert!(failure.why[0].starts_with("line 2: ") && failure.why[0].contains(expected), "{failure}");
+    }
+}
+
+#[test]
+fn sbatch_lines_apply_only_on_request() {
+    let text = "#!/bin/sh\n#SBATCH -J fit -n2 -c 3 --mem-per-cpu=100 -t 5\n#SBATCH --array=1,2,5 -p short\n\
+                #SBATCH --exclusive --dependency afterok:7:8,afterany:9\n";
+    let (args, warnings) = submit("job.sh", text, SubmitArgs::default()).unwrap();
+    assert!(args.array.is_none() && warnings.contains("--sbatch"), "{warnings}");
+
+    let (args, warnings) = submit("job.sh", text, with_sbatch()).unwrap();
+    assert_eq!(warnings, "job.sh: homing ignores #SBATCH -p, --exclusive");
+    assert_eq!((args.name.as_deref(), args.cpus, args.mem), (Some("fit"), Some(6), "600M".parse().ok()));
+    assert_eq!((args.after.len(), args.after_any.len(), args.env_all), (2, 1, true));
+    let output = Some(PathBuf::from("slurm-%j_%a.out"));
+    assert_eq!((&args.stdout, &args.stderr), (&output, &output));
+    for variable in ["SLURM_CPUS_PER_TASK=3", "SLURM_MEM_PER_NODE=600", "SLURM_ARRAY_TASK_MAX=5"] {
+        assert!(args.env.contains(&OsString::from(variable)), "{variable}");
+    }
+}
