@@ -12,6 +12,7 @@ use cluster::queue::Command;
 use cluster::{ClusterHandle, Command as ClusterCommand, ProposeError};
 
 pub mod capacity;
+pub mod devices;
 pub mod launch;
 pub mod limits;
 pub mod output;

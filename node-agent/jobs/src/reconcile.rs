@@ -7,7 +7,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::queue::{AttemptEnd, AttemptUsage, Command, Job, TaskId};
+use cluster::queue::{AttemptEnd, AttemptUsage, Command, Job, Task, TaskId};
 use cluster::{ClusterHandle, ProposeError, Refused, StorageFormat};
 use machine::accounts::{NoAnswer, fetch_allowed_groups};
 use machine::clock::unix_ms;
@@ -130,6 +130,7 @@ impl AttemptReconciler {
             };
             match (next_action(desired, state.phase()), program) {
                 (AttemptAction::Start, _) => {
+                    self.pass_devices().await?;
                     drop(state);
                     let Some(end) = self.reason_to_refuse().await? else {
                         // A resource shortage is temporary, so the task waits here and does not fail.
@@ -166,8 +167,8 @@ impl AttemptReconciler {
         }
     }
 
-    /// Terminates the processes that outlive the program if the task is cancelled or will be retried. Returns the
-    /// program if they may keep running.
+    /// Terminates the processes that outlive the program if the task is cancelled, will be retried, or holds devices
+    /// that the next task gets. Returns the program if they may keep running.
     async fn stop_unwanted_descendants(
         &self,
         state: &RecordState,
@@ -178,7 +179,7 @@ impl AttemptReconciler {
         let Some(started) = started else { return Ok(None) };
         let will_retry =
             self.job.stored_task(self.task.index).is_some_and(|task| self.job.will_retry(task, end));
-        if desired == DesiredState::Cancelled || will_retry {
+        if desired == DesiredState::Cancelled || will_retry || self.job.spec.needs_devices() {
             stop_attempt(&self.record, &started).await;
             return Ok(None);
         }
@@ -195,6 +196,20 @@ impl AttemptReconciler {
         };
         let at_unix_ms = at_home.map_or_else(unix_ms, |at_home| at_home.ended_unix_ms);
         Command::Ended { task: self.task, attempt: self.attempt, node: self.node, end, at_unix_ms, usage }
+    }
+
+    /// Adds the devices that the queue has assigned to the task to its environment. The caller holds the record's lock.
+    async fn pass_devices(&self) -> Result<(), ReconcileError> {
+        if !self.job.spec.needs_devices() {
+            return Ok(());
+        }
+        let state = self.cluster.state().borrow().clone();
+        let is_here = |task: &&Task| task.attempt == self.attempt && task.state.node() == Some(self.node);
+        let task = state.queue.job(self.task.job).and_then(|job| job.stored_task(self.task.index));
+        let assigned = task.filter(is_here).and_then(|_| state.queue.assigned_devices(self.task));
+        let unknown = || ReconcileError::NotCommitted("this node has not received its devices yet".into());
+        let variables = crate::devices::environment(assigned.ok_or_else(unknown)?);
+        self.access_record("pass its devices to it", move |record| record.set_environment(variables)).await
     }
 
     fn is_cancelled(&self) -> bool {

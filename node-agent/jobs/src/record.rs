@@ -20,7 +20,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use cluster::queue::{AttemptEnd, TaskId};
+use cluster::queue::{AttemptEnd, OsBytes, TaskId};
 use rustix::fs::FlockOperation;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -219,6 +219,23 @@ impl TaskRecord {
     /// Fails if the file is unreadable or corrupt.
     pub(crate) fn read_launch(&self) -> io::Result<Launch> {
         stored::decode(&fs::read(self.dir.join(LAUNCH_FILE))?).map_err(io::Error::other)
+    }
+
+    /// Sets environment variables in the `launch` file, for a program that has not been started.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read or replaced.
+    pub(crate) fn set_environment(&self, variables: Vec<(OsBytes, OsBytes)>) -> io::Result<()> {
+        let mut launch = self.read_launch()?;
+        launch.setting.env.retain(|(key, _)| variables.iter().all(|(new, _)| new != key));
+        launch.setting.env.extend(variables);
+        let bytes =
+            stored::encode(&launch, StorageFormat::for_fields_of(&launch)).map_err(io::Error::other)?;
+        let new = self.dir.join(LAUNCH_FILE).with_extension(TEMP_EXTENSION);
+        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+        file.write_all(&bytes)?;
+        file.sync_all()?;
+        fs::rename(&new, self.dir.join(LAUNCH_FILE))
     }
 
     /// Reads the identity of the started process, if there is one.

@@ -20,6 +20,7 @@ use jobs::{JobRequest, JobResponse};
 pub mod client;
 mod forward;
 pub mod jobs;
+pub mod queue;
 mod report;
 
 pub use forward::{ForwardedRequest, PrivateDetails};

@@ -85,6 +85,7 @@ pub(crate) fn required_format(request: &Request) -> StorageFormat {
         Request::Register { .. } => StorageFormat::V1,
         Request::AtNode { .. } | Request::Signal { .. } | Request::PrivateDetails => StorageFormat::V2,
         Request::Job(JobRequest::Select(_) | JobRequest::Describe { .. }) => StorageFormat::V2,
+        Request::Job(JobRequest::QueueStatus | JobRequest::ConfigureQueue { .. }) => StorageFormat::V2,
         Request::Job(JobRequest::Submit { job, .. }) => {
             StorageFormat::for_fields_of(request).max(job.spec.required_format())
         }
@@ -96,6 +97,8 @@ pub(crate) fn required_format(request: &Request) -> StorageFormat {
 pub(crate) fn unsupported_option(request: &Request) -> &'static str {
     match request {
         Request::Job(JobRequest::Submit { job, .. }) if job.memory_limit_bytes.is_some() => "--mem-limit",
+        Request::Job(JobRequest::Submit { job, .. }) if job.spec.needs_devices() => "--gpus and --resource",
+        Request::Job(JobRequest::QueueStatus | JobRequest::ConfigureQueue { .. }) => "homing queue",
         Request::AtNode { .. } | Request::Signal { .. } | Request::PrivateDetails => {
             "requests to other nodes"
         }

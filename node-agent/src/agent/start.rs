@@ -70,6 +70,8 @@ pub struct AgentOptions {
     pub protocol_versions: Versions,
     /// Path of the `homing` binary, which is used to start wardens.
     pub homing_exe: PathBuf,
+    /// The GPUs and other devices that this node offers to jobs.
+    pub devices: cluster::queue::Devices,
 }
 
 /// Serves this node until SIGTERM or SIGINT.

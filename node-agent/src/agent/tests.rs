@@ -86,6 +86,7 @@ fn alpha() -> TestAgent {
         lease_s: machine::config::DEFAULT_LEASE_S,
         trusted_port_users: Vec::new(),
         homing_exe: "/bin/false".into(),
+        devices: cluster::queue::Devices::new(),
     };
     let node = node_at(listen);
     let (events, queue) = mpsc::channel(QUEUED_EVENTS_MAX);

@@ -196,6 +196,9 @@ pub enum Verb {
     Cancel(CancelArgs),
     /// Submit a finished job again, or only its failed tasks, and print the new job number
     Rerun(RerunArgs),
+    /// Show or change how the queue shares the cluster between users
+    #[command(subcommand)]
+    Queue(super::jobs::queue::QueueVerb),
     /// Check that this machine meets the requirements, and suggest fixes
     Doctor(JsonFlag),
     /// Show a live dashboard of nodes, processes and traffic

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process;
 use std::time::Duration;
 
+use ::cluster::queue::{Devices, GPU_RESOURCE, check_devices};
 use clap::Parser;
 use machine::config::{NodeFile, read_json};
 use machine::exit::{ExitCode, Failure};
@@ -113,6 +114,7 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Resume(args) => run_verb(common, jobs::resume_jobs(common, args)),
         Verb::Cancel(args) => run_verb(common, jobs::cancel_jobs(common, args)),
         Verb::Rerun(args) => return run_verb(common, jobs::rerun_job(common, args)),
+        Verb::Queue(verb) => run_verb(common, jobs::queue::run_queue_verb(common, verb)),
         Verb::JobParent { record } => {
             start_logging(false, true);
             priority::reset();
@@ -164,6 +166,7 @@ fn run_agent(common: &CommonArgs, args: AgentArgs) -> Result<(), Failure> {
     }
     let homing_exe = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("/proc/self/exe"));
     let options = agent::AgentOptions {
+        devices: node_devices(&args.resource, args.part)?,
         dirs: common.dirs(),
         agent_socket: common.agent_socket(),
         listen_addr: args.listen,
@@ -198,6 +201,21 @@ fn run_agent(common: &CommonArgs, args: AgentArgs) -> Result<(), Failure> {
         };
         Failure::from_error(ExitCode::Failed, "the agent cannot run", &error).with_advice(next)
     })
+}
+
+/// Returns the devices that this node offers: the `declared` ones, and the detected GPUs unless GPUs are declared or
+/// several nodes share the machine.
+fn node_devices(declared: &[(String, Vec<String>)], shares_machine: bool) -> Result<Devices, Failure> {
+    let mut devices: Devices = declared.iter().cloned().collect();
+    if !shares_machine {
+        devices.entry(GPU_RESOURCE.into()).or_insert_with(|| ::jobs::devices::detect_gpus(Path::new("/")));
+    }
+    devices.retain(|_, ids| !ids.is_empty());
+    check_devices(&devices).map_err(|why| {
+        Failure::new(ExitCode::Usage, "the agent cannot offer its devices", why)
+            .with_advice("declare them with --resource")
+    })?;
+    Ok(devices)
 }
 
 /// Runs this process as a warden, in a separate session and cgroup so that it survives whatever terminates its agent.

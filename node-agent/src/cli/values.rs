@@ -4,13 +4,16 @@ use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
+use cluster::queue::{DEVICES_MAX, SpecError};
 use machine::accounts::look_up_user_id;
 use machine::config::{self, NodeNameError};
 use migration::cpu::MicroarchLevel;
 
 mod amounts;
+mod resources;
 
 pub(super) use amounts::{MemorySize, parse_byte_size, parse_duration};
+pub(super) use resources::{parse_resource_offer, parse_resource_request};
 
 /// Why a value on the command line or in a job file is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -46,6 +49,18 @@ pub enum ValueError {
     FileMode,
     #[error("a string must not contain a NUL byte")]
     NulByte,
+    #[error(
+        "`{0}` is not a valid request; use NAME=COUNT, such as fpga=1, with a count of at most {DEVICES_MAX}"
+    )]
+    ResourceRequest(String),
+    #[error(
+        "`{0}` is not a valid resource; use a count of at most {DEVICES_MAX} or IDs: gpu=2 or 'gpu=[0,3]'"
+    )]
+    ResourceOffer(String),
+    #[error(transparent)]
+    Resource(#[from] SpecError),
+    #[error("`{0}` is not a valid cap; use an amount, `none` or `default`")]
+    Cap(String),
 }
 
 /// Parses an address at which other nodes can reach this machine. The UDP port defaults to the agent's.

@@ -30,6 +30,8 @@ struct Reservation<'a> {
     at_unix_ms: u64,
     /// The time by which a task must end to use the reserved resources.
     free_until_unix_ms: u64,
+    /// Number of active tasks when the reservation was made. The tasks after those have been backfilled.
+    task_count: usize,
 }
 
 impl<'a> Backfill<'a> {
@@ -52,13 +54,17 @@ impl<'a> Backfill<'a> {
         while self.reservation.is_none() {
             self.reservation = reserve(snapshot, active, self.blocked.pop_front()?);
         }
-        let Reservation { job, at_unix_ms, free_until_unix_ms } = self.reservation?;
-        if deadline(&task).is_some_and(|deadline| deadline <= free_until_unix_ms) {
+        let Reservation { job, at_unix_ms, free_until_unix_ms, task_count } = self.reservation?;
+        let outlasts = |task: &ActiveTask<'a>| deadline(task).is_none_or(|end| end > free_until_unix_ms);
+        if !outlasts(&task) {
             return None;
         }
-        // A task that starts during the reservation is assumed to outlast it, and so are those before it in this pass.
-        if self.refusals < REFUSALS_PER_PASS_MAX && fits_at(snapshot, active, job, at_unix_ms, Some(task)) {
-            return None;
+        if self.refusals < REFUSALS_PER_PASS_MAX {
+            let (earlier, backfilled) = active.split_at(task_count);
+            let remaining = backfilled.iter().copied().filter(outlasts).chain([task]).collect();
+            if fits_at(snapshot, earlier, job, at_unix_ms, remaining) {
+                return None;
+            }
         }
         self.refusals += 1;
         Some(job.id)
@@ -70,7 +76,7 @@ fn reserve<'a>(snapshot: &Snapshot<'a>, active: &[ActiveTask<'a>], job: &'a Job)
     let mut ends: Vec<u64> = active.iter().filter_map(|task| expected_end(snapshot, task, job)).collect();
     ends.sort_unstable();
     ends.dedup();
-    let fits = |time: &u64| fits_at(snapshot, active, job, *time, None);
+    let fits = |time: &u64| fits_at(snapshot, active, job, *time, Vec::new());
     ends.last().copied().filter(fits)?;
     // Greedy packing is not strictly monotonic, so the nearest times are tried one by one.
     let (near, far) = ends.split_at(ends.len().min(EXACT_END_TIMES_MAX));
@@ -80,19 +86,20 @@ fn reserve<'a>(snapshot: &Snapshot<'a>, active: &[ActiveTask<'a>], job: &'a Job)
         deadline(task).is_none() && expected_end(snapshot, task, job).is_some_and(|end| end <= at_unix_ms)
     });
     let soon = snapshot.now_unix_ms.saturating_add(SHORT_TASK_MS);
-    Some(Reservation { job, at_unix_ms, free_until_unix_ms: if is_guess { soon } else { at_unix_ms } })
+    let free_until_unix_ms = if is_guess { soon } else { at_unix_ms };
+    Some(Reservation { job, at_unix_ms, free_until_unix_ms, task_count: active.len() })
 }
 
-/// Returns whether a task of `job` fits once the tasks that are expected to end by `unix_ms` are gone, and `extra` runs.
+/// Returns whether a task of `job` fits once the tasks that are expected to end by `unix_ms` are gone, and `remaining`
+/// run as well.
 fn fits_at<'a>(
     snapshot: &Snapshot<'a>,
     active: &[ActiveTask<'a>],
     job: &Job,
     unix_ms: u64,
-    extra: Option<ActiveTask<'a>>,
+    mut remaining: Vec<ActiveTask<'a>>,
 ) -> bool {
     let mut nodes = snapshot.idle_nodes.clone();
-    let mut remaining: Vec<ActiveTask<'a>> = extra.into_iter().collect();
     for task in active {
         if expected_end(snapshot, task, job).is_none_or(|end| end > unix_ms) {
             remaining.push(*task);

@@ -76,6 +76,13 @@ pub enum JobRequest {
         /// Whether to omit the tasks that succeeded.
         only_failed: bool,
     },
+    /// Requests the queue's settings, users and devices. Reply: `Queue`.
+    QueueStatus,
+    /// Changes the queue's settings, which only root may do. Reply: `Done`.
+    ConfigureQueue {
+        /// The changes, which are applied together.
+        changes: Vec<cluster::queue::SettingChange>,
+    },
 }
 
 /// Selects jobs, or the tasks of one job. A row must meet every condition, and the default selects all jobs.
@@ -146,6 +153,8 @@ pub enum JobResponse {
     Done,
     /// A job that can be submitted.
     Description(Box<NewJob>),
+    /// The queue's settings, users and devices.
+    Queue(Box<super::queue::QueueReport>),
 }
 
 /// A chunk of a task's output.

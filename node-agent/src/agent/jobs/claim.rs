@@ -7,6 +7,7 @@ use cluster::queue::{TaskId, TaskState};
 use protocol::peer::NodeLoadSample;
 use protocol::view::NodeState;
 
+use super::settings::are_declared;
 use super::{Context, Jobs, LocalTask};
 use jobs::capacity::{CommandHash, NodeCapacity, NodeResources};
 use jobs::schedule::Snapshot;
@@ -50,7 +51,10 @@ impl Jobs {
         let mut idle_nodes: Vec<NodeCapacity> = std::iter::once(local).chain(others).collect();
         for capacity in &mut idle_nodes {
             capacity.is_drained = state.drains.get(capacity.id).is_some();
-            capacity.devices = state.queue.device_counts(capacity.id);
+            // After a restart with other devices, the queue would assign those of the previous agent.
+            if capacity.id != self.me.id || are_declared(state, self.me.id, &self.options.devices) {
+                capacity.devices = state.queue.device_counts(capacity.id);
+            }
             let usage = context.peers.reported_usage(capacity.id);
             let reported = usage.into_iter().flat_map(|accounting| &accounting.immobile);
             let local = self.usage.unmovable_jobs.keys().filter(|_| capacity.id == self.me.id);

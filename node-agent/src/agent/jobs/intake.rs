@@ -1,6 +1,6 @@
 //! Job submission: validates a job against the cluster before it is proposed to the queue.
 
-use cluster::queue::{Command, Dependency, Home, Refused, Reply, Submission};
+use cluster::queue::{Command, Dependency, Home, Refused, Reply, Submission, UserLoad};
 use cluster::{ClusterHandle, ProposalId, ProposeError};
 use jobs::pending_submissions::PendingSubmissions;
 use jobs::{capacity, launch};
@@ -9,6 +9,7 @@ use machine::exit::{ExitCode, Failure, error_chain};
 use protocol::api::jobs::{JobResponse, NewJob};
 
 use super::requests::JobResult;
+use super::waiting::describe_cap;
 use super::{Context, Jobs};
 use crate::agent::access::Caller;
 use crate::agent::accounting::CAPABILITY_PROCESS_TREES;
@@ -25,6 +26,15 @@ impl Jobs {
         let NewJob { owner, mut spec, uses_default_home, memory_limit_bytes, after, after_any } = new_job;
         if let Some(bytes) = memory_limit_bytes {
             spec.limit_memory(bytes);
+        }
+        let state = self.cluster_state();
+        state.queue.settings().apply_memory_rules(&mut spec);
+        if let Some((kind, cap)) = state.queue.settings().exceeded_cap(owner.uid, UserLoad::default(), &spec)
+        {
+            let reason = format!("one task would exceed your cap of {}", describe_cap(kind, cap));
+            return Err(
+                submit_failure(ExitCode::Refused, reason).with_advice("see the caps: homing queue show")
+            );
         }
         for (list, any_end) in [(after, false), (after_any, true)] {
             for job in list {
@@ -45,7 +55,7 @@ impl Jobs {
             let reason = "the tasks of the array would overwrite each other's output, because %% stands for a literal %";
             return Err(submit_failure(ExitCode::Usage, reason).with_advice("put %a in the file name"));
         }
-        let nodes = self.node_capacities(context, &self.cluster_state());
+        let nodes = self.node_capacities(context, &state);
         if uses_default_home && let Some(local_node) = nodes.first() {
             spec.home = capacity::default_home(&spec, local_node);
         }

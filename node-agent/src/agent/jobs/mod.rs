@@ -49,6 +49,7 @@ mod requests;
 mod rerun;
 mod route;
 mod rows;
+mod settings;
 mod usage;
 mod waiting;
 
@@ -132,6 +133,7 @@ impl Jobs {
         me: &Member,
         events: mpsc::Sender<Event>,
     ) -> Jobs {
+        settings::keep_devices_declared(handle.clone(), me.id, options.devices.clone(), events.clone());
         Jobs {
             records_dir: options.dirs.jobs_dir(),
             options: options.clone(),

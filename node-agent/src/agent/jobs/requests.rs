@@ -11,7 +11,7 @@ use protocol::api::{Request, Response};
 use super::freshness::ReplicaFreshness;
 use super::output::{AttemptToRead, OutputPosition};
 use super::rows::JobRowBuilder;
-use super::{Context, Jobs, intake};
+use super::{Context, Jobs, intake, settings};
 use crate::agent::access::Caller;
 use crate::agent::moves::send_response;
 use crate::agent::permissions::Action;
@@ -109,6 +109,14 @@ impl Jobs {
             JobRequest::Cancel { job } => {
                 let (job, index) = self.find_accessible_job(caller, &job)?;
                 respond_later(reply, self.cancel(context, caller.uid, job, index));
+            }
+            JobRequest::QueueStatus => {
+                let report = settings::queue_report(&self.cluster_state());
+                respond(&reply, Ok(JobResponse::Queue(Box::new(report))));
+            }
+            JobRequest::ConfigureQueue { changes } => {
+                caller.require_root(settings::CANNOT_CONFIGURE)?;
+                respond_later(reply, settings::configure(handle, changes));
             }
             JobRequest::TaskChanged { task } => {
                 if caller.uid == 0 {

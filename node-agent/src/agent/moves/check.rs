@@ -43,7 +43,8 @@ impl ActiveMoves {
             access::check_not_homing(process, &supervisor.homing_exe, &home)?;
             access::check_unprivileged(process, &home, supervisor.allow_root)?;
             if !may_run_on(&to) {
-                let reason = "its job was submitted with options that exclude that node";
+                let reason =
+                    "its job was submitted with options that exclude that node, or holds devices of its home";
                 return Err(Failure::new(ExitCode::Refused, summary(), reason));
             }
         }

@@ -77,6 +77,7 @@ impl Fixture {
             lease_s: machine::config::DEFAULT_LEASE_S,
             trusted_port_users: Vec::new(),
             homing_exe: "/bin/false".into(),
+            devices: cluster::queue::Devices::new(),
         };
         let serving = tokio::spawn(serve(options));
         let any_port: SocketAddr = ([127, 0, 0, 1], 0).into();

@@ -17,6 +17,8 @@ const VERBS_WITHOUT_A_REPORT: &[&str] = &[
     "hold",
     "resume",
     "cancel",
+    "queue set",
+    "queue cap",
     "token revoke",
     "node revoke",
     "port send",

@@ -56,6 +56,10 @@ pub struct AgentArgs {
     /// their programs use the CPU. Can be given several times
     #[arg(long, value_name = "USER", value_parser = values::parse_user)]
     pub owner: Vec<u32>,
+    /// Devices that jobs can request, as a count or a list of IDs: gpu=2, 'gpu=[0,3]' or matlab=5. Can be given several
+    /// times [default: the detected GPUs]
+    #[arg(long, value_name = "NAME=COUNT|[IDS]", value_parser = values::parse_resource_offer)]
+    pub resource: Vec<(String, Vec<String>)>,
     /// Act like a build whose newest protocol version is N, to test upgrades
     #[arg(long, hide = true, value_name = "N")]
     pub speak_version: Option<u16>,

@@ -20,7 +20,7 @@ pub struct SubmitArgs {
     /// Run an array of tasks, such as 0-99, 0-99%8 (8 at a time), 0-90:10 or 1,2,5-9; each gets its index in HOMING_TASK
     #[arg(long, value_name = "A-B[:STEP],...[%N]")]
     pub array: Option<TaskArray>,
-    /// Priority; jobs with a higher value start first [default: 50]
+    /// Priority among your own jobs; a higher value starts first [default: 50]
     #[arg(long, value_name = "0-100", value_parser = clap::value_parser!(u8).range(0..=i64::from(PRIORITY_MAX)))]
     pub priority: Option<u8>,
     /// Start after these jobs have succeeded; if one fails, this job is cancelled
@@ -38,6 +38,12 @@ pub struct SubmitArgs {
     /// Kill a task whose processes use more memory than this, summed over all nodes
     #[arg(long, value_name = "SIZE")]
     pub mem_limit: Option<MemorySize>,
+    /// Number of GPUs for each task, which gets their IDs in CUDA_VISIBLE_DEVICES and stays at its home
+    #[arg(long, value_name = "N")]
+    pub gpus: Option<u32>,
+    /// Other devices for each task, such as fpga=1; it gets their IDs in HOMING_RESOURCE_FPGA and stays at its home
+    #[arg(long, value_name = "NAME=COUNT", value_delimiter = ',', value_parser = values::parse_resource_request)]
+    pub resource: Vec<(String, u32)>,
     /// Node where the job starts and has its files, or `any` for any node with free capacity [default: this node]
     #[arg(long, value_name = "NODE|any", value_parser = values::parse_node)]
     pub home: Option<String>,

@@ -34,6 +34,9 @@ pub(super) struct JobFile {
     pub(super) cpus: Option<u32>,
     pub(super) mem: Option<FromStrValue<MemorySize>>,
     pub(super) mem_limit: Option<FromStrValue<MemorySize>>,
+    pub(super) gpus: Option<u32>,
+    #[serde(default)]
+    pub(super) resource: Vec<ResourceRequest>,
     pub(super) home: Option<NodeName>,
     #[serde(default)]
     pub(super) node: Vec<NodeName>,
@@ -170,6 +173,7 @@ checked!(JobName, String, String, |text| queue::check_name(&values::normalize_jo
     .map(|()| text));
 checked!(TimeLimit, Duration, String, |text| values::parse_duration(&text));
 checked!(NodeName, String, String, |text| config::parse_node_name(&text));
+checked!(ResourceRequest, (String, u32), String, |text| values::parse_resource_request(&text));
 checked!(NulFreeString, String, String, reject_nul);
 checked!(VariableName, String, String, |text| {
     let bad = text.is_empty() || text.contains(['=', '\0']);

@@ -26,6 +26,7 @@ pub mod filter;
 mod logs;
 mod outputs;
 mod preflight;
+pub mod queue;
 mod render;
 mod script;
 mod submit;

@@ -1,11 +1,12 @@
 //! `homing submit`: builds a job from flags, a script, a job file or a batch file. `homing rerun`
 //! submits the description of an earlier job.
 
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-use cluster::queue::{ExecEnvironment, Home, JobOwner, JobSpec, OsBytes, ProgramSpec};
+use cluster::queue::{ExecEnvironment, GPU_RESOURCE, Home, JobOwner, JobSpec, OsBytes, ProgramSpec};
 use itertools::Itertools;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::jobs::{JobRequest, JobResponse, NewJob};
@@ -124,6 +125,7 @@ fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<NewJob, Failur
         priority: args.priority.unwrap_or(defaults.priority),
         cpus: args.cpus.unwrap_or(defaults.cpus),
         memory_bytes: args.mem.map_or(defaults.memory_bytes, |memory| memory.bytes_with_warning(common)),
+        resources: requested_resources(args.gpus, args.resource),
         nodes: args.node,
         not_nodes: args.not_node,
         time_limit_ms: args.time_limit.map(|limit| u64::try_from(limit.as_millis()).unwrap_or(u64::MAX)),
@@ -147,6 +149,14 @@ fn build_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<NewJob, Failur
     Ok(NewJob { owner, spec, uses_default_home, memory_limit_bytes, after, after_any })
 }
 
+/// Combines `--gpus` and `--resource`. The last request for a resource applies, and a count of 0 withdraws it.
+fn requested_resources(gpus: Option<u32>, others: Vec<(String, u32)>) -> BTreeMap<String, u32> {
+    let mut resources = BTreeMap::new();
+    resources.extend(others.into_iter().chain(gpus.map(|count| (GPU_RESOURCE.to_owned(), count))));
+    resources.retain(|_, count| *count > 0);
+    resources
+}
+
 /// Fills in the settings that no flag has set from a job file. Returns its program and environment variables.
 fn merge_job_file(args: &mut SubmitArgs, file: JobFile) -> (ProgramSpec, EnvVars) {
     let command = match file.command {
@@ -157,6 +167,10 @@ fn merge_job_file(args: &mut SubmitArgs, file: JobFile) -> (ProgramSpec, EnvVars
     args.array = args.array.take().or(file.array.map(|array| array.0));
     args.priority = args.priority.or(file.priority.and_then(|priority| u8::try_from(priority.0).ok()));
     args.cpus = args.cpus.or(file.cpus);
+    // The last request for a resource applies, so those of the flags go after those of the file.
+    let in_file = file.resource.into_iter().map(|request| request.0);
+    let in_file = in_file.chain(file.gpus.map(|count| (GPU_RESOURCE.to_owned(), count)));
+    args.resource = in_file.chain(std::mem::take(&mut args.resource)).collect();
     args.mem = args.mem.or(file.mem.map(|mem| mem.0));
     args.mem_limit = args.mem_limit.or(file.mem_limit.map(|limit| limit.0));
     args.home = args.home.take().or(file.home.map(|home| home.0));

@@ -47,8 +47,8 @@ fn normalize_value<'t>(text: &'t str, key: &str, value: &mut Value<'t>) -> Resul
             }
         }
         "array" => join_indices(text, value)?,
-        "cpus" | "priority" | "retries" | "env-all" => unquote(text, value),
-        "after" | "after-any" | "node" | "not-node" => make_list(value),
+        "cpus" | "gpus" | "priority" | "retries" | "env-all" => unquote(text, value),
+        "after" | "after-any" | "node" | "not-node" | "resource" => make_list(value),
         "workdir" | "stdin" | "stdout" | "stderr" => expand_tilde(text, value)?,
         _ => {}
     }
