@@ -353,7 +353,12 @@ fn messages_of_users_and_answers_to_them() {
                 stream: Stream::Err,
                 offset: 9,
             }),
-            Request::TokenCreate { ttl: Duration::from_secs(60), server: true },
+            Request::TokenCreate {
+                ttl: Duration::from_secs(60),
+                server: true,
+                further_uses: 0,
+                may_become_server: false,
+            },
             Request::TokenRevoke { id: "0a0b0c0d".into() },
             Request::RotateCa,
         ];

@@ -149,6 +149,7 @@ fn node_row(node: &NodeSnapshot<'_>) -> Node {
         rtt_ms: node.rtt_ms.filter(|_| alive),
         last_seen_unix_ms: node.last_seen_unix_ms,
         load_history: node.load_history.clone(),
+        server: None,
     }
 }
 

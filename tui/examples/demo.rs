@@ -109,6 +109,7 @@ impl Cluster {
             rtt_ms: (name != "n1").then_some(0.2),
             last_seen_unix_ms: None,
             load_history: Vec::new(),
+            server: None,
         });
         let view = View {
             cluster: "dev".into(),

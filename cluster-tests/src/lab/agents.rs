@@ -65,7 +65,12 @@ impl Lab {
         start: impl Fn(&LabNode) -> Result<(), LabError>,
     ) -> Result<(), LabError> {
         let [first, others @ ..] = self.nodes() else { return Ok(()) };
-        run_homing(first, &concat_args(&["init", "--name", first.name()], &listen(first)))?;
+        // The tokens below choose the servers. The releases have no `--servers`, and always start with one.
+        let mut init = vec!["init", "--name", first.name()];
+        if run_homing(first, &["init", "--help"])?.text().contains("--servers") {
+            init.extend(["--servers", "1"]);
+        }
+        run_homing(first, &concat_args(&init, &listen(first)))?;
         start(first)?;
         for (node, number) in others.iter().zip(2..) {
             let role = if number <= servers { "server" } else { "node" };

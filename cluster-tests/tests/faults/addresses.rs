@@ -178,7 +178,7 @@ pub(crate) fn blocked_warden_udp_ports_are_diagnosed(backend: Backend) {
 
 /// Creates a cluster whose first node detects its own address.
 fn init(node: &LabNode) {
-    let output = node.homing(&["init", "--name", node.name()]).unwrap();
+    let output = node.homing(&["init", "--name", node.name(), "--servers", "1"]).unwrap();
     assert_eq!(output.code, 0, "{}", stderr_text(&output));
 }
 

@@ -25,9 +25,18 @@ pub(crate) fn install_upgrade_and_purge(_: Backend) {
     });
     check_contents(alpha);
 
-    root(bravo, &root(alpha, "homing init"));
+    // After the installation, each machine needs one command.
+    let join = root(alpha, "homing init --uses 2");
+    root(bravo, &join);
+    root(charlie, &join);
+    wait_for("three Raft servers to vote", || {
+        let report: Value = serde_json::from_str(&root(alpha, "homing raft status --json")).unwrap();
+        report["raft"]["status"]["conf"]["voters"].as_array().is_some_and(|voters| voters.len() == 3)
+    });
+    assert_eq!(user(alpha, "homing nodes").matches(" server").count(), 3);
+
     // Scripts for machines without systemd work too.
-    root(charlie, &format!("{} && homing agent", root(alpha, "homing token create")));
+    root(charlie, "homing agent");
     assert!(failure(charlie, "homing agent --no-balance").contains("already running as homing.service"));
     on_all(&lab, |machine| {
         root(machine, "systemctl is-enabled homing; systemctl is-active homing-guests");

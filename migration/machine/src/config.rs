@@ -72,6 +72,12 @@ impl NodeDirs {
         self.state_dir.join("cluster.redb")
     }
 
+    /// Returns the file that records a promotion or demotion. It overrides [`NodeFile::server`].
+    #[must_use]
+    pub fn role_file(&self) -> PathBuf {
+        self.state_dir.join("role.json")
+    }
+
     /// Returns the directory with the records of submitted jobs whose home is this node.
     #[must_use]
     pub fn jobs_dir(&self) -> PathBuf {
@@ -110,7 +116,13 @@ impl NodeDirs {
     /// # Errors
     /// Fails if a file or directory cannot be removed.
     pub fn remove_node_files(&self) -> Result<(), ConfigError> {
-        let files = [self.node_file(), self.members_file(), self.raft_log_file(), self.events_file()];
+        let files = [
+            self.node_file(),
+            self.members_file(),
+            self.raft_log_file(),
+            self.role_file(),
+            self.events_file(),
+        ];
         let removed = files.into_iter().map(|path| (fs::remove_file(&path), path));
         let dirs = [self.identity_dir(), self.ca_dir()];
         for (result, path) in removed.chain(dirs.into_iter().map(|path| (fs::remove_dir_all(&path), path))) {

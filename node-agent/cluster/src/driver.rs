@@ -110,7 +110,11 @@ impl RaftDriver {
                     None => return Ok(()),
                     Some(input) => self.handle_input(input),
                 },
-                Some(incoming) = self.channels.proposals.recv() => self.propose(incoming),
+                incoming = self.channels.proposals.recv() => match incoming {
+                    // The node has been demoted.
+                    None => return Ok(()),
+                    Some(incoming) => self.propose(incoming),
+                },
                 () = sleep_until(next.unwrap_or_else(Instant::now)), if next.is_some() => self.retry_proposals(),
             }
             // Batch other pending inputs into the same disk write.
@@ -128,7 +132,10 @@ impl RaftDriver {
 
     fn handle_input(&mut self, input: RaftInput) {
         match input {
-            RaftInput::Message(message) => self.raft.step(&message),
+            RaftInput::Message(message) => {
+                self.raft.set_latest_state(&self.channels.state.borrow());
+                self.raft.step(&message);
+            }
             RaftInput::Unreachable(to) => self.raft.report_unreachable(to),
             RaftInput::SnapshotSent { to, delivered } => self.raft.report_snapshot_sent(to, delivered),
             // The requester may have stopped waiting.

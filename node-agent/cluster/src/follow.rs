@@ -50,8 +50,8 @@ fn connected_servers(connections: &PeerConnections, state: &State, turn: usize) 
 async fn follow_any_server(state_sender: watch::Sender<Arc<State>>, connections: PeerConnections) {
     for turn in 0.. {
         let current = state_sender.borrow().clone();
-        for (_, connection) in connected_servers(&connections, &current, turn).into_iter().take(1) {
-            if let Err(error) = follow_server(&connection, &state_sender).await {
+        for (id, connection) in connected_servers(&connections, &current, turn).into_iter().take(1) {
+            if let Err(error) = follow_server(id, &connection, &state_sender).await {
                 tracing::debug!("lost the subscription to a Raft server's log: {error}");
             }
         }
@@ -61,6 +61,7 @@ async fn follow_any_server(state_sender: watch::Sender<Arc<State>>, connections:
 
 /// Subscribes to one Raft server's log, and applies its snapshot and entries until the stream ends or has a gap.
 async fn follow_server(
+    server: NodeId,
     connection: &Connection,
     state_sender: &watch::Sender<Arc<State>>,
 ) -> Result<(), FrameError> {
@@ -82,9 +83,35 @@ async fn follow_server(
             _ => return Ok(()),
         }
         publish_state(state_sender, &state);
+        if state.membership.demoted().contains(&server) {
+            break;
+        }
     }
     Ok(())
 }
+
+/// Fetches the replicated state once from each connected Raft server, and publishes it if it is newer.
+pub(super) async fn fetch_state(state_sender: &watch::Sender<Arc<State>>, connections: &PeerConnections) {
+    let current = state_sender.borrow().clone();
+    for (_, connection) in connected_servers(connections, &current, 0) {
+        let fetched = async {
+            let (mut sender, mut receiver) = connection.open(StreamKind::Cluster).await.ok()?;
+            sender.send(&ConsensusMessage::FollowLog, &[]).await.ok()?;
+            let first = ConsensusMessage::recv(&mut receiver).await.ok()??;
+            let ConsensusMessage::State(index) = first else { return None };
+            if index <= current.applied() {
+                return None;
+            }
+            decode_state(index, &receive_chunks(&mut receiver).await.ok()?).ok()
+        };
+        if let Ok(Some(state)) = timeout(STATE_FETCH_TIMEOUT, fetched).await {
+            return publish_state(state_sender, &state);
+        }
+    }
+}
+
+/// Timeout for fetching the whole state from one server.
+const STATE_FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Sends a proposal to one server after another, until one returns its outcome.
 pub(super) async fn forward_proposal(

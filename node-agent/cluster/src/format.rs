@@ -1,8 +1,8 @@
 //! The cluster's storage format: which commands need which format, and when the format may be raised.
 //!
-//! Every cluster starts at format 1, in which it behaves exactly as the releases 8a4a5a0 and 162d9ef do, so that they
-//! can be members. A [`Raise`] in the log switches all replicas to a later format at the same index. A Raft server
-//! proposes it before the first job, or before the first command that needs it, if every member supports it.
+//! At format 1, a cluster behaves exactly as the releases 8a4a5a0 and 162d9ef do, so that they can be members. A
+//! [`Raise`] in the log switches all replicas to a later format at the same index. A Raft server proposes it before the
+//! first job, or before the first command that needs it, if every member supports it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};

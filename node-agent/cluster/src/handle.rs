@@ -1,6 +1,6 @@
 //! The agent's interface for proposing commands and reading the replicated state, independent of the driver behind it.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use thiserror::Error;
@@ -15,11 +15,17 @@ use super::state::{Command, Outcome, Refused, Reply, State};
 /// A handle for reading and changing the replicated state. All clones send their proposals to the same Raft driver.
 #[derive(Clone, Debug)]
 pub struct ClusterHandle {
-    proposals: mpsc::Sender<ProposalRequest>,
+    /// The current driver, which is replaced when the node is promoted or demoted.
+    driver: Arc<Mutex<DriverLink>>,
     state: watch::Receiver<Arc<State>>,
     node_formats: NodeFormats,
+}
+
+#[derive(Clone, Debug)]
+struct DriverLink {
+    proposals: mpsc::Sender<ProposalRequest>,
     /// Whether proposals go into this node's own log. Otherwise the Raft server that receives them raises the format.
-    pub(super) is_server: bool,
+    is_server: bool,
 }
 
 /// A request to the driver to commit a proposal and return its outcome.
@@ -58,9 +64,15 @@ pub enum ProposeError {
 /// Makes `state` visible through every [`ClusterHandle`], unless they already see a later one. A reopened log, or the
 /// server that this node follows, may be behind what this node has published.
 pub(super) fn publish_state(sender: &watch::Sender<Arc<State>>, state: &State) {
-    if state.applied() >= sender.borrow().applied() {
-        sender.send_replace(Arc::new(state.clone()));
-    }
+    let state = Arc::new(state.clone());
+    // The comparison is made under the channel's lock, because two drivers overlap when one replaces the other.
+    sender.send_if_modified(|published| {
+        let is_current = state.applied() >= published.applied();
+        if is_current {
+            *published = state;
+        }
+        is_current
+    });
 }
 
 fn driver_gone_error() -> ProposeError {
@@ -72,7 +84,19 @@ impl ClusterHandle {
         let (proposals, proposal_receiver) = mpsc::channel(PROPOSAL_QUEUE_CAPACITY);
         let (state_sender, state) = watch::channel(Arc::new(state));
         let channels = DriverChannels { proposals: proposal_receiver, state: state_sender };
-        (ClusterHandle { proposals, state, node_formats: NodeFormats::default(), is_server: false }, channels)
+        let driver = Arc::new(Mutex::new(DriverLink { proposals, is_server: false }));
+        (ClusterHandle { driver, state, node_formats: NodeFormats::default() }, channels)
+    }
+
+    /// Directs the proposals of all clones to a new driver. The previous driver's queue closes, which ends it.
+    pub(super) fn replace_driver(&self, is_server: bool) -> mpsc::Receiver<ProposalRequest> {
+        let (proposals, receiver) = mpsc::channel(PROPOSAL_QUEUE_CAPACITY);
+        *self.driver.lock().unwrap_or_else(PoisonError::into_inner) = DriverLink { proposals, is_server };
+        receiver
+    }
+
+    fn driver(&self) -> DriverLink {
+        self.driver.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Proposes a command and waits until it is committed and applied, though not necessarily on this node.
@@ -132,7 +156,7 @@ impl ClusterHandle {
         if format <= state.format() {
             return Ok(());
         }
-        if !self.is_server {
+        if !self.driver().is_server {
             return Ok(self.node_formats.check_none_outdated(format, &state.membership)?);
         }
         let raise = self.node_formats.raise_to(format, &state.membership)?;
@@ -143,7 +167,10 @@ impl ClusterHandle {
         let (reply, outcome) = oneshot::channel();
         let proposal_request = ProposalRequest { proposal: Proposal { request: id, command }, reply };
         let exchange = async {
-            self.proposals.send(proposal_request).await.map_err(|_| driver_gone_error())?;
+            let proposals = self.driver().proposals;
+            proposals.send(proposal_request).await.map_err(|_| driver_gone_error())?;
+            // A sender would keep a replaced driver running.
+            drop(proposals);
             outcome.await.map_err(|_| driver_gone_error())?
         };
         // Wait a little longer than the driver, which can report a more precise reason.

@@ -12,8 +12,8 @@ use super::state::State;
 pub fn spawn(mut state: State) -> ClusterHandle {
     // Advance the index, because a state with no applied entry counts as not yet known.
     state.set_applied_index(state.applied() + 1);
-    let (mut handle, DriverChannels { mut proposals, state: state_sender }) = ClusterHandle::new(state);
-    handle.is_server = true;
+    let (handle, DriverChannels { state: state_sender, .. }) = ClusterHandle::new(state);
+    let mut proposals = handle.replace_driver(true);
     for id in state_sender.borrow().membership.nodes().keys() {
         handle.node_formats().set(*id, StorageFormat::NEWEST);
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::{broadcast, mpsc, watch};
@@ -11,8 +12,8 @@ use transport::frame::{FrameReceiver, FrameSender};
 use super::connections::PeerConnections;
 use super::driver::RaftDriver;
 use super::format::StorageFormat;
-use super::handle::{ClusterHandle, ProposeError};
-use super::membership::raft_id;
+use super::handle::{ClusterHandle, DriverChannels, ProposeError};
+use super::membership::{self, raft_id};
 use super::raft::{ELECTION_TICKS, FatalError, RaftCore, ServerStatus, bootstrap_batch};
 use super::raft_types::{StoredHardState, WriteBatch};
 use super::request::{Proposal, ProposalId};
@@ -24,12 +25,15 @@ use super::{follow, send};
 /// This node's participation in consensus. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct Participant {
+    id: NodeId,
     handle: ClusterHandle,
+    /// Where each driver publishes the replicated state; `None` if this server could not open its log at startup.
+    state_sender: Option<watch::Sender<Arc<State>>>,
     connections: PeerConnections,
     /// The channels to the Raft driver; `None` unless this node runs a Raft server.
-    server: Option<ServerContext>,
+    server: Arc<Mutex<Option<ServerContext>>>,
     /// The reason why this server has stopped, permanently or until its disk is writable again.
-    stop_reason: watch::Receiver<Option<String>>,
+    stop_reason: watch::Sender<Option<String>>,
 }
 
 /// The reason why a server's Raft log cannot be opened.
@@ -69,45 +73,100 @@ impl Participant {
     /// A server whose log is unusable does not participate and reports why, but the node keeps running.
     #[must_use]
     pub fn start(id: NodeId, log: Option<&Path>) -> Participant {
-        let Some(log) = log else {
-            let (handle, channels) = ClusterHandle::new(State::default());
-            let connections = PeerConnections::default();
-            tokio::spawn(follow::run(channels, connections.clone()));
-            return Participant { handle, connections, server: None, stop_reason: watch::channel(None).1 };
+        let (handle, DriverChannels { state, .. }) = ClusterHandle::new(State::default());
+        let mut participant = Participant {
+            id,
+            handle,
+            state_sender: Some(state),
+            connections: PeerConnections::default(),
+            server: Arc::default(),
+            stop_reason: watch::channel(None).0,
         };
-        Participant::start_server(id, log).unwrap_or_else(|error| {
-            tracing::error!("this Raft server cannot start: {error}");
-            let (handle, _) = ClusterHandle::new(State::default());
-            let stop_reason = watch::channel(Some(error.to_string())).1;
-            Participant { handle, connections: PeerConnections::default(), server: None, stop_reason }
-        })
+        match log.map(|log| participant.become_server(log)) {
+            None => participant.become_follower(),
+            Some(Ok(())) => {}
+            Some(Err(error)) => {
+                tracing::error!("this Raft server cannot start: {error}");
+                participant.stop_reason.send_replace(Some(error.to_string()));
+                // This makes proposals fail at once, instead of waiting for a state.
+                participant.state_sender = None;
+            }
+        }
+        participant
     }
 
-    fn start_server(id: NodeId, log: &Path) -> Result<Participant, OpenLogError> {
-        let (raft, storage) = open_log(raft_id(id), log)?;
-        let (mut handle, channels) = ClusterHandle::new(raft.state().clone());
-        handle.is_server = true;
-        handle.node_formats().set(id, StorageFormat::NEWEST);
+    /// Starts this node's Raft server from the log at `log`, in place of the driver that follows another server. It
+    /// blocks while it reads the log.
+    ///
+    /// # Errors
+    /// See [`OpenLogError`].
+    pub fn become_server(&self, log: &Path) -> Result<(), OpenLogError> {
+        let Some(state) = self.state_sender.clone() else { return Ok(()) };
+        let (raft, storage) = open_log(raft_id(self.id), log)?;
+        super::handle::publish_state(&state, raft.state());
+        self.handle.node_formats().set(self.id, StorageFormat::NEWEST);
         let (driver_inputs, inputs) = mpsc::channel(INCOMING_MESSAGES_MAX);
-        let (outgoing, message_receiver) = mpsc::channel(OUTGOING_MESSAGES_MAX);
-        let (committed, _) = broadcast::channel(SUBSCRIBER_LAG_ENTRIES_MAX);
-        let (stop_reason_sender, stop_reason) = watch::channel(None);
-        let connections = PeerConnections::default();
-        tokio::spawn(send::dispatch_messages(message_receiver, connections.clone(), driver_inputs.clone()));
+        let (outgoing, messages) = mpsc::channel(OUTGOING_MESSAGES_MAX);
+        let (committed_entries, _) = broadcast::channel(SUBSCRIBER_LAG_ENTRIES_MAX);
+        tokio::spawn(send::dispatch_messages(messages, self.connections.clone(), driver_inputs.clone()));
         let driver = RaftDriver {
             raft,
             storage: Some(storage),
             log_path: log.to_owned(),
-            channels,
+            channels: DriverChannels { proposals: self.handle.replace_driver(true), state },
             inputs,
             outgoing_messages: outgoing,
-            committed_entries: committed.clone(),
-            stop_reason: stop_reason_sender,
+            committed_entries: committed_entries.clone(),
+            stop_reason: self.stop_reason.clone(),
             pending: BTreeMap::new(),
         };
         driver.spawn().map_err(|error| FatalError::Disk(error.to_string()))?;
-        let server = ServerContext { handle: handle.clone(), driver_inputs, committed_entries: committed };
-        Ok(Participant { handle, connections, server: Some(server), stop_reason })
+        self.set_server(Some(ServerContext {
+            handle: self.handle.clone(),
+            driver_inputs,
+            committed_entries,
+        }));
+        Ok(())
+    }
+
+    /// Stops this node's Raft server, if it runs one, and follows the log of another.
+    pub fn become_follower(&self) {
+        let Some(state) = self.state_sender.clone() else { return };
+        self.set_server(None);
+        self.stop_reason.send_replace(None);
+        let channels = DriverChannels { proposals: self.handle.replace_driver(false), state };
+        tokio::spawn(follow::run(channels, self.connections.clone()));
+    }
+
+    /// Returns whether this node runs a Raft server.
+    #[must_use]
+    pub fn is_server(&self) -> bool {
+        self.server().is_some()
+    }
+
+    fn server(&self) -> Option<ServerContext> {
+        self.server.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn set_server(&self, server: Option<ServerContext>) {
+        *self.server.lock().unwrap_or_else(PoisonError::into_inner) = server;
+    }
+
+    /// Fetches the replicated state from the other servers if this one has no contact with a leader. Raft does not
+    /// inform a server that it was demoted while it was down, nor that the leader is a node that was promoted then.
+    pub async fn catch_up_if_cut_off(&self) {
+        if let (Some(server), Some(state)) = (self.server(), &self.state_sender)
+            && !server.has_leader_contact().await
+        {
+            follow::fetch_state(state, &self.connections).await;
+        }
+    }
+
+    /// Asks the Raft servers whether this demoted node has left their configuration, so that its vote is not needed.
+    pub async fn confirm_demotion(&self) -> bool {
+        let command = Command::Membership(membership::Command::ConfirmDemotion { id: self.id });
+        // With the maximum base index, the proposal is never too old, however stale this node's state is.
+        self.propose_via_other_servers(ProposalId::new(u64::MAX), command).await.is_ok()
     }
 
     /// Returns the handle for proposing commands and reading the state.
@@ -124,7 +183,7 @@ impl Participant {
 
     /// Serves a [`StreamKind::Cluster`](transport::channel::StreamKind) stream that node `from` has opened.
     pub async fn serve_stream(self, from: NodeId, sender: FrameSender, receiver: FrameReceiver) {
-        serve::serve(from, sender, receiver, self.server).await;
+        serve::serve(from, sender, receiver, self.server()).await;
     }
 
     /// Returns why this Raft server takes no part in consensus, such as an unwritable log, or `None` if it does.
@@ -141,7 +200,7 @@ impl Participant {
         if let Some(reason) = self.stop_reason() {
             return Err(ProposeError::RaftStopped(reason));
         }
-        let Some(server) = &self.server else { return Ok(None) };
+        let Some(server) = self.server() else { return Ok(None) };
         let stopped = || ProposeError::RaftStopped("see the agent's log".into());
         server.status().await.map(Some).ok_or_else(stopped)
     }
@@ -149,7 +208,7 @@ impl Participant {
     /// Waits until a retiring server has left the Raft configuration. Returns false on timeout. A node that is not a
     /// server cannot observe this and returns true.
     pub async fn wait_until_removed(&self, id: NodeId, limit: Duration) -> bool {
-        let Some(server) = &self.server else { return true };
+        let Some(server) = self.server() else { return true };
         server.wait_until_out_of_config(id, limit).await
     }
 

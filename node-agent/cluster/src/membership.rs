@@ -11,6 +11,7 @@ use transport::wire::added;
 
 use crate::{PEERS_MAX, StorageFormat};
 pub use rotation::{CaRotation, RotationStep};
+use servers::ServerPolicy;
 
 /// A node's role in the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +41,20 @@ pub struct Token {
     pub record: TokenRecord,
     /// The role of the node that joins with this token.
     pub role: Role,
+    /// Number of nodes that may join after the next one. The record is marked as used with the last of them.
+    #[serde(default, with = "added")]
+    pub further_uses: u16,
+    /// Whether the node becomes a Raft server, whatever `role` is, while the cluster has fewer than it wants.
+    #[serde(default, with = "added")]
+    pub may_become_server: bool,
+}
+
+impl Token {
+    /// Returns a token that admits one node in this role.
+    #[must_use]
+    pub fn single_use(record: TokenRecord, role: Role) -> Token {
+        Token { record, role, further_uses: 0, may_become_server: false }
+    }
 }
 
 /// The replicated membership state.
@@ -55,6 +70,8 @@ pub struct Membership {
     /// The storage format in force, which every member must support.
     #[serde(default, with = "added")]
     format: StorageFormat,
+    #[serde(default, with = "added")]
+    server_policy: ServerPolicy,
 }
 
 impl Membership {
@@ -93,6 +110,12 @@ impl Membership {
         self.rotation.as_ref()
     }
 
+    /// Returns whether a CA rotation is in progress.
+    #[must_use]
+    pub fn is_ca_rotating(&self) -> bool {
+        self.rotation.as_ref().is_some_and(|rotation| !rotation.is_complete())
+    }
+
     /// Iterates over the nodes that are Raft servers.
     pub fn servers(&self) -> impl Iterator<Item = (NodeId, &Node)> {
         self.nodes.iter().filter(|(_, node)| node.role == Role::Server).map(|(id, node)| (*id, node))
@@ -116,7 +139,10 @@ impl Membership {
                 Ok(())
             }
             Command::Remove { id } => self.remove_node(id),
-            Command::Retire { id } => self.demote_server(id),
+            Command::Retire { id } => self.retire_server(id),
+            Command::Promote { id } => self.promote(id),
+            Command::Demote { id } => self.demote(id),
+            Command::ConfirmDemotion { .. } => Ok(()),
             Command::Rotate { authority_pem } => self.start_ca_rotation(authority_pem),
             Command::ConfirmRotationStep { id, number, step } => {
                 if let Some(rotation) = &mut self.rotation {
@@ -146,8 +172,9 @@ impl Membership {
         Ok(())
     }
 
-    /// Adds a node that joins with an unused token, and marks the token as used.
+    /// Adds a node that joins with a token that is not used up, and counts the use.
     fn admit_node(&mut self, token: [u8; 4], id: NodeId, name: String) -> Result<(), Refused> {
+        let lacks_servers = self.servers().count() < usize::from(self.servers_wanted());
         let token = self.tokens.get_mut(&token).ok_or(Refused::UnknownToken)?;
         if token.record.used {
             return Err(Refused::TokenUsed);
@@ -162,8 +189,12 @@ impl Membership {
         if self.nodes.len() >= NODES_MAX {
             return Err(Refused::TooManyNodes);
         }
-        token.record.used = true;
-        self.nodes.insert(id, Node { name, addr: None, role: token.role });
+        match token.further_uses.checked_sub(1) {
+            Some(further_uses) => token.further_uses = further_uses,
+            None => token.record.used = true,
+        }
+        let role = if token.may_become_server && lacks_servers { Role::Server } else { token.role };
+        self.nodes.insert(id, Node { name, addr: None, role });
         Ok(())
     }
 
@@ -173,7 +204,7 @@ impl Membership {
     }
 
     /// Demotes a Raft server to a plain node. The leader then removes it from the Raft configuration.
-    fn demote_server(&mut self, id: NodeId) -> Result<(), Refused> {
+    fn retire_server(&mut self, id: NodeId) -> Result<(), Refused> {
         self.check_not_last_server(id)?;
         self.nodes.get_mut(&id).ok_or(Refused::UnknownNode)?.role = Role::Node;
         Ok(())
@@ -189,12 +220,13 @@ impl Membership {
         }
         self.nodes.remove(&id);
         self.removed.insert(id);
+        self.server_policy.demoted.remove(&id);
         self.advance_ca_rotation();
         Ok(())
     }
 
     fn start_ca_rotation(&mut self, authority_pem: String) -> Result<(), Refused> {
-        if self.rotation.as_ref().is_some_and(|rotation| !rotation.is_complete()) {
+        if self.is_ca_rotating() {
             return Err(Refused::Rotating);
         }
         self.rotation = Some(CaRotation::start(self.rotation.take(), authority_pem));
@@ -239,6 +271,7 @@ const EXPIRED_TOKEN_RETENTION_S: u64 = 24 * 3600;
 
 mod command;
 mod rotation;
+mod servers;
 
 pub use command::{Command, Refused};
 

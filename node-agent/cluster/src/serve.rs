@@ -83,7 +83,7 @@ impl ServerContext {
     }
 
     /// Returns whether this server would learn of new commits: its log is writable and it is in contact with a leader.
-    async fn has_leader_contact(&self) -> bool {
+    pub(super) async fn has_leader_contact(&self) -> bool {
         let status = timeout(RAFT_STATUS_TIMEOUT, self.status()).await;
         status.ok().flatten().is_some_and(|status| status.alive.contains(&status.leader))
     }
@@ -145,7 +145,18 @@ impl ServerContext {
         {
             return ConsensusMessage::NoQuorum("the node to remove is still a Raft voter or learner".into());
         }
-        match self.handle.propose_with_id(request, command).await {
+        let demoted = match &command {
+            Command::Membership(membership::Command::ConfirmDemotion { id }) => Some(*id),
+            _ => None,
+        };
+        let result = self.handle.propose_with_id(request, command).await;
+        // Only after the commit is this server's configuration known to be current.
+        if let (Some(id), Ok(_)) = (demoted, &result)
+            && !self.wait_until_out_of_config(id, CONFIG_REMOVAL_TIMEOUT).await
+        {
+            return ConsensusMessage::NoQuorum("the demoted node is still a Raft voter or learner".into());
+        }
+        match result {
             Ok(reply) => ConsensusMessage::Outcome(Ok(reply)),
             Err(ProposeError::Refused(refused)) => ConsensusMessage::Outcome(Err(refused)),
             Err(ProposeError::NoQuorum(reason)) => ConsensusMessage::NoQuorum(reason),

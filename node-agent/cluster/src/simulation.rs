@@ -96,7 +96,7 @@ pub(super) fn node_id(number: u64) -> NodeId {
 
 fn token(number: u32, role: Role) -> Token {
     let record = TokenRecord { id: number.to_le_bytes(), tag: [0; 32], expires_s: u64::MAX, used: false };
-    Token { record, role }
+    Token::single_use(record, role)
 }
 
 /// Tokens numbered below this admit servers; the others admit plain nodes.

@@ -90,10 +90,29 @@ impl State {
     pub fn bootstrap(nodes: Vec<(NodeId, Node)>, tokens: Vec<Token>) -> State {
         let mut state = State::default();
         let command = Command::Membership(membership::Command::Bootstrap { nodes, tokens });
+        state.start_at_format(command.required_format());
         let first_proposal = Proposal { request: ProposalId::from_number(0, 0), command };
         // The first command cannot be rejected, because there are no nodes yet.
         let _ = state.apply(1, first_proposal);
         state
+    }
+
+    /// Makes joining nodes Raft servers until there are `wanted`. It is only for an initial state, before it is stored.
+    #[must_use]
+    pub fn with_servers_wanted(mut self, wanted: u8) -> State {
+        if wanted > 1 {
+            self.start_at_format(StorageFormat::V2);
+            self.membership.set_servers_wanted(wanted);
+        }
+        self
+    }
+
+    fn start_at_format(&mut self, format: StorageFormat) {
+        if format > self.format() {
+            let raise = Raise { format, supported_by: std::collections::BTreeSet::new() };
+            // The members are checked before a raise is executed, which itself cannot fail.
+            let _ = self.execute_command(Command::RaiseFormat(raise));
+        }
     }
 
     /// Returns the index of the last applied log entry.
@@ -155,6 +174,7 @@ impl State {
                     membership::Command::SetAddress { id, .. }
                     | membership::Command::Remove { id }
                     | membership::Command::Retire { id }
+                    | membership::Command::ConfirmDemotion { id }
                     | membership::Command::ConfirmRotationStep { id, .. },
                 ) => *id == from,
                 Command::Membership(_) | Command::RaiseFormat(_) => false,

@@ -106,6 +106,12 @@ pub enum Request {
         ttl: Duration,
         /// Whether the joining node becomes a Raft server.
         server: bool,
+        /// Number of nodes that may join after the first.
+        #[serde(default, with = "added")]
+        further_uses: u16,
+        /// Whether a joining node becomes a Raft server while the cluster has fewer than it wants.
+        #[serde(default, with = "added")]
+        may_become_server: bool,
     },
     /// Lists the valid join tokens. Reply: `Tokens`.
     TokenList,
@@ -182,6 +188,13 @@ pub enum Request {
     /// Requests the details that the caller may read of the processes of other homes than the caller's node. Reply:
     /// `PrivateDetails`.
     PrivateDetails,
+    /// Makes a node a Raft server or a plain node. Reply: `Ack`.
+    SetRole {
+        /// Name of the node.
+        name: String,
+        /// True to promote, false to demote.
+        server: bool,
+    },
 }
 
 impl Request {

@@ -83,6 +83,9 @@ pub(crate) fn required_format(request: &Request) -> StorageFormat {
     match request {
         // An agent that ignores `alone` manages no descendants anyway.
         Request::Register { .. } => StorageFormat::V1,
+        // The cluster of an agent that ignores `may_become_server` wants no further servers.
+        Request::TokenCreate { further_uses: 0, .. } => StorageFormat::V1,
+        Request::SetRole { .. } => StorageFormat::V2,
         Request::AtNode { .. } | Request::Signal { .. } | Request::PrivateDetails => StorageFormat::V2,
         Request::Job(JobRequest::Select(_) | JobRequest::Describe { .. }) => StorageFormat::V2,
         Request::Job(JobRequest::QueueStatus | JobRequest::ConfigureQueue { .. }) => StorageFormat::V2,
@@ -104,6 +107,8 @@ pub(crate) fn unsupported_option(request: &Request) -> &'static str {
         }
         Request::Job(JobRequest::Select(_)) => "selecting jobs or tasks",
         Request::Job(JobRequest::Describe { .. }) => "homing rerun",
+        Request::TokenCreate { .. } => "--uses",
+        Request::SetRole { .. } => "promotion and demotion",
         _ => "an option of this command",
     }
 }

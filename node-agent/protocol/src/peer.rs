@@ -107,6 +107,8 @@ pub enum PeerRequest {
     /// A request of one of the sender's users. The replies are not a `PeerResponse`, but the
     /// [responses](crate::api::Response) that a local client would get. Sent only in the current encoding.
     Forwarded(Box<ForwardedRequest>),
+    /// Requests the CA key, which only a Raft server gets. Reply: `CaKey`. Sent only at storage format 2 or later.
+    CaKey,
 }
 
 /// The response to a [`PeerRequest`].
@@ -140,6 +142,18 @@ pub enum PeerResponse {
     OffloadedEnds(Vec<u64>),
     /// Reply to `KillLeftovers`: whether there were any leftover processes, or an error.
     LeftoversKilled(Result<bool, PeerError>),
+    /// Reply to the `CaKey` request; `None` if the node does not have the key, or the requester may not have it.
+    CaKey(Option<SecretPem>),
+}
+
+/// A private key in PEM format, which debug output omits.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SecretPem(pub String);
+
+impl std::fmt::Debug for SecretPem {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("SecretPem(..)")
+    }
 }
 
 /// The message with which an agent introduces itself.

@@ -86,6 +86,9 @@ pub struct Node {
     pub last_seen_unix_ms: Option<u64>,
     /// `cpu_percent` sampled once a second, newest last, at most [`LOAD_HISTORY_MAX`] samples.
     pub load_history: Vec<f32>,
+    /// Whether the node is a Raft server; `None` if unknown.
+    #[serde(default, with = "added")]
+    pub server: Option<bool>,
 }
 
 impl Node {

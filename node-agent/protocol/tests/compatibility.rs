@@ -53,7 +53,7 @@ fn variants_keep_their_names_and_order() {
     assert_variants::<api::Request>(
         "View Register Move Why Events TokenCreate TokenList TokenRevoke NodeRevoke RaftStatus Leave Pin Job \
          Confine Drain Reclaim BestNodes Block CaStatus RotateCa Connectivity Connections OffloadedEnds \
-         AtNode Signal PrivateDetails",
+         AtNode Signal PrivateDetails SetRole",
     );
     assert_variants::<api::Response>(
         "View Registered Progress Moved AlreadyThere Plan Started Why Events Token Tokens Revoked RaftStatus \
@@ -78,11 +78,11 @@ fn variants_keep_their_names_and_order() {
     assert_variants::<control::RecallCause>("Need Fork");
     assert_variants::<peer::PeerRequest>(
         "Hello Report Check Place WardenGone Certify ProposeMove Capacity Output Signal Capabilities Echo \
-         Ports OpenEnds OffloadedEnds KillLeftovers Forwarded",
+         Ports OpenEnds OffloadedEnds KillLeftovers Forwarded CaKey",
     );
     assert_variants::<peer::PeerResponse>(
         "Hello Ack Accepted Refused Certified Decided Capacity Output Signalled Capabilities Echo OpenEnds \
-         OffloadedEnds LeftoversKilled",
+         OffloadedEnds LeftoversKilled CaKey",
     );
     assert_variants::<peer::Refusal>(
         "NotHome Root CpuFlags CpuState CpuStateSize Memory Families Threads Unreachable Version Warden \

@@ -227,6 +227,7 @@ impl Agent {
         }
         self.credentials.renew_if_due(&self.peers, &self.consensus.state());
         self.follow_ca_rotation();
+        self.share_ca_key();
         let raft_notice = self.consensus.poll_raft_health(&self.node.me.name);
         self.log_notices(raft_notice);
         self.with_balancer(Balancer::persist_drain);

@@ -40,6 +40,10 @@ impl Agent {
         let nodes: Vec<NodeSnapshot<'_>> = std::iter::once(own).chain(others).collect();
         let mut view =
             view::build_view(&self.node.cluster_name, unix_ms(), &nodes, self.log.latest(EVENTS_SHOWN_MAX));
+        let state = self.consensus.state();
+        for node in &mut view.nodes {
+            node.server = state.membership.by_name(&node.name).map(|(id, _)| state.membership.is_server(id));
+        }
         view.processes.retain_mut(|process| {
             let managed =
                 self.programs.managed.get(process.pid).filter(|_| process.home == self.node.me.name);

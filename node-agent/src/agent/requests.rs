@@ -8,7 +8,8 @@ use protocol::api::{Request, Response};
 
 use super::access::Caller;
 use super::balance::Balancer;
-use super::consensus::{self, LeaveCheck};
+use super::consensus::{self, LeaveCheck, RoleChange};
+use super::credentials::admission::TokenTerms;
 use super::moves::send_response;
 use super::why;
 use super::{Agent, Event, ReplySender};
@@ -66,10 +67,11 @@ impl Agent {
                 let (events, next) = self.log.events_after(after);
                 Response::Events { events, next }
             }
-            Request::TokenCreate { ttl, server } => {
+            Request::TokenCreate { ttl, server, further_uses, may_become_server } => {
                 caller.require_root("cannot create a token")?;
                 let admitter = self.credentials.join_authority.clone();
-                return reply_later(reply, async move { admitter.create_token(ttl, server).await });
+                let terms = TokenTerms { server, further_uses, may_become_server };
+                return reply_later(reply, async move { admitter.create_token(ttl, terms).await });
             }
             Request::TokenList => {
                 caller.require_root("cannot list tokens")?;
@@ -92,6 +94,7 @@ impl Agent {
                 let participant = self.consensus.participant.clone();
                 return reply_later(reply, async move { consensus::revoke(&participant, &name, id).await });
             }
+            Request::SetRole { name, server } => return self.set_role(caller, &name, server, reply),
             Request::Leave => return self.leave_cluster(caller, reply),
             Request::Drain { node, drains } => {
                 caller.require_root("cannot drain or undrain a node")?;
@@ -136,6 +139,17 @@ impl Agent {
         };
         send_response(&reply, response);
         Ok(())
+    }
+
+    /// Promotes or demotes a node.
+    fn set_role(&self, caller: Caller, name: &str, server: bool, reply: ReplySender) -> Result<(), Failure> {
+        caller.require_root("cannot promote or demote a node")?;
+        let (me, participant) = (self.node.me.id, self.consensus.participant.clone());
+        let is_reachable = |id| id == me || self.peers.connection(id).is_ok();
+        match RoleChange::check(&self.consensus.state(), name, server, is_reachable)? {
+            Some(change) => reply_later(reply, change.commit(participant, me)),
+            None => reply_later(reply, async { Ok(Response::Ack) }),
+        }
     }
 
     /// Removes this node from the cluster, deletes its state and stops the agent.

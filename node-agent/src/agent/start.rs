@@ -94,8 +94,9 @@ pub async fn serve(options: AgentOptions) -> Result<(), AgentError> {
     let endpoint = Arc::new(endpoint);
 
     let (events, queue) = mpsc::channel(QUEUED_EVENTS_MAX);
-    let participant =
-        Participant::start(identity.id(), node.server.then(|| options.dirs.raft_log_file()).as_deref());
+    let log = consensus::was_server(&options.dirs, &node)?.then(|| options.dirs.raft_log_file());
+    let participant = Participant::start(identity.id(), log.as_deref());
+    tokio::spawn(consensus::follow_role(participant.clone(), identity.id(), options.dirs.clone()));
     let mut agent =
         build_agent(&options, (&node, endpoint.local_addr().ip()), &identity, participant, events.clone())?;
     if node != saved_node {

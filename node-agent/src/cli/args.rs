@@ -224,7 +224,7 @@ pub enum Verb {
     /// Create, list or revoke join tokens
     #[command(subcommand)]
     Token(TokenVerb),
-    /// Remove a node from the cluster
+    /// Remove a node from the cluster, or change whether it is a Raft server
     #[command(subcommand)]
     Node(NodeVerb),
     /// Show or rotate the cluster's certificate authority (CA)

@@ -1,7 +1,7 @@
 //! The verbs `init`, `join`, `leave`, `token`, `node` and `raft`.
 
 use std::net::SocketAddr;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use cluster::membership::{Node, Role, Token};
 use cluster::{State, member};
@@ -44,8 +44,11 @@ pub(super) fn init_cluster(common: &CommonArgs, args: InitArgs) -> Result<(), Fa
     let mut tokens = TokenStore::default();
     let token = tokens.create(ca.pin(), args.ttl, now).or_fail(what)?;
     let me = Node { name: name.clone(), addr: Some(advertised), role: Role::Server };
-    let tokens = tokens.records().map(|record| Token { record: record.clone(), role: Role::Node }).collect();
-    let state = State::bootstrap(vec![(identity.id(), me)], tokens);
+    let (further_uses, may_become_server) = (args.uses - 1, args.servers > 1);
+    let tokens = tokens.records().cloned();
+    let tokens = tokens.map(|record| Token { record, role: Role::Node, further_uses, may_become_server });
+    let state =
+        State::bootstrap(vec![(identity.id(), me)], tokens.collect()).with_servers_wanted(args.servers);
     member::bootstrap_log(&dirs.raft_log_file(), identity.id(), &state).or_fail(what)?;
     let created = format!("created cluster {}; this node: {name} ({advertised})", args.cluster);
     // Write this file last, since it marks the machine as a node.
@@ -56,9 +59,21 @@ pub(super) fn init_cluster(common: &CommonArgs, args: InitArgs) -> Result<(), Fa
     // The cluster exists even if the agent does not start, so its token is printed in any case.
     let started = systemd::start_agent(common, args.no_service);
     print_status(common, &doctor::format_summary(&run_checks(&doctor::find_installation(common)?)));
-    let ttl = format_duration(args.ttl);
-    print_status(common, &format!("to add a machine, run this on it (single use, valid for {ttl}):"));
+    if may_become_server {
+        let count = args.servers - 1;
+        print_status(
+            common,
+            &format!("the first {count} machines that join become Raft servers, with the CA key"),
+        );
+    }
+    let terms = describe_token(args.uses, args.ttl);
+    print_status(common, &format!("to add a machine, run this on it ({terms}):"));
     print_join_command(&advertised.to_string(), &token.to_string(), args.json).and(started)
+}
+
+fn describe_token(uses: u16, ttl: Duration) -> String {
+    let uses = if uses == 1 { "single use".into() } else { format!("{uses} uses") };
+    format!("{uses}, valid for {}", format_duration(ttl))
 }
 
 fn print_join_command(address: &str, token: &str, json: bool) -> Result<(), Failure> {
@@ -72,7 +87,7 @@ pub(super) async fn join_cluster(common: &CommonArgs, args: JoinArgs) -> Result<
     require_no_membership(common, &what)?;
     let token = token::read_join_token(args.token, args.token_file.as_deref(), &what)?;
     let token: JoinToken = token.parse().or_fail(&what).map_err(|failure| failure.with_advice(TOKEN_HINT))?;
-    // Do all local checks before the single-use token is spent.
+    // Do all local checks before a use of the token is spent.
     let name = own_node_name(args.name, &what)?;
     let addrs = args.addr.resolve().map_err(|error| address_failure(&what, &error))?;
     let peer_ip = addrs.first().map(SocketAddr::ip);
@@ -99,6 +114,9 @@ pub(super) async fn join_cluster(common: &CommonArgs, args: JoinArgs) -> Result<
     write_json(&dirs.node_file(), &node).or_fail(&what)?;
 
     print_status(common, &format!("joined {} as {} ({advertised}); {nodes} nodes", node.cluster, node.name));
+    if node.server {
+        print_status(common, "this node is a Raft server; `homing node demote` changes that");
+    }
     addresses.alternatives_hint(advertised).into_iter().for_each(|line| print_status(common, &line));
     if args.json {
         print_json(&json!({ "v": 1, "cluster": node.cluster, "node": node.name, "address": advertised }))?;
@@ -129,12 +147,12 @@ pub(super) async fn leave_cluster(common: &CommonArgs, force: bool) -> Result<()
 
 pub(super) async fn run_token_verb(common: &CommonArgs, verb: TokenVerb) -> Result<(), Failure> {
     match verb {
-        TokenVerb::Create { ttl, role, json } => {
-            let request = Request::TokenCreate { ttl, server: role == TokenRole::Server };
+        TokenVerb::Create { ttl, uses, role, json } => {
+            let (server, may_become_server) = (role == Some(TokenRole::Server), role.is_none());
+            let request = Request::TokenCreate { ttl, server, further_uses: uses - 1, may_become_server };
             let response = request_agent(common, &request).await?;
             let Response::Token { token, addr } = response else { return Err(unexpected_reply(&response)) };
-            let ttl = format_duration(ttl);
-            print_status(common, &format!("run this on the new machine (single use, valid for {ttl}):"));
+            print_status(common, &format!("run this on the new machine ({}):", describe_token(uses, ttl)));
             print_join_command(&addr, &token, json)
         }
         TokenVerb::List(args) => {
@@ -143,8 +161,13 @@ pub(super) async fn run_token_verb(common: &CommonArgs, verb: TokenVerb) -> Resu
             if args.json {
                 return print_json(&json!({ "v": 1, "tokens": tokens }));
             }
-            let rows =
-                tokens.into_iter().map(|token| vec![token.id, format_time_until(token.expires_unix_s)]);
+            let rows = tokens.into_iter().map(|token| {
+                vec![
+                    token.id,
+                    format_time_until(token.expires_unix_s),
+                    token.uses_left.unwrap_or(1).to_string(),
+                ]
+            });
             print(&table::render(TOKEN_COLUMNS, rows, use_colour(common.color)))
         }
         TokenVerb::Revoke { id } => request_revocation(common, &Request::TokenRevoke { id }).await,
@@ -152,8 +175,24 @@ pub(super) async fn run_token_verb(common: &CommonArgs, verb: TokenVerb) -> Resu
 }
 
 pub(super) async fn run_node_verb(common: &CommonArgs, verb: NodeVerb) -> Result<(), Failure> {
-    let NodeVerb::Revoke { name, now } = verb;
-    request_revocation(common, &Request::NodeRevoke { name, now }).await
+    let (name, server) = match verb {
+        NodeVerb::Revoke { name, now } => {
+            return request_revocation(common, &Request::NodeRevoke { name, now }).await;
+        }
+        NodeVerb::Promote { name } => (name, true),
+        NodeVerb::Demote { name } => (name, false),
+    };
+    let status = match server {
+        true => format!("{name} is a Raft server; `homing raft status` shows when it votes"),
+        false => format!("{name} is not a Raft server; if you no longer trust it, run: homing ca rotate"),
+    };
+    match request_agent(common, &Request::SetRole { name, server }).await? {
+        Response::Ack => {
+            print_status(common, &status);
+            Ok(())
+        }
+        other => Err(unexpected_reply(&other)),
+    }
 }
 
 async fn request_revocation(common: &CommonArgs, request: &Request) -> Result<(), Failure> {
@@ -271,7 +310,8 @@ fn join_failure(what: &str, error: &JoinError) -> Failure {
     Failure::from_error(code, what, error).with_advice(next)
 }
 
-const TOKEN_COLUMNS: &[Column] = &[("TOKEN", Align::Left), ("HOLDS FOR", Align::Right)];
+const TOKEN_COLUMNS: &[Column] =
+    &[("TOKEN", Align::Left), ("HOLDS FOR", Align::Right), ("USES", Align::Right)];
 
 const RAFT_COLUMNS: &[Column] =
     &[("SERVER", Align::Left), ("PART", Align::Left), ("HEARD", Align::Left), ("ENTRY", Align::Right)];

@@ -24,6 +24,11 @@ pub(super) fn run_doctor(common: &CommonArgs, json: bool) -> Result<(), Failure>
     let mut checks = run_checks(&installation);
     checks.extend(std::env::current_exe().map(|exe| self_test::doctor_checks(&exe)).unwrap_or_default());
     checks.extend(connectivity.iter().flat_map(connectivity_checks));
+    if installation.is_agent_running
+        && let Ok(view) = block_on(super::fetch_view(common))?
+    {
+        checks.extend(crate::doctor::servers_check(&view.nodes));
+    }
     if json {
         print_json(&serde_json::json!({ "v": 1, "checks": checks }))?;
     } else {

@@ -132,6 +132,7 @@ fn node_row(node: &Node) -> Vec<String> {
         node.guests.to_string(),
         node.away.to_string(),
         node.rtt_ms.map_or("-".into(), |rtt| format!("{rtt:.1} ms")),
+        node.server.map_or("-", |server| if server { "server" } else { "node" }).into(),
     ]
 }
 
@@ -166,6 +167,7 @@ const NODE_COLUMNS: &[Column] = &[
     ("GUESTS", Align::Right),
     ("AWAY", Align::Right),
     ("RTT", Align::Right),
+    ("ROLE", Align::Left),
 ];
 
 const PROCESS_NARROWING: &[Narrowing] = &[
@@ -184,7 +186,7 @@ const PROCESS_NARROWING: &[Narrowing] = &[
 ];
 
 const NODE_NARROWING: &[Narrowing] =
-    &[Narrowing::Hide("RTT"), Narrowing::Hide("MEMORY"), Narrowing::Hide("CPUS")];
+    &[Narrowing::Hide("RTT"), Narrowing::Hide("MEMORY"), Narrowing::Hide("CPUS"), Narrowing::Hide("ROLE")];
 
 /// Length to which numbers in names are padded for sorting. No node name is longer.
 const NAME_DIGITS_MAX: usize = 64;

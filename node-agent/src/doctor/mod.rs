@@ -11,8 +11,10 @@ mod cgroups;
 mod hardware;
 mod kernel;
 mod network;
+mod servers;
 
 pub use network::connectivity_checks;
+pub use servers::servers_check;
 
 /// The result of one check of `homing doctor`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]

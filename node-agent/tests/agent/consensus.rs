@@ -13,7 +13,7 @@ fn join_as_server(first: &Node, node: &mut Node) {
 }
 
 /// Returns the voter count (0 during a membership change), the leader and the voter IDs, as reported by `node`.
-fn voters(node: &Node) -> (usize, u64, Vec<u64>) {
+pub(crate) fn voters(node: &Node) -> (usize, u64, Vec<u64>) {
     let output = node.homing(&["raft", "status", "--json"]);
     let json: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
     let status = &json["raft"]["status"];

@@ -41,8 +41,13 @@ impl Node {
         self.command(args).output().unwrap()
     }
 
-    /// Creates a cluster and returns the address and token from the printed `homing join` line.
+    /// Creates a cluster whose only Raft server is this node, unless a token's role adds more.
     pub(crate) fn init(&self, extra_args: &[&str]) -> (String, String) {
+        self.init_with(&[&["--servers", "1"], extra_args].concat())
+    }
+
+    /// Creates a cluster and returns the address and token from the printed `homing join` line.
+    pub(crate) fn init_with(&self, extra_args: &[&str]) -> (String, String) {
         let args = [&["init", "--name", self.name, "--listen", &self.addr], extra_args].concat();
         let output = self.homing(&args);
         assert!(output.status.success(), "{output:?}");

@@ -7,6 +7,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData,
 };
+use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateSigningRequestDer};
 use serde::{Deserialize, Serialize};
 
@@ -64,6 +65,26 @@ impl CertificateAuthority {
         let (certificate_pem, certificate) = file::read_certificate(dir, CA_CERTIFICATE_FILE)?;
         let key = file::read_key(dir, CA_KEY_FILE)?;
         Ok(CertificateAuthority { certificate_pem, certificate, key })
+    }
+
+    /// Combines a trusted CA certificate with a private key from another node. Returns `None` if either is malformed,
+    /// or if the key is not the certificate's.
+    #[must_use]
+    pub fn from_pem(certificate_pem: &str, key_pem: &str) -> Option<CertificateAuthority> {
+        let certificate = CertificateDer::from_pem_slice(certificate_pem.as_bytes()).ok()?;
+        let key = KeyPair::from_pem(key_pem).ok()?;
+        let (_, parsed) = x509_parser::parse_x509_certificate(&certificate).ok()?;
+        if parsed.public_key().raw != key.subject_public_key_info().as_slice() {
+            return None;
+        }
+        let certificate = certificate.clone();
+        Some(CertificateAuthority { certificate_pem: certificate_pem.to_owned(), certificate, key })
+    }
+
+    /// Returns the private key in PEM, with which any node can be admitted to the cluster.
+    #[must_use]
+    pub fn key_pem(&self) -> String {
+        self.key.serialize_pem()
     }
 
     /// Writes `ca.crt` and, readable for its owner only, `ca.key`.

@@ -164,6 +164,7 @@ fn node(name: &str, state: NodeState, cpu: f32, mem: u64, guests: u32, away: u32
         away,
         rtt_ms: rtt,
         last_seen_unix_ms: Some(NOW_MS),
+        server: None,
         load_history: (0..if responds { 90 } else { 20 })
             .map(|s| cpu * (0.5 + (s % 13) as f32 / 24.0))
             .collect(),

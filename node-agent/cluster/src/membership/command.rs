@@ -72,6 +72,22 @@ pub enum Command {
         /// The server to demote.
         id: NodeId,
     },
+    /// Makes a member a Raft server.
+    Promote {
+        /// The node to promote.
+        id: NodeId,
+    },
+    /// Makes a Raft server a plain node that stays in the cluster.
+    Demote {
+        /// The server to demote.
+        id: NodeId,
+    },
+    /// Changes nothing. A demoted node proposes it through a Raft server, which replies only once the node has left the
+    /// Raft configuration.
+    ConfirmDemotion {
+        /// The demoted node.
+        id: NodeId,
+    },
 }
 
 /// The reason why a membership command was refused.

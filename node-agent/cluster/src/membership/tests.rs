@@ -5,7 +5,7 @@ fn id(number: u8) -> NodeId {
 }
 
 fn token(number: u8, role: Role) -> Token {
-    Token { record: TokenRecord { id: [number; 4], tag: [0; 32], expires_s: 1000, used: false }, role }
+    Token::single_use(TokenRecord { id: [number; 4], tag: [0; 32], expires_s: 1000, used: false }, role)
 }
 
 fn server(name: &str) -> Node {

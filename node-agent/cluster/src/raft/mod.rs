@@ -62,6 +62,7 @@ mod snapshot;
 mod voters;
 
 pub use output::{CommittedEntry, FatalError, RaftOutput};
+pub use plan::voter_count;
 pub use snapshot::{bootstrap_batch, decode_state};
 pub use voters::{CAUGHT_UP_LAG_ENTRIES, ServerStatus};
 
@@ -78,6 +79,8 @@ pub struct RaftCore {
     ticks: u64,
     /// Tick of the last message from each peer that has sent one since this server started.
     last_message_tick: BTreeMap<u64, u64>,
+    /// Raft IDs of the servers in a later state than this server has applied, if it knows one.
+    later_servers: Vec<u64>,
     /// The error that has stopped this server, which [`RaftCore::process_ready`] returns from then on.
     fatal_error: Option<FatalError>,
 }
@@ -111,8 +114,16 @@ impl RaftCore {
         };
         let node = RawNode::new(&config, MemoryLog::new(saved), &logger())
             .map_err(|error| FatalError::Corrupt(error.to_string()))?;
-        let last_message_tick = BTreeMap::new();
-        Ok(RaftCore { node, state, conf, snapshot_index, ticks: 0, last_message_tick, fatal_error: None })
+        Ok(RaftCore {
+            node,
+            state,
+            conf,
+            snapshot_index,
+            ticks: 0,
+            last_message_tick: BTreeMap::new(),
+            later_servers: Vec::new(),
+            fatal_error: None,
+        })
     }
 
     /// Returns the replicated state, as far as this server has applied the log.
@@ -146,6 +157,15 @@ impl RaftCore {
         if self.conf.voters == [self.id()] && self.conf.voters_outgoing.is_empty() {
             // This fails while entries remain to be applied; the normal election timeout then takes over.
             let _ = self.node.campaign();
+        }
+    }
+
+    /// Accepts the messages of the servers in `latest`, a committed state. The leader may be a node whose promotion is
+    /// not in this server's log yet.
+    pub fn set_latest_state(&mut self, latest: &State) {
+        self.later_servers.clear();
+        if latest.applied() > self.state.applied() {
+            self.later_servers.extend(latest.membership.servers().map(|(id, _)| raft_id(id)));
         }
     }
 
@@ -185,6 +205,7 @@ impl RaftCore {
         let node = || membership.nodes().iter().find(|(id, _)| raft_id(**id) == from);
         let is_removed = || membership.removed().iter().any(|id| raft_id(*id) == from);
         self.conf.contains(from)
+            || self.later_servers.contains(&from)
             || node().map_or_else(|| !is_removed(), |(_, node)| node.role == Role::Server)
     }
 

@@ -67,12 +67,10 @@ pub(super) fn next_config_step(view: &LeaderView) -> Option<ConfigStep> {
         |id: &u64| id == leader || conf.voters.contains(id) || (caught_up.contains(id) && alive.contains(id));
     let mut candidates: Vec<u64> = servers.iter().copied().filter(is_eligible).collect();
     candidates.sort_by_key(|id| (rank(id), !caught_up.contains(id), *id));
-    let voter_count = match candidates.len() {
-        0 => return None,
-        1 | 2 => 1,
-        3 | 4 => 3,
-        _ => VOTERS_MAX,
-    };
+    if candidates.is_empty() {
+        return None;
+    }
+    let voter_count = voter_count(candidates.len());
     let chosen: BTreeSet<u64> = candidates.into_iter().take(voter_count).collect();
     let successor =
         chosen.iter().find(|id| conf.voters.contains(id) && caught_up.contains(id) && alive.contains(id));
@@ -90,6 +88,17 @@ pub(super) fn next_config_step(view: &LeaderView) -> Option<ConfigStep> {
     changes.extend(retired.map(demote));
     changes.extend(conf.learners.iter().filter(is_removed).map(|id| RoleChange::Remove(*id)));
     (!changes.is_empty()).then_some(ConfigStep::ChangeRoles(changes))
+}
+
+/// Returns how many of this number of servers vote.
+#[must_use]
+pub fn voter_count(servers: usize) -> usize {
+    match servers {
+        0 => 0,
+        1 | 2 => 1,
+        3 | 4 => 3,
+        _ => VOTERS_MAX,
+    }
 }
 
 /// Maximum number of voters. More would make each commit slower and hardly safer.

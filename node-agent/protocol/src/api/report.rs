@@ -143,6 +143,9 @@ pub struct TokenInfo {
     pub id: String,
     /// Expiry time, in seconds since 1970-01-01 UTC.
     pub expires_unix_s: u64,
+    /// Number of nodes that may still join with it; `None` from an agent whose tokens all admit one.
+    #[serde(default, with = "transport::wire::added")]
+    pub uses_left: Option<u32>,
 }
 
 /// One pipe or connection between two programs.

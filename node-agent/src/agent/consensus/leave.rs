@@ -99,7 +99,7 @@ impl LeaveCheck<'_> {
     }
 
     fn is_ca_rotating(&self) -> bool {
-        self.cluster_state.membership.ca_rotation().is_some_and(|rotation| !rotation.is_complete())
+        self.cluster_state.membership.is_ca_rotating()
     }
 
     fn copy_ca_hint(&self) -> String {

@@ -13,9 +13,11 @@ use crate::members::Member;
 
 mod leave;
 mod propose;
+mod role;
 
 pub(super) use leave::LeaveCheck;
 pub(super) use propose::{commit_membership, drain, leave, raft_status, revoke};
+pub(super) use role::{RoleChange, follow_role, was_server};
 
 /// Sends the agent an event whenever the replicated state changes.
 pub(super) async fn watch_state(mut state: watch::Receiver<Arc<State>>, events: mpsc::Sender<Event>) {

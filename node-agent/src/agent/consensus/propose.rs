@@ -162,7 +162,7 @@ fn proposal_failure(summary: &str, error: &ProposeError) -> Failure {
 
 /// Timeout for each step of removing a Raft server: for another one to catch up with the log, and for the set of voters
 /// to change.
-const RAFT_HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
+pub(super) const RAFT_HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Time allowed for a committed entry to reach another Raft server before its replication progress is checked.
 const REPLICATION_POLL_INTERVAL: Duration = Duration::from_millis(100);

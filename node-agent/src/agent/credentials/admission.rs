@@ -9,6 +9,7 @@ use cluster::{ClusterHandle, Command, ProposeError, Refused, State};
 use machine::config::{self, NodeDirs};
 use machine::exit::{ExitCode, Failure, error_chain};
 use protocol::api::{Response, TokenInfo};
+use protocol::peer::SecretPem;
 use tokio::sync::mpsc;
 use transport::NodeId;
 use transport::endpoint::AgentEndpoint;
@@ -26,10 +27,18 @@ use crate::members::Member;
 /// Issues join tokens and certificates, and decides which nodes may join.
 #[derive(Clone, Debug)]
 pub(in crate::agent) struct JoinAuthority {
-    ca_keys: Option<Arc<CaKeys>>,
+    pub(super) ca_keys: Arc<CaKeys>,
     cluster_name: String,
     me: Member,
     cluster_handle: ClusterHandle,
+}
+
+/// What a new join token allows; see [`protocol::api::Request::TokenCreate`].
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::agent) struct TokenTerms {
+    pub(in crate::agent) server: bool,
+    pub(in crate::agent) further_uses: u16,
+    pub(in crate::agent) may_become_server: bool,
 }
 
 impl JoinAuthority {
@@ -40,14 +49,14 @@ impl JoinAuthority {
         me: Member,
         cluster_handle: ClusterHandle,
     ) -> Result<JoinAuthority, AgentError> {
-        let ca_keys = CaKeys::load(dirs)?.map(Arc::new);
+        let ca_keys = Arc::new(CaKeys::load(dirs)?);
         Ok(JoinAuthority { ca_keys, cluster_name: cluster.to_owned(), me, cluster_handle })
     }
 
     pub(in crate::agent) async fn create_token(
         &self,
         ttl: Duration,
-        server: bool,
+        TokenTerms { server, further_uses, may_become_server }: TokenTerms,
     ) -> Result<Response, Failure> {
         let summary = "cannot create a token";
         let ca = self.require_current_ca(summary)?;
@@ -56,8 +65,11 @@ impl JoinAuthority {
         let mut store = TokenStore::default();
         let token = store.create(ca.pin(), ttl, now);
         let token = token.map_err(|error| Failure::from_error(ExitCode::Failed, summary, &error))?;
+        let role = if server { Role::Server } else { Role::Node };
+        // The field needs storage format 2, so it is set only in a cluster where it can have an effect.
+        let may_become_server = may_become_server && self.state().membership.servers_wanted() > 1;
         for record in store.records().cloned() {
-            let token = Token { record, role: if server { Role::Server } else { Role::Node } };
+            let token = Token { record, role, further_uses, may_become_server };
             let command = membership::Command::AddToken { now_s: unix_s(now), token };
             commit_membership(&self.cluster_handle, command, summary).await?;
         }
@@ -67,10 +79,13 @@ impl JoinAuthority {
     pub(in crate::agent) fn list_tokens(&self) -> Result<Response, Failure> {
         self.require_current_ca("cannot list tokens")?;
         let (state, now) = (self.state(), unix_s(SystemTime::now()));
-        let tokens = state.membership.tokens().values().map(|token| &token.record);
-        let usable = tokens.filter(|record| !record.used && record.expires_s > now);
-        let info = usable
-            .map(|record| TokenInfo { id: token_id_to_hex(record.id), expires_unix_s: record.expires_s });
+        let tokens = state.membership.tokens().values();
+        let usable = tokens.filter(|token| !token.record.used && token.record.expires_s > now);
+        let info = usable.map(|token| TokenInfo {
+            id: token_id_to_hex(token.record.id),
+            expires_unix_s: token.record.expires_s,
+            uses_left: Some(u32::from(token.further_uses) + 1),
+        });
         Ok(Response::Tokens(info.collect()))
     }
 
@@ -91,11 +106,24 @@ impl JoinAuthority {
         self.cluster_handle.state().borrow().clone()
     }
 
+    fn held_ca_keys(&self) -> Option<&CaKeys> {
+        (!self.ca_keys.is_empty()).then_some(&*self.ca_keys)
+    }
+
+    /// Returns the key of the current CA for node `id`, if that is a Raft server and the servers share the key.
+    pub(in crate::agent) fn ca_key_for(&self, id: NodeId) -> Option<SecretPem> {
+        let state = self.state();
+        if !state.membership.shares_ca_key() || !state.membership.is_server(id) {
+            return None;
+        }
+        self.current_ca(&self.ca_keys).ok().map(|ca| SecretPem(ca.key_pem()))
+    }
+
     fn require_ca_keys(&self, summary: &str) -> Result<&CaKeys, Failure> {
-        self.ca_keys.as_deref().ok_or_else(|| {
+        self.held_ca_keys().ok_or_else(|| {
             let reason = "this node does not have the cluster's CA key";
             Failure::new(ExitCode::NotAllowed, summary, reason)
-                .with_advice("run this on the node where `homing init` was run")
+                .with_advice("run this on the node where `homing init` was run, or on another Raft server")
         })
     }
 
@@ -139,13 +167,13 @@ impl JoinAuthority {
 
     /// Deletes the key of a CA that has been replaced, if this node has it.
     pub(in crate::agent) fn delete_replaced_ca(&self, rotation: &CaRotation) -> Result<(), IdentityError> {
-        self.ca_keys.as_ref().map_or(Ok(()), |keys| keys.delete_replaced(rotation))
+        self.ca_keys.delete_replaced(rotation)
     }
 
     /// Handles a join request. Signs first and commits the member afterwards: an undelivered certificate is harmless,
     /// and a delivered one then always belongs to a member.
     async fn handle_join(&self, request: &JoinRequest) -> Result<JoinGrant, JoinRefusal> {
-        let Some(keys) = &self.ca_keys else {
+        let Some(keys) = self.held_ca_keys() else {
             return Err(JoinRefusal::Signing("this node does not have the cluster's CA key".into()));
         };
         if request.token.is_for_renewal() {
@@ -195,7 +223,7 @@ impl JoinAuthority {
 
     /// Returns whether this node has the key of the current CA.
     pub(in crate::agent) fn has_ca_key(&self) -> bool {
-        self.ca_keys.as_ref().is_some_and(|keys| self.current_ca(keys).is_ok())
+        self.current_ca(&self.ca_keys).is_ok()
     }
 
     /// Issues a new certificate to an authenticated member, for the same key and the name in the replicated state.
@@ -207,7 +235,7 @@ impl JoinAuthority {
         id: NodeId,
         request_der: &[u8],
     ) -> Result<String, SigningError> {
-        let keys = self.ca_keys.as_ref().ok_or(SigningError::NoCaKey)?;
+        let keys = self.held_ca_keys().ok_or(SigningError::NoCaKey)?;
         let state = self.state();
         let node = state.membership.nodes().get(&id).ok_or(SigningError::NotMember)?;
         let ca = keys.current_ca(state.membership.ca_rotation())?;
@@ -246,15 +274,13 @@ fn join_refusal(error: ProposeError) -> JoinRefusal {
     }
 }
 
-/// Serves join requests, each in its own task, if this node has a CA key.
+/// Serves join requests, each in its own task, once this node has a CA key.
 pub(in crate::agent) async fn serve_joins(
     endpoint: Arc<AgentEndpoint>,
     admitter: JoinAuthority,
     events: mpsc::Sender<Event>,
 ) {
-    if admitter.ca_keys.is_none() {
-        return;
-    }
+    admitter.ca_keys.wait_for_any().await;
     let mut joins = endpoint.listen_for_joins();
     while let Some(connection) = joins.accept().await {
         let (admitter, events) = (admitter.clone(), events.clone());

@@ -7,6 +7,7 @@ use std::{fs, io};
 
 use cluster::membership::{CaRotation, RotationStep};
 use machine::config::NodeDirs;
+use tokio::sync::Notify;
 use transport::identity::{CertificateAuthority, IdentityError};
 
 use super::error::SigningError;
@@ -18,6 +19,7 @@ pub(in crate::agent) struct CaKeys {
     dir: PathBuf,
     /// The loaded CAs, starting with the cluster's first one if it still exists.
     authorities: Mutex<Vec<StoredCa>>,
+    received: Notify,
 }
 
 #[derive(Clone, Debug)]
@@ -27,11 +29,11 @@ struct StoredCa {
 }
 
 impl CaKeys {
-    /// Loads the CA keys. Returns `None` if this node has no CA directory.
-    pub(in crate::agent) fn load(dirs: &NodeDirs) -> Result<Option<CaKeys>, IdentityError> {
+    /// Loads the CA keys, of which most nodes have none.
+    pub(in crate::agent) fn load(dirs: &NodeDirs) -> Result<CaKeys, IdentityError> {
         let dir = dirs.ca_dir();
         if !dir.exists() {
-            return Ok(None);
+            return Ok(CaKeys { dir, authorities: Mutex::default(), received: Notify::new() });
         }
         let subdirs =
             fs::read_dir(&dir).map_err(|source| IdentityError::Read { path: dir.clone(), source })?;
@@ -46,7 +48,39 @@ impl CaKeys {
             }
         }
         // The list may be empty if this node had a copy of a CA that has since been replaced. The node still works.
-        Ok(Some(CaKeys { dir, authorities: Mutex::new(stored) }))
+        Ok(CaKeys { dir, authorities: Mutex::new(stored), received: Notify::new() })
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.lock_authorities().is_empty()
+    }
+
+    /// Waits until this node has a CA key. Only one task may call this.
+    pub(super) async fn wait_for_any(&self) {
+        while self.is_empty() {
+            self.received.notified().await;
+        }
+    }
+
+    /// Saves a CA whose key another node has sent. `is_first` is whether it is the cluster's first CA.
+    pub(super) fn insert(&self, ca: CertificateAuthority, is_first: bool) -> Result<(), IdentityError> {
+        let dir = if is_first { self.dir.clone() } else { self.dir.join(ca.pin().to_string()) };
+        ca.save(&dir)?;
+        self.lock_authorities().push(StoredCa { dir, ca: Arc::new(ca) });
+        self.received.notify_one();
+        Ok(())
+    }
+
+    /// Returns whether a key may be on disk, even if a crash has left it without its certificate.
+    pub(super) fn has_files(&self) -> bool {
+        self.dir.exists()
+    }
+
+    /// Deletes all CA keys.
+    pub(super) fn delete_all(&self) -> Result<(), IdentityError> {
+        self.lock_authorities().clear();
+        fs::remove_dir_all(&self.dir)
+            .map_err(|source| IdentityError::Write { path: self.dir.clone(), source })
     }
 
     /// Returns the CA that currently signs. A new CA takes over once every node trusts it.
@@ -137,11 +171,11 @@ mod tests {
     fn trusted_ca_signs_even_after_a_crash() {
         let dir = tempfile::tempdir().unwrap();
         let dirs = NodeDirs { state_dir: dir.path().to_owned(), run_dir: dir.path().to_owned() };
-        assert!(CaKeys::load(&dirs).unwrap().is_none());
+        assert!(CaKeys::load(&dirs).unwrap().is_empty());
         let first = CertificateAuthority::create("lab", SystemTime::now()).unwrap();
         first.save(&dirs.ca_dir()).unwrap();
         fs::create_dir(dirs.ca_dir().join("torn")).unwrap();
-        let load = || CaKeys::load(&dirs).unwrap().unwrap();
+        let load = || CaKeys::load(&dirs).unwrap();
         // This CA was never announced. Its key may have been stolen since.
         load().create_successor("lab").unwrap();
         let second = load().create_successor("lab").unwrap();

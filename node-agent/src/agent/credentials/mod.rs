@@ -11,6 +11,7 @@ use super::Event;
 use crate::members::Member;
 use admission::JoinAuthority;
 use certificate::CertRenewalState;
+use sharing::KeySharing;
 
 pub(super) mod admission;
 mod ca;
@@ -18,6 +19,7 @@ pub(super) mod certificate;
 pub(super) mod error;
 mod join_info;
 pub(super) mod rotation;
+mod sharing;
 
 pub use join_info::JoinInfo;
 
@@ -27,6 +29,7 @@ pub(super) struct Credentials {
     /// The certificate that this node presents to peers.
     identity: NodeIdentity,
     renewal: CertRenewalState,
+    sharing: KeySharing,
     /// Signs certificates for other nodes, if this node has the CA key.
     pub(super) join_authority: JoinAuthority,
     me: NodeId,
@@ -50,6 +53,7 @@ impl Credentials {
         Credentials {
             identity,
             renewal,
+            sharing: KeySharing::new(admitter.has_ca_key()),
             join_authority: admitter,
             me: me.id,
             name: me.name.clone(),

@@ -71,6 +71,7 @@ impl Agent {
                 let renewed = self.credentials.join_authority.renew_certificate(id, &request_der);
                 PeerResponse::Certified(renewed.map_err(|error| error_chain(&error).into()))
             }
+            PeerRequest::CaKey => PeerResponse::CaKey(self.credentials.join_authority.ca_key_for(id)),
             PeerRequest::Check(offer) => PeerResponse::Refused(self.check_offer(id, &offer)),
             PeerRequest::Place(mut offer) => {
                 // The guest warden and this node's events use the name in the home's certificate, not the one that the

@@ -33,8 +33,17 @@ async fn every_request_follows_the_permission_table() {
             (Action::Migrate, Request::Pin { pid, pinned: true }),
             (Action::Administer, Request::Leave),
             (Action::Administer, Request::TokenList),
-            (Action::Administer, Request::TokenCreate { ttl: Duration::from_secs(60), server: true }),
+            (
+                Action::Administer,
+                Request::TokenCreate {
+                    ttl: Duration::from_secs(60),
+                    server: true,
+                    further_uses: 0,
+                    may_become_server: false,
+                },
+            ),
             (Action::Administer, Request::TokenRevoke { id: "00".into() }),
+            (Action::Administer, Request::SetRole { name: "bravo".into(), server: true }),
             (Action::Administer, Request::NodeRevoke { name: "bravo".into(), now: true }),
         ];
         for (action, request) in requests {

@@ -32,6 +32,12 @@ pub struct InitArgs {
     /// How long the printed join token is valid
     #[arg(long, value_name = "TIME", value_parser = values::parse_duration, default_value = "1h")]
     pub ttl: Duration,
+    /// Number of machines that may join with the printed token
+    #[arg(long, value_name = "N", value_parser = token_uses(), default_value_t = 1)]
+    pub uses: u16,
+    /// Number of Raft servers: 1, 3 or 5. The first machines that join become servers, and get the cluster's CA key
+    #[arg(long, value_name = "N", value_parser = parse_server_count, default_value_t = 3)]
+    pub servers: u8,
     /// Print JSON
     #[arg(long)]
     pub json: bool,
@@ -70,14 +76,18 @@ pub struct JoinArgs {
 /// Subcommands of `homing token`.
 #[derive(Debug, Subcommand)]
 pub enum TokenVerb {
-    /// Print a single-use token that lets one machine join
+    /// Print a token that lets machines join
     Create {
         /// How long the token is valid
         #[arg(long, value_name = "TIME", value_parser = values::parse_duration, default_value = "1h")]
         ttl: Duration,
-        /// Role of the machine that joins with this token
-        #[arg(long, value_enum, default_value_t = TokenRole::Node)]
-        role: TokenRole,
+        /// Number of machines that may join with this token
+        #[arg(long, value_name = "N", value_parser = token_uses(), default_value_t = 1)]
+        uses: u16,
+        /// Role of the machines that join with this token [default: server while the cluster has fewer than `homing init
+        /// --servers` asked for, then node]
+        #[arg(long, value_enum)]
+        role: Option<TokenRole>,
         /// Print JSON
         #[arg(long)]
         json: bool,
@@ -112,6 +122,18 @@ pub enum NodeVerb {
         #[arg(long)]
         now: bool,
     },
+    /// Make a node a Raft server. It gets the CA key, and its root user can then control every node
+    Promote {
+        /// Name of the node
+        #[arg(value_parser = values::parse_node)]
+        name: String,
+    },
+    /// Make a Raft server a plain node, which deletes its copy of the CA key
+    Demote {
+        /// Name of the node
+        #[arg(value_parser = values::parse_node)]
+        name: String,
+    },
 }
 
 /// Subcommands of `homing ca`.
@@ -136,4 +158,17 @@ pub enum CaVerb {
 pub enum RaftVerb {
     /// Show the Raft leader, the voters and each server's log position
     Status(JsonFlag),
+}
+
+/// Parses `--uses`. A cluster has at most 256 nodes besides its first.
+fn token_uses() -> clap::builder::RangedI64ValueParser<u16> {
+    clap::value_parser!(u16).range(1..=256)
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("expected 1, 3 or 5: an even number of servers tolerates no more failures than one server fewer")]
+struct BadServerCount;
+
+fn parse_server_count(text: &str) -> Result<u8, BadServerCount> {
+    text.parse::<u8>().ok().filter(|count| [1, 3, 5].contains(count)).ok_or(BadServerCount)
 }

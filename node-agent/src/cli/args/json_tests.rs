@@ -21,6 +21,8 @@ const VERBS_WITHOUT_A_REPORT: &[&str] = &[
     "queue cap",
     "token revoke",
     "node revoke",
+    "node promote",
+    "node demote",
     "port send",
     "port rm",
 ];

@@ -14,7 +14,8 @@ fn admitter(dir: &std::path::Path) -> JoinAuthority {
 }
 
 async fn join_request(admitter: &JoinAuthority, name: &str, server: bool) -> JoinRequest {
-    let response = admitter.create_token(Duration::from_secs(60), server).await.unwrap();
+    let terms = TokenTerms { server, ..TokenTerms::default() };
+    let response = admitter.create_token(Duration::from_secs(60), terms).await.unwrap();
     let Response::Token { token, .. } = response else { panic!("expected a token response") };
     let (_, request_der) = NodeIdentity::generate_key_and_csr().unwrap();
     JoinRequest {
@@ -145,7 +146,29 @@ async fn a_revoked_token_is_unknown() {
 #[tokio::test]
 async fn only_the_ca_node_creates_tokens() {
     let dir = tempfile::tempdir().unwrap();
-    let admitter = JoinAuthority { ca_keys: None, ..admitter(dir.path()) };
-    let failure = admitter.create_token(Duration::from_secs(1), false).await.unwrap_err();
+    let admitter = admitter(dir.path());
+    admitter.ca_keys.delete_all().unwrap();
+    let failure = admitter.create_token(Duration::from_secs(1), TokenTerms::default()).await.unwrap_err();
     assert_eq!(failure.code, ExitCode::NotAllowed);
+}
+
+#[tokio::test]
+async fn only_a_current_server_gets_the_ca_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let admitter = admitter(dir.path());
+    admitter.handle_join(&join_request(&admitter, "bravo", false).await).await.unwrap();
+    let (id, _) = admitter.state().membership.by_name("bravo").unwrap();
+    assert_eq!(admitter.ca_key_for(id), None);
+
+    let commit = |command| commit_membership(&admitter.cluster_handle, command, "cannot commit");
+    commit(membership::Command::Promote { id }).await.unwrap();
+    let SecretPem(key) = admitter.ca_key_for(id).unwrap();
+    let ca = admitter.require_current_ca("no CA").unwrap();
+    assert_eq!(CertificateAuthority::from_pem(ca.certificate_pem(), &key).unwrap().pin(), ca.pin());
+    let other = CertificateAuthority::create("lab", SystemTime::now()).unwrap();
+    assert!(CertificateAuthority::from_pem(other.certificate_pem(), &key).is_none());
+    assert_eq!(admitter.ca_key_for(NodeId([9; 32])), None);
+
+    commit(membership::Command::Demote { id }).await.unwrap();
+    assert_eq!(admitter.ca_key_for(id), None);
 }
