@@ -17,6 +17,7 @@ mod guards;
 mod kill;
 mod plain;
 mod scheduling;
+mod scripts;
 mod servers;
 mod session;
 mod streams;
@@ -80,6 +81,14 @@ fn main() -> ExitCode {
     let tests = tests.into_iter().fold(Tests::new(), |all, (name, run)| on_backends(all, &[], name, run));
     let name = "processes_and_jobs_are_controlled_from_any_node";
     let tests = on_backends(tests, &[], name, any_node::processes_and_jobs_are_controlled_from_any_node);
+    let name = "scripts_run_with_their_directives";
+    let tests = on_backends(tests, &[], name, scripts::scripts_run_with_their_directives);
+    let name = "failed_tasks_are_found_and_run_again";
+    let mut tests = on_backends(tests, &[], name, scripts::failed_tasks_are_found_and_run_again);
+    if is_full() {
+        let (name, run) = ("snakemake_runs_a_workflow", scripts::snakemake_runs_a_workflow);
+        tests = tests.on_if_installed(&["snakemake"], Backend::Namespaces, name, run);
+    }
     // This test runs in containers by default, and on namespaces only in a full run or if `HOMING_LAB` selects them.
     let name = "five_raft_servers_stay_consistent_under_faults";
     let tests = tests.on_if_installed(

@@ -77,7 +77,8 @@ impl Jobs {
             }
             JobRequest::Describe { job, only_failed } => {
                 let (job, index) = self.find_job(caller, &job)?;
-                let new_job = super::rerun::describe(&job, index, only_failed, caller.uid)?;
+                super::rerun::check_owner(&job, caller.uid, self.me.id)?;
+                let new_job = super::rerun::describe(&job, index, only_failed)?;
                 respond(&reply, Ok(JobResponse::Description(Box::new(new_job))));
             }
             JobRequest::Find { job } => {

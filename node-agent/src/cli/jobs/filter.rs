@@ -13,9 +13,8 @@ use super::{RetryingClient, describe_job, unexpected_reply};
 use crate::cli::args::CommonArgs;
 use crate::cli::{print_status, values};
 
-// The flags that select jobs. clap would use a doc comment as the description of the verb.
+/// The flags that select jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
-#[allow(missing_docs, reason = "see the comment above")]
 pub struct FilterArgs {
     /// Only the jobs of this user
     #[arg(short, long, value_name = "USER", value_parser = values::parse_user)]

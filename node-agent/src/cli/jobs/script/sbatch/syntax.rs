@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use cluster::queue::ArrayError;
-use machine::accounts::user_name;
+use machine::accounts::look_up_user_name;
 
 use crate::cli::values::{self, ValueError};
 
@@ -125,7 +125,7 @@ impl FileNames<'_> {
                 Some('j' | 'J' | 'A') => "%j".to_owned(),
                 Some('a') => "%a".to_owned(),
                 Some('x') => self.job_name.replace('%', "%%"),
-                Some('u') => user_name(rustix::process::geteuid().as_raw()).replace('%', "%%"),
+                Some('u') => look_up_user_name(rustix::process::geteuid().as_raw()).replace('%', "%%"),
                 Some('%') | None => "%%".to_owned(),
                 Some(_) => {
                     ignored.push(format!("%{written} in a file name"));
